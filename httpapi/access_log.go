@@ -8,9 +8,9 @@ import (
 	"time"
 )
 
-// logAccess writes a line about a request. AccessLogSampleRate says how many requests have one; at debug level, all
-// have.
-func (rs *responder) logAccess(req *apiRequest, took time.Duration) {
+// logAccess writes the access log record for a request. The fraction AccessLogSampleRate of
+// requests is logged at info level, and the rest at debug level.
+func (rs *responder) logAccess(req *apiRequest, duration time.Duration) {
 	limits, ctx := rs.limits.Load(), req.r.Context()
 	level := slog.LevelDebug
 	if sampled := rand.Float64() < limits.AccessLogSampleRate; sampled {
@@ -20,7 +20,7 @@ func (rs *responder) logAccess(req *apiRequest, took time.Duration) {
 		return
 	}
 	path, ok := RedactPath(req.route.path, req.r.URL.Path, loggablePathParams)
-	if !ok { // there is no such route
+	if !ok { // the path matches no route
 		path = redacted
 	}
 	attrs := []slog.Attr{
@@ -29,7 +29,7 @@ func (rs *responder) logAccess(req *apiRequest, took time.Duration) {
 		slog.String("path", path),
 		slog.String("route", req.route.label),
 		slog.Int("status", req.status),
-		slog.Duration("duration", took),
+		slog.Duration("duration", duration),
 		slog.String("request_id", req.requestID),
 	}
 	for _, optional := range [...]struct{ key, value string }{
@@ -47,13 +47,16 @@ func (rs *responder) logAccess(req *apiRequest, took time.Duration) {
 	rs.logger.LogAttrs(ctx, level, "request", attrs...)
 }
 
-const redacted = "…" // stands in logs for what was there, and is not shown
+const redacted = "…" // replaces sensitive path segments in logs
 
-// loggablePathParams names the parts of the paths below that may be logged. See RedactPath.
+// loggablePathParams lists the path parameters of the public API whose values may be logged,
+// separated by spaces. See RedactPath.
 const loggablePathParams = "id"
 
-// RedactPath returns a path as it may be logged: without the parts that have no name in shown. Those
-// may be addresses of people, or secrets. ok reports whether the path belongs to the route.
+// RedactPath returns path in a form that is safe to log. route is an httprouter pattern such as
+// /v1/messages/:id. The value of every parameter that is not in the space-separated list
+// loggableParams is redacted, because it may be a personal address or a secret. ok is false if path
+// does not match route.
 func RedactPath(route, path, loggableParams string) (text string, ok bool) {
 	routeSegments, pathSegments := strings.Split(route, "/"), strings.Split(path, "/")
 	if len(routeSegments) != len(pathSegments) {

@@ -11,9 +11,10 @@ import (
 	"forebay/raftstate/limiter"
 )
 
+// limitsView is the response to GET /v1/limits.
 type limitsView struct {
 	Plan   string `json:"plan"`
-	Mode   string `json:"mode"` // enforce, shadow, off
+	Mode   string `json:"mode"` // "enforce", "shadow" or "off"
 	Limits struct {
 		RequestsPerMinute int   `json:"requests_per_minute"`
 		Burst             int   `json:"burst"`
@@ -23,16 +24,21 @@ type limitsView struct {
 		PerMonth          int   `json:"per_month,omitzero"`
 		BytesPerDay       int64 `json:"bytes_per_day,omitzero"`
 	} `json:"limits"`
-	Remaining map[string]int64 `json:"remaining,omitzero"` // by policy
-	// ResetSeconds has the seconds until some of it is given back; 0 if nothing was used.
+	Remaining map[string]int64 `json:"remaining,omitzero"` // keyed by rate limit policy name
+	// ResetSeconds maps each policy name to the seconds until part of the used quota becomes
+	// available again. The value is 0 if none of the quota is used.
 	ResetSeconds map[string]int64 `json:"resets,omitzero"`
 	InFlight     int64            `json:"in_flight"`
-	Rejections   []RateLimitStat  `json:"rejected,omitzero"` // by this node
+	Rejections   []RateLimitStat  `json:"rejected,omitzero"` // counted on this node only
 }
 
 func (a *API) getLimits(req *apiRequest) error {
 	plan := &req.principal.Plan
-	v := limitsView{Plan: plan.Name, Mode: "off", Rejections: a.rateLimitStats.forAccount(req.principal.Account)}
+	v := limitsView{
+		Plan:       plan.Name,
+		Mode:       "off",
+		Rejections: a.rateLimitStats.forAccount(req.principal.Account),
+	}
 	v.Limits.RequestsPerMinute = plan.RequestsPerMinute
 	v.Limits.Burst = plan.Burst
 	v.Limits.Concurrent = plan.Concurrent
@@ -67,7 +73,9 @@ func (a *API) getLimits(req *apiRequest) error {
 	return req.writeJSON(v)
 }
 
-const keyStorageBytes = 1 << 10 // that a key needs, rather more than less
+// keyStorageBytes is a generous estimate of the storage that an API key or a webhook secret takes.
+// Rotating either is charged this amount against the account's storage quota.
+const keyStorageBytes = 1 << 10
 
 func (a *API) rotateKey(req *apiRequest) error {
 	var newKey string

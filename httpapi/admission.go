@@ -8,8 +8,6 @@ import (
 	"slices"
 	"time"
 
-	"golang.org/x/time/rate"
-
 	"forebay/httpapi/problem"
 	"forebay/httpapi/wire"
 	"forebay/raftstate/account"
@@ -17,14 +15,14 @@ import (
 	"forebay/wal/message"
 )
 
-// admission decides which requests get in: by their keys, the plans of their accounts, and the
-// load.
+// admission decides which requests are admitted, based on the API key, the account's plan and the
+// load on the node.
 type admission struct {
 	cfg         *Config
-	readLimiter localLimiter // of requests that send no message
+	readLimiter localLimiter // rate-limits requests that submit no message
 
-	// drainCtx ends when API.Drain is called. It ends waits within requests, but not the requests
-	// themselves.
+	// drainCtx is canceled when API.Drain is called. Cancellation interrupts waits inside requests
+	// but does not abort the requests themselves.
 	drainCtx   context.Context
 	startDrain context.CancelFunc
 }
@@ -37,8 +35,9 @@ func newAdmission(cfg *Config) *admission {
 
 func (a *admission) isDraining() bool { return a.drainCtx.Err() != nil }
 
-// authorize finds out which account asks, and whether it may. Requests that change something are
-// refused while the appliance shuts down.
+// authorize authenticates the request, sets req.principal, and checks the key's scope and the
+// Accept header. It also rejects write requests during shutdown and sheddable requests under high
+// pressure.
 func (a *admission) authorize(req *apiRequest) (err error) {
 	isWrite := req.r.Method != http.MethodGet && req.r.Method != http.MethodHead
 	if isWrite && a.isDraining() {
@@ -47,10 +46,13 @@ func (a *admission) authorize(req *apiRequest) (err error) {
 	if req.principal, err = a.authenticate(req.r, true); err != nil {
 		return err
 	}
-	allowedByEndpointScope := req.route.allowEndpointScope && req.principal.HasScope(account.ScopeEndpoints)
+	allowedByEndpointScope := req.route.allowEndpointScope &&
+		req.principal.HasScope(account.ScopeEndpoints)
 	if !req.principal.HasScope(req.route.scope) && !allowedByEndpointScope {
-		return problem.New(problem.Forbidden, "This key may only "+req.principal.Scope+".",
-			problem.FieldError{Parameter: "Authorization", Detail: "must be a key with more rights"})
+		detail := "This key is restricted to the scope " + req.principal.Scope + "."
+		const violation = "must be a key with the scope that this request requires"
+		return problem.New(problem.Forbidden, detail,
+			problem.FieldError{Parameter: "Authorization", Detail: violation})
 	}
 	if p := checkAccept(req.r.Header, req.route.mediaType); p != nil && req.route.mediaType != "" {
 		return p
@@ -63,11 +65,13 @@ func (a *admission) authorize(req *apiRequest) (err error) {
 	return nil
 }
 
-// authenticate returns the account that makes a request: the key's own or, with a platform key, the
-// one that the request names. With assign, that account also gets the plan that the request names.
-// If the account is suspended, only its name is returned, and an error.
+// authenticate returns the principal of a request. The account is the API key's own or, for a
+// platform key, the one in the Forebay-Account header. If assignPlan is true, that account is also
+// moved to the plan in the Forebay-Plan header. For a suspended account, authenticate returns an
+// error and a Principal that holds only the account name.
 func (a *admission) authenticate(r *http.Request, assignPlan bool) (account.Principal, error) {
-	key, accountHeader, plan := BearerToken(r.Header), r.Header.Get(headerAccount), r.Header.Get(headerPlan)
+	key := BearerToken(r.Header)
+	accountHeader, plan := r.Header.Get(headerAccount), r.Header.Get(headerPlan)
 	name, valid := message.ParseAccountName(accountHeader)
 	hasAccountHeader := accountHeader != ""
 	if key == "" {
@@ -92,11 +96,12 @@ func (a *admission) authenticate(r *http.Request, assignPlan bool) (account.Prin
 	case err != nil:
 		return account.Principal{}, fmt.Errorf("authenticate: %w", err)
 	case principal.Account == "" && !hasAccountHeader:
-		const detail = "This key is for many accounts. Name one: " + headerAccount + "."
+		const detail = "A platform key requires an account name in the " +
+			headerAccount + " header."
 		return principal, problem.New(problem.Malformed, detail)
 	case principal.Account == "":
-		const detail = "There is no such account. To create it, name its plan in "
-		return principal, problem.New(problem.Invalid, detail+headerPlan+".")
+		const detail = "The account does not exist. To create it, specify its plan in the "
+		return principal, problem.New(problem.Invalid, detail+headerPlan+" header.")
 	case principal.Suspended:
 		onlyName := account.Principal{Account: principal.Account}
 		return onlyName, problem.New(problem.Suspended, "The account is suspended.")
@@ -104,8 +109,9 @@ func (a *admission) authenticate(r *http.Request, assignPlan bool) (account.Prin
 	return principal, nil
 }
 
-// recheckKey checks during a long request whether its key is still valid, and what it allows now.
-// If nobody can say that at the moment, the request goes on as before.
+// recheckKey authenticates a long-running request again and updates principal with the key's
+// current permissions. It returns a problem if the key is no longer valid. If authentication is
+// temporarily unavailable, the request continues with the old principal.
 func (a *admission) recheckKey(r *http.Request, principal *account.Principal) *problem.Problem {
 	current, err := a.authenticate(r, false)
 	if err == nil {
@@ -118,19 +124,24 @@ func (a *admission) recheckKey(r *http.Request, principal *account.Principal) *p
 	return nil
 }
 
-// rateLimitProblem returns the problem that a verdict stands for, or nil if the request is admitted. After
-// RetryAfter the client gets in, unless another one of the same account was quicker.
+// rateLimitProblem converts a limiter decision to a problem, or returns nil if the request is
+// allowed. A retry after the problem's RetryAfter succeeds unless another client of the same
+// account uses the quota first.
 func rateLimitProblem(decision limiter.Decision) *problem.Problem {
-	if decision.Reason == limiter.Allowed { // this is nearly always so, and must not allocate anything
+	if decision.Reason == limiter.Allowed { // the common case, which must not allocate
 		return nil
 	}
-	p := &problem.Problem{Code: problem.RateLimited, RetryAfter: max(decision.RetryAfter, time.Millisecond)}
+	p := &problem.Problem{
+		Code:       problem.RateLimited,
+		RetryAfter: max(decision.RetryAfter, time.Millisecond),
+	}
 	switch decision.Reason {
 	case limiter.ReasonRate:
-		p.Detail = "The account has sent as many messages as its plan allows in its window."
+		p.Detail = "The account has sent as many messages as its plan allows in one rate limit " +
+			"window."
 	case limiter.ReasonBurst:
 		p.Code = problem.BurstLimited
-		p.Detail = "The account has sent as many messages at once as its plan allows."
+		p.Detail = "The account has sent as many messages in one burst as its plan allows."
 	case limiter.ReasonConcurrency:
 		p.Code = problem.TooManyConcurrent
 		p.Detail = "The account has as many requests in flight as its plan allows."
@@ -139,19 +150,20 @@ func rateLimitProblem(decision limiter.Decision) *problem.Problem {
 		p.Detail = "The account has sent as many messages as its plan allows in a " + p.Policy + "."
 	case limiter.ReasonStorageQuota:
 		p.Policy = decision.Reason.String()
-		p.Detail = "The account has stored as many bytes as its plan allows in a day, or nearly."
+		p.Detail = "The request would exceed the number of bytes that the account's plan allows " +
+			"it to store in a day."
 	default:
 		p.Code = problem.Unavailable
-		p.Detail = "The limits of the account cannot be checked at the moment."
+		p.Detail = "The account's rate limits cannot be checked at the moment."
 		p.Cause = errLimitsUnavailable
 	}
 	return p
 }
 
-var errLimitsUnavailable = errors.New("the group does not say what the account may still send")
+var errLimitsUnavailable = errors.New("account's remaining quota is unavailable from the cluster")
 
-// acquireConcurrencySlot counts the request among the account's concurrent ones, or refuses it. The caller must call
-// leave.
+// acquireConcurrencySlot counts the request against the account's concurrency limit, or returns a
+// problem if the limiter rejects it. The caller must call req.releaseConcurrencySlot.
 func (a *admission) acquireConcurrencySlot(req *apiRequest) error {
 	permit, decision := a.cfg.Limiter.Admit(req.r.Context(), &req.principal)
 	if p := rateLimitProblem(decision); p != nil {
@@ -169,8 +181,8 @@ func (req *apiRequest) releaseConcurrencySlot() {
 	}
 }
 
-// acquireTokensAndStorage takes a token for each recipient of the message, and the room for it, and says in the
-// answer's head what is left.
+// acquireTokensAndStorage acquires one rate limit token per recipient and the storage quota for the
+// message. It reports the remaining quota in the RateLimit response headers.
 func (req *apiRequest) acquireTokensAndStorage() error {
 	if req.permit == nil {
 		return nil
@@ -195,22 +207,27 @@ func (req *apiRequest) acquireTokensAndStorage() error {
 	return nil
 }
 
-// extendRetryAfter returns the problem for a message with several recipients that got too few tokens. The
-// limiter has only said when there is one more.
+// extendRetryAfter returns p with a RetryAfter that is long enough for all wanted tokens to become
+// available. A message with several recipients needs this, because the limiter reports only the
+// time until the next single token.
 func (req *apiRequest) extendRetryAfter(p *problem.Problem, wanted, got int64) *problem.Problem {
 	if wanted == 1 || p.Code == problem.Unavailable {
 		return p
 	}
 	extended, q := *p, req.permit.Quota()
-	extended.RetryAfter += time.Duration(wanted-got-1) * q.RefillTime / time.Duration(req.principal.Plan.Burst)
+	burst := time.Duration(req.principal.Plan.Burst)
+	extended.RetryAfter += time.Duration(wanted-got-1) * q.RefillTime / burst
 	if wanted > q.Remaining {
-		// By then nothing counts any more, even if clocks differ.
+		// After a full window, plus 2 % for clock differences, no earlier message counts against
+		// the limit.
 		extended.RetryAfter = max(extended.RetryAfter, q.Window*51/50)
 	}
 	return &extended
 }
 
-// settleTokensAndStorage gives the tokens back if the log has refused the message, or had it already.
+// settleTokensAndStorage settles the quota that acquireTokensAndStorage acquired. The quota is
+// refunded if the WAL definitely rejected the message or the request was an idempotent replay, and
+// is charged otherwise.
 func (req *apiRequest) settleTokensAndStorage() {
 	admitted := req.unsettledTokens
 	req.unsettledTokens = 0
@@ -227,8 +244,8 @@ func (req *apiRequest) settleTokensAndStorage() {
 	req.permit.SettleStorage(storageUnits(&req.message))
 }
 
-// definiteRejections are the errors after which it is certain that the log does not have the message. After
-// others it may have it.
+// definiteRejections are the append errors that guarantee that the message is not in the WAL. After
+// any other error, the message may have been written.
 var definiteRejections = []error{
 	message.ErrIdempotencyInProgress, message.ErrIdempotencyMismatch, message.ErrTooLarge,
 	message.ErrWALFull, message.ErrDiskStalled, message.ErrClosed,
@@ -240,45 +257,22 @@ func isDefiniteRejection(err error) bool {
 }
 
 const (
-	// readsPerMessage is how many questions an account may ask for each message that it may send:
-	// clients look a message up until it has arrived.
+	// readsPerMessage is the number of read requests that an account may make for each message that
+	// its plan allows. It is high because clients poll a message until it is delivered.
 	readsPerMessage = 20
-	// readAdmissionTimeout bounds the wait for the limiter. After it, the question is answered without
-	// limits.
+	// readAdmissionTimeout limits how long a read request waits for the limiter. After the timeout,
+	// the request is served without rate limiting.
 	readAdmissionTimeout = 500 * time.Millisecond
-	// rejectionDelay delays the answer to a client that asks too often. Otherwise, clients that ask
-	// again at once would cost more than those that are answered.
+	// rejectionDelay delays the 429 response to a read request. Without the delay, clients that
+	// retry immediately would cause more load than clients whose requests are served.
 	rejectionDelay = 100 * time.Millisecond
-	// maxRejectedLinesPerSecond is how many lines of an account's batches may be refused in a second before they
-	// are read more slowly.
+	// maxRejectedLinesPerSecond is the rate of rejected batch lines above which an account's
+	// batches are throttled.
 	maxRejectedLinesPerSecond = 50_000
 )
 
-// bucketLocked returns the account's token bucket. Its burst and what it refills during one window
-// add up to limit. If the limit has changed, the same fraction of the burst stays used.
-func (r *localLimiter) bucketLocked(
-	account string, limit int, window time.Duration, now time.Time,
-) *rate.Limiter {
-	refill := rate.Limit(float64(limit) * (burstDivisor - 1) / burstDivisor / window.Seconds())
-	burst := max(1, limit/burstDivisor)
-	old := r.buckets[account]
-	if old != nil && old.Limit() == refill && old.Burst() == burst {
-		return old
-	}
-	bucket := rate.NewLimiter(refill, burst)
-	if old != nil {
-		used := min(1, 1-old.TokensAt(now)/float64(old.Burst()))
-		bucket.ReserveN(now, int(used*float64(burst)))
-	}
-	if r.buckets == nil {
-		r.buckets = map[string]*rate.Limiter{}
-	}
-	r.buckets[account] = bucket
-	return bucket
-}
-
-// admitNonSubmission counts a request that sends no message against the account's limits. The caller must call
-// leave.
+// admitNonSubmission applies the account's concurrency limit and read rate limit to a request that
+// submits no message. The caller must call req.releaseConcurrencySlot.
 func (a *admission) admitNonSubmission(req *apiRequest) error {
 	if req.route.skipRateLimit {
 		return nil
@@ -300,7 +294,8 @@ func (a *admission) admitNonSubmission(req *apiRequest) error {
 	plan, q := req.principal.Plan, permit.Quota()
 	plan.RequestsPerMinute *= readsPerMessage
 	plan.Burst = plan.RequestsPerMinute / burstDivisor
-	remaining, retryAfter := a.readLimiter.take(req.principal.Account, 1, plan.RequestsPerMinute, q.Window, false)
+	remaining, retryAfter := a.readLimiter.take(
+		req.principal.Account, 1, plan.RequestsPerMinute, q.Window, false)
 	q.BurstRemaining = remaining
 	q.RefillTime = q.Window / (burstDivisor - 1)
 	q.Periods = nil
@@ -314,6 +309,6 @@ func (a *admission) admitNonSubmission(req *apiRequest) error {
 	req.permit = nil
 	time.Sleep(rejectionDelay)
 	p = rateLimitProblem(limiter.Decision{Reason: limiter.ReasonRate, RetryAfter: retryAfter})
-	p.Detail = "The account has asked as often as its plan allows."
+	p.Detail = "The account has made as many requests as its plan allows in one rate limit window."
 	return p
 }

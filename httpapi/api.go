@@ -8,23 +8,28 @@ import (
 	"forebay/httpapi/wire"
 )
 
-// API is the public HTTP interface. Server puts it on the network.
+// API implements the public HTTP API. To serve it, pass a listener to the wire.Server that Server
+// returns.
 type API struct {
+	// Streams delivers status updates to the clients of GET /v1/stream.
 	Streams *StreamHub
 
 	cfg            *Config
-	limits         atomic.Pointer[Limits] // what Configure changes while requests are served
+	limits         atomic.Pointer[Limits] // replaced by Configure while requests are being served
 	responder      *responder
 	admission      *admission
 	intake         *intake
 	rateLimitStats *rateLimitStats
 	server         *wire.Server
 
-	// otherBodies is for bodies without messages. Anybody may call a hook, and must not use up the room
-	// for messages.
+	// otherBodies is the memory budget for request bodies that contain no messages. It is separate
+	// from the budget for messages, so that unauthenticated requests to /hooks cannot exhaust that
+	// one.
 	otherBodies body.Budget
 }
 
+// New returns an API and registers its metrics with cfg.Registerer. It fails only if the
+// registration fails.
 func New(cfg Config) (*API, error) {
 	m, err := newMetrics(cfg.Registerer)
 	if err != nil {
@@ -32,7 +37,12 @@ func New(cfg Config) (*API, error) {
 	}
 	a := &API{cfg: &cfg}
 	a.rateLimitStats = &rateLimitStats{byAccount: map[string][]RateLimitStat{}}
-	a.responder = &responder{limits: &a.limits, metrics: m, logger: cfg.Logger, rateLimitStats: a.rateLimitStats}
+	a.responder = &responder{
+		limits:         &a.limits,
+		metrics:        m,
+		logger:         cfg.Logger,
+		rateLimitStats: a.rateLimitStats,
+	}
 	a.admission = newAdmission(a.cfg)
 	a.intake = newIntake(a)
 	a.Streams = newStreamHub(a.admission)
@@ -52,40 +62,47 @@ func New(cfg Config) (*API, error) {
 	return a, nil
 }
 
+// Server returns the HTTP server for the API. The caller starts it and shuts it down.
 func (a *API) Server() *wire.Server { return a.server }
 
-// Drain refuses new submissions from now on, with 503 draining. Requests in flight are answered,
-// and no longer wait for the database. For the time of grace, batches are still read, so that each
-// of their lines is refused by itself. Drain does not block, and may be called again.
+// Drain starts a graceful shutdown: new submissions are rejected with 503 draining. Requests in
+// flight complete, but stop waiting for the store. Open batches are read for another grace period,
+// so that each remaining line gets its own rejection. Drain does not block and may be called more
+// than once.
 func (a *API) Drain(grace time.Duration) {
 	a.admission.startDrain()
 	time.AfterFunc(grace, a.intake.cancelBatches)
 }
 
-// Configure changes the limits without touching a request under way.
+// Configure replaces the limits at run time. Requests in flight are not interrupted.
 func (a *API) Configure(limits Limits) {
 	if limits.ConnectionCapacity > 0 {
 		limits.MaxConnections = min(limits.MaxConnections, limits.ConnectionCapacity)
 	}
 	a.limits.Store(&limits)
 	a.intake.bodies.SetLimits(int64(limits.MaxBodyBytes), limits.MaxBufferedBytes)
-	a.otherBodies.SetLimits(maxHookBytes, max(limits.MaxBufferedBytes/hookMemoryDivisor, 2*maxHookBytes))
+	otherBudget := max(limits.MaxBufferedBytes/hookMemoryDivisor, 2*maxHookBytes)
+	a.otherBodies.SetLimits(maxHookBytes, otherBudget)
 	a.server.SetLimits(limits.Limits)
 }
 
+// Limits returns the limits that are currently in effect.
 func (a *API) Limits() Limits { return *a.limits.Load() }
 
 const (
-	maxPreferWait = 30 * time.Second // for Prefer: wait
-	// shutdownIdleGrace is how long idle connections are kept when the server shuts down: a request may be
-	// on its way.
+	maxPreferWait = 30 * time.Second // upper bound for the Prefer: wait header
+	// shutdownIdleGrace is how long idle connections stay open during shutdown, because a client
+	// may have just sent a request.
 	shutdownIdleGrace = 250 * time.Millisecond
-	// streamWriteTimeout is how long a client may take to read events.
+	// streamWriteTimeout is how long one write of status updates to a stream client may block.
 	streamWriteTimeout = 15 * time.Second
-	// batchIOTimeout is how long a client may take for the next line of a batch, or to read answers.
+	// batchIOTimeout is how long a batch client may take to send its next line or to read pending
+	// results.
 	batchIOTimeout = 60 * time.Second
-	// After silence without data, the client of a batch seems to wait for answers.
+	// batchSilenceThreshold is how long a batch client may send nothing before the server assumes
+	// that the client is waiting for results, and starts the response.
 	batchSilenceThreshold = 2 * time.Second
-	// keyRecheckInterval is how long a stream may go on after its key was revoked or its account suspended.
+	// keyRecheckInterval is how often an open stream or batch is authenticated again. It bounds how
+	// long either continues after its key is revoked or its account is suspended.
 	keyRecheckInterval = time.Second
 )

@@ -20,44 +20,48 @@ import (
 	"forebay/wal/message"
 )
 
+// Limits on the lines of one batch request that are waiting to be written to the WAL.
 const (
-	maxQueuedLines = 1024    // of a batch that wait for the log
-	maxQueuedBytes = 2 << 20 // their size, as bodies count it; one more line may come on top
+	maxQueuedLines = 1024
+	maxQueuedBytes = 2 << 20 // as charged to the body budget; may be exceeded by one line
 )
 
-// batchEntry is one line of a batch. Its answer is the problem or, if there is none, the receipt.
+// batchEntry is one line of a batch request. Its result is problem if that is set, and receipt
+// otherwise.
 type batchEntry struct {
 	index       int64
 	message     message.Message
 	receipt     message.Receipt
 	problem     *problem.Problem
-	reservation body.Reservation // until the line is answered
+	reservation body.Reservation // memory that is held until the line's result is buffered
 }
 
-// batch is one stream of messages. One goroutine reads it, one appends its messages, and that of
-// the request answers.
+// batch is the state of one POST /v1/messages/batch request. Three goroutines share it: readLoop
+// decodes lines, appendLoop writes them to the WAL, and sendLoop, on the request's own goroutine,
+// sends the results.
 type batch struct {
 	intake       *intake
 	req          *apiRequest
 	controller   *http.ResponseController
-	respondAsync bool             // the client wants the answers to begin at once
-	readCtx      context.Context  // when it ends, the stream is read no further
-	queue        chan *batchEntry // is closed by the goroutine that reads
-	pendingBytes atomic.Int64     // bytes of the lines that are not answered yet
-	bytesFreed   chan struct{}    // tells that held has become less; capacity 1
+	respondAsync bool             // the client asked for the response to start immediately
+	readCtx      context.Context  // canceled to stop reading the request body
+	queue        chan *batchEntry // from readLoop to appendLoop; closed by readLoop
+	pendingBytes atomic.Int64     // memory reserved for lines that have no result yet
+	bytesFreed   chan struct{}    // signaled when pendingBytes decreases; capacity 1
 	responses    *body.ResponseBuffer
 
-	// These belong to the goroutine that reads, until the queue is closed.
+	// The following fields are owned by readLoop until queue is closed.
 	meta            submissionMeta
 	lineReader      *body.LineReader
-	lineDeadlineSet bool      // the client's time for its next line has begun
-	truncated       bool      // the stream broke off
-	keyCheckedAt    time.Time // when the key was checked last
+	lineDeadlineSet bool      // the read deadline for the current line has been set
+	truncated       bool      // reading stopped before the end of the body
+	keyCheckedAt    time.Time // when the API key was last checked
 
-	responseBuf []byte // belongs to the goroutine that appends
+	responseBuf []byte // owned by appendLoop
 }
 
-// submitBatch answers POST /v1/messages/batch, which has any number of messages, one a line.
+// submitBatch handles POST /v1/messages/batch. The body is NDJSON with any number of messages, one
+// per line.
 func (in *intake) submitBatch(req *apiRequest) error {
 	meta, err := in.admitRequest(req)
 	defer req.releaseConcurrencySlot()
@@ -105,7 +109,8 @@ func (b *batch) run() error {
 		cancel()
 	}
 	wg.Wait()
-	leaked := body.Reservation{Bytes: b.pendingBytes.Load(), Owner: b.req.principal.Account} // only after a panic in decode
+	// pendingBytes is nonzero here only after a panic in decodeLine.
+	leaked := body.Reservation{Bytes: b.pendingBytes.Load(), Owner: b.req.principal.Account}
 	b.intake.bodies.Release(leaked)
 	if b.truncated {
 		wire.CloseAfterResponse(b.req.r.Context())
@@ -113,17 +118,20 @@ func (b *batch) run() error {
 	return err
 }
 
-// Read reads the client's body for Lines. The client gets the timeout for each line. If a deadline
-// cannot be set, the connection is closed, and the read fails anyway.
+// Read implements io.Reader for lineReader by reading the request body. The read deadline is set
+// once per line, so each line gets the full ioTimeout. Errors from SetReadDeadline are ignored:
+// they mean that the connection is closed, so the read fails too.
 func (b *batch) Read(p []byte) (int, error) {
 	if !b.lineDeadlineSet {
 		b.lineDeadlineSet = true
 		_ = b.controller.SetReadDeadline(time.Now().Add(b.intake.ioTimeout))
-		if b.readCtx.Err() != nil { // the new deadline may have undone the interrupt
+		if b.readCtx.Err() != nil { // the new deadline may have overwritten that of interruptRead
 			b.interruptRead()
 		}
 	}
-	silenceTimer := time.AfterFunc(b.intake.silenceThreshold, func() { b.responses.SetClientIdle(true) })
+	silenceTimer := time.AfterFunc(b.intake.silenceThreshold, func() {
+		b.responses.SetClientIdle(true)
+	})
 	n, err := b.req.r.Body.Read(p)
 	if stopped := silenceTimer.Stop(); !stopped {
 		b.responses.SetClientIdle(false)
@@ -131,9 +139,11 @@ func (b *batch) Read(p []byte) (int, error) {
 	return n, err
 }
 
+// interruptRead unblocks a pending read of the body by setting a deadline in the past.
 func (b *batch) interruptRead() { _ = b.controller.SetReadDeadline(time.Unix(1, 0)) }
 
-// readLoop puts every line into the queue until the stream ends or is cut off.
+// readLoop decodes lines and queues them until the body ends or reading fails. A failure is queued
+// as a final entry with a problem.
 func (b *batch) readLoop() {
 	defer close(b.queue)
 	index := int64(0)
@@ -149,8 +159,8 @@ func (b *batch) readLines(index *int64) error {
 		b.lineDeadlineSet = false
 		text, p, err := b.lineReader.Next()
 		if errors.Is(err, io.EOF) {
-			// From now on net/http reads, to notice whether the client leaves. A deadline would end
-			// the request.
+			// Clear the deadline. After the body, net/http keeps reading in the background to
+			// detect a disconnect, and an expired deadline would cancel the request.
 			_ = b.controller.SetReadDeadline(time.Time{})
 			return nil
 		}
@@ -158,7 +168,8 @@ func (b *batch) readLines(index *int64) error {
 			return message.ErrClosed
 		}
 		if errors.Is(err, os.ErrDeadlineExceeded) {
-			return problem.New(problem.RequestTimeout, "No whole line came in time.")
+			const detail = "Timed out waiting for the next complete line."
+			return problem.New(problem.RequestTimeout, detail)
 		}
 		if err != nil {
 			return body.ReadErrorProblem(err)
@@ -181,8 +192,8 @@ func (b *batch) readLines(index *int64) error {
 	}
 }
 
-// applyBackpressure waits while too many lines are on their way to the log, and then for the pause that the
-// current pressure demands.
+// applyBackpressure blocks while more than maxQueuedBytes are waiting for the WAL, and then sleeps
+// for the per-line delay of the current pressure level.
 func (b *batch) applyBackpressure() {
 	for b.pendingBytes.Load() > maxQueuedBytes {
 		<-b.bytesFreed
@@ -194,7 +205,10 @@ func (b *batch) applyBackpressure() {
 
 func (b *batch) decodeLine(entry *batchEntry, text []byte) *problem.Problem {
 	in := b.intake
-	reservation := body.Reservation{Bytes: body.MemoryFactor * int64(len(text)), Owner: b.req.principal.Account}
+	reservation := body.Reservation{
+		Bytes: body.MemoryFactor * int64(len(text)),
+		Owner: b.req.principal.Account,
+	}
 	if in.admission.isDraining() {
 		return toProblem(message.ErrClosed)
 	}
@@ -205,8 +219,9 @@ func (b *batch) decodeLine(entry *batchEntry, text []byte) *problem.Problem {
 	b.pendingBytes.Add(reservation.Bytes)
 	meta := b.meta
 	if meta.idempotencyKey != "" {
-		// Each line has a key of its own, so that a batch that broke off can be sent again. No
-		// header can contain the separator.
+		// Derive a separate idempotency key for each line, so that an interrupted batch can be
+		// retried. The separator cannot occur in a header, so the key cannot collide with a
+		// client's own.
 		meta.idempotencyKey += "\x1f" + strconv.FormatInt(entry.index, 10)
 	}
 	if p := in.decodeMessage(text, &entry.message, &meta, time.Now()); p != nil {
@@ -215,8 +230,8 @@ func (b *batch) decodeLine(entry *batchEntry, text []byte) *problem.Problem {
 	return shedByPriority(in.cfg.Pressure(), entry.message.Priority)
 }
 
-// appendLoop appends and answers all lines that have gathered, again and again, until the queue is
-// closed. After an error it only empties the queue.
+// appendLoop repeatedly takes all queued lines, appends their messages to the WAL and buffers their
+// results, until the queue is closed. After an error it only discards queued lines.
 func (b *batch) appendLoop() {
 	var err error
 	var entries []*batchEntry
@@ -244,7 +259,8 @@ func (b *batch) appendLoop() {
 	b.responses.Finish(err)
 }
 
-// throttleRejections waits if too many lines of the account were refused: they cost as much as others.
+// throttleRejections sleeps if the account has exceeded maxRejectedLinesPerSecond. Rejected lines
+// use none of the plan's quota but cost as much to process as accepted lines.
 func (b *batch) throttleRejections(entries []*batchEntry) {
 	rejected := 0
 	for _, entry := range entries {
@@ -253,14 +269,15 @@ func (b *batch) throttleRejections(entries []*batchEntry) {
 		}
 	}
 	if rejected > 0 && !b.intake.admission.isDraining() {
-		_, delay := b.intake.rejectionLimiter.take(b.req.principal.Account, rejected, maxRejectedLinesPerSecond, time.Second, true)
+		_, delay := b.intake.rejectionLimiter.take(
+			b.req.principal.Account, rejected, maxRejectedLinesPerSecond, time.Second, true)
 		time.Sleep(delay)
 	}
 }
 
-// processLines makes the messages of a group durable, and answers. A line that has arrived completely
-// counts even if the stream breaks off after it: net/http then ends the request's context, but the
-// client may still read the answers.
+// processLines makes the valid messages in entries durable and buffers a result for every entry. A
+// complete line is processed even if the request body is cut off after it. In that case net/http
+// cancels the request's context, but the client may still read the results.
 func (b *batch) processLines(entries []*batchEntry) error {
 	var validLines []*batchEntry
 	for _, entry := range entries {
@@ -272,8 +289,8 @@ func (b *batch) processLines(entries []*batchEntry) error {
 	return b.bufferResults(entries)
 }
 
-// appendWithinQuota appends as many messages as the plan allows. Afterwards each one has a receipt or a
-// problem.
+// appendWithinQuota appends as many of the messages as the account's plan allows. When it returns,
+// every line has a receipt or a problem.
 func (b *batch) appendWithinQuota(lines []*batchEntry) {
 	if b.req.permit == nil || len(lines) == 0 {
 		b.writeToWAL(lines)
@@ -284,7 +301,8 @@ func (b *batch) appendWithinQuota(lines []*batchEntry) {
 		wanted += entry.message.RecipientCount()
 	}
 	admitted, decision := b.req.permit.AcquireTokens(context.Background(), wanted)
-	defer func() { b.settleQuota(lines) }() // also after a panic: then they count as used
+	// Also runs on panic, in which case the lines are charged.
+	defer func() { b.settleQuota(lines) }()
 	if p := rateLimitProblem(decision); p != nil {
 		n := countLinesWithinTokens(lines, admitted)
 		b.rejectOrReplay(lines[n:], p)
@@ -297,7 +315,8 @@ func (b *batch) appendWithinQuota(lines []*batchEntry) {
 	b.writeToWAL(lines)
 }
 
-// countLinesWithinTokens returns for how many of the first lines there are enough tokens.
+// countLinesWithinTokens returns the number of leading lines whose recipients are covered by
+// tokens.
 func countLinesWithinTokens(lines []*batchEntry, tokens int64) int {
 	for i, entry := range lines {
 		tokens -= entry.message.RecipientCount()
@@ -308,7 +327,8 @@ func countLinesWithinTokens(lines []*batchEntry, tokens int64) int {
 	return len(lines)
 }
 
-// settleQuota counts the lines that the log has taken, or may have, and gives the other tokens back.
+// settleQuota charges the account for the lines that are or may be newly written to the WAL, and
+// refunds the rest of the acquired tokens and storage quota.
 func (b *batch) settleQuota(lines []*batchEntry) {
 	var counted, storedUnits int64
 	for _, entry := range lines {
@@ -321,7 +341,7 @@ func (b *batch) settleQuota(lines []*batchEntry) {
 	b.req.permit.SettleStorage(storedUnits)
 }
 
-// writeToWAL gives lines to the log, and waits for their receipts.
+// writeToWAL appends the messages of lines to the WAL and waits for their receipts.
 func (b *batch) writeToWAL(lines []*batchEntry) {
 	if len(lines) == 0 {
 		return
@@ -330,7 +350,8 @@ func (b *batch) writeToWAL(lines []*batchEntry) {
 	for i, entry := range lines {
 		messages[i] = &entry.message
 	}
-	receipts := make([]message.Receipt, len(lines)) // which have the error, too
+	// The error of AppendBatch can be ignored, because each receipt carries its own.
+	receipts := make([]message.Receipt, len(lines))
 	_ = b.intake.cfg.WAL.AppendBatch(context.Background(), messages, receipts)
 	for i, entry := range lines {
 		entry.setReceipt(receipts[i])
@@ -340,11 +361,12 @@ func (b *batch) writeToWAL(lines []*batchEntry) {
 	}
 }
 
-// rejectOrReplay refuses messages that exceed a limit. If the batch was sent before, they get their first
-// answers again.
+// rejectOrReplay rejects lines that exceed a limit with limitProblem. A line whose idempotency key
+// is already in the WAL gets its original result instead.
 func (b *batch) rejectOrReplay(lines []*batchEntry, limitProblem *problem.Problem) {
 	for _, entry := range lines {
-		if receipt, found := b.intake.cfg.WAL.LookupIdempotencyKey(entry.message.ScopedIdempotencyKey()); found {
+		key := entry.message.ScopedIdempotencyKey()
+		if receipt, found := b.intake.cfg.WAL.LookupIdempotencyKey(key); found {
 			entry.setReceipt(receipt)
 		} else {
 			entry.problem = b.req.extendRetryAfter(limitProblem, entry.message.RecipientCount(), 0)
@@ -394,8 +416,8 @@ func (b *batch) appendProblem(p *problem.Problem) {
 	b.responseBuf = append(b.responseBuf, "}\n"...)
 }
 
-// sendLoop sends all answers, from the moment at which they may begin. The client must read each piece
-// within ioTimeout.
+// sendLoop writes the results to the client as the response buffer releases them. The client must
+// read each chunk within ioTimeout.
 func (b *batch) sendLoop() error {
 	var buffer []byte
 	for {
@@ -403,7 +425,7 @@ func (b *batch) sendLoop() error {
 		if err != nil {
 			return err
 		}
-		b.writeHeaderOnce() // also if the batch has no lines
+		b.writeHeaderOnce() // an empty batch needs response headers too
 		if len(text) == 0 {
 			return nil
 		}
@@ -415,13 +437,13 @@ func (b *batch) sendLoop() error {
 			err = b.controller.Flush()
 		}
 		if err != nil {
-			return fmt.Errorf("write answers: %w", errors.Join(errClientGone, err))
+			return fmt.Errorf("write batch results: %w", errors.Join(errClientGone, err))
 		}
 		buffer = text
 	}
 }
 
-// writeHeaderOnce sends the head of the answer if it has not been sent yet.
+// writeHeaderOnce sends the response status and headers unless they have already been sent.
 func (b *batch) writeHeaderOnce() {
 	if b.req.status != 0 {
 		return

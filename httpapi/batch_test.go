@@ -24,7 +24,7 @@ import (
 	"github.com/getkin/kin-openapi/openapi3"
 )
 
-type batchLine struct {
+type batchResult struct {
 	Index    int64
 	ID       string
 	Status   string
@@ -35,8 +35,8 @@ type batchLine struct {
 	}
 }
 
-// batchRequest sends a body as a batch over a connection of its own.
-func batchRequest(t testing.TB, addr string, body io.Reader, header ...string) *http.Response {
+// sendBatch posts body to the batch route on a new connection. header holds name and value pairs.
+func sendBatch(t testing.TB, addr string, body io.Reader, header ...string) *http.Response {
 	t.Helper()
 	req, err := http.NewRequest("POST", "http://"+addr+"/v1/messages/batch", body)
 	if err != nil {
@@ -55,11 +55,11 @@ func batchRequest(t testing.TB, addr string, body io.Reader, header ...string) *
 	return resp
 }
 
-func batchLines(t testing.TB, r io.Reader) (lines []batchLine) {
+func readBatchResults(t testing.TB, r io.Reader) (lines []batchResult) {
 	t.Helper()
 	d := json.NewDecoder(r)
 	for {
-		var l batchLine
+		var l batchResult
 		if err := d.Decode(&l); errors.Is(err, io.EOF) {
 			return lines
 		} else if err != nil {
@@ -69,24 +69,24 @@ func batchLines(t testing.TB, r io.Reader) (lines []batchLine) {
 	}
 }
 
-func TestBatch(t *testing.T) {
+func TestBatchReturnsResultPerLine(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w := newWorld(t)
-		w.log.fail = func(m *message.Message) error {
+		f := newFixture(t)
+		f.wal.appendErr = func(m *message.Message) error {
 			if m.Body == "full" {
 				return message.ErrWALFull
 			}
 			return nil
 		}
-		addr := w.serve(t)
-		body := hello + "\n\n" + `{"channel":"archive"}` + "\r\n" + "  \t\n" + hello + "\r\n" + "{" + "\n" +
-			`{"channel":"archive","body":"` + strings.Repeat("x", 100<<10) + `"}` + "\n" + `{"channel":"archive","body":"full"}` + "\n" + hello
-		resp := batchRequest(t, addr, strings.NewReader(body), "Idempotency-Key", "b")
+		addr := f.serve(t)
+		body := validMessage + "\n\n" + `{"channel":"archive"}` + "\r\n" + "  \t\n" + validMessage + "\r\n" + "{" + "\n" +
+			`{"channel":"archive","body":"` + strings.Repeat("x", 100<<10) + `"}` + "\n" + `{"channel":"archive","body":"full"}` + "\n" + validMessage
+		resp := sendBatch(t, addr, strings.NewReader(body), "Idempotency-Key", "b")
 		if resp.StatusCode != 200 || resp.Header.Get("Content-Type") != mediaTypeNDJSON {
 			t.Fatalf("got %d %v", resp.StatusCode, resp.Header)
 		}
 		var got strings.Builder
-		for _, l := range batchLines(t, resp.Body) {
+		for _, l := range readBatchResults(t, resp.Body) {
 			fmt.Fprintf(&got, "%d:%s", l.Index, l.Status)
 			if l.Error != nil {
 				fmt.Fprintf(&got, "%s,%d", l.Error.Code, l.Error.Status)
@@ -97,36 +97,36 @@ func TestBatch(t *testing.T) {
 		if got.String() != want {
 			t.Errorf("got  %s\nwant %s", got.String(), want)
 		}
-		if n := len(w.log.all()); n != 3 {
-			t.Errorf("%d messages in the log, want 3", n)
+		if n := len(f.wal.allRecords()); n != 3 {
+			t.Errorf("got %d messages in the WAL, want 3", n)
 		}
-		// The same batch again: every line has its first answer.
-		for _, l := range batchLines(t, batchRequest(t, addr, strings.NewReader(body), "Idempotency-Key", `"b"`).Body) {
+		// Retry the same batch: every line must get its original result.
+		for _, l := range readBatchResults(t, sendBatch(t, addr, strings.NewReader(body), "Idempotency-Key", `"b"`).Body) {
 			if (l.Error == nil) != l.Replayed {
-				t.Errorf("repeated: got %+v", l)
+				t.Errorf("retried batch: got %+v, want accepted lines to be replayed", l)
 			}
 		}
-		if n := len(w.log.all()); n != 3 {
-			t.Errorf("%d messages in the log after the repetition, want 3", n)
+		if n := len(f.wal.allRecords()); n != 3 {
+			t.Errorf("got %d messages in the WAL after the retry, want 3", n)
 		}
-		if lines := batchLines(t, batchRequest(t, addr, strings.NewReader("\n")).Body); len(lines) != 0 {
+		if lines := readBatchResults(t, sendBatch(t, addr, strings.NewReader("\n")).Body); len(lines) != 0 {
 			t.Errorf("an empty batch: got %v", lines)
 		}
-		eventually(t, "no bytes are counted as held", func() bool { return w.intake.bodies.InUse() == 0 })
+		eventually(t, "all reserved memory is released", func() bool { return f.intake.bodies.InUse() == 0 })
 	})
 }
 
-func TestBatchLinesAreAsDocumented(t *testing.T) {
+func TestBatchResultsMatchOpenAPI(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		schema := openapi3.NewSchemaRef("", document(t).Components.Schemas["BatchLine"].Value)
-		w := newWorld(t)
-		w.log.alone = true
-		addr := w.serve(t)
-		r := bufio.NewScanner(batchRequest(t, addr, strings.NewReader(hello+"\n{\n"+hello+"x"), "Idempotency-Key", "k").Body)
+		schema := openapi3.NewSchemaRef("", openAPIDoc(t).Components.Schemas["BatchLine"].Value)
+		f := newFixture(t)
+		f.wal.unreplicated = true
+		addr := f.serve(t)
+		r := bufio.NewScanner(sendBatch(t, addr, strings.NewReader(validMessage+"\n{\n"+validMessage+"x"), "Idempotency-Key", "k").Body)
 		n := 0
 		for ; r.Scan(); n++ {
-			if alone := strings.Contains(r.Text(), `"replicas":1`); alone != (n == 0) {
-				t.Errorf("line %s says of a second copy that there is none: %v", r.Text(), alone)
+			if unreplicated := strings.Contains(r.Text(), `"replicas":1`); unreplicated != (n == 0) {
+				t.Errorf("line %s: reports a single replica: %v, want that only for the accepted line", r.Text(), unreplicated)
 			}
 			var v any
 			if err := json.Unmarshal(r.Bytes(), &v); err != nil {
@@ -142,40 +142,40 @@ func TestBatchLinesAreAsDocumented(t *testing.T) {
 	})
 }
 
-func TestBatchRefusedAsAWhole(t *testing.T) {
+func TestBatchWithInvalidHeadersIsRejected(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w := newWorld(t)
+		f := newFixture(t)
 		for name, header := range map[string][]string{
 			"unauthenticated":        {"Authorization", "Bearer x"},
 			"unsupported_media_type": {"Content-Type", mediaTypeJSON},
 			"not_acceptable":         {"Content-Type", mediaTypeNDJSON, "Accept", "application/json"},
 			"malformed":              {"Content-Type", mediaTypeNDJSON, "Idempotency-Key", `"`},
 		} {
-			rec := w.do("POST", "/v1/messages/batch", hello, header...)
+			rec := f.do("POST", "/v1/messages/batch", validMessage, header...)
 			checkProblem(t, rec, name)
 		}
 	})
 }
 
-// A client that sends a line only after it has the answer to the one before is
-// answered at once, and the connection can be used again.
-func TestBatchInLockstep(t *testing.T) {
+// A client that waits for each line's result before it sends the next line gets every result
+// promptly, and the response ends cleanly.
+func TestBatchServesClientInLockstep(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w := newWorld(t)
-		addr := w.serve(t)
-		out, in := io.Pipe()
-		answers := make(chan *http.Response, 1)
-		go func() { answers <- batchRequest(t, addr, out) }()
-		fmt.Fprintln(in, hello)
-		resp := <-answers
+		f := newFixture(t)
+		addr := f.serve(t)
+		bodyReader, bodyWriter := io.Pipe()
+		responses := make(chan *http.Response, 1)
+		go func() { responses <- sendBatch(t, addr, bodyReader) }()
+		fmt.Fprintln(bodyWriter, validMessage)
+		resp := <-responses
 		r := bufio.NewScanner(resp.Body)
 		for i := range 20 {
 			if !r.Scan() || !strings.HasPrefix(r.Text(), fmt.Sprintf(`{"index":%d,"id":"`, i)) {
 				t.Fatalf("line %d: got %q, %v", i, r.Text(), r.Err())
 			}
-			fmt.Fprintln(in, hello)
+			fmt.Fprintln(bodyWriter, validMessage)
 		}
-		in.Close()
+		bodyWriter.Close()
 		for r.Scan() {
 		}
 		if err := r.Err(); err != nil {
@@ -184,51 +184,50 @@ func TestBatchInLockstep(t *testing.T) {
 	})
 }
 
-func TestBatchKeepsTheConnection(t *testing.T) {
+func TestBatchKeepsConnectionAlive(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w := newWorld(t)
-		conn := dial(t, w.serve(t))
+		f := newFixture(t)
+		conn := dial(t, f.serve(t))
 		r := bufio.NewReader(conn)
 		for range 3 {
 			fmt.Fprintf(conn, "POST /v1/messages/batch HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: %s\r\nContent-Length: %d\r\n\r\n%s",
-				goodKey, mediaTypeNDJSON, len(hello), hello)
+				goodKey, mediaTypeNDJSON, len(validMessage), validMessage)
 			resp, err := http.ReadResponse(r, nil)
 			if err != nil {
 				t.Fatal(err)
 			}
-			if lines := batchLines(t, resp.Body); len(lines) != 1 {
+			if lines := readBatchResults(t, resp.Body); len(lines) != 1 {
 				t.Errorf("got %v", lines)
 			}
 		}
 	})
 }
 
-// What curl does with a large upload: it waits for the server's word before it
-// sends the body.
-func TestBatchExpectContinue(t *testing.T) {
+// For a large upload, curl waits for 100 Continue before it sends the body.
+func TestBatchSendsContinueWhenExpected(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w := newWorld(t)
-		conn := dial(t, w.serve(t))
+		f := newFixture(t)
+		conn := dial(t, f.serve(t))
 		fmt.Fprintf(conn, "POST /v1/messages/batch HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: %s\r\nContent-Length: %d\r\nExpect: 100-continue\r\n\r\n",
-			goodKey, mediaTypeNDJSON, len(hello))
+			goodKey, mediaTypeNDJSON, len(validMessage))
 		r := bufio.NewReader(conn)
 		if line, err := r.ReadString('\n'); err != nil || line != "HTTP/1.1 100 Continue\r\n" {
 			t.Fatalf("got %q, %v", line, err)
 		}
 		_, _ = r.ReadString('\n')
-		_, _ = io.WriteString(conn, hello)
+		_, _ = io.WriteString(conn, validMessage)
 		resp, err := http.ReadResponse(r, nil)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if lines := batchLines(t, resp.Body); len(lines) != 1 || lines[0].Status != "accepted" {
+		if lines := readBatchResults(t, resp.Body); len(lines) != 1 || lines[0].Status != "accepted" {
 			t.Errorf("got %+v", lines)
 		}
 	})
 }
 
-// openBatch starts a batch over a raw connection and returns it with the reader
-// of the answer.
+// openBatch starts a chunked batch request on a raw connection. It returns the connection and a
+// reader for the response.
 func openBatch(t *testing.T, addr string, header ...string) (net.Conn, *bufio.Reader) {
 	t.Helper()
 	conn := dial(t, addr)
@@ -241,29 +240,30 @@ func sendChunk(w io.Writer, s string) error {
 	return err
 }
 
-func TestBatchDrains(t *testing.T) {
+func TestBatchEndsAfterDrainGracePeriod(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w := newWorld(t)
+		f := newFixture(t)
 		entered, release := make(chan struct{}), make(chan struct{})
 		var once sync.Once
-		w.log.before = func([]*message.Message) { once.Do(func() { close(entered); <-release }) }
-		conn, r := openBatch(t, w.serve(t))
-		_ = sendChunk(conn, hello+"\n")
+		f.wal.beforeAppend = func([]*message.Message) { once.Do(func() { close(entered); <-release }) }
+		conn, r := openBatch(t, f.serve(t))
+		_ = sendChunk(conn, validMessage+"\n")
 		<-entered
-		w.Drain(time.Hour)
-		_ = sendChunk(conn, hello+"\n")
+		f.Drain(time.Hour)
+		_ = sendChunk(conn, validMessage+"\n")
 		close(release)
 		resp, err := http.ReadResponse(r, nil)
 		if err != nil {
 			t.Fatal(err)
 		}
-		body, begin := bufio.NewReader(resp.Body), ""
+		body, firstLines := bufio.NewReader(resp.Body), ""
 		for range 2 {
 			line, _ := body.ReadString('\n')
-			begin += line
+			firstLines += line
 		}
-		w.Drain(0)
-		lines := batchLines(t, io.MultiReader(strings.NewReader(begin), body)) // ends though the stream does not
+		f.Drain(0)
+		// The response ends although the request body has not.
+		lines := readBatchResults(t, io.MultiReader(strings.NewReader(firstLines), body))
 		if len(lines) != 3 || lines[0].Status != "accepted" || lines[1].Error.Code != "draining" || lines[2].Error.Code != "draining" {
 			t.Errorf("got %+v", lines)
 		}
@@ -273,92 +273,92 @@ func TestBatchDrains(t *testing.T) {
 	})
 }
 
-// TestBatchDrainsLineByLine: what the client had sent when the appliance drained, and what it
-// sends then, is answered line by line, under pressure, too.
-func TestBatchDrainsLineByLine(t *testing.T) {
+// Lines that were sent before or after draining began each get their own result, even under
+// pressure.
+func TestBatchRejectsEachLineWhileDraining(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		const before, after = 3000, 20 // more than are queued
+		const before, after = 3000, 20 // more lines than the queue holds
 		var pressure atomic.Int32
-		w := newWorld(t, func(c *Config) { c.Pressure = func() Pressure { return Pressure(pressure.Load()) } })
+		f := newFixture(t, func(c *Config) { c.Pressure = func() Pressure { return Pressure(pressure.Load()) } })
 		entered, release := make(chan struct{}), make(chan struct{})
 		var once sync.Once
-		w.log.before = func([]*message.Message) { once.Do(func() { close(entered); <-release }) }
-		conn, r := openBatch(t, w.serve(t))
-		_ = sendChunk(conn, hello+"\n")
+		f.wal.beforeAppend = func([]*message.Message) { once.Do(func() { close(entered); <-release }) }
+		conn, r := openBatch(t, f.serve(t))
+		_ = sendChunk(conn, validMessage+"\n")
 		<-entered
-		w.Drain(time.Hour)
+		f.Drain(time.Hour)
 		pressure.Store(int32(PressureStorage))
-		_ = sendChunk(conn, strings.Repeat(hello+"\n", before))
+		_ = sendChunk(conn, strings.Repeat(validMessage+"\n", before))
 		close(release)
 		for range after {
-			_ = sendChunk(conn, hello+"\n")
+			_ = sendChunk(conn, validMessage+"\n")
 		}
 		_, _ = io.WriteString(conn, "0\r\n\r\n")
 		resp, err := http.ReadResponse(r, nil)
 		if err != nil {
 			t.Fatal(err)
 		}
-		lines := batchLines(t, resp.Body)
+		lines := readBatchResults(t, resp.Body)
 		if len(lines) != 1+before+after || lines[0].Status != "accepted" {
-			t.Fatalf("%d answers, the first is %+v", len(lines), lines[0])
+			t.Fatalf("got %d results, the first is %+v", len(lines), lines[0])
 		}
 		for i, l := range lines[1:] {
 			if l.Index != int64(i+1) || l.Error.Code != "draining" {
-				t.Fatalf("answer %d is %+v", i+1, l)
+				t.Fatalf("result %d: got %+v, want draining", i+1, l)
 			}
 		}
 	})
 }
 
-// TestBatchWithoutEndDrains: the answer ends for a client that goes on sending, too, and with it
-// the stop.
-func TestBatchWithoutEndDrains(t *testing.T) {
+// If a client keeps sending during a drain, the response still ends after the grace period, so that
+// shutdown can finish.
+func TestEndlessBatchDoesNotBlockShutdown(t *testing.T) {
 	onNetHTTP(t, func(t *testing.T) {
-		w := newWorld(t)
-		server, connect := w.begin(t)
+		f := newFixture(t)
+		server, connect := f.startServer(t)
 		conn := connect()
 		fmt.Fprintf(conn, "POST /v1/messages/batch HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: %s\r\nTransfer-Encoding: chunked\r\n\r\n", goodKey, mediaTypeNDJSON)
 		var sender sync.WaitGroup
 		sender.Go(func() {
-			for sendChunk(conn, hello+"\n") == nil {
+			for sendChunk(conn, validMessage+"\n") == nil {
 				time.Sleep(time.Millisecond)
 			}
 		})
 		defer sender.Wait()
 		defer conn.Close()
-		eventually(t, "messages are taken", func() bool { return len(w.log.all()) > 100 })
+		eventually(t, "messages are accepted", func() bool { return len(f.wal.allRecords()) > 100 })
 		const grace = 300 * time.Millisecond
 		start := time.Now()
-		w.Drain(grace)
+		f.Drain(grace)
 		stopped := make(chan error, 1)
 		go func() { stopped <- server.Shutdown(t.Context()) }()
 		resp, err := http.ReadResponse(bufio.NewReader(conn), nil)
 		if err != nil {
 			t.Fatal(err)
 		}
-		lines := batchLines(t, resp.Body)
+		lines := readBatchResults(t, resp.Body)
 		checkElapsed(t, start, grace)
 		if last := lines[len(lines)-1]; last.Index != int64(len(lines)-1) || last.Error.Code != "draining" {
-			t.Errorf("the last of %d answers is %+v", len(lines), last)
+			t.Errorf("last of %d results: got %+v, want draining", len(lines), last)
 		}
-		conn.Close() // else what it sends is read for some seconds, as after every last answer
+		conn.Close() // otherwise the server keeps reading for a few seconds, as after any final response
 		if err := <-stopped; err != nil {
 			t.Error(err)
 		}
 	})
 }
 
-func TestBatchTimesOut(t *testing.T) {
+func TestBatchTimesOutOnIncompleteLine(t *testing.T) {
 	onNetHTTP(t, func(t *testing.T) {
-		w := newWorld(t)
+		f := newFixture(t)
 		start := time.Now()
-		conn, r := openBatch(t, w.serve(t))
-		_ = sendChunk(conn, hello+"\n"+hello)
+		conn, r := openBatch(t, f.serve(t))
+		_ = sendChunk(conn, validMessage+"\n"+validMessage)
 		resp, err := http.ReadResponse(r, nil)
 		if err != nil {
 			t.Fatal(err)
 		}
-		lines := batchLines(t, resp.Body)
+		lines := readBatchResults(t, resp.Body)
 		checkElapsed(t, start, batchIOTimeout)
 		if len(lines) != 2 || lines[0].Status != "accepted" || lines[1].Error.Code != "request_timeout" {
 			t.Errorf("got %+v", lines)
@@ -366,37 +366,38 @@ func TestBatchTimesOut(t *testing.T) {
 		if _, err := r.ReadByte(); err != io.EOF {
 			t.Errorf("the connection is not closed: %v", err)
 		}
-		if n := len(w.log.all()); n != 1 {
-			t.Errorf("%d messages in the log: the line that was cut off was taken", n)
+		if n := len(f.wal.allRecords()); n != 1 {
+			t.Errorf("got %d messages in the WAL, want 1: the incomplete line was accepted", n)
 		}
 	})
 }
 
-func TestBatchClientDies(t *testing.T) {
+func TestBatchDropsIncompleteLineOnDisconnect(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w := newWorld(t)
-		conn, _ := openBatch(t, w.serve(t))
-		_ = sendChunk(conn, hello+"\n"+hello)
-		eventually(t, "the first line is in the log", func() bool { return len(w.log.all()) == 1 })
+		f := newFixture(t)
+		conn, _ := openBatch(t, f.serve(t))
+		_ = sendChunk(conn, validMessage+"\n"+validMessage)
+		eventually(t, "the first line is in the WAL", func() bool { return len(f.wal.allRecords()) == 1 })
 		conn.Close()
 		eventually(t, "the request has ended", func() bool {
-			return w.intake.bodies.InUse() == 0 && strings.Contains(w.logged.String(), `"msg":"request"`)
+			return f.intake.bodies.InUse() == 0 && strings.Contains(f.logOutput.String(), `"msg":"request"`)
 		})
-		if n := len(w.log.all()); n != 1 {
-			t.Errorf("%d messages in the log: the line that was cut off was taken", n)
+		if n := len(f.wal.allRecords()); n != 1 {
+			t.Errorf("got %d messages in the WAL, want 1: the incomplete line was accepted", n)
 		}
-		if strings.Contains(w.logged.String(), "ERROR") {
-			t.Errorf("a client that leaves is no error of ours:\n%s", w.logged.String())
+		if strings.Contains(f.logOutput.String(), "ERROR") {
+			t.Errorf("a client disconnect was logged as an error:\n%s", f.logOutput.String())
 		}
 	})
 }
 
-// A client that never reads is not read from any further, and is cut off.
-func TestBatchClientNeverReads(t *testing.T) {
+// A client that never reads the response is disconnected when the write times out.
+func TestBatchDisconnectsClientThatNeverReads(t *testing.T) {
 	onNetHTTP(t, func(t *testing.T) {
-		w := newWorld(t)
-		conn, _ := openBatch(t, w.serve(t), "Prefer: respond-async\r\n") // else its answers fill the room on disk first
-		lines := strings.Repeat("{\n", 1000)                             // short questions, long answers
+		f := newFixture(t)
+		// Without respond-async, the results would first fill the disk spill.
+		conn, _ := openBatch(t, f.serve(t), "Prefer: respond-async\r\n")
+		lines := strings.Repeat("{\n", 1000) // short lines with long results
 		var sent int
 		// The responses to these lines fill the connection's buffer. More lines follow within ioTimeout, so only the
 		// blocked write can end the request.
@@ -405,23 +406,22 @@ func TestBatchClientNeverReads(t *testing.T) {
 			sent += 1000
 		}
 		for start := time.Now(); time.Since(start) < batchIOTimeout; sent++ {
-			if strings.Contains(w.logged.String(), `"msg":"request"`) {
+			if strings.Contains(f.logOutput.String(), `"msg":"request"`) {
 				t.Fatalf("the request has ended after %v, want %v", time.Since(start), batchIOTimeout)
 			}
 			_ = sendChunk(conn, "{\n")
 			time.Sleep(time.Second)
 		}
-		if _, refused, _ := w.IngestTotals(); refused["malformed"] > uint64(sent) || refused["malformed"] == 0 {
-			t.Errorf("sent %d lines, %d were looked at", sent, refused["malformed"])
+		if _, rejected, _ := f.IngestTotals(); rejected["malformed"] > uint64(sent) || rejected["malformed"] == 0 {
+			t.Errorf("sent %d lines, but %d were rejected as malformed", sent, rejected["malformed"])
 		}
 		eventually(t, "the request has ended", func() bool {
-			return w.intake.bodies.InUse() == 0 && strings.Contains(w.logged.String(), `"msg":"request"`)
+			return f.intake.bodies.InUse() == 0 && strings.Contains(f.logOutput.String(), `"msg":"request"`)
 		})
 	})
 }
 
-// panickingBody fails in the goroutine that reads a batch, where net/http would
-// not catch it.
+// panickingBody panics in a batch's read goroutine, where net/http cannot recover the panic.
 type panickingBody struct{ io.ReadCloser }
 
 func (b panickingBody) Read(p []byte) (int, error) {
@@ -432,38 +432,38 @@ func (b panickingBody) Read(p []byte) (int, error) {
 	return n, err
 }
 
-func TestBatchReaderPanics(t *testing.T) {
+func TestBatchRecoversFromReaderPanic(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w := newWorld(t)
-		w.wrap = func(h http.Handler) http.Handler {
+		f := newFixture(t)
+		f.middleware = func(h http.Handler) http.Handler {
 			return http.HandlerFunc(func(rw http.ResponseWriter, r *http.Request) {
 				r.Body = panickingBody{r.Body}
 				h.ServeHTTP(rw, r)
 			})
 		}
-		conn, r := openBatch(t, w.serve(t))
-		_ = sendChunk(conn, hello+"\n")
+		conn, r := openBatch(t, f.serve(t))
+		_ = sendChunk(conn, validMessage+"\n")
 		resp, err := http.ReadResponse(r, nil)
 		if err != nil {
 			t.Fatal(err)
 		}
 		_ = sendChunk(conn, "now")
-		lines := batchLines(t, resp.Body)
+		lines := readBatchResults(t, resp.Body)
 		if len(lines) != 2 || lines[0].Status != "accepted" || lines[1].Error.Code != "unavailable" {
 			t.Errorf("got %+v", lines)
 		}
-		if !strings.Contains(w.logged.String(), "boom") {
-			t.Error("the panic is not in the log")
+		if !strings.Contains(f.logOutput.String(), "boom") {
+			t.Error("the panic was not logged")
 		}
 	})
 }
 
-func TestBatchLogPanics(t *testing.T) {
+func TestBatchRecoversFromWALPanic(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w := newWorld(t)
-		w.log.before = func([]*message.Message) { panic("boom") }
-		conn, r := openBatch(t, w.serve(t))
-		_ = sendChunk(conn, hello+"\n"+hello) // and goes on sending
+		f := newFixture(t)
+		f.wal.beforeAppend = func([]*message.Message) { panic("boom") }
+		conn, r := openBatch(t, f.serve(t))
+		_ = sendChunk(conn, validMessage+"\n"+validMessage) // the request body stays open
 		resp, err := http.ReadResponse(r, nil)
 		if err != nil {
 			t.Fatal(err)
@@ -474,48 +474,50 @@ func TestBatchLogPanics(t *testing.T) {
 	})
 }
 
-// Memory for a batch does not grow with its length: the live heap while the last
-// lines of a long batch are on their way is that of a short one.
+// The memory use of a batch does not grow with its length. The live heap in the middle and at the
+// end of a long batch is about the same as for a short batch.
 func TestProperty19_BatchMemoryIsConstant(t *testing.T) {
 	onNetHTTP(t, func(t *testing.T) {
-		heapAt := func(lines, size int) uint64 {
-			var seen, high atomic.Int64
-			w := newWorld(t, func(c *Config) { c.WAL = countingLog{&seen}; c.Logger = slog.New(slog.DiscardHandler) })
-			addr := w.serve(t)
+		peakLiveHeap := func(lines, size int) uint64 {
+			var appended, peak atomic.Int64
+			f := newFixture(t, func(c *Config) { c.WAL = countingWAL{&appended}; c.Logger = slog.New(slog.DiscardHandler) })
+			addr := f.serve(t)
 			line := `{"channel":"archive","body":"` + strings.Repeat("x", size) + `"}` + "\n"
-			out, in := io.Pipe()
+			bodyReader, bodyWriter := io.Pipe()
 			measured := make(chan struct{})
 			go func() {
 				defer close(measured)
-				const atOnce = 100
-				for i := atOnce; i <= lines; i += atOnce {
-					if _, err := io.WriteString(in, strings.Repeat(line, atOnce)); err != nil {
+				const linesPerWrite = 100
+				for i := linesPerWrite; i <= lines; i += linesPerWrite {
+					if _, err := io.WriteString(bodyWriter, strings.Repeat(line, linesPerWrite)); err != nil {
 						return
 					}
-					if i == lines/2 || i == lines { // in the middle, and at the end
+					if i == lines/2 || i == lines { // measure halfway and at the end
 						synctest.Wait() // garbage that the server makes during a collection would count as live
 						runtime.GC()
 						var m runtime.MemStats
 						runtime.ReadMemStats(&m)
-						high.Store(max(high.Load(), int64(m.HeapAlloc)))
+						peak.Store(max(peak.Load(), int64(m.HeapAlloc)))
 					}
 				}
-				in.Close()
+				bodyWriter.Close()
 			}()
-			resp := batchRequest(t, addr, out)
+			resp := sendBatch(t, addr, bodyReader)
 			n := 0
 			for r := bufio.NewScanner(resp.Body); r.Scan(); n++ {
 			}
 			<-measured
-			if n != lines || seen.Load() != int64(lines) {
-				t.Fatalf("%d lines: %d answers, %d messages", lines, n, seen.Load())
+			if n != lines || appended.Load() != int64(lines) {
+				t.Fatalf("sent %d lines, got %d results and %d messages", lines, n, appended.Load())
 			}
-			return uint64(high.Load())
+			return uint64(peak.Load())
 		}
-		heapAt(1000, 100)          // pools and buffers
-		const allowance = 12 << 20 // two queues' worth, and what the rest of the process does; the batches have 24 MB and more
+		peakLiveHeap(1000, 100) // warms up pools and buffers
+		// The allowance covers two full queues plus unrelated allocations. The long batches are 24
+		// MB or more.
+		const allowance = 12 << 20
 		for size, lines := range map[int]int{30: 400_000, 2000: 20_000} {
-			short, long := heapAt(1000, size), heapAt(lines, size)
+			short, long := peakLiveHeap(1000, size), peakLiveHeap(lines, size)
 			t.Logf("bodies of %d bytes: %d KiB live in a batch of 1,000, %d KiB in a long one", size, short>>10, long>>10)
 			if long > short+allowance {
 				t.Errorf("bodies of %d bytes: %d bytes live in a long batch, %d in a short one", size, long, short)
@@ -524,26 +526,26 @@ func TestProperty19_BatchMemoryIsConstant(t *testing.T) {
 	})
 }
 
-// countingLog takes everything and keeps nothing.
-type countingLog struct{ n *atomic.Int64 }
+// countingWAL is a WAL that accepts and counts every message but stores nothing.
+type countingWAL struct{ count *atomic.Int64 }
 
-func (l countingLog) Append(context.Context, *message.Message) (message.Receipt, error) {
-	n := l.n.Add(1)
+func (l countingWAL) Append(context.Context, *message.Message) (message.Receipt, error) {
+	n := l.count.Add(1)
 	return message.Receipt{ID: message.NewID(uint64(time.Now().UnixMilli()), uint16(n), 7, message.Normal, uint64(n))}, nil
 }
 
-func (l countingLog) Submit(m *message.Message, done func(message.Receipt)) {
+func (l countingWAL) Submit(m *message.Message, done func(message.Receipt)) {
 	receipt, _ := l.Append(context.Background(), m)
 	done(receipt)
 }
 
-func (countingLog) LookupIdempotencyKey(message.IdempotencyKey) (message.Receipt, bool) {
+func (countingWAL) LookupIdempotencyKey(message.IdempotencyKey) (message.Receipt, bool) {
 	return message.Receipt{}, false
 }
 
-func (l countingLog) AppendBatch(ctx context.Context, ms []*message.Message, out []message.Receipt) error {
-	for i, m := range ms {
-		out[i], _ = l.Append(ctx, m)
+func (l countingWAL) AppendBatch(ctx context.Context, messages []*message.Message, bodyReader []message.Receipt) error {
+	for i, m := range messages {
+		bodyReader[i], _ = l.Append(ctx, m)
 	}
 	return nil
 }

@@ -21,36 +21,38 @@ import (
 	"github.com/go-json-experiment/json"
 )
 
-// discard is a ResponseWriter that costs nothing, used for every request.
-type discard struct {
+// discardWriter is an http.ResponseWriter that discards the body, so that it adds no cost to a
+// benchmark.
+type discardWriter struct {
 	header http.Header
 	status int
 }
 
-func (d *discard) Header() http.Header         { return d.header }
-func (d *discard) Write(p []byte) (int, error) { return len(p), nil }
-func (d *discard) WriteHeader(status int)      { d.status = status }
+func (d *discardWriter) Header() http.Header         { return d.header }
+func (d *discardWriter) Write(p []byte) (int, error) { return len(p), nil }
+func (d *discardWriter) WriteHeader(status int)      { d.status = status }
 
-type instantLog struct{ WAL }
+// instantWAL is a WAL that returns a receipt immediately and stores nothing.
+type instantWAL struct{ WAL }
 
-func (instantLog) Append(_ context.Context, m *message.Message) (message.Receipt, error) {
+func (instantWAL) Append(_ context.Context, m *message.Message) (message.Receipt, error) {
 	return message.Receipt{ID: message.NewID(uint64(time.Now().UnixMilli()), 1, 7, m.Priority, rand.Uint64())}, nil
 }
 
-func (l instantLog) Submit(m *message.Message, done func(message.Receipt)) {
+func (l instantWAL) Submit(m *message.Message, done func(message.Receipt)) {
 	receipt, _ := l.Append(context.Background(), m)
 	done(receipt)
 }
 
-func (l instantLog) AppendBatch(ctx context.Context, ms []*message.Message, out []message.Receipt) error {
-	for i, m := range ms {
-		out[i], _ = l.Append(ctx, m)
+func (l instantWAL) AppendBatch(ctx context.Context, messages []*message.Message, receipts []message.Receipt) error {
+	for i, m := range messages {
+		receipts[i], _ = l.Append(ctx, m)
 	}
 	return nil
 }
 
 func benchConfig() Config {
-	c := testConfig(instantLog{})
+	c := testConfig(instantWAL{})
 	c.MaxBufferedBytes = 512 << 18
 	return c
 }
@@ -58,8 +60,8 @@ func benchConfig() Config {
 const benchBody = `{"channel":"archive","to":"+4915112345678","priority":"normal","client_ref":"order-4711","metadata":{"campaign":"autumn","tenant":"north"},` +
 	`"body":"Dear customer, your parcel has left our house and will be with you tomorrow between 9 and 12. You can follow it on our page, change the place where it is left, or choose another day. We thank you for your order and wish you much joy with it. If anything is not as it should be, simply answer our letter; somebody reads it."}`
 
-// BenchmarkSubmit holds the handler of a submission against a bare one that
-// decodes the same JSON with the same library, issues an id and answers.
+// BenchmarkSubmit compares the submission handler with a baseline handler that only decodes the
+// same JSON with the same library, generates an ID and responds.
 func BenchmarkSubmit(b *testing.B) {
 	api, err := New(benchConfig())
 	if err != nil {
@@ -78,7 +80,7 @@ func BenchmarkSubmit(b *testing.B) {
 			r = r.WithContext(b.Context())
 			for b.Loop() {
 				reader.Reset(benchBody)
-				w := discard{header: make(http.Header)}
+				w := discardWriter{header: make(http.Header)}
 				h.handler.ServeHTTP(&w, r)
 				if w.status != http.StatusAccepted {
 					b.Fatalf("got %d", w.status)
@@ -88,9 +90,9 @@ func BenchmarkSubmit(b *testing.B) {
 	}
 }
 
-// BenchmarkServe does the same over loopback connections, with all that lies
-// between the wire and the handler: the bare handler on a plain server, ours
-// behind its guard.
+// BenchmarkServe makes the same comparison as BenchmarkSubmit over loopback connections, so that it
+// includes the HTTP server. The baseline handler runs on a plain http.Server, and the API on
+// wire.Server.
 func BenchmarkServe(b *testing.B) {
 	for _, name := range []string{"bare", "forebay"} {
 		for _, connections := range []int{32, 1000} {
@@ -102,42 +104,42 @@ func BenchmarkServe(b *testing.B) {
 }
 
 func benchmarkServe(b *testing.B, bare bool, connections int) {
-	inner, err := net.Listen("tcp", "127.0.0.1:0")
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		b.Fatal(err)
 	}
 	bareServer := &http.Server{Handler: http.HandlerFunc(bareHandler)}
-	serve, stop := func() error { return bareServer.Serve(inner) }, bareServer.Close
+	serve, stop := func() error { return bareServer.Serve(listener) }, bareServer.Close
 	if !bare {
 		api, err := New(benchConfig())
 		if err != nil {
 			b.Fatal(err)
 		}
 		server := api.Server()
-		serve, stop = func() error { return server.Serve(inner) }, server.Close
+		serve, stop = func() error { return server.Serve(listener) }, server.Close
 	}
 	var served sync.WaitGroup
 	served.Go(func() { _ = serve() })
 	defer served.Wait()
 	defer stop()
-	req := []byte(post(benchBody))
-	var left atomic.Int64
-	left.Store(int64(b.N))
+	req := []byte(rawPost(benchBody))
+	var remaining atomic.Int64
+	remaining.Store(int64(b.N))
 	b.ReportAllocs()
 	b.ResetTimer()
 	var clients sync.WaitGroup
 	for range connections {
-		conn, err := net.Dial("tcp", inner.Addr().String())
+		conn, err := net.Dial("tcp", listener.Addr().String())
 		if err != nil {
 			b.Fatal(err)
 		}
 		clients.Go(func() {
 			defer conn.Close()
-			answer := make([]byte, 4096)
-			for left.Add(-1) >= 0 {
+			response := make([]byte, 4096)
+			for remaining.Add(-1) >= 0 {
 				_, _ = conn.Write(req)
-				if n, err := conn.Read(answer); err != nil || !bytes.HasPrefix(answer[:n], []byte("HTTP/1.1 202")) {
-					b.Errorf("got %q, %v", answer[:n], err)
+				if n, err := conn.Read(response); err != nil || !bytes.HasPrefix(response[:n], []byte("HTTP/1.1 202")) {
+					b.Errorf("got %q, %v", response[:n], err)
 					return
 				}
 			}

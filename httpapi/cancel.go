@@ -12,23 +12,27 @@ func (a *API) cancelMessage(req *apiRequest) error {
 	return req.respondWithMessage(a.cfg.Messages.Cancel)
 }
 
-// CancelResponse is the answer to POST /v1/messages/cancel. It has the canceled messages, newest first.
+// CancelResponse is the response to POST /v1/messages/cancel. Data lists the canceled messages,
+// newest first.
 type CancelResponse struct {
 	Canceled int           `json:"canceled"`
 	Data     []MessageView `json:"data"`
-	// HasMore says that there may be others that can be canceled: the client is to ask again.
+	// HasMore means that more messages may be cancelable, so the client should repeat the request.
 	HasMore bool `json:"has_more"`
-	// Incomplete says that a node or the database did not answer, so there may be others.
+	// Incomplete means that a node or the database was unavailable, so some matching messages may
+	// not have been canceled.
 	Incomplete bool `json:"incomplete,omitzero"`
 }
 
+// Limits for one request that cancels messages by client_ref.
 const (
-	maxCancelByRef       = 1000 // messages with the same client_ref that one request cancels
-	maxFinalCheckedByRef = 100  // final messages with this client_ref among which it looks for canceled ones
+	maxCancelByRef = 1000 // pending messages that are canceled
+	// Newest stored messages that are checked for an earlier cancellation.
+	maxFinalCheckedByRef = 100
 )
 
-// cancelByRef answers POST /v1/messages/cancel?client_ref=…. It cancels every message with this
-// reference that can still be canceled, and refuses the request only if there is none.
+// cancelByRef handles POST /v1/messages/cancel?client_ref=…. It cancels every message with that
+// client_ref that can still be canceled, and fails only if no message was canceled.
 func (a *API) cancelByRef(req *apiRequest) error {
 	rejection := message.ErrNotFound
 	for _, rawQuery := range queryInterpretations(req.r.URL.RawQuery) {
@@ -44,7 +48,7 @@ func (a *API) cancelByRef(req *apiRequest) error {
 		switch {
 		case err == nil:
 			return req.writeJSON(resp)
-		case found: // another reading would name other messages
+		case found: // the other interpretation of "+" would select different messages
 			return err
 		case errors.Is(rejection, message.ErrNotFound):
 			rejection = err
@@ -53,16 +57,23 @@ func (a *API) cancelByRef(req *apiRequest) error {
 	return rejection
 }
 
-// cancelAll cancels the messages with a reference that are not final yet. The logs know these. The
-// newest others, in the store, may have been canceled before. found says whether there are any
-// messages with the reference.
+// cancelAll cancels the pending messages with the given client_ref, which it finds in the WALs of
+// all nodes. It also checks the newest matching messages in the store, because these may have been
+// canceled earlier and then belong in the response. found reports whether any message has the
+// client_ref.
 func (a *API) cancelAll(req *apiRequest, ref string) (resp CancelResponse, found bool, err error) {
-	// The logs come first: a message that leaves its log in the meantime is in the store.
-	ids, lookupErr := a.cfg.Messages.FindPendingByClientRef(req.r.Context(), req.principal.Account, ref, maxCancelByRef)
-	// HasMore does not count the messages in the store: they are final, and a client that asks
-	// again while there are more would never be done.
+	// Search the WALs before the store, so that a message that moves from a WAL to the store
+	// between the two lookups is not missed.
+	ids, lookupErr := a.cfg.Messages.FindPendingByClientRef(
+		req.r.Context(), req.principal.Account, ref, maxCancelByRef)
+	// HasMore ignores the messages found in the store. They are final and match every time, so a
+	// client that repeats the request while HasMore is set would never finish.
 	resp = CancelResponse{Data: []MessageView{}, HasMore: len(ids) >= maxCancelByRef}
-	latestQuery := message.Query{Account: req.principal.Account, ClientRef: ref, Limit: maxFinalCheckedByRef}
+	latestQuery := message.Query{
+		Account:   req.principal.Account,
+		ClientRef: ref,
+		Limit:     maxFinalCheckedByRef,
+	}
 	page, err := a.cfg.Messages.List(req.r.Context(), latestQuery)
 	lookupErr = errors.Join(lookupErr, err)
 	for i := range page.Records {
@@ -84,7 +95,7 @@ func (a *API) cancelAll(req *apiRequest, ref string) (resp CancelResponse, found
 	switch {
 	case resp.Canceled > 0:
 		return resp, found, nil
-	case lookupErr != nil: // a node that does not answer may know a message
+	case lookupErr != nil: // an unreachable node may hold a matching message
 		return resp, found, fmt.Errorf("cancel messages: %w", lookupErr)
 	case !found:
 		return resp, found, message.ErrNotFound

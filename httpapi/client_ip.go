@@ -8,9 +8,9 @@ import (
 	"strings"
 )
 
-// clientIP returns the address that a request comes from. Each proxy adds the address that has
-// connected to it. So the list is read from its end, as long as a trusted proxy has written it:
-// anybody could have made up the rest.
+// clientIP returns the IP address of the client that sent r. Each proxy appends the address of its
+// peer to the forwarding header. The list is therefore read from right to left, and only while the
+// entry was written by a trusted proxy: the client could have forged the entries before that.
 func (l *Limits) clientIP(r *http.Request) (addr netip.Addr, ok bool) {
 	if addr, ok = parseIP(r.RemoteAddr); !ok {
 		return addr, false
@@ -20,7 +20,7 @@ func (l *Limits) clientIP(r *http.Request) (addr netip.Addr, ok bool) {
 			break
 		}
 		previousHop, ok := parseIP(text)
-		if !ok { // "unknown", or a name in place of the address
+		if !ok { // "unknown" or an obfuscated identifier
 			break
 		}
 		addr = previousHop
@@ -35,7 +35,8 @@ func (l *Limits) clientIPString(r *http.Request) string {
 	return r.RemoteAddr
 }
 
-// forwardedFor lists the addresses in X-Forwarded-For or, without it, in Forwarded (RFC 7239).
+// forwardedFor returns the addresses in the X-Forwarded-For header or, if that is absent, in the
+// Forwarded header (RFC 7239).
 func forwardedFor(h http.Header) (addrs []string) {
 	if lines := h["X-Forwarded-For"]; len(lines) > 0 {
 		return strings.Split(strings.Join(lines, ","), ",")
@@ -57,7 +58,7 @@ func forwardedFor(h http.Header) (addrs []string) {
 	return addrs
 }
 
-// parseIP reads an address, which may have a port and brackets.
+// parseIP parses an IP address that may have a port or be enclosed in brackets.
 func parseIP(text string) (netip.Addr, bool) {
 	text = strings.TrimSpace(text)
 	if host, _, err := net.SplitHostPort(text); err == nil {

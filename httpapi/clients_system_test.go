@@ -27,9 +27,9 @@ http {
 	server { listen STREAMED; location / { proxy_pass http://ADDR; proxy_request_buffering off; proxy_http_version 1.1; } }
 }`
 
-// behindNginx starts an nginx in front of addr, and returns the addresses of a server with
-// its defaults, and of one that passes requests on as they come.
-func behindNginx(t *testing.T, addr string) (buffered, streamed string) {
+// startNginx starts nginx as a reverse proxy for addr. It returns the addresses of two virtual
+// servers: one with the default request buffering, and one that streams requests.
+func startNginx(t *testing.T, addr string) (buffered, streamed string) {
 	t.Helper()
 	dir := t.TempDir()
 	var ports [2]string
@@ -46,8 +46,8 @@ func behindNginx(t *testing.T, addr string) (buffered, streamed string) {
 		t.Fatal(err)
 	}
 	cmd := exec.Command(testenv.RequireProgram(t, "nginx"), "-c", filepath.Join(dir, "conf"), "-e", filepath.Join(dir, "errors"))
-	var said bytes.Buffer
-	cmd.Stderr = &said
+	var stderr bytes.Buffer
+	cmd.Stderr = &stderr
 	if err := cmd.Start(); err != nil {
 		t.Fatalf("start nginx: %v", err)
 	}
@@ -56,7 +56,7 @@ func behindNginx(t *testing.T, addr string) (buffered, streamed string) {
 		_ = cmd.Wait()
 		if t.Failed() {
 			log, _ := os.ReadFile(filepath.Join(dir, "errors"))
-			t.Logf("nginx: %s%s", &said, log)
+			t.Logf("nginx: %s%s", &stderr, log)
 		}
 	})
 	eventually(t, "nginx listens", func() bool {
@@ -69,28 +69,28 @@ func behindNginx(t *testing.T, addr string) (buffered, streamed string) {
 	return ports[0], ports[1]
 }
 
-// TestBatchOfAnySize: clients and proxies that send all of a batch before they read get
-// every answer, however many lines there are.
-func TestBatchOfAnySize(t *testing.T) {
+// Clients and proxies that send a whole batch before they read get every result, however many lines
+// the batch has.
+func TestLargeBatchWorksWithRealClientsAndProxies(t *testing.T) {
 	t.Parallel()
 	testenv.RequireProgram(t, "curl")
 	if exec.Command(testenv.RequireProgram(t, "python3"), "-c", "import requests").Run() != nil {
 		t.Skip("python3-requests is not installed")
 	}
-	// Refused lines have long answers: more than the kernel takes for who does not read,
-	// while there is as much left to send.
+	// Rejected lines have long results. These overflow the socket buffers of a client that is not
+	// reading, while the client still has more to send than the buffers hold.
 	const lines = 80_000
 	line := `{"channel":"archive","body":"` + strings.Repeat("x", 100) + `","unknown":1}` + "\n"
-	var seen atomic.Int64
-	w := newWorld(t, func(c *Config) { c.WAL = countingLog{&seen}; c.Logger = slog.New(slog.DiscardHandler) })
-	w.intake.silenceThreshold = time.Hour // these clients never wait for answers before they have sent everything
-	addr := w.serve(t)
-	buffered, streamed := behindNginx(t, addr)
+	var appended atomic.Int64
+	f := newFixture(t, func(c *Config) { c.WAL = countingWAL{&appended}; c.Logger = slog.New(slog.DiscardHandler) })
+	f.intake.silenceThreshold = time.Hour // these clients send the whole batch before they read
+	addr := f.serve(t)
+	buffered, streamed := startNginx(t, addr)
 	file := filepath.Join(t.TempDir(), "batch")
-	if err := os.WriteFile(file, []byte(strings.Repeat(line, lines-1)+hello), 0o600); err != nil {
+	if err := os.WriteFile(file, []byte(strings.Repeat(line, lines-1)+validMessage), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	const requests = `
+	const pythonScript = `
 import requests, sys
 r = requests.post(sys.argv[1], data=open(sys.argv[2], "rb").read(), headers={"Authorization": "Bearer " + sys.argv[3], "Content-Type": "application/x-ndjson"}, timeout=120)
 r.raise_for_status()
@@ -99,9 +99,9 @@ sys.stdout.buffer.write(r.content)`
 		addr    string
 		command []string
 	}{
-		"requests":              {addr, []string{"python3", "-c", requests, "URL", file, goodKey}},
-		"requests behind nginx": {buffered, []string{"python3", "-c", requests, "URL", file, goodKey}},
-		"curl behind nginx, which does not buffer": {streamed, []string{"curl", "-sS", "--fail", "-T", file, "-X", "POST",
+		"requests":              {addr, []string{"python3", "-c", pythonScript, "URL", file, goodKey}},
+		"requests behind nginx": {buffered, []string{"python3", "-c", pythonScript, "URL", file, goodKey}},
+		"curl behind nginx without buffering": {streamed, []string{"curl", "-sS", "--fail", "-T", file, "-X", "POST",
 			"-H", "Authorization: Bearer " + goodKey, "-H", "Content-Type: application/x-ndjson", "URL"}},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -110,15 +110,15 @@ sys.stdout.buffer.write(r.content)`
 			for i := range test.command {
 				test.command[i] = strings.Replace(test.command[i], "URL", "http://"+test.addr+"/v1/messages/batch", 1)
 			}
-			var said bytes.Buffer
+			var stderr bytes.Buffer
 			cmd := exec.CommandContext(ctx, test.command[0], test.command[1:]...)
-			cmd.Stderr = &said
+			cmd.Stderr = &stderr
 			out, err := cmd.Output()
 			last := fmt.Sprintf(`{"index":%d,"id":`, lines-1)
 			if got := bytes.Count(out, []byte("\n")); err != nil || got != lines || !bytes.Contains(out, []byte(last)) {
-				t.Errorf("%d answers to %d lines, %v: %s", got, lines, err, &said)
+				t.Errorf("got %d results for %d lines, error %v: %s", got, lines, err, &stderr)
 			}
 		})
 	}
-	eventually(t, "no answers are held when all is done", func() bool { return w.intake.bodies.Spill.Size() == 0 })
+	eventually(t, "the disk spill is empty", func() bool { return f.intake.bodies.Spill.Size() == 0 })
 }

@@ -16,11 +16,12 @@ import (
 	"forebay/wal/message"
 )
 
+// Config holds the initial limits and the dependencies of an API.
 type Config struct {
 	Limits
 
-	NoEventLoop bool   // all requests go to net/http
-	SpillDir    string // for bodies that wait for memory, and answers that wait for their clients
+	NoEventLoop bool   // disables the fast path, so that net/http serves all requests
+	SpillDir    string // directory for request bodies and batch results that spill to disk
 
 	WAL       WAL
 	Messages  MessageService
@@ -30,137 +31,164 @@ type Config struct {
 	Hooks     HookHandler
 	Limiter   Limiter
 
-	// HasProvider reports whether the account has the sender that the message names, or any.
+	// HasProvider reports whether the account may use the provider that the message names or, if
+	// the message names none, whether the account has a provider for the channel.
 	HasProvider func(*message.Message) bool
-	// ResolveRecipient decides who gets a webhook: if its address is that of one of the account's endpoints,
-	// it gets the endpoint's id. An event gets the ids of the endpoints that it goes to. It returns
-	// the rule that the recipient breaks, if any.
+	// ResolveRecipient resolves the recipient of a webhook message in place. A URL that belongs to
+	// one of the account's endpoints is replaced with the endpoint's ID, and an event gets the IDs
+	// of the endpoints that will receive it. The result is the validation rule that the recipient
+	// violates, or "" if the recipient is valid.
 	ResolveRecipient func(*message.Message) (violation string)
-	// Readiness is for /readyz: whether messages are accepted, and the JSON to answer with.
+	// Readiness backs GET /readyz. It reports whether the node accepts messages, and returns the
+	// value to send as the JSON response body.
 	Readiness func() (accepting bool, readiness any)
-	// Pressure is called for each message, and must return at once.
+	// Pressure returns the current pressure level. It is called for every message and must not
+	// block.
 	Pressure func() Pressure
 
 	Registerer prometheus.Registerer
 	Logger     *slog.Logger
 }
 
-// Limits are the API's keys in the section http. Package config explains the tags.
+// Limits holds the API's reloadable settings. Fields with a YAML name are keys in the http section
+// of the configuration file. Package config documents the struct tags.
 type Limits struct {
-	wire.Limits // for connections and requests that begin from now on
-	// MaxBodyBytes is for a message, or for a line in a batch. A message above the range would not
-	// fit into a transaction of the log.
+	wire.Limits // changes apply to new connections and requests only
+	// MaxBodyBytes is the maximum size of one message: the request body, or one line of a batch. A
+	// message above the allowed range would not fit in a WAL transaction.
 	MaxBodyBytes message.Size `yaml:"max_body_bytes" default:"auto" range:"1KiB 960KiB" change:"live"`
-	// AccessLogSampleRate is the fraction of requests that are logged.
+	// AccessLogSampleRate is the fraction of requests, from 0 to 1, that are logged at info level.
 	AccessLogSampleRate float64 `yaml:"access_log" default:"0" range:"0 1" change:"live"`
 
-	ConnectionCapacity int                `yaml:"-"` // connections that files and memory allow; 0: any
-	MaxBufferedBytes   int64              `yaml:"-"` // bytes in memory; at least five times MaxBodyBytes
-	DefaultTTL         time.Duration      `yaml:"-"` // of messages that have none of their own
-	WebhookTTL         time.Duration      `yaml:"-"` // the same for channel webhook
-	Channels           payload.ChannelSet `yaml:"-"` // on which messages are accepted
-	AllowHTTP          bool               `yaml:"-"` // whether webhooks and callbacks may go to http://
-	ExtraEmailHeaders  []string           `yaml:"-"` // that clients may set besides the usual ones
+	// ConnectionCapacity caps MaxConnections at the number of connections that the file descriptor
+	// limit and the memory allow. Zero means no cap.
+	ConnectionCapacity int `yaml:"-"`
+	// MaxBufferedBytes is the memory budget for message bodies. It must be at least five times
+	// MaxBodyBytes.
+	MaxBufferedBytes int64 `yaml:"-"`
+
+	DefaultTTL        time.Duration      `yaml:"-"` // TTL of messages that do not set one
+	WebhookTTL        time.Duration      `yaml:"-"` // replaces DefaultTTL for webhooks
+	Channels          payload.ChannelSet `yaml:"-"` // channels that accept messages
+	AllowHTTP         bool               `yaml:"-"` // webhooks and callbacks may use http:// URLs
+	ExtraEmailHeaders []string           `yaml:"-"` // allowed in addition to the built-in list
 }
 
-// WAL makes messages durable: it is wal.Log or, with PostgreSQL, copies.Log. Its methods are safe
-// for concurrent use, do not keep a message once they have answered, and return the errors of
-// package message where these apply.
+// WAL makes messages durable. It is implemented by wal.Log and, when the store is PostgreSQL, by
+// replication.Log. The methods are safe for concurrent use, do not retain a message after
+// delivering its receipt, and return the errors of package message where those apply.
 type WAL interface {
-	// Submit appends a message, but does not wait for that. It calls done once with the receipt,
-	// perhaps before it returns. done must not wait: other messages are answered after it.
+	// Submit appends a message asynchronously. It calls done exactly once with the receipt,
+	// possibly before Submit returns. done must not block, because it delays the receipts of other
+	// messages.
 	Submit(m *message.Message, done func(message.Receipt))
-	// AppendBatch appends ms as one group, and returns once all of it is durable. out has the
-	// length of ms; out[i].Err says why ms[i] was not accepted, or may not have been. A message
-	// with an idempotency key may take 50 ms longer, or a second without a common store, as another
-	// node may know the key.
+	// AppendBatch appends messages as one batch and returns when the whole batch is durable.
+	// receipts must be as long as messages. receipts[i].Err is set if messages[i] was not accepted
+	// or its outcome is unknown. A message with an idempotency key may take up to 50 ms longer, or
+	// up to one second if the nodes share no store, because the key is also looked up on other
+	// nodes.
 	AppendBatch(ctx context.Context, messages []*message.Message, receipts []message.Receipt) error
-	// LookupIdempotencyKey returns the answer to an earlier message of the account with the same idempotency key,
-	// if there was one. It writes nothing.
+	// LookupIdempotencyKey returns the receipt of the account's earlier message with the same
+	// idempotency key, if there is one. It writes nothing.
 	LookupIdempotencyKey(key message.IdempotencyKey) (r message.Receipt, found bool)
 }
 
-// MessageService looks accepted messages up, wherever they are now, and changes what becomes of them.
+// MessageService looks up and cancels accepted messages, whether they are in a WAL or in the store.
+// It also provides usage counts and suppression lists.
 type MessageService interface {
-	// Get returns a message of the account, or ErrNotFound, also if it belongs to another account.
-	// The error is ErrUnavailable if the message may exist, but cannot be looked up now.
+	// Get returns one of the account's messages. It returns ErrNotFound if the message does not
+	// exist or belongs to another account, and ErrUnavailable if the message may exist but cannot
+	// be looked up now.
 	Get(ctx context.Context, account string, id message.ID) (message.Record, error)
-	List(ctx context.Context, q message.Query) (message.Page, error) // newest first
-	// WaitUntilStored returns when the message is in the database, or when ctx ends.
+	// List returns one page of the messages that match q, newest first.
+	List(ctx context.Context, q message.Query) (message.Page, error)
+	// WaitUntilStored blocks until the message is in the store or ctx is done.
 	WaitUntilStored(ctx context.Context, id message.ID) (message.State, error)
 
-	// GetResendable returns a message of the account with its text, so that it can be sent again. If
-	// the message is not at its end, or its text was deleted, the error is ErrNotResendable.
+	// GetResendable returns one of the account's messages with its content, for resending. It
+	// returns ErrNotResendable if the message is still pending or its content has been deleted.
 	GetResendable(ctx context.Context, account string, id message.ID) (message.Record, error)
-	// Cancel cancels a message of the account for good if it is not being sent yet, and returns it.
-	// It is no error if the message was canceled before. Otherwise the error is ErrNotFound, also
-	// if the message belongs to another account, ErrNotCancelable or ErrUnavailable.
+	// Cancel permanently cancels one of the account's messages if sending has not started, and
+	// returns the message. Canceling a message twice is not an error. Possible errors are
+	// ErrNotFound (also for another account's message), ErrNotCancelable and ErrUnavailable.
 	Cancel(ctx context.Context, account string, id message.ID) (message.Record, error)
-	// FindPendingByClientRef returns up to limit messages of the account with this client_ref that are not final yet,
-	// newest first, whether or not the store has them. If the error is ErrUnavailable, the messages
-	// of some nodes are missing.
-	FindPendingByClientRef(ctx context.Context, account, clientRef string, limit int) ([]message.ID, error)
+	// FindPendingByClientRef returns the IDs of up to limit pending messages of the account with
+	// the given client_ref, newest first, whether or not they have reached the store. If the error
+	// is ErrUnavailable, the result lacks the messages of some nodes.
+	FindPendingByClientRef(
+		ctx context.Context, account, clientRef string, limit int,
+	) ([]message.ID, error)
+	// Usage returns an account's message counts by day, channel and status.
 	Usage(ctx context.Context, q message.UsageQuery) ([]message.UsageCount, error)
-	// UpdateSuppressions changes an account's suppression list, and ends the waiting messages to addresses
-	// that are new on it. If the list would have more than most entries, it stays as it is, and the
-	// error is ErrSuppressionListFull. 0 means any number.
+	// UpdateSuppressions changes an account's suppression list and stops pending messages to the
+	// newly suppressed addresses. If the list would exceed maxEntries, it is left unchanged and the
+	// error is ErrSuppressionListFull. A maxEntries of 0 means no limit.
 	UpdateSuppressions(ctx context.Context, list []message.Suppression, maxEntries int) error
-	// ListSuppressions returns up to limit entries of an account's list, in the order of their
-	// addresses, beginning with from.
+	// ListSuppressions returns up to limit entries of an account's suppression list, sorted by
+	// address and starting at the address from.
 	ListSuppressions(
 		ctx context.Context, account, from string, limit int,
 	) ([]message.Suppression, error)
 }
 
-// KeyService tells which account an API key belongs to. If the client is at fault, the error is a
-// *problem.Problem.
+// KeyService authenticates and manages API keys. An error that is caused by the client's request
+// converts to a problem with problem.FromError, unless the method documents a sentinel error.
 type KeyService interface {
-	// Authenticate is called for every request, so it must not block. The account is the one that a
-	// request with a platform key names. The error is ErrUnknownAPIKey if the key is unknown or
-	// revoked, and ErrUnavailable if that is not known now.
+	// Authenticate returns the principal for an API key. It is called for every request and must
+	// not block. account is the value of the Forebay-Account header, which selects the account for
+	// a platform key. The error is ErrUnknownAPIKey if the key is unknown or revoked, and
+	// ErrUnavailable if the key cannot be checked now.
 	Authenticate(key string, account message.AccountName) (account.Principal, error)
-	// AssignPlan puts an account on a plan. It creates the account if there is none of that name.
+	// AssignPlan sets an account's plan. It creates the account if no account has that name.
 	AssignPlan(ctx context.Context, account message.AccountName, plan string) error
-	// RotateKey replaces the text of a key. The old one stays valid for a day. It remains the same
-	// key: its rights and its end do not change, and both texts end when it is revoked.
+	// RotateKey replaces the secret of an API key and returns the new secret. The old secret stays
+	// valid for one day. The key keeps its identity, scope and expiration time, and revoking it
+	// invalidates both secrets.
 	RotateKey(ctx context.Context, key string) (newKey string, err error)
-	// SignPortalKey returns a key for the endpoints of one account, which is stored nowhere. It ends at
-	// that time, with the key that signs it, or when the account is suspended.
+	// SignPortalKey returns a signed key that gives access to the endpoints of one account. The
+	// portal key is not stored. It becomes invalid at expiresAt, when the signing API key becomes
+	// invalid, or when the account is suspended.
 	SignPortalKey(key, account string, expiresAt time.Time) (string, error)
 }
 
-// Limiter holds accounts to their plans. It waits only if it has to ask other nodes.
+// Limiter enforces the limits of each account's plan. Its methods block only when they need a
+// response from another node.
 type Limiter interface {
-	// Admit counts another concurrent request of the account. If the verdict refuses it, the Pass
-	// is good for its Quota only. Without limits there is no Pass.
+	// Admit counts a request against the account's concurrency limit. If the decision rejects the
+	// request, only the Quota method of the Permit may be used. The Permit is nil if the account
+	// has no limits.
 	Admit(ctx context.Context, principal *account.Principal) (Permit, limiter.Decision)
-	// Quota returns what an account has left. Without limits, ok is false.
+	// Quota returns the account's remaining quota. ok is false if the account has no limits.
 	Quota(principal *account.Principal) (q limiter.Quota, ok bool)
 }
 
-// Permit belongs to a request in flight.
+// Permit is the limiter's handle for one request in flight. The request acquires and settles its
+// quota through the Permit.
 type Permit interface {
-	// AcquireTokens takes tokens for up to n messages, and returns how many it got. These must be settled.
-	// The verdict says why there were not enough.
+	// AcquireTokens acquires up to n rate limit tokens and returns how many it got. If it got fewer
+	// than n, the decision gives the reason. The caller must call SettleTokens.
 	AcquireTokens(ctx context.Context, n int64) (int64, limiter.Decision)
-	// SettleTokens says how many of the admitted messages count. The tokens of the others are given back.
+	// SettleTokens charges the account for counted of the acquired tokens and refunds the rest.
 	SettleTokens(counted int64)
-	// AcquireStorage takes what the plan allows to be stored, in units of limiter.StorageUnitBytes bytes: all that
-	// are wanted, or none. Stored must be called.
+	// AcquireStorage acquires storage quota in units of limiter.StorageUnitBytes, either all of the
+	// requested units or none. The caller must call SettleStorage.
 	AcquireStorage(ctx context.Context, units int64) limiter.Decision
-	// SettleStorage says how many units were used, of all that were taken.
+	// SettleStorage charges the account for the given number of acquired units and refunds the
+	// rest.
 	SettleStorage(units int64)
+	// Quota returns the account's remaining quota.
 	Quota() limiter.Quota
-	// Release ends the request.
+	// Release frees the request's concurrency slot.
 	Release()
 }
 
-// These errors have answers of their own, as those of package message have. All others are answered
-// with 503 unavailable, and logged.
+// Errors that a MessageService can return in addition to those of package message. errorProblems
+// maps each to its own response. Errors without a mapping are logged and reported as 503
+// unavailable.
 var (
-	ErrNotCancelable = errors.New("too late to cancel")
-	ErrNotResendable = errors.New("the message is on its way, or its text is gone")
-	// ErrNodeUnreachable is an ErrUnavailable: only another node knows the message, and that node does not
-	// answer.
-	ErrNodeUnreachable = fmt.Errorf("its node does not answer: %w", message.ErrUnavailable)
+	ErrNotCancelable = errors.New("message can no longer be canceled")
+	ErrNotResendable = errors.New("message is still pending or its content was deleted")
+	// ErrNodeUnreachable means that only another node has the message, and that node is
+	// unreachable. It wraps message.ErrUnavailable.
+	ErrNodeUnreachable = fmt.Errorf("message's node is unreachable: %w", message.ErrUnavailable)
 )

@@ -11,21 +11,21 @@ import (
 	"github.com/getkin/kin-openapi/openapi3"
 )
 
-// operation is a route as the document declares it.
+// operation is a route as declared in openapi.yaml.
 type operation struct {
-	method, path string // without parameters: /v1/messages/x
-	keyed        bool   // needs an API key
+	method, path string // path parameters are replaced with "x", as in /v1/messages/x
+	needsKey     bool
 }
 
-// operations are all that openapi.yaml has, and so all that are routed: see
-// TestOpenAPIHasTheRoutes.
-func operations(t *testing.T) (all []operation) {
+// documentedOperations returns all operations in openapi.yaml. TestOpenAPIMatchesRoutes ensures
+// that these are all of the routes.
+func documentedOperations(t *testing.T) (all []operation) {
 	t.Helper()
-	doc := document(t)
+	doc := openAPIDoc(t)
 	paths := doc.Paths.Map()
 	for _, path := range slices.Sorted(maps.Keys(paths)) {
 		for method, declared := range paths[path].Operations() {
-			all = append(all, operation{method: method, path: targetOf(path), keyed: needsKey(doc, declared)})
+			all = append(all, operation{method: method, path: fillPathParams(path), needsKey: needsKey(doc, declared)})
 		}
 	}
 	return all
@@ -39,73 +39,73 @@ func needsKey(doc *openapi3.T, declared *openapi3.Operation) bool {
 	return len(*security) > 0
 }
 
-// targetOf gives each parameter of a path a value.
-func targetOf(path string) string {
-	for before, rest, has := strings.Cut(path, "{"); has; before, rest, has = strings.Cut(path, "{") {
+// fillPathParams replaces each parameter in an OpenAPI path with "x".
+func fillPathParams(path string) string {
+	for before, rest, found := strings.Cut(path, "{"); found; before, rest, found = strings.Cut(path, "{") {
 		_, after, _ := strings.Cut(rest, "}")
 		path = before + "x" + after
 	}
 	return path
 }
 
-// namesHeard remembers which accounts the keys were asked about.
-type namesHeard struct {
-	memoryKeys
-	heard map[string]bool
+// recordingKeys is a KeyService that records the account names that are passed to Authenticate.
+type recordingKeys struct {
+	fakeKeys
+	names map[string]bool
 }
 
-func (k namesHeard) Authenticate(key string, name message.AccountName) (Principal, error) {
-	k.heard[name.String()] = true
-	return k.memoryKeys.Authenticate(key, name)
+func (k recordingKeys) Authenticate(key string, name message.AccountName) (Principal, error) {
+	k.names[name.String()] = true
+	return k.fakeKeys.Authenticate(key, name)
 }
 
-// TestOnlyNamesNameAccounts: no route takes the id of an account, or anything else that is not a
-// name, for an account, whatever the prefix of the platform key lets through.
-func TestOnlyNamesNameAccounts(t *testing.T) {
+// Every route rejects a Forebay-Account value that is not a valid account name, such as an internal
+// account ID. Such a value never reaches the KeyService, where it might match a platform key's
+// prefix.
+func TestInvalidAccountNameIsRejected(t *testing.T) {
 	t.Parallel()
 	onBothPaths(t, func(t *testing.T) {
-		heard := map[string]bool{}
-		w := newWorld(t, func(c *Config) { c.Keys = namesHeard{c.Keys.(memoryKeys), heard} })
-		for _, op := range operations(t) {
-			if !op.keyed {
+		names := map[string]bool{}
+		f := newFixture(t, func(c *Config) { c.Keys = recordingKeys{c.Keys.(fakeKeys), names} })
+		for _, op := range documentedOperations(t) {
+			if !op.needsKey {
 				continue
 			}
 			for _, name := range []string{"user-ann~1", "user-ann~2", "user-ann~", "~1", "User-ann", "user-ann/x",
 				"user-ann x", "user-änn", "-user", strings.Repeat("u", message.MaxNameLen+1)} {
-				rec := w.do(op.method, op.path, "", "Authorization", "Bearer "+platformKey,
+				rec := f.do(op.method, op.path, "", "Authorization", "Bearer "+platformKey,
 					headerAccount, name, headerPlan, "basic")
 				if rec.Code != 422 || !strings.Contains(rec.Body.String(), headerAccount) {
 					t.Errorf("%s %s as %q: got %d %s, want 422", op.method, op.path, name, rec.Code, rec.Body)
 				}
 			}
 		}
-		delete(heard, "")
-		if len(heard) > 0 {
-			t.Errorf("keys were asked about %v", heard)
+		delete(names, "")
+		if len(names) > 0 {
+			t.Errorf("Authenticate was called with the invalid names %v", names)
 		}
 	})
 }
 
-// TestSendersLearnNoRecipients: whatever a key that may only send asks for, no answer says to whom
-// a message went.
-func TestSendersLearnNoRecipients(t *testing.T) {
+// No route reveals a message's recipient or metadata to a key that has only the send scope.
+func TestSendOnlyKeyNeverSeesRecipients(t *testing.T) {
 	t.Parallel()
 	onBothPaths(t, func(t *testing.T) {
-		w, _ := newLifeWorld(t)
+		f, _ := newLifecycleFixture(t)
 		const private = `{"channel":"email","to":"zoe@private.example","subject":"s","body":"b","client_ref":"x","metadata":{"a":"private too"}}`
-		id := w.submitted(t, private)
-		for _, op := range operations(t) {
+		id := f.mustSubmit(t, private)
+		for _, op := range documentedOperations(t) {
 			path := strings.Replace(op.path, "/x/cancel", "/"+id.String()+"/cancel", 1)
 			if path == "/v1/messages/cancel" {
 				path += "?client_ref=x"
 			}
-			rec := w.do(op.method, path, "", "Authorization", "Bearer "+sendKey)
+			rec := f.do(op.method, path, "", "Authorization", "Bearer "+sendKey)
 			if strings.HasSuffix(op.path, "/cancel") && rec.Code != 200 {
 				t.Errorf("%s %s: got %d %s", op.method, path, rec.Code, rec.Body)
 			}
 			for _, word := range []string{"private"} {
 				if strings.Contains(rec.Body.String(), word) {
-					t.Errorf("%s %s shows %s: %s", op.method, path, word, rec.Body)
+					t.Errorf("%s %s leaks %s: %s", op.method, path, word, rec.Body)
 				}
 			}
 		}

@@ -13,50 +13,53 @@ import (
 	"forebay/wal/message"
 )
 
-// EndpointService are those of all accounts. What Get and Of return must not be changed. The errors are
-// those of the group: a refused command is a *rejection.Error.
+// EndpointService manages the webhook endpoints of all accounts. Callers must not modify the
+// endpoints that Get and ForAccount return. Changes are Raft commands, and a command that the
+// cluster rejects returns a *rejection.Error.
 type EndpointService interface {
-	Get(id string) (e *endpoint.Endpoint, deleted bool)        // nil if there is none
-	ForAccount(account message.AccountID) []*endpoint.Endpoint // the oldest first
+	// E is nil if there is no such endpoint.
+	Get(id string) (e *endpoint.Endpoint, deleted bool)
+	ForAccount(account message.AccountID) []*endpoint.Endpoint // oldest first
 
 	Create(ctx context.Context, cmd endpoint.Endpoint) (*endpoint.Endpoint, error)
 	Update(ctx context.Context, cmd endpoint.Update) (*endpoint.Endpoint, error)
 	Delete(ctx context.Context, cmd endpoint.Delete) error
 	SetDisabled(ctx context.Context, cmd endpoint.SetDisabled) (*endpoint.Endpoint, error)
 	RotateSecret(ctx context.Context, cmd endpoint.RotateSecret) (*endpoint.Endpoint, error)
-	// SendTestEvent posts an example event to an endpoint, even if that is switched off, and waits for the
-	// answer. Without a body, it makes one up.
+	// SendTestEvent posts an example event to an endpoint, even a disabled one, and waits for the
+	// response. If body is empty, a payload is generated.
 	SendTestEvent(
 		ctx context.Context, e *endpoint.Endpoint, eventType string, body []byte,
 	) (AttemptView, error)
 }
 
-// EndpointView is an endpoint as its account sees it.
+// EndpointView is the JSON representation of a webhook endpoint in the API.
 type EndpointView struct {
-	Account string `json:"account,omitzero"` // for operators
+	Account string `json:"account,omitzero"` // set only in the admin API
 	ID      string `json:"id"`
-	// URL may be the receiver's only secret. Who sees more than one account, or reads its events,
-	// gets only the host.
+	// URL may be the only secret that protects the receiver. It is omitted from listings that span
+	// accounts and from status updates, which show only Host.
 	URL         string   `json:"url,omitzero"`
-	Host        string   `json:"host"` // and port, if it isn't the usual one
+	Host        string   `json:"host"` // includes the port if the URL has one
 	Description string   `json:"description,omitzero"`
 	Types       []string `json:"types"`
-	Headers     []string `json:"headers,omitzero"` // their names; nobody is shown the values
+	// Custom header names; the values are never returned.
+	Headers []string `json:"headers,omitzero"`
 
 	// State is endpoint.Healthy, endpoint.Failing or endpoint.Disabled.
 	State string `json:"state"`
-	// FailingSince is when it began to fail, without a success since then. LastResponse is what it said when
-	// that was noted: a status, or the code of an error.
+	// FailingSince is the time of the first failure since the last success. LastResponse is the
+	// receiver's HTTP status, or an error code, from when the failure was recorded.
 	FailingSince   message.Timestamp `json:"since,omitzero"`
 	LastResponse   string            `json:"last_response,omitzero"`
 	DisabledAt     message.Timestamp `json:"disabled_at,omitzero"`
-	DisabledReason string            `json:"reason,omitzero"` // why that was, such as endpoint.DisabledGone
+	DisabledReason string            `json:"reason,omitzero"` // for example endpoint.DisabledGone
 
 	CreatedAt message.Timestamp `json:"created_at"`
 	UpdatedAt message.Timestamp `json:"updated_at"`
 }
 
-// NewEndpointView renders an endpoint with its address.
+// NewEndpointView returns the view of an endpoint, including its full URL.
 func NewEndpointView(e *endpoint.Endpoint) EndpointView {
 	v := EndpointView{
 		ID:             e.ID,
@@ -78,22 +81,23 @@ func NewEndpointView(e *endpoint.Endpoint) EndpointView {
 	return v
 }
 
-// PatchEndpointRequest has the new values of an endpoint's settings. Those that are missing stay as they
-// are.
+// PatchEndpointRequest is the body of PATCH /v1/endpoints/{id}. Omitted fields are left unchanged.
 type PatchEndpointRequest struct {
 	URL         *string            `json:"url,omitzero"`
 	Description *string            `json:"description,omitzero"`
 	Types       *[]string          `json:"types,omitzero"`
-	Headers     map[string]*string `json:"headers,omitzero"` // null removes one
+	Headers     map[string]*string `json:"headers,omitzero"` // a null value removes that header
 }
 
-// CreateEndpointRequest has the settings of a new endpoint. Without types, it gets all events.
+// CreateEndpointRequest is the body of POST /v1/endpoints. If Types is omitted, the endpoint
+// receives all event types.
 type CreateEndpointRequest struct {
 	PatchEndpointRequest `json:",embed"`
-	Secret               string `json:"secret,omitzero"` // if the receiver has one; otherwise one is made
+	Secret               string `json:"secret,omitzero"` // signing secret; generated if empty
 }
 
-// ToCommand returns the command that makes the changes for an account. For operators, that is empty.
+// ToCommand returns the Raft command that applies the patch to endpoint id on behalf of account.
+// account is empty when an operator makes the change.
 func (p PatchEndpointRequest) ToCommand(id string, account message.AccountID) endpoint.Update {
 	return endpoint.Update{
 		ID:          id,
@@ -113,7 +117,8 @@ func (a *API) listEndpoints(req *apiRequest) error {
 	return req.writeJSON(map[string][]EndpointView{"data": views})
 }
 
-// findEndpoint returns the endpoint that the path names.
+// findEndpoint returns the endpoint whose ID is in the request path. Another account's endpoint is
+// reported as not found.
 func (a *API) findEndpoint(req *apiRequest) (*endpoint.Endpoint, error) {
 	e, _ := a.cfg.Endpoints.Get(req.params.ByName("id"))
 	if e == nil || e.Account != req.principal.Account {
@@ -122,8 +127,9 @@ func (a *API) findEndpoint(req *apiRequest) (*endpoint.Endpoint, error) {
 	return e, nil
 }
 
-// withEndpoint returns a handler that answers with something of the endpoint that the path names.
-func (a *API) withEndpoint(handle func(req *apiRequest, e *endpoint.Endpoint) (any, error)) handler {
+// withEndpoint returns a handler that looks up the endpoint in the request path, calls handle with
+// it, and writes the result as JSON.
+func (a *API) withEndpoint(handle func(*apiRequest, *endpoint.Endpoint) (any, error)) handler {
 	return func(req *apiRequest) error {
 		e, err := a.findEndpoint(req)
 		if err != nil {
@@ -137,11 +143,13 @@ func (a *API) withEndpoint(handle func(req *apiRequest, e *endpoint.Endpoint) (a
 	}
 }
 
-func getEndpoint(_ *apiRequest, e *endpoint.Endpoint) (any, error) { return NewEndpointView(e), nil }
+func getEndpoint(_ *apiRequest, e *endpoint.Endpoint) (any, error) {
+	return NewEndpointView(e), nil
+}
 
 func getEndpointSecret(_ *apiRequest, e *endpoint.Endpoint) (any, error) { return e.Secret, nil }
 
-var errForbiddenForPortalKey = forbiddenProblem("The key of a link cannot set headers or a secret.")
+var errForbiddenForPortalKey = forbiddenProblem("A portal key cannot set headers or a secret.")
 
 func (a *API) createEndpoint(req *apiRequest) error {
 	var body CreateEndpointRequest
@@ -184,7 +192,8 @@ func (a *API) createEndpoint(req *apiRequest) error {
 	return req.writeJSONStatus(http.StatusCreated, NewEndpointView(e))
 }
 
-// storeEndpoint has the group change an endpoint, and counts the bytes that it needs for that.
+// storeEndpoint calls change, which creates or updates an endpoint through Raft, and charges size
+// bytes to the account's storage quota.
 func (a *API) storeEndpoint(
 	req *apiRequest, size int, change func() (*endpoint.Endpoint, error),
 ) (e *endpoint.Endpoint, err error) {
@@ -231,13 +240,17 @@ func (a *API) deleteEndpoint(req *apiRequest) error {
 	return nil
 }
 
-// setEndpointDisabled returns the answer to a request that switches an endpoint on or off.
+// setEndpointDisabled returns the handler that disables or enables an endpoint.
 func (a *API) setEndpointDisabled(disabled bool) handler {
 	return a.withEndpoint(func(req *apiRequest, e *endpoint.Endpoint) (any, error) {
-		cmd := endpoint.SetDisabled{ID: e.ID, Account: message.AccountID(e.Account), Disabled: disabled}
+		cmd := endpoint.SetDisabled{
+			ID:       e.ID,
+			Account:  message.AccountID(e.Account),
+			Disabled: disabled,
+		}
 		e, err := a.cfg.Endpoints.SetDisabled(req.r.Context(), cmd)
 		if err != nil {
-			return nil, fmt.Errorf("switch endpoint: %w", err)
+			return nil, fmt.Errorf("enable or disable endpoint: %w", err)
 		}
 		return NewEndpointView(e), nil
 	})
@@ -254,21 +267,22 @@ func (a *API) rotateSecret(req *apiRequest, e *endpoint.Endpoint) (any, error) {
 	return e.Secret, nil
 }
 
-// EndpointDeliveryView is a message to an endpoint, with what the endpoint gets of it.
+// EndpointDeliveryView is the response to GET /v1/endpoints/{id}/deliveries/{message}: a message to
+// an endpoint, with the webhook ID and body that the receiver gets.
 type EndpointDeliveryView struct {
 	Message   MessageView `json:"message"`
 	WebhookID message.ID  `json:"webhook_id"`
-	Body      string      `json:"body,omitzero"` // missing if the text was deleted
+	Body      string      `json:"body,omitzero"` // omitted if the content was deleted
 }
 
 func (a *API) getDelivery(req *apiRequest, e *endpoint.Endpoint) (any, error) {
 	id, err := message.ParseID(req.params.ByName("message"))
 	if err != nil {
-		return nil, message.ErrNotFound // no message has such an id
+		return nil, message.ErrNotFound // a malformed ID cannot match any message
 	}
 	r, err := a.cfg.Messages.Get(req.r.Context(), req.principal.Account, id)
 	if err != nil {
-		return nil, fmt.Errorf("find the message %s: %w", id, err)
+		return nil, fmt.Errorf("get message %s: %w", id, err)
 	}
 	if r.Channel != message.ChannelWebhook || r.To != e.ID {
 		return nil, message.ErrNotFound
@@ -276,7 +290,7 @@ func (a *API) getDelivery(req *apiRequest, e *endpoint.Endpoint) (any, error) {
 	if !r.EventID.IsZero() {
 		event, err := a.cfg.Messages.Get(req.r.Context(), req.principal.Account, r.EventID)
 		if err != nil {
-			return nil, fmt.Errorf("find the event %s: %w", r.EventID, err)
+			return nil, fmt.Errorf("get event %s: %w", r.EventID, err)
 		}
 		r.CopyEventContent(&event.Message)
 	}
@@ -291,7 +305,8 @@ func (a *API) testEndpoint(req *apiRequest, e *endpoint.Endpoint) (any, error) {
 		return nil, err
 	}
 	if body.Type != "" && !endpoint.ValidEventType(body.Type) {
-		return nil, invalidFieldProblem("The type is not valid.", "#/type", endpoint.EventTypeRule)
+		return nil, invalidFieldProblem("The event type is not valid.",
+			"#/type", endpoint.EventTypeRule)
 	}
 	req.longRunning = true
 	example := a.cfg.Portal.examplePayload(body.Type)

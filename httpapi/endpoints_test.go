@@ -11,83 +11,85 @@ import (
 	"forebay/wal/message"
 )
 
-// group has endpoints as a group of one has them.
-type group struct{ *endpoint.State }
+// fakeEndpoints is an EndpointService that applies commands directly to the state machine, like a
+// single-node cluster.
+type fakeEndpoints struct{ *endpoint.State }
 
-// newGroup has the endpoint ep_one of the usual account, and ep_other of another one.
-func newGroup(t *testing.T) group {
+// newFakeEndpoints returns a service with two endpoints: ep_one, which belongs to testAccount, and
+// ep_other, which belongs to another account.
+func newFakeEndpoints(t *testing.T) fakeEndpoints {
 	t.Helper()
-	g := group{endpoint.NewState()}
+	s := fakeEndpoints{endpoint.NewState()}
 	for name, owner := range map[string]string{"one": testAccount, "other": "other"} {
-		_, err := result(g.State.Create(endpoint.Endpoint{CreatedAt: now(), ID: "ep_" + name, Account: owner,
+		_, err := unpackResult(s.State.Create(endpoint.Endpoint{CreatedAt: fixedNow(), ID: "ep_" + name, Account: owner,
 			URL: "https://" + name + ".example/", EventTypes: []string{"invoice.*"}, Headers: map[string]string{"X-Key": "hush"},
 			Secret: message.WebhookSecret{Secret: "whsec_first"}}, 1))
 		if err != nil {
 			t.Fatal(err)
 		}
 	}
-	return g
+	return s
 }
 
-func (g group) Get(id string) (*endpoint.Endpoint, bool) { return g.ByID[id], false }
+func (s fakeEndpoints) Get(id string) (*endpoint.Endpoint, bool) { return s.ByID[id], false }
 
-func (g group) Create(_ context.Context, c endpoint.Endpoint) (*endpoint.Endpoint, error) {
-	c.ID, c.CreatedAt = "ep_new", now()
-	return result(g.State.Create(c, 3))
+func (s fakeEndpoints) Create(_ context.Context, c endpoint.Endpoint) (*endpoint.Endpoint, error) {
+	c.ID, c.CreatedAt = "ep_new", fixedNow()
+	return unpackResult(s.State.Create(c, 3))
 }
 
-func (g group) Update(_ context.Context, c endpoint.Update) (*endpoint.Endpoint, error) {
-	return result(g.State.Update(c))
+func (s fakeEndpoints) Update(_ context.Context, c endpoint.Update) (*endpoint.Endpoint, error) {
+	return unpackResult(s.State.Update(c))
 }
 
-func (g group) Delete(_ context.Context, c endpoint.Delete) error {
-	_, err := result(g.State.Delete(c))
+func (s fakeEndpoints) Delete(_ context.Context, c endpoint.Delete) error {
+	_, err := unpackResult(s.State.Delete(c))
 	return err
 }
 
-func (g group) SetDisabled(_ context.Context, c endpoint.SetDisabled) (*endpoint.Endpoint, error) {
-	c.At = now()
-	return result(g.State.SetDisabled(c))
+func (s fakeEndpoints) SetDisabled(_ context.Context, c endpoint.SetDisabled) (*endpoint.Endpoint, error) {
+	c.At = fixedNow()
+	return unpackResult(s.State.SetDisabled(c))
 }
 
-func (g group) RotateSecret(_ context.Context, c endpoint.RotateSecret) (*endpoint.Endpoint, error) {
-	c.Secret, c.At = "whsec_second", now()
-	return result(g.State.RotateSecret(c))
+func (s fakeEndpoints) RotateSecret(_ context.Context, c endpoint.RotateSecret) (*endpoint.Endpoint, error) {
+	c.Secret, c.At = "whsec_second", fixedNow()
+	return unpackResult(s.State.RotateSecret(c))
 }
 
-func (g group) SendTestEvent(_ context.Context, e *endpoint.Endpoint, eventType string, body []byte) (AttemptView, error) {
+func (s fakeEndpoints) SendTestEvent(_ context.Context, e *endpoint.Endpoint, eventType string, body []byte) (AttemptView, error) {
 	return AttemptView{Outcome: "temporary_failure", ChannelCode: "503", DurationMS: 7, Response: string(body),
 		Error: &message.Failure{Code: "channel_unavailable", Category: "channel", Message: e.URL + " " + eventType}}, nil
 }
 
-func result(r endpoint.Result) (*endpoint.Endpoint, error) {
+func unpackResult(r endpoint.Result) (*endpoint.Endpoint, error) {
 	if r.Err != nil {
 		return nil, r.Err
 	}
 	return r.Endpoint, nil
 }
 
-func now() time.Time { return time.Date(2026, 11, 23, 13, 20, 0, 0, time.UTC) }
+func fixedNow() time.Time { return time.Date(2026, 11, 23, 13, 20, 0, 0, time.UTC) }
 
-// TestEndpoints: an account does all with its own endpoint, and nothing with that of another. No
-// answer but that of secret has one.
-func TestEndpoints(t *testing.T) {
+// An account can use every endpoint route on its own endpoint, and none on another account's.
+// Custom header values are never returned, and only the secret routes return the signing secret.
+func TestAccountManagesOnlyItsOwnEndpoints(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		doc := document(t)
-		const first, times = `"url":"https://one.example/","host":"one.example"`, `"created_at":"2026-11-23T13:20:00.000Z",`
+		doc := openAPIDoc(t)
+		const urlFields, createdAtField = `"url":"https://one.example/","host":"one.example"`, `"created_at":"2026-11-23T13:20:00.000Z",`
 		for _, c := range []struct {
-			method, path, sent string
-			status             int
-			body               string // a part of it
+			method, path, requestBody string
+			status                    int
+			body                      string // expected substring of the response
 		}{
-			{"GET", "", "", 200, `{"data":[{"id":"ep_one",` + first + `,"types":["invoice.*"],"headers":["X-Key"],"state":"healthy",` + times},
+			{"GET", "", "", 200, `{"data":[{"id":"ep_one",` + urlFields + `,"types":["invoice.*"],"headers":["X-Key"],"state":"healthy",` + createdAtField},
 			{"POST", "", `{"url":"https://new.example/a?b=1"}`, 201, `"host":"new.example","types":["*"],"state":"healthy"`},
 			{"POST", "", `{"url":"https://new.example/","types":[],"description":"x","headers":{"A":"b"},"secret":"whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"}`,
 				201, `"description":"x","types":[],"headers":["A"]`},
 			{"POST", "", `{"url":"https://one.example/"}`, 422, "ep_one"},
 			{"POST", "", `{"types":["*"]}`, 422, "#/url"},
 			{"POST", "", `{"address":"https://new.example/"}`, 400, "#/address"},
-			{"GET", "/ep_one", "", 200, first},
+			{"GET", "/ep_one", "", 200, urlFields},
 			{"PATCH", "/ep_one", `{"url":"https://two.example/","headers":{"X-Key":null}}`, 200, `"host":"two.example","types":["invoice.*"],"state"`},
 			{"PATCH", "/ep_one", `{"secret":"x"}`, 400, "#/secret"},
 			{"GET", "/ep_one/secret", "", 200, `{"secret":"whsec_first","rotated_at":`},
@@ -107,18 +109,18 @@ func TestEndpoints(t *testing.T) {
 			{"POST", "/ep_other/test", "", 404, ""},
 			{"DELETE", "/ep_other", "", 404, ""},
 		} {
-			w := newWorld(t, func(cfg *Config) { cfg.Endpoints = newGroup(t) })
-			r, rec := request(c.method, "/v1/endpoints"+c.path, c.sent), httptest.NewRecorder()
+			f := newFixture(t, func(cfg *Config) { cfg.Endpoints = newFakeEndpoints(t) })
+			r, rec := newRequest(c.method, "/v1/endpoints"+c.path, c.requestBody), httptest.NewRecorder()
 			r.Header.Set("Content-Type", "application/json")
-			w.roundTrip(rec, r)
-			what, got := c.method+" "+c.path+" "+c.sent, rec.Body.String()
+			f.roundTrip(rec, r)
+			label, got := c.method+" "+c.path+" "+c.requestBody, rec.Body.String()
 			if rec.Code != c.status || !strings.Contains(got, c.body) {
-				t.Errorf("%s: %d %s, want %d %s", what, rec.Code, got, c.status, c.body)
+				t.Errorf("%s: %d %s, want %d %s", label, rec.Code, got, c.status, c.body)
 			}
 			if strings.Contains(got, "hush") || strings.Contains(got, "whsec") && !strings.Contains(c.path, "secret") {
-				t.Errorf("%s: the answer has a secret: %s", what, got)
+				t.Errorf("%s: the response leaks a secret: %s", label, got)
 			}
-			checkExchange(t, doc, w.API, r, c.sent, rec)
+			checkMatchesOpenAPI(t, doc, f.API, r, c.requestBody, rec)
 		}
 	})
 }

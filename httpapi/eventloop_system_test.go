@@ -4,24 +4,26 @@ package httpapi
 
 import "testing"
 
-// These tests need real time to pass. The default tier runs them for net/http on virtual time.
+// These tests need real time to pass. Without the system tag, they run for net/http only, on virtual time.
 
-func TestTrickleOnEventLoop(t *testing.T) { onEventLoop(t, testTrickle) }
-
-func TestEmptyLinesHoldNoConnectionOnEventLoop(t *testing.T) {
-	onEventLoop(t, testEmptyLinesHoldNoConnection)
+func TestTrickledRequestTimesOutOnEventLoop(t *testing.T) {
+	onEventLoop(t, testTrickledRequestTimesOut)
 }
 
-func TestRefusalReachesWhoSendsFirstOnEventLoop(t *testing.T) {
-	onEventLoop(t, testRefusalReachesWhoSendsFirst)
+func TestEmptyLinesDoNotExtendReadTimeoutOnEventLoop(t *testing.T) {
+	onEventLoop(t, testEmptyLinesDoNotExtendReadTimeout)
 }
 
-func TestConfigureTimeoutsOnOpenConnectionOnEventLoop(t *testing.T) {
-	onEventLoop(t, testConfigureTimeoutsOnOpenConnection)
+func TestRejectionReachesClientThatSendsWholeBodyOnEventLoop(t *testing.T) {
+	onEventLoop(t, testRejectionReachesClientThatSendsWholeBody)
 }
 
-func TestShutdownAnswersWhoIsSlowOnEventLoop(t *testing.T) {
-	onEventLoop(t, testShutdownAnswersWhoIsSlow)
+func TestNewTimeoutsApplyToOpenConnectionOnEventLoop(t *testing.T) {
+	onEventLoop(t, testNewTimeoutsApplyToOpenConnection)
+}
+
+func TestShutdownRespondsToPartialRequestOnEventLoop(t *testing.T) {
+	onEventLoop(t, testShutdownRespondsToPartialRequest)
 }
 
 func TestSlowRequestsTimeOutOnEventLoop(t *testing.T) { testSlowRequestsTimeOut(t, onEventLoop) }

@@ -26,8 +26,8 @@ const (
 
 const mediaTypeCSV = "text/csv"
 
-// The names of headers in canonical form: indexing the map with them is faster than Header.Get,
-// which makes names canonical.
+// Header names in canonical form, so that they can index an http.Header directly. That is faster
+// than Header.Get, which canonicalizes the name on every call.
 const (
 	headerAuthorization  = "Authorization"
 	headerContentType    = "Content-Type"
@@ -40,28 +40,28 @@ const (
 	headerPlan           = "Forebay-Plan"
 )
 
-// singletonHeaders are the fields that may be there only once. If there were two, a proxy might go by the
-// other one.
+// singletonHeaders are the headers that may occur only once in a request. With duplicates, a proxy
+// and this server might act on different values.
 var singletonHeaders = [...]string{
 	headerAuthorization, headerContentType, headerIdempotencyKey, headerLastEventID,
 	headerHubSignature, headerAccount, headerPlan,
 }
 
-// checkAmbiguousHeaders refuses a request that can be understood in two ways, or that names no host (RFC
-// 9112 §3.2). Plain requests are never like that (see package wire).
+// checkAmbiguousHeaders rejects a request that repeats one of singletonHeaders or has an empty Host
+// (RFC 9112 §3.2). Package wire never passes such a request to the fast path.
 func checkAmbiguousHeaders(r *http.Request) *problem.Problem {
 	for _, name := range singletonHeaders {
 		if len(r.Header[name]) > 1 {
-			return problem.New(problem.Malformed, "Send one "+name+".")
+			return problem.New(problem.Malformed, "Send the "+name+" header only once.")
 		}
 	}
 	if r.Host == "" && r.ProtoAtLeast(1, 1) {
-		return problem.New(problem.Malformed, "Host is empty.")
+		return problem.New(problem.Malformed, "The Host header is empty.")
 	}
 	return nil
 }
 
-// BearerToken returns the key or token in the Authorization header, if there is one.
+// BearerToken returns the bearer token in the Authorization header, or "" if there is none.
 func BearerToken(h http.Header) string {
 	v := h.Get(headerAuthorization)
 	const scheme = "Bearer "
@@ -71,8 +71,9 @@ func BearerToken(h http.Header) string {
 	return strings.TrimLeft(v[len(scheme):], " ")
 }
 
-// ParseIdempotencyKey reads the Idempotency-Key header, if there is one: 1 to 255 printable ASCII
-// characters, bare or quoted (RFC 8941 §3.3.3). Both ways name the same key.
+// ParseIdempotencyKey returns the value of the Idempotency-Key header, or "" if the header is
+// absent. A key is 1 to 255 printable ASCII characters, either bare or as a quoted string (RFC 8941
+// §3.3.3). Both forms denote the same key.
 func ParseIdempotencyKey(h http.Header) (string, *problem.Problem) {
 	values := h[headerIdempotencyKey]
 	if len(values) == 0 {
@@ -81,39 +82,43 @@ func ParseIdempotencyKey(h http.Header) (string, *problem.Problem) {
 	key, ok := values[0], true
 	if strings.HasPrefix(key, `"`) {
 		var err error
-		key, err = strconv.Unquote(key) // accepts more escapes than RFC 8941, which does no harm
+		key, err = strconv.Unquote(key) // harmlessly accepts more escapes than RFC 8941
 		ok = err == nil
 	}
 	unprintable := func(c rune) bool { return c < ' ' || c >= 0x7f }
 	validLength := key != "" && len(key) <= maxIdempotencyKeyLength
 	if !ok || !validLength || strings.ContainsFunc(key, unprintable) {
-		const detail = "An Idempotency-Key is 1 to 255 printable ASCII characters, bare or quoted."
+		const detail = "Idempotency-Key must be 1 to 255 printable ASCII characters, optionally " +
+			"quoted."
 		return "", problem.New(problem.Malformed, detail)
 	}
 	return key, nil
 }
 
-// traceParentPattern is a traceparent (Trace Context §3.2) of version 00: trace, parent, flags.
+// traceParentPattern matches version 00 of the traceparent header (W3C Trace Context §3.2):
+// version, trace ID, parent ID and flags.
 var traceParentPattern = regexp.MustCompile(`^00-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}$`)
 
-// parseTraceParent returns the W3C traceparent of a request. If it is not valid, or there are several,
-// it is ignored (Trace Context §3.2.2.2).
+// parseTraceParent returns the request's traceparent header. It returns "" if the header is absent,
+// invalid or repeated (W3C Trace Context §3.2.2.2).
 func parseTraceParent(h http.Header) string {
 	v := h[headerTraceParent]
 	isZero := func(id string) bool { return strings.Trim(id, "0") == "" }
-	if len(v) != 1 || !traceParentPattern.MatchString(v[0]) || isZero(v[0][3:35]) || isZero(v[0][36:52]) {
+	if len(v) != 1 || !traceParentPattern.MatchString(v[0]) ||
+		isZero(v[0][3:35]) || isZero(v[0][36:52]) {
 		return ""
 	}
 	return v[0]
 }
 
-// The preferences that are known (RFC 7240 §4).
+// Supported preferences of the Prefer header (RFC 7240 §4).
 const (
 	preferWait         = "wait"
 	preferRespondAsync = "respond-async"
 )
 
-// findPreference returns the value of a preference. If it is there several times, the first one counts.
+// findPreference returns the value of a preference in the Prefer header. If the preference is
+// repeated, the first occurrence wins.
 func findPreference(h http.Header, wanted string) (value string, found bool) {
 	for pref := range strings.SplitSeq(strings.Join(h[headerPrefer], ","), ",") {
 		pref, _, _ = strings.Cut(pref, ";")
@@ -125,7 +130,8 @@ func findPreference(h http.Header, wanted string) (value string, found bool) {
 	return "", false
 }
 
-// preferredWait reads Prefer: wait=N, up to maxWait. A broken value is ignored, as the RFC demands.
+// preferredWait returns the duration in "Prefer: wait=N", capped at maxPreferWait, or 0 if there is
+// none. A malformed value is ignored, as RFC 7240 requires.
 func preferredWait(h http.Header) time.Duration {
 	value, found := findPreference(h, preferWait)
 	if !found {
@@ -138,7 +144,8 @@ func preferredWait(h http.Header) time.Duration {
 	return time.Duration(min(n, uint64(maxPreferWait/time.Second))) * time.Second
 }
 
-// checkContentType refuses a body that is of another type, not in UTF-8, or compressed.
+// checkContentType rejects a body that has a media type other than want, a charset other than
+// UTF-8, or a content encoding.
 func checkContentType(h http.Header, want string) *problem.Problem {
 	if v := h.Get(headerContentType); v != want {
 		mediaType, params, err := mime.ParseMediaType(v)
@@ -156,20 +163,22 @@ func checkContentType(h http.Header, want string) *problem.Problem {
 	return nil
 }
 
-// checkAccept refuses a request whose Accept excludes the type of the answer.
+// checkAccept rejects a request whose Accept header excludes offer, the media type of the response.
 func checkAccept(h http.Header, offer string) *problem.Problem {
 	values := h[headerAccept]
-	isCommonValue := len(values) == 1 && (values[0] == "*/*" || values[0] == offer || values[0] == "")
+	isCommonValue := len(values) == 1 &&
+		(values[0] == "*/*" || values[0] == offer || values[0] == "")
 	if len(values) == 0 || isCommonValue {
 		return nil
 	}
 	if !acceptsMediaType(values, offer) {
-		return problem.New(problem.NotAcceptable, "The answer is "+offer+".")
+		return problem.New(problem.NotAcceptable, "The Accept header must allow "+offer+".")
 	}
 	return nil
 }
 
-// acceptsMediaType reports whether Accept allows a type. The most specific range decides (RFC 9110 §12.5.1).
+// acceptsMediaType reports whether the Accept header values allow the media type offer. The most
+// specific matching range takes precedence (RFC 9110 §12.5.1).
 func acceptsMediaType(values []string, offer string) bool {
 	ranges := map[string]bool{}
 	for r := range strings.SplitSeq(strings.Join(values, ","), ",") {
@@ -187,9 +196,13 @@ func acceptsMediaType(values []string, offer string) bool {
 	return false
 }
 
-// prefersCSV reports whether Accept names CSV but not JSON, or excludes JSON.
+// prefersCSV reports whether the Accept header values allow CSV and either exclude JSON or
+// explicitly list CSV but not JSON.
 func prefersCSV(accept []string) bool {
-	mentions := func(mediaType string) bool { return strings.Contains(strings.Join(accept, ","), mediaType) }
+	mentions := func(mediaType string) bool {
+		return strings.Contains(strings.Join(accept, ","), mediaType)
+	}
 	mentionsOnlyCSV := mentions(mediaTypeCSV) && !mentions(mediaTypeJSON)
-	return acceptsMediaType(accept, mediaTypeCSV) && (mentionsOnlyCSV || !acceptsMediaType(accept, mediaTypeJSON))
+	return acceptsMediaType(accept, mediaTypeCSV) &&
+		(mentionsOnlyCSV || !acceptsMediaType(accept, mediaTypeJSON))
 }

@@ -10,23 +10,29 @@ import (
 	"forebay/wal/message"
 )
 
-// HookHandler reads the reports of providers and the wishes of recipients. It knows the secrets and
-// formats; this package only passes the bytes on.
+// HookHandler processes delivery reports from providers and unsubscribe requests from recipients.
+// The implementation verifies signatures and parses the formats; this package only passes the raw
+// request on.
 type HookHandler interface {
-	// VerifySubscription answers Meta's check of who owns the hook: with the challenge to send back, if
-	// the request has the verify token.
+	// VerifySubscription handles Meta's webhook verification request. If query contains the correct
+	// verify token, it returns the challenge to echo back.
 	VerifySubscription(query url.Values) (challenge string, ok bool)
-	// ReceiveReport reads a report about messages of a channel, and returns when what it says is durable.
-	// It does not keep the body.
+	// ReceiveReport processes a provider's delivery report for a channel and returns once the
+	// reported statuses are durable. It does not retain body.
 	ReceiveReport(ctx context.Context, channel string, header http.Header, body []byte) error
-	// Unsubscribe puts the recipient whose link has the token on the suppression list or, before
-	// the recipient has confirmed that, only checks the token. It may return ErrNotFound.
+	// Unsubscribe adds the recipient identified by the token of an unsubscribe link to the
+	// suppression list. If confirmed is false, it only validates the token. It may return
+	// message.ErrNotFound.
 	Unsubscribe(ctx context.Context, token string, confirmed bool) error
 }
 
 const (
-	maxHookBytes      = 4 << 20 // for one body: Meta sends up to 1,000 updates at once, 3 MB at most
-	hookMemoryDivisor = 8       // hooks get an eighth of the memory of messages, but room for two bodies
+	// maxHookBytes is the size limit for a provider's report. Meta sends up to 1,000 updates in one
+	// request, 3 MB at most.
+	maxHookBytes = 4 << 20
+	// hookMemoryDivisor sets the budget of API.otherBodies to an eighth of the budget for messages.
+	// The budget is never less than twice maxHookBytes.
+	hookMemoryDivisor = 8
 )
 
 const headerHubSignature = "X-Hub-Signature-256"
@@ -34,15 +40,18 @@ const headerHubSignature = "X-Hub-Signature-256"
 func (a *API) verifyWhatsAppHook(req *apiRequest) error {
 	challenge, ok := a.cfg.Hooks.VerifySubscription(req.r.URL.Query())
 	if !ok {
-		return forbiddenProblem("This is not a subscription check, or its verify token is wrong.")
+		return forbiddenProblem("The request is not a webhook verification request, or its " +
+			"verify token is wrong.")
 	}
 	return req.writeText(mediaTypePlainText, []byte(challenge))
 }
 
-// reportHandler answers a provider's report about messages of a channel: with 200 once the report is
-// durable. After any other answer, the provider sends it again. The body must be read completely
-// before its signature can be checked, so anybody can send one. Therefore these bodies have a
-// budget of their own, which is shared by address.
+// reportHandler returns the handler for a provider's delivery reports on a channel. The handler
+// responds with 200 once the report is durable; the provider retries after any other status.
+//
+// The signature can be checked only after the whole body has been read, so unauthenticated clients
+// can make the server buffer a body. These bodies therefore use a separate memory budget, which is
+// shared fairly among client IP addresses.
 func (a *API) reportHandler(channel message.Channel) handler {
 	return func(req *apiRequest) error { return a.receiveReport(req, channel) }
 }
@@ -62,14 +71,16 @@ func (a *API) receiveReport(req *apiRequest, channel message.Channel) error {
 		return p
 	}
 	defer a.otherBodies.Put(buf)
-	if err := a.cfg.Hooks.ReceiveReport(req.r.Context(), channel.String(), h, buf.Bytes); err != nil {
-		return fmt.Errorf("read reports: %w", err)
+	err := a.cfg.Hooks.ReceiveReport(req.r.Context(), channel.String(), h, buf.Bytes)
+	if err != nil {
+		return fmt.Errorf("receive delivery report: %w", err)
 	}
 	return req.writeText(mediaTypePlainText, []byte("ok\n"))
 }
 
-// unsubscribe answers GET and POST /unsubscribe/{token}. Mail scanners follow links, so only a POST
-// unsubscribes: from a mail program (RFC 8058), or from the button on the page.
+// unsubscribe handles GET and POST /unsubscribe/{token}. GET only shows a confirmation page,
+// because email security scanners follow links. POST unsubscribes, and comes either from an email
+// client (RFC 8058) or from the button on that page.
 func (a *API) unsubscribe(req *apiRequest) error {
 	confirmed := req.r.Method == http.MethodPost
 	token := req.params.ByName("token")

@@ -9,19 +9,24 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// localLimiter limits on this node how much an account does in any window of time.
+// localLimiter is a per-account rate limiter that is local to this node. It guarantees that no
+// sliding window contains more uses than the limit.
 type localLimiter struct {
-	mu sync.Mutex // guards what follows
-	// buckets has a token bucket for each account. A missing bucket is the same as a full one.
+	mu sync.Mutex // guards the fields below
+	// buckets holds one token bucket per account. A missing bucket is equivalent to a full one, so
+	// full buckets are periodically deleted.
 	buckets   map[string]*rate.Limiter
 	lastSweep time.Time
 }
 
-const burstDivisor = 10 // a tenth of a limit may be used at once; the rest is spread over the window
+// burstDivisor makes a tenth of a limit available as a burst. The rest refills evenly over the
+// window.
+const burstDivisor = 10
 
-// take counts n more uses, of which a window may have no more than limit, and returns how many are
-// left to be used at once. If there were too many, wait is how long it takes until there is room;
-// they count only if the caller waits for that.
+// take acquires n tokens from the account's bucket, which allows limit tokens per window, and
+// returns the remaining burst. If too few tokens are available, wait is the time until there are
+// enough. In that case the tokens are consumed only if willWait is true, which means that the
+// caller will sleep for that time.
 func (l *localLimiter) take(
 	account string, n, limit int, window time.Duration, willWait bool,
 ) (remaining int64, wait time.Duration) {
@@ -44,4 +49,28 @@ func (l *localLimiter) take(
 		return 0, time.Duration(math.Round(seconds * float64(time.Second)))
 	}
 	return int64(max(0, bucket.TokensAt(now))), wait
+}
+
+// bucketLocked returns the account's token bucket, creating it if necessary. The bucket's burst
+// plus its refill during one window equals limit. If the limit has changed, the new bucket starts
+// with the same fraction of its burst used as the old one.
+func (l *localLimiter) bucketLocked(
+	account string, limit int, window time.Duration, now time.Time,
+) *rate.Limiter {
+	refill := rate.Limit(float64(limit) * (burstDivisor - 1) / burstDivisor / window.Seconds())
+	burst := max(1, limit/burstDivisor)
+	old := l.buckets[account]
+	if old != nil && old.Limit() == refill && old.Burst() == burst {
+		return old
+	}
+	bucket := rate.NewLimiter(refill, burst)
+	if old != nil {
+		used := min(1, 1-old.TokensAt(now)/float64(old.Burst()))
+		bucket.ReserveN(now, int(used*float64(burst)))
+	}
+	if l.buckets == nil {
+		l.buckets = map[string]*rate.Limiter{}
+	}
+	l.buckets[account] = bucket
+	return bucket
 }

@@ -9,15 +9,18 @@ import (
 	"forebay/wal/message"
 )
 
-func (a *API) getMessage(req *apiRequest) error { return req.respondWithMessage(a.cfg.Messages.Get) }
+func (a *API) getMessage(req *apiRequest) error {
+	return req.respondWithMessage(a.cfg.Messages.Get)
+}
 
-// respondWithMessage answers with the message that the path names, as get returns it.
+// respondWithMessage calls get with the message ID in the request path and writes the returned
+// message as JSON.
 func (req *apiRequest) respondWithMessage(
 	get func(ctx context.Context, account string, id message.ID) (message.Record, error),
 ) error {
 	id, err := message.ParseID(req.params.ByName("id"))
 	if err != nil {
-		return message.ErrNotFound // no message has such an id
+		return message.ErrNotFound // a malformed ID cannot match any message
 	}
 	record, err := get(req.r.Context(), req.principal.Account, id)
 	if err != nil {
@@ -26,8 +29,8 @@ func (req *apiRequest) respondWithMessage(
 	return req.writeJSON(req.messageView(&record))
 }
 
-// messageView renders a message for the key of the request. One that may only send learns no more of a
-// message than that.
+// messageView returns the view of a message that the request's API key may see. A key without the
+// read scope sees only the ID, channel, status, priority and acceptance time.
 func (req *apiRequest) messageView(r *message.Record) MessageView {
 	v := NewMessageView(r)
 	if req.principal.HasScope(account.ScopeRead) {
@@ -43,8 +46,9 @@ func (req *apiRequest) messageView(r *message.Record) MessageView {
 	}
 }
 
-// deliveryView renders a message for a key that may see what was sent to endpoints. What the
-// platform has noted about it is not for its customer.
+// deliveryView returns the view of a message for a key that may list deliveries to endpoints. A
+// portal key belongs to the platform's customer, so the platform's client_ref, metadata and hold
+// details are hidden from it.
 func (req *apiRequest) deliveryView(r *message.Record) MessageView {
 	v := NewMessageView(r)
 	if req.principal.ViaLink {
@@ -53,16 +57,22 @@ func (req *apiRequest) deliveryView(r *message.Record) MessageView {
 	return v
 }
 
+// Page is one page of a paginated list response.
 type Page[T any] struct {
 	Data       []T    `json:"data"`
 	HasMore    bool   `json:"has_more"`
-	NextCursor string `json:"next_cursor,omitzero"` // of the next page, if there is one
-	// UnreachableNodes are nodes that do not answer, so that their messages are missing from the page.
+	NextCursor string `json:"next_cursor,omitzero"` // set if HasMore is true
+	// UnreachableNodes lists the nodes that did not respond. Their messages are missing from the
+	// page.
 	UnreachableNodes []uint16 `json:"unreachable_nodes,omitzero"`
 }
 
+// NewPage converts a page of message records to a response, using view to render each record.
 func NewPage[T any](page message.Page, view func(*message.Record) T) Page[T] {
-	result := Page[T]{Data: make([]T, 0, len(page.Records)), UnreachableNodes: page.Unanswered}
+	result := Page[T]{
+		Data:             make([]T, 0, len(page.Records)),
+		UnreachableNodes: page.UnreachableNodes,
+	}
 	for i := range page.Records {
 		result.Data = append(result.Data, view(&page.Records[i]))
 	}
@@ -76,14 +86,17 @@ func (a *API) listMessages(req *apiRequest) error {
 	page, err := ListByQuery(req.r.URL.RawQuery, nil, func(q message.Query) (message.Page, error) {
 		q.Account = req.principal.Account
 		if !req.principal.HasScope(account.ScopeRead) && !endpoint.IsID(q.To) {
-			const detail = "This key may only list what was sent to an endpoint: add endpoint=ID."
+			const detail = "This key may only list messages that were sent to an endpoint. Add " +
+				"the parameter endpoint=ID."
 			return message.Page{}, forbiddenProblem(detail)
 		}
 		if req.principal.ViaLink {
-			q.Channel, q.ClientRef = message.ChannelWebhook, "" // it learns nothing by searching
+			// Ignore the client_ref filter, or a portal key could probe for values that are hidden
+			// from it.
+			q.Channel, q.ClientRef = message.ChannelWebhook, ""
 		}
-		// There are so many callbacks and deliveries that they would hide all other messages. They
-		// are listed only together with their channel or their endpoint.
+		// Callbacks and event deliveries are so numerous that they would bury all other messages.
+		// They are listed only if the query filters by the webhook channel or by an endpoint.
 		q.Submitted = q.Channel != message.ChannelWebhook && !endpoint.IsID(q.To)
 		return a.cfg.Messages.List(req.r.Context(), q)
 	})

@@ -12,7 +12,8 @@ import (
 	"forebay/wal/message"
 )
 
-// durationBuckets are in seconds, dense around the promise of 500 ms.
+// durationBuckets are histogram buckets in seconds. They are dense around the latency target of 500
+// ms.
 var durationBuckets = []float64{
 	.0005, .001, .0025, .005, .01, .025, .05, .1, .2, .35, .5, .75, 1, 2.5, 5, 10, 30,
 }
@@ -20,14 +21,17 @@ var durationBuckets = []float64{
 type metrics struct {
 	requests, accepted, rejected *prometheus.CounterVec
 
-	evictedConns  prometheus.Counter
-	duration      *prometheus.HistogramVec
-	acceptLatency prometheus.Histogram // time to accept a single message; it is not registered
+	evictedConns prometheus.Counter
+	duration     *prometheus.HistogramVec
+	// Latency of single submissions; not registered, see IngestTotals.
+	acceptLatency prometheus.Histogram
 }
 
 func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 	var registerErr error
-	register := func(c prometheus.Collector) { registerErr = errors.Join(registerErr, reg.Register(c)) }
+	register := func(c prometheus.Collector) {
+		registerErr = errors.Join(registerErr, reg.Register(c))
+	}
 	counter := func(name, help string, labels ...string) *prometheus.CounterVec {
 		opts := prometheus.CounterOpts{Namespace: "forebay", Name: name, Help: help}
 		c := prometheus.NewCounterVec(opts, labels)
@@ -36,24 +40,27 @@ func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 	}
 	m := &metrics{
 		requests: counter("http_requests_total",
-			"Requests answered, by route and status.", "route", "code"),
+			"HTTP requests completed, by route and status code.", "route", "code"),
 		accepted: counter("messages_accepted_total",
-			"Messages submitted or requeued, by channel and priority. Callbacks are not counted.",
+			"Messages submitted or resent, by channel and priority. Callbacks are not counted.",
 			"channel", "priority"),
-		rejected: counter("submissions_rejected_total", "Submissions refused, by code.", "code"),
+		rejected: counter("submissions_rejected_total",
+			"Submissions rejected, by problem code.", "code"),
 		evictedConns: counter("http_idle_connections_closed_total",
-			"Idle connections that were closed for new ones, "+
-				"because http.max_connections were open.").WithLabelValues(),
+			"Idle connections closed to admit new ones "+
+				"because http.max_connections was reached.").WithLabelValues(),
 		duration: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Namespace: "forebay",
 			Name:      "http_request_duration_seconds",
-			Help:      "Time from the head of a request to the end of its answer, by route.",
-			Buckets:   durationBuckets,
+			Help: "Time from receiving the request headers to the end of the response, by " +
+				"route.",
+			Buckets: durationBuckets,
 		}, []string{"route"}),
 		acceptLatency: prometheus.NewHistogram(prometheus.HistogramOpts{Buckets: durationBuckets}),
 	}
 	register(m.duration)
-	// Otherwise Prometheus would not see the first refusal of a kind as an increase.
+	// Initialize every series to zero. Otherwise Prometheus would not see the first rejection with
+	// a code as an increase.
 	for _, code := range problem.PublicCodes() {
 		m.rejected.WithLabelValues(string(code))
 	}
@@ -63,37 +70,42 @@ func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 	return m, nil
 }
 
-// CountResent counts a message that an operator has requeued, as if a client had sent it.
+// CountResent adds a message that an operator has resent to the count of accepted messages, as if a
+// client had submitted it.
 func (a *API) CountResent(m *message.Message) { a.responder.metrics.countAccepted(m) }
 
 func (m *metrics) countAccepted(msg *message.Message) {
 	m.accepted.WithLabelValues(msg.Channel.String(), msg.Priority.String()).Inc()
 }
 
-// countConnectionRejection counts a refusal that no handler has seen.
+// countConnectionRejection counts a request that package wire rejected before it reached a handler.
 func (m *metrics) countConnectionRejection(code problem.Code) {
 	m.requests.WithLabelValues("connection", strconv.Itoa(code.Status())).Inc()
 }
 
-// countRejected counts a message that was not accepted. If the client has left, it may have been, so it is
-// not counted.
+// countRejected counts a message that was not accepted. A client disconnect is not counted, because
+// the message may have been accepted anyway.
 func (m *metrics) countRejected(code problem.Code) {
 	if code != problem.ClientGone {
 		m.rejected.WithLabelValues(string(code)).Inc()
 	}
 }
 
-// IngestTotals returns how many messages were accepted since the start, how many were refused with each
-// code that has occurred, and how long single messages took to be accepted, unless the client asked
-// to wait.
-func (a *API) IngestTotals() (accepted uint64, rejected map[string]uint64, latency prometheus.Metric) {
+// IngestTotals returns the totals since the process started: the number of accepted messages, the
+// number of rejected messages for each problem code that has occurred, and a histogram of the
+// latency of single submissions. The histogram excludes requests with Prefer: wait.
+func (a *API) IngestTotals() (
+	accepted uint64, rejected map[string]uint64, latency prometheus.Metric,
+) {
 	for _, n := range sumByFirstLabel(a.responder.metrics.accepted) {
 		accepted += n
 	}
-	return accepted, sumByFirstLabel(a.responder.metrics.rejected), a.responder.metrics.acceptLatency
+	rejected = sumByFirstLabel(a.responder.metrics.rejected)
+	return accepted, rejected, a.responder.metrics.acceptLatency
 }
 
-// sumByFirstLabel returns the values of a counter by its first label.
+// sumByFirstLabel sums the series of a counter by the value of their first label. Zero sums are
+// omitted.
 func sumByFirstLabel(c *prometheus.CounterVec) map[string]uint64 {
 	collected := make(chan prometheus.Metric)
 	go func() {

@@ -24,17 +24,17 @@ import (
 	"github.com/google/go-cmp/cmp"
 )
 
-func document(t testing.TB) *openapi3.T {
+func openAPIDoc(t testing.TB) *openapi3.T {
 	t.Helper()
-	doc, err := loadDocument()
+	doc, err := loadOpenAPIDoc()
 	if err != nil {
 		t.Fatal(err)
 	}
 	return doc
 }
 
-// loadDocument parses the OpenAPI document once. Tests must not change it.
-var loadDocument = sync.OnceValues(func() (*openapi3.T, error) {
+// loadOpenAPIDoc parses and validates openapi.yaml once. Tests must not modify the result.
+var loadOpenAPIDoc = sync.OnceValues(func() (*openapi3.T, error) {
 	doc, err := openapi3.NewLoader().LoadFromData(openAPI)
 	if err != nil {
 		return nil, err
@@ -42,43 +42,43 @@ var loadDocument = sync.OnceValues(func() (*openapi3.T, error) {
 	return doc, doc.Validate(context.Background())
 })
 
-func TestOpenAPIHasTheRoutes(t *testing.T) {
-	doc := document(t)
+func TestOpenAPIMatchesRoutes(t *testing.T) {
+	doc := openAPIDoc(t)
 	var documented, routed []string
 	for path, item := range doc.Paths.Map() {
 		for method := range item.Operations() {
 			documented = append(documented, method+" "+path)
 		}
 	}
-	for _, rt := range newWorld(t).routes() {
+	for _, rt := range newFixture(t).routes() {
 		routed = append(routed, rt.method+" "+openAPIPath(rt.path))
 	}
 	slices.Sort(documented)
 	slices.Sort(routed)
 	if diff := cmp.Diff(routed, documented); diff != "" {
-		t.Errorf("routes (-) and document (+) differ:\n%s", diff)
+		t.Errorf("routes (-) and openapi.yaml (+) differ:\n%s", diff)
 	}
 }
 
-func TestOpenAPIHasTheCodes(t *testing.T) {
-	for _, v := range document(t).Components.Schemas["Problem"].Value.Properties["code"].Value.Enum {
+func TestOpenAPIProblemCodesHaveHelpPages(t *testing.T) {
+	for _, v := range openAPIDoc(t).Components.Schemas["Problem"].Value.Properties["code"].Value.Enum {
 		if problem.HelpText(problem.Code(v.(string))) == "" {
-			t.Errorf("%s has no page", v)
+			t.Errorf("%s has no help page", v)
 		}
 	}
 }
 
-var statusRow = regexp.MustCompile("(?m)^\\| `([a-z]+)` \\|.*\\|(.*)\\|$")
+var statusRowPattern = regexp.MustCompile("(?m)^\\| `([a-z]+)` \\|.*\\|(.*)\\|$")
 
-// TestStatusesAreDescribed holds the table of statuses against the program's. Reports may leave out steps, so what counts is
-// where a message may get to in the end.
-func TestStatusesAreDescribed(t *testing.T) {
-	status := document(t).Components.Schemas["Status"].Value
+// The status transition table in openapi.yaml agrees with message.Status.CanReach. Delivery reports
+// may skip statuses, so the test compares reachability rather than single transitions.
+func TestOpenAPIMatchesStatusTransitions(t *testing.T) {
+	status := openAPIDoc(t).Components.Schemas["Status"].Value
 	next := map[message.Status][]message.Status{}
-	for _, row := range statusRow.FindAllStringSubmatch(status.Description, -1) {
+	for _, row := range statusRowPattern.FindAllStringSubmatch(status.Description, -1) {
 		from, ok := message.ParseStatus(row[1])
-		if _, twice := next[from]; !ok || twice {
-			t.Errorf("the table has %s twice, or there is no such status", row[1])
+		if _, duplicate := next[from]; !ok || duplicate {
+			t.Errorf("status %s is unknown or occurs twice in the table", row[1])
 		}
 		next[from] = nil
 		for _, name := range regexp.MustCompile("`([a-z]+)`").FindAllStringSubmatch(row[2], -1) {
@@ -98,22 +98,23 @@ func TestStatusesAreDescribed(t *testing.T) {
 			}
 		}
 		for to := range next {
-			back := from == message.Sent && (to == message.Queued || message.Queued.CanReach(to)) // given back by WhatsApp
-			if got, want := described[to], from.CanReach(to) || back; got != want && from != to {
-				t.Errorf("%v can become %v: the table says %v, want %v", from, to, got, want)
+			// WhatsApp can return a sent message to the queue.
+			returnedToQueue := from == message.Sent && (to == message.Queued || message.Queued.CanReach(to))
+			if got, want := described[to], from.CanReach(to) || returnedToQueue; got != want && from != to {
+				t.Errorf("%v can reach %v: the table says %v, want %v", from, to, got, want)
 			}
 		}
 	}
 }
 
-// checkExchange holds a recorded exchange against the document. Requests that
-// were refused need not be as it says; all answers must.
-func checkExchange(t *testing.T, doc *openapi3.T, api *API, r *http.Request, body string, rec *httptest.ResponseRecorder) {
+// checkMatchesOpenAPI validates a recorded request and its response against openapi.yaml. The
+// request is validated only if it succeeded; the response always is.
+func checkMatchesOpenAPI(t *testing.T, doc *openapi3.T, api *API, r *http.Request, body string, rec *httptest.ResponseRecorder) {
 	t.Helper()
-	find := newRouter(api.routes(), api.routeHandler)
-	handle, params, _ := find.primary.Lookup(r.Method, r.URL.Path)
+	mux := newRouter(api.routes(), api.routeHandler)
+	handle, params, _ := mux.primary.Lookup(r.Method, r.URL.Path)
 	if handle == nil {
-		handle, params, _ = find.messageByID.Lookup(r.Method, r.URL.Path)
+		handle, params, _ = mux.messageByID.Lookup(r.Method, r.URL.Path)
 	}
 	if handle == nil {
 		return
@@ -121,7 +122,7 @@ func checkExchange(t *testing.T, doc *openapi3.T, api *API, r *http.Request, bod
 	path := r.URL.Path
 	pathParams := map[string]string{}
 	for _, p := range params {
-		value := strings.TrimPrefix(p.Value, "/") // of a part that may contain slashes
+		value := strings.TrimPrefix(p.Value, "/") // catch-all parameters start with a slash
 		path = strings.Replace(path, "/"+value, "/{"+p.Key+"}", 1)
 		pathParams[p.Key] = value
 	}
@@ -131,28 +132,29 @@ func checkExchange(t *testing.T, doc *openapi3.T, api *API, r *http.Request, bod
 	}
 	item := doc.Paths.Find(path)
 	if item == nil {
-		t.Fatalf("no path %s in the document", path)
+		t.Fatalf("path %s is not in openapi.yaml", path)
 	}
 	r.Body = io.NopCloser(strings.NewReader(body))
-	in := &openapi3filter.RequestValidationInput{Request: r, PathParams: pathParams, QueryParams: r.URL.Query(),
+	requestInput := &openapi3filter.RequestValidationInput{Request: r, PathParams: pathParams, QueryParams: r.URL.Query(),
 		Route: &routers.Route{Spec: doc, Path: path, PathItem: item, Method: method, Operation: item.GetOperation(method)},
 		Options: &openapi3filter.Options{IncludeResponseStatus: true, MultiError: true,
 			AuthenticationFunc: openapi3filter.NoopAuthenticationFunc}}
 	if rec.Code < 300 {
-		if err := openapi3filter.ValidateRequest(context.Background(), in); err != nil {
-			t.Errorf("request is not as documented: %v", err)
+		if err := openapi3filter.ValidateRequest(context.Background(), requestInput); err != nil {
+			t.Errorf("request does not match openapi.yaml: %v", err)
 		}
 	}
-	answer := &openapi3filter.ResponseValidationInput{RequestValidationInput: in, Status: rec.Code,
-		Header: received(rec), Options: in.Options}
-	answer.SetBodyBytes(bytes.Clone(rec.Body.Bytes()))
-	if err := openapi3filter.ValidateResponse(context.Background(), answer); err != nil {
-		t.Errorf("answer is not as documented: %v", err)
+	responseInput := &openapi3filter.ResponseValidationInput{RequestValidationInput: requestInput, Status: rec.Code,
+		Header: canonicalHeaders(rec), Options: requestInput.Options}
+	responseInput.SetBodyBytes(bytes.Clone(rec.Body.Bytes()))
+	if err := openapi3filter.ValidateResponse(context.Background(), responseInput); err != nil {
+		t.Errorf("response does not match openapi.yaml: %v", err)
 	}
 }
 
-// received is an answer's head as clients see it, who do not care how names are written.
-func received(rec *httptest.ResponseRecorder) http.Header {
+// canonicalHeaders returns the response headers with canonical names, because clients treat header
+// names as case-insensitive.
+func canonicalHeaders(rec *httptest.ResponseRecorder) http.Header {
 	h := http.Header{}
 	for name, values := range rec.Result().Header {
 		h[http.CanonicalHeaderKey(name)] = values
@@ -160,37 +162,37 @@ func received(rec *httptest.ResponseRecorder) http.Header {
 	return h
 }
 
-// TestEventsAreDescribed holds callbacks against the section webhooks.
-func TestEventsAreDescribed(t *testing.T) {
-	doc, at := document(t), time.Now()
+// The status updates that callbacks post conform to the webhooks section of openapi.yaml.
+func TestStatusUpdatesMatchOpenAPI(t *testing.T) {
+	doc, at := openAPIDoc(t), time.Now()
 	r := message.Record{ID: message.NewID(1, 2, 3, message.High, 4), Message: message.Message{Account: "acme",
 		Channel: message.ChannelWhatsApp, To: "+4915112345678", ClientRef: "r", TTL: time.Hour, ResendOf: message.NewID(1, 2, 3, message.High, 5),
 		Metadata: []message.MetadataPair{{Key: "k", Value: "v"}}},
 		State: message.State{StoredAt: at, SentAt: at, FailedAt: at, ProviderID: "number wamid", HoldReason: "retry",
 			Error:    &message.Failure{Code: "c", Category: "recipient", ChannelCode: "1", Message: "m"},
 			Attempts: []message.Attempt{{Number: 1, At: at, Outcome: "temporary_failure", ChannelCode: "1", Response: "a"}}}}
-	events := map[string][]StatusUpdate{
+	updates := map[string][]StatusUpdate{
 		"quota":    {NewStatusUpdate(UpdateQuotaReached, "acme", at, map[string]any{"period": "2026-11", "percent": 80})},
-		"endpoint": {NewStatusUpdate(UpdateEndpointFailing, "acme", at, NewEndpointView(newGroup(t).ByID["ep_one"]))},
+		"endpoint": {NewStatusUpdate(UpdateEndpointFailing, "acme", at, NewEndpointView(newFakeEndpoints(t).ByID["ep_one"]))},
 	}
 	for s := message.Queued; s.Valid(); s++ {
 		r.Status = s
 		if s != message.Sending {
-			events["message"] = append(events["message"], MessageStatusUpdate(&r, at))
+			updates["message"] = append(updates["message"], MessageStatusUpdate(&r, at))
 		}
 	}
-	for name, list := range events {
+	for name, list := range updates {
 		schema := doc.Webhooks[name].Post.RequestBody.Value.Content[mediaTypeJSON].Schema.Value
-		for _, e := range list {
+		for _, update := range list {
 			var posted any
-			if text, err := json.Marshal(e); err != nil || json.Unmarshal(text, &posted) != nil {
+			if text, err := json.Marshal(update); err != nil || json.Unmarshal(text, &posted) != nil {
 				t.Fatal(err)
 			}
 			if err := schema.VisitJSON(posted); err != nil {
-				t.Errorf("%s is not as described: %v", e.Type, err)
+				t.Errorf("%s does not match openapi.yaml: %v", update.Type, err)
 			}
 			if strings.Contains(fmt.Sprint(posted), "response") {
-				t.Errorf("%s tells what a service answered", e.Type)
+				t.Errorf("%s leaks a provider's response", update.Type)
 			}
 		}
 	}

@@ -14,35 +14,37 @@ import (
 	"forebay/wal/message"
 )
 
-// PortalConfig is what the page for a platform's customers needs beside the routes of endpoints.
+// PortalConfig holds what the portal needs in addition to the endpoint routes. The portal is the
+// web page on which a platform's customers manage their webhook endpoints.
 type PortalConfig struct {
-	Page       http.Handler       // serves all below /portal/
-	PublicURL  func() string      // where customers reach the appliance; empty if that is not known
-	EventTypes func() []EventType // the catalogue
+	Page       http.Handler       // serves everything under /portal/
+	PublicURL  func() string      // base URL at which customers reach Forebay; "" if unknown
+	EventTypes func() []EventType // returns the catalog of event types
 }
 
-// EventType is an entry of the catalogue from which customers choose.
+// EventType is an entry in the catalog of event types that customers can subscribe to.
 type EventType struct {
 	Name        string         `json:"name"`
 	Description string         `json:"description,omitzero"`
-	Example     jsontext.Value `json:"example,omitzero"` // a payload, or nil
+	Example     jsontext.Value `json:"example,omitzero"` // example payload, or nil
 }
 
-// PortalLink is the answer to POST /v1/portal.
+// PortalLink is the response to POST /v1/portal.
 type PortalLink struct {
 	URL       string            `json:"url"`
 	ExpiresAt message.Timestamp `json:"expires_at"`
 }
 
 const (
-	defaultPortalLinkSeconds = 3600 // for which a link is valid, unless its request says otherwise
+	defaultPortalLinkSeconds = 3600 // lifetime of a link whose request omits ttl_seconds
 	maxPortalLinkSeconds     = 24 * 3600
 )
 
-// createPortalLink answers POST /v1/portal. The key stands behind #, which browsers send to nobody.
+// createPortalLink handles POST /v1/portal. The portal key is placed in the URL fragment, which
+// browsers do not send to any server.
 func (a *API) createPortalLink(req *apiRequest) error {
 	if req.principal.ViaLink {
-		return problem.New(problem.Forbidden, "The key of a link cannot make another link.")
+		return problem.New(problem.Forbidden, "A portal key cannot create another link.")
 	}
 	params := struct {
 		TTL int64 `json:"ttl_seconds"`
@@ -52,13 +54,14 @@ func (a *API) createPortalLink(req *apiRequest) error {
 	}
 	if params.TTL < 1 || params.TTL > maxPortalLinkSeconds {
 		violation := fmt.Sprintf("must be from 1 to %d", maxPortalLinkSeconds)
-		return problem.New(problem.Invalid, "The link is not valid.",
+		return problem.New(problem.Invalid, "The link's lifetime is not valid.",
 			problem.FieldError{Pointer: "#/ttl_seconds", Detail: violation})
 	}
 	expiresAt := time.Unix(time.Now().Unix()+params.TTL, 0)
-	key, err := a.cfg.Keys.SignPortalKey(BearerToken(req.r.Header), req.principal.Account, expiresAt)
+	signingKey := BearerToken(req.r.Header)
+	key, err := a.cfg.Keys.SignPortalKey(signingKey, req.principal.Account, expiresAt)
 	if err != nil {
-		return fmt.Errorf("sign a link: %w", err)
+		return fmt.Errorf("sign portal key: %w", err)
 	}
 	requestOrigin := "http://" + req.r.Host
 	if req.r.TLS != nil {
@@ -72,16 +75,18 @@ func (a *API) listEventTypes(req *apiRequest) error {
 	return req.writeJSON(map[string][]EventType{"data": a.cfg.Portal.EventTypes()})
 }
 
-// examplePayload returns the payload that the catalogue has for a type, or nil.
+// examplePayload returns the catalog's example payload for an event type, or nil if there is none.
 func (p PortalConfig) examplePayload(eventType string) []byte {
 	eventTypes := p.EventTypes()
-	if i := slices.IndexFunc(eventTypes, func(t EventType) bool { return t.Name == eventType }); i >= 0 {
+	i := slices.IndexFunc(eventTypes, func(t EventType) bool { return t.Name == eventType })
+	if i >= 0 {
 		return eventTypes[i].Example
 	}
 	return nil
 }
 
-// servePortal serves the files of the page. They are the same for everybody, and need no key.
+// servePortal serves the portal's static files. They are the same for all accounts and require no
+// API key.
 func (a *API) servePortal(req *apiRequest) error {
 	req.discardBody()
 	req.status = http.StatusOK
@@ -89,7 +94,7 @@ func (a *API) servePortal(req *apiRequest) error {
 	return nil
 }
 
-// statusRecorder is a response whose status is noted, for the metrics.
+// statusRecorder wraps an http.ResponseWriter and records the response status for metrics.
 type statusRecorder struct {
 	http.ResponseWriter
 	status *int

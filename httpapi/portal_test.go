@@ -17,73 +17,75 @@ func testPortal() PortalConfig {
 		}}
 }
 
-// TestPortal: what the routes answer that are there for the page, and what its key may not do on those that it uses.
-func TestPortal(t *testing.T) {
+// TestPortalRoutes checks the responses of the routes that the portal uses, and the restrictions on
+// a portal key.
+func TestPortalRoutes(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		const ours = "ep_abcdefghijklmnop"
-		doc, g := document(t), newGroup(t)
-		g.State.Create(endpoint.Endpoint{CreatedAt: now(), ID: ours, Account: testAccount, URL: "https://a.example/"}, 2)
-		w := newWorld(t, func(c *Config) { c.Endpoints, c.Messages.(*memoryMessages).memoryLife = g, &memoryLife{} })
+		const endpointID = "ep_abcdefghijklmnop"
+		doc, endpoints := openAPIDoc(t), newFakeEndpoints(t)
+		endpoints.State.Create(endpoint.Endpoint{CreatedAt: fixedNow(), ID: endpointID, Account: testAccount, URL: "https://a.example/"}, 2)
+		f := newFixture(t, func(c *Config) { c.Endpoints, c.Messages.(*fakeMessages).fakeLifecycle = endpoints, &fakeLifecycle{} })
 		accept := func(m message.Message) message.ID {
 			m.Account, m.Channel = testAccount, message.ChannelWebhook
-			r, _ := w.log.Append(t.Context(), &m)
+			r, _ := f.wal.Append(t.Context(), &m)
 			return r.ID
 		}
 		event := accept(message.Message{Type: "a.b", Body: "of the event"})
-		delivery := accept(message.Message{Type: "a.b", EventID: event, To: ours}).String()
-		noted := accept(message.Message{To: ours, Body: "x", ClientRef: "hush", Metadata: []message.MetadataPair{{Key: "k", Value: "hush"}}}).String()
+		delivery := accept(message.Message{Type: "a.b", EventID: event, To: endpointID}).String()
+		withMetadata := accept(message.Message{To: endpointID, Body: "x", ClientRef: "hush", Metadata: []message.MetadataPair{{Key: "k", Value: "hush"}}}).String()
 		for _, c := range []struct {
-			key, method, path, sent string
-			status                  int
-			body                    string // a part of it
+			key, method, path, requestBody string
+			status                         int
+			body                           string // expected substring of the response
 		}{
 			{endpointsKey, "POST", "/v1/portal", "", 200, `{"url":"http://example.com/portal/#fb_link_acme","expires_at":`},
 			{goodKey, "POST", "/v1/portal", `{"ttl_seconds":86400}`, 200, "fb_link_acme"},
 			{goodKey, "POST", "/v1/portal", `{"ttl_seconds":86401}`, 422, "#/ttl_seconds"},
 			{goodKey, "POST", "/v1/portal", `{"ttl_seconds":0}`, 422, "#/ttl_seconds"},
 			{sendKey, "POST", "/v1/portal", "", 403, ""},
-			{linkKey, "POST", "/v1/portal", "", 403, "another link"},
-			{linkKey, "GET", "/v1/event-types", "", 200, `[{"name":"a.b","example":{"total":12.50}},{"name":"c"}]`},
-			{linkKey, "POST", "/v1/endpoints/ep_one/test", `{"type":"a.b"}`, 200, `"response":"{\"total\":12.50}"`},
-			{linkKey, "GET", "/v1/endpoints/" + ours + "/deliveries/" + delivery, "", 200, `"webhook_id":"` + event.String() + `","body":"of the event"`},
-			{linkKey, "GET", "/v1/endpoints/" + ours + "/deliveries/" + noted, "", 200, `"body":"x"`},
-			{linkKey, "GET", "/v1/endpoints/" + ours + "/deliveries/" + event.String(), "", 404, ""},
-			{linkKey, "GET", "/v1/endpoints/ep_one/deliveries/" + delivery, "", 404, ""},
-			{linkKey, "GET", "/v1/messages?endpoint=" + ours, "", 200, noted},
-			{endpointsKey, "GET", "/v1/messages?endpoint=" + ours, "", 200, `"client_ref":"hush"`},
-			{linkKey, "POST", "/v1/endpoints", `{"url":"https://b.example/","headers":{"A":"b"}}`, 403, "headers"},
-			{linkKey, "POST", "/v1/endpoints", `{"url":"https://b.example/","secret":"whsec_x"}`, 403, "secret"},
-			{linkKey, "PATCH", "/v1/endpoints/ep_one", `{"headers":{"X-Key":null}}`, 403, "headers"},
+			{portalKey, "POST", "/v1/portal", "", 403, "another link"},
+			{portalKey, "GET", "/v1/event-types", "", 200, `[{"name":"a.b","example":{"total":12.50}},{"name":"c"}]`},
+			{portalKey, "POST", "/v1/endpoints/ep_one/test", `{"type":"a.b"}`, 200, `"response":"{\"total\":12.50}"`},
+			{portalKey, "GET", "/v1/endpoints/" + endpointID + "/deliveries/" + delivery, "", 200, `"webhook_id":"` + event.String() + `","body":"of the event"`},
+			{portalKey, "GET", "/v1/endpoints/" + endpointID + "/deliveries/" + withMetadata, "", 200, `"body":"x"`},
+			{portalKey, "GET", "/v1/endpoints/" + endpointID + "/deliveries/" + event.String(), "", 404, ""},
+			{portalKey, "GET", "/v1/endpoints/ep_one/deliveries/" + delivery, "", 404, ""},
+			{portalKey, "GET", "/v1/messages?endpoint=" + endpointID, "", 200, withMetadata},
+			{endpointsKey, "GET", "/v1/messages?endpoint=" + endpointID, "", 200, `"client_ref":"hush"`},
+			{portalKey, "POST", "/v1/endpoints", `{"url":"https://b.example/","headers":{"A":"b"}}`, 403, "headers"},
+			{portalKey, "POST", "/v1/endpoints", `{"url":"https://b.example/","secret":"whsec_x"}`, 403, "secret"},
+			{portalKey, "PATCH", "/v1/endpoints/ep_one", `{"headers":{"X-Key":null}}`, 403, "headers"},
 		} {
-			r, rec := request(c.method, c.path, c.sent, "Authorization", "Bearer "+c.key, "Content-Type", mediaTypeJSON), httptest.NewRecorder()
-			w.roundTrip(rec, r)
+			r, rec := newRequest(c.method, c.path, c.requestBody, "Authorization", "Bearer "+c.key, "Content-Type", mediaTypeJSON), httptest.NewRecorder()
+			f.roundTrip(rec, r)
 			got := rec.Body.String()
-			if rec.Code != c.status || !strings.Contains(got, c.body) || c.key == linkKey && strings.Contains(got, "hush") {
-				t.Errorf("%s %s %s with %s: %d %s, want %d %s", c.method, c.path, c.sent, c.key, rec.Code, got, c.status, c.body)
+			if rec.Code != c.status || !strings.Contains(got, c.body) || c.key == portalKey && strings.Contains(got, "hush") {
+				t.Errorf("%s %s %s with %s: %d %s, want %d %s", c.method, c.path, c.requestBody, c.key, rec.Code, got, c.status, c.body)
 			}
-			checkExchange(t, doc, w.API, r, c.sent, rec)
+			checkMatchesOpenAPI(t, doc, f.API, r, c.requestBody, rec)
 		}
 	})
 }
 
-// TestWhoSetsAnAddress: an address is for public hosts only from when a link sets it until the platform sets another one.
-func TestWhoSetsAnAddress(t *testing.T) {
+// An endpoint URL that was set with a portal key is restricted to public hosts, until the
+// platform's own key sets a different URL.
+func TestURLSetByPortalKeyIsPublicOnly(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		g := newGroup(t)
-		w := newWorld(t, func(c *Config) { c.Endpoints = g })
+		endpoints := newFakeEndpoints(t)
+		f := newFixture(t, func(c *Config) { c.Endpoints = endpoints })
 		for _, step := range []struct {
-			key, method, id, sent string
-			want                  bool
+			key, method, id, requestBody string
+			wantPublicOnly               bool
 		}{
-			{linkKey, "POST", "", `{"url":"https://a.example/"}`, true},
+			{portalKey, "POST", "", `{"url":"https://a.example/"}`, true},
 			{goodKey, "PATCH", "/ep_new", `{"url":"https://a.example/","description":"written back"}`, true},
 			{goodKey, "PATCH", "/ep_new", `{"url":"https://b.example/"}`, false},
-			{linkKey, "PATCH", "/ep_new", `{"description":"mine"}`, false},
-			{linkKey, "PATCH", "/ep_new", `{"url":"https://b.example/?other"}`, true},
+			{portalKey, "PATCH", "/ep_new", `{"description":"mine"}`, false},
+			{portalKey, "PATCH", "/ep_new", `{"url":"https://b.example/?other"}`, true},
 		} {
-			rec := w.do(step.method, "/v1/endpoints"+step.id, step.sent, "Authorization", "Bearer "+step.key, "Content-Type", mediaTypeJSON)
-			if rec.Code >= 300 || g.ByID["ep_new"].PublicOnly != step.want {
-				t.Fatalf("%+v: %d %s, %+v", step, rec.Code, rec.Body, g.ByID["ep_new"])
+			rec := f.do(step.method, "/v1/endpoints"+step.id, step.requestBody, "Authorization", "Bearer "+step.key, "Content-Type", mediaTypeJSON)
+			if rec.Code >= 300 || endpoints.ByID["ep_new"].PublicOnly != step.wantPublicOnly {
+				t.Fatalf("%+v: %d %s, %+v", step, rec.Code, rec.Body, endpoints.ByID["ep_new"])
 			}
 		}
 	})

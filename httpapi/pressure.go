@@ -7,28 +7,33 @@ import (
 	"forebay/wal/message"
 )
 
-// Pressure is how loaded the appliance is. At each level, the measures of the lower ones apply,
-// too.
+// Pressure is the load level of the node, which controls load shedding. Each level includes the
+// measures of the lower levels.
 type Pressure uint8
 
+// The pressure levels, in increasing order of severity.
 const (
 	PressureNormal   Pressure = iota
-	PressureElevated          // everything is accepted, and answers tell clients of the pressure
-	PressureHigh              // priority low and lists are refused, and batches are slowed down
-	PressureCritical          // only priority critical is accepted
-	PressureFull              // nothing is accepted, and no body is read
-	PressureStorage           // the same, because the disk limit is reached
+	PressureElevated          // all requests are accepted; responses carry Forebay-Pressure
+	PressureHigh              // low-priority messages and lists are rejected; batches are throttled
+	PressureCritical          // only messages with priority critical are accepted
+	PressureFull              // memory limit reached: submissions are rejected with the body unread
+	PressureStorage           // disk limit reached: same effect as PressureFull
 )
 
-// headerPressure tells clients to slow down before they are refused.
+// headerPressure is the response header that warns clients to slow down before their requests are
+// rejected.
 const headerPressure = "Forebay-Pressure"
 
+// String returns the value of the Forebay-Pressure header. PressureFull and PressureStorage are
+// reported as "critical".
 func (p Pressure) String() string { return pressurePolicies[p].name }
 
 var pressurePolicies = [...]struct {
 	name       string
-	retryAfter time.Duration // how long clients are asked to wait when their requests are refused
-	lineDelay  time.Duration // before each line of a batch is read: TCP then slows the client down
+	retryAfter time.Duration // Retry-After for rejected requests
+	// lineDelay is the pause before each batch line is read. TCP then slows the client down.
+	lineDelay time.Duration
 }{
 	PressureNormal:   {name: "normal"},
 	PressureElevated: {name: "elevated"},
@@ -38,7 +43,8 @@ var pressurePolicies = [...]struct {
 	PressureStorage:  {"critical", 5 * time.Second, 50 * time.Millisecond},
 }
 
-// setPressureHeader returns the current level, and puts it into the answer's header.
+// setPressureHeader returns the current pressure level and, if it is above normal, reports it in
+// the response headers.
 func (a *admission) setPressureHeader(req *apiRequest) Pressure {
 	level := a.cfg.Pressure()
 	if level > PressureNormal {
@@ -47,10 +53,10 @@ func (a *admission) setPressureHeader(req *apiRequest) Pressure {
 	return level
 }
 
-// shedByPriority refuses a message whose priority is too low for the level of pressure. It returns nil if the
-// message is admitted.
+// shedByPriority returns a problem if messages with the given priority are rejected at the given
+// pressure level, and nil otherwise.
 func shedByPriority(level Pressure, priority message.Priority) *problem.Problem {
-	detail := "The appliance is under high pressure and accepts no messages of priority low."
+	detail := "The server is under high load and is rejecting messages with priority low."
 	switch {
 	case level < PressureHigh:
 		return nil
@@ -61,21 +67,23 @@ func shedByPriority(level Pressure, priority message.Priority) *problem.Problem 
 	case level == PressureStorage:
 		return toProblem(message.ErrWALFull)
 	case level == PressureFull:
-		detail = "The appliance is at its memory limit and accepts nothing."
+		detail = "The server has reached its memory limit and is rejecting all messages."
 	case level == PressureCritical:
-		detail = "The appliance is under critical pressure " +
-			"and accepts only messages of priority critical."
+		detail = "The server is under critical load and accepts only messages with priority " +
+			"critical."
 	}
-	return problem.New(problem.Overloaded, detail).WithRetryAfter(pressurePolicies[level].retryAfter)
+	retryAfter := pressurePolicies[level].retryAfter
+	return problem.New(problem.Overloaded, detail).WithRetryAfter(retryAfter)
 }
 
-// shedNonEssential refuses what the appliance can do without (lists, counts, new feeds) while
-// pressure is high.
+// shedNonEssential returns a problem if the pressure is high. It is called for non-essential
+// requests: lists, usage counts and new streams.
 func (a *admission) shedNonEssential(req *apiRequest) *problem.Problem {
 	if level := a.setPressureHeader(req); level >= PressureHigh {
-		const detail = "The appliance is under pressure: lists and feeds must wait. " +
-			"Single messages can be looked up."
-		return problem.New(problem.Overloaded, detail).WithRetryAfter(pressurePolicies[level].retryAfter)
+		const detail = "The server is under high load, so lists and streams are temporarily " +
+			"unavailable. Single messages can still be looked up."
+		retryAfter := pressurePolicies[level].retryAfter
+		return problem.New(problem.Overloaded, detail).WithRetryAfter(retryAfter)
 	}
 	return nil
 }

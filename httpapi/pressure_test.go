@@ -15,22 +15,22 @@ import (
 	"forebay/wal/message"
 )
 
-// TestAdmission is the ladder as clients meet it: what each level takes, what it
-// answers, and which header goes with it.
-func TestAdmission(t *testing.T) {
+// TestLoadSheddingByPressureLevel checks, for each pressure level, which priorities are accepted,
+// the problem code for the others, and the Forebay-Pressure header.
+func TestLoadSheddingByPressureLevel(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		var level atomic.Uint32
-		w := newWorld(t, func(c *Config) { c.Pressure = func() Pressure { return Pressure(level.Load()) } })
-		address := w.serve(t)
+		f := newFixture(t, func(c *Config) { c.Pressure = func() Pressure { return Pressure(level.Load()) } })
+		address := f.serve(t)
 		body := func(p message.Priority) string {
 			return `{"channel":"archive","body":"b","priority":"` + p.String() + `"}`
 		}
 		for _, c := range []struct {
-			level    Pressure
-			header   string
-			accepted string // priorities, first letters
-			listed   bool
-			code     problem.Code
+			level       Pressure
+			header      string
+			accepted    string // first letters of the accepted priorities
+			listAllowed bool
+			code        problem.Code
 		}{
 			{PressureNormal, "", "chnl", true, ""},
 			{PressureElevated, "elevated", "chnl", true, ""},
@@ -42,7 +42,7 @@ func TestAdmission(t *testing.T) {
 			level.Store(uint32(c.level))
 			var batch, want strings.Builder
 			for p := message.Critical; p <= message.Low; p++ {
-				rec := w.do(http.MethodPost, "/v1/messages", body(p))
+				rec := f.do(http.MethodPost, "/v1/messages", body(p))
 				if got := rec.Header().Get("Forebay-Pressure"); got != c.header {
 					t.Errorf("level %d: header %q, want %q", c.level, got, c.header)
 				}
@@ -65,15 +65,15 @@ func TestAdmission(t *testing.T) {
 					want.WriteByte('o')
 				}
 			}
-			if rec := w.do(http.MethodGet, "/v1/messages", ""); (rec.Code == http.StatusOK) != c.listed {
-				t.Errorf("level %d: a list is answered %d, listed %v", c.level, rec.Code, c.listed)
+			if rec := f.do(http.MethodGet, "/v1/messages", ""); (rec.Code == http.StatusOK) != c.listAllowed {
+				t.Errorf("level %d: got %d for a list, want success: %v", c.level, rec.Code, c.listAllowed)
 			}
 			if c.level >= PressureFull {
-				continue // no stream is opened
+				continue // the batch is rejected as a whole
 			}
-			resp := batchRequest(t, address, strings.NewReader(batch.String()))
+			resp := sendBatch(t, address, strings.NewReader(batch.String()))
 			var got strings.Builder
-			for _, line := range batchLines(t, resp.Body) {
+			for _, line := range readBatchResults(t, resp.Body) {
 				if line.Error == nil {
 					got.WriteByte('a')
 				} else {
@@ -87,85 +87,85 @@ func TestAdmission(t *testing.T) {
 	})
 }
 
-// unread is a body that fails the test when it is read.
-type unread struct{ t *testing.T }
+// forbiddenBody is a request body that fails the test when it is read.
+type forbiddenBody struct{ t *testing.T }
 
-func (u unread) Read([]byte) (int, error) {
-	u.t.Error("the body is read")
+func (b forbiddenBody) Read([]byte) (int, error) {
+	b.t.Error("the body was read")
 	return 0, http.ErrBodyReadAfterClose
 }
 
-// TestFullReadsNoBody: at a hard limit a request costs no memory for its body.
-func TestFullReadsNoBody(t *testing.T) {
-	w := newWorld(t, func(c *Config) { c.Pressure = func() Pressure { return PressureFull } })
-	r := request(http.MethodPost, "/v1/messages", "")
-	r.Body = io.NopCloser(unread{t})
+// At PressureFull, a submission is rejected without reading its body, so that it uses no memory.
+func TestPressureFullRejectsWithoutReadingBody(t *testing.T) {
+	f := newFixture(t, func(c *Config) { c.Pressure = func() Pressure { return PressureFull } })
+	r := newRequest(http.MethodPost, "/v1/messages", "")
+	r.Body = io.NopCloser(forbiddenBody{t})
 	rec := httptest.NewRecorder()
-	w.Handler().ServeHTTP(rec, r)
+	f.Handler().ServeHTTP(rec, r)
 	if rec.Code != http.StatusServiceUnavailable || rec.Header().Get("Connection") != "close" {
 		t.Errorf("got %d %v, want 503 and close", rec.Code, rec.Header())
 	}
 }
 
-// TestSmallBodiesFindRoom: whatever large bodies hold, the account's own or those of others, there is
-// room for a small one; and what others hold is never all.
-func TestSmallBodiesFindRoom(t *testing.T) {
+// A small body still fits in the memory budget after this account and others have reserved all that
+// they can.
+func TestSmallBodyFitsInCrowdedMemoryBudget(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		const budget = 2 << 20
-		w := newWorld(t, func(c *Config) { c.MaxBodyBytes, c.MaxBufferedBytes = 256<<10, budget })
-		for _, holder := range []string{testAccount + "\x00", "greedy", "greedy\x00"} {
-			held := body.Reservation{Bytes: 1 << 10, Owner: holder}
-			ended, end := context.WithCancel(t.Context())
-			end()
-			for w.intake.bodies.Reserve(ended, held) {
-				defer w.intake.bodies.Release(held)
+		f := newFixture(t, func(c *Config) { c.MaxBodyBytes, c.MaxBufferedBytes = 256<<10, budget })
+		for _, owner := range []string{testAccount + "\x00", "greedy", "greedy\x00"} {
+			reservation := body.Reservation{Bytes: 1 << 10, Owner: owner}
+			canceledCtx, cancel := context.WithCancel(t.Context())
+			cancel()
+			for f.intake.bodies.Reserve(canceledCtx, reservation) {
+				defer f.intake.bodies.Release(reservation)
 			}
-			if rec := w.do(http.MethodPost, "/v1/messages", hello); rec.Code != 202 {
-				t.Errorf("beside %s: got %d, want 202", holder, rec.Code)
+			if rec := f.do(http.MethodPost, "/v1/messages", validMessage); rec.Code != 202 {
+				t.Errorf("after %s reserved its maximum: got %d, want 202", owner, rec.Code)
 			}
 		}
-		if n := w.intake.bodies.InUse(); n < budget*7/8-8<<10 {
-			t.Errorf("only %d bytes are held", n)
+		if n := f.intake.bodies.InUse(); n < budget*7/8-8<<10 {
+			t.Errorf("only %d bytes are reserved, want about 7/8 of the budget", n)
 		}
 	})
 }
 
-// TestFeedGivesWay: under high pressure feeds end, and none is opened; afterwards who comes
-// back is told what was missed.
-func TestFeedGivesWay(t *testing.T) {
+// High pressure closes open streams and rejects new ones. A client that resumes afterward receives
+// the updates that it missed.
+func TestHighPressureShedsStreams(t *testing.T) {
 	onNetHTTP(t, func(t *testing.T) {
 		var level atomic.Uint32
-		w := newWorld(t, func(c *Config) { c.Pressure = func() Pressure { return Pressure(level.Load()) } })
+		f := newFixture(t, func(c *Config) { c.Pressure = func() Pressure { return Pressure(level.Load()) } })
 		start := time.Now()
-		address := w.serve(t)
-		next, leave := feedOf(t, address, "")
-		w.Streams.Publish([]message.Record{changed(testAccount, 1, message.Queued)})
-		seen, event, _ := next()
+		address := f.serve(t)
+		next, disconnect := openStream(t, address, "")
+		f.Streams.Publish([]message.Record{recordWithStatus(testAccount, 1, message.Queued)})
+		lastEventID, event, _ := next()
 		if event != "message.queued" {
 			t.Fatalf("got %s, want message.queued", event)
 		}
 		level.Store(uint32(PressureHigh))
 		if _, event, _ := next(); event != "end" {
-			t.Errorf("under high pressure: %s, want the end", event)
+			t.Errorf("under high pressure: got %s, want the end of the stream", event)
 		}
 		checkElapsed(t, start, keyRecheckInterval)
-		w.Streams.Publish([]message.Record{changed(testAccount, 4, message.Delivered)})
+		f.Streams.Publish([]message.Record{recordWithStatus(testAccount, 4, message.Delivered)})
 		for _, path := range []string{"/v1/stream", "/v1/usage?month=2026-11", "/v1/messages"} {
-			rec := w.do(http.MethodGet, path, "")
+			rec := f.do(http.MethodGet, path, "")
 			checkProblem(t, rec, string(problem.Overloaded))
 			if rec.Header().Get("Retry-After") == "" {
 				t.Errorf("%s: no Retry-After", path)
 			}
 		}
 		level.Store(uint32(PressureNormal))
-		back, leaveBack := feedOf(t, address, seen)
-		w.Streams.Publish([]message.Record{changed(testAccount, 5, message.Read)})
+		nextResumed, disconnectResumed := openStream(t, address, lastEventID)
+		f.Streams.Publish([]message.Record{recordWithStatus(testAccount, 5, message.Read)})
 		for _, want := range []string{"message.delivered", "message.read"} {
-			if _, event, data := back(); event != want {
-				t.Errorf("after coming back: %s %s, want %s", event, data, want)
+			if _, event, data := nextResumed(); event != want {
+				t.Errorf("after resuming: got %s %s, want %s", event, data, want)
 			}
 		}
-		leave()
-		leaveBack()
+		disconnect()
+		disconnectResumed()
 	})
 }

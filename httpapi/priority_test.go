@@ -9,24 +9,24 @@ import (
 	"forebay/wal/message"
 )
 
-// TestHighestPriority: what is above the plan's is refused, and says what is allowed.
-func TestHighestPriority(t *testing.T) {
+// A priority above the plan's maximum is rejected with a problem that names the maximum.
+func TestPriorityAbovePlanMaximumIsRejected(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		for highest, want := range map[message.Priority]map[string]int{
+		for maxPriority, want := range map[message.Priority]map[string]int{
 			message.Critical: {"critical": 202, "low": 202, "": 202}, message.High: {"critical": 403, "high": 202, "": 202}, message.Low: {"normal": 403, "low": 202, "": 202}} {
-			w := newWorld(t, func(c *Config) { c.Keys = upTo{highest: highest} })
+			f := newFixture(t, func(c *Config) { c.Keys = maxPriorityKeys{maxPriority: maxPriority} })
 			for priority, status := range want {
 				text := `{"channel":"archive","body":"x","priority":"` + priority + `"}`
 				if priority == "" {
-					text = hello
+					text = validMessage
 				}
-				rec := w.do(http.MethodPost, "/v1/messages", text)
+				rec := f.do(http.MethodPost, "/v1/messages", text)
 				if rec.Code != status {
-					t.Errorf("%q where %v is the highest: got %d, want %d", priority, highest, rec.Code, status)
+					t.Errorf("priority %q with maximum %v: got %d, want %d", priority, maxPriority, rec.Code, status)
 				}
 				if status == http.StatusForbidden {
 					checkProblem(t, rec, string(problem.Forbidden))
-					if want := `"pointer":"#/priority","detail":"must be ` + highest.String() + ` or lower"`; !strings.Contains(rec.Body.String(), want) {
+					if want := `"pointer":"#/priority","detail":"must be ` + maxPriority.String() + ` or lower"`; !strings.Contains(rec.Body.String(), want) {
 						t.Errorf("got %s, want %s", rec.Body, want)
 					}
 				}
@@ -35,14 +35,14 @@ func TestHighestPriority(t *testing.T) {
 	})
 }
 
-// upTo has keys of a plan with a highest priority.
-type upTo struct {
-	memoryKeys
-	highest message.Priority
+// maxPriorityKeys is a KeyService whose accounts have a plan with the given maximum priority.
+type maxPriorityKeys struct {
+	fakeKeys
+	maxPriority message.Priority
 }
 
-func (k upTo) Authenticate(key string, name message.AccountName) (Principal, error) {
-	p, err := k.memoryKeys.Authenticate(key, name)
-	p.Plan.HighestPriority = k.highest.String()
+func (k maxPriorityKeys) Authenticate(key string, name message.AccountName) (Principal, error) {
+	p, err := k.fakeKeys.Authenticate(key, name)
+	p.Plan.HighestPriority = k.maxPriority.String()
 	return p, err
 }

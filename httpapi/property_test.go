@@ -16,7 +16,8 @@ import (
 	"pgregory.net/rapid"
 )
 
-// blockedMessages never answers: the database is gone, and so is what asks it.
+// blockedMessages is a MessageService whose lookups block until they are canceled, as if the
+// database were unresponsive.
 type blockedMessages struct{ MessageService }
 
 func (blockedMessages) Get(ctx context.Context, _ string, _ message.ID) (message.Record, error) {
@@ -34,17 +35,18 @@ func (blockedMessages) WaitUntilStored(ctx context.Context, _ message.ID) (messa
 	return message.State{}, ctx.Err()
 }
 
-// The HTTP half: whatever is submitted, no time passes between the log's answer
-// and ours. A client that asks to wait waits as long as it asked, no longer.
-func TestProperty16_AnswerWaitsForTheLogOnly(t *testing.T) {
+// This is the HTTP part of the property: for any submission, the response is sent as soon as the
+// WAL returns its receipt. With Prefer: wait, the response is delayed no longer than the client
+// asked.
+func TestProperty16_ResponseWaitsOnlyForWAL(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		body := fmt.Sprintf(`{"channel":"archive","body":%q,"priority":%q}`, rapid.StringMatching(`[a-z]{1,20}`).Draw(rt, "body"),
 			rapid.SampledFrom([]string{"critical", "high", "normal", "low"}).Draw(rt, "priority"))
-		append := time.Duration(rapid.IntRange(0, 5000).Draw(rt, "append")) * time.Millisecond
+		appendTime := time.Duration(rapid.IntRange(0, 5000).Draw(rt, "append")) * time.Millisecond
 		wait := rapid.IntRange(0, 40).Draw(rt, "wait")
 		rapid.SyncTest(rt, func(rt *rapid.T) {
-			log := &memoryLog{keys: map[string]int{}, before: func([]*message.Message) { time.Sleep(append) }}
-			cfg := testConfig(log)
+			wal := &fakeWAL{indexByKey: map[string]int{}, beforeAppend: func([]*message.Message) { time.Sleep(appendTime) }}
+			cfg := testConfig(wal)
 			cfg.Messages, cfg.MaxBufferedBytes = blockedMessages{}, 1<<20
 			api, err := New(cfg)
 			if err != nil {
@@ -52,29 +54,29 @@ func TestProperty16_AnswerWaitsForTheLogOnly(t *testing.T) {
 			}
 			start := time.Now()
 			rec := httptest.NewRecorder()
-			api.Handler().ServeHTTP(rec, request("POST", "/v1/messages", body, "Prefer", fmt.Sprintf("wait=%d", wait)))
-			want := max(append, time.Duration(min(wait, 30))*time.Second)
+			api.Handler().ServeHTTP(rec, newRequest("POST", "/v1/messages", body, "Prefer", fmt.Sprintf("wait=%d", wait)))
+			want := max(appendTime, time.Duration(min(wait, 30))*time.Second)
 			if took := time.Since(start); rec.Code != 202 || took != want {
-				rt.Fatalf("append takes %s, wait=%d: got %d after %s, want 202 after %s", append, wait, rec.Code, took, want)
+				rt.Fatalf("append takes %s, wait=%d: got %d after %s, want 202 after %s", appendTime, wait, rec.Code, took, want)
 			}
 		})
 	})
 }
 
-// Every accepted message has an id at once, which is valid, its own, and the
-// name under which it can be asked for.
+// The response to every accepted message contains a valid, unique ID by which the message can be
+// looked up immediately.
 func TestProperty17_EveryAcceptedMessageHasItsID(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		w := newWorld(t)
+		f := newFixture(t)
 		n := rapid.IntRange(1, 50).Draw(t, "submissions")
 		ids := make([]string, n)
 		var wg sync.WaitGroup
 		for i := range n {
 			wg.Go(func() {
-				rec := w.callHandler("POST", "/v1/messages", fmt.Sprintf(`{"channel":"archive","body":"%d"}`, i))
-				var answer struct{ ID string }
-				if json.Unmarshal(rec.Body.Bytes(), &answer) == nil && rec.Code == 202 {
-					ids[i] = answer.ID
+				rec := f.callHandler("POST", "/v1/messages", fmt.Sprintf(`{"channel":"archive","body":"%d"}`, i))
+				var accepted struct{ ID string }
+				if json.Unmarshal(rec.Body.Bytes(), &accepted) == nil && rec.Code == 202 {
+					ids[i] = accepted.ID
 				}
 			})
 		}
@@ -86,76 +88,76 @@ func TestProperty17_EveryAcceptedMessageHasItsID(t *testing.T) {
 				t.Fatalf("submission %d: id %q: %v, seen before: %v", i, text, err, seen[text])
 			}
 			seen[text] = true
-			if rec := w.callHandler("GET", "/v1/messages/"+text, ""); rec.Code != 200 || !strings.Contains(rec.Body.String(), text) {
+			if rec := f.callHandler("GET", "/v1/messages/"+text, ""); rec.Code != 200 || !strings.Contains(rec.Body.String(), text) {
 				t.Fatalf("get %s: %d %s", text, rec.Code, rec.Body)
 			}
 		}
 	})
 }
 
-// Counters agree with what was sent, whatever was sent.
+// For any sequence of requests, the metrics match the requests that were sent.
 func TestProperty20_CountersAgree(t *testing.T) {
-	kindsOfRequest := []struct {
+	requestKinds := []struct {
 		target, body string
 		header       []string
-		code         string // of the refusal; empty means accepted
+		code         string // problem code of the rejection; empty otherwise
 		status       string
 		route        string
 	}{
-		{"/v1/messages", hello, nil, "", "202", "POST /v1/messages"},
+		{"/v1/messages", validMessage, nil, "", "202", "POST /v1/messages"},
 		{"/v1/messages", `{"channel":"archive","body":"b","priority":"low"}`, nil, "", "202", "POST /v1/messages"},
 		{"/v1/messages", `{"channel":"archive"}`, nil, "invalid", "422", "POST /v1/messages"},
 		{"/v1/messages", `{`, nil, "malformed", "400", "POST /v1/messages"},
-		{"/v1/messages", hello, []string{"Authorization", ""}, "unauthenticated", "401", "POST /v1/messages"},
-		{"/v1/messages/batch", hello, nil, "unsupported_media_type", "415", "POST /v1/messages/batch"},
-		{"/elsewhere", hello, nil, "", "404", "none"},
+		{"/v1/messages", validMessage, []string{"Authorization", ""}, "unauthenticated", "401", "POST /v1/messages"},
+		{"/v1/messages/batch", validMessage, nil, "unsupported_media_type", "415", "POST /v1/messages/batch"},
+		{"/elsewhere", validMessage, nil, "", "404", "none"},
 	}
 	rapid.Check(t, func(t *rapid.T) {
-		w := newWorld(t)
-		requests, refused := map[string]float64{}, map[string]float64{}
+		f := newFixture(t)
+		requests, rejected := map[string]float64{}, map[string]float64{}
 		accepted := map[string]float64{}
 		total := 0.0
-		for _, i := range rapid.SliceOfN(rapid.IntRange(0, len(kindsOfRequest)-1), 0, 60).Draw(t, "requests") {
-			k := kindsOfRequest[i]
-			w.callHandler("POST", k.target, k.body, k.header...)
+		for _, i := range rapid.SliceOfN(rapid.IntRange(0, len(requestKinds)-1), 0, 60).Draw(t, "requests") {
+			k := requestKinds[i]
+			f.callHandler("POST", k.target, k.body, k.header...)
 			requests[k.route+" "+k.status]++
 			total++
 			switch {
 			case k.code != "":
-				refused[k.code]++
+				rejected[k.code]++
 			case i == 0:
 				accepted["archive normal"]++
 			case i == 1:
 				accepted["archive low"]++
 			}
 		}
-		families, err := w.registry.Gather()
+		families, err := f.registry.Gather()
 		if err != nil {
 			t.Fatal(err)
 		}
-		checkFamily(t, families, "forebay_http_requests_total", requests, "route", "code")
-		checkFamily(t, families, "forebay_submissions_rejected_total", refused, "code")
-		checkFamily(t, families, "forebay_messages_accepted_total", accepted, "channel", "priority")
+		checkCounters(t, families, "forebay_http_requests_total", requests, "route", "code")
+		checkCounters(t, families, "forebay_submissions_rejected_total", rejected, "code")
+		checkCounters(t, families, "forebay_messages_accepted_total", accepted, "channel", "priority")
 		observed := 0.0
-		for _, m := range family(families, "forebay_http_request_duration_seconds") {
+		for _, m := range findMetrics(families, "forebay_http_request_duration_seconds") {
 			observed += float64(m.GetHistogram().GetSampleCount())
 		}
 		if observed != total {
 			t.Fatalf("%v requests, %v observations", total, observed)
 		}
-		sum, byCode, _ := w.IngestTotals()
+		sum, byCode, _ := f.IngestTotals()
 		if want := accepted["archive normal"] + accepted["archive low"]; float64(sum) != want {
-			t.Fatalf("intake: accepted %d, want %v", sum, want)
+			t.Fatalf("IngestTotals: got %d accepted, want %v", sum, want)
 		}
-		for code, n := range refused {
+		for code, n := range rejected {
 			if float64(byCode[code]) != n {
-				t.Fatalf("intake: refused %v, want %v", byCode, refused)
+				t.Fatalf("IngestTotals: got rejections %v, want %v", byCode, rejected)
 			}
 		}
 	})
 }
 
-func family(families []*dto.MetricFamily, name string) []*dto.Metric {
+func findMetrics(families []*dto.MetricFamily, name string) []*dto.Metric {
 	for _, f := range families {
 		if f.GetName() == name {
 			return f.GetMetric()
@@ -164,8 +166,8 @@ func family(families []*dto.MetricFamily, name string) []*dto.Metric {
 	return nil
 }
 
-func checkFamily(t *rapid.T, families []*dto.MetricFamily, name string, want map[string]float64, labels ...string) {
-	for _, m := range family(families, name) {
+func checkCounters(t *rapid.T, families []*dto.MetricFamily, name string, want map[string]float64, labels ...string) {
+	for _, m := range findMetrics(families, name) {
 		var parts []string
 		for _, l := range labels {
 			for _, p := range m.GetLabel() {

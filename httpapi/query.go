@@ -21,7 +21,9 @@ const (
 	maxPageSize     = 100
 )
 
-// ListByQuery lists the messages that a query string selects. The parameters in more are allowed, too.
+// ListByQuery parses a query string and calls list to fetch the matching page of messages.
+// extraParams names parameters that are allowed in addition to the standard filters. If the query
+// string contains a plus sign, list may be called twice; see queryInterpretations.
 func ListByQuery(
 	rawQuery string, extraParams []string, list func(message.Query) (message.Page, error),
 ) (page message.Page, err error) {
@@ -47,9 +49,10 @@ func ListByQuery(
 	return page, nil
 }
 
-// queryInterpretations returns the two ways to read a query string with a plus sign. In a URL that somebody has
-// written by hand, it stands for itself (RFC 3986 §3.4), as in a phone number. Forms and most
-// libraries write it for a space. The first reading that selects anything counts.
+// queryInterpretations returns the possible readings of a query string, in the order in which to
+// try them. A plus sign is ambiguous. In a handwritten URL it is a literal plus (RFC 3986 §3.4), as
+// in a phone number, whereas HTML forms and most libraries use it for a space. Callers use the
+// first reading that matches any message.
 func queryInterpretations(rawQuery string) []string {
 	if !strings.Contains(rawQuery, "+") {
 		return []string{rawQuery}
@@ -62,20 +65,21 @@ var listParameterNames = []string{
 	"limit", "cursor",
 }
 
-// dropEmptyParameters leaves out empty parameters, as forms send them. It must not be used for requests that
-// change messages: a filter that is empty by mistake would select them all.
+// dropEmptyParameters removes parameters with empty values, which HTML forms send for blank fields.
+// It must not be used for requests that modify messages, because an accidentally empty filter would
+// then select all messages.
 func dropEmptyParameters(rawQuery string) string {
 	empty := func(p string) bool { return strings.IndexByte(p, '=') == len(p)-1 }
 	parts := slices.DeleteFunc(strings.Split(rawQuery, "&"), empty)
 	return strings.Join(parts, "&")
 }
 
-// parseParameters reads a query string in which each of the names may occur once. Others are refused:
-// with a misspelled filter, a list would have everything.
+// parseParameters parses a query string in which each of names may occur at most once. Unknown
+// parameters are rejected, because ignoring a misspelled filter would list everything.
 func parseParameters(rawQuery string, names ...string) (url.Values, *problem.Problem) {
 	values, err := url.ParseQuery(rawQuery)
 	if err != nil {
-		return nil, problem.New(problem.Malformed, "The query string cannot be read.")
+		return nil, problem.New(problem.Malformed, "The query string is malformed.")
 	}
 	for _, name := range slices.Sorted(maps.Keys(values)) {
 		if !slices.Contains(names, name) {
@@ -90,27 +94,32 @@ func parseParameters(rawQuery string, names ...string) (url.Values, *problem.Pro
 	return values, nil
 }
 
+// InvalidParameter returns a 422 problem for the query parameter name. violation completes a
+// sentence that starts with the name, such as "must be json or csv".
 func InvalidParameter(name, violation string) *problem.Problem {
 	field := problem.FieldError{Parameter: name, Detail: violation}
-	return problem.New(problem.Invalid, "A parameter breaks its rule.", field)
+	return problem.New(problem.Invalid, "A query parameter is not valid.", field)
 }
 
-// ParseQuery reads the parameters of a list of messages. Those in more are allowed, too, and left
-// to the caller.
+// ParseQuery parses the query string of a request that lists messages. extraParams names additional
+// allowed parameters. Of those, "contains" and "callbacks" are applied to the query, and the others
+// are left to the caller.
 func ParseQuery(rawQuery string, extraParams ...string) (message.Query, *problem.Problem) {
 	q := message.Query{Limit: defaultPageSize}
-	values, p := parseParameters(dropEmptyParameters(rawQuery), append(extraParams, listParameterNames...)...)
+	allowed := append(extraParams, listParameterNames...)
+	values, p := parseParameters(dropEmptyParameters(rawQuery), allowed...)
 	if p != nil {
 		return q, p
 	}
 	var fieldErrors []problem.FieldError
 	for _, name := range slices.Sorted(maps.Keys(values)) {
 		if violation := applyParameter(&q, name, values.Get(name)); violation != "" {
-			fieldErrors = append(fieldErrors, problem.FieldError{Parameter: name, Detail: violation})
+			fieldErrors = append(fieldErrors,
+				problem.FieldError{Parameter: name, Detail: violation})
 		}
 	}
 	if len(fieldErrors) > 0 {
-		const detail = "Parameters break rules; all of them are listed."
+		const detail = "Some query parameters are not valid."
 		return q, problem.New(problem.Invalid, detail, fieldErrors...)
 	}
 	if q.Channel == 0 || q.Channel == message.ChannelEmail {
@@ -119,33 +128,34 @@ func ParseQuery(rawQuery string, extraParams ...string) (message.Query, *problem
 	return q, nil
 }
 
-// applyParameter sets one filter, or returns the rule that its value breaks.
+// applyParameter sets the field of q that corresponds to a query parameter. It returns the
+// validation rule that value violates, or "" if value is valid.
 func applyParameter(q *message.Query, name, value string) (violation string) {
 	ok := true
 	switch name {
 	case "status":
 		if q.Status, ok = message.ParseStatus(value); !ok {
-			return "is not a status"
+			return "is not a known status"
 		}
 	case "channel":
 		if q.Channel, ok = message.ParseChannel(value); !ok {
-			return "is not a channel"
+			return "is not a known channel"
 		}
 	case "endpoint":
 		q.To = value
 		if !endpoint.IsID(value) {
-			return "is not the id of an endpoint, such as ep_abcdefgh23456777"
+			return "must be an endpoint ID, such as ep_abcdefgh23456777"
 		}
 	case "to":
 		if q.To != "" {
-			return "must not stand beside endpoint"
+			return "cannot be combined with endpoint"
 		}
-		q.To = message.TrimAddress(value) // as the addresses of messages are
+		q.To = message.TrimAddress(value) // submitted addresses are trimmed the same way
 		ok = isValidFilterText(q.To)
 	case "client_ref":
 		q.ClientRef = value
 		ok = isValidFilterText(value)
-	case "contains": // this and the next are for operators only
+	case "contains": // "contains" and "callbacks" are allowed only in the admin API
 		q.Contains = value
 		ok = isValidFilterText(value)
 	case "callbacks":
@@ -158,12 +168,13 @@ func applyParameter(q *message.Query, name, value string) (violation string) {
 	case "accepted_before":
 		q.AcceptedBefore, ok = payload.ParseTime(value)
 		if epoch := time.UnixMilli(0); ok && q.AcceptedBefore.Before(epoch) {
-			q.AcceptedBefore = epoch // no message is that old, but the zero time would select all
+			// Matches nothing, whereas the zero time would disable the filter.
+			q.AcceptedBefore = epoch
 		}
-	case "cursor": // the last message of the previous page
+	case "cursor": // the ID of the last message on the previous page
 		var err error
 		if q.Before, err = message.ParseID(value); err != nil {
-			return "is not the cursor of a previous page"
+			return "must be the next_cursor of a previous page"
 		}
 	case "limit":
 		var err error
@@ -181,12 +192,12 @@ func applyParameter(q *message.Query, name, value string) (violation string) {
 }
 
 const (
-	textRule = "must be text in UTF-8, not empty, without U+0000"
-	timeRule = "must be a time in RFC 3339, such as 2026-11-23T13:20:00Z"
+	textRule = "must be non-empty UTF-8 text without U+0000"
+	timeRule = "must be an RFC 3339 timestamp, such as 2026-11-23T13:20:00Z"
 )
 
-// isValidFilterText reports whether a message can contain the text. The database does not accept other
-// text.
+// isValidFilterText reports whether s is non-empty UTF-8 without NUL bytes. No message contains
+// other text, and the database would reject it as a query argument.
 func isValidFilterText(s string) bool {
 	return s != "" && strings.ToValidUTF8(s, "") == s && !strings.Contains(s, "\x00")
 }

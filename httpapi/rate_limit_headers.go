@@ -9,26 +9,30 @@ import (
 	"forebay/raftstate/limiter"
 )
 
-// The names are written as in the draft, which is not net/http's canonical form.
+// These header names are spelled as in draft-ietf-httpapi-ratelimit-headers, which differs from the
+// canonical form of net/http.
 const (
 	headerRateLimit       = "RateLimit"
 	headerRateLimitPolicy = "RateLimit-Policy"
 )
 
-// setQuotaHeaders tells the client what its plan allows and what is left, if it has limits.
+// setQuotaHeaders reports the plan's limits and the remaining quota in the response headers. It
+// does nothing if permit is nil, which means that the account has no limits.
 func (req *apiRequest) setQuotaHeaders(permit Permit) {
 	if permit != nil {
 		req.setRateLimitHeaders(&req.principal.Plan, permit.Quota())
 	}
 }
 
-// setRateLimitHeaders sets the header fields of draft-ietf-httpapi-ratelimit-headers.
+// setRateLimitHeaders sets the RateLimit-Policy and RateLimit response headers, as specified in
+// draft-ietf-httpapi-ratelimit-headers.
 func (req *apiRequest) setRateLimitHeaders(plan *account.Plan, q limiter.Quota) {
 	perMinute := int64(plan.RequestsPerMinute)
-	buf := make([]byte, 0, 320) // both fields fit, so it stays on the stack
+	buf := make([]byte, 0, 320) // large enough for both headers, so it stays on the stack
 	buf = appendRateLimitItem(buf, problem.PolicyMinute, ";q=", perMinute, ";w=", q.Window)
 	buf = append(buf, ',')
-	buf = appendRateLimitItem(buf, problem.PolicyBurst, ";q=", int64(plan.Burst), ";w=", q.RefillTime)
+	buf = appendRateLimitItem(buf, problem.PolicyBurst,
+		";q=", int64(plan.Burst), ";w=", q.RefillTime)
 	buf = append(buf, `,"`+problem.PolicyConcurrent+`";q=`...)
 	buf = strconv.AppendInt(buf, int64(plan.Concurrent), 10)
 	buf = append(buf, `;qu="concurrent-requests"`...)
@@ -40,11 +44,13 @@ func (req *apiRequest) setRateLimitHeaders(plan *account.Plan, q limiter.Quota) 
 	}
 	policyLen := len(buf)
 
-	// RateLimit has only the limit of which the smallest share is left.
+	// The RateLimit header reports only the policy with the smallest fraction of its quota
+	// remaining.
 	name, remaining, reset := problem.PolicyMinute, q.Remaining, q.ResetAfter
 	minFraction := float64(remaining) / float64(plan.RequestsPerMinute)
 	if fraction := float64(q.BurstRemaining) / float64(plan.Burst); fraction < minFraction {
-		name, remaining, reset = problem.PolicyBurst, q.BurstRemaining, q.RefillTime/time.Duration(plan.Burst)
+		name, remaining = problem.PolicyBurst, q.BurstRemaining
+		reset = q.RefillTime / time.Duration(plan.Burst)
 		minFraction = fraction
 	}
 	for _, p := range q.Periods {
@@ -53,7 +59,7 @@ func (req *apiRequest) setRateLimitHeaders(plan *account.Plan, q limiter.Quota) 
 			minFraction = fraction
 		}
 	}
-	if fraction := float64(q.ConcurrentRemaining) / float64(plan.Concurrent); fraction < minFraction {
+	if float64(q.ConcurrentRemaining)/float64(plan.Concurrent) < minFraction {
 		name, remaining, reset = problem.PolicyConcurrent, q.ConcurrentRemaining, time.Second
 	}
 	combined := string(appendRateLimitItem(buf, name, ";r=", remaining, ";t=", reset))
@@ -61,8 +67,11 @@ func (req *apiRequest) setRateLimitHeaders(plan *account.Plan, q limiter.Quota) 
 	req.setHeader(headerRateLimit, combined[policyLen:])
 }
 
-// appendRateLimitItem appends one limit: its name, a number of messages, and a time.
-func appendRateLimitItem(buf []byte, name, countParam string, n int64, durationParam string, d time.Duration) []byte {
+// appendRateLimitItem appends one list item of a RateLimit or RateLimit-Policy header, such as
+// "minute";q=100;w=60.
+func appendRateLimitItem(
+	buf []byte, name, countParam string, n int64, durationParam string, d time.Duration,
+) []byte {
 	buf = append(buf, '"')
 	buf = append(buf, name...)
 	buf = append(buf, '"')
@@ -70,5 +79,5 @@ func appendRateLimitItem(buf []byte, name, countParam string, n int64, durationP
 	return strconv.AppendInt(append(buf, durationParam...), ceilSeconds(d), 10)
 }
 
-// ceilSeconds rounds up, to one at least.
+// ceilSeconds rounds d up to whole seconds, with a minimum of one.
 func ceilSeconds(d time.Duration) int64 { return max(1, int64((d+time.Second-1)/time.Second)) }

@@ -11,24 +11,24 @@ import (
 	"forebay/wal/message"
 )
 
-// RateLimitStat says how often an account was refused (429) for one reason.
+// RateLimitStat counts the 429 rejections of one account for one reason.
 type RateLimitStat struct {
-	Policy  string            `json:"limit"`  // that was exceeded, as in violated-policies
-	Count   uint64            `json:"count"`  // requests, and lines of batches
-	FirstAt message.Timestamp `json:"first"`  // after an hour without any, counting begins anew
-	LastAt  message.Timestamp `json:"last"`   // those of the last 24 hours are known
-	Detail  string            `json:"detail"` // as the client was told
+	Policy  string            `json:"limit"`  // exceeded limit, as named in violated-policies
+	Count   uint64            `json:"count"`  // rejected requests and batch lines since FirstAt
+	FirstAt message.Timestamp `json:"first"`  // reset with Count after an hour without rejections
+	LastAt  message.Timestamp `json:"last"`   // the stat expires 24 hours after this time
+	Detail  string            `json:"detail"` // problem detail that was sent to the client
 }
 
 const (
-	maxRateLimitStatAccounts = 10_000 // whose refusals a node remembers; an account takes about 1 KB
+	maxRateLimitStatAccounts = 10_000 // accounts tracked per node, at about 1 KB each
 	rateLimitStatResetGap    = time.Hour
 	rateLimitStatRetention   = 24 * time.Hour
 )
 
-// rateLimitStats has the latest refusals of each account, by their reasons.
+// rateLimitStats tracks the recent 429 rejections of each account on this node, grouped by reason.
 type rateLimitStats struct {
-	mu        sync.Mutex // guards what follows
+	mu        sync.Mutex // guards byAccount
 	byAccount map[string][]RateLimitStat
 }
 
@@ -46,7 +46,12 @@ func (s *rateLimitStats) record(account string, p *problem.Problem) {
 	i := slices.IndexFunc(stats, func(stat RateLimitStat) bool { return stat.Detail == p.Detail })
 	if i < 0 {
 		i = len(stats)
-		first := RateLimitStat{Policy: p.ViolatedPolicy(), Detail: p.Detail, FirstAt: now, LastAt: now}
+		first := RateLimitStat{
+			Policy:  p.ViolatedPolicy(),
+			Detail:  p.Detail,
+			FirstAt: now,
+			LastAt:  now,
+		}
 		stats = append(stats, first)
 		s.byAccount[account] = stats
 	}
@@ -58,10 +63,12 @@ func (s *rateLimitStats) record(account string, p *problem.Problem) {
 	stat.Count++
 }
 
-// evictLocked makes room: it drops the accounts with no refusal in the last hour or, if there are
-// none, any.
+// evictLocked frees capacity for a new account. It removes all accounts without a rejection in the
+// last hour or, if there are none, an arbitrary account.
 func (s *rateLimitStats) evictLocked() {
-	recent := func(stat RateLimitStat) bool { return time.Since(stat.LastAt.Time) < rateLimitStatResetGap }
+	recent := func(stat RateLimitStat) bool {
+		return time.Since(stat.LastAt.Time) < rateLimitStatResetGap
+	}
 	maps.DeleteFunc(s.byAccount, func(_ string, stats []RateLimitStat) bool {
 		return !slices.ContainsFunc(stats, recent)
 	})
@@ -73,8 +80,8 @@ func (s *rateLimitStats) evictLocked() {
 	}
 }
 
-// RateLimitStats returns why this node has refused requests of an account in the last 24 hours, the latest
-// reason first.
+// RateLimitStats returns this node's 429 rejections of an account in the last 24 hours, grouped by
+// reason, most recent first.
 func (a *API) RateLimitStats(account string) []RateLimitStat {
 	return a.rateLimitStats.forAccount(account)
 }
@@ -86,13 +93,16 @@ func (s *rateLimitStats) forAccount(account string) []RateLimitStat {
 	return MergeRateLimitStats(stats)
 }
 
-// MergeRateLimitStats adds up what several nodes say of an account. It may change the list.
+// MergeRateLimitStats combines one account's stats from several nodes into one entry per reason,
+// most recent first. Entries whose last rejection is more than 24 hours old are dropped.
 func MergeRateLimitStats(stats []RateLimitStat) (merged []RateLimitStat) {
 	for _, stat := range stats {
 		if time.Since(stat.LastAt.Time) > rateLimitStatRetention {
 			continue
 		}
-		i := slices.IndexFunc(merged, func(existing RateLimitStat) bool { return existing.Detail == stat.Detail })
+		i := slices.IndexFunc(merged, func(existing RateLimitStat) bool {
+			return existing.Detail == stat.Detail
+		})
 		if i < 0 {
 			merged = append(merged, stat)
 			continue

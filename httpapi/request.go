@@ -17,43 +17,45 @@ import (
 	"forebay/wal/message"
 )
 
-// apiRequest is one request and its answer.
+// apiRequest holds the state of one HTTP request and its response.
 type apiRequest struct {
 	route     *route
 	w         http.ResponseWriter
 	r         *http.Request
 	params    httprouter.Params
 	requestID string
-	principal account.Principal // is set when the key has been checked
+	principal account.Principal // set by admission.authorize
 	start     time.Time
 
-	status          int          // of the answer; 0 until it begins
-	problemCode     problem.Code // of the answer, if it is a problem
-	longRunning     bool         // the client asked to wait: the duration says nothing about the appliance
-	bodyRead        bool         // the handler has read the body
-	headerValues    []string     // of the answer's head, whose fields are slices of it
-	headerValuesBuf [8]string    // for values, which nearly always fit
+	status          int          // response status; 0 until the response starts
+	problemCode     problem.Code // set if the response is a problem
+	longRunning     bool         // the client asked to wait, so the duration is not server latency
+	bodyRead        bool         // the handler has consumed the request body
+	headerValues    []string     // backing array for the response header values; see setHeader
+	headerValuesBuf [8]string    // initial storage for headerValues, which avoids an allocation
 
-	// A message on its way into the log. The pass, the memory and the tokens must be given back.
+	// State of a message submission. intake.releaseResources must release the permit, the memory
+	// reservation and the tokens.
 	message         message.Message
-	permit          Permit // an account without limits has none
+	permit          Permit // nil if the account has no limits
 	reservation     body.Reservation
-	unsettledTokens int64 // tokens that are not settled yet
+	unsettledTokens int64 // acquired, but not yet charged or refunded
 	receipt         message.Receipt
-	replayed        bool // the receipt belongs to an earlier request, so nothing is written
+	replayed        bool // receipt is from an earlier request, so the append is skipped
 }
 
-// handler answers a request. If it returns an error, it has written nothing.
+// handler handles a request. If it returns an error, it must not have written a response.
 type handler = func(req *apiRequest) error
 
-// setHeader sets a field of the answer's head. Its name is sent as it is written.
+// setHeader sets a response header. The name is sent exactly as given, without canonicalization.
 func (req *apiRequest) setHeader(name, value string) {
 	req.headerValues = append(req.headerValues, value)
 	n := len(req.headerValues)
 	req.w.Header()[name] = req.headerValues[n-1 : n : n]
 }
 
-// writeResponse sends the status and the body. If the client has left, net/http closes the connection.
+// writeResponse sends the status and body. Write errors are ignored: they mean that the client has
+// disconnected, and net/http then closes the connection.
 func (req *apiRequest) writeResponse(status int, content []byte) {
 	req.discardBody()
 	req.status = status
@@ -61,22 +63,24 @@ func (req *apiRequest) writeResponse(status int, content []byte) {
 	_, _ = req.w.Write(content)
 }
 
-// Limits for reading a body that nobody needs:
+// Limits on how much of an unused request body discardBody reads, and for how long.
 const (
-	maxDiscardBytes = 256 << 10 // bytes
+	maxDiscardBytes = 256 << 10
 	discardTimeout  = 100 * time.Millisecond
 )
 
-// discardBody reads a body that no handler has read, so that the client can keep its connection. If
-// the body is long or slow, the connection ends with this answer: otherwise net/http would hold the
-// answer back until the body has arrived.
+// discardBody consumes a request body that the handler did not read, so that the connection can be
+// reused. If the body is too long or too slow, the connection is closed after the response instead.
+// Otherwise net/http would delay the response until the whole body has arrived.
 func (req *apiRequest) discardBody() {
 	if req.bodyRead || req.r.ContentLength == 0 {
 		return
 	}
-	if req.r.Header["Expect"] == nil { // with it, the client waits until it is asked for the body
+	// With Expect: 100-continue, the client has not sent the body.
+	if req.r.Header["Expect"] == nil {
 		controller := http.NewResponseController(req.w)
-		// Plain requests have no deadlines: their bodies have arrived.
+		// Setting a deadline fails harmlessly on the fast path, where the whole body has already
+		// arrived.
 		_ = controller.SetReadDeadline(time.Now().Add(discardTimeout))
 		_, err := io.CopyN(io.Discard, req.r.Body, maxDiscardBytes)
 		_ = controller.SetReadDeadline(time.Time{})
@@ -97,7 +101,8 @@ func (req *apiRequest) init(
 	req.setHeader(problem.HeaderRequestID, req.requestID)
 }
 
-// withBody calls read with the body of a request that submits no message.
+// withBody reads the body of a request that submits no message, within the memory budget bodies,
+// and passes it to read. data is valid only during that call.
 func (req *apiRequest) withBody(bodies *body.Budget, read func(data []byte) error) error {
 	buf, p := bodies.Read(req.r, req.principal.Account)
 	req.bodyRead = true
@@ -109,7 +114,7 @@ func (req *apiRequest) withBody(bodies *body.Budget, read func(data []byte) erro
 	return read(buf.Bytes)
 }
 
-// readJSON reads a body, and returns its size.
+// readJSON decodes the JSON request body into dst and returns the body's size in bytes.
 func (req *apiRequest) readJSON(bodies *body.Budget, dst any) (size int, err error) {
 	err = req.withBody(bodies, func(data []byte) error {
 		size = len(data)
@@ -118,7 +123,7 @@ func (req *apiRequest) readJSON(bodies *body.Budget, dst any) (size int, err err
 	return size, err
 }
 
-// readOptionalJSON reads a body that may be missing.
+// readOptionalJSON decodes the JSON request body into dst. An empty body leaves dst unchanged.
 func (req *apiRequest) readOptionalJSON(bodies *body.Budget, dst any) error {
 	return req.withBody(bodies, func(data []byte) error {
 		if len(data) == 0 {
@@ -140,7 +145,7 @@ func (req *apiRequest) writeJSON(v any) error { return req.writeJSONStatus(http.
 func (req *apiRequest) writeJSONStatus(status int, v any) error {
 	body, err := json.Marshal(v, json.Deterministic(true))
 	if err != nil {
-		return fmt.Errorf("encode answer: %w", err)
+		return fmt.Errorf("encode response: %w", err)
 	}
 	req.setHeader(headerContentType, mediaTypeJSON)
 	req.setHeader("Cache-Control", "no-store")
@@ -148,7 +153,8 @@ func (req *apiRequest) writeJSONStatus(status int, v any) error {
 	return nil
 }
 
-// writeText answers with a text that is not JSON. Browsers must not guess its type.
+// writeText sends a 200 response with a body that is not JSON, and disables MIME sniffing in
+// browsers.
 func (req *apiRequest) writeText(contentType string, text []byte) error {
 	req.setHeader(headerContentType, contentType)
 	req.setHeader("X-Content-Type-Options", "nosniff")
@@ -156,13 +162,15 @@ func (req *apiRequest) writeText(contentType string, text []byte) error {
 	return nil
 }
 
+// negotiateCSV reports whether to respond with CSV rather than JSON. The format query parameter
+// takes precedence over the Accept header.
 func (req *apiRequest) negotiateCSV(format string) (bool, *problem.Problem) {
 	asCSV := format == "csv" || format == "" && prefersCSV(req.r.Header[headerAccept])
 	if format != "" && format != "json" && !asCSV {
 		return false, InvalidParameter("format", "must be json or csv")
 	}
 	if p := checkAccept(req.r.Header, mediaTypeJSON); p != nil && format == "" && !asCSV {
-		p.Detail = "The answer is " + mediaTypeJSON + " or " + mediaTypeCSV + "."
+		p.Detail = "The Accept header must allow " + mediaTypeJSON + " or " + mediaTypeCSV + "."
 		return false, p
 	}
 	return asCSV, nil

@@ -15,14 +15,14 @@ import (
 	"forebay/wal/message"
 )
 
-// ResendRequest is the body of POST /v1/messages/{id}/resend, which may be missing.
+// ResendRequest is the optional body of POST /v1/messages/{id}/resend.
 type ResendRequest struct {
-	// Endpoint is the only one of the account's endpoints that gets an event again.
+	// Endpoint, if set, is the ID of the only endpoint that the event is resent to.
 	Endpoint string `json:"endpoint"`
 }
 
-// resend sends a message again. The new one goes the way of all others: within the plan's limits,
-// and through the log.
+// resend handles POST /v1/messages/{id}/resend. It submits a copy of the message, which counts
+// against the plan's limits and is written to the WAL like any other message.
 func (in *intake) resend(req *apiRequest) error {
 	defer in.releaseResources(req)
 	meta, err := in.admitRequest(req)
@@ -35,15 +35,15 @@ func (in *intake) resend(req *apiRequest) error {
 	}
 	id, err := message.ParseID(req.params.ByName("id"))
 	if err != nil {
-		return message.ErrNotFound // no message has such an id
+		return message.ErrNotFound // a malformed ID cannot match any message
 	}
 	original, err := in.cfg.Messages.GetResendable(req.r.Context(), req.principal.Account, id)
 	if err != nil {
-		return fmt.Errorf("find the message %s: %w", id, err)
+		return fmt.Errorf("get message %s: %w", id, err)
 	}
 	toEndpoint := original.Channel == message.ChannelWebhook && endpoint.IsID(original.To)
 	if !req.principal.HasScope(account.ScopeSend) && !toEndpoint {
-		return forbiddenProblem("This key may only send again what was sent to an endpoint.")
+		return forbiddenProblem("This key may only resend messages that were sent to an endpoint.")
 	}
 	reservation := body.Reservation{Bytes: int64(original.SizeHint()), Owner: req.principal.Account}
 	if reserved := in.bodies.Reserve(req.r.Context(), reservation); !reserved {
@@ -60,35 +60,37 @@ func (in *intake) resend(req *apiRequest) error {
 	return in.appendAndRespond(req)
 }
 
-// buildResend makes the new message. What the account's plan or the appliance no longer has is refused,
-// as for any other message.
-func (in *intake) buildResend(req *apiRequest, original *message.Record, params ResendRequest, meta *submissionMeta) error {
+// buildResend sets req.message to a copy of original. Like a new submission, the copy is rejected
+// if its channel or provider is no longer available to the account.
+func (in *intake) buildResend(
+	req *apiRequest, original *message.Record, params ResendRequest, meta *submissionMeta,
+) error {
 	m := &req.message
 	*m = original.NewResend(time.Now())
 	m.Test = m.Test || req.principal.Test
 	m.Priority = max(m.Priority, req.principal.Plan.MaxPriority())
 	if params.Endpoint != "" {
 		if m.Channel != message.ChannelWebhook || m.Type == "" {
-			const detail = "Only an event can be sent to one endpoint."
-			return invalidFieldProblem(detail, "#/endpoint", "is for events only")
+			const detail = "Only an event can be resent to a single endpoint."
+			return invalidFieldProblem(detail, "#/endpoint", "is allowed only for events")
 		}
-		if !endpoint.IsID(params.Endpoint) { // an address would lead past the rules for endpoints
-			return problem.New(problem.Invalid, "The message cannot be sent again.",
-				problem.FieldError{Pointer: "#/endpoint", Detail: "is not the id of an endpoint"})
+		if !endpoint.IsID(params.Endpoint) { // a URL here would bypass the validation of endpoints
+			return problem.New(problem.Invalid, "The message cannot be resent.",
+				problem.FieldError{Pointer: "#/endpoint", Detail: "must be an endpoint ID"})
 		}
 		m.To = params.Endpoint
 	}
 	if violation := in.cfg.ResolveRecipient(m); violation != "" {
-		return invalidFieldProblem("The message cannot be sent again.", "#/endpoint", violation)
+		return invalidFieldProblem("The message cannot be resent.", "#/endpoint", violation)
 	}
 	channel := m.Channel.String()
 	switch {
 	case !req.principal.Plan.AllowsChannel(channel):
-		return forbiddenProblem("The account's plan does not have channel " + channel + ".")
+		return forbiddenProblem("The account's plan does not include the channel " + channel + ".")
 	case !m.Test && !in.limits.Load().Channels.Has(m.Channel):
-		return forbiddenProblem("The channel " + channel + " is not enabled on this appliance.")
+		return forbiddenProblem("The channel " + channel + " is not enabled on this server.")
 	case !in.cfg.HasProvider(m):
-		return forbiddenProblem("The account no longer has the sender of this message.")
+		return forbiddenProblem("The account no longer has access to this message's provider.")
 	}
 	if p := shedByPriority(in.cfg.Pressure(), m.Priority); p != nil {
 		return p
@@ -103,24 +105,29 @@ func (in *intake) buildResend(req *apiRequest, original *message.Record, params 
 
 // BulkResendRequest is the body of POST /v1/endpoints/{id}/resend.
 type BulkResendRequest struct {
-	Since  string `json:"since"`  // when the first of the messages was accepted
-	Status string `json:"status"` // failed or all; empty means failed
-	Cursor string `json:"cursor"` // NextCursor of the previous answer
+	Since  string `json:"since"`  // RFC 3339; selects messages accepted since this time
+	Status string `json:"status"` // "failed" (the default) or "all"
+	Cursor string `json:"cursor"` // NextCursor of the previous response
 }
 
+// BulkResendResponse is the response to POST /v1/endpoints/{id}/resend.
 type BulkResendResponse struct {
 	Resent     int    `json:"resent"`
 	HasMore    bool   `json:"has_more"`
-	NextCursor string `json:"next_cursor,omitzero"` // with HasMore
+	NextCursor string `json:"next_cursor,omitzero"` // set if HasMore is true
 }
 
 const (
-	resendPageSize      = 100 // messages that are looked at together
-	maxResentPerRequest = 200 // after which a request sends no further page, as each message costs a sync
+	// resendPageSize is how many messages a bulk resend lists at a time.
+	resendPageSize = 100
+	// maxResentPerRequest is the number of resent messages after which a bulk resend starts no
+	// further page. It bounds the request's duration, since each message costs an fsync.
+	maxResentPerRequest = 200
 )
 
-// bulkResend sends again what went to an endpoint, the newest first and with low priority. It goes
-// as far as the account's plan allows, and says where to go on.
+// bulkResend handles POST /v1/endpoints/{id}/resend. It resends an endpoint's messages with low
+// priority, newest first. If it stops early, for example at a limit of the account's plan, the
+// response has a cursor from which to continue.
 func (in *intake) bulkResend(req *apiRequest) error {
 	defer in.releaseResources(req)
 	meta, err := in.admitRequest(req)
@@ -136,11 +143,11 @@ func (in *intake) bulkResend(req *apiRequest) error {
 		return problem.New(problem.NotFound, "There is no such endpoint.")
 	}
 	q := message.Query{
-		Account: req.principal.Account,
-		Channel: message.ChannelWebhook,
-		To:      id,
-		Limit:   resendPageSize,
-		Outline: true,
+		Account:     req.principal.Account,
+		Channel:     message.ChannelWebhook,
+		To:          id,
+		Limit:       resendPageSize,
+		OmitContent: true,
 	}
 	if p := params.applyToQuery(&q); p != nil {
 		return p
@@ -152,7 +159,7 @@ func (in *intake) bulkResend(req *apiRequest) error {
 	return req.writeJSON(resp)
 }
 
-// applyToQuery checks the order, and has the query find its messages.
+// applyToQuery validates the request and copies its time filter and cursor to q.
 func (r *BulkResendRequest) applyToQuery(q *message.Query) *problem.Problem {
 	var fieldErrors []problem.FieldError
 	var ok bool
@@ -160,26 +167,30 @@ func (r *BulkResendRequest) applyToQuery(q *message.Query) *problem.Problem {
 		fieldErrors = append(fieldErrors, problem.FieldError{Pointer: "#/since", Detail: timeRule})
 	}
 	if r.Status != "" && r.Status != "failed" && r.Status != "all" {
-		fieldErrors = append(fieldErrors, problem.FieldError{Pointer: "#/status", Detail: "must be failed or all"})
+		fieldErrors = append(fieldErrors,
+			problem.FieldError{Pointer: "#/status", Detail: "must be failed or all"})
 	}
 	if r.Cursor != "" {
 		var err error
 		if q.Before, err = message.ParseID(r.Cursor); err != nil {
-			const violation = "must be next_cursor of the previous answer"
-			fieldErrors = append(fieldErrors, problem.FieldError{Pointer: "#/cursor", Detail: violation})
+			const violation = "must be the next_cursor of the previous response"
+			fieldErrors = append(fieldErrors,
+				problem.FieldError{Pointer: "#/cursor", Detail: violation})
 		}
 	}
 	if fieldErrors == nil {
 		return nil
 	}
-	const detail = "The request breaks rules; all of them are listed."
+	const detail = "Some fields of the request are not valid."
 	return problem.New(problem.Invalid, detail, fieldErrors...)
 }
 
-// failureStatuses are the statuses of the messages that are sent again unless all are asked for.
+// failureStatuses are the statuses that a bulk resend selects, unless the request has the status
+// "all".
 var failureStatuses = []message.Status{message.Failed, message.Expired, message.Rejected}
 
-// resendMatching returns an error together with what was sent before it.
+// resendMatching resends the messages that match q: the failed ones or, if anyStatus is true, all
+// originals as well. On error, resp still describes the progress made so far.
 func (in *intake) resendMatching(
 	req *apiRequest, q message.Query, anyStatus bool, meta *submissionMeta,
 ) (resp BulkResendResponse, _ error) {
@@ -190,7 +201,8 @@ func (in *intake) resendMatching(
 			r := &page.Records[i]
 			failed := slices.Contains(failureStatuses, r.Status)
 			var sent bool
-			if failed || anyStatus && r.ResendOf.IsZero() { // a copy that has arrived need not come again
+			// An earlier resend is resent again only if it failed.
+			if failed || anyStatus && r.ResendOf.IsZero() {
 				sent, err = in.resendOne(req, r.ID, meta)
 			}
 			if sent {
@@ -211,15 +223,17 @@ func (in *intake) resendMatching(
 	}
 }
 
-// resendOne sends one of many messages again, unless it is on its way, its text is gone, or
-// somebody has done so before.
-func (in *intake) resendOne(req *apiRequest, id message.ID, meta *submissionMeta) (sent bool, err error) {
+// resendOne resends one message of a bulk resend. It skips the message and returns false if the
+// message is still pending, its content has been deleted, or a bulk resend has already resent it.
+func (in *intake) resendOne(
+	req *apiRequest, id message.ID, meta *submissionMeta,
+) (sent bool, err error) {
 	r, err := in.cfg.Messages.GetResendable(req.r.Context(), req.principal.Account, id)
 	if errors.Is(err, ErrNotResendable) {
 		return false, nil
 	}
 	if err != nil {
-		return false, fmt.Errorf("find the message %s: %w", id, err)
+		return false, fmt.Errorf("get message %s: %w", id, err)
 	}
 	if err = in.buildResend(req, &r, ResendRequest{}, meta); err != nil {
 		return false, err

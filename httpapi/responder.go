@@ -13,18 +13,20 @@ import (
 	"forebay/wal/message"
 )
 
-// responder ends requests. It is the only place where errors are answered, counted and logged.
+// responder finishes requests. It is the only place where handler errors are turned into responses,
+// counted and logged.
 type responder struct {
 	limits         *atomic.Pointer[Limits]
 	metrics        *metrics
 	logger         *slog.Logger
 	rateLimitStats *rateLimitStats
 
-	lastCauseLoggedAt atomic.Int64 // when a cause was logged last, in Unix ns
-	suppressedCauses  atomic.Int64 // number of those that were not logged since then
+	lastCauseLoggedAt atomic.Int64 // when recordRejection last logged a cause, in Unix ns
+	suppressedCauses  atomic.Int64 // causes that were not logged since lastCauseLoggedAt
 }
 
-// finishRequest reports whether the connection must be cut off.
+// finishRequest writes the problem response if err is not nil, and records the request in the
+// metrics and the access log. It reports whether the connection must be aborted.
 func (rs *responder) finishRequest(req *apiRequest, err error) (abort bool) {
 	if err != nil {
 		abort = rs.writeProblem(req, err)
@@ -33,8 +35,9 @@ func (rs *responder) finishRequest(req *apiRequest, err error) (abort bool) {
 	return abort
 }
 
-// writeProblem answers with a problem. If that is too late, it reports that the connection must be cut
-// off.
+// writeProblem responds with the problem that corresponds to err. If the response has already
+// started or the client has disconnected, it writes nothing and reports that the connection must be
+// aborted.
 func (rs *responder) writeProblem(req *apiRequest, err error) (abort bool) {
 	if req.r.Context().Err() != nil && errors.Is(err, context.Canceled) {
 		err = errClientGone
@@ -54,7 +57,7 @@ func (rs *responder) writeProblem(req *apiRequest, err error) (abort bool) {
 	}
 	if p.CloseConn {
 		req.setHeader("Connection", "close")
-		req.bodyRead = true // no more of it will be read
+		req.bodyRead = true // keeps discardBody from reading the rest
 		wire.CloseAfterResponse(req.r.Context())
 	}
 	req.discardBody()
@@ -62,9 +65,9 @@ func (rs *responder) writeProblem(req *apiRequest, err error) (abort bool) {
 	return false
 }
 
-// recordRejection counts a refused request, or line of a batch, and logs the cause if the client is not told
-// it. When a part of the appliance fails, every request fails for the same reason. So there is at
-// most one line a second, which says how many others there were.
+// recordRejection counts a rejected request or batch line. For 503 unavailable it also logs the
+// cause, which the client does not see. When a component fails, every request fails for the same
+// reason, so logging is limited to one record per second, with a count of the suppressed records.
 func (rs *responder) recordRejection(req *apiRequest, p *problem.Problem) {
 	if req.route.submitsMessages {
 		rs.metrics.countRejected(p.Code)
@@ -79,7 +82,7 @@ func (rs *responder) recordRejection(req *apiRequest, p *problem.Problem) {
 		rs.suppressedCauses.Add(1)
 		return
 	}
-	rs.logger.LogAttrs(req.r.Context(), slog.LevelError, "request refused",
+	rs.logger.LogAttrs(req.r.Context(), slog.LevelError, "request rejected",
 		slog.String("route", req.route.label),
 		slog.String("code", string(p.Code)),
 		slog.String("request_id", req.requestID),
@@ -88,20 +91,21 @@ func (rs *responder) recordRejection(req *apiRequest, p *problem.Problem) {
 		slog.Int64("suppressed", rs.suppressedCauses.Swap(0)))
 }
 
-// observeRequest counts an answered request, and writes the access log.
+// observeRequest records a completed request in the metrics and the access log.
 func (rs *responder) observeRequest(req *apiRequest) {
-	took := time.Since(req.start)
+	duration := time.Since(req.start)
 	rs.metrics.requests.WithLabelValues(req.route.label, strconv.Itoa(req.status)).Inc()
-	rs.metrics.duration.WithLabelValues(req.route.label).Observe(took.Seconds())
+	rs.metrics.duration.WithLabelValues(req.route.label).Observe(duration.Seconds())
 	if req.route.singleMessage && req.status < 300 && !req.longRunning {
-		rs.metrics.acceptLatency.Observe(took.Seconds())
+		rs.metrics.acceptLatency.Observe(duration.Seconds())
 	}
-	rs.logAccess(req, took)
+	rs.logAccess(req, duration)
 }
 
-var errClientGone = errors.New("client has gone")
+var errClientGone = errors.New("client disconnected")
 
-// errorProblems are the answers to errors that clients are told of. The first one that fits counts.
+// errorProblems maps sentinel errors to the problems that clients receive. The first matching entry
+// is used.
 var errorProblems = []struct {
 	err        error
 	code       problem.Code
@@ -111,44 +115,49 @@ var errorProblems = []struct {
 	{message.ErrNotFound, problem.NotFound, 0,
 		"There is no such message."},
 	{ErrNodeUnreachable, problem.Unavailable, 5 * time.Second,
-		"If there is such a message, it is on another node of the cluster, " +
-			"which does not answer now."},
+		"If the message exists, it is on another node of the cluster, and that node is currently " +
+			"unreachable."},
 	{message.ErrStoreBusy, problem.Overloaded, 2 * time.Second,
-		"There are too many questions about messages to answer this one in time. " +
-			"Ask again, or ask for a shorter period."},
+		"The query timed out because too many message queries are running. Retry, or query a " +
+			"shorter time range."},
 	{message.ErrCommitTimeout, problem.Unavailable, 5 * time.Second,
-		"The disk did not answer in time, so the message may have been accepted. " +
-			"With an Idempotency-Key, send it again."},
+		"The disk write timed out, so the outcome is unknown and the message may have been " +
+			"accepted. If the request has an Idempotency-Key, retry it."},
 	{message.ErrAccountMismatch, problem.Forbidden, 0,
-		"This key may not name that account in Forebay-Account. " +
-			"With an account's own key, name none."},
+		"This key cannot access the account in the Forebay-Account header. Omit the header when " +
+			"you use an account's own key."},
 	{message.ErrUnknownAPIKey, problem.Unauthenticated, 0, unauthenticatedDetail},
 	{message.ErrIdempotencyInProgress, problem.InProgress, time.Second,
-		"The first request with this Idempotency-Key is still under way."},
+		"The original request with this Idempotency-Key is still in progress."},
 	{ErrNotCancelable, problem.NotCancelable, 0,
-		"The message is being sent, or is final already."},
+		"The message is being sent or already has a final status."},
 	{ErrNotResendable, problem.NotResendable, 0,
-		"The message is still on its way, or its text has been deleted."},
+		"The message is still pending, or its content has been deleted."},
 	{message.ErrIdempotencyMismatch, problem.IdempotencyMismatch, 0,
-		"This Idempotency-Key was used with another message."},
+		"This Idempotency-Key was already used with a different message."},
 	{message.ErrTooLarge, problem.TooLarge, 0,
 		"The message is too large."},
 	{message.ErrSuppressionListFull, problem.Invalid, 0,
 		"The suppression list has as many addresses as the account's plan allows."},
 	{message.ErrWALFull, problem.StorageFull, 30 * time.Second,
-		"The appliance has no room on its disk."},
+		"The server has reached its disk limit."},
 	{message.ErrClosed, problem.Draining, 5 * time.Second,
-		"The appliance is shutting down. Another one may accept this."},
+		"This node is shutting down. Another node may accept the request."},
 	{errClientGone, problem.ClientGone, 0, ""},
 }
 
-func forbiddenProblem(detail string) *problem.Problem { return problem.New(problem.Forbidden, detail) }
-
-// invalidFieldProblem is the problem with a body of which one member breaks its rule.
-func invalidFieldProblem(detail, pointer, violation string) *problem.Problem {
-	return problem.New(problem.Invalid, detail, problem.FieldError{Pointer: pointer, Detail: violation})
+func forbiddenProblem(detail string) *problem.Problem {
+	return problem.New(problem.Forbidden, detail)
 }
 
+// invalidFieldProblem returns a 422 problem for a request body with one invalid field.
+func invalidFieldProblem(detail, pointer, violation string) *problem.Problem {
+	field := problem.FieldError{Pointer: pointer, Detail: violation}
+	return problem.New(problem.Invalid, detail, field)
+}
+
+// toProblem converts a handler's error to the problem that the client receives. An unrecognized
+// error becomes 503 unavailable.
 func toProblem(err error) *problem.Problem {
 	if p, ok := problem.FromError(err); ok {
 		return p

@@ -11,13 +11,14 @@ import (
 	"forebay/wal/message"
 )
 
-// router finds the handler of every request in the table of routes. httprouter does not allow a
-// name where another path of the same method has a parameter. So the routes of a single message are
-// in a router of their own, which gets the requests for which the first router has no path.
+// router dispatches requests to the handlers in the route table. httprouter does not allow a static
+// segment and a parameter at the same position, as in /v1/messages/batch and /v1/messages/:id. The
+// routes under /v1/messages/:id are therefore in a second router, messageByID, which receives the
+// requests that primary does not match.
 type router struct {
 	primary, messageByID httprouter.Router
-	fastPath             httprouter.Router // the routes of plain requests, with their own handlers
-	exempt               httprouter.Router // the routes that are always served
+	fastPath             httprouter.Router // routes that have a fast path handler
+	exempt               httprouter.Router // routes that are exempt from the connection limit
 }
 
 func newRouter(table []*route, serve func(*route) httprouter.Handle) *router {
@@ -25,7 +26,7 @@ func newRouter(table []*route, serve func(*route) httprouter.Handle) *router {
 		handle := serve(&route{label: "none", handle: h})
 		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { handle(w, r, nil) })
 	}
-	// It never redirects to a corrected path.
+	// httprouter's redirects to corrected paths are deliberately left disabled.
 	base := httprouter.Router{
 		HandleMethodNotAllowed: true,
 		HandleOPTIONS:          true,
@@ -34,7 +35,7 @@ func newRouter(table []*route, serve func(*route) httprouter.Handle) *router {
 		}),
 		MethodNotAllowed: fallback(func(req *apiRequest) error {
 			allowed := req.w.Header().Get("Allow")
-			return problem.New(problem.MethodNotAllowed, "Allowed are "+allowed+".")
+			return problem.New(problem.MethodNotAllowed, "The allowed methods are "+allowed+".")
 		}),
 		GlobalOPTIONS: fallback(func(req *apiRequest) error {
 			req.writeResponse(http.StatusNoContent, nil)
@@ -72,8 +73,9 @@ func (mux *router) add(rt *route, handle httprouter.Handle) {
 
 func (mux *router) ServeHTTP(w http.ResponseWriter, r *http.Request) { mux.primary.ServeHTTP(w, r) }
 
-// lookupFastPath returns the handler of a request that the event loop may serve. There is none for a
-// path whose id is not one: it may be a name, such as batch, or have escaped characters or a query.
+// lookupFastPath returns the fast path handler for a request, or nil if net/http must serve the
+// request. It also returns nil if the path parameter is not a valid message ID, because the
+// parameter may then be a static segment such as "batch", or contain escapes or a query string.
 func (mux *router) lookupFastPath(method, target string) (httprouter.Handle, httprouter.Params) {
 	handle, params, _ := mux.fastPath.Lookup(method, target)
 	if len(params) > 0 {
@@ -89,8 +91,9 @@ func (mux *router) isExemptFromConnLimit(r *http.Request) bool {
 	return handle != nil
 }
 
-// openAPIPath turns /v1/messages/:id into /v1/messages/{id}. A part with * instead may contain
-// slashes.
+// openAPIPath converts an httprouter pattern such as /v1/messages/:id to the OpenAPI form
+// /v1/messages/{id}. It also converts catch-all parameters (*name), whose values start with a slash
+// and may contain more.
 func openAPIPath(path string) string {
 	return regexp.MustCompile(`[:*](\w+)`).ReplaceAllString(path, "{$1}")
 }

@@ -16,7 +16,9 @@ import (
 	"forebay/wal/message"
 )
 
-func waitFor(entered, release chan struct{}) func(context.Context, message.ID) (message.State, error) {
+// blockingWait returns a fake WaitUntilStored that closes entered and then blocks until release is
+// closed or the context ends.
+func blockingWait(entered, release chan struct{}) func(context.Context, message.ID) (message.State, error) {
 	return func(ctx context.Context, _ message.ID) (message.State, error) {
 		close(entered)
 		select {
@@ -28,19 +30,19 @@ func waitFor(entered, release chan struct{}) func(context.Context, message.ID) (
 	}
 }
 
-func TestTLS(t *testing.T) {
+func TestTLSServesHTTP1AndShutsDownGracefully(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w, inner := newWorld(t), sim.Listen(t)
+		f, listener := newFixture(t), sim.Listen(t)
 		entered, release := make(chan struct{}), make(chan struct{})
-		w.log.before = func([]*message.Message) { close(entered); <-release }
-		server, config := w.Server(), &tls.Config{Certificates: []tls.Certificate{certificate(t)}}
+		f.wal.beforeAppend = func([]*message.Message) { close(entered); <-release }
+		server, config := f.Server(), &tls.Config{Certificates: []tls.Certificate{selfSignedCertificate(t)}}
 		done := make(chan error, 1)
-		go func() { done <- server.Serve(tls.NewListener(inner, config)) }()
+		go func() { done <- server.Serve(tls.NewListener(listener, config)) }()
 		defer server.Close()
 		client := sim.Client(t)
 		transport := client.Transport.(*http.Transport)
 		transport.TLSClientConfig, transport.ForceAttemptHTTP2 = &tls.Config{InsecureSkipVerify: true}, true
-		resp, err := client.Get("https://" + inner.Addr().String() + "/healthz")
+		resp, err := client.Get("https://" + listener.Addr().String() + "/healthz")
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -49,7 +51,7 @@ func TestTLS(t *testing.T) {
 			t.Errorf("got %s %s", resp.Proto, resp.Status)
 		}
 
-		// A request that is in flight when the server shuts down is told that its connection ends.
+		// A request that is in flight during shutdown gets a response with Connection: close.
 		stopped := make(chan error, 1)
 		go func() {
 			<-entered
@@ -61,7 +63,7 @@ func TestTLS(t *testing.T) {
 			}
 			close(release)
 		}()
-		r := request("POST", "https://"+inner.Addr().String()+"/v1/messages", hello)
+		r := newRequest("POST", "https://"+listener.Addr().String()+"/v1/messages", validMessage)
 		r.RequestURI = ""
 		if resp, err = client.Do(r); err != nil {
 			t.Fatal(err)
@@ -77,7 +79,7 @@ func TestTLS(t *testing.T) {
 	})
 }
 
-func certificate(t *testing.T) tls.Certificate {
+func selfSignedCertificate(t *testing.T) tls.Certificate {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		t.Fatal(err)

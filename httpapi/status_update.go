@@ -6,29 +6,37 @@ import (
 	"forebay/wal/message"
 )
 
-// StatusUpdate is what feeds and callbacks send: that the status of a message has changed, or one of the
-// events below.
+// StatusUpdate is the JSON payload that is sent on the stream and in callbacks. It reports a change
+// in a message's status, or one of the Update types below.
 type StatusUpdate struct {
 	Type      string            `json:"type"`
 	Timestamp message.Timestamp `json:"timestamp"`
-	Account   string            `json:"account"` // accounts may share the address of callbacks
-	Data      any               `json:"data"`    // a View or an Endpoint
+	Account   string            `json:"account"` // needed because accounts may share a callback URL
+	Data      any               `json:"data"`    // for example a MessageView or an EndpointView
 }
 
+// NewStatusUpdate returns a status update of the given type. account is an account ID, which the
+// update shows as the account's name.
 func NewStatusUpdate(updateType, account string, at time.Time, data any) StatusUpdate {
 	name := message.AccountID(account).Name().String()
-	return StatusUpdate{Type: updateType, Timestamp: message.Timestamp{Time: at}, Account: name, Data: data}
+	return StatusUpdate{
+		Type:      updateType,
+		Timestamp: message.Timestamp{Time: at},
+		Account:   name,
+		Data:      data,
+	}
 }
 
-// The types of events that are not about a message.
+// Types of status updates that are not about a message.
 const (
-	UpdateEndpointFailing  = "endpoint.failing"  // if this goes on, the webhook endpoint is switched off
-	UpdateEndpointDisabled = "endpoint.disabled" // it was switched off: messages to it fail at once
-	UpdateQuotaReached     = "quota.reached"     // the account has used 80 or 100 % of a quota
+	// The endpoint will be disabled if it keeps failing.
+	UpdateEndpointFailing  = "endpoint.failing"
+	UpdateEndpointDisabled = "endpoint.disabled" // messages to the endpoint now fail immediately
+	UpdateQuotaReached     = "quota.reached"     // the account has used 80 % or 100 % of a quota
 )
 
-// MessageStatusUpdate returns the event that a message has changed to its present status. It leaves out what
-// services answered.
+// MessageStatusUpdate returns the status update that announces a message's current status. The
+// responses of providers and receivers are omitted from its attempts.
 func MessageStatusUpdate(r *message.Record, at time.Time) StatusUpdate {
 	v := NewMessageView(r)
 	for i := range v.Attempts {

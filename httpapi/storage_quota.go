@@ -9,25 +9,28 @@ import (
 	"forebay/wal/message"
 )
 
-// storageUnits returns how much of its plan's bytes a message uses.
+// storageUnits returns the storage quota that a message uses, in units of limiter.StorageUnitBytes.
 func storageUnits(m *message.Message) int64 { return bytesToStorageUnits(m.EstimatedStoreSize()) }
 
 func bytesToStorageUnits(bytes int64) int64 {
 	return (bytes + limiter.StorageUnitBytes - 1) / limiter.StorageUnitBytes
 }
 
-// acquireStorageQuota takes from the plan what the lines need in the store. If that is too much, it returns for
-// how many of them there is room.
+// acquireStorageQuota acquires the storage quota for lines. If the quota does not cover all of
+// them, it acquires as much as covers the first n lines, and returns n and the problem for the
+// rest.
 func (b *batch) acquireStorageQuota(lines []*batchEntry) (n int, p *problem.Problem) {
 	totalUnits := int64(0)
 	for _, entry := range lines {
 		totalUnits += storageUnits(&entry.message)
 	}
-	if p = rateLimitProblem(b.req.permit.AcquireStorage(context.Background(), totalUnits)); p == nil {
+	p = rateLimitProblem(b.req.permit.AcquireStorage(context.Background(), totalUnits))
+	if p == nil {
 		return len(lines), nil
 	}
 	for _, entry := range lines {
-		if p = rateLimitProblem(b.req.permit.AcquireStorage(context.Background(), storageUnits(&entry.message))); p != nil {
+		decision := b.req.permit.AcquireStorage(context.Background(), storageUnits(&entry.message))
+		if p = rateLimitProblem(decision); p != nil {
 			return n, p
 		}
 		n++
@@ -35,17 +38,18 @@ func (b *batch) acquireStorageQuota(lines []*batchEntry) (n int, p *problem.Prob
 	return n, nil
 }
 
-// withStorageQuota has a request that sends no message store something of that many bytes. They count if it
-// was stored, or may have been.
+// withStorageQuota calls store after acquiring the given number of bytes from the account's storage
+// quota. It is for requests that submit no message. The bytes are refunded if store fails with a
+// client error (4xx), and are charged if the data was or may have been stored.
 func (a *admission) withStorageQuota(req *apiRequest, bytes int, store func() error) (err error) {
-	// ask lets questions in if it gets no answer in time. Whoever stores something must wait for
-	// it.
+	// admitNonSubmission admits a request without a permit if the limiter is slow or unavailable. A
+	// request that stores data must not bypass the quota, so ask the limiter again.
 	if req.permit == nil {
 		if err = a.acquireConcurrencySlot(req); err != nil {
 			return err
 		}
 	}
-	if req.permit == nil { // there are no limits
+	if req.permit == nil { // the account has no limits
 		return store()
 	}
 	usedUnits := bytesToStorageUnits(int64(bytes))
@@ -53,7 +57,7 @@ func (a *admission) withStorageQuota(req *apiRequest, bytes int, store func() er
 		req.setQuotaHeaders(req.permit)
 		return p
 	}
-	defer func() { req.permit.SettleStorage(usedUnits) }() // also after a panic
+	defer func() { req.permit.SettleStorage(usedUnits) }() // also runs on panic
 	err = store()
 	if err != nil && toProblem(err).Code.Status() < http.StatusInternalServerError {
 		usedUnits = 0

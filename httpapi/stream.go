@@ -17,56 +17,59 @@ import (
 	"forebay/wal/message"
 )
 
-// StreamHub have the latest events of all accounts that have readers. Each reader remembers its
-// position among them, so publishing waits for nobody. A reader that falls behind is disconnected,
-// and can come back with Last-Event-ID.
+// StreamHub serves GET /v1/stream with server-sent events. It buffers the latest status updates of
+// all accounts that have readers. Each reader tracks its own position in the buffer, so publishing
+// never waits for a reader. A reader that falls behind is disconnected and can resume with
+// Last-Event-ID.
 type StreamHub struct {
 	admission   *admission
-	epoch       string         // of this process: event numbers of an earlier one mean nothing here
-	readerSlots fairshare.Pool // for readers
+	epoch       string         // random per process; invalidates event IDs from before a restart
+	readerSlots fairshare.Pool // limits concurrent readers and shares the limit among accounts
 
-	mu            sync.Mutex // guards what follows; nothing is encoded or written under it
+	mu            sync.Mutex // guards the fields below; never held during JSON encoding or I/O
 	updates       []encodedUpdate
-	lastSeq       uint64 // number of the newest event; the numbers have no gaps
-	bufferedBytes int    // of all events
+	lastSeq       uint64 // sequence number of the newest update; the numbers are consecutive
+	bufferedBytes int    // total size of the frames in updates
 	accounts      map[string]*accountStream
 }
 
-// Limits for the feeds of one node. Feeds may lose events; callbacks do not.
+// Limits for the streams of one node. Unlike callbacks, streams may lose status updates.
 const (
-	maxStreams             = 1024            // at a time; they are shared by account
-	maxBufferedUpdates     = 4096            // by which a reader may be behind
-	maxBufferedUpdateBytes = 8 << 20         // of these events
-	streamRetention        = 5 * time.Minute // how long an account's events outlast its last reader
-	streamKeepAliveSeconds = 15              // seconds between signs of life
-	streamWriteChunkBytes  = 64 << 10        // of events that are written at once, approximately
+	maxStreams             = 1024    // concurrent readers, shared fairly among accounts
+	maxBufferedUpdates     = 4096    // how far a reader may fall behind
+	maxBufferedUpdateBytes = 8 << 20 // total size of the buffered updates
+	// streamRetention is how long an account's updates are buffered after its last reader leaves.
+	streamRetention        = 5 * time.Minute
+	streamKeepAliveSeconds = 15       // interval between keep-alive comments
+	streamWriteChunkBytes  = 64 << 10 // approximate maximum size of one write
 )
 
 type encodedUpdate struct {
 	account string
-	frame   []byte // as it is sent
+	frame   []byte // the update in server-sent event format
 }
 
-// accountStream belongs to an account that has readers, or had some lately.
+// accountStream is the stream state of an account that has readers or recently had one.
 type accountStream struct {
 	readers        int
-	retainUntil    time.Time     // how long events are kept after the last reader has left
-	lastEvictedSeq uint64        // number of the account's last event that is no longer kept
-	notify         chan struct{} // is closed with the next event
+	retainUntil    time.Time     // without readers, updates are still buffered until this time
+	lastEvictedSeq uint64        // sequence number of the account's newest evicted update
+	notify         chan struct{} // closed and replaced when an update is published
 }
 
 func (a *accountStream) isActive(now time.Time) bool {
 	return a.readers > 0 || now.Before(a.retainUntil)
 }
 
-// streamReader belongs to the request that reads.
+// streamReader is the state of one stream client. It is owned by the request's goroutine.
 type streamReader struct {
 	account  string
 	stream   *accountStream
-	position uint64 // number of the last event that it has read or skipped
+	position uint64 // sequence number of the last update that was read or skipped
 }
 
-// closedChan tells readers that there is more at once.
+// closedChan is a notify channel that is always ready. It signals that more updates are available
+// immediately.
 var closedChan = func() <-chan struct{} {
 	c := make(chan struct{})
 	close(c)
@@ -83,15 +86,16 @@ func newStreamHub(admission *admission) *StreamHub {
 	return h
 }
 
-// gapNotice tells a reader that it has missed events.
+// gapNotice is the server-sent event that informs a client that it has missed status updates.
 const gapNotice = "event: gap\n" +
-	`data: {"detail":"some events are no longer in memory; list the messages instead"}` + "\n\n"
+	`data: {"detail":"some status updates are no longer buffered; list the messages instead"}` +
+	"\n\n"
 
 const mediaTypeEventStream = "text/event-stream"
 
-// Publish sends the new status of messages to the feeds of their accounts. It never waits for a
-// reader. There are no events about callbacks and deliveries, as the account has not sent them, nor
-// about the beginning of an attempt.
+// Publish sends the new status of each message to the streams of its account. It never waits for a
+// reader. It skips the status "sending", as well as callbacks and event deliveries, which the
+// account did not submit itself.
 func (h *StreamHub) Publish(records []message.Record) {
 	now := time.Now()
 	for i := range records {
@@ -102,7 +106,8 @@ func (h *StreamHub) Publish(records []message.Record) {
 	}
 }
 
-// serveStream answers GET /v1/events until the client leaves or falls behind, or the appliance drains.
+// serveStream handles GET /v1/stream. It returns when the client disconnects or falls behind, the
+// key becomes invalid, the pressure is high, or the node drains.
 func (h *StreamHub) serveStream(req *apiRequest) error {
 	if h.admission.isDraining() {
 		return message.ErrClosed
@@ -114,14 +119,15 @@ func (h *StreamHub) serveStream(req *apiRequest) error {
 	}
 	reader, noGap := h.subscribe(req.principal.Account, req.r.Header.Get(headerLastEventID))
 	if reader == nil {
-		const detail = "There are too many feeds of this account or on this appliance."
+		const detail = "Too many streams are open for this account or on this node."
 		return problem.New(problem.Overloaded, detail).WithRetryAfter(10 * time.Second)
 	}
 	defer h.unsubscribe(reader)
 	req.longRunning = true
 	req.setHeader(headerContentType, mediaTypeEventStream)
 	req.setHeader("Cache-Control", "no-store")
-	req.setHeader("X-Accel-Buffering", "no") // otherwise a proxy would hold events back
+	// Keep proxies such as nginx from buffering the stream.
+	req.setHeader("X-Accel-Buffering", "no")
 	name := message.AccountID(req.principal.Account).Name().String()
 	preamble := []byte(": status changes of " + name + "\nretry: 2000\n\n")
 	if !noGap {
@@ -132,8 +138,8 @@ func (h *StreamHub) serveStream(req *apiRequest) error {
 	return nil
 }
 
-// streamUpdates writes events as they come, as long as the key is valid. Each write has a deadline of its
-// own.
+// streamUpdates writes frames and then each status update as it is published, for as long as the
+// API key stays valid. Each write has its own deadline.
 func (h *StreamHub) streamUpdates(req *apiRequest, reader *streamReader, frames []byte) {
 	controller := http.NewResponseController(req.w)
 	recheck := time.NewTicker(keyRecheckInterval)
@@ -154,7 +160,7 @@ func (h *StreamHub) streamUpdates(req *apiRequest, reader *streamReader, frames 
 				return
 			}
 			if h.admission.cfg.Pressure() >= PressureHigh {
-				return // the client may come back when the pressure is over
+				return // shed the stream; the client can reconnect once the pressure drops
 			}
 			checks++
 			if checks%streamKeepAliveSeconds == 0 {
@@ -168,10 +174,10 @@ func (h *StreamHub) streamUpdates(req *apiRequest, reader *streamReader, frames 
 	}
 }
 
-// baseSeqLocked returns the number before the oldest event's.
+// baseSeqLocked returns the sequence number that precedes the oldest buffered update.
 func (h *StreamHub) baseSeqLocked() uint64 { return h.lastSeq - uint64(len(h.updates)) }
 
-// isAccountActive reports whether the account has readers, or had some a moment ago.
+// isAccountActive reports whether the account has readers or had one within streamRetention.
 func (h *StreamHub) isAccountActive(account string, now time.Time) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -179,11 +185,11 @@ func (h *StreamHub) isAccountActive(account string, now time.Time) bool {
 	return a != nil && a.isActive(now)
 }
 
-// PublishUpdate sends an event to the account's feeds.
+// PublishUpdate sends a status update to the account's streams. It never waits for a reader.
 func (h *StreamHub) PublishUpdate(account string, update StatusUpdate) {
 	data, err := json.Marshal(update, json.Deterministic(true))
 	if err != nil {
-		return // this cannot happen: text that is not UTF-8 was never accepted
+		return // unreachable: invalid UTF-8 is rejected on submission
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -192,7 +198,8 @@ func (h *StreamHub) PublishUpdate(account string, update StatusUpdate) {
 		return
 	}
 	h.lastSeq++
-	frame := fmt.Appendf(nil, "id: %s-%d\nevent: %s\ndata: %s\n\n", h.epoch, h.lastSeq, update.Type, data)
+	frame := fmt.Appendf(nil, "id: %s-%d\nevent: %s\ndata: %s\n\n",
+		h.epoch, h.lastSeq, update.Type, data)
 	h.updates = append(h.updates, encodedUpdate{account, frame})
 	h.bufferedBytes += len(frame)
 	for len(h.updates) > maxBufferedUpdates || h.bufferedBytes > maxBufferedUpdateBytes {
@@ -212,8 +219,9 @@ func (h *StreamHub) evictOldestLocked() {
 	h.updates = h.updates[1:]
 }
 
-// nextUpdates returns the account's next events, and a channel that is closed when there are more. If
-// events are missing, because the reader has fallen behind, that channel is nil.
+// nextUpdates returns the reader's next frames and a channel that is closed when more are
+// available. The channel is nil if the reader has fallen behind and updates for its account have
+// been evicted.
 func (h *StreamHub) nextUpdates(r *streamReader) (frames []byte, notify <-chan struct{}) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -233,20 +241,22 @@ func (h *StreamHub) nextUpdates(r *streamReader) (frames []byte, notify <-chan s
 	return frames, r.stream.notify
 }
 
-// subscribe adds a reader of the events after the one with the id since or, without an id, of new
-// ones. If there are too many readers, it returns none. known is false if events after since may be
-// missing.
+// subscribe adds a reader that starts after lastEventID or, if lastEventID is empty, with the next
+// update. It returns a nil reader if there are too many readers. noGap is false if updates after
+// lastEventID may have been lost.
 func (h *StreamHub) subscribe(account, lastEventID string) (r *streamReader, noGap bool) {
 	if !h.readerSlots.TryAcquire(account, 1) {
 		return nil, false
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	// Accounts whose readers left long ago are forgotten: their latest events were not kept.
+	// Remove inactive accounts. Their latest updates were not buffered, so their state is stale.
 	now := time.Now()
 	maps.DeleteFunc(h.accounts, func(_ string, a *accountStream) bool { return !a.isActive(now) })
 	a := h.accounts[account]
-	if a == nil { // an event without a text stands for those that were not kept
+	// Add an empty placeholder for the updates that were not buffered while the account was
+	// inactive, so that a client that resumes from an older ID sees a gap.
+	if a == nil {
 		h.lastSeq++
 		h.updates = append(h.updates, encodedUpdate{account: account})
 		a = &accountStream{notify: make(chan struct{}), lastEvictedSeq: h.lastSeq}
@@ -275,7 +285,8 @@ func writeAndFlush(req *apiRequest, controller *http.ResponseController, frames 
 	if len(frames) == 0 {
 		return nil
 	}
-	_ = controller.SetWriteDeadline(time.Now().Add(streamWriteTimeout)) // if this fails, the write does, too
+	// If SetWriteDeadline fails, the write fails too.
+	_ = controller.SetWriteDeadline(time.Now().Add(streamWriteTimeout))
 	if _, err := req.w.Write(frames); err != nil {
 		return err
 	}

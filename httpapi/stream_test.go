@@ -14,52 +14,51 @@ import (
 	"forebay/wal/message"
 )
 
-// keyring has one key, which can be taken out of force.
-type keyring struct {
-	memoryKeys
-	state atomic.Int32 // keyGood and so on
+// revocableKeys is a KeyService whose keys a test can revoke, suspend or make unavailable.
+type revocableKeys struct {
+	fakeKeys
+	state atomic.Int32 // one of the constants below
 }
 
 const (
-	keyGood int32 = iota
+	keyValid int32 = iota
 	keyRevoked
 	keySuspended
-	keyUnclear // the state machine cannot say
+	keyUnavailable // the key cannot be checked right now
 )
 
-func (k *keyring) Authenticate(key string, name message.AccountName) (Principal, error) {
-	who, err := k.memoryKeys.Authenticate(key, name)
+func (k *revocableKeys) Authenticate(key string, name message.AccountName) (Principal, error) {
+	principal, err := k.fakeKeys.Authenticate(key, name)
 	switch k.state.Load() {
 	case keyRevoked:
 		return Principal{}, message.ErrUnknownAPIKey
 	case keySuspended:
-		who.Suspended = true
-	case keyUnclear:
+		principal.Suspended = true
+	case keyUnavailable:
 		return Principal{}, message.ErrUnavailable
 	}
-	return who, err
+	return principal, err
 }
 
-// TestRevokedKeyEndsItsStreams: a batch and a feed that were opened before a key
-// was revoked, or its account suspended, do not outlive that. Where the key cannot
-// be looked up they go on.
+// An open batch and an open stream both end when their key is revoked or their account is
+// suspended. They continue while the key merely cannot be checked.
 func TestRevokedKeyEndsItsStreams(t *testing.T) {
-	for name, ends := range map[string]struct {
+	for name, test := range map[string]struct {
 		state int32
 		code  string
 	}{"revoked": {keyRevoked, "unauthenticated"}, "suspended": {keySuspended, "suspended"}} {
 		t.Run(name, func(t *testing.T) {
 			onNetHTTP(t, func(t *testing.T) {
-				keys := &keyring{}
-				w := newWorld(t, func(c *Config) { c.Keys = keys })
-				addr := w.serve(t)
+				keys := &revocableKeys{}
+				f := newFixture(t, func(c *Config) { c.Keys = keys })
+				addr := f.serve(t)
 
-				next, _ := feedOf(t, addr, "")
-				out, in := io.Pipe()
-				answers := make(chan *bufio.Scanner, 1)
-				go func() { answers <- bufio.NewScanner(batchRequest(t, addr, out).Body) }()
-				fmt.Fprintln(in, hello)
-				lines := <-answers
+				next, _ := openStream(t, addr, "")
+				bodyReader, bodyWriter := io.Pipe()
+				scanners := make(chan *bufio.Scanner, 1)
+				go func() { scanners <- bufio.NewScanner(sendBatch(t, addr, bodyReader).Body) }()
+				fmt.Fprintln(bodyWriter, validMessage)
+				lines := <-scanners
 				read := func() string {
 					if !lines.Scan() {
 						return "the end"
@@ -67,46 +66,45 @@ func TestRevokedKeyEndsItsStreams(t *testing.T) {
 					return lines.Text()
 				}
 				if got := read(); !strings.Contains(got, `"id"`) {
-					t.Fatalf("the first line: %s", got)
+					t.Fatalf("first line: got %s, want an ID", got)
 				}
-				keys.state.Store(keyUnclear)
+				keys.state.Store(keyUnavailable)
 				time.Sleep(keyRecheckInterval)
 				synctest.Wait()
-				fmt.Fprintln(in, hello)
+				fmt.Fprintln(bodyWriter, validMessage)
 				if got := read(); !strings.Contains(got, `"id"`) {
-					t.Errorf("while the key cannot be looked up: %s, want an id", got)
+					t.Errorf("while the key cannot be checked: got %s, want an ID", got)
 				}
-				w.Streams.Publish([]message.Record{changed(testAccount, 1, message.Sent)})
+				f.Streams.Publish([]message.Record{recordWithStatus(testAccount, 1, message.Sent)})
 				if _, event, _ := next(); event != "message.sent" {
-					t.Errorf("while the key cannot be looked up the feed tells %s", event)
+					t.Errorf("while the key cannot be checked: got event %s, want message.sent", event)
 				}
 
-				keys.state.Store(ends.state)
+				keys.state.Store(test.state)
 				start := time.Now()
 				if _, event, _ := next(); event != "end" {
-					t.Errorf("the feed goes on with %s", event)
+					t.Errorf("got event %s, want the end of the stream", event)
 				}
 				checkElapsed(t, start, keyRecheckInterval)
-				fmt.Fprintln(in, hello)
-				defer in.Close()
-				if got := read(); !strings.Contains(got, ends.code) {
-					t.Fatalf("after that: %s, want %s", got, ends.code)
+				fmt.Fprintln(bodyWriter, validMessage)
+				defer bodyWriter.Close()
+				if got := read(); !strings.Contains(got, test.code) {
+					t.Fatalf("line after the key became invalid: got %s, want %s", got, test.code)
 				}
 				if got := read(); got != "the end" {
-					t.Errorf("behind the refusal: %s", got)
+					t.Errorf("after the rejection: got %s, want the end of the response", got)
 				}
 			})
 		})
 	}
 }
 
-// TestHookBodiesTakeNoRoomFromClients: bodies that anybody may send, and that are
-// not sent to their end, keep no client out, and no more of them are read than
-// have room.
-func TestHookBodiesTakeNoRoomFromClients(t *testing.T) {
+// Incomplete bodies on the unauthenticated hook routes cannot block submissions, and are buffered
+// only up to their own memory budget.
+func TestHookBodiesUseSeparateMemoryBudget(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w := newWorld(t, func(c *Config) { c.Hooks = &memoryHook{} })
-		addr := w.serve(t)
+		f := newFixture(t, func(c *Config) { c.Hooks = &fakeHooks{} })
+		addr := f.serve(t)
 		const sent = maxHookBytes - 1
 		body := strings.Repeat("x", sent)
 		send := func() net.Conn {
@@ -114,60 +112,61 @@ func TestHookBodiesTakeNoRoomFromClients(t *testing.T) {
 			fmt.Fprintf(conn, "POST /hooks/whatsapp HTTP/1.1\r\nHost: x\r\n%s: sha256=00\r\nContent-Length: %d\r\n\r\n", headerHubSignature, maxHookBytes)
 			return conn
 		}
-		for range 50 { // these only announce a body
+		for range 50 { // these requests send only headers
 			send()
 		}
-		eventually(t, "announced bodies are waited for", func() bool { return w.Server().OpenConns() >= 50 })
-		refused := 0
-		for range 3 { // and these lack a byte of it
-			held := w.otherBodies.InUse()
+		eventually(t, "the requests without a body are connected", func() bool { return f.Server().OpenConns() >= 50 })
+		rejected := 0
+		for range 3 { // these requests send all but the last byte
+			reservedBefore := f.otherBodies.InUse()
 			conn := send()
 			go io.WriteString(conn, body)
-			answer := make(chan string, 1)
+			statusLine := make(chan string, 1)
 			go func() {
 				line, _ := bufio.NewReader(conn).ReadString('\n')
-				answer <- line
+				statusLine <- line
 			}()
-			eventually(t, "it is held or refused", func() bool {
+			eventually(t, "the body is buffered or rejected", func() bool {
 				select {
-				case line := <-answer:
+				case line := <-statusLine:
 					if !strings.Contains(line, "503") {
-						t.Fatalf("a body over the room: %q, want 503", line)
+						t.Fatalf("body over the budget: got %q, want 503", line)
 					}
-					refused++
+					rejected++
 					return true
 				default:
-					return w.otherBodies.InUse() >= held+sent
+					return f.otherBodies.InUse() >= reservedBefore+sent
 				}
 			})
-			if rec := w.do("POST", "/v1/messages", hello); rec.Code != 202 {
-				t.Errorf("a client meanwhile: %d %s", rec.Code, rec.Body)
+			if rec := f.do("POST", "/v1/messages", validMessage); rec.Code != 202 {
+				t.Errorf("concurrent submission: got %d %s, want 202", rec.Code, rec.Body)
 			}
 		}
-		if room := int64(2 * maxHookBytes); refused == 0 || w.otherBodies.InUse() > room {
-			t.Errorf("%d of 3 were refused, %d bytes are held of %d", refused, w.otherBodies.InUse(), room)
+		if budget := int64(2 * maxHookBytes); rejected == 0 || f.otherBodies.InUse() > budget {
+			t.Errorf("got %d of 3 rejected and %d bytes reserved; want a rejection and at most %d bytes", rejected, f.otherBodies.InUse(), budget)
 		}
 	})
 }
 
-// TestCancelByReferenceEnds: a client that asks again while there are more is done once all
-// are canceled, and not before, however many there are and whether or not the store has them.
-func TestCancelByReferenceEnds(t *testing.T) {
+// When canceling by client_ref, has_more is true while more pending messages may remain and false
+// once all are final. A client that repeats the request therefore terminates, however many matches
+// are in the store.
+func TestRepeatedCancelByClientRefTerminates(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w, life := newLifeWorld(t)
+		f, lifecycle := newLifecycleFixture(t)
 		for range maxCancelByRef + 1 {
-			receipt, err := w.log.Append(t.Context(), &message.Message{Account: testAccount, Channel: message.ChannelArchive, Body: "x", ClientRef: "r"})
+			receipt, err := f.wal.Append(t.Context(), &message.Message{Account: testAccount, Channel: message.ChannelArchive, Body: "x", ClientRef: "r"})
 			if err != nil {
 				t.Fatal(err)
 			}
-			life.unsaved = append(life.unsaved, message.Record{ID: receipt.ID, Message: message.Message{Account: "acme", ClientRef: "r"}})
+			lifecycle.pending = append(lifecycle.pending, message.Record{ID: receipt.ID, Message: message.Message{Account: "acme", ClientRef: "r"}})
 		}
-		for _, more := range []bool{true, false} {
-			rec := w.do("POST", "/v1/messages/cancel?client_ref=r", "")
-			if want := fmt.Sprintf(`"has_more":%v`, more); rec.Code != 200 || !strings.Contains(rec.Body.String(), want) {
-				t.Errorf("with %d messages in the log: %d %.100s …, want %s", len(life.unsaved), rec.Code, rec.Body, want)
+		for _, hasMore := range []bool{true, false} {
+			rec := f.do("POST", "/v1/messages/cancel?client_ref=r", "")
+			if want := fmt.Sprintf(`"has_more":%v`, hasMore); rec.Code != 200 || !strings.Contains(rec.Body.String(), want) {
+				t.Errorf("with %d pending messages: got %d %.100s …, want %s", len(lifecycle.pending), rec.Code, rec.Body, want)
 			}
-			life.unsaved = nil // all have come to their end
+			lifecycle.pending = nil // all messages are now final
 		}
 	})
 }

@@ -19,11 +19,11 @@ import (
 	"github.com/google/go-cmp/cmp"
 )
 
-func TestAnswerFormat(t *testing.T) {
+func TestAcceptedResponseFormat(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w := newWorld(t)
-		rec := w.do("POST", "/v1/messages", hello)
-		record := w.log.all()[0]
+		f := newFixture(t)
+		rec := f.do("POST", "/v1/messages", validMessage)
+		record := f.wal.allRecords()[0]
 		want := fmt.Sprintf(`{"id":"%s","status":"accepted","accepted_at":"%s"}`, record.ID, record.ID.Time().Format("2006-01-02T15:04:05.000Z"))
 		if got := rec.Body.String(); got != want {
 			t.Errorf("got  %s\nwant %s", got, want)
@@ -37,18 +37,18 @@ func TestAnswerFormat(t *testing.T) {
 	})
 }
 
-func TestMessageIsWhatWasSent(t *testing.T) {
+func TestWALReceivesAllSubmittedFields(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w := newWorld(t)
+		f := newFixture(t)
 		sendAt := time.Now().Add(time.Hour).UTC().Truncate(time.Millisecond)
 		const trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
-		rec := w.do("POST", "/v1/messages", `{"channel":"email","to":"a@b.example","subject":"s\u00e4","body":"b","html":"<p>","priority":"critical","send_at":"`+
+		rec := f.do("POST", "/v1/messages", `{"channel":"email","to":"a@b.example","subject":"s\u00e4","body":"b","html":"<p>","priority":"critical","send_at":"`+
 			sendAt.Format(time.RFC3339Nano)+`","ttl_seconds":60,"client_ref":"r","metadata":{"b":"2","a":"1"},"callback_url":"https://x.example/"}`,
 			"Authorization", "bearer "+testKey, "Traceparent", trace, "Idempotency-Key", `"k\"1"`)
 		if rec.Code != 202 {
 			t.Fatalf("got %d %s", rec.Code, rec.Body)
 		}
-		got := w.log.all()[0].Message
+		got := f.wal.allRecords()[0].Message
 		want := message.Message{Account: testAccount, Channel: message.ChannelEmail, Priority: message.Critical, Test: true,
 			To: "a@b.example", Subject: "sä", Body: "b", HTML: "<p>", SendAt: sendAt, TTL: time.Minute, ClientRef: "r",
 			Metadata: []message.MetadataPair{{Key: "a", Value: "1"}, {Key: "b", Value: "2"}}, CallbackURL: "https://x.example/",
@@ -60,50 +60,50 @@ func TestMessageIsWhatWasSent(t *testing.T) {
 	})
 }
 
-func TestDefaults(t *testing.T) {
+func TestDefaultsAreAppliedButNotFingerprinted(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w := newWorld(t, func(c *Config) { c.DefaultTTL = time.Hour })
-		w.do("POST", "/v1/messages", `{"channel":"email","to":"a@b.example","subject":"s","body":"b","send_at":"2020-01-01T00:00:00Z"}`, "Idempotency-Key", "k")
-		w.do("POST", "/v1/messages", hello, "Traceparent", "00-00000000000000000000000000000000-b7ad6b7169203331-01")
-		records := w.log.all()
+		f := newFixture(t, func(c *Config) { c.DefaultTTL = time.Hour })
+		f.do("POST", "/v1/messages", `{"channel":"email","to":"a@b.example","subject":"s","body":"b","send_at":"2020-01-01T00:00:00Z"}`, "Idempotency-Key", "k")
+		f.do("POST", "/v1/messages", validMessage, "Traceparent", "00-00000000000000000000000000000000-b7ad6b7169203331-01")
+		records := f.wal.allRecords()
 		if m := records[0]; m.TTL != time.Hour || m.Priority != message.Normal || !m.SendAt.IsZero() || m.CallbackURL != "https://acme.example/status" || m.ContentExpiresAt.Sub(time.Now().Add(time.Hour)).Abs() > time.Minute {
 			t.Errorf("got %+v", m)
 		}
 		if m := records[1]; m.TTL != 0 || m.TraceParent != "" || m.Fingerprint != (message.Fingerprint{}) {
 			t.Errorf("got %+v", m)
 		}
-		// Defaults take no part in the fingerprint: the same appliance with another
-		// default still knows the request.
-		w.cfg.DefaultTTL = 2 * time.Hour
-		rec := w.do("POST", "/v1/messages", `{"channel":"email","to":"a@b.example","subject":"s","body":"b","send_at":"2020-01-01T00:00:00Z"}`, "Idempotency-Key", `"k"`)
+		// Defaults are not part of the fingerprint, so a retry still matches after a default has
+		// changed.
+		f.cfg.DefaultTTL = 2 * time.Hour
+		rec := f.do("POST", "/v1/messages", `{"channel":"email","to":"a@b.example","subject":"s","body":"b","send_at":"2020-01-01T00:00:00Z"}`, "Idempotency-Key", `"k"`)
 		if rec.Code != 202 || rec.Header().Get("Idempotent-Replayed") != "true" || !strings.Contains(rec.Body.String(), records[0].ID.String()) {
 			t.Errorf("got %d %v %s", rec.Code, rec.Header(), rec.Body)
 		}
-		if rec := w.do("POST", "/v1/messages", hello, "Idempotency-Key", "k"); rec.Code != 422 {
+		if rec := f.do("POST", "/v1/messages", validMessage, "Idempotency-Key", "k"); rec.Code != 422 {
 			t.Errorf("another payload: got %d", rec.Code)
 		}
 	})
 }
 
-func TestChannelThatIsNotEnabled(t *testing.T) {
+func TestDisabledChannelIsRejected(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w := newWorld(t, func(c *Config) { c.Channels = payload.NewChannelSet(message.Channels[0]) })
-		const mail = `{"channel":"email","to":"a@b.example","subject":"s","body":"b"}`
-		rec := w.do("POST", "/v1/messages", mail)
-		if rec.Code != 422 || !cmp.Equal(pointers(t, rec.Body.Bytes()), []string{"#/channel"}) {
+		f := newFixture(t, func(c *Config) { c.Channels = payload.NewChannelSet(message.Channels[0]) })
+		const email = `{"channel":"email","to":"a@b.example","subject":"s","body":"b"}`
+		rec := f.do("POST", "/v1/messages", email)
+		if rec.Code != 422 || !cmp.Equal(errorLocations(t, rec.Body.Bytes()), []string{"#/channel"}) {
 			t.Errorf("got %d %s", rec.Code, rec.Body)
 		}
-		rec = w.do("POST", "/v1/messages", `{"channel":"email","to":"x"}`)
-		if got := pointers(t, rec.Body.Bytes()); !cmp.Equal(got, []string{"#/channel", "#/to", "#/body", "#/subject"}) {
-			t.Errorf("of a message that is wrong all through, %v are listed", got)
+		rec = f.do("POST", "/v1/messages", `{"channel":"email","to":"x"}`)
+		if got := errorLocations(t, rec.Body.Bytes()); !cmp.Equal(got, []string{"#/channel", "#/to", "#/body", "#/subject"}) {
+			t.Errorf("message with several invalid fields: got errors for %v", got)
 		}
-		if rec := w.do("POST", "/v1/messages", mail, "Authorization", "Bearer "+testKey); rec.Code != 202 {
+		if rec := f.do("POST", "/v1/messages", email, "Authorization", "Bearer "+testKey); rec.Code != 202 {
 			t.Errorf("a test message, which needs no provider: got %d %s", rec.Code, rec.Body)
 		}
 	})
 }
 
-func TestPreferWait(t *testing.T) {
+func TestPreferWaitReturns201OnceStored(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		stored := func(context.Context, message.ID) (message.State, error) {
 			return message.State{Status: message.Stored}, nil
@@ -128,9 +128,9 @@ func TestPreferWait(t *testing.T) {
 			{"", stored, 202, ""},
 		}
 		for _, tt := range tests {
-			w := newWorld(t)
-			w.messages.wait = tt.wait
-			rec := w.do("POST", "/v1/messages", hello, "Prefer", tt.prefer)
+			f := newFixture(t)
+			f.messages.waitUntilStored = tt.wait
+			rec := f.do("POST", "/v1/messages", validMessage, "Prefer", tt.prefer)
 			if rec.Code != tt.status || rec.Header().Get("Preference-Applied") != tt.applied {
 				t.Errorf("Prefer %q: got %d, applied %q; want %d, %q", tt.prefer, rec.Code, rec.Header().Get("Preference-Applied"), tt.status, tt.applied)
 			}
@@ -141,41 +141,41 @@ func TestPreferWait(t *testing.T) {
 	})
 }
 
-func TestDrain(t *testing.T) {
+func TestDrainRejectsNewSubmissions(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w := newWorld(t)
+		f := newFixture(t)
 		waiting := make(chan struct{})
-		w.messages.wait = func(ctx context.Context, _ message.ID) (message.State, error) {
+		f.messages.waitUntilStored = func(ctx context.Context, _ message.ID) (message.State, error) {
 			close(waiting)
 			<-ctx.Done()
 			return message.State{}, ctx.Err()
 		}
-		w.serve(t)
+		f.serve(t)
 		done := make(chan *httptest.ResponseRecorder)
-		go func() { done <- w.do("POST", "/v1/messages", hello, "Prefer", "wait=30") }()
+		go func() { done <- f.do("POST", "/v1/messages", validMessage, "Prefer", "wait=30") }()
 		<-waiting
-		w.Drain(0)
+		f.Drain(0)
 		if rec := <-done; rec.Code != 202 {
 			t.Errorf("in flight: got %d, want 202", rec.Code)
 		}
 		for _, target := range []string{"/v1/messages", "/v1/messages/batch"} {
-			rec := w.do("POST", target, hello)
+			rec := f.do("POST", target, validMessage)
 			if rec.Code != 503 || rec.Header().Get("Connection") != "close" || rec.Header().Get("Retry-After") == "" {
 				t.Errorf("%s: got %d %v", target, rec.Code, rec.Header())
 			}
 			checkProblem(t, rec, "draining")
 		}
-		if rec := w.do("GET", "/healthz", ""); rec.Code != 200 {
+		if rec := f.do("GET", "/healthz", ""); rec.Code != 200 {
 			t.Errorf("healthz: got %d", rec.Code)
 		}
 	})
 }
 
-func TestReady(t *testing.T) {
+func TestReadyzReportsReadiness(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		for status, want := range map[string]int{"ready": 200, "degraded": 200, "unready": 503} {
-			w := newWorld(t, func(c *Config) { c.Readiness = func() (bool, any) { return want == 200, readiness(status) } })
-			rec := w.do("GET", "/readyz", "")
+			f := newFixture(t, func(c *Config) { c.Readiness = func() (bool, any) { return want == 200, readinessBody(status) } })
+			rec := f.do("GET", "/readyz", "")
 			if body := `{"checks":{"wal":{"status":"ok"}},"status":"` + status + `"}`; rec.Code != want || !sameJSON(rec.Body.String(), body) {
 				t.Errorf("%s: got %d %s", status, rec.Code, rec.Body)
 			}
@@ -188,85 +188,85 @@ func sameJSON(a, b string) bool {
 	return json.Unmarshal([]byte(a), &x) == nil && json.Unmarshal([]byte(b), &y) == nil && cmp.Equal(x, y)
 }
 
-func TestPanic(t *testing.T) {
-	w := newWorld(t)
-	w.log.before = func([]*message.Message) { panic("boom") }
-	rec := w.callHandler("POST", "/v1/messages", hello)
+func TestHandlerPanicBecomes503(t *testing.T) {
+	f := newFixture(t)
+	f.wal.beforeAppend = func([]*message.Message) { panic("boom") }
+	rec := f.callHandler("POST", "/v1/messages", validMessage)
 	if rec.Code != 503 {
 		t.Errorf("got %d", rec.Code)
 	}
 	checkProblem(t, rec, "unavailable")
-	if text := w.logged.String(); !strings.Contains(text, "boom") || !strings.Contains(text, "goroutine") {
-		t.Errorf("the panic is not in the log: %s", text)
+	if text := f.logOutput.String(); !strings.Contains(text, "boom") || !strings.Contains(text, "goroutine") {
+		t.Errorf("the panic was not logged: %s", text)
 	}
-	w.log.before = func([]*message.Message) { panic(http.ErrAbortHandler) }
+	f.wal.beforeAppend = func([]*message.Message) { panic(http.ErrAbortHandler) }
 	defer func() {
 		if v := recover(); v != http.ErrAbortHandler {
 			t.Errorf("got panic %v", v)
 		}
 	}()
-	w.callHandler("POST", "/v1/messages", hello)
+	f.callHandler("POST", "/v1/messages", validMessage)
 }
 
-// A client that has gone while its message was written is no error of ours.
-func TestClientGone(t *testing.T) {
-	w := newWorld(t)
+// A client that disconnects during the WAL append is logged with status 499, not as a server error.
+func TestClientDisconnectIsNotLoggedAsError(t *testing.T) {
+	f := newFixture(t)
 	ctx, cancel := context.WithCancel(context.Background())
-	w.log.before = func([]*message.Message) { cancel() }
-	w.log.fail = func(*message.Message) error { return ctx.Err() }
+	f.wal.beforeAppend = func([]*message.Message) { cancel() }
+	f.wal.appendErr = func(*message.Message) error { return ctx.Err() }
 	func() {
 		defer func() {
 			if v := recover(); v != http.ErrAbortHandler {
 				t.Errorf("got panic %v", v)
 			}
 		}()
-		w.Handler().ServeHTTP(httptest.NewRecorder(), request("POST", "/v1/messages", hello).WithContext(ctx))
+		f.Handler().ServeHTTP(httptest.NewRecorder(), newRequest("POST", "/v1/messages", validMessage).WithContext(ctx))
 	}()
-	if text := w.logged.String(); strings.Contains(text, "ERROR") || !strings.Contains(text, `"status":499`) {
+	if text := f.logOutput.String(); strings.Contains(text, "ERROR") || !strings.Contains(text, `"status":499`) {
 		t.Errorf("got log %s", text)
 	}
 }
 
-func TestBodiesAreCounted(t *testing.T) {
+func TestBodiesAreChargedToMemoryBudget(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w := newWorld(t, func(c *Config) { c.MaxBufferedBytes = 40 << 10 })
-		if rec := w.do("POST", "/v1/messages", hello); rec.Code != 202 {
+		f := newFixture(t, func(c *Config) { c.MaxBufferedBytes = 40 << 10 })
+		if rec := f.do("POST", "/v1/messages", validMessage); rec.Code != 202 {
 			t.Fatalf("got %d", rec.Code)
 		}
 		others := body.Reservation{Bytes: 40<<10 - 10, Owner: "others"}
-		if !w.intake.bodies.Reserve(t.Context(), others) {
-			t.Fatal("there is no room to take")
+		if !f.intake.bodies.Reserve(t.Context(), others) {
+			t.Fatal("cannot reserve memory for the test")
 		}
-		if rec := w.do("POST", "/v1/messages", hello); rec.Code != 503 {
+		if rec := f.do("POST", "/v1/messages", validMessage); rec.Code != 503 {
 			t.Errorf("over the limit: got %d", rec.Code)
 		}
-		w.intake.bodies.Release(others)
-		for _, text := range []string{hello, "{", strings.Repeat("x", 9<<10), `{"channel":"archive"}`} {
-			w.do("POST", "/v1/messages", text)
+		f.intake.bodies.Release(others)
+		for _, text := range []string{validMessage, "{", strings.Repeat("x", 9<<10), `{"channel":"archive"}`} {
+			f.do("POST", "/v1/messages", text)
 		}
-		if n := w.intake.bodies.InUse(); n != 0 {
-			t.Errorf("%d bytes are counted and not in use", n)
+		if n := f.intake.bodies.InUse(); n != 0 {
+			t.Errorf("%d bytes are still reserved, want 0", n)
 		}
 	})
 }
 
-func TestGetAndList(t *testing.T) {
+func TestGetAndListReturnAcceptedMessages(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w := newWorld(t)
-		doc := document(t)
+		f := newFixture(t)
+		doc := openAPIDoc(t)
 		for i := range 5 {
-			w.do("POST", "/v1/messages", fmt.Sprintf(`{"channel":"archive","to":"t","body":"b","client_ref":"r%d","metadata":{"k":"v"}}`, i%2))
+			f.do("POST", "/v1/messages", fmt.Sprintf(`{"channel":"archive","to":"t","body":"b","client_ref":"r%d","metadata":{"k":"v"}}`, i%2))
 		}
-		records := w.log.all()
-		r := request("GET", "/v1/messages/"+records[0].ID.String(), "")
+		records := f.wal.allRecords()
+		r := newRequest("GET", "/v1/messages/"+records[0].ID.String(), "")
 		rec := httptest.NewRecorder()
-		w.roundTrip(rec, r)
+		f.roundTrip(rec, r)
 		at := records[0].ID.Time().Format("2006-01-02T15:04:05.000Z")
 		want := `{"id":"` + records[0].ID.String() + `","channel":"archive","to":"t","status":"accepted","final":false,"priority":"normal","client_ref":"r0","metadata":{"k":"v"},"accepted_at":"` + at + `"}`
 		if rec.Code != 200 || rec.Body.String() != want {
 			t.Errorf("got %d %s\nwant %s", rec.Code, rec.Body, want)
 		}
-		checkExchange(t, doc, w.API, r, "", rec)
+		checkMatchesOpenAPI(t, doc, f.API, r, "", rec)
 
 		var seen []string
 		cursor := ""
@@ -275,10 +275,10 @@ func TestGetAndList(t *testing.T) {
 			if cursor != "" {
 				target += "&cursor=" + cursor
 			}
-			r := request("GET", target, "")
+			r := newRequest("GET", target, "")
 			rec := httptest.NewRecorder()
-			w.roundTrip(rec, r)
-			checkExchange(t, doc, w.API, r, "", rec)
+			f.roundTrip(rec, r)
+			checkMatchesOpenAPI(t, doc, f.API, r, "", rec)
 			var page struct {
 				Data       []struct{ ID string }
 				HasMore    bool   `json:"has_more"`
@@ -302,22 +302,21 @@ func TestGetAndList(t *testing.T) {
 		if diff := cmp.Diff(all, seen); diff != "" {
 			t.Errorf("pages (-want +got):\n%s", diff)
 		}
-		w.messages.err = message.ErrUnavailable
-		if rec := w.do("GET", "/v1/messages", ""); rec.Code != 503 {
+		f.messages.err = message.ErrUnavailable
+		if rec := f.do("GET", "/v1/messages", ""); rec.Code != 503 {
 			t.Errorf("store down: got %d", rec.Code)
 		}
 	})
 }
 
-// TestListIsWhatWasSent: callbacks are listed with other messages on channel webhook,
-// and do not bury what the account has sent. A plus that a client forgot to escape is
-// one all the same, and what a form has left empty is no filter.
-func TestListIsWhatWasSent(t *testing.T) {
+// Callbacks are listed only with channel=webhook, so they do not bury the account's own messages.
+// An unescaped plus sign still matches a plus, and empty parameters are ignored.
+func TestListHidesCallbacksByDefault(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w := newWorld(t)
+		f := newFixture(t)
 		for range 3 {
-			w.do("POST", "/v1/messages", `{"channel":"archive","to":"+4915112345678","body":"b"}`)
-			if _, err := w.log.Append(t.Context(), &message.Message{Account: testAccount, Channel: message.ChannelWebhook, To: "https://x.example/", IsCallback: true}); err != nil {
+			f.do("POST", "/v1/messages", `{"channel":"archive","to":"+4915112345678","body":"b"}`)
+			if _, err := f.wal.Append(t.Context(), &message.Message{Account: testAccount, Channel: message.ChannelWebhook, To: "https://x.example/", IsCallback: true}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -328,7 +327,7 @@ func TestListIsWhatWasSent(t *testing.T) {
 			"?status=&channel=&to=&client_ref=&accepted_after=&accepted_before=&limit=&cursor=": 3,
 		} {
 			var page struct{ Data []struct{ ID string } }
-			rec := w.do("GET", "/v1/messages"+query, "")
+			rec := f.do("GET", "/v1/messages"+query, "")
 			if err := json.Unmarshal(rec.Body.Bytes(), &page); err != nil || rec.Code != 200 || len(page.Data) != want {
 				t.Errorf("%s: got %d with %d messages, want %d: %s", query, rec.Code, len(page.Data), want, rec.Body)
 			}
@@ -336,7 +335,7 @@ func TestListIsWhatWasSent(t *testing.T) {
 	})
 }
 
-func TestViewHasEveryField(t *testing.T) {
+func TestViewHasEveryDocumentedField(t *testing.T) {
 	at := time.Date(2026, 11, 23, 13, 20, 0, 5e6, time.UTC)
 	id := message.NewID(uint64(at.UnixMilli()), 1, 2, message.High, 3)
 	record := message.Record{ID: id,
@@ -345,15 +344,15 @@ func TestViewHasEveryField(t *testing.T) {
 			HoldReason: "retry", Hold: &message.Hold{Scope: "provider", PerMinute: 16}, ProviderID: "p", DuplicateOf: id, Error: &message.Failure{Code: "c", Category: "provider", ChannelCode: "1", Message: "m"},
 			Attempts: []message.Attempt{{Number: 1, At: at, Outcome: "failed", ChannelCode: "1", Duration: time.Second}}}}
 	record.Deliveries = []message.Record{record}
-	x := &apiRequest{w: httptest.NewRecorder(), r: request("GET", "/", "")}
-	if err := x.writeJSON(NewMessageView(&record)); err != nil {
+	req := &apiRequest{w: httptest.NewRecorder(), r: newRequest("GET", "/", "")}
+	if err := req.writeJSON(NewMessageView(&record)); err != nil {
 		t.Fatal(err)
 	}
 	var got map[string]any
-	if err := json.Unmarshal(x.w.(*httptest.ResponseRecorder).Body.Bytes(), &got); err != nil {
+	if err := json.Unmarshal(req.w.(*httptest.ResponseRecorder).Body.Bytes(), &got); err != nil {
 		t.Fatal(err)
 	}
-	documented := document(t).Components.Schemas["Message"].Value.Properties
+	documented := openAPIDoc(t).Components.Schemas["Message"].Value.Properties
 	for name := range documented {
 		if _, ok := got[name]; !ok {
 			t.Errorf("field %s is missing", name)

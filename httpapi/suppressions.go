@@ -16,13 +16,14 @@ import (
 	"forebay/wal/message"
 )
 
-// suppressionBatchSize is how many entries are read or written at a time, so that a long list keeps
-// nobody else waiting.
+// suppressionBatchSize is how many suppression list entries are read or written at a time, so that
+// a long list does not block other work.
 const suppressionBatchSize = 1000
 
-// listSuppressions answers GET /v1/suppressions: with a page as JSON, or with the whole list as CSV.
+// listSuppressions handles GET /v1/suppressions. It responds with one page as JSON, or with the
+// whole list as CSV.
 func (a *API) listSuppressions(req *apiRequest) error {
-	// The cursor may be a phone number.
+	// Treat "+" as a literal plus sign, because the cursor may be a phone number.
 	query := strings.ReplaceAll(dropEmptyParameters(req.r.URL.RawQuery), "+", "%2B")
 	values, p := parseParameters(query, "limit", "cursor", "format")
 	if p != nil {
@@ -41,7 +42,8 @@ func (a *API) listSuppressions(req *apiRequest) error {
 		q.Limit = suppressionBatchSize
 	}
 	for cursor, hasMore := values.Get("cursor"), true; hasMore; {
-		list, err := a.cfg.Messages.ListSuppressions(req.r.Context(), req.principal.Account, cursor, q.Limit+1)
+		list, err := a.cfg.Messages.ListSuppressions(
+			req.r.Context(), req.principal.Account, cursor, q.Limit+1)
 		if err != nil {
 			return fmt.Errorf("read suppression list: %w", err)
 		}
@@ -61,24 +63,28 @@ func (a *API) listSuppressions(req *apiRequest) error {
 			req.status = http.StatusOK
 			text = []byte("address,reason,created_at\n")
 		}
-		for _, entry := range list { // addresses have no commas or quotes
-			text = fmt.Appendf(text, "%s,%s,%s\n", entry.Address, entry.Reason, entry.CreatedAt.Format(time.RFC3339))
+		for _, entry := range list { // addresses contain no commas or quotes, so need no escaping
+			createdAt := entry.CreatedAt.Format(time.RFC3339)
+			text = fmt.Appendf(text, "%s,%s,%s\n", entry.Address, entry.Reason, createdAt)
 		}
-		_, _ = req.w.Write(text) // an error means that the client has gone
+		_, _ = req.w.Write(text) // fails only if the client has disconnected
 	}
 	return nil
 }
 
-// suppressionOverheadBytes is what an entry of a list needs beside its address, with its account and its place in
-// an index.
+// suppressionOverheadBytes is the estimated storage of a suppression list entry in addition to its
+// address. It includes the account and the index entry.
 const suppressionOverheadBytes = 100
 
-// updateSuppressions answers PUT and DELETE of /v1/suppressions/{address}, and PUT /v1/suppressions with a
-// CSV.
+// updateSuppressions handles PUT and DELETE /v1/suppressions/{address}, and PUT /v1/suppressions
+// with a CSV body.
 func (a *API) updateSuppressions(req *apiRequest) error {
-	address := strings.TrimPrefix(req.params.ByName("address"), "/") // see openAPIPath
+	// A catch-all parameter of httprouter includes the leading slash.
+	address := strings.TrimPrefix(req.params.ByName("address"), "/")
 	address = message.StripDisplayName(address)
-	list := []message.Suppression{{Account: req.principal.Account, Address: message.NormalizeAddress(address)}}
+	list := []message.Suppression{
+		{Account: req.principal.Account, Address: message.NormalizeAddress(address)},
+	}
 	if req.r.Method == http.MethodPut {
 		err := req.withBody(&a.otherBodies, func(text []byte) (err error) {
 			list, err = parseSuppressions(req, address, text)
@@ -97,8 +103,8 @@ func (a *API) updateSuppressions(req *apiRequest) error {
 	return nil
 }
 
-// applySuppressions adds addresses to the account's suppression list, or removes them. Only what
-// is added needs room.
+// applySuppressions adds entries to the account's suppression list or, for a DELETE request,
+// removes them. Only additions count against the storage quota.
 func (a *API) applySuppressions(req *apiRequest, list []message.Suppression) error {
 	if req.r.Method == http.MethodDelete {
 		return a.cfg.Messages.UpdateSuppressions(req.r.Context(), list, 0)
@@ -108,12 +114,13 @@ func (a *API) applySuppressions(req *apiRequest, list []message.Suppression) err
 		size += suppressionOverheadBytes + len(entry.Address)
 	}
 	return a.admission.withStorageQuota(req, size, func() error {
-		return a.cfg.Messages.UpdateSuppressions(req.r.Context(), list, req.principal.Plan.MaxSuppressions())
+		maxEntries := req.principal.Plan.MaxSuppressions()
+		return a.cfg.Messages.UpdateSuppressions(req.r.Context(), list, maxEntries)
 	})
 }
 
-// parseSuppressions reads the reason for one address or, without an address, lines of addresses,
-// reasons and times.
+// parseSuppressions parses the body of a PUT request. If address is set, text is an optional JSON
+// object with the reason. Otherwise text is CSV with the columns address, reason and created_at.
 func parseSuppressions(
 	req *apiRequest, address string, text []byte,
 ) (list []message.Suppression, err error) {
@@ -133,14 +140,15 @@ func parseSuppressions(
 		reader := csv.NewReader(bytes.NewReader(bytes.TrimPrefix(text, payload.ByteOrderMark)))
 		reader.FieldsPerRecord = -1
 		if lines, err = reader.ReadAll(); err != nil {
-			return nil, problem.New(problem.Malformed, "The body is not CSV (RFC 4180).")
+			return nil, problem.New(problem.Malformed, "The body is not valid CSV (RFC 4180).")
 		}
 	}
 	for i, line := range lines {
 		line = append(line, "", "")
 		entry := message.Suppression{
-			Account:   req.principal.Account,
-			Address:   message.NormalizeAddress(message.TrimAddress(message.StripDisplayName(line[0]))),
+			Account: req.principal.Account,
+			Address: message.NormalizeAddress(
+				message.TrimAddress(message.StripDisplayName(line[0]))),
 			Reason:    cmp.Or(line[1], message.ReasonManual),
 			CreatedAt: req.start,
 		}
@@ -150,10 +158,10 @@ func parseSuppressions(
 		}
 		if ok {
 			list = append(list, entry)
-		} else if i > 0 || line[0] != "address" { // the first line may name the columns
-			const format = "Nothing was changed. " +
-				"Entry %d must be an e-mail address or a phone number with +. " +
-				"It may have one of the reasons %s, and a time in RFC 3339."
+		} else if i > 0 || line[0] != "address" { // the first line may be a header row
+			const format = "Nothing was changed. Entry %d must be an email address or a phone " +
+				"number that starts with +, optionally followed by a reason (%s) and an RFC 3339 " +
+				"timestamp."
 			detail := fmt.Sprintf(format, i+1, strings.Join(message.SuppressionReasons, ", "))
 			return nil, problem.New(problem.Invalid, detail)
 		}

@@ -8,24 +8,32 @@ import (
 	"forebay/wal/message"
 )
 
-// UsageView is the answer to GET /v1/usage: the number of an account's messages in a month, by day
+// UsageView is the response to GET /v1/usage: an account's message counts for one month, by day
 // (UTC), channel and status. Test messages and callbacks are not counted.
 type UsageView struct {
 	Account string     `json:"account"`
-	Month   string     `json:"month"` // 2026-11
+	Month   string     `json:"month"` // YYYY-MM
 	Total   uint64     `json:"total"`
-	Data    []UsageDay `json:"data"` // by day, channel and status
+	Data    []UsageDay `json:"data"`
 }
 
+// UsageDay is the number of messages for one combination of day, channel and status.
 type UsageDay struct {
-	Day     string `json:"day"` // 2026-11-23
+	Day     string `json:"day"` // YYYY-MM-DD
 	Channel string `json:"channel"`
 	Status  string `json:"status"`
 	Count   uint64 `json:"count"`
 }
 
-func NewUsageView(account message.AccountID, month time.Time, counts []message.UsageCount) UsageView {
-	u := UsageView{Account: account.Name().String(), Month: month.Format("2006-01"), Data: []UsageDay{}}
+// NewUsageView builds the usage report for an account and month from the store's counts.
+func NewUsageView(
+	account message.AccountID, month time.Time, counts []message.UsageCount,
+) UsageView {
+	u := UsageView{
+		Account: account.Name().String(),
+		Month:   month.Format("2006-01"),
+		Data:    []UsageDay{},
+	}
 	for _, c := range counts {
 		u.Total += c.Count
 		u.Data = append(u.Data, UsageDay{
@@ -38,8 +46,8 @@ func NewUsageView(account message.AccountID, month time.Time, counts []message.U
 	return u
 }
 
-// CSV returns the counts as CSV (RFC 4180) with a line of column names. Nothing in it comes from
-// clients, so no cell needs quotes, or could be a formula for a spreadsheet.
+// CSV returns the counts as CSV (RFC 4180) with a header row. No cell contains client input, so
+// there is no need for quoting and no risk of spreadsheet formula injection.
 func (u UsageView) CSV() []byte {
 	text := []byte("day,channel,status,count\n")
 	for _, d := range u.Data {
@@ -75,7 +83,9 @@ func (a *API) getUsage(req *apiRequest) error {
 	return nil
 }
 
-// ParseMonth reads a month as clients write it, such as 2026-11. Without a text, it is the current one.
+// ParseMonth parses a month such as 2026-11 and returns the half-open UTC interval [from, to).
+// Empty text means the month of now. ok is false if text is malformed or the year is outside 2000
+// to 9998.
 func ParseMonth(text string, now time.Time) (from, to time.Time, ok bool) {
 	from = time.Date(now.UTC().Year(), now.UTC().Month(), 1, 0, 0, 0, 0, time.UTC)
 	if text != "" {

@@ -6,13 +6,13 @@ import (
 	"forebay/wal/message"
 )
 
-// MessageView is a message as its sender sees it: the Message of openapi.yaml. Times that have not come
-// yet are left out.
+// MessageView is the JSON representation of a message in the API: the Message schema of
+// openapi.yaml. Timestamps of steps that have not happened yet are omitted.
 type MessageView struct {
 	ID            message.ID        `json:"id"`
 	Channel       string            `json:"channel"`
 	Type          string            `json:"type,omitzero"`
-	Event         message.ID        `json:"event,omitzero"` // that it delivers to an endpoint
+	Event         message.ID        `json:"event,omitzero"` // the event that this message delivers
 	To            string            `json:"to,omitzero"`
 	Status        string            `json:"status"`
 	Final         bool              `json:"final"`
@@ -32,37 +32,41 @@ type MessageView struct {
 	Hold          *message.Hold     `json:"hold,omitzero"`
 	ProviderID    string            `json:"provider_id,omitzero"`
 	DuplicateOf   message.ID        `json:"duplicate_of,omitzero"`
-	ResendOf      message.ID        `json:"resend_of,omitzero"` // what it sends again
+	ResendOf      message.ID        `json:"resend_of,omitzero"` // the original, if this is a resend
 	Error         *message.Failure  `json:"error,omitzero"`
 	Attempts      []AttemptView     `json:"attempts,omitzero"`
-	Deliveries    []DeliveryView    `json:"deliveries,omitzero"` // of an event that is shown alone
+	Deliveries    []DeliveryView    `json:"deliveries,omitzero"` // only when one event is looked up
 
-	// For operators:
-	Account   string `json:"account,omitzero"`
-	Node      uint16 `json:"node,omitzero"`
-	Seq       uint64 `json:"seq,omitzero"`
-	Test      bool   `json:"test,omitzero"`
-	Callback  bool   `json:"callback,omitzero"`   // it reports on the message that client_ref names
-	HoldCause string `json:"hold_cause,omitzero"` // what it waits for, in words
-	// WaitingSince is when something was last done for it.
+	// The following fields are set only in the admin API.
+	Account string `json:"account,omitzero"`
+	Node    uint16 `json:"node,omitzero"`
+	Seq     uint64 `json:"seq,omitzero"`
+	Test    bool   `json:"test,omitzero"`
+	// A callback about the message whose ID is in ClientRef.
+	Callback bool `json:"callback,omitzero"`
+	// Human-readable explanation of why the message waits.
+	HoldCause string `json:"hold_cause,omitzero"`
+	// WaitingSince is the time of the message's last progress, such as its acceptance or the end of
+	// its last attempt.
 	WaitingSince message.Timestamp `json:"waiting_since,omitzero"`
 }
 
-// AttemptView is an attempt to send a message, or to post an example event to an endpoint.
+// AttemptView is the JSON representation of a delivery attempt, or of an attempt to post a test
+// event to an endpoint. A test event has no Number or At.
 type AttemptView struct {
-	Number      int               `json:"n,omitzero"` // from 1; an example has no number, no time
+	Number      int               `json:"n,omitzero"` // starts at 1
 	At          message.Timestamp `json:"at,omitzero"`
 	Outcome     string            `json:"outcome"`
 	ChannelCode string            `json:"channel_code,omitzero"`
 	DurationMS  int64             `json:"duration_ms"`
 	Response    string            `json:"response,omitzero"`
-	Cause       string            `json:"cause,omitzero"` // for operators, as the service says it
-	Error       *message.Failure  `json:"error,omitzero"` // of an example; a message has its own
+	Cause       string            `json:"cause,omitzero"` // provider's error text; admin API only
+	Error       *message.Failure  `json:"error,omitzero"` // only for a test event
 }
 
-// DeliveryView says what became of an event at one endpoint.
+// DeliveryView is the status of an event's delivery to one endpoint.
 type DeliveryView struct {
-	ID            message.ID        `json:"id"` // of a message like any other
+	ID            message.ID        `json:"id"` // a delivery is a message with its own ID
 	Endpoint      string            `json:"endpoint"`
 	Status        string            `json:"status"`
 	Final         bool              `json:"final"`
@@ -89,7 +93,8 @@ func newDeliveryViews(event *message.Record) (views []DeliveryView) {
 	return views
 }
 
-// NewMessageView renders a message for its sender, without its text.
+// NewMessageView returns the view of a message for the account that submitted it. The view does not
+// include the message's content.
 func NewMessageView(r *message.Record) MessageView {
 	v := MessageView{
 		ID:        r.ID,
@@ -122,7 +127,8 @@ func NewMessageView(r *message.Record) MessageView {
 		Deliveries:  newDeliveryViews(r),
 	}
 	if r.Status == message.Delivered || r.Status == message.Read {
-		// A provider may report a failure too late, or for another device.
+		// Hide the failure time of a delivered message. A provider may report a failure late, or
+		// for another of the recipient's devices.
 		v.FailedAt = message.Timestamp{}
 	}
 	v.orderTimestamps()
@@ -135,11 +141,12 @@ func NewMessageView(r *message.Record) MessageView {
 	return v
 }
 
-// orderTimestamps moves times so that the steps follow each other: providers report whole seconds, by
-// clocks of their own.
+// orderTimestamps moves timestamps forward where necessary, so that each step is no earlier than
+// the previous one. Providers report times in whole seconds and by their own clocks.
 func (v *MessageView) orderTimestamps() {
 	steps := []*message.Timestamp{&v.SentAt, &v.DeliveredAt, &v.ReadAt}
-	if v.DeliveredAt.IsZero() && v.ReadAt.IsZero() { // otherwise it failed before it arrived
+	// A failure before delivery is not the last step.
+	if v.DeliveredAt.IsZero() && v.ReadAt.IsZero() {
 		steps = append(steps, &v.FailedAt)
 	}
 	latest := v.AcceptedAt
@@ -154,9 +161,10 @@ func (v *MessageView) orderTimestamps() {
 	}
 }
 
-// newAttemptViews renders and numbers attempts. Those that the service throttled do not count for the
-// schedule, and are stored with the number of the one before. Only the last attempts are stored, so
-// the first number may be more than 1.
+// newAttemptViews converts attempts to views and numbers them consecutively. The stored numbers can
+// repeat: a throttled attempt does not count toward the retry schedule and is stored with the
+// number of the previous attempt. Only the most recent attempts are stored, so the first number may
+// be greater than 1.
 func newAttemptViews(attempts []message.Attempt) (views []AttemptView) {
 	for i, a := range attempts {
 		views = append(views, AttemptView{

@@ -5,10 +5,11 @@ import (
 	"strings"
 )
 
-// Code names a kind of problem. There are no others, and their names never change.
+// Code identifies a kind of problem. The constants below are the only codes. Their values are part
+// of the API and never change.
 type Code string
 
-// The codes that clients of the public API get. They are in openapi.yaml, too.
+// Codes that clients of the public API can receive. They are also listed in openapi.yaml.
 const (
 	Malformed            Code = "malformed"
 	Unauthenticated      Code = "unauthenticated"
@@ -34,52 +35,58 @@ const (
 	Draining             Code = "draining"
 	Unavailable          Code = "unavailable"
 
-	// ClientGone is only counted, as nginx does with 499: the client has left before its answer.
+	// ClientGone means that the client disconnected before the response was sent. Like status 499
+	// in nginx, it appears only in metrics and logs.
 	ClientGone Code = "client_gone"
 )
 
-// The codes that only operators get.
+// Codes that only the admin API returns.
 const (
 	Exists          Code = "exists"
 	InUse           Code = "in_use"
 	TooMany         Code = "too_many"
-	UnknownTier     Code = "unknown_tier"
+	UnknownPlan     Code = "unknown_tier"
 	UnknownOutcome  Code = "unknown_outcome"
 	MessagesWaiting Code = "messages_waiting"
 	Outdated        Code = "outdated"
 
-	// Unexpected is never sent: our own client uses it if the answer is not an appliance's.
+	// Unexpected is never sent by the server. The admin API client reports it for a response that
+	// does not come from Forebay.
 	Unexpected Code = "unexpected"
 )
 
-// codeInfo is what all problems with the same code have in common.
+// codeInfo holds the properties that all problems with the same code share.
 type codeInfo struct {
 	code   Code
 	status int
-	policy string // the name in RateLimit fields of the limit that was exceeded
+	policy string // the exceeded limit, as named in the RateLimit headers
 	title  string
-	advice string // is shown at /problems/CODE; only the codes of the public API have one
+	advice string // served at /problems/CODE; empty unless the code belongs to the public API
 }
 
-// catalog has the sections of problems.txt. It is never changed.
+// catalog is the parsed form of problems.txt and is read-only. Blank lines separate the entries of
+// that file. Each entry has a line "STATUS CODE [POLICY]", a title, and optionally advice.
 var catalog = func() (infos []codeInfo) {
 	for section := range strings.SplitSeq(strings.TrimSpace(catalogText), "\n\n") {
 		var info codeInfo
 		firstLine, text, _ := strings.Cut(section, "\n")
-		_, _ = fmt.Sscan(firstLine, &info.status, &info.code, &info.policy) // few have a policy
+		// The policy is optional.
+		_, _ = fmt.Sscan(firstLine, &info.status, &info.code, &info.policy)
 		info.title, info.advice, _ = strings.Cut(text, "\n")
 		infos = append(infos, info)
 	}
 	return infos
 }()
 
-// The names of the limits in RateLimit fields and problems.
+// Names of rate limit policies, as they appear in the RateLimit headers and in the
+// "violated-policies" member of a problem.
 const (
 	PolicyMinute     = "minute"
 	PolicyBurst      = "burst"
 	PolicyConcurrent = "concurrent"
 )
 
+// lookupCode returns the catalog entry for code, or the entry for Unavailable if code is unknown.
 func lookupCode(code Code) codeInfo {
 	for _, info := range catalog {
 		if info.code == code {
@@ -89,9 +96,10 @@ func lookupCode(code Code) codeInfo {
 	return lookupCode(Unavailable)
 }
 
+// Status returns the HTTP status for the code, or 503 if the code is unknown.
 func (c Code) Status() int { return lookupCode(c).status }
 
-// PublicCodes returns the codes that clients of the public API get.
+// PublicCodes returns the codes that clients of the public API can receive.
 func PublicCodes() (codes []Code) {
 	for _, info := range catalog {
 		if info.advice != "" {
@@ -101,7 +109,8 @@ func PublicCodes() (codes []Code) {
 	return codes
 }
 
-// HelpText returns the text at /problems/CODE. It is empty if there is no such code.
+// HelpText returns the plain text page that is served at /problems/CODE, or "" if code is not one
+// of PublicCodes.
 func HelpText(code Code) string {
 	info := lookupCode(code)
 	if info.code != code || info.advice == "" {

@@ -12,20 +12,21 @@ import (
 	"github.com/go-json-experiment/json/jsontext"
 )
 
-// RuleError is the error of an unmarshaler whose text clients may read.
+// RuleError is an error that a custom JSON unmarshaler returns for an invalid value. Its text, such
+// as "must be a string", is safe to show to clients.
 type RuleError string
 
 func (r RuleError) Error() string { return string(r) }
 
-// FromJSONError is the answer to a body that json.Unmarshal refuses with err. It does not quote err,
-// whose text is about Go.
+// FromJSONError converts an error from json.Unmarshal to a Problem that locates the mistake in the
+// request body. The text of err is not included, because it refers to Go types.
 func FromJSONError(err error) *Problem {
 	if syntaxErr, ok := errors.AsType[*jsontext.SyntacticError](err); ok {
 		if errors.Is(err, jsontext.ErrDuplicateName) {
-			return malformedField(syntaxErr.JSONPointer, "occurs twice")
+			return malformedField(syntaxErr.JSONPointer, "occurs more than once")
 		}
-		const detail = "The body is not one JSON value in UTF-8 (RFC 8259): " +
-			"it ends or is wrong at byte %d."
+		const detail = "The body is not a single JSON value in UTF-8 (RFC 8259): it is truncated " +
+			"or invalid at byte %d."
 		return New(Malformed, fmt.Sprintf(detail, syntaxErr.ByteOffset))
 	}
 	semanticErr, ok := errors.AsType[*json.SemanticError](err)
@@ -38,27 +39,28 @@ func FromJSONError(err error) *Problem {
 	case isRuleErr:
 		return malformedField(pointer, string(ruleErr))
 	case errors.Is(err, json.ErrUnknownName):
-		return malformedField(pointer, "is not known")
+		return malformedField(pointer, "is not a known field")
 	case errors.Is(err, strconv.ErrRange):
 		field := FieldError{Pointer: PointerFragment(pointer), Detail: "is out of range"}
 		return New(Invalid, "A number is out of range.", field)
 	case semanticErr.GoType != nil && semanticErr.GoType.Kind() == reflect.String:
 		return malformedField(pointer, "must be a string")
 	case semanticErr.GoType != nil && semanticErr.GoType.Kind() == reflect.Int64:
-		return malformedField(pointer, "must be an integer, written without fraction and exponent")
+		return malformedField(pointer, "must be an integer without a fraction or exponent")
 	default:
-		return malformedField(pointer, "is of the wrong type")
+		return malformedField(pointer, "has the wrong type")
 	}
 }
 
-const schemaMismatchDetail = "The body is JSON, but not what this request needs."
+const schemaMismatchDetail = "The JSON body does not match the schema of this request."
 
 func malformedField(pointer jsontext.Pointer, detail string) *Problem {
-	return New(Malformed, schemaMismatchDetail, FieldError{Pointer: PointerFragment(pointer), Detail: detail})
+	field := FieldError{Pointer: PointerFragment(pointer), Detail: detail}
+	return New(Malformed, schemaMismatchDetail, field)
 }
 
-// PointerFragment writes a JSON Pointer as a URI fragment (RFC 6901 §6). A long one is cut off, because
-// clients choose the names in it.
+// PointerFragment formats a JSON Pointer as a URI fragment (RFC 6901 §6). The pointer is truncated
+// to 80 bytes, because clients control the member names in it.
 func PointerFragment(pointer jsontext.Pointer) string {
 	const maxLength = 80
 	text := string(pointer)

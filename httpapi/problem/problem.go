@@ -1,5 +1,5 @@
-// Package problem has the answers to requests that are refused: problem details (RFC 9457), each
-// with a stable code. What they mean stands in problems.txt.
+// Package problem defines the error responses of the HTTP APIs: problem details (RFC 9457), each
+// with a stable code. problems.txt lists the status, title and explanation of every code.
 package problem
 
 import (
@@ -17,54 +17,63 @@ import (
 	"github.com/go-json-experiment/json/jsontext"
 )
 
+// ContentType is the media type of a problem response (RFC 9457 §3).
 const ContentType = "application/problem+json"
 
-// Problem is a refusal. Status and title follow from the code. Clients decode it by its tags.
+// Problem is an error that describes why a request was rejected. The HTTP status and the title are
+// derived from Code. The JSON tags are for clients that decode a response; the server encodes with
+// AppendJSON.
 type Problem struct {
 	Code   Code         `json:"code"`
-	Detail string       `json:"detail"` // tells the client what is wrong with this request
-	Errors []FieldError `json:"errors"` // every field that breaks its rule
+	Detail string       `json:"detail"` // explains to the client what is wrong with this request
+	Errors []FieldError `json:"errors"` // all fields that failed validation
 
-	RetryAfter time.Duration `json:"-"` // when the client may try again; zero if it need not try
-	Policy     string        `json:"-"` // the limit that was exceeded, if not that of the code
-	CloseConn  bool          `json:"-"` // the connection cannot be used for another request
-	Cause      error         `json:"-"` // goes into the log, and never to the client
+	// Delay before the client may retry; zero if a retry will not help.
+	RetryAfter time.Duration `json:"-"`
+	// The exceeded limit, if it differs from the default for Code.
+	Policy    string `json:"-"`
+	CloseConn bool   `json:"-"` // the connection cannot be reused for another request
+	// Internal error; may be logged but is never sent to the client.
+	Cause error `json:"-"`
 }
 
+// FieldError describes one invalid field or parameter of a request.
 type FieldError struct {
-	// Pointer leads to a member of the body, such as "#/to" (RFC 6901 §6). Or Parameter names one
-	// of the query string, or a header.
+	// Pointer locates a member of the JSON body, such as "#/to" (RFC 6901 §6). Parameter names a
+	// query parameter or a header. Only one of the two is set.
 	Pointer   string `json:"pointer,omitzero"`
 	Parameter string `json:"parameter,omitzero"`
 	Detail    string `json:"detail"`
 }
 
+// New returns a Problem with the given code. detail is one or more full sentences for the client.
 func New(code Code, detail string, fields ...FieldError) *Problem {
 	return &Problem{Code: code, Detail: detail, Errors: fields}
 }
 
-// WithRetryAfter sets after which time the client may try again, and returns the problem.
+// WithRetryAfter sets the delay after which the client may retry, and returns p.
 func (p *Problem) WithRetryAfter(after time.Duration) *Problem {
 	p.RetryAfter = after
 	return p
 }
 
-// Internal is the answer if the appliance itself is at fault. The client is not told the cause.
+// Internal returns the Problem for a server-side error: 503 unavailable, with a retry after 5
+// seconds. The cause is not disclosed to the client.
 func Internal(cause error) *Problem {
-	const detail = "A part of the appliance does not work at the moment."
+	const detail = "A component of the server is temporarily unavailable."
 	return &Problem{Code: Unavailable, Detail: detail, RetryAfter: 5 * time.Second, Cause: cause}
 }
 
-// FromPanic is the answer after a panic. It ends the connection, as nobody knows how much of the
-// body was read.
+// FromPanic returns the Problem for the recovered panic value v, with the stack trace as its cause.
+// The Problem closes the connection, because an unknown part of the request body is still unread.
 func FromPanic(v any) *Problem {
 	p := Internal(fmt.Errorf("panic: %v\n%s", v, debug.Stack()))
 	p.CloseConn = true
 	return p
 }
 
-// CatchPanic calls a handler and turns a panic into a Problem. With http.ErrAbortHandler, a handler
-// asks for its answer to be cut off: that panic goes on.
+// CatchPanic calls handle(arg) and converts a panic to a Problem. A panic with http.ErrAbortHandler
+// is raised again, because handlers use it to make net/http abort the response.
 func CatchPanic[T any](handle func(T) error, arg T) (err error) {
 	defer func() {
 		switch v := recover(); v {
@@ -78,7 +87,8 @@ func CatchPanic[T any](handle func(T) error, arg T) (err error) {
 	return handle(arg)
 }
 
-// Error describes the problem in one line, for logs and for our own clients. It includes the cause.
+// Error formats the problem as one line, for logs and for Forebay's own API clients. The text
+// includes Cause, so it must not be sent in a response.
 func (p *Problem) Error() string {
 	if p.Cause != nil {
 		return string(p.Code) + ": " + p.Cause.Error()
@@ -95,19 +105,23 @@ func (p *Problem) Error() string {
 	return text + " (" + string(p.Code) + ")"
 }
 
+// Unwrap returns the internal cause of the problem, or nil.
 func (p *Problem) Unwrap() error { return p.Cause }
 
+// Is reports whether the first Problem in err's chain has the given code.
 func Is(err error, code Code) bool {
 	p, ok := errors.AsType[*Problem](err)
 	return ok && p.Code == code
 }
 
-// retryAfterSeconds rounds up, so that a client that waits for this time is not too early.
+// retryAfterSeconds returns RetryAfter in whole seconds. It rounds up, so that a client that honors
+// the value does not retry too early.
 func (p *Problem) retryAfterSeconds() int64 {
 	return int64((p.RetryAfter + time.Second - 1) / time.Second)
 }
 
-// ViolatedPolicy names the limit that was exceeded, or is empty if none was.
+// ViolatedPolicy returns the name of the rate limit that was exceeded, or "" if the problem is not
+// about a rate limit.
 func (p *Problem) ViolatedPolicy() string {
 	info := lookupCode(p.Code)
 	if info.policy == "" {
@@ -116,23 +130,25 @@ func (p *Problem) ViolatedPolicy() string {
 	return cmp.Or(p.Policy, info.policy)
 }
 
+// Write sends the problem as an HTTP response, with a Retry-After header if RetryAfter is set.
+// instance is the request ID.
 func (p *Problem) Write(w http.ResponseWriter, instance string) {
 	w.Header().Set("Content-Type", ContentType)
 	if p.RetryAfter > 0 {
 		w.Header().Set("Retry-After", strconv.FormatInt(p.retryAfterSeconds(), 10))
 	}
 	w.WriteHeader(p.Code.Status())
-	_, _ = w.Write(p.AppendJSON(nil, instance)) // an error means that the client has gone
+	_, _ = w.Write(p.AppendJSON(nil, instance)) // fails only if the client has disconnected
 }
 
-// AppendJSON appends the problem as JSON. instance is the request's id.
+// AppendJSON appends the RFC 9457 JSON encoding of the problem to dst. instance is the request ID.
 func (p *Problem) AppendJSON(dst []byte, instance string) []byte {
 	info := lookupCode(p.Code)
 	var policies []string
 	if violated := p.ViolatedPolicy(); violated != "" {
 		policies = []string{violated}
 	}
-	encoded, _ := json.Marshal(struct { // everything in it can be encoded
+	encoded, _ := json.Marshal(struct { // cannot fail for these field types
 		Type       string       `json:"type"`
 		Title      string       `json:"title"`
 		Status     int          `json:"status"`
@@ -152,7 +168,7 @@ func (p *Problem) AppendJSON(dst []byte, instance string) []byte {
 		Errors:     p.Errors,
 		Policies:   policies,
 		RetryAfter: p.retryAfterSeconds(),
-	}, jsontext.AllowInvalidUTF8(true)) // a client may have sent it; it is replaced
+	}, jsontext.AllowInvalidUTF8(true)) // invalid UTF-8 from the client becomes U+FFFD
 	return append(dst, encoded...)
 }
 

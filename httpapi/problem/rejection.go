@@ -14,7 +14,7 @@ var rejectionCodes = map[rejection.Kind]Code{
 	rejection.InUse:               InUse,
 	rejection.TooMany:             TooMany,
 	rejection.Forbidden:           Forbidden,
-	rejection.UnknownPlan:         UnknownTier,
+	rejection.UnknownPlan:         UnknownPlan,
 	rejection.Outdated:            Outdated,
 	rejection.IdempotencyMismatch: IdempotencyMismatch,
 }

@@ -31,7 +31,7 @@ func TestRejectionAndProblemHaveSameMessage(t *testing.T) {
 		for _, fields := range [][]rejection.Field{nil, {{Name: "a", Detail: "is empty"}, {Name: "b", Detail: "is too long"}}} {
 			rejected := rejection.New(kind, "It failed.", fields...)
 			if p, _ := FromError(rejected); p.Error() != rejected.Error() {
-				t.Errorf("the problem says %q, the rejection %q", p, rejected)
+				t.Errorf("got problem message %q, want the rejection's message %q", p, rejected)
 			}
 			if !errors.Is(rejected, kind) || errors.Is(rejected, rejection.Kind("other")) {
 				t.Errorf("errors.Is does not match %q by its kind", rejected)

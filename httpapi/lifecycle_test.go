@@ -20,27 +20,28 @@ import (
 	"forebay/wal/message"
 )
 
-// memoryLife cancels the messages of a world's log.
-type memoryLife struct {
-	w    *world
-	late map[message.ID]bool // cannot be canceled
-	err  error
+// fakeLifecycle implements the MessageService methods for canceling, resending, usage and
+// suppression lists, on top of a fixture's WAL.
+type fakeLifecycle struct {
+	fixture   *fixture
+	beingSent map[message.ID]bool // messages that can be neither canceled nor resent
+	err       error
 
-	unsaved []message.Record // that Find finds
-	away    error            // of Find
-	again   *message.Record  // that Resendable finds, whatever is asked for
-	listed  []message.Suppression
+	pending      []message.Record // searched by FindPendingByClientRef
+	findErr      error            // returned by FindPendingByClientRef
+	resendable   *message.Record  // if set, returned by GetResendable for every ID
+	suppressions []message.Suppression
 
 	mu       sync.Mutex
 	canceled map[message.ID]bool
 }
 
-func (l *memoryLife) Cancel(ctx context.Context, account string, id message.ID) (message.Record, error) {
-	r, err := l.w.messages.Get(ctx, account, id)
+func (l *fakeLifecycle) Cancel(ctx context.Context, account string, id message.ID) (message.Record, error) {
+	r, err := l.fixture.messages.Get(ctx, account, id)
 	if err = errors.Join(err, l.err); err != nil {
 		return r, err
 	}
-	if l.late[id] {
+	if l.beingSent[id] {
 		return r, ErrNotCancelable
 	}
 	l.mu.Lock()
@@ -50,43 +51,45 @@ func (l *memoryLife) Cancel(ctx context.Context, account string, id message.ID) 
 	return r, nil
 }
 
-func (l *memoryLife) GetResendable(ctx context.Context, account string, id message.ID) (message.Record, error) {
-	if l.again != nil {
-		return *l.again, nil
+func (l *fakeLifecycle) GetResendable(ctx context.Context, account string, id message.ID) (message.Record, error) {
+	if l.resendable != nil {
+		return *l.resendable, nil
 	}
-	r, err := l.w.messages.Get(ctx, account, id)
-	if err == nil && l.late[id] {
+	r, err := l.fixture.messages.Get(ctx, account, id)
+	if err == nil && l.beingSent[id] {
 		err = ErrNotResendable
 	}
 	return r, err
 }
 
-func (l *memoryLife) FindPendingByClientRef(_ context.Context, account, ref string, limit int) (ids []message.ID, err error) {
-	for _, r := range l.unsaved {
+func (l *fakeLifecycle) FindPendingByClientRef(_ context.Context, account, ref string, limit int) (ids []message.ID, err error) {
+	for _, r := range l.pending {
 		if r.Account == account && r.ClientRef == ref && len(ids) < limit {
 			ids = append(ids, r.ID)
 		}
 	}
-	return ids, l.away
+	return ids, l.findErr
 }
 
-func (l *memoryLife) UpdateSuppressions(_ context.Context, list []message.Suppression, _ int) error {
+func (l *fakeLifecycle) UpdateSuppressions(_ context.Context, list []message.Suppression, _ int) error {
 	if l.err != nil {
 		return l.err
 	}
 	for _, s := range list {
 		s.CreatedAt = s.CreatedAt.UTC().Truncate(time.Second)
-		l.listed = slices.DeleteFunc(l.listed, func(o message.Suppression) bool { return o.Account == s.Account && o.Address == s.Address })
+		l.suppressions = slices.DeleteFunc(l.suppressions, func(existing message.Suppression) bool {
+			return existing.Account == s.Account && existing.Address == s.Address
+		})
 		if s.Reason != "" {
-			l.listed = append(l.listed, s)
+			l.suppressions = append(l.suppressions, s)
 		}
 	}
-	slices.SortFunc(l.listed, func(a, b message.Suppression) int { return strings.Compare(a.Address, b.Address) })
+	slices.SortFunc(l.suppressions, func(a, b message.Suppression) int { return strings.Compare(a.Address, b.Address) })
 	return nil
 }
 
-func (l *memoryLife) ListSuppressions(_ context.Context, account, from string, limit int) (list []message.Suppression, err error) {
-	for _, s := range l.listed {
+func (l *fakeLifecycle) ListSuppressions(_ context.Context, account, from string, limit int) (list []message.Suppression, err error) {
+	for _, s := range l.suppressions {
 		if s.Account == account && s.Address >= from && len(list) < limit {
 			list = append(list, s)
 		}
@@ -94,98 +97,98 @@ func (l *memoryLife) ListSuppressions(_ context.Context, account, from string, l
 	return list, nil
 }
 
-func (l *memoryLife) Usage(_ context.Context, q message.UsageQuery) ([]message.UsageCount, error) {
+func (l *fakeLifecycle) Usage(_ context.Context, q message.UsageQuery) ([]message.UsageCount, error) {
 	return []message.UsageCount{
 		{Day: q.From, Channel: message.ChannelEmail, Status: message.Failed, Count: 2},
 		{Day: q.To.AddDate(0, 0, -1), Channel: message.ChannelEmail, Status: message.Queued, Count: 40}}, l.err
 }
 
-func newLifeWorld(t fatalHelper, options ...func(*Config)) (*world, *memoryLife) {
-	life := &memoryLife{late: map[message.ID]bool{}, canceled: map[message.ID]bool{}}
-	w := newWorld(t, append(options, func(c *Config) { c.Messages.(*memoryMessages).memoryLife = life })...)
-	life.w = w
-	return w, life
+func newLifecycleFixture(t fatalHelper, options ...func(*Config)) (*fixture, *fakeLifecycle) {
+	lifecycle := &fakeLifecycle{beingSent: map[message.ID]bool{}, canceled: map[message.ID]bool{}}
+	f := newFixture(t, append(options, func(c *Config) { c.Messages.(*fakeMessages).fakeLifecycle = lifecycle })...)
+	lifecycle.fixture = f
+	return f, lifecycle
 }
 
-func (w *world) submitted(t *testing.T, body string) message.ID {
+func (f *fixture) mustSubmit(t *testing.T, body string) message.ID {
 	t.Helper()
-	if rec := w.do("POST", "/v1/messages", body); rec.Code != http.StatusAccepted {
+	if rec := f.do("POST", "/v1/messages", body); rec.Code != http.StatusAccepted {
 		t.Fatalf("submit: %d %s", rec.Code, rec.Body)
 	}
-	all := w.log.all()
+	all := f.wal.allRecords()
 	return all[len(all)-1].ID
 }
 
-func TestCancel(t *testing.T) {
+func TestCancelByIDAndByClientRef(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w, life := newLifeWorld(t)
-		plain := w.submitted(t, `{"channel":"archive","body":"x","client_ref":"r"}`)
-		late := w.submitted(t, `{"channel":"archive","body":"y","client_ref":"r"}`)
-		alone := w.submitted(t, `{"channel":"archive","body":"z","client_ref":"late"}`)
-		life.late[late], life.late[alone] = true, true
+		f, lifecycle := newLifecycleFixture(t)
+		cancelable := f.mustSubmit(t, `{"channel":"archive","body":"x","client_ref":"r"}`)
+		beingSent := f.mustSubmit(t, `{"channel":"archive","body":"y","client_ref":"r"}`)
+		onlyMatch := f.mustSubmit(t, `{"channel":"archive","body":"z","client_ref":"late"}`)
+		lifecycle.beingSent[beingSent], lifecycle.beingSent[onlyMatch] = true, true
 		for _, c := range []struct {
 			target string
 			header []string
 			status int
-			code   string // of the problem, or a part of the answer
+			code   string // problem code, or a substring of the response
 		}{
-			{"/v1/messages/" + plain.String() + "/cancel", nil, 200, `"status":"canceled"`},
-			{"/v1/messages/" + plain.String() + "/cancel", nil, 200, `"status":"canceled"`},
-			{"/v1/messages/" + late.String() + "/cancel", nil, 409, "not_cancelable"},
-			{"/v1/messages/" + plain.String()[:24] + "000000000000/cancel", nil, 404, "not_found"},
+			{"/v1/messages/" + cancelable.String() + "/cancel", nil, 200, `"status":"canceled"`},
+			{"/v1/messages/" + cancelable.String() + "/cancel", nil, 200, `"status":"canceled"`},
+			{"/v1/messages/" + beingSent.String() + "/cancel", nil, 409, "not_cancelable"},
+			{"/v1/messages/" + cancelable.String()[:24] + "000000000000/cancel", nil, 404, "not_found"},
 			{"/v1/messages/nonsense/cancel", nil, 404, "not_found"},
-			{"/v1/messages/" + plain.String() + "/cancel", []string{"Authorization", ""}, 401, "unauthenticated"},
-			{"/v1/messages/" + plain.String() + "/cancel", []string{"Authorization", "Bearer " + suspendedKey}, 403, "suspended"},
-			{"/v1/messages/" + plain.String() + "/destroy", nil, 404, "not_found"},
-			{"/v1/messages/" + plain.String(), nil, 405, "method_not_allowed"},
+			{"/v1/messages/" + cancelable.String() + "/cancel", []string{"Authorization", ""}, 401, "unauthenticated"},
+			{"/v1/messages/" + cancelable.String() + "/cancel", []string{"Authorization", "Bearer " + suspendedKey}, 403, "suspended"},
+			{"/v1/messages/" + cancelable.String() + "/destroy", nil, 404, "not_found"},
+			{"/v1/messages/" + cancelable.String(), nil, 405, "method_not_allowed"},
 			{"/v1/messages/cancel?client_ref=r", nil, 200, `"canceled":1`},
 			{"/v1/messages/cancel?client_ref=late", nil, 409, "not_cancelable"},
 			{"/v1/messages/cancel?client_ref=unheard", nil, 404, "not_found"},
 			{"/v1/messages/cancel", nil, 422, "invalid"},
 			{"/v1/messages/cancel?client_ref=r&all=1", nil, 400, "malformed"},
 		} {
-			rec := w.do("POST", c.target, "", c.header...)
+			rec := f.do("POST", c.target, "", c.header...)
 			if rec.Code != c.status || !strings.Contains(rec.Body.String(), c.code) {
 				t.Errorf("POST %s: %d %s, want %d with %s", c.target, rec.Code, rec.Body, c.status, c.code)
 			}
 		}
-		life.err = errors.New("secret of the inside")
-		rec := w.do("POST", "/v1/messages/"+plain.String()+"/cancel", "")
+		lifecycle.err = errors.New("secret internal detail")
+		rec := f.do("POST", "/v1/messages/"+cancelable.String()+"/cancel", "")
 		if rec.Code != 503 || strings.Contains(rec.Body.String(), "secret") || rec.Header().Get("Retry-After") == "" {
-			t.Errorf("an inner failure: %d %s, want 503 without its words", rec.Code, rec.Body)
+			t.Errorf("internal error: got %d %s, want 503 with Retry-After and without the error text", rec.Code, rec.Body)
 		}
-		w.Drain(0)
-		if rec := w.do("POST", "/v1/messages/"+plain.String()+"/cancel", ""); rec.Code != 503 || !strings.Contains(rec.Body.String(), "draining") {
+		f.Drain(0)
+		if rec := f.do("POST", "/v1/messages/"+cancelable.String()+"/cancel", ""); rec.Code != 503 || !strings.Contains(rec.Body.String(), "draining") {
 			t.Errorf("while draining: %d %s, want 503 draining", rec.Code, rec.Body)
 		}
 	})
 }
 
-func TestUsage(t *testing.T) {
+func TestUsageIsServedAsJSONOrCSV(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w, _ := newLifeWorld(t)
-		rec := w.do("GET", "/v1/usage?month=2026-02", "")
+		f, _ := newLifecycleFixture(t)
+		rec := f.do("GET", "/v1/usage?month=2026-02", "")
 		var got UsageView
 		if err := json.Unmarshal(rec.Body.Bytes(), &got); err != nil {
-			t.Fatalf("answer %s: %v", rec.Body, err)
+			t.Fatalf("decode response %s: %v", rec.Body, err)
 		}
 		want := UsageView{Account: testAccount, Month: "2026-02", Total: 42, Data: []UsageDay{
 			{"2026-02-01", "email", "failed", 2}, {"2026-02-28", "email", "queued", 40}}}
 		if diff := cmp.Diff(want, got); diff != "" {
 			t.Errorf("usage (-want +got):\n%s", diff)
 		}
-		const table = "day,channel,status,count\n2026-02-01,email,failed,2\n2026-02-28,email,queued,40\n"
+		const wantCSV = "day,channel,status,count\n2026-02-01,email,failed,2\n2026-02-28,email,queued,40\n"
 		for _, c := range []struct {
 			target, accept string
 			status         int
 			body           string
 		}{
-			{"/v1/usage?month=2026-02&format=csv", "", 200, table},
-			{"/v1/usage?month=2026-02", "text/csv", 200, table},
+			{"/v1/usage?month=2026-02&format=csv", "", 200, wantCSV},
+			{"/v1/usage?month=2026-02", "text/csv", 200, wantCSV},
 			{"/v1/usage?month=2026-02&format=json", "text/csv", 200, `"total":42`},
 			{"/v1/usage?month=2026-02", "text/csv, application/json", 200, `"total":42`},
-			{"/v1/usage?month=2026-02", "text/*", 200, table},
-			{"/v1/usage?month=2026-02", "text/csv, */*", 200, table},
+			{"/v1/usage?month=2026-02", "text/*", 200, wantCSV},
+			{"/v1/usage?month=2026-02", "text/csv, */*", 200, wantCSV},
 			{"/v1/usage?month=2026-02", "text/*, application/*", 200, `"total":42`},
 			{"/v1/usage?month=2026-02", "text/csv;q=0, */*", 200, `"total":42`},
 			{"/v1/usage", "", 200, `"month":"` + time.Now().UTC().Format("2006-01")},
@@ -195,7 +198,7 @@ func TestUsage(t *testing.T) {
 			{"/v1/usage?mont=2026-02", "", 400, "malformed"},
 			{"/v1/usage", "image/png", 406, "not_acceptable"},
 		} {
-			rec := w.do("GET", c.target, "", "Accept", c.accept)
+			rec := f.do("GET", c.target, "", "Accept", c.accept)
 			if rec.Code != c.status || !strings.Contains(rec.Body.String(), c.body) {
 				t.Errorf("GET %s as %q: %d %s, want %d with %s", c.target, c.accept, rec.Code, rec.Body, c.status, c.body)
 			}
@@ -203,46 +206,47 @@ func TestUsage(t *testing.T) {
 	})
 }
 
-// memoryHook takes bodies that are signed with their own length.
-type memoryHook struct {
-	taken []string
-	err   error
+// fakeHooks is a HookHandler for which the valid signature of a WhatsApp report is the length of
+// its body.
+type fakeHooks struct {
+	processed []string
+	err       error
 }
 
-func (h *memoryHook) VerifySubscription(q url.Values) (string, bool) {
+func (h *fakeHooks) VerifySubscription(q url.Values) (string, bool) {
 	return q.Get("hub.challenge"), q.Get("hub.verify_token") == "token"
 }
 
-func (h *memoryHook) Unsubscribe(_ context.Context, token string, confirmed bool) error {
+func (h *fakeHooks) Unsubscribe(_ context.Context, token string, confirmed bool) error {
 	if token != "token" {
 		return message.ErrNotFound
 	}
 	if confirmed {
-		h.taken = append(h.taken, token)
+		h.processed = append(h.processed, token)
 	}
 	return nil
 }
 
-func (h *memoryHook) ReceiveReport(_ context.Context, channel string, head http.Header, body []byte) error {
-	if channel == "email" && head.Get(headerAuthorization) != "Bearer secret" || channel == "whatsapp" && head.Get(headerHubSignature) != fmt.Sprint("sha256=", len(body)) {
+func (h *fakeHooks) ReceiveReport(_ context.Context, channel string, header http.Header, body []byte) error {
+	if channel == "email" && header.Get(headerAuthorization) != "Bearer secret" || channel == "whatsapp" && header.Get(headerHubSignature) != fmt.Sprint("sha256=", len(body)) {
 		return problem.New(problem.Forbidden, "")
 	}
 	if h.err == nil {
-		h.taken = append(h.taken, string(body))
+		h.processed = append(h.processed, string(body))
 	}
 	return h.err
 }
 
-func TestHook(t *testing.T) {
+func TestHookRoutesVerifyAndProcessRequests(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		hook := &memoryHook{}
-		w := newWorld(t, func(c *Config) { c.Hooks = hook })
+		hook := &fakeHooks{}
+		f := newFixture(t, func(c *Config) { c.Hooks = hook })
 		const path = "/hooks/whatsapp"
 		for _, c := range []struct {
 			method, target, body, signature string
 			err                             error
 			status                          int
-			answer                          string
+			wantText                        string
 		}{
 			{"GET", path + "?hub.mode=subscribe&hub.verify_token=token&hub.challenge=1158201444", "", "", nil, 200, "1158201444"},
 			{"GET", path + "?hub.mode=subscribe&hub.verify_token=other&hub.challenge=1158201444", "", "", nil, 403, "forbidden"},
@@ -250,12 +254,13 @@ func TestHook(t *testing.T) {
 			{"POST", path, "{ }", "sha256=2", nil, 403, "forbidden"},
 			{"POST", path, "{}", "", nil, 403, "forbidden"},
 			{"POST", path, "no", "sha256=2", problem.New(problem.Malformed, ""), 400, "malformed"},
-			{"POST", path, "{}", "sha256=2", message.ErrUnavailable, 503, "unavailable"}, // Meta comes again
+			{"POST", path, "{}", "sha256=2", message.ErrUnavailable, 503, "unavailable"}, // Meta retries after a 503
 			{"POST", path, strings.Repeat("x", maxHookBytes+1), "sha256=4194305", nil, 413, "too_large"},
 			{"POST", path, strings.Repeat("x", 3<<20), "sha256=3145728", nil, 200, "ok"},
 			{"POST", "/hooks/email", "{}", "", nil, 403, "forbidden"},
 			{"POST", "/hooks/email", "{}", "sha256=2", nil, 403, "forbidden"},
-			{"GET", "/unsubscribe/token", "", "", nil, 200, "<button>Unsubscribe</button>"}, // as scanners of mail do
+			// Email scanners send this GET.
+			{"GET", "/unsubscribe/token", "", "", nil, 200, "<button>Unsubscribe</button>"},
 			{"POST", "/unsubscribe/other", "List-Unsubscribe=One-Click", "", nil, 404, "not_found"},
 		} {
 			hook.err = c.err
@@ -263,22 +268,23 @@ func TestHook(t *testing.T) {
 			if c.signature != "" {
 				header = append(header, headerHubSignature, c.signature)
 			}
-			rec := w.do(c.method, c.target, c.body, header...)
-			if rec.Code != c.status || !strings.Contains(rec.Body.String(), c.answer) {
-				t.Errorf("%s %.60s %.10s: %d %.200s, want %d with %s", c.method, c.target, c.body, rec.Code, rec.Body, c.status, c.answer)
+			rec := f.do(c.method, c.target, c.body, header...)
+			if rec.Code != c.status || !strings.Contains(rec.Body.String(), c.wantText) {
+				t.Errorf("%s %.60s %.10s: %d %.200s, want %d with %s", c.method, c.target, c.body, rec.Code, rec.Body, c.status, c.wantText)
 			}
 		}
-		if len(hook.taken) != 2 || hook.taken[0] != "{}" {
-			t.Errorf("taken %d bodies, want the two that were answered with 200", len(hook.taken))
+		if len(hook.processed) != 2 || hook.processed[0] != "{}" {
+			t.Errorf("processed %d bodies, want the two that got status 200", len(hook.processed))
 		}
-		if used := w.otherBodies.InUse(); used != 0 {
-			t.Errorf("%d bytes are still counted as buffered", used)
+		if used := f.otherBodies.InUse(); used != 0 {
+			t.Errorf("%d bytes are still reserved, want 0", used)
 		}
 	})
 }
 
-// TestListBeforeAllIsEmpty: a time before all messages is a filter, and not none.
-func TestListBeforeAllIsEmpty(t *testing.T) {
+// An accepted_before value at or before the Unix epoch still acts as a filter. It must not become
+// the zero time, which means no filter.
+func TestAcceptedBeforeEpochStillFilters(t *testing.T) {
 	for _, before := range []string{"0001-01-01T00:00:00Z", "0000-01-01T00:00:00Z", "1970-01-01T00:00:00Z"} {
 		q, p := ParseQuery("accepted_before=" + before)
 		if p != nil || !q.AcceptedBefore.Equal(time.UnixMilli(0)) {
@@ -287,20 +293,20 @@ func TestListBeforeAllIsEmpty(t *testing.T) {
 	}
 }
 
-// TestCancelByReferenceWithoutAll: where not all could be asked, the answer says so,
-// and none does not mean that there is none.
-func TestCancelByReferenceWithoutAll(t *testing.T) {
+// If a node is unreachable, a cancellation by client_ref is reported as incomplete. If it canceled
+// nothing, it fails with 503 rather than 404 or 409.
+func TestCancelByClientRefReportsUnreachableNode(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w, life := newLifeWorld(t)
-		w.submitted(t, `{"channel":"archive","body":"x","client_ref":"r"}`)
-		late := w.submitted(t, `{"channel":"archive","body":"y","client_ref":"late"}`)
-		life.late[late] = true
-		w.submitted(t, `{"channel":"archive","body":"x","client_ref":"a b"}`)
+		f, lifecycle := newLifecycleFixture(t)
+		f.mustSubmit(t, `{"channel":"archive","body":"x","client_ref":"r"}`)
+		beingSent := f.mustSubmit(t, `{"channel":"archive","body":"y","client_ref":"late"}`)
+		lifecycle.beingSent[beingSent] = true
+		f.mustSubmit(t, `{"channel":"archive","body":"x","client_ref":"a b"}`)
 		for _, test := range []struct {
-			away   error
-			ref    string
-			status int
-			says   string
+			findErr  error
+			ref      string
+			status   int
+			wantText string
 		}{
 			{nil, "r", 200, `"canceled":1`},
 			{ErrNodeUnreachable, "r", 200, `"incomplete":true`},
@@ -310,38 +316,38 @@ func TestCancelByReferenceWithoutAll(t *testing.T) {
 			{nil, "unheard", 404, "not_found"},
 			{ErrNodeUnreachable, "unheard", 503, "unavailable"},
 		} {
-			life.away = test.away
-			rec := w.do("POST", "/v1/messages/cancel?client_ref="+test.ref, "")
-			if rec.Code != test.status || !strings.Contains(rec.Body.String(), test.says) {
-				t.Errorf("%s, away %v: %d %s, want %d with %s", test.ref, test.away, rec.Code, rec.Body, test.status, test.says)
+			lifecycle.findErr = test.findErr
+			rec := f.do("POST", "/v1/messages/cancel?client_ref="+test.ref, "")
+			if rec.Code != test.status || !strings.Contains(rec.Body.String(), test.wantText) {
+				t.Errorf("%s, lookup error %v: got %d %s, want %d with %s", test.ref, test.findErr, rec.Code, rec.Body, test.status, test.wantText)
 			}
-			if test.away == nil && strings.Contains(rec.Body.String(), "incomplete") {
-				t.Errorf("%s: %s, and all were asked", test.ref, rec.Body)
+			if test.findErr == nil && strings.Contains(rec.Body.String(), "incomplete") {
+				t.Errorf("%s: got %s, want no incomplete flag because all nodes responded", test.ref, rec.Body)
 			}
 		}
 	})
 }
 
-// TestPlusFindsWhatItNames: a plus sign in a query string may be one, or a space.
-func TestPlusFindsWhatItNames(t *testing.T) {
+// A plus sign in a query string matches a literal plus or, failing that, a space.
+func TestPlusInQueryMatchesPlusOrSpace(t *testing.T) {
 	t.Parallel()
 	onBothPaths(t, func(t *testing.T) {
-		w, life := newLifeWorld(t)
+		f, lifecycle := newLifecycleFixture(t)
 		for _, body := range []string{
 			`{"channel":"email","to":"jane+news@example.org","subject":"s","body":"b","client_ref":"order+1"}`,
 			`{"channel":"archive","body":"b","to":"Team A","client_ref":"order 2"}`,
 			`{"channel":"archive","body":"b","client_ref":"both+3"}`, `{"channel":"archive","body":"b","client_ref":"both 3"}`,
 			`{"channel":"archive","body":"b","client_ref":"late+4"}`,
 		} {
-			id := w.submitted(t, body)
-			life.late[id] = strings.Contains(body, "late") || strings.Contains(body, "both")
+			id := f.mustSubmit(t, body)
+			lifecycle.beingSent[id] = strings.Contains(body, "late") || strings.Contains(body, "both")
 		}
-		found := func(query string) string {
+		listClientRefs := func(query string) string {
 			t.Helper()
 			var refs []string
 			for cursor := ""; ; {
 				var page Page[MessageView]
-				rec := w.do("GET", "/v1/messages?limit=1&"+query+cursor, "")
+				rec := f.do("GET", "/v1/messages?limit=1&"+query+cursor, "")
 				if err := json.Unmarshal(rec.Body.Bytes(), &page); err != nil || rec.Code != 200 {
 					t.Fatalf("%s: got %d %s", query, rec.Code, rec.Body)
 				}
@@ -361,44 +367,44 @@ func TestPlusFindsWhatItNames(t *testing.T) {
 			"client_ref=none&accepted_after=2026-01-01T00:00:00+01:00": "",
 			"client_ref=both+3": "both+3", "client_ref=both%203": "both 3", "client_ref=both%2B3": "both+3",
 		} {
-			if got := found(query); got != want {
+			if got := listClientRefs(query); got != want {
 				t.Errorf("%s: found %q, want %q", query, got, want)
 			}
 		}
 		for _, test := range []struct {
-			path string
-			want int
-			says string
+			path     string
+			want     int
+			wantText string
 		}{
 			{"cancel?client_ref=both%2B3", 409, ""}, {"cancel?client_ref=both+3", 409, ""}, {"cancel?client_ref=order+9", 404, ""},
 			{"cancel?client_ref=order+1", 200, `"canceled":1`}, {"cancel?client_ref=order+2", 200, `"canceled":1`},
 		} {
-			if rec := w.do("POST", "/v1/messages/"+test.path, ""); rec.Code != test.want || !strings.Contains(rec.Body.String(), test.says) {
-				t.Errorf("%s: got %d %s, want %d with %s", test.path, rec.Code, rec.Body, test.want, test.says)
+			if rec := f.do("POST", "/v1/messages/"+test.path, ""); rec.Code != test.want || !strings.Contains(rec.Body.String(), test.wantText) {
+				t.Errorf("%s: got %d %s, want %d with %s", test.path, rec.Code, rec.Body, test.want, test.wantText)
 			}
 		}
 	})
 }
 
-// TestSuppressions: what is put on the list comes back, page by page and as CSV, which can be put
-// there again.
-func TestSuppressions(t *testing.T) {
+// Entries that are added to the suppression list can be read back in JSON pages and as CSV, and the
+// exported CSV can be imported again.
+func TestSuppressionListRoundTrips(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w, life := newLifeWorld(t)
-		doc := document(t)
+		f, lifecycle := newLifecycleFixture(t)
+		doc := openAPIDoc(t)
 		const path = "/v1/suppressions"
 		do := func(method, target, body string, status int, header ...string) string {
 			t.Helper()
-			r := request(method, target, body, header...)
+			r := newRequest(method, target, body, header...)
 			rec := httptest.NewRecorder()
-			w.roundTrip(rec, r)
+			f.roundTrip(rec, r)
 			if rec.Code != status {
 				t.Errorf("%s %s: %d %s, want %d", method, target, rec.Code, rec.Body, status)
 			}
 			if header == nil {
 				r.Header.Set("Content-Type", mediaTypeJSON)
 			}
-			checkExchange(t, doc, w.API, r, body, rec)
+			checkMatchesOpenAPI(t, doc, f.API, r, body, rec)
 			return rec.Body.String()
 		}
 		do("PUT", path+"/+4915112345678", "", 204)
@@ -410,21 +416,22 @@ func TestSuppressions(t *testing.T) {
 		do("PUT", path, lines, 204, "Content-Type", mediaTypeCSV)
 		do("PUT", path, lines, 415, "Content-Type", mediaTypeJSON)
 		if text := do("PUT", path, "dora@example.org\nemil", 422, "Content-Type", mediaTypeCSV); !strings.Contains(text, "Entry 2 ") {
-			t.Errorf("a mistake in the second line: %s", text)
+			t.Errorf("invalid second line: got %s, want a reference to entry 2", text)
 		}
 		do("DELETE", path+"/CARL@example.org", "", 204)
-		for _, written := range []string{"sales%2Feu@example.org", "sales/eu@example.org"} { // some clients escape the slash
-			do("PUT", path+"/"+written, "", 204)
-			do("DELETE", path+"/"+written, "", 204)
+		// Some clients escape the slash.
+		for _, address := range []string{"sales%2Feu@example.org", "sales/eu@example.org"} {
+			do("PUT", path+"/"+address, "", 204)
+			do("DELETE", path+"/"+address, "", 204)
 		}
 
 		var found []string
-		for cursor, more := "", true; more; {
+		for cursor, hasMore := "", true; hasMore; {
 			var page Page[message.Suppression]
 			if err := json.Unmarshal([]byte(do("GET", path+"?limit=1&cursor="+cursor, "", 200)), &page); err != nil || len(page.Data) != 1 || len(found) > 3 {
 				t.Fatalf("page %+v after %v: %v", page, found, err)
 			}
-			found, cursor, more = append(found, page.Data[0].Address+" "+page.Data[0].Reason), page.NextCursor, page.HasMore
+			found, cursor, hasMore = append(found, page.Data[0].Address+" "+page.Data[0].Reason), page.NextCursor, page.HasMore
 		}
 		if diff := cmp.Diff([]string{"+4915112345678 manual", "ann@xn--bcher-kva.example unsubscribe", "bob@example.org bounce"}, found); diff != "" {
 			t.Error(diff)
@@ -433,11 +440,11 @@ func TestSuppressions(t *testing.T) {
 		if !strings.HasPrefix(list, "address,reason,created_at\n+4915112345678,manual,") || !strings.HasSuffix(list, "\nbob@example.org,bounce,2026-11-23T13:20:00Z\n") {
 			t.Errorf("as CSV: %s", list)
 		}
-		before := slices.Clone(life.listed)
-		life.listed = nil
+		before := slices.Clone(lifecycle.suppressions)
+		lifecycle.suppressions = nil
 		do("PUT", path, list, 204, "Content-Type", mediaTypeCSV)
-		if len(life.listed) != len(before) || !life.listed[2].CreatedAt.Equal(before[2].CreatedAt) {
-			t.Errorf("after the import of what was exported: %+v, want %+v", life.listed, before)
+		if len(lifecycle.suppressions) != len(before) || !lifecycle.suppressions[2].CreatedAt.Equal(before[2].CreatedAt) {
+			t.Errorf("after importing the export: got %+v, want %+v", lifecycle.suppressions, before)
 		}
 		for query, status := range map[string]int{"limit=0": 422, "limit=x": 422, "format=xml": 422, "adress=x": 400} {
 			do("GET", path+"?"+query, "", status)

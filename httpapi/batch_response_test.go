@@ -15,30 +15,29 @@ import (
 	"forebay/appliance/testenv"
 )
 
-// TestBatchAnswersWhoWaits: an answer begins before the body has ended for a client that
-// asks for it, or that sends nothing more; and then, too, the client may send all the rest
-// before it reads.
-func TestBatchAnswersWhoWaits(t *testing.T) {
+// The batch response starts before the request body ends if the client sends Prefer: respond-async
+// or stops sending. Even then, the client can send the rest of the body without reading.
+func TestBatchResponseStartsEarlyForWaitingClient(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
 		header string
 		delay  time.Duration
 	}{
-		"asks":         {header: "Prefer: respond-async\r\n"},
-		"says nothing": {delay: batchSilenceThreshold},
+		"respond-async": {header: "Prefer: respond-async\r\n"},
+		"idle client":   {delay: batchSilenceThreshold},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			onNetHTTP(t, func(t *testing.T) {
-				var seen atomic.Int64
-				w := newWorld(t, func(c *Config) {
-					c.WAL = countingLog{&seen}
+				var appended atomic.Int64
+				f := newFixture(t, func(c *Config) {
+					c.WAL = countingWAL{&appended}
 					c.Logger = slog.New(slog.DiscardHandler)
 					c.SpillDir = t.TempDir()
 				})
 				start := time.Now()
-				conn, r := openBatch(t, w.serve(t), test.header)
-				if err := sendChunk(conn, hello+"\n"); err != nil {
+				conn, r := openBatch(t, f.serve(t), test.header)
+				if err := sendChunk(conn, validMessage+"\n"); err != nil {
 					t.Fatal(err)
 				}
 				resp, err := http.ReadResponse(r, nil)
@@ -53,10 +52,10 @@ func TestBatchAnswersWhoWaits(t *testing.T) {
 				if !lines.Scan() || !strings.HasPrefix(lines.Text(), `{"index":0,"id":`) {
 					t.Fatalf("got %q, %v", lines.Text(), lines.Err())
 				}
-				const more = 2000
-				rounds := testenv.Rounds(15, 40) // 15 rounds of answers overflow the connection's buffer
+				const linesPerRound = 2000
+				rounds := testenv.Rounds(15, 40) // 15 rounds of results overflow the connection's buffer
 				for range rounds {
-					if err := sendChunk(conn, strings.Repeat("{\n", more)); err != nil {
+					if err := sendChunk(conn, strings.Repeat("{\n", linesPerRound)); err != nil {
 						t.Fatal(err)
 					}
 				}
@@ -67,11 +66,11 @@ func TestBatchAnswersWhoWaits(t *testing.T) {
 						t.Fatalf("line %d: %s", n, lines.Text())
 					}
 				}
-				if n != rounds*more || lines.Err() != nil {
-					t.Errorf("%d answers to %d lines, %v", n, rounds*more, lines.Err())
+				if n != rounds*linesPerRound || lines.Err() != nil {
+					t.Errorf("got %d results for %d lines, error %v", n, rounds*linesPerRound, lines.Err())
 				}
-				if files, _ := os.ReadDir(w.cfg.SpillDir); len(files) > 0 {
-					t.Errorf("left behind: %v", files)
+				if files, _ := os.ReadDir(f.cfg.SpillDir); len(files) > 0 {
+					t.Errorf("spill files were not removed: %v", files)
 				}
 			})
 		})

@@ -6,9 +6,9 @@ import (
 	"testing"
 )
 
-// TestClientBehindProxies: the address of whoever the last trusted proxy speaks for. What
-// others write into the header is not believed.
-func TestClientBehindProxies(t *testing.T) {
+// The client IP is the address that the outermost trusted proxy reports. Header entries from anyone
+// else are ignored.
+func TestClientIPTrustsOnlyConfiguredProxies(t *testing.T) {
 	t.Parallel()
 	var l Limits
 	l.TrustedProxies = []netip.Prefix{netip.MustParsePrefix("10.0.0.0/8"), netip.MustParsePrefix("2001:db8:1::/48")}
@@ -16,10 +16,11 @@ func TestClientBehindProxies(t *testing.T) {
 		remote, header, value, want string
 	}{
 		{"192.0.2.1:4000", "", "", "192.0.2.1"},
-		{"192.0.2.1:4000", "X-Forwarded-For", "198.51.100.7", "192.0.2.1"}, // no proxy of ours
+		{"192.0.2.1:4000", "X-Forwarded-For", "198.51.100.7", "192.0.2.1"}, // the peer is not a trusted proxy
 		{"10.0.0.1:4000", "", "", "10.0.0.1"},
 		{"10.0.0.1:4000", "X-Forwarded-For", "198.51.100.7", "198.51.100.7"},
-		{"10.0.0.1:4000", "X-Forwarded-For", "1.1.1.1, 198.51.100.7, 10.0.0.2", "198.51.100.7"}, // the first is the client's own
+		// The client supplied the first entry itself.
+		{"10.0.0.1:4000", "X-Forwarded-For", "1.1.1.1, 198.51.100.7, 10.0.0.2", "198.51.100.7"},
 		{"10.0.0.1:4000", "X-Forwarded-For", "198.51.100.7:5555", "198.51.100.7"},
 		{"10.0.0.1:4000", "X-Forwarded-For", "2001:db8::7", "2001:db8::7"},
 		{"10.0.0.1:4000", "X-Forwarded-For", "unknown", "10.0.0.1"},

@@ -22,84 +22,84 @@ import (
 	"pgregory.net/rapid"
 )
 
-// spoken is what a client has heard.
-type spoken struct {
-	answers []string
-	closed  bool
+// transcript is what a client received on one connection.
+type transcript struct {
+	responses []string
+	closed    bool
 }
 
-// speak sends the segments, each by itself, and returns what there is to hear until
-// the connection ends or as many answers have come as were asked for.
-func speak(t *testing.T, addr string, segments []string, answers int) (heard spoken) {
+// exchangeRaw writes each segment separately. It returns the normalized responses that arrive until
+// the connection ends or maxResponses have been read.
+func exchangeRaw(t *testing.T, addr string, segments []string, maxResponses int) (got transcript) {
 	conn, err := sim.Dialer(t)(t.Context(), "tcp", addr)
 	if err != nil {
-		return spoken{answers: []string{err.Error()}}
+		return transcript{responses: []string{err.Error()}}
 	}
 	defer conn.Close()
 	go func() {
 		for _, s := range segments {
 			if _, err := io.WriteString(conn, s); err != nil {
-				return // closed early
+				return // the server closed the connection early
 			}
 		}
 	}()
-	_ = conn.SetReadDeadline(time.Now().Add(hangGuard))
+	_ = conn.SetReadDeadline(time.Now().Add(hangTimeout))
 	r := bufio.NewReader(conn)
-	for len(heard.answers) < answers {
+	for len(got.responses) < maxResponses {
 		resp, err := http.ReadResponse(r, nil)
 		if err != nil {
-			heard.closed = true
-			return heard
+			got.closed = true
+			return got
 		}
 		body, err := io.ReadAll(resp.Body)
 		if err != nil {
 			body = []byte("cut off")
 		}
-		heard.answers = append(heard.answers, plainly(resp, body))
-		if heard.closed = resp.Close; heard.closed {
-			return heard
+		got.responses = append(got.responses, normalizeResponse(resp, body))
+		if got.closed = resp.Close; got.closed {
+			return got
 		}
 	}
-	return heard
+	return got
 }
 
-// plainly is an answer without what differs from one time to the next.
-func plainly(resp *http.Response, body []byte) string {
+// normalizeResponse formats a response for comparison, masking the values that differ between
+// requests.
+func normalizeResponse(resp *http.Response, body []byte) string {
 	for _, name := range []string{"Date", "Content-Length"} {
 		if resp.Header.Get(name) == "" {
-			return "an answer without " + name
+			return "a response without " + name
 		}
 		resp.Header.Del(name)
 	}
 	for _, name := range []string{"Location", "X-Request-Id"} {
 		if resp.Header.Get(name) != "" {
-			resp.Header.Set(name, "there")
+			resp.Header.Set(name, "masked")
 		}
 	}
 	var members map[string]any
 	if json.Unmarshal(body, &members) == nil {
 		for _, name := range []string{"id", "accepted_at", "instance"} {
 			if _, ok := members[name]; ok {
-				members[name] = "there"
+				members[name] = "masked"
 			}
 		}
 		if members["code"] == string(problem.Malformed) {
-			delete(members, "detail") // of several things that are wrong it names one
+			delete(members, "detail") // with several errors, the two paths may report different ones
 		}
 	}
 	return fmt.Sprint(resp.Proto, " ", resp.Status, " ", resp.Header, " ", members)
 }
 
-// TestFastAnswersAreThoseOfNetHTTP: whatever comes, in whatever pieces, is answered as
-// net/http would have it answered.
-func TestFastAnswersAreThoseOfNetHTTP(t *testing.T) {
-	fast, slow := newWorld(t), newWorld(t, func(c *Config) { c.NoEventLoop = true })
-	fast.wrap, slow.wrap = withoutReadDeadlines, withoutReadDeadlines
-	outer := t
-	addresses := [2]string{fast.serve(t), slow.serve(t)}
+// For any input, split into any segments, the event loop sends the same responses as net/http.
+func TestFastPathRespondsLikeNetHTTP(t *testing.T) {
+	fast, netHTTP := newFixture(t), newFixture(t, func(c *Config) { c.NoEventLoop = true })
+	fast.middleware, netHTTP.middleware = withoutReadDeadlines, withoutReadDeadlines
+	outerT := t
+	addresses := [2]string{fast.serve(t), netHTTP.serve(t)}
 
 	header := rapid.SampledFrom([]string{
-		"Connection: keep-alive\r\n", "connection: Keep-Alive\r\n", closing, "Connection: upgrade\r\n", "User-Agent: x\r\n", "User-Agent:\r\n",
+		"Connection: keep-alive\r\n", "connection: Keep-Alive\r\n", connectionClose, "Connection: upgrade\r\n", "User-Agent: x\r\n", "User-Agent:\r\n",
 		"Accept: */*\r\n", "Accept: text/html\r\n", "accept:application/json;q=0\r\n", "Content-Type: text/plain\r\n", "Content-Length: 5\r\n",
 		"Content-Length: +5\r\n", "Transfer-Encoding: chunked\r\n", "Expect: 100-continue\r\n", "Expect: nonsense\r\n", "Idempotency-Key: \"a\"\r\n",
 		"Idempotency-Key: \r\n", "X-Request-Id: mine\r\n", "X-Request-Id: not mine\r\n", "Host: again\r\n", " folded: yes\r\n", "no colon\r\n", "b@d: x\r\n",
@@ -112,7 +112,7 @@ func TestFastAnswersAreThoseOfNetHTTP(t *testing.T) {
 		"POST /v1/messages? HTTP/1.1", "POST  /v1/messages HTTP/1.1", "post /v1/messages HTTP/1.1", "POST /v1/messages/ HTTP/1.1", "PUT /v1/messages HTTP/1.1",
 		"POST http://x/v1/messages HTTP/1.1", "POST /v1/messages HTTP/1.1 ", "GET /v1/limits HTTP/1.1", "",
 	}))
-	body := rapid.SampledFrom([]string{hello, hello, `{"channel":"archive"}`, `{"channel":"archive","body":"x","priority":"low","client_ref":"r"}`, `{`, ``, `{"x":1}`,
+	body := rapid.SampledFrom([]string{validMessage, validMessage, `{"channel":"archive"}`, `{"channel":"archive","body":"x","priority":"low","client_ref":"r"}`, `{`, ``, `{"x":1}`,
 		`{"channel":"archive","body":"` + strings.Repeat("long ", 1500) + `"}`, `{"channel":"archive","body":"` + strings.Repeat("longer ", 3000) + `"}`})
 	host := rapid.SampledFrom([]string{"Host: x\r\n", "Host: x\r\n", "Host: x\r\n", "host: x.example:8080\r\n", "Host: a b\r\n", "Host:\r\n", ""})
 	rapid.Check(t, func(t *rapid.T) {
@@ -141,14 +141,14 @@ func TestFastAnswersAreThoseOfNetHTTP(t *testing.T) {
 		for _, to := range append(cuts, len(all)) {
 			segments, from = append(segments, all[from:to]), to
 		}
-		var heard [2]spoken
+		var got [2]transcript
 		var clients sync.WaitGroup
 		for i, addr := range addresses {
-			clients.Go(func() { heard[i] = speak(outer, addr, segments, requests) })
+			clients.Go(func() { got[i] = exchangeRaw(outerT, addr, segments, requests) })
 		}
 		clients.Wait()
-		if !slices.Equal(heard[0].answers, heard[1].answers) || heard[0].closed != heard[1].closed {
-			t.Fatalf("sent %.3000q\nhere:     %q, closed %v\nnet/http: %q, closed %v", segments, heard[0].answers, heard[0].closed, heard[1].answers, heard[1].closed)
+		if !slices.Equal(got[0].responses, got[1].responses) || got[0].closed != got[1].closed {
+			t.Fatalf("sent %.3000q\nfast:     %q, closed %v\nnet/http: %q, closed %v", segments, got[0].responses, got[0].closed, got[1].responses, got[1].closed)
 		}
 	})
 }
@@ -164,110 +164,109 @@ type ignoresReadDeadline struct{ http.ResponseWriter }
 func (ignoresReadDeadline) SetReadDeadline(time.Time) error { return nil }
 func (w ignoresReadDeadline) Unwrap() http.ResponseWriter   { return w.ResponseWriter }
 
-// TestFastRequestFillsItsBuffer: what comes behind a request that leaves no room for
-// it is answered, too.
-func TestFastRequestFillsItsBuffer(t *testing.T) {
+// A request that is pipelined after one that fills the input buffer exactly is still served.
+func TestPipelinedRequestAfterFullBufferIsServed(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		const inputSize = 16 << 10 // what package wire reads
-		addr := newWorld(t, func(c *Config) { c.MaxBodyBytes = 2 * inputSize }).serve(t)
+		const inputSize = 16 << 10 // size of the read buffer in package wire
+		addr := newFixture(t, func(c *Config) { c.MaxBodyBytes = 2 * inputSize }).serve(t)
 		for _, size := range []int{inputSize - 1, inputSize, inputSize + 1} {
-			request := post(`{"channel":"archive","body":"` + strings.Repeat("x", size) + `"}`)
-			request = post(`{"channel":"archive","body":"` + strings.Repeat("x", 2*size-len(request)) + `"}`)
-			heard := speak(t, addr, []string{request + post(hello)}, 2)
-			if len(request) != size || len(heard.answers) != 2 || !strings.HasPrefix(heard.answers[1], "HTTP/1.1 202") {
-				t.Errorf("%d bytes, want %d, and one more request: got %q", len(request), size, heard.answers)
+			request := rawPost(`{"channel":"archive","body":"` + strings.Repeat("x", size) + `"}`)
+			request = rawPost(`{"channel":"archive","body":"` + strings.Repeat("x", 2*size-len(request)) + `"}`)
+			got := exchangeRaw(t, addr, []string{request + rawPost(validMessage)}, 2)
+			if len(request) != size || len(got.responses) != 2 || !strings.HasPrefix(got.responses[1], "HTTP/1.1 202") {
+				t.Errorf("first request has %d bytes, want %d; got responses %q, want two, the second with 202", len(request), size, got.responses)
 			}
 		}
 	})
 }
 
-// TestAnswerToWhoHasEnded: a client that ends its side behind its request, as netcat
-// does, gets its answer, and then the end, whoever serves it. For net/http it has gone.
-func TestAnswerToWhoHasEnded(t *testing.T) {
+// A client that half-closes the connection after its request, as netcat does, gets its response and
+// then EOF on either HTTP path. net/http treats such a client as disconnected.
+func TestHalfClosedClientGetsResponse(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w := newWorld(t)
-		w.wrap = func(h http.Handler) http.Handler {
+		f := newFixture(t)
+		f.middleware = func(h http.Handler) http.Handler {
 			return http.HandlerFunc(func(rw http.ResponseWriter, r *http.Request) {
-				w.log.before = func([]*message.Message) { <-r.Context().Done() }
+				f.wal.beforeAppend = func([]*message.Message) { <-r.Context().Done() }
 				h.ServeHTTP(rw, r)
 			})
 		}
-		addr := w.serve(t)
-		for _, header := range []string{"", closing, "Te: trailers\r\n"} {
+		addr := f.serve(t)
+		for _, header := range []string{"", connectionClose, "Te: trailers\r\n"} {
 			conn := dial(t, addr)
-			_, err := io.WriteString(conn, post(hello, header))
+			_, err := io.WriteString(conn, rawPost(validMessage, header))
 			if err = errors.Join(err, conn.(halfCloser).CloseWrite()); err != nil {
 				t.Fatal(err)
 			}
-			if answer, err := io.ReadAll(conn); err != nil || !strings.HasPrefix(string(answer), "HTTP/1.1 202") {
-				t.Errorf("with %q: got %q, %v", header, answer, err)
+			if response, err := io.ReadAll(conn); err != nil || !strings.HasPrefix(string(response), "HTTP/1.1 202") {
+				t.Errorf("with %q: got %q, %v", header, response, err)
 			}
 		}
 	})
 }
 
-// TestManyWaitForTheLog: each client gets the answer to its own message.
-func TestManyWaitForTheLog(t *testing.T) {
+// When many submissions wait for the WAL concurrently, each client gets the result of its own
+// message.
+func TestConcurrentSubmissionsGetTheirOwnResults(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		const clients = 200
-		w := newWorld(t)
+		f := newFixture(t)
 		release := make(chan struct{})
-		w.log.before = func([]*message.Message) { <-release }
-		w.log.fail = func(m *message.Message) error {
+		f.wal.beforeAppend = func([]*message.Message) { <-release }
+		f.wal.appendErr = func(m *message.Message) error {
 			if m.ClientRef == "7" {
 				return message.ErrWALFull
 			}
 			return nil
 		}
-		addr := w.serve(t)
-		var all sync.WaitGroup
+		addr := f.serve(t)
+		var wg sync.WaitGroup
 		for i := range clients {
-			all.Go(func() {
-				heard := speak(t, addr, []string{post(fmt.Sprintf(`{"channel":"archive","body":"x","client_ref":"%d"}`, i))}, 1)
+			wg.Go(func() {
+				got := exchangeRaw(t, addr, []string{rawPost(fmt.Sprintf(`{"channel":"archive","body":"x","client_ref":"%d"}`, i))}, 1)
 				want := "HTTP/1.1 202"
 				if i == 7 {
 					want = "HTTP/1.1 503"
 				}
-				if len(heard.answers) != 1 || !strings.HasPrefix(heard.answers[0], want) {
-					t.Errorf("client %d: got %q, want %s", i, heard.answers, want)
+				if len(got.responses) != 1 || !strings.HasPrefix(got.responses[0], want) {
+					t.Errorf("client %d: got %q, want %s", i, got.responses, want)
 				}
 			})
 		}
-		eventually(t, "all wait for the log", func() bool {
-			return w.intake.bodies.InUse() >= clients*body.MemoryFactor*int64(len(`{"channel":"archive","body":"x","client_ref":""}`))
+		eventually(t, "all requests are waiting for the WAL", func() bool {
+			return f.intake.bodies.InUse() >= clients*body.MemoryFactor*int64(len(`{"channel":"archive","body":"x","client_ref":""}`))
 		})
 		close(release)
-		all.Wait()
-		if n := len(w.log.all()); n != clients-1 {
-			t.Errorf("the log has %d messages, want %d", n, clients-1)
+		wg.Wait()
+		if n := len(f.wal.allRecords()); n != clients-1 {
+			t.Errorf("got %d messages in the WAL, want %d", n, clients-1)
 		}
-		if held := w.intake.bodies.InUse(); held != 0 {
-			t.Errorf("%d bytes are held when all is answered", held)
+		if reserved := f.intake.bodies.InUse(); reserved != 0 {
+			t.Errorf("%d bytes are still reserved, want 0", reserved)
 		}
 	})
 }
 
-// TestShutdownAnswers: a stop waits for messages that are on their way into the log,
-// and for their answers, which say that the connection ends.
-func TestShutdownAnswers(t *testing.T) {
+// Shutdown waits for WAL appends in flight and for their responses, which carry Connection: close.
+func TestShutdownWaitsForAppendsInFlight(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w := newWorld(t)
+		f := newFixture(t)
 		entered, release := make(chan struct{}), make(chan struct{})
-		w.log.before = func([]*message.Message) { close(entered); <-release }
-		addr, server := w.serve(t), w.Server()
-		var all sync.WaitGroup
-		defer all.Wait()
-		all.Go(func() {
-			heard := speak(t, addr, []string{post(hello)}, 1)
-			if len(heard.answers) != 1 || !strings.HasPrefix(heard.answers[0], "HTTP/1.1 202") || !heard.closed {
-				t.Errorf("got %q, closed %v", heard.answers, heard.closed)
+		f.wal.beforeAppend = func([]*message.Message) { close(entered); <-release }
+		addr, server := f.serve(t), f.Server()
+		var wg sync.WaitGroup
+		defer wg.Wait()
+		wg.Go(func() {
+			got := exchangeRaw(t, addr, []string{rawPost(validMessage)}, 1)
+			if len(got.responses) != 1 || !strings.HasPrefix(got.responses[0], "HTTP/1.1 202") || !got.closed {
+				t.Errorf("got %q, closed %v", got.responses, got.closed)
 			}
 		})
 		<-entered
 		ctx, cancel := context.WithCancel(t.Context())
 		cancel()
 		if err := server.Shutdown(ctx); err == nil {
-			t.Error("a stop did not wait")
+			t.Error("Shutdown returned without waiting for the request in flight")
 		}
 		close(release)
 		if err := server.Shutdown(t.Context()); err != nil {
@@ -276,13 +275,12 @@ func TestShutdownAnswers(t *testing.T) {
 	})
 }
 
-// What the fast way pools, inputs and answers, and keeps for a connection's next
-// request, is never shared: however many clients send at once, the log has what each
-// has sent, under the id that it was told.
-func TestProperty18_ClientsAtOnceGetTheirOwn(t *testing.T) {
+// The fast path's pooled and per-connection buffers are never shared between requests. However many
+// clients send concurrently, the WAL has each client's body under the ID that the client received.
+func TestProperty18_ConcurrentClientsShareNoBuffers(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		w := newWorld(t)
-		url := "http://" + w.serve(t) + "/v1/messages"
+		f := newFixture(t)
+		url := "http://" + f.serve(t) + "/v1/messages"
 		transport := sim.Client(t).Transport
 		rapid.Check(sim.TB(t), func(t *rapid.T) {
 			lengths := rapid.SliceOfN(rapid.SliceOfN(rapid.IntRange(0, 4000), 1, 5), 2, 20).Draw(t, "lengths, by client")
@@ -298,28 +296,28 @@ func TestProperty18_ClientsAtOnceGetTheirOwn(t *testing.T) {
 						r, _ := http.NewRequest("POST", url, strings.NewReader(fmt.Sprintf(`{"channel":"archive","body":%q}`, text)))
 						r.Header.Set("Authorization", "Bearer "+goodKey)
 						r.Header.Set("Content-Type", mediaTypeJSON)
-						var answer struct{ ID string }
+						var accepted struct{ ID string }
 						resp, err := transport.RoundTrip(r)
 						if err == nil {
-							err = errors.Join(json.NewDecoder(resp.Body).Decode(&answer), resp.Body.Close())
+							err = errors.Join(json.NewDecoder(resp.Body).Decode(&accepted), resp.Body.Close())
 						}
 						if err != nil {
-							answer.ID = err.Error()
+							accepted.ID = err.Error()
 						}
 						mu.Lock()
-						sent[answer.ID] = text
+						sent[accepted.ID] = text
 						mu.Unlock()
 					}
 				})
 			}
 			clients.Wait()
-			for _, r := range w.log.all() {
+			for _, r := range f.wal.allRecords() {
 				if want, ok := sent[r.ID.String()]; ok && r.Body == want {
 					delete(sent, r.ID.String())
 				}
 			}
 			if len(sent) > 0 {
-				t.Fatalf("not in the log as they were sent: %.300q", sent)
+				t.Fatalf("messages missing from the WAL or corrupted: %.300q", sent)
 			}
 		})
 	})

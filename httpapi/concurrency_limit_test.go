@@ -1,0 +1,198 @@
+package httpapi
+
+import (
+	"context"
+	"io"
+	"net"
+	"net/http"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"forebay/appliance/testenv/sim"
+	"forebay/raftstate/limiter"
+	"forebay/wal/message"
+)
+
+// concurrencyLimiter is a fake Limiter that limits only concurrent requests and grants all tokens.
+// It tracks requests in flight and unsettled tokens.
+type concurrencyLimiter struct {
+	limit int
+
+	mu       sync.Mutex // guards the fields below
+	inFlight int
+	// total number of admitted requests
+	admitted        int
+	unsettledTokens int64 // tokens that were acquired but not yet settled
+}
+
+func (l *concurrencyLimiter) Admit(context.Context, *Principal) (Permit, limiter.Decision) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.inFlight == l.limit {
+		return &concurrencyPermit{limiter: l}, limiter.Decision{Reason: limiter.ReasonConcurrency, RetryAfter: time.Second}
+	}
+	l.inFlight++
+	l.admitted++
+	return &concurrencyPermit{limiter: l}, limiter.Decision{}
+}
+
+func (l *concurrencyLimiter) Quota(*Principal) (limiter.Quota, bool) { return limiter.Quota{}, false }
+
+func (l *concurrencyLimiter) counts() (inFlight, admitted int, unsettled int64) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.inFlight, l.admitted, l.unsettledTokens
+}
+
+// concurrencyPermit is the Permit of a concurrencyLimiter.
+type concurrencyPermit struct {
+	limiter  *concurrencyLimiter
+	acquired int64
+}
+
+func (p *concurrencyPermit) AcquireTokens(_ context.Context, n int64) (int64, limiter.Decision) {
+	p.limiter.mu.Lock()
+	defer p.limiter.mu.Unlock()
+	p.limiter.unsettledTokens += n
+	p.acquired = n
+	return n, limiter.Decision{}
+}
+
+func (p *concurrencyPermit) AcquireStorage(context.Context, int64) (allowed limiter.Decision) {
+	return allowed
+}
+func (p *concurrencyPermit) SettleStorage(int64) {}
+
+func (p *concurrencyPermit) SettleTokens(int64) {
+	p.limiter.mu.Lock()
+	defer p.limiter.mu.Unlock()
+	p.limiter.unsettledTokens -= p.acquired
+	p.acquired = 0
+}
+
+func (p *concurrencyPermit) Quota() limiter.Quota {
+	return limiter.Quota{Window: time.Minute, RefillTime: time.Minute}
+}
+
+func (p *concurrencyPermit) Release() {
+	p.limiter.mu.Lock()
+	defer p.limiter.mu.Unlock()
+	p.limiter.inFlight--
+}
+
+// However a batch ends, its concurrency slot is released exactly once and its tokens are settled.
+func TestBatchAlwaysReleasesConcurrencySlot(t *testing.T) {
+	startBatch := func(t *testing.T, f *fixture, addr string) net.Conn {
+		conn, _ := openBatch(t, addr)
+		_ = sendChunk(conn, validMessage+"\n"+validMessage)
+		eventually(t, "the first line is in the WAL", func() bool { return len(f.wal.allRecords()) > 0 })
+		return conn
+	}
+	for name, endBatch := range map[string]func(t *testing.T, f *fixture, addr string){
+		"client disconnects between lines": func(t *testing.T, f *fixture, addr string) { startBatch(t, f, addr).Close() },
+		"client resets the connection": func(t *testing.T, f *fixture, addr string) {
+			conn := startBatch(t, f, addr)
+			if onVirtualTime(t) {
+				sim.NetworkOf(t).Reset(sim.ClientHost)
+			} else {
+				_ = conn.(*net.TCPConn).SetLinger(0)
+			}
+			conn.Close()
+		},
+		"client disconnects during the WAL append": func(t *testing.T, f *fixture, addr string) {
+			disconnected := make(chan struct{})
+			f.wal.beforeAppend = func([]*message.Message) { <-disconnected }
+			conn, _ := openBatch(t, addr)
+			_ = sendChunk(conn, validMessage+"\n")
+			eventually(t, "the line is being written", func() bool { _, _, unsettled := f.concurrencyLimiter().counts(); return unsettled > 0 })
+			conn.Close()
+			close(disconnected)
+		},
+		"client stalls": func(t *testing.T, f *fixture, addr string) {
+			startBatch(t, f, addr)
+			time.Sleep(batchIOTimeout)
+		},
+		"malformed chunk": func(t *testing.T, f *fixture, addr string) {
+			_, _ = io.WriteString(startBatch(t, f, addr), "zz\r\n")
+		},
+		"WAL panics": func(t *testing.T, f *fixture, addr string) {
+			f.wal.beforeAppend = func([]*message.Message) { panic("boom") }
+			conn, _ := openBatch(t, addr)
+			_ = sendChunk(conn, validMessage+"\n")
+		},
+		"rejected for its media type": func(t *testing.T, _ *fixture, addr string) {
+			resp := sendBatch(t, addr, strings.NewReader(validMessage), "Content-Type", "text/plain")
+			if resp.StatusCode != http.StatusUnsupportedMediaType {
+				t.Errorf("got %d", resp.StatusCode)
+			}
+		},
+		"complete": func(t *testing.T, _ *fixture, addr string) { // control case
+			readBatchResults(t, sendBatch(t, addr, strings.NewReader(validMessage)).Body)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			run := onBothPaths
+			if name == "client stalls" {
+				run = onNetHTTP
+			}
+			run(t, func(t *testing.T) {
+				f := newFixture(t, func(c *Config) { c.Limiter = &concurrencyLimiter{limit: 1} })
+				addr := f.serve(t)
+				endBatch(t, f, addr)
+				eventually(t, "the slot is released and all tokens are settled", func() bool {
+					inFlight, admitted, unsettled := f.concurrencyLimiter().counts()
+					return inFlight == 0 && unsettled == 0 && (admitted == 1 || strings.HasPrefix(name, "rejected"))
+				})
+				f.wal.beforeAppend = nil
+				resp := sendBatch(t, addr, strings.NewReader(validMessage))
+				if lines := readBatchResults(t, resp.Body); resp.StatusCode != http.StatusOK || len(lines) != 1 || lines[0].Status != "accepted" {
+					t.Errorf("next batch: got %d %+v, want 200 and one accepted line", resp.StatusCode, lines)
+				}
+			})
+		})
+	}
+	t.Run("slot is held while the batch is open", func(t *testing.T) { // the concurrency limit is 1
+		onBothPaths(t, func(t *testing.T) {
+			f := newFixture(t, func(c *Config) { c.Limiter = &concurrencyLimiter{limit: 1} })
+			addr := f.serve(t)
+			startBatch(t, f, addr)
+			if resp := sendBatch(t, addr, strings.NewReader(validMessage)); resp.StatusCode != http.StatusTooManyRequests {
+				t.Errorf("a second batch: got %d, want 429", resp.StatusCode)
+			}
+		})
+	})
+}
+
+func (f *fixture) concurrencyLimiter() *concurrencyLimiter {
+	return f.cfg.Limiter.(*concurrencyLimiter)
+}
+
+// If the WAL append of a single message panics, its tokens are still settled and its concurrency
+// slot is released.
+func TestPanicReleasesConcurrencySlot(t *testing.T) {
+	for name, panics := range map[string]bool{"WAL panics": true, "complete": false} {
+		t.Run(name, func(t *testing.T) {
+			onBothPaths(t, func(t *testing.T) {
+				limits := &concurrencyLimiter{limit: 1}
+				f := newFixture(t, func(c *Config) { c.Limiter = limits })
+				f.wal.synchronous = true
+				reachedWAL := false
+				f.wal.beforeAppend = func([]*message.Message) {
+					if _, _, unsettled := limits.counts(); unsettled == 1 {
+						reachedWAL = true
+					}
+					if panics {
+						panic("boom")
+					}
+				}
+				rec := f.do("POST", "/v1/messages", validMessage)
+				inFlight, _, unsettled := limits.counts()
+				if inFlight != 0 || unsettled != 0 || !reachedWAL || (rec.Code == http.StatusServiceUnavailable) != panics {
+					t.Errorf("got status %d, %d requests in flight and %d unsettled tokens, want none of either; WAL reached: %v", rec.Code, inFlight, unsettled, reachedWAL)
+				}
+			})
+		})
+	}
+}

@@ -1,0 +1,328 @@
+package httpapi
+
+import (
+	"bufio"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/netip"
+	"os"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus/testutil"
+
+	"forebay/httpapi/body"
+	"forebay/wal/message"
+)
+
+// keepAliveConn is a client connection that is reused for several requests.
+type keepAliveConn struct {
+	net.Conn
+	*bufio.Reader
+}
+
+func (f *fixture) dial(t *testing.T, addr string) keepAliveConn {
+	t.Helper()
+	return f.dialFrom(t, "127.0.0.1", addr)
+}
+
+// dialFrom connects to addr from the loopback IP address from.
+func (f *fixture) dialFrom(t *testing.T, from, addr string) keepAliveConn {
+	t.Helper()
+	if onVirtualTime(t) { // all hosts of the in-memory network have the same IP
+		defer f.listener.pause()()
+		conn := dial(t, addr)
+		f.listener.sourceIPs[conn.LocalAddr().String()] = net.ParseIP(from)
+		return keepAliveConn{conn, bufio.NewReader(conn)}
+	}
+	conn, err := (&net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(from)}}).Dial("tcp", addr)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { conn.Close() })
+	_ = conn.SetDeadline(time.Now().Add(hangTimeout))
+	return keepAliveConn{conn, bufio.NewReader(conn)}
+}
+
+// send writes a raw request and returns the response status, or 0 if the connection has ended.
+func (c keepAliveConn) send(t *testing.T, request string) int {
+	t.Helper()
+	_, _ = io.WriteString(c.Conn, request)
+	resp, err := http.ReadResponse(c.Reader, nil)
+	if err != nil {
+		return 0
+	}
+	_, _ = io.Copy(io.Discard, resp.Body)
+	return resp.StatusCode
+}
+
+// closed waits for the next byte, and reports whether the server has closed the connection instead.
+func (c keepAliveConn) closed() bool {
+	_, err := c.Peek(1)
+	return errors.Is(err, io.EOF)
+}
+
+// waitForRequests waits until exactly n connections are busy, each with a request that the limiter
+// has admitted. BusyConns alone would also count a connection that is moving from the event loop to
+// net/http. The limiter must be a *concurrencyLimiter.
+func (f *fixture) waitForRequests(t *testing.T, n int) {
+	t.Helper()
+	eventually(t, fmt.Sprint(n, " requests are in flight"), func() bool {
+		inFlight, _, _ := f.concurrencyLimiter().counts()
+		return inFlight == n && f.Server().BusyConns() == n
+	})
+	advanceClock(t)
+}
+
+// At the connection limit, the connection that has been idle longest is evicted for a new one, on
+// either HTTP path. A connection with a request in flight is never evicted.
+func TestLongestIdleConnectionIsEvicted(t *testing.T) {
+	t.Parallel()
+	for name, request := range map[string]string{"fast path": rawPost(validMessage), "not eligible for the fast path": rawPost(validMessage, "Te: trailers\r\n")} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			onBothPaths(t, func(t *testing.T) {
+				const limit = 4
+				f := newFixture(t, func(c *Config) { c.MaxConnections, c.Limiter = limit, &concurrencyLimiter{limit: 100} })
+				addr := f.serve(t)
+				inFlight := 0
+				startRequest := func(c keepAliveConn) {
+					_, _ = io.WriteString(c.Conn, request[:len(request)-1])
+					inFlight++
+					f.waitForRequests(t, inFlight)
+				}
+				completeRequest := func(c keepAliveConn) {
+					t.Helper()
+					if got := c.send(t, request); got != 202 {
+						t.Fatalf("got %d, want 202", got)
+					}
+					f.waitForRequests(t, inFlight)
+				}
+				waitForLimit := func() {
+					eventually(t, "closed connections are no longer counted", func() bool { return f.Server().OpenConns() == limit })
+				}
+				busy := f.dial(t, addr) // the oldest connection, with a request in flight
+				startRequest(busy)
+				unused := f.dial(t, addr) // never sends a request
+				advanceClock(t)
+				usedTwice, usedOnce := f.dial(t, addr), f.dial(t, addr)
+				completeRequest(usedTwice)
+				completeRequest(usedOnce)
+				completeRequest(usedTwice)
+				for i, wantEvicted := range []keepAliveConn{unused, usedOnce, usedTwice} {
+					newConn := f.dial(t, addr)
+					completeRequest(newConn)
+					if !wantEvicted.closed() {
+						t.Fatalf("new connection %d: the connection that was idle longest is still open", i)
+					}
+					waitForLimit()
+					startRequest(newConn)
+				}
+				rejected := f.dial(t, addr)
+				if got := rejected.send(t, request); got != http.StatusServiceUnavailable {
+					t.Errorf("with a request on every connection: got %d, want 503", got)
+				}
+				rejected.Close()
+				waitForLimit()
+				if got := busy.send(t, request[len(request)-1:]); got != 202 {
+					t.Errorf("request in flight: got %d, want 202", got)
+				}
+				inFlight--
+				f.waitForRequests(t, inFlight)
+				completeRequest(f.dial(t, addr)) // an idle connection can be evicted again
+				eventually(t, "four evictions are counted", func() bool { return testutil.ToFloat64(f.responder.metrics.evictedConns) == 4 })
+			})
+		})
+	}
+}
+
+// Incomplete and unauthenticated requests do not make a connection busy. The IP address with the
+// most such connections is evicted first, even in favor of later connections. Trusted proxies are
+// exempt, because their connections carry many clients.
+func TestUnauthenticatedConnectionsAreEvictedFirst(t *testing.T) {
+	t.Parallel()
+	onBothPaths(t, func(t *testing.T) {
+		const attackerIP, proxyIP = "127.0.0.2", "127.0.1.1"
+		f := newFixture(t, func(c *Config) {
+			c.MaxConnections = 12
+			c.TrustedProxies = []netip.Prefix{netip.MustParsePrefix("127.0.1.0/24")}
+		})
+		handled := f.countNetHTTPRequests()
+		addr := f.serve(t)
+		var authenticated []keepAliveConn
+		for _, from := range []string{"127.0.0.1", proxyIP, proxyIP, proxyIP, proxyIP} {
+			c := f.dialFrom(t, from, addr)
+			if got := c.send(t, rawPost(validMessage)); got != 202 {
+				t.Fatalf("got %d, want 202", got)
+			}
+			authenticated = append(authenticated, c)
+		}
+		before := handled.Load()
+		for n := range 40 {
+			incomplete := f.dialFrom(t, attackerIP, addr)
+			_, _ = io.WriteString(incomplete.Conn, []string{"GET /healthz HTTP/1.1\r\nHo",
+				"POST /hooks/whatsapp HTTP/1.1\r\nHost: x\r\nX-Hub-Signature-256: sha256=00\r\nContent-Length: 9\r\n\r\nx"}[n%2])
+			// A connection cannot be evicted while it moves from the event loop to net/http, so let each pair arrive there.
+			eventually(t, "the hook's handler runs", func() bool { return handled.Load()-before == int64(n+1)/2 })
+			advanceClock(t)
+		}
+		eventually(t, "incomplete requests do not count as busy", func() bool { return f.Server().BusyConns() == 0 })
+		newConn := f.dial(t, addr)
+		if got := newConn.send(t, rawPost(validMessage)); got != 202 {
+			t.Errorf("new connection: got %d, want 202", got)
+		}
+		for i, c := range authenticated {
+			if got := c.send(t, rawPost(validMessage)); got != 202 {
+				t.Errorf("connection %d: got %d, want 202", i, got)
+			}
+		}
+	})
+}
+
+// The client that has the most connections, all of them busy, cannot get another by evicting a
+// different client.
+func TestBusyClientCannotEvictOthers(t *testing.T) {
+	t.Parallel()
+	onBothPaths(t, func(t *testing.T) {
+		f := newFixture(t, func(c *Config) { c.MaxConnections, c.Limiter = 4, &concurrencyLimiter{limit: 100} })
+		addr := f.serve(t)
+		idle := f.dial(t, addr)
+		if got := idle.send(t, rawPost(validMessage)); got != 202 {
+			t.Fatalf("got %d, want 202", got)
+		}
+		f.waitForRequests(t, 0)
+		for n := range 3 {
+			busy := f.dialFrom(t, "127.0.0.2", addr)
+			_, _ = io.WriteString(busy.Conn, rawPost(validMessage)[:len(rawPost(validMessage))-1])
+			f.waitForRequests(t, n+1)
+		}
+		if got := f.dialFrom(t, "127.0.0.2", addr).send(t, rawPost(validMessage)); got != 503 {
+			t.Errorf("client with three requests in flight: got %d for a fourth, want 503", got)
+		}
+		if got := idle.send(t, rawPost(validMessage)); got != 202 {
+			t.Errorf("idle client: got %d, want 202", got)
+		}
+	})
+}
+
+// When all connections have requests in flight, health checks and provider hooks are still served,
+// even while many other connections are waiting to be rejected.
+func TestExemptRoutesAreServedAtConnectionLimit(t *testing.T) {
+	t.Parallel()
+	onBothPaths(t, func(t *testing.T) {
+		f := newFixture(t, func(c *Config) { c.MaxConnections, c.Limiter = 2, &concurrencyLimiter{limit: 100} })
+		addr := f.serve(t)
+		for n := range 2 {
+			c := f.dial(t, addr)
+			_, _ = io.WriteString(c.Conn, rawPost(validMessage)[:len(rawPost(validMessage))-1])
+			f.waitForRequests(t, n+1)
+		}
+		for range 100 {
+			f.dialFrom(t, "127.0.0.2", addr)
+		}
+		advanceClock(t)
+		for request, want := range map[string]int{rawPost(validMessage): 503, rawHealthz(""): 200, "GET /readyz HTTP/1.1\r\nHost: x\r\n\r\n": 200,
+			"POST /hooks/whatsapp HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n": 403} {
+			if got := f.dial(t, addr).send(t, request); got != want {
+				t.Errorf("%.30q: got %d, want %d", request, got, want)
+			}
+		}
+	})
+}
+
+// The time that a request body waits for memory does not count against the client's read timeout.
+func TestWaitForMemoryDoesNotCountAgainstReadTimeout(t *testing.T) {
+	t.Parallel()
+	onNetHTTP(t, func(t *testing.T) {
+		const readTimeout = 10 * time.Second
+		f := newFixture(t, func(c *Config) { c.ReadTimeout, c.MaxBufferedBytes = readTimeout, 40<<10 })
+		addr := f.serve(t)
+		reservation := body.Reservation{Bytes: 24 << 10, Owner: "others"}
+		if !f.intake.bodies.Reserve(t.Context(), reservation) {
+			t.Fatal("cannot reserve memory for the test")
+		}
+		time.AfterFunc(3*readTimeout, func() { f.intake.bodies.Release(reservation) })
+		start := time.Now()
+		c := f.dial(t, addr)
+		if got := c.send(t, rawPost(`{"channel":"archive","body":"`+strings.Repeat("x", 7<<10)+`"}`)); got != 202 {
+			t.Errorf("got %d, want 202", got)
+		}
+		checkElapsed(t, start, 3*readTimeout)
+	})
+}
+
+// A rejected request does not close the connection. Rejections tend to come in bursts, and closing
+// would cause a burst of reconnects.
+func TestRejectionKeepsConnectionAlive(t *testing.T) {
+	t.Parallel()
+	onBothPaths(t, func(t *testing.T) {
+		_, connect := newFixture(t).startServer(t)
+		const headers, fixedLength, chunked = "POST /v1/messages HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n", "Content-Length: 2\r\n\r\n{}", "Transfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n0\r\n\r\n"
+		for _, body := range []string{fixedLength, chunked} {
+			conn := connect()
+			reader := bufio.NewReader(conn)
+			for range 2 {
+				if _, err := io.WriteString(conn, headers+body); err != nil {
+					t.Fatal(err)
+				}
+				resp, err := http.ReadResponse(reader, nil)
+				if err != nil {
+					t.Fatal(err)
+				}
+				_, _ = io.Copy(io.Discard, resp.Body)
+				if resp.StatusCode != http.StatusUnauthorized || resp.Close {
+					t.Errorf("%q: got %d, close %v; want 401 and an open connection", body, resp.StatusCode, resp.Close)
+				}
+			}
+		}
+	})
+}
+
+// Empty lines may precede a request, but they do not extend its read timeout.
+func TestEmptyLinesDoNotExtendReadTimeout(t *testing.T) {
+	onNetHTTP(t, testEmptyLinesDoNotExtendReadTimeout)
+}
+
+func testEmptyLinesDoNotExtendReadTimeout(t *testing.T) {
+	timeout, start := expiringTimeout(t), time.Now()
+	conn := newFixture(t, func(c *Config) { c.ReadTimeout = timeout }).dialAndSend(t, "\r\n")
+	var sender sync.WaitGroup
+	sender.Go(func() {
+		for err := error(nil); err == nil; _, err = io.WriteString(conn, "\r\n") {
+			time.Sleep(timeout / 7)
+		}
+	})
+	defer sender.Wait()
+	defer conn.Close()
+	if got, err := io.ReadAll(conn); len(got) > 0 || errors.Is(err, os.ErrDeadlineExceeded) {
+		t.Errorf("got %q, %v; want the connection to be closed", got, err)
+	}
+	checkElapsed(t, start, timeout)
+}
+
+// A pipelined request does not time out while the previous request takes longer than the read
+// timeout.
+func TestPipelinedRequestDoesNotTimeOut(t *testing.T) {
+	t.Parallel()
+	onNetHTTP(t, func(t *testing.T) {
+		const readTimeout = 10 * time.Second
+		f := newFixture(t, func(c *Config) { c.ReadTimeout = readTimeout })
+		f.wal.beforeAppend = func([]*message.Message) { time.Sleep(2 * readTimeout) }
+		c := f.dial(t, f.serve(t))
+		if _, err := io.WriteString(c.Conn, rawPost(validMessage)); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(readTimeout / 3) // the second request must arrive while the first is in flight
+		if got := c.send(t, rawPost(validMessage)); got != 202 {
+			t.Errorf("first request: got %d, want 202", got)
+		}
+		if got := c.send(t, ""); got != 202 {
+			t.Errorf("second request: got %d, want 202", got)
+		}
+	})
+}

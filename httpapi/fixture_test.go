@@ -1,0 +1,363 @@
+package httpapi
+
+import (
+	"bytes"
+	"context"
+	"io"
+	"log/slog"
+	"math/rand/v2"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/getkin/kin-openapi/openapi3filter"
+	"github.com/prometheus/client_golang/prometheus"
+	"go.uber.org/goleak"
+
+	"forebay/httpapi/payload"
+	"forebay/httpapi/problem"
+	"forebay/httpapi/wire"
+	"forebay/raftstate/account"
+	"forebay/raftstate/limiter"
+	"forebay/wal/message"
+)
+
+func TestMain(m *testing.M) {
+	for _, t := range []string{mediaTypeNDJSON, "application/yaml"} {
+		openapi3filter.RegisterBodyDecoder(t, openapi3filter.PlainBodyDecoder)
+	}
+	// That net/http goroutine lingers for half a second after a connection closes.
+	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("net/http.(*conn).closeWriteAndWait"))
+}
+
+// The API keys that fakeKeys recognizes.
+const (
+	goodKey      = "fb_good"
+	testKey      = "fb_test"
+	sendKey      = "fb_send"
+	readKey      = "fb_read"
+	endpointsKey = "fb_endpoints"
+	portalKey    = "fb_link_" + testAccount
+	platformKey  = "fb_platform"
+	suspendedKey = "fb_suspended"
+	brokenKey    = "fb_broken" // authentication fails with an internal error
+)
+
+const testAccount = "acme"
+
+// fakeWAL is a WAL that keeps messages in memory.
+type fakeWAL struct {
+	beforeAppend func([]*message.Message) // called before each append, without the lock
+	// returns the append error for a message, or nil
+	appendErr    func(*message.Message) error
+	unreplicated bool // receipts report that there is no second replica
+	synchronous  bool // Submit appends synchronously, so that a panic reaches its caller
+
+	mu         sync.Mutex
+	counter    uint64
+	records    []message.Record
+	indexByKey map[string]int // maps account and idempotency key to an index in records
+	batchSizes []int
+}
+
+func (l *fakeWAL) Submit(m *message.Message, done func(message.Receipt)) {
+	write := func() {
+		receipt, _ := l.Append(context.Background(), m)
+		done(receipt)
+	}
+	if l.synchronous {
+		write()
+	} else {
+		go write()
+	}
+}
+
+func (l *fakeWAL) Append(ctx context.Context, m *message.Message) (message.Receipt, error) {
+	var receipts [1]message.Receipt
+	l.AppendBatch(ctx, []*message.Message{m}, receipts[:])
+	return receipts[0], receipts[0].Err
+}
+
+func (l *fakeWAL) AppendBatch(ctx context.Context, messages []*message.Message, receipts []message.Receipt) error {
+	if l.beforeAppend != nil {
+		l.beforeAppend(messages)
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.batchSizes = append(l.batchSizes, len(messages))
+	for i, m := range messages {
+		if err := ctx.Err(); err != nil {
+			receipts[i] = message.Receipt{Err: err}
+			continue
+		}
+		if l.appendErr != nil {
+			if err := l.appendErr(m); err != nil {
+				receipts[i] = message.Receipt{Err: err}
+				continue
+			}
+		}
+		key := m.Account + "\x00" + m.IdempotencyKey
+		if index, ok := l.indexByKey[key]; ok && m.IdempotencyKey != "" {
+			if l.records[index].Fingerprint != m.Fingerprint {
+				receipts[i] = message.Receipt{Err: message.ErrIdempotencyMismatch}
+			} else {
+				receipts[i] = message.Receipt{ID: l.records[index].ID, AcceptedAt: l.records[index].AcceptedAt(), Replayed: true}
+			}
+			continue
+		}
+		l.counter++
+		id := message.NewID(uint64(time.Now().UnixMilli()), uint16(l.counter&0xfff), 7, m.Priority, rand.Uint64())
+		l.indexByKey[key] = len(l.records)
+		l.records = append(l.records, message.Record{ID: id, Seq: l.counter, Message: *m, State: message.State{Status: message.Accepted}})
+		receipts[i] = message.Receipt{ID: id, AcceptedAt: id.Time(), Unreplicated: l.unreplicated}
+	}
+	return nil
+}
+
+func (l *fakeWAL) LookupIdempotencyKey(key message.IdempotencyKey) (message.Receipt, bool) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	index, found := l.indexByKey[key.Account+"\x00"+key.Value]
+	switch {
+	case key.Value == "" || !found:
+		return message.Receipt{}, false
+	case l.records[index].Fingerprint != key.Fingerprint:
+		return message.Receipt{Err: message.ErrIdempotencyMismatch}, true
+	}
+	return message.Receipt{ID: l.records[index].ID, AcceptedAt: l.records[index].AcceptedAt(), Replayed: true}, true
+}
+
+func (l *fakeWAL) allRecords() []message.Record {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return slices.Clone(l.records)
+}
+
+// fakeMessages is a MessageService that reads from a fakeWAL.
+type fakeMessages struct {
+	*fakeLifecycle // nil unless the test needs its methods
+
+	wal             *fakeWAL
+	err             error
+	beforeGet       func(context.Context) error // hook that Get calls first
+	waitUntilStored func(context.Context, message.ID) (message.State, error)
+}
+
+func (m *fakeMessages) Get(ctx context.Context, account string, id message.ID) (message.Record, error) {
+	if m.beforeGet != nil {
+		if err := m.beforeGet(ctx); err != nil {
+			return message.Record{}, err
+		}
+	}
+	for _, r := range m.wal.allRecords() {
+		if r.ID == id && r.Account == account {
+			return r, m.err
+		}
+	}
+	return message.Record{}, message.ErrNotFound
+}
+
+func (m *fakeMessages) List(_ context.Context, q message.Query) (message.Page, error) {
+	var page message.Page
+	records := m.wal.allRecords()
+	slices.Reverse(records)
+	for _, r := range records {
+		if r.Account != q.Account || !q.Before.IsZero() && bytes.Compare(r.ID[:], q.Before[:]) >= 0 || q.ClientRef != "" && r.ClientRef != q.ClientRef ||
+			q.Submitted && r.IsDerived() || q.To != "" && r.To != q.To {
+			continue
+		}
+		if len(page.Records) == q.Limit {
+			page.Next = page.Records[len(page.Records)-1].ID
+			break
+		}
+		page.Records = append(page.Records, r)
+	}
+	return page, m.err
+}
+
+func (m *fakeMessages) WaitUntilStored(ctx context.Context, id message.ID) (message.State, error) {
+	if m.waitUntilStored != nil {
+		return m.waitUntilStored(ctx, id)
+	}
+	<-ctx.Done()
+	return message.State{}, ctx.Err()
+}
+
+// readinessBody returns a response body for /readyz.
+func readinessBody(status string) any {
+	return map[string]any{"status": status, "checks": map[string]any{"wal": map[string]string{"status": "ok"}}}
+}
+
+type (
+	Plan      = account.Plan
+	Principal = account.Principal
+)
+
+// fakeKeys is a KeyService with a fixed set of keys. For the platform key, an account exists once
+// AssignPlan has been called for it.
+type fakeKeys struct{ plans map[string]string }
+
+func (k fakeKeys) AssignPlan(_ context.Context, name message.AccountName, plan string) error {
+	if plan == "gold" {
+		return problem.New(problem.Invalid, "there is no plan gold; there are basic, premium")
+	}
+	k.plans[name.String()] = plan
+	return nil
+}
+
+func (fakeKeys) RotateKey(context.Context, string) (string, error) {
+	return "fb_live_new", nil
+}
+
+func (fakeKeys) SignPortalKey(_, account string, _ time.Time) (string, error) {
+	return "fb_link_" + account, nil
+}
+
+func (k fakeKeys) Authenticate(key string, name message.AccountName) (Principal, error) {
+	plan := Plan{Channels: []string{"archive", "email", "whatsapp"}}
+	switch key {
+	case goodKey:
+		return Principal{Account: testAccount, Plan: Plan{Channels: plan.Channels, TextRetention: account.Duration(time.Hour)}, CallbackURL: "https://acme.example/status"}, nil
+	case sendKey:
+		return Principal{Account: testAccount, Plan: plan, Scope: account.ScopeSend}, nil
+	case readKey:
+		return Principal{Account: testAccount, Plan: plan, Scope: account.ScopeRead}, nil
+	case endpointsKey:
+		return Principal{Account: testAccount, Plan: plan, Scope: account.ScopeEndpoints}, nil
+	case portalKey:
+		return Principal{Account: testAccount, Scope: account.ScopeEndpoints, ViaLink: true}, nil
+	case platformKey:
+		if k.plans[name.String()] == "" {
+			return Principal{Platform: true}, nil
+		}
+		return Principal{Account: name.String(), Platform: true, Plan: Plan{Name: k.plans[name.String()]}}, nil
+	case testKey:
+		return Principal{Account: testAccount, Plan: plan, Test: true}, nil
+	case suspendedKey:
+		return Principal{Account: "bad", Plan: plan, Suspended: true}, nil
+	case brokenKey:
+		return Principal{}, io.ErrClosedPipe
+	}
+	return Principal{}, message.ErrUnknownAPIKey
+}
+
+// fixture is an API whose dependencies are fakes.
+type fixture struct {
+	*API
+	wal        *fakeWAL
+	messages   *fakeMessages
+	registry   *prometheus.Registry
+	middleware func(http.Handler) http.Handler // middleware that serve applies to the net/http handler
+	logOutput  *syncBuffer
+	t          *testing.T        // nil in a rapid property test, which cannot use the network
+	listener   *pausableListener // nil until serve is called
+}
+
+// unlimited is a Limiter that enforces no limits.
+type unlimited struct{}
+
+func (unlimited) Admit(context.Context, *Principal) (Permit, limiter.Decision) {
+	return nil, limiter.Decision{}
+}
+func (unlimited) Quota(*Principal) (limiter.Quota, bool) { return limiter.Quota{}, false }
+
+// testConfig returns a complete Config that uses the given WAL and fakes for everything else.
+func testConfig(wal WAL) Config {
+	return Config{WAL: wal, Messages: &fakeMessages{}, Keys: fakeKeys{map[string]string{}}, Limiter: unlimited{}, Registerer: prometheus.NewRegistry(), Logger: slog.New(slog.DiscardHandler),
+		Readiness: func() (bool, any) { return true, readinessBody("ready") },
+		Pressure:  func() Pressure { return PressureNormal },
+		Portal:    testPortal(),
+		ResolveRecipient: func(m *message.Message) string {
+			if m.IsEvent() {
+				m.EndpointIDs = []string{"ep_of " + m.Type}
+			}
+			return ""
+		},
+		HasProvider: func(m *message.Message) bool { return m.Parts == nil || m.Parts.Provider != "another's" },
+		Limits: Limits{Limits: wire.Limits{MaxConnections: 20000, ReadTimeout: 10 * time.Second, IdleTimeout: 75 * time.Second},
+			Channels: payload.NewChannelSet(message.Channels...), MaxBodyBytes: 256 << 10, DefaultTTL: 24 * time.Hour, WebhookTTL: 72 * time.Hour}}
+}
+
+// newFixture returns an API for the HTTP path that t runs on. See onBothPaths.
+func newFixture(t fatalHelper, options ...func(*Config)) *fixture {
+	t.Helper()
+	f := &fixture{wal: &fakeWAL{indexByKey: map[string]int{}}, registry: prometheus.NewPedanticRegistry(), logOutput: &syncBuffer{}}
+	f.messages = &fakeMessages{wal: f.wal}
+	cfg := testConfig(f.wal)
+	cfg.Messages, cfg.Registerer, cfg.MaxBodyBytes = f.messages, f.registry, 8<<10
+	cfg.Logger = slog.New(slog.NewJSONHandler(f.logOutput, &slog.HandlerOptions{Level: slog.LevelDebug}))
+	cfg.ReadTimeout, cfg.IdleTimeout = time.Hour, time.Hour
+	f.t, _ = t.(*testing.T)
+	virtual := f.t != nil && onVirtualTime(f.t)
+	cfg.NoEventLoop = virtual
+	for _, option := range options {
+		option(&cfg)
+	}
+	if cfg.MaxBufferedBytes == 0 {
+		cfg.MaxBufferedBytes = 512 * int64(cfg.MaxBodyBytes)
+	}
+	var err error
+	if f.API, err = New(cfg); err != nil {
+		t.Fatal(err)
+	}
+	if !virtual {
+		f.intake.silenceThreshold = time.Millisecond // on real time, start batch responses without delay
+		f.intake.ioTimeout = time.Hour
+	}
+	return f
+}
+
+// Handler returns the API's net/http handler.
+func (a *API) Handler() http.Handler { return a.server.Handler }
+
+// callHandler passes a request to the handler directly, for tests that are not about either HTTP path.
+func (f *fixture) callHandler(method, target, body string, header ...string) *httptest.ResponseRecorder {
+	rec := httptest.NewRecorder()
+	f.Handler().ServeHTTP(rec, newRequest(method, target, body, header...))
+	return rec
+}
+
+// newRequest returns a request that is authenticated with goodKey. header holds name and value
+// pairs; an empty value removes the header.
+func newRequest(method, target, body string, header ...string) *http.Request {
+	r := httptest.NewRequest(method, target, strings.NewReader(body))
+	if method == http.MethodPost {
+		r.Header.Set("Content-Type", mediaTypeJSON)
+	}
+	r.Header.Set("Authorization", "Bearer "+goodKey)
+	for i := 0; i+1 < len(header); i += 2 {
+		if header[i+1] == "" {
+			r.Header.Del(header[i])
+			continue
+		}
+		r.Header.Set(header[i], header[i+1])
+	}
+	return r
+}
+
+type syncBuffer struct {
+	mu sync.Mutex
+	b  bytes.Buffer
+}
+
+func (s *syncBuffer) Write(p []byte) (int, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.b.Write(p)
+}
+
+func (s *syncBuffer) String() string {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.b.String()
+}
+
+// fatalHelper is what testing.TB and rapid.T have in common.
+type fatalHelper interface {
+	Helper()
+	Fatal(args ...any)
+}

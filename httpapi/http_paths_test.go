@@ -1,0 +1,250 @@
+package httpapi
+
+import (
+	"bufio"
+	"bytes"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"forebay/appliance/testenv/sim"
+)
+
+// The server has two HTTP paths: the event loop of package wire, and net/http, which serves every
+// TLS connection. The tests of this package are one conformance suite for both.
+//
+//   - The subtest "event_loop" uses real sockets and real time, because epoll stops a virtual
+//     clock. Its timeouts are set too long to expire, so tests wait only for events. For this path,
+//     tests in which a timeout expires have the build tag system. As in production, the event loop
+//     hands the requests that it does not serve itself to net/http.
+//   - The subtest "net_http" has the event loop turned off, and runs on virtual time with an
+//     in-memory network.
+//
+// To run one path: go test -run '/event_loop' (or '//event_loop' for table-driven subtests).
+
+// onBothPaths runs test once for each HTTP path. The test must not call t.Run or t.Parallel.
+func onBothPaths(t *testing.T, test func(t *testing.T)) {
+	t.Helper()
+	onEventLoop(t, test)
+	onNetHTTP(t, test)
+}
+
+// onEventLoop runs test on real time, where newFixture turns the event loop on.
+func onEventLoop(t *testing.T, test func(t *testing.T)) {
+	t.Helper()
+	t.Run("event_loop", test)
+}
+
+// onNetHTTP runs test on virtual time, where newFixture turns the event loop off. It is used on its
+// own for timeouts that exist only on the net/http path, such as those of batches and streams.
+func onNetHTTP(t *testing.T, test func(t *testing.T)) {
+	t.Helper()
+	t.Run("net_http", func(t *testing.T) { sim.Run(t, test) })
+}
+
+// TestSuiteCoversBothPaths checks that the subtests reach the code that they are named after.
+func TestSuiteCoversBothPaths(t *testing.T) {
+	for want, run := range []func(*testing.T, func(*testing.T)){onEventLoop, onNetHTTP} {
+		run(t, func(t *testing.T) {
+			f := newFixture(t)
+			handled := f.countNetHTTPRequests()
+			if rec := f.do("POST", "/v1/messages", validMessage); rec.Code != http.StatusAccepted || handled.Load() != int64(want) {
+				t.Errorf("got %d, and net/http served %d requests; want 202 and %d", rec.Code, handled.Load(), want)
+			}
+		})
+	}
+}
+
+// countNetHTTPRequests counts the requests that reach the handler through net/http. Call it before serve.
+func (f *fixture) countNetHTTPRequests() *atomic.Int64 {
+	var count atomic.Int64
+	f.middleware = func(h http.Handler) http.Handler {
+		return http.HandlerFunc(func(rw http.ResponseWriter, r *http.Request) {
+			count.Add(1)
+			h.ServeHTTP(rw, r)
+		})
+	}
+	return &count
+}
+
+func onVirtualTime(t testing.TB) bool { return sim.NetworkOf(t) != nil }
+
+// expiringTimeout returns a timeout for a test that waits until the timeout expires.
+func expiringTimeout(t *testing.T) time.Duration {
+	if onVirtualTime(t) {
+		return 10 * time.Second
+	}
+	return time.Second
+}
+
+// checkElapsed checks the time since start: exactly on virtual time, and as a lower bound on real time.
+func checkElapsed(t *testing.T, start time.Time, want time.Duration) {
+	t.Helper()
+	if got := time.Since(start); got < want || got > want && onVirtualTime(t) {
+		t.Errorf("got elapsed time %v, want %v", got, want)
+	}
+}
+
+// advanceClock waits until the server's goroutines are blocked and advances virtual time, so that
+// later events get later timestamps. It does nothing on real time.
+func advanceClock(t *testing.T) {
+	if onVirtualTime(t) {
+		time.Sleep(time.Millisecond)
+		synctest.Wait()
+	}
+}
+
+// eventually polls until ok returns true. On real time, its timeout only guards against hangs. On
+// virtual time, its timeout is shorter than the read timeouts, so an expiring read timeout cannot
+// be what makes ok true.
+func eventually(t testing.TB, condition string, ok func() bool) {
+	t.Helper()
+	timeout := time.Minute
+	if onVirtualTime(t) {
+		timeout = 5 * time.Second
+	}
+	for deadline := time.Now().Add(timeout); !ok(); time.Sleep(time.Millisecond) {
+		if time.Now().After(deadline) {
+			t.Fatalf("timed out waiting until %s", condition)
+		}
+	}
+}
+
+// hangTimeout is the deadline of client connections. It only guards against hangs.
+const hangTimeout = 2 * time.Minute
+
+// dial opens a connection that is closed when the test ends.
+func dial(t testing.TB, addr string) net.Conn {
+	t.Helper()
+	conn := sim.Dial(t, addr)
+	_ = conn.SetDeadline(time.Now().Add(hangTimeout))
+	return conn
+}
+
+// halfCloser is a real or an in-memory TCP connection.
+type halfCloser interface {
+	net.Conn
+	CloseWrite() error
+}
+
+// pausableListener lets a test prepare a connection before the server accepts it.
+type pausableListener struct {
+	net.Listener
+	lock      chan struct{}     // semaphore that Accept waits for; a mutex would stop the virtual clock
+	sourceIPs map[string]net.IP // maps in-memory client addresses to the IP to report; guarded by lock
+}
+
+func (l *pausableListener) Accept() (net.Conn, error) {
+	conn, err := l.Listener.Accept()
+	if err != nil {
+		return nil, err
+	}
+	defer l.pause()()
+	if ip, ok := l.sourceIPs[conn.RemoteAddr().String()]; ok {
+		return remoteAddrConn{conn.(halfCloser), &net.TCPAddr{IP: ip, Port: conn.RemoteAddr().(*net.TCPAddr).Port}}, nil
+	}
+	return conn, nil
+}
+
+// pause keeps Accept from returning new connections until resume is called.
+func (l *pausableListener) pause() (resume func()) {
+	l.lock <- struct{}{}
+	return func() { <-l.lock }
+}
+
+// remoteAddrConn overrides the remote address of a connection.
+type remoteAddrConn struct {
+	halfCloser
+	remote net.Addr
+}
+
+func (c remoteAddrConn) RemoteAddr() net.Addr { return c.remote }
+
+// serve starts the fixture's server unless it is running, and returns its address. The server is
+// closed when the test ends.
+func (f *fixture) serve(t testing.TB) string {
+	t.Helper()
+	if f.listener != nil {
+		return f.listener.Addr().String()
+	}
+	f.listener = &pausableListener{Listener: sim.Listen(t), lock: make(chan struct{}, 1), sourceIPs: map[string]net.IP{}}
+	server := f.Server()
+	if f.middleware != nil {
+		server.Handler = f.middleware(server.Handler)
+	}
+	done := make(chan error, 1)
+	go func() { done <- server.Serve(f.listener) }()
+	t.Cleanup(func() {
+		_ = server.Close()
+		if err := <-done; err != http.ErrServerClosed {
+			t.Errorf("serve: %v", err)
+		}
+		_ = f.listener.Close() // Serve leaves it open if Close came first
+		eventually(t, "every connection is closed", func() bool { return server.OpenConns() == 0 })
+	})
+	return f.listener.Addr().String()
+}
+
+// dialAndSend opens a connection and writes text before the server accepts it. A short read timeout
+// therefore cannot expire before the text is sent, however slow the machine is.
+func (f *fixture) dialAndSend(t *testing.T, text string) net.Conn {
+	t.Helper()
+	addr := f.serve(t)
+	defer f.listener.pause()()
+	conn := dial(t, addr)
+	if _, err := io.WriteString(conn, text); err != nil {
+		t.Fatal(err)
+	}
+	return conn
+}
+
+// do sends a request to the fixture's server. See newRequest for the arguments.
+func (f *fixture) do(method, target, body string, header ...string) *httptest.ResponseRecorder {
+	f.t.Helper()
+	rec := httptest.NewRecorder()
+	f.roundTrip(rec, newRequest(method, target, body, header...))
+	return rec
+}
+
+// roundTrip sends r to the fixture's server and records the response. Each request gets a new
+// connection, because a connection that has moved to net/http never returns to the event loop.
+func (f *fixture) roundTrip(rec *httptest.ResponseRecorder, r *http.Request) {
+	t := f.t
+	t.Helper()
+	body, err := io.ReadAll(r.Body)
+	if err != nil {
+		t.Fatal(err)
+	}
+	var text bytes.Buffer
+	fmt.Fprintf(&text, "%s %s HTTP/1.1\r\nHost: %s\r\n", r.Method, r.RequestURI, r.Host)
+	_ = r.Header.Write(&text)
+	if len(body) > 0 || r.Method == http.MethodPost {
+		fmt.Fprintf(&text, "Content-Length: %d\r\n", len(body))
+	}
+	text.WriteString("\r\n")
+	text.Write(body)
+
+	conn := dial(t, f.serve(t))
+	defer conn.Close()
+	_, _ = conn.Write(text.Bytes()) // the server may reject the request before it has read all of it
+	resp, err := http.ReadResponse(bufio.NewReader(conn), r)
+	if err != nil {
+		t.Fatalf("%s %s: %v", r.Method, r.RequestURI, err)
+	}
+	for name, values := range resp.Header {
+		rec.Header()[name] = values
+	}
+	if resp.Close { // ReadResponse removes this header
+		rec.Header().Set("Connection", "close")
+	}
+	rec.WriteHeader(resp.StatusCode)
+	if _, err := io.Copy(rec.Body, resp.Body); err != nil {
+		t.Fatalf("%s %s: read the response: %v", r.Method, r.RequestURI, err)
+	}
+}

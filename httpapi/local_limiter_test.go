@@ -1,0 +1,103 @@
+package httpapi
+
+import (
+	"net/http"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"pgregory.net/rapid"
+
+	"forebay/httpapi/problem"
+	"forebay/raftstate/endpoint"
+)
+
+// For any request pattern, no window admits more than the limit, a tenth of the limit is available
+// as a burst, and a retry after the returned wait succeeds.
+func TestLocalLimiterNeverExceedsLimitInAnyWindow(t *testing.T) {
+	rapid.Check(t, func(rt *rapid.T) {
+		limit := rapid.IntRange(burstDivisor, 100).Draw(rt, "limit")
+		pauses := rapid.SliceOfN(rapid.IntRange(0, 5000), 1, 300).Draw(rt, "pauses in ms")
+		synctest.Test(t, func(t *testing.T) {
+			const window = time.Minute
+			var r localLimiter
+			var admittedAt []time.Time
+			for i, pause := range pauses {
+				time.Sleep(time.Duration(pause) * time.Millisecond)
+				_, wait := r.take("a", 1, limit, window, false)
+				if wait > 0 {
+					if i < limit/burstDivisor {
+						rt.Fatalf("request %d was rejected within the burst of limit %d", i, limit)
+					}
+					time.Sleep(wait)
+					if _, secondWait := r.take("a", 1, limit, window, false); secondWait > 0 {
+						rt.Fatalf("rejected again after waiting %v", wait)
+					}
+				}
+				admittedAt = append(admittedAt, time.Now())
+				if n := len(admittedAt); n > limit && admittedAt[n-1].Sub(admittedAt[n-1-limit]) < window {
+					rt.Fatalf("more than %d requests were admitted within %v", limit, window)
+				}
+			}
+		})
+	})
+}
+
+func TestWaitingCallerMayExceedBurst(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var r localLimiter // a burst of 10, refilled at 90 a second
+		if _, wait := r.take("a", 100, 100, time.Second, true); wait != time.Second {
+			t.Errorf("got a wait of %v, want 1s", wait)
+		}
+	})
+}
+
+func TestChangedLimitKeepsUsedFraction(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var r localLimiter
+		r.take("a", 5, 100, time.Minute, false) // half of the burst
+		if remaining, _ := r.take("a", 1, 1000, time.Minute, false); remaining != 49 {
+			t.Errorf("%d uses are left, want 49", remaining)
+		}
+	})
+}
+
+// Every authenticated route that submits no message holds a concurrency slot while it runs, shares
+// the concurrency limit with submissions, and is rate-limited.
+func TestPlanLimitsApplyToNonSubmissionRoutes(t *testing.T) {
+	onNetHTTP(t, func(t *testing.T) {
+		plan := Plan{RequestsPerMinute: 1, Burst: 1, Concurrent: 1}
+		f := newFixture(t, func(c *Config) {
+			c.Limiter, c.Keys, c.Messages.(*fakeMessages).fakeLifecycle, c.Endpoints = &concurrencyLimiter{limit: 1}, fixedPlanKeys{plan: plan}, &fakeLifecycle{}, fakeEndpoints{endpoint.NewState()}
+		})
+		sent := 0
+		for _, rt := range f.routes() {
+			if rt.scope == "" || rt.submitsMessages || rt.skipRateLimit || rt.mediaType == mediaTypeEventStream {
+				continue
+			}
+			f.do(rt.method, rt.path, "")
+			sent++
+			if inFlight, admitted, _ := f.concurrencyLimiter().counts(); inFlight != 0 || admitted != sent {
+				t.Errorf("%s: got %d admitted requests and %d in flight, want one per route and none", rt.path, admitted, inFlight)
+			}
+		}
+		permit, _ := f.concurrencyLimiter().Admit(t.Context(), nil)
+		rec := f.do(http.MethodGet, "/v1/usage", "")
+		checkProblem(t, rec, string(problem.TooManyConcurrent))
+		if rec := f.do(http.MethodGet, "/v1/limits", ""); rec.Code != http.StatusOK {
+			t.Errorf("GET /v1/limits at the concurrency limit: got %d, want 200", rec.Code)
+		}
+		permit.Release()
+		rec = f.do(http.MethodGet, "/v1/usage", "")
+		// Loop until a request is rejected, since the bucket keeps refilling.
+		for n := 1; n < readsPerMessage && rec.Code == http.StatusOK; n++ {
+			rec = f.do(http.MethodGet, "/v1/usage", "")
+		}
+		checkProblem(t, rec, string(problem.RateLimited))
+		for _, name := range []string{"RateLimit", "RateLimit-Policy", "Retry-After"} {
+			if canonicalHeaders(rec).Get(name) == "" {
+				t.Errorf("header %s is missing", name)
+			}
+		}
+	})
+}

@@ -1,0 +1,190 @@
+package httpapi
+
+import (
+	"context"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"forebay/appliance/testenv/sim"
+	"forebay/httpapi/problem"
+	"forebay/raftstate/limiter"
+	"forebay/wal/message"
+)
+
+// operationsWithoutStorage lists the write operations that need no storage quota, because they
+// store no new data.
+var operationsWithoutStorage = []string{
+	"POST /v1/messages/cancel", "POST /v1/messages/{id}/cancel", "DELETE /v1/suppressions/{address}",
+	"DELETE /v1/endpoints/{id}", "POST /v1/endpoints/{id}/enable", "POST /v1/endpoints/{id}/disable", "POST /v1/endpoints/{id}/test",
+	"POST /v1/portal", // portal links are signed, not stored
+}
+
+// An account that has exhausted its storage quota cannot store data through any operation in
+// openapi.yaml. A new write operation must either charge the quota or be added to
+// operationsWithoutStorage.
+func TestEveryWriteRequiresStorageQuota(t *testing.T) {
+	t.Parallel()
+	onBothPaths(t, func(t *testing.T) {
+		bodies := map[string][2]string{ // content type and body, for operations that need one
+			"POST /v1/messages":              {mediaTypeJSON, validMessage},
+			"POST /v1/messages/batch":        {mediaTypeNDJSON, validMessage + "\n"},
+			"POST /v1/endpoints":             {mediaTypeJSON, `{"url":"https://a.example"}`},
+			"PATCH /v1/endpoints/{id}":       {mediaTypeJSON, `{"headers":{"X-A":"b"}}`},
+			"POST /v1/endpoints/{id}/resend": {mediaTypeJSON, `{"since":"2026-01-01T00:00:00Z","status":"all"}`},
+			"PUT /v1/suppressions":           {mediaTypeCSV, "ann@example.org\n"},
+			"PUT /v1/suppressions/{address}": {mediaTypeJSON, `{}`},
+		}
+		for path, item := range openAPIDoc(t).Paths.Map() {
+			for method := range item.Operations() {
+				operation := method + " " + path
+				if !strings.HasPrefix(path, "/v1/") || method == http.MethodGet || slices.Contains(operationsWithoutStorage, operation) {
+					continue
+				}
+				for _, exhausted := range []bool{true, false} {
+					sent := &message.Record{ID: message.ID{1}, Message: message.Message{Channel: message.ChannelArchive, Body: "hello"}}
+					lifecycle, endpoints, quota := &fakeLifecycle{resendable: sent}, newFakeEndpoints(t), &storagePermit{remaining: 1000}
+					if exhausted {
+						quota.remaining = 0
+					}
+					f := newFixture(t, func(c *Config) {
+						c.Messages.(*fakeMessages).fakeLifecycle, c.Endpoints, c.Limiter = lifecycle, endpoints, storageLimiter{quota}
+						c.Keys = fixedPlanKeys{plan: Plan{RequestsPerMinute: 1000, Burst: 1000, Concurrent: 1000}}
+					})
+					delivery := &message.Message{Account: testAccount, Channel: message.ChannelWebhook, To: "ep_one", Body: "sent before"}
+					f.wal.AppendBatch(t.Context(), []*message.Message{delivery}, make([]message.Receipt, 1))
+					id := "ep_one"
+					if strings.HasPrefix(path, "/v1/messages") {
+						id = message.NewID(1, 2, 3, message.High, 4).String()
+					}
+					target := strings.NewReplacer("{address}", "ann@example.org", "{id}", id).Replace(path)
+					code, response := sendWithClient(t, f, method, target, bodies[operation][0], bodies[operation][1])
+					rejected := strings.Contains(response, `"violated-policies":["bytes"]`) && strings.Contains(response, "retry_after_seconds")
+					if rejected != exhausted || !exhausted && code >= 300 {
+						t.Errorf("%s, quota exhausted %v: got %d %s", operation, exhausted, code, response)
+					}
+					changed := len(endpoints.ByID) != 2 || endpoints.ByID["ep_one"].Version != 1
+					if exhausted && (changed || len(f.wal.allRecords())+len(lifecycle.suppressions) > 1) {
+						t.Errorf("%s was rejected but stored data", operation)
+					}
+					if quota.unsettled != 0 || !exhausted && quota.remaining == 1000 {
+						t.Errorf("%s, quota exhausted %v: got %d units left and %d unsettled", operation, exhausted, quota.remaining, quota.unsettled)
+					}
+				}
+			}
+		}
+	})
+}
+
+// The storage quota is refunded if a request stored nothing.
+func TestRejectedWriteRefundsStorageQuota(t *testing.T) {
+	t.Parallel()
+	onBothPaths(t, func(t *testing.T) {
+		quota := &storagePermit{remaining: 1000}
+		f := newFixture(t, func(c *Config) {
+			c.Limiter, c.Messages.(*fakeMessages).fakeLifecycle = storageLimiter{quota}, &fakeLifecycle{err: message.ErrSuppressionListFull}
+			c.Keys = fixedPlanKeys{plan: Plan{RequestsPerMinute: 1000, Burst: 1000, Concurrent: 1000}}
+		})
+		f.wal.appendErr = func(*message.Message) error { return message.ErrWALFull }
+		checkProblem(t, f.do(http.MethodPost, "/v1/messages", validMessage), string(problem.StorageFull))
+		checkProblem(t, f.do(http.MethodPut, "/v1/suppressions/a@b.org", ""), string(problem.Invalid))
+		if quota.remaining != 1000 || quota.unsettled != 0 {
+			t.Errorf("got %d units left and %d unsettled", quota.remaining, quota.unsettled)
+		}
+	})
+}
+
+// The rejection for an exhausted storage quota conforms to openapi.yaml.
+func TestStorageQuotaResponseMatchesOpenAPI(t *testing.T) {
+	t.Parallel()
+	onBothPaths(t, func(t *testing.T) {
+		f := newFixture(t, func(c *Config) {
+			c.Limiter, c.Keys = storageLimiter{&storagePermit{}}, fixedPlanKeys{plan: Plan{RequestsPerMinute: 1, Burst: 1, Concurrent: 1}}
+		})
+		r, rec := newRequest(http.MethodPost, "/v1/messages", validMessage), httptest.NewRecorder()
+		f.roundTrip(rec, r)
+		checkProblem(t, rec, string(problem.RateLimited))
+		checkMatchesOpenAPI(t, openAPIDoc(t), f.API, r, validMessage, rec)
+		if rec.Header().Get("Retry-After") != "3600" {
+			t.Errorf("got %v", rec.Header())
+		}
+	})
+}
+
+// A batch accepts as many lines as fit in the remaining storage quota and rejects the rest.
+func TestBatchAcceptsLinesUpToStorageQuota(t *testing.T) {
+	t.Parallel()
+	onBothPaths(t, func(t *testing.T) {
+		quota := &storagePermit{remaining: 3}
+		f := newFixture(t, func(c *Config) {
+			c.Limiter = storageLimiter{quota}
+			c.Keys = fixedPlanKeys{plan: Plan{RequestsPerMinute: 1000, Burst: 1000, Concurrent: 1000}}
+		})
+		_, response := sendWithClient(t, f, http.MethodPost, "/v1/messages/batch", mediaTypeNDJSON, strings.Repeat(validMessage+"\n", 5))
+		if n := len(f.wal.allRecords()); n != 3 || strings.Count(response, `"accepted"`) != 3 || strings.Count(response, `["bytes"]`) != 2 {
+			t.Errorf("got %d messages in the WAL and the response %s; want 3 accepted and 2 rejected", n, response)
+		}
+		if quota.remaining != 0 || quota.unsettled != 0 {
+			t.Errorf("got %d units left and %d unsettled", quota.remaining, quota.unsettled)
+		}
+	})
+}
+
+// sendWithClient sends a request with an http.Client over the network, which batch requests need.
+func sendWithClient(t *testing.T, f *fixture, method, target, contentType, body string) (code int, response string) {
+	t.Helper()
+	r, err := http.NewRequestWithContext(t.Context(), method, "http://"+f.serve(t)+target, strings.NewReader(body))
+	if err != nil {
+		t.Fatal(err)
+	}
+	r.Header.Set("Authorization", "Bearer "+goodKey)
+	r.Header.Set("Content-Type", contentType)
+	r.Close = true
+	resp, err := sim.Client(t).Do(r)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer resp.Body.Close()
+	text, err := io.ReadAll(resp.Body)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return resp.StatusCode, string(text)
+}
+
+// storagePermit is a fake Permit with a fixed storage quota and unlimited tokens.
+type storagePermit struct{ remaining, unsettled int64 }
+
+func (p *storagePermit) AcquireTokens(_ context.Context, n int64) (got int64, allowed limiter.Decision) {
+	return n, allowed
+}
+func (p *storagePermit) SettleTokens(int64) {}
+func (p *storagePermit) Release()           {}
+
+func (p *storagePermit) Quota() limiter.Quota {
+	return limiter.Quota{Remaining: 1000, BurstRemaining: 1000, ConcurrentRemaining: 1000, Window: time.Minute, RefillTime: time.Minute}
+}
+
+func (p *storagePermit) AcquireStorage(_ context.Context, n int64) (allowed limiter.Decision) {
+	if n > p.remaining {
+		return limiter.Decision{Reason: limiter.ReasonStorageQuota, RetryAfter: time.Hour}
+	}
+	p.remaining, p.unsettled = p.remaining-n, p.unsettled+n
+	return allowed
+}
+
+func (p *storagePermit) SettleStorage(n int64) {
+	p.remaining, p.unsettled = p.remaining+p.unsettled-n, 0
+}
+
+// storageLimiter is a Limiter that admits every request with the same storagePermit.
+type storageLimiter struct{ *storagePermit }
+
+func (p storageLimiter) Admit(context.Context, *Principal) (Permit, limiter.Decision) {
+	return p.storagePermit, limiter.Decision{}
+}
+func (p storageLimiter) Quota(*Principal) (limiter.Quota, bool) { return p.storagePermit.Quota(), true }

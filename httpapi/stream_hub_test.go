@@ -1,0 +1,171 @@
+package httpapi
+
+import (
+	"bufio"
+	"context"
+	"fmt"
+	"net/http"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"forebay/appliance/testenv/sim"
+	"forebay/wal/message"
+)
+
+// recordWithStatus returns a message record with the given status.
+func recordWithStatus(account string, counter uint16, status message.Status) message.Record {
+	id := message.NewID(uint64(time.Now().UnixMilli()), counter, 7, message.Normal, 1)
+	return message.Record{ID: id, Message: message.Message{Account: account, Channel: message.ChannelEmail, Body: "secret"}, State: message.State{Status: status}}
+}
+
+// openStream connects to GET /v1/stream. next reads the next server-sent event, and returns the
+// event name "end" once the stream has ended. disconnect closes the stream.
+func openStream(t *testing.T, address, lastEventID string) (next func() (id, event, data string), disconnect func()) {
+	t.Helper()
+	ctx, cancel := context.WithCancel(context.Background())
+	t.Cleanup(cancel)
+	r, err := http.NewRequestWithContext(ctx, "GET", "http://"+address+"/v1/stream", nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	r.Header.Set("Authorization", "Bearer "+goodKey)
+	r.Header.Set("Accept", "text/event-stream")
+	if lastEventID != "" {
+		r.Header.Set("Last-Event-ID", lastEventID)
+	}
+	resp, err := sim.Client(t).Do(r)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { resp.Body.Close() })
+	if resp.StatusCode != 200 || resp.Header.Get("Content-Type") != "text/event-stream" {
+		t.Fatalf("open stream: got %d %v", resp.StatusCode, resp.Header)
+	}
+	lines := bufio.NewScanner(resp.Body)
+	lines.Buffer(nil, 1<<20)
+	return func() (id, event, data string) {
+		for lines.Scan() {
+			switch key, value, _ := strings.Cut(lines.Text(), ": "); {
+			case key == "id":
+				id = value
+			case key == "event":
+				event = value
+			case key == "data":
+				data = value
+			case lines.Text() == "" && event != "":
+				return id, event, data
+			}
+		}
+		return "", "end", ""
+	}, cancel
+}
+
+func TestStreamDeliversAndResumesStatusUpdates(t *testing.T) {
+	onBothPaths(t, func(t *testing.T) {
+		f := newFixture(t)
+		address := f.serve(t)
+		f.Streams.Publish([]message.Record{recordWithStatus(testAccount, 1, message.Queued)}) // no reader is connected yet
+		next, disconnect := openStream(t, address, "")
+		callback := recordWithStatus(testAccount, 6, message.Delivered)
+		callback.IsCallback = true
+		f.Streams.Publish([]message.Record{callback, recordWithStatus("other", 2, message.Queued), recordWithStatus(testAccount, 3, message.Sent), recordWithStatus(testAccount, 4, message.Delivered)})
+		firstID, event, data := next()
+		if event != "message.sent" || !strings.Contains(data, `"type":"message.sent"`) || !strings.Contains(data, `"status":"sent"`) || strings.Contains(data, "secret") {
+			t.Errorf("first event %s %s, want the message that was sent, without its body", event, data)
+		}
+		if _, event, _ := next(); event != "message.delivered" {
+			t.Errorf("second event %s, want message.delivered", event)
+		}
+		disconnect()
+		eventually(t, "the reader is unsubscribed", func() bool {
+			f.Streams.mu.Lock()
+			defer f.Streams.mu.Unlock()
+			return f.Streams.readerSlots.Used() == 0
+		})
+		f.Streams.Publish([]message.Record{recordWithStatus(testAccount, 5, message.Read)})
+
+		resumed, _ := openStream(t, address, firstID)
+		for _, want := range []string{"message.delivered", "message.read"} {
+			if _, event, _ := resumed(); event != want {
+				t.Errorf("after resuming: got %s, want %s", event, want)
+			}
+		}
+		withForeignID, _ := openStream(t, address, "another-12")
+		if _, event, _ := withForeignID(); event != "gap" {
+			t.Errorf("with an event ID from another process: got %s, want gap", event)
+		}
+		f.Drain(0)
+		for _, next := range []func() (string, string, string){resumed, withForeignID} {
+			if _, event, _ := next(); event != "end" {
+				t.Errorf("while draining: got %s, want the end of the stream", event)
+			}
+		}
+	})
+}
+
+// The number of readers and the size of the buffer are bounded. A reader that falls behind is
+// disconnected, but the eviction of other accounts' updates does not affect a reader.
+func TestStreamHubIsBounded(t *testing.T) {
+	t.Parallel()
+	hub := newStreamHub(nil)
+	quiet, _ := hub.subscribe("quiet", "")
+	var slow *streamReader
+	for range maxStreams / 2 {
+		if slow, _ = hub.subscribe("a", ""); slow == nil {
+			t.Fatal("a reader was rejected below the account's limit")
+		}
+	}
+	if r, _ := hub.subscribe("a", ""); r != nil {
+		t.Error("a reader was admitted above the account's limit")
+	}
+	for i := range 2 * maxBufferedUpdates {
+		r := recordWithStatus("a", uint16(i), message.Sent)
+		hub.PublishUpdate("a", MessageStatusUpdate(&r, time.Now()))
+	}
+	if len(hub.updates) > maxBufferedUpdates || hub.bufferedBytes > maxBufferedUpdateBytes {
+		t.Errorf("%d updates and %d bytes are buffered, which exceeds the limits", len(hub.updates), hub.bufferedBytes)
+	}
+	if _, notify := hub.nextUpdates(slow); notify != nil {
+		t.Error("a reader that missed updates was not disconnected")
+	}
+	if _, notify := hub.nextUpdates(quiet); notify == nil {
+		t.Error("a reader was disconnected because another account's updates were evicted")
+	}
+	hub.unsubscribe(slow)
+	resumed, noGap := hub.subscribe("a", fmt.Sprintf("%s-%d", hub.epoch, hub.lastSeq-10))
+	frames, _ := hub.nextUpdates(resumed)
+	if n := strings.Count(string(frames), "event: "); n != 10 || !noGap || !strings.HasSuffix(string(frames), "\n\n") {
+		t.Errorf("after resuming: got %d updates, noGap %v; want 10 and true", n, noGap)
+	}
+	hub.unsubscribe(resumed)
+	if _, noGap := hub.subscribe("a", hub.epoch+"-1"); noGap {
+		t.Error("resuming from an evicted update reported no gap")
+	}
+}
+
+// A client that resumes after its account was inactive is notified of the gap, even if another
+// client of the account reconnected first.
+func TestStreamReportsGapAfterInactivity(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		hub := newStreamHub(nil)
+		publish := func() { hub.Publish([]message.Record{recordWithStatus("a", 1, message.Sent)}) }
+		reader, _ := hub.subscribe("a", "")
+		publish()
+		lastEventID := fmt.Sprintf("%s-%d", hub.epoch, hub.lastSeq)
+		hub.unsubscribe(reader)
+		if resumed, noGap := hub.subscribe("a", lastEventID); !noGap {
+			t.Error("resuming immediately reported a gap")
+		} else {
+			hub.unsubscribe(resumed)
+		}
+		time.Sleep(2 * streamRetention)
+		publish()
+		for range 2 {
+			if _, noGap := hub.subscribe("a", lastEventID); noGap {
+				t.Error("resuming after an unbuffered update reported no gap")
+			}
+		}
+	})
+}
