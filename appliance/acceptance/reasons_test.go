@@ -42,13 +42,13 @@ func TestEveryMessageHasAReason(t *testing.T) {
 			}
 		}
 		first := post("/slow", 0)
-		explained(first, "sending", "", "It is being sent since")
-		explained(post("/slow", 0), "queued", "backlog", "taking 1 other message")
-		explained(post("/slow", time.Hour), "scheduled", "scheduled", "at the time that was asked for")
+		explained(first, "sending", "", "has been in flight since")
+		explained(post("/slow", 0), "queued", "backlog", "with 1 other message")
+		explained(post("/slow", time.Hour), "scheduled", "scheduled", "at its scheduled time")
 		explained(post("/busy", 0), "queued", "retry", "503")
 		_, err := n.Admin.ForceBreaker(t.Context(), "webhook", "open")
 		must(t, "hold the breaker", err)
-		explained(post("/held", 0), "queued", "breaker_open", "holds back its messages since")
+		explained(post("/held", 0), "queued", "breaker_open", "forced the circuit breaker open at")
 		close(release)
 		must(t, "stop", n.Stop())
 	})

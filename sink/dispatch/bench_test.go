@@ -11,8 +11,8 @@ import (
 	"forebay/wal/message"
 )
 
-// cpu returns the processor time that the process has used.
-func cpu() time.Duration {
+// processCPUTime returns the user and system CPU time that the process has used.
+func processCPUTime() time.Duration {
 	var u syscall.Rusage
 	if syscall.Getrusage(syscall.RUSAGE_SELF, &u) != nil {
 		return 0
@@ -20,54 +20,55 @@ func cpu() time.Duration {
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
-// BenchmarkDispatch measures the processor time for a delivery with a queue in memory and a
-// channel that answers at once. queue=alone is what the queue itself costs.
+// BenchmarkDispatch measures the CPU time per delivery with an in-memory queue and a channel that
+// responds immediately. The case queue=alone is the baseline: the cost of the queue without a
+// dispatcher.
 func BenchmarkDispatch(b *testing.B) {
 	const batch = 1000
-	messages := func(accounts, n int) []message.Record {
+	newBatch := func(accounts, n int) []message.Record {
 		all := make([]message.Record, batch)
 		for i := range all {
-			all[i] = hook(fmt.Sprint("a", (n+i)%accounts), fmt.Sprint((n+i)%accounts), i)
+			all[i] = newWebhook(fmt.Sprint("a", (n+i)%accounts), fmt.Sprint((n+i)%accounts), i)
 		}
 		return all
 	}
-	report := func(b *testing.B, began time.Duration) {
-		b.ReportMetric(float64((cpu()-began).Microseconds())/float64(b.N), "cpu-µs/op")
+	reportCPU := func(b *testing.B, start time.Duration) {
+		b.ReportMetric(float64((processCPUTime()-start).Microseconds())/float64(b.N), "cpu-µs/op")
 	}
 	for _, accounts := range []int{1, 100, 100_000} {
 		b.Run(fmt.Sprintf("queue=alone/accounts=%d", accounts), func(b *testing.B) {
-			v := newTable().process(1, 7)
-			end := func(all []*sink.Delivery) {
+			queue := newFakeStore().newProcess(1, 7)
+			recordDelivered := func(all []*sink.Delivery) {
 				for len(all) > 0 {
 					n := min(100, len(all))
 					changes := make([]sink.Change, n)
 					for i := range changes {
 						changes[i] = sink.Change{Delivery: all[i], State: message.State{Status: message.Delivered}}
 					}
-					if err := v.RecordChanges(b.Context(), changes); err != nil {
+					if err := queue.RecordChanges(b.Context(), changes); err != nil {
 						b.Fatal(err)
 					}
 					all = all[n:]
 				}
 			}
-			v.hooks.BeginOffer = func() func([]*sink.Delivery) { return end }
-			began := cpu()
+			queue.hooks.BeginOffer = func() func([]*sink.Delivery) { return recordDelivered }
+			start := processCPUTime()
 			for n := 0; n < b.N; n += batch {
-				v.insert(true, messages(accounts, n)[:min(batch, b.N-n)]...)
+				queue.insert(true, newBatch(accounts, n)[:min(batch, b.N-n)]...)
 			}
-			report(b, began)
+			reportCPU(b, start)
 		})
 		b.Run(fmt.Sprintf("queue=sent/accounts=%d", accounts), func(b *testing.B) {
-			v := newTable().process(1, 7)
-			w := run(b, v, dispatch.Config{Settings: webhooks(&receiver{})})
-			defer w.stop()
-			began := cpu()
+			queue := newFakeStore().newProcess(1, 7)
+			h := startDispatcher(b, queue, dispatch.Config{Settings: webhookSettings(&fakeChannel{})})
+			defer h.stop()
+			start := processCPUTime()
 			for n := 0; n < b.N; n += batch {
-				v.insert(true, messages(accounts, n)[:min(batch, b.N-n)]...)
-				v.await(5 * batch)
+				queue.insert(true, newBatch(accounts, n)[:min(batch, b.N-n)]...)
+				queue.waitForPending(5 * batch)
 			}
-			v.await(0)
-			report(b, began)
+			queue.waitForPending(0)
+			reportCPU(b, start)
 		})
 	}
 }

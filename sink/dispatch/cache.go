@@ -12,8 +12,8 @@ import (
 	"forebay/wal/message"
 )
 
-// deliveryCache has some of the store's deliveries for a channel. It is a cache: what isn't in it is read
-// from the store when its turn comes. It has no lock of its own.
+// deliveryCache holds a subset of one channel's ready deliveries in memory. The other deliveries
+// are read from the store when they are needed. The dispatcher's lock guards it.
 type deliveryCache struct {
 	entries       map[message.ID]*cacheEntry // shared by all channels
 	accounts      map[string]*account
@@ -22,16 +22,16 @@ type deliveryCache struct {
 	accountWeight func(account string) int
 	scan          flowScan
 
-	// Whoever acts on a flow next finds it in one of these: see update.
+	// updateFlow registers each flow in whichever of these is responsible for its next step.
 	scheduler      scheduler
 	needsRead      flowSet
 	awaitingBudget flowSet
 	pausedFlows    pauseHeap
-	pauseCount     uint64 // how many pauses have begun
+	pauseCount     uint64 // number of pauses so far; orders pauses that end at the same time
 
-	maxBytes          int // bytes; one half is for deliveries and one for flows
-	usedBytes         int // that the deliveries have
-	largestEntryBytes int // the size of the largest delivery lately
+	maxBytes          int // half for deliveries and half for flows
+	usedBytes         int // estimated size of the cached deliveries
+	largestEntryBytes int // size of the largest recent delivery; decays over time
 }
 
 type flowSet map[*flow]struct{}
@@ -45,9 +45,9 @@ func (s flowSet) setMembership(f *flow, member bool) {
 }
 
 const (
-	entryOverheadBytes = 600 // bytes of a delivery, beside its message
+	entryOverheadBytes = 600 // estimated size of a cache entry without its message
 	flowOverheadBytes  = 1000
-	maxReadBatch       = 1024 // deliveries read at a time, as their sizes are only known afterwards
+	maxReadBatch       = 1024 // maximum deliveries per read; their sizes are unknown beforehand
 )
 
 func newDeliveryCache(entries map[message.ID]*cacheEntry, weight func(string) int) *deliveryCache {
@@ -62,15 +62,17 @@ func newDeliveryCache(entries map[message.ID]*cacheEntry, weight func(string) in
 	}
 }
 
-// updateFlow keeps the rule of flows: as long as a flow has a delivery, here or in the store, somebody
-// will act on it. It is called after each change of a flow, and nothing else decides who that is.
+// updateFlow maintains the invariant that some component is responsible for every flow that has a
+// delivery, in the cache or in the store. It must be called after every change to a flow, and is
+// the only place that assigns that responsibility.
 //
-//	it can send now                   the picker, in its turn
-//	memory is running out of it       the reader
-//	it pauses, or is away             resume, when the pause ends
-//	its retry budget is spent         channel.probe
-//	it is being read, or has calls    whoever does that, by calling update at the end
-//	none of these                     nobody: it has nothing left, and is removed
+//	the flow                        responsible component
+//	can send now                    the scheduler
+//	is running low in the cache     the storeReader
+//	is paused                       resumeDueFlows, when the pause ends
+//	has exhausted its retry budget  channel.probeOverBudgetFlows
+//	is being read or has requests   the reader or worker, which calls updateFlow when done
+//	none of these                   none: the flow is empty, and is removed
 func (c *deliveryCache) updateFlow(f *flow) {
 	if f.isUncached() {
 		c.evictEntries(f)
@@ -85,12 +87,12 @@ func (c *deliveryCache) updateFlow(f *flow) {
 	c.pausedFlows.update(f)
 }
 
-// getOrCreateFlow returns a flow, and makes it if there is none.
+// getOrCreateFlow returns the flow for key, creating it with its destination and account if needed.
 func (c *deliveryCache) getOrCreateFlow(key sink.Flow) *flow {
 	if f := c.flows[key]; f != nil {
 		return f
 	}
-	// The names may share the memory of a message.
+	// Clone the strings, which may point into a message's buffer and would keep it alive.
 	key.Account = strings.Clone(key.Account)
 	key.Destination = strings.Clone(key.Destination)
 	a := c.accounts[key.Account]
@@ -111,7 +113,8 @@ func (c *deliveryCache) getOrCreateFlow(key sink.Flow) *flow {
 	return f
 }
 
-// removeFlow is for update. With their last flow go the destination and the account.
+// removeFlow deletes f, along with its destination and account if f was their last flow. Only
+// updateFlow calls it.
 func (c *deliveryCache) removeFlow(f *flow) {
 	delete(c.flows, f.Flow)
 	d := f.destination
@@ -125,17 +128,18 @@ func (c *deliveryCache) removeFlow(f *flow) {
 	}
 }
 
-// freeFlowCapacity returns how many more flows there may be.
+// freeFlowCapacity returns how many more flows fit in the cache.
 func (c *deliveryCache) freeFlowCapacity() int {
 	return max(c.maxBytes/2/flowOverheadBytes, 1) - len(c.flows)
 }
 
-// evictFlows drops some flows whose messages are left to the store, if there is less room than
-// wanted. The next scan will find them again.
+// evictFlows tries to free capacity for the wanted number of flows by evicting blocked flows, which
+// have no cached deliveries. The next scan finds the evicted flows again.
 func (c *deliveryCache) evictFlows(wanted int) {
 	scanBudget := 16 * wanted
-	for _, f := range c.flows { // in random order, so that some are found quickly if there are many
-		if c.freeFlowCapacity() >= wanted || scanBudget == 0 || len(c.awaitingBudget)+len(c.pausedFlows) == 0 {
+	for _, f := range c.flows { // random map order finds candidates quickly if there are many
+		noBlockedFlows := len(c.awaitingBudget)+len(c.pausedFlows) == 0
+		if c.freeFlowCapacity() >= wanted || scanBudget == 0 || noBlockedFlows {
 			return
 		}
 		scanBudget--
@@ -146,7 +150,8 @@ func (c *deliveryCache) evictFlows(wanted int) {
 	}
 }
 
-// admitFlow returns a flow, or nil if it is new and there is no room for it.
+// admitFlow returns the flow for key, creating it if needed. It returns nil if the flow is new and
+// the cache has no capacity for it.
 func (c *deliveryCache) admitFlow(key sink.Flow) *flow {
 	if f := c.flows[key]; f != nil {
 		return f
@@ -159,11 +164,11 @@ func (c *deliveryCache) admitFlow(key sink.Flow) *flow {
 	return c.getOrCreateFlow(key)
 }
 
-// markBehind notes that the store has ready deliveries of a flow that are not in memory.
+// markBehind records that the store has ready deliveries of a flow that are not in the cache.
 func (c *deliveryCache) markBehind(key sink.Flow) {
 	f := c.admitFlow(key)
 	if f == nil || f.isUncached() || f.state == flowProbing {
-		return // its state says so already
+		return // no capacity, or the flow's state already implies uncached deliveries
 	}
 	f.rewind()
 	c.updateFlow(f)
@@ -171,14 +176,14 @@ func (c *deliveryCache) markBehind(key sink.Flow) {
 
 func (c *deliveryCache) freeBytes() int { return c.maxBytes/2 - c.usedBytes }
 
-// isBelowFairShare reports whether a flow has less than its share of the memory. Its next delivery may take
-// it beyond that: otherwise a large one would never get in.
+// isBelowFairShare reports whether f uses less than its fair share of the cache. The next delivery
+// may take f above its share; otherwise a large delivery could never be cached.
 func (c *deliveryCache) isBelowFairShare(f *flow) bool {
 	return fairshare.Allows(f.cachedBytes, 1, c.freeBytes())
 }
 
-// add takes a ready delivery into memory, if there is room. read says that it was found by reading
-// its flow on; otherwise it was announced.
+// add caches a ready delivery if there is capacity. fromRead is true if the delivery came from
+// reading its flow, and false if it was offered.
 func (c *deliveryCache) add(d *sink.Delivery, fromRead bool) {
 	id := d.Record.ID
 	if c.entries[id] != nil {
@@ -190,11 +195,13 @@ func (c *deliveryCache) add(d *sink.Delivery, fromRead bool) {
 	}
 	switch {
 	case f.isUncached():
-	case !fromRead && f.state == flowBehind && id.Compare(f.readAfter) > 0: // it will be read in its turn
+	// The delivery lies beyond the read cursor, so a later read will fetch it.
+	case !fromRead && f.state == flowBehind && id.Compare(f.readAfter) > 0:
 	case !c.isBelowFairShare(f):
 		c.markBehind(f.Flow)
 	default:
-		entry := &cacheEntry{Delivery: d, flow: f, size: estimateEntrySize(&d.Record), cachedAt: time.Now()}
+		size := estimateEntrySize(&d.Record)
+		entry := &cacheEntry{Delivery: d, flow: f, size: size, cachedAt: time.Now()}
 		c.entries[id] = entry
 		c.usedBytes += entry.size
 		c.largestEntryBytes = max(entry.size, c.largestEntryBytes-c.largestEntryBytes/64)
@@ -204,7 +211,7 @@ func (c *deliveryCache) add(d *sink.Delivery, fromRead bool) {
 	}
 }
 
-// estimateEntrySize returns about how many bytes the delivery of a message takes.
+// estimateEntrySize returns the approximate size of r's cache entry in bytes.
 func estimateEntrySize(r *message.Record) int {
 	size := entryOverheadBytes + r.SizeHint()
 	for _, a := range r.Attempts {
@@ -213,14 +220,15 @@ func estimateEntrySize(r *message.Record) int {
 	return size
 }
 
-// releaseEntry frees the memory of a delivery, which is no longer among the items of its flow.
+// releaseEntry removes entry from the cache and its size accounting. The caller is responsible for
+// removing it from flow.entries.
 func (c *deliveryCache) releaseEntry(entry *cacheEntry) {
 	c.usedBytes -= entry.size
 	entry.flow.cachedBytes -= entry.size
 	delete(c.entries, entry.Record.ID)
 }
 
-// removeFromFlow takes a waiting delivery out of its flow.
+// removeFromFlow removes a waiting entry from its flow, so that the scheduler cannot pick it.
 func (c *deliveryCache) removeFromFlow(entry *cacheEntry) {
 	f := entry.flow
 	f.entries = slices.DeleteFunc(f.entries, func(other *cacheEntry) bool { return other == entry })
@@ -234,19 +242,22 @@ func (c *deliveryCache) evictEntries(f *flow) {
 	f.entries = nil
 }
 
-// evictFlow has memory know nothing of a flow any more, as soon as its calls have ended.
+// evictFlow drops f's waiting entries. The flow itself is removed once its requests have finished.
 func (c *deliveryCache) evictFlow(f *flow) {
 	c.evictEntries(f)
 	f.state = flowComplete
 	c.updateFlow(f)
 }
 
-// pickNext returns the next delivery to be sent, or nil: see picker.pick.
-func (c *deliveryCache) pickNext(now time.Time, spareSlots int, admit func(*flow) bool) *cacheEntry {
+// pickNext returns the next delivery to send, or nil: see scheduler.pickNext.
+func (c *deliveryCache) pickNext(
+	now time.Time, spareSlots int, admit func(*flow) bool,
+) *cacheEntry {
 	return c.markPicked(c.scheduler.pickNext(now, spareSlots, admit))
 }
 
-// pickLeastRecentlyFailed is pick for a service that fails: see suspects.
+// pickLeastRecentlyFailed replaces pickNext while the service is failing. It picks from the account
+// whose last failure is oldest: see lastFailureByAccount.
 func (c *deliveryCache) pickLeastRecentlyFailed(
 	now time.Time, spareSlots int, admit func(*flow) bool, failures lastFailureByAccount,
 ) *cacheEntry {
@@ -262,7 +273,7 @@ func (c *deliveryCache) pickLeastRecentlyFailed(
 	return nil
 }
 
-// markPicked notes that a delivery has left its flow, unless it is nil.
+// markPicked updates the flow that entry was picked from, and returns entry, which may be nil.
 func (c *deliveryCache) markPicked(entry *cacheEntry) *cacheEntry {
 	if entry == nil {
 		return nil
@@ -270,19 +281,20 @@ func (c *deliveryCache) markPicked(entry *cacheEntry) *cacheEntry {
 	f := entry.flow
 	if f.state == flowProbing {
 		f.state = flowOverBudget
-		f.readAfter = entry.Record.ID // the next probe is the message after it
+		f.readAfter = entry.Record.ID // the next probe uses the following message
 	}
 	c.updateFlow(f)
 	return entry
 }
 
-// finishRequest ends a call and learns from it.
+// finishRequest releases entry's slot and updates its destination's latency class and concurrency
+// limit.
 func (c *deliveryCache) finishRequest(entry *cacheEntry, health breaker.Outcome, now time.Time) {
 	c.scheduler.finishRequest(entry, health, now)
 	c.updateFlow(entry.flow)
 }
 
-// pauseFlow has no call of a flow begin before the given time.
+// pauseFlow prevents f from starting requests before until.
 func (c *deliveryCache) pauseFlow(f *flow, until time.Time) {
 	c.pauseCount++
 	f.pauseNumber = c.pauseCount
@@ -290,13 +302,13 @@ func (c *deliveryCache) pauseFlow(f *flow, until time.Time) {
 	c.updateFlow(f)
 }
 
-// pauseForBreaker leaves the deliveries of a flow to the store until the given time.
+// pauseForBreaker pauses f while its circuit breaker is open, and evicts its cached deliveries.
 func (c *deliveryCache) pauseForBreaker(f *flow, until time.Time) {
 	f.state = flowBreakerOpen
 	c.pauseFlow(f, until)
 }
 
-// awaitBudget leaves the deliveries of a flow to the store while their retry budget is spent.
+// awaitBudget blocks f while its retry budget is exhausted, and evicts its cached deliveries.
 func (c *deliveryCache) awaitBudget(f *flow) {
 	if !f.awaitsBudget() {
 		f.readAfter = message.ID{}
@@ -306,7 +318,7 @@ func (c *deliveryCache) awaitBudget(f *flow) {
 	c.updateFlow(f)
 }
 
-// unblockFlow ends whatever keeps a flow from being sent.
+// unblockFlow ends f's pause and its wait for a circuit breaker or retry budget.
 func (c *deliveryCache) unblockFlow(f *flow) {
 	if f.state == flowBreakerOpen || f.awaitsBudget() {
 		f.rewind()
@@ -315,7 +327,7 @@ func (c *deliveryCache) unblockFlow(f *flow) {
 	c.updateFlow(f)
 }
 
-// resumeDueFlows ends the pauses that are over.
+// resumeDueFlows resumes the flows whose pause has ended.
 func (c *deliveryCache) resumeDueFlows(now time.Time) {
 	for len(c.pausedFlows) > 0 && !c.pausedFlows[0].pausedUntil.After(now) {
 		f := c.pausedFlows[0]
@@ -327,10 +339,10 @@ func (c *deliveryCache) resumeDueFlows(now time.Time) {
 	}
 }
 
-// planReads returns where to read on, as far as there is room. Each of these reads must be ended: see
-// channel.finishRead.
+// planReads returns cursors for the flows that need a read, limited by the free cache capacity. The
+// caller must call channel.finishRead for each cursor.
 func (c *deliveryCache) planReads(now time.Time) (cursors []sink.Cursor) {
-	// It is at least one, even if that may be larger than what is free.
+	// Allow at least one delivery, even though it may be larger than the free capacity.
 	remaining := min(maxReadBatch, c.freeBytes()/max(c.largestEntryBytes, entryOverheadBytes)+1)
 	for f := range c.needsRead {
 		if remaining <= 0 || c.freeBytes() <= 0 {
@@ -353,16 +365,18 @@ func (c *deliveryCache) planReads(now time.Time) (cursors []sink.Cursor) {
 			c.updateFlow(f)
 		}
 	}
-	slices.SortFunc(cursors, func(a, b sink.Cursor) int { // the store reads neighbours faster
+	slices.SortFunc(cursors, func(a, b sink.Cursor) int { // the store reads adjacent flows faster
 		byAccount := strings.Compare(a.Account, b.Account)
 		return cmp.Or(byAccount, strings.Compare(a.Destination, b.Destination))
 	})
 	return cursors
 }
 
-// nextScanStep returns what to scan next, and for how many flows there is room. ok is false if there is
-// nothing to scan now, or too little room to make it worthwhile.
-func (c *deliveryCache) nextScanStep(now time.Time, queues []sink.QueueID) (next scanSpan, maxFlows int, ok bool) {
+// nextScanStep returns the next span to scan and the number of flows that fit in the cache. ok is
+// false if no scan is due, or if the free capacity is too small to be worth a query.
+func (c *deliveryCache) nextScanStep(
+	now time.Time, queues []sink.QueueID,
+) (next scanSpan, maxFlows int, ok bool) {
 	c.scan.startIfDue(now, queues)
 	if len(c.scan.spans) == 0 {
 		return next, 0, false
@@ -376,7 +390,7 @@ func (c *deliveryCache) nextScanStep(now time.Time, queues []sink.QueueID) (next
 	return c.scan.popSpan(), maxFlows, true
 }
 
-// waitingCount returns how many deliveries wait in memory.
+// waitingCount returns the number of cached deliveries that are waiting to be picked.
 func (c *deliveryCache) waitingCount() (n int) {
 	for _, f := range c.flows {
 		n += len(f.entries)

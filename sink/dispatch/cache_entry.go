@@ -8,38 +8,41 @@ import (
 	"forebay/wal/message"
 )
 
-// cacheEntry is a delivery in memory.
+// cacheEntry is a cached delivery and the state of its current attempt.
 type cacheEntry struct {
 	*sink.Delivery
-	flow     *flow // nil if the item only keeps the delivery from being read: see reserveEntryLocked
-	size     int
+	flow     *flow // nil for a placeholder that only blocks caching: see reserveEntryLocked
+	size     int   // estimated, in bytes
 	phase    entryPhase
-	cachedAt time.Time // when it came into memory
-	// skippedOffer is how the store has announced the delivery while it could not be taken into
-	// memory anew, because this item was in the way. Its flow is read when the item has gone.
+	cachedAt time.Time
+	// skippedOffer is a copy of the delivery that arrived from the store while this entry was busy,
+	// and so could not be cached. Its flow is read again when this entry is released.
 	skippedOffer *sink.Delivery
 
-	// These are about its call.
+	// These fields describe the current request.
 	startedAt      time.Time
-	inSlowPool     bool             // it has a slow place, and not a quick one
-	chargedSeconds float64          // seconds that it has been charged so far
-	breakerPermit  *breaker.Request // to its service, which its gate has let through
-	deferral       time.Duration    // if not 0, its recipient is rate limited: it waits this long instead
-	fallback       string           // the channel that takes over for its own; empty means that none does
+	inSlowPool     bool             // the request holds a slot in the slow pool
+	chargedSeconds float64          // request time charged to the account so far
+	breakerPermit  *breaker.Request // from the service's circuit breaker
+	deferral       time.Duration    // if not 0, the recipient is rate limited: defer by this long
+	fallback       string           // the channel to hand the message over to; empty for none
 
-	// These say what has happened meanwhile. They count when the outcome is recorded.
-	pendingRevisions []revisionFunc // that were made of the messages that waited
+	// These fields record events during the attempt, and take effect when its outcome is recorded.
+	pendingRevisions []revisionFunc // bulk changes that this message missed while in flight
 	deletedFromStore bool           // the store has deleted the delivery
 }
 
-// A revision returns the change of a waiting delivery, or false if that stays as it is.
+// revisionFunc returns the change to apply to a pending delivery, or false to leave it unchanged.
 type revisionFunc func(*sink.Delivery) (sink.Change, bool)
 
-// isInFlight reports whether an attempt has begun whose outcome is not recorded yet.
-func (e *cacheEntry) isInFlight() bool { return e.phase == phaseSending || e.phase == phaseRecording }
+// isInFlight reports whether an attempt has started and its outcome is not recorded yet.
+func (e *cacheEntry) isInFlight() bool {
+	return e.phase == phaseSending || e.phase == phaseRecording
+}
 
-// applyNextRevision returns what the next revision makes of a delivery that waits again after its outcome, or
-// false if there is nothing left to do.
+// applyNextRevision consumes pending revisions until one applies to the delivery as outcome left
+// it, and returns that revision's change. It returns false if none applies or the message is no
+// longer queued.
 func (e *cacheEntry) applyNextRevision(outcome sink.Change) (sink.Change, bool) {
 	for len(e.pendingRevisions) > 0 && outcome.State.Status == message.Queued {
 		revise := e.pendingRevisions[0]
@@ -51,12 +54,12 @@ func (e *cacheEntry) applyNextRevision(outcome sink.Change) (sink.Change, bool) 
 	return sink.Change{}, false
 }
 
-// entryPhase says how far a delivery in memory has got.
+// entryPhase is the lifecycle stage of a cacheEntry.
 type entryPhase uint8
 
 const (
 	phaseWaiting   entryPhase = iota
-	phaseSending              // it was picked: too late to cancel
-	phaseRecording            // its attempt is over, and the outcome is not recorded yet
-	phaseReserved             // it is being canceled or changed, and no attempt begins
+	phaseSending              // picked by the scheduler; too late to cancel
+	phaseRecording            // the attempt has finished, but its outcome is not recorded yet
+	phaseReserved             // being canceled or changed; no attempt may start
 )

@@ -10,17 +10,19 @@ import (
 	"forebay/wal/message"
 )
 
-// These say why a message can't be canceled here.
+// Errors that Dispatcher.Cancel returns.
 var (
-	ErrTooLate  = errors.New("too late to cancel")             // an attempt has begun, or ended
-	ErrNotOwner = errors.New("another node sends the message") // that node has to decide
+	ErrTooLate  = errors.New("too late to cancel")                // an attempt has already started
+	ErrNotOwner = errors.New("message is queued on another node") // only that node can cancel it
 )
 
-// Cancel cancels a message that stands in a queue of this process, and returns it as it is then. If
-// Cancel returns no error, the message is never sent. This is decided under the lock under which
-// attempts begin: ErrTooLate means that one has begun. Other errors are ErrNotOwner, those of the
-// store, and sink.ErrNotFound if nothing is left to be sent: then the store knows what became of
-// the message.
+// Cancel cancels a message in one of this process's queues, and returns the updated record. If
+// Cancel returns no error, no attempt will start for the message: cancellation and the start of an
+// attempt are decided under the same lock.
+//
+// The error is ErrTooLate if an attempt has started, ErrNotOwner if another node owns the queue,
+// sink.ErrNotFound if the message has no pending delivery (the store then has its current status),
+// or an error from the store.
 func (d *Dispatcher) Cancel(ctx context.Context, id message.ID) (r message.Record, err error) {
 	d.mu.Lock()
 	ok := d.reserveEntryLocked(id)
@@ -45,7 +47,7 @@ func (d *Dispatcher) Cancel(ctx context.Context, id message.ID) (r message.Recor
 		return r, err
 	case !slices.Contains(d.cfg.Queue.Ownership().Queues, delivery.Queue):
 		return r, ErrNotOwner
-	case delivery.Record.Status == message.Sending: // since before this process had the queue
+	case delivery.Record.Status == message.Sending: // set before this process took over the queue
 		return r, ErrTooLate
 	}
 	r = delivery.Record
@@ -53,18 +55,18 @@ func (d *Dispatcher) Cancel(ctx context.Context, id message.ID) (r message.Recor
 	return r, d.cfg.Queue.RecordChanges(ctx, []sink.Change{{Delivery: delivery, State: r.State}})
 }
 
-// CancelAll cancels the messages of an account that wait in the queues of this process, and returns
-// how many these were. Callbacks are still sent, because they also tell what was canceled.
+// CancelAll cancels an account's pending messages in this process's queues, and returns their
+// number. Callbacks are not canceled, because they also report the cancellations.
 func (d *Dispatcher) CancelAll(ctx context.Context, account string) (n int, err error) {
 	return d.revisePending(ctx, account, func(delivery *sink.Delivery) (sink.Change, bool) {
 		return canceledChange(delivery), !delivery.Record.IsCallback
 	})
 }
 
-// DestinationChanged looks again at the messages of an account that wait for a destination, because what is
-// behind it has changed. If it was deleted, they are canceled. Otherwise all of them may be tried
-// at once, whatever was answered before. Without Moved, each of them learns that when its own time
-// comes.
+// DestinationChanged re-evaluates an account's pending messages to a destination whose
+// configuration has changed. If the destination was deleted, the messages are canceled. Otherwise
+// they all become ready immediately, regardless of earlier responses. Without this call, each
+// message would see the change only at its next attempt.
 func (d *Dispatcher) DestinationChanged(ctx context.Context, account, destination string) error {
 	_, exists := d.cfg.ResolveService(destination)
 	d.mu.Lock()
@@ -86,14 +88,14 @@ func (d *Dispatcher) DestinationChanged(ctx context.Context, account, destinatio
 	return err
 }
 
-// revisePending records a change of each message of an account that waits in the queues of this process,
-// and returns how many these were. One whose attempt has begun is changed after that, if it waits
-// again.
+// revisePending applies revise to each of an account's pending messages in this process's queues,
+// records the changes, and returns their number. A message that is in flight is revised after its
+// attempt, if it is queued again.
 func (d *Dispatcher) revisePending(
 	ctx context.Context, account string, revise revisionFunc,
 ) (n int, err error) {
 	d.mu.Lock()
-	for _, entry := range d.entries { // the store's list may be older than their outcomes
+	for _, entry := range d.entries { // the store's list may predate their outcomes
 		if entry.isInFlight() && entry.Record.Account == account {
 			entry.pendingRevisions = append(entry.pendingRevisions, revise)
 		}
@@ -135,8 +137,8 @@ func (d *Dispatcher) revisePending(
 	return n, err
 }
 
-// Evict removes messages from memory whose deliveries the store has deleted. Attempts under way go
-// on, but are not repeated.
+// Evict removes messages from the cache after the store has deleted their deliveries. Attempts in
+// flight continue, but are not retried.
 func (d *Dispatcher) Evict(ids []message.ID) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -8,38 +8,44 @@ import (
 	"forebay/sink"
 )
 
-// attemptResult is how a call has ended.
+// attemptResult is the result of one call to Channel.Send.
 type attemptResult struct {
-	startedAt  time.Time // when it began, as it is stored
+	startedAt  time.Time // in the precision that is stored: see storedNow
 	duration   time.Duration
 	sendResult sink.SendResult
 	err        *sink.DeliveryError // nil means that the message was sent
 
-	// channel.judge sets the remaining fields.
+	// channel.classifyResult sets the remaining fields.
 
 	// permanent means that an unclassified rejection fails the message.
 	permanent bool
 	// outage means that the provider has been rejecting all similar messages. The attempt does not
-	// count, and the message is soon due again: the retry budget limits the requests.
+	// count toward MaxAttempts, and the message is due again soon, because the retry budget limits
+	// the requests.
 	outage bool
 	// earlyProbe means that the request was an early probe of an open circuit breaker, and failed.
-	// The attempt does not count, and the message is ready for the next probe.
+	// The attempt does not count toward MaxAttempts, and the message is ready for the next probe.
 	earlyProbe bool
-	// rateLimited means that the rate limit spaces similar messages, so that this one needs no long
-	// backoff of its own.
+	// rateLimited means that the rate limit already spaces out similar messages, so this message
+	// needs no long backoff of its own.
 	rateLimited bool
 }
 
-// fallbackDuration is how long the fallback sends the messages after a call without an answer.
+// fallbackDuration is how long the fallback channel is used after a request got no response.
 const fallbackDuration = 5 * time.Second
 
-// classifyResult feeds the result of an attempt to the limiters and the history, completes the result, and
-// returns what it means for the service's circuit breaker. A response that came before a message
-// was named is about the service. Any other response only adjusts rates.
-func (c *channel) classifyResult(entry *cacheEntry, res *attemptResult, now time.Time) (breakerResult breaker.Outcome) {
-	r, recipient, priorAttempts := entry.flow.destination.route, entry.Record.To, entry.Record.Attempts
+// classifyResult feeds an attempt's result to the limiters and the response history, fills in the
+// remaining fields of res, and returns the result for the service's circuit breaker. A
+// provider-wide failure is attributed to the service. A response to a specific message only adjusts
+// rates.
+func (c *channel) classifyResult(
+	entry *cacheEntry, res *attemptResult, now time.Time,
+) (breakerResult breaker.Outcome) {
+	r := entry.flow.destination.route
+	recipient, priorAttempts := entry.Record.To, entry.Record.Attempts
 	err := res.err
-	if looksLikeServiceFailure(err) && c.history.acceptedFromOtherAccount(r.account, providerHealthyWindow, now) {
+	if looksLikeServiceFailure(err) &&
+		c.history.acceptedFromOtherAccount(r.account, providerHealthyWindow, now) {
 		err = asMessageSpecific(err)
 		res.err = err
 	}
@@ -53,10 +59,11 @@ func (c *channel) classifyResult(entry *cacheEntry, res *attemptResult, now time
 		}
 	case err.Outcome == sink.OutcomeThrottled && err.ProviderWide:
 		c.throttle.recordThrottled(err, c.inFlight()-1, now)
-	case err.RecipientOnly: // the response is about this message alone, which backs off by itself
+	case err.RecipientOnly: // affects only this message, which has its own backoff
 	case err.Outcome == sink.OutcomeThrottled:
-		// A critical first attempt bypasses its recipient's limit. If wider scopes paid for that,
-		// one busy recipient of critical messages would slow down all other recipients.
+		// A critical first attempt bypasses its recipient's limit. If the resulting rejections were
+		// charged to the wider scopes, one busy recipient of critical messages would slow down all
+		// other recipients.
 		recipientLimited := c.rateLimit.recipientLimit(r, recipient, now).wait > 0
 		if !isCriticalFirstAttempt(entry.flow.Flow) || !recipientLimited {
 			c.rateLimit.recordRejected(r, recipient, now)
@@ -64,7 +71,8 @@ func (c *channel) classifyResult(entry *cacheEntry, res *attemptResult, now time
 		res.rateLimited = c.rateLimit.routeLimit(r, now).applies
 	case err.Outcome == sink.OutcomePermanentFailure && err.ChannelCode != "":
 		c.history.recordRejected(r, priorAttempts, err, now)
-	case err.Outcome == sink.OutcomeUnclassifiedFailure, err.Outcome == sink.OutcomeTemporaryFailure && !err.ProviderWide && err.ChannelCode != "":
+	case err.Outcome == sink.OutcomeUnclassifiedFailure,
+		err.Outcome == sink.OutcomeTemporaryFailure && !err.ProviderWide && err.ChannelCode != "":
 		c.history.recordRejected(r, priorAttempts, err, now)
 		res.outage = c.history.inOutage(r)
 		if err.Outcome == sink.OutcomeUnclassifiedFailure && !res.outage {
@@ -74,10 +82,12 @@ func (c *channel) classifyResult(entry *cacheEntry, res *attemptResult, now time
 			c.retryBudget.recordRejected(r, recipient, now)
 		}
 	}
-	res.earlyProbe = entry.breakerPermit.IsEarlyProbe() && sink.OutcomeOf(err) == sink.OutcomeTemporaryFailure && err.BreakerResult == breaker.Failure
+	res.earlyProbe = entry.breakerPermit.IsEarlyProbe() &&
+		sink.OutcomeOf(err) == sink.OutcomeTemporaryFailure && err.BreakerResult == breaker.Failure
 	noResponse := err != nil && err.BreakerResult == breaker.Failure && err.ChannelCode == ""
 	if noResponse && c.settings.Fallback != "" {
-		c.useFallbackUntil = now.Add(fallbackDuration) // without waiting for the gate
+		// Fail over without waiting for the breaker to trip.
+		c.useFallbackUntil = now.Add(fallbackDuration)
 	}
 	breakerResult = breakerResultOf(err)
 	switch {
@@ -89,15 +99,17 @@ func (c *channel) classifyResult(entry *cacheEntry, res *attemptResult, now time
 	return breakerResult
 }
 
-// lastFailureByAccount says when the messages of accounts last met what looks like the service's fault. It is
-// empty once the service has answered.
+// lastFailureByAccount records when each account last got a response that looks like a failure of
+// the whole service. It is cleared as soon as the service handles a request.
 //
-// The fault may lie with those messages: a firewall answers 403 to one text, and nobody else is
-// sending who could show that. If the few tries of a closed gate went by priority, such an account
-// would get them all, and keep the gate closed for everybody. So accounts take turns.
+// The account's own messages may be the cause: for example, a firewall responds 403 to one
+// particular text, and no other account is sending successfully to show that the service works. If
+// the few probes of an open circuit breaker were chosen by priority, that account could get them
+// all and keep the breaker open for everyone. Accounts therefore take turns.
 type lastFailureByAccount map[string]time.Time
 
-// nextProbeFlow returns a flow that can send, of the account that has failed longest ago or never; or nil.
+// nextProbeFlow returns a flow that can send, from the account that has never failed or failed
+// least recently. It returns nil if no flow can send.
 func (m lastFailureByAccount) nextProbeFlow(flows map[sink.Flow]*flow) (best *flow) {
 	for _, f := range flows {
 		if f.canSend() && (best == nil || m.compareFlows(f, best) < 0) {
@@ -111,7 +123,7 @@ func (m lastFailureByAccount) compareFlows(a, b *flow) int {
 	return cmp.Or(
 		m[a.Account].Compare(m[b.Account]),
 		cmp.Compare(a.Priority, b.Priority),
-		// A message that has already failed may be the cause, so the one with fewer attempts goes.
+		// A message that has already failed may be the cause, so prefer fewer attempts.
 		cmp.Compare(len(a.entries[0].Record.Attempts), len(b.entries[0].Record.Attempts)),
 		a.entries[0].Record.ID.Compare(b.entries[0].Record.ID))
 }
@@ -119,10 +131,12 @@ func (m lastFailureByAccount) compareFlows(a, b *flow) int {
 // looksLikeServiceFailure reports whether the response to one message, such as a 403 or a 503,
 // may be about the whole service.
 func looksLikeServiceFailure(err *sink.DeliveryError) bool {
-	return err != nil && !err.ProviderWide && (err.BreakerResult == breaker.Failure || err.Outcome == sink.OutcomeChannelStopped)
+	return err != nil && !err.ProviderWide &&
+		(err.BreakerResult == breaker.Failure || err.Outcome == sink.OutcomeChannelStopped)
 }
 
-// asMessageSpecific returns what such a fault means if others get through: it is the message's own.
+// asMessageSpecific reclassifies an apparent service failure as a failure of that one message. It
+// applies when the service is accepting other accounts' messages.
 func asMessageSpecific(err *sink.DeliveryError) *sink.DeliveryError {
 	specific := *err
 	specific.BreakerResult = breaker.Neutral
@@ -133,8 +147,8 @@ func asMessageSpecific(err *sink.DeliveryError) *sink.DeliveryError {
 	return &specific
 }
 
-// breakerResultOf returns what the end of a call says about its service, for the gate. Whatever the
-// service answers, it is there.
+// breakerResultOf returns the result of a request for the service's circuit breaker. A rejection
+// with a status code normally counts as a success, because it shows that the service is up.
 func breakerResultOf(err *sink.DeliveryError) breaker.Outcome {
 	switch {
 	case err == nil:

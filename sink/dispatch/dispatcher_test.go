@@ -20,103 +20,106 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	// Each check simulates minutes of traffic: `make soak` runs more of them.
-	if err := flag.Set("rapid.checks", strconv.Itoa(testenv.Rounds(10, 300))); err != nil { // the command line, parsed later, wins
+	// Each check simulates minutes of traffic, so run few by default. `make soak` runs more.
+	// A command-line flag, parsed later, overrides this.
+	if err := flag.Set("rapid.checks", strconv.Itoa(testenv.Rounds(10, 300))); err != nil {
 		panic(err)
 	}
 	goleak.VerifyTestMain(m)
 }
 
-// TestSendsWhatIsOfferedAndWhatIsFound: what comes by itself, what stands in the store at
-// the start, and what was never offered are each sent once and recorded.
-func TestSendsWhatIsOfferedAndWhatIsFound(t *testing.T) {
+// TestSendsOfferedAndScannedDeliveriesOnce checks that deliveries are sent once and recorded,
+// whether they are offered, are already in the store at startup, or are never offered.
+func TestSendsOfferedAndScannedDeliveriesOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		v, r := newTable().process(1, 7), &receiver{}
-		v.insert(false, hooksTo("early", "a", 5000)...)
-		w := run(t, v, dispatch.Config{Settings: webhooks(r)})
-		defer w.stop()
+		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}
+		queue.insert(false, newWebhooks("early", "a", 5000)...)
+		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)})
+		defer h.stop()
 		for range 50 {
-			v.insert(true, hooksTo("offered", "b", 20)...)
+			queue.insert(true, newWebhooks("offered", "b", 20)...)
 			time.Sleep(time.Millisecond)
 		}
-		v.insert(false, hooksTo("lost", "c", 100)...)
+		queue.insert(false, newWebhooks("lost", "c", 100)...)
 		time.Sleep(time.Minute)
-		if arrived, repeated := r.tally(); arrived != 6100 || repeated != 0 {
+		if arrived, repeated := channel.arrivalCounts(); arrived != 6100 || repeated != 0 {
 			t.Errorf("%d arrived, %d of them repeatedly; want 6100 and 0", arrived, repeated)
 		}
-		if n := v.count()[message.Delivered]; n != 6100 || v.left() != 0 {
-			t.Errorf("%d recorded as delivered, %d left to be sent; want 6100 and 0", n, v.left())
+		if n := queue.countByStatus()[message.Delivered]; n != 6100 || queue.pendingCount() != 0 {
+			t.Errorf("%d recorded as delivered, %d left to be sent; want 6100 and 0", n, queue.pendingCount())
 		}
 	})
 }
 
-// TestScansGoOnAfterAnOutage: the rest between two scans grows with their cost. An outage in the
-// middle of one is no cost, or nothing would be found for thirty times as long.
-func TestScansGoOnAfterAnOutage(t *testing.T) {
+// TestScansResumeAfterStoreOutage checks that a store outage during a scan does not count as scan
+// time. The pause between scans grows with their duration, so otherwise nothing would be found for
+// thirty times the length of the outage.
+func TestScansResumeAfterStoreOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		v, r := newTable().process(1, 7), &receiver{}
-		w := run(t, v, dispatch.Config{Settings: webhooks(r)})
-		defer w.stop()
+		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}
+		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)})
+		defer h.stop()
 		time.Sleep(time.Second)
-		v.fail(true)
+		queue.setDown(true)
 		time.Sleep(10 * time.Minute)
-		v.fail(false)
+		queue.setDown(false)
 		time.Sleep(time.Minute)
-		v.insert(false, hooksTo("lost", "c", 1)...)
+		queue.insert(false, newWebhooks("lost", "c", 1)...)
 		time.Sleep(time.Minute)
-		if arrived, _ := r.tally(); arrived != 1 {
-			t.Errorf("%d messages have arrived, want 1", arrived)
+		if arrived, _ := channel.arrivalCounts(); arrived != 1 {
+			t.Errorf("%d messages arrived, want 1", arrived)
 		}
 	})
 }
 
-// TestEverythingArrives: whatever the accounts, endpoints, sizes and priorities, with little
-// memory, endpoints that are slow or fail for a while, offers that get lost, and a store that
-// is slow or away now and then, each message arrives exactly once.
-func TestEverythingArrives(t *testing.T) {
+// TestEveryMessageArrivesExactlyOnce uses random accounts, endpoints, sizes and priorities, with a
+// small cache, slow and temporarily failing endpoints, lost offers, and a store that is sometimes
+// slow or down.
+func TestEveryMessageArrivesExactlyOnce(t *testing.T) {
 	for seed := range uint64(testenv.Rounds(4, 200)) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) { testEverythingArrives(t, rand.New(rand.NewPCG(seed, 1))) })
+			synctest.Test(t, func(t *testing.T) { checkEveryMessageArrivesOnce(t, rand.New(rand.NewPCG(seed, 1))) })
 		})
 	}
 }
 
-func testEverythingArrives(t *testing.T, r *rand.Rand) {
-	v, to := newTable().process(1, 7), &receiver{}
-	began, endpoints, accounts := time.Now(), 1+r.IntN(400), 1+r.IntN(50)
-	to.set(func(_ context.Context, d *sink.Delivery) error {
-		n := len(d.Record.Destination) + int(d.Record.Destination[len(d.Record.Destination)-1]) // what an endpoint is like
+func checkEveryMessageArrivesOnce(t *testing.T, rng *rand.Rand) {
+	queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}
+	start, endpoints, accounts := time.Now(), 1+rng.IntN(400), 1+rng.IntN(50)
+	channel.setHandler(func(_ context.Context, d *sink.Delivery) error {
+		// Derives the endpoint's behavior from its name.
+		n := len(d.Record.Destination) + int(d.Record.Destination[len(d.Record.Destination)-1])
 		time.Sleep([]time.Duration{0, time.Millisecond, 20 * time.Millisecond, 3 * time.Second}[n%4])
-		if n%5 == 0 && time.Since(began) < 30*time.Second {
-			return fault(sink.OutcomeTemporaryFailure)
+		if n%5 == 0 && time.Since(start) < 30*time.Second {
+			return deliveryError(sink.OutcomeTemporaryFailure)
 		}
 		return nil
 	})
-	settings := webhooks(to)
-	settings.CacheBytes, settings.Workers, settings.SlowSlots = 1<<20, 1+r.IntN(40), 1+r.IntN(100)
-	w := run(t, v, dispatch.Config{Settings: settings})
-	defer w.stop()
-	all := 0
+	settings := webhookSettings(channel)
+	settings.CacheBytes, settings.Workers, settings.SlowSlots = 1<<20, 1+rng.IntN(40), 1+rng.IntN(100)
+	h := startDispatcher(t, queue, dispatch.Config{Settings: settings})
+	defer h.stop()
+	total := 0
 	for range 40 {
-		batch := make([]message.Record, r.IntN(100))
+		batch := make([]message.Record, rng.IntN(100))
 		for i := range batch {
-			batch[i] = hook(fmt.Sprint(r.IntN(accounts)), fmt.Sprint(r.IntN(endpoints)), i)
-			batch[i].Priority, batch[i].Body = message.Priority(r.IntN(message.NumPriorities)), strings.Repeat("x", r.IntN(1+r.IntN(20_000)))
+			batch[i] = newWebhook(fmt.Sprint(rng.IntN(accounts)), fmt.Sprint(rng.IntN(endpoints)), i)
+			batch[i].Priority, batch[i].Body = message.Priority(rng.IntN(message.NumPriorities)), strings.Repeat("x", rng.IntN(1+rng.IntN(20_000)))
 		}
-		all += len(batch)
-		v.insert(r.IntN(3) > 0, batch...)
-		v.fail(r.IntN(10) == 0)
-		v.mu.Lock()
-		v.latency = time.Duration(r.IntN(20)) * time.Millisecond
-		v.mu.Unlock()
-		time.Sleep(time.Duration(r.IntN(1000)) * time.Millisecond)
+		total += len(batch)
+		queue.insert(rng.IntN(3) > 0, batch...)
+		queue.setDown(rng.IntN(10) == 0)
+		queue.mu.Lock()
+		queue.latency = time.Duration(rng.IntN(20)) * time.Millisecond
+		queue.mu.Unlock()
+		time.Sleep(time.Duration(rng.IntN(1000)) * time.Millisecond)
 	}
-	v.fail(false)
-	for v.left() > 0 && time.Since(began) < 3*time.Hour {
+	queue.setDown(false)
+	for queue.pendingCount() > 0 && time.Since(start) < 3*time.Hour {
 		time.Sleep(time.Second)
 	}
-	if arrived, repeated := to.tally(); arrived != all || repeated != 0 || v.left() != 0 {
-		t.Errorf("%d of %d arrived, %d of them repeatedly, %d are left", arrived, all, repeated, v.left())
+	if arrived, repeated := channel.arrivalCounts(); arrived != total || repeated != 0 || queue.pendingCount() != 0 {
+		t.Errorf("%d of %d arrived, %d of them repeatedly, %d are left", arrived, total, repeated, queue.pendingCount())
 	}
-	t.Logf("%d messages of %d accounts to %d endpoints: %v", all, accounts, endpoints, time.Since(began))
+	t.Logf("%d messages of %d accounts to %d endpoints: %v", total, accounts, endpoints, time.Since(start))
 }

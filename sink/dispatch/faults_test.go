@@ -14,369 +14,377 @@ import (
 	"forebay/wal/message"
 )
 
-// mortal is a channel of a process that can be killed: from then on nothing leaves it.
-type mortal struct {
-	*receiver
+// killableChannel simulates the channel of a process that can be killed. Once dead is set, no
+// request leaves it.
+type killableChannel struct {
+	*fakeChannel
 	dead atomic.Bool
 }
 
-func (m *mortal) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, error) {
+func (m *killableChannel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, error) {
 	if m.dead.Load() {
 		<-ctx.Done()
 		return sink.SendResult{}, &sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeUnknown, BreakerResult: breaker.Failure}}
 	}
-	return m.receiver.Send(ctx, d)
+	return m.fakeChannel.Send(ctx, d)
 }
 
-func (*mortal) Validate(*message.Message) *message.Failure { return nil }
-func (*mortal) Close() error                               { return nil }
+func (*killableChannel) Validate(*message.Message) *message.Failure { return nil }
+func (*killableChannel) Close() error                               { return nil }
 
-// TestKilledAtAnyTime: a process is killed again and again while it sends, and another takes
-// its queue. Every message arrives, and only what was under way or unrecorded arrives twice.
-func TestKilledAtAnyTime(t *testing.T) {
+// TestKillsRepeatOnlyUnrecordedMessages kills the sending process repeatedly, and has a new process
+// take over its queue each time. Every message must arrive, and only in-flight or unrecorded
+// messages may arrive twice.
+func TestKillsRepeatOnlyUnrecordedMessages(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const messages, kills = 20_000, 8
-		table, r := newTable(), &receiver{answer: func(context.Context, *sink.Delivery) error {
-			time.Sleep(jitter(4 * time.Millisecond))
+		store, channel := newFakeStore(), &fakeChannel{handler: func(context.Context, *sink.Delivery) error {
+			time.Sleep(randomDuration(4 * time.Millisecond))
 			return nil
 		}}
-		v := table.process(1, 7)
+		queue := store.newProcess(1, 7)
 		for i := range 20 {
-			v.insert(false, hooksTo("a", fmt.Sprint("x", i), messages/20)...)
+			queue.insert(false, newWebhooks("a", fmt.Sprint("x", i), messages/20)...)
 		}
 		var stops []func()
 		for range kills {
-			v.latency = time.Millisecond
-			m := &mortal{receiver: r}
-			stops = append(stops, run(t, v, dispatch.Config{Settings: webhooks(m)}).stop)
-			time.Sleep(50*time.Millisecond + jitter(50*time.Millisecond)) // too short for all of them, eight times
-			m.dead.Store(true)
-			v.fail(true)
-			v = table.process(1, 7)
+			queue.latency = time.Millisecond
+			killable := &killableChannel{fakeChannel: channel}
+			stops = append(stops, startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(killable)}).stop)
+			// Short enough that messages remain after all kills.
+			time.Sleep(50*time.Millisecond + randomDuration(50*time.Millisecond))
+			killable.dead.Store(true)
+			queue.setDown(true)
+			queue = store.newProcess(1, 7)
 		}
-		if arrived, _ := r.tally(); arrived == messages {
-			t.Fatal("all had arrived before the last kill")
+		if arrived, _ := channel.arrivalCounts(); arrived == messages {
+			t.Fatal("all messages arrived before the last kill, so the test proves nothing")
 		}
-		w := run(t, v, dispatch.Config{Settings: webhooks(r)})
+		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)})
 		time.Sleep(10 * time.Minute)
-		arrived, repeated := r.tally()
-		if arrived != messages || repeated > kills*256 || v.left() != 0 {
-			t.Errorf("%d arrived, %d of them repeatedly, %d are left; want %d, at most %d, and 0", arrived, repeated, v.left(), messages, kills*256)
+		arrived, repeated := channel.arrivalCounts()
+		if arrived != messages || repeated > kills*256 || queue.pendingCount() != 0 {
+			t.Errorf("%d arrived, %d of them repeatedly, %d are left; want %d, at most %d, and 0", arrived, repeated, queue.pendingCount(), messages, kills*256)
 		}
 		t.Logf("%d of %d were sent again after %d kills", repeated, messages, kills)
-		w.stop()
+		h.stop()
 		for _, stop := range stops {
 			stop()
 		}
 	})
 }
 
-// TestLostAnswers: the store records what became of a message, or that it is being sent, and its
-// answer gets lost. That is recorded again, and all is sent once.
-func TestLostAnswers(t *testing.T) {
-	for _, unknown := range []dispatch.UnknownOutcomePolicy{dispatch.PolicyRetry, dispatch.PolicyFail} {
+// TestLostCommitResponsesCauseNoDuplicates has the store commit changes but lose the response. The
+// dispatcher must record the changes again, and send every message once.
+func TestLostCommitResponsesCauseNoDuplicates(t *testing.T) {
+	for _, policy := range []dispatch.UnknownOutcomePolicy{dispatch.PolicyRetry, dispatch.PolicyFail} {
 		synctest.Test(t, func(t *testing.T) {
-			v, r := newTable().process(1, 7), &receiver{}
-			settings := webhooks(r)
-			settings.UnknownOutcome = unknown
-			w := run(t, v, dispatch.Config{Settings: settings})
-			defer w.stop()
+			queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}
+			settings := webhookSettings(channel)
+			settings.UnknownOutcome = policy
+			h := startDispatcher(t, queue, dispatch.Config{Settings: settings})
+			defer h.stop()
 			for i := range 100 {
-				v.mu.Lock()
-				v.lose = i % 3
-				v.mu.Unlock()
-				v.insert(i%2 == 0, hooksTo("a", "x", 10)...)
-				time.Sleep(jitter(300 * time.Millisecond))
+				queue.mu.Lock()
+				queue.responsesToLose = i % 3
+				queue.mu.Unlock()
+				queue.insert(i%2 == 0, newWebhooks("a", "x", 10)...)
+				time.Sleep(randomDuration(300 * time.Millisecond))
 			}
 			time.Sleep(time.Minute)
-			if arrived, repeated := r.tally(); arrived != 1000 || repeated != 0 || v.left() != 0 || v.count()[message.Delivered] != 1000 {
-				t.Errorf("%v: %d arrived, %d of them repeatedly, %d are left, %v; want 1000, 0 and 0", unknown, arrived, repeated, v.left(), v.count())
+			if arrived, repeated := channel.arrivalCounts(); arrived != 1000 || repeated != 0 || queue.pendingCount() != 0 || queue.countByStatus()[message.Delivered] != 1000 {
+				t.Errorf("%v: %d arrived, %d of them repeatedly, %d are left, %v; want 1000, 0 and 0", policy, arrived, repeated, queue.pendingCount(), queue.countByStatus())
 			}
 		})
 	}
 }
 
-// TestLateAnswer: the store has inserted messages, and its answer comes late. Meanwhile they are found,
-// and sent or canceled. That is their end.
-func TestLateAnswer(t *testing.T) {
+// TestLateOfferCausesNoDuplicates delays the offer of inserted messages. In the meantime a scan
+// finds them, and they are sent or canceled. The late offer must not send them again.
+func TestLateOfferCausesNoDuplicates(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		v, r := newTable().process(1, 7), &receiver{}
-		w := run(t, v, dispatch.Config{Settings: webhooks(r)})
-		defer w.stop()
-		time.Sleep(time.Second) // until it has looked for what there was before
-		offer := v.hooks.BeginOffer
-		v.hooks.BeginOffer = func() func([]*sink.Delivery) {
-			stored := offer()
-			return func(all []*sink.Delivery) { time.Sleep(400 * time.Millisecond); stored(all) }
+		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}
+		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)})
+		defer h.stop()
+		time.Sleep(time.Second) // let the initial scan finish
+		beginOffer := queue.hooks.BeginOffer
+		queue.hooks.BeginOffer = func() func([]*sink.Delivery) {
+			finishOffer := beginOffer()
+			return func(all []*sink.Delivery) { time.Sleep(400 * time.Millisecond); finishOffer(all) }
 		}
-		canceled := hook("a", "x", 0)
+		canceled := newWebhook("a", "x", 0)
 		canceled.ID = message.NewID(1, 1, 1, message.Normal, 1)
-		r.set(func(ctx context.Context, d *sink.Delivery) error {
+		channel.setHandler(func(ctx context.Context, d *sink.Delivery) error {
 			if d.Record.ID == canceled.ID {
 				t.Error("a canceled message was sent")
 			}
 			return nil
 		})
-		go v.insert(true, append(hooksTo("a", "x", 20), canceled)...)
+		go queue.insert(true, append(newWebhooks("a", "x", 20), canceled)...)
 		time.Sleep(100 * time.Millisecond)
-		if _, err := w.Cancel(t.Context(), canceled.ID); err != nil {
+		if _, err := h.Cancel(t.Context(), canceled.ID); err != nil {
 			t.Errorf("cancel: %v", err)
 		}
-		w.Reevaluate()
+		h.Reevaluate()
 		time.Sleep(time.Second)
-		if arrived, repeated := r.tally(); arrived != 20 || repeated != 0 || v.left() != 0 {
-			t.Errorf("%d arrived, %d of them repeatedly, %d are left; want 20, 0 and 0", arrived, repeated, v.left())
+		if arrived, repeated := channel.arrivalCounts(); arrived != 20 || repeated != 0 || queue.pendingCount() != 0 {
+			t.Errorf("%d arrived, %d of them repeatedly, %d are left; want 20, 0 and 0", arrived, repeated, queue.pendingCount())
 		}
 	})
 }
 
-// countedRecords counts the transactions in which a queue records outcomes.
-type countedRecords struct {
+// countingQueue counts the calls of RecordChanges, each of which is one transaction.
+type countingQueue struct {
 	sink.Queue
-	n atomic.Int32
+	transactions atomic.Int32
 }
 
-func (q *countedRecords) RecordChanges(ctx context.Context, changes []sink.Change) error {
-	q.n.Add(1)
+func (q *countingQueue) RecordChanges(ctx context.Context, changes []sink.Change) error {
+	q.transactions.Add(1)
 	return q.Queue.RecordChanges(ctx, changes)
 }
 
-// TestOutcomesShareTransactions: a trickle of outcomes is recorded twenty times a second, and a
-// flood of them does not wait for that.
+// TestOutcomesShareTransactions checks that a trickle of outcomes is batched into few transactions,
+// and that a flood of outcomes does not wait for the batching interval.
 func TestOutcomesShareTransactions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		v, r := newTable().process(1, 7), &receiver{}
-		records := &countedRecords{Queue: v}
-		defer runOn(t, v, records, dispatch.Config{Settings: webhooks(r)}).stop()
+		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}
+		counting := &countingQueue{Queue: queue}
+		defer startDispatcherOn(t, queue, counting, dispatch.Config{Settings: webhookSettings(channel)}).stop()
 		for i := range 200 {
-			v.insert(true, hook("a", "x", i))
+			queue.insert(true, newWebhook("a", "x", i))
 			time.Sleep(5 * time.Millisecond)
 		}
 		time.Sleep(50 * time.Millisecond)
-		if n := records.n.Load(); n > 22 || v.left() != 0 {
-			t.Errorf("%d transactions, %d outcomes left; want 22 at most, and 0", n, v.left())
+		if n := counting.transactions.Load(); n > 22 || queue.pendingCount() != 0 {
+			t.Errorf("%d transactions, %d outcomes left; want 22 at most, and 0", n, queue.pendingCount())
 		}
-		v.insert(true, hooksTo("a", "x", 5000)...)
+		queue.insert(true, newWebhooks("a", "x", 5000)...)
 		time.Sleep(200 * time.Millisecond)
-		if arrived, _ := r.tally(); arrived != 5200 {
-			t.Errorf("%d of 5200 have arrived", arrived)
+		if arrived, _ := channel.arrivalCounts(); arrived != 5200 {
+			t.Errorf("%d messages arrived, want 5200", arrived)
 		}
 	})
 }
 
-// TestStoreDown: while the store takes no outcomes, only so many attempts are made that a
-// kill can repeat few. When it is back, all goes on, and nothing was sent twice.
-func TestStoreDown(t *testing.T) {
+// TestStoreOutageLimitsUnrecordedAttempts checks that few attempts are made while outcomes cannot
+// be recorded, so that a crash would cause few duplicates. After the store recovers, delivery
+// resumes without duplicates.
+func TestStoreOutageLimitsUnrecordedAttempts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		v, r := newTable().process(1, 7), &receiver{}
-		w := run(t, v, dispatch.Config{Settings: webhooks(r)})
-		defer w.stop()
-		v.insert(true, hooksTo("a", "x", 10)...)
+		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}
+		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)})
+		defer h.stop()
+		queue.insert(true, newWebhooks("a", "x", 10)...)
 		time.Sleep(time.Second)
-		v.fail(true)
-		v.insert(true, hooksTo("a", "x", 2000)...)
+		queue.setDown(true)
+		queue.insert(true, newWebhooks("a", "x", 2000)...)
 		time.Sleep(time.Hour)
-		if arrived, _ := r.tally(); arrived < 200 || arrived > 10+256 {
+		if arrived, _ := channel.arrivalCounts(); arrived < 200 || arrived > 10+256 {
 			t.Errorf("%d arrived while the store was down, want about 256", arrived)
 		}
-		if reason, _ := w.Waits(&message.Record{Message: message.Message{Channel: message.ChannelWebhook}, Destination: "webhook:x.test:443/x"}); reason != sink.HoldStoreDown {
-			t.Errorf("a message waits for %q, want %q", reason, sink.HoldStoreDown)
+		if reason, _ := h.holdReason(&message.Record{Message: message.Message{Channel: message.ChannelWebhook}, Destination: "webhook:x.test:443/x"}); reason != sink.HoldStoreDown {
+			t.Errorf("got hold reason %q, want %q", reason, sink.HoldStoreDown)
 		}
-		v.fail(false)
+		queue.setDown(false)
 		time.Sleep(time.Minute)
-		if arrived, repeated := r.tally(); arrived != 2010 || repeated != 0 || v.left() != 0 {
-			t.Errorf("%d arrived, %d of them repeatedly, %d are left; want 2010, 0 and 0", arrived, repeated, v.left())
+		if arrived, repeated := channel.arrivalCounts(); arrived != 2010 || repeated != 0 || queue.pendingCount() != 0 {
+			t.Errorf("%d arrived, %d of them repeatedly, %d are left; want 2010, 0 and 0", arrived, repeated, queue.pendingCount())
 		}
 	})
 }
 
-// TestQueueMoves: two processes take a queue from each other while both send. Whoever has
-// it sends, and only what was under way when it moved may arrive twice.
-func TestQueueMoves(t *testing.T) {
+// TestQueueTakeoverRepeatsOnlyInFlightMessages has two sending processes repeatedly take a queue
+// from each other. Only messages in flight during a takeover may arrive twice.
+func TestQueueTakeoverRepeatsOnlyInFlightMessages(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const messages, moves = 20_000, 10
-		table, r := newTable(), &receiver{answer: func(context.Context, *sink.Delivery) error {
+		const messages, takeovers = 20_000, 10
+		store, channel := newFakeStore(), &fakeChannel{handler: func(context.Context, *sink.Delivery) error {
 			time.Sleep(time.Millisecond)
 			return nil
 		}}
-		a, b := table.process(1, 1), table.process(2, 2)
-		for _, v := range []*storeView{a, b} {
+		a, b := store.newProcess(1, 1), store.newProcess(2, 2)
+		for _, queue := range []*fakeQueue{a, b} {
 			for i := range 10 {
-				v.insert(false, hooksTo("a", fmt.Sprint("x", i), messages/20)...)
+				queue.insert(false, newWebhooks("a", fmt.Sprint("x", i), messages/20)...)
 			}
-			defer run(t, v, dispatch.Config{Settings: webhooks(r)}).stop()
+			defer startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)}).stop()
 		}
-		for i := range moves {
+		for i := range takeovers {
 			time.Sleep(20 * time.Millisecond)
 			if i%2 == 0 {
-				a.take(2)
+				a.takeOver(2)
 			} else {
-				b.take(1, 2)
+				b.takeOver(1, 2)
 			}
 		}
 		time.Sleep(time.Minute)
-		if arrived, repeated := r.tally(); arrived != messages || repeated > moves*256 || table.left() != 0 {
-			t.Errorf("%d arrived, %d of them repeatedly, %d are left; want %d, at most %d, and 0", arrived, repeated, table.left(), messages, moves*256)
+		if arrived, repeated := channel.arrivalCounts(); arrived != messages || repeated > takeovers*256 || store.pendingCount() != 0 {
+			t.Errorf("%d arrived, %d of them repeatedly, %d are left; want %d, at most %d, and 0", arrived, repeated, store.pendingCount(), messages, takeovers*256)
 		}
 	})
 }
 
-// TestNoAttemptWithoutTheRight: none begins after the time until which this process may
-// send, nor while its queues are held, and both are noticed at once when they end. After the stop, nobody looks any more.
-func TestNoAttemptWithoutTheRight(t *testing.T) {
+// TestNoAttemptWhilePausedOrWithoutLease checks that no attempt starts while delivery is paused or
+// after the lease has expired, and that sending resumes promptly in both cases. After shutdown, the
+// dispatcher must stop polling the ownership.
+func TestNoAttemptWhilePausedOrWithoutLease(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		v, r := newTable().process(1, 7), &receiver{answer: func(context.Context, *sink.Delivery) error {
+		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{handler: func(context.Context, *sink.Delivery) error {
 			time.Sleep(100 * time.Millisecond)
 			return nil
 		}}
-		v.set(func(o *sink.Ownership) { o.Paused = true })
-		v.insert(false, hooksTo("a", "x", 20_000)...)
-		w := run(t, v, dispatch.Config{Settings: webhooks(r)})
-		defer w.stop()
+		queue.updateOwnership(func(o *sink.Ownership) { o.Paused = true })
+		queue.insert(false, newWebhooks("a", "x", 20_000)...)
+		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)})
+		defer h.stop()
 		time.Sleep(time.Minute)
-		if arrived, _ := r.tally(); arrived != 0 {
-			t.Fatalf("%d arrived while the queues were held", arrived)
+		if arrived, _ := channel.arrivalCounts(); arrived != 0 {
+			t.Fatalf("%d arrived while delivery was paused, want 0", arrived)
 		}
-		v.set(func(o *sink.Ownership) { o.Paused, o.LeaseExpiry = false, time.Now().Add(15*time.Second) })
+		queue.updateOwnership(func(o *sink.Ownership) { o.Paused, o.LeaseExpiry = false, time.Now().Add(15*time.Second) })
 		time.Sleep(15*time.Second + 10*time.Millisecond)
 		synctest.Wait()
-		before, _ := r.tally()
+		before, _ := channel.arrivalCounts()
 		time.Sleep(time.Minute)
-		if after, _ := r.tally(); before == 0 || after != before {
-			t.Fatalf("%d arrived until the right to send ended, %d a minute later", before, after)
+		if after, _ := channel.arrivalCounts(); before == 0 || after != before {
+			t.Fatalf("%d arrived before the lease expired and %d a minute later, want the same nonzero number", before, after)
 		}
-		v.mu.Lock()
-		v.owned = &sink.Ownership{Queues: v.owned.Queues, LeaseExpiry: time.Now().Add(time.Hour)} // nobody is told
-		v.mu.Unlock()
+		queue.mu.Lock()
+		// Renew without notification.
+		queue.ownership = &sink.Ownership{Queues: queue.ownership.Queues, LeaseExpiry: time.Now().Add(time.Hour)}
+		queue.mu.Unlock()
 		time.Sleep(2 * time.Second)
-		if after, _ := r.tally(); after == before {
-			t.Error("nothing was sent after the right to send was renewed")
+		if after, _ := channel.arrivalCounts(); after == before {
+			t.Error("nothing was sent after the lease was renewed")
 		}
-		w.stop()
-		w.NotifyDue(0)
-		synctest.Wait() // the goroutine of the last attempt still looks for a next one
-		looked := func() int {
-			v.mu.Lock()
-			defer v.mu.Unlock()
-			return v.looked
+		h.stop()
+		h.NotifyDue(0)
+		synctest.Wait() // the last worker goroutine may still be calling nextDelivery
+		ownershipCalls := func() int {
+			queue.mu.Lock()
+			defer queue.mu.Unlock()
+			return queue.ownershipCalls
 		}
-		atStop := looked()
+		callsAtStop := ownershipCalls()
 		time.Sleep(time.Minute)
-		if since := looked() - atStop; since > 0 {
-			t.Errorf("a minute after the stop, it was asked %d times what may be sent", since)
+		if extraCalls := ownershipCalls() - callsAtStop; extraCalls > 0 {
+			t.Errorf("got %d calls of Ownership in the minute after shutdown, want 0", extraCalls)
 		}
 	})
 }
 
-// TestFoundWhileBeingSent: with the policy fail, a message whose attempt a kill cut off is
-// not sent again. It fails, unless its provider reports on it in time.
-func TestFoundWhileBeingSent(t *testing.T) {
+// TestInterruptedAttemptFailsUnderPolicyFail checks that, with PolicyFail, a message whose attempt
+// was interrupted by a crash is not sent again. It fails unless a delivery report arrives in time.
+func TestInterruptedAttemptFailsUnderPolicyFail(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		table, r := newTable(), &receiver{}
-		settings := webhooks(&mortal{receiver: r})
+		store, channel := newFakeStore(), &fakeChannel{}
+		settings := webhookSettings(&killableChannel{fakeChannel: channel})
 		settings.UnknownOutcome = dispatch.PolicyFail
-		settings.Channels["webhook"].Channel.(*mortal).dead.Store(true)
-		v := table.process(1, 7)
-		killed := run(t, v, dispatch.Config{Settings: settings})
-		v.insert(true, hook("a", "x", 0))
+		settings.Channels["webhook"].Channel.(*killableChannel).dead.Store(true)
+		queue := store.newProcess(1, 7)
+		killed := startDispatcher(t, queue, dispatch.Config{Settings: settings})
+		queue.insert(true, newWebhook("a", "x", 0))
 		time.Sleep(time.Second)
-		if s := v.state().Status; s != message.Sending {
+		if s := queue.onlyState().Status; s != message.Sending {
 			t.Fatalf("during the attempt the store has the status %v, want sending", s)
 		}
-		v.fail(true)
-		v = table.process(1, 7)
-		settings = webhooks(r)
+		queue.setDown(true)
+		queue = store.newProcess(1, 7)
+		settings = webhookSettings(channel)
 		settings.UnknownOutcome = dispatch.PolicyFail
-		defer run(t, v, dispatch.Config{Settings: settings}).stop()
+		defer startDispatcher(t, queue, dispatch.Config{Settings: settings}).stop()
 		time.Sleep(50 * time.Second)
-		if s := v.state().Status; s != message.Sending {
-			t.Errorf("before its provider could have reported, the status is %v, want sending", s)
+		if s := queue.onlyState().Status; s != message.Sending {
+			t.Errorf("while waiting for a delivery report, the status is %v, want sending", s)
 		}
 		time.Sleep(time.Minute)
-		if s := v.state(); s.Status != message.Failed || s.Error.Code != "outcome_unknown" || len(s.Attempts) != 1 {
-			t.Errorf("it ends as %+v, want failed with outcome_unknown", s)
+		if s := queue.onlyState(); s.Status != message.Failed || s.Error.Code != "outcome_unknown" || len(s.Attempts) != 1 {
+			t.Errorf("got final state %+v, want failed with outcome_unknown", s)
 		}
-		if arrived, _ := r.tally(); arrived != 0 {
-			t.Error("it was sent again")
+		if arrived, _ := channel.arrivalCounts(); arrived != 0 {
+			t.Error("the message was sent again")
 		}
 		killed.stop()
 	})
 }
 
-// TestStoreForgetsOutcomes: a database fails over to a server that has the deliveries of messages that were sent or canceled
-// in the last seconds. None is sent (again), and the store learns once more what became of them. One that a provider
-// gives back after it has taken it is another matter.
-func TestStoreForgetsOutcomes(t *testing.T) {
+// TestFailoverToLaggingStandbyCausesNoDuplicates simulates a failover to a standby that still has
+// the deliveries of recently sent or canceled messages. None may be sent again, and their final
+// states must be recorded again. A message that its provider accepted and then returned must still
+// be sent again.
+func TestFailoverToLaggingStandbyCausesNoDuplicates(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		v, r := newTable().process(1, 7), &receiver{}
-		hold := make(chan struct{})
-		r.set(func(_ context.Context, d *sink.Delivery) error {
+		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}
+		release := make(chan struct{})
+		channel.setHandler(func(_ context.Context, d *sink.Delivery) error {
 			if d.Record.Account == "slow" {
-				<-hold
+				<-release
 			}
 			return nil
 		})
-		settings := webhooks(r)
+		settings := webhookSettings(channel)
 		settings.Workers, settings.SlowSlots = 1, 1
-		w := run(t, v, dispatch.Config{Settings: settings})
-		defer w.stop()
-		all := []message.Record{hook("slow", "x", 0), hook("a", "x", 0), hook("b", "x", 0)}
-		for i := range all {
-			all[i].ID, all[i].Status = message.NewID(uint64(time.Now().UnixMilli()), uint16(i), 1, message.Normal, 1), message.Queued
+		h := startDispatcher(t, queue, dispatch.Config{Settings: settings})
+		defer h.stop()
+		messages := []message.Record{newWebhook("slow", "x", 0), newWebhook("a", "x", 0), newWebhook("b", "x", 0)}
+		for i := range messages {
+			messages[i].ID, messages[i].Status = message.NewID(uint64(time.Now().UnixMilli()), uint16(i), 1, message.Normal, 1), message.Queued
 		}
-		v.insert(true, all[0])
+		queue.insert(true, messages[0])
 		synctest.Wait()
-		v.insert(true, all[1:]...)
-		if _, err := w.Cancel(t.Context(), all[1].ID); err != nil {
+		queue.insert(true, messages[1:]...)
+		if _, err := h.Cancel(t.Context(), messages[1].ID); err != nil {
 			t.Fatal(err)
 		}
-		close(hold)
-		v.await(0)
-		v.insert(false, all...) // as it had them
-		v.await(0)
-		if arrived, repeated := r.tally(); arrived != 2 || repeated != 0 {
+		close(release)
+		queue.waitForPending(0)
+		queue.insert(false, messages...) // the standby's stale copies
+		queue.waitForPending(0)
+		if arrived, repeated := channel.arrivalCounts(); arrived != 2 || repeated != 0 {
 			t.Errorf("%d arrived, %d more than once, want 2 and 0", arrived, repeated)
 		}
-		if n := v.count(); n[message.Delivered] != 2 || n[message.Canceled] != 1 {
+		if n := queue.countByStatus(); n[message.Delivered] != 2 || n[message.Canceled] != 1 {
 			t.Errorf("the store has %v, want 2 delivered and 1 canceled", n)
 		}
-		back := all[0]
-		back.Attempts = []message.Attempt{{Number: 1, Outcome: "sent"}}
-		v.insert(true, back)
-		v.await(0)
-		if _, repeated := r.tally(); repeated != 1 {
-			t.Error("a message that was given back is not sent again")
+		returned := messages[0]
+		returned.Attempts = []message.Attempt{{Number: 1, Outcome: "sent"}}
+		queue.insert(true, returned)
+		queue.waitForPending(0)
+		if _, repeated := channel.arrivalCounts(); repeated != 1 {
+			t.Error("a message that its provider returned was not sent again")
 		}
 	})
 }
 
-// TestStop: no attempt begins after the stop, those under way have the grace period, and
-// what became of them is recorded before Run returns.
-func TestStop(t *testing.T) {
+// TestShutdownWaitsForAttemptsAndRecordsOutcomes checks that no attempt starts after shutdown
+// begins, that attempts in flight get the grace period, and that their outcomes are recorded before
+// Run returns.
+func TestShutdownWaitsForAttemptsAndRecordsOutcomes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		v, r := newTable().process(1, 7), &receiver{}
-		r.set(func(ctx context.Context, d *sink.Delivery) error {
+		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}
+		channel.setHandler(func(ctx context.Context, d *sink.Delivery) error {
 			select {
 			case <-time.After(map[string]time.Duration{"webhook:x.test:443/slow": 5 * time.Second, "webhook:x.test:443/dead": time.Hour}[d.Record.Destination]):
 				return nil
 			case <-ctx.Done():
-				return fault(sink.OutcomeTemporaryFailure)
+				return deliveryError(sink.OutcomeTemporaryFailure)
 			}
 		})
-		w := run(t, v, dispatch.Config{Settings: webhooks(r)})
-		v.insert(true, append(hooksTo("a", "slow", 2), hooksTo("a", "dead", 2)...)...)
+		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)})
+		queue.insert(true, append(newWebhooks("a", "slow", 2), newWebhooks("a", "dead", 2)...)...)
 		time.Sleep(time.Second)
-		began := time.Now()
-		w.stop()
-		if took := time.Since(began); took < 9*time.Second || took > 11*time.Second {
-			t.Errorf("the stop took %v, want the grace period of 10 s", took)
+		start := time.Now()
+		h.stop()
+		if elapsed := time.Since(start); elapsed < 9*time.Second || elapsed > 11*time.Second {
+			t.Errorf("shutdown took %v, want the grace period of 10 s", elapsed)
 		}
-		if got := v.count(); got[message.Delivered] != 1 || got[message.Queued] != 3 || v.left() != 3 {
-			t.Errorf("after the stop there are %v, %d of them left; want 1 delivered and 3 queued", got, v.left())
+		if got := queue.countByStatus(); got[message.Delivered] != 1 || got[message.Queued] != 3 || queue.pendingCount() != 3 {
+			t.Errorf("after shutdown got %v with %d pending; want 1 delivered and 3 queued", got, queue.pendingCount())
 		}
-		for _, s := range v.states {
+		for _, s := range queue.states {
 			if s.Status == message.Queued && len(s.Attempts) != 0 {
-				t.Errorf("an attempt was used up by the stop: %+v", s)
+				t.Errorf("a request canceled by shutdown was counted as an attempt: %+v", s)
 			}
 		}
 	})

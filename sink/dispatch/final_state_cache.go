@@ -2,24 +2,27 @@ package dispatch
 
 import "forebay/wal/message"
 
-// finalStateCache remembers how the last messages have ended. When a database fails over to a server that
-// lagged behind, this server does not know that, and has their deliveries again. Then the end is
-// recorded once more, and nothing is sent.
+// finalStateCache remembers the final states of recently finished messages. After a failover to a
+// lagging standby, the database may have lost those states and contain the deliveries again. The
+// dispatcher then records the remembered state again instead of sending the message twice.
 type finalStateCache struct{ current, previous map[message.ID][]byte }
 
-const finalStatesPerGeneration = 10_000 // in each map; a message takes some 200 bytes, with a long error up to 600
+// finalStatesPerGeneration is the capacity of each of the two maps. An entry takes about 200 bytes,
+// or up to 600 with a long error.
+const finalStatesPerGeneration = 10_000
 
 func (c *finalStateCache) add(id message.ID, s message.State) {
 	if c.current == nil || len(c.current) == finalStatesPerGeneration {
 		c.previous = c.current
 		c.current = map[message.ID][]byte{}
 	}
-	s.Attempts = s.Attempts[max(len(s.Attempts)-1, 0):] // all of them may take 7 KB
+	s.Attempts = s.Attempts[max(len(s.Attempts)-1, 0):] // keep only the last; all can take 7 KB
 	c.current[id] = s.AppendEncoded(nil)
 }
 
-// lostByStore returns how a message has ended, and whether the store has lost that. If the provider has
-// given the message back, the store knows all attempts, and the message must be sent again.
+// lostByStore returns r's remembered final state, and whether the store has lost that state. A
+// message that its provider has returned for another attempt does not count as lost: the store has
+// all of its attempts, and the message must be sent again.
 func (c *finalStateCache) lostByStore(r *message.Record) (finalState message.State, lost bool) {
 	encoded, known := c.current[r.ID]
 	if !known {
@@ -28,5 +31,6 @@ func (c *finalStateCache) lostByStore(r *message.Record) (finalState message.Sta
 	if known {
 		finalState, _ = message.DecodeState(encoded)
 	}
-	return finalState, finalState.Status == message.Canceled || attemptsUsed(&finalState) > attemptsUsed(&r.State)
+	return finalState, finalState.Status == message.Canceled ||
+		attemptsUsed(&finalState) > attemptsUsed(&r.State)
 }

@@ -12,25 +12,27 @@ import (
 )
 
 const (
-	outageStreak = 5  // messages rejected in a row, with none accepted, that count as an outage
-	windowSize   = 20 // first attempts from which the share of rejections is computed
+	outageStreak = 5  // consecutive rejected messages that count as an outage
+	windowSize   = 20 // number of first attempts over which the rejection ratio is computed
 
-	// An unclassified rejection fails a message when it is at least the message's third, and
-	// neither of the exceptions in responseHistory.isPermanent applies.
+	// An unclassified rejection fails a message only if it is at least the message's third, and the
+	// other conditions in responseHistory.isPermanent hold.
 	minRejectionsToFail = 3
 	recoveryGrace       = 5 * time.Minute
 
-	historyTTL        = 2 * time.Hour    // a scope is dropped this long after its last rejection
-	maxHistoryScopes  = 20_000           // destinations and domains; accounts are always recorded
-	maxReportedScopes = 50               // scopes in the status
+	historyTTL = 2 * time.Hour // a scope is dropped this long after its last rejection
+	// Limits destination and domain scopes; accounts are always recorded.
+	maxHistoryScopes  = 20_000
+	maxReportedScopes = 50               // maximum scopes shown in the status
 	reportTTL         = 15 * time.Minute // a scope is reported this long after its last rejection
 
-	// providerHealthyWindow is how long an accepted message shows that the provider works.
+	// providerHealthyWindow is how long an accepted message counts as proof that the provider
+	// works.
 	providerHealthyWindow = 10 * time.Second
 )
 
 // responseHistory records which of a channel's recent messages the provider has accepted and
-// rejected. It never delays a message. It answers three questions: whether a rejection is part of
+// rejected. It never delays a message. It decides three things: whether a rejection is part of
 // an outage, whether an unclassified rejection is permanent, and what operators are alerted to.
 //
 // Each process has its own history, and starts with an empty one. The dispatcher's lock guards it.
@@ -39,7 +41,7 @@ type responseHistory struct {
 	startedAt   time.Time
 	lastSweepAt time.Time
 
-	lastAccepted [2]acceptance // of two different accounts, the latest first
+	lastAccepted [2]acceptance // of two different accounts, most recent first
 	lastRecovery time.Time     // when a retry was last accepted after an unclassified rejection
 }
 
@@ -53,19 +55,19 @@ type scopeHistory struct {
 	lastAccepted time.Time
 	lastRejected time.Time
 	lastResponse string // the last rejection, for operators
-	temporary    bool   // the last rejection asked for a later attempt
+	temporary    bool   // the last rejection was a temporary failure
 
-	// streak counts the messages that were rejected since lastAccepted, without permanent
-	// rejections. All of them are from streakAccount, unless that is empty.
+	// streak counts the messages rejected since lastAccepted, excluding permanent rejections. If
+	// they all belong to one account, streakAccount names it; otherwise streakAccount is empty.
 	streak        int
 	streakStart   time.Time
 	streakAccount string
 
-	// window has a bit for each of the last windowSize first attempts, the newest lowest. The bit
-	// of a rejected attempt is set.
+	// window has one bit for each of the last windowSize first attempts, with the newest in the
+	// lowest bit. A set bit means that the attempt was rejected.
 	window        uint32
-	attempts      int       // in the window
-	majoritySince time.Time // since when most of the window is rejected; zero if it is not
+	attempts      int       // number of first attempts in the window
+	majoritySince time.Time // when rejections became the window's majority; zero if they are not
 }
 
 func newResponseHistory() *responseHistory {
@@ -87,7 +89,8 @@ func (h *responseHistory) scopesOf(r route) iter.Seq[*scopeHistory] {
 	}
 }
 
-// recordAccepted records that the provider has accepted a message after these earlier attempts.
+// recordAccepted records that the provider accepted a message. priorAttempts are the message's
+// earlier attempts.
 func (h *responseHistory) recordAccepted(r route, priorAttempts []message.Attempt, now time.Time) {
 	if h.lastAccepted[0].account != r.account {
 		h.lastAccepted[1] = h.lastAccepted[0]
@@ -101,7 +104,7 @@ func (h *responseHistory) recordAccepted(r route, priorAttempts []message.Attemp
 		if len(priorAttempts) == 0 {
 			s.addFirstAttempt(false)
 		} else {
-			// An accepted retry takes back a rejection, so that greylisting raises no alert.
+			// An accepted retry cancels one rejection, so that greylisting raises no alert.
 			s.window &= s.window - 1
 		}
 		s.updateMajority(now)
@@ -109,7 +112,8 @@ func (h *responseHistory) recordAccepted(r route, priorAttempts []message.Attemp
 	h.sweep(now)
 }
 
-// recordRejected records that the provider has rejected a message after these earlier attempts.
+// recordRejected records that the provider rejected a message. priorAttempts are the message's
+// earlier attempts.
 func (h *responseHistory) recordRejected(
 	r route, priorAttempts []message.Attempt, err *sink.DeliveryError, now time.Time,
 ) {
@@ -136,8 +140,8 @@ func (h *responseHistory) recordRejected(
 	}
 }
 
-// ensureScope returns the history of a route's scope, and creates it if necessary. It returns nil
-// if the route has no such scope, or there are too many.
+// ensureScope returns the history of a route's scope, creating it if necessary. It returns nil if
+// the route has no scope of that kind, or if maxHistoryScopes is reached.
 func (h *responseHistory) ensureScope(r route, kind scopeKind) *scopeHistory {
 	key, ok := r.scopeOf(kind, "")
 	if !ok {
@@ -189,13 +193,19 @@ func (h *responseHistory) inOutage(r route) bool {
 	return false
 }
 
-// isPermanent reports whether an unclassified rejection fails a message that had these earlier
-// attempts. The message must have been rejected minRejectionsToFail times, and two things must show that
-// waiting will not help. The provider has accepted another message on the same route since the
-// previous attempt, so there is no outage. And no rejected message has lately succeeded on a retry,
-// so the provider does not reject at random.
-func (h *responseHistory) isPermanent(r route, priorAttempts []message.Attempt, now time.Time) bool {
-	if countUnclassified(priorAttempts)+1 < minRejectionsToFail || now.Sub(h.lastRecovery) < recoveryGrace {
+// isPermanent reports whether an unclassified rejection should fail a message that had
+// priorAttempts. The message must have been rejected minRejectionsToFail times, and two conditions
+// must show that waiting will not help:
+//
+//   - The provider has accepted another message on the same route since the previous attempt, so
+//     there is no outage.
+//   - No rejected message has succeeded on a retry within recoveryGrace, so the provider is not
+//     rejecting at random.
+func (h *responseHistory) isPermanent(
+	r route, priorAttempts []message.Attempt, now time.Time,
+) bool {
+	if countUnclassified(priorAttempts)+1 < minRejectionsToFail ||
+		now.Sub(h.lastRecovery) < recoveryGrace {
 		return false
 	}
 	previous := priorAttempts[len(priorAttempts)-1]
@@ -212,9 +222,11 @@ func countUnclassified(attempts []message.Attempt) (n int) {
 	return n
 }
 
-// acceptedFromOtherAccount reports whether the provider has accepted a message of any other account within
-// the given time.
-func (h *responseHistory) acceptedFromOtherAccount(account string, within time.Duration, now time.Time) bool {
+// acceptedFromOtherAccount reports whether the provider has accepted a message from any other
+// account within the given duration before now.
+func (h *responseHistory) acceptedFromOtherAccount(
+	account string, within time.Duration, now time.Time,
+) bool {
 	last := h.lastAccepted[0]
 	if last.account == account {
 		last = h.lastAccepted[1]
@@ -240,24 +252,28 @@ func (h *responseHistory) sweep(now time.Time) {
 	}
 }
 
-// RejectionSummary describes a set of messages of which a provider rejects most first attempts. Webhook
-// endpoints are not included.
+// RejectionSummary describes a set of messages for which a provider rejects most first attempts.
+// Webhook endpoints are not included.
 type RejectionSummary struct {
 	// Scope is "account" if the provider rejects most first attempts of one account. It is "domain"
 	// or "provider" if the provider has rejected at least the last five messages to a recipient
 	// domain, or the last five of all messages.
 	Scope string `json:"scope"`
 	Name  string `json:"name"` // of the account, the domain or the provider
-	// Rejected of the last Attempts first attempts were rejected, and not accepted on a retry.
+	// Rejected is how many of the last Attempts first attempts were rejected and not later accepted
+	// on a retry.
 	Rejected  int       `json:"rejected"`
 	Attempts  int       `json:"attempts"`
 	Since     time.Time `json:"since"`
 	Response  string    `json:"response"`           // the last rejection, without its recipient
-	Temporary bool      `json:"temporary,omitzero"` // that rejection asked for a later attempt
+	Temporary bool      `json:"temporary,omitzero"` // the last rejection was a temporary failure
 }
 
-// rejectionSummaries returns at most maxReportedScopes scopes with many rejections, the widest and oldest first.
-func (h *responseHistory) rejectionSummaries(provider string, now time.Time) (summaries []RejectionSummary) {
+// rejectionSummaries returns up to maxReportedScopes scopes with many rejections, ordered by widest
+// scope and then by oldest start.
+func (h *responseHistory) rejectionSummaries(
+	provider string, now time.Time,
+) (summaries []RejectionSummary) {
 	for key, s := range h.scopes {
 		if now.Sub(s.lastRejected) > reportTTL {
 			continue
@@ -266,11 +282,14 @@ func (h *responseHistory) rejectionSummaries(provider string, now time.Time) (su
 			Scope: key.kind.String(), Rejected: s.rejectedCount(), Attempts: s.attempts,
 			Response: s.lastResponse, Temporary: s.temporary,
 		}
-		// An outage that only one account has met is that account's, unless no other one sends.
-		shared := s.streakAccount == "" || !h.acceptedFromOtherAccount(s.streakAccount, historyTTL, now)
+		// An outage seen by only one account is attributed to that account, unless no other
+		// account's messages have been accepted recently.
+		shared := s.streakAccount == "" ||
+			!h.acceptedFromOtherAccount(s.streakAccount, historyTTL, now)
 		switch outage := s.streak >= outageStreak && shared; {
 		case key.kind == accountScope && !s.majoritySince.IsZero():
-			summary.Name, summary.Since = message.AccountID(key.account).Name().String(), s.majoritySince.UTC()
+			summary.Name = message.AccountID(key.account).Name().String()
+			summary.Since = s.majoritySince.UTC()
 		case key.kind == domainScope && outage:
 			summary.Name, summary.Since = key.name, s.streakStart.UTC()
 		case key.kind == providerScope && outage:

@@ -10,55 +10,59 @@ import (
 	"forebay/wal/message"
 )
 
-// TestWhenAnUnclassifiedRejectionFails follows one message to a dead address, beside other traffic.
-func TestWhenAnUnclassifiedRejectionFails(t *testing.T) {
-	const length = 4 * time.Minute
+// TestUnclassifiedRejectionFailsOnlyWithEvidence sends one message to a dead address alongside
+// other traffic, and checks under which conditions the message fails.
+func TestUnclassifiedRejectionFailsOnlyWithEvidence(t *testing.T) {
+	const duration = 4 * time.Minute
 	dead := stream{Bad: true, Count: 1}
 	good := stream{Interval: time.Second, Count: 200}
 	otherAccount := stream{Account: 1, Interval: time.Second, Count: 200}
-	flaky := func(m *tracked) bool { return m.Account == 1 && m.requests == 1 && m.arrived == 30*time.Second }
+	flaky := func(m *trackedMessage) bool {
+		return m.Account == 1 && m.requests == 1 && m.arrivedAt == 30*time.Second
+	}
 	for _, c := range []struct {
 		name     string
 		streams  []stream
 		provider provider
-		outcomes string // if the message fails
+		outcomes string // expected attempt outcomes; empty if the message must not fail
 	}{
-		{"others to its destination are accepted", []stream{dead, good}, rejectBad(refuses), "unclassified_failure unclassified_failure permanent_failure"},
-		{"nothing else is sent", []stream{dead}, rejectBad(refuses), ""},
-		{"only another account's messages are accepted", []stream{dead, otherAccount}, rejectBad(refuses), ""},
-		{"the rejection is temporary", []stream{dead, good}, rejectBad(putsOff), ""},
+		{"others to its destination are accepted", []stream{dead, good}, rejectBad(response550), "other messages to its destination are accepted"},
+		{"nothing else is sent", []stream{dead}, rejectBad(response550), ""},
+		{"only another account's messages are accepted", []stream{dead, otherAccount}, rejectBad(response550), ""},
+		{"the rejection is temporary", []stream{dead, good}, rejectBad(response451), ""},
 		{"another rejected message has succeeded on a retry", []stream{dead, good, otherAccount},
-			firstRejection(rejectBad(refuses), rejectDuring(0, length, flaky, refuses)), ""},
+			firstRejection(rejectBad(response550), rejectDuring(0, duration, flaky, response550)), ""},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			x := traffic{channel: message.ChannelEmail, length: length, messages: messagesOf(length, c.streams), provider: c.provider}
-			m := x.messages[0]
-			x.run(t)
+			run := traffic{channel: message.ChannelEmail, duration: duration, messages: messagesOf(duration, c.streams), provider: c.provider}
+			m := run.messages[0]
+			run.run(t)
 			if failed := m.state.Status == message.Failed; failed != (c.outcomes != "") || failed && outcomesOf(m.state) != c.outcomes {
-				t.Errorf("the message is %v after the attempts %q", m.state.Status, outcomesOf(m.state))
+				t.Errorf("got status %v after the attempts %q", m.state.Status, outcomesOf(m.state))
 			}
 		})
 	}
 }
 
-// TestAnOutageUsesNoAttempts: with max_attempts, messages outlast a provider that rejects everything.
-func TestAnOutageUsesNoAttempts(t *testing.T) {
-	x := traffic{channel: message.ChannelEmail, length: 11 * time.Minute,
-		messages: messagesOf(time.Hour, []stream{{Count: 10}}), provider: rejectDuring(0, 10*time.Minute, allMessages, putsOff)}
-	x.config.Settings.MaxAttempts = 2
-	x.run(t)
-	if x.accepted != 10 {
-		t.Errorf("%d of 10 messages were sent within a minute after the outage", x.accepted)
+// TestOutageDoesNotCountTowardMaxAttempts checks that messages survive a period in which the
+// provider rejects everything, even with a low max_attempts.
+func TestOutageDoesNotCountTowardMaxAttempts(t *testing.T) {
+	run := traffic{channel: message.ChannelEmail, duration: 11 * time.Minute,
+		messages: messagesOf(time.Hour, []stream{{Count: 10}}), provider: rejectDuring(0, 10*time.Minute, allMessages, response451)}
+	run.config.Settings.MaxAttempts = 2
+	run.run(t)
+	if run.accepted != 10 {
+		t.Errorf("%d of 10 messages were sent within a minute after the outage", run.accepted)
 	}
 }
 
-func TestRejectionsInTheStatus(t *testing.T) {
-	const s, length = time.Second, 2 * time.Minute
+func TestStatsReportRejections(t *testing.T) {
+	const s, duration = time.Second, 2 * time.Minute
 	other := stream{Account: 1, Interval: s, Count: 200}
-	permanent := said(sink.OutcomePermanentFailure, "550 5.1.1")
-	greylist := func(m *tracked, now time.Duration) *sink.DeliveryError {
-		if now < m.firstAttempt+10*s {
-			return putsOff
+	permanent := responseError(sink.OutcomePermanentFailure, "550 5.1.1")
+	greylist := func(m *trackedMessage, now time.Duration) *sink.DeliveryError {
+		if now < m.firstAttemptAt+10*s {
+			return response451
 		}
 		return nil
 	}
@@ -68,24 +72,24 @@ func TestRejectionsInTheStatus(t *testing.T) {
 		provider provider
 		want     string
 	}{
-		{"all messages, to one recipient", []stream{{Bad: true, Count: 30, Recipients: 1}}, rejectBad(refuses),
+		{"all messages, to one recipient", []stream{{Bad: true, Count: 30, Recipients: 1}}, rejectBad(response550),
 			"provider email 20/20, account a0 20/20, domain 0.example 20/20"},
-		{"all messages of one account", []stream{{Bad: true, Count: 6, Recipients: 1}, other}, rejectBad(refuses),
+		{"all messages of one account", []stream{{Bad: true, Count: 6, Recipients: 1}, other}, rejectBad(response550),
 			"account a0 6/6"},
 		{"most messages of one account", []stream{{Bad: true, Interval: s, Count: 100}, {Interval: 4 * s, Count: 25}, other},
-			rejectBad(refuses), "account a0 16/20"},
+			rejectBad(response550), "account a0 16/20"},
 		{"permanent rejections", []stream{{Bad: true, Count: 30}}, rejectBad(permanent), "account a0 20/20"},
-		{"a few messages", []stream{{Bad: true, Count: 4}}, rejectBad(refuses), ""},
-		{"a minority", []stream{{Bad: true, Interval: 3 * s, Count: 30}, {Interval: s, Count: 90}}, rejectBad(refuses), ""},
+		{"a few messages", []stream{{Bad: true, Count: 4}}, rejectBad(response550), ""},
+		{"a minority", []stream{{Bad: true, Interval: 3 * s, Count: 30}, {Interval: s, Count: 90}}, rejectBad(response550), ""},
 		{"one domain, for two accounts", []stream{{Interval: s, Count: 30, Domains: 3}, {Account: 1, Interval: s, Count: 30, Domains: 3}},
-			rejectDuring(0, length, func(m *tracked) bool { return m.domain == 1 }, refuses), "domain 1.example 20/20"},
-		{"greylisting that is over", []stream{{Count: 30}}, greylist, ""},
+			rejectDuring(0, duration, func(m *trackedMessage) bool { return m.domain == 1 }, response550), "domain 1.example 20/20"},
+		{"greylisting that has ended", []stream{{Count: 30}}, greylist, ""},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			x := traffic{channel: message.ChannelEmail, length: length, messages: messagesOf(length, c.streams), provider: c.provider}
-			x.inspect = func(w *world) {
+			run := traffic{channel: message.ChannelEmail, duration: duration, messages: messagesOf(duration, c.streams), provider: c.provider}
+			run.inspect = func(h *harness) {
 				var got []string
-				for _, channel := range w.Stats() {
+				for _, channel := range h.Stats() {
 					for _, r := range channel.Rejections {
 						got = append(got, fmt.Sprintf("%s %s %d/%d", r.Scope, r.Name, r.Rejected, r.Attempts))
 					}
@@ -94,7 +98,7 @@ func TestRejectionsInTheStatus(t *testing.T) {
 					t.Errorf("got %q, want %q", got, c.want)
 				}
 			}
-			x.run(t)
+			run.run(t)
 		})
 	}
 }

@@ -12,17 +12,17 @@ import (
 	"forebay/wal/message"
 )
 
-// holdStatus says what keeps messages from being sent. Its zero value means that nothing does.
+// holdStatus says what blocks a message from being sent. The zero value means that nothing does.
 type holdStatus struct {
-	reason string    // hold_reason
-	cause  string    // in words, for operators
-	until  time.Time // when that may be over; zero means that this is not known
+	reason string    // one of the sink.Hold… constants
+	cause  string    // a human-readable explanation, for operators
+	until  time.Time // when the hold may end; zero if unknown
 	limit  *message.Hold
 }
 
-// LiveState returns the state of a message that still has to be sent as it is now: it is being sent,
-// or it waits for something, which hold_reason names. The store has the state as it was when the
-// message was last recorded.
+// LiveState returns the current state of a pending message: either it is being sent, or HoldReason
+// says what it is waiting for. The store only has the state from the last time the message was
+// recorded.
 func (d *Dispatcher) LiveState(r *message.Record) message.State {
 	now := time.Now()
 	s := r.State.AsOf(now)
@@ -32,12 +32,12 @@ func (d *Dispatcher) LiveState(r *message.Record) message.State {
 		s.Status = message.Sending
 		s.HoldReason = ""
 		s.NextAttemptAt = time.Time{}
-		s.HoldCause = "It is being sent since " + formatUTC(entry.startedAt) + "."
+		s.HoldCause = "The message has been in flight since " + formatUTC(entry.startedAt) + "."
 		return s
 	}
 	if s.Status != message.Queued {
 		if s.Status == message.Scheduled {
-			s.HoldCause = "It is sent at the time that was asked for."
+			s.HoldCause = "The message will be sent at its scheduled time."
 		}
 		return s
 	}
@@ -45,7 +45,7 @@ func (d *Dispatcher) LiveState(r *message.Record) message.State {
 	if h.reason == "" {
 		c := d.channelForLocked(r.Destination)
 		f := (&sink.Delivery{Record: *r}).Flow()
-		if s.NextAttemptAt.After(now) { // it waits for its own next attempt, at least
+		if s.NextAttemptAt.After(now) { // the message's own backoff has not elapsed yet
 			if limited := c.limiterHold(f, r.To, now); limited.reason != "" {
 				s.HoldReason, s.Hold = limited.reason, limited.limit
 				s.HoldCause = limited.cause
@@ -55,7 +55,8 @@ func (d *Dispatcher) LiveState(r *message.Record) message.State {
 		}
 		h = d.flowHoldLocked(f, r.To, now)
 		if h.reason == "" {
-			h = holdStatus{reason: sink.HoldInQueue, cause: c.describeQueuePosition(r.Account, r.Destination)}
+			cause := c.describeQueuePosition(r.Account, r.Destination)
+			h = holdStatus{reason: sink.HoldInQueue, cause: cause}
 		}
 	}
 	s.HoldReason = h.reason
@@ -65,46 +66,50 @@ func (d *Dispatcher) LiveState(r *message.Record) message.State {
 	return s
 }
 
-// operatorHoldLocked says whether operators have switched off what a message needs.
+// operatorHoldLocked returns the hold that applies if an operator has suspended the account or
+// disabled the destination's channel.
 func (d *Dispatcher) operatorHoldLocked(account, destination string) holdStatus {
 	if reason := d.cfg.AccountHoldReason(account); reason != "" {
-		cause := "Nothing of its account is sent until an operator allows it."
+		cause := "No messages of this account are sent until an operator resumes it."
 		return holdStatus{reason: reason, cause: cause}
 	}
 	if c := d.channelForLocked(destination); c == nil || !c.isEnabled() {
-		cause := "The configuration has no " + sink.ServiceOf(destination) + ", or it is disabled."
+		cause := "The channel or provider " + sink.ServiceOf(destination) +
+			" is not configured or is disabled."
 		return holdStatus{reason: sink.HoldChannelDisabled, cause: cause}
 	}
 	return holdStatus{}
 }
 
-// flowHoldLocked says what holds the messages of a flow, apart from those that come before them.
-// recipient is empty if the question is not about a single message.
+// flowHoldLocked returns what blocks a flow's messages, apart from the messages ahead of them.
+// recipient is empty if the caller is not asking about a single message.
 func (d *Dispatcher) flowHoldLocked(f sink.Flow, recipient string, now time.Time) holdStatus {
 	c := d.channelForLocked(f.Destination)
 	service, _ := c.resolveService(f.Destination)
 	until, breakerOpen := c.breakers.OpenUntil(service)
-	breakerOpen = breakerOpen || c.breakers.BlockedFor(service) > 0 // it is being tried
+	breakerOpen = breakerOpen || c.breakers.BlockedFor(service) > 0 // half-open: probe in flight
 	switch {
 	case d.ownership.Paused:
-		cause := "The store was restored, and nobody knows what was sent since: " +
-			"`forebay message release` has its messages sent."
+		cause := "Delivery is paused because the store was restored from a backup, and some " +
+			"messages may already have been sent. Run `forebay message release` to resume."
 		return holdStatus{reason: sink.HoldChannelStopped, cause: cause}
 	case breakerOpen && c.breakers.FatalReason(service) != "":
-		return holdStatus{reason: sink.HoldChannelStopped, cause: c.breakers.FatalReason(service), until: until}
+		cause := c.breakers.FatalReason(service)
+		return holdStatus{reason: sink.HoldChannelStopped, cause: cause, until: until}
 	case breakerOpen:
 		cause := describeOpenBreaker(c.breakers.Status(service))
 		return holdStatus{reason: sink.HoldBreakerOpen, cause: cause, until: until}
 	case d.outcomeWriter.failing.Load():
-		cause := "The store does not take what became of earlier messages."
+		cause := "The outcomes of earlier attempts cannot be written to the store."
 		return holdStatus{reason: sink.HoldStoreDown, cause: cause}
 	case !d.ownership.LeaseExpiry.IsZero() && now.After(d.ownership.LeaseExpiry):
-		cause := "The database has not confirmed since " + formatUTC(d.ownership.LeaseExpiry) +
-			" that this node may send."
+		cause := "This node's lease on its delivery queue expired at " +
+			formatUTC(d.ownership.LeaseExpiry) + ", and the database has not renewed it."
 		return holdStatus{reason: sink.HoldStoreDown, cause: cause}
 	case c.throttle.isLimiting(now, c.inFlight()):
-		cause := "More messages wait for " + c.name + " than it takes."
-		return holdStatus{reason: sink.HoldThrottled, cause: cause, until: futureOrZero(c.throttle.cooldownUntil, now)}
+		cause := "Messages for " + c.name + " are being throttled to its rate or connection limit."
+		cooldownUntil := futureOrZero(c.throttle.cooldownUntil, now)
+		return holdStatus{reason: sink.HoldThrottled, cause: cause, until: cooldownUntil}
 	}
 	return c.limiterHold(f, recipient, now)
 }
@@ -122,13 +127,13 @@ func (c *channel) limiterHold(f sink.Flow, recipient string, now time.Time) hold
 		}
 	}
 	reason := sink.HoldThrottled
-	cause := "The provider has asked for fewer requests, so the rate limit of the message's %s " +
-		"allows %.0f a minute."
+	cause := "The provider has asked for fewer requests, so the rate limit for the message's %s " +
+		"allows %.0f per minute."
 	if budget := c.retryBudget.routeLimit(r, now); f.IsRetry && budget.applies {
 		if !strictest.applies || budget.rate < strictest.rate {
 			strictest, reason = budget, sink.HoldRetryBudget
-			cause = "Many retries were rejected, so the retry budget of the message's %s " +
-				"allows %.0f a minute."
+			cause = "Many retries were rejected, so the retry budget for the message's %s allows " +
+				"%.0f per minute."
 		}
 	}
 	if !strictest.applies {
@@ -143,7 +148,7 @@ func (c *channel) limiterHold(f sink.Flow, recipient string, now time.Time) hold
 	}
 }
 
-// futureOrZero returns a time if it comes after another one.
+// futureOrZero returns t if it is after now, and the zero time otherwise.
 func futureOrZero(t, now time.Time) time.Time {
 	if t.After(now) {
 		return t
@@ -151,34 +156,37 @@ func futureOrZero(t, now time.Time) time.Time {
 	return time.Time{}
 }
 
-// describeOpenBreaker says why a gate is closed.
+// describeOpenBreaker explains to operators why a circuit breaker is open.
 func describeOpenBreaker(s breaker.Status) string {
 	since := formatUTC(cmp.Or(s.ForcedAt, s.Since))
 	if s.Forced != "" {
 		operator := cmp.Or(s.ForcedBy, "An operator")
-		return fmt.Sprintf("%s holds back its messages since %s.", operator, since)
+		return fmt.Sprintf("%s forced the circuit breaker open at %s.", operator, since)
 	}
-	reason := cmp.Or(s.Reason, "another node has noticed it")
-	return fmt.Sprintf("%s can't be used since %s: %s", s.Name, since, reason)
+	reason := cmp.Or(s.Reason, "another node detected the failure")
+	return fmt.Sprintf("%s has been unavailable since %s: %s", s.Name, since, reason)
 }
 
-// describeQueuePosition says what comes before a message that nothing holds.
+// describeQueuePosition explains what is ahead of a message that nothing else blocks.
 func (c *channel) describeQueuePosition(account, destination string) string {
-	if d := c.cache.destinations[destinationKey{account, destination}]; d != nil && d.atConcurrencyLimit() {
-		const text = "Its endpoint is taking %d other messages, and gets no more at once for now."
+	d := c.cache.destinations[destinationKey{account, destination}]
+	if d != nil && d.atConcurrencyLimit() {
+		const text = "The endpoint is at its current concurrency limit, with %d other messages " +
+			"in flight."
 		return fmt.Sprintf(text, d.inFlight)
 	}
-	const text = "Nothing holds it. %s is sending %d messages, and at least %d wait for their turn."
+	const text = "The message is waiting in the queue. %s has %d messages in flight and at least " +
+		"%d waiting."
 	return fmt.Sprintf(text, c.name, c.inFlight(), c.cache.waitingCount())
 }
 
-// describeLastAttempt says why a message is tried again.
+// describeLastAttempt returns a sentence with the cause of the last attempt's failure, or "".
 func describeLastAttempt(s *message.State) string {
 	if cause := lastAttempt(s).Cause; cause != "" {
-		return "The last attempt: " + cause
+		return "Last attempt: " + cause
 	}
 	return ""
 }
 
-// formatUTC writes a time for people, who may be in other time zones.
+// formatUTC formats t for display, with an explicit time zone because readers may be in any zone.
 func formatUTC(t time.Time) string { return t.UTC().Format("2006-01-02 15:04:05 UTC") }

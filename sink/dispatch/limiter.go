@@ -8,12 +8,13 @@ import (
 // limiter is an adaptive rate limiter for the requests of one channel. It has a token bucket for
 // each scope with recent rejections. The dispatcher's lock guards it.
 //
-// A rejection costs one token in every scope of its message. Accepted requests and time earn tokens
-// back. While fewer than limitingDebtThreshold tokens are missing, a bucket limits nothing. Beyond that it
-// spaces requests, the further apart the emptier it is, down to its minimum rate. It never blocks.
+// A rejection costs one token in every scope of its message. Accepted requests and elapsed time
+// refill the tokens. A bucket limits nothing while fewer than limitingDebtThreshold tokens are
+// missing. Beyond that, the emptier the bucket is, the lower the rate that it allows, down to its
+// minimum rate. A bucket never blocks requests entirely.
 //
-// The limiter does not guess which scope a rejection is about. A narrower scope has a smaller
-// bucket and a lower minimum rate, so it runs dry first and protects the wider scopes.
+// The limiter does not guess which scope caused a rejection. A narrower scope has a smaller bucket
+// and a lower minimum rate, so it is exhausted first and protects the wider scopes.
 type limiter struct {
 	*limiterPolicy
 	buckets     map[scope]*bucket
@@ -21,34 +22,37 @@ type limiter struct {
 	lastSweepAt time.Time
 }
 
-// limiterPolicy has the constants of a limiter, by scope. A scope with a size of 0 is not used.
+// limiterPolicy holds the constants of a limiter. A scope with a capacity of 0 is not used.
 type limiterPolicy struct {
-	name   string // in metrics and in the status
+	name   string // as shown in metrics and in the status
 	scopes [numScopeKinds]bucketPolicy
 	// ratePerToken is what one spare token adds to the rate of a nearly empty bucket, in requests
 	// per second.
 	ratePerToken float64
-	// initialRefillFraction is the fraction of bucketPolicy.earns for the first accepted request after a
-	// rejection. The fraction grows to 1 over the next refillRampRequests requests.
+	// initialRefillFraction is the fraction of bucketPolicy.refillPerSuccess that the first
+	// accepted request after a rejection refills. The fraction grows to 1 over the next
+	// refillRampRequests requests.
 	initialRefillFraction float64
 }
 
 type bucketPolicy struct {
 	capacity         float64 // tokens
-	minRate          float64 // requests per second; also the tokens that time earns back per second
-	refillPerSuccess float64 // tokens for an accepted request, at most
+	minRate          float64 // requests per second; also the tokens refilled per second
+	refillPerSuccess float64 // maximum tokens refilled by an accepted request
 }
 
-// TestWhatAnswersSayAboutOthers and TestGoodMessagesAreNotDelayed are sensitive to these constants.
+// TestRejectionsDoNotDelayHealthyAccount and TestGoodMessagesAreNotDelayed are sensitive to these
+// constants.
 var (
 	// rateLimitPolicy is charged for responses such as 429. It limits all requests except the first
 	// attempts of critical messages.
 	//
-	// The provider's bucket earns less than an account's. If the limit is the provider's, that
-	// bucket therefore binds, and the picker shares its rate fairly among the accounts.
+	// The provider's bucket refills more slowly than an account's. If the real limit is
+	// provider-wide, the provider's bucket therefore becomes the bottleneck, and the scheduler
+	// shares its rate fairly among the accounts.
 	//
-	// Earnings start low after each rejection. A backlog then stays just below the provider's limit
-	// for longer, and still recovers quickly when the limit is lifted.
+	// The refill per success starts low after each rejection. A backlog then stays just below the
+	// provider's limit for longer, and still recovers quickly when the limit is lifted.
 	rateLimitPolicy = limiterPolicy{
 		name:                  "rate_limit",
 		ratePerToken:          0.5,
@@ -61,11 +65,11 @@ var (
 		},
 	}
 
-	// retryBudgetPolicy is charged for retries that are rejected for any other reason, and limits only
-	// retries. Rejected first attempts are free: otherwise a domain that greylists every message
-	// would never get its retries.
+	// retryBudgetPolicy is charged for retries that are rejected for any other reason, and limits
+	// only retries. Rejected first attempts are free: otherwise a domain that greylists every
+	// message would never get its retries.
 	//
-	// The rate rises steeply, so that retries make use of a provider that is up only for seconds.
+	// The rate rises steeply, so that retries can use a provider that is up for only a few seconds.
 	retryBudgetPolicy = limiterPolicy{
 		name:                  "retry_budget",
 		ratePerToken:          8,
@@ -80,17 +84,17 @@ var (
 
 const (
 	limitingDebtThreshold = 5  // missing tokens at which a bucket starts to limit
-	refillRampRequests    = 20 // see policy.initialRefillFraction
+	refillRampRequests    = 20 // see limiterPolicy.initialRefillFraction
 )
 
 // bucket is the token bucket of one scope. It counts the missing tokens, so a new bucket is full.
 type bucket struct {
 	*bucketPolicy
 	ratePerToken    float64
-	debt            float64   // tokens that were missing at the time updated
+	debt            float64   // tokens missing as of updatedAt
 	updatedAt       time.Time // when debt last changed
-	lastRequest     time.Time // when the last request started that the bucket limited
-	lastLimited     time.Time // when a rejection last left the bucket limiting
+	lastRequest     time.Time // start of the last request that the bucket limited
+	lastLimited     time.Time // time of the last rejection after which the bucket was limiting
 	rejectionStreak int       // rejections since the last accepted request
 	acceptedStreak  int       // accepted requests since the last rejection
 }
@@ -106,12 +110,13 @@ func (b *bucket) addDebt(tokens float64, now time.Time) {
 
 func (b *bucket) isLimiting(now time.Time) bool { return b.debtAt(now) >= limitingDebtThreshold }
 
-// spareTokens returns the tokens beyond the one that time earns back between two requests at the
-// minimum rate.
+// spareTokens returns the bucket's tokens, excluding the one token that is refilled between two
+// requests at the minimum rate.
 func (b *bucket) spareTokens(now time.Time) float64 { return max(b.capacity-b.debtAt(now)-1, 0) }
 
 // rate returns the requests per second that a limiting bucket allows. The rate rises steeply as the
-// bucket fills, so that there is no step between limited and unlimited for a backlog to stall at.
+// bucket fills, so that there is no discontinuity between limited and unlimited at which a backlog
+// could stall.
 func (b *bucket) rate(now time.Time) float64 {
 	return b.minRate + b.ratePerToken*b.spareTokens(now)*b.capacity/max(b.debtAt(now), 1)
 }
@@ -141,11 +146,13 @@ func (l *limiter) bucketsOf(r route, recipient string) iter.Seq2[scopeKind, *buc
 }
 
 // bucketApplies reports whether a bucket limits a route now. The provider's bucket applies only to
-// accounts that are being rejected themselves, so that one tenant's rejections stay its own.
+// accounts that are being rejected themselves, so that one tenant's rejections do not slow down
+// other tenants.
 func (l *limiter) bucketApplies(kind scopeKind, b *bucket, r route, now time.Time) bool {
 	if kind == providerScope {
 		accountBucket := l.buckets[scope{kind: accountScope, account: r.account}]
-		if accountBucket == nil || accountBucket.rejectionStreak < limitingDebtThreshold && now.Sub(accountBucket.lastLimited) >= time.Minute {
+		if accountBucket == nil || accountBucket.rejectionStreak < limitingDebtThreshold &&
+			now.Sub(accountBucket.lastLimited) >= time.Minute {
 			return false
 		}
 	}
@@ -158,7 +165,7 @@ type limit struct {
 	scope     scopeKind     // of the bucket with the lowest rate
 	rate      float64       // of that bucket, in requests per second
 	wait      time.Duration // until all buckets allow the next request
-	exhausted bool          // a bucket is at its minimum rate, or nearly
+	exhausted bool          // some bucket is at or near its minimum rate
 }
 
 // routeLimit returns the limit for all messages of a route, whatever their recipients.
@@ -187,7 +194,7 @@ func (l *limit) mergeBucket(kind scopeKind, b *bucket, now time.Time) {
 	l.exhausted = l.exhausted || b.spareTokens(now) < 1
 }
 
-// recordRequest records that a request starts.
+// recordRequest records the start of a request in every bucket that limits it.
 func (l *limiter) recordRequest(r route, recipient string, now time.Time) {
 	for kind, b := range l.bucketsOf(r, recipient) {
 		if l.bucketApplies(kind, b, r, now) {
@@ -198,12 +205,14 @@ func (l *limiter) recordRequest(r route, recipient string, now time.Time) {
 	}
 }
 
-// recordAccepted earns tokens for an accepted request. It reports whether that has raised a limit.
+// recordAccepted refills tokens for an accepted request. It reports whether a limit was raised as a
+// result.
 func (l *limiter) recordAccepted(r route, recipient string, now time.Time) (raised bool) {
 	for _, b := range l.bucketsOf(r, recipient) {
 		raised = raised || b.rejectionStreak >= limitingDebtThreshold || b.isLimiting(now)
 		ramp := min(float64(b.acceptedStreak)/refillRampRequests, 1)
-		b.addDebt(-b.refillPerSuccess*(l.initialRefillFraction+(1-l.initialRefillFraction)*ramp), now)
+		fraction := l.initialRefillFraction + (1-l.initialRefillFraction)*ramp
+		b.addDebt(-b.refillPerSuccess*fraction, now)
 		b.acceptedStreak++
 		b.rejectionStreak = 0
 	}
@@ -249,14 +258,15 @@ func (l *limiter) resetDestination(r route) {
 }
 
 // sweep drops full buckets, at most once a minute. An account's bucket stays for an hour after its
-// last change, because its streak decides whether the provider's bucket applies.
+// last change, because its rejectionStreak decides whether the provider's bucket applies.
 func (l *limiter) sweep(now time.Time) {
 	if len(l.buckets) == 0 || now.Sub(l.lastSweepAt) < time.Minute {
 		return
 	}
 	l.lastSweepAt = now
 	for s, b := range l.buckets {
-		keepsStreak := s.kind == accountScope && b.rejectionStreak > 0 && now.Sub(b.updatedAt) < time.Hour
+		keepsStreak := s.kind == accountScope && b.rejectionStreak > 0 &&
+			now.Sub(b.updatedAt) < time.Hour
 		if b.debtAt(now) == 0 && !keepsStreak {
 			delete(l.buckets, s)
 		}

@@ -18,107 +18,108 @@ import (
 	"forebay/wal/message"
 )
 
-// TestGoodMessagesAreNotDelayed checks that the first stream of each case gets through in time,
-// whatever the provider responds to the other streams of the same account.
+// TestGoodMessagesAreNotDelayed checks that the first stream of each case is sent in time, however
+// the provider responds to the same account's other streams. In the case names, a "code" is a
+// critical message such as a one-time password.
 func TestGoodMessagesAreNotDelayed(t *testing.T) {
 	const s, m = time.Second, time.Minute
-	const mail, sms = message.ChannelEmail, message.ChannelHTTP
+	const email, sms = message.ChannelEmail, message.ChannelHTTP
 	var (
-		codes      = stream{Critical: true, Start: 21 * s, Interval: 20 * s, Count: 10, TTL: 5 * m}
-		typos      = stream{Critical: true, Bad: true, Interval: 2 * s, Count: 300, TTL: 5 * m}
-		normal     = stream{Start: 21 * s, Interval: 20 * s, Count: 10}
-		quietChats = stream{Start: 2 * s, Interval: s / 5, Count: 200}
+		oneTimeCodes = stream{Critical: true, Start: 21 * s, Interval: 20 * s, Count: 10, TTL: 5 * m}
+		typos        = stream{Critical: true, Bad: true, Interval: 2 * s, Count: 300, TTL: 5 * m}
+		normal       = stream{Start: 21 * s, Interval: 20 * s, Count: 10}
+		quietChats   = stream{Start: 2 * s, Interval: s / 5, Count: 200}
 	)
-	unavailable := said(sink.OutcomeTemporaryFailure, "503")
+	unavailable := responseError(sink.OutcomeTemporaryFailure, "503")
 	unavailable.BreakerResult = breaker.Failure
-	firstRequest := func(m *tracked) bool { return m.requests == 1 }
+	firstRequest := func(m *trackedMessage) bool { return m.requests == 1 }
 	for _, c := range []struct {
 		name        string
 		channel     message.Channel
 		streams     []stream
 		provider    provider
-		within      time.Duration
-		maxRejected int // requests in ten minutes
+		maxWait     time.Duration
+		maxRejected int // rejected requests in ten minutes
 	}{
-		{"codes behind a bad number every 2 s", sms, []stream{codes, typos}, rejectBad(refuses), s, 400},
-		{"codes behind a bad address every 2 s", mail, []stream{codes, typos}, rejectBad(refuses), s, 400},
+		{"codes behind a bad number every 2 s", sms, []stream{oneTimeCodes, typos}, rejectBad(response550), s, 400},
+		{"codes behind a bad address every 2 s", email, []stream{oneTimeCodes, typos}, rejectBad(response550), s, 400},
 		{"normal messages behind a bad number every 2 s", sms,
-			[]stream{normal, {Bad: true, Interval: 2 * s, Count: 300}}, rejectBad(refuses), s, 400},
-		{"normal messages behind 5 bad numbers a second", sms,
-			[]stream{normal, {Bad: true, Interval: s / 5, Count: 1500}}, rejectBad(refuses), s, 1650},
+			[]stream{normal, {Bad: true, Interval: 2 * s, Count: 300}}, rejectBad(response550), s, 400},
+		{"normal messages behind 5 bad numbers per second", sms,
+			[]stream{normal, {Bad: true, Interval: s / 5, Count: 1500}}, rejectBad(response550), s, 1650},
 		{"normal messages behind 2000 bad numbers", sms,
-			[]stream{normal, {Bad: true, Count: 2000}}, rejectBad(refuses), s, 2150},
+			[]stream{normal, {Bad: true, Count: 2000}}, rejectBad(response550), s, 2150},
 		{"codes after six numbers that opted out", sms,
-			[]stream{codes, {Bad: true, Count: 6}}, rejectBad(refuses), s, 100},
+			[]stream{oneTimeCodes, {Bad: true, Count: 6}}, rejectBad(response550), s, 100},
 		{"codes while other messages get 429", sms,
-			[]stream{codes, {Bad: true, Interval: s / 2, Count: 600}}, rejectBad(tooFast), s, 400},
+			[]stream{oneTimeCodes, {Bad: true, Interval: s / 2, Count: 600}}, rejectBad(response421), s, 400},
 
 		{"a code after an outage of 5 s", sms,
 			[]stream{{Critical: true, Start: 8 * s, Count: 1}, {Critical: true, Start: 2 * s, Interval: s, Count: 5}},
-			rejectDuring(2*s, 7*s, allMessages, noRelay), 6 * s, 10},
+			rejectDuring(2*s, 7*s, allMessages, connectionFailure), 6 * s, 10},
 		{"a code during an outage of 30 s", sms,
 			[]stream{{Critical: true, Start: 10 * s, Count: 1}, {Start: 2 * s, Interval: s, Count: 5}},
-			rejectDuring(2*s, 32*s, allMessages, noRelay), 28 * s, 15},
+			rejectDuring(2*s, 32*s, allMessages, connectionFailure), 28 * s, 15},
 		{"a code after an outage of 5 min with codes throughout", sms,
 			[]stream{{Critical: true, Start: 5*m + s, Count: 1}, {Critical: true, Interval: s, Count: 300}},
-			rejectDuring(0, 5*m, allMessages, noRelay), 8 * s, 70},
+			rejectDuring(0, 5*m, allMessages, connectionFailure), 8 * s, 70},
 		{"a code behind five bad ones whose 503s have opened the breaker", sms,
 			[]stream{{Critical: true, Start: 20 * s, Count: 1}, {Critical: true, Bad: true, Count: 5, TTL: m}},
 			rejectBad(unavailable), 6 * s, 25},
 		{"one rejection with a TTL of 10 s", sms,
-			[]stream{{Critical: true, Count: 1, TTL: 10 * s}}, rejectDuring(0, m, firstRequest, refuses), 2 * s, 1},
+			[]stream{{Critical: true, Count: 1, TTL: 10 * s}}, rejectDuring(0, m, firstRequest, response550), 2 * s, 1},
 		{"two rejections with a TTL of 60 s", sms,
-			[]stream{{Critical: true, Count: 1, TTL: m}}, rejectDuring(0, 5*s, allMessages, refuses), m, 2},
+			[]stream{{Critical: true, Count: 1, TTL: m}}, rejectDuring(0, 5*s, allMessages, response550), m, 2},
 
-		{"quiet chats beside one with 100 messages", sms,
+		{"quiet chats alongside one with 100 messages", sms,
 			[]stream{quietChats, {Count: 100, Recipients: 1}}, limitRate(1, byRecipient), s, 200},
-		{"quiet chats beside one with 1000 messages", sms,
+		{"quiet chats alongside one with 1000 messages", sms,
 			[]stream{quietChats, {Count: 1000, Recipients: 1}}, limitRate(1, byRecipient), 2 * s, 400},
-		{"quiet chats beside ten busy ones", sms,
+		{"quiet chats alongside ten busy ones", sms,
 			[]stream{quietChats, {Count: 500, Recipients: 10}}, limitRate(1, byRecipient), 2 * s, 600},
-		{"quiet chats beside one with 300 critical messages", sms,
+		{"quiet chats alongside one with 300 critical messages", sms,
 			[]stream{quietChats, {Critical: true, Count: 300, Recipients: 1}}, limitRate(1, byRecipient), 2 * s, 600},
 		{"one chat with 100 messages", sms,
 			[]stream{{Count: 100, Recipients: 1}}, limitRate(1, byRecipient), 6 * m, 200},
 
-		{"200 messages at 1 a second", sms, []stream{{Count: 200}}, limitRate(1, byProvider), 6 * m, 250},
-		{"2000 messages at 14 a second", sms, []stream{{Count: 2000}}, limitRate(14, byProvider), 172 * s, 400},
-		{"2000 mails, all rejected for 5 min", mail,
-			[]stream{{Count: 2000, Domains: 20}}, rejectDuring(0, 5*m, allMessages, refuses), 7 * m, 2200},
+		{"200 messages at 1 per second", sms, []stream{{Count: 200}}, limitRate(1, byProvider), 6 * m, 250},
+		{"2000 messages at 14 per second", sms, []stream{{Count: 2000}}, limitRate(14, byProvider), 172 * s, 400},
+		{"2000 emails, all rejected for 5 min", email,
+			[]stream{{Count: 2000, Domains: 20}}, rejectDuring(0, 5*m, allMessages, response550), 7 * m, 2200},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
-			x := traffic{channel: c.channel, length: 10 * m, messages: messagesOf(10*m, c.streams), provider: c.provider}
-			x.run(t)
+			run := traffic{channel: c.channel, duration: 10 * m, messages: messagesOf(10*m, c.streams), provider: c.provider}
+			run.run(t)
 			var longest time.Duration
-			for _, m := range x.messages {
+			for _, m := range run.messages {
 				if m.stream == &c.streams[0] {
-					longest = max(longest, cmp.Or(m.accepted, x.length)-m.arrived)
+					longest = max(longest, cmp.Or(m.acceptedAt, run.duration)-m.arrivedAt)
 				}
 			}
-			t.Logf("longest wait %v, %d requests rejected", longest.Round(s/10), x.rejected)
-			if longest > c.within || x.rejected > c.maxRejected {
-				t.Errorf("want at most %v and %d", c.within, c.maxRejected)
+			t.Logf("longest wait %v, %d requests rejected", longest.Round(s/10), run.rejected)
+			if longest > c.maxWait || run.rejected > c.maxRejected {
+				t.Errorf("want a wait of at most %v and at most %d rejected requests", c.maxWait, c.maxRejected)
 			}
 		})
 	}
 }
 
-// TestBacklogDrainsAtTheProvidersRate sends 5,000 messages to a provider that accepts 100 a second,
-// which takes at least 50 s.
+// TestBacklogDrainsAtTheProvidersRate sends 5,000 messages to a provider that accepts 100 per
+// second, which takes at least 50 s.
 //
-// The last message has its own bound. In about one run of 15, a single message gets so many 429s
-// in a row that the bucket of its recipient starts to limit. Such a message is deferred by up to
+// The last message has its own bound. In about one run out of 15, a single message gets so many
+// consecutive 429s that its recipient's bucket starts to limit. Such a message is deferred by up to
 // 10 s plus a random time of up to half its age (see channel.startRequest).
 func TestBacklogDrainsAtTheProvidersRate(t *testing.T) {
 	t.Parallel()
-	const length, drained = 10 * time.Minute, 55 * time.Second
-	x := traffic{channel: message.ChannelHTTP, length: length, provider: limitRate(100, byProvider),
-		messages: messagesOf(length, []stream{{Count: 5000}})}
-	x.run(t)
+	const duration, drained = 10 * time.Minute, 55 * time.Second
+	run := traffic{channel: message.ChannelHTTP, duration: duration, provider: limitRate(100, byProvider),
+		messages: messagesOf(duration, []stream{{Count: 5000}})}
+	run.run(t)
 	var accepted []time.Duration
-	for _, m := range x.messages {
-		accepted = append(accepted, cmp.Or(m.accepted, length))
+	for _, m := range run.messages {
+		accepted = append(accepted, cmp.Or(m.acceptedAt, duration))
 	}
 	slices.Sort(accepted)
 	if p99 := accepted[len(accepted)*99/100]; p99 > drained {
@@ -127,8 +128,8 @@ func TestBacklogDrainsAtTheProvidersRate(t *testing.T) {
 	if last, bound := slices.Max(accepted), drained+10*time.Second+drained/2; last > bound {
 		t.Errorf("the last message was accepted after %v, want at most %v", last, bound)
 	}
-	if x.rejected > 900 {
-		t.Errorf("%d requests were rejected, want at most 900", x.rejected)
+	if run.rejected > 900 {
+		t.Errorf("%d requests were rejected, want at most 900", run.rejected)
 	}
 }
 
@@ -136,7 +137,7 @@ func TestBacklogDrainsAtTheProvidersRate(t *testing.T) {
 // breaks the invariant in the package comment, or the bounds on rejected requests. The load stays
 // below what the 32 workers can do, so no message waits long for a slot.
 func TestEveryMessageGetsItsFirstAttempt(t *testing.T) {
-	const length, workers = 4 * time.Minute, 32
+	const duration, workers = 4 * time.Minute, 32
 	seconds := func(maximum int) *rapid.Generator[time.Duration] {
 		return rapid.Map(rapid.IntRange(0, maximum), func(n int) time.Duration { return time.Duration(n) * time.Second })
 	}
@@ -152,60 +153,61 @@ func TestEveryMessageGetsItsFirstAttempt(t *testing.T) {
 			Domains:    rapid.SampledFrom([]int{1, 20}).Draw(t, "domains"),
 		}
 	}), 2, 6)
-	responses := map[string]*sink.DeliveryError{"550": refuses, "451": putsOff, "421": tooFast}
+	responses := map[string]*sink.DeliveryError{"550": response550, "451": response451, "421": response421}
 	anyResponse := rapid.SampledFrom([]string{"550", "451", "421"})
-	keys := map[string]func(*tracked) string{
+	keys := map[string]func(*trackedMessage) string{
 		"recipient": byRecipient, "domain": byDomain, "account": byAccount, "provider": byProvider}
 	anyKey := rapid.SampledFrom([]string{"recipient", "domain", "account", "provider"})
 	rapid.Check(t, func(rt *rapid.T) {
 		streams, outage := anyStreams.Draw(rt, "streams"), seconds(120).Draw(rt, "outage start")
-		x := traffic{
+		run := traffic{
 			channel:  rapid.SampledFrom([]message.Channel{message.ChannelEmail, message.ChannelHTTP}).Draw(rt, "channel"),
-			length:   length,
-			messages: messagesOf(length, streams),
+			duration: duration,
+			messages: messagesOf(duration, streams),
 			provider: firstRejection(
 				rejectDuring(outage, outage+seconds(240).Draw(rt, "outage length"), allMessages,
 					responses[anyResponse.Draw(rt, "response in the outage")]),
 				rejectBad(responses[anyResponse.Draw(rt, "response to bad messages")]),
 				limitRate(rapid.SampledFrom([]int{1000, 1, 5}).Draw(rt, "rate"), keys[anyKey.Draw(rt, "rate by")])),
 		}
-		x.run(t)
+		run.run(t)
 		accounts := map[int]bool{}
-		for _, m := range x.messages {
+		for _, m := range run.messages {
 			accounts[m.Account] = true
-			deadline := m.arrived + 3*time.Second
-			throttled := x.firstThrottled[m.Account] > 0 && x.firstThrottled[m.Account] < deadline
-			if first := cmp.Or(m.firstAttempt, length); first > deadline && (m.Critical || !throttled) {
-				rt.Fatalf("a message of %+v waited %v for its first attempt", *m.stream, first-m.arrived)
+			deadline := m.arrivedAt + 3*time.Second
+			throttled := run.firstThrottled[m.Account] > 0 && run.firstThrottled[m.Account] < deadline
+			if first := cmp.Or(m.firstAttemptAt, duration); first > deadline && (m.Critical || !throttled) {
+				rt.Fatalf("a message of %+v waited %v for its first attempt", *m.stream, first-m.arrivedAt)
 			}
 			if !m.Bad && m.state.Status == message.Failed {
 				rt.Fatalf("a good message of %+v has failed", *m.stream)
 			}
 		}
-		// Each account has its bucket, its minimum rate, and what its accepted requests earn.
-		minutes := int(length.Minutes())
-		if bound := len(accounts)*(64+8*minutes) + x.accepted + workers; x.rejectedRetries > bound {
-			rt.Fatalf("%d retries were rejected, want at most %d", x.rejectedRetries, bound)
+		// Each account may use its bucket's capacity, its minimum rate, and the refills from its
+		// accepted requests.
+		minutes := int(duration.Minutes())
+		if bound := len(accounts)*(64+8*minutes) + run.accepted + workers; run.rejectedRetries > bound {
+			rt.Fatalf("%d retries were rejected, want at most %d", run.rejectedRetries, bound)
 		}
-		if bound := len(accounts)*(256+24*minutes) + x.accepted/4 + workers; x.throttled > bound {
-			rt.Fatalf("%d requests were throttled, want at most %d", x.throttled, bound)
+		if bound := len(accounts)*(256+24*minutes) + run.accepted/4 + workers; run.throttled > bound {
+			rt.Fatalf("%d requests were throttled, want at most %d", run.throttled, bound)
 		}
 	})
 }
 
 func TestEarlyProbesRespectRetryAfter(t *testing.T) {
-	unavailable := waits(sink.OutcomeTemporaryFailure, 10*time.Minute, false)
+	unavailable := retryAfterError(sink.OutcomeTemporaryFailure, 10*time.Minute, false)
 	unavailable.BreakerResult = breaker.Failure
-	x := traffic{channel: message.ChannelHTTP, length: 3 * time.Minute, provider: rejectBad(unavailable),
+	run := traffic{channel: message.ChannelHTTP, duration: 3 * time.Minute, provider: rejectBad(unavailable),
 		messages: messagesOf(time.Hour, []stream{{Bad: true, Count: 5}, {Critical: true, Bad: true, Start: time.Second, Count: 1}})}
-	x.run(t)
-	if code := x.messages[5]; code.requests != 1 || code.firstAttempt > 6*time.Second {
-		t.Errorf("%d requests for the critical message, the first after %v; want one early probe", code.requests, code.firstAttempt)
+	run.run(t)
+	if critical := run.messages[5]; critical.requests != 1 || critical.firstAttemptAt > 6*time.Second {
+		t.Errorf("%d requests for the critical message, the first after %v; want one early probe", critical.requests, critical.firstAttemptAt)
 	}
 }
 
-// TestLimitsAreVisible checks that a waiting message names its limit, and that the limit is in the
-// metrics.
+// TestLimitsAreVisible checks that a waiting message reports the limit that delays it, and that the
+// limit appears in the metrics.
 func TestLimitsAreVisible(t *testing.T) {
 	for _, c := range []struct {
 		reason, limiter, scope string
@@ -213,24 +215,24 @@ func TestLimitsAreVisible(t *testing.T) {
 		stream                 stream
 		response               *sink.DeliveryError
 	}{
-		{sink.HoldThrottled, "rate_limit", "recipient", 6, stream{Bad: true, Count: 20, Recipients: 1}, tooFast},
-		{sink.HoldThrottled, "rate_limit", "destination", 12, stream{Bad: true, Count: 200}, tooFast},
-		{sink.HoldRetryBudget, "retry_budget", "destination", 4, stream{Bad: true, Count: 20}, refuses},
-		{sink.HoldRetryBudget, "retry_budget", "account", 8, stream{Bad: true, Count: 100, Domains: 20}, refuses},
+		{sink.HoldThrottled, "rate_limit", "recipient", 6, stream{Bad: true, Count: 20, Recipients: 1}, response421},
+		{sink.HoldThrottled, "rate_limit", "destination", 12, stream{Bad: true, Count: 200}, response421},
+		{sink.HoldRetryBudget, "retry_budget", "destination", 4, stream{Bad: true, Count: 20}, response550},
+		{sink.HoldRetryBudget, "retry_budget", "account", 8, stream{Bad: true, Count: 100, Domains: 20}, response550},
 	} {
 		t.Run(c.limiter+" of the "+c.scope, func(t *testing.T) {
 			registry := prometheus.NewPedanticRegistry()
-			x := traffic{channel: message.ChannelEmail, length: time.Minute, provider: rejectBad(c.response),
+			run := traffic{channel: message.ChannelEmail, duration: time.Minute, provider: rejectBad(c.response),
 				messages: messagesOf(time.Minute, []stream{c.stream})}
-			x.config.Registerer = registry
-			x.inspect = func(w *world) {
-				r := x.record(x.messages[0])
+			run.config.Registerer = registry
+			run.inspect = func(h *harness) {
+				r := run.newRecord(run.messages[0])
 				r.Status, r.Attempts = message.Queued, []message.Attempt{{Outcome: c.response.Outcome.String()}}
-				s := w.LiveState(&r)
+				s := h.LiveState(&r)
 				t.Log(s.HoldCause)
 				if s.HoldReason != c.reason || s.Hold == nil || s.Hold.Scope != c.scope ||
 					s.Hold.PerMinute < c.perMinute || !strings.Contains(s.HoldCause, c.scope) {
-					t.Errorf("the message waits for %q, %+v: %s", s.HoldReason, s.Hold, s.HoldCause)
+					t.Errorf("got hold reason %q, hold %+v, cause: %s", s.HoldReason, s.Hold, s.HoldCause)
 				}
 				text, err := testutil.CollectAndFormat(registry, expfmt.TypeTextPlain, "forebay_delivery_limiter_active")
 				want := fmt.Sprintf(`{channel="email",limiter=%q,scope=%q} 1`, c.limiter, c.scope)
@@ -238,7 +240,7 @@ func TestLimitsAreVisible(t *testing.T) {
 					t.Errorf("want %s in the metrics (%v):\n%s", want, err, text)
 				}
 			}
-			x.run(t)
+			run.run(t)
 		})
 	}
 }

@@ -23,13 +23,13 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		}, []string{"channel", "outcome"}),
 		duration: factory.NewHistogramVec(prometheus.HistogramOpts{
 			Name:    "forebay_channel_duration_seconds",
-			Help:    "Duration of attempts, successful or not.",
+			Help:    "Duration of delivery attempts, whether or not they succeeded.",
 			Buckets: prometheus.ExponentialBuckets(0.001, 2, 16),
 		}, []string{"channel"}),
 	}
 }
 
-// initChannel makes the metrics of a channel, so that they are there before its first attempt.
+// initChannel creates a channel's time series, so that they are exported before its first attempt.
 func (m *metrics) initChannel(channel string) {
 	m.duration.WithLabelValues(channel)
 	for outcome := sink.OutcomeSent; outcome < sink.OutcomeNotAttempted; outcome++ {
@@ -39,8 +39,8 @@ func (m *metrics) initChannel(channel string) {
 
 var (
 	limiterRejectionsDesc = prometheus.NewDesc("forebay_delivery_limiter_rejections_total",
-		"Rejected requests that were charged to a delivery limiter: responses such as 429 to the "+
-			"rate limit, and other rejected retries to the retry budget.",
+		"Rejected requests charged to a delivery limiter. Responses such as 429 are charged to "+
+			"the rate limit, and other rejected retries to the retry budget.",
 		[]string{"channel", "limiter"}, nil)
 	limiterActiveDesc = prometheus.NewDesc("forebay_delivery_limiter_active",
 		"Recipients, destinations, accounts or providers that a delivery limiter is slowing down.",
@@ -52,7 +52,7 @@ var (
 )
 
 // limiterCollector exports the state of every channel's limiters. The names of recipients,
-// destinations and accounts are no labels, because tenants choose them.
+// destinations and accounts are not used as labels, because tenants control their cardinality.
 type limiterCollector struct{ dispatcher *Dispatcher }
 
 func (limiterCollector) Describe(descs chan<- *prometheus.Desc) {

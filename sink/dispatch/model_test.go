@@ -23,24 +23,25 @@ import (
 	"forebay/wal/message"
 )
 
-// TestModel drives a dispatcher on each store with random operations, and holds them to three rules after
-// every step: nothing due stands still, nothing final moves back, nothing healthy is sent twice.
-func TestModel(t *testing.T) {
-	for name, newOpener := range map[string]func(*testing.T) opener{"embedded": embeddedOpener, "postgres": postgresOpener} {
+// TestRandomOperationsPreserveInvariants drives a dispatcher on each store with random operations.
+// After every step it checks that every due message makes progress, that no final status is
+// reverted, and that no message is sent twice without a reason.
+func TestRandomOperationsPreserveInvariants(t *testing.T) {
+	for name, newOpener := range map[string]func(*testing.T) storeOpener{"embedded": embeddedOpener, "postgres": postgresOpener} {
 		t.Run("store="+name, func(t *testing.T) {
 			t.Parallel()
 			for range testenv.Rounds(1, 10) {
-				sim.Run(t, func(t *testing.T) { testModel(t, newOpener(t)) })
+				sim.Run(t, func(t *testing.T) { runModel(t, newOpener(t)) })
 			}
 		})
 	}
 }
 
-// opener returns the running store of a process that starts.
-type opener func(sink.Hooks) sinktest.QueueStore
+// storeOpener returns a running store for a newly started process.
+type storeOpener func(sink.Hooks) sinktest.QueueStore
 
 // embeddedOpener gives every process the same store.
-func embeddedOpener(t *testing.T) opener {
+func embeddedOpener(t *testing.T) storeOpener {
 	var store *embedded.Store
 	return func(hooks sink.Hooks) sinktest.QueueStore {
 		if store == nil {
@@ -55,7 +56,7 @@ func embeddedOpener(t *testing.T) opener {
 }
 
 // postgresOpener gives every process a new store, which takes over the queue of the previous one.
-func postgresOpener(t *testing.T) opener {
+func postgresOpener(t *testing.T) storeOpener {
 	url := sinktest.StartPostgres(t).URL()
 	return func(hooks sink.Hooks) sinktest.QueueStore {
 		store, err := postgres.New(postgres.Config{URL: url, Node: 7, Hooks: hooks, Network: sinktest.Network(t), Settings: sink.Settings{MaxPoolSize: 8,
@@ -68,11 +69,11 @@ func postgresOpener(t *testing.T) opener {
 	}
 }
 
-func testModel(t *testing.T, open opener) {
-	m := &model{T: t, rng: rand.New(rand.NewPCG(testenv.Seed(t), 1)), open: open, all: map[message.ID]*letter{}, calls: map[message.ID]int{}}
+func runModel(t *testing.T, open storeOpener) {
+	m := &model{T: t, rng: rand.New(rand.NewPCG(testenv.Seed(t), 1)), openStore: open, messages: map[message.ID]*modelMessage{}, requests: map[message.ID]int{}}
 	m.start()
 	defer func() { m.stop() }()
-	steps := map[string]func(){"insert": m.insertSome, "campaign": m.campaign, "cancel": m.cancelSome, "take over": m.takeOver, "report": m.reportSome}
+	steps := map[string]func(){"insert": m.insertSome, "campaign": m.scheduleCampaign, "cancel": m.cancelSome, "take over": m.takeOver, "report": m.reportSome}
 	plan := []string{"insert", "campaign", "report", "insert", "cancel", "take over", "insert", "report", "campaign", "take over", "cancel", "report"}
 	for _, name := range plan[:testenv.Rounds(8, len(plan))] {
 		if name != "campaign" && m.rng.IntN(3) == 0 {
@@ -86,71 +87,71 @@ func testModel(t *testing.T, open opener) {
 	}
 }
 
-// letter is a message, and what has become of it.
-type letter struct {
+// modelMessage is a submitted message and what the model knows about its progress.
+type modelMessage struct {
 	message.Record
-	canceled bool
-	reported message.Status // the furthest; 0 means nothing
-	last     message.State
+	canceled  bool
+	reported  message.Status // the most advanced status reported; 0 if none
+	lastState message.State
 }
 
 type model struct {
 	*testing.T
-	rng   *rand.Rand
-	open  opener
-	store sinktest.QueueStore
-	stop  func()
-	d     atomic.Pointer[dispatch.Dispatcher]
-	late  atomic.Bool // the store's answers are
-	all   map[message.ID]*letter
+	rng         *rand.Rand
+	openStore   storeOpener
+	store       sinktest.QueueStore
+	stop        func()
+	dispatcher  atomic.Pointer[dispatch.Dispatcher]
+	delayOffers atomic.Bool // delay offers, as if commit responses were slow
+	messages    map[message.ID]*modelMessage
 
-	mu    sync.Mutex // guards calls
-	calls map[message.ID]int
+	mu       sync.Mutex // guards calls
+	requests map[message.ID]int
 }
 
-// start begins the life of a process.
+// start simulates the start of a process: it opens the store and runs a dispatcher.
 func (m *model) start() {
-	m.store = m.open(sink.Hooks{OnDue: func(in time.Duration) {
-		if d := m.d.Load(); d != nil {
-			d.NotifyDue(in)
+	m.store = m.openStore(sink.Hooks{OnDue: func(delay time.Duration) {
+		if d := m.dispatcher.Load(); d != nil {
+			d.NotifyDue(delay)
 		}
 	}, BeginOffer: func() func([]*sink.Delivery) {
-		stored := m.d.Load().BeginOffer()
+		finishOffer := m.dispatcher.Load().BeginOffer()
 		return func(all []*sink.Delivery) {
-			if m.late.Load() {
-				m.d.Load().Reevaluate() // finds them
+			if m.delayOffers.Load() {
+				m.dispatcher.Load().Reevaluate() // the scan finds the deliveries before they are offered
 				time.Sleep(300 * time.Millisecond)
 			}
-			stored(all)
+			finishOffer(all)
 		}
 	}})
-	settings := whole(dispatch.Settings{BaseDelay: 10 * time.Millisecond, Channels: map[string]dispatch.ChannelSettings{
+	settings := withDefaults(dispatch.Settings{BaseDelay: 10 * time.Millisecond, Channels: map[string]dispatch.ChannelSettings{
 		"webhook": {Channel: m}, "whatsapp": {Channel: m, HasDeliveryReports: true}}})
-	d := dispatch.New(dispatch.Config{Queue: m.store, Settings: settings, Breakers: newGatesWith(breaker.Settings{FailureThreshold: 5, Timeout: time.Second, RecoveryTime: 20 * time.Millisecond}), NodeCount: func() int { return 1 },
+	d := dispatch.New(dispatch.Config{Queue: m.store, Settings: settings, Breakers: newBreakersWith(breaker.Settings{FailureThreshold: 5, Timeout: time.Second, RecoveryTime: 20 * time.Millisecond}), NodeCount: func() int { return 1 },
 		AccountWeight: func(string) int { return 1 }, AccountHoldReason: func(string) string { return "" },
 		Logger: slog.New(anomalytest.Watch(m.T).Handler())})
-	m.d.Store(d)
+	m.dispatcher.Store(d)
 	ctx, cancel := context.WithCancel(context.Background())
-	ended := make(chan struct{})
-	go func() { defer close(ended); _ = d.Run(ctx) }()
-	m.stop = func() { cancel(); <-ended }
+	done := make(chan struct{})
+	go func() { defer close(done); _ = d.Run(ctx) }()
+	m.stop = func() { cancel(); <-done }
 }
 
 func (m *model) takeOver() { m.stop(); m.start() }
 
-// Send implements sink.Channel: a message's reference says how it goes.
+// Send implements sink.Channel. A message's ClientRef selects the outcome.
 func (m *model) Send(_ context.Context, d *sink.Delivery) (sink.SendResult, error) {
 	m.mu.Lock()
-	m.calls[d.Record.ID]++
-	first := m.calls[d.Record.ID] == 1 // d.Attempt stays 1 during an outage
+	m.requests[d.Record.ID]++
+	first := m.requests[d.Record.ID] == 1 // d.Attempt stays 1 during an outage
 	m.mu.Unlock()
-	switch how := d.Record.ClientRef; {
-	case how == "answer lost":
-		return sink.SendResult{}, fault(sink.OutcomeUnknown)
-	case how == "dead", how == "busy" && first:
-		return sink.SendResult{}, fault(sink.OutcomeTemporaryFailure)
-	case how == "refused":
-		return sink.SendResult{}, fault(sink.OutcomePermanentFailure)
+	switch behavior := d.Record.ClientRef; {
+	case behavior == "response lost":
+		return sink.SendResult{}, deliveryError(sink.OutcomeUnknown)
+	case behavior == "dead", behavior == "busy" && first:
+		return sink.SendResult{}, deliveryError(sink.OutcomeTemporaryFailure)
+	case behavior == "rejected":
+		return sink.SendResult{}, deliveryError(sink.OutcomePermanentFailure)
 	}
 	return sink.SendResult{ProviderID: d.Record.ID.String(), Delivered: d.Record.Channel == message.ChannelWebhook}, nil
 }
@@ -158,23 +159,23 @@ func (m *model) Send(_ context.Context, d *sink.Delivery) (sink.SendResult, erro
 func (*model) Validate(*message.Message) *message.Failure { return nil }
 func (*model) Close() error                               { return nil }
 
-// insert stores messages that are due after a time.
-func (m *model) insert(n int, in time.Duration, how func() string) (ids []message.ID) {
+// insert stores n messages that become due after delay. nextBehavior supplies each ClientRef.
+func (m *model) insert(n int, delay time.Duration, nextBehavior func() string) (ids []message.ID) {
 	now, batch := time.Now(), make([]message.Record, n)
 	for i := range batch {
-		r := hook("a", fmt.Sprint(i%5), i)
-		r.ID, r.Seq, r.ClientRef, r.Status = message.RandomID(now, 7, r.Priority), uint64(len(m.all)+1), how(), message.Accepted
-		if r.ClientRef == "answer lost" || m.rng.IntN(4) == 0 {
+		r := newWebhook("a", fmt.Sprint(i%5), i)
+		r.ID, r.Seq, r.ClientRef, r.Status = message.RandomID(now, 7, r.Priority), uint64(len(m.messages)+1), nextBehavior(), message.Accepted
+		if r.ClientRef == "response lost" || m.rng.IntN(4) == 0 {
 			r.Channel, r.Destination = message.ChannelWhatsApp, "whatsapp"
 		}
-		if in > 0 {
-			r.SendAt = r.AcceptedAt().Add(in)
+		if delay > 0 {
+			r.SendAt = r.AcceptedAt().Add(delay)
 		}
-		if r.ClientRef == "dead" || r.ClientRef == "answer lost" && m.rng.IntN(2) == 0 {
-			r.TTL = in + time.Second
+		if r.ClientRef == "dead" || r.ClientRef == "response lost" && m.rng.IntN(2) == 0 {
+			r.TTL = delay + time.Second
 		}
 		batch[i], ids = r, append(ids, r.ID)
-		m.all[r.ID] = &letter{Record: r, last: r.State}
+		m.messages[r.ID] = &modelMessage{Record: r, lastState: r.State}
 	}
 	if _, err := m.store.Insert(m.Context(), batch); err != nil {
 		m.Fatal(err)
@@ -183,52 +184,53 @@ func (m *model) insert(n int, in time.Duration, how func() string) (ids []messag
 }
 
 func (m *model) insertSome() {
-	m.late.Store(m.rng.IntN(4) > 0)
-	defer m.late.Store(false)
-	kinds := []string{"", "", "busy", "refused", "answer lost", "dead"}
+	m.delayOffers.Store(m.rng.IntN(4) > 0)
+	defer m.delayOffers.Store(false)
+	kinds := []string{"", "", "busy", "rejected", "response lost", "dead"}
 	m.insert(1+m.rng.IntN(40), time.Duration(m.rng.IntN(2))*50*time.Millisecond, func() string { return kinds[m.rng.IntN(len(kinds))] })
 }
 
-// campaign schedules more messages for one moment than are woken at once, and cancels some of them then.
-func (m *model) campaign() {
+// scheduleCampaign schedules more messages for one instant than fit in one PromoteDue batch, and
+// cancels some of them at that instant.
+func (m *model) scheduleCampaign() {
 	due := time.Now().Add(time.Second)
 	ids := m.insert(testenv.Rounds(1200, 2500), time.Second, func() string { return "" })
 	time.Sleep(time.Until(due)) // the cancellations race with the dispatcher
-	var calls sync.WaitGroup
-	for part := range 8 {
-		calls.Go(func() {
-			for i := part; i < testenv.Rounds(80, 400); i += 8 {
+	var wg sync.WaitGroup
+	for worker := range 8 {
+		wg.Go(func() {
+			for i := worker; i < testenv.Rounds(80, 400); i += 8 {
 				m.cancel(ids[i])
 			}
 		})
 	}
-	calls.Wait()
+	wg.Wait()
 }
 
 func (m *model) cancel(id message.ID) {
-	if _, err := m.d.Load().Cancel(m.Context(), id); err == nil {
-		m.all[id].canceled = true
+	if _, err := m.dispatcher.Load().Cancel(m.Context(), id); err == nil {
+		m.messages[id].canceled = true
 	}
 }
 
 func (m *model) cancelSome() {
-	for id, l := range m.all {
-		if !l.last.IsFinal() && m.rng.IntN(2) == 0 {
+	for id, msg := range m.messages {
+		if !msg.lastState.IsFinal() && m.rng.IntN(2) == 0 {
 			m.cancel(id)
 		}
 	}
 }
 
-// reportSome has the provider say what it has of some messages, in any order, and some of it twice.
+// reportSome applies delivery reports for some messages, in random order and with duplicates.
 func (m *model) reportSome() {
 	var reports []message.Report
-	for id, l := range m.all {
-		if l.Channel != message.ChannelWhatsApp || l.ClientRef == "dead" || l.ClientRef == "refused" || m.count(id) == 0 || m.rng.IntN(2) == 0 {
+	for id, msg := range m.messages {
+		if msg.Channel != message.ChannelWhatsApp || msg.ClientRef == "dead" || msg.ClientRef == "rejected" || m.requestCount(id) == 0 || m.rng.IntN(2) == 0 {
 			continue
 		}
 		for range 1 + m.rng.IntN(3) {
 			s := []message.Status{message.Delivered, message.Read}[m.rng.IntN(2)]
-			l.reported = max(l.reported, s)
+			msg.reported = max(msg.reported, s)
 			reports = append(reports, message.Report{Channel: message.ChannelWhatsApp, ID: id, Status: s, At: time.Now().UTC().Truncate(time.Millisecond)})
 		}
 	}
@@ -237,83 +239,85 @@ func (m *model) reportSome() {
 	}
 }
 
-func (m *model) count(id message.ID) int {
+func (m *model) requestCount(id message.ID) int {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.calls[id]
+	return m.requests[id]
 }
 
-// settled reports whether a message has come to where it should.
-func (l *letter) settled() bool {
-	switch s := l.last.Status; {
-	case l.reported != 0:
-		return s == l.reported
-	case l.canceled:
+// isSettled reports whether the message has reached its expected status.
+func (msg *modelMessage) isSettled() bool {
+	switch s := msg.lastState.Status; {
+	case msg.reported != 0:
+		return s == msg.reported
+	case msg.canceled:
 		return s == message.Canceled
-	case l.TTL > 0: // even before its first attempt, if its destination is paused
+	case msg.TTL > 0: // possibly before its first attempt, if its destination is paused
 		return s == message.Expired
-	case l.ClientRef == "answer lost": // its provider has time to report
-		return len(l.last.Attempts) > 0
-	case l.ClientRef == "refused":
+	case msg.ClientRef == "response lost": // the message is waiting for a delivery report
+		return len(msg.lastState.Attempts) > 0
+	case msg.ClientRef == "rejected":
 		return s == message.Failed
-	case l.Channel == message.ChannelWhatsApp:
+	case msg.Channel == message.ChannelWhatsApp:
 		return s == message.Sent
 	default:
 		return s == message.Delivered
 	}
 }
 
-// look reads what has become of a message.
-func (m *model) look(l *letter) {
-	r, err := m.store.Get(m.Context(), "", l.ID)
+// refreshState reads a message's state from the store, and checks that no final status was
+// reverted.
+func (m *model) refreshState(msg *modelMessage) {
+	r, err := m.store.Get(m.Context(), "", msg.ID)
 	if err != nil {
 		m.Fatal(err)
 	}
-	if l.last.IsFinal() && r.Status != l.last.Status && r.Status != l.reported {
-		m.Errorf("%s (%q) moved back from %v to %v", l.ID, l.ClientRef, l.last.Status, r.Status)
+	if msg.lastState.IsFinal() && r.Status != msg.lastState.Status && r.Status != msg.reported {
+		m.Errorf("%s (%q) reverted from %v to %v", msg.ID, msg.ClientRef, msg.lastState.Status, r.Status)
 	}
-	l.last = r.State
+	msg.lastState = r.State
 }
 
-// settle waits for as long as anything moves, and checks the rules.
+// settle waits while messages make progress, and then checks the invariants.
 func (m *model) settle() {
 	m.Helper()
-	for before, moved := -1, time.Now(); before != 0; {
-		time.Sleep(max(250*time.Millisecond, time.Since(moved)/4))
+	for previousCount, lastProgress := -1, time.Now(); previousCount != 0; {
+		time.Sleep(max(250*time.Millisecond, time.Since(lastProgress)/4))
 		synctest.Wait()
-		open := 0
-		for _, l := range m.all {
-			if !l.settled() {
-				m.look(l)
-				open++
+		unsettled := 0
+		for _, msg := range m.messages {
+			if !msg.isSettled() {
+				m.refreshState(msg)
+				unsettled++
 			}
 		}
-		for _, s := range m.d.Load().Stats() {
-			open += s.InFlight + s.Queued
+		for _, s := range m.dispatcher.Load().Stats() {
+			unsettled += s.InFlight + s.Queued
 		}
-		if open != before {
-			before, moved = open, time.Now()
+		if unsettled != previousCount {
+			previousCount, lastProgress = unsettled, time.Now()
 		}
-		if time.Since(moved) > 25*time.Second { // less than until the dispatcher looks again without a reason
-			for _, l := range m.all {
-				if l.settled() || l.TTL > 0 && time.Since(moved) < 45*time.Second {
-					continue // if its endpoint pauses, it ends when the expired ones are looked for, every 30 s
+		// Shorter than the reconciliation scan's interval, which would hide a bug.
+		if time.Since(lastProgress) > 25*time.Second {
+			for _, msg := range m.messages {
+				if msg.isSettled() || msg.TTL > 0 && time.Since(lastProgress) < 45*time.Second {
+					continue // if its endpoint is paused, only the expiry check every 30 s finalizes it
 				}
-				s := m.d.Load().LiveState(&message.Record{ID: l.ID, Message: l.Message, State: l.last, Destination: l.Destination})
-				m.Fatalf("%d messages stand still, such as %s (%q) as %v: %s until %v", open, l.ID, l.ClientRef, s.Status, s.HoldReason, s.NextAttemptAt)
+				s := m.dispatcher.Load().LiveState(&message.Record{ID: msg.ID, Message: msg.Message, State: msg.lastState, Destination: msg.Destination})
+				m.Fatalf("%d messages are stuck, such as %s (%q) in status %v: %s until %v", unsettled, msg.ID, msg.ClientRef, s.Status, s.HoldReason, s.NextAttemptAt)
 			}
 		}
 	}
-	some := 200 // of those that were settled before
-	for id, l := range m.all {
-		if some--; some > 0 {
-			m.look(l)
+	recheckBudget := 200 // how many already settled messages to read again
+	for id, msg := range m.messages {
+		if recheckBudget--; recheckBudget > 0 {
+			m.refreshState(msg)
 		}
-		again := int(time.Since(l.AcceptedAt()) / (30 * time.Second)) // when the provider has had its time to report
-		most := map[string]int{"busy": 2, "dead": 1000, "answer lost": 1 + again}[l.ClientRef]
-		if n := m.count(id); n > max(most, 1) || l.canceled && l.ClientRef == "" && n > 0 {
-			m.Errorf("%s (%q) was sent %d times; it was canceled: %v; attempts: %+v",
-				id, l.ClientRef, n, l.canceled, l.last.Attempts)
+		allowedRetries := int(time.Since(msg.AcceptedAt()) / (30 * time.Second)) // one retry per elapsed report timeout
+		maxRequests := map[string]int{"busy": 2, "dead": 1000, "response lost": 1 + allowedRetries}[msg.ClientRef]
+		if n := m.requestCount(id); n > max(maxRequests, 1) || msg.canceled && msg.ClientRef == "" && n > 0 {
+			m.Errorf("%s (%q) was sent %d times; canceled: %v; attempts: %+v",
+				id, msg.ClientRef, n, msg.canceled, msg.lastState.Attempts)
 		}
 	}
 }

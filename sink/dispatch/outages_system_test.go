@@ -14,30 +14,30 @@ import (
 	"forebay/wal/message"
 )
 
-// TestNoGoodMailFails has many accounts send, some of them to dead addresses, through a relay that
-// responds with a bare 550 to dead addresses and during outages. The test is in the system tier
-// because of its CPU time.
-func TestNoGoodMailFails(t *testing.T) {
+// TestOutagesFailNoDeliverableEmail has many accounts send, partly to dead addresses, through a
+// relay that responds with a bare 550 both to dead addresses and during outages. The test is in the
+// system tier because of its CPU time.
+func TestOutagesFailNoDeliverableEmail(t *testing.T) {
 	const m, h = time.Minute, time.Hour
-	largestDomain := func(n *tracked) bool { return n.domain == 0 }
+	isLargestDomain := func(msg *trackedMessage) bool { return msg.domain == 0 }
 	for _, c := range []struct {
 		name            string
 		accounts        int
 		perSecond, dead float64
 		campaigns       int // accounts that send to 300 dead addresses at the same time
-		length          time.Duration
-		from, until     time.Duration       // of an outage
-		affected        func(*tracked) bool // by the outage
+		duration        time.Duration
+		from, until     time.Duration              // the period of the outage
+		affected        func(*trackedMessage) bool // selects the messages that the outage affects
 		randomRejection float64
 		restart         time.Duration
 		whatsApp        bool
-		p99             time.Duration // of the good mails' waits beyond the outage; 0 means 30 s
+		p99             time.Duration // bound on the good emails' delay, excluding the outage; 0 means 30 s
 	}{
 		{name: "1 account, 30 % dead", accounts: 1, perSecond: 1, dead: 0.3},
 		{name: "1 account, a campaign to dead addresses", accounts: 1, perSecond: 0.05, dead: 0.01, campaigns: 1},
 		{name: "50 accounts, 20 campaigns", accounts: 50, perSecond: 1, dead: 0.01, campaigns: 20},
 		{name: "50 accounts, 10 % dead", accounts: 50, perSecond: 1, dead: 0.1},
-		{name: "50 accounts at night, 10 % dead", accounts: 50, perSecond: 1.0 / 120, dead: 0.1, length: 10 * h},
+		{name: "50 accounts at night, 10 % dead", accounts: 50, perSecond: 1.0 / 120, dead: 0.1, duration: 10 * h},
 		{name: "20 accounts at night, 3 campaigns", accounts: 20, perSecond: 1.0 / 60, dead: 0.01, campaigns: 3},
 		{name: "1 account, all rejected for 10 min", accounts: 1, perSecond: 1, dead: 0.01,
 			from: 20 * m, until: 30 * m, affected: allMessages},
@@ -45,76 +45,79 @@ func TestNoGoodMailFails(t *testing.T) {
 			from: 10 * m, until: 40 * m, affected: allMessages},
 		{name: "a restart while all are rejected", accounts: 50, perSecond: 1, dead: 0.02,
 			from: 20 * m, until: 30 * m, affected: allMessages, restart: 25 * m},
-		{name: "12 mails an hour, all rejected for 6 h", accounts: 5, perSecond: 1.0 / 300, length: 12 * h,
+		{name: "12 emails per hour, all rejected for 6 h", accounts: 5, perSecond: 1.0 / 300, duration: 12 * h,
 			from: 3 * h, until: 9 * h, affected: allMessages, p99: 20 * m},
-		// It takes hours until five mails are rejected. The first ones have the ordinary backoff by then.
-		{name: "1 mail an hour, all rejected for 6 h", accounts: 5, perSecond: 1.0 / 3600, length: 24 * h,
+		// It takes hours to reject the five emails that signal an outage. By then the first emails
+		// have a long ordinary backoff.
+		{name: "1 email per hour, all rejected for 6 h", accounts: 5, perSecond: 1.0 / 3600, duration: 24 * h,
 			from: 3 * h, until: 9 * h, affected: allMessages, p99: 4 * h},
 		{name: "50 accounts, the largest domain rejected for 30 min", accounts: 50, perSecond: 2, dead: 0.02,
-			from: 10 * m, until: 40 * m, affected: largestDomain},
+			from: 10 * m, until: 40 * m, affected: isLargestDomain},
 		{name: "1 account, the largest domain rejected for 30 min", accounts: 1, perSecond: 1, dead: 0.02,
-			from: 10 * m, until: 40 * m, affected: largestDomain},
+			from: 10 * m, until: 40 * m, affected: isLargestDomain},
 		{name: "only one domain gets through for 30 min", accounts: 20, perSecond: 1, dead: 0.02,
-			from: 10 * m, until: 40 * m, affected: func(n *tracked) bool { return n.domain != 1 }, p99: 10 * m},
+			from: 10 * m, until: 40 * m, affected: func(msg *trackedMessage) bool { return msg.domain != 1 }, p99: 10 * m},
 		{name: "one account rejected for 30 min", accounts: 50, perSecond: 1, dead: 0.02,
-			from: 10 * m, until: 40 * m, affected: func(n *tracked) bool { return n.Account == 7 }},
+			from: 10 * m, until: 40 * m, affected: func(msg *trackedMessage) bool { return msg.Account == 7 }},
 		{name: "only one account gets through for 30 min", accounts: 20, perSecond: 1, dead: 0.02,
-			from: 10 * m, until: 40 * m, affected: func(n *tracked) bool { return n.Account != 7 }},
+			from: 10 * m, until: 40 * m, affected: func(msg *trackedMessage) bool { return msg.Account != 7 }},
 		{name: "one template rejected for 30 min", accounts: 20, perSecond: 1, dead: 0.02, whatsApp: true,
-			from: 10 * m, until: 40 * m, affected: func(n *tracked) bool { return n.Account == 7 && n.domain == 0 }},
-		{name: "one of three machines rejects all", accounts: 50, perSecond: 2, dead: 0.02, randomRejection: 1.0 / 3, p99: 5 * m},
+			from: 10 * m, until: 40 * m, affected: func(msg *trackedMessage) bool { return msg.Account == 7 && msg.domain == 0 }},
+		{name: "one of three servers rejects everything", accounts: 50, perSecond: 2, dead: 0.02, randomRejection: 1.0 / 3, p99: 5 * m},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
-			random, length := rand.New(rand.NewPCG(1, 0)), cmp.Or(c.length, h)
-			inOutage := func(n *tracked, now time.Duration) bool { return now >= c.from && now < c.until && c.affected(n) }
-			x := traffic{channel: message.ChannelEmail, length: length + 20*m, restart: c.restart}
-			if c.whatsApp {
-				x.channel = message.ChannelWhatsApp
+			random, duration := rand.New(rand.NewPCG(1, 0)), cmp.Or(c.duration, h)
+			inOutage := func(msg *trackedMessage, now time.Duration) bool {
+				return now >= c.from && now < c.until && c.affected(msg)
 			}
-			x.provider = func(n *tracked, now time.Duration) *sink.DeliveryError {
-				if n.Bad || inOutage(n, now) || random.Float64() < c.randomRejection {
-					return refuses
+			run := traffic{channel: message.ChannelEmail, duration: duration + 20*m, restartAt: c.restart}
+			if c.whatsApp {
+				run.channel = message.ChannelWhatsApp
+			}
+			run.provider = func(msg *trackedMessage, now time.Duration) *sink.DeliveryError {
+				if msg.Bad || inOutage(msg, now) || random.Float64() < c.randomRejection {
+					return response550
 				}
 				return nil
 			}
 			add := func(account int, at time.Duration, dead bool) {
 				domain := []int{0, 0, 1, 2 + random.IntN(50), 2 + random.IntN(50)}[random.IntN(5)]
-				x.messages = append(x.messages, &tracked{
+				run.messages = append(run.messages, &trackedMessage{
 					stream:    &stream{Account: account, Bad: dead, Critical: random.IntN(10) == 0},
-					recipient: strconv.Itoa(random.Int()), domain: domain, arrived: at,
+					recipient: strconv.Itoa(random.Int()), domain: domain, arrivedAt: at,
 				})
 			}
-			for at := time.Duration(0); at < length; at += time.Duration(random.ExpFloat64() / c.perSecond * float64(time.Second)) {
+			for at := time.Duration(0); at < duration; at += time.Duration(random.ExpFloat64() / c.perSecond * float64(time.Second)) {
 				add(random.IntN(c.accounts), at, random.Float64() < c.dead)
 			}
 			for i := range 300 * c.campaigns {
 				add(i/300, 10*m, true)
 			}
-			x.run(t)
+			run.run(t)
 
 			var waits []time.Duration
 			goodFailed, dead, deadFailed := 0, 0, 0
-			for _, n := range x.messages {
-				switch failed := n.state.Status == message.Failed; {
-				case n.Bad && failed:
+			for _, msg := range run.messages {
+				switch failed := msg.state.Status == message.Failed; {
+				case msg.Bad && failed:
 					dead, deadFailed = dead+1, deadFailed+1
-				case n.Bad:
+				case msg.Bad:
 					dead++
 				case failed:
 					goodFailed++
-				case inOutage(n, n.arrived):
-					waits = append(waits, cmp.Or(n.accepted, x.length)-c.until)
+				case inOutage(msg, msg.arrivedAt):
+					waits = append(waits, cmp.Or(msg.acceptedAt, run.duration)-c.until)
 				default:
-					waits = append(waits, cmp.Or(n.accepted, x.length)-n.arrived)
+					waits = append(waits, cmp.Or(msg.acceptedAt, run.duration)-msg.arrivedAt)
 				}
 			}
 			slices.Sort(waits)
 			p99 := waits[(len(waits)-1)*99/100]
-			t.Logf("p99 %v, longest %v; %d good mails and %d of %d dead ones failed; %d requests rejected",
-				p99.Round(time.Second), waits[len(waits)-1].Round(time.Second), goodFailed, deadFailed, dead, x.rejected)
+			t.Logf("p99 %v, longest %v; %d good emails and %d of %d to dead addresses failed; %d requests rejected",
+				p99.Round(time.Second), waits[len(waits)-1].Round(time.Second), goodFailed, deadFailed, dead, run.rejected)
 			if want := cmp.Or(c.p99, 30*time.Second); goodFailed > 0 || p99 > want {
-				t.Errorf("want no good mail to fail, and a p99 of at most %v", want)
+				t.Errorf("want no good email to fail, and a p99 of at most %v", want)
 			}
 		})
 	}

@@ -13,34 +13,35 @@ import (
 )
 
 const (
-	// After a group of outcomes, the next one has so long to come together. No receiver waits for
-	// that, and a transaction with one outcome costs PostgreSQL twice as much as one with a new
-	// message.
+	// recordInterval is how long the next batch of outcomes accumulates after a batch is written.
+	// No receiver waits for this write, and a transaction with a single outcome costs PostgreSQL
+	// twice as much as one with a single new message.
 	recordInterval = 200 * time.Millisecond
-	// A group of earlyFlushSize does not wait for the end of the pause. This must be well below
-	// maxUnrecorded, at which no more attempts begin.
+	// earlyFlushSize is the batch size that is written without waiting for recordInterval. It must
+	// be well below maxUnrecorded, at which no more attempts start.
 	earlyFlushSize = maxUnrecorded / 4
-	maxRecordBatch = 500 // outcomes in one transaction
+	maxRecordBatch = 500 // maximum outcomes per transaction
 )
 
-// storeBackoff is the wait after a call to the store that failed.
+// storeBackoff is the retry schedule for failed store operations.
 var storeBackoff = retry.Backoff{Base: 100 * time.Millisecond, Max: 5 * time.Second}
 
-// outcomeWriter has what became of deliveries until it is recorded.
+// outcomeWriter buffers the outcomes of attempts and writes them to the store in batches.
 type outcomeWriter struct {
 	store   sink.Queue
 	logger  *slog.Logger
 	pending chan sink.Change
-	failing atomic.Bool // the store doesn't accept them
+	failing atomic.Bool // the last write to the store failed
 }
 
 func newOutcomeWriter(store sink.Queue, logger *slog.Logger) *outcomeWriter {
-	return &outcomeWriter{store: store, logger: logger, pending: make(chan sink.Change, maxRecordBatch)}
+	pending := make(chan sink.Change, maxRecordBatch)
+	return &outcomeWriter{store: store, logger: logger, pending: pending}
 }
 
-// run records what is waiting until that is closed. It does so in groups, one after the other,
-// because a transaction costs about the same whatever its size. recorded gets each group, and
-// returns what has to be recorded right after it.
+// run writes the changes from w.pending until that channel is closed. It writes one batch at a
+// time, because a transaction costs about the same regardless of its size. onRecorded is called
+// with each written batch, and returns follow-up changes to write immediately.
 func (w *outcomeWriter) run(ctx context.Context, onRecorded func([]sink.Change) []sink.Change) {
 	flushTimer := time.NewTimer(0)
 	defer flushTimer.Stop()
@@ -53,12 +54,13 @@ func (w *outcomeWriter) run(ctx context.Context, onRecorded func([]sink.Change) 
 	}
 }
 
-// canWaitForBatch reports whether an outcome may wait for others. If a crash undoes it, the message is sent
-// again. But one that the store has as sending may then end as failed, although it has arrived.
+// canWaitForBatch reports whether an outcome may be delayed to fill a batch. If a crash loses an
+// ordinary outcome, the message is merely sent again. But a message stored with the status sending
+// could then be marked as failed although it was delivered, so its outcome must not wait.
 func canWaitForBatch(c sink.Change) bool { return c.Record.State.Status != message.Sending }
 
-// collectBatch returns the group that begins with first: all that waits when the pause is over, when
-// there are enough, or when one may not wait.
+// collectBatch returns a batch that starts with first. It collects outcomes until flushTimer fires,
+// the batch reaches earlyFlushSize, or an outcome arrives that must not wait.
 func (w *outcomeWriter) collectBatch(first sink.Change, flushTimer <-chan time.Time) []sink.Change {
 	batch := append(make([]sink.Change, 0, len(w.pending)+1), first)
 	for flush := !canWaitForBatch(first); !flush && len(batch) < earlyFlushSize; {
@@ -79,8 +81,8 @@ func (w *outcomeWriter) collectBatch(first sink.Change, flushTimer <-chan time.T
 	return batch
 }
 
-// writeBatch records outcomes, however long the store is down. If ctx ends before that, it returns
-// false, and the messages are sent again after the next start.
+// writeBatch records a batch, retrying for as long as the store is down. It returns false if ctx is
+// done first; the messages are then sent again after the next start.
 func (w *outcomeWriter) writeBatch(ctx context.Context, batch []sink.Change) bool {
 	for attempt := 1; ; attempt++ {
 		err := w.store.RecordChanges(ctx, batch)
@@ -89,13 +91,13 @@ func (w *outcomeWriter) writeBatch(ctx context.Context, batch []sink.Change) boo
 			return true
 		}
 		if attempt == 1 {
-			w.logger.Warn("The store doesn't take the outcomes of attempts. "+
-				"Few new attempts begin until it does.", "outcomes", len(batch), "err", err)
+			w.logger.Warn("Cannot record the outcomes of attempts in the store. New attempts are "+
+				"limited until the store recovers.", "outcomes", len(batch), "err", err)
 		}
 		waitErr := retry.Wait(ctx, storeBackoff.Delay(attempt, rand.Uint64()))
 		if waitErr != nil {
-			w.logger.Error("The store didn't take the outcomes of attempts before the stop. "+
-				"These messages are sent again.", "outcomes", len(batch), "err", err)
+			w.logger.Error("Could not record the outcomes of attempts before shutdown. These "+
+				"messages will be sent again.", "outcomes", len(batch), "err", err)
 			return false
 		}
 	}

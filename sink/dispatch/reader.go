@@ -11,22 +11,22 @@ import (
 
 const (
 	maxPromoteBatch     = 1000
-	promoteInterval     = 30 * time.Second // unless something is due earlier
+	promoteInterval     = 30 * time.Second // unless a delivery is known to be due earlier
 	maxExpiredBatch     = 500
 	expiryCheckInterval = 30 * time.Second
 	idlePollInterval    = 5 * time.Second // how long to wait when there was nothing to read
 )
 
-// storeReader brings deliveries from the store into memory. It also ends those that have expired in the
-// store. There is one, and it makes one call to the store at a time.
+// storeReader loads deliveries from the store into the cache, and finalizes the deliveries that
+// expire in the store. A dispatcher has one storeReader, which makes one store call at a time.
 type storeReader struct {
 	dispatcher        *Dispatcher
-	nextExpiryCheckAt time.Time // when Queue.Expired must be called
-	failures          int       // of steps, since the store was last read
-	didWork           bool      // a step of this round has had something to do
+	nextExpiryCheckAt time.Time // when to call Queue.ListExpired next
+	failures          int       // consecutive failed steps
+	didWork           bool      // some step in the current round did work
 }
 
-// run reads until ctx ends. Its steps take turns.
+// run executes the reader's steps round-robin until ctx is done.
 func (r *storeReader) run(ctx context.Context) {
 	for ctx.Err() == nil {
 		r.dispatcher.mu.Lock()
@@ -49,8 +49,8 @@ func (r *storeReader) run(ctx context.Context) {
 	r.dispatcher.reportAnomalies(0)
 }
 
-// runStep does something under the lock. If that has found something, attempts begin; if it has
-// failed, the next step waits.
+// runStep runs step with the dispatcher's lock held. It starts attempts if the step did work, and
+// backs off if the step failed.
 func (r *storeReader) runStep(ctx context.Context, step func() (didWork bool, err error)) {
 	if ctx.Err() != nil {
 		return
@@ -74,7 +74,7 @@ func (r *storeReader) recordFailure(ctx context.Context, err error) {
 	r.failures++
 	first := r.failures == 1 && ctx.Err() == nil
 	r.dispatcher.mu.Lock()
-	r.dispatcher.expectUnannouncedLocked() // the store may have done what it could not tell any more
+	r.dispatcher.expectUnannouncedLocked() // the operation may have succeeded despite the error
 	if first {
 		r.dispatcher.watchdog.readFailure = &sink.StuckMessage{
 			Kind:  sink.StuckUnreadable,
@@ -84,7 +84,8 @@ func (r *storeReader) recordFailure(ctx context.Context, err error) {
 	}
 	r.dispatcher.mu.Unlock()
 	if first {
-		r.dispatcher.cfg.Logger.Warn("The store can't be read. Deliveries wait there until it can.",
+		r.dispatcher.cfg.Logger.Warn("Cannot read from the store. Deliveries wait in the store "+
+			"until it recovers.",
 			"err", err)
 	}
 }
@@ -111,7 +112,8 @@ func (r *storeReader) waitForWork(ctx context.Context) {
 	}
 }
 
-// callStoreLocked calls the store, and gives up the lock for that time.
+// callStoreLocked runs call with the dispatcher's lock released. The returned view lists the
+// deliveries that changed during the call.
 func (r *storeReader) callStoreLocked(call func()) *storeView {
 	v := r.dispatcher.openViewLocked()
 	r.dispatcher.mu.Unlock()
@@ -121,7 +123,7 @@ func (r *storeReader) callStoreLocked(call func()) *storeView {
 	return v
 }
 
-// prefetchLocked reads on in those flows of a channel that have little left in memory.
+// prefetchLocked reads more deliveries for the channel's flows that are running low in the cache.
 func (r *storeReader) prefetchLocked(ctx context.Context, c *channel) (didWork bool, err error) {
 	d := r.dispatcher
 	d.refreshOwnershipLocked()
@@ -131,7 +133,7 @@ func (r *storeReader) prefetchLocked(ctx context.Context, c *channel) (didWork b
 	}
 	var found []*sink.Delivery
 	v := r.callStoreLocked(func() { found, err = d.cfg.Queue.ReadFlows(ctx, cursors) })
-	for _, cursor := range cursors { // found has the deliveries flow by flow
+	for _, cursor := range cursors { // found is grouped by flow, in the order of cursors
 		n := 0
 		for n < len(found) && found[n].Flow() == cursor.Flow {
 			n++
@@ -148,22 +150,24 @@ func (r *storeReader) prefetchLocked(ctx context.Context, c *channel) (didWork b
 	return true, err
 }
 
-// promoteDueLocked makes deliveries ready whose time has come.
+// promoteDueLocked marks due deliveries as ready in the store, and caches them.
 func (r *storeReader) promoteDueLocked(ctx context.Context) (didWork bool, err error) {
 	d := r.dispatcher
 	now := time.Now()
 	if now.Before(d.nextPromoteAt) {
 		return false, nil
 	}
-	d.nextPromoteAt = now.Add(promoteInterval) // it is lowered if something becomes due during the call
+	d.nextPromoteAt = now.Add(promoteInterval) // schedulePromoteLocked may lower it during the call
 	if len(d.refreshOwnershipLocked().Queues) == 0 {
 		return false, nil
 	}
 	expectedNothingDue := d.reconciler.nothingDue
-	d.reconciler.nothingDue = true // until the answer, or anybody else, says otherwise
+	d.reconciler.nothingDue = true // reset by schedulePromoteLocked, during or after the call
 	var ready []*sink.Delivery
 	var nextDue time.Duration
-	v := r.callStoreLocked(func() { ready, nextDue, err = d.cfg.Queue.PromoteDue(ctx, maxPromoteBatch) })
+	v := r.callStoreLocked(func() {
+		ready, nextDue, err = d.cfg.Queue.PromoteDue(ctx, maxPromoteBatch)
+	})
 	unexpected := expectedNothingDue && d.reconciler.nothingDue
 	for _, delivery := range ready {
 		isUnknown := d.isUnknownDeliveryLocked(v, delivery)
@@ -181,8 +185,8 @@ func (r *storeReader) promoteDueLocked(ctx context.Context) (didWork bool, err e
 	return len(ready) > 0, err
 }
 
-// finalizeExpiredLocked ends messages that have expired before their turn came, such as those to dead
-// destinations.
+// finalizeExpiredLocked finalizes messages that expired before they were picked, such as messages
+// to dead destinations.
 func (r *storeReader) finalizeExpiredLocked(ctx context.Context) (didWork bool, err error) {
 	d := r.dispatcher
 	now := time.Now()
@@ -216,7 +220,7 @@ func (r *storeReader) finalizeExpiredLocked(ctx context.Context) (didWork bool, 
 	return true, err
 }
 
-// scanNextLocked looks in the store for flows that a channel doesn't know.
+// scanNextLocked runs one step of the channel's scan for flows that are missing from the cache.
 func (r *storeReader) scanNextLocked(ctx context.Context, c *channel) (didWork bool, err error) {
 	d := r.dispatcher
 	cache := c.cache
@@ -234,7 +238,8 @@ func (r *storeReader) scanNextLocked(ctx context.Context, c *channel) (didWork b
 		return true, err
 	}
 	for _, key := range found {
-		if d.channelForLocked(key.Destination) != c || !span.contains(key) || !d.canDispatchLocked(key) {
+		if d.channelForLocked(key.Destination) != c || !span.contains(key) ||
+			!d.canDispatchLocked(key) {
 			continue
 		}
 		if cache.scan.isReconciliation && cache.flows[key] == nil {

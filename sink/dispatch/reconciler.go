@@ -9,28 +9,32 @@ import (
 	"forebay/wal/message"
 )
 
-// reconciler tells what the reader finds although nobody has announced it. It scans the store, and asks
-// it for what is due, every 30 seconds, even if there is no reason to.
+// reconciler reports deliveries that the storeReader finds although the store never announced them
+// through sink.Hooks. The reader scans the store and polls for due deliveries every 30 seconds,
+// even when it expects to find nothing.
 //
-// What it finds then is no catch yet. An announcement may be on its way, since the store makes it
-// after the commit. Or there may be a known reason why none came, such as an answer that was lost.
-// So a finding waits for an explanation, and is a catch if none comes. In doubt it is none.
+// A finding is not yet an anomaly. The announcement may still be on its way, because the store
+// calls the hooks after the commit. Or the announcement may be missing for a known reason, such as
+// a lost commit response. A finding is therefore reported only if no explanation arrives within a
+// grace period. Ambiguous cases are not reported.
 type reconciler struct {
 	scanReporter, dueReporter *anomaly.Reporter
 	findings                  map[sink.Flow]finding
-	nothingDue                bool // the store has said that nothing is due later, and nobody otherwise since
+	// The store had no deferred deliveries, and none has been announced since.
+	nothingDue bool
 }
 
-// finding is a delivery that was not announced.
+// finding is a delivery that was found in the store without having been announced.
 type finding struct {
 	reporter *anomaly.Reporter
-	id       message.ID // zero until the flow has been read, as a scan finds only flows
+	id       message.ID // zero until the flow is read, because a scan returns only flows
 	foundAt  time.Time
 }
 
 const (
-	findingGracePeriod = 5 * time.Second // how long a finding waits for an explanation at least
-	maxFindings        = 16              // at a time: a fault that loses thousands is one fault
+	findingGracePeriod = 5 * time.Second // minimum time before a finding is reported
+	// Enough, because a bug that loses thousands of deliveries is still one bug.
+	maxFindings = 16
 )
 
 func newReconciler(cfg *Config) reconciler {
@@ -47,26 +51,31 @@ func (r *reconciler) addFinding(key sink.Flow, f finding) {
 	}
 }
 
-// recordUnknownFlow notes that a scan without a reason has found a flow that memory did not know.
+// recordUnknownFlow records that a reconciliation scan found a flow that was not in the cache.
 func (r *reconciler) recordUnknownFlow(key sink.Flow) {
 	r.addFinding(key, finding{reporter: r.scanReporter, foundAt: time.Now()})
 }
 
-// recordUnexpectedDue notes that a delivery was due although none should have been.
+// recordUnexpectedDue records that a delivery was due when none was expected to be.
 func (r *reconciler) recordUnexpectedDue(delivery *sink.Delivery) {
-	r.addFinding(delivery.Flow(), finding{reporter: r.dueReporter, id: delivery.Record.ID, foundAt: time.Now()})
+	r.addFinding(delivery.Flow(),
+		finding{reporter: r.dueReporter, id: delivery.Record.ID, foundAt: time.Now()})
 }
 
-// clearFinding notes that a delivery of a flow has come the ordinary way.
+// clearFinding drops a flow's finding, because one of its deliveries has been offered normally.
 func (r *reconciler) clearFinding(key sink.Flow) { delete(r.findings, key) }
 
-// clearDueFindings notes that the store has announced a time. It may be what has been woken already.
+// clearDueFindings drops all findings about due deliveries when the store announces a due time. The
+// announcement may be for a delivery that has already been promoted.
 func (r *reconciler) clearDueFindings() {
-	maps.DeleteFunc(r.findings, func(_ sink.Flow, f finding) bool { return f.reporter == r.dueReporter })
+	maps.DeleteFunc(r.findings, func(_ sink.Flow, f finding) bool {
+		return f.reporter == r.dueReporter
+	})
 }
 
-// expectUnannouncedLocked notes that the store may have deliveries which nobody has announced, for a known
-// reason. So what the reader has just found, or finds next, is no catch.
+// expectUnannouncedLocked records that the store may have unannounced deliveries for a known
+// reason. Current findings, and the results of the next scan and poll, are then not reported as
+// anomalies.
 func (d *Dispatcher) expectUnannouncedLocked() {
 	clear(d.reconciler.findings)
 	d.reconciler.nothingDue = false
@@ -75,14 +84,17 @@ func (d *Dispatcher) expectUnannouncedLocked() {
 	}
 }
 
-// isUnknownDeliveryLocked reports whether a delivery that the store had in a view is unknown here.
+// isUnknownDeliveryLocked reports whether a delivery that the store returned during the view v is
+// neither cached nor was changed during v.
 func (d *Dispatcher) isUnknownDeliveryLocked(v *storeView, delivery *sink.Delivery) bool {
 	return d.entries[delivery.Record.ID] == nil && !v.changedIDs[delivery.Record.ID]
 }
 
-// confirmFindingLocked looks whether a flow that a scan has found really has an unknown delivery. It may
-// just have had some that were being sent.
-func (d *Dispatcher) confirmFindingLocked(v *storeView, key sink.Flow, deliveries []*sink.Delivery) {
+// confirmFindingLocked keeps a scan's finding only if reading the flow returned an unknown
+// delivery. The scan may merely have seen deliveries that were being sent at the time.
+func (d *Dispatcher) confirmFindingLocked(
+	v *storeView, key sink.Flow, deliveries []*sink.Delivery,
+) {
 	f, found := d.reconciler.findings[key]
 	if !found || !f.id.IsZero() {
 		return
@@ -93,28 +105,32 @@ func (d *Dispatcher) confirmFindingLocked(v *storeView, key sink.Flow, deliverie
 	}
 	for _, delivery := range deliveries {
 		if d.isUnknownDeliveryLocked(v, delivery) {
-			d.reconciler.addFinding(key, finding{reporter: f.reporter, id: delivery.Record.ID, foundAt: time.Now()})
+			d.reconciler.addFinding(key,
+				finding{reporter: f.reporter, id: delivery.Record.ID, foundAt: time.Now()})
 			return
 		}
 	}
 }
 
-// reportAnomalies tells of the findings that nothing has explained for the given time.
+// reportAnomalies reports the findings that have remained unexplained for gracePeriod.
 func (d *Dispatcher) reportAnomalies(gracePeriod time.Duration) {
 	for key, f := range d.takeUnexplainedFindings(gracePeriod) {
-		cause := "a delivery was ready in the store, and nobody had announced it"
+		cause := "a delivery was ready in the store, but was never offered to the dispatcher"
 		if f.reporter == d.reconciler.dueReporter {
-			cause = "a delivery was due in the store, and nobody had announced its time"
+			cause = "a delivery was due in the store, but the dispatcher was not notified"
 		}
 		f.reporter.Report(cause, "id", f.id, "account", key.Account, "queue", key.Queue)
 	}
 }
 
-func (d *Dispatcher) takeUnexplainedFindings(gracePeriod time.Duration) (unexplained map[sink.Flow]finding) {
+func (d *Dispatcher) takeUnexplainedFindings(
+	gracePeriod time.Duration,
+) (unexplained map[sink.Flow]finding) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for key, f := range d.reconciler.findings {
-		if f.id.IsZero() || time.Since(f.foundAt) < gracePeriod || d.hasPendingOfferLocked(f.foundAt) {
+		if f.id.IsZero() || time.Since(f.foundAt) < gracePeriod ||
+			d.hasPendingOfferLocked(f.foundAt) {
 			continue
 		}
 		if unexplained == nil {
@@ -126,7 +142,8 @@ func (d *Dispatcher) takeUnexplainedFindings(gracePeriod time.Duration) (unexpla
 	return unexplained
 }
 
-// hasPendingOfferLocked reports whether a write that had begun by then has not been announced yet.
+// hasPendingOfferLocked reports whether a write that began at or before startedBy has yet to offer
+// its deliveries.
 func (d *Dispatcher) hasPendingOfferLocked(startedBy time.Time) bool {
 	for v := range d.openViews {
 		if !v.openedAt.After(startedBy) {

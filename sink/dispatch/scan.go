@@ -7,47 +7,54 @@ import (
 	"forebay/wal/message"
 )
 
-// flowScan looks in the store for flows that a channel does not know: all of them after a start or a
-// take-over, and later those for which there was no room. It goes round all queues and lanes. A
-// round for which there is no reason is a safety net: see nets.go.
+// flowScan searches the store for flows that are missing from a channel's cache: all flows after a
+// start or a queue takeover, and later the flows that did not fit. Each round covers every owned
+// queue and priority. A round that expects no missing flows is a reconciliation scan: see
+// reconciler.
 type flowScan struct {
-	spans               []scanSpan    // what is left of this round
-	queryTime           time.Duration // by the store's answers in this round, not by waiting for it or for room
-	isReconciliation    bool          // this round had no reason, and none has come since
-	nextRoundAt         time.Time     // when the next round begins at the latest
-	expectsMissingFlows bool          // the next round has one: it is known that memory may lack flows
-	expedited           bool          // the next round does not wait for its time
+	spans []scanSpan // the remaining work of this round
+	// Total query time in this round, excluding waits and failed queries.
+	queryTime        time.Duration
+	isReconciliation bool      // no missing flows have been expected since this round began
+	nextRoundAt      time.Time // latest start of the next round
+	// expectsMissingFlows means that the cache may lack flows for a known reason, so the next round
+	// is not a reconciliation scan.
+	expectsMissingFlows bool
+	expedited           bool // start the next round without waiting for nextRoundAt
 }
 
-// scanSpan is a part of a round: what follows a flow in its queue and lane.
+// scanSpan is a range of flows to scan: those that sort after a given flow in its queue and
+// priority.
 type scanSpan struct {
 	after       sink.Flow
-	sameAccount bool // it ends with the flows of that account
+	sameAccount bool // the span ends with the last flow of after.Account
 }
 
 const (
-	scanBatchSize  = 256 // at a time, if there is room
+	scanBatchSize  = 256 // maximum flows per query
 	scanInterval   = 30 * time.Second
-	scanIdleFactor = 30           // unless it is hurried, scanning takes a thirtieth of the time at most
-	maxDestination = "\U0010FFFF" // comes after every destination
+	scanIdleFactor = 30           // unless expedited, scans use at most 1/30 of the time
+	maxDestination = "\U0010FFFF" // sorts after every destination
 )
 
-// expectMissingFlows notes that the store may have flows which memory lacks. The next round will find them.
+// expectMissingFlows records that the store may have flows that the cache lacks. The next round
+// finds them without reporting an anomaly.
 func (s *flowScan) expectMissingFlows() {
 	s.expectsMissingFlows = true
 	s.isReconciliation = false
 }
 
-// expedite is the same, but the next round begins as soon as this one has ended.
+// expedite is like expectMissingFlows, but also starts the next round as soon as the current round
+// ends.
 func (s *flowScan) expedite() {
 	s.expectMissingFlows()
 	s.expedited = true
 }
 
-// isActive reports whether a round is under way, or about to begin.
+// isActive reports whether a round is in progress or about to start.
 func (s *flowScan) isActive() bool { return len(s.spans) > 0 || s.expedited }
 
-// startIfDue begins a round, if none is under way and it is time for one.
+// startIfDue starts a round if one is due and none is in progress.
 func (s *flowScan) startIfDue(now time.Time, queues []sink.QueueID) {
 	due := s.expedited || !now.Before(s.nextRoundAt)
 	if len(s.spans) > 0 || !due {
@@ -61,16 +68,16 @@ func (s *flowScan) startIfDue(now time.Time, queues []sink.QueueID) {
 	}
 }
 
-// popSpan returns what to scan next. A round must be under way.
+// popSpan removes and returns the next span to scan. A round must be in progress.
 func (s *flowScan) popSpan() scanSpan {
 	first := s.spans[0]
 	s.spans = s.spans[1:]
 	return first
 }
 
-// finishStep ends a step that has found some flows. more says that there may be further ones. Those of
-// the same account are scanned separately from the rest, so that an account with very many
-// destinations does not keep out the others.
+// finishStep records that scanning a span returned flows. If hasMore is true, the rest of the span
+// is queued as two spans: the remaining flows of the last account, and the accounts after it. This
+// way an account with very many destinations cannot starve the other accounts.
 func (s *flowScan) finishStep(now time.Time, scanned scanSpan, flows []sink.Flow, hasMore bool) {
 	if hasMore {
 		last := flows[len(flows)-1]
@@ -87,5 +94,7 @@ func (s *flowScan) finishStep(now time.Time, scanned scanSpan, flows []sink.Flow
 	}
 }
 
-// contains reports whether a flow that comes after the beginning of a span belongs to it.
-func (s scanSpan) contains(f sink.Flow) bool { return !s.sameAccount || f.Account == s.after.Account }
+// contains reports whether f, which must sort after s.after, lies within the span.
+func (s scanSpan) contains(f sink.Flow) bool {
+	return !s.sameAccount || f.Account == s.after.Account
+}

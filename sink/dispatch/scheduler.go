@@ -8,44 +8,46 @@ import (
 	"forebay/wal/message"
 )
 
-// scheduler decides which of a channel's deliveries is next. It has no lock, no clock and no store.
-// Whose turn it is, and who has had its share, is for package share to say.
+// scheduler decides which of a channel's cached deliveries is sent next. It takes no locks, reads
+// no clock and does no I/O. Package fairshare orders the accounts and decides their fair shares.
 //
-// There are two sets of places for calls, because a call to a dead destination costs hardly
-// anything but its place.
+// Request slots are split into two pools (bulkheads). A request to a dead destination costs little
+// except its slot, and must not use up the slots of healthy destinations.
 //
-//   - The quick places are for destinations whose last call was a quick success. The highest
-//     priority comes first, then the account that has used the least call time for its weight. Its
-//     destinations take turns.
-//   - The slow places are for all others. The account with the fewest calls comes first, as far as
-//     fairshare.Allows. Its destinations take turns, and every other turn is for one that was never
-//     called: most of these answer at once, and then need no slow place any more.
+//   - The fast pool serves destinations whose last request succeeded quickly. The highest priority
+//     goes first, then the account with the least request time relative to its weight. An account's
+//     destinations are served round-robin.
+//   - The slow pool serves all other destinations. The account with the fewest requests in flight
+//     goes first, within the limit set by fairshare.Allows. Its destinations are served
+//     round-robin, and every second slot goes to a destination that has not been tried yet: most of
+//     those respond quickly and then move to the fast pool.
 type scheduler struct {
 	fastPool, slowPool slotPool
-	queues             [numQueues]fairshare.Queue[*account] // of the accounts that have something to send
-	// virtualTime is the call time of the last account with a quick call. One that was idle begins there.
+	queues             [numQueues]fairshare.Queue[*account] // accounts that have something to send
+	// virtualTime is the weightedSeconds of the account that last acquired a fast slot. An account
+	// that was idle resumes from this value, so that it cannot save up credit.
 	virtualTime float64
 }
 
-// slotPool is a set of places for calls.
+// slotPool counts the slots for concurrent requests.
 type slotPool struct {
 	size  int
 	inUse int
-	round int // how many calls have begun
+	round int // number of requests started so far
 }
 
 func (p *slotPool) free() int { return p.size - p.inUse }
 
-// For quick calls there is a line for each lane. The two lines for slow places have all lanes:
-// otherwise an account's important messages to dead destinations would keep its messages to new
-// ones waiting, however healthy these are.
+// The fast pool has one queue per priority, indexed by priority. The slow pool's two queues mix all
+// priorities: otherwise an account's high-priority messages to dead destinations would starve its
+// messages to new, healthy destinations.
 const (
 	slowQueue    = message.NumPriorities
 	untriedQueue = message.NumPriorities + 1
 	numQueues    = message.NumPriorities + 2
 )
 
-// queueIndexOf returns in which of its account's lines a flow belongs.
+// queueIndexOf returns the index of the scheduler queue that f belongs in.
 func queueIndexOf(f *flow) int {
 	switch f.destination.latencyClass {
 	case latencyFast:
@@ -58,17 +60,22 @@ func queueIndexOf(f *flow) int {
 
 func usesSlowPool(queue int) bool { return queue >= slowQueue }
 
+// account is the scheduler's state for one account that has flows in the cache.
 type account struct {
-	name            string
-	weight          float64
-	flowCount       int
-	weightedSeconds float64                              // seconds of quick calls, divided by the weight
-	slowInFlight    int                                  // under way
-	queuedFlows     [numQueues][]*flow                   // these take turns; some may have nothing to send now
-	waiters         [numQueues]fairshare.Entry[*account] // in picker.lines, as far as flows are waiting
+	name      string
+	weight    float64
+	flowCount int
+	// Fast-pool request time used, divided by weight.
+	weightedSeconds float64
+	slowInFlight    int // requests in flight in the slow pool
+	// queuedFlows holds each queue's flows in round-robin order. Some may be unable to send now.
+	queuedFlows [numQueues][]*flow
+	// The account's entries in scheduler.queues, where it has queued flows.
+	waiters [numQueues]fairshare.Entry[*account]
 }
 
-// usageIn returns how much the account has of what a line waits for.
+// usageIn returns the usage by which the account is ranked in a queue: requests in flight for the
+// slow pool, and weighted request time for the fast pool.
 func (a *account) usageIn(queue int) float64 {
 	if usesSlowPool(queue) {
 		return float64(a.slowInFlight)
@@ -76,7 +83,7 @@ func (a *account) usageIn(queue int) float64 {
 	return a.weightedSeconds
 }
 
-// charge adds to the call time that the account has used, and tells its lines what it has now.
+// charge adds seconds to the account's request time, and updates its rank in every queue.
 func (a *account) charge(seconds float64) {
 	a.weightedSeconds += seconds / a.weight
 	for queue := range a.waiters {
@@ -84,11 +91,11 @@ func (a *account) charge(seconds float64) {
 	}
 }
 
-// inFlight returns how many calls are under way.
+// inFlight returns the number of requests in flight in both pools.
 func (s *scheduler) inFlight() int { return s.fastPool.inUse + s.slowPool.inUse }
 
-// hasFreeFastSlot reports whether a quick call may begin. spare is how many more of them all channels
-// together may have.
+// hasFreeFastSlot reports whether a fast-pool request may start. spareSlots is the number of
+// additional fast-pool requests allowed across all channels.
 func (s *scheduler) hasFreeFastSlot(spareSlots int) bool {
 	return s.fastPool.inUse < min(s.fastPool.size, spareSlots)
 }
@@ -100,7 +107,7 @@ func (s *scheduler) poolOf(entry *cacheEntry) *slotPool {
 	return &s.fastPool
 }
 
-// enqueueFlow puts a flow into one of its account's lines, if it can send and is in none.
+// enqueueFlow adds f to the appropriate queue of its account, if f can send and is not queued yet.
 func (s *scheduler) enqueueFlow(f *flow) {
 	if f.isQueued || !f.canSend() {
 		return
@@ -116,8 +123,8 @@ func (s *scheduler) enqueueFlow(f *flow) {
 	}
 }
 
-// pickNext returns the next delivery to be sent, with its place acquired, or nil. may decides last
-// whether a flow may go. If not, it must see to it that the flow can't send.
+// pickNext returns the next delivery to send, with a slot acquired, or nil. admit makes the final
+// decision on each flow. If admit returns false, it must have made the flow's canSend false.
 func (s *scheduler) pickNext(now time.Time, spareSlots int, admit func(*flow) bool) *cacheEntry {
 	if s.hasFreeFastSlot(spareSlots) {
 		for _, priority := range priorityOrder(s.fastPool.round) {
@@ -140,7 +147,8 @@ func (s *scheduler) pickNext(now time.Time, spareSlots int, admit func(*flow) bo
 	return nil
 }
 
-// pickFromQueue returns the best flow of the destination whose turn it is in a line, or nil.
+// pickFromQueue takes the next destination from a queue and returns its best flow that admit
+// allows, or nil.
 func (s *scheduler) pickFromQueue(queue, round int, admit func(*flow) bool) *flow {
 	for {
 		f := s.dequeueFlow(queue)
@@ -155,7 +163,7 @@ func (s *scheduler) pickFromQueue(queue, round int, admit func(*flow) bool) *flo
 	}
 }
 
-// dequeueFlow removes the next flow that can send from a line. It returns nil if there is none.
+// dequeueFlow removes and returns the queue's next flow that can send, or nil if there is none.
 func (s *scheduler) dequeueFlow(queue int) *flow {
 	for {
 		a, ok := s.queues[queue].Peek()
@@ -163,7 +171,7 @@ func (s *scheduler) dequeueFlow(queue int) *flow {
 			return nil
 		}
 		if usesSlowPool(queue) && !fairshare.Allows(a.slowInFlight, 1, s.slowPool.free()) {
-			return nil // those behind it have at least as many
+			return nil // the accounts behind this one have at least as many requests in flight
 		}
 		for len(a.queuedFlows[queue]) > 0 {
 			f := a.queuedFlows[queue][0]
@@ -180,8 +188,8 @@ func (s *scheduler) dequeueFlow(queue int) *flow {
 	}
 }
 
-// acquireSlot removes the next delivery from f.items, gives it a place for its call, and charges its
-// account for that.
+// acquireSlot removes the first delivery from f.entries and acquires a slot for it. For a fast
+// slot, it charges the account the expected duration of the request.
 func (s *scheduler) acquireSlot(f *flow, now time.Time) *cacheEntry {
 	entry := f.entries[0]
 	f.entries[0] = nil
@@ -212,7 +220,7 @@ func (s *scheduler) enqueueDestination(d *destination) {
 	}
 }
 
-// moveToSlowPool moves a call to a slow place, so that it keeps no quick place from others.
+// moveToSlowPool moves a long-running request to the slow pool, to free its fast slot.
 func (s *scheduler) moveToSlowPool(entry *cacheEntry, now time.Time) {
 	if entry.inSlowPool {
 		return
@@ -226,7 +234,7 @@ func (s *scheduler) moveToSlowPool(entry *cacheEntry, now time.Time) {
 	entry.chargedSeconds = 0
 }
 
-// releaseSlot frees the place of a call. took says how many seconds it counts.
+// releaseSlot frees entry's slot. For a fast slot, it corrects the account's charge to costSeconds.
 func (s *scheduler) releaseSlot(entry *cacheEntry, costSeconds float64) {
 	d := entry.flow.destination
 	a := d.account
@@ -240,7 +248,8 @@ func (s *scheduler) releaseSlot(entry *cacheEntry, costSeconds float64) {
 	a.charge(costSeconds - entry.chargedSeconds)
 }
 
-// finishRequest ends a call and learns from it.
+// finishRequest releases entry's slot and updates its destination's latency class and concurrency
+// limit.
 func (s *scheduler) finishRequest(entry *cacheEntry, health breaker.Outcome, now time.Time) {
 	s.releaseSlot(entry, max(now.Sub(entry.startedAt).Seconds(), minCostSeconds))
 	d := entry.flow.destination

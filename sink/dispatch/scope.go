@@ -2,11 +2,12 @@ package dispatch
 
 import "strings"
 
-// scopeKind says what the messages of a scope have in common. The kinds are in order of size.
+// scopeKind says what the messages of a scope have in common. The kinds are ordered from narrowest
+// to widest.
 type scopeKind uint8
 
 const (
-	recipientScope   scopeKind = iota // one recipient, as one account addresses it
+	recipientScope   scopeKind = iota // one account's messages to one recipient
 	destinationScope                  // one account's messages to a domain, template or endpoint
 	domainScope                       // all accounts' messages to a domain (WhatsApp: a country)
 	accountScope                      // all messages of an account
@@ -39,8 +40,8 @@ func (r route) isEndpoint() bool {
 	return strings.Contains(service, ":")
 }
 
-// scopeOf returns the route's scope of a kind, or false if the route has none. recipient may be empty
-// if the caller is not concerned with a single message.
+// scopeOf returns the route's scope of the given kind, or false if the route has none. recipient
+// may be empty if the caller is not concerned with a single message.
 func (r route) scopeOf(kind scopeKind, recipient string) (scope, bool) {
 	switch {
 	case kind == destinationScope:
@@ -59,8 +60,8 @@ func (r route) scopeOf(kind scopeKind, recipient string) (scope, bool) {
 	return scope{kind: providerScope}, true
 }
 
-// clone returns a copy for use as a map key. The original's strings may be part of the memory of a
-// message, which the map must not keep alive.
+// clone returns a copy for use as a map key. The original's strings may point into a message's
+// buffer, which the map must not keep alive.
 func (s scope) clone() scope {
 	return scope{s.kind, strings.Clone(s.account), strings.Clone(s.name)}
 }

@@ -6,29 +6,30 @@ import (
 	"forebay/wal/message"
 )
 
-// ChannelStats are the figures of a channel, as the status shows them. The dispatcher leaves Rate,
-// Breaker, Deferred and Mailbox to the appliance, which also counts in Queued what is only on disk.
+// ChannelStats holds a channel's statistics for the status report. The dispatcher leaves Rate,
+// Breaker, Deferred and MailboxError for the caller to fill in. The caller also adds the uncached
+// deliveries to Queued.
 type ChannelStats struct {
-	Name string  `json:"name"` // of the channel, or of the sender
-	Rate float64 `json:"rate"` // sent a second, lately
+	Name string  `json:"name"` // of the channel or provider
+	Rate float64 `json:"rate"` // recent messages sent per second
 	// Breaker is closed, half-open or open; for webhook, the worst state of its hosts.
 	Breaker  string `json:"breaker"`
-	Queued   int    `json:"queued"` // due now
+	Queued   int    `json:"queued"` // ready to be sent now
 	InFlight int    `json:"in_flight"`
-	Deferred int    `json:"deferred"` // scheduled, or to be tried again later
-	Sent     uint64 `json:"sent"`     // since the start
-	Failed   uint64 `json:"failed"`   // since the start, without those that are tried again
-	// StopReason says why it has stopped by itself, in the words of the service.
+	Deferred int    `json:"deferred"` // scheduled, or waiting for a retry
+	Sent     uint64 `json:"sent"`     // since the process started
+	Failed   uint64 `json:"failed"`   // since the process started; excludes retried messages
+	// StopReason is the service's response that stopped the channel, such as a rejected login.
 	StopReason string `json:"stop_reason,omitzero"`
-	// MailboxError says why the mailbox for e-mails that come back can't be read.
+	// MailboxError says why the mailbox that receives bounces cannot be read.
 	MailboxError string `json:"mailbox_error,omitzero"`
-	// ThrottledUntil is when the service wants messages again; zero means that it does now.
+	// ThrottledUntil is when the provider's cooldown ends; zero if there is no cooldown.
 	ThrottledUntil time.Time `json:"throttled_until,omitzero"`
 	// Rejections lists up to 50 accounts and domains whose messages the provider mostly rejects.
 	Rejections []RejectionSummary `json:"rejections,omitzero"`
 }
 
-// Stats returns the current figures of the channels that are on, without that of test messages.
+// Stats returns the current statistics of the enabled channels, excluding TestChannel.
 func (d *Dispatcher) Stats() []ChannelStats {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -55,15 +56,15 @@ func (d *Dispatcher) Stats() []ChannelStats {
 	return stats
 }
 
-// UnrecordedCount returns how many attempts have ended without the store knowing it yet.
+// UnrecordedCount returns the number of finished attempts whose outcomes are not in the store yet.
 func (d *Dispatcher) UnrecordedCount() int {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.unrecorded
 }
 
-// InFlightIDs returns the messages that are being sent now and that the query selects. The store has
-// them as queued.
+// InFlightIDs returns the IDs of the messages that match q and are being sent now. In the store,
+// these messages normally still have the status queued.
 func (d *Dispatcher) InFlightIDs(q *message.Query) (ids []message.ID) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -8,7 +8,8 @@ import (
 	"forebay/sink"
 )
 
-// TestRejectionsUseBoundedMemory has one account send to ever new recipients and domains.
+// TestRejectionsUseBoundedMemory has one account send to a new recipient and domain with every
+// message.
 func TestRejectionsUseBoundedMemory(t *testing.T) {
 	history, limiter, now := newResponseHistory(), newLimiter(&rateLimitPolicy), time.Now()
 	rejection := &sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeUnclassifiedFailure}}
@@ -18,7 +19,7 @@ func TestRejectionsUseBoundedMemory(t *testing.T) {
 		history.recordRejected(r, nil, rejection, now)
 		limiter.recordRejected(r, fmt.Sprint(i), now)
 	}
-	// The limiter keeps a recipient's and a destination's bucket for 70 s at most.
+	// The limiter keeps the bucket of a recipient or a destination for at most 70 s.
 	if scopes, buckets := len(history.scopes), len(limiter.buckets); scopes > maxHistoryScopes+2 || buckets > 2*700+2 {
 		t.Errorf("the history has %d scopes, and the limiter %d buckets", scopes, buckets)
 	}

@@ -9,31 +9,37 @@ import (
 	"forebay/sink"
 )
 
-const forever time.Duration = math.MaxInt64 // until something changes
+const forever time.Duration = math.MaxInt64 // a wait that only an event can end
 
-// providerThrottle limits the calls of a channel to a number a second that an operator has set, and to what its
-// service accepts. "Too fast" is no failure. After such a complaint, the calls under way may end.
-// Then the channel waits for a second, because most services count by the second, and goes on a
-// little slower than what was accepted. From there the pace rises, gently at first, until the next
-// complaint. If the service accepts nothing after the wait, it counts by the minute or longer. Then
-// the pace stays, and the wait grows with the time in which nothing was accepted.
+// providerThrottle limits a channel's request rate to the configured rate and to the rate that the
+// provider accepts.
 //
-// "Too many connections" limits the number of calls at once in the same way. If even a single call
-// is too many, the channel waits.
+// A provider-wide throttling response is not a failure. After one, the throttle lets the requests
+// in flight finish. It then cools down for a second, because most providers count requests per
+// second, and resumes slightly below the rate that was accepted. From there the rate rises, slowly
+// at first, until the next throttling response. If the provider accepts nothing after the cooldown,
+// it counts per minute or longer. The rate is then left unchanged, and the cooldown grows with the
+// time since the provider began throttling.
+//
+// A "too many connections" response limits concurrency in the same way. If even a single connection
+// is too many, the channel cools down.
 type providerThrottle struct {
-	configuredRate float64       // calls a second by the settings; 0 means no limit
-	bucket         *rate.Limiter // spaces calls evenly, with a burst of 1; nil is the same as full
+	configuredRate float64 // requests per second; 0 means no limit
+	// Spaces requests evenly, with a burst of 1; nil acts as a full bucket.
+	bucket *rate.Limiter
 
-	reducedRate      float64   // calls a second right after the last complaint; 0 means that there was none
-	reducedAt        time.Time // when that complaint came
-	concurrencyLimit float64   // calls at once; 0 means no limit
+	// Requests per second just after the last reduction; 0 if never reduced.
+	reducedRate      float64
+	reducedAt        time.Time // time of the last reduction
+	concurrencyLimit float64   // learned from the provider; 0 means no limit
 
-	draining      bool      // the service has complained; the calls under way will show what it accepts
-	cooldownUntil time.Time // no call begins before
-	blockedSince  time.Time // since when nothing was accepted; zero if something was since
-	stillBlocked  bool      // the service has complained again since blocked
+	// Throttled; waiting for the requests in flight to show the accepted rate.
+	draining      bool
+	cooldownUntil time.Time // no request starts before this time
+	blockedSince  time.Time // when throttling began; zero once a request is accepted after draining
+	stillBlocked  bool      // throttled again, with nothing accepted since blockedSince
 
-	thisSecond, lastSecond acceptedWindow // what was accepted
+	thisSecond, lastSecond acceptedWindow // counts of accepted requests
 }
 
 type acceptedWindow struct {
@@ -42,13 +48,13 @@ type acceptedWindow struct {
 }
 
 const (
-	timerSlack       = 20 * time.Millisecond // for timers that are late
-	minCooldown      = time.Second           // the wait after a complaint
-	maxCooldown      = time.Minute           // the longest one
+	timerSlack       = 20 * time.Millisecond // tolerance for timers that fire late
+	minCooldown      = time.Second           // shortest wait after a throttling response
+	maxCooldown      = time.Minute           // longest wait, unless Retry-After asks for more
 	minThrottledRate = 0.1
 )
 
-// rateAt returns how many calls a second this process may make.
+// rateAt returns how many requests per second this process may make.
 func (t *providerThrottle) rateAt(now time.Time, nodeCount int) float64 {
 	rate := math.Inf(1)
 	if t.configuredRate > 0 {
@@ -58,17 +64,18 @@ func (t *providerThrottle) rateAt(now time.Time, nodeCount int) float64 {
 		elapsed := now.Sub(t.reducedAt).Seconds()
 		rate = min(rate, t.reducedRate*math.Exp(min(0.001*elapsed+0.0001*elapsed*elapsed, 100)))
 	}
-	if t.stillBlocked { // a single call finds out for all
+	if t.stillBlocked { // single probes are enough to detect the recovery
 		rate = min(rate, 1)
 	}
 	return rate
 }
 
-// waitTime returns for how long no call may begin. under is the number of calls under way.
+// waitTime returns how long the next request must wait. It starts the cooldown once draining has
+// finished.
 func (t *providerThrottle) waitTime(now time.Time, inFlight int) time.Duration {
 	switch {
 	case t.atConcurrencyLimit(inFlight):
-		return forever // until a call ends
+		return forever // until a request finishes
 	case t.draining && inFlight > 0 && now.Sub(t.blockedSince) < minCooldown:
 		return minCooldown - now.Sub(t.blockedSince)
 	case t.draining:
@@ -81,7 +88,7 @@ func (t *providerThrottle) waitTime(now time.Time, inFlight int) time.Duration {
 	return max(t.cooldownUntil.Sub(now), t.bucketDelay(now))
 }
 
-// bucketDelay returns how long the token bucket delays the next call. A call may begin up to
+// bucketDelay returns how long the token bucket delays the next request. A request may start up to
 // timerSlack before its token is available, so that late timers do not lower the rate.
 func (t *providerThrottle) bucketDelay(now time.Time) time.Duration {
 	if t.bucket == nil {
@@ -91,13 +98,13 @@ func (t *providerThrottle) bucketDelay(now time.Time) time.Duration {
 	return max(time.Duration(math.Round(seconds*float64(time.Second)))-timerSlack, 0)
 }
 
-// isLimiting reports whether the pace has messages wait. under is the number of calls under way.
+// isLimiting reports whether the throttle is currently delaying requests.
 func (t *providerThrottle) isLimiting(now time.Time, inFlight int) bool {
 	waits := t.cooldownUntil.After(now) || t.bucketDelay(now) > 0
 	return waits || t.draining || t.atConcurrencyLimit(inFlight)
 }
 
-// atConcurrencyLimit reports whether the service takes no more calls than those under way.
+// atConcurrencyLimit reports whether inFlight has reached the provider's learned concurrency limit.
 func (t *providerThrottle) atConcurrencyLimit(inFlight int) bool {
 	return t.concurrencyLimit > 0 && inFlight >= int(t.concurrencyLimit)
 }
@@ -125,11 +132,13 @@ func (t *providerThrottle) recordAccepted(now time.Time) {
 		t.bucket = nil
 	}
 	if t.concurrencyLimit > 0 {
-		t.concurrencyLimit += 0.01 / t.concurrencyLimit // one more after 100 calls for each
+		// Additive increase: one more connection after 100 successes per connection.
+		t.concurrencyLimit += 0.01 / t.concurrencyLimit
 	}
 }
 
-// recordThrottled notes a complaint. under is the number of the other calls under way.
+// recordThrottled handles a provider-wide throttling response. inFlight is the number of other
+// requests in flight.
 func (t *providerThrottle) recordThrottled(err *sink.DeliveryError, inFlight int, now time.Time) {
 	if err.LimitsConcurrency && inFlight > 0 {
 		t.concurrencyLimit = float64(inFlight)
@@ -144,8 +153,9 @@ func (t *providerThrottle) recordThrottled(err *sink.DeliveryError, inFlight int
 	}
 }
 
-// startDraining notes a complaint, and has the calls under way end. It returns whether that says
-// something new about the rate.
+// startDraining stops new requests until those in flight have finished. It reports whether this is
+// the first throttling response since a request was accepted; only the first one says something new
+// about the provider's rate.
 func (t *providerThrottle) startDraining(now time.Time) (isFirst bool) {
 	if t.draining {
 		return false
@@ -158,7 +168,7 @@ func (t *providerThrottle) startDraining(now time.Time) (isFirst bool) {
 	return !t.stillBlocked
 }
 
-// acceptedLastSecond returns how many calls were accepted in the last second.
+// acceptedLastSecond estimates how many requests were accepted in the last second.
 func (t *providerThrottle) acceptedLastSecond(now time.Time) float64 {
 	accepted := t.thisSecond.count
 	if now.Sub(t.lastSecond.start) < 2*time.Second {
@@ -167,7 +177,8 @@ func (t *providerThrottle) acceptedLastSecond(now time.Time) float64 {
 	return accepted
 }
 
-// reduceRate lowers the rate to a little less than what was taken in a second.
+// reduceRate lowers the rate to slightly below accepted, the number of requests accepted in a
+// second.
 func (t *providerThrottle) reduceRate(now time.Time, accepted float64) {
 	rate := min(t.rateAt(now, 1), max(accepted, 1))
 	if t.reducedRate > 0 {

@@ -20,10 +20,10 @@ import (
 
 // Responses of a provider.
 var (
-	refuses = said(sink.OutcomeUnclassifiedFailure, "550")
-	putsOff = said(sink.OutcomeTemporaryFailure, "451")
-	tooFast = said(sink.OutcomeThrottled, "421")
-	noRelay = sink.AsDeliveryError(unreachable())
+	response550       = responseError(sink.OutcomeUnclassifiedFailure, "550")
+	response451       = responseError(sink.OutcomeTemporaryFailure, "451")
+	response421       = responseError(sink.OutcomeThrottled, "421")
+	connectionFailure = sink.AsDeliveryError(unreachableError())
 )
 
 // stream is a series of similar messages. Its fields are exported so that rapid prints them.
@@ -39,46 +39,46 @@ type stream struct {
 	TTL        time.Duration
 }
 
-// tracked is a message of a stream, and what became of it. Times count from the start of the run.
-type tracked struct {
+// trackedMessage is a message of a stream and its progress. Times count from the start of the run.
+type trackedMessage struct {
 	*stream
-	recipient    string
-	domain       int
-	arrived      time.Duration
-	firstAttempt time.Duration // 0 if there was none
-	accepted     time.Duration // 0 if the provider never accepted it
-	requests     int
-	state        message.State
+	recipient      string
+	domain         int
+	arrivedAt      time.Duration
+	firstAttemptAt time.Duration // 0 if there was none
+	acceptedAt     time.Duration // 0 if the provider never accepted it
+	requests       int
+	state          message.State
 }
 
 // provider returns the response to a request, or nil to accept the message.
-type provider func(m *tracked, now time.Duration) *sink.DeliveryError
+type provider func(m *trackedMessage, now time.Duration) *sink.DeliveryError
 
-// traffic describes a run, and has its results afterwards.
+// traffic describes a simulated run, and holds its results afterward.
 type traffic struct {
-	channel  message.Channel // e-mail has domains; an HTTP provider has none
-	length   time.Duration
-	messages []*tracked
-	provider provider
-	restart  time.Duration // when the dispatcher is replaced by a new one; 0 means never
+	channel   message.Channel // email has domains; an HTTP provider has none
+	duration  time.Duration
+	messages  []*trackedMessage
+	provider  provider
+	restartAt time.Duration // when the dispatcher is replaced by a new one; 0 means never
 	// inspect, if not nil, is called at the end of the run, while the dispatcher is still running.
-	inspect func(w *world)
+	inspect func(h *harness)
 	config  dispatch.Config
 
 	accepted, rejected int
-	rejectedRetries    int                   // without responses that ask for a lower rate
-	throttled          int                   // such responses, without those to critical first attempts
+	rejectedRetries    int                   // excluding throttled requests
+	throttled          int                   // throttled requests, excluding critical first attempts
 	firstThrottled     map[int]time.Duration // by account
 }
 
 // messagesOf returns the messages of the streams that arrive at least 10 s before the end of a run.
-func messagesOf(length time.Duration, streams []stream) (all []*tracked) {
+func messagesOf(duration time.Duration, streams []stream) (all []*trackedMessage) {
 	for n := range streams {
 		s := &streams[n]
 		for i := range s.Count {
 			recipient, arrival := i%cmp.Or(s.Recipients, s.Count), s.Start+time.Duration(i)*s.Interval
-			if arrival < length-10*time.Second {
-				all = append(all, &tracked{stream: s, arrived: arrival,
+			if arrival < duration-10*time.Second {
+				all = append(all, &trackedMessage{stream: s, arrivedAt: arrival,
 					recipient: fmt.Sprint(n, "-", recipient), domain: recipient % max(s.Domains, 1)})
 			}
 		}
@@ -86,54 +86,54 @@ func messagesOf(length time.Duration, streams []stream) (all []*tracked) {
 	return all
 }
 
-func (x *traffic) run(t *testing.T) {
-	slices.SortStableFunc(x.messages, func(a, b *tracked) int { return cmp.Compare(a.arrived, b.arrived) })
-	x.firstThrottled = map[int]time.Duration{}
+func (run *traffic) run(t *testing.T) {
+	slices.SortStableFunc(run.messages, func(a, b *trackedMessage) int { return cmp.Compare(a.arrivedAt, b.arrivedAt) })
+	run.firstThrottled = map[int]time.Duration{}
 	synctest.Test(t, func(t *testing.T) {
 		var mu sync.Mutex
-		start, byID := time.Now(), map[message.ID]*tracked{}
-		channel := &receiver{answer: func(_ context.Context, d *sink.Delivery) error {
+		start, byID := time.Now(), map[message.ID]*trackedMessage{}
+		channel := &fakeChannel{handler: func(_ context.Context, d *sink.Delivery) error {
 			time.Sleep(50 * time.Millisecond)
 			defer time.Sleep(50 * time.Millisecond)
 			mu.Lock()
 			defer mu.Unlock()
-			return x.respond(byID[d.Record.ID], time.Since(start))
+			return run.respond(byID[d.Record.ID], time.Since(start))
 		}}
-		x.config.Settings.Channels = map[string]dispatch.ChannelSettings{
+		run.config.Settings.Channels = map[string]dispatch.ChannelSettings{
 			"email": {Channel: channel}, "sms": {Channel: channel}, "whatsapp": {Channel: channel}}
-		store := newTable().process(1, 7)
+		store := newFakeStore().newProcess(1, 7)
 		var stopBreakers func()
-		x.config.Breakers, stopBreakers = startBreakers()
+		run.config.Breakers, stopBreakers = startBreakers()
 		defer stopBreakers()
-		w := run(t, store, x.config)
-		for i, m := range x.messages {
-			if x.restart > 0 && m.arrived > x.restart {
-				w.stop()
-				w, x.restart = run(t, store, x.config), 0
+		h := startDispatcher(t, store, run.config)
+		for i, m := range run.messages {
+			if run.restartAt > 0 && m.arrivedAt > run.restartAt {
+				h.stop()
+				h, run.restartAt = startDispatcher(t, store, run.config), 0
 			}
-			time.Sleep(m.arrived - time.Since(start))
-			r := x.record(m)
+			time.Sleep(m.arrivedAt - time.Since(start))
+			r := run.newRecord(m)
 			r.ID = message.NewID(uint64(time.Now().UnixMilli()), uint16(i&4095), 1, r.Priority, uint64(i))
 			mu.Lock()
 			byID[r.ID] = m
 			mu.Unlock()
 			store.insert(true, r)
 		}
-		time.Sleep(x.length - time.Since(start))
-		if x.inspect != nil {
-			x.inspect(w)
+		time.Sleep(run.duration - time.Since(start))
+		if run.inspect != nil {
+			run.inspect(h)
 		}
-		w.stop()
+		h.stop()
 		for id, s := range store.states {
 			byID[id].state = s
 		}
 	})
 }
 
-func (x *traffic) record(m *tracked) message.Record {
-	r := mailTo(fmt.Sprint("a", m.Account), fmt.Sprint(m.domain, ".example"), 0)
-	r.To, r.TTL, r.Channel = m.recipient, m.TTL, x.channel
-	switch x.channel {
+func (run *traffic) newRecord(m *trackedMessage) message.Record {
+	r := newEmail(fmt.Sprint("a", m.Account), fmt.Sprint(m.domain, ".example"), 0)
+	r.To, r.TTL, r.Channel = m.recipient, m.TTL, run.channel
+	switch run.channel {
 	case message.ChannelHTTP:
 		r.Destination = "sms"
 	case message.ChannelWhatsApp: // one country, with templates in place of domains
@@ -145,84 +145,86 @@ func (x *traffic) record(m *tracked) message.Record {
 	return r
 }
 
-func (x *traffic) respond(m *tracked, now time.Duration) error {
-	m.firstAttempt = cmp.Or(m.firstAttempt, now)
+func (run *traffic) respond(m *trackedMessage, now time.Duration) error {
+	m.firstAttemptAt = cmp.Or(m.firstAttemptAt, now)
 	m.requests++
-	f := x.provider(m, now)
+	response := run.provider(m, now)
 	switch {
-	case f == nil:
-		m.accepted = now
-		x.accepted++
+	case response == nil:
+		m.acceptedAt = now
+		run.accepted++
 		return nil
-	case f.Outcome == sink.OutcomeThrottled:
-		x.firstThrottled[m.Account] = cmp.Or(x.firstThrottled[m.Account], now)
+	case response.Outcome == sink.OutcomeThrottled:
+		run.firstThrottled[m.Account] = cmp.Or(run.firstThrottled[m.Account], now)
 		if !m.Critical || m.requests > 1 {
-			x.throttled++
+			run.throttled++
 		}
 	case m.requests > 1:
-		x.rejectedRetries++
+		run.rejectedRetries++
 	}
-	x.rejected++
-	return new(*f)
+	run.rejected++
+	return new(*response)
 }
 
-// startBreakers runs the circuit breakers of a cluster with one node, with the default settings.
-func startBreakers() (k *breaker.Registry, stop func()) {
-	k, state := newGates(), breaker.NewState()
+// startBreakers runs the circuit breakers of a single-node cluster, with the default settings.
+func startBreakers() (breakers *breaker.Registry, stop func()) {
+	breakers, state := newBreakers(), breaker.NewState()
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
 	running.Go(func() {
-		k.Run(ctx, func(_ context.Context, r breaker.Report) error {
+		breakers.Run(ctx, func(_ context.Context, r breaker.Report) error {
 			state.Merge(r)
-			k.ObserveReport(state, r)
+			breakers.ObserveReport(state, r)
 			return nil
 		})
 	})
-	return k, func() { cancel(); running.Wait() }
+	return breakers, func() { cancel(); running.Wait() }
 }
 
-// rejectDuring gives the response to the selected messages from one time until another.
-func rejectDuring(from, until time.Duration, selected func(*tracked) bool, f *sink.DeliveryError) provider {
-	return func(m *tracked, now time.Duration) *sink.DeliveryError {
+// rejectDuring returns a provider that rejects the selected messages with response during [from,
+// until).
+func rejectDuring(from, until time.Duration, selected func(*trackedMessage) bool, response *sink.DeliveryError) provider {
+	return func(m *trackedMessage, now time.Duration) *sink.DeliveryError {
 		if now >= from && now < until && selected(m) {
-			return f
+			return response
 		}
 		return nil
 	}
 }
 
-func rejectBad(f *sink.DeliveryError) provider {
-	return rejectDuring(0, 1000*time.Hour, func(m *tracked) bool { return m.Bad }, f)
+func rejectBad(response *sink.DeliveryError) provider {
+	return rejectDuring(0, 1000*time.Hour, func(m *trackedMessage) bool { return m.Bad }, response)
 }
 
-func allMessages(*tracked) bool { return true }
+func allMessages(*trackedMessage) bool { return true }
 
-// limitRate accepts n messages with the same key in any second. Beyond that it responds 429 with
-// Retry-After: 1.
-func limitRate(n int, key func(*tracked) string) provider {
+// limitRate returns a provider that accepts n messages per key in any one-second window. Beyond
+// that it responds 429 with Retry-After: 1.
+func limitRate(n int, key func(*trackedMessage) string) provider {
 	accepted := map[string][]time.Duration{}
-	return func(m *tracked, now time.Duration) *sink.DeliveryError {
+	return func(m *trackedMessage, now time.Duration) *sink.DeliveryError {
 		k := key(m)
 		accepted[k] = slices.DeleteFunc(accepted[k], func(at time.Duration) bool { return now-at >= time.Second })
 		if len(accepted[k]) >= n {
-			return waits(sink.OutcomeThrottled, time.Second, false)
+			return retryAfterError(sink.OutcomeThrottled, time.Second, false)
 		}
 		accepted[k] = append(accepted[k], now)
 		return nil
 	}
 }
 
-func byRecipient(m *tracked) string { return m.recipient }
-func byDomain(m *tracked) string    { return fmt.Sprint(m.domain) }
-func byAccount(m *tracked) string   { return fmt.Sprint(m.Account) }
-func byProvider(*tracked) string    { return "" }
+func byRecipient(m *trackedMessage) string { return m.recipient }
+func byDomain(m *trackedMessage) string    { return fmt.Sprint(m.domain) }
+func byAccount(m *trackedMessage) string   { return fmt.Sprint(m.Account) }
+func byProvider(*trackedMessage) string    { return "" }
 
-// firstRejection returns the first response of the providers that is a rejection.
+// firstRejection combines providers, and responds with the first rejection that any of them
+// returns.
 func firstRejection(providers ...provider) provider {
-	return func(m *tracked, now time.Duration) *sink.DeliveryError {
+	return func(m *trackedMessage, now time.Duration) *sink.DeliveryError {
 		for _, p := range providers {
-			if f := p(m, now); f != nil {
-				return f
+			if response := p(m, now); response != nil {
+				return response
 			}
 		}
 		return nil

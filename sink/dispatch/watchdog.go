@@ -12,35 +12,37 @@ import (
 
 const (
 	watchdogInterval = 15 * time.Second
-	maxWatchdogFlows = 64 // looked at, each time
+	maxWatchdogFlows = 64 // maximum flows examined per check
 	overdueAfter     = time.Minute
 )
 
 func isOverdue(s sink.StuckMessage, now time.Time) bool { return now.Sub(s.Since) >= overdueAfter }
 
-// watchdog finds messages that are overdue: they could be sent, and aren't, though nothing holds them
-// or comes before them. That is a fault of this process or of the store.
+// watchdog detects overdue messages: messages that are not being sent although nothing blocks them
+// and nothing is ahead of them. An overdue message indicates a bug in this process or a problem in
+// the store.
 //
-// It is a net below memory and picker, so it doesn't rely on what these
-// know: it looks at flows of which a scan has found that something is ready, and at some of those
-// in memory, and asks the store for their first messages. While a channel has no time for more,
-// others come first, and none of its messages is overdue.
+// The watchdog must catch bugs in the cache and scheduler, so it does not rely on them. It samples
+// the flows that a scan found to have ready deliveries, and some of the cached flows, and reads the
+// first message of each from the store. While a channel is saturated, none of its messages counts
+// as overdue.
 type watchdog struct {
 	reporter     *anomaly.Reporter
-	lastCheckAt  time.Time                       // when it looked before
-	scannedFlows []sink.Flow                     // that had something ready at the scans since then
-	candidates   map[sink.Flow]sink.StuckMessage // flows that should move, and the first message of each
-	readFailure  *sink.StuckMessage              // since when the store can't be read; nil means that it can
+	lastCheckAt  time.Time
+	scannedFlows []sink.Flow                     // flows that scans have found since the last check
+	candidates   map[sink.Flow]sink.StuckMessage // the first message of each unblocked flow
+	// Set while reads from the store fail; otherwise nil.
+	readFailure *sink.StuckMessage
 }
 
-// addFlow has the patrol look at a flow that a scan has found.
+// addFlow adds a flow that a scan has found to the next check.
 func (w *watchdog) addFlow(f sink.Flow) {
 	if len(w.scannedFlows) < maxWatchdogFlows {
 		w.scannedFlows = append(w.scannedFlows, f)
 	}
 }
 
-// OverdueMessages returns the messages that are overdue, the oldest first. There may be more of them.
+// OverdueMessages returns a sample of the overdue messages, oldest first.
 func (d *Dispatcher) OverdueMessages() (overdue []sink.StuckMessage) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -57,20 +59,24 @@ func (d *Dispatcher) OverdueMessages() (overdue []sink.StuckMessage) {
 	return overdue
 }
 
-// runWatchdog looks for overdue messages until ctx ends.
+// runWatchdog checks for overdue messages every watchdogInterval until ctx is done.
 func (d *Dispatcher) runWatchdog(ctx context.Context) {
 	_ = retry.Repeat(ctx, watchdogInterval, watchdogInterval, func() {
 		newlyOverdue := d.findOverdue(ctx, time.Now())
 		if len(newlyOverdue) > 0 {
-			d.watchdog.reporter.Report("a delivery is not sent, although nothing holds it or comes first",
-				"id", newlyOverdue[0].ID, "since", newlyOverdue[0].Since, "deliveries", len(newlyOverdue))
+			d.watchdog.reporter.Report("a ready delivery is not being sent, although nothing "+
+				"blocks it",
+				"id", newlyOverdue[0].ID, "since", newlyOverdue[0].Since,
+				"deliveries", len(newlyOverdue))
 		}
 	})
 }
 
-// findOverdue finds the suspects anew. Whoever was one before, with the same message, keeps its
-// time. It returns those that have become overdue since the last look.
-func (d *Dispatcher) findOverdue(ctx context.Context, now time.Time) (newlyOverdue []sink.StuckMessage) {
+// findOverdue rebuilds the watchdog's candidates. A flow whose first message is unchanged keeps its
+// Since time. findOverdue returns the messages that have become overdue since the last check.
+func (d *Dispatcher) findOverdue(
+	ctx context.Context, now time.Time,
+) (newlyOverdue []sink.StuckMessage) {
 	d.mu.Lock()
 	cursors := d.watchdogCursorsLocked(now)
 	previousCheck := d.watchdog.lastCheckAt
@@ -81,7 +87,7 @@ func (d *Dispatcher) findOverdue(ctx context.Context, now time.Time) (newlyOverd
 	if len(cursors) > 0 {
 		var err error
 		if found, err = d.cfg.Queue.ReadFlows(ctx, cursors); err != nil {
-			return nil // the reader notes that, too
+			return nil // the storeReader reports read failures
 		}
 	}
 
@@ -90,7 +96,7 @@ func (d *Dispatcher) findOverdue(ctx context.Context, now time.Time) (newlyOverd
 	candidates := map[sink.Flow]sink.StuckMessage{}
 	for _, delivery := range found {
 		if entry := d.entries[delivery.Record.ID]; entry != nil && entry.phase != phaseWaiting {
-			continue // it is being sent
+			continue // the message is making progress
 		}
 		stuck := d.watchdog.candidates[delivery.Flow()]
 		if stuck.ID != delivery.Record.ID {
@@ -105,8 +111,8 @@ func (d *Dispatcher) findOverdue(ctx context.Context, now time.Time) (newlyOverd
 	return newlyOverdue
 }
 
-// watchdogCursorsLocked returns where the first messages of flows are that should move: of the suspects, and
-// of others.
+// watchdogCursorsLocked returns cursors for the first message of each flow that should be making
+// progress. The previous candidates come first, then scanned flows, then a sample of cached flows.
 func (d *Dispatcher) watchdogCursorsLocked(now time.Time) (cursors []sink.Cursor) {
 	hadCapacity := map[*channel]bool{}
 	for _, c := range d.channels {
@@ -142,7 +148,7 @@ func (d *Dispatcher) watchdogCursorsLocked(now time.Time) (cursors []sink.Cursor
 	return cursors
 }
 
-// isUnblockedLocked reports whether nothing holds the messages of a flow.
+// isUnblockedLocked reports whether nothing blocks the flow's messages from being sent.
 func (d *Dispatcher) isUnblockedLocked(f sink.Flow, now time.Time) bool {
 	c := d.channelForLocked(f.Destination)
 	if !d.canDispatchLocked(f) || c.unavailableFor(now) > 0 {
@@ -155,8 +161,8 @@ func (d *Dispatcher) isUnblockedLocked(f sink.Flow, now time.Time) bool {
 	return d.flowHoldLocked(f, "", now).reason == ""
 }
 
-// hadSpareCapacityLocked reports whether, since the last look, a channel had nothing to do for a moment, or
-// has begun nothing although it has places.
+// hadSpareCapacityLocked reports whether, since the last check, c was idle at some point, or
+// started no request although it has free slots.
 func (d *Dispatcher) hadSpareCapacityLocked(c *channel) bool {
 	if c.lastIdleAt.After(d.watchdog.lastCheckAt) {
 		return true

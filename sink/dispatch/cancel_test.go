@@ -1,0 +1,132 @@
+package dispatch_test
+
+import (
+	"context"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"forebay/sink"
+	"forebay/sink/dispatch"
+	"forebay/wal/message"
+)
+
+// suppress finalizes a message in the store, as a suppression list does.
+func suppress(t *testing.T, queue *fakeQueue, id message.ID) {
+	t.Helper()
+	d, _, err := queue.FindDelivery(t.Context(), id)
+	if err == nil {
+		state := message.State{Status: message.Suppressed}
+		err = queue.RecordChanges(t.Context(), []sink.Change{{Delivery: d, State: state}})
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// TestMessageFinalizedDuringAttemptIsNotRetried cancels or suppresses a message during its attempt.
+// The attempt continues, but must not be retried when it fails.
+func TestMessageFinalizedDuringAttemptIsNotRetried(t *testing.T) {
+	for _, want := range []message.Status{message.Canceled, message.Suppressed} {
+		for _, response := range []*sink.DeliveryError{responseError(sink.OutcomeTemporaryFailure, "451"), responseError(sink.OutcomeChannelStopped, "401")} {
+			t.Run(want.String()+"/"+response.ChannelCode, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					requests := make(chan message.ID, 1000)
+					channel := &fakeChannel{handler: func(_ context.Context, d *sink.Delivery) error {
+						requests <- d.Record.ID
+						time.Sleep(time.Second)
+						return new(*response)
+					}}
+					queue := newFakeStore().newProcess(1, 7)
+					h := startDispatcher(t, queue, dispatch.Config{Settings: emailSettings(channel)})
+					defer h.stop()
+					queue.insert(true, newEmail("a", "a.example", 1))
+					id := <-requests
+					if want == message.Suppressed {
+						suppress(t, queue, id)
+						h.Evict([]message.ID{id})
+						time.Sleep(2 * time.Second)
+						h.Configure(emailSettings(channel)) // a reload makes a stopped channel retry immediately
+					} else if _, err := h.CancelAll(t.Context(), "a"); err != nil {
+						t.Fatal(err)
+					}
+					time.Sleep(time.Hour)
+					if n := queue.countByStatus(); n[want] != 1 || len(requests) > 0 {
+						t.Errorf("got %v after %d more requests, want the message %s after none", n, len(requests), want)
+					}
+				})
+			})
+		}
+	}
+}
+
+// TestCancelAllReachesPickedMessage suspends an account and cancels its messages, as deleting it
+// does, after one message was picked but before that message is sent.
+func TestCancelAllReachesPickedMessage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		// Longer than cacheStaleAfter, so the second message is looked up in the store before it is
+		// sent.
+		const requestDuration = 10 * time.Second
+		channel := &fakeChannel{handler: func(context.Context, *sink.Delivery) error {
+			time.Sleep(requestDuration)
+			return nil
+		}}
+		var suspended atomic.Bool
+		holdReason := func(string) string {
+			if suspended.Load() {
+				return sink.HoldSuspended
+			}
+			return ""
+		}
+		queue := newFakeStore().newProcess(1, 7)
+		oneByOne := map[string]dispatch.ChannelSettings{"email": {Channel: channel, MaxConcurrency: 1}}
+		h := startDispatcher(t, queue, dispatch.Config{Settings: dispatch.Settings{Channels: oneByOne}, AccountHoldReason: holdReason})
+		defer h.stop()
+		queue.insert(true, newEmail("a", "a.example", 1), newEmail("a", "a.example", 2))
+		time.Sleep(requestDuration - time.Second)
+		queue.mu.Lock()
+		queue.latency = 2 * time.Second
+		queue.mu.Unlock()
+		time.Sleep(2 * time.Second) // the store lookup is still in progress
+		queue.mu.Lock()
+		queue.latency = 0
+		queue.mu.Unlock()
+		suspended.Store(true)
+		if _, err := h.CancelAll(t.Context(), "a"); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Minute)
+		if n := queue.countByStatus(); n[message.Canceled] != 1 || queue.pendingCount() != 0 {
+			t.Errorf("got %v, want the second message canceled", n)
+		}
+	})
+}
+
+// TestMessageSuppressedByAnotherNodeIsNotSent checks that a message that has waited in the cache is
+// not sent after another node suppresses it without notifying this node.
+func TestMessageSuppressedByAnotherNodeIsNotSent(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var requests atomic.Int32
+		channel := &fakeChannel{handler: func(context.Context, *sink.Delivery) error {
+			requests.Add(1)
+			time.Sleep(10 * time.Second)
+			return nil
+		}}
+		queue := newFakeStore().newProcess(1, 7)
+		oneByOne := map[string]dispatch.ChannelSettings{"email": {Channel: channel, MaxConcurrency: 1}}
+		h := startDispatcher(t, queue, dispatch.Config{Settings: dispatch.Settings{Channels: oneByOne}})
+		defer h.stop()
+		messages := []message.Record{newEmail("a", "a.example", 1), newEmail("a", "a.example", 2), newEmail("a", "a.example", 3)}
+		for i := range messages {
+			messages[i].ID = message.NewID(uint64(time.Now().UnixMilli()), uint16(i), 1, message.Normal, uint64(i+1))
+		}
+		queue.insert(true, messages...)
+		time.Sleep(time.Second)
+		suppress(t, queue, messages[1].ID)
+		time.Sleep(time.Hour)
+		if n := queue.countByStatus(); requests.Load() != 2 || n[message.Suppressed] != 1 || queue.pendingCount() != 0 {
+			t.Errorf("got %v after %d requests, want the other two messages sent", n, requests.Load())
+		}
+	})
+}

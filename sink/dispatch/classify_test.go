@@ -1,0 +1,71 @@
+package dispatch_test
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"forebay/sink"
+	"forebay/sink/dispatch"
+	"forebay/wal/message"
+)
+
+// TestAccountsTakeTurnsProbingStoppedProvider covers a provider with little traffic, where nothing
+// shows that a 403 applies to only one message's text, so the 403 stops the channel. Accounts with
+// such messages must not keep the channel stopped, however many they have and whatever their
+// priority. This must also hold after the provider has rejected all accounts for a while.
+func TestAccountsTakeTurnsProbingStoppedProvider(t *testing.T) {
+	for _, tc := range []struct {
+		name        string
+		badAccounts int // accounts whose messages get 403
+		rejections  int // of the healthy account's message, before it is accepted
+		maxProbes   int // from the channel's stop until the healthy message is accepted
+	}{
+		{"one account", 1, 0, 1},
+		{"three accounts", 3, 0, 3},
+		{"after an outage", 1, 2, 5},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				var mu sync.Mutex
+				var requests []string
+				rejections := tc.rejections
+				channel := &fakeChannel{handler: func(_ context.Context, d *sink.Delivery) error {
+					mu.Lock()
+					defer mu.Unlock()
+					if d.Record.Account == "healthy" && rejections == 0 {
+						requests = append(requests, "arrived")
+						return nil
+					}
+					if d.Record.Account == "healthy" {
+						rejections--
+					}
+					requests = append(requests, d.Record.Account)
+					return responseError(sink.OutcomeChannelStopped, "403")
+				}}
+				queue := newFakeStore().newProcess(1, 7)
+				h := startDispatcher(t, queue, dispatch.Config{Settings: emailSettings(channel)})
+				defer h.stop()
+				queue.insert(true, newEmail("troubled0", "first.example", 0))
+				time.Sleep(time.Second) // the channel is now stopped
+				for i := range 60 {
+					badMessage := newEmail(fmt.Sprint("troubled", i%tc.badAccounts), fmt.Sprint(i, ".example"), i)
+					badMessage.Priority = message.Critical
+					queue.insert(true, badMessage)
+				}
+				queue.insert(true, newEmail("healthy", "healthy.example", 0))
+				time.Sleep(time.Hour)
+				mu.Lock()
+				defer mu.Unlock()
+				if index := slices.Index(requests, "arrived"); index < 1 || index > tc.maxProbes {
+					t.Errorf("want the healthy message accepted within the first %d probes; got requests %v",
+						tc.maxProbes, requests[:min(len(requests), 20)])
+				}
+			})
+		})
+	}
+}

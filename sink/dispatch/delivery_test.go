@@ -1,0 +1,451 @@
+package dispatch_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"forebay/sink"
+	"forebay/sink/dispatch"
+	"forebay/sink/simulated"
+	"forebay/wal/message"
+)
+
+// TestDeadEndpointsDoNotDelayHealthyOnes checks that messages to hundreds of one account's dead
+// endpoints delay neither its healthy endpoint nor another account's.
+func TestDeadEndpointsDoNotDelayHealthyOnes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}
+		var mu sync.Mutex
+		lastSentAt := map[string]time.Time{}
+		channel.setHandler(func(ctx context.Context, d *sink.Delivery) error {
+			if d.Record.ClientRef == "dead" {
+				<-ctx.Done()
+				return deliveryError(sink.OutcomeUnknown)
+			}
+			time.Sleep(5 * time.Millisecond)
+			mu.Lock()
+			lastSentAt[d.Record.Account] = time.Now()
+			mu.Unlock()
+			return nil
+		})
+		var all []message.Record
+		for i := range 300 {
+			dead := newWebhook("a", fmt.Sprint("dead", i), 0)
+			dead.ClientRef = "dead"
+			all = append(all, dead, dead, dead)
+		}
+		queue.insert(false, append(all, append(newWebhooks("a", "x", 1000), newWebhooks("b", "y", 1000)...)...)...)
+		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)})
+		defer h.stop()
+		start := time.Now()
+		time.Sleep(time.Minute)
+		mu.Lock()
+		defer mu.Unlock()
+		for _, account := range []string{"a", "b"} {
+			if elapsed := lastSentAt[account].Sub(start); elapsed < 0 || elapsed > 3*time.Second {
+				t.Errorf("the healthy messages of %s were sent after %v, want about 1 s", account, elapsed)
+			}
+		}
+		if arrived, repeated := channel.arrivalCounts(); arrived != 2000 || repeated != 0 {
+			t.Errorf("%d arrived, %d of them repeatedly; want 2000 and 0", arrived, repeated)
+		}
+	})
+}
+
+// TestPeriodicallyFailingEndpointGetsItsMessages uses an endpoint that fails for half of every 3 s.
+func TestPeriodicallyFailingEndpointGetsItsMessages(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue, channel, start := newFakeStore().newProcess(1, 7), &fakeChannel{}, time.Now()
+		channel.setHandler(func(context.Context, *sink.Delivery) error {
+			time.Sleep(10 * time.Millisecond)
+			if time.Since(start)%(3*time.Second) < 3*time.Second/2 {
+				return deliveryError(sink.OutcomeTemporaryFailure)
+			}
+			return nil
+		})
+		queue.insert(false, newWebhooks("a", "x", 10_000)...)
+		defer startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)}).stop()
+		time.Sleep(30 * time.Minute)
+		if arrived, repeated := channel.arrivalCounts(); arrived < 9_900 || repeated != 0 {
+			t.Errorf("%d of 10,000 arrived in half an hour, %d of them repeatedly", arrived, repeated)
+		}
+	})
+}
+
+// TestBacklogLargerThanCacheIsSent checks that a backlog far larger than the cache is sent
+// completely, and that the cache stays within its bound.
+func TestBacklogLargerThanCacheIsSent(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}
+		settings := webhookSettings(channel)
+		settings.CacheBytes = 1 << 20
+		var all []message.Record
+		for i := range 5000 { // at least 1 KB per message, plus 1 KB per flow
+			all = append(all, newWebhook(fmt.Sprint(i%1000), fmt.Sprint(i%2500), i))
+		}
+		queue.insert(false, all...)
+		h := startDispatcher(t, queue, dispatch.Config{Settings: settings})
+		defer h.stop()
+		maxCached := 0
+		for range 600 {
+			time.Sleep(100 * time.Millisecond)
+			maxCached = max(maxCached, h.Stats()[0].Queued)
+		}
+		if arrived, repeated := channel.arrivalCounts(); arrived != 5000 || repeated != 0 || queue.pendingCount() != 0 {
+			t.Errorf("%d arrived, %d of them repeatedly, %d are left; want 5000, 0 and 0", arrived, repeated, queue.pendingCount())
+		}
+		if maxCached > 1000 {
+			t.Errorf("%d messages were cached, want at most 1000", maxCached)
+		}
+	})
+}
+
+// TestIdleDispatcherRarelyReadsStore checks that an idle dispatcher makes few reads, and still
+// sends a scheduled message on time.
+func TestIdleDispatcherRarelyReadsStore(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}
+		settings := webhookSettings(channel)
+		settings.Channels["email"] = dispatch.ChannelSettings{Channel: channel}
+		settings.Channels["whatsapp"] = dispatch.ChannelSettings{Channel: channel}
+		h := startDispatcher(t, queue, dispatch.Config{Settings: settings})
+		defer h.stop()
+		time.Sleep(time.Minute)
+		queue.takeReadCount()
+		m := newWebhook("a", "x", 0)
+		m.SendAt, m.Status = time.Now().Add(time.Hour), message.Scheduled
+		queue.insert(true, m)
+		time.Sleep(time.Hour - time.Millisecond)
+		arrived, _ := channel.arrivalCounts()
+		if reads := queue.takeReadCount(); arrived != 0 || reads > 12*121 {
+			t.Errorf("%d arrived too early, with %d reads; want none, and at most 12 reads per 30 s", arrived, reads)
+		}
+		time.Sleep(10 * time.Millisecond)
+		if arrived, _ := channel.arrivalCounts(); arrived != 1 {
+			t.Error("the scheduled message was not sent on time")
+		}
+	})
+}
+
+// TestCriticalMessageOvertakesBacklog checks that a critical message is sent ahead of an existing
+// backlog when all slots are busy.
+func TestCriticalMessageOvertakesBacklog(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{handler: func(context.Context, *sink.Delivery) error {
+			time.Sleep(10 * time.Millisecond)
+			return nil
+		}}
+		settings := webhookSettings(channel)
+		settings.Workers = 1
+		h := startDispatcher(t, queue, dispatch.Config{Settings: settings})
+		defer h.stop()
+		queue.insert(true, newWebhooks("a", "x", 1000)...)
+		time.Sleep(time.Second)
+		urgent := newWebhook("a", "x", 0)
+		urgent.Priority, urgent.Body = message.Critical, "urgent"
+		queue.insert(true, urgent)
+		time.Sleep(100 * time.Millisecond)
+		for i, body := range channel.bodies() {
+			if body == "urgent" {
+				if i > 105 {
+					t.Errorf("the critical message was number %d, want it among the first 105", i)
+				}
+				return
+			}
+		}
+		t.Error("the critical message was not sent within 100 ms")
+	})
+}
+
+// TestEachServiceHasItsOwnBreaker checks that there is one circuit breaker per channel and one per
+// webhook host.
+func TestEachServiceHasItsOwnBreaker(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue, channel, breakers := newFakeStore().newProcess(1, 7), &fakeChannel{}, newBreakers()
+		settings := webhookSettings(channel)
+		settings.Channels["email"], settings.Channels["whatsapp"] = dispatch.ChannelSettings{Channel: channel}, dispatch.ChannelSettings{Channel: channel}
+		h := startDispatcher(t, queue, dispatch.Config{Settings: settings, Breakers: breakers})
+		defer h.stop()
+		for _, destination := range []string{"webhook:x.test:443/a", "webhook:x.test:443/b", "webhook:y.test:443/a", "email/example.org", "whatsapp/+49"} {
+			m := newWebhook("a", "a", 0)
+			m.Destination = destination
+			queue.insert(true, m)
+		}
+		time.Sleep(time.Second)
+		synctest.Wait()
+		var names []string
+		for _, s := range breakers.Statuses() {
+			names = append(names, s.Name)
+		}
+		if want := []string{"email", "webhook", "webhook:x.test:443", "webhook:y.test:443", "whatsapp"}; !slices.Equal(names, want) {
+			t.Errorf("got breakers %v, want %v", names, want)
+		}
+	})
+}
+
+// TestMessagesWaitWhileHostBreakerIsOpen checks that messages to an unreachable host wait, apart
+// from occasional probes, while other hosts are unaffected. All messages are sent once the host
+// recovers.
+func TestMessagesWaitWhileHostBreakerIsOpen(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}
+		requests := 0
+		var mu sync.Mutex
+		channel.setHandler(func(_ context.Context, d *sink.Delivery) error {
+			mu.Lock()
+			defer mu.Unlock()
+			if strings.HasPrefix(d.Record.Destination, "webhook:x.test") {
+				requests++
+				return unreachableError()
+			}
+			return nil
+		})
+		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)})
+		defer h.stop()
+		for i := range 50 {
+			queue.insert(true, newWebhooks("a", fmt.Sprint(i), 20)...)
+		}
+		other := newWebhook("a", "x", 0)
+		other.Destination = "webhook:y.test:443/x"
+		queue.insert(true, other)
+		time.Sleep(10 * time.Minute)
+		synctest.Wait()
+		if arrived, _ := channel.arrivalCounts(); arrived != 1 || requests > 60 {
+			t.Errorf("%d arrived while the host was down, and it got %d requests; want 1 and at most 60", arrived, requests)
+		}
+		waiting := newWebhook("a", "3", 0)
+		if reason, until := h.holdReason(&waiting); reason != sink.HoldBreakerOpen || until.IsZero() {
+			t.Errorf("got hold reason %q until %v, want %q with an end time", reason, until, sink.HoldBreakerOpen)
+		}
+		channel.setHandler(nil)
+		time.Sleep(10 * time.Minute)
+		synctest.Wait()
+		if arrived, repeated := channel.arrivalCounts(); arrived != 1001 || repeated != 0 {
+			t.Errorf("%d arrived after the host recovered, %d of them repeatedly; want 1001 and 0", arrived, repeated)
+		}
+	})
+}
+
+// TestChannelObeysRateAndConcurrencyLimits checks that a node uses only its share of MaxPerSecond,
+// and does not exceed MaxConcurrency.
+func TestChannelObeysRateAndConcurrencyLimits(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue := newFakeStore().newProcess(1, 7)
+		channel := &fakeChannel{handler: func(context.Context, *sink.Delivery) error {
+			time.Sleep(200 * time.Millisecond)
+			return nil
+		}}
+		settings := dispatch.Settings{Channels: map[string]dispatch.ChannelSettings{"email": {Channel: channel, MaxPerSecond: 30, MaxConcurrency: 8}}}
+		h := startDispatcher(t, queue, dispatch.Config{Settings: settings, NodeCount: func() int { return 3 }})
+		defer h.stop()
+		all := newWebhooks("a", "", 1000)
+		for i := range all {
+			all[i].Channel, all[i].Destination = message.ChannelEmail, "email"
+		}
+		queue.insert(true, all...)
+		time.Sleep(60 * time.Second)
+		if arrived, _ := channel.arrivalCounts(); arrived < 590 || arrived > 610 {
+			t.Errorf("%d arrived in a minute, want 10 per second", arrived)
+		}
+		settings.Channels["email"] = dispatch.ChannelSettings{Channel: channel, MaxConcurrency: 8}
+		h.Configure(settings)
+		time.Sleep(20 * time.Second)
+		if arrived, _ := channel.arrivalCounts(); arrived != 1000 || channel.maxInFlight != 8 {
+			t.Errorf("%d arrived, with up to %d concurrent requests; want 1000 and 8", arrived, channel.maxInFlight)
+		}
+	})
+}
+
+// TestMessagesWaitWhileChannelIsDisabled checks that a disabled channel's messages wait, and are
+// sent when it is enabled.
+func TestMessagesWaitWhileChannelIsDisabled(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}
+		h := startDispatcher(t, queue, dispatch.Config{})
+		defer h.stop()
+		queue.insert(true, newWebhooks("a", "x", 100)...)
+		time.Sleep(time.Hour)
+		m := newWebhook("a", "x", 0)
+		if reason, _ := h.holdReason(&m); reason != sink.HoldChannelDisabled {
+			t.Errorf("got hold reason %q, want %q", reason, sink.HoldChannelDisabled)
+		}
+		h.Configure(webhookSettings(channel))
+		time.Sleep(time.Second)
+		if arrived, _ := channel.arrivalCounts(); arrived != 100 {
+			t.Errorf("%d arrived a second after the channel was enabled, want 100", arrived)
+		}
+	})
+}
+
+// TestSuspendedAccountSendsNothing checks that a suspended account's messages are neither sent nor
+// cached, that other accounts keep their full rate, and that the account resumes when the
+// suspension ends.
+func TestSuspendedAccountSendsNothing(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}
+		settings := webhookSettings(channel)
+		settings.Channels["webhook"] = dispatch.ChannelSettings{Channel: channel, MaxPerSecond: 100}
+		var suspended atomic.Bool
+		h := startDispatcher(t, queue, dispatch.Config{Settings: settings, AccountHoldReason: func(account string) string {
+			if account == "a" && suspended.Load() {
+				return sink.HoldSuspended
+			}
+			return ""
+		}})
+		defer h.stop()
+		queue.insert(true, newWebhooks("a", "x", 5000)...)
+		time.Sleep(time.Second)
+		suspended.Store(true)
+		h.Reevaluate()
+		synctest.Wait()
+		before, _ := channel.arrivalCounts()
+		queue.insert(true, newWebhooks("a", "y", 1000)...)
+		queue.insert(true, newWebhooks("b", "x", 1000)...)
+		time.Sleep(11 * time.Second)
+		if arrived, _ := channel.arrivalCounts(); arrived != before+1000 {
+			t.Errorf("%d arrived, want the %d from before and the other account's 1000", arrived, before)
+		}
+		for _, s := range h.Stats() {
+			if s.Queued > 0 {
+				t.Errorf("%d messages are cached, want none", s.Queued)
+			}
+		}
+		m := newWebhook("a", "x", 0)
+		if reason, _ := h.holdReason(&m); reason != sink.HoldSuspended {
+			t.Errorf("got hold reason %q, want %q", reason, sink.HoldSuspended)
+		}
+		suspended.Store(false)
+		h.Reevaluate()
+		time.Sleep(61 * time.Second)
+		if arrived, repeated := channel.arrivalCounts(); arrived != 7000 || repeated > 0 {
+			t.Errorf("%d arrived, %d repeatedly; want all 7000 once", arrived, repeated)
+		}
+	})
+}
+
+// TestCancelSucceedsUnlessInFlight checks that a pending message can be canceled, cached or not,
+// except during an attempt or if another node owns it.
+func TestCancelSucceedsUnlessInFlight(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		store, channel := newFakeStore(), &fakeChannel{handler: func(context.Context, *sink.Delivery) error {
+			time.Sleep(time.Second)
+			return retryAfterError(sink.OutcomeTemporaryFailure, time.Minute, false)
+		}}
+		queue := store.newProcess(1, 7)
+		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)})
+		defer h.stop()
+		queue.insert(true, newWebhooks("a", "x", 2)...) // the second message waits, because the initial concurrency limit is 1
+		time.Sleep(10 * time.Millisecond)
+		first, second := message.ID{}, message.ID{}
+		for id := range queue.rows {
+			if first.IsZero() || id.Compare(first) < 0 {
+				first, second = id, first
+			} else {
+				second = id
+			}
+		}
+		if _, err := h.Cancel(t.Context(), first); !errors.Is(err, dispatch.ErrTooLate) {
+			t.Errorf("cancel during the attempt: got %v, want %v", err, dispatch.ErrTooLate)
+		}
+		if got, err := h.Cancel(t.Context(), second); err != nil || got.Status != message.Canceled {
+			t.Errorf("cancel before the attempt: got %v, %v; want canceled", got.Status, err)
+		}
+		time.Sleep(10 * time.Second)
+		if got, err := h.Cancel(t.Context(), first); err != nil || got.Status != message.Canceled {
+			t.Errorf("cancel while waiting for a retry: got %v, %v; want canceled", got.Status, err)
+		}
+		if _, err := h.Cancel(t.Context(), first); !errors.Is(err, sink.ErrNotFound) {
+			t.Errorf("cancel a second time: got %v, want %v", err, sink.ErrNotFound)
+		}
+		store.newProcess(2, 8).insert(false, newWebhook("a", "x", 0))
+		for id := range queue.rows {
+			if _, err := h.Cancel(t.Context(), id); !errors.Is(err, dispatch.ErrNotOwner) {
+				t.Errorf("cancel another node's message: got %v, want %v", err, dispatch.ErrNotOwner)
+			}
+		}
+		time.Sleep(time.Hour)
+		if n := queue.countByStatus()[message.Canceled]; n != 2 {
+			t.Errorf("%d are canceled after an hour, want 2", n)
+		}
+	})
+}
+
+// TestEvictedMessagesAreNotSent checks that cached messages are not sent after the store deletes
+// their deliveries, as it does when a delivery report shows that they were sent.
+func TestEvictedMessagesAreNotSent(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{handler: func(context.Context, *sink.Delivery) error {
+			time.Sleep(time.Second)
+			return nil
+		}}
+		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)})
+		defer h.stop()
+		queue.insert(true, newWebhooks("a", "x", 10)...)
+		time.Sleep(10 * time.Millisecond)
+		queue.mu.Lock()
+		var ids []message.ID
+		for id, row := range queue.rows {
+			ids = append(ids, id)
+			queue.removeRow(row)
+		}
+		queue.mu.Unlock()
+		h.Evict(ids)
+		time.Sleep(time.Minute)
+		if arrived, _ := channel.arrivalCounts(); arrived != 1 {
+			t.Errorf("%d arrived, want only the one that was being sent", arrived)
+		}
+	})
+}
+
+// TestTestMessagesBypassRealChannels checks that the recipient of a test message selects its
+// outcome, and that no real channel or circuit breaker is used.
+func TestTestMessagesBypassRealChannels(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue, channel, breakers := newFakeStore().newProcess(1, 7), &fakeChannel{}, newBreakers()
+		settings := webhookSettings(channel)
+		settings.Channels[dispatch.TestChannel] = dispatch.ChannelSettings{Channel: simulated.Channel{}}
+		h := startDispatcher(t, queue, dispatch.Config{Settings: settings, Breakers: breakers})
+		defer h.stop()
+		for _, outcome := range []string{"delivered", "failed", "slow", "throttled"} {
+			m := newWebhook("a", outcome, 0)
+			m.Test, m.Destination = true, "test:"+m.Destination
+			queue.insert(true, m)
+		}
+		time.Sleep(time.Minute)
+		if got := queue.countByStatus(); got[message.Delivered] != 3 || got[message.Failed] != 1 {
+			t.Errorf("got statuses %v, want 3 delivered and 1 failed", got)
+		}
+		if arrived, _ := channel.arrivalCounts(); arrived != 0 || len(breakers.Statuses()) != 0 {
+			t.Errorf("the real channel got %d requests, and the breakers are %+v; want none of either", arrived, breakers.Statuses())
+		}
+	})
+}
+
+// TestChannelPanicIsRecovered checks that a panic while sending one message does not crash the
+// process.
+func TestChannelPanicIsRecovered(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}
+		channel.setHandler(func(_ context.Context, d *sink.Delivery) error {
+			if d.Record.Body == "a x 0" && d.Attempt == 1 {
+				panic("a library's bug")
+			}
+			return nil
+		})
+		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)})
+		defer h.stop()
+		queue.insert(true, newWebhooks("a", "x", 10)...)
+		time.Sleep(time.Minute)
+		if arrived, _ := channel.arrivalCounts(); arrived != 10 {
+			t.Errorf("%d of 10 arrived", arrived)
+		}
+	})
+}

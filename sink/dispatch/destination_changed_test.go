@@ -1,0 +1,140 @@
+package dispatch_test
+
+import (
+	"context"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"forebay/sink"
+	"forebay/sink/dispatch"
+	"forebay/wal/message"
+)
+
+// fakeEndpoint is a webhook endpoint whose service can change. A nil service means that the
+// endpoint was deleted.
+type fakeEndpoint struct{ service atomic.Pointer[string] }
+
+func (endpoint *fakeEndpoint) resolveService(destination string) (string, bool) {
+	if destination != "webhook:ep_a" {
+		return sink.ServiceOf(destination), true
+	}
+	service := endpoint.service.Load()
+	if service == nil {
+		return "webhook", false
+	}
+	return *service, true
+}
+
+// messagesToEndpoint returns n messages addressed to the fakeEndpoint.
+func messagesToEndpoint(n int) []message.Record {
+	all := newWebhooks("acme", "", n)
+	for i := range all {
+		all[i].Destination = "webhook:ep_a"
+	}
+	return all
+}
+
+// TestDestinationChangedReleasesOrCancelsMessages starts with an endpoint whose host is unreachable
+// or rejects everything. When the endpoint's URL changes, all pending messages must arrive
+// immediately, although the old host's breaker is open and some retries are hours away. When the
+// endpoint is deleted, they must all be canceled.
+func TestDestinationChangedReleasesOrCancelsMessages(t *testing.T) {
+	rejectionError := func() error {
+		return sink.Classification{Outcome: sink.OutcomeTemporaryFailure, Code: "code"}.Err("503", 0, nil)
+	}
+	for name, newError := range map[string]func() error{"unreachable": unreachableError, "rejects": rejectionError} {
+		for _, urlChanges := range []bool{true, false} {
+			t.Run(name, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					queue, channel, endpoint := newFakeStore().newProcess(1, 7), &fakeChannel{}, &fakeEndpoint{}
+					endpoint.service.Store(new("webhook:old:443"))
+					channel.setHandler(func(_ context.Context, d *sink.Delivery) error {
+						if service, _ := endpoint.resolveService(d.Record.Destination); service != "webhook:new:443" {
+							return newError()
+						}
+						return nil
+					})
+					h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel), ResolveService: endpoint.resolveService})
+					defer h.stop()
+					queue.insert(true, messagesToEndpoint(3)...)
+					queue.insert(true, newWebhook("acme", "other", 1)) // another endpoint, which also fails
+					time.Sleep(10 * time.Hour)
+					queue.insert(true, messagesToEndpoint(300)...)
+					time.Sleep(time.Minute)
+					if queue.pendingCount() != 304 {
+						t.Fatalf("%d messages are pending, want 304", queue.pendingCount())
+					}
+					want := message.Canceled
+					endpoint.service.Store(nil)
+					if urlChanges {
+						want = message.Delivered
+						endpoint.service.Store(new("webhook:new:443"))
+					}
+					if err := h.DestinationChanged(t.Context(), "acme", "webhook:ep_a"); err != nil {
+						t.Fatal(err)
+					}
+					time.Sleep(2 * time.Second)
+					if n := queue.countByStatus(); n[want] != 303 || n[message.Queued] != 1 {
+						t.Errorf("two seconds later: got %v, want 303 %s and the other endpoint's message queued", n, want)
+					}
+				})
+			})
+		}
+	}
+}
+
+// TestDestinationChangedDuringAttempt changes the endpoint during a request, or while its outcome
+// is being recorded. The old URL's Retry-After must not delay the message.
+func TestDestinationChangedDuringAttempt(t *testing.T) {
+	const requestDuration, storeLatency = time.Second, 400 * time.Millisecond
+	for want, newService := range map[message.Status]*string{
+		message.Delivered: new("webhook:new:443"), message.Canceled: nil,
+	} {
+		for _, changeDelay := range []time.Duration{requestDuration / 2, requestDuration + storeLatency/2} {
+			synctest.Test(t, func(t *testing.T) {
+				queue, channel, endpoint := newFakeStore().newProcess(1, 7), &fakeChannel{}, &fakeEndpoint{}
+				endpoint.service.Store(new("webhook:old:443"))
+				requestStarted := make(chan bool, 1)
+				channel.setHandler(func(context.Context, *sink.Delivery) error {
+					if *endpoint.service.Load() == "webhook:new:443" {
+						return nil
+					}
+					requestStarted <- true
+					time.Sleep(requestDuration)
+					return sink.Classification{Outcome: sink.OutcomeTemporaryFailure, Code: "code"}.Err("503", time.Hour, nil)
+				})
+				queue.latency = storeLatency
+				h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel), ResolveService: endpoint.resolveService})
+				defer h.stop()
+				queue.insert(true, messagesToEndpoint(1)...)
+				<-requestStarted
+				time.Sleep(changeDelay)
+				endpoint.service.Store(newService)
+				if err := h.DestinationChanged(t.Context(), "acme", "webhook:ep_a"); err != nil {
+					t.Fatal(err)
+				}
+				time.Sleep(10 * time.Second)
+				if n := queue.countByStatus(); n[want] != 1 {
+					t.Errorf("changed %v after the request started: got %v, want the message %s", changeDelay, n, want)
+				}
+			})
+		}
+	}
+}
+
+// TestEndpointDeletedWhileNodeWasDown checks that messages to a deleted endpoint are canceled and
+// not sent, even if DestinationChanged is never called.
+func TestEndpointDeletedWhileNodeWasDown(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue, channel, endpoint := newFakeStore().newProcess(1, 7), &fakeChannel{}, &fakeEndpoint{}
+		queue.insert(false, messagesToEndpoint(20)...)
+		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel), ResolveService: endpoint.resolveService})
+		defer h.stop()
+		time.Sleep(time.Minute)
+		if arrived, _ := channel.arrivalCounts(); arrived != 0 || queue.countByStatus()[message.Canceled] != 20 {
+			t.Errorf("%d arrived, with statuses %v; want 0 and all 20 canceled", arrived, queue.countByStatus())
+		}
+	})
+}

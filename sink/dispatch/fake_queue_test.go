@@ -1,0 +1,422 @@
+package dispatch_test
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	"forebay/sink"
+	"forebay/sink/anomaly"
+	"forebay/sink/anomaly/anomalytest"
+	"forebay/wal/message"
+)
+
+// fakeStore is an in-memory table of deliveries that several simulated processes share.
+type fakeStore struct {
+	mu          sync.Mutex
+	rows        map[message.ID]*deliveryRow
+	flows       map[sink.Flow][]*deliveryRow // ready rows by ID; a deleted row stays until it reaches the front
+	states      map[message.ID]message.State
+	owners      map[sink.QueueID]*fakeQueue
+	sortedFlows []sink.Flow // sorted keys of flows; nil if they must be rebuilt
+	lastSeq     uint64
+	readCount   int        // calls of ReadFlows and ScanFlows
+	rowRemoved  *sync.Cond // signaled when a row is removed
+}
+
+type deliveryRow struct {
+	delivery *sink.Delivery
+	dueAt    time.Time
+	ready    bool
+	deleted  bool
+}
+
+// fakeQueue is one process's view of a fakeStore. It implements sink.Queue, with fault injection.
+type fakeQueue struct {
+	*fakeStore
+	node      uint16
+	ownership *sink.Ownership
+	hooks     sink.Hooks
+	anomalies *anomalytest.Watcher // of the dispatcher that uses this queue, if any
+
+	down            bool          // every call fails and changes nothing
+	responsesToLose int           // how many RecordChanges calls will commit but return an error
+	latency         time.Duration // added to every call
+	ownershipCalls  int
+}
+
+func newFakeStore() *fakeStore {
+	s := &fakeStore{rows: map[message.ID]*deliveryRow{}, flows: map[sink.Flow][]*deliveryRow{}, states: map[message.ID]message.State{}, owners: map[sink.QueueID]*fakeQueue{}}
+	s.rowRemoved = sync.NewCond(&s.mu)
+	return s
+}
+
+// newProcess returns the sink.Queue of a new process that takes over the given queues.
+func (s *fakeStore) newProcess(node uint16, queues ...sink.QueueID) *fakeQueue {
+	q := &fakeQueue{fakeStore: s, node: node, ownership: &sink.Ownership{}}
+	q.takeOver(queues...)
+	return q
+}
+
+// takeOver moves the given queues from their current owners to this process.
+func (q *fakeQueue) takeOver(queues ...sink.QueueID) {
+	q.mu.Lock()
+	var previousOwners []*fakeQueue
+	for _, id := range queues {
+		if owner := q.owners[id]; owner != nil && owner != q {
+			ownership := *owner.ownership
+			ownership.Queues = slices.DeleteFunc(slices.Clone(ownership.Queues), func(other sink.QueueID) bool { return other == id })
+			owner.ownership = &ownership
+			previousOwners = append(previousOwners, owner)
+		}
+		q.owners[id] = q
+	}
+	ownership := *q.ownership
+	ownership.Queues = append(slices.Clone(ownership.Queues), queues...)
+	q.ownership = &ownership
+	q.mu.Unlock()
+	for _, q := range append(previousOwners, q) {
+		q.notifyOwnershipChange()
+	}
+}
+
+// updateOwnership modifies this process's Ownership and notifies its dispatcher.
+func (q *fakeQueue) updateOwnership(change func(*sink.Ownership)) {
+	q.mu.Lock()
+	ownership := *q.ownership
+	change(&ownership)
+	q.ownership = &ownership
+	q.mu.Unlock()
+	q.notifyOwnershipChange()
+}
+
+func (q *fakeQueue) notifyOwnershipChange() {
+	if q.hooks.OnDue != nil {
+		q.hooks.OnDue(0)
+	}
+}
+
+func (q *fakeQueue) Ownership() *sink.Ownership {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.ownershipCalls++
+	return q.ownership
+}
+
+func (q *fakeQueue) simulateRoundTrip(ctx context.Context) error {
+	q.mu.Lock()
+	latency, down := q.latency, q.down
+	q.mu.Unlock()
+	if latency > 0 {
+		select {
+		case <-ctx.Done():
+			return &sink.UnavailableError{Err: ctx.Err()}
+		case <-time.After(latency):
+		}
+	}
+	if down {
+		return &sink.UnavailableError{Err: errors.New("no route to the store")}
+	}
+	return nil
+}
+
+func (q *fakeQueue) setDown(down bool) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.down = down
+}
+
+func (s *fakeStore) makeReady(row *deliveryRow) {
+	row.ready = true
+	key := row.delivery.Flow()
+	rows, known := s.flows[key]
+	if !known {
+		s.sortedFlows = nil
+	}
+	index, _ := slices.BinarySearchFunc(rows, row, func(a, b *deliveryRow) int { return a.delivery.Record.ID.Compare(b.delivery.Record.ID) })
+	s.flows[key] = slices.Insert(rows, index, row)
+}
+
+func (s *fakeStore) copyDelivery(row *deliveryRow) *sink.Delivery {
+	d := *row.delivery
+	d.Attempt = 0
+	return &d
+}
+
+// insert stores messages like Store.Insert, and offers the ready deliveries. If offer is false, the
+// dispatcher is not notified; a running dispatcher may then report an anomaly from its scan.
+func (q *fakeQueue) insert(offer bool, records ...message.Record) {
+	finishOffer := func([]*sink.Delivery) {}
+	if offer && q.hooks.BeginOffer != nil {
+		finishOffer = q.hooks.BeginOffer()
+	}
+	if !offer && q.anomalies != nil {
+		q.anomalies.Expect(anomaly.CheckScan)
+	}
+	q.mu.Lock()
+	var ready []*sink.Delivery
+	nextDue := time.Duration(-1)
+	for _, record := range records {
+		if record.ID.IsZero() {
+			q.lastSeq++
+			record.ID = message.NewID(uint64(time.Now().UnixMilli()), uint16(q.lastSeq&4095), q.node, record.Priority, q.lastSeq)
+		}
+		if record.Status == 0 {
+			record.Status = message.Queued
+		}
+		row := &deliveryRow{delivery: &sink.Delivery{Record: record, Queue: q.ownership.Queues[0]}}
+		if record.TTL > 0 {
+			row.delivery.ExpiresAt = time.Now().Add(record.TTL)
+		}
+		q.rows[record.ID], q.states[record.ID] = row, record.State
+		if wait := time.Until(record.SendAt); !record.SendAt.IsZero() && wait > 0 {
+			row.dueAt = record.SendAt
+			if nextDue < 0 || wait < nextDue {
+				nextDue = wait
+			}
+			continue
+		}
+		q.makeReady(row)
+		ready = append(ready, q.copyDelivery(row))
+	}
+	q.mu.Unlock()
+	finishOffer(ready)
+	if nextDue >= 0 && q.hooks.OnDue != nil {
+		q.hooks.OnDue(nextDue)
+	}
+}
+
+func (s *fakeStore) readAfter(key sink.Flow, id message.ID, limit int) (found []*sink.Delivery) {
+	rows := s.flows[key]
+	index, exact := slices.BinarySearchFunc(rows, id, func(row *deliveryRow, id message.ID) int { return row.delivery.Record.ID.Compare(id) })
+	if exact {
+		index++
+	}
+	for ; index < len(rows) && len(found) < limit; index++ {
+		if !rows[index].deleted {
+			found = append(found, s.copyDelivery(rows[index]))
+		}
+	}
+	return found
+}
+
+func (q *fakeQueue) ScanFlows(ctx context.Context, after sink.Flow, limit int) (found []sink.Flow, err error) {
+	if err := q.simulateRoundTrip(ctx); err != nil {
+		return nil, err
+	}
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.readCount++
+	byName := func(a, b sink.Flow) int {
+		return cmp.Or(cmp.Compare(a.Queue, b.Queue), cmp.Compare(a.Priority, b.Priority), cmp.Compare(a.Account, b.Account), cmp.Compare(a.Destination, b.Destination), retryOrder(a)-retryOrder(b))
+	}
+	if q.sortedFlows == nil {
+		for key := range q.flows {
+			q.sortedFlows = append(q.sortedFlows, key)
+		}
+		slices.SortFunc(q.sortedFlows, byName)
+	}
+	index, exact := slices.BinarySearchFunc(q.sortedFlows, after, byName)
+	if exact {
+		index++
+	}
+	for ; index < len(q.sortedFlows) && len(found) < limit && q.sortedFlows[index].Queue == after.Queue && q.sortedFlows[index].Priority == after.Priority; index++ {
+		if len(q.readAfter(q.sortedFlows[index], message.ID{}, 1)) > 0 {
+			found = append(found, q.sortedFlows[index])
+		}
+	}
+	return found, nil
+}
+
+func (q *fakeQueue) ReadFlows(ctx context.Context, cursors []sink.Cursor) (found []*sink.Delivery, err error) {
+	if err := q.simulateRoundTrip(ctx); err != nil {
+		return nil, err
+	}
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.readCount++
+	for _, c := range cursors {
+		found = append(found, q.readAfter(c.Flow, c.After, c.Limit)...)
+	}
+	return found, nil
+}
+
+func (q *fakeQueue) PromoteDue(ctx context.Context, limit int) (ready []*sink.Delivery, next time.Duration, err error) {
+	if err := q.simulateRoundTrip(ctx); err != nil {
+		return nil, 0, err
+	}
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	next = -1
+	for _, row := range q.rows {
+		untilDue := time.Until(row.dueAt)
+		switch {
+		case row.ready || q.owners[row.delivery.Queue] != q:
+		case untilDue <= 0 && len(ready) < limit:
+			row.delivery.Record.State = row.delivery.Record.State.AsOf(time.Now())
+			q.makeReady(row)
+			ready = append(ready, q.copyDelivery(row))
+		case next < 0 || untilDue < next:
+			next = max(untilDue, 0)
+		}
+	}
+	return ready, next, nil
+}
+
+func (q *fakeQueue) ListExpired(ctx context.Context, limit int) (found []*sink.Delivery, err error) {
+	if err := q.simulateRoundTrip(ctx); err != nil {
+		return nil, err
+	}
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for _, row := range q.rows {
+		if q.owners[row.delivery.Queue] == q && !row.delivery.ExpiresAt.IsZero() && !time.Now().Before(row.delivery.ExpiresAt) && len(found) < limit {
+			found = append(found, q.copyDelivery(row))
+		}
+	}
+	return found, nil
+}
+
+func (q *fakeQueue) VisitPending(ctx context.Context, account string, visit func([]*sink.Delivery) error) error {
+	if err := q.simulateRoundTrip(ctx); err != nil {
+		return err
+	}
+	q.mu.Lock()
+	var found []*sink.Delivery
+	for _, row := range q.rows {
+		if q.owners[row.delivery.Queue] == q && row.delivery.Record.Account == account {
+			found = append(found, q.copyDelivery(row))
+		}
+	}
+	q.mu.Unlock()
+	return visit(found)
+}
+
+func (q *fakeQueue) RecordChanges(ctx context.Context, changes []sink.Change) error {
+	if err := q.simulateRoundTrip(ctx); err != nil {
+		return err
+	}
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for _, c := range changes {
+		id := c.Record.ID
+		q.states[id] = q.states[id].Merge(c.State)
+		row := q.rows[id]
+		if row == nil {
+			continue
+		}
+		if !c.State.Status.IsPending() {
+			q.removeRow(row)
+			continue
+		}
+		state := q.states[id]
+		if q.owners[row.delivery.Queue] != q {
+			row.delivery.Record.State = state
+			continue
+		}
+		next := *row.delivery
+		next.Record.State = state
+		if destination := c.Record.Destination; destination != "" {
+			next.Record.Destination = destination
+		}
+		if c.RetryDelay == 0 && row.ready && next.Flow() == row.delivery.Flow() {
+			row.delivery.Record.State = state
+			continue
+		}
+		q.removeRow(row)
+		row = &deliveryRow{delivery: &next}
+		q.rows[id] = row
+		if c.RetryDelay > 0 {
+			row.dueAt = time.Now().Add(c.RetryDelay)
+		} else {
+			q.makeReady(row)
+		}
+	}
+	if q.responsesToLose > 0 {
+		q.responsesToLose--
+		return &sink.UnavailableError{Err: errors.New("the commit response was lost"), OutcomeUnknown: true}
+	}
+	return nil
+}
+
+func (s *fakeStore) removeRow(row *deliveryRow) {
+	s.rowRemoved.Broadcast()
+	delete(s.rows, row.delivery.Record.ID)
+	row.deleted = true
+	key := row.delivery.Flow()
+	rows := s.flows[key]
+	for len(rows) > 0 && rows[0].deleted {
+		rows = rows[1:]
+	}
+	s.flows[key] = rows
+}
+
+func (q *fakeQueue) FindDelivery(ctx context.Context, id message.ID) (*sink.Delivery, uint16, error) {
+	if err := q.simulateRoundTrip(ctx); err != nil {
+		return nil, 0, err
+	}
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	row := q.rows[id]
+	if row == nil {
+		return nil, 0, sink.ErrNotFound
+	}
+	return q.copyDelivery(row), q.owners[row.delivery.Queue].node, nil
+}
+
+func (q *fakeQueue) Backlog(context.Context) ([]sink.Backlog, error) { return nil, nil }
+
+// pendingCount returns the number of deliveries that remain to be sent.
+func (s *fakeStore) pendingCount() int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return len(s.rows)
+}
+
+// waitForPending blocks until at most n deliveries remain.
+func (s *fakeStore) waitForPending(n int) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for len(s.rows) > n {
+		s.rowRemoved.Wait()
+	}
+}
+
+// takeReadCount returns the number of reads since the previous call.
+func (s *fakeStore) takeReadCount() int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	defer func() { s.readCount = 0 }()
+	return s.readCount
+}
+
+// countByStatus returns the number of messages in each status.
+func (s *fakeStore) countByStatus() map[message.Status]int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	n := map[message.Status]int{}
+	for _, s := range s.states {
+		n[s.Status]++
+	}
+	return n
+}
+
+// onlyState returns the state of the store's only message.
+func (s *fakeStore) onlyState() (state message.State) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, state = range s.states {
+	}
+	return state
+}
+
+// retryOrder sorts a flow of first attempts before the corresponding flow of retries.
+func retryOrder(f sink.Flow) int {
+	if f.IsRetry {
+		return 1
+	}
+	return 0
+}

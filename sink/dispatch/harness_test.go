@@ -1,0 +1,197 @@
+package dispatch_test
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"log/slog"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"forebay/raftstate/breaker"
+	"forebay/sink"
+	"forebay/sink/anomaly/anomalytest"
+	"forebay/sink/dispatch"
+	"forebay/wal/message"
+)
+
+// fakeChannel is a sink.Channel that records the messages that it accepts.
+type fakeChannel struct {
+	mu             sync.Mutex
+	acceptCounts   map[message.ID]int
+	acceptedBodies []string // bodies of the accepted messages, in order
+	inFlight       int
+	maxInFlight    int
+	handler        func(ctx context.Context, d *sink.Delivery) error // nil accepts every message immediately
+}
+
+func (c *fakeChannel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, error) {
+	c.mu.Lock()
+	if c.acceptCounts == nil {
+		c.acceptCounts = map[message.ID]int{}
+	}
+	c.inFlight++
+	c.maxInFlight = max(c.maxInFlight, c.inFlight)
+	handler := c.handler
+	c.mu.Unlock()
+	var err error
+	if handler != nil {
+		err = handler(ctx, d)
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.inFlight--
+	if err != nil {
+		return sink.SendResult{}, err
+	}
+	c.acceptCounts[d.Record.ID]++
+	c.acceptedBodies = append(c.acceptedBodies, d.Record.Body)
+	return sink.SendResult{Delivered: true}, nil
+}
+
+func (*fakeChannel) Validate(*message.Message) *message.Failure { return nil }
+func (*fakeChannel) Close() error                               { return nil }
+
+func (c *fakeChannel) setHandler(handler func(ctx context.Context, d *sink.Delivery) error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.handler = handler
+}
+
+// bodies returns the bodies of the accepted messages, in order.
+func (c *fakeChannel) bodies() []string {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return slices.Clone(c.acceptedBodies)
+}
+
+// arrivalCounts returns how many messages were accepted, and how many of them more than once.
+func (c *fakeChannel) arrivalCounts() (arrived, repeated int) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, n := range c.acceptCounts {
+		arrived++
+		if n > 1 {
+			repeated++
+		}
+	}
+	return arrived, repeated
+}
+
+// harness is a running dispatcher on a fakeQueue. An anomaly fails the test unless the test expects
+// it.
+type harness struct {
+	*dispatch.Dispatcher
+	queue     *fakeQueue
+	anomalies *anomalytest.Watcher
+	stop      func()
+}
+
+// startDispatcher runs a dispatcher on queue, with defaults for the unset fields of cfg.
+func startDispatcher(t testing.TB, queue *fakeQueue, cfg dispatch.Config) *harness {
+	t.Helper()
+	return startDispatcherOn(t, queue, queue, cfg)
+}
+
+// startDispatcherOn is like startDispatcher, but the dispatcher uses wrapper, which wraps queue.
+func startDispatcherOn(t testing.TB, queue *fakeQueue, wrapper sink.Queue, cfg dispatch.Config) *harness {
+	t.Helper()
+	anomalies := anomalytest.Watch(t)
+	queue.anomalies = anomalies
+	cfg.Queue, cfg.Logger, cfg.Settings = wrapper, slog.New(anomalies.Handler()), withDefaults(cfg.Settings)
+	cfg.AccountWeight = func(string) int { return 1 }
+	if cfg.AccountHoldReason == nil {
+		cfg.AccountHoldReason = func(string) string { return "" }
+	}
+	if cfg.Breakers == nil {
+		cfg.Breakers = newBreakers()
+	}
+	if cfg.NodeCount == nil {
+		cfg.NodeCount = func() int { return 1 }
+	}
+	d := dispatch.New(cfg)
+	queue.hooks = sink.Hooks{BeginOffer: d.BeginOffer, OnDue: d.NotifyDue}
+	ctx, cancel := context.WithCancel(context.Background())
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		if err := d.Run(ctx); err != nil {
+			t.Error(err)
+		}
+	}()
+	return &harness{d, queue, anomalies, func() { cancel(); <-done }}
+}
+
+// newBreakers returns the circuit breakers of a single-node cluster, with the default settings.
+func newBreakers() *breaker.Registry { return newBreakersWith(breaker.DefaultSettings()) }
+
+func newBreakersWith(s breaker.Settings) *breaker.Registry {
+	return breaker.New(breaker.Config{Node: 1, Members: func() []uint16 { return []uint16{1} }, Settings: s,
+		Logger: slog.New(slog.DiscardHandler)})
+}
+
+// forceBreakerOpen forces a service's circuit breaker open as an operator would, or removes that
+// override if open is false.
+func forceBreakerOpen(breakers *breaker.Registry, service string, open bool) {
+	mode := breaker.Auto
+	if open {
+		mode = breaker.ForcedOpen
+	}
+	s := breaker.NewState()
+	s.SetOverride(breaker.Override{Service: service, Mode: mode, Operator: "olga", At: time.Now()})
+	breakers.Sync(s, breaker.Settings{}) // zero Settings leave the registry's settings unchanged
+}
+
+// unreachableError returns the error of a request to a service that cannot be connected to.
+func unreachableError() error {
+	return sink.Classification{Outcome: sink.OutcomeTemporaryFailure, ProviderWide: true, BreakerResult: breaker.Failure, Code: "code"}.Err("", 0, nil)
+}
+
+// Configure changes the settings, using defaults for zero fields.
+func (h *harness) Configure(s dispatch.Settings) { h.Dispatcher.Configure(withDefaults(s)) }
+
+// withDefaults returns s with defaults in its zero fields.
+func withDefaults(s dispatch.Settings) dispatch.Settings {
+	s.BaseDelay, s.MaxDelay = cmp.Or(s.BaseDelay, time.Second), cmp.Or(s.MaxDelay, 4*time.Hour)
+	s.Workers, s.SlowSlots = cmp.Or(s.Workers, 32), cmp.Or(s.SlowSlots, 1000)
+	s.AttemptTimeout, s.ShutdownGrace = cmp.Or(s.AttemptTimeout, 30*time.Second), cmp.Or(s.ShutdownGrace, 10*time.Second)
+	s.UnknownOutcome, s.CacheBytes = cmp.Or(s.UnknownOutcome, dispatch.PolicyRetry), cmp.Or(s.CacheBytes, 32<<20)
+	return s
+}
+
+func webhookSettings(c sink.Channel) dispatch.Settings {
+	return dispatch.Settings{Channels: map[string]dispatch.ChannelSettings{"webhook": {Channel: c}}}
+}
+
+// newWebhook returns a webhook message from an account to an endpoint.
+func newWebhook(account, endpoint string, n int) message.Record {
+	return message.Record{Message: message.Message{Account: account, Channel: message.ChannelWebhook, Priority: message.Normal, To: "https://x.test/" + endpoint,
+		Body: fmt.Sprintf("%s %s %d", account, endpoint, n)}, Destination: "webhook:x.test:443/" + endpoint}
+}
+
+func newWebhooks(account, endpoint string, n int) (all []message.Record) {
+	for i := range n {
+		all = append(all, newWebhook(account, endpoint, i))
+	}
+	return all
+}
+
+func randomDuration(limit time.Duration) time.Duration {
+	return time.Duration(rand.Int64N(int64(limit)))
+}
+
+// holdReason returns the hold reason that r would have as a queued message, and when the hold ends.
+func (h *harness) holdReason(r *message.Record) (reason string, until time.Time) {
+	queued := *r
+	queued.Status = message.Queued
+	s := h.LiveState(&queued)
+	return s.HoldReason, s.NextAttemptAt
+}
+
+// responseError returns the error for a response with the given outcome and status code.
+func responseError(outcome sink.Outcome, code string) *sink.DeliveryError {
+	return &sink.DeliveryError{Classification: sink.Classification{Outcome: outcome, Code: "code", Text: "text"}, ChannelCode: code}
+}

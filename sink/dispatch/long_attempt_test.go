@@ -1,0 +1,80 @@
+package dispatch_test
+
+import (
+	"context"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"forebay/raftstate/breaker"
+	"forebay/sink"
+	"forebay/sink/dispatch"
+	"forebay/sink/retry"
+)
+
+// respondAfter simulates an SMTP relay that responds delay after receiving the whole message.
+func respondAfter(delay time.Duration) func(context.Context, *sink.Delivery) error {
+	return func(ctx context.Context, _ *sink.Delivery) error {
+		if retry.Wait(ctx, delay) == nil {
+			return nil
+		}
+		return sink.Classification{Outcome: sink.OutcomeUnknown, BreakerResult: breaker.Failure, Code: "code"}.Err("", 0, ctx.Err())
+	}
+}
+
+// TestSlowRelayGetsEachMessageOnce uses a relay that responds minutes after the end of the message
+// data. Waiting requests must not keep slots from other messages, unless the relay limits its
+// connections.
+func TestSlowRelayGetsEachMessageOnce(t *testing.T) {
+	for maxConcurrency, want := range map[int]int{0: 12, 2: 2} {
+		synctest.Test(t, func(t *testing.T) {
+			channel := &fakeChannel{handler: respondAfter(8 * time.Minute)}
+			settings := emailSettings(channel)
+			settings.Workers = 4
+			settings.Channels["email"] = dispatch.ChannelSettings{Channel: channel, Timeout: time.Hour, MaxConcurrency: maxConcurrency}
+			queue := newFakeStore().newProcess(1, 7)
+			h := startDispatcher(t, queue, dispatch.Config{Settings: settings})
+			defer h.stop()
+			for n := range 12 {
+				queue.insert(true, newEmail("a", "x.test", n))
+			}
+			time.Sleep(7 * time.Minute)
+			channel.mu.Lock()
+			maxInFlight := channel.maxInFlight
+			channel.mu.Unlock()
+			if maxInFlight != want {
+				t.Errorf("%d concurrent requests after 7 minutes with MaxConcurrency %d, want %d", maxInFlight, maxConcurrency, want)
+			}
+			time.Sleep(time.Hour)
+			if arrived, repeated := channel.arrivalCounts(); arrived != 12 || repeated != 0 {
+				t.Errorf("%d of 12 emails arrived, %d more than once; want 12 and 0", arrived, repeated)
+			}
+		})
+	}
+}
+
+// TestLongAttemptIsCanceledAfterLeaseExpiry checks that no attempt is still in flight once the
+// lease has been expired for AttemptTimeout, because another node may then take over the queue.
+func TestLongAttemptIsCanceledAfterLeaseExpiry(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		start, endedAfter := time.Now(), time.Duration(0)
+		channel := &fakeChannel{handler: func(ctx context.Context, _ *sink.Delivery) error {
+			<-ctx.Done()
+			endedAfter = time.Since(start)
+			return unreachableError()
+		}}
+		settings := emailSettings(channel)
+		settings.Channels["email"] = dispatch.ChannelSettings{Channel: channel, Timeout: time.Hour}
+		queue := newFakeStore().newProcess(1, 7)
+		h := startDispatcher(t, queue, dispatch.Config{Settings: settings})
+		defer h.stop()
+		queue.updateOwnership(func(o *sink.Ownership) { o.LeaseExpiry = start.Add(15 * time.Second) })
+		queue.insert(true, newEmail("a", "x.test", 0))
+		time.Sleep(10 * time.Second)
+		queue.updateOwnership(func(o *sink.Ownership) { o.LeaseExpiry = start.Add(5 * time.Minute) }) // the last renewal
+		time.Sleep(10 * time.Minute)
+		if want := 5*time.Minute + 30*time.Second; endedAfter != want {
+			t.Errorf("the attempt ended after %v, want %v", endedAfter, want)
+		}
+	})
+}

@@ -1,0 +1,145 @@
+package dispatch_test
+
+import (
+	"context"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"forebay/sink"
+	"forebay/sink/anomaly"
+	"forebay/sink/dispatch"
+	"forebay/wal/message"
+)
+
+// slowCommitQueue is a queue whose RecordChanges returns three seconds after it has committed.
+type slowCommitQueue struct{ *fakeQueue }
+
+func (q slowCommitQueue) RecordChanges(ctx context.Context, changes []sink.Change) error {
+	defer time.Sleep(3 * time.Second)
+	return q.fakeQueue.RecordChanges(ctx, changes)
+}
+
+// TestUnannouncedDeliveryIsSentAndReported checks that a delivery that the store never announces is
+// still sent, and that the check that finds it reports an anomaly. An announcement that is late, or
+// missing for a known reason, is not an anomaly.
+func TestUnannouncedDeliveryIsSentAndReported(t *testing.T) {
+	scheduled := func() message.Record {
+		record := newWebhook("a", "x", 0)
+		record.SendAt = time.Now().Add(time.Second)
+		return record
+	}
+	for name, c := range map[string]struct {
+		injectFault func(h *harness, queue *fakeQueue)
+		check       string // the check that must report an anomaly; empty for none
+	}{
+		"never offered": {check: anomaly.CheckScan, injectFault: func(_ *harness, queue *fakeQueue) {
+			queue.insert(false, newWebhook("a", "x", 0))
+		}},
+		"due time never announced": {check: anomaly.CheckDue, injectFault: func(h *harness, queue *fakeQueue) {
+			h.anomalies.Expect(anomaly.CheckDue)
+			queue.hooks.OnDue = nil
+			queue.hooks.BeginOffer = nil
+			queue.insert(true, scheduled())
+		}},
+		"offered a minute late": {injectFault: func(h *harness, queue *fakeQueue) {
+			queue.hooks.BeginOffer = func() func([]*sink.Delivery) {
+				finishOffer := h.BeginOffer()
+				return func(all []*sink.Delivery) {
+					time.Sleep(time.Minute)
+					finishOffer(all)
+				}
+			}
+			queue.insert(true, newWebhook("a", "x", 0))
+		}},
+		"due time announced just after the poll": {injectFault: func(h *harness, queue *fakeQueue) {
+			queue.hooks.BeginOffer = nil
+			queue.hooks.OnDue = func(delay time.Duration) {
+				time.Sleep(21 * time.Second)
+				h.NotifyDue(delay)
+			}
+			queue.insert(true, scheduled())
+		}},
+		"commit response lost": {injectFault: func(h *harness, queue *fakeQueue) {
+			h.BeginOffer()(nil)
+			queue.insert(false, newWebhook("a", "x", 0))
+		}},
+		"store was down": {injectFault: func(_ *harness, queue *fakeQueue) {
+			queue.setDown(true)
+			time.Sleep(time.Minute)
+			queue.insert(false, newWebhook("a", "x", 0))
+			queue.setDown(false)
+		}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}
+				h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)})
+				defer h.stop()
+				time.Sleep(40 * time.Second) // wait until scans no longer expect missing flows from startup
+				c.injectFault(h, queue)
+				time.Sleep(2 * time.Minute)
+				if arrived, repeated := channel.arrivalCounts(); arrived != 1 || repeated != 0 {
+					t.Errorf("%d arrived, %d repeatedly; want 1 and 0", arrived, repeated)
+				}
+				for _, check := range []string{anomaly.CheckScan, anomaly.CheckDue} {
+					lines := h.anomalies.Anomalies(check)
+					if check != c.check && len(lines) > 0 {
+						t.Errorf("check %s reported %q, want no anomaly", check, lines)
+					}
+					if check == c.check && (len(lines) != 1 || !strings.Contains(lines[0], " id=")) {
+						t.Errorf("check %s reported %q, want one anomaly with the message ID", check, lines)
+					}
+				}
+			})
+		})
+	}
+}
+
+// TestRetryPromotedBeforeCommitResponse has the store promote a retry before the RecordChanges call
+// that scheduled it has returned. The retry must not have to wait for a scan.
+func TestRetryPromotedBeforeCommitResponse(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}
+		channel.setHandler(func(_ context.Context, d *sink.Delivery) error {
+			if d.Attempt == 1 {
+				return deliveryError(sink.OutcomeTemporaryFailure)
+			}
+			return nil
+		})
+		h := startDispatcherOn(t, queue, slowCommitQueue{queue}, dispatch.Config{Settings: webhookSettings(channel)})
+		defer h.stop()
+		time.Sleep(time.Second)
+		queue.insert(true, newWebhook("a", "x", 0))
+		h.NotifyDue(2 * time.Second) // as if another message were due
+		time.Sleep(10 * time.Second)
+		if arrived, _ := channel.arrivalCounts(); arrived != 1 {
+			t.Error("the message was not retried")
+		}
+	})
+}
+
+// TestProbesRotateThroughMessages checks that the messages of an over-budget flow are probed in
+// turn. A first message that is always rejected must not block the others after their endpoint
+// recovers.
+func TestProbesRotateThroughMessages(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}
+		recoversAt := time.Now().Add(time.Minute)
+		channel.setHandler(func(_ context.Context, d *sink.Delivery) error {
+			if time.Now().Before(recoversAt) || d.Record.Body == "a x 0" {
+				classification := sink.Classification{Outcome: sink.OutcomeTemporaryFailure, Code: "busy"}
+				return classification.Err("503", 0, nil)
+			}
+			return nil
+		})
+		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)})
+		defer h.stop()
+		queue.insert(true, newWebhooks("a", "x", 8)...)
+		time.Sleep(3 * time.Minute)
+		if arrived, _ := channel.arrivalCounts(); arrived != 7 {
+			t.Errorf("%d arrived, want all but the first: 7", arrived)
+		}
+	})
+}

@@ -1,0 +1,249 @@
+package dispatch_test
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"forebay/sink"
+	"forebay/sink/dispatch"
+	"forebay/wal/message"
+)
+
+// newEmail returns an email from an account. Each n gives a different recipient.
+func newEmail(account, domain string, n int) message.Record {
+	return message.Record{Message: message.Message{Account: account, Channel: message.ChannelEmail, Priority: message.Normal,
+		To: fmt.Sprintf("%s%d@%s", account, n, domain)}, Destination: "email/" + domain}
+}
+
+func emailSettings(c sink.Channel) dispatch.Settings {
+	return dispatch.Settings{Channels: map[string]dispatch.ChannelSettings{"email": {Channel: c}}}
+}
+
+// bare550 returns an SMTP rejection that does not say whether the recipient or the relay is the
+// cause.
+func bare550() *sink.DeliveryError {
+	return &sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeUnclassifiedFailure, Code: "code", Text: "text"}, ChannelCode: "550", Cause: fmt.Errorf("550 go away")}
+}
+
+// fakeRelay is an SMTP relay that takes 50 ms per email, rejects the emails that shouldReject
+// selects, and measures delivery delays.
+type fakeRelay struct {
+	fakeChannel
+	shouldReject func(*message.Record) bool
+	maxDelay     map[string]time.Duration // longest delay until acceptance, by account
+	rejected     int
+}
+
+func newFakeRelay(shouldReject func(*message.Record) bool) *fakeRelay {
+	relay := &fakeRelay{shouldReject: shouldReject, maxDelay: map[string]time.Duration{}}
+	var mu sync.Mutex
+	relay.handler = func(_ context.Context, d *sink.Delivery) error {
+		time.Sleep(50 * time.Millisecond)
+		mu.Lock()
+		defer mu.Unlock()
+		if relay.shouldReject(&d.Record) {
+			relay.rejected++
+			return bare550()
+		}
+		relay.maxDelay[d.Record.Account] = max(relay.maxDelay[d.Record.Account], time.Since(d.Record.ID.Time()))
+		return nil
+	}
+	return relay
+}
+
+// TestCampaignToDeadAddressesDelaysNoOtherEmail checks that a campaign to dead addresses delays
+// neither other accounts nor the same account's good emails, and that its blocked retries stay out
+// of the cache.
+func TestCampaignToDeadAddressesDelaysNoOtherEmail(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue := newFakeStore().newProcess(1, 7)
+		relay := newFakeRelay(func(r *message.Record) bool { return strings.Contains(r.To, "dead") })
+		h := startDispatcher(t, queue, dispatch.Config{Settings: emailSettings(relay)})
+		defer h.stop()
+		for i := range 5000 {
+			queue.insert(true, newEmail("bad", fmt.Sprintf("dead%d.example", i%100), i))
+		}
+		for i := range 600 {
+			queue.insert(true, newEmail("good", fmt.Sprintf("%d.example", i%7), i))
+			if i%60 == 30 {
+				queue.insert(true, newEmail("bad", "fine.example", i))
+			}
+			time.Sleep(time.Second)
+			if s := h.Stats()[0]; i%60 == 29 && s.Queued > 8 {
+				t.Fatalf("%d messages are cached, want no blocked retries in the cache", s.Queued)
+			}
+		}
+		time.Sleep(time.Minute)
+		h.stop()
+		if arrived, repeated := relay.arrivalCounts(); arrived != 610 || repeated > 0 {
+			t.Errorf("%d good emails arrived, %d repeatedly; want 610 and 0", arrived, repeated)
+		}
+		t.Logf("%d requests were rejected", relay.rejected)
+		if relay.rejected > 5000+300 {
+			t.Errorf("%d requests were rejected, want one for each dead address, and few retries", relay.rejected)
+		}
+		if relay.maxDelay["good"] > 2*time.Second || relay.maxDelay["bad"] > 2*time.Second {
+			t.Errorf("good emails waited for up to %v, want at most 2 s", relay.maxDelay)
+		}
+	})
+}
+
+// TestNoMessageFailsWhileRelayRejectsAll checks that no message fails during a long outage with
+// bare 550s, that waiting messages report their limit, and that all are sent soon after the outage.
+func TestNoMessageFailsWhileRelayRejectsAll(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue := newFakeStore().newProcess(1, 7)
+		var recovered atomic.Bool
+		relay := newFakeRelay(func(*message.Record) bool { return !recovered.Load() })
+		h := startDispatcher(t, queue, dispatch.Config{Settings: emailSettings(relay)})
+		defer h.stop()
+		for i := range 900 {
+			m := newEmail(fmt.Sprint("a", i%9), fmt.Sprintf("%d.example", i%100), i)
+			m.Priority = message.Priority(i % message.NumPriorities)
+			queue.insert(true, m)
+			time.Sleep(time.Second)
+		}
+		m := newEmail("a1", "1.example", 1)
+		m.Status, m.Attempts = message.Queued, []message.Attempt{{Outcome: "unclassified_failure"}}
+		if s := h.LiveState(&m); s.HoldReason != sink.HoldRetryBudget || s.Hold == nil {
+			t.Errorf("got hold reason %q and hold %+v, want the retry budget", s.HoldReason, s.Hold)
+		}
+		if s := h.Stats()[0]; len(s.Rejections) == 0 || !strings.Contains(s.Rejections[0].Response, "550") {
+			t.Errorf("got rejections %+v in the status, want one with 550", s.Rejections)
+		}
+		recovered.Store(true)
+		time.Sleep(35 * time.Second)
+		if arrived, _ := relay.arrivalCounts(); arrived < 880 {
+			t.Errorf("%d of 900 arrived within 35 s of the relay's recovery, want at least 880", arrived)
+		}
+		time.Sleep(15 * time.Minute)
+		if n := queue.countByStatus()[message.Delivered]; n != 900 {
+			t.Errorf("%d of 900 are delivered", n)
+		}
+	})
+}
+
+// TestThrottleAdaptsToRelayLimit checks that throttling is not treated as a failure, and that a
+// backlog drains in about the time that the relay's limit allows. This must hold for limits per
+// second, per minute and on connections, however often the configuration is reloaded.
+func TestThrottleAdaptsToRelayLimit(t *testing.T) {
+	for name, c := range map[string]struct {
+		window                       time.Duration
+		maxPerWindow, maxConnections int
+		ideal                        time.Duration
+	}{
+		"14 per second":                {time.Second, 14, 1000, 43 * time.Second},
+		"1 per second":                 {time.Second, 1, 1000, 600 * time.Second},
+		"100 per second":               {time.Second, 100, 1000, 6 * time.Second},
+		"3 connections":                {time.Second, 1000, 3, 20 * time.Second},
+		"14 per second, 3 connections": {time.Second, 14, 3, 43 * time.Second},
+		"60 per minute":                {time.Minute, 60, 1000, 9 * time.Minute},
+		"200 per hour":                 {time.Hour, 200, 1000, 2 * time.Hour},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				queue, relay := newFakeStore().newProcess(1, 7), &fakeChannel{}
+				var mu sync.Mutex
+				var windowStart time.Time
+				windowCount, connections, rejected := 0, 0, 0
+				relay.handler = func(context.Context, *sink.Delivery) error {
+					mu.Lock()
+					defer mu.Unlock()
+					throttledErr := providerWide(deliveryError(sink.OutcomeThrottled))
+					if connections >= c.maxConnections {
+						rejected++
+						throttledErr.LimitsConcurrency = true
+						return throttledErr
+					}
+					connections++
+					mu.Unlock()
+					time.Sleep(50*time.Millisecond + randomDuration(100*time.Millisecond))
+					mu.Lock()
+					connections--
+					if time.Since(windowStart) >= c.window {
+						windowStart, windowCount = time.Now().Truncate(c.window), 0
+					}
+					if windowCount++; windowCount > c.maxPerWindow {
+						rejected++
+						return throttledErr
+					}
+					return nil
+				}
+				h := startDispatcher(t, queue, dispatch.Config{Settings: emailSettings(relay)})
+				defer h.stop()
+				start := time.Now()
+				for i := range 600 {
+					queue.insert(true, newEmail("a", "b.example", i))
+				}
+				for i := 0; queue.pendingCount() > 0 && time.Since(start) < 3*c.ideal; i++ {
+					time.Sleep(10 * time.Millisecond)
+					if i%100 == 99 {
+						h.Configure(emailSettings(relay)) // a reload that changes nothing for the relay
+					}
+				}
+				elapsed := time.Since(start)
+				t.Logf("took %v, %.2f times the ideal; %d requests rejected", elapsed, elapsed.Seconds()/c.ideal.Seconds(), rejected)
+				// The tolerance allows for an occasional extra cooldown.
+				if elapsed > c.ideal*6/5+2*time.Second || rejected > 600 {
+					t.Errorf("took %v with %d rejections, want about %v with at most 600", elapsed, rejected, c.ideal)
+				}
+			})
+		})
+	}
+}
+
+// TestThrottleBacksOffWhenRelayAllowsNoConnection checks that a relay that temporarily allows no
+// connections at all is retried at growing intervals.
+func TestThrottleBacksOffWhenRelayAllowsNoConnection(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue, relay, start := newFakeStore().newProcess(1, 7), &fakeChannel{}, time.Now()
+		var rejected atomic.Int32
+		relay.handler = func(context.Context, *sink.Delivery) error {
+			if time.Since(start) > 10*time.Minute || rejected.Load() > 100 {
+				return nil
+			}
+			rejected.Add(1)
+			return &sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeThrottled, ProviderWide: true, LimitsConcurrency: true}}
+		}
+		h := startDispatcher(t, queue, dispatch.Config{Settings: emailSettings(relay)})
+		defer h.stop()
+		for i := range 100 {
+			queue.insert(true, newEmail("a", "b.example", i))
+		}
+		queue.waitForPending(0)
+		if elapsed := time.Since(start); elapsed > 13*time.Minute || rejected.Load() > 100 {
+			t.Errorf("took %v with %d rejections, want at most 13 minutes and 100", elapsed, rejected.Load())
+		}
+	})
+}
+
+// TestManyDomainsDoNotSlowDelivery checks that a newsletter with a different domain for each
+// recipient is sent as fast as one to a single domain, even if the flows do not all fit in the
+// cache.
+func TestManyDomainsDoNotSlowDelivery(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue, relay := newFakeStore().newProcess(1, 7), newFakeRelay(func(*message.Record) bool { return false })
+		settings := emailSettings(relay)
+		settings.CacheBytes = 2 << 20
+		h := startDispatcher(t, queue, dispatch.Config{Settings: settings})
+		defer h.stop()
+		for i := range 10 {
+			var all []message.Record
+			for n := range 1000 {
+				all = append(all, newEmail("a", fmt.Sprintf("%d.example", 1000*i+n), n))
+			}
+			queue.insert(i%2 == 0, all...)
+		}
+		start := time.Now()
+		queue.waitForPending(0)
+		if elapsed := time.Since(start); elapsed > 25*time.Second { // 16 s is the minimum, with all slots in use
+			t.Errorf("10,000 emails took %v, want at most 25 s", elapsed)
+		}
+	})
+}

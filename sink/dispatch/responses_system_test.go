@@ -1,0 +1,434 @@
+//go:build system
+
+package dispatch_test
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"slices"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"forebay/raftstate/breaker"
+	"forebay/sink"
+	"forebay/sink/dispatch"
+	"forebay/sink/email"
+	"forebay/sink/gateway"
+	"forebay/sink/whatsapp"
+	"forebay/wal/message"
+)
+
+// These tests check how a response to one message affects other messages. They run the real
+// dispatcher with a failing account next to a healthy one, against a provider that responds to each
+// message individually.
+//
+// The tests use virtual time. They are in the system tier because they simulate many hours of
+// traffic, which takes more CPU time than the default tier allows.
+
+var explicitGreylisting = &sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeTemporaryFailure, RecipientOnly: true, RetryAfter: time.Minute, Code: "code"}, ChannelCode: "450"}
+
+// scenario describes a provider failure, and the bounds that the dispatcher must meet during it.
+type scenario struct {
+	name         string
+	webhook      bool
+	httpProvider bool                                              // send through an HTTP provider, whose messages have no domain
+	affectsAll   bool                                              // the failure also affects the healthy account's messages
+	addressOf    func(i int) (m mailAddress)                       // returns the address of the i-th affected message
+	newResponder func() func(*scenarioMessage) *sink.DeliveryError // creates a run's responder, which handles every request
+	loads        []load                                            // nil means the default loads
+	failureEnd   time.Duration                                     // when the failure ends; 0 means never
+	duration     time.Duration                                     // 0 means 15 minutes; affected messages arrive in the first half
+
+	minOnTime          float64       // fraction of healthy messages that must be sent within onTimeLimit
+	maxRecoveryDelay   time.Duration // p95 delay of affected messages after the failure ends; 0 means unchecked
+	maxWastedPerMinute int           // rejected requests per minute, after the failure's first minute; 0 means unchecked
+}
+
+// mailAddress identifies a message's account, recipient and recipient domain.
+type mailAddress struct {
+	account   string
+	recipient int
+	domain    int
+}
+
+// scenarioMessage is a simulated message and its progress. Times count from the start of the run.
+type scenarioMessage struct {
+	mailAddress
+	affected  bool
+	arrivedAt time.Duration
+	attempts  int
+	sentAt    time.Duration // 0 if not sent yet
+}
+
+// load is the traffic of a run: an initial burst of affected messages, and the arrival rates per
+// second of further affected messages and of healthy messages.
+type load struct {
+	burst                     int
+	affectedRate, healthyRate float64
+}
+
+const (
+	failureStart = time.Minute
+	onTimeLimit  = 10 * time.Second
+)
+
+// scenarioResult holds the measurements of one run.
+type scenarioResult struct {
+	onTime          float64
+	recoveryDelay   time.Duration
+	wastedPerMinute int
+	failed          int
+	sent            int
+}
+
+// run simulates the scenario under load l on a real dispatcher.
+func (sc *scenario) run(t *testing.T, l load) (result scenarioResult) {
+	duration := cmp.Or(sc.duration, 15*time.Minute)
+	arrivalsEnd := duration / 2
+	synctest.Test(t, func(t *testing.T) {
+		rng := rand.New(rand.NewPCG(1, 2))
+		var messages []*scenarioMessage
+		for at := time.Duration(0); at < duration-onTimeLimit; at += time.Duration(rng.ExpFloat64() / l.healthyRate * float64(time.Second)) {
+			domain := 2 + rng.IntN(19)
+			if rng.Float64() < 0.2 {
+				domain = 1
+			}
+			affected := sc.affectsAll && at >= failureStart && at < arrivalsEnd
+			messages = append(messages, &scenarioMessage{mailAddress: mailAddress{"healthy", rng.Int(), domain}, arrivedAt: at, affected: affected})
+		}
+		for i, at := 0, failureStart; at < arrivalsEnd; i++ {
+			messages = append(messages, &scenarioMessage{mailAddress: sc.addressOf(i), arrivedAt: at, affected: true})
+			if i+1 >= l.burst {
+				if l.affectedRate == 0 {
+					break
+				}
+				at += time.Duration(rng.ExpFloat64() / l.affectedRate * float64(time.Second))
+			}
+		}
+		slices.SortStableFunc(messages, func(a, b *scenarioMessage) int { return cmp.Compare(a.arrivedAt, b.arrivedAt) })
+
+		var mu sync.Mutex
+		start, respond := time.Now(), sc.newResponder()
+		relay := &fakeChannel{handler: func(_ context.Context, d *sink.Delivery) error {
+			mu.Lock()
+			m := messages[d.Record.TTL-time.Hour]
+			response := respond(m)
+			latency := 50*time.Millisecond + time.Duration(rng.IntN(int(100*time.Millisecond)))
+			mu.Unlock()
+			time.Sleep(latency)
+			mu.Lock()
+			defer mu.Unlock()
+			now := time.Since(start)
+			m.attempts++
+			if response == nil {
+				m.sentAt = now
+				return nil
+			}
+			if now > failureStart+time.Minute && (sc.failureEnd == 0 || now < sc.failureEnd) {
+				result.wastedPerMinute++
+			}
+			responseCopy := *response
+			return &responseCopy
+		}}
+		queue := newFakeStore().newProcess(1, 7)
+		channel := "email"
+		if sc.webhook {
+			channel = "webhook"
+		}
+		if sc.httpProvider {
+			channel = "sms"
+		}
+		h := startDispatcher(t, queue, dispatch.Config{Settings: dispatch.Settings{Channels: map[string]dispatch.ChannelSettings{channel: {Channel: relay}}}})
+		defer h.stop()
+		for i, m := range messages {
+			time.Sleep(m.arrivedAt - time.Since(start))
+			record := newEmail(m.account, fmt.Sprintf("%d.example", m.domain), m.recipient)
+			if sc.webhook {
+				record = newWebhook(m.account, fmt.Sprint(m.domain), i)
+			}
+			if sc.httpProvider {
+				record.Channel, record.Destination = message.ChannelHTTP, channel
+			}
+			record.TTL = time.Hour + time.Duration(i) // the TTL encodes the message's index for the fake relay
+			queue.insert(true, record)
+		}
+		time.Sleep(duration - time.Since(start))
+		mu.Lock()
+		defer mu.Unlock()
+		result.failed = queue.countByStatus()[message.Failed]
+		sc.measure(&result, messages, duration)
+	})
+	return result
+}
+
+func (sc *scenario) measure(result *scenarioResult, messages []*scenarioMessage, duration time.Duration) {
+	healthy, onTime := 0, 0
+	var delays []time.Duration
+	for _, m := range messages {
+		switch waited := m.sentAt - m.arrivedAt; {
+		case m.affected:
+			if m.sentAt > 0 {
+				result.sent++
+				delays = append(delays, m.sentAt-max(m.arrivedAt, sc.failureEnd))
+			} else {
+				delays = append(delays, duration-max(m.arrivedAt, sc.failureEnd))
+			}
+		default:
+			healthy++
+			if m.sentAt > 0 && waited <= onTimeLimit {
+				onTime++
+			}
+		}
+	}
+	result.onTime = float64(onTime) / float64(max(healthy, 1))
+	if len(delays) > 0 {
+		slices.Sort(delays)
+		result.recoveryDelay = max(delays[(len(delays)-1)*95/100], 0)
+	}
+	if minutes := (cmp.Or(sc.failureEnd, duration) - failureStart - time.Minute).Minutes(); minutes > 0 {
+		result.wastedPerMinute = int(float64(result.wastedPerMinute) / minutes)
+	}
+}
+
+// alwaysReject rejects every affected message with response while the failure lasts.
+func (sc scenario) alwaysReject(response *sink.DeliveryError) scenario {
+	return sc.withResponder(func() func(*scenarioMessage, time.Duration) *sink.DeliveryError {
+		return func(*scenarioMessage, time.Duration) *sink.DeliveryError { return response }
+	})
+}
+
+// withResponder passes affected messages to a responder while the failure lasts. The responder also
+// receives the time since the start of the run.
+func (sc scenario) withResponder(newResponder func() func(*scenarioMessage, time.Duration) *sink.DeliveryError) scenario {
+	sc.newResponder = func() func(*scenarioMessage) *sink.DeliveryError {
+		start, respond := time.Now(), newResponder()
+		return func(m *scenarioMessage) *sink.DeliveryError {
+			now := time.Since(start)
+			if !m.affected || now < failureStart || sc.failureEnd > 0 && now >= sc.failureEnd {
+				return nil
+			}
+			return respond(m, now)
+		}
+	}
+	return sc
+}
+
+// limitAffected accepts at most perSecond affected messages in any one-second window.
+func (sc scenario) limitAffected(perSecond int, response *sink.DeliveryError) scenario {
+	return sc.withResponder(func() func(*scenarioMessage, time.Duration) *sink.DeliveryError {
+		var acceptedAt []time.Duration
+		return func(_ *scenarioMessage, now time.Duration) *sink.DeliveryError {
+			acceptedAt = slices.DeleteFunc(acceptedAt, func(at time.Duration) bool { return now-at >= time.Second })
+			if len(acceptedAt) >= perSecond {
+				return response
+			}
+			acceptedAt = append(acceptedAt, now)
+			return nil
+		}
+	})
+}
+
+// limitAll accepts at most perSecond messages in any one-second window, across all accounts.
+func (sc scenario) limitAll(perSecond int, response *sink.DeliveryError) scenario {
+	limited := sc.limitAffected(perSecond, response)
+	sc.newResponder = func() func(*scenarioMessage) *sink.DeliveryError {
+		respond := limited.newResponder()
+		return func(m *scenarioMessage) *sink.DeliveryError {
+			return respond(&scenarioMessage{mailAddress: m.mailAddress, affected: true})
+		}
+	}
+	return sc
+}
+
+// limitPairRate accepts one affected message every six seconds, like WhatsApp's pair rate limit.
+func (sc scenario) limitPairRate(response *sink.DeliveryError) scenario {
+	return sc.withResponder(func() func(*scenarioMessage, time.Duration) *sink.DeliveryError {
+		last := -time.Minute
+		return func(_ *scenarioMessage, now time.Duration) *sink.DeliveryError {
+			if now-last < 6*time.Second {
+				return response
+			}
+			last = now
+			return nil
+		}
+	})
+}
+
+// rejectOneThird rejects a random third of the requests, as if one of three servers were broken.
+func (sc scenario) rejectOneThird(response *sink.DeliveryError) scenario {
+	return sc.withResponder(func() func(*scenarioMessage, time.Duration) *sink.DeliveryError {
+		rng := rand.New(rand.NewPCG(3, 4))
+		return func(*scenarioMessage, time.Duration) *sink.DeliveryError {
+			if rng.IntN(3) == 0 {
+				return response
+			}
+			return nil
+		}
+	})
+}
+
+// greylist rejects each affected message for five minutes from its first attempt.
+func (sc scenario) greylist(response *sink.DeliveryError) scenario {
+	return sc.withResponder(func() func(*scenarioMessage, time.Duration) *sink.DeliveryError {
+		firstAttemptAt := map[*scenarioMessage]time.Duration{}
+		return func(m *scenarioMessage, now time.Duration) *sink.DeliveryError {
+			if _, known := firstAttemptAt[m]; !known {
+				firstAttemptAt[m] = now
+			}
+			if now < firstAttemptAt[m]+5*time.Minute {
+				return response
+			}
+			return nil
+		}
+	})
+}
+
+func oneRecipient(int) mailAddress    { return mailAddress{"troubled", 7, 1} }
+func oneDomain(i int) mailAddress     { return mailAddress{"troubled", i, 50} }
+func largestDomain(i int) mailAddress { return mailAddress{"troubled", i, 1} }
+func oneAccount(i int) mailAddress    { return mailAddress{"troubled", i, 1 + i%20} }
+func sixAccounts(i int) mailAddress {
+	return mailAddress{fmt.Sprint("troubled", i%6), i, 1 + i%20}
+}
+
+const afterFiveMinutes = failureStart + 5*time.Minute
+
+// scenarios are the provider failures that response classification is designed to handle.
+var scenarios = []scenario{
+	scenario{name: "one WhatsApp number, 131000 forever", addressOf: oneRecipient, minOnTime: 0.95}.alwaysReject(response451),
+	scenario{name: "a domain that does not exist, 450 forever", addressOf: oneDomain, minOnTime: 0.95, maxWastedPerMinute: 700}.alwaysReject(response451),
+	scenario{name: "a domain down for 5 min, 451", addressOf: oneDomain, failureEnd: afterFiveMinutes, minOnTime: 0.95, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response451),
+	scenario{name: "a domain that greylists with a generic 451", addressOf: oneDomain, minOnTime: 0.95, maxRecoveryDelay: 12*time.Minute + 30*time.Second}.greylist(response451),
+	scenario{name: "a domain that greylists explicitly", addressOf: oneDomain, minOnTime: 0.95, maxRecoveryDelay: 7 * time.Minute}.greylist(explicitGreylisting),
+	scenario{name: "too many recipients, 452 forever", addressOf: oneAccount, minOnTime: 0.95, maxWastedPerMinute: 60}.alwaysReject(response421),
+	scenario{name: "a domain accepts 2 per second, 421", addressOf: oneDomain, minOnTime: 0.95, maxWastedPerMinute: 60}.limitAffected(2, response421),
+	scenario{name: "an account may send 2 per second, 421", addressOf: oneAccount, minOnTime: 0.95, maxWastedPerMinute: 60}.limitAffected(2, response421),
+	scenario{name: "an account's quota is used up for 5 min, 452", addressOf: oneAccount, failureEnd: afterFiveMinutes, minOnTime: 0.95, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response421),
+	// Every dead address gets its first attempt. That alone is 49 requests per minute, also with
+	// six accounts.
+	scenario{name: "dead addresses, 550 forever", addressOf: oneAccount, minOnTime: 0.95, maxWastedPerMinute: 65}.alwaysReject(response550),
+	scenario{name: "six accounts with too many recipients, 452", addressOf: sixAccounts, minOnTime: 0.95, maxWastedPerMinute: 200}.alwaysReject(response421),
+	scenario{name: "six accounts, 451 forever", addressOf: sixAccounts, minOnTime: 0.95}.alwaysReject(response451),
+	scenario{name: "six accounts with dead addresses, 550", addressOf: sixAccounts, minOnTime: 0.95, maxWastedPerMinute: 120}.alwaysReject(response550),
+	scenario{name: "the largest domain responds 421 for 5 min", addressOf: largestDomain, failureEnd: afterFiveMinutes, minOnTime: 0.95, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response421),
+	scenario{name: "the largest domain responds 451 for 5 min", addressOf: largestDomain, failureEnd: afterFiveMinutes, minOnTime: 0.95, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response451),
+	scenario{name: "all accounts: 452 for 5 min", affectsAll: true, addressOf: oneAccount, failureEnd: afterFiveMinutes, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response421),
+	scenario{name: "all accounts: 451 for 5 min", affectsAll: true, addressOf: oneAccount, failureEnd: afterFiveMinutes, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response451),
+	scenario{name: "all accounts: 550 for 5 min", affectsAll: true, addressOf: oneAccount, failureEnd: afterFiveMinutes, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response550),
+	scenario{name: "all accounts: no connection for 5 min", affectsAll: true, addressOf: oneAccount, failureEnd: afterFiveMinutes, maxRecoveryDelay: 4 * time.Minute}.alwaysReject(connectionFailure),
+	scenario{name: "a number accepts one message per 6 s, 131056", addressOf: oneRecipient, minOnTime: 0.95}.limitPairRate(
+		&sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeThrottled, RecipientOnly: true, Code: "code"}, ChannelCode: "131056"}),
+	scenario{name: "the provider's limit is below both accounts' total rate, 421", addressOf: oneAccount, minOnTime: 0.95,
+		loads: []load{{1, 6, 2}}}.limitAll(5, response421),
+	scenario{name: "all accounts: one of three servers responds 451", affectsAll: true, addressOf: oneAccount, maxRecoveryDelay: time.Minute}.rejectOneThird(response451),
+	scenario{name: "all accounts: one of three servers responds 421", affectsAll: true, addressOf: oneAccount}.rejectOneThird(response421),
+	scenario{name: "all accounts: the relay greylists with a generic 451", affectsAll: true, addressOf: oneAccount,
+		maxRecoveryDelay: 12*time.Minute + 30*time.Second}.greylist(response451),
+	scenario{name: "webhook: 400 to some bodies forever", webhook: true, addressOf: func(i int) mailAddress { return mailAddress{"healthy", i, 1} }, minOnTime: 0.95}.alwaysReject(response451),
+	scenario{name: "webhook: 503 to all for 5 min", webhook: true, addressOf: oneDomain, failureEnd: afterFiveMinutes, minOnTime: 0.95, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response451),
+	scenario{name: "webhook: 429 to all for 5 min", webhook: true, addressOf: oneDomain, failureEnd: afterFiveMinutes, minOnTime: 0.95, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response421),
+	scenario{name: "webhook: 429 from many endpoints for 5 min", webhook: true,
+		addressOf: func(i int) mailAddress { return mailAddress{"troubled", i, 50 + i%40} },
+		// The last message is sent after 2m47s, plus up to 16 s of retry jitter.
+		failureEnd: afterFiveMinutes, minOnTime: 0.95, maxRecoveryDelay: 200 * time.Second}.alwaysReject(response421),
+	scenario{name: "webhook: accepts 2 per second, 429", webhook: true, addressOf: oneDomain, minOnTime: 0.95, maxWastedPerMinute: 60}.limitAffected(2, response421),
+}
+
+// TestRejectionsDoNotDelayHealthyAccount runs every scenario next to a healthy account. With
+// LOADS=all in the environment, each scenario runs under seven different loads and logs the results
+// of each.
+func TestRejectionsDoNotDelayHealthyAccount(t *testing.T) {
+	loads := []load{{20, 2, 2}}
+	if os.Getenv("LOADS") == "all" {
+		loads = []load{{1, 0, 5}, {20, 0, 5}, {100, 0, 50}, {20, 5, 5}, {5, 20, 20}, {20, 2, 0.2}, {3000, 0, 5}}
+	}
+	for _, sc := range scenarios {
+		t.Run(sc.name, func(t *testing.T) {
+			t.Parallel()
+			scenarioLoads := loads
+			if sc.loads != nil {
+				scenarioLoads = sc.loads
+			}
+			for _, l := range scenarioLoads {
+				got := sc.run(t, l)
+				t.Logf("%v: %.0f %% on time, recovery delay %v, %d wasted requests per minute, %d sent, %d failed",
+					l, 100*got.onTime, got.recoveryDelay.Round(time.Second), got.wastedPerMinute, got.sent, got.failed)
+				if !sc.affectsAll && got.onTime < sc.minOnTime {
+					t.Errorf("%v: %.0f %% of the healthy messages were on time, want at least %.0f %%", l, 100*got.onTime, 100*sc.minOnTime)
+				}
+				if sc.maxRecoveryDelay > 0 && got.recoveryDelay > sc.maxRecoveryDelay {
+					t.Errorf("%v: the affected messages were sent %v after the failure ended, want at most %v", l, got.recoveryDelay, sc.maxRecoveryDelay)
+				}
+				if sc.maxWastedPerMinute > 0 && got.wastedPerMinute > sc.maxWastedPerMinute {
+					t.Errorf("%v: got %d wasted requests per minute, want at most %d", l, got.wastedPerMinute, sc.maxWastedPerMinute)
+				}
+				if sc.failureEnd > 0 && got.failed > 0 {
+					t.Errorf("%v: %d messages failed permanently although the provider would have accepted them later", l, got.failed)
+				}
+			}
+		})
+	}
+}
+
+// TestNoResponseRuleDelaysHealthyAccount gives one account each response in the tables of the
+// email, WhatsApp and HTTP channels: for one recipient, one domain and all of its messages, in
+// bursts of 1 to 100 messages. A healthy account must be unaffected.
+func TestNoResponseRuleDelaysHealthyAccount(t *testing.T) {
+	checkResponseRules(t, scenario{}, slices.Concat(email.ResponseRules(), whatsapp.ResponseRules()))
+	t.Run("http", func(t *testing.T) { checkResponseRules(t, scenario{httpProvider: true}, gateway.ResponseRules()) })
+}
+
+func checkResponseRules(t *testing.T, sc scenario, rules []sink.ResponseRule) {
+	type behavior struct {
+		sink.Classification
+		hasStatusCode bool
+	}
+	// The dispatcher treats responses that differ only in code and text alike, so test one of each
+	// kind.
+	responsesByBehavior := map[behavior]string{}
+	for _, rule := range rules {
+		// A provider-wide failure cannot be specific to one account.
+		if rule.ProviderWide || rule.Outcome == sink.OutcomeSent {
+			continue
+		}
+		response := &sink.DeliveryError{Classification: rule.Classification, ChannelCode: rule.Response}
+		if rule.BreakerResult != breaker.Neutral {
+			response.ChannelCode = ""
+		}
+		key := behavior{rule.Classification.WithReason("", ""), response.ChannelCode != ""}
+		if responsesByBehavior[key] == "" {
+			t.Run(rule.Response, func(t *testing.T) { checkHealthyAccountUnaffected(t, sc, response) })
+		}
+		responsesByBehavior[key] += rule.Response + " "
+	}
+	for _, responses := range responsesByBehavior {
+		t.Log("equivalent responses: ", responses)
+	}
+	// Control: a provider-wide failure must delay the healthy account, which shows that the test
+	// can detect delays.
+	control := scenario{httpProvider: sc.httpProvider, addressOf: oneAccount, duration: 3 * time.Minute}.alwaysReject(connectionFailure)
+	if got := control.run(t, load{100, 0, 5}); got.onTime > 0.9 {
+		t.Errorf("%.0f %% of the healthy messages were on time although the provider was unreachable", 100*got.onTime)
+	}
+}
+
+func checkHealthyAccountUnaffected(t *testing.T, sc scenario, response *sink.DeliveryError) {
+	t.Parallel()
+	for name, addressOf := range map[string]func(int) mailAddress{"recipient": oneRecipient, "domain": oneDomain, "account": oneAccount} {
+		if sc.httpProvider && name == "domain" {
+			continue
+		}
+		sc.addressOf, sc.duration = addressOf, 3*time.Minute
+		for _, n := range []int{1, 20, 100} {
+			sc := sc.alwaysReject(response)
+			if got := sc.run(t, load{n, 0, 5}); got.onTime < 0.95 {
+				t.Errorf("%d messages for one %s: %.0f %% of the healthy messages were on time, want at least 95", n, name, 100*got.onTime)
+			}
+		}
+	}
+}

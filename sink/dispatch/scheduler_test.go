@@ -1,0 +1,249 @@
+package dispatch
+
+import (
+	"container/heap"
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"slices"
+	"testing"
+	"time"
+
+	"pgregory.net/rapid"
+
+	"forebay/raftstate/breaker"
+	"forebay/sink"
+	"forebay/wal/message"
+)
+
+// simDestination is a simulated destination and the arrival times of its messages.
+type simDestination struct {
+	account  string
+	weight   int
+	name     string
+	latency  time.Duration
+	dead     bool // every request fails
+	priority message.Priority
+	arrivals []time.Duration
+	endless  bool // a new message arrives whenever a request starts
+}
+
+func (s *simDestination) isHealthy() bool { return !s.dead && s.latency < slowRequestThreshold }
+
+// simEvent is the arrival of a message or the end of its request.
+type simEvent struct {
+	at          time.Duration
+	destination *simDestination
+	request     *cacheEntry // nil for an arrival
+}
+
+type eventHeap []simEvent
+
+func (e eventHeap) Len() int           { return len(e) }
+func (e eventHeap) Less(i, j int) bool { return e[i].at < e[j].at }
+func (e eventHeap) Swap(i, j int)      { e[i], e[j] = e[j], e[i] }
+func (e *eventHeap) Push(x any)        { *e = append(*e, x.(simEvent)) }
+func (e *eventHeap) Pop() any {
+	last := (*e)[len(*e)-1]
+	*e = (*e)[:len(*e)-1]
+	return last
+}
+
+// simulation is a discrete-event simulation of a scheduler, without a store or a network.
+type simulation struct {
+	*deliveryCache
+	epoch time.Time
+	eventHeap
+	now                  time.Duration
+	arrivedAt            map[*cacheEntry]time.Duration
+	destinationOf        map[*cacheEntry]*simDestination
+	waits                map[*simDestination][]time.Duration // time from each message's arrival to its request
+	requestTimeByAccount map[string]time.Duration
+}
+
+func newSimulation(fastSlots, slowSlots int, destinations []*simDestination) *simulation {
+	weights := map[string]int{}
+	s := &simulation{arrivedAt: map[*cacheEntry]time.Duration{}, destinationOf: map[*cacheEntry]*simDestination{}, waits: map[*simDestination][]time.Duration{}, requestTimeByAccount: map[string]time.Duration{}}
+	s.deliveryCache = newDeliveryCache(nil, func(account string) int { return weights[account] })
+	s.epoch = time.Unix(0, 0)
+	s.scheduler.fastPool.size, s.scheduler.slowPool.size = fastSlots, slowSlots
+	for _, dest := range destinations {
+		weights[dest.account] = dest.weight
+		for _, at := range dest.arrivals {
+			heap.Push(s, simEvent{at: at, destination: dest})
+		}
+	}
+	return s
+}
+
+func admitAll(*flow) bool { return true }
+
+// run simulates until the given time, or until nothing is left to be done.
+func (s *simulation) run(until time.Duration) {
+	at := func(d time.Duration) time.Time { return s.epoch.Add(d) }
+	for s.now < until {
+		for entry := s.pickNext(at(s.now), math.MaxInt, admitAll); entry != nil; entry = s.pickNext(at(s.now), math.MaxInt, admitAll) {
+			dest := s.destinationOf[entry]
+			s.waits[dest] = append(s.waits[dest], s.now-s.arrivedAt[entry])
+			heap.Push(s, simEvent{s.now + dest.latency, dest, entry})
+			if dest.endless {
+				heap.Push(s, simEvent{at: s.now, destination: dest})
+			}
+		}
+		if s.Len() == 0 {
+			return
+		}
+		e := heap.Pop(s).(simEvent)
+		s.now = e.at
+		if e.request != nil {
+			health := breaker.Success
+			if e.destination.dead {
+				health = breaker.Failure
+			}
+			s.requestTimeByAccount[e.destination.account] += e.destination.latency
+			s.finishRequest(e.request, health, at(s.now))
+			continue
+		}
+		d := &sink.Delivery{Record: message.Record{Message: message.Message{Account: e.destination.account, Priority: e.destination.priority}, Destination: "webhook:x/" + e.destination.name}}
+		entry := &cacheEntry{Delivery: d, flow: s.getOrCreateFlow(d.Flow())}
+		s.arrivedAt[entry], s.destinationOf[entry] = s.now, e.destination
+		entry.flow.entries = append(entry.flow.entries, entry)
+		s.updateFlow(entry.flow)
+	}
+}
+
+// waitsOf returns the sorted wait times of the messages to the matching destinations. A message
+// that was never picked counts as waiting until the end of the simulation.
+func (s *simulation) waitsOf(destinations []*simDestination, match func(*simDestination) bool) (all []time.Duration) {
+	for _, dest := range destinations {
+		if match(dest) {
+			all = append(all, s.waits[dest]...)
+			for _, at := range dest.arrivals[len(s.waits[dest]):] {
+				all = append(all, s.now-at)
+			}
+		}
+	}
+	slices.Sort(all)
+	return all
+}
+
+func percentile(all []time.Duration, p float64) time.Duration {
+	if len(all) == 0 {
+		return 0
+	}
+	return all[int(p*float64(len(all)-1))]
+}
+
+// randomDestinations generates accounts with healthy destinations. Some of the accounts also have
+// slow or dead destinations.
+func randomDestinations(rng *rand.Rand) (healthy, all []*simDestination) {
+	for a := range 2 + rng.IntN(40) {
+		account, weight := fmt.Sprint(a), []int{1, 1, 1, 4}[rng.IntN(4)]
+		add := func(s simDestination, n int, burst bool) *simDestination {
+			s.account, s.weight, s.name, s.priority = account, weight, fmt.Sprint(a, len(all)), message.Priority(rng.IntN(message.NumPriorities))
+			at := time.Duration(rng.IntN(int(20 * time.Second)))
+			for range n {
+				s.arrivals = append(s.arrivals, at)
+				if !burst || rng.IntN(20) == 0 {
+					at += time.Duration(rng.ExpFloat64() * float64(200*time.Millisecond))
+				}
+			}
+			all = append(all, &s)
+			return &s
+		}
+		for range 1 + rng.IntN(3) {
+			healthy = append(healthy, add(simDestination{latency: time.Millisecond * time.Duration(2+rng.IntN(100))}, 1+rng.IntN(100), rng.IntN(2) == 0))
+		}
+		if rng.IntN(2) == 0 {
+			for range []int{1, 3, 30, 100}[rng.IntN(4)] {
+				add(simDestination{latency: time.Duration(1+14*rng.Float64()) * time.Second, dead: rng.IntN(2) == 0}, 1+rng.IntN(30), true)
+			}
+		}
+	}
+	return healthy, all
+}
+
+// TestSlowDestinationsDoNotDelayHealthyOnes checks that traffic to slow and dead destinations
+// barely delays other accounts' messages. The same holds for the account's own messages to healthy
+// destinations, except while the scheduler is still discovering which of its many new destinations
+// respond.
+func TestSlowDestinationsDoNotDelayHealthyOnes(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		healthy, all := randomDestinations(rand.New(rand.NewPCG(rapid.Uint64().Draw(t, "seed"), 0)))
+		baseline, withSlow := newSimulation(32, 1000, healthy), newSimulation(32, 1000, all)
+		baseline.run(2 * time.Minute)
+		withSlow.run(2 * time.Minute)
+		accountHasSlow := map[string]bool{}
+		for _, s := range all {
+			accountHasSlow[s.account] = accountHasSlow[s.account] || !s.isHealthy()
+		}
+		for _, c := range []struct {
+			hasSlow   bool // select the accounts that have slow destinations themselves
+			quantile  float64
+			tolerance time.Duration
+		}{{false, 1, 100 * time.Millisecond}, {true, 0.5, 100 * time.Millisecond}, {true, 0.9, time.Second}, {true, 1, 10 * time.Second}} {
+			match := func(s *simDestination) bool { return accountHasSlow[s.account] == c.hasSlow }
+			baselineWait, gotWait := percentile(baseline.waitsOf(healthy, match), c.quantile), percentile(withSlow.waitsOf(healthy, match), c.quantile)
+			if gotWait > 2*baselineWait+c.tolerance {
+				t.Fatalf("accounts with slow destinations: %v; quantile %v of the wait for healthy destinations is %v, but %v without slow destinations", c.hasSlow, c.quantile, gotWait, baselineWait)
+			}
+		}
+	})
+}
+
+// TestSaturatedAccountsShareTimeByWeight checks that accounts with a permanent backlog get request
+// time in proportion to their weights, regardless of their request durations and number of
+// destinations. An account that starts late gets no credit for its idle time.
+func TestSaturatedAccountsShareTimeByWeight(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		rng := rand.New(rand.NewPCG(rapid.Uint64().Draw(t, "seed"), 0))
+		var all []*simDestination
+		totalWeight := 0
+		for a := range 2 + rng.IntN(12) {
+			weight, startAt := 1+rng.IntN(4), time.Duration(rng.IntN(int(5*time.Second)))
+			totalWeight += weight
+			for n := range 1 + rng.IntN(20) {
+				s := &simDestination{account: fmt.Sprint(a), weight: weight, name: fmt.Sprint(a, n), latency: time.Millisecond * time.Duration(2+rng.IntN(200)), priority: message.Normal}
+				s.arrivals, s.endless = slices.Repeat([]time.Duration{startAt}, 32), true
+				all = append(all, s)
+			}
+		}
+		s := newSimulation(32, 1000, all)
+		s.run(5 * time.Second)
+		before := map[string]time.Duration{}
+		for a, used := range s.requestTimeByAccount {
+			before[a] = used
+		}
+		s.run(20 * time.Second)
+		var sum time.Duration
+		for a := range s.requestTimeByAccount {
+			sum += s.requestTimeByAccount[a] - before[a]
+		}
+		for _, dest := range all {
+			got := float64(s.requestTimeByAccount[dest.account]-before[dest.account]) / float64(sum)
+			// 0.002 is about one request.
+			if want := float64(dest.weight) / float64(totalWeight); math.Abs(got-want) > 0.1*want+0.002 {
+				t.Fatalf("account %s got %.3f of the request time, want %.3f", dest.account, got, want)
+			}
+		}
+	})
+}
+
+// TestLowPrioritiesDoNotStarve checks that every priority makes progress, even if higher-priority
+// messages of other accounts could fill all slots.
+func TestLowPrioritiesDoNotStarve(t *testing.T) {
+	var all []*simDestination
+	for priority := range message.Priority(message.NumPriorities) {
+		all = append(all, &simDestination{account: priority.String(), name: priority.String(), latency: 10 * time.Millisecond, priority: priority, arrivals: make([]time.Duration, 8), endless: true})
+	}
+	s := newSimulation(8, 8, all)
+	s.run(20 * time.Second)
+	counts := make([]int, len(all))
+	for i, dest := range all {
+		counts[i] = len(s.waits[dest])
+	}
+	sent := counts[0] + counts[1] + counts[2] + counts[3]
+	if counts[0] < sent*85/100 || slices.Min(counts) < sent*2/100 {
+		t.Errorf("sent by priority: %v; want about 90%% critical, and some of every other priority", counts)
+	}
+}

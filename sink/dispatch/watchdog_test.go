@@ -1,0 +1,106 @@
+package dispatch_test
+
+import (
+	"context"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"forebay/appliance/testenv"
+	"forebay/sink"
+	"forebay/sink/anomaly"
+	"forebay/sink/dispatch"
+	"forebay/sink/retry"
+)
+
+// emptyReadQueue returns nothing for reads of more than one delivery, so ready deliveries never
+// reach the cache. The watchdog reads single deliveries, and still finds them.
+type emptyReadQueue struct{ *fakeQueue }
+
+func (q emptyReadQueue) ReadFlows(ctx context.Context, cursors []sink.Cursor) ([]*sink.Delivery, error) {
+	for _, c := range cursors {
+		if c.Limit > 1 {
+			return nil, nil
+		}
+	}
+	return q.fakeQueue.ReadFlows(ctx, cursors)
+}
+
+// TestWatchdogReportsOnlyOverdueMessages checks that the watchdog finds a message that could be
+// sent but is not, and ignores messages in a legitimate backlog.
+func TestWatchdogReportsOnlyOverdueMessages(t *testing.T) {
+	awaitOverdue := func(t *testing.T, h *harness, timeout time.Duration) (overdue []sink.StuckMessage) {
+		for range int(timeout / time.Second) {
+			time.Sleep(time.Second)
+			if overdue = h.OverdueMessages(); len(overdue) > 0 {
+				return overdue
+			}
+		}
+		return nil
+	}
+	slowChannel := func(d time.Duration) *fakeChannel {
+		return &fakeChannel{handler: func(ctx context.Context, _ *sink.Delivery) error { return retry.Wait(ctx, d) }}
+	}
+	t.Run("missing from the cache", func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
+			queue := newFakeStore().newProcess(1, 1)
+			queue.insert(false, newWebhook("a", "x", 1)) // inserted before startup, so that the first scan finds its flow
+			h := startDispatcherOn(t, queue, emptyReadQueue{queue}, dispatch.Config{Settings: webhookSettings(&fakeChannel{})})
+			defer h.stop()
+			h.anomalies.Expect(anomaly.CheckWatchdog)
+			start := time.Now()
+			overdue := awaitOverdue(t, h, 2*time.Minute)
+			if len(overdue) != 1 || overdue[0].ID.IsZero() || overdue[0].Since.Sub(start) > 20*time.Second {
+				t.Errorf("got %+v, want the message", overdue)
+			}
+			time.Sleep(time.Minute)
+			if lines := h.anomalies.Anomalies(anomaly.CheckWatchdog); len(lines) != 1 {
+				t.Errorf("the watchdog logged %q, want one line for the message", lines)
+			}
+		})
+	})
+	t.Run("unreadable store", func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
+			queue := newFakeStore().newProcess(1, 1)
+			h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(&fakeChannel{})})
+			defer h.stop()
+			queue.setDown(true)
+			if overdue := awaitOverdue(t, h, 2*time.Minute); len(overdue) != 1 || !strings.Contains(overdue[0].Cause, "no route") {
+				t.Errorf("got %+v, want the store's error", overdue)
+			}
+		})
+	})
+	// Outside soak runs, the backlog and the dispatcher's limits are scaled down by the same
+	// factor.
+	shrink := testenv.Rounds(8, 1)
+	for name, backlog := range map[string]struct {
+		*fakeChannel
+		accounts, endpoints, perEndpoint, shrink int
+	}{
+		"large backlog":                     {slowChannel(900 * time.Millisecond), 10, 10, 1000 / shrink, shrink},
+		"many endpoints":                    {slowChannel(500 * time.Millisecond), 3, 5000 / shrink, 2, shrink},
+		"endpoint at its concurrency limit": {slowChannel(20 * time.Second), 1, 1, 50, 1},
+		"slow requests":                     {slowChannel(29 * time.Second), 20, 100, 3, 1},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				queue := newFakeStore().newProcess(1, 1)
+				settings := withDefaults(webhookSettings(backlog.fakeChannel))
+				settings.Workers /= backlog.shrink
+				settings.SlowSlots /= backlog.shrink
+				settings.CacheBytes /= backlog.shrink
+				h := startDispatcher(t, queue, dispatch.Config{Settings: settings})
+				defer h.stop()
+				for a := range backlog.accounts {
+					for e := range backlog.endpoints {
+						queue.insert(true, newWebhooks(string(rune('a'+a)), string(rune('0'+e)), backlog.perEndpoint)...)
+					}
+				}
+				if overdue := awaitOverdue(t, h, 5*time.Minute); overdue != nil {
+					t.Errorf("%d of %d are left, and %+v are overdue", queue.pendingCount(), backlog.accounts*backlog.endpoints*backlog.perEndpoint, overdue)
+				}
+			})
+		})
+	}
+}
