@@ -14,16 +14,18 @@ import (
 	"forebay/wal/message"
 )
 
-// Access says who may use the appliance: accounts with their keys and secrets, and operators.
+// Access manages who may use Forebay: accounts with their API keys and webhook secrets, and
+// operators.
 type Access struct{ state *replicatedState }
 
-// wallClock is the time that people see as that of a change. It comes from the node that proposes,
-// and decides nothing.
+// wallClock returns the timestamp that is recorded with a change, in UTC and whole milliseconds. It
+// is the proposing node's clock, not cluster time, and does not affect the order of commands.
 func wallClock() time.Time { return time.Now().UTC().Truncate(time.Millisecond) }
 
-// Authenticate returns the account that a key belongs to. With a platform key, it is the account of
-// that name; other keys cannot choose. A suspended account is no error. The errors are ErrNotReady
-// and those of package message. It allocates nothing, except for the key of a link.
+// Authenticate returns the principal for an API key or a portal link key. A platform key selects
+// its account by name; with any other key, name must be empty. A suspended account is not an error.
+// The errors are ErrNotReady, message.ErrUnknownAPIKey and message.ErrAccountMismatch. Authenticate
+// does not allocate, except for a portal link key.
 func (a *Access) Authenticate(apiKey string, name message.AccountName) (account.Principal, error) {
 	if !a.state.ready.Load() {
 		return account.Principal{}, ErrNotReady
@@ -34,8 +36,8 @@ func (a *Access) Authenticate(apiKey string, name message.AccountName) (account.
 	return a.state.visible.Load().authenticate(apiKey, name)
 }
 
-// SignPortalKey returns the key for a link to an account's page. key is the text of the API key that
-// asks for it.
+// SignPortalKey returns the key for a link to an account's portal. apiKey is the plaintext of the
+// API key that requests the link, and signs it.
 func (a *Access) SignPortalKey(apiKey, accountID string, expiresAt time.Time) (string, error) {
 	keyID, _, _, ok := account.ParseKey(apiKey)
 	if !ok {
@@ -55,8 +57,8 @@ func (m *fsm) resumeCountLocked(id string) uint64 {
 	return 0
 }
 
-// authenticateLink believes a link only as far as the key that has signed it reaches now: its
-// holder can sign anything.
+// authenticateLink authenticates a portal link key. The holder of an API key can sign any claims,
+// so the link grants no more than the signing key is currently allowed to do.
 func (m *fsm) authenticateLink(token string, requestedAccount message.AccountName) (account.Principal, error) {
 	link, signer, ok := account.ParseLink(token)
 	name := message.AccountID(link.AccountID).Name()
@@ -77,9 +79,9 @@ func (m *fsm) authenticateLink(token string, requestedAccount message.AccountNam
 		Scope: account.ScopeEndpoints, Suspended: acct.Suspended, TimeZone: acct.TimeZone}, nil
 }
 
-// authenticate does the same work whatever is wrong with a key: one look-up, one hash, comparisons
-// in constant time. It takes only the lock of the accounts, and so does not wait while a command
-// about thousands of limits is applied.
+// authenticate authenticates an API key. To avoid timing leaks, it does the same work for every
+// invalid key: one lookup, one hash and constant-time comparisons. It takes only accountsMu, so it
+// does not block while a large lease command is being applied.
 func (m *fsm) authenticate(apiKey string, name message.AccountName) (account.Principal, error) {
 	id, secret, test, ok := account.ParseKey(apiKey)
 	m.accountsMu.RLock()
@@ -106,8 +108,8 @@ func (m *fsm) authenticate(apiKey string, name message.AccountName) (account.Pri
 	return p, nil
 }
 
-// UpdateAccount changes everything that cmd names, or nothing. If cmd has a secret, it makes an
-// account that is not there.
+// UpdateAccount applies all changes in cmd atomically. If cmd has a WebhookSecret and the account
+// does not exist, the account is created.
 func (a *Access) UpdateAccount(
 	ctx context.Context, cmd account.UpdateAccount,
 ) (account.Account, error) {
@@ -116,14 +118,15 @@ func (a *Access) UpdateAccount(
 	return result.Account, err
 }
 
+// DeleteAccount deletes an account together with its API keys and endpoints.
 func (a *Access) DeleteAccount(ctx context.Context, cmd account.DeleteAccount) error {
 	cmd.At = wallClock()
 	return a.state.execute(ctx, "delete_account", cmd)
 }
 
-// CreateKey makes a key like k, with a secret and times of its own. If k has an id, that names the
-// request: repeated, it makes no second key. text is the key as its owner uses it. It is kept
-// nowhere, and is empty if the key was there already.
+// CreateKey creates an API key from template, with a new secret and new timestamps. A non-empty
+// template.ID is an idempotency key: repeating the request does not create a second key. apiKey is
+// the plaintext to hand to the owner. It is never stored, and is empty if the key already existed.
 func (a *Access) CreateKey(
 	ctx context.Context, template account.Key,
 ) (key account.Key, apiKey string, err error) {
@@ -137,9 +140,9 @@ func (a *Access) CreateKey(
 	return result.Key.ForDisplay(template.CreatedAt), apiKey, err
 }
 
-// RotateKey replaces the secret with which a key was shown, and returns the new text. The old one
-// stays good for account.RotationGrace. Everything else about the key stays as it is, also when it
-// ends.
+// RotateKey replaces the secret of the plaintext key oldKey and returns the new plaintext. oldKey
+// stays valid for account.RotationGrace. All other properties of the key, including its expiry, are
+// unchanged.
 func (a *Access) RotateKey(ctx context.Context, oldKey string) (newKey string, err error) {
 	id, secret, test, ok := account.ParseKey(oldKey)
 	if !ok {
@@ -157,15 +160,15 @@ func (a *Access) RotateKey(ctx context.Context, oldKey string) (newKey string, e
 	return newKey, nil
 }
 
-// RevokeKey ends a key at once, for good.
+// RevokeKey revokes an API key immediately and permanently.
 func (a *Access) RevokeKey(ctx context.Context, cmd account.RevokeKey) (account.Key, error) {
 	cmd.At = wallClock()
 	result, err := executeWithResult[account.Result](ctx, a.state, "revoke_key", cmd)
 	return result.Key.ForDisplay(cmd.At), err
 }
 
-// Keys lists an account's keys, ascending by id, with those that were revoked. The error is that of
-// Account.
+// Keys lists an account's API keys in ID order, including revoked keys. The error is a
+// rejection.NotFound if the account does not exist.
 func (a *Access) Keys(accountID message.AccountID) ([]account.Key, error) {
 	m, unlock := a.state.lockForRead()
 	defer unlock()
@@ -176,9 +179,9 @@ func (a *Access) Keys(accountID message.AccountID) ([]account.Key, error) {
 	return keys, err
 }
 
-// WebhookSecret returns the secrets of an account, also if the account was deleted. An account that
-// this node has never known is an error, and no reason to give up its webhooks: it may come back
-// from a backup.
+// WebhookSecret returns an account's webhook signing secrets, even if the account was deleted. It
+// returns an error for an account that this node has never seen. Callers must not drop that
+// account's webhooks, because the account may still be restored from a backup.
 func (a *Access) WebhookSecret(id message.AccountID) (message.WebhookSecret, error) {
 	m, unlock := a.state.lockForRead()
 	defer unlock()
@@ -192,8 +195,8 @@ func (a *Access) WebhookSecret(id message.AccountID) (message.WebhookSecret, err
 	return s, nil
 }
 
-// RotateWebhookSecret gives an account another secret. Webhooks are signed with the old one, too,
-// for account.RotationGrace.
+// RotateWebhookSecret gives an account a new webhook signing secret. For account.RotationGrace,
+// webhooks are signed with both the old and the new secret.
 func (a *Access) RotateWebhookSecret(
 	ctx context.Context, id message.AccountID,
 ) (s message.WebhookSecret, err error) {
@@ -205,14 +208,16 @@ func (a *Access) RotateWebhookSecret(
 	return a.WebhookSecret(id)
 }
 
-// usedKeySet has the ids of keys of which the group is to be told that they are used.
+// usedKeySet collects the IDs of API keys whose recent use has not yet been reported to the
+// cluster.
 type usedKeySet struct {
 	sync.Mutex
 	ids map[string]bool
 }
 
-// reportKeyUsage tells the group every second which keys are in use. If that fails, it tells it when
-// they are used again.
+// reportKeyUsage proposes the IDs of recently used API keys once a second, to update their
+// LastUsedAt. A failed proposal is not retried; the keys are reported again when they are next
+// used.
 func (a *Access) reportKeyUsage(ctx context.Context) {
 	ticker := time.NewTicker(time.Second)
 	defer ticker.Stop()
@@ -232,31 +237,33 @@ func (a *Access) reportKeyUsage(ctx context.Context) {
 	}
 }
 
-// AccountIDs lists the ids of all accounts, with those that were deleted.
+// AccountIDs lists the IDs of all accounts, including deleted accounts.
 func (a *Access) AccountIDs() []message.AccountID {
 	m, unlock := a.state.lockForRead()
 	defer unlock()
 	return slices.AppendSeq(slices.Collect(maps.Keys(m.Accounts.Records)), maps.Keys(m.Accounts.Deleted))
 }
 
+// Accounts lists all existing accounts in ID order.
 func (a *Access) Accounts() []account.Account {
 	return readState(a.state, func(m *fsm) []account.Account { return m.Accounts.Accounts(time.Now()) })
 }
 
-// Account returns an account. The error is a rejection.NotFound if there is none with that id.
+// Account returns an account. The error is a rejection.NotFound if no account has that ID.
 func (a *Access) Account(id message.AccountID) (account.Account, error) {
 	m, unlock := a.state.lockForRead()
 	defer unlock()
 	return m.Accounts.Account(id, time.Now())
 }
 
-// CurrentAccountID returns the id of the account that has a name now: see account.State.
+// CurrentAccountID returns the ID of the account that currently has the given name. See
+// account.State.CurrentID.
 func (a *Access) CurrentAccountID(name message.AccountName) message.AccountID {
 	return readState(a.state, func(m *fsm) message.AccountID { return m.Accounts.CurrentID(name) })
 }
 
-// AccountAndPlan returns an account and its plan, which must not be changed. The plan is nil if there is no
-// such account. However many accounts there are, this is quick.
+// AccountAndPlan returns an account and its plan in constant time. The plan must not be modified,
+// and is nil if the account does not exist.
 func (a *Access) AccountAndPlan(id string) (account.Account, *account.Plan) {
 	return a.state.visible.Load().accountAndPlan(id)
 }
@@ -271,8 +278,9 @@ func (m *fsm) accountAndPlan(id string) (account.Account, *account.Plan) {
 	return r.Account, m.Accounts.Plans[r.Plan]
 }
 
-// OnSuspensionChange has f called whenever accounts may have been suspended or released. f must be
-// quick, and of this package it may call only AccountAndPlan.
+// OnSuspensionChange registers f to be called whenever an account may have been suspended or
+// resumed. f must return quickly, and the only function of this package that it may call is
+// AccountAndPlan.
 func (a *Access) OnSuspensionChange(f func()) { a.state.fsm.onSuspensionChange.Store(&f) }
 
 func (m *fsm) notifySuspensionChange() {
@@ -281,14 +289,19 @@ func (m *fsm) notifySuspensionChange() {
 	}
 }
 
+// AddOperator stores an operator and the hash of its admin token. The error is a rejection.Exists
+// if the name is taken.
 func (a *Access) AddOperator(ctx context.Context, o account.Operator) error {
 	return a.state.execute(ctx, "add_operator", o)
 }
 
+// RemoveOperator deletes an operator, which revokes its token. The error is a rejection.NotFound if
+// no operator has that name.
 func (a *Access) RemoveOperator(ctx context.Context, name string) error {
 	return a.state.execute(ctx, "remove_operator", account.RemoveOperator{Name: name})
 }
 
+// Operators lists the operators in the replicated state, sorted by name.
 func (a *Access) Operators() []account.Operator {
 	return readState(a.state, func(m *fsm) []account.Operator { return m.Accounts.ListOperators() })
 }

@@ -13,8 +13,8 @@ import (
 	"forebay/wal/disk"
 )
 
-// WriteBackup writes the state for a backup: with the addresses of the members, and without the secrets of
-// keys.
+// WriteBackup writes the replicated state and the members' addresses to w. The backup contains only
+// hashes of API keys, never their plaintext. The error is ErrNotReady if this node is not ready.
 func (n *Node) WriteBackup(w io.Writer) error {
 	if !n.ready.Load() {
 		return ErrNotReady
@@ -23,24 +23,24 @@ func (n *Node) WriteBackup(w io.Writer) error {
 	for node, s := range n.server.servers() {
 		members[node] = string(s.Address)
 	}
-	s, err := n.visible.Load().clone() // not g.fsm, which has hardly anything until there is a leader
+	s, err := n.visible.Load().clone() // not n.fsm, which is nearly empty until there is a leader
 	if err == nil {
 		s.Members = members
 		err = s.encode(w)
 	}
 	if err != nil {
-		return fmt.Errorf("dump raft state: %w", err)
+		return fmt.Errorf("back up raft state: %w", err)
 	}
 	return nil
 }
 
-// backupFile has the state from a backup that an empty node brings. It counts only if no node has a
-// group: see shouldBootstrap.
+// backupFile is the file in the Raft directory where RestoreBackup stages a backup for an empty
+// node. The backup is used only if no node has Raft state; see shouldBootstrap.
 const backupFile = "from-backup"
 
-// RestoreBackup has a node bring what Dump has written, from its next start on. dir must be empty or
-// missing. former is the directory where the node's previous state is now; empty means there was
-// none. Keys that were revoked in that state stay revoked.
+// RestoreBackup stages a backup written by Node.WriteBackup in dir, for the node's next start. dir
+// must be empty or missing. previousDir is the directory to which the node's previous state was
+// moved, or "" if there was none. Keys that were revoked in the previous state stay revoked.
 func RestoreBackup(node uint16, dir, previousDir string, backup io.Reader) error {
 	s, err := decodeSnapshot(backup)
 	if err == nil {
@@ -62,9 +62,9 @@ func RestoreBackup(node uint16, dir, previousDir string, backup io.Reader) error
 	return nil
 }
 
-// openStorage opens a node's directory and returns the state that it has. That of a node which has
-// never been in a group is from a backup, or empty; then cfg gets the addresses that the backup
-// has.
+// openStorage opens a node's Raft directory and returns the state on disk. For a node that has
+// never been in a cluster, that state is either empty or a staged backup. With a backup, its member
+// addresses are merged into cfg.Cluster.Peers.
 func openStorage(cfg *Config) (*storage.Storage, *fsm, error) {
 	diskState := newFSM(cfg.Fatal, newMetrics(nil))
 	disk, err := storage.Open(storage.Config{Dir: cfg.Dir, Node: cfg.NodeID, CheckCommand: checkCommand, FSM: diskState})
@@ -79,7 +79,7 @@ func openStorage(cfg *Config) (*storage.Storage, *fsm, error) {
 	return disk, diskState, nil
 }
 
-// readBackup reads what Restore has left, if there is anything.
+// readBackup loads the backup that RestoreBackup staged, if there is one.
 func (m *fsm) readBackup(cfg *Config) error {
 	path := filepath.Join(cfg.Dir, backupFile)
 	err := disk.ReadChecksummedJSON(path, &m.state)
@@ -93,21 +93,22 @@ func (m *fsm) readBackup(cfg *Config) error {
 		return &storage.CorruptError{Path: path, Err: err}
 	}
 	if !cfg.Cluster.isStandalone() {
-		maps.Copy(m.Members, cfg.Cluster.Peers) // the configuration may be newer
+		maps.Copy(m.Members, cfg.Cluster.Peers) // configured addresses win, as they may be newer
 		cfg.Cluster.Peers = m.Members
 	}
 	m.Members = nil
 	return nil
 }
 
-// HasState reports whether dir has the whole state of a node that has been in a group.
+// HasState reports whether dir holds the intact Raft state of a node that has been in a cluster.
 func HasState(node uint16, dir string) bool {
 	diskState, _ := loadOfflineState(node, dir)
 	return diskState != nil
 }
 
-// loadOfflineState returns the state in a directory that no process has open, and what else storage.Open has
-// found there. nil means that there is none, or that it is not whole.
+// loadOfflineState reads the state in a Raft directory that no process has open. It also returns
+// the Storage, already closed, for its metadata. Both results are nil if the state is missing or
+// corrupt.
 func loadOfflineState(node uint16, dir string) (*fsm, *storage.Storage) {
 	if _, err := os.Stat(filepath.Join(dir, storage.NodeFile)); err != nil {
 		return nil, nil

@@ -19,19 +19,22 @@ import (
 	"forebay/raftstate/storage"
 )
 
-// bootstrapper brings a node that is empty into a group: it founds one or joins one.
+// bootstrapper brings an empty node into a cluster, by either bootstrapping a new cluster or
+// joining an existing one.
 type bootstrapper struct {
 	cfg        Config
 	disk       *storage.Storage
 	peers      *peerSet
-	backup     *fsm                   // the state that the node brings from a backup; its Index is 0 if it has none
-	waitingFor atomic.Pointer[string] // what the node waits for, for operators
+	backup     *fsm                   // the staged backup; its Index is 0 if there is none
+	waitingFor atomic.Pointer[string] // why the node is still waiting, for Status
 }
 
-const fastPingInterval = 100 * time.Millisecond // the pause between pings while a node waits to join, to be ready or to get its vote
+// fastPingInterval is the ping interval while a node is waiting to join, to become ready or to be
+// promoted to voter.
+const fastPingInterval = 100 * time.Millisecond
 
-// bootstrapOrJoin has the node's disk belong to a group, as soon as that is possible. in is false if ctx has
-// ended before.
+// bootstrapOrJoin pings the peers until this node can bootstrap or join a cluster, and then records
+// the cluster's incarnation ID on disk. joined is false if ctx is done first.
 func (b *bootstrapper) bootstrapOrJoin(ctx context.Context) (joined bool, err error) {
 	var throttle logThrottle
 	for {
@@ -45,13 +48,13 @@ func (b *bootstrapper) bootstrapOrJoin(ctx context.Context) (joined bool, err er
 		}
 		incarnationID, waitingFor := b.tryJoin(ctx, others)
 		if incarnationID != "" {
-			b.cfg.Logger.Info("raft: this node has joined the group", "raft_cluster_id", incarnationID)
+			b.cfg.Logger.Info("raft: joined the cluster", "raft_cluster_id", incarnationID)
 			b.peers.server.catchingUp.Store(true)
 			return true, b.disk.WriteIdentity(b.cfg.NodeID, incarnationID)
 		}
 		b.waitingFor.Store(&waitingFor)
 		if ctx.Err() == nil && throttle.shouldLog(waitingFor) {
-			b.cfg.Logger.Warn("raft: this node has no state, and waits: " + waitingFor)
+			b.cfg.Logger.Warn("raft: this node has no state and is waiting: " + waitingFor)
 		}
 		if !b.peers.waitForNextPing(ctx, fastPingInterval) {
 			return false, nil
@@ -59,7 +62,8 @@ func (b *bootstrapper) bootstrapOrJoin(ctx context.Context) (joined bool, err er
 	}
 }
 
-// logThrottle says when a text is to be logged: at once if it is new, else once a minute.
+// logThrottle rate-limits a repeating log message: a new text is logged immediately, and an
+// unchanged text once a minute.
 type logThrottle struct {
 	lastText   string
 	lastLogged time.Time
@@ -75,9 +79,9 @@ func (t *logThrottle) shouldLog(text string) bool {
 	return true
 }
 
-// shouldBootstrap reports whether this node is to found the group: all of its first members must be empty,
-// and of these it must bring the newest state from a backup. If several bring the same, the lowest
-// number founds it.
+// shouldBootstrap reports whether this node should bootstrap the cluster. All initial members must
+// be empty, and this node must have the newest staged backup among them. The lowest node ID breaks
+// a tie.
 func (b *bootstrapper) shouldBootstrap(others []uint16) bool {
 	for _, node := range others {
 		backup, empty := b.peers.get(node).backupInfo()
@@ -89,18 +93,19 @@ func (b *bootstrapper) shouldBootstrap(others []uint16) bool {
 	return len(initialPeers) == 0 || initialPeers[b.cfg.NodeID] != ""
 }
 
-// bootstrap begins a group. Its other members join it when they can: see Members.admit.
+// bootstrap creates a new cluster. The other members join it later; see Members.admitEmptyNode.
 func (b *bootstrapper) bootstrap() error {
 	s := b.backup.state
-	// Of two groups, the one that was founded later has the higher numbers. So nodes can tell which
-	// state is newer.
+	// Start the Raft index at the current time, so that a cluster that is bootstrapped later has
+	// higher indexes. Nodes rely on this to decide which of two states is newer.
 	s.Index = max(s.Index+1, uint64(time.Now().UnixMilli()))
 	return b.writeInitialSnapshot(s, 1, b.cfg.Cluster.Peers)
 }
 
-// writeInitialSnapshot writes the first snapshot of a group, with its state and the addresses of its members.
-// Only this node has a vote. s.Index must be higher than that of all entries that this node has
-// had. A crash leaves either what was there before, or the group.
+// writeInitialSnapshot writes the first snapshot of a new cluster incarnation, with state s and the
+// given member addresses. This node is the only voter. s.Index must be higher than the index of any
+// entry that this node has ever stored. A crash leaves either the previous state or the new
+// cluster.
 func (b *bootstrapper) writeInitialSnapshot(s state, term uint64, members map[uint16]string) error {
 	localAddress := raft.ServerAddress(cmp.Or(b.cfg.Cluster.Advertise, fmt.Sprintf("node-%d", b.cfg.NodeID)))
 	servers := []raft.Server{{ID: serverID(b.cfg.NodeID), Address: localAddress}}
@@ -116,23 +121,24 @@ func (b *bootstrapper) writeInitialSnapshot(s state, term uint64, members map[ui
 	s.ClusterID, s.SigningSecret = cmp.Or(s.ClusterID, incarnationID), cmp.Or(s.SigningSecret, rand.Text())
 	sink, _ := b.disk.Snapshots.Create(raft.SnapshotVersionMax, s.Index, term, raft.Configuration{Servers: servers}, s.Index, nil)
 	if err := errors.Join(s.encode(sink), sink.Close()); err != nil {
-		return fmt.Errorf("found group: %w", err)
+		return fmt.Errorf("bootstrap cluster: %w", err)
 	}
-	b.cfg.Logger.Info("raft: this node has founded a group", "raft_cluster_id", incarnationID, "index", s.Index)
+	b.cfg.Logger.Info("raft: bootstrapped a new cluster",
+		"raft_cluster_id", incarnationID, "index", s.Index)
 	return nil
 }
 
-// discardBackup drops the backup of a node that is in a group now.
+// discardBackup deletes the staged backup once the node is in a cluster.
 func (b *bootstrapper) discardBackup() error {
 	b.backup = nil
-	return os.RemoveAll(filepath.Join(b.cfg.Dir, backupFile)) // there may be none
+	return os.RemoveAll(filepath.Join(b.cfg.Dir, backupFile)) // the file may not exist
 }
 
-// tryJoin asks a node that knows a leader to let this one into the group. waits says why it is not in
-// yet.
+// tryJoin asks a peer that knows a leader to admit this node to the cluster. It returns either the
+// cluster's incarnation ID or the reason why the node has to keep waiting.
 func (b *bootstrapper) tryJoin(ctx context.Context, others []uint16) (incarnationID string, waitingFor string) {
-	var withState []uint16  // nodes that have a state, and no leader; the newest first
-	anyUnreachable := false // a node does not answer
+	var withState []uint16  // peers with state but no leader, sorted newest first below
+	anyUnreachable := false // some peer does not respond at all
 	for _, node := range others {
 		switch p := b.peers.get(node); {
 		case p.pingFailed():
@@ -144,7 +150,8 @@ func (b *bootstrapper) tryJoin(ctx context.Context, others []uint16) (incarnatio
 		}
 	}
 	slices.SortFunc(withState, func(x, y uint16) int { return cmp.Compare(b.peers.get(y).LastIndex, b.peers.get(x).LastIndex) })
-	if len(withState) == 1 && !anyUnreachable && b.backup.Index > 0 { // that node may let this one in without a leader: see isOnlyNodeWithState
+	// The only node with state can admit this node without a leader; see isOnlyNodeWithState.
+	if len(withState) == 1 && !anyUnreachable && b.backup.Index > 0 {
 		if b.peers.get(withState[0]).LastIndex < b.backup.Index {
 			return "", fmt.Sprintf("on node %d: %s", withState[0], staleStateAdvice)
 		}
@@ -155,13 +162,14 @@ func (b *bootstrapper) tryJoin(ctx context.Context, others []uint16) (incarnatio
 	missing := b.peers.describeMissing(others)
 	switch {
 	case len(withState) > 0:
-		return "", fmt.Sprintf("node %s has the accounts, but its group has no leader: %s. Start the nodes that had a state; "+
-			"only if those are lost for good, run `forebay cluster recover` on node %d",
+		return "", fmt.Sprintf("node %s has the accounts, but its cluster has no leader: %s. "+
+			"Start the nodes that had Raft state; only if they are permanently lost, run "+
+			"`forebay cluster recover` on node %d",
 			strings.ReplaceAll(strings.Trim(fmt.Sprint(withState), "[]"), " ", " and "), missing, withState[0])
 	case anyUnreachable:
-		return "", "a group is founded when all nodes in cluster.peers are there: " + missing
+		return "", "the cluster is bootstrapped once all nodes in cluster.peers are reachable: " + missing
 	}
-	return "", "the others are empty, too, and one of them founds the group"
+	return "", "all other nodes are empty too, and one of them will bootstrap the cluster"
 }
 
 func (b *bootstrapper) requestJoin(ctx context.Context, node uint16) (incarnationID string, waitingFor string) {
@@ -170,7 +178,7 @@ func (b *bootstrapper) requestJoin(ctx context.Context, node uint16) (incarnatio
 	body, _ := json.Marshal(ping{Address: b.cfg.Cluster.Advertise})
 	resp, err := b.peers.net.Call(ctx, node, rpcJoin, body)
 	if err != nil {
-		return "", "the group does not take it in: " + err.Error()
+		return "", "the request to join the cluster failed: " + err.Error()
 	}
 	return string(resp), ""
 }

@@ -20,33 +20,32 @@ import (
 	"forebay/wal/message"
 )
 
-// cluster is a group of several nodes in a simulation, each of which can be stopped
-// and started.
+// cluster is a simulated multi-node cluster whose nodes can be stopped and started individually.
 type cluster struct {
 	testing.TB
-	peers map[uint16]string
-	dirs  map[uint16]string
-	nodes map[uint16]*world
-	edits []func(*Config)
+	peers   map[uint16]string
+	dirs    map[uint16]string
+	nodes   map[uint16]*testNode
+	options []func(*Config)
 }
 
 var addressCount atomic.Int32
 
-// newAddress returns an address that no other simulation has used lately. A node that starts from
+// newAddress returns an address that no other simulation has used recently. A node that starts from
 // the files of an earlier simulation therefore finds that all of its peers have moved.
 func newAddress() string { return fmt.Sprint("127.0.0.1:", 20_000+addressCount.Add(1)%40_000) }
 
-// newCluster names n nodes and starts none.
-func newCluster(t testing.TB, n int, edits ...func(*Config)) *cluster {
-	c := &cluster{TB: t, peers: map[uint16]string{}, dirs: map[uint16]string{}, nodes: map[uint16]*world{}, edits: edits}
+// newCluster assigns addresses and directories to nodes 1 to n, but does not start them.
+func newCluster(t testing.TB, n int, options ...func(*Config)) *cluster {
+	c := &cluster{TB: t, peers: map[uint16]string{}, dirs: map[uint16]string{}, nodes: map[uint16]*testNode{}, options: options}
 	for node := range uint16(n) {
 		c.peers[node+1], c.dirs[node+1] = newAddress(), t.TempDir()
 	}
 	return c
 }
 
-// start starts a node and does not wait.
-func (c *cluster) start(node uint16, edits ...func(*Config)) *world {
+// start starts a node without waiting for it to become ready.
+func (c *cluster) start(node uint16, options ...func(*Config)) *testNode {
 	c.Helper()
 	if c.dirs[node] == "" {
 		c.dirs[node] = c.TempDir()
@@ -55,26 +54,27 @@ func (c *cluster) start(node uint16, edits ...func(*Config)) *world {
 		cfg.NodeID = node
 		cfg.Cluster = ClusterConfig{Listen: c.peers[node], Peers: maps.Clone(c.peers)}
 	}
-	c.nodes[node] = open(c.TB, c.dirs[node], slices.Concat([]func(*Config){setup}, c.edits, edits)...)
+	c.nodes[node] = startNode(c.TB, c.dirs[node], slices.Concat([]func(*Config){setup}, c.options, options)...)
 	return c.nodes[node]
 }
 
+// startAll starts nodes in the given order, and waits until all of them are ready and are voters.
 func (c *cluster) startAll(order ...uint16) *cluster {
 	c.Helper()
 	for _, n := range order {
 		c.start(n)
 	}
 	for _, n := range order {
-		c.nodes[n].wait(c)
+		c.nodes[n].waitUntilReady(c)
 	}
-	c.vote(order...)
+	c.waitForVoters(order...)
 	return c
 }
 
-// vote waits until nodes have a vote.
-func (c *cluster) vote(nodes ...uint16) {
+// waitForVoters waits until all of the given nodes are voters.
+func (c *cluster) waitForVoters(nodes ...uint16) {
 	c.Helper()
-	eventually(c, "all have a vote", func() bool {
+	eventually(c, "all nodes are voters", func() bool {
 		roles := c.roles(c.leader())
 		return !slices.ContainsFunc(nodes, func(n uint16) bool { return roles[n] != "voter" && roles[n] != "leader" })
 	})
@@ -85,25 +85,26 @@ func (c *cluster) stop(node uint16) {
 	delete(c.nodes, node)
 }
 
-func eventually(t testing.TB, what string, holds func() bool) {
+// eventually polls condition until it returns true, and fails the test after waitTimeout.
+func eventually(t testing.TB, description string, condition func() bool) {
 	t.Helper()
-	deadline := time.Now().Add(patience)
-	for !holds() {
+	deadline := time.Now().Add(waitTimeout)
+	for !condition() {
 		if time.Now().After(deadline) {
-			t.Fatalf("not within %v: %s", patience, what)
+			t.Fatalf("timed out after %v waiting until %s", waitTimeout, description)
 		}
 		time.Sleep(10 * time.Millisecond)
 	}
 }
 
-// leader waits for one that all nodes that run agree on.
+// leader waits until all running nodes agree on a leader, and returns its ID.
 func (c *cluster) leader() uint16 {
 	c.Helper()
 	var leader uint16
-	eventually(c, "all agree on a leader", func() bool {
+	eventually(c, "all nodes agree on a leader", func() bool {
 		leader = 0
-		for _, w := range c.nodes {
-			l := w.Leader()
+		for _, node := range c.nodes {
+			l := node.Leader()
 			if l == 0 || c.nodes[l] == nil || leader != 0 && l != leader {
 				return false
 			}
@@ -126,30 +127,30 @@ func (c *cluster) follower() uint16 {
 	return 0
 }
 
-// agree waits until all nodes that run have the same state, byte for byte.
-func (c *cluster) agree() {
+// waitForSameState waits until all running nodes have byte-identical state.
+func (c *cluster) waitForSameState() {
 	c.Helper()
-	var dumps map[uint16]string
+	var backups map[uint16]string
 	eventually(c, "all nodes have the same state", func() bool {
-		dumps = map[uint16]string{}
+		backups = map[uint16]string{}
 		distinct := map[string]bool{}
-		for n, w := range c.nodes {
+		for n, node := range c.nodes {
 			var b bytes.Buffer
-			if w.WriteBackup(&b) != nil {
+			if node.WriteBackup(&b) != nil {
 				return false
 			}
-			dumps[n], distinct[b.String()] = b.String(), true
+			backups[n], distinct[b.String()] = b.String(), true
 		}
 		return len(distinct) == 1
 	})
 }
 
-func create(t testing.TB, w *world, id string) {
+func mustCreateAccount(t testing.TB, node *testNode, id string) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), waitTimeout)
 	defer cancel()
-	if _, err := w.CreateAccount(ctx, newAccount{ID: id, Tier: "basic"}); err != nil {
-		t.Fatalf("create %s on node %d: %v\n%s", id, w.cfg.NodeID, err, w.logged())
+	if _, err := node.CreateAccount(ctx, newAccount{ID: id, Plan: "basic"}); err != nil {
+		t.Fatalf("create %s on node %d: %v\n%s", id, node.cfg.NodeID, err, node.logOutput())
 	}
 }
 
@@ -159,47 +160,47 @@ func TestThreeNodesStartInAnyOrder(t *testing.T) {
 		sim.Run(t, func(t *testing.T) {
 			c := newCluster(t, 3).startAll(order...)
 			for n := range c.nodes {
-				create(t, c.nodes[n], fmt.Sprintf("by-%d", n))
+				mustCreateAccount(t, c.nodes[n], fmt.Sprintf("by-%d", n))
 				if _, err := c.nodes[n].Account(message.AccountID(fmt.Sprintf("by-%d", n))); err != nil {
-					t.Errorf("node %d does not see what it has just made: %v", n, err)
+					t.Errorf("node %d cannot read the account that it has just created: %v", n, err)
 				}
 			}
-			c.agree()
+			c.waitForSameState()
 		})
 	}
 }
 
-func TestLeaderKilledOthersGoOn(t *testing.T) {
+func TestClusterSurvivesLeaderLoss(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)
-		create(t, c.nodes[1], "before")
+		mustCreateAccount(t, c.nodes[1], "before")
 		killed := c.leader()
 		c.stop(killed)
 		for n := range c.nodes {
-			create(t, c.nodes[n], fmt.Sprintf("without-%d", n))
+			mustCreateAccount(t, c.nodes[n], fmt.Sprintf("without-%d", n))
 		}
-		c.start(killed).wait(t)
-		c.agree()
+		c.start(killed).waitUntilReady(t)
+		c.waitForSameState()
 		if got := len(c.nodes[killed].Accounts()); got != 3 {
-			t.Errorf("the node that was away has %d accounts, want 3", got)
+			t.Errorf("the restarted node has %d accounts, want 3", got)
 		}
 	})
 }
 
-func TestAllRestart(t *testing.T) {
+func TestKeysSurviveFullClusterRestart(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)
-		texts := c.nodes[2].populate(t, 3)
+		apiKeys := c.nodes[2].populate(t, 3)
 		for _, n := range []uint16{1, 2, 3} {
 			c.stop(n)
 		}
 		c.startAll(2, 3, 1)
-		c.agree()
-		for n, w := range c.nodes {
-			for _, text := range texts {
-				if _, err := w.Authenticate(text, noName); err != nil {
+		c.waitForSameState()
+		for n, node := range c.nodes {
+			for _, apiKey := range apiKeys {
+				if _, err := node.Authenticate(apiKey, noName); err != nil {
 					t.Errorf("node %d: %v", n, err)
 				}
 			}
@@ -207,47 +208,45 @@ func TestAllRestart(t *testing.T) {
 	})
 }
 
-// TestCatchUpBySnapshot keeps a node away for longer than the others keep their
-// logs.
-func TestCatchUpBySnapshot(t *testing.T) {
+// A node stays down until the leader has truncated the Raft log entries that the node is missing.
+func TestLaggingNodeCatchesUpFromSnapshot(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 3, func(cfg *Config) { cfg.SnapshotThreshold = 20 }).startAll(1, 2, 3)
-		away := c.follower()
-		c.stop(away)
+		stopped := c.follower()
+		c.stop(stopped)
 		leader := c.nodes[c.leader()]
 		for i := range 60 {
-			create(t, leader, fmt.Sprintf("a-%d", i))
+			mustCreateAccount(t, leader, fmt.Sprintf("a-%d", i))
 		}
 		if err := leader.Snapshot(t.Context()); err != nil {
 			t.Fatal(err)
 		}
 		first, err := leader.disk.Log.FirstIndex()
 		if err != nil || first < 40 {
-			t.Fatalf("the leader's log begins at %d, %v: nothing had to be caught up by snapshot", first, err)
+			t.Fatalf("the leader's Raft log starts at %d (%v), want it truncated so that a snapshot is needed", first, err)
 		}
-		w := c.start(away).wait(t)
-		if got := len(w.Accounts()); got != 60 {
+		node := c.start(stopped).waitUntilReady(t)
+		if got := len(node.Accounts()); got != 60 {
 			t.Errorf("ready with %d accounts, want 60", got)
 		}
-		c.agree()
+		c.waitForSameState()
 	})
 }
 
-// TestANewNodeCatchesUpInFewSteps: each is a round to a node that may have little time to
-// itself. With raft's batches of 64, one that was replaced on a busy machine was not ready
-// after two minutes.
-func TestANewNodeCatchesUpInFewSteps(t *testing.T) {
+// Each batch is a round trip to a node that may get little CPU time. With Raft's default of 64
+// entries per batch, a replaced node on a busy machine was still not ready after two minutes.
+func TestNewNodeCatchesUpInFewBatches(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 1).startAll(1)
 		leader := c.nodes[1]
 		const commands = 2000
-		var filling sync.WaitGroup
+		var wg sync.WaitGroup
 		for i := range 50 {
-			filling.Go(func() {
+			wg.Go(func() {
 				for j := range commands / 50 {
-					s := settings()
+					s := settingsWithPlans()
 					s.RateLimiting.Window = account.Duration(time.Duration(1000+i+j) * time.Millisecond)
 					if err := leader.Plans.Configure(t.Context(), s, ""); err != nil {
 						t.Error(err)
@@ -255,85 +254,85 @@ func TestANewNodeCatchesUpInFewSteps(t *testing.T) {
 				}
 			})
 		}
-		filling.Wait()
-		w := c.join(2)
-		steps := &countingStore{LogStore: w.watchdog.LogStore}
-		w.watchdog.LogStore = steps // which is not used before the node is a member
-		if err := leader.AddMember(t.Context(), 2, w.address); err != nil {
+		wg.Wait()
+		node := c.startNonMember(2)
+		store := &countingStore{LogStore: node.watchdog.LogStore}
+		node.watchdog.LogStore = store // safe: the store is unused until the node is a member
+		if err := leader.AddMember(t.Context(), 2, node.address); err != nil {
 			t.Fatal(err)
 		}
-		w.wait(t)
-		t.Logf("ready after %d steps", steps.stored.Load())
-		if got, most := int(steps.stored.Load()), commands/64/2; got == 0 || got > most {
-			t.Errorf("%d steps for %d commands, want at most %d", got, commands, most)
+		node.waitUntilReady(t)
+		t.Logf("ready after %d batches", store.batches.Load())
+		if got, maxBatches := int(store.batches.Load()), commands/64/2; got == 0 || got > maxBatches {
+			t.Errorf("got %d batches for %d commands, want at most %d", got, commands, maxBatches)
 		}
 	})
 }
 
-// countingStore counts how often a leader has sent entries.
+// countingStore counts the batches of entries that a follower stores.
 type countingStore struct {
 	raft.LogStore
-	stored atomic.Int32
+	batches atomic.Int32
 }
 
 func (s *countingStore) StoreLogs(logs []*raft.Log) error {
-	s.stored.Add(1)
+	s.batches.Add(1)
 	return s.LogStore.StoreLogs(logs)
 }
 
-func TestNodeThatMovedIsFoundAgain(t *testing.T) {
+func TestNodeAddressChangeIsReplicated(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)
-		mover := c.follower()
-		c.stop(mover)
-		create(t, c.nodes[c.leader()], "while-it-moves")
-		moved := newAddress()
-		c.start(mover, func(cfg *Config) {
-			cfg.Cluster.Listen, cfg.Cluster.Peers[mover], cfg.Cluster.Advertise = moved, moved, moved
-		}).wait(t)
-		create(t, c.nodes[mover], "after")
-		c.agree()
-		for n, w := range c.nodes {
-			eventually(t, fmt.Sprintf("node %d knows where node %d is", n, mover),
-				func() bool { return w.peers.addresses(mover)[0] == moved })
+		movedNode := c.follower()
+		c.stop(movedNode)
+		mustCreateAccount(t, c.nodes[c.leader()], "while-it-moves")
+		address := newAddress()
+		c.start(movedNode, func(cfg *Config) {
+			cfg.Cluster.Listen, cfg.Cluster.Peers[movedNode], cfg.Cluster.Advertise = address, address, address
+		}).waitUntilReady(t)
+		mustCreateAccount(t, c.nodes[movedNode], "after")
+		c.waitForSameState()
+		for n, node := range c.nodes {
+			eventually(t, fmt.Sprintf("node %d knows the new address of node %d", n, movedNode),
+				func() bool { return node.peers.addresses(movedNode)[0] == address })
 		}
 	})
 }
 
-func TestChangesFromAllNodesWhileTheLeaderChanges(t *testing.T) {
+func TestChangesApplyOnceDuringLeaderChange(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)
-		survivors := []*world{}
+		survivors := []*testNode{}
 		killed := c.leader()
-		for n, w := range c.nodes {
+		for n, node := range c.nodes {
 			if n != killed {
-				survivors = append(survivors, w)
+				survivors = append(survivors, node)
 			}
 		}
-		var all sync.WaitGroup
-		for i, w := range survivors {
-			all.Go(func() {
+		var wg sync.WaitGroup
+		for i, node := range survivors {
+			wg.Go(func() {
 				for j := range 25 {
-					create(t, w, fmt.Sprintf("n%d-%d", i, j))
+					mustCreateAccount(t, node, fmt.Sprintf("n%d-%d", i, j))
 				}
 			})
 		}
-		create(t, survivors[0], "first")
+		mustCreateAccount(t, survivors[0], "first")
 		c.stop(killed)
-		all.Wait()
-		c.start(killed).wait(t)
-		c.agree()
-		for n, w := range c.nodes {
-			if got := len(w.Accounts()); got != 51 {
-				t.Errorf("node %d has %d accounts, want 51: each once, none lost", n, got)
+		wg.Wait()
+		c.start(killed).waitUntilReady(t)
+		c.waitForSameState()
+		for n, node := range c.nodes {
+			if got := len(node.Accounts()); got != 51 {
+				t.Errorf("node %d has %d accounts, want 51 (none duplicated or lost)", n, got)
 			}
 		}
 	})
 }
 
-func TestCallsBetweenNodes(t *testing.T) {
+func TestRPCsBetweenNodes(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)
@@ -367,46 +366,46 @@ func TestCallsBetweenNodes(t *testing.T) {
 	})
 }
 
-// TestAKeyIsKnownEverywhereWhenItIsTold: whoever is told of a key may use it on any
-// node at once, whichever node made it, also while one is away.
-func TestAKeyIsKnownEverywhereWhenItIsTold(t *testing.T) {
+// A new API key must work on every node as soon as CreateKey returns, whichever node created it,
+// and even while one node is down.
+func TestNewKeyWorksOnAllNodesImmediately(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)
-		if _, err := c.nodes[c.leader()].CreateAccount(t.Context(), newAccount{ID: "acme", Tier: "basic"}); err != nil {
+		if _, err := c.nodes[c.leader()].CreateAccount(t.Context(), newAccount{ID: "acme", Plan: "basic"}); err != nil {
 			t.Fatal(err)
 		}
-		unknown := func(rounds int) (n int) {
+		countRejections := func(rounds int) (n int) {
 			for i := range rounds {
-				by := c.nodes[slices.Sorted(maps.Keys(c.nodes))[i%len(c.nodes)]]
-				_, text, err := by.CreateKey(t.Context(), account.Key{Account: "acme"})
+				creator := c.nodes[slices.Sorted(maps.Keys(c.nodes))[i%len(c.nodes)]]
+				_, apiKey, err := creator.CreateKey(t.Context(), account.Key{Account: "acme"})
 				if err != nil {
 					t.Fatal(err)
 				}
-				for _, w := range c.nodes {
-					if _, err := w.Authenticate(text, noName); err != nil {
+				for _, member := range c.nodes {
+					if _, err := member.Authenticate(apiKey, noName); err != nil {
 						n++
 					}
 				}
 			}
 			return n
 		}
-		eventually(t, "all have heard of each other", func() bool {
-			for _, w := range c.nodes {
+		eventually(t, "all nodes have responded to each other's pings", func() bool {
+			for _, member := range c.nodes {
 				for node := range c.nodes {
-					if node != w.cfg.NodeID && !w.peers.respondedRecently(node) {
+					if node != member.cfg.NodeID && !member.peers.respondedRecently(node) {
 						return false
 					}
 				}
 			}
 			return true
 		})
-		if n := unknown(30); n > 0 {
-			t.Errorf("a key was told of and not known on another node %d times of 60", n)
+		if n := countRejections(30); n > 0 {
+			t.Errorf("a new key was rejected by another node in %d of 60 attempts", n)
 		}
 		c.stop(c.follower())
-		if n := unknown(10); n > 0 {
-			t.Errorf("with a node away: not known %d times of 10", n)
+		if n := countRejections(10); n > 0 {
+			t.Errorf("with one node down: a new key was rejected in %d of 10 attempts", n)
 		}
 	})
 }

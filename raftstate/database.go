@@ -11,7 +11,8 @@ import (
 	"forebay/raftstate/peernet"
 )
 
-// Database says which copy of the database the group follows: see package history.
+// Database decides which copy of the PostgreSQL database the cluster may use. See package fence for
+// the protocol.
 type Database struct {
 	state *replicatedState
 	peers *peerSet
@@ -19,19 +20,21 @@ type Database struct {
 
 const (
 	rpcCheckClaim = "raft/database"
-	codeDiverged  = "stale_database" // the copy is refused
+	codeDiverged  = "stale_database" // the leader rejects the database claim
 )
 
-// State returns what this node knows.
+// State returns this node's view of the fencing state.
 func (d *Database) State() fence.State {
 	return readState(d.state, func(m *fsm) fence.State { return m.Database })
 }
 
-// Claim asks the group whether this node may use a copy. If it may, the node must write the mark
-// there. The error is a fence.Rejection if it may not, and wraps ErrNotReady if there is no leader.
+// Claim asks the cluster whether this node may use a copy of the database. On success, the caller
+// must write the returned epoch to that database. The error is a fence.Rejection if the claim is
+// rejected, and wraps ErrNotReady if there is no leader.
 func (d *Database) Claim(ctx context.Context, claim fence.Claim) (epoch uint64, err error) {
 	if d.peers.server.Leader() == 0 {
-		return 0, fmt.Errorf("%w: no leader says which copy of the database to follow", ErrNotReady)
+		return 0, fmt.Errorf("%w: the cluster has no leader to decide which copy of the database "+
+			"is current", ErrNotReady)
 	}
 	if err := d.checkClaim(ctx, claim); err != nil {
 		return 0, err
@@ -46,7 +49,8 @@ func (d *Database) Claim(ctx context.Context, claim fence.Claim) (epoch uint64, 
 	return result.(uint64), nil
 }
 
-// checkClaim asks the leader first, as a copy that is refused for hours must not fill the log.
+// checkClaim has the leader evaluate a claim without committing it, so that a database that is
+// rejected for hours does not fill the Raft log.
 func (d *Database) checkClaim(ctx context.Context, claim fence.Claim) error {
 	body, err := json.Marshal(claim)
 	if err == nil {
@@ -56,12 +60,12 @@ func (d *Database) checkClaim(ctx context.Context, claim fence.Claim) error {
 		return fence.Rejection(e.Detail)
 	}
 	if err != nil {
-		return fmt.Errorf("%w: ask which copy of the database to follow: %w", ErrNotReady, err)
+		return fmt.Errorf("%w: check database claim with the leader: %w", ErrNotReady, err)
 	}
 	return nil
 }
 
-// handleCheckClaim is the leader's side of judge.
+// handleCheckClaim is the leader's side of checkClaim.
 func (d *Database) handleCheckClaim(_ context.Context, _ uint16, body []byte) ([]byte, error) {
 	var claim fence.Claim
 	if err := decodeStrict(body, &claim); err != nil {
@@ -70,7 +74,7 @@ func (d *Database) handleCheckClaim(_ context.Context, _ uint16, body []byte) ([
 	r := d.state.server
 	now, ok := r.clock.Stamp(r.raft.CurrentTerm())
 	if !ok {
-		return nil, peernet.NewError(codeNotApplied, "this node does not lead, or not yet")
+		return nil, peernet.NewError(codeNotApplied, "this node is not the active leader")
 	}
 	current := d.State()
 	if _, rejection := current.Evaluate(now, claim); rejection != "" {
@@ -79,7 +83,7 @@ func (d *Database) handleCheckClaim(_ context.Context, _ uint16, body []byte) ([
 	return nil, nil
 }
 
-// ResumeDeliveries has the messages of a restored database sent.
+// ResumeDeliveries resumes delivery after it was paused because of a restore.
 func (d *Database) ResumeDeliveries(ctx context.Context) error {
 	_, err := d.state.propose(ctx, "release_messages", struct{}{})
 	return err

@@ -10,70 +10,70 @@ import (
 	"forebay/raftstate/fence"
 )
 
-// TestAllNodesFollowOneDatabase: what one node has settled, all know. A copy that is refused for
-// hours adds nothing to the log.
-func TestAllNodesFollowOneDatabase(t *testing.T) {
+// A database claim by one node applies to all nodes. Rejected claims add nothing to the Raft log,
+// because they may be repeated for hours.
+func TestDatabaseClaimAppliesToAllNodes(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)
-		first, second := c.nodes[c.leader()].Database, c.nodes[c.follower()].Database
+		leader, follower := c.nodes[c.leader()].Database, c.nodes[c.follower()].Database
 		db := fence.Claim{Database: fence.Database{ID: "db1", Address: "db1:5432", NotFromBackup: true}}
 		var err error
-		if db.Epoch, err = second.Claim(t.Context(), db); err != nil {
+		if db.Epoch, err = follower.Claim(t.Context(), db); err != nil {
 			t.Fatal(err)
 		}
-		eventually(t, "the leader knows it", func() bool {
-			known := first.State()
-			return known.MayBeCurrent(db.Database)
+		eventually(t, "the leader has applied the claim", func() bool {
+			fencing := leader.State()
+			return fencing.MayBeCurrent(db.Database)
 		})
 		applied := c.nodes[c.leader()].Status().AppliedIndex
-		unmarked := db
-		unmarked.Epoch = 0
-		if _, err := second.Claim(t.Context(), unmarked); !errors.Is(err, fence.ErrEpochUnconfirmed) {
-			t.Errorf("before the mark is written: error %v, want MarkMissing", err)
+		withoutEpoch := db
+		withoutEpoch.Epoch = 0
+		if _, err := follower.Claim(t.Context(), withoutEpoch); !errors.Is(err, fence.ErrEpochUnconfirmed) {
+			t.Errorf("before the epoch is written: got %v, want ErrEpochUnconfirmed", err)
 		}
 		other := fence.Claim{Database: fence.Database{ID: "db2", Address: "db2:5432", Epoch: db.Epoch}}
-		for _, d := range []*Database{first, second} {
+		for _, d := range []*Database{leader, follower} {
 			if _, err := d.Claim(t.Context(), other); !errors.As(err, new(fence.Rejection)) {
-				t.Errorf("another copy: error %v, want a refusal", err)
+				t.Errorf("another copy: got %v, want a fence.Rejection", err)
 			}
 		}
 		if now := c.nodes[c.leader()].Status().AppliedIndex; now != applied {
-			t.Errorf("refusals have added %d entries to the log", now-applied)
+			t.Errorf("rejected claims added %d entries to the Raft log, want 0", now-applied)
 		}
 		other.Forced = true
-		if _, err := first.Claim(t.Context(), other); err != nil {
-			t.Errorf("told to: %v", err)
+		if _, err := leader.Claim(t.Context(), other); err != nil {
+			t.Errorf("forced claim: %v", err)
 		}
-		eventually(t, "the others know it", func() bool { return second.State().DatabaseID == "db2" })
+		eventually(t, "the follower has applied the forced claim", func() bool { return follower.State().DatabaseID == "db2" })
 	})
 }
 
-// TestRestoredGroupMeetsItsDatabase: after a restore, messages are held until they are released,
-// unless the database went on.
-func TestRestoredGroupMeetsItsDatabase(t *testing.T) {
+// After a restore, delivery is paused until an operator resumes it, unless the database has kept
+// running.
+func TestRestoredClusterPausesDelivery(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		w := open(t, t.TempDir()).wait(t)
+		node := startNode(t, t.TempDir()).waitUntilReady(t)
 		db := fence.Claim{Database: fence.Database{ID: "db", NotFromBackup: true}}
-		mark, err := w.Database.Claim(t.Context(), db)
+		epoch, err := node.Database.Claim(t.Context(), db)
 		if err != nil {
 			t.Fatal(err)
 		}
-		backup := w.dump(t)
-		db.Epoch = mark
-		for _, live := range []bool{true, false} {
+		backup := node.backupJSON(t)
+		db.Epoch = epoch
+		for _, notFromBackup := range []bool{true, false} {
 			dir := filepath.Join(t.TempDir(), "raft")
 			if err := RestoreBackup(1, dir, "", bytes.NewReader([]byte(backup))); err != nil {
 				t.Fatal(err)
 			}
-			r := open(t, dir).wait(t)
-			db.NotFromBackup = live
-			if _, err := r.Database.Claim(t.Context(), db); err != nil || r.Database.State().Paused == live {
-				t.Errorf("the database went on: %v; %+v (%v)", live, r.Database.State(), err)
+			r := startNode(t, dir).waitUntilReady(t)
+			db.NotFromBackup = notFromBackup
+			if _, err := r.Database.Claim(t.Context(), db); err != nil || r.Database.State().Paused == notFromBackup {
+				t.Errorf("NotFromBackup is %v: got %+v, %v, want Paused to be the opposite", notFromBackup, r.Database.State(), err)
 			}
 			if err := r.Database.ResumeDeliveries(t.Context()); err != nil || r.Database.State().Paused {
-				t.Errorf("released: %+v (%v)", r.Database.State(), err)
+				t.Errorf("after ResumeDeliveries: got %+v, %v, want delivery not paused", r.Database.State(), err)
 			}
 		}
 	})

@@ -1,124 +1,135 @@
-// Package raftstate is the state that all nodes of a cluster share: accounts, plans and API keys,
-// limits and breakers. Raft (hashicorp/raft) replicates it. A single appliance is a group of one
-// and works in the same way.
+// Package raftstate holds the state that all nodes of a cluster share: accounts, plans, API keys,
+// endpoints, rate limits and circuit breakers. The state is replicated with hashicorp/raft. A
+// standalone node is a single-member cluster and runs the same code.
 //
-// # If there is no leader
+// # Diagnosing a node without a leader
 //
-// `forebay cluster status` shows what Group.Status says. Waits names the nodes that are missing, or
-// says what to do. The log has the same text at once and then every minute, in lines that begin
-// with "raft:". These are the reasons, and where they are decided:
+// `forebay cluster status` prints Node.Status. Its WaitingFor field names the missing nodes or says
+// what to do. The same text is logged immediately and then once a minute, in lines that begin with
+// "raft:". These are the possible reasons, and the code that detects each:
 //
-//	it has no state, and waits     founding.go: see Empty nodes
-//	it is not a member             readiness.go, judge: the leader says so
-//	the group has no leader        readiness.go, checkQuorum: see Without a quorum
-//	other nodes have newer data    peers.go, newer
+//	the node has no state          bootstrapper.bootstrapOrJoin; see "Empty nodes"
+//	the node is not a member       readiness.evaluate, from the leader's ping response
+//	the cluster has no leader      readiness.checkQuorum; see "Without a quorum"
+//	other nodes have newer state   peerSet.hasNewerState
 //
-// # Promise
+// # Guarantees
 //
-// A change is on the disks of a majority before its method returns without an error, and all nodes
-// come to the same state. ErrUnknownOutcome means that the change may or may not have been made.
-// After any other error it was not made. A command that is repeated after a lost answer may be
-// applied twice: the first time counts, and the second changes nothing.
+// When a method that changes the state returns without an error, the change is on the disks of a
+// quorum, and all nodes converge on the same state. ErrUnknownOutcome means that the change may or
+// may not have been applied. After any other error it was not applied. A command that is retried
+// after a lost response may be applied twice; the first application takes effect and the second is
+// a no-op.
 //
-// Access.Authenticate reads a state in memory that lacks at most one applied command. While the log
-// is still being applied after a start, it answers ErrNotReady and not "unknown key": clients must
-// not be told that their keys are bad because the appliance has only just started.
+// Access.Authenticate reads an in-memory state that lags by at most one applied command. While the
+// Raft log is still being replayed after startup, it returns ErrNotReady rather than "unknown key":
+// clients must not be told that their keys are invalid just because the node has restarted.
 //
-// # Where a change belongs
+// After a crash, the Raft log's file has either its old or its new root page, so an acknowledged
+// command is never lost. Each command also has its own checksum (see command.go).
 //
-// The parts stand in an order in which each needs only those before it.
+// # Code layout
 //
-//	storage/ peernet/              the directory; the network between the nodes
-//	account/ endpoint/ limiter/    the rules: pure state, and what each node does by itself
-//	gate/ history/
-//	fsm.go, command.go             the replicated state, its commands and its snapshots
-//	replica.go                     raft on this node: who leads, who votes
-//	peers.go                       what this node hears of the others
-//	transport.go                   raft's calls between nodes
-//	shared.go                      reading the state, and the way of a change to the leader
-//	readiness.go                   whether this node serves, also without a leader
-//	members.go                     adding and removing nodes, votes, handing over the leadership
-//	access.go                      accounts, keys and operators; the secrets of accounts
-//	endpoints.go                   where the events of accounts go
-//	settings.go                    the configuration that all nodes share, and plans
-//	limits.go                      leases of the limiter
-//	database.go                    the copy of the database that the group follows
-//	founding.go, backup.go         how an empty node enters a group; backups
-//	stopped.go                     what a stopped node asks the others before it begins anew, or goes on without them
-//	group.go, status.go, config.go opening, running and closing it all; what operators see
+// Each layer depends only on the layers listed before it.
 //
-// A crash leaves either the old or the new root page of the log's file, so a command that was
-// answered is there. Each command has a checksum of its own (see command.go).
+//	storage/ peernet/              the Raft directory; RPCs between nodes
+//	rejection/ roster/             the error for rejected commands; status types
+//	account/ endpoint/ limiter/    the pure state machines, and the node-local logic around them
+//	breaker/ fence/ fairshare/
+//	fsm.go, command.go             the Raft FSM, its commands and its snapshots
+//	raft_server.go                 the local Raft instance: leader, members and voters
+//	peers.go                       pings, and the last known status of the other nodes
+//	transport.go                   the raft.Transport
+//	replicated_state.go            reading the state, and proposing commands through the leader
+//	readiness.go                   whether this node serves requests, with or without a leader
+//	members.go                     membership changes, promotion to voter, leadership transfer
+//	access.go                      accounts, API keys, operators and webhook secrets
+//	endpoints.go                   the accounts' webhook endpoints
+//	settings.go                    cluster-wide settings and plans
+//	limits.go                      the rate limiter's leases
+//	database.go                    fencing: which copy of the database the cluster uses
+//	bootstrap.go, backup.go        how an empty node enters a cluster; backup and restore
+//	offline.go                     safety checks before a stopped node is wiped or recovered
+//	node.go, config.go             opening, running and closing a Node
+//	status.go, metrics.go          what operators see
 //
-// # What ends the process
+// # Fatal errors
 //
-// Config.Fatal is called, at most once, when going on would be worse than stopping: after a failed
-// write to the log, or when this node's copy of an entry is damaged, which the other nodes have
-// whole.
+// Config.Fatal is called, at most once, when continuing would be worse than exiting: after a failed
+// write to the Raft log, or when the local copy of an entry is corrupt while the other nodes have
+// it intact.
 //
-// A disk that hangs does not end the process. The node waits for it, and another one leads
-// meanwhile (transport.go). A command does not end it either: the leader checks it before it
-// proposes it, and if it cannot be carried out all the same, all nodes skip it and log that.
+// A stalled disk is not fatal. The node waits for the disk, and another node takes over as leader
+// in the meantime (transport.go). A bad command is not fatal either. The leader validates each
+// command before proposing it, and if the command still cannot be applied, all nodes skip it and
+// log an error.
 //
-// During an upgrade, nodes of two versions run together. Each command says which version of the
-// program knows it, and the leader proposes only what all members know (checkVersionSupported). If a node is
-// later replaced by an older program, that does not start on a log it cannot read, and does not
-// store entries that it cannot read.
+// During a rolling upgrade, nodes of two versions run side by side. Each command carries the first
+// command version that supports it, and the leader proposes only commands that all members support
+// (checkVersionSupported). If a node is later downgraded, the older binary does not start on a Raft
+// log that it cannot decode, and does not store entries that it cannot decode.
 //
-// # Several nodes
+// # Multi-node clusters
 //
-// One port takes all calls between the nodes (peernet). With mutual TLS, a certificate says which
-// node calls. Raft dials nodes by their number. Their addresses stand in raft's list of members:
-// each node sends its own with its pings, and the leader writes it down. So a node that has moved
-// is found again, unless a majority moves at the same time.
+// One port carries all RPCs between nodes (package peernet). With mutual TLS, the client
+// certificate identifies the calling node. Raft dials nodes by node ID, and their addresses are
+// kept in the Raft configuration. Each node sends its address with its pings, and the leader
+// updates the configuration when the address changes. A node that has moved is therefore found
+// again, unless a majority moves at the same time.
 //
-// Any node takes changes. A follower passes them to the leader, and only the leader stamps them
-// with cluster time (limiter.Clock). Its clock goes on from the last stamp that was applied, and is
-// good for one term. A change returns once this node's own state has it, so the caller finds it
-// here.
+// Any node accepts changes. A follower forwards them to the leader, and only the leader stamps them
+// with cluster time (limiter.Clock). The leader's clock resumes from the last applied timestamp and
+// is valid for one term. A change returns once the local FSM has applied it, so callers read their
+// own writes.
 //
-// Each call, also of raft, is checked: the certificate says which node calls, and the group's state
-// whether that node is still a member. Other nodes may only ask to be let in.
+// Every RPC, including Raft's, is authorized: the certificate identifies the caller, and the Raft
+// configuration says whether the caller is still a member. Non-members may only ping, ask to join,
+// and compare their accounts with the leader's.
 //
-// A node serves once it has what the leader had committed when the node first asked. It stops when
-// the leader says that it is not a member. New members have no vote until they have caught up. With
-// two voters of which one has never been there, there would be no majority.
+// A node starts serving once it has applied everything that the leader had applied at their first
+// contact. It stops serving when the leader reports that it is not a member. New members are
+// non-voters until they have caught up, because a cluster of two voters has no quorum if one of
+// them has never started.
 //
 // # Without a quorum
 //
-// A node that has had no leader for ten seconds goes on with what it knows (readiness.go). After a
-// start, that is what its snapshot and its whole log say, since raft applies only what a leader
-// says is agreed upon. Nothing can be changed meanwhile, so a key that was revoked elsewhere still
-// works there.
+// A node that has had no leader for ten seconds keeps serving from its local state (readiness.go).
+// After a restart, the local state is the snapshot plus the entire Raft log, replayed outside of
+// Raft, because Raft applies only entries that a leader has reported as committed. Nothing can be
+// changed in the meantime, and a key that was revoked on the other nodes still works on this one.
 //
 // # Empty nodes
 //
-// A node without a state is empty: it is new, or its disk was replaced. It has forgotten how it
-// voted. hashicorp/raft would let it vote again, and a few such nodes would elect a leader that
-// knows none of the accounts. So an empty node does not start raft. It asks the nodes in
-// ClusterConfig.Peers, and their answers decide (founding.go):
+// A node without Raft state is called empty: it is new, or its disk was replaced. An empty node has
+// lost its record of past votes. hashicorp/raft would let it vote again, and a few such nodes could
+// elect a leader that has none of the accounts. An empty node therefore does not start Raft. It
+// pings the nodes in ClusterConfig.Peers and acts on their responses (bootstrap.go):
 //
-//	one has a state      its leader takes away this node's vote, if it had one; only then does raft start here
-//	all are empty        the node with the newest state from a backup founds the group, or else the one with the lowest number;
-//	                     the others are members without a vote, and join it like any empty node
-//	one has a state and  it gets this node's vote, which it needs to lead, if its state is not older than theirs;
-//	the rest backups     else an operator has to make it begin anew
-//	else                 the node waits, and Status says for whom: a majority of empty nodes decides nothing
+//   - If a peer has state and a leader, the leader demotes this node to a non-voter, if it was a
+//     voter. Only then does this node start Raft.
+//   - If all peers are empty, the node with the newest restored backup bootstraps the cluster; the
+//     lowest node ID breaks a tie. The others become non-voters and join like any empty node.
+//   - If one peer has state and all other nodes have restored backups, that peer needs this node's
+//     vote to become leader. It gets the vote if its state is not older than the backups. Otherwise
+//     an operator has to wipe the peer's state.
+//   - In any other case the node waits, and Status names the nodes that it waits for. A majority of
+//     empty nodes never decides anything.
 //
-// A group begins with a snapshot: an empty one, that of a backup, or the state of the last node of
-// a lost group. Its indexes begin behind those of that state and not below the clock's
-// milliseconds. So of any two states, the newer has the higher index.
+// A cluster starts from a snapshot: an empty state, a backup, or the state of the last surviving
+// node of a lost cluster. Its Raft indexes start above the index of that state, and at bootstrap no
+// lower than the current Unix time in milliseconds. Of any two states, the newer therefore has the
+// higher index.
 //
-// Each group gets an id when it is founded, and every connection carries it: nodes of different
-// groups do not talk to each other. Recover gives the group a new id, since the nodes that it
-// leaves behind could still elect a leader.
+// A cluster gets an incarnation ID when it is bootstrapped, and every RPC carries that ID: nodes of
+// different incarnations reject each other's requests. Recover assigns a new incarnation ID,
+// because the nodes that it leaves behind could still elect a leader of their own.
 //
-// # Versions
+// # Dependency versions
 //
 // hashicorp/raft stays at 1.7.3: 1.8.0 needs go-metrics 0.7, which has dropped the package that
 // raft-boltdb 2.3.1 imports.
 //
-// Both versions have a data race that the tests sometimes show with -race: the leader reads a
-// member's ID (updateLastAppended) while it writes down the member's new address, and the same ID
-// with it.
+// Both Raft versions have a data race that the tests sometimes report with -race: the leader reads
+// a member's ID (updateLastAppended) while it stores the member's new address, along with the
+// unchanged ID.
 package raftstate

@@ -9,11 +9,13 @@ import (
 	"forebay/wal/message"
 )
 
-// Endpoints are those of all accounts, as this node knows them. What is returned must not be
-// changed. Reading is quick, however many there are.
+// Endpoints gives access to the webhook endpoints of all accounts, as known to this node. Returned
+// values must not be modified. Reads are indexed by endpoint and by account, so they stay fast with
+// many endpoints.
 type Endpoints struct{ state *replicatedState }
 
-// readEndpoints returns what f finds in the endpoints that this node goes by.
+// readEndpoints calls f with the visible endpoint state, under the read lock, and returns its
+// result.
 func readEndpoints[T any](s *replicatedState, f func(*endpoint.State) T) T {
 	m := s.visible.Load()
 	m.accountsMu.RLock()
@@ -21,8 +23,9 @@ func readEndpoints[T any](s *replicatedState, f func(*endpoint.State) T) T {
 	return f(m.Endpoints)
 }
 
-// Get returns an endpoint, or nil. Without one, deleted says that it was deleted: else it may come
-// back from a backup, or this node has not heard of it yet.
+// Get returns an endpoint, or nil if it does not exist. In that case, deleted reports whether the
+// endpoint is known to have been deleted. Otherwise it may still be restored from a backup, or its
+// creation may not have been replicated to this node yet.
 func (e *Endpoints) Get(id string) (found *endpoint.Endpoint, deleted bool) {
 	found = readEndpoints(e.state, func(s *endpoint.State) *endpoint.Endpoint {
 		_, deleted = s.DeletedAt[id]
@@ -31,13 +34,13 @@ func (e *Endpoints) Get(id string) (found *endpoint.Endpoint, deleted bool) {
 	return found, deleted
 }
 
-// ForAccount returns the endpoints of an account, the oldest first.
+// ForAccount returns an account's endpoints, oldest first.
 func (e *Endpoints) ForAccount(accountID message.AccountID) []*endpoint.Endpoint {
 	return readEndpoints(e.state, func(s *endpoint.State) []*endpoint.Endpoint { return s.ForAccount(accountID) })
 }
 
-// Matching returns those endpoints of an account that get events of a type, also those that are
-// switched off.
+// Matching returns the account's endpoints that subscribe to eventType, including disabled
+// endpoints.
 func (e *Endpoints) Matching(
 	accountID message.AccountID, eventType string,
 ) (list []*endpoint.Endpoint) {
@@ -49,8 +52,8 @@ func (e *Endpoints) Matching(
 	return list
 }
 
-// ByURL returns the endpoint of an account with an address, or nil. The address is as
-// message.ParseWebhookURL returns it.
+// ByURL returns the account's endpoint with the given URL, or nil. url must be normalized by
+// message.ParseWebhookURL.
 func (e *Endpoints) ByURL(accountID message.AccountID, url string) *endpoint.Endpoint {
 	for _, ep := range e.ForAccount(accountID) {
 		if ep.URL == url {
@@ -60,19 +63,20 @@ func (e *Endpoints) ByURL(accountID message.AccountID, url string) *endpoint.End
 	return nil
 }
 
-// Count returns how many there are of all accounts, and those that fail or are switched off.
+// Count returns the number of endpoints across all accounts, and the endpoints that are failing or
+// disabled.
 func (e *Endpoints) Count() (total int, unhealthy []*endpoint.Endpoint) {
 	unhealthy = readEndpoints(e.state, func(s *endpoint.State) []*endpoint.Endpoint { total = len(s.ByID); return s.Unhealthy() })
 	return total, unhealthy
 }
 
-// OnRouteChange has f called with each endpoint whose messages go elsewhere from now on, or nowhere: its
-// address has changed, or it was switched on or off, or deleted. f must be quick, and must not call
-// this package. A node that was away is not told what has changed meanwhile.
+// OnRouteChange registers f to be called with each endpoint whose pending messages must be
+// rerouted: its URL changed, or it was enabled, disabled or deleted. f must return quickly and must
+// not call this package. f is not called for changes that were made while this node was down.
 func (e *Endpoints) OnRouteChange(f func(*endpoint.Endpoint)) { e.state.fsm.onRouteChange.Store(&f) }
 
-// notifyRouteChangeLocked tells this node that an endpoint has moved, unless the node is still applying old
-// commands.
+// notifyRouteChangeLocked calls the OnRouteChange callback for each changed endpoint, unless the
+// node is still replaying old commands.
 func (m *fsm) notifyRouteChangeLocked(changed ...*endpoint.Endpoint) {
 	f := m.onRouteChange.Load()
 	if f == nil || m.breakerRegistry == nil {
@@ -83,7 +87,7 @@ func (m *fsm) notifyRouteChangeLocked(changed ...*endpoint.Endpoint) {
 	}
 }
 
-// Create makes an endpoint with a new id. Without a secret, it gets a new one.
+// Create creates an endpoint with a new ID. If cmd has no signing secret, one is generated.
 func (e *Endpoints) Create(ctx context.Context, cmd endpoint.Endpoint) (*endpoint.Endpoint, error) {
 	cmd.CreatedAt, cmd.ID = wallClock(), endpoint.NewID()
 	if cmd.Secret.Secret == "" {
@@ -93,12 +97,13 @@ func (e *Endpoints) Create(ctx context.Context, cmd endpoint.Endpoint) (*endpoin
 	return e.execute(ctx, "create_endpoint", cmd)
 }
 
+// Update applies the non-nil fields of cmd to an endpoint and returns the updated endpoint.
 func (e *Endpoints) Update(ctx context.Context, cmd endpoint.Update) (*endpoint.Endpoint, error) {
 	cmd.At, cmd.Headers = wallClock(), canonicalHeaders(cmd.Headers)
 	return e.execute(ctx, "change_endpoint", cmd)
 }
 
-// canonicalHeaders returns headers under the names that they are sent with.
+// canonicalHeaders returns a copy of headers with canonical header names.
 func canonicalHeaders[V any](headers map[string]V) map[string]V {
 	out := make(map[string]V, len(headers))
 	for name, value := range headers {
@@ -107,25 +112,27 @@ func canonicalHeaders[V any](headers map[string]V) map[string]V {
 	return out
 }
 
+// Delete deletes an endpoint.
 func (e *Endpoints) Delete(ctx context.Context, cmd endpoint.Delete) error {
 	cmd.At = wallClock()
 	_, err := e.execute(ctx, "delete_endpoint", cmd)
 	return err
 }
 
+// SetDisabled disables or enables an endpoint and returns the updated endpoint.
 func (e *Endpoints) SetDisabled(ctx context.Context, cmd endpoint.SetDisabled) (*endpoint.Endpoint, error) {
 	cmd.At = wallClock()
 	return e.execute(ctx, "switch_endpoint", cmd)
 }
 
-// RotateSecret gives an endpoint a new secret.
+// RotateSecret gives an endpoint a newly generated signing secret.
 func (e *Endpoints) RotateSecret(ctx context.Context, cmd endpoint.RotateSecret) (*endpoint.Endpoint, error) {
 	cmd.At, cmd.Secret = wallClock(), message.GenerateWebhookSecret()
 	return e.execute(ctx, "rotate_endpoint", cmd)
 }
 
-// ReportHealth tells all nodes how an endpoint is doing. The error is a problem.Outdated if it has
-// changed meanwhile.
+// ReportHealth replicates an endpoint's health to all nodes. The error is a rejection.Outdated if
+// the endpoint has changed since cmd.Version.
 func (e *Endpoints) ReportHealth(ctx context.Context, cmd endpoint.ReportHealth) (*endpoint.Endpoint, error) {
 	return e.execute(ctx, "observe_endpoint", cmd)
 }

@@ -7,9 +7,8 @@ import (
 	"forebay/raftstate/endpoint"
 )
 
-// TestEndpointsOfAnAccount: its plan says how many it may have, and they are deleted with it.
-func TestEndpointsOfAnAccount(t *testing.T) {
-	m := bareFSM(nil)
+func TestEndpointsAreLimitedByPlanAndDeletedWithAccount(t *testing.T) {
+	m := newTestFSM(nil)
 	m.Accounts.PutPlan(account.PutPlan{Plan: account.Plan{Name: "small", MaxEndpoints: 1}})
 	create := func(id, owner string) error {
 		r := m.applyCreateEndpoint(endpoint.Endpoint{ID: id, Account: owner, URL: "https://" + id})
@@ -17,17 +16,17 @@ func TestEndpointsOfAnAccount(t *testing.T) {
 		return err
 	}
 	if create("one", "a") == nil {
-		t.Error("an account that is not there has got one")
+		t.Error("an endpoint was created for an account that does not exist")
 	}
 	m.Accounts.UpdateAccount(account.UpdateAccount{ID: "a", Changes: account.Changes{Plan: new("small")}, WebhookSecret: "s"})
 	if err := create("one", "a"); err != nil {
 		t.Error(err)
 	}
 	if create("two", "a") == nil {
-		t.Error("it has more than its plan allows")
+		t.Error("the account got more endpoints than its plan allows")
 	}
 	m.applyLocked(1, command{kind: "delete_account", body: []byte(`{"id":"a","at":"2026-12-01T00:00:00Z"}`)}.encode())
 	if _, deleted := m.Endpoints.DeletedAt["one"]; !deleted || len(m.Endpoints.ByID) > 0 {
-		t.Errorf("the account was deleted, and its endpoints are %v", m.Endpoints.ByID)
+		t.Errorf("after deleting the account: got endpoints %v, want none", m.Endpoints.ByID)
 	}
 }

@@ -13,73 +13,74 @@ import (
 	"forebay/wal/message"
 )
 
-// TestWhatComesOfAKeyIsThatKey: a key that is replaced, again and again, by whoever has any of its
-// texts, has the same rights and the same end, and is revoked with all that came of it.
-func TestWhatComesOfAKeyIsThatKey(t *testing.T) {
+// However often a key is rotated, and from whichever of its secrets, all resulting secrets have the
+// key's scope and expiry, and are revoked together with the key.
+func TestRotatedSecretsShareScopeExpiryAndRevocation(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		w := open(t, t.TempDir()).wait(t)
-		w.populate(t, 1)
-		like := account.Key{Account: "acct-0", Label: "x", Scope: account.ScopeRead, TTLSeconds: 3600}
-		made, first, err := w.CreateKey(t.Context(), like)
+		node := startNode(t, t.TempDir()).waitUntilReady(t)
+		node.populate(t, 1)
+		template := account.Key{Account: "acct-0", Label: "x", Scope: account.ScopeRead, TTLSeconds: 3600}
+		created, first, err := node.CreateKey(t.Context(), template)
 		if err != nil {
 			t.Fatal(err)
 		}
-		texts := []string{first}
+		apiKeys := []string{first}
 		for _, from := range []int{0, 1, 0, 2} {
-			text, err := w.RotateKey(t.Context(), texts[from])
+			apiKey, err := node.RotateKey(t.Context(), apiKeys[from])
 			if err != nil {
 				t.Fatal(err)
 			}
-			texts = append(texts, text)
+			apiKeys = append(apiKeys, apiKey)
 		}
-		for i, text := range texts {
-			if p, err := w.Authenticate(text, noName); err != nil || p.KeyID != made.ID || p.Scope != like.Scope {
-				t.Errorf("text %d stands for %+v, %v", i, p, err)
+		for i, apiKey := range apiKeys {
+			if p, err := node.Authenticate(apiKey, noName); err != nil || p.KeyID != created.ID || p.Scope != template.Scope {
+				t.Errorf("secret %d: got principal %+v, %v, want the original key's ID and scope", i, p, err)
 			}
 		}
-		eventually(t, "it is known that the key was used", func() bool {
-			keys, _ := w.Keys("acct-0")
+		eventually(t, "the key's LastUsedAt is updated", func() bool {
+			keys, _ := node.Keys("acct-0")
 			return slices.ContainsFunc(keys, func(k account.Key) bool {
-				return k.ID == made.ID && time.Since(k.LastUsedAt) < time.Minute && k.ExpiresAt.Equal(made.ExpiresAt)
+				return k.ID == created.ID && time.Since(k.LastUsedAt) < time.Minute && k.ExpiresAt.Equal(created.ExpiresAt)
 			})
 		})
-		if _, err := w.RevokeKey(t.Context(), account.RevokeKey{ID: made.ID}); err != nil {
+		if _, err := node.RevokeKey(t.Context(), account.RevokeKey{ID: created.ID}); err != nil {
 			t.Fatal(err)
 		}
-		for i, text := range texts {
-			if _, err := w.Authenticate(text, noName); !errors.Is(err, message.ErrUnknownAPIKey) {
-				t.Errorf("text %d outlives the key: %v", i, err)
+		for i, apiKey := range apiKeys {
+			if _, err := node.Authenticate(apiKey, noName); !errors.Is(err, message.ErrUnknownAPIKey) {
+				t.Errorf("authenticate with secret %d of a revoked key: got %v, want ErrUnknownAPIKey", i, err)
 			}
-			if _, err := w.RotateKey(t.Context(), text); !errors.Is(err, message.ErrUnknownAPIKey) {
-				t.Errorf("text %d of a revoked key was replaced: %v", i, err)
+			if _, err := node.RotateKey(t.Context(), apiKey); !errors.Is(err, message.ErrUnknownAPIKey) {
+				t.Errorf("rotate secret %d of a revoked key: got %v, want ErrUnknownAPIKey", i, err)
 			}
 		}
 	})
 }
 
-// TestARepeatedRequestMakesOneKey: whoever names the request gets the same key again, without its text, and no other for it.
-func TestARepeatedRequestMakesOneKey(t *testing.T) {
+// Repeating CreateKey with the same idempotency key returns the same key without its plaintext.
+// Reusing the idempotency key with other parameters is rejected.
+func TestCreateKeyIsIdempotent(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		w := open(t, t.TempDir()).wait(t)
-		w.populate(t, 2)
-		like := account.Key{ID: "order 7", Account: "acct-0", Label: "x"}
-		first, text, err := w.CreateKey(t.Context(), like)
-		again, none, errAgain := w.CreateKey(t.Context(), like)
-		if err != nil || errAgain != nil || !reflect.DeepEqual(again, first) || text == "" || none != "" {
-			t.Errorf("got %+v %v, then %+v %q %v", first, err, again, none, errAgain)
+		node := startNode(t, t.TempDir()).waitUntilReady(t)
+		node.populate(t, 2)
+		template := account.Key{ID: "order 7", Account: "acct-0", Label: "x"}
+		first, apiKey, err := node.CreateKey(t.Context(), template)
+		again, replayedKey, errAgain := node.CreateKey(t.Context(), template)
+		if err != nil || errAgain != nil || !reflect.DeepEqual(again, first) || apiKey == "" || replayedKey != "" {
+			t.Errorf("got %+v, %v, then %+v, %q, %v; want the same key, the second time without plaintext", first, err, again, replayedKey, errAgain)
 		}
-		if _, err := w.Authenticate(text, noName); err != nil {
-			t.Errorf("the first text: %v", err)
+		if _, err := node.Authenticate(apiKey, noName); err != nil {
+			t.Errorf("authenticate with the first plaintext: %v", err)
 		}
-		like.Label = "y"
-		if _, none, err := w.CreateKey(t.Context(), like); code(err) != rejection.IdempotencyMismatch || none != "" {
-			t.Errorf("another key for the same request: %q %v", none, err)
+		template.Label = "y"
+		if _, replayedKey, err := node.CreateKey(t.Context(), template); rejectionKind(err) != rejection.IdempotencyMismatch || replayedKey != "" {
+			t.Errorf("same idempotency key with another label: got %q, %v, want IdempotencyMismatch", replayedKey, err)
 		}
-		like.Account = "acct-1"
-		if other, _, err := w.CreateKey(t.Context(), like); err != nil || other.ID == first.ID {
-			t.Errorf("another account's: %+v, %v", other, err)
+		template.Account = "acct-1"
+		if other, _, err := node.CreateKey(t.Context(), template); err != nil || other.ID == first.ID {
+			t.Errorf("same idempotency key for another account: got %+v, %v, want a new key", other, err)
 		}
 	})
 }

@@ -12,7 +12,7 @@ import (
 	"forebay/raftstate/limiter"
 )
 
-// Limits hold accounts to their plans, on all nodes together.
+// Limits enforces the accounts' plan limits across all nodes.
 type Limits struct {
 	state *replicatedState
 	peers *peerSet
@@ -20,30 +20,30 @@ type Limits struct {
 
 const rpcLease = "raft/lease"
 
-// Exchange has the leader carry out a node's request for tokens and slots. After an error it may
-// have been carried out all the same, so the same request must be repeated.
+// Exchange sends a node's lease request for tokens and concurrency slots to the leader. After an
+// error the request may still have been applied, so the caller must retry with the same request.
 func (l *Limits) Exchange(ctx context.Context, req *limiter.Request) (*limiter.Response, error) {
 	body, err := json.Marshal(req)
 	if err == nil {
 		body, err = l.peers.callLeader(ctx, rpcLease, body)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("ask the leader: %w", err)
+		return nil, fmt.Errorf("send lease request to the leader: %w", err)
 	}
 	resp := &limiter.Response{}
 	return resp, decodeStrict(body, resp)
 }
 
-// handleLease is the leader's side of Exchange. A node repeats a request until it has an answer in
-// time. If the request has been carried out already, the state has the answer: on a slow disk,
-// another command for it would be late again.
+// handleLease is the leader's side of Exchange. A node retries a request until it gets a timely
+// response. If the request has already been applied, the response cached in the state is returned
+// without a new Raft command, which on a slow disk would time out again.
 func (l *Limits) handleLease(ctx context.Context, from uint16, body []byte) ([]byte, error) {
 	var cmd limiter.Request
 	if err := decodeStrict(body, &cmd); err != nil {
 		return nil, err
 	}
 	if cmd.Node != from {
-		return nil, fmt.Errorf("node %d asks in the name of node %d", from, cmd.Node)
+		return nil, fmt.Errorf("node %d sent a lease request on behalf of node %d", from, cmd.Node)
 	}
 	m := l.state.fsm
 	m.mu.RLock()
@@ -60,24 +60,25 @@ func (l *Limits) handleLease(ctx context.Context, from uint16, body []byte) ([]b
 	return json.Marshal(result)
 }
 
-// AttachClient has this node's limiter told when other nodes need what it holds, and when plans change.
+// AttachClient registers this node's limiter, which is then notified when other nodes need its
+// leased capacity and when plans change.
 func (l *Limits) AttachClient(c *limiter.Client) { l.state.fsm.limiterClient.Store(c) }
 
-// IsLocalOnly reports whether each node holds accounts to their plans by itself, whatever the others
-// accept.
+// IsLocalOnly reports whether each node enforces plan limits on its own, without counting the
+// messages that other nodes accept.
 func (l *Limits) IsLocalOnly() bool {
 	return !l.state.visible.Load().publishedSettings.Load().RateLimiting.Distributed
 }
 
-// Window returns the length of the window in which messages are counted.
+// Window returns the length of the rate limit's sliding window.
 func (l *Limits) Window() time.Duration { return l.state.visible.Load().window() }
 
 func (m *fsm) window() time.Duration {
 	return time.Duration(m.publishedSettings.Load().RateLimiting.Window)
 }
 
-// Usage returns what counts against an account in the whole group. On a follower, the last command
-// may be missing.
+// Usage returns an account's usage across the whole cluster. On a follower, it may not yet include
+// the latest command.
 func (l *Limits) Usage(id string, limits limiter.Limits) limiter.Usage {
 	return readState(l.state, func(m *fsm) limiter.Usage { return m.Limiter.Usage(id, limits) })
 }
@@ -87,8 +88,8 @@ func (l *Limits) TopAccounts(n int) []limiter.AccountRate {
 	return readState(l.state, func(m *fsm) []limiter.AccountRate { return m.Limiter.TopAccounts(n) })
 }
 
-// ExpiredLeases lists the accounts of which a node has let a lease run out after a cluster time. now is
-// the cluster time up to which that is known.
+// ExpiredLeases lists the accounts for which a lease of node has expired later than the cluster
+// time after. now is the cluster time up to which the list is complete. Both times are in ms.
 func (l *Limits) ExpiredLeases(node uint16, after int64) (accounts []string, now int64) {
 	m, unlock := l.state.lockForRead()
 	defer unlock()
@@ -108,8 +109,8 @@ func (m *fsm) limitsOf(id string) (limiter.Limits, bool) {
 	return PlanLimits(plan, acct.TimeZone, m.window()), true
 }
 
-// PlanLimits returns the limits of a plan, for an account in a time zone. window is that of the
-// group.
+// PlanLimits converts a plan to limiter limits for an account in the given time zone. window is the
+// cluster's rate limit window.
 func PlanLimits(p *account.Plan, zone string, window time.Duration) limiter.Limits {
 	storageUnits := (p.DailyStorageQuota(window) + limiter.StorageUnitBytes - 1) / limiter.StorageUnitBytes
 	return limiter.Limits{Rate: int64(p.RequestsPerMinute), Burst: int64(p.Burst), Concurrent: int64(p.Concurrent),
@@ -124,7 +125,7 @@ func (m *fsm) applyLease(req limiter.Request) any {
 	return &resp
 }
 
-// notifyPlanChange tells this node's limiter that accounts may have other limits now.
+// notifyPlanChange notifies this node's limiter that the accounts' limits may have changed.
 func (m *fsm) notifyPlanChange() {
 	if client := m.limiterClient.Load(); client != nil {
 		client.UpdatePlans(m.limitsOf)

@@ -9,59 +9,59 @@ import (
 	"forebay/raftstate/limiter"
 )
 
-// TestWhatANodeTookAlong: who finds all slots of an account with a node that is gone is
-// told when they have run out.
-func TestWhatANodeTookAlong(t *testing.T) {
+// If an unreachable node holds all of an account's concurrency slots, other nodes are told to retry
+// when that node's lease expires.
+func TestSlotsOfUnreachableNodeDelayRetryUntilLeaseExpiry(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)
-		create(t, c.nodes[1], "a")
-		leader, gone := c.leader(), c.follower()
-		exchange := func(q limiter.Request) *limiter.Response {
-			answer, err := c.nodes[q.Node].Limits.Exchange(t.Context(), &q)
+		mustCreateAccount(t, c.nodes[1], "a")
+		leader, holder := c.leader(), c.follower()
+		exchange := func(req limiter.Request) *limiter.Response {
+			resp, err := c.nodes[req.Node].Limits.Exchange(t.Context(), &req)
 			if err != nil {
 				t.Fatal(err)
 			}
-			return answer
+			return resp
 		}
-		for _, node := range []uint16{leader, gone} {
+		for _, node := range []uint16{leader, holder} {
 			exchange(limiter.Request{Node: node, Session: 1, Nonce: 1})
 		}
-		exchange(limiter.Request{Node: gone, Session: 1, Seq: 1, Reports: []limiter.Report{{Account: "a", WantedSlots: 10}}})
+		exchange(limiter.Request{Node: holder, Session: 1, Seq: 1, Reports: []limiter.Report{{Account: "a", WantedSlots: 10}}})
 		seq := uint64(0)
-		ask := func() limiter.Grant {
+		requestSlot := func() limiter.Grant {
 			seq++
 			return exchange(limiter.Request{Node: leader, Session: 1, Seq: seq,
 				Reports: []limiter.Report{{Account: "a", Needed: 1, WantedSlots: 1}}}).Grants[0]
 		}
-		if g := ask(); g.Slots != 0 || g.RetryAfterMillis != 0 {
-			t.Fatalf("with the node there: %+v, want no slot and no wait: it gives one back soon", g)
+		if g := requestSlot(); g.Slots != 0 || g.RetryAfterMillis != 0 {
+			t.Fatalf("while the holder is reachable: got %+v, want no slot and no delay, because a slot will be returned soon", g)
 		}
-		c.stop(gone)
-		eventually(t, "the wait is until the slots have run out", func() bool {
-			g := ask()
+		c.stop(holder)
+		eventually(t, "the retry delay covers the stopped node's lease", func() bool {
+			g := requestSlot()
 			return g.Reason == limiter.ReasonConcurrency && g.RetryAfterMillis > limiter.LeaseDuration.Milliseconds()
 		})
 	})
 }
 
-// TestALeaseIsCarriedOutOnce: a request that is repeated because its answer was late is answered from
-// the state. On a slow disk a command for it would be late again.
-func TestALeaseIsCarriedOutOnce(t *testing.T) {
+// A lease request that is retried after a timeout gets the cached response from the state. On a
+// slow disk, a second Raft command would time out again.
+func TestRetriedLeaseRequestIsAppliedOnce(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		w := open(t, t.TempDir()).wait(t)
-		create(t, w, "a")
-		for _, q := range []limiter.Request{{Node: 1, Session: 1, Nonce: 1},
+		node := startNode(t, t.TempDir()).waitUntilReady(t)
+		mustCreateAccount(t, node, "a")
+		for _, req := range []limiter.Request{{Node: 1, Session: 1, Nonce: 1},
 			{Node: 1, Session: 1, Seq: 1, Reports: []limiter.Report{{Account: "a", Needed: 1, WantedSlots: 1}}}} {
-			first, err := w.Limits.Exchange(t.Context(), &q)
+			first, err := node.Limits.Exchange(t.Context(), &req)
 			if err != nil {
 				t.Fatal(err)
 			}
-			applied := w.Status().AppliedIndex
-			again, err := w.Limits.Exchange(t.Context(), &q)
-			if diff := gocmp.Diff(first, again); err != nil || diff != "" || w.Status().AppliedIndex != applied {
-				t.Errorf("sequence %d again: %v, at %d after %d commands (-first +again):\n%s", q.Seq, err, w.Status().AppliedIndex,
+			applied := node.Status().AppliedIndex
+			again, err := node.Limits.Exchange(t.Context(), &req)
+			if diff := gocmp.Diff(first, again); err != nil || diff != "" || node.Status().AppliedIndex != applied {
+				t.Errorf("retry of sequence %d: %v, applied index %d, was %d (-first +retry):\n%s", req.Seq, err, node.Status().AppliedIndex,
 					applied, diff)
 			}
 		}

@@ -12,12 +12,13 @@ import (
 	"forebay/wal/message"
 )
 
-// TestLinks: a link counts only as far as the key that has signed it, whatever its holder writes into it.
-func TestLinks(t *testing.T) {
+// A portal link never grants more than the API key that signed it, whatever claims the key's holder
+// puts in it.
+func TestPortalLinkGrantsNoMoreThanSigningKey(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		w := open(t, t.TempDir()).wait(t)
-		w.populate(t, 2)
+		node := startNode(t, t.TempDir()).waitUntilReady(t)
+		node.populate(t, 2)
 		must := func(_ any, err error) {
 			t.Helper()
 			if err != nil {
@@ -25,78 +26,78 @@ func TestLinks(t *testing.T) {
 			}
 		}
 		later := time.Now().Add(time.Hour)
-		key := func(like account.Key) (id, text string) {
-			k, text, err := w.CreateKey(t.Context(), like)
+		key := func(template account.Key) (id, apiKey string) {
+			k, apiKey, err := node.CreateKey(t.Context(), template)
 			must(nil, err)
-			return k.ID, text
+			return k.ID, apiKey
 		}
-		sign := func(key, owner string, ends time.Time) string {
-			link, err := w.SignPortalKey(key, owner, ends)
+		sign := func(key, owner string, expiresAt time.Time) string {
+			link, err := node.SignPortalKey(key, owner, expiresAt)
 			must(nil, err)
 			return link
 		}
-		opens := func(what, link string) account.Principal {
+		wantAccepted := func(description, link string) account.Principal {
 			t.Helper()
-			p, err := w.Authenticate(link, noName)
+			p, err := node.Authenticate(link, noName)
 			if err != nil || !p.ViaLink || p.Platform || p.Scope != account.ScopeEndpoints || p.Account != "acct-0" {
-				t.Fatalf("%s: %+v, %v", what, p, err)
+				t.Fatalf("link %s: got %+v, %v, want a link principal for acct-0", description, p, err)
 			}
 			return p
 		}
-		refused := func(what, link string) {
+		wantRejected := func(description, link string) {
 			t.Helper()
-			if p, err := w.Authenticate(link, noName); !errors.Is(err, message.ErrUnknownAPIKey) {
-				t.Errorf("%s: %+v, %v", what, p, err)
+			if p, err := node.Authenticate(link, noName); !errors.Is(err, message.ErrUnknownAPIKey) {
+				t.Errorf("link %s: got %+v, %v, want ErrUnknownAPIKey", description, p, err)
 			}
 		}
-		id, own := key(account.Key{Account: "acct-0"})
-		_, reads := key(account.Key{Account: "acct-0", Scope: account.ScopeRead})
-		_, platform := key(account.Key{AccountPrefix: "acct-0"})
-		link := sign(own, "acct-0", later)
-		opens("of the account's key", link)
-		opens("of a platform key", sign(platform, "acct-0", later))
-		refused("expired", sign(own, "acct-0", time.Now()))
-		refused("for another account", sign(own, "acct-1", later))
-		refused("beyond the prefix", sign(platform, "acct-1", later))
-		refused("for no account", sign(platform, "acct-00", later))
-		refused("of a key without the right", sign(reads, "acct-0", later))
-		refused("in the name of another key", account.Link{KeyID: id, AccountID: "acct-0", ExpiresAt: later}.Sign(reads))
+		id, accountKey := key(account.Key{Account: "acct-0"})
+		_, readKey := key(account.Key{Account: "acct-0", Scope: account.ScopeRead})
+		_, platformKey := key(account.Key{AccountPrefix: "acct-0"})
+		link := sign(accountKey, "acct-0", later)
+		wantAccepted("signed by the account's key", link)
+		wantAccepted("signed by a platform key", sign(platformKey, "acct-0", later))
+		wantRejected("that has expired", sign(accountKey, "acct-0", time.Now()))
+		wantRejected("for another account", sign(accountKey, "acct-1", later))
+		wantRejected("for an account outside the prefix", sign(platformKey, "acct-1", later))
+		wantRejected("for a missing account", sign(platformKey, "acct-00", later))
+		wantRejected("signed by a key without the endpoints scope", sign(readKey, "acct-0", later))
+		wantRejected("that names another key", account.Link{KeyID: id, AccountID: "acct-0", ExpiresAt: later}.Sign(readKey))
 		for i := range link {
-			refused("with another character", link[:i]+string(link[i]^1)+link[i+1:])
-			refused("cut short", link[:i])
+			wantRejected("with one character changed", link[:i]+string(link[i]^1)+link[i+1:])
+			wantRejected("that is truncated", link[:i])
 		}
-		if _, err := w.SignPortalKey(link, "acct-0", later); err == nil {
-			t.Error("a link has signed another one")
+		if _, err := node.SignPortalKey(link, "acct-0", later); err == nil {
+			t.Error("a link key was able to sign another link")
 		}
 		var backup bytes.Buffer
-		must(nil, w.WriteBackup(&backup))
-		if _, secret, _, _ := account.ParseKey(own); strings.Contains(backup.String(), secret) {
-			t.Error("a backup has what signs links")
+		must(nil, node.WriteBackup(&backup))
+		if _, secret, _, _ := account.ParseKey(accountKey); strings.Contains(backup.String(), secret) {
+			t.Error("the backup contains the secret that signs links")
 		}
 
-		rotated, err := w.RotateKey(t.Context(), own)
+		rotated, err := node.RotateKey(t.Context(), accountKey)
 		must(nil, err)
-		opens("of a text that was replaced a moment ago", link)
-		opens("of the new text", sign(rotated, "acct-0", later))
+		wantAccepted("signed by a secret that was just rotated", link)
+		wantAccepted("signed by the new secret", sign(rotated, "acct-0", later))
 
 		suspend := func(on bool) {
-			must(w.UpdateAccount(t.Context(), account.UpdateAccount{ID: "acct-0", Changes: account.Changes{Suspended: &on}}))
+			must(node.UpdateAccount(t.Context(), account.UpdateAccount{ID: "acct-0", Changes: account.Changes{Suspended: &on}}))
 		}
 		suspend(true)
-		if !opens("of a suspended account", link).Suspended {
-			t.Error("the link does not know that its account is suspended")
+		if !wantAccepted("for a suspended account", link).Suspended {
+			t.Error("the principal of a suspended account's link is not marked suspended")
 		}
 		suspend(false)
-		refused("from before a suspension", link)
-		link = sign(own, "acct-0", later)
-		opens("from after a suspension", link)
-		must(w.RevokeKey(t.Context(), account.RevokeKey{ID: id}))
-		refused("of a revoked key", link)
+		wantRejected("signed before a suspension", link)
+		link = sign(accountKey, "acct-0", later)
+		wantAccepted("signed after a suspension", link)
+		must(node.RevokeKey(t.Context(), account.RevokeKey{ID: id}))
+		wantRejected("signed by a revoked key", link)
 
-		link = account.Link{KeyID: platform[8:20], AccountID: "acct-0", ExpiresAt: later}.Sign(platform)
-		tier := w.Accounts()[0].Plan
-		must(nil, w.DeleteAccount(t.Context(), account.DeleteAccount{ID: "acct-0"}))
-		must(w.UpdateAccount(t.Context(), account.UpdateAccount{ID: "acct-0", Changes: account.Changes{Plan: &tier}, WebhookSecret: message.GenerateWebhookSecret()}))
-		refused("of a deleted account whose name is used again", link)
+		link = account.Link{KeyID: platformKey[8:20], AccountID: "acct-0", ExpiresAt: later}.Sign(platformKey)
+		plan := node.Accounts()[0].Plan
+		must(nil, node.DeleteAccount(t.Context(), account.DeleteAccount{ID: "acct-0"}))
+		must(node.UpdateAccount(t.Context(), account.UpdateAccount{ID: "acct-0", Changes: account.Changes{Plan: &plan}, WebhookSecret: message.GenerateWebhookSecret()}))
+		wantRejected("for a deleted account whose name was reused", link)
 	})
 }

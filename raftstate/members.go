@@ -20,39 +20,40 @@ import (
 )
 
 const (
-	maxVoters       = 5  // further members have no vote
-	maxPromotionLag = 64 // how many entries a member may lack when it gets its vote
+	maxVoters       = 5  // additional members stay non-voters
+	maxPromotionLag = 64 // how many entries a non-voter may lag and still be promoted
 
-	transferTimeoutHeartbeats = 10 // how many heartbeats a new leader may take
+	transferTimeoutHeartbeats = 10 // how long to wait for a new leader, in heartbeat timeouts
 
 	rpcMembershipChange = "raft/members"
 )
 
-// Codes of a change of members that was refused.
+// Error codes of a rejected membership change.
 const (
-	CodeNotMember     = "not_found"   // the node is no member
-	CodeInvalidChange = "invalid"     // the change makes no sense
-	CodeUnavailable   = "unavailable" // nodes that it needs do not answer
-	codeNotLeader     = "not_leader"  // the node that was asked does not lead
+	CodeNotMember     = "not_found"   // the node is not a member
+	CodeInvalidChange = "invalid"     // the change is invalid
+	CodeUnavailable   = "unavailable" // nodes that the change needs are unreachable
+	codeNotLeader     = "not_leader"  // the receiving node is not the leader
 )
 
-// membershipChange is a change of members, as nodes ask the leader for it.
+// membershipChange is the request in which a node asks the leader to change the membership.
 type membershipChange struct {
-	Op      string `json:"op"` // add, admit (a member that is empty), remove, or transfer (the leadership)
+	// Op is add, admit (an empty node that is already a member), remove, or transfer (leadership).
+	Op      string `json:"op"`
 	Node    uint16 `json:"node,omitzero"`
 	Address string `json:"address,omitzero"`
 }
 
-// Members are the nodes of the group, with their votes. Any node may ask for a change, and the
-// leader makes it.
+// Members manages the cluster's membership. Any node may request a change, and the leader executes
+// it.
 type Members struct {
 	*raftServer
 	peers             *peerSet
 	state             *replicatedState
-	transfersInFlight atomic.Int32 // of the leadership, under way
+	transfersInFlight atomic.Int32 // leadership transfers in progress
 }
 
-// List lists the members, ascending by number.
+// List returns the members in node ID order, or nil while this node is empty.
 func (m *Members) List() (list []roster.Member) {
 	if !m.started.Load() {
 		return nil
@@ -81,27 +82,29 @@ func (m *Members) List() (list []roster.Member) {
 	return list
 }
 
-// AddMember makes a node a member. It gets a vote once it has caught up, unless there are five
-// voters already. If the node is a member, only its address changes. The error is a *peernet.Error
-// with one of the codes above, or one of a change of accounts.
+// AddMember adds a node to the cluster as a non-voter. The node is promoted once it has caught up,
+// unless the cluster already has five voters. If the node is already a member, only its address is
+// updated. The error is a *peernet.Error with CodeInvalidChange or CodeUnavailable, or wraps
+// ErrNotReady, ErrUnknownOutcome or ErrClosed.
 func (m *Members) AddMember(ctx context.Context, node uint16, address string) error {
 	if _, _, err := net.SplitHostPort(address); node == 0 || err != nil {
-		return peernet.NewError(CodeInvalidChange, "write a node, 1 to 65535, and the address of its cluster port, host:port")
+		return peernet.NewError(CodeInvalidChange, "specify a node ID from 1 to 65535 and the "+
+			"address of the node's cluster port as host:port")
 	}
 	return m.requestChange(ctx, membershipChange{Op: "add", Node: node, Address: address})
 }
 
-// RemoveMember removes a node from the group. The node stops serving until it is added again.
+// RemoveMember removes a node from the cluster. The node stops serving until it is added again.
 func (m *Members) RemoveMember(ctx context.Context, node uint16) error {
 	return m.requestChange(ctx, membershipChange{Op: "remove", Node: node})
 }
 
-// TransferLeadership hands the leadership to another voter, or for 0 to the one that is most up to date. It
-// returns when another node leads.
+// TransferLeadership transfers leadership to another voter, or to the most up-to-date voter if to
+// is 0. It returns once another node is the leader.
 //
-// It is for an operator who is about to stop the leader. After a transfer that fails, raft may
-// refuse all changes until the process is restarted (hashicorp/raft issue 696). Group.lead notices
-// that, and ends the process.
+// It is meant for an operator who is about to stop the leader. After a failed transfer, Raft may
+// reject all changes until the process is restarted (hashicorp/raft issue 696). Node.initLeader
+// detects that condition and terminates the process.
 func (m *Members) TransferLeadership(ctx context.Context, to uint16) error {
 	oldLeader := m.Leader()
 	if oldLeader != 0 && oldLeader == to {
@@ -111,7 +114,7 @@ func (m *Members) TransferLeadership(ctx context.Context, to uint16) error {
 	if err != nil && peernet.CodeOf(err) != peernet.CodeInternal {
 		return err
 	}
-	// Even if raft ran out of time for the transfer, the other node may still come to lead.
+	// Even if the transfer timed out in Raft, the target may still win the election.
 	ctx, cancel := context.WithTimeout(ctx, transferTimeoutHeartbeats*heartbeatTimeout)
 	defer cancel()
 	for {
@@ -122,13 +125,14 @@ func (m *Members) TransferLeadership(ctx context.Context, to uint16) error {
 		case <-time.After(retryInterval):
 		case <-ctx.Done():
 			err = cmp.Or(err, context.Cause(ctx))
-			return fmt.Errorf("transfer leadership: %w: no other node leads yet: %w", ErrUnknownOutcome, err)
+			return fmt.Errorf("transfer leadership: %w: no other node has become leader yet: %w",
+				ErrUnknownOutcome, err)
 		}
 	}
 }
 
-// requestChange asks the leader for a change until it answers or time is up. Made twice, a change comes to
-// the same as once.
+// requestChange sends a membership change to the leader, and retries until the leader responds or
+// commandTimeout expires. Retrying is safe because the changes are idempotent.
 func (m *Members) requestChange(ctx context.Context, c membershipChange) error {
 	if err := m.state.checkHasLeader(); err != nil {
 		return err
@@ -137,7 +141,7 @@ func (m *Members) requestChange(ctx context.Context, c membershipChange) error {
 	defer cancel()
 	body, err := json.Marshal(c)
 	if err != nil {
-		return fmt.Errorf("encode change of members: %w", err)
+		return fmt.Errorf("encode membership change: %w", err)
 	}
 	failure := ErrNotReady
 	for {
@@ -156,19 +160,20 @@ func (m *Members) requestChange(ctx context.Context, c membershipChange) error {
 		select {
 		case <-time.After(retryInterval):
 		case <-ctx.Done():
-			return fmt.Errorf("change members: %w: %w", failure, err)
+			return fmt.Errorf("change membership: %w: %w", failure, err)
 		}
 	}
 }
 
-// handleChange is the leader's side of change.
+// handleChange is the leader's side of requestChange.
 func (m *Members) handleChange(ctx context.Context, _ uint16, body []byte) ([]byte, error) {
 	var c membershipChange
 	if err := json.Unmarshal(body, &c); err != nil {
 		return nil, peernet.NewError(CodeInvalidChange, err.Error())
 	}
-	if !m.isActiveLeader() || !m.state.ready.Load() { // the first leader writes the members down before it is ready
-		return nil, peernet.NewError(codeNotLeader, "this node does not lead, or not yet")
+	// A new leader accepts membership changes only after initLeader has made it ready.
+	if !m.isActiveLeader() || !m.state.ready.Load() {
+		return nil, peernet.NewError(codeNotLeader, "this node is not the active leader")
 	}
 	var err error
 	switch c.Op {
@@ -181,7 +186,7 @@ func (m *Members) handleChange(ctx context.Context, _ uint16, body []byte) ([]by
 	case "transfer":
 		err = m.transferTo(ctx, c.Node)
 	default:
-		err = peernet.NewError(CodeInvalidChange, "no such change: "+c.Op)
+		err = peernet.NewError(CodeInvalidChange, "unknown membership operation: "+c.Op)
 	}
 	if errors.Is(err, raft.ErrNotLeader) {
 		err = peernet.NewError(codeNotLeader, err.Error())
@@ -191,16 +196,18 @@ func (m *Members) handleChange(ctx context.Context, _ uint16, body []byte) ([]by
 
 func (m *Members) addServer(ctx context.Context, c membershipChange) error {
 	if m.cfg.Cluster.isStandalone() {
-		return peernet.NewError(CodeInvalidChange, "this appliance has no cluster port: set cluster.listen")
+		return peernet.NewError(CodeInvalidChange, "this node has no cluster port: set "+
+			"cluster.listen")
 	}
 	for other, s := range m.servers() {
-		if other != c.Node && string(s.Address) == c.Address { // raft allows each address once
-			return peernet.NewError(CodeInvalidChange, fmt.Sprintf("%s is node %d's address; if that node is gone for good, "+
-				"run `forebay cluster remove %[2]d` first", c.Address, other))
+		if other != c.Node && string(s.Address) == c.Address { // Raft requires unique addresses
+			return peernet.NewError(CodeInvalidChange, fmt.Sprintf("%s is the address of node "+
+				"%d; if that node is permanently lost, run `forebay cluster remove %[2]d` first",
+				c.Address, other))
 		}
 	}
 	defer m.peers.pingNow()
-	return m.awaitFuture(ctx, func() error { // of a voter, this changes only the address
+	return m.awaitFuture(ctx, func() error { // for an existing voter, this only updates the address
 		return m.raft.AddNonvoter(serverID(c.Node), raft.ServerAddress(c.Address), 0, attemptTimeout).Error()
 	})
 }
@@ -212,57 +219,61 @@ func (m *Members) removeServer(ctx context.Context, node uint16) error {
 	}
 	if server.Suffrage == raft.Voter {
 		if voters, reachable := m.countOtherVoters(ctx, node); 2*reachable <= voters {
-			return peernet.NewError(CodeUnavailable, fmt.Sprintf("without node %d, %d voters are left and %d of them answer: "+
-				"no majority. First start the others, or remove those that are gone for good", node, voters, reachable))
+			return peernet.NewError(CodeUnavailable, fmt.Sprintf("removing node %d would leave "+
+				"%d voters, of which %d are reachable: that is not a quorum. First start the "+
+				"unreachable nodes, or remove the nodes that are permanently lost",
+				node, voters, reachable))
 		}
 	}
 	return m.awaitFuture(ctx, func() error { return m.raft.RemoveServer(server.ID, 0, attemptTimeout).Error() })
 }
 
-// countOtherVoters counts the voters other than node, and how many of them answer now. That a node has
-// answered lately is not enough, as it may have died since: a change of members that no majority
-// agrees to costs the group its leader.
+// countOtherVoters counts the voters other than node, and how many of them respond to a fresh ping.
+// A recent response is not enough, because the voter may have died since, and a membership change
+// that cannot be committed costs the cluster its leader.
 func (m *Members) countOtherVoters(ctx context.Context, node uint16) (voters, reachable int) {
-	// Even if the caller has stopped waiting, the nodes get their time to answer: else they would
-	// all seem to be away.
+	// Give the peers the full ping timeout even if the caller has given up. Otherwise they would
+	// all be marked unreachable.
 	m.peers.pingAll(context.WithoutCancel(ctx), m.peers.otherNodes(), pingTimeout)
 	for _, n := range m.voters() {
 		if n != node {
 			voters++
 		}
-		if n != node && !m.peers.get(n).pingFailed() { // this node is never away
+		if n != node && !m.peers.get(n).pingFailed() { // the local node always counts as reachable
 			reachable++
 		}
 	}
 	return voters, reachable
 }
 
-// transferTo hands the leadership only to a node that answers. With one that is away, raft would wait
-// for a replication that deliver holds back, and a second transfer to it would wait for ever, while
-// all changes are refused.
+// transferTo transfers leadership, but only to a reachable node. With an unreachable target, Raft
+// would wait for replication that sendWhenReachable is blocking. A second transfer to that target
+// would then wait forever, and Raft would reject all changes in the meantime.
 func (m *Members) transferTo(ctx context.Context, to uint16) error {
 	if len(m.voters()) < 2 {
-		return peernet.NewError(CodeInvalidChange, "there is no other node that could lead")
+		return peernet.NewError(CodeInvalidChange, "there is no other voter to transfer "+
+			"leadership to")
 	}
 	if to == 0 {
 		if to = m.mostUpToDateVoter(); to == 0 {
-			return peernet.NewError(CodeUnavailable, "no other node that could lead answers")
+			return peernet.NewError(CodeUnavailable, "no other voter is reachable")
 		}
 	}
 	server, ok := m.servers()[to]
 	switch {
 	case !ok || server.Suffrage != raft.Voter:
-		return peernet.NewError(CodeNotMember, fmt.Sprintf("node %d is no member with a vote", to))
+		return peernet.NewError(CodeNotMember, fmt.Sprintf("node %d is not a voting member", to))
 	case m.peers.isUnreachable(to):
-		return peernet.NewError(CodeUnavailable, fmt.Sprintf("node %d does not answer: it cannot lead", to))
+		return peernet.NewError(CodeUnavailable, fmt.Sprintf("node %d is unreachable and cannot "+
+			"become the leader", to))
 	}
 	m.transfersInFlight.Add(1)
 	defer m.transfersInFlight.Add(-1)
 	return m.awaitFuture(ctx, func() error { return m.raft.LeadershipTransferToServer(server.ID, server.Address).Error() })
 }
 
-// mostUpToDateVoter returns the other voter that has most of the log, of those that answer. 0 means that
-// none does.
+// mostUpToDateVoter returns the reachable voter, other than this node, with the highest last Raft
+// log index. It returns 0 if no other voter is reachable.
 func (m *Members) mostUpToDateVoter() (node uint16) {
 	var highest uint64
 	for _, n := range m.voters() {
@@ -273,8 +284,8 @@ func (m *Members) mostUpToDateVoter() (node uint16) {
 	return node
 }
 
-// transferOnShutdown gives the leadership to another node. It must be the last thing that this one does: if
-// the transfer fails, raft may refuse all commands for as long as the process lives (hashicorp/raft
+// transferOnShutdown transfers leadership to another node. It must be the last thing that this node
+// does: if the transfer fails, Raft may reject all commands until the process exits (hashicorp/raft
 // issue 696).
 func (m *Members) transferOnShutdown() {
 	if !m.isLeader() || m.mostUpToDateVoter() == 0 {
@@ -283,13 +294,14 @@ func (m *Members) transferOnShutdown() {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*heartbeatTimeout)
 	defer cancel()
 	if err := m.transferTo(ctx, 0); err != nil {
-		m.cfg.Logger.Info("raft: leadership was not handed over; the others will elect", "error", err)
+		m.cfg.Logger.Info("raft: leadership transfer failed; the other nodes will hold an "+
+			"election", "error", err)
 	}
 }
 
-// reconcile has the leader make one change of members, if there is one to make: a node that has moved
-// gets its new address, and one that has caught up its vote. more means that another change may
-// soon be due.
+// reconcile runs on the leader and makes at most one membership change: it updates the address of a
+// node that has moved, or promotes a non-voter that has caught up. pending reports that another
+// change may be due soon.
 func (m *Members) reconcile(ctx context.Context) (pending bool) {
 	ctx, cancel := context.WithTimeout(ctx, attemptTimeout)
 	defer cancel()
@@ -312,16 +324,19 @@ func (m *Members) reconcile(ctx context.Context) (pending bool) {
 		}
 		err := m.awaitFuture(ctx, func() error { return add(serverID(node), raft.ServerAddress(address), 0, attemptTimeout).Error() })
 		if err != nil {
-			m.cfg.Logger.Warn("raft: a member could not be changed", "node", node, "address", address, "error", err)
+			m.cfg.Logger.Warn("raft: failed to update a member",
+				"node", node, "address", address, "error", err)
 			return false
 		}
-		m.cfg.Logger.Info("raft: a member has changed", "node", node, "address", address, "voter", promote)
+		m.cfg.Logger.Info("raft: updated a member",
+			"node", node, "address", address, "voter", promote)
 		return true
 	}
 	return pending
 }
 
-// handleJoin answers an empty node that asks to be let in. Any member passes that on to the leader.
+// handleJoin handles an empty node's request to join, and responds with the cluster's incarnation
+// ID. Any member accepts the request and forwards it to the leader.
 func (m *Members) handleJoin(ctx context.Context, from uint16, body []byte) ([]byte, error) {
 	var p ping
 	if err := json.Unmarshal(body, &p); err != nil {
@@ -333,14 +348,14 @@ func (m *Members) handleJoin(ctx context.Context, from uint16, body []byte) ([]b
 			return nil, err
 		}
 	case !m.isOnlyNodeWithState():
-		return nil, peernet.NewError(CodeUnavailable, "the group has no leader")
+		return nil, peernet.NewError(CodeUnavailable, "the cluster has no leader")
 	}
 	return []byte(m.disk.IncarnationID), nil
 }
 
-// isOnlyNodeWithState reports whether all other members are empty and bring backups that are not newer than
-// this node's state. This node needs one of their votes to lead, and without a leader nobody can
-// let them in: so it lets them in itself.
+// isOnlyNodeWithState reports whether all other members are empty and have staged backups that are
+// no newer than this node's state. In that case this node needs one of their votes to become
+// leader, but there is no leader to admit them, so handleJoin admits them directly.
 func (m *Members) isOnlyNodeWithState() bool {
 	return !slices.ContainsFunc(m.peers.otherNodes(), func(node uint16) bool {
 		backup, empty := m.peers.get(node).backupInfo()
@@ -348,10 +363,10 @@ func (m *Members) isOnlyNodeWithState() bool {
 	})
 }
 
-// admitEmptyNode has the leader let in a member that is empty. The node does not remember its votes, so it
-// has none until it has caught up. Raft makes the change only if the members are still those by
-// which it was decided: a change that comes late must not take the vote from a node that has a
-// state again.
+// admitEmptyNode runs on the leader and admits a member that has no Raft state. The member has lost
+// its record of past votes, so it is a non-voter until it has caught up. The change is conditional
+// on the configuration index: a delayed request must not demote a node that has since regained its
+// state.
 func (m *Members) admitEmptyNode(ctx context.Context, c membershipChange) error {
 	configuration := m.raft.GetConfiguration()
 	if err := configuration.Error(); err != nil {
@@ -360,17 +375,18 @@ func (m *Members) admitEmptyNode(ctx context.Context, c membershipChange) error 
 	id, index := serverID(c.Node), configuration.Index()
 	server, ok := m.servers()[c.Node]
 	if !ok {
-		return peernet.NewError(CodeNotMember, fmt.Sprintf("node %d is not a member of the group: "+
-			"`forebay cluster add %[1]d %s`, on a node that is", c.Node, c.Address))
+		return peernet.NewError(CodeNotMember, fmt.Sprintf("node %d is not a member of the "+
+			"cluster: run `forebay cluster add %[1]d %s` on a member", c.Node, c.Address))
 	}
-	// What the node has said before it lost its state does not count any more.
+	// Discard everything that the node reported before it lost its state.
 	m.peers.update(c.Node, func(info *peerInfo) { *info = peerInfo{pingErr: &peernet.Error{Code: peernet.CodeNoState}} })
 	defer m.peers.pingNow()
 	return m.awaitFuture(ctx, func() error {
 		if server.Suffrage == raft.Voter {
 			return m.raft.DemoteVoter(id, index, attemptTimeout).Error()
 		}
-		// This changes nothing, but only a leader can have it agreed upon.
+		// This is a no-op for a non-voter, but committing it proves that this node is still the
+		// leader.
 		return m.raft.AddNonvoter(id, raft.ServerAddress(c.Address), index, attemptTimeout).Error()
 	})
 }

@@ -7,8 +7,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promauto"
 )
 
-// metrics of this package. Those of hashicorp/raft are off, as they would go through a sink of the
-// whole process.
+// metrics holds this package's Prometheus metrics. The metrics of hashicorp/raft are disabled,
+// because they would go through a process-wide sink.
 type metrics struct {
 	commands      *prometheus.CounterVec // by kind
 	applyDuration prometheus.Histogram
@@ -16,18 +16,19 @@ type metrics struct {
 }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
-	factory := promauto.With(reg) // without a registerer, metrics are made all the same
+	factory := promauto.With(reg) // a nil reg creates the metrics without registering them
 	m := &metrics{
 		commands: factory.NewCounterVec(prometheus.CounterOpts{Name: "forebay_raft_commands_total",
 			Help: "Commands that this node has applied to the replicated state."}, []string{"kind"}),
 		applyDuration: factory.NewHistogram(prometheus.HistogramOpts{Name: "forebay_raft_apply_duration_seconds",
-			Help:                        "Time from proposing a command on this node to its being applied.",
+			Help: "Time from proposing a command on this node until the " +
+				"command is applied.",
 			Buckets:                     []float64{.0005, .001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10},
 			NativeHistogramBucketFactor: 1.1, NativeHistogramMaxBucketNumber: 160, NativeHistogramMinResetDuration: time.Hour}),
 		isLeader: factory.NewGauge(prometheus.GaugeOpts{Name: "forebay_raft_leader",
-			Help: "1 while this node leads the group, else 0."}),
+			Help: "1 if this node is the Raft leader, otherwise 0."}),
 	}
-	for kind := range commandKinds { // so that they are there before the first command
+	for kind := range commandKinds { // export every series before its first command
 		m.commands.WithLabelValues(kind)
 	}
 	return m

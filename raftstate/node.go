@@ -17,12 +17,13 @@ import (
 )
 
 const (
-	leaderInitRetryInterval = time.Second // the pause after a new leader has failed to become fit for that
-	shutdownDrainTimeout    = time.Second // how long raft gets to answer what it was asked before it stops
+	leaderInitRetryInterval = time.Second // the delay before a failed initLeader is retried
+	shutdownDrainTimeout    = time.Second // how long Close waits for pending Raft futures
 )
 
-// Node is this node's part of the replicated state. It is safe for concurrent use. Open makes one,
-// Run keeps it going and Close ends it. Changes need Run.
+// Node is one node's part of the cluster. It is safe for concurrent use. Create it with Open, call
+// Run, and call Close after Run has returned. Changes to the state succeed only while Run is
+// running.
 type Node struct {
 	*replicatedState
 	Access    *Access
@@ -31,17 +32,17 @@ type Node struct {
 	Limits    *Limits
 	Database  *Database
 	Members   *Members
-	Breakers  *breaker.Registry // this node's; they follow what the group knows of them
-	Net       *peernet.Net      // calls between the nodes
+	Breakers  *breaker.Registry // this node's circuit breakers, synchronized with the cluster
+	Net       *peernet.Net      // RPCs between nodes
 
 	cfg          Config
 	readiness    *readiness
 	bootstrapper bootstrapper
 }
 
-// Open opens the state in cfg.Dir. If there is none yet, Run founds a group or joins one, as
-// cfg.Cluster says. The error is a *storage.CorruptError if a file cannot be read, and wraps
-// storage.ErrInUse while another process has the directory.
+// Open opens the Raft state in cfg.Dir. If there is none yet, Run bootstraps or joins a cluster
+// according to cfg.Cluster. The error is a *storage.CorruptError if a file is corrupt, and wraps
+// storage.ErrInUse if another process has the directory open.
 func Open(cfg Config) (*Node, error) {
 	cfg = cfg.withDefaults()
 	disk, diskState, err := openStorage(&cfg)
@@ -49,7 +50,8 @@ func Open(cfg Config) (*Node, error) {
 		return nil, err
 	}
 	halted, halt := context.WithCancelCause(context.Background())
-	context.AfterFunc(halted, func() { cfg.Fatal(context.Cause(halted)) }) // once, with the first reason
+	// Once, with the first cause.
+	context.AfterFunc(halted, func() { cfg.Fatal(context.Cause(halted)) })
 	r := &raftServer{cfg: cfg, disk: disk, watchdog: disk.NewWatchdog(halt)}
 	p := newPeers(cfg, r)
 	if err := p.openNet(peernet.BackupInfo{Index: diskState.Index, ClusterID: diskState.ClusterID}); err != nil {
@@ -69,7 +71,7 @@ func Open(cfg Config) (*Node, error) {
 	return n, nil
 }
 
-// newNode makes the parts of a group. Each needs only those before it.
+// newNode creates a Node and wires up its components.
 func newNode(p *peerSet, halted context.Context, halt context.CancelCauseFunc) *Node {
 	cfg, r := p.cfg, p.server
 	breakers := breaker.New(breaker.Config{Node: cfg.NodeID, Members: r.members,
@@ -93,14 +95,17 @@ func newNode(p *peerSet, halted context.Context, halt context.CancelCauseFunc) *
 	}
 }
 
-// startRaft starts raft on a disk that belongs to a group. From then on, this node answers the others.
+// startRaft starts Raft and registers the RPC handlers, after which this node responds to its
+// peers. The Raft directory must already belong to a cluster.
 func (n *Node) startRaft() error {
 	n.Net.SetIncarnationID(n.server.disk.IncarnationID)
 	t := &transport{peers: n.peers, incoming: make(chan raft.RPC, 1)}
 	if err := n.server.start(n.fsm, t); err != nil {
 		return err
 	}
-	if n.cfg.Cluster.isStandalone() { // the node would first wait for the heartbeat of a leader, and nobody else can lead
+	// A standalone node is the only possible leader, so it starts the election immediately instead
+	// of waiting for the heartbeat timeout.
+	if n.cfg.Cluster.isStandalone() {
 		startElection := &raft.TimeoutNowRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}}
 		t.incoming <- raft.RPC{Command: startElection, RespChan: make(chan raft.RPCResponse, 1)}
 	}
@@ -119,7 +124,8 @@ func (n *Node) startRaft() error {
 	return n.bootstrapper.discardBackup()
 }
 
-// Run keeps the group going until ctx ends. An empty node first enters a group.
+// Run runs the node's background work until ctx is done. An empty node first bootstraps or joins a
+// cluster.
 func (n *Node) Run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	var wg sync.WaitGroup
@@ -150,41 +156,42 @@ func (n *Node) Run(ctx context.Context) error {
 			retry = nil
 			n.fsm.metrics.isLeader.Set(0)
 			if !isLeader {
-				n.cfg.Logger.Warn("raft: this node does not lead any more")
+				n.cfg.Logger.Warn("raft: lost leadership")
 				continue
 			}
 		case <-retry:
 		}
 		err := n.initLeader(ctx)
 		select {
-		case <-n.halted.Done(): // another try would fail for the same reason
+		case <-n.halted.Done(): // a retry would fail for the same reason
 			<-ctx.Done()
 			return nil
 		default:
 		}
 		if err != nil && ctx.Err() == nil {
-			n.cfg.Logger.Error("raft: taking the lead failed, trying again", "error", err, "retry_in", leaderInitRetryInterval)
+			n.cfg.Logger.Error("raft: failed to initialize as leader; retrying",
+				"error", err, "retry_in", leaderInitRetryInterval)
 			retry = time.After(leaderInitRetryInterval)
 		}
 	}
 }
 
-// initLeader makes a new leader fit to serve: it applies the whole log, sets the clock by it, and
-// proposes the first settings.
+// initLeader prepares a newly elected leader for serving. It waits until the entire Raft log is
+// applied, resumes the cluster clock from the last timestamp, and proposes the initial settings.
 func (n *Node) initLeader(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
 	r := n.server
-	// The term is read first. If it ends meanwhile, the barrier may hold for a later term, and the
-	// clock is then set for one that is over, in which nobody uses it.
+	// Read the term before the barrier. If the term ends in between, the barrier may complete in a
+	// later term. The clock is then set for a past term, which is harmless because nothing uses it.
 	term := r.raft.CurrentTerm()
 	err := r.awaitFuture(ctx, func() error { return r.raft.Barrier(commandTimeout).Error() })
 	if errors.Is(err, raft.ErrLeadershipTransferInProgress) && n.Members.transfersInFlight.Load() == 0 {
-		n.fsm.fatal(errors.New("raft has not noticed the end of a transfer of the leadership, and would refuse all changes: " +
-			"a new start mends it"))
+		n.fsm.fatal(errors.New("raft is stuck in a leadership transfer that has already ended " +
+			"and would reject all changes: restart the node to fix this"))
 	}
 	if err != nil {
-		return fmt.Errorf("apply the log: %w", err)
+		return fmt.Errorf("apply raft log: %w", err)
 	}
 	n.fsm.mu.RLock()
 	stamp, err := n.fsm.Stamp, n.fsm.corruptErr
@@ -193,9 +200,10 @@ func (n *Node) initLeader(ctx context.Context) error {
 		return err
 	}
 	r.clock.Reset(stamp, term)
-	// The settings belong to the group. What this node was started with must not undo what has been
-	// agreed since, only because the node comes to lead. So a group of several takes them from its
-	// first leader alone, and a group of one from each start.
+	// The settings belong to the cluster. A node's startup configuration must not overwrite later
+	// committed settings just because the node becomes leader. A multi-node cluster therefore takes
+	// the settings only from its first leader, while a standalone node proposes them at every
+	// startup.
 	standaloneStart := n.cfg.Cluster.isStandalone() && !n.ready.Load()
 	if !n.fsm.publishedSettings.Load().IsSet() || standaloneStart && !n.cfg.KeepSettings {
 		changedBy := fmt.Sprintf("node %d", n.cfg.NodeID)
@@ -204,14 +212,16 @@ func (n *Node) initLeader(ctx context.Context) error {
 		}
 	}
 	n.fsm.metrics.isLeader.Set(1)
-	n.cfg.Logger.Info("raft: this node leads", "term", term)
+	n.cfg.Logger.Info("raft: this node is the leader", "term", term)
 	n.readiness.becomeReady()
 	return nil
 }
 
-// runPingLoop pings the other nodes once a heartbeat, and does what follows from their answers.
+// runPingLoop pings the other nodes once per heartbeatTimeout, or faster while a change is pending.
+// After each round it reevaluates readiness and, on the leader, reconciles the membership.
 func (n *Node) runPingLoop(ctx context.Context) {
-	throttle := logThrottle{lastLogged: time.Now()} // a usual start is over before the first reminder
+	// A normal startup ends before the first warning.
+	throttle := logThrottle{lastLogged: time.Now()}
 	for {
 		n.peers.pingAll(ctx, n.peers.otherNodes(), pingTimeout)
 		n.readiness.evaluate()
@@ -232,7 +242,7 @@ func (n *Node) runPingLoop(ctx context.Context) {
 func (n *Node) handlePing(_ context.Context, from uint16, body []byte) ([]byte, error) {
 	var req ping
 	if err := json.Unmarshal(body, &req); err != nil {
-		return nil, fmt.Errorf("read ping: %w", err)
+		return nil, fmt.Errorf("decode ping: %w", err)
 	}
 	n.peers.update(from, func(info *peerInfo) { info.address = req.Address })
 	if n.peers.isUnreachable(from) {
@@ -249,7 +259,7 @@ func (n *Node) handlePing(_ context.Context, from uint16, body []byte) ([]byte, 
 	return json.Marshal(resp)
 }
 
-// proposeBreakerReport tells the group which gates have closed or opened on this node.
+// proposeBreakerReport replicates which circuit breakers have opened or closed on this node.
 func (n *Node) proposeBreakerReport(ctx context.Context, r breaker.Report) error {
 	if !n.ready.Load() {
 		return ErrNotReady
@@ -258,22 +268,24 @@ func (n *Node) proposeBreakerReport(ctx context.Context, r breaker.Report) error
 	return err
 }
 
-// ForceBreaker has the breaker of a service open or closed on all nodes, also after restarts, until
-// an operator sets it to auto.
+// ForceBreaker forces the circuit breaker of a service open or closed on all nodes. The override
+// survives restarts and lasts until an operator sets the mode to breaker.Auto. The error is a
+// rejection.NotFound if the service has no breaker.
 func (n *Node) ForceBreaker(
 	ctx context.Context, service string, mode breaker.Mode, operator string,
 ) error {
 	if !n.Breakers.Has(service) {
-		return rejection.New(rejection.NotFound, "there is no breaker "+service+"; `forebay breaker list` shows those there are")
+		return rejection.New(rejection.NotFound, "there is no breaker "+service+"; `forebay breaker list` lists the breakers")
 	}
 	return n.execute(ctx, "breaker_force", breaker.Override{Service: service, Mode: mode, Operator: operator, At: wallClock()})
 }
 
-// LastIndexAtOpen returns the index of the last entry that the directory had when it was opened. If that is
-// below what Status.Applied has ever been, the directory is an older copy.
+// LastIndexAtOpen returns the last Raft index that was on disk when the node was opened. If it is
+// lower than an AppliedIndex that Status has reported earlier, the directory is a stale copy.
 func (n *Node) LastIndexAtOpen() uint64 { return n.server.disk.LastIndex }
 
-// Close stops raft and closes the log, after Run has returned. It waits for a disk that hangs.
+// Close stops Raft and closes the Raft log. Call it after Run has returned. It blocks for as long
+// as the disk is stalled.
 func (n *Node) Close() error {
 	r := n.server
 	if !r.markClosed() {
@@ -281,7 +293,8 @@ func (n *Node) Close() error {
 	}
 	drained := make(chan struct{})
 	go func() { r.pendingFutures.Wait(); close(drained) }() // joined below
-	select {                                                // while raft shuts down, it never answers for an entry that is committed
+	// Drain first: once Raft is shutting down, it never resolves the future of a committed entry.
+	select {
 	case <-drained:
 	case <-time.After(shutdownDrainTimeout):
 	}

@@ -17,26 +17,29 @@ import (
 )
 
 const (
-	offlinePingTimeout     = 5 * time.Second // how long the other nodes get to answer a stopped one
-	electionWaitHeartbeats = 5               // how many heartbeats those that have a state get to elect a leader
+	offlinePingTimeout = 5 * time.Second // how long peers have to respond to an offline node
+	// How long peers get to elect a leader, in heartbeat timeouts.
+	electionWaitHeartbeats = 5
 
-	rpcMissingAccounts = "raft/missing-accounts" // which of the caller's accounts does the node not have?
+	rpcMissingAccounts = "raft/missing-accounts" // asks which of the caller's accounts are missing
 )
 
-// offlineNode is a node whose appliance does not run, and which is about to give up its state, or to go
-// on without the other nodes. It asks them first.
+// offlineNode is a stopped node that is about to discard its Raft state, or to continue without the
+// other nodes. Both can lose data, so it queries its peers first.
 type offlineNode struct {
 	*peerSet
-	diskState       *fsm // nil if the state is missing or damaged
-	incarnationID   string
-	lastIndex       uint64                         // index of the last entry
-	activeKeys      map[message.AccountID][]string // its accounts and their keys: see account.State.InForce
-	leader          pong                           // the answer of the node that leads; its Node is 0 if there is none
-	missingOnLeader []string                       // accounts of this node that the leader does not have
+	diskState     *fsm // nil if the state is missing or corrupt
+	incarnationID string
+	lastIndex     uint64                         // the last Raft index on disk
+	activeKeys    map[message.AccountID][]string // see account.State.ActiveKeyIDs
+	// The leader's ping response; Node is 0 if there is none.
+	leader          pong
+	missingOnLeader []string // local accounts that the leader lacks
 }
 
-// queryPeers pings the other nodes. If some have a state, it waits until they have elected a leader. The
-// nodes answer whichever group they are in, because this one does not say in which it is.
+// queryPeers pings the other nodes. If any of them has state, it waits for them to elect a leader
+// and compares the accounts with that leader. Peers respond whichever cluster they are in, because
+// an offline node sends no incarnation ID.
 func (o *offlineNode) queryPeers(ctx context.Context) error {
 	for deadline := time.Now().Add(electionWaitHeartbeats * heartbeatTimeout); ; {
 		o.pingAll(ctx, o.otherNodes(), offlinePingTimeout)
@@ -53,7 +56,7 @@ func (o *offlineNode) queryPeers(ctx context.Context) error {
 			if peernet.CodeOf(err) != codeNotLeader {
 				return err
 			}
-			o.leader = pong{} // it has just lost its quorum
+			o.leader = pong{} // the leader has just lost its quorum
 		}
 		if !anyReachable || time.Now().After(deadline) {
 			return nil
@@ -64,7 +67,8 @@ func (o *offlineNode) queryPeers(ctx context.Context) error {
 	}
 }
 
-// openOfflineNode returns a node that can ask. Its port stays closed. disk may be closed, too.
+// openOfflineNode returns a node that can send RPCs but does not listen on the cluster port. disk
+// may already be closed.
 func openOfflineNode(cfg Config, disk *storage.Storage, diskState *fsm) (*offlineNode, error) {
 	cfg.Cluster.Listen = ""
 	o := &offlineNode{peerSet: newPeers(cfg, &raftServer{cfg: cfg, disk: disk}), diskState: diskState, incarnationID: disk.IncarnationID, lastIndex: disk.LastIndex,
@@ -75,9 +79,9 @@ func openOfflineNode(cfg Config, disk *storage.Storage, diskState *fsm) (*offlin
 	return o, o.openNet(peernet.BackupInfo{})
 }
 
-// FindStateSource returns the node from which this one gets its accounts if it begins anew. The appliance
-// must be stopped. 0 means that there is nothing to lose. The error says what would be lost, and
-// what to do instead.
+// FindStateSource checks whether it is safe to discard this node's Raft state, and returns the node
+// that would supply the accounts afterward. The node must be stopped. A source of 0 means that
+// there are no accounts to lose. The error says what would be lost and what to do instead.
 func FindStateSource(ctx context.Context, cfg Config) (source uint16, err error) {
 	cfg = cfg.withDefaults()
 	diskState, disk := loadOfflineState(cfg.NodeID, cfg.Dir)
@@ -97,7 +101,8 @@ func FindStateSource(ctx context.Context, cfg Config) (source uint16, err error)
 	}
 	switch n := len(o.missingOnLeader); {
 	case n > 0:
-		return 0, fmt.Errorf("the group of node %d lacks %d accounts of this node, or keys of theirs: %s",
+		return 0, fmt.Errorf("the cluster of node %d is missing %d of this node's accounts, or "+
+			"some of their keys: %s",
 			o.leader.Node, n, strings.Join(o.missingOnLeader[:min(n, 10)], ", "))
 	case o.leader.Node != 0 && (diskState != nil || o.leader.SenderIsMember):
 		return o.leader.Node, nil
@@ -110,7 +115,8 @@ func FindStateSource(ctx context.Context, cfg Config) (source uint16, err error)
 	return 0, o.noSourceError()
 }
 
-// compareWithLeader finds out which accounts of this node the leader lacks.
+// compareWithLeader asks the leader which of this node's accounts it lacks, and stores the result
+// in missingOnLeader.
 func (o *offlineNode) compareWithLeader(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
@@ -122,17 +128,18 @@ func (o *offlineNode) compareWithLeader(ctx context.Context) error {
 		err = json.Unmarshal(body, &o.missingOnLeader)
 	}
 	if err != nil {
-		return fmt.Errorf("compare the accounts with those of node %d: %w", o.leader.Node, err)
+		return fmt.Errorf("compare accounts with node %d: %w", o.leader.Node, err)
 	}
 	return nil
 }
 
-// handleMissingAccounts answers a node that asks about its accounts, if this one leads and a majority follows
-// it at this moment. Only accounts that the other node has named are in the answer.
+// handleMissingAccounts is the leader's side of compareWithLeader. It first verifies with a quorum
+// that this node is still the leader. The response contains only accounts that the caller has
+// named.
 func (a *Access) handleMissingAccounts(ctx context.Context, _ uint16, body []byte) ([]byte, error) {
 	var activeKeys map[message.AccountID][]string
 	if err := json.Unmarshal(body, &activeKeys); err != nil {
-		return nil, fmt.Errorf("read accounts: %w", err)
+		return nil, fmt.Errorf("decode accounts: %w", err)
 	}
 	r := a.state.server
 	if err := r.awaitFuture(ctx, func() error { return r.raft.VerifyLeader().Error() }); err != nil {
@@ -141,42 +148,49 @@ func (a *Access) handleMissingAccounts(ctx context.Context, _ uint16, body []byt
 	return json.Marshal(readState(a.state, func(m *fsm) []string { return m.Accounts.MissingAccounts(activeKeys) }))
 }
 
-// noSourceError says why no other node has the accounts of this one, and what to do.
+// noSourceError explains why no other node can supply this node's accounts, and what to do.
 func (o *offlineNode) noSourceError() error {
 	reachable := slices.DeleteFunc(o.otherNodes(), func(n uint16) bool { return o.get(n).pingFailed() })
 	missing := o.describeMissing(o.otherNodes())
 	switch {
 	case o.leader.Node != 0:
-		return fmt.Errorf("node %d leads, and does not know this node: run `forebay cluster add %d %s` there first",
+		return fmt.Errorf("node %d is the leader, but this node is not a member of its cluster: "+
+			"run `forebay cluster add %d %s` there first",
 			o.leader.Node, o.cfg.NodeID, o.cfg.Cluster.Advertise)
 	case len(reachable) > 0 && o.diskState == nil:
-		return fmt.Errorf("node %d has the accounts, but its group has no leader: %s. Start the nodes that had a state; only if "+
-			"those are lost for good, run `forebay cluster recover` on node %[1]d, and start it", reachable[0], missing)
+		return fmt.Errorf("node %d has the accounts, but its cluster has no leader: %s. Start "+
+			"the nodes that had Raft state; only if they are permanently lost, run `forebay "+
+			"cluster recover` on node %[1]d and start it", reachable[0], missing)
 	case len(reachable) > 0:
-		return fmt.Errorf("node %d has the accounts, too, but no leader: start this node, and they may elect one", reachable[0])
+		return fmt.Errorf("node %d also has the accounts, but there is no leader: start this "+
+			"node so that they can elect one", reachable[0])
 	case o.diskState == nil && missing == "":
-		return errors.New("there is no other node that has the accounts. If there is a backup: `forebay restore FILE --component raft`")
+		return errors.New("no other node has the accounts. If you have a backup, run " +
+			"`forebay restore FILE --component raft`")
 	case o.diskState == nil:
-		return fmt.Errorf("no other node is known to have the accounts: %s. Start those that had them; or, if there is a backup: "+
-			"`forebay restore FILE --component raft`", missing)
+		return fmt.Errorf("no other node is known to have the accounts: %s. Start the nodes that "+
+			"had them or, if you have a backup, run `forebay restore FILE --component raft`",
+			missing)
 	case missing == "":
-		return errors.New("there is no other node that has the accounts")
+		return errors.New("no other node has the accounts")
 	}
-	return fmt.Errorf("this node is the only one that is known to have the accounts: %s. If the disks of the others are lost for "+
-		"good, run `forebay cluster recover` here: the others then get the accounts from this node", missing)
+	return fmt.Errorf("this is the only node that is known to have the accounts: %s. If the "+
+		"disks of the other nodes are permanently lost, run `forebay cluster recover` here; the "+
+		"other nodes then get the accounts from this node", missing)
 }
 
-// Recover makes this node a group of its own, with the state that it has, after the others are lost
-// for good. The appliance must not be running (storage.ErrInUse). Recover asks the others first,
-// and refuses if one is not lost, or has newer accounts.
+// Recover turns this node into the only voter of a new cluster incarnation, based on its local
+// state, after the other nodes have been permanently lost. The node must be stopped; otherwise the
+// error wraps storage.ErrInUse. Recover pings the other nodes first, and fails if any of them is
+// still alive or has newer accounts.
 //
-// What only the lost nodes had is gone. What stands in this node's log counts, even if the group
-// had not agreed upon it yet. The group gets a new id, so a lost node that comes back with its
-// state belongs to the old group and is refused. One that comes back empty joins without a vote, as
-// it is still a member. lost names these nodes.
+// Changes that only the lost nodes had are gone. Every entry in the local Raft log takes effect,
+// even if it was never committed. The cluster gets a new incarnation ID, so a lost node that
+// returns with its old state is rejected. A lost node that returns empty is still a member and
+// joins as a non-voter. lost lists the other members.
 func Recover(ctx context.Context, cfg Config) (lost []uint16, err error) {
 	cfg = cfg.withDefaults()
-	cfg.Registerer = nil // nothing runs that could be measured
+	cfg.Registerer = nil // an offline operation exports no metrics
 	disk, diskState, err := openStorage(&cfg)
 	if err != nil {
 		return nil, err
@@ -191,7 +205,7 @@ func Recover(ctx context.Context, cfg Config) (lost []uint16, err error) {
 	case diskState.Index > 0:
 		maps.Copy(members, cfg.Cluster.Peers)
 	default:
-		return nil, errors.New("recover: this node has never been a member of a group")
+		return nil, errors.New("recover: this node has never been a member of a cluster")
 	}
 	delete(members, cfg.NodeID)
 	lost = slices.Sorted(maps.Keys(members))
@@ -205,7 +219,7 @@ func Recover(ctx context.Context, cfg Config) (lost []uint16, err error) {
 	if cfg.Cluster.isStandalone() {
 		members = nil
 	}
-	term, _ := disk.Log.GetUint64([]byte("CurrentTerm")) // 0 means that this node has never started raft
+	term, _ := disk.Log.GetUint64([]byte("CurrentTerm")) // 0 if Raft has never run on this node
 	diskState.Index = o.lastIndex + 1
 	b := bootstrapper{cfg: cfg, disk: disk}
 	if err := b.writeInitialSnapshot(diskState.state, max(term, 1), members); err != nil {
@@ -214,15 +228,17 @@ func Recover(ctx context.Context, cfg Config) (lost []uint16, err error) {
 	return lost, b.discardBackup()
 }
 
-// checkRecoverable returns an error if the group is not lost, or if another node should go on in place of
-// this one.
+// checkRecoverable returns an error if the cluster is not actually lost, or if another node should
+// be recovered instead of this one.
 func (o *offlineNode) checkRecoverable() error {
 	if n := o.leader.Node; n != 0 && (o.leader.IncarnationID == o.incarnationID || o.incarnationID == "") {
-		return fmt.Errorf("recover: refused: node %d answers, and leads the group: it is not lost. Start this node; "+
-			"if it was removed, add it again: `forebay cluster add NODE ADDRESS`", n)
+		return fmt.Errorf("cannot recover: node %d is reachable and is the leader, so the "+
+			"cluster is not lost. Start this node; if it was removed, add it again with `forebay "+
+			"cluster add NODE ADDRESS`", n)
 	} else if n != 0 {
-		return fmt.Errorf("recover: refused: the others go on without this node, and node %d leads them. To have this node join "+
-			"them: `forebay restore --component raft --empty`", n)
+		return fmt.Errorf("cannot recover: the other nodes are running without this node, and "+
+			"node %d is their leader. To make this node join them, run `forebay restore "+
+			"--component raft --empty`", n)
 	}
 	var rejection error
 	for _, node := range o.otherNodes() {
@@ -230,20 +246,24 @@ func (o *offlineNode) checkRecoverable() error {
 		backup, _ := info.backupInfo()
 		switch {
 		case errors.Is(info.pingErr, peernet.ErrTLSMismatch):
-			return fmt.Errorf("recover: refused: node %d may not be lost: %w. Check the certificates of both (cluster.tls_*, "+
-				"`forebay cluster certs`)", node, info.pingErr)
+			return fmt.Errorf("cannot recover: node %d may not be lost: %w. Check the "+
+				"certificates of both nodes (cluster.tls_*, `forebay cluster certs`)",
+				node, info.pingErr)
 		case backup.Index > o.lastIndex && backup.ClusterID == o.diskState.ClusterID:
-			return fmt.Errorf("recover: refused: node %d has newer accounts, from a backup. Recover that node instead, and have "+
-				"this one begin anew: `forebay restore --component raft --empty`", node)
-		case info.pingFailed(): // or empty
+			return fmt.Errorf("cannot recover: node %d has newer accounts from a backup. Recover "+
+				"that node instead, and discard this node's state with `forebay restore "+
+				"--component raft --empty`", node)
+		case info.pingFailed(): // unreachable or empty
 		case info.LastIndex > o.lastIndex:
-			return fmt.Errorf("recover: refused: node %d answers, too, and has newer accounts. Start this node, and they may elect "+
-				"a leader. If too many others are lost for that, stop both, recover and start node %[1]d, and have this one "+
-				"begin anew: `forebay restore --component raft --empty`", node)
+			return fmt.Errorf("cannot recover: node %d is still reachable and has newer "+
+				"accounts. Start this node so that they can elect a leader. If too many other "+
+				"nodes are lost for that, stop both nodes, recover and start node %[1]d, and "+
+				"discard this node's state with `forebay restore --component raft --empty`", node)
 		default:
-			rejection = fmt.Errorf("recover: refused: node %d answers, too: start this node, and they may elect a leader. "+
-				"If too many others are lost for that, stop node %[1]d as well, recover and start this one, and have node %[1]d "+
-				"begin anew: `forebay restore --component raft --empty`", node)
+			rejection = fmt.Errorf("cannot recover: node %d is still reachable. Start this node "+
+				"so that they can elect a leader. If too many other nodes are lost for that, "+
+				"stop node %[1]d as well, recover and start this node, and discard the state of "+
+				"node %[1]d with `forebay restore --component raft --empty`", node)
 		}
 	}
 	return rejection

@@ -8,36 +8,37 @@ import (
 	"github.com/go-json-experiment/json"
 )
 
-// TestReadyWhileTheGroupGoesOn: a node that was started again is ready once it has what there was when it first heard the leader,
-// however much is committed meanwhile.
-func TestReadyWhileTheGroupGoesOn(t *testing.T) {
+// A restarted node is ready once it reaches the index that the leader had at their first contact,
+// however much has been committed since.
+func TestNodeBecomesReadyUnderContinuousLoad(t *testing.T) {
 	t.Parallel()
-	s := &replicatedState{fsm: bareFSM(nil), firstReady: make(chan struct{})}
+	s := &replicatedState{fsm: newTestFSM(nil), firstReady: make(chan struct{})}
 	s.visible.Store(s.fsm)
 	r := readiness{state: s, peers: &peerSet{byNode: map[uint16]peerInfo{}},
 		server: &raftServer{cfg: Config{Logger: slog.New(slog.DiscardHandler)}}}
-	for _, look := range []struct {
-		member       bool
-		leader, here uint64
-		want         bool
+	for _, step := range []struct {
+		member                  bool
+		leaderIndex, localIndex uint64
+		want                    bool
 	}{
 		{true, 100, 40, false}, {true, 200, 99, false}, {true, 300, 100, true}, {true, 400, 250, true},
-		{false, 500, 300, false}, {true, 500, 300, false}, {true, 600, 500, true}, // removed, and added again
+		{false, 500, 300, false}, {true, 500, 300, false}, {true, 600, 500, true}, // removed, then added again
 	} {
-		r.peers.byNode[2] = peerInfo{pong: pong{IsActiveLeader: true, SenderIsMember: look.member, CommandIndex: look.leader}, lastResponse: time.Now()}
-		s.fsm.publishedIndex.Store(look.here)
+		r.peers.byNode[2] = peerInfo{pong: pong{IsActiveLeader: true, SenderIsMember: step.member, CommandIndex: step.leaderIndex}, lastResponse: time.Now()}
+		s.fsm.publishedIndex.Store(step.localIndex)
 		r.evaluate()
-		if s.ready.Load() != look.want {
-			t.Errorf("with %d of %d, member %v: got %v, want %v", look.here, look.leader, look.member, !look.want, look.want)
+		if s.ready.Load() != step.want {
+			t.Errorf("local index %d, leader index %d, member %v: got ready %v, want %v", step.localIndex, step.leaderIndex, step.member, !step.want, step.want)
 		}
 	}
 }
 
-// TestPongOfAnEarlierVersion: during an upgrade, each node understands the answers of those that still run the version before.
-func TestPongOfAnEarlierVersion(t *testing.T) {
+// During a rolling upgrade, a node must be able to decode the ping responses of nodes that still
+// run the previous version.
+func TestPongFromPreviousVersionIsDecoded(t *testing.T) {
 	t.Parallel()
 	var p pong
 	if err := json.Unmarshal([]byte(`{"node":2,"leader":2,"caught_up":true,"member":true,"note":"e30="}`), &p); err != nil || !p.IsActiveLeader {
-		t.Errorf("got %+v %v", p, err)
+		t.Errorf("got %+v, %v, want an active leader", p, err)
 	}
 }

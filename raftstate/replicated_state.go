@@ -16,52 +16,55 @@ import (
 )
 
 const (
-	commandTimeout = 10 * time.Second      // bounds a change whose context has no earlier deadline
-	attemptTimeout = 3 * time.Second       // bounds one try of a command; the next one may find another leader
-	retryInterval  = 50 * time.Millisecond // between two tries
+	commandTimeout = 10 * time.Second      // the total time for a change, including retries
+	attemptTimeout = 3 * time.Second       // one attempt; the next may reach a new leader
+	retryInterval  = 50 * time.Millisecond // the delay between attempts
 
 	rpcPropose     = "raft/propose"
 	codeNotApplied = "not_applied"
-	codeRejected   = "rejected" // every node would refuse the command
+	codeRejected   = "rejected" // the command is invalid; do not retry
 )
 
-// replicatedState is the state that all nodes share, as this node reads and changes it.
+// replicatedState is this node's handle for reading the replicated state and proposing changes to
+// it.
 type replicatedState struct {
-	fsm        *fsm                // the state as raft has it
-	visible    atomic.Pointer[fsm] // the state that this node goes by: fsm, or what its disk had until it has caught up
-	ready      atomic.Bool         // this node is a member and has caught up; every request asks
-	quorumLost atomic.Bool         // see WithoutQuorum
-	readyOnce  sync.Once           // closes first
-	firstReady chan struct{}       // closed when ready is first true
+	fsm *fsm // the FSM that Raft applies commands to
+	// Visible is the state that reads use: the state replayed from disk until the node has caught
+	// up, and fsm from then on.
+	visible    atomic.Pointer[fsm]
+	ready      atomic.Bool   // the node may serve; checked on every request
+	quorumLost atomic.Bool   // see WithoutQuorum
+	readyOnce  sync.Once     // closes firstReady
+	firstReady chan struct{} // closed when ready first becomes true
 
 	server *raftServer
 	peers  *peerSet
-	halted context.Context // ends, with the reason, just before Config.Fatal is called
+	halted context.Context // canceled, with the cause, just before Config.Fatal is called
 }
 
-// lockForRead returns the state that this node goes by. It is locked for reading until done is called.
+// lockForRead returns the visible state, read-locked until the caller calls unlock.
 func (s *replicatedState) lockForRead() (m *fsm, unlock func()) {
 	m = s.visible.Load()
 	m.mu.RLock()
 	return m, m.mu.RUnlock
 }
 
-// readState returns what f finds in the state that this node goes by.
+// readState calls f with the visible state, under the read lock, and returns its result.
 func readState[T any](s *replicatedState, f func(*fsm) T) T {
 	m, unlock := s.lockForRead()
 	defer unlock()
 	return f(m)
 }
 
-// markReady has this node answer requests from now on.
+// markReady lets this node serve requests and unblocks WaitReady.
 func (s *replicatedState) markReady() {
 	s.ready.Store(true)
 	s.readyOnce.Do(func() { close(s.firstReady) })
 }
 
-// WaitReady returns once the group has a leader and this node has caught up with it. From then on,
-// keys are known and accounts can be changed. It also returns, with the reason, when Config.Fatal
-// has been called.
+// WaitReady blocks until this node can authenticate keys: it has caught up with a leader, or has
+// started to serve without a quorum. It returns an error if ctx is done or a fatal error occurs
+// first.
 func (s *replicatedState) WaitReady(ctx context.Context) error {
 	select {
 	case <-s.halted.Done():
@@ -73,23 +76,23 @@ func (s *replicatedState) WaitReady(ctx context.Context) error {
 	}
 }
 
-// WithoutQuorum reports whether this node has had no leader that answers it for ten seconds. It
-// then serves by what it knows: accounts and keys are as its snapshot and its log have them.
+// WithoutQuorum reports whether this node has had no reachable leader for ten seconds. The node
+// then serves from its local state: the accounts and keys in its snapshot and Raft log.
 func (s *replicatedState) WithoutQuorum() bool { return s.quorumLost.Load() }
 
-// ClusterID names the accounts that this node has. They keep that name after a restore or a recovery.
-// Empty means none yet.
+// ClusterID returns the cluster ID, which survives a restore or a recovery. It is empty until this
+// node has state.
 func (s *replicatedState) ClusterID() string { return *s.visible.Load().publishedClusterID.Load() }
 
-// SigningSecret is a secret that only the nodes of this group have. It stays the same for as long as Origin
-// does. Unlike the names of groups, it is never shown or logged.
+// SigningSecret returns a secret that only the nodes of this cluster share. It changes only when
+// ClusterID does. Unlike the cluster and incarnation IDs, it is never displayed or logged.
 func (s *replicatedState) SigningSecret() string {
 	return readState(s, func(m *fsm) string { return m.SigningSecret })
 }
 
-// propose has the group carry out a command, and returns what it came to in this node's own state.
-// It tries until the command is applied here, ctx ends or commandTimeout has passed. All tries have
-// the same request id, and only the first that is applied counts.
+// propose commits a command through the leader and returns its result from the local FSM. It
+// retries until the command has been applied locally, ctx is done, or commandTimeout expires. All
+// attempts share one request ID, and the result is that of the first attempt to be applied.
 func (s *replicatedState) propose(ctx context.Context, kind string, cmd any) (result any, err error) {
 	defer func() {
 		if err != nil {
@@ -114,7 +117,7 @@ func (s *replicatedState) propose(ctx context.Context, kind string, cmd any) (re
 			return nil, rejection
 		}
 		retry := time.After(retryInterval)
-		if err == nil { // the group has agreed, and this node will apply the command
+		if err == nil { // committed: stop retrying and wait for the local apply
 			retry, err = nil, errRaftTimeout
 		}
 		if !errors.Is(err, errNotApplied) {
@@ -136,14 +139,15 @@ func (s *replicatedState) propose(ctx context.Context, kind string, cmd any) (re
 	}
 }
 
-// execute has the group carry out a command, once this node is ready. If a command makes no sense,
-// the error is its own. If the group refuses it, the error is a *rejection.Error.
+// execute waits until this node is ready, validates and proposes a command, and waits briefly for
+// the other nodes to apply it. An invalid command fails with the error of its Validate method. A
+// command that the state machine rejects fails with a *rejection.Error.
 func (s *replicatedState) execute(ctx context.Context, kind string, cmd any) error {
 	_, err := executeWithResult[any](ctx, s, kind, cmd)
 	return err
 }
 
-// executeWithResult does the same, and returns what the command came to.
+// executeWithResult is like replicatedState.execute, but also returns the command's result.
 func executeWithResult[R any](ctx context.Context, s *replicatedState, kind string, cmd any) (result R, err error) {
 	if err := s.checkHasLeader(); err != nil {
 		return result, err
@@ -168,18 +172,19 @@ func executeWithResult[R any](ctx context.Context, s *replicatedState, kind stri
 	return result, nil
 }
 
-// checkHasLeader returns an error, for operators, if nothing can be changed because the group has lost
-// its quorum. It is ErrNotReady and a *peernet.Error.
+// checkHasLeader returns an error with advice for operators if the cluster has lost its quorum and
+// cannot commit changes. The error wraps both ErrNotReady and a *peernet.Error.
 func (s *replicatedState) checkHasLeader() error {
 	if !s.quorumLost.Load() || s.server.Leader() != 0 {
 		return nil
 	}
 	return fmt.Errorf("%w: %w", ErrNotReady, peernet.NewError(CodeUnavailable, "the cluster has no leader, so nothing can be changed: "+
-		s.peers.describeMissing(s.peers.otherNodes())+". Start the nodes that had a state. If those are lost for good, stop this one, "+
-		"run `forebay cluster recover`, and start it"))
+		s.peers.describeMissing(s.peers.otherNodes())+". Start the nodes that had Raft state. If "+
+		"they are permanently lost, stop this node, run `forebay cluster recover`, and start "+
+		"it again"))
 }
 
-// sendToLeader hands the command to the leader once.
+// sendToLeader makes one attempt to send a command to the leader.
 func (s *replicatedState) sendToLeader(ctx context.Context, c command) error {
 	ctx, cancel := context.WithTimeout(ctx, attemptTimeout)
 	defer cancel()
@@ -190,11 +195,13 @@ func (s *replicatedState) sendToLeader(ctx context.Context, c command) error {
 	return err
 }
 
-// handlePropose is the leader's side of try. It never passes a command on to another node.
+// handlePropose is the leader's side of sendToLeader. It never forwards the command to another
+// node.
 func (s *replicatedState) handlePropose(ctx context.Context, from uint16, body []byte) ([]byte, error) {
 	c, err := decodeCommand(body)
 	if err == nil && c.kind == "lease" && from != s.server.cfg.NodeID {
-		err = errors.New("leases have a call of their own") // it checks that a node asks only for itself
+		// handleLease checks that a node requests leases only for itself.
+		err = errors.New("lease commands must use the lease RPC")
 	}
 	if err == nil {
 		err = c.validate()
@@ -211,28 +218,32 @@ func (s *replicatedState) handlePropose(ctx context.Context, from uint16, body [
 	return nil, err
 }
 
-// checkVersionSupported refuses a command of a version that a member does not know: that node would skip it,
-// and the others would not. A node that has not answered yet is taken to know the first version.
+// checkVersionSupported returns an error if any member does not support the given command version,
+// because that member could not apply a command that the others apply. A member that has not
+// responded to a ping yet is assumed to support only minCommandVersion.
 func (s *replicatedState) checkVersionSupported(version byte) error {
 	for _, node := range s.peers.otherNodes() {
 		if version > minCommandVersion && s.peers.get(node).MaxCommandVersion < version {
-			return fmt.Errorf("node %d runs an older version of forebay, which does not know this change: "+
-				"upgrade that node first", node)
+			return fmt.Errorf("node %d runs an older version of Forebay that does not support "+
+				"this change: upgrade that node first", node)
 		}
 	}
 	return nil
 }
 
-// applyAsLeader stamps a command, as only the leader may, and gives it to raft.
+// applyAsLeader stamps a command with cluster time, which only the leader may do, and submits it to
+// Raft.
 func (s *replicatedState) applyAsLeader(ctx context.Context, c command) error {
 	r := s.server
 	term := r.raft.CurrentTerm()
 	var ok bool
 	if c.stamp, ok = r.clock.Stamp(term); !ok || r.raft.CurrentTerm() != term {
-		return fmt.Errorf("%w: this node does not lead, or not yet", errNotApplied)
+		return fmt.Errorf("%w: this node is not the active leader", errNotApplied)
 	}
 	err := r.awaitFuture(ctx, func() error {
-		return r.raft.Apply(c.encode(), attemptTimeout/2).Error() // so raft can still say that it has not taken the command
+		// The enqueue timeout is shorter than the attempt, so that Raft can still report that it
+		// did not accept the command.
+		return r.raft.Apply(c.encode(), attemptTimeout/2).Error()
 	})
 	for _, notApplied := range []error{raft.ErrNotLeader, raft.ErrLeadershipTransferInProgress, raft.ErrEnqueueTimeout,
 		raft.ErrRaftShutdown, ErrClosed} {
@@ -244,13 +255,13 @@ func (s *replicatedState) applyAsLeader(ctx context.Context, c command) error {
 }
 
 const (
-	propagationTimeout      = 500 * time.Millisecond // how long spread waits, apart from a last round of pings
-	propagationPollInterval = 5 * time.Millisecond   // the pause before it asks again
+	propagationTimeout      = 500 * time.Millisecond // excluding the last round of pings
+	propagationPollInterval = 5 * time.Millisecond   // the delay between rounds of pings
 )
 
-// waitForPropagation waits until all other nodes that answer have applied what this one has. So whoever is told
-// of a new key can use it on any node at once. If that takes longer than propagationTimeout, the change
-// has been made all the same.
+// waitForPropagation waits until all reachable peers have applied everything that this node has
+// applied. A client that is given a new API key can therefore use it on any node immediately. The
+// wait is best effort and ends after propagationTimeout; the change is committed either way.
 func (s *replicatedState) waitForPropagation(ctx context.Context) {
 	index := s.fsm.publishedIndex.Load()
 	ctx, cancel := context.WithTimeout(ctx, propagationTimeout)

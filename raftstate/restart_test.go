@@ -24,34 +24,35 @@ import (
 	"forebay/wal/message"
 )
 
-func TestRestartKeepsAll(t *testing.T) {
+func TestStateSurvivesRestart(t *testing.T) {
 	t.Parallel()
-	for name, snapshots := range map[string]int{"log alone": 0, "snapshot": 1, "snapshots and log": 2} {
+	for name, snapshots := range map[string]int{"log only": 0, "snapshot": 1, "snapshots and log": 2} {
 		t.Run(name, func(t *testing.T) {
 			sim.Run(t, func(t *testing.T) {
 				dir := t.TempDir()
-				w := open(t, dir).wait(t)
-				texts := w.populate(t, 5)
+				node := startNode(t, dir).waitUntilReady(t)
+				apiKeys := node.populate(t, 5)
 				for n := range snapshots {
-					if err := w.Snapshot(t.Context()); err != nil {
+					if err := node.Snapshot(t.Context()); err != nil {
 						t.Fatalf("snapshot: %v", err)
 					}
-					if _, err := w.CreateAccount(t.Context(),
-						newAccount{ID: fmt.Sprintf("later-%d", n), Tier: "premium"}); err != nil {
+					if _, err := node.CreateAccount(t.Context(),
+						newAccount{ID: fmt.Sprintf("later-%d", n), Plan: "premium"}); err != nil {
 						t.Fatal(err)
 					}
 				}
-				// A start sets the settings anew, and so goes on with the time.
-				moment := regexp.MustCompile(`"(index|stamp|now)":\d+`)
-				before := moment.ReplaceAllString(w.dump(t), "")
-				w.stop()
+				// A standalone node proposes its settings at startup, which advances the index and
+				// the timestamps.
+				volatileFields := regexp.MustCompile(`"(index|cluster_time|now)":\d+`)
+				before := volatileFields.ReplaceAllString(node.backupJSON(t), "")
+				node.stop()
 
-				again := open(t, dir).wait(t)
-				if diff := gocmp.Diff(before, moment.ReplaceAllString(again.dump(t), "")); diff != "" {
+				restarted := startNode(t, dir).waitUntilReady(t)
+				if diff := gocmp.Diff(before, volatileFields.ReplaceAllString(restarted.backupJSON(t), "")); diff != "" {
 					t.Errorf("state after restart (-before +after):\n%s", diff)
 				}
-				for i, text := range texts {
-					if p, err := again.Authenticate(text, noName); err != nil || p.Account != fmt.Sprintf("acct-%d", i) {
+				for i, apiKey := range apiKeys {
+					if p, err := restarted.Authenticate(apiKey, noName); err != nil || p.Account != fmt.Sprintf("acct-%d", i) {
 						t.Errorf("key %d after restart: got %+v, %v", i, p, err)
 					}
 				}
@@ -60,97 +61,98 @@ func TestRestartKeepsAll(t *testing.T) {
 	}
 }
 
-func TestConfiguredPlansCountAtAStart(t *testing.T) {
+func TestStandaloneNodeAppliesConfiguredPlansAtStartup(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		dir := t.TempDir()
-		w := open(t, dir).wait(t)
-		w.populate(t, 1)
-		w.stop()
+		node := startNode(t, dir).waitUntilReady(t)
+		node.populate(t, 1)
+		node.stop()
 
-		w = open(t, dir, func(c *Config) { c.Settings = settings("enterprise") }).wait(t)
-		names := slices.Sorted(maps.Keys(w.Plans.All()))
+		node = startNode(t, dir, func(c *Config) { c.Settings = settingsWithPlans("enterprise") }).waitUntilReady(t)
+		names := slices.Sorted(maps.Keys(node.Plans.All()))
 		if diff := gocmp.Diff([]string{"basic", "enterprise"}, names); diff != "" {
-			t.Errorf("plans after a changed configuration (-want +got):\n%s", diff)
+			t.Errorf("plans after a configuration change (-want +got):\n%s", diff)
 		}
 	})
 }
 
-func TestDumpAndRestore(t *testing.T) {
+func TestBackupAndRestore(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		w := open(t, t.TempDir()).wait(t)
-		texts := w.populate(t, 3)
-		dump := w.dump(t)
+		node := startNode(t, t.TempDir()).waitUntilReady(t)
+		apiKeys := node.populate(t, 3)
+		backup := node.backupJSON(t)
 		dir := filepath.Join(t.TempDir(), "raft")
-		if err := RestoreBackup(1, dir, "", strings.NewReader(dump[:len(dump)-5])); err == nil {
-			t.Error("a dump that is cut short was restored")
+		if err := RestoreBackup(1, dir, "", strings.NewReader(backup[:len(backup)-5])); err == nil {
+			t.Error("a truncated backup was restored")
 		}
 		if _, err := os.Stat(dir); err == nil {
-			t.Error("a dump that was refused left a directory")
+			t.Error("a rejected backup left a directory behind")
 		}
-		if err := RestoreBackup(1, dir, "", strings.NewReader(dump)); err != nil {
+		if err := RestoreBackup(1, dir, "", strings.NewReader(backup)); err != nil {
 			t.Fatal(err)
 		}
 		for range 2 {
-			again := open(t, dir).wait(t)
-			if _, err := again.Authenticate(texts[2], noName); err != nil {
-				t.Errorf("a restored key: %v", err)
+			restarted := startNode(t, dir).waitUntilReady(t)
+			if _, err := restarted.Authenticate(apiKeys[2], noName); err != nil {
+				t.Errorf("authenticate with a restored key: %v", err)
 			}
-			if got, want := again.ClusterID(), w.ClusterID(); got != want || got == "" {
-				t.Errorf("the accounts are those of %q, want %q", got, want)
+			if got, want := restarted.ClusterID(), node.ClusterID(); got != want || got == "" {
+				t.Errorf("got cluster ID %q, want %q", got, want)
 			}
-			if got, want := again.SigningSecret(), w.SigningSecret(); got != want || len(got) < 26 || strings.Contains(w.logged()+again.logged(), got) {
-				t.Errorf("links are signed with %q, want %q, which is logged nowhere", got, want)
+			if got, want := restarted.SigningSecret(), node.SigningSecret(); got != want || len(got) < 26 || strings.Contains(node.logOutput()+restarted.logOutput(), got) {
+				t.Errorf("got signing secret %q, want %q, and want it absent from the log output", got, want)
 			}
-			again.stop()
+			restarted.stop()
 		}
 
-		// What was revoked or deleted since then stays so.
-		keys, err := w.Keys("acct-1")
+		// Keys that were revoked and accounts that were deleted after the backup must not come
+		// back.
+		keys, err := node.Keys("acct-1")
 		if err == nil {
-			_, err = w.RevokeKey(t.Context(), account.RevokeKey{ID: keys[0].ID})
+			_, err = node.RevokeKey(t.Context(), account.RevokeKey{ID: keys[0].ID})
 		}
 		if err == nil {
-			err = w.DeleteAccount(t.Context(), account.DeleteAccount{ID: "acct-2"})
+			err = node.DeleteAccount(t.Context(), account.DeleteAccount{ID: "acct-2"})
 		}
 		if err != nil {
 			t.Fatal(err)
 		}
-		w.stop()
+		node.stop()
 		dir = filepath.Join(t.TempDir(), "raft")
-		if err := RestoreBackup(1, dir, w.cfg.Dir, strings.NewReader(dump)); err != nil {
+		if err := RestoreBackup(1, dir, node.cfg.Dir, strings.NewReader(backup)); err != nil {
 			t.Fatal(err)
 		}
-		again := open(t, dir).wait(t)
+		restarted := startNode(t, dir).waitUntilReady(t)
 		for i, want := range []error{nil, message.ErrUnknownAPIKey, message.ErrUnknownAPIKey} {
-			if _, err := again.Authenticate(texts[i], noName); !errors.Is(err, want) {
+			if _, err := restarted.Authenticate(apiKeys[i], noName); !errors.Is(err, want) {
 				t.Errorf("key %d: got %v, want %v", i, err, want)
 			}
 		}
 	})
 }
 
-// TestACommandOfANewerVersion is not proposed while a member does not know it. An older program does not
-// take it into its log, and does not start on a log that has it.
-func TestACommandOfANewerVersion(t *testing.T) {
+// A command with a newer version is not proposed until all members support it. An older binary does
+// not store such a command, and does not start on a Raft log that contains one.
+func TestNewerCommandVersionIsNotProposedOrStored(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)
 		leader := c.nodes[c.leader()]
 		if err := leader.checkVersionSupported(maxCommandVersion); err != nil {
-			t.Errorf("one that all know: %v", err)
+			t.Errorf("supported version: %v", err)
 		}
 		if err := leader.checkVersionSupported(maxCommandVersion + 1); err == nil || !strings.Contains(err.Error(), "upgrade that node first") {
-			t.Errorf("one that others do not know: %v", err)
+			t.Errorf("unsupported version: got %v, want advice to upgrade", err)
 		}
 		node := c.follower()
-		w := c.nodes[node]
-		newer := &raft.Log{Index: w.raft.LastIndex() + 1, Term: 1, Type: raft.LogCommand,
-			Data: reversion(newCommand("later", nil).encode(), maxCommandVersion+1)}
-		if err := w.watchdog.StoreLogs([]*raft.Log{newer}); err == nil ||
-			!strings.Contains(err.Error(), "this program knows 4: another version of forebay wrote it") {
-			t.Errorf("store it: %v", err)
+		member := c.nodes[node]
+		newer := &raft.Log{Index: member.raft.LastIndex() + 1, Term: 1, Type: raft.LogCommand,
+			Data: withCommandVersion(newCommand("later", nil).encode(), maxCommandVersion+1)}
+		if err := member.watchdog.StoreLogs([]*raft.Log{newer}); err == nil ||
+			!strings.Contains(err.Error(), "this binary supports version 4: written by another version of Forebay") {
+			t.Errorf("store a newer command: got %v, want a version error", err)
 		}
 		c.stop(node)
 		log, err := raftboltdb.NewBoltStore(filepath.Join(c.dirs[node], storage.LogFile))
@@ -161,25 +163,25 @@ func TestACommandOfANewerVersion(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		wantVersion(t, c.dirs[node], node)
+		wantVersionError(t, c.dirs[node], node)
 	})
 }
 
-// wantVersion wants a start to say that another version wrote the state. It is whole: nobody must be told to replace it.
-func wantVersion(t *testing.T, dir string, node uint16) {
+// wantVersionError checks that Open reports a version mismatch. The state is intact, so the error
+// must neither report corruption nor advise a restore.
+func wantVersionError(t *testing.T, dir string, node uint16) {
 	t.Helper()
-	err := reopen(dir, node)
-	if !errors.Is(err, storage.ErrVersion) && !strings.Contains(fmt.Sprint(err), "install that again") ||
+	err := openAndClose(dir, node)
+	if !errors.Is(err, storage.ErrVersion) && !strings.Contains(fmt.Sprint(err), "reinstall that version") ||
 		errors.As(err, new(*storage.CorruptError)) || strings.Contains(fmt.Sprint(err), "forebay restore") {
-		t.Errorf("got %v, want storage.ErrVersion and no damage", err)
+		t.Errorf("got %v, want storage.ErrVersion and no CorruptError", err)
 	}
 }
 
-// TestASnapshotOfAnotherVersion is whole, too.
-func TestASnapshotOfAnotherVersion(t *testing.T) {
+func TestSnapshotOfAnotherVersionIsNotReportedAsCorrupt(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		dir := closedDir(t, true)
+		dir := populatedDir(t, true)
 		path := filepath.Join(dir, storage.SnapshotFile)
 		var content map[string]any
 		if err := disk.ReadChecksummedJSON(path, &content); err != nil {
@@ -189,49 +191,51 @@ func TestASnapshotOfAnotherVersion(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		content["state"] = bytes.Replace(text, []byte(`"cluster_time"`), []byte(`"colour":1,"cluster_time"`), 1)
+		content["state"] = bytes.Replace(text, []byte(`"cluster_time"`), []byte(`"color":1,"cluster_time"`), 1)
 		if err := disk.WriteChecksummedJSON(path, content); err != nil {
 			t.Fatal(err)
 		}
-		wantVersion(t, dir, 1)
+		wantVersionError(t, dir, 1)
 	})
 }
 
-// TestANewLeaderDoesNotSayWhoHasCaughtUp before it has applied what was committed before:
-// raft does not keep how far that goes, and a node that is behind would be ready at once.
-func TestANewLeaderDoesNotSayWhoHasCaughtUp(t *testing.T) {
+// A new leader must not report itself as active until it has applied the previously committed
+// entries. Raft does not persist the commit index, so a lagging follower would compare itself with
+// a stale index and become ready too early.
+func TestNewLeaderIsNotActiveBeforeInitialization(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		g, err := Open(Config{NodeID: 1, Dir: closedDir(t, false), Settings: settings("basic"), Fatal: func(error) {}})
+		node, err := Open(Config{NodeID: 1, Dir: populatedDir(t, false), Settings: settingsWithPlans("basic"), Fatal: func(error) {}})
 		if err != nil {
 			t.Fatal(err)
 		}
-		defer g.Close()
-		eventually(t, "raft leads", g.server.isLeader)
-		if text, err := g.handlePing(t.Context(), 2, []byte("{}")); err != nil || !strings.Contains(string(text), `"caught_up":false`) {
-			t.Errorf("it says that it leads, and has not taken the lead: Run does: %s, %v", text, err)
+		defer node.Close()
+		eventually(t, "Raft has elected the node", node.server.isLeader)
+		if text, err := node.handlePing(t.Context(), 2, []byte("{}")); err != nil || !strings.Contains(string(text), `"caught_up":false`) {
+			t.Errorf("the node reports itself as the active leader before Run has initialized it: %s, %v", text, err)
 		}
 	})
 }
 
-// TestAloneAfterARestart: one of three nodes starts while the others are away. It knows at once where
-// callbacks go, and what it writes into a backup once it serves is all that it serves by.
-func TestAloneAfterARestart(t *testing.T) {
+// One of three nodes restarts while the others stay down. It must be able to look up accounts
+// immediately, because callbacks need their URLs. Once it is ready, its backups must contain the
+// state that it serves from.
+func TestRestartWithoutQuorumServesDiskState(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)
-		create(t, c.nodes[1], "a")
-		c.agree()
+		mustCreateAccount(t, c.nodes[1], "a")
+		c.waitForSameState()
 		for _, n := range []uint16{1, 2, 3} {
 			c.stop(n)
 		}
-		w := c.start(1)
-		if owner, _ := w.AccountAndPlan("a"); owner.ID != "a" {
-			t.Error("it does not know the account at its start")
+		node := c.start(1)
+		if owner, _ := node.AccountAndPlan("a"); owner.ID != "a" {
+			t.Error("the account is unknown immediately after the restart")
 		}
-		w.wait(t)
-		if !strings.Contains(w.dump(t), `"a":`) {
-			t.Errorf("a backup lacks the account:\n%s", w.dump(t))
+		node.waitUntilReady(t)
+		if !strings.Contains(node.backupJSON(t), `"a":`) {
+			t.Errorf("the backup does not contain the account:\n%s", node.backupJSON(t))
 		}
 	})
 }

@@ -10,25 +10,27 @@ import (
 	"forebay/raftstate/breaker"
 )
 
-// Settings are the parts of the configuration that are the same on all nodes. The group replicates
-// them as the files of a node have given them. They are replaced as a whole, and never changed.
+// Settings is the part of the configuration that is the same on all nodes. It is read from one
+// node's configuration files and replicated. A Settings value is immutable and is replaced as a
+// whole.
 type Settings struct {
 	RateLimiting   RateLimiting     `json:"rate_limiting"`
 	CircuitBreaker breaker.Settings `json:"circuit_breaker"` // zero until the first leader sets it
 }
 
-// RateLimiting has the keys of the section rate_limiting that are the same on all nodes. Package
-// config explains the tags.
+// RateLimiting holds the cluster-wide keys of the rate_limiting configuration section. Package
+// config documents the struct tags.
 type RateLimiting struct {
-	// If Distributed is false, each node counts only what it accepts itself.
+	// If Distributed is false, each node counts only the messages that it accepts itself.
 	Distributed bool             `json:"distributed" default:"true" change:"cluster"`
 	Window      account.Duration `json:"window" default:"1m" range:"1s 1h" change:"cluster"`
-	// Plans are the plans in the files. The API changes plans too: Plans.All has those in force.
+	// Plans are the plans defined in the configuration files. The admin API can also change plans,
+	// so use Plans.All to get the effective plans.
 	Plans map[string]account.Plan `json:"plans" change:"cluster"`
 }
 
-// Normalized returns the keys in the one form that equal values have, in which each plan has its name.
-// They share no memory with r.
+// Normalized returns a deep copy of r in canonical form, so that equivalent settings compare equal.
+// Each plan's Name is set from its map key.
 func (r RateLimiting) Normalized() RateLimiting {
 	plans := make(map[string]account.Plan, len(r.Plans))
 	for name, p := range r.Plans {
@@ -39,7 +41,7 @@ func (r RateLimiting) Normalized() RateLimiting {
 	return r
 }
 
-// IsSet reports whether these are the settings of a configuration. A new group has none.
+// IsSet reports whether the settings have been configured. It is false in a new cluster.
 func (s Settings) IsSet() bool { return s.CircuitBreaker != breaker.Settings{} }
 
 // configureCommand is the command that replaces the settings.
@@ -51,7 +53,7 @@ type configureCommand struct {
 func (c configureCommand) Validate() (err error) {
 	r := c.Settings.RateLimiting
 	if window := time.Duration(r.Window); window < time.Millisecond {
-		err = fmt.Errorf("the window is %v: want at least 1ms", window)
+		err = fmt.Errorf("window is %v, must be at least 1ms", window)
 	}
 	for _, p := range r.Plans {
 		err = errors.Join(err, p.Validate())
@@ -62,7 +64,8 @@ func (c configureCommand) Validate() (err error) {
 func (m *fsm) applyConfigure(c configureCommand) any {
 	before, next := m.Settings.RateLimiting, c.Settings.RateLimiting.Normalized()
 	plans, undeletable := m.Accounts.PlansAfterReload(before.Plans, next.Plans)
-	for name := range undeletable { // the group refuses this part, so the same files can be tried again
+	// Keep plans that are still in use, so that reloading the same files retries their deletion.
+	for name := range undeletable {
 		next.Plans[name] = before.Plans[name]
 	}
 	m.accountsMu.Lock()
@@ -77,35 +80,37 @@ func (m *fsm) applyConfigure(c configureCommand) any {
 	return nil
 }
 
-// Plans say what accounts may do. With them go the other settings that are the same on all nodes.
+// Plans manages the plans, which define what accounts may do, and the other cluster-wide settings.
 type Plans struct{ state *replicatedState }
 
-// Configure replaces the settings of the group. See account.State.PlansAfterReload for what that does to
-// the plans.
+// Configure replaces the cluster-wide settings. See account.State.PlansAfterReload for the effect
+// on plans.
 func (p *Plans) Configure(ctx context.Context, s Settings, changedBy string) error {
 	_, err := p.state.propose(ctx, "settings", configureCommand{s, changedBy})
 	return err
 }
 
-// Settings returns those of the group, as far as this node knows. ready says that it has caught up.
+// Settings returns this node's view of the cluster-wide settings. ready reports whether the node is
+// ready to serve.
 func (p *Plans) Settings() (s Settings, ready bool) {
 	ready = p.state.ready.Load()
 	return *p.state.visible.Load().publishedSettings.Load(), ready
 }
 
-// ChangedBy returns who has last changed the settings or a plan.
+// ChangedBy returns the actor who last changed the settings or a plan.
 func (p *Plans) ChangedBy() string {
 	return readState(p.state, func(m *fsm) string { return m.Accounts.ChangedBy })
 }
 
-// All returns the plans that are in force, by name.
+// All returns the effective plans by name.
 func (p *Plans) All() map[string]account.Plan {
 	m, unlock := p.state.lockForRead()
 	defer unlock()
 	return copyPlans(m.Accounts.Plans)
 }
 
-// Preview returns what All would return after Configure, and why plans would not be deleted.
+// Preview returns the plans that would be in effect after Configure with s. undeletable maps each
+// plan that could not be deleted to the reason.
 func (p *Plans) Preview(s Settings) (result map[string]account.Plan, undeletable map[string]string) {
 	m, unlock := p.state.lockForRead()
 	defer unlock()
@@ -122,11 +127,13 @@ func copyPlans(plans map[string]*account.Plan) map[string]account.Plan {
 	return out
 }
 
+// Put creates or replaces a plan and returns it with its new version.
 func (p *Plans) Put(ctx context.Context, cmd account.PutPlan) (*account.Plan, error) {
 	result, err := executeWithResult[account.Result](ctx, p.state, "put_plan", cmd)
 	return result.Plan, err
 }
 
+// Delete deletes a plan. The error is a rejection.InUse if an account is still on the plan.
 func (p *Plans) Delete(ctx context.Context, cmd account.DeletePlan) error {
 	return p.state.execute(ctx, "delete_plan", cmd)
 }

@@ -1,11 +1,15 @@
 package raftstate
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"runtime"
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/hashicorp/raft"
 
 	"forebay/raftstate/account"
 	"forebay/raftstate/endpoint"
@@ -13,10 +17,11 @@ import (
 	"forebay/wal/message"
 )
 
-// crowded returns a state with so many endpoints, three in each account, all of which have a key and send.
-func crowded(tb testing.TB, endpoints int) *fsm {
+// newPopulatedFSM returns an FSM with the given number of endpoints, three per account. Each
+// account also has an API key and rate limiter usage.
+func newPopulatedFSM(tb testing.TB, endpoints int) *fsm {
 	tb.Helper()
-	m := bareFSM(nil)
+	m := newTestFSM(nil)
 	m.Accounts.PutPlan(account.PutPlan{Plan: account.Plan{Name: "basic", RequestsPerMinute: 1000, Burst: 100, Concurrent: 10}})
 	m.Limiter.Apply(0, &limiter.Request{Node: 1, Session: 1}, m.limitsOf)
 	at := time.Date(2026, 12, 1, 0, 0, 0, 0, time.UTC)
@@ -40,40 +45,41 @@ func crowded(tb testing.TB, endpoints int) *fsm {
 	return m
 }
 
-// TestSnapshotsAreOfOneMoment: what changes after a snapshot was taken, and before it is written, is not in it.
-func TestSnapshotsAreOfOneMoment(t *testing.T) {
-	m := crowded(t, 30)
-	before := stateOf(t, m)
-	taken, err := m.Snapshot()
+// Changes that are applied after a snapshot is taken, but before it is encoded, must not appear in
+// the snapshot.
+func TestSnapshotIsIsolatedFromLaterChanges(t *testing.T) {
+	m := newPopulatedFSM(t, 30)
+	before := snapshotJSON(t, m)
+	snapshot, err := m.Snapshot()
 	if err != nil {
 		t.Fatal(err)
 	}
 	at := time.Date(2026, 12, 2, 0, 0, 0, 0, time.UTC)
 	for n := range 10 {
-		id, key, to := message.AccountID(fmt.Sprintf("customer-%d", n)), fmt.Sprintf("key%09d", 3*n), fmt.Sprintf("ep_%016d", 3*n)
+		id, key, endpointID := message.AccountID(fmt.Sprintf("customer-%d", n)), fmt.Sprintf("key%09d", 3*n), fmt.Sprintf("ep_%016d", 3*n)
 		m.Accounts.UpdateAccount(account.UpdateAccount{ID: id, Changes: account.Changes{Name: new("changed")}, At: at})
 		m.Accounts.MarkKeysUsed(account.MarkKeysUsed{IDs: []string{key}, At: at})
 		m.Accounts.RevokeKey(account.RevokeKey{ID: key, At: at})
 		m.Accounts.RotateWebhookSecret(account.RotateWebhookSecret{Account: id, Secret: "whsec_new", At: at})
-		m.Endpoints.Update(endpoint.Update{ID: to, Headers: map[string]*string{"Authorization": nil}, At: at})
+		m.Endpoints.Update(endpoint.Update{ID: endpointID, Headers: map[string]*string{"Authorization": nil}, At: at})
 		m.Endpoints.Delete(endpoint.Delete{ID: fmt.Sprintf("ep_%016d", 3*n+1), At: at})
 		m.Limiter.Apply(100_000, &limiter.Request{Node: 1, Session: 1, Seq: uint64(1000 + n),
 			Reports: []limiter.Report{{Account: string(id), Spent: 1, Needed: 5}}}, m.limitsOf)
 	}
 	m.Accounts.DeleteAccount(account.DeleteAccount{ID: "customer-1"})
-	if got := encoded(t, taken.(state)); got != before {
+	if got := encodeState(t, snapshot.(state)); got != before {
 		t.Error("the snapshot has changed since it was taken")
 	}
-	if stateOf(t, m) == before {
-		t.Error("nothing has changed: nothing is proved")
+	if snapshotJSON(t, m) == before {
+		t.Error("the live state did not change, so the test proves nothing")
 	}
 }
 
-// TestCommandsDoNotWaitForSnapshots: Raft applies no command while a snapshot is taken, so taking
-// one must not include encoding the state, as it once did. The test compares allocations, which do
-// not depend on the machine. BenchmarkSnapshot has the times.
+// Raft applies no commands while a snapshot is being taken, so taking one must not include encoding
+// the state. The test compares allocations, which do not depend on the machine. BenchmarkSnapshot
+// measures the times.
 func TestCommandsDoNotWaitForSnapshots(t *testing.T) {
-	m := crowded(t, 3000)
+	m := newPopulatedFSM(t, 3000)
 	var before, after runtime.MemStats
 	runtime.ReadMemStats(&before)
 	s, err := m.Snapshot()
@@ -81,16 +87,17 @@ func TestCommandsDoNotWaitForSnapshots(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	allocated, size := after.TotalAlloc-before.TotalAlloc, uint64(len(encoded(t, s.(state))))
+	allocated, size := after.TotalAlloc-before.TotalAlloc, uint64(len(encodeState(t, s.(state))))
 	t.Logf("taking a snapshot allocates %d bytes; its encoding has %d", allocated, size)
 	if allocated > size/2 {
 		t.Error("taking a snapshot allocates more than half of its encoded size")
 	}
 }
 
-// BenchmarkSnapshot has the time for which all commands wait (taken), and as a control the time that the encoding takes.
+// BenchmarkSnapshot measures how long taking a snapshot blocks all commands, and for comparison how
+// long encoding it takes.
 func BenchmarkSnapshot(b *testing.B) {
-	m := crowded(b, 100_000)
+	m := newPopulatedFSM(b, 100_000)
 	b.Run("taken", func(b *testing.B) {
 		for b.Loop() {
 			if _, err := m.Snapshot(); err != nil {
@@ -100,7 +107,16 @@ func BenchmarkSnapshot(b *testing.B) {
 	})
 	b.Run("encoded", func(b *testing.B) {
 		for b.Loop() {
-			b.ReportMetric(float64(len(stateOf(b, m)))/1e6, "MB")
+			b.ReportMetric(float64(len(snapshotJSON(b, m)))/1e6, "MB")
 		}
 	})
+}
+
+// Snapshot forces Raft to write a snapshot now. It exists only in tests.
+func (r *raftServer) Snapshot(ctx context.Context) error {
+	err := r.awaitFuture(ctx, func() error { return r.raft.Snapshot().Error() })
+	if err != nil && !errors.Is(err, raft.ErrNothingNewToSnapshot) {
+		return fmt.Errorf("snapshot raft state: %w", err)
+	}
+	return nil
 }

@@ -6,7 +6,7 @@ import (
 	"forebay/raftstate/roster"
 )
 
-// Status does not wait for anything.
+// Status returns this node's view of the cluster. It does not wait for a leader or for other nodes.
 func (n *Node) Status() roster.Status {
 	certExpiry, caExpiry := n.Net.CertificateExpiry()
 	if !n.server.started.Load() {

@@ -14,18 +14,18 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// transport carries raft's calls between nodes (raft.Transport). They go through peernet, which
-// checks each time who calls and whether that node still belongs to the group. Nodes are called by
-// their number, not by the address in raft's log, as a node may have moved.
+// transport implements raft.Transport on top of peernet, which authenticates every RPC and checks
+// that the caller is still a member. Peers are dialed by node ID rather than by the address that
+// Raft passes in, because a node may have moved.
 //
-// Entries for a node that is away wait here until it answers again. If they failed instead, raft
-// would pause for twice as long after each failure, up to ten seconds, and nothing ends such a
-// pause early: a node that came back would get no entries for the rest of it, and would not be
-// ready.
+// Sending entries to an unreachable node blocks until the node is reachable again. If the send
+// failed instead, Raft would back off exponentially for up to ten seconds, and that backoff cannot
+// be interrupted. A node that came back would receive no entries until the backoff ended, and would
+// not become ready.
 type transport struct {
 	peers            *peerSet
-	incoming         chan raft.RPC  // from other nodes
-	heartbeatHandler func(raft.RPC) // answers heartbeats, even while raft is busy
+	incoming         chan raft.RPC  // RPCs from other nodes
+	heartbeatHandler func(raft.RPC) // handles heartbeats even while Raft's main loop is busy
 }
 
 func (t *transport) Consumer() <-chan raft.RPC { return t.incoming }
@@ -36,8 +36,8 @@ func (t *transport) EncodePeer(id raft.ServerID, _ raft.ServerAddress) []byte { 
 func (t *transport) DecodePeer(id []byte) raft.ServerAddress                  { return raft.ServerAddress(id) }
 func (t *transport) SetHeartbeatHandler(handler func(raft.RPC))               { t.heartbeatHandler = handler }
 
-// AppendEntriesPipeline refuses: with pipelining, a follower can get stuck until the leader
-// restarts (hashicorp/raft issue 612).
+// AppendEntriesPipeline reports that pipelining is not supported. With pipelining, a follower can
+// get stuck until the leader restarts (hashicorp/raft issue 612).
 func (t *transport) AppendEntriesPipeline(
 	raft.ServerID, raft.ServerAddress,
 ) (raft.AppendPipeline, error) {
@@ -69,7 +69,7 @@ func (t *transport) AppendEntries(
 		t.peers.recordHeartbeat(parseNodeID(id), false)
 		return errDiskStalled
 	}
-	if isHeartbeat(req) { // raft sends these from a goroutine of their own, with short pauses
+	if isHeartbeat(req) { // sent from a separate goroutine, with only a short backoff
 		err := t.call(id, req, resp, nil)
 		t.peers.recordHeartbeat(parseNodeID(id), err == nil)
 		return err
@@ -90,15 +90,17 @@ func (t *transport) InstallSnapshot(
 	})
 }
 
-// rpcPath returns the path under which nodes call each other with a request of raft's.
+// rpcPath returns the peernet path for a Raft request type, such as "raft/AppendEntriesRequest".
 func rpcPath(req any) string { return "raft/" + strings.TrimPrefix(fmt.Sprintf("%T", req), "*raft.") }
 
-// rpcTimeoutHeartbeats is how many heartbeats a call of raft's may take. The next one has to wait for it.
+// rpcTimeoutHeartbeats is the timeout of a Raft RPC, in heartbeat timeouts. It is short because the
+// next RPC to the same node has to wait.
 const rpcTimeoutHeartbeats = 3
 
-// call has another node's raft answer. The content of a snapshot follows the request.
+// call sends a Raft RPC to another node and decodes the response into resp. The body is the JSON
+// request, a newline, and then content, which is the snapshot data of an InstallSnapshot request.
 func (t *transport) call(id raft.ServerID, req, resp any, content []byte) error {
-	const bytesPerTimeout = 256 << 10 // bytes of content that take no longer than none
+	const bytesPerTimeout = 256 << 10 // each 256 KiB of content adds one base timeout
 	timeout := rpcTimeoutHeartbeats * heartbeatTimeout * time.Duration(1+len(content)/bytesPerTimeout)
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
@@ -112,7 +114,8 @@ func (t *transport) call(id raft.ServerID, req, resp any, content []byte) error 
 	return json.Unmarshal(body, resp)
 }
 
-// registerRaftRPC has this node's raft answer requests of a type.
+// registerRaftRPC registers a peernet handler that passes requests of type Q to the local Raft
+// instance.
 func registerRaftRPC[Q any](t *transport) {
 	t.peers.net.Handle(rpcPath(new(Q)), func(ctx context.Context, _ uint16, body []byte) ([]byte, error) {
 		req, respChan := new(Q), make(chan raft.RPCResponse, 1)
@@ -141,23 +144,27 @@ func registerRaftRPC[Q any](t *transport) {
 	})
 }
 
-// isHeartbeat recognizes heartbeats as raft's own transport does.
+// isHeartbeat detects heartbeats in the same way as raft.NetworkTransport.
 func isHeartbeat(req *raft.AppendEntriesRequest) bool {
 	return req.PrevLogEntry == 0 && req.PrevLogTerm == 0 && len(req.Entries) == 0 && req.LeaderCommitIndex == 0
 }
 
-const reachabilityPollInterval = 25 * time.Millisecond // how often deliver looks whether a node is back
+// reachabilityPollInterval is how often sendWhenReachable checks whether a node is reachable again.
+const reachabilityPollInterval = 25 * time.Millisecond
 
 var (
-	// errDiskStalled is how a leader that cannot write stops leading: the others hear nothing from it
-	// and elect another. It follows that one as soon as its disk answers again.
-	errDiskStalled          = errors.New("the disk of this node does not answer: another is to lead")
-	errReplicationAbandoned = errors.New("the node is away, and this one does not lead it any more")
+	// errDiskStalled makes a leader with a stalled disk lose its leadership: it stops sending
+	// heartbeats, so the other nodes elect a new leader. The node rejoins as a follower when its
+	// disk recovers.
+	errDiskStalled = errors.New("local disk is stalled: letting another node become the " +
+		"leader")
+	errReplicationAbandoned = errors.New("peer is unreachable, and this node is no longer its " +
+		"leader")
 )
 
-// sendWhenReachable sends to a node. While that is away, it waits, and gives up when the node is no member
-// any more or this one does not lead in the term. After a failure the node is pinged at once: so
-// deliver knows that it is away before raft's pauses get long.
+// sendWhenReachable waits until a node is reachable and then calls send. It gives up if the node is
+// removed from the cluster or this node is no longer the leader of term. A failed send triggers an
+// immediate ping, so that the node is marked unreachable before Raft's backoff grows long.
 func (t *transport) sendWhenReachable(node uint16, term uint64, send func() error) error {
 	r, ticker := t.peers.server, time.NewTicker(reachabilityPollInterval)
 	defer ticker.Stop()

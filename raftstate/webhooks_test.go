@@ -7,23 +7,24 @@ import (
 	"forebay/raftstate/account"
 )
 
-// TestSecretsOfUnknownAccounts: what was left of a deleted account is still signed. Of one that the
-// state does not know, nothing may be given up: the state may be new, and the account come back.
-func TestSecretsOfUnknownAccounts(t *testing.T) {
+// The remaining webhooks of a deleted account must still be signed. An unknown account is an error,
+// so that its webhooks are not dropped: the state may be new, and the account may still be
+// restored.
+func TestWebhookSecretOfDeletedAndUnknownAccounts(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		w := open(t, t.TempDir()).wait(t)
-		w.populate(t, 1)
-		if s, err := w.WebhookSecret("acct-0"); err != nil || s.Secret == "" {
-			t.Errorf("of an account: %+v, %v", s, err)
+		node := startNode(t, t.TempDir()).waitUntilReady(t)
+		node.populate(t, 1)
+		if s, err := node.WebhookSecret("acct-0"); err != nil || s.Secret == "" {
+			t.Errorf("existing account: got %+v, %v, want a secret", s, err)
 		}
-		if _, err := w.WebhookSecret("unknown"); err == nil {
-			t.Error("of an unknown account: no error")
+		if _, err := node.WebhookSecret("unknown"); err == nil {
+			t.Error("unknown account: got no error")
 		}
-		if err := w.DeleteAccount(t.Context(), account.DeleteAccount{ID: "acct-0"}); err != nil {
+		if err := node.DeleteAccount(t.Context(), account.DeleteAccount{ID: "acct-0"}); err != nil {
 			t.Fatal(err)
 		}
-		if s, err := w.WebhookSecret("acct-0"); err != nil || s.Secret == "" {
-			t.Errorf("of a deleted account: %+v, %v, want its last", s, err)
+		if s, err := node.WebhookSecret("acct-0"); err != nil || s.Secret == "" {
+			t.Errorf("deleted account: got %+v, %v, want its last secret", s, err)
 		}
 	})
 }

@@ -20,36 +20,37 @@ import (
 )
 
 const (
-	snapshotCheckInterval  = 30 * time.Second // how often raft looks whether it is time for a snapshot
-	maxAppendEntries       = 256              // how many entries a node that is behind gets at a time
-	catchUpElectionTimeout = time.Minute      // how long a node that has not caught up waits for a leader before it wants to lead
+	snapshotCheckInterval  = 30 * time.Second // how often Raft checks whether a snapshot is due
+	maxAppendEntries       = 256              // the batch size for a lagging follower
+	catchUpElectionTimeout = time.Minute      // the election timeout until a node has caught up
 )
 
-// errRaftTimeout means that raft has not answered in time. It may still do what it was asked.
-var errRaftTimeout = errors.New("no answer in time")
+// errRaftTimeout means that a Raft operation did not complete in time. It may still complete later.
+var errRaftTimeout = errors.New("raft operation timed out")
 
-// raftServer is raft on this node, with its disk. Raft does not run while the node is empty.
+// raftServer is the local Raft instance and its storage. Raft is not started while the node is
+// empty.
 type raftServer struct {
 	cfg      Config
 	disk     *storage.Storage
-	watchdog *storage.Watchdog // raft writes to the disk through it
+	watchdog *storage.Watchdog // wraps all of Raft's disk writes
 
 	raft       *raft.Raft
-	started    atomic.Bool   // raft is set and runs
-	catchingUp atomic.Bool   // the node joined as an empty one and has not caught up yet
-	clock      limiter.Clock // stamps commands while this node leads
+	started    atomic.Bool   // raft is set and running
+	catchingUp atomic.Bool   // the node joined empty and has not caught up yet
+	clock      limiter.Clock // timestamps commands while this node is the leader
 
-	pendingFutures sync.WaitGroup // goroutines that wait for an answer of raft
-	mu             sync.RWMutex   // guards closed; held for reading where waits grows
+	pendingFutures sync.WaitGroup // goroutines that are waiting for a Raft future
+	mu             sync.RWMutex   // guards closed; read-locked while adding to pendingFutures
 	closed         bool
 }
 
-// start starts raft on the disk, which must belong to a group.
+// start starts Raft. The Raft directory must already belong to a cluster.
 func (r *raftServer) start(machine raft.FSM, t raft.Transport) error {
 	conf := raftConfig(r.cfg)
 	if r.catchingUp.Load() {
-		// The first entries of the log may name this node as the only voter. If it elected itself
-		// because of them, it would undo everything that the group has done since.
+		// The first entries of the Raft log may list this node as the only voter. If it elected
+		// itself based on them, it would roll back everything that the cluster has committed since.
 		conf.HeartbeatTimeout, conf.ElectionTimeout = catchUpElectionTimeout, catchUpElectionTimeout
 	}
 	err := storage.RecoverCorruption(r.disk.LogPath(), func() (err error) {
@@ -59,17 +60,20 @@ func (r *raftServer) start(machine raft.FSM, t raft.Transport) error {
 	switch failure := r.watchdog.LastError(); {
 	case err == nil:
 		r.watchdog.Running.Store(true)
-	case failure != nil: // raft writes its term
-		return fmt.Errorf("write %s: %w; see to its disk, then start again", r.disk.LogPath(), failure)
-	case !errors.As(err, new(*storage.CorruptError)): // apart from that write, raft only reads before it runs
+	case failure != nil: // NewRaft failed to write the current term
+		return fmt.Errorf("write %s: %w; check the disk, then restart the node",
+			r.disk.LogPath(), failure)
+	// Apart from writing the term, NewRaft only reads, so any other error means corruption.
+	case !errors.As(err, new(*storage.CorruptError)):
 		return &storage.CorruptError{Path: r.disk.LogPath(), Err: err}
 	default:
 		return err
 	}
 	r.started.Store(true)
 	if n := len(r.servers()); r.cfg.Cluster.isStandalone() && n > 1 {
-		return errors.Join(fmt.Errorf("%s holds the state of a group of %d nodes, and cluster.listen is empty: set it, "+
-			"or make this node a group of its own with `forebay cluster recover`", r.disk.Dir, n), r.raft.Shutdown().Error())
+		return errors.Join(fmt.Errorf("%s holds the state of a %d-node cluster, but "+
+			"cluster.listen is empty: set it, or make this node standalone with `forebay cluster "+
+			"recover`", r.disk.Dir, n), r.raft.Shutdown().Error())
 	}
 	return nil
 }
@@ -78,31 +82,34 @@ func raftConfig(cfg Config) *raft.Config {
 	conf := raft.DefaultConfig()
 	conf.LocalID = serverID(cfg.NodeID)
 	conf.HeartbeatTimeout, conf.ElectionTimeout, conf.LeaderLeaseTimeout = heartbeatTimeout, heartbeatTimeout, heartbeatTimeout/2
-	// A group of one asks nobody before an election. Raft's time for it would run while the node
-	// writes its own vote to a slow disk.
+	// A standalone node has no peers to ask for a pre-vote. With pre-vote enabled, the election
+	// timer would run while the node writes its own vote to a slow disk.
 	conf.PreVoteDisabled = cfg.Cluster.isStandalone()
-	// A node that was removed keeps running, and says that it was, until it is stopped or added
-	// again.
+	// A removed node keeps running and reports that it is not a member, until it is stopped or
+	// added again.
 	conf.ShutdownOnRemove = false
-	// A node that was replaced gets the last snapshot and then all later entries, batch by batch.
-	// On a busy machine a batch takes a good part of a second.
+	// A replaced node receives the latest snapshot and then all later entries in batches. Each
+	// batch can take a large fraction of a second on a busy machine, so keep the number of batches
+	// small.
 	conf.SnapshotThreshold, conf.TrailingLogs = cfg.SnapshotThreshold, cfg.SnapshotThreshold/2
 	conf.SnapshotInterval, conf.MaxAppendEntries = snapshotCheckInterval, maxAppendEntries
-	// With a buffered channel, commands that are in it at shutdown would never be answered.
+	// With a buffered apply channel, commands that are still queued at shutdown would never get a
+	// result.
 	conf.BatchApplyCh = false
 	conf.NoLegacyTelemetry = true
-	log := hclog.NewInterceptLogger(&hclog.LoggerOptions{Level: hclog.Off}) // writes nothing itself
+	// Output goes only to the sink.
+	log := hclog.NewInterceptLogger(&hclog.LoggerOptions{Level: hclog.Off})
 	log.RegisterSink(raftLogSink{cfg.Logger})
 	conf.Logger = log
 	return conf
 }
 
-// markCaughtUp has a node that joined as an empty one take part in elections like any other.
+// markCaughtUp restores the normal election timeouts on a node that joined empty.
 func (r *raftServer) markCaughtUp() {
 	if r.catchingUp.Swap(false) {
 		defaults, reloadable := raftConfig(r.cfg), r.raft.ReloadableConfig()
 		reloadable.HeartbeatTimeout, reloadable.ElectionTimeout = defaults.HeartbeatTimeout, defaults.ElectionTimeout
-		_ = r.raft.ReloadConfig(reloadable) // it only refuses invalid values
+		_ = r.raft.ReloadConfig(reloadable) // fails only for invalid values
 	}
 }
 
@@ -113,12 +120,12 @@ func parseNodeID(id raft.ServerID) uint16 {
 	return uint16(n)
 }
 
-// servers returns the members by node, as this node knows them. A node that is empty or has just
-// joined knows none.
+// servers returns this node's view of the Raft configuration, by node ID. The map is empty on a
+// node that is empty or has just joined.
 func (r *raftServer) servers() map[uint16]raft.Server {
 	list := r.disk.Members
 	if r.started.Load() {
-		list = r.raft.GetConfiguration().Configuration().Servers // this future is complete when raft returns it
+		list = r.raft.GetConfiguration().Configuration().Servers // this future never blocks
 	}
 	byNode := map[uint16]raft.Server{}
 	for _, s := range list {
@@ -138,11 +145,10 @@ func (r *raftServer) voters() (nodes []uint16) {
 	return nodes
 }
 
-// Size returns how many members the group has, as far as this node knows. It is at least 1.
+// Size returns the number of cluster members known to this node. It is at least 1.
 func (r *raftServer) Size() int { return max(1, len(r.servers())) }
 
-// Leader returns the node that leads the group, as far as this one knows. 0 means that it knows of
-// none.
+// Leader returns the ID of the current leader, or 0 if this node knows of none.
 func (r *raftServer) Leader() uint16 {
 	if !r.started.Load() {
 		return 0
@@ -151,10 +157,10 @@ func (r *raftServer) Leader() uint16 {
 	return effectiveLeader(r.raft.State(), id)
 }
 
-// effectiveLeader returns the leader that raft names, unless this node is a candidate. When the leadership
-// is transferred to a node, the old leader's last heartbeat may arrive after the call to stand for
-// election. Raft then names the old leader for as long as the node is a candidate, which may be for
-// ever.
+// effectiveLeader returns the leader that Raft reports, or 0 if this node is a candidate. During a
+// leadership transfer, the old leader's last heartbeat may arrive after its TimeoutNow request.
+// Raft then keeps reporting the old leader for as long as the node is a candidate, which may be
+// forever.
 func effectiveLeader(state raft.RaftState, id raft.ServerID) uint16 {
 	if state == raft.Candidate {
 		return 0
@@ -164,7 +170,8 @@ func effectiveLeader(state raft.RaftState, id raft.ServerID) uint16 {
 
 func (r *raftServer) isLeader() bool { return r.started.Load() && r.raft.State() == raft.Leader }
 
-// isActiveLeader reports whether this node leads and Group.lead has made it fit for that.
+// isActiveLeader reports whether this node is the leader and Node.initLeader has started the
+// cluster clock for the current term.
 func (r *raftServer) isActiveLeader() bool {
 	if !r.isLeader() {
 		return false
@@ -173,8 +180,9 @@ func (r *raftServer) isActiveLeader() bool {
 	return ok
 }
 
-// awaitFuture runs wait, which waits for a future of raft, and returns its error. Futures know no
-// deadline, and raft may never answer them, so await returns errRaftTimeout when ctx ends first.
+// awaitFuture runs wait, which blocks on a Raft future, and returns its error. Futures have no
+// deadline and Raft may never resolve them, so awaitFuture returns errRaftTimeout if ctx is done
+// first.
 func (r *raftServer) awaitFuture(ctx context.Context, wait func() error) error {
 	r.mu.RLock()
 	if r.closed {
@@ -198,7 +206,8 @@ func (r *raftServer) isClosed() bool {
 	return r.closed
 }
 
-// markClosed has await refuse from now on. It reports whether it is the first call.
+// markClosed makes all later calls to awaitFuture fail with ErrClosed. It reports whether this is
+// the first call.
 func (r *raftServer) markClosed() (first bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -207,12 +216,13 @@ func (r *raftServer) markClosed() (first bool) {
 	return first
 }
 
-// raftLogSink hands raft's log lines to slog. Warnings become infos, as a group of one always causes
-// some.
+// raftLogSink forwards Raft's log output to slog. Levels below error are lowered by one step,
+// because a standalone node always triggers some warnings.
 type raftLogSink struct{ logger *slog.Logger }
 
-// noisyRaftMessages are errors that raft logs many times a second while another node is away or gets a
-// snapshot. The log already has one line that says so (peers.record).
+// noisyRaftMessages are errors that Raft logs many times per second while a peer is unreachable or
+// is receiving a snapshot. They are logged at debug level, because peerSet.recordReachability
+// already logs the outage once.
 var noisyRaftMessages = []string{"failed to get log", "failed to appendEntries to", "failed to heartbeat to", "failed to contact",
 	"failed to make requestVote RPC"}
 
@@ -224,7 +234,8 @@ func (s raftLogSink) Accept(_ string, level hclog.Level, msg string, args ...any
 	if slices.Contains(noisyRaftMessages, msg) {
 		slogLevel = slog.LevelDebug
 	}
-	// hclog's values may be formats with arguments, which slog would print as a structure.
+	// An hclog.Format value is a format string with arguments, which slog would print as a raw
+	// slice.
 	formatted := make([]any, len(args))
 	for i, a := range args {
 		if f, ok := a.(hclog.Format); ok && len(f) > 0 {

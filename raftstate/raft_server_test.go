@@ -12,21 +12,22 @@ import (
 	"forebay/raftstate/storage"
 )
 
-// fullStore writes no term.
-type fullStore struct{ raft.StableStore }
+// fullDiskStore fails with ENOSPC when Raft writes its term.
+type fullDiskStore struct{ raft.StableStore }
 
-func (s fullStore) SetUint64(key []byte, val uint64) error {
+func (s fullDiskStore) SetUint64(key []byte, val uint64) error {
 	if string(key) == "CurrentTerm" {
 		return syscall.ENOSPC
 	}
 	return s.StableStore.SetUint64(key, val)
 }
 
-// TestAStartOnAFullDisk fails, and nobody is told to restore a backup.
-func TestAStartOnAFullDisk(t *testing.T) {
+// Starting on a full disk must fail, but not with an error that would lead an operator to restore a
+// backup.
+func TestFullDiskAtStartupIsNotReportedAsCorruption(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		cfg := Config{NodeID: 1, Dir: closedDir(t, false), Settings: settings("basic")}.withDefaults()
+		cfg := Config{NodeID: 1, Dir: populatedDir(t, false), Settings: settingsWithPlans("basic")}.withDefaults()
 		disk, _, err := openStorage(&cfg)
 		if err != nil {
 			t.Fatal(err)
@@ -34,7 +35,7 @@ func TestAStartOnAFullDisk(t *testing.T) {
 		defer disk.Close()
 		fatal := func(err error) { t.Error(err) }
 		r := &raftServer{cfg: cfg, disk: disk, watchdog: disk.NewWatchdog(fatal)}
-		r.watchdog.StableStore = fullStore{disk.Log}
+		r.watchdog.StableStore = fullDiskStore{disk.Log}
 		p := newPeers(cfg, r)
 		if err := p.openNet(peernet.BackupInfo{}); err != nil {
 			t.Fatal(err)
@@ -42,7 +43,7 @@ func TestAStartOnAFullDisk(t *testing.T) {
 		defer p.net.Close()
 		if err := newNode(p, t.Context(), fatal).startRaft(); !errors.Is(err, syscall.ENOSPC) ||
 			errors.As(err, new(*storage.CorruptError)) {
-			t.Errorf("got %v, want ENOSPC and no damage", err)
+			t.Errorf("got %v, want ENOSPC and no CorruptError", err)
 		}
 	})
 }

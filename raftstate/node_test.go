@@ -25,11 +25,11 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// patience is how much virtual time may pass before something that must happen counts as missing.
-const patience = 30 * time.Second
+// waitTimeout is how much virtual time a test waits for an expected event before it fails.
+const waitTimeout = 30 * time.Second
 
-// settings has plans of these names.
-func settings(names ...string) Settings {
+// settingsWithPlans returns default settings with plans of the given names.
+func settingsWithPlans(names ...string) Settings {
 	s := newState().Settings
 	s.CircuitBreaker = breaker.DefaultSettings()
 	s.RateLimiting.Plans = map[string]account.Plan{}
@@ -39,30 +39,31 @@ func settings(names ...string) Settings {
 	return s
 }
 
-// world is a group that runs, with all that it has logged.
-type world struct {
+// testNode is a running Node and its captured log output.
+type testNode struct {
 	*Node
 	*Access
 	*Members
 	logs    *bytes.Buffer
-	logMu   *sync.Mutex // guards logs while the group runs
+	logMu   *sync.Mutex // guards logs while the node runs
 	stop    func()
-	address string // of its cluster port, where the test chose it late
+	address string // the cluster port; set only by cluster.startNonMember
 }
 
-// hostOf returns a node's machine in the simulation that t runs in.
+// hostOf returns a node's host in the simulated network of t.
 func hostOf(t testing.TB, node uint16) sim.Host {
 	return sim.NetworkOf(t).Host(fmt.Sprint("node", node))
 }
 
-// open starts a group in dir and waits until it leads.
-func open(t testing.TB, dir string, options ...func(*Config)) *world {
+// startNode opens and runs a node in dir, without waiting for it to become ready. The node is
+// stopped when the test ends.
+func startNode(t testing.TB, dir string, options ...func(*Config)) *testNode {
 	t.Helper()
-	w := &world{logs: &bytes.Buffer{}, logMu: &sync.Mutex{}}
+	tn := &testNode{logs: &bytes.Buffer{}, logMu: &sync.Mutex{}}
 	cfg := Config{
-		NodeID: 1, Dir: dir, Settings: settings("basic", "premium"),
+		NodeID: 1, Dir: dir, Settings: settingsWithPlans("basic", "premium"),
 		Fatal:  func(err error) { t.Errorf("fatal: %v", err) },
-		Logger: slog.New(slog.NewTextHandler(lockedWriter{w.logMu, w.logs}, &slog.HandlerOptions{Level: slog.LevelDebug - 4})),
+		Logger: slog.New(slog.NewTextHandler(lockedWriter{tn.logMu, tn.logs}, &slog.HandlerOptions{Level: slog.LevelDebug - 4})),
 	}
 	for _, o := range options {
 		o(&cfg)
@@ -70,44 +71,44 @@ func open(t testing.TB, dir string, options ...func(*Config)) *world {
 	if sim.NetworkOf(t) != nil { // benchmarks run on real time
 		cfg.Network = hostOf(t, cfg.NodeID)
 	}
-	g, err := Open(cfg)
+	node, err := Open(cfg)
 	if err != nil {
 		t.Fatalf("open: %v", err)
 	}
-	w.Node, w.Access, w.Members = g, g.Access, g.Members
+	tn.Node, tn.Access, tn.Members = node, node.Access, node.Members
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
 	running.Go(func() {
-		if err := g.Run(ctx); err != nil {
+		if err := node.Run(ctx); err != nil {
 			t.Errorf("run: %v", err)
 		}
 	})
-	w.stop = sync.OnceFunc(func() {
+	tn.stop = sync.OnceFunc(func() {
 		cancel()
 		running.Wait()
-		if err := g.Close(); err != nil {
+		if err := node.Close(); err != nil {
 			t.Errorf("close: %v", err)
 		}
 	})
-	t.Cleanup(w.stop)
-	return w
+	t.Cleanup(tn.stop)
+	return tn
 }
 
-func (w *world) wait(t testing.TB) *world {
+func (node *testNode) waitUntilReady(t testing.TB) *testNode {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	defer cancel()
-	if err := w.WaitReady(ctx); err != nil {
-		t.Fatalf("wait: %v\n%s", err, w.logged())
+	if err := node.WaitReady(ctx); err != nil {
+		t.Fatalf("wait until ready: %v\n%s", err, node.logOutput())
 	}
-	return w
+	return node
 }
 
-// logged is what the group has logged so far.
-func (w *world) logged() string {
-	w.logMu.Lock()
-	defer w.logMu.Unlock()
-	return w.logs.String()
+// logOutput returns everything that the node has logged so far.
+func (node *testNode) logOutput() string {
+	node.logMu.Lock()
+	defer node.logMu.Unlock()
+	return node.logs.String()
 }
 
 type lockedWriter struct {
@@ -121,34 +122,35 @@ func (w lockedWriter) Write(p []byte) (int, error) {
 	return w.b.Write(p)
 }
 
-func (w *world) dump(t testing.TB) string {
+func (node *testNode) backupJSON(t testing.TB) string {
 	t.Helper()
 	var b bytes.Buffer
-	if err := w.WriteBackup(&b); err != nil {
-		t.Fatalf("dump: %v", err)
+	if err := node.WriteBackup(&b); err != nil {
+		t.Fatalf("write backup: %v", err)
 	}
 	return b.String()
 }
 
-// populate makes accounts with a key each, and returns the keys' texts.
-func (w *world) populate(t testing.TB, n int) []string {
+// populate creates n accounts with one API key each, and returns the plaintext keys. Every second
+// key is a test key.
+func (node *testNode) populate(t testing.TB, n int) []string {
 	t.Helper()
-	var texts []string
+	var apiKeys []string
 	for i := range n {
 		id := fmt.Sprintf("acct-%d", i)
-		if _, err := w.CreateAccount(t.Context(), newAccount{ID: id, Tier: "basic"}); err != nil {
+		if _, err := node.CreateAccount(t.Context(), newAccount{ID: id, Plan: "basic"}); err != nil {
 			t.Fatalf("create %s: %v", id, err)
 		}
-		_, text, err := w.CreateKey(t.Context(), account.Key{Account: id, Label: "first", Test: i%2 == 1})
+		_, apiKey, err := node.CreateKey(t.Context(), account.Key{Account: id, Label: "first", Test: i%2 == 1})
 		if err != nil {
 			t.Fatalf("create key of %s: %v", id, err)
 		}
-		texts = append(texts, text)
+		apiKeys = append(apiKeys, apiKey)
 	}
-	return texts
+	return apiKeys
 }
 
-func code(err error) rejection.Kind {
+func rejectionKind(err error) rejection.Kind {
 	var rejection *rejection.Error
 	if errors.As(err, &rejection) {
 		return rejection.Kind
@@ -159,30 +161,30 @@ func code(err error) rejection.Kind {
 func TestNotReadyBeforeRun(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		g, err := Open(Config{NodeID: 1, Dir: t.TempDir(), Settings: settings("basic"), Fatal: func(error) {}})
+		node, err := Open(Config{NodeID: 1, Dir: t.TempDir(), Settings: settingsWithPlans("basic"), Fatal: func(error) {}})
 		if err != nil {
 			t.Fatal(err)
 		}
-		defer g.Close()
-		if _, err := g.Access.Authenticate("fb_live_x", noName); !errors.Is(err, ErrNotReady) {
+		defer node.Close()
+		if _, err := node.Access.Authenticate("fb_live_x", noName); !errors.Is(err, ErrNotReady) {
 			t.Errorf("authenticate: got %v, want ErrNotReady", err)
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
 		defer cancel()
-		if err := g.Access.DeleteAccount(ctx, account.DeleteAccount{ID: "a"}); !errors.Is(err, ErrNotReady) {
+		if err := node.Access.DeleteAccount(ctx, account.DeleteAccount{ID: "a"}); !errors.Is(err, ErrNotReady) {
 			t.Errorf("delete: got %v, want ErrNotReady", err)
 		}
 	})
 }
 
-func TestStatus(t *testing.T) {
+func TestStatusOfStandaloneNode(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		w := open(t, t.TempDir()).wait(t)
+		node := startNode(t, t.TempDir()).waitUntilReady(t)
 		var got roster.Status
-		// raft counts an entry as applied a moment after it is.
-		eventually(t, "it has applied all of its log", func() bool {
-			got = w.Status()
+		// Raft advances its applied index shortly after the FSM has applied an entry.
+		eventually(t, "the node has applied its entire Raft log", func() bool {
+			got = node.Status()
 			return len(got.Members) == 1 && *got.Members[0].Lag == 0
 		})
 		want := roster.Status{Ready: true, Role: "leader", Term: got.Term, Leader: 1, AppliedIndex: got.AppliedIndex,
@@ -193,12 +195,12 @@ func TestStatus(t *testing.T) {
 	})
 }
 
-func TestMetrics(t *testing.T) {
+func TestMetricsCountCommandsAndLeadership(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		reg := prometheus.NewPedanticRegistry()
-		w := open(t, t.TempDir(), func(c *Config) { c.Registerer = reg }).wait(t)
-		w.populate(t, 2)
+		node := startNode(t, t.TempDir(), func(c *Config) { c.Registerer = reg }).waitUntilReady(t)
+		node.populate(t, 2)
 		want := `# HELP forebay_raft_commands_total Commands that this node has applied to the replicated state.
 # TYPE forebay_raft_commands_total counter
 forebay_raft_commands_total{kind="add_operator"} 0
@@ -224,7 +226,7 @@ forebay_raft_commands_total{kind="switch_endpoint"} 0
 forebay_raft_commands_total{kind="update_account"} 2
 forebay_raft_commands_total{kind="claim_database"} 0
 forebay_raft_commands_total{kind="record_key_usage"} 0
-# HELP forebay_raft_leader 1 while this node leads the group, else 0.
+# HELP forebay_raft_leader 1 if this node is the Raft leader, otherwise 0.
 # TYPE forebay_raft_leader gauge
 forebay_raft_leader 1
 `
@@ -238,15 +240,15 @@ forebay_raft_leader 1
 	})
 }
 
-func TestChangeAfterClose(t *testing.T) {
+func TestChangeAfterCloseFails(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		w := open(t, t.TempDir()).wait(t)
-		w.stop()
-		if err := w.DeleteAccount(t.Context(), account.DeleteAccount{ID: "a"}); !errors.Is(err, ErrClosed) {
+		node := startNode(t, t.TempDir()).waitUntilReady(t)
+		node.stop()
+		if err := node.DeleteAccount(t.Context(), account.DeleteAccount{ID: "a"}); !errors.Is(err, ErrClosed) {
 			t.Errorf("got %v, want ErrClosed", err)
 		}
-		if err := w.Close(); err != nil {
+		if err := node.Close(); err != nil {
 			t.Errorf("second close: %v", err)
 		}
 	})

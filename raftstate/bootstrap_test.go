@@ -1,0 +1,427 @@
+package raftstate
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"forebay/appliance/testenv/sim"
+	"forebay/raftstate/account"
+	"forebay/raftstate/peernet"
+	"forebay/wal/message"
+)
+
+// stoppedCluster is the on-disk state of a three-node cluster whose nodes have all stopped. Node 3
+// stopped first: it missed the revocation of one key and the creation of the account "newer".
+type stoppedCluster struct {
+	dirs                 map[uint16]string
+	revokedKey, newerKey string // plaintext API keys
+}
+
+// newStoppedCluster builds the state in a separate simulation. The directories last until t ends.
+func newStoppedCluster(t *testing.T) stoppedCluster {
+	p := stoppedCluster{dirs: map[uint16]string{1: t.TempDir(), 2: t.TempDir(), 3: t.TempDir()}}
+	sim.Run(t, p.populate)
+	return p
+}
+
+func (p *stoppedCluster) populate(t *testing.T) {
+	c := newCluster(t, 3)
+	c.dirs = p.dirs
+	c.startAll(1, 2, 3)
+	if l := c.leader(); l == 3 { // do not depend on the leadership transfer at shutdown
+		if err := c.nodes[3].TransferLeadership(t.Context(), 1); err != nil {
+			t.Fatal(err)
+		}
+	}
+	mustCreateAccount(t, c.nodes[1], "older")
+	key, revoked, err := c.nodes[1].CreateKey(t.Context(), account.Key{Account: "older"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	c.waitForSameState()
+	c.stop(3)
+	mustCreateAccount(t, c.nodes[1], "newer")
+	_, newer, err := c.nodes[1].CreateKey(t.Context(), account.Key{Account: "newer"})
+	if err == nil {
+		_, err = c.nodes[1].RevokeKey(t.Context(), account.RevokeKey{ID: key.ID})
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	c.waitForSameState()
+	c.stop(2)
+	c.stop(1)
+	p.revokedKey, p.newerKey = revoked, newer
+}
+
+// restartScenario is one way in which three stopped nodes can restart.
+type restartScenario struct {
+	kept  []uint16  // nodes that keep their disk; the others start empty
+	order [3]uint16 // start order; the last node starts after the first two have settled
+}
+
+func (scenario restartScenario) String() string {
+	return fmt.Sprintf("kept %v order %v", scenario.kept, scenario.order)
+}
+
+func allRestartScenarios() (list []restartScenario) {
+	for _, kept := range [][]uint16{{1, 2, 3}, {1, 2}, {1, 3}, {2, 3}, {1}, {2}, {3}, {}} {
+		for _, order := range [][3]uint16{{1, 2, 3}, {2, 1, 3}, {1, 3, 2}, {3, 1, 2}, {2, 3, 1}, {3, 2, 1}} {
+			list = append(list, restartScenario{kept, order})
+		}
+	}
+	return list
+}
+
+// Three nodes restart in every order, each with either its old disk or an empty one. All nodes must
+// end up with the state that a majority has kept, and revoked keys must stay revoked. If only one
+// node has kept its disk, the cluster must wait until an operator runs Recover.
+func TestClusterRestartsWithAnyDisksInAnyOrder(t *testing.T) {
+	t.Parallel()
+	before := newStoppedCluster(t)
+	for _, scenario := range allRestartScenarios() {
+		t.Run(scenario.String(), func(t *testing.T) {
+			sim.Run(t, func(t *testing.T) { before.restart(t, scenario) })
+		})
+	}
+}
+
+func (p stoppedCluster) restart(t *testing.T, scenario restartScenario) {
+	c := newCluster(t, 3)
+	for _, node := range scenario.kept {
+		if err := os.CopyFS(c.dirs[node], os.DirFS(p.dirs[node])); err != nil {
+			t.Fatal(err)
+		}
+	}
+	c.start(scenario.order[0])
+	c.start(scenario.order[1])
+	early := scenario.order[:2]
+	if keptDisk := func(n uint16) bool { return slices.Contains(scenario.kept, n) }; keptDisk(early[0]) && keptDisk(early[1]) {
+		c.nodes[early[0]].waitUntilReady(t)
+		c.nodes[early[1]].waitUntilReady(t)
+	} else {
+		c.wantWaiting(t, fmt.Sprintf("node %d is unreachable", scenario.order[2]), early...)
+	}
+	c.start(scenario.order[2])
+	if len(scenario.kept) == 1 {
+		c.recoverFrom(t, scenario.kept[0])
+	}
+	for _, member := range c.nodes {
+		member.waitUntilReady(t)
+	}
+	c.waitForVoters(1, 2, 3)
+	c.waitForSameState()
+	p.checkState(t, c, scenario.kept)
+}
+
+// wantWaiting checks that none of the nodes is ready, and that each reports reason in
+// Status.WaitingFor.
+func (c *cluster) wantWaiting(t *testing.T, reason string, nodes ...uint16) {
+	t.Helper()
+	for _, n := range nodes {
+		node := c.nodes[n]
+		eventually(t, fmt.Sprintf("node %d reports %q", n, reason), func() bool { return strings.Contains(node.Status().WaitingFor, reason) })
+		if _, err := node.Authenticate("x", noName); !errors.Is(err, ErrNotReady) || node.Leader() != 0 {
+			t.Errorf("node %d: got %v and leader %d, want ErrNotReady and no leader", n, err, node.Leader())
+		}
+	}
+}
+
+// recoverFrom does what an operator does when two of three disks are lost: it runs Recover on the
+// survivor.
+func (c *cluster) recoverFrom(t *testing.T, survivor uint16) {
+	for n := range c.nodes {
+		if n != survivor {
+			c.wantWaiting(t, fmt.Sprintf("`forebay cluster recover` on node %d", survivor), n)
+			c.wantWaiting(t, fmt.Sprintf("node %d is empty", n), survivor)
+		}
+	}
+	cfg := c.nodes[survivor].cfg
+	cfg.Registerer = nil
+	c.stop(survivor)
+	if _, err := Recover(t.Context(), cfg); err != nil {
+		t.Fatalf("recover with two reachable empty nodes: %v", err)
+	}
+	c.start(survivor)
+}
+
+// checkState checks that all nodes have the accounts and keys of the nodes that kept their disks.
+func (p stoppedCluster) checkState(t *testing.T, c *cluster, kept []uint16) {
+	var accounts []string
+	wantRevokedErr, wantNewerErr := message.ErrUnknownAPIKey, message.ErrUnknownAPIKey
+	switch {
+	case len(kept) == 0:
+	case len(kept) == 1 && kept[0] == 3: // both up-to-date nodes are lost
+		accounts, wantRevokedErr = []string{"older"}, nil
+	default:
+		accounts, wantNewerErr = []string{"newer", "older"}, nil
+	}
+	for n, node := range c.nodes {
+		var got []string
+		for _, a := range node.Accounts() {
+			got = append(got, a.ID)
+		}
+		if !slices.Equal(got, accounts) {
+			t.Errorf("node %d: got accounts %v, want %v", n, got, accounts)
+		}
+		for apiKey, want := range map[string]error{p.revokedKey: wantRevokedErr, p.newerKey: wantNewerErr} {
+			if _, err := node.Authenticate(apiKey, noName); !errors.Is(err, want) {
+				t.Errorf("node %d: authenticate: got %v, want %v", n, err, want)
+			}
+		}
+	}
+}
+
+// Three nodes restart in various orders, each either with its own disk or restored from its backup.
+// They must form one cluster with the newest state that any of them had.
+func TestRestoredNodesFormOneClusterWithNewestState(t *testing.T) {
+	t.Parallel()
+	dirs := map[uint16]string{1: t.TempDir(), 2: t.TempDir(), 3: t.TempDir()}
+	backups := map[uint16]string{}
+	sim.Run(t, func(t *testing.T) {
+		before := newCluster(t, 3)
+		before.dirs = dirs
+		before.startAll(1, 2, 3)
+		mustCreateAccount(t, before.nodes[1], "first")
+		before.waitForSameState()
+		backups[1] = before.nodes[1].backupJSON(t)
+		mustCreateAccount(t, before.nodes[1], "second")
+		before.waitForSameState()
+		backups[2], backups[3] = before.nodes[2].backupJSON(t), before.nodes[3].backupJSON(t)
+		mustCreateAccount(t, before.nodes[1], "third")
+		before.waitForSameState()
+		for _, n := range []uint16{1, 2, 3} {
+			before.stop(n)
+		}
+	})
+	for _, tc := range []struct {
+		restored []uint16
+		order    []uint16
+		accounts int
+	}{
+		{[]uint16{1, 2, 3}, []uint16{1, 2, 3}, 2},
+		{[]uint16{1, 2, 3}, []uint16{3, 2, 1}, 2},
+		{[]uint16{1, 2}, []uint16{1, 2, 3}, 3}, // node 3 needs a vote from a restored node
+		{[]uint16{2, 3}, []uint16{1, 3, 2}, 3},
+		{[]uint16{1}, []uint16{1, 2, 3}, 3},
+	} {
+		t.Run(fmt.Sprintf("restored %v order %v", tc.restored, tc.order), func(t *testing.T) {
+			t.Parallel()
+			sim.Run(t, func(t *testing.T) {
+				c := newCluster(t, 3)
+				for n, dir := range dirs {
+					if !slices.Contains(tc.restored, n) {
+						if err := os.CopyFS(c.dirs[n], os.DirFS(dir)); err != nil {
+							t.Fatal(err)
+						}
+					} else if err := RestoreBackup(n, c.dirs[n], "", strings.NewReader(backups[n])); err != nil {
+						t.Fatal(err)
+					}
+				}
+				for i, n := range tc.order {
+					c.start(n)
+					if i == 1 && len(tc.restored) > 1 { // the first node must wait, and name the missing node
+						c.wantWaiting(t, fmt.Sprintf("node %d is unreachable", tc.order[2]), tc.order[0])
+					}
+				}
+				for _, node := range c.nodes {
+					node.waitUntilReady(t)
+				}
+				c.waitForVoters(1, 2, 3)
+				c.waitForSameState()
+				if got := len(c.nodes[1].Accounts()); got != tc.accounts {
+					t.Errorf("got %d accounts, want %d", got, tc.accounts)
+				}
+			})
+		})
+	}
+}
+
+// One node is restored from a backup, the other two are permanently lost, and an operator runs
+// Recover.
+func TestRecoverFromRestoredBackup(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		before := newCluster(t, 3).startAll(1, 2, 3)
+		mustCreateAccount(t, before.nodes[1], "acme")
+		before.waitForSameState()
+		backup := before.nodes[1].backupJSON(t)
+		for _, n := range []uint16{1, 2, 3} {
+			before.stop(n)
+		}
+		c := newCluster(t, 3)
+		if err := RestoreBackup(1, c.dirs[1], "", strings.NewReader(backup)); err != nil {
+			t.Fatal(err)
+		}
+		c.start(1)
+		c.wantWaiting(t, "node 2 is unreachable, node 3 is unreachable", 1)
+		cfg := c.nodes[1].cfg
+		c.stop(1)
+		if _, err := Recover(t.Context(), cfg); err != nil {
+			t.Fatal(err)
+		}
+		c.startAll(1, 2, 3)
+		c.waitForSameState()
+		if got := len(c.nodes[3].Accounts()); got != 1 {
+			t.Errorf("got %d accounts, want 1", got)
+		}
+	})
+}
+
+// Two separately bootstrapped nodes must reject each other's RPCs even though their addresses and
+// node IDs match, and both must log why.
+func TestNodesOfDifferentClustersRejectEachOther(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		c := newCluster(t, 2)
+		for n := range c.peers {
+			c.start(n, func(cfg *Config) { cfg.Cluster.Peers = nil }).waitUntilReady(t)
+			c.stop(n)
+		}
+		for n := range c.peers {
+			mustCreateAccount(t, c.start(n).waitUntilReady(t), fmt.Sprintf("only-on-%d", n))
+		}
+		for n, node := range c.nodes {
+			other := 3 - n
+			eventually(t, "the node logs that its peer belongs to a different cluster", func() bool {
+				return strings.Contains(node.logOutput(),
+					fmt.Sprintf("node %d belongs to a different cluster (%s)", other, c.nodes[other].disk.IncarnationID))
+			})
+			if err := node.AddMember(t.Context(), other, c.peers[other]); err != nil {
+				t.Fatal(err)
+			}
+			if _, err := node.Net.Call(t.Context(), other, rpcMembershipChange, nil); !errors.Is(err, peernet.ErrUnreachable) {
+				t.Errorf("RPC from node %d: got %v, want peernet.ErrUnreachable", n, err)
+			}
+		}
+		for n, node := range c.nodes {
+			if got := node.Accounts(); len(got) != 1 || len(node.voters()) != 1 {
+				t.Errorf("node %d: got accounts %v and members %v, want one account and one voter", n, got, node.servers())
+			}
+		}
+	})
+}
+
+func TestEmptyNodeMayJoinButNotChangeState(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		c := newCluster(t, 1).startAll(1)
+		n, err := peernet.Open(peernet.Config{Node: 2, LookupAddresses: func(uint16) []string { return []string{c.peers[1]} },
+			Logger: c.nodes[1].cfg.Logger, Network: hostOf(t, 2)})
+		if err != nil {
+			t.Fatal(err)
+		}
+		for path, allowed := range map[string]bool{rpcJoin: true, rpcMembershipChange: false, rpcPropose: false} {
+			_, err := n.Call(t.Context(), 1, path, []byte("{}"))
+			if rejected := peernet.CodeOf(err) == peernet.CodeOtherCluster; rejected == allowed {
+				t.Errorf("%s: got %v, want CodeOtherCluster for every RPC except join", path, err)
+			}
+		}
+		if err := n.Close(); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
+// A removed node can be added again, either with its old state or with an empty disk. In between,
+// the members reject its RPCs.
+func TestRemovedNodeCanBeAddedAgain(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		c := newCluster(t, 3).startAll(1, 2, 3)
+		removed := c.follower()
+		leader := c.nodes[c.leader()]
+		for _, empty := range []bool{false, true} {
+			if err := leader.RemoveMember(t.Context(), removed); err != nil {
+				t.Fatal(err)
+			}
+			eventually(t, "the members reject the removed node's RPCs", func() bool {
+				for n := range c.nodes {
+					for _, path := range []string{rpcMembershipChange, rpcPropose, rpcLease} {
+						if _, err := c.nodes[removed].Net.Call(t.Context(), n, path, []byte("{}")); n != removed &&
+							!hasCode(err, "not_member") {
+							return false
+						}
+					}
+				}
+				return true
+			})
+			if empty {
+				c.stop(removed)
+				c.dirs[removed] = t.TempDir()
+				c.start(removed)
+			}
+			eventually(t, "the removed node stops serving", func() bool {
+				_, err := c.nodes[removed].Authenticate("x", noName)
+				return errors.Is(err, ErrNotReady)
+			})
+			if err := leader.AddMember(t.Context(), removed, c.peers[removed]); err != nil {
+				t.Fatal(err)
+			}
+			c.waitForVoters(1, 2, 3)
+			ctx, cancel := context.WithTimeout(t.Context(), waitTimeout)
+			defer cancel()
+			eventually(t, "the re-added node is ready", func() bool { return c.nodes[removed].Status().Ready })
+			if _, err := c.nodes[removed].CreateAccount(ctx, newAccount{ID: fmt.Sprintf("after-%v", empty), Plan: "basic"}); err != nil {
+				t.Error(err)
+			}
+		}
+		c.waitForSameState()
+	})
+}
+
+// A message is logged when its text changes and then once a minute, so that the end of the log
+// always shows why a node is waiting.
+func TestLogThrottleLogsChangesAndRepeatsEachMinute(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var throttle logThrottle
+		logged := ""
+		for _, text := range []string{"a", "a", "b", "b", "b", "b"} {
+			if throttle.shouldLog(text) {
+				logged += text
+			}
+			time.Sleep(logRepeatInterval / 2)
+		}
+		if logged != "abb" {
+			t.Errorf("logged %q, want abb", logged)
+		}
+	})
+}
+
+// A node that bootstrapped the cluster and then lost its disk first receives the initial
+// configuration, in which it was the only voter. It must not elect itself based on that
+// configuration.
+func TestReplacedBootstrapNodeDoesNotElectItself(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		node, err := Open(Config{NodeID: 1, Dir: t.TempDir(), Settings: settingsWithPlans("basic"), Fatal: func(error) {},
+			Logger: slog.New(slog.DiscardHandler), Network: hostOf(t, 1),
+			Cluster: ClusterConfig{Listen: newAddress(),
+				Peers: map[uint16]string{1: newAddress(), 2: newAddress()}}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer node.Close()
+		node.server.catchingUp.Store(true)
+		if err := errors.Join(node.bootstrapper.bootstrap(), node.startRaft()); err != nil {
+			t.Fatal(err)
+		}
+		select {
+		case <-node.server.raft.LeaderCh():
+			t.Error("the node became leader before it had caught up")
+		case <-time.After(4 * heartbeatTimeout):
+		}
+		node.readiness.becomeReady()
+		eventually(t, "the node becomes leader after catching up", func() bool { return node.server.raft.State() == raft.Leader })
+	})
+}

@@ -1,0 +1,159 @@
+package raftstate
+
+import (
+	"runtime"
+	"slices"
+	"testing"
+	"time"
+
+	"forebay/appliance/testenv/sim"
+	"forebay/raftstate/breaker"
+)
+
+// A breaker that was forced open must stay open throughout a restart, even while Raft replays older
+// commands that closed it.
+func TestForcedBreakerStaysOpenDuringReplay(t *testing.T) {
+	t.Parallel()
+	for name, snapshots := range map[string]int{"log only": 0, "snapshot and log": 1, "snapshots only": 2} {
+		t.Run(name, func(t *testing.T) {
+			sim.Run(t, func(t *testing.T) {
+				dir := t.TempDir()
+				node := startNode(t, dir).waitUntilReady(t)
+				force := func(modes ...breaker.Mode) {
+					for _, mode := range modes {
+						if err := node.ForceBreaker(t.Context(), "email", mode, "test"); err != nil {
+							t.Fatalf("force breaker to %s: %v", mode, err)
+						}
+					}
+				}
+				snapshot := func(minSnapshots int) {
+					if snapshots < minSnapshots {
+						return
+					}
+					if err := node.Snapshot(t.Context()); err != nil {
+						t.Fatalf("snapshot: %v", err)
+					}
+				}
+				force(breaker.ForcedOpen, breaker.Auto)
+				snapshot(1)
+				force(breaker.ForcedOpen, breaker.ForcedClosed, breaker.Auto, breaker.ForcedOpen)
+				snapshot(2)
+				node.stop()
+
+				restarted := startNode(t, dir)
+				eventually(t, "the node is ready", func() bool {
+					// Replaying the Raft log takes no virtual time, so check many times before the clock advances.
+					for range 1000 {
+						ready := restarted.ready.Load()
+						if phase := restarted.Breakers.Status("email").State; phase != breaker.StateOpen {
+							t.Fatalf("ready=%v: got breaker state %v, want open", ready, phase)
+						}
+						if ready {
+							return true
+						}
+						runtime.Gosched()
+					}
+					return false
+				})
+			})
+		})
+	}
+}
+
+// A node that restarts without a quorum keeps its last known breaker states until it has caught up
+// with the other nodes. It then notifies its subscribers of the changes.
+func TestBreakersUpdateAfterCatchingUp(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		c := newCluster(t, 3).startAll(1, 2, 3)
+		stopped := c.follower()
+		leader := c.nodes[c.leader()]
+		force := func(service string, mode breaker.Mode) {
+			t.Helper()
+			if err := leader.ForceBreaker(t.Context(), service, mode, "test"); err != nil {
+				t.Fatalf("force %s %s: %v", service, mode, err)
+			}
+		}
+		force("email", breaker.ForcedOpen)
+		eventually(t, "the follower has applied the override", func() bool { return isForcedOpen(c.nodes[stopped], "email") })
+		c.stop(stopped)
+		force("email", breaker.Auto)
+		force("whatsapp", breaker.ForcedOpen)
+		var others []uint16
+		for n := range c.nodes {
+			others = append(others, n)
+		}
+		for _, n := range others {
+			c.stop(n)
+		}
+
+		restarted := c.start(stopped)
+		notified := make(chan struct{}, 99)
+		defer restarted.Breakers.Subscribe(func(service string) {
+			if service == "email" {
+				notified <- struct{}{}
+			}
+		})()
+		want := func(when string, email, whatsapp bool) {
+			t.Helper()
+			if e, w := isForcedOpen(restarted, "email"), isForcedOpen(restarted, "whatsapp"); e != email || w != whatsapp {
+				t.Errorf("%s: got forced open email=%v whatsapp=%v, want %v and %v", when, e, w, email, whatsapp)
+			}
+		}
+		want("without a quorum", true, false)
+		c.startAll(others...)
+		restarted.waitUntilReady(t)
+		want("after catching up", false, true)
+		select {
+		case <-notified:
+		case <-time.After(waitTimeout):
+			t.Error("the subscriber was not notified that the email breaker has closed")
+		}
+	})
+}
+
+func isForcedOpen(node *testNode, service string) bool {
+	return node.Breakers.Status(service).Forced == breaker.ForcedOpen
+}
+
+// When a breaker trips on one node, all nodes must know within half a second. They must still know
+// after a full restart, even before there is a leader.
+func TestTrippedBreakerIsReplicatedAndSurvivesRestart(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		c := newCluster(t, 3).startAll(1, 2, 3)
+		for _, node := range c.nodes {
+			node.waitUntilReady(t)
+		}
+		start := time.Now()
+		for range 5 {
+			permit, ok := c.nodes[2].Breakers.Allow("email")
+			if !ok {
+				t.Fatal("the breaker rejected a request before reaching its threshold")
+			}
+			permit.Done(breaker.Failure, "connection refused")
+		}
+		wantOpenOnAllNodes := func(when string) {
+			t.Helper()
+			for _, node := range c.nodes {
+				eventually(t, when, func() bool {
+					s := node.Breakers.Status("email")
+					return s.Reason == "connection refused" && slices.Equal(s.OpenOnNodes, []uint16{2})
+				})
+			}
+		}
+		wantOpenOnAllNodes("all nodes see the open breaker")
+		if elapsed := time.Since(start); elapsed > time.Second/2 {
+			t.Errorf("replication took %v, want at most 500ms", elapsed)
+		}
+		for n := range uint16(3) {
+			c.stop(n + 1)
+		}
+		restarted := c.start(2)
+		if s := restarted.Breakers.Status("email"); s.State != breaker.StateOpen {
+			t.Errorf("node 2 after its restart: got %+v, want an open breaker", s)
+		}
+		c.startAll(1, 3)
+		wantOpenOnAllNodes("all nodes see the open breaker after a restart")
+	})
+}

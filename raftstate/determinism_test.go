@@ -1,0 +1,206 @@
+package raftstate
+
+import (
+	"fmt"
+	"io"
+	"log/slog"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/go-json-experiment/json"
+	"github.com/hashicorp/raft"
+	"pgregory.net/rapid"
+
+	"forebay/raftstate/account"
+	"forebay/raftstate/breaker"
+	"forebay/raftstate/limiter"
+	"forebay/wal/message"
+)
+
+// newFSMWithBreakers returns an FSM with a breaker registry attached, as on a running node.
+func newFSMWithBreakers(t interface{ Fatalf(string, ...any) }) *fsm {
+	m := newFSM(func(err error) { t.Fatalf("fatal: %v", err) }, newMetrics(nil))
+	m.breakerRegistry = breaker.New(breaker.Config{
+		Node: 1, Members: func() []uint16 { return []uint16{1} }, Settings: breaker.DefaultSettings(),
+		Logger: slog.New(slog.DiscardHandler),
+	})
+	return m
+}
+
+// leaseSessions holds each node's last generated lease request, so that most new requests continue
+// an open session.
+type leaseSessions map[uint16]*limiter.Request
+
+// drawCommand draws the kind and body of a random account, lease, settings or breaker command.
+func drawCommand(t *rapid.T, sessions leaseSessions) (kind string, body []byte) {
+	var cmd any
+	id := fmt.Sprintf("a%d", rapid.IntRange(0, 3).Draw(t, "account"))
+	node := uint16(rapid.IntRange(1, 3).Draw(t, "node"))
+	switch component := rapid.SampledFrom([]string{"account", "account", "lease", "lease", "lease", "lease", "limits",
+		"force", "breaker_report", "breaker_report"}).Draw(t, "component"); component {
+	case "account":
+		kind = rapid.SampledFrom([]string{"settings", "update_account", "delete_account", "create_key", "revoke_key"}).Draw(t,
+			"account command")
+		cmd = map[string]any{
+			"settings":       configureCommand{Settings: settingsWithPlans("basic", "premium")},
+			"update_account": newAccount{ID: id, Plan: rapid.SampledFrom([]string{"basic", "premium"}).Draw(t, "plan")}.command(),
+			"delete_account": account.DeleteAccount{ID: message.AccountID(id)},
+			"create_key":     account.Key{ID: "keyaaaaaaaaa", Account: id},
+			"revoke_key":     account.RevokeKey{ID: "keyaaaaaaaaa"},
+		}[kind]
+	case "lease":
+		kind, cmd = "lease", drawLeaseRequest(t, node, id, sessions)
+	case "limits":
+		s := settingsWithPlans("basic", "premium")
+		s.RateLimiting.Window = account.Duration(rapid.SampledFrom([]time.Duration{time.Second, time.Minute}).Draw(t, "window"))
+		s.RateLimiting.Distributed = rapid.Bool().Draw(t, "distributed")
+		s.CircuitBreaker = breaker.Settings{FailureThreshold: rapid.IntRange(1, 5).Draw(t, "threshold"), Timeout: time.Second,
+			RecoveryTime: time.Second}
+		kind, cmd = "settings", configureCommand{Settings: s}
+	case "breaker_report":
+		kind, cmd = "breaker_report", breaker.Report{Node: node, Updates: []breaker.Update{{Service: "email",
+			Open: rapid.Bool().Draw(t, "open")}}}
+	case "force":
+		kind, cmd = "breaker_force", breaker.Override{Service: "email", Operator: "olga",
+			Mode: rapid.SampledFrom([]breaker.Mode{breaker.ForcedOpen, breaker.Auto, breaker.Auto}).Draw(t, "mode")}
+	}
+	return kind, mustMarshal(t, cmd)
+}
+
+func mustMarshal(t rapid.TB, cmd any) []byte {
+	body, err := json.Marshal(cmd)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return body
+}
+
+func drawLeaseRequest(t *rapid.T, node uint16, id string, sessions leaseSessions) limiter.Request {
+	req := sessions[node]
+	if req == nil || rapid.IntRange(0, 7).Draw(t, "new session") == 0 {
+		next := &limiter.Request{Node: node, Session: 1, Nonce: rapid.Uint64().Draw(t, "nonce")}
+		if req != nil {
+			next.Session = req.Session + 1
+		}
+		req = next
+	} else {
+		req.Seq++
+		drawCount := func(label string) int64 { return rapid.Int64Range(0, 30).Draw(t, label) }
+		req.Reports = []limiter.Report{{Account: id, Spent: drawCount("spent"), Held: drawCount("leased"), Needed: drawCount("needed"), Prefetch: drawCount("prefetch"),
+			WantedSlots: drawCount("slots")}}
+	}
+	sessions[node] = req
+	req.ReachableNodes = []uint16{1, 2, 3}
+	return *req
+}
+
+// randomLogs generates Raft logs that mix commands of all components, duplicate commands and
+// membership changes.
+func randomLogs() *rapid.Generator[[]*raft.Log] {
+	return rapid.Custom(func(t *rapid.T) []*raft.Log {
+		var logs []*raft.Log
+		sessions, stamp := leaseSessions{}, uint64(0)
+		add := func(kind string, body []byte) {
+			i := len(logs)
+			c := command{kind: kind, id: requestID{byte(i), 2}, stamp: stamp, body: body}
+			logs = append(logs, &raft.Log{Index: uint64(i + 1), Type: raft.LogCommand, Data: c.encode()})
+		}
+		add("settings", mustMarshal(t, configureCommand{Settings: settingsWithPlans("basic", "premium")}))
+		for range rapid.IntRange(1, 80).Draw(t, "length") {
+			stamp += rapid.SampledFrom([]uint64{0, 1, 300, 1100, 61_000}).Draw(t, "wait")
+			if rapid.IntRange(0, 6).Draw(t, "repeat") == 0 {
+				duplicate := *logs[rapid.IntRange(0, len(logs)-1).Draw(t, "which")]
+				duplicate.Index = uint64(len(logs) + 1)
+				logs = append(logs, &duplicate)
+				continue
+			}
+			if rapid.IntRange(0, 11).Draw(t, "members") == 0 {
+				members := raft.Configuration{Servers: []raft.Server{{ID: serverID(uint16(rapid.IntRange(1, 3).Draw(t,
+					"member")))}}}
+				logs = append(logs, &raft.Log{Index: uint64(len(logs) + 1), Type: raft.LogConfiguration,
+					Data: raft.EncodeConfiguration(members)})
+				continue
+			}
+			add(drawCommand(t, sessions))
+		}
+		return logs
+	})
+}
+
+// Replication depends on the FSM being deterministic. The same Raft log must produce byte-identical
+// state whether it is applied in full or resumed from any snapshot, and whether or not callers wait
+// for the results.
+func TestFSMIsDeterministic(t *testing.T) {
+	t.Parallel()
+	rapid.Check(t, func(t *rapid.T) {
+		logs := randomLogs().Draw(t, "log")
+		cut := rapid.IntRange(0, len(logs)).Draw(t, "cut")
+		withWaiters, withoutWaiters, before, resumed := newFSMWithBreakers(t), newFSMWithBreakers(t), newFSMWithBreakers(t), newFSMWithBreakers(t)
+		applyWithWaiters(withWaiters, logs, func(any) {})
+		applyAll(withoutWaiters, logs...)
+		applyAll(before, logs[:cut]...)
+		saved := snapshotJSON(t, before)
+		applyAll(resumed, logs...) // state that Restore must discard completely
+		if err := resumed.Restore(io.NopCloser(strings.NewReader(saved))); err != nil {
+			t.Fatalf("restore: %v", err)
+		}
+		if got := snapshotJSON(t, resumed); got != saved {
+			t.Fatalf("restored state differs:\n%s\n%s", got, saved)
+		}
+		applyAll(resumed, logs[cut:]...)
+		want := snapshotJSON(t, withWaiters)
+		for name, m := range map[string]*fsm{"without waiters": withoutWaiters, "resumed": resumed} {
+			if got := snapshotJSON(t, m); got != want {
+				t.Fatalf("%s: state differs:\n%s\n%s", name, got, want)
+			}
+		}
+	})
+}
+
+// applyWithWaiters applies a Raft log while a caller waits for the result of each command.
+func applyWithWaiters(m *fsm, logs []*raft.Log, onResult func(any)) {
+	for _, l := range logs {
+		if l.Type == raft.LogConfiguration {
+			applyAll(m, l)
+			continue
+		}
+		applied, done := m.watchResult(requestID(l.Data[1:17]))
+		m.Apply(l)
+		onResult(<-applied)
+		done()
+	}
+}
+
+// This test checks that randomLogs reaches the interesting states of every component. It uses fixed
+// seeds, so that it cannot fail by chance.
+func TestRandomLogsCoverEveryComponent(t *testing.T) {
+	t.Parallel()
+	seen := map[string]int{}
+	for seed := range 100 {
+		m := newFSMWithBreakers(t)
+		applyWithWaiters(m, randomLogs().Example(seed), func(result any) { countOutcomes(seen, result, m) })
+	}
+	for _, outcome := range []string{"tokens", "rejections", "forced breakers", "open breakers", "accounts"} {
+		if seen[outcome] == 0 {
+			t.Errorf("no generated log produced %s: %v", outcome, seen)
+		}
+	}
+	t.Logf("seen: %v", seen)
+}
+
+func countOutcomes(seen map[string]int, result any, m *fsm) {
+	if lease, ok := result.(*limiter.Response); ok {
+		for _, g := range lease.Grants {
+			seen["tokens"] += int(g.Tokens)
+			if g.Reason != limiter.Allowed {
+				seen["rejections"]++
+			}
+		}
+	}
+	if m.Breakers.Overrides["email"].Mode == breaker.ForcedOpen {
+		seen["forced breakers"]++
+	}
+	seen["open breakers"] += len(m.Breakers.Open)
+	seen["accounts"] += len(m.Accounts.Accounts(time.Now()))
+}

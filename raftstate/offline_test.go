@@ -1,0 +1,195 @@
+package raftstate
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"forebay/appliance/testenv/sim"
+	"forebay/raftstate/account"
+	"forebay/raftstate/peernet"
+	"forebay/raftstate/storage"
+)
+
+// offlineConfig returns the configuration with which a stopped node queries its peers.
+func (c *cluster) offlineConfig(node uint16) Config {
+	return Config{NodeID: node, Dir: c.dirs[node], Fatal: func(error) {}, Network: hostOf(c.TB, node),
+		Cluster: ClusterConfig{Listen: c.peers[node], Peers: c.peers}}
+}
+
+// wantStateSource checks that FindStateSource allows node to discard its state, and returns the
+// source, which may be 0.
+func (c *cluster) wantStateSource(t *testing.T, node uint16) uint16 {
+	t.Helper()
+	source, err := FindStateSource(t.Context(), c.offlineConfig(node))
+	if err != nil || source == node {
+		t.Errorf("node %d: got source %d, %v, want another node and no error", node, source, err)
+	}
+	return source
+}
+
+// wantNoStateSource checks that FindStateSource fails with an error that contains all of the
+// substrings.
+func (c *cluster) wantNoStateSource(t *testing.T, node uint16, substrings ...string) {
+	t.Helper()
+	source, err := FindStateSource(t.Context(), c.offlineConfig(node))
+	for _, want := range substrings {
+		if err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("node %d: got source %d, %v, want an error that contains %q", node, source, err, want)
+		}
+	}
+}
+
+func (c *cluster) wipeDisks(t *testing.T, nodes ...uint16) {
+	t.Helper()
+	for _, n := range nodes {
+		if err := os.RemoveAll(c.dirs[n]); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+// A node may discard its state if other nodes have its accounts, but not if it has the last copy.
+func TestLastCopyOfStateCannotBeDiscarded(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		c := newCluster(t, 3).startAll(1, 2, 3)
+		mustCreateAccount(t, c.nodes[1], "acme")
+		c.waitForSameState()
+		backup := c.nodes[1].backupJSON(t)
+		mustCreateAccount(t, c.nodes[1], "later")
+		c.waitForSameState()
+
+		c.stop(1)
+		c.wantStateSource(t, 1)
+		log := filepath.Join(c.dirs[1], storage.LogFile)
+		if err := os.Rename(log, log+".away"); err != nil { // a missing Raft log counts as corruption
+			t.Fatal(err)
+		}
+		c.wantStateSource(t, 1)
+		if err := os.Rename(log+".away", log); err != nil {
+			t.Fatal(err)
+		}
+
+		c.stop(2)
+		c.wantNoStateSource(t, 1, "node 3 also has the accounts, but there is no leader: start this node")
+		c.stop(3)
+		c.wipeDisks(t, 2, 3)
+		c.wantNoStateSource(t, 1, "node 2 is unreachable, node 3 is unreachable", "`forebay cluster recover` here")
+		c.start(2)
+		c.start(3)
+		c.wantNoStateSource(t, 1, "node 2 is empty, node 3 is empty", "`forebay cluster recover` here")
+
+		// A peer with an older backup does not justify discarding newer state.
+		c.stop(2)
+		if err := RestoreBackup(2, c.dirs[2], "", strings.NewReader(backup)); err != nil {
+			t.Fatal(err)
+		}
+		c.start(2)
+		c.wantNoStateSource(t, 1, "`forebay cluster recover` here")
+		if _, err := Recover(t.Context(), c.offlineConfig(1)); err != nil {
+			t.Fatal(err)
+		}
+		c.startAll(1)
+		c.waitForSameState()
+		if got := len(c.nodes[3].Accounts()); got != 2 {
+			t.Errorf("got %d accounts, want 2", got)
+		}
+	})
+}
+
+// If a peer has staged a newer backup, this node may discard its state and must not be recovered.
+func TestNewerBackupOnPeerIsStateSource(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		c := newCluster(t, 3).startAll(1, 2, 3)
+		mustCreateAccount(t, c.nodes[1], "acme")
+		c.waitForSameState()
+		c.stop(3)
+		mustCreateAccount(t, c.nodes[c.leader()], "later")
+		c.waitForSameState()
+		backup := c.nodes[1].backupJSON(t)
+		c.stop(1)
+		c.stop(2)
+		c.wipeDisks(t, 1, 2)
+		if err := RestoreBackup(2, c.dirs[2], "", strings.NewReader(backup)); err != nil {
+			t.Fatal(err)
+		}
+		c.start(1)
+		c.start(2)
+		if _, err := Recover(t.Context(), c.offlineConfig(3)); err == nil || !strings.Contains(err.Error(), "node 2 has newer accounts from a backup") {
+			t.Errorf("recover: got %v, want a rejection", err)
+		}
+		if source := c.wantStateSource(t, 3); source != 2 {
+			t.Errorf("got source %d, want 2", source)
+		}
+		c.wipeDisks(t, 3)
+		c.start(3)
+		for _, node := range c.nodes {
+			node.waitUntilReady(t)
+		}
+		c.waitForSameState()
+		if got := len(c.nodes[3].Accounts()); got != 2 {
+			t.Errorf("got %d accounts, want 2", got)
+		}
+	})
+}
+
+// A node's accounts are compared with those of the cluster that it is about to join, even if that
+// is a different cluster.
+func TestStateSourceMustHaveAllAccountsAndKeys(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		c := newCluster(t, 2)
+		for n := range c.peers {
+			c.start(n, func(cfg *Config) { cfg.Cluster.Peers = nil }).waitUntilReady(t)
+		}
+		mustCreateAccount(t, c.nodes[2], "acme")
+		c.stop(1)
+		if source := c.wantStateSource(t, 1); source != 0 {
+			t.Errorf("node without accounts: got source %d, want 0", source)
+		}
+		mustCreateAccount(t, c.start(1).waitUntilReady(t), "only-here")
+		c.stop(1)
+		c.wantNoStateSource(t, 1, "the cluster of node 2 is missing 1 of this node's accounts, or some of their keys: only-here")
+		mustCreateAccount(t, c.nodes[2], "only-here")
+		c.wantStateSource(t, 1)
+		node := c.start(1).waitUntilReady(t)
+		if _, _, err := node.CreateKey(t.Context(), account.Key{Account: "only-here"}); err != nil {
+			t.Fatal(err)
+		}
+		c.stop(1)
+		c.wantNoStateSource(t, 1, "some of their keys: only-here")
+		if _, err := Recover(t.Context(), c.offlineConfig(1)); err == nil || !strings.Contains(err.Error(), "the other nodes are running without this node") {
+			t.Errorf("recover: got %v, want a rejection", err)
+		}
+	})
+}
+
+// Nodes with expired or mismatched certificates look lost to each other, but are still running.
+// Recover must not proceed.
+func TestRecoverFailsOnTLSMismatch(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		ours, others := t.TempDir(), t.TempDir()
+		files := func(dir string, node uint16) peernet.TLSFiles {
+			cert, key := peernet.NodeFiles(node)
+			return peernet.TLSFiles{CertFile: filepath.Join(dir, cert), KeyFile: filepath.Join(dir, key), CAFile: filepath.Join(dir, peernet.CAFile)}
+		}
+		for _, dir := range []string{ours, others} {
+			if _, err := peernet.GenerateCertificates(dir, dir, []uint16{1, 2}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		c := newCluster(t, 2, func(cfg *Config) { cfg.Cluster.TLSFiles = files(ours, cfg.NodeID) }).startAll(1, 2)
+		c.stop(1)
+		for name, tls := range map[string]peernet.TLSFiles{"other certificates": files(others, 1), "no certificates": {}} {
+			cfg := c.offlineConfig(1)
+			cfg.Cluster.TLSFiles = tls
+			if _, err := Recover(t.Context(), cfg); err == nil || !strings.Contains(err.Error(), "node 2 may not be lost") {
+				t.Errorf("%s: got %v, want a rejection", name, err)
+			}
+		}
+	})
+}

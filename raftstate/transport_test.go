@@ -1,0 +1,111 @@
+package raftstate
+
+import (
+	"errors"
+	"strings"
+	"testing"
+	"time"
+
+	"forebay/appliance/testenv/sim"
+)
+
+// failedSends counts the failed attempts to send entries and heartbeats that Raft has logged on
+// this node.
+func (node *testNode) failedSends() (entries, heartbeats int) {
+	text := node.logOutput()
+	return strings.Count(text, "failed to appendEntries to"), strings.Count(text, "failed to heartbeat to")
+}
+
+// maxShortBackoffFailures is the number of consecutive failures up to which Raft's backoff, 10 ms ·
+// 2^(n-2), is at most 640 ms.
+const maxShortBackoffFailures = 8
+
+// Raft doubles its backoff after each failure to send entries, up to ten seconds, and a node that
+// comes back receives nothing until the backoff ends. The leader must therefore stop retrying while
+// the node is unreachable.
+func TestLeaderStopsSendingToUnreachableNode(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		c := newCluster(t, 3).startAll(1, 2, 3)
+		stopped := c.follower()
+		leader := c.nodes[c.leader()]
+		atStart, _ := leader.failedSends()
+		t.Logf("%d sends failed during bootstrap", atStart)
+		c.stop(stopped)
+		mustCreateAccount(t, leader, "while-it-is-away")
+		// Raft retries a heartbeat about twice a second, so this many failed heartbeats without a
+		// failed send mean that no entries were sent for over two seconds.
+		const quietHeartbeats = 10
+		entries, heartbeats := 0, 0
+		eventually(t, "heartbeats keep failing while no entries are sent", func() bool {
+			entriesNow, heartbeatsNow := leader.failedSends()
+			if entriesNow > entries {
+				entries, heartbeats = entriesNow, heartbeatsNow
+			}
+			return heartbeatsNow >= heartbeats+quietHeartbeats
+		})
+		if entries-atStart > maxShortBackoffFailures {
+			t.Errorf("%d sends failed before the pause, enough for Raft's own backoff to explain it", entries-atStart)
+		}
+		if !leader.peers.isUnreachable(stopped) {
+			t.Error("the leader has not marked the stopped node unreachable")
+		}
+		start := time.Now()
+		c.start(stopped).waitUntilReady(t)
+		t.Logf("%d failed sends while the node was down; ready %v after its restart", entries, time.Since(start).Round(time.Millisecond))
+		c.waitForSameState()
+	})
+}
+
+// A blocked send ends when the node is reachable again, when the term is over, or when the node is
+// removed.
+func TestSendWhenReachableStopsWaiting(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		c := newCluster(t, 3).startAll(1, 2, 3)
+		stopped := c.follower()
+		leader := c.nodes[c.leader()]
+		eventually(t, "the leader records a successful heartbeat", func() bool { return leader.peers.get(stopped).heartbeatOK })
+		sent := 0
+		send := func(term uint64) error {
+			return (&transport{peers: leader.peers}).sendWhenReachable(stopped, term, func() error { sent++; return nil })
+		}
+		term := leader.raft.CurrentTerm()
+		if err := send(term); err != nil || sent != 1 {
+			t.Fatalf("reachable node: got %d sends, %v, want 1 send", sent, err)
+		}
+		c.stop(stopped)
+		eventually(t, "the leader marks the node unreachable", func() bool { return leader.peers.isUnreachable(stopped) })
+		if err := send(term - 1); !errors.Is(err, errReplicationAbandoned) {
+			t.Errorf("past term: got %v, want errReplicationAbandoned", err)
+		}
+		result := make(chan error, 1)
+		go func() { result <- send(term) }()
+		c.start(stopped).waitUntilReady(t)
+		if err := <-result; err != nil || sent != 2 {
+			t.Errorf("restarted node: got %d sends, %v, want 2 sends", sent, err)
+		}
+		c.stop(stopped)
+		eventually(t, "the leader marks the node unreachable again", func() bool { return leader.peers.isUnreachable(stopped) })
+		go func() { result <- send(term) }()
+		if err := leader.RemoveMember(t.Context(), stopped); err != nil {
+			t.Fatalf("remove: %v", err)
+		}
+		if err := <-result; !errors.Is(err, errReplicationAbandoned) || sent != 2 {
+			t.Errorf("removed node: got %d sends, %v, want 2 sends and errReplicationAbandoned", sent, err)
+		}
+	})
+}
+
+// A node that is too busy to respond to pings still gets entries, however slowly, as long as it
+// responds to Raft's heartbeats.
+func TestNodeThatRespondsToHeartbeatsIsReachable(t *testing.T) {
+	p := &peerSet{byNode: map[uint16]peerInfo{}}
+	p.byNode[2] = peerInfo{pingErr: errRaftTimeout}
+	for _, heartbeatOK := range []bool{false, true, false} {
+		p.recordHeartbeat(2, heartbeatOK)
+		if unreachable := p.isUnreachable(2); unreachable == heartbeatOK {
+			t.Errorf("pings fail and heartbeatOK is %v: got unreachable %v, want the opposite", heartbeatOK, unreachable)
+		}
+	}
+}
