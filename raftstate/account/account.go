@@ -1,14 +1,14 @@
-// Package account says who may use the appliance: accounts, their plans and their API keys, and
-// operators.
+// Package account is the state machine for accounts, their plans and API keys, and operators.
 //
-// State is a pure state machine: the same commands in the same order make the same State on every
-// node, byte for byte in its snapshot. So it has no clock and no random numbers (times, ids and
-// secrets come with the commands), does no I/O, and never depends on the order of a map.
+// State is deterministic: the same commands in the same order produce the same State on every node,
+// and byte-identical snapshots. It therefore uses no clock and no randomness (times, IDs and
+// secrets are part of the commands), does no I/O, and never depends on map iteration order.
 //
-// A command is checked in two places. Its Validate looks at the command alone, and only the leader
-// and the node that proposes it call it. The State's method decides only what depends on the state.
-// So the rules of Validate (what a URL is, what is printable) can change with a release, and nodes
-// of two releases still come to the same state.
+// A command is checked in two places. Its Validate method checks the command in isolation, and runs
+// only on the proposing node and on the leader. The State method that applies the command checks
+// only what depends on the state. The rules in Validate (what counts as a URL, which characters are
+// printable) can therefore change between releases, and nodes that run different releases still
+// converge on the same state.
 package account
 
 import (
@@ -16,33 +16,40 @@ import (
 	"time"
 )
 
-// Version grows with each change. Clients see it as an ETag.
+// Version is a counter that increases with each change to an account or key. Clients see it as an
+// ETag.
 type Version uint64
 
+// ETag returns the version as an HTTP entity tag.
 func (v Version) ETag() string { return fmt.Sprintf("%q", fmt.Sprint(uint64(v))) }
 
-// Account is what is stored of an account, and what operators see of it.
+// Account holds an account's settings, as they are stored and as they are shown to operators.
 type Account struct {
-	ID          string    `json:"id"`
-	Name        string    `json:"name"`
-	Plan        string    `json:"plan"`                  // the name of its plan
-	CallbackURL string    `json:"callback_url,omitzero"` // the node that proposes it has checked it
-	TimeZone    string    `json:"time_zone,omitzero"`    // in which the days and months of its quotas begin; empty means UTC
-	Providers   string    `json:"providers,omitzero"`    // names with commas, preferred one first; empty means the plan's
-	Suspended   bool      `json:"suspended"`
-	CreatedAt   time.Time `json:"created_at"` // UTC, whole milliseconds
-	ActiveKeys  int       `json:"keys"`       // how many are in force; counted when somebody asks
-	Version     `json:"version,omitzero"`
+	ID   string `json:"id"`
+	Name string `json:"name"`
+	Plan string `json:"plan"` // the plan's name
+	// CallbackURL is the default URL for status callbacks. The proposing node has validated it.
+	CallbackURL string `json:"callback_url,omitzero"`
+	// TimeZone determines when daily and monthly quotas reset. Empty means UTC.
+	TimeZone string `json:"time_zone,omitzero"`
+	// Providers is a comma-separated list in order of preference. Empty means the plan's providers.
+	Providers string    `json:"providers,omitzero"`
+	Suspended bool      `json:"suspended"`
+	CreatedAt time.Time `json:"created_at"` // UTC, whole milliseconds
+	// ActiveKeys is the number of keys that are neither revoked nor expired. It is computed on read.
+	ActiveKeys int `json:"keys"`
+	Version    `json:"version,omitzero"`
 }
 
+// Limits on accounts and their API keys.
 const (
-	MaxNameLength  = 200 // characters of an account's name
-	MaxLabelLength = 100 // characters of a key's label
-	MaxKeys        = 100 // keys of one account that are in force; as many revoked ones are remembered
+	MaxNameLength  = 200 // of an account's display name, in characters
+	MaxLabelLength = 100 // of a key's label, in characters
+	MaxKeys        = 100 // active keys per account; as many inactive keys are retained
 
-	// MaxSecrets is how many secrets of a key may be in force at a time. Each client that replaces
-	// the key adds one.
+	// MaxSecrets is the maximum number of simultaneously valid secrets of one key. Each rotation
+	// adds one.
 	MaxSecrets = 100
 
-	maxTTLSeconds = 100 * 365 * 24 * 3600 // seconds
+	maxTTLSeconds = 100 * 365 * 24 * 3600 // 100 years
 )

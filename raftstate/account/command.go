@@ -8,21 +8,25 @@ import (
 	"forebay/wal/message"
 )
 
-// The commands. Their fields are written to the replicated log, so once a command was released, a
-// new field needs a new kind of command: see commandKinds in package raftstate.
+// Account commands. Their fields are stored in the Raft log, so adding a field to a released
+// command requires a new command kind; see commandKinds in package raftstate.
+//
+// At is always the proposing node's clock, in UTC and whole milliseconds. A non-empty IfVersion
+// makes a command conditional on the object's current Version.
 type (
-	// UpdateAccount changes all fields of an account that are not nil, or none. With a Secret from
-	// message.GenerateWebhookSecret, it makes the account if there is none.
+	// UpdateAccount atomically applies the non-nil fields of Changes to an account. If
+	// WebhookSecret is set, to a value from message.GenerateWebhookSecret, a missing account is
+	// created.
 	UpdateAccount struct {
 		ID message.AccountID `json:"id"`
 		Changes
-		IfVersion     string `json:"if,omitzero"` // the version that it is for; empty means any; 0 means it is not there yet
+		IfVersion     string `json:"if,omitzero"` // "0" means that the account must not exist yet
 		WebhookSecret string `json:"secret,omitzero"`
 
-		At time.Time `json:"at"` // the proposer's clock, whole milliseconds, UTC
+		At time.Time `json:"at"`
 	}
 
-	// Changes has the new values of an account's fields. Those that are nil stay as they are.
+	// Changes holds new values for an account's fields. A nil field is left unchanged.
 	Changes struct {
 		Plan        *string `json:"plan,omitzero"`
 		Name        *string `json:"name,omitzero"`
@@ -39,32 +43,34 @@ type (
 		At        time.Time         `json:"at"`
 	}
 
-	// MarkKeysUsed notes that keys were used.
+	// MarkKeysUsed sets the LastUsedAt time of the given keys.
 	MarkKeysUsed struct {
 		IDs []string  `json:"ids"`
 		At  time.Time `json:"at"`
 	}
 
-	// ReplaceSecret gives a key another secret. The old one is good for RotationGrace longer.
+	// ReplaceSecret rotates a key's secret. The old secret stays valid for RotationGrace.
 	ReplaceSecret struct {
 		ID      string    `json:"id"`
 		OldHash Hash      `json:"old"`
 		NewHash Hash      `json:"new"`
 		At      time.Time `json:"at"`
 
-		LinkKey LinkPublicKey `json:"signer,omitzero"` // of the new one
+		LinkKey LinkPublicKey `json:"signer,omitzero"` // derived from the new secret
 	}
 
-	// RevokeKey ends a key at once and for good, whatever the clocks of the nodes say.
+	// RevokeKey revokes a key immediately and permanently, regardless of clock skew between nodes.
 	RevokeKey struct {
-		ID        string            `json:"id"`
-		Account   message.AccountID `json:"account,omitzero"` // the key must belong to it; empty means any
+		ID string `json:"id"`
+		// If set, the key must belong to this account.
+		Account   message.AccountID `json:"account,omitzero"`
 		At        time.Time         `json:"at"`
 		IfVersion string            `json:"if,omitzero"`
 	}
 
-	// RotateWebhookSecret gives an account a new secret, from message.GenerateWebhookSecret. Webhooks
-	// are signed with the old one, too, for RotationGrace.
+	// RotateWebhookSecret gives an account a new signing secret, from
+	// message.GenerateWebhookSecret. For RotationGrace, webhooks are signed with both the old and
+	// the new secret.
 	RotateWebhookSecret struct {
 		Account message.AccountID `json:"account"`
 		Secret  string            `json:"secret"`
@@ -72,6 +78,8 @@ type (
 	}
 )
 
+// Validate checks the command's fields. The error is a rejection.Invalid that lists the invalid
+// fields.
 func (c UpdateAccount) Validate() error {
 	var errs fieldErrors
 	if c.WebhookSecret != "" {
@@ -85,15 +93,17 @@ func (c UpdateAccount) Validate() error {
 	}
 	if c.TimeZone != nil {
 		if _, err := time.LoadLocation(*c.TimeZone); err != nil || *c.TimeZone == "Local" {
-			errs.add("time_zone", "must be the name of one, such as Europe/Berlin")
+			errs.add("time_zone", "must be an IANA time zone name, such as Europe/Berlin")
 		}
 	}
 	return errs.toError("the change")
 }
 
-// matchesVersion reports whether a change is for the present version. An empty one is for any.
+// matchesVersion reports whether a command's IfVersion matches the current version. An empty
+// IfVersion matches any version.
 func matchesVersion(want string, current any) bool { return want == "" || want == fmt.Sprint(current) }
 
 func versionConflict(subject string) Result {
-	return reject(rejection.Outdated, "%s has changed since: look at it, and decide again", subject)
+	return reject(rejection.Outdated, "%s has changed since you read it: read it again, then "+
+		"retry", subject)
 }

@@ -13,35 +13,41 @@ import (
 	"forebay/wal/message"
 )
 
-// Key is what is stored of an API key. Clients can replace its secret, but whatever they get is a
-// secret of the same key: it has no other rights, ends with the key, and is revoked with it.
+// Key is the stored form of an API key. Clients can rotate its secret, but every resulting secret
+// belongs to the same Key: it has the same scope, and expires or is revoked together with the key.
 type Key struct {
-	ID            string    `json:"id"`
-	Account       string    `json:"account"`           // empty for a platform key, which is for many accounts
-	AccountPrefix string    `json:"prefix,omitzero"`   // the names of those accounts begin with it
-	Secrets       []Secret  `json:"secrets,omitempty"` // the latest last; only replaced as a whole, as others read it without a lock
-	Label         string    `json:"label,omitzero"`
-	Test          bool      `json:"test"`
-	Scope         string    `json:"scopes,omitzero"` // see Principal
-	TTLSeconds    int64     `json:"ttl,omitzero"`    // seconds until it expires; 0 means it does not
-	CreatedAt     time.Time `json:"created_at"`
-	LastUsedAt    time.Time `json:"last_used_at,omitzero"` // may be up to an hour too early
-	ExpiresAt     time.Time `json:"expires_at,omitzero"`   // zero means never
-	RevokedAt     time.Time `json:"revoked_at,omitzero"`   // if set, the key is out of force, whatever the clock of a node says
-	Version       `json:"version,omitzero"`
+	ID string `json:"id"`
+	// Account is the ID of the owning account. It is empty for a platform key, which can act for
+	// any account whose name starts with AccountPrefix.
+	Account       string `json:"account"`
+	AccountPrefix string `json:"prefix,omitzero"`
+	// Secrets is ordered oldest first. The slice is replaced rather than modified, because readers
+	// use it without a lock.
+	Secrets    []Secret  `json:"secrets,omitempty"`
+	Label      string    `json:"label,omitzero"`
+	Test       bool      `json:"test"`
+	Scope      string    `json:"scopes,omitzero"` // see Principal.Scope
+	TTLSeconds int64     `json:"ttl,omitzero"`    // lifetime; 0 means that the key never expires
+	CreatedAt  time.Time `json:"created_at"`
+	LastUsedAt time.Time `json:"last_used_at,omitzero"` // may lag by up to an hour
+	ExpiresAt  time.Time `json:"expires_at,omitzero"`   // zero means never
+	// RevokedAt is non-zero if the key is revoked. It is never compared with a node's clock.
+	RevokedAt time.Time `json:"revoked_at,omitzero"`
+	Version   `json:"version,omitzero"`
 }
 
-// Secret is one text with which a key can be shown. It cannot be found from what is stored.
+// Secret is the stored form of one of a key's secrets. The plaintext cannot be recovered from it.
 type Secret struct {
-	Hash      Hash          `json:"hash"`
-	LinkKey   LinkPublicKey `json:"signer,omitzero"` // of the links that were made with it
-	ExpiresAt time.Time     `json:"until,omitzero"`  // set when it was replaced
+	Hash Hash `json:"hash"`
+	// Verifies portal links signed with this secret.
+	LinkKey   LinkPublicKey `json:"signer,omitzero"`
+	ExpiresAt time.Time     `json:"until,omitzero"` // set when the secret is rotated
 }
 
 func (s *Secret) isActive(now time.Time) bool { return s.ExpiresAt.IsZero() || now.Before(s.ExpiresAt) }
 
-// VerifySecret reports whether a secret part is the key's, and the key is in force. It hashes the secret
-// whatever is wrong.
+// VerifySecret reports whether secret is one of the key's valid secrets and the key is active. To
+// avoid a timing leak, it hashes the secret even if the key is unknown or inactive.
 func (k *Key) VerifySecret(secret string, now time.Time) bool {
 	hash, match := HashSecret(secret), 0
 	for _, s := range k.Secrets {
@@ -52,15 +58,16 @@ func (k *Key) VerifySecret(secret string, now time.Time) bool {
 	return match == 1 && k.IsActive(now)
 }
 
+// IsActive reports whether the key is neither revoked nor expired at now.
 func (k *Key) IsActive(now time.Time) bool {
 	return k.RevokedAt.IsZero() && (k.ExpiresAt.IsZero() || now.Before(k.ExpiresAt))
 }
 
-// endTime returns when the key was revoked or expires, and zero if it does not end.
+// endTime returns when the key was revoked or expires, or the zero time if neither applies.
 func (k *Key) endTime() time.Time { return cmp.Or(k.RevokedAt, k.ExpiresAt) }
 
-// ForDisplay returns the key as operators see it: with the name of its account, or PREFIX* for a
-// platform key. One that has expired is shown as revoked.
+// ForDisplay returns the key as it is shown to operators: without secrets, and with Account set to
+// the account's name, or to PREFIX* for a platform key. An expired key is shown as revoked.
 func (k Key) ForDisplay(now time.Time) Key {
 	if k.Account = message.AccountID(k.Account).Name().String(); k.Account == "" {
 		k.Account = k.AccountPrefix + "*"
@@ -72,33 +79,37 @@ func (k Key) ForDisplay(now time.Time) Key {
 	return k
 }
 
-// validScopes are those that a key may be restricted to. Empty means that it has all.
+// validScopes are the allowed values of Key.Scope. The empty string means all scopes.
 var validScopes = []string{"", ScopeSend, ScopeRead, ScopeEndpoints}
 
-// Validate checks a key that is to be made.
+// Validate checks a key before it is created. The error is a rejection.Invalid that lists the
+// invalid fields.
 func (k Key) Validate() error {
 	var errs fieldErrors
 	errs.checkText("label", k.Label, MaxLabelLength)
 	if !slices.Contains(validScopes, k.Scope) {
-		errs.add("scopes", "must be one of %s; a key without has all", strings.Join(validScopes[1:], ", "))
+		errs.add("scopes", "must be one of %s; omit it to grant all scopes",
+			strings.Join(validScopes[1:], ", "))
 	}
 	if k.TTLSeconds < 0 || k.TTLSeconds > maxTTLSeconds {
-		errs.add("ttl_seconds", "must be 1 to %d; a key without does not expire", maxTTLSeconds)
+		errs.add("ttl_seconds", "must be between 1 and %d; omit it for a key that never expires",
+			maxTTLSeconds)
 	}
 	if k.AccountPrefix != "" && (k.Account != "" || !message.ValidName(k.AccountPrefix)) {
-		errs.add("prefix", "must be what names of accounts begin with, for a platform key")
+		errs.add("prefix", "must be a prefix of account names, and is allowed only for a "+
+			"platform key")
 	}
 	return errs.toError("the key")
 }
 
-// The text of a key, 73 characters:
+// The plaintext of an API key has 73 characters:
 //
-//	fb_live_ · id, 12 characters · _ · secret, 52 characters
-//	fb_test_
+//	fb_live_<ID, 12 characters>_<secret, 52 characters>
+//	fb_test_<ID, 12 characters>_<secret, 52 characters>
 //
-// Keys are found by their id, which is public. Of the secret, 256 random bits, only the SHA-256 is
-// stored: a slow hash would add nothing, and take time for each request. The prefix lets code
-// scanners find keys that were committed.
+// Keys are looked up by their ID, which is public. The secret has 256 random bits, and only its
+// SHA-256 hash is stored: a slow password hash would add no security and would cost time on every
+// request. The prefix lets secret scanners find keys that were committed to a repository.
 const (
 	liveKeyPrefix = "fb_live_"
 	testKeyPrefix = "fb_test_"
@@ -110,12 +121,14 @@ const (
 
 var keyEncoding = base32.NewEncoding("abcdefghijklmnopqrstuvwxyz234567").WithPadding(base32.NoPadding)
 
-type Hash [sha256.Size]byte // the SHA-256 of a key's secret part
+// Hash is the SHA-256 hash of an API key's secret or of an operator's token.
+type Hash [sha256.Size]byte
 
-// GenerateKey makes a new key like k. If k has an id, that of the new key follows from it. The caller
-// shows the text once and does not store it.
+// GenerateKey generates the ID, secret hash and plaintext for a new key based on the template k. If
+// k.ID is set, it is an idempotency key, from which the new ID is derived deterministically. The
+// caller must show the plaintext once and not store it.
 func GenerateKey(k Key) (id string, hash Hash, text string) {
-	var random [8]byte // of which the id uses 60 bits
+	var random [8]byte // the ID uses 60 of these bits
 	rand.Read(random[:])
 	if sum := sha256.Sum256([]byte(k.Account + " " + k.ID)); k.ID != "" {
 		copy(random[:], sum[:])
@@ -125,7 +138,8 @@ func GenerateKey(k Key) (id string, hash Hash, text string) {
 	return id, hash, text
 }
 
-// GenerateSecret makes a new secret for a key, and returns the text of the key with it.
+// GenerateSecret generates a new secret for the key with the given ID. It returns the secret's hash
+// and the key's full plaintext.
 func GenerateSecret(id string, test bool) (hash Hash, text string) {
 	var random [32]byte
 	rand.Read(random[:])
@@ -137,8 +151,8 @@ func GenerateSecret(id string, test bool) (hash Hash, text string) {
 	return HashSecret(secret), prefix + id + "_" + secret
 }
 
-// ParseKey splits the text of a key without copying it, and reports whether it has the form of a
-// key.
+// ParseKey splits the plaintext of an API key into its parts without allocating. ok is false if
+// text does not have the format of a key.
 func ParseKey(text string) (id, secret string, test, ok bool) {
 	if len(text) != keyLength || text[len(liveKeyPrefix)+idLength] != '_' {
 		return "", "", false, false
@@ -154,6 +168,7 @@ func ParseKey(text string) (id, secret string, test, ok bool) {
 	return id, text[keyLength-secretLength:], test, true
 }
 
+// HashSecret returns the hash under which the secret part of an API key is stored.
 func HashSecret(secret string) Hash {
 	// The bytes stay on the stack, so authenticating a request allocates nothing.
 	var buf [secretLength]byte

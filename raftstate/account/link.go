@@ -10,22 +10,24 @@ import (
 	"time"
 )
 
-// Link is what the key in a link to the page for customers says. It is stored nowhere.
+// Link holds the claims of a portal link key, the credential in a link to the customer portal.
+// Links are not stored.
 //
-// It is signed with the text of the API key that has asked for it, from which an Ed25519 key
-// follows. The group has only the public half of that, the Signer. So every node can check a link,
-// also after a restart, and nothing in a log, a snapshot or a backup can make one. Whoever has the
-// API key can make links without the appliance, but none that may do more than that key.
+// A link is signed with an Ed25519 key that is derived from the plaintext of the requesting API
+// key. The cluster stores only the public half, the LinkPublicKey. Every node can therefore verify
+// a link, even after a restart, but nothing in the Raft log, a snapshot or a backup can be used to
+// forge one. The holder of the API key can sign links offline, but a link never grants more than
+// that key does.
 //
-//	fb_link_ · in Base64: signer, 32 bytes · signature of the rest, 64 bytes · the fields, as text
+//	fb_link_<base64url of: public key (32 bytes), signature (64 bytes), the claims as text>
 type Link struct {
-	KeyID       string // the id of the API key
-	AccountID   string // its id, which an account of the same name does not get again
-	ResumeCount uint64 // as in the account's Record when the link was made
+	KeyID       string // the signing API key
+	AccountID   string // never reused, even by a later account with the same name
+	ResumeCount uint64 // the account's Record.ResumeCount when the link was signed
 	ExpiresAt   time.Time
 }
 
-// LinkPublicKey is the public key that follows from one text of an API key.
+// LinkPublicKey is the Ed25519 public key that is derived from the plaintext of an API key.
 type LinkPublicKey [ed25519.PublicKeySize]byte
 
 const (
@@ -36,18 +38,19 @@ const (
 
 var linkEncoding = base64.RawURLEncoding.Strict()
 
-// linkSigningKey does not begin with the hash that is stored of the key, which backups have.
+// linkSigningKey derives the link signing key from the plaintext of an API key. The seed is
+// deliberately not the key's stored hash, because backups contain that hash.
 func linkSigningKey(apiKey string) ed25519.PrivateKey {
 	seed := sha256.Sum256([]byte("sign links with " + apiKey))
 	return ed25519.NewKeyFromSeed(seed[:])
 }
 
-// LinkPublicKeyOf returns what checks the links that the text of an API key has signed.
+// LinkPublicKeyOf returns the public key that verifies links signed with the plaintext apiKey.
 func LinkPublicKeyOf(apiKey string) LinkPublicKey {
 	return LinkPublicKey(linkSigningKey(apiKey).Public().(ed25519.PublicKey))
 }
 
-// Sign returns the text of the link's key. key is the text of the API key.
+// Sign signs the claims with the plaintext apiKey and returns the portal link key.
 func (l Link) Sign(apiKey string) string {
 	privateKey := linkSigningKey(apiKey)
 	payload := fmt.Appendf(nil, linkPayloadFormat, l.KeyID, l.AccountID, l.ResumeCount, l.ExpiresAt.Unix())
@@ -55,11 +58,12 @@ func (l Link) Sign(apiKey string) string {
 	return linkPrefix + linkEncoding.EncodeToString(signed)
 }
 
-// IsLink reports whether a text claims to be the key of a link.
+// IsLink reports whether text has the prefix of a portal link key. It does not verify the key.
 func IsLink(text string) bool { return strings.HasPrefix(text, linkPrefix) }
 
-// ParseLink returns what the key of a link says and who has signed that, if the signature is right.
-// Anybody can sign something: Key.Signs says whether it counts.
+// ParseLink returns the claims of a portal link key and the public key that signed them. ok is
+// false if text is malformed or its signature is invalid. Anyone can sign claims with a key of
+// their own, so the caller must also check signer with Key.HasLinkKey.
 func ParseLink(text string) (l Link, signer LinkPublicKey, ok bool) {
 	const headerSize = ed25519.PublicKeySize + ed25519.SignatureSize
 	if !IsLink(text) || len(text) > maxLinkLength {
@@ -77,8 +81,8 @@ func ParseLink(text string) (l Link, signer LinkPublicKey, ok bool) {
 	return l, signer, err == nil && ed25519.Verify(signer[:], payload, signature)
 }
 
-// HasLinkKey reports whether a signer belongs to a text of the key, and both are in force. The zero
-// signer never does, as anybody can sign for it.
+// HasLinkKey reports whether signer belongs to one of the key's valid secrets and the key is
+// active. The zero public key never matches, because anyone can forge signatures for it.
 func (k *Key) HasLinkKey(signer LinkPublicKey, now time.Time) bool {
 	matches := func(s Secret) bool { return s.LinkKey == signer && s.isActive(now) }
 	return signer != LinkPublicKey{} && slices.ContainsFunc(k.Secrets, matches) && k.IsActive(now)

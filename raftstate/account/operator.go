@@ -9,42 +9,52 @@ import (
 	"forebay/raftstate/rejection"
 )
 
-// Operator is a person or program with a token for the admin API over TCP. Its role says what it
-// may do. Callers of the admin socket need no token, as the kernel says who they are.
+// Operator is a person or program with a token for the admin API over TCP. Role determines its
+// permissions. Clients of the admin socket need no token, because the kernel identifies them.
 type Operator struct {
-	Name      string    `json:"name"`
-	Role      string    `json:"role"` // the node that proposes it has checked it
-	TokenHash Hash      `json:"token,omitzero"`
-	CreatedAt time.Time `json:"created_at,omitzero"` // zero if the token stands in a file of this node
-	CreatedBy string    `json:"created_by,omitzero"` // whose tokens should be looked at when that one's is revoked
+	Name      string `json:"name"`
+	Role      string `json:"role"` // validated by the proposing node
+	TokenHash Hash   `json:"token,omitzero"`
+	// CreatedAt is zero for a token from this node's configuration.
+	CreatedAt time.Time `json:"created_at,omitzero"`
+	// CreatedBy is the actor who created the token. When an actor's token is revoked, it shows
+	// which other tokens to review.
+	CreatedBy string `json:"created_by,omitzero"`
 }
 
+// RemoveOperator is the command that deletes an operator, which revokes its token.
 type RemoveOperator struct {
 	Name string `json:"name"`
 }
 
+// Validate checks the operator's name. The error is a rejection.Invalid.
 func (o Operator) Validate() error {
 	var errs fieldErrors
 	errs.checkName("name", o.Name)
 	return errs.toError("the token")
 }
 
+// AddOperator stores an operator. It rejects a name that is already taken.
 func (s *State) AddOperator(o Operator) Result {
 	if _, exists := s.Operators[o.Name]; exists {
-		return reject(rejection.Exists, "%s has a token; `forebay token revoke NAME` takes it back", o.Name)
+		return reject(rejection.Exists, "%s already has a token; revoke it with `forebay token "+
+			"revoke NAME`", o.Name)
 	}
 	s.Operators[o.Name] = o
 	return Result{}
 }
 
+// RemoveOperator deletes an operator. It rejects an unknown name.
 func (s *State) RemoveOperator(c RemoveOperator) Result {
 	if _, known := s.Operators[c.Name]; !known {
-		return reject(rejection.NotFound, "%s has no token; `forebay token list` shows who has", c.Name)
+		return reject(rejection.NotFound, "%s has no token; `forebay token list` lists the tokens",
+			c.Name)
 	}
 	delete(s.Operators, c.Name)
 	return Result{}
 }
 
+// ListOperators returns all operators, sorted by name.
 func (s *State) ListOperators() []Operator {
 	return slices.SortedFunc(maps.Values(s.Operators), func(a, b Operator) int { return cmp.Compare(a.Name, b.Name) })
 }

@@ -9,67 +9,76 @@ import (
 	"forebay/wal/message"
 )
 
-// Plan is what an account may do. In the configuration, a tier has the same keys as in JSON; the
-// other tags are rules for package config.
+// Plan defines an account's limits and permissions. A plan has the same keys in the configuration
+// as in JSON. The other struct tags are validation rules for package config.
 type Plan struct {
 	Name string `json:"name" yaml:"-"`
-	// RequestsPerMinute counts messages in any window, Burst messages at once, and Concurrent
-	// requests in flight.
+	// RequestsPerMinute limits the messages in any sliding window, Burst the messages sent in one
+	// burst, and Concurrent the requests in flight.
 	RequestsPerMinute int `json:"requests_per_minute" range:"1 1000000000" change:"cluster"`
 	Burst             int `json:"burst" range:"1 1000000000" change:"cluster"`
 	Concurrent        int `json:"concurrent" range:"1 1000000000" change:"cluster"`
-	// Messages in a day and in a month of the account's time zone; 0 means any number.
+	// MessagesPerDay and MessagesPerMonth are quotas per calendar day and month in the account's
+	// time zone. 0 means unlimited.
 	MessagesPerDay   int `json:"per_day,omitzero" range:"0 1000000000" change:"cluster"`
 	MessagesPerMonth int `json:"per_month,omitzero" range:"0 1000000000" change:"cluster"`
-	// BytesPerDay is what messages and lists may add to the store in such a day; 0 means any
-	// number. See DailyStorageQuota.
+	// BytesPerDay limits how much data an account's messages and lists may add to the store per
+	// calendar day. 0 means unlimited. See DailyStorageQuota.
 	BytesPerDay message.Size `json:"bytes_per_day" default:"auto" range:"0 16TiB" change:"cluster"`
-	// MaxEndpoints is how many endpoints an account may have.
+	// MaxEndpoints is the maximum number of endpoints per account.
 	MaxEndpoints int `json:"endpoints" default:"100" range:"1 100000" change:"cluster"`
 
+	// HighestPriority is the highest message priority that the account may use.
 	HighestPriority string `json:"highest_priority" default:"critical" oneof:"critical high normal low" change:"cluster"`
 
+	// Mode is ModeEnforce or ModeShadow.
 	Mode string `json:"mode" default:"enforce" oneof:"enforce shadow" change:"cluster"`
-	// Channels are sorted; empty means all.
+	// Channels is the sorted list of allowed channels. Empty means all channels.
 	Channels []string `json:"channels,omitzero" oneof:"archive whatsapp email webhook http" change:"cluster"`
-	// TextRetention of 0 means as long as the record.
+	// TextRetention is how long message text is kept. 0 means as long as the message itself.
 	TextRetention Duration `json:"text_retention,omitzero" default:"0s" range:"0s" change:"cluster"`
-	// Providers are for accounts without their own; empty means those of the channels.
+	// Providers applies to accounts that have no provider list of their own. Empty means the
+	// channels' default providers.
 	Providers []string `json:"providers,omitzero" change:"cluster"`
 
-	// Version grows with each change. In a configuration it is 0.
+	// Version increases with each change. It is 0 for a plan that was read from the configuration.
 	Version uint64 `json:"version" yaml:"-"`
 }
 
-// Duration is a time.Duration that is a text in JSON, such as 168h0m0s.
+// Duration is a time.Duration that is encoded in JSON as a string, such as "168h0m0s".
 type Duration time.Duration
 
+// MarshalText implements encoding.TextMarshaler.
 func (d Duration) MarshalText() ([]byte, error) { return []byte(time.Duration(d).String()), nil }
 
+// UnmarshalText implements encoding.TextUnmarshaler.
 func (d *Duration) UnmarshalText(text []byte) error {
 	parsed, err := time.ParseDuration(string(text))
 	*d = Duration(parsed)
 	return err
 }
 
+// The values of Plan.Mode.
 const (
-	ModeEnforce = "enforce" // messages over the limit are refused
-	ModeShadow  = "shadow"  // they are counted and reported, but not refused
+	ModeEnforce = "enforce" // messages over the limit are rejected
+	ModeShadow  = "shadow"  // messages over the limit are counted and reported, but accepted
 )
 
-const defaultMaxEndpoints = 100 // of an account whose plan says nothing else
+const defaultMaxEndpoints = 100 // for plans that do not set MaxEndpoints
 
+// AllowsChannel reports whether accounts on the plan may send messages on channel.
 func (p *Plan) AllowsChannel(channel string) bool {
 	return len(p.Channels) == 0 || slices.Contains(p.Channels, channel)
 }
 
+// MaxPriority returns HighestPriority as a message.Priority.
 func (p *Plan) MaxPriority() message.Priority {
 	highest, _ := message.ParsePriority(p.HighestPriority)
 	return highest
 }
 
-// Normalized returns the plan in the one form that equal plans have: defaults filled in, channels
-// sorted, each once. It shares no memory with p.
+// Normalized returns a deep copy of p in canonical form, so that equivalent plans compare equal:
+// defaults are filled in, and channels are sorted and deduplicated.
 func (p Plan) Normalized() Plan {
 	p.Mode = cmp.Or(p.Mode, ModeEnforce)
 	p.HighestPriority = cmp.Or(p.HighestPriority, message.Critical.String())
@@ -79,10 +88,12 @@ func (p Plan) Normalized() Plan {
 	return p
 }
 
-// Validate refuses a plan with a limit of 0: the limiter divides by the rate.
+// Validate rejects a plan whose rate, burst or concurrency limit is less than 1. The limiter
+// divides by the rate.
 func (p Plan) Validate() error {
 	if min(p.RequestsPerMinute, p.Burst, p.Concurrent) < 1 {
-		return fmt.Errorf("plan %q: its limits must be at least 1", p.Name)
+		return fmt.Errorf("plan %q: requests_per_minute, burst and concurrent must be at least 1",
+			p.Name)
 	}
 	return nil
 }
@@ -91,14 +102,14 @@ func (p Plan) Validate() error {
 func (p Plan) ETag() string { return fmt.Sprintf("%q", fmt.Sprint(p.Version)) }
 
 const (
-	typicalMessageSize      = 16 << 10 // bytes: few messages are larger
-	maxBytesPerDay          = 16 << 40 // as in the rule for Plan.BytesPerDay
+	typicalMessageSize      = 16 << 10 // bytes; few messages are larger
+	maxBytesPerDay          = 16 << 40 // the upper bound of Plan.BytesPerDay
 	suppressionsPerRateUnit = 1000
 )
 
-// DailyStorageQuota returns how many bytes an account on the plan may store in a day, and 0 if it may
-// store any number. If the plan leaves that to the appliance, they are enough for as many messages
-// as it allows, with 16 KiB each. window is that in which RequestsPerMinute are counted.
+// DailyStorageQuota returns how many bytes an account on the plan may store per day, or 0 for
+// unlimited. If BytesPerDay is message.AutoSize, the quota is 16 KiB for each message that the rate
+// limit allows in a day. window is the rate limit window to which RequestsPerMinute applies.
 func (p *Plan) DailyStorageQuota(window time.Duration) int64 {
 	if p.BytesPerDay != message.AutoSize {
 		return int64(p.BytesPerDay)
@@ -107,6 +118,7 @@ func (p *Plan) DailyStorageQuota(window time.Duration) int64 {
 	return int64(min(maxBytesPerDay, messages*typicalMessageSize))
 }
 
-// MaxSuppressions returns how many addresses an account on the plan may have on its suppression list.
-// Those that bounces, complaints and recipients add count, but are never refused.
+// MaxSuppressions returns the maximum size of the suppression list of an account on the plan.
+// Addresses that are added by bounces, complaints or the recipients themselves count toward the
+// limit, but are never rejected.
 func (p *Plan) MaxSuppressions() int { return suppressionsPerRateUnit * p.RequestsPerMinute }

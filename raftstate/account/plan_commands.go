@@ -10,22 +10,24 @@ import (
 	"forebay/wal/message"
 )
 
-// A plan belongs to nobody. The API and the configuration can each make, change and delete any
-// plan, and the last change counts. A plan that an account is on can't be deleted by either.
+// Neither the admin API nor the configuration owns a plan. Both can create, change and delete any
+// plan, and the last write wins. Neither can delete a plan that an account is on.
 
-// PutPlan makes or replaces a plan.
+// PutPlan is the command that creates or replaces a plan.
 type PutPlan struct {
 	Plan
-	IfVersion string `json:"if,omitzero"` // the version that it replaces; empty means any
+	IfVersion string `json:"if,omitzero"` // the version to replace; empty means any
 	ChangedBy string `json:"by"`
 }
 
+// Validate checks the plan's name and limits.
 func (c PutPlan) Validate() error {
 	var errs fieldErrors
 	errs.checkName("name", c.Name)
 	return errors.Join(errs.toError("the plan"), c.Plan.Validate())
 }
 
+// PutPlan creates or replaces a plan. It rejects the command if IfVersion does not match.
 func (s *State) PutPlan(c PutPlan) Result {
 	existing := s.Plans[c.Name]
 	if existing == nil && c.IfVersion != "" || existing != nil && !matchesVersion(c.IfVersion, existing.Version) {
@@ -36,7 +38,8 @@ func (s *State) PutPlan(c PutPlan) Result {
 	return Result{Plan: p}
 }
 
-// withNextVersion returns p with the version that it gets when it replaces have, which may be nil.
+// withNextVersion returns p, normalized, with the version that it gets when it replaces existing,
+// which may be nil. The version increases only if the plan differs.
 func withNextVersion(existing *Plan, p Plan) *Plan {
 	p = p.Normalized()
 	if existing == nil {
@@ -49,13 +52,15 @@ func withNextVersion(existing *Plan, p Plan) *Plan {
 	return &p
 }
 
-// DeletePlan deletes a plan that no account is on.
+// DeletePlan is the command that deletes a plan that no account is on.
 type DeletePlan struct {
 	Name      string `json:"name"`
 	IfVersion string `json:"if,omitzero"`
 	ChangedBy string `json:"by"`
 }
 
+// DeletePlan deletes a plan. It rejects the command if the plan does not exist, is still in use, or
+// does not match IfVersion.
 func (s *State) DeletePlan(c DeletePlan) Result {
 	existing := s.Plans[c.Name]
 	if existing == nil {
@@ -72,15 +77,16 @@ func (s *State) DeletePlan(c DeletePlan) Result {
 	return Result{}
 }
 
-// PlanNotFound is the refusal if there is no plan of that name.
+// PlanNotFound returns the rejection for an unknown plan name.
 func PlanNotFound(name string) Result {
 	return reject(rejection.NotFound,
-		"there is no plan %s; `forebay plan list` shows those there are", name)
+		"there is no plan %s; `forebay plan list` lists the plans", name)
 }
 
-// PlansAfterReload returns the plans as they are after a change of the configuration. It makes, changes
-// and deletes those in which the two configurations differ, and no others: so a restart or a reload
-// undoes nothing that the API has done. kept says, by name, why plans are not deleted.
+// PlansAfterReload returns the plans that result when the configured plans change from before to
+// after, without modifying s. Only plans that differ between the two configurations are created,
+// changed or deleted, so a restart or reload never undoes a change made through the admin API.
+// undeletable maps each plan that could not be deleted to the reason.
 func (s *State) PlansAfterReload(before, after map[string]Plan) (
 	plans map[string]*Plan, undeletable map[string]string) {
 	plans, undeletable = maps.Clone(s.Plans), map[string]string{}
@@ -102,7 +108,8 @@ func (s *State) PlansAfterReload(before, after map[string]Plan) (
 	return plans, undeletable
 }
 
-// planInUseReason returns why a plan can't be deleted, or "" if no account is on it.
+// planInUseReason explains why a plan cannot be deleted. It returns "" if no account is on the
+// plan.
 func (s *State) planInUseReason(plan string) string {
 	var n int
 	var first message.AccountID
@@ -118,11 +125,11 @@ func (s *State) planInUseReason(plan string) string {
 	if n == 0 {
 		return ""
 	}
-	users := fmt.Sprintf("%d accounts, %s among them", n, first.Name())
+	users := fmt.Sprintf("%d accounts, including %s", n, first.Name())
 	if n == 1 {
 		users = "account " + first.Name().String()
 	}
-	const format = "is in use by %s, and stays until no account has it: move each to another " +
-		"plan (`forebay account set %s --plan …`), then try again"
+	const format = "is in use by %s, and cannot be deleted until no account is on it: move each " +
+		"account to another plan (`forebay account set %s --plan …`), then try again"
 	return fmt.Sprintf(format, users, first.Name())
 }

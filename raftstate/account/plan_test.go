@@ -7,8 +7,9 @@ import (
 	"forebay/wal/message"
 )
 
-// TestStoredPerDay: without a number, a plan has room for as many messages of a usual size as it allows.
-func TestStoredPerDay(t *testing.T) {
+// With an automatic quota, a plan can store as many messages of typical size as its rate limit
+// allows.
+func TestDailyStorageQuota(t *testing.T) {
 	for _, c := range []struct {
 		plan   Plan
 		window time.Duration
@@ -21,7 +22,7 @@ func TestStoredPerDay(t *testing.T) {
 		{Plan{RequestsPerMinute: 100}, time.Minute, 0},
 	} {
 		if got := c.plan.DailyStorageQuota(c.window); got != c.want {
-			t.Errorf("%d messages in %v, %v: got %d, want %d", c.plan.RequestsPerMinute, c.window, c.plan.BytesPerDay, got, c.want)
+			t.Errorf("%d messages per %v, BytesPerDay %v: got %d, want %d", c.plan.RequestsPerMinute, c.window, c.plan.BytesPerDay, got, c.want)
 		}
 	}
 }

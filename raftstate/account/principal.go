@@ -1,31 +1,32 @@
 package account
 
-// Principal is who makes a request, and what they may do.
+// Principal is the authenticated identity of a public API request, and its permissions.
 type Principal struct {
-	Account     string // empty means that a platform key named none, or one that does not exist
-	KeyID       string // the id of the key that was shown
-	Platform    bool   // whether that is a platform key
-	ViaLink     bool   // what was shown is a link to the customers' page, signed by that key
-	Scope       string // of the key: ScopeSend, ScopeRead or ScopeEndpoints; empty means all
-	Plan        Plan   // must not be changed
-	Test        bool   // a test key: its messages reach no provider
+	Account     string // the account ID; empty if a platform key named no existing account
+	KeyID       string // the ID of the presented API key
+	Platform    bool   // the key is a platform key
+	ViaLink     bool   // the credential is a portal link key signed by KeyID
+	Scope       string // ScopeSend, ScopeRead or ScopeEndpoints; empty means all scopes
+	Plan        Plan   // read-only
+	Test        bool   // the key is a test key, whose messages never reach a provider
 	Suspended   bool   // the account is suspended
-	CallbackURL string // for messages without their own
+	CallbackURL string // the default for messages without a callback URL
 	TimeZone    string
 }
 
-// What a key may be restricted to. Each route of the public API names the right that it needs.
+// The scopes to which an API key can be restricted. Each route of the public API declares the scope
+// that it requires.
 const (
-	ScopeSend = "send" // all that changes something
+	ScopeSend = "send" // requests that change something
 	ScopeRead = "read"
-	// ScopeEndpoints is for the account's endpoints, with their secrets and deliveries: so it is
-	// not part of the other two.
+	// ScopeEndpoints covers the account's endpoints and their deliveries. It is separate from the
+	// other two scopes because it exposes the endpoints' signing secrets.
 	ScopeEndpoints = "endpoints"
-	ScopeAny       = "any" // what routes need that are for every key but those of ScopeEndpoints
+	ScopeAny       = "any" // for routes only: any key except one restricted to ScopeEndpoints
 )
 
-// HasScope reports whether the key has the right that a route needs. A key with a right that is not
-// known may do nothing.
+// HasScope reports whether the principal has the scope that a route requires. A key with an unknown
+// scope has no permissions.
 func (p *Principal) HasScope(scope string) bool {
 	switch scope {
 	case ScopeSend, ScopeRead, ScopeEndpoints:

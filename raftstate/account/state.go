@@ -12,47 +12,51 @@ import (
 	"forebay/wal/message"
 )
 
-// State has all accounts, plans and operators. It is not safe for concurrent use. Snapshots have it
-// as JSON. After reading one, call Index.
+// State holds all accounts, plans and operators. It is not safe for concurrent use. Snapshots
+// contain it as JSON; call Reindex after decoding.
 type State struct {
-	// Plans are the plans. Each is replaced as a whole, and never changed.
+	// Plans holds the plans by name. A Plan is immutable and is replaced as a whole.
 	Plans map[string]*Plan `json:"plans"`
-	// Records are the accounts. That of "" has the platform keys, and no plan.
+	// Records holds the accounts by ID. The record with the empty ID holds the platform keys and
+	// has no plan.
 	Records map[message.AccountID]*Record `json:"accounts"`
-	// Deleted has the deleted accounts by their ids, with the secrets that sign their remaining
-	// webhooks. An account that is in neither map may be in a backup that has not been restored
-	// yet.
+	// Deleted maps the IDs of deleted accounts to the secrets that sign their remaining webhooks.
+	// An account that is in neither Records nor Deleted may be in a backup that has not been
+	// restored yet.
 	//
-	// No id is used again, as messages, counts, limits and keys of the deleted account stay under
-	// it. A new account of the same name gets another id: see Current.
+	// An ID is never reused, because the deleted account's messages, usage, limits and keys still
+	// refer to it. A new account with the same name gets a different ID; see CurrentID.
 	Deleted map[message.AccountID]message.WebhookSecret `json:"deleted"`
 
 	Operators map[string]Operator `json:"operators"`
 
-	ChangedBy string `json:"changed_by"` // who has last changed the plans or the other settings of the group
+	ChangedBy string `json:"changed_by"` // who last changed the plans or the cluster-wide settings
 
-	accountByKeyID  map[string]message.AccountID // the accounts by the ids of their keys; Index makes it from Records
-	cloneGeneration uint64                       // how often Clone was called
+	accountByKeyID  map[string]message.AccountID // an index of Records; see Reindex
+	cloneGeneration uint64                       // the number of Clone calls; see copyOnWrite
 }
 
+// Record is everything that is stored for one account: its settings, API keys and webhook secret.
 type Record struct {
 	Account
 	Keys          map[string]Key        `json:"keys"`
 	WebhookSecret message.WebhookSecret `json:"webhook_secret"`
-	// ResumeCount counts the suspensions that are over. A Link from before one of them stays ended.
+	// ResumeCount is how often the account has been resumed after a suspension. A Link that was
+	// signed with an earlier count stays invalid.
 	ResumeCount     uint64 `json:"releases,omitzero"`
-	cloneGeneration uint64 // what State.cloned was when this was copied
+	cloneGeneration uint64 // State.cloneGeneration when the record was last copied
 }
 
-// Result is what a command came to: the changed account, key or plan, or an error if nothing was
-// changed.
+// Result is the result of a command: the affected account, key or plan. If Err is set, the command
+// was rejected and nothing was changed.
 type Result struct {
 	Err     *rejection.Error
 	Account Account
 	Key     Key
-	Plan    *Plan // must not be changed
+	Plan    *Plan // read-only
 }
 
+// NewState returns a state without accounts, plans or operators.
 func NewState() *State {
 	return &State{
 		Plans:          map[string]*Plan{},
@@ -63,16 +67,17 @@ func NewState() *State {
 	}
 }
 
-// Clone returns a copy for a snapshot, which can be encoded while s changes, and can't be changed
-// itself. All commands wait for it, so records are copied later, each before its next change: see
-// own.
+// Clone returns a read-only copy for a snapshot, which can be encoded while s keeps changing. All
+// commands block during Clone, so it copies only the maps. Each record is copied lazily before its
+// next change; see copyOnWrite.
 func (s *State) Clone() *State {
 	s.cloneGeneration++
 	return &State{Plans: maps.Clone(s.Plans), Records: maps.Clone(s.Records), Deleted: maps.Clone(s.Deleted),
 		Operators: maps.Clone(s.Operators), ChangedBy: s.ChangedBy}
 }
 
-// copyOnWrite returns a record for a change: a copy, if a clone has it.
+// copyOnWrite returns a version of r that is safe to modify, and stores it in Records. It copies r
+// if a clone may share it.
 func (s *State) copyOnWrite(r *Record) *Record {
 	if r.cloneGeneration != s.cloneGeneration {
 		r = new(*r)
@@ -82,7 +87,7 @@ func (s *State) copyOnWrite(r *Record) *Record {
 	return r
 }
 
-// recordByKeyID returns the account that has a key, or nil.
+// recordByKeyID returns the record of the account that owns a key, or nil.
 func (s *State) recordByKeyID(keyID string) *Record {
 	if id, known := s.accountByKeyID[keyID]; known {
 		return s.Records[id]
@@ -90,11 +95,12 @@ func (s *State) recordByKeyID(keyID string) *Record {
 	return nil
 }
 
-// Reindex completes a state that was read from a snapshot.
+// Reindex rebuilds the key index after the state has been decoded from a snapshot. It returns an
+// error if an account refers to a plan that does not exist.
 func (s *State) Reindex() error {
 	for id, r := range s.Records {
 		if s.Plans[r.Plan] == nil && id != "" {
-			return fmt.Errorf("account %s is on tier %s, which is not there", id, r.Plan)
+			return fmt.Errorf("account %s is on plan %s, which does not exist", id, r.Plan)
 		}
 		for key := range r.Keys {
 			s.accountByKeyID[key] = id
@@ -107,13 +113,14 @@ func reject(kind rejection.Kind, format string, args ...any) Result {
 	return Result{Err: rejection.New(kind, fmt.Sprintf(format, args...))}
 }
 
-// AccountNotFound is the refusal if there is no account with that id.
+// AccountNotFound returns the rejection for an unknown account ID.
 func AccountNotFound(id message.AccountID) Result {
-	return reject(rejection.NotFound, "there is no account %s; `forebay account list` shows those there are", id.Name())
+	return reject(rejection.NotFound, "there is no account %s; `forebay account list` lists the "+
+		"accounts", id.Name())
 }
 
-// CurrentID returns the id of the account that has a name now, or that a new account of this name
-// would get.
+// CurrentID returns the ID of the account that currently has the given name, or the ID that a new
+// account with this name would get.
 func (s *State) CurrentID(name message.AccountName) message.AccountID {
 	id := name.ID(1)
 	for n := 2; s.Deleted[id].Account != ""; n++ {
@@ -122,7 +129,7 @@ func (s *State) CurrentID(name message.AccountName) message.AccountID {
 	return id
 }
 
-// UpdateAccount carries out that command. A new account gets the id that Current returns.
+// UpdateAccount changes or creates an account. A new account gets the ID that CurrentID returns.
 func (s *State) UpdateAccount(c UpdateAccount) Result {
 	r := s.Records[c.ID]
 	if id := s.CurrentID(c.ID.Name()); c.WebhookSecret != "" && s.Records[id] == nil {
@@ -133,11 +140,12 @@ func (s *State) UpdateAccount(c UpdateAccount) Result {
 	case r == nil:
 		return AccountNotFound(c.ID)
 	case c.IfVersion == "0" && r.Version > 0:
-		return reject(rejection.Exists, "account %s exists; `forebay account set ID` changes it", c.ID.Name())
+		return reject(rejection.Exists, "account %s already exists; change it with `forebay "+
+			"account set ID`", c.ID.Name())
 	case !matchesVersion(c.IfVersion, r.Version):
 		return versionConflict("account " + c.ID.Name().String())
 	case s.Plans[*cmp.Or(c.Plan, &r.Plan)] == nil:
-		return reject(rejection.UnknownPlan, "there is no plan %s; there are %s",
+		return reject(rejection.UnknownPlan, "there is no plan %s; the available plans are %s",
 			cmp.Or(*cmp.Or(c.Plan, &r.Plan), "without a name"), strings.Join(slices.Sorted(maps.Keys(s.Plans)), ", "))
 	}
 	before := r.Account
@@ -163,6 +171,7 @@ func setIfNotNil[T any](field *T, value *T) {
 	}
 }
 
+// DeleteAccount deletes an account and its keys. The account's webhook secret is kept in Deleted.
 func (s *State) DeleteAccount(c DeleteAccount) Result {
 	r := s.Records[c.ID]
 	if r == nil {
@@ -179,23 +188,26 @@ func (s *State) DeleteAccount(c DeleteAccount) Result {
 	return Result{}
 }
 
-// CreateKey gives an account a key. Its id and hash come from GenerateKey.
+// CreateKey adds a key to an account. The key's ID and hash come from GenerateKey. Repeating the
+// command returns the existing key.
 func (s *State) CreateKey(cmd Key) Result {
 	id := message.AccountID(cmd.Account)
 	r := s.Records[id]
 	if r == nil {
 		return AccountNotFound(id)
 	}
-	if owner := s.recordByKeyID(cmd.ID); owner != nil { // the request is repeated
+	if owner := s.recordByKeyID(cmd.ID); owner != nil { // a repeated request
 		k := owner.Keys[cmd.ID]
 		if k.Account != cmd.Account || k.AccountPrefix != cmd.AccountPrefix || k.Label != cmd.Label || k.Test != cmd.Test || k.Scope != cmd.Scope ||
 			k.TTLSeconds != cmd.TTLSeconds {
-			return reject(rejection.IdempotencyMismatch, "key %s was made with this Idempotency-Key, and is another", cmd.ID)
+			return reject(rejection.IdempotencyMismatch, "this Idempotency-Key was already used "+
+				"to create key %s with different parameters", cmd.ID)
 		}
 		return Result{Key: k}
 	}
 	if r.forDisplay(cmd.CreatedAt).ActiveKeys >= MaxKeys {
-		return reject(rejection.TooMany, "account %s holds %d keys: revoke one first", cmd.Account, MaxKeys)
+		return reject(rejection.TooMany, "account %s already has the maximum of %d active keys: "+
+			"revoke one first", cmd.Account, MaxKeys)
 	}
 	k := cmd
 	k.Version = 1
@@ -209,6 +221,7 @@ func (s *State) CreateKey(cmd Key) Result {
 	return Result{Key: k}
 }
 
+// MarkKeysUsed updates the LastUsedAt time of keys. Unknown key IDs are ignored.
 func (s *State) MarkKeysUsed(c MarkKeysUsed) (none Result) {
 	for _, id := range c.IDs {
 		if r := s.recordByKeyID(id); r != nil {
@@ -221,14 +234,16 @@ func (s *State) MarkKeysUsed(c MarkKeysUsed) (none Result) {
 	return none
 }
 
-// ReplaceSecret refuses a secret that is not the key's, or not any more.
+// ReplaceSecret rotates a key's secret. It rejects the command if the old secret does not belong to
+// the key or has expired, or if the key is inactive.
 func (s *State) ReplaceSecret(c ReplaceSecret) Result {
 	r := s.recordByKeyID(c.ID)
 	if r == nil {
 		return reject(rejection.NotFound, "there is no key %s", c.ID)
 	}
 	k := r.Keys[c.ID]
-	if slices.ContainsFunc(k.Secrets, func(s Secret) bool { return s.Hash == c.NewHash }) { // the command is repeated
+	// A duplicate command.
+	if slices.ContainsFunc(k.Secrets, func(s Secret) bool { return s.Hash == c.NewHash }) {
 		return Result{Key: k}
 	}
 	active := slices.DeleteFunc(slices.Clone(k.Secrets), func(s Secret) bool {
@@ -237,9 +252,10 @@ func (s *State) ReplaceSecret(c ReplaceSecret) Result {
 	oldIndex := slices.IndexFunc(active, func(s Secret) bool { return s.Hash == c.OldHash })
 	switch {
 	case oldIndex < 0 || !k.IsActive(c.At):
-		return reject(rejection.NotFound, "key %s is not in force", c.ID)
+		return reject(rejection.NotFound, "key %s is revoked or expired", c.ID)
 	case len(active) >= MaxSecrets:
-		return reject(rejection.TooMany, "The key was replaced %d times lately. Ask for another one.", MaxSecrets-1)
+		return reject(rejection.TooMany, "The key has been rotated %d times recently. Request a "+
+			"new key.", MaxSecrets-1)
 	case active[oldIndex].ExpiresAt.IsZero():
 		active[oldIndex].ExpiresAt = c.At.Add(RotationGrace)
 	}
@@ -248,10 +264,12 @@ func (s *State) ReplaceSecret(c ReplaceSecret) Result {
 	return Result{Key: k}
 }
 
+// RevokeKey revokes a key. Revoking a key again has no effect.
 func (s *State) RevokeKey(c RevokeKey) Result {
 	r := s.recordByKeyID(c.ID)
 	if r == nil || c.Account != "" && string(c.Account) != r.ID {
-		return reject(rejection.NotFound, "there is no key %s; `forebay key list ACCOUNT` shows those of an account", c.ID)
+		return reject(rejection.NotFound, "there is no key %s; `forebay key list ACCOUNT` lists "+
+			"an account's keys", c.ID)
 	}
 	k := r.Keys[c.ID]
 	if !matchesVersion(c.IfVersion, k.Version) {
@@ -266,8 +284,8 @@ func (s *State) RevokeKey(c RevokeKey) Result {
 	return Result{Key: k}
 }
 
-// ActiveKeyIDs returns the ids of the keys that are in force, by account. The platform keys are those of
-// "".
+// ActiveKeyIDs returns the IDs of the active keys of each account. Platform keys are listed under
+// the empty account ID.
 func (s *State) ActiveKeyIDs(now time.Time) map[message.AccountID][]string {
 	byAccount := map[message.AccountID][]string{}
 	for id, r := range s.Records {
@@ -282,8 +300,9 @@ func (s *State) ActiveKeyIDs(now time.Time) map[message.AccountID][]string {
 	return byAccount
 }
 
-// MissingAccounts compares with what InForce has returned for another state. It names the accounts that are
-// not in s, or lack a key there. An account that was deleted is not missing.
+// MissingAccounts compares s with another state's ActiveKeyIDs. It returns the names of the
+// accounts that s lacks, or for which s lacks a key. An account that was deleted in s does not
+// count as missing.
 func (s *State) MissingAccounts(activeKeys map[message.AccountID][]string) (names []string) {
 	for _, id := range slices.Sorted(maps.Keys(activeKeys)) {
 		_, deleted := s.Deleted[id]
@@ -296,9 +315,10 @@ func (s *State) MissingAccounts(activeKeys map[message.AccountID][]string) (name
 	return names
 }
 
-// ApplyRevocationsFrom is for a state from a backup that is to replace a newer one. It deletes the accounts
-// that are deleted there, and ends the keys and tokens that have ended there. Keys have the secrets
-// that they have there.
+// ApplyRevocationsFrom prepares s, a state restored from a backup, to replace the state newer
+// without reviving credentials. It deletes the accounts that were deleted in newer, revokes the
+// keys and operator tokens that were revoked in newer, and copies each key's current secrets from
+// newer.
 func (s *State) ApplyRevocationsFrom(newer *State) {
 	for id := range newer.Deleted {
 		s.DeleteAccount(DeleteAccount{ID: id})
@@ -319,7 +339,8 @@ func (s *State) ApplyRevocationsFrom(newer *State) {
 	}
 }
 
-// pruneRevokedKeys drops the key that was revoked first, if there are more than MaxKeys revoked ones.
+// pruneRevokedKeys drops the key that became inactive first, if the account has more than MaxKeys
+// revoked or expired keys.
 func (s *State) pruneRevokedKeys(r *Record, now time.Time) {
 	if len(r.Keys)-r.forDisplay(now).ActiveKeys <= MaxKeys {
 		return
@@ -332,7 +353,8 @@ func (s *State) pruneRevokedKeys(r *Record, now time.Time) {
 	delete(s.accountByKeyID, oldest.ID)
 }
 
-// forDisplay returns the account as people see it: under its name, and with its number of keys.
+// forDisplay returns the account as it is shown to operators: with its name in place of its
+// internal ID, and with ActiveKeys filled in.
 func (r *Record) forDisplay(now time.Time) Account {
 	v := r.Account
 	v.ID = message.AccountID(v.ID).Name().String()
@@ -344,7 +366,8 @@ func (r *Record) forDisplay(now time.Time) Account {
 	return v
 }
 
-// Account returns an account, as of now. The error is that of AccountNotFound.
+// Account returns an account, with ActiveKeys counted at now. The error is a rejection.NotFound if
+// the account does not exist.
 func (s *State) Account(id message.AccountID, now time.Time) (Account, error) {
 	if r := s.Records[id]; r != nil {
 		return r.forDisplay(now), nil
@@ -352,17 +375,18 @@ func (s *State) Account(id message.AccountID, now time.Time) (Account, error) {
 	return Account{}, AccountNotFound(id).Err
 }
 
+// Accounts lists all accounts in ID order, with ActiveKeys counted at now.
 func (s *State) Accounts(now time.Time) []Account {
 	list := make([]Account, 0, len(s.Records))
-	for _, id := range slices.Sorted(maps.Keys(s.Records))[1:] { // "" is the first
+	for _, id := range slices.Sorted(maps.Keys(s.Records))[1:] { // skip "", the platform keys
 		list = append(list, s.Records[id].forDisplay(now))
 	}
 	return list
 }
 
-// LookupKey returns a key with its account and the account's plan, which must not be changed. For a
-// platform key, it is the account that has the name. Whatever does not exist is returned as its
-// zero value.
+// LookupKey returns a key, its account and the account's plan, which must not be modified. For a
+// platform key, the account is the one with the given name. Anything that does not exist is
+// returned as its zero value.
 func (s *State) LookupKey(id string, name message.AccountName) (k Key, a Account, plan *Plan) {
 	r := s.recordByKeyID(id)
 	if r != nil {
@@ -377,8 +401,8 @@ func (s *State) LookupKey(id string, name message.AccountName) (k Key, a Account
 	return k, r.Account, s.Plans[r.Plan]
 }
 
-// Keys lists an account's keys, ascending by id, with those that were revoked. The error is that of
-// AccountNotFound.
+// Keys lists an account's keys in ID order, including revoked keys. The error is a
+// rejection.NotFound if the account does not exist.
 func (s *State) Keys(account message.AccountID) ([]Key, error) {
 	r := s.Records[account]
 	if r == nil {

@@ -19,7 +19,7 @@ import (
 	"forebay/wal/message"
 )
 
-func basic(names ...string) map[string]Plan {
+func testPlans(names ...string) map[string]Plan {
 	plans := map[string]Plan{}
 	for _, n := range names {
 		plans[n] = Plan{Name: n, RequestsPerMinute: 100, Burst: 20, Concurrent: 10}.Normalized()
@@ -27,18 +27,18 @@ func basic(names ...string) map[string]Plan {
 	return plans
 }
 
-// withPlans returns a new state that has plans of these names.
-func withPlans(names ...string) *State {
+// newStateWithPlans returns a new state with plans of the given names.
+func newStateWithPlans(names ...string) *State {
 	s := NewState()
-	s.Plans, _ = s.PlansAfterReload(nil, basic(names...))
+	s.Plans, _ = s.PlansAfterReload(nil, testPlans(names...))
 	return s
 }
 
-func at(n int) time.Time { return time.UnixMilli(1_700_000_000_000 + int64(n)).UTC() }
+func testTime(n int) time.Time { return time.UnixMilli(1_700_000_000_000 + int64(n)).UTC() }
 
 func keyID(n int) string { return fmt.Sprintf("key%c%c%s", 'a'+n/26, 'a'+n%26, "aaaaaaa") }
 
-func encode(t interface{ Fatalf(string, ...any) }, s *State) []byte {
+func encodeState(t interface{ Fatalf(string, ...any) }, s *State) []byte {
 	text, err := json.Marshal(s, json.Deterministic(true))
 	if err != nil {
 		t.Fatalf("encode: %v", err)
@@ -46,7 +46,7 @@ func encode(t interface{ Fatalf(string, ...any) }, s *State) []byte {
 	return text
 }
 
-func restored(text []byte) (*State, error) {
+func decodeState(text []byte) (*State, error) {
 	s := NewState()
 	if err := json.Unmarshal(text, s); err != nil {
 		return nil, err
@@ -54,14 +54,14 @@ func restored(text []byte) (*State, error) {
 	return s, s.Reindex()
 }
 
-// CreateAccount is how tests make an account.
+// CreateAccount is a test shorthand for the UpdateAccount command that creates an account.
 type CreateAccount struct {
-	ID, Tier, Name, CallbackURL, Secret string
+	ID, Plan, Name, CallbackURL, Secret string
 	At                                  time.Time
 }
 
 func (c CreateAccount) command() UpdateAccount {
-	return UpdateAccount{ID: message.AccountID(c.ID), Changes: Changes{Plan: &c.Tier, Name: &c.Name, CallbackURL: &c.CallbackURL}, IfVersion: "0",
+	return UpdateAccount{ID: message.AccountID(c.ID), Changes: Changes{Plan: &c.Plan, Name: &c.Name, CallbackURL: &c.CallbackURL}, IfVersion: "0",
 		WebhookSecret: cmp.Or(c.Secret, "whsec_first"), At: c.At}
 }
 
@@ -73,41 +73,41 @@ func (s *State) CreateAccount(c CreateAccount) Result {
 	return s.UpdateAccount(c.command())
 }
 
-// change is a command and what carries it out.
-type change struct {
-	cmd   any
-	apply func(*State) Result
-	read  func(*State) Result // the command as the log has it
+// testCommand is a command together with the functions that apply it.
+type testCommand struct {
+	cmd          any
+	apply        func(*State) Result
+	applyDecoded func(*State) Result // applies the command after a JSON round trip, as in the Raft log
 }
 
-func do[C any](apply func(*State, C) Result, c C) change {
-	return change{c, func(s *State) Result { return apply(s, c) }, func(s *State) Result {
-		var read C
+func newTestCommand[C any](apply func(*State, C) Result, c C) testCommand {
+	return testCommand{c, func(s *State) Result { return apply(s, c) }, func(s *State) Result {
+		var decoded C
 		text, err := json.Marshal(c)
 		if err == nil {
-			err = json.Unmarshal(text, &read, json.RejectUnknownMembers(true))
+			err = json.Unmarshal(text, &decoded, json.RejectUnknownMembers(true))
 		}
 		if err != nil {
 			panic(err)
 		}
-		return apply(s, read)
+		return apply(s, decoded)
 	}}
 }
 
-// model says the same as State with nothing but lists.
+// model is a simple, slice-based reference implementation of State.
 type model struct {
-	plans    []Plan
-	accounts []Account
-	former   []string
-	keys     []Key
-	secrets  map[string]message.WebhookSecret
+	plans      []Plan
+	accounts   []Account
+	deletedIDs []string
+	keys       []Key
+	secrets    map[string]message.WebhookSecret
 }
 
 func (m *model) hasPlan(name string) bool {
 	return slices.ContainsFunc(m.plans, func(p Plan) bool { return p.Name == name })
 }
 
-func (m *model) account(id string) int {
+func (m *model) accountIndex(id string) int {
 	return slices.IndexFunc(m.accounts, func(a Account) bool { return a.ID == id })
 }
 
@@ -127,30 +127,30 @@ func (m *model) apply(cmd any) rejection.Kind {
 		m.plans = slices.DeleteFunc(m.plans, func(p Plan) bool { return p.Name == c.Name })
 		m.plans = append([]Plan(nil), m.plans...) // nil if there are none
 	case CreateAccount:
-		for n := 2; slices.Contains(m.former, c.ID); n++ {
+		for n := 2; slices.Contains(m.deletedIDs, c.ID); n++ {
 			c.ID = fmt.Sprintf("%s~%d", strings.Split(c.ID, "~")[0], n)
 		}
-		if m.account(c.ID) >= 0 {
+		if m.accountIndex(c.ID) >= 0 {
 			return rejection.Exists
 		}
-		if !m.hasPlan(c.Tier) {
+		if !m.hasPlan(c.Plan) {
 			return rejection.UnknownPlan
 		}
-		m.accounts = append(m.accounts, Account{ID: c.ID, Plan: c.Tier, Name: c.Name, CallbackURL: c.CallbackURL,
+		m.accounts = append(m.accounts, Account{ID: c.ID, Plan: c.Plan, Name: c.Name, CallbackURL: c.CallbackURL,
 			CreatedAt: c.At})
 		m.secrets[c.ID] = message.WebhookSecret{Account: c.ID, Secret: c.Secret, RotatedAt: c.At}
 	case UpdateAccount:
 		id := string(c.ID)
-		if m.account(id) < 0 && c.WebhookSecret != "" {
-			if refused := m.apply(CreateAccount{ID: id, Tier: *cmp.Or(c.Plan, new("")), Secret: c.WebhookSecret,
-				At: c.At}); refused == rejection.Exists {
-				return rejection.NotFound // nobody has named the one after it
-			} else if refused != "" {
-				return refused
+		if m.accountIndex(id) < 0 && c.WebhookSecret != "" {
+			if kind := m.apply(CreateAccount{ID: id, Plan: *cmp.Or(c.Plan, new("")), Secret: c.WebhookSecret,
+				At: c.At}); kind == rejection.Exists {
+				return rejection.NotFound // the command names a deleted account, not its successor
+			} else if kind != "" {
+				return kind
 			}
 			id = m.accounts[len(m.accounts)-1].ID
 		}
-		i := m.account(id)
+		i := m.accountIndex(id)
 		if i < 0 {
 			return rejection.NotFound
 		}
@@ -166,16 +166,16 @@ func (m *model) apply(cmd any) rejection.Kind {
 		setIfNotNil(&a.Suspended, c.Suspended)
 	case DeleteAccount:
 		id := string(c.ID)
-		i := m.account(id)
+		i := m.accountIndex(id)
 		if i < 0 {
 			return rejection.NotFound
 		}
 		m.accounts = slices.Delete(m.accounts, i, i+1)
-		m.former = append(m.former, id)
+		m.deletedIDs = append(m.deletedIDs, id)
 		m.keys = slices.DeleteFunc(m.keys, func(k Key) bool { return k.Account == id })
 		delete(m.secrets, id)
 	case Key:
-		if m.account(c.Account) < 0 && c.Account != "" {
+		if m.accountIndex(c.Account) < 0 && c.Account != "" {
 			return rejection.NotFound
 		}
 		if i := slices.IndexFunc(m.keys, func(k Key) bool { return k.ID == c.ID }); i >= 0 {
@@ -205,7 +205,7 @@ func (m *model) apply(cmd any) rejection.Kind {
 		}
 	case RotateWebhookSecret:
 		id := string(c.Account)
-		if m.account(id) < 0 {
+		if m.accountIndex(id) < 0 {
 			return rejection.NotFound
 		}
 		if w := m.secrets[id]; w.Secret != c.Secret {
@@ -226,86 +226,89 @@ func optional[T any](g *rapid.Generator[T]) *rapid.Generator[*T] {
 	})
 }
 
-// commands draws from few names, so that commands meet.
-func commands() *rapid.Generator[change] {
-	tiers := rapid.SampledFrom([]string{"basic", "premium", "gold"})
+// randomCommands generates commands over a small set of names, so that they often affect the same
+// objects.
+func randomCommands() *rapid.Generator[testCommand] {
+	plans := rapid.SampledFrom([]string{"basic", "premium", "gold"})
 	ids := rapid.SampledFrom([]string{"a", "b.c", "d-1", "zz_9"})
 	owners := rapid.SampledFrom([]message.AccountID{"a", "b.c", "d-1", "zz_9"})
 	names := rapid.SampledFrom([]string{"", "Ångström & Söhne", "x"})
 	urls := rapid.SampledFrom([]string{"", "https://example.org/hook"})
 	keys := rapid.Custom(func(t *rapid.T) string { return keyID(rapid.IntRange(0, 30).Draw(t, "key")) })
-	moment := rapid.Custom(func(t *rapid.T) time.Time { return at(rapid.IntRange(0, 1000).Draw(t, "at")) })
+	timestamps := rapid.Custom(func(t *rapid.T) time.Time { return testTime(rapid.IntRange(0, 1000).Draw(t, "at")) })
 	return rapid.OneOf(
-		rapid.Custom(func(t *rapid.T) change {
-			name := tiers.Draw(t, "plan")
-			return do((*State).PutPlan, PutPlan{Plan: basic(name)[name]})
+		rapid.Custom(func(t *rapid.T) testCommand {
+			name := plans.Draw(t, "plan")
+			return newTestCommand((*State).PutPlan, PutPlan{Plan: testPlans(name)[name]})
 		}),
-		rapid.Custom(func(t *rapid.T) change {
-			return do((*State).DeletePlan, DeletePlan{Name: tiers.Draw(t, "plan")})
+		rapid.Custom(func(t *rapid.T) testCommand {
+			return newTestCommand((*State).DeletePlan, DeletePlan{Name: plans.Draw(t, "plan")})
 		}),
-		rapid.Custom(func(t *rapid.T) change {
-			return do((*State).CreateAccount,
-				CreateAccount{ids.Draw(t, "id"), tiers.Draw(t, "tier"), names.Draw(t, "name"), urls.Draw(t, "url"), "whsec_first",
-					moment.Draw(t, "at")})
+		rapid.Custom(func(t *rapid.T) testCommand {
+			return newTestCommand((*State).CreateAccount,
+				CreateAccount{ids.Draw(t, "id"), plans.Draw(t, "plan"), names.Draw(t, "name"), urls.Draw(t, "url"), "whsec_first",
+					timestamps.Draw(t, "at")})
 		}),
-		rapid.Custom(func(t *rapid.T) change {
-			return do((*State).UpdateAccount,
-				UpdateAccount{owners.Draw(t, "id"), Changes{optional(tiers).Draw(t, "tier"), optional(names).Draw(t, "name"),
+		rapid.Custom(func(t *rapid.T) testCommand {
+			return newTestCommand((*State).UpdateAccount,
+				UpdateAccount{owners.Draw(t, "id"), Changes{optional(plans).Draw(t, "plan"), optional(names).Draw(t, "name"),
 					optional(urls).Draw(t, "url"), optional(rapid.SampledFrom([]string{"", "Europe/Berlin"})).Draw(t, "zone"),
 					optional(rapid.Bool()).Draw(t, "suspended"), optional(names).Draw(t, "providers")}, "",
-					rapid.SampledFrom([]string{"", "whsec_first"}).Draw(t, "secret"), moment.Draw(t, "at")})
+					rapid.SampledFrom([]string{"", "whsec_first"}).Draw(t, "secret"), timestamps.Draw(t, "at")})
 		}),
-		rapid.Custom(func(t *rapid.T) change { return do((*State).DeleteAccount, DeleteAccount{ID: owners.Draw(t, "id")}) }),
-		rapid.Custom(func(t *rapid.T) change {
-			return do((*State).CreateKey, Key{ID: keys.Draw(t, "key"),
+		rapid.Custom(func(t *rapid.T) testCommand {
+			return newTestCommand((*State).DeleteAccount, DeleteAccount{ID: owners.Draw(t, "id")})
+		}),
+		rapid.Custom(func(t *rapid.T) testCommand {
+			return newTestCommand((*State).CreateKey, Key{ID: keys.Draw(t, "key"),
 				Account: rapid.OneOf(ids, rapid.Just("")).Draw(t, "id"), Secrets: []Secret{{Hash: Hash{1, 2}}}, Label: names.Draw(t, "label"),
 				Test:       rapid.Bool().Draw(t, "test"),
-				Scope:      rapid.SampledFrom([]string{"", ScopeSend, ScopeRead}).Draw(t, "rights"),
-				TTLSeconds: rapid.SampledFrom([]int64{0, 1, 2}).Draw(t, "ttl"), CreatedAt: moment.Draw(t, "at")})
+				Scope:      rapid.SampledFrom([]string{"", ScopeSend, ScopeRead}).Draw(t, "scope"),
+				TTLSeconds: rapid.SampledFrom([]int64{0, 1, 2}).Draw(t, "ttl"), CreatedAt: timestamps.Draw(t, "at")})
 		}),
-		rapid.Custom(func(t *rapid.T) change {
-			return do((*State).MarkKeysUsed, MarkKeysUsed{rapid.SliceOfN(keys, 0, 3).Draw(t, "keys"), moment.Draw(t, "at")})
+		rapid.Custom(func(t *rapid.T) testCommand {
+			return newTestCommand((*State).MarkKeysUsed, MarkKeysUsed{rapid.SliceOfN(keys, 0, 3).Draw(t, "keys"), timestamps.Draw(t, "at")})
 		}),
-		rapid.Custom(func(t *rapid.T) change {
-			return do((*State).RevokeKey, RevokeKey{keys.Draw(t, "key"), rapid.OneOf(owners, rapid.Just(message.AccountID(""))).Draw(t, "id"),
-				moment.Draw(t, "at"), ""})
+		rapid.Custom(func(t *rapid.T) testCommand {
+			return newTestCommand((*State).RevokeKey, RevokeKey{keys.Draw(t, "key"), rapid.OneOf(owners, rapid.Just(message.AccountID(""))).Draw(t, "id"),
+				timestamps.Draw(t, "at"), ""})
 		}),
-		rapid.Custom(func(t *rapid.T) change {
-			return do((*State).RotateWebhookSecret,
+		rapid.Custom(func(t *rapid.T) testCommand {
+			return newTestCommand((*State).RotateWebhookSecret,
 				RotateWebhookSecret{owners.Draw(t, "id"),
 					rapid.SampledFrom([]string{"whsec_first", "whsec_second", "whsec_third"}).Draw(t, "secret"),
-					moment.Draw(t, "at")})
+					timestamps.Draw(t, "at")})
 		}),
 	)
 }
 
-func TestStateAgreesWithModel(t *testing.T) {
+func TestStateMatchesModel(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		s, m := NewState(), &model{secrets: map[string]message.WebhookSecret{}}
-		for _, c := range rapid.SliceOfN(commands(), 1, 60).Draw(t, "commands") {
+		for _, c := range rapid.SliceOfN(randomCommands(), 1, 60).Draw(t, "commands") {
 			cmd := c.cmd
 			if v, ok := cmd.(interface{ Validate() error }); ok && v.Validate() != nil {
 				t.Fatalf("validate %#v: %v", cmd, v.Validate())
 			}
-			before := encode(t, s)
+			before := encodeState(t, s)
 			result := c.apply(s)
 			want := m.apply(cmd)
 			var got rejection.Kind
 			if result.Err != nil {
 				got = result.Err.Kind
-				if !bytes.Equal(encode(t, s), before) {
-					t.Fatalf("%#v was refused and changed the state", cmd)
+				if !bytes.Equal(encodeState(t, s), before) {
+					t.Fatalf("%#v was rejected but changed the state", cmd)
 				}
 			}
 			if got != want {
-				t.Fatalf("%#v: got code %q, want %q", cmd, got, want)
+				t.Fatalf("%#v: got kind %q, want %q", cmd, got, want)
 			}
-			agree(t, s, m)
+			checkMatchesModel(t, s, m)
 		}
 	})
 }
 
-func agree(t *rapid.T, s *State, m *model) {
+func checkMatchesModel(t *rapid.T, s *State, m *model) {
 	slices.SortFunc(m.plans, func(a, b Plan) int { return cmp.Compare(a.Name, b.Name) })
 	slices.SortFunc(m.accounts, func(a, b Account) int { return cmp.Compare(a.ID, b.ID) })
 	slices.SortFunc(m.keys, func(a, b Key) int { return cmp.Compare(a.ID, b.ID) })
@@ -319,9 +322,9 @@ func agree(t *rapid.T, s *State, m *model) {
 	}
 	got.keys = platform
 	for i := range got.plans {
-		got.plans[i].Version = 0 // see TestTheLastChangeOfAPlanCounts
+		got.plans[i].Version = 0 // covered by TestLastPlanChangeWins
 	}
-	for _, id := range slices.Sorted(maps.Keys(s.Records))[1:] { // "" has the platform keys
+	for _, id := range slices.Sorted(maps.Keys(s.Records))[1:] { // skip "", the platform keys
 		a := s.Records[id].Account
 		a.Version = 0
 		got.accounts = append(got.accounts, a)
@@ -333,78 +336,78 @@ func agree(t *rapid.T, s *State, m *model) {
 		got.secrets[a.ID] = s.Records[id].WebhookSecret
 	}
 	for i := range got.keys {
-		got.keys[i].Version = 0 // see TestVersions
+		got.keys[i].Version = 0 // covered by TestIfVersionRejectsStaleChanges
 	}
 	slices.SortFunc(got.keys, func(a, b Key) int { return cmp.Compare(a.ID, b.ID) })
 	for id := range s.Deleted {
-		got.former = append(got.former, string(id))
+		got.deletedIDs = append(got.deletedIDs, string(id))
 	}
-	slices.Sort(got.former)
-	slices.Sort(m.former)
-	if diff := gocmp.Diff(trim(*m), trim(got), gocmp.AllowUnexported(model{}), cmpopts.EquateEmpty()); diff != "" {
-		t.Fatalf("state is not the model's (-model +state):\n%s", diff)
+	slices.Sort(got.deletedIDs)
+	slices.Sort(m.deletedIDs)
+	if diff := gocmp.Diff(normalizeModel(*m), normalizeModel(got), gocmp.AllowUnexported(model{}), cmpopts.EquateEmpty()); diff != "" {
+		t.Fatalf("state differs from the model (-model +state):\n%s", diff)
 	}
 }
 
-// trim makes empty lists nil.
-func trim(m model) model {
-	return model{append([]Plan(nil), m.plans...), append([]Account(nil), m.accounts...), append([]string(nil), m.former...),
+// normalizeModel replaces empty slices with nil.
+func normalizeModel(m model) model {
+	return model{append([]Plan(nil), m.plans...), append([]Account(nil), m.accounts...), append([]string(nil), m.deletedIDs...),
 		append([]Key(nil), m.keys...), m.secrets}
 }
 
-func TestSnapshotIsTheState(t *testing.T) {
+func TestStateResumesIdenticallyFromSnapshot(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		all := rapid.SliceOfN(commands(), 0, 80).Draw(t, "commands")
+		all := rapid.SliceOfN(randomCommands(), 0, 80).Draw(t, "commands")
 		cut := rapid.IntRange(0, len(all)).Draw(t, "cut")
-		once, resumed := NewState(), NewState()
+		uninterrupted, resumed := NewState(), NewState()
 		for i, cmd := range all {
 			if i == cut {
 				var err error
-				if resumed, err = restored(encode(t, resumed)); err != nil {
+				if resumed, err = decodeState(encodeState(t, resumed)); err != nil {
 					t.Fatalf("decode snapshot: %v", err)
 				}
 			}
-			a, b := cmd.apply(once), cmd.read(resumed)
+			a, b := cmd.apply(uninterrupted), cmd.applyDecoded(resumed)
 			if diff := gocmp.Diff(a, b); diff != "" {
-				t.Fatalf("%#v after a snapshot came to another result:\n%s", cmd.cmd, diff)
+				t.Fatalf("%#v has a different result after a snapshot:\n%s", cmd.cmd, diff)
 			}
 		}
-		if got, want := encode(t, resumed), encode(t, once); !bytes.Equal(got, want) {
+		if got, want := encodeState(t, resumed), encodeState(t, uninterrupted); !bytes.Equal(got, want) {
 			t.Fatalf("snapshots differ:\n%s\n%s", got, want)
 		}
 	})
 }
 
-func TestSnapshotRefusesWhatDoesNotFit(t *testing.T) {
-	s := withPlans("basic")
-	s.CreateAccount(CreateAccount{ID: "a", Tier: "basic", At: at(1)})
-	good := string(encode(t, s))
+func TestReindexRejectsAccountOnMissingPlan(t *testing.T) {
+	s := newStateWithPlans("basic")
+	s.CreateAccount(CreateAccount{ID: "a", Plan: "basic", At: testTime(1)})
+	good := string(encodeState(t, s))
 	bad := strings.Replace(good, `"plan":"basic"`, `"plan":"gold"`, 1)
-	if _, err := restored([]byte(bad)); err == nil || bad == good {
-		t.Errorf("an account on a tier that is not there: got %v", err)
+	if _, err := decodeState([]byte(bad)); err == nil || bad == good {
+		t.Errorf("account on a missing plan: got %v, want an error", err)
 	}
 }
 
-func TestRevokedKeysAreForgottenOldestFirst(t *testing.T) {
-	s := withPlans("basic")
-	s.CreateAccount(CreateAccount{ID: "a", Tier: "basic", At: at(0)})
+func TestRevokedKeysArePrunedOldestFirst(t *testing.T) {
+	s := newStateWithPlans("basic")
+	s.CreateAccount(CreateAccount{ID: "a", Plan: "basic", At: testTime(0)})
 	for n := range MaxKeys + 2 {
-		s.CreateKey(Key{ID: keyID(n), Account: "a", CreatedAt: at(n)})
-		s.RevokeKey(RevokeKey{ID: keyID(n), At: at(n)})
+		s.CreateKey(Key{ID: keyID(n), Account: "a", CreatedAt: testTime(n)})
+		s.RevokeKey(RevokeKey{ID: keyID(n), At: testTime(n)})
 	}
 	if keys, err := s.Keys("a"); err != nil || len(keys) != MaxKeys {
-		t.Errorf("got %d remembered keys, %v; want %d", len(keys), err, MaxKeys)
+		t.Errorf("got %d retained keys, %v; want %d", len(keys), err, MaxKeys)
 	}
 	for n, want := range map[int]bool{0: false, 1: false, 2: true, MaxKeys + 1: true} {
 		if _, _, plan := s.LookupKey(keyID(n), message.AccountName{}); (plan != nil) != want {
-			t.Errorf("key %d remembered: got %v, want %v", n, !want, want)
+			t.Errorf("key %d retained: got %v, want %v", n, !want, want)
 		}
 	}
 }
 
-func TestTooManyKeys(t *testing.T) {
-	s := withPlans("basic")
-	s.CreateAccount(CreateAccount{ID: "a", Tier: "basic", At: at(0)})
+func TestCreateKeyEnforcesMaxKeys(t *testing.T) {
+	s := newStateWithPlans("basic")
+	s.CreateAccount(CreateAccount{ID: "a", Plan: "basic", At: testTime(0)})
 	for n := range MaxKeys {
 		if r := s.CreateKey(Key{ID: keyID(n), Account: "a"}); r.Err != nil {
 			t.Fatalf("key %d: %v", n, r.Err)
@@ -415,65 +418,65 @@ func TestTooManyKeys(t *testing.T) {
 	}
 }
 
-// TestAPlanInUseStays, whether a file or the API deletes it.
-func TestAPlanInUseStays(t *testing.T) {
-	s := withPlans("basic", "gold")
-	s.CreateAccount(CreateAccount{ID: "a", Tier: "gold"})
-	plans, kept := s.PlansAfterReload(basic("basic", "gold"), basic("basic"))
-	if plans["gold"] == nil || !strings.Contains(kept["gold"], "account a,") {
-		t.Errorf("by a file: %v, %q", plans, kept)
+// Neither a configuration reload nor the admin API can delete a plan that an account is on.
+func TestPlanInUseCannotBeDeleted(t *testing.T) {
+	s := newStateWithPlans("basic", "gold")
+	s.CreateAccount(CreateAccount{ID: "a", Plan: "gold"})
+	plans, undeletable := s.PlansAfterReload(testPlans("basic", "gold"), testPlans("basic"))
+	if plans["gold"] == nil || !strings.Contains(undeletable["gold"], "account a,") {
+		t.Errorf("reload: got %v, %q, want the plan kept", plans, undeletable)
 	}
 	if r := s.DeletePlan(DeletePlan{Name: "gold"}); r.Err == nil || r.Err.Kind != rejection.InUse {
-		t.Errorf("by the API: %+v", r)
+		t.Errorf("API: got %+v, want InUse", r)
 	}
 	s.DeleteAccount(DeleteAccount{ID: "a"})
-	plans, kept = s.PlansAfterReload(basic("basic", "gold"), basic("basic"))
-	if plans["gold"] != nil || len(kept) > 0 {
-		t.Errorf("by a file, without the account: %v, %q", plans, kept)
+	plans, undeletable = s.PlansAfterReload(testPlans("basic", "gold"), testPlans("basic"))
+	if plans["gold"] != nil || len(undeletable) > 0 {
+		t.Errorf("reload after deleting the account: got %v, %q, want the plan deleted", plans, undeletable)
 	}
 	if r := s.DeletePlan(DeletePlan{Name: "gold", IfVersion: "7"}); r.Err == nil || r.Err.Kind != rejection.Outdated {
-		t.Errorf("by the API, for another version: %+v", r)
+		t.Errorf("API with a stale version: got %+v, want Outdated", r)
 	}
 	if r := s.DeletePlan(DeletePlan{Name: "gold"}); r.Err != nil || s.Plans["gold"] != nil {
-		t.Errorf("by the API, without the account: %+v", r)
+		t.Errorf("API after deleting the account: got %+v, want the plan deleted", r)
 	}
 }
 
-// TestTheLastChangeOfAPlanCounts, whether a file or the API has made it. A file that says the same
-// again changes nothing, and neither does a change that was made for another version.
-func TestTheLastChangeOfAPlanCounts(t *testing.T) {
-	s := withPlans("basic", "gold")
-	put := func(name string, rate int, match string) Result {
-		p := basic(name)[name]
+// The last change to a plan wins, whether it comes from the configuration or from the admin API.
+// Reloading an unchanged plan has no effect, and neither does a change with a stale version.
+func TestLastPlanChangeWins(t *testing.T) {
+	s := newStateWithPlans("basic", "gold")
+	put := func(name string, rate int, ifVersion string) Result {
+		p := testPlans(name)[name]
 		p.RequestsPerMinute = rate
-		return s.PutPlan(PutPlan{Plan: p, IfVersion: match})
+		return s.PutPlan(PutPlan{Plan: p, IfVersion: ifVersion})
 	}
 	first := put("basic", 7, "1")
 	if again := put("basic", 7, ""); first.Err != nil || again.Plan.Version != first.Plan.Version {
-		t.Errorf("the same again is version %d, was %d", again.Plan.Version, first.Plan.Version)
+		t.Errorf("identical update: got version %d, want %d", again.Plan.Version, first.Plan.Version)
 	}
-	if late := put("basic", 8, "1"); late.Err == nil || late.Err.Kind != rejection.Outdated {
-		t.Errorf("for a version that is gone: %+v", late)
+	if stale := put("basic", 8, "1"); stale.Err == nil || stale.Err.Kind != rejection.Outdated {
+		t.Errorf("stale version: got %+v, want Outdated", stale)
 	}
 	put("metered", 5, "")
-	s.Plans, _ = s.PlansAfterReload(basic("basic", "gold"), basic("basic"))
+	s.Plans, _ = s.PlansAfterReload(testPlans("basic", "gold"), testPlans("basic"))
 	if s.Plans["basic"].RequestsPerMinute != 7 || s.Plans["metered"] == nil || s.Plans["gold"] != nil {
-		t.Errorf("after a file that has only lost gold: %+v", s.Plans)
+		t.Errorf("after a reload that only removes gold: got %+v", s.Plans)
 	}
-	edited := basic("basic")["basic"]
+	edited := testPlans("basic")["basic"]
 	edited.RequestsPerMinute = 9
-	s.Plans, _ = s.PlansAfterReload(basic("basic"), map[string]Plan{"basic": edited})
+	s.Plans, _ = s.PlansAfterReload(testPlans("basic"), map[string]Plan{"basic": edited})
 	if s.Plans["basic"].RequestsPerMinute != 9 {
-		t.Errorf("after a file that has changed the plan: %+v", s.Plans["basic"])
+		t.Errorf("after a reload that changes the plan: got %+v, want a rate of 9", s.Plans["basic"])
 	}
 }
 
-// TestVersions: what is for another version of an account or key changes nothing, and using a key makes another.
-func TestVersions(t *testing.T) {
-	s := withPlans("basic")
-	s.CreateAccount(CreateAccount{ID: "a", Tier: "basic"})
+// A change with a stale IfVersion is rejected. Marking a key as used also increases its version.
+func TestIfVersionRejectsStaleChanges(t *testing.T) {
+	s := newStateWithPlans("basic")
+	s.CreateAccount(CreateAccount{ID: "a", Plan: "basic"})
 	s.CreateKey(Key{ID: keyID(1), Account: "a"})
-	s.MarkKeysUsed(MarkKeysUsed{IDs: []string{keyID(1)}, At: at(1)})
+	s.MarkKeysUsed(MarkKeysUsed{IDs: []string{keyID(1)}, At: testTime(1)})
 	for i, step := range []struct {
 		result Result
 		want   rejection.Kind
@@ -491,16 +494,16 @@ func TestVersions(t *testing.T) {
 	}
 }
 
-// TestDeletedAccountsAreRemembered: an account of a former one's name has another id.
-func TestDeletedAccountsAreRemembered(t *testing.T) {
-	s := withPlans("basic")
+// An account that reuses the name of a deleted account gets a new ID.
+func TestDeletedAccountIDsAreNotReused(t *testing.T) {
+	s := newStateWithPlans("basic")
 	for _, id := range []string{"a", "b", "c"} {
-		s.CreateAccount(CreateAccount{ID: id, Tier: "basic"})
+		s.CreateAccount(CreateAccount{ID: id, Plan: "basic"})
 	}
 	s.DeleteAccount(DeleteAccount{ID: "a"})
 	s.DeleteAccount(DeleteAccount{ID: "b"})
-	s.CreateAccount(CreateAccount{ID: "b", Tier: "basic"})
-	s, err := restored(encode(t, s))
+	s.CreateAccount(CreateAccount{ID: "b", Plan: "basic"})
+	s, err := decodeState(encodeState(t, s))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -508,55 +511,55 @@ func TestDeletedAccountsAreRemembered(t *testing.T) {
 	for text, want := range map[string]message.AccountID{"a": "a~2", "b": "b~3", "c": "c", "never": "never"} {
 		name, _ := message.ParseAccountName(text)
 		if got := s.CurrentID(name); got != want {
-			t.Errorf("the account %s is %s, want %s", text, got, want)
+			t.Errorf("CurrentID(%s) = %s, want %s", text, got, want)
 		}
 	}
 	if got := s.DeleteAccount(DeleteAccount{ID: "a~2"}).Err; got == nil ||
 		!strings.HasPrefix(got.Detail, "there is no account a;") {
-		t.Errorf("a deleted account: %v", got) // and not a~2, which nobody has named
+		t.Errorf("deleted account: got %v, want an error that names a", got) // not the internal ID a~2
 	}
 }
 
-// TestRevokedWhateverTheClock: a key that was revoked is out of force also on a node whose clock is behind.
-func TestRevokedWhateverTheClock(t *testing.T) {
+// A revoked key is inactive even on a node whose clock is behind the revocation time.
+func TestRevocationIgnoresClockSkew(t *testing.T) {
 	s := NewState()
-	s.CreateKey(Key{ID: keyID(1), CreatedAt: at(0)})
-	if r := s.RevokeKey(RevokeKey{ID: keyID(1), At: at(100)}); r.Err != nil || r.Key.IsActive(at(50)) {
-		t.Errorf("%+v is in force", r.Key)
+	s.CreateKey(Key{ID: keyID(1), CreatedAt: testTime(0)})
+	if r := s.RevokeKey(RevokeKey{ID: keyID(1), At: testTime(100)}); r.Err != nil || r.Key.IsActive(testTime(50)) {
+		t.Errorf("revoked key %+v is still active", r.Key)
 	}
 }
 
-// TestReplacedSecrets: an old secret is good for another day, however often it is used to make
-// others.
-func TestReplacedSecrets(t *testing.T) {
+// A rotated secret stays valid for RotationGrace after its first rotation. Rotating it again does
+// not extend that period.
+func TestRotatedSecretExpiresAfterGracePeriod(t *testing.T) {
 	s := NewState()
 	hash := func(n int) Hash { return HashSecret(fmt.Sprint(n)) }
-	s.CreateKey(Key{ID: keyID(1), Secrets: []Secret{{Hash: hash(0)}}, CreatedAt: at(0)})
+	s.CreateKey(Key{ID: keyID(1), Secrets: []Secret{{Hash: hash(0)}}, CreatedAt: testTime(0)})
 	replace := func(old, next int, when time.Time) *rejection.Error {
 		return s.ReplaceSecret(ReplaceSecret{ID: keyID(1), OldHash: hash(old), NewHash: hash(next), At: when}).Err
 	}
-	later := at(0).Add(RotationGrace / 2)
-	for _, err := range []*rejection.Error{replace(0, 1, at(0)), replace(0, 2, later), replace(2, 3, later), replace(2, 3, later)} {
+	later := testTime(0).Add(RotationGrace / 2)
+	for _, err := range []*rejection.Error{replace(0, 1, testTime(0)), replace(0, 2, later), replace(2, 3, later), replace(2, 3, later)} {
 		if err != nil {
 			t.Fatal(err)
 		}
 	}
 	if err := replace(9, 10, later); err == nil || err.Kind != rejection.NotFound {
-		t.Errorf("a secret that the key does not have: %v", err)
+		t.Errorf("rotate an unknown secret: got %v, want NotFound", err)
 	}
 	k, _, _ := s.LookupKey(keyID(1), message.AccountName{})
-	for when, want := range map[time.Time]string{later: "true true true true ", at(0).Add(RotationGrace): "false true true true ",
+	for when, want := range map[time.Time]string{later: "true true true true ", testTime(0).Add(RotationGrace): "false true true true ",
 		later.Add(RotationGrace): "false true false true "} {
 		got := ""
 		for n := range 4 {
 			got += fmt.Sprint(k.VerifySecret(fmt.Sprint(n), when), " ")
 		}
 		if got != want {
-			t.Errorf("after %v: got %s, want %s", when.Sub(at(0)), got, want)
+			t.Errorf("after %v: got %s, want %s", when.Sub(testTime(0)), got, want)
 		}
 	}
-	if err := replace(0, 4, at(0).Add(RotationGrace)); err == nil {
-		t.Error("a secret that has ended made another")
+	if err := replace(0, 4, testTime(0).Add(RotationGrace)); err == nil {
+		t.Error("an expired secret was rotated")
 	}
 	for n := 5; ; n++ {
 		if err := replace(1, n, later); err != nil && (err.Kind != rejection.TooMany || n < MaxSecrets) {
@@ -567,19 +570,19 @@ func TestReplacedSecrets(t *testing.T) {
 	}
 }
 
-// TestRestoreKeepsSecrets: a backup brings back no secret that was replaced since, and takes none
-// from whoever has it.
-func TestRestoreKeepsSecrets(t *testing.T) {
+// Restoring a backup must neither revive a secret that has since been rotated nor invalidate its
+// replacement.
+func TestRestoreKeepsCurrentSecrets(t *testing.T) {
 	s := NewState()
 	s.CreateKey(Key{ID: keyID(1), Secrets: []Secret{{Hash: HashSecret("old")}}})
-	backup, err := restored(encode(t, s))
+	backup, err := decodeState(encodeState(t, s))
 	if err != nil {
 		t.Fatal(err)
 	}
-	s.ReplaceSecret(ReplaceSecret{ID: keyID(1), OldHash: HashSecret("old"), NewHash: HashSecret("new"), At: at(0)})
+	s.ReplaceSecret(ReplaceSecret{ID: keyID(1), OldHash: HashSecret("old"), NewHash: HashSecret("new"), At: testTime(0)})
 	backup.ApplyRevocationsFrom(s)
 	k, _, _ := backup.LookupKey(keyID(1), message.AccountName{})
-	if now := at(1).Add(RotationGrace); k.VerifySecret("old", now) || !k.VerifySecret("new", now) {
-		t.Errorf("got %+v", k)
+	if now := testTime(1).Add(RotationGrace); k.VerifySecret("old", now) || !k.VerifySecret("new", now) {
+		t.Errorf("got %+v, want only the new secret to be valid", k)
 	}
 }

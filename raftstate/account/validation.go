@@ -10,7 +10,7 @@ import (
 	"forebay/wal/message"
 )
 
-// fieldErrors gathers the invalid fields of a command.
+// fieldErrors collects the validation errors of a command's fields.
 type fieldErrors []rejection.Field
 
 func (f *fieldErrors) add(field, format string, args ...any) {

@@ -2,8 +2,12 @@ package account
 
 import "forebay/wal/message"
 
-const RotationGrace = message.RotationGracePeriod // how long a replaced key or secret is still good, until everybody has the new one
+// RotationGrace is how long a rotated API key or webhook secret stays valid, which gives all
+// clients time to switch to the new one.
+const RotationGrace = message.RotationGracePeriod
 
+// RotateWebhookSecret replaces an account's webhook signing secret. Repeating the command has no
+// effect.
 func (s *State) RotateWebhookSecret(c RotateWebhookSecret) Result {
 	r := s.Records[c.Account]
 	if r == nil {

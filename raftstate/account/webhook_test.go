@@ -9,20 +9,20 @@ import (
 )
 
 func TestWebhookSecretIsRotated(t *testing.T) {
-	s := withPlans("basic")
+	s := newStateWithPlans("basic")
 	one, two := message.GenerateWebhookSecret(), message.GenerateWebhookSecret()
-	s.CreateAccount(CreateAccount{ID: "a", Tier: "basic", Secret: one, At: at(0)})
+	s.CreateAccount(CreateAccount{ID: "a", Plan: "basic", Secret: one, At: testTime(0)})
 	secret := s.Records["a"].WebhookSecret
-	if !slices.Equal(secret.ActiveSecrets(at(2)), []string{one}) {
-		t.Fatalf("got %+v", secret)
+	if !slices.Equal(secret.ActiveSecrets(testTime(2)), []string{one}) {
+		t.Fatalf("got %+v, want only the first secret", secret)
 	}
-	for range 2 { // a command may come twice
-		s.RotateWebhookSecret(RotateWebhookSecret{Account: "a", Secret: two, At: at(5)})
+	for range 2 { // a command may be applied twice
+		s.RotateWebhookSecret(RotateWebhookSecret{Account: "a", Secret: two, At: testTime(5)})
 	}
 	secret = s.Records["a"].WebhookSecret
 	for after, want := range map[time.Duration][]string{0: {two, one}, RotationGrace - time.Millisecond: {two, one},
 		RotationGrace: {two}} {
-		if got := secret.ActiveSecrets(at(5).Add(after)); !slices.Equal(got, want) {
+		if got := secret.ActiveSecrets(testTime(5).Add(after)); !slices.Equal(got, want) {
 			t.Errorf("%s after the rotation: got %q, want %q", after, got, want)
 		}
 	}
