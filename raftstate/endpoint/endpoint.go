@@ -1,13 +1,13 @@
-// Package endpoint knows the addresses to which accounts have their events sent. An account of a
-// platform's customer has a few of them, each with the types of events that it wants, headers and
-// secrets.
+// Package endpoint is the state machine for webhook endpoints, the URLs to which an account's
+// events are delivered. An account typically has a few endpoints, each with its own event type
+// subscriptions, custom headers and signing secret.
 //
-// State is a pure state machine, as in package account: it has no clock, no random numbers and no
-// I/O. Validate looks at a command alone, and only the node that proposes it and the leader call
-// it.
+// As in package account, State is deterministic: it uses no clock, no randomness and no I/O. A
+// command's Validate method checks the command in isolation, and runs only on the proposing node
+// and on the leader.
 //
-// An Endpoint never changes: a command replaces it by another one. So whoever has got one may keep
-// it and read it without a lock.
+// An Endpoint is immutable: a command replaces it with a modified copy. Callers may therefore keep
+// an Endpoint and read it without a lock.
 package endpoint
 
 import (
@@ -30,53 +30,58 @@ import (
 	"forebay/wal/message"
 )
 
-// Endpoint is an address of an account with all that belongs to it. It must not be changed.
+// Endpoint is a webhook endpoint that an account has registered. It must not be modified.
 type Endpoint struct {
-	ID          string   `json:"id"`      // from NewID
-	Account     string   `json:"account"` // its id
-	URL         string   `json:"url"`     // as message.ParseWebhookURL returns it; no other endpoint of the account has it
+	ID      string `json:"id"`      // from NewID
+	Account string `json:"account"` // the account's ID
+	// Normalized by message.ParseWebhookURL; unique per account.
+	URL         string   `json:"url"`
 	Description string   `json:"description,omitzero"`
-	EventTypes  []string `json:"types"` // of the events that it gets: see Wants
-	// Headers are sent beside the signature, by name. Their values are secrets.
+	EventTypes  []string `json:"types"` // subscribed patterns; see SubscribesTo
+	// Headers are custom headers that are sent with each request. Their values are secrets.
 	Headers map[string]string     `json:"headers,omitempty"`
-	Secret  message.WebhookSecret `json:"secret"` // that signs what is sent to it
-	// PublicOnly says that a customer has set URL, who can read the answers. It is called only by
-	// https and at public hosts, whatever else the appliance may call.
+	Secret  message.WebhookSecret `json:"secret"` // signs the requests to the endpoint
+	// PublicOnly means that URL was set by a customer, who can read the responses. To prevent SSRF,
+	// requests then go only to public hosts over HTTPS, whatever else the configuration allows.
 	PublicOnly bool `json:"public_only,omitzero"`
 
-	CreatedAt time.Time `json:"created_at"` // UTC, whole milliseconds, as all times here
-	UpdatedAt time.Time `json:"updated_at"` // when the account or an operator last changed it
-	Version   uint64    `json:"version"`    // grows with each change, also of its health
+	CreatedAt time.Time `json:"created_at"` // UTC and whole milliseconds, like all times here
+	UpdatedAt time.Time `json:"updated_at"` // the last change by the account or an operator
+	Version   uint64    `json:"version"`    // increases with each change, including health changes
 
 	Health `json:"health"`
 }
 
-// Health is how an endpoint is doing, as far as all nodes have to know it. It is zero if the
-// endpoint works.
+// Health is the replicated part of an endpoint's delivery health. It is the zero value for a
+// healthy endpoint.
 type Health struct {
-	FailingSince time.Time `json:"since,omitzero"`    // when it began to fail, without a success since then
-	LastResponse string    `json:"response,omitzero"` // its last answer, such as 503, or why there was none; see message.Failure
-	Warned       bool      `json:"warned,omitzero"`   // its account was told that it will be switched off
+	FailingSince time.Time `json:"since,omitzero"` // the first failure since the last success
+	// LastResponse is the last status code, such as 503, or the reason why there was no response.
+	// See message.Failure.
+	LastResponse string `json:"response,omitzero"`
+	// Warned is set once the account has been warned that the endpoint will be disabled.
+	Warned bool `json:"warned,omitzero"`
 
-	DisabledAt     time.Time `json:"disabled_at,omitzero"` // when it was switched off; zero means that it is not
-	DisabledReason string    `json:"reason,omitzero"`      // why, such as Gone
+	DisabledAt     time.Time `json:"disabled_at,omitzero"` // zero if the endpoint is enabled
+	DisabledReason string    `json:"reason,omitzero"`      // such as DisabledGone
 }
 
-// The states of an endpoint.
+// The states that Health.State returns.
 const (
 	Healthy  = "healthy"
 	Failing  = "failing"
-	Disabled = "disabled" // what is sent to it fails at once
+	Disabled = "disabled" // messages to the endpoint fail immediately
 )
 
-// Why an endpoint is switched off.
+// The values of Health.DisabledReason.
 const (
 	DisabledByAccount     = "account"
-	DisabledByOperator    = "operator" // its account can't switch it on again
-	DisabledGone          = "gone"     // it has answered 410
-	DisabledAfterFailures = "failed"   // it has failed for days
+	DisabledByOperator    = "operator" // the account cannot re-enable the endpoint
+	DisabledGone          = "gone"     // the receiver responded with 410 Gone
+	DisabledAfterFailures = "failed"   // deliveries have failed for days
 )
 
+// State returns Healthy, Failing or Disabled.
 func (h *Health) State() string {
 	switch {
 	case !h.DisabledAt.IsZero():
@@ -87,47 +92,52 @@ func (h *Health) State() string {
 	return Healthy
 }
 
+// IsDisabled reports whether the endpoint is disabled, for any reason.
 func (h *Health) IsDisabled() bool { return !h.DisabledAt.IsZero() }
 
+// Limits on an endpoint's settings, and the format of its ID.
 const (
-	MaxEventTypes        = 100 // of one endpoint
-	MaxEventTypeLength   = 100 // bytes of the name of a type
-	MaxDescriptionLength = 200 // characters
+	MaxEventTypes        = 100 // patterns per endpoint
+	MaxEventTypeLength   = 100 // in bytes
+	MaxDescriptionLength = 200 // in characters
 	maxHeaderBytes       = 4 << 10
 
 	idPrefix = "ep_"
-	idLength = 16 // characters after the prefix, with 80 random bits
+	idLength = 16 // characters after the prefix, encoding 80 random bits
 )
 
 const idAlphabet = "abcdefghijklmnopqrstuvwxyz234567"
 
+// NewID returns a random endpoint ID: "ep_" followed by 16 base32 characters.
 func NewID() string {
 	var random [idLength * 5 / 8]byte
 	rand.Read(random[:])
 	return idPrefix + base32.NewEncoding(idAlphabet).EncodeToString(random[:])
 }
 
-// IsID reports whether a text has the form of an endpoint's id. No address has it.
+// IsID reports whether text has the format of an endpoint ID. No URL has that format.
 func IsID(text string) bool {
 	return len(text) == len(idPrefix)+idLength && strings.HasPrefix(text, idPrefix) &&
 		strings.Trim(text[len(idPrefix):], idAlphabet) == ""
 }
 
-// Wildcard is the pattern that all types match.
+// Wildcard is the pattern that matches all event types.
 const Wildcard = "*"
 
 var eventTypePattern = regexp.MustCompile(`^[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*$`)
 
-// EventTypeRule says what ValidEventType checks, for whoever breaks it.
-const EventTypeRule = "must be a name like invoice.paid: letters, digits, '_' and '-', in parts with dots, 100 bytes at most"
+// EventTypeRule describes the rule that ValidEventType checks, for use in error messages.
+const EventTypeRule = "must be a name like invoice.paid: dot-separated parts of letters, digits, " +
+	"'_' and '-', at most 100 bytes in total"
 
-// ValidEventType reports whether events can have a type of this name.
+// ValidEventType reports whether name is a valid event type.
 func ValidEventType(name string) bool {
 	return len(name) <= MaxEventTypeLength && eventTypePattern.MatchString(name)
 }
 
-// SubscribesTo reports whether the endpoint gets events of a type: if its types have this name, all names
-// that begin like it (invoice.* for invoice.paid), or "*".
+// SubscribesTo reports whether the endpoint receives events of the given type. That is the case if
+// EventTypes contains the exact type, a matching prefix pattern (invoice.* for invoice.paid), or
+// "*".
 func (e *Endpoint) SubscribesTo(eventType string) bool {
 	return slices.ContainsFunc(e.EventTypes, func(pattern string) bool {
 		prefix, isWildcard := strings.CutSuffix(pattern, Wildcard)
@@ -135,8 +145,8 @@ func (e *Endpoint) SubscribesTo(eventType string) bool {
 	})
 }
 
-// invalidFields returns the fields that break a rule. The address has been checked by the node that knows
-// which are allowed.
+// invalidFields returns the fields that fail validation. The URL is not checked here: the proposing
+// node has already checked it against its configuration.
 func (c Update) invalidFields() (fields []rejection.Field) {
 	add := func(field, rule string, args ...any) {
 		fields = append(fields, rejection.Field{Name: field, Detail: fmt.Sprintf(rule, args...)})
@@ -148,11 +158,12 @@ func (c Update) invalidFields() (fields []rejection.Field) {
 	}
 	types := *cmp.Or(c.EventTypes, new([]string))
 	if len(types) > MaxEventTypes {
-		add("types", "must be at most %d", MaxEventTypes)
+		add("types", "must have at most %d entries", MaxEventTypes)
 	}
 	for i, pattern := range types {
 		if pattern != Wildcard && !ValidEventType(strings.TrimSuffix(pattern, "."+Wildcard)) {
-			add(fmt.Sprint("types/", i), "must be *, a type such as invoice.paid, or a group such as invoice.*")
+			add(fmt.Sprint("types/", i), "must be *, an event type such as invoice.paid, or a "+
+				"pattern such as invoice.*")
 		}
 	}
 	size := 0
@@ -167,24 +178,25 @@ func (c Update) invalidFields() (fields []rejection.Field) {
 		}
 	}
 	if size > maxHeaderBytes {
-		add("headers", "must have at most %d bytes together", maxHeaderBytes)
+		add("headers", "must be at most %d bytes in total", maxHeaderBytes)
 	}
 	return fields
 }
 
-// reservedHeaders are the headers that no account can set: the connection needs them, or the appliance sends
-// them itself.
+// reservedHeaders matches the headers that accounts cannot set, because they control the connection
+// or Forebay sets them itself.
 var reservedHeaders = regexp.MustCompile(`(?i)^(host|connection|keep-alive|te|trailer|transfer-encoding|upgrade|expect|user-agent|` +
 	`traceparent|(proxy|content|webhook|forebay)-.*)$`)
 
-// checkSecret returns the field if Standard Webhooks does not allow a secret. Empty means that none
-// is chosen.
+// checkSecret returns a field error unless secret has the format that the Standard Webhooks
+// specification requires. An empty secret is accepted, and means that the client did not choose
+// one.
 func checkSecret(secret string) []rejection.Field {
 	encoded, hasPrefix := strings.CutPrefix(secret, message.WebhookSecretPrefix)
 	key, err := base64.StdEncoding.DecodeString(encoded)
 	if secret == "" || hasPrefix && err == nil && len(key) >= 24 && len(key) <= 64 {
 		return nil
 	}
-	const rule = "must be whsec_ and 24 to 64 bytes in Base64"
+	const rule = "must be whsec_ followed by 24 to 64 Base64-encoded bytes"
 	return []rejection.Field{{Name: "secret", Detail: rule}}
 }

@@ -11,48 +11,54 @@ import (
 	"forebay/wal/message"
 )
 
-// State has the endpoints of all accounts. It is not safe for concurrent use. Snapshots have it as
-// JSON. After reading one, call Index.
+// State holds the endpoints of all accounts. It is not safe for concurrent use. Snapshots contain
+// it as JSON; call Reindex after decoding.
 type State struct {
-	ByID map[string]*Endpoint `json:"endpoints"` // by id
+	ByID map[string]*Endpoint `json:"endpoints"`
 
-	// DeletedAt says when endpoints were deleted, by their ids, for as long as a message to one of
-	// them may wait. So such a message is canceled, and one to an endpoint that is in neither map
-	// is not: that one may come back from a backup.
+	// DeletedAt holds tombstones: the deletion times of endpoints by ID, kept for as long as a
+	// message to the endpoint may still be pending. Messages to a deleted endpoint are canceled.
+	// Messages to an endpoint that is in neither ByID nor DeletedAt are kept, because that endpoint
+	// may still be restored from a backup.
 	DeletedAt map[string]time.Time `json:"deleted"`
 
-	byAccount map[message.AccountID][]*Endpoint // by account, the oldest first; a list never changes
-	unhealthy map[string]*Endpoint              // those that are not healthy, by id
+	byAccount map[message.AccountID][]*Endpoint // oldest first; the slices are immutable
+	unhealthy map[string]*Endpoint              // failing or disabled endpoints, by ID
 }
 
-// tombstoneRetention is longer than any message waits: send_at may be 35 days ahead, and ttl_seconds 30 days.
+// tombstoneRetention is longer than any message can be pending: send_at may be up to 35 days ahead,
+// and ttl_seconds adds up to 30 days.
 const tombstoneRetention = 70 * 24 * time.Hour
 
-// The commands. Account is whose endpoint it has to be; empty means that an operator changes it,
-// whoever has it. At is the proposer's clock.
+// Endpoint commands. If Account is set, the endpoint must belong to that account. An empty Account
+// means that an operator issued the command, which may then affect any endpoint. At is the
+// proposing node's clock.
 type (
 
-	// Update changes those settings of an endpoint that are not nil.
+	// Update applies its non-nil fields to an endpoint.
 	Update struct {
-		ID          string            `json:"id"`
-		Account     message.AccountID `json:"account,omitzero"`
-		URL         *string           `json:"url,omitzero"`         // the node that proposes it has checked it
-		PublicOnly  bool              `json:"public_only,omitzero"` // counts if URL is another one
-		Description *string           `json:"description,omitzero"`
-		EventTypes  *[]string         `json:"types,omitzero"`
-		// Headers are set one by one, as nobody is shown their values; nil removes one (RFC 7396).
+		ID      string            `json:"id"`
+		Account message.AccountID `json:"account,omitzero"`
+		// Validated by the proposing node.
+		URL         *string   `json:"url,omitzero"`
+		PublicOnly  bool      `json:"public_only,omitzero"` // applied only if URL changes
+		Description *string   `json:"description,omitzero"`
+		EventTypes  *[]string `json:"types,omitzero"`
+		// Headers are merged individually, because clients cannot read back their values. A nil
+		// value removes a header (RFC 7396).
 		Headers map[string]*string `json:"headers,omitzero"`
 		At      time.Time          `json:"at"`
 	}
 
+	// Delete deletes an endpoint.
 	Delete struct {
 		ID      string            `json:"id"`
 		Account message.AccountID `json:"account,omitzero"`
 		At      time.Time         `json:"at"`
 	}
 
-	// SetDisabled switches an endpoint on or off. One that is switched on counts as healthy, also if it
-	// was on before, and what waits for it is tried at once.
+	// SetDisabled disables or enables an endpoint. Enabling resets the endpoint's health, even if
+	// it was already enabled, and makes its pending messages due immediately.
 	SetDisabled struct {
 		ID       string            `json:"id"`
 		Account  message.AccountID `json:"account,omitzero"`
@@ -60,7 +66,8 @@ type (
 		At       time.Time         `json:"at"`
 	}
 
-	// RotateSecret gives an endpoint another secret. The old one signs, too, for message.RotationGracePeriod.
+	// RotateSecret gives an endpoint a new signing secret. For message.RotationGracePeriod,
+	// requests are signed with both the old and the new secret.
 	RotateSecret struct {
 		ID      string            `json:"id"`
 		Account message.AccountID `json:"account,omitzero"`
@@ -68,35 +75,38 @@ type (
 		At      time.Time         `json:"at"`
 	}
 
-	// ReportHealth says how an endpoint is doing, as a node has seen it. It counts only if the endpoint
-	// has not changed since. So nothing that was seen of a former address is said of the new one,
-	// and of several nodes one is first.
+	// ReportHealth records an endpoint's health as observed by one node. It is applied only if the
+	// endpoint is still at Version. Failures of a previous URL are therefore never attributed to
+	// the new one, and only the first of several concurrent reports takes effect.
 	ReportHealth struct {
 		ID      string `json:"id"`
-		Version uint64 `json:"version"` // that the node has called
+		Version uint64 `json:"version"` // the version that the node sent requests to
 		Health  Health `json:"health"`
 	}
 )
 
-// Result is what a command came to: the endpoint as it is now, or an error if nothing was changed.
+// Result is the result of a command: the endpoint after the change. If Err is set, the command was
+// rejected and nothing was changed.
 type Result struct {
-	Err          *rejection.Error
-	Endpoint     *Endpoint
-	RouteChanged bool // its messages go elsewhere now, or nowhere: those that wait have to be looked at
+	Err      *rejection.Error
+	Endpoint *Endpoint
+	// RouteChanged means that pending messages must be reevaluated, because the endpoint's URL
+	// changed or the endpoint was enabled, disabled or deleted.
+	RouteChanged bool
 }
 
+// NewState returns a state without endpoints.
 func NewState() *State {
 	return &State{ByID: map[string]*Endpoint{}, DeletedAt: map[string]time.Time{}, byAccount: map[message.AccountID][]*Endpoint{},
 		unhealthy: map[string]*Endpoint{}}
 }
 
-// Clone returns a copy for a snapshot, which can be encoded while s changes. It can't be changed
-// itself.
+// Clone returns a read-only copy for a snapshot, which can be encoded while s keeps changing.
 func (s *State) Clone() *State {
 	return &State{ByID: maps.Clone(s.ByID), DeletedAt: maps.Clone(s.DeletedAt)}
 }
 
-// Reindex completes a state that was read from a snapshot.
+// Reindex rebuilds the in-memory indexes after the state has been decoded from a snapshot.
 func (s *State) Reindex() {
 	for _, e := range s.ByID {
 		id := message.AccountID(e.Account)
@@ -114,13 +124,13 @@ func compareByAge(a, b *Endpoint) int {
 	return cmp.Or(a.CreatedAt.Compare(b.CreatedAt), cmp.Compare(a.ID, b.ID))
 }
 
-// ForAccount returns the endpoints of an account, the oldest first. The list must not be changed.
+// ForAccount returns an account's endpoints, oldest first. The slice must not be modified.
 func (s *State) ForAccount(account message.AccountID) []*Endpoint { return s.byAccount[account] }
 
-// Unhealthy returns the endpoints of all accounts that fail or are switched off, in no order.
+// Unhealthy returns the failing and disabled endpoints of all accounts, in unspecified order.
 func (s *State) Unhealthy() []*Endpoint { return slices.Collect(maps.Values(s.unhealthy)) }
 
-// put replaces an endpoint, or adds it.
+// put adds or replaces an endpoint and updates the indexes.
 func (s *State) put(e *Endpoint) Result {
 	previous := s.ByID[e.ID]
 	s.remove(e)
@@ -134,7 +144,7 @@ func (s *State) put(e *Endpoint) Result {
 	return Result{Endpoint: e, RouteChanged: previous != nil && (previous.URL != e.URL || previous.IsDisabled() != e.IsDisabled())}
 }
 
-// remove drops all that is known of an endpoint.
+// remove deletes an endpoint from ByID and from the indexes.
 func (s *State) remove(e *Endpoint) {
 	id := message.AccountID(e.Account)
 	delete(s.ByID, e.ID)
@@ -149,7 +159,8 @@ func reject(kind rejection.Kind, format string, args ...any) Result {
 	return Result{Err: rejection.New(kind, fmt.Sprintf(format, args...))}
 }
 
-// copyForUpdate returns a copy of an endpoint for a command to change, or a refusal.
+// copyForUpdate returns a copy of an endpoint with the next version, for a command to modify. If
+// the endpoint does not exist or belongs to another account, it returns nil and a rejection.
 func (s *State) copyForUpdate(id string, account message.AccountID, at time.Time) (*Endpoint, Result) {
 	existing := s.ByID[id]
 	if existing == nil || account != "" && existing.Account != string(account) {
@@ -163,12 +174,12 @@ func (s *State) copyForUpdate(id string, account message.AccountID, at time.Time
 	return &e, Result{}
 }
 
-// checkDuplicateURL refuses an address that another endpoint of the account has: nobody could say which of the
-// two is meant by it.
+// checkDuplicateURL rejects a URL that another endpoint of the same account already has, because
+// lookups by URL would be ambiguous.
 func (s *State) checkDuplicateURL(e *Endpoint) Result {
 	for _, other := range s.ForAccount(message.AccountID(e.Account)) {
 		if other.URL == e.URL && other.ID != e.ID {
-			rule := "is the address of endpoint " + other.ID
+			rule := "is already used by endpoint " + other.ID
 			return Result{Err: rejection.New(rejection.Invalid, "The endpoint is not valid: url "+rule+".",
 				rejection.Field{Name: "url", Detail: rule})}
 		}
@@ -176,14 +187,15 @@ func (s *State) checkDuplicateURL(e *Endpoint) Result {
 	return Result{}
 }
 
-// Create makes an endpoint, unless its account has the most that it may have. The endpoint is the
-// command, and CreatedAt is the proposer's clock.
+// Create adds the endpoint e, unless its account already has maxEndpoints endpoints or one with the
+// same URL. e.CreatedAt is the proposing node's clock.
 func (s *State) Create(e Endpoint, maxEndpoints int) Result {
-	if existing := s.ByID[e.ID]; existing != nil { // the command is repeated
+	if existing := s.ByID[e.ID]; existing != nil { // a duplicate command
 		return Result{Endpoint: existing}
 	}
 	if n := len(s.ForAccount(message.AccountID(e.Account))); n >= maxEndpoints {
-		return reject(rejection.Forbidden, "The account has %d endpoints, and its plan allows no more.", n)
+		return reject(rejection.Forbidden, "The account already has %d endpoints, and its plan "+
+			"allows no more.", n)
 	}
 	if r := s.checkDuplicateURL(&e); r.Err != nil {
 		return r
@@ -193,8 +205,8 @@ func (s *State) Create(e Endpoint, maxEndpoints int) Result {
 	return s.put(&e)
 }
 
-// Update carries out that command. What is known of the health of a former address says nothing
-// about the new one.
+// Update changes an endpoint's settings. Changing the URL resets the endpoint's health, unless the
+// account or an operator has disabled the endpoint.
 func (s *State) Update(c Update) Result {
 	e, r := s.copyForUpdate(c.ID, c.Account, c.At)
 	if e == nil {
@@ -223,7 +235,8 @@ func (s *State) Update(c Update) Result {
 	}
 	e.Headers = headers
 	if headerBytes(headers) > maxHeaderBytes {
-		return reject(rejection.Invalid, "The headers of endpoint %s would have more than %d bytes together.", e.ID, maxHeaderBytes)
+		return reject(rejection.Invalid, "The headers of endpoint %s would exceed %d bytes in "+
+			"total.", e.ID, maxHeaderBytes)
 	}
 	return s.put(e)
 }
@@ -235,6 +248,7 @@ func headerBytes(headers map[string]string) (n int) {
 	return n
 }
 
+// Delete deletes an endpoint and leaves a tombstone in DeletedAt.
 func (s *State) Delete(c Delete) Result {
 	e, r := s.copyForUpdate(c.ID, c.Account, c.At)
 	if e == nil {
@@ -245,7 +259,7 @@ func (s *State) Delete(c Delete) Result {
 	return Result{Endpoint: e, RouteChanged: true}
 }
 
-// DeleteForAccount deletes all endpoints of an account that is deleted itself.
+// DeleteForAccount deletes all endpoints of a deleted account.
 func (s *State) DeleteForAccount(account message.AccountID, at time.Time) {
 	s.pruneTombstones(at)
 	for _, e := range s.ForAccount(account) {
@@ -258,18 +272,20 @@ func (s *State) removeWithTombstone(e *Endpoint, at time.Time) {
 	s.DeletedAt[e.ID] = at
 }
 
-// pruneTombstones drops the endpoints that were deleted so long ago that no message to them waits any more.
+// pruneTombstones drops the tombstones that are older than any pending message can be.
 func (s *State) pruneTombstones(now time.Time) {
 	maps.DeleteFunc(s.DeletedAt, func(_ string, deletedAt time.Time) bool { return now.Sub(deletedAt) > tombstoneRetention })
 }
 
+// SetDisabled disables or enables an endpoint. An account cannot change an endpoint that an
+// operator has disabled.
 func (s *State) SetDisabled(c SetDisabled) Result {
 	e, r := s.copyForUpdate(c.ID, c.Account, c.At)
 	switch {
 	case e == nil:
 		return r
 	case c.Account != "" && e.DisabledReason == DisabledByOperator:
-		return reject(rejection.Forbidden, "An operator has switched endpoint %s off.", e.ID)
+		return reject(rejection.Forbidden, "An operator has disabled endpoint %s.", e.ID)
 	case !c.Disabled:
 		e.Health = Health{}
 	case c.Account == "" && e.DisabledReason != DisabledByOperator:
@@ -282,6 +298,7 @@ func (s *State) SetDisabled(c SetDisabled) Result {
 	return r
 }
 
+// RotateSecret replaces an endpoint's signing secret.
 func (s *State) RotateSecret(c RotateSecret) Result {
 	e, r := s.copyForUpdate(c.ID, c.Account, c.At)
 	if e == nil {
@@ -291,20 +308,24 @@ func (s *State) RotateSecret(c RotateSecret) Result {
 	return s.put(e)
 }
 
+// ReportHealth stores an endpoint's health. The command is rejected with rejection.Outdated if the
+// endpoint is no longer at c.Version.
 func (s *State) ReportHealth(c ReportHealth) Result {
 	e, r := s.copyForUpdate(c.ID, "", time.Time{})
 	if e == nil {
 		return r
 	}
 	if e.Version != c.Version+1 {
-		return reject(rejection.Outdated, "endpoint %s has changed since", e.ID)
+		return reject(rejection.Outdated, "endpoint %s has changed since its health was observed",
+			e.ID)
 	}
 	e.Health = c.Health
 	return s.put(e)
 }
 
-// ApplyChangesFrom is for a state from a backup that is to replace a newer one. Each endpoint becomes as
-// it is there: deleted, moved, or with the secret that has replaced one that leaked.
+// ApplyChangesFrom prepares s, a state restored from a backup, to replace the state newer. Each
+// endpoint in s is updated to match newer, so that the restore does not bring back a deleted
+// endpoint, an old URL or a leaked secret.
 func (s *State) ApplyChangesFrom(newer *State) {
 	for id, e := range s.ByID {
 		if latest := newer.ByID[id]; latest != nil {
@@ -315,7 +336,8 @@ func (s *State) ApplyChangesFrom(newer *State) {
 	}
 }
 
-// Validate checks an endpoint that is to be made.
+// Validate checks an endpoint before it is created. The error is a rejection.Invalid that lists the
+// invalid fields.
 func (e Endpoint) Validate() error {
 	headers := make(map[string]*string, len(e.Headers))
 	for name, value := range e.Headers {
@@ -325,8 +347,10 @@ func (e Endpoint) Validate() error {
 	return validationError(append(settings.invalidFields(), checkSecret(e.Secret.Secret)...))
 }
 
+// Validate checks the new settings. The error is a rejection.Invalid that lists the invalid fields.
 func (c Update) Validate() error { return validationError(c.invalidFields()) }
 
+// Validate checks the format of the new secret. The error is a rejection.Invalid.
 func (c RotateSecret) Validate() error { return validationError(checkSecret(c.Secret)) }
 
 func validationError(fields []rejection.Field) error {

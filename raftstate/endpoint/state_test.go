@@ -13,24 +13,25 @@ import (
 	"forebay/wal/message"
 )
 
-func at(minute int) time.Time { return time.Date(2026, 12, 1, 10, minute, 0, 0, time.UTC) }
+func testTime(minute int) time.Time { return time.Date(2026, 12, 1, 10, minute, 0, 0, time.UTC) }
 
-// with returns a state in which account a has an endpoint one, at https://one/.
-func with(t *testing.T) *State {
+// newStateWithEndpoint returns a state in which account "a" has the endpoint "one", with the URL
+// https://one/.
+func newStateWithEndpoint(t *testing.T) *State {
 	t.Helper()
 	s := NewState()
-	if r := s.Create(creation("one", "a"), 2); r.Err != nil {
+	if r := s.Create(newTestEndpoint("one", "a"), 2); r.Err != nil {
 		t.Fatal(r.Err)
 	}
 	return s
 }
 
-func creation(id, account string) Endpoint {
-	return Endpoint{CreatedAt: at(0), ID: id, Account: account, URL: "https://" + id + "/", EventTypes: []string{Wildcard},
+func newTestEndpoint(id, account string) Endpoint {
+	return Endpoint{CreatedAt: testTime(0), ID: id, Account: account, URL: "https://" + id + "/", EventTypes: []string{Wildcard},
 		Secret: message.WebhookSecret{Secret: "first"}, Headers: map[string]string{"X-Key": "old", "X-Other": "kept"}}
 }
 
-func TestWants(t *testing.T) {
+func TestSubscribesTo(t *testing.T) {
 	for _, c := range []struct {
 		types, event string
 		want         bool
@@ -47,146 +48,145 @@ func TestWants(t *testing.T) {
 	} {
 		e := Endpoint{EventTypes: strings.Fields(c.types)}
 		if got := e.SubscribesTo(c.event); got != c.want {
-			t.Errorf("types %q, event %s: got %v", c.types, c.event, got)
+			t.Errorf("types %q, event %s: got %v, want the opposite", c.types, c.event, got)
 		}
 	}
 }
 
-// An account changes its own endpoints, and an operator those of all.
-func TestWhoseEndpoint(t *testing.T) {
+// An account can change only its own endpoints, while an operator can change any endpoint.
+func TestAccountCanChangeOnlyItsOwnEndpoints(t *testing.T) {
 	for _, c := range []struct {
 		account message.AccountID
 		want    rejection.Kind
 	}{{"a", ""}, {"", ""}, {"b", rejection.NotFound}} {
 		for name, change := range map[string]func(*State) Result{
-			"change": func(s *State) Result { return s.Update(Update{ID: "one", Account: c.account}) },
+			"update": func(s *State) Result { return s.Update(Update{ID: "one", Account: c.account}) },
 			"delete": func(s *State) Result { return s.Delete(Delete{ID: "one", Account: c.account}) },
-			"switch": func(s *State) Result {
+			"disable": func(s *State) Result {
 				return s.SetDisabled(SetDisabled{ID: "one", Account: c.account, Disabled: true})
 			},
 			"rotate": func(s *State) Result { return s.RotateSecret(RotateSecret{ID: "one", Account: c.account}) },
 		} {
-			r := change(with(t))
-			if got := codeOf(r); got != c.want {
-				t.Errorf("%s by %q: %q, want %q", name, c.account, got, c.want)
+			r := change(newStateWithEndpoint(t))
+			if got := rejectionKind(r); got != c.want {
+				t.Errorf("%s as account %q: got %q, want %q", name, c.account, got, c.want)
 			}
 		}
 	}
 }
 
-func codeOf(r Result) rejection.Kind {
+func rejectionKind(r Result) rejection.Kind {
 	if r.Err == nil {
 		return ""
 	}
 	return r.Err.Kind
 }
 
-func TestCreate(t *testing.T) {
-	s := with(t)
-	again := s.Create(creation("one", "a"), 1)
+func TestCreateEnforcesLimitAndUniqueURL(t *testing.T) {
+	s := newStateWithEndpoint(t)
+	again := s.Create(newTestEndpoint("one", "a"), 1)
 	if again.Err != nil || again.Endpoint != s.ByID["one"] {
-		t.Errorf("repeated: %+v", again)
+		t.Errorf("duplicate command: got %+v, want the existing endpoint", again)
 	}
-	same := creation("two", "a")
-	same.URL = "https://one/"
-	if r := s.Create(same, 2); codeOf(r) != rejection.Invalid || !strings.Contains(r.Err.Detail, "one") {
-		t.Errorf("with the address of another one: %+v", r)
+	duplicateURL := newTestEndpoint("two", "a")
+	duplicateURL.URL = "https://one/"
+	if r := s.Create(duplicateURL, 2); rejectionKind(r) != rejection.Invalid || !strings.Contains(r.Err.Detail, "one") {
+		t.Errorf("duplicate URL: got %+v, want Invalid", r)
 	}
-	if r := s.Create(creation("two", "a"), 1); codeOf(r) != rejection.Forbidden {
-		t.Errorf("more than the plan allows: %+v", r)
+	if r := s.Create(newTestEndpoint("two", "a"), 1); rejectionKind(r) != rejection.Forbidden {
+		t.Errorf("over the plan's limit: got %+v, want Forbidden", r)
 	}
-	if r := s.Create(same, 2); r.Err == nil || s.Create(creation("two", "b"), 1).Err != nil {
-		t.Error("the limit and the addresses are each account's own")
+	if r := s.Create(duplicateURL, 2); r.Err == nil || s.Create(newTestEndpoint("two", "b"), 1).Err != nil {
+		t.Error("the endpoint limit and URL uniqueness must apply per account")
 	}
 }
 
-// What somebody has read never changes, and headers change one by one.
-func TestChange(t *testing.T) {
-	s := with(t)
+// Update replaces the endpoint instead of modifying it, and merges headers individually.
+func TestUpdateCopiesEndpointAndMergesHeaders(t *testing.T) {
+	s := newStateWithEndpoint(t)
 	before := s.ForAccount("a")[0]
 	copied := *before
 	copied.Headers = map[string]string{"X-Key": "old", "X-Other": "kept"}
-	r := s.Update(Update{ID: "one", URL: new("https://moved/"), At: at(3),
+	r := s.Update(Update{ID: "one", URL: new("https://moved/"), At: testTime(3),
 		Headers: map[string]*string{"X-Key": nil, "X-New": new("x")}})
 	want := copied
 	want.URL, want.Headers = "https://moved/", map[string]string{"X-Other": "kept", "X-New": "x"}
-	want.UpdatedAt, want.Version = at(3), 2
+	want.UpdatedAt, want.Version = testTime(3), 2
 	if diff := cmp.Diff(&want, r.Endpoint); diff != "" {
-		t.Error("it became another one:", diff)
+		t.Error("updated endpoint (-want +got):", diff)
 	}
 	if diff := cmp.Diff(&copied, before); diff != "" {
-		t.Error("what was read before has changed:", diff)
+		t.Error("the previously returned endpoint was modified (-want +got):", diff)
 	}
 	if s.ByID["one"] != r.Endpoint || s.ForAccount("a")[0] != r.Endpoint {
-		t.Error("it is not the same in all lists")
+		t.Error("ByID and ForAccount do not both return the updated endpoint")
 	}
 }
 
-// What a node has seen counts once, and not for another address.
-func TestObserve(t *testing.T) {
-	s := with(t)
-	failing := Health{FailingSince: at(1), LastResponse: "503"}
-	seen := ReportHealth{ID: "one", Version: 1, Health: failing}
-	if r := s.ReportHealth(seen); r.Err != nil || r.Endpoint.State() != Failing {
-		t.Errorf("the first: %+v", r)
+// A health report is applied at most once, and never to a URL other than the one that was observed.
+func TestStaleHealthReportIsRejected(t *testing.T) {
+	s := newStateWithEndpoint(t)
+	failing := Health{FailingSince: testTime(1), LastResponse: "503"}
+	report := ReportHealth{ID: "one", Version: 1, Health: failing}
+	if r := s.ReportHealth(report); r.Err != nil || r.Endpoint.State() != Failing {
+		t.Errorf("first report: got %+v, want a failing endpoint", r)
 	}
-	if r := s.ReportHealth(seen); codeOf(r) != rejection.Outdated {
-		t.Errorf("the second: %+v", r)
+	if r := s.ReportHealth(report); rejectionKind(r) != rejection.Outdated {
+		t.Errorf("duplicate report: got %+v, want Outdated", r)
 	}
 	s.Update(Update{ID: "one", URL: new("https://moved/")})
 	if e := s.ByID["one"]; e.State() != Healthy {
-		t.Errorf("with another address, it is %s", e.State())
+		t.Errorf("after a URL change: got state %s, want healthy", e.State())
 	}
-	if r := s.ReportHealth(ReportHealth{ID: "one", Version: 2, Health: failing}); codeOf(r) != rejection.Outdated {
-		t.Errorf("of the former address: %+v", r)
+	if r := s.ReportHealth(ReportHealth{ID: "one", Version: 2, Health: failing}); rejectionKind(r) != rejection.Outdated {
+		t.Errorf("report for the previous URL: got %+v, want Outdated", r)
 	}
 }
 
-func TestSwitch(t *testing.T) {
-	on, off := SetDisabled{ID: "one", Account: "a"}, SetDisabled{ID: "one", Account: "a", Disabled: true, At: at(1)}
-	byOperator := SetDisabled{ID: "one", Disabled: true, At: at(2)}
+func TestSetDisabled(t *testing.T) {
+	enable, disable := SetDisabled{ID: "one", Account: "a"}, SetDisabled{ID: "one", Account: "a", Disabled: true, At: testTime(1)}
+	byOperator := SetDisabled{ID: "one", Disabled: true, At: testTime(2)}
 	for _, c := range []struct {
-		name   string
-		done   []SetDisabled
-		state  string
-		reason string
-		last   rejection.Kind
+		name     string
+		commands []SetDisabled
+		state    string
+		reason   string
+		last     rejection.Kind
 	}{
-		{"off", []SetDisabled{off}, Disabled, DisabledByAccount, ""},
-		{"off and on", []SetDisabled{off, on}, Healthy, "", ""},
-		{"by an operator", []SetDisabled{off, byOperator}, Disabled, DisabledByOperator, ""},
-		{"on, but an operator has switched it off", []SetDisabled{byOperator, on}, Disabled, DisabledByOperator, rejection.Forbidden},
-		{"on by an operator", []SetDisabled{byOperator, {ID: "one"}}, Healthy, "", ""},
+		{"disable", []SetDisabled{disable}, Disabled, DisabledByAccount, ""},
+		{"disable, then enable", []SetDisabled{disable, enable}, Healthy, "", ""},
+		{"disabled by an operator", []SetDisabled{disable, byOperator}, Disabled, DisabledByOperator, ""},
+		{"account cannot undo an operator", []SetDisabled{byOperator, enable}, Disabled, DisabledByOperator, rejection.Forbidden},
+		{"enabled by an operator", []SetDisabled{byOperator, {ID: "one"}}, Healthy, "", ""},
 	} {
-		s, last := with(t), Result{}
-		for _, x := range c.done {
-			last = s.SetDisabled(x)
+		s, last := newStateWithEndpoint(t), Result{}
+		for _, cmd := range c.commands {
+			last = s.SetDisabled(cmd)
 		}
-		if e := s.ByID["one"]; e.State() != c.state || e.DisabledReason != c.reason || codeOf(last) != c.last {
-			t.Errorf("%s: %s for %q, refused with %q", c.name, e.State(), e.DisabledReason, codeOf(last))
+		if e := s.ByID["one"]; e.State() != c.state || e.DisabledReason != c.reason || rejectionKind(last) != c.last {
+			t.Errorf("%s: got state %s, reason %q, rejection %q", c.name, e.State(), e.DisabledReason, rejectionKind(last))
 		}
 	}
 }
 
-// A deleted endpoint is remembered while messages to it may wait.
-func TestDelete(t *testing.T) {
-	s := with(t)
-	s.Create(creation("two", "b"), 1)
-	s.Delete(Delete{ID: "one", At: at(1)})
+// A deleted endpoint's tombstone is kept for as long as messages to it may be pending.
+func TestDeleteKeepsTombstoneUntilRetentionEnds(t *testing.T) {
+	s := newStateWithEndpoint(t)
+	s.Create(newTestEndpoint("two", "b"), 1)
+	s.Delete(Delete{ID: "one", At: testTime(1)})
 	if _, known := s.DeletedAt["one"]; !known || s.ForAccount("a") != nil || s.ByID["one"] != nil {
-		t.Errorf("after it was deleted: %+v", s)
+		t.Errorf("after Delete: got %+v, want only a tombstone", s)
 	}
-	s.DeleteForAccount("b", at(2).Add(tombstoneRetention))
+	s.DeleteForAccount("b", testTime(2).Add(tombstoneRetention))
 	if _, known := s.DeletedAt["one"]; known || len(s.DeletedAt) != 1 {
-		t.Errorf("long after that: %+v", s.DeletedAt)
+		t.Errorf("after tombstoneRetention: got tombstones %+v, want only the newest", s.DeletedAt)
 	}
 }
 
-// A snapshot has everything.
-func TestSnapshot(t *testing.T) {
-	s := with(t)
-	s.Create(creation("two", "a"), 2)
-	s.Delete(Delete{ID: "two", At: at(1)})
+func TestStateSurvivesSnapshotRoundTrip(t *testing.T) {
+	s := newStateWithEndpoint(t)
+	s.Create(newTestEndpoint("two", "a"), 2)
+	s.Delete(Delete{ID: "two", At: testTime(1)})
 	text, err := json.Marshal(s)
 	got := NewState()
 	if err = errors.Join(err, json.Unmarshal(text, got, json.RejectUnknownMembers(true))); err != nil {
@@ -198,65 +198,66 @@ func TestSnapshot(t *testing.T) {
 	}
 }
 
-// After a restore, each endpoint is as it was last.
-func TestBecomeAsIn(t *testing.T) {
-	old, newer := with(t), with(t)
-	for _, s := range []*State{old, newer} {
-		s.Create(creation("two", "a"), 3)
+// After a restore, each endpoint matches its latest state, not the backup.
+func TestApplyChangesFromNewerState(t *testing.T) {
+	backup, newer := newStateWithEndpoint(t), newStateWithEndpoint(t)
+	for _, s := range []*State{backup, newer} {
+		s.Create(newTestEndpoint("two", "a"), 3)
 	}
-	newer.RotateSecret(RotateSecret{ID: "one", Secret: "second", At: at(5)})
-	newer.Delete(Delete{ID: "two", At: at(5)})
-	old.ApplyChangesFrom(newer)
-	if old.ByID["one"].Secret.Secret != "second" || old.ByID["two"] != nil || old.DeletedAt["two"] != at(5) {
-		t.Errorf("got %+v", old)
+	newer.RotateSecret(RotateSecret{ID: "one", Secret: "second", At: testTime(5)})
+	newer.Delete(Delete{ID: "two", At: testTime(5)})
+	backup.ApplyChangesFrom(newer)
+	if backup.ByID["one"].Secret.Secret != "second" || backup.ByID["two"] != nil || backup.DeletedAt["two"] != testTime(5) {
+		t.Errorf("got %+v, want the rotated secret and the deletion", backup)
 	}
 }
 
-func TestRules(t *testing.T) {
+func TestValidateReportsInvalidField(t *testing.T) {
 	for _, c := range []struct {
-		name  string
-		e     Endpoint
-		wrong string // the field; empty means none
+		name      string
+		e         Endpoint
+		wantField string // the invalid field, or "" if the endpoint is valid
 	}{
-		{"all", Endpoint{Description: "Büro", EventTypes: []string{"*", "invoice.*", "user.new"},
+		{"valid", Endpoint{Description: "Büro", EventTypes: []string{"*", "invoice.*", "user.new"},
 			Secret:  message.WebhookSecret{Secret: message.GenerateWebhookSecret()},
 			Headers: map[string]string{"Authorization": "Basic x"}}, ""},
 		{"two lines", Endpoint{Description: "a\nb"}, "description"},
-		{"half a group", Endpoint{EventTypes: []string{"*", "invoice*"}}, "types/1"},
+		{"wildcard without a dot", Endpoint{EventTypes: []string{"*", "invoice*"}}, "types/1"},
 		{"short secret", Endpoint{Secret: message.WebhookSecret{Secret: "whsec_AAAA"}}, "secret"},
-		{"other secret", Endpoint{Secret: message.WebhookSecret{Secret: strings.Repeat("A", 32)}}, "secret"},
+		{"secret without prefix", Endpoint{Secret: message.WebhookSecret{Secret: strings.Repeat("A", 32)}}, "secret"},
 		{"long headers", Endpoint{Headers: map[string]string{"X": strings.Repeat("x", maxHeaderBytes)}}, "headers"},
 	} {
 		got := ""
-		if p, refused := errors.AsType[*rejection.Error](c.e.Validate()); refused {
+		if p, rejected := errors.AsType[*rejection.Error](c.e.Validate()); rejected {
 			got = p.Fields[0].Name
 		}
-		if got != c.wrong {
-			t.Errorf("%s: refused for %q, want %q", c.name, got, c.wrong)
+		if got != c.wantField {
+			t.Errorf("%s: got invalid field %q, want %q", c.name, got, c.wantField)
 		}
 	}
 	if id := NewID(); !IsID(id) || IsID(id[1:]) || IsID("https://example.org/a") {
-		t.Errorf("%s is not told from an address", id)
+		t.Errorf("IsID does not distinguish %s from a truncated ID or a URL", id)
 	}
 }
 
-// TestHeadersThatCanBeSet: none that the connection or the signature needs, and nothing that would be another line.
-func TestHeadersThatCanBeSet(t *testing.T) {
-	refused := func(name, value string) bool {
+// Custom headers must not override headers that the connection or the signature depends on, and
+// must not allow header injection.
+func TestValidateRejectsReservedAndMalformedHeaders(t *testing.T) {
+	rejected := func(name, value string) bool {
 		return Endpoint{Headers: map[string]string{name: value}}.Validate() != nil
 	}
 	for name, value := range map[string]string{"Authorization": "Basic dXNlcjpwYXNz", "X-Api-Key": "a b;c", "Cookie": "a=b",
 		"webhooks": "x"} {
-		if refused(name, value) {
-			t.Errorf("%s: %q is refused", name, value)
+		if rejected(name, value) {
+			t.Errorf("%s: %q was rejected, want it accepted", name, value)
 		}
 	}
 	for name, value := range map[string]string{"Host": "a", "content-length": "1", "Content-Type": "a/b",
 		"Transfer-Encoding": "chunked", "Webhook-Signature": "v1,", "webhook-id": "1", "forebay-event-type": "a",
 		"Connection": "close", "Proxy-Authorization": "x", "X-Cr": "a\rb", "X-Lf": "a\nHost: b", "X-Nul": "a\x00", "X-Empty": "",
 		"": "x", "X A": "x", "X:": "x"} {
-		if !refused(name, value) {
-			t.Errorf("%s: %q can be set", name, value)
+		if !rejected(name, value) {
+			t.Errorf("%s: %q was accepted, want it rejected", name, value)
 		}
 	}
 }
