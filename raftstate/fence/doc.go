@@ -1,33 +1,37 @@
-// Package fence has a group of appliances keep to one copy of its database.
+// Package fence ensures that all nodes of a cluster use the same copy of the PostgreSQL database.
 //
-// A database may exist more than once. A standby was promoted, and later the old primary came back;
-// a copy was started beside the original; a backup was restored. From then on each copy has a
-// history of its own. If nodes used several of them, or went back to an older one, messages would
-// be lost or sent twice.
+// A database can exist more than once: a standby was promoted and the old primary later came back,
+// a clone was started next to the original, or a backup was restored. From then on the copies
+// diverge. If nodes used several copies, or switched back to a stale one, messages would be lost or
+// sent twice.
 //
-// So the group gives out marks, which only rise, and who gets one writes it into the copy that the
-// group follows. A copy that lacks the last marks is an older one. The mark tells how long ago it
-// was parted from the others, in time during which the database was used. This is all that is
-// needed; but if the server says who it is (Copy.ID), another copy is known at once, and not only
-// by the next mark.
+// The cluster therefore issues monotonically increasing epochs (fencing tokens), and the node that
+// receives an epoch writes it to the current database. A copy that lacks the latest epochs is
+// stale. Epochs advance by one for each millisecond during which the database is in use, so a
+// copy's epoch also shows how far the copy lags. Epochs alone are sufficient, but if the server
+// identifies itself (Database.ID), a different copy is detected immediately rather than at the next
+// epoch.
 //
-//	what a node finds                      what follows
-//	the copy that the group follows        it is used
-//	another one, while nodes use that      it is refused
-//	one that lacks no more than Tolerated  the group follows it: a standby has taken over
-//	one that lacks more                    it is refused until an operator decides: Claim.Told
-//	an empty database, or the first one    the group follows it
+//	the node connects to                        result
+//	the current database                        used
+//	another copy, while the current is in use   rejected
+//	a copy that lags by at most MaxLag          becomes current (standby failover)
+//	a copy that lags by more                    rejected until an operator adopts it (Claim.Forced)
+//	an empty database, or the cluster's first   becomes current
 //
-// A mark is given out before it is written. So a database can't have a mark that the group does not
-// know, unless the group itself was restored from an older backup. After a crash in between, no
-// copy has the last mark, and the same happens if a leader change makes the claim time out after it
-// was committed. Claims then get ErrEpochUnconfirmed until Silence is over. Nodes that use a copy go on, and
-// so do nodes that find the server on which the previous mark was written (Copy.Live). Others wait.
+// An epoch is committed in Raft before it is written to the database. A database therefore never
+// has an epoch that the cluster does not know, unless the cluster itself was restored from an older
+// backup. If a node crashes between the two steps, no copy has the latest epoch. The same happens
+// if a leader change makes a claim time out after it was committed. Further claims are then
+// rejected with ErrEpochUnconfirmed until LeaseTimeout has passed. In the meantime, nodes that
+// already use the database continue, and so do nodes that connect to the server on which the
+// previous epoch was written (Database.NotFromBackup). All other nodes wait.
 //
-// # Messages that may have been sent
+// # Messages that may already have been sent
 //
-// An older copy still has messages to send that were sent since. If an operator has the group
-// follow it, nothing is sent until he releases them (State.Held). The same goes for a group that
-// was itself restored. It can't know whether its database went on meanwhile, or was restored, too.
-// Only a server that has run all the time since the last mark is surely no backup (Copy.Live).
+// A stale copy lists messages as pending that have been sent since. If an operator adopts such a
+// copy, delivery is paused until the operator resumes it (State.Paused). The same applies to a
+// cluster that was itself restored from a backup, because it cannot know whether its database kept
+// running or was restored too. Only a server that has run continuously since the last epoch was
+// written is certainly not a restored backup (Database.NotFromBackup).
 package fence

@@ -6,85 +6,99 @@ import (
 )
 
 const (
-	RenewInterval = 5 * time.Second  // how often a node of the group renews the mark
-	LeaseTimeout  = 15 * time.Second // after that, nobody uses the copy that the group follows
-	// MaxLag is what a copy may lack without an operator's decision. The logs keep messages for
-	// a minute after the database has them, and give them to it again. The last mark in a copy may
-	// be ten seconds old when that is parted from the others.
+	// RenewInterval is how often a node claims a new epoch while the database is in use.
+	RenewInterval = 5 * time.Second
+	// LeaseTimeout is how long after the last claim the current database still counts as in use.
+	LeaseTimeout = 15 * time.Second
+	// MaxLag is how far a copy may lag and still become current without an operator's decision.
+	// Each WAL retains messages for a minute after they were stored, and drains them again if the
+	// database has lost them. MaxLag is shorter than that minute, because a copy's last epoch may
+	// already be ten seconds old when the copy diverges.
 	MaxLag = 45 * time.Second
 )
 
-// State is what the group knows of its database. Its times are in ms of cluster time.
+// State is the replicated fencing state. Times are in ms of cluster time.
 type State struct {
-	DatabaseID     string `json:"database_id"`   // the ID of the one that the group follows
-	Address        string `json:"address"`       // where a node found it first; for operators
-	Epoch          uint64 `json:"epoch"`         // the last one that was given out; 0: no database yet
-	ConfirmedEpoch uint64 `json:"written_epoch"` // the last one that a node has read in this copy
-	LastUsedAt     uint64 `json:"used_at"`       // when a node last used the copy
+	// DatabaseID is the Database.ID of the current database.
+	DatabaseID string `json:"database_id"`
+	// Address is where a node first connected to the current database. It is used in messages.
+	Address string `json:"address"`
+	// Epoch is the latest epoch issued, or 0 if no database has been claimed yet.
+	Epoch uint64 `json:"epoch"`
+	// ConfirmedEpoch is the latest epoch that a node has read back from the current database.
+	ConfirmedEpoch uint64 `json:"written_epoch"`
+	// LastUsedAt is the time of the last successful claim.
+	LastUsedAt uint64 `json:"used_at"`
 
-	Restored bool `json:"restored"`        // from a backup, and has met no database since
-	Paused   bool `json:"delivery_paused"` // nothing is sent until an operator releases the messages
+	// Restored means that the cluster was restored from a backup and has not claimed a database
+	// since.
+	Restored bool `json:"restored"`
+	// Paused means that no messages are sent until an operator resumes delivery.
+	Paused bool `json:"delivery_paused"`
 }
 
-// Database is what a node finds in a database.
+// Database describes the copy of the database that a node is connected to.
 type Database struct {
-	ID      string `json:"id"` // from the server; empty if it does not say
+	ID      string `json:"id"` // identifies the server; empty if unavailable
 	Address string `json:"address"`
-	Epoch   uint64 `json:"epoch"` // 0: the group has never used this database
-	// NotFromBackup means that this is surely no backup: the server has run since it got the mark, or the
-	// database has nothing to send.
+	Epoch   uint64 `json:"epoch"` // 0 if the cluster has never used this database
+	// NotFromBackup means that delivery is safe because the database is certainly not a restored
+	// backup: the server has run continuously since the epoch was written. It is also set if the
+	// database has no pending messages.
 	NotFromBackup bool `json:"live"`
 }
 
-// Claim is a node's question whether it may use a copy.
+// Claim is a node's request to use a copy of the database.
 type Claim struct {
 	Database
-	FromOtherCluster bool `json:"foreign"` // it was another group's until now
-	Forced           bool `json:"adopt"`   // an operator wants the group to follow this copy
+	FromOtherCluster bool `json:"foreign"` // the database belonged to another cluster until now
+	Forced           bool `json:"adopt"`   // an operator has adopted this copy
 }
 
-// Rejection says to operators why a copy is refused.
+// Rejection is an error that explains to operators why a claim was rejected. The empty Rejection
+// means that the claim was accepted.
 type Rejection string
 
 func (r Rejection) Error() string { return string(r) }
 
-// ErrEpochUnconfirmed is the rejection of a copy that lacks nothing but the last mark, which no node has read
-// in any copy yet. It is no evidence of a second copy, and lasts for Silence at most.
+// ErrEpochUnconfirmed rejects a copy that lacks only the latest epoch, which no node has read back
+// from any copy yet. It does not indicate a second copy, and lasts for at most LeaseTimeout.
 const ErrEpochUnconfirmed Rejection = "the cluster has not yet confirmed that this is its current database"
 
-// MayBeCurrent reports whether a copy may be the one that the group follows, as far as this is known
-// here. The last mark may just be on its way there.
+// MayBeCurrent reports whether db may be the current database, according to s. db does not need to
+// have the latest epoch, whose write may still be in flight.
 func (s *State) MayBeCurrent(db Database) bool {
 	return !s.Restored && s.Epoch > 0 && db.ID == s.DatabaseID && db.Epoch >= s.ConfirmedEpoch
 }
 
-// isCurrent reports whether a copy has the last mark. Only one can have it, as only the node that
-// was given a mark writes it.
+// isCurrent reports whether db has the latest epoch. Only one copy can have it, because only the
+// node that was issued an epoch writes it.
 func (s *State) isCurrent(db Database) bool { return db.ID == s.DatabaseID && db.Epoch >= s.Epoch }
 
-// Evaluate says why a claim is refused at a given cluster time, or whether messages are held if it is
-// not.
+// Evaluate decides a claim at cluster time now, without changing the state. It returns the reason
+// if the claim is rejected. Otherwise pause reports whether delivery must be paused.
 func (s *State) Evaluate(now uint64, c Claim) (pause bool, rejection Rejection) {
 	lag := time.Duration(s.ConfirmedEpoch-min(c.Epoch, s.ConfirmedEpoch)) * time.Millisecond
 	staleDatabase := c.Epoch > 0 && lag > MaxLag
-	staleCluster := c.Epoch > s.Epoch+millis(MaxLag) // the group is older than its database
+	// The cluster's state is older than the database.
+	staleCluster := c.Epoch > s.Epoch+millis(MaxLag)
 	switch {
 	case c.Forced, s.Epoch == 0, s.isCurrent(c.Database):
 	case s.MayBeCurrent(c.Database) && now < s.LastUsedAt+millis(LeaseTimeout):
 		return false, ErrEpochUnconfirmed
 	case staleDatabase, now < s.LastUsedAt+millis(LeaseTimeout):
-		text := "the cluster follows another copy of the database, on " + s.Address
+		text := "the cluster uses another copy of the database, on " + s.Address
 		if c.Epoch > 0 && lag > 0 {
 			lag = max(lag.Round(time.Second), time.Second)
-			text += fmt.Sprintf("; this one lacks the last %v of it", lag)
+			text += fmt.Sprintf("; this copy is behind by %v", lag)
 		}
 		return false, Rejection(text)
 	}
 	return staleDatabase || !c.NotFromBackup && (s.Restored || staleCluster || c.FromOtherCluster), ""
 }
 
-// Apply carries out a claim at a given cluster time. If it is not refused, the group follows the
-// copy and gives out a new mark, which the node must write.
+// Apply applies a claim at cluster time now. Unless the claim is rejected, its database becomes
+// current and Apply issues a new epoch, which the claiming node must write to the database.
 func (s *State) Apply(now uint64, c Claim) (epoch uint64, rejection Rejection) {
 	pause, rejection := s.Evaluate(now, c)
 	if rejection != "" {
@@ -93,7 +107,7 @@ func (s *State) Apply(now uint64, c Claim) (epoch uint64, rejection Rejection) {
 	if s.Address == "" || !s.isCurrent(c.Database) {
 		s.Address = c.Address
 	}
-	// While nobody uses the database, a copy comes to lack nothing.
+	// Epochs advance only while the database is in use, so idle time does not count as lag.
 	elapsed := min(now-min(s.LastUsedAt, now), millis(LeaseTimeout))
 	s.Epoch = max(s.Epoch, c.Epoch) + max(elapsed, 1)
 	s.DatabaseID, s.ConfirmedEpoch, s.LastUsedAt = c.ID, c.Epoch, now

@@ -1,0 +1,265 @@
+package fence
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"pgregory.net/rapid"
+)
+
+// testCluster simulates a cluster's fencing state and clock.
+type testCluster struct {
+	testing.TB
+	state State
+	now   time.Duration // cluster time
+}
+
+func newTestCluster(t testing.TB) *testCluster { return &testCluster{TB: t, now: time.Hour} }
+
+// use claims db once per RenewInterval for the duration d, and writes each new epoch to db. It
+// returns the first rejection, or "".
+func (cluster *testCluster) use(db *Database, d time.Duration) Rejection {
+	return cluster.claim(db, d, Claim{})
+}
+
+func (cluster *testCluster) claim(db *Database, d time.Duration, claim Claim) Rejection {
+	for end := cluster.now + d; ; cluster.now += RenewInterval {
+		claim.Database = *db
+		epoch, rejection := cluster.state.Apply(millis(cluster.now), claim)
+		if rejection != "" {
+			return rejection
+		}
+		claim = Claim{}
+		if !cluster.state.MayBeCurrent(*db) {
+			cluster.Fatalf("the claim of %+v was accepted, but it is not the current database: %+v", *db, cluster.state)
+		}
+		db.Epoch = epoch
+		if cluster.now >= end {
+			return ""
+		}
+	}
+}
+
+// wantRejected checks that a claim of db is rejected with a message that contains substring, and
+// leaves the state unchanged.
+func (cluster *testCluster) wantRejected(db *Database, substring string) {
+	cluster.Helper()
+	before := cluster.state
+	if got := cluster.use(db, 0); !strings.Contains(string(got), substring) || substring == "" {
+		cluster.Fatalf("%+v: got rejection %q, want one that contains %q", *db, got, substring)
+	}
+	if cluster.state != before {
+		cluster.Errorf("a rejected claim changed the state: got %+v, want %+v", cluster.state, before)
+	}
+}
+
+// wantAccepted checks that db can be used for a minute, and whether delivery is paused afterward.
+func (cluster *testCluster) wantAccepted(db *Database, wantPaused bool) {
+	cluster.Helper()
+	if rejection := cluster.use(db, time.Minute); rejection != "" || cluster.state.Paused != wantPaused {
+		cluster.Fatalf("%+v: got rejection %q and paused %v, want no rejection and paused %v", *db, rejection, cluster.state.Paused, wantPaused)
+	}
+}
+
+// copyOf returns a copy of db at its current epoch. The copy runs on a freshly started server, so
+// NotFromBackup is false.
+func copyOf(db *Database, id string) *Database {
+	return &Database{ID: id, Address: id, Epoch: db.Epoch}
+}
+
+// A standby can take over even if it lags slightly, and the old primary is rejected when it comes
+// back. This also holds for servers without an ID.
+func TestFailoverToStandby(t *testing.T) {
+	for _, ids := range [][3]string{{"db1", "db2", "db3"}, {}} {
+		t.Run(strings.Join(ids[:], ""), func(t *testing.T) {
+			cluster, db1 := newTestCluster(t), &Database{ID: ids[0], Address: "db1", NotFromBackup: true}
+			cluster.wantAccepted(db1, false)
+			db2 := copyOf(db1, ids[1])
+			cluster.use(db1, MaxLag-LeaseTimeout) // db2 misses these epochs
+			cluster.wantRejected(db2, "on db1; this copy is behind by ")
+			cluster.now += LeaseTimeout
+			cluster.wantAccepted(db2, false)
+			cluster.wantRejected(db1, "the cluster uses another copy of the database")
+			cluster.now += time.Hour // even with db2 down, db1 must not be used
+			cluster.wantRejected(db1, "this copy is behind by ")
+
+			db3 := copyOf(db2, ids[2])
+			cluster.now += LeaseTimeout
+			cluster.wantAccepted(db3, false)
+		})
+	}
+}
+
+// The old primary is rejected as soon as the cluster has switched to the new one, even though it
+// does not lag yet.
+func TestOldPrimaryIsRejectedImmediately(t *testing.T) {
+	cluster, db1 := newTestCluster(t), &Database{ID: "1", Address: "db1"}
+	cluster.wantAccepted(db1, false)
+	db2 := copyOf(db1, "2")
+	cluster.now += LeaseTimeout
+	if rejection := cluster.use(db2, 0); rejection != "" {
+		t.Fatal(rejection)
+	}
+	cluster.wantRejected(db1, "the cluster uses another copy of the database, on 2")
+}
+
+// A clone that is started next to the original reports the same ID, so only the epoch distinguishes
+// the two.
+func TestCloneWithSameIDIsRejected(t *testing.T) {
+	cluster, db := newTestCluster(t), &Database{ID: "1", Address: "db", NotFromBackup: true}
+	cluster.wantAccepted(db, false)
+	clone := copyOf(db, "1")
+	cluster.use(db, RenewInterval)
+	cluster.wantRejected(clone, "the cluster uses another copy of the database, on db")
+
+	// A node crashes before it writes its epoch. Nodes that already use the database continue, and
+	// new claims have to wait.
+	cluster.state.Apply(millis(cluster.now), Claim{Database: *db})
+	if !cluster.state.MayBeCurrent(*db) {
+		t.Error("MayBeCurrent is false, so nodes that already use the database would stop")
+	}
+	cluster.wantRejected(db, string(ErrEpochUnconfirmed))
+	cluster.now += LeaseTimeout
+	cluster.wantAccepted(db, false)
+	cluster.wantRejected(clone, "this copy is behind by ")
+}
+
+// An operator can force the whole cluster to adopt a stale copy. Delivery then stays paused until
+// the operator resumes it.
+func TestAdoptingStaleCopyPausesDelivery(t *testing.T) {
+	cluster, db := newTestCluster(t), &Database{ID: "1", Address: "db"}
+	cluster.wantAccepted(db, false)
+	backup := copyOf(db, "2")
+	cluster.use(db, time.Hour)
+	cluster.now += time.Hour
+	cluster.wantRejected(backup, "this copy is behind by 59m")
+	if rejection := cluster.claim(backup, 0, Claim{Forced: true}); rejection != "" || !cluster.state.Paused {
+		t.Fatalf("forced claim: got rejection %q and paused %v, want no rejection and paused", rejection, cluster.state.Paused)
+	}
+	cluster.wantRejected(db, "the cluster uses another copy of the database")
+	cluster.state.Paused = false
+	cluster.wantAccepted(backup, false)
+}
+
+// After all nodes are restored, delivery is paused unless the database has certainly kept running.
+func TestRestoredClusterPausesUnlessDatabaseKeptRunning(t *testing.T) {
+	const hour = time.Hour
+	for _, test := range []struct {
+		name                     string
+		nodes, database          time.Duration // the age of each backup; 0 means not restored
+		restarted                bool          // the database server was restarted
+		markedRestored           bool          // the cluster knows that it was restored
+		wantPaused, wantRejected bool
+	}{
+		{name: "nodes restored", nodes: hour, markedRestored: true},
+		{name: "nodes restored from disk images", nodes: hour},
+		{name: "nodes restored, database restarted",
+			nodes: hour, restarted: true, markedRestored: true, wantPaused: true},
+		{name: "both restored from disk images",
+			nodes: 2 * hour, database: hour, restarted: true, wantPaused: true},
+		{name: "both restored, database from a later backup",
+			nodes: 2 * hour, database: hour, restarted: true, markedRestored: true, wantPaused: true},
+		{name: "both restored to the same time",
+			nodes: hour, database: hour, restarted: true, markedRestored: true, wantPaused: true},
+		{name: "both restored, database from an earlier backup",
+			nodes: hour, database: 2 * hour, restarted: true, markedRestored: true, wantRejected: true},
+		{name: "neither restored, everything restarted", restarted: true},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			cluster, db := newTestCluster(t), &Database{ID: "1", Address: "db", NotFromBackup: true}
+			var nodes State
+			var restored Database
+			for age := 3 * time.Hour; age >= 0; age -= time.Hour {
+				cluster.wantAccepted(db, false)
+				if age == test.nodes {
+					nodes = cluster.state
+				}
+				if age == test.database {
+					restored = *db
+				}
+				cluster.use(db, time.Hour)
+			}
+			if test.database == 0 {
+				restored = *db
+			}
+			if test.nodes > 0 {
+				cluster.state, cluster.state.Restored = nodes, test.markedRestored
+				cluster.now = time.Duration(nodes.LastUsedAt) * time.Millisecond // cluster time resumes from the backup
+			}
+			restored.NotFromBackup = !test.restarted
+			cluster.now += LeaseTimeout
+			if test.wantRejected {
+				cluster.wantRejected(&restored, "this copy is behind by 1h")
+				return
+			}
+			cluster.wantAccepted(&restored, test.wantPaused)
+			cluster.wantAccepted(&restored, test.wantPaused)
+		})
+	}
+}
+
+// A cluster accepts its first database, even one that belonged to another cluster. Delivery is
+// paused if that database may be a backup.
+func TestFirstDatabaseIsAccepted(t *testing.T) {
+	live := Database{NotFromBackup: true}
+	for _, c := range []Claim{
+		{Database: live}, {Database: live, FromOtherCluster: true}, {FromOtherCluster: true, Forced: true},
+	} {
+		cluster := newTestCluster(t)
+		if rejection := cluster.claim(&c.Database, 0, c); rejection != "" || cluster.state.Paused == c.NotFromBackup {
+			t.Errorf("%+v: got rejection %q and paused %v, want no rejection and paused only for a possible backup", c, rejection, cluster.state.Paused)
+		}
+	}
+	cluster, db := newTestCluster(t), &Database{ID: "1", Address: "db", NotFromBackup: true}
+	cluster.wantAccepted(db, false)
+	empty := &Database{ID: "2", Address: "other", NotFromBackup: true}
+	cluster.wantRejected(empty, "the cluster uses another copy of the database, on db")
+	cluster.now += LeaseTimeout // the database was dropped and recreated
+	cluster.wantAccepted(empty, false)
+}
+
+// However copies are created and claimed, two copies are never both usable for longer than it takes
+// to write an epoch and read it back. Without a forced claim, a copy that lags by more than MaxLag
+// never becomes current.
+func TestAtMostOneCopyIsCurrent(t *testing.T) {
+	rapid.Check(t, func(rt *rapid.T) {
+		cluster := newTestCluster(t)
+		serversHaveIDs := rapid.Bool().Draw(rt, "servers have IDs")
+		copies := []*Database{{Address: "0", NotFromBackup: true}}
+		lagOf := func(c *Database) time.Duration {
+			return time.Duration(cluster.state.ConfirmedEpoch-min(cluster.state.ConfirmedEpoch, c.Epoch)) * time.Millisecond
+		}
+		for i := range rapid.IntRange(1, 60).Draw(rt, "steps") {
+			c := copies[rapid.IntRange(0, len(copies)-1).Draw(rt, "copy")]
+			switch rapid.IntRange(0, 3).Draw(rt, "action") {
+			case 0:
+				id := ""
+				if serversHaveIDs {
+					id = fmt.Sprint(i)
+				}
+				copies = append(copies, &Database{ID: id, Address: fmt.Sprint(i), Epoch: c.Epoch})
+			case 1:
+				cluster.now += time.Duration(rapid.IntRange(0, 60).Draw(rt, "seconds")) * time.Second
+			default:
+				before, epoch, lag := cluster.state, c.Epoch, lagOf(c)
+				d := time.Duration(rapid.IntRange(0, 100).Draw(rt, "seconds")) * time.Second
+				if cluster.use(c, d) != "" {
+					continue
+				}
+				if before.Epoch > 0 && epoch > 0 && lag > MaxLag {
+					rt.Fatalf("accepted %+v, which lags by %v", c, lag)
+				}
+				if d < 2*RenewInterval {
+					continue
+				}
+				for _, other := range copies {
+					if other != c && cluster.state.MayBeCurrent(*other) {
+						rt.Fatalf("%+v is in use, but %+v may also be current", c, other)
+					}
+				}
+			}
+		}
+	})
+}
