@@ -18,34 +18,36 @@ import (
 	"time"
 )
 
-// How long certificates are good, and how far the clocks of nodes may be apart.
+// Certificate lifetimes, and the clock skew between nodes that NotBefore allows for.
 const (
 	caValidityYears  = 10
 	nodeValidityDays = 825
 	clockSkew        = time.Hour
 )
 
+// The file names of the certificate authority (CA) that GenerateCertificates creates.
 const (
 	CAFile    = "ca.pem"
 	CAKeyFile = "ca-key.pem"
 )
 
+// NodeFiles returns the file names of a node's certificate and private key.
 func NodeFiles(node uint16) (cert, key string) {
 	return fmt.Sprintf("node-%d.pem", node), fmt.Sprintf("node-%d-key.pem", node)
 }
 
-// GenerateCertificates makes a certificate for each of the nodes in dir, and first the authority that
-// signs them, if its directory (ca) has none. It replaces old certificates, and running nodes read
-// the new ones by themselves. Only their owner can read the keys. written has the paths of the new
-// files.
+// GenerateCertificates writes a certificate and a private key for each of the nodes to dir, signed
+// by the CA in caDir. It creates the CA first if caDir has none. Existing node certificates are
+// overwritten, and running nodes pick up the new ones automatically. Private keys get mode 0600.
+// written lists the paths of the new files.
 //
-// The authority's key is needed only to make more certificates. It belongs in a safe place, and not
-// on one of the nodes: whoever has it can be any node. If ca is another directory, dir has the
-// authority's certificate, too, and all that nodes need.
+// The CA's key is needed only to issue more certificates. It should be kept in a safe place and not
+// on a node, because anyone who has it can impersonate any node. If caDir differs from dir, the CA
+// certificate is copied to dir, so that dir has everything that the nodes need.
 func GenerateCertificates(caDir, dir string, nodes []uint16) (written []string, err error) {
 	for _, d := range []string{caDir, dir} {
 		if err := os.MkdirAll(d, 0o700); err != nil {
-			return nil, fmt.Errorf("make directory of certificates: %w", err)
+			return nil, fmt.Errorf("create certificate directory: %w", err)
 		}
 	}
 	certPath, keyPath := filepath.Join(caDir, CAFile), filepath.Join(caDir, CAKeyFile)
@@ -56,17 +58,18 @@ func GenerateCertificates(caDir, dir string, nodes []uint16) (written []string, 
 		template.IsCA, template.BasicConstraintsValid, template.MaxPathLenZero = true, true, true
 		template.KeyUsage = x509.KeyUsageCertSign
 		if err := issueCertificate(certPath, keyPath, template, tls.Certificate{}); err != nil {
-			return nil, fmt.Errorf("make the authority: %w", err)
+			return nil, fmt.Errorf("create certificate authority: %w", err)
 		}
 		written = append(written, keyPath, certPath)
 	}
 	ca, err := tls.LoadX509KeyPair(certPath, keyPath)
 	if err != nil {
-		return written, fmt.Errorf("read the authority in %s: %w; if one of its files is missing, put it back, "+
-			"or move the other away", caDir, err)
+		return written, fmt.Errorf("read certificate authority in %s: %w; if one of its two "+
+			"files is missing, restore it or move the other file away", caDir, err)
 	}
 	if expiresAt := ca.Leaf.NotAfter; time.Now().After(expiresAt) {
-		return written, fmt.Errorf("the authority in %s has expired on %s: make a new one in another directory (--ca)",
+		return written, fmt.Errorf("the certificate authority in %s expired on %s: create a new "+
+			"one in another directory (--ca)",
 			caDir, expiresAt.Format(time.DateOnly))
 	}
 	if filepath.Clean(caDir) != filepath.Clean(dir) {
@@ -76,13 +79,14 @@ func GenerateCertificates(caDir, dir string, nodes []uint16) (written []string, 
 			err = os.WriteFile(copyPath, certPEM, 0o644)
 		}
 		if err != nil {
-			return written, fmt.Errorf("copy the authority's certificate: %w", err)
+			return written, fmt.Errorf("copy CA certificate: %w", err)
 		}
 		written = append(written, copyPath)
 	}
 	for _, node := range nodes {
 		template := newCertTemplate(NodeName(node), nodeValidityDays)
-		if expiresAt := ca.Leaf.NotAfter; expiresAt.Before(template.NotAfter) { // nobody accepts it for longer
+		// A certificate is not accepted after its CA has expired.
+		if expiresAt := ca.Leaf.NotAfter; expiresAt.Before(template.NotAfter) {
 			template.NotAfter = expiresAt
 		}
 		template.DNSNames = []string{NodeName(node)}
@@ -91,7 +95,7 @@ func GenerateCertificates(caDir, dir string, nodes []uint16) (written []string, 
 		cert, key := NodeFiles(node)
 		certPath, keyPath := filepath.Join(dir, cert), filepath.Join(dir, key)
 		if err := issueCertificate(certPath, keyPath, template, ca); err != nil {
-			return written, fmt.Errorf("make a certificate for node %d: %w", node, err)
+			return written, fmt.Errorf("create certificate for node %d: %w", node, err)
 		}
 		written = append(written, keyPath, certPath)
 	}
@@ -99,13 +103,14 @@ func GenerateCertificates(caDir, dir string, nodes []uint16) (written []string, 
 }
 
 func newCertTemplate(name string, days int) *x509.Certificate {
-	serial, _ := rand.Int(rand.Reader, new(big.Int).Lsh(big.NewInt(1), 127)) // crypto/rand does not fail
+	// Crypto/rand does not fail.
+	serial, _ := rand.Int(rand.Reader, new(big.Int).Lsh(big.NewInt(1), 127))
 	return &x509.Certificate{SerialNumber: serial, Subject: pkix.Name{CommonName: name},
 		NotBefore: time.Now().Add(-clockSkew), NotAfter: time.Now().AddDate(0, 0, days)}
 }
 
-// issueCertificate writes a new key and a certificate for it, signed by that of by. If by is zero, the new key
-// signs the certificate.
+// issueCertificate generates a private key and a certificate signed by issuer, and writes both to
+// disk. If issuer is the zero value, the certificate is self-signed.
 func issueCertificate(certPath, keyPath string, template *x509.Certificate, issuer tls.Certificate) error {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
@@ -128,9 +133,10 @@ func issueCertificate(certPath, keyPath string, template *x509.Certificate, issu
 	return err
 }
 
-// TLSFiles are PEM files: this node's certificate and key, and the authorities that must have
-// signed those of all nodes. The certificate of node N is valid for NodeName(N). The files are read
-// for each connection, so new ones need no restart.
+// TLSFiles holds the paths of three PEM files: this node's certificate, its private key, and the
+// CAs that are trusted to sign node certificates. The certificate of node N must be valid for
+// NodeName(N). The files are read for each connection, so replacing them does not require a
+// restart.
 type TLSFiles struct {
 	CertFile string `yaml:"tls_cert_file" change:"restart"`
 	KeyFile  string `yaml:"tls_key_file" change:"restart"`
@@ -139,6 +145,8 @@ type TLSFiles struct {
 
 func (f TLSFiles) isSet() bool { return f != TLSFiles{} }
 
+// Check returns an error if the files cannot be loaded, or if the node's certificate was not signed
+// by a CA in CAFile.
 func (f TLSFiles) Check() error {
 	c, err := f.tlsConfig()
 	if err != nil {
@@ -149,14 +157,16 @@ func (f TLSFiles) Check() error {
 		return fmt.Errorf("read %s: %w", f.CertFile, err)
 	}
 	err = verifyChain(chain, c.RootCAs)
-	if errors.As(err, new(x509.UnknownAuthorityError)) { // the other nodes would refuse it
-		return fmt.Errorf("%s does not come from an authority in %s: make it where that one's key is, "+
-			"with `forebay cluster certs`", f.CertFile, f.CAFile)
+	// The other nodes would reject the certificate.
+	if errors.As(err, new(x509.UnknownAuthorityError)) {
+		return fmt.Errorf("%s is not signed by a certificate authority in %s: run `forebay "+
+			"cluster certs` on the machine that has the authority's key", f.CertFile, f.CAFile)
 	}
 	return nil
 }
 
-// verifyChain returns an error if no authority has signed the first certificate of a chain.
+// verifyChain verifies the first certificate of chain against roots, using the remaining
+// certificates as intermediates.
 func verifyChain(chain []*x509.Certificate, roots *x509.CertPool) error {
 	intermediates := x509.NewCertPool()
 	for _, cert := range chain[1:] {
@@ -167,8 +177,8 @@ func verifyChain(chain []*x509.Certificate, roots *x509.CertPool) error {
 	return err
 }
 
-// expiry returns when the node's certificate expires, and when the authority does that has signed it.
-// Of several in the file, the last one counts. Both are zero if the files cannot be read.
+// expiry returns when the node's certificate and the CA that signed it expire. If several CAs in
+// the file match, the latest expiry is used. A time is zero if its file cannot be read.
 func (f TLSFiles) expiry() (certExpiry, caExpiry time.Time) {
 	pair, err := tls.LoadX509KeyPair(f.CertFile, f.KeyFile)
 	if err != nil {
@@ -192,11 +202,11 @@ func (f TLSFiles) expiry() (certExpiry, caExpiry time.Time) {
 // NodeName is the DNS name in the certificate of a node.
 func NodeName(node uint16) string { return fmt.Sprintf("node-%d.forebay", node) }
 
-// tlsConfig returns the configuration of both ends of a connection.
+// tlsConfig loads the files and returns a TLS configuration for use by both clients and servers.
 func (f TLSFiles) tlsConfig() (*tls.Config, error) {
 	pair, err := tls.LoadX509KeyPair(f.CertFile, f.KeyFile)
 	if err != nil {
-		return nil, fmt.Errorf("load the node's certificate: %w", err)
+		return nil, fmt.Errorf("load node certificate: %w", err)
 	}
 	roots, err := f.loadCAPool()
 	if err != nil {
@@ -205,30 +215,32 @@ func (f TLSFiles) tlsConfig() (*tls.Config, error) {
 	return &tls.Config{
 		MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{pair}, RootCAs: roots,
 		ClientAuth: tls.RequireAndVerifyClientCert, ClientCAs: roots,
-		SessionTicketsDisabled: true, // a resumed session would skip a changed CA
+		SessionTicketsDisabled: true, // a resumed session would bypass a changed CA file
 	}, nil
 }
 
-var errWrongNode = errors.New("the certificate is another node's")
+var errWrongNode = errors.New("certificate belongs to another node")
 
 func (f TLSFiles) loadCAPool() (*x509.CertPool, error) {
 	caPEM, err := os.ReadFile(f.CAFile)
 	if err != nil {
-		return nil, fmt.Errorf("load the authorities of the cluster: %w", err)
+		return nil, fmt.Errorf("load cluster CA file: %w", err)
 	}
 	roots := x509.NewCertPool()
 	if !roots.AppendCertsFromPEM(caPEM) {
-		return nil, fmt.Errorf("load the authorities of the cluster: %s has no certificate", f.CAFile)
+		return nil, fmt.Errorf("load cluster CA file: %s contains no certificate", f.CAFile)
 	}
 	return roots, nil
 }
 
-// verifiedCert is the certificate of a node, with the authorities by which it was found good.
+// verifiedCert is a cache entry: a peer's certificate, and the content of the CA file against which
+// it was verified.
 type verifiedCert struct{ certDER, caPEM string }
 
-// verifyPeer returns an error if the certificate of a connection is not that of node, or if no
-// authority has signed it. The authorities may have changed since the connection was made, so they
-// are read again. The signature is checked only once, as that takes longer than the call.
+// verifyPeer returns an error if the connection's client certificate does not belong to node or is
+// not signed by a trusted CA. The CA file is read again for every request, because it may have
+// changed since the handshake. A successful verification is cached, because it takes longer than
+// the RPC itself.
 func (n *Net) verifyPeer(conn *tls.ConnectionState, node uint16) error {
 	chain := conn.PeerCertificates
 	if len(chain) == 0 || chain[0].VerifyHostname(NodeName(node)) != nil {

@@ -1,17 +1,18 @@
-// Package peernet is how the nodes of a group reach each other: each has one port, which takes
-// calls over HTTP. Raft uses it, too.
+// Package peernet implements RPCs between the nodes of a cluster. Each node listens on one HTTP
+// port, which also carries Raft's traffic.
 //
-// With certificates, both sides prove which node they are. Without them, nodes believe each other,
-// which is for loopback only. Each request says which node asks, which one it means, and to which
-// group the asking node belongs:
+// With certificates, both sides authenticate each other through mutual TLS. Without certificates,
+// nodes trust each other's headers, which is meant for loopback addresses only. Each request names
+// the sender, the intended recipient and the sender's cluster:
 //
-//	Forebay-From, Forebay-To   numbers of nodes
-//	Forebay-Raft-Cluster       an id; empty if the node has no state
+//	Forebay-From, Forebay-To   node IDs
+//	Forebay-Raft-Cluster       the incarnation ID; empty if the sender has no Raft state
 //
-// So a node notices if an address now belongs to another one, and nodes of different groups do not
-// talk to each other. An empty node answers no call, and may make only those in Config.Open.
+// A node therefore notices when an address has been reassigned to another node, and nodes of
+// different clusters reject each other's requests. An empty node (one without Raft state) rejects
+// all RPCs, and may call only the paths in Config.NonMemberPaths.
 //
-//	where a change belongs
-//	calls, how they are refused   net.go
-//	certificates                  certs.go
+//	net.go      the client, the server and authorization
+//	certs.go    generating and verifying certificates
+//	errors.go   errors and their codes
 package peernet

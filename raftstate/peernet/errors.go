@@ -2,25 +2,26 @@ package peernet
 
 import "errors"
 
-// Error is the answer of a node that could not do what it was asked.
+// Error is an error response from a node.
 type Error struct {
-	Code   string     `json:"code"` // stable: callers compare it
+	Code   string     `json:"code"` // stable, for callers to match on
 	Detail string     `json:"detail"`
-	Backup BackupInfo `json:"backup,omitzero"` // with CodeNoState: Config.Backup of the node
+	Backup BackupInfo `json:"backup,omitzero"` // the node's Config.Backup, only with CodeNoState
 }
 
-// BackupInfo describes the state that an empty node brings from a backup. The zero value means that
-// there is none.
+// BackupInfo describes the backup that is staged on an empty node. The zero value means that there
+// is no backup.
 type BackupInfo struct {
-	Index     uint64 `json:"index"`      // of the last entry: the newer of two states has the higher one
-	ClusterID string `json:"cluster_id"` // names the accounts in it
+	Index     uint64 `json:"index"`      // the last Raft index; a newer state has a higher index
+	ClusterID string `json:"cluster_id"` // the cluster that the backup was taken from
 }
 
 func (e *Error) Error() string { return e.Detail + " (" + e.Code + ")" }
 
+// NewError returns an *Error with the given code and detail.
 func NewError(code, detail string) error { return &Error{Code: code, Detail: detail} }
 
-// CodeOf returns the code of an *Error, and an empty string for any other error.
+// CodeOf returns the code of the *Error in err's chain, or "" if there is none.
 func CodeOf(err error) (code string) {
 	if e, ok := errors.AsType[*Error](err); ok {
 		code = e.Code
@@ -28,20 +29,21 @@ func CodeOf(err error) (code string) {
 	return code
 }
 
-// The codes of this package.
+// The error codes that this package returns. Handlers may define their own.
 const (
 	CodeInternal     = "internal"      // the handler failed
 	CodeUnknownRPC   = "unknown_call"  // the node runs an older version, or is still starting
-	CodeNoState      = "empty"         // the node has no state, and waits to join a group
-	CodeOtherCluster = "other_cluster" // the two nodes belong to different groups
+	CodeNoState      = "empty"         // the node has no Raft state and is waiting to join
+	CodeOtherCluster = "other_cluster" // the two nodes belong to different clusters
 	codeWrongNode    = "wrong_node"
 	codeNotMember    = "not_member"
 )
 
-// ErrUnreachable means that the node did not answer. It may have done what it was asked.
-var ErrUnreachable = errors.New("node cannot be reached")
+// ErrUnreachable means that the node did not respond, or rejected the request before it reached a
+// handler. If the response was lost, the request may still have been executed.
+var ErrUnreachable = errors.New("node is unreachable")
 
-// ErrTLSMismatch comes with ErrUnreachable if something answers at the node's address, but one side
-// does not accept the other's certificate, or only one of them uses TLS. So the node may well be
-// there.
-var ErrTLSMismatch = errors.New("something answers there, and the two can't agree on TLS")
+// ErrTLSMismatch is wrapped together with ErrUnreachable if the node's address accepts connections,
+// but one side rejects the other's certificate or only one side uses TLS. The node may therefore
+// still be running.
+var ErrTLSMismatch = errors.New("the address accepts connections, but the TLS handshake failed")

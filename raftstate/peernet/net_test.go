@@ -17,14 +17,15 @@ import (
 	"forebay/appliance/testenv/sim"
 )
 
-// open makes node of a group, with its port; nodes finds the others.
-func open(t *testing.T, node uint16, group string, files TLSFiles, nodes map[uint16]string, edits ...func(*Config)) *Net {
+// startNet starts a node with an "echo" handler, and registers its address in the shared map
+// addresses. An empty incarnationID makes it an empty node.
+func startNet(t *testing.T, node uint16, incarnationID string, files TLSFiles, addresses map[uint16]string, options ...func(*Config)) *Net {
 	t.Helper()
 	cfg := Config{Node: node, Listen: "127.0.0.1:0", TLS: files, Logger: slog.New(slog.DiscardHandler),
 		Network:         sim.NetworkOf(t).Host(fmt.Sprint("node", node)),
-		LookupAddresses: func(node uint16) []string { return []string{nodes[node]} }}
-	for _, edit := range edits {
-		edit(&cfg)
+		LookupAddresses: func(node uint16) []string { return []string{addresses[node]} }}
+	for _, option := range options {
+		option(&cfg)
 	}
 	n, err := Open(cfg)
 	if err != nil {
@@ -35,17 +36,17 @@ func open(t *testing.T, node uint16, group string, files TLSFiles, nodes map[uin
 			t.Error(err)
 		}
 	})
-	if group != "" {
-		n.SetIncarnationID(group)
+	if incarnationID != "" {
+		n.SetIncarnationID(incarnationID)
 	}
 	n.Handle("echo", func(_ context.Context, _ uint16, body []byte) ([]byte, error) { return body, nil })
 	n.Serve()
-	nodes[node] = n.listener.Addr().String()
+	addresses[node] = n.listener.Addr().String()
 	return n
 }
 
-// reach tries to call another node.
-func reach(t *testing.T, from *Net, to uint16) error {
+// callEcho sends an echo RPC to another node and returns the error.
+func callEcho(t *testing.T, from *Net, to uint16) error {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
@@ -53,12 +54,12 @@ func reach(t *testing.T, from *Net, to uint16) error {
 	return err
 }
 
-// TestWhoIsLetIn: a node of the same group that can prove its number, and nobody else.
-func TestWhoIsLetIn(t *testing.T) {
+// Only a node of the same cluster whose certificate matches its node ID is accepted.
+func TestOnlyAuthenticatedClusterMembersAreAccepted(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		dir, strange := t.TempDir(), t.TempDir()
-		for _, d := range []string{dir, strange} {
+		dir, otherCADir := t.TempDir(), t.TempDir()
+		for _, d := range []string{dir, otherCADir} {
 			if _, err := GenerateCertificates(d, d, []uint16{1, 2, 3}); err != nil {
 				t.Fatal(err)
 			}
@@ -67,30 +68,30 @@ func TestWhoIsLetIn(t *testing.T) {
 			cert, key := NodeFiles(node)
 			return TLSFiles{CertFile: filepath.Join(dir, cert), KeyFile: filepath.Join(dir, key), CAFile: filepath.Join(dir, CAFile)}
 		}
-		another := files(strange, 1)
-		another.CAFile = files(dir, 1).CAFile
+		untrusted := files(otherCADir, 1)
+		untrusted.CAFile = files(dir, 1).CAFile
 		if err := files(dir, 1).Check(); err != nil {
-			t.Errorf("the files of a node: %v", err)
+			t.Errorf("valid files: %v", err)
 		}
-		if err := another.Check(); err == nil { // as after a renewal in a directory without the authority
-			t.Error("a certificate that no other node takes is not refused")
+		if err := untrusted.Check(); err == nil { // as after a renewal in a directory that lacks the CA
+			t.Error("Check accepted a certificate that the other nodes would reject")
 		}
-		nodes := map[uint16]string{}
-		open(t, 2, "ours", files(dir, 2), nodes)
+		addresses := map[uint16]string{}
+		startNet(t, 2, "ours", files(dir, 2), addresses)
 		for name, test := range map[string]struct {
-			group string
-			files TLSFiles
-			in    bool
+			incarnationID string
+			files         TLSFiles
+			wantAccepted  bool
 		}{
-			"a member":                          {"ours", files(dir, 1), true},
-			"of another group":                  {"theirs", files(dir, 1), false},
-			"empty":                             {"", files(dir, 1), false},
-			"with another node's certificate":   {"ours", files(dir, 3), false},
-			"with one of another authority":     {"ours", another, false},
-			"without a certificate, and no TLS": {"ours", TLSFiles{}, false},
+			"member":                      {"ours", files(dir, 1), true},
+			"different cluster":           {"theirs", files(dir, 1), false},
+			"empty node":                  {"", files(dir, 1), false},
+			"another node's certificate":  {"ours", files(dir, 3), false},
+			"certificate from another CA": {"ours", untrusted, false},
+			"no TLS":                      {"ours", TLSFiles{}, false},
 		} {
-			if err := reach(t, open(t, 1, test.group, test.files, nodes), 2); (err == nil) != test.in {
-				t.Errorf("%s: got %v, want let in %v", name, err, test.in)
+			if err := callEcho(t, startNet(t, 1, test.incarnationID, test.files, addresses), 2); (err == nil) != test.wantAccepted {
+				t.Errorf("%s: got %v, want accepted %v", name, err, test.wantAccepted)
 			}
 		}
 		for _, name := range []string{CAKeyFile, "node-1-key.pem"} {
@@ -101,13 +102,13 @@ func TestWhoIsLetIn(t *testing.T) {
 	})
 }
 
-// TestWhoIsLetInNoMore: a connection that stands ends, too, when its node is removed, or when the authority
-// of its certificate is replaced.
-func TestWhoIsLetInNoMore(t *testing.T) {
+// Requests on an established connection are rejected once the caller is removed from the cluster,
+// or once its CA is no longer trusted.
+func TestRevocationAppliesToOpenConnections(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		dir, next := t.TempDir(), t.TempDir()
-		for _, d := range []string{dir, next} {
+		dir, newCADir := t.TempDir(), t.TempDir()
+		for _, d := range []string{dir, newCADir} {
 			if _, err := GenerateCertificates(d, d, []uint16{1, 2}); err != nil {
 				t.Fatal(err)
 			}
@@ -116,40 +117,40 @@ func TestWhoIsLetInNoMore(t *testing.T) {
 			cert, key := NodeFiles(node)
 			return TLSFiles{CertFile: filepath.Join(dir, cert), KeyFile: filepath.Join(dir, key), CAFile: filepath.Join(dir, CAFile)}
 		}
-		nodes := map[uint16]string{}
+		addresses := map[uint16]string{}
 		var removed atomic.Bool
-		one := open(t, 1, "g", files(1), nodes)
-		open(t, 2, "g", files(2), nodes, func(c *Config) { c.IsMember = func(uint16) bool { return !removed.Load() } })
-		own, err := os.ReadFile(files(2).CAFile)
+		caller := startNet(t, 1, "g", files(1), addresses)
+		startNet(t, 2, "g", files(2), addresses, func(c *Config) { c.IsMember = func(uint16) bool { return !removed.Load() } })
+		originalCA, err := os.ReadFile(files(2).CAFile)
 		if err != nil {
 			t.Fatal(err)
 		}
-		for name, change := range map[string]func(out bool) error{
-			"removed": func(out bool) error { removed.Store(out); return nil },
-			"revoked": func(out bool) error {
-				if !out {
-					return os.WriteFile(files(2).CAFile, own, 0o600)
+		for name, change := range map[string]func(revoke bool) error{
+			"removed": func(revoke bool) error { removed.Store(revoke); return nil },
+			"revoked": func(revoke bool) error {
+				if !revoke {
+					return os.WriteFile(files(2).CAFile, originalCA, 0o600)
 				}
-				other, err := os.ReadFile(filepath.Join(next, CAFile))
+				other, err := os.ReadFile(filepath.Join(newCADir, CAFile))
 				return errors.Join(err, os.WriteFile(files(2).CAFile, other, 0o600))
 			},
 		} {
-			if _, err := one.Call(t.Context(), 2, "echo", nil); err != nil {
-				t.Errorf("before it was %s: %v", name, err)
+			if _, err := caller.Call(t.Context(), 2, "echo", nil); err != nil {
+				t.Errorf("before the node was %s: %v", name, err)
 			}
 			if err := change(true); err != nil {
 				t.Fatal(err)
 			}
-			if _, err := one.Call(t.Context(), 2, "echo", nil); err == nil {
-				t.Errorf("a call is answered after it was %s", name)
+			if _, err := caller.Call(t.Context(), 2, "echo", nil); err == nil {
+				t.Errorf("an RPC succeeded after the node was %s", name)
 			}
 			if err := change(false); err != nil {
 				t.Fatal(err)
 			}
 		}
 
-		// All get new certificates, of another authority.
-		if err := os.CopyFS(filepath.Join(dir, "next"), os.DirFS(next)); err != nil {
+		// Both nodes get new certificates from a new CA.
+		if err := os.CopyFS(filepath.Join(dir, "next"), os.DirFS(newCADir)); err != nil {
 			t.Fatal(err)
 		}
 		for _, name := range []string{CAFile, "node-1.pem", "node-1-key.pem", "node-2.pem", "node-2-key.pem"} {
@@ -157,15 +158,15 @@ func TestWhoIsLetInNoMore(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		_, _ = one.Call(t.Context(), 2, "echo", nil) // over the connection that there was
-		if _, err := one.Call(t.Context(), 2, "echo", nil); err != nil {
+		_, _ = caller.Call(t.Context(), 2, "echo", nil) // may fail, because it uses the old connection
+		if _, err := caller.Call(t.Context(), 2, "echo", nil); err != nil {
 			t.Errorf("with a new certificate: %v", err)
 		}
 	})
 }
 
-// TestCertificatesAreReadAgain: the next connection is made with the new ones.
-func TestCertificatesAreReadAgain(t *testing.T) {
+// The next connection after a renewal uses the new certificate, without a restart.
+func TestCertificatesAreReloaded(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		dir := t.TempDir()
@@ -174,57 +175,56 @@ func TestCertificatesAreReadAgain(t *testing.T) {
 		}
 		cert, key := NodeFiles(1)
 		files := TLSFiles{filepath.Join(dir, cert), filepath.Join(dir, key), filepath.Join(dir, CAFile)}
-		nodes := map[uint16]string{}
-		one := open(t, 1, "g", files, nodes)
-		shown := func() string {
+		addresses := map[uint16]string{}
+		one := startNet(t, 1, "g", files, addresses)
+		presentedSerial := func() string {
 			conf, err := files.tlsConfig()
 			if err != nil {
 				t.Fatal(err)
 			}
 			conf.ServerName = NodeName(1)
-			conn := tls.Client(sim.Dial(t, nodes[1]), conf)
+			conn := tls.Client(sim.Dial(t, addresses[1]), conf)
 			if err := conn.Handshake(); err != nil {
 				t.Fatal(err)
 			}
 			defer conn.Close()
 			return conn.ConnectionState().PeerCertificates[0].SerialNumber.String()
 		}
-		before := shown()
-		ends, authority := one.CertificateExpiry()
+		before := presentedSerial()
+		certExpiry, caExpiry := one.CertificateExpiry()
 		if _, err := GenerateCertificates(dir, dir, []uint16{1}); err != nil {
 			t.Fatal(err)
 		}
-		if shown() == before || ends.IsZero() || !authority.After(ends) {
-			t.Errorf("the new certificate is not in use; the first one ends %v, and its authority %v", ends, authority)
+		if presentedSerial() == before || certExpiry.IsZero() || !caExpiry.After(certExpiry) {
+			t.Errorf("the new certificate is not in use, or the expiry times are wrong: certificate %v, CA %v", certExpiry, caExpiry)
 		}
 	})
 }
 
-// TestWhatIsWrongWithTheOther is told by the type of the error.
-func TestWhatIsWrongWithTheOther(t *testing.T) {
+func TestErrorCodeExplainsPeerRejection(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		nodes := map[uint16]string{}
-		open(t, 2, "", TLSFiles{}, nodes)
-		ours := open(t, 1, "ours", TLSFiles{}, nodes)
-		if err := reach(t, ours, 2); CodeOf(err) != CodeNoState || !errors.Is(err, ErrUnreachable) {
-			t.Errorf("an empty node: got %v", err)
+		addresses := map[uint16]string{}
+		startNet(t, 2, "", TLSFiles{}, addresses)
+		ours := startNet(t, 1, "ours", TLSFiles{}, addresses)
+		if err := callEcho(t, ours, 2); CodeOf(err) != CodeNoState || !errors.Is(err, ErrUnreachable) {
+			t.Errorf("empty node: got %v, want CodeNoState and ErrUnreachable", err)
 		}
-		open(t, 3, "theirs", TLSFiles{}, nodes)
-		if err := reach(t, ours, 3); CodeOf(err) != CodeOtherCluster ||
-			!strings.Contains(err.Error(), "node 3 belongs to another group (theirs) than node 1 (ours)") {
-			t.Errorf("a node of another group: got %v", err)
+		startNet(t, 3, "theirs", TLSFiles{}, addresses)
+		if err := callEcho(t, ours, 3); CodeOf(err) != CodeOtherCluster ||
+			!strings.Contains(err.Error(), "node 3 belongs to a different cluster (theirs) than node 1 (ours)") {
+			t.Errorf("node of a different cluster: got %v, want CodeOtherCluster", err)
 		}
-		nodes[4] = nodes[1]
-		if reach(t, ours, 4) == nil {
-			t.Error("an address that is another node's now was called")
+		addresses[4] = addresses[1]
+		if callEcho(t, ours, 4) == nil {
+			t.Error("an RPC succeeded at an address that belongs to another node")
 		}
 	})
 }
 
-// TestAuthorityStaysElsewhere: what is made for a node has all that it needs, and not the key that
-// could make others.
-func TestAuthorityStaysElsewhere(t *testing.T) {
+// With a separate CA directory, a node's directory has everything that the node needs, but not the
+// CA's private key.
+func TestNodeDirectoryDoesNotContainCAKey(t *testing.T) {
 	ca, one, two := t.TempDir(), t.TempDir(), t.TempDir()
 	for node, dir := range map[uint16]string{1: one, 2: two} {
 		if _, err := GenerateCertificates(ca, dir, []uint16{node}); err != nil {
@@ -236,34 +236,33 @@ func TestAuthorityStaysElsewhere(t *testing.T) {
 			t.Errorf("node %d: %v", node, err)
 		}
 		if all, err := os.ReadDir(dir); err != nil || len(all) != 3 {
-			t.Errorf("node %d has %v, %v", node, all, err)
+			t.Errorf("node %d: got files %v, %v, want 3 files", node, all, err)
 		}
 	}
 }
 
-// TestAnAuthorityEnds: with all that it has signed, so no certificate says that it is good for longer. One that has expired signs
-// nothing more.
-func TestAnAuthorityEnds(t *testing.T) {
+// A node certificate never outlives its CA, and an expired CA cannot issue certificates.
+func TestCertificateDoesNotOutliveCA(t *testing.T) {
 	t.Parallel()
-	for days, works := range map[int]bool{30: true, -1: false} {
+	for days, wantSuccess := range map[int]bool{30: true, -1: false} {
 		dir := t.TempDir()
-		authority := newCertTemplate("old", days)
-		authority.NotBefore = authority.NotAfter.AddDate(0, 0, -60)
-		authority.IsCA, authority.BasicConstraintsValid, authority.KeyUsage = true, true, x509.KeyUsageCertSign
-		if err := issueCertificate(filepath.Join(dir, CAFile), filepath.Join(dir, CAKeyFile), authority, tls.Certificate{}); err != nil {
+		caTemplate := newCertTemplate("old", days)
+		caTemplate.NotBefore = caTemplate.NotAfter.AddDate(0, 0, -60)
+		caTemplate.IsCA, caTemplate.BasicConstraintsValid, caTemplate.KeyUsage = true, true, x509.KeyUsageCertSign
+		if err := issueCertificate(filepath.Join(dir, CAFile), filepath.Join(dir, CAKeyFile), caTemplate, tls.Certificate{}); err != nil {
 			t.Fatal(err)
 		}
 		_, err := GenerateCertificates(dir, dir, []uint16{1})
-		if !works {
-			if err == nil || !strings.Contains(err.Error(), "make a new one in another directory") {
-				t.Errorf("an expired authority signs: %v", err)
+		if !wantSuccess {
+			if err == nil || !strings.Contains(err.Error(), "create a new one in another directory") {
+				t.Errorf("expired CA: got %v, want advice to create a new one", err)
 			}
 			continue
 		}
 		cert, key := NodeFiles(1)
-		ends, last := TLSFiles{filepath.Join(dir, cert), filepath.Join(dir, key), filepath.Join(dir, CAFile)}.expiry()
-		if err != nil || ends.IsZero() || !ends.Equal(last) {
-			t.Errorf("%v; the certificate ends %v, and its authority %v", err, ends, last)
+		certExpiry, caExpiry := TLSFiles{filepath.Join(dir, cert), filepath.Join(dir, key), filepath.Join(dir, CAFile)}.expiry()
+		if err != nil || certExpiry.IsZero() || !certExpiry.Equal(caExpiry) {
+			t.Errorf("got error %v, certificate expiry %v and CA expiry %v, want equal expiry times", err, certExpiry, caExpiry)
 		}
 	}
 }
