@@ -1,5 +1,5 @@
-// Package roster describes the nodes that share accounts, limits and breakers: as raftstate knows
-// them, and as operators see them.
+// Package roster defines the types that describe a cluster and its members. Package raftstate fills
+// them in, and the status API and the CLI show them to operators.
 package roster
 
 import (
@@ -10,51 +10,66 @@ import (
 	"time"
 )
 
-// Status says how the group of nodes is doing, as one of them sees it.
+// Status is one node's view of the cluster.
 type Status struct {
-	Ready         bool      `json:"-"`    // this node serves
-	Role          string    `json:"role"` // leader, follower, candidate, shutdown, or empty: it is in no group yet
-	Term          uint64    `json:"term"`
-	Leader        uint16    `json:"leader"` // 0 if this node knows of none
-	AppliedIndex  uint64    `json:"-"`      // index of the last entry that this node has applied
-	Members       []Member  `json:"members"`
-	WaitingFor    string    `json:"waiting_for,omitzero"`            // for what this node waits: a group, or a leader that answers
-	NotMember     bool      `json:"not_member,omitzero"`             // this node is not a member, or not yet, and refuses submissions
-	CertExpiresAt time.Time `json:"certificate_expires_at,omitzero"` // when the first certificate of this node expires
-	CAExpiresAt   time.Time `json:"ca_expires_at,omitzero"`          // when the authority expires that the nodes trust
+	Ready bool `json:"-"` // this node serves requests
+	// Role is leader, follower, candidate, shutdown, or "empty" if the node is in no cluster yet.
+	Role         string   `json:"role"`
+	Term         uint64   `json:"term"`
+	Leader       uint16   `json:"leader"` // 0 if this node knows no leader
+	AppliedIndex uint64   `json:"-"`      // the last Raft log entry that this node has applied
+	Members      []Member `json:"members"`
+	// WaitingFor explains why this node has not joined a cluster or has no reachable leader.
+	WaitingFor string `json:"waiting_for,omitzero"`
+	// NotMember means that this node was removed or has not been added yet. It rejects submissions.
+	NotMember bool `json:"not_member,omitzero"`
+	// CertExpiresAt is when this node's cluster certificate expires.
+	CertExpiresAt time.Time `json:"certificate_expires_at,omitzero"`
+	// CAExpiresAt is when the CA that signed this node's cluster certificate expires.
+	CAExpiresAt time.Time `json:"ca_expires_at,omitzero"`
 }
 
-// Member is a node of the group.
+// Member is the status of one member of the cluster.
 type Member struct {
-	Node              uint16   `json:"node"`
-	Address           string   `json:"address"`
-	Role              string   `json:"role"`                         // leader, voter, or nonvoter: it has no vote, or not yet
-	Reachable         bool     `json:"reachable"`                    // it has answered within the last heartbeats
-	Lag               *uint64  `json:"lag,omitzero"`                 // entries of the log that it lacks, if it answers
-	ClockAheadSeconds float64  `json:"clock_ahead_seconds,omitzero"` // at least so much; negative means behind
-	Summary           *Summary `json:"summary,omitzero"`             // what it has said of itself last
-	Queues            []Queue  `json:"queues,omitzero"`              // that it has in the common store and in which messages wait
+	Node      uint16 `json:"node"`
+	Address   string `json:"address"`
+	Role      string `json:"role"`      // leader, voter or nonvoter
+	Reachable bool   `json:"reachable"` // the member has responded to a recent ping
+	// Lag is how many Raft log entries the member has yet to apply. It is nil if the member is
+	// unreachable.
+	Lag *uint64 `json:"lag,omitzero"`
+	// ClockAheadSeconds is a lower bound on how far the member's clock is ahead of this node's. A
+	// negative value means that it is behind.
+	ClockAheadSeconds float64 `json:"clock_ahead_seconds,omitzero"`
+	// Summary is the status that the member last reported.
+	Summary *Summary `json:"summary,omitzero"`
+	// Queues are the member's non-empty delivery queues in the shared database.
+	Queues []Queue `json:"queues,omitzero"`
 }
 
-// Summary is what each node tells the others of itself.
+// Summary is the status that each node reports to its peers in ping responses.
 type Summary struct {
 	Version       string  `json:"version"`
 	UptimeSeconds float64 `json:"uptime_seconds"`
 	Health        string  `json:"health"`                 // ready, degraded or unready
-	AcceptRate    float64 `json:"rate"`                   // accepted messages a second, lately
-	Backlog       uint64  `json:"backlog"`                // messages in its log
-	ReplicaNode   uint16  `json:"replicated_to,omitzero"` // another node that has copies of these
-	Unsent        uint64  `json:"unsent"`                 // messages that it still has to send, now or later
-	Alerts        int     `json:"alerts"`                 // that are more than a notice
-	StoreHealthy  bool    `json:"store_up"`               // it reaches the database, or has a store of its own that works
+	AcceptRate    float64 `json:"rate"`                   // messages accepted per second, recently
+	Backlog       uint64  `json:"backlog"`                // messages in the WAL, not yet drained
+	ReplicaNode   uint16  `json:"replicated_to,omitzero"` // the WAL follower; 0 if there is none
+	Unsent        uint64  `json:"unsent"`                 // pending deliveries, due now or later
+	Alerts        int     `json:"alerts"`                 // active alerts above notice level
+	// PostgreSQL or the embedded store is working.
+	StoreHealthy bool `json:"store_up"`
 }
 
-// Queue says how many of a node's messages wait, and which node sends them.
+// Queue describes one of a member's delivery queues.
 type Queue struct {
-	Owner   uint16 `json:"owner"` // another node, if that has taken the queue over
+	Owner uint16 `json:"owner"` // the node that delivers the queue; another node after a takeover
+	// the number of pending messages
 	Waiting uint64 `json:"waiting"`
 }
 
+// DescribeQueues returns the number of pending messages in each of the member's queues, and which
+// node has taken a queue over, as text for operators.
 func (m *Member) DescribeQueues() string {
 	var parts []string
 	for _, q := range m.Queues {
@@ -67,33 +82,40 @@ func (m *Member) DescribeQueues() string {
 	return strings.Join(parts, ", ")
 }
 
+// DescribePendingMessages explains to operators what happens to the unsent messages of an
+// unreachable member. It returns "" if the member has none.
 func (m *Member) DescribePendingMessages() string {
 	var parts []string
 	if len(m.Queues) > 0 {
-		parts = append(parts, "Messages that it still had to send: "+m.DescribeQueues()+".")
+		parts = append(parts, "Messages that it had not sent yet: "+m.DescribeQueues()+".")
 	}
 	if slices.ContainsFunc(m.Queues, func(q Queue) bool { return q.Owner == m.Node }) {
-		parts = append(parts, "Another node takes them over within a minute.")
+		parts = append(parts, "Another node will take them over within a minute.")
 	}
 	if s := m.Summary; s != nil && s.Backlog > 0 && s.ReplicaNode != 0 {
-		parts = append(parts, fmt.Sprintf("Its log had %d more. Node %d has copies of them, and stores them within two minutes.",
+		parts = append(parts, fmt.Sprintf("Its WAL held %d more messages. Node %d has replicas "+
+			"of them and will store them within two minutes.",
 			s.Backlog, s.ReplicaNode))
 	} else if s != nil && s.Backlog > 0 {
-		parts = append(parts, fmt.Sprintf("Its log had %d more, which may be only on its disk.", s.Backlog))
+		parts = append(parts, fmt.Sprintf("Its WAL held %d more messages, which may exist only "+
+			"on its disk.", s.Backlog))
 	}
 	return strings.Join(parts, " ")
 }
 
-// RecoverySteps says what to do about a node that does not answer. led means that the cluster has a leader.
+// RecoverySteps returns an operator's options for dealing with an unreachable member. hasLeader
+// says whether the cluster currently has a leader.
 func (m *Member) RecoverySteps(hasLeader bool) []string {
-	removeStep := fmt.Sprintf("If it is not to be replaced: `forebay cluster remove %d`. Nothing else is needed.", m.Node)
+	removeStep := fmt.Sprintf("If you do not plan to replace it, run `forebay cluster remove "+
+		"%d`. Nothing else is needed.", m.Node)
 	if !hasLeader {
 		removeStep = "It can be removed once the cluster has a leader again."
 	}
 	return []string{
-		"If its machine is there, start it (`sudo systemctl start forebay`) or repair the network. It catches up by itself.",
-		fmt.Sprintf("If the machine or its disk is lost, set up another one with `node: %d` and an empty data directory. "+
-			"It joins by itself.", m.Node),
+		"If its machine still exists, start the node (`sudo systemctl start forebay`) or repair " +
+			"the network. The node catches up automatically.",
+		fmt.Sprintf("If the machine or its disk is lost, set up a new one with `node: %d` and an "+
+			"empty data directory. It joins the cluster automatically.", m.Node),
 		removeStep,
 	}
 }

@@ -2,20 +2,21 @@ package roster
 
 import "testing"
 
-// TestInherited: before a lost node is removed, an operator reads who sends what it leaves, and what only its disk has.
-func TestInherited(t *testing.T) {
+// Before removing a lost node, an operator must be able to see which node sends its pending
+// messages, and which messages exist only on its disk.
+func TestDescribePendingMessages(t *testing.T) {
 	for _, test := range []struct {
 		member Member
 		want   string
 	}{
 		{Member{Node: 2}, ""},
-		{Member{Node: 2, Summary: &Summary{Backlog: 7}}, "Its log had 7 more, which may be only on its disk."},
+		{Member{Node: 2, Summary: &Summary{Backlog: 7}}, "Its WAL held 7 more messages, which may exist only on its disk."},
 		{Member{Node: 2, Summary: &Summary{Backlog: 7, ReplicaNode: 3}},
-			"Its log had 7 more. Node 3 has copies of them, and stores them within two minutes."},
+			"Its WAL held 7 more messages. Node 3 has replicas of them and will store them within two minutes."},
 		{Member{Node: 2, Queues: []Queue{{Owner: 2, Waiting: 5}}},
-			"Messages that it still had to send: 5. Another node takes them over within a minute."},
+			"Messages that it had not sent yet: 5. Another node will take them over within a minute."},
 		{Member{Node: 2, Queues: []Queue{{Owner: 3, Waiting: 5}, {Owner: 1, Waiting: 1}}},
-			"Messages that it still had to send: 5 taken over by node 3, 1 taken over by node 1."},
+			"Messages that it had not sent yet: 5 taken over by node 3, 1 taken over by node 1."},
 	} {
 		if got := test.member.DescribePendingMessages(); got != test.want {
 			t.Errorf("%+v:\ngot  %q\nwant %q", test.member, got, test.want)
