@@ -13,8 +13,9 @@ import (
 	"forebay/wal/disk"
 )
 
-// SnapshotStore keeps the newest snapshot (raft.SnapshotStore), in one file with raft's description of
-// it. That names the members, so it needs the same checksum as the state.
+// SnapshotStore implements raft.SnapshotStore and keeps only the newest snapshot. The state and
+// Raft's metadata share one checksummed file, because the metadata lists the members and needs the
+// same protection against corruption.
 type SnapshotStore struct {
 	path string
 
@@ -26,13 +27,15 @@ type snapshotFile struct {
 	State []byte            `json:"state"`
 }
 
-// snapshotSink is a snapshot that is being written.
+// snapshotSink implements raft.SnapshotSink. It buffers the snapshot in memory until Close.
 type snapshotSink struct {
 	bytes.Buffer
 	store *SnapshotStore
 	meta  raft.SnapshotMeta
 }
 
+// Create implements raft.SnapshotStore. It never fails, because nothing is written until the sink
+// is closed.
 func (s *SnapshotStore) Create(
 	version raft.SnapshotVersion, index, term uint64, members raft.Configuration,
 	membersIndex uint64, _ raft.Transport,
@@ -41,6 +44,7 @@ func (s *SnapshotStore) Create(
 		Configuration: members, ConfigurationIndex: membersIndex}}, nil
 }
 
+// List implements raft.SnapshotStore. It returns at most one snapshot.
 func (s *SnapshotStore) List() ([]*raft.SnapshotMeta, error) {
 	meta, _, err := s.Open("")
 	if errors.Is(err, fs.ErrNotExist) {
@@ -49,7 +53,7 @@ func (s *SnapshotStore) List() ([]*raft.SnapshotMeta, error) {
 	return []*raft.SnapshotMeta{meta}, err
 }
 
-// Open returns the newest snapshot, whichever is asked for.
+// Open implements raft.SnapshotStore. It ignores the ID and returns the only snapshot.
 func (s *SnapshotStore) Open(string) (*raft.SnapshotMeta, io.ReadCloser, error) {
 	var newest snapshotFile
 	err := disk.ReadChecksummedJSON(s.path, &newest)
@@ -60,7 +64,8 @@ func (s *snapshotSink) ID() string { return s.meta.ID }
 
 func (s *snapshotSink) Cancel() error { return nil }
 
-// Close writes the snapshot, unless the leader has sent a newer one meanwhile.
+// Close writes the snapshot to disk, unless a newer snapshot has been installed from the leader in
+// the meantime.
 func (s *snapshotSink) Close() error {
 	s.store.mu.Lock()
 	defer s.store.mu.Unlock()

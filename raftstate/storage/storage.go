@@ -1,11 +1,12 @@
-// Package storage is a node's directory of the replicated state.
+// Package storage manages a node's Raft directory.
 //
-//	DIR/node      the number of the node, and the id of its group
-//	DIR/raft.db   the log and the vote, in bbolt (raft-boltdb); a commit takes two fsyncs
+//	DIR/node      the node ID and the cluster's incarnation ID
+//	DIR/raft.db   the Raft log, term and vote in bbolt (raft-boltdb); a commit takes two fsyncs
 //	DIR/snapshot  the newest snapshot
 //
-// Open reads all of it. If something is missing or damaged, it says what and does not start without
-// it. Nothing is ever repaired by deleting it. A Watchdog notices a disk that hangs.
+// Open reads and verifies all three files. If a file is missing or corrupt, Open fails with an
+// error that names the file. It never repairs anything by deleting data. A Watchdog detects a
+// stalled disk.
 package storage
 
 import (
@@ -29,68 +30,76 @@ import (
 	"forebay/wal/disk"
 )
 
+// The files in the Raft directory.
 const (
 	LogFile      = "raft.db"
-	NodeFile     = "node" // says which node's directory it is; written before raft's first entry
+	NodeFile     = "node" // written before the first Raft log entry
 	SnapshotFile = "snapshot"
 
-	lockTimeout = time.Second // how long to wait for the lock of raft.db, which another process holds for as long as it runs
+	// lockTimeout is how long Open waits for the lock on raft.db. Another process that has the lock
+	// holds it until it exits.
+	lockTimeout = time.Second
 )
 
-// CorruptError names a file that cannot be read. Nothing of it is repaired or removed.
+// CorruptError reports a file that is corrupt or missing. The file is neither repaired nor removed.
 type CorruptError struct {
 	Path string
 	Err  error
 }
 
 func (e *CorruptError) Error() string {
-	return fmt.Sprintf("%s is damaged: %v; nothing was repaired or removed", e.Path, e.Err)
+	return fmt.Sprintf("%s is corrupt: %v; nothing was repaired or removed", e.Path, e.Err)
 }
 
 func (e *CorruptError) Unwrap() error { return e.Err }
 
-// ErrVersion means that a file is whole, and that another version of the program wrote it.
-var ErrVersion = errors.New("another version of forebay wrote it: install that again")
+// ErrVersion means that a file is intact, but was written by an incompatible version of Forebay.
+var ErrVersion = errors.New("written by another version of Forebay: reinstall that version")
 
-// wrapReadError is the error for a file that cannot be read. Nobody must replace one that is whole.
+// wrapReadError returns the error for a file that cannot be decoded. A version mismatch is not
+// reported as a CorruptError, so that operators are not advised to replace an intact file.
 func wrapReadError(path string, err error) error {
 	if errors.Is(err, ErrVersion) {
-		return fmt.Errorf("%s is not for this version of forebay: %w. The file is whole, and nothing was changed", path, err)
+		return fmt.Errorf("%s is incompatible with this version of Forebay: %w. The file is "+
+			"intact, and nothing was changed", path, err)
 	}
 	return &CorruptError{Path: path, Err: err}
 }
 
 // ErrInUse means that another process has the directory open.
-var ErrInUse = errors.New("in use by another process (is an appliance running on this data directory?)")
+var ErrInUse = errors.New("in use by another process (is Forebay already running on this data " +
+	"directory?)")
 
-// Config says how to open a directory. All fields must be set.
+// Config configures Open. All fields are required.
 type Config struct {
 	Dir          string
 	Node         uint16
-	CheckCommand func(command []byte) error // returns an error if a command is damaged or of another version
-	FSM          raft.FSM                   // Open applies the newest snapshot and the whole log to it
+	CheckCommand func(command []byte) error // fails for a corrupt command or an unsupported version
+	// Open replays the snapshot and the entire Raft log into FSM.
+	FSM raft.FSM
 }
 
+// Storage is an open Raft directory.
 type Storage struct {
 	Dir           string
-	IncarnationID string // the id of the node's group; empty if it has never been in one
+	IncarnationID string // empty if the node has never been in a cluster
 	Log           *raftboltdb.BoltStore
 	Snapshots     *SnapshotStore
 
-	// As of Open:
-	LastIndex uint64        // index of the last entry
-	Members   []raft.Server // those of the group
-	HasState  bool          // the node has been in a group
+	// These fields describe the directory at the time of Open, and are not updated.
+	LastIndex uint64        // the last index in the snapshot or the Raft log
+	Members   []raft.Server // the latest Raft configuration
+	HasState  bool          // the node has been in a cluster
 
-	syncChecker  *disk.SyncGuard            // watches the syncs of the log
-	checkCommand func(command []byte) error // Config.Check
+	syncChecker  *disk.SyncGuard            // detects lost writes to the Raft log
+	checkCommand func(command []byte) error // Config.CheckCommand
 }
 
-// Open opens a directory, and makes it if it is missing. The error is a *CorruptError if a file
-// cannot be read, and wraps ErrInUse while another process has the directory.
+// Open opens and verifies a Raft directory, and creates it if it is missing. The error is a
+// *CorruptError if a file is corrupt, and wraps ErrInUse if another process has the directory open.
 func Open(cfg Config) (*Storage, error) {
 	if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {
-		return nil, fmt.Errorf("make directory: %w", err)
+		return nil, fmt.Errorf("create raft directory: %w", err)
 	}
 	path := filepath.Join(cfg.Dir, LogFile)
 	incarnationID, err := readIncarnationID(cfg.Dir, path, cfg.Node)
@@ -110,7 +119,8 @@ func Open(cfg Config) (*Storage, error) {
 		if s.HasState, err = raft.HasExistingState(s.Log, s.Log, s.Snapshots); err != nil {
 			err = &CorruptError{Path: path, Err: err}
 		} else if s.HasState && incarnationID == "" {
-			err = &CorruptError{Path: filepath.Join(s.Dir, NodeFile), Err: errors.New("it was there and is missing now")}
+			err = &CorruptError{Path: filepath.Join(s.Dir, NodeFile), Err: errors.New(
+				"the file is missing")}
 		}
 	}
 	if err != nil {
@@ -119,7 +129,7 @@ func Open(cfg Config) (*Storage, error) {
 	return s, nil
 }
 
-// openLog opens the log with openFile, or with os.OpenFile if that is nil.
+// openLog opens the Raft log with openFile, or with os.OpenFile if openFile is nil.
 func (s *Storage) openLog(readOnly bool, openFile func(string, int, os.FileMode) (*os.File, error)) error {
 	err := RecoverCorruption(s.LogPath(), func() (err error) {
 		s.Log, err = raftboltdb.New(raftboltdb.Options{
@@ -128,8 +138,8 @@ func (s *Storage) openLog(readOnly bool, openFile func(string, int, os.FileMode)
 				ReadOnly: readOnly,
 				OpenFile: openFile,
 				Timeout:  lockTimeout,
-				// Without this, each commit writes the list of free pages, which takes megabytes
-				// after a burst.
+				// Without this option, every commit writes bbolt's freelist, which can grow to
+				// megabytes after a burst.
 				NoFreelistSync: true,
 				FreelistType:   bbolt.FreelistMapType,
 			},
@@ -142,14 +152,14 @@ func (s *Storage) openLog(readOnly bool, openFile func(string, int, os.FileMode)
 	return nil
 }
 
-// readLock releases the flock that bbolt takes on a file that it opens read-only. bbolt itself only
-// closes such a file. A child process that was forked meanwhile would then keep the lock until its
-// exec, and the log could not be opened for writing.
+// readLock explicitly releases the flock that bbolt takes on a file that it opens read-only. bbolt
+// itself only closes such a file. A child process that was forked in the meantime would then hold
+// the lock until it calls exec, and the Raft log could not be reopened for writing.
 type readLock struct {
-	dup *os.File // of bbolt's descriptor, so it shares the lock; nil until openFile succeeds
+	dup *os.File // a duplicate of bbolt's descriptor, sharing its lock; set by openFile
 }
 
-// openFile is for bbolt.Options.OpenFile.
+// openFile is a bbolt.Options.OpenFile hook that keeps a duplicate of the file descriptor.
 func (l *readLock) openFile(name string, flag int, mode os.FileMode) (*os.File, error) {
 	f, err := os.OpenFile(name, flag, mode)
 	if err != nil {
@@ -171,32 +181,34 @@ func (l *readLock) release() {
 	}
 }
 
+// LogPath returns the path of the Raft log file.
 func (s *Storage) LogPath() string { return filepath.Join(s.Dir, LogFile) }
 
-// classifyOpenError says what an error means with which the log was opened. If the disk refuses a write or
-// a sync, the log is not damaged: nothing is missing after the next start that works.
+// classifyOpenError wraps an error from opening the Raft log. A failed write or sync is not
+// reported as corruption, because no data is missing once the disk works again.
 func classifyOpenError(path string, err error) error {
 	switch {
 	case errors.Is(err, bolterrors.ErrTimeout):
 		return fmt.Errorf("open %s: %w", path, ErrInUse)
 	case errors.As(err, new(*fs.PathError)):
-		return fmt.Errorf("open raft log: %w", err) // permission, no space, no such disk
+		return fmt.Errorf("open raft log: %w", err) // permission denied, disk full, device missing
 	case errors.As(err, new(*CorruptError)):
 		return err
 	case errors.As(err, new(syscall.Errno)):
-		return fmt.Errorf("open %s: %w; see to its disk, then start again", path, err)
+		return fmt.Errorf("open %s: %w; check the disk, then restart the node", path, err)
 	}
 	return &CorruptError{Path: path, Err: err}
 }
 
+// identity is the content of NodeFile.
 type identity struct {
 	Node          uint16 `json:"node"`
 	IncarnationID string `json:"raft_cluster_id"`
 }
 
-// readIncarnationID returns the id of the directory's group, which is empty if it has none yet. It refuses
-// the directory of another node, and one without a log: raft would take that for a new one, without
-// any accounts.
+// readIncarnationID returns the incarnation ID from the node file, or "" if there is no such file
+// yet. It rejects a directory that belongs to another node. It also rejects a directory whose Raft
+// log is missing, because Raft would treat it as new and start without any accounts.
 func readIncarnationID(dir, logPath string, node uint16) (string, error) {
 	var id identity
 	err := disk.ReadChecksummedJSON(filepath.Join(dir, NodeFile), &id)
@@ -206,30 +218,32 @@ func readIncarnationID(dir, logPath string, node uint16) (string, error) {
 	case errors.Is(err, disk.ErrCorrupt):
 		return "", &CorruptError{Path: filepath.Join(dir, NodeFile), Err: err}
 	case err != nil:
-		return "", fmt.Errorf("read owner of raft state: %w", err)
+		return "", fmt.Errorf("read node identity: %w", err)
 	case id.Node != node:
-		return "", fmt.Errorf("%s belongs to node %d, and this is node %d: set node in the configuration back, "+
-			"or replace the state with `forebay restore FILE --component raft`", dir, id.Node, node)
+		return "", fmt.Errorf("%s belongs to node %d, but this is node %d: restore the previous "+
+			"value of node in the configuration, or replace the state with `forebay restore FILE "+
+			"--component raft`", dir, id.Node, node)
 	}
 	if info, err := os.Stat(logPath); err != nil || info.Size() == 0 {
-		return "", &CorruptError{Path: logPath, Err: errors.Join(err, errors.New("it was there and is missing or empty now"))}
+		return "", &CorruptError{Path: logPath, Err: errors.Join(err, errors.New(
+			"the file is missing or empty"))}
 	}
 	return id.IncarnationID, nil
 }
 
-// WriteIdentity writes down which node's directory it is, and the id of its group.
+// WriteIdentity durably records the node ID and the cluster's incarnation ID in the node file.
 func (s *Storage) WriteIdentity(node uint16, incarnationID string) error {
 	if err := disk.WriteChecksummedJSON(filepath.Join(s.Dir, NodeFile), identity{node, incarnationID}); err != nil {
-		return fmt.Errorf("write owner of raft state: %w", err)
+		return fmt.Errorf("write node identity: %w", err)
 	}
 	s.IncarnationID = incarnationID
 	return nil
 }
 
-// verifyAndReplay reads the newest snapshot and the whole log before anything is written to them. Every
-// entry after the snapshot has to be there and whole. Earlier ones may be missing, as the log does
-// not have the entry with which a group begins. Damage in other pages of the file shows when bbolt
-// opens it for writing.
+// verifyAndReplay opens the snapshot and the Raft log read-only, verifies them, and replays them
+// into cfg.FSM. Every entry after the snapshot must be present and intact. Earlier entries may be
+// missing, because a cluster starts from a snapshot that has no log entry. Corruption in other
+// pages of the file is detected when bbolt opens it for writing.
 func (s *Storage) verifyAndReplay(cfg Config) error {
 	snapshotIndex, err := s.restoreSnapshot(cfg)
 	if err != nil {
@@ -246,7 +260,8 @@ func (s *Storage) verifyAndReplay(cfg Config) error {
 			last, err = s.Log.LastIndex()
 		}
 		if err == nil && first > snapshotIndex+1 {
-			return fmt.Errorf("begins with entry %d, and the newest snapshot ends with %d", first, snapshotIndex)
+			return fmt.Errorf("raft log starts at entry %d, but the newest snapshot ends at "+
+				"entry %d", first, snapshotIndex)
 		}
 		for i := max(first, 1); i <= last && err == nil; i++ {
 			var entry raft.Log
@@ -269,8 +284,8 @@ func (s *Storage) verifyAndReplay(cfg Config) error {
 	return err
 }
 
-// restoreSnapshot gives the snapshot to the FSM and returns the index of its last entry, or 0 if there is
-// no snapshot. This node must be one of the members that the snapshot names.
+// restoreSnapshot restores the snapshot into cfg.FSM and returns its last index, or 0 if there is
+// no snapshot. This node must be a member in the snapshot's configuration.
 func (s *Storage) restoreSnapshot(cfg Config) (snapshotIndex uint64, err error) {
 	meta, content, err := s.Snapshots.Open("")
 	if errors.Is(err, fs.ErrNotExist) {
@@ -279,7 +294,7 @@ func (s *Storage) restoreSnapshot(cfg Config) (snapshotIndex uint64, err error) 
 	s.Members = meta.Configuration.Servers
 	localID := raft.ServerID(strconv.Itoa(int(cfg.Node)))
 	if err == nil && !slices.ContainsFunc(s.Members, func(server raft.Server) bool { return server.ID == localID }) {
-		err = errors.New("it is that of another node")
+		err = errors.New("the snapshot belongs to another node")
 	}
 	if err == nil {
 		err = cfg.FSM.Restore(content)
@@ -292,9 +307,9 @@ func (s *Storage) readEntry(index uint64, entry *raft.Log, check func(command []
 	switch {
 	case err != nil:
 	case entry.Index != index:
-		err = fmt.Errorf("says it is entry %d", entry.Index)
+		err = fmt.Errorf("stored index is %d", entry.Index)
 	case entry.Type > raft.LogConfiguration:
-		err = fmt.Errorf("is of unknown type %d", entry.Type)
+		err = fmt.Errorf("unknown entry type %d", entry.Type)
 	case entry.Type == raft.LogCommand:
 		err = check(entry.Data)
 	}
@@ -304,9 +319,10 @@ func (s *Storage) readEntry(index uint64, entry *raft.Log, check func(command []
 	return nil
 }
 
+// Close closes the Raft log and releases its lock.
 func (s *Storage) Close() error {
 	if s.syncChecker != nil {
-		_ = s.syncChecker.Close() // nothing is ever written through it
+		_ = s.syncChecker.Close() // never written to, so no data can be lost
 	}
 	if err := s.Log.Close(); err != nil {
 		return fmt.Errorf("close raft log: %w", err)
@@ -314,8 +330,9 @@ func (s *Storage) Close() error {
 	return nil
 }
 
-// RecoverCorruption turns a panic of f into an error, and also the fault when f reads behind the end of a
-// mapped file. That is how bbolt reacts to damage.
+// RecoverCorruption calls f and converts a panic into a *CorruptError for path. That includes the
+// memory fault from reading past the end of a memory-mapped file. bbolt reacts to a corrupt file in
+// both of these ways.
 func RecoverCorruption(path string, f func() error) (err error) {
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
 	defer func() {

@@ -13,24 +13,25 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// TestARefusedSyncIsNoDamage: who is told to restore a backup loses what came after it.
-func TestARefusedSyncIsNoDamage(t *testing.T) {
-	for err, damaged := range map[error]bool{syscall.EIO: false, syscall.ENOSPC: false, errors.New("invalid database"): true} {
+// A disk error must not be reported as corruption. An operator who then restored a backup would
+// needlessly lose all later changes.
+func TestDiskErrorIsNotReportedAsCorruption(t *testing.T) {
+	for err, wantCorrupt := range map[error]bool{syscall.EIO: false, syscall.ENOSPC: false, errors.New("invalid database"): true} {
 		got := classifyOpenError("/data/raft/raft.db", err)
-		if errors.As(got, new(*CorruptError)) != damaged || !strings.Contains(got.Error(), "/data/raft/raft.db") ||
+		if errors.As(got, new(*CorruptError)) != wantCorrupt || !strings.Contains(got.Error(), "/data/raft/raft.db") ||
 			!errors.Is(got, err) {
-			t.Errorf("%v: %v", err, got)
+			t.Errorf("classifyOpenError(%v) = %v, want it to wrap the error, name the file, and report only real corruption", err, got)
 		}
 	}
 }
 
-// forkingFSM stands for a child process that is forked while Open verifies the log, and that has
-// not called exec yet. Such a child shares every open file.
+// forkingFSM simulates a child process that is forked while Open verifies the Raft log, and has not
+// called exec yet. Such a child shares every open file.
 type forkingFSM struct {
 	raft.FSM
-	t    *testing.T
-	path string
-	held int // descriptors of path
+	t         *testing.T
+	path      string
+	inherited int // the number of duplicated descriptors of path
 }
 
 func (f *forkingFSM) Apply(*raft.Log) any {
@@ -39,7 +40,7 @@ func (f *forkingFSM) Apply(*raft.Log) any {
 		if target, _ := os.Readlink(link); target == f.path {
 			fd, _ := strconv.Atoi(filepath.Base(link))
 			if duplicate, err := syscall.Dup(fd); err == nil {
-				f.held++
+				f.inherited++
 				f.t.Cleanup(func() { _ = syscall.Close(duplicate) })
 			}
 		}
@@ -48,7 +49,7 @@ func (f *forkingFSM) Apply(*raft.Log) any {
 }
 
 func TestForkDuringVerificationDoesNotKeepTheLock(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) { // bbolt waits for the lock
+	synctest.Test(t, func(t *testing.T) { // virtual time, because bbolt waits for the lock
 		dir, err := filepath.EvalSymlinks(t.TempDir())
 		if err != nil {
 			t.Fatal(err)
@@ -61,8 +62,8 @@ func TestForkDuringVerificationDoesNotKeepTheLock(t *testing.T) {
 			t.Fatal(err)
 		}
 		fsm := &forkingFSM{t: t, path: d.LogPath()}
-		if err := d.verifyAndReplay(Config{FSM: fsm}); err != nil || fsm.held == 0 {
-			t.Fatalf("verify: %v; %d descriptors were inherited", err, fsm.held)
+		if err := d.verifyAndReplay(Config{FSM: fsm}); err != nil || fsm.inherited == 0 {
+			t.Fatalf("verify: %v; %d descriptors were inherited", err, fsm.inherited)
 		}
 		if err := d.openLog(false, nil); err != nil {
 			t.Fatalf("open for writing: %v", err)

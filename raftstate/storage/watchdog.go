@@ -9,32 +9,34 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// Watchdog watches raft's writes to the log. If a leader's disk hangs, raft goes on sending
-// heartbeats, as another goroutine does that. The node would keep the leadership for ever and
-// answer nothing (hashicorp/raft issues 503, 612, 666). So whoever sends heartbeats must ask
-// Stalled first.
+// Watchdog wraps Raft's log store and stable store to detect stalled and lost writes. If a leader's
+// disk hangs, Raft keeps sending heartbeats from another goroutine, so the node would stay leader
+// forever without committing anything (hashicorp/raft issues 503, 612 and 666). The transport must
+// therefore check IsStalled before it sends a heartbeat.
 type Watchdog struct {
 	raft.LogStore
 	raft.StableStore
 
-	checkSync    func() error               // returns an error if a write that has succeeded may be lost all the same
-	checkCommand func(command []byte) error // returns an error if this program cannot read a command
-	fatal        func(error)                // ends the process
+	checkSync    func() error               // fails if a successful write may still have been lost
+	checkCommand func(command []byte) error // fails if this binary cannot decode the command
+	fatal        func(error)                // terminates the process
 
-	Running atomic.Bool // raft has started
+	Running atomic.Bool // set by the caller once Raft has started
 
-	writingSince atomic.Pointer[time.Time] // when raft began to write entries; nil while it does not
-	lastErr      atomic.Pointer[error]     // that of the last write that has failed
+	writingSince atomic.Pointer[time.Time] // the start of the current StoreLogs call, or nil
+	lastErr      atomic.Pointer[error]     // the error of the last failed write
 }
 
-const stallTimeout = 3 * time.Second // how long raft may write entries before the others are to elect another leader
+// stallTimeout is how long a write to the Raft log may take before the leader stops sending
+// heartbeats, so that the other nodes elect a new leader.
+const stallTimeout = 3 * time.Second
 
-// NewWatchdog returns the log of d with a watchdog. fatal must end the process.
+// NewWatchdog wraps the Raft log of s in a Watchdog. fatal must terminate the process.
 func (s *Storage) NewWatchdog(fatal func(error)) *Watchdog {
 	return &Watchdog{LogStore: s.Log, StableStore: s.Log, checkSync: s.syncChecker.Check, checkCommand: s.checkCommand, fatal: fatal}
 }
 
-// IsStalled reports whether the disk keeps raft waiting for longer than stallTimeout.
+// IsStalled reports whether the current write to the Raft log has taken longer than stallTimeout.
 func (w *Watchdog) IsStalled() bool {
 	writeStart := w.writingSince.Load()
 	return writeStart != nil && time.Since(*writeStart) > stallTimeout
@@ -51,7 +53,7 @@ func (w *Watchdog) checkedWrite(write func() error) error {
 	return err
 }
 
-// LastError returns the error of the last write that has failed, if there was one.
+// LastError returns the error of the last failed write, or nil if no write has failed.
 func (w *Watchdog) LastError() error {
 	if err := w.lastErr.Load(); err != nil {
 		return *err
@@ -59,11 +61,13 @@ func (w *Watchdog) LastError() error {
 	return nil
 }
 
+// StoreLog implements raft.LogStore.
 func (w *Watchdog) StoreLog(l *raft.Log) error {
 	return w.checkedWrite(func() error { return w.LogStore.StoreLog(l) })
 }
 
-// StoreLogs refuses entries that this program cannot read, as the next start has to read them.
+// StoreLogs implements raft.LogStore. It rejects commands that this binary cannot decode, because
+// they would make the next startup fail.
 func (w *Watchdog) StoreLogs(logs []*raft.Log) error {
 	for _, l := range logs {
 		if err := w.checkCommand(l.Data); err != nil && l.Type == raft.LogCommand {
@@ -76,18 +80,20 @@ func (w *Watchdog) StoreLogs(logs []*raft.Log) error {
 	return w.checkedWrite(func() error { return w.LogStore.StoreLogs(logs) })
 }
 
+// Set implements raft.StableStore.
 func (w *Watchdog) Set(key, val []byte) error {
 	return w.checkedWrite(func() error { return w.StableStore.Set(key, val) })
 }
 
-const termKey = "CurrentTerm" // under which raft stores its term
+const termKey = "CurrentTerm" // Raft's stable store key for the current term
 
-// SetUint64 implements raft.StableStore. If raft cannot write its term, it panics and does not say
-// why. So fatal says it, and the goroutine ends here.
+// SetUint64 implements raft.StableStore. If Raft cannot persist its term, it panics without a
+// useful message. In that case SetUint64 reports the cause through fatal and exits the calling
+// goroutine instead of returning.
 func (w *Watchdog) SetUint64(key []byte, val uint64) error {
 	err := w.checkedWrite(func() error { return w.StableStore.SetUint64(key, val) })
 	if err != nil && string(key) == termKey && w.Running.Load() {
-		w.fatal(fmt.Errorf("write to the raft log: %w; see to its disk, then start again", err))
+		w.fatal(fmt.Errorf("write raft log: %w; check the disk, then restart the node", err))
 		runtime.Goexit()
 	}
 	return err

@@ -11,89 +11,88 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// slowLog takes its time for each write.
+// slowLog is a Raft log store that delays every write.
 type slowLog struct {
 	*raft.InmemStore
-	takes time.Duration
+	delay time.Duration
 }
 
 func (l *slowLog) StoreLogs(logs []*raft.Log) error {
-	time.Sleep(l.takes)
+	time.Sleep(l.delay)
 	return l.InmemStore.StoreLogs(logs)
 }
 
-// TestStalled: a write within the limit is nobody's business. One beyond it is seen while it hangs,
-// and forgotten when it is over.
-func TestStalled(t *testing.T) {
+// A write counts as stalled only once it exceeds stallTimeout, and only until it completes.
+func TestWatchdogReportsStallAfterTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := watchdog(&slowLog{raft.NewInmemStore(), time.Minute}, nil, func(err error) { t.Error(err) })
+		w := newTestWatchdog(&slowLog{raft.NewInmemStore(), time.Minute}, nil, func(err error) { t.Error(err) })
 		written := make(chan error)
 		go func() { written <- w.StoreLogs([]*raft.Log{{Index: 1, Term: 1}}) }()
 		time.Sleep(stallTimeout)
 		if w.IsStalled() {
-			t.Error("stalled at the limit")
+			t.Error("stalled at exactly stallTimeout, want not stalled")
 		}
 		time.Sleep(time.Nanosecond)
 		if !w.IsStalled() {
-			t.Error("not stalled after the limit")
+			t.Error("not stalled after stallTimeout, want stalled")
 		}
 		if err := <-written; err != nil || w.IsStalled() {
-			t.Errorf("after it was written: stalled %v, %v", w.IsStalled(), err)
+			t.Errorf("after the write completed: got stalled %v, %v, want not stalled", w.IsStalled(), err)
 		}
 	})
 }
 
-func watchdog(log interface {
+func newTestWatchdog(log interface {
 	raft.LogStore
 	raft.StableStore
-}, dead func() error, fatal func(error)) *Watchdog {
-	if dead == nil {
-		dead = func() error { return nil }
+}, checkSync func() error, fatal func(error)) *Watchdog {
+	if checkSync == nil {
+		checkSync = func() error { return nil }
 	}
-	return &Watchdog{LogStore: log, StableStore: log, checkSync: dead, checkCommand: func([]byte) error { return nil }, fatal: fatal}
+	return &Watchdog{LogStore: log, StableStore: log, checkSync: checkSync, checkCommand: func([]byte) error { return nil }, fatal: fatal}
 }
 
-// TestNoWriteIsBelievedThatIsNotConfirmed: what the store calls done counts only if
-// the file system still lives.
-func TestNoWriteIsBelievedThatIsNotConfirmed(t *testing.T) {
-	var dead error
+// A write that the store reports as successful must still fail if the sync check finds that the
+// file system has failed.
+func TestWriteFailsIfSyncCheckFails(t *testing.T) {
+	var syncErr error
 	log := raft.NewInmemStore()
-	w := watchdog(log, func() error { return dead }, func(err error) { t.Error(err) })
+	w := newTestWatchdog(log, func() error { return syncErr }, func(err error) { t.Error(err) })
 	writes := map[string]func() error{
 		"one entry": func() error { return w.StoreLog(&raft.Log{Index: 1, Term: 1}) },
 		"entries":   func() error { return w.StoreLogs([]*raft.Log{{Index: 2, Term: 1}}) },
 		"a vote":    func() error { return w.Set([]byte("LastVoteCand"), []byte("2")) },
 		"a term":    func() error { return w.SetUint64([]byte("CurrentTerm"), 7) },
 	}
-	for _, dead = range []error{nil, errors.New("the file system has failed")} {
+	for _, syncErr = range []error{nil, errors.New("the file system has failed")} {
 		for name, write := range writes {
-			if err := write(); !errors.Is(err, dead) {
-				t.Errorf("%s: got %v, want %v", name, err, dead)
+			if err := write(); !errors.Is(err, syncErr) {
+				t.Errorf("%s: got %v, want %v", name, err, syncErr)
 			}
 		}
 	}
 }
 
-// fullStore writes no term from that one on.
-type fullStore struct {
+// fullDiskStore fails with ENOSPC when Raft writes a term of minTerm or higher.
+type fullDiskStore struct {
 	raft.StableStore
-	from uint64
+	minTerm uint64
 }
 
-func (s fullStore) SetUint64(key []byte, val uint64) error {
-	if string(key) == termKey && val >= s.from {
+func (s fullDiskStore) SetUint64(key []byte, val uint64) error {
+	if string(key) == termKey && val >= s.minTerm {
 		return syscall.ENOSPC
 	}
 	return s.StableStore.SetUint64(key, val)
 }
 
-// TestATermThatIsNotWritten: the process ends by Fatal, which says why, and not by raft's
-// panic.
-func TestATermThatIsNotWritten(t *testing.T) {
+// If the term cannot be written, the process must end through the fatal callback, which gives the
+// cause, and not through Raft's panic.
+func TestFailedTermWriteIsFatal(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		store, fatal := raft.NewInmemStore(), make(chan error, 1)
-		w := watchdog(store, nil, func(err error) { fatal <- err })
+		w := newTestWatchdog(store, nil, func(err error) { fatal <- err })
 		conf := raft.DefaultConfig()
 		conf.LocalID, conf.Logger = "1", hclog.NewNullLogger()
 		address, transport := raft.NewInmemTransport("")
@@ -101,7 +100,7 @@ func TestATermThatIsNotWritten(t *testing.T) {
 		if err := raft.BootstrapCluster(conf, store, store, raft.NewDiscardSnapshotStore(), transport, servers); err != nil {
 			t.Fatal(err)
 		}
-		w.StableStore = fullStore{store, 2} // the first election's
+		w.StableStore = fullDiskStore{store, 2} // the term of the first election
 		w.Running.Store(true)
 		r, err := raft.NewRaft(conf, &raft.MockFSM{}, store, w, raft.NewDiscardSnapshotStore(), transport)
 		if err != nil {
