@@ -1,7 +1,8 @@
-// Package cluster has what operators do with the state that all nodes share.
+// Package cluster implements the admin API operations on the replicated state.
 //
-//	accounts, their keys and webhook secrets     accounts.go
-//	who may operate, and which nodes there are   members.go
+//	accounts.go    accounts, API keys and webhook secrets
+//	members.go     cluster membership, and the routes for tokens
+//	operators.go   operators and their admin tokens
 package cluster
 
 import (
@@ -18,22 +19,23 @@ import (
 	"forebay/wal/message"
 )
 
-// Admin is the replicated state as operators see it. All fields are required.
+// Admin provides the admin API operations on the replicated state. All fields are required.
 type Admin struct {
 	Raft          *raftstate.Node
 	CurrentConfig func() config.Config
-	Status        func() roster.Status // as the status has them
-	// CheckChanges checks what only this node's configuration can tell, and cleans the values.
+	Status        func() roster.Status // the cluster section of the node's status
+	// CheckChanges validates account changes against this node's configuration, and normalizes
+	// their values in place.
 	CheckChanges func(*account.Changes) error
 }
 
-// The members of bodies whose values may be logged.
+// The request body fields whose values may be written to the audit log.
 const (
 	accountAuditFields = "plan name time_zone suspended providers"
 	keyAuditFields     = "label test scopes ttl_seconds platform prefix"
 )
 
-// Operations returns what operators can ask of the group.
+// Operations returns the admin API operations for accounts, API keys, tokens and cluster members.
 func (a Admin) Operations() []admin.Operation {
 	ops := append(a.accountOperations(), a.keyOperations()...)
 	return append(ops, a.memberOperations()...)
@@ -53,7 +55,7 @@ func (a Admin) accountOperations() []admin.Operation {
 		Command: "account create ID",
 		Handle:  admin.WithBody(a.createAccount),
 	}, {
-		Route: "GET /accounts/:account", Summary: "look at account :account",
+		Route: "GET /accounts/:account", Summary: "show account :account",
 		MinRole: admin.RoleViewer, AllowBilling: true,
 		Command: "account show ID",
 		Handle:  func(req *admin.Request) (any, error) { return a.Raft.Access.Account(req.Account) },
@@ -76,14 +78,15 @@ func (a Admin) accountOperations() []admin.Operation {
 		},
 	}, {
 		Route:   "POST /accounts/:account/secret",
-		Summary: "replace the webhook secret of account :account",
+		Summary: "rotate the webhook secret of account :account",
 		MinRole: admin.RoleAdmin,
 		Command: "account secret rotate ACCOUNT",
 		Handle:  a.rotateWebhookSecret,
 	}}
 }
 
-// keyOperations has each operation twice: without an account in the path, it is about platform keys.
+// keyOperations returns two routes for each API key operation: one for the keys of an account, and
+// one, without an account in the path, for platform keys.
 func (a Admin) keyOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /accounts/:account/keys", Summary: "list the keys of account :account",
@@ -117,14 +120,16 @@ func (a Admin) keyOperations() []admin.Operation {
 	}}
 }
 
-// checkMaySetCallbackURL refuses callers that must not decide where an account's callbacks go. Callbacks name
-// recipients, so whoever gets them reads what only Look may.
+// checkMaySetCallbackURL allows only admins to set an account's callback URL. Callbacks contain
+// recipients, so a billing token that could redirect them would gain access to data that requires
+// the viewer role.
 func checkMaySetCallbackURL(req *admin.Request) error {
 	if req.Role() == admin.RoleAdmin {
 		return nil
 	}
 	return problem.New(problem.Forbidden,
-		"only the role "+admin.RoleAdmin+" may set callback_url, as callbacks name recipients")
+		"only the role "+admin.RoleAdmin+" may set callback_url, because callbacks contain "+
+			"recipients")
 }
 
 // CreateAccountRequest is the body of POST /accounts.
@@ -155,7 +160,7 @@ func (a Admin) createAccount(req *admin.Request, body CreateAccountRequest) (any
 	})
 }
 
-// updateAccount changes an account. With PUT, it is created if it does not exist.
+// updateAccount handles PATCH and PUT on an account. PUT creates the account if it does not exist.
 func (a Admin) updateAccount(req *admin.Request, body account.Changes) (any, error) {
 	if body.CallbackURL != nil {
 		if err := checkMaySetCallbackURL(req); err != nil {
@@ -193,19 +198,21 @@ type CreateKeyRequest struct {
 	Label      string `json:"label,omitzero"`
 	Test       bool   `json:"test,omitzero"`
 	Scope      string `json:"scopes,omitzero"`      // send, read or endpoints (default: all)
-	TTLSeconds int64  `json:"ttl_seconds,omitzero"` // of the key (default: until it is revoked)
+	TTLSeconds int64  `json:"ttl_seconds,omitzero"` // default: valid until revoked
 	Platform   bool   `json:"platform,omitzero"`    // must be set for a platform key
-	Prefix     string `json:"prefix,omitzero"`      // of the names of a platform key's accounts
+	// Limits a platform key to account names with this prefix.
+	Prefix string `json:"prefix,omitzero"`
 }
 
-// CreateKeyResponse is the answer to CreateKey. Secret is shown only here, and only the first time.
+// CreateKeyResponse is the response to a CreateKeyRequest. Secret is the key's plaintext. It is
+// returned only here, and is omitted when the request is replayed.
 type CreateKeyResponse struct {
 	account.Key
 	Secret string `json:"key,omitzero"`
 }
 
-// createKey makes no second key for a request that is repeated with its Idempotency-Key. Only the
-// first answer has the secret.
+// createKey creates an API key. Repeating a request with the same Idempotency-Key does not create a
+// second key, and only the first response contains the plaintext.
 func (a Admin) createKey(req *admin.Request, body CreateKeyRequest) (any, error) {
 	idempotencyKey, invalid := httpapi.ParseIdempotencyKey(req.HTTP.Header)
 	if invalid != nil {
@@ -213,7 +220,7 @@ func (a Admin) createKey(req *admin.Request, body CreateKeyRequest) (any, error)
 	}
 	if body.Platform != (req.Account == "") {
 		return nil, problem.New(problem.Invalid,
-			"for whom is the key? Name an account or, for all accounts, add --platform")
+			"specify either an account, or --platform for a key that is valid for all accounts")
 	}
 	key, secret, err := a.Raft.Access.CreateKey(req.Context(), account.Key{
 		ID:            idempotencyKey,
@@ -238,10 +245,11 @@ func (a Admin) createKey(req *admin.Request, body CreateKeyRequest) (any, error)
 
 func (a Admin) revokeKey(req *admin.Request) (any, error) {
 	cmd := account.RevokeKey{Account: req.Account, ID: req.Param("key"), IfVersion: req.IfMatch()}
-	platformKeys, _ := a.Raft.Access.Keys("") // only an account that does not exist is an error
+	platformKeys, _ := a.Raft.Access.Keys("") // cannot fail: the platform record always exists
 	isTarget := func(k account.Key) bool { return k.ID == cmd.ID }
 	if req.Role() == admin.RoleBilling && slices.ContainsFunc(platformKeys, isTarget) {
-		return nil, problem.New(problem.Forbidden, "this token may only revoke the keys of accounts")
+		return nil, problem.New(problem.Forbidden, "this token may revoke only account keys, not "+
+			"platform keys")
 	}
 	return a.Raft.Access.RevokeKey(req.Context(), cmd)
 }

@@ -11,7 +11,7 @@ import (
 
 func (a Admin) memberOperations() []admin.Operation {
 	return []admin.Operation{{
-		Route: "GET /tokens", Summary: "list who has a token",
+		Route: "GET /tokens", Summary: "list the tokens",
 		MinRole: admin.RoleAdmin,
 		Command: "token list",
 		Handle:  func(*admin.Request) (any, error) { return admin.NewList(a.listOperators(), nil) },
@@ -41,21 +41,21 @@ func (a Admin) memberOperations() []admin.Operation {
 		Command: "cluster remove NODE",
 		Handle:  a.removeMember,
 	}, {
-		Route: "POST /cluster/transfer", Summary: "hand the leadership to another node",
+		Route: "POST /cluster/transfer", Summary: "transfer leadership to another node",
 		MinRole: admin.RoleAdmin, LoggedFields: "node",
 		Command: "cluster transfer",
 		Handle:  admin.WithBody(a.transferLeadership),
 	}}
 }
 
-// MemberRequest names a node that is to be added, or to lead.
+// MemberRequest is the body of POST /cluster/members and POST /cluster/transfer.
 type MemberRequest struct {
-	Node    uint16 `json:"node,omitzero"`    // by default, the one that is most up to date leads
-	Address string `json:"address,omitzero"` // of its cluster port, host:port
+	Node    uint16 `json:"node,omitzero"`    // optional for a transfer: the most up-to-date voter
+	Address string `json:"address,omitzero"` // host:port of the new member's cluster port
 }
 
-// A change of the cluster is answered with the members that it has afterwards.
-
+// addMember adds a node and, like every membership operation, responds with the resulting cluster
+// status.
 func (a Admin) addMember(req *admin.Request, body MemberRequest) (any, error) {
 	if err := a.Raft.Members.AddMember(req.Context(), body.Node, body.Address); err != nil {
 		return nil, err
@@ -63,8 +63,8 @@ func (a Admin) addMember(req *admin.Request, body MemberRequest) (any, error) {
 	return a.Status(), nil
 }
 
-// RemoveMemberResponse is the answer to DELETE /cluster/members/NODE. A member could make operators, who
-// outlive it: so it lists them.
+// RemoveMemberResponse is the response to DELETE /cluster/members/NODE. It lists the operators for
+// review, because the removed node could have created tokens that are still valid.
 type RemoveMemberResponse struct {
 	roster.Status `json:",embed"`
 	Operators     []account.Operator `json:"operators"`
@@ -74,7 +74,7 @@ func (a Admin) removeMember(req *admin.Request) (any, error) {
 	node, err := strconv.ParseUint(req.Param("node"), 10, 16)
 	if err != nil || node == 0 {
 		return nil, problem.New(problem.NotFound,
-			"there is no such node: write its number, 1 to 65535")
+			"invalid node: specify a node ID from 1 to 65535")
 	}
 	if err := a.Raft.Members.RemoveMember(req.Context(), uint16(node)); err != nil {
 		return nil, err

@@ -12,19 +12,19 @@ import (
 	"forebay/raftstate/account"
 )
 
-// Operators returns who may call over TCP: those of the whole group, and whoever has the tokens in
-// this node's files.
+// Operators returns everyone who may call the admin API over TCP: the holders of the tokens in this
+// node's configuration, followed by the operators in the replicated state.
 func (a Admin) Operators() []account.Operator {
 	httpConfig := a.CurrentConfig().HTTP
 	configured := []account.Operator{
 		{Name: "token", Role: admin.RoleAdmin, TokenHash: admin.HashToken(httpConfig.AdminToken.Reveal())},
-		{Name: "token", Role: admin.RoleMetrics, TokenHash: admin.HashToken(httpConfig.ReadToken.Reveal())},
+		{Name: "token", Role: admin.RoleMetrics, TokenHash: admin.HashToken(httpConfig.MetricsToken.Reveal())},
 	}
 	isUnset := func(o account.Operator) bool { return o.TokenHash == account.Hash{} }
 	return append(slices.DeleteFunc(configured, isUnset), a.Raft.Access.Operators()...)
 }
 
-// listOperators lists who has a token, without the hashes.
+// listOperators returns the operators without their token hashes.
 func (a Admin) listOperators() []account.Operator {
 	operators := a.Operators()
 	for i := range operators {
@@ -33,7 +33,8 @@ func (a Admin) listOperators() []account.Operator {
 	return operators
 }
 
-// CreateTokenResponse is the answer to POST /tokens. Secret is shown only here.
+// CreateTokenResponse is the response to POST /tokens. Secret is the token's plaintext, which is
+// returned only here.
 type CreateTokenResponse struct {
 	account.Operator
 	Secret string `json:"token"`
