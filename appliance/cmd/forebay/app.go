@@ -22,18 +22,19 @@ import (
 	"forebay/httpapi/problem"
 )
 
-// app is one run of the program, with everything that it uses of its environment.
+// app holds the environment of one invocation of the program, so that tests can run commands
+// in-process.
 type app struct {
 	version string
 	environ []string
 	stdin   io.Reader
 	stdout  io.Writer
-	stderr  io.Writer // a *logQueue for `forebay serve`
+	stderr  io.Writer // `forebay serve` replaces this with a *logQueue
 
-	// dial connects to the admin API. Nil means the operating system's network.
+	// dial connects to the admin API. If it is nil, the default dialer is used.
 	dial func(ctx context.Context, network, address string) (net.Conn, error)
 
-	// Flags of every command:
+	// Global flags.
 
 	configPath   string
 	outputFormat string
@@ -60,8 +61,9 @@ type usageError struct{ error }
 
 func usagef(format string, args ...any) error { return usageError{fmt.Errorf(format, args...)} }
 
-// newCommand makes a command that takes the arguments of its use line: WORD is required, [WORD] is
-// optional, and [WORD…] stands for any number of them. Its texts are in help.txt.
+// newCommand returns a command whose positional arguments are validated against its use line: WORD
+// is required, [WORD] is optional, and [WORD…] accepts any number of values. The help text comes
+// from help.txt.
 func newCommand(use string, run func(cmd *cobra.Command, args []string) error) *cobra.Command {
 	return &cobra.Command{Use: use, Args: checkArguments, RunE: run}
 }
@@ -84,14 +86,15 @@ func checkArguments(cmd *cobra.Command, args []string) error {
 	return usagef("%s takes %s, got %d; see `%[1]s --help`", cmd.CommandPath(), wanted, len(args))
 }
 
-// newCommandGroup makes a command that only has other commands below it.
+// newCommandGroup returns a command that does nothing except hold subcommands.
 func newCommandGroup(name string, commands ...*cobra.Command) *cobra.Command {
 	cmd := &cobra.Command{Use: name, Args: cobra.ArbitraryArgs, RunE: requireSubcommand}
 	cmd.AddCommand(commands...)
 	return cmd
 }
 
-// requireSubcommand runs if no command of a menu was named, or one that does not exist.
+// requireSubcommand is the action of a command group. It returns a usage error for a missing or
+// unknown subcommand.
 func requireSubcommand(cmd *cobra.Command, args []string) error {
 	var names []string
 	for _, c := range cmd.Commands() {
@@ -100,7 +103,8 @@ func requireSubcommand(cmd *cobra.Command, args []string) error {
 		}
 	}
 	if len(args) == 0 {
-		return usagef("%s: which command? Choose from %s", cmd.CommandPath(), strings.Join(names, ", "))
+		return usagef("%s: missing subcommand; choose from %s",
+			cmd.CommandPath(), strings.Join(names, ", "))
 	}
 	cmd.SuggestionsMinimumDistance = 2
 	if suggestions := cmd.SuggestionsFor(args[0]); len(suggestions) > 0 {
@@ -109,9 +113,9 @@ func requireSubcommand(cmd *cobra.Command, args []string) error {
 	return usagef("%s: unknown command %q; choose from %s", cmd.CommandPath(), args[0], strings.Join(names, ", "))
 }
 
-// loadConfig loads the configuration without its secrets, which the caller may not be allowed to read.
-// If no file was named and the usual one does not exist, it returns the configuration of `forebay
-// serve --dev`.
+// loadConfig loads the configuration without reading secret files, which the current user may not
+// have access to. If no file was specified and the default file does not exist, it returns the
+// configuration of `forebay serve --dev`.
 func (a *app) loadConfig() (config.Config, config.Sources, error) {
 	path := config.ResolvePath(a.configPath, a.environ)
 	if path == config.DefaultPath && a.configPath == "" {
@@ -122,12 +126,13 @@ func (a *app) loadConfig() (config.Config, config.Sources, error) {
 	return config.Load(path, a.environ)
 }
 
-// originalUser returns the login of whoever runs this command as another user, or "".
+// originalUser returns the login name of the person who ran this command through sudo or su, or ""
+// if the user was not switched.
 func (a *app) originalUser() string {
 	if name := a.getenv("SUDO_USER"); name != "" {
 		return name
 	}
-	uid, err := os.ReadFile("/proc/self/loginuid") // su does not change it
+	uid, err := os.ReadFile("/proc/self/loginuid") // su does not change the login UID
 	if err != nil || string(uid) == strconv.Itoa(os.Getuid()) {
 		return ""
 	}
@@ -143,7 +148,9 @@ func (a *app) adminClient() (*admin.Client, error) {
 		c, _, err := a.loadConfig()
 		if errors.As(err, new(config.Problems)) {
 			if _, statErr := os.Stat(c.AdminSocket()); statErr == nil {
-				err = nil // an appliance is running, with the configuration from before these mistakes
+				// The files are invalid, but a server is still running with an earlier, valid
+				// configuration.
+				err = nil
 			}
 		}
 		client := admin.NewSocketClient(c.AdminSocket())
@@ -166,7 +173,7 @@ func (a *app) adminClient() (*admin.Client, error) {
 	return client, nil
 }
 
-// withClient makes the action of a command that talks to the running appliance.
+// withClient adapts run to a cobra action that connects to the running node's admin API.
 func (a *app) withClient(
 	run func(ctx context.Context, c *admin.Client, args []string) error,
 ) func(*cobra.Command, []string) error {
@@ -184,17 +191,18 @@ func (a *app) withClient(
 }
 
 func withPermissionHint(err error) error {
-	return fmt.Errorf("%w; run this as root, or as a member of the group that may use it (forebay, with the package)", err)
+	return fmt.Errorf("%w; run this command as root or as a member of the service's group "+
+		"(forebay, if installed from the package)", err)
 }
 
-// withConnectionHint adds to an error what to do if the appliance was not reached, or did not accept the
-// caller's token.
+// withConnectionHint appends advice to err if the node was unreachable or rejected the token.
 func (a *app) withConnectionHint(err error) error {
 	if errors.Is(err, admin.ErrUnreachable) && a.serverURL == "" {
 		if errors.Is(err, fs.ErrPermission) {
 			return withPermissionHint(err)
 		}
-		return fmt.Errorf("%w; start it, or name its configuration with --config", err)
+		return fmt.Errorf("%w; start the server, or specify its configuration file with --config",
+			err)
 	}
 	switch {
 	case !problem.Is(err, problem.Unauthenticated):
@@ -202,5 +210,6 @@ func (a *app) withConnectionHint(err error) error {
 	case a.tokenFile == "":
 		return fmt.Errorf("%w: add --token-file FILE", err)
 	}
-	return fmt.Errorf("%w: the appliance does not know the token in %s (see `forebay token list`)", err, a.tokenFile)
+	return fmt.Errorf("%w: the server does not recognize the token in %s (see `forebay token "+
+		"list`)", err, a.tokenFile)
 }

@@ -33,7 +33,7 @@ func benchCommand(a *app) *cobra.Command {
 			b.load.Duration = 0
 		}
 		if b.accounts < 0 || b.accounts > 10_000 {
-			return usagef("--accounts %d is out of range; write 1 to 10000", b.accounts)
+			return usagef("--accounts %d is out of range; use 1 to 10000", b.accounts)
 		}
 		return runBench(cmd.Context(), a, &b)
 	})
@@ -47,7 +47,7 @@ func benchCommand(a *app) *cobra.Command {
 		if text == "max" {
 			b.load.Rate, err = 0, nil
 		} else if err != nil || b.load.Rate <= 0 {
-			err = errors.New("not a rate; write messages a second, or max")
+			err = errors.New("not a rate; use a number of messages per second, or max")
 		}
 		return err
 	})
@@ -60,7 +60,7 @@ func benchCommand(a *app) *cobra.Command {
 	flags.Func("priority", "", func(text string) error {
 		p, ok := message.ParsePriority(text)
 		if !ok {
-			return errors.New("there is no such priority; write critical, high, normal or low")
+			return errors.New("unknown priority; use critical, high, normal or low")
 		}
 		b.load.Priorities = append(b.load.Priorities, p)
 		return nil
@@ -84,7 +84,8 @@ func runBench(ctx context.Context, a *app, b *benchFlags) (err error) {
 			return err
 		}
 	} else if b.keyFile == "" && a.getenv("FOREBAY_KEY") == "" {
-		return usagef("no API key: add --accounts 1 to create an account for the run, or --key-file FILE, or set FOREBAY_KEY")
+		return usagef("no API key: use --accounts 1 to create a temporary account, pass " +
+			"--key-file FILE, or set FOREBAY_KEY")
 	} else if b.load.APIKeys, err = b.apiKeys(a); err != nil {
 		return err
 	}
@@ -100,7 +101,7 @@ func runBench(ctx context.Context, a *app, b *benchFlags) (err error) {
 	}
 	result, err := loadtest.Run(ctx, b.load)
 	if b.load.Progress != nil {
-		fmt.Fprint(a.stderr, "\r\x1b[K") // the result takes its place
+		fmt.Fprint(a.stderr, "\r\x1b[K") // clear the progress line
 	}
 	if err != nil {
 		return err
@@ -109,14 +110,15 @@ func runBench(ctx context.Context, a *app, b *benchFlags) (err error) {
 		return err
 	}
 	if result.OK == 0 {
-		return errors.New("no message was accepted; the table above says why")
+		return errors.New("no messages were accepted; see the results above for the cause")
 	}
 	return nil
 }
 
 func benchAccountID(i int) string { return fmt.Sprintf("bench-%d-%d", os.Getpid(), i) }
 
-// createBenchAccounts prefers the plan for development: others would refuse most of the load.
+// createBenchAccounts creates the temporary accounts and returns one API key for each. It prefers
+// the development plan, because the other plans would rate-limit most of the load.
 func createBenchAccounts(
 	ctx context.Context, c *admin.Client, b *benchFlags,
 ) (keys []string, err error) {
@@ -124,7 +126,7 @@ func createBenchAccounts(
 	for i := range b.accounts {
 		account := cluster.CreateAccountRequest{ID: benchAccountID(i), Plan: plan, Name: "forebay bench"}
 		_, err := admin.Call[any](ctx, c, routeFor("account create"), account)
-		if b.plan == "" && problem.Is(err, problem.UnknownTier) {
+		if b.plan == "" && problem.Is(err, problem.UnknownPlan) {
 			plan, account.Plan = "enterprise", "enterprise"
 			_, err = admin.Call[any](ctx, c, routeFor("account create"), account)
 		}
@@ -134,14 +136,15 @@ func createBenchAccounts(
 		request := routeFor("key create", account.ID)
 		key, err := admin.Call[cluster.CreateKeyResponse](ctx, c, request, cluster.CreateKeyRequest{Label: "bench"})
 		if err != nil {
-			return nil, fmt.Errorf("create key of account %s: %w", account.ID, err)
+			return nil, fmt.Errorf("create key for account %s: %w", account.ID, err)
 		}
 		keys = append(keys, key.Secret)
 	}
 	return keys, nil
 }
 
-// deleteBenchAccounts runs after an interrupt, too, so it has a context of its own.
+// deleteBenchAccounts deletes the temporary accounts. It uses its own context, because it must also
+// run after an interrupt.
 func deleteBenchAccounts(c *admin.Client, accounts int) (lastErr error) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()

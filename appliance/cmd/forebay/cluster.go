@@ -28,16 +28,17 @@ func clusterRecoverCommand(a *app) *cobra.Command {
 		recoverCluster := func() (err error) { lostNodes, err = recovery.RecoverCluster(cmd.Context(), c); return err }
 		err = recovery.PreserveOwner(c.DataDir, recoverCluster)
 		if errors.Is(err, badgerfile.ErrInUse) {
-			return errors.New("recover: the appliance is running: stop it first, with `systemctl stop 'forebay*'`, " +
-				"or without systemd with `forebay drain --wait`")
+			return errors.New("recover: the node is running; stop it first with " +
+				"`systemctl stop 'forebay*'` or, without systemd, with `forebay drain --wait`")
 		}
 		if err != nil {
 			return err
 		}
 		return a.print(map[string][]uint16{"members": {c.NodeID}, "lost": lostNodes}, func(w io.Writer, result any) {
 			printFields(w, result)
-			printRow(w, "next", "start this node; machines that replace the lost ones join by themselves; "+
-				"for each that is not replaced, run `forebay cluster remove NODE`")
+			printRow(w, "next step", "start this node; replacements for the lost nodes join "+
+				"automatically; for each lost node that you do not replace, run "+
+				"`forebay cluster remove NODE`")
 		})
 	})
 }
@@ -60,8 +61,8 @@ func clusterCertsCommand(a *app) *cobra.Command {
 	return cmd
 }
 
-// nodesFromArgsOrConfig returns the nodes that the arguments name or, if there are none, those of the
-// configuration.
+// nodesFromArgsOrConfig returns the node numbers given as arguments or, if there are none, the
+// nodes in cluster.peers.
 func nodesFromArgsOrConfig(a *app, cmd *cobra.Command, args []string) (nodes []uint16, err error) {
 	for _, arg := range args {
 		node, err := parseNode(arg)
@@ -78,12 +79,14 @@ func nodesFromArgsOrConfig(a *app, cmd *cobra.Command, args []string) (nodes []u
 		return nil, err
 	}
 	if nodes = slices.Sorted(maps.Keys(c.Cluster.Peers)); len(nodes) == 0 {
-		return nil, usagef("%s: for which nodes? Name them, or set cluster.peers", cmd.CommandPath())
+		return nil, usagef("%s: no nodes specified; pass node numbers as arguments, or set "+
+			"cluster.peers", cmd.CommandPath())
 	}
 	return nodes, nil
 }
 
-// printMembers shows the nodes and, for each one that does not answer, what to do.
+// printMembers prints the cluster's members, followed by recovery steps for each unreachable
+// member.
 func printMembers(w io.Writer, result any) {
 	s := convertViaJSON[roster.Status](result)
 	leader := "none"
@@ -93,16 +96,16 @@ func printMembers(w io.Writer, result any) {
 	printRow(w, "leader", leader)
 	printRow(w, "term", s.Term)
 	if s.WaitingFor != "" {
-		printRow(w, "waits", s.WaitingFor)
+		printRow(w, "waiting for", s.WaitingFor)
 	}
 	if !s.CertExpiresAt.IsZero() {
-		printRow(w, "certificate", "ends "+formatLocalTime(s.CertExpiresAt))
+		printRow(w, "certificate", "expires "+formatLocalTime(s.CertExpiresAt))
 	}
 	if !s.CAExpiresAt.IsZero() {
-		printRow(w, "authority", "ends "+formatLocalTime(s.CAExpiresAt))
+		printRow(w, "CA", "expires "+formatLocalTime(s.CAExpiresAt))
 	}
 	printRow(w)
-	printRow(w, "NODE", "ADDRESS", "ROLE", "REACHABLE", "LAG", "TO BE SENT")
+	printRow(w, "NODE", "ADDRESS", "ROLE", "REACHABLE", "LAG", "QUEUED")
 	for _, m := range s.Members {
 		reachable, lag := "NO", "-"
 		if m.Reachable {
@@ -117,7 +120,7 @@ func printMembers(w io.Writer, result any) {
 		if m.Reachable {
 			continue
 		}
-		fmt.Fprintf(w, "\nNode %d does not answer. %s\n", m.Node, m.DescribePendingMessages())
+		fmt.Fprintf(w, "\nNode %d is unreachable. %s\n", m.Node, m.DescribePendingMessages())
 		for i, step := range m.RecoverySteps(s.Leader != 0) {
 			fmt.Fprintf(w, "  %d. %s\n", i+1, step)
 		}
@@ -126,11 +129,14 @@ func printMembers(w io.Writer, result any) {
 
 var printOperators = tableView("name", "role", "created_at", "created_by")
 
-// printRemovedMember also shows who can still log in: a node can do everything, also make operators.
+// printRemovedMember prints the remaining members and all operator tokens. A node has full access
+// to the cluster, so whoever controlled the removed node could have created tokens.
 func printRemovedMember(w io.Writer, result any) {
 	printMembers(w, result)
-	fmt.Fprint(w, "\nWhoever had control of the node could read everything, and create tokens and keys that are still valid.\n"+
-		"These people and systems have a token; revoke what you do not know with `forebay token revoke NAME`:\n\n")
+	fmt.Fprint(w, "\nAnyone who controlled the removed node could read all data and create "+
+		"tokens and API keys that are still valid.\nThe following operator tokens exist. Revoke "+
+		"any that you do not recognize with `forebay token revoke NAME`:\n\n")
 	printOperators(w, map[string]any{"data": convertViaJSON[cluster.RemoveMemberResponse](result).Operators})
-	fmt.Fprint(w, "\nLook at the keys, too: `forebay key list` and `forebay key list ACCOUNT`.\n")
+	fmt.Fprint(w, "\nAlso review the API keys with `forebay key list` and `forebay key list "+
+		"ACCOUNT`.\n")
 }

@@ -5,12 +5,13 @@ import (
 	"testing"
 )
 
-// What the commands for the group ask, and what they print.
+// TestClusterCommands checks the request that each cluster command sends and the output that it
+// prints.
 func TestClusterCommands(t *testing.T) {
 	f := newFakeAdmin(t, map[string]string{"GET /cluster": clusterJSON, "POST /cluster/members": clusterJSON,
 		"DELETE /cluster/members/4": strings.TrimSuffix(strings.TrimSpace(clusterJSON), "}") +
 			`,"operators":[{"name":"anna","role":"admin","created_at":"2026-11-23T10:00:00Z"}]}`, "POST /cluster/transfer": clusterJSON})
-	for _, tc := range []struct{ args, requestedAt string }{
+	for _, tc := range []struct{ args, wantRequest string }{
 		{"cluster status", "GET /cluster"},
 		{"cluster add 4 10.0.0.4:7000", `POST /cluster/members {"address":"10.0.0.4:7000","node":4}`},
 		{"cluster add 4 10.0.0.4:7000", `POST /cluster/members {"address":"10.0.0.4:7000","node":4}`},
@@ -20,35 +21,35 @@ func TestClusterCommands(t *testing.T) {
 	} {
 		t.Run(tc.args, func(t *testing.T) {
 			args := strings.Fields(tc.args)
-			o := run(t, f.dir, nil, args...)
+			o := runCommand(t, f.dir, nil, args...)
 			if o.code != 0 || o.stderr != "" {
 				t.Fatalf("got %+v", o)
 			}
-			if got := f.last(t); got != tc.requestedAt {
-				t.Errorf("asked %q, want %q", got, tc.requestedAt)
+			if got := f.lastRequest(t); got != tc.wantRequest {
+				t.Errorf("got request %q, want %q", got, tc.wantRequest)
 			}
-			if tc.args == "cluster remove 4" { // whom the node may have let in
-				shown, access, _ := strings.Cut(o.stdout, "\nWhoever had control")
-				o.stdout = shown
-				if !strings.Contains(strings.Join(strings.Fields(access), " "), "NAME ROLE CREATED AT CREATED BY anna admin 2026-11-23") {
-					t.Errorf("it does not say who has access:\n%s", access)
+			if tc.args == "cluster remove 4" { // the output also lists the operator tokens
+				members, tokenList, _ := strings.Cut(o.stdout, "\nAnyone who controlled")
+				o.stdout = members
+				if !strings.Contains(strings.Join(strings.Fields(tokenList), " "), "NAME ROLE CREATED AT CREATED BY anna admin 2026-11-23") {
+					t.Errorf("the output does not list the operator tokens:\n%s", tokenList)
 				}
 			}
 			var lines []string
 			for line := range strings.Lines(o.stdout) {
 				lines = append(lines, strings.Join(strings.Fields(line), " "))
 			}
-			want := []string{"leader 2", "term 7", "waits node 1 does not answer", "", "NODE ADDRESS ROLE REACHABLE LAG TO BE SENT",
-				"1 10.0.0.1:7000 voter NO 12 3, 350 taken over by node 2", "2 10.0.0.2:7000 leader yes 0 -", "4 10.0.0.4:7000 nonvoter yes - -", "", "Node 1 does not answer. "}
+			want := []string{"leader 2", "term 7", "waiting for node 1 does not answer", "", "NODE ADDRESS ROLE REACHABLE LAG QUEUED",
+				"1 10.0.0.1:7000 voter NO 12 3, 350 taken over by node 2", "2 10.0.0.2:7000 leader yes 0 -", "4 10.0.0.4:7000 nonvoter yes - -", "", "Node 1 is unreachable. "}
 			if got := strings.Join(lines, "\n"); !strings.HasPrefix(got, strings.Join(want, "\n")) || !strings.HasSuffix(got, "`forebay cluster remove 1`. Nothing else is needed.") {
 				t.Errorf("printed:\n%s\nwant:\n%s", got, strings.Join(want, "\n"))
 			}
-			isJSON(t, run(t, f.dir, nil, append(args, "--output", "json")...))
+			checkJSONOutput(t, runCommand(t, f.dir, nil, append(args, "--output", "json")...))
 		})
 	}
 	for _, args := range []string{"cluster remove x", "cluster remove 0", "cluster add 65536 10.0.0.4:7000", "cluster add 4", "cluster transfer --to x", "cluster status 1"} {
-		if o := run(t, f.dir, nil, strings.Fields(args)...); o.code != 2 || strings.Count(o.stderr, "\n") != 1 {
-			t.Errorf("%s: got %+v, want 2 and one line", args, o)
+		if o := runCommand(t, f.dir, nil, strings.Fields(args)...); o.code != 2 || strings.Count(o.stderr, "\n") != 1 {
+			t.Errorf("%s: got %+v, want exit code 2 and one line on stderr", args, o)
 		}
 	}
 }

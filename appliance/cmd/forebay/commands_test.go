@@ -27,12 +27,12 @@ const (
 		`"wal":{"backlog":{"critical":1,"high":2,"normal":3,"low":4},"oldest_age_seconds":2,"disk_bytes":10485760,"disk_usage":{"waiting":1048576,"retained":3145728,"replicas":0,"deleted":6291456},"verified_at":"2026-11-23T13:20:00Z","append_latency":{"p50":0,"p90":0,"p99":0}},` +
 		`"store":{"kind":"postgres","up":false,"rate":0,"batch_size":0,"latency":{"p50":0,"p90":0,"p99":0},"down_since":"2026-11-23T13:20:00Z","detail":"connection refused"},` +
 		`"raft":{"role":"leader","term":2,"leader":1,"members":[{"node":1,"address":"local","role":"leader"}]},"config":{"version":1,"loaded_at":"2026-11-23T13:20:00Z"}}`
-	breakerJSON = `{"name":"webhook:a.example:443","state":"open","forced":"closed","forced_by":"olga","open_on":[2,3],"failures":5}`
-	clusterJSON = `{"role":"leader","term":7,"leader":2,"waiting_for":"node 1 does not answer","members":[{"node":1,"address":"10.0.0.1:7000","role":"voter","reachable":false,"lag":12,"queues":[{"owner":1,"waiting":3},{"owner":2,"waiting":350}]},{"node":2,"address":"10.0.0.2:7000","role":"leader","reachable":true,"lag":0},{"node":4,"address":"10.0.0.4:7000","role":"nonvoter","reachable":true}]}`
-	auditJSON   = `{"node":1,"from":1,"to":10,"accepted":10,"stored":7,"final":7,"waiting":3,"missing":0}`
+	breakerJSON      = `{"name":"webhook:a.example:443","state":"open","forced":"closed","forced_by":"olga","open_on":[2,3],"failures":5}`
+	clusterJSON      = `{"role":"leader","term":7,"leader":2,"waiting_for":"node 1 does not answer","members":[{"node":1,"address":"10.0.0.1:7000","role":"voter","reachable":false,"lag":12,"queues":[{"owner":1,"waiting":3},{"owner":2,"waiting":350}]},{"node":2,"address":"10.0.0.2:7000","role":"leader","reachable":true,"lag":0},{"node":4,"address":"10.0.0.4:7000","role":"nonvoter","reachable":true}]}`
+	verificationJSON = `{"node":1,"from":1,"to":10,"accepted":10,"stored":7,"final":7,"waiting":3,"missing":0}`
 )
 
-// What each command asks, and what it prints.
+// TestAdminCommands checks the request that each command sends and the output that it prints.
 func TestAdminCommands(t *testing.T) {
 	f := newFakeAdmin(t, map[string]string{
 		"POST /accounts": accountJSON, "GET /accounts": `{"data":[` + accountJSON + `]}`, "GET /accounts/acme": accountJSON, "PATCH /accounts/acme": accountJSON,
@@ -45,10 +45,10 @@ func TestAdminCommands(t *testing.T) {
 		"GET /messages?accepted_after=2026-11-01T00%3A00%3A00Z&accepted_before=2026-11-02T00%3A00%3A00Z&channel=email&limit=100&status=failed":           `{"data":[{"id":"019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7e","callback":true}],"has_more":true,"next_cursor":"c2"}`,
 		"GET /messages?accepted_after=2026-11-01T00%3A00%3A00Z&accepted_before=2026-11-02T00%3A00%3A00Z&channel=email&cursor=c2&limit=100&status=failed": `{"data":[` + messageJSON + `],"has_more":false}`,
 		"POST /messages/resend": `{"matched":3,"resent":2,"already_resent":1,"has_more":false}`,
-		"GET /status":           statusJSON, "GET /verify": auditJSON, "GET /verify?node=2": auditJSON, "POST /drain": "", "POST /database/adopt": `{"database":"adopted"}`, "PUT /plans/gold": `{"name":"gold","providers":["a","b"]}`,
+		"GET /status":           statusJSON, "GET /verify": verificationJSON, "GET /verify?node=2": verificationJSON, "POST /drain": "", "POST /database/adopt": `{"database":"adopted"}`, "PUT /plans/gold": `{"name":"gold","providers":["a","b"]}`,
 		"GET /breakers": `{"data":[` + breakerJSON + `]}`, "POST /breakers/webhook:a.example:443/close": breakerJSON,
 	})
-	for _, tc := range []struct{ args, requestedAt, want string }{
+	for _, tc := range []struct{ args, wantRequest, want string }{
 		{"account create acme --plan premium --name Acme", `POST /accounts {"id":"acme","name":"Acme","plan":"premium"}`, "acme  premium  yes        2     2026-11-23 13:20:00  Acme �[31mred"},
 		{"account list", "GET /accounts", "ID    PLAN     SUSPENDED  KEYS"},
 		{"account show acme", "GET /accounts/acme", "acme  premium"},
@@ -64,14 +64,14 @@ func TestAdminCommands(t *testing.T) {
 		{"key create acme --scopes read --expires 90d", `POST /accounts/acme/keys {"scopes":"read","ttl_seconds":7776000}`, "fb_s3cret\n"},
 		{"key revoke k1", "DELETE /keys/k1", "REVOKED AT"},
 		{"message show x", "GET /messages/x", "accepted at  2026-11-23 13:20:00 ("},
-		{"message list --account acme --status stored --limit 5", "GET /messages?account=acme&limit=5&status=stored", "There are more: add --cursor c2"},
+		{"message list --account acme --status stored --limit 5", "GET /messages?account=acme&limit=5&status=stored", "For more results, add --cursor c2"},
 		{"message cancel x", "POST /messages/x/cancel", "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f"},
 		{"message resend --status failed --since 2026-11-01T00:00:00Z --until 2026-11-02T00:00:00Z --channel email --dry-run",
 			`POST /messages/resend {"ids":["019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f"],"priority":"low","dry_run":true}`, "matched         3"},
 		{"usage acme --month 2026-11", "GET /usage/acme?month=2026-11", "2026-11-23  email    failed  42"},
 		{"status", "GET /status", "critical 1, high 2, normal 3, low 4; oldest 2s; 10 MiB on disk"},
-		{"status", "GET /status", "on disk: 1.0 MiB wait for the store, 3.0 MiB kept after it, 0 B copies of other nodes, 6.0 MiB deleted and not freed yet"},
-		{"status", "GET /status", "the last that found every message was at 2026-11-23 13:20:00"},
+		{"status", "GET /status", "on disk: 1.0 MiB not yet stored, 3.0 MiB retained after storing, 0 B replicas of other nodes, 6.0 MiB deleted but not yet reclaimed"},
+		{"status", "GET /status", "no messages missing as of 2026-11-23 13:20:00"},
 		{"verify", "GET /verify", "missing   0"},
 		{"verify --node 2", "GET /verify?node=2", "missing   0"},
 		{"drain", "POST /drain", "draining"},
@@ -83,43 +83,44 @@ func TestAdminCommands(t *testing.T) {
 	} {
 		t.Run(tc.args, func(t *testing.T) {
 			args := strings.Fields(tc.args)
-			o := run(t, f.dir, nil, args...)
+			o := runCommand(t, f.dir, nil, args...)
 			if o.code != 0 || o.stderr != "" || !strings.Contains(o.stdout, tc.want) {
 				t.Errorf("want %q, got %+v", tc.want, o)
 			}
-			if got := f.last(t); got != tc.requestedAt {
-				t.Errorf("asked %q, want %q", got, tc.requestedAt)
+			if got := f.lastRequest(t); got != tc.wantRequest {
+				t.Errorf("got request %q, want %q", got, tc.wantRequest)
 			}
-			isJSON(t, run(t, f.dir, nil, append(args, "--output", "json")...))
+			checkJSONOutput(t, runCommand(t, f.dir, nil, append(args, "--output", "json")...))
 		})
 	}
-	o := run(t, f.dir, nil, "message", "resend", "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f") // nobody there to ask
+	// Stdin is not a terminal, so there is no prompt.
+	o := runCommand(t, f.dir, nil, "message", "resend", "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f")
 	if o.code != 0 || !strings.Contains(o.stdout, "resent          2") || o.stderr != "" {
 		t.Errorf("message resend by id: %+v", o)
 	}
-	if got, want := f.last(t), `POST /messages/resend {"ids":["019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f"],"priority":"low"}`; got != want {
-		t.Errorf("message resend by id asked %q, want %q", got, want)
+	if got, want := f.lastRequest(t), `POST /messages/resend {"ids":["019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f"],"priority":"low"}`; got != want {
+		t.Errorf("message resend by ID: got request %q, want %q", got, want)
 	}
-	if o := run(t, f.dir, nil, "key", "create", "acme"); o.stdout != "fb_s3cret\n" {
-		t.Errorf("key create prints %q, want the key alone", o.stdout)
+	if o := runCommand(t, f.dir, nil, "key", "create", "acme"); o.stdout != "fb_s3cret\n" {
+		t.Errorf("key create printed %q, want only the key", o.stdout)
 	}
-	o = run(t, f.dir, nil, "account", "show", "nobody")
-	oneErrorLine(t, o, "There is no such account. (not_found)")
+	o = runCommand(t, f.dir, nil, "account", "show", "nobody")
+	checkOneErrorLine(t, o, "There is no such account. (not_found)")
 	if o.code != 1 {
 		t.Errorf("exit code %d, want 1", o.code)
 	}
 }
 
-func TestAuditFailsOnLoss(t *testing.T) {
+func TestVerifyFailsIfMessagesAreMissing(t *testing.T) {
 	f := newFakeAdmin(t, map[string]string{"GET /verify": `{"node":1,"from":1,"to":10,"accepted":10,"stored":7,"final":7,"waiting":2,"missing":1,"missing_seqs":[8]}`})
-	o := run(t, f.dir, nil, "verify")
-	if o.code != 1 || !strings.Contains(o.stderr, "the first with number 8") || !strings.Contains(o.stdout, "missing       1") {
+	o := runCommand(t, f.dir, nil, "verify")
+	if o.code != 1 || !strings.Contains(o.stderr, "starting at sequence number 8") || !strings.Contains(o.stdout, "missing       1") {
 		t.Errorf("got %+v", o)
 	}
 }
 
 func TestServerWithToken(t *testing.T) {
-	f := &fakeAdmin{dir: t.TempDir(), answers: map[string]string{"GET /accounts": `{"data":[]}`}}
+	f := &fakeAdmin{dir: t.TempDir(), responses: map[string]string{"GET /accounts": `{"data":[]}`}}
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -128,24 +129,24 @@ func TestServerWithToken(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(f.dir, "token"), []byte("s3cret\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	o := run(t, f.dir, nil, "account", "list", "--server", "http://"+l.Addr().String(), "--token-file", "token", "-o", "json")
-	isJSON(t, o)
-	if got := f.last(t); got != "Bearer s3cret" {
+	o := runCommand(t, f.dir, nil, "account", "list", "--server", "http://"+l.Addr().String(), "--token-file", "token", "-o", "json")
+	checkJSONOutput(t, o)
+	if got := f.lastRequest(t); got != "Bearer s3cret" {
 		t.Errorf("token: %q", got)
 	}
-	// Without the right one, it says which to show.
-	closed := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+	// If the token is missing or wrong, the error says how to fix that.
+	rejectingServer := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Content-Type", "application/problem+json")
 		w.WriteHeader(http.StatusUnauthorized)
 		_, _ = w.Write([]byte(`{"title":"Unauthenticated","status":401,"detail":"show the admin token","code":"unauthenticated"}`))
 	}))
-	t.Cleanup(closed.Close)
-	oneErrorLine(t, run(t, f.dir, nil, "account", "list", "--server", closed.URL), "(unauthenticated): add --token-file FILE")
-	oneErrorLine(t, run(t, f.dir, nil, "account", "list", "--server", closed.URL, "--token-file", "token"), "the appliance does not know the token in token")
+	t.Cleanup(rejectingServer.Close)
+	checkOneErrorLine(t, runCommand(t, f.dir, nil, "account", "list", "--server", rejectingServer.URL), "(unauthenticated): add --token-file FILE")
+	checkOneErrorLine(t, runCommand(t, f.dir, nil, "account", "list", "--server", rejectingServer.URL, "--token-file", "token"), "the server does not recognize the token in token")
 }
 
-// A reload that could not put everything in force is a failure, also if the rest was.
-func TestReloadRefused(t *testing.T) {
+// A reload fails if any change is rejected, even if the other changes were applied.
+func TestReloadFailsIfAnyChangeIsRejected(t *testing.T) {
 	for outcome, want := range map[string]string{"applied": "1 changes were rejected", "rejected": "the configuration was rejected", "": ""} {
 		rejected := `{"key":"rate_limiting.plans.gold","reason":"is in use by account rich"}`
 		if outcome == "" {
@@ -159,52 +160,52 @@ func TestReloadRefused(t *testing.T) {
 			fmt.Fprintf(w, `{"outcome":%q,"version":2,"applied":[],"needs_restart":[],"rejected":[%s]}`, outcome, rejected)
 		}))
 		t.Cleanup(server.Close)
-		o := run(t, t.TempDir(), nil, "config", "reload", "--server", server.URL)
+		o := runCommand(t, t.TempDir(), nil, "config", "reload", "--server", server.URL)
 		if (o.code == 1) != (want != "") || !strings.Contains(o.stderr, want) || strings.Contains(o.stdout, "account rich") != (want != "") {
 			t.Errorf("%s: %+v", outcome, o)
 		}
 	}
 }
 
-// A message that was named and cannot be requeued is a failure.
-func TestRequeueRefused(t *testing.T) {
+// The command fails if a message that was given by ID cannot be resent.
+func TestResendFailsIfMessageIsRejected(t *testing.T) {
 	f := newFakeAdmin(t, map[string]string{"POST /messages/resend": `{"matched":0,"rejected":[{"id":"019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f","code":"not_found"}],"has_more":false}`})
-	o := run(t, f.dir, nil, "message", "resend", "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f", "--yes")
-	if o.code != 1 || !strings.Contains(o.stdout, "not_found") || !strings.Contains(o.stderr, "1 of the messages cannot be requeued") {
+	o := runCommand(t, f.dir, nil, "message", "resend", "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f", "--yes")
+	if o.code != 1 || !strings.Contains(o.stdout, "not_found") || !strings.Contains(o.stderr, "1 of the messages could not be resent") {
 		t.Errorf("got %+v", o)
 	}
 }
 
-// Messages are requeued at the rate that was asked for, also those that were named.
-func TestRequeueRate(t *testing.T) {
+// --rate also applies to messages that are given by ID.
+func TestResendHonorsRate(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		f := &fakeAdmin{answers: map[string]string{"POST /messages/resend": `{"matched":1,"resent":1,"has_more":false}`}}
+		f := &fakeAdmin{responses: map[string]string{"POST /messages/resend": `{"matched":1,"resent":1,"has_more":false}`}}
 		const id = "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7"
-		began := time.Now()
-		o := run(t, t.TempDir(), nil, "message", "resend", id+"a", id+"b", id+"c", "--rate", "2", "--server", sim.NewServer(t, f).URL)
-		if took := time.Since(began); o.code != 0 || !strings.Contains(o.stdout, "resent          2") || took != time.Second {
-			t.Errorf("after %v: %+v, want two requests, a second apart", took, o)
+		start := time.Now()
+		o := runCommand(t, t.TempDir(), nil, "message", "resend", id+"a", id+"b", id+"c", "--rate", "2", "--server", sim.NewServer(t, f).URL)
+		if elapsed := time.Since(start); o.code != 0 || !strings.Contains(o.stdout, "resent          2") || elapsed != time.Second {
+			t.Errorf("after %v: %+v, want two requests, a second apart", elapsed, o)
 		}
-		if got, want := f.last(t), `POST /messages/resend {"ids":["`+id+`c"],"priority":"low"}`; got != want {
-			t.Errorf("at last it asked %q, want %q", got, want)
+		if got, want := f.lastRequest(t), `POST /messages/resend {"ids":["`+id+`c"],"priority":"low"}`; got != want {
+			t.Errorf("got last request %q, want %q", got, want)
 		}
 	})
 }
 
-// A command line that makes no sense: 2, one line, and what to write instead.
-func TestUsage(t *testing.T) {
+// An invalid command line exits with code 2 and prints one line that says how to fix it.
+func TestUsageErrorsExitWithCode2(t *testing.T) {
 	dir := t.TempDir()
 	for args, want := range map[string]string{
 		"acount":                     `forebay: unknown command "acount"; did you mean account?`,
 		"usage acme --month 2026-13": `not a month`,
-		"send":                       "Add the TEXT",
-		"send --html=":               "Add the TEXT",
-		"account":                    "forebay account: which command?",
-		"erase":                      "Add either --to or --account",
-		"export --to a --account b":  "Add either --to or --account",
-		"message resend --status failed --account=": "is empty",
-		"key create":                        "Name an account",
-		"key create acme --platform":        "Name an account",
+		"send":                       "missing message body",
+		"send --html=":               "missing message body",
+		"account":                    "forebay account: missing subcommand",
+		"erase":                      "specify either --to or --account",
+		"export --to a --account b":  "specify either --to or --account",
+		"message resend --status failed --account=": "must not be empty",
+		"key create":                        "specify either an account",
+		"key create acme --platform":        "specify either an account",
 		"key create acme --expires 500ms":   "at least 1s",
 		"account creat":                     "did you mean create?",
 		"completion tcsh":                   "unknown command",
@@ -212,61 +213,61 @@ func TestUsage(t *testing.T) {
 		"status --wat":                      "unknown flag: --wat; see `forebay status --help`",
 		"status now":                        "takes no arguments",
 		"account show":                      "forebay account show takes ID, got 0",
-		"account create acme":               "Add --plan",
+		"account create acme":               "add --plan",
 		"account set acme":                  "nothing to change",
-		"status --output yaml":              "write text or json",
-		"status --token-file x":             "--token-file is for --server",
-		"send x --server http://h":          "forebay send does not ask the ops listener; leave out --server",
-		"wal salvage --server http://h":     "forebay wal salvage does not ask the ops listener; leave out --server",
-		"cluster recover --server http://h": "forebay cluster recover does not ask the ops listener; leave out --server",
-		"send x --wait 31":                  "--wait 31 is out of range; write 1 to 30",
-		"send x --wait 0":                   "--wait 0 is out of range; write 1 to 30",
+		"status --output yaml":              "use text or json",
+		"status --token-file x":             "--token-file requires --server",
+		"send x --server http://h":          "forebay send does not use the ops listener; remove --server",
+		"wal salvage --server http://h":     "forebay wal salvage does not use the ops listener; remove --server",
+		"cluster recover --server http://h": "forebay cluster recover does not use the ops listener; remove --server",
+		"send x --wait 31":                  "--wait 31 is out of range; use 1 to 30",
+		"send x --wait 0":                   "--wait 0 is out of range; use 1 to 30",
 		"status --server ftp://x":           "want a URL",
-		"message list --limit 0":            "write 1 to 100",
+		"message list --limit 0":            "use 1 to 100",
 		"message list --limit x":            "invalid argument",
-		"message resend x --rate 0":         "--rate 0 is out of range; write 1 to 1000",
-		"message resend x --account a":      "Name them by ID, or select them with --status",
+		"message resend x --rate 0":         "--rate 0 is out of range; use 1 to 1000",
+		"message resend x --account a":      "specify either message IDs or a filter with --status",
 		"verify --since yesterday":          "not a time",
 		"send hello":                        "set FOREBAY_KEY",
 		"send a b":                          "takes [TEXT], got 2",
-		"bench --rate fast":                 "write messages a second, or max",
-		"bench --priority urgent":           "no such priority",
+		"bench --rate fast":                 "use a number of messages per second, or max",
+		"bench --priority urgent":           "unknown priority",
 		"bench --duration 5":                "missing unit",
 		"bench":                             "no API key",
-		"serve --dev --config x":            "leave out --config",
+		"serve --dev --config x":            "remove either --config",
 		"wal verify a b":                    "takes [DIR], got 2",
 		"config check a b":                  "takes [FILE], got 2",
-		"restore":                           "needs FILE",
+		"restore":                           "needs exactly one source: a backup FILE",
 		"restore --empty":                   "add --component",
 		"restore f --component wal --empty": "either --empty or",
-		"restore --component wal":           "needs FILE",
+		"restore --component wal":           "needs exactly one source: a backup FILE",
 	} {
-		if o := run(t, dir, nil, strings.Fields(args)...); o.code != 2 {
+		if o := runCommand(t, dir, nil, strings.Fields(args)...); o.code != 2 {
 			t.Errorf("%s: exit code %d, want 2: %+v", args, o.code, o)
 		} else {
-			oneErrorLine(t, o, want)
+			checkOneErrorLine(t, o, want)
 		}
 	}
 }
 
-// What is well-formed and cannot be done: 1, one line.
-func TestFailures(t *testing.T) {
+// A valid command line that cannot be carried out exits with code 1 and prints one line.
+func TestRuntimeErrorsExitWithCode1(t *testing.T) {
 	dir := t.TempDir()
 	for args, want := range map[string]string{
-		"status":                             "admin.sock (is it running?): no such file or directory; start it",
+		"status":                             "admin.sock (is it running?): no such file or directory; start the server",
 		"status --server http://127.0.0.1:1": "is it running?",
 		"serve --config none.yaml":           "none.yaml: no such file",
 		"config check none.yaml":             "none.yaml: no such file",
-		"wal verify":                         "data/wal is not the directory of a log",
+		"wal verify":                         "data/wal is not a WAL directory",
 		"restore none":                       "none",
 		"restore --component logs --empty":   "choose raft, wal or store",
 		"backup /tmp":                        "exists; choose another name",
 		"send x --key-file none":             "read API key",
 	} {
-		if o := run(t, dir, nil, strings.Fields(args)...); o.code != 1 {
+		if o := runCommand(t, dir, nil, strings.Fields(args)...); o.code != 1 {
 			t.Errorf("%s: exit code %d, want 1: %+v", args, o.code, o)
 		} else {
-			oneErrorLine(t, o, want)
+			checkOneErrorLine(t, o, want)
 		}
 	}
 }
@@ -275,12 +276,12 @@ func TestHelpVersionCompletion(t *testing.T) {
 	dir := t.TempDir()
 	for args, want := range map[string]string{"": "Available Commands:", "--help": "Available Commands:", "bench --help": "open loop",
 		"version": "forebay v0-test (go1.", "version -o json": `"version": "v0-test"`} {
-		if o := run(t, dir, nil, strings.Fields(args)...); o.code != 0 || !strings.Contains(o.stdout, want) || o.stderr != "" {
+		if o := runCommand(t, dir, nil, strings.Fields(args)...); o.code != 0 || !strings.Contains(o.stdout, want) || o.stderr != "" {
 			t.Errorf("%s: want %q, got %+v", args, want, o)
 		}
 	}
 	for shell, want := range map[string]string{"bash": "__start_forebay", "zsh": "#compdef forebay", "fish": "complete -c forebay"} {
-		if out, err := process(t.Context(), dir, nil, "completion", shell).CombinedOutput(); err != nil || !strings.Contains(string(out), want) {
+		if out, err := newProcess(t.Context(), dir, nil, "completion", shell).CombinedOutput(); err != nil || !strings.Contains(string(out), want) {
 			t.Errorf("completion %s: %v, want %q, got %s", shell, err, want, out)
 		}
 	}
@@ -296,45 +297,45 @@ func TestConfigCommands(t *testing.T) {
 	}
 	write("good.yaml", "database: {url: 'postgres://u:hunter2@h/d'}\nchannels: {webhook: {timeout: 5s}}\nhttp: {ops_listen: ':9'}\n")
 	write("bad.yaml", "buffer:\n  capcity: 1\nnode: x\n")
-	o := run(t, dir, nil, "config", "check", "good.yaml")
+	o := runCommand(t, dir, nil, "config", "check", "good.yaml")
 	if o.code != 0 || !strings.Contains(o.stdout, "good.yaml") || !strings.Contains(strings.Join(strings.Fields(o.stdout), " "), "warning http.ops_listen") {
 		t.Errorf("good: %+v", o)
 	}
-	isJSON(t, run(t, dir, nil, "config", "check", "good.yaml", "-o", "json"))
-	o = run(t, dir, []string{"FOREBAY_ENVIRONMENT=staging"}, "config", "check", "good.yaml")
+	checkJSONOutput(t, runCommand(t, dir, nil, "config", "check", "good.yaml", "-o", "json"))
+	o = runCommand(t, dir, []string{"FOREBAY_ENVIRONMENT=staging"}, "config", "check", "good.yaml")
 	if o.code != 0 || !strings.Contains(o.stdout, "there is no forebay.staging.yaml") {
 		t.Errorf("an environment without an overlay: %+v", o)
 	}
 	write("service.yaml", "database: {url_file: /run/credentials/none.service/url}\nhttp: {tls_cert_file: good.yaml, tls_key_file: /run/credentials/none.service/key}\n"+
 		"cluster: {tls_cert_file: /run/credentials/none.service/cert, tls_key_file: k, tls_ca_file: c}\n")
-	o = run(t, dir, nil, "config", "check", "service.yaml")
+	o = runCommand(t, dir, nil, "config", "check", "service.yaml")
 	if o.code != 0 || strings.Count(o.stdout, "not checked: service.yaml:") != 3 {
-		t.Errorf("credentials of a service: %+v", o)
+		t.Errorf("unreadable systemd credentials: %+v", o)
 	}
-	if o = run(t, dir, nil, "serve", "--config", "service.yaml"); o.code != 1 || !strings.Contains(o.stderr, "database.url_file: open /run/credentials/none.service/url: no such file") {
-		t.Errorf("a start without its credentials: %+v", o)
+	if o = runCommand(t, dir, nil, "serve", "--config", "service.yaml"); o.code != 1 || !strings.Contains(o.stderr, "database.url_file: open /run/credentials/none.service/url: no such file") {
+		t.Errorf("serve without its credentials: %+v", o)
 	}
 	write("forebay.staging.yaml", "node: 2\n")
 	for _, args := range [][]string{{"config", "check", "good.yaml"}, {"serve", "--config", "good.yaml"}} {
-		o = run(t, dir, []string{"FOREBAY_ENVIRONMENT=stagin"}, args...)
+		o = runCommand(t, dir, []string{"FOREBAY_ENVIRONMENT=stagin"}, args...)
 		if o.code != 1 || !strings.Contains(o.stderr, `FOREBAY_ENVIRONMENT: environment: "stagin" has no overlay forebay.stagin.yaml, but these exist: forebay.staging.yaml`) {
-			t.Errorf("%s with a slip in the environment's name: %+v", args, o)
+			t.Errorf("%s with a typo in the environment name: %+v", args, o)
 		}
 	}
-	o = run(t, dir, nil, "config", "check", "bad.yaml")
-	want := "forebay: bad.yaml:2: buffer.capcity: unknown key; did you mean buffer.capacity?\nforebay: bad.yaml:3: node: \"x\" is not a whole number; write digits only, for example 1000\n"
+	o = runCommand(t, dir, nil, "config", "check", "bad.yaml")
+	want := "forebay: bad.yaml:2: buffer.capcity: unknown key; did you mean buffer.capacity?\nforebay: bad.yaml:3: node: \"x\" is not a whole number; use digits only, for example 1000\n"
 	if o.code != 1 || o.stderr != want {
 		t.Errorf("bad: %+v", o)
 	}
-	if named := run(t, dir, nil, "config", "check", "--config", "bad.yaml"); named != o {
+	if named := runCommand(t, dir, nil, "config", "check", "--config", "bad.yaml"); named != o {
 		t.Errorf("without FILE: %+v", named)
 	}
-	o = run(t, dir, nil, "config", "check", "bad.yaml", "-o", "json")
+	o = runCommand(t, dir, nil, "config", "check", "bad.yaml", "-o", "json")
 	if o.code != 1 || !strings.Contains(o.stdout, `"where": "bad.yaml:2"`) || strings.Count(o.stderr, "\n") != 1 {
 		t.Errorf("bad as JSON: %+v", o)
 	}
 	for _, format := range []string{"text", "json"} {
-		o = run(t, dir, []string{"FOREBAY_BUFFER_BATCH_SIZE=7"}, "config", "show", "--config", "good.yaml", "-o", format)
+		o = runCommand(t, dir, []string{"FOREBAY_BUFFER_BATCH_SIZE=7"}, "config", "show", "--config", "good.yaml", "-o", format)
 		if o.code != 0 || strings.Contains(o.stdout, "hunter2") || !strings.Contains(o.stdout, "postgres://h/xxxxx") {
 			t.Errorf("show: %+v", o)
 		}
@@ -368,7 +369,7 @@ func TestSend(t *testing.T) {
 	}))
 	t.Cleanup(api.Close)
 	env := func(key string) []string { return []string{"FOREBAY_KEY=" + key, "FOREBAY_URL=" + api.URL} }
-	o := run(t, t.TempDir(), env("good"), "send", "héllo", "--priority", "high", "--metadata", "a=b", "--wait", "3", "--idempotency-key", "i1")
+	o := runCommand(t, t.TempDir(), env("good"), "send", "héllo", "--priority", "high", "--metadata", "a=b", "--wait", "3", "--idempotency-key", "i1")
 	if o.code != 0 || !strings.Contains(o.stdout, "id           019ab3c4-") {
 		t.Errorf("got %+v", o)
 	}
@@ -377,19 +378,20 @@ func TestSend(t *testing.T) {
 		t.Errorf("sent %s with %v", body, got)
 	}
 	mu.Unlock()
-	isJSON(t, run(t, t.TempDir(), env("good"), "send", "x", "-o", "json"))
-	run(t, t.TempDir(), env("good"), "send", "x", "--ttl", "0", "--priority", "") // the 0 is for the appliance to refuse
+	checkJSONOutput(t, runCommand(t, t.TempDir(), env("good"), "send", "x", "-o", "json"))
+	// The CLI must pass 0 through, so that the server can reject it.
+	runCommand(t, t.TempDir(), env("good"), "send", "x", "--ttl", "0", "--priority", "")
 	mu.Lock()
 	if want := `{"body":"x","channel":"archive","ttl_seconds":0}`; body != want {
 		t.Errorf("sent %s, want %s", body, want)
 	}
 	mu.Unlock()
-	o = run(t, t.TempDir(), env("busy"), "send", "x")
-	oneErrorLine(t, o, "try again in 7 s: Too much at once. (overloaded)")
+	o = runCommand(t, t.TempDir(), env("busy"), "send", "x")
+	checkOneErrorLine(t, o, "retry in 7 s: Too much at once. (overloaded)")
 	if o.code != 1 {
 		t.Errorf("exit code %d", o.code)
 	}
-	oneErrorLine(t, run(t, t.TempDir(), env("other"), "send", "x"), "The message breaks rules: to is no number (invalid)")
+	checkOneErrorLine(t, runCommand(t, t.TempDir(), env("other"), "send", "x"), "The message breaks rules: to is no number (invalid)")
 }
 
 func TestBench(t *testing.T) {
@@ -400,41 +402,41 @@ func TestBench(t *testing.T) {
 	t.Cleanup(api.Close)
 	dir := t.TempDir()
 	env := []string{"FOREBAY_KEY=k", "FOREBAY_URL=" + api.URL}
-	o := run(t, dir, env, "bench", "--rate", "max", "--count", "100", "--timeout", "1h")
+	o := runCommand(t, dir, env, "bench", "--rate", "max", "--count", "100", "--timeout", "1h")
 	if o.code != 0 || !strings.Contains(o.stdout, "closed loop") || !strings.Contains(o.stdout, "codes 202         100") {
 		t.Errorf("got %+v", o)
 	}
-	isJSON(t, run(t, dir, env, "bench", "--rate", "100000", "--count", "100", "--timeout", "1h", "-o", "json"))
+	checkJSONOutput(t, runCommand(t, dir, env, "bench", "--rate", "100000", "--count", "100", "--timeout", "1h", "-o", "json"))
 }
 
-// Accounts of a bench are gone after it.
-func TestBenchAccounts(t *testing.T) {
+// The temporary accounts are deleted even if the benchmark fails.
+func TestBenchDeletesItsAccounts(t *testing.T) {
 	f := newFakeAdmin(t, nil)
-	o := run(t, f.dir, nil, "bench", "--accounts", "2")
-	oneErrorLine(t, o, "create account bench-")
+	o := runCommand(t, f.dir, nil, "bench", "--accounts", "2")
+	checkOneErrorLine(t, o, "create account bench-")
 	if o.code != 1 {
 		t.Errorf("exit code %d", o.code)
 	}
-	if last := f.last(t); !strings.HasPrefix(last, "DELETE /accounts/bench-") {
+	if last := f.lastRequest(t); !strings.HasPrefix(last, "DELETE /accounts/bench-") {
 		t.Errorf("the last request was %q", last)
 	}
 }
 
-// TestCommandsWithoutServer: they exist, and every other command asks whatever
-// --server names.
-func TestCommandsWithoutServer(t *testing.T) {
+// Every entry in localOnlyCommands must be a real command, and every other command must send its
+// requests to the address given with --server.
+func TestServerFlagIsUsedByAllButLocalCommands(t *testing.T) {
 	root := rootCommand(&app{})
 	var commands []string
-	var look func(*cobra.Command)
-	look = func(c *cobra.Command) {
+	var collect func(*cobra.Command)
+	collect = func(c *cobra.Command) {
 		for _, sub := range c.Commands() {
-			look(sub)
+			collect(sub)
 			if !sub.HasSubCommands() && sub.IsAvailableCommand() && !strings.HasPrefix(sub.CommandPath(), "forebay completion ") {
 				commands = append(commands, sub.CommandPath())
 			}
 		}
 	}
-	look(root)
+	collect(root)
 	for _, path := range localOnlyCommands {
 		if !slices.Contains(commands, path) {
 			t.Errorf("there is no command %s", path)
@@ -466,7 +468,7 @@ func TestCommandsWithoutServer(t *testing.T) {
 		case "forebay message resend":
 			words = []string{"message", "resend", "--status", "failed", "--yes"}
 		}
-		o := run(t, t.TempDir(), nil, append(words, "--server", "http://127.0.0.1:1")...)
+		o := runCommand(t, t.TempDir(), nil, append(words, "--server", "http://127.0.0.1:1")...)
 		if o.code != 1 || !strings.Contains(o.stderr, "127.0.0.1:1") {
 			t.Errorf("%v: %+v", words, o)
 		}

@@ -23,7 +23,8 @@ type configCheckResult struct {
 	Warnings []string        `json:"warnings"`
 }
 
-// configProblem is a config.Problem under the names that scripts know from `config check`.
+// configProblem is a config.Problem with the JSON field names of `forebay config check`, on which
+// scripts depend.
 type configProblem struct {
 	Location string `json:"where,omitzero"`
 	Key      string `json:"key,omitzero"`
@@ -72,9 +73,9 @@ func configShowCommand(a *app) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		header := fmt.Sprintf("# version %d, since %s\n", r.Version, formatLocalTime(r.LoadedAt))
+		header := fmt.Sprintf("# version %d, loaded %s\n", r.Version, formatLocalTime(r.LoadedAt))
 		if len(r.Drift) > 0 {
-			header += "# the files differ in: " + strings.Join(r.Drift, ", ") + "\n"
+			header += "# keys that differ in the files: " + strings.Join(r.Drift, ", ") + "\n"
 		}
 		return a.print(r, verbatimView(header+r.YAML))
 	})
@@ -101,11 +102,13 @@ func checkReloadResult(r reload.Result) error {
 	case r.Outcome == reload.OutcomeRejected && len(r.Rejected) == 0:
 		return errors.New(r.Detail)
 	case r.Outcome == reload.OutcomeRejected:
-		return fmt.Errorf("the configuration was rejected (%d mistakes); the previous one is still running", len(r.Rejected))
+		return fmt.Errorf("the configuration was rejected (%d errors); the previous "+
+			"configuration is still running", len(r.Rejected))
 	case r.Outcome == reload.OutcomeFailed:
 		return errors.New(r.Detail)
 	case len(r.Rejected) > 0:
-		return fmt.Errorf("not everything took effect: %d changes were rejected", len(r.Rejected))
+		return fmt.Errorf("the configuration was only partly applied: %d changes were rejected",
+			len(r.Rejected))
 	}
 	return nil
 }

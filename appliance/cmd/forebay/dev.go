@@ -24,8 +24,8 @@ import (
 	"forebay/wal/message"
 )
 
-// statusPageURL returns the address of the status page, with a session of whoever follows it. It is empty
-// if there is no page.
+// statusPageURL returns a link that opens the status page already logged in, or "" if the ops
+// listener is disabled.
 func statusPageURL(ctx context.Context, c config.Config) (string, error) {
 	if c.HTTP.OpsListen == "" {
 		return "", nil
@@ -44,29 +44,31 @@ func statusPageURL(ctx context.Context, c config.Config) (string, error) {
 	return page + "/login?session=" + session, err
 }
 
-// describeChannels says of each channel whether its messages really leave this machine.
+// describeChannels returns a table that shows, for each channel, whether messages are really
+// delivered or only captured.
 func describeChannels(c config.Config) string {
 	accepted := c.EnabledChannels()
 	c.Channels.CaptureOnly = false
 	delivered := c.EnabledChannels()
 	var b strings.Builder
-	b.WriteString("What becomes of messages:\n\n")
+	b.WriteString("How messages are handled, by channel:\n\n")
 	for _, channel := range message.Channels {
-		handling := "refused: the channel is off"
+		handling := "rejected: the channel is disabled"
 		switch {
 		case channel == message.ChannelArchive:
-			handling = "kept here"
+			handling = "stored only"
 		case slices.Contains(delivered, channel):
 			handling = "really sent"
 		case slices.Contains(accepted, channel):
-			handling = "NOT sent, only shown as delivered; to send, see packaging/doc/delivery.md"
+			handling = "NOT sent, only captured and shown as delivered; to enable sending, see " +
+				"packaging/doc/delivery.md"
 		}
 		fmt.Fprintf(&b, "  %-9s %s\n", channel, handling)
 	}
 	return b.String() + "\n"
 }
 
-const devDataDir = "data" // of `forebay serve --dev`
+const devDataDir = "data" // default data directory of `forebay serve --dev`
 
 const (
 	devAccount = "dev"
@@ -88,32 +90,32 @@ func ensureDevAdminToken(c *config.Config) error {
 	file := filepath.Join(c.DataDir, "admin.token")
 	if _, err := os.Stat(file); errors.Is(err, fs.ErrNotExist) {
 		if err := os.MkdirAll(c.DataDir, 0o700); err != nil {
-			return fmt.Errorf("make the data directory: %w", err)
+			return fmt.Errorf("create data directory: %w", err)
 		}
 		if err := writeSecretFile(file, rand.Text()); err != nil {
-			return fmt.Errorf("keep admin token: %w", err)
+			return fmt.Errorf("save admin token: %w", err)
 		}
 	}
 	c.HTTP.AdminTokenFile = file
 	return nil
 }
 
-// printDevWelcome creates an account on an appliance that has just become ready, and prints commands that use
-// it.
+// printDevWelcome sets up the development account once the node is ready, and prints example
+// commands that use the account.
 func printDevWelcome(ctx context.Context, out io.Writer, c config.Config) error {
 	client := admin.NewSocketClient(c.AdminSocket())
 	defer client.Close()
 	key, err := ensureDevKey(ctx, client, c.DevKeyFile())
 	if err != nil {
-		return fmt.Errorf("prepare the development account: %w", err)
+		return fmt.Errorf("set up development account: %w", err)
 	}
 	receiver, err := startWebhookReceiver(out)
 	if err != nil {
-		return fmt.Errorf("start a receiver of webhooks: %w", err)
+		return fmt.Errorf("start webhook receiver: %w", err)
 	}
 	page, err := statusPageURL(ctx, c)
 	if err != nil {
-		return fmt.Errorf("make a link to the status page: %w", err)
+		return fmt.Errorf("create status page link: %w", err)
 	}
 	fmt.Fprint(out, devWelcomeText(c, apiURL(c), key, receiver, page))
 	return nil
@@ -125,23 +127,24 @@ func devWelcomeText(c config.Config, baseURL, key, receiver, page string) string
 		fmt.Fprintf(&b, "  curl -sS -w '\\n' %s/v1/messages -H 'Authorization: Bearer %s' "+
 			"-H 'Content-Type: application/json' -d '%s'\n\n", baseURL, key, message)
 	}
-	fmt.Fprintf(&b, "\nforebay is ready. In another terminal, send a message, or a webhook that appears in this one:\n\n")
+	fmt.Fprintf(&b, "\nforebay is ready. From another terminal, send a message, or a webhook "+
+		"that will be printed here:\n\n")
 	writeCurlExample(`{"channel":"archive","body":"Hello, Forebay"}`)
 	writeCurlExample(`{"channel":"webhook","to":"` + receiver + `","body":"Hello, webhook"}`)
 	if page != "" {
-		fmt.Fprintf(&b, "The status page shows them:\n\n  %s\n\n", page)
+		fmt.Fprintf(&b, "View the messages on the status page:\n\n  %s\n\n", page)
 	}
 	b.WriteString(describeChannels(c))
 	dir, err := filepath.Abs(c.DataDir)
 	if err != nil {
 		dir = c.DataDir
 	}
-	fmt.Fprintf(&b, "Its data is in %s. Ctrl-C stops it.\n\n", dir)
+	fmt.Fprintf(&b, "Data is stored in %s. Press Ctrl-C to stop.\n\n", dir)
 	return b.String()
 }
 
-// ensureDevKey returns the key in the file if that is still valid. Otherwise it creates the account if
-// need be, and a new key.
+// ensureDevKey returns the API key saved in file if that key is still active. Otherwise it creates
+// a new key, and the account if necessary, and saves the key in file.
 func ensureDevKey(ctx context.Context, c *admin.Client, file string) (string, error) {
 	keys, err := admin.Call[admin.List[account.Key]](ctx, c, routeFor("key list", devAccount), nil)
 	if problem.Is(err, problem.NotFound) {
@@ -151,7 +154,7 @@ func ensureDevKey(ctx context.Context, c *admin.Client, file string) (string, er
 	if err != nil {
 		return "", err
 	}
-	saved, _ := os.ReadFile(file) // there is none before the first start
+	saved, _ := os.ReadFile(file) // the file does not exist on the first start
 	valid := func(k account.Key) bool {
 		return k.IsActive(time.Now()) && strings.Contains(string(saved), k.ID)
 	}
@@ -173,8 +176,8 @@ func writeSecretFile(file, text string) error {
 	})
 }
 
-// startWebhookReceiver starts a server that prints the webhooks that it gets, and returns its address. It runs
-// until the process ends.
+// startWebhookReceiver starts an HTTP server that prints every webhook it receives, and returns the
+// server's URL. The server runs until the process exits.
 func startWebhookReceiver(out io.Writer) (string, error) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -182,7 +185,7 @@ func startWebhookReceiver(out io.Writer) (string, error) {
 	}
 	server := &http.Server{ReadTimeout: time.Minute, Handler: http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		body, _ := io.ReadAll(io.LimitReader(r.Body, 64<<10))
-		fmt.Fprintf(out, "a webhook has arrived: %q\n", body)
+		fmt.Fprintf(out, "webhook received: %q\n", body)
 	})}
 	go func() { _ = server.Serve(l) }()
 	return "http://" + l.Addr().String() + "/", nil

@@ -56,32 +56,36 @@ func drainCommand(a *app) *cobra.Command {
 
 func describeCompleteDrain(report appliance.DrainReport) string {
 	if report.EmbeddedStore {
-		return "every message is in the embedded store, which is in the data directory: keep that, or a backup"
+		return "all messages are in the embedded store in the data directory: keep that " +
+			"directory or a backup of it"
 	}
-	return "the database has every message, and this machine nothing that is still needed"
+	return "all messages are in the database; no data on this machine is still needed"
 }
 
 func checkDrainComplete(report appliance.DrainReport) error {
 	switch {
 	case report.InWAL > 0:
-		return fmt.Errorf("%d accepted messages are left in the log, because the store did not take them: "+
-			"keep the data directory, and start the appliance there again when the store is up", report.InWAL)
+		return fmt.Errorf("%d accepted messages remain in the WAL because they could not be "+
+			"written to the store: keep the data directory, and start this node again once the "+
+			"store is up", report.InWAL)
 	case report.ReplicasOfNode > 0:
-		return fmt.Errorf("node %d is silent, and copies of its messages are left here, because the database did not take "+
-			"them: keep the data directory, and start the appliance there again when the database is up, or start that node",
+		return fmt.Errorf("node %d is unreachable, and replicas of its messages remain on this "+
+			"node because they could not be written to the database: keep the data directory and "+
+			"start this node again once the database is up, or start the unreachable node",
 			report.ReplicasOfNode)
 	case report.UnrecordedOutcomes > 0:
-		return fmt.Errorf("%d messages were sent, but the store could not record that: they will be sent again", report.UnrecordedOutcomes)
+		return fmt.Errorf("%d messages were sent, but the store could not record the outcome: "+
+			"they will be sent again", report.UnrecordedOutcomes)
 	case report.Unsent > 0:
-		return fmt.Errorf("%d messages in the embedded store still have to be sent, and only an appliance with this data "+
-			"directory can do that", report.Unsent)
+		return fmt.Errorf("%d messages in the embedded store have not been sent yet; only a node "+
+			"that uses this data directory can send them", report.Unsent)
 	}
 	return nil
 }
 
-// waitForExit returns when the appliance no longer answers and has released its data directory. If
-// another process answers in its place, again is true: systemd starts the service again, and keeps
-// its sockets open.
+// waitForExit blocks until the node has stopped responding and has released its data directory.
+// restarted is true if a new process responds instead, which happens because systemd restarts the
+// service and keeps its sockets open.
 func waitForExit(
 	ctx context.Context, a *app, c *admin.Client, requestedAt time.Time,
 ) (restarted bool, err error) {
@@ -91,9 +95,11 @@ func waitForExit(
 		switch {
 		case err == nil && s.UptimeSeconds < time.Since(requestedAt).Seconds():
 			return true, nil
-		case errors.Is(err, admin.ErrNoResponse): // systemd holds the socket until the next process is ready
+		// The request hangs because systemd holds the socket until the next process is ready.
+		case errors.Is(err, admin.ErrNoResponse):
 			if !warned {
-				const text = "forebay: it has stopped, and the next process does not answer yet; `journalctl -u forebay` says why"
+				const text = "forebay: the node has stopped, and the restarted process is not " +
+					"responding yet; see `journalctl -u forebay`"
 				fmt.Fprintln(a.stderr, text)
 				warned = true
 			}
@@ -106,9 +112,9 @@ func waitForExit(
 	}
 }
 
-// isDataDirLocked reports whether a process still uses the data directory: the log and the store are
-// closed after the admin socket. It returns false if that cannot be known: over TCP, or if the
-// caller may not read the directory.
+// isDataDirLocked reports whether a process still holds the lock on the data directory. The check
+// is needed because the WAL and the store close after the admin socket does. It returns false if
+// the lock cannot be checked: with --server, or without permission to read the directory.
 func isDataDirLocked(a *app) bool {
 	if a.serverURL != "" {
 		return false

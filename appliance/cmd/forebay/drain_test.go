@@ -11,15 +11,16 @@ import (
 	"forebay/httpapi/admin"
 )
 
-// TestDrainWaitsForTheNextProcess: while that starts, systemd has the socket, and nobody answers.
-func TestDrainWaitsForTheNextProcess(t *testing.T) {
+// While the restarted process is starting, systemd holds the socket open and requests hang.
+// waitForExit must keep polling until the new process responds.
+func TestDrainWaitsForRestartedProcess(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		var silent atomic.Bool
-		silent.Store(true)
+		var hang atomic.Bool
+		hang.Store(true)
 		server := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			if silent.Swap(false) {
-				<-r.Context().Done() // the client has given up
+			if hang.Swap(false) {
+				<-r.Context().Done() // hang until the client times out
 				return
 			}
 			_, _ = w.Write([]byte(`{"uptime_seconds":1}`))
@@ -31,12 +32,12 @@ func TestDrainWaitsForTheNextProcess(t *testing.T) {
 		defer c.Close()
 		c.Dial = sim.Dialer(t)
 		a := &app{serverURL: server.URL, stderr: io.Discard}
-		began := time.Now()
-		if again, err := waitForExit(t.Context(), a, c, began); !again || err != nil {
-			t.Errorf("got %v, %v; want that another process answers", again, err)
+		start := time.Now()
+		if restarted, err := waitForExit(t.Context(), a, c, start); !restarted || err != nil {
+			t.Errorf("got restarted = %v, err = %v; want true, nil", restarted, err)
 		}
-		if took, want := time.Since(began), 10*time.Second+100*time.Millisecond; took != want {
-			t.Errorf("it took %v, want %v: one request that times out, and one pause", took, want)
+		if elapsed, want := time.Since(start), 10*time.Second+100*time.Millisecond; elapsed != want {
+			t.Errorf("waited %v, want %v (one request timeout plus one poll interval)", elapsed, want)
 		}
 	})
 }

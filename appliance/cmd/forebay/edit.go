@@ -20,8 +20,8 @@ import (
 	"forebay/httpapi/admin"
 )
 
-// This file has the commands that write configuration files. They run with their caller's rights,
-// which the service does not have.
+// This file implements the commands that write configuration files. The CLI writes the files with
+// the invoking user's privileges, because the service has no write access to them.
 
 func (a *app) configFiles() config.Files {
 	return config.Files{Path: config.ResolvePath(a.configPath, a.environ), Environ: a.environ}
@@ -75,12 +75,12 @@ func (a *app) rollBackConfig(ctx context.Context, c *admin.Client, request reloa
 	return a.printReloadResult(result)
 }
 
-// withRollbackEdits returns the files with the edits of a rollback. These come from the history's file and
-// not from the appliance, whose answers contain no secrets.
+// withRollbackEdits returns files with the edits that restore the given version. The contents come
+// from the history file on disk, because admin API responses have their secrets redacted.
 func withRollbackEdits(files config.Files, dataDir string, version uint64) (config.Files, error) {
 	history, err := reload.ReadHistory(dataDir)
 	if errors.Is(err, fs.ErrPermission) {
-		return files, fmt.Errorf("%w; run this with sudo", err)
+		return files, fmt.Errorf("%w; run this command with sudo", err)
 	}
 	if err != nil {
 		return files, err
@@ -90,7 +90,7 @@ func withRollbackEdits(files config.Files, dataDir string, version uint64) (conf
 			return files.WithRestoreEdits(v.Files, reload.HistoryFile(dataDir))
 		}
 	}
-	return files, fmt.Errorf("%s does not have version %d", reload.HistoryFile(dataDir), version)
+	return files, fmt.Errorf("%s does not contain version %d", reload.HistoryFile(dataDir), version)
 }
 
 func sameDirectory(path, other string) bool {
@@ -99,14 +99,15 @@ func sameDirectory(path, other string) bool {
 	return err == nil && otherErr == nil && os.SameFile(dir, otherDir)
 }
 
-// writeConfigEdits makes the edits, or says what to do if it can't.
+// writeConfigEdits writes the pending edits to disk and adds advice to permission errors.
 func writeConfigEdits(files config.Files) error {
 	err := files.WriteEdits()
 	switch {
 	case errors.Is(err, fs.ErrPermission):
-		return fmt.Errorf("%w; run this with sudo", err)
+		return fmt.Errorf("%w; run this command with sudo", err)
 	case errors.Is(err, syscall.EROFS):
-		return fmt.Errorf("%w; change it where it comes from, for example in the ConfigMap", err)
+		return fmt.Errorf("%w; change the file at its source, such as the Kubernetes ConfigMap",
+			err)
 	}
 	return err
 }
@@ -127,7 +128,7 @@ func configEditCommand(a *app) *cobra.Command {
 		}
 		before, err := os.ReadFile(path)
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
-			return fmt.Errorf("%w; run this with sudo", err)
+			return fmt.Errorf("%w; run this command with sudo", err)
 		}
 		draftPath, text, err := a.runEditor(cmd.Context(), before)
 		if err != nil {
@@ -137,29 +138,29 @@ func configEditCommand(a *app) *cobra.Command {
 			fmt.Fprintln(a.stderr, path, "is unchanged")
 			return os.Remove(draftPath)
 		}
-		// The edit may name another socket, so this comes first. Its error is a mistake in the
-		// files, which the edit may correct.
+		// Create the client before saving, because the edit may change the socket path. An error
+		// here means that the current files are invalid, which the edit may fix, so it is ignored.
 		client, _ := a.adminClient()
 		defer client.Close()
 		files.Edits = config.Edits{files.RelativeName(path): &text}
 		unlock, err := validateAndSave(files, path, before)
 		if err != nil {
-			fmt.Fprintln(a.stderr, "nothing has changed; your text is in", draftPath)
+			fmt.Fprintln(a.stderr, "no changes were made; your edits are saved in", draftPath)
 			return err
 		}
 		defer unlock()
-		_ = os.Remove(draftPath) // the file has its text now
+		_ = os.Remove(draftPath) // the draft has been saved to the real file
 		ctx := cmd.Context()
 		result, err := admin.Call[reload.Result](ctx, client, routeFor("config reload"), nil)
 		if err != nil {
-			return fmt.Errorf("%s is saved, but not in force: %w", path, err)
+			return fmt.Errorf("%s was saved but not applied: %w", path, err)
 		}
 		return a.printReloadResult(result)
 	})
 }
 
-// fileToEdit returns the file that the arguments name. Without any it is a drop-in if there is a
-// directory for them, because an upgrade of the package replaces the main file.
+// fileToEdit returns the file given in args. The default is a drop-in file if conf.d exists,
+// because package upgrades replace the main file.
 func fileToEdit(files config.Files, args []string) string {
 	if len(args) > 0 {
 		return files.RelativeName(args[0])
@@ -170,29 +171,31 @@ func fileToEdit(files config.Files, args []string) string {
 	return filepath.Base(files.Path)
 }
 
-// runEditor runs the caller's editor on a copy of a text. It returns the copy's path and new text.
+// runEditor opens the user's editor on a temporary copy of before, and returns the copy's path and
+// its edited text.
 func (a *app) runEditor(ctx context.Context, before []byte) (draftPath, text string, err error) {
 	file, err := os.CreateTemp(a.getenv("TMPDIR"), "forebay-*.yaml")
 	if err != nil {
-		return "", "", fmt.Errorf("make a copy to edit: %w", err)
+		return "", "", fmt.Errorf("create temporary file: %w", err)
 	}
 	_, err = file.Write(before)
 	if err := errors.Join(err, file.Close()); err != nil {
-		return "", "", fmt.Errorf("make a copy to edit: %w", err)
+		return "", "", fmt.Errorf("write temporary file: %w", err)
 	}
-	name := cmp.Or(a.getenv("VISUAL"), a.getenv("EDITOR"), "vi") // it may have arguments
+	name := cmp.Or(a.getenv("VISUAL"), a.getenv("EDITOR"), "vi") // may include arguments
 	editor := exec.CommandContext(ctx, "/bin/sh", "-c", name+` "$1"`, "sh", file.Name())
 	editor.Env, editor.Stdin, editor.Stdout, editor.Stderr = a.environ, a.stdin, a.stdout, a.stderr
 	if err := editor.Run(); err != nil {
 		_ = os.Remove(file.Name())
-		return "", "", fmt.Errorf("%s: %w; nothing has changed. EDITOR names the editor", name, err)
+		return "", "", fmt.Errorf("%s: %w; no changes were made (set EDITOR to choose another "+
+			"editor)", name, err)
 	}
 	after, err := os.ReadFile(file.Name())
 	return file.Name(), string(after), err
 }
 
-// validateAndSave writes the edits if they are valid, and nobody else has changed the file meanwhile. Then the
-// files stay locked until the caller unlocks them.
+// validateAndSave writes the edits if the resulting configuration is valid and the file at path
+// still contains before. On success, the files remain locked until the caller calls unlock.
 func validateAndSave(files config.Files, path string, before []byte) (unlock func(), err error) {
 	c, sources, err := files.Load()
 	err = config.JoinProblems(err, appliance.CheckConfig(c, sources))
@@ -207,7 +210,7 @@ func validateAndSave(files config.Files, path string, before []byte) (unlock fun
 	if current, _ := os.ReadFile(path); bytes.Equal(current, before) {
 		err = writeConfigEdits(files)
 	} else {
-		err = fmt.Errorf("somebody else has changed %s meanwhile", path)
+		err = fmt.Errorf("%s was modified by someone else while you were editing it", path)
 	}
 	if err != nil {
 		unlock()

@@ -11,10 +11,12 @@ import (
 	"forebay/appliance/config"
 )
 
-// newLogger makes the appliance's logger, which writes to q. set changes the level and the format
-// of all its lines from then on.
+// newLogger returns the server's logger, which writes to q. Calling configure changes the level and
+// format of that logger and of all loggers derived from it.
 func newLogger(q *logQueue) (logger *slog.Logger, configure func(config.Log)) {
-	jsonLevel, textLevel := new(slog.LevelVar), new(slog.LevelVar) // the level of the format that is not used is out of reach
+	// There is one handler per format. The unused handler is disabled by setting its level to
+	// math.MaxInt.
+	jsonLevel, textLevel := new(slog.LevelVar), new(slog.LevelVar)
 	loggerFor := func(w io.Writer) *slog.Logger {
 		return slog.New(slog.NewMultiHandler(
 			slog.NewJSONHandler(w, &slog.HandlerOptions{Level: jsonLevel}), slog.NewTextHandler(w, &slog.HandlerOptions{Level: textLevel})))
@@ -26,30 +28,31 @@ func newLogger(q *logQueue) (logger *slog.Logger, configure func(config.Log)) {
 		if c.Format == "text" {
 			used, unused = textLevel, jsonLevel
 		}
-		_ = used.UnmarshalText([]byte(c.Level)) // the configuration accepts only the names of levels
+		_ = used.UnmarshalText([]byte(c.Level)) // the level was validated with the configuration
 		unused.Set(math.MaxInt)
 	}
 }
 
 const (
-	logQueueSize    = 10_000          // number of lines that wait for a slow reader
-	logFlushTimeout = 2 * time.Second // how long the end of the process waits until the last lines are read
+	logQueueSize = 10_000 // lines buffered for a slow reader
+	// logFlushTimeout is how long to wait at exit for the buffered lines to be written.
+	logFlushTimeout = 2 * time.Second
 )
 
-// logQueue writes the lines of the log. Whoever reads them may be slow, hang or be gone: no part of
-// the appliance waits for that. Lines for which there is no room are dropped, and a line says how
-// many.
+// logQueue is a non-blocking writer for log output. The process that reads the output may be slow,
+// hung or gone, and the server must never wait for it. When the queue is full, lines are dropped,
+// and a later warning reports how many.
 type logQueue struct {
 	out          io.Writer
-	directLogger atomic.Pointer[slog.Logger] // writes past the queue, for that line
-	dropped      atomic.Uint64               // number of lines since the start
-	lines        chan []byte                 // nil ends the queue
-	done         chan struct{}               // closed when run has returned
+	directLogger atomic.Pointer[slog.Logger] // bypasses the queue to report dropped lines
+	dropped      atomic.Uint64               // total number of dropped lines
+	lines        chan []byte                 // a nil line stops run
+	done         chan struct{}               // closed when run returns
 }
 
 func newLogQueue(out io.Writer) *logQueue {
 	q := &logQueue{out: out, lines: make(chan []byte, logQueueSize), done: make(chan struct{})}
-	go q.run() // until close, which does not wait for a reader that hangs
+	go q.run() // stopped by close, which gives up waiting if out is blocked
 	return q
 }
 
@@ -66,12 +69,14 @@ func (q *logQueue) run() {
 	defer close(q.done)
 	reported := uint64(0)
 	for line := <-q.lines; line != nil; line = <-q.lines {
-		if _, err := q.out.Write(line); err != nil { // the reader is gone, or the disk with the log is full
+		// The reader has exited, or the log file's disk is full.
+		if _, err := q.out.Write(line); err != nil {
 			q.dropped.Add(1)
 			continue
 		}
 		if dropped, logger := q.dropped.Load(), q.directLogger.Load(); dropped > reported && logger != nil {
-			logger.Warn("lines of this log were dropped, because nobody read them", "lines", dropped-reported)
+			logger.Warn("dropped log lines because the output was blocked or failing",
+				"lines", dropped-reported)
 			reported = dropped
 		}
 	}

@@ -1,21 +1,20 @@
-// Command forebay is the appliance, and everything that an operator does with it. `forebay serve`
-// runs it. The other commands talk to a running appliance, check its files, or send messages.
+// Command forebay is the Forebay server and its administration CLI. `forebay serve` runs the
+// server. The other commands manage a running server, check or repair its files, or send messages.
 //
-// Where a change belongs:
+// The files are:
 //
-//	running the appliance                         serve.go
-//	a command that is a single request            its operation: see appliance/operations.go
-//	its flags, and how it prints                  options.go
-//	how it is made from the operation             operation.go
-//	messages                                      message.go, send.go, relay.go
-//	cluster, configuration                        cluster.go
-//	backup, restore, the log's files              recovery.go
-//	status, drain                                 status.go
-//	what all commands share                       app.go, print.go
-//	what --help and the manual pages say          help.txt
+//	serve.go, dev.go, logging.go   running the server
+//	operation.go                   commands generated from admin operations (appliance.Operations)
+//	options.go                     the flags and output formats of generated commands
+//	message.go, send.go, outbox.go message commands
+//	cluster.go, config.go, edit.go cluster and configuration commands
+//	recovery.go                    backup, restore and WAL repair
+//	status.go, drain.go, bench.go  the commands with those names
+//	app.go, print.go               code shared by all commands
+//	help.txt                       the text of --help and the man pages
 //
 // Every command exits with 0 on success, 1 on failure, and 2 if the command line is invalid. An
-// error is one line on standard error that says what to do.
+// error is printed as one line on standard error and says how to fix the problem.
 package main
 
 import (
@@ -42,7 +41,8 @@ var version = "dev" // set by the linker; see the Makefile
 
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
-	// A second signal ends the process at once. The log does not need the graceful stop.
+	// Restore the default handlers after the first signal, so that a second signal kills the
+	// process. That is safe, because the WAL does not depend on a graceful shutdown.
 	context.AfterFunc(ctx, func() { time.AfterFunc(duplicateSignalWindow, stop) })
 	a := &app{version: version, environ: os.Environ(), stdin: os.Stdin, stdout: os.Stdout, stderr: os.Stderr}
 	os.Exit(execute(ctx, a, os.Args[1:]))
@@ -53,7 +53,9 @@ const (
 	exitFailure = 1
 	exitUsage   = 2
 
-	duplicateSignalWindow = time.Second // within this time, a second signal is the first one again: make and timeout pass it on, too
+	// duplicateSignalWindow is how long further signals count as duplicates of the first. Wrappers
+	// such as make and timeout forward a signal that the process has already received.
+	duplicateSignalWindow = time.Second
 )
 
 func execute(ctx context.Context, a *app, args []string) int {
@@ -63,7 +65,7 @@ func execute(ctx context.Context, a *app, args []string) int {
 	root.SetOut(a.stdout)
 	root.SetErr(a.stderr)
 	err := root.ExecuteContext(ctx)
-	if log, ok := a.stderr.(*logQueue); ok { // of `forebay serve`
+	if log, ok := a.stderr.(*logQueue); ok { // set by `forebay serve`
 		defer log.close()
 	}
 	if err == nil {
@@ -80,7 +82,8 @@ func execute(ctx context.Context, a *app, args []string) int {
 		err = cause
 	}
 	text := strings.Join(strings.FieldsFunc(err.Error(), func(r rune) bool { return r == '\n' || r == '\r' }), "; ")
-	if !strings.HasPrefix(text, "forebay ") && !strings.HasPrefix(text, "forebay: ") { // some errors begin with the command
+	// Some errors already start with the command's name.
+	if !strings.HasPrefix(text, "forebay ") && !strings.HasPrefix(text, "forebay: ") {
 		text = "forebay: " + text
 	}
 	fmt.Fprintln(a.stderr, text)
@@ -91,7 +94,8 @@ func execute(ctx context.Context, a *app, args []string) int {
 }
 
 func rootCommand(a *app) *cobra.Command {
-	// These commands do more than send one request. All others are made from the table.
+	// These commands are handwritten, because they do more than send one request. All others are
+	// generated from the admin operations.
 	root := newCommandGroup("forebay",
 		serveCommand(a), versionCommand(a), sendCommand(a), exportCommand(a), statusCommand(a),
 		walCommand(a), backupCommand(a), restoreCommand(a), drainCommand(a), benchCommand(a),
@@ -115,13 +119,13 @@ func rootCommand(a *app) *cobra.Command {
 	flags.StringVar(&a.tokenFile, "token-file", "", "")
 	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
 		if a.outputFormat != "text" && a.outputFormat != "json" {
-			return usagef("--output %q: write text or json", a.outputFormat)
+			return usagef("invalid --output %q; use text or json", a.outputFormat)
 		}
 		if a.tokenFile != "" && a.serverURL == "" {
-			return usagef("--token-file is for --server URL; the admin socket needs no token")
+			return usagef("--token-file requires --server URL; the admin socket needs no token")
 		}
 		if slices.Contains(localOnlyCommands, cmd.CommandPath()) && a.serverURL != "" {
-			return usagef("%s does not ask the ops listener; leave out --server", cmd.CommandPath())
+			return usagef("%s does not use the ops listener; remove --server", cmd.CommandPath())
 		}
 		return nil
 	}
@@ -135,8 +139,8 @@ func rootCommand(a *app) *cobra.Command {
 	return root
 }
 
-// localOnlyCommands are the commands that ask no running appliance, or only its public API. They refuse
-// --server: otherwise somebody would believe that they work on that server.
+// localOnlyCommands work on local files or use only the public API. They reject --server, so that a
+// user cannot mistakenly believe that they act on the remote server.
 var localOnlyCommands = []string{
 	"forebay send", "forebay serve", "forebay version", "forebay config check", "forebay restore", "forebay wal verify",
 	"forebay wal salvage", "forebay cluster recover", "forebay cluster certs", "forebay docs man", "forebay outbox",
@@ -150,7 +154,7 @@ func versionCommand(a *app) *cobra.Command {
 	})
 }
 
-// docsCommand writes a manual page for each command. The package build uses it.
+// docsCommand returns the hidden command that the package build uses to generate man pages.
 func docsCommand(a *app) *cobra.Command {
 	docs := newCommandGroup("docs", newCommand("man DIR", func(cmd *cobra.Command, args []string) error {
 		if err := writeManPages(a, cmd.Root(), args[0]); err != nil {
@@ -165,7 +169,7 @@ func docsCommand(a *app) *cobra.Command {
 func writeManPages(a *app, root *cobra.Command, dir string) error {
 	date := time.Now().UTC()
 	if epoch, err := strconv.ParseInt(a.getenv("SOURCE_DATE_EPOCH"), 10, 64); err == nil {
-		date = time.Unix(epoch, 0).UTC() // so that the same sources give the same pages
+		date = time.Unix(epoch, 0).UTC() // for reproducible builds
 	}
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return err

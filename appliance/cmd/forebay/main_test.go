@@ -21,51 +21,51 @@ import (
 	"forebay/appliance/testenv/sim"
 )
 
-// testEnv names the binary that the tests run, as the process that operators run. make test
-// has built one; else TestMain does.
-const testEnv = "FOREBAYTEST_BINARY"
+// binaryEnvVar holds the path of the forebay binary for tests that need a real process. `make test`
+// sets it. If it is unset, TestMain builds the binary.
+const binaryEnvVar = "FOREBAYTEST_BINARY"
 
 func TestMain(m *testing.M) {
-	time.Local = time.UTC // commands say local times
-	clean := func() {}
-	if os.Getenv(testEnv) == "" {
+	time.Local = time.UTC // commands print times in the local zone
+	cleanup := func() {}
+	if os.Getenv(binaryEnvVar) == "" {
 		dir, err := os.MkdirTemp("", "forebay-test-")
 		if err == nil {
 			binary := filepath.Join(dir, "forebay")
 			build := exec.Command("go", "build", "-ldflags=-s -w", "-o", binary, ".")
 			build.Stderr = os.Stderr
-			err = errors.Join(build.Run(), os.Setenv(testEnv, binary))
+			err = errors.Join(build.Run(), os.Setenv(binaryEnvVar, binary))
 		}
 		if err != nil {
-			fmt.Fprintln(os.Stderr, "build the command:", err)
+			fmt.Fprintln(os.Stderr, "build forebay binary:", err)
 			os.Exit(1)
 		}
-		clean = func() { os.RemoveAll(dir) }
+		cleanup = func() { os.RemoveAll(dir) }
 	}
 	goleak.VerifyTestMain(m, goleak.Cleanup(func(code int) {
-		clean()
+		cleanup()
 		os.Exit(code)
 	}))
 }
 
-// outcome is what a process left.
-type outcome struct {
+// commandResult is the output and exit code of one command.
+type commandResult struct {
 	stdout, stderr string
 	code           int
 }
 
-// process prepares the binary with an environment that has nothing of ours but
-// env, in a directory of its own.
-func process(ctx context.Context, dir string, env []string, args ...string) *exec.Cmd {
-	cmd := exec.CommandContext(ctx, os.Getenv(testEnv), args...)
+// newProcess returns a command that runs the forebay binary in dir. Its environment contains only
+// PATH, TZ and env.
+func newProcess(ctx context.Context, dir string, env []string, args ...string) *exec.Cmd {
+	cmd := exec.CommandContext(ctx, os.Getenv(binaryEnvVar), args...)
 	cmd.Dir = dir
 	cmd.Env = append([]string{"PATH=" + os.Getenv("PATH"), "TZ=UTC"}, env...)
 	return cmd
 }
 
-// run runs a command in dir, in this process: to start one for each takes longer than all
-// that is tested.
-func run(t *testing.T, dir string, env []string, args ...string) outcome {
+// runCommand runs a forebay command in-process, with dir as the working directory. Starting a
+// process for each command would take longer than the tests themselves.
+func runCommand(t *testing.T, dir string, env []string, args ...string) commandResult {
 	t.Helper()
 	t.Chdir(dir)
 	var stdout, stderr bytes.Buffer
@@ -75,23 +75,23 @@ func run(t *testing.T, dir string, env []string, args ...string) outcome {
 	}
 	code := execute(t.Context(), a, args)
 	if log, ok := a.stderr.(*logQueue); ok {
-		<-log.done // execute waits only for a limited time
+		<-log.done // execute may return before the log is flushed
 	}
-	return outcome{stdout.String(), stderr.String(), code}
+	return commandResult{stdout.String(), stderr.String(), code}
 }
 
-// fakeAdmin is the operator's side of an appliance, with canned answers.
+// fakeAdmin is an admin API server that records requests and returns canned responses.
 type fakeAdmin struct {
-	dir string // where data/admin.sock is
+	dir string // contains data/admin.sock
 
-	mu       sync.Mutex
-	answers  map[string]string // "GET /accounts" → JSON
-	requests []string          // "POST /accounts {…}"
+	mu        sync.Mutex
+	responses map[string]string // "GET /accounts" → JSON
+	requests  []string          // "POST /accounts {…}"
 }
 
-func newFakeAdmin(t *testing.T, answers map[string]string) *fakeAdmin {
+func newFakeAdmin(t *testing.T, responses map[string]string) *fakeAdmin {
 	t.Helper()
-	f := &fakeAdmin{dir: t.TempDir(), answers: answers}
+	f := &fakeAdmin{dir: t.TempDir(), responses: responses}
 	if err := os.Mkdir(filepath.Join(f.dir, "data"), 0o700); err != nil {
 		t.Fatal(err)
 	}
@@ -126,34 +126,35 @@ func (f *fakeAdmin) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if token := r.Header.Get("Authorization"); token != "" {
 		f.requests = append(f.requests, token)
 	}
-	result, ok := f.answers[route]
+	response, ok := f.responses[route]
 	if !ok {
 		w.Header().Set("Content-Type", "application/problem+json")
 		w.WriteHeader(http.StatusNotFound)
-		result = `{"title":"Not found","status":404,"detail":"There is no such account.","code":"not_found"}`
+		response = `{"title":"Not found","status":404,"detail":"There is no such account.","code":"not_found"}`
 	}
-	fmt.Fprint(w, result)
+	fmt.Fprint(w, response)
 }
 
-func (f *fakeAdmin) last(t *testing.T) string {
+func (f *fakeAdmin) lastRequest(t *testing.T) string {
 	t.Helper()
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if len(f.requests) == 0 {
-		t.Fatal("nothing was asked")
+		t.Fatal("the admin API received no request")
 	}
 	return f.requests[len(f.requests)-1]
 }
 
-// oneErrorLine checks that a failure is one line and not a page of usage.
-func oneErrorLine(t *testing.T, o outcome, want string) {
+// checkOneErrorLine checks that a failed command printed a single error line containing want, and
+// no usage text.
+func checkOneErrorLine(t *testing.T, o commandResult, want string) {
 	t.Helper()
 	if strings.Count(o.stderr, "\n") != 1 || !strings.HasPrefix(o.stderr, "forebay") || !strings.Contains(o.stderr, want) || o.stdout != "" {
 		t.Errorf("want one line with %q on standard error, got %q and %q", want, o.stderr, o.stdout)
 	}
 }
 
-func isJSON(t *testing.T, o outcome) {
+func checkJSONOutput(t *testing.T, o commandResult) {
 	t.Helper()
 	if !json.Valid([]byte(o.stdout)) || o.stderr != "" || o.code != 0 {
 		t.Errorf("want JSON, got %+v", o)

@@ -12,12 +12,12 @@ import (
 	"testing"
 )
 
-// environment is what gives one command variables of its own.
-var environment = regexp.MustCompile(`^env (?:[A-Z_]+=\S* )+`)
+// envPrefixPattern matches an "env NAME=value" prefix before a shell command.
+var envPrefixPattern = regexp.MustCompile(`^env (?:[A-Z_]+=\S* )+`)
 
-// commandsOf returns the lines of a page's shell blocks that call forebay, and
-// what it names in running text, where arguments may be left out.
-func commandsOf(page string) (lines, named []string) {
+// extractCommands returns the forebay commands in a Markdown page. lines come from shell code
+// blocks. inline commands come from code spans in the text and may omit their arguments.
+func extractCommands(page string) (lines, inline []string) {
 	inShell := false
 	for line := range strings.Lines(page) {
 		line = strings.TrimSpace(line)
@@ -27,27 +27,26 @@ func commandsOf(page string) (lines, named []string) {
 		}
 		if !inShell {
 			for _, m := range regexp.MustCompile("`(forebay [^`]+)`").FindAllStringSubmatch(line, -1) {
-				named = append(named, m[1])
+				inline = append(inline, m[1])
 			}
 			continue
 		}
 		line = strings.TrimPrefix(line, "sudo ")
 		line = strings.TrimPrefix(line, "-u forebay ")
-		line = environment.ReplaceAllString(line, "")
+		line = envPrefixPattern.ReplaceAllString(line, "")
 		if strings.HasPrefix(line, "forebay ") {
 			lines = append(lines, line)
 		}
 	}
-	return lines, named
+	return lines, inline
 }
 
-// TestTheManualsCommandsExist holds each command of the manual and the README
-// against the program: the command is there, takes these flags and as many
-// arguments.
-func TestTheManualsCommandsExist(t *testing.T) {
+// Every command in the manual and the README must exist and accept the flags and the number of
+// arguments shown.
+func TestCommandsInManualAreValid(t *testing.T) {
 	pages, err := filepath.Glob("../../../packaging/doc/*.md")
 	if err != nil || len(pages) == 0 {
-		t.Fatalf("no manual: %v", err)
+		t.Fatalf("manual pages not found: %v", err)
 	}
 	checked := 0
 	for _, path := range append(pages, "../../../README.md") {
@@ -55,26 +54,26 @@ func TestTheManualsCommandsExist(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		lines, named := commandsOf(string(content))
-		for i, line := range append(lines, named...) {
-			if err := parseOnly(line, i < len(lines)); err != nil {
+		lines, inline := extractCommands(string(content))
+		for i, line := range append(lines, inline...) {
+			if err := parseCommandLine(line, i < len(lines)); err != nil {
 				t.Errorf("%s: %s: %v", filepath.Base(path), line, err)
 			}
 			checked++
 		}
 	}
 	if checked < 20 {
-		t.Fatalf("%d commands found: the test no longer finds them", checked)
+		t.Fatalf("found only %d commands; the extraction is probably broken", checked)
 	}
 }
 
-// TestTheAdvicesCommandsExist holds each command that an alert, an error or the
-// page tells an operator to run against the program, with all of its arguments.
-func TestTheAdvicesCommandsExist(t *testing.T) {
+// Every command that an alert, an error message or the status page suggests must be a valid command
+// line, including all required arguments.
+func TestSuggestedCommandsAreValid(t *testing.T) {
 	checked := 0
 	check := func(path, text string) {
 		for _, m := range regexp.MustCompile("`(forebay [^`]+)`").FindAllStringSubmatch(text, -1) {
-			if err := parseOnly(m[1], true); err != nil {
+			if err := parseCommandLine(m[1], true); err != nil {
 				t.Errorf("%s: %s: %v", path, m[1], err)
 			}
 			checked++
@@ -82,7 +81,7 @@ func TestTheAdvicesCommandsExist(t *testing.T) {
 	}
 	err := filepath.WalkDir("../../..", func(path string, entry fs.DirEntry, err error) error {
 		switch {
-		case path == "../../../dist": // what was built, while the package's test builds more
+		case path == "../../../dist": // build output, which the packaging tests may be writing concurrently
 			return filepath.SkipDir
 		case err != nil || entry.IsDir() || strings.HasSuffix(path, "_test.go"):
 			return err
@@ -105,13 +104,13 @@ func TestTheAdvicesCommandsExist(t *testing.T) {
 		return nil
 	})
 	if err != nil || checked < 20 {
-		t.Fatalf("%d commands found: the test no longer finds them (%v)", checked, err)
+		t.Fatalf("found only %d commands; the extraction is probably broken (%v)", checked, err)
 	}
 }
 
-// parseOnly does what the program does with a command line until the command
-// would run; whole: with all of its arguments.
-func parseOnly(line string, whole bool) error {
+// parseCommandLine parses line as the program would, without running the command. If requireArgs is
+// true, it also validates the positional arguments.
+func parseCommandLine(line string, requireArgs bool) error {
 	line, _, _ = strings.Cut(line, " #")
 	line, _, _ = strings.Cut(line, " > ")
 	words := regexp.MustCompile(`"[^"]*"|\S+`).FindAllString(line, -1)[1:]
@@ -125,42 +124,41 @@ func parseOnly(line string, whole bool) error {
 	args = cmd.Flags().Args()
 	switch {
 	case cmd.HasSubCommands() && len(args) > 0 && args[0] != "…":
-		return usagef("no command %s of %s", args[0], cmd.CommandPath())
-	case cmd.HasSubCommands() && whole:
-		return usagef("which command of %s?", cmd.CommandPath())
-	case whole && cmd.Args != nil:
+		return usagef("%s is not a subcommand of %s", args[0], cmd.CommandPath())
+	case cmd.HasSubCommands() && requireArgs:
+		return usagef("%s: missing subcommand", cmd.CommandPath())
+	case requireArgs && cmd.Args != nil:
 		return cmd.Args(cmd, args)
 	}
 	return nil
 }
 
-// TestTheManualsTestCanFail is the control.
-func TestTheManualsTestCanFail(t *testing.T) {
+// This negative control shows that the two tests above can fail.
+func TestParseCommandLineRejectsInvalidCommands(t *testing.T) {
 	for _, line := range []string{"forebay acount list", "forebay config diff", "forebay send --prioritty high x", "forebay key revok x"} {
-		if parseOnly(line, true) == nil {
+		if parseCommandLine(line, true) == nil {
 			t.Errorf("%s: no error", line)
 		}
 	}
 }
 
-// TestTheManualsCertificates: the files that the manual puts into the
-// configuration of a node are those that `cluster certs` writes.
-func TestTheManualsCertificates(t *testing.T) {
+// The certificate file names that the manual uses must be the ones that `cluster certs` writes.
+func TestCertificateFilesInManualAreGenerated(t *testing.T) {
 	page, err := os.ReadFile("../../../packaging/doc/deployment.md")
 	if err != nil {
 		t.Fatal(err)
 	}
 	dir := t.TempDir()
-	if o := run(t, dir, nil, "cluster", "certs", "--dir", "certs", "1"); o.code != 0 {
+	if o := runCommand(t, dir, nil, "cluster", "certs", "--dir", "certs", "1"); o.code != 0 {
 		t.Fatalf("cluster certs: %+v", o)
 	}
-	named := regexp.MustCompile(`(?:/etc/forebay/cluster|certs)/([a-z0-9-]+\.[a-z]+)`).FindAllStringSubmatch(string(page), -1)
-	for _, m := range named {
+	mentioned := regexp.MustCompile(`(?:/etc/forebay/cluster|certs)/([a-z0-9-]+\.[a-z]+)`).FindAllStringSubmatch(string(page), -1)
+	for _, m := range mentioned {
 		if _, err := os.Stat(filepath.Join(dir, "certs", m[1])); err != nil {
-			t.Errorf("the manual names %s, which is not made", m[0])
+			t.Errorf("the manual mentions %s, which the command does not write", m[0])
 		}
 	}
-	if len(named) < 6 {
-		t.Errorf("%d files found in the manual: the test no longer finds them", len(named))
+	if len(mentioned) < 6 {
+		t.Errorf("found only %d files in the manual; the pattern is probably outdated", len(mentioned))
 	}
 }

@@ -22,7 +22,7 @@ import (
 	"forebay/wal/message"
 )
 
-// Flags that select messages by the time of their acceptance.
+// Flags that filter messages by the time at which they were accepted.
 var (
 	sinceFlag = parsedFlag("since", "accepted_after", parseTime)
 	untilFlag = parsedFlag("until", "accepted_before", parseTime)
@@ -30,24 +30,24 @@ var (
 
 func parsePageSize(text string) (any, error) {
 	if n, err := strconv.Atoi(text); err != nil || n < 1 || n > 100 {
-		return nil, errors.New("out of range; write 1 to 100")
+		return nil, errors.New("out of range; use 1 to 100")
 	}
 	return text, nil
 }
 
-const followPollInterval = 500 * time.Millisecond // how often a followed message is looked at
+const followPollInterval = 500 * time.Millisecond // how often `message follow` polls
 
 func messageFollowCommand(a *app) *cobra.Command {
 	return newCommand("follow ID", a.withClient(func(ctx context.Context, c *admin.Client, args []string) error {
 		for lastState := ""; ; {
 			m, err := admin.Call[jsontext.Value](ctx, c, routeFor("message follow", args...), nil)
 			if ctx.Err() != nil {
-				return nil // an interrupt ends it
+				return nil // an interrupt is not an error
 			}
 			if err != nil {
 				return err
 			}
-			fields := fieldsByName(toYAMLNode(m))
+			fields := fieldsByName(toJSONNode(m))
 			status := formatCell(fields["status"])
 			summary := status
 			for _, name := range []string{"hold_reason", "next_attempt_at", "error"} {
@@ -67,7 +67,7 @@ func messageFollowCommand(a *app) *cobra.Command {
 				}
 			}
 			if slices.Contains([]string{"failed", "undelivered", "rejected", "expired"}, status) {
-				return fmt.Errorf("message %s did not arrive: %s", args[0], summary)
+				return fmt.Errorf("message %s was not delivered: %s", args[0], summary)
 			}
 			channel, _ := message.ParseChannel(formatCell(fields["channel"]))
 			arrived := status == "delivered" || status == "sent" && channel.SentIsFinal()
@@ -95,21 +95,22 @@ func exportCommand(a *app) *cobra.Command {
 
 func printUsageCounts(w io.Writer, result any) {
 	tableView("day", "channel", "status", "count")(w, result)
-	printRow(w, "", "", "all", formatCell(fieldsByName(toYAMLNode(result))["total"]))
+	printRow(w, "", "", "all", formatCell(fieldsByName(toJSONNode(result))["total"]))
 }
 
-const maxResendBatch = 1000 // how many messages one request may requeue
+const maxResendBatch = 1000 // maximum number of messages per resend request
 
 func messageResendCommand(a *app) *cobra.Command {
 	request, includeCallbacks, rate, assumeYes := tracking.ResendRequest{}, false, 0, false
-	o := newOperationCommand(newCommand("resend [ID…]", nil), nil, // its flags select the messages
+	o := newOperationCommand(newCommand("resend [ID…]", nil), nil, // the flags filter the messages
 		filterFlags("channel", "account"), sinceFlag, untilFlag, parsedFlag("status", "status", parseResendableStatus))
 	o.RunE = a.withClient(func(ctx context.Context, c *admin.Client, args []string) error {
 		if filtered := len(o.values) > 0 || includeCallbacks; filtered == (len(args) > 0) || filtered && o.values["status"] == nil {
-			return usagef("forebay message resend: which messages? Name them by ID, or select them with --status failed")
+			return usagef("forebay message resend: specify either message IDs or a filter with " +
+				"--status, such as --status failed")
 		}
 		if rate < 1 || rate > maxResendBatch {
-			return usagef("--rate %d is out of range; write 1 to %d", rate, maxResendBatch)
+			return usagef("--rate %d is out of range; use 1 to %d", rate, maxResendBatch)
 		}
 		for _, text := range args {
 			id, err := message.ParseID(text)
@@ -122,15 +123,19 @@ func messageResendCommand(a *app) *cobra.Command {
 			if err := collectMessageIDs(ctx, c, o.queryParams(), includeCallbacks, &request); err != nil {
 				return err
 			}
-			question := fmt.Sprintf("Requeue %d messages with priority %s, %d a second?", len(request.IDs), request.Priority, rate)
-			needsConfirmation := len(request.IDs) > 0 && !request.DryRun && !assumeYes && isTerminal(a.stdin) // in a script, nobody could answer
+			question := fmt.Sprintf("Resend %d messages with priority %s, at %d per second?",
+				len(request.IDs), request.Priority, rate)
+			// Do not prompt in scripts, where nobody can reply.
+			needsConfirmation := len(request.IDs) > 0 && !request.DryRun && !assumeYes && isTerminal(a.stdin)
 			if needsConfirmation && !confirm(a, question) {
-				return errors.New("nothing was changed")
+				return errors.New("canceled; no messages were resent")
 			}
 		}
-		total, err := resendMessages(ctx, c, request, rate) // after an error, total says how many were requeued before it
+		// After an error, total still counts the messages that were resent before the error.
+		total, err := resendMessages(ctx, c, request, rate)
 		if err = errors.Join(err, a.print(total, printFields)); err == nil && len(total.Rejected) > 0 {
-			err = fmt.Errorf("%d of the messages cannot be requeued; the list above says why", len(total.Rejected))
+			err = fmt.Errorf("%d of the messages could not be resent; see the list above for the "+
+				"reasons", len(total.Rejected))
 		}
 		return err
 	})
@@ -145,13 +150,14 @@ func messageResendCommand(a *app) *cobra.Command {
 
 func parseResendableStatus(text string) (any, error) {
 	if status, ok := message.ParseStatus(text); !ok || status.IsPending() {
-		return nil, errors.New("messages with this status can't be requeued; write for example failed, undelivered or expired")
+		return nil, errors.New("messages with this status cannot be resent; use a status such as " +
+			"failed, undelivered or expired")
 	}
 	return text, nil
 }
 
-// collectMessageIDs adds to an order the messages that a filter selects now. Those that fail later are not part
-// of it.
+// collectMessageIDs appends the IDs of all messages that currently match filter to request.IDs.
+// Messages that fail later are therefore not resent.
 func collectMessageIDs(
 	ctx context.Context, c *admin.Client, filter url.Values, includeCallbacks bool,
 	request *tracking.ResendRequest,
@@ -177,8 +183,8 @@ func collectMessageIDs(
 	}
 }
 
-// resendMessages has all messages of an order requeued, as many each second as rate says. A dry run goes
-// as fast as it can.
+// resendMessages resends all messages in request.IDs in batches, at rate messages per second. A dry
+// run is not rate-limited.
 func resendMessages(
 	ctx context.Context, c *admin.Client, request tracking.ResendRequest, rate int,
 ) (total tracking.ResendResponse, err error) {
@@ -210,6 +216,6 @@ func resendMessages(
 func confirm(a *app, question string) bool {
 	fmt.Fprint(a.stderr, question+" [y/N] ")
 	line, _ := bufio.NewReader(a.stdin).ReadString('\n')
-	result := strings.ToLower(strings.TrimSpace(line))
-	return result == "y" || result == "yes"
+	reply := strings.ToLower(strings.TrimSpace(line))
+	return reply == "y" || reply == "yes"
 }

@@ -18,10 +18,11 @@ import (
 	"forebay/httpapi/admin"
 )
 
-// This file makes commands of the table of operations: see admin.Operation.Command.
+// This file generates CLI commands from the table of admin operations. See admin.Operation.Command.
 
-// addOperationCommands adds the commands that a table names. Each sends one request and prints the answer.
-// One that is there already does more than that, and only has its request added to its help.
+// addOperationCommands generates a command for each command line named in table. A generated
+// command sends one request and prints the response. If a handwritten command with that name
+// already exists, only its help is extended with the request.
 func addOperationCommands(a *app, root *cobra.Command, table []admin.Operation) {
 	optionsByCommand := commandOptions()
 	generated := map[string]*operationCommand{}
@@ -43,7 +44,8 @@ func addOperationCommands(a *app, root *cobra.Command, table []admin.Operation) 
 	}
 }
 
-// parseCommand takes "key list [ACCOUNT]" or "audit --write-off" apart.
+// parseCommand splits a command line such as "key list [ACCOUNT]" or "verify --write-off" into the
+// command name, argument names and flag.
 func parseCommand(line string) (name string, args []string, flag string) {
 	line, flag, _ = strings.Cut(line, " --")
 	words := strings.Fields(line)
@@ -54,8 +56,8 @@ func parseCommand(line string) (name string, args []string, flag string) {
 	return strings.Join(words[:first], " "), words[first:], flag
 }
 
-// findOrCreateCommand returns the command of a name such as "account secret show". It adds what is missing:
-// menus, and a command that does nothing yet.
+// findOrCreateCommand returns the command with a name such as "account secret show". It creates any
+// missing parent groups, and creates the command itself without an action.
 func findOrCreateCommand(parent *cobra.Command, name string) *cobra.Command {
 	word, rest, nested := strings.Cut(name, " ")
 	var cmd *cobra.Command
@@ -76,10 +78,11 @@ func findOrCreateCommand(parent *cobra.Command, name string) *cobra.Command {
 	return cmd
 }
 
-var paramPattern = regexp.MustCompile(`[:*]\w+`) // in a route, or in the words of an operation
+// Matches a parameter in a route or an operation summary.
+var paramPattern = regexp.MustCompile(`[:*]\w+`)
 
-// substituteParams replaces the parameters in a text by values, in their order. It returns the values that
-// are left. ok is false if there are too few.
+// substituteParams replaces the parameters in text with values, in order, and returns the unused
+// values. ok is false if there are too few values.
 func substituteParams(text string, values []string) (_ string, unused []string, ok bool) {
 	if len(paramPattern.FindAllString(text, -1)) > len(values) {
 		return "", nil, false
@@ -92,7 +95,7 @@ func substituteParams(text string, values []string) (_ string, unused []string, 
 	return text, values, true
 }
 
-// substituteArgNames replaces the parameters in a text by the names of a command's arguments.
+// substituteArgNames replaces the parameters in text with the names of a command's arguments.
 func substituteArgNames(text string, args []string) string {
 	text, _, _ = substituteParams(text, args)
 	return strings.NewReplacer("[", "", "]", "").Replace(text)
@@ -102,7 +105,8 @@ func shortHelp(text string, args []string) string {
 	return strings.ToUpper(text[:1]) + substituteArgNames(text, args)[1:]
 }
 
-// requestHelp says in the help what a command asks for, and who may.
+// requestHelp returns the help paragraph that shows a command's admin API request and the role that
+// the request requires.
 func requestHelp(op admin.Operation, args []string, flag string) string {
 	method, path := op.MethodAndPath()
 	label := "Request"
@@ -113,12 +117,12 @@ func requestHelp(op admin.Operation, args []string, flag string) string {
 	if op.AllowBilling {
 		role += " or " + admin.RoleBilling
 	}
-	return fmt.Sprintf("%s: %s %s\nWith --server, it needs the role %s.",
+	return fmt.Sprintf("%s: %s %s\nRequired role with --server: %s.",
 		label, method, substituteArgNames(path, args), role)
 }
 
-// matchRoute returns the request for the first route that has enough arguments for its path, and
-// how many it has used.
+// matchRoute picks the first route whose path parameters args can fill. It returns the resulting
+// "METHOD /path" and the number of arguments used.
 func matchRoute(routes, args []string) (request string, used int) {
 	var escaped []string
 	for _, arg := range args {
@@ -129,10 +133,11 @@ func matchRoute(routes, args []string) (request string, used int) {
 			return request, len(args) - len(unused)
 		}
 	}
-	panic(fmt.Sprintf("none of the routes %q fits %d arguments", routes, len(args)))
+	panic(fmt.Sprintf("none of the routes %q matches %d arguments", routes, len(args)))
 }
 
-// routeFor returns the request that the table has for a command, such as "message show".
+// routeFor returns the "METHOD /path" of the admin operation behind a command such as "message
+// show", with args filled in.
 func routeFor(command string, args ...string) string {
 	var routes []string
 	for _, op := range appliance.Operations() {
@@ -146,17 +151,19 @@ func routeFor(command string, args ...string) string {
 	return request
 }
 
-// operationCommand is a command that sends one request.
+// operationCommand is a command that sends one admin API request.
 type operationCommand struct {
 	*cobra.Command
-	routes   []string // those that it may ask for: see matchRoute
-	argNames []string // of its arguments, under which those are sent that the path does not take
-	// values is what arguments and flags say: members of the body or, without one, parameters.
-	values       map[string]any
-	requiredFlag string                                            // the name of a flag
-	validate     func(values map[string]any, args []string) string // see usable
+	routes   []string // candidate routes; matchRoute picks one
+	argNames []string // field names for the positional arguments that are not part of the path
+	// values holds the parsed arguments and flags. They are sent as the JSON body or, for GET and
+	// DELETE, as query parameters.
+	values map[string]any
+	// requiredFlag names a flag that must be set, if there is one.
+	requiredFlag string
+	validate     func(values map[string]any, args []string) string // see withValidator
 	view         view
-	checkResult  func(result any) error // decides by the answer whether the command has failed
+	checkResult  func(result any) error // decides from the response whether the command failed
 
 	confirmation string // printed before the arguments if the response has no body
 }
@@ -173,7 +180,8 @@ func newOperationCommand(cmd *cobra.Command, args []string, options ...commandOp
 	return o
 }
 
-// addRoute adds a route. If it has a flag, that chooses it in place of all others.
+// addRoute adds a candidate route. If flag is not empty, addRoute instead defines a Boolean flag
+// that selects this route over all others.
 func (o *operationCommand) addRoute(route, flag string) {
 	if flag == "" {
 		o.routes = append(o.routes, route)
@@ -198,7 +206,7 @@ func (o *operationCommand) action(a *app) func(context.Context, *admin.Client, [
 		if err != nil {
 			return err
 		}
-		if result == nil { // deleted: ID
+		if result == nil { // no response body: print a confirmation such as "deleted ID"
 			result, _ = json.Marshal(map[string]string{o.confirmation: strings.Join(args, " ")})
 		}
 		err = a.print(result, o.view)
@@ -209,7 +217,8 @@ func (o *operationCommand) action(a *app) func(context.Context, *admin.Client, [
 	}
 }
 
-// buildRequest returns the request for a command line, and its body if it has one.
+// buildRequest returns the "METHOD /path" for the command line, and the request body if there is
+// one.
 func (o *operationCommand) buildRequest(args []string) (request string, body any, err error) {
 	if o.validate != nil {
 		if reason := o.validate(o.values, args); reason != "" {
@@ -228,7 +237,8 @@ func (o *operationCommand) buildRequest(args []string) (request string, body any
 	}
 	if o.requiredFlag != "" && o.values[o.requiredFlag] == nil {
 		valueName, _ := pflag.UnquoteUsage(o.Flag(o.requiredFlag))
-		return "", nil, usagef("%s: which %s? Add --%s", o.CommandPath(), valueName, o.requiredFlag)
+		return "", nil, usagef("%s: missing %s; add --%s",
+			o.CommandPath(), valueName, o.requiredFlag)
 	}
 	method, _, _ := strings.Cut(request, " ")
 	switch {
@@ -242,7 +252,8 @@ func (o *operationCommand) buildRequest(args []string) (request string, body any
 	return request, o.values, nil
 }
 
-// parseArgument reads an argument. Its name in the use line says what it must be.
+// parseArgument parses a positional argument. The argument's name in the use line determines its
+// type.
 func parseArgument(name, text string) (any, error) {
 	if text == "" {
 		return nil, usagef("%s is empty", strings.Trim(name, "[]"))
@@ -259,7 +270,7 @@ func parseArgument(name, text string) (any, error) {
 func parseVersion(text string) (uint64, error) {
 	version, err := strconv.ParseUint(text, 10, 64)
 	if err != nil {
-		return 0, usagef("%q is not a version; write a number from `forebay config history`", text)
+		return 0, usagef("%q is not a version; use a number from `forebay config history`", text)
 	}
 	return version, nil
 }
@@ -267,7 +278,7 @@ func parseVersion(text string) (uint64, error) {
 func parseNode(text string) (uint16, error) {
 	n, err := strconv.ParseUint(text, 10, 16)
 	if err != nil || n == 0 {
-		return 0, usagef("%q is not a node number; write 1 to 65535", text)
+		return 0, usagef("%q is not a node number; use 1 to 65535", text)
 	}
 	return uint16(n), nil
 }

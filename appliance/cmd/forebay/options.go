@@ -15,10 +15,12 @@ import (
 	"forebay/appliance/recovery"
 )
 
-// An option gives a command something that its operation does not say: a flag, or a way to print.
+// commandOption adds something to a generated command that its admin operation does not specify,
+// such as a flag or an output format.
 type commandOption func(*operationCommand)
 
-// commandOptions returns those of the commands that have any. All others have no flags, and print facts.
+// commandOptions returns the options of generated commands, by command name. Commands that are not
+// listed have no flags and print their response with printFields.
 func commandOptions() map[string][]commandOption {
 	account := withView(tableView("id", "plan", "suspended", "keys", "created_at", "name",
 		"callback_url", "time_zone", "providers"))
@@ -39,7 +41,7 @@ func commandOptions() map[string][]commandOption {
 		"account show":          {account},
 		"account suspend":       {account, withFixedValue("suspended", true)},
 		"account resume":        {account, withFixedValue("suspended", false)},
-		"account delete":        {stringFlags("waiting"), confirms("deleted")},
+		"account delete":        {stringFlags("waiting"), withConfirmation("deleted")},
 		"account secret show":   {withView(fieldView("secret"))},
 		"account secret rotate": {withView(fieldView("secret"))},
 
@@ -50,7 +52,7 @@ func commandOptions() map[string][]commandOption {
 		"key revoke": {key},
 
 		"plan list":   {plan},
-		"plan delete": {confirms("deleted")},
+		"plan delete": {withConfirmation("deleted")},
 		"plan set": {plan,
 			stringFlags("requests-per-minute", "burst", "concurrent", "per-day", "per-month"),
 			stringFlags("bytes-per-day", "endpoints", "highest-priority", "mode", "text-retention"),
@@ -58,7 +60,7 @@ func commandOptions() map[string][]commandOption {
 
 		"token create": {withView(fieldView("token")), stringFlags("role")},
 		"token list":   {withView(printOperators)},
-		"token revoke": {confirms("revoked")},
+		"token revoke": {withConfirmation("revoked")},
 
 		"endpoint list": {endpoint},
 		"endpoint set": {endpoint, stringFlags("url", "description"),
@@ -89,7 +91,7 @@ func commandOptions() map[string][]commandOption {
 			filterFlags("account", "status", "channel", "to", "client-ref"), stringFlags("cursor"),
 			withView(tableView("id", "accepted_at", "status", "channel", "priority", "account", "to",
 				"client_ref"))},
-		"message release": {confirms("released")},
+		"message release": {withConfirmation("released")},
 
 		"usage":     {withView(printUsageCounts), parsedFlag("month", "month", parseMonth), stringFlags("deleted")},
 		"audit-log": {withView(tableView("time", "node", "actor", "remote", "action", "code"))},
@@ -100,20 +102,24 @@ func commandOptions() map[string][]commandOption {
 
 func withView(v view) commandOption { return func(o *operationCommand) { o.view = v } }
 
-// confirms sets the word, such as "deleted", that a command prints if the response has no body.
-func confirms(word string) commandOption { return func(o *operationCommand) { o.confirmation = word } }
+// withConfirmation sets the word, such as "deleted", that a command prints if the response has no
+// body.
+func withConfirmation(word string) commandOption {
+	return func(o *operationCommand) { o.confirmation = word }
+}
 
-// withFixedValue sends a member even if no flag says so.
+// withFixedValue presets a request field, so that it is sent without a flag.
 func withFixedValue(name string, value any) commandOption {
 	return func(o *operationCommand) { o.values[name] = value }
 }
 
-// withArgNames gives the arguments other names in the request than they have in the use line.
+// withArgNames sets the request field names of the positional arguments, where these differ from
+// the names in the use line.
 func withArgNames(names ...string) commandOption {
 	return func(o *operationCommand) { o.argNames = names }
 }
 
-// stringFlags adds flags whose values are sent as they are, under the flags' names.
+// stringFlags adds flags whose values are sent unchanged, in request fields named after the flags.
 func stringFlags(names ...string) commandOption {
 	return func(o *operationCommand) {
 		for _, name := range names {
@@ -122,8 +128,8 @@ func stringFlags(names ...string) commandOption {
 	}
 }
 
-// filterFlags is text for flags that select messages. An empty one would select all, and is more likely
-// a variable that is not set.
+// filterFlags is like stringFlags, but for flags that filter messages, and it rejects empty values.
+// An empty filter would match all messages, and is most likely an unset shell variable.
 func filterFlags(names ...string) commandOption {
 	return func(o *operationCommand) {
 		for _, name := range names {
@@ -134,26 +140,26 @@ func filterFlags(names ...string) commandOption {
 
 func parseNonEmpty(text string) (any, error) {
 	if text == "" {
-		return nil, errors.New("is empty; leave the flag out to select all")
+		return nil, errors.New("must not be empty; omit the flag to select all messages")
 	}
 	return text, nil
 }
 
-// withValidator refuses a command line if check says what is wrong with it.
+// withValidator makes the command fail with a usage error if check returns a non-empty reason.
 func withValidator(check func(values map[string]any, args []string) string) commandOption {
 	return func(o *operationCommand) { o.validate = check }
 }
 
 func validateKeyOwner(values map[string]any, args []string) string {
 	if platform := values["platform"] == true; platform == (len(args) > 0) {
-		return "for whom is the key? Name an account or, for all accounts, add --platform"
+		return "specify either an account, or --platform for a key that covers all accounts"
 	}
 	return ""
 }
 
 func validateMessageSelector(values map[string]any, _ []string) string {
 	if len(values) != 1 {
-		return "whose messages? Add either --to or --account"
+		return "specify either --to or --account"
 	}
 	return ""
 }
@@ -162,7 +168,7 @@ func requiredFlag(name string) commandOption {
 	return func(o *operationCommand) { stringFlags(name)(o); o.requiredFlag = name }
 }
 
-// parsedFlag adds a flag whose value is sent under another name, or in another form.
+// parsedFlag adds a flag whose value is converted by parse and sent in the request field fieldName.
 func parsedFlag(name, fieldName string, parse func(string) (any, error)) commandOption {
 	return func(o *operationCommand) {
 		o.Flags().Func(name, "", func(text string) (err error) {
@@ -185,8 +191,8 @@ func parseString(text string) (any, error) { return text, nil }
 
 func parseTTLSeconds(text string) (any, error) {
 	d, err := config.ParseDuration(text)
-	if err == nil && d < time.Second { // 0 would mean for ever
-		err = errors.New("write at least 1s, or leave the flag out")
+	if err == nil && d < time.Second { // 0 would mean that the key never expires
+		err = errors.New("use at least 1s, or omit the flag")
 	}
 	return int64(d.Seconds()), err
 }
@@ -200,7 +206,7 @@ func parseNodeFlag(text string) (any, error) { return parseNode(text) }
 
 func parseMonth(text string) (any, error) {
 	if _, err := time.Parse("2006-01", text); err != nil {
-		return nil, errors.New("not a month; write for example 2026-11")
+		return nil, errors.New("not a month; use the form 2026-11")
 	}
 	return text, nil
 }
@@ -219,12 +225,14 @@ func parseTime(text string) (any, error) {
 	}
 	if err != nil {
 		return "", errors.New(
-			"not a time; write 2026-11-23, 2026-11-23T13:20:00Z, or how long ago: 15m, 2d")
+			"not a time; use a date (2026-11-23), a timestamp (2026-11-23T13:20:00Z) or an age " +
+				"(15m, 2d)")
 	}
 	return t.UTC().Format(time.RFC3339Nano), nil
 }
 
-// withResultCheck makes the command fail for some answers, after it has printed them.
+// withResultCheck runs check on the response after printing it. If check returns an error, the
+// command fails.
 func withResultCheck[T any](check func(T) error) commandOption {
 	return func(o *operationCommand) {
 		o.checkResult = func(result any) error { return check(convertViaJSON[T](result)) }
@@ -235,8 +243,9 @@ func checkNoneMissing(result recovery.Verification) error {
 	if result.Missing == 0 {
 		return nil
 	}
-	return fmt.Errorf("%d accepted messages are in neither log nor store, the first with "+
-		"number %d. If a disk was lost, or a part or the database was restored from a backup, "+
-		"that is why. Once you know the cause, `forebay verify --write-off` counts them as known",
+	return fmt.Errorf("%d accepted messages are missing from both the WAL and the store, "+
+		"starting at sequence number %d. A lost disk, or a restore of the data directory or the "+
+		"database, explains the loss. Once you know the cause, acknowledge the loss with "+
+		"`forebay verify --write-off`",
 		result.Missing, slices.Min(append(result.MissingSeqs, result.To)))
 }

@@ -22,8 +22,8 @@ func outboxCommand(a *app) *cobra.Command {
 			return err
 		}
 		if databaseFile == "" {
-			return usagef("forebay outbox: add --database-file FILE, " +
-				"which contains the URL of your application's PostgreSQL")
+			return usagef("forebay outbox: missing --database-file FILE, which must contain the " +
+				"URL of your application's PostgreSQL database")
 		}
 		keys, err := api.apiKeys(a)
 		if err != nil {
@@ -31,7 +31,7 @@ func outboxCommand(a *app) *cobra.Command {
 		}
 		databaseURL, err := os.ReadFile(databaseFile)
 		if err != nil {
-			return fmt.Errorf("read the database's URL: %w", err)
+			return fmt.Errorf("read database URL: %w", err)
 		}
 		cfg := outbox.Config{
 			DatabaseURL: strings.TrimSpace(string(databaseURL)),
@@ -42,7 +42,7 @@ func outboxCommand(a *app) *cobra.Command {
 			cfg.Logger = slog.New(slog.NewJSONHandler(a.stderr, nil))
 		}
 		if cfg.DatabaseURL == "" {
-			return fmt.Errorf("%s is empty; write the database's URL into it", databaseFile)
+			return fmt.Errorf("%s is empty; it must contain the database URL", databaseFile)
 		}
 		cfg.URL, cfg.TLS, err = api.resolveURL(a)
 		if err != nil {

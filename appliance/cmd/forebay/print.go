@@ -22,12 +22,13 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// view prints an answer for people. Most views are made from the answer's JSON, so that people,
-// --output json and the manual use the same words: see columns and facts.
+// view prints a result as human-readable text. Most views are derived from the result's JSON form,
+// so that the text output, --output json and the manual all use the same field names. See tableView
+// and printFields.
 type view func(w io.Writer, result any)
 
-// print writes an answer as JSON or with its view, as --output says. In JSON, a list is the member
-// "data" of an object.
+// print writes result as JSON or with textView, depending on --output. In JSON, a slice is wrapped
+// in an object under the key "data".
 func (a *app) print(result any, textView view) error {
 	if a.outputFormat == "json" {
 		if _, raw := result.(jsontext.Value); !raw && reflect.ValueOf(result).Kind() == reflect.Slice {
@@ -56,9 +57,9 @@ func (a *app) printJSON(v any, options ...json.Options) error {
 	return nil
 }
 
-// fieldView prints a single member of the answer, for scripts that take it from there.
+// fieldView returns a view that prints only the value of one field, so that scripts can capture it.
 func fieldView(name string) view {
-	return func(w io.Writer, result any) { printRow(w, fieldsByName(toYAMLNode(result))[name].text) }
+	return func(w io.Writer, result any) { printRow(w, fieldsByName(toJSONNode(result))[name].text) }
 }
 
 func convertViaJSON[T any](result any) (v T) {
@@ -75,9 +76,9 @@ type jsonNode struct {
 	children []*jsonNode // an object's members or an array's elements
 }
 
-// toYAMLNode returns a response as --output json prints it, with invisible characters replaced. The
+// toJSONNode returns a response as --output json prints it, with invisible characters replaced. The
 // response arrived as JSON, so encoding and decoding it cannot fail.
-func toYAMLNode(result any) *jsonNode {
+func toJSONNode(result any) *jsonNode {
 	text, _ := json.Marshal(result, json.Deterministic(true))
 	return decodeNode(jsontext.NewDecoder(strings.NewReader(sanitizeText(string(text))),
 		jsontext.AllowDuplicateNames(true))) // names may differ only in invisible characters
@@ -120,10 +121,11 @@ func fieldsByName(n *jsonNode) map[string]*jsonNode {
 	return fields
 }
 
-// tableView makes a table of a list, or of a single thing, with these members as columns.
+// tableView returns a view that prints a list, a page of results or a single object as a table,
+// with the named fields as columns.
 func tableView(names ...string) view {
 	return func(w io.Writer, result any) {
-		tree := toYAMLNode(result)
+		tree := toJSONNode(result)
 		list := []*jsonNode{tree}
 		page := fieldsByName(tree)
 		if data := page["data"]; data != nil {
@@ -135,11 +137,11 @@ func tableView(names ...string) view {
 		printTable(w, list, names)
 		if cursor := page["next_cursor"]; cursor != nil {
 			printRow(w, "")
-			printRow(w, "There are more: add --cursor "+formatCell(cursor))
+			printRow(w, "For more results, add --cursor "+formatCell(cursor))
 		}
 		if unreachable := page["unreachable_nodes"]; unreachable != nil {
 			printRow(w, "")
-			printRow(w, "This is not complete, as some nodes do not answer: "+formatCell(unreachable))
+			printRow(w, "The results are incomplete because some nodes are unreachable: "+formatCell(unreachable))
 		}
 	}
 }
@@ -159,10 +161,11 @@ func printTable(w io.Writer, list []*jsonNode, names []string) {
 	}
 }
 
-// printFields prints one thing: a line for each member, and a table for each list of things in it.
+// printFields prints one object: a line for each field, followed by a table for each field that is
+// a list of objects.
 func printFields(w io.Writer, result any) {
 	var lists []*jsonNode
-	for _, member := range toYAMLNode(result).children {
+	for _, member := range toJSONNode(result).children {
 		switch {
 		case member.isArray() && len(member.children) > 0 && member.children[0].isObject():
 			lists = append(lists, member)
@@ -176,7 +179,7 @@ func printFields(w io.Writer, result any) {
 	}
 	for _, list := range lists {
 		var names []string
-		for _, item := range list.children { // some may have members that others lack
+		for _, item := range list.children { // items may have different fields
 			for _, member := range item.children {
 				if member.name != "response" && !slices.Contains(names, member.name) {
 					names = append(names, member.name)
@@ -190,7 +193,8 @@ func printFields(w io.Writer, result any) {
 	}
 }
 
-// printAttemptResponses prints what services answered to the attempts in a list. These texts may have many lines.
+// printAttemptResponses prints the provider's response to each delivery attempt. Responses can span
+// many lines, so they do not fit in the table.
 func printAttemptResponses(w io.Writer, attempts []*jsonNode) {
 	for _, attempt := range attempts {
 		a := fieldsByName(attempt)
@@ -198,7 +202,7 @@ func printAttemptResponses(w io.Writer, attempts []*jsonNode) {
 			continue
 		}
 		printRow(w, "")
-		printRow(w, "answer to attempt "+formatCell(a["n"])+":")
+		printRow(w, "response to attempt "+formatCell(a["n"])+":")
 		for line := range strings.Lines(a["response"].text) {
 			printRow(w, "  "+strings.TrimRight(line, "\n"))
 		}
@@ -217,7 +221,8 @@ func printField(w io.Writer, name string, value *jsonNode) {
 
 func fieldLabel(name string) string { return strings.ReplaceAll(name, "_", " ") }
 
-// formatCell returns a value as text for a table. A thing in a list is represented by its first member.
+// formatCell formats a value for a table cell. An object inside an array is represented by its
+// first field.
 func formatCell(n *jsonNode) string {
 	if n == nil {
 		return "-"
@@ -250,8 +255,8 @@ func formatCell(n *jsonNode) string {
 	return cmp.Or(n.text, "-")
 }
 
-// printRow writes cells for a tabwriter. Values may come from clients, so characters that could break
-// the table or control the terminal are replaced.
+// printRow writes one row of cells to a tabwriter. Values may come from untrusted clients, so
+// characters that could break the table or control the terminal are replaced.
 func printRow(w io.Writer, cells ...any) {
 	texts := make([]string, len(cells))
 	for i, c := range cells {
@@ -260,8 +265,8 @@ func printRow(w io.Writer, cells ...any) {
 	fmt.Fprintln(w, strings.TrimRight(strings.Join(texts, "\t"), "\t"))
 }
 
-// sanitizeText replaces control characters and others that cannot be seen, except for the joiner within
-// emoji.
+// sanitizeText replaces control characters and other invisible characters with U+FFFD. It keeps the
+// zero-width joiner, which emoji sequences need.
 func sanitizeText(s string) string {
 	return strings.Map(func(r rune) rune {
 		if unicode.IsGraphic(r) || r == '\u200d' {
@@ -280,8 +285,8 @@ func formatLocalTime(t time.Time) string {
 
 func isTerminal(stream any) bool { return terminalSize(stream) != nil }
 
-// terminalSize returns the size of the terminal behind a standard stream, or nil if there is none.
-// (/dev/null is a character device, too, but no terminal.)
+// terminalSize returns the size of the terminal attached to stream, or nil if stream is not a
+// terminal. Testing for a character device would not work, because /dev/null is one too.
 func terminalSize(stream any) *unix.Winsize {
 	if f, ok := stream.(*os.File); ok {
 		if size, err := unix.IoctlGetWinsize(int(f.Fd()), unix.TIOCGWINSZ); err == nil {
@@ -291,20 +296,24 @@ func terminalSize(stream any) *unix.Winsize {
 	return nil
 }
 
-// helpText has what --help and the manual pages say of a command beyond its operation, below the
-// command's path: a line for lists of commands, unless the operation's words will do; what its
-// flags mean; and, where they are needed, more lines and indented examples. A flag that is not
-// explained there is explained further up, for several commands. Each example works as it stands
-// if the account, node or message in it exists.
+// helpText is the source of --help and the man pages. It has one section per command, in
+// alphabetical order. A section starts with "== COMMAND PATH" and has these parts, all optional:
+//
+//   - a one-line summary, which defaults to the summary of the command's admin operation
+//   - a "--flag description" line per flag, which subcommands inherit
+//   - after a blank line, a longer description
+//   - examples, indented with a tab
+//
+// Every example must work as written, provided that the account, node or message in it exists.
 //
 //go:embed help.txt
 var helpText string
 
-// addHelp gives a command and those below it their texts, around what they have from their
-// operations. flags are the explanations from further up.
+// addHelp sets the help of cmd and its subcommands from helpText, keeping any text generated from
+// their admin operations. flagUsage holds the flag descriptions inherited from parent commands.
 func addHelp(cmd *cobra.Command, flagUsage map[string]string) {
 	if cmd.Name() == "completion" {
-		return // it is cobra's own
+		return // cobra provides this command's help
 	}
 	_, text, _ := strings.Cut(helpText, "== "+cmd.CommandPath()+"\n")
 	text, _, _ = strings.Cut(text, "\n== ")

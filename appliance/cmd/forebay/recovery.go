@@ -22,17 +22,23 @@ func walCommand(a *app) *cobra.Command {
 	return newCommandGroup("wal",
 		newCommand("verify [DIR]", withWALDir(a, "verify", wal.Verify, func(r walReport) error {
 			if len(r.Findings) == 0 {
-				return a.print(r, func(w io.Writer, result any) { printFields(w, result); printRow(w, "the log is whole") })
+				return a.print(r, func(w io.Writer, result any) {
+					printFields(w, result)
+					printRow(w, "the WAL is intact")
+				})
 			}
 			if err := a.print(r, printFields); err != nil {
 				return err
 			}
-			return fmt.Errorf("the log is damaged (%d findings), and the appliance will not start with it; "+
-				"`forebay wal salvage` rebuilds it from what can be read, and keeps the damaged one", len(r.Findings))
+			return fmt.Errorf("the WAL is corrupt (%d findings), and the node will not start "+
+				"with it; `forebay wal salvage` rebuilds the WAL from its readable records and "+
+				"keeps the corrupt copy", len(r.Findings))
 		})),
 		newCommand("salvage [DIR]", withWALDir(a, "salvage", salvageWAL, func(r walReport) error {
 			if r.CorruptDir == "" {
-				return a.print(r, func(w io.Writer, _ any) { printRow(w, "nothing to salvage: the log is whole") })
+				return a.print(r, func(w io.Writer, _ any) {
+					printRow(w, "nothing to salvage: the WAL is intact")
+				})
 			}
 			r.NextStep = nextStepAdvice(r.Directory)
 			return a.print(r, printFields)
@@ -45,18 +51,18 @@ type walReport struct {
 	NextStep string `json:"next_step,omitzero"`
 }
 
-// nextStepAdvice says what to do after a command that has changed a data directory. If root has just
-// created that directory, it may have to be given to the service's user first.
+// nextStepAdvice returns the instructions to print after a command has modified the data directory.
+// If root has just created the directory, they include handing it over to the service user.
 func nextStepAdvice(dir string) string {
-	text := "start the appliance, then run `forebay verify`: it counts what is missing"
+	text := "start the node, then run `forebay verify` to check for missing messages"
 	if info, err := os.Stat(dir); err == nil && os.Geteuid() == 0 && info.Sys().(*syscall.Stat_t).Uid == 0 {
-		text = "if the service does not run as root, `chown -R forebay: " + dir + "`; " + text
+		text = "if the service does not run as root, run `chown -R forebay: " + dir + "`; " + text
 	}
 	return text
 }
 
-// withWALDir makes the action of a command for the log in the directory that is named or, without one,
-// in that of the configuration.
+// withWALDir returns a cobra action that calls run on the WAL directory given as an argument or, by
+// default, on the configured one.
 func withWALDir(
 	a *app, verb string, run func(dir string) (wal.Summary, error), printReport func(walReport) error,
 ) func(*cobra.Command, []string) error {
@@ -70,11 +76,12 @@ func withWALDir(
 			report.Directory = c.WALDir()
 		}
 		if info, err := os.Stat(report.Directory); err != nil || !info.IsDir() {
-			return fmt.Errorf("%s is not the directory of a log; name it, or the configuration with --config", report.Directory)
+			return fmt.Errorf("%s is not a WAL directory; pass the directory as an argument, or "+
+				"specify the configuration with --config", report.Directory)
 		}
 		var err error
 		if report.Summary, err = run(report.Directory); err != nil && !errors.Is(err, wal.ErrNothingToSalvage) {
-			return fmt.Errorf("%s log: %w", verb, err)
+			return fmt.Errorf("%s WAL: %w", verb, err)
 		}
 		return printReport(report)
 	}
@@ -94,7 +101,7 @@ func backupCommand(a *app) *cobra.Command {
 			return err
 		}
 		if _, err := os.Lstat(file); err == nil && !force {
-			return fmt.Errorf("%s exists; choose another name or add --force", file)
+			return fmt.Errorf("%s already exists; choose another name or add --force", file)
 		}
 		size := int64(0)
 		write := func(w io.Writer) (err error) {
@@ -117,7 +124,9 @@ func restoreCommand(a *app) *cobra.Command {
 			return err
 		}
 		c, sources, err := a.loadConfig()
-		if err == nil && opts.Part != "raft" && opts.Part != "store" { // the numbers of the log continue after those in the database
+		// Restoring the WAL needs the database, because sequence numbers resume after the highest
+		// one stored there.
+		if err == nil && opts.Part != "raft" && opts.Part != "store" {
 			err = c.ReadDatabaseURL(sources)
 		}
 		if err != nil {
@@ -142,25 +151,27 @@ func runRestore(ctx context.Context, a *app, c config.Config, opts recovery.Rest
 	restore := func() (err error) { report.RestoreResult, err = recovery.Restore(ctx, c, opts); return err }
 	err := recovery.PreserveOwner(c.DataDir, restore, c.WALDir())
 	if err != nil && report.MovedTo != "" {
-		return fmt.Errorf("%w; what was there before is in %s", err, report.MovedTo)
+		return fmt.Errorf("%w; the previous data was moved to %s", err, report.MovedTo)
 	}
 	if err != nil {
 		return err
 	}
 	switch {
 	case c.UsesEmbeddedStore() && (opts.Part == "" || opts.Part == "store" && !opts.Empty):
-		report.Paused = "nothing is sent after the start, " + releaseAdvice
+		report.Paused = "delivery will be paused when the node starts, " + releaseAdvice
 	case !c.UsesEmbeddedStore() && opts.Part == "":
-		report.Paused = "if the database was restored, too, nothing is sent after the start, " + releaseAdvice
+		report.Paused = "if the database was also restored, delivery will be paused when the " +
+			"node starts, " + releaseAdvice
 	}
 	report.NextStep = nextStepAdvice(c.DataDir)
 	return a.print(report, printFields)
 }
 
-const releaseAdvice = "because the store cannot know what was sent since the backup: " +
-	"look at `forebay message list --status queued`, then run `forebay message release`"
+const releaseAdvice = "because the store does not know which messages were sent after the " +
+	"backup: review `forebay message list --status queued`, then run `forebay message release`"
 
-// validateRestoreSource refuses a command line that does not say clearly what is restored from what.
+// validateRestoreSource requires exactly one source (a backup file, --empty or --as-is), and
+// requires --component with the last two.
 func validateRestoreSource(opts recovery.RestoreOptions, args []string) error {
 	sources := len(args)
 	for _, flag := range []bool{opts.Empty, opts.AsIs} {
@@ -170,9 +181,11 @@ func validateRestoreSource(opts recovery.RestoreOptions, args []string) error {
 	}
 	switch {
 	case opts.Part == "" && (opts.Empty || opts.AsIs):
-		return usagef("forebay restore: --empty and --as-is are for a single part: add --component raft, wal or store")
+		return usagef("forebay restore: --empty and --as-is apply to a single component; add " +
+			"--component raft, wal or store")
 	case sources != 1:
-		return usagef("forebay restore needs FILE, the backup; or, to replace a part without one, either --empty or --as-is")
+		return usagef("forebay restore needs exactly one source: a backup FILE or, with " +
+			"--component, either --empty or --as-is")
 	}
 	return nil
 }

@@ -36,7 +36,8 @@ func (f *apiFlags) resolveURL(a *app) (string, *tls.Config, error) {
 		return strings.TrimRight(url, "/"), &tls.Config{}, nil
 	}
 	c, _, err := a.loadConfig()
-	if err != nil { // perhaps only this user cannot read it
+	// This user may not be allowed to read the configuration, so try the default address.
+	if err != nil {
 		return "http://127.0.0.1:8080", &tls.Config{}, nil
 	}
 	if c.HTTP.TLSCertFile == "" {
@@ -44,7 +45,8 @@ func (f *apiFlags) resolveURL(a *app) (string, *tls.Config, error) {
 	}
 	tlsConfig, err := pinnedTLSConfig(c.HTTP.TLSCertFile)
 	if err != nil {
-		return "", nil, fmt.Errorf("read the appliance's certificate: %w; or set --url to a name that it is valid for", err)
+		return "", nil, fmt.Errorf("read server certificate: %w; alternatively, set --url to a "+
+			"host name for which the certificate is valid", err)
 	}
 	return apiURL(c), tlsConfig, nil
 }
@@ -59,9 +61,9 @@ func dialAddress(listen string) string {
 	return net.JoinHostPort(host, port)
 }
 
-// pinnedTLSConfig accepts only the certificate in a file. It is for connections to this machine's own
-// appliance: its certificate is valid for the name that other machines use, and perhaps signed by a
-// CA that this one does not know.
+// pinnedTLSConfig returns a TLS configuration that trusts only the certificates in certFile. It is
+// for connecting to the local node, where normal verification would fail: the certificate is issued
+// for the node's external host name, and possibly by a CA that this machine does not trust.
 func pinnedTLSConfig(certFile string) (*tls.Config, error) {
 	content, err := os.ReadFile(certFile)
 	if err != nil {
@@ -73,7 +75,7 @@ func pinnedTLSConfig(certFile string) (*tls.Config, error) {
 				return nil
 			}
 		}
-		return fmt.Errorf("the certificate is not the one in %s", certFile)
+		return fmt.Errorf("the server's certificate does not match %s", certFile)
 	}}, nil
 }
 
@@ -82,7 +84,8 @@ func (f *apiFlags) apiKeys(a *app) ([]string, error) {
 		if key := a.getenv("FOREBAY_KEY"); key != "" {
 			return []string{key}, nil
 		}
-		return nil, usagef("no API key: add --key-file FILE or set FOREBAY_KEY; `forebay key create ACCOUNT` makes one")
+		return nil, usagef("no API key: pass --key-file FILE or set FOREBAY_KEY; create a key " +
+			"with `forebay key create ACCOUNT`")
 	}
 	content, err := os.ReadFile(f.keyFile)
 	if err != nil {
@@ -90,7 +93,8 @@ func (f *apiFlags) apiKeys(a *app) ([]string, error) {
 	}
 	keys := strings.Fields(string(content))
 	if len(keys) == 0 {
-		return nil, fmt.Errorf("%s contains no API key; `forebay key create ACCOUNT` makes one", f.keyFile)
+		return nil, fmt.Errorf("%s contains no API key; create a key with `forebay key create "+
+			"ACCOUNT`", f.keyFile)
 	}
 	return keys, nil
 }
@@ -101,17 +105,20 @@ func sendCommand(a *app) *cobra.Command {
 	var wait int
 	var metadata map[string]string
 	parseSeconds := func(text string) (any, error) { return strconv.Atoi(text) }
-	op := newOperationCommand(newCommand("send [TEXT]", nil), nil, // its flags make the message
+	// Each flag sets one field of the message.
+	op := newOperationCommand(newCommand("send [TEXT]", nil), nil,
 		withFixedValue("channel", "archive"), parsedFlag("ttl", "ttl-seconds", parseSeconds),
 		stringFlags("channel", "to", "type", "subject", "html", "priority", "send-at", "provider"),
 		stringFlags("client-ref", "callback-url"))
 	op.RunE = func(cmd *cobra.Command, args []string) error {
-		maps.DeleteFunc(op.values, func(_ string, value any) bool { return value == "" }) // such as --priority "$UNSET" in a script
+		// Treat empty flags as omitted, as with --priority "$UNSET" in a script.
+		maps.DeleteFunc(op.values, func(_ string, value any) bool { return value == "" })
 		if len(args) == 0 && op.values["html"] == nil {
-			return usagef("forebay send: no text. Add the TEXT, or - to read it from standard input")
+			return usagef("forebay send: missing message body; pass TEXT, or - to read it from " +
+				"standard input")
 		}
 		if cmd.Flags().Changed("wait") && (wait < 1 || wait > 30) {
-			return usagef("--wait %d is out of range; write 1 to 30", wait)
+			return usagef("--wait %d is out of range; use 1 to 30", wait)
 		}
 		keys, err := api.apiKeys(a)
 		if err != nil {
@@ -149,7 +156,7 @@ func sendCommand(a *app) *cobra.Command {
 	return op.Command
 }
 
-const maxStdinBytes = 4 << 20 // bytes that are read from standard input at most; the API accepts fewer
+const maxStdinBytes = 4 << 20 // more than the API accepts in one message
 
 func readMessageText(arg string, stdin io.Reader) (string, error) {
 	if arg != "-" {
@@ -177,22 +184,24 @@ func postMessage(
 	client := http.Client{Timeout: time.Minute, Transport: &http.Transport{DisableKeepAlives: true, TLSClientConfig: tlsConfig}}
 	resp, err := client.Do(req)
 	if err != nil {
-		return nil, fmt.Errorf("send message: %w; is the appliance running there? If not, set --url or FOREBAY_URL", err)
+		return nil, fmt.Errorf("send message: %w; check that the server is running at this "+
+			"address, or set --url or FOREBAY_URL", err)
 	}
 	defer resp.Body.Close()
 	result, err := io.ReadAll(io.LimitReader(resp.Body, 1<<20))
 	if err != nil {
-		return nil, fmt.Errorf("read answer: %w", err)
+		return nil, fmt.Errorf("read response: %w", err)
 	}
 	if resp.StatusCode/100 == 2 && jsontext.Value(result).IsValid() {
 		return result, nil
 	}
 	rejection := &problem.Problem{}
 	if json.Unmarshal(result, rejection) != nil || rejection.Code == "" {
-		return nil, fmt.Errorf("%s answered %s, but not as an appliance does; check --url", url, resp.Status)
+		return nil, fmt.Errorf("%s responded with %s, which is not a Forebay response; check "+
+			"--url", url, resp.Status)
 	}
 	if retryAfter := resp.Header.Get("Retry-After"); retryAfter != "" {
-		return nil, fmt.Errorf("refused for now, try again in %s s: %w", retryAfter, rejection)
+		return nil, fmt.Errorf("temporarily rejected, retry in %s s: %w", retryAfter, rejection)
 	}
 	return nil, rejection
 }

@@ -27,9 +27,10 @@ func serveCommand(a *app) *cobra.Command {
 	var dev bool
 	cmd := newCommand("serve", func(cmd *cobra.Command, _ []string) error {
 		if dev && a.configPath != "" {
-			return usagef("forebay serve: --dev uses no configuration file; leave out --config, or --dev")
+			return usagef("forebay serve: --dev does not use a configuration file; remove either " +
+				"--config or --dev")
 		}
-		signal.Ignore(syscall.SIGPIPE) // the appliance goes on when nobody reads its log any more
+		signal.Ignore(syscall.SIGPIPE) // keep running if the log output's reader exits
 		log := newLogQueue(a.stderr)
 		a.stderr = log
 		return serveWithRestartBackoff(cmd.Context(), a, func() error { return loadAndServe(cmd.Context(), a, log, dev) })
@@ -51,7 +52,7 @@ func loadAndServe(ctx context.Context, a *app, log *logQueue, dev bool) error {
 	c := startup.Config
 	logger, configureLog := newLogger(log)
 	configureLog(c.Log)
-	slog.SetDefault(logger) // libraries that log through the standard log, too
+	slog.SetDefault(logger) // also captures libraries that use the standard log package
 	for _, text := range config.Warnings(c, startup.Sources) {
 		logger.Warn("configuration", "warning", text)
 	}
@@ -72,17 +73,19 @@ func loadAndServe(ctx context.Context, a *app, log *logQueue, dev bool) error {
 func inheritedListeners() (map[string]net.Listener, error) {
 	byName, err := activation.ListenersWithNames()
 	if err != nil {
-		return nil, fmt.Errorf("take over the sockets of the service manager: %w", err)
+		return nil, fmt.Errorf("inherit systemd sockets: %w", err)
 	}
 	listeners := map[string]net.Listener{}
 	for name, ls := range byName {
 		switch name {
 		case "api", "ops", "admin":
 		default:
-			return nil, fmt.Errorf("systemd passes a socket named %q: its unit needs FileDescriptorName=api, ops or admin", name)
+			return nil, fmt.Errorf("systemd passed a socket named %q; set "+
+				"FileDescriptorName=api, ops or admin in its socket unit", name)
 		}
 		if len(ls) != 1 {
-			return nil, fmt.Errorf("systemd passes %d sockets named %q: keep a single ListenStream= in that unit", len(ls), name)
+			return nil, fmt.Errorf("systemd passed %d sockets named %q; keep only one "+
+				"ListenStream= in that socket unit", len(ls), name)
 		}
 		listeners[name] = ls[0]
 	}
@@ -90,7 +93,7 @@ func inheritedListeners() (map[string]net.Listener, error) {
 }
 
 func serve(ctx context.Context, o appliance.Options) (err error) {
-	hangups := make(chan os.Signal, 1) // from here on, SIGHUP no longer ends the process
+	hangups := make(chan os.Signal, 1) // from here on, SIGHUP does not terminate the process
 	signal.Notify(hangups, syscall.SIGHUP)
 	defer signal.Stop(hangups)
 	if o.Listeners, err = inheritedListeners(); err != nil {
@@ -110,10 +113,11 @@ func explainServeError(err error, c config.Config) error {
 	case err == nil:
 		return nil
 	case errors.Is(err, syscall.EADDRINUSE):
-		return fmt.Errorf("%w: stop the program that listens there, or choose another port "+
+		return fmt.Errorf("%w: stop the program that is using the port, or choose another port "+
 			"(FOREBAY_HTTP_LISTEN=127.0.0.1:8081)", err)
 	case errors.Is(err, syscall.EACCES):
-		return fmt.Errorf("%w: %s and the sockets must belong to the user that runs forebay", err, c.DataDir)
+		return fmt.Errorf("%w: %s and the sockets must be owned by the user that runs forebay",
+			err, c.DataDir)
 	}
 	return err
 }
@@ -128,7 +132,7 @@ func reloadOnHangup(
 			select {
 			case <-signals:
 				if _, err := node.Reload(ctx, reload.SourceSignal, "SIGHUP"); err != nil {
-					logger.Error("configuration: the reload after SIGHUP failed", "err", err)
+					logger.Error("failed to reload configuration after SIGHUP", "err", err)
 				}
 			case <-ctx.Done():
 				return
@@ -141,16 +145,17 @@ func reloadOnHangup(
 	}
 }
 
-// systemd starts a service again at once after it has failed, because clients wait. If the reason
-// stays, such as a full disk, the pauses must get longer. systemd can do that by itself only from
-// version 254 on (RestartSteps). So each start adds a byte to a file in the runtime directory,
-// which survives restarts, and a start that finds several bytes there waits first. An operator who
-// stops the service ends that wait, and the next start counts as the first.
+// Restart backoff. systemd restarts a failed service immediately, because clients are waiting. If
+// the cause persists, as with a full disk, the restarts must slow down, but systemd supports that
+// only from version 254 (RestartSteps). So each start appends one byte to a file in the runtime
+// directory, which survives restarts, and a start that finds several bytes there waits first.
+// Stopping the service interrupts the wait and resets the count.
 
 const (
-	failedStartsBeforeBackoff = 3           // number of starts that fail in a row before the next one waits
-	maxRestartBackoff         = time.Minute // between two starts
-	stableUptime              = time.Minute // a process that has run for this long counts as started
+	failedStartsBeforeBackoff = 3           // consecutive failed starts before the backoff begins
+	maxRestartBackoff         = time.Minute // longest wait between two starts
+	// A process that runs this long has started successfully.
+	stableUptime = time.Minute
 )
 
 func restartBackoff(failedStarts int64) time.Duration {
@@ -160,8 +165,8 @@ func restartBackoff(failedStarts int64) time.Duration {
 	return min(time.Second<<min(failedStarts-failedStartsBeforeBackoff, 10), maxRestartBackoff)
 }
 
-// serveWithRestartBackoff runs serve, after a wait if the last starts have failed. Without a service manager
-// there is no wait.
+// serveWithRestartBackoff calls serve, waiting first if the previous starts failed. It never waits
+// unless the process runs under systemd.
 func serveWithRestartBackoff(ctx context.Context, a *app, serve func() error) error {
 	dir := a.getenv("RUNTIME_DIRECTORY") // systemd.exec(5)
 	if dir == "" {
@@ -171,14 +176,14 @@ func serveWithRestartBackoff(ctx context.Context, a *app, serve func() error) er
 	resetFailures := func() { _ = os.Remove(file) }
 	if info, err := os.Stat(file); err == nil && restartBackoff(info.Size()) > 0 {
 		wait := restartBackoff(info.Size())
-		fmt.Fprintf(a.stderr, "forebay: the last %d starts have failed; trying again in %v "+
-			"(at once with `systemctl restart forebay`)\n", info.Size(), wait)
+		fmt.Fprintf(a.stderr, "forebay: the last %d starts failed; retrying in %v (run "+
+			"`systemctl restart forebay` to retry now)\n", info.Size(), wait)
 		if retry.Wait(ctx, wait) != nil {
 			resetFailures()
 			return nil
 		}
 	}
-	// If the file cannot be written, the next start only comes sooner.
+	// Errors are ignored: without the file, the next start merely has a shorter backoff.
 	if f, err := os.OpenFile(file, os.O_APPEND|os.O_CREATE|os.O_WRONLY, 0o600); err == nil {
 		_, _ = f.WriteString(".")
 		_ = f.Close()

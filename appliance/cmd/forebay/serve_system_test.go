@@ -18,8 +18,8 @@ import (
 	"forebay/sink/sinktest/freeport"
 )
 
-// get returns the status of a GET with an optional token.
-func get(t *testing.T, url, token string) int {
+// getStatusCode sends a GET request with an optional bearer token and returns the status code.
+func getStatusCode(t *testing.T, url, token string) int {
 	t.Helper()
 	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, url, nil)
 	if err != nil {
@@ -36,42 +36,43 @@ func get(t *testing.T, url, token string) int {
 	return resp.StatusCode
 }
 
-// visit follows the link that it prints, as a browser does, and is logged in. Without the link it isn't.
-func (s *devServer) visit(t *testing.T, token string) {
+// checkStatusPageLogin checks that following the printed link logs a browser in, that requests
+// without the session are rejected, and that the token file is private.
+func (s *devServer) checkStatusPageLogin(t *testing.T, tokenFile string) {
 	t.Helper()
 	jar, _ := cookiejar.New(nil)
 	client := &http.Client{Jar: jar, Transport: &http.Transport{DisableKeepAlives: true}}
-	root, _, _ := strings.Cut(s.page, "login")
-	for _, path := range []string{s.page, root + "admin/v1/status"} {
+	root, _, _ := strings.Cut(s.statusPageURL, "login")
+	for _, path := range []string{s.statusPageURL, root + "admin/v1/status"} {
 		resp, err := client.Get(path)
 		if err != nil {
 			t.Fatal(err)
 		}
 		resp.Body.Close()
-		if resp.StatusCode != http.StatusOK || path == s.page && resp.Request.URL.String() != root {
+		if resp.StatusCode != http.StatusOK || path == s.statusPageURL && resp.Request.URL.String() != root {
 			t.Errorf("%s: %d at %s", path, resp.StatusCode, resp.Request.URL)
 		}
 	}
-	if code := get(t, root+"admin/v1/status", ""); code != http.StatusUnauthorized {
+	if code := getStatusCode(t, root+"admin/v1/status", ""); code != http.StatusUnauthorized {
 		t.Errorf("without a session: %d", code)
 	}
-	if info, err := os.Stat(token); err != nil || info.Mode().Perm() != 0o600 {
-		t.Errorf("mode of the token's file: %v, %v", info, err)
+	if info, err := os.Stat(tokenFile); err != nil || info.Mode().Perm() != 0o600 {
+		t.Errorf("token file: got %v, %v; want mode 0600", info, err)
 	}
 }
 
 var idPattern = regexp.MustCompile(`"id":"([0-9a-f-]{36})"`)
 
-// What a newcomer does: start, paste the curl line, look at the message; then
-// stop and start again, with the same key and the message still there.
+// TestServeDev follows a new user's first steps: start the server, run the printed curl commands
+// and look up the message. After a restart, the API key and the message must still be there.
 func TestServeDev(t *testing.T) {
 	testenv.RequireProgram(t, "curl")
 	dir := t.TempDir()
 	env := []string{"FOREBAY_HTTP_LISTEN=" + freeport.Address(t), "FOREBAY_HTTP_OPS_LISTEN=" + freeport.Address(t)}
 	var key, id string
 	for start := range 2 {
-		s := startDev(t, dir, env)
-		for n, curl := range s.curls {
+		s := startDevServer(t, dir, env)
+		for n, curl := range s.curlCommands {
 			out, err := exec.CommandContext(t.Context(), "sh", "-c", curl).CombinedOutput()
 			match := idPattern.FindSubmatch(out)
 			if err != nil || match == nil {
@@ -82,14 +83,14 @@ func TestServeDev(t *testing.T) {
 			}
 		}
 		select {
-		case line := <-s.arrived:
-			if len(s.curls) != 2 || !strings.Contains(line, "Hello, webhook") {
-				t.Errorf("%d commands, and %s", len(s.curls), line)
+		case line := <-s.webhooks:
+			if len(s.curlCommands) != 2 || !strings.Contains(line, "Hello, webhook") {
+				t.Errorf("got %d curl commands and the output %s, want 2 and the webhook's body", len(s.curlCommands), line)
 			}
 		case <-time.After(5 * time.Minute):
-			t.Error("no webhook has arrived")
+			t.Error("no webhook was received")
 		}
-		if o := run(t, dir, env, "message", "show", id, "-o", "json"); o.code != 0 || !strings.Contains(o.stdout, id) || !strings.Contains(o.stdout, "Hello, Forebay") && !strings.Contains(o.stdout, `"account": "dev"`) {
+		if o := runCommand(t, dir, env, "message", "show", id, "-o", "json"); o.code != 0 || !strings.Contains(o.stdout, id) || !strings.Contains(o.stdout, "Hello, Forebay") && !strings.Contains(o.stdout, `"account": "dev"`) {
 			t.Errorf("start %d: message show: %+v", start, o)
 		}
 		content, err := os.ReadFile(filepath.Join(dir, "data", "dev.key"))
@@ -98,57 +99,57 @@ func TestServeDev(t *testing.T) {
 		}
 		key = string(content)
 		if info, err := os.Stat(filepath.Join(dir, "data", "dev.key")); err != nil || info.Mode().Perm() != 0o600 {
-			t.Errorf("mode of the key file: %v, %v", info, err)
+			t.Errorf("key file: got %v, %v; want mode 0600", info, err)
 		}
-		s.visit(t, filepath.Join(dir, "data", "admin.token"))
+		s.checkStatusPageLogin(t, filepath.Join(dir, "data", "admin.token"))
 		if start == 1 {
-			walkThrough(t, dir, env)
+			checkOperatorCommands(t, dir, env)
 		}
 		if code := s.stop(t); code != 0 {
 			t.Errorf("start %d: exit code %d after an interrupt:\n%s", start, code, s.stderr.String())
 		}
 	}
-	if o := run(t, dir, env, "wal", "verify"); o.code != 0 || !strings.Contains(o.stdout, "the log is whole") {
+	if o := runCommand(t, dir, env, "wal", "verify"); o.code != 0 || !strings.Contains(o.stdout, "the WAL is intact") {
 		t.Errorf("wal verify: %+v", o)
 	}
 }
 
-// walkThrough runs the operator's commands against a real appliance.
-func walkThrough(t *testing.T, dir string, env []string) {
+// checkOperatorCommands runs common operator commands against a real server.
+func checkOperatorCommands(t *testing.T, dir string, env []string) {
 	t.Helper()
 	env = append(env, "FOREBAY_URL=http://"+strings.TrimPrefix(env[0], "FOREBAY_HTTP_LISTEN="))
-	must := func(want string, args ...string) string {
+	mustRun := func(want string, args ...string) string {
 		t.Helper()
-		o := run(t, dir, env, args...)
+		o := runCommand(t, dir, env, args...)
 		if o.code != 0 || !strings.Contains(o.stdout, want) {
 			t.Errorf("%v: want %q, got %+v", args, want, o)
 		}
 		return o.stdout
 	}
-	must("acme", "account", "create", "acme", "--plan", "development")
-	key := must("", "key", "create", "acme")
+	mustRun("acme", "account", "create", "acme", "--plan", "development")
+	key := mustRun("", "key", "create", "acme")
 	if err := os.WriteFile(filepath.Join(dir, "acme.key"), []byte(key), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	must("stored", "send", "to acme's log", "--key-file", "acme.key", "--client-ref", "walk", "--wait", "30")
-	must("walk", "message", "list", "--account", "acme")
-	must("node", "status")
-	must("missing   0", "verify")
-	must("codes 202         200", "bench", "--key-file", "acme.key", "--count", "200", "--rate", "1000", "-c", "4")
-	must("codes 202         50", "bench", "--accounts", "3", "--count", "50", "--rate", "max", "-c", "4")
-	if out := must("acme", "account", "list"); strings.Contains(out, "bench-") {
-		t.Errorf("accounts of the bench are left:\n%s", out)
+	mustRun("stored", "send", "to acme's log", "--key-file", "acme.key", "--client-ref", "walk", "--wait", "30")
+	mustRun("walk", "message", "list", "--account", "acme")
+	mustRun("node", "status")
+	mustRun("missing   0", "verify")
+	mustRun("codes 202         200", "bench", "--key-file", "acme.key", "--count", "200", "--rate", "1000", "-c", "4")
+	mustRun("codes 202         50", "bench", "--accounts", "3", "--count", "50", "--rate", "max", "-c", "4")
+	if out := mustRun("acme", "account", "list"); strings.Contains(out, "bench-") {
+		t.Errorf("benchmark accounts were not deleted:\n%s", out)
 	}
-	must("bytes", "backup", "backup")
-	if o := run(t, dir, env, "account", "create", "acme", "--plan", "basic"); o.code != 1 {
-		t.Errorf("an account created twice: %+v", o)
+	mustRun("bytes", "backup", "backup")
+	if o := runCommand(t, dir, env, "account", "create", "acme", "--plan", "basic"); o.code != 1 {
+		t.Errorf("creating a duplicate account: got %+v, want exit code 1", o)
 	} else {
-		oneErrorLine(t, o, "acme")
+		checkOneErrorLine(t, o, "acme")
 	}
-	if o := run(t, dir, env, "wal", "verify"); o.code != 1 {
-		t.Errorf("wal verify beside a running appliance: %+v", o)
+	if o := runCommand(t, dir, env, "wal", "verify"); o.code != 1 {
+		t.Errorf("wal verify while the node is running: got %+v, want exit code 1", o)
 	}
-	must("messages paused  nothing is sent", "restore", "backup", "--config", writeConfig(t, dir, filepath.Join(dir, "restored")))
+	mustRun("messages paused  delivery will be paused", "restore", "backup", "--config", writeConfig(t, dir, filepath.Join(dir, "restored")))
 }
 
 func writeConfig(t *testing.T, dir, dataDir string) string {

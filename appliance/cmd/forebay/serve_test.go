@@ -20,20 +20,20 @@ import (
 
 // devServer is a running `forebay serve --dev`.
 type devServer struct {
-	cmd     *exec.Cmd
-	curls   []string // what it tells to paste
-	said    string   // all of its greeting
-	arrived chan string
-	page    string // and the address of the status page
-	stderr  bytes.Buffer
-	output  chan error // the end of standard output
+	cmd           *exec.Cmd
+	curlCommands  []string // the example commands in the welcome text
+	welcome       string   // the complete welcome text
+	webhooks      chan string
+	statusPageURL string
+	stderr        bytes.Buffer
+	stdoutDone    chan error // receives the error that ended standard output
 }
 
-func startDev(t *testing.T, dir string, env []string) *devServer {
+func startDevServer(t *testing.T, dir string, env []string) *devServer {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute) // a guard against hangs
+	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute) // only guards against hangs
 	t.Cleanup(cancel)
-	s := &devServer{cmd: process(ctx, dir, env, "serve", "--dev"), output: make(chan error, 1), arrived: make(chan string, 9)}
+	s := &devServer{cmd: newProcess(ctx, dir, env, "serve", "--dev"), stdoutDone: make(chan error, 1), webhooks: make(chan string, 9)}
 	s.cmd.Stderr = &s.stderr
 	stdout, err := s.cmd.StdoutPipe()
 	if err != nil {
@@ -47,27 +47,27 @@ func startDev(t *testing.T, dir string, env []string) *devServer {
 		line, err := lines.ReadString('\n')
 		if err != nil {
 			_ = s.cmd.Wait()
-			t.Fatalf("it ended before it was ready: %v\n%s", err, s.stderr.String())
+			t.Fatalf("the server exited before it was ready: %v\n%s", err, s.stderr.String())
 		}
-		s.said += line
+		s.welcome += line
 		if strings.HasPrefix(line, "  curl ") {
-			s.curls = append(s.curls, strings.TrimSpace(line))
+			s.curlCommands = append(s.curlCommands, strings.TrimSpace(line))
 		}
 		if strings.HasPrefix(line, "  http://") {
-			s.page = strings.TrimSpace(line)
+			s.statusPageURL = strings.TrimSpace(line)
 		}
-		if strings.HasSuffix(line, " Ctrl-C stops it.\n") {
+		if strings.HasSuffix(line, " Press Ctrl-C to stop.\n") {
 			break
 		}
 	}
 	go func() {
 		for {
 			line, err := lines.ReadString('\n')
-			if strings.HasPrefix(line, "a webhook has arrived: ") {
-				s.arrived <- line
+			if strings.HasPrefix(line, "webhook received: ") {
+				s.webhooks <- line
 			}
 			if err != nil {
-				s.output <- err
+				s.stdoutDone <- err
 				return
 			}
 		}
@@ -75,8 +75,7 @@ func startDev(t *testing.T, dir string, env []string) *devServer {
 	return s
 }
 
-// stop ends it as Ctrl-C does under make, which may deliver the signal twice, and
-// returns its exit code.
+// stop sends SIGINT twice, as Ctrl-C can under make, and returns the server's exit code.
 func (s *devServer) stop(t *testing.T) int {
 	t.Helper()
 	for range 2 {
@@ -84,7 +83,7 @@ func (s *devServer) stop(t *testing.T) int {
 			t.Fatal(err)
 		}
 	}
-	if err := <-s.output; err != io.EOF {
+	if err := <-s.stdoutDone; err != io.EOF {
 		t.Error(err)
 	}
 	if err := s.cmd.Wait(); err != nil && !errors.As(err, new(*exec.ExitError)) {
@@ -93,13 +92,14 @@ func (s *devServer) stop(t *testing.T) int {
 	return s.cmd.ProcessState.ExitCode()
 }
 
-// TestDevKeyIsValid: nobody is shown a key that was revoked or has expired, also if the account has others.
+// A saved key that is revoked or expired must be replaced, even if the account has other active
+// keys.
 func TestDevKeyIsValid(t *testing.T) {
-	for ended, want := range map[string]string{
+	for extraFields, want := range map[string]string{
 		"": "fb_live_aaaaaaaaaaaa_old", `,"revoked_at":"2026-01-01T00:00:00Z"`: "new", `,"expires_at":"2026-01-01T00:00:00Z"`: "new",
 	} {
 		f := newFakeAdmin(t, map[string]string{"POST /accounts/dev/keys": `{"key":"new"}`,
-			"GET /accounts/dev/keys": `{"data":[{"id":"aaaaaaaaaaaa"` + ended + `},{"id":"bbbbbbbbbbbb"}]}`})
+			"GET /accounts/dev/keys": `{"data":[{"id":"aaaaaaaaaaaa"` + extraFields + `},{"id":"bbbbbbbbbbbb"}]}`})
 		file := filepath.Join(f.dir, "dev.key")
 		if err := writeSecretFile(file, "fb_live_aaaaaaaaaaaa_old"); err != nil {
 			t.Fatal(err)
@@ -107,37 +107,37 @@ func TestDevKeyIsValid(t *testing.T) {
 		c := admin.NewSocketClient(filepath.Join(f.dir, "data", "admin.sock"))
 		defer c.Close()
 		if key, err := ensureDevKey(t.Context(), c, file); key != want || err != nil {
-			t.Errorf("with a key that has %q: got %q, %v, want %q", ended, key, err, want)
+			t.Errorf("with a key that has %q: got %q, %v, want %q", extraFields, key, err, want)
 		}
 	}
 }
 
-func TestPortInUse(t *testing.T) {
+func TestServeExplainsPortInUse(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer l.Close()
-	o := run(t, t.TempDir(), []string{"FOREBAY_HTTP_LISTEN=" + l.Addr().String(), "FOREBAY_HTTP_OPS_LISTEN="}, "serve", "--dev")
+	o := runCommand(t, t.TempDir(), []string{"FOREBAY_HTTP_LISTEN=" + l.Addr().String(), "FOREBAY_HTTP_OPS_LISTEN="}, "serve", "--dev")
 	lines := strings.Split(strings.TrimSpace(o.stderr), "\n")
-	if last := lines[len(lines)-1]; o.code != 1 || !strings.HasPrefix(last, "forebay: ") || !strings.Contains(last, "address already in use: stop the program that listens there, or choose another port") {
+	if last := lines[len(lines)-1]; o.code != 1 || !strings.HasPrefix(last, "forebay: ") || !strings.Contains(last, "address already in use: stop the program that is using the port, or choose another port") {
 		t.Errorf("got %+v", o)
 	}
 }
 
-// TestDevSaysWhichChannelsSend: nobody waits for a mail that was only shown, and nobody sends one
-// to a real person in the belief that it would stay here.
-func TestDevSaysWhichChannelsSend(t *testing.T) {
+// The welcome text must say which channels really deliver. Otherwise a user could wait for an email
+// that was only captured, or email a real person by accident.
+func TestDevWelcomeListsDeliveringChannels(t *testing.T) {
 	t.Parallel()
 	env := []string{"FOREBAY_HTTP_LISTEN=127.0.0.1:0", "FOREBAY_HTTP_OPS_LISTEN=",
 		"FOREBAY_CHANNELS_EMAIL_ENABLED=true", "FOREBAY_CHANNELS_EMAIL_HOST=127.0.0.1",
 		"FOREBAY_CHANNELS_EMAIL_FROM=a@example.org"}
 	for email, env := range map[string][]string{"NOT sent": env[:2], "really sent": env} {
-		s := startDev(t, t.TempDir(), env)
-		said := strings.Join(strings.Fields(s.said), " ")
+		s := startDevServer(t, t.TempDir(), env)
+		welcome := strings.Join(strings.Fields(s.welcome), " ")
 		for _, want := range []string{"email " + email, "whatsapp NOT sent", "webhook really sent"} {
-			if !strings.Contains(said, want) {
-				t.Errorf("it does not say %q:\n%s", want, s.said)
+			if !strings.Contains(welcome, want) {
+				t.Errorf("the welcome text does not contain %q:\n%s", want, s.welcome)
 			}
 		}
 		s.stop(t)

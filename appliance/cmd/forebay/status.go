@@ -47,8 +47,8 @@ func fetchStatus(ctx context.Context, c *admin.Client) (monitor.Status, error) {
 	return admin.QuickCall[monitor.Status](ctx, c, routeFor("status"))
 }
 
-// watchStatus prints the status every second until it is interrupted. It goes on while the
-// appliance restarts.
+// watchStatus prints the status every second until ctx is canceled. In text mode it keeps running
+// while the node restarts.
 func watchStatus(ctx context.Context, a *app, c *admin.Client) error {
 	if _, err := fetchStatus(ctx, c); err != nil {
 		return err
@@ -80,7 +80,7 @@ func renderStatusScreen(out io.Writer, s monitor.Status, fetchErr error) error {
 	} else {
 		printStatus(t, s)
 	}
-	_ = t.Flush() // a buffer takes everything
+	_ = t.Flush() // writes to a bytes.Buffer cannot fail
 	text := buf.String()
 	if size := terminalSize(out); size != nil {
 		text = "\x1b[H\x1b[J" + fitToTerminal(text, size)
@@ -91,14 +91,15 @@ func renderStatusScreen(out io.Writer, s monitor.Status, fetchErr error) error {
 	return nil
 }
 
-// fitToTerminal lays out a table of two columns for a terminal. Lines for which there is no room are left
-// out. There is no line feed at the end, as that would scroll.
+// fitToTerminal wraps a two-column table to the terminal's width and drops the lines that do not
+// fit its height. The result has no trailing newline, which would scroll the screen.
 func fitToTerminal(text string, size *unix.Winsize) string {
 	if size.Col == 0 || size.Row == 0 {
 		return text
 	}
 	lines := strings.Split(strings.TrimSuffix(text, "\n"), "\n")
-	labelWidth := strings.LastIndex(lines[0], "  ") + 2 // in the first line, one word stands beside the label
+	// The first line's value is a single word, so the last gap in that line is the column boundary.
+	labelWidth := strings.LastIndex(lines[0], "  ") + 2
 	var rows []string
 	for _, line := range lines {
 		rows = append(rows, wrapLine(line, int(size.Col), labelWidth)...)
@@ -134,52 +135,55 @@ func formatSeconds(s float64) string {
 	return config.FormatDuration(d.Round(unit))
 }
 
-// printStatus prints first what has to be done, and then the parts in the order in which a message
-// passes through them.
+// printStatus prints the health and alerts first, and then the components in the order in which a
+// message passes through them.
 func printStatus(w io.Writer, s monitor.Status) {
 	printRowf := func(name, format string, args ...any) { printRow(w, name, fmt.Sprintf(format, args...)) }
 	health := cmp.Or(s.Health, "-")
-	if s.Reason != "" && (len(s.Alerts) == 0 || s.Alerts[0].Summary != s.Reason) { // otherwise the next line says it
+	// Omit the reason if the first alert, on the next line, repeats it.
+	if s.Reason != "" && (len(s.Alerts) == 0 || s.Alerts[0].Summary != s.Reason) {
 		health += ": " + s.Reason
 	}
 	printRow(w, "health", health)
 	for _, a := range s.Alerts {
 		printRowf(a.Severity, "%s, since %s: %s", strings.TrimSpace(a.Name+" "+a.Subject), formatLocalTime(a.Since), a.Summary)
-		printRow(w, "", "→ "+a.WhatToDo)
+		printRow(w, "", "→ "+a.Remediation)
 	}
 	printRowf("node", "%d, version %s, up %s", s.Node, s.Version, formatSeconds(s.UptimeSeconds))
 	if p := s.Pressure; p != nil && len(p.Signals) > 0 {
 		printRowf("pressure", "%s, highest: %s at %.0f %% of its limit", p.Level, p.Signals[0].Name, 100*p.Signals[0].Value)
 	}
 	intake := &s.Intake
-	printRowf("intake", "%.0f/s, %d accepted since the start; answers take %s", intake.Rate, intake.AcceptedTotal, formatQuantiles(intake.Latency))
+	printRowf("intake", "%.0f/s, %d accepted since startup; latency %s",
+		intake.Rate, intake.AcceptedTotal, formatQuantiles(intake.Latency))
 	var rejected, backlogs []string
 	for _, code := range slices.Sorted(maps.Keys(intake.Rejected)) {
 		rejected = append(rejected, fmt.Sprintf("%s %d", code, intake.Rejected[code]))
 	}
 	if len(rejected) > 0 {
-		printRow(w, "refused", strings.Join(rejected, ", "))
+		printRow(w, "rejected", strings.Join(rejected, ", "))
 	}
 	for p := range message.Priority(message.NumPriorities) {
 		backlogs = append(backlogs, fmt.Sprintf("%s %d", p, s.WAL.Backlog[p.String()]))
 	}
 	replicaWarning := ""
 	if s.WAL.Unreplicated {
-		replicaWarning = "; NO SECOND COPY"
+		replicaWarning = "; NOT REPLICATED"
 	}
-	printRowf("log", "%s; oldest %s; %s on disk; append in %s%s", strings.Join(backlogs, ", "), formatSeconds(s.WAL.OldestAgeSeconds),
+	printRowf("wal", "%s; oldest %s; %s on disk; append latency %s%s",
+		strings.Join(backlogs, ", "), formatSeconds(s.WAL.OldestAgeSeconds),
 		humanize.IBytes(s.WAL.DiskBytes), formatQuantiles(s.WAL.AppendLatency), replicaWarning)
 	if u := s.WAL.DiskUsage; u != (wal.DiskUsage{}) {
 		size := func(bytes int64) string { return humanize.IBytes(uint64(bytes)) }
-		printRowf("", "on disk: %s wait for the store, %s kept after it, %s copies of other nodes, "+
-			"%s deleted and not freed yet",
+		printRowf("", "on disk: %s not yet stored, %s retained after storing, %s replicas of "+
+			"other nodes, %s deleted but not yet reclaimed",
 			size(u.Pending), size(u.Retained), size(u.Replicas), size(u.Reclaimable))
 	}
-	printRow(w, "audit", formatLastVerification(&s.WAL))
-	printRowf("store", "%s, %s; %.0f rows/s; the last batch had %.0f, batches take %s",
+	printRow(w, "verified", formatLastVerification(&s.WAL))
+	printRowf("store", "%s, %s; %.0f rows/s; last batch %.0f rows, batch latency %s",
 		s.Store.Kind, formatStoreState(&s.Store), s.Store.Rate, s.Store.BatchSize, formatQuantiles(s.Store.Latency))
 	for _, c := range s.Channels {
-		printRowf(c.Name, "%.0f/s, %s; %d queued, %d in flight, %d due later; %d sent, %d failed",
+		printRowf(c.Name, "%.0f/s, %s; %d queued, %d in flight, %d deferred; %d sent, %d failed",
 			c.Rate, formatChannelState(&c, s.Breakers), c.Queued, c.InFlight, c.Deferred, c.Sent, c.Failed)
 		for _, r := range c.Rejections {
 			printRowf("", "%s %s: %d of the last %d first attempts rejected, since %s: %s",
@@ -196,15 +200,15 @@ func printStatus(w io.Writer, s monitor.Status) {
 
 func formatLastVerification(l *monitor.WALStatus) string {
 	if l.VerifiedAt.IsZero() {
-		return "none has found every message since the start"
+		return "no successful verification since startup"
 	}
-	return "the last that found every message was at " + formatLocalTime(l.VerifiedAt)
+	return "no messages missing as of " + formatLocalTime(l.VerifiedAt)
 }
 
 func formatStoreState(s *monitor.StoreStatus) string {
 	state := "up"
 	if s.Up && s.DownSince != nil {
-		state = "TAKES NO MESSAGES since " + formatLocalTime(*s.DownSince) + ": " + s.Detail
+		state = "REJECTING WRITES since " + formatLocalTime(*s.DownSince) + ": " + s.Detail
 	}
 	if !s.Up {
 		state = "DOWN: " + s.Detail
@@ -213,17 +217,21 @@ func formatStoreState(s *monitor.StoreStatus) string {
 		}
 	}
 	if s.DeliveryPaused {
-		state += ", RESTORED: its messages are held until `forebay message release`"
+		state += ", RESTORED: delivery is paused until you run `forebay message release`"
 	}
 	return state
 }
 
-// breakerStateLabels are the states of breakers as people understand them at once: "closed" sounds like
-// switched off.
-var breakerStateLabels = map[string]string{"closed": "working", "half-open": "being tried", "open": "paused"}
+// breakerStateLabels maps circuit breaker states to display labels. The healthy state is not shown
+// as "closed", which could be misread as switched off.
+var breakerStateLabels = map[string]string{
+	"closed":    "healthy",
+	"half-open": "breaker half-open",
+	"open":      "breaker open",
+}
 
-// formatChannelState says whether a channel sends. The channel's own breaker may be closed while those of
-// some webhook hosts are open.
+// formatChannelState describes whether a channel is sending. The channel's own breaker can be
+// closed while the breakers of some webhook hosts are open.
 func formatChannelState(c *dispatch.ChannelStats, breakers []breaker.Status) string {
 	if c.StopReason != "" {
 		return "STOPPED: " + c.StopReason
@@ -238,30 +246,30 @@ func formatChannelState(c *dispatch.ChannelStats, breakers []breaker.Status) str
 		}
 	}
 	if !c.ThrottledUntil.IsZero() {
-		state += ", throttled by the service until " + formatLocalTime(c.ThrottledUntil)
+		state += ", throttled by the provider until " + formatLocalTime(c.ThrottledUntil)
 	}
 	return state
 }
 
-// cluster describes the nodes in one line; `forebay cluster status` says more.
+// formatCluster summarizes the cluster in one line. `forebay cluster status` shows the details.
 func formatCluster(r roster.Status) string {
 	if r.Leader == 0 {
 		return fmt.Sprintf("NO LEADER; this node is %s", r.Role)
 	}
 	if len(r.Members) <= 1 {
-		return "one node"
+		return "single node"
 	}
-	text := fmt.Sprintf("%d nodes, node %d leads", len(r.Members), r.Leader)
+	text := fmt.Sprintf("%d nodes, leader is node %d", len(r.Members), r.Leader)
 	for _, m := range r.Members {
 		if !m.Reachable {
-			text += fmt.Sprintf(", node %d is AWAY", m.Node)
+			text += fmt.Sprintf(", node %d is UNREACHABLE", m.Node)
 		}
 	}
 	return text
 }
 
 func formatQuantiles(q monitor.Quantiles) string {
-	if q.P99 == 0 { // nothing has been measured
+	if q.P99 == 0 { // no observations
 		return "–"
 	}
 	digits := 1

@@ -8,7 +8,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-func TestMoment(t *testing.T) {
+func TestParseTime(t *testing.T) {
 	for text, want := range map[string]time.Time{
 		"2026-11-23T13:20:00Z": time.Date(2026, 11, 23, 13, 20, 0, 0, time.UTC),
 		"2026-11-23":           time.Date(2026, 11, 23, 0, 0, 0, 0, time.Local),
@@ -23,16 +23,17 @@ func TestMoment(t *testing.T) {
 	}
 }
 
-func TestReachable(t *testing.T) {
+func TestDialAddress(t *testing.T) {
 	for in, want := range map[string]string{":8080": "127.0.0.1:8080", "0.0.0.0:1": "127.0.0.1:1", "[::]:1": "127.0.0.1:1", "10.0.0.1:1": "10.0.0.1:1"} {
 		if got := dialAddress(in); got != want {
-			t.Errorf("reachable(%q) = %s, want %s", in, got, want)
+			t.Errorf("dialAddress(%q) = %s, want %s", in, got, want)
 		}
 	}
 }
 
-// TestFit: a watch on a small terminal keeps its top, and all of it can be read.
-func TestFit(t *testing.T) {
+// On a small terminal, `status --watch` keeps the top lines and wraps long lines instead of cutting
+// them off.
+func TestFitToTerminal(t *testing.T) {
 	text := "health    ready\nwarning   disk, since noon: almost full\nnode      1\n"
 	for size, want := range map[unix.Winsize]string{
 		{}:                 text,
@@ -47,16 +48,16 @@ func TestFit(t *testing.T) {
 	}
 }
 
-func TestVisible(t *testing.T) {
+func TestSanitizeText(t *testing.T) {
 	if got := sanitizeText("a\x1b[2J\tb\u202ec\n"); got != "a�[2J�b�c�" {
 		t.Errorf("got %q", got)
 	}
 }
 
-// TestIsTerminal: a question is asked where somebody can answer it, and not of a
-// service or a cron job, whose standard input is /dev/null.
+// Confirmation prompts must appear only on terminals, and not in services or cron jobs, whose
+// standard input is /dev/null.
 func TestIsTerminal(t *testing.T) {
-	for name, want := range map[string]bool{"/dev/ptmx": true, os.DevNull: false, "/dev/zero": false, "units_test.go": false} {
+	for name, want := range map[string]bool{"/dev/ptmx": true, os.DevNull: false, "/dev/zero": false, "helpers_test.go": false} {
 		f, err := os.Open(name)
 		if err != nil {
 			t.Fatal(err)
@@ -70,10 +71,10 @@ func TestIsTerminal(t *testing.T) {
 	}
 }
 
-func TestSeconds(t *testing.T) {
+func TestFormatSeconds(t *testing.T) {
 	for s, want := range map[float64]string{0: "0s", .470281378: "470ms", 1.4: "1s", 90.2: "1m30s", 86400: "24h"} {
 		if got := formatSeconds(s); got != want {
-			t.Errorf("seconds(%v) = %s, want %s", s, got, want)
+			t.Errorf("formatSeconds(%v) = %s, want %s", s, got, want)
 		}
 	}
 }

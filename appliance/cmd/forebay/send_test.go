@@ -15,9 +15,10 @@ import (
 	"forebay/raftstate/peernet"
 )
 
-// TestOwnCertificate: send and bench reach this machine's appliance, though its certificate is by a private CA and for
-// a name, not for 127.0.0.1; and nobody else who listens there gets the key.
-func TestOwnCertificate(t *testing.T) {
+// send and bench can connect to the local node even though its certificate comes from a private CA
+// and is not valid for 127.0.0.1. They must not send the API key to a server with any other
+// certificate.
+func TestLocalCertificateIsPinned(t *testing.T) {
 	dir := t.TempDir()
 	if _, err := peernet.GenerateCertificates(dir, dir, []uint16{1, 2}); err != nil {
 		t.Fatal(err)
@@ -43,17 +44,17 @@ func TestOwnCertificate(t *testing.T) {
 		}
 		return config
 	}
-	ours, others := serve(1), serve(2)
+	matchingConfig, impostorConfig := serve(1), serve(2)
 	for _, args := range [][]string{{"send", "x"}, {"bench", "--count", "2", "--connections", "1", "--timeout", "1h"}} {
-		if o := run(t, dir, []string{"FOREBAY_KEY=k"}, append(args, "--config", ours)...); o.code != 0 {
+		if o := runCommand(t, dir, []string{"FOREBAY_KEY=k"}, append(args, "--config", matchingConfig)...); o.code != 0 {
 			t.Errorf("%v: %+v", args, o)
 		}
-		if o := run(t, dir, []string{"FOREBAY_KEY=k"}, append(args, "--config", others)...); o.code != 1 || !strings.Contains(o.stderr, "certificate") {
-			t.Errorf("%v, to somebody else: %+v", args, o)
+		if o := runCommand(t, dir, []string{"FOREBAY_KEY=k"}, append(args, "--config", impostorConfig)...); o.code != 1 || !strings.Contains(o.stderr, "certificate") {
+			t.Errorf("%v against a server with another certificate: %+v", args, o)
 		}
 	}
 	if err := os.Remove(filepath.Join(dir, "node-1.pem")); err != nil {
 		t.Fatal(err)
 	}
-	oneErrorLine(t, run(t, dir, []string{"FOREBAY_KEY=k"}, "send", "x", "--config", ours), "or set --url")
+	checkOneErrorLine(t, runCommand(t, dir, []string{"FOREBAY_KEY=k"}, "send", "x", "--config", matchingConfig), "alternatively, set --url")
 }

@@ -10,20 +10,21 @@ import (
 	"time"
 )
 
-// TestFailedStartsGetSlower: a service that can't start is tried for ever, more and more
-// slowly; one that lived for a while, or was stopped, is started again at once.
-func TestFailedStartsGetSlower(t *testing.T) {
+// A service that keeps failing to start is retried indefinitely with exponential backoff. A service
+// that ran for a while, or that an operator stopped, restarts immediately.
+func TestFailedStartsBackOff(t *testing.T) {
 	dir := t.TempDir()
 	synctest.Test(t, func(t *testing.T) {
 		a := &app{environ: []string{"RUNTIME_DIRECTORY=" + dir}, stderr: new(bytes.Buffer)}
 		failure := errors.New("the disk is full")
-		// start returns how long it waited.
-		start := func(ctx context.Context, lasts time.Duration, err error) (waited time.Duration) {
-			began := time.Now()
+		// start simulates one start and returns the backoff before serve was called, or -1 if serve
+		// was not called.
+		start := func(ctx context.Context, uptime time.Duration, err error) (waited time.Duration) {
+			calledAt := time.Now()
 			waited = -1
 			got := serveWithRestartBackoff(ctx, a, func() error {
-				waited = time.Since(began)
-				time.Sleep(lasts)
+				waited = time.Since(calledAt)
+				time.Sleep(uptime)
 				return err
 			})
 			if waited >= 0 && got != err {
@@ -36,13 +37,13 @@ func TestFailedStartsGetSlower(t *testing.T) {
 			waits = append(waits, start(t.Context(), time.Second, failure)/time.Second)
 		}
 		if want := []time.Duration{0, 0, 0, 1, 2, 4, 8, 16, 32, 60, 60, 60}; !slices.Equal(waits, want) {
-			t.Errorf("it waited %d s, want %d", waits, want)
+			t.Errorf("got backoffs of %d s, want %d", waits, want)
 		}
 		if got := start(t.Context(), 2*time.Minute, failure); got != maxRestartBackoff {
-			t.Errorf("then it waited %v", got)
+			t.Errorf("got backoff %v, want the maximum", got)
 		}
 		if got := start(t.Context(), time.Second, failure); got != 0 {
-			t.Errorf("behind one that lived for two minutes it waited %v", got)
+			t.Errorf("after two minutes of uptime: got backoff %v, want 0", got)
 		}
 		for range 5 {
 			start(t.Context(), 0, failure)
@@ -50,10 +51,10 @@ func TestFailedStartsGetSlower(t *testing.T) {
 		stopped, stop := context.WithCancel(t.Context())
 		stop()
 		if got := start(stopped, 0, nil); got != -1 {
-			t.Error("it served after it was stopped")
+			t.Error("serve was called after the service was stopped")
 		}
 		if got := start(t.Context(), 0, nil); got != 0 {
-			t.Errorf("an operator's restart waited %v", got)
+			t.Errorf("after an operator's restart: got backoff %v, want 0", got)
 		}
 	})
 }
