@@ -5,11 +5,13 @@ import (
 	"forebay/wal/message"
 )
 
-// Complete returns a valid configuration with the values that follow from other keys: each part's
-// share of memory and files, and what it needs to know of another part's section.
+// Complete returns a copy of c with the derived fields filled in: each component's budget of memory
+// and open files, and the values that one component needs from another component's section. c must
+// be valid.
 func (c Config) Complete() Config {
 	budget := c.MemoryBudget()
-	connections, tables, _ := c.FileBudget() // if this fails, c does not come in force
+	// A configuration that fails this check is never applied.
+	connections, tables, _ := c.FileBudget()
 
 	c.HTTP.ConnectionCapacity = connections
 	c.HTTP.MaxBufferedBytes = int64(budget.RequestBodies)
@@ -25,7 +27,8 @@ func (c Config) Complete() Config {
 	c.Database.IdempotencyTTL = c.Buffer.IdempotencyTTL
 	c.Database.AttemptTimeout = c.CircuitBreaker.Timeout
 	c.Database.MaxTables = tables
-	// The embedded store refuses later than the log, so that a full log can still be emptied.
+	// The embedded store stops accepting writes later than the WAL does, so that a full WAL can
+	// still be drained.
 	c.Database.MinFreeBytes = uint64(max(c.Buffer.MinFreeDiskBytes/2, 64*MiB))
 
 	c.Delivery.AttemptTimeout = c.CircuitBreaker.Timeout
@@ -34,7 +37,8 @@ func (c Config) Complete() Config {
 	return c
 }
 
-// EnabledChannels returns the channels for which messages are accepted.
+// EnabledChannels returns the channels for which messages are accepted. The list may contain
+// duplicates.
 func (c *Config) EnabledChannels() []message.Channel {
 	enabled := []message.Channel{message.ChannelArchive}
 	if c.Channels.Webhook.Enabled {

@@ -1,38 +1,3 @@
-// Package config is the appliance's configuration: its schema, its defaults and its strict loader.
-//
-// Where a change belongs:
-//
-//	a new key                      the struct of the part that uses it, which Config leads to,
-//	                               and packaging/forebay.yaml, which says what it is for
-//	a key that all nodes share     the same, with a struct that raftstate.Settings leads to
-//	what follows from other keys   complete.go
-//	channels and senders           senders.go
-//	a rule about several keys      validate.go
-//	a type of values               units.go, schema.go, json.go
-//	where values come from         load.go, units.go (secrets)
-//	how files are written          edits.go
-//	what a mistake is answered     decode.go
-//	what is read despite mistakes  salvage.go
-//	what a change touches          schema.go
-//	how memory is divided          memory.go
-//	what the status says of it     status.go
-//
-// A configuration is built from layers. Each overrides the ones before:
-//
-//	defaults
-//	the file            --config, else FOREBAY_CONFIG, else /etc/forebay/forebay.yaml
-//	conf.d/*.yaml       beside the file, in the order of their names
-//	forebay.ENV.yaml    beside the file, ENV from FOREBAY_ENVIRONMENT or `environment:`
-//	environment         FOREBAY_SECTION_KEY, for example FOREBAY_BUFFER_CAPACITY
-//
-// Nothing is guessed. Unknown keys, values of the wrong type or out of range, and values that
-// contradict each other are Problems. They are all reported at once, each with its file and line,
-// and with what to write instead. A null (`key:` or `key: ~`) keeps the value from the layers
-// below.
-//
-// Secrets come from files, which are named by keys that end in `_file`; ReadSecrets reads them.
-// Everything that may contain a secret, such as database.url, is a Secret, which no format verb,
-// logger or encoder can print.
 package config
 
 import (
@@ -52,22 +17,25 @@ import (
 	"forebay/web"
 )
 
-const DefaultPath = "/etc/forebay/forebay.yaml" // the configuration file if neither --config nor FOREBAY_CONFIG names one
+// DefaultPath is the configuration file used if neither --config nor FOREBAY_CONFIG is set.
+const DefaultPath = "/etc/forebay/forebay.yaml"
 
-// Config is everything that an operator can set. Each part declares its own keys, in the struct
-// that it works with, and a section here consists of these structs. Only the keys of package
-// appliance and its helpers are declared here.
+// Config holds every setting that an operator can change. Each component declares its keys in its
+// own settings struct, and the sections of Config are composed of those structs. Only the keys of
+// package appliance and its subpackages are declared here.
 //
-// packaging/forebay.yaml says what each key is for. The tags of its field have the rest:
+// packaging/forebay.yaml documents each key. Struct tags define the schema:
 //
-//	yaml      the key; with -, the value follows from other keys: see Config.Complete
-//	default   the value if nobody sets it; with auto, the appliance chooses one
-//	range     the lowest and the highest value, or only the lowest
-//	oneof     the values that are allowed
-//	change    when a new value takes effect: live, at once; cluster, once the nodes agree on it; restart, at the next start
-//	form      json: any value may be written, and the field gets it as JSON
-//	lines     the value may have several lines, and a Problem may be about one of them
-//	vital     there is no start without the file that the key names, because of this. See reload.LoadStartup
+//	yaml      the key's name; "-" marks a derived value (see Config.Complete)
+//	default   the default value; "auto" means that Forebay chooses one
+//	range     "MIN MAX", or only "MIN"
+//	oneof     the allowed values
+//	change    when a new value takes effect: live (immediately), cluster (once
+//	          committed through Raft) or restart (at the next start)
+//	form      "json" accepts any YAML value and stores it in the field as JSON
+//	lines     the value may span several lines, and a Problem may refer to one of them
+//	vital     the node refuses to start without the file that the key names; the tag's
+//	          value gives the reason (see reload.LoadStartup)
 type Config struct {
 	NodeID      uint16 `yaml:"node" default:"1" range:"1 65535" change:"restart"`
 	Environment string `yaml:"environment" default:"production" change:"restart"`
@@ -81,8 +49,8 @@ type Config struct {
 	Database       Database         `yaml:"database"`
 	Delivery       Delivery         `yaml:"delivery"`
 	Channels       Channels         `yaml:"channels"`
-	// Providers are senders beside those in channels.email and channels.whatsapp, by name. See
-	// AllProviders.
+	// Providers holds the named providers, in addition to those configured in channels.email and
+	// channels.whatsapp. See AllProviders.
 	Providers map[string]*Provider `yaml:"providers" change:"live"`
 
 	Portal web.PortalSettings `yaml:"portal"`
@@ -92,29 +60,32 @@ type Config struct {
 	Log     Log                     `yaml:"log"`
 }
 
+// HTTP is the http section: the public API, the ops listener and the admin socket.
 type HTTP struct {
-	Listen          string        `yaml:"listen" default:":8080" change:"restart"`
-	PublicURL       string        `yaml:"public_url" change:"live"`
-	OpsListen       string        `yaml:"ops_listen" default:"127.0.0.1:9090" change:"restart"`
-	AdminSocket     string        `yaml:"admin_socket" change:"restart"` // see Config.AdminSocket
-	AdminTokenFile  string        `yaml:"admin_token_file" change:"live"`
-	ReadTokenFile   string        `yaml:"metrics_token_file" change:"live"`
-	TLSCertFile     string        `yaml:"tls_cert_file" change:"live" vital:"keys would cross the network in clear text"`
-	TLSKeyFile      string        `yaml:"tls_key_file" change:"live"`
-	OpsTLSCertFile  string        `yaml:"ops_tls_cert_file" change:"live"`
-	OpsTLSKeyFile   string        `yaml:"ops_tls_key_file" change:"live"`
-	EventLoop       bool          `yaml:"event_loop" default:"true" change:"restart"`
-	ShutdownTimeout time.Duration `yaml:"shutdown_timeout" default:"25s" range:"1s 10m" change:"live"`
-	ShutdownDelay   time.Duration `yaml:"shutdown_delay" default:"auto" range:"0s" change:"live"`
+	Listen           string        `yaml:"listen" default:":8080" change:"restart"`
+	PublicURL        string        `yaml:"public_url" change:"live"`
+	OpsListen        string        `yaml:"ops_listen" default:"127.0.0.1:9090" change:"restart"`
+	AdminSocket      string        `yaml:"admin_socket" change:"restart"` // see Config.AdminSocket
+	AdminTokenFile   string        `yaml:"admin_token_file" change:"live"`
+	MetricsTokenFile string        `yaml:"metrics_token_file" change:"live"`
+	TLSCertFile      string        `yaml:"tls_cert_file" change:"live" vital:"keys would cross the network in clear text"`
+	TLSKeyFile       string        `yaml:"tls_key_file" change:"live"`
+	OpsTLSCertFile   string        `yaml:"ops_tls_cert_file" change:"live"`
+	OpsTLSKeyFile    string        `yaml:"ops_tls_key_file" change:"live"`
+	EventLoop        bool          `yaml:"event_loop" default:"true" change:"restart"`
+	ShutdownTimeout  time.Duration `yaml:"shutdown_timeout" default:"25s" range:"1s 10m" change:"live"`
+	ShutdownDelay    time.Duration `yaml:"shutdown_delay" default:"auto" range:"0s" change:"live"`
 	httpapi.Limits
 
-	// ReadSecrets sets these from the files. Certificates include their keys.
-	AdminToken message.Secret `yaml:"-"`
-	ReadToken  message.Secret `yaml:"-"`
-	TLSCert    message.Secret `yaml:"-"`
-	OpsTLSCert message.Secret `yaml:"-"`
+	// ReadSecrets loads these fields from the corresponding files. Each certificate field holds
+	// both the certificate and its private key.
+	AdminToken   message.Secret `yaml:"-"`
+	MetricsToken message.Secret `yaml:"-"`
+	TLSCert      message.Secret `yaml:"-"`
+	OpsTLSCert   message.Secret `yaml:"-"`
 }
 
+// Buffer is the buffer section: the WAL and how it is drained into the store.
 type Buffer struct {
 	wal.Limits
 	drain.Settings
@@ -122,35 +93,42 @@ type Buffer struct {
 	Replicas              int `yaml:"replicas" default:"auto" range:"1 2" change:"restart"`
 }
 
+// Memory is the memory section.
 type Memory struct {
-	Limit message.Size `yaml:"limit" default:"auto" range:"128MiB" change:"live"` // see Shares
+	// Limit is divided among the components by Config.MemoryBudget.
+	Limit message.Size `yaml:"limit" default:"auto" range:"128MiB" change:"live"`
 	Thresholds
 }
 
-// Thresholds are the fractions of a limit at which the levels of pressure begin.
+// Thresholds are the fractions of a limit at which each pressure level begins.
 type Thresholds struct {
 	Elevated float64 `yaml:"elevated" default:"0.70" range:"0.0001 1" change:"live"`
 	High     float64 `yaml:"high" default:"0.85" range:"0.0001 1" change:"live"`
 	Critical float64 `yaml:"critical" default:"0.95" range:"0.0001 1" change:"live"`
 }
 
+// RateLimiting is the rate_limiting section. The embedded settings are replicated to all nodes.
 type RateLimiting struct {
 	Enabled       bool   `yaml:"enabled" default:"true" change:"live"`
 	WithoutQuorum string `yaml:"without_quorum" default:"share" oneof:"share reject" change:"live"`
 	raftstate.RateLimiting
 }
 
+// Database is the database section. If both URL and URLFile are empty, the embedded store is used.
 type Database struct {
-	URL     message.Secret `yaml:"url" change:"restart"` // ReadSecrets sets it from URLFile
+	// URL is the connection string. If URLFile is set, ReadSecrets loads URL from that file.
+	URL     message.Secret `yaml:"url" change:"restart"`
 	URLFile string         `yaml:"url_file" change:"restart"`
 	sink.Settings
 }
 
+// Delivery is the delivery section.
 type Delivery struct {
 	dispatch.Settings
 	DefaultTTL time.Duration `yaml:"default_ttl" default:"24h" range:"1s 30d" change:"live"`
 }
 
+// Alerts is the alerts section: alert thresholds and notification targets.
 type Alerts struct {
 	WebhookURL message.Secret `yaml:"webhook_url" change:"live"`
 	Format     string         `yaml:"format" default:"forebay" oneof:"forebay slack teams pagerduty" change:"live"`
@@ -160,13 +138,14 @@ type Alerts struct {
 	BacklogAge time.Duration  `yaml:"backlog_age" default:"1m" range:"1s 7d" change:"live"`
 }
 
+// Log is the log section, which configures log output.
 type Log struct {
 	Level  string `yaml:"level" default:"info" oneof:"debug info warn error" change:"live"`
 	Format string `yaml:"format" default:"json" oneof:"json text" change:"live"`
 }
 
-// devDefaults are the defaults of `forebay serve --dev`, for a laptop: everything is on loopback,
-// and under dir.
+// devDefaults returns the defaults of `forebay serve --dev`, which suit a laptop: all listeners are
+// on loopback and all data is under dir.
 func devDefaults(dir string) Config {
 	c := defaults()
 	c.Environment = "development"
@@ -176,15 +155,17 @@ func devDefaults(dir string) Config {
 	c.Buffer.MaxDiskBytes = 2 * GiB
 	c.Buffer.MinFreeDiskBytes = 256 * MiB
 	c.Log.Format = "text"
-	// People first try a program of their own, on this machine.
+	// Allow plain HTTP webhooks to loopback, because developers usually start with a local
+	// receiver.
 	c.Channels.CaptureOnly, c.Channels.Webhook.AllowHTTP = true, true
 	c.Channels.Webhook.AllowCIDRs = []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8"), netip.MustParsePrefix("::1/128")}
-	// The account of --dev has practically no limits.
+	// The development account is effectively unlimited.
 	c.RateLimiting.Plans["development"] = newPlan(100_000_000, 1_000_000, 100_000)
 	return c
 }
 
-// defaults returns what the tags say. Values that depend on the machine are Auto.
+// defaults returns the default values from the struct tags, plus the built-in plans. Values that
+// depend on the machine are left as Auto.
 func defaults() (c Config) {
 	setDefaults(&c)
 	basic := newPlan(100, 20, 10)
@@ -202,7 +183,8 @@ func newPlan(perMinute, burst, concurrent int) (plan account.Plan) {
 	return plan
 }
 
-// AdminSocket is http.admin_socket, else admin.sock in the data directory.
+// AdminSocket returns the path of the admin socket: http.admin_socket or, by default, admin.sock in
+// the data directory.
 func (c *Config) AdminSocket() string {
 	if c.HTTP.AdminSocket != "" {
 		return c.HTTP.AdminSocket
@@ -210,18 +192,21 @@ func (c *Config) AdminSocket() string {
 	return filepath.Join(c.DataDir, "admin.sock")
 }
 
-// DevKeyFile is where `forebay serve --dev` keeps the key of the account that it makes.
+// DevKeyFile returns the file in which `forebay serve --dev` saves the development account's API
+// key.
 func (c *Config) DevKeyFile() string { return filepath.Join(c.DataDir, "dev.key") }
 
+// WALDir returns the WAL's directory inside the data directory.
 func (c *Config) WALDir() string { return filepath.Join(c.DataDir, "wal") }
 
-// RaftConfig says where the replicated state of this node is, and how it reaches the other nodes.
+// RaftConfig returns the configuration of this node's Raft member: its storage directory, the
+// cluster-wide settings and how to reach the other nodes.
 func (c *Config) RaftConfig() raftstate.Config {
 	return raftstate.Config{NodeID: c.NodeID, Dir: filepath.Join(c.DataDir, "raft"),
 		Settings: c.ClusterSettings(), Cluster: c.Cluster}
 }
 
-// ClusterSettings returns the sections that belong to the whole cluster.
+// ClusterSettings returns the settings that are replicated to all nodes.
 func (c *Config) ClusterSettings() raftstate.Settings {
 	return raftstate.Settings{
 		RateLimiting:   c.RateLimiting.RateLimiting,
@@ -229,13 +214,14 @@ func (c *Config) ClusterSettings() raftstate.Settings {
 	}
 }
 
-// WithClusterSettings returns c with these sections in place of its own.
+// WithClusterSettings returns a copy of c whose cluster-wide settings are replaced by s.
 func (c Config) WithClusterSettings(s raftstate.Settings) Config {
 	c.RateLimiting.RateLimiting = s.RateLimiting
 	c.CircuitBreaker = s.CircuitBreaker
 	return c
 }
 
+// Scheme returns the URL scheme of the public API, "http" or "https".
 func (h *HTTP) Scheme() string {
 	if h.TLSCertFile != "" {
 		return "https"

@@ -19,8 +19,8 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// tree writes files into a new directory and returns its path.
-func tree(t *testing.T, files map[string]string) string {
+// writeFiles writes files into a new temporary directory and returns the directory's path.
+func writeFiles(t *testing.T, files map[string]string) string {
 	t.Helper()
 	dir := t.TempDir()
 	for name, content := range files {
@@ -37,23 +37,23 @@ func tree(t *testing.T, files map[string]string) string {
 
 func loadText(t *testing.T, text string, environ ...string) (Config, Sources, error) {
 	t.Helper()
-	dir := tree(t, map[string]string{"forebay.yaml": text})
+	dir := writeFiles(t, map[string]string{"forebay.yaml": text})
 	return load(defaults(), Files{Path: filepath.Join(dir, "forebay.yaml"), Environ: environ}, 4*GiB)
 }
 
-// networks has cmp compare networks as Go does.
-var networks = cmp.Comparer(func(a, b netip.Prefix) bool { return a == b })
+// comparePrefixes makes cmp compare netip.Prefix values with ==.
+var comparePrefixes = cmp.Comparer(func(a, b netip.Prefix) bool { return a == b })
 
 const samplePath = "../../packaging/forebay.yaml"
 
-// The shipped sample contains every key, its default, and how a change takes effect.
+// The packaged sample must list every key with its default value and its change mode.
 func TestSampleEqualsDefaults(t *testing.T) {
 	got, sources, err := load(defaults(), Files{Path: samplePath}, 4*GiB)
 	if err != nil {
 		t.Fatal(err)
 	}
 	want := defaults().resolveAuto(4 * GiB)
-	if diff := cmp.Diff(want, got, networks); diff != "" {
+	if diff := cmp.Diff(want, got, comparePrefixes); diff != "" {
 		t.Errorf("the sample differs from the defaults (-default +sample):\n%s", diff)
 	}
 	content, err := os.ReadFile(samplePath)
@@ -69,15 +69,15 @@ func TestSampleEqualsDefaults(t *testing.T) {
 			continue
 		}
 		if !strings.Contains(lines[n-1], "# ["+l.ChangeMode+"]") {
-			t.Errorf("line %d does not say [%s]: %s", n, l.ChangeMode, lines[n-1])
+			t.Errorf("line %d is not marked [%s]: %s", n, l.ChangeMode, lines[n-1])
 		}
 	}
 	if warnings := Warnings(got, sources); len(warnings) != 1 || !strings.Contains(warnings[0], "http.listen is open to other machines without TLS") {
-		t.Errorf("Warnings of the sample = %v, want that clients need TLS, or a proxy that does it", warnings)
+		t.Errorf("got warnings %v for the sample, want only the one about http.listen without TLS", warnings)
 	}
 }
 
-func TestSchemaIsTagged(t *testing.T) {
+func TestEveryKeyHasChangeTagAndUniqueEnvVar(t *testing.T) {
 	changes := map[string]bool{"live": true, "cluster": true, "restart": true}
 	seen := map[string]string{}
 	c := defaults().resolveAuto(GiB)
@@ -89,13 +89,13 @@ func TestSchemaIsTagged(t *testing.T) {
 			t.Errorf("key %q", l.Key)
 		}
 		if other, clash := seen[EnvVarName(l.Key)]; clash {
-			t.Errorf("%s and %s have the same variable", l.Key, other)
+			t.Errorf("%s and %s map to the same environment variable", l.Key, other)
 		}
 		seen[EnvVarName(l.Key)] = l.Key
 	}
 }
 
-func TestDerivedFromMemory(t *testing.T) {
+func TestAutoValuesFollowAvailableMemory(t *testing.T) {
 	for _, tc := range []struct {
 		availableMemory     message.Size
 		capacity, threshold int
@@ -117,8 +117,9 @@ func TestDerivedFromMemory(t *testing.T) {
 	}
 }
 
-// The default size of bodies grows with the memory, but never takes more of it for the memtables.
-func TestBodiesFollowMemory(t *testing.T) {
+// The default maximum body size grows with memory.limit, but never so far that it enlarges the
+// memtables.
+func TestAutoBodySizeFollowsMemoryLimit(t *testing.T) {
 	for limit, want := range map[string]message.Size{
 		"192MiB": 256 * KiB, "256MiB": 319 * KiB, "410MiB": 512 * KiB, "64GiB": 512 * KiB,
 	} {
@@ -129,7 +130,7 @@ func TestBodiesFollowMemory(t *testing.T) {
 		small := c
 		small.HTTP.MaxBodyBytes = minAutoBodySize
 		if s := c.MemoryBudget(); s.MemTable != small.MemoryBudget().MemTable || s.RequestBodies > c.Memory.Limit/8 {
-			t.Errorf("%s: the shares are %+v", limit, s)
+			t.Errorf("%s: got memory budget %+v", limit, s)
 		}
 	}
 }
@@ -141,7 +142,7 @@ func TestThresholdFollowsCapacity(t *testing.T) {
 	}
 }
 
-func TestDev(t *testing.T) {
+func TestLoadDev(t *testing.T) {
 	c, _, err := LoadDev("./data", nil)
 	if err != nil {
 		t.Fatal(err)
@@ -168,7 +169,7 @@ channels: {webhook: {allow_cidrs: ["0.0.0.0/0"]}}
 	if err != nil {
 		t.Fatal(err)
 	}
-	wants := func(want ...string) {
+	checkWarnings := func(want ...string) {
 		t.Helper()
 		w := Warnings(c, sources)
 		for i, text := range want {
@@ -177,8 +178,8 @@ channels: {webhook: {allow_cidrs: ["0.0.0.0/0"]}}
 			}
 		}
 	}
-	wants("health checks needs a token", "http.listen is open to other machines without TLS", "http.ops_listen is open to other machines without TLS",
-		"allow_cidrs has every address", "have no database in common", "http.ops_listen and cluster.listen are the same port")
+	checkWarnings("health checks needs a token", "http.listen is open to other machines without TLS", "http.ops_listen is open to other machines without TLS",
+		"allow_cidrs allows every address", "do not share a database", "http.ops_listen and cluster.listen are the same port")
 	c, sources, err = loadText(t, "http: {listen: '127.0.0.1:8080', admin_token_file: "+token+"}")
 	if err == nil {
 		err = c.ReadSecrets(sources)
@@ -186,12 +187,13 @@ channels: {webhook: {allow_cidrs: ["0.0.0.0/0"]}}
 	if err != nil {
 		t.Fatal(err)
 	}
-	wants("http.admin_token_file has a token of 1 characters, which can be guessed")
+	checkWarnings("http.admin_token_file contains a token of only 1 characters, which can be guessed")
 }
 
-// TestAllMistakesAtOnce: one does not hide another, and none is reported that only follows from another.
-func TestAllMistakesAtOnce(t *testing.T) {
-	path := filepath.Join(tree(t, map[string]string{"forebay.yaml": `
+// One error must not hide another, and an error that is only a consequence of another must not be
+// reported.
+func TestAllIndependentProblemsAreReported(t *testing.T) {
+	path := filepath.Join(writeFiles(t, map[string]string{"forebay.yaml": `
 buffer: {capcity: 200000, batch_size: 0, backpressure_threshold: 90000}
 delivery: {workers_per_channel: many}
 http: {shutdown_delay: 20s}
@@ -206,11 +208,11 @@ database: {url_file: /nowhere}
 	}
 	want := []string{"buffer.capcity", "delivery.workers_per_channel", "buffer.batch_size", "http.shutdown_delay", "database.url_file"}
 	if !slices.Equal(keys, want) {
-		t.Errorf("problems with %q, want %q:\n%v", keys, want, err)
+		t.Errorf("got problems for %q, want %q:\n%v", keys, want, err)
 	}
 }
 
-// The output of `config show` can be loaded again and gives the same configuration.
+// Loading the output of `config show` gives the same configuration.
 func TestYAMLRoundTrip(t *testing.T) {
 	c, sources, err := loadText(t, `
 node: 7
@@ -223,26 +225,26 @@ rate_limiting: {plans: {basic: {burst: 21, channels: [webhook, email]}}}
 		t.Fatal(err)
 	}
 	text := c.AnnotatedYAML(sources)
-	again, _, err := loadText(t, text)
+	reloaded, _, err := loadText(t, text)
 	if err != nil {
 		t.Fatalf("%v in:\n%s", err, text)
 	}
-	if diff := cmp.Diff(c, again, networks); diff != "" {
+	if diff := cmp.Diff(c, reloaded, comparePrefixes); diff != "" {
 		t.Error(diff)
 	}
 	if !strings.Contains(text, "node: 7  # ") || !strings.Contains(text, "forebay.yaml:2\n") {
-		t.Errorf("no source beside node:\n%s", text)
+		t.Errorf("the node key has no source annotation:\n%s", text)
 	}
 	if got := c.RateLimiting.Plans["basic"].Channels; !slices.Equal(got, []string{"email", "webhook"}) {
-		t.Errorf("a plan's channels are %q, and the cluster has them in order", got)
+		t.Errorf("got plan channels %q, want them sorted as the cluster stores them", got)
 	}
 	if got := c.ToMap()["buffer"].(map[string]any)["batch_timeout"]; got != "100ms" {
-		t.Errorf("Tree: batch_timeout = %v", got)
+		t.Errorf("ToMap: batch_timeout = %v", got)
 	}
 }
 
-func TestRuleOfEveryKey(t *testing.T) {
-	// Every key that is not text must refuse a value that is only text, and name itself
+func TestNonStringKeysRejectText(t *testing.T) {
+	// Every key that is not a string must reject arbitrary text, with a problem that gives the key
 	// and the line.
 	base := defaults().resolveAuto(4 * GiB)
 	for _, l := range base.Leaves() {
@@ -263,8 +265,9 @@ func TestRuleOfEveryKey(t *testing.T) {
 	}
 }
 
-// Scalars that other parsers would convert are kept as written.
-func TestScalarsAsWritten(t *testing.T) {
+// Scalars that a YAML parser would normally convert to numbers, Booleans or dates are kept verbatim
+// in string keys.
+func TestScalarsAreKeptAsWritten(t *testing.T) {
 	for _, s := range []string{"+4915112345678", "007", "1.10", "0x1F", "1_000", "1e3", "yes", "2026-11-23"} {
 		c, _, err := loadText(t, "channels: {whatsapp: {phone_number_id: "+s+"}}")
 		if err != nil || c.Channels.WhatsApp.PhoneNumberID != s {
@@ -289,7 +292,7 @@ func FuzzLoad(f *testing.F) {
 		if len(l.problems) > 0 {
 			for _, p := range l.problems {
 				if p.Message == "" || p.Location == "" {
-					t.Errorf("a problem without message or place: %+v", p)
+					t.Errorf("problem has no message or location: %+v", p)
 				}
 			}
 			return
@@ -299,34 +302,34 @@ func FuzzLoad(f *testing.F) {
 			return
 		}
 		shown := c.AnnotatedYAML(l.sources)
-		again := newLoader(defaults(), Files{})
-		again.loadDocument("again.yaml", []byte(shown))
-		for _, x := range []*Config{&c, &again.cfg} { // as finish does
+		reloaded := newLoader(defaults(), Files{})
+		reloaded.loadDocument("again.yaml", []byte(shown))
+		for _, x := range []*Config{&c, &reloaded.cfg} { // normalize as loader.finish does
 			x.RateLimiting.RateLimiting = x.RateLimiting.Normalized()
 		}
-		if diff := cmp.Diff(c, again.cfg, networks); diff != "" || len(again.problems) > 0 {
-			t.Errorf("different after YAML and reading it again: %v\n%s\n%s", again.problems, diff, shown)
+		if diff := cmp.Diff(c, reloaded.cfg, comparePrefixes); diff != "" || len(reloaded.problems) > 0 {
+			t.Errorf("the configuration changed in a YAML round trip: %v\n%s\n%s", reloaded.problems, diff, shown)
 		}
 	})
 }
 
-// TestSecretsGoOverTLS: the client's secret goes to token_url over TLS, unless that is on this machine.
-// Whoever has the access token of WhatsApp sent in clear text is warned.
-func TestSecretsGoOverTLS(t *testing.T) {
-	for address, hidden := range map[string]bool{"https://login.example.org/token": true,
+// The OAuth token_url, which receives the client secret, must use TLS unless it is on loopback. A
+// WhatsApp base_url without TLS causes a warning.
+func TestSecretsRequireTLS(t *testing.T) {
+	for address, secure := range map[string]bool{"https://login.example.org/token": true,
 		"http://login.example.org/token": false, "http://10.0.0.1/token": false, "http://127.0.0.1:8080/token": true,
 		"http://localhost/token": true, "http://localhost.example.org/": false, "HTTP://login.example.org/": false} {
 		_, _, err := loadText(t, fmt.Sprintf(
 			"channels: {email: {username: a, oauth: {client_id: b, token_url: %q}}}", address))
-		if (err == nil) != hidden || err != nil && !strings.Contains(err.Error(), "is not https") {
-			t.Errorf("token_url %s: got %v, allowed %v", address, err, hidden)
+		if (err == nil) != secure || err != nil && !strings.Contains(err.Error(), "is not https") {
+			t.Errorf("token_url %s: got %v, allowed %v", address, err, secure)
 		}
 		c, sources, err := loadText(t, fmt.Sprintf("channels: {whatsapp: {base_url: %q}}", address))
 		if err != nil {
 			t.Fatal(err)
 		}
 		c.Channels.WhatsApp.Enabled = true
-		if warned := strings.Contains(strings.Join(Warnings(c, sources), " "), "base_url is not https"); warned == hidden {
+		if warned := strings.Contains(strings.Join(Warnings(c, sources), " "), "base_url is not https"); warned == secure {
 			t.Errorf("base_url %s: warned %v", address, warned)
 		}
 	}

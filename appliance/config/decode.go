@@ -12,12 +12,14 @@ import (
 	"forebay/wal/message"
 )
 
-// decoder applies one YAML document, and reports all its problems at once. It goes no deeper than
-// the schema, so an alias that contains itself does no harm.
+// decoder applies one YAML document to a Config and collects all problems instead of stopping at
+// the first. Recursion follows the schema and not the document, so a self-referencing YAML alias
+// cannot cause an infinite loop.
 type decoder struct {
-	location     func(*yaml.Node) string // returns file:line, or the name of the environment variable
+	// location returns a node's source: file:line, or the name of an environment variable.
+	location     func(*yaml.Node) string
 	problems     *Problems
-	keyLocations map[string]string // the place where each key is set
+	keyLocations map[string]string // where each key was set
 }
 
 func (d *decoder) addProblem(n *yaml.Node, path, format string, args ...any) {
@@ -26,7 +28,7 @@ func (d *decoder) addProblem(n *yaml.Node, path, format string, args ...any) {
 
 func isNull(n *yaml.Node) bool { return n.Kind == yaml.ScalarNode && n.Tag == "!!null" }
 
-// decodeValue decodes n into v. Keys that n does not mention keep their values from the lower layers.
+// decodeValue decodes n into v. Keys that n does not mention keep their values from earlier layers.
 func (d *decoder) decodeValue(n *yaml.Node, v reflect.Value, path string, allowAuto bool) {
 	if n.Kind == yaml.AliasNode {
 		n = n.Alias
@@ -48,23 +50,27 @@ func (d *decoder) decodeValue(n *yaml.Node, v reflect.Value, path string, allowA
 
 var keyPattern = regexp.MustCompile(`^[\w.-]{1,64}$`)
 
-// forEachPair visits the keys of a mapping, and reports each that is repeated.
+// forEachPair calls visit for each key of a mapping. It reports malformed and duplicate keys as
+// problems. expected describes the mapping in the error for a node of another kind.
 func (d *decoder) forEachPair(
 	n *yaml.Node, path, expected string, visit func(key string, keyNode, value *yaml.Node),
 ) {
 	if n.Kind != yaml.MappingNode {
-		d.addProblem(n, path, "is %s; write %s", describeNode(n), expected)
+		d.addProblem(n, path, "is %s; expected %s", describeNode(n), expected)
 		return
 	}
 	firstLine := map[string]int{}
 	for i := 0; i+1 < len(n.Content); i += 2 {
 		k := n.Content[i]
-		if k.Kind != yaml.ScalarNode || !keyPattern.MatchString(k.Value) { // the message does not quote it: it may be a secret
-			d.addProblem(k, path, "a key is not a name; write key: value, with a space after the colon")
+		// Do not quote the malformed key: it may contain a secret.
+		if k.Kind != yaml.ScalarNode || !keyPattern.MatchString(k.Value) {
+			d.addProblem(k, path, "invalid key; use the form key: value, with a space after the "+
+				"colon")
 			continue
 		}
 		if line, seen := firstLine[k.Value]; seen {
-			d.addProblem(k, joinKey(path, k.Value), "is set twice, first in line %d; keep one of them", line)
+			d.addProblem(k, joinKey(path, k.Value), "is set twice, first on line %d; remove one "+
+				"of them", line)
 			continue
 		}
 		firstLine[k.Value] = k.Line
@@ -77,33 +83,34 @@ func (d *decoder) decodeSection(n *yaml.Node, v reflect.Value, path string) {
 		return
 	}
 	fields := applicableFields(v)
-	d.forEachPair(n, path, "its keys, indented below it", func(key string, keyNode, value *yaml.Node) {
-		fullKey := joinKey(path, key)
-		i := slices.IndexFunc(fields, func(f field) bool { return f.key == key })
-		if i < 0 {
-			d.addProblem(keyNode, fullKey, "%s", unknownKeyMessage(v, path, key))
-			return
-		}
-		f := fields[i]
-		if !isNull(value) {
-			d.keyLocations[fullKey] = d.location(keyNode)
-		}
-		if f.tag.Get("form") == "json" && !isNull(value) {
-			v.FieldByIndex(f.index).SetString(d.decodeJSON(value, fullKey))
-			return
-		}
-		if f.tag.Get("lines") != "" {
-			d.recordLineLocations(value, fullKey)
-		}
-		d.decodeValue(value, v.FieldByIndex(f.index), fullKey, isAuto(f.tag))
-	})
+	d.forEachPair(n, path, "a mapping, with its keys indented below it",
+		func(key string, keyNode, value *yaml.Node) {
+			fullKey := joinKey(path, key)
+			i := slices.IndexFunc(fields, func(f field) bool { return f.key == key })
+			if i < 0 {
+				d.addProblem(keyNode, fullKey, "%s", unknownKeyMessage(v, path, key))
+				return
+			}
+			f := fields[i]
+			if !isNull(value) {
+				d.keyLocations[fullKey] = d.location(keyNode)
+			}
+			if f.tag.Get("form") == "json" && !isNull(value) {
+				v.FieldByIndex(f.index).SetString(d.decodeJSON(value, fullKey))
+				return
+			}
+			if f.tag.Get("lines") != "" {
+				d.recordLineLocations(value, fullKey)
+			}
+			d.decodeValue(value, v.FieldByIndex(f.index), fullKey, isAuto(f.tag))
+		})
 }
 
-// decodeProviderChannel reads the channel of a sender ahead of its other keys, as these depend on it. It
-// reports whether they can be read.
+// decodeProviderChannel decodes a provider's channel before its other keys, because the channel
+// determines which keys are valid. It reports whether decoding can continue.
 func (d *decoder) decodeProviderChannel(n *yaml.Node, provider *Provider, path string) bool {
 	if n.Kind != yaml.MappingNode {
-		return true // section reports it
+		return true // decodeSection reports the wrong node kind
 	}
 	keyNode := n
 	for i := 0; i+1 < len(n.Content); i += 2 {
@@ -117,13 +124,16 @@ func (d *decoder) decodeProviderChannel(n *yaml.Node, provider *Provider, path s
 	case provider.Channel == "":
 		d.addProblem(keyNode, joinKey(path, "channel"), "is empty; %s", channelHint)
 	case !channel.HasProviders():
-		d.addProblem(keyNode, joinKey(path, "channel"), "%s is not a channel with senders; %s",
+		d.addProblem(keyNode, joinKey(path, "channel"), "%s is not a channel that has providers; "+
+			"%s",
 			quoteExcerpt(provider.Channel), channelHint)
 	}
 	return channel.HasProviders()
 }
 
-// recordLineLocations notes where each line of a value stands. Only a block (|) keeps them apart.
+// recordLineLocations records the source location of each line of a multi-line value. Only a
+// literal block (|) preserves line breaks, so in any other style all lines get the value's
+// location.
 func (d *decoder) recordLineLocations(n *yaml.Node, key string) {
 	for line := 1; line <= 1+strings.Count(n.Value, "\n"); line++ {
 		lineNode := n
@@ -136,39 +146,41 @@ func (d *decoder) recordLineLocations(n *yaml.Node, key string) {
 
 func lineKey(key string, line int) string { return fmt.Sprint(key, ":", line) }
 
-// decodeMap decodes a map. Plans and senders from lower layers stay, with all values that n does not
-// mention. Any other map, such as the list of nodes, is replaced as a whole.
+// decodeMap decodes a map. Plans and providers are merged with earlier layers, key by key. Any
+// other map, such as cluster.peers, is replaced entirely.
 func (d *decoder) decodeMap(n *yaml.Node, v reflect.Value, path string) {
 	merged, hasSections := reflect.MakeMap(v.Type()), isSectionMap(v.Type())
-	for name, element := range v.Seq2() { // the map is not changed in place, because copies of a configuration share it
+	// Build a new map, because copies of a Config share the existing one.
+	for name, element := range v.Seq2() {
 		if hasSections {
 			merged.SetMapIndex(name, element)
 		}
 	}
-	d.forEachPair(n, path, "names with their values, for example {1: \"10.0.0.1:7000\"}", func(key string, keyNode, value *yaml.Node) {
-		name, element := reflect.New(v.Type().Key()).Elem(), reflect.New(v.Type().Elem()).Elem()
-		if err := setFromText(name, key, false); err != nil {
-			d.addProblem(keyNode, joinKey(path, key), "the key is %v", err)
-			return
-		}
-		if existing := merged.MapIndex(name); existing.IsValid() {
-			element.Set(existing)
-		} else if hasSections {
-			if element.Kind() == reflect.Pointer {
-				element.Set(reflect.New(element.Type().Elem()))
+	d.forEachPair(n, path, "a mapping, for example {1: \"10.0.0.1:7000\"}",
+		func(key string, keyNode, value *yaml.Node) {
+			name, element := reflect.New(v.Type().Key()).Elem(), reflect.New(v.Type().Elem()).Elem()
+			if err := setFromText(name, key, false); err != nil {
+				d.addProblem(keyNode, joinKey(path, key), "the key is %v", err)
+				return
 			}
-			applyDefaults(reflect.Indirect(element))
-		}
-		d.keyLocations[joinKey(path, key)] = d.location(keyNode)
-		d.decodeValue(value, element, joinKey(path, key), false)
-		merged.SetMapIndex(name, element)
-	})
+			if existing := merged.MapIndex(name); existing.IsValid() {
+				element.Set(existing)
+			} else if hasSections {
+				if element.Kind() == reflect.Pointer {
+					element.Set(reflect.New(element.Type().Elem()))
+				}
+				applyDefaults(reflect.Indirect(element))
+			}
+			d.keyLocations[joinKey(path, key)] = d.location(keyNode)
+			d.decodeValue(value, element, joinKey(path, key), false)
+			merged.SetMapIndex(name, element)
+		})
 	v.Set(merged)
 }
 
 func (d *decoder) decodeList(n *yaml.Node, v reflect.Value, path string) {
 	if n.Kind != yaml.SequenceNode {
-		d.addProblem(n, path, "is %s; write a list, for example [a, b]", describeNode(n))
+		d.addProblem(n, path, "is %s; expected a list, for example [a, b]", describeNode(n))
 		return
 	}
 	list := reflect.MakeSlice(v.Type(), len(n.Content), len(n.Content))
@@ -182,14 +194,14 @@ func (d *decoder) decodeList(n *yaml.Node, v reflect.Value, path string) {
 	v.Set(list)
 }
 
-// decodeScalar decodes a single value. A problem may quote the value, because it is never a secret:
-// secrets are strings, and any string is valid.
+// decodeScalar decodes a single value. Quoting the value in a problem cannot leak a secret, because
+// secrets are strings and a string never fails to parse.
 func (d *decoder) decodeScalar(n *yaml.Node, v reflect.Value, path string, allowAuto bool) {
 	if n.Kind == yaml.AliasNode {
 		n = n.Alias
 	}
 	if n.Kind != yaml.ScalarNode {
-		d.addProblem(n, path, "is %s; write a single value", describeNode(n))
+		d.addProblem(n, path, "is %s; expected a single value", describeNode(n))
 		return
 	}
 	parsed := reflect.New(v.Type()).Elem()
@@ -214,7 +226,7 @@ func quoteExcerpt(text string) string {
 func describeNode(n *yaml.Node) string {
 	switch n.Kind {
 	case yaml.MappingNode:
-		return "a group of keys"
+		return "a mapping"
 	case yaml.SequenceNode:
 		return "a list"
 	}

@@ -5,19 +5,20 @@ import (
 	"strings"
 )
 
-// Change is a key with its value before and after. Secrets are redacted.
+// Change is one key's old and new value. Secrets are redacted.
 type Change struct {
 	Key    string `json:"key"`
 	Old    string `json:"old"`
 	New    string `json:"new"`
-	Reason string `json:"reason,omitzero"` // why it could not change
+	Reason string `json:"reason,omitzero"` // why the change was not applied, if it was not
 }
 
-// Diff lists the keys whose values differ, with secrets redacted. For the keys of a tier or sender
-// that was added or removed, Old or New is empty. A key also differs if the file that it names
-// does.
+// Diff lists the keys whose values differ, with secrets redacted. For the keys of a plan or
+// provider that was added or removed, Old or New is empty. A key that names a file also differs if
+// the file's content has changed.
 func Diff(from, to Config) (changes []Change) {
-	if reflect.DeepEqual(from, to) { // this is the usual case, and the status asks every second
+	// Fast path for the usual case, because the status calls Diff every second.
+	if reflect.DeepEqual(from, to) {
 		return nil
 	}
 	before, after := leavesByKey(&from), leavesByKey(&to)
@@ -25,8 +26,10 @@ func Diff(from, to Config) (changes []Change) {
 		oldLeaf, inBefore := before[l.Key]
 		newLeaf, inAfter := after[l.Key]
 		switch {
-		case i >= len(before) && inBefore, inBefore && inAfter && oldLeaf.equal(newLeaf): // the key is listed already, or its value is the same
-		case l.Key == "database.url" && from.Database.URLFile+to.Database.URLFile != "": // this is a copy of a file's content
+		// Skip keys that are already listed or have not changed.
+		case i >= len(before) && inBefore, inBefore && inAfter && oldLeaf.equal(newLeaf):
+		// The URL was loaded from database.url_file, so the change is reported for that key.
+		case l.Key == "database.url" && from.Database.URLFile+to.Database.URLFile != "":
 		default:
 			c := Change{Key: l.Key}
 			if inBefore {
@@ -52,21 +55,22 @@ func leavesByKey(c *Config) map[string]Leaf {
 	return all
 }
 
-// equal reports whether two leaves have the same value, and name files with the same content.
+// equal reports whether two leaves have the same value and, if they name files, the same file
+// content.
 func (l Leaf) equal(other Leaf) bool {
 	if l.value.Kind() == reflect.Slice && l.value.Len()+other.value.Len() == 0 {
-		return true // one of the two may be nil, which is no difference here
+		return true // treat nil and empty slices as equal
 	}
 	return reflect.DeepEqual(l.value.Interface(), other.value.Interface()) &&
 		(l.fileContent == nil || l.value.String() == "" || *l.fileContent == *other.fileContent)
 }
 
-// NeedsRestart reports whether a new value of a key has no effect until the next start.
+// NeedsRestart reports whether a change to key takes effect only after a restart.
 func NeedsRestart(key string) bool { return leavesByKey(&Config{})[key].ChangeMode == "restart" }
 
-// WithRunningValues returns c with the values that running has for some keys, and with the content of the
-// files that these name. It is for keys that wait for a restart; none of them belongs to a plan or
-// a sender.
+// WithRunningValues returns a copy of c in which the given keys, and the contents of the files that
+// they name, are reset to their values in running. It is used for changes that need a restart. The
+// keys must not belong to a plan or a provider.
 func (c Config) WithRunningValues(running Config, keys []Change) Config {
 	to, from := leavesByKey(&c), leavesByKey(&running)
 	for _, k := range keys {

@@ -14,15 +14,16 @@ import (
 	"forebay/wal/disk"
 )
 
-// Edits are new texts for configuration files; nil removes a file. A file's name is its path from
-// the directory of the main file, such as conf.d/20-database.yaml.
+// Edits maps the names of configuration files to their new contents. A nil value removes the file.
+// Names are relative to the main file's directory, such as conf.d/20-database.yaml.
 type Edits map[string]*string
 
-// WithRestoreEdits returns the files with the edits after which Load would read these texts, and no others.
+// WithRestoreEdits returns f with the edits that make Load read exactly the files in texts, which
+// maps relative names to contents.
 //
-// historyFile is the service's private file that had the texts. They may contain secrets, and nobody
-// remembers who could read them. So a file that comes back gets that file's group, and others can't
-// read it.
+// historyFile is the service's private history file from which texts came. The texts may contain
+// secrets, and their original permissions are not recorded. A recreated file therefore gets
+// historyFile's group and no permissions for other users.
 func (f Files) WithRestoreEdits(texts map[string]string, historyFile string) (Files, error) {
 	existing, err := f.listFiles(f.DropInDir(), dropInNamePattern)
 	if err != nil {
@@ -47,9 +48,10 @@ func (f Files) WithRestoreEdits(texts map[string]string, historyFile string) (Fi
 	return f, nil
 }
 
-// WriteEdits makes the edits. If this process may not make one of them, it makes none.
+// WriteEdits writes f.Edits to disk. It checks all permissions first, and writes nothing if any
+// file is not writable.
 //
-// A file that is removed is kept as NAME.removed.
+// A removed file is renamed to NAME.removed instead of being deleted.
 func (f Files) WriteEdits() error {
 	paths := map[string]*string{}
 	for name, text := range f.Edits {
@@ -70,7 +72,8 @@ func (f Files) WriteEdits() error {
 	return nil
 }
 
-// checkWritable returns why a file can't be written, made or removed.
+// checkWritable returns an error if the process lacks permission to write or create the file at
+// path or, if remove is true, to remove it.
 func checkWritable(path string, remove bool) error {
 	target := path
 	if remove {
@@ -92,7 +95,7 @@ func (f Files) writeFile(path string, text *string) error {
 		return os.Rename(path, path+".removed")
 	}
 	if target, err := filepath.EvalSymlinks(path); err == nil {
-		path = target // a link stays one
+		path = target // write through the symlink instead of replacing it
 	}
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return err
@@ -101,7 +104,8 @@ func (f Files) writeFile(path string, text *string) error {
 		_, err := io.WriteString(w, *text)
 		return err
 	})
-	// A file that is mounted by itself can't be replaced, nor can one in somebody else's directory.
+	// Atomic replacement fails if the file is a bind mount or its directory is not writable. Fall
+	// back to writing in place.
 	mounted := errors.Is(err, unix.EBUSY) || errors.Is(err, unix.EROFS)
 	if mounted || errors.Is(err, fs.ErrPermission) {
 		return os.WriteFile(path, []byte(*text), 0o640)
@@ -118,8 +122,9 @@ func statPermissions(path string) (perm disk.Permissions, exists bool) {
 	return disk.Permissions{UID: int(sys.Uid), GID: int(sys.Gid), Mode: info.Mode().Perm() & 0o666}, true
 }
 
-// permissionsFor returns what a file is to have when it is written. It keeps what it has. A new one is
-// like the main file, or else like its directory, so the service can read it.
+// permissionsFor returns the owner and mode with which to write path. An existing file keeps its
+// own. A new file copies them from the main file or, failing that, from its directory, so that the
+// service can read it.
 func (f Files) permissionsFor(path string) disk.Permissions {
 	if current, exists := statPermissions(path); exists {
 		return current

@@ -15,11 +15,11 @@ import (
 	"forebay/wal/message"
 )
 
-// AnnotatedYAML returns the whole configuration with its secrets redacted. A comment after each value that
-// was set says where.
+// AnnotatedYAML returns the complete configuration as YAML, with secrets redacted. Each value that
+// was set explicitly has a trailing comment with its source.
 func (c Config) AnnotatedYAML(s Sources) string {
 	var b strings.Builder
-	var openSections []string // the sections of the last line
+	var openSections []string // the sections that enclose the previous line
 	for _, l := range leaves(&c) {
 		parts := strings.Split(l.Key, ".")
 		sections, key := parts[:len(parts)-1], parts[len(parts)-1]
@@ -33,7 +33,8 @@ func (c Config) AnnotatedYAML(s Sources) string {
 		openSections = sections
 		value := l.Text()
 		if l.value.Kind() == reflect.String {
-			value = strconv.Quote(value) // Go's escapes are a subset of those of YAML's double quotes
+			// Go's escapes are a subset of those of YAML's double quotes.
+			value = strconv.Quote(value)
 		}
 		fmt.Fprintf(&b, "%s%s: %s", strings.Repeat("  ", len(sections)), key, value)
 		if location := s.Location(l.Key); location != "" {
@@ -44,18 +45,19 @@ func (c Config) AnnotatedYAML(s Sources) string {
 	return b.String()
 }
 
-// YAML returns the configuration as YAML that Parse reads, without secrets.
+// YAML returns the configuration in the form that Parse reads, with secrets redacted.
 func (c Config) YAML() string { return c.AnnotatedYAML(Sources{}) }
 
-// ToMap returns the configuration for JSON, with its secrets redacted. Durations and sizes are
-// strings.
+// ToMap returns the configuration as nested maps for JSON encoding, with secrets redacted.
+// Durations and sizes are strings.
 func (c Config) ToMap() (tree map[string]any) {
 	if err := yaml.Load([]byte(c.YAML()), &tree); err != nil {
-		panic("config: it can't read what it has written: " + err.Error())
+		panic("config: cannot parse the generated YAML: " + err.Error())
 	}
 	return tree
 }
 
+// Text returns the leaf's value in configuration file syntax, with secrets redacted.
 func (l Leaf) Text() string {
 	if isAuto(l.tag) && toFloat(l.value) == Auto {
 		return "auto"
@@ -63,7 +65,7 @@ func (l Leaf) Text() string {
 	return formatValue(l.value)
 }
 
-// formatValue is the inverse of setFromText. It writes lists and maps in YAML's one-line form.
+// formatValue is the inverse of setFromText. It writes lists and maps in YAML flow style.
 func formatValue(v reflect.Value) string {
 	switch x := v.Interface().(type) {
 	case time.Duration:

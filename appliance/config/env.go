@@ -10,8 +10,8 @@ import (
 	"go.yaml.in/yaml/v4"
 )
 
-// LookupEnv returns the value of a variable. If the variable is set more than once, the last value
-// counts, as in a shell.
+// LookupEnv returns the value of the named variable in environ, or "" if it is unset. If the
+// variable appears more than once, the last value wins, as in a shell.
 func LookupEnv(environ []string, name string) string {
 	for _, entry := range slices.Backward(environ) {
 		if value, ok := strings.CutPrefix(entry, name+"="); ok {
@@ -21,24 +21,27 @@ func LookupEnv(environ []string, name string) string {
 	return ""
 }
 
+// EnvVarName returns the environment variable that overrides key, such as FOREBAY_BUFFER_CAPACITY
+// for buffer.capacity.
 func EnvVarName(key string) string {
 	return "FOREBAY_" + strings.ToUpper(strings.ReplaceAll(key, ".", "_"))
 }
 
-var nonConfigEnvVars = []string{"FOREBAY_CONFIG", "FOREBAY_KEY", "FOREBAY_URL"} // they have our prefix but belong to no key
+// nonConfigEnvVars have the FOREBAY_ prefix but do not set a configuration key.
+var nonConfigEnvVars = []string{"FOREBAY_CONFIG", "FOREBAY_KEY", "FOREBAY_URL"}
 
-// serviceLinkNamePattern are the names of the variables that Kubernetes sets in a pod for each service of
-// its namespace. Those for a service called forebay-http begin with FOREBAY_HTTP_. Such a name, for
-// example FOREBAY_CHANNELS_EMAIL_PORT, may also be that of a key's variable; then the value shows
-// which of the two it is.
+// These patterns recognize the service link variables that Kubernetes sets in a pod for every
+// Service in its namespace. A Service named forebay-http produces variables that start with
+// FOREBAY_HTTP_. Some names, such as FOREBAY_CHANNELS_EMAIL_PORT, could be either a service link or
+// a configuration key, and only the value distinguishes them.
 var (
 	serviceLinkNamePattern = regexp.MustCompile(
 		`^FOREBAY_(.*_)?(SERVICE_HOST|SERVICE_PORT(_.*)?|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)$`)
 	serviceLinkValuePattern = regexp.MustCompile(`^(tcp|udp|sctp)://`)
 )
 
-// applyEnvVars applies the environment variables: each is a layer of its own. An empty variable
-// counts as unset, because compose files pass on unset variables as empty ones.
+// applyEnvVars applies each FOREBAY_ environment variable as a separate layer. An empty variable
+// counts as unset, because Docker Compose passes unset variables as empty strings.
 func (l *loader) applyEnvVars(environ []string) {
 	vars := map[string]string{}
 	for _, entry := range environ {
@@ -48,7 +51,8 @@ func (l *loader) applyEnvVars(environ []string) {
 			vars[name] = value
 		}
 	}
-	for _, name := range slices.Sorted(maps.Keys(vars)) { // the variable for all plans comes before those for their keys
+	// Sorting applies FOREBAY_RATE_LIMITING_PLANS before the variables for individual plan keys.
+	for _, name := range slices.Sorted(maps.Keys(vars)) {
 		if vars[name] != "" {
 			l.applyEnvVar(name, vars[name])
 		}
@@ -74,7 +78,8 @@ func (l *loader) applyEnvVar(name, value string) {
 	if isFlowYAML {
 		var document yaml.Node
 		if err := yaml.Load([]byte(value), &document); err != nil || len(document.Content) == 0 {
-			l.problems.add(name, key, "cannot be read; write a list as [a, b] and a map as {name: value}")
+			l.problems.add(name, key, "is not valid YAML; write a list as [a, b] and a map as "+
+				"{name: value}")
 			return
 		}
 		node = document.Content[0]

@@ -14,27 +14,29 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+// Files identifies the sources of a configuration: the main file, the drop-ins and overlay next to
+// it, and the environment variables.
 type Files struct {
-	Path    string   // the configuration file; without one, nothing can be reloaded
-	Environ []string // as os.Environ gives it
-	// Environment is the name of the environment whose overlay is used. If it is empty, Environ or
-	// the files name the environment. A process stays in the environment in which it was started.
-	// Otherwise it could get a test's channels but keep production's database, and send
-	// production's messages through the test's channels.
+	Path    string   // the main file; if empty, the configuration cannot be reloaded
+	Environ []string // in the format of os.Environ
+	// Environment selects the overlay file. If it is empty, the environment is taken from Environ
+	// or from the files. A running process pins it to the environment in which the process started.
+	// Otherwise a reload could switch to the test environment's channels while keeping the
+	// production database, and send production messages through the test channels.
 	Environment string
-	Edits       Edits // Load reads the files as they would be after these
+	Edits       Edits // unsaved changes; Load reads the files as if these were written
 
-	historyFile string // the file from which the edits come, if they restore something: see Restoring
+	historyFile string // the source of Edits during a rollback; see WithRestoreEdits
 }
 
-// ResolvePath returns the configuration file to read: named (from --config), else FOREBAY_CONFIG, else
-// DefaultPath.
+// ResolvePath returns the path of the main configuration file: flagPath (from --config) if set,
+// otherwise FOREBAY_CONFIG, otherwise DefaultPath.
 func ResolvePath(flagPath string, environ []string) string {
 	return cmp.Or(flagPath, LookupEnv(environ, "FOREBAY_CONFIG"), DefaultPath)
 }
 
-// InputPaths returns the paths of all files that Load reads or would read if they existed, and of the
-// secret files that c names.
+// InputPaths returns the sorted paths of all files that Load reads, or would read if they existed,
+// and of the secret files that c refers to.
 func (f Files) InputPaths(c Config) []string {
 	paths, _ := f.listFiles(f.DropInDir(), dropInNamePattern)
 	paths = append(paths, f.Path, f.overlayPath(f.environmentName(c)))
@@ -47,11 +49,13 @@ func (f Files) InputPaths(c Config) []string {
 	return slices.Compact(paths)
 }
 
+// DropInDir returns the conf.d directory next to the main file.
 func (f Files) DropInDir() string { return filepath.Join(filepath.Dir(f.Path), "conf.d") }
 
 var (
 	dropInNamePattern = regexp.MustCompile(`^[^.].*\.yaml$`)
-	// overlayNamePattern also matches .yml, which is not read but was probably meant as an overlay.
+	// overlayNamePattern also matches .yml files, which are not loaded but were probably meant as
+	// overlays.
 	overlayNamePattern = regexp.MustCompile(`^forebay\.[a-z0-9_-]{1,32}\.ya?ml$`)
 )
 
@@ -63,7 +67,8 @@ func (f Files) overlayPath(environment string) string {
 	return filepath.Join(filepath.Dir(f.Path), "forebay."+filepath.Base(environment)+".yaml")
 }
 
-// RelativeName returns the name of the file at a path.
+// RelativeName returns path relative to the main file's directory, which is the form that Edits
+// uses.
 func (f Files) RelativeName(path string) string {
 	name, err := filepath.Rel(filepath.Dir(f.Path), path)
 	if err != nil {
@@ -72,20 +77,21 @@ func (f Files) RelativeName(path string) string {
 	return name
 }
 
-// PathOf returns the path of the file with a name. It refuses names that are not those of
-// configuration files: root writes under names that it has got from the service.
+// PathOf is the inverse of RelativeName. It rejects any name that is not the main file, a drop-in
+// or an overlay. This is a security check: a rollback runs as root and writes to names that come
+// from the unprivileged service.
 func (f Files) PathOf(name string) (string, error) {
 	dir, base := filepath.Split(name)
 	isMainOrOverlay := dir == "" && (base == filepath.Base(f.Path) || overlayNamePattern.MatchString(base))
 	isDropIn := dir == "conf.d/" && dropInNamePattern.MatchString(base)
 	if !isMainOrOverlay && !isDropIn {
-		return "", fmt.Errorf("%q is not a file of this configuration; these are %s, "+
+		return "", fmt.Errorf("%q is not part of this configuration; valid files are %s, "+
 			"conf.d/NAME.yaml and forebay.ENVIRONMENT.yaml", name, filepath.Base(f.Path))
 	}
 	return filepath.Join(filepath.Dir(f.Path), name), nil
 }
 
-// readFile returns what a file would say after the edits.
+// readFile returns the content of a file with f.Edits applied.
 func (f Files) readFile(path string) ([]byte, error) {
 	text, edited := f.Edits[f.RelativeName(path)]
 	switch {
@@ -97,8 +103,8 @@ func (f Files) readFile(path string) ([]byte, error) {
 	return []byte(*text), nil
 }
 
-// listFiles returns the sorted paths of the files whose names match, in a directory as it would be
-// after the edits. The directory need not exist.
+// listFiles returns the sorted paths of the files in dir whose names match pattern, with f.Edits
+// applied. The directory does not have to exist.
 func (f Files) listFiles(dir string, pattern *regexp.Regexp) ([]string, error) {
 	entries, err := os.ReadDir(dir)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -120,18 +126,20 @@ func (f Files) listFiles(dir string, pattern *regexp.Regexp) ([]string, error) {
 	return paths, nil
 }
 
-// Lock says that a command is changing the files, until it calls unlock or ends. Meanwhile the
-// appliance does not read them by itself: the command asks for that, and so says who it was.
+// Lock takes an advisory lock that signals that a CLI command is changing the files. The lock is
+// held until unlock is called or the process exits. Meanwhile the server does not reload
+// automatically: the command requests the reload, so that the change is attributed to its user.
 func (f Files) Lock() (unlock func(), err error) {
 	dir, err := os.Open(filepath.Dir(f.Path))
 	if err != nil {
-		return nil, fmt.Errorf("lock the configuration: %w", err)
+		return nil, fmt.Errorf("lock configuration: %w", err)
 	}
-	_ = unix.Flock(int(dir.Fd()), unix.LOCK_EX) // without locks, a change may lack its author
+	// Ignore failures: without the lock, the change may only be recorded without its author.
+	_ = unix.Flock(int(dir.Fd()), unix.LOCK_EX)
 	return func() { _ = dir.Close() }, nil
 }
 
-// IsLocked reports whether a command has called Lock.
+// IsLocked reports whether any process holds the lock taken by Lock.
 func (f Files) IsLocked() bool {
 	dir, err := os.Open(filepath.Dir(f.Path))
 	if err != nil {

@@ -5,11 +5,12 @@ import (
 	"go.yaml.in/yaml/v4"
 )
 
-// maxJSONBytes also ends an alias that contains itself.
+// maxJSONBytes limits the size of a form:"json" value. The limit also stops the expansion of a
+// self-referencing YAML alias.
 const maxJSONBytes = 16 << 10
 
-// decodeJSON decodes a value of any form, for a field with the tag form:"json", and returns it as JSON.
-// A text is JSON already.
+// decodeJSON converts the YAML value of a field tagged form:"json" to JSON. A scalar must already
+// be JSON text.
 func (d *decoder) decodeJSON(n *yaml.Node, path string) string {
 	value := jsontext.Value(n.Value)
 	if n.Kind != yaml.ScalarNode {
@@ -17,14 +18,14 @@ func (d *decoder) decodeJSON(n *yaml.Node, path string) string {
 	}
 	switch {
 	case len(value) > maxJSONBytes:
-		d.addProblem(n, path, "is too long; write at most %d bytes", maxJSONBytes)
+		d.addProblem(n, path, "is too long; the maximum is %d bytes", maxJSONBytes)
 	case len(value) > 0 && !value.IsValid():
-		d.addProblem(n, path, `is not valid; write keys with values, for example {invoice: "4711"}`)
+		d.addProblem(n, path, `is not valid JSON; use a mapping, for example {invoice: "4711"}`)
 	}
 	return string(value)
 }
 
-// appendJSON keeps the order of keys, and numbers as they are written.
+// appendJSON appends n to dst as JSON, preserving the order of keys and the spelling of numbers.
 func appendJSON(dst []byte, n *yaml.Node) []byte {
 	switch {
 	case len(dst) > maxJSONBytes:

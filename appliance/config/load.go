@@ -18,32 +18,39 @@ import (
 	"forebay/wal/message"
 )
 
+// Sources records where the values of a loaded configuration came from.
 type Sources struct {
-	Files          []string          // the files that were read, in order
-	EmptyFiles     []string          // those of them that have no content at all
-	Contents       map[string]string // what they said, by their names (see Edits). They may contain secrets
+	Files      []string // the files that were read, in order
+	EmptyFiles []string // the subset of Files that are zero bytes long
+	// Contents maps relative file names (see Edits) to file contents, which may include secrets.
+	Contents       map[string]string
 	keyLocations   map[string]string
-	missingOverlay string   // the path of the environment's overlay, if that file does not exist
-	unreadableKeys []string // the top-level keys that are not known or could not be read; "" if nobody can say which
+	missingOverlay string // the path of the environment's overlay, if that file does not exist
+	// unreadableKeys lists top-level keys that are unknown or failed to parse. "" means any key.
+	unreadableKeys []string
 }
 
-// Location returns what has set a key: file:line, or an environment variable. For a key with its
-// default, it returns "".
+// Location returns where key was set, as file:line or as the name of an environment variable. It
+// returns "" if the key has its default value.
 func (s Sources) Location(key string) string { return s.keyLocations[key] }
 
-// Load builds a configuration from the file at path, the files beside it, and environ (in the form
-// of os.Environ), and validates it. It does not read the secrets: see ReadSecrets. After an error
-// it also returns what could be read: an appliance goes on while its file is broken, and commands
-// must still find its admin socket.
+// Load builds and validates a configuration from the file at path, its drop-ins and overlay, and
+// environ (in the format of os.Environ). It does not read secret files; see ReadSecrets.
+//
+// On error, Load still returns the values that it could parse. A server keeps running while its
+// files are invalid, and CLI commands must still be able to find its admin socket.
 func Load(path string, environ []string) (Config, Sources, error) {
 	return load(defaults(), Files{Path: path, Environ: environ}, AvailableMemory())
 }
 
-// LoadDev is Load for `forebay serve --dev`: without a file, and with the data under dir.
+// LoadDev is like Load, but for `forebay serve --dev`: it reads no file and keeps all data under
+// dir.
 func LoadDev(dir string, environ []string) (Config, Sources, error) {
 	return load(devDefaults(dir), Files{Environ: environ}, AvailableMemory())
 }
 
+// Load is like the package-level Load, but it honors f.Environment and f.Edits and also reads the
+// secret files.
 func (f Files) Load() (Config, Sources, error) {
 	c, sources, err := load(defaults(), f, AvailableMemory())
 	return c, sources, JoinProblems(err, c.ReadSecrets(sources))
@@ -85,16 +92,21 @@ func (l *loader) finish(availableMemory message.Size) (Config, Sources, error) {
 	l.clampDefaultMinimums()
 	l.cfg = l.cfg.resolveAuto(availableMemory)
 	var problems Problems
-	if d := l.cfg.Database; d.URL != "" && d.URLFile != "" { // this is checked now, as URL gets the file's content later
-		problems.add("", databaseURLFileKey, "is set, and so is database.url; keep one of them")
+	// Check this here and not in Validate, because ReadSecrets later copies the file's content into
+	// URL.
+	if d := l.cfg.Database; d.URL != "" && d.URLFile != "" {
+		problems.add("", databaseURLFileKey, "cannot be set together with database.url; remove "+
+			"one of them")
 	}
 	var invalid Problems
 	errors.As(l.cfg.Validate(), &invalid)
-	l.cfg.RateLimiting.RateLimiting = l.cfg.RateLimiting.Normalized() // as the group will have it
+	// Normalize the plans, so that they compare equal to the replicated copy.
+	l.cfg.RateLimiting.RateLimiting = l.cfg.RateLimiting.Normalized()
 	return l.cfg, l.sources, JoinProblems(l.problems.asError(), append(problems, invalid...).withLocations(l.sources).asError())
 }
 
-// clampDefaultMinimums lowers a minimum that has its default to the maximum, if the maximum is smaller.
+// clampDefaultMinimums lowers each minimum that was not set explicitly to its corresponding
+// maximum, so that setting only a small maximum is valid.
 func (l *loader) clampDefaultMinimums() {
 	if d := &l.cfg.Database; l.sources.keyLocations["database.min_pool_size"] == "" {
 		d.MinPoolSize = min(d.MinPoolSize, d.MaxPoolSize)
@@ -118,8 +130,8 @@ func (l *loader) loadFile(name string) error {
 	return nil
 }
 
-// loadDocument applies one YAML document to the configuration. A file that has only comments changes
-// nothing.
+// loadDocument applies one YAML document to the configuration. A file that contains only comments
+// changes nothing.
 func (l *loader) loadDocument(name string, content []byte) {
 	var root, second yaml.Node
 	documents, err := yaml.NewLoader(bytes.NewReader(content))
@@ -129,7 +141,7 @@ func (l *loader) loadDocument(name string, content []byte) {
 	if err == nil {
 		if err = documents.Load(&second); err == nil {
 			l.problems.add(fmt.Sprintf("%s:%d", name, second.Line), "",
-				"contains a second YAML document; keep one and remove the ---")
+				"contains a second YAML document; remove the --- separator and keep one document")
 		}
 	}
 	if err != nil && !errors.Is(err, io.EOF) {
@@ -141,8 +153,8 @@ func (l *loader) loadDocument(name string, content []byte) {
 	}
 }
 
-// applyLayer decodes one layer of the configuration. The function at returns the place where a node of
-// the layer stands.
+// applyLayer decodes one layer into the configuration. location returns the source location of a
+// node in that layer.
 func (l *loader) applyLayer(n *yaml.Node, location func(*yaml.Node) string) {
 	d := decoder{location: location, problems: &l.problems, keyLocations: map[string]string{}}
 	d.decodeValue(n, reflect.ValueOf(&l.cfg).Elem(), "", false)
@@ -157,12 +169,12 @@ func (l *loader) reportSyntaxError(name string, err error) {
 	l.problems.add(fmt.Sprintf("%s:%d", name, line), "", "invalid YAML: %s; check indentation and quotes", text)
 }
 
-// loadDropInsAndOverlay applies the drop-ins, and the overlay of the environment, if there is one.
+// loadDropInsAndOverlay applies the drop-ins and then the environment's overlay, if there is one.
 //
-// If an overlay is missing, the environment's name may be misspelt, and a test machine could start
-// with the production database. So a missing overlay is a problem if the directory has other
-// overlays. Otherwise it is only a warning (see Warnings), because the name may be just a label.
-// The default environment needs no overlay: its settings are those of the file.
+// A missing overlay may mean that the environment name is misspelled, in which case a test machine
+// could start with the production database. It is therefore an error if the directory contains
+// other overlays. Otherwise it is only a warning (see Warnings), because the name may be just a
+// label. The default environment needs no overlay, because the main file holds its settings.
 func (l *loader) loadDropInsAndOverlay() error {
 	names, err := l.listFiles(l.DropInDir(), dropInNamePattern)
 	if err != nil {
@@ -175,7 +187,7 @@ func (l *loader) loadDropInsAndOverlay() error {
 	}
 	environment := l.Files.environmentName(l.cfg)
 	if !isValidEnvironmentName(environment) {
-		return nil // Validate reports it; it must not be used in a path
+		return nil // Validate reports the invalid name, which must not be used in a path
 	}
 	overlayPath := l.overlayPath(environment)
 	err = l.loadFile(overlayPath)
@@ -193,19 +205,21 @@ func (l *loader) loadDropInsAndOverlay() error {
 		if LookupEnv(l.Environ, EnvVarName("environment")) != "" {
 			location = EnvVarName("environment")
 		}
-		l.problems.add(location, "environment", "%q has no overlay %s, but these exist: %s; write the name of one of them, "+
-			"or create a file of that name with only a comment in it",
+		l.problems.add(location, "environment", "%q has no overlay %s, but these exist: %s; use "+
+			"one of those environments, or create the missing file with only a comment in it",
 			environment, overlayPath, strings.Join(otherOverlays, ", "))
 	}
 	return err
 }
 
-// Parse reads the output of Text, on top of the defaults, and validates it. Secrets that the text
-// lacks are taken from running. These are the URLs for alerts and of the proxy, and the URL of the
-// database if no file is named for it.
+// Parse applies text, which is the output of Config.YAML, on top of the defaults and validates the
+// result. name identifies the text in problem locations.
+//
+// Secrets that are redacted in text are taken from running: the alert webhook URL, the proxy URL,
+// the URLs and headers of HTTP providers, and the database URL unless it comes from a file.
 func Parse(text, name string, running Config) (Config, Sources, error) {
 	l := newLoader(defaults(), Files{})
-	clear(l.cfg.RateLimiting.Plans) // so that there are only the tiers of the text
+	clear(l.cfg.RateLimiting.Plans) // the text lists all plans, so drop the built-in ones
 	l.loadDocument(name, []byte(text))
 	l.cfg.Alerts.WebhookURL = l.cfg.Alerts.WebhookURL.ResolvePlaceholder(running.Alerts.WebhookURL)
 	l.cfg.Channels.ProxyURL = l.cfg.Channels.ProxyURL.ResolvePlaceholder(running.Channels.ProxyURL)
@@ -214,7 +228,7 @@ func Parse(text, name string, running Config) (Config, Sources, error) {
 			p.HTTP = p.HTTP.RestoreRedacted(&runningProvider.HTTP)
 		}
 	}
-	l.cfg.Database.URL = "" // ReadSecrets sets it
+	l.cfg.Database.URL = "" // ReadSecrets loads it from URLFile
 	if l.cfg.Database.URLFile == "" {
 		l.cfg.Database.URL = running.Database.URL
 	}

@@ -8,20 +8,24 @@ import (
 )
 
 const (
-	maxBodySize    = 960 * KiB // a larger message would not fit into a transaction of the log, or would go to Badger's value log
+	// maxBodySize is the upper bound of http.max_body_bytes. A larger message would not fit in one
+	// WAL transaction, or would go to Badger's value log.
+	maxBodySize    = 960 * KiB
 	minMemoryLimit = 128 * MiB
-	// The embedded store is a second database, whose compactions build large tables in memory.
+	// minMemoryEmbedded is higher than minMemoryLimit because the embedded store is a second Badger
+	// database, whose compactions build large tables in memory.
 	minMemoryEmbedded = 192 * MiB
 
-	maxAutoBodySize = 512 * KiB // has room for an invoice of 300 KiB in base64, and its mail
+	maxAutoBodySize = 512 * KiB // fits an email with a 300 KiB attachment in base64
 	minAutoBodySize = 256 * KiB
 	maxAutoCapacity = 50_000
 	minAutoCapacity = 1_000
-	// memoryPerBufferedMessage is a high estimate of the memory that each waiting message needs.
+	// memoryPerBufferedMessage is a conservative estimate of the memory that one buffered message
+	// uses.
 	memoryPerBufferedMessage = 16 * KiB
 )
 
-// resolveAuto replaces Auto by values that depend on the available memory.
+// resolveAuto replaces each Auto value that depends on the available memory with a concrete value.
 func (c Config) resolveAuto(availableMemory message.Size) Config {
 	if c.Buffer.Capacity == Auto {
 		c.Buffer.Capacity = int(min(max(availableMemory/memoryPerBufferedMessage, minAutoCapacity), maxAutoCapacity))
@@ -39,23 +43,25 @@ func (c Config) resolveAuto(availableMemory message.Size) Config {
 	return c
 }
 
-// MemoryBudget divides memory.limit among the parts of an appliance, so that they stay below it even when
-// all are busy: each part refuses work beyond its share. About a third is left for the runtime and
-// for everything that has no limit of its own.
+// MemoryBudget divides memory.limit among the node's components, so that the process stays below
+// the limit even when all of them are busy. Each component rejects work beyond its budget. About a
+// third of the limit is left for the Go runtime and for everything that has no budget.
 type MemoryBudget struct {
-	RequestBodies  message.Size // for all request bodies together
-	Prefetch       message.Size // for messages that are read from the log before the store gets them
-	InsertBatch    message.Size // for the messages of one insert; there are up to four at once
-	ChannelQueue   message.Size // for the messages that wait for one channel
-	MemTable       message.Size // for each memtable of the log and of the embedded store
-	MaxConnections int          // how many clients may be connected
+	RequestBodies  message.Size // all in-flight request bodies together
+	Prefetch       message.Size // messages read ahead from the WAL for the drain
+	InsertBatch    message.Size // the messages of one insert; up to four inserts run concurrently
+	ChannelQueue   message.Size // the cached messages of one channel's queue
+	MemTable       message.Size // each memtable of the WAL and of the embedded store
+	MaxConnections int          // maximum number of client connections
 }
 
 const (
-	minRequestBodiesBudget = 64 * MiB // has room for many small messages, however large a message may be
-	memoryPerConnection    = 40 * KiB // for the goroutine's stack, the two buffers of net/http, and the current request
+	minRequestBodiesBudget = 64 * MiB // fits many small messages, regardless of http.max_body_bytes
+	// memoryPerConnection covers a goroutine stack, net/http's two buffers and one request.
+	memoryPerConnection = 40 * KiB
 )
 
+// MemoryBudget returns the budgets that follow from memory.limit and http.max_body_bytes.
 func (c Config) MemoryBudget() MemoryBudget {
 	limit, maxBody := c.Memory.Limit, c.HTTP.MaxBodyBytes
 	return MemoryBudget{
@@ -68,8 +74,8 @@ func (c Config) MemoryBudget() MemoryBudget {
 	}
 }
 
-// SupportsBodySize reports whether an appliance that was started with c can accept bodies of this size:
-// each must fit into a memtable, whose size is fixed at the start.
+// SupportsBodySize reports whether a node that was started with c can accept bodies of the given
+// size. A body must fit in a memtable, whose size is fixed at startup.
 func (c Config) SupportsBodySize(size message.Size) bool {
 	return badgerfile.MinMemTableSize(int64(size)) <= int64(c.MemoryBudget().MemTable)
 }
@@ -78,7 +84,7 @@ func minMemoryForBodySize(bodySize message.Size) message.Size {
 	return max(minMemoryLimit, (message.Size(badgerfile.MinMemory(int64(bodySize)))+MiB-1)/MiB*MiB)
 }
 
-// minMemory returns the smallest memory.limit with which all parts can keep to their shares.
+// minMemory returns the smallest memory.limit at which every component can stay within its budget.
 func (c Config) minMemory() message.Size {
 	minimum := minMemoryForBodySize(c.HTTP.MaxBodyBytes)
 	if c.UsesEmbeddedStore() {
@@ -87,17 +93,18 @@ func (c Config) minMemory() message.Size {
 	return minimum
 }
 
+// UsesEmbeddedStore reports whether no PostgreSQL database is configured.
 func (c Config) UsesEmbeddedStore() bool {
 	return c.Database.URL.Reveal() == "" && c.Database.URLFile == ""
 }
 
-// AvailableMemory returns the machine's memory or, if that is lower, the lowest memory limit of this
+// AvailableMemory returns the machine's total memory or, if lower, the lowest memory limit of this
 // process's cgroup and its ancestors (cgroup v1 or v2).
 //
-// Only the providers of package memlimit are used. Importing its parent package, automemlimit, would
-// set GOMEMLIMIT as a side effect.
+// It imports only package memlimit, because importing the parent package automemlimit would set
+// GOMEMLIMIT as a side effect.
 func AvailableMemory() message.Size {
-	availableMemory := GiB // if the machine's memory is not known
+	availableMemory := GiB // fallback if the total is unknown
 	if total, err := memlimit.FromSystem(); err == nil {
 		availableMemory = message.Size(total)
 	}

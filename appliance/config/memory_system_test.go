@@ -15,7 +15,8 @@ import (
 	"forebay/wal/message"
 )
 
-// The test runs its own binary inside a real cgroup, where it prints what it finds.
+// The test re-executes its own binary inside a real cgroup, and the child prints the memory limits
+// that it detects.
 func TestAvailableMemoryIsLowestCgroupLimit(t *testing.T) {
 	const (
 		childEnv = "FOREBAYTEST_PRINT_MEMORY"

@@ -8,19 +8,24 @@ import (
 	"strings"
 )
 
-// Problem is something that is wrong with a configuration.
+// Problem is one error in a configuration.
 type Problem struct {
-	// Key is for example buffer.capacity, and empty if the problem is the whole file.
+	// Key is the dotted key, such as buffer.capacity. It is empty if the problem concerns a whole
+	// file.
 	Key      string `json:"key,omitzero"`
 	Location string `json:"where,omitzero"` // file:line, or the name of the environment variable
-	Message  string `json:"reason"`         // what is wrong and what to do; contains no secret
+	// Message says what is wrong and how to fix it. It never contains a secret.
+	Message string `json:"reason"`
 
-	Line                 int  `json:"-"` // of the key's value, from 1; 0 means all of it
-	UnreadableCredential bool `json:"-"` // one of systemd's credentials cannot be read; see IsCredentialError
-	Independent          bool `json:"-"` // the problem does not depend on other keys
-	DisablesComponent    bool `json:"-"` // the appliance can start, but without a part
+	// Line is the 1-based line within a multi-line value, or 0 for the whole value.
+	Line int `json:"-"`
+	// UnreadableCredential marks a failure to read a systemd credential. See IsCredentialError.
+	UnreadableCredential bool `json:"-"`
+	Independent          bool `json:"-"` // the problem cannot be caused by an error in another key
+	DisablesComponent    bool `json:"-"` // the node can start, but with one component disabled
 }
 
+// String formats the problem as "location: key: message", omitting empty parts.
 func (p Problem) String() string {
 	var parts []string
 	for _, part := range []string{p.Location, p.Key, p.Message} {
@@ -31,7 +36,8 @@ func (p Problem) String() string {
 	return strings.Join(parts, ": ")
 }
 
-// Problems is the error of Load, Validate and ReadSecrets. It lists everything that is wrong.
+// Problems is the error type returned by Load, Validate and ReadSecrets. It lists every problem
+// found.
 type Problems []Problem
 
 func (p Problems) Error() string {
@@ -42,8 +48,9 @@ func (p Problems) Error() string {
 	return strings.Join(lines, "\n")
 }
 
-// JoinProblems adds the problems in more to those in err. It leaves out problems that may only be
-// consequences of those in err, because a key of the same section is wrong.
+// JoinProblems appends the Problems in newErr to those in err. It omits problems that may be mere
+// consequences of an existing problem in the same section. If either error is not a Problems, it
+// returns the first non-nil error.
 func JoinProblems(err, newErr error) error {
 	var existing, added Problems
 	if err != nil && !errors.As(err, &existing) || !errors.As(newErr, &added) {
@@ -63,7 +70,8 @@ func (p Problem) mayBeCausedBy(cause Problem) bool {
 	return cause.Key == "" || cause.Key == p.Key || !p.Independent && lastDot > 0 && strings.Contains(p.Key+" "+p.Message, cause.Key[:lastDot+1])
 }
 
-// SplitProblems separates the problems for which is returns true from all others.
+// SplitProblems returns the problems in err for which match returns true, and an error with the
+// remaining ones. If err is not a Problems, it is returned unchanged as rest.
 func SplitProblems(err error, match func(Problem) bool) (matched Problems, rest error) {
 	var all, others Problems
 	if !errors.As(err, &all) {
@@ -79,7 +87,8 @@ func SplitProblems(err error, match func(Problem) bool) (matched Problems, rest 
 	return matched, others.asError()
 }
 
-// asError returns nil for an empty list, because an empty Problems would not be nil as an error.
+// asError returns p as an error, or nil if p is empty. Converting an empty Problems directly would
+// give a non-nil error.
 func (p Problems) asError() error {
 	if len(p) == 0 {
 		return nil
@@ -96,7 +105,8 @@ func (p Problems) withLocations(s Sources) Problems {
 		key := p[i].Key
 		p[i].Location = cmp.Or(p[i].Location, s.keyLocations[lineKey(key, p[i].Line)], s.keyLocations[key])
 		if rest, isProviderKey := strings.CutPrefix(key, providersKey+"."); isProviderKey {
-			name, _, _ := strings.Cut(rest, ".") // where the sender begins, if it lacks the key
+			// If the key is not in any file, point to the provider's first line.
+			name, _, _ := strings.Cut(rest, ".")
 			p[i].Location = cmp.Or(p[i].Location, s.keyLocations[joinKey(providersKey, name)])
 		}
 	}

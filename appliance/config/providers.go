@@ -14,13 +14,14 @@ import (
 	"forebay/wal/message"
 )
 
-// Channels is the section channels. The package of each channel declares its keys.
+// Channels is the channels section. Each channel's package declares its own keys.
 type Channels struct {
-	ProxyURL message.Secret `yaml:"proxy_url" change:"live"` // for all but mail relays, and for alerts
-	// CaptureOnly accepts messages for channels that have senders although they have none, and keeps them
-	// as if they had been delivered.
+	// ProxyURL is the HTTP proxy for alert webhooks and for all deliveries except SMTP.
+	ProxyURL message.Secret `yaml:"proxy_url" change:"live"`
+	// CaptureOnly accepts messages for provider-based channels that have no provider configured,
+	// and records them as delivered without sending them.
 	CaptureOnly bool `yaml:"capture" change:"live"`
-	// EmailHeaders are those that clients may set besides the usual ones.
+	// EmailHeaders lists the additional email headers that clients may set.
 	EmailHeaders []string `yaml:"email_headers" change:"live"`
 
 	WhatsApp whatsapp.Settings    `yaml:"whatsapp"`
@@ -29,6 +30,7 @@ type Channels struct {
 	Bounces  email.BounceSettings `yaml:"bounces"`
 }
 
+// Proxy returns the parsed ProxyURL, or nil if it is empty or invalid.
 func (c *Channels) Proxy() *url.URL {
 	u, err := url.Parse(c.ProxyURL.Reveal())
 	if err != nil || c.ProxyURL == "" {
@@ -37,28 +39,29 @@ func (c *Channels) Proxy() *url.URL {
 	return u
 }
 
-// Provider is a mail relay, a WhatsApp number or another service, with a name of its own.
+// Provider is a named SMTP relay, WhatsApp number or HTTP API.
 //
-// Of the fields with the tag channel, it has only that of its own channel, whose keys count as the
-// sender's. Keys with the tag sender:"-" are left out: only the section channels has them.
+// Of the fields tagged channel, only the one that matches Channel applies, and its keys appear
+// directly under the provider. Keys tagged provider:"-" are omitted, because they exist only in the
+// channels section.
 type Provider struct {
-	Channel string `yaml:"channel" change:"live"` // see validator.sender
+	Channel string `yaml:"channel" change:"live"` // validated by validator.checkProvider
 
 	Email    email.Settings    `channel:"email"`
 	WhatsApp whatsapp.Settings `channel:"whatsapp"`
 	HTTP     gateway.Settings  `channel:"http"`
 
 	MessagesPerSecond int `yaml:"per_second" range:"0 10000" change:"live"` // 0 means no limit
-	// UnknownOutcome overrides that of the section delivery, unless it is empty.
+	// UnknownOutcome overrides delivery.unknown_outcome if it is not empty.
 	UnknownOutcome string `yaml:"unknown_outcome" oneof:"retry fail" change:"live"`
-	// Fallback is the sender that takes over while this one is down.
+	// Fallback names the provider that takes over while this one is down.
 	Fallback string `yaml:"fallback" change:"live"`
 
-	Section string `yaml:"-"` // its place in the configuration; AllProviders sets it
+	Section string `yaml:"-"` // the provider's key, such as providers.acme; set by AllProviders
 }
 
-// AllProviders returns all senders by name. Those in channels.email and channels.whatsapp are called
-// email and whatsapp.
+// AllProviders returns all configured providers by name. It includes channels.email and
+// channels.whatsapp, if enabled, under the names "email" and "whatsapp".
 func (c *Config) AllProviders() map[string]Provider {
 	all := map[string]Provider{}
 	if e := c.Channels.Email; e.Enabled {
@@ -79,9 +82,9 @@ func (c *Config) AllProviders() map[string]Provider {
 
 var (
 	headerNamePattern = regexp.MustCompile(`^[0-9A-Za-z][-0-9A-Za-z]{0,75}$`)
-	// reservedEmailHeaderPattern matches headers that say from whom an e-mail comes, to whom it goes and how it is to
-	// be read (RFC 5322 §3.6, RFC 2045). Many relays also send an e-mail to the recipients in its
-	// headers.
+	// reservedEmailHeaderPattern matches the headers that clients must not set, because they define
+	// an email's sender, recipients or encoding (RFC 5322 §3.6, RFC 2045). Many relays also deliver
+	// to any recipients listed in the headers.
 	reservedEmailHeaderPattern = regexp.MustCompile(`(?i)^(from|sender|to|cc|bcc|reply-to|subject|date|message-id|` +
 		`return-path|received|apparently-to|(resent|content|mime|dkim|arc)-.*)$`)
 )
@@ -89,8 +92,8 @@ var (
 func (v *validator) checkChannels(c *Channels) {
 	for _, name := range c.EmailHeaders {
 		v.require(headerNamePattern.MatchString(name) && !reservedEmailHeaderPattern.MatchString(name),
-			"channels.email_headers", "%s is not a header that clients may set; write names such "+
-				"as X-Campaign, and none that the e-mail has of its own", quoteExcerpt(name))
+			"channels.email_headers", "%s is not a header that clients may set; use custom "+
+				"header names such as X-Campaign, not standard email headers", quoteExcerpt(name))
 	}
 	v.checkWhatsApp("channels.whatsapp.", &c.WhatsApp)
 	v.checkEmail("channels.email.", &c.Email)
@@ -105,26 +108,28 @@ func (v *validator) checkWhatsApp(section string, w *whatsapp.Settings) {
 func (v *validator) checkEmail(section string, e *email.Settings) {
 	isFQDN := strings.ContainsAny(e.HeloName, ".:") && !strings.ContainsAny(e.HeloName, " \t\r\n<>")
 	v.require(e.HeloName == "" || isFQDN, section+"helo_name",
-		"%s is not a full host name; write for example mail.example.org", quoteExcerpt(e.HeloName))
+		"%s is not a fully qualified host name, such as mail.example.org", quoteExcerpt(e.HeloName))
 	if o := &e.OAuth; o.TokenURL == "" {
 		v.requireAllOrNone(section, []string{"username", "password_file"}, e.Username, e.PasswordFile)
 	} else {
 		v.checkURL(section+"oauth.token_url", o.TokenURL)
-		v.require(!isCleartextURL(o.TokenURL), section+"oauth.token_url", "is not https, so anybody on "+
-			"the way could read the secret that is sent there; write https://host/path")
+		v.require(!isCleartextURL(o.TokenURL), section+"oauth.token_url",
+			"is not https, so the client secret would be sent in clear text; use an https:// URL")
 		v.requireAllOrNone(section, []string{"oauth.token_url", "username", "oauth.client_id"},
 			o.TokenURL, e.Username, o.ClientID)
 		v.require(e.PasswordFile == "", section+"password_file",
-			"is set, and so is oauth.token_url; keep one of them")
+			"cannot be set together with oauth.token_url; remove one of them")
 	}
 	for key, text := range map[string]string{"from": e.From, "reply_to": e.ReplyTo} {
 		_, err := message.ParseMailbox(text)
 		v.require(text == "" || err == nil, section+key,
-			"%s is not an address; write for example Forebay <noreply@example.org>", quoteExcerpt(text))
+			"%s is not an email address; use a form such as Forebay <noreply@example.org>",
+			quoteExcerpt(text))
 	}
 }
 
-// reservedProviderNames are the names of services, which senders can't have.
+// reservedProviderNames are names that Forebay already uses for channels and other services, so
+// providers cannot have them.
 var reservedProviderNames = append(message.ChannelNames(message.Channel.Valid), "test", "database")
 
 func (v *validator) checkProviders(c *Config) {
@@ -133,22 +138,23 @@ func (v *validator) checkProviders(c *Config) {
 		p := all[name]
 		if p.isNamed() {
 			v.require(namePattern.MatchString(name) && !slices.Contains(reservedProviderNames, name), p.Section,
-				"is not a valid name of a sender; "+nameRule+", and not the name of a channel")
+				"is not a valid provider name; "+nameRule+", and do not use a channel name")
 		}
 		v.checkProvider(&p)
 		validFallback := p.Fallback != name && all[p.Fallback].Channel == p.Channel
 		v.require(p.Fallback == "" || validFallback, p.Section+".fallback",
-			"%s is not another sender of this channel", quoteExcerpt(p.Fallback))
+			"%s is not another provider of the same channel", quoteExcerpt(p.Fallback))
 	}
 	for name, plan := range c.RateLimiting.Plans {
 		for _, provider := range plan.Providers {
 			v.require(all[provider].Channel != "", plansKey+"."+name+".providers",
-				"there is no sender %s", quoteExcerpt(provider))
+				"provider %s does not exist", quoteExcerpt(provider))
 		}
 	}
 }
 
-// isNamed reports whether the sender stands under senders, and not under channels.
+// isNamed reports whether the provider is configured in the providers section and not in the
+// channels section.
 func (p *Provider) isNamed() bool { return strings.HasPrefix(p.Section, providersKey+".") }
 
 func (v *validator) checkProvider(provider *Provider) {
@@ -173,7 +179,8 @@ func (v *validator) checkProvider(provider *Provider) {
 			v.checkWhatsApp(section, w)
 		}
 		v.require(strings.Trim(w.PhoneNumberID, "0123456789") == "", section+"phone_number_id",
-			"%s is not an id; write the one that Meta gave the phone number, digits only",
+			"%s is not a phone number ID; use the numeric ID that Meta assigned to the phone "+
+				"number",
 			quoteExcerpt(w.PhoneNumberID))
 		requireValue("api_version", w.APIVersion)
 		requireValue("phone_number_id", w.PhoneNumberID)
@@ -184,10 +191,11 @@ func (v *validator) checkProvider(provider *Provider) {
 			v.problems = append(v.problems, p)
 		}
 	default:
-		// No sender goes unchecked. A new channel needs a case: see TestEveryChannelChecksItsSenders.
-		v.problems.add("", section+"channel", "%s is not a channel with senders; %s",
+		// Reject unknown channels, so that no provider escapes validation. A new channel needs its
+		// own case; TestEveryChannelValidatesItsProviders checks that.
+		v.problems.add("", section+"channel", "%s is not a channel that has providers; %s",
 			quoteExcerpt(provider.Channel), channelHint)
 	}
 }
 
-var channelHint = "write " + strings.Join(message.ChannelNames(message.Channel.HasProviders), " or ")
+var channelHint = "use " + strings.Join(message.ChannelNames(message.Channel.HasProviders), " or ")

@@ -13,14 +13,16 @@ const referencePath = "../../packaging/doc/configuration.md"
 
 var update = flag.Bool("update", false, "write "+referencePath)
 
-// The reference of the manual is generated from the schema and the sample. After a
-// change of either: go test ./appliance/config -run TestReference -update
+// The manual's configuration reference is generated from the schema and the sample file. After
+// changing either, run:
+//
+//	go test ./appliance/config -run TestReference -update
 func TestReference(t *testing.T) {
 	sample, err := os.ReadFile(samplePath)
 	if err != nil {
 		t.Fatal(err)
 	}
-	want := reference(string(sample))
+	want := renderReference(string(sample))
 	if *update {
 		if err := os.WriteFile(referencePath, []byte(want), 0o644); err != nil {
 			t.Fatal(err)
@@ -35,83 +37,85 @@ func TestReference(t *testing.T) {
 	}
 }
 
-// reference returns the configuration reference of the manual, as Markdown: the keys as the sample has them.
-func reference(sample string) string {
+// renderReference returns the manual's configuration reference as Markdown, with the keys in the
+// same order as in the sample.
+func renderReference(sample string) string {
 	leaves := map[string]Leaf{}
 	for _, l := range referenceLeaves() {
 		leaves[l.Key] = l
 	}
 	var b strings.Builder
-	b.WriteString(referenceHead)
-	section, head := "", ""
-	for _, e := range sampleEntries(sample) {
+	b.WriteString(referenceIntro)
+	section, tableHeader := "", ""
+	for _, e := range parseSample(sample) {
 		name, rest, nested := strings.Cut(e.key, ".")
-		l, leaf := leaves[e.key]
-		switch plan, key, ofPlan := strings.Cut(strings.TrimPrefix(rest, "plans."), "."); {
-		case !nested && leaf:
+		l, isLeaf := leaves[e.key]
+		switch plan, key, isPlanKey := strings.Cut(strings.TrimPrefix(rest, "plans."), "."); {
+		case !nested && isLeaf:
 			name = "top level"
-		case strings.HasPrefix(rest, "plans.") && plan != "basic": // of which the sample says what the keys are for
+		// The sample documents the plan keys only under basic.
+		case strings.HasPrefix(rest, "plans.") && plan != "basic":
 			continue
-		case strings.HasPrefix(rest, "plans.") && ofPlan:
+		case strings.HasPrefix(rest, "plans.") && isPlanKey:
 			e.key = "rate_limiting.plans.PLAN." + key
 		}
 		if name != section {
 			section = name
 			fmt.Fprintf(&b, "\n## %s\n\n", section)
-			if !nested && !leaf && e.about != "" {
-				fmt.Fprintf(&b, "%s\n\n", e.about)
+			if !nested && !isLeaf && e.description != "" {
+				fmt.Fprintf(&b, "%s\n\n", e.description)
 			}
-			head = "| key | default | takes effect | meaning |\n|---|---|---|---|\n"
+			tableHeader = "| key | default | takes effect | meaning |\n|---|---|---|---|\n"
 		}
-		about := strings.ReplaceAll(e.about, "|", `\|`)
+		description := strings.ReplaceAll(e.description, "|", `\|`)
 		switch {
-		case leaf:
-			fmt.Fprintf(&b, "%s| `%s` | `%s` | %s | %s |\n", head, e.key, cmp.Or(l.Text(), `""`), l.ChangeMode, about)
-			head = ""
-		case nested && about != "": // a section in the section
-			fmt.Fprintf(&b, "| `%s` | | | %s |\n", e.key, about)
+		case isLeaf:
+			fmt.Fprintf(&b, "%s| `%s` | `%s` | %s | %s |\n", tableHeader, e.key, cmp.Or(l.Text(), `""`), l.ChangeMode, description)
+			tableHeader = ""
+		case nested && description != "": // a subsection
+			fmt.Fprintf(&b, "| `%s` | | | %s |\n", e.key, description)
 		}
 	}
 	return b.String()
 }
 
-const referenceHead = `# Configuration reference
+const referenceIntro = `# Configuration reference
 
-The column *takes effect* says when a changed value is used:
+The *takes effect* column shows when a change to a key is applied:
 
 - *live*: as soon as you save the file
-- *cluster*: the same, but on all nodes together
-- *restart*: at the next start. ` + "`forebay config reload`" + ` lists the keys that wait for it.
+- *cluster*: as soon as you save the file, on all nodes together
+- *restart*: at the next start. ` + "`forebay config reload`" + ` lists the changed keys that are waiting for a restart.
 
-The appliance also notices changes of the files that the configuration names, such as secrets and certificates.
+Forebay also reloads the files that the configuration refers to, such as secrets and certificates, when they change.
 
-Its file system tells it of changed files. Some file systems do not, for example NFS. Therefore the appliance also looks
-at the files every five seconds. If only this has found a change, the log names the file, and
-` + "`forebay_anomalies_total`" + ` counts it.
+Changes are detected through file system notifications. Some file systems, such as NFS, do not provide them, so Forebay
+also polls the files every five seconds. If only polling detects a change, Forebay logs the file's name and increments
+` + "`forebay_anomalies_total`" + `.
 
-**Mistakes do not keep the appliance from accepting messages.** If a file has a mistake, the configuration that was last
-in force stays in force, also after a restart. If only a secret, a certificate or a port is missing when the appliance
-starts, it starts without the part that needs it. ` + "`/readyz`" + ` then says ` + "`degraded`" + `, and the log, ` + "`forebay status`" + `
-and an alert say what is wrong, where, and what to do. Once that is corrected, the appliance takes it up within seconds.
+**Configuration errors do not stop Forebay from accepting messages.** If a file is invalid, the node keeps running the last
+valid configuration, even after a restart. If a secret, a certificate or a port is unavailable at startup, the node starts
+without the component that needs it. ` + "`/readyz`" + ` then reports ` + "`degraded`" + `, and the logs, ` + "`forebay status`" + `
+and an alert explain the problem and how to fix it. Forebay picks up the fix within seconds.
 
-It does not start if it could lose messages, or be open to others:
+A node refuses to start only if running could lose messages or expose them. That is the case if:
 
-- if the log, the store or the accounts are damaged, missing or another node's
-- if the certificate of the public API (` + "`http.tls_cert_file`" + `) or of the cluster (` + "`cluster.tls_cert_file`" + `) cannot be used
-- if the port of the public API (` + "`http.listen`" + `) is taken
-- if the files have a mistake and no configuration was in force before, or if they no longer say which appliance this is
+- the WAL, the store or the accounts are corrupt, missing, or belong to another node
+- the certificate of the public API (` + "`http.tls_cert_file`" + `) or of the cluster (` + "`cluster.tls_cert_file`" + `) is unusable
+- the port of the public API (` + "`http.listen`" + `) is already in use
+- the files are invalid, and either there is no earlier valid configuration or the files no longer identify the node
   (` + "`node`" + `, ` + "`environment`" + `, ` + "`data_dir`" + `)
 
-You can also set every key by an environment variable: FOREBAY_ and the key in capitals, with _ for dots. For example,
-FOREBAY_BUFFER_CAPACITY sets ` + "`buffer.capacity`" + `. The variables that Kubernetes sets for services (FOREBAY_PORT,
-FOREBAY_HTTP_SERVICE_HOST …) are ignored.
+You can also set any key with an environment variable. Its name is FOREBAY_ followed by the key in uppercase, with
+underscores in place of dots. For example, FOREBAY_BUFFER_CAPACITY sets ` + "`buffer.capacity`" + `. The service link variables
+that Kubernetes sets (FOREBAY_PORT, FOREBAY_HTTP_SERVICE_HOST and so on) are ignored.
 
-The defaults of plans (` + "`rate_limiting.plans.PLAN`" + `) are those of the plan basic.
+The defaults shown for ` + "`rate_limiting.plans.PLAN`" + ` are those of the basic plan.
 
-Durations are written as 100ms, 30s, 24h, 90d, or hh:mm:ss.fff. Sizes are bytes, or a whole number of KiB, MiB, GiB or
-TiB.
+Durations are written as 100ms, 30s, 24h, 90d or hh:mm:ss.fff. Sizes are a number of bytes, or a whole number of KiB, MiB,
+GiB or TiB.
 
-<!-- Generated from packaging/forebay.yaml by a test of appliance/config. Do not edit this page. -->
+<!-- Generated from packaging/forebay.yaml by a test in appliance/config. Do not edit this page. -->
 `
 
 func referenceLeaves() []Leaf {
@@ -119,30 +123,31 @@ func referenceLeaves() []Leaf {
 	return leaves(&c)
 }
 
-// entry is a key of the sample, and what the comments above and behind it say.
-type entry struct{ key, about string }
+// sampleEntry is one key of the sample file. Its description joins the comment above the key and
+// the trailing comment.
+type sampleEntry struct{ key, description string }
 
-func sampleEntries(sample string) (all []entry) {
-	var path, above []string
+func parseSample(sample string) (all []sampleEntry) {
+	var path, commentsAbove []string
 	for line := range strings.Lines(sample) {
 		text, comment, _ := strings.Cut(strings.TrimRight(line, "\n"), "#")
 		key, _, found := strings.Cut(strings.TrimSpace(text), ":")
 		comment = strings.TrimSpace(comment)
 		if !found {
-			above = append(above, comment)
+			commentsAbove = append(commentsAbove, comment)
 			if comment == "" {
-				above = nil
+				commentsAbove = nil
 			}
 			continue
 		}
 		depth := (len(text) - len(strings.TrimLeft(text, " "))) / 2
 		path = append(path[:min(depth, len(path))], key)
-		_, about, _ := strings.Cut(comment, "]")
-		if about = strings.TrimSpace(about); about != "" && above != nil {
-			about = "(" + about + ")"
+		_, trailing, _ := strings.Cut(comment, "]")
+		if trailing = strings.TrimSpace(trailing); trailing != "" && commentsAbove != nil {
+			trailing = "(" + trailing + ")"
 		}
-		all = append(all, entry{strings.Join(path, "."), strings.TrimSpace(strings.Join(above, " ") + " " + about)})
-		above = nil
+		all = append(all, sampleEntry{strings.Join(path, "."), strings.TrimSpace(strings.Join(commentsAbove, " ") + " " + trailing)})
+		commentsAbove = nil
 	}
 	return all
 }

@@ -9,16 +9,18 @@ import (
 	"go.yaml.in/yaml/v4"
 )
 
-// This file is about configuration files with mistakes: what can still be read of them, and whether
-// that is enough to know whose they are.
+// This file handles invalid configuration files. It recovers the keys that can still be parsed, and
+// decides whether those are enough to identify the node to which the files belong.
 
 var (
-	topLevelLinePattern = regexp.MustCompile(`(?m)^[^\s#]`) // where a key begins, or whatever else is not indented
+	// topLevelLinePattern matches the start of an unindented line that is not a comment.
+	topLevelLinePattern = regexp.MustCompile(`(?m)^[^\s#]`)
 	leadingKeyPattern   = regexp.MustCompile(`^[\w-]*`)
 )
 
-// salvage applies those top-level keys of a file with invalid YAML that can be read by themselves.
-// Their own mistakes are not reported, as they may only follow from the one that is known.
+// salvage parses each top-level key of a file with invalid YAML separately, and applies the keys
+// that parse. It does not report further problems, because they may be caused by the syntax error
+// that was already reported.
 func (l *loader) salvage(name string, content []byte) {
 	problemCount := len(l.problems)
 	starts := topLevelLinePattern.FindAllIndex(content, -1)
@@ -44,12 +46,12 @@ func (l *loader) salvage(name string, content []byte) {
 	l.problems = l.problems[:problemCount]
 }
 
-// identityKeys are the keys that say which appliance this is.
+// identityKeys are the keys that identify a node.
 var identityKeys = []string{"node", "environment", "data_dir"}
 
-// IdentifiesSameNode reports whether c is the configuration of the same appliance as other. There may be
-// mistakes in the files that c was read from, but none may hide a key that says which appliance it
-// is.
+// IdentifiesSameNode reports whether c, which was loaded from s, configures the same node as other.
+// The files may contain errors, but it returns false if an error could be hiding one of
+// identityKeys.
 func (s Sources) IdentifiesSameNode(c, other Config) bool {
 	for _, key := range identityKeys {
 		mayHideKey := func(name string) bool { return name == "" || closestMatch(name, []string{key}) != "" }

@@ -15,24 +15,24 @@ import (
 	"forebay/wal/message"
 )
 
-const Auto = -1 // stands for a value that the appliance chooses
+const Auto = -1 // Auto is the numeric value of "auto", which lets Forebay choose the setting.
 
-// field is one key of a section, as described by the tags of its struct field.
+// field describes one key of a section, as declared by the tags of its struct field.
 type field struct {
 	name    string
 	key     string
 	index   []int
 	tag     reflect.StructTag
-	channel string // in a Sender: the channel whose key it is; empty for those that all have
+	channel string // in a Provider, the channel to which the key belongs; empty for common keys
 }
 
-// schemaFields returns all keys that a section of this type may have.
+// schemaFields returns all keys that a section of type t can have.
 func schemaFields(t reflect.Type) []field {
 	if cached, ok := fieldCache.Load(t); ok {
 		return slices.Clone(cached.([]field))
 	}
 	var fields []field
-	for _, f := range reflect.VisibleFields(t) { // also those of embedded sections
+	for _, f := range reflect.VisibleFields(t) { // includes the fields of embedded structs
 		key, _, _ := strings.Cut(cmp.Or(f.Tag.Get("yaml"), f.Tag.Get("json")), ",")
 		if f.Tag.Get("channel") != "" {
 			fields = append(fields, channelFields(f)...)
@@ -47,10 +47,10 @@ func schemaFields(t reflect.Type) []field {
 // fieldCache maps a reflect.Type to its []field. One reload walks the schema dozens of times.
 var fieldCache sync.Map
 
-// channelFields returns the keys that a Sender has from the settings of a channel.
+// channelFields returns the keys that a Provider inherits from one channel's settings struct.
 func channelFields(settings reflect.StructField) (fields []field) {
 	for _, f := range schemaFields(settings.Type) {
-		if f.tag.Get("sender") != "-" {
+		if f.tag.Get("provider") != "-" {
 			f.index = slices.Concat(settings.Index, f.index)
 			f.channel = settings.Tag.Get("channel")
 			fields = append(fields, f)
@@ -59,7 +59,8 @@ func channelFields(settings reflect.StructField) (fields []field) {
 	return fields
 }
 
-// applicableFields returns the keys that a section has. A sender has none of other channels.
+// applicableFields returns the keys that are valid in section. For a provider, it omits the keys of
+// other channels.
 func applicableFields(section reflect.Value) []field {
 	return slices.DeleteFunc(schemaFields(section.Type()), func(f field) bool {
 		return f.channel != "" && f.channel != section.FieldByName("Channel").String()
@@ -73,20 +74,22 @@ func joinKey(path, key string) string {
 	return path + "." + key
 }
 
+// Leaf is a single configuration key and its value.
 type Leaf struct {
-	Key        string // for example rate_limiting.tiers.basic.burst
+	Key        string // dotted key, such as rate_limiting.plans.basic.burst
 	ChangeMode string // how a change takes effect: live, cluster or restart
 	value      reflect.Value
 	tag        reflect.StructTag
-	// fileContent gets that of the file that the value names. Its field has the same name without File.
+	// fileContent points to the field that holds the content of the file that value names, or is
+	// nil. That field has the same name without the File suffix, as in AdminTokenFile and
+	// AdminToken.
 	fileContent *message.Secret
 }
 
 func (l Leaf) isFilePath() bool { return strings.HasSuffix(l.Key, "_file") }
 
-// leaves returns every value of c in the order of the schema. A list counts as one value, and so
-// does a map of plain values. All values can be set through their leaves, except those of a tier,
-// which are copies.
+// leaves returns every value of c in schema order. A list or a map of scalars counts as one value.
+// Setting a leaf's value modifies c, except for the leaves of plans, which are copies.
 func leaves(c *Config) []Leaf { return appendLeaves(nil, "", reflect.ValueOf(c).Elem()) }
 
 func appendLeaves(dst []Leaf, path string, v reflect.Value) []Leaf {
@@ -114,8 +117,8 @@ func appendLeaves(dst []Leaf, path string, v reflect.Value) []Leaf {
 	return dst
 }
 
-// isSection tells the items of a list that have keys from those that are one value, such as
-// networks.
+// isSection reports whether t is a struct with configuration keys, as opposed to a scalar that
+// happens to be a struct, such as netip.Prefix.
 func isSection(t reflect.Type) bool { return t.Kind() == reflect.Struct && t.Field(0).IsExported() }
 
 func isSectionMap(t reflect.Type) bool {
@@ -153,8 +156,8 @@ func isAuto(tag reflect.StructTag) bool { return tag.Get("default") == "auto" }
 
 func toFloat(v reflect.Value) float64 { return v.Convert(reflect.TypeFor[float64]()).Float() }
 
-// setFromText parses text into v. If auto is true, the text may also be "auto". The error says how to
-// write the value.
+// setFromText parses text into v. If allowAuto is true, it also accepts "auto". An error completes
+// the sentence "VALUE is …" and shows the expected format.
 func setFromText(v reflect.Value, text string, allowAuto bool) error {
 	if allowAuto && text == "auto" {
 		v.SetInt(Auto)
@@ -177,7 +180,7 @@ func setFromText(v reflect.Value, text string, allowAuto bool) error {
 	case *int, *uint16:
 		n, err := strconv.ParseInt(text, 10, 64)
 		if err != nil || strings.Trim(text, "0123456789") != "" {
-			return fmt.Errorf("not a whole number; write digits only, for example 1000")
+			return fmt.Errorf("not a whole number; use digits only, for example 1000")
 		}
 		if port, ok := p.(*uint16); ok && int64(uint16(n)) == n {
 			*port = uint16(n)
@@ -199,4 +202,5 @@ func parseInto[T any](dst *T, text string, parse func(string) (T, error)) (err e
 	return err
 }
 
+// Leaves returns every key of c with its value, in schema order.
 func (c Config) Leaves() []Leaf { return leaves(&c) }

@@ -12,14 +12,16 @@ import (
 	"forebay/wal/message"
 )
 
-const maxSecretBytes = 64 << 10 // the largest size of a secret file, in bytes
+const maxSecretBytes = 64 << 10 // maximum size of a secret file
 
 const databaseURLFileKey = "database.url_file"
 
-// ReadSecrets reads the files named by the keys that end in _file, and checks that certificates and
-// their keys match. It returns all problems at once; files of disabled channels may be missing.
+// ReadSecrets loads the files named by the keys that end in _file, and checks that each certificate
+// matches its private key. It returns all failures as Problems. Files of disabled channels may be
+// missing.
 func (c *Config) ReadSecrets(s Sources) error { return c.readSecretFiles(s, "") }
 
+// ReadDatabaseURL is like ReadSecrets, but loads only database.url_file.
 func (c *Config) ReadDatabaseURL(s Sources) error { return c.readSecretFiles(s, databaseURLFileKey) }
 
 func (c *Config) readSecretFiles(s Sources, keyPrefix string) error {
@@ -53,8 +55,8 @@ func (c *Config) readSecretFiles(s Sources, keyPrefix string) error {
 	return problems.withLocations(s).asError()
 }
 
-// IsCredentialError reports whether err means that one of systemd's credentials cannot be read. Only the
-// service can read them.
+// IsCredentialError reports whether err is a failure to read a systemd credential. That failure is
+// expected outside the service, because only the service can read its credentials.
 func IsCredentialError(err error) bool {
 	pathErr, ok := errors.AsType[*fs.PathError](err)
 	return ok && strings.HasPrefix(pathErr.Path, "/run/credentials/") &&
@@ -66,24 +68,30 @@ func readSecret(path string) (string, error) {
 	text := strings.TrimRight(string(content), "\r\n")
 	switch {
 	case IsCredentialError(err):
-		return "", fmt.Errorf("%w; systemd gives it to the service alone, from /etc/forebay/credentials, when that starts", err)
-	case err != nil && !filepath.IsAbs(path): // the path is not quoted, because many write the secret itself here
-		return "", errors.New("is not the path of a file that can be read; write the secret into a file, and its path here")
+		return "", fmt.Errorf("%w; systemd provides this credential only to the service, by "+
+			"copying it from /etc/forebay/credentials when the service starts", err)
+	// Do not quote the path: a common mistake is to put the secret itself in this key.
+	case err != nil && !filepath.IsAbs(path):
+		return "", errors.New("is not the path of a readable file; put the secret in a file and " +
+			"set this key to the file's path")
 	case errors.Is(err, fs.ErrNotExist):
 		return "", fmt.Errorf("%s does not exist; create it with the secret in it", path)
 	case errors.Is(err, fs.ErrPermission):
-		return "", fmt.Errorf("%s cannot be read by this user; change its owner or run as the service's user", path)
+		return "", fmt.Errorf("%s cannot be read by this user; change its owner or run as the "+
+			"service user", path)
 	case err != nil:
 		return "", fmt.Errorf("read secret: %w", err)
 	case text == "":
-		return "", fmt.Errorf("%s is empty; write the secret into it", path)
+		return "", fmt.Errorf("%s is empty; it must contain the secret", path)
 	case len(text) > maxSecretBytes || strings.ContainsAny(text, "\r\n\x00"):
-		return "", fmt.Errorf("%s has more than one line, or a very long one; write only the secret into it", path)
+		return "", fmt.Errorf("%s has more than one line or is too large; it must contain only "+
+			"the secret", path)
 	}
 	return text, nil
 }
 
-// readKeyPair returns a certificate with its key, so that a change of either is noticed.
+// readKeyPair checks that a certificate matches its private key, and returns both concatenated so
+// that a change to either file is detected.
 func readKeyPair(certPath string, keyLeaf Leaf) (string, error) {
 	cert, err := os.ReadFile(certPath)
 	if err != nil {

@@ -2,27 +2,31 @@ package config
 
 import "time"
 
-// Status says which configuration runs. It is a part of the node's status, and the answer to
-// GET /config.
+// Status describes the running configuration. It is part of the node's status and is the response
+// to GET /config.
 type Status struct {
 	Version  uint64    `json:"version"`
 	LoadedAt time.Time `json:"loaded_at"`
-	// Drift names the keys in which this node's files differ from what runs.
+	// Drift lists the keys whose values in this node's files differ from the running configuration.
 	Drift []string `json:"drift"`
-	// LastError is that of the last reload or start that could not use the files.
+	// LastError is the error from the last reload or startup that could not apply the files.
 	LastError string `json:"last_error,omitzero"`
 
-	// Only the node's status has these.
-	DisabledComponents Problems         `json:"component_errors,omitzero"` // why the appliance runs without parts
-	History            []VersionSummary `json:"history,omitzero"`          // the last few, newest first
+	// These fields are set only in the node's status.
+	// DisabledComponents lists the problems because of which a component is disabled.
+	DisabledComponents Problems `json:"component_errors,omitzero"`
+	// History lists the most recent configuration versions, newest first.
+	History []VersionSummary `json:"history,omitzero"`
 
-	// Only GET /config has these, as not everybody who may see the status may see values.
+	// These fields are set only in GET /config, because not every role that can read the status may
+	// read configuration values.
 	File   string         `json:"file,omitzero"`
-	Values map[string]any `json:"values,omitzero"` // without secrets
-	YAML   string         `json:"yaml,omitzero"`   // the same as a text
+	Values map[string]any `json:"values,omitzero"` // secrets are redacted
+	YAML   string         `json:"yaml,omitzero"`   // Values as YAML text
 }
 
-// VersionSummary is a version for the node's status: it names the keys, but not their values.
+// VersionSummary describes a configuration version in the node's status. It lists the changed keys
+// but not their values.
 type VersionSummary struct {
 	Version     uint64    `json:"version"`
 	CreatedAt   time.Time `json:"at"`

@@ -7,19 +7,20 @@ import (
 	"strings"
 )
 
-// unknownKeyMessage says what is wrong with a key that a section does not have.
+// unknownKeyMessage returns the problem message for a key that is not valid in section.
 func unknownKeyMessage(section reflect.Value, path, key string) string {
 	for _, f := range schemaFields(section.Type()) {
 		if f.key == key {
-			return fmt.Sprintf("unknown key for a sender of channel %s; it is one of channel %s",
+			return fmt.Sprintf("unknown key for a provider of channel %s; the key belongs to "+
+				"channel %s",
 				section.FieldByName("Channel"), f.channel)
 		}
 	}
 	return "unknown key; " + suggestKey(path, key, applicableFields(section))
 }
 
-// suggestKey suggests the most similar key in this section, or the same key in another one.
-// Otherwise it lists the keys of this section.
+// suggestKey suggests the most similar key in the section, or a key with the same name in another
+// section. If there is neither, it lists the section's valid keys.
 func suggestKey(path, key string, section []field) string {
 	keys := make([]string, len(section))
 	for i, f := range section {
@@ -33,11 +34,11 @@ func suggestKey(path, key string, section []field) string {
 			return "did you mean " + l.Key + "?"
 		}
 	}
-	return "known here: " + strings.Join(keys, ", ")
+	return "valid keys: " + strings.Join(keys, ", ")
 }
 
-// closestMatch returns the candidate that the user has probably meant by word, or "" if no candidate is
-// similar enough.
+// closestMatch returns the candidate with the smallest edit distance to word, or "" if none is
+// close enough to be a likely typo.
 func closestMatch(word string, candidates []string) string {
 	best, limit := "", max(2, len(word)/3)+1
 	for _, c := range slices.Sorted(slices.Values(candidates)) {
@@ -50,7 +51,7 @@ func closestMatch(word string, candidates []string) string {
 
 func editDistance(a, b string) int {
 	if len(a) > 100 {
-		return 100 // too long for a misspelt key
+		return 100 // too long to be a misspelled key
 	}
 	row := make([]int, len(b)+1)
 	for j := range row {

@@ -12,6 +12,7 @@ import (
 	"forebay/wal/message"
 )
 
+// Binary size units.
 const (
 	KiB message.Size = 1 << 10
 	MiB message.Size = 1 << 20
@@ -26,8 +27,8 @@ var (
 	daysPattern = regexp.MustCompile(`^(\d{1,5})d(.*)$`)
 )
 
-// ParseDuration reads Go's form (100ms, 1h30m), also with days (1d12h), or hh:mm:ss.fff. The result
-// is never negative.
+// ParseDuration parses a duration in Go syntax (100ms, 1h30m), optionally with leading days
+// (1d12h), or as hh:mm:ss.fff. It rejects negative durations.
 func ParseDuration(text string) (total time.Duration, err error) {
 	rest := hmsPattern.ReplaceAllString(text, "${1}h${2}m${3}s")
 	if m := daysPattern.FindStringSubmatch(rest); m != nil {
@@ -45,12 +46,12 @@ func ParseDuration(text string) (total time.Duration, err error) {
 	case err == nil && total >= 0:
 		return total, nil
 	case text != "" && strings.Trim(text, "0123456789.") == "":
-		return 0, fmt.Errorf("without a unit; write for example %ss", text)
+		return 0, fmt.Errorf("missing a unit, for example %ss", text)
 	}
-	return 0, errors.New("not a duration; write for example 100ms, 30s, 24h, 90d or 00:01:30.500")
+	return 0, errors.New("not a duration; use a form such as 100ms, 30s, 24h, 90d or 00:01:30.500")
 }
 
-// FormatDuration returns d in a form that ParseDuration reads, without zero parts: "90d", "1h30m",
+// FormatDuration formats d for ParseDuration, omitting trailing zero units: "90d", "1h30m",
 // "100ms".
 func FormatDuration(d time.Duration) string {
 	if d > day && d%day == 0 {
@@ -66,7 +67,7 @@ func FormatDuration(d time.Duration) string {
 	return text
 }
 
-// parseFraction reads a fraction such as 0.85. It takes false for 0, and true for 1.
+// parseFraction parses a decimal such as 0.85. It also accepts false as 0 and true as 1.
 func parseFraction(text string) (float64, error) {
 	switch text {
 	case "false":
@@ -76,19 +77,20 @@ func parseFraction(text string) (float64, error) {
 	}
 	x, err := strconv.ParseFloat(text, 64)
 	if err != nil || strings.Trim(text, "0123456789.") != "" {
-		return 0, errors.New("not a number; write for example 0.85")
+		return 0, errors.New("not a number; use a decimal such as 0.85")
 	}
 	return x, nil
 }
 
-// parseNetwork reads a network. A single address counts as a network that has only this address.
+// parseNetwork parses a CIDR prefix. A bare IP address is treated as a prefix that contains only
+// that address.
 func parseNetwork(text string) (netip.Prefix, error) {
 	if addr, err := netip.ParseAddr(text); err == nil {
 		return netip.PrefixFrom(addr, addr.BitLen()), nil
 	}
 	p, err := netip.ParsePrefix(text)
 	if err != nil {
-		err = errors.New("not a network; write for example 10.0.0.0/8")
+		err = errors.New("not a network; use CIDR notation, for example 10.0.0.0/8")
 	}
 	return p, err
 }

@@ -26,7 +26,7 @@ func TestParseDuration(t *testing.T) {
 			t.Errorf("%q: got %v, %v; want %v", text, got, err, want)
 		}
 	}
-	for text, want := range map[string]string{"": "not a duration", "5": "without a unit", "1.5": "without a unit", "-5s": "not a duration", "1d-5h": "not a duration", "1d+5h": "not a duration", "d": "not a duration",
+	for text, want := range map[string]string{"": "not a duration", "5": "missing a unit", "1.5": "missing a unit", "-5s": "not a duration", "1d-5h": "not a duration", "1d+5h": "not a duration", "d": "not a duration",
 		"1d5": "not a duration", "-1d": "not a duration", "00:30": "not a duration", "00:60:00": "not a duration", "00:00:1": "not a duration", "00:00:00.": "not a duration",
 		"00:00:-1": "not a duration", "99999999999h": "not a duration", "999999d": "not a duration", "1 h": "not a duration"} {
 		if got, err := ParseDuration(text); err == nil || !strings.Contains(err.Error(), want) {
@@ -64,7 +64,7 @@ func TestUnitsRoundTrip(t *testing.T) {
 	})
 }
 
-// No way of printing a configuration reveals a secret.
+// Secrets must be redacted by every format verb, logger and encoder.
 func TestSecretsAreNotPrinted(t *testing.T) {
 	for _, dsn := range []string{"postgres://u:hunter2@h/d?sslmode=disable", "postgres://h/d?password=hunter2&sslpassword=hunter2", "host=h password=hunter2 dbname=d",
 		"host=h PASSWORD = 'hunter2 \\' hunter2'", "hunter2", "mysql://u:hunter2@h=d", "postgres://u:hunter2%zz@h", "postgres://u:x#hunter2@h/d", "postgres://u:x@hunter2@h/d", "postgres://u:1/hunter2@h/d",
@@ -95,13 +95,13 @@ func TestSecretsAreNotPrinted(t *testing.T) {
 		t.Errorf("got %s", got)
 	}
 	if message.Secret("").String() != "" {
-		t.Error("an empty secret is shown as one")
+		t.Error("an empty secret is printed as redacted, want an empty string")
 	}
 }
 
-// TestSecretInTheWrongPlace: a secret that stands where a key or a file's name belongs is not
-// quoted in the error.
-func TestSecretInTheWrongPlace(t *testing.T) {
+// A secret that is mistakenly written in place of a key or a file path must not be quoted in the
+// error.
+func TestMisplacedSecretIsNotQuoted(t *testing.T) {
 	dir := t.TempDir()
 	for _, text := range []string{"database: {url:postgres://u:hunter2@h/d}", "database: postgres://u:hunter2@h/d", "postgres://u:hunter2@h/d: {}", "database: {url_file: \"postgres://u:hunter2@h/d\"}",
 		"channels: {email: {enabled: true, host: h, from: a@example.org, username: u, password_file: hunter2}}", "http: {admin_token_file: hunter2}",
@@ -123,7 +123,7 @@ func TestSecretInTheWrongPlace(t *testing.T) {
 	}
 }
 
-// TestDatabaseURL: what drivers read otherwise than it was meant is refused, and not quoted.
+// A connection string that the driver would misparse is rejected, with a hint on how to escape it.
 func TestDatabaseURL(t *testing.T) {
 	for text, want := range map[string]string{
 		"postgres://u@h/d": "",
@@ -142,7 +142,7 @@ func TestDatabaseURL(t *testing.T) {
 		"postgres://u:a b@h/d":                                  "%20 for a space",
 		"postgres://u:secret":                                   "postgres://user:password@host",
 		"host=h password=a b dbname=d":                          "spaces",
-		"jdbc:postgresql://h/d":                                 "not the address",
+		"jdbc:postgresql://h/d":                                 "not a PostgreSQL connection string",
 	} {
 		got := databaseURLProblem(message.Secret(text))
 		if !strings.Contains(got, want) || (got == "") != (want == "") {
@@ -151,7 +151,7 @@ func TestDatabaseURL(t *testing.T) {
 	}
 }
 
-func TestNearest(t *testing.T) {
+func TestClosestMatch(t *testing.T) {
 	var keys []string
 	for _, f := range schemaFields(reflect.TypeFor[Buffer]()) {
 		keys = append(keys, f.key)
@@ -166,7 +166,7 @@ func TestNearest(t *testing.T) {
 		want int
 	}{{"", "", 0}, {"a", "", 1}, {"ab", "ba", 2}, {"kitten", "sitting", 3}} {
 		if got := editDistance(tc.a, tc.b); got != tc.want {
-			t.Errorf("distance(%q, %q) = %d, want %d", tc.a, tc.b, got, tc.want)
+			t.Errorf("editDistance(%q, %q) = %d, want %d", tc.a, tc.b, got, tc.want)
 		}
 	}
 }

@@ -18,14 +18,14 @@ import (
 
 var namePattern = regexp.MustCompile(`^[a-z0-9][a-z0-9_-]{0,31}$`)
 
-const nameRule = "use lower-case letters, digits, - and _, at most 32 characters"
+const nameRule = "use at most 32 lowercase letters, digits, hyphens and underscores"
 
 func isValidEnvironmentName(s string) bool { return namePattern.MatchString(s) }
 
-const maxSocketPathLen = 107 // bytes; a sockaddr_un has no room for more
+const maxSocketPathLen = 107 // bytes; the limit of sockaddr_un
 
-// Validate checks all values, also those of parts that are switched off, and returns all problems
-// at once. It reads no files.
+// Validate checks all values, including those of disabled components, and returns every failure as
+// Problems. It does not read any files.
 func (c *Config) Validate() error {
 	v := &validator{}
 	for _, l := range leaves(c) {
@@ -34,22 +34,26 @@ func (c *Config) Validate() error {
 		}
 	}
 	v.require(isValidEnvironmentName(c.Environment), "environment", "%s is not a valid name; "+nameRule, quoteExcerpt(c.Environment))
-	v.require(c.DataDir != "", "data_dir", "is empty; write the directory in which messages are stored")
+	v.require(c.DataDir != "", "data_dir", "is empty; set it to the directory in which to store "+
+		"messages")
 	v.checkHTTP(&c.HTTP, c.AdminSocket())
 	v.checkMemory(c)
 	for name := range c.RateLimiting.Plans {
-		v.require(namePattern.MatchString(name), plansKey+"."+name, "is not a valid name of a plan; "+nameRule)
-		bytesPerDay := c.RateLimiting.Plans[name].BytesPerDay // of which any single message must fit in
+		v.require(namePattern.MatchString(name), plansKey+"."+name, "is not a valid plan name; "+nameRule)
+		// The daily storage quota must be large enough for any single message.
+		bytesPerDay := c.RateLimiting.Plans[name].BytesPerDay
 		v.require(bytesPerDay <= 0 || bytesPerDay >= 4*MiB, plansKey+"."+name+".bytes_per_day",
-			"%s is too small; write at least 4MiB, 0 for no limit, or auto", bytesPerDay)
+			"%s is too small; use at least 4MiB, 0 for no limit, or auto", bytesPerDay)
 	}
 	v.require(c.Buffer.BackpressureThreshold <= c.Buffer.Capacity, "buffer.backpressure_threshold",
-		"%d is out of range; write 1 to buffer.capacity, which is %d, or auto", c.Buffer.BackpressureThreshold, c.Buffer.Capacity)
+		"%d is out of range; use 1 to buffer.capacity, which is %d, or auto",
+		c.Buffer.BackpressureThreshold, c.Buffer.Capacity)
 	d := &c.Database
 	problem := databaseURLProblem(d.URL)
 	v.require(problem == "", "database.url", "%s", problem)
 	v.require(d.MinPoolSize <= d.MaxPoolSize, "database.min_pool_size",
-		"%d is out of range; write 0 to database.max_pool_size, which is %d", d.MinPoolSize, d.MaxPoolSize)
+		"%d is out of range; use 0 to database.max_pool_size, which is %d",
+		d.MinPoolSize, d.MaxPoolSize)
 	v.checkDelivery(&c.Delivery, &c.Channels)
 	v.checkChannels(&c.Channels)
 	v.checkProviders(c)
@@ -58,7 +62,8 @@ func (c *Config) Validate() error {
 	if c.Channels.ProxyURL != "" {
 		proxy := c.Channels.Proxy()
 		v.require(proxy != nil && proxy.Scheme == "http" && proxy.Hostname() != "" && proxy.Port() != "", "channels.proxy_url",
-			"must be http://HOST:PORT; connections through the proxy are encrypted by themselves")
+			"must be http://HOST:PORT; HTTPS requests are still encrypted end to end through the "+
+				"proxy")
 	}
 	if c.Alerts.WebhookURL != "" {
 		v.checkURL("alerts.webhook_url", c.Alerts.WebhookURL.Reveal())
@@ -80,7 +85,8 @@ func (v *validator) checkAddress(key, addr string) (host string) {
 	if err == nil {
 		_, err = strconv.ParseUint(port, 10, 16)
 	}
-	v.require(err == nil, key, "%s is not an address; write host:port, for example 127.0.0.1:8080 or :8080", quoteExcerpt(addr))
+	v.require(err == nil, key, "%s is not an address; use host:port, for example 127.0.0.1:8080 "+
+		"or :8080", quoteExcerpt(addr))
 	return host
 }
 
@@ -89,13 +95,14 @@ func isLoopback(host string) bool {
 	return host == "localhost" || err == nil && ip.IsLoopback()
 }
 
-// IsWildcardHost reports whether listening on the host means listening on all addresses.
+// IsWildcardHost reports whether listening on host binds all interfaces.
 func IsWildcardHost(host string) bool {
 	ip, err := netip.ParseAddr(host)
 	return host == "" || err == nil && ip.IsUnspecified()
 }
 
-// AddressesConflict reports whether nobody can listen at both addresses.
+// AddressesConflict reports whether two listen addresses overlap, so that only one of them can be
+// bound.
 func AddressesConflict(addr, other string) bool {
 	host, port, err := net.SplitHostPort(addr)
 	otherHost, otherPort, otherErr := net.SplitHostPort(other)
@@ -103,10 +110,10 @@ func AddressesConflict(addr, other string) bool {
 		(host == otherHost || IsWildcardHost(host) || IsWildcardHost(otherHost))
 }
 
-// checkURL checks the URL of a web server. It may have a user name and a password.
+// checkURL checks an HTTP or HTTPS URL. The URL may include a user name and password.
 func (v *validator) checkURL(key, text string) {
 	u, err := url.Parse(text)
-	problem := "must be a URL; write https://host/path"
+	problem := "must be a URL of the form https://host/path"
 	if err == nil {
 		u.User = nil
 		_, problem = message.ParseWebhookURL(u.String(), true)
@@ -114,18 +121,19 @@ func (v *validator) checkURL(key, text string) {
 	v.require(problem == "", key, "%s", problem)
 }
 
-// isCleartextURL reports whether what is sent to a URL can be read on its way.
+// isCleartextURL reports whether requests to the URL would cross the network unencrypted.
 func isCleartextURL(text string) bool {
 	u, err := url.Parse(text)
 	return err == nil && u.Scheme == "http" && !isLoopback(u.Hostname())
 }
 
-// requireAllOrNone checks that either all of these keys are set, or none of them.
+// requireAllOrNone checks that the keys are either all set or all empty.
 func (v *validator) requireAllOrNone(section string, keys []string, values ...string) {
 	all := strings.Join(values, "")
 	for i, value := range values {
 		if value == "" && all != "" {
-			v.require(false, section+keys[i], "is empty; set %s, all of them or none", section+strings.Join(keys, ", "+section))
+			v.require(false, section+keys[i], "is empty; set either all or none of %s",
+				section+strings.Join(keys, ", "+section))
 			return
 		}
 	}
@@ -134,17 +142,19 @@ func (v *validator) requireAllOrNone(section string, keys []string, values ...st
 func (v *validator) checkHTTP(h *HTTP, socket string) {
 	v.checkAddress("http.listen", h.Listen)
 	v.require(h.PublicURL == "" || strings.HasPrefix(h.PublicURL, "https://"), "http.public_url",
-		"%s is not an https address; write for example https://mail.example.org", quoteExcerpt(h.PublicURL))
+		"%s is not an https URL, such as https://mail.example.org", quoteExcerpt(h.PublicURL))
 	if h.OpsListen != "" {
 		v.checkAddress("http.ops_listen", h.OpsListen)
 	}
 	v.require(len(socket) <= maxSocketPathLen, "http.admin_socket",
-		"the path has %d bytes, and a socket's path may have %d; set a shorter one, for example /run/forebay/admin.sock",
+		"the path is %d bytes long, but a socket path is limited to %d; use a shorter path, for "+
+			"example /run/forebay/admin.sock",
 		len(socket), maxSocketPathLen)
 	v.requireAllOrNone("http.", []string{"tls_cert_file", "tls_key_file"}, h.TLSCertFile, h.TLSKeyFile)
 	v.requireAllOrNone("http.", []string{"ops_tls_cert_file", "ops_tls_key_file"}, h.OpsTLSCertFile, h.OpsTLSKeyFile)
 	v.require(h.ShutdownDelay <= h.ShutdownTimeout/2, "http.shutdown_delay",
-		"%v is too long; write at most %v, half of http.shutdown_timeout, or auto", h.ShutdownDelay, h.ShutdownTimeout/2)
+		"%v is too long; use at most %v (half of http.shutdown_timeout), or auto",
+		h.ShutdownDelay, h.ShutdownTimeout/2)
 }
 
 func (v *validator) checkMemory(c *Config) {
@@ -156,10 +166,11 @@ func (v *validator) checkMemory(c *Config) {
 	}
 	required := minMemoryForBodySize(c.HTTP.MaxBodyBytes)
 	v.require(!c.UsesEmbeddedStore() || m.Limit >= minMemoryEmbedded, "memory.limit",
-		"%v is too small for the embedded store; write at least %v, or set database.url_file",
+		"%v is too small for the embedded store; use at least %v, or set database.url_file",
 		m.Limit, message.Size(minMemoryEmbedded))
 	v.require(m.Limit >= required, "http.max_body_bytes",
-		"%v is too large for memory.limit, which is %v; lower it, or give the process %v", c.HTTP.MaxBodyBytes, m.Limit, required)
+		"%v is too large for memory.limit, which is %v; lower it, or raise the limit to %v",
+		c.HTTP.MaxBodyBytes, m.Limit, required)
 }
 
 func (v *validator) checkDelivery(d *Delivery, c *Channels) {
@@ -173,8 +184,10 @@ func (v *validator) checkDelivery(d *Delivery, c *Channels) {
 func (v *validator) checkCluster(c *raftstate.ClusterConfig, node uint16) {
 	v.requireAllOrNone("cluster.", []string{"tls_cert_file", "tls_key_file", "tls_ca_file"}, c.CertFile, c.KeyFile, c.CAFile)
 	if c.Listen == "" {
-		v.require(c.Advertise == "", "cluster.advertise", "is set without cluster.listen; set both or none")
-		v.require(len(c.Peers) == 0, "cluster.peers", "are set without cluster.listen; set both or none")
+		v.require(c.Advertise == "", "cluster.advertise", "is set without cluster.listen; set "+
+			"both or neither")
+		v.require(len(c.Peers) == 0, "cluster.peers", "is set without cluster.listen; set both "+
+			"or neither")
 		return
 	}
 	host := v.checkAddress("cluster.listen", c.Listen)
@@ -187,13 +200,14 @@ func (v *validator) checkCluster(c *raftstate.ClusterConfig, node uint16) {
 		unreachableAddressFormat+"set cluster.advertise, or add this node to cluster.peers", quoteExcerpt(c.Listen))
 	for peer, addr := range c.Peers {
 		key := "cluster.peers." + strconv.Itoa(int(peer))
-		v.require(peer > 0, key, "0 is not a node number; write 1 to 65535")
+		v.require(peer > 0, key, "0 is not a node number; use 1 to 65535")
 		v.checkReachable(key, addr, c.Peers)
 	}
-	// If the peers do not include this node, they are the members of an existing cluster, which
-	// this node joins.
+	// The size rule applies only when bootstrapping. If the peers do not include this node, they
+	// are members of an existing cluster that this node joins.
 	if n := len(c.Peers); c.Peers[node] != "" {
-		v.require(n == 1 || n == 3 || n == 5, "cluster.peers", "has %d nodes; a new cluster has one, three or five", n)
+		v.require(n == 1 || n == 3 || n == 5, "cluster.peers", "has %d nodes; a new cluster must "+
+			"have one, three or five", n)
 	}
 }
 
@@ -203,10 +217,11 @@ func (v *validator) checkReachable(key, addr string, peers map[uint16]string) {
 	host := v.checkAddress(key, addr)
 	_, port, err := net.SplitHostPort(addr)
 	if err != nil {
-		return // address has reported it
+		return // checkAddress has already reported the error
 	}
 	v.require(!IsWildcardHost(host) && port != "0", key,
-		unreachableAddressFormat+"write the host and port at which they can reach the node", quoteExcerpt(addr))
+		unreachableAddressFormat+"use the host and port at which they can reach the node",
+		quoteExcerpt(addr))
 	for _, peer := range peers {
 		peerHost, _, err := net.SplitHostPort(peer)
 		if err == nil && isLoopback(host) && !isLoopback(peerHost) && !IsWildcardHost(peerHost) {
@@ -216,31 +231,35 @@ func (v *validator) checkReachable(key, addr string, peers map[uint16]string) {
 	}
 }
 
-// These match addresses that drivers read as they were meant. For others, drivers may show a part
-// of the password.
+// These patterns accept only connection strings that the driver parses unambiguously. The driver
+// may misparse any other string and then reveal part of the password in an error message.
 var (
 	databaseURLPattern = regexp.MustCompile(strings.NewReplacer(
 		"CHAR", `(?:[^/?#@\s%]|%[0-9A-Fa-f]{2})`,
 		"HOST", `(?:\[[0-9A-Fa-f:.]+\]|(?:[^/?#@\s%:\[,]|%[0-9A-Fa-f]{2})*)(?::\d*)?`,
 		"REST", `(?:[/?](?:[^#@\s%]|%[0-9A-Fa-f]{2})*)?`,
 	).Replace(`^postgres(?:ql)?://(?:CHAR*@)?HOST(?:,HOST)*REST$`))
-	// databaseDSNPattern matches pairs of keyword = value, as libpq reads them.
+	// databaseDSNPattern matches libpq's keyword=value format.
 	databaseDSNPattern = regexp.MustCompile(
 		`(?s)^\s*(?:[A-Za-z_.]+\s*=\s*(?:'(?:[^'\\]|\\.)*'|(?:\\.|[^\s\\'])(?:\\.|[^\s\\])*|)(?:\s+|$))+$`)
 )
 
-// databaseURLProblem returns what is wrong with the address of a database, without quoting it, or "".
+// databaseURLProblem returns a problem message if address is not a valid connection string, or ""
+// if it is valid or empty. The message never quotes address.
 func databaseURLProblem(address message.Secret) string {
 	text := string(address)
 	if text == "" || databaseURLPattern.MatchString(text) || !strings.Contains(text, "://") && databaseDSNPattern.MatchString(text) {
 		return ""
 	}
-	return "is not the address of a PostgreSQL database; write postgres://user:password@host:5432/database, and in user and " +
-		"password %23 for #, %40 for @, %2F for /, %3A for :, %3F for ?, %25 for % and %20 for a space; or host=… dbname=…, " +
-		"with a value that has spaces or quotes as 'it\\'s one'"
+	return "is not a PostgreSQL connection string; use " +
+		"postgres://user:password@host:5432/database and percent-encode the user and password " +
+		"(%23 for #, %40 for @, %2F for /, %3A for :, %3F for ?, %25 for % and %20 for a space), " +
+		"or use host=… dbname=… and quote values that contain spaces or quotes, as in 'it\\'s " +
+		"one'"
 }
 
-// checkConstraints checks the value by the tags of its field, and returns what is wrong with it, or "".
+// checkConstraints checks the value against the oneof and range tags of its field. It returns a
+// problem message, or "" if the value is valid.
 func (l Leaf) checkConstraints() string {
 	if allowed := strings.Fields(l.tag.Get("oneof")); len(allowed) > 0 {
 		values := []string{}
@@ -252,9 +271,9 @@ func (l Leaf) checkConstraints() string {
 		for _, value := range values {
 			if !slices.Contains(allowed, value) {
 				if suggestion := closestMatch(value, allowed); suggestion != "" {
-					return quoteExcerpt(value) + " is not known; did you mean " + suggestion + "?"
+					return quoteExcerpt(value) + " is not a valid value; did you mean " + suggestion + "?"
 				}
-				return quoteExcerpt(value) + " is not known; write " + strings.Join(allowed, " or ")
+				return quoteExcerpt(value) + " is not a valid value; use " + strings.Join(allowed, " or ")
 			}
 		}
 	}
@@ -274,9 +293,9 @@ func (l Leaf) checkConstraints() string {
 	}
 	switch x := toFloat(l.value); {
 	case len(bounds) == 1 && x < bounds[0]:
-		return fmt.Sprintf("%s is too small; write at least %s%s", l.Text(), limits[0], hint)
+		return fmt.Sprintf("%s is too small; use at least %s%s", l.Text(), limits[0], hint)
 	case len(bounds) == 2 && (x < bounds[0] || x > bounds[1]):
-		return fmt.Sprintf("%s is out of range; write %s to %s%s", l.Text(), limits[0], limits[1], hint)
+		return fmt.Sprintf("%s is out of range; use %s to %s%s", l.Text(), limits[0], limits[1], hint)
 	}
 	return ""
 }

@@ -13,8 +13,9 @@ import (
 	"forebay/wal/message"
 )
 
-const minTokenLength = 16 // characters; a shorter token can be guessed
+const minTokenLength = 16 // characters; shorter tokens can be guessed
 
+// Warnings returns a message for each setting that is valid but probably unsafe or unintended.
 func Warnings(c Config, s Sources) []string {
 	var warnings []string
 	warnIf := func(condition bool, format string, args ...any) {
@@ -22,53 +23,64 @@ func Warnings(c Config, s Sources) []string {
 			warnings = append(warnings, fmt.Sprintf(format, args...))
 		}
 	}
-	warnIf(s.missingOverlay != "", "environment is %q and there is no %s, so it has no settings of its own; if that is what you want, "+
-		"create a file of that name with only a comment in it", c.Environment, s.missingOverlay)
+	warnIf(s.missingOverlay != "", "environment is %q and there is no %s, so no "+
+		"environment-specific settings apply; if this is intended, create that file with only a "+
+		"comment in it", c.Environment, s.missingOverlay)
 	host, _, _ := net.SplitHostPort(c.HTTP.OpsListen)
-	warnIf(c.HTTP.OpsListen != "" && !isLoopback(host) && c.HTTP.AdminTokenFile == "" && c.HTTP.ReadTokenFile == "",
-		"http.ops_listen is not loopback, and http.admin_token_file and http.metrics_token_file are empty: everything there except "+
-			"health checks needs a token from `forebay token create NAME`")
+	warnIf(c.HTTP.OpsListen != "" && !isLoopback(host) && c.HTTP.AdminTokenFile == "" && c.HTTP.MetricsTokenFile == "",
+		"http.ops_listen is not loopback, and http.admin_token_file and http.metrics_token_file "+
+			"are empty: every request except health checks needs a token from `forebay token "+
+			"create NAME`")
 	isCleartext := func(addr, cert string) bool {
 		host, _, err := net.SplitHostPort(addr)
 		return err == nil && !isLoopback(host) && cert == ""
 	}
 	warnIf(isCleartext(c.HTTP.Listen, c.HTTP.TLSCertFile) && len(c.HTTP.TrustedProxies) == 0,
-		"http.listen is open to other machines without TLS: keys and messages cross the network in clear text; "+
-			"set http.tls_cert_file and tls_key_file, or http.trusted_proxies if a proxy does TLS")
+		"http.listen is open to other machines without TLS: API keys and messages cross the "+
+			"network in clear text; set http.tls_cert_file and tls_key_file, or set "+
+			"http.trusted_proxies if a proxy terminates TLS")
 	warnIf(isCleartext(c.HTTP.OpsListen, c.HTTP.OpsTLSCertFile),
-		"http.ops_listen is open to other machines without TLS: anybody on the network can read the tokens; "+
-			"set http.ops_tls_cert_file and ops_tls_key_file")
+		"http.ops_listen is open to other machines without TLS: anyone on the network can read "+
+			"the tokens; set http.ops_tls_cert_file and ops_tls_key_file")
 	for _, l := range leaves(&c) {
 		if !l.isFilePath() {
 			continue
 		}
 		n := len(*cmp.Or(l.fileContent, new(message.Secret)))
 		warnIf(strings.HasSuffix(l.Key, "_token_file") && n > 0 && n < minTokenLength,
-			"%s has a token of %d characters, which can be guessed: try `openssl rand -hex 32 > %s`", l.Key, n, l.value)
+			"%s contains a token of only %d characters, which can be guessed: generate one with "+
+				"`openssl rand -hex 32 > %s`", l.Key, n, l.value)
 		info, err := os.Stat(l.value.String())
 		isPublic := strings.HasSuffix(l.Key, "_cert_file") || strings.HasSuffix(l.Key, "_ca_file")
 		warnIf(err == nil && !isPublic && info.Mode().Perm()&0o004 != 0,
-			"%s contains a secret and everybody can read it: run `chmod o-r` on it", l.value)
+			"%s contains a secret and is world-readable: run `chmod o-r` on it", l.value)
 	}
 	warnIf(slices.ContainsFunc(c.Channels.Webhook.AllowCIDRs, func(p netip.Prefix) bool { return p.Bits() == 0 }),
-		"channels.webhook.allow_cidrs has every address: clients can make the appliance call any machine of your network")
+		"channels.webhook.allow_cidrs allows every address: clients can make Forebay send "+
+			"requests to any machine on your network")
 	warnIf(c.UsesEmbeddedStore() && c.Cluster.Listen != "",
-		"the nodes of this cluster have no database in common, so each one keeps what it accepts: while it is away, its messages "+
-			"are not sent, and a request that is repeated elsewhere is accepted again; with its disk, they are lost, whatever "+
-			"buffer.replicas says; set database.url_file, or back up each node every minute with `forebay backup --force FILE`")
+		"the nodes of this cluster do not share a database, so each node stores only the "+
+			"messages that it accepts: while a node is down, its messages are not sent and a "+
+			"request retried on another node is accepted twice, and if its disk fails, its "+
+			"messages are lost regardless of buffer.replicas; set database.url_file, or back up "+
+			"each node every minute with `forebay backup --force FILE`")
 	warnIf(c.UsesEmbeddedStore() && c.Cluster.Listen == "" && c.Buffer.Replicas == 2,
-		"buffer.replicas has no effect without a database: the embedded store is lost together with the disk that has the log; "+
-			"back it up every minute with `forebay backup --force FILE`, or set database.url_file")
+		"buffer.replicas has no effect without a database: a disk failure loses both the WAL and "+
+			"the embedded store; back up the node every minute with `forebay backup --force "+
+			"FILE`, or set database.url_file")
 	e := c.Channels.Email
 	warnIf(e.Enabled && e.TLS == "none" && !isLoopback(e.Host),
-		"channels.email.tls is none, so e-mails and the relay's password cross the network in clear text")
+		"channels.email.tls is none, so emails and the relay's password cross the network in "+
+			"clear text")
 	whatsApp := c.Channels.WhatsApp
 	warnIf(whatsApp.Enabled && isCleartextURL(whatsApp.BaseURL),
 		"channels.whatsapp.base_url is not https, so messages and the access token cross the network in clear text")
 	warnings = append(warnings, providerWarnings(&c)...)
-	const portConflictFormat = "%s and %s are the same port: the appliance does not start unless systemd opens its sockets elsewhere"
-	warnIf(AddressesConflict(c.HTTP.OpsListen, c.HTTP.Listen), "http.listen and http.ops_listen are the same port: there is no status page "+
-		"and there are no metrics, unless systemd opens the sockets elsewhere")
+	const portConflictFormat = "%s and %s are the same port: the node will not start unless " +
+		"systemd socket activation provides other ports"
+	warnIf(AddressesConflict(c.HTTP.OpsListen, c.HTTP.Listen), "http.listen and http.ops_listen "+
+		"are the same port: the status page and metrics are unavailable unless systemd socket "+
+		"activation provides other ports")
 	warnIf(AddressesConflict(c.Cluster.Listen, c.HTTP.Listen), portConflictFormat, "http.listen", "cluster.listen")
 	warnIf(AddressesConflict(c.Cluster.Listen, c.HTTP.OpsListen), portConflictFormat, "http.ops_listen", "cluster.listen")
 	availableMemory := AvailableMemory()
@@ -77,13 +89,13 @@ func Warnings(c Config, s Sources) []string {
 	return warnings
 }
 
-// providerWarnings returns what is doubtful about senders of the channel http.
+// providerWarnings returns the warnings for providers of the http channel.
 func providerWarnings(c *Config) (warnings []string) {
 	for _, name := range slices.Sorted(maps.Keys(c.Providers)) {
 		s := &c.Providers[name].HTTP
 		if s.IsRedacted() {
-			warnings = append(warnings, providersKey+"."+name+" sends nothing: its url or a header "+
-				"is only what `forebay config show` prints in place of a secret")
+			warnings = append(warnings, providersKey+"."+name+" cannot send: its url or a header "+
+				"contains the placeholder that `forebay config show` prints in place of a secret")
 		}
 		if isCleartextURL(s.Origin()) && len(s.AllowCIDRs) == 0 {
 			warnings = append(warnings, providersKey+"."+name+

@@ -5,7 +5,7 @@ import "forebay/wal/message"
 // Settings is the configuration section channels.email, and also the settings of each additional
 // email provider. Package config documents the struct tags.
 type Settings struct {
-	Enabled bool   `yaml:"enabled" sender:"-" change:"live"`
+	Enabled bool   `yaml:"enabled" provider:"-" change:"live"`
 	Host    string `yaml:"host" change:"live"`
 	Port    int    `yaml:"port" default:"587" range:"1 65535" change:"live"`
 	TLS     string `yaml:"tls" default:"starttls" oneof:"starttls implicit none" change:"live"`
@@ -26,9 +26,9 @@ type Settings struct {
 	HeloName    string `yaml:"helo_name" change:"live"`
 	Connections int    `yaml:"connections" default:"8" range:"1 1000" change:"live"`
 
-	MessagesPerSecond int    `yaml:"messages_per_second" sender:"-" default:"0" range:"0 10000" change:"live"`
-	UnknownOutcome    string `yaml:"unknown_outcome" sender:"-" oneof:"retry fail" change:"live"`
-	Fallback          string `yaml:"fallback" sender:"-" change:"live"`
+	MessagesPerSecond int    `yaml:"messages_per_second" provider:"-" default:"0" range:"0 10000" change:"live"`
+	UnknownOutcome    string `yaml:"unknown_outcome" provider:"-" oneof:"retry fail" change:"live"`
+	Fallback          string `yaml:"fallback" provider:"-" change:"live"`
 }
 
 // OAuth configures how the channel obtains access tokens (RFC 6749): with the refresh token grant

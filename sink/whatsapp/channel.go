@@ -24,7 +24,7 @@ import (
 // Settings is the configuration section channels.whatsapp, and also the settings of each additional
 // WhatsApp provider. Package config documents the struct tags.
 type Settings struct {
-	Enabled       bool   `yaml:"enabled" sender:"-" change:"live"`
+	Enabled       bool   `yaml:"enabled" provider:"-" change:"live"`
 	BaseURL       string `yaml:"base_url" default:"https://graph.facebook.com" change:"live"`
 	APIVersion    string `yaml:"api_version" default:"v23.0" change:"live"`
 	PhoneNumberID string `yaml:"phone_number_id" change:"live"`
@@ -35,9 +35,9 @@ type Settings struct {
 	// VerifyTokenFile holds the token for Meta's webhook subscription handshake.
 	VerifyTokenFile string `yaml:"verify_token_file" change:"live"`
 
-	MessagesPerSecond int    `yaml:"messages_per_second" sender:"-" default:"80" range:"1 10000" change:"live"`
-	UnknownOutcome    string `yaml:"unknown_outcome" sender:"-" oneof:"retry fail" change:"live"`
-	Fallback          string `yaml:"fallback" sender:"-" change:"live"`
+	MessagesPerSecond int    `yaml:"messages_per_second" provider:"-" default:"80" range:"1 10000" change:"live"`
+	UnknownOutcome    string `yaml:"unknown_outcome" provider:"-" oneof:"retry fail" change:"live"`
+	Fallback          string `yaml:"fallback" provider:"-" change:"live"`
 
 	// The contents of AccessTokenFile, AppSecretFile and VerifyTokenFile.
 	AccessToken message.Secret `yaml:"-"`

@@ -12,9 +12,10 @@ import (
 	"forebay/wal/message"
 )
 
-// A stored version is the whole configuration, except its secrets.
-func TestTextAndParse(t *testing.T) {
-	dir := tree(t, map[string]string{"token": "hunter2"})
+// A stored version contains the whole configuration except its secrets, so parsing it and reading
+// the secrets again must reproduce the original.
+func TestParseRestoresConfigFromRedactedYAML(t *testing.T) {
+	dir := writeFiles(t, map[string]string{"token": "hunter2"})
 	c, sources, err := loadText(t, "node: 3\ndatabase: {url: 'postgres://u:hunter2@h/d'}\nhttp: {admin_token_file: "+filepath.Join(dir, "token")+"}\n"+
 		"rate_limiting: {plans: {gold: {requests_per_minute: 1, burst: 2, concurrent: 3}}}")
 	if err != nil {
@@ -25,36 +26,37 @@ func TestTextAndParse(t *testing.T) {
 	}
 	text := c.YAML()
 	if strings.Contains(text, "hunter2") {
-		t.Errorf("a secret in:\n%s", text)
+		t.Errorf("the YAML contains a secret:\n%s", text)
 	}
-	again, sources, err := Parse(text, "version 1", c)
+	parsed, sources, err := Parse(text, "version 1", c)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := again.ReadSecrets(sources); err != nil {
+	if err := parsed.ReadSecrets(sources); err != nil {
 		t.Fatal(err)
 	}
-	if diff := cmp.Diff(c, again, networks); diff != "" {
+	if diff := cmp.Diff(c, parsed, comparePrefixes); diff != "" {
 		t.Error(diff)
 	}
 }
 
-// A version has the address of the proxy as it was then, but for what is secret in it.
-func TestParseAddresses(t *testing.T) {
-	for _, test := range [][3]message.Secret{ // then, now, back then
+// Parse keeps the stored version's proxy URL, unless that URL was redacted because it contained a
+// secret.
+func TestParseTakesOnlyProxySecretFromRunningConfig(t *testing.T) {
+	for _, test := range [][3]message.Secret{ // stored, running, want
 		{"", "http://wrong:1", ""},
 		{"http://proxy:1", "http://wrong:1", "http://proxy:1"},
 		{"http://u:hunter2@proxy:1", "http://u:hunter3@proxy:1", "http://u:hunter3@proxy:1"},
 	} {
-		then, now := defaults().resolveAuto(GiB), defaults().resolveAuto(GiB)
-		then.Channels.ProxyURL, now.Channels.ProxyURL = test[0], test[1]
-		if got, _, err := Parse(then.YAML(), "version 1", now); err != nil || got.Channels.ProxyURL != test[2] {
-			t.Errorf("%q, now %q: got %q, %v", test[0].Reveal(), test[1].Reveal(), got.Channels.ProxyURL.Reveal(), err)
+		stored, running := defaults().resolveAuto(GiB), defaults().resolveAuto(GiB)
+		stored.Channels.ProxyURL, running.Channels.ProxyURL = test[0], test[1]
+		if got, _, err := Parse(stored.YAML(), "version 1", running); err != nil || got.Channels.ProxyURL != test[2] {
+			t.Errorf("stored %q, running %q: got %q, %v", test[0].Reveal(), test[1].Reveal(), got.Channels.ProxyURL.Reveal(), err)
 		}
 	}
 }
 
-func TestDiffAndKeeping(t *testing.T) {
+func TestDiffAndWithRunningValues(t *testing.T) {
 	from := defaults().resolveAuto(GiB)
 	to := from
 	to.NodeID, to.Buffer.BatchSize, to.HTTP.AdminTokenFile, to.HTTP.AdminToken = 2, 5, "/t", "hunter2"
@@ -63,7 +65,7 @@ func TestDiffAndKeeping(t *testing.T) {
 	for _, c := range Diff(from, to) {
 		keys = append(keys, c.Key)
 		if strings.Contains(c.Old+c.New, "hunter2") {
-			t.Errorf("a secret: %+v", c)
+			t.Errorf("the diff contains a secret: %+v", c)
 		}
 	}
 	for _, want := range []string{"node", "buffer.batch_size", "http.admin_token_file", "rate_limiting.plans.basic.burst",
@@ -73,11 +75,11 @@ func TestDiffAndKeeping(t *testing.T) {
 		}
 	}
 	if d := Diff(to, to); len(d) != 0 {
-		t.Errorf("against itself: %+v", d)
+		t.Errorf("diff of identical configurations: got %+v, want none", d)
 	}
-	kept := to.WithRunningValues(from, []Change{{Key: "node"}, {Key: "http.admin_token_file"}})
-	if kept.NodeID != from.NodeID || kept.HTTP.AdminToken != "" || kept.Buffer.BatchSize != 5 || to.NodeID != 2 {
-		t.Errorf("kept: %+v", kept)
+	merged := to.WithRunningValues(from, []Change{{Key: "node"}, {Key: "http.admin_token_file"}})
+	if merged.NodeID != from.NodeID || merged.HTTP.AdminToken != "" || merged.Buffer.BatchSize != 5 || to.NodeID != 2 {
+		t.Errorf("WithRunningValues returned %+v", merged)
 	}
 	if !NeedsRestart("node") || NeedsRestart("buffer.batch_size") || NeedsRestart("rate_limiting.plans.gold.mode") {
 		t.Error("of these keys, only node needs a restart")
@@ -90,16 +92,16 @@ func TestDiffAndKeeping(t *testing.T) {
 	}
 }
 
-// TestSharedHasTheClustersKeys, and no others: the tag and the replicated value agree.
-func TestSharedHasTheClustersKeys(t *testing.T) {
+// A key is tagged change:"cluster" if and only if it is part of the replicated raftstate.Settings.
+func TestClusterTagMatchesReplicatedSettings(t *testing.T) {
 	c := defaults()
 	shared := Config{}.WithClusterSettings(c.ClusterSettings())
-	has := leavesByKey(&shared)
+	sharedLeaves := leavesByKey(&shared)
 	for _, l := range leaves(&c) {
-		other, there := has[l.Key]
+		other, ok := sharedLeaves[l.Key]
 		unset := l.value.IsZero() || l.Text() == "[]" || l.Text() == "{}"
-		if !unset && (there && other.equal(l)) != (l.ChangeMode == "cluster") {
-			t.Errorf("%s changes by %q, which does not fit raftstate.Settings", l.Key, l.ChangeMode)
+		if !unset && (ok && other.equal(l)) != (l.ChangeMode == "cluster") {
+			t.Errorf("%s has the change tag %q, which does not match raftstate.Settings", l.Key, l.ChangeMode)
 		}
 	}
 }
