@@ -6,21 +6,21 @@ import (
 	"time"
 )
 
-const firingDelay = 3 * time.Second // how long there must be a problem until its alert fires
+const firingDelay = 3 * time.Second // how long a problem must persist before its alert fires
 
 type alertKey struct{ name, subject string }
 
 type trackedAlert struct {
 	Alert
 	firing   bool
-	lastSeen time.Time // when the problem was there last
+	lastSeen time.Time // when the problem was last observed
 }
 
-// alertTracker turns problems, which come and go, into alerts, which fire and are resolved. It has no
-// clock of its own.
+// alertTracker debounces the problems that the rules find on each tick into alerts that fire and
+// resolve. The caller supplies the current time.
 type alertTracker struct {
 	byKey        map[alertKey]*trackedAlert
-	resolveDelay time.Duration // see Config.Settle
+	resolveDelay time.Duration // see Config.ResolveDelay
 }
 
 const (
@@ -28,8 +28,8 @@ const (
 	typeResolved = "alert.resolved"
 )
 
-// Notification is the JSON that is sent to alerts.webhook_url. An alert that becomes more severe
-// fires again.
+// Notification is the JSON body posted to alerts.webhook_url when an alert fires or resolves. An
+// alert that becomes more severe fires again.
 type Notification struct {
 	Type      string    `json:"type"` // alert.firing or alert.resolved
 	Timestamp time.Time `json:"timestamp"`
@@ -38,6 +38,8 @@ type Notification struct {
 	Alert     Alert     `json:"alert"`
 }
 
+// update records the problems observed at now and returns a notification for each alert that fired,
+// escalated or resolved, most severe first.
 func (t *alertTracker) update(now time.Time, problems []Alert) (changes []Notification) {
 	for _, p := range problems {
 		key := alertKey{p.Name, p.Subject}
@@ -57,7 +59,7 @@ func (t *alertTracker) update(now time.Time, problems []Alert) (changes []Notifi
 	for key, a := range t.byKey {
 		switch {
 		case a.lastSeen.Equal(now):
-		case !a.firing: // the problem has passed before the alert fired
+		case !a.firing: // the problem cleared before the alert fired
 			delete(t.byKey, key)
 		case now.Sub(a.lastSeen) > t.resolveDelay:
 			delete(t.byKey, key)
@@ -68,8 +70,9 @@ func (t *alertTracker) update(now time.Time, problems []Alert) (changes []Notifi
 	return changes
 }
 
-// firingAlerts returns the alerts that fire, the worst first. If submissions fail, an alert about the
-// reason comes before the one that says so.
+// firingAlerts returns the firing alerts, most severe first. If error_rate would come first, it
+// swaps places with a resource alert that explains the errors, so that the cause precedes the
+// symptom.
 func (t *alertTracker) firingAlerts() []Alert {
 	list := make([]Alert, 0, len(t.byKey))
 	for _, a := range t.byKey {

@@ -9,103 +9,104 @@ import (
 	"pgregory.net/rapid"
 )
 
-func newAlerts() alertTracker {
+func newAlertTracker() alertTracker {
 	return alertTracker{byKey: map[alertKey]*trackedAlert{}, resolveDelay: 10 * time.Second}
 }
 
-// TestAlert follows one problem, second by second.
-func TestAlert(t *testing.T) {
-	e := newAlerts()
-	c := Alert{Name: "disk", Severity: SeverityWarning, Summary: "a.", WhatToDo: "b."}
+// TestAlertLifecycle steps one problem through firing, escalation and resolution, one second at a
+// time.
+func TestAlertLifecycle(t *testing.T) {
+	tracker := newAlertTracker()
+	problem := Alert{Name: "disk", Severity: SeverityWarning, Summary: "a.", Remediation: "b."}
 	second := 0
 	step := func(problems ...Alert) []Notification {
 		second++
-		return e.update(noon.Add(time.Duration(second)*time.Second), problems)
+		return tracker.update(noon.Add(time.Duration(second)*time.Second), problems)
 	}
 	for range 3 {
-		if got := step(c); got != nil {
-			t.Fatalf("it fires too early, after %d s: %+v", second, got)
+		if got := step(problem); got != nil {
+			t.Fatalf("alert fired too early, after %d s: %+v", second, got)
 		}
 	}
-	got := step(c)
-	if len(got) != 1 || got[0].Type != typeFiring || got[0].Alert.Since != noon.Add(time.Second) || len(e.firingAlerts()) != 1 {
-		t.Fatalf("after %d s: %+v", second, got)
+	got := step(problem)
+	if len(got) != 1 || got[0].Type != typeFiring || got[0].Alert.Since != noon.Add(time.Second) || len(tracker.firingAlerts()) != 1 {
+		t.Fatalf("after %d s: got %+v, want one firing notification", second, got)
 	}
-	c.Severity = SeverityCritical
-	if got := step(c); len(got) != 1 || got[0].Alert.Severity != SeverityCritical {
-		t.Fatalf("no change reported when it got worse: %+v", got)
+	problem.Severity = SeverityCritical
+	if got := step(problem); len(got) != 1 || got[0].Alert.Severity != SeverityCritical {
+		t.Fatalf("after escalation: got %+v, want one critical notification", got)
 	}
-	step() // gone for a moment
-	if got := step(c); got != nil {
-		t.Fatalf("it fires twice: %+v", got)
+	step() // the problem clears for one second
+	if got := step(problem); got != nil {
+		t.Fatalf("alert fired twice: %+v", got)
 	}
 	for range 10 {
 		if got := step(); got != nil {
-			t.Fatalf("it is resolved too early: %+v", got)
+			t.Fatalf("alert resolved too early: %+v", got)
 		}
 	}
-	if got := step(); len(got) != 1 || got[0].Type != typeResolved || len(e.firingAlerts()) != 0 || len(e.byKey) != 0 {
-		t.Fatalf("it is not resolved: %+v, %+v", got, e.byKey)
+	if got := step(); len(got) != 1 || got[0].Type != typeResolved || len(tracker.firingAlerts()) != 0 || len(tracker.byKey) != 0 {
+		t.Fatalf("alert did not resolve: notifications %+v, tracked %+v", got, tracker.byKey)
 	}
-	step(c)
+	step(problem)
 	step()
-	if len(e.byKey) != 0 {
-		t.Fatalf("a problem that never fired is still remembered: %+v", e.byKey)
+	if len(tracker.byKey) != 0 {
+		t.Fatalf("a problem that never fired is still tracked: %+v", tracker.byKey)
 	}
 }
 
-// TestAlertsProperty: for any sequence of problems, the notifications of one alert
-// alternate between firing and resolved, no alert fires before its problem was there for
-// long enough, and firing returns what was notified.
-func TestAlertsProperty(t *testing.T) {
+// For any sequence of problems, the notifications of an alert alternate between firing and
+// resolved, no alert fires before firingDelay has elapsed, and firingAlerts agrees with the
+// notifications.
+func TestNotificationsAlternateBetweenFiringAndResolved(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
-		e, now := newAlerts(), noon
-		fires := map[string]bool{}
-		held := map[string]time.Time{}
+		tracker, now := newAlertTracker(), noon
+		firing := map[string]bool{}
+		presentSince := map[string]time.Time{}
 		for range rapid.IntRange(1, 200).Draw(rt, "seconds") {
 			now = now.Add(time.Duration(rapid.IntRange(1, 4).Draw(rt, "step")) * time.Second)
 			var problems []Alert
 			for _, name := range []string{"disk", "memory"} {
 				if !rapid.Bool().Draw(rt, name) {
-					if !fires[name] {
-						delete(held, name)
+					if !firing[name] {
+						delete(presentSince, name)
 					}
 					continue
 				}
-				if _, ok := held[name]; !ok {
-					held[name] = now
+				if _, ok := presentSince[name]; !ok {
+					presentSince[name] = now
 				}
 				problems = append(problems, Alert{Name: name, Severity: SeverityWarning})
 			}
-			for _, c := range e.update(now, problems) {
-				name, over := c.Alert.Name, c.Type == typeResolved
-				if fires[name] != over {
-					rt.Fatalf("%s: %v after it was %v", name, c, fires[name])
+			for _, c := range tracker.update(now, problems) {
+				name, resolved := c.Alert.Name, c.Type == typeResolved
+				if firing[name] != resolved {
+					rt.Fatalf("%s: got %v while firing = %v", name, c, firing[name])
 				}
-				fires[name] = !over
-				if !over && now.Sub(held[name]) < firingDelay {
-					rt.Fatalf("%s fires after %v", name, now.Sub(held[name]))
+				firing[name] = !resolved
+				if !resolved && now.Sub(presentSince[name]) < firingDelay {
+					rt.Fatalf("%s fired after only %v", name, now.Sub(presentSince[name]))
 				}
-				if over {
-					delete(held, name)
+				if resolved {
+					delete(presentSince, name)
 				}
 			}
 			n := 0
-			for _, f := range fires {
+			for _, f := range firing {
 				if f {
 					n++
 				}
 			}
-			if len(e.firingAlerts()) != n {
-				rt.Fatalf("firing returns %d alerts, want %d", len(e.firingAlerts()), n)
+			if len(tracker.firingAlerts()) != n {
+				rt.Fatalf("firingAlerts returned %d alerts, want %d", len(tracker.firingAlerts()), n)
 			}
 		}
 	})
 }
 
-// TestFormats: each receiver gets what its documentation asks for.
-func TestFormats(t *testing.T) {
-	n := Notification{Type: typeFiring, Node: 2, Alert: Alert{Name: "breaker_open", Subject: "email", Severity: SeverityNotice, Summary: "a < b", WhatToDo: "Wait."}}
+// TestNotificationFormats checks each payload against the format that its vendor documents.
+func TestNotificationFormats(t *testing.T) {
+	n := Notification{Type: typeFiring, Node: 2, Alert: Alert{Name: "breaker_open", Subject: "email", Severity: SeverityNotice, Summary: "a < b", Remediation: "Wait."}}
 	for format, want := range map[string]string{
 		"slack":     `{"text":"*Forebay, node 2: a &lt; b*\nWait."}`,
 		"teams":     `"contentType":"application/vnd.microsoft.card.adaptive"`,

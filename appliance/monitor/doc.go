@@ -1,12 +1,15 @@
-// Package monitor looks at the appliance's status once a second, for alerts, charts and any number of
-// viewers.
+// Package monitor samples the node's status once per second. From these samples it evaluates
+// alerts, keeps a history for charts, and publishes a live feed to any number of subscribers.
 //
-//	what the status has                            status.go
-//	the last ten seconds, and the last hour        watch.go
-//	what is wrong                                  rules.go
-//	what alerts say, and what to do about it       alerts.txt
-//	when an alert fires, and who is told           alerts.go
+//	monitor.go   the sampling loop and the live feed
+//	status.go    the Status type
+//	window.go    rates and quantiles over the last ten seconds
+//	history.go   chart data for the last hour
+//	rules.go     the conditions that raise alerts
+//	alerts.txt   the summary and remediation text of each alert
+//	alerts.go    when alerts fire and resolve
+//	notifier.go  sending notifications by webhook and email
 //
-// Nothing here is durable. After a restart, an alert whose cause is still there fires again, with a
-// new Since.
+// No state is persisted. After a restart, an alert whose condition still holds fires again with a
+// new Alert.Since.
 package monitor

@@ -8,7 +8,7 @@ import (
 )
 
 const (
-	pointIntervalSeconds = 5 // seconds
+	pointIntervalSeconds = 5 // time between history points
 	maxPoints            = 3600 / pointIntervalSeconds
 )
 
@@ -48,29 +48,30 @@ var historyColumnNames = func() (names []string) {
 	return names
 }()
 
-// point has a Unix time in seconds, and then the columns.
+// point is one sample: a Unix time in seconds, followed by one value per history column.
 type point []float64
 
-// History is the answer to GET /history.json. The oldest point comes first. There are none for
-// times at which the appliance did not run.
+// History is the response to GET /history.json. Points are ordered oldest first and cover at most
+// one hour. There are no points for times when the node was not running.
 type History struct {
-	Columns []string `json:"columns"` // the names of a point's values
+	Columns []string `json:"columns"` // names of the values that follow a point's timestamp
 	Points  []point  `json:"points"`
 }
 
 func (h *History) add(s *Status) point {
 	p := point{float64(s.MeasuredAt.Unix())}
 	for _, c := range historyColumns {
-		p = append(p, math.Round(c.value(s)*1e5)/1e5) // a chart shows no more digits
+		p = append(p, math.Round(c.value(s)*1e5)/1e5) // charts do not need more precision
 	}
-	// There are later points if the clock was set back.
+	// If the clock was set back, drop the points that now lie in the future.
 	firstLater := sort.Search(len(h.Points), func(i int) bool { return h.Points[i][0] >= p[0] })
 	h.Points = append(h.Points[:firstLater:firstLater], p)
 	h.Points = h.Points[max(0, len(h.Points)-maxPoints):]
 	return p
 }
 
-// since returns the part after t. Its points are never changed.
+// since returns the points after t. The result shares points with h, which is safe because points
+// are immutable.
 func (h *History) since(t time.Time) History {
 	after := float64(t.Unix())
 	first := sort.Search(len(h.Points), func(i int) bool { return h.Points[i][0] > after })

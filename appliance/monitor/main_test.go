@@ -13,10 +13,10 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-var limits = config.Alerts{P99Latency: 500 * time.Millisecond, ErrorRate: 0.01, BacklogAge: time.Minute}
+var testThresholds = config.Alerts{P99Latency: 500 * time.Millisecond, ErrorRate: 0.01, BacklogAge: time.Minute}
 
-// well returns the status of an appliance without any problem.
-func well() Status {
+// healthyStatus returns the status of a node that has no problems.
+func healthyStatus() Status {
 	return Status{Node: 1, Version: "test", Health: admin.StatusReady,
 		Intake: IntakeStatus{Rate: 100, AcceptedTotal: 1000, Rejected: map[string]uint64{}, Latency: Quantiles{P50: .001, P90: .002, P99: .003}},
 		WAL: WALStatus{Backlog: map[string]uint64{"normal": 5}, OldestAgeSeconds: .1, DiskBytes: 1 << 20, DiskLimitBytes: 10 << 30,

@@ -18,53 +18,68 @@ import (
 )
 
 const (
-	tickInterval               = time.Second
-	ticksPerEventUnderPressure = 5 // seconds between events while pressure is high, so that viewers take nothing from messages
+	tickInterval = time.Second
+	// Under high pressure the live feed is published only every few ticks, so that its subscribers
+	// do not compete with message processing.
+	ticksPerEventUnderPressure = 5
 )
 
+// Config holds the dependencies of a Monitor.
 type Config struct {
-	CollectStatus func(*Window) Status // measures the appliance; it must not block, and is never called twice at a time
-	AlertConfig   func() config.Alerts // the configured thresholds and receivers
-	Transport     http.RoundTripper    // how notifications are sent; by default, directly
-	SendEmail     func(ctx context.Context, to, subject, text string) error
-	ResolveDelay  time.Duration // how long the cause must be gone until an alert is resolved (default 10 s); only tests change it
+	// CollectStatus measures the node. It must not block, and it is never called concurrently.
+	CollectStatus func(*Window) Status
+	// AlertConfig returns the current alert thresholds and notification targets.
+	AlertConfig func() config.Alerts
+	// Transport sends webhook notifications. Nil means http.DefaultTransport.
+	Transport http.RoundTripper
+	// SendEmail sends a plain-text notification to the address in alerts.email.
+	SendEmail func(ctx context.Context, to, subject, text string) error
+	// ResolveDelay is how long a problem must be absent before its alert resolves. The default is
+	// 10 s, and only tests change it.
+	ResolveDelay time.Duration
 
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
 }
 
-// Monitor watches the appliance. Its methods are safe for concurrent use.
+// Monitor samples the node's status and raises alerts. Its methods are safe for concurrent use.
 type Monitor struct {
-	TopAlert atomic.Pointer[Alert] // the worst alert that fires, unless it is only a notice
+	// TopAlert is the most severe firing alert. It is nil if no warning or critical alert is
+	// firing.
+	TopAlert atomic.Pointer[Alert]
 
 	cfg             Config
 	firingMetric    *prometheus.GaugeVec
-	alerts          alertTracker // belongs to Run's goroutine
-	webhookNotifier *notifier    // to alerts.webhook_url
-	emailNotifier   *notifier    // to alerts.email
+	alerts          alertTracker // owned by Run's goroutine
+	webhookNotifier *notifier    // sends to alerts.webhook_url
+	emailNotifier   *notifier    // sends to alerts.email
 	latestEvent     atomic.Pointer[statusEvent]
 
-	mu      sync.Mutex // guards what follows; held while the appliance is measured
+	mu      sync.Mutex // guards the fields below; held during CollectStatus
 	window  Window
 	history History
 }
 
+// New returns a Monitor and registers its metrics. Call Run to start sampling.
 func New(cfg Config) *Monitor {
 	m := &Monitor{cfg: cfg, alerts: alertTracker{byKey: map[alertKey]*trackedAlert{}, resolveDelay: cmp.Or(cfg.ResolveDelay, 10*time.Second)},
 		firingMetric: promauto.With(cfg.Registerer).NewGaugeVec(
-			prometheus.GaugeOpts{Name: "forebay_alerts_firing", Help: "Alerts that are firing, by name."}, []string{"name"})}
+			prometheus.GaugeOpts{Name: "forebay_alerts_firing", Help: "Number of firing alerts, " +
+				"by alert name."}, []string{"name"})}
 	m.updateFiringMetric(nil)
 	m.latestEvent.Store(newStatusEvent(func() []byte { return nil }))
 	m.webhookNotifier = newNotifier(cfg.Logger, cfg.Transport,
 		func() string { return cfg.AlertConfig().WebhookURL.Reveal() }, func() string { return cfg.AlertConfig().Format })
 	m.emailNotifier = newNotifier(cfg.Logger, nil, func() string { return cfg.AlertConfig().Email }, nil)
 	m.emailNotifier.send = func(ctx context.Context, to string, n Notification) error {
-		title, action := n.titleAndAction()
-		return cfg.SendEmail(ctx, to, title, title+"\n\n"+action+"\n")
+		title, remediation := n.titleAndRemediation()
+		return cfg.SendEmail(ctx, to, title, title+"\n\n"+remediation+"\n")
 	}
 	return m
 }
 
+// Run samples the status every second and sends notifications until ctx is canceled. It always
+// returns nil.
 func (m *Monitor) Run(ctx context.Context) error {
 	var notifiers sync.WaitGroup
 	notifiers.Go(func() { m.webhookNotifier.run(ctx) })
@@ -79,6 +94,7 @@ func (m *Monitor) Run(ctx context.Context) error {
 	}
 }
 
+// Status measures the node and returns its current status.
 func (m *Monitor) Status() Status { return m.measure(time.Now()) }
 
 func (m *Monitor) measure(now time.Time) Status {
@@ -117,7 +133,7 @@ func (m *Monitor) tick(now time.Time, tick int) {
 			Point  point  `json:"point,omitzero"`
 		}{s, newPoint}, json.Deterministic(true))
 		if err != nil {
-			m.cfg.Logger.Error("cannot encode the status", "error", err)
+			m.cfg.Logger.Error("failed to encode status", "error", err)
 		}
 		return encoded
 	})
@@ -132,7 +148,7 @@ func (m *Monitor) notify(s *Status, changes []Notification) {
 		}
 		a := c.Alert
 		m.cfg.Logger.Log(context.Background(), level, c.Type, "alert", a.Name, "subject", a.Subject, "severity", a.Severity,
-			"since", a.Since, "summary", a.Summary, "remediation", a.WhatToDo)
+			"since", a.Since, "summary", a.Summary, "remediation", a.Remediation)
 		c.Node, c.Version = s.Node, s.Version
 		m.webhookNotifier.enqueue(c)
 		m.emailNotifier.enqueue(c)
@@ -151,23 +167,27 @@ func (m *Monitor) updateFiringMetric(firing []Alert) {
 	}
 }
 
-// statusEvent is what viewers of the feed get. It is encoded only if there are viewers, and only once.
+// statusEvent is one update of the live feed. It is encoded lazily and at most once, so it costs
+// nothing if there are no subscribers.
 type statusEvent struct {
 	encode     func() []byte
-	superseded chan struct{} // is closed when there is a newer event; the last one has none
+	superseded chan struct{} // closed when a newer event is published; nil once Run has returned
 }
 
 func newStatusEvent(encode func() []byte) *statusEvent {
 	return &statusEvent{sync.OnceValue(encode), make(chan struct{})}
 }
 
-// Latest is that of admin.Config. Every five seconds, the status also has the new point of the
-// history. It is empty before the first look and after Run has ended.
+// Latest implements admin.Config.LatestStatus. It returns the most recent status as JSON, and a
+// channel that is closed when a newer status is available. Every five seconds the JSON also
+// includes the new history point. The status is nil before the first tick. After Run has returned,
+// both results are nil.
 func (m *Monitor) Latest() (status []byte, superseded <-chan struct{}) {
 	e := m.latestEvent.Load()
 	return e.encode(), e.superseded
 }
 
+// History returns the chart data recorded after since, as a value of type History.
 func (m *Monitor) History(since time.Time) any {
 	m.mu.Lock()
 	defer m.mu.Unlock()

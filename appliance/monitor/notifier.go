@@ -22,37 +22,40 @@ import (
 )
 
 const (
-	sendTimeout        = 10 * time.Second
-	initialSendBackoff = time.Second // longest wait after the first attempt; it doubles with each further one
+	sendTimeout = 10 * time.Second
+	// initialSendBackoff caps the first retry's random delay. The cap doubles with each retry.
+	initialSendBackoff = time.Second
 	maxSendBackoff     = 2 * time.Minute
 )
 
-// notifier delivers notifications to one receiver, one after the other. If that hangs, nothing else
-// has to wait.
+// notifier sends notifications to one receiver, in order, from its own goroutine. A receiver that
+// hangs blocks neither the Monitor nor other notifiers.
 type notifier struct {
 	client *http.Client
-	format func() string // alerts.format
+	format func() string // returns alerts.format
 	logger *slog.Logger
-	target func() string // the configured address; without one, nothing is sent
+	target func() string // returns the URL or email address; empty disables sending
 	send   func(ctx context.Context, target string, n Notification) error
-	wake   chan struct{} // tells that a notification waits; capacity 1
+	wake   chan struct{} // signals that the queue is not empty; capacity 1
 
-	mu    sync.Mutex     // guards waiting
-	queue []Notification // for each alert at most the last time that it fired, and its end
+	mu    sync.Mutex     // guards queue
+	queue []Notification // at most one firing and one resolved notification per alert
 }
 
 func newNotifier(logger *slog.Logger, transport http.RoundTripper, target, format func() string) *notifier {
 	nf := &notifier{logger: logger, target: target, format: format, wake: make(chan struct{}, 1),
 		client: &http.Client{
 			Transport: transport,
-			// An alert may name hosts and accounts, so it goes only to the configured URL.
+			// Do not follow redirects: an alert may name hosts and accounts, so it must go only to
+			// the configured URL.
 			CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 		}}
 	nf.send = nf.post
 	return nf
 }
 
-// enqueue queues a notification. It replaces earlier ones of the same alert that still wait.
+// enqueue queues a notification. A firing notification replaces any queued notifications for the
+// same alert.
 func (nf *notifier) enqueue(n Notification) {
 	if nf.target() == "" {
 		return
@@ -95,10 +98,13 @@ func (nf *notifier) run(ctx context.Context) {
 	}
 }
 
-var errRejected = errors.New("the receiver refuses it") // other notifications may still be accepted
+// errRejected means that the receiver rejected this particular notification. It may still accept
+// others.
+var errRejected = errors.New("rejected by the receiver")
 
-// deliver tries again until the receiver accepts or refuses the notification: the alert may be
-// about the very reason why it cannot be reached.
+// deliver retries with backoff until the receiver accepts the notification. There is no attempt
+// limit, because the alert may be about the same outage that makes the receiver unreachable. A
+// notification that the receiver rejects is dropped once the backoff nears its maximum.
 func (nf *notifier) deliver(ctx context.Context, n Notification) {
 	for delay := initialSendBackoff; ; delay = min(2*delay, maxSendBackoff) {
 		target := nf.target()
@@ -110,8 +116,9 @@ func (nf *notifier) deliver(ctx context.Context, n Notification) {
 			return
 		}
 		rejected := errors.Is(err, errRejected) || sink.OutcomeOf(sink.AsDeliveryError(err)) == sink.OutcomePermanentFailure
-		if 2*delay >= maxSendBackoff && (rejected || delay < maxSendBackoff) { // once
-			nf.logger.Error("an alert cannot be delivered",
+		// Log only once per notification.
+		if 2*delay >= maxSendBackoff && (rejected || delay < maxSendBackoff) {
+			nf.logger.Error("failed to send alert notification",
 				"alert", n.Alert.Name, "type", n.Type, "error", err, "will_retry", !rejected)
 			if rejected {
 				return
@@ -126,62 +133,64 @@ func (nf *notifier) deliver(ctx context.Context, n Notification) {
 func (nf *notifier) post(ctx context.Context, target string, n Notification) error {
 	body, err := json.Marshal(n.payloadFor(nf.format(), target))
 	if err != nil {
-		return fmt.Errorf("encode the alert: %w", err)
+		return fmt.Errorf("encode notification: %w", err)
 	}
 	ctx, cancel := context.WithTimeout(ctx, sendTimeout)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, target, bytes.NewReader(body))
 	if err != nil {
-		return errors.New("make the request: the address is not valid") // err quotes the address, which may contain a secret
+		// Do not wrap err: it quotes the URL, which may contain a secret.
+		return errors.New("create request: invalid URL")
 	}
 	req.Header.Set("Content-Type", "application/json")
 	req.Header.Set("User-Agent", "forebay/"+n.Version)
 	resp, err := nf.client.Do(req)
 	if err != nil {
 		if urlErr, ok := errors.AsType[*url.Error](err); ok {
-			err = urlErr.Err // without the address
+			err = urlErr.Err // strip the URL, which may contain a secret
 		}
-		return fmt.Errorf("send the alert: %w", err)
+		return fmt.Errorf("send notification: %w", err)
 	}
 	defer resp.Body.Close()
 	switch resp.StatusCode {
 	case http.StatusBadRequest, http.StatusRequestEntityTooLarge, http.StatusUnprocessableEntity:
-		return fmt.Errorf("send the alert: %w with %d", errRejected, resp.StatusCode)
+		return fmt.Errorf("send notification: %w with status %d", errRejected, resp.StatusCode)
 	}
 	if resp.StatusCode < 200 || resp.StatusCode > 299 {
-		return fmt.Errorf("send the alert: the receiver answered %d", resp.StatusCode)
+		return fmt.Errorf("send notification: receiver responded with status %d", resp.StatusCode)
 	}
-	_, _ = io.CopyN(io.Discard, resp.Body, 4096) // so that the connection can be reused
+	// Drain the body so that the connection can be reused.
+	_, _ = io.CopyN(io.Discard, resp.Body, 4096)
 	return nil
 }
 
-func (n *Notification) titleAndAction() (title, action string) {
+func (n *Notification) titleAndRemediation() (title, remediation string) {
 	title = fmt.Sprintf("Forebay, node %d: %s", n.Node, n.Alert.Summary)
 	if n.Type == typeResolved {
-		return "Over: " + title, "Nothing is left to do."
+		return "Resolved: " + title, "No action is needed."
 	}
-	return title, n.Alert.WhatToDo
+	return title, n.Alert.Remediation
 }
 
 type jsonObject = map[string]any
 
-// payloadFor returns the notification in the receiver's format (alerts.format). For PagerDuty, the address
-// ends with the routing_key.
+// payloadFor returns the request body for the notification in the given format (alerts.format). For
+// PagerDuty, webhookURL must end with the routing_key parameter. The formats are documented at:
 //
 //	slack      https://docs.slack.dev/messaging/sending-messages-using-incoming-webhooks
 //	teams      https://learn.microsoft.com/connectors/teams/#microsoft-teams-webhook
 //	pagerduty  https://developer.pagerduty.com/docs/events-api-v2-overview
 func (n Notification) payloadFor(format, webhookURL string) any {
-	title, action := n.titleAndAction()
+	title, remediation := n.titleAndRemediation()
 	switch format {
 	case "slack":
-		return jsonObject{"text": strings.NewReplacer("&", "&amp;", "<", "&lt;", ">", "&gt;").Replace("*" + title + "*\n" + action)}
+		return jsonObject{"text": strings.NewReplacer("&", "&amp;", "<", "&lt;", ">", "&gt;").Replace("*" + title + "*\n" + remediation)}
 	case "teams":
 		text := func(s, weight string) jsonObject {
 			return jsonObject{"type": "TextBlock", "text": s, "weight": weight, "wrap": true}
 		}
 		card := jsonObject{"$schema": "http://adaptivecards.io/schemas/adaptive-card.json", "type": "AdaptiveCard", "version": "1.4",
-			"body": []jsonObject{text(title, "Bolder"), text(action, "Default")}}
+			"body": []jsonObject{text(title, "Bolder"), text(remediation, "Default")}}
 		return jsonObject{"type": "message", "attachments": []jsonObject{
 			{"contentType": "application/vnd.microsoft.card.adaptive", "content": card}}}
 	case "pagerduty":
@@ -189,7 +198,7 @@ func (n Notification) payloadFor(format, webhookURL string) any {
 		return jsonObject{"routing_key": key, "event_action": map[string]string{typeFiring: "trigger", typeResolved: "resolve"}[n.Type],
 			"dedup_key": fmt.Sprintf("forebay %d %s %s", n.Node, n.Alert.Name, n.Alert.Subject),
 			"payload": jsonObject{"summary": title[:min(len(title), 1024)], "source": fmt.Sprintf("forebay node %d", n.Node),
-				"severity": strings.Replace(n.Alert.Severity, "notice", "info", 1), "custom_details": jsonObject{"remediation": action}}}
+				"severity": strings.Replace(n.Alert.Severity, "notice", "info", 1), "custom_details": jsonObject{"remediation": remediation}}}
 	}
 	return n
 }

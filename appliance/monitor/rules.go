@@ -15,15 +15,15 @@ import (
 	"forebay/sink/dispatch"
 )
 
-// alertTexts has each alert: its name and severity, what is wrong, and what to do about it. Behind
-// a slash stands the case, if an alert has different texts. Words in braces are filled in by
-// report.
+// alertTexts defines every alert in three lines: "== NAME: SEVERITY", the summary, and the
+// remediation. An alert with different texts for different situations has additional "NAME/VARIANT"
+// sections. evaluator.raise fills in the {placeholders}.
 //
 //go:embed alerts.txt
 var alertTexts string
 
-// alertTemplates has the sections of alerts.txt by their names. Names are the names of all alerts. They must
-// not change, because receivers route by them.
+// alertTemplates holds the sections of alerts.txt by ID (NAME or NAME/VARIANT), and AlertNames
+// lists the name of every alert. Alert names must not change, because receivers route on them.
 var alertTemplates, AlertNames = func() (all map[string]Alert, names []string) {
 	all = map[string]Alert{}
 	for section := range strings.SplitSeq(strings.TrimSpace(alertTexts), "\n\n") {
@@ -33,12 +33,12 @@ var alertTemplates, AlertNames = func() (all map[string]Alert, names []string) {
 		if !isVariant {
 			names = append(names, name)
 		}
-		all[id] = Alert{Name: name, Severity: severity, Summary: lines[1], WhatToDo: lines[2]}
+		all[id] = Alert{Name: name, Severity: severity, Summary: lines[1], Remediation: lines[2]}
 	}
 	return all, names
 }()
 
-// evaluator is one status in which the rules find problems.
+// evaluator applies the alert rules to one Status and collects the problems that they find.
 type evaluator struct {
 	*Status
 	thresholds config.Alerts
@@ -54,7 +54,7 @@ func (e *evaluator) evaluate() []Alert {
 	return e.alerts
 }
 
-// variantID returns the name of an alert's texts, which are others in some case.
+// variantID returns the template ID "name/variant" if useVariant is true, and name otherwise.
 func variantID(name string, useVariant bool, variant string) string {
 	if useVariant {
 		return name + "/" + variant
@@ -62,8 +62,8 @@ func variantID(name string, useVariant bool, variant string) string {
 	return name
 }
 
-// raise adds an alert. values are the names in its texts, each followed by what takes its place.
-// One of them may be the subject.
+// raise adds an alert built from the template with the given ID and returns it. values alternates
+// placeholder names and their replacements. The placeholder "subject" also sets Alert.Subject.
 func (e *evaluator) raise(id string, values ...string) *Alert {
 	a := alertTemplates[id]
 	for i := 0; i < len(values); i += 2 {
@@ -73,7 +73,7 @@ func (e *evaluator) raise(id string, values ...string) *Alert {
 		values[i] = "{" + values[i] + "}"
 	}
 	replacer := strings.NewReplacer(values...)
-	a.Summary, a.WhatToDo = replacer.Replace(a.Summary), replacer.Replace(a.WhatToDo)
+	a.Summary, a.Remediation = replacer.Replace(a.Summary), replacer.Replace(a.Remediation)
 	e.alerts = append(e.alerts, a)
 	return &e.alerts[len(e.alerts)-1]
 }
@@ -81,20 +81,22 @@ func (e *evaluator) raise(id string, values ...string) *Alert {
 func (e *evaluator) checkIntake() {
 	percent := func(fraction float64) string { return fmt.Sprintf("%.1f %%", 100*fraction) }
 	if p99, limit := e.Intake.Latency.P99, e.thresholds.P99Latency.Seconds(); p99 > limit {
-		e.raise("acceptance_latency", "p99", formatSeconds(p99), "limit", formatSeconds(limit), "append", formatSeconds(e.WAL.AppendLatency.P99),
-			"change", e.rollbackHint())
+		e.raise("acceptance_latency", "p99", formatSeconds(p99), "threshold", formatSeconds(limit),
+			"append_p99", formatSeconds(e.WAL.AppendLatency.P99), "rollback_hint", e.rollbackHint())
 	}
 	if rate, limit := e.Intake.ErrorRate, e.thresholds.ErrorRate; rate > limit {
-		e.raise("error_rate", "rate", percent(rate), "limit", percent(limit), "change", e.rollbackHint())
+		e.raise("error_rate", "rate", percent(rate), "threshold", percent(limit),
+			"rollback_hint", e.rollbackHint())
 	}
 	if age, limit := e.WAL.OldestAgeSeconds, e.thresholds.BacklogAge.Seconds(); age > limit {
-		e.raise(variantID("backlog_age", !e.Store.Up, "down"), "age", formatSeconds(age), "limit", formatSeconds(limit))
+		e.raise(variantID("backlog_age", !e.Store.Up, "down"),
+			"age", formatSeconds(age), "threshold", formatSeconds(limit))
 	}
 	if e.WAL.MissingMessages > 0 {
-		e.raise("messages_missing", "n", fmt.Sprint(e.WAL.MissingMessages))
+		e.raise("messages_missing", "count", fmt.Sprint(e.WAL.MissingMessages))
 	}
 	if e.WAL.RecoverableMessages > 0 {
-		e.raise("database_lost_messages", "n", fmt.Sprint(e.WAL.RecoverableMessages))
+		e.raise("database_lost_messages", "count", fmt.Sprint(e.WAL.RecoverableMessages))
 	}
 	if e.WAL.Unreplicated {
 		e.raise("wal_unreplicated")
@@ -109,59 +111,67 @@ func (e *evaluator) checkIntake() {
 	}
 }
 
-const recentChangeWindow = time.Hour // after a change of the configuration, which may be why something has become worse
+// recentChangeWindow is how long a configuration change remains a suspected cause of alerts.
+const recentChangeWindow = time.Hour
 
+// rollbackHint returns a sentence that suggests rolling back a recent configuration change. It
+// returns "" if there was no recent change, or if the change was itself a rollback.
 func (e *evaluator) rollbackHint() string {
 	c := &e.Config
-	for _, v := range c.History { // the newest first
+	for _, v := range c.History { // newest first
 		switch {
 		case e.now.Sub(c.LoadedAt) > recentChangeWindow, v.Version == c.Version && v.Source == "rollback":
 			return ""
 		case v.Version < c.Version && v.Outcome == "applied":
-			const text = " Version %d of the configuration is in force since %s. If it is worse since then: " +
-				"`forebay config rollback %d`."
+			const text = " Configuration version %d was applied at %s. If the problem started " +
+				"then, run `forebay config rollback %d`."
 			return fmt.Sprintf(text, c.Version, c.LoadedAt.UTC().Format("15:04 UTC"), v.Version)
 		}
 	}
 	return ""
 }
 
-// alertNameBySignal are the alerts for what runs out: see the package comment of pressure.
+// alertNameBySignal maps each pressure signal (see package pressure) to the alert that it raises.
 var alertNameBySignal = map[string]string{"memory": "memory", "wal": "disk", "disk": "disk", "store": "database_slow", "backlog": "backlog",
 	"connections": "connections"}
 
-// checkResources names what runs out, and what is refused because of that. For some of it, the alert
-// comes before anything is refused.
+// checkResources raises an alert for each resource that is running out, stating which requests are
+// being shed as a result. The backlog, disk and database_slow alerts fire early, before any request
+// is rejected.
 func (e *evaluator) checkResources() {
 	if e.Pressure == nil {
 		return
 	}
 	seen := map[string]bool{}
-	for _, s := range e.Pressure.Signals { // the worst first
+	for _, s := range e.Pressure.Signals { // most severe first
 		name, known := alertNameBySignal[s.Name]
 		alertsEarly := name == "backlog" || name == "disk" || name == "database_slow"
-		explained := name == "backlog" && (len(seen) > 0 || !e.Store.Up) // by another alert
-		severity, consequence := SeverityCritical, "Nothing is refused yet."
+		// A backlog needs no alert of its own if another alert already names the cause.
+		explained := name == "backlog" && (len(seen) > 0 || !e.Store.Up)
+		severity, consequence := SeverityCritical, "No requests are being rejected yet."
 		switch {
 		case !known, seen[name], explained, s.Level == "normal", s.Level == "elevated" && !alertsEarly:
 			continue
 		case name == "disk" && e.WAL.Full:
-			consequence = "Submissions are refused with storage_full until there is room. Accepted messages are safe."
+			consequence = "Submissions are rejected with storage_full until space is available. " +
+				"Accepted messages are safe."
 		case s.Level == "critical":
-			consequence = "Only submissions with priority critical are accepted."
+			consequence = "Only critical-priority submissions are accepted."
 		case s.Level == "high":
-			severity, consequence = SeverityWarning, "Submissions with priority low and requests for message lists are refused."
+			severity, consequence = SeverityWarning, "Low-priority submissions and message list "+
+				"requests are rejected."
 		default:
 			severity = SeverityWarning
 		}
 		seen[name] = true
-		disk := map[string]string{"wal": "The log's room on disk", "disk": "The disk"}[s.Name]
+		resource := map[string]string{"wal": "The WAL's size", "disk": "Disk usage"}[s.Name]
 		percent := fmt.Sprintf("%.0f %%", 100*s.Value)
-		e.raise(name, "disk", disk, "share", percent, "detail", sentenceSuffix(s.Detail), "then", consequence).Severity = severity
+		e.raise(name, "resource", resource, "percent", percent, "detail", sentenceSuffix(s.Detail),
+			"impact", consequence).Severity = severity
 	}
 }
 
-// sentenceSuffix ends a sentence: with ": detail." or, without a detail, with a full stop.
+// sentenceSuffix returns the text that ends a sentence: ": detail.", or "." if detail is empty.
 func sentenceSuffix(detail string) string {
 	detail = strings.TrimRight(strings.TrimSpace(detail), ".")
 	switch {
@@ -173,7 +183,7 @@ func sentenceSuffix(detail string) string {
 	return ": " + detail + "."
 }
 
-// formatSeconds formats a duration with at most three digits, as people say it.
+// formatSeconds formats a duration for people, in the unit that needs at most three digits.
 func formatSeconds(s float64) string {
 	for _, u := range []struct {
 		below, unit float64
@@ -200,9 +210,10 @@ func (e *evaluator) checkDatabase() {
 	switch {
 	case e.Store.Partitioned:
 		e.raise("database_unreachable", "detail", sentenceSuffix(e.Store.Detail))
-	case !e.Store.Up || e.Store.DownSince != nil && !e.isForcedOpen("database"): // there is an alert about breakers that are held open
+	// A breaker that is forced open raises breaker_forced instead.
+	case !e.Store.Up || e.Store.DownSince != nil && !e.isForcedOpen("database"):
 		e.raise(id,
-			"detail", sentenceSuffix(e.Store.Detail), "room", describeTimeUntilFull(e.Status))
+			"detail", sentenceSuffix(e.Store.Detail), "time_until_full", describeTimeUntilFull(e.Status))
 	}
 }
 
@@ -210,8 +221,8 @@ func (e *evaluator) isForcedOpen(name string) bool {
 	return slices.ContainsFunc(e.Breakers, func(b breaker.Status) bool { return b.Name == name && b.Forced == "open" })
 }
 
-// describeTimeUntilFull estimates how long the log has room at the present rate. It returns nothing if that cannot
-// be said.
+// describeTimeUntilFull returns a clause that estimates when the WAL will be full at the current
+// intake rate, or "" if there is too little data for an estimate.
 func describeTimeUntilFull(s *Status) string {
 	var backlog uint64
 	for _, n := range s.WAL.Backlog {
@@ -225,14 +236,16 @@ func describeTimeUntilFull(s *Status) string {
 		freeBytes = min(freeBytes, float64(s.WAL.FreeBytes-s.WAL.MinFreeBytes))
 	}
 	bytesPerMessage := float64(s.WAL.DiskBytes) / float64(backlog)
-	return ", which has room for about " + formatSeconds(freeBytes/bytesPerMessage/s.Intake.Rate) + " at this rate"
+	return ", which will be full in about " + formatSeconds(freeBytes/bytesPerMessage/s.Intake.Rate) +
+		" at the current rate"
 }
 
 const (
 	certExpiryWarning  = 21 * 24 * time.Hour
 	certExpiryCritical = 3 * 24 * time.Hour
 
-	caExpiryWarning  = 90 * 24 * time.Hour // the certificates of all nodes end with it
+	// The CA alerts earlier, because all node certificates expire with it.
+	caExpiryWarning  = 90 * 24 * time.Hour
 	caExpiryCritical = 21 * 24 * time.Hour
 )
 
@@ -248,7 +261,7 @@ func (e *evaluator) checkConfig() {
 			location = " (" + p.Location + ")"
 		}
 		e.raise(variantID("component_unavailable", blocksDelivery, "delivery"), "subject", p.Key,
-			"fault", p.Key+location+sentenceSuffix(p.Message))
+			"problem", p.Key+location+sentenceSuffix(p.Message))
 	}
 	if e.Config.LastError != "" {
 		e.raise("config_reload_failed", "error", sentenceSuffix(e.Config.LastError))
@@ -262,7 +275,7 @@ func (e *evaluator) checkCertificate(id, subject string, expiresAt time.Time, wa
 	if expiresAt.IsZero() || remaining > warningWithin {
 		return
 	}
-	a := e.raise(id, "subject", subject, "ends", expiresAt.UTC().Format("2 January 2006, 15:04 UTC"))
+	a := e.raise(id, "subject", subject, "expires_at", expiresAt.UTC().Format("2 January 2006, 15:04 UTC"))
 	if remaining <= criticalWithin {
 		a.Severity = SeverityCritical
 	}
@@ -270,22 +283,27 @@ func (e *evaluator) checkCertificate(id, subject string, expiresAt time.Time, wa
 
 func (e *evaluator) checkBreakers() {
 	for _, b := range e.Breakers {
-		isWebhookHost := strings.HasPrefix(b.Name, "webhook:") // a webhook host is its accounts' business
+		// A failing webhook host is a problem for the accounts that use it, not for operators.
+		isWebhookHost := strings.HasPrefix(b.Name, "webhook:")
 		switch {
-		case b.Forced == "open" && isWebhookHost && e.isForcedOpen("webhook"): // there is one alert for all hosts
+		// The alert for the forced webhook breaker already covers every host.
+		case b.Forced == "open" && isWebhookHost && e.isForcedOpen("webhook"):
 		case b.Forced != "":
 			e.raise(variantID("breaker_forced", b.Forced == "open", "open"),
-				"subject", b.Name, "position", string(b.Forced), "who", cmp.Or(b.ForcedBy, "an operator"))
-		case isWebhookHost, b.State == "closed", b.Fatal: // likewise about a channel that has stopped
-		case b.Name == "database" && (!e.Store.Up || e.Store.DownSince != nil): // there is an alert about the database
+				"subject", b.Name, "state", string(b.Forced), "actor", cmp.Or(b.ForcedBy, "an operator"))
+		// A fatal failure raises channel_stopped instead.
+		case isWebhookHost, b.State == "closed", b.Fatal:
+		// checkDatabase reports this case.
+		case b.Name == "database" && (!e.Store.Up || e.Store.DownSince != nil):
 		default:
 			fromNodes := ""
 			if len(b.OpenOnNodes) > 0 {
 				fromNodes = " from node " + strings.Trim(strings.ReplaceAll(fmt.Sprint(b.OpenOnNodes), " ", ", "), "[]")
 			}
-			displayNames := map[string]string{"email": "The mail relay", "whatsapp": "WhatsApp", "database": "The database"}
+			displayNames := map[string]string{"email": "The SMTP relay", "whatsapp": "WhatsApp", "database": "The database"}
 			e.raise("breaker_open",
-				"subject", b.Name, "service", cmp.Or(displayNames[b.Name], b.Name), "from", fromNodes, "reason", sentenceSuffix(b.Reason))
+				"subject", b.Name, "service", cmp.Or(displayNames[b.Name], b.Name),
+				"from_nodes", fromNodes, "reason", sentenceSuffix(b.Reason))
 		}
 	}
 }
@@ -300,25 +318,26 @@ func (e *evaluator) checkChannels() {
 		}
 	}
 	if len(e.Config.DisabledComponents) > 0 {
-		return // component_unavailable says why a channel is off
+		return // component_unavailable already explains why a channel is disabled
 	}
 	for _, name := range slices.Sorted(maps.Keys(e.DisabledChannelBacklog)) {
-		e.raise("channel_disabled", "subject", name, "waiting", fmt.Sprint(e.DisabledChannelBacklog[name]))
+		e.raise("channel_disabled", "subject", name, "count", fmt.Sprint(e.DisabledChannelBacklog[name]))
 	}
 }
 
-// How long rejections must last before they raise an alert. Temporary ones get longer, because many
-// relays defer the first mails to a domain (greylisting).
+// How long rejections must persist before they raise an alert. Temporary rejections get more time,
+// because many relays defer the first emails to a domain (greylisting).
 const (
 	rejectionAlertDelay          = 30 * time.Second
 	temporaryRejectionAlertDelay = 10 * time.Minute
 )
 
-// checkRejections reports providers that reject most first attempts of an account, or all messages to a
-// domain. A provider that rejects everything gets one alert, which names the accounts.
+// checkRejections raises alerts for providers that reject most first attempts of an account, or all
+// messages to a domain. A provider that rejects everything raises a single alert, which lists the
+// affected accounts.
 func (e *evaluator) checkRejections() {
 	for _, c := range e.Channels {
-		for _, r := range c.Rejections { // the provider's own entry is the first
+		for _, r := range c.Rejections { // the provider-wide entry comes first
 			delay := rejectionAlertDelay
 			if r.Temporary {
 				delay = temporaryRejectionAlertDelay
@@ -331,7 +350,7 @@ func (e *evaluator) checkRejections() {
 				id, subject = id+"/"+r.Scope, subject+"/"+r.Name
 			}
 			e.raise(id, "subject", subject, "provider", c.Name,
-				"name", r.Name, "accounts", rejectedAccounts(c.Rejections),
+				"name", r.Name, "affected_accounts", rejectedAccounts(c.Rejections),
 				"rejected", fmt.Sprint(r.Rejected), "attempts", fmt.Sprint(r.Attempts),
 				"response", sentenceSuffix(r.Response))
 			if r.Scope == "provider" {
@@ -341,7 +360,8 @@ func (e *evaluator) checkRejections() {
 	}
 }
 
-// rejectedAccounts returns a sentence that names up to five of the accounts, or "" if there is none.
+// rejectedAccounts returns a sentence that lists up to five affected accounts, or "" if there are
+// none.
 func rejectedAccounts(all []dispatch.RejectionSummary) string {
 	var names []string
 	for _, r := range all {
@@ -358,47 +378,53 @@ func rejectedAccounts(all []dispatch.RejectionSummary) string {
 	return " Accounts affected: " + strings.Join(names, ", ") + "."
 }
 
-const minWebhookSampleSize = 10 // if fewer webhook addresses were called, their failures say nothing about this machine
+// minWebhookSampleSize is the minimum number of attempted URLs from which failures indicate a
+// problem on this node.
+const minWebhookSampleSize = 10
 
-// checkWebhooks reports if most addresses fail. There always are some that do; that is their accounts'
-// business.
+// checkWebhooks raises an alert if most webhook URLs are failing. Some failures are normal and
+// concern only the accounts that own those URLs.
 func (e *evaluator) checkWebhooks() {
-	if w := e.Webhooks; w.Attempted >= minWebhookSampleSize && 2*w.Responded < w.Attempted {
-		e.raise("webhooks_failing", "answered", fmt.Sprint(w.Responded), "called", fmt.Sprint(w.Attempted))
+	if w := e.Webhooks; w.Attempted >= minWebhookSampleSize && 2*w.Succeeded < w.Attempted {
+		e.raise("webhooks_failing",
+			"succeeded", fmt.Sprint(w.Succeeded), "attempted", fmt.Sprint(w.Attempted))
 	}
 }
 
 func (e *evaluator) checkCluster() {
 	waitReason := ""
 	if e.Raft.WaitingFor != "" {
-		waitReason = "It waits: " + e.Raft.WaitingFor + ". "
+		waitReason = "This node is waiting: " + e.Raft.WaitingFor + ". "
 	}
 	switch {
 	case e.Raft.NotMember:
 		e.raise("raft_no_leader/not_member", "node", fmt.Sprint(e.Node))
 	case e.Raft.Leader != 0 && waitReason == "":
 	case len(e.Raft.Members) <= 1:
-		e.raise("raft_no_leader/single_node", "waits", waitReason)
+		e.raise("raft_no_leader/single_node", "wait_reason", waitReason)
 	default:
-		e.raise("raft_no_leader", "waits", waitReason)
+		e.raise("raft_no_leader", "wait_reason", waitReason)
 	}
 	for _, m := range e.Raft.Members {
 		if !m.Reachable && m.Node != e.Node {
 			node := fmt.Sprint(m.Node)
 			e.raise("raft_member_unreachable", "subject", "node "+node, "node", node, "address", m.Address,
-				"left", strings.TrimRight(" "+m.DescribePendingMessages(), " "), "steps", strings.Join(m.RecoverySteps(e.Raft.Leader != 0), " "))
+				"pending_messages", strings.TrimRight(" "+m.DescribePendingMessages(), " "),
+				"recovery_steps", strings.Join(m.RecoverySteps(e.Raft.Leader != 0), " "))
 		}
 	}
 }
 
-const maxClockSkewSeconds = 1.0 // seconds between the clocks of two machines
+const maxClockSkewSeconds = 1.0 // clock difference between two machines that raises an alert
 
 func (e *evaluator) checkClocks() {
 	checkSkew := func(subject, peer string, ahead float64) {
 		if ahead >= maxClockSkewSeconds {
-			e.raise("clock_skew", "subject", subject, "whose", peer, "difference", formatSeconds(ahead)+" ahead of")
+			e.raise("clock_skew", "subject", subject, "peer", peer,
+				"offset", formatSeconds(ahead)+" ahead of")
 		} else if ahead <= -maxClockSkewSeconds {
-			e.raise("clock_skew", "subject", subject, "whose", peer, "difference", formatSeconds(-ahead)+" behind")
+			e.raise("clock_skew", "subject", subject, "peer", peer,
+				"offset", formatSeconds(-ahead)+" behind")
 		}
 	}
 	if e.Store.Up {

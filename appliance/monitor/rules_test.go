@@ -17,93 +17,93 @@ import (
 
 var noon = time.Date(2026, 11, 24, 12, 0, 0, 0, time.UTC)
 
-func judge(s Status) []Alert {
-	return (&evaluator{Status: &s, thresholds: limits, now: noon}).evaluate()
+func evaluateRules(s Status) []Alert {
+	return (&evaluator{Status: &s, thresholds: testThresholds, now: noon}).evaluate()
 }
 
-func pressed(level string, signals ...PressureSignal) *PressureStatus {
+func newPressure(level string, signals ...PressureSignal) *PressureStatus {
 	return &PressureStatus{Level: level, Signals: signals}
 }
 
-// TestEveryAlert raises each alert, by the state that should cause it, and checks that
-// there is no other alert. Every name in Names must occur.
-func TestEveryAlert(t *testing.T) {
-	if found := judge(well()); len(found) != 0 {
-		t.Fatalf("nothing is wrong, but it finds %+v", found)
+// Each case sets up one unhealthy condition and checks that it raises the expected alert and no
+// other. Every name in AlertNames must be covered.
+func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
+	if found := evaluateRules(healthyStatus()); len(found) != 0 {
+		t.Fatalf("healthy status raised %+v, want no alerts", found)
 	}
 	seen := map[string]bool{}
 	for _, test := range []struct {
-		what     string
+		desc     string
 		change   func(*Status)
 		name     string
 		severity string
 		subject  string
-		says     string // part of the summary or of what to do
+		wantText string // substring of the summary or the remediation
 	}{
-		{"slow answers", func(s *Status) { s.Intake.Latency.P99 = .6 }, "acceptance_latency", "warning", "", "600 ms"},
-		{"slow answers since a change", func(s *Status) {
+		{"high latency", func(s *Status) { s.Intake.Latency.P99 = .6 }, "acceptance_latency", "warning", "", "600 ms"},
+		{"high latency after a configuration change", func(s *Status) {
 			s.Intake.Latency.P99, s.Config.Version, s.Config.LoadedAt = .6, 12, noon.Add(-20*time.Minute)
 			s.Config.History = []config.VersionSummary{{Version: 12, Outcome: "applied"}, {Version: 11, Outcome: "failed"}, {Version: 10, Outcome: "applied"}}
-		}, "acceptance_latency", "warning", "", "Version 12 of the configuration is in force since 11:40 UTC. If it is worse since then: `forebay config rollback 10`."},
-		{"errors", func(s *Status) { s.Intake.ErrorRate = .02 }, "error_rate", "critical", "", "2.0 %"},
+		}, "acceptance_latency", "warning", "", "Configuration version 12 was applied at 11:40 UTC. If the problem started then, run `forebay config rollback 10`."},
+		{"high error rate", func(s *Status) { s.Intake.ErrorRate = .02 }, "error_rate", "critical", "", "2.0 %"},
 		{"old backlog", func(s *Status) { s.WAL.OldestAgeSeconds = 90 }, "backlog_age", "warning", "", "90 s"},
 		{"long backlog", func(s *Status) {
-			s.Pressure = pressed("elevated", PressureSignal{Name: "backlog", Level: "elevated", Value: 1.463, Detail: "73150 messages wait, buffer.capacity is 50000"})
-		}, "backlog", "warning", "", "at 146 % of the limit: 73150 messages wait, buffer.capacity is 50000. Nothing is refused yet."},
+			s.Pressure = newPressure("elevated", PressureSignal{Name: "backlog", Level: "elevated", Value: 1.463, Detail: "73150 messages wait, buffer.capacity is 50000"})
+		}, "backlog", "warning", "", "at 146 % of its limit: 73150 messages wait, buffer.capacity is 50000. No requests are being rejected yet."},
 		{"database down", func(s *Status) { s.Store.Up, s.Store.Detail = false, "connection refused" }, "database_down", "critical", "", "connection refused."},
-		{"database cut off", func(s *Status) {
+		{"node partitioned from the database", func(s *Status) {
 			s.Store.Up, s.Store.Partitioned, s.Store.Detail = false, true, "i/o timeout"
-		}, "database_unreachable", "warning", "", "Only this node can't reach the database: i/o timeout. Other nodes store"},
+		}, "database_unreachable", "warning", "", "This node cannot reach the database, but other nodes can: i/o timeout. Its messages are forwarded"},
 		{"slow database", func(s *Status) {
-			s.Pressure = pressed("elevated", PressureSignal{Name: "store", Level: "elevated", Value: 1, Detail: "a batch takes 3s. A statement waits for Lock relation of process 7."})
-		}, "database_slow", "warning", "", "at 100 % of the limit: a batch takes 3s. A statement waits for Lock relation of process 7. Nothing is refused"},
-		{"a database whose disk is full", func(s *Status) {
+			s.Pressure = newPressure("elevated", PressureSignal{Name: "store", Level: "elevated", Value: 1, Detail: "a batch takes 3s. A statement waits for Lock relation of process 7."})
+		}, "database_slow", "warning", "", "at 100 % of its limit: a batch takes 3s. A statement waits for Lock relation of process 7. No requests are being rejected"},
+		{"database disk full", func(s *Status) {
 			s.Store.DownSince, s.Store.Detail = &noon, "no space left on device; free space"
-		}, "database_down", "critical", "", "takes no messages: no space left on device; free space. Correct"},
-		{"embedded store", func(s *Status) { s.Store.Up, s.Store.Kind = false, "embedded" }, "database_down", "critical", "", "df -h"},
-		{"room left", func(s *Status) {
+		}, "database_down", "critical", "", "rejecting writes: no space left on device; free space. Fix"},
+		{"embedded store down", func(s *Status) { s.Store.Up, s.Store.Kind = false, "embedded" }, "database_down", "critical", "", "df -h"},
+		{"time until the WAL is full", func(s *Status) {
 			s.Store.Up, s.WAL.Backlog["normal"], s.WAL.DiskBytes = false, 1<<20, 1<<30
-		}, "database_down", "critical", "", "about 26 hours at this rate"},
+		}, "database_down", "critical", "", "about 26 hours at the current rate"},
 		{"breaker open, one node", func(s *Status) {
 			s.Breakers = []breaker.Status{{Name: "email", State: "open", Reason: "channel_unavailable: It says 421."}}
-		}, "breaker_open", "warning", "email", "The mail relay cannot be reached; its messages wait: channel_unavailable: It says 421. Check"},
-		{"breaker open here", func(s *Status) {
+		}, "breaker_open", "warning", "email", "The SMTP relay is unreachable, so its circuit breaker is open and its messages stay queued: channel_unavailable: It says 421. Check"},
+		{"breaker open on this node and another", func(s *Status) {
 			s.Breakers = []breaker.Status{{Name: "email", State: "open", OpenOnNodes: []uint16{1, 3}}}
-		}, "breaker_open", "warning", "email", "cannot be reached from node 1, 3; its messages wait."},
-		{"breaker open there", func(s *Status) {
+		}, "breaker_open", "warning", "email", "is unreachable from node 1, 3, so its circuit breaker is open and its messages stay queued."},
+		{"breaker open on another node", func(s *Status) {
 			s.Breakers = []breaker.Status{{Name: "email", State: "open", OpenOnNodes: []uint16{2}}}
 		}, "breaker_open", "warning", "email", "node 2"},
 		{"breaker open everywhere", func(s *Status) { s.Breakers = []breaker.Status{{Name: "whatsapp", State: "open"}} }, "breaker_open", "warning", "whatsapp", "forebay breaker auto whatsapp"},
-		{"breaker at a probe", func(s *Status) { s.Breakers = []breaker.Status{{Name: "whatsapp", State: "half-open"}} }, "breaker_open", "warning", "whatsapp", "cannot be reached"},
+		{"breaker half-open", func(s *Status) { s.Breakers = []breaker.Status{{Name: "whatsapp", State: "half-open"}} }, "breaker_open", "warning", "whatsapp", "is unreachable"},
 		{"database down, and its breaker open", func(s *Status) {
 			s.Store.Up, s.Breakers = false, []breaker.Status{{Name: "database", State: "open"}}
 		}, "database_down", "critical", "", "forebay config show"},
-		{"database up, and its breaker held open", func(s *Status) {
+		{"database up, and its breaker forced open", func(s *Status) {
 			s.Store.DownSince, s.Breakers = &noon, []breaker.Status{{Name: "database", State: "open", Forced: "open"}}
 		}, "breaker_forced", "warning", "database", "forebay breaker auto database"},
-		{"database without fsync", func(s *Status) { s.Store.UnsafeSettings = "fsync = off" }, "database_unsafe", "critical", "", "runs with fsync = off"},
-		{"held", func(s *Status) { s.Store.DeliveryPaused = true }, "delivery_paused", "critical", "", "forebay message release"},
-		{"breaker forced", func(s *Status) {
+		{"database without fsync", func(s *Status) { s.Store.UnsafeSettings = "fsync = off" }, "database_unsafe", "critical", "", "running with fsync = off"},
+		{"delivery paused", func(s *Status) { s.Store.DeliveryPaused = true }, "delivery_paused", "critical", "", "forebay message release"},
+		{"breaker forced open", func(s *Status) {
 			s.Breakers = []breaker.Status{{Name: "email", State: "open", Forced: "open", ForcedBy: "uid=0(root)"}}
-		}, "breaker_forced", "warning", "email", "held open by uid=0(root). Its messages wait."},
-		{"all hosts held open", func(s *Status) {
+		}, "breaker_forced", "warning", "email", "forced open by uid=0(root). The affected messages stay queued."},
+		{"all webhook hosts forced open", func(s *Status) {
 			s.Breakers = []breaker.Status{{Name: "webhook", State: "open", Forced: "open"}, {Name: "webhook:a:443", State: "open", Forced: "open"}, {Name: "webhook:b:443", State: "open", Forced: "open"}}
 		}, "breaker_forced", "warning", "webhook", "forebay breaker auto webhook`"},
 		{"breaker forced closed", func(s *Status) {
 			s.Breakers = []breaker.Status{{Name: "email", State: "closed", Forced: "closed"}}
 		}, "breaker_forced", "notice", "email", "forebay breaker auto email"},
-		{"most webhook addresses fail", func(s *Status) {
-			s.Webhooks = WebhookStatus{Endpoints: 3400, Failing: 180, Attempted: 200, Responded: 20}
-		}, "webhooks_failing", "critical", "", "Only 20 of the 200 webhook addresses that were called in the last two minutes took their message."},
+		{"most webhook URLs fail", func(s *Status) {
+			s.Webhooks = WebhookStatus{Endpoints: 3400, Failing: 180, Attempted: 200, Succeeded: 20}
+		}, "webhooks_failing", "critical", "", "only 20 of the 200 URLs attempted in the last two minutes accepted a message."},
 		{"channel stopped", func(s *Status) {
 			s.Channels = []dispatch.ChannelStats{{Name: "whatsapp", StopReason: "bad credentials"}}
-		}, "channel_stopped", "critical", "whatsapp", "Channel whatsapp has stopped: bad credentials"},
-		{"a sender that was removed", func(s *Status) {
+		}, "channel_stopped", "critical", "whatsapp", "Channel whatsapp has stopped sending: bad credentials"},
+		{"provider removed", func(s *Status) {
 			s.DisabledChannelBacklog = map[string]int{"sms": 12}
-		}, "channel_disabled", "warning", "sms", "12 messages wait for sms"},
-		{"a mailbox that lets nobody in", func(s *Status) {
+		}, "channel_disabled", "warning", "sms", "12 messages are queued for sms"},
+		{"bounce mailbox login fails", func(s *Status) {
 			s.Channels = []dispatch.ChannelStats{{Name: "acme-relay", MailboxError: "imap: NO Authentication failed."}}
-		}, "mailbox_unreadable", "warning", "acme-relay", "can't be read: imap: NO Authentication failed."},
+		}, "mailbox_unreadable", "warning", "acme-relay", "cannot be read: imap: NO Authentication failed."},
 		{"a provider that rejects all messages", func(s *Status) {
 			s.Channels = []dispatch.ChannelStats{{Name: "email", Rejections: []dispatch.RejectionSummary{
 				{Scope: "provider", Name: "email", Response: "550 go away"},
@@ -114,80 +114,80 @@ func TestEveryAlert(t *testing.T) {
 			s.Channels = []dispatch.ChannelStats{{Name: "sms", Rejections: []dispatch.RejectionSummary{
 				{Scope: "account", Name: "shop", Rejected: 18, Attempts: 20, Response: "400 invalid number"},
 			}}}
-		}, "messages_rejected", "warning", "sms/shop", "18 of the last 20 first attempts of the account shop: 400 invalid number."},
-		{"a domain that rejects all messages, beside one that has just begun to defer them", func(s *Status) {
+		}, "messages_rejected", "warning", "sms/shop", "18 of the last 20 first attempts for account shop: 400 invalid number."},
+		{"a domain that rejects all messages, while another has only just started deferring them", func(s *Status) {
 			s.Channels = []dispatch.ChannelStats{{Name: "email", Rejections: []dispatch.RejectionSummary{
 				{Scope: "domain", Name: "a.example", Temporary: true, Since: noon.Add(-9 * time.Minute)},
 				{Scope: "domain", Name: "b.example", Since: noon.Add(-time.Minute)},
 			}}}
 		}, "messages_rejected", "warning", "email/b.example", "all recent messages to b.example."},
 		{"disk full", func(s *Status) {
-			s.WAL.Full, s.Pressure = true, pressed("critical", PressureSignal{Name: "disk", Level: "critical", Value: 1.1}, PressureSignal{Name: "wal", Level: "elevated"})
+			s.WAL.Full, s.Pressure = true, newPressure("critical", PressureSignal{Name: "disk", Level: "critical", Value: 1.1}, PressureSignal{Name: "wal", Level: "elevated"})
 		}, "disk", "critical", "", "storage_full"},
 		{"disk filling", func(s *Status) {
-			s.Pressure = pressed("elevated", PressureSignal{Name: "wal", Level: "elevated", Value: .8, Detail: "8GiB of 10GiB"}, PressureSignal{Name: "backlog", Level: "elevated", Value: 3})
-		}, "disk", "warning", "", "at 80 % of the limit: 8GiB of 10GiB. Nothing is refused yet."},
+			s.Pressure = newPressure("elevated", PressureSignal{Name: "wal", Level: "elevated", Value: .8, Detail: "8GiB of 10GiB"}, PressureSignal{Name: "backlog", Level: "elevated", Value: 3})
+		}, "disk", "warning", "", "at 80 % of its limit: 8GiB of 10GiB. No requests are being rejected yet."},
 		{"memory", func(s *Status) {
-			s.Pressure = pressed("high", PressureSignal{Name: "memory", Level: "high", Value: .9}, PressureSignal{Name: "connections", Level: "elevated"})
-		}, "memory", "warning", "", "priority low"},
-		{"memory, nearly all", func(s *Status) {
-			s.Pressure = pressed("critical", PressureSignal{Name: "memory", Level: "critical", Value: .98})
-		}, "memory", "critical", "", "98 % of the limit. Only submissions with priority critical"},
+			s.Pressure = newPressure("high", PressureSignal{Name: "memory", Level: "high", Value: .9}, PressureSignal{Name: "connections", Level: "elevated"})
+		}, "memory", "warning", "", "Low-priority submissions"},
+		{"memory nearly exhausted", func(s *Status) {
+			s.Pressure = newPressure("critical", PressureSignal{Name: "memory", Level: "critical", Value: .98})
+		}, "memory", "critical", "", "98 % of its limit. Only critical-priority submissions"},
 		{"connections", func(s *Status) {
-			s.Pressure = pressed("high", PressureSignal{Name: "connections", Level: "high", Value: .9})
+			s.Pressure = newPressure("high", PressureSignal{Name: "connections", Level: "high", Value: .9})
 		}, "connections", "warning", "", "http.max_connections"},
 		{"no leader", func(s *Status) { s.Raft.Leader = 0 }, "raft_no_leader", "critical", "", "journalctl"},
-		{"a leader that does not answer", func(s *Status) { s.Raft.WaitingFor = "node 2 leads, and does not answer" }, "raft_no_leader", "critical", "", "It waits: node 2 leads"},
+		{"unresponsive leader", func(s *Status) { s.Raft.WaitingFor = "node 2 leads, and does not answer" }, "raft_no_leader", "critical", "", "This node is waiting: node 2 leads"},
 		{"removed from the cluster", func(s *Status) { s.Raft.NotMember = true }, "raft_no_leader", "critical", "", "forebay cluster add"},
-		{"no leader of three", func(s *Status) {
+		{"no leader in a three-node cluster", func(s *Status) {
 			s.Raft.Leader, s.Raft.Members = 0, []roster.Member{{Reachable: true}, {Reachable: true}, {Reachable: true}}
 		}, "raft_no_leader", "critical", "", "forebay cluster recover"},
-		{"member away", func(s *Status) {
+		{"member unreachable", func(s *Status) {
 			s.Raft.Members = append(s.Raft.Members, roster.Member{Node: 2, Reachable: false}, roster.Member{Node: 3, Reachable: true}, roster.Member{Node: 4, Reachable: true})
 		}, "raft_member_unreachable", "warning", "node 2", "forebay cluster remove 2"},
-		{"member away, taken over", func(s *Status) {
+		{"member unreachable, queue taken over", func(s *Status) {
 			s.Raft.Members = append(s.Raft.Members, roster.Member{Node: 2, Reachable: false, Queues: []roster.Queue{{Owner: 3, Waiting: 7}}})
 		}, "raft_member_unreachable", "warning", "node 2", "7 taken over by node 3."},
 		{"drift", func(s *Status) { s.Config.Drift = []string{"rate_limiting.window"} }, "config_drift", "warning", "", "rate_limiting.window"},
-		{"a closed listener", func(s *Status) {
+		{"listener unavailable", func(s *Status) {
 			s.Config.DisabledComponents = config.Problems{{Key: "http.ops_listen", Message: "the address is in use"}}
-		}, "component_unavailable", "warning", "http.ops_listen", "without a part. http.ops_listen: the address is in use. Correct"},
-		{"a token that is missing", func(s *Status) {
+		}, "component_unavailable", "warning", "http.ops_listen", "with a component disabled. http.ops_listen: the address is in use. Fix"},
+		{"token file missing", func(s *Status) {
 			s.Config.DisabledComponents = config.Problems{{Key: "channels.whatsapp.access_token_file", Location: "a.yaml:3", Message: "/t does not exist"}}
-		}, "component_unavailable", "critical", "channels.whatsapp.access_token_file", "access_token_file (a.yaml:3): /t does not exist. Correct"},
+		}, "component_unavailable", "critical", "channels.whatsapp.access_token_file", "access_token_file (a.yaml:3): /t does not exist. Fix"},
 		{"failed reload", func(s *Status) { s.Config.LastError = "line 3: unknown key bufer" }, "config_reload_failed", "warning", "", "line 3"},
-		{"certificate", func(s *Status) { s.Raft.CertExpiresAt = noon.Add(10 * 24 * time.Hour) }, "certificate_expiring", "warning", "", "4 December 2026"},
-		{"certificate, soon", func(s *Status) { s.Raft.CertExpiresAt = noon.Add(time.Hour) }, "certificate_expiring", "critical", "", "forebay cluster certs"},
-		{"authority", func(s *Status) { s.Raft.CAExpiresAt = noon.Add(80 * 24 * time.Hour) }, "certificate_expiring", "warning", "authority", "no node accepts another one"},
-		{"authority, soon", func(s *Status) { s.Raft.CAExpiresAt = noon.Add(20 * 24 * time.Hour) }, "certificate_expiring", "critical", "authority", "--dir new-certs"},
-		{"clock of the database", func(s *Status) { s.Store.ClockAheadSeconds = 90 }, "clock_skew", "warning", "database", "90 s ahead of"},
-		{"clock of a node", func(s *Status) {
+		{"certificate expires in 10 days", func(s *Status) { s.Raft.CertExpiresAt = noon.Add(10 * 24 * time.Hour) }, "certificate_expiring", "warning", "", "4 December 2026"},
+		{"certificate expires in an hour", func(s *Status) { s.Raft.CertExpiresAt = noon.Add(time.Hour) }, "certificate_expiring", "critical", "", "forebay cluster certs"},
+		{"CA expires in 80 days", func(s *Status) { s.Raft.CAExpiresAt = noon.Add(80 * 24 * time.Hour) }, "certificate_expiring", "warning", "authority", "the nodes cannot connect to each other"},
+		{"CA expires in 20 days", func(s *Status) { s.Raft.CAExpiresAt = noon.Add(20 * 24 * time.Hour) }, "certificate_expiring", "critical", "authority", "--dir new-certs"},
+		{"database clock skew", func(s *Status) { s.Store.ClockAheadSeconds = 90 }, "clock_skew", "warning", "database", "90 s ahead of"},
+		{"node clock skew", func(s *Status) {
 			s.Raft.Members = append(s.Raft.Members, roster.Member{Node: 2, Reachable: true, ClockAheadSeconds: -2}, roster.Member{Node: 3, Reachable: true, ClockAheadSeconds: .9})
 		}, "clock_skew", "warning", "node 2", "2.0 s behind"},
-		{"audit", func(s *Status) { s.WAL.MissingMessages = 3 }, "messages_missing", "critical", "", "forebay verify"},
-		{"audit, in the log", func(s *Status) { s.WAL.RecoverableMessages = 3 }, "database_lost_messages", "warning", "", "gives them to it again"},
-		{"a message that isn't sent", func(s *Status) {
+		{"verification finds missing messages", func(s *Status) { s.WAL.MissingMessages = 3 }, "messages_missing", "critical", "", "forebay verify"},
+		{"verification finds recoverable messages", func(s *Status) { s.WAL.RecoverableMessages = 3 }, "database_lost_messages", "warning", "", "will be stored again"},
+		{"ready message is not sent", func(s *Status) {
 			s.StuckMessages = []sink.StuckMessage{{Kind: sink.StuckUnsent, ID: message.ID{1}, Since: noon}}
-		}, "messages_stuck", "critical", "unsent", "01000000-0000-0000-0000-000000000000 could have been sent since 12:00:00 UTC"},
-		{"a store that can't be read", func(s *Status) {
+		}, "messages_stuck", "critical", "unsent", "01000000-0000-0000-0000-000000000000 has been ready to send since 12:00:00 UTC"},
+		{"store is unreadable", func(s *Status) {
 			s.StuckMessages = []sink.StuckMessage{{Kind: sink.StuckUnreadable, Since: noon, Cause: "permission denied"}}
-		}, "messages_stuck", "critical", "unreadable", "are not sent: permission denied."},
-		{"a message that is refused", func(s *Status) {
+		}, "messages_stuck", "critical", "unreadable", "are not being sent, because reading them from the store has failed since 12:00:00 UTC: permission denied."},
+		{"store rejects a message", func(s *Status) {
 			s.StuckMessages = []sink.StuckMessage{{Kind: sink.StuckRejected, ID: message.ID{1}, Since: noon}}
-		}, "messages_stuck", "critical", "rejected", "offered again"},
-		{"no copies", func(s *Status) { s.WAL.Unreplicated = true }, "wal_unreplicated", "warning", "", "forebay cluster status"},
+		}, "messages_stuck", "critical", "rejected", "restart this node to retry them"},
+		{"WAL unreplicated", func(s *Status) { s.WAL.Unreplicated = true }, "wal_unreplicated", "warning", "", "forebay cluster status"},
 	} {
-		s := well()
+		s := healthyStatus()
 		test.change(&s)
-		found := judge(s)
+		found := evaluateRules(s)
 		if len(found) != 1 || found[0].Name != test.name || found[0].Severity != test.severity || found[0].Subject != test.subject {
-			t.Errorf("%s: got %+v", test.what, found)
+			t.Errorf("%s: got %+v", test.desc, found)
 			continue
 		}
-		c := found[0]
-		seen[c.Name] = true
-		if !strings.Contains(c.Summary+" "+c.WhatToDo, test.says) || !strings.HasSuffix(c.Summary, ".") || !strings.HasSuffix(c.WhatToDo, ".") {
-			t.Errorf("%s: %q, %q, want %q and two sentences", test.what, c.Summary, c.WhatToDo, test.says)
+		alert := found[0]
+		seen[alert.Name] = true
+		if !strings.Contains(alert.Summary+" "+alert.Remediation, test.wantText) || !strings.HasSuffix(alert.Summary, ".") || !strings.HasSuffix(alert.Remediation, ".") {
+			t.Errorf("%s: got %q and %q, want both to end with a period and one to contain %q", test.desc, alert.Summary, alert.Remediation, test.wantText)
 		}
 	}
 	for _, name := range AlertNames {
@@ -196,13 +196,12 @@ func TestEveryAlert(t *testing.T) {
 		}
 	}
 	if len(seen) != len(AlertNames) {
-		t.Errorf("rules raise alerts that are not in Names: %v", seen)
+		t.Errorf("rules raise alerts that are not in AlertNames: %v", seen)
 	}
 }
 
-// TestTheManualHasEveryAlert: receivers route by the names, so the manual must list
-// them.
-func TestTheManualHasEveryAlert(t *testing.T) {
+// Receivers route on alert names, so the manual must list every name.
+func TestManualListsEveryAlert(t *testing.T) {
 	page, err := os.ReadFile("../../packaging/doc/monitoring.md")
 	if err != nil {
 		t.Fatal(err)
@@ -210,20 +209,20 @@ func TestTheManualHasEveryAlert(t *testing.T) {
 	_, table, found := strings.Cut(string(page), "| alert | severity | when |")
 	for _, name := range AlertNames {
 		if !found || !strings.Contains(table, "`"+name+"`") {
-			t.Errorf("the manual's table of alerts does not have %s", name)
+			t.Errorf("the manual's alert table does not list %s", name)
 		}
 	}
 }
 
-// TestOthersFaultsAreNoAlert: webhook addresses of accounts that fail, however many, say
-// nothing about the appliance while most others work.
-func TestOthersFaultsAreNoAlert(t *testing.T) {
-	s := well()
-	s.Webhooks = WebhookStatus{Endpoints: 5000, Failing: 200, Disabled: 40, NewlyFailing: 12, Attempted: 1000, Responded: 900}
+// Failing webhook URLs, however many, do not indicate a problem with the node as long as most other
+// URLs work.
+func TestSomeFailingWebhooksRaiseNoAlert(t *testing.T) {
+	s := healthyStatus()
+	s.Webhooks = WebhookStatus{Endpoints: 5000, Failing: 200, Disabled: 40, NewlyFailing: 12, Attempted: 1000, Succeeded: 900}
 	for i := range 200 {
 		s.Breakers = append(s.Breakers, breaker.Status{Name: fmt.Sprintf("webhook:h%d:443", i), State: "open", Reason: "connection refused"})
 	}
-	if found := judge(s); len(found) != 0 {
-		t.Errorf("alerts: %+v", found)
+	if found := evaluateRules(s); len(found) != 0 {
+		t.Errorf("got alerts %+v, want none", found)
 	}
 }

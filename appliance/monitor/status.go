@@ -13,149 +13,175 @@ import (
 	"forebay/wal"
 )
 
-// Status is the answer to GET /status and /status.json, and each event of the feed. Where a part
-// has a struct for its figures, that stands here as it is. appliance/status.go fills it in.
+// Status is a snapshot of one node. It is the response to GET /status and /status.json, and the
+// payload of each event in the live feed. Components that have their own statistics type appear
+// with that type unchanged. Package appliance fills it in (see appliance/status.go).
 type Status struct {
-	Node          uint16                  `json:"node"`
-	Version       string                  `json:"version"`
-	MeasuredAt    time.Time               `json:"at"` // when it was measured
-	UptimeSeconds float64                 `json:"uptime_seconds"`
-	Health        string                  `json:"health"` // ready, degraded or unready, as in /readyz
-	Reason        string                  `json:"reason,omitzero"`
-	Draining      bool                    `json:"draining,omitzero"`
-	Pressure      *PressureStatus         `json:"pressure,omitzero"`
-	Intake        IntakeStatus            `json:"intake"`
-	WAL           WALStatus               `json:"wal"`
-	Store         StoreStatus             `json:"store"`
-	Channels      []dispatch.ChannelStats `json:"channels"` // by name
-	// DisabledChannelBacklog says how many messages wait for channels and senders that are not there.
+	Node          uint16    `json:"node"`
+	Version       string    `json:"version"`
+	MeasuredAt    time.Time `json:"at"`
+	UptimeSeconds float64   `json:"uptime_seconds"`
+	// Health is ready, degraded or unready, as reported by /readyz.
+	Health   string                  `json:"health"`
+	Reason   string                  `json:"reason,omitzero"`
+	Draining bool                    `json:"draining,omitzero"`
+	Pressure *PressureStatus         `json:"pressure,omitzero"`
+	Intake   IntakeStatus            `json:"intake"`
+	WAL      WALStatus               `json:"wal"`
+	Store    StoreStatus             `json:"store"`
+	Channels []dispatch.ChannelStats `json:"channels"` // sorted by name
+	// DisabledChannelBacklog counts, by name, the messages queued for channels and providers that
+	// are disabled or no longer configured.
 	DisabledChannelBacklog map[string]int `json:"disabled_channels,omitempty"`
-	// StuckMessages has messages that should go on and don't; some of each kind.
+	// StuckMessages is a sample of the messages that should be making progress but are not, with a
+	// few of each kind.
 	StuckMessages []sink.StuckMessage `json:"stuck,omitzero"`
-	Breakers      []breaker.Status    `json:"breakers,omitzero"` // by name
+	Breakers      []breaker.Status    `json:"breakers,omitzero"` // sorted by name
 	Webhooks      WebhookStatus       `json:"webhooks"`
 	Limiter       *limiter.Status     `json:"limiter,omitzero"`
 	Raft          roster.Status       `json:"raft"`
 	Memory        *MemoryStatus       `json:"memory,omitzero"`
 	Config        config.Status       `json:"config"`
-	Alerts        []Alert             `json:"alerts"` // that fire now, the worst first
-	// APIURL has no host if the API listens on all addresses.
+	Alerts        []Alert             `json:"alerts"` // firing alerts, most severe first
+	// APIURL is the URL of the public API. It has no host if the API listens on all addresses.
 	APIURL string `json:"api_url"`
-	// DevKey is that of the account that `forebay serve --dev` creates.
+	// DevKey is the API key of the account that `forebay serve --dev` creates.
 	DevKey string `json:"dev_key,omitzero"`
 }
 
+// Quantiles holds latency percentiles in seconds, over the last ten seconds. All are 0 if there
+// were no observations.
 type Quantiles struct {
 	P50 float64 `json:"p50"`
 	P90 float64 `json:"p90"`
 	P99 float64 `json:"p99"`
 }
 
+// PressureStatus is the node's load-shedding level and the signals that determine it.
 type PressureStatus struct {
 	Level   string           `json:"level"` // normal, elevated, high, critical
 	Since   time.Time        `json:"since,omitzero"`
-	Signals []PressureSignal `json:"signals"` // the worst first
+	Signals []PressureSignal `json:"signals"` // most severe first
 }
 
+// PressureSignal is the utilization of one resource.
 type PressureSignal struct {
-	Name   string  `json:"name"`            // backlog, log, disk, memory, age, store, connections
+	Name   string  `json:"name"`            // backlog, wal, disk, memory, age, store or connections
 	Level  string  `json:"level"`           // the level that this signal alone would cause
-	Value  float64 `json:"value"`           // as a fraction of its limit
-	Detail string  `json:"detail,omitzero"` // the figures behind it, for people
+	Value  float64 `json:"value"`           // utilization as a fraction of the resource's limit
+	Detail string  `json:"detail,omitzero"` // human-readable measurements behind Value
 }
 
+// IntakeStatus describes message submissions. Rates cover the last ten seconds, and totals count
+// from the start of the process.
 type IntakeStatus struct {
-	Rate          float64           `json:"rate"` // accepted messages a second, lately
+	Rate          float64           `json:"rate"` // accepted messages per second
 	AcceptedTotal uint64            `json:"accepted_total"`
-	Rejected      map[string]uint64 `json:"rejected"` // by problem code
+	Rejected      map[string]uint64 `json:"rejected"` // total rejections by problem code
 	Latency       Quantiles         `json:"latency"`
-	RejectedRate  float64           `json:"rejected_rate"` // refusals a second, lately
-	// ErrorRate is the fraction of submissions answered 5xx, lately.
+	RejectedRate  float64           `json:"rejected_rate"` // rejections per second
+	// ErrorRate is the fraction of recent submissions that got a 5xx response.
 	ErrorRate float64 `json:"error_rate"`
 }
 
+// WALStatus describes the write-ahead log and its backlog of messages that are not in the store
+// yet.
 type WALStatus struct {
-	Backlog          map[string]uint64 `json:"backlog"` // messages, by lane
+	Backlog          map[string]uint64 `json:"backlog"` // message count by priority
 	OldestAgeSeconds float64           `json:"oldest_age_seconds"`
-	DiskBytes        uint64            `json:"disk_bytes"`                // allocated
-	DiskLimitBytes   uint64            `json:"disk_limit_bytes,omitzero"` // buffer.max_disk_bytes
-	FreeBytes        uint64            `json:"free_bytes,omitzero"`       // of the file system
+	// DiskBytes is the disk space allocated to the WAL.
+	DiskBytes      uint64 `json:"disk_bytes"`
+	DiskLimitBytes uint64 `json:"disk_limit_bytes,omitzero"` // buffer.max_disk_bytes
+	// FreeBytes is the free space on the WAL's file system.
+	FreeBytes uint64 `json:"free_bytes,omitzero"`
 	// MinFreeBytes is buffer.min_free_disk_bytes.
 	MinFreeBytes uint64 `json:"min_free_bytes,omitzero"`
 	Capacity     uint64 `json:"capacity,omitzero"` // buffer.capacity
 	Backpressure bool   `json:"backpressure"`
-	// DiskUsage says what the bytes on disk are.
+	// DiskUsage breaks DiskBytes down by kind of data.
 	DiskUsage wal.DiskUsage `json:"disk_usage,omitzero"`
-	// MissingMessages is what the last audit did not find. It must be 0.
+	// MissingMessages is the number of messages that the last verification found in neither the WAL
+	// nor the store. Any value other than 0 means data loss.
 	MissingMessages uint64 `json:"missing_messages,omitzero"`
-	// RecoverableMessages is what the store had lost by then, and gets again.
+	// RecoverableMessages is the number of messages that the last verification found missing from
+	// the store but still in the WAL. They are stored again automatically.
 	RecoverableMessages uint64 `json:"missing_in_wal,omitzero"`
-	// VerifiedAt is the time of the last audit that found every message.
+	// VerifiedAt is the time of the last verification that found no message missing.
 	VerifiedAt time.Time `json:"verified_at,omitzero"`
-	// Full means that a disk limit is reached, so nothing is accepted.
+	// Full reports that a disk limit has been reached, so all submissions are rejected.
 	Full bool `json:"full"`
-	// Unreplicated means that another machine should have copies now, and none has.
+	// Unreplicated reports that the WAL should currently have a replica on another node but has
+	// none.
 	Unreplicated bool `json:"unreplicated,omitzero"`
-	// LastSeq is the number of the latest message; 0 before the first one.
+	// LastSeq is the sequence number of the most recent message, or 0 before the first message.
 	LastSeq       uint64    `json:"last_seq"`
 	AppendLatency Quantiles `json:"append_latency"`
 }
 
+// StoreStatus describes the store and the rate at which the WAL drains into it.
 type StoreStatus struct {
 	Kind      string         `json:"kind"` // postgres, embedded
 	Up        bool           `json:"up"`
-	Stored    uint64         `json:"stored"`          // rows since the start
-	Rate      float64        `json:"rate"`            // rows a second, lately
+	Stored    uint64         `json:"stored"`          // rows stored since the process started
+	Rate      float64        `json:"rate"`            // rows per second over the last ten seconds
 	BatchSize float64        `json:"batch_size"`      // rows in the last batch
-	Latency   Quantiles      `json:"latency"`         // of a batch
-	Pool      sink.PoolStats `json:"pool"`            // the embedded store has none
-	DownSince *time.Time     `json:"down_since"`      // null while it is up
-	Detail    string         `json:"detail,omitzero"` // why it is down
-	// DeliveryPaused means that the store was restored, and nothing is sent until an operator releases its
-	// messages.
+	Latency   Quantiles      `json:"latency"`         // time to insert one batch
+	Pool      sink.PoolStats `json:"pool"`            // zero for the embedded store
+	DownSince *time.Time     `json:"down_since"`      // nil while the store is healthy
+	Detail    string         `json:"detail,omitzero"` // the reason why the store is down
+	// DeliveryPaused reports that the store was restored, so nothing is sent until an operator runs
+	// `forebay message release`.
 	DeliveryPaused bool `json:"delivery_paused,omitzero"`
-	// ClockAheadSeconds is how far its clock is ahead of this node's at least, or behind it if that
-	// is negative.
+	// ClockAheadSeconds is a lower bound on the skew between the database's clock and this node's.
+	// It is positive if the database is ahead and negative if it is behind.
 	ClockAheadSeconds float64 `json:"clock_ahead_seconds,omitzero"`
-	// UnsafeSettings names settings with which a crash of its server may lose messages.
+	// UnsafeSettings lists PostgreSQL settings, such as "fsync = off", under which a crash of the
+	// database server can lose messages.
 	UnsafeSettings string `json:"unsafe_settings,omitzero"`
-	// Partitioned means that other nodes reach the database and this one doesn't. They store its
-	// messages.
+	// Partitioned reports that this node cannot reach the database but other nodes can. Its
+	// messages are forwarded through those nodes.
 	Partitioned bool `json:"forwarding,omitzero"`
 }
 
+// WebhookStatus summarizes the health of webhook delivery across all accounts.
 type WebhookStatus struct {
-	Endpoints int `json:"endpoints"` // of all accounts
-	Failing   int `json:"failing"`   // of these, for ten minutes at least
-	Disabled  int `json:"disabled"`  // that are switched off
-	// NewlyFailing counts those that have begun to fail, or were switched off, within the last 24 hours.
+	Endpoints int `json:"endpoints"` // number of registered endpoints
+	Failing   int `json:"failing"`   // endpoints that have been failing for at least ten minutes
+	Disabled  int `json:"disabled"`  // disabled endpoints
+	// NewlyFailing counts the endpoints that started failing or were disabled in the last 24 hours.
 	NewlyFailing int `json:"newly_failing"`
-	// Attempted counts the addresses that this node has called within the last two minutes; an
-	// estimate.
+	// Attempted is the estimated number of distinct URLs to which this node sent a request in the
+	// last two minutes.
 	Attempted int `json:"attempted_urls"`
-	Responded int `json:"successful_urls"` // of these
+	Succeeded int `json:"successful_urls"` // attempted URLs that accepted a message
 
+	// Paused describes the messages that are queued for blocked receivers.
 	Paused webhook.BlockedBacklog `json:"backlog,omitzero"`
 }
 
+// MemoryStatus compares the process's memory usage with memory.limit.
 type MemoryStatus struct {
-	UsedBytes  uint64 `json:"used_bytes"` // that the Go runtime counts against the limit
+	UsedBytes  uint64 `json:"used_bytes"` // memory that the Go runtime counts against the limit
 	LimitBytes uint64 `json:"limit_bytes"`
 }
 
+// Alert is a problem that needs an operator's attention. Its texts come from alerts.txt.
 type Alert struct {
-	Name string `json:"name"` // stable: database_down, backlog_age, …
-	// Subject is the breaker, node or other thing that it is about, if there are several.
-	Subject  string    `json:"subject,omitzero"`
-	Severity string    `json:"severity"`    // critical, warning or notice
-	Since    time.Time `json:"since"`       // when its condition became true
-	Summary  string    `json:"summary"`     // what is wrong, in one sentence
-	WhatToDo string    `json:"remediation"` // what to do, with the command
+	Name string `json:"name"` // stable identifier, such as database_down; see AlertNames
+	// Subject distinguishes alerts with the same name, for example by breaker or node. It is empty
+	// for alerts that can occur only once.
+	Subject     string    `json:"subject,omitzero"`
+	Severity    string    `json:"severity"`    // critical, warning or notice
+	Since       time.Time `json:"since"`       // when the condition became true
+	Summary     string    `json:"summary"`     // what is wrong and what the impact is
+	Remediation string    `json:"remediation"` // what to do, including the commands to run
 }
 
-// The values of Alert.Severity, the worst first.
+// Values of Alert.Severity, most severe first.
 const (
-	SeverityCritical = "critical" // messages are refused or do not move: act now
-	SeverityWarning  = "warning"  // nothing is lost, but this will not pass by itself: act today
-	SeverityNotice   = "notice"   // worth knowing
+	SeverityCritical = "critical" // messages are rejected or not progressing: act now
+	// SeverityWarning means that nothing is lost, but the problem will not clear by itself and
+	// needs attention today.
+	SeverityWarning = "warning"
+	SeverityNotice  = "notice" // informational
 )

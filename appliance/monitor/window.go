@@ -10,11 +10,12 @@ import (
 
 const windowSeconds = 10
 
-// Window calculates what has happened in the last ten seconds from counts since the start.
+// Window derives rates and quantiles over the last ten seconds from cumulative counters. It is not
+// safe for concurrent use.
 type Window struct {
-	Alerts []Alert // that fire, as of the last look
+	Alerts []Alert // the alerts that were firing at the last tick
 
-	samples []sample // one for each second, the oldest first
+	samples []sample // one per second, oldest first
 	current sample
 }
 
@@ -23,8 +24,9 @@ type sample struct {
 	counters map[string][]uint64
 }
 
-// startSample begins another measurement. It keeps the one before, but no more than one for each second,
-// even if a busy machine makes ticks late.
+// startSample begins a new sample. It adds the previous sample to the window, but keeps at most one
+// per second however often the status is requested. The 10 % tolerance allows for ticks that a busy
+// machine delays.
 func (w *Window) startSample(now time.Time) {
 	if n := len(w.samples); w.current.counters != nil && (n == 0 || w.current.takenAt.Sub(w.samples[n-1].takenAt) >= tickInterval*9/10) {
 		w.samples = append(w.samples[max(0, n+1-windowSeconds):], w.current)
@@ -32,8 +34,8 @@ func (w *Window) startSample(now time.Time) {
 	w.current = sample{now, map[string][]uint64{}}
 }
 
-// increase returns by how much counts have grown lately, and in how many seconds. In the first second
-// it returns the counts themselves, and 0.
+// increase records the named cumulative counts and returns their increase over the window, and the
+// window's length in seconds. If the window has no earlier value yet, it returns counts and 0.
 func (w *Window) increase(name string, counts []uint64) (delta []uint64, seconds float64) {
 	w.current.counters[name] = counts
 	if len(w.samples) == 0 || w.samples[0].counters[name] == nil {
@@ -46,6 +48,8 @@ func (w *Window) increase(name string, counts []uint64) (delta []uint64, seconds
 	return delta, w.current.takenAt.Sub(w.samples[0].takenAt).Seconds()
 }
 
+// Rate records the cumulative counter with the given name and returns its increase per second over
+// the window. It returns 0 until the window has an earlier value.
 func (w *Window) Rate(name string, count uint64) float64 {
 	delta, seconds := w.increase(name, []uint64{count})
 	if seconds <= 0 {
@@ -54,8 +58,9 @@ func (w *Window) Rate(name string, count uint64) float64 {
 	return float64(delta[0]) / seconds
 }
 
-// Quantiles estimates the quantiles of what a histogram has counted lately, linearly within its
-// buckets. If that is nothing, they are 0.
+// Quantiles estimates the quantiles of the observations that histogram recorded during the window,
+// interpolating linearly within buckets. name identifies the histogram across calls. If there were
+// no observations, all quantiles are 0.
 func (w *Window) Quantiles(name string, histogram prometheus.Metric) Quantiles {
 	var m dto.Metric
 	if err := histogram.Write(&m); err != nil {

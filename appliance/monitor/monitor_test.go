@@ -1,0 +1,306 @@
+package monitor
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"io"
+	"log/slog"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/testutil"
+
+	"forebay/appliance/config"
+	"forebay/appliance/testenv/sim"
+	"forebay/wal/message"
+)
+
+// fakeNode provides a status that a test can change while a Monitor samples it.
+type fakeNode struct {
+	mu     sync.Mutex // guards status
+	status Status
+	logs   bytes.Buffer
+}
+
+func (node *fakeNode) updateStatus(f func(*Status)) {
+	node.mu.Lock()
+	defer node.mu.Unlock()
+	f(&node.status)
+}
+
+func (node *fakeNode) newMonitor(t *testing.T, alertConfig config.Alerts) *Monitor {
+	t.Helper()
+	node.status = healthyStatus()
+	return New(Config{CollectStatus: func(window *Window) Status {
+		node.mu.Lock()
+		defer node.mu.Unlock()
+		node.status.MeasuredAt, node.status.Alerts = time.Now(), window.Alerts
+		return node.status
+	}, AlertConfig: func() config.Alerts { return alertConfig }, Logger: slog.New(slog.NewTextHandler(&node.logs, nil)), Registerer: prometheus.NewPedanticRegistry()})
+}
+
+// newMonitorWithWebhook is like newMonitor, but posts notifications to url.
+func (node *fakeNode) newMonitorWithWebhook(t *testing.T, url string) *Monitor {
+	t.Helper()
+	alertConfig := testThresholds
+	alertConfig.WebhookURL = message.Secret(url)
+	return node.newMonitor(t, alertConfig)
+}
+
+// After the clock is set back, history points stay in chronological order and new points are still
+// recorded.
+func TestHistoryStaysOrderedWhenClockGoesBack(t *testing.T) {
+	var h History
+	for _, at := range []int64{100, 105, 110, 102, 107} {
+		s := healthyStatus()
+		s.MeasuredAt = time.Unix(at, 0)
+		h.add(&s)
+	}
+	var times []float64
+	for _, p := range h.Points {
+		times = append(times, p[0])
+	}
+	if want := []float64{100, 102, 107}; !slices.Equal(times, want) {
+		t.Errorf("got points at %v, want %v", times, want)
+	}
+}
+
+// The test simulates a database outage on virtual time. The alert must fire and resolve, the
+// history must cover the last hour, and a subscriber of the live feed must see both alerts and
+// history points.
+func TestOutageAppearsInAlertsHistoryAndFeed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		node := fakeNode{}
+		m := node.newMonitor(t, testThresholds)
+		ctx, cancel := context.WithCancel(t.Context())
+		runErr := make(chan error, 1)
+		go func() { runErr <- m.Run(ctx) }()
+		time.Sleep(90 * time.Minute)
+		h := m.History(time.Time{}).(History)
+		if n := len(h.Points); n != maxPoints {
+			t.Errorf("the last hour has %d points, want %d", n, maxPoints)
+		}
+		for i := 1; i < len(h.Points); i++ {
+			if h.Points[i][0]-h.Points[i-1][0] != 5 {
+				t.Fatalf("points %v and %v are not 5 s apart", h.Points[i-1][0], h.Points[i][0])
+			}
+		}
+		if p := h.Points[len(h.Points)-1]; p[1] != 100 || len(p) != len(historyColumns)+1 {
+			t.Errorf("the last point is %v", p)
+		}
+		var events, eventsWithAlert, eventsWithPoint int
+		var subscriber sync.WaitGroup
+		subscriber.Go(func() {
+			for event, superseded := m.Latest(); superseded != nil; event, superseded = m.Latest() {
+				var e struct {
+					Alerts []Alert
+					Point  []float64
+				}
+				if err := json.Unmarshal(event, &e); err != nil {
+					t.Errorf("%v: %s", err, event)
+				}
+				events++
+				eventsWithAlert += len(e.Alerts)
+				eventsWithPoint += min(1, len(e.Point))
+				<-superseded
+			}
+		})
+		node.updateStatus(func(s *Status) { s.Store.Up = false })
+		time.Sleep(30 * time.Second)
+		if s := m.Status(); len(s.Alerts) != 1 || s.Alerts[0].Name != "database_down" || testutil.ToFloat64(m.firingMetric.WithLabelValues("database_down")) != 1 {
+			t.Errorf("during the outage: got alerts %+v, want database_down", s.Alerts)
+		}
+		node.updateStatus(func(s *Status) { s.Store.Up = true })
+		time.Sleep(30 * time.Second)
+		if s := m.Status(); len(s.Alerts) != 0 || testutil.ToFloat64(m.firingMetric.WithLabelValues("database_down")) != 0 {
+			t.Errorf("after the outage: got alerts %+v, want none", s.Alerts)
+		}
+		cancel()
+		if err := <-runErr; err != nil {
+			t.Fatal(err)
+		}
+		subscriber.Wait()
+		if events < 58 || eventsWithAlert < 30 || eventsWithAlert > 45 || eventsWithPoint < 11 {
+			t.Errorf("the subscriber got %d events, %d of them with the alert and %d with a history point", events, eventsWithAlert, eventsWithPoint)
+		}
+	})
+}
+
+// Rates and quantiles cover the last ten seconds, regardless of how often the status is sampled
+// between ticks.
+func TestWindowCoversLastTenSeconds(t *testing.T) {
+	var window Window
+	h := prometheus.NewHistogram(prometheus.HistogramOpts{Buckets: []float64{.1, .2, .3}})
+	var rate float64
+	var latency Quantiles
+	for tenth := range 400 {
+		if at := noon.Add(time.Duration(tenth) * time.Second / 10); tenth%10 == 0 || tenth%7 == 0 {
+			window.startSample(at)
+			rate, latency = window.Rate("accepted", uint64(max(0, tenth-200))), window.Quantiles("intake", h)
+		}
+		if tenth == 150 && (rate != 0 || latency.P50 > .06) {
+			t.Errorf("before the load change: got %v/s and %+v", rate, latency)
+		}
+		h.Observe(map[bool]float64{true: .05, false: .25}[tenth < 200])
+	}
+	if rate < 9.9 || rate > 10.1 || latency.P50 < .249 || latency.P50 > .251 || latency.P99 > .3 {
+		t.Errorf("after the load change: got %v/s and %+v", rate, latency)
+	}
+	if got := window.Rate("new", 1000); got != 0 {
+		t.Errorf("rate of a new counter = %v/s, want 0", got)
+	}
+}
+
+// The firing and resolved notifications arrive in order even if the first request fails. The URL,
+// which may contain a secret, is not logged.
+func TestWebhookNotificationsArriveInOrder(t *testing.T) {
+	sim.Run(t, func(t *testing.T) {
+		var requests atomic.Int32
+		arrived := make(chan Notification, 10)
+		receiver := sim.NewServer(t, http.HandlerFunc(func(rw http.ResponseWriter, r *http.Request) {
+			if requests.Add(1) == 1 {
+				http.Error(rw, "", http.StatusBadGateway)
+				return
+			}
+			var n Notification
+			if err := json.NewDecoder(r.Body).Decode(&n); err != nil {
+				t.Error(err)
+			}
+			arrived <- n
+		}))
+		var node fakeNode
+		m := node.newMonitorWithWebhook(t, receiver.URL+"/hook?token=hunter2")
+		m.webhookNotifier.client.Transport = sim.Client(t).Transport
+		ctx, cancel := context.WithCancel(t.Context())
+		done := make(chan struct{})
+		go func() { m.webhookNotifier.run(ctx); close(done) }()
+		now := time.Now()
+		node.updateStatus(func(s *Status) { s.Store.Up = false })
+		m.tick(now, 0)
+		m.tick(now.Add(firingDelay), 1)
+		node.updateStatus(func(s *Status) { s.Store.Up = true })
+		m.tick(now.Add(time.Minute), 2)
+		time.Sleep(initialSendBackoff) // the maximum backoff after one failure
+		synctest.Wait()
+		for _, want := range []string{"alert.firing", "alert.resolved"} {
+			select {
+			case n := <-arrived:
+				if n.Type != want || n.Node != 1 || n.Alert.Name != "database_down" || n.Alert.Remediation == "" {
+					t.Errorf("got %+v, want %s", n, want)
+				}
+			default:
+				t.Errorf("%s notification did not arrive", want)
+			}
+		}
+		cancel()
+		<-done
+		if requests.Load() != 3 {
+			t.Errorf("got %d requests, want 3", requests.Load())
+		}
+		if strings.Contains(node.logs.String(), "hunter2") {
+			t.Errorf("the URL was logged: %s", node.logs.String())
+		}
+	})
+}
+
+// A receiver that is unreachable for hours blocks nothing, and the failure is logged once, without
+// the URL. When the receiver recovers, it gets only the latest notifications of each alert, however
+// often the alert flapped.
+func TestNotificationsAreCoalescedWhileReceiverIsDown(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var node fakeNode
+		m := node.newMonitorWithWebhook(t, "http://receiver.invalid/hook?token=hunter2")
+		transport := &outageTransport{downUntil: time.Now().Add(6 * time.Hour)}
+		m.webhookNotifier.client.Transport = transport
+		ctx, cancel := context.WithCancel(t.Context())
+		done := make(chan struct{})
+		go func() { m.webhookNotifier.run(ctx); close(done) }()
+		for range 100 {
+			for _, kind := range []string{typeFiring, typeResolved} {
+				m.webhookNotifier.enqueue(Notification{Type: kind, Alert: Alert{Name: "disk"}})
+			}
+			synctest.Wait()
+		}
+		m.webhookNotifier.enqueue(Notification{Type: typeFiring, Alert: Alert{Name: "database_down"}})
+		time.Sleep(7 * time.Hour)
+		cancel()
+		<-done
+		logs := node.logs.String()
+		if strings.Contains(logs, "hunter2") || strings.Count(logs, "will_retry=true") != 1 {
+			t.Errorf("want one retry line and no URL in the log, got %s", logs)
+		}
+		// The first notification was already in flight, so it was not coalesced.
+		if want := []string{"disk firing", "disk firing", "disk resolved", "database_down firing"}; !slices.Equal(transport.received, want) {
+			t.Errorf("received %q, want %q", transport.received, want)
+		}
+	})
+}
+
+// A notification that the receiver always rejects delays the next notification by a few minutes at
+// most.
+func TestRejectedNotificationDoesNotBlockQueue(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var node fakeNode
+		m := node.newMonitorWithWebhook(t, "http://receiver.invalid/hook")
+		// Unreachable for the first ten minutes.
+		transport := &rejectingTransport{downUntil: time.Now().Add(10 * time.Minute)}
+		m.webhookNotifier.client.Transport = transport
+		ctx, cancel := context.WithCancel(t.Context())
+		done := make(chan struct{})
+		for _, name := range []string{"disk", "memory"} {
+			m.webhookNotifier.enqueue(Notification{Type: "alert.firing", Alert: Alert{Name: name}})
+		}
+		go func() { m.webhookNotifier.run(ctx); close(done) }()
+		time.Sleep(20 * time.Minute)
+		cancel()
+		<-done
+		if transport.accepted != 1 {
+			t.Errorf("the receiver accepted %d notifications, want 1 (the second)", transport.accepted)
+		}
+	})
+}
+
+// rejectingTransport fails every request before downUntil. After that, it responds 400 to disk
+// alerts and accepts all others.
+type rejectingTransport struct {
+	downUntil time.Time
+	accepted  int
+}
+
+func (tr *rejectingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
+	if time.Now().Before(tr.downUntil) {
+		return nil, errors.New("no route")
+	}
+	text, err := io.ReadAll(r.Body)
+	if bytes.Contains(text, []byte(`"disk"`)) {
+		return &http.Response{StatusCode: http.StatusBadRequest, Body: http.NoBody, Request: r}, err
+	}
+	tr.accepted++
+	return &http.Response{StatusCode: http.StatusOK, Body: http.NoBody, Request: r}, err
+}
+
+// outageTransport fails every request before downUntil and records the notifications that it
+// receives afterward.
+type outageTransport struct {
+	downUntil time.Time
+	received  []string
+}
+
+func (tr *outageTransport) RoundTrip(r *http.Request) (*http.Response, error) {
+	if time.Now().Before(tr.downUntil) {
+		return nil, errors.New("no route")
+	}
+	var n Notification
+	err := json.NewDecoder(r.Body).Decode(&n)
+	tr.received = append(tr.received, n.Alert.Name+" "+strings.TrimPrefix(n.Type, "alert."))
+	return &http.Response{StatusCode: http.StatusOK, Body: http.NoBody, Request: r}, err
+}
