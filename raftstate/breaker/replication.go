@@ -9,7 +9,7 @@ import (
 const (
 	reportInterval = 250 * time.Millisecond // a node proposes at most one report per interval
 	reportTimeout  = 2 * time.Second        // how long to wait for Raft to commit a report
-	// How long a node waits for its predecessor to probe.
+	// probeStagger is how long a node waits for its predecessor in the probe order to probe.
 	probeStagger        = time.Second
 	recentSuccessWindow = 10 * time.Second // a success this recent prevents PhaseSuspect
 )

@@ -42,7 +42,7 @@ type Status struct {
 	OpenOnNodes []uint16     `json:"open_on,omitzero"` // omitted if open on all nodes or none
 	Since       time.Time    `json:"since,omitzero"`   // when the breaker entered this state
 	Failures    uint64       `json:"failures"`         // consecutive failures
-	// Of the last failure; a success clears it.
+	// Reason is why the last request failed. A success clears it.
 	Reason    string    `json:"reason,omitzero"`
 	Fatal     bool      `json:"fatal,omitzero"`      // a fatal failure needs an operator
 	NextProbe time.Time `json:"next_probe,omitzero"` // when an open breaker allows a probe
