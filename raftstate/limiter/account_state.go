@@ -5,40 +5,40 @@ import (
 	"time"
 )
 
-// idleTimeout is how long an account has no requests before this node gives back what it holds of it.
+// idleTimeout is how long an account must be without requests before this node returns its lease.
 const idleTimeout = time.Minute
 
-// accountState is what a node knows of one account that it serves.
+// accountState is a node's limiter state for one account, or for one quota period of an account.
 type accountState struct {
-	mu      sync.Mutex // guards all below
+	mu      sync.Mutex // guards the fields below
 	account string
 	limits  Limits
-	periods []Period // replaced as a whole, never changed: see Client.Periods
+	periods []Period // replaced as a whole, never modified: see Client.Periods
 
-	lease     localLease      // what the group has lent this node
-	demand    demandEstimator // how much of it is used here
-	waiters   waiters         // the calls that the next answer wakes
-	pending   pendingRequest  // what the group is being asked
-	rejection rejection       // what the group has refused in its last answer
-	balance   balance         // what was left of the plan, according to that answer
+	lease     localLease      // the tokens and slots that the cluster has granted
+	demand    demandEstimator // how fast the account uses tokens on this node
+	waiters   waiters         // the callers that the next response wakes
+	pending   pendingRequest  // the account's part of the lease request in flight
+	rejection rejection       // what the last response rejected
+	balance   balance         // the plan's remaining allowance, as of the last response
 
-	queued       bool // in the queue for the next request
-	returnUnused bool // the next request gives back everything that is not in use
-	evictable    bool // idle, and about to be dropped unless somebody looks it up
+	queued       bool // in the queue for the next lease request
+	returnUnused bool // the next lease request returns all unused tokens and slots
+	evictable    bool // idle, and about to be evicted unless it is looked up first
 }
 
-// pendingRequest is an entry's part in the request under way.
+// pendingRequest is what an account has reported and requested in the lease request in flight.
 type pendingRequest struct {
 	active         bool
-	epoch          uint32 // that of the lease; if it has changed since, the answer is out of date
-	requestedSlots int64  // how many were asked for
-	// inFlight is how many were reported as in use. The group counts these, even if it grants
-	// fewer.
+	epoch          uint32 // the lease's epoch; if that has changed since, the response is stale
+	requestedSlots int64
+	// inFlight is the number of slots reported as in use. The cluster counts these slots even if it
+	// grants fewer.
 	inFlight int64
 }
 
-// setLimitsLocked sets the limits of the account's plan, and reports whether they are new. If so, the
-// lease goes back to the group, which will lend again within the new limits.
+// setLimitsLocked sets the limits of the account's plan, and reports whether they have changed. A
+// change revokes the lease; the cluster grants a new one within the new limits.
 func (a *accountState) setLimitsLocked(l Limits) (changed bool) {
 	if l == a.limits {
 		return false
@@ -61,8 +61,8 @@ func (a *accountState) takeSlotLocked(now time.Duration) {
 	a.demand.lastUsed = now
 }
 
-// rejectNoSlotLocked refuses a request for which there is no slot. Slots come back within a second, but
-// tokens may take longer.
+// rejectNoSlotLocked returns the rejection for a request that found no free slot. Slots become
+// available within a second, but RetryAfter is longer if the account is also out of tokens.
 func (a *accountState) rejectNoSlotLocked(now time.Duration) Decision {
 	decision := Decision{Reason: ReasonConcurrency, RetryAfter: time.Second}
 	if a.rejection.reason != Allowed && a.lease.tokens.free == 0 {
@@ -71,20 +71,21 @@ func (a *accountState) rejectNoSlotLocked(now time.Duration) Decision {
 	return decision
 }
 
-// needsExchangeLocked reports whether it is time to ask for tokens or to report those that were spent.
+// needsExchangeLocked reports whether the node should request more tokens or report spent tokens.
 func (a *accountState) needsExchangeLocked() bool {
-	t := &a.lease.tokens
-	reportThreshold := max(1, a.limits.Rate/minReportDivisor, a.balance.grant.Remaining/reportRemainingDivisor)
+	t, remaining := &a.lease.tokens, a.balance.grant.Remaining
+	reportThreshold := max(1, a.limits.Rate/minReportDivisor, remaining/reportRemainingDivisor)
 	return t.free <= t.lowWatermark || t.spent >= reportThreshold
 }
 
-// buildReportLocked makes the entry's part of a request. What it gives back is not used any more.
+// buildReportLocked builds the account's part of a lease request. The node stops using the tokens
+// and slots that the report returns.
 func (a *accountState) buildReportLocked(now time.Duration) Report {
 	a.lease.expireIfDue(now)
 	a.demand.update(now)
 	t, s := &a.lease.tokens, &a.lease.slots
 	report := Report{Account: a.account, Spent: t.spent, Reserved: t.reserved, InFlight: s.inFlight}
-	// A request that waits for a slot will want a token, too.
+	// A request that is waiting for a slot will also need a token.
 	report.Needed = a.waiters.tokens + a.waiters.slots
 	t.spent = 0
 	if a.returnUnused && report.Needed == 0 {
@@ -110,13 +111,14 @@ func (a *accountState) buildReportLocked(now time.Duration) Report {
 	return report
 }
 
-// applyGrantLocked processes the answer to what prepareLocked has made. The request was first sent at
-// sent.
+// applyGrantLocked applies the cluster's response to the report from buildReportLocked. sentAt is
+// when the request was first sent.
 func (a *accountState) applyGrantLocked(g *Grant, sentAt, now time.Duration) {
 	pending := a.pending
 	a.pending = pendingRequest{}
 	a.lease.renew(g, pending, sentAt+localLeaseDuration)
-	// In another epoch the limits have changed, and the calls that wait ask again.
+	// A different epoch means that the limits have changed, so the rejection is stale and the
+	// waiters send a new request.
 	if pending.epoch == a.lease.epoch {
 		a.rejection.record(g, pending.requestedSlots, now)
 	}
@@ -125,19 +127,20 @@ func (a *accountState) applyGrantLocked(g *Grant, sentAt, now time.Duration) {
 	a.lease.expireIfDue(now)
 }
 
-// resetSessionLocked ends the session in which the lease was given.
+// resetSessionLocked discards the state that belongs to a session that has ended.
 func (a *accountState) resetSessionLocked() {
 	a.lease.reset()
 	a.pending, a.rejection = pendingRequest{}, rejection{}
-	a.waiters.wakeAll() // the calls ask again
+	a.waiters.wakeAll() // the waiters send a new request
 }
 
-// maintainLocked does what has to be done also without requests. It says whether to send a request to
-// the group about this account, and whether to forget the account.
+// maintainLocked performs the account's periodic maintenance. It reports whether the account should
+// be included in the next lease request, to renew or return its lease, and whether the account can
+// be evicted.
 func (a *accountState) maintainLocked(now time.Duration) (enqueue, evict bool) {
 	a.lease.expireIfDue(now)
 	s := &a.lease.slots
-	s.peak = max(s.inFlight, s.peak-max(1, s.peak/2)) // old peaks fade
+	s.peak = max(s.inFlight, s.peak-max(1, s.peak/2)) // the peak decays over time
 	holdsLease := a.lease.holdsAnything()
 	unused := a.lease.tokens.reserved == 0 && s.inFlight == 0 && a.waiters.isEmpty()
 	if unused && now-a.demand.lastUsed >= idleTimeout {
@@ -148,36 +151,39 @@ func (a *accountState) maintainLocked(now time.Duration) (enqueue, evict bool) {
 	return renewalDue && (holdsLease || s.inFlight > 0), false
 }
 
-// How long a refusal is repeated without asking the group again.
+// These are the maximum times for which a rejection of tokens or slots is repeated locally, without
+// a new request to the cluster.
 const (
 	rejectionCacheTime     = time.Second
 	slotRejectionCacheTime = 100 * time.Millisecond
 )
 
-// rejection is what the group has refused in its last answer. The zero value means nothing.
+// rejection caches what the cluster rejected in its last response. The zero value means that
+// nothing was rejected.
 type rejection struct {
 	reason       Reason        // why there were too few tokens; Allowed if there were enough
-	cachedUntil  time.Duration // when the group may be asked for tokens again
-	retryAt      time.Duration // when there will be a token
-	noSlotsUntil time.Duration // when the group may be asked for slots again; 0 if there were enough
+	cachedUntil  time.Duration // when tokens may be requested again
+	retryAt      time.Duration // when a token will be available
+	noSlotsUntil time.Duration // when slots may be requested again; 0 if there were enough
 }
 
-// record notes what the group has refused in its answer to a request for so many slots.
+// record caches the rejections in g, which is the response to a request for requestedSlots slots.
 func (r *rejection) record(g *Grant, requestedSlots int64, now time.Duration) {
 	r.reason = g.Reason
 	if g.Reason != Allowed {
 		wait := time.Duration(g.RetryAfterMillis) * time.Millisecond
-		wait += wait/500 + 5*time.Millisecond // the clocks of nodes differ
+		wait += wait/500 + 5*time.Millisecond // margin for clock drift between nodes
 		r.retryAt = now + wait
 		r.cachedUntil = now + min(wait, rejectionCacheTime)
 	}
 	r.noSlotsUntil = 0
-	if g.Slots < requestedSlots { // the group has no more
+	if g.Slots < requestedSlots { // the account has no more slots in the cluster
 		r.noSlotsUntil = now + slotRejectionCacheTime
 	}
 }
 
-// isCached reports whether a message is still refused without asking the group again.
+// isCached reports whether messages are still rejected locally, without a new request to the
+// cluster.
 func (r *rejection) isCached(now time.Duration) bool {
 	return r.reason != Allowed && now < r.cachedUntil
 }

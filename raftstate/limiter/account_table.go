@@ -6,19 +6,18 @@ import (
 	"time"
 )
 
-// maintenanceInterval is how often a node looks at all its accounts, for leases that end and for accounts
-// that are idle.
+// maintenanceInterval is how often a node scans its accounts for expiring leases and idle accounts.
 const maintenanceInterval = time.Second
 
-// accountTable are those that a node serves. An entry is locked while mu is held, so that nobody drops
-// it in between.
+// accountTable holds the accounts that a node serves. Lookups lock the account while they still
+// hold mu, so that the account cannot be evicted in between.
 type accountTable struct {
-	mu     sync.RWMutex // guards all below
+	mu     sync.RWMutex // guards the fields below
 	byName map[string]*accountState
-	list   []*accountState // the same, in an order that a simulation can repeat
+	list   []*accountState // the same accounts, in a deterministic order for simulations
 }
 
-// lockIfPresent returns the account's entry, locked, or nil if there is none.
+// lockIfPresent returns the account's state, locked, or nil if the table does not have the account.
 func (t *accountTable) lockIfPresent(account string) *accountState {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
@@ -30,7 +29,7 @@ func (t *accountTable) lockIfPresent(account string) *accountState {
 	return acct
 }
 
-// lockOrCreate returns the account's entry, locked. It makes one if there is none.
+// lockOrCreate returns the account's state, locked, and creates it if necessary.
 func (t *accountTable) lockOrCreate(account string, l Limits) *accountState {
 	if acct := t.lockIfPresent(account); acct != nil {
 		return acct
@@ -39,7 +38,7 @@ func (t *accountTable) lockOrCreate(account string, l Limits) *accountState {
 	defer t.mu.Unlock()
 	acct := t.byName[account]
 	if acct == nil {
-		// As far as this node knows, nothing of the plan has been used.
+		// Until the cluster responds, assume that none of the plan's allowance has been used.
 		acct = &accountState{account: account, limits: l}
 		acct.balance.grant = Grant{Remaining: l.Rate, BucketLevel: l.Burst}
 		t.byName[account] = acct
@@ -49,8 +48,8 @@ func (t *accountTable) lockOrCreate(account string, l Limits) *accountState {
 	return acct
 }
 
-// removeEvictable drops the entries that are gone. Those that somebody has looked up meanwhile are not any
-// more.
+// removeEvictable removes the accounts that are marked evictable. A lookup clears that mark, so an
+// account that has been used in the meantime is kept.
 func (t *accountTable) removeEvictable() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -64,7 +63,8 @@ func (t *accountTable) removeEvictable() {
 	})
 }
 
-// maintainAccounts looks at all accounts at once, so that one request can have all their reports.
+// maintainAccounts maintains all accounts in one pass, so that their reports can share one lease
+// request.
 func (c *Client) maintainAccounts(now time.Duration) {
 	anyEvictable := false
 	c.forEachAccount(func(acct *accountState) (enqueue bool) {
@@ -77,8 +77,8 @@ func (c *Client) maintainAccounts(now time.Duration) {
 	}
 }
 
-// forEachAccount calls f with every entry, locked. f says whether the entry belongs into the next request to
-// the group.
+// forEachAccount calls f for every account, with the account locked. If f returns true, the account
+// is queued for the next lease request.
 func (c *Client) forEachAccount(f func(*accountState) (enqueue bool)) {
 	c.accounts.mu.RLock()
 	list := slices.Clone(c.accounts.list)

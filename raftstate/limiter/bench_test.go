@@ -9,38 +9,39 @@ import (
 	"time"
 )
 
-// generous is a plan that nothing here uses up.
-var generous = Limits{Rate: 100_000_000_000, Burst: 1_000_000_000, Concurrent: 100_000}
+// generousLimits is a plan that no test exhausts.
+var generousLimits = Limits{Rate: 100_000_000_000, Burst: 1_000_000_000, Concurrent: 100_000}
 
-func running(tb testing.TB, l Limits) *Client {
+func startClient(tb testing.TB, l Limits) *Client {
 	tb.Helper()
-	s := NewClient(Config{Node: 1, Cluster: NewLocalServer(LocalConfig{Window: always(time.Minute), NodeCount: whole,
+	client := NewClient(Config{Node: 1, Cluster: NewLocalServer(LocalConfig{Window: fixedWindow(time.Minute), NodeCount: singleNode,
 		Limits: func(string) (Limits, bool) { return l, true }})}, 1)
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
-	go func() { done <- s.Run(ctx, time.Second) }()
+	go func() { done <- client.Run(ctx, time.Second) }()
 	tb.Cleanup(func() {
 		cancel()
 		if err := <-done; err != nil {
 			tb.Error(err)
 		}
 	})
-	return s
+	return client
 }
 
-func decide(s *Client, account string) Decision {
-	p, v := s.Admit(context.Background(), account, generous)
-	if v.Reason != Allowed {
-		return v
+func submitOneMessage(client *Client, account string) Decision {
+	p, decision := client.Admit(context.Background(), account, generousLimits)
+	if decision.Reason != Allowed {
+		return decision
 	}
-	got, v := p.AcquireTokens(context.Background(), 1)
+	got, decision := p.AcquireTokens(context.Background(), 1)
 	p.SettleTokens(got)
 	p.Release()
-	return v
+	return decision
 }
 
-// BenchmarkDecision is a whole decision on a warm account: enter, take, settle,
-// leave. Its baseline is the look at the clock that each half of it needs.
+// BenchmarkDecision measures a complete decision for an account that has a lease: Admit,
+// AcquireTokens, SettleTokens and Release. The baseline is one clock read, which both Admit and
+// AcquireTokens need.
 func BenchmarkDecision(b *testing.B) {
 	b.Run("of=baseline", func(b *testing.B) {
 		start := time.Now()
@@ -50,17 +51,17 @@ func BenchmarkDecision(b *testing.B) {
 	})
 	for _, accounts := range []int{1, 10_000} {
 		b.Run(fmt.Sprintf("accounts=%d", accounts), func(b *testing.B) {
-			s := running(b, generous)
+			client := startClient(b, generousLimits)
 			names := make([]string, accounts)
 			for i := range names {
 				names[i] = fmt.Sprintf("account-%d", i)
-				decide(s, names[i])
+				submitOneMessage(client, names[i])
 			}
 			b.ReportAllocs()
 			i := 0
 			for b.Loop() {
-				if v := decide(s, names[i%accounts]); v.Reason != Allowed {
-					b.Fatal(v)
+				if decision := submitOneMessage(client, names[i%accounts]); decision.Reason != Allowed {
+					b.Fatal(decision)
 				}
 				i++
 			}
@@ -70,15 +71,15 @@ func BenchmarkDecision(b *testing.B) {
 
 func TestWarmDecisionAllocatesNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := running(t, generous)
-		decide(s, "a")
-		if n := testing.AllocsPerRun(1000, func() { decide(s, "a") }); n >= 1 {
-			t.Errorf("got %v allocations a decision, want none", n)
+		client := startClient(t, generousLimits)
+		submitOneMessage(client, "a")
+		if n := testing.AllocsPerRun(1000, func() { submitOneMessage(client, "a") }); n >= 1 {
+			t.Errorf("got %v allocations per decision, want none", n)
 		}
 	})
 }
 
-func TestMemoryOfAnIdleAccount(t *testing.T) {
+func TestIdleAccountUsesLittleMemory(t *testing.T) {
 	const accounts = 20_000
 	heap := func() uint64 {
 		runtime.GC()
@@ -98,14 +99,14 @@ func TestMemoryOfAnIdleAccount(t *testing.T) {
 		s.Apply(1, &Request{Node: 1, Session: 1, Seq: uint64(i) + 1, Reports: []Report{{Account: name, Needed: 1, WantedSlots: 1}}},
 			plans)
 	}
-	each := (heap() - before) / accounts
-	t.Logf("%d bytes an account", each)
-	if each > 400 {
-		t.Errorf("got %d bytes an account, want under 400", each)
+	bytesPerAccount := (heap() - before) / accounts
+	t.Logf("%d bytes per account", bytesPerAccount)
+	if bytesPerAccount > 400 {
+		t.Errorf("got %d bytes per account, want under 400", bytesPerAccount)
 	}
 	s.Apply((LeaseDuration + time.Hour).Milliseconds(), &Request{}, plans)
 	if len(s.Usages) != 0 {
-		t.Errorf("%d accounts are still known when nothing of them counts", len(s.Usages))
+		t.Errorf("got %d accounts in the state after all usage expired, want none", len(s.Usages))
 	}
 	runtime.KeepAlive(names)
 }

@@ -6,60 +6,66 @@ import (
 	"time"
 )
 
-// LeaseServer brings requests to the replicated state. After an error, a request may have been carried
-// out all the same.
+// LeaseServer applies lease requests to a State. A request for which Exchange returns an error may
+// still have been applied.
 type LeaseServer interface {
 	Exchange(ctx context.Context, req *Request) (*Response, error)
 }
 
-// Config says how to make a Client. Node and Group must be set.
+// Config configures a Client. Node and Cluster are required.
 type Config struct {
 	Node    uint16
 	Cluster LeaseServer
 
-	Source func() LeaseSource // who is to hold accounts to their plans at this moment; nil means Together
-	Local  *LocalServer       // must be set if Side is
+	// Source returns where the node should currently obtain its leases. nil means always
+	// SourceCluster.
+	Source func() LeaseSource
+	Local  *LocalServer // required if Source is set
 
-	// Now returns the time since a fixed moment, by a monotonic clock. nil means that of the
-	// process.
+	// Now returns the monotonic time since a fixed moment. nil means the process's monotonic clock.
 	Now func() time.Duration
-	// WallClock returns the time by which days begin. nil means time.Now.
+	// WallClock returns the time that determines the current day and month for quotas. nil means
+	// time.Now.
 	WallClock func() time.Time
 
-	// OnQuotaThreshold is called when this many percent of a quota are used, on one node of the group. It
-	// must not block. It must be set if there are quotas.
+	// OnQuotaThreshold is called, on one node of the cluster, when the usage of a quota reaches a
+	// threshold of 80 or 100 percent. quota is a Period.QuotaKey. The function must not block, and
+	// is required if any plan has a quota.
 	OnQuotaThreshold func(quota string, percent int64)
 }
 
-// WaitTimeout is how long calls wait for a group that does not answer before they are refused.
-// Config.Side notices earlier that there is no leader, and the node goes on alone. So nobody is
-// refused only because there is no leader.
+// WaitTimeout is how long callers wait for an unresponsive cluster before they are rejected.
+// Config.Source detects a missing leader sooner than that and switches the node to local leases, so
+// a missing leader alone causes no rejections.
 const WaitTimeout = 15 * time.Second
 
-// unavailableRetryAfter is when to try again at a node that refuses because the group does not answer.
+// unavailableRetryAfter is the Decision.RetryAfter of a rejection with ReasonUnavailable.
 const unavailableRetryAfter = 3 * time.Second
 
-// Client is the node's side of the limits. It admits requests and messages with the slots and
-// tokens that the group has lent this node. It is safe for concurrent use, and needs Run.
+// Client is the node's side of the limiter. It admits requests and messages with the slots and
+// tokens that the cluster has leased to this node. It is safe for concurrent use. It obtains leases
+// only while Run is running.
 type Client struct {
-	cfg  Config
-	wait func(ctx context.Context, d time.Duration, first, second <-chan struct{}) wakeReason // waitFor
+	cfg Config
+	// wait is waitForSignal, except in simulations.
+	wait func(ctx context.Context, d time.Duration, first, second <-chan struct{}) wakeReason
 
 	accounts accountTable
 	queue    exchangeQueue
 	stats    stats
 
-	source atomic.Uint32 // a Side: that of Config.Side once Run has noticed it
-	// failingSince is since when requests to the group fail, by Config.Now, and nil while they do not.
+	source atomic.Uint32 // the LeaseSource that Run last read from Config.Source
+	// failingSince is when lease requests began to fail, by Config.Now. It is nil while they
+	// succeed.
 	failingSince atomic.Pointer[time.Duration]
 
-	// Only the goroutine of Run uses what follows.
+	// The remaining fields are used only by the goroutine that calls Run.
 
-	sessions [2]clientSession // by side: Together, Alone
-	inFlight *outgoingRequest // the request under way; nil if all have been answered
+	sessions [2]clientSession // indexed by SourceCluster and SourceLocal
+	inFlight *outgoingRequest // the request that awaits a response; nil if there is none
 }
 
-// NewClient makes a Client. nonce must differ from one process to the next.
+// NewClient returns a Client. nonce must differ from one process to the next.
 func NewClient(cfg Config, nonce uint64) *Client {
 	cfg.Now = clockOrDefault(cfg.Now)
 	if cfg.WallClock == nil {
@@ -78,19 +84,20 @@ func NewClient(cfg Config, nonce uint64) *Client {
 	}
 }
 
-// Decision says whether something was admitted, and if not, why.
+// Decision is the result of a limit check. The zero Decision means allowed.
 type Decision struct {
 	Reason Reason
-	// RetryAfter is how long it takes until the same would be admitted, if nothing else comes meanwhile.
+	// RetryAfter is how long it will take until the same request would be admitted, if the account
+	// sends nothing else in the meantime.
 	RetryAfter time.Duration
 }
 
-// Admit admits a request of an account, which then has a slot until Pass.Leave. It waits for the
-// group only if this node has no slot left. Even if the request is refused, Pass.Quota says what
-// the account has left.
+// Admit checks a request against the account's concurrency limit. An admitted request holds a slot
+// until Permit.Release. Admit waits for the cluster only if this node has no free slot.
+// Permit.Quota can be called even if the request is rejected.
 func (c *Client) Admit(ctx context.Context, account string, limits Limits) (Permit, Decision) {
 	now := c.cfg.Now()
-	// The tokens of all quotas should come with the same request to the group.
+	// Prefetch the tokens of all quotas now, so that they arrive with the same lease request.
 	for _, p := range c.Periods(account, limits) {
 		acct := c.accounts.lockOrCreate(p.QuotaKey, p.Limits)
 		c.prefetchLocked(acct, now)
@@ -112,8 +119,8 @@ func (c *Client) Admit(ctx context.Context, account string, limits Limits) (Perm
 	return p, Decision{}
 }
 
-// awaitSlot returns when there is a slot, for which it may ask the group. e is locked before and
-// after, but not while it waits.
+// awaitSlot waits until a slot is free or the request is rejected, and requests slots from the
+// cluster if necessary. acct must be locked; it is unlocked during the wait.
 func (c *Client) awaitSlot(ctx context.Context, acct *accountState, now time.Duration) Decision {
 	acct.waiters.slots++
 	defer func() { acct.waiters.slots-- }()
@@ -130,8 +137,8 @@ func (c *Client) awaitSlot(ctx context.Context, acct *accountState, now time.Dur
 		case allSlotsInUse, rejected && !mayRetry:
 			return acct.rejectNoSlotLocked(now)
 		case rejected:
-			// Other nodes have just been told to give back the slots that they do not use. One call
-			// at a time asks again.
+			// Other nodes have just been asked to return their unused slots, so a retry may
+			// succeed. Only one caller at a time retries.
 			retried = true
 			c.awaitResponseFor(ctx, acct, acct.rejection.noSlotsUntil-now)
 		default:
@@ -144,15 +151,16 @@ func (c *Client) awaitSlot(ctx context.Context, acct *accountState, now time.Dur
 	}
 }
 
-// prefetchLocked has the group asked for more before the tokens run out.
+// prefetchLocked queues a lease request for the account before its tokens run out.
 func (c *Client) prefetchLocked(acct *accountState, now time.Duration) {
-	if acct.needsExchangeLocked() && (now >= acct.rejection.cachedUntil || acct.lease.tokens.free > 0) {
+	mayRequest := now >= acct.rejection.cachedUntil || acct.lease.tokens.free > 0
+	if acct.needsExchangeLocked() && mayRequest {
 		c.queue.push(acct)
 	}
 }
 
-// awaitTokens gets n tokens, for which it may ask the group. e is locked before and after, but not
-// while it waits.
+// awaitTokens reserves up to n tokens, and requests them from the cluster if necessary. acct must
+// be locked; it is unlocked during the wait.
 func (c *Client) awaitTokens(
 	ctx context.Context, acct *accountState, n int64, now time.Duration,
 ) (acquired int64, decision Decision) {
@@ -179,15 +187,16 @@ func (c *Client) awaitTokens(
 	}
 }
 
-// IsUnavailable reports whether the group cannot be asked, and calls are refused if this node has
-// nothing left for them.
+// IsUnavailable reports whether no leases can be obtained. Requests that the node's existing leases
+// do not cover are then rejected with ReasonUnavailable.
 func (c *Client) IsUnavailable() bool {
 	failingSince := c.failingSince.Load()
-	return c.Source() == SourceNone || failingSince != nil && c.cfg.Now()-*failingSince >= WaitTimeout
+	return c.Source() == SourceNone ||
+		failingSince != nil && c.cfg.Now()-*failingSince >= WaitTimeout
 }
 
-// awaitResponse waits for the next answer about e, or until the group is unavailable. e is locked before
-// and after, but not while it waits.
+// awaitResponse waits for the next response for the account, or until the cluster is unavailable or
+// ctx is canceled. acct must be locked; it is unlocked during the wait.
 func (c *Client) awaitResponse(ctx context.Context, acct *accountState) Decision {
 	for !c.IsUnavailable() {
 		trySignal(c.queue.urgent)
@@ -201,12 +210,16 @@ func (c *Client) awaitResponse(ctx context.Context, acct *accountState) Decision
 	return Decision{Reason: ReasonUnavailable, RetryAfter: unavailableRetryAfter}
 }
 
-// awaitResponseFor waits for the next answer about e, but not longer than d. An answer that comes just as the
-// time ends counts.
-func (c *Client) awaitResponseFor(ctx context.Context, acct *accountState, d time.Duration) (responded bool) {
+// awaitResponseFor waits at most d for the next response for the account. A response that arrives
+// just as the wait times out still counts.
+func (c *Client) awaitResponseFor(
+	ctx context.Context, acct *accountState, d time.Duration,
+) (responded bool) {
 	response := acct.waiters.nextResponse()
 	acct.mu.Unlock()
-	defer func() { // a simulation kills a node by a panic in wait, and the callers unlock
+	// Relock in a defer: a simulation kills a node by panicking in c.wait, and the callers'
+	// deferred calls unlock acct.
+	defer func() {
 		acct.mu.Lock()
 		select {
 		case <-response:
@@ -218,8 +231,8 @@ func (c *Client) awaitResponseFor(ctx context.Context, acct *accountState, d tim
 	return false
 }
 
-// UpdatePlans tells the Client that plans have changed. Calls that wait must not use what was lent under
-// the old ones.
+// UpdatePlans applies changed plans to all accounts, so that waiting callers do not use leases that
+// were granted under the old limits.
 func (c *Client) UpdatePlans(limitsOf LimitsFunc) {
 	c.forEachAccount(func(acct *accountState) (enqueue bool) {
 		l, ok := limitsOf.resolve(acct.account)

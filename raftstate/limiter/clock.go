@@ -5,20 +5,20 @@ import (
 	"time"
 )
 
-// Clock is cluster time, with which the leader stamps the group's commands. It goes on from the
-// last stamp that was applied, and never follows the wall clock. It is good for one term. If a node
-// comes to lead again, Reset must set its clock anew, and the time in between is not counted: a
-// clock that had gone on by itself could be ahead of that of the last leader, and leases would seem
-// to end early.
+// Clock provides cluster time, with which the leader timestamps Raft commands. It continues from
+// the last applied timestamp, and never follows the wall clock. It is valid for one Raft term. A
+// node that becomes leader again must call Reset, which skips the time in between: a clock that had
+// kept running could be ahead of the previous leader's clock, and leases would appear to expire
+// early.
 type Clock struct {
-	Now func() time.Duration // as in Config
+	Now func() time.Duration // see Config.Now
 
-	mu     sync.Mutex // guards all below
-	term   uint64     // 0 means that the node has never led
+	mu     sync.Mutex // guards the fields below
+	term   uint64     // 0 if the node has never been leader
 	offset time.Duration
 }
 
-// Reset has the clock go on from a stamp, in ms, and makes it good for a term.
+// Reset makes the clock continue from stamp, in milliseconds, and makes it valid for term.
 func (c *Clock) Reset(stamp, term uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -27,7 +27,8 @@ func (c *Clock) Reset(stamp, term uint64) {
 	c.term = term
 }
 
-// Stamp returns the present cluster time, and false if the clock was not set for this term.
+// Stamp returns the current cluster time in milliseconds, or false if the clock was not reset for
+// term.
 func (c *Clock) Stamp(term uint64) (stamp uint64, ok bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -37,7 +38,7 @@ func (c *Clock) Stamp(term uint64) (stamp uint64, ok bool) {
 	return uint64((c.Now() + c.offset).Milliseconds()), true
 }
 
-// clockOrDefault returns now, or the process's monotonic clock if that is nil.
+// clockOrDefault returns now, or the process's monotonic clock if now is nil.
 func clockOrDefault(now func() time.Duration) func() time.Duration {
 	if now != nil {
 		return now

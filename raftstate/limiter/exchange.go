@@ -10,27 +10,27 @@ import (
 )
 
 const (
-	// minExchangeInterval is the pause between an answer and the next request, which all nodes write to their
-	// disks.
+	// minExchangeInterval is the pause between a response and the next request. It limits disk
+	// writes, because every request is appended to the Raft log of every node.
 	minExchangeInterval = 20 * time.Millisecond
-	// batchDelay is how long entries are gathered for a request if nobody waits for one.
+	// batchDelay is how long accounts are collected for a request when no caller is waiting.
 	batchDelay = 100 * time.Millisecond
 
 	retryInterval        = 50 * time.Millisecond
-	exchangeTimeout      = time.Second // bounds one try: a leader that is gone does not say so
+	exchangeTimeout      = time.Second // per attempt, because a dead leader sends no error
 	maxReportsPerRequest = 8192
 )
 
-// outgoingRequest is the request under way. There is one at a time, and it is repeated until it is
-// answered.
+// outgoingRequest is the lease request in flight. There is only one at a time, and it is retried
+// until it gets a response.
 type outgoingRequest struct {
 	request  Request
 	accounts []*accountState
-	sentAt   time.Duration // taken just before it was first sent
+	sentAt   time.Duration // read just before the first attempt
 }
 
-// Run exchanges requests with the group until ctx ends. Then the node gives back everything that it
-// holds, if the group answers within grace.
+// Run sends lease requests until ctx is canceled. It then returns all of the node's leases, and
+// waits at most grace for the cluster to respond.
 func (c *Client) Run(ctx context.Context, grace time.Duration) error {
 	nextMaintenance := c.cfg.Now()
 	for ctx.Err() == nil {
@@ -38,7 +38,8 @@ func (c *Client) Run(ctx context.Context, grace time.Duration) error {
 		if now >= nextMaintenance {
 			c.switchSource(ctx)
 			if source := c.Source(); source != SourceNone {
-				// Even if nothing is needed, a new session frees what an earlier process held.
+				// Open a session even if no lease is needed, because that frees the leases of the
+				// node's previous process.
 				c.ensureSession(ctx, source)
 			}
 			c.maintainAccounts(now)
@@ -58,9 +59,10 @@ func (c *Client) Run(ctx context.Context, grace time.Duration) error {
 	return nil
 }
 
-// exchangeQueued sends what is queued, until it is answered or ctx ends. If a request is still under way
-// then, the next round begins with it: it reports tokens as spent, which the group would otherwise
-// take for given back.
+// exchangeQueued sends a request for the queued accounts, and retries it until it gets a response
+// or ctx is canceled. It reports whether it got a response. If the request is still in flight on
+// cancellation, the next call resends it first, because it reports spent tokens that the cluster
+// would otherwise treat as returned.
 func (c *Client) exchangeQueued(ctx context.Context) bool {
 	for ctx.Err() == nil {
 		source := c.Source()
@@ -84,11 +86,14 @@ func (c *Client) exchangeQueued(ctx context.Context) bool {
 	return false
 }
 
-// ensureSession reports whether there is a session with a side. It opens one if there is none.
+// ensureSession opens a session with the lease source if there is none, and reports whether a
+// session is open.
 func (c *Client) ensureSession(ctx context.Context, source LeaseSource) bool {
 	session := &c.sessions[source]
 	for session.number == 0 {
-		openRequest := Request{Node: session.node, Session: session.lastKnown + 1, Nonce: session.nonce}
+		openRequest := Request{
+			Node: session.node, Session: session.lastKnown + 1, Nonce: session.nonce,
+		}
 		resp, err := c.sendRequest(ctx, source, &openRequest)
 		if err != nil {
 			return false
@@ -98,7 +103,8 @@ func (c *Client) ensureSession(ctx context.Context, source LeaseSource) bool {
 	return true
 }
 
-// buildRequest makes the next request from the queue. It returns nil if that is empty.
+// buildRequest builds the next request from the queued accounts. It returns nil if the queue is
+// empty.
 func (c *Client) buildRequest(now time.Duration) *outgoingRequest {
 	accounts := c.queue.popBatch(maxReportsPerRequest)
 	if len(accounts) == 0 {
@@ -111,14 +117,17 @@ func (c *Client) buildRequest(now time.Duration) *outgoingRequest {
 		out.request.Reports[i] = acct.buildReportLocked(now)
 		acct.mu.Unlock()
 	}
-	// Local counts whatever this node accepts, so that it can take over.
+	// The LocalServer counts every message that this node accepts, so that it can take over after a
+	// loss of quorum.
 	if c.Source() == SourceCluster && c.cfg.Local != nil {
 		c.cfg.Local.recordSpent(out.request.Reports)
 	}
 	return out
 }
 
-func (c *Client) sendRequest(ctx context.Context, source LeaseSource, req *Request) (*Response, error) {
+func (c *Client) sendRequest(
+	ctx context.Context, source LeaseSource, req *Request,
+) (*Response, error) {
 	ctx, cancel := context.WithTimeout(ctx, exchangeTimeout)
 	defer cancel()
 	server := c.cfg.Cluster
@@ -134,17 +143,17 @@ func (c *Client) sendRequest(ctx context.Context, source LeaseSource, req *Reque
 		if source == c.Source() {
 			c.failingSince.CompareAndSwap(nil, new(c.cfg.Now()))
 		}
-		return nil, fmt.Errorf("exchange with the group: %w", err)
+		return nil, fmt.Errorf("send lease request: %w", err)
 	}
 	c.stats.succeeded.Add(1)
 	c.failingSince.Store(nil)
 	return resp, nil
 }
 
-var errMismatchedResponse = errors.New("the answer is to another request")
+var errMismatchedResponse = errors.New("response does not match the request")
 
-// applyResponse processes the answer to out. If it names another session, this one is over, and so is
-// everything that it was lent.
+// applyResponse applies the response to the request out. If the response names a different session,
+// the current session has ended, and so have all of its leases.
 func (c *Client) applyResponse(out *outgoingRequest, resp *Response, now time.Duration) {
 	if resp.Session != out.request.Session {
 		c.sessions[c.Source()].invalidate(resp.Session)
@@ -164,11 +173,11 @@ func (c *Client) applyResponse(out *outgoingRequest, resp *Response, now time.Du
 	}
 }
 
-// releaseAllLeases returns everything that the node holds, so that the other nodes need not wait until the
-// leases run out.
+// releaseAllLeases returns all of the node's leases, so that the other nodes do not have to wait
+// for them to expire.
 func (c *Client) releaseAllLeases(ctx context.Context) {
 	if source := c.Source(); source == SourceNone || c.sessions[source].number == 0 {
-		return // nothing is held
+		return // without a session there are no leases
 	}
 	if c.inFlight != nil && !c.exchangeQueued(ctx) {
 		return
@@ -182,17 +191,17 @@ func (c *Client) releaseAllLeases(ctx context.Context) {
 	}
 }
 
-// clientSession numbers this process's requests, so that the group carries out each of them once.
+// clientSession numbers this process's requests, so that the State applies each request only once.
 type clientSession struct {
 	node      uint16
-	nonce     uint64 // tells processes apart that open the same session
-	number    uint64 // 0 means none is open
-	lastKnown uint64 // while none is open: the node's last session, as far as this process knows
-	seq       uint64 // of the last request
+	nonce     uint64 // distinguishes processes that try to open the same session
+	number    uint64 // 0 if no session is open
+	lastKnown uint64 // the node's last known session number, while no session is open
+	seq       uint64 // the sequence number of the last request
 }
 
-// handleOpenResponse processes the answer to a request that opens a session. If it names that of another
-// process, the next try is for the session after that.
+// handleOpenResponse processes the response to a request that opens a session. If the response
+// names another process's session, the next attempt uses the following session number.
 func (s *clientSession) handleOpenResponse(resp *Response) {
 	if resp.Session == s.lastKnown+1 && resp.Seq == s.nonce {
 		s.number, s.seq = resp.Session, 0
@@ -206,21 +215,21 @@ func (s *clientSession) nextRequest(n int) Request {
 	return Request{Node: s.node, Session: s.number, Seq: s.seq, Reports: make([]Report, n)}
 }
 
-// invalidate ends the session. The next one will be newer than newest.
+// invalidate ends the session. The next session's number will be higher than lastKnown.
 func (s *clientSession) invalidate(lastKnown uint64) { s.number, s.lastKnown = 0, lastKnown }
 
-// exchangeQueue has the accounts that the next requests to the group are about.
+// exchangeQueue holds the accounts to include in the next lease requests.
 type exchangeQueue struct {
-	nonEmpty chan struct{} // capacity 1: there are entries
-	urgent   chan struct{} // capacity 1: somebody waits for one of them
+	nonEmpty chan struct{} // capacity 1; signaled when an account is queued
+	urgent   chan struct{} // capacity 1; signaled when a request should be sent without delay
 
-	mu       sync.Mutex // guards all below; may be taken with an entry's lock held
+	mu       sync.Mutex // guards accounts; may be locked while an accountState's mu is held
 	accounts []*accountState
 }
 
-// push puts e, which must be locked, into the next request. An entry that was dropped while the
-// caller waited for its lock stays out: it would report that the node holds nothing, and the group
-// would take that for the report of the account's new entry.
+// push queues acct, which must be locked, for the next request. An accountState that was evicted
+// while the caller waited for its lock is not queued: it would report an empty lease, and the
+// cluster would apply that report to the lease of the account's new accountState.
 func (q *exchangeQueue) push(acct *accountState) {
 	if acct.queued || acct.evictable {
 		return
@@ -232,7 +241,7 @@ func (q *exchangeQueue) push(acct *accountState) {
 	trySignal(q.nonEmpty)
 }
 
-// popBatch removes up to n entries and returns them, the oldest first.
+// popBatch removes and returns up to n accounts, oldest first.
 func (q *exchangeQueue) popBatch(n int) []*accountState {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -245,16 +254,17 @@ func (q *exchangeQueue) popBatch(n int) []*accountState {
 	return list
 }
 
-// Reclaim has the node give back what it holds of these accounts and does not use, because other
-// nodes need it. A client that was refused there was told to come again in a second, and must be
-// let in then.
+// Reclaim returns this node's unused tokens and slots for the given accounts, because other nodes
+// need them. A client that another node has rejected was told to retry in a second, and must be
+// admitted then.
 func (c *Client) Reclaim(accounts []string) {
 	for _, account := range accounts {
 		acct := c.accounts.lockIfPresent(account)
 		if acct == nil {
 			continue
 		}
-		hasUnused := acct.lease.tokens.free > 0 || acct.lease.slots.leased > acct.lease.slots.inFlight
+		lease := &acct.lease
+		hasUnused := lease.tokens.free > 0 || lease.slots.leased > lease.slots.inFlight
 		if hasUnused && acct.waiters.isEmpty() {
 			acct.returnUnused = true
 			c.queue.push(acct)

@@ -2,20 +2,21 @@ package limiter
 
 import "time"
 
-// Limits are what a plan allows an account, or what a quota allows it in a day or month.
+// Limits are the limits of an account's plan, or of one of its daily or monthly quotas.
 type Limits struct {
 	Rate         int64 `json:"rate"`            // messages in any window, ≥ 1
-	Burst        int64 `json:"burst"`           // messages at once, ≥ 1
+	Burst        int64 `json:"burst"`           // token bucket capacity, ≥ 1
 	Concurrent   int64 `json:"concurrent"`      // requests in flight, ≥ 1
-	Shadow       bool  `json:"shadow,omitzero"` // only count, and refuse nothing
-	WindowMillis int64 `json:"window,omitzero"` // of a quota, ms; 0 for plans, which share one
+	Shadow       bool  `json:"shadow,omitzero"` // count excess, but reject nothing
+	WindowMillis int64 `json:"window,omitzero"` // for quotas; 0 means State.WindowMillis
 
-	// Quotas are messages in a month and in a day, and StoredUnits in a day; 0 means any number.
+	// Quotas holds the limits for messages per month, messages per day, and storage units (of
+	// StorageUnitBytes) per day, in that order. 0 means unlimited.
 	Quotas   [len(periodKinds)]int64 `json:"-"`
-	TimeZone string                  `json:"-"` // in which these begin; empty means UTC
+	TimeZone string                  `json:"-"` // of the quota periods; empty means UTC
 }
 
-// Divide returns one of n equal parts of the limits. Each limit stays at least 1.
+// Divide returns one of n equal shares of Rate, Burst and Concurrent. Each limit stays at least 1.
 func (l Limits) Divide(n int64) Limits {
 	l.Rate = max(1, l.Rate/n)
 	l.Burst = max(1, l.Burst/n)
@@ -23,52 +24,56 @@ func (l Limits) Divide(n int64) Limits {
 	return l
 }
 
+// Reason says which limit caused a rejection, or is Allowed.
 type Reason uint8
 
 // The reasons, in the order in which the limits are checked.
 const (
-	Allowed           Reason = iota
-	ReasonConcurrency        // too many requests in flight
-	ReasonBurst              // too many at once
-	ReasonRate               // too many in the window
-	ReasonDailyQuota         // over a quota
-	ReasonMonthlyQuota
-	ReasonStorageQuota // over the quota of what may be stored in a day
-	ReasonUnavailable  // the group cannot be asked, and this node has nothing left
-	reasonShadow       // for metrics: over a limit, and allowed because the plan refuses nothing
+	Allowed            Reason = iota
+	ReasonConcurrency         // too many requests in flight
+	ReasonBurst               // the token bucket is empty
+	ReasonRate                // too many messages in the window
+	ReasonDailyQuota          // over the daily message quota
+	ReasonMonthlyQuota        // over the monthly message quota
+	ReasonStorageQuota        // over the daily storage quota
+	ReasonUnavailable         // the cluster is unreachable and the lease is used up
+	reasonShadow              // for metrics: over a limit, but admitted in shadow mode
 )
 
 var reasonNames = [...]string{
 	"allowed", "concurrent", "burst", "rate", "day", "month", "bytes", "unavailable", "shadow",
 }
 
+// String returns the reason's name, as used in metric labels.
 func (r Reason) String() string { return reasonNames[r] }
 
 const (
-	// LeaseDuration is how long a node may spend what it was lent after its last request, in cluster
-	// time.
+	// LeaseDuration is how long a lease stays valid after the node's last request, in cluster time.
 	LeaseDuration = 2 * time.Minute
-	// localLeaseDuration is when it stops by its own clock, which may be slow. Messages also need time to
-	// reach the disk.
+	// localLeaseDuration is how long a node uses a lease, by its own clock. It is shorter than
+	// LeaseDuration because that clock may be slow, and messages need time to reach the disk.
 	localLeaseDuration = LeaseDuration * 9 / 10
-	// slotGracePeriod is how much longer slots count, as the last requests may still be in flight.
+	// slotGracePeriod is the minimum time for which slots still count after their lease has
+	// expired, because the last requests may still be in flight.
 	slotGracePeriod = time.Minute
 )
 
-const DefaultWindow = time.Minute // until the group is told another
+// DefaultWindow is the rate limit window until State.SetWindow changes it.
+const DefaultWindow = time.Minute
 
 const (
-	subWindows = 128 // into how many parts the window is divided to count what was spent
+	subWindows = 128 // spent tokens are counted in this many parts of the window
 
-	// A node reports what it has spent once that is a sixteenth of what is left: far from the
-	// limit, knowing it exactly is not worth a command. It need not report less than a 256th of
-	// Rate.
+	// A node reports its spent tokens when they reach a sixteenth of the remaining tokens: far from
+	// the limit, an exact count is not worth a Raft command. The threshold is never lower than
+	// Rate/256.
 	reportRemainingDivisor = 16
 	minReportDivisor       = 256
 
-	maxPrefetchDivisor = 10 // a node holds at most this part of Rate
-	minPrefetchDivisor = 32 // and asks for this part at least, so that it need not ask often
+	maxPrefetchDivisor = 10 // a node prefetches at most Rate/10 tokens
+	minPrefetchDivisor = 32 // and at least Rate/32, so that requests are infrequent
 )
 
-// countedDuration returns how long a spent token counts, in ms: see the package comment.
+// countedDuration returns how long a spent token counts against the limit: the window plus 0.2 %
+// for clock drift. Both are in milliseconds. See the package comment.
 func countedDuration(window int64) int64 { return window + window/500 + 1 }

@@ -6,7 +6,8 @@ import (
 	"time"
 )
 
-// LocalServer is this node's own count of what it accepts. It is the Group of a node that goes on alone.
+// LocalServer is a LeaseServer with an unreplicated State. It counts the messages that this node
+// accepts, and grants leases when the node has no quorum or enforces limits on its own.
 type LocalServer struct {
 	cfg LocalConfig
 
@@ -14,19 +15,21 @@ type LocalServer struct {
 	state *State
 }
 
-// LocalConfig says how to make a Local. All but Now must be set.
+// LocalConfig configures a LocalServer. All fields except Now are required.
 type LocalConfig struct {
-	Window    func() time.Duration // in which messages are counted
+	Window    func() time.Duration // the rate limit window
 	Limits    LimitsFunc
-	NodeCount func() int64         // into how many equal parts plans are divided, one for each node
-	Now       func() time.Duration // the time since the process has started
+	NodeCount func() int64         // the number of equal shares into which plans are divided
+	Now       func() time.Duration // the time since the process started
 }
 
+// NewLocalServer returns a LocalServer with an empty State.
 func NewLocalServer(cfg LocalConfig) *LocalServer {
 	cfg.Now = clockOrDefault(cfg.Now)
 	return &LocalServer{cfg: cfg, state: NewState()}
 }
 
+// Exchange applies req to the local State. It never returns an error.
 func (l *LocalServer) Exchange(_ context.Context, req *Request) (*Response, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -37,7 +40,8 @@ func (l *LocalServer) Exchange(_ context.Context, req *Request) (*Response, erro
 	return &resp, nil
 }
 
-// recordSpent counts what the entries report as spent. The tokens were lent by the group.
+// recordSpent counts the spent tokens in the reports, although this LocalServer may not have
+// granted them.
 func (l *LocalServer) recordSpent(reports []Report) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -50,12 +54,12 @@ func (l *LocalServer) recordSpent(reports []Report) {
 	l.state.sweepIdle()
 }
 
-// prepareLocked returns this node's part of each plan, and makes the usages of the entries'
-// accounts.
+// prepareLocked returns a LimitsFunc for this node's share of each plan, and initializes the usage
+// of the reported accounts.
 //
-// The whole part counts as spent in the window before this process started: see the package
-// comment. With a quota, the account could then send nothing until the next day, so each process
-// begins with the whole part of that.
+// The whole share is assumed to have been spent in the window before this process started: see the
+// package comment. For a quota, that assumption would block the account until the next day, so each
+// process starts with its full share of every quota.
 func (l *LocalServer) prepareLocked(reports []Report) LimitsFunc {
 	now, nodes := l.cfg.Now().Milliseconds(), l.cfg.NodeCount()
 	l.state.SetWindow(now, l.cfg.Window().Milliseconds())
@@ -74,20 +78,21 @@ func (l *LocalServer) prepareLocked(reports []Report) LimitsFunc {
 	return limitsOf
 }
 
-// Usage returns what counts here against this node's part of a plan.
+// Usage returns the account's usage of this node's share of its plan.
 func (l *LocalServer) Usage(account string, limits Limits) Usage {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.state.Usage(account, limits)
 }
 
+// TopAccounts is like State.TopAccounts, for the messages that this node has accepted.
 func (l *LocalServer) TopAccounts(n int) []AccountRate {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.state.TopAccounts(n)
 }
 
-// recordSpent counts n messages that were accepted with tokens of another State.
+// recordSpent counts n messages that were accepted with tokens from another State.
 func (s *State) recordSpent(account string, n int64, l Limits) {
 	u, window := s.usageForUpdate(account, l), s.windowFor(l)
 	u.advance(s.Now, window, l)
@@ -95,8 +100,8 @@ func (s *State) recordSpent(account string, n int64, l Limits) {
 	u.BucketLevel = max(0, u.BucketLevel-n*window)
 }
 
-// assumeSpent gives a new account a usage in which all of Rate was spent evenly over the window
-// that ended at 0, and all of Burst at its end.
+// assumeSpent initializes the usage of a new account as if all of Rate had been spent evenly over
+// the window that ended at time 0, and all of Burst at the end of that window.
 func (s *State) assumeSpent(account string, l Limits) {
 	if _, known := s.Usages[account]; known {
 		return
@@ -110,17 +115,20 @@ func (s *State) assumeSpent(account string, l Limits) {
 	s.Usages[account] = u
 }
 
-type LeaseSource uint32 // says who holds accounts to their plans
+// LeaseSource says where a Client obtains its leases, and so what enforces the limits.
+type LeaseSource uint32
 
 const (
-	SourceCluster LeaseSource = iota // the group, which lends tokens to this node
-	SourceLocal                      // this node by itself, with tokens from Config.Local
-	SourceNone                       // the group cannot be asked, and nothing is admitted without it
+	SourceCluster LeaseSource = iota // the replicated State, through Config.Cluster
+	SourceLocal                      // this node's own State, through Config.Local
+	SourceNone                       // no quorum and no local fallback: nothing is admitted
 )
 
+// Source returns the lease source that the Client is using.
 func (c *Client) Source() LeaseSource { return LeaseSource(c.source.Load()) }
 
-// switchSource notices when Config.Side changes. The node returns to the group only once that answers.
+// switchSource follows changes of Config.Source. The node switches from local leases back to the
+// cluster only after the cluster has responded.
 func (c *Client) switchSource(ctx context.Context) {
 	from, to := c.Source(), c.cfg.Source()
 	if from == to {
@@ -135,8 +143,8 @@ func (c *Client) switchSource(ctx context.Context) {
 	}
 	c.source.Store(uint32(to))
 	c.failingSince.Store(nil)
-	// All leases of the old side end. Local goes on counting what was spent of them, or may still
-	// be.
+	// All leases from the old source end. The LocalServer continues to count their spent tokens,
+	// and their reserved tokens, which may still be spent.
 	var spent []Report
 	c.forEachAccount(func(acct *accountState) (enqueue bool) {
 		if n := acct.lease.tokens.spent + acct.lease.tokens.reserved; n > 0 {

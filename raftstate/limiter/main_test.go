@@ -9,7 +9,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// always is a window that stays as it is.
-func always(window time.Duration) func() time.Duration {
+// fixedWindow returns a LocalConfig.Window that never changes.
+func fixedWindow(window time.Duration) func() time.Duration {
 	return func() time.Duration { return window }
 }

@@ -7,7 +7,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promauto"
 )
 
-// stats counts what a Client decides, by reason, and its requests to the group.
+// stats counts a Client's decisions, by reason, and its lease requests.
 type stats struct {
 	decisions [reasonShadow + 1]atomic.Uint64
 	succeeded atomic.Uint64
@@ -16,12 +16,13 @@ type stats struct {
 
 func (s *stats) countDecisions(r Reason, n int64) { s.decisions[r].Add(uint64(n)) }
 
-// RequestCounts returns how many requests the group has answered since the start, and how many tries it
-// has not.
+// RequestCounts returns how many attempts to send a lease request have succeeded and failed since
+// the Client was created.
 func (c *Client) RequestCounts() (succeeded, failed uint64) {
 	return c.stats.succeeded.Load(), c.stats.failed.Load()
 }
 
+// RegisterMetrics registers the Client's counters of decisions and lease requests with reg.
 func (c *Client) RegisterMetrics(reg prometheus.Registerer) {
 	registerCounter := func(n *atomic.Uint64, name, help, outcome string) {
 		labels := prometheus.Labels{"outcome": outcome}
@@ -30,11 +31,12 @@ func (c *Client) RegisterMetrics(reg prometheus.Registerer) {
 	}
 	for r := range c.stats.decisions {
 		registerCounter(&c.stats.decisions[r], "forebay_limiter_decisions_total",
-			"Decisions about messages, and about requests that were too many in flight.",
+			"Rate limit decisions for messages, and rejections of requests by the concurrency "+
+				"limit.",
 			Reason(r).String())
 	}
 	const requestsMetric = "forebay_limiter_lease_requests_total"
-	const help = "Requests of this node to the group for tokens and slots."
+	const help = "Lease requests for tokens and slots that this node has sent to the cluster."
 	registerCounter(&c.stats.succeeded, requestsMetric, help, "succeeded")
 	registerCounter(&c.stats.failed, requestsMetric, help, "failed")
 }

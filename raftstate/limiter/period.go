@@ -6,34 +6,41 @@ import (
 	"time"
 )
 
-// periodKinds has the periods that may have a quota. A client that is over both is told to try again
-// after the first of them.
+// periodKinds lists the kinds of quota. A client that has exceeded both message quotas gets the
+// retry delay of the one listed first.
+//
+// A quota limits the messages, or the stored bytes, of a calendar day or month in the account's
+// time zone. The State treats each period as a separate account, whose name contains the date and
+// whose window is longer than the period. Tokens therefore count against a quota until its name is
+// no longer used, and every guarantee for windows also holds for quotas. Only the code that
+// acquires tokens has to know the date.
 var periodKinds = [...]struct {
 	reason       Reason
-	layout       string // of the name; each has another length
+	layout       string // of the date in the quota key; each kind has a distinct length
 	months, days int
 	window       time.Duration
-	unit         int64 // what a token is good for: a message, or as many bytes
+	unit         int64 // messages or bytes per token
 }{
 	{ReasonMonthlyQuota, "2006-01", 1, 0, 32 * 24 * time.Hour, 1},
 	{ReasonDailyQuota, "2006-01-02", 0, 1, 26 * time.Hour, 1},
 	{ReasonStorageQuota, "2006-01-02 bytes", 0, 1, 26 * time.Hour, StorageUnitBytes},
 }
 
-// StorageUnitBytes is how many bytes a token is good for that Pass.Store gets. What is stored is rounded
-// up, as each message and entry needs something beside its text.
+// StorageUnitBytes is the number of bytes that one token from Permit.AcquireStorage covers. Sizes
+// are rounded up, because each stored message or entry has overhead in addition to its text.
 const StorageUnitBytes = 1 << 10
 
 const (
-	// unlimited is more than any quota, and few enough for the arithmetic of a usage over a month.
+	// unlimited is larger than any quota, but small enough that the token bucket arithmetic for a
+	// month's window does not overflow.
 	unlimited = 1_000_000_000
-	// A node holds so many tokens of a quota, or this part of it if that is more, while it does not
-	// know how many are used there. If it crashes, the account cannot use them until the period
-	// ends.
+	// Until a node knows the demand, it prefetches minQuotaPrefetch tokens of a quota, or the quota
+	// divided by quotaPrefetchDivisor if that is more. The amount is small because if the node
+	// crashes, its tokens are lost to the account until the period ends.
 	minQuotaPrefetch, quotaPrefetchDivisor = 8, 1024
 )
 
-// resolve returns the limits of an account or of a quota.
+// resolve returns the limits for name, which is an account or a Period.QuotaKey.
 func (f LimitsFunc) resolve(name string) (Limits, bool) {
 	account, date, _ := strings.Cut(name, "/")
 	l, ok := f(account)
@@ -47,7 +54,7 @@ func (f LimitsFunc) resolve(name string) (Limits, bool) {
 
 func (l Limits) hasQuota() bool { return l.Quotas != [len(periodKinds)]int64{} }
 
-// quotaLimits returns the limits of the quota for the period calendar[i].
+// quotaLimits returns the limits that enforce the quota of kind periodKinds[i].
 func (l Limits) quotaLimits(i int) Limits {
 	return Limits{
 		Rate:         cmp.Or(l.Quotas[i], unlimited),
@@ -58,21 +65,22 @@ func (l Limits) quotaLimits(i int) Limits {
 	}
 }
 
-// Period is a day or month that has a quota.
+// Period is a day or month for which an account has a quota.
 type Period struct {
 	Name      string    `json:"period"`
 	Limit     int64     `json:"limit"`
-	Remaining int64     `json:"remaining"` // the caller of Periods sets it
+	Remaining int64     `json:"remaining"` // set by the caller of Client.Periods
 	EndsAt    time.Time `json:"ends_at"`
 
 	Length   time.Duration `json:"-"`
-	Unit     int64         `json:"-"` // messages or bytes for each token of the quota
-	Reason   Reason        `json:"-"` // why a message over the quota is refused
-	QuotaKey string        `json:"-"` // its name in the State
+	Unit     int64         `json:"-"` // messages or bytes per token
+	Reason   Reason        `json:"-"` // the rejection reason when the quota is exceeded
+	QuotaKey string        `json:"-"` // the quota's account name in the State
 	Limits   Limits        `json:"-"`
 }
 
-// Periods returns the present day and month of an account, as far as these have a quota.
+// Periods returns the current period of each quota that the account has. The caller must not modify
+// the result.
 func (c *Client) Periods(account string, l Limits) []Period {
 	if !l.hasQuota() {
 		return nil
@@ -91,7 +99,7 @@ func (c *Client) periodsLocked(acct *accountState, l Limits) []Period {
 		return acct.periods
 	}
 	zone, err := time.LoadLocation(l.TimeZone)
-	if err != nil { // the node that has set it knew the zone
+	if err != nil { // unlikely: the node that accepted the time zone could load it
 		zone = time.UTC
 	}
 	acct.periods = nil

@@ -5,18 +5,18 @@ import (
 	"time"
 )
 
-// Permit is a request in flight that was admitted. Leave must be called.
+// Permit represents an admitted request in flight. The caller must call Release.
 type Permit struct {
 	client       *Client
-	inFlight     bool          // from when it is admitted until Leave
-	window       reservation   // of the account's window
-	quotas       []reservation // of its days and months, since the last Take
-	storage      []reservation // of what it may store, since the last Stored
-	shadowReason Reason        // why the request would have been refused if its plan were not in shadow
+	inFlight     bool          // true from admission until Release
+	window       reservation   // tokens of the rate limit window
+	quotas       []reservation // message quota tokens, since the last AcquireTokens
+	storage      []reservation // storage quota tokens, since the last SettleStorage
+	shadowReason Reason        // why the request would have been rejected without shadow mode
 }
 
-// currentLimits returns those of the account now, and its periods. They may have changed since Enter, as a
-// batch can last for hours.
+// currentLimits returns the account's current limits and quota periods. They may have changed since
+// Client.Admit, because a batch request can last for hours.
 func (p *Permit) currentLimits() (Limits, []Period) {
 	acct := p.window.account
 	acct.mu.Lock()
@@ -24,12 +24,14 @@ func (p *Permit) currentLimits() (Limits, []Period) {
 	return acct.limits, p.client.periodsLocked(acct, acct.limits)
 }
 
-// consumesTokens reports whether the request uses up tokens. One that only a shadow has let in does not.
+// consumesTokens reports whether the request acquires tokens. A request that was admitted only
+// because of shadow mode does not.
 func (p *Permit) consumesTokens(l Limits) bool { return p.shadowReason == Allowed || !l.Shadow }
 
-// AcquireTokens gets tokens for up to n messages, and returns for how many. If there are fewer, the verdict
-// says why. A plan in shadow lets all messages through. Take waits for the group only if this node
-// has too few tokens. Settle must be called before the next Take.
+// AcquireTokens reserves tokens for up to n messages, and returns how many it reserved. If that is
+// fewer than n, decision says why. In shadow mode, decision allows all messages, however many
+// tokens were reserved. AcquireTokens waits for the cluster only if this node has too few tokens.
+// The caller must call SettleTokens before it calls AcquireTokens again.
 func (p *Permit) AcquireTokens(ctx context.Context, n int64) (acquired int64, decision Decision) {
 	l, periods := p.currentLimits()
 	stats := &p.client.stats
@@ -47,14 +49,16 @@ func (p *Permit) AcquireTokens(ctx context.Context, n int64) (acquired int64, de
 	return acquired, decision
 }
 
-// reserveAll gets the same number of tokens of each quota and of the window: up to n, and as many as
-// the scarcest of them has.
-func (p *Permit) reserveAll(ctx context.Context, periods []Period, n int64) (acquired int64, decision Decision) {
+// reserveAll reserves the same number of tokens from the window and from each message quota: n, or
+// as many as the most exhausted limit allows.
+func (p *Permit) reserveAll(
+	ctx context.Context, periods []Period, n int64,
+) (acquired int64, decision Decision) {
 	c := p.client
 	acquired = n
 	for _, period := range periods {
 		if period.Reason == ReasonStorageQuota {
-			continue // see Store
+			continue // see AcquireStorage
 		}
 		res, rejected := c.reserveQuota(ctx, &period, acquired)
 		if res.tokens < acquired {
@@ -72,8 +76,8 @@ func (p *Permit) reserveAll(ctx context.Context, periods []Period, n int64) (acq
 	return acquired, decision
 }
 
-// reserveWindow gets up to n tokens of the account's window. If there are fewer, the verdict says
-// why.
+// reserveWindow reserves up to n tokens of the account's rate limit window. If it gets fewer, the
+// Decision says why.
 func (p *Permit) reserveWindow(ctx context.Context, n int64) Decision {
 	acct := p.window.account
 	acct.mu.Lock()
@@ -81,20 +85,24 @@ func (p *Permit) reserveWindow(ctx context.Context, n int64) Decision {
 	return p.window.acquireLocked(ctx, p.client, n)
 }
 
-// reserveQuota gets up to n tokens of a day or month. If there are fewer, the verdict says why.
-func (c *Client) reserveQuota(ctx context.Context, period *Period, n int64) (reservation, Decision) {
+// reserveQuota reserves up to n tokens of a quota. If it gets fewer, the Decision says why.
+func (c *Client) reserveQuota(
+	ctx context.Context, period *Period, n int64,
+) (reservation, Decision) {
 	acct := c.accounts.lockOrCreate(period.QuotaKey, period.Limits)
 	defer acct.mu.Unlock()
 	res := reservation{account: acct}
 	decision := res.acquireLocked(ctx, c, n)
 	if res.tokens < n && decision.Reason != ReasonUnavailable {
 		decision.Reason = period.Reason
-		decision.RetryAfter = min(decision.RetryAfter, period.EndsAt.Sub(c.cfg.WallClock())+time.Second)
+		untilPeriodEnds := period.EndsAt.Sub(c.cfg.WallClock())
+		decision.RetryAfter = min(decision.RetryAfter, untilPeriodEnds+time.Second)
 	}
 	return res, decision
 }
 
-// SettleTokens says how many messages were accepted since Take. The other tokens can be used again.
+// SettleTokens records how many messages were accepted since AcquireTokens, and frees the remaining
+// reserved tokens.
 func (p *Permit) SettleTokens(accepted int64) {
 	p.window.spend(p.client, accepted)
 	for i := range p.quotas {
@@ -102,9 +110,9 @@ func (p *Permit) SettleTokens(accepted int64) {
 	}
 }
 
-// AcquireStorage gets tokens for something that the request is about to store, which needs n units of
-// StorageUnitBytes bytes. It gets all of them, or none and a verdict that says why. Stored must be
-// called, once for all.
+// AcquireStorage reserves storage quota for data that the request is about to store, in units of
+// StorageUnitBytes. It reserves either all units, or none and returns the reason. One call of
+// SettleStorage must follow, and covers all preceding calls of AcquireStorage.
 func (p *Permit) AcquireStorage(ctx context.Context, units int64) (decision Decision) {
 	c := p.client
 	l, periods := p.currentLimits()
@@ -131,7 +139,7 @@ func (p *Permit) AcquireStorage(ctx context.Context, units int64) (decision Deci
 	return decision
 }
 
-// SettleStorage says how many of the units from Store were used. The others can be used again.
+// SettleStorage records how many of the units from AcquireStorage were used, and frees the rest.
 func (p *Permit) SettleStorage(units int64) {
 	for _, res := range p.storage {
 		used := min(units, res.tokens)
@@ -141,7 +149,7 @@ func (p *Permit) SettleStorage(units int64) {
 	p.storage = p.storage[:0]
 }
 
-// Release ends the request and frees its slot. It may be called again.
+// Release ends the request and frees its slot. It is idempotent.
 func (p *Permit) Release() {
 	if !p.inFlight {
 		return
@@ -153,15 +161,16 @@ func (p *Permit) Release() {
 	acct.lease.slots.inFlight--
 }
 
-// reservation is the tokens that a request has of one limit. They are busy until it spends them or gives
-// them back.
+// reservation holds a request's tokens for one limit. The tokens stay reserved until the request
+// spends or returns them.
 type reservation struct {
 	account *accountState
 	tokens  int64
-	epoch   uint32 // that of the lease when they were taken
+	epoch   uint32 // the lease's epoch when the tokens were reserved
 }
 
-// acquireLocked gets up to n tokens. The entry is locked before and after, but not while it waits.
+// acquireLocked reserves up to n tokens. The account must be locked; it is unlocked while waiting
+// for the cluster.
 func (r *reservation) acquireLocked(ctx context.Context, c *Client, n int64) (decision Decision) {
 	acct, now := r.account, c.cfg.Now()
 	r.epoch = acct.lease.epoch
@@ -172,8 +181,8 @@ func (r *reservation) acquireLocked(ctx context.Context, c *Client, n int64) (de
 	return decision
 }
 
-// spend counts n tokens as spent, and gives the others back. A plan in shadow may spend more than
-// it got.
+// spend counts n tokens as spent, and returns the rest to the lease. In shadow mode, n may exceed
+// the reserved tokens.
 func (r *reservation) spend(c *Client, n int64) {
 	acct := r.account
 	acct.mu.Lock()
@@ -185,10 +194,10 @@ func (r *reservation) spend(c *Client, n int64) {
 	r.shrinkToLocked(c, 0)
 }
 
-// cancel gives all tokens back.
+// cancel returns all tokens to the lease.
 func (r *reservation) cancel(c *Client) { r.shrinkTo(c, 0) }
 
-// shrinkTo gives back all but n tokens.
+// shrinkTo returns all but n tokens to the lease.
 func (r *reservation) shrinkTo(c *Client, n int64) {
 	r.account.mu.Lock()
 	defer r.account.mu.Unlock()
@@ -200,7 +209,8 @@ func (r *reservation) shrinkToLocked(c *Client, n int64) {
 	returned := r.tokens - n
 	r.tokens = n
 	t.reserved -= returned
-	// The tokens of a lease that was revoked meanwhile go back to the group, not to this node.
+	// If the lease was revoked in the meantime, its tokens are not reused on this node. The next
+	// report returns them to the cluster.
 	if returned > 0 && r.epoch == acct.lease.epoch {
 		t.free += returned
 		acct.lease.expireIfDue(c.cfg.Now())

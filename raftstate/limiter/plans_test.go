@@ -7,32 +7,32 @@ import (
 	"forebay/appliance/testenv"
 )
 
-// TestScenario09PlanLoweredWhileAllIsLeased lowers a plan under a load that would use up
-// any, while a node dies with what it holds, another does not hear of it, and others
-// refuse part of what was admitted: from the moment that a node knows, it lets nobody in
-// over the new limits. The control leaves a node what it held, and must be found out.
+// A plan is lowered under a load that would exhaust any plan, while one node crashes with its
+// lease, another is partitioned, and some admitted messages are rejected later for other reasons.
+// As soon as a node knows the new limits, it admits nothing beyond them. As a negative control, a
+// node that keeps its old lease must violate the limit.
 func TestScenario09PlanLoweredWhileAllIsLeased(t *testing.T) {
 	before, after := Limits{Rate: 400, Burst: 80, Concurrent: 40}, Limits{Rate: 40, Burst: 10, Concurrent: 4}
 	run := func(t *testing.T, seed uint64, b bug) error {
-		w := newWorld(t, seed, 3, map[string]Limits{"a": before},
-			faults{delay: 5 * time.Millisecond, lost: 0.02, twice: 0.1, refused: 0.2}, b)
-		defer w.close()
-		w.hold = 300 * time.Millisecond // so long are requests in flight
-		w.arrive("a", w.anyNode, 2*time.Millisecond)
-		w.run(20 * time.Second)
-		lowered, crashed, cut := w.now, w.others()[0], w.others()[1]
-		if n := w.between("a", lowered-simWindow, lowered); n < int(after.Rate) || !crashed.client.holds() ||
-			!cut.client.holds() {
-			t.Fatalf("seed %d: %d accepted before: there was nothing to lower", seed, n)
+		sim := newSimulation(t, seed, 3, map[string]Limits{"a": before},
+			faults{delay: 5 * time.Millisecond, lost: 0.02, duplicated: 0.1, rejectedLater: 0.2}, b)
+		defer sim.close()
+		sim.meanRequestTime = 300 * time.Millisecond // how long requests stay in flight
+		sim.generateLoad("a", sim.randomNode, 2*time.Millisecond)
+		sim.runUntil(20 * time.Second)
+		lowered, crashed, partitioned := sim.now, sim.followers()[0], sim.followers()[1]
+		if n := sim.acceptedBetween("a", lowered-simWindow, lowered); n < int(after.Rate) || !crashed.client.holdsAnyLease() ||
+			!partitioned.client.holdsAnyLease() {
+			t.Fatalf("seed %d: setup: too little load (%d accepted) or no leases before the plan change", seed, n)
 		}
-		cut.cut(5 * time.Second)
-		w.change("a", after)
-		w.after(w.upTo(2*followLag), nil, crashed.crash)
-		w.run(45 * time.Second)
-		if n := w.between("a", lowered+simWindow, w.now); n < int(after.Rate) {
-			t.Errorf("seed %d: %d accepted under the new plan", seed, n)
+		partitioned.partition(5 * time.Second)
+		sim.changePlan("a", after)
+		sim.schedule(sim.randomDuration(2*maxReplicationLag), nil, crashed.crash)
+		sim.runUntil(45 * time.Second)
+		if n := sim.acceptedBetween("a", lowered+simWindow, sim.now); n < int(after.Rate) {
+			t.Errorf("seed %d: only %d accepted under the new plan", seed, n)
 		}
-		return w.check()
+		return sim.checkLimits()
 	}
 	for seed := range uint64(testenv.Rounds(2, 4)) {
 		if err := run(t, seed, noBug); err != nil {
@@ -40,106 +40,105 @@ func TestScenario09PlanLoweredWhileAllIsLeased(t *testing.T) {
 		}
 	}
 	for seed := range uint64(10) {
-		if err := run(t, seed, bugLowered); err != nil {
+		if err := run(t, seed, bugLeaseSurvivesLowering); err != nil {
 			t.Logf("control, seed %d: %v", seed, err)
 			return
 		}
 	}
-	t.Error("a node that keeps what it held was not found out in 10 seeds")
+	t.Error("bugLeaseSurvivesLowering was not detected in 10 seeds")
 }
 
-// TestWhatALoweringLeaves: who leaves after it makes no room, and who gives back tokens
-// from before gives them to the group, until the group has said how much there is.
-func TestWhatALoweringLeaves(t *testing.T) {
+// After a plan is lowered, and until the cluster grants a new lease, a finished request frees no
+// slot, and tokens from the old lease are not reused on the node.
+func TestLoweredPlanRevokesLease(t *testing.T) {
 	high, low := Limits{Rate: 100, Burst: 50, Concurrent: 9}, Limits{Rate: 90, Burst: 50, Concurrent: 9}
-	for name, l := range map[string]Limits{"lowered": low, "as it was": high} {
+	for name, l := range map[string]Limits{"lowered": low, "unchanged": high} {
 		t.Run(name, func(t *testing.T) {
-			s := NewClient(Config{Node: 1, Cluster: noGroup{}}, 1)
-			e := served(s, "a", high, 0)
-			e.lease = localLease{tokens: tokenCounts{free: 20}, slots: slotCounts{limit: 2}, expiresAt: time.Hour}
-			p, _ := s.Admit(t.Context(), "a", high)
-			other, _ := s.Admit(t.Context(), "a", high)
+			client := NewClient(Config{Node: 1, Cluster: unusedServer{}}, 1)
+			acct := touchAccount(client, "a", high, 0)
+			acct.lease = localLease{tokens: tokenCounts{free: 20}, slots: slotCounts{limit: 2}, expiresAt: time.Hour}
+			p, _ := client.Admit(t.Context(), "a", high)
+			other, _ := client.Admit(t.Context(), "a", high)
 			p.AcquireTokens(t.Context(), 5)
-			s.UpdatePlans(func(string) (Limits, bool) { return l, true })
+			client.UpdatePlans(func(string) (Limits, bool) { return l, true })
 			other.Release()
 			p.SettleTokens(2)
 			want := int64(18)
 			if l == low {
 				want = 0
 			}
-			if free, room := e.lease.tokens.free, e.hasFreeSlotLocked(); free != want || room != (l == high) {
-				t.Errorf("%d tokens left, want %d; there is room: %v", free, want, room)
+			if free, hasSlot := acct.lease.tokens.free, acct.hasFreeSlotLocked(); free != want || hasSlot != (l == high) {
+				t.Errorf("got %d free tokens, want %d; free slot: %v", free, want, hasSlot)
 			}
 		})
 	}
 }
 
-// TestAGrantFromBeforeALoweringIsVoid: an answer that comes after the change may be
-// from before it.
-func TestAGrantFromBeforeALoweringIsVoid(t *testing.T) {
+// A response that arrives after a plan change may have been computed under the old plan.
+func TestGrantFromBeforeLoweringIsIgnored(t *testing.T) {
 	high, low := Limits{Rate: 100, Burst: 50, Concurrent: 9}, Limits{Rate: 10, Burst: 5, Concurrent: 2}
-	for name, lowered := range map[string]bool{"lowered": true, "as it was": false} {
+	for name, lowered := range map[string]bool{"lowered": true, "unchanged": false} {
 		t.Run(name, func(t *testing.T) {
-			e := &accountState{account: "a", limits: high}
-			e.takeSlotLocked(0)
-			e.buildReportLocked(time.Second)
+			acct := &accountState{account: "a", limits: high}
+			acct.takeSlotLocked(0)
+			acct.buildReportLocked(time.Second)
 			if lowered {
-				e.setLimitsLocked(low)
+				acct.setLimitsLocked(low)
 			}
-			e.applyGrantLocked(&Grant{Tokens: 7, Slots: 5}, time.Second, time.Second)
-			if got := e.lease.tokens.free > 0 && e.hasFreeSlotLocked(); got == lowered {
-				t.Errorf("%d tokens, %d slots with one request in flight", e.lease.tokens.free, e.lease.slots.limit)
+			acct.applyGrantLocked(&Grant{Tokens: 7, Slots: 5}, time.Second, time.Second)
+			if got := acct.lease.tokens.free > 0 && acct.hasFreeSlotLocked(); got == lowered {
+				t.Errorf("got %d tokens and %d slots, with one request in flight", acct.lease.tokens.free, acct.lease.slots.limit)
 			}
-			out := e.buildReportLocked(2 * time.Second)
-			if want := map[bool]int64{true: 0, false: 7}[lowered]; out.Held != want {
-				t.Errorf("reports that it holds %d, want %d", out.Held, want)
+			report := acct.buildReportLocked(2 * time.Second)
+			if want := map[bool]int64{true: 0, false: 7}[lowered]; report.Held != want {
+				t.Errorf("the report has Held = %d, want %d", report.Held, want)
 			}
 		})
 	}
 }
 
-// TestARefusalFromBeforeARaiseIsNotRepeated: an answer by the plan before, which comes
-// after the change, must not keep the account out for as long as a refusal is taken as
-// read.
-func TestARefusalFromBeforeARaiseIsNotRepeated(t *testing.T) {
+// A rejection under the old plan that arrives after the plan was raised must not be cached, or it
+// would block the account for rejectionCacheTime.
+func TestRejectionFromBeforeRaiseIsNotCached(t *testing.T) {
 	low, high := Limits{Rate: 10, Burst: 5, Concurrent: 2}, Limits{Rate: 100, Burst: 50, Concurrent: 9}
-	for name, raised := range map[string]bool{"raised": true, "as it was": false} {
+	for name, raised := range map[string]bool{"raised": true, "unchanged": false} {
 		t.Run(name, func(t *testing.T) {
-			e := &accountState{account: "a", limits: low}
-			e.buildReportLocked(time.Second)
+			acct := &accountState{account: "a", limits: low}
+			acct.buildReportLocked(time.Second)
 			if raised {
-				e.setLimitsLocked(high)
+				acct.setLimitsLocked(high)
 			}
-			e.applyGrantLocked(&Grant{Reason: ReasonRate, RetryAfterMillis: 30_000}, time.Second, time.Second)
-			if refuses := e.rejection.isCached(time.Second); refuses == raised {
-				t.Errorf("it refuses for %s until %s", e.rejection.reason, e.rejection.cachedUntil)
+			acct.applyGrantLocked(&Grant{Reason: ReasonRate, RetryAfterMillis: 30_000}, time.Second, time.Second)
+			if cached := acct.rejection.isCached(time.Second); cached == raised {
+				t.Errorf("got cached rejection %s until %s", acct.rejection.reason, acct.rejection.cachedUntil)
 			}
-			if lacks := e.rejection.noSlotsUntil > 0; lacks == raised {
-				t.Errorf("it has no slot until %s", e.rejection.noSlotsUntil)
+			if slotsRejected := acct.rejection.noSlotsUntil > 0; slotsRejected == raised {
+				t.Errorf("got cached slot rejection until %s", acct.rejection.noSlotsUntil)
 			}
-			e.buildReportLocked(2 * time.Second)
-			e.applyGrantLocked(&Grant{Reason: ReasonRate, RetryAfterMillis: 30_000}, 2*time.Second, 2*time.Second)
-			if e.rejection.reason != ReasonRate {
-				t.Error("the answer after that is not taken as read")
+			acct.buildReportLocked(2 * time.Second)
+			acct.applyGrantLocked(&Grant{Reason: ReasonRate, RetryAfterMillis: 30_000}, 2*time.Second, 2*time.Second)
+			if acct.rejection.reason != ReasonRate {
+				t.Error("the rejection in the next response was not cached")
 			}
 		})
 	}
 }
 
-// TestScenario10PlanRaised: who has just been refused is let in, up to the new plan.
+// After its plan is raised, a client that has just been rejected is admitted up to the new limits.
 func TestScenario10PlanRaised(t *testing.T) {
-	w := calmWorld(t, three)
-	w.wantSent(t, w.nodes[0], three.Rate, ReasonRate)
-	raised := Limits{Rate: 3 * three.Rate, Burst: 3 * three.Burst, Concurrent: three.Concurrent}
-	w.change("a", raised)
-	w.run(w.now + time.Second)
+	sim := newFaultFreeSimulation(t, scenarioLimits)
+	sim.expectAccepted(t, sim.nodes[0], scenarioLimits.Rate, ReasonRate)
+	raised := Limits{Rate: 3 * scenarioLimits.Rate, Burst: 3 * scenarioLimits.Burst, Concurrent: scenarioLimits.Concurrent}
+	sim.changePlan("a", raised)
+	sim.runUntil(sim.now + time.Second)
 	got := int64(0)
-	for until := w.now + simWindow/2; w.now < until; w.run(w.now + time.Second/10) { // the larger bucket fills as it is used
-		n, _ := w.spend(w.nodes[1], "a")
+	// The larger bucket fills gradually while it is being used.
+	for until := sim.now + simWindow/2; sim.now < until; sim.runUntil(sim.now + time.Second/10) {
+		n, _ := sim.sendUntilRejected(sim.nodes[1], "a")
 		got += n
 	}
 	if got < raised.Rate/3 {
-		t.Errorf("%d more accepted within the same window", got)
+		t.Errorf("only %d more accepted within the same window", got)
 	}
-	w.wantChecked(t, "a")
+	sim.expectWithinLimits(t, "a")
 }

@@ -11,61 +11,62 @@ import (
 	"pgregory.net/rapid"
 )
 
-func anyLimits(t *rapid.T) Limits {
+func drawLimits(t *rapid.T) Limits {
 	return Limits{Rate: rapid.Int64Range(1, 300).Draw(t, "rate"), Burst: rapid.Int64Range(1, 300).Draw(t, "burst"),
 		Concurrent: rapid.Int64Range(1, 20).Draw(t, "concurrent")}
 }
 
-// spend asks for messages one after the other until one is refused.
-func spend(s *Client, account string, l Limits) (n int64, v Decision) {
+// acquireUntilRejected submits single messages until one is rejected. It returns the number
+// accepted and the rejection.
+func acquireUntilRejected(client *Client, account string, l Limits) (n int64, decision Decision) {
 	for {
-		p, v := s.Admit(context.Background(), account, l)
-		if v.Reason != Allowed {
-			return n, v
+		p, decision := client.Admit(context.Background(), account, l)
+		if decision.Reason != Allowed {
+			return n, decision
 		}
-		got, v := p.AcquireTokens(context.Background(), 1)
+		got, decision := p.AcquireTokens(context.Background(), 1)
 		p.SettleTokens(got)
 		p.Release()
-		if v.Reason != Allowed {
-			return n, v
+		if decision.Reason != Allowed {
+			return n, decision
 		}
 		n += got
 	}
 }
 
-// inTime runs f in a bubble of time with a client before a group of its own. It
-// has a goroutine of its own there, so its error fails the property outside.
-func inTime(t *testing.T, rt *rapid.T, window time.Duration, plans LimitsFunc, f func(s *Client) error) {
-	var failed error
+// withSingleNode runs f on virtual time, with the Client of a single-node cluster. f runs in
+// another goroutine, so it returns an error, which then fails the property.
+func withSingleNode(t *testing.T, rt *rapid.T, window time.Duration, plans LimitsFunc, f func(client *Client) error) {
+	var err error
 	synctest.Test(t, func(*testing.T) {
-		s := NewClient(Config{Node: 1, Cluster: NewLocalServer(LocalConfig{Window: always(window), NodeCount: whole, Limits: plans})}, 1)
+		client := NewClient(Config{Node: 1, Cluster: NewLocalServer(LocalConfig{Window: fixedWindow(window), NodeCount: singleNode, Limits: plans})}, 1)
 		ctx, cancel := context.WithCancel(context.Background())
 		done := make(chan error, 1)
-		go func() { done <- s.Run(ctx, time.Second) }()
+		go func() { done <- client.Run(ctx, time.Second) }()
 		defer func() { cancel(); <-done }()
-		failed = f(s)
+		err = f(client)
 	})
-	if failed != nil {
-		rt.Fatal(failed)
+	if err != nil {
+		rt.Fatal(err)
 	}
 }
 
-func TestProperty11_TheLimitIsThePlans(t *testing.T) {
+func TestProperty11_LimitMatchesPlan(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
-		plans := map[string]Limits{"a": anyLimits(rt), "b": anyLimits(rt)}
-		inTime(t, rt, time.Hour, func(a string) (Limits, bool) { l, ok := plans[a]; return l, ok }, func(s *Client) error {
+		plans := map[string]Limits{"a": drawLimits(rt), "b": drawLimits(rt)}
+		withSingleNode(t, rt, time.Hour, func(a string) (Limits, bool) { l, ok := plans[a]; return l, ok }, func(client *Client) error {
 			for account, l := range plans {
-				n, v := spend(s, account, l)
+				n, decision := acquireUntilRejected(client, account, l)
 				if want := min(l.Rate, l.Burst); n != want {
-					return fmt.Errorf("%s: got %d at once, want %d of %+v", account, n, want, l)
+					return fmt.Errorf("%s: got a burst of %d, want %d with limits %+v", account, n, want, l)
 				}
-				// Of two that are used up, the window keeps out for longer.
+				// If both limits are exhausted, the rate limit blocks for longer.
 				want := ReasonBurst
 				if l.Rate <= l.Burst {
 					want = ReasonRate
 				}
-				if v.Reason != want {
-					return fmt.Errorf("%s: refused for %s, want %s, with %+v", account, v.Reason, want, l)
+				if decision.Reason != want {
+					return fmt.Errorf("%s: got reason %s, want %s; limits %+v", account, decision.Reason, want, l)
 				}
 			}
 			return nil
@@ -75,23 +76,23 @@ func TestProperty11_TheLimitIsThePlans(t *testing.T) {
 
 func TestProperty12_RetryAfterSuffices(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
-		l := anyLimits(rt)
+		l := drawLimits(rt)
 		pauses := rapid.SliceOfN(rapid.IntRange(0, 40_000), 1, 8).Draw(rt, "pauses")
-		inTime(t, rt, time.Minute, func(string) (Limits, bool) { return l, true }, func(s *Client) error {
+		withSingleNode(t, rt, time.Minute, func(string) (Limits, bool) { return l, true }, func(client *Client) error {
 			for _, ms := range pauses {
-				time.Sleep(time.Duration(ms) * time.Millisecond) // in the bubble
-				_, v := spend(s, "a", l)
-				quota := s.Quota("a", l, time.Minute)
-				if left := map[Reason]int64{ReasonRate: quota.Remaining, ReasonBurst: quota.BurstRemaining}[v.Reason]; left != 0 {
-					return fmt.Errorf("refused for %s, with %d of it left: %+v", v.Reason, left, quota)
+				time.Sleep(time.Duration(ms) * time.Millisecond) // virtual time
+				_, decision := acquireUntilRejected(client, "a", l)
+				quota := client.Quota("a", l, time.Minute)
+				if left := map[Reason]int64{ReasonRate: quota.Remaining, ReasonBurst: quota.BurstRemaining}[decision.Reason]; left != 0 {
+					return fmt.Errorf("rejected with reason %s, but the quota shows %d remaining: %+v", decision.Reason, left, quota)
 				}
-				wait := (v.RetryAfter + time.Second - 1) / time.Second * time.Second
+				wait := (decision.RetryAfter + time.Second - 1) / time.Second * time.Second
 				if wait < time.Second || wait > 90*time.Second {
-					return fmt.Errorf("a wait of %s", wait)
+					return fmt.Errorf("got a wait of %s, want between 1 s and 90 s", wait)
 				}
 				time.Sleep(wait)
-				if n, v := spend(s, "a", l); n == 0 {
-					return fmt.Errorf("refused for %s after having waited %s, with %+v", v.Reason, wait, l)
+				if n, decision := acquireUntilRejected(client, "a", l); n == 0 {
+					return fmt.Errorf("rejected with reason %s after waiting %s; limits %+v", decision.Reason, wait, l)
 				}
 			}
 			return nil
@@ -99,9 +100,9 @@ func TestProperty12_RetryAfterSuffices(t *testing.T) {
 	})
 }
 
-// wholeGroup is a group of three nodes in this process: what one asks for counts
-// for all, and all learn what others lack, as the replicated state tells them.
-type wholeGroup struct {
+// inProcessCluster is a three-node cluster without Raft. The nodes share one State, and every node
+// receives its reclaim requests, as with the replicated state.
+type inProcessCluster struct {
 	plans LimitsFunc
 	start time.Time
 	nodes [3]*Client
@@ -110,58 +111,58 @@ type wholeGroup struct {
 	state *State
 }
 
-// Exchange implements Group.
-func (g *wholeGroup) Exchange(_ context.Context, req *Request) (*Response, error) {
-	g.mu.Lock()
-	resp, reclaim := g.state.Apply(time.Since(g.start).Milliseconds(), ofThree(*req), g.plans)
-	g.mu.Unlock()
-	for _, s := range g.nodes {
-		s.Reclaim(reclaim)
+// Exchange implements LeaseServer.
+func (c *inProcessCluster) Exchange(_ context.Context, req *Request) (*Response, error) {
+	c.mu.Lock()
+	resp, reclaim := c.state.Apply(time.Since(c.start).Milliseconds(), withAllReachable(*req), c.plans)
+	c.mu.Unlock()
+	for _, client := range c.nodes {
+		client.Reclaim(reclaim)
 	}
 	return &resp, nil
 }
 
-// onThree runs f in a bubble of time with three nodes of one group.
-func onThree(t *testing.T, rt *rapid.T, plans LimitsFunc, f func(nodes []*Client) error) {
-	var failed error
+// withThreeNodes runs f on virtual time, with the Clients of an inProcessCluster.
+func withThreeNodes(t *testing.T, rt *rapid.T, plans LimitsFunc, f func(nodes []*Client) error) {
+	var err error
 	synctest.Test(t, func(*testing.T) {
-		g := &wholeGroup{plans: plans, start: time.Now(), state: NewState()}
+		cluster := &inProcessCluster{plans: plans, start: time.Now(), state: NewState()}
 		ctx, cancel := context.WithCancel(context.Background())
 		var running sync.WaitGroup
-		for i := range g.nodes {
-			g.nodes[i] = NewClient(Config{Node: uint16(i + 1), Cluster: g}, uint64(i+1))
+		for i := range cluster.nodes {
+			cluster.nodes[i] = NewClient(Config{Node: uint16(i + 1), Cluster: cluster}, uint64(i+1))
 		}
-		for _, s := range g.nodes {
-			running.Go(func() { _ = s.Run(ctx, time.Second) })
+		for _, client := range cluster.nodes {
+			running.Go(func() { _ = client.Run(ctx, time.Second) })
 		}
 		defer running.Wait()
 		defer cancel()
-		failed = f(g.nodes[:])
+		err = f(cluster.nodes[:])
 	})
-	if failed != nil {
-		rt.Fatal(failed)
+	if err != nil {
+		rt.Fatal(err)
 	}
 }
 
-// TestProperty12_RetryAfterSufficesOnAnyNode: the account goes from node to node and
-// uses up on each what there is; whichever refuses it, after the wait that it names
-// any of them lets it in, also if what there is of the plan then is another's.
+// A client moves from node to node and exhausts its allowance on each. Whichever node rejects it,
+// any node admits it after RetryAfter, even if the remaining tokens are leased to another node at
+// that time.
 func TestProperty12_RetryAfterSufficesOnAnyNode(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
-		l := anyLimits(rt)
+		l := drawLimits(rt)
 		pauses := rapid.SliceOfN(rapid.IntRange(0, 40_000), 1, 8).Draw(rt, "pauses")
 		visits := rapid.SliceOfN(rapid.IntRange(0, 2), 2*len(pauses), 2*len(pauses)).Draw(rt, "visits")
-		onThree(t, rt, func(string) (Limits, bool) { return l, true }, func(nodes []*Client) error {
+		withThreeNodes(t, rt, func(string) (Limits, bool) { return l, true }, func(nodes []*Client) error {
 			for i, ms := range pauses {
-				time.Sleep(time.Duration(ms) * time.Millisecond) // in the bubble
-				_, v := spend(nodes[visits[2*i]], "a", l)
-				wait := (v.RetryAfter + time.Second - 1) / time.Second * time.Second
+				time.Sleep(time.Duration(ms) * time.Millisecond) // virtual time
+				_, decision := acquireUntilRejected(nodes[visits[2*i]], "a", l)
+				wait := (decision.RetryAfter + time.Second - 1) / time.Second * time.Second
 				if wait < time.Second || wait > 90*time.Second {
-					return fmt.Errorf("visit %d: a wait of %s", i, wait)
+					return fmt.Errorf("round %d: got a wait of %s, want between 1 s and 90 s", i, wait)
 				}
 				time.Sleep(wait)
-				if n, v := spend(nodes[visits[2*i+1]], "a", l); n == 0 {
-					return fmt.Errorf("visit %d: refused for %s after having waited %s, with %+v", i, v.Reason, wait, l)
+				if n, decision := acquireUntilRejected(nodes[visits[2*i+1]], "a", l); n == 0 {
+					return fmt.Errorf("round %d: rejected with reason %s after waiting %s; limits %+v", i, decision.Reason, wait, l)
 				}
 			}
 			return nil
@@ -169,42 +170,41 @@ func TestProperty12_RetryAfterSufficesOnAnyNode(t *testing.T) {
 	})
 }
 
-// TestARefusalForWantOfSlotsIsSoon: where all slots are in use on another node, one
-// call asks once more, for they might have been given back, and the others are told
-// at once.
-func TestARefusalForWantOfSlotsIsSoon(t *testing.T) {
+// If all slots are in use on another node, one caller retries in case they have been returned, and
+// the other callers are rejected immediately.
+func TestConcurrencyRejectionIsPrompt(t *testing.T) {
 	l := Limits{Rate: 100, Burst: 100, Concurrent: 2}
 	rapid.Check(t, func(rt *rapid.T) {
-		calls := rapid.IntRange(1, 20).Draw(rt, "calls")
-		onThree(t, rt, func(string) (Limits, bool) { return l, true }, func(nodes []*Client) error {
+		callers := rapid.IntRange(1, 20).Draw(rt, "calls")
+		withThreeNodes(t, rt, func(string) (Limits, bool) { return l, true }, func(nodes []*Client) error {
 			for range l.Concurrent {
-				p, v := nodes[0].Admit(context.Background(), "a", l)
-				if v.Reason != Allowed {
-					return fmt.Errorf("the first: %+v", v)
+				p, decision := nodes[0].Admit(context.Background(), "a", l)
+				if decision.Reason != Allowed {
+					return fmt.Errorf("request within the concurrency limit was rejected: %+v", decision)
 				}
 				defer p.Release()
 			}
-			began := time.Now()
-			took := make(chan time.Duration, calls)
-			for range calls {
+			start := time.Now()
+			latencies := make(chan time.Duration, callers)
+			for range callers {
 				go func() {
-					if _, v := nodes[1].Admit(context.Background(), "a", l); v.Reason != ReasonConcurrency {
-						took <- time.Hour
+					if _, decision := nodes[1].Admit(context.Background(), "a", l); decision.Reason != ReasonConcurrency {
+						latencies <- time.Hour
 					}
-					took <- time.Since(began)
+					latencies <- time.Since(start)
 				}()
 			}
 			late := 0
-			for range calls {
-				switch d := <-took; {
+			for range callers {
+				switch d := <-latencies; {
 				case d >= 2*slotRejectionCacheTime:
-					return fmt.Errorf("a call was refused after %v, or let in", d)
+					return fmt.Errorf("a request was admitted, or was rejected only after %v", d)
 				case d >= slotRejectionCacheTime:
 					late++
 				}
 			}
 			if late > 1 {
-				return fmt.Errorf("%d of %d calls asked once more", late, calls)
+				return fmt.Errorf("%d of %d callers retried, want at most one", late, callers)
 			}
 			return nil
 		})

@@ -6,28 +6,28 @@ import (
 	_ "time/tzdata" // so that all nodes know the same zones
 )
 
-// Quota is what an account has left of its plan, as far as this node knows. The request that asks
-// for it does not count, as it ends with the answer.
+// Quota is an account's remaining allowance, as far as this node knows. The request that asks for
+// the Quota is not counted as in flight, because it ends with its response.
 type Quota struct {
 	Limits              Limits
 	Remaining           int64         // messages left in the window
-	BurstRemaining      int64         // messages that may come at once
-	ConcurrentRemaining int64         // further requests that may come at once
-	InFlight            int64         // requests on this node
-	LocalTokens         int64         // how many of the messages in Rate and Burst this node has tokens for
-	Window              time.Duration // that of Rate
-	ResetAfter          time.Duration // until some of the window's messages come back; 0 if none are used
+	BurstRemaining      int64         // messages that may be sent in one burst
+	ConcurrentRemaining int64         // additional requests that may be in flight
+	InFlight            int64         // requests in flight on this node
+	LocalTokens         int64         // the part of the remaining messages leased to this node
+	Window              time.Duration // the window of Limits.Rate
+	ResetAfter          time.Duration // until tokens start to leave the window; 0 if none are used
 	RefillTime          time.Duration // how long an empty bucket takes to fill
-	Periods             []Period      // the day and the month, if they have a quota; only from a Pass
+	Periods             []Period      // daily and monthly quotas; set only by Permit.Quota
 }
 
-// balance is what was left of an account's plan, for any node, when the group last answered.
+// balance is an account's remaining cluster-wide allowance, as of the last response.
 type balance struct {
 	grant      Grant
 	receivedAt time.Duration
 }
 
-// Quota returns that of the request's account, with its periods.
+// Quota returns the remaining allowance of the request's account, including its quota periods.
 func (p *Permit) Quota(window time.Duration) Quota {
 	c, acct := p.client, p.window.account
 	var ownSlots int64
@@ -40,12 +40,13 @@ func (p *Permit) Quota(window time.Duration) Quota {
 	acct.mu.Unlock()
 	for i := range quota.Periods {
 		period := &quota.Periods[i]
-		period.Remaining = period.Unit * c.Quota(period.QuotaKey, period.Limits, period.Length).Remaining
+		tokens := c.Quota(period.QuotaKey, period.Limits, period.Length).Remaining
+		period.Remaining = period.Unit * tokens
 	}
 	return quota
 }
 
-// Quota returns that of an account.
+// Quota returns the remaining allowance of an account, without quota periods.
 func (c *Client) Quota(account string, l Limits, window time.Duration) Quota {
 	acct := c.accounts.lockOrCreate(account, l)
 	defer acct.mu.Unlock()
@@ -66,7 +67,7 @@ func (acct *accountState) quotaLocked(now, window time.Duration, ownSlots int64)
 		Window:              window,
 		RefillTime:          time.Duration(float64(window) / float64(l.Rate) * float64(l.Burst)),
 	}
-	// If the group has refused, there is nothing left, whatever the calculation says.
+	// After a rejection by the cluster, nothing remains of that limit, regardless of the estimate.
 	if localTokens == 0 && now < acct.rejection.retryAt {
 		switch acct.rejection.reason {
 		case ReasonRate:
@@ -84,9 +85,3 @@ func (acct *accountState) quotaLocked(now, window time.Duration, ownSlots int64)
 	}
 	return quota
 }
-
-// A quota limits the messages of a calendar day or month, in the account's time zone, or what they
-// store. To the State it is an account of its own, with the date in its name and a window that is
-// longer than the period. So whatever counts against it does so until the name is not used any
-// more, and everything that is true of windows is true of quotas. Only the code that needs a token
-// has to know the date.

@@ -9,29 +9,29 @@ import (
 	"forebay/appliance/testenv"
 )
 
-// Scenarios of the design that need a story of their own, each in the simulated
-// world, by number. The short ones are in moments_test.go.
+// This file has the numbered design scenarios that need a longer simulation. The short ones are in
+// scenarios_short_test.go.
 
-// calmly are messages that only take their time.
-var calmly = faults{delay: 5 * time.Millisecond}
+// reliableNetwork delays messages, and has no other faults.
+var reliableNetwork = faults{delay: 5 * time.Millisecond}
 
-// wantChecked holds the world against the limits, and wants that something was
-// accepted at all.
-func (w *world) wantChecked(t *testing.T, accounts ...string) {
+// expectWithinLimits checks that no limit was exceeded, and that each of the accounts had at least
+// one message accepted.
+func (sim *simulation) expectWithinLimits(t *testing.T, accounts ...string) {
 	t.Helper()
-	if err := w.check(); err != nil {
+	if err := sim.checkLimits(); err != nil {
 		t.Fatal(err)
 	}
 	for _, a := range accounts {
-		if len(w.accepted[a]) == 0 {
-			t.Errorf("nothing of %s was accepted: the check says nothing", a)
+		if len(sim.accepted[a]) == 0 {
+			t.Errorf("no message of account %s was accepted, so the check is vacuous", a)
 		}
 	}
 }
 
-// between counts what was accepted in a span of true time.
-func (w *world) between(account string, from, to time.Duration) (n int) {
-	for _, a := range w.accepted[account] {
+// acceptedBetween counts the messages accepted in the interval [from, to) of true time.
+func (sim *simulation) acceptedBetween(account string, from, to time.Duration) (n int) {
+	for _, a := range sim.accepted[account] {
 		if a.at >= from && a.at < to {
 			n++
 		}
@@ -39,35 +39,34 @@ func (w *world) between(account string, from, to time.Duration) (n int) {
 	return n
 }
 
-// TestScenario07LeaderIsolatedThinksItLeads: a leader that is alone is asked by its
-// own node and goes on applying to a log that nobody else has; a new one leads the
-// others from the state before. What the old one lent was never agreed, so its node
-// gets no answer: the future of an entry that is not committed does not return. The
-// control lets it return, and the checker must see the limit broken.
-func TestScenario07LeaderIsolatedThinksItLeads(t *testing.T) {
-	run := func(seed uint64, uncommitted bool) (*world, error) {
-		w := newWorld(t, seed, 3, map[string]Limits{"a": {Rate: 60, Burst: 60, Concurrent: 60}}, calmly, noBug)
-		w.arrive("a", w.anyNode, 10*time.Millisecond)
-		w.run(2 * time.Second)
-		isolated := w.leader
+// An isolated leader keeps appending its own node's requests to its Raft log, while a new leader
+// continues from the earlier state. The old leader's entries are never committed, so their futures
+// do not return and its node gets no response. As a negative control, responding from the
+// uncommitted entries must violate the limit.
+func TestScenario07IsolatedLeaderGrantsNothing(t *testing.T) {
+	run := func(seed uint64, uncommitted bool) (*simulation, error) {
+		sim := newSimulation(t, seed, 3, map[string]Limits{"a": {Rate: 60, Burst: 60, Concurrent: 60}}, reliableNetwork, noBug)
+		sim.generateLoad("a", sim.randomNode, 10*time.Millisecond)
+		sim.runUntil(2 * time.Second)
+		isolated := sim.leader
 		if uncommitted {
-			// The old leader's state answers its own node as if it still led.
-			isolated.alone = restored(stateBytes(w.state))
+			// The old leader responds to its own node from uncommitted state.
+			isolated.uncommittedState = decodeState(encodeState(sim.state))
 		}
-		isolated.cut(20 * time.Second)
-		w.run(40 * time.Second)
-		return w, w.check()
+		isolated.partition(20 * time.Second)
+		sim.runUntil(40 * time.Second)
+		return sim, sim.checkLimits()
 	}
 	for seed := range uint64(5) {
-		w, err := run(seed, false)
+		sim, err := run(seed, false)
 		if err != nil {
 			t.Fatalf("seed %d: %v", seed, err)
 		}
-		if w.between("a", 4*time.Second, 22*time.Second) == 0 {
-			t.Errorf("seed %d: the majority accepted nothing while the old leader was alone", seed)
+		if sim.acceptedBetween("a", 4*time.Second, 22*time.Second) == 0 {
+			t.Errorf("seed %d: the majority accepted nothing while the old leader was isolated", seed)
 		}
-		if w.between("a", 25*time.Second, 40*time.Second) == 0 {
-			t.Errorf("seed %d: nothing was accepted after it was back", seed)
+		if sim.acceptedBetween("a", 25*time.Second, 40*time.Second) == 0 {
+			t.Errorf("seed %d: nothing was accepted after the partition healed", seed)
 		}
 	}
 	for seed := range uint64(20) {
@@ -76,150 +75,148 @@ func TestScenario07LeaderIsolatedThinksItLeads(t *testing.T) {
 			return
 		}
 	}
-	t.Error("a leader that lends without the others was not found out in 20 seeds")
+	t.Error("a leader that grants leases without quorum was not detected in 20 seeds")
 }
 
-// TestScenario11AccountDeletedAndMadeAgain: while leases of it are out. What was
-// spent under the name before counts for the one that has it now.
-func TestScenario11AccountDeletedAndMadeAgain(t *testing.T) {
+// An account is deleted and recreated while nodes hold leases for it. Tokens spent before the
+// deletion count against the new account of the same name.
+func TestScenario11AccountDeletedAndRecreated(t *testing.T) {
 	for seed := range uint64(5) {
 		l := Limits{Rate: 50, Burst: 50, Concurrent: 20}
 		plans := map[string]Limits{"a": l, "other": l}
-		w := newWorld(t, seed, 3, plans, rough, noBug)
-		w.arrive("a", w.anyNode, 20*time.Millisecond)
-		w.arrive("other", w.anyNode, 50*time.Millisecond)
+		sim := newSimulation(t, seed, 3, plans, allFaults, noBug)
+		sim.generateLoad("a", sim.randomNode, 20*time.Millisecond)
+		sim.generateLoad("other", sim.randomNode, 50*time.Millisecond)
 		for i := range 6 {
-			gone := time.Duration(5+10*i) * time.Second
-			w.after(gone, nil, func() { w.change("a", Limits{}) })
-			w.after(gone+w.upTo(4*time.Second), nil, func() { w.change("a", l) })
+			deletedAt := time.Duration(5+10*i) * time.Second
+			sim.schedule(deletedAt, nil, func() { sim.changePlan("a", Limits{}) })
+			sim.schedule(deletedAt+sim.randomDuration(4*time.Second), nil, func() { sim.changePlan("a", l) })
 		}
-		w.run(80 * time.Second)
-		w.wantChecked(t, "a", "other")
+		sim.runUntil(80 * time.Second)
+		sim.expectWithinLimits(t, "a", "other")
 	}
 }
 
-// TestScenario14HundredThousandColdAccounts: all of them in one second, on three
-// nodes. Each is admitted once, few commands carry them, and nothing of them is
-// left when it has aged out. Only the soak tests use the full number of accounts.
+// All accounts send their first request within one second, on three nodes. Each is admitted once,
+// the lease requests are batched into few commands, and no state remains after the usage has
+// expired. Only the soak tests use the full number of accounts.
 func TestScenario14HundredThousandColdAccounts(t *testing.T) {
 	accounts := testenv.Rounds(20_000, 100_000)
 	plans := make(map[string]Limits, accounts)
 	for i := range accounts {
 		plans[fmt.Sprint("cold-", i)] = Limits{Rate: 10, Burst: 5, Concurrent: 5}
 	}
-	w := newWorld(t, 1, 3, plans, calmly, noBug)
+	sim := newSimulation(t, 1, 3, plans, reliableNetwork, noBug)
 	at := time.Duration(0)
 	for i := range accounts {
-		n := w.anyNode()
+		n := sim.randomNode()
 		at += time.Second / time.Duration(accounts)
-		w.after(at, n, func() { n.serve(&request{account: fmt.Sprint("cold-", i), size: 1}) })
+		sim.schedule(at, n, func() { n.serve(&request{account: fmt.Sprint("cold-", i), size: 1}) })
 	}
-	w.run(3 * time.Second)
-	took := 0
-	for _, times := range w.accepted {
-		took += len(times)
+	sim.runUntil(3 * time.Second)
+	admitted := 0
+	for _, times := range sim.accepted {
+		admitted += len(times)
 	}
-	if took != accounts {
-		t.Errorf("%d of %d first requests were admitted", took, accounts)
+	if admitted != accounts {
+		t.Errorf("%d of %d first requests were admitted", admitted, accounts)
 	}
-	if err := w.check(); err != nil {
+	if err := sim.checkLimits(); err != nil {
 		t.Error(err)
 	}
-	t.Logf("%d accounts, %d known to the group, %d commands", took, len(w.state.Usages), w.commands)
-	if int(w.commands) > accounts/50 {
-		t.Errorf("%d commands for them: they do not travel together", w.commands)
+	t.Logf("%d accounts, %d in the replicated state, %d commands", admitted, len(sim.state.Usages), sim.commands)
+	if int(sim.commands) > accounts/50 {
+		t.Errorf("got %d commands: the lease requests are not batched", sim.commands)
 	}
-	w.state.Apply((w.now + LeaseDuration + time.Hour).Milliseconds(), &Request{}, w.plan)
-	if n := len(w.state.Usages); n != 0 {
-		t.Errorf("%d accounts are still known when nothing of them counts", n)
+	sim.state.Apply((sim.now + LeaseDuration + time.Hour).Milliseconds(), &Request{}, sim.currentLimits)
+	if n := len(sim.state.Usages); n != 0 {
+		t.Errorf("got %d accounts in the state after all usage expired, want none", n)
 	}
 }
 
-// TestScenario19AllNodesRestart: at once, with everything lent, again and again.
+// All nodes crash simultaneously and repeatedly, while all tokens are leased.
 func TestScenario19AllNodesRestart(t *testing.T) {
 	for seed := range uint64(5) {
-		w := newWorld(t, seed, 3, maps.Clone(simPlans), calmly, noBug)
-		w.arrive("hot", w.anyNode, 10*time.Millisecond)
-		w.arrive("small", w.anyNode, 300*time.Millisecond)
+		sim := newSimulation(t, seed, 3, maps.Clone(simPlans), reliableNetwork, noBug)
+		sim.generateLoad("hot", sim.randomNode, 10*time.Millisecond)
+		sim.generateLoad("small", sim.randomNode, 300*time.Millisecond)
 		for i := range 8 {
-			w.after(time.Duration(3+7*i)*time.Second, nil, func() {
-				for _, n := range w.nodes {
+			sim.schedule(time.Duration(3+7*i)*time.Second, nil, func() {
+				for _, n := range sim.nodes {
 					n.crash()
 				}
 			})
 		}
-		w.run(70 * time.Second)
-		w.wantChecked(t, "hot", "small")
-		if n := w.between("hot", 62*time.Second, 70*time.Second); n == 0 {
+		sim.runUntil(70 * time.Second)
+		sim.expectWithinLimits(t, "hot", "small")
+		if n := sim.acceptedBetween("hot", 62*time.Second, 70*time.Second); n == 0 {
 			t.Errorf("seed %d: nothing was accepted after the last restart", seed)
 		}
 	}
 }
 
-// TestScenario20NodeRemovedWhileItHoldsLeases: a node that holds leases leaves for
-// good, without a word. What it held counts until it has surely run out, and then
-// the others have the whole plan.
+// A node that holds leases disappears permanently. Its leases count until they have certainly
+// expired, and then the other nodes get the whole plan.
 func TestScenario20NodeRemovedWhileItHoldsLeases(t *testing.T) {
 	for seed := range uint64(testenv.Rounds(2, 5)) {
 		l := Limits{Rate: 120, Burst: 120, Concurrent: 9}
-		w := newWorld(t, seed, 3, map[string]Limits{"a": l}, calmly, noBug)
-		w.arrive("a", w.anyNode, 15*time.Millisecond)
-		w.run(3 * time.Second)
-		removed := w.nodes[2]
-		holds := func() bool {
-			a := w.state.Usages["a"]
+		sim := newSimulation(t, seed, 3, map[string]Limits{"a": l}, reliableNetwork, noBug)
+		sim.generateLoad("a", sim.randomNode, 15*time.Millisecond)
+		sim.runUntil(3 * time.Second)
+		removed := sim.nodes[2]
+		holdsSlots := func() bool {
+			a := sim.state.Usages["a"]
 			i, found := a.findLease(removed.id)
 			return found && a.Leases[i].Slots > 0
 		}
-		for !holds() {
-			w.run(w.now + time.Millisecond)
-			if w.now > 10*time.Second {
-				t.Fatalf("seed %d: the node holds nothing", seed)
+		for !holdsSlots() {
+			sim.runUntil(sim.now + time.Millisecond)
+			if sim.now > 10*time.Second {
+				t.Fatalf("seed %d: setup: the node holds no lease", seed)
 			}
 		}
-		removed.gone() // and no process comes after it
-		w.nodes = w.nodes[:2]
-		end := w.now + LeaseDuration + slotGracePeriod + 2*simWindow
-		w.run(end + 10*simWindow)
-		w.wantChecked(t, "a")
-		if _, found := w.state.Usages["a"].findLease(removed.id); found {
-			t.Errorf("seed %d: what the removed node held still counts", seed)
+		removed.terminate() // and never restarts
+		sim.nodes = sim.nodes[:2]
+		end := sim.now + LeaseDuration + slotGracePeriod + 2*simWindow
+		sim.runUntil(end + 10*simWindow)
+		sim.expectWithinLimits(t, "a")
+		if _, found := sim.state.Usages["a"].findLease(removed.id); found {
+			t.Errorf("seed %d: the removed node's lease still counts", seed)
 		}
-		got, want := w.between("a", end, end+10*simWindow), int(10*l.Rate)
+		got, want := sim.acceptedBetween("a", end, end+10*simWindow), int(10*l.Rate)
 		if got < want*95/100 {
-			t.Errorf("seed %d: the others got %d of %d after it had run out", seed, got, want)
+			t.Errorf("seed %d: the other nodes accepted %d of %d after the lease had expired", seed, got, want)
 		}
 	}
 }
 
-// TestScenario05NodePausedForLongerThanItsLease: a process, or a machine whose clock
-// goes on, stands still until what it held has been given to others. What it had on its
-// way to disk counts from when it took its token. The control spends what it held, and
-// the checker must see the limit broken.
+// A process, or a machine whose clock keeps running, is paused until its tokens have been granted
+// to other nodes. Messages that were being written to disk count from when they acquired their
+// tokens. As a negative control, a node that spends its expired lease must violate the limit.
 func TestScenario05NodePausedForLongerThanItsLease(t *testing.T) {
-	run := func(seed uint64, b bug) *world {
-		w := newWorld(t, seed, 3, map[string]Limits{"a": {Rate: 100, Burst: 100, Concurrent: 9}}, calmly, b)
-		defer w.close()
-		w.arrive("a", w.anyNode, 20*time.Millisecond)
-		n := w.anyNode()
-		for n.has() < 5 && w.now < time.Minute {
-			w.run(w.now + time.Millisecond)
+	run := func(seed uint64, b bug) *simulation {
+		sim := newSimulation(t, seed, 3, map[string]Limits{"a": {Rate: 100, Burst: 100, Concurrent: 9}}, reliableNetwork, b)
+		defer sim.close()
+		sim.generateLoad("a", sim.randomNode, 20*time.Millisecond)
+		n := sim.randomNode()
+		for n.localTokens() < 5 && sim.now < time.Minute {
+			sim.runUntil(sim.now + time.Millisecond)
 		}
-		if n.has() < 5 {
-			t.Errorf("seed %d: the node holds nothing", seed)
+		if n.localTokens() < 5 {
+			t.Errorf("seed %d: setup: the node holds too few tokens", seed)
 		}
-		n.pause(LeaseDuration + 2*simWindow + w.upTo(LeaseDuration))
-		w.run(n.pausedUntil + 2*simWindow)
-		return w
+		n.pause(LeaseDuration + 2*simWindow + sim.randomDuration(LeaseDuration))
+		sim.runUntil(n.pausedUntil + 2*simWindow)
+		return sim
 	}
 	for seed := range uint64(testenv.Rounds(2, 5)) {
-		run(seed, noBug).wantChecked(t, "a")
+		run(seed, noBug).expectWithinLimits(t, "a")
 	}
 	for seed := range uint64(20) {
-		if err := run(seed, bugNoDeadline).check(); err != nil {
+		if err := run(seed, bugSpendAfterExpiry).checkLimits(); err != nil {
 			t.Logf("control, seed %d: %v", seed, err)
 			return
 		}
 	}
-	t.Error("a node that spends past its deadline was not found out in 20 seeds")
+	t.Error("bugSpendAfterExpiry was not detected in 20 seeds")
 }

@@ -7,91 +7,90 @@ import (
 	"time"
 )
 
-// TestScenario27 sends over every limit of a plan in shadow: nothing is refused, and each
-// message that an enforced plan would have refused counts once.
-func TestScenario27(t *testing.T) {
+// A client exceeds each limit of a plan in shadow mode. Nothing is rejected, and each message that
+// an enforced plan would have rejected is counted once.
+func TestScenario27ShadowModeCountsButNeverRejects(t *testing.T) {
 	l := Limits{Rate: 20, Burst: 8, Concurrent: 2, Shadow: true}
-	submit := func(s *Client, n int64) Permit {
-		p, _ := s.Admit(context.Background(), "a", l)
+	submit := func(client *Client, n int64) Permit {
+		p, _ := client.Admit(context.Background(), "a", l)
 		got, _ := p.AcquireTokens(context.Background(), n)
 		p.SettleTokens(got)
 		return p
 	}
 	for name, test := range map[string]struct {
-		send func(t *testing.T, s *Client)
+		send func(t *testing.T, client *Client)
 		over uint64
 	}{
-		"within": {func(_ *testing.T, s *Client) {
+		"within the limits": {func(_ *testing.T, client *Client) {
 			for range 8 {
-				p := submit(s, 1)
+				p := submit(client, 1)
 				p.Release()
 			}
 		}, 0},
-		"burst, all at once": {func(_ *testing.T, s *Client) {
+		"burst, in separate requests": {func(_ *testing.T, client *Client) {
 			for range 13 {
-				p := submit(s, 1)
+				p := submit(client, 1)
 				p.Release()
 			}
 		}, 5},
-		"burst, in a batch": {func(_ *testing.T, s *Client) {
-			p := submit(s, 13)
+		"burst, in a batch": {func(_ *testing.T, client *Client) {
+			p := submit(client, 13)
 			p.Release()
 		}, 5},
-		"rate, when the bucket is full again": {func(t *testing.T, s *Client) {
-			for range 3 { // 24 in an hour, the window
+		"rate, when the bucket is full again": {func(t *testing.T, client *Client) {
+			for range 3 { // 24 messages within the one-hour window
 				for range 8 {
-					p := submit(s, 1)
+					p := submit(client, 1)
 					p.Release()
 				}
 				time.Sleep(25 * time.Minute)
 			}
-			p := submit(s, 1) // the first eight have aged out
+			p := submit(client, 1) // the first eight have left the window
 			p.Release()
 		}, 4},
-		"concurrent": {func(t *testing.T, s *Client) {
-			var passes []Permit
+		"concurrent": {func(t *testing.T, client *Client) {
+			var permits []Permit
 			for range 4 {
-				p := submit(s, 1)
-				passes = append(passes, p)
-				time.Sleep(time.Second) // so that it is known how many there may be
+				p := submit(client, 1)
+				permits = append(permits, p)
+				time.Sleep(time.Second) // let the node obtain its slots
 			}
-			for _, p := range passes {
+			for _, p := range permits {
 				p.Release()
 			}
 		}, 2},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				s, stop := runAlone(t, l)
+				client, stop := startSingleNodeClient(t, l)
 				defer stop()
-				test.send(t, s)
+				test.send(t, client)
 				time.Sleep(time.Second)
-				if over := s.stats.decisions[reasonShadow].Load(); over != test.over {
+				if over := client.stats.decisions[reasonShadow].Load(); over != test.over {
 					t.Errorf("%d counted as over the limit, want %d", over, test.over)
 				}
-				if refused := s.Status().Rejected; refused > 0 {
-					t.Errorf("%d refused", refused)
+				if rejected := client.Status().Rejected; rejected > 0 {
+					t.Errorf("got %d rejections, want none", rejected)
 				}
 			})
 		})
 	}
 }
 
-// TestShadowEndsWithinARequest: a batch that began while its plan refused nobody is held to it from
-// when it does.
-func TestShadowEndsWithinARequest(t *testing.T) {
+// A batch that started in shadow mode is subject to the limits as soon as shadow mode ends.
+func TestShadowModeCanEndMidRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := Limits{Rate: 20, Burst: 8, Concurrent: 2, Shadow: true}
-		s := running(t, l)
-		p, _ := s.Admit(t.Context(), "a", l)
+		client := startClient(t, l)
+		p, _ := client.Admit(t.Context(), "a", l)
 		defer p.Release()
-		if _, v := p.AcquireTokens(t.Context(), 20); v.Reason != Allowed {
-			t.Fatalf("in shadow: %+v", v)
+		if _, decision := p.AcquireTokens(t.Context(), 20); decision.Reason != Allowed {
+			t.Fatalf("in shadow mode: got %+v, want allowed", decision)
 		}
 		l.Shadow = false
-		s.UpdatePlans(func(string) (Limits, bool) { return l, true })
-		if got, v := p.AcquireTokens(t.Context(), 20); got > 8 || v.Reason == Allowed {
-			t.Errorf("enforced: %d of 20 are let through, %+v", got, v)
+		client.UpdatePlans(func(string) (Limits, bool) { return l, true })
+		if got, decision := p.AcquireTokens(t.Context(), 20); got > 8 || decision.Reason == Allowed {
+			t.Errorf("after shadow mode ended: acquired %d of 20 tokens (%+v), want at most 8 and a rejection", got, decision)
 		}
 	})
 }

@@ -12,89 +12,91 @@ import (
 	"github.com/go-json-experiment/json"
 )
 
-// A simulation of the whole protocol. What decides is the product's: Client with
-// its Run, and State, Clock. Between them are a network, clocks, leaders,
-// clients and processes that misbehave. It is a list of events in the order of true
-// time, one at a time; all chance comes from one seed, and the same seed gives the
-// same history.
+// This file is a deterministic discrete-event simulation of the whole protocol. All decisions are
+// made by the real Client (including Run), State and Clock. The network, clocks, leaders, API
+// clients and processes around them are simulated, and misbehave. Events run one at a time in the
+// order of true time. All randomness comes from one seed, so the same seed gives the same history.
 
-// faults are what a world does to its parts: chances of a message, or mean times
-// between events; 0 means never.
+// faults configures fault injection. A float64 is a probability per message, and a duration is the
+// mean time between faults, unless stated otherwise. 0 means never.
 type faults struct {
-	lost, twice float64       // of messages, each way
-	delay       time.Duration // of messages, at most
-	late        float64       // of doubles: up to 10 s
-	elections   time.Duration
-	crashes     time.Duration
-	stops       time.Duration // in good order
-	disks       time.Duration // are lost, each with its node's process
-	pauses      time.Duration
-	partitions  time.Duration
-	plans       time.Duration
-	drift       float64 // clocks run at 1 ± drift
-	refused     float64 // of messages that were admitted, by others than the limiter
-	share       bool    // not a fault: without a leader nodes go on alone
+	lost, duplicated float64       // of network messages, in each direction
+	delay            time.Duration // the maximum network delay
+	lateDuplicate    float64       // probability that a duplicate is delayed by up to 10 s
+	elections        time.Duration
+	crashes          time.Duration
+	shutdowns        time.Duration // graceful shutdowns
+	diskLosses       time.Duration // each disk loss also crashes the node
+	pauses           time.Duration
+	partitions       time.Duration
+	planChanges      time.Duration
+	drift            float64 // clocks run at 1 ± drift
+	rejectedLater    float64 // admitted messages that a later stage rejects
+	localFallback    bool    // not a fault: nodes use local leases without quorum
 }
 
 const (
-	simWindow = 10 * time.Second
-	electTime = 3 * time.Second       // at most
-	followLag = 60 * time.Millisecond // at most, until a node has applied what the group has
-	goesAlone = 10 * time.Second      // how long a node waits for a leader
+	simWindow         = 10 * time.Second
+	maxElectionTime   = 3 * time.Second
+	maxReplicationLag = 60 * time.Millisecond // until a node has applied a committed command
+	quorumLossTimeout = 10 * time.Second      // how long a node waits for a leader
 )
 
-type world struct {
-	rng    *rand.Rand
-	faults faults
-	bug    bug
-	hold   time.Duration // how long requests are in flight, on average
+// simulation is a simulated cluster with its network and clients, and a record of what it has
+// admitted.
+type simulation struct {
+	rng             *rand.Rand
+	faults          faults
+	bug             bug
+	meanRequestTime time.Duration // the mean time that a request is in flight
 
-	now    time.Duration // true time
-	events eventQueue
-	order  uint64
-	steps  int
+	now      time.Duration // true time
+	events   eventQueue
+	eventSeq uint64
+	steps    int
 
-	window   time.Duration // of all limits
-	state    *State
-	twin     *State              // of a node that has never restored a snapshot
-	plans    map[string][]Limits // as the group had them, the newest last; {}: deleted
-	changed  []string            // accounts of which there was more than one
-	changes  map[string][]change // when they got it
-	leader   *simNode            // nil means there is none
-	term     uint64
-	asked    []asked // of the leader, for its next command
-	commands int
+	window          time.Duration // the rate limit window of all plans
+	state           *State
+	replayedState   *State                  // the state of a node that has never restored a snapshot
+	plans           map[string][]Limits     // every version, oldest first; zero Limits means deleted
+	changedAccounts []string                // accounts with more than one plan version
+	planChanges     map[string][]planChange // when each version took effect
+	leader          *simNode                // nil if there is no leader
+	term            uint64
+	proposals       []proposal // requests that the leader has yet to propose
+	commands        int
 
-	nodes    []*simNode
-	idle     []*task // whose goroutines may be used again
-	accepted map[string][]acceptance
-	requests map[string][]*request // that were let in
-	refused  map[Reason]int
-	stored   map[string]int64 // units that accepted requests have stored, by the date in Berlin
-	seen     map[string]int   // faults that have had an effect
+	nodes       []*simNode
+	idleTasks   []*task // finished tasks, whose goroutines can be reused
+	accepted    map[string][]acceptance
+	requests    map[string][]*request // admitted requests, by account
+	rejections  map[Reason]int
+	stored      map[string]int64 // storage units of accepted requests, by date in Berlin
+	faultCounts map[string]int   // how often each fault has had an effect
 
-	lose    map[string]int                             // so many of the next requests and answers
-	applied func(together []asked, answers []Response) // for a test that waits for a moment; may be nil
+	dropNext map[string]int // how many of the next "request" and "response" messages to drop
+	// onApply, if it is not nil, is called after each batch of commands has been applied.
+	onApply func(batch []proposal, responses []Response)
 }
 
-type change struct {
+type planChange struct {
 	at     time.Duration
 	limits Limits
 }
 
 type event struct {
-	at    time.Duration
-	order uint64
-	node  *simNode // whose process runs it; nil means nobody's
-	life  int
-	run   func()
+	at          time.Duration
+	seq         uint64
+	node        *simNode // the node whose process runs the event; nil for the simulation itself
+	incarnation int
+	run         func()
 }
 
 type eventQueue []event
 
 func (q eventQueue) Len() int { return len(q) }
 func (q eventQueue) Less(i, j int) bool {
-	return q[i].at < q[j].at || q[i].at == q[j].at && q[i].order < q[j].order
+	return q[i].at < q[j].at || q[i].at == q[j].at && q[i].seq < q[j].seq
 }
 func (q eventQueue) Swap(i, j int) { q[i], q[j] = q[j], q[i] }
 func (q *eventQueue) Push(v any)   { *q = append(*q, v.(event)) }
@@ -106,167 +108,168 @@ func (q *eventQueue) Pop() any {
 	return v
 }
 
-func newWorld(t testing.TB, seed uint64, nodes int, plans map[string]Limits, f faults, b bug) *world {
-	w := &world{rng: rand.New(rand.NewPCG(seed, 7)), faults: f, bug: b, hold: 40 * time.Millisecond, state: NewState(),
-		twin:  NewState(),
-		plans: make(map[string][]Limits, len(plans)), accepted: map[string][]acceptance{}, requests: map[string][]*request{},
-		refused: map[Reason]int{}, stored: map[string]int64{}, changes: map[string][]change{}, seen: map[string]int{}, lose: map[string]int{}}
+func newSimulation(t testing.TB, seed uint64, nodes int, plans map[string]Limits, f faults, b bug) *simulation {
+	sim := &simulation{rng: rand.New(rand.NewPCG(seed, 7)), faults: f, bug: b, meanRequestTime: 40 * time.Millisecond, state: NewState(),
+		replayedState: NewState(),
+		plans:         make(map[string][]Limits, len(plans)), accepted: map[string][]acceptance{}, requests: map[string][]*request{},
+		rejections: map[Reason]int{}, stored: map[string]int64{}, planChanges: map[string][]planChange{}, faultCounts: map[string]int{}, dropNext: map[string]int{}}
 	for a, l := range plans {
-		w.plans[a] = []Limits{l}
+		sim.plans[a] = []Limits{l}
 	}
-	w.setWindow(simWindow)
+	sim.setWindow(simWindow)
 	for i := range nodes {
-		w.join(uint16(i + 1))
+		sim.addNode(uint16(i + 1))
 	}
-	t.Cleanup(w.close)
-	w.elect()
-	w.every(f.elections, w.depose)
-	w.every(f.crashes, func() { w.anyNode().crash() })
-	w.every(f.stops, func() { w.anyNode().stop() })
-	w.every(f.disks, func() { w.anyNode().loseDisk() })
-	w.every(f.pauses, func() { w.anyNode().pause(w.upTo(15 * time.Second)) })
-	w.every(f.partitions, func() { w.anyNode().cut(w.upTo(4 * time.Minute)) })
-	w.every(f.plans, func() {
-		w.change("changing", Limits{Rate: 10 + w.rng.Int64N(200), Burst: 1 + w.rng.Int64N(60), Concurrent: 1 + w.rng.Int64N(30)})
+	t.Cleanup(sim.close)
+	sim.electLeader()
+	sim.repeatRandomly(f.elections, sim.deposeLeader)
+	sim.repeatRandomly(f.crashes, func() { sim.randomNode().crash() })
+	sim.repeatRandomly(f.shutdowns, func() { sim.randomNode().shutDown() })
+	sim.repeatRandomly(f.diskLosses, func() { sim.randomNode().loseDisk() })
+	sim.repeatRandomly(f.pauses, func() { sim.randomNode().pause(sim.randomDuration(15 * time.Second)) })
+	sim.repeatRandomly(f.partitions, func() { sim.randomNode().partition(sim.randomDuration(4 * time.Minute)) })
+	sim.repeatRandomly(f.planChanges, func() {
+		sim.changePlan("changing", Limits{Rate: 10 + sim.rng.Int64N(200), Burst: 1 + sim.rng.Int64N(60), Concurrent: 1 + sim.rng.Int64N(30)})
 	})
-	return w
+	return sim
 }
 
-// setWindow is for a world in which nothing has happened yet.
-func (w *world) setWindow(window time.Duration) {
-	w.window = window
-	if w.bug == bugShortWindow {
+// setWindow sets the rate limit window. It must be called before the simulation has run.
+func (sim *simulation) setWindow(window time.Duration) {
+	sim.window = window
+	if sim.bug == bugShortWindow {
 		window = window * 9 / 10
 	}
-	w.state.SetWindow(0, window.Milliseconds())
-	w.twin.SetWindow(0, window.Milliseconds())
+	sim.state.SetWindow(0, window.Milliseconds())
+	sim.replayedState.SetWindow(0, window.Milliseconds())
 }
 
-// join adds a node, whose process starts.
-func (w *world) join(id uint16) *simNode {
-	n := &simNode{w: w, id: id, rate: 1 + w.faults.drift*(2*w.rng.Float64()-1), knows: map[string]int{}, goesBy: map[string]int{}}
-	w.nodes = append(w.nodes, n)
+// addNode adds a node and starts its process.
+func (sim *simulation) addNode(id uint16) *simNode {
+	n := &simNode{sim: sim, id: id, clockRate: 1 + sim.faults.drift*(2*sim.rng.Float64()-1), newestPlan: map[string]int{}, activePlan: map[string]int{}}
+	sim.nodes = append(sim.nodes, n)
 	n.start()
 	return n
 }
 
-// close ends what is under way.
-func (w *world) close() {
-	for _, n := range w.nodes {
-		n.kill()
+// close stops the goroutines of all tasks.
+func (sim *simulation) close() {
+	for _, n := range sim.nodes {
+		n.killTasks()
 	}
-	for _, t := range w.idle {
+	for _, t := range sim.idleTasks {
 		t.stop()
 	}
-	w.idle = nil
+	sim.idleTasks = nil
 }
 
-func (w *world) anyNode() *simNode { return w.nodes[w.rng.IntN(len(w.nodes))] }
+func (sim *simulation) randomNode() *simNode { return sim.nodes[sim.rng.IntN(len(sim.nodes))] }
 
-func (w *world) upTo(d time.Duration) time.Duration {
-	return time.Duration(w.rng.Int64N(int64(d) + 1))
+func (sim *simulation) randomDuration(d time.Duration) time.Duration {
+	return time.Duration(sim.rng.Int64N(int64(d) + 1))
 }
 
-func (w *world) chance(p float64) bool { return p > 0 && w.rng.Float64() < p }
+func (sim *simulation) chance(p float64) bool { return p > 0 && sim.rng.Float64() < p }
 
-// loses reports whether a message is lost, by chance or because a test wants it.
-func (w *world) loses(what string) bool {
-	if w.lose[what] > 0 {
-		w.lose[what]--
+// shouldDrop reports whether a network message of the given kind is lost, by chance or because the
+// test has requested it in dropNext.
+func (sim *simulation) shouldDrop(kind string) bool {
+	if sim.dropNext[kind] > 0 {
+		sim.dropNext[kind]--
 		return true
 	}
-	return w.chance(w.faults.lost)
+	return sim.chance(sim.faults.lost)
 }
 
-func (w *world) after(d time.Duration, n *simNode, run func()) {
-	w.order++
-	e := event{at: w.now + d, order: w.order, node: n, run: run}
+func (sim *simulation) schedule(d time.Duration, n *simNode, run func()) {
+	sim.eventSeq++
+	e := event{at: sim.now + d, seq: sim.eventSeq, node: n, run: run}
 	if n != nil {
-		e.life = n.life
+		e.incarnation = n.incarnation
 	}
-	heap.Push(&w.events, e)
+	heap.Push(&sim.events, e)
 }
 
-// every runs f at random moments, on average once in mean.
-func (w *world) every(mean time.Duration, f func()) {
+// repeatRandomly runs f at random times, with the given mean interval.
+func (sim *simulation) repeatRandomly(mean time.Duration, f func()) {
 	if mean == 0 {
 		return
 	}
-	w.after(time.Duration(w.rng.ExpFloat64()*float64(mean)), nil, func() {
+	sim.schedule(time.Duration(sim.rng.ExpFloat64()*float64(mean)), nil, func() {
 		f()
-		w.every(mean, f)
+		sim.repeatRandomly(mean, f)
 	})
 }
 
-func (w *world) run(until time.Duration) {
-	for len(w.events) > 0 && w.events[0].at <= until {
-		e := heap.Pop(&w.events).(event)
-		w.now = e.at
+func (sim *simulation) runUntil(until time.Duration) {
+	for len(sim.events) > 0 && sim.events[0].at <= until {
+		e := heap.Pop(&sim.events).(event)
+		sim.now = e.at
 		if e.node != nil {
-			if e.life != e.node.life {
-				continue // of a process that is gone
+			if e.incarnation != e.node.incarnation {
+				continue // the event belongs to a process that has ended
 			}
-			if e.node.pausedUntil > w.now {
-				w.order++
-				e.at, e.order = e.node.pausedUntil, w.order
-				heap.Push(&w.events, e)
+			if e.node.pausedUntil > sim.now {
+				sim.eventSeq++
+				e.at, e.seq = e.node.pausedUntil, sim.eventSeq
+				heap.Push(&sim.events, e)
 				continue
 			}
 		}
-		w.steps++
+		sim.steps++
 		e.run()
 		if e.node != nil {
-			e.node.wake()
+			e.node.wakeSignaledTasks()
 		}
 	}
-	w.now = until
+	sim.now = until
 }
 
-// depose takes the lead from whoever has it; the next leader comes after a while.
-func (w *world) depose() {
-	if w.leader != nil {
-		w.leader = nil
-		w.after(w.upTo(electTime), nil, w.elect)
+// deposeLeader removes the current leader, and schedules an election after a random delay.
+func (sim *simulation) deposeLeader() {
+	if sim.leader != nil {
+		sim.leader = nil
+		sim.schedule(sim.randomDuration(maxElectionTime), nil, sim.electLeader)
 	}
 }
 
-// elect makes a new leader: it restores the state from its bytes, and its clock
-// goes on from the last stamp.
-func (w *world) elect() {
-	var able []*simNode
-	for _, n := range w.nodes {
-		if n.up && n.pausedUntil <= w.now && n.cutUntil <= w.now {
-			able = append(able, n)
+// electLeader elects a new leader, which restores the state from a snapshot and continues cluster
+// time from the last timestamp.
+func (sim *simulation) electLeader() {
+	var candidates []*simNode
+	for _, n := range sim.nodes {
+		if n.up && n.pausedUntil <= sim.now && n.partitionedUntil <= sim.now {
+			candidates = append(candidates, n)
 		}
 	}
-	if len(able) == 0 {
-		w.after(100*time.Millisecond, nil, w.elect)
+	if len(candidates) == 0 {
+		sim.schedule(100*time.Millisecond, nil, sim.electLeader)
 		return
 	}
-	w.restore()
-	w.leader, w.term, w.asked = able[w.rng.IntN(len(able))], w.term+1, nil
-	stamp := uint64(w.state.Now)
-	if w.bug == bugClockAhead {
+	sim.restoreSnapshot()
+	sim.leader, sim.term, sim.proposals = candidates[sim.rng.IntN(len(candidates))], sim.term+1, nil
+	stamp := uint64(sim.state.Now)
+	if sim.bug == bugClockAhead {
 		stamp += 3000
 	}
-	w.leader.clock.Reset(stamp, w.term)
+	sim.leader.clock.Reset(stamp, sim.term)
 }
 
-// restore has the state go on from its snapshot, which must be that of a node that has
-// applied the same log from its beginning.
-func (w *world) restore() {
-	saved := stateBytes(w.state)
-	if replayed := stateBytes(w.twin); w.bug == noBug && !bytes.Equal(saved, replayed) {
-		panic(fmt.Sprintf("the same log has come to two states:\n%s\n%s", saved, replayed))
+// restoreSnapshot replaces the state with a snapshot of itself. It panics unless the snapshot
+// equals the state of a node that has applied the whole Raft log.
+func (sim *simulation) restoreSnapshot() {
+	saved := encodeState(sim.state)
+	if replayed := encodeState(sim.replayedState); sim.bug == noBug && !bytes.Equal(saved, replayed) {
+		panic(fmt.Sprintf("the same Raft log produced two different states:\n%s\n%s", saved, replayed))
 	}
-	s := restored(saved)
-	if again := stateBytes(s); !bytes.Equal(saved, again) {
-		panic(fmt.Sprintf("a restored state has other bytes:\n%s\n%s", saved, again))
+	s := decodeState(saved)
+	if reencoded := encodeState(s); !bytes.Equal(saved, reencoded) {
+		panic(fmt.Sprintf("a restored state encodes differently from its snapshot:\n%s\n%s", saved, reencoded))
 	}
-	w.state = s
+	sim.state = s
 }
 
-func stateBytes(s *State) []byte {
+func encodeState(s *State) []byte {
 	text, err := json.Marshal(s, json.Deterministic(true))
 	if err != nil {
 		panic(err)
@@ -274,7 +277,7 @@ func stateBytes(s *State) []byte {
 	return text
 }
 
-func restored(text []byte) *State {
+func decodeState(text []byte) *State {
 	s := NewState()
 	if err := json.Unmarshal(text, s); err != nil {
 		panic(err)
@@ -282,158 +285,158 @@ func restored(text []byte) *State {
 	return s
 }
 
-// plan implements Plans.
-func (w *world) plan(account string) (Limits, bool) {
-	l := w.plans[account]
+// currentLimits is the LimitsFunc of the replicated state.
+func (sim *simulation) currentLimits(account string) (Limits, bool) {
+	l := sim.plans[account]
 	if len(l) == 0 {
 		return Limits{}, false
 	}
 	return l[len(l)-1], l[len(l)-1] != Limits{}
 }
 
-// change gives an account other limits, or with none deletes it. The nodes learn of it
-// one after the other.
-func (w *world) change(account string, l Limits) {
-	if _, there := w.plans[account]; !there {
+// changePlan sets an account's limits, or deletes the account if l is zero. Each node learns of the
+// change after its own delay.
+func (sim *simulation) changePlan(account string, l Limits) {
+	if _, exists := sim.plans[account]; !exists {
 		return
 	}
-	w.plans[account] = append(w.plans[account], l)
-	w.changes[account] = append(w.changes[account], change{w.now, l})
-	if !slices.Contains(w.changed, account) {
-		w.changed = append(w.changed, account)
+	sim.plans[account] = append(sim.plans[account], l)
+	sim.planChanges[account] = append(sim.planChanges[account], planChange{sim.now, l})
+	if !slices.Contains(sim.changedAccounts, account) {
+		sim.changedAccounts = append(sim.changedAccounts, account)
 	}
-	for _, n := range w.nodes {
-		n.follow(account)
+	for _, n := range sim.nodes {
+		n.replicatePlan(account)
 	}
 }
 
-// arrive has clients send requests for an account to a node, on average gap
-// apart.
-func (w *world) arrive(account string, pick func() *simNode, gap time.Duration) {
-	w.after(time.Duration(w.rng.ExpFloat64()*float64(gap)), nil, func() {
+// generateLoad sends an endless stream of requests for an account, each to the node that pick
+// returns, with a mean interval of gap.
+func (sim *simulation) generateLoad(account string, pick func() *simNode, gap time.Duration) {
+	sim.schedule(time.Duration(sim.rng.ExpFloat64()*float64(gap)), nil, func() {
 		n := pick()
-		w.after(0, n, func() { n.serve(&request{account: account, size: 1}) })
-		w.arrive(account, pick, gap)
+		sim.schedule(0, n, func() { n.serve(&request{account: account, size: 1}) })
+		sim.generateLoad(account, pick, gap)
 	})
 }
 
-// send has a client send messages to a node, all in one request.
-func (w *world) send(n *simNode, account string, messages int64) *request {
-	r := &request{account: account, size: messages, hold: time.Millisecond}
-	w.after(0, n, func() { n.serve(r) })
+// send sends a node one request with the given number of messages.
+func (sim *simulation) send(n *simNode, account string, messages int64) *request {
+	r := &request{account: account, size: messages, duration: time.Millisecond}
+	sim.schedule(0, n, func() { n.serve(r) })
 	return r
 }
 
-// outcome runs the world until a request is over.
-func (w *world) outcome(r *request) *request {
-	for limit := w.now + time.Minute; !r.done && w.now < limit; {
-		w.run(w.now + time.Millisecond)
+// awaitRequest runs the simulation until the request has finished, for at most a minute.
+func (sim *simulation) awaitRequest(r *request) *request {
+	for limit := sim.now + time.Minute; !r.done && sim.now < limit; {
+		sim.runUntil(sim.now + time.Millisecond)
 	}
 	return r
 }
 
-// spend sends messages one by one until one is refused.
-func (w *world) spend(n *simNode, account string) (accepted int64, v Decision) {
+// sendUntilRejected sends single messages until one is rejected.
+func (sim *simulation) sendUntilRejected(n *simNode, account string) (accepted int64, decision Decision) {
 	for {
-		r := w.outcome(w.send(n, account, 1))
-		if v = r.verdict(); v.Reason != Allowed || !r.done {
-			return accepted, v
+		r := sim.awaitRequest(sim.send(n, account, 1))
+		if decision = r.decision(); decision.Reason != Allowed || !r.done {
+			return accepted, decision
 		}
-		accepted += r.got
+		accepted += r.acquired
 	}
 }
 
-// asked is what a node wants of the leader.
-type asked struct {
+// proposal is a lease request that has reached the leader, with the callback for its response.
+type proposal struct {
 	request Request
-	answer  func(*Response)
+	respond func(*Response)
 }
 
-// ask is where a node's request reaches the leader: what comes within a few ms travels
-// in one command.
-func (w *world) ask(a asked) {
-	if w.leader == nil {
+// submitToLeader queues a request on the leader. Requests that arrive within a few milliseconds are
+// proposed as one batch.
+func (sim *simulation) submitToLeader(p proposal) {
+	if sim.leader == nil {
 		return
 	}
-	if w.asked = append(w.asked, a); len(w.asked) == 1 {
-		term := w.term
-		w.after(w.upTo(8*time.Millisecond), nil, func() { w.propose(term) })
+	if sim.proposals = append(sim.proposals, p); len(sim.proposals) == 1 {
+		term := sim.term
+		sim.schedule(sim.randomDuration(8*time.Millisecond), nil, func() { sim.propose(term) })
 	}
 }
 
-// propose has the leader stamp a command, and the group agree to it. Where the leader is
-// gone before it has answered, the command may have been carried out or not.
-func (w *world) propose(term uint64) {
-	if w.leader == nil || w.term != term {
+// propose makes the leader timestamp the queued requests and the cluster commit them. If the leader
+// is lost before it responds, the requests may or may not have been applied.
+func (sim *simulation) propose(term uint64) {
+	if sim.leader == nil || sim.term != term {
 		return
 	}
-	together := w.asked
-	w.asked = nil
-	stamp, ok := w.leader.clock.Stamp(term)
+	batch := sim.proposals
+	sim.proposals = nil
+	stamp, ok := sim.leader.clock.Stamp(term)
 	if !ok {
-		panic("the leader's clock is not of its term")
+		panic("the leader's clock was not reset for its term")
 	}
-	if w.bug == bugOwnClock {
-		stamp = uint64((w.leader.time() + w.leader.skew).Milliseconds())
+	if sim.bug == bugLeaderUsesOwnClock {
+		stamp = uint64((sim.leader.time() + sim.leader.skew).Milliseconds())
 	}
-	w.after(w.upTo(w.faults.delay), nil, func() {
-		led := func() bool { return w.leader != nil && w.term == term }
-		if w.term != term || !led() && w.chance(0.5) {
-			w.seen["a command is lost with its leader"]++
+	sim.schedule(sim.randomDuration(sim.faults.delay), nil, func() {
+		stillLeader := func() bool { return sim.leader != nil && sim.term == term }
+		if sim.term != term || !stillLeader() && sim.chance(0.5) {
+			sim.faultCounts["command lost with its leader"]++
 			return
 		}
-		answers := w.apply(int64(stamp), together)
-		if !led() {
-			w.seen["a leader is gone between the grant and its answer"]++
+		responses := sim.apply(int64(stamp), batch)
+		if !stillLeader() {
+			sim.faultCounts["leader lost between grant and response"]++
 			return
 		}
-		for i, a := range together {
-			a.answer(&answers[i])
+		for i, p := range batch {
+			p.respond(&responses[i])
 		}
 	})
 }
 
-// away reports whether the leader hears nothing of a node.
-func (w *world) away(node uint16) bool {
-	return !slices.ContainsFunc(w.nodes, func(n *simNode) bool {
-		return n.id == node && n.up && n.pausedUntil <= w.now && n.cutUntil <= w.now
+// isUnreachable reports whether the leader cannot reach the node.
+func (sim *simulation) isUnreachable(node uint16) bool {
+	return !slices.ContainsFunc(sim.nodes, func(n *simNode) bool {
+		return n.id == node && n.up && n.pausedUntil <= sim.now && n.partitionedUntil <= sim.now
 	})
 }
 
-// apply is what every node does with commands that come at the same time.
-func (w *world) apply(stamp int64, together []asked) (answers []Response) {
-	for _, a := range together {
-		answers = append(answers, w.applyOne(stamp, a.request))
+// apply applies a batch of commands that share one timestamp, as every node would.
+func (sim *simulation) apply(stamp int64, batch []proposal) (responses []Response) {
+	for _, p := range batch {
+		responses = append(responses, sim.applyOne(stamp, p.request))
 	}
-	if w.applied != nil {
-		w.applied(together, answers)
+	if sim.onApply != nil {
+		sim.onApply(batch, responses)
 	}
-	return answers
+	return responses
 }
 
-func (w *world) applyOne(stamp int64, req Request) Response {
-	w.commands++
+func (sim *simulation) applyOne(stamp int64, req Request) Response {
+	sim.commands++
 	cmd := &req
-	for _, n := range w.nodes {
-		if !w.away(n.id) {
+	for _, n := range sim.nodes {
+		if !sim.isUnreachable(n.id) {
 			cmd.ReachableNodes = append(cmd.ReachableNodes, n.id)
 		}
 	}
-	w.spoilRequest(cmd)
-	resp, reclaim := w.state.Apply(stamp, cmd, w.plan)
-	w.twin.Apply(stamp, cmd, w.plan)
-	w.spoilState(cmd)
+	sim.injectRequestBug(cmd)
+	resp, reclaim := sim.state.Apply(stamp, cmd, sim.currentLimits)
+	sim.replayedState.Apply(stamp, cmd, sim.currentLimits)
+	sim.injectStateBug(cmd)
 	if len(reclaim) > 0 {
-		for _, n := range w.nodes {
-			if n.cutUntil <= w.now {
-				w.after(w.upTo(followLag), n, func() { n.client.Reclaim(reclaim) })
+		for _, n := range sim.nodes {
+			if n.partitionedUntil <= sim.now {
+				sim.schedule(sim.randomDuration(maxReplicationLag), n, func() { n.client.Reclaim(reclaim) })
 			}
 		}
 	}
 	return resp
 }
 
-// newClock is a node's, for when it leads.
+// newClock returns the Clock that the node uses when it is the leader.
 func (n *simNode) newClock() *Clock {
 	return &Clock{Now: func() time.Duration { return n.time() + n.skew }}
 }

@@ -7,374 +7,386 @@ import (
 	"time"
 )
 
-// simNode is a machine with a process of the product.
+// simNode is a simulated machine that runs one process with a real Client.
 type simNode struct {
-	w    *world
-	id   uint16
-	rate float64       // of its clock
-	skew time.Duration // of the clock by which it leads
+	sim       *simulation
+	id        uint16
+	clockRate float64       // the clock's speed relative to true time
+	skew      time.Duration // the offset of the clock that the node uses as leader
 
-	life   int // which process
-	up     bool
-	began  time.Duration
-	clock  *Clock
-	client *Client
-	end    context.CancelFunc // of Run
+	incarnation int // identifies the current process
+	up          bool
+	startedAt   time.Duration
+	clock       *Clock
+	client      *Client
+	cancelRun   context.CancelFunc // cancels Client.Run
 
-	noLeader    bool // since lostAt, by the node's clock
-	lostAt      time.Duration
-	pausedUntil time.Duration
-	cutUntil    time.Duration
-	knows       map[string]int // the newest plan of an account that it has had, by its place in the world's
-	goesBy      map[string]int // the plan it goes by: after a start it may be an older one for a moment
-	alone       *State         // of a leader that nobody follows and that answers all the same; a planted bug
+	noLeader         bool // true since leaderLostAt, which is by the node's clock
+	leaderLostAt     time.Duration
+	pausedUntil      time.Duration
+	partitionedUntil time.Duration
+	// newestPlan is the newest plan version that the node has ever seen, by account. A version is
+	// an index into simulation.plans.
+	newestPlan map[string]int
+	// activePlan is the plan version that the node uses, by account. Just after a restart, it may
+	// be older than newestPlan.
+	activePlan map[string]int
+	// uncommittedState is an injected bug: the state from which an isolated leader responds without
+	// quorum.
+	uncommittedState *State
 
-	tasks     []*task
-	main      *task // the Client's Run
-	running   *task
-	answered  bool // main has run since calls were looked at
-	listeners []listener
-	spare     []listener
-	flying    []*request
+	tasks          []*task
+	main           *task // runs Client.Run
+	running        *task
+	mainHasRun     bool // the main task has run since the listeners were last checked
+	listeners      []listener
+	spareListeners []listener
+	inFlight       []*request
 }
 
-// time is the process's clock.
-func (n *simNode) time() time.Duration { return time.Duration(float64(n.w.now-n.began) * n.rate) }
+// time returns the process's monotonic clock.
+func (n *simNode) time() time.Duration {
+	return time.Duration(float64(n.sim.now-n.startedAt) * n.clockRate)
+}
 
-// start begins a new process of the node.
+// start starts a new process on the node.
 func (n *simNode) start() {
-	n.life++
-	n.up, n.began, n.clock = true, n.w.now, n.newClock()
+	n.incarnation++
+	n.up, n.startedAt, n.clock = true, n.sim.now, n.newClock()
 	n.noLeader = false
-	local := NewLocalServer(LocalConfig{Window: func() time.Duration { return n.w.window }, Limits: n.plan, NodeCount: n.parts, Now: n.time})
-	s := NewClient(Config{Node: n.id, Cluster: n, Now: n.time, WallClock: func() time.Time { return simBegins.Add(n.w.now) },
-		OnQuotaThreshold: func(string, int64) {}, Source: n.side, Local: local}, n.w.rng.Uint64())
-	s.wait = n.wait
-	n.client = s
+	local := NewLocalServer(LocalConfig{Window: func() time.Duration { return n.sim.window }, Limits: n.currentLimits, NodeCount: n.shareCount, Now: n.time})
+	client := NewClient(Config{Node: n.id, Cluster: n, Now: n.time, WallClock: func() time.Time { return simStartTime.Add(n.sim.now) },
+		OnQuotaThreshold: func(string, int64) {}, Source: n.leaseSource, Local: local}, n.sim.rng.Uint64())
+	client.wait = n.wait
+	n.client = client
 	ctx, cancel := context.WithCancel(context.Background())
-	n.end = cancel
-	for _, a := range n.w.changed { // its snapshot is older than what it had applied
-		n.goesBy[a] = max(0, n.knows[a]-n.w.rng.IntN(3))
-		n.follow(a)
+	n.cancelRun = cancel
+	for _, a := range n.sim.changedAccounts { // the node's snapshot may be older than what it had applied
+		n.activePlan[a] = max(0, n.newestPlan[a]-n.sim.rng.IntN(3))
+		n.replicatePlan(a)
 	}
-	n.w.after(0, n, func() {
-		n.main = n.newTask(func() { _ = s.Run(ctx, time.Hour) })
-		n.proceed(n.main, wokenByTimeout)
+	n.sim.schedule(0, n, func() {
+		n.main = n.newTask(func() { _ = client.Run(ctx, time.Hour) })
+		n.resumeTask(n.main, wokenByTimeout)
 	})
 }
 
-// side has the node go on alone when it has not reached a leader for a while.
-func (n *simNode) side() LeaseSource {
-	switch missing := n.w.leader == nil || n.cutUntil > n.w.now; {
-	case !missing || !n.w.faults.share:
+// leaseSource implements Config.Source. It switches to local leases when the node has had no leader
+// for quorumLossTimeout.
+func (n *simNode) leaseSource() LeaseSource {
+	switch missing := n.sim.leader == nil || n.partitionedUntil > n.sim.now; {
+	case !missing || !n.sim.faults.localFallback:
 		n.noLeader = false
 		return SourceCluster
 	case !n.noLeader:
-		n.noLeader, n.lostAt = true, n.time()
+		n.noLeader, n.leaderLostAt = true, n.time()
 	}
-	if n.time()-n.lostAt < goesAlone {
+	if n.time()-n.leaderLostAt < quorumLossTimeout {
 		return SourceCluster
 	}
-	if n.w.bug == bugNoMemory && n.client.Source() == SourceCluster {
+	if n.sim.bug == bugForgetUsageOnQuorumLoss && n.client.Source() == SourceCluster {
 		n.client.cfg.Local.state = NewState()
 	}
-	for _, a := range n.w.changed { // it reads all of its log
-		n.goesBy[a] = n.knows[a]
+	for _, a := range n.sim.changedAccounts { // by now the node has replayed its whole Raft log
+		n.activePlan[a] = n.newestPlan[a]
 	}
 	return SourceLocal
 }
 
-// plan is what the node knows of an account's; it implements Plans.
-func (n *simNode) plan(account string) (Limits, bool) {
-	l := n.w.plans[account][n.goesBy[account]]
+// currentLimits is the LimitsFunc for the plan versions that the node uses.
+func (n *simNode) currentLimits(account string) (Limits, bool) {
+	l := n.sim.plans[account][n.activePlan[account]]
 	return l, l != Limits{}
 }
 
-// crash ends the process: what was on its way to disk may be there.
+// crash kills the process and schedules a restart. Messages that were being written may have
+// reached the disk.
 func (n *simNode) crash() {
 	if !n.up {
 		return
 	}
-	n.w.seen["a node crashes"]++
-	if n.client.holds() {
-		n.w.seen["a node crashes that holds something"]++
+	n.sim.faultCounts["node crashed"]++
+	if n.client.holdsAnyLease() {
+		n.sim.faultCounts["node crashed with a lease"]++
 	}
-	n.gone()
-	n.w.after(n.w.upTo(5*time.Second), n, n.start)
+	n.terminate()
+	n.sim.schedule(n.sim.randomDuration(5*time.Second), n, n.start)
 }
 
-// loseDisk has the node's next process start on an empty disk: it serves when it has learned
-// all anew from the others.
+// loseDisk restarts the node with an empty disk. The node serves again once it has caught up with
+// the other nodes.
 func (n *simNode) loseDisk() {
 	if n.up {
-		n.w.seen["a node loses its disk"]++
+		n.sim.faultCounts["node lost its disk"]++
 		n.crash()
 	}
 }
 
-// gone is a process's end, whichever it was.
-func (n *simNode) gone() {
-	for _, r := range n.flying {
-		if r.busy > 0 && n.w.rng.IntN(2) == 0 {
-			n.accept(r, r.busy)
+// terminate ends the process, after a crash or a shutdown, without scheduling a restart.
+func (n *simNode) terminate() {
+	for _, r := range n.inFlight {
+		if r.reserved > 0 && n.sim.rng.IntN(2) == 0 {
+			n.recordAccepted(r, r.reserved)
 		}
-		r.to = n.w.now
+		r.endedAt = n.sim.now
 	}
-	n.flying = nil
-	n.kill()
-	n.life++
+	n.inFlight = nil
+	n.killTasks()
+	n.incarnation++
 	n.up, n.pausedUntil = false, 0
-	if n.w.leader == n {
-		n.w.depose()
+	if n.sim.leader == n {
+		n.sim.deposeLeader()
 	}
 }
 
-// stop ends the process in good order: requests end first, then Run gives back what it
-// holds, as far as the group answers within a second.
-func (n *simNode) stop() {
+// shutDown restarts the process gracefully: requests get a second to finish, and then Run gets a
+// second to return the node's leases.
+func (n *simNode) shutDown() {
 	if !n.up {
 		return
 	}
-	n.w.seen["a node is stopped"]++
+	n.sim.faultCounts["node shut down"]++
 	n.up = false
-	if n.w.leader == n {
-		n.w.depose()
+	if n.sim.leader == n {
+		n.sim.deposeLeader()
 	}
-	n.w.after(time.Second, n, n.end)
-	n.w.after(2*time.Second, n, func() { n.gone(); n.w.after(n.w.upTo(3*time.Second), n, n.start) })
+	n.sim.schedule(time.Second, n, n.cancelRun)
+	n.sim.schedule(2*time.Second, n, func() { n.terminate(); n.sim.schedule(n.sim.randomDuration(3*time.Second), n, n.start) })
 }
 
-// pause has the process stand still, and its clock go on.
+// pause suspends the process for d, while its clock keeps running.
 func (n *simNode) pause(d time.Duration) {
-	n.w.seen["a node is paused"]++
-	n.pausedUntil = n.w.now + d
-	if n.w.leader == n {
-		n.w.depose()
+	n.sim.faultCounts["node paused"]++
+	n.pausedUntil = n.sim.now + d
+	if n.sim.leader == n {
+		n.sim.deposeLeader()
 	}
 }
 
-// cut parts the node from the group.
-func (n *simNode) cut(d time.Duration) {
-	n.w.seen["a node is cut off"]++
-	n.cutUntil = n.w.now + d
-	if n.w.leader == n {
-		n.w.depose()
+// partition cuts the node off from the cluster for d.
+func (n *simNode) partition(d time.Duration) {
+	n.sim.faultCounts["node partitioned"]++
+	n.partitionedUntil = n.sim.now + d
+	if n.sim.leader == n {
+		n.sim.deposeLeader()
 	}
 }
 
-// follow has the node learn of an account's newest plan, as soon as it can.
-func (n *simNode) follow(account string) {
-	w := n.w
-	w.after(max(0, n.cutUntil-w.now)+w.upTo(followLag), n, func() {
-		if n.cutUntil > w.now {
-			n.follow(account)
+// replicatePlan delivers an account's newest plan to the node, as soon as the node is reachable.
+func (n *simNode) replicatePlan(account string) {
+	sim := n.sim
+	sim.schedule(max(0, n.partitionedUntil-sim.now)+sim.randomDuration(maxReplicationLag), n, func() {
+		if n.partitionedUntil > sim.now {
+			n.replicatePlan(account)
 			return
 		}
-		for n.goesBy[account] < len(w.plans[account])-1 {
-			n.goesBy[account]++
-			if l := w.plans[account][n.goesBy[account]]; l != (Limits{}) {
-				n.change(account, l)
+		for n.activePlan[account] < len(sim.plans[account])-1 {
+			n.activePlan[account]++
+			if l := sim.plans[account][n.activePlan[account]]; l != (Limits{}) {
+				n.updatePlan(account, l)
 			}
 		}
-		n.knows[account] = n.goesBy[account]
+		n.newestPlan[account] = n.activePlan[account]
 	})
 }
 
-// holds reports whether the node has anything to spend.
-func (s *Client) holds() (any bool) {
-	for _, e := range s.accounts.list {
-		any = any || e.lease.tokens.free > 0 || e.lease.slots.limit > 0
+// holdsAnyLease reports whether the Client has any free tokens or any slots.
+func (c *Client) holdsAnyLease() (holds bool) {
+	for _, acct := range c.accounts.list {
+		holds = holds || acct.lease.tokens.free > 0 || acct.lease.slots.limit > 0
 	}
-	return any
+	return holds
 }
 
-var errNoAnswer = errors.New("no answer")
+var errNoResponse = errors.New("no response")
 
-// Exchange implements Group, over a network that loses, doubles and delays.
+// Exchange implements LeaseServer, over a network that drops, duplicates and delays messages.
 func (n *simNode) Exchange(_ context.Context, req *Request) (*Response, error) {
-	if n.w.leader == nil && n.alone == nil {
+	if n.sim.leader == nil && n.uncommittedState == nil {
 		n.sleep(time.Millisecond)
-		return nil, errNoAnswer
+		return nil, errNoResponse
 	}
 	var resp *Response
 	done := make(chan struct{}, 1)
-	n.carry(req, func(a *Response) {
+	n.transmit(req, func(response *Response) {
 		if resp == nil {
-			resp = a
+			resp = response
 		}
 		trySignal(done)
 	})
 	if n.wait(context.Background(), exchangeTimeout, done, nil) == wokenByTimeout || resp == nil {
-		n.w.seen["an exchange fails"]++
-		return nil, errNoAnswer
+		n.sim.faultCounts["lease request failed"]++
+		return nil, errNoResponse
 	}
-	n.spoilAnswer(req, resp)
+	n.injectResponseBug(req, resp)
 	return resp, nil
 }
 
-// carry takes a request to the leader and the answer back, if nothing happens. Of what is
-// lost the node may be told, by a connection that breaks: then answered gets none.
-func (n *simNode) carry(req *Request, answered func(*Response)) {
-	w, life := n.w, n.life
-	lose := func(what string) {
-		w.seen[what+" is lost"]++
-		if w.chance(0.7) {
-			w.after(w.upTo(w.faults.delay), n, func() { answered(nil) })
+// transmit carries a request to the leader and the response back, subject to network faults. If a
+// message is lost, the node may notice a broken connection, in which case onResponse is called with
+// nil.
+func (n *simNode) transmit(req *Request, onResponse func(*Response)) {
+	sim, incarnation := n.sim, n.incarnation
+	drop := func(kind string) {
+		sim.faultCounts[kind+" lost"]++
+		if sim.chance(0.7) {
+			sim.schedule(sim.randomDuration(sim.faults.delay), n, func() { onResponse(nil) })
 		}
 	}
 	copies := 1
-	if w.chance(w.faults.twice) {
+	if sim.chance(sim.faults.duplicated) {
 		copies++
 	}
 	sent := *req
 	for i := range copies {
-		delay := w.upTo(w.faults.delay)
+		delay := sim.randomDuration(sim.faults.delay)
 		if i > 0 {
-			w.seen["a request comes twice"]++
-			if w.chance(w.faults.late) {
-				delay = w.upTo(10 * time.Second)
+			sim.faultCounts["request duplicated"]++
+			if sim.chance(sim.faults.lateDuplicate) {
+				delay = sim.randomDuration(10 * time.Second)
 			}
 		}
-		if n.cutUntil > w.now {
-			if n.alone != nil {
-				resp, _ := n.alone.Apply(w.now.Milliseconds(), ofThree(*req), w.plan)
-				w.after(delay, n, func() { answered(&resp) })
+		if n.partitionedUntil > sim.now {
+			if n.uncommittedState != nil {
+				resp, _ := n.uncommittedState.Apply(sim.now.Milliseconds(), withAllReachable(*req), sim.currentLimits)
+				sim.schedule(delay, n, func() { onResponse(&resp) })
 			}
 			continue
 		}
-		if w.loses("a request") {
-			lose("a request")
+		if sim.shouldDrop("request") {
+			drop("request")
 			continue
 		}
-		w.after(delay, nil, func() {
-			w.ask(asked{sent, func(a *Response) {
-				if n.life != life || n.cutUntil > w.now || w.loses("an answer") {
-					lose("an answer")
+		sim.schedule(delay, nil, func() {
+			sim.submitToLeader(proposal{sent, func(response *Response) {
+				if n.incarnation != incarnation || n.partitionedUntil > sim.now || sim.shouldDrop("response") {
+					drop("response")
 					return
 				}
-				resp := *a // the state keeps it for a repeat
-				resp.Grants = slices.Clone(a.Grants)
-				w.after(w.upTo(w.faults.delay), n, func() { answered(&resp) })
+				resp := *response // copy, because the State caches the response for retries
+				resp.Grants = slices.Clone(response.Grants)
+				sim.schedule(sim.randomDuration(sim.faults.delay), n, func() { onResponse(&resp) })
 			}})
 		})
 	}
 }
 
-// request is a client's, and what becomes of it.
+// request is an API client's request and its result.
 type request struct {
-	account string
-	node    uint16
-	size    int64 // messages, that come together
-	stores  int64 // units that these store together
-	day     string
-	hold    time.Duration
+	account      string
+	node         uint16
+	size         int64 // the number of messages
+	storageUnits int64 // the storage units of all messages together
+	day          string
+	duration     time.Duration
 
-	from, to time.Duration // in flight; to 0: still
-	enter    Decision
-	limits   Limits // as bound has them when it was let in
-	got      int64
-	take     Decision
-	took     time.Duration
-	knew     int
-	life     int
-	aloneIn  bool  // the node was alone when it let it in
-	alone    bool  // and when it took its tokens
-	busy     int64 // taken, and not known yet whether they are accepted
-	done     bool
+	admittedAt, endedAt time.Duration // endedAt is 0 while the request is in flight
+	admitDecision       Decision
+	limits              Limits // the applicableLimits at admission
+	acquired            int64
+	tokenDecision       Decision
+	acquiredAt          time.Duration
+	planVersion         int
+	incarnation         int
+	admittedLocally     bool  // admitted with a local lease
+	acquiredLocally     bool  // acquired its tokens from a local lease
+	reserved            int64 // tokens acquired but not yet settled
+	done                bool
 }
 
-// verdict is the last that the client has been told.
-func (r *request) verdict() Decision {
-	if r.enter.Reason != Allowed {
-		return r.enter
+// decision returns the last Decision for the request.
+func (r *request) decision() Decision {
+	if r.admitDecision.Reason != Allowed {
+		return r.admitDecision
 	}
-	return r.take
+	return r.tokenDecision
 }
 
-// serve does what the API does with a request: enter, take, write to disk, settle, leave.
+// serve handles a request as the API does: Admit, AcquireTokens, write to disk, SettleTokens and
+// Release.
 func (n *simNode) serve(r *request) {
 	if !n.up {
 		return
 	}
-	w := n.w
+	sim := n.sim
 	r.node = n.id
-	if r.hold == 0 {
-		r.hold = time.Duration(w.rng.ExpFloat64() * float64(w.hold))
+	if r.duration == 0 {
+		r.duration = time.Duration(sim.rng.ExpFloat64() * float64(sim.meanRequestTime))
 	}
 	n.spawn(func() {
 		defer func() { r.done = true }()
-		l := w.plans[r.account][n.goesBy[r.account]]
+		l := sim.plans[r.account][n.activePlan[r.account]]
 		if l == (Limits{}) {
-			return // who is deleted is not let in
+			return // the account was deleted
 		}
 		var p Permit
-		p, r.enter = n.client.Admit(context.Background(), r.account, l)
-		if r.enter.Reason != Allowed {
-			w.refused[r.enter.Reason]++
+		p, r.admitDecision = n.client.Admit(context.Background(), r.account, l)
+		if r.admitDecision.Reason != Allowed {
+			sim.rejections[r.admitDecision.Reason]++
 			return
 		}
-		r.from, r.limits, r.aloneIn = w.now, w.bound(r.account, n.knows[r.account]), n.client.Source() == SourceLocal
-		w.requests[r.account] = append(w.requests[r.account], r)
-		n.flying = append(n.flying, r)
-		r.knew = n.knows[r.account]
-		r.got, r.take = p.AcquireTokens(context.Background(), r.size)
-		if r.got > 0 && r.stores > 0 {
-			r.day = inBerlin(w.now)
-			if v := p.AcquireStorage(context.Background(), r.stores); v.Reason != Allowed {
+		r.admittedAt, r.limits, r.admittedLocally = sim.now, sim.applicableLimits(r.account, n.newestPlan[r.account]), n.client.Source() == SourceLocal
+		sim.requests[r.account] = append(sim.requests[r.account], r)
+		n.inFlight = append(n.inFlight, r)
+		r.planVersion = n.newestPlan[r.account]
+		r.acquired, r.tokenDecision = p.AcquireTokens(context.Background(), r.size)
+		if r.acquired > 0 && r.storageUnits > 0 {
+			r.day = dateInBerlin(sim.now)
+			if decision := p.AcquireStorage(context.Background(), r.storageUnits); decision.Reason != Allowed {
 				p.SettleTokens(0)
-				r.got, r.take = 0, v
+				r.acquired, r.tokenDecision = 0, decision
 			}
 		}
-		if r.size == 1 { // more than one may have been taken one after the other
-			r.knew = n.knows[r.account]
+		if r.size == 1 { // a batch may have acquired some tokens under the earlier plan
+			r.planVersion = n.newestPlan[r.account]
 		}
-		r.busy, r.took, r.life, r.alone = r.got, w.now, n.life, n.client.Source() == SourceLocal
-		if r.alone && r.got > 0 {
-			w.seen["a node accepts alone"]++
+		r.reserved, r.acquiredAt, r.incarnation, r.acquiredLocally = r.acquired, sim.now, n.incarnation, n.client.Source() == SourceLocal
+		if r.acquiredLocally && r.acquired > 0 {
+			sim.faultCounts["message accepted without quorum"]++
 		}
-		if r.got < r.size {
-			w.refused[r.take.Reason]++
+		if r.acquired < r.size {
+			sim.rejections[r.tokenDecision.Reason]++
 		}
-		n.sleep(r.hold)
-		r.busy = 0
-		if r.got > 0 {
-			counted := r.got
-			if w.chance(w.faults.refused) {
-				counted = w.rng.Int64N(r.got)
+		n.sleep(r.duration)
+		r.reserved = 0
+		if r.acquired > 0 {
+			counted := r.acquired
+			if sim.chance(sim.faults.rejectedLater) {
+				counted = sim.rng.Int64N(r.acquired)
 			}
-			n.accept(r, counted)
+			n.recordAccepted(r, counted)
 			p.SettleTokens(counted)
-			p.SettleStorage(r.stores * min(1, counted))
+			p.SettleStorage(r.storageUnits * min(1, counted))
 		}
 		p.Release()
-		n.land(r)
+		n.finishRequest(r)
 	})
 }
 
-func (n *simNode) land(r *request) {
-	r.to = n.w.now
-	for i, other := range n.flying {
+func (n *simNode) finishRequest(r *request) {
+	r.endedAt = n.sim.now
+	for i, other := range n.inFlight {
 		if other == r {
-			last := len(n.flying) - 1
-			n.flying[i], n.flying[last] = n.flying[last], nil
-			n.flying = n.flying[:last]
+			last := len(n.inFlight) - 1
+			n.inFlight[i], n.inFlight[last] = n.inFlight[last], nil
+			n.inFlight = n.inFlight[:last]
 			return
 		}
 	}
 }
 
-// accept counts messages when they are on disk; if their process has stood still before
-// that, when they took their tokens.
-func (n *simNode) accept(r *request, messages int64) {
-	at := n.w.now
-	if at-r.took > LeaseDuration-localLeaseDuration {
-		at = r.took
+// recordAccepted records messages as accepted when they reach the disk. If their process was paused
+// before that, they count from when they acquired their tokens.
+func (n *simNode) recordAccepted(r *request, messages int64) {
+	at := n.sim.now
+	if at-r.acquiredAt > LeaseDuration-localLeaseDuration {
+		at = r.acquiredAt
 	}
 	if messages > 0 {
-		n.w.stored[r.day] += r.stores
+		n.sim.stored[r.day] += r.storageUnits
 	}
 	for range messages {
-		n.w.accepted[r.account] = append(n.w.accepted[r.account],
-			acceptance{at, r.took, n.w.bound(r.account, r.knew), process{n.id, r.life}, r.alone})
+		n.sim.accepted[r.account] = append(n.sim.accepted[r.account],
+			acceptance{at, r.acquiredAt, n.sim.applicableLimits(r.account, r.planVersion), process{n.id, r.incarnation}, r.acquiredLocally})
 	}
 }

@@ -6,107 +6,108 @@ import (
 	"time"
 )
 
-// task is a goroutine of a simulated process: the product's code, which runs alone in
-// the world until it waits. Then the world goes on, and has it go on when its time or
-// its signal has come.
+// task is a goroutine of a simulated process, implemented as a coroutine. It runs real code, and
+// nothing else in the simulation runs until it waits. The simulation resumes the task when its
+// timeout or its signal arrives.
 type task struct {
-	node   *simNode
-	run    func()
-	place  int // in the node's tasks
-	resume func() (wish, bool)
-	stop   func()
-	yield  func(wish) bool
-	wish   wish
-	turn   int // counts its waits, so that the end of one is not taken for another's
-	by     wakeReason
+	node       *simNode
+	run        func()
+	index      int // the task's index in simNode.tasks
+	resume     func() (waitCondition, bool)
+	stop       func()
+	yield      func(waitCondition) bool
+	waitingFor waitCondition
+	waitSeq    int // numbers the task's waits, so that a stale wakeup is ignored
+	wokenBy    wakeReason
 }
 
-// wish is what a task waits for.
-type wish struct {
+// waitCondition is what a task waits for.
+type waitCondition struct {
 	ctx           context.Context
-	d             time.Duration // by the node's clock
+	timeout       time.Duration // by the node's clock
 	first, second <-chan struct{}
 }
 
-// listener is a call that waits for an answer of the group.
+// listener is a task that waits for a response from the cluster.
 type listener struct {
-	task *task
-	turn int
+	task    *task
+	waitSeq int
 }
 
-type killed struct{}
+type processKilled struct{}
 
-// spawn starts a task of the node's process.
-func (n *simNode) spawn(run func()) { n.proceed(n.newTask(run), wokenByTimeout) }
+// spawn starts a task in the node's process.
+func (n *simNode) spawn(run func()) { n.resumeTask(n.newTask(run), wokenByTimeout) }
 
-// newTask makes one; goroutines of earlier ones are used again.
+// newTask returns a task that will call run. It reuses the goroutine of a finished task if there is
+// one.
 func (n *simNode) newTask(run func()) *task {
 	var t *task
-	if last := len(n.w.idle) - 1; last >= 0 {
-		t = n.w.idle[last]
-		n.w.idle = n.w.idle[:last]
+	if last := len(n.sim.idleTasks) - 1; last >= 0 {
+		t = n.sim.idleTasks[last]
+		n.sim.idleTasks = n.sim.idleTasks[:last]
 	} else {
 		t = &task{}
-		t.resume, t.stop = iter.Pull(func(yield func(wish) bool) {
+		t.resume, t.stop = iter.Pull(func(yield func(waitCondition) bool) {
 			t.yield = yield
 			defer func() {
-				if r := recover(); r != nil && r != any(killed{}) {
+				if r := recover(); r != nil && r != any(processKilled{}) {
 					panic(r)
 				}
 			}()
-			for again := true; again; again = yield(wish{}) {
+			for again := true; again; again = yield(waitCondition{}) {
 				t.run()
 			}
 		})
 	}
-	t.node, t.run, t.place = n, run, len(n.tasks)
+	t.node, t.run, t.index = n, run, len(n.tasks)
 	n.tasks = append(n.tasks, t)
 	return t
 }
 
-// wait is the Client's in a simulated process.
+// wait replaces Client.wait in a simulated process.
 func (n *simNode) wait(ctx context.Context, d time.Duration, first, second <-chan struct{}) wakeReason {
 	t := n.running
-	if !t.yield(wish{ctx, d, first, second}) {
-		panic(killed{}) // with its process
+	if !t.yield(waitCondition{ctx, d, first, second}) {
+		panic(processKilled{}) // the process was killed
 	}
-	return t.by
+	return t.wokenBy
 }
 
-// sleep is for a task that only waits for time.
+// sleep suspends the running task for d.
 func (n *simNode) sleep(d time.Duration) { n.wait(context.Background(), d, nil, nil) }
 
-// proceed has a task go on until it waits again.
-func (n *simNode) proceed(t *task, by wakeReason) {
-	t.by = by
-	t.turn++
+// resumeTask runs a task until it waits again or finishes.
+func (n *simNode) resumeTask(t *task, reason wakeReason) {
+	t.wokenBy = reason
+	t.waitSeq++
 	n.running = t
-	t.wish, _ = t.resume()
+	t.waitingFor, _ = t.resume()
 	n.running = nil
-	n.answered = n.answered || t == n.main
-	if t.wish.ctx == nil { // it is over
+	n.mainHasRun = n.mainHasRun || t == n.main
+	if t.waitingFor.ctx == nil { // the task has finished
 		last := n.tasks[len(n.tasks)-1]
-		n.tasks[t.place], last.place = last, t.place
+		n.tasks[t.index], last.index = last, t.index
 		n.tasks = n.tasks[:len(n.tasks)-1]
-		n.w.idle = append(n.w.idle, t)
+		n.sim.idleTasks = append(n.sim.idleTasks, t)
 		if t == n.main {
 			n.main = nil
 		}
 		return
 	}
-	turn := t.turn
-	n.w.after(time.Duration(float64(max(0, t.wish.d))/n.rate)+1, n, func() {
-		if t.turn == turn {
-			n.proceed(t, wokenByTimeout)
+	waitSeq := t.waitSeq
+	n.sim.schedule(time.Duration(float64(max(0, t.waitingFor.timeout))/n.clockRate)+1, n, func() {
+		if t.waitSeq == waitSeq {
+			n.resumeTask(t, wokenByTimeout)
 		}
 	})
-	if t != n.main && t.wish.first != nil {
-		n.listeners = append(n.listeners, listener{t, turn})
+	if t != n.main && t.waitingFor.first != nil {
+		n.listeners = append(n.listeners, listener{t, waitSeq})
 	}
 }
 
-// signalled reports whether a wait is over before its time.
-func (w *wish) signalled() (by wakeReason, over bool) {
+// isSignaled reports whether the wait has ended before its timeout, and why.
+func (w *waitCondition) isSignaled() (reason wakeReason, signaled bool) {
 	select {
 	case <-w.first:
 		return wokenByFirst, true
@@ -120,36 +121,36 @@ func (w *wish) signalled() (by wakeReason, over bool) {
 	return wokenByTimeout, w.ctx.Err() != nil
 }
 
-// wake lets those go on whose signal has come, until nobody's has. What calls wait for
-// comes from Run alone, which is the node's main task.
-func (n *simNode) wake() {
+// wakeSignaledTasks resumes signaled tasks until none is left. Only the main task, which runs
+// Client.Run, signals the listeners.
+func (n *simNode) wakeSignaledTasks() {
 	for n.main != nil {
-		if by, over := n.main.wish.signalled(); over {
-			n.proceed(n.main, by)
+		if reason, signaled := n.main.waitingFor.isSignaled(); signaled {
+			n.resumeTask(n.main, reason)
 		}
-		if !n.answered {
+		if !n.mainHasRun {
 			return
 		}
-		n.answered = false
+		n.mainHasRun = false
 		waiting := n.listeners
-		n.listeners = n.spare[:0]
+		n.listeners = n.spareListeners[:0]
 		for _, l := range waiting {
-			if l.turn != l.task.turn {
-				continue // its time was up
+			if l.waitSeq != l.task.waitSeq {
+				continue // the wait has already timed out
 			}
-			if by, over := l.task.wish.signalled(); over {
-				n.proceed(l.task, by)
+			if reason, signaled := l.task.waitingFor.isSignaled(); signaled {
+				n.resumeTask(l.task, reason)
 			} else {
 				n.listeners = append(n.listeners, l)
 			}
 		}
 		clear(waiting)
-		n.spare = waiting
+		n.spareListeners = waiting
 	}
 }
 
-// kill ends all tasks, wherever they are.
-func (n *simNode) kill() {
+// killTasks stops all of the node's tasks, wherever they are waiting.
+func (n *simNode) killTasks() {
 	for _, t := range n.tasks {
 		t.stop()
 	}

@@ -6,31 +6,33 @@ import (
 	"slices"
 )
 
-// LimitsFunc returns the limits of an account, as of the command that is being applied, and false if
-// there is no such account.
+// LimitsFunc returns the limits of an account as of the command that is being applied, or false if
+// the account does not exist.
 type LimitsFunc func(account string) (Limits, bool)
 
-// State is the replicated part: what counts against each account, and what the nodes hold.
-// Snapshots have it as JSON. Several goroutines may read it at once, if none changes it.
+// State is the limiter's replicated state machine: the usage of each account and the leases of each
+// node. Snapshots encode it as JSON. It is safe for concurrent readers as long as there is no
+// writer.
 type State struct {
 	Now          int64 `json:"now"`    // cluster time of the last command, ms; never decreases
-	WindowMillis int64 `json:"window"` // ms; see SetWindow
+	WindowMillis int64 `json:"window"` // see SetWindow
 
 	Usages    map[string]*accountUsage `json:"usages"` // by account
 	Sessions  map[uint16]*session      `json:"sessions"`
 	LastSweep int64                    `json:"swept_at"` // cluster time of the last sweep
 
-	reachableNodes  []uint16 // Here of the request that is being applied
-	cloneGeneration uint64   // how often Clone was called
+	reachableNodes  []uint16 // Request.ReachableNodes of the request being applied
+	cloneGeneration uint64   // the number of calls of Clone
 }
 
-// session is that of a node's newest process.
+// session is the session of a node's most recent process.
 type session struct {
 	Number       uint64   `json:"id"`
 	Nonce        uint64   `json:"nonce"`
-	LastResponse Response `json:"last_response"` // to the newest request, as the node may repeat that
+	LastResponse Response `json:"last_response"` // cached, because the node may retry its request
 }
 
+// NewState returns an empty State with DefaultWindow.
 func NewState() *State {
 	return &State{
 		WindowMillis: DefaultWindow.Milliseconds(),
@@ -39,20 +41,22 @@ func NewState() *State {
 	}
 }
 
-// Clone returns a copy for a snapshot, which can be encoded while s changes. All commands wait for
-// it, so usages are copied later, each before its next change: see own.
+// Clone returns a copy for a snapshot, which can be encoded while s changes. Clone blocks all
+// commands, so it does not copy the usages; copyOnWrite copies each usage before its next change.
 func (s *State) Clone() *State {
 	s.cloneGeneration++
 	c := *s
 	c.Usages = maps.Clone(s.Usages)
 	c.Sessions = make(map[uint16]*session, len(s.Sessions))
 	for node, sess := range s.Sessions {
-		c.Sessions[node] = new(*sess) // its last answer is only replaced as a whole
+		// A shallow copy suffices: LastResponse is replaced, never modified.
+		c.Sessions[node] = new(*sess)
 	}
 	return &c
 }
 
-// copyOnWrite returns the usage of an account for a change: a copy, if a clone has it.
+// copyOnWrite returns the account's usage for modification. If a clone shares u, it first replaces
+// u with a copy.
 func (s *State) copyOnWrite(account string, u *accountUsage) *accountUsage {
 	if u.cloneGeneration != s.cloneGeneration {
 		u = new(*u)
@@ -64,9 +68,9 @@ func (s *State) copyOnWrite(account string, u *accountUsage) *accountUsage {
 	return u
 }
 
-// SetWindow changes the window, in ms, at least 1. What was spent before counts for the new window.
-// If a shorter window is made longer again, what did not count any more is not known any more
-// either.
+// SetWindow changes the rate limit window, which is in milliseconds and must be at least 1. Tokens
+// spent earlier count toward the new window. Lengthening the window does not bring back tokens that
+// have already left the shorter window.
 func (s *State) SetWindow(stamp, window int64) {
 	s.Now = max(s.Now, stamp)
 	if window == s.WindowMillis {
@@ -76,20 +80,23 @@ func (s *State) SetWindow(stamp, window int64) {
 		if u.Limits.WindowMillis == 0 {
 			u = s.copyOnWrite(account, u)
 			u.advance(s.Now, s.WindowMillis, u.Limits)
-			u.BucketLevel = int64(float64(u.BucketLevel) / float64(s.WindowMillis) * float64(window))
+			tokens := float64(u.BucketLevel) / float64(s.WindowMillis)
+			u.BucketLevel = int64(tokens * float64(window))
 			u.clampBucket(s.Now, window, u.Limits)
 		}
 	}
 	s.WindowMillis = window
 }
 
-// windowFor returns the window of limits, in ms.
+// windowFor returns the window that applies to l, in milliseconds.
 func (s *State) windowFor(l Limits) int64 { return cmp.Or(l.WindowMillis, s.WindowMillis) }
 
-// Apply carries out a request. stamp is the leader's cluster time in ms. short lists the accounts,
-// ascending, for which the node was refused something that others hold: they should give back what
-// they do not need.
-func (s *State) Apply(stamp int64, req *Request, limitsOf LimitsFunc) (resp Response, reclaim []string) {
+// Apply applies a lease request. stamp is the leader's cluster time in milliseconds. reclaim lists,
+// in ascending order, the accounts for which the node was denied tokens or slots that other nodes
+// hold. Those nodes should return what they do not use: see Client.Reclaim.
+func (s *State) Apply(
+	stamp int64, req *Request, limitsOf LimitsFunc,
+) (resp Response, reclaim []string) {
 	s.Now = max(s.Now, stamp)
 	s.reachableNodes = req.ReachableNodes
 	resp, reclaim = s.applyRequest(req, limitsOf)
@@ -98,7 +105,8 @@ func (s *State) Apply(stamp int64, req *Request, limitsOf LimitsFunc) (resp Resp
 	return resp, slices.Compact(reclaim)
 }
 
-// CachedResponse returns the answer to q, if that is the node's latest request and has been carried out.
+// CachedResponse returns the response to req, if req is the node's latest request and has been
+// applied.
 func (s *State) CachedResponse(req *Request) (resp Response, ok bool) {
 	sess := s.Sessions[req.Node]
 	switch {
@@ -130,7 +138,7 @@ func (s *State) applyRequest(req *Request, limitsOf LimitsFunc) (resp Response, 
 		report := &req.Reports[i]
 		l, ok := limitsOf.resolve(report.Account)
 		if !ok {
-			// The account is deleted: the report counts, and nothing is lent.
+			// The account was deleted: count its usage, but grant nothing.
 			l = Limits{Rate: 1, Burst: 1, Concurrent: 1}
 		}
 		var contended bool
@@ -143,8 +151,8 @@ func (s *State) applyRequest(req *Request, limitsOf LimitsFunc) (resp Response, 
 	return resp, reclaim
 }
 
-// openSession begins a node's next session. The process of the last one is dead, and what it held counts
-// as spent.
+// openSession starts a node's next session. The process of the previous session is assumed dead,
+// and its leased tokens count as spent.
 func (s *State) openSession(sess *session, req *Request) {
 	if req.Session != sess.Number+1 {
 		return
@@ -152,16 +160,18 @@ func (s *State) openSession(sess *session, req *Request) {
 	*sess = session{Number: req.Session, Nonce: req.Nonce}
 	for account, u := range s.Usages {
 		u = s.copyOnWrite(account, u)
-		// The bucket is filled up to now first. Only from now on does it have room for what is
-		// released.
+		// Refill the bucket up to now first. The capacity that the released lease frees is
+		// available only from now on.
 		u.advance(s.Now, s.windowFor(u.Limits), u.Limits)
 		u.releaseLease(req.Node, s.Now, s.windowFor(u.Limits))
 	}
 }
 
-// applyReport counts what a node reports about an account, and lends it what it needs, as far as that is
-// there.
-func (s *State) applyReport(node uint16, report *Report, l Limits, mayGrant bool) (g Grant, contended bool) {
+// applyReport counts the usage in a node's report, and grants the requested tokens and slots as far
+// as the limits allow.
+func (s *State) applyReport(
+	node uint16, report *Report, l Limits, mayGrant bool,
+) (g Grant, contended bool) {
 	u, window := s.usageForUpdate(report.Account, l), s.windowFor(l)
 	u.advance(s.Now, window, l)
 	i, found := u.findLease(node)
@@ -171,13 +181,13 @@ func (s *State) applyReport(node uint16, report *Report, l Limits, mayGrant bool
 	lease := &u.Leases[i]
 	u.settleReport(lease, report, s.Now, window, l)
 	if mayGrant {
-		// If the node's lease had run out while tokens were busy, they belong to the new one.
+		// If the lease expired while tokens were reserved, those tokens move to the renewed lease.
 		lease.ExpiresAt = s.Now + LeaseDuration.Milliseconds()
 		contended = s.extendLease(u, lease, report, l, &g)
 	}
 	g.SlotsOnOtherNodes = u.slotsOnOtherNodes(node)
-	// If more requests are in flight than the plan allows, no node admits one until there are
-	// fewer.
+	// If more requests are in flight than the plan allows, no node admits another until enough of
+	// them have finished.
 	g.Slots = min(lease.Slots, max(0, l.Concurrent-g.SlotsOnOtherNodes))
 	g.Remaining = max(0, l.Rate-u.countedTokens(s.Now, window))
 	g.BucketLevel = u.BucketLevel / window
@@ -191,10 +201,12 @@ func (s *State) applyReport(node uint16, report *Report, l Limits, mayGrant bool
 	return g, contended
 }
 
-// extendLease adds to a node's holding: first slots, then the tokens that calls wait for, then a stock, of
-// which it leaves the other nodes their share. lacks reports whether something was refused that
-// other nodes hold.
-func (s *State) extendLease(u *accountUsage, lease *Lease, report *Report, l Limits, g *Grant) (contended bool) {
+// extendLease adds to a node's lease: first slots, then the tokens that callers are waiting for,
+// then prefetched tokens, limited to the node's fair share of those available. contended reports
+// whether the node was denied slots or tokens that other nodes hold.
+func (s *State) extendLease(
+	u *accountUsage, lease *Lease, report *Report, l Limits, g *Grant,
+) (contended bool) {
 	otherSlots, window := u.slotsOnOtherNodes(lease.Node), s.windowFor(l)
 	availableSlots := max(0, l.Concurrent-otherSlots)
 	lease.Slots = max(min(max(report.WantedSlots, report.InFlight), availableSlots), lease.Slots)
@@ -204,7 +216,7 @@ func (s *State) extendLease(u *accountUsage, lease *Lease, report *Report, l Lim
 	free := max(0, min(l.Rate-u.countedTokens(s.Now, window), u.BucketLevel/window))
 	immediate := min(report.Needed, free)
 	contended = contended || immediate < report.Needed && u.outstandingTokens(s.Now) > lease.Tokens
-	// A node without a slot cannot use a stock, and another node may need it.
+	// A node without a slot cannot use tokens, and another node may need them.
 	if l.Shadow || report.InFlight > 0 || min(lease.Slots, availableSlots) > 0 {
 		unreserved := lease.Tokens - min(report.Reserved, lease.Tokens)
 		prefetch := max(0, report.Prefetch-unreserved)
@@ -218,7 +230,7 @@ func (s *State) extendLease(u *accountUsage, lease *Lease, report *Report, l Lim
 	return contended
 }
 
-// usageForUpdate returns that of an account for a change.
+// usageForUpdate returns the account's usage for modification, and creates it if necessary.
 func (s *State) usageForUpdate(account string, l Limits) *accountUsage {
 	u := s.Usages[account]
 	if u == nil {
@@ -228,9 +240,10 @@ func (s *State) usageForUpdate(account string, l Limits) *accountUsage {
 	return s.copyOnWrite(account, u)
 }
 
-const sweepIntervalMillis = 10_000 // how much cluster time passes from one sweep to the next, in ms
+// sweepIntervalMillis is the minimum cluster time between sweeps for idle accounts.
+const sweepIntervalMillis = 10_000
 
-// sweepIdle drops the accounts of which nothing counts any more.
+// sweepIdle deletes the usage of accounts that have no counted tokens, no leases and a full bucket.
 func (s *State) sweepIdle() {
 	if s.Now-s.LastSweep >= sweepIntervalMillis {
 		s.LastSweep = s.Now
@@ -240,9 +253,9 @@ func (s *State) sweepIdle() {
 	}
 }
 
-// ExpiredLeases lists the accounts, ascending, of which a node's lease has run out after a cluster time,
-// with something that the node has not given back. A node that works and reaches its group renews a
-// lease or gives it back in time.
+// ExpiredLeases lists, in ascending order, the accounts for which the node's lease expired later
+// than the cluster time after, without having been returned. A healthy node that can reach the
+// cluster renews or returns every lease before it expires.
 func (s *State) ExpiredLeases(node uint16, after int64) (accounts []string) {
 	for account, u := range s.Usages {
 		i, found := u.findLease(node)

@@ -5,17 +5,17 @@ import (
 	"slices"
 )
 
-// Usage is what counts against an account, and what each node holds.
+// Usage summarizes an account's usage and the leases of each node.
 type Usage struct {
 	Spent       int64 // tokens reported as spent in the window
-	Held        int64 // tokens that nodes hold, or have spent and not reported yet
+	Held        int64 // leased tokens, including those spent but not yet reported
 	BucketLevel int64 // tokens in the bucket
-	Slots       int64 // slots that nodes hold
+	Slots       int64 // leased slots
 	Now         int64 // cluster time of the last command, ms
 	Leases      []Lease
 }
 
-// Usage returns that of an account, as of the last command.
+// Usage returns the account's usage as of the last command.
 func (s *State) Usage(account string, l Limits) Usage {
 	u := s.Usages[account]
 	if u == nil {
@@ -36,7 +36,7 @@ func (s *State) Usage(account string, l Limits) Usage {
 	return total
 }
 
-// AddUnreported adds to u what this node has spent since its last report.
+// AddUnreported updates u with the tokens that this node has spent since its last report.
 func (c *Client) AddUnreported(account string, u *Usage) {
 	acct := c.accounts.lockIfPresent(account)
 	if acct == nil {
@@ -55,23 +55,23 @@ func (c *Client) AddUnreported(account string, u *Usage) {
 
 // The values of Status.Mode.
 const (
-	ModeDistributed = "distributed" // all nodes hold accounts to their plans together
-	ModeLocal       = "local"       // each node does so by itself, as it is configured
+	ModeDistributed = "distributed" // the cluster enforces the limits across all nodes
+	ModeLocal       = "local"       // each node is configured to enforce the limits separately
 	ModeShare       = "share"       // there is no quorum, and this node admits its share
 	ModeReject      = "reject"      // there is no quorum, and nothing is admitted
 	ModeOff         = "off"
 )
 
-// Status is what operators see of a node's limiter.
+// Status is the state of a node's limiter, as shown to operators.
 type Status struct {
 	Mode              string        `json:"mode"`
-	Leases            uint64        `json:"leases"` // that this node holds
+	Leases            uint64        `json:"leases"` // accounts tracked on this node
 	CommandsPerSecond float64       `json:"commands_per_second"`
-	Rejected          uint64        `json:"limited"`      // submissions refused since the start
-	TopAccounts       []AccountRate `json:"top_accounts"` // the busiest first
+	Rejected          uint64        `json:"limited"`      // rejections since the node started
+	TopAccounts       []AccountRate `json:"top_accounts"` // busiest first
 }
 
-// Status has Leases and Limited. The caller knows the rest.
+// Status returns a Status with Leases and Rejected set. The caller fills in the other fields.
 func (c *Client) Status() (status Status) {
 	for r := ReasonConcurrency; r <= ReasonUnavailable; r++ {
 		status.Rejected += c.stats.decisions[r].Load()
@@ -82,20 +82,22 @@ func (c *Client) Status() (status Status) {
 	return status
 }
 
-// AccountRate is an account that sends much. Busiest leaves Tier and Limit to those who know its plan.
+// AccountRate is the traffic of a busy account. TopAccounts leaves Plan and Limit for the caller to
+// fill in.
 type AccountRate struct {
 	Account  string `json:"account"`
 	Plan     string `json:"plan"`
 	Messages int64  `json:"rate"`  // messages in the window
-	Limit    int64  `json:"limit"` // of those, on all nodes
+	Limit    int64  `json:"limit"` // messages allowed in the window, cluster-wide
 }
 
-// TopAccounts lists the n accounts with the most messages in the window, the busiest first.
+// TopAccounts lists the n accounts with the most messages in the window, busiest first.
 func (s *State) TopAccounts(n int) []AccountRate {
 	var top []AccountRate
 	for account, u := range s.Usages {
-		if u.Limits.WindowMillis > 0 || len(top) == n && (n == 0 || u.TotalSpent < top[n-1].Messages) {
-			continue // this is quick, and true for nearly all
+		if u.Limits.WindowMillis > 0 ||
+			len(top) == n && (n == 0 || u.TotalSpent < top[n-1].Messages) {
+			continue // this cheap check skips nearly all accounts
 		}
 		candidate := AccountRate{Account: account, Messages: u.TotalSpent}
 		i, _ := slices.BinarySearchFunc(top, candidate, func(x, y AccountRate) int {

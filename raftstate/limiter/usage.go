@@ -5,43 +5,45 @@ import (
 	"slices"
 )
 
-// accountUsage is what counts against one account. Times are cluster time in ms.
+// accountUsage is the replicated usage of one account. Times are cluster time in milliseconds.
 type accountUsage struct {
-	Spent      []subWindow `json:"spent,omitempty"` // ascending by end
+	Spent      []subWindow `json:"spent,omitempty"` // sorted by End
 	TotalSpent int64       `json:"total,omitzero"`  // the sum of Spent
 
-	// BucketLevel is how full the bucket is. A token has as many parts as the window has ms, so Rate
-	// parts flow in each ms. What is in the bucket and what nodes hold is together never more than
-	// Burst.
+	// BucketLevel is the content of the token bucket, in fractions of a token. One token is as many
+	// fractions as the window has milliseconds, so the bucket gains Rate fractions per millisecond.
+	// Leased tokens and the tokens in the bucket never add up to more than Burst.
 	BucketLevel int64  `json:"level"`
-	RefilledAt  int64  `json:"refilled_at"` // the time up to which the bucket has been filled
-	Limits      Limits `json:"limits"`      // those at that time
+	RefilledAt  int64  `json:"refilled_at"` // when the bucket was last refilled
+	Limits      Limits `json:"limits"`      // the limits in effect at RefilledAt
 
-	ThresholdsCrossed int `json:"thresholds_reached,omitzero"` // how many of the stages its use has come to
+	// ThresholdsCrossed is how many of quotaThresholds the usage has reached.
+	ThresholdsCrossed int `json:"thresholds_reached,omitzero"`
 
-	Leases []Lease `json:"leases,omitempty"` // ascending by node
+	Leases []Lease `json:"leases,omitempty"` // sorted by node
 
-	cloneGeneration uint64 // what State.cloned was when this was copied
+	cloneGeneration uint64 // State.cloneGeneration when this usage was last copied
 }
 
-// subWindow is what was spent in the part of the window that ended at End.
+// subWindow counts the tokens spent in the part of the window that ends at End.
 type subWindow struct {
 	End   int64 `json:"end"`
 	Count int64 `json:"n"`
 }
 
-// Lease is what a node has been lent of an account.
+// Lease is the tokens and slots that one node holds for one account.
 type Lease struct {
 	Node      uint16 `json:"node"`
 	Tokens    int64  `json:"tokens,omitzero"`
 	Slots     int64  `json:"slots,omitzero"`
-	ExpiresAt int64  `json:"expires_at"` // cluster time in ms; the node stops spending before
+	ExpiresAt int64  `json:"expires_at"` // cluster time in ms; the node stops spending earlier
 }
 
-// isActive reports whether the node may still spend it.
+// isActive reports whether the node may still use the lease.
 func (lease *Lease) isActive(now int64) bool { return lease.ExpiresAt > now }
 
-// advance brings the usage up to now: it drops what does not count any more, and fills the bucket.
+// advance brings the usage up to now: it refills the bucket, and drops the spent tokens and expired
+// leases that no longer count.
 func (u *accountUsage) advance(now, window int64, l Limits) {
 	u.refillBucket(now, window, l)
 	countedFor := countedDuration(window)
@@ -51,14 +53,16 @@ func (u *accountUsage) advance(now, window int64, l Limits) {
 		n++
 	}
 	u.Spent = slices.Delete(u.Spent, 0, n)
-	retention := max(countedFor, slotGracePeriod.Milliseconds()) // how long after the end of its lease
+	// How long a lease counts after it has expired.
+	retention := max(countedFor, slotGracePeriod.Milliseconds())
 	u.Leases = slices.DeleteFunc(u.Leases, func(lease Lease) bool {
 		return lease.ExpiresAt+retention <= now
 	})
 }
 
-// refillBucket fills the bucket up to now, by the old or the new limits, whichever are lower. The bucket
-// gets more room whenever a holding ends, so this goes from one such end to the next.
+// refillBucket refills the bucket up to now, using the lower of the old and the new limits. The
+// bucket's capacity grows whenever a lease expires, so the refill proceeds from one expiry to the
+// next.
 func (u *accountUsage) refillBucket(now, window int64, l Limits) {
 	rate, burst := min(u.Limits.Rate, l.Rate), min(u.Limits.Burst, l.Burst)
 	for u.RefilledAt < now {
@@ -82,12 +86,13 @@ func (u *accountUsage) refillBucket(now, window int64, l Limits) {
 	u.clampBucket(now, window, l)
 }
 
-// clampBucket keeps the sum of what is in the bucket and what nodes may spend from exceeding Burst.
+// clampBucket lowers the bucket's level so that it and the outstanding tokens add up to at most
+// Burst.
 func (u *accountUsage) clampBucket(now, window int64, l Limits) {
 	u.BucketLevel = max(0, min(u.BucketLevel, (l.Burst-u.outstandingTokens(now))*window))
 }
 
-// outstandingTokens returns how many tokens nodes may still spend.
+// outstandingTokens returns how many leased tokens the nodes may still spend.
 func (u *accountUsage) outstandingTokens(now int64) (n int64) {
 	for i := range u.Leases {
 		if u.Leases[i].isActive(now) {
@@ -97,7 +102,7 @@ func (u *accountUsage) outstandingTokens(now int64) (n int64) {
 	return n
 }
 
-// countedTokens returns how many messages count against Rate.
+// countedTokens returns how many tokens, spent or leased, count against Rate.
 func (u *accountUsage) countedTokens(now, window int64) int64 {
 	n := u.TotalSpent
 	for i := range u.Leases {
@@ -108,7 +113,7 @@ func (u *accountUsage) countedTokens(now, window int64) int64 {
 	return n
 }
 
-// slotsOnOtherNodes returns how many slots the other nodes have.
+// slotsOnOtherNodes returns how many slots are leased to nodes other than node.
 func (u *accountUsage) slotsOnOtherNodes(node uint16) (n int64) {
 	for i := range u.Leases {
 		if u.Leases[i].Node != node {
@@ -118,18 +123,19 @@ func (u *accountUsage) slotsOnOtherNodes(node uint16) (n int64) {
 	return n
 }
 
-// spend counts n tokens as spent at a time, which is usually now.
+// spend counts n tokens as spent at the given time, which is usually now.
 func (u *accountUsage) spend(n, at, window int64) {
 	if n == 0 {
 		return
 	}
 	step := max(1, window/subWindows)
-	if u.Limits.WindowMillis > 0 { // a quota does not come back bit by bit
+	// A quota is not replenished gradually, so it needs no sub-windows.
+	if u.Limits.WindowMillis > 0 {
 		step = window
 	}
 	end := (at + step - 1) / step * step
 	u.TotalSpent += n
-	// The last part can end later if the window was longer before.
+	// The last sub-window can end later than this one if the window has been shortened.
 	if last := len(u.Spent) - 1; last >= 0 && u.Spent[last].End >= end {
 		u.Spent[last].Count += n
 		return
@@ -137,9 +143,10 @@ func (u *accountUsage) spend(n, at, window int64) {
 	u.Spent = append(u.Spent, subWindow{End: end, Count: n})
 }
 
-var quotaThresholds = [...]int64{80, 100} // the parts of a quota, in percent, at which its account is told
+// quotaThresholds are the usage levels of a quota, in percent, at which the account is notified.
+var quotaThresholds = [...]int64{80, 100}
 
-// crossThresholds returns the stages that a quota has come to since the last call.
+// crossThresholds returns the thresholds that the quota's usage has reached since the last call.
 func (u *accountUsage) crossThresholds(l Limits) (crossed []int64) {
 	n := 0
 	for n < len(quotaThresholds) && u.TotalSpent*100 >= l.Rate*quotaThresholds[n] {
@@ -150,14 +157,15 @@ func (u *accountUsage) crossThresholds(l Limits) (crossed []int64) {
 	return crossed
 }
 
-// findLease returns the index of a node's holding, or where it would be inserted.
+// findLease returns the index of the node's lease, or the index at which it would be inserted.
 func (u *accountUsage) findLease(node uint16) (i int, found bool) {
 	return slices.BinarySearchFunc(u.Leases, node, func(lease Lease, node uint16) int {
 		return cmp.Compare(lease.Node, node)
 	})
 }
 
-// settleReport processes a node's report. Tokens that the node has neither spent nor kept are free again.
+// settleReport applies a node's report to its lease. Tokens that the node has neither spent nor
+// kept become available again.
 func (u *accountUsage) settleReport(lease *Lease, report *Report, now, window int64, l Limits) {
 	u.spend(report.Spent, now, window)
 	unspent := lease.Tokens - report.Spent
@@ -166,13 +174,13 @@ func (u *accountUsage) settleReport(lease *Lease, report *Report, now, window in
 		u.BucketLevel += returned * window
 	}
 	lease.Slots = min(lease.Slots, max(report.WantedSlots, report.InFlight))
-	if !lease.isActive(now) { // the lease has run out: only busy tokens may still be spent
+	if !lease.isActive(now) { // the lease has expired, so only reserved tokens may still be spent
 		lease.Tokens = min(report.Reserved, lease.Tokens)
 	}
 	u.clampBucket(now, window, l)
 }
 
-// releaseLease ends the holding of a dead process. Its tokens count as spent.
+// releaseLease ends the lease of a dead process. The lease's tokens count as spent.
 func (u *accountUsage) releaseLease(node uint16, now, window int64) {
 	i, found := u.findLease(node)
 	if !found {
@@ -182,19 +190,23 @@ func (u *accountUsage) releaseLease(node uint16, now, window int64) {
 	u.Leases = slices.Delete(u.Leases, i, i+1)
 }
 
-// isIdle reports whether nothing counts any more and the bucket is full again.
+// isIdle advances the usage to now, and reports whether it has no spent tokens, no leases and a
+// full bucket.
 func (u *accountUsage) isIdle(now, window int64) bool {
 	u.advance(now, window, u.Limits)
 	return len(u.Spent) == 0 && len(u.Leases) == 0 && u.BucketLevel >= u.Limits.Burst*window
 }
 
-const reclaimDelayMillis = 900 // ms until nodes have given back what they do not use: see Reclaim
+// reclaimDelayMillis is how long nodes take to return their unused tokens: see Client.Reclaim.
+const reclaimDelayMillis = 900
 
-// retryAfter returns for how many ms a node gets no token, if nothing is accepted meanwhile, and because
-// of which limit. Nodes that are here give back what they do not use. What the others hold has to
-// run out.
-func (u *accountUsage) retryAfter(node uint16, now, window int64, l Limits, reachable []uint16) (Reason, int64) {
-	var tokens, slots, lastExpiry int64 // what nodes hold that are away
+// retryAfter returns the limit that blocks the node, and the milliseconds until the node can get a
+// token if no other message is accepted in the meantime. It assumes that reachable nodes return
+// their unused tokens, and that the leases of unreachable nodes have to expire.
+func (u *accountUsage) retryAfter(
+	node uint16, now, window int64, l Limits, reachable []uint16,
+) (Reason, int64) {
+	var tokens, slots, lastExpiry int64 // of the leases of unreachable nodes
 	for i := range u.Leases {
 		lease := &u.Leases[i]
 		if slices.Contains(reachable, lease.Node) {
@@ -208,7 +220,8 @@ func (u *accountUsage) retryAfter(node uint16, now, window int64, l Limits, reac
 	}
 	waits := [...]int64{ReasonRate: u.rateRetryAfter(node, now, window, l, reachable)}
 	if slots >= l.Concurrent {
-		waits[ReasonConcurrency] = lastExpiry + max(countedDuration(window), slotGracePeriod.Milliseconds()) - now
+		retention := max(countedDuration(window), slotGracePeriod.Milliseconds())
+		waits[ReasonConcurrency] = lastExpiry + retention - now
 	}
 	switch {
 	case tokens >= l.Burst:
@@ -228,8 +241,10 @@ func (u *accountUsage) retryAfter(node uint16, now, window int64, l Limits, reac
 	return reason, longest
 }
 
-// rateRetryAfter returns the ms until Rate allows a node one more message.
-func (u *accountUsage) rateRetryAfter(node uint16, now, window int64, l Limits, reachable []uint16) int64 {
+// rateRetryAfter returns the milliseconds until Rate allows the node one more message.
+func (u *accountUsage) rateRetryAfter(
+	node uint16, now, window int64, l Limits, reachable []uint16,
+) int64 {
 	excess := u.countedTokens(now, window) - l.Rate + 1
 	if excess <= 0 {
 		return 0
@@ -237,7 +252,7 @@ func (u *accountUsage) rateRetryAfter(node uint16, now, window int64, l Limits, 
 	expirations := slices.Clone(u.Spent)
 	for i := range u.Leases {
 		switch lease := &u.Leases[i]; {
-		case lease.ExpiresAt+countedDuration(window) <= now: // this does not count any more
+		case lease.ExpiresAt+countedDuration(window) <= now: // the lease no longer counts
 		case lease.Node == node: // the node is spending these tokens
 			expirations = append(expirations, subWindow{End: now, Count: lease.Tokens})
 		case slices.Contains(reachable, lease.Node):
@@ -249,17 +264,20 @@ func (u *accountUsage) rateRetryAfter(node uint16, now, window int64, l Limits, 
 	if excess <= 0 {
 		return reclaimDelayMillis
 	}
-	slices.SortStableFunc(expirations, func(x, y subWindow) int { return cmp.Compare(x.End, y.End) })
+	slices.SortStableFunc(expirations, func(x, y subWindow) int {
+		return cmp.Compare(x.End, y.End)
+	})
 	for _, s := range expirations {
 		excess -= s.Count
 		if excess <= 0 {
 			return s.End + countedDuration(window) - now
 		}
 	}
-	return countedDuration(window) // not reached, as ends has everything that counts
+	return countedDuration(window) // unreachable: expirations covers all counted tokens
 }
 
-// resetAfter returns the ms until some of the window's tokens come back, and 0 if none are used.
+// resetAfter returns the milliseconds until the first counted tokens leave the window, or 0 if no
+// tokens are counted.
 func (u *accountUsage) resetAfter(now, window int64) int64 {
 	if len(u.Spent) == 0 {
 		if u.countedTokens(now, window) == 0 {

@@ -5,16 +5,17 @@ import (
 	"time"
 )
 
-// waiters is what calls on this node need, and wait for until the next answer about their account.
+// waiters tracks how many tokens and slots callers on this node are waiting for. The next response
+// for the account wakes the callers.
 type waiters struct {
 	tokens    int64
 	slots     int64
-	responded chan struct{} // closed by wake; nil while nobody waits
+	responded chan struct{} // closed by wakeAll; nil if no caller is waiting
 }
 
 func (w *waiters) isEmpty() bool { return w.tokens == 0 && w.slots == 0 }
 
-// nextResponse returns a channel that is closed when the next answer is there.
+// nextResponse returns a channel that is closed when the next response arrives.
 func (w *waiters) nextResponse() <-chan struct{} {
 	if w.responded == nil {
 		w.responded = make(chan struct{})
@@ -29,19 +30,20 @@ func (w *waiters) wakeAll() {
 	}
 }
 
-type wakeReason uint8 // what has ended a wait
+type wakeReason uint8 // wakeReason says why waitForSignal returned.
 
 const (
-	wokenByTimeout wakeReason = iota // or the context has ended
+	wokenByTimeout wakeReason = iota // or the context was canceled
 	wokenByFirst
 	wokenBySecond
 )
 
-// waitForSignal waits until one of the signals comes, d has passed or ctx ends. A nil channel never
-// signals.
+// waitForSignal waits until first or second is signaled, d has passed or ctx is canceled. A nil
+// channel is never signaled.
 //
-// A Client waits in no other way, and calls this through its field wait. A simulation replaces
-// that, and so runs the same code in its own time and order.
+// This function is the only way in which a Client waits, and it is called through the field
+// Client.wait. A simulation replaces that field to run the same code with its own clock and
+// scheduler.
 func waitForSignal(ctx context.Context, d time.Duration, first, second <-chan struct{}) wakeReason {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
@@ -56,7 +58,8 @@ func waitForSignal(ctx context.Context, d time.Duration, first, second <-chan st
 	return wokenByTimeout
 }
 
-// trySignal never blocks. If the last signal has not been noticed yet, another one is not needed.
+// trySignal signals ch without blocking. If a signal is already pending, the new one is redundant
+// and is dropped.
 func trySignal(ch chan struct{}) {
 	select {
 	case ch <- struct{}{}:

@@ -1,0 +1,73 @@
+package limiter
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"forebay/appliance/testenv"
+)
+
+// sentMessage is a client's message and its arrival time.
+type sentMessage struct {
+	*request
+	at time.Duration
+}
+
+// sendSteadily sends single messages to the nodes in round-robin order, at a nearly constant rate,
+// and appends them to all.
+func (sim *simulation) sendSteadily(nodes []*simNode, gap time.Duration, all *[]sentMessage) {
+	*all = append(*all, sentMessage{sim.send(nodes[len(*all)%len(nodes)], "a", 1), sim.now})
+	sim.schedule(gap*9/10+sim.randomDuration(gap/5), nil, func() { sim.sendSteadily(nodes, gap, all) })
+}
+
+// longestWaitWithoutLeader simulates several elections, and returns the longest wait of a message
+// that arrived while there was no leader, or an hour if such a message was rejected. The account
+// sends at the given fraction of its Rate.
+func longestWaitWithoutLeader(t *testing.T, l Limits, nodes int, utilization float64, electionTime time.Duration) (longest time.Duration) {
+	sim := newSimulation(t, 1, 3, map[string]Limits{"a": l}, fastNetwork, noBug)
+	sim.setWindow(DefaultWindow)
+	var all []sentMessage
+	sim.sendSteadily(sim.nodes[:nodes], time.Duration(float64(sim.window)/float64(l.Rate)/utilization), &all)
+	for range testenv.Rounds(2, 8) {
+		sim.runUntil(sim.now + 2*sim.window + sim.randomDuration(5*time.Second)) // let the effects of the previous election pass
+		first := len(all)
+		sim.leader = nil
+		sim.schedule(electionTime, nil, sim.electLeader)
+		sim.runUntil(sim.now + electionTime)
+		last := len(all)
+		sim.runUntil(sim.now + WaitTimeout + time.Second)
+		if last == first {
+			t.Error("no message arrived while there was no leader")
+		}
+		for _, m := range all[first:last] {
+			if m.acquired == 0 {
+				return time.Hour
+			}
+			longest = max(longest, m.acquiredAt-m.at)
+		}
+	}
+	sim.expectWithinLimits(t, "a")
+	return longest
+}
+
+// An active account that stays within its plan never waits for an election, whether it uses one
+// node or all, because the nodes have prefetched enough tokens. That does not hold for an account
+// that uses nearly all of its plan, which leaves too little to prefetch.
+func TestPrefetchedTokensCoverAnElection(t *testing.T) {
+	basic, premium := Limits{Rate: 100, Burst: 20, Concurrent: 10}, Limits{Rate: 1000, Burst: 200, Concurrent: 100}
+	for _, l := range []Limits{basic, premium, {Rate: 10_000, Burst: 2000, Concurrent: 1000}} {
+		for _, nodes := range []int{1, 3} {
+			for _, utilization := range []float64{0.5, 0.85} {
+				t.Run(fmt.Sprintf("%d per minute at %.0f %% utilization on %d nodes", l.Rate, 100*utilization, nodes), func(t *testing.T) {
+					if d := longestWaitWithoutLeader(t, l, nodes, utilization, maxElectionTime); d > 0 {
+						t.Errorf("a message waited for %v", d)
+					}
+				})
+			}
+		}
+	}
+	if longestWaitWithoutLeader(t, premium, 1, 0.85, 4*maxElectionTime) == 0 {
+		t.Error("control: no message waited although the election took four times as long")
+	}
+}

@@ -1,0 +1,135 @@
+package limiter
+
+import (
+	"fmt"
+	"testing"
+	"time"
+)
+
+// newPartitionedSimulation returns a simulation with the default window, and a node that has just
+// been partitioned from the others. A client sends that node more than the account's whole plan.
+func newPartitionedSimulation(t *testing.T, l Limits, b bug) (sim *simulation, n *simNode) {
+	sim = newSimulation(t, 1, 3, map[string]Limits{"a": l}, faults{delay: time.Millisecond, localFallback: true}, b)
+	sim.setWindow(DefaultWindow)
+	n = sim.nodes[0]
+	sim.generateLoad("a", func() *simNode { return n }, DefaultWindow/time.Duration(2*l.Rate))
+	sim.runUntil(2 * sim.window)
+	n.partition(time.Hour)
+	return sim, n
+}
+
+// acceptedBy counts the messages that a node has accepted since the given time.
+func (sim *simulation) acceptedBy(n *simNode, since time.Duration) (messages int64) {
+	for _, a := range sim.accepted["a"] {
+		if a.process.node == n.id && a.at >= since {
+			messages++
+		}
+	}
+	return messages
+}
+
+// A node without quorum accepts no more than its share of the plan, and hardly less, from the first
+// minute on. Messages that it accepted with the cluster's tokens just before count toward that
+// share.
+func TestNodeWithoutQuorumEnforcesItsShare(t *testing.T) {
+	for _, l := range []Limits{{Rate: 100, Burst: 20, Concurrent: 10}, {Rate: 1000, Burst: 200, Concurrent: 100},
+		{Rate: 2, Burst: 1, Concurrent: 1}} {
+		sim, n := newPartitionedSimulation(t, l, noBug)
+		sim.runUntil(sim.now + 2*sim.window) // wait until the cluster's leases and their messages no longer count
+		since, share := sim.now, l.Divide(3).Rate
+		sim.runUntil(sim.now + 5*sim.window)
+		if got := sim.acceptedBy(n, since); got < 5*share*9/10-1 || got > 5*share+l.Divide(3).Burst {
+			t.Errorf("%+v: %d accepted in five minutes, want about %d", l, got, 5*share)
+		}
+		sim.expectWithinLimits(t, "a")
+		// After the partition heals, the node's earlier leases must not cause rejections.
+		n.partitionedUntil = sim.now
+		sim.runUntil(sim.now + 2*sim.window)
+		since = sim.now
+		sim.runUntil(sim.now + 2*sim.window)
+		if got := sim.acceptedBy(n, since); got < 2*l.Rate*9/10-1 {
+			t.Errorf("%+v: %d accepted in two minutes after the partition healed, want nearly the whole plan", l, got)
+		}
+		sim.expectWithinLimits(t, "a")
+	}
+}
+
+// The checker must notice if a node forgets what it accepted before it lost quorum. Otherwise the
+// test above proves little.
+func TestCheckerDetectsForgottenUsageAfterQuorumLoss(t *testing.T) {
+	sim, _ := newPartitionedSimulation(t, Limits{Rate: 1000, Burst: 200, Concurrent: 100}, bugForgetUsageOnQuorumLoss)
+	sim.runUntil(sim.now + sim.window)
+	if err := sim.checkLimits(); err == nil {
+		t.Error("the checker did not detect a node that forgets its earlier usage")
+	}
+}
+
+// A node without quorum that restarts repeatedly accepts no more than a node that keeps running,
+// except for one additional burst in the minute of a crash.
+func TestCrashLoopGainsNoTokens(t *testing.T) {
+	l := Limits{Rate: 1000, Burst: 200, Concurrent: 100}
+	for _, uptime := range []time.Duration{20 * time.Second, 45 * time.Second} {
+		sim, n := newPartitionedSimulation(t, l, noBug)
+		sim.runUntil(sim.now + 2*sim.window)
+		since := sim.now
+		for sim.now < since+10*sim.window {
+			n.crash()
+			sim.runUntil(sim.now + uptime)
+		}
+		share := l.Divide(3)
+		t.Logf("a crash every %v: %d accepted in ten minutes", uptime, sim.acceptedBy(n, since))
+		if got := sim.acceptedBy(n, since); got == 0 || got > 10*share.Rate+share.Burst {
+			t.Errorf("a crash every %v: %d accepted in ten minutes, want some, and at most %d", uptime, got, 10*share.Rate)
+		}
+		sim.expectWithinLimits(t, "a")
+	}
+}
+
+// A request that needs a lease while there is no leader waits until the node switches to local
+// leases, and is then admitted from the node's share. A node that rejects a request as unavailable
+// must also report IsUnavailable at that moment, because /readyz depends on that.
+func TestMissingLeaderAloneCausesNoRejection(t *testing.T) {
+	for name, test := range map[string]struct {
+		localFallback  bool        // the node switches its lease source after losing quorum
+		fallbackSource LeaseSource // the source that the node switches to
+		want           Reason
+	}{
+		"share":               {true, SourceLocal, Allowed},
+		"reject":              {true, SourceNone, ReasonUnavailable},
+		"unresponsive leader": {false, SourceLocal, ReasonUnavailable},
+	} {
+		t.Run(name, func(t *testing.T) {
+			const accounts = 24
+			plans := map[string]Limits{}
+			for i := range accounts {
+				plans[fmt.Sprint(i)] = Limits{Rate: 100, Burst: 20, Concurrent: 10}
+			}
+			sim := newSimulation(t, 1, 3, plans, faults{delay: time.Millisecond, localFallback: test.localFallback}, noBug)
+			n := sim.nodes[0]
+			source := n.client.cfg.Source
+			n.client.cfg.Source = func() LeaseSource {
+				if s := source(); s != SourceLocal {
+					return s
+				}
+				return test.fallbackSource
+			}
+			sim.runUntil(2 * sim.window)
+			n.partition(time.Hour)
+			var requests []*request
+			for i := range accounts {
+				requests = append(requests, sim.send(n, fmt.Sprint(i), 1))
+				sim.runUntil(sim.now + quorumLossTimeout/accounts)
+			}
+			for _, r := range requests {
+				unavailable := n.client.IsUnavailable()
+				sim.awaitRequest(r)
+				if !r.done || r.decision().Reason != test.want {
+					t.Errorf("got %v (done %v), want %v", r.decision().Reason, r.done, test.want)
+				}
+				if test.want == ReasonUnavailable && !unavailable && !n.client.IsUnavailable() {
+					t.Error("request rejected as unavailable, but IsUnavailable is false")
+				}
+			}
+		})
+	}
+}

@@ -1,0 +1,117 @@
+package limiter
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"forebay/appliance/testenv"
+)
+
+// simStartTime is the wall-clock time at which simulations start. In Berlin, it is four minutes
+// before the start of a 23-hour day (the change to daylight saving time).
+var simStartTime = time.Date(2026, 3, 28, 22, 56, 0, 0, time.UTC)
+
+func dateInBerlin(at time.Duration) string {
+	berlin, err := time.LoadLocation("Europe/Berlin")
+	if err != nil {
+		panic(err)
+	}
+	return simStartTime.Add(at).In(berlin).Format(time.DateOnly)
+}
+
+// acceptedByDay counts an account's accepted messages by their date in Berlin.
+func (sim *simulation) acceptedByDay(account string) map[string]int64 {
+	days := map[string]int64{}
+	for _, a := range sim.accepted[account] {
+		days[dateInBerlin(a.acquiredAt)]++
+	}
+	return days
+}
+
+// Under any node and network faults, no day exceeds its message quota, and neither an election nor
+// a restart restores used quota. As a negative control, a cluster that forgets a crashed node's
+// lease must exceed the quota.
+func TestDailyQuotaHoldsUnderFaults(t *testing.T) {
+	const quota = 120
+	l := Limits{Rate: 400, Burst: 400, Concurrent: 40, Quotas: [3]int64{0, quota}, TimeZone: "Europe/Berlin"}
+	f := allFaults
+	f.localFallback, f.planChanges, f.crashes = false, 0, 15*time.Second
+	run := func(seed uint64, b bug) error {
+		sim := newSimulation(t, seed, 3, map[string]Limits{"a": l}, f, b)
+		defer sim.close()
+		sim.generateLoad("a", sim.randomNode, 700*time.Millisecond)
+		sim.runUntil(8 * time.Minute)
+		days := sim.acceptedByDay("a")
+		for day, n := range days {
+			if n > quota {
+				return fmt.Errorf("seed %d: %d accepted on %s, quota %d", seed, n, day, quota)
+			}
+		}
+		if b == noBug && (len(days) != 2 || days["2026-03-28"] < quota/2 || days["2026-03-29"] < quota/2 || sim.rejections[ReasonDailyQuota] == 0) {
+			t.Errorf("seed %d: accepted %v, rejected %v: too little activity for a meaningful check", seed, days, sim.rejections)
+		}
+		return sim.checkLimits()
+	}
+	for seed := range uint64(testenv.Rounds(2, 200)) {
+		if err := run(seed, noBug); err != nil {
+			t.Error(err)
+		}
+	}
+	for seed := range uint64(10) {
+		if err := run(seed, bugForgetCrashedLease); err != nil {
+			t.Logf("control: %v", err)
+			return
+		}
+	}
+	t.Error("bugForgetCrashedLease was not detected in 10 seeds")
+}
+
+// The whole message quota can be used, on any node. A request over the quota is told to retry when
+// the period ends in the account's time zone, and is admitted then. Rejected messages do not count
+// against the rate limit window. The account is notified at 80 and 100 %.
+func TestMessageQuotaCanBeFullyUsed(t *testing.T) {
+	for name, quotas := range map[string][3]int64{"day": {0, 50}, "month": {50, 0}, "both": {50, 50}, "month smaller than day": {50, 70}} {
+		t.Run(name, func(t *testing.T) {
+			l := Limits{Rate: 200, Burst: 200, Concurrent: 6, Quotas: quotas, TimeZone: "Europe/Berlin"}
+			sim := newFaultFreeSimulation(t, l)
+			var thresholds []int64
+			for _, n := range sim.nodes {
+				n.client.cfg.OnQuotaThreshold = func(_ string, percent int64) { thresholds = append(thresholds, percent) }
+			}
+			total, last := int64(0), Decision{}
+			for i := range 9 { // a node's unused tokens are available to other nodes a second later
+				n, decision := sim.sendUntilRejected(sim.nodes[i%3], "a")
+				total, last = total+n, decision
+				sim.runUntil(sim.now + time.Second)
+			}
+			reason, ends := ReasonDailyQuota, time.Date(2026, 3, 28, 23, 0, 0, 0, time.UTC)
+			if quotas[0] > 0 {
+				reason, ends = ReasonMonthlyQuota, time.Date(2026, 3, 31, 22, 0, 0, 0, time.UTC)
+			}
+			wait := ends.Sub(simStartTime.Add(sim.now))
+			if total != 50 || last.Reason != reason || last.RetryAfter < wait || last.RetryAfter > wait+3*time.Second {
+				t.Errorf("%d accepted, then rejected with reason %v and retry after %v; want 50, %v and %v", total, last.Reason, last.RetryAfter, reason,
+					wait)
+			}
+			want := "[80 100]"
+			if quotas[0] == quotas[1] {
+				want = "[80 80 100 100]"
+			}
+			slices.Sort(thresholds)
+			if fmt.Sprint(thresholds) != want {
+				t.Errorf("got threshold notifications %v %%, want %s", thresholds, want)
+			}
+			if usage := sim.state.Usage("a", l); usage.Spent > 50 {
+				t.Errorf("rejected messages were counted as spent: %+v", usage)
+			}
+			if reason == ReasonDailyQuota {
+				sim.runUntil(sim.now + last.RetryAfter)
+				if r := sim.awaitRequest(sim.send(sim.nodes[0], "a", 1)); r.acquired != 1 {
+					t.Errorf("rejected on the next day: %+v", r.decision())
+				}
+			}
+		})
+	}
+}

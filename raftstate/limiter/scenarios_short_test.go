@@ -1,0 +1,389 @@
+package limiter
+
+import (
+	"testing"
+	"time"
+)
+
+// This file has the short numbered design scenarios. Each one provokes a specific situation in the
+// simulation, and asserts that the situation occurred.
+
+// fastNetwork is a network without faults and with a short delay.
+var fastNetwork = faults{delay: 2 * time.Millisecond}
+
+var scenarioLimits = Limits{Rate: 60, Burst: 60, Concurrent: 6}
+
+func newFaultFreeSimulation(t *testing.T, l Limits) *simulation {
+	sim := newSimulation(t, 1, 3, map[string]Limits{"a": l}, fastNetwork, noBug)
+	sim.runUntil(time.Second)
+	return sim
+}
+
+// followers returns all nodes except the leader.
+func (sim *simulation) followers() (list []*simNode) {
+	for _, n := range sim.nodes {
+		if n != sim.leader {
+			list = append(list, n)
+		}
+	}
+	return list
+}
+
+// expectAccepted sends single messages until one is rejected, and checks the number of accepted
+// messages and the rejection reason.
+func (sim *simulation) expectAccepted(t *testing.T, n *simNode, want int64, reason Reason) Decision {
+	t.Helper()
+	got, decision := sim.sendUntilRejected(n, "a")
+	if got != want || decision.Reason != reason {
+		t.Errorf("node %d at %v: %d accepted, then %v; want %d, then %v", n.id, sim.now, got, decision.Reason, want, reason)
+	}
+	return decision
+}
+
+// replicatedLease returns the node's lease for account "a", according to the replicated state.
+func (sim *simulation) replicatedLease(n *simNode) Lease {
+	l, _ := sim.currentLimits("a")
+	for _, lease := range sim.state.Usage("a", l).Leases {
+		if lease.Node == n.id {
+			return lease
+		}
+	}
+	return Lease{}
+}
+
+// localTokens returns the node's own count of its leased tokens for account "a": free, reserved,
+// and spent but not yet reported.
+func (n *simNode) localTokens() int64 {
+	acct := n.client.accounts.byName["a"]
+	if acct == nil {
+		return 0
+	}
+	t := &acct.lease.tokens
+	return t.free + t.reserved + t.spent
+}
+
+// A client sends its whole Rate just before a window boundary, and again just after. A fixed window
+// would accept both bursts; the sliding window must reject the second.
+func TestScenario01NoDoubleBurstAtWindowBoundary(t *testing.T) {
+	sim := newFaultFreeSimulation(t, scenarioLimits)
+	sim.runUntil(3*simWindow - 3*time.Second)
+	start := sim.now
+	sim.expectAccepted(t, sim.nodes[0], scenarioLimits.Rate, ReasonRate)
+	if sim.now >= 3*simWindow {
+		t.Fatalf("setup: the first burst lasted until %v, past the window boundary", sim.now)
+	}
+	sim.runUntil(3*simWindow + time.Second/10)
+	sim.expectAccepted(t, sim.nodes[0], 0, ReasonRate)
+	sim.runUntil(start + simWindow*102/100 + 3*time.Second)
+	if n, _ := sim.sendUntilRejected(sim.nodes[0], "a"); n < scenarioLimits.Rate*9/10 {
+		t.Errorf("only %d accepted a window later", n)
+	}
+	sim.expectWithinLimits(t, "a")
+}
+
+// The next leader returns the same response to the retried request, so the tokens are granted only
+// once.
+func TestScenario02LeaderKilledBetweenGrantAndResponse(t *testing.T) {
+	sim := newFaultFreeSimulation(t, scenarioLimits)
+	n, granted := sim.followers()[0], int64(0)
+	sim.onApply = func(_ []proposal, responses []Response) {
+		if len(responses[0].Grants) > 0 && granted == 0 {
+			granted = responses[0].Grants[0].Tokens
+			sim.leader.crash()
+		}
+	}
+	r := sim.awaitRequest(sim.send(n, "a", 1))
+	if granted == 0 || sim.faultCounts["leader lost between grant and response"] != 1 {
+		t.Fatalf("setup: no leader was killed after granting tokens: %v", sim.faultCounts)
+	}
+	if r.acquired != 1 || sim.replicatedLease(n).Tokens != granted || n.localTokens() != granted {
+		t.Errorf("%d accepted; granted %d, the cluster counts %d, the node has %d", r.acquired, granted, sim.replicatedLease(n).Tokens, n.localTokens())
+	}
+	sim.expectWithinLimits(t, "a")
+}
+
+// As in scenario 2, tokens are granted only once, but here the same leader receives the retries.
+func TestScenario03LostResponseIsRetried(t *testing.T) {
+	sim := newFaultFreeSimulation(t, scenarioLimits)
+	n, granted := sim.nodes[0], []int64{}
+	sim.onApply = func(batch []proposal, responses []Response) {
+		for i := range batch {
+			granted = append(granted, responses[i].Grants[0].Tokens)
+		}
+	}
+	sim.dropNext["response"] = 3
+	r := sim.awaitRequest(sim.send(n, "a", 1))
+	if len(granted) != 4 || granted[0] == 0 || granted[3] != granted[0] {
+		t.Fatalf("got grants %v, want four equal grants", granted)
+	}
+	if r.acquired != 1 || n.localTokens() != granted[0] || sim.replicatedLease(n).Tokens != granted[0] {
+		t.Errorf("%d accepted; the cluster counts %d, the node has %d", r.acquired, sim.replicatedLease(n).Tokens, n.localTokens())
+	}
+	sim.expectWithinLimits(t, "a")
+}
+
+// No other node gets a crashed node's tokens until its lease has expired. If the node restarts
+// first, its tokens count as spent from then on.
+func TestScenario04NodeCrashesWithAFullLease(t *testing.T) {
+	for name, restarts := range map[string]bool{"stays down": false, "restarts": true} {
+		t.Run(name, func(t *testing.T) {
+			sim := newFaultFreeSimulation(t, scenarioLimits)
+			n, other := sim.followers()[0], sim.followers()[1]
+			sim.awaitRequest(sim.send(n, "a", 10))
+			granted := sim.replicatedLease(n).Tokens
+			if n.localTokens() != granted || granted <= 10 {
+				t.Fatalf("setup: after 10 messages the node has %d tokens and the cluster counts %d, want equal and more than 10", n.localTokens(), granted)
+			}
+			n.terminate()
+			sim.runUntil(sim.now + 3*time.Second)
+			sim.expectAccepted(t, other, scenarioLimits.Rate-granted, ReasonRate)
+			until := sim.now + LeaseDuration + 2*simWindow
+			if restarts {
+				n.start()
+				until = sim.now + 2*simWindow
+			}
+			sim.runUntil(until)
+			sim.expectAccepted(t, other, scenarioLimits.Rate, ReasonRate)
+			sim.expectWithinLimits(t, "a")
+		})
+	}
+}
+
+// A partitioned node without the local fallback continues to spend its lease, and admits nothing
+// beyond it.
+func TestScenario06MinorityKeepsSpending(t *testing.T) { testPartitionedNodeSpendsLease(t, false) }
+
+// This is scenario 6 followed by the end of the partition, when the cluster learns what the node
+// has spent.
+func TestScenario21LeaseSpentThenHeal(t *testing.T) { testPartitionedNodeSpendsLease(t, true) }
+
+func testPartitionedNodeSpendsLease(t *testing.T, heal bool) {
+	sim := newFaultFreeSimulation(t, scenarioLimits)
+	n, other := sim.followers()[0], sim.followers()[1]
+	sim.awaitRequest(sim.send(n, "a", 1))
+	sim.awaitRequest(sim.send(other, "a", 1))
+	sim.runUntil(sim.now + time.Second)
+	freeTokens := n.client.accounts.byName["a"].lease.tokens.free
+	if freeTokens == 0 {
+		t.Fatal("setup: the node has no free tokens")
+	}
+	n.partition(time.Hour)
+	acceptedBefore := len(sim.accepted["a"])
+	sim.expectAccepted(t, n, freeTokens, ReasonUnavailable)
+	_, _ = sim.sendUntilRejected(other, "a")
+	if all := int64(len(sim.accepted["a"]) - acceptedBefore); all > scenarioLimits.Rate || all < scenarioLimits.Rate*9/10 {
+		t.Errorf("%d accepted on both sides of the partition, want nearly %d", all, scenarioLimits.Rate)
+	}
+	if !heal {
+		sim.expectWithinLimits(t, "a")
+		return
+	}
+	before := sim.state.Usage("a", scenarioLimits).Spent
+	n.partitionedUntil = sim.now
+	sim.runUntil(sim.now + 2*time.Second)
+	if after := sim.state.Usage("a", scenarioLimits).Spent; after < before+freeTokens {
+		t.Errorf("the cluster counted %d spent before and %d after the partition healed, want %d more", before, after, freeTokens)
+	}
+	sim.expectAccepted(t, n, 0, ReasonRate)
+	sim.runUntil(sim.now + simWindow + 3*time.Second)
+	if got, _ := sim.sendUntilRejected(n, "a"); got < scenarioLimits.Rate*9/10 {
+		t.Errorf("only %d accepted on the node a window later", got)
+	}
+	sim.expectWithinLimits(t, "a")
+}
+
+// The next leader's clock is an hour ahead or behind, but cluster time continues from the last
+// timestamp. As a negative control, a leader that uses its own clock must violate the limit.
+func TestScenario08NewLeaderClockSkewIsIgnored(t *testing.T) {
+	run := func(t *testing.T, skew time.Duration, b bug) error {
+		sim := newSimulation(t, 1, 3, map[string]Limits{"a": scenarioLimits}, fastNetwork, b)
+		sim.generateLoad("a", sim.randomNode, 20*time.Millisecond)
+		sim.runUntil(5 * time.Second)
+		next := sim.followers()[0]
+		for _, n := range sim.nodes {
+			n.pausedUntil = map[bool]time.Duration{true: 0, false: sim.now + maxElectionTime}[n == next]
+		}
+		next.skew = skew
+		before, at := sim.state.Now, sim.now
+		sim.deposeLeader()
+		sim.runUntil(sim.now + maxElectionTime)
+		if sim.leader != next {
+			t.Fatal("setup: the wrong node was elected")
+		}
+		sim.runUntil(sim.now + 3*simWindow)
+		passed, stamped := (sim.now - at).Milliseconds(), sim.state.Now-before
+		if b == noBug && (stamped > passed || stamped < passed-2*maxElectionTime.Milliseconds()) {
+			t.Errorf("%d ms of true time have passed, but %d ms of cluster time", passed, stamped)
+		}
+		if sim.acceptedBetween("a", sim.now-simWindow, sim.now) < int(scenarioLimits.Rate)*8/10 {
+			t.Error("too few messages were accepted after the election")
+		}
+		return sim.checkLimits()
+	}
+	for name, skew := range map[string]time.Duration{"ahead": time.Hour, "behind": -time.Hour} {
+		t.Run(name, func(t *testing.T) {
+			if err := run(t, skew, noBug); err != nil {
+				t.Error(err)
+			}
+		})
+	}
+	if err := run(t, time.Hour, bugLeaderUsesOwnClock); err == nil {
+		t.Error("bugLeaderUsesOwnClock was not detected")
+	} else {
+		t.Logf("control: %v", err)
+	}
+}
+
+// A node reports only after its lease has expired. Its spent tokens count, and the tokens that it
+// returns are not granted twice.
+func TestScenario12ReturnArrivesAfterExpiry(t *testing.T) {
+	l := Limits{Rate: 60, Burst: 120, Concurrent: 6} // so that Rate, not Burst, causes the rejection
+	sim := newFaultFreeSimulation(t, l)
+	n, other := sim.followers()[0], sim.followers()[1]
+	sim.awaitRequest(sim.send(n, "a", 12))
+	granted := sim.replicatedLease(n)
+	n.partition(LeaseDuration + time.Second)
+	late := false
+	sim.onApply = func(batch []proposal, _ []Response) {
+		for _, a := range batch {
+			late = late || a.request.Node == n.id && len(a.request.Reports) > 0 && a.request.Reports[0].Spent == 12
+		}
+	}
+	sim.runUntil(n.partitionedUntil - time.Second/2)
+	sim.awaitRequest(sim.send(other, "a", 1))
+	if h := sim.replicatedLease(n); late || h.Tokens != granted.Tokens || h.Tokens < 12 || h.isActive(sim.state.Now) {
+		t.Fatalf("setup: the lease was %+v and is now %+v, want it unchanged and expired", granted, h)
+	}
+	sim.runUntil(sim.now + 2*time.Second)
+	if !late {
+		t.Fatal("the late report has not arrived")
+	}
+	sim.expectAccepted(t, other, l.Rate-13, ReasonRate)
+	if h := sim.replicatedLease(n).Tokens; h != n.localTokens() {
+		t.Errorf("the cluster counts %d tokens for the node, but the node has %d", h, n.localTokens())
+	}
+	sim.expectWithinLimits(t, "a")
+}
+
+// A duplicate of a report that returns tokens has no effect, whether it arrives right after the
+// original or after later requests.
+func TestScenario13DuplicateReturnHasNoEffect(t *testing.T) {
+	sim := newFaultFreeSimulation(t, scenarioLimits)
+	n, returned := sim.nodes[0], []proposal{}
+	sim.onApply = func(batch []proposal, _ []Response) {
+		for _, a := range batch {
+			if len(a.request.Reports) > 0 && a.request.Reports[0].Spent > 0 && len(returned) == 0 {
+				returned = []proposal{{a.request, func(*Response) {}}}
+			}
+		}
+	}
+	applyDuplicate := func(when string) {
+		t.Helper()
+		before := sim.state.Usage("a", scenarioLimits)
+		sim.apply(sim.state.Now, returned)
+		if after := sim.state.Usage("a", scenarioLimits); after.Spent != before.Spent || after.Held != before.Held ||
+			after.BucketLevel != before.BucketLevel {
+			t.Errorf("%s duplicate: usage changed from %+v to %+v", when, before, after)
+		}
+	}
+	sim.awaitRequest(sim.send(n, "a", 20))
+	sim.runUntil(sim.now + time.Second)
+	if len(returned) == 0 {
+		t.Fatal("setup: the node reported no spent tokens")
+	}
+	applyDuplicate("immediate")
+	sim.expectAccepted(t, n, scenarioLimits.Rate-20, ReasonRate)
+	applyDuplicate("late")
+	sim.expectWithinLimits(t, "a")
+}
+
+// Every node gets a share of a busy account's tokens, and together they stay within the plan.
+func TestScenario15HotAccountOnThreeNodes(t *testing.T) {
+	sim := newFaultFreeSimulation(t, scenarioLimits)
+	for _, n := range sim.nodes {
+		sim.generateLoad("a", func() *simNode { return n }, 30*time.Millisecond)
+	}
+	sim.runUntil(6 * simWindow)
+	shares := map[uint16]int{}
+	for _, r := range sim.requests["a"] {
+		shares[r.node] += int(r.acquired)
+	}
+	for _, n := range sim.nodes {
+		if shares[n.id] < int(scenarioLimits.Rate) {
+			t.Errorf("node %d accepted only %d messages; all nodes: %v", n.id, shares[n.id], shares)
+		}
+	}
+	sim.expectWithinLimits(t, "a")
+}
+
+// A client that moves from node to node can use the rest of its plan on each node, and no more.
+func TestScenario16ClientMovesFromNodeToNode(t *testing.T) {
+	sim := newFaultFreeSimulation(t, scenarioLimits)
+	sent := int64(0)
+	for _, n := range sim.nodes {
+		for range scenarioLimits.Rate / 3 {
+			r := sim.awaitRequest(sim.send(n, "a", 1))
+			for r.acquired == 0 && sim.now < simWindow { // the previous node has yet to return its unused tokens
+				sim.runUntil(sim.now + time.Second/2)
+				r = sim.awaitRequest(sim.send(n, "a", 1))
+			}
+			sent += r.acquired
+		}
+	}
+	if sent != scenarioLimits.Rate || sim.now >= simWindow {
+		t.Errorf("%d of %d accepted by %v, want all within one window", sent, scenarioLimits.Rate, sim.now)
+	}
+	for _, n := range sim.nodes {
+		sim.expectAccepted(t, n, 0, ReasonRate)
+	}
+	sim.expectWithinLimits(t, "a")
+}
+
+// A crashed node's slots are freed when the node restarts, or when its requests must have ended.
+func TestScenario17ConcurrencySlotHolderCrashes(t *testing.T) {
+	for name, restarts := range map[string]bool{"stays down": false, "restarts": true} {
+		t.Run(name, func(t *testing.T) {
+			sim := newFaultFreeSimulation(t, scenarioLimits)
+			n, other := sim.followers()[0], sim.followers()[1]
+			for range scenarioLimits.Concurrent {
+				sim.schedule(0, n, func() { n.serve(&request{account: "a", size: 1, duration: time.Hour}) })
+			}
+			sim.runUntil(sim.now + time.Second)
+			if inFlight := int64(len(n.inFlight)); inFlight != scenarioLimits.Concurrent {
+				t.Fatalf("setup: %d requests in flight at the crash, want all slots in use", inFlight)
+			}
+			n.terminate()
+			sim.expectAccepted(t, other, 0, ReasonConcurrency)
+			if restarts {
+				n.start()
+				sim.runUntil(sim.now + time.Second)
+			} else {
+				sim.runUntil(sim.now + LeaseDuration + slotGracePeriod)
+			}
+			if r := sim.awaitRequest(sim.send(other, "a", 1)); r.acquired != 1 {
+				t.Errorf("still rejected: %+v", r.decision())
+			}
+			sim.expectWithinLimits(t, "a")
+		})
+	}
+}
+
+// Leases granted before a snapshot still count after it is restored, and the nodes continue to use
+// them. restoreSnapshot also compares the snapshot with a state that replayed the Raft log.
+func TestScenario18SnapshotAndRestoreAmidLeases(t *testing.T) {
+	sim := newFaultFreeSimulation(t, scenarioLimits)
+	n := sim.nodes[0]
+	sim.awaitRequest(sim.send(n, "a", 10))
+	if sim.replicatedLease(n).Tokens <= 10 {
+		t.Fatalf("setup: the lease has no unused tokens: %+v", sim.replicatedLease(n))
+	}
+	before := sim.state
+	sim.restoreSnapshot()
+	if sim.state == before || sim.replicatedLease(n).Tokens != n.localTokens() {
+		t.Errorf("after the restore the cluster counts %d tokens, but the node has %d", sim.replicatedLease(n).Tokens, n.localTokens())
+	}
+	sim.expectAccepted(t, n, scenarioLimits.Rate-10, ReasonRate)
+	sim.restoreSnapshot()
+	sim.expectAccepted(t, sim.nodes[1], 0, ReasonRate)
+	sim.expectWithinLimits(t, "a")
+}

@@ -1,0 +1,182 @@
+package limiter
+
+import (
+	"cmp"
+	"fmt"
+	"math"
+	"slices"
+	"time"
+)
+
+// acceptance records when a message was accepted, in true time, and which limits apply to it.
+type acceptance struct {
+	at            time.Duration
+	acquiredAt    time.Duration // when the message acquired its token
+	limits        Limits
+	process       process
+	withoutQuorum bool // admitted with a local lease, without quorum
+}
+
+// process identifies one run of a node, from its start to its crash or shutdown.
+type process struct {
+	node        uint16
+	incarnation int
+}
+
+// applicableLimits returns the limits that apply to a node that has seen the given version of an
+// account's plan: the maximum of that version and all later ones. A node that knows of a lowered
+// plan must enforce it, but a node that cannot know yet may spend its earlier lease. Deleting an
+// account blocks new requests, and does not affect requests in flight.
+func (sim *simulation) applicableLimits(account string, planVersion int) Limits {
+	plans := sim.plans[account]
+	for planVersion > 0 && plans[planVersion] == (Limits{}) {
+		planVersion--
+	}
+	l := plans[planVersion]
+	for _, p := range plans[planVersion+1:] {
+		l = maxLimits(l, p)
+	}
+	return l
+}
+
+func maxLimits(a, b Limits) Limits {
+	return Limits{Rate: max(a.Rate, b.Rate), Burst: max(a.Burst, b.Burst), Concurrent: max(a.Concurrent, b.Concurrent)}
+}
+
+// checkLimits verifies the limits exactly, in true time. It slides a window over every start point,
+// replays the token bucket, and counts the requests in flight at every moment. It returns the first
+// violation.
+//
+// Messages admitted with the cluster's leases must stay within the plan, and messages that a node
+// admitted without quorum must stay within the node's share. So no window has more than the plan,
+// plus one share for each node that was without quorum.
+func (sim *simulation) checkLimits() error {
+	for account, accepted := range sim.accepted {
+		slices.SortStableFunc(accepted, func(a, b acceptance) int { return cmp.Compare(a.at, b.at) })
+		withQuorum := slices.DeleteFunc(slices.Clone(accepted), func(a acceptance) bool { return a.withoutQuorum })
+		if err := sim.checkWindow(account, withQuorum); err != nil {
+			return err
+		}
+		if err := sim.checkBucket(account, withQuorum); err != nil {
+			return err
+		}
+		if err := sim.checkLocalShares(account, accepted); err != nil {
+			return err
+		}
+	}
+	for account, requests := range sim.requests {
+		requests = slices.DeleteFunc(slices.Clone(requests), func(r *request) bool { return r.admittedLocally })
+		if err := sim.checkConcurrency(account, requests); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// checkLocalShares verifies that a process that admits a message without quorum has admitted no
+// more than its share in the window, including the messages admitted with the cluster's leases
+// before. (It compares admission times, because a message may reach the disk after the node has
+// regained quorum.) Across restarts, a node may exceed its share by its share of the burst: see the
+// package comment.
+func (sim *simulation) checkLocalShares(account string, accepted []acceptance) error {
+	shareCount := int64(len(sim.nodes))
+	processes, nodes := map[process][]acceptance{}, map[uint16][]acceptance{}
+	for _, a := range accepted {
+		if share := a.limits.Divide(shareCount); a.withoutQuorum {
+			a.limits = share
+			processes[a.process] = append(processes[a.process], a)
+			a.limits.Rate += share.Burst
+			nodes[a.process.node] = append(nodes[a.process.node], a)
+		} else {
+			a.limits.Rate = math.MaxInt64 // admitted by the cluster, so checked separately
+			processes[a.process] = append(processes[a.process], a)
+		}
+	}
+	for p, list := range processes {
+		for i := range list {
+			list[i].at = list[i].acquiredAt
+		}
+		slices.SortStableFunc(list, func(a, b acceptance) int { return cmp.Compare(a.at, b.at) })
+		if err := sim.checkWindow(fmt.Sprintf("%s, node %d without quorum", account, p.node), list); err != nil {
+			return err
+		}
+	}
+	for node, list := range nodes {
+		if err := sim.checkWindow(fmt.Sprintf("%s, node %d without quorum, across restarts", account, node), list); err != nil {
+			return err
+		}
+		if err := sim.checkBucket(account, list); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// checkWindow slides a window over every start point.
+func (sim *simulation) checkWindow(account string, accepted []acceptance) error {
+	from := 0
+	for i, a := range accepted {
+		for accepted[from].at <= a.at-sim.window {
+			from++
+		}
+		if n := int64(i - from + 1); n > a.limits.Rate {
+			return fmt.Errorf("%s: %d accepted in the %s window ending at %s, limit %d", account, n, sim.window, a.at, a.limits.Rate)
+		}
+	}
+	return nil
+}
+
+// checkBucket replays the token bucket, with a tolerance of 0.2 % for clock drift. A bucket whose
+// capacity is reduced keeps the tokens that fit. Between two messages, the bucket may have refilled
+// at the rate of an intermediate plan.
+func (sim *simulation) checkBucket(account string, accepted []acceptance) error {
+	if len(accepted) == 0 {
+		return nil
+	}
+	previous := accepted[0]
+	level := float64(previous.limits.Burst)
+	for _, a := range accepted {
+		rate := max(previous.limits.Rate, a.limits.Rate)
+		for _, c := range sim.planChanges[account] {
+			if c.at >= previous.at && c.at <= a.at {
+				rate = max(rate, c.limits.Rate)
+			}
+		}
+		perSecond := float64(rate) / sim.window.Seconds() * 1.002
+		level = min(float64(a.limits.Burst), level+(a.at-previous.at).Seconds()*perSecond)
+		previous = a
+		if level--; level < -1e-3 {
+			return fmt.Errorf("%s: the bucket of %d is overdrawn by %.3f at %s", account, a.limits.Burst, -level, a.at)
+		}
+	}
+	return nil
+}
+
+// checkConcurrency verifies that a slot was free for each request when it was admitted. A request
+// counts for at most LeaseDuration: if its process was paused for longer, its client has had no
+// response for that long, and the cluster has given the slot to another node.
+func (sim *simulation) checkConcurrency(account string, requests []*request) error {
+	type edge struct {
+		at    time.Duration
+		delta int64
+		limit int64
+	}
+	edges := make([]edge, 0, 2*len(requests))
+	for _, r := range requests {
+		to := r.endedAt
+		if to == 0 {
+			to = sim.now
+		}
+		edges = append(edges, edge{r.admittedAt, 1, r.limits.Concurrent}, edge{min(to, r.admittedAt+LeaseDuration), -1, 0})
+	}
+	slices.SortFunc(edges, func(a, b edge) int {
+		return cmp.Or(cmp.Compare(a.at, b.at), cmp.Compare(a.delta, b.delta)) // at equal times, releases come first
+	})
+	n := int64(0)
+	for _, e := range edges {
+		if n += e.delta; e.delta > 0 && n > e.limit {
+			return fmt.Errorf("%s: %d in flight at %s, limit %d", account, n, e.at, e.limit)
+		}
+	}
+	return nil
+}

@@ -1,0 +1,79 @@
+package limiter
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"encoding/hex"
+	"fmt"
+	"math/rand/v2"
+	"testing"
+)
+
+// The same commands must produce the same state in every build that writes this command version. If
+// the checksum changes, nodes with different builds would diverge during a rolling upgrade, so a
+// change of the state machine's behavior requires a new raftstate.maxCommandVersion.
+func TestStateMachineBehaviorIsUnchanged(t *testing.T) {
+	t.Parallel()
+	const want = "8980787bfeea0c62"
+	if got := checksumAfterFixedHistory(t); got != want {
+		t.Errorf("got state checksum %s, want %s", got, want)
+	}
+}
+
+// checksumAfterFixedHistory returns the checksum of the state after three nodes have requested
+// leases for five accounts whose plans change in the meantime.
+func checksumAfterFixedHistory(t *testing.T) string {
+	t.Helper()
+	const accounts, steps = 5, 5000
+	rng := rand.New(rand.NewPCG(1, 2))
+	s, now := NewState(), int64(0)
+	plans := func(account string) (Limits, bool) {
+		l := Limits{Rate: 60, Burst: 20, Concurrent: 6}
+		if now/40_000%2 == 1 {
+			l = Limits{Rate: 25, Burst: 8, Concurrent: 2}
+		}
+		return l, account != "account-4" || now < 200_000
+	}
+	var held [4][accounts]int64
+	var sessions [4]uint64
+	start := func(node int) {
+		sessions[node]++
+		held[node] = [accounts]int64{}
+		req := Request{Node: uint16(node), Session: sessions[node]}
+		s.Apply(now, withAllReachable(req), plans)
+	}
+	for node := 1; node <= 3; node++ {
+		start(node)
+	}
+	for step := range steps {
+		now += rng.Int64N(300)
+		node, accountIndex := 1+rng.IntN(3), rng.IntN(accounts)
+		if rng.IntN(200) == 0 {
+			start(node)
+		}
+		h := &held[node][accountIndex]
+		spent := rng.Int64N(*h + 1)
+		*h -= spent
+		report := Report{Account: fmt.Sprint("account-", accountIndex), Spent: spent, Held: *h, Needed: rng.Int64N(3), Prefetch: rng.Int64N(5),
+			InFlight: rng.Int64N(3)}
+		report.WantedSlots = report.InFlight + rng.Int64N(3)
+		req := Request{Node: uint16(node), Session: sessions[node], Seq: uint64(step + 1), Reports: []Report{report}}
+		resp, _ := s.Apply(now, withAllReachable(req), plans)
+		*h += resp.Grants[0].Tokens
+	}
+	for _, n := range s.Sessions {
+		n.LastResponse = Response{} // responses are not part of the checksum
+	}
+	text := encodeState(s)
+	if !bytes.Contains(text, []byte("leases")) {
+		t.Fatalf("the final state has no leases: %s", text)
+	}
+	sum := sha256.Sum256(text)
+	return hex.EncodeToString(sum[:8])
+}
+
+// withAllReachable returns req as the leader of three reachable nodes would propose it.
+func withAllReachable(req Request) *Request {
+	req.ReachableNodes = []uint16{1, 2, 3}
+	return &req
+}

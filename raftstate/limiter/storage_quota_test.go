@@ -1,0 +1,87 @@
+package limiter
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"forebay/appliance/testenv"
+)
+
+// Under any node and network faults, no day exceeds its storage quota. A request gets all the units
+// that it needs, or none. As a negative control, a cluster that forgets a crashed node's lease must
+// exceed the quota.
+func TestStorageQuotaHoldsUnderFaults(t *testing.T) {
+	const quota = 5000
+	l := Limits{Rate: 400, Burst: 400, Concurrent: 40, Quotas: [3]int64{0, 0, quota}, TimeZone: "Europe/Berlin"}
+	f := allFaults
+	f.localFallback, f.planChanges, f.crashes = false, 0, 15*time.Second
+	run := func(seed uint64, b bug) error {
+		sim := newSimulation(t, seed, 3, map[string]Limits{"a": l}, f, b)
+		defer sim.close()
+		sim.repeatRandomly(500*time.Millisecond, func() {
+			n, r := sim.randomNode(), &request{account: "a", size: 1, storageUnits: 1 + sim.rng.Int64N(80)}
+			sim.schedule(0, n, func() { n.serve(r) })
+		})
+		sim.runUntil(8 * time.Minute)
+		for day, n := range sim.stored {
+			if n > quota {
+				return fmt.Errorf("seed %d: %d units stored on %s, quota %d", seed, n, day, quota)
+			}
+		}
+		if b == noBug && (len(sim.stored) != 2 || sim.stored["2026-03-28"] < quota/2 || sim.stored["2026-03-29"] < quota/2 ||
+			sim.rejections[ReasonStorageQuota] == 0) {
+			t.Errorf("seed %d: stored %v, rejected %v: too little activity for a meaningful check", seed, sim.stored, sim.rejections)
+		}
+		return sim.checkLimits()
+	}
+	for seed := range uint64(testenv.Rounds(2, 200)) {
+		if err := run(seed, noBug); err != nil {
+			t.Error(err)
+		}
+	}
+	for seed := range uint64(10) {
+		if err := run(seed, bugForgetCrashedLease); err != nil {
+			t.Logf("control: %v", err)
+			return
+		}
+	}
+	t.Error("bugForgetCrashedLease was not detected in 10 seeds")
+}
+
+// The whole storage quota can be used, on any node. A request over the quota is told to retry when
+// the day ends in the account's time zone, and is admitted then. Rejected requests consume no
+// quota.
+func TestStorageQuotaCanBeFullyUsed(t *testing.T) {
+	sim := newFaultFreeSimulation(t, Limits{Rate: 200, Burst: 200, Concurrent: 6, Quotas: [3]int64{0, 0, 1000}, TimeZone: "Europe/Berlin"})
+	store := func(node int, units int64) (decision Decision) {
+		for range 5 { // unused tokens of other nodes are reclaimed within a second
+			r := &request{account: "a", size: 1, storageUnits: units, duration: time.Millisecond}
+			sim.schedule(0, sim.nodes[node], func() { sim.nodes[node].serve(r) })
+			if decision = sim.awaitRequest(r).decision(); decision.RetryAfter == 0 || decision.RetryAfter > 3*time.Second {
+				break
+			}
+			sim.runUntil(sim.now + decision.RetryAfter)
+		}
+		return decision
+	}
+	for i, units := range []int64{300, 300, 300} {
+		if decision := store(i, units); decision.Reason != Allowed {
+			t.Fatalf("%d units on node %d: rejected with reason %v, want allowed", units, i, decision.Reason)
+		}
+	}
+	decision, ends := store(0, 101), time.Date(2026, 3, 28, 23, 0, 0, 0, time.UTC)
+	if wait := ends.Sub(simStartTime.Add(sim.now)); decision.Reason != ReasonStorageQuota || decision.RetryAfter < wait || decision.RetryAfter > wait+3*time.Second {
+		t.Errorf("101 units with 100 left: got reason %v and retry after %v, want bytes and %v", decision.Reason, decision.RetryAfter, wait)
+	}
+	if last := store(1, 100); last.Reason != Allowed {
+		t.Errorf("100 units with 100 left: rejected with reason %v, want allowed", last.Reason)
+	}
+	sim.runUntil(sim.now + decision.RetryAfter)
+	if store(2, 1000).Reason != Allowed {
+		t.Error("rejected on the next day, want allowed")
+	}
+	if sim.stored["2026-03-28"] != 1000 {
+		t.Errorf("stored %v, want 1000 units on the first day", sim.stored)
+	}
+}
