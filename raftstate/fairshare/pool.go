@@ -6,16 +6,17 @@ import (
 	"sync"
 )
 
-// Pool is what is shared. The zero Pool has nothing; see SetSize.
+// Pool is a weighted semaphore that shares its capacity fairly among tenants. It is safe for
+// concurrent use. The zero Pool has no capacity; see SetSize.
 type Pool struct {
-	mu              sync.Mutex // guards what follows
+	mu              sync.Mutex // guards the fields below
 	size, used      int64
-	usageByTenant   map[string]int64     // by holder; those with 0 are left out
-	waitersByTenant map[string]*waitList // by holder; none is empty
-	queue           Queue[string]        // of the holders that wait
+	usageByTenant   map[string]int64     // tenants with no usage are omitted
+	waitersByTenant map[string]*waitList // tenants with no waiters are omitted
+	queue           Queue[string]        // the tenants that have waiters
 }
 
-// waitList has what one holder waits for, in order of arrival.
+// waitList holds one tenant's waiters, in order of arrival.
 type waitList struct {
 	waiters []*waiter
 	entry   Entry[string]
@@ -23,10 +24,11 @@ type waitList struct {
 
 type waiter struct {
 	amount  int64
-	granted chan struct{} // closed once it has what it waits for
+	granted chan struct{} // closed when the amount has been granted
 }
 
-// SetSize changes how much there is. A holder that has more keeps it.
+// SetSize changes the pool's capacity. Shrinking the pool does not revoke what tenants already
+// hold.
 func (p *Pool) SetSize(n int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -34,14 +36,15 @@ func (p *Pool) SetSize(n int64) {
 	p.grantWaitersLocked()
 }
 
+// Used returns the total amount that tenants hold.
 func (p *Pool) Used() int64 {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.used
 }
 
-// TryAcquire gives n to a holder if it may have that now. What becomes free goes to those who wait
-// first.
+// TryAcquire acquires n for the tenant if Allows permits it, and reports whether it did. It never
+// blocks. Released capacity goes to waiters first.
 func (p *Pool) TryAcquire(tenant string, n int64) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -52,8 +55,8 @@ func (p *Pool) TryAcquire(tenant string, n int64) bool {
 	return true
 }
 
-// Acquire waits until the holder gets n. If ctx ends before, it returns the cause, and the holder
-// gets nothing.
+// Acquire blocks until it has acquired n for the tenant. If ctx is canceled first, Acquire returns
+// the context's cause and acquires nothing.
 func (p *Pool) Acquire(ctx context.Context, tenant string, n int64) error {
 	if p.TryAcquire(tenant, n) {
 		return nil
@@ -61,7 +64,7 @@ func (p *Pool) Acquire(ctx context.Context, tenant string, n int64) error {
 	w := &waiter{amount: n, granted: make(chan struct{})}
 	p.mu.Lock()
 	p.addWaiterLocked(tenant, w)
-	p.grantWaitersLocked() // enough may have become free meanwhile
+	p.grantWaitersLocked() // capacity may have been released since TryAcquire
 	p.mu.Unlock()
 	select {
 	case <-w.granted:
@@ -71,7 +74,7 @@ func (p *Pool) Acquire(ctx context.Context, tenant string, n int64) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	select {
-	case <-w.granted: // just now
+	case <-w.granted: // granted concurrently with the cancellation
 		return nil
 	default:
 	}
@@ -80,7 +83,7 @@ func (p *Pool) Acquire(ctx context.Context, tenant string, n int64) error {
 	return context.Cause(ctx)
 }
 
-// Release gives back what a holder was given, or a part of it.
+// Release returns n to the pool, which may be all or part of what the tenant has acquired.
 func (p *Pool) Release(tenant string, n int64) {
 	if n == 0 {
 		return
@@ -95,7 +98,7 @@ func (p *Pool) allowsLocked(tenant string, n int64) bool {
 	return Allows(p.usageByTenant[tenant], n, p.size-p.used)
 }
 
-// addUsageLocked notes that a holder has n more, or less if n is negative.
+// addUsageLocked adds delta, which may be negative, to the tenant's usage.
 func (p *Pool) addUsageLocked(tenant string, delta int64) {
 	if p.usageByTenant == nil {
 		p.usageByTenant = map[string]int64{}
@@ -112,7 +115,7 @@ func (p *Pool) addUsageLocked(tenant string, delta int64) {
 	}
 }
 
-// grantWaitersLocked gives those who wait what they may have now.
+// grantWaitersLocked serves waiters in queue order, until the next waiter's amount is not allowed.
 func (p *Pool) grantWaitersLocked() {
 	for {
 		tenant, ok := p.queue.Peek()
@@ -127,7 +130,7 @@ func (p *Pool) grantWaitersLocked() {
 		p.addUsageLocked(tenant, w.amount)
 		p.removeWaiterLocked(tenant, w)
 		close(w.granted)
-		if list.entry.IsQueued() { // it has had its turn, and goes behind its equals
+		if list.entry.IsQueued() { // requeue the tenant behind others with the same usage
 			list.entry.Remove()
 			p.queue.Push(&list.entry, tenant, float64(p.usageByTenant[tenant]))
 		}

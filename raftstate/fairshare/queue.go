@@ -2,14 +2,14 @@ package fairshare
 
 import "container/heap"
 
-// Queue has those who wait for their turn. The one that has least is next; of equals, the one that
-// joined first. The zero Line is empty. It has no lock.
+// Queue is a priority queue of waiting tenants. The tenant with the lowest usage is first; ties are
+// broken in order of arrival. The zero Queue is empty. A Queue is not safe for concurrent use.
 type Queue[T any] struct {
 	entries  entryHeap[T]
 	arrivals uint64
 }
 
-// Entry is a holder's place in a Line. The zero Place is in none.
+// Entry is a tenant's position in a Queue. The zero Entry is not queued.
 type Entry[T any] struct {
 	tenant       T
 	usage        float64
@@ -18,14 +18,14 @@ type Entry[T any] struct {
 	index        int
 }
 
-// Push puts a holder into the line. p must be in none.
+// Push queues a tenant with the given usage, using e as its entry. e must not already be queued.
 func (q *Queue[T]) Push(e *Entry[T], tenant T, usage float64) {
 	q.arrivals++
 	*e = Entry[T]{tenant: tenant, usage: usage, arrivalOrder: q.arrivals, queue: q}
 	heap.Push(&q.entries, e)
 }
 
-// Peek returns whose turn it is, or false if nobody waits. The holder stays in the line.
+// Peek returns the first tenant without removing it, or false if the queue is empty.
 func (q *Queue[T]) Peek() (tenant T, ok bool) {
 	if len(q.entries) == 0 {
 		return tenant, false
@@ -33,10 +33,11 @@ func (q *Queue[T]) Peek() (tenant T, ok bool) {
 	return q.entries[0].tenant, true
 }
 
-// IsQueued reports whether the place is in a line.
+// IsQueued reports whether the entry is in a queue.
 func (e *Entry[T]) IsQueued() bool { return e.queue != nil }
 
-// SetUsage notes how much the holder has now, if it waits.
+// SetUsage updates the tenant's usage, and so its position. It does nothing if the entry is not
+// queued.
 func (e *Entry[T]) SetUsage(usage float64) {
 	if e.IsQueued() && usage != e.usage {
 		e.usage = usage
@@ -44,7 +45,7 @@ func (e *Entry[T]) SetUsage(usage float64) {
 	}
 }
 
-// Remove takes the place out of its line, if it is in one.
+// Remove removes the entry from its queue, if it is in one.
 func (e *Entry[T]) Remove() {
 	if e.IsQueued() {
 		heap.Remove(&e.queue.entries, e.index)

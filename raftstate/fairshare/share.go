@@ -1,30 +1,31 @@
-// Package fairshare divides what is scarce, such as places or bytes, among those who ask for it:
-// accounts or, as long as the account is not known, client addresses. It has two rules:
+// Package fairshare divides a scarce resource, such as slots or bytes, fairly among tenants. A
+// tenant is an account or, until the account is known, a client address. There are two rules:
 //
-//   - Allows: no holder gets more than the others leave free.
-//   - Line: of those who wait, the one that has least is next.
+//   - Allows: a tenant may not hold more than is currently free.
+//   - Queue: among waiting tenants, the one with the lowest usage is served next.
 //
-// A Pool applies both. Whoever has a lock and counts of its own, as the dispatcher does, uses the
-// rules themselves. Those who must never wait for others have a Pool of their own.
+// A Pool applies both rules. Code that has its own lock and counters, such as the dispatcher, uses
+// Allows and Queue directly. Work that must never wait behind other work gets a separate Pool.
 package fairshare
 
 import "net/netip"
 
-// Allows reports whether a holder may get more: only if it then has no more than was free. (These
-// are the dynamic thresholds of A. Choudhury and E. Hahne, 1998.) So a single holder gets half, two
-// get a third each, and something is always left for those who have less: only a holder that has
-// nothing gets the last place.
+// Allows reports whether a tenant may acquire the requested amount: only if its usage afterward
+// does not exceed the capacity that was free before. (These are the dynamic thresholds of A.
+// Choudhury and E. Hahne, 1998.) A single tenant therefore gets half of the capacity, two tenants
+// get a third each, and some capacity always remains for tenants with lower usage. Only a tenant
+// that holds nothing can get the last slot.
 func Allows[N int | int64](usage, requested, free N) bool { return usage+requested <= free }
 
-const ipv6SitePrefixBits = 64 // how many bits of an IPv6 address identify a site: RFC 6177
+const ipv6SitePrefixBits = 64 // the IPv6 prefix that identifies a site: see RFC 6177
 
-// SiteAddr returns the holder for a client of which only the address is known. The whole IPv6 network
-// of a site is one holder.
+// SiteAddr returns the tenant key for a client that is known only by its IP address: the address
+// itself for IPv4, and its /64 prefix for IPv6, so that a site's whole network is one tenant.
 func SiteAddr(addr netip.Addr) netip.Addr {
 	addr = addr.Unmap().WithZone("")
 	if !addr.Is6() {
 		return addr
 	}
-	site, _ := addr.Prefix(ipv6SitePrefixBits) // an IPv6 address has that many bits
+	site, _ := addr.Prefix(ipv6SitePrefixBits) // cannot fail for an IPv6 address
 	return site.Addr()
 }

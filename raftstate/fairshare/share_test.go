@@ -15,112 +15,111 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// TestShares: whatever holders do, no more is given than there is; one that comes with nothing is
-// refused only if nothing is left; and who is alone gets half, however it asks.
-func TestShares(t *testing.T) {
+// For any sequence of operations, the pool never grants more than its size, and rejects a tenant
+// that holds nothing only if too little is free. A single tenant gets half of the pool.
+func TestPoolEnforcesFairShares(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(t *rapid.T) {
 		size := rapid.Int64Range(1, 200).Draw(t, "size")
 		var p Pool
 		p.SetSize(size)
-		held := map[string]int64{}
+		usage := map[string]int64{}
 		used := int64(0)
 		for range rapid.IntRange(1, 200).Draw(t, "steps") {
-			who := rapid.SampledFrom([]string{"a", "b", "c", "d", "e", "f"}).Draw(t, "who")
+			tenant := rapid.SampledFrom([]string{"a", "b", "c", "d", "e", "f"}).Draw(t, "tenant")
 			n := rapid.Int64Range(1, 5).Draw(t, "n")
 			if rapid.Bool().Draw(t, "release") {
-				n = min(n, held[who])
-				p.Release(who, n)
-				held[who], used = held[who]-n, used-n
+				n = min(n, usage[tenant])
+				p.Release(tenant, n)
+				usage[tenant], used = usage[tenant]-n, used-n
 				continue
 			}
 			free := size - used
-			got := p.TryAcquire(who, n)
-			if want := held[who]+n <= free; got != want {
-				t.Fatalf("%s has %d of %d, %d are free: %d more given %v", who, held[who], size, free, n, got)
+			got := p.TryAcquire(tenant, n)
+			if want := usage[tenant]+n <= free; got != want {
+				t.Fatalf("%s holds %d of %d, %d are free: TryAcquire(%d) = %v", tenant, usage[tenant], size, free, n, got)
 			}
 			if got {
-				held[who], used = held[who]+n, used+n
+				usage[tenant], used = usage[tenant]+n, used+n
 			}
 			if used > size || p.Used() != used {
-				t.Fatalf("%d of %d are given, it says %d", used, size, p.Used())
+				t.Fatalf("%d of %d were granted, but Used() = %d", used, size, p.Used())
 			}
 		}
-		for who, n := range held {
-			p.Release(who, n)
+		for tenant, n := range usage {
+			p.Release(tenant, n)
 		}
-		alone := int64(0)
+		singleTenantUsage := int64(0)
 		for p.TryAcquire("alone", 1) {
-			alone++
+			singleTenantUsage++
 		}
-		if alone != (size+1)/2 {
-			t.Fatalf("one that is alone gets %d of %d", alone, size)
+		if singleTenantUsage != (size+1)/2 {
+			t.Fatalf("a single tenant got %d of %d, want half", singleTenantUsage, size)
 		}
 		if size > 1 && !p.TryAcquire("newcomer", 1) {
-			t.Fatalf("a newcomer gets nothing of %d beside one that has %d", size, alone)
+			t.Fatalf("a new tenant got nothing from a pool of %d while another tenant holds %d", size, singleTenantUsage)
 		}
 	})
 }
 
-// TestTurns: of those who wait, the one that has least is next, and nobody is passed over for being
-// large.
-func TestTurns(t *testing.T) {
+// The waiting tenant with the lowest usage is served next, and a large request is not skipped in
+// favor of smaller ones.
+func TestPoolServesLowestUsageFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var p Pool
 		p.SetSize(10)
-		var all sync.WaitGroup
-		wait := func(who string, n int64, until time.Duration) {
-			began := time.Now()
-			all.Go(func() {
-				if err := p.Acquire(t.Context(), who, n); err != nil || time.Since(began) != until {
-					t.Errorf("%s gets %d after %v, %v; want %v", who, n, time.Since(began), err, until)
+		var wg sync.WaitGroup
+		startWaiter := func(tenant string, n int64, wantWait time.Duration) {
+			start := time.Now()
+			wg.Go(func() {
+				if err := p.Acquire(t.Context(), tenant, n); err != nil || time.Since(start) != wantWait {
+					t.Errorf("%s acquired %d after %v with error %v; want success after %v", tenant, n, time.Since(start), err, wantWait)
 				}
 				time.Sleep(time.Second)
-				p.Release(who, n)
+				p.Release(tenant, n)
 			})
 			synctest.Wait()
 		}
 		if !p.TryAcquire("busy", 5) {
-			t.Fatal("half is refused")
+			t.Fatal("could not acquire half of the pool")
 		}
-		wait("busy", 1, time.Second)
-		wait("busy", 1, 2*time.Second) // behind the large one
-		wait("large", 9, time.Second)
-		gone, leave := context.WithTimeout(t.Context(), time.Second)
-		defer leave()
-		if err := p.Acquire(gone, "impatient", 6); !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("got %v", err)
+		startWaiter("busy", 1, time.Second)
+		startWaiter("busy", 1, 2*time.Second) // queued behind the large request
+		startWaiter("large", 9, time.Second)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		if err := p.Acquire(ctx, "impatient", 6); !errors.Is(err, context.DeadlineExceeded) {
+			t.Errorf("got %v, want context.DeadlineExceeded", err)
 		}
 		p.Release("busy", 5)
-		all.Wait()
+		wg.Wait()
 		if p.Used() != 0 || len(p.usageByTenant) != 0 || len(p.waitersByTenant) != 0 {
-			t.Errorf("%d are used, held by %v; %d wait", p.Used(), p.usageByTenant, len(p.waitersByTenant))
+			t.Errorf("got %d used by %v and %d tenants waiting, want an empty pool", p.Used(), p.usageByTenant, len(p.waitersByTenant))
 		}
 	})
 }
 
-// TestLine: whoever has least is next, and of equals the one that joined first.
-func TestLine(t *testing.T) {
-	var line Queue[string]
-	places := map[string]*Entry[string]{}
+func TestQueueOrdersByUsageThenArrival(t *testing.T) {
+	var queue Queue[string]
+	entries := map[string]*Entry[string]{}
 	for _, name := range []string{"a", "b", "c", "d", "e"} {
-		places[name] = &Entry[string]{}
-		line.Push(places[name], name, 2)
+		entries[name] = &Entry[string]{}
+		queue.Push(entries[name], name, 2)
 	}
-	places["a"].SetUsage(3)
-	places["d"].SetUsage(1)
-	places["c"].Remove()
+	entries["a"].SetUsage(3)
+	entries["d"].SetUsage(1)
+	entries["c"].Remove()
 	order := ""
-	for name, ok := line.Peek(); ok; name, ok = line.Peek() {
+	for name, ok := queue.Peek(); ok; name, ok = queue.Peek() {
 		order += name
-		places[name].Remove()
+		entries[name].Remove()
 	}
 	if order != "dbea" {
-		t.Errorf("got the order %q, want dbea", order)
+		t.Errorf("got order %q, want dbea", order)
 	}
 }
 
-func TestSite(t *testing.T) {
+func TestSiteAddrGroupsIPv6ByPrefix(t *testing.T) {
 	for address, want := range map[string]string{
 		"192.0.2.1": "192.0.2.1", "::ffff:192.0.2.1": "192.0.2.1", "2001:db8:1:2:3:4:5:6": "2001:db8:1:2::", "fe80::1%eth0": "fe80::"} {
 		if got := SiteAddr(netip.MustParseAddr(address)).String(); got != want {
