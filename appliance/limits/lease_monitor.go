@@ -7,30 +7,36 @@ import (
 	"forebay/sink/anomaly"
 )
 
-// leaseCheckInterval is the time between two looks. The group remembers a lease for at least a minute
-// after its end.
+// leaseCheckInterval is the time between checks for expired leases. The replicated state retains a
+// lease for at least a minute after it has expired.
 const leaseCheckInterval = 15 * time.Second
 
-// leaseMonitor tells when the group has to take a lease back from this node although that was working
-// all the time. Until then, the account has less than its plan allows.
+// leaseMonitor reports an anomaly when one of this node's leases expires although the node was
+// healthy the whole time, and so should have renewed or returned it. Until such a lease expires,
+// the account gets less than its plan allows.
 //
-// That a lease of a dead node runs out, or of one that was frozen or cut off, is no fault.
+// It is normal for the leases of a dead, paused or partitioned node to expire.
 type leaseMonitor struct {
 	anomalies *anomaly.Reporter
-	// expiredLeases is raftstate.Limits.Lapsed for this node.
+	// expiredLeases is raftstate.Limits.ExpiredLeases for this node.
 	expiredLeases func(after int64) (accounts []string, now int64)
-	// clusterStatus returns whether the node asks its group for leases, and how often that has failed.
+	// clusterStatus returns whether the node obtains its leases from the cluster, and how many
+	// lease requests have failed.
 	clusterStatus func() (usesCluster bool, failed uint64)
 
-	lastCheck      time.Time // when it last looked
-	failedRequests uint64    // as of then
-	healthy        bool      // nothing was wrong then
-	ignoreUntil    int64     // leases that end until this cluster time are excused, or have been told of
+	lastCheck      time.Time
+	failedRequests uint64 // the number of failed lease requests at lastCheck
+	healthy        bool   // whether the node was healthy at lastCheck
+	// Leases that expire up to the cluster time ignoreUntil are not reported, because their expiry
+	// is expected or has been reported already.
+	ignoreUntil int64
 }
 
 func (m *leaseMonitor) check() {
 	accounts, clusterTime := m.expiredLeases(m.ignoreUntil)
-	usesCluster, failed := m.clusterStatus() // after that, so that the reason for a lapse is not missed
+	// Read the status after the leases, so that a failure that explains an expired lease is not
+	// missed.
+	usesCluster, failed := m.clusterStatus()
 	frozen := time.Since(m.lastCheck) > 2*leaseCheckInterval
 	wasHealthy := m.healthy
 	m.healthy = usesCluster && failed == m.failedRequests && !frozen
@@ -38,11 +44,12 @@ func (m *leaseMonitor) check() {
 	m.failedRequests = failed
 
 	switch {
-	case !m.healthy || !wasHealthy: // in trouble, the node may not have known of the last leases yet
+	// An unhealthy node may not have received its latest leases, so they are expected to expire.
+	case !m.healthy || !wasHealthy:
 		m.ignoreUntil = clusterTime + limiter.LeaseDuration.Milliseconds()
 	case len(accounts) > 0:
 		m.ignoreUntil = clusterTime
-		m.anomalies.Report("this node has neither renewed a lease nor given it back, and it has run out",
+		m.anomalies.Report("a lease expired because this node neither renewed nor returned it",
 			"account", accounts[0], "accounts", len(accounts))
 	}
 }

@@ -1,6 +1,7 @@
-// Package limits holds accounts to their plans on this node. It spends what the group has lent the
-// node of an account's limit, or counts by itself if the group can't be asked or is not to be: see
-// Limits.side.
+// Package limits enforces the rate limits and quotas of accounts on this node, by connecting
+// package limiter to the Raft node and the API. The node spends the leases that the cluster has
+// granted it, or counts locally if there is no quorum or it is configured to: see
+// Limiter.leaseSource.
 package limits
 
 import (
@@ -25,7 +26,8 @@ import (
 	"forebay/wal/message"
 )
 
-const leaseReleaseTimeout = time.Second // how long a stop waits for the group to take back what the node holds
+// leaseReleaseTimeout is how long shutdown waits for the cluster to take back the node's leases.
+const leaseReleaseTimeout = time.Second
 
 // Limiter implements httpapi.Limiter.
 type Limiter struct {
@@ -36,13 +38,14 @@ type Limiter struct {
 	Enabled             atomic.Bool
 	RejectWithoutQuorum atomic.Bool // rate_limiting.without_quorum
 
-	// For the status, which one goroutine at a time measures.
+	// Status caches the top accounts here. It is never called concurrently, so there is no lock.
 	topAccounts   []limiter.AccountRate
 	topAccountsAt time.Time
 }
 
-// New returns the limits of a node. reached is called when an account has used much of a quota, as
-// far as the node knows that.
+// New returns a node's Limiter. onQuotaThreshold is called when an account's usage reaches a
+// threshold of one of its quotas. It is not called while the node enforces only its share of each
+// plan, because the node does not know the total usage then.
 func New(node uint16, raft *raftstate.Node, cfg config.RateLimiting,
 	onQuotaThreshold func(quota string, percent int64), logger *slog.Logger, reg prometheus.Registerer,
 ) *Limiter {
@@ -68,6 +71,7 @@ func New(node uint16, raft *raftstate.Node, cfg config.RateLimiting,
 	return lim
 }
 
+// Run maintains the node's leases until ctx is canceled, and then returns them to the cluster.
 func (lim *Limiter) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	defer wg.Wait()
@@ -75,8 +79,8 @@ func (lim *Limiter) Run(ctx context.Context) error {
 	return lim.client.Run(ctx, leaseReleaseTimeout)
 }
 
-// leaseSource returns who decides about limits now: the nodes together, this one alone, or nobody, so that
-// messages are refused.
+// leaseSource returns what currently enforces the limits: the cluster, this node on its own, or
+// nothing, in which case messages are rejected.
 func (lim *Limiter) leaseSource() limiter.LeaseSource {
 	switch {
 	case lim.raft.Limits.IsLocalOnly():
@@ -89,7 +93,7 @@ func (lim *Limiter) leaseSource() limiter.LeaseSource {
 	return limiter.SourceLocal
 }
 
-// nodeCount returns by how much limits are divided when this node counts alone.
+// nodeCount returns the number by which limits are divided when this node enforces them locally.
 func (lim *Limiter) nodeCount() int64 {
 	if lim.raft.Limits.IsLocalOnly() {
 		return 1
@@ -97,14 +101,16 @@ func (lim *Limiter) nodeCount() int64 {
 	return int64(lim.raft.Members.Size())
 }
 
+// Configure applies the rate_limiting settings that each node can reload on its own.
 func (lim *Limiter) Configure(cfg config.RateLimiting) {
 	lim.RejectWithoutQuorum.Store(cfg.WithoutQuorum == "reject")
 	lim.Enabled.Store(cfg.Enabled)
 }
 
-// IsRejecting reports whether submissions are refused here because the group cannot be asked.
+// IsRejecting reports whether this node rejects submissions because it cannot obtain leases.
 func (lim *Limiter) IsRejecting() bool { return lim.Enabled.Load() && lim.client.IsUnavailable() }
 
+// Admit implements httpapi.Limiter. The Permit is nil if rate limiting is disabled.
 func (lim *Limiter) Admit(
 	ctx context.Context, principal *account.Principal,
 ) (httpapi.Permit, limiter.Decision) {
@@ -115,7 +121,7 @@ func (lim *Limiter) Admit(
 	return &permit{Permit: p, limiter: lim}, decision
 }
 
-// permit is an admitted request, for the public API.
+// permit adapts limiter.Permit to httpapi.Permit.
 type permit struct {
 	limiter.Permit
 	limiter *Limiter
@@ -123,8 +129,8 @@ type permit struct {
 
 func (p *permit) Quota() limiter.Quota { return p.Permit.Quota(p.limiter.raft.Limits.Window()) }
 
-// Quota implements httpapi.Limiter. It includes what other nodes have used, as far as the group
-// knows.
+// Quota implements httpapi.Limiter. The result includes the usage that other nodes have reported to
+// the cluster.
 func (lim *Limiter) Quota(principal *account.Principal) (limiter.Quota, bool) {
 	if !lim.Enabled.Load() {
 		return limiter.Quota{}, false
@@ -140,8 +146,8 @@ func (lim *Limiter) Quota(principal *account.Principal) (limiter.Quota, bool) {
 	return q, true
 }
 
-// remaining returns how many messages of a limit or quota this node may still accept, as far as the
-// group knows.
+// remaining returns how many more messages this node may accept under a rate limit or quota, based
+// on the usage reported to the cluster.
 func (lim *Limiter) remaining(q limiter.Quota, name string) int64 {
 	planLimits, usage := lim.accountUsage(name, q.Limits)
 	return max(0, min(planLimits.Rate, planLimits.Rate-usage.Spent-usage.Held+q.LocalTokens))
@@ -156,8 +162,8 @@ func (lim *Limiter) periods(account string, planLimits limiter.Limits) []limiter
 	return list
 }
 
-// accountUsage returns what an account has used, and of which limits: when this node counts alone, these are
-// its part.
+// accountUsage returns an account's limits and its usage of them. While this node enforces limits
+// locally, the returned limits are the node's share of planLimits.
 func (lim *Limiter) accountUsage(id string, planLimits limiter.Limits) (limiter.Limits, limiter.Usage) {
 	usageOf := lim.raft.Limits.Usage
 	if lim.client.Source() == limiter.SourceLocal {
@@ -168,7 +174,7 @@ func (lim *Limiter) accountUsage(id string, planLimits limiter.Limits) (limiter.
 	return planLimits, usage
 }
 
-// mode returns for operators how limits are kept.
+// mode returns the value of limiter.Status.Mode, which shows operators how limits are enforced.
 func (lim *Limiter) mode() string {
 	switch source := lim.client.Source(); {
 	case !lim.Enabled.Load():
@@ -185,7 +191,8 @@ func (lim *Limiter) mode() string {
 
 const maxTopAccounts = 10
 
-// Status is called by one goroutine at a time. rate turns a growing count into a rate.
+// Status returns the limiter's status for operators. It must not be called concurrently. rate
+// converts a named, growing counter into a rate per second.
 func (lim *Limiter) Status(rate func(name string, count uint64) float64) *limiter.Status {
 	status := new(lim.client.Status())
 	succeeded, _ := lim.client.RequestCounts()
@@ -199,7 +206,8 @@ func (lim *Limiter) Status(rate func(name string, count uint64) float64) *limite
 	}
 	for _, top := range lim.topAccounts {
 		limits, _ := lim.raft.Limits.ForAccount(top.Account)
-		acct, _ := lim.raft.Access.AccountAndPlan(top.Account) // none if the account was deleted, but what it sent still counts
+		// acct is zero if the account was deleted, but its messages still count.
+		acct, _ := lim.raft.Access.AccountAndPlan(top.Account)
 		top.Account = message.AccountID(top.Account).Name().String()
 		top.Plan, top.Limit = acct.Plan, limits.Rate
 		status.TopAccounts = append(status.TopAccounts, top)
@@ -207,8 +215,12 @@ func (lim *Limiter) Status(rate func(name string, count uint64) float64) *limite
 	return status
 }
 
-const topAccountsRefreshInterval = 5 * time.Second // how old the list may get: making it holds up commands to the replicated state
+// topAccountsRefreshInterval is how long the list of top accounts is cached, because computing it
+// blocks commands to the replicated state.
+const topAccountsRefreshInterval = 5 * time.Second
 
+// AccountUsage returns an account's limits, usage and leases. It does not set Rejected or
+// UnreachableNodes, which require requests to the other nodes.
 func (lim *Limiter) AccountUsage(_ context.Context, accountID message.AccountID) (UsageView, error) {
 	id := string(accountID)
 	acct, err := lim.raft.Access.Account(accountID)
@@ -217,7 +229,7 @@ func (lim *Limiter) AccountUsage(_ context.Context, accountID message.AccountID)
 	}
 	planLimits, ok := lim.raft.Limits.ForAccount(id)
 	if !ok {
-		return UsageView{}, errors.New("the account's plan is not there")
+		return UsageView{}, errors.New("the account's plan does not exist")
 	}
 	quotas := lim.periods(id, planLimits)
 	planLimits, usage := lim.accountUsage(id, planLimits)

@@ -17,23 +17,23 @@ import (
 	"forebay/wal/message"
 )
 
-// TestAnAccountIsHeldToItsPlan: what is over the burst is refused with a time after which it may come again, what is left is
-// told, and a switch turns the limits off while the node runs.
-func TestAnAccountIsHeldToItsPlan(t *testing.T) {
+// Messages beyond the burst are rejected with a retry delay, Quota reports the remaining allowance,
+// and rate limiting can be disabled at run time.
+func TestLimiterEnforcesPlanUntilDisabled(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		plan := account.Plan{Name: "small", RequestsPerMinute: 60, Burst: 3, Concurrent: 10}
-		group, err := raftstate.Open(raftstate.Config{NodeID: 1, Dir: t.TempDir(), Fatal: func(err error) { t.Error(err) },
+		node, err := raftstate.Open(raftstate.Config{NodeID: 1, Dir: t.TempDir(), Fatal: func(err error) { t.Error(err) },
 			Settings: raftstate.Settings{RateLimiting: raftstate.RateLimiting{Window: account.Duration(time.Minute),
 				Plans: map[string]account.Plan{plan.Name: plan}}}})
 		if err != nil {
 			t.Fatal(err)
 		}
 		ctx, stop := context.WithCancel(t.Context())
-		limits := New(1, group, config.RateLimiting{Enabled: true}, func(string, int64) {},
+		limits := New(1, node, config.RateLimiting{Enabled: true}, func(string, int64) {},
 			slog.New(anomalytest.Watch(t).Handler()), prometheus.NewRegistry())
 		var running sync.WaitGroup
-		for _, run := range []func(context.Context) error{group.Run, limits.Run} {
+		for _, run := range []func(context.Context) error{node.Run, limits.Run} {
 			running.Go(func() {
 				if err := run(ctx); err != nil {
 					t.Error(err)
@@ -43,43 +43,43 @@ func TestAnAccountIsHeldToItsPlan(t *testing.T) {
 		defer func() {
 			stop()
 			running.Wait()
-			if err := group.Close(); err != nil {
+			if err := node.Close(); err != nil {
 				t.Error(err)
 			}
 		}()
-		if err := group.WaitReady(ctx); err != nil {
+		if err := node.WaitReady(ctx); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := group.Access.UpdateAccount(ctx, account.UpdateAccount{ID: "acme", Changes: account.Changes{Plan: &plan.Name}, WebhookSecret: message.GenerateWebhookSecret()}); err != nil {
+		if _, err := node.Access.UpdateAccount(ctx, account.UpdateAccount{ID: "acme", Changes: account.Changes{Plan: &plan.Name}, WebhookSecret: message.GenerateWebhookSecret()}); err != nil {
 			t.Fatal(err)
 		}
 		principal := &account.Principal{Account: "acme", Plan: plan}
-		admitted := func() (n int64) {
+		countAdmitted := func() (n int64) {
 			for range 5 {
-				pass, refused := limits.Admit(ctx, principal)
-				if pass == nil {
-					n++ // there are no limits
+				permit, admitDecision := limits.Admit(ctx, principal)
+				if permit == nil {
+					n++ // rate limiting is disabled
 					continue
 				}
-				got, late := pass.AcquireTokens(ctx, 1)
-				if got == 0 && max(refused.RetryAfter, late.RetryAfter) <= 0 {
-					t.Error("a refusal does not say when to come again")
+				got, tokenDecision := permit.AcquireTokens(ctx, 1)
+				if got == 0 && max(admitDecision.RetryAfter, tokenDecision.RetryAfter) <= 0 {
+					t.Error("got a rejection without RetryAfter")
 				}
-				pass.SettleTokens(got)
-				pass.Release()
+				permit.SettleTokens(got)
+				permit.Release()
 				n += got
 			}
 			return n
 		}
-		if n := admitted(); n != int64(plan.Burst) {
-			t.Errorf("%d of 5 requests at once were admitted, want %d", n, plan.Burst)
+		if n := countAdmitted(); n != int64(plan.Burst) {
+			t.Errorf("%d of a burst of 5 requests were admitted, want %d", n, plan.Burst)
 		}
-		if left, ok := limits.Quota(principal); !ok || left.BurstRemaining != 0 {
-			t.Errorf("after them %+v is left, %v", left, ok)
+		if quota, ok := limits.Quota(principal); !ok || quota.BurstRemaining != 0 {
+			t.Errorf("after the burst: got quota %+v, %v; want BurstRemaining 0", quota, ok)
 		}
 		limits.Configure(config.RateLimiting{})
-		if n := admitted(); n != 5 || limits.IsRejecting() {
-			t.Errorf("%d of 5 requests were admitted without limits", n)
+		if n := countAdmitted(); n != 5 || limits.IsRejecting() {
+			t.Errorf("%d of 5 requests were admitted with rate limiting disabled, want all", n)
 		}
 	})
 }

@@ -9,11 +9,11 @@ import (
 	"forebay/raftstate/limiter"
 )
 
-// Operations returns what operators can ask about limits. refused returns why this node has refused
-// requests of an account lately.
+// Operations returns the admin operations for rate limits. rejections returns the reasons for which
+// this node has recently rejected an account's requests.
 func (lim *Limiter) Operations(rejections func(account string) []httpapi.RateLimitStat) []admin.Operation {
 	return []admin.Operation{{
-		Route: "GET /limits/:account", Summary: "look at the limits of account :account",
+		Route: "GET /limits/:account", Summary: "show the limits of account :account",
 		MinRole: admin.RoleViewer,
 		Command: "limits show ACCOUNT",
 		Handle:  lim.showUsage,
@@ -23,8 +23,8 @@ func (lim *Limiter) Operations(rejections func(account string) []httpapi.RateLim
 	}}
 }
 
-// UsageView says how much of its plan an account has used in the whole cluster, and how much each
-// node holds of it.
+// UsageView shows how much of its plan an account has used across the cluster, and the lease that
+// each node holds.
 type UsageView struct {
 	Account           string  `json:"account"`
 	Plan              string  `json:"plan"`
@@ -34,21 +34,22 @@ type UsageView struct {
 	Shadow            bool    `json:"shadow,omitzero"`
 	WindowSeconds     float64 `json:"window_seconds"`
 	Spent             int64   `json:"used"` // messages within the window
-	// Held are messages that nodes may accept, or have accepted and not reported yet.
+	// Held counts leased tokens: messages that nodes may accept, or have accepted but not yet
+	// reported.
 	Held           int64       `json:"leased"`
-	Remaining      int64       `json:"remaining"`       // all others
-	BurstRemaining int64       `json:"burst_remaining"` // without what nodes hold
-	Slots          int64       `json:"slots"`           // requests in flight that nodes may have
+	Remaining      int64       `json:"remaining"`       // neither spent nor leased
+	BurstRemaining int64       `json:"burst_remaining"` // excluding leased tokens
+	Slots          int64       `json:"slots"`           // leased concurrency slots
 	Leases         []LeaseView `json:"leases"`
 
 	Quotas []limiter.Period `json:"quotas,omitempty"`
-	// Rejected says why requests were answered 429 in the last 24 hours, on all nodes but those that
-	// are unanswered.
+	// Rejected lists the reasons for 429 responses in the last 24 hours, from all nodes except
+	// UnreachableNodes.
 	Rejected         []httpapi.RateLimitStat `json:"rejected,omitzero"`
 	UnreachableNodes []string                `json:"unreachable_nodes,omitzero"`
 }
 
-// LeaseView is a limiter.Lease for people, who do not know the time of the cluster.
+// LeaseView is a limiter.Lease for display, with a relative expiry time instead of cluster time.
 type LeaseView struct {
 	Node             uint16  `json:"node"`
 	Tokens           int64   `json:"tokens"`
