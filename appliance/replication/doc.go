@@ -1,41 +1,47 @@
-// Package replication keeps a second copy of each message on another machine until the store has it.
+// Package replication keeps a replica of each message on another node until the store has the
+// message.
 //
-// # Promise
+// # Guarantees
 //
-// With buffer.copies: 2, a message is synced on two machines before its 202, unless the answer says
-// Forebay-Copies: 1. With auto, no answer waits, and what the store has not taken within a second
-// is copied then. Once two machines have a message, either of them may be lost for good: the store
-// gets the message.
+// With buffer.replicas: 2, a message is synced to disk on two nodes before its 202 response, unless
+// the response has the header Forebay-Replicas: 1. With auto, responses do not wait for
+// replication, and messages that have not reached the store within a second are replicated then.
+// Once two nodes have a message, it reaches the store even if either node is lost permanently.
 //
-// # How it works
+// # Design
 //
-// Each node owns its log. Its Copier sends all changes of that log, deletions included, to one
-// other node: the holder. There they are written to that node's log, beside its own messages
-// (wal/copies.go).
+// Each node owns its WAL. The owner's Replicator sends all changes of that WAL, including
+// deletions, to one other node, its WAL follower (unrelated to Raft followers). The follower writes
+// the replicas to its own WAL, next to its own messages: see wal.Log.ApplyReplicaChanges.
 //
-// A Holder gives copies to the store when nobody else will: if their owner has been silent for a
-// minute, or has come back without them. The store knows each message by its ID and ignores those
-// that it has. So two nodes may offer the same message, and nodes need not agree on who does. While
-// the store is down, such copies go to the holder's own holder, too, so that they are not on one
-// machine only.
+// Replicas are orphaned if their owner has been silent for a minute, or has come back without them.
+// A Follower drains orphaned replicas to the store. The store identifies each message by its ID and
+// ignores duplicates, so two nodes may insert the same message, and need not agree on which of them
+// does. While the store is down, the follower also replicates orphans to its own follower, so that
+// they do not exist on only one node.
 //
-// # What can happen
+// # Failure cases
 //
-//	the holder fails, is slow or full     another node becomes the holder and gets the whole log. The former one is told to
-//	                                      delete its copies once it answers
-//	the owner returns with its log        it goes on where it was, and gives its messages to the store itself
-//	the owner returns with an older log   it doesn't know the newest messages: the holder gives them to the store
-//	the owner returns without a log       the same. It learns of the copies (Former), and issues none of their numbers again
-//	one of the two crashes before it has  the other may have a message that nobody was answered for. It is stored and sent
-//	synced the message
-//	a message is canceled                 that is certain if no former holder is left that could give the store the message as
-//	                                      it was (Confirmed). Otherwise the store decides
+//   - The follower fails, is slow or is full: another node becomes the follower and receives the
+//     whole WAL. The former follower is told to delete its replicas as soon as it responds again.
+//   - The owner restarts with its WAL: it continues where it left off, and drains its messages to
+//     the store itself.
+//   - The owner restarts with an older WAL: it lacks the newest messages, which the follower drains
+//     to the store.
+//   - The owner restarts without a WAL: the follower drains all replicas to the store. The owner
+//     learns that they exist (Replicator.HasReplicasOfPreviousWAL), and does not reuse their
+//     sequence numbers.
+//   - The owner or the follower crashes before it has synced a message: the other node may have a
+//     message for which no client got a response. That message is stored and delivered.
+//   - A message is canceled: the cancellation is certain if no former follower remains that could
+//     insert the uncanceled message into the store (Replicator.ConfirmChanges). Otherwise the store
+//     decides.
 //
-// # Speed
+// # Performance
 //
-// Two copies cost a second sync and a call for each 40 messages or so. If three nodes and their
-// clients share two processors, 100 connections get three quarters of the rate of one copy
-// (BenchmarkCopies). They got two thirds before commits had to keep the pace of the holder
-// (Copier.Committing). This was tried there and left out: a protocol of our own in place of HTTP
-// gives 2 %, and more than one call at a time nothing.
+// Two replicas cost a second sync and one RPC for about every 40 messages. When three nodes and
+// their clients share two processors, 100 connections reach three quarters of the throughput of a
+// single replica (BenchmarkCopies). They reached two thirds before commits were paced to the
+// follower's latency (Replicator.OnCommit). Two optimizations were measured in that setup and
+// rejected: a custom protocol instead of HTTP gains 2 %, and concurrent RPCs gain nothing.
 package replication

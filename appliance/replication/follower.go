@@ -15,39 +15,42 @@ import (
 )
 
 const (
-	ownerTimeout      = time.Minute      // an owner that has been silent for longer counts as lost
-	rescueInterval    = 5 * time.Second  // between two scans for copies that no other node will give to the store
-	maxRescueInterval = 30 * time.Second // between two scans while the store is down, however slow they are
+	ownerTimeout      = time.Minute      // an owner that is silent for longer is considered lost
+	rescueInterval    = 5 * time.Second  // between scans for orphaned replicas
+	maxRescueInterval = 30 * time.Second // caps the pause after a slow scan while the store is down
 )
 
-// Follower keeps copies of other nodes' logs, in the log of this one.
+// Follower keeps replicas of other nodes' WALs in this node's WAL, and drains them to the store if
+// their owner cannot.
 type Follower struct {
 	Config
-	replicator *Replicator // of this node
+	replicator *Replicator // this node's own Replicator
 	startedAt  time.Time
 
 	mu     sync.Mutex // guards owners
 	owners map[uint16]ownerState
 }
 
-// ownerState is what a node last said of its log, and when.
+// ownerState is the last header received from a WAL's owner, and when it arrived.
 type ownerState struct {
 	header
 	lastContact time.Time
 }
 
+// NewFollower returns a Follower that shares the Config of replicator, and registers its RPC
+// handler.
 func NewFollower(replicator *Replicator) *Follower {
 	f := &Follower{Config: replicator.Config, replicator: replicator, startedAt: time.Now(), owners: map[uint16]ownerState{}}
 	replicator.Net.Handle(rpcReplicate, f.handleReplicate)
 	return f
 }
 
-// handleReplicate answers rpcReplicate.
+// handleReplicate serves rpcReplicate.
 func (f *Follower) handleReplicate(ctx context.Context, from uint16, body []byte) ([]byte, error) {
 	var hdr header
 	n, err := binary.Decode(body, binary.BigEndian, &hdr)
 	if err != nil {
-		return nil, fmt.Errorf("read what node %d says of its log: %w", from, err)
+		return nil, fmt.Errorf("decode WAL replication header from node %d: %w", from, err)
 	}
 	f.mu.Lock()
 	f.owners[from] = ownerState{hdr, time.Now()}
@@ -62,8 +65,8 @@ func (f *Follower) handleReplicate(ctx context.Context, from uint16, body []byte
 	return make([]byte, min(len(blocks[from]), 1)), err
 }
 
-// Run gives the store the copies that nobody else will give to it, until ctx ends. While the store
-// is down, it has them copied to another node.
+// Run drains orphaned replicas to the store until ctx is canceled. While the store is down, it has
+// them replicated to another node instead.
 func (f *Follower) Run(ctx context.Context) error {
 	var pausedUntil time.Time // applies only while the store is down
 	for retry.Wait(ctx, rescueInterval) == nil {
@@ -73,19 +76,21 @@ func (f *Follower) Run(ctx context.Context) error {
 		}
 		remaining, err := f.rescueOrphans(ctx, storeUp, func(_ uint16, silence time.Duration) bool { return silence > ownerTimeout })
 		if err != nil && ctx.Err() == nil {
-			f.Logger.Error("the store does not take all copies that this node has of another one's messages; trying again",
+			f.Logger.Error("failed to drain some replicas of another node's messages to the "+
+				"store; will retry",
 				"err", err)
 		}
 		f.replicator.setOrphans(remaining)
-		if !storeUp { // the WAL grows, and with it the time that a scan takes
+		if !storeUp { // back off, because the WAL grows during an outage and scans get slower
 			pausedUntil = time.Now().Add(min(20*time.Since(start), maxRescueInterval))
 		}
 	}
 	return nil
 }
 
-// DrainBeforeStop gives the store the copies of all nodes that do not answer, as this one is about to stop.
-// It returns a node of which the store has not taken all messages by the given time, or 0.
+// DrainBeforeStop drains the replicas of all unreachable nodes to the store, because this node is
+// about to shut down. It returns the ID of a node whose replicas were not all stored by the
+// deadline, or 0 if there is none.
 func (f *Follower) DrainBeforeStop(ctx context.Context, deadline time.Time) uint16 {
 	drainCtx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
@@ -101,9 +106,9 @@ func (f *Follower) DrainBeforeStop(ctx context.Context, deadline time.Time) uint
 	return remaining[0].Node()
 }
 
-// rescueOrphans finds the copies that their owners will not give to the store, offers them to it if it is
-// up, and returns those that it has not taken. isLost says whether an owner is, given the time
-// since it was last heard.
+// rescueOrphans finds the replicated blocks that their owners will not drain, drains them if the
+// store is up, and returns the blocks that remain. isLost reports whether an owner is lost, given
+// the time since its last request.
 func (f *Follower) rescueOrphans(
 	ctx context.Context, storeUp bool, isLost func(uint16, time.Duration) bool,
 ) (remaining []message.ID, err error) {
@@ -114,18 +119,20 @@ func (f *Follower) rescueOrphans(
 		o, known := f.owners[node]
 		f.mu.Unlock()
 		if !known {
-			o.lastContact, o.LastIssued = f.startedAt, message.ID{0: 0xff} // it may still have its whole log
+			// Assume that the owner still has its whole WAL.
+			o.lastContact, o.LastIssued = f.startedAt, message.ID{0: 0xff}
 		}
 		if isLost(node, time.Since(o.lastContact)) {
 			o.LastIssued = message.ID{}
 			if storeUp {
-				f.Logger.Warn("a node is silent: this one gives its messages to the store, from their copies",
+				f.Logger.Warn("a node is unresponsive; draining the replicas of its messages to "+
+					"the store",
 					"node", node, "blocks", len(nodeBlocks))
 			}
 		}
-		// The owner itself takes care of what its log has. It no longer has what the store took
-		// long ago, and, if it has lost its log or came back with an older one, what lies behind
-		// the end of that.
+		// The owner drains the blocks that are in its WAL, so those are not orphans. The owner no
+		// longer has blocks that were stored long ago. If it has lost its WAL or restarted with an
+		// older one, it also lacks the blocks after LastIssued.
 		nodeBlocks = slices.DeleteFunc(nodeBlocks, func(last message.ID) bool {
 			return last.Compare(o.StoredBefore) > 0 && last.Compare(o.LastIssued) <= 0
 		})
@@ -143,8 +150,8 @@ func (f *Follower) rescueOrphans(
 	return remaining, err
 }
 
-// drainBlocks gives the messages of blocks to the store, and deletes the blocks. If the store refuses
-// some, it gets them in halves, so that one bad message holds up no others.
+// drainBlocks inserts the messages of the blocks into the store, and deletes the blocks. If the
+// insert fails, it bisects the blocks, so that one bad message does not block the others.
 func (f *Follower) drainBlocks(ctx context.Context, blocks []message.ID) error {
 	var entries []message.Entry
 	for _, last := range blocks {

@@ -12,43 +12,46 @@ import (
 )
 
 const (
-	// keyLookupTimeout is how long the store may take to say which message has an idempotency key.
+	// keyLookupTimeout is how long a submission waits for the store to look up its idempotency key.
 	keyLookupTimeout = 50 * time.Millisecond
-	maxKeyLookups    = 4 // at once: the store may take longer to answer them
+	// maxKeyLookups limits concurrent lookups, which can outlast keyLookupTimeout.
+	maxKeyLookups = 4
 )
 
-// Log is the log of a node that shares its store with others. If a request repeats an earlier one
-// that another node has accepted, it gets the same answer, provided that the store knows the
-// earlier one and says so in time. Otherwise the message is accepted, and its insert finds out
-// whether it is a duplicate.
+// Log wraps the WAL of a node that shares its store with other nodes. It adds waiting for
+// replication, and idempotency across nodes: a retry of a request that another node has accepted
+// gets the original response, if the store has the original message and responds in time. Otherwise
+// the message is accepted, and its insert into the store detects whether it is a duplicate.
 type Log struct {
 	*wal.Log
 	replicator  *Replicator
 	store       *postgres.Store
-	lookupSlots chan struct{} // has an element for each query that is under way
+	lookupSlots chan struct{} // a semaphore with one element for each lookup in flight
 }
 
-// NewLog must be called before the log of the Copier gets its first message.
+// NewLog wraps the replicator's WAL. It must be called before that WAL receives its first message.
 func NewLog(replicator *Replicator, store *postgres.Store) *Log {
 	l := &Log{Log: replicator.Log, replicator: replicator, store: store, lookupSlots: make(chan struct{}, maxKeyLookups)}
 	l.SetRemoteKeyLookup(l.replayFromStore)
 	return l
 }
 
-// Submit calls done once the message is on as many machines as buffer.copies asks for. The first
-// message of a group waits for the holder; by then that has the others, too.
+// Submit appends a message, and calls done once it is on as many nodes as buffer.replicas requires.
+// Only the first message of a batch waits for the follower, which receives the whole batch
+// together.
 func (l *Log) Submit(m *message.Message, done func(message.Receipt)) {
 	hasKey := m.IdempotencyKey != ""
 	l.Log.Submit(m, func(r message.Receipt) {
 		if hasKey {
-			l.SkipLinger() // the client may repeat the request elsewhere at once
+			l.SkipLinger() // store the key soon: the client may retry on another node
 		}
 		l.waitForReplica(&r)
 		done(r)
 	})
 }
 
-// AppendBatch returns once the messages are on as many machines as buffer.copies asks for.
+// AppendBatch appends messages, and returns once they are on as many nodes as buffer.replicas
+// requires.
 func (l *Log) AppendBatch(ctx context.Context, msgs []*message.Message, receipts []message.Receipt) error {
 	err := l.Log.AppendBatch(ctx, msgs, receipts)
 	if slices.ContainsFunc(msgs, func(m *message.Message) bool { return m.IdempotencyKey != "" }) {
@@ -60,26 +63,30 @@ func (l *Log) AppendBatch(ctx context.Context, msgs []*message.Message, receipts
 	return err
 }
 
+// LookupIdempotencyKey returns the receipt of the message with the given key, if the WAL knows the
+// key. Like Submit, it waits until that message has been replicated.
 func (l *Log) LookupIdempotencyKey(key message.IdempotencyKey) (r message.Receipt, found bool) {
 	r, found = l.Log.LookupIdempotencyKey(key)
 	l.waitForReplica(&r)
 	return r, found
 }
 
-// waitForReplica waits until the holder has the message of a receipt, if it is one of this node.
+// waitForReplica waits until the follower has the receipt's message, if this node accepted the
+// message. It sets r.Unreplicated if there is no follower.
 func (l *Log) waitForReplica(r *message.Receipt) {
 	if r.Err == nil && r.ID.Node() == l.replicator.Node {
 		r.Unreplicated = !l.replicator.WaitReplicated(r.ID)
 	}
 }
 
-// replayFromStore answers the messages whose idempotency keys the store knows.
+// replayFromStore returns a receipt for each key: a replay or a mismatch error if the store knows
+// the key, and a zero receipt otherwise. It returns no receipts if the lookup fails.
 func (l *Log) replayFromStore(keys []message.IdempotencyKey) []message.Receipt {
 	claims := l.lookupKeys(keys)
 	receipts := make([]message.Receipt, len(claims))
 	for i, c := range claims {
 		switch {
-		case c.ID.IsZero(): // nobody has used the key
+		case c.ID.IsZero(): // the key has not been used
 		case c.Fingerprint != keys[i].Fingerprint:
 			receipts[i].Err = fmt.Errorf("%w: by message %s", message.ErrIdempotencyMismatch, c.ID)
 		default:
@@ -89,7 +96,7 @@ func (l *Log) replayFromStore(keys []message.IdempotencyKey) []message.Receipt {
 	return receipts
 }
 
-// lookupKeys returns which messages have the keys, or nil if the store does not say so in time.
+// lookupKeys returns the store's claim for each key, or nil if the lookup fails or times out.
 func (l *Log) lookupKeys(keys []message.IdempotencyKey) []postgres.IdempotencyClaim {
 	if !l.store.Health().Up {
 		return nil
@@ -102,8 +109,8 @@ func (l *Log) lookupKeys(keys []message.IdempotencyKey) []postgres.IdempotencyCl
 		return nil
 	}
 	result := make(chan []postgres.IdempotencyClaim, 1)
-	// This may outlast ctx by a second, because a connection is not given up at once. The store's
-	// Close waits for it.
+	// This goroutine may outlast ctx by a second, because a canceled query does not abandon its
+	// connection immediately. The store's Close waits for the query.
 	go func() {
 		defer func() { <-l.lookupSlots }()
 		var accounts, keyTexts []string

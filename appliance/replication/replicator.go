@@ -19,103 +19,123 @@ import (
 )
 
 const (
-	checkInterval          = 250 * time.Millisecond
-	autoStartLag           = time.Second            // with auto, copying begins when a message has waited so long for the store,
-	autoStopDelay          = 10 * time.Second       // and ends when none has for so long
-	rpcTimeout             = time.Second            // for an answer of the holder, and between two calls: it may have restarted without data
-	failedPeerCooldown     = 10 * time.Second       // a node that has failed
-	followerSilenceTimeout = 20 * time.Second       // well below ownerTimeout: see call
-	slowFollowerLatency    = 100 * time.Millisecond // on average: another node becomes the holder if it takes less than half the time
-	backlogPageBytes       = 256 << 10              // bytes of older blocks that are sent at once
-	maxCommitDelay         = 3 * time.Millisecond   // between two commits, however slow the holder is
+	checkInterval = 250 * time.Millisecond
+	// In auto mode, replication starts when a message has waited autoStartLag for the store.
+	autoStartLag = time.Second
+	// In auto mode, replication stops when no message has waited that long for autoStopDelay.
+	autoStopDelay = 10 * time.Second
+	// rpcTimeout limits the wait for a follower's response. It is also the heartbeat interval,
+	// because the follower may have restarted without its data.
+	rpcTimeout = time.Second
+	// A node whose RPC has failed is not chosen as follower for failedPeerCooldown.
+	failedPeerCooldown = 10 * time.Second
+	// A follower that was out of contact for longer than followerSilenceTimeout may have considered
+	// this node lost: see sendChanges. The value must be well below ownerTimeout.
+	followerSilenceTimeout = 20 * time.Second
+	// A follower whose average latency exceeds slowFollowerLatency is replaced if another node's
+	// latency is less than half as high.
+	slowFollowerLatency = 100 * time.Millisecond
+	// backlogPageBytes is the size at which a page of backlog blocks is sent.
+	backlogPageBytes = 256 << 10
+	// maxCommitDelay caps the delay between commits, however slow the follower is.
+	maxCommitDelay = 3 * time.Millisecond
 )
 
-// Net is for calls between the nodes: see peernet.Net.
+// Net carries RPCs between nodes: see peernet.Net.
 type Net interface {
 	Call(ctx context.Context, node uint16, path string, body []byte) ([]byte, error)
 	Handle(path string, h peernet.Handler)
 }
 
-// Config is what both sides work with.
+// Config is shared by a node's Replicator and Follower.
 type Config struct {
-	Node         uint16
-	Log          *wal.Log
-	Net          Net
-	Members      func() []roster.Member // of the group
-	Logger       *slog.Logger
-	IsStoreUp    func() bool                                  // reports whether the store answers
-	StoreEntries func(context.Context, []message.Entry) error // gives messages to the store. An error means that it has not taken all
+	Node    uint16
+	Log     *wal.Log
+	Net     Net
+	Members func() []roster.Member // the cluster's members
+	Logger  *slog.Logger
+	// IsStoreUp reports whether the store is reachable.
+	IsStoreUp func() bool
+	// StoreEntries inserts messages into the store. An error means that at least one was not
+	// stored.
+	StoreEntries func(context.Context, []message.Entry) error
 }
 
-// rpcReplicate is the call with which an owner sends a head and the changes of its log. The answer is
-// empty, unless this is the first call, the log is new, and the other node has copies of an earlier
-// one. To find out, that node reads through its log.
+// rpcReplicate is the RPC with which an owner sends a header and the changes of its WAL. The
+// response is empty, except that it has one byte if this is the first contact, the owner's WAL is
+// new, and the receiver has replicas of the owner's previous WAL. To find that out, the receiver
+// scans its own WAL.
 const rpcReplicate = "wal/follow"
 
-// header says how far the owner's log has come.
+// header starts every rpcReplicate request, and describes the state of the owner's WAL.
 type header struct {
-	LastIssued   message.ID      // the last ID of the log; zero if it is new
-	StoredBefore message.ID      // the store has all messages before this one
-	Now          message.Instant // on the timeline of the owner's log
-	FirstContact bool            // the other node has not answered this process yet
+	LastIssued   message.ID      // the WAL's newest message ID; zero if the WAL is new
+	StoredBefore message.ID      // the store has all messages with lower IDs
+	Now          message.Instant // the current time on the clock of the owner's WAL
+	FirstContact bool            // the receiver has not yet responded to this process
 }
 
-// Replicator has another node, the holder, follow this node's log.
+// Replicator replicates this node's WAL to one other node, the WAL follower.
 type Replicator struct {
 	Config
-	replicas       int // as in buffer.copies; less than 1 means auto
+	replicas       int // buffer.replicas; less than 1 means auto
 	wake           chan struct{}
-	unreplicated   atomic.Bool  // see Alone
-	syncedFollower atomic.Int32 // see Holder
-	cleanupRounds  atomic.Int64 // how often all nodes that answer had no copies left to delete
+	unreplicated   atomic.Bool  // see IsUnreplicated
+	syncedFollower atomic.Int32 // see FollowerNode
+	// cleanupRounds counts the cleanups after which no reachable former follower had replicas left.
+	cleanupRounds atomic.Int64
 
-	mu               sync.Mutex      // guards the following
-	followerLatency  time.Duration   // how long the holder takes on average
-	active           bool            // the log is to be copied now
-	pending          *changeBatch    // go with the next call
-	lastSent         *changeBatch    // went with the last one
-	lastFinished     *changeBatch    // went with the last one that has ended
-	reachablePeers   []uint16        // that can be reached, in the order in which they are asked to be the holder
-	formerFollowers  map[uint16]bool // nodes that may still have copies, though they are not the holder; nil until the members are known
-	previousWALFound bool            // other nodes have copies of an earlier log of this node
-	orphans          []message.ID    // see adopt
+	mu              sync.Mutex    // guards the fields up to orphans
+	followerLatency time.Duration // the follower's average latency
+	active          bool          // whether the WAL should currently be replicated
+	pending         *changeBatch  // the changes for the next RPC
+	lastSent        *changeBatch  // the changes of the most recently started RPC
+	lastFinished    *changeBatch  // the changes of the most recently finished RPC
+	reachablePeers  []uint16      // in order of preference as follower
+	// formerFollowers are the nodes other than the follower that may still have replicas. It is nil
+	// until the cluster's members are known.
+	formerFollowers  map[uint16]bool
+	previousWALFound bool         // another node has replicas of this node's previous WAL
+	orphans          []message.ID // see setOrphans
 
-	// Only Run's goroutine uses the following.
+	// The remaining fields are used only by the goroutine that calls Run.
 	follower     followerState
-	lastFailure  map[uint16]time.Time     // when a node last failed
-	lastResponse map[uint16]time.Time     // when a node with copies last answered
-	latencies    map[uint16]time.Duration // how long a node takes on average
-	storedBefore message.ID               // see head
-	lastLagging  time.Time                // when a message last had to wait for the store
+	lastFailure  map[uint16]time.Time     // when an RPC to each node last failed
+	lastResponse map[uint16]time.Time     // when each node with replicas last responded
+	latencies    map[uint16]time.Duration // each node's average latency
+	storedBefore message.ID               // see header.StoredBefore
+	lastLagging  time.Time                // when the drain last lagged, or there were orphans
 }
 
-// followerState is what Run knows of the holder. The zero value means that there is none.
+// followerState is the Replicator's view of its follower. The zero value means that there is no
+// follower.
 type followerState struct {
 	node         uint16
-	backlog      []message.ID // blocks that it doesn't have yet
-	orphans      []message.ID // these of Copier.orphans were added to that
-	lastResponse time.Time    // when it last answered
+	backlog      []message.ID // blocks that the follower does not have yet
+	orphans      []message.ID // the Replicator.orphans that were last added to backlog
+	lastResponse time.Time
 }
 
-// changeBatch are sent with one call.
+// changeBatch holds the WAL changes that are sent in one RPC.
 type changeBatch struct {
 	data         []byte
 	upTo         message.SeqPosition
-	done         chan struct{} // closed when the holder has them, or no node takes copies
-	unreplicated bool          // set before that: no node does
+	done         chan struct{} // closed when the follower has the changes, or there is no follower
+	unreplicated bool          // there was no follower; set before done is closed
 }
 
-// NewReplicator returns a Copier that may be given to a log as its wal.Config.Copy. Everything else
-// needs its Config, too.
+// NewReplicator returns a Replicator whose OnCommit can be used as wal.Config.Replicate
+// immediately. The caller must set Config before it uses the other methods.
 func NewReplicator(replicas int) *Replicator {
 	first := &changeBatch{done: make(chan struct{})}
 	return &Replicator{replicas: replicas, wake: make(chan struct{}, 1), pending: first, lastSent: first, lastFinished: first,
 		lastFailure: map[uint16]time.Time{}, lastResponse: map[uint16]time.Time{}, latencies: map[uint16]time.Duration{}}
 }
 
-// OnCommit is told what this node's log is about to commit: see wal.Config.Copy. If answers wait
-// for the holder, commits begin no faster than it usually answers. More would not be answered
-// sooner, but cost both nodes time.
+// OnCommit receives the changes that this node's WAL is about to commit, and returns the minimum
+// delay until the next commit: see wal.Config.Replicate. If responses wait for replication, commits
+// are paced to the follower's average latency. More frequent commits would not be acknowledged
+// sooner, and would cost both nodes CPU time.
 func (r *Replicator) OnCommit(data []byte, upTo message.SeqPosition) (delay time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -137,15 +157,16 @@ func (r *Replicator) wakeUp() {
 	}
 }
 
-// WaitReplicated returns once two machines have the log up to a message, if answers are to wait for that. It
-// returns false if no other node takes copies.
+// WaitReplicated blocks until the follower has the WAL up to the message id, and returns false if
+// there is no follower. Unless buffer.replicas is 2, it returns true immediately.
 func (r *Replicator) WaitReplicated(id message.ID) bool {
 	if r.replicas != 2 {
 		return true
 	}
 	r.mu.Lock()
 	batch := r.pending
-	switch { // a later call than the first that had the message may still be under way
+	// Wait for the earliest batch that covers id, because a later RPC may still be in flight.
+	switch {
 	case id.Compare(r.lastFinished.upTo.ID) <= 0:
 		batch = r.lastFinished
 	case id.Compare(r.lastSent.upTo.ID) <= 0:
@@ -156,8 +177,8 @@ func (r *Replicator) WaitReplicated(id message.ID) bool {
 	return !batch.unreplicated
 }
 
-// ConfirmChanges returns once the holder knows all changes so far. It returns false if another node may
-// have copies as well, which does not know them.
+// ConfirmChanges blocks until the follower has all changes so far. It returns false if a former
+// follower may still have replicas without those changes.
 func (r *Replicator) ConfirmChanges() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -170,15 +191,15 @@ func (r *Replicator) ConfirmChanges() bool {
 	return len(r.formerFollowers) == 0
 }
 
-// IsUnreplicated reports whether messages that another machine should have, too, are only on this one.
+// IsUnreplicated reports whether messages that should be replicated exist only on this node.
 func (r *Replicator) IsUnreplicated() bool { return r.unreplicated.Load() }
 
-// FollowerNode returns the node that has copies of the whole log. 0 means that none has, or that none is
-// needed.
+// FollowerNode returns the node that has a replica of the whole WAL, or 0 if no node does or
+// replication is inactive.
 func (r *Replicator) FollowerNode() uint16 { return uint16(r.syncedFollower.Load()) }
 
-// HasReplicasOfPreviousWAL reports whether other nodes have copies of an earlier log of this node. It gives them five
-// seconds to answer.
+// HasReplicasOfPreviousWAL reports whether other nodes have replicas of a previous WAL of this
+// node. It waits up to five seconds for their responses.
 func (r *Replicator) HasReplicasOfPreviousWAL(ctx context.Context) bool {
 	for attempts, targetRound := 0, r.cleanupRounds.Load()+2; attempts < 20 && r.replicas != 1 && r.cleanupRounds.Load() < targetRound; attempts++ {
 		_ = retry.Wait(ctx, checkInterval)
@@ -188,8 +209,8 @@ func (r *Replicator) HasReplicasOfPreviousWAL(ctx context.Context) bool {
 	return r.previousWALFound
 }
 
-// setOrphans has blocks of other nodes copied together with this log, as no other node has them. It
-// replaces those of the last call.
+// setOrphans sets the orphaned blocks of other nodes, which are replicated along with this node's
+// WAL because no other node has them. It replaces the blocks of the previous call.
 func (r *Replicator) setOrphans(blocks []message.ID) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -197,11 +218,12 @@ func (r *Replicator) setOrphans(blocks []message.ID) {
 	r.orphans = blocks
 }
 
-// Run copies the log until ctx ends. One call is under way at a time: what is written meanwhile
-// goes with the next.
+// Run replicates the WAL until ctx is canceled. One RPC is in flight at a time; changes that are
+// committed in the meantime are sent with the next RPC.
 func (r *Replicator) Run(ctx context.Context) error {
-	// A repeated request may be about a message from before the start. The first call counts for
-	// all of these, or each would wait for a call of its own until something new is written.
+	// A client's retry may refer to a message from before the restart. The first RPC covers all
+	// such messages. Otherwise each retry would wait for an RPC of its own until something new is
+	// written.
 	last := r.Log.LastIssued()
 	r.mu.Lock()
 	if r.pending.upTo.ID.IsZero() {
@@ -229,7 +251,8 @@ func (r *Replicator) Run(ctx context.Context) error {
 		r.mu.Unlock()
 		close(batch.done)
 		if len(r.follower.backlog) > 0 {
-			if remaining, err := r.sendPage(ctx, r.follower.node, r.follower.backlog); err == nil { // otherwise it is replaced soon
+			// After a failure, the follower is soon replaced.
+			if remaining, err := r.sendPage(ctx, r.follower.node, r.follower.backlog); err == nil {
 				r.follower.backlog = remaining
 			}
 			r.wakeUp()
@@ -246,16 +269,17 @@ func (r *Replicator) Run(ctx context.Context) error {
 	return nil
 }
 
-// replicateBatch sends changes to the holder. If that fails, another node becomes the holder. It returns
-// false if there is none.
+// replicateBatch sends a batch to the follower, and fails over to another node if the RPC fails. It
+// returns false if the batch should be replicated but no node can be the follower.
 func (r *Replicator) replicateBatch(ctx context.Context, batch *changeBatch) bool {
 	for r.active {
 		if candidates := r.candidates(); r.follower.node == 0 && len(candidates) > 0 {
 			r.follower = followerState{node: candidates[0], backlog: r.ownBlocks(ctx)}
-			if !r.formerFollowers[candidates[0]] { // it has no copies yet
+			if !r.formerFollowers[candidates[0]] { // the node has no replicas yet
 				r.lastResponse[candidates[0]] = time.Now()
 			}
-			r.Logger.Info("another node copies the log", "node", candidates[0], "blocks", len(r.follower.backlog))
+			r.Logger.Info("replicating the WAL to a new follower",
+				"node", candidates[0], "blocks", len(r.follower.backlog))
 		}
 		if r.follower.node == 0 {
 			return false
@@ -264,22 +288,22 @@ func (r *Replicator) replicateBatch(ctx context.Context, batch *changeBatch) boo
 			return true
 		}
 	}
-	return r.replicas != 2 // with 2, copying begins with the first check
+	return r.replicas != 2 // with 2 replicas, replication starts only at the first check
 }
 
-// candidates are the nodes that could become the holder in place of the present one.
+// candidates returns the nodes that could replace the current follower, in order of preference.
 func (r *Replicator) candidates() []uint16 {
 	return slices.DeleteFunc(slices.Clone(r.reachablePeers), func(n uint16) bool {
 		return n == r.follower.node || time.Since(r.lastFailure[n]) < failedPeerCooldown
 	})
 }
 
-// ownBlocks are all blocks of this log, including those that Committing was told of.
+// ownBlocks returns all of this node's own WAL blocks, including those already passed to OnCommit.
 func (r *Replicator) ownBlocks(ctx context.Context) []message.ID {
-	err := r.Log.SelfCheck(ctx) // waits for the commit that is under way
+	err := r.Log.SelfCheck(ctx) // waits for the commit in progress
 	blocks, listErr := r.Log.ListBlocks()
 	if err = cmp.Or(err, listErr); err != nil {
-		r.Logger.Error("the log can't be copied", "err", err)
+		r.Logger.Error("failed to list WAL blocks for replication", "err", err)
 	}
 	return blocks[r.Node]
 }
@@ -293,13 +317,14 @@ func (r *Replicator) dropFollower() {
 	r.follower, r.followerLatency = followerState{}, 0
 }
 
-// sendChanges sends changes to a node. If the holder fails, it is dismissed.
+// sendChanges sends WAL changes to a node. If the node is the follower and the RPC fails, it stops
+// being the follower.
 func (r *Replicator) sendChanges(ctx context.Context, node uint16, data []byte) error {
 	ctx, cancel := context.WithTimeout(ctx, rpcTimeout)
 	defer cancel()
 	start := time.Now()
 	r.mu.Lock()
-	lastSent := r.lastSent.upTo.ID // Committing changes it until the first changes are sent: see NewReplicator
+	lastSent := r.lastSent.upTo.ID // needs the lock: until the first RPC, this is the pending batch
 	r.mu.Unlock()
 	last := slices.MaxFunc([]message.ID{lastSent, r.Log.LastIssued().ID}, message.ID.Compare)
 	body, err := binary.Append(nil, binary.BigEndian, header{last, r.storedBefore, r.Log.Now().Node, r.lastResponse[node].IsZero()})
@@ -307,10 +332,10 @@ func (r *Replicator) sendChanges(ctx context.Context, node uint16, data []byte) 
 		body, err = r.Net.Call(ctx, node, rpcReplicate, append(body, data...))
 	}
 	if err != nil {
-		r.Logger.Info("a node does not copy the log", "node", node, "err", err)
+		r.Logger.Info("WAL replication to a node failed", "node", node, "err", err)
 		if node == r.follower.node {
 			r.dropFollower()
-		} else if ctx.Err() != nil { // a node that refuses may just not know this one yet
+		} else if ctx.Err() != nil { // Only a timeout counts as a failure. A node that rejects the RPC may just not know this node yet.
 			r.lastFailure[node] = time.Now()
 		}
 		return err
@@ -320,7 +345,9 @@ func (r *Replicator) sendChanges(ctx context.Context, node uint16, data []byte) 
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if time.Since(r.lastResponse[node]) > followerSilenceTimeout { // it may have taken this node for lost, and had others copy what it has
+	// After a long silence, the node may have considered this node lost and replicated its orphans
+	// to any other node.
+	if time.Since(r.lastResponse[node]) > followerSilenceTimeout {
 		for _, m := range r.Members() {
 			r.formerFollowers[m.Node] = true
 		}
@@ -335,8 +362,8 @@ func (r *Replicator) sendChanges(ctx context.Context, node uint16, data []byte) 
 	return nil
 }
 
-// sendPage sends the first blocks of a list to the holder, or has another node delete its copies of
-// them. It returns the rest.
+// sendPage sends one page from the start of blocks, and returns the rest. The follower receives the
+// blocks themselves; any other node is told to delete its replicas of them.
 func (r *Replicator) sendPage(
 	ctx context.Context, node uint16, blocks []message.ID,
 ) (remaining []message.ID, err error) {
@@ -350,7 +377,7 @@ func (r *Replicator) sendPage(
 		if err != nil {
 			return blocks, err
 		}
-		needed := blocks[0].Node() != node // a node takes no copies of a log that it has lost
+		needed := blocks[0].Node() != node // a node accepts no replicas of its own lost WAL
 		if blocks[0].Node() == r.Node {
 			needed = slices.ContainsFunc(entries, func(e message.Entry) bool { return r.Log.ContainsSequence(e.Seq) })
 		}
@@ -361,8 +388,8 @@ func (r *Replicator) sendPage(
 	return blocks, r.sendChanges(ctx, node, page)
 }
 
-// cleanUpFormerFollowers has former holders delete their copies, once the present one or the store has
-// everything.
+// cleanUpFormerFollowers makes former followers delete their replicas, once the current follower or
+// the store has all messages.
 func (r *Replicator) cleanUpFormerFollowers(ctx context.Context) {
 	candidates := r.candidates()
 	if r.active && (r.follower.node == 0 && len(candidates) > 0 || len(r.follower.backlog) > 0) {
@@ -387,7 +414,8 @@ func (r *Replicator) cleanUpFormerFollowers(ctx context.Context) {
 	}
 }
 
-// updateFollowerChoice finds out which nodes could be the holder, and whether there is to be one.
+// updateFollowerChoice determines which nodes could be the follower and whether replication should
+// be active. It drops a follower that is not needed or is too slow.
 func (r *Replicator) updateFollowerChoice() {
 	if r.replicas == 1 {
 		return
@@ -414,7 +442,7 @@ func (r *Replicator) updateFollowerChoice() {
 	}
 	r.reachablePeers = append(higher, lower...)
 	if r.formerFollowers == nil && len(members) > 0 {
-		r.formerFollowers = others // each may have copies that an earlier process sent
+		r.formerFollowers = others // any node may have replicas from a previous process
 	} else if len(members) > 0 {
 		maps.DeleteFunc(r.formerFollowers, func(n uint16, _ bool) bool { return !others[n] })
 	}

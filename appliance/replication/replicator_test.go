@@ -1,0 +1,558 @@
+package replication
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"path/filepath"
+	"slices"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"forebay/raftstate/peernet"
+	"forebay/raftstate/roster"
+	"forebay/sink/retry"
+	"forebay/wal"
+	"forebay/wal/message"
+)
+
+// fakeStore is an in-memory store that all nodes share.
+type fakeStore struct {
+	mu       sync.Mutex // guards the fields below
+	up       bool
+	states   map[message.ID]string // the encoded state of each stored message
+	idsBySeq map[uint64]message.ID
+}
+
+func (s *fakeStore) isUp() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.up
+}
+
+func (s *fakeStore) setUp(up bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.up = up
+}
+
+func (s *fakeStore) storeEntries(_ context.Context, entries []message.Entry) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if !s.up {
+		return errors.New("down")
+	}
+	for _, e := range entries {
+		if _, known := s.states[e.ID]; !known {
+			s.states[e.ID] = string(e.EncodedState)
+		}
+		if otherID, used := s.idsBySeq[e.Seq]; used && otherID != e.ID && e.ID.Node() == otherID.Node() {
+			return fmt.Errorf("sequence number %d is used by two messages", e.Seq)
+		}
+		s.idsBySeq[e.Seq] = e.ID
+	}
+	return nil
+}
+
+// testNetwork is a simulated network of nodes that can be partitioned.
+type testNetwork struct {
+	t                testing.TB
+	mu               sync.Mutex // guards the fields below
+	nodes            map[uint16]*testNode
+	partitioned      map[uint16]bool
+	responseDelay    map[uint16]time.Duration // the response delay of each node
+	minFreeDiskBytes map[uint16]int64         // wal.Limits.MinFreeDiskBytes of each node
+	store            *fakeStore
+}
+
+// testNode is a member of a testNetwork. It implements Net.
+type testNode struct {
+	*testNetwork
+	id         uint16
+	dir        string
+	log        *wal.Log
+	replicator *Replicator
+	follower   *Follower
+	handler    peernet.Handler
+	cancel     context.CancelFunc
+	running    sync.WaitGroup
+}
+
+func newTestNetwork(t testing.TB) *testNetwork {
+	t.TempDir() // registers the removal of all temp dirs first, so that it runs after the nodes stop
+	n := &testNetwork{t: t, nodes: map[uint16]*testNode{}, partitioned: map[uint16]bool{}, responseDelay: map[uint16]time.Duration{}, minFreeDiskBytes: map[uint16]int64{}, store: &fakeStore{states: map[message.ID]string{}, idsBySeq: map[uint64]message.ID{}}}
+	t.Cleanup(func() {
+		for _, node := range n.nodes {
+			node.shutDown()
+		}
+	})
+	return n
+}
+
+func (n *testNode) Handle(_ string, h peernet.Handler) { n.handler = h }
+
+func (n *testNode) members() (list []roster.Member) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	for i := range uint16(3) {
+		list = append(list, roster.Member{Node: i + 1, Reachable: n.nodes[i+1] != nil && !n.partitioned[i+1] && !n.partitioned[n.id]})
+	}
+	return list
+}
+
+func (n *testNode) Call(ctx context.Context, to uint16, _ string, body []byte) ([]byte, error) {
+	n.mu.Lock()
+	other := n.nodes[to]
+	stopped := n.nodes[n.id] != n // the caller's goroutines may still be stopping
+	unreachable, delay := stopped || other == nil || n.partitioned[to] || n.partitioned[n.id], n.responseDelay[to]
+	n.mu.Unlock()
+	if unreachable || retry.Wait(ctx, delay) != nil {
+		return nil, peernet.ErrUnreachable
+	}
+	return other.handler(ctx, n.id, slices.Clone(body))
+}
+
+// startNode starts a node with its WAL in dir, which may be the directory of an earlier node.
+func (n *testNetwork) startNode(id uint16, dir string, replicas int) *testNode {
+	n.t.Helper()
+	node := &testNode{testNetwork: n, id: id, dir: dir, replicator: NewReplicator(replicas)}
+	var err error
+	if node.log, err = wal.Open(wal.Config{Dir: dir, Node: id, MemTableSize: 2 << 20, Limits: wal.Limits{MinFreeDiskBytes: message.Size(n.minFreeDiskBytes[id])}, RetainCompleted: true, Replicate: node.replicator.OnCommit}); err != nil {
+		n.t.Fatal(err)
+	}
+	cfg := Config{Node: id, Log: node.log, Net: node, Members: node.members, Logger: slog.New(slog.DiscardHandler), IsStoreUp: n.store.isUp, StoreEntries: n.store.storeEntries}
+	node.replicator.Config = cfg
+	node.follower = NewFollower(node.replicator)
+	ctx, stop := context.WithCancel(context.Background())
+	node.cancel = stop
+	n.mu.Lock()
+	n.nodes[id] = node
+	n.mu.Unlock()
+	node.running.Go(func() { _ = node.replicator.Run(ctx) })
+	node.running.Go(func() { _ = node.follower.Run(ctx) })
+	return node
+}
+
+func (n *testNode) shutDown() {
+	n.mu.Lock()
+	if n.nodes[n.id] == n {
+		delete(n.nodes, n.id)
+	}
+	n.mu.Unlock()
+	n.cancel()
+	n.running.Wait()
+	_ = n.log.Close()
+}
+
+func (n *testNode) appendMessages(count int) (ids []message.ID) {
+	n.t.Helper()
+	for range count {
+		r, err := n.log.Append(n.t.Context(), &message.Message{Account: "a", Channel: message.ChannelArchive, Priority: message.Priority(len(ids) % 4), Body: "b"})
+		if err != nil {
+			n.t.Fatal(err)
+		}
+		ids = append(ids, r.ID)
+	}
+	return ids
+}
+
+// eventually polls a condition on virtual time. It gives up well before ownerTimeout, so a test
+// that needs an owner to be considered lost has to sleep for that long itself.
+func (n *testNetwork) eventually(description string, condition func() bool) {
+	n.t.Helper()
+	const timeout = ownerTimeout / 4
+	for end := time.Now().Add(timeout); !condition(); time.Sleep(checkInterval / 5) {
+		if time.Now().After(end) {
+			n.t.Fatalf("timed out after %v waiting until %s", timeout, description)
+		}
+	}
+}
+
+func (n *testNetwork) storeHasAll(ids []message.ID) func() bool {
+	return func() bool {
+		n.store.mu.Lock()
+		defer n.store.mu.Unlock()
+		return !slices.ContainsFunc(ids, func(id message.ID) bool { _, stored := n.store.states[id]; return !stored })
+	}
+}
+
+func (n *testNetwork) newWALDir() string { return filepath.Join(n.t.TempDir(), "wal") }
+
+// Replicated messages survive the loss of either node, and a replacement node with the same ID does
+// not reuse their sequence numbers. As a control, the messages are lost with a single replica.
+func TestReplicasSurviveLossOfOwner(t *testing.T) {
+	t.Parallel()
+	for replicas, mode := range map[int]string{1: "control", 2: "two", -1: "auto"} {
+		t.Run(mode, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				n := newTestNetwork(t)
+				owner := n.startNode(1, n.newWALDir(), replicas)
+				n.startNode(2, n.newWALDir(), replicas)
+				third := n.startNode(3, n.newWALDir(), replicas)
+				if replicas == 2 {
+					n.eventually("node 2 follows node 1", func() bool {
+						return !owner.replicator.IsUnreplicated() && owner.replicator.WaitReplicated(message.ID{})
+					})
+				}
+				ids := owner.appendMessages(50)
+				if replicas == 2 && !owner.replicator.WaitReplicated(ids[49]) {
+					t.Fatal("the messages were not replicated")
+				}
+				hasAllReplicas := func(node *testNode) func() bool {
+					return func() bool {
+						blocks, err := node.log.ListBlocks()
+						return err == nil && len(blocks[1]) >= 50
+					}
+				}
+				if replicas != 1 {
+					n.eventually("node 2 has all replicas", hasAllReplicas(n.nodes[2]))
+					n.nodes[2].shutDown() // the follower is lost first
+					n.eventually("node 3 has all replicas", hasAllReplicas(third))
+				}
+				lastIssued := owner.log.LastIssued()
+				owner.shutDown()
+				third.shutDown()
+				third = n.startNode(3, third.dir, replicas)
+				owner = n.startNode(1, n.newWALDir(), replicas)
+				if found := owner.replicator.HasReplicasOfPreviousWAL(t.Context()); found != (replicas != 1) {
+					t.Errorf("replacement node: HasReplicasOfPreviousWAL = %v", found)
+				}
+				if replicas != 1 {
+					if err := owner.log.AdvanceTo(t.Context(), lastIssued); err != nil {
+						t.Fatal(err)
+					}
+				}
+				more := owner.appendMessages(10)
+				if replicas != 1 {
+					n.eventually("node 3 has the replacement node's messages", func() bool { _, err := third.log.Lookup(more[9]); return err == nil })
+				}
+				owner.shutDown()
+				n.store.setUp(true)
+				if replicas != 1 {
+					time.Sleep(ownerTimeout)
+					n.eventually("the store has the messages of both owners", n.storeHasAll(append(ids, more...)))
+					return
+				}
+				if blocks, err := third.log.ListBlocks(); err != nil || len(blocks) > 0 {
+					t.Errorf("control: got blocks %v and error %v on node 3, want no replicas", blocks, err)
+				}
+			})
+		})
+	}
+}
+
+// While the store is down, a follower replicates its orphans to another node, whether a replacement
+// owner has reported that its WAL lacks them or the owner is just silent. The messages then survive
+// the loss of the follower too.
+func TestOrphansSurviveLossOfFollower(t *testing.T) {
+	t.Parallel()
+	for _, tc := range []struct {
+		mode     string
+		replicas int
+		replaced bool
+	}{{"two", 2, true}, {"auto", -1, true}, {"two, silent", 2, false}, {"auto, silent", -1, false}} {
+		t.Run(tc.mode, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				n := newTestNetwork(t)
+				owner, second, third := n.startNode(1, n.newWALDir(), tc.replicas), n.startNode(2, n.newWALDir(), tc.replicas), n.startNode(3, n.newWALDir(), tc.replicas)
+				hasReplicas := func(node *testNode, count int) func() bool {
+					return func() bool {
+						blocks, err := node.log.ListBlocks()
+						return err == nil && len(blocks[1]) == count
+					}
+				}
+				n.eventually("the other nodes know that node 1 has a new WAL", func() bool { return owner.replicator.cleanupRounds.Load() > 0 })
+				ids := owner.appendMessages(50)
+				n.eventually("only node 2 has replicas", func() bool { return hasReplicas(second, 50)() && hasReplicas(third, 0)() })
+				owner.shutDown()
+				if tc.replaced {
+					n.startNode(1, n.newWALDir(), tc.replicas)
+				} else {
+					time.Sleep(ownerTimeout - 2*rpcTimeout)
+					if !hasReplicas(third, 0)() {
+						t.Error("node 3 has replicas before the owner is considered lost")
+					}
+				}
+				n.eventually("node 3 has the replicas too", hasReplicas(third, 50))
+				second.shutDown()
+				if !tc.replaced && !n.startNode(1, n.newWALDir(), tc.replicas).replicator.HasReplicasOfPreviousWAL(t.Context()) {
+					t.Error("the replacement node did not learn of the replicas that node 3 received from node 2")
+				}
+				n.store.setUp(true)
+				n.eventually("the store has all messages", n.storeHasAll(ids))
+				n.eventually("no replicas are left", hasReplicas(third, 0))
+			})
+		})
+	}
+}
+
+// After a long partition, an owner's messages have replicas on two other nodes. A cancellation is
+// confirmed only when each of those nodes has deleted its replica or follows the owner's WAL again.
+func TestCancellationReachesAllReplicasAfterPartition(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		n := newTestNetwork(t)
+		owner, second, third := n.startNode(1, n.newWALDir(), 2), n.startNode(2, n.newWALDir(), 2), n.startNode(3, n.newWALDir(), 2)
+		n.eventually("only node 2 follows node 1", func() bool { return owner.replicator.cleanupRounds.Load() > 0 && owner.replicator.ConfirmChanges() })
+		id := owner.appendMessages(1)[0]
+		setPartitioned := func(partitioned bool) {
+			n.mu.Lock()
+			defer n.mu.Unlock()
+			n.partitioned[1] = partitioned
+		}
+		state := func(node *testNode) string {
+			e, err := node.log.Lookup(id)
+			if err != nil {
+				return "none"
+			}
+			return string(e.EncodedState)
+		}
+		n.eventually("node 2 has a replica", func() bool { return state(second) == "" })
+		setPartitioned(true)
+		time.Sleep(ownerTimeout) // longer than followerSilenceTimeout and failedPeerCooldown, too
+		n.eventually("node 3 has a replica too", func() bool { return state(third) == "" })
+		setPartitioned(false)
+		if err := owner.log.UpdateState(t.Context(), id, []byte("canceled")); err != nil {
+			t.Fatal(err)
+		}
+		n.eventually("the cancellation is confirmed", owner.replicator.ConfirmChanges)
+		for _, node := range []*testNode{second, third} {
+			if s := state(node); s == "" {
+				t.Errorf("node %d still has an uncanceled replica", node.id)
+			}
+		}
+	})
+}
+
+// A partitioned former follower may still drain outdated replicas to the store. Changes are
+// therefore not confirmed until it has responded and deleted its replicas.
+func TestFormerFollowerBlocksConfirmation(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		n := newTestNetwork(t)
+		owner, second, third := n.startNode(1, n.newWALDir(), 2), n.startNode(2, n.newWALDir(), 2), n.startNode(3, n.newWALDir(), 2)
+		n.eventually("node 2 follows node 1, and node 3 does not", func() bool { return owner.replicator.FollowerNode() == 2 && owner.replicator.ConfirmChanges() })
+		id := owner.appendMessages(1)[0]
+		setPartitioned := func(partitioned bool) {
+			n.mu.Lock()
+			defer n.mu.Unlock()
+			n.partitioned[2] = partitioned
+		}
+		hasReplica := func(node *testNode) bool { _, err := node.log.Lookup(id); return err == nil }
+		n.eventually("node 2 has a replica", func() bool { return hasReplica(second) })
+		setPartitioned(true)
+		n.eventually("node 3 has a replica", func() bool { return hasReplica(third) })
+		if owner.replicator.ConfirmChanges() {
+			t.Error("ConfirmChanges = true while node 2 may still drain its replica, want false")
+		}
+		if err := owner.log.UpdateState(t.Context(), id, []byte("canceled")); err != nil {
+			t.Fatal(err)
+		}
+		setPartitioned(false)
+		n.eventually("node 2 has deleted its replica", owner.replicator.ConfirmChanges)
+		if e, err := third.log.Lookup(id); err != nil || string(e.EncodedState) != "canceled" || hasReplica(second) {
+			t.Errorf("node 3 has state %q (error %v) and node 2 has a replica: %v; want canceled and false", e.EncodedState, err, hasReplica(second))
+		}
+	})
+}
+
+// A follower that is slow, hangs or has a full disk is replaced while messages keep arriving.
+func TestFaultyFollowerIsReplaced(t *testing.T) {
+	t.Parallel()
+	for fault, inject := range map[string]func(n *testNetwork){
+		"slow": func(n *testNetwork) { n.responseDelay[2] = slowFollowerLatency * 3 / 2 }, "hangs": func(n *testNetwork) { n.responseDelay[2] = time.Hour }, "full": func(n *testNetwork) { n.minFreeDiskBytes[2] = 1 << 60 },
+	} {
+		t.Run(fault, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				n := newTestNetwork(t)
+				inject(n)
+				owner, second, third := n.startNode(1, n.newWALDir(), 2), n.startNode(2, n.newWALDir(), 2), n.startNode(3, n.newWALDir(), 2)
+				n.eventually("node 1 has a follower", func() bool { return owner.replicator.WaitReplicated(owner.appendMessages(1)[0]) })
+				hasReplica := func(node *testNode, id message.ID) bool { _, err := node.log.Lookup(id); return err == nil }
+				n.eventually("node 3 is the follower", func() bool {
+					id := owner.appendMessages(1)[0]
+					return owner.replicator.WaitReplicated(id) && hasReplica(third, id) && !hasReplica(second, id)
+				})
+			})
+		})
+	}
+}
+
+// A slow follower is kept unless another node is much faster, because a new follower has to receive
+// the whole backlog.
+func TestSlowFollowerIsKeptWithoutFasterNode(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		n := newTestNetwork(t)
+		config := n.startNode(1, n.newWALDir(), 1).replicator.Config
+		n.startNode(2, n.newWALDir(), 1)
+		n.startNode(3, n.newWALDir(), 1)
+		for _, tc := range []struct {
+			followerLatency, otherLatency time.Duration
+			kept                          bool
+		}{{slowFollowerLatency, 0, true}, {2 * slowFollowerLatency, 0, false}, {2 * slowFollowerLatency, 3 * slowFollowerLatency / 2, true}, {4 * slowFollowerLatency, 3 * slowFollowerLatency / 2, false}} {
+			replicator := NewReplicator(2)
+			replicator.Config, replicator.follower.node, replicator.latencies = config, 2, map[uint16]time.Duration{2: tc.followerLatency, 3: tc.otherLatency}
+			replicator.updateFollowerChoice()
+			if (replicator.follower.node == 2) != tc.kept {
+				t.Errorf("follower latency %v, other node's latency %v: got kept = %v", tc.followerLatency, tc.otherLatency, !tc.kept)
+			}
+		}
+	})
+}
+
+// New orphans are replicated even if they replace the same number of earlier orphans.
+func TestChangedOrphansAreReplicated(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		n := newTestNetwork(t)
+		replicator := NewReplicator(2)
+		replicator.Config, replicator.follower.node = n.startNode(1, n.newWALDir(), 1).replicator.Config, 2
+		for node := range uint16(3) {
+			id := message.RandomID(time.Now(), 3+node, message.Normal)
+			replicator.setOrphans([]message.ID{id})
+			replicator.updateFollowerChoice()
+			if !slices.Contains(replicator.follower.backlog, id) {
+				t.Errorf("orphan %d was not added to the backlog", node+1)
+			}
+		}
+	})
+}
+
+// A follower that shuts down drains the replicas of an unreachable owner immediately. If the store
+// is down, DrainBeforeStop reports the owner whose messages remain.
+func TestFollowerDrainsOrphansBeforeShutdown(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		n := newTestNetwork(t)
+		owner, second := n.startNode(1, n.newWALDir(), 2), n.startNode(2, n.newWALDir(), 2)
+		n.eventually("node 2 follows node 1", func() bool { return owner.replicator.WaitReplicated(owner.appendMessages(1)[0]) })
+		ids := owner.appendMessages(20)
+		n.eventually("node 2 has all replicas", func() bool {
+			return !slices.ContainsFunc(ids, func(id message.ID) bool { _, err := second.log.Lookup(id); return err != nil })
+		})
+		drain := func() uint16 { return second.follower.DrainBeforeStop(t.Context(), time.Now().Add(time.Minute)) }
+		if undrained := drain(); undrained != 0 {
+			t.Errorf("node %d was treated as unreachable while it is running", undrained)
+		}
+		owner.shutDown()
+		if undrained := drain(); undrained != 1 {
+			t.Errorf("with the store down: DrainBeforeStop = %d, want 1", undrained)
+		}
+		n.store.setUp(true)
+		if undrained := drain(); undrained != 0 || !n.storeHasAll(ids)() {
+			t.Errorf("with the store up: DrainBeforeStop = %d, want 0 and all messages stored", undrained)
+		}
+	})
+}
+
+// A node whose clock is days ahead is lost, and replaced by a node with the correct time. Although
+// the IDs of its messages are in the future, their replicas are drained immediately.
+func TestOrphansWithFutureIDsAreDrained(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		n := newTestNetwork(t)
+		owner := n.startNode(1, n.newWALDir(), 2)
+		n.startNode(2, n.newWALDir(), 2)
+		if err := owner.log.AdvanceTo(t.Context(), message.SeqPosition{ID: message.MinIDAt(time.Now().Add(72 * time.Hour))}); err != nil {
+			t.Fatal(err)
+		}
+		n.eventually("node 2 follows node 1", func() bool { return owner.replicator.WaitReplicated(owner.appendMessages(1)[0]) })
+		ids := owner.appendMessages(20)
+		owner.replicator.WaitReplicated(ids[19])
+		owner.shutDown()
+		n.startNode(1, n.newWALDir(), 2)
+		n.store.setUp(true)
+		n.eventually("the store has the lost node's messages", n.storeHasAll(ids))
+	})
+}
+
+// When Submit calls its callback, either the follower has the message or the receipt is marked
+// Unreplicated.
+func TestSubmitWaitsForFollower(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		n := newTestNetwork(t)
+		owner := n.startNode(1, n.newWALDir(), 2)
+		log := NewLog(owner.replicator, nil)
+		submit := func() message.Receipt {
+			receipt := make(chan message.Receipt)
+			log.Submit(&message.Message{Account: "a", Body: "b"}, func(r message.Receipt) { receipt <- r })
+			return <-receipt
+		}
+		if r := submit(); r.Err != nil || !r.Unreplicated {
+			t.Errorf("without another node: got %+v, want Unreplicated", r)
+		}
+		n.mu.Lock()
+		n.responseDelay[2] = 20 * time.Millisecond
+		n.mu.Unlock()
+		follower := n.startNode(2, n.newWALDir(), 2)
+		n.eventually("node 2 has a message when its receipt arrives", func() bool {
+			r := submit()
+			_, err := follower.log.Lookup(r.ID)
+			return r.Err == nil && !r.Unreplicated && err == nil
+		})
+	})
+}
+
+// Retries of messages from before a restart all wait for the first RPC, not for one RPC each.
+func TestFirstRPCCoversMessagesFromBeforeRestart(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		n := newTestNetwork(t)
+		owner := n.startNode(1, n.newWALDir(), 2)
+		ids := owner.appendMessages(3)
+		owner.shutDown()
+		replicator := n.startNode(1, owner.dir, 2).replicator
+		replicator.WaitReplicated(ids[0])
+		replicator.mu.Lock()
+		defer replicator.mu.Unlock()
+		if last := ids[len(ids)-1]; replicator.lastFinished.upTo.ID.Compare(last) < 0 {
+			t.Errorf("the first RPC covers messages up to %s, want %s", replicator.lastFinished.upTo.ID, last)
+		}
+	})
+}
+
+// If WaitReplicated waited for later RPCs, each message of a batch would wait for an RPC of its
+// own.
+func TestWaitReplicatedIgnoresLaterRPCs(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) { // fails if WaitReplicated blocks
+		newBatch := func(ms uint64) *changeBatch {
+			to := message.SeqPosition{ID: message.NewID(ms, 0, 1, message.Normal, 0)}
+			return &changeBatch{upTo: to, done: make(chan struct{})}
+		}
+		replicator := NewReplicator(2)
+		replicator.lastFinished, replicator.lastSent, replicator.pending = newBatch(1), newBatch(2), newBatch(3)
+		close(replicator.lastFinished.done)
+		if !replicator.WaitReplicated(replicator.lastFinished.upTo.ID) {
+			t.Error("WaitReplicated = false for a message that the follower has")
+		}
+	})
+}
+
+// This test needs the race detector. Until the first changes are sent, Replicator.lastSent and
+// Replicator.pending are the same object, and cleanUpFormerFollowers already sends RPCs to the
+// other nodes.
+func TestCommitDuringFirstRPCIsRaceFree(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		n := newTestNetwork(t)
+		n.responseDelay[2] = rpcTimeout / 2
+		n.startNode(2, n.newWALDir(), 1)
+		replicator := n.startNode(1, n.newWALDir(), -1).replicator
+		// A real commit would synchronize with the replicator through the WAL and hide the race.
+		time.Sleep(checkInterval + rpcTimeout/4)
+		replicator.OnCommit(nil, message.SeqPosition{ID: message.MinIDAt(time.Now())})
+		replicator.mu.Lock()
+		defer replicator.mu.Unlock()
+		if replicator.lastSent != replicator.pending {
+			t.Error("setup: the commit came after the first batch was sent")
+		}
+	})
+}
