@@ -1,27 +1,30 @@
-// Package forwarding brings a node's messages into the database by way of another node, while the first
-// one can't reach the database itself and others can.
+// Package forwarding writes a node's messages to the database through another node, while the node
+// cannot reach the database itself but other nodes can.
 //
-//	log ─► drain ─► Store ──────────────► database    as long as this node reaches it
-//	                  └──► another node ──► database    while only others do
+//	WAL ─► drain ─► Store ────────────────► database    while this node reaches the database
+//	                  └──► another node ──► database    while only other nodes do
 //
-// # Promise
+// # Guarantees
 //
-// The other node inserts the messages as if they were its own: it owns their deliveries, and sends
-// them. When it has answered, they are in the database, and the log can forget them. If its answer
-// is lost, the drain offers them again, by whichever way is open then. The database knows each
-// message by its ID, so it does not matter who brings it, or how often.
+// The other node (the forwarder) inserts the messages as if they were its own: it owns their
+// deliveries, and delivers them. Once the forwarder has responded, the messages are in the
+// database, and can be removed from the WAL. If the response is lost, the drain retries the insert
+// by whichever route is available then. The database identifies each message by its ID, so it does
+// not matter which node inserts a message, or how often.
 //
-// What the node still had to send from the database, another one takes over, as from a lost node.
-// The outcomes of attempts that were under way are recorded by way of others, too, so that these
-// are not made again.
+// Another node takes over the node's pending deliveries in the database, as it would from a lost
+// node. The outcomes of attempts that were in flight are forwarded too, so that those attempts are
+// not repeated.
 //
-// # Who takes the clients
+// # Load balancing
 //
-// The node goes on accepting, and finds and lists messages by way of others. But it can't change
-// them, and is slower. So load balancers are to send its clients elsewhere: see Withdrawn. That is
-// never said by so many nodes that fewer than a majority would be left. If no node reaches the
-// database, all stay ready.
+// A forwarding node continues to accept messages, and reads and lists messages through other nodes.
+// But it cannot modify messages, and it is slower, so load balancers should send its clients
+// elsewhere: see Store.IsWithdrawn. A node withdraws only if a majority of the nodes remains ready.
+// If no node reaches the database, all nodes stay ready.
 //
-//	detour.go  which way is open
-//	calls.go   what is done by way of others
+// # Files
+//
+//	store.go  choosing between the direct route and forwarding
+//	rpc.go    the forwarded operations and their handlers
 package forwarding

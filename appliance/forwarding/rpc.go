@@ -20,22 +20,22 @@ const (
 	rpcGet    = "store/get"
 	rpcList   = "store/list"
 
-	rpcTimeout = 30 * time.Second // as for a call to the database
+	rpcTimeout = 30 * time.Second // the same as for a direct database request
 
-	// Why another node has not done what it was asked.
-	codeStoreDown      = "store_down"            // the database does not answer
-	codeOutcomeUnknown = "store_outcome_unknown" // it may have done it
+	// The error codes of forwarded operations.
+	codeStoreDown      = "store_down"            // the database is unavailable
+	codeOutcomeUnknown = "store_outcome_unknown" // the operation may have taken effect
 	codeNotFound       = "not_found"
 )
 
-// wireChange is what another node needs of a sink.Change.
+// wireChange is the part of a sink.Change that is sent to the forwarder.
 type wireChange struct {
-	Record message.Record
-	State  message.State
-	Again  int64 // ns
+	Record          message.Record
+	State           message.State
+	RetryDelayNanos int64 // in nanoseconds
 }
 
-// getRequest asks for one message.
+// getRequest is the request body of rpcGet.
 type getRequest struct {
 	Account string
 	ID      message.ID
@@ -54,7 +54,7 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 		return nil, err
 	}
 	if len(results) != len(batch) {
-		const format = "node %d has %d results for %d messages"
+		const format = "node %d returned %d results for %d messages"
 		return nil, fmt.Errorf(format, node, len(results), len(batch))
 	}
 	stored := slices.Clone(batch)
@@ -65,8 +65,8 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 	return results, nil
 }
 
-// RecordChanges implements sink.Queue. The other node does not own the deliveries. So those that have to
-// be sent again are due when their owner finds them.
+// RecordChanges implements sink.Queue. The forwarder does not own the deliveries, so those that
+// need a retry become due only when their owner finds them in the database.
 func (s *Store) RecordChanges(ctx context.Context, changes []sink.Change) error {
 	node := s.Forwarder()
 	if node == 0 {
@@ -102,8 +102,8 @@ func (s *Store) List(ctx context.Context, q message.Query) (page message.Page, e
 	return page, err
 }
 
-// directContext returns a context for a call to the database that ends when this node is cut off from
-// it.
+// directContext returns a context for a direct database request. The context is canceled when this
+// node is cut off from the database.
 func (s *Store) directContext(ctx context.Context) (directCtx context.Context, release func()) {
 	s.mu.Lock()
 	direct := s.directCtx
@@ -113,11 +113,12 @@ func (s *Store) directContext(ctx context.Context) (directCtx context.Context, r
 	return directCtx, func() { stop(); cancel(nil) }
 }
 
-// forward has another node do something. Errors are those of sink.Store.
+// forward sends an operation to another node as an RPC. It returns the errors that sink.Store
+// specifies.
 func (s *Store) forward(ctx context.Context, node uint16, path string, req, resp any) error {
 	body, err := json.Marshal(req)
 	if err != nil {
-		return fmt.Errorf("encode a question for node %d: %w", node, err)
+		return fmt.Errorf("encode request for node %d: %w", node, err)
 	}
 	callCtx, cancel := context.WithTimeout(ctx, rpcTimeout)
 	defer cancel()
@@ -126,7 +127,7 @@ func (s *Store) forward(ctx context.Context, node uint16, path string, req, resp
 	switch {
 	case err == nil:
 		if err = json.Unmarshal(respBody, resp); err != nil {
-			err = fmt.Errorf("read the answer of node %d: %w", node, err)
+			err = fmt.Errorf("decode response from node %d: %w", node, err)
 		}
 		return err
 	case ctx.Err() != nil:
@@ -141,7 +142,7 @@ func (s *Store) forward(ctx context.Context, node uint16, path string, req, resp
 	return err
 }
 
-// registerHandlers has this node do for others what they ask.
+// registerHandlers registers the handlers for operations that other nodes forward to this node.
 func (s *Store) registerHandlers() {
 	registerHandler(s, rpcInsert, s.Database.Insert)
 	registerHandler(s, rpcList, s.Database.List)
@@ -149,7 +150,7 @@ func (s *Store) registerHandlers() {
 		changes := make([]sink.Change, len(wire))
 		for i, c := range wire {
 			d := &sink.Delivery{Record: c.Record}
-			changes[i] = sink.Change{Delivery: d, State: c.State, RetryDelay: time.Duration(c.Again)}
+			changes[i] = sink.Change{Delivery: d, State: c.State, RetryDelay: time.Duration(c.RetryDelayNanos)}
 		}
 		return none, s.Database.RecordChanges(ctx, changes)
 	})
@@ -158,12 +159,13 @@ func (s *Store) registerHandlers() {
 	})
 }
 
-// registerHandler registers the function that answers a call of other nodes.
-func registerHandler[Q, A any](s *Store, path string, handle func(context.Context, Q) (A, error)) {
+// registerHandler registers handle as the RPC handler for path. It converts requests and responses
+// to and from JSON, and store errors to error codes.
+func registerHandler[Req, Resp any](s *Store, path string, handle func(context.Context, Req) (Resp, error)) {
 	s.cfg.Net.Handle(path, func(ctx context.Context, _ uint16, body []byte) ([]byte, error) {
-		var req Q
+		var req Req
 		if err := json.Unmarshal(body, &req); err != nil {
-			return nil, fmt.Errorf("read question: %w", err)
+			return nil, fmt.Errorf("decode forwarded request: %w", err)
 		}
 		resp, err := handle(ctx, req)
 		down, isDown := errors.AsType[*sink.UnavailableError](err)

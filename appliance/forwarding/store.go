@@ -16,55 +16,57 @@ import (
 )
 
 const (
-	checkInterval = 250 * time.Millisecond // how often Watch looks which way is open
+	checkInterval = 250 * time.Millisecond // how often Run updates the route
 
-	// withdrawDelay is how long a node must have been cut off until it is Withdrawn. If the
-	// database fails for all, the others have noticed and said so by then.
+	// withdrawDelay is how long a node must be cut off from the database before it withdraws: see
+	// Store.IsWithdrawn. If the database is down for all nodes, the other nodes have detected and
+	// reported that by then.
 	withdrawDelay = 15 * time.Second
 )
 
-// Database is what all nodes share.
+// Database is the store that all nodes share.
 type Database interface {
 	sink.Store
 	sink.Queue
 	Adopt(ctx context.Context) error // see postgres.Store
 }
 
-// Net is for calls between the nodes: see peernet.Net.
+// Net carries RPCs between nodes: see peernet.Net.
 type Net interface {
 	Call(ctx context.Context, node uint16, path string, body []byte) ([]byte, error)
 	Handle(path string, h peernet.Handler)
 }
 
-// Config is what a Store works with. All fields are required.
+// Config configures a Store. All fields are required.
 type Config struct {
 	Node     uint16
-	Database Database // as this node reaches it
+	Database Database // this node's direct connection
 	Net      Net
-	Members  func() []roster.Member // of the group
-	OnStored func([]message.Record) // gets what another node has stored for this one
+	Members  func() []roster.Member // the cluster's members
+	OnStored func([]message.Record) // called with messages stored through another node
 
 	// OnReconnect is called when this node stops forwarding, normally because it reaches the
 	// database again. Deliveries whose outcomes other nodes have recorded are ready for a retry.
 	OnReconnect func()
 }
 
-// Store is the database as long as any node reaches it. What is not in calls.go works only while
-// this node does.
+// Store wraps a Database, and forwards Insert, RecordChanges, Get and List through another node
+// while this node is cut off from the database. All other methods need the direct connection.
 type Store struct {
 	Database
 	cfg Config
 
-	mu sync.Mutex // guards the following
-	// cutOffSince says when this node was found to be cut off while others were not; zero means it isn't.
+	mu sync.Mutex // guards the fields below
+	// cutOffSince is when this node lost the database while other nodes could still reach it. It is
+	// zero while the node is not cut off.
 	cutOffSince time.Time
-	// directCtx ends when the node is cut off. Writes that are under way are given up then: a network
-	// that is silent would keep them waiting.
+	// directCtx is canceled when the node is cut off. That aborts direct writes in flight, which
+	// would otherwise hang on a network that drops packets silently.
 	directCtx    context.Context
 	cancelDirect context.CancelCauseFunc
 }
 
-// New returns a Store, which answers other nodes from now on.
+// New returns a Store, which immediately starts to serve operations that other nodes forward.
 func New(cfg Config) *Store {
 	s := &Store{Database: cfg.Database, cfg: cfg}
 	s.directCtx, s.cancelDirect = context.WithCancelCause(context.Background())
@@ -72,7 +74,7 @@ func New(cfg Config) *Store {
 	return s
 }
 
-// Run finds out which way is open, until ctx ends.
+// Run periodically chooses between the direct connection and forwarding, until ctx is canceled.
 func (s *Store) Run(ctx context.Context) error {
 	return retry.Repeat(ctx, checkInterval, checkInterval, s.updateRoute)
 }
@@ -97,7 +99,7 @@ func (s *Store) updateRoute() {
 	}
 }
 
-// forwarders are the other nodes that reach the database.
+// forwarders returns the other nodes that can reach the database.
 func (s *Store) forwarders() (nodes []uint16) {
 	for _, m := range s.cfg.Members() {
 		if s.canForward(&m) {
@@ -111,7 +113,8 @@ func (s *Store) canForward(m *roster.Member) bool {
 	return m.Node != s.cfg.Node && m.Reachable && m.Summary != nil && m.Summary.StoreHealthy
 }
 
-// Forwarder returns another node that reaches the database while this one doesn't, and otherwise 0.
+// Forwarder returns a random node to forward to, or 0 if this node is not cut off or no other node
+// can reach the database.
 func (s *Store) Forwarder() uint16 {
 	if s.cutOffDuration() == 0 {
 		return 0
@@ -123,8 +126,8 @@ func (s *Store) Forwarder() uint16 {
 	return nodes[rand.N(len(nodes))]
 }
 
-// cutOffDuration returns for how long only other nodes have reached the database; 0 means that they don't,
-// or that this one does.
+// cutOffDuration returns how long only other nodes have been able to reach the database. It returns
+// 0 if this node can reach the database, or if no node can.
 func (s *Store) cutOffDuration() time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -134,8 +137,9 @@ func (s *Store) cutOffDuration() time.Duration {
 	return max(time.Since(s.cutOffSince), 1)
 }
 
-// IsWithdrawn reports whether load balancers should send this node's clients to others: it has been
-// cut off from the database for a while, and a majority of the group has it and accepts messages.
+// IsWithdrawn reports whether load balancers should send this node's clients to other nodes. That
+// is the case if the node has been cut off from the database for withdrawDelay, and a majority of
+// the cluster can reach the database and accepts messages.
 func (s *Store) IsWithdrawn() bool {
 	if s.cutOffDuration() < withdrawDelay {
 		return false
@@ -149,8 +153,8 @@ func (s *Store) IsWithdrawn() bool {
 	return 2*healthy > len(members)
 }
 
-// Health says whether the store takes messages. The other fields are about the database as this
-// node sees it.
+// Health reports the store as up if it accepts messages, directly or through a forwarder. The other
+// fields describe this node's direct connection to the database.
 func (s *Store) Health() sink.Health {
 	h := s.Database.Health()
 	if !h.Up && s.Forwarder() != 0 {

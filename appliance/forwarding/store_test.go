@@ -1,0 +1,298 @@
+package forwarding
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/google/go-cmp/cmp"
+
+	"forebay/httpapi/admin"
+	"forebay/raftstate/peernet"
+	"forebay/raftstate/roster"
+	"forebay/sink"
+	"forebay/wal/message"
+)
+
+// testCluster is three nodes with one in-memory database. RPCs between them have no delay.
+type testCluster struct {
+	mu            sync.Mutex // guards the fields below
+	nodes         map[uint16]*testNode
+	stored        map[message.ID]message.Record
+	dropResponses bool // RPCs take effect, but their responses are lost
+}
+
+// testNode implements Net, and Database as seen over the node's own connection.
+type testNode struct {
+	Database // nil; provides the methods that the tests do not call
+	*testCluster
+	id             uint16
+	store          *Store
+	link           linkState
+	handlers       map[string]peernet.Handler
+	storedByOthers []message.Record // the records passed to Config.OnStored
+	unready        bool             // the node rejects submissions for an unrelated reason
+}
+
+type linkState string // linkState is the state of a node's connection to the database.
+
+const (
+	linkUp         linkState = "up"
+	linkDown       linkState = "down"
+	linkBlackholed linkState = "blackholed" // requests hang without a response
+)
+
+func newTestCluster(t *testing.T) *testCluster {
+	cluster := &testCluster{nodes: map[uint16]*testNode{}, stored: map[message.ID]message.Record{}}
+	ctx, stop := context.WithCancel(t.Context())
+	var running sync.WaitGroup
+	for id := uint16(1); id <= 3; id++ {
+		n := &testNode{testCluster: cluster, id: id, link: linkUp, handlers: map[string]peernet.Handler{}}
+		n.store = New(Config{Node: id, Database: n, Net: n, Members: cluster.members, OnReconnect: func() {},
+			OnStored: func(records []message.Record) { n.storedByOthers = append(n.storedByOthers, records...) }})
+		cluster.nodes[id] = n
+		running.Go(func() { _ = n.store.Run(ctx) })
+	}
+	t.Cleanup(func() { stop(); running.Wait() })
+	return cluster
+}
+
+func (cluster *testCluster) members() (members []roster.Member) {
+	cluster.mu.Lock()
+	defer cluster.mu.Unlock()
+	for _, id := range slices.Sorted(maps.Keys(cluster.nodes)) {
+		n := cluster.nodes[id]
+		summary := &roster.Summary{Health: admin.StatusReady, StoreHealthy: n.link == linkUp}
+		if n.unready {
+			summary.Health = admin.StatusUnready
+		}
+		members = append(members, roster.Member{Node: id, Reachable: true, Summary: summary})
+	}
+	return members
+}
+
+// setLinks sets the state of the database connections of nodes 1, 2 and so on.
+func (cluster *testCluster) setLinks(links ...linkState) {
+	cluster.mu.Lock()
+	defer cluster.mu.Unlock()
+	for i, link := range links {
+		cluster.nodes[uint16(i+1)].link = link
+	}
+}
+
+// withdrawnNodes returns the nodes that load balancers should avoid.
+func (cluster *testCluster) withdrawnNodes() (ids []uint16) {
+	for id := uint16(1); id <= 3; id++ {
+		if cluster.nodes[id].store.IsWithdrawn() {
+			ids = append(ids, id)
+		}
+	}
+	return ids
+}
+
+func (n *testNode) Health() sink.Health {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return sink.Health{Up: n.link == linkUp}
+}
+
+func (n *testNode) Insert(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	switch n.link {
+	case linkBlackholed:
+		n.mu.Unlock()
+		<-ctx.Done()
+		n.mu.Lock()
+		return nil, context.Cause(ctx)
+	case linkDown:
+		return nil, &sink.UnavailableError{Err: errors.New("connection refused")}
+	}
+	results := make([]sink.InsertResult, len(batch))
+	for i, r := range batch {
+		results[i].Outcome = sink.InsertExisting
+		if _, known := n.stored[r.ID]; !known {
+			results[i].Outcome = sink.InsertNew
+			r.State = sink.InitialState(&r, time.Now().UTC())
+			n.stored[r.ID] = r
+		}
+		results[i].State = n.stored[r.ID].State
+	}
+	return results, nil
+}
+
+func (n *testNode) RecordChanges(_ context.Context, changes []sink.Change) error {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if n.link != linkUp {
+		return &sink.UnavailableError{Err: errors.New("connection refused")}
+	}
+	for _, c := range changes {
+		r := c.Delivery.Record
+		r.State = c.State
+		n.stored[r.ID] = r
+	}
+	return nil
+}
+
+func (n *testNode) Get(_ context.Context, account string, id message.ID) (message.Record, error) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	r, known := n.stored[id]
+	switch {
+	case n.link != linkUp:
+		return r, &sink.UnavailableError{Err: errors.New("connection refused")}
+	case !known || r.Account != account:
+		return r, sink.ErrNotFound
+	}
+	return r, nil
+}
+
+func (n *testNode) List(ctx context.Context, q message.Query) (page message.Page, err error) {
+	for id := range n.stored {
+		r, err := n.Get(ctx, q.Account, id)
+		if err != nil {
+			return page, err
+		}
+		page.Records, page.Next = append(page.Records, r), id
+	}
+	return page, nil
+}
+
+func (n *testNode) Handle(path string, h peernet.Handler) { n.handlers[path] = h }
+
+func (n *testNode) Call(ctx context.Context, to uint16, path string, body []byte) ([]byte, error) {
+	resp, err := n.nodes[to].handlers[path](ctx, n.id, body)
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if n.dropResponses {
+		return nil, peernet.ErrUnreachable
+	}
+	return resp, err
+}
+
+// newRecord returns a webhook message that was accepted a minute ago.
+func newRecord(n uint64) message.Record {
+	now := time.Now().Truncate(time.Millisecond)
+	return message.Record{ID: message.NewID(uint64(now.UnixMilli()), 0, 3, message.Normal, n), Seq: n,
+		Accepted: message.ClockReading{Wall: now.UnixMilli(), Node: 7},
+		Message: message.Message{Account: "a", Channel: message.ChannelWebhook, Priority: message.Normal,
+			To: "https://x.example/", Body: "b", TTL: time.Hour},
+		State: message.State{Status: message.Accepted}, Destination: "webhook:x.example:443/1", Age: time.Minute}
+}
+
+// When a node is cut off, its insert in flight is aborted. That batch and all later ones are stored
+// through another node, exactly as if the node had stored them itself.
+func TestCutOffNodeStoresThroughForwarder(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster := newTestCluster(t)
+		cluster.setLinks(linkUp, linkUp, linkBlackholed)
+		n, start := cluster.nodes[3], time.Now()
+		r := newRecord(1)
+		_, err := n.store.Insert(t.Context(), []message.Record{r})
+		down, ok := errors.AsType[*sink.UnavailableError](err)
+		if !ok || !down.OutcomeUnknown || time.Since(start) > time.Second {
+			t.Fatalf("insert in flight: got %v after %v, want an unknown outcome within a second", err, time.Since(start))
+		}
+		if !n.store.Health().Up {
+			t.Error("the store is reported as down, although other nodes can forward")
+		}
+		for _, want := range []sink.InsertOutcome{sink.InsertNew, sink.InsertExisting} {
+			results, err := n.store.Insert(t.Context(), []message.Record{r})
+			if err != nil || len(results) != 1 || results[0].Outcome != want || results[0].State.Status != message.Queued {
+				t.Errorf("got %+v, %v; want outcome %s", results, err, want)
+			}
+		}
+		r.State = sink.InitialState(&r, cluster.stored[r.ID].StoredAt)
+		if d := cmp.Diff(r, cluster.stored[r.ID]); d != "" {
+			t.Errorf("stored record (-want +got):\n%s", d)
+		}
+		if len(n.storedByOthers) != 2 || n.storedByOthers[0].Status != message.Queued {
+			t.Errorf("OnStored got %+v, want two queued records", n.storedByOthers)
+		}
+
+		next := cluster.stored[r.ID].State
+		next.Status, next.SentAt = message.Sent, time.Now().UTC().Truncate(time.Millisecond)
+		stored := cluster.stored[r.ID]
+		err = n.store.RecordChanges(t.Context(), []sink.Change{{Delivery: &sink.Delivery{Record: stored}, State: next}})
+		stored.State = next
+		if d := cmp.Diff(stored, cluster.stored[r.ID]); d != "" || err != nil {
+			t.Errorf("RecordChanges: error %v, stored record (-want +got):\n%s", err, d)
+		}
+		if got, err := n.store.Get(t.Context(), "a", r.ID); err != nil || !cmp.Equal(got, stored) {
+			t.Errorf("Get = %+v, %v; want the stored record", got, err)
+		}
+		if _, err := n.store.Get(t.Context(), "b", r.ID); !errors.Is(err, sink.ErrNotFound) {
+			t.Errorf("Get for another account: got %v, want ErrNotFound", err)
+		}
+		want := message.Page{Records: []message.Record{stored}, Next: r.ID}
+		if got, err := n.store.List(t.Context(), message.Query{Account: "a"}); err != nil || !cmp.Equal(got, want) {
+			t.Errorf("List = %+v, %v; want the stored record", got, err)
+		}
+
+		cluster.dropResponses = true
+		_, err = n.store.Insert(t.Context(), []message.Record{newRecord(2)})
+		if down, ok := errors.AsType[*sink.UnavailableError](err); !ok || !down.OutcomeUnknown || len(cluster.stored) != 2 {
+			t.Errorf("lost response: got %v, want an unknown outcome and the message stored", err)
+		}
+		cluster.setLinks(linkDown, linkDown, linkDown)
+		cluster.dropResponses = false
+		time.Sleep(time.Second)
+		_, err = n.store.Insert(t.Context(), []message.Record{newRecord(3)})
+		if down, ok := errors.AsType[*sink.UnavailableError](err); !ok || down.OutcomeUnknown || n.store.Health().Up {
+			t.Errorf("database down for all nodes: got %v, want unavailable with a known outcome", err)
+		}
+	})
+}
+
+// A node that has been cut off for a while withdraws from load balancing, as long as a majority of
+// the cluster reaches the database and accepts messages. No node withdraws during a database
+// outage, even if the nodes detect it one after another.
+func TestCutOffNodeWithdrawsOnlyWithHealthyMajority(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster := newTestCluster(t)
+		expectWithdrawn := func(when string, nodes ...uint16) {
+			t.Helper()
+			if got := cluster.withdrawnNodes(); !slices.Equal(got, nodes) {
+				t.Errorf("%s: got withdrawn nodes %v, want %v", when, got, nodes)
+			}
+		}
+		for range 5 { // a flapping connection
+			cluster.setLinks(linkUp, linkUp, linkDown)
+			time.Sleep(10 * time.Second)
+			expectWithdrawn("during a short interruption")
+			cluster.setLinks(linkUp, linkUp, linkUp)
+			time.Sleep(time.Second)
+		}
+		cluster.setLinks(linkUp, linkUp, linkDown)
+		time.Sleep(20 * time.Second)
+		expectWithdrawn("one node is cut off", 3)
+		cluster.nodes[2].unready = true
+		expectWithdrawn("a second node is unready")
+		cluster.nodes[2].unready = false
+		cluster.setLinks(linkUp, linkDown, linkDown)
+		time.Sleep(20 * time.Second)
+		expectWithdrawn("two nodes are cut off")
+		cluster.setLinks(linkUp, linkUp, linkDown)
+		time.Sleep(time.Second)
+		expectWithdrawn("one node has reconnected", 3)
+		cluster.setLinks(linkUp, linkUp, linkUp)
+		time.Sleep(time.Second)
+		expectWithdrawn("all nodes have reconnected")
+
+		cluster.setLinks(linkUp, linkUp, linkDown)
+		time.Sleep(6 * time.Second)
+		cluster.setLinks(linkUp, linkDown, linkDown)
+		time.Sleep(6 * time.Second)
+		cluster.setLinks(linkDown, linkDown, linkDown)
+		for range 60 {
+			expectWithdrawn("during a database outage")
+			time.Sleep(time.Second)
+		}
+	})
+}
