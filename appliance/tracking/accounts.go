@@ -12,8 +12,8 @@ import (
 	"forebay/wal/message"
 )
 
-// accountOperations returns the operations on all messages of an account, or to a person. Every node has
-// a share in them.
+// accountOperations returns the operations on all messages of an account, or all messages to one
+// recipient. Each of them runs on every node.
 func (t *Tracker) accountOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route:   "POST /accounts/:account/cancel",
@@ -38,7 +38,7 @@ func (t *Tracker) accountOperations() []admin.Operation {
 		Handle:       admin.WithBody(t.eraseSubject),
 		HandleOnNode: admin.NodeHandlerWithBody(t.erasePageLocal), LongRunning: true,
 	}, {
-		Route: "POST /exports", Summary: "export messages with their texts",
+		Route: "POST /exports", Summary: "export messages with their content",
 		MinRole: admin.RoleViewer, LoggedFields: "account",
 		Command:      "export",
 		Handle:       admin.WithBody(t.exportMessages),
@@ -46,7 +46,8 @@ func (t *Tracker) accountOperations() []admin.Operation {
 	}}
 }
 
-// cancelAccountMessages cancels what waits, on all nodes. After an error some messages may be left.
+// cancelAccountMessages cancels an account's pending messages on all nodes. After an error, some
+// messages may remain pending.
 func (t *Tracker) cancelAccountMessages(req *admin.Request) (any, error) {
 	if _, err := t.cfg.Cluster.Access.Account(req.Account); err != nil {
 		return nil, err
@@ -60,11 +61,12 @@ func (t *Tracker) cancelAccountMessages(req *admin.Request) (any, error) {
 }
 
 var errMessagesPending = problem.New(problem.MessagesWaiting,
-	"messages of the account wait: say what shall become of them, "+
-		"waiting=cancel or waiting=send (`forebay account delete ID --waiting cancel`)")
+	"the account has pending messages: specify waiting=cancel to cancel them or waiting=send to "+
+		"deliver them (`forebay account delete ID --waiting cancel`)")
 
-// deleteAccount deletes no account whose messages wait, unless it is told what becomes of them. It
-// cancels them once the account is suspended, so that nothing comes after.
+// deleteAccount deletes an account. If the account has pending messages, the request must say
+// whether to cancel or deliver them. To cancel them, deleteAccount first suspends the account, so
+// that no new messages arrive.
 func (t *Tracker) deleteAccount(req *admin.Request) (any, error) {
 	access, pendingAction, ifVersion := t.cfg.Cluster.Access, req.Query("waiting"), req.IfMatch()
 	if _, err := access.Account(req.Account); err != nil {
@@ -79,7 +81,7 @@ func (t *Tracker) deleteAccount(req *admin.Request) (any, error) {
 		if _, err := access.UpdateAccount(req.Context(), update); err != nil {
 			return nil, err
 		}
-		ifVersion = "" // the account has another version now
+		ifVersion = "" // the suspension has changed the account's version
 	}
 	if pendingAction != WaitingSend {
 		hasPending, nodeErrs := admin.CallAllNodes[bool](req)
@@ -93,8 +95,8 @@ func (t *Tracker) deleteAccount(req *admin.Request) (any, error) {
 	return nil, access.DeleteAccount(req.Context(), account.DeleteAccount{ID: req.Account, IfVersion: ifVersion})
 }
 
-// checkOrCancelPendingLocal cancels the account's messages on this node if the request says so. Otherwise it reports
-// whether any of them wait.
+// checkOrCancelPendingLocal cancels the account's pending messages on this node if the request has
+// waiting=cancel. Otherwise it reports whether this node has any.
 func (t *Tracker) checkOrCancelPendingLocal(ctx context.Context, q admin.NodeRequest) (any, error) {
 	if q.Query.Get("waiting") == WaitingCancel {
 		_, err := t.cancelAllLocal(ctx, string(q.Account))
@@ -103,7 +105,8 @@ func (t *Tracker) checkOrCancelPendingLocal(ctx context.Context, q admin.NodeReq
 	return t.hasPendingLocal(ctx, string(q.Account))
 }
 
-// pendingInWAL returns the messages of an account that wait in this node's log.
+// pendingInWAL returns the IDs of an account's pending messages in this node's WAL, excluding
+// callbacks.
 func (t *Tracker) pendingInWAL(ctx context.Context, accountID string) ([]message.ID, error) {
 	ids, err := t.searchWAL(ctx, "", accountID, func(m *message.Message) bool {
 		return m.Account == accountID && !m.IsCallback
@@ -115,9 +118,10 @@ func (t *Tracker) pendingInWAL(ctx context.Context, accountID string) ([]message
 	return slices.DeleteFunc(ids, isDone), err
 }
 
-var errFoundPending = errors.New("something waits")
+var errFoundPending = errors.New("found a pending message")
 
-// hasPendingLocal looks in the log and then in the queues of this node, as messages go that way.
+// hasPendingLocal reports whether this node has pending messages of the account. It checks the WAL
+// before the delivery queues, because messages move in that direction and so cannot be missed.
 func (t *Tracker) hasPendingLocal(ctx context.Context, accountID string) (bool, error) {
 	ids, err := t.pendingInWAL(ctx, accountID)
 	if err != nil || len(ids) > 0 {
@@ -135,7 +139,8 @@ func (t *Tracker) hasPendingLocal(ctx context.Context, accountID string) (bool, 
 	return false, err
 }
 
-// cancelAllLocal goes the same way as hasPendingLocal, and returns how many messages it has canceled.
+// cancelAllLocal cancels the account's pending messages on this node, in the same order as
+// hasPendingLocal checks them, and returns how many it has canceled.
 func (t *Tracker) cancelAllLocal(ctx context.Context, accountID string) (int, error) {
 	ids, err := t.pendingInWAL(ctx, accountID)
 	if err != nil {
@@ -149,9 +154,10 @@ func (t *Tracker) cancelAllLocal(ctx context.Context, accountID string) (int, er
 	return inWAL + queued, err
 }
 
-const maxConcurrentCancels = 64 // so that they share the log's syncs
+const maxConcurrentCancels = 64 // concurrent cancellations share the WAL's fsyncs
 
-// cancelInWAL cancels messages that are in the log, but not those that have been stored meanwhile.
+// cancelInWAL cancels messages in the WAL, and returns how many it has canceled. It skips messages
+// that have been drained to the store in the meantime.
 func (t *Tracker) cancelInWAL(ctx context.Context, ids []message.ID) (n int, err error) {
 	cancel := func(id message.ID) (message.Record, error) { return t.cfg.Drain.Cancel(ctx, id) }
 	forEachConcurrently(maxConcurrentCancels, ids, cancel, func(r message.Record, cancelErr error) {

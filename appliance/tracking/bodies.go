@@ -6,21 +6,24 @@ import (
 	"forebay/wal/message"
 )
 
-// This file has the bodies and answers of the operations on messages.
+// This file has the request and response bodies of the admin operations on messages.
 
+// CancelAccountResponse is the response of POST /accounts/ID/cancel.
 type CancelAccountResponse struct {
 	Canceled int `json:"canceled"` // number of messages
 }
 
-// What can happen to the waiting messages of an account that is deleted: DELETE
-// /accounts/ID?waiting=
+// The values of the waiting parameter of DELETE /accounts/ID, which says whether to cancel or
+// deliver the account's pending messages.
 const (
 	WaitingCancel = "cancel"
 	WaitingSend   = "send"
 )
 
-const MaxResendBatch = 1000 // messages in one ResendRequest
+// MaxResendBatch is the maximum number of messages in one ResendRequest.
+const MaxResendBatch = 1000
 
+// MessageContent is the content of a message, as shown to operators and in exports.
 type MessageContent struct {
 	Subject string `json:"subject,omitzero"`
 	Body    string `json:"body,omitzero"`
@@ -28,40 +31,46 @@ type MessageContent struct {
 	*message.Parts
 }
 
-// DataSubject is the body of POST /erasures and /exports. It selects messages in one of two ways.
+// DataSubject is the body of POST /erasures and POST /exports. It selects the messages of a person
+// or an account. Exactly one field must be set.
 type DataSubject struct {
-	To      string `json:"to,omitzero"`      // by the address that they went to
-	Account string `json:"account,omitzero"` // by the account that has sent them
+	To      string `json:"to,omitzero"`      // the recipient's address
+	Account string `json:"account,omitzero"` // the account that submitted the messages
 }
 
+// ErasureResponse is the response of POST /erasures.
 type ErasureResponse struct {
-	Erased int `json:"erased"` // messages
-	// Backups were made since the oldest message was accepted, as far as the nodes know.
+	Erased int `json:"erased"` // number of messages
+	// Backups lists the times of the backups known to the nodes that were taken after the oldest
+	// erased message was accepted, and so may still contain erased messages.
 	Backups   []time.Time `json:"backups"`
 	NextSteps string      `json:"next_step"`
 }
 
+// ExportedMessage is one line of the NDJSON response of POST /exports.
 type ExportedMessage struct {
 	Message any            `json:"message"`
 	Content MessageContent `json:"content"`
 }
 
-// ResendRequest is the body of POST /messages/requeue. As long as idempotency keys are kept, each
-// message is requeued only once.
+// ResendRequest is the body of POST /messages/resend. Each message is resent only once for as long
+// as idempotency keys are retained.
 type ResendRequest struct {
 	IDs      []message.ID `json:"ids"`               // 1 to MaxResendBatch
-	Priority string       `json:"priority,omitzero"` // of the new messages; low
-	DryRun   bool         `json:"dry_run,omitzero"`  // only check which messages can be requeued
+	Priority string       `json:"priority,omitzero"` // of the new messages; default low
+	DryRun   bool         `json:"dry_run,omitzero"`  // only check which can be resent
 }
 
+// ResendResponse is the response of POST /messages/resend.
 type ResendResponse struct {
-	Matched       int               `json:"matched"`        // number of messages that are not refused
-	Resent        int               `json:"resent"`         // number of those that were requeued now
-	AlreadyResent int               `json:"already_resent"` // number of those that had been requeued before
+	Matched       int               `json:"matched"`        // messages that were not rejected
+	Resent        int               `json:"resent"`         // resent by this request
+	AlreadyResent int               `json:"already_resent"` // resent by an earlier request
 	Rejected      []ResendRejection `json:"rejected,omitzero"`
 }
 
+// ResendRejection says why a message cannot be resent.
 type ResendRejection struct {
 	ID   message.ID `json:"id"`
-	Code string     `json:"code"` // not_found, not_resendable
+	Code string     `json:"code"` // not_found or not_resendable
 }

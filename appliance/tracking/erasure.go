@@ -16,10 +16,12 @@ import (
 	"forebay/wal/message"
 )
 
-const subjectPageSize = 10 // messages, with all their texts: more may not fit one call
+// subjectPageSize is the number of messages in a subjectPage. It is small because the messages
+// include their content, and must fit in one RPC.
+const subjectPageSize = 10
 
-// subjectQueries returns the queries that find all messages of a person: those of an account, or those
-// to an address and those of which it has got a copy.
+// subjectQueries returns the queries that find all messages of a data subject: the messages of an
+// account, or the messages that have an address as recipient, CC or BCC.
 func subjectQueries(req *admin.Request, subject DataSubject) ([]message.Query, error) {
 	accountID, err := req.ResolveOptionalAccount(subject.Account)
 	if err != nil {
@@ -28,31 +30,32 @@ func subjectQueries(req *admin.Request, subject DataSubject) ([]message.Query, e
 	to := message.TrimAddress(subject.To)
 	if (to == "") == (accountID == "") {
 		return nil, problem.New(problem.Invalid,
-			"say whose messages: `to` an address, or those of an `account`")
+			"specify exactly one of `to` (a recipient's address) and `account`")
 	}
 	q := message.Query{To: to, Account: string(accountID), Submitted: true, Limit: subjectPageSize}
 	if to == "" {
 		return []message.Query{q}, nil
 	}
-	// E-mails are kept under the address alone, and other messages under what was written.
+	// Emails are indexed by the bare address, and other messages by the recipient exactly as it was
+	// submitted.
 	var queries []message.Query
 	for _, address := range slices.Compact([]string{message.StripDisplayName(to), to}) {
 		q.To = address
 		ccQuery := q
-		ccQuery.Copied = true
+		ccQuery.MatchCCAndBCC = true
 		queries = append(queries, q, ccQuery)
 	}
 	return queries, nil
 }
 
-// subjectPage has some messages of a person, as one node gives them to another.
+// subjectPage is one page of a data subject's messages, as sent between nodes.
 type subjectPage struct {
 	Page    message.Page
-	Backups []time.Time // of that node, with the last page of an erasure
+	Backups []time.Time // the node's backups; set on the last page of an erasure
 }
 
-// visitNodeRecords calls visit with the messages of a person that a node has, page by page. It returns the
-// times of that node's backups.
+// visitNodeRecords runs the request's node handler on a node for each page of the queries, and
+// calls visit for each returned message. It returns the times of that node's backups.
 func visitNodeRecords(
 	req *admin.Request, node uint16, queries []message.Query, visit func(*message.Record) error,
 ) (backups []time.Time, err error) {
@@ -74,7 +77,7 @@ func visitNodeRecords(
 	return backups, nil
 }
 
-// exportMessages streams a copy of a person's messages, a line for each.
+// exportMessages streams a data subject's messages as NDJSON, one line for each message.
 func (t *Tracker) exportMessages(req *admin.Request, subject DataSubject) (any, error) {
 	queries, err := subjectQueries(req, subject)
 	if err != nil {
@@ -107,7 +110,8 @@ func (t *Tracker) exportPageLocal(
 	return subjectPage{Page: page}, err
 }
 
-// findUnstored returns what a query matches in the log. That matters only before the first page.
+// findUnstored returns the messages in the WAL that match the query. Only the first page needs
+// them, so it returns none for later pages, or while the store is down.
 func (t *Tracker) findUnstored(ctx context.Context, q message.Query) ([]message.ID, error) {
 	if !q.Before.IsZero() || !t.cfg.Store.Health().Up {
 		return nil, nil
@@ -117,7 +121,8 @@ func (t *Tracker) findUnstored(ctx context.Context, q message.Query) ([]message.
 	})
 }
 
-// listOnceStored asks the store once it has these messages.
+// listOnceStored waits until the store has the messages with the given IDs, and then runs the
+// query.
 func (t *Tracker) listOnceStored(
 	ctx context.Context, ids []message.ID, q message.Query,
 ) (message.Page, error) {
@@ -129,12 +134,12 @@ func (t *Tracker) listOnceStored(
 	return t.cfg.Store.List(ctx, q)
 }
 
-const backupsNotice = "These backups, and those of the database, still have the messages: delete " +
-	"them, or erase the messages again after a restore. In the nodes' logs, and in their copies " +
-	"on other nodes, the messages are gone within minutes."
+const backupsNotice = "These backups, and any backups of the database, still contain the " +
+	"messages: delete the backups, or erase the messages again after a restore. The messages " +
+	"disappear from the nodes' WALs and WAL replicas within minutes."
 
-// eraseSubject leaves nothing of a person's messages but their numbers. It cancels what waits, and
-// takes the address off all suppression lists.
+// eraseSubject erases everything about a data subject's messages except their sequence numbers. It
+// cancels pending messages, and removes the address from all suppression lists.
 func (t *Tracker) eraseSubject(req *admin.Request, subject DataSubject) (any, error) {
 	queries, err := subjectQueries(req, subject)
 	if err != nil {
@@ -163,7 +168,7 @@ func (t *Tracker) eraseSubject(req *admin.Request, subject DataSubject) (any, er
 func (t *Tracker) erasePageLocal(
 	ctx context.Context, _ admin.NodeRequest, q message.Query,
 ) (any, error) {
-	q.Outline = true
+	q.OmitContent = true
 	ids, err := t.findUnstored(ctx, q)
 	if err != nil {
 		return nil, err
@@ -197,10 +202,11 @@ func (t *Tracker) unsuppressForAllAccounts(ctx context.Context, address string) 
 	return t.cfg.Store.UpdateSuppressions(ctx, removals, 0)
 }
 
-// eraseRecords erases messages, and what was made of them: the deliveries of events, and callbacks.
+// eraseRecords erases messages and the messages derived from them: the deliveries of events, and
+// callbacks.
 func (t *Tracker) eraseRecords(ctx context.Context, records []message.Record) error {
 	ids := make([]message.ID, 0, len(records))
-	for i := 0; i < len(records); i++ { // all grows meanwhile
+	for i := 0; i < len(records); i++ { // the loop appends to records
 		ids = append(ids, records[i].ID)
 		r, err := t.cancelOrWaitUntilFinal(ctx, records[i])
 		if err != nil {
@@ -221,15 +227,16 @@ func (t *Tracker) eraseRecords(ctx context.Context, records []message.Record) er
 			records = append(records, callbacks...)
 		}
 	}
-	// This comes first: once the messages are erased, a second try would not find them.
+	// Erase the remote callbacks first: once the messages are erased, a retry of the erasure would
+	// not find them.
 	if err := t.eraseCallbacksRemote(ctx, records); err != nil {
 		return err
 	}
 	return t.cfg.Store.Erase(ctx, ids)
 }
 
-// eraseCallbacksRemote erases the callbacks of messages in the stores of other nodes: one that
-// is requeued comes into that of the node that was asked.
+// eraseCallbacksRemote erases the messages' callbacks from the stores of the other nodes. A resent
+// callback is stored on the node that handled the resend request.
 func (t *Tracker) eraseCallbacksRemote(ctx context.Context, records []message.Record) (err error) {
 	var ids []message.ID
 	for i := range records {
@@ -260,7 +267,8 @@ func (t *Tracker) eraseCallbacksLocal(ctx context.Context, _ string, messageIDs 
 	return nil, t.eraseRecords(ctx, records)
 }
 
-// cancelOrWaitUntilFinal cancels a message that is open. While it is being sent, end waits for the outcome.
+// cancelOrWaitUntilFinal cancels a pending message. If the message is being sent, it waits for the
+// outcome of the attempt.
 func (t *Tracker) cancelOrWaitUntilFinal(ctx context.Context, r message.Record) (message.Record, error) {
 	for r.Status.IsPending() {
 		current, err := t.Cancel(ctx, "", r.ID)
@@ -279,7 +287,7 @@ func (t *Tracker) cancelOrWaitUntilFinal(ctx context.Context, r message.Record) 
 }
 
 func (t *Tracker) callbacksOf(ctx context.Context, id message.ID) (callbacks []message.Record, _ error) {
-	q := message.Query{ClientRef: id.String(), Limit: 100, Outline: true}
+	q := message.Query{ClientRef: id.String(), Limit: 100, OmitContent: true}
 	for more := true; more; more = !q.Before.IsZero() {
 		found, err := t.cfg.Store.List(ctx, q)
 		if err != nil {

@@ -9,10 +9,13 @@ import (
 	"forebay/wal/message"
 )
 
-const maxEventDeliveries = 1000 // of an event that are listed; no account has as many endpoints
+// maxEventDeliveries limits how many deliveries of an event are listed. No account has that many
+// endpoints.
+const maxEventDeliveries = 1000
 
-// eventDeliveries returns those of an event. Before the event is stored, they are accepted like itself.
-// Then they are in its store.
+// eventDeliveries returns the deliveries of an event. Until the event is stored, they are computed
+// from the event and have the status accepted. Afterward they are read from the store that has the
+// event.
 func (t *Tracker) eventDeliveries(
 	ctx context.Context, accountID string, event *message.Record,
 ) (deliveries []message.Record, err error) {
@@ -21,7 +24,7 @@ func (t *Tracker) eventDeliveries(
 	case event.Status.IsPending():
 		return event.Fanout(), nil
 	case event.Status != message.Stored:
-		return nil, nil // it was canceled or refused before, or is a duplicate
+		return nil, nil // the event was canceled or rejected before its fan-out, or is a duplicate
 	case t.cfg.SharedStore, event.ID.Node() == t.cfg.Node:
 		p, err = t.eventDeliveriesLocal(ctx, accountID, event.ID)
 	default:
@@ -39,8 +42,8 @@ func (t *Tracker) eventDeliveriesLocal(
 	})
 }
 
-// cancelDeliveries cancels those of an event that can still be. The event itself is stored, and
-// stays so.
+// cancelDeliveries cancels the deliveries of an event that can still be canceled, and returns
+// httpapi.ErrNotCancelable if there are none. The event itself keeps the status stored.
 func (t *Tracker) cancelDeliveries(
 	ctx context.Context, event message.Record,
 ) (message.Record, error) {

@@ -14,44 +14,46 @@ import (
 	"forebay/wal/message"
 )
 
-// keyLogs returns the logs of three nodes, which ask each other about keys while connected says so.
-func keyLogs(t *testing.T, connected func() bool) (logs []*wal.Log) {
+// openPeerWALs returns the WALs of three nodes, which query each other for idempotency keys while
+// connected returns true.
+func openPeerWALs(t *testing.T, connected func() bool) (logs []*wal.Log) {
 	var nodes []*Tracker
-	for number := uint16(1); number <= 3; number++ {
-		// The clients never pause, so this runs on real time, where no commit may time out.
-		log, err := wal.Open(wal.Config{Dir: t.TempDir(), Node: number, MemTableSize: 1 << 20, CommitTimeout: time.Hour})
+	for id := uint16(1); id <= 3; id++ {
+		// The clients never pause, so this test runs in real time, and commits must not time out on
+		// a slow machine.
+		log, err := wal.Open(wal.Config{Dir: t.TempDir(), Node: id, MemTableSize: 1 << 20, CommitTimeout: time.Hour})
 		if err != nil {
 			t.Fatal(err)
 		}
 		t.Cleanup(func() { _ = log.Close() })
-		node := &Tracker{cfg: Config{Nodes: &admin.NodeRPC{LocalID: number}, WAL: log}}
+		node := &Tracker{cfg: Config{Nodes: &admin.NodeRPC{LocalID: id}, WAL: log}}
 		logs, nodes = append(logs, log), append(nodes, node)
 		log.SetRemoteKeyLookup(func(keys []message.IdempotencyKey) []message.Receipt {
-			var all [][]keyStatus
+			var statusesByNode [][]keyStatus
 			for _, i := range rand.Perm(len(nodes)) {
 				if nodes[i] != node && connected() {
-					answers, _ := nodes[i].lookupKeysLocal(t.Context(), admin.NodeRequest{From: number}, keys)
-					all = append(all, answers)
-					letOthersRun()
+					statuses, _ := nodes[i].lookupKeysLocal(t.Context(), admin.NodeRequest{From: id}, keys)
+					statusesByNode = append(statusesByNode, statuses)
+					yieldRandomly()
 				}
 			}
-			return node.mergeKeyStatuses(keys, all)
+			return node.mergeKeyStatuses(keys, statusesByNode)
 		})
 	}
 	return logs
 }
 
-func letOthersRun() {
+func yieldRandomly() {
 	for range rand.IntN(4) {
 		runtime.Gosched()
 	}
 }
 
-// TestOneNodeTakesAKey: clients send the same key to several nodes at almost the same time, and
-// repeat what is in progress. Whatever the order in which questions and answers arrive, one node
-// accepts the message at once, and all clients get its ID.
-func TestOneNodeTakesAKey(t *testing.T) {
-	logs := keyLogs(t, func() bool { return true })
+// Clients send the same key to several nodes at almost the same time, and retry while the key is in
+// progress. In whatever order the lookups and responses arrive, one node accepts the message on the
+// first try, and all clients get its ID.
+func TestOnlyOneNodeAcceptsAnIdempotencyKey(t *testing.T) {
+	logs := openPeerWALs(t, func() bool { return true })
 	var keys sync.WaitGroup
 	for i := range 500 {
 		keys.Go(func() {
@@ -60,29 +62,29 @@ func TestOneNodeTakesAKey(t *testing.T) {
 			var clients sync.WaitGroup
 			for client := range first {
 				clients.Go(func() {
-					letOthersRun()
+					yieldRandomly()
 					log := logs[client%len(logs)]
 					r, _ := log.Append(t.Context(), m)
 					first[client] = r
 					for errors.Is(r.Err, message.ErrIdempotencyInProgress) {
-						letOthersRun()
+						yieldRandomly()
 						r, _ = log.Append(t.Context(), m)
 					}
 					last[client] = r
 				})
 			}
 			clients.Wait()
-			atOnce := 0
+			firstTrySuccesses := 0
 			for client, r := range last {
 				if r.Err != nil || r.ID != last[0].ID {
 					t.Errorf("key %d, client %d: got %+v, want %s", i, client, r, last[0].ID)
 				}
 				if first[client].Err == nil {
-					atOnce++
+					firstTrySuccesses++
 				}
 			}
-			if atOnce == 0 {
-				t.Errorf("key %d: all nodes gave way", i)
+			if firstTrySuccesses == 0 {
+				t.Errorf("key %d: all nodes yielded, want one to accept the first try", i)
 			}
 		})
 		if i%20 == 0 {
@@ -92,22 +94,22 @@ func TestOneNodeTakesAKey(t *testing.T) {
 	keys.Wait()
 }
 
-// TestAKeyThatTwoNodesHave: they could not ask each other. Each goes on with its own answer, and
-// the third node gives the earlier one.
-func TestAKeyThatTwoNodesHave(t *testing.T) {
+// Two nodes accept the same key while they cannot reach each other. Afterward each of them replays
+// its own receipt, and the third node replays the earlier of the two.
+func TestKeyAcceptedByTwoNodesReplaysConsistently(t *testing.T) {
 	connected := false
-	logs := keyLogs(t, func() bool { return connected })
+	logs := openPeerWALs(t, func() bool { return connected })
 	m := &message.Message{Account: "a", IdempotencyKey: "k"}
-	one, _ := logs[0].Append(t.Context(), m)
-	two, _ := logs[1].Append(t.Context(), m)
-	earlier := one.ID
-	if two.ID.Compare(earlier) < 0 {
-		earlier = two.ID
+	first, _ := logs[0].Append(t.Context(), m)
+	second, _ := logs[1].Append(t.Context(), m)
+	earlier := first.ID
+	if second.ID.Compare(earlier) < 0 {
+		earlier = second.ID
 	}
 	connected = true
-	for i, want := range []message.ID{one.ID, two.ID, earlier} {
+	for i, want := range []message.ID{first.ID, second.ID, earlier} {
 		if r, _ := logs[i].Append(t.Context(), m); r.ID != want || !r.Replayed {
-			t.Errorf("node %d: got %+v, want %s again", i+1, r, want)
+			t.Errorf("node %d: got %+v, want a replay of %s", i+1, r, want)
 		}
 	}
 }

@@ -15,25 +15,30 @@ import (
 )
 
 const (
-	// maxConcurrentQueries limits the questions of accounts to the store: more would delay the drain, and
-	// fill the memory.
+	// maxConcurrentQueries limits the store queries that run on behalf of accounts. More would
+	// delay the drain and use too much memory.
 	maxConcurrentQueries     = 8
-	maxConcurrentWALSearches = 2                      // one account has at most one
-	connectionsPerQuerySlot  = 4                      // they take at most a quarter of the connections
-	queryTimeout             = 2 * time.Second        // until there is an answer
-	catchUpTimeout           = 500 * time.Millisecond // how long a list waits for the newest message
-	cancelTimeout            = 5 * time.Second        // how long a cancel may take
-	maxCatchUpBacklog        = 1000                   // messages with which it does not wait for that
+	maxConcurrentWALSearches = 2 // one account gets at most one
+	// connectionsPerQuerySlot keeps these queries to a quarter of the store's connections.
+	connectionsPerQuerySlot = 4
+	queryTimeout            = 2 * time.Second // includes the wait for a query slot
+	// catchUpTimeout is how long a list request waits for the newest message to be stored.
+	catchUpTimeout = 500 * time.Millisecond
+	cancelTimeout  = 5 * time.Second // how long a cancellation may take
+	// maxCatchUpBacklog is the WAL backlog, in messages, at which list requests stop waiting.
+	maxCatchUpBacklog = 1000
 )
 
-// SetStoreConnections says how many connections the store may have.
+// SetStoreConnections sets the size of the store's connection pool, from which the Tracker derives
+// how many queries it runs concurrently.
 func (t *Tracker) SetStoreConnections(connections int) {
 	t.walSearchSlots.SetSize(maxConcurrentWALSearches)
 	t.querySlots.SetSize(int64(max(1, min(maxConcurrentQueries, connections/connectionsPerQuerySlot))))
 }
 
-// withQuerySlot asks the store a question of an account. Only a few are asked at a time, and the accounts
-// take turns. If owner is empty, an operator asks, and does not wait.
+// withQuerySlot runs a store query on behalf of an account. Only a few such queries run
+// concurrently, and the accounts share the slots fairly. An empty accountID means an operator,
+// whose query needs no slot and has no timeout.
 func withQuerySlot[T any](
 	ctx context.Context, t *Tracker, accountID string, query func(context.Context) (T, error),
 ) (result T, err error) {
@@ -43,20 +48,20 @@ func withQuerySlot[T any](
 	ctx, cancel := context.WithTimeoutCause(ctx, queryTimeout, message.ErrStoreBusy)
 	defer cancel()
 	if err := t.querySlots.Acquire(ctx, accountID, 1); err != nil {
-		return result, fmt.Errorf("wait for a place: %w", err)
+		return result, fmt.Errorf("wait for query slot: %w", err)
 	}
 	defer t.querySlots.Release(accountID, 1)
 	return query(ctx)
 }
 
-// getLocal looks for a message in this node's log, and then in the store. In this order it can't miss
-// one that is just being stored.
+// getLocal looks up a message in this node's WAL, and then in the store. In this order it cannot
+// miss a message that is being drained.
 func (t *Tracker) getLocal(
 	ctx context.Context, accountID string, id message.ID,
 ) (r message.Record, err error) {
 	walRecord, inWAL := t.getFromWAL(id)
 	stored := false
-	if !inWAL || t.cfg.Store.Health().Up { // a database that hangs would keep the client waiting
+	if !inWAL || t.cfg.Store.Health().Up { // a hung database would keep the client waiting
 		r, err = withQuerySlot(ctx, t, accountID, func(ctx context.Context) (message.Record, error) {
 			return t.cfg.Store.Get(ctx, "", id)
 		})
@@ -78,7 +83,8 @@ func (t *Tracker) getLocal(
 	return r, nil
 }
 
-// getFromWAL returns a message that waits for the store, or a copy of one.
+// getFromWAL returns a message, or the replica of a message, that is waiting in the WAL to be
+// drained.
 func (t *Tracker) getFromWAL(id message.ID) (message.Record, bool) {
 	entry, err := t.cfg.WAL.Lookup(id)
 	if err != nil {
@@ -91,7 +97,8 @@ func (t *Tracker) getFromWAL(id message.ID) (message.Record, bool) {
 	return r, err == nil
 }
 
-// walHoldReason says why the store does not have a message yet.
+// walHoldReason returns the hold reason of a message in the WAL, and a sentence for operators that
+// explains why the store does not have the message yet.
 func (t *Tracker) walHoldReason(id message.ID) (reason, cause string) {
 	hasID := func(r sink.StuckMessage) bool { return r.ID == id }
 	switch h := t.cfg.Store.Health(); {
@@ -99,14 +106,18 @@ func (t *Tracker) walHoldReason(id message.ID) (reason, cause string) {
 		return sink.HoldStoreDown, "The store is down: " + h.Detail
 	case slices.ContainsFunc(t.cfg.Drain.RejectedMessages(), hasID):
 		return sink.HoldStoreDown,
-			"The store refuses it; the journal says why. It is tried again after the next start."
+			"The store rejects this message; the server log says why. It will be retried after " +
+				"the next restart."
 	case id.Node() != t.cfg.Node:
 		return sink.HoldNodeUnreachable, unreachableNodeCause(id.Node())
 	}
 	return sink.HoldInQueue,
-		fmt.Sprintf("It is on disk, one of %d messages that wait for the store.", t.cfg.WAL.QueuedCount())
+		fmt.Sprintf("The message is in the WAL, one of %d messages waiting to be written to the "+
+			"store.", t.cfg.WAL.QueuedCount())
 }
 
+// WaitUntilStored blocks until the store has the message, and returns the message's state. If ctx
+// is canceled first, it returns the context's cause.
 func (t *Tracker) WaitUntilStored(ctx context.Context, id message.ID) (message.State, error) {
 	return t.notifier.wait(ctx, id, func() (message.State, bool, error) {
 		if _, err := t.cfg.WAL.Lookup(id); !errors.Is(err, sink.ErrNotFound) {
@@ -117,7 +128,7 @@ func (t *Tracker) WaitUntilStored(ctx context.Context, id message.ID) (message.S
 	})
 }
 
-// OnStatusChange must be called with the records that the store has changed.
+// OnStatusChange must be called with the records whose status the store has changed.
 func (t *Tracker) OnStatusChange(records []message.Record) {
 	t.notifier.OnStatusChange(records)
 	var ids []message.ID
@@ -129,9 +140,11 @@ func (t *Tracker) OnStatusChange(records []message.Record) {
 	t.cfg.Dispatcher.Evict(ids)
 }
 
-// OnDrained must be called with the entries that the log has dropped because they are stored.
+// OnDrained must be called with the entries that were removed from the WAL because they are stored.
 func (t *Tracker) OnDrained(entries []message.Entry) { t.notifier.OnDrained(entries) }
 
+// UpdateSuppressions passes the changes to the store, using a query slot of the first entry's
+// account. list must not be empty.
 func (t *Tracker) UpdateSuppressions(ctx context.Context, list []message.Suppression, maxEntries int) error {
 	_, err := withQuerySlot(ctx, t, list[0].Account, func(ctx context.Context) (struct{}, error) {
 		return struct{}{}, t.cfg.Store.UpdateSuppressions(ctx, list, maxEntries)
@@ -139,6 +152,8 @@ func (t *Tracker) UpdateSuppressions(ctx context.Context, list []message.Suppres
 	return err
 }
 
+// ListSuppressions reads a page of an account's suppression list from the store, using one of the
+// account's query slots.
 func (t *Tracker) ListSuppressions(
 	ctx context.Context, account, from string, limit int,
 ) ([]message.Suppression, error) {
@@ -147,8 +162,8 @@ func (t *Tracker) ListSuppressions(
 	})
 }
 
-// waitForNewestStored waits a moment for the newest message before the first page of a list. A client that
-// lists messages right after sending one expects to see it.
+// waitForNewestStored waits briefly for the newest message to be stored before the first page of a
+// list is read. A client that lists messages right after sending one expects to see it.
 func (t *Tracker) waitForNewestStored(ctx context.Context, q *message.Query) {
 	newest := t.cfg.WAL.LastID()
 	if !q.Before.IsZero() || newest.IsZero() || t.cfg.WAL.QueuedCount() >= maxCatchUpBacklog {
@@ -156,10 +171,11 @@ func (t *Tracker) waitForNewestStored(ctx context.Context, q *message.Query) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, catchUpTimeout)
 	defer cancel()
-	_, _ = t.WaitUntilStored(ctx, newest) // the list does without it
+	_, _ = t.WaitUntilStored(ctx, newest) // on error, the list may omit the message
 }
 
-// liveState returns the state that a record from the store has at this moment.
+// liveState returns the current state of a record from the store, including what only the
+// dispatchers know.
 func (t *Tracker) liveState(r *message.Record, inFlight []message.ID) message.State {
 	if !r.Status.IsPending() {
 		return r.State
@@ -172,8 +188,8 @@ func (t *Tracker) liveState(r *message.Record, inFlight []message.ID) message.St
 	return s
 }
 
-// inFlightRecords returns the newest messages that are being sent and that the store lists as queued, at
-// most one more than the limit.
+// inFlightRecords returns the newest messages that are being sent but that the store lists as
+// queued, at most q.Limit+1 of them.
 func (t *Tracker) inFlightRecords(
 	ctx context.Context, q message.Query, inFlight []message.ID,
 ) (records []message.Record, err error) {
@@ -183,7 +199,7 @@ func (t *Tracker) inFlightRecords(
 			return nil, err
 		}
 		if err != nil || r.StatusAt(q.At) != message.Queued {
-			continue // it was sent meanwhile, or the store lists it as being sent
+			continue // the attempt has finished, or the store already lists the message as sending
 		}
 		r.State = t.liveState(&r, inFlight)
 		r.Message = r.Message.WithoutContent()
@@ -201,7 +217,8 @@ func newestIDs(ids []message.ID, limit int) []message.ID {
 	return ids[:min(len(ids), limit)]
 }
 
-// findPendingLocal returns the open messages of an account that have a client_ref.
+// findPendingLocal returns the newest pending messages in this node's WAL and store that have the
+// query's account and client_ref.
 func (t *Tracker) findPendingLocal(
 	ctx context.Context, accountID string, q message.Query,
 ) ([]message.ID, error) {
@@ -215,7 +232,7 @@ func (t *Tracker) findPendingLocal(
 		return t.cfg.Store.List(ctx, q)
 	})
 	if err != nil && !t.cfg.Store.Health().Up {
-		return newestIDs(ids, q.Limit), nil // what is in the log can be canceled without the store
+		return newestIDs(ids, q.Limit), nil // messages in the WAL can be canceled without the store
 	}
 	for _, r := range page.Records {
 		if r.Status.IsPending() {
@@ -225,8 +242,9 @@ func (t *Tracker) findPendingLocal(
 	return newestIDs(ids, q.Limit), err
 }
 
-// searchWAL returns the messages in the log that match. All of them contain text. The search may
-// read the whole log, so accounts share a few places for it. An empty owner means an operator.
+// searchWAL returns the messages in the WAL whose payload contains text and for which match returns
+// true. A search may read the whole WAL, so accounts share a few search slots. An empty accountID
+// means an operator.
 func (t *Tracker) searchWAL(
 	ctx context.Context, accountID, text string, match func(*message.Message) bool,
 ) ([]message.ID, error) {
@@ -236,7 +254,7 @@ func (t *Tracker) searchWAL(
 	defer t.walSearchSlots.Release(accountID, 1)
 	needle := []byte(text)
 	ids, err := t.cfg.WAL.FindByPayload(ctx, func(payload []byte) bool {
-		if !bytes.Contains(payload, needle) { // this rules out most messages
+		if !bytes.Contains(payload, needle) { // skips most messages without decoding them
 			return false
 		}
 		m, err := message.Decode(payload)
@@ -248,15 +266,16 @@ func (t *Tracker) searchWAL(
 	return ids, nil
 }
 
-// cancelLocal cancels a message that is in this node's log or in a queue that it owns.
+// cancelLocal cancels a message that is in this node's WAL or in a delivery queue that this node
+// owns.
 func (t *Tracker) cancelLocal(
 	ctx context.Context, accountID string, id message.ID,
 ) (message.Record, error) {
-	// This goes on if the client hangs up.
+	// The cancellation continues even if the client disconnects.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cancelTimeout)
 	defer cancel()
 	for {
-		r, err := t.getLocal(ctx, accountID, id) // is ErrNotFound if it is another account's
+		r, err := t.getLocal(ctx, accountID, id) // ErrNotFound for another account's message
 		if err != nil {
 			return r, err
 		}
@@ -269,7 +288,7 @@ func (t *Tracker) cancelLocal(
 		}
 		switch {
 		case errors.Is(err, sink.ErrNotFound) && ctx.Err() == nil:
-			continue // it has ended, or was stored, since we looked
+			continue // the message was drained or reached a final status since getLocal
 		case errors.Is(err, dispatch.ErrTooLate):
 			return r, httpapi.ErrNotCancelable
 		case err != nil:
@@ -279,7 +298,8 @@ func (t *Tracker) cancelLocal(
 	}
 }
 
-// cancelResultForFinal is the answer about a message that can't be canceled any more.
+// cancelResultForFinal returns the result of canceling a message that is no longer pending: success
+// if it is canceled, and httpapi.ErrNotCancelable otherwise.
 func cancelResultForFinal(r message.Record) (message.Record, error) {
 	if r.Status == message.Canceled {
 		return r, nil

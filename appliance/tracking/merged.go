@@ -13,18 +13,20 @@ import (
 	"forebay/wal/message"
 )
 
-// This file has what the nodes put together if each has a store of its own.
+// This file merges lists and usage counts across nodes, for clusters in which each node has its own
+// store.
 
-// remoteListTimeout is how long other nodes get for a page. A list goes without those that take longer.
+// remoteListTimeout is how long another node has to return its page. Slower nodes are omitted from
+// the list, and reported as unreachable.
 const remoteListTimeout = time.Second
 
-// List returns a page of the account's messages, the newest first. Without a common store, each
-// node adds those that it has.
+// List returns a page of the account's messages, newest first. Without a shared store, it merges
+// the pages of all nodes.
 func (t *Tracker) List(ctx context.Context, q message.Query) (message.Page, error) {
 	return t.listAllNodes(ctx, q.Account, q)
 }
 
-// listAllNodes lists messages for the account that asks or, without one, for an operator.
+// listAllNodes lists messages on behalf of an account, or of an operator if accountID is empty.
 func (t *Tracker) listAllNodes(
 	ctx context.Context, accountID string, q message.Query,
 ) (message.Page, error) {
@@ -51,22 +53,23 @@ func (t *Tracker) listAllNodes(
 				return page, nil
 			}
 		}
-		t.cfg.Logger.Debug("A node lists no messages.", "node", m.Node, "err", err)
-		return message.Page{Unanswered: []uint16{m.Node}}, nil
+		t.cfg.Logger.Debug("A node did not return its messages; it is omitted from the list.",
+			"node", m.Node, "err", err)
+		return message.Page{UnreachableNodes: []uint16{m.Node}}, nil
 	}, func(page message.Page, err error) {
 		errs = errors.Join(errs, err)
 		merged.Records = append(merged.Records, page.Records...)
-		merged.Unanswered = append(merged.Unanswered, page.Unanswered...)
+		merged.UnreachableNodes = append(merged.UnreachableNodes, page.UnreachableNodes...)
 		if page.Next.Compare(merged.Next) > 0 {
-			merged.Next = page.Next // that node may have others that are older than this
+			merged.Next = page.Next // that node may have more messages, older than this cursor
 		}
 	})
-	slices.Sort(merged.Unanswered)
+	slices.Sort(merged.UnreachableNodes)
 	return trimPage(merged, q.Limit), errs
 }
 
-// trimPage returns the messages with which a page begins. What is older than its end comes with the
-// next one.
+// trimPage sorts the records newest first, and cuts the page at the limit or at its cursor,
+// whichever comes first. Older records are left for the next page.
 func trimPage(page message.Page, limit int) message.Page {
 	slices.SortFunc(page.Records, func(x, y message.Record) int { return y.ID.Compare(x.ID) })
 	if len(page.Records) > limit && page.Records[limit-1].ID.Compare(page.Next) > 0 {
@@ -78,7 +81,7 @@ func trimPage(page message.Page, limit int) message.Page {
 	return page
 }
 
-// listLocal lists what the store of this node has.
+// listLocal lists the messages in this node's store.
 func (t *Tracker) listLocal(
 	ctx context.Context, accountID string, q message.Query,
 ) (message.Page, error) {
@@ -103,14 +106,15 @@ func (t *Tracker) listRemote(
 	return p, nil
 }
 
-// Usage counts the account's messages. Without a common store, it adds up the counts of all nodes:
-// if one does not answer, there is no answer, as a part of a bill looks like a whole one.
+// Usage counts the account's messages. Without a shared store, it adds up the counts of all nodes.
+// It returns an error if any node does not respond, because a partial bill would look like a
+// complete one.
 func (t *Tracker) Usage(ctx context.Context, q message.UsageQuery) ([]message.UsageCount, error) {
 	totals, err := t.usageLocal(ctx, q.Account, q)
 	if t.cfg.SharedStore || err != nil {
 		return totals, err
 	}
-	sums := map[message.UsageCount]uint64{} // by what is counted
+	sums := map[message.UsageCount]uint64{} // keyed by day, channel and status, with Count zeroed
 	add := func(counts []message.UsageCount, nodeErr error) {
 		err = errors.Join(err, nodeErr)
 		for _, c := range counts {

@@ -8,8 +8,8 @@ import (
 	"forebay/wal/message"
 )
 
-// The operations for which the tracker asks other nodes, on behalf of clients, providers and
-// operators alike. Without an account in the request, an operator asks.
+// The routes of the operations that the Tracker calls on other nodes, on behalf of clients,
+// providers or operators. A request without an account is made on behalf of an operator.
 const (
 	routeGet             = "GET /messages/:message"
 	routeCancel          = "POST /messages/:message/cancel"
@@ -23,13 +23,14 @@ const (
 	routeEraseCallbacks  = "NODE /erased-callbacks"
 )
 
-// internalOperations returns the operations that are only steps of others, so that only nodes ask for them.
+// internalOperations returns the operations that are steps of other operations, and that only nodes
+// can call.
 func (t *Tracker) internalOperations() []admin.Operation {
 	return []admin.Operation{{
-		Route: routeFindPending, Summary: "find the open messages that have a client_ref",
+		Route: routeFindPending, Summary: "find pending messages by client_ref",
 		HandleOnNode: accountNodeHandler(t.findPendingLocal),
 	}, {
-		Route: routeInFlight, Summary: "say which messages are being sent",
+		Route: routeInFlight, Summary: "list the messages that are being sent",
 		HandleOnNode: accountNodeHandler(func(_ context.Context, _ string, q message.Query) ([]message.ID, error) {
 			return t.cfg.Dispatcher.InFlightIDs(&q), nil
 		}),
@@ -37,38 +38,40 @@ func (t *Tracker) internalOperations() []admin.Operation {
 		Route: routeDeliveries, Summary: "list the deliveries of an event",
 		HandleOnNode: accountNodeHandler(t.eventDeliveriesLocal),
 	}, {
-		Route: routeReports, Summary: "record what a provider reports",
+		Route: routeReports, Summary: "record a provider's delivery reports",
 		HandleOnNode: accountNodeHandler(func(ctx context.Context, _ string, list []message.Report) (any, error) {
 			return nil, t.cfg.Store.ApplyReports(ctx, list)
 		}),
 	}, {
-		Route: routeIdempotencyKeys, Summary: "say which idempotency keys are taken",
+		Route: routeIdempotencyKeys, Summary: "look up idempotency keys",
 		HandleOnNode: admin.NodeHandlerWithBody(t.lookupKeysLocal),
 	}, {
 		Route: routeEraseCallbacks, Summary: "erase the callbacks of another node's messages",
-		LongRunning:  true, // it waits for those that are being sent
+		LongRunning:  true, // waits for callbacks that are being sent
 		HandleOnNode: accountNodeHandler(t.eraseCallbacksLocal),
 	}}
 }
 
-// newNodeRequest is what forAccount reads on the other node.
+// newNodeRequest builds the request that accountNodeHandler decodes on the other node.
 func newNodeRequest(route, accountID string, body any) admin.NodeRequest {
 	return admin.NodeRequest{Route: route, Account: message.AccountID(accountID), Body: body}
 }
 
-// accountNodeHandler makes the Here of an operation from a function that gets the account that asks.
-func accountNodeHandler[Q, A any](
-	handle func(ctx context.Context, accountID string, body Q) (A, error),
+// accountNodeHandler adapts handle to admin.Operation.HandleOnNode. handle receives the requesting
+// account and the decoded body.
+func accountNodeHandler[Req, Resp any](
+	handle func(ctx context.Context, accountID string, body Req) (Resp, error),
 ) func(context.Context, admin.NodeRequest) (any, error) {
-	return admin.NodeHandlerWithBody(func(ctx context.Context, q admin.NodeRequest, body Q) (A, error) {
+	return admin.NodeHandlerWithBody(func(ctx context.Context, q admin.NodeRequest, body Req) (Resp, error) {
 		return handle(ctx, string(q.Account), body)
 	})
 }
 
-// forEachConcurrently calls do for each item, up to most at a time. take gets one answer after the other.
-func forEachConcurrently[T, A any](limit int, items []T, fn func(T) (A, error), collect func(A, error)) {
+// forEachConcurrently calls fn for each item, at most limit calls at a time, and passes each result
+// to collect. Calls of collect are serialized.
+func forEachConcurrently[T, R any](limit int, items []T, fn func(T) (R, error), collect func(R, error)) {
 	var (
-		mu    sync.Mutex // held while take runs
+		mu    sync.Mutex // held while collect runs
 		wg    sync.WaitGroup
 		slots = make(chan struct{}, limit)
 	)

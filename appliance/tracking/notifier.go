@@ -8,18 +8,20 @@ import (
 	"forebay/wal/message"
 )
 
-// notifier wakes requests that wait until their message is stored (Prefer: wait). It hears of that
-// twice: from the store, with the new state, and then from the drain, when the log has dropped the
-// message. A request that begins to wait between the two hears the second. One that begins later
-// finds that the message is no longer in the log.
+// notifier wakes requests that are waiting for their message to be stored (Prefer: wait). It is
+// notified twice for each message: first by the store, with the new state, and then by the drain,
+// when the message has been removed from the WAL. A request that starts to wait between the two is
+// woken by the second notification. A request that starts later finds that the message is no longer
+// in the WAL.
 type notifier struct {
-	mu      sync.Mutex // guards what follows
+	mu      sync.Mutex // guards waiters
 	waiters map[message.ID][]chan message.State
 }
 
 func newNotifier() *notifier { return &notifier{waiters: map[message.ID][]chan message.State{}} }
 
-// OnStatusChange must be called with the records that the store has changed: see sink.Hooks.
+// OnStatusChange must be called with the records whose status the store has changed: see
+// sink.Hooks.
 func (n *notifier) OnStatusChange(records []message.Record) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -28,7 +30,7 @@ func (n *notifier) OnStatusChange(records []message.Record) {
 	}
 }
 
-// OnDrained must be called with the entries that the log has dropped because they are stored.
+// OnDrained must be called with the entries that were removed from the WAL because they are stored.
 func (n *notifier) OnDrained(entries []message.Entry) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -41,13 +43,13 @@ func (n *notifier) notifyLocked(id message.ID, state message.State) {
 	for _, c := range n.waiters[id] {
 		select {
 		case c <- state:
-		default: // it was woken already
+		default: // the waiter already has a notification
 		}
 	}
 }
 
-// wait returns the message's state once it is stored. look returns the state if the log does not
-// have the message any more.
+// wait blocks until the message is stored, and returns its state. check must return the state and
+// true if the message is no longer in the WAL.
 func (n *notifier) wait(
 	ctx context.Context, id message.ID, check func() (state message.State, stored bool, err error),
 ) (message.State, error) {

@@ -17,7 +17,7 @@ import (
 	"forebay/wal/message"
 )
 
-// Operations returns what operators can do with the messages of all accounts.
+// Operations returns the admin operations on the messages of all accounts.
 func (t *Tracker) Operations() []admin.Operation {
 	return slices.Concat(t.messageOperations(), t.accountOperations(), t.storeOperations(), t.internalOperations())
 }
@@ -30,13 +30,13 @@ func (t *Tracker) messageOperations() []admin.Operation {
 		Handle:       t.listForOperator,
 		HandleOnNode: accountNodeHandler(t.listLocal),
 	}, {
-		Route: routeGet, Summary: "look at message :message",
+		Route: routeGet, Summary: "show message :message",
 		MinRole: admin.RoleViewer, Sensitive: true, Polled: true,
 		Command:      "message show ID, message follow ID",
 		Handle:       func(req *admin.Request) (any, error) { return applyAndView(req, t.Get) },
 		HandleOnNode: accountNodeHandler(t.getLocal),
 	}, {
-		Route: "GET /messages/:message/content", Summary: "read the text of message :message",
+		Route: "GET /messages/:message/content", Summary: "read the content of message :message",
 		MinRole: admin.RoleViewer, Sensitive: true,
 		Handle: t.messageContent,
 	}, {
@@ -46,7 +46,7 @@ func (t *Tracker) messageOperations() []admin.Operation {
 		Handle:       func(req *admin.Request) (any, error) { return applyAndView(req, t.Cancel) },
 		HandleOnNode: accountNodeHandler(t.cancelLocal),
 	}, {
-		Route: "POST /messages/resend", Summary: "send messages again",
+		Route: "POST /messages/resend", Summary: "resend messages",
 		MinRole: admin.RoleOperator, LoggedFields: "ids priority dry_run",
 		Command: "message resend [ID…]",
 		Handle:  admin.WithBody(t.resendBatch),
@@ -58,7 +58,7 @@ func (t *Tracker) messageOperations() []admin.Operation {
 		HandleOnNode: accountNodeHandler(t.usageLocal),
 	}, {
 		Route:   "DELETE /accounts/:account/suppressions/*address",
-		Summary: "take an address off the suppression list of account :account",
+		Summary: "remove an address from the suppression list of account :account",
 		MinRole: admin.RoleOperator,
 		Handle:  t.unsuppress,
 	}}
@@ -66,19 +66,21 @@ func (t *Tracker) messageOperations() []admin.Operation {
 
 func (t *Tracker) storeOperations() []admin.Operation {
 	return []admin.Operation{{
-		Route: "POST /messages/release", Summary: "release the messages of a restored store",
+		Route: "POST /messages/release", Summary: "resume delivery of the messages in a restored " +
+			"store",
 		MinRole: admin.RoleOperator,
 		Command: "message release",
 		Handle:  t.releaseRestoredMessages,
 	}, {
-		Route: "POST /database/adopt", Summary: "take over the database of another appliance",
+		Route: "POST /database/adopt", Summary: "adopt the database of another cluster",
 		MinRole: admin.RoleAdmin,
 		Command: "database adopt",
 		Handle:  t.adoptDatabase,
 	}}
 }
 
-// operatorView returns a message as operators see it: with the causes that its account does not see.
+// operatorView returns a message as operators see it, including the internal causes that are hidden
+// from its account.
 func operatorView(r *message.Record) any {
 	v := httpapi.NewMessageView(r)
 	v.Account = message.AccountID(r.Account).Name().String()
@@ -89,7 +91,8 @@ func operatorView(r *message.Record) any {
 	}
 	v.HoldCause = r.HoldCause
 	if v.HoldCause == "" && r.Status == message.Sent && !v.Final {
-		v.HoldCause = "The provider has taken it, and may still report what became of it."
+		v.HoldCause = "The provider has accepted the message, and may still report its delivery " +
+			"status."
 	}
 	if !v.Final {
 		v.WaitingSince = message.Timestamp{Time: waitingSince(r)}
@@ -97,7 +100,8 @@ func operatorView(r *message.Record) any {
 	return v
 }
 
-// waitingSince returns when something was last done for a message: it was accepted, tried or sent.
+// waitingSince returns the time of a message's last progress: when it was accepted, last attempted,
+// sent or delivered.
 func waitingSince(r *message.Record) time.Time {
 	since := r.AcceptedAt()
 	if n := len(r.Attempts); n > 0 {
@@ -110,13 +114,14 @@ func contentOf(r *message.Record) MessageContent {
 	return MessageContent{Subject: r.Subject, Body: r.Body, HTML: r.HTML, Parts: r.Parts}
 }
 
-// applyAndView does something with the message that the path names, and answers with its view.
+// applyAndView calls action for the message that the request's path names, and returns the
+// operator's view of the result.
 func applyAndView(
 	req *admin.Request, action func(context.Context, string, message.ID) (message.Record, error),
 ) (any, error) {
 	id, err := message.ParseID(req.Param("message"))
 	if err != nil {
-		return nil, message.ErrNotFound // no message has such an id
+		return nil, message.ErrNotFound // no message has a malformed ID
 	}
 	r, err := action(req.Context(), "", id)
 	if err != nil {
@@ -134,7 +139,7 @@ func (t *Tracker) messageContent(req *admin.Request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	req.Log("admin: the text of a message was read", "message", r.ID, "account", r.Account)
+	req.Log("admin: message content was read", "message", r.ID, "account", r.Account)
 	return contentOf(&r), nil
 }
 
@@ -155,7 +160,8 @@ func (t *Tracker) listForOperator(req *admin.Request) (any, error) {
 	return httpapi.NewPage(page, operatorView), nil
 }
 
-// GetResendable implements httpapi.MessageService. A delivery has the text of its event.
+// GetResendable implements httpapi.MessageService. For a delivery of an event, the returned record
+// has the event's content.
 func (t *Tracker) GetResendable(
 	ctx context.Context, accountID string, id message.ID,
 ) (message.Record, error) {
@@ -172,8 +178,9 @@ func (t *Tracker) GetResendable(
 	return r, err
 }
 
-// resend sends a message again, as one of many: once within the time for which idempotency keys
-// are kept. A dry run only checks whether that can be done.
+// resend resends one message of a bulk request. An idempotency key ensures that the message is
+// resent only once for as long as keys are retained. A dry run only checks whether the message can
+// be resent.
 func (t *Tracker) resend(
 	ctx context.Context, id message.ID, priority message.Priority, dryRun bool,
 ) (message.Receipt, error) {
@@ -194,11 +201,12 @@ func (t *Tracker) resend(
 func (t *Tracker) resendBatch(req *admin.Request, body ResendRequest) (any, error) {
 	priority, known := message.ParsePriority(cmp.Or(body.Priority, message.Low.String()))
 	if !known || len(body.IDs) == 0 || len(body.IDs) > MaxResendBatch {
-		return nil, problem.New(problem.Invalid, fmt.Sprintf("the order is not valid: name 1 to "+
-			"%d ids, and the priority critical, high, normal or low", MaxResendBatch))
+		return nil, problem.New(problem.Invalid, fmt.Sprintf("invalid resend request: specify 1 "+
+			"to %d ids, and a priority of critical, high, normal or low", MaxResendBatch))
 	}
 	var resp ResendResponse
-	defer func() { req.AddLogAttr("requeued", resp.Resent) }() // also those before an error
+	// Deferred, so that messages resent before an error are logged too.
+	defer func() { req.AddLogAttr("requeued", resp.Resent) }()
 	reject := func(id message.ID, code string) {
 		resp.Rejected = append(resp.Rejected, ResendRejection{ID: id, Code: code})
 	}
@@ -211,7 +219,8 @@ func (t *Tracker) resendBatch(req *admin.Request, body ResendRequest) (any, erro
 			reject(id, "not_resendable")
 		case errors.Is(err, message.ErrWALFull), errors.Is(err, message.ErrClosed):
 			full := problem.New(problem.Unavailable,
-				"the log takes nothing now; what was requeued so far is repeated harmlessly")
+				"the WAL is not accepting messages; it is safe to retry the request, because "+
+					"messages that were already resent are skipped")
 			return nil, fmt.Errorf("%w: %w", full, err)
 		case err != nil:
 			return nil, err
@@ -226,7 +235,8 @@ func (t *Tracker) resendBatch(req *admin.Request, body ResendRequest) (any, erro
 	return resp, nil
 }
 
-// monthlyUsage also counts the messages of accounts that were deleted.
+// monthlyUsage returns an account's message counts for one month. The parameter deleted selects a
+// deleted account of the same name.
 func (t *Tracker) monthlyUsage(req *admin.Request) (any, error) {
 	from, to, ok := httpapi.ParseMonth(req.Query("month"), time.Now())
 	if !ok {
@@ -255,8 +265,9 @@ func (t *Tracker) unsuppress(req *admin.Request) (any, error) {
 	return nil, t.UpdateSuppressions(req.Context(), []message.Suppression{entry}, 0)
 }
 
-// releaseRestoredMessages has the messages sent that have waited since the store was restored: those in the common
-// database for all nodes. If none are held, it does nothing.
+// releaseRestoredMessages resumes delivery of the messages that were paused when the store was
+// restored. With a shared database, that applies to all nodes. It does nothing if no messages are
+// paused.
 func (t *Tracker) releaseRestoredMessages(req *admin.Request) (any, error) {
 	if store, ok := t.cfg.Store.(*embedded.Store); ok {
 		return nil, store.ResumeDelivery(req.Context())
@@ -267,12 +278,13 @@ func (t *Tracker) releaseRestoredMessages(req *admin.Request) (any, error) {
 func (t *Tracker) adoptDatabase(req *admin.Request) (any, error) {
 	database, ok := t.cfg.Store.(interface{ Adopt(context.Context) error })
 	if !ok {
-		return nil, problem.New(problem.Invalid, "this appliance has no database: see database.url")
+		return nil, problem.New(problem.Invalid, "this node has no database configured: see "+
+			"database.url")
 	}
 	ctx, cancel := context.WithTimeout(req.Context(), 20*time.Second)
 	defer cancel()
 	if err := database.Adopt(ctx); err != nil {
-		return nil, problem.New(problem.Unavailable, "the database can't be taken: "+err.Error())
+		return nil, problem.New(problem.Unavailable, "cannot adopt the database: "+err.Error())
 	}
 	return map[string]string{"database": "adopted"}, nil
 }

@@ -1,0 +1,108 @@
+package tracking
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"forebay/sink"
+	"forebay/wal/message"
+)
+
+// One account floods a slow database with queries. Another account gets a slot immediately, an
+// operator needs no slot, and queries that wait too long fail with ErrStoreBusy.
+func TestQuerySlotsAreSharedFairly(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var tracker Tracker
+		tracker.SetStoreConnections(200)
+		slowQuery := func(ctx context.Context) (struct{}, error) {
+			<-ctx.Done()
+			return struct{}{}, context.Cause(ctx)
+		}
+		errs := make(chan error, 40)
+		for range cap(errs) {
+			go func() {
+				_, err := withQuerySlot(t.Context(), &tracker, "greedy", slowQuery)
+				errs <- err
+			}()
+		}
+		synctest.Wait()
+		start, succeeded := time.Now(), 0
+		for _, accountID := range []string{"good", "", "other"} {
+			n, err := withQuerySlot(t.Context(), &tracker, accountID, func(context.Context) (int, error) { return 1, nil })
+			succeeded += n
+			if err != nil || !time.Now().Equal(start) {
+				t.Errorf("query of account %q: returned after %v with error %v, want immediate success", accountID, time.Since(start), err)
+			}
+		}
+		for range cap(errs) {
+			if err := <-errs; !errors.Is(err, message.ErrStoreBusy) {
+				t.Errorf("slow query: got %v, want ErrStoreBusy", err)
+			}
+		}
+		if succeeded != 3 || time.Since(start) != queryTimeout {
+			t.Errorf("%d queries succeeded and the slow ones ended after %v, want 3 and queryTimeout", succeeded, time.Since(start))
+		}
+	})
+}
+
+// slowWAL takes a second to search.
+type slowWAL struct{ WAL }
+
+func (slowWAL) FindByPayload(context.Context, func([]byte) bool) ([]message.ID, error) {
+	time.Sleep(time.Second)
+	return nil, nil
+}
+
+// While one account searches the whole WAL repeatedly, another account waits only for its own
+// search.
+func TestWALSearchSlotsAreSharedFairly(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		tracker := Tracker{cfg: Config{WAL: slowWAL{}}}
+		tracker.SetStoreConnections(200)
+		search := func(accountID string) { _, _ = tracker.searchWAL(t.Context(), accountID, "x", nil) }
+		var greedy sync.WaitGroup
+		defer greedy.Wait()
+		for range 40 {
+			greedy.Go(func() { search("greedy") })
+		}
+		synctest.Wait()
+		start := time.Now()
+		search("good")
+		if time.Since(start) != time.Second {
+			t.Errorf("the search took %v, want 1s", time.Since(start))
+		}
+	})
+}
+
+// largeWAL takes a minute to search, as if it had millions of messages.
+type largeWAL struct{ WAL }
+
+func (largeWAL) FindByPayload(ctx context.Context, _ func([]byte) bool) ([]message.ID, error) {
+	select {
+	case <-time.After(time.Minute):
+		return nil, nil
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+}
+
+type emptyStore struct{ Store }
+
+func (emptyStore) VisitPending(context.Context, string, func([]*sink.Delivery) error) error {
+	return nil
+}
+
+// The search for an account's pending messages has no timeout, and finishes however long it takes.
+func TestPendingCheckOfLargeWALDoesNotTimeOut(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		tracker := &Tracker{cfg: Config{WAL: largeWAL{}, Store: emptyStore{}}}
+		tracker.SetStoreConnections(200)
+		if pending, err := tracker.hasPendingLocal(t.Context(), "acme"); err != nil || pending {
+			t.Errorf("hasPendingLocal = %+v, %v; want false, nil", pending, err)
+		}
+	})
+}
