@@ -36,7 +36,7 @@ func TestALockedTable(t *testing.T) {
 	id := n.MustSubmit(map[string]any{"channel": "archive", "body": "meanwhile"})
 	appliancetest.Eventually(t, time.Minute, "the breaker opens while the insert waits", func() bool {
 		b := breakerOf(t, n, "database")
-		return b.State != "closed" && strings.Contains(b.Reason, "no answer within 1s")
+		return b.State != "closed" && strings.Contains(b.Reason, "no response within 1s")
 	})
 	_, err = conn.Exec(t.Context(), "ROLLBACK")
 	must(t, "unlock the table", err)
