@@ -5,26 +5,28 @@ import (
 	"strings"
 )
 
-// MaxNameLen is how many characters the name of an account, a plan or an operator may have.
+// MaxNameLen is the maximum length, in characters, of an account, plan or operator name.
 const MaxNameLen = 64
 
-// NameRule says what ValidName checks, for whoever breaks it.
-const NameRule = "must be 1 to 64 of a-z, 0-9, '.', '_' and '-', starting with a letter or digit"
+// NameRule describes the rule that ValidName checks, for use in validation errors.
+const NameRule = "must be 1 to 64 characters from a-z, 0-9, '.', '_' and '-', starting with a " +
+	"letter or digit"
 
-// ValidName reports whether a text can be such a name. Names appear in paths, logs and metrics,
-// so they have only characters that need no quoting anywhere.
+// ValidName reports whether name is a valid account, plan or operator name. Names appear in URL
+// paths, logs and metrics, so they are restricted to characters that never need escaping.
 func ValidName(name string) bool {
 	const alnum = "abcdefghijklmnopqrstuvwxyz0123456789"
 	return name != "" && len(name) <= MaxNameLen && strings.Trim(name, alnum+"._-") == "" &&
 		strings.Contains(alnum, name[:1])
 }
 
-// AccountName is the name of an account as people and programs outside write it. Only
-// ParseAccountName makes one, so it is valid or, as its zero value, no name.
+// AccountName is the external name of an account, as used by operators and API clients. Its field
+// is unexported, so a value is either a valid name or the zero value, which means no name.
 type AccountName struct{ name string }
 
-// ParseAccountName reads a name that comes from outside. Every such text goes through it: what it
-// refuses, such as an AccountID with a number, names no account.
+// ParseAccountName validates an account name from external input. All such input must go through
+// this function, so that text that is not a valid name, such as an AccountID with a generation
+// suffix, cannot refer to an account.
 func ParseAccountName(text string) (name AccountName, ok bool) {
 	if !ValidName(text) {
 		return AccountName{}, false
@@ -34,8 +36,9 @@ func ParseAccountName(text string) (name AccountName, ok bool) {
 
 func (n AccountName) String() string { return n.name }
 
-// ID returns the id of the nth account of this name, from 1. The accounts before it were deleted.
-// This is the only way from a name to an id.
+// ID returns the ID of the account with this name and the given generation. Generations start at 1
+// and increase each time a deleted account's name is reused. This is the only way to convert a name
+// to an ID.
 func (n AccountName) ID(generation int) AccountID {
 	if generation <= 1 {
 		return AccountID(n.name)
@@ -43,11 +46,12 @@ func (n AccountName) ID(generation int) AccountID {
 	return AccountID(fmt.Sprint(n.name, "~", generation))
 }
 
-// AccountID is what messages, counts and keys have of their account. It is never used again: the
-// first account of a name has the name itself, and the nth has NAME~n.
+// AccountID is the internal identifier by which messages, usage counters and API keys refer to
+// their account. IDs are never reused: the first account with a given name has the ID NAME, and the
+// nth has NAME~n.
 type AccountID string
 
-// Name returns the name that the account has outside.
+// Name returns the account's external name, which is the ID without its generation suffix.
 func (id AccountID) Name() AccountName {
 	name, _, _ := strings.Cut(string(id), "~")
 	return AccountName{name}

@@ -13,7 +13,7 @@ import (
 	"golang.org/x/net/idna"
 )
 
-// The limits of e-mail addresses (RFC 5321 §4.5.3.1) and of host names, in octets.
+// Length limits for email addresses (RFC 5321 §4.5.3.1) and host names, in octets.
 const (
 	maxLocalPartLen = 64
 	maxPathLen      = 254 // 256 with the angle brackets
@@ -21,15 +21,15 @@ const (
 	maxLabelLen     = 63
 )
 
-// The functions of this file return a problem, such as "must be an e-mail address". It is empty if
-// the address is right.
+// The validation functions in this file return a problem string for the client, such as "must be an
+// email address". The string is empty if the address is valid.
 
-// TrimAddress drops spaces and invisible characters at the edges, which people copy along from web
-// pages.
+// TrimAddress removes leading and trailing whitespace and invisible characters, which are often
+// copied from web pages together with an address.
 func TrimAddress(text string) string { return strings.TrimFunc(text, isInvisible) }
 
-// isInvisible reports whether a character can't be seen: a space, a mark of direction, or one
-// without a width.
+// isInvisible reports whether r has no visible glyph: whitespace, a text direction mark or a
+// zero-width character.
 func isInvisible(r rune) bool {
 	if r < utf8.RuneSelf {
 		return r == ' ' || r >= '\t' && r <= '\r'
@@ -39,7 +39,8 @@ func isInvisible(r rune) bool {
 		unicode.Other_Default_Ignorable_Code_Point, unicode.Variation_Selector)
 }
 
-// checkNoInvisibleChars says which character can't be seen: to people, such an address looks right.
+// checkNoInvisibleChars returns a problem if text contains an invisible character. The problem
+// gives the character's position and code point, because the address looks correct to a human.
 func checkNoInvisibleChars(text string) (problem string) {
 	i := strings.IndexFunc(text, isInvisible)
 	if i < 0 {
@@ -53,10 +54,11 @@ func checkNoInvisibleChars(text string) (problem string) {
 	return fmt.Sprintf("must not contain invisible characters; character %d is U+%04X", position, r)
 }
 
-// CheckPhone checks the shape of a phone number (E.164). No country code begins with 0: with a test
-// key, a number that begins with +000 chooses the outcome.
+// CheckPhone checks that text is a phone number in E.164 format. It also accepts numbers that start
+// with +000, which is not a real country code: with a test API key, such a number selects the
+// simulated outcome.
 func CheckPhone(text string) (problem string) {
-	const rule = "must be a number in E.164: + and 7 to 15 digits"
+	const rule = "must be a phone number in E.164 format: + followed by 7 to 15 digits"
 	if problem := checkNoInvisibleChars(text); problem != "" {
 		return problem
 	}
@@ -72,14 +74,15 @@ func CheckPhone(text string) (problem string) {
 	return ""
 }
 
-// ParseEmail returns an e-mail address with its domain in ASCII (RFC 5890). utf8Local means that
-// the part before the @ is not ASCII: then the relay must know SMTPUTF8 (RFC 6531).
+// ParseEmail validates an email address and returns it with the domain converted to ASCII (RFC
+// 5890). utf8Local reports that the local part is not ASCII, in which case the SMTP relay must
+// support SMTPUTF8 (RFC 6531).
 //
-// Dots may stand anywhere in the local part. Japanese providers have given out addresses such as
-// a..b@ and a.@, which must be quoted in protocols: see PathOf. Nothing else that needs quotes is
-// allowed: hardly anyone has it, and many forgeries do.
+// Dots are allowed anywhere in the local part, because Japanese carriers have issued addresses such
+// as a..b@ and a.@. Those must be quoted on the wire; see SMTPPath. Any other local part that needs
+// quoting is rejected: such addresses are very rare, and common in spoofing attempts.
 func ParseEmail(text string) (address string, utf8Local bool, problem string) {
-	const rule = "must be an e-mail address, such as ann@example.org"
+	const rule = "must be an email address, such as ann@example.org"
 	if problem := checkNoInvisibleChars(text); problem != "" {
 		return "", false, problem
 	}
@@ -101,12 +104,12 @@ func ParseEmail(text string) (address string, utf8Local bool, problem string) {
 	return local + "@" + domain, !isASCII(local), ""
 }
 
-// SMTPPath returns an address as SMTP and the headers of e-mails have it: in angle brackets, and
-// quoted where it must be.
+// SMTPPath formats an address for SMTP commands and email headers: in angle brackets, with the
+// local part quoted if necessary.
 func SMTPPath(address string) string { return (&mail.Address{Address: address}).String() }
 
-// asciiHost returns a host name as DNS knows it, in lower-case ASCII without a final dot. It is
-// empty if there can't be such a host. Underscores are allowed: some resolvers know them.
+// asciiHost returns the DNS form of a host name: lowercase ASCII without a trailing dot. It returns
+// "" if the name is invalid. Underscores are allowed, because some resolvers accept them.
 func asciiHost(name string) string {
 	if !isASCII(name) || strings.Contains(name, "xn--") {
 		ascii, err := idna.Lookup.ToASCII(name)
@@ -118,13 +121,14 @@ func asciiHost(name string) string {
 	name = strings.TrimSuffix(strings.ToLower(name), ".")
 	lastLabel := ""
 	for label := range strings.SplitSeq(name, ".") {
-		if label == "" || len(label) > maxLabelLen || label[0] == '-' || label[len(label)-1] == '-' ||
+		if label == "" || len(label) > maxLabelLen ||
+			label[0] == '-' || label[len(label)-1] == '-' ||
 			strings.Trim(label, "abcdefghijklmnopqrstuvwxyz0123456789-_") != "" {
 			return ""
 		}
 		lastLabel = label
 	}
-	numericTLD := strings.Trim(lastLabel, "0123456789") == "" // as no top-level domain is
+	numericTLD := strings.Trim(lastLabel, "0123456789") == "" // no top-level domain is all digits
 	if len(name) > maxHostLen || numericTLD {
 		return ""
 	}
@@ -140,13 +144,15 @@ func isASCII(s string) bool {
 	return true
 }
 
-// ParseMailbox reads a sender as people type it: in a name without quotes, a comma doesn't begin
-// the next address, and a parenthesis is no comment that may be dropped.
+// ParseMailbox parses "Name <address>" more leniently than RFC 5322, to match how people type it.
+// In an unquoted display name, a comma does not start another address, and text in parentheses is
+// kept instead of being dropped as a comment.
 func ParseMailbox(text string) (*mail.Address, error) {
 	parsed, err := mail.ParseAddress(text)
 	withoutBracket, endsWithBracket := strings.CutSuffix(strings.TrimSpace(text), ">")
 	name, address, hasName := strings.Cut(withoutBracket, "<")
-	hasParenthesis := endsWithBracket && strings.Contains(name, "(") && !strings.ContainsAny(name, `"=`)
+	hasParenthesis := endsWithBracket && strings.Contains(name, "(") &&
+		!strings.ContainsAny(name, `"=`)
 	if (err != nil || hasParenthesis) && hasName && strings.TrimFunc(name, unicode.IsPrint) == "" {
 		if parsed, err = mail.ParseAddress(address); err == nil {
 			parsed.Name = strings.Trim(strings.TrimSpace(name), `"`)
@@ -155,10 +161,13 @@ func ParseMailbox(text string) (*mail.Address, error) {
 	return parsed, err
 }
 
-const maxDisplayNameLen = 200 // bytes of a name beside an address, which then fits into a line of a header
+// maxDisplayNameLen is the maximum length of a display name in bytes. It keeps the name and the
+// address within one header line.
+const maxDisplayNameLen = 200
 
-// SplitDisplayName separates a recipient such as "Ann Example <ann@example.org>" into its name and its
-// address, which ParseEmail has yet to check. A text without angle brackets is all address.
+// SplitDisplayName splits a recipient such as "Ann Example <ann@example.org>" into its display name
+// and its address. The caller must still validate the address with ParseEmail. Text without angle
+// brackets is returned as the address.
 func SplitDisplayName(text string) (name, address, problem string) {
 	text = TrimAddress(text)
 	bracket := strings.LastIndexByte(text, '<')
@@ -167,24 +176,27 @@ func SplitDisplayName(text string) (name, address, problem string) {
 	}
 	rawName := text[:bracket]
 	address = TrimAddress(text[bracket+1 : len(text)-1])
-	// The real address stays out of this, as ParseEmail allows some that net/mail does not.
+	// Parse the name with a dummy address, because ParseEmail accepts some addresses that net/mail
+	// rejects.
 	parsed, err := ParseMailbox(rawName + "<a@example.org>")
 	quoted := strings.HasPrefix(rawName, `"`)
 	isList := !quoted && strings.Contains(rawName, "@") && strings.ContainsAny(rawName, ",;")
 	if err != nil || isList {
-		return "", address, "must be one recipient, such as Ann Example <ann@example.org>"
+		return "", address, "must be a single recipient, such as Ann Example <ann@example.org>"
 	}
-	// A name may have been encoded (RFC 2047), even twice, so that only now it shows what it holds.
+	// Validate the name after parsing, because RFC 2047 encoding can hide forbidden characters. A
+	// remaining "=?" means that the name was encoded twice.
 	name = parsed.Name
 	if strings.ContainsFunc(name, unicode.IsControl) || strings.Contains(name, "=?") ||
 		!utf8.ValidString(name) || len(name) > maxDisplayNameLen {
-		const rule = "must have a name of one line and at most %d bytes"
+		const rule = "must have a single-line display name of at most %d bytes"
 		return "", address, fmt.Sprintf(rule, maxDisplayNameLen)
 	}
 	return strings.Join(strings.Fields(name), " "), address, ""
 }
 
-// StripDisplayName returns the e-mail address of a recipient with a name, and any other text as it is.
+// StripDisplayName returns the address part of a recipient such as "Ann <ann@example.org>". Text
+// that does not contain a valid address is returned unchanged.
 func StripDisplayName(text string) string {
 	_, address, _ := SplitDisplayName(text)
 	if NormalizeAddress(address) == "" {
@@ -193,14 +205,16 @@ func StripDisplayName(text string) string {
 	return address
 }
 
-const MaxWebhookURLLen = 2048 // the length of an address that messages are posted to, in bytes
+// MaxWebhookURLLen is the maximum length of a webhook URL in bytes.
+const MaxWebhookURLLen = 2048
 
-// ParseWebhookURL reads an address that messages are posted to, and returns it as it is sent: scheme
-// and host in lower case, the host in ASCII (RFC 5890), escaped, without a fragment. So each
-// address has one form, and none breaks a request line. Whether the host exists is found out later.
+// ParseWebhookURL validates a webhook URL and returns the canonical form that is used in requests:
+// lowercase scheme and host, ASCII host (RFC 5890), percent-encoded path and query, and no
+// fragment. Each URL therefore has a single representation, and no URL can break the HTTP request
+// line. The host is not resolved here.
 func ParseWebhookURL(text string, allowHTTP bool) (u *url.URL, problem string) {
 	if len(text) > MaxWebhookURLLen {
-		return nil, fmt.Sprintf("must have at most %d bytes", MaxWebhookURLLen)
+		return nil, fmt.Sprintf("must be at most %d bytes long", MaxWebhookURLLen)
 	}
 	if problem := checkNoInvisibleChars(text); problem != "" {
 		return nil, problem + "; inside a URL, write %20 for a space"
@@ -219,7 +233,7 @@ func ParseWebhookURL(text string, allowHTTP bool) (u *url.URL, problem string) {
 	}
 	host := canonicalHost(u.Hostname())
 	if host == "" {
-		return nil, "must name a host that can exist"
+		return nil, "must have a valid host name or IP address"
 	}
 	if strings.Contains(host, ":") {
 		host = "[" + host + "]"
@@ -236,20 +250,20 @@ func ParseWebhookURL(text string, allowHTTP bool) (u *url.URL, problem string) {
 	return u, ""
 }
 
-// canonicalHost returns the usual form of a host. It is empty if there can't be such a host.
+// canonicalHost returns the canonical form of a host name or IP address, or "" if it is invalid.
 func canonicalHost(host string) string {
 	addr, err := netip.ParseAddr(host)
 	if err != nil {
 		return asciiHost(host)
 	}
-	if addr.Zone() != "" { // it names a network interface, and each machine has other names
+	if addr.Zone() != "" { // an IPv6 zone names an interface, which differs between machines
 		return ""
 	}
 	return addr.Unmap().String()
 }
 
-// escapeQuery escapes what a query may not have (RFC 3986 §3.4), except brackets, which many
-// servers expect as they are.
+// escapeQuery percent-encodes the characters that are not allowed in a URL query (RFC 3986 §3.4).
+// Square brackets are left alone, because many servers expect them unescaped.
 func escapeQuery(query string) string {
 	const hex = "0123456789ABCDEF"
 	var b strings.Builder

@@ -9,13 +9,13 @@ import (
 	"pgregory.net/rapid"
 )
 
-// invisibles are what comes along when people copy an address.
+// invisibles are invisible characters that are often copied along with an address.
 var invisibles = []string{" ", "\t", "\r\n", "\u00a0", "\u00ad", "\u061c", "\u180e", "\u2000", "\u200b", "\u200c", "\u200d", "\u200e", "\u200f",
 	"\u2028", "\u202a", "\u202c", "\u202f", "\u2060", "\u2066", "\u2069", "\u3000", "\u3164", "\ufe0f", "\ufeff"}
 
-// TestInvisibleCharacters: at the edges of an address they are taken off, inside they are
-// refused, whatever the kind of address.
-func TestInvisibleCharacters(t *testing.T) {
+// TestInvisibleCharsAreTrimmedOrRejected checks, for every kind of address, that invisible
+// characters are trimmed at the start and end and rejected anywhere else.
+func TestInvisibleCharsAreTrimmedOrRejected(t *testing.T) {
 	t.Parallel()
 	kinds := []struct {
 		left, right string
@@ -82,7 +82,7 @@ func TestParseEmail(t *testing.T) {
 	}
 }
 
-func TestParseWebURL(t *testing.T) {
+func TestParseWebhookURL(t *testing.T) {
 	t.Parallel()
 	for text, want := range map[string]string{
 		"https://x.example":                         "https://x.example",
@@ -134,13 +134,13 @@ func TestParseWebURL(t *testing.T) {
 	}
 }
 
-// TestWebURLMakesARequest: what is accepted is one request line of ASCII that a server reads
-// as it was meant.
-func TestWebURLMakesARequest(t *testing.T) {
+// TestAcceptedWebhookURLYieldsValidRequest checks that every accepted URL produces a single ASCII
+// request line, from which a server parses the same host and query.
+func TestAcceptedWebhookURLYieldsValidRequest(t *testing.T) {
 	t.Parallel()
 	part := rapid.StringOf(rapid.OneOf(rapid.Rune(), rapid.SampledFrom([]rune(" \t\r\n%/?#[]{}\"\\@:a1"))))
 	rapid.Check(t, func(t *rapid.T) {
-		u, problem := ParseWebhookURL("https://x.example"+rapid.SampledFrom([]string{"/", "/a?", "?", "/a#"}).Draw(t, "begin")+part.Draw(t, "rest"), false)
+		u, problem := ParseWebhookURL("https://x.example"+rapid.SampledFrom([]string{"/", "/a?", "?", "/a#"}).Draw(t, "prefix")+part.Draw(t, "rest"), false)
 		if problem != "" {
 			t.Skip(problem)
 		}
@@ -158,16 +158,16 @@ func TestWebURLMakesARequest(t *testing.T) {
 		}
 		got, err := http.ReadRequest(bufio.NewReader(strings.NewReader(sent.String())))
 		if err != nil || got.Host != "x.example" || got.URL.RawQuery != u.RawQuery {
-			t.Fatalf("read %v, %v", got, err)
+			t.Fatalf("ReadRequest returned %v, %v", got, err)
 		}
-		if again, problem := ParseWebhookURL(u.String(), false); problem != "" || again.String() != u.String() {
-			t.Fatalf("%s becomes %s, %s", u, again, problem)
+		if reparsed, problem := ParseWebhookURL(u.String(), false); problem != "" || reparsed.String() != u.String() {
+			t.Fatalf("parsing %s again: got %s, problem %q", u, reparsed, problem)
 		}
 	})
 }
 
-func TestSplitName(t *testing.T) {
-	const refused = "refused"
+func TestSplitDisplayName(t *testing.T) {
+	const rejected = "rejected"
 	for text, want := range map[string]string{
 		"ann@example.org":                                               "",
 		"<ann@example.org>":                                             "",
@@ -179,17 +179,17 @@ func TestSplitName(t *testing.T) {
 		"ann@example.org <ann@example.org>":                             "ann@example.org",
 		"Änne Größe <ann@example.org>":                                  "Änne Größe",
 		"=?utf-8?q?=C3=84nne?= <ann@example.org>":                       "Änne",
-		"bob@example.org, Ann <ann@example.org>":                        refused,
-		"Bob <bob@example.org>, Ann <ann@example.org>":                  refused,
-		"Ann\r\nBcc: eve <ann@example.org>":                             refused,
-		"=?utf-8?q?Ann=0D=0ABcc=3A?= <ann@example.org>":                 refused,
-		`"=?utf-8?q?Ann=0D=0ABcc=3A?=" <ann@example.org>`:               refused,
-		"=?utf-8?q?=FF?= <ann@example.org>":                             refused,
-		strings.Repeat("n", maxDisplayNameLen+1) + " <ann@example.org>": refused,
+		"bob@example.org, Ann <ann@example.org>":                        rejected,
+		"Bob <bob@example.org>, Ann <ann@example.org>":                  rejected,
+		"Ann\r\nBcc: eve <ann@example.org>":                             rejected,
+		"=?utf-8?q?Ann=0D=0ABcc=3A?= <ann@example.org>":                 rejected,
+		`"=?utf-8?q?Ann=0D=0ABcc=3A?=" <ann@example.org>`:               rejected,
+		"=?utf-8?q?=FF?= <ann@example.org>":                             rejected,
+		strings.Repeat("n", maxDisplayNameLen+1) + " <ann@example.org>": rejected,
 	} {
 		name, address, problem := SplitDisplayName(text)
 		if problem != "" {
-			name = refused
+			name = rejected
 		}
 		if name != want || address != "ann@example.org" {
 			t.Errorf("%q: got %q, %q, %q; want %q", text, name, address, problem, want)
@@ -197,8 +197,9 @@ func TestSplitName(t *testing.T) {
 	}
 }
 
-// TestMailboxWithALastComment: whoever writes a comment after the address means RFC 5322.
-func TestMailboxWithALastComment(t *testing.T) {
+// TestParseMailboxWithTrailingComment checks that input with a comment after the address is parsed
+// according to RFC 5322.
+func TestParseMailboxWithTrailingComment(t *testing.T) {
 	parsed, err := ParseMailbox("Ann (Sales) <ann@example.org> (at work)")
 	if err != nil || parsed.Address != "ann@example.org" {
 		t.Errorf("got %v, %v", parsed, err)

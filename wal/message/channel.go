@@ -5,62 +5,76 @@ import (
 	"time"
 )
 
-// Channel is the kind of way by which a message is sent.
+// Channel is the way a message is delivered, such as email or webhook.
 //
-// A new channel needs a number and a row in the table below. What can't come from the table is
-// compared with it by TestChannelsAreNamedEverywhere in package appliance, which lists the places.
-// Then it needs a package in sink that sends, checks and closes (sink/gateway is the smallest), and
-// a case wherever channels do different things:
+// To add a channel, give it a constant and a row in traitsByChannel. TestChannelsAreNamedEverywhere
+// in package appliance lists the places that cannot be derived from that table and checks them
+// against it. The channel also needs a package that implements sink.Channel (sink/gateway is the
+// smallest example), and a case wherever behavior differs by channel:
 //
-//	httpapi/payload/decode.go        whether it needs a recipient, and which ones are valid
-//	appliance/config/senders.go      the settings of its senders, and their rules
-//	appliance/delivery/channels.go   how it is opened and tried, and where its messages go
-//	sink/simulated/channel.go        what test keys get
-//	sink/dispatch/answers_test.go    its answers, each beside a healthy account
+//	httpapi/payload                  whether a recipient is required, and which are valid
+//	appliance/config/providers.go    provider settings and their validation
+//	appliance/delivery/channels.go   opening and testing the channel; message destinations
+//	sink/simulated/channel.go        simulated outcomes for test API keys
+//	sink/dispatch (system tests)     each provider response, next to a healthy account
 //
-// The manual needs its table of answers in delivery.md (see sink/email/manual_test.go), and
-// what "to" means in sending.md and httpapi/openapi.yaml.
+// In the manual, add the channel's table of responses to delivery.md (see
+// sink/email/manual_test.go), and document the meaning of "to" in sending.md and
+// httpapi/openapi.yaml.
 type Channel uint8
 
 // The channels. The numbers are written to disk; never renumber them.
 const (
-	ChannelArchive  Channel = 1 // kept in the database, nothing is sent
+	ChannelArchive  Channel = 1 // only stored, never delivered
 	ChannelWhatsApp Channel = 2
 	ChannelEmail    Channel = 3
 	ChannelWebhook  Channel = 4
-	ChannelHTTP     Channel = 5 // any service whose call the operator has configured
+	ChannelHTTP     Channel = 5 // any HTTP API that the operator has configured
 
-	// ChannelUnknown stands for a channel of a newer version, where only its name was stored. No
-	// channel has a higher number: the embedded store uses the eighth bit for something else.
+	// ChannelUnknown represents a channel added by a newer version, when only its name was stored.
+	// It is the highest possible channel number, because the embedded store uses the top bit of the
+	// byte as a flag.
 	ChannelUnknown Channel = 127
 )
 
-// MaxReportWindow is the longest time for which any provider's reports are waited for.
+// MaxReportWindow is the longest time that any channel waits for a delivery report.
 const MaxReportWindow = 30 * 24 * time.Hour
 
-// channelTraits are what the rest of the program needs to know about a channel.
+// channelTraits are the properties of a channel that other packages depend on.
 type channelTraits struct {
-	name                string
-	hasConfigSection    bool          // see HasConfigSection
-	hasProviders        bool          // see HasProviders
-	hasDeliveryReports  bool          // see Reported
-	reportWindow        time.Duration // how long after the last attempt a report may change the status
-	usesSuppressionList bool          // see Suppresses
+	name               string
+	hasConfigSection   bool // see HasConfigSection
+	hasProviders       bool // see HasProviders
+	hasDeliveryReports bool // see HasDeliveryReports
+	// How long after the last attempt a report may change the status.
+	reportWindow        time.Duration
+	usesSuppressionList bool // see UsesSuppressionList
 }
 
-// traitsByChannel is the one table of channels.
+// traitsByChannel is the single source of truth for channel names and properties.
 var traitsByChannel = [...]channelTraits{
 	ChannelArchive: {name: "archive"},
-	ChannelWhatsApp: {name: "whatsapp", hasConfigSection: true, hasProviders: true, usesSuppressionList: true,
-		hasDeliveryReports: true,
-		reportWindow:       MaxReportWindow}, // WhatsApp tries to reach a phone for up to 30 days
-	ChannelEmail: {name: "email", hasConfigSection: true, hasProviders: true, usesSuppressionList: true,
-		reportWindow: 7 * 24 * time.Hour}, // relays give up after 4 to 5 days (RFC 5321 §4.5.4.1)
+	ChannelWhatsApp: {
+		name:                "whatsapp",
+		hasConfigSection:    true,
+		hasProviders:        true,
+		usesSuppressionList: true,
+		hasDeliveryReports:  true,
+		reportWindow:        MaxReportWindow, // WhatsApp retries delivery for up to 30 days
+	},
+	ChannelEmail: {
+		name:                "email",
+		hasConfigSection:    true,
+		hasProviders:        true,
+		usesSuppressionList: true,
+		// SMTP relays give up after 4 to 5 days (RFC 5321 §4.5.4.1).
+		reportWindow: 7 * 24 * time.Hour,
+	},
 	ChannelWebhook: {name: "webhook", hasConfigSection: true},
 	ChannelHTTP:    {name: "http", hasProviders: true, usesSuppressionList: true},
 }
 
-// Channels lists every channel in the order of their numbers.
+// Channels lists all known channels in numeric order.
 var Channels = func() (all []Channel) {
 	for c := ChannelArchive; c.Valid(); c++ {
 		all = append(all, c)
@@ -68,8 +82,8 @@ var Channels = func() (all []Channel) {
 	return all
 }()
 
-// ChannelNames returns the names of the channels that have a trait, such as Channel.HasProviders.
-// With Channel.Valid it returns all.
+// ChannelNames returns the names of the channels that satisfy hasTrait, for example
+// Channel.HasProviders. Pass Channel.Valid to get all names.
 func ChannelNames(hasTrait func(Channel) bool) (names []string) {
 	for _, c := range Channels {
 		if hasTrait(c) {
@@ -79,6 +93,7 @@ func ChannelNames(hasTrait func(Channel) bool) (names []string) {
 	return names
 }
 
+// ParseChannel returns the channel with the given name, and false if there is none.
 func ParseChannel(name string) (Channel, bool) {
 	i := slices.IndexFunc(Channels, func(c Channel) bool { return c.String() == name })
 	if i < 0 {
@@ -87,7 +102,8 @@ func ParseChannel(name string) (Channel, bool) {
 	return Channels[i], true
 }
 
-// ParseStoredChannel reads a name that a store has kept. A newer version may have written it.
+// ParseStoredChannel parses a channel name read from the store. An unrecognized name may have been
+// written by a newer version, so it yields ChannelUnknown. Only the empty name returns false.
 func ParseStoredChannel(name string) (Channel, bool) {
 	if c, known := ParseChannel(name); known {
 		return c, true
@@ -95,8 +111,8 @@ func ParseStoredChannel(name string) (Channel, bool) {
 	return ChannelUnknown, name != ""
 }
 
-// Valid reports whether this version knows the channel. A message of another one is kept and
-// shown like any other, and waits for a version that can send it.
+// Valid reports whether this version supports the channel. A message with an unsupported channel is
+// stored and displayed as usual, and stays queued until a version that supports the channel runs.
 func (c Channel) Valid() bool { return c >= ChannelArchive && int(c) < len(traitsByChannel) }
 
 func (c Channel) traits() channelTraits {
@@ -108,22 +124,23 @@ func (c Channel) traits() channelTraits {
 
 func (c Channel) String() string { return c.traits().name }
 
-// HasConfigSection reports whether the channel is configured under channels.NAME. Then it is also a
-// service of that name, with a breaker and metrics that are always there.
+// HasConfigSection reports whether the channel is configured under channels.NAME. Such a channel is
+// also a delivery service with the same name, whose circuit breaker and metrics always exist.
 func (c Channel) HasConfigSection() bool { return c.traits().hasConfigSection }
 
-// HasProviders reports whether messages go by one of the senders that the operator has configured,
-// of which each account may use some.
+// HasProviders reports whether the channel sends through providers that the operator configures.
+// Each account may use a subset of those providers.
 func (c Channel) HasProviders() bool { return c.traits().hasProviders }
 
-// HasDeliveryReports reports whether the provider says what becomes of each message after it was sent. Mail
-// relays only speak of those that come back, if at all, and with a webhook there is nothing left
-// to say.
+// HasDeliveryReports reports whether the provider sends a delivery report for every message. SMTP
+// relays report only bounces, if anything, and a webhook's HTTP response is already its final
+// result.
 func (c Channel) HasDeliveryReports() bool { return c.traits().hasDeliveryReports }
 
-// UsesSuppressionList reports whether the account's suppression list applies to the channel's recipients.
+// UsesSuppressionList reports whether the account's suppression list applies to the channel's
+// recipients.
 func (c Channel) UsesSuppressionList() bool { return c.traits().usesSuppressionList }
 
-// SentIsFinal reports whether a message has done well once its provider has taken it, as there may
-// never be a report of it.
+// SentIsFinal reports whether a message counts as successful as soon as the provider accepts it,
+// because a delivery report may never arrive.
 func (c Channel) SentIsFinal() bool { return c.HasProviders() && !c.HasDeliveryReports() }

@@ -5,17 +5,18 @@ import (
 	"time"
 )
 
-// Instant is a moment on the timeline of one node, in ms. The timeline belongs to the data
-// directory and never jumps, whatever is done to the wall clock. So durations are measured on it.
-// Instants of two nodes can't be compared.
+// Instant is a point on a node's timeline, in milliseconds. The timeline is a monotonic clock that
+// is tied to the data directory and unaffected by changes to the wall clock, so it is used to
+// measure durations. Instants from different nodes are not comparable.
 type Instant int64
 
-const Never Instant = math.MaxInt64 // later than every other moment
+// Never is later than every other Instant.
+const Never Instant = math.MaxInt64
 
-// Add returns the moment d later, in whole ms.
+// Add returns t+d, with d truncated to whole milliseconds.
 func (t Instant) Add(d time.Duration) Instant { return t + Instant(d.Milliseconds()) }
 
-// Sub returns how much later t is than u, which must not be Never.
+// Sub returns t-u, or the maximum duration if t is Never. u must not be Never.
 func (t Instant) Sub(u Instant) time.Duration {
 	if t == Never {
 		return math.MaxInt64
@@ -23,16 +24,19 @@ func (t Instant) Sub(u Instant) time.Duration {
 	return time.Duration(t-u) * time.Millisecond
 }
 
-// ClockReading is one moment by two clocks of a node: the wall clock and the timeline.
+// ClockReading is a single point in time as read from both of a node's clocks: the wall clock and
+// the monotonic timeline (see Instant).
 type ClockReading struct {
 	Wall int64 // Unix ms
 	Node Instant
 }
 
+// Time returns the wall clock reading in UTC.
 func (r ClockReading) Time() time.Time { return time.UnixMilli(r.Wall).UTC() }
 
-// ClockSkew returns by how much, at least, another machine's clock is ahead of ours. It is negative if
-// that clock is behind. theirs was read there between asked and answered.
+// ClockSkew returns a lower bound on how far another machine's clock is ahead of the local clock,
+// or a negative value if it is behind. remote is the time reported in the other machine's response;
+// sentAt and receivedAt are the local times of the request and the response.
 func ClockSkew(remote, sentAt, receivedAt time.Time) time.Duration {
 	switch {
 	case remote.After(receivedAt):

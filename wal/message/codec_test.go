@@ -66,12 +66,12 @@ func drawState(t *rapid.T) State {
 	return s
 }
 
-func TestMessagesComeBackAsTheyWere(t *testing.T) {
+func TestMessageEncodingRoundTrips(t *testing.T) {
 	rapid.Check(t, func(r *rapid.T) {
 		m := drawMessage(r)
 		b := m.AppendEncoded([]byte("before"))
 		if !bytes.HasPrefix(b, []byte("before")) {
-			r.Fatal("what was there is gone")
+			r.Fatal("AppendEncoded overwrote the existing contents of dst")
 		}
 		if b = b[6:]; m.SizeHint() < len(b) {
 			r.Fatalf("size hint %d for %d bytes", m.SizeHint(), len(b))
@@ -84,12 +84,12 @@ func TestMessagesComeBackAsTheyWere(t *testing.T) {
 			r.Fatal(diff)
 		}
 		if !bytes.Equal(got.AppendEncoded(nil), b) {
-			r.Fatal("equal messages have different bytes")
+			r.Fatal("equal messages have different encodings")
 		}
 	})
 }
 
-func TestStatesComeBackAsTheyWere(t *testing.T) {
+func TestStateEncodingRoundTrips(t *testing.T) {
 	rapid.Check(t, func(r *rapid.T) {
 		s := drawState(r)
 		got, err := DecodeState(s.AppendEncoded(nil))
@@ -105,7 +105,7 @@ func TestStatesComeBackAsTheyWere(t *testing.T) {
 func TestEntriesDecodeToRecords(t *testing.T) {
 	rapid.Check(t, func(r *rapid.T) {
 		want := Record{ID: NewID(1, 2, 3, High, 4), Seq: 5, Message: drawMessage(r), State: drawState(r)}
-		e := Entry{ID: want.ID, Seq: want.Seq, Payload: want.Message.AppendEncoded(nil), Progress: want.State.AppendEncoded(nil)}
+		e := Entry{ID: want.ID, Seq: want.Seq, Payload: want.Message.AppendEncoded(nil), EncodedState: want.State.AppendEncoded(nil)}
 		got, err := e.Record()
 		if err != nil {
 			r.Fatal(err)
@@ -113,71 +113,72 @@ func TestEntriesDecodeToRecords(t *testing.T) {
 		if diff := cmp.Diff(want, got, cmpopts.EquateEmpty()); diff != "" {
 			r.Fatal(diff)
 		}
-		e.Progress = nil
+		e.EncodedState = nil
 		if got, err = e.Record(); err != nil || got.Status != Accepted {
 			r.Fatal(got.Status, err)
 		}
 	})
 }
 
-// TestFingerprintsTellPayloads: a retry has the same, another payload another.
-func TestFingerprintsTellPayloads(t *testing.T) {
+// TestFingerprintDependsOnlyOnPayload checks that a retry has the same fingerprint and that a
+// different payload has a different fingerprint.
+func TestFingerprintDependsOnlyOnPayload(t *testing.T) {
 	rapid.Check(t, func(r *rapid.T) {
 		m := drawMessage(r)
 		retry := m
 		retry.TraceParent, retry.RequestID, retry.IdempotencyKey, retry.Fingerprint = "other", "other", "other", Fingerprint{1}
 		if m.PayloadFingerprint() != retry.PayloadFingerprint() {
-			r.Fatal("a retry has another fingerprint")
+			r.Fatal("a retry has a different fingerprint")
 		}
 		other := m
 		other.Body += "!"
 		if m.PayloadFingerprint() == other.PayloadFingerprint() {
-			r.Fatal("another body has the same fingerprint")
+			r.Fatal("a different body has the same fingerprint")
 		}
 	})
 }
 
-// FuzzDecode: no bytes make the decoders panic, and what decodes as a message
-// has one encoding, which decodes to the same.
+// FuzzDecode checks that no input makes the decoders panic, and that every value that decodes
+// successfully survives another round trip unchanged.
 func FuzzDecode(f *testing.F) {
 	f.Add((&Message{Account: "acme", Channel: ChannelEmail, Metadata: []MetadataPair{{"a", "b"}}, Parts: &Parts{Template: &Template{Name: "t"}}}).AppendEncoded(nil))
 	f.Add((&State{Status: Sent, ProviderID: "p", Error: &Failure{Code: "c"}, Attempts: []Attempt{{Number: 1}}}).AppendEncoded(nil))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if m, err := Decode(b); err == nil {
-			again, err := Decode(m.AppendEncoded(nil))
+			decoded, err := Decode(m.AppendEncoded(nil))
 			if err != nil {
 				t.Fatal(err)
 			}
-			if diff := cmp.Diff(m, again, cmpopts.EquateEmpty()); diff != "" {
+			if diff := cmp.Diff(m, decoded, cmpopts.EquateEmpty()); diff != "" {
 				t.Fatal(diff)
 			}
 		}
 		if s, err := DecodeState(b); err == nil {
-			again, err := DecodeState(s.AppendEncoded(nil))
+			decoded, err := DecodeState(s.AppendEncoded(nil))
 			if err != nil {
 				t.Fatal(err)
 			}
-			if diff := cmp.Diff(s, again, cmpopts.EquateEmpty()); diff != "" {
+			if diff := cmp.Diff(s, decoded, cmpopts.EquateEmpty()); diff != "" {
 				t.Fatal(diff)
 			}
 		}
 	})
 }
 
-func TestIDsKeepTheirPartsAndOrder(t *testing.T) {
+func TestIDsPreserveFieldsAndOrder(t *testing.T) {
 	rapid.Check(t, func(r *rapid.T) {
 		ms, counter := rapid.Uint64Range(0, 1<<48-1).Draw(r, "ms"), uint16(rapid.IntRange(0, 4095).Draw(r, "counter"))
-		node, lane := uint16(rapid.IntRange(1, 65535).Draw(r, "node")), Priority(rapid.IntRange(0, 3).Draw(r, "lane"))
-		id := NewID(ms, counter, node, lane, rapid.Uint64().Draw(r, "random"))
-		if id.UnixMilli() != ms || id.Counter() != counter || id.Node() != node || id.Priority() != lane || !id.Valid() || id.IsZero() {
+		node, priority := uint16(rapid.IntRange(1, 65535).Draw(r, "node")), Priority(rapid.IntRange(0, 3).Draw(r, "priority"))
+		id := NewID(ms, counter, node, priority, rapid.Uint64().Draw(r, "random"))
+		if id.UnixMilli() != ms || id.Counter() != counter || id.Node() != node || id.Priority() != priority || !id.Valid() || id.IsZero() {
 			r.Fatalf("%s: %d %d %d %s", id, id.UnixMilli(), id.Counter(), id.Node(), id.Priority())
 		}
 		for _, text := range []string{id.String(), string(bytes.ToUpper([]byte(id.String())))} {
-			if back, err := ParseID(text); err != nil || back != id {
+			if parsed, err := ParseID(text); err != nil || parsed != id {
 				r.Fatal(text, err)
 			}
 		}
-		if later := NewID(ms+1, 0, node, lane, 0); ms < 1<<48-1 && later.Compare(id) <= 0 {
+		if later := NewID(ms+1, 0, node, priority, 0); ms < 1<<48-1 && later.Compare(id) <= 0 {
 			r.Fatal(later, id)
 		}
 		if later := NewID(ms, counter+1, node, Critical, 0); counter < 4095 && later.Compare(id) <= 0 {
@@ -190,7 +191,7 @@ func TestIDsKeepTheirPartsAndOrder(t *testing.T) {
 	})
 }
 
-func TestParseIDRefusesWhatIsNoneOfOurs(t *testing.T) {
+func TestParseIDRejectsInvalidIDs(t *testing.T) {
 	good := NewID(1, 2, 3, High, 4).String()
 	for _, text := range []string{"", good[:35], good + "0", "x" + good[1:], good[:8] + "0" + good[9:],
 		"00000000-0000-0000-0000-000000000000", "00000000-0001-4002-8000-d00000000004", "00000000-0001-7002-c000-d00000000004",
@@ -201,50 +202,50 @@ func TestParseIDRefusesWhatIsNoneOfOurs(t *testing.T) {
 	}
 }
 
-// TestStatusTransitions: the final ones are dead ends, but for what a provider
-// reports late, and everything accepted can come to an end.
+// TestStatusTransitions checks that a final status can change only through a late delivery report,
+// and that every other status can reach a final status.
 func TestStatusTransitions(t *testing.T) {
 	for _, s := range statuses {
-		if back, ok := ParseStatus(s.String()); !ok || back != s {
+		if parsed, ok := ParseStatus(s.String()); !ok || parsed != s {
 			t.Errorf("%s does not parse", s)
 		}
 		exits := len(reachableFrom[s])
 		if s.IsFinal() && exits > 0 && slices.ContainsFunc(reachableFrom[s], func(to Status) bool { return to != Delivered && to != Read }) {
-			t.Errorf("%s is final and has %d ways out", s, exits)
+			t.Errorf("%s is final but has %d outgoing transitions", s, exits)
 		}
 		if !s.IsFinal() && exits == 0 {
-			t.Errorf("%s is not final and has no way out", s)
+			t.Errorf("%s is not final but has no outgoing transitions", s)
 		}
 		if s.CanReach(Accepted) {
 			t.Errorf("%s can become accepted", s)
 		}
 		if !s.IsFinal() && !slices.ContainsFunc(reachableFrom[s], Status.IsFinal) {
-			t.Errorf("%s never ends", s)
+			t.Errorf("%s cannot reach a final status", s)
 		}
 	}
 	if Status(0).Valid() || Status(16).Valid() || Channel(0).Valid() {
-		t.Error("a zero value is valid")
+		t.Error("an out-of-range status or channel is valid")
 	}
 }
 
-// TestWhatARecordSharesWithItsPayload: the text of a message is in memory once, and
-// the account does not keep it there.
-func TestWhatARecordSharesWithItsPayload(t *testing.T) {
+// TestRecordAliasesPayloadExceptAccount checks that decoding does not copy the message body, but
+// does copy the account, so that retaining the account does not keep the payload in memory.
+func TestRecordAliasesPayloadExceptAccount(t *testing.T) {
 	m := Message{Account: "acme", Channel: ChannelEmail, To: "a@b.example", Body: strings.Repeat("x", 1000)}
 	e := Entry{Payload: m.AppendEncoded(nil)}
 	r, err := e.Record()
 	if err != nil {
 		t.Fatal(err)
 	}
-	shared := func(s string) bool {
+	aliasesPayload := func(s string) bool {
 		from := uintptr(unsafe.Pointer(unsafe.SliceData(e.Payload)))
-		at := uintptr(unsafe.Pointer(unsafe.StringData(s)))
-		return at >= from && at < from+uintptr(len(e.Payload))
+		addr := uintptr(unsafe.Pointer(unsafe.StringData(s)))
+		return addr >= from && addr < from+uintptr(len(e.Payload))
 	}
-	if !shared(r.Body) {
-		t.Error("the body is a copy")
+	if !aliasesPayload(r.Body) {
+		t.Error("the body was copied, want it to alias the payload")
 	}
-	if r.Account != m.Account || shared(r.Account) {
-		t.Errorf("the account %q is a part of the payload", r.Account)
+	if r.Account != m.Account || aliasesPayload(r.Account) {
+		t.Errorf("account %q is wrong or aliases the payload", r.Account)
 	}
 }

@@ -5,23 +5,25 @@ import (
 	"fmt"
 )
 
-// What the log, the stores and the API tell each other of a message, wrapped or not.
+// Sentinel errors shared by the WAL, the stores and the API. They may be wrapped.
 var (
-	ErrNotFound              = errors.New("there is no such message")
-	ErrIdempotencyInProgress = errors.New("a message with this idempotency key is being written")
-	ErrIdempotencyMismatch   = errors.New("the idempotency key belongs to a message with another payload")
-	ErrTooLarge              = errors.New("the message does not fit one record of the log")
-	ErrWALFull               = errors.New("the log's disk limit is reached")
-	ErrSuppressionListFull   = errors.New("the suppression list is full")
-	ErrClosed                = errors.New("the log is closed")
-	ErrUnavailable           = errors.New("it cannot be done now")
+	ErrNotFound              = errors.New("message not found")
+	ErrIdempotencyInProgress = errors.New("a message with this idempotency key is still being " +
+		"written")
+	ErrIdempotencyMismatch = errors.New("idempotency key was already used with a different " +
+		"payload")
+	ErrTooLarge            = errors.New("message is too large for a WAL record")
+	ErrWALFull             = errors.New("WAL disk limit reached")
+	ErrSuppressionListFull = errors.New("suppression list is full")
+	ErrClosed              = errors.New("WAL or store is closed")
+	ErrUnavailable         = errors.New("temporarily unavailable")
 
-	ErrUnknownAPIKey   = errors.New("unknown key") // or revoked
-	ErrAccountMismatch = errors.New("the key is for another account")
-	// ErrStoreBusy, ErrDiskStalled and ErrCommitTimeout are ErrUnavailable, too.
-	ErrStoreBusy   = fmt.Errorf("too much is asked of the store at once: %w", ErrUnavailable)
-	ErrDiskStalled = fmt.Errorf("the disk does not answer, "+
-		"and nothing is taken until it does: %w", ErrUnavailable)
-	ErrCommitTimeout = fmt.Errorf("the log's disk did not answer in time: "+
-		"whether the message was taken is not known: %w", ErrUnavailable)
+	ErrUnknownAPIKey   = errors.New("unknown API key") // also returned for a revoked key
+	ErrAccountMismatch = errors.New("API key belongs to a different account")
+	// ErrStoreBusy, ErrDiskStalled and ErrCommitTimeout wrap ErrUnavailable.
+	ErrStoreBusy   = fmt.Errorf("too many concurrent store requests: %w", ErrUnavailable)
+	ErrDiskStalled = fmt.Errorf("disk is not responding; no messages are accepted until it "+
+		"recovers: %w", ErrUnavailable)
+	ErrCommitTimeout = fmt.Errorf("WAL commit timed out; the message may or may not have been "+
+		"accepted: %w", ErrUnavailable)
 )

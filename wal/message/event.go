@@ -6,29 +6,31 @@ import (
 	"time"
 )
 
-// An event is a webhook with a type and without a recipient: it goes to all endpoints of its
-// account that want its type. Which ones these are is decided when it is accepted. The store that
-// takes the event makes a delivery for each, in the same transaction, and the event itself is
-// stored: that is its end.
+// An event is a webhook message that has a type but no recipient. It is fanned out to all of the
+// account's endpoints that subscribe to the type; the set of endpoints is fixed when the event is
+// accepted. The store creates one delivery per endpoint in the transaction that inserts the event.
+// The event itself gets the final status "stored".
 //
-// A delivery is a message of its own, with a status of its own. Its text is that of the event: in
-// memory it carries it along, and the stores keep it once. So the text stays until nothing waits
-// for it any more.
+// Each delivery is a separate message with its own status, but shares the event's content. In
+// memory a delivery carries that content, whereas the store saves it only once, with the event. The
+// event's content is therefore retained until no delivery needs it.
 
-// IsEvent reports whether the message is an event: nothing is sent of it but its deliveries.
+// IsEvent reports whether the message is an event. An event is never sent itself; only its
+// deliveries are.
 func (m *Message) IsEvent() bool { return m.Type != "" && m.To == "" && !m.IsDerived() }
 
-// IsDerived reports whether the appliance has made the message for another one: it tells of that
-// one's status, or delivers it. Nobody is told of its own status, and it doesn't count as usage.
+// IsDerived reports whether Forebay generated the message from another message, either as a status
+// callback or as the delivery of an event. Derived messages produce no status updates of their own
+// and do not count as usage.
 func (m *Message) IsDerived() bool { return m.IsCallback || !m.EventID.IsZero() }
 
-// WebhookID returns the id by which receivers know a webhook, and recognize repeats: all endpoints
-// get an event with the same one, also when it is sent again.
+// WebhookID returns the ID that receivers see and use to deduplicate webhooks. It is the same for
+// all deliveries of an event, and stays the same when a message is resent.
 func (r *Record) WebhookID() ID { return cmp.Or(r.ResendOf, r.EventID, r.ID) }
 
-// NewResend returns a new message with the same text for the same recipient, which is sent at once. It
-// is accepted, stored and sent as any other. Of an event it is a new event, for which the caller
-// sets the Endpoints. Of a delivery it is a webhook of its own.
+// NewResend returns a new message with the same content and recipient as r, to be sent immediately.
+// It is accepted, stored and delivered like any other message. Resending an event yields a new
+// event, whose EndpointIDs the caller must set. Resending a delivery yields a standalone webhook.
 func (r *Record) NewResend(now time.Time) Message {
 	m := r.Message
 	m.ResendOf = r.WebhookID()
@@ -41,8 +43,8 @@ func (r *Record) NewResend(now time.Time) Message {
 	return m
 }
 
-// Fanout makes the deliveries of an event, one for each of its endpoints. It always makes the same
-// ones: who inserts them twice, inserts them once.
+// Fanout returns the deliveries of an event, one per endpoint. The result is deterministic,
+// including the IDs, so inserting the deliveries twice is idempotent.
 func (r *Record) Fanout() []Record {
 	deliveries := make([]Record, len(r.EndpointIDs))
 	for i, endpoint := range r.EndpointIDs {
@@ -66,20 +68,22 @@ func (r *Record) Fanout() []Record {
 	return deliveries
 }
 
-// SetResendIdempotencyKey has the log accept a copy of the message with this id a single time, as long as it knows
-// idempotency keys, however often somebody sends many messages again. Keys of clients are
-// printable.
+// SetResendIdempotencyKey sets an idempotency key derived from id, the message being resent. If a
+// bulk resend is repeated, the WAL then accepts the resent message only once, for as long as it
+// remembers the key. The key starts with a control character, so it cannot collide with clients'
+// keys, which are printable.
 func (m *Message) SetResendIdempotencyKey(id ID) {
 	m.IdempotencyKey, m.Fingerprint = "\x01again "+id.String(), Fingerprint(id)
 }
 
-// CopyEventContent gives a delivery what it has from its event.
+// CopyEventContent copies the fields that a delivery shares with its event into m.
 func (m *Message) CopyEventContent(event *Message) {
 	m.Body, m.Parts, m.ResendOf = event.Body, event.Parts, event.ResendOf
 	m.TraceParent, m.RequestID = event.TraceParent, event.RequestID
 }
 
-// WithoutEventContent returns the message as stores keep it: a delivery without what it has from its event.
+// WithoutEventContent returns the message as the stores save it: for a delivery, the fields shared
+// with its event are cleared. Other messages are returned unchanged.
 func (m Message) WithoutEventContent() Message {
 	if !m.EventID.IsZero() {
 		m.CopyEventContent(&Message{})
@@ -87,16 +91,16 @@ func (m Message) WithoutEventContent() Message {
 	return m
 }
 
-// deliveryID returns the ID of an event's nth delivery, from 1 to 65,535. Only its last two bytes
-// differ from the event's. So the deliveries lie beside their event, wherever messages are sorted
-// by ID, and are kept for as long.
+// deliveryID returns the ID of an event's nth delivery, for n from 1 to 65,535. It differs from the
+// event's ID only in the last two bytes, so deliveries sort next to their event and have the same
+// retention.
 func (id ID) deliveryID(n int) ID {
 	binary.BigEndian.PutUint16(id[14:], binary.BigEndian.Uint16(id[14:])+uint16(n))
 	return id
 }
 
-// eventIDRange returns the range in which the IDs of an event and of its deliveries are: first ≤ id <
-// below.
+// eventIDRange returns the half-open range [first, end) that contains the IDs of an event and all
+// of its deliveries.
 func (id ID) eventIDRange() (first, end ID) {
 	first, end = id, id
 	binary.BigEndian.PutUint16(first[14:], 0)

@@ -9,27 +9,30 @@ import (
 	"time"
 )
 
-// ID names a message. It is a UUIDv7 (RFC 9562 §5.7) that says where the message is:
+// ID identifies a message. It is a UUIDv7 (RFC 9562 §5.7) that also encodes where to find the
+// message:
 //
-//	48 bits  Unix time in ms        when it was accepted
+//	48 bits  Unix time in ms        time of acceptance
 //	 4 bits  version = 7
-//	12 bits  counter                within the millisecond
+//	12 bits  counter                order within the millisecond
 //	 2 bits  variant = 0b10
-//	16 bits  node                   which appliance has it, 1–65535
-//	 2 bits  lane                   its priority there
+//	16 bits  node                   the node that accepted the message, 1–65535
+//	 2 bits  priority
 //	44 bits  random
 //
-// IDs of one node sort in the order of acceptance, byte by byte.
+// IDs from the same node sort bytewise in order of acceptance.
 type ID [16]byte
 
-var ErrInvalidID = errors.New("not a message id") // returned for text that is not an ID of ours
+// ErrInvalidID is returned for text that is not a Forebay message ID.
+var ErrInvalidID = errors.New("invalid message ID")
 
 const (
 	maxCounter = 1<<12 - 1
 	randomBits = 44
 )
 
-// NewID puts an ID together: Unix time in ms, a counter up to 4095, and the low 44 bits of random.
+// NewID builds an ID from its fields. ms is a Unix time in milliseconds, counter is at most 4095,
+// and only the low 44 bits of random are used.
 func NewID(ms uint64, counter, node uint16, priority Priority, random uint64) ID {
 	var id ID
 	hi := ms<<16 | 7<<12 | uint64(counter&maxCounter)
@@ -40,8 +43,8 @@ func NewID(ms uint64, counter, node uint16, priority Priority, random uint64) ID
 	return id
 }
 
-// RandomID makes an ID for a message that is not numbered. It does not sort among the others of its
-// millisecond.
+// RandomID returns an ID for a message that has no sequence number. Its counter is random, so its
+// order among IDs from the same millisecond is arbitrary.
 func RandomID(now time.Time, node uint16, priority Priority) ID {
 	random := rand.Uint64()
 	return NewID(uint64(now.UnixMilli()), uint16(random>>randomBits), node, priority, random)
@@ -50,31 +53,33 @@ func RandomID(now time.Time, node uint16, priority Priority) ID {
 func (id ID) hi() uint64 { return binary.BigEndian.Uint64(id[:8]) }
 func (id ID) lo() uint64 { return binary.BigEndian.Uint64(id[8:]) }
 
-// UnixMilli is the time of acceptance as Unix time in milliseconds.
+// UnixMilli returns the time of acceptance as Unix time in milliseconds.
 func (id ID) UnixMilli() uint64 { return id.hi() >> 16 }
-func (id ID) Time() time.Time   { return time.UnixMilli(int64(id.UnixMilli())).UTC() }
 
-// Counter is the number of the message within its millisecond, 0–4095.
+// Time returns the time of acceptance in UTC.
+func (id ID) Time() time.Time { return time.UnixMilli(int64(id.UnixMilli())).UTC() }
+
+// Counter returns the message's position within its millisecond, from 0 to 4095.
 func (id ID) Counter() uint16 { return uint16(id.hi()) & maxCounter }
 
-// Node is the number of the appliance that issued the ID.
+// Node returns the number of the node that issued the ID.
 func (id ID) Node() uint16 { return uint16(id.lo() >> 46) }
 
-// Priority is the priority that the message was accepted with.
+// Priority returns the priority with which the message was accepted.
 func (id ID) Priority() Priority { return Priority(id.lo() >> randomBits & 3) }
 
-// Compare orders IDs byte by byte: those of one node by acceptance.
+// Compare orders IDs bytewise. For IDs from the same node, that is the order of acceptance.
 func (id ID) Compare(other ID) int { return bytes.Compare(id[:], other[:]) }
 
-// MinIDAt is less than or equal to every ID of a time at or after t, and greater than every earlier
-// one.
+// MinIDAt returns a lower bound for range queries: it is less than or equal to every ID issued at
+// or after t, and greater than every ID issued before t.
 func MinIDAt(t time.Time) (id ID) {
 	ms := t.Add(time.Millisecond - 1).UnixMilli()
 	binary.BigEndian.PutUint64(id[:], uint64(min(max(ms, 0), 1<<48-1))<<16)
 	return id
 }
 
-// Prev returns the ID right before this one, in the order of Compare.
+// Prev returns the immediate predecessor of id in bytewise order.
 func (id ID) Prev() ID {
 	for i := len(id) - 1; i >= 0; i-- {
 		id[i]--
@@ -85,7 +90,7 @@ func (id ID) Prev() ID {
 	return id
 }
 
-// next returns the ID right after this one, in the order of Compare.
+// next returns the immediate successor of id in bytewise order.
 func (id ID) next() ID {
 	for i := len(id) - 1; i >= 0; i-- {
 		id[i]++
@@ -96,12 +101,13 @@ func (id ID) next() ID {
 	return id
 }
 
+// IsZero reports whether id is the nil UUID, which stands for no ID.
 func (id ID) IsZero() bool { return id == ID{} }
 
-// Valid reports whether version, variant and node are those of an ID of ours.
+// Valid reports whether id has the UUID version and variant of a Forebay ID and a nonzero node.
 func (id ID) Valid() bool { return id[6]>>4 == 7 && id[8]>>6 == 0b10 && id.Node() != 0 }
 
-// AppendText appends the canonical form, 36 characters, to dst.
+// AppendText appends the canonical 36-character UUID form to dst.
 func (id ID) AppendText(dst []byte) ([]byte, error) {
 	dst = hex.AppendEncode(dst, id[0:4])
 	dst = hex.AppendEncode(append(dst, '-'), id[4:6])
@@ -119,7 +125,7 @@ func (id ID) String() string {
 
 func (id ID) MarshalText() ([]byte, error) { return id.AppendText(make([]byte, 0, 36)) }
 
-// UnmarshalText returns ErrInvalidID for other forms. The nil UUID is the zero ID.
+// UnmarshalText parses an ID like ParseID, but also accepts the nil UUID as the zero ID.
 func (id *ID) UnmarshalText(text []byte) error {
 	if string(text) == (ID{}).String() {
 		*id = ID{}
@@ -133,8 +139,8 @@ func (id *ID) UnmarshalText(text []byte) error {
 	return nil
 }
 
-// ParseID reads the canonical form, in lower or upper case. The error is ErrInvalidID, also for a UUID
-// that is not one of ours.
+// ParseID parses the canonical UUID form, in lowercase or uppercase. It returns ErrInvalidID for
+// malformed text and for a UUID that is not a Forebay ID (see ID.Valid).
 func ParseID(s string) (ID, error) {
 	var id ID
 	if len(s) != 36 || s[8] != '-' || s[13] != '-' || s[18] != '-' || s[23] != '-' {
@@ -147,7 +153,8 @@ func ParseID(s string) (ID, error) {
 	return id, nil
 }
 
-// SeqPosition is a number with its id. They rise together, so the last one says how far a node has come.
+// SeqPosition is a sequence number and the ID of the message that has it. Both increase together,
+// so the latest SeqPosition marks how far a node's WAL has advanced.
 type SeqPosition struct {
 	Seq uint64
 	ID  ID

@@ -6,8 +6,9 @@ import (
 	"github.com/go-json-experiment/json"
 )
 
-// wireRecord is a Record on its way from one node to another: in the log's encodings, with what these
-// don't have. Clients and operators get other JSON: see httpapi.MessageView.
+// wireRecord is the JSON form of a Record in requests between nodes: the WAL entry plus the fields
+// that the binary encoding omits. Clients and operators see a different form; see
+// httpapi.MessageView.
 type wireRecord struct {
 	Entry       Entry
 	Destination string `json:",omitzero"`
@@ -15,10 +16,10 @@ type wireRecord struct {
 	HoldCause   string `json:",omitzero"`
 }
 
-// MarshalJSON is for calls between nodes. It leaves out the Deliveries.
+// MarshalJSON encodes the record for requests between nodes. It omits Deliveries.
 func (r Record) MarshalJSON() ([]byte, error) {
 	e := Entry{ID: r.ID, Seq: r.Seq, Accepted: r.Accepted}
-	e.Payload, e.Progress = r.Message.AppendEncoded(nil), r.State.AppendEncoded(nil)
+	e.Payload, e.EncodedState = r.Message.AppendEncoded(nil), r.State.AppendEncoded(nil)
 	return json.Marshal(wireRecord{e, r.Destination, int64(r.Age), r.HoldCause})
 }
 
@@ -32,7 +33,7 @@ func (r *Record) UnmarshalJSON(data []byte) (err error) {
 	return err
 }
 
-// MarshalJSON is for calls between nodes: what Append writes, in base64.
+// MarshalJSON encodes the state for requests between nodes, as the base64 of AppendEncoded.
 func (s State) MarshalJSON() ([]byte, error) { return json.Marshal(s.AppendEncoded(nil)) }
 
 func (s *State) UnmarshalJSON(data []byte) (err error) {
@@ -43,10 +44,11 @@ func (s *State) UnmarshalJSON(data []byte) (err error) {
 	return err
 }
 
-// Timestamp is a time as clients see it: in UTC, with milliseconds.
+// Timestamp is a time that marshals to the API's format: UTC with millisecond precision.
 type Timestamp struct{ time.Time }
 
-// TimestampLayout is RFC 3339, always with three decimals, so that it sorts as text.
+// TimestampLayout is RFC 3339 with exactly three fractional digits, so that timestamps sort
+// correctly as strings.
 const TimestampLayout = "2006-01-02T15:04:05.000Z"
 
 func (t Timestamp) MarshalJSON() ([]byte, error) {

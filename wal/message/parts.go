@@ -2,42 +2,45 @@ package message
 
 import "github.com/go-json-experiment/json/jsontext"
 
-// Parts are what a message has beside its texts, each for one channel. The log and the stores keep
-// them as JSON, which only the channels and the checks of messages look into.
+// Parts holds the optional, channel-specific fields of a message. The WAL and the stores save it as
+// opaque JSON; only the channels and message validation interpret it.
 type Parts struct {
-	Provider string `json:"provider,omitempty"` // see Channel.HasProviders; empty: the account's first
+	// Provider names the provider to send through; see Channel.HasProviders. Empty means the
+	// account's first provider.
+	Provider string `json:"provider,omitempty"`
 
 	// For WhatsApp.
 	Template  *Template `json:"template,omitempty"`
 	Media     *Media    `json:"media,omitempty"`
-	InReplyTo string    `json:"in_reply_to,omitempty"` // WhatsApp's ID of what this one answers
+	InReplyTo string    `json:"in_reply_to,omitempty"` // WhatsApp ID of the message replied to
 
-	// For e-mail.
+	// For email.
 	ReplyTo     string            `json:"reply_to,omitempty"`
 	CC          []string          `json:"cc,omitempty"`
 	BCC         []string          `json:"bcc,omitempty"`
 	Headers     map[string]string `json:"headers,omitempty"`
 	Attachments []Attachment      `json:"attachments,omitempty"`
-	Unsubscribe bool              `json:"unsubscribe,omitempty"` // the mail gets a link of ours
-	// DisplayNames has the names of recipients, and of ReplyTo, by their addresses. Only the headers of
-	// the mail show them: all else knows a person by the address alone.
+	Unsubscribe bool              `json:"unsubscribe,omitempty"` // add an unsubscribe link
+	// DisplayNames maps the addresses of the recipients and of ReplyTo to display names. The names
+	// are used only in email headers; everything else identifies a person by address.
 	DisplayNames map[string]string `json:"names,omitempty"`
 
-	// BodyIsJSON says that the body of a webhook is JSON, although it looks like a text: a number, or
-	// a text in quotes.
+	// BodyIsJSON marks a webhook body as JSON even though it looks like plain text, such as a bare
+	// number or a quoted string.
 	BodyIsJSON bool `json:"payload,omitempty"`
 }
 
-// Template names a message template of WhatsApp's, and fills it in by texts for its body or by
-// components.
+// Template names a WhatsApp message template and supplies its variables, either as Parameters for
+// the template's body or as Components.
 type Template struct {
 	Name       string         `json:"name"`
 	Language   string         `json:"language,omitempty"`
 	Parameters []string       `json:"parameters,omitempty"`
-	Components jsontext.Value `json:"components,omitempty"` // as Meta's Cloud API defines them
+	Components jsontext.Value `json:"components,omitempty"` // in Meta's Cloud API format
 }
 
-// Media is a file that WhatsApp fetches from an address, or has already.
+// Media is a WhatsApp attachment: either a Link that WhatsApp downloads, or the ID of a file that
+// was already uploaded.
 type Media struct {
 	Type     string `json:"type"` // image, video, audio, document or sticker
 	Link     string `json:"link,omitempty"`
@@ -46,28 +49,30 @@ type Media struct {
 	Filename string `json:"filename,omitempty"`
 }
 
-// Attachment is a file of an e-mail: it comes with the message, or is fetched when the mail is
-// sent.
+// Attachment is an email attachment. Its content is either included in the message or downloaded
+// from URL when the email is sent.
 type Attachment struct {
 	Filename    string `json:"filename"`
-	ContentType string `json:"content_type,omitempty"` // if empty, the name's ending tells
+	ContentType string `json:"content_type,omitempty"` // default: from the file extension
 	Content     []byte `json:"content,omitempty"`      // base64
 	URL         string `json:"url,omitempty"`
-	ContentID   string `json:"content_id,omitempty"` // by which the HTML shows it (cid:)
+	ContentID   string `json:"content_id,omitempty"` // for cid: references in the HTML
 }
 
+// IsEmpty reports whether no field of p is set.
 func (p *Parts) IsEmpty() bool {
 	return p.Provider == "" && p.Template == nil && p.Media == nil && p.InReplyTo == "" &&
 		p.ReplyTo == "" && len(p.CC)+len(p.BCC)+len(p.Headers)+len(p.Attachments) == 0 &&
 		len(p.DisplayNames) == 0 && !p.Unsubscribe && !p.BodyIsJSON
 }
 
-// sizeHint is about the size of the parts' encoding in bytes.
+// sizeHint estimates the size of the JSON encoding of p in bytes.
 func (p *Parts) sizeHint() int {
 	if p == nil {
 		return 0
 	}
-	n := 500 + len(p.Provider) + len(p.InReplyTo) + len(p.ReplyTo) + stringsSizeHint(p.CC) + stringsSizeHint(p.BCC)
+	n := 500 + len(p.Provider) + len(p.InReplyTo) + len(p.ReplyTo)
+	n += stringsSizeHint(p.CC) + stringsSizeHint(p.BCC)
 	if t := p.Template; t != nil {
 		n += len(t.Name) + len(t.Language) + len(t.Components) + stringsSizeHint(t.Parameters)
 	}

@@ -5,8 +5,8 @@ import (
 	"slices"
 )
 
-// Priority is a message's importance, and the lane of the log that it waits in. Smaller numbers are
-// sent first.
+// Priority is the urgency of a message. The WAL has a separate queue for each priority, and lower
+// values are sent first.
 type Priority uint8
 
 // The priorities. The numbers are part of every ID; never renumber them.
@@ -16,7 +16,7 @@ const (
 	Normal   Priority = 2
 	Low      Priority = 3
 
-	NumPriorities = 4 // how many there are
+	NumPriorities = 4 // the number of priorities
 )
 
 var priorityNames = [NumPriorities]string{"critical", "high", "normal", "low"}
@@ -28,6 +28,7 @@ func (p Priority) String() string {
 	return fmt.Sprintf("priority(%d)", uint8(p))
 }
 
+// ParsePriority returns the priority with the given name, and false if there is none.
 func ParsePriority(name string) (Priority, bool) {
 	i := slices.Index(priorityNames[:], name)
 	return Priority(max(i, 0)), i >= 0

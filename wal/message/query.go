@@ -7,27 +7,27 @@ import (
 	"time"
 )
 
-// Query selects messages that have left the log, newest first. Zero fields do not restrict.
+// Query selects messages in the store, newest first. A field with its zero value does not filter.
 type Query struct {
 	Account        string // empty means every account (operators only)
 	Status         Status
-	At             time.Time // the time for which Status is asked, see State.StatusAt
+	At             time.Time // the time at which Status is evaluated; see State.StatusAt
 	Channel        Channel
-	To             string // in lower or upper case
-	Copied         bool   // To gets a copy (cc, bcc), instead of the message itself
+	To             string // case-insensitive
+	MatchCCAndBCC  bool   // match To against CC and BCC instead of the main recipient
 	ClientRef      string
-	Contains       string // a part of ClientRef or To, in lower or upper case; no index has it
-	NoCallbacks    bool
-	Submitted      bool      // only messages that clients have submitted: see Message.Derived
+	Contains       string    // case-insensitive substring of ClientRef or To; not indexed
+	NoCallbacks    bool      // exclude status callbacks
+	Submitted      bool      // only messages submitted by clients; see Message.IsDerived
 	Event          ID        // only deliveries of this event
-	AcceptedAfter  time.Time // inclusive; by the time in the ID, as records are sorted by it
+	AcceptedAfter  time.Time // inclusive; compared with the time in the ID, the sort key
 	AcceptedBefore time.Time // exclusive
 	Before         ID        // keyset cursor: only messages older than this one
 	Limit          int       // 1–1000
-	Outline        bool      // records come without what they say, see Message.Outline
+	OmitContent    bool      // omit the content from results; see Message.WithoutContent
 }
 
-// Matches reports whether the query selects the record, whatever its limit.
+// Matches reports whether r satisfies the query's filters. Limit is ignored.
 func (q *Query) Matches(r *Record) bool {
 	switch {
 	case q.Account != "" && r.Account != q.Account,
@@ -52,18 +52,19 @@ func (q *Query) matchesSubstring(text string) bool {
 }
 
 func (q *Query) matchesRecipient(m *Message) bool {
-	if !q.Copied {
+	if !q.MatchCCAndBCC {
 		return strings.EqualFold(m.To, q.To)
 	}
 	if m.Parts == nil {
 		return false
 	}
 	isRecipient := func(to string) bool { return strings.EqualFold(to, q.To) }
-	return slices.ContainsFunc(m.Parts.CC, isRecipient) || slices.ContainsFunc(m.Parts.BCC, isRecipient)
+	return slices.ContainsFunc(m.Parts.CC, isRecipient) ||
+		slices.ContainsFunc(m.Parts.BCC, isRecipient)
 }
 
-// IDRange returns the IDs to which the query's times, its cursor and its event restrict it: first ≤ id
-// < below.
+// IDRange returns the half-open range [first, end) of IDs allowed by the query's time bounds,
+// cursor and event filter.
 func (q *Query) IDRange() (first, end ID) {
 	if !q.AcceptedAfter.IsZero() {
 		first = MinIDAt(q.AcceptedAfter)
@@ -83,11 +84,14 @@ func (q *Query) IDRange() (first, end ID) {
 	return first, end
 }
 
+// Page is one page of results for a Query.
 type Page struct {
 	Records []Record
-	// Next is the Before of the next page; zero means there is none. Otherwise a page may have
-	// fewer records than the limit, even none, as the search for matching ones stops after a while.
+	// Next is the cursor for the next page (Query.Before), or zero on the last page. A page that is
+	// not the last may still have fewer records than the limit, or none, because each query scans
+	// only a bounded number of records.
 	Next ID
-	// Unanswered are nodes that did not say in time which messages they have.
-	Unanswered []uint16 `json:",omitzero"`
+	// UnreachableNodes lists the nodes that did not respond in time, so their messages may be
+	// missing from the page.
+	UnreachableNodes []uint16 `json:",omitzero"`
 }

@@ -7,31 +7,32 @@ import (
 	"unsafe"
 )
 
-// Record is a message with its ID and its state: all that is known of it.
+// Record is a message together with its ID and its current state.
 type Record struct {
 	ID  ID
-	Seq uint64 // dense number of acceptance on its node, from 1
+	Seq uint64 // sequence number on the accepting node; starts at 1 and has no gaps
 
-	// Accepted is the time of acceptance. If Wall is 0, that is the time in the ID. The two differ
-	// only after the wall clock was set back, as IDs never go back. Only the log knows Node.
+	// Accepted is the time of acceptance. If Accepted.Wall is 0, the time in the ID applies. The
+	// two differ only after the wall clock was set back, because IDs never decrease. Accepted.Node
+	// is available only for records read from the WAL.
 	Accepted ClockReading
 
 	Message
 	State
 
-	// Destination is where the message is delivered to, as far as that can be slow or dead by
-	// itself: SERVICE, or SERVICE/ENDPOINT, in up to 500 bytes. Empty means that nothing is sent,
-	// or that it is not known yet.
+	// Destination identifies the delivery target that can be slow or down independently of others.
+	// It has the form SERVICE or SERVICE/ENDPOINT and is at most 500 bytes long. Empty means that
+	// the message is not delivered or that the destination is not yet known.
 	Destination string
-	// Age is how old the message was when it was offered to the store, on the timeline of its node.
-	// Its delay and its end are counted from it.
+	// Age is the age of the message when it was handed to the store, measured on its node's
+	// monotonic timeline. The remaining delay and TTL are computed from it.
 	Age time.Duration
-	// Deliveries are those of an event, where somebody has asked for it alone. Logs and stores keep
-	// them apart.
+	// Deliveries holds an event's deliveries. It is filled in only when the event is looked up
+	// individually; the stores save deliveries as separate records.
 	Deliveries []Record
 }
 
-// AcceptedAt returns the time of acceptance, by the wall clock at that time.
+// AcceptedAt returns the wall clock time at which the message was accepted.
 func (r *Record) AcceptedAt() time.Time {
 	if r.Accepted.Wall == 0 {
 		return r.ID.Time()
@@ -39,7 +40,7 @@ func (r *Record) AcceptedAt() time.Time {
 	return r.Accepted.Time()
 }
 
-// scheduledDelay returns how long after its acceptance the message may first be sent.
+// scheduledDelay returns the time between the message's acceptance and its earliest send time.
 func (r *Record) scheduledDelay() time.Duration {
 	if r.SendAt.IsZero() {
 		return 0
@@ -47,8 +48,8 @@ func (r *Record) scheduledDelay() time.Duration {
 	return max(r.SendAt.Sub(r.AcceptedAt()), 0)
 }
 
-// ExpiresAt returns when the message expires, by the wall clock at its acceptance. Zero means
-// never.
+// ExpiresAt returns when the message expires, based on the wall clock at acceptance. The zero time
+// means never.
 func (r *Record) ExpiresAt() time.Time {
 	if r.TTL == 0 {
 		return time.Time{}
@@ -56,12 +57,13 @@ func (r *Record) ExpiresAt() time.Time {
 	return r.AcceptedAt().Add(r.scheduledDelay() + r.TTL)
 }
 
-// RemainingDelay returns how long after it was offered to the store the message may first be sent; 0 means
-// at once.
+// RemainingDelay returns how much of the scheduled delay was left when the message was handed to
+// the store. Zero means that the message can be sent immediately.
 func (r *Record) RemainingDelay() time.Duration { return max(0, r.scheduledDelay()-r.Age) }
 
-// RemainingTTL returns how long the message had until its end when it was offered to the store. left is
-// negative if the message had expired; ok is false if it never does.
+// RemainingTTL returns the time that was left until expiry when the message was handed to the
+// store. remaining is negative if the message had already expired; ok is false if the message never
+// expires.
 func (r *Record) RemainingTTL() (remaining time.Duration, ok bool) {
 	if r.TTL == 0 {
 		return 0, false
@@ -69,26 +71,34 @@ func (r *Record) RemainingTTL() (remaining time.Duration, ok bool) {
 	return r.scheduledDelay() + r.TTL - r.Age, true
 }
 
-// IsFinal is State.Ended, and true for a message that was sent if its channel SentIsFinal.
+// IsFinal is like State.IsFinal, but is also true for a sent message on a channel where
+// Channel.SentIsFinal holds.
 func (r *Record) IsFinal() bool { return r.State.IsFinal() || r.isFinalAsSent() }
 
-// isFinalAsSent is false for a test message, which goes on to delivered.
-func (r *Record) isFinalAsSent() bool { return r.Status == Sent && r.Channel.SentIsFinal() && !r.Test }
+// isFinalAsSent reports whether "sent" is the message's final status. That never holds for a test
+// message, which goes on to "delivered".
+func (r *Record) isFinalAsSent() bool {
+	return r.Status == Sent && r.Channel.SentIsFinal() && !r.Test
+}
 
-// AwaitsReport is State.Awaited, where a report is sure to come.
-func (r *Record) AwaitsReport() bool { return r.State.AwaitsReport() && r.Channel.HasDeliveryReports() }
+// AwaitsReport is like State.AwaitsReport, but is true only on channels that always send delivery
+// reports.
+func (r *Record) AwaitsReport() bool {
+	return r.State.AwaitsReport() && r.Channel.HasDeliveryReports()
+}
 
-// IsImmutable reports whether the message keeps its status for ever. If a provider has taken it, or may
-// have, this is only so when there is nothing left to report, or no time. The documentation of the
-// statuses is in httpapi/openapi.yaml.
+// IsImmutable reports whether the message's status can never change again. If the provider accepted
+// the message, or may have, that is the case only once no further report is possible or the
+// channel's report window has passed. The statuses are documented in httpapi/openapi.yaml.
 func (r *Record) IsImmutable(now time.Time) bool {
 	reportWindow := r.Channel.traits().reportWindow
 	switch {
 	case r.Status.IsPending():
 		return false
 	case r.Test, reportWindow == 0:
-		return r.Status != Sent || r.isFinalAsSent() // others go on to delivered
-	case len(reachableFrom[r.Status]) == 0, r.Status == Delivered && !r.Channel.HasDeliveryReports():
+		return r.Status != Sent || r.isFinalAsSent() // any other sent message goes on to delivered
+	case len(reachableFrom[r.Status]) == 0,
+		r.Status == Delivered && !r.Channel.HasDeliveryReports():
 		return true
 	case r.Status == Undelivered && r.sentExactlyOnce():
 		return true
@@ -99,14 +109,14 @@ func (r *Record) IsImmutable(now time.Time) bool {
 			lastHandoff = a.At
 		}
 	}
-	if r.DeliveredAt.After(lastHandoff) { // reported before the attempt was recorded
+	if r.DeliveredAt.After(lastHandoff) { // the report arrived before the attempt was recorded
 		lastHandoff = r.DeliveredAt
 	}
 	return now.Sub(lastHandoff) >= reportWindow
 }
 
-// MergeReport returns the state of the message after what a report says (Report.State) is merged into it
-// now. A final status stays.
+// MergeReport returns the message's state after merging a delivery report (see Report.State) at
+// time now. A report that would change an immutable status is ignored.
 func (r *Record) MergeReport(report State, now time.Time) State {
 	s := r.Merge(report)
 	if s.Status != r.Status && r.IsImmutable(now) {
@@ -115,8 +125,8 @@ func (r *Record) MergeReport(report State, now time.Time) State {
 	return s
 }
 
-// Tombstone returns what is left of a record that nobody may read any more: its number, so that no
-// audit misses it. It belongs to no account.
+// Tombstone returns the placeholder that replaces an erased record. It keeps the sequence number,
+// so that verification finds no gap, and belongs to no account.
 func (r *Record) Tombstone() Record {
 	return Record{
 		ID:       r.ID,
@@ -133,19 +143,19 @@ func (r *Record) Tombstone() Record {
 	}
 }
 
-// Entry is a record as the log keeps it: with its ID and number, and otherwise encoded.
+// Entry is a record as the WAL stores it, with the message and its state still encoded.
 type Entry struct {
-	ID       ID
-	Seq      uint64
-	Accepted ClockReading
-	Payload  []byte // Message.Append; it does not change
-	Progress []byte // State.Append; empty means still accepted
+	ID           ID
+	Seq          uint64
+	Accepted     ClockReading
+	Payload      []byte // output of Message.AppendEncoded; immutable
+	EncodedState []byte // output of State.AppendEncoded; empty means the status is Accepted
 }
 
-// Record decodes the entry. The message's strings are parts of the payload, as copies would take as
-// much memory again for everything that waits. Whoever keeps a string for longer than the message
-// must copy it: otherwise the whole payload stays in memory. The account is a copy, as it is kept
-// in so many places.
+// Record decodes the entry. The message's strings alias e.Payload, because copying them would
+// double the memory used by pending messages. A caller that keeps one of the strings longer than
+// the message must clone it, or the entire payload stays in memory. Account is always cloned,
+// because it is retained in many places.
 func (e Entry) Record() (Record, error) {
 	r := Record{ID: e.ID, Seq: e.Seq, Accepted: e.Accepted, State: State{Status: Accepted}}
 	var err error
@@ -154,20 +164,20 @@ func (e Entry) Record() (Record, error) {
 		return Record{}, fmt.Errorf("decode message %s: %w", e.ID, err)
 	}
 	r.Account = strings.Clone(r.Account)
-	if len(e.Progress) > 0 {
-		if r.State, err = DecodeState(e.Progress); err != nil {
+	if len(e.EncodedState) > 0 {
+		if r.State, err = DecodeState(e.EncodedState); err != nil {
 			return Record{}, fmt.Errorf("decode state of message %s: %w", e.ID, err)
 		}
 	}
 	return r, nil
 }
 
-// Receipt is a log's answer for one message.
+// Receipt is the result of appending one message to the WAL.
 type Receipt struct {
 	ID           ID
 	Seq          uint64
-	AcceptedAt   time.Time // by the wall clock of then, in UTC
-	Replayed     bool      // the ID is of an earlier message with the same idempotency key
-	Unreplicated bool      // the message is on this machine only, although it should be on two
-	Err          error     // why the message was not taken; nil means it is durable
+	AcceptedAt   time.Time // wall clock time of acceptance, in UTC
+	Replayed     bool      // ID belongs to an earlier message with the same idempotency key
+	Unreplicated bool      // replication is configured, but only this node has the message
+	Err          error     // why the append failed; nil means that the message is durable
 }

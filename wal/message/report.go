@@ -2,25 +2,26 @@ package message
 
 import "time"
 
-// Report is a provider's word about a message that it was given before. Reports come repeatedly, in
-// any order, and sometimes before our own record of the sending is written.
+// Report is a delivery report from a provider about a previously sent message. Reports can be
+// duplicated, can arrive in any order, and sometimes arrive before the attempt has been recorded.
 type Report struct {
 	Channel       Channel
-	ProviderID    string // the provider's name for the message
-	ID            ID     // ours, where the provider gives it back; zero means it does not
-	Status        Status // Sent, Delivered, Read, Undelivered or, if it shall be sent again, Queued
+	ProviderID    string // the provider's ID for the message
+	ID            ID     // Forebay's ID if the provider echoes it, otherwise zero
+	Status        Status // Sent, Delivered, Read, Undelivered, or Queued to request a retry
 	At            time.Time
-	Failure       *Failure // why it is Undelivered or Queued; nil otherwise
-	PhoneNumberID string   `json:"-"` // the phone number's id that sent it; not kept
+	Failure       *Failure // the reason for Undelivered or Queued; otherwise nil
+	PhoneNumberID string   `json:"-"` // ID of the sending WhatsApp number; not stored
 }
 
-// IsPremature reports whether a report can't be merged with s yet: a message that its provider gives
-// back must first be recorded as sent.
+// IsPremature reports whether the report cannot be merged into s yet. A report that requests a
+// retry (status Queued) applies only after the message has been recorded as sent.
 func (r *Report) IsPremature(s State) bool {
 	return r.Status == Queued && (s.Status.IsPending() || !s.lastAttemptSent())
 }
 
-// Valid reports whether the report says something about a message that can be found.
+// Valid reports whether the report has a reportable status and a known channel, and identifies a
+// message.
 func (r *Report) Valid() bool {
 	switch r.Status {
 	case Queued, Sent, Delivered, Read, Undelivered:
@@ -29,7 +30,7 @@ func (r *Report) Valid() bool {
 	return false
 }
 
-// State returns what the report says, to be merged into the known state.
+// State converts the report to a partial state that can be passed to State.Merge.
 func (r *Report) State() State {
 	s := State{Status: r.Status, ProviderID: r.ProviderID}
 	at := r.At.UTC().Truncate(time.Millisecond)

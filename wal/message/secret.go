@@ -10,14 +10,16 @@ import (
 	"time"
 )
 
-// Secret is a setting that is never printed: formatting, logging or encoding it gives a
-// placeholder. Only Reveal returns the text. If the text is a URL, the placeholder shows its host,
-// because only the user, the path and the parameters are secret.
+// Secret is a configuration value that must never be printed. Formatting, logging or marshaling it
+// yields a placeholder; only Reveal returns the value. If the value is a URL, the placeholder
+// includes the scheme and host, because only the credentials, path and query are secret.
 type Secret string
 
+// Reveal returns the secret in plain text.
 func (s Secret) Reveal() string { return string(s) }
 
-// String shows redacted in place of a secret, and hidden in place of what follows a URL's host.
+// Placeholders that Secret.String substitutes for a whole secret and for the part of a URL after
+// the host.
 const (
 	redacted     = "(redacted)"
 	redactedPath = "/xxxxx"
@@ -29,8 +31,8 @@ func (s Secret) String() string {
 		return ""
 	}
 	u, err := url.Parse(string(s))
-	// An @ after the host means that a character of the password was not escaped. Then the host is
-	// not the real one.
+	// An @ after the host indicates an unescaped character in the password. The parsed host is then
+	// really part of the credentials and must not be shown.
 	if err != nil || u.Host == "" || strings.Contains(u.Path+u.RawQuery+u.Fragment, "@") {
 		return redacted
 	}
@@ -41,12 +43,13 @@ func (s Secret) String() string {
 	return host + redactedPath
 }
 
-// IsPlaceholder reports whether s is only what String has shown in place of a secret.
+// IsPlaceholder reports whether s is a placeholder produced by String instead of a real secret.
 func (s Secret) IsPlaceholder() bool {
 	return s == redacted || strings.HasSuffix(string(s), redactedPath)
 }
 
-// ResolvePlaceholder returns running if s only stands for it, or for another secret, and otherwise s.
+// ResolvePlaceholder returns current if s is a placeholder, whether for current or for some other
+// secret. Otherwise it returns s.
 func (s Secret) ResolvePlaceholder(current Secret) Secret {
 	if s.IsPlaceholder() || string(s) == current.String() {
 		return current
@@ -54,40 +57,45 @@ func (s Secret) ResolvePlaceholder(current Secret) Secret {
 	return s
 }
 
-// Format implements fmt.Formatter, so that no formatting verb can print the text.
+// Format implements fmt.Formatter, so that no formatting verb can print the secret.
 func (s Secret) Format(f fmt.State, _ rune) { fmt.Fprint(f, s.String()) }
 
+// LogValue implements slog.LogValuer by returning the placeholder.
 func (s Secret) LogValue() slog.Value { return slog.StringValue(s.String()) }
 
+// MarshalText implements encoding.TextMarshaler by returning the placeholder.
 func (s Secret) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
 
-// WebhookSecret is what webhooks are signed with (Standard Webhooks): those of an account, or those
-// to one endpoint. It is part of nothing that is shown and logged: whoever has it can forge what
-// the receiver gets.
+// WebhookSecret is the signing secret (Standard Webhooks) for an account's webhooks or for a single
+// endpoint. It must never be embedded in a value that is displayed or logged, because anyone who
+// has it can forge webhooks.
 type WebhookSecret struct {
 	Account           string    `json:"account,omitzero"`
 	Secret            string    `json:"secret"`            // whsec_…
-	Previous          string    `json:"previous,omitzero"` // signs too, until Until
-	RotatedAt         time.Time `json:"rotated_at"`        // when Secret was made
+	Previous          string    `json:"previous,omitzero"` // valid until PreviousExpiresAt
+	RotatedAt         time.Time `json:"rotated_at"`        // when Secret was created
 	PreviousExpiresAt time.Time `json:"previous_until,omitzero"`
 }
 
 const (
+	// WebhookSecretPrefix starts every signing secret; the rest is base64.
 	WebhookSecretPrefix = "whsec_"
-	// RotationGracePeriod is how long a replaced secret still signs, until everybody has the new one.
+	// RotationGracePeriod is how long webhooks are still signed with the previous secret after a
+	// rotation, which gives receivers time to switch to the new secret.
 	RotationGracePeriod = 24 * time.Hour
 )
 
-// GenerateWebhookSecret makes a new secret of 32 random bytes. Standard Webhooks allows 24 to 64.
+// GenerateWebhookSecret returns a new secret of 32 random bytes. Standard Webhooks allows 24 to 64.
 func GenerateWebhookSecret() string {
 	var random [32]byte
 	rand.Read(random[:])
 	return WebhookSecretPrefix + base64.StdEncoding.EncodeToString(random[:])
 }
 
-// Rotated returns the secret with another text. The old one signs too, for RotationGrace.
+// Rotated returns a copy of s with newSecret as the current secret. The previous secret stays
+// active for RotationGracePeriod.
 func (s WebhookSecret) Rotated(newSecret string, now time.Time) WebhookSecret {
-	if s.Secret != newSecret { // else the command is repeated
+	if s.Secret != newSecret { // repeating a rotation changes nothing
 		s.Previous, s.Secret = s.Secret, newSecret
 		s.RotatedAt = now
 		s.PreviousExpiresAt = now.Add(RotationGracePeriod)
@@ -95,7 +103,7 @@ func (s WebhookSecret) Rotated(newSecret string, now time.Time) WebhookSecret {
 	return s
 }
 
-// ActiveSecrets returns the secrets that sign at a moment, the newest first.
+// ActiveSecrets returns the secrets to sign with at time now, newest first.
 func (s *WebhookSecret) ActiveSecrets(now time.Time) []string {
 	if s.Previous != "" && now.Before(s.PreviousExpiresAt) {
 		return []string{s.Secret, s.Previous}

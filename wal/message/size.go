@@ -7,17 +7,18 @@ import (
 	"strings"
 )
 
-// Size is a number of bytes. As a text, it is such as 256KiB.
+// Size is a number of bytes. Its text form uses binary units, for example 256KiB.
 type Size int64
 
-const AutoSize Size = -1 // stands for one that the appliance chooses
+// AutoSize, written as "auto", lets Forebay choose the size.
+const AutoSize Size = -1
 
 var sizeUnits = []struct {
 	suffix string
 	factor Size
 }{{"TiB", 1 << 40}, {"GiB", 1 << 30}, {"MiB", 1 << 20}, {"KiB", 1 << 10}, {"", 1}}
 
-// String returns the size in the largest unit that divides it: "256KiB".
+// String formats the size with the largest unit that divides it evenly, for example "256KiB".
 func (s Size) String() string {
 	if s == AutoSize {
 		return "auto"
@@ -32,6 +33,7 @@ func (s Size) String() string {
 
 func (s Size) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
 
+// UnmarshalText accepts "auto" in addition to the forms that ParseSize accepts.
 func (s *Size) UnmarshalText(text []byte) (err error) {
 	if string(text) == "auto" {
 		*s = AutoSize
@@ -41,6 +43,7 @@ func (s *Size) UnmarshalText(text []byte) (err error) {
 	return err
 }
 
+// ParseSize parses a non-negative integer with an optional unit: KiB, MiB, GiB or TiB.
 func ParseSize(text string) (Size, error) {
 	for _, u := range sizeUnits {
 		digits, ok := strings.CutSuffix(text, u.suffix)
@@ -49,13 +52,13 @@ func ParseSize(text string) (Size, error) {
 		}
 		n, err := strconv.ParseUint(strings.TrimSuffix(digits, " "), 10, 63)
 		if errors.Is(err, strconv.ErrRange) || err == nil && n > math.MaxInt64/uint64(u.factor) {
-			return 0, errors.New("too large for a size")
+			return 0, errors.New("size is too large")
 		}
 		if err == nil {
 			return Size(n) * u.factor, nil
 		}
 		break
 	}
-	return 0, errors.New("not a size; write bytes or a whole number of KiB, MiB, GiB or TiB, " +
-		"for example 256KiB")
+	return 0, errors.New("invalid size; use a whole number of bytes, KiB, MiB, GiB or TiB, for " +
+		"example 256KiB")
 }

@@ -7,7 +7,8 @@ import (
 	"time"
 )
 
-// State is how far a message has got. Times that have not come are zero.
+// State is the mutable part of a message: its status and delivery history. The timestamp of a
+// status that has not been reached is zero.
 type State struct {
 	Status        Status
 	StoredAt      time.Time
@@ -18,36 +19,41 @@ type State struct {
 	FailedAt      time.Time
 	NextAttemptAt time.Time
 	HoldReason    string
-	Hold          *Hold  // more about the reason; not stored
-	HoldCause     string // the same in words, for operators; not stored
-	ProviderID    string // the provider's name for the message; see BareProviderID
+	Hold          *Hold  // details for HoldReason; not stored
+	HoldCause     string // explanation of HoldReason for operators; not stored
+	ProviderID    string // the provider's ID for the message; see BareProviderID
 	DuplicateOf   ID
 	Error         *Failure
 	Attempts      []Attempt
 }
 
+// Attempt records one attempt to deliver a message.
 type Attempt struct {
 	Number      int           `json:"n"`
 	At          time.Time     `json:"at"`
 	Outcome     string        `json:"outcome"`
 	ChannelCode string        `json:"channel_code,omitempty"`
 	Duration    time.Duration `json:"duration_ns"`
-	// Cause is in the words of the service or the system, and for operators only.
+	// Cause is the raw error text from the provider or the operating system. Only operators see it.
 	Cause string `json:"cause,omitempty"`
-	// Response is the beginning of what the service answered, for the message's account. Only the
-	// last MaxStoredResponses attempts have it. It is deleted together with the message's text, which it
-	// may repeat.
+	// Response is the beginning of the provider's or receiver's response, and is visible to the
+	// account. It is kept only for the last MaxStoredResponses attempts. It is deleted together
+	// with the message's content, because it may echo that content.
 	Response string `json:"response,omitempty"`
 }
 
-// mayHaveReachedProvider reports whether the provider has the message from this attempt, or may have it.
-func (a *Attempt) mayHaveReachedProvider() bool { return a.Outcome == "sent" || a.Outcome == "unknown" }
+// mayHaveReachedProvider reports whether this attempt handed the message to the provider, or may
+// have done so.
+func (a *Attempt) mayHaveReachedProvider() bool {
+	return a.Outcome == "sent" || a.Outcome == "unknown"
+}
 
+// MaxStoredResponses is the number of most recent attempts whose Response is kept.
 const MaxStoredResponses = 5
 
-// Failure says why a message did not go, in words that a client may see.
+// Failure describes why a message was not delivered. All of its fields may be shown to clients.
 type Failure struct {
-	Code string `json:"code"` // stable, ours
+	Code string `json:"code"` // stable code defined by Forebay
 	// Category is recipient, content, throttle, channel, account, store, validation or lifecycle.
 	Category    string `json:"category"`
 	Retryable   bool   `json:"retryable"`
@@ -61,18 +67,17 @@ type Hold struct {
 	PerMinute int    `json:"per_minute"` // the requests that the limit allows at present
 }
 
-// CodeNoReport is the code of the Failure of a message that was sent, but of which the provider
-// never reported more.
+// CodeNoReport is the Failure code of a message that was sent but never got a delivery report.
 const CodeNoReport = "no_report"
 
-// BareProviderID returns a provider's name for a message as the provider writes it. In a State and a
-// Report, the sender may stand before it, with a space between them: so what one sender's provider
-// reports is never taken for another's message.
+// BareProviderID returns the message ID exactly as the provider issued it. In a State or a Report,
+// the ID may be prefixed with the provider's name and a space, so that a report from one provider
+// can never match another provider's message.
 func BareProviderID(id string) string { return id[strings.LastIndexByte(id, ' ')+1:] }
 
-// StatusAt returns the status at a time t that is not before the state was written. A scheduled
-// message is queued once its time has come, also before a store has written that down. If t is
-// zero, it is the status as written.
+// StatusAt returns the status at time t, which must not be before the state was written. A
+// scheduled message counts as queued once its send time has passed, even if the store has not
+// recorded the change yet. If t is zero, StatusAt returns the stored status.
 func (s *State) StatusAt(t time.Time) Status {
 	if s.Status == Scheduled && !t.Before(s.ScheduledAt) {
 		return Queued
@@ -80,7 +85,7 @@ func (s *State) StatusAt(t time.Time) Status {
 	return s.Status
 }
 
-// AsOf returns the state at a time t, see StatusAt.
+// AsOf returns the state at time t; see StatusAt.
 func (s State) AsOf(t time.Time) State {
 	if status := s.StatusAt(t); status != s.Status {
 		s.Status, s.HoldReason, s.NextAttemptAt = status, "", time.Time{}
@@ -88,16 +93,18 @@ func (s State) AsOf(t time.Time) State {
 	return s
 }
 
-// IsFinal reports whether nothing of ours will change the status any more: the status is at an end,
-// or the message is sent and the wait for a report of it has been given up.
+// IsFinal reports whether Forebay has finished processing the message: either the status is final,
+// or the message was sent and the wait for a delivery report has timed out.
 func (s *State) IsFinal() bool {
 	return s.Status.IsFinal() || s.Status == Sent && s.Error != nil && s.Error.Code == CodeNoReport
 }
 
-// AwaitsReport reports whether a report of the message is waited for.
-func (s *State) AwaitsReport() bool { return s.Status == Sent && s.Error == nil && !s.SentAt.IsZero() }
+// AwaitsReport reports whether the message was sent and is still waiting for a delivery report.
+func (s *State) AwaitsReport() bool {
+	return s.Status == Sent && s.Error == nil && !s.SentAt.IsZero()
+}
 
-// sentExactlyOnce reports whether the provider has exactly one copy of the message.
+// sentExactlyOnce reports whether the provider is known to have received the message exactly once.
 func (s *State) sentExactlyOnce() bool {
 	handoffs := 0
 	for _, a := range s.Attempts {
@@ -105,41 +112,42 @@ func (s *State) sentExactlyOnce() bool {
 			handoffs++
 		}
 		if a.Outcome == "unknown" {
-			return false // there may be another attempt under way
+			return false // another attempt may be in flight
 		}
 	}
 	return handoffs == 1
 }
 
-// WithReportTimeout returns the state of a sent message for which no report will be awaited any more.
+// WithReportTimeout returns the state of a sent message after the wait for its delivery report has
+// timed out.
 func (s State) WithReportTimeout() State {
 	s.Error = &Failure{Code: CodeNoReport, Category: "provider",
-		Message: "the provider took the message and never reported what became of it"}
+		Message: "the provider accepted the message but never sent a delivery report"}
 	return s
 }
 
-// HasAttempts reports whether there was an attempt to send the message.
+// HasAttempts reports whether delivery has been attempted at least once.
 func (s *State) HasAttempts() bool { return len(s.Attempts) > 0 }
 
-// AsCanceled returns the state of a message that is canceled before it was sent.
+// AsCanceled returns the state of the message after it is canceled before being sent.
 func (s State) AsCanceled() State {
 	s.Status, s.HoldReason, s.NextAttemptAt, s.Error = Canceled, "", time.Time{}, nil
 	return s
 }
 
-// MarkDuplicate marks the message as a duplicate of the one that has its idempotency key, so that
-// it is never sent. If the other one has another payload, the client is told: two nodes may both
-// have accepted the key before one knew of the other.
+// MarkDuplicate marks the message as a duplicate of original, which has the same idempotency key,
+// so that it is never sent. This can happen when two nodes accept the same key concurrently. If the
+// payloads differ, the state also gets an error, so that the client learns of the mismatch.
 func (s *State) MarkDuplicate(original ID, samePayload bool) {
 	s.Status, s.DuplicateOf = Duplicate, original
 	if !samePayload {
 		s.Error = &Failure{Code: "idempotency_mismatch", Category: "validation",
-			Message: "the idempotency key was used with another message, " +
-				"which was accepted on another node"}
+			Message: "the idempotency key was already used for a different message, which was " +
+				"accepted on another node"}
 	}
 }
 
-// WithoutResponses returns the state without what services answered.
+// WithoutResponses returns a copy of the state with the Response of every attempt cleared.
 func (s State) WithoutResponses() State {
 	s.Attempts = slices.Clone(s.Attempts)
 	for i := range s.Attempts {
@@ -148,40 +156,44 @@ func (s State) WithoutResponses() State {
 	return s
 }
 
-// Merge returns the known state s of a message, updated by the news in. The status moves on along
-// the table below, or stays: repeated news, or news out of order, never moves it back, but still
-// adds what was not known, such as a time or the provider's id. Merging the same news again changes
-// nothing.
+// Merge applies update to the known state s and returns the result. The status either advances
+// according to reachableFrom or stays the same. A duplicate or out-of-order update never moves the
+// status back, but still fills in missing fields, such as a timestamp or the provider's ID. Merge
+// is idempotent.
 //
-// A message may have the statuses before sent more than once. Among these, the state with more
-// attempts is the later one; if both have as many, the news is. So such news must come from one
-// source, in order. Reports may come in any order.
+// A message can pass through the pending statuses more than once. Between two pending states, the
+// state with more attempts is newer, and update wins a tie. Updates with a pending status must
+// therefore come from a single source, in order. Delivery reports may arrive in any order.
 func (s State) Merge(update State) State {
 	if !update.Status.Valid() {
 		return s
 	}
 	switch {
-	case update.Status == Queued && update.ProviderID != "" && update.ProviderID == s.ProviderID && s.AwaitsReport():
+	case update.Status == Queued && update.ProviderID != "" && update.ProviderID == s.ProviderID &&
+		s.AwaitsReport():
 		return s.requeuedByProvider(update)
-	case update.Status == Sent && len(update.Attempts) == 0 && s.Status.IsPending() && s.lastAttemptSent():
-		return s // a late report of a sending that was given back
+	case update.Status == Sent && len(update.Attempts) == 0 && s.Status.IsPending() &&
+		s.lastAttemptSent():
+		return s // a late "sent" report for an attempt that the provider has since asked to retry
 	}
 	advances := s.Status.CanReach(update.Status) || !s.Status.Valid()
 	if s.Status.IsPending() && update.Status.IsPending() {
-		advances = (advances || s.Status == update.Status) && len(update.Attempts) >= len(s.Attempts)
+		advances = (advances || s.Status == update.Status) &&
+			len(update.Attempts) >= len(s.Attempts)
 	}
 	merged := s
 	if advances {
 		merged.Status, merged.Error = update.Status, update.Error
 		merged.NextAttemptAt, merged.HoldReason = update.NextAttemptAt, update.HoldReason
 	} else if update.Status == Sent && s.Status == Sent && s.Error == nil && update.IsFinal() {
-		merged.Error = update.Error // the wait for its report has been given up
+		merged.Error = update.Error // the wait for a delivery report has timed out
 	}
 	if !merged.Status.IsPending() {
 		merged.NextAttemptAt, merged.HoldReason = time.Time{}, ""
 	}
-	if merged.Status == Delivered || merged.Status == Read || merged.Status == Sent && !merged.IsFinal() {
-		merged.Error = nil // it was of an earlier attempt
+	if merged.Status == Delivered || merged.Status == Read ||
+		merged.Status == Sent && !merged.IsFinal() {
+		merged.Error = nil // the error belongs to an earlier attempt
 	}
 	merged.fillMissing(update)
 	if merged.Status == Delivered || merged.Status == Read {
@@ -190,15 +202,16 @@ func (s State) Merge(update State) State {
 	return merged
 }
 
-// lastAttemptSent reports whether the provider took the message in the last attempt that we have recorded.
+// lastAttemptSent reports whether the provider accepted the message in the last recorded attempt.
 func (s State) lastAttemptSent() bool {
 	n := len(s.Attempts)
 	return n > 0 && s.Attempts[n-1].Outcome == "sent"
 }
 
-// requeuedByProvider returns the state of a message that its provider had taken, but could not deliver for a
-// reason that may pass: it is sent again, after ever longer delays. The provider's id tells such a
-// report from our own records, and from reports about earlier attempts.
+// requeuedByProvider returns the state of a message that the provider accepted but then failed to
+// deliver for a transient reason. The message is retried with exponential backoff. Merge recognizes
+// such a report by its ProviderID, which distinguishes it from Forebay's own updates and from
+// reports about earlier attempts.
 func (s State) requeuedByProvider(report State) State {
 	s.Status, s.Error, s.HoldReason = Queued, report.Error, "retry"
 	s.NextAttemptAt = report.FailedAt.Add(time.Minute << min(len(s.Attempts), 8))
@@ -206,14 +219,15 @@ func (s State) requeuedByProvider(report State) State {
 	return s
 }
 
-// statusTimes returns when the message reached each status that has a time.
+// statusTimes returns pointers to the state's per-status timestamps.
 func (s *State) statusTimes() [6]*time.Time {
 	return [...]*time.Time{
 		&s.StoredAt, &s.ScheduledAt, &s.SentAt, &s.DeliveredAt, &s.ReadAt, &s.FailedAt,
 	}
 }
 
-// fillMissing adds what s does not know yet.
+// fillMissing copies from update the timestamps and IDs that are unset in s, and the attempts if
+// they are newer.
 func (s *State) fillMissing(update State) {
 	updateTimes := update.statusTimes()
 	for i, known := range s.statusTimes() {
@@ -228,8 +242,8 @@ func (s *State) fillMissing(update State) {
 	}
 }
 
-// hasNewerAttempts reports whether one list of attempts goes further than another. Of many, only the latest
-// are kept, so it need not be longer.
+// hasNewerAttempts reports whether incoming is more recent than known. Only the latest attempts are
+// kept, so the more recent list is not necessarily longer.
 func hasNewerAttempts(incoming, known []Attempt) bool {
 	n := len(incoming)
 	if n != len(known) {
@@ -238,8 +252,9 @@ func hasNewerAttempts(incoming, known []Attempt) bool {
 	return n > 0 && incoming[n-1].At.After(known[n-1].At)
 }
 
-// Equivalent reports whether two states say the same, with times in whole milliseconds.
+// Equivalent reports whether two states have the same encoding, which compares times with
+// millisecond precision.
 func (s *State) Equivalent(other *State) bool {
-	var a, b [256]byte // without an allocation, as a rule
+	var a, b [256]byte // large enough to avoid an allocation in most cases
 	return string(s.AppendEncoded(a[:0])) == string(other.AppendEncoded(b[:0]))
 }

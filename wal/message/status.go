@@ -5,7 +5,9 @@ import (
 	"slices"
 )
 
-type Status uint8 // how far a message has got, in a word
+// Status is a message's stage in its lifecycle. The statuses are documented in
+// httpapi/openapi.yaml.
+type Status uint8
 
 // The statuses. The numbers are written to disk; never renumber them.
 const (
@@ -51,24 +53,27 @@ func (s Status) String() string {
 	return fmt.Sprintf("status(%d)", uint8(s))
 }
 
+// Valid reports whether s is one of the defined statuses.
 func (s Status) Valid() bool { return s >= Accepted && s <= Suppressed }
 
+// ParseStatus returns the status with the given name, and false if there is none.
 func ParseStatus(name string) (Status, bool) {
 	i := max(slices.Index(statusNames[:], name), 0)
 	return Status(i), i > 0
 }
 
-// reachableFrom has, for each status, all others that a message may still reach, in however many steps.
-// Reports may leave out steps, but never lead where the table does not.
+// reachableFrom maps each status to all statuses that a message can still reach from it, in any
+// number of steps. Delivery reports may skip steps, but never cause a transition that is missing
+// from this table.
 var reachableFrom = map[Status][]Status{
 	Accepted:  append([]Status{Scheduled, Stored}, reachableFromSending...),
 	Scheduled: reachableFromSending,
 	Queued:    reachableFromSending,
-	Sending:   reachableFromSending, // a retry is queued again
+	Sending:   reachableFromSending, // includes Queued, for retries
 	Sent:      {Delivered, Read, Undelivered},
 	Delivered: {Read},
-	// What was given up may have arrived: the answer was lost, or late. A report of delivery is the
-	// last word.
+	// A message that Forebay gave up on may still have arrived, if the provider's response was lost
+	// or late. A report of successful delivery therefore overrides these statuses.
 	Undelivered: {Delivered, Read},
 	Failed:      {Delivered, Read},
 	Canceled:    {Delivered, Read},
@@ -79,12 +84,13 @@ var reachableFrom = map[Status][]Status{
 var reachableFromSending = []Status{Queued, Sending, Sent, Delivered, Read, Undelivered, Failed,
 	Rejected, Canceled, Expired, Duplicate, Suppressed}
 
-// CanReach reports whether a message in status s may ever be in status t, over one step or several.
+// CanReach reports whether a message with status s can reach target in one or more steps.
 func (s Status) CanReach(target Status) bool { return slices.Contains(reachableFrom[s], target) }
 
-// IsFinal reports whether nothing of ours will change the status any more. A provider's report may.
+// IsFinal reports whether Forebay has finished processing a message with this status. A late
+// delivery report may still change the status.
 func (s Status) IsFinal() bool { return !s.IsPending() && s != Sent }
 
-// IsPending reports whether the message is neither sent nor at an end. It may move to and fro between
-// such statuses.
+// IsPending reports whether the status is Accepted, Scheduled, Queued or Sending. A message can
+// move back and forth between pending statuses.
 func (s Status) IsPending() bool { return s >= Accepted && s <= Sending || s == Scheduled }

@@ -6,26 +6,27 @@ import (
 	"time"
 )
 
-// Suppression is an entry of an account's list of addresses to which nothing is sent.
+// Suppression is an entry in an account's suppression list, the addresses to which nothing is sent.
 type Suppression struct {
 	Account   string    `json:"-"`
-	Address   string    `json:"address"`    // in the form of NormalizeAddress
-	Reason    string    `json:"reason"`     // one of Reasons; empty takes the address off the list
-	CreatedAt time.Time `json:"created_at"` // when it came on the list; kept to the second
+	Address   string    `json:"address"`    // as returned by NormalizeAddress
+	Reason    string    `json:"reason"`     // one of SuppressionReasons; empty removes the entry
+	CreatedAt time.Time `json:"created_at"` // when the entry was added, in whole seconds
 }
 
-// Why an address is on a list. Some are codes of failures, too.
+// Reasons for suppressing an address. Some are also used as Failure codes.
 const (
 	ReasonBounce      = "bounce"
 	ReasonComplaint   = "complaint"
-	ReasonUnsubscribe = "unsubscribe" // does not stop critical messages, nor replace another reason
+	ReasonUnsubscribe = "unsubscribe" // ignored by critical messages; never replaces another reason
 	ReasonManual      = "manual"
 )
 
-var SuppressionReasons = []string{ReasonBounce, ReasonComplaint, ReasonUnsubscribe, ReasonManual} // all of them
+// SuppressionReasons lists all valid values of Suppression.Reason.
+var SuppressionReasons = []string{ReasonBounce, ReasonComplaint, ReasonUnsubscribe, ReasonManual}
 
-// NormalizeAddress returns the form in which lists have an address. It is empty if that is neither an
-// e-mail address nor a phone number.
+// NormalizeAddress returns the canonical form of an address for suppression lists. It returns "" if
+// the address is neither an email address nor a phone number.
 func NormalizeAddress(address string) string {
 	if CheckPhone(address) == "" {
 		return address
@@ -34,7 +35,8 @@ func NormalizeAddress(address string) string {
 	return strings.ToLower(address)
 }
 
-// NormalizedRecipients returns the addresses that the message goes to, as lists have them.
+// NormalizedRecipients returns the message's To, CC and BCC addresses in the form used by
+// suppression lists. It returns nil if the channel does not use a suppression list.
 func (m *Message) NormalizedRecipients() (addresses []string) {
 	if !m.Channel.UsesSuppressionList() {
 		return nil
@@ -45,7 +47,7 @@ func (m *Message) NormalizedRecipients() (addresses []string) {
 	}
 	for i, address := range addresses {
 		if isASCII(address) && !strings.HasPrefix(address, `"`) {
-			addresses[i] = strings.ToLower(address) // it was checked when the message was accepted
+			addresses[i] = strings.ToLower(address) // already validated at acceptance
 		} else {
 			addresses[i] = NormalizeAddress(address)
 		}
@@ -53,18 +55,20 @@ func (m *Message) NormalizedRecipients() (addresses []string) {
 	return addresses
 }
 
-// Suppress ends the message, as an address that it goes to is on the list. Critical messages ignore
-// an unsubscription.
+// Suppress gives the message the final status Suppressed, because one of its recipients matches
+// entry. It does nothing if the message is critical and the entry is an unsubscription.
 func (r *Record) Suppress(entry Suppression) {
 	if entry.Reason != ReasonUnsubscribe || r.Priority != Critical {
 		r.State = r.State.AsCanceled()
 		r.Status, r.FailedAt = Suppressed, time.Now().UTC().Truncate(time.Millisecond)
 		r.Error = &Failure{Code: "suppressed", Category: "recipient",
-			Message: entry.Address + " is on the account's suppression list (" + entry.Reason + ")."}
+			Message: entry.Address + " is on the account's suppression list (" +
+				entry.Reason + ")."}
 	}
 }
 
-// suppressionReasonByCode are the codes of failures that put the recipient on the account's list.
+// suppressionReasonByCode maps the Failure codes that add a recipient to the account's suppression
+// list to the reason that is recorded.
 var suppressionReasonByCode = map[string]string{
 	ReasonBounce:        ReasonBounce,
 	"invalid_recipient": ReasonBounce,
@@ -72,15 +76,17 @@ var suppressionReasonByCode = map[string]string{
 	"opted_out":         ReasonUnsubscribe,
 }
 
-// ImpliedSuppression returns what the end of a message adds to its account's list; nothing if it has no
-// reason. If several recipients were refused together, nobody knows which one it was.
+// ImpliedSuppression returns the suppression list entry that results from the message's final
+// status, or the zero value if there is none. A failed message with several recipients yields no
+// entry, because it is unknown which recipient the provider rejected.
 func (r *Record) ImpliedSuppression() Suppression {
 	f := r.Error
 	if f == nil || f.Retryable || suppressionReasonByCode[f.Code] == "" || r.Test {
 		return Suppression{}
 	}
 	if r.Status == Undelivered || r.Status == Failed && r.RecipientCount() == 1 {
-		return Suppression{r.Account, NormalizeAddress(r.To), suppressionReasonByCode[f.Code], time.Now()}
+		reason := suppressionReasonByCode[f.Code]
+		return Suppression{r.Account, NormalizeAddress(r.To), reason, time.Now()}
 	}
 	return Suppression{}
 }

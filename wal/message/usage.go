@@ -2,16 +2,16 @@ package message
 
 import "time"
 
-// UsageQuery selects the messages of an account that were accepted from From until before To, both
-// the beginning of a day in UTC.
+// UsageQuery selects an account's messages that were accepted in the interval [From, To). Both
+// times must be midnight UTC.
 type UsageQuery struct {
 	Account  string
 	From, To time.Time
 }
 
-// UsageCount says how many messages of a day (UTC) and a channel have come to a status.
+// UsageCount is the number of messages for one combination of day, channel and status.
 type UsageCount struct {
-	Day     time.Time // its beginning
+	Day     time.Time // midnight UTC
 	Channel Channel
 	Status  Status
 	Count   uint64

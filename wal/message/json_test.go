@@ -8,8 +8,9 @@ import (
 	"github.com/google/go-cmp/cmp"
 )
 
-// TestAPageReachesAnotherNode: with all that its records say, also with text that is not UTF-8.
-func TestAPageReachesAnotherNode(t *testing.T) {
+// TestPageJSONRoundTrip checks that the JSON used between nodes preserves all record fields,
+// including text that is not valid UTF-8.
+func TestPageJSONRoundTrip(t *testing.T) {
 	at := time.UnixMilli(1e12).UTC()
 	want := Page{Next: RandomID(at, 1, Low), Records: []Record{{
 		ID: RandomID(at, 2, High), Seq: 7, Accepted: ClockReading{Wall: 1e12, Node: 5},
@@ -17,7 +18,7 @@ func TestAPageReachesAnotherNode(t *testing.T) {
 		State: State{Status: Queued, StoredAt: at, HoldReason: "held", HoldCause: "in words",
 			Hold: &Hold{Scope: "destination", PerMinute: 4}},
 		Destination: "email", Age: time.Minute,
-	}}, Unanswered: []uint16{3}}
+	}}, UnreachableNodes: []uint16{3}}
 	text, err := json.Marshal(want)
 	if err != nil {
 		t.Fatal(err)

@@ -1,0 +1,258 @@
+package message
+
+import (
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/google/go-cmp/cmp"
+	"pgregory.net/rapid"
+)
+
+// allowedTransitions lists the single-step status transitions. It is written independently of
+// reachableFrom, so that the tests do not compare that table with itself.
+var allowedTransitions = map[string]string{
+	"accepted":  "queued rejected duplicate scheduled stored failed canceled expired suppressed",
+	"scheduled": "queued canceled expired rejected duplicate suppressed",
+	"queued":    "sending canceled expired failed rejected duplicate suppressed",
+	"sending":   "sent queued failed expired",
+	"sent":      "delivered read undelivered",
+	"delivered": "read",
+
+	"undelivered": "delivered", "failed": "delivered", "canceled": "delivered", "expired": "delivered", "suppressed": "delivered",
+}
+
+var statuses = []Status{Accepted, Queued, Sending, Sent, Delivered, Read, Undelivered,
+	Failed, Rejected, Canceled, Expired, Duplicate, Scheduled, Stored, Suppressed}
+
+func isAllowedTransition(from, to Status) bool {
+	return slices.Contains(strings.Fields(allowedTransitions[from.String()]), to.String())
+}
+
+// isReachable reports whether allowedTransitions has a path between the two statuses.
+func isReachable(from, to Status, seen map[Status]bool) bool {
+	for _, s := range statuses {
+		if isAllowedTransition(from, s) && !seen[s] {
+			seen[s] = true
+			if s == to || isReachable(s, to, seen) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+func TestStatusTable(t *testing.T) {
+	for _, from := range statuses {
+		for _, to := range statuses {
+			if got, want := from.CanReach(to), isReachable(from, to, map[Status]bool{}); got != want {
+				t.Errorf("%v can reach %v = %v, want %v", from, to, got, want)
+			}
+		}
+	}
+	if Accepted.CanReach(0) || Status(99).CanReach(Sent) || Status(0).CanReach(Sent) {
+		t.Error("CanReach is true for an invalid status")
+	}
+}
+
+// drawUpdate generates a state update as a store might receive it, either from Forebay itself or
+// from a provider's delivery report.
+func drawUpdate(t *rapid.T) State {
+	if rapid.Bool().Draw(t, "report") {
+		r := Report{Channel: ChannelWhatsApp, ProviderID: "p", At: drawTime(t, "at").Add(time.Millisecond),
+			Status: rapid.SampledFrom([]Status{Sent, Delivered, Read, Undelivered}).Draw(t, "status")}
+		if r.Status == Undelivered {
+			r.Failure = &Failure{Code: "undeliverable", Category: "provider"}
+		}
+		return r.State()
+	}
+	s := drawState(t)
+	if s.Status == Queued {
+		s.ProviderID = "" // only a provider's retry request has one; see State.requeuedByProvider
+	}
+	return s
+}
+
+// TestPropertyMergeMakesOnlyAllowedTransitions checks that no sequence of updates, in any order and
+// with any duplicates, causes a transition that is missing from allowedTransitions.
+func TestPropertyMergeMakesOnlyAllowedTransitions(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		updates := rapid.SliceOfN(rapid.Custom(drawUpdate), 1, 12).Draw(t, "updates")
+		order := rapid.SliceOfN(rapid.IntRange(0, len(updates)-1), 1, 30).Draw(t, "order")
+		s := State{Status: Accepted, StoredAt: time.UnixMilli(1).UTC()}
+		for _, i := range order {
+			m := s.Merge(updates[i])
+			if m.Status != s.Status && !isReachable(s.Status, m.Status, map[Status]bool{}) {
+				t.Fatalf("merging %v with %v gave %v, which is not an allowed transition", s.Status, updates[i].Status, m.Status)
+			}
+			if len(m.Attempts) < len(s.Attempts) || s.ProviderID != "" && m.ProviderID != s.ProviderID ||
+				!s.SentAt.IsZero() && !m.SentAt.Equal(s.SentAt) || !m.StoredAt.Equal(s.StoredAt) {
+				t.Fatalf("Merge lost information:\n%s", cmp.Diff(s, m))
+			}
+			if remerged := m.Merge(updates[i]); !remerged.Equivalent(&m) {
+				t.Fatalf("Merge is not idempotent:\n%s", cmp.Diff(m, remerged))
+			}
+			if s.IsFinal() && !m.IsFinal() {
+				t.Fatalf("final %v became %v", s.Status, m.Status)
+			}
+			s = m
+		}
+	})
+}
+
+// TestPropertyReportsInAnyOrder checks that the delivery reports for a message lead to the same
+// state regardless of their order, of duplicates, and of when the attempt itself is recorded.
+func TestPropertyReportsInAnyOrder(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		at := func(n int64) time.Time { return time.UnixMilli(n).UTC() }
+		sent := State{Status: Sent, SentAt: at(10), ProviderID: "p", Attempts: []Attempt{{Number: 1, At: at(9), Outcome: "sent"}}}
+		scenarios := [][]Report{
+			{{Status: Sent, At: at(11)}, {Status: Delivered, At: at(12)}, {Status: Read, At: at(13)}},
+			{{Status: Sent, At: at(11)}, {Status: Delivered, At: at(12)}},
+			{{Status: Sent, At: at(11)}, {Status: Undelivered, At: at(12), Failure: &Failure{Code: "undeliverable"}}},
+		}
+		scenario := rapid.SampledFrom(scenarios).Draw(t, "scenario")
+		updates := []State{sent}
+		for _, r := range scenario {
+			r.ProviderID = "p"
+			updates = append(updates, r.State())
+		}
+		all := append(rapid.Permutation(updates).Draw(t, "order"), rapid.SliceOfN(rapid.SampledFrom(updates), 0, 6).Draw(t, "repeats")...)
+		got, want := State{Status: Sending}, State{Status: Sending}
+		for _, e := range all {
+			got = got.Merge(e)
+		}
+		for _, e := range updates {
+			want = want.Merge(e)
+		}
+		// Both the attempt and the "sent" report set SentAt, and the first to arrive wins.
+		got.SentAt, want.SentAt = time.Time{}, time.Time{}
+		if diff := cmp.Diff(want, got); diff != "" {
+			t.Fatalf("the result depends on the order of the updates (-want +got):\n%s", diff)
+		}
+	})
+}
+
+func TestMergeHandlesRetriesAndStaleUpdates(t *testing.T) {
+	oneAttempt := []Attempt{{Number: 1, At: time.UnixMilli(5).UTC(), Outcome: "transient"}}
+	later := time.UnixMilli(9000).UTC()
+	queued := State{Status: Queued, Attempts: oneAttempt, NextAttemptAt: later, HoldReason: "retry", Error: &Failure{Code: "busy"}}
+	for _, c := range []struct {
+		name      string
+		s, update State
+		want      Status
+		hold      string
+		hasError  bool
+	}{
+		{"retry", State{Status: Sending}, queued, Queued, "retry", true},
+		{"stale update from before the retry", queued, State{Status: Sending}, Queued, "retry", true},
+		{"deferred without an attempt", State{Status: Sending}, State{Status: Queued, HoldReason: "breaker_open"}, Queued, "breaker_open", false},
+		{"sent after a retry", queued, State{Status: Sent, Attempts: append(oneAttempt, oneAttempt...)}, Sent, "", false},
+		{"stale queued update after sent", State{Status: Sent}, queued, Sent, "", false},
+		{"scheduled message becomes due", State{Status: Scheduled, HoldReason: "scheduled"}, State{Status: Queued}, Queued, "", false},
+		{"stale scheduled update after queued", State{Status: Queued}, State{Status: Scheduled, HoldReason: "scheduled"}, Queued, "", false},
+		{"delivered after the report timeout", State{Status: Sent, Error: &Failure{Code: CodeNoReport}}, State{Status: Delivered}, Delivered, "", false},
+		{"report timeout after delivered", State{Status: Delivered}, State{Status: Sent, Error: &Failure{Code: CodeNoReport}}, Delivered, "", false},
+		{"delivered after failed", State{Status: Failed, Error: &Failure{Code: "outcome_unknown"}}, State{Status: Delivered}, Delivered, "", false},
+		{"failed after delivered", State{Status: Delivered}, State{Status: Failed, Error: &Failure{Code: "outcome_unknown"}}, Delivered, "", false},
+		{"report timeout", State{Status: Sent}, State{Status: Sent, Error: &Failure{Code: CodeNoReport}}, Sent, "", true},
+		{"empty update", queued, State{}, Queued, "retry", true},
+	} {
+		got := c.s.Merge(c.update)
+		if got.Status != c.want || got.HoldReason != c.hold || (got.Error != nil) != c.hasError {
+			t.Errorf("%s: got %v, hold reason %q, error %v; want %v, hold reason %q, has error %v", c.name, got.Status, got.HoldReason, got.Error, c.want, c.hold, c.hasError)
+		}
+	}
+}
+
+// TestMergeKeepsTheLatestAttempts covers two attempt lists of equal length, which occur because
+// only the latest attempts are kept.
+func TestMergeKeepsTheLatestAttempts(t *testing.T) {
+	attempts := func(from int) (all []Attempt) {
+		for n := from; n < from+20; n++ {
+			all = append(all, Attempt{Number: n, At: time.UnixMilli(int64(n)).UTC()})
+		}
+		return all
+	}
+	known, later := State{Status: Queued, Attempts: attempts(1)}, State{Status: Queued, Attempts: attempts(2)}
+	for _, s := range []State{known.Merge(later), later.Merge(known)} {
+		if last := s.Attempts[19].Number; last != 21 {
+			t.Errorf("the last attempt is %d, want 21", last)
+		}
+	}
+}
+
+// TestRecordIsFinalDependsOnChannel checks that an email is final once sent, because a report may
+// never arrive, whereas a WhatsApp message is final only after its report arrives or times out.
+func TestRecordIsFinalDependsOnChannel(t *testing.T) {
+	sent := State{Status: Sent, SentAt: time.UnixMilli(1).UTC()}
+	for _, c := range []struct {
+		channel             Channel
+		test                bool
+		state               State
+		final, awaitsReport bool
+	}{
+		{ChannelEmail, false, sent, true, false},
+		{ChannelEmail, true, sent, false, false},
+		{ChannelEmail, false, State{Status: Sending}, false, false},
+		{ChannelWhatsApp, false, sent, false, true},
+		{ChannelWhatsApp, false, sent.WithReportTimeout(), true, false},
+		{ChannelWebhook, false, sent, false, false},
+	} {
+		r := Record{Message: Message{Channel: c.channel, Test: c.test}, State: c.state}
+		if r.IsFinal() != c.final || r.AwaitsReport() != c.awaitsReport {
+			t.Errorf("%v, test %v, %v: got IsFinal %v, AwaitsReport %v; want %v, %v", c.channel, c.test, c.state.Status, r.IsFinal(), r.AwaitsReport(), c.final, c.awaitsReport)
+		}
+	}
+}
+
+// TestImmutableStatusNeverChanges checks that a message becomes immutable exactly when no report
+// can change its status any more, and that reports are ignored from then on.
+func TestImmutableStatusNeverChanges(t *testing.T) {
+	const day = 24 * time.Hour
+	start := time.UnixMilli(1).UTC()
+	once, twice := []string{"temporary_failure", "sent"}, []string{"unknown", "sent"}
+	for _, c := range []struct {
+		channel  Channel
+		test     bool
+		status   Status
+		attempts []string
+		final    time.Duration // after the last attempt; -1 means never
+	}{
+		{ChannelArchive, false, Stored, nil, 0},
+		{ChannelWebhook, false, Delivered, once, 0},
+		{ChannelWebhook, false, Failed, twice, 0},
+		{ChannelEmail, false, Queued, once, -1},
+		{ChannelEmail, false, Sent, once, 7 * day},
+		{ChannelEmail, false, Undelivered, once, 0},
+		{ChannelEmail, false, Undelivered, twice, 7 * day},
+		{ChannelEmail, false, Delivered, once, 0},
+		{ChannelEmail, true, Delivered, once, 0},
+		{ChannelWhatsApp, false, Sent, once, 30 * day},
+		{ChannelWhatsApp, false, Delivered, once, 30 * day},
+		{ChannelWhatsApp, false, Read, once, 0},
+		{ChannelWhatsApp, false, Undelivered, once, 0},
+		{ChannelWhatsApp, false, Failed, []string{"temporary_failure", "permanent_failure"}, 0},
+		{ChannelWhatsApp, false, Failed, []string{"unknown"}, 30 * day},
+		{ChannelWhatsApp, false, Canceled, nil, 0},
+		{ChannelWhatsApp, false, Canceled, []string{"unknown"}, 30 * day},
+	} {
+		r := Record{Message: Message{Channel: c.channel, Test: c.test}, State: State{Status: c.status}}
+		for i, outcome := range c.attempts {
+			r.Attempts = append(r.Attempts, Attempt{Number: i + 1, At: start, Outcome: outcome})
+		}
+		for _, after := range []time.Duration{0, 7*day - 1, 7 * day, 30*day - 1, 30 * day} {
+			now := start.Add(after)
+			final := r.IsImmutable(now)
+			if want := c.final >= 0 && after >= c.final; final != want {
+				t.Errorf("%v, %v after attempts %v, %v later: got IsImmutable %v, want %v", c.channel, c.status, c.attempts, after, final, want)
+			}
+			for _, s := range []Status{Sent, Delivered, Read, Undelivered} {
+				if merged := r.MergeReport((&Report{Status: s, At: now}).State(), now); final && merged.Status != c.status {
+					t.Errorf("%v: immutable status %v changed to %v", c.channel, c.status, merged.Status)
+				}
+			}
+		}
+	}
+}
