@@ -11,13 +11,13 @@ import (
 	"github.com/go-json-experiment/json"
 )
 
-// ErrCorrupt means that a file is not what Write wrote.
-var ErrCorrupt = errors.New("damaged")
+// ErrCorrupt means that a file's contents do not match its checksum.
+var ErrCorrupt = errors.New("corrupt")
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// ReadChecksummedJSON reads into v what Write wrote. The error is ErrCorrupt if the file has changed since, and
-// fs.ErrNotExist if there is none.
+// ReadChecksummedJSON decodes a file written by WriteChecksummedJSON into v. The error wraps
+// ErrCorrupt if the checksum does not match, and fs.ErrNotExist if the file does not exist.
 func ReadChecksummedJSON(path string, v any) error {
 	data, err := os.ReadFile(path)
 	if err != nil {
@@ -25,10 +25,11 @@ func ReadChecksummedJSON(path string, v any) error {
 	}
 	checksumOffset := max(bytes.LastIndexByte(data, ' '), 0)
 	if string(data[checksumOffset:]) != checksumSuffix(data[:checksumOffset]) {
-		return fmt.Errorf("%s: %w: the checksum does not match", path, ErrCorrupt)
+		return fmt.Errorf("%s: %w: checksum mismatch", path, ErrCorrupt)
 	}
-	if err := json.Unmarshal(data[:checksumOffset], v, json.RejectUnknownMembers(true)); err != nil {
-		return fmt.Errorf("read %s: %w", path, err) // a newer version wrote it
+	err = json.Unmarshal(data[:checksumOffset], v, json.RejectUnknownMembers(true))
+	if err != nil {
+		return fmt.Errorf("read %s: %w", path, err) // written by a newer version
 	}
 	return nil
 }
@@ -37,7 +38,9 @@ func checksumSuffix(data []byte) string {
 	return fmt.Sprintf(" %08x\n", crc32.Checksum(data, castagnoli))
 }
 
-// WriteChecksummedJSON replaces the file, durably.
+// WriteChecksummedJSON writes v to a small file as one line: the JSON, a space, and the CRC-32C of
+// the JSON in hexadecimal. The file is replaced atomically and durably, so after a crash it has
+// either its old or its new contents.
 func WriteChecksummedJSON(path string, v any) error {
 	data, err := json.Marshal(v, json.Deterministic(true))
 	if err == nil {

@@ -8,37 +8,37 @@ import (
 	"testing"
 )
 
-// TestDamageIsNoticed: a file comes back as it was written; with any bit flipped, or cut short
-// anywhere, it is refused.
-func TestDamageIsNoticed(t *testing.T) {
+// TestChecksummedJSONDetectsCorruption checks that an intact file round-trips, and that flipping
+// any bit or truncating the file at any offset yields ErrCorrupt.
+func TestChecksummedJSONDetectsCorruption(t *testing.T) {
 	type limit struct{ Burst int }
 	path := filepath.Join(t.TempDir(), "limit")
 	var got limit
 	if err := ReadChecksummedJSON(path, &got); !errors.Is(err, fs.ErrNotExist) {
-		t.Errorf("no file: %v", err)
+		t.Errorf("missing file: got %v, want fs.ErrNotExist", err)
 	}
 	if err := errors.Join(WriteChecksummedJSON(path, limit{1}), WriteChecksummedJSON(path, limit{100}), ReadChecksummedJSON(path, &got)); err != nil || got.Burst != 100 {
 		t.Fatalf("got %+v, %v", got, err)
 	}
-	whole, err := os.ReadFile(path)
+	data, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
 	}
-	refused := func(content []byte) {
+	checkRejected := func(content []byte) {
 		t.Helper()
 		if err := os.WriteFile(path, content, 0o600); err != nil {
 			t.Fatal(err)
 		}
 		if err := ReadChecksummedJSON(path, &got); !errors.Is(err, ErrCorrupt) {
-			t.Errorf("%q: %v", content, err)
+			t.Errorf("%q: got %v, want ErrCorrupt", content, err)
 		}
 	}
-	for at := range whole {
-		refused(whole[:at])
+	for offset := range data {
+		checkRejected(data[:offset])
 		for bit := range 8 {
-			whole[at] ^= 1 << bit
-			refused(whole)
-			whole[at] ^= 1 << bit
+			data[offset] ^= 1 << bit
+			checkRejected(data)
+			data[offset] ^= 1 << bit
 		}
 	}
 }

@@ -15,16 +15,16 @@ type Permissions struct {
 	Mode     fs.FileMode
 }
 
-// Private permits only the process's own user to read and write a file.
+// Private makes a file readable and writable only by the user that the process runs as.
 var Private = Permissions{UID: -1, GID: -1, Mode: 0o600}
 
-// ReplaceFile atomically and durably creates or replaces the file at path with what write produces.
+// ReplaceFile atomically and durably creates or replaces the file at path with the output of write.
 // After a crash, the file has either its old or its new contents. If path is a symbolic link, the
 // link itself is replaced.
 //
-// Replace writes to a hidden temporary file in the same directory, and first removes any that a
-// crash has left there. So one of two concurrent calls for the same path may fail, but the file is
-// never incomplete.
+// ReplaceFile writes to a hidden temporary file in the same directory, after removing any temporary
+// files left by a crash. One of two concurrent calls for the same path may therefore fail, but the
+// file is never incomplete.
 func ReplaceFile(path string, perm Permissions, write func(io.Writer) error) error {
 	dir, err := os.Open(filepath.Dir(path))
 	if err != nil {
@@ -45,7 +45,7 @@ func ReplaceFile(path string, perm Permissions, write func(io.Writer) error) err
 		return err
 	}
 	err = write(temp)
-	if perm != Private { // CreateTemp makes it private, and some file systems reject these calls
+	if perm != Private { // CreateTemp already uses 0600, and some file systems reject these calls
 		err = errors.Join(err, temp.Chown(perm.UID, perm.GID), temp.Chmod(perm.Mode))
 	}
 	if err = errors.Join(err, temp.Sync(), temp.Close()); err == nil {

@@ -17,39 +17,39 @@ import (
 )
 
 const (
-	recordSize = 1500 // so that most syncs write blocks that are new
-	mapped     = 64 << 20
+	recordSize  = 1500 // large enough that most syncs write newly allocated blocks
+	mappingSize = 64 << 20
 )
 
-// told is what one run of syncs said.
-type told struct {
-	synced  int   // records that msync called durable
-	checked int   // of them, those that the guard confirmed
-	err     error // that ended the run
+// syncResult is the result of one call to syncUntilError.
+type syncResult struct {
+	synced  int   // records that msync reported as durable
+	checked int   // records that the guard also confirmed
+	err     error // the error that stopped the loop
 }
 
-// syncUntilDead writes and syncs one record after another, as Badger does. It
-// closes reached when so many are synced.
-func syncUntilDead(m []byte, w *disk.SyncGuard, many int, reached chan<- struct{}) (r told) {
+// syncUntilError writes and syncs one record after another through a memory mapping, as Badger
+// does. It closes reached once threshold records are synced.
+func syncUntilError(m []byte, guard *disk.SyncGuard, threshold int, reached chan<- struct{}) (r syncResult) {
 	for i := 1; i*recordSize < len(m); i++ {
 		binary.LittleEndian.PutUint64(m[(i-1)*recordSize:], uint64(i))
 		if r.err = unix.Msync(m, unix.MS_SYNC); r.err != nil {
 			return r
 		}
 		r.synced = i
-		if r.err = w.Check(); r.err != nil {
+		if r.err = guard.Check(); r.err != nil {
 			return r
 		}
 		r.checked = i
-		if i == many {
+		if i == threshold {
 			close(reached)
 		}
 	}
 	return r
 }
 
-// survived counts the records that are there.
-func survived(t *testing.T, path string) (n int) {
+// countSurvivors returns the number of consecutive intact records in the file.
+func countSurvivors(t *testing.T, path string) (n int) {
 	t.Helper()
 	data, err := os.ReadFile(path)
 	if err != nil {
@@ -61,9 +61,9 @@ func survived(t *testing.T, path string) (n int) {
 	return n
 }
 
-// round lets a process sync on a disk that breaks under it, and returns what it
-// was told and what is there.
-func round(t *testing.T, device *appliancetest.Disk, breakIt func(*appliancetest.Disk), after int) (r told, there int) {
+// runFailureRound injects a disk failure while a goroutine is syncing. It returns what the syncs
+// reported and the number of records that exist after a remount.
+func runFailureRound(t *testing.T, device *appliancetest.Disk, injectFailure func(*appliancetest.Disk), failAfter int) (r syncResult, survivors int) {
 	t.Helper()
 	path := filepath.Join(device.Path, "log")
 	f, err := os.OpenFile(path, os.O_CREATE|os.O_RDWR, 0o600)
@@ -71,72 +71,72 @@ func round(t *testing.T, device *appliancetest.Disk, breakIt func(*appliancetest
 		t.Fatal(err)
 	}
 	defer f.Close()
-	if err := f.Truncate(mapped); err != nil {
+	if err := f.Truncate(mappingSize); err != nil {
 		t.Fatal(err)
 	}
 	if err := f.Sync(); err != nil {
 		t.Fatal(err)
 	}
-	w, err := disk.OpenSyncGuard(path)
+	guard, err := disk.OpenSyncGuard(path)
 	if err != nil {
 		t.Fatal(err)
 	}
-	m, err := unix.Mmap(int(f.Fd()), 0, mapped, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+	m, err := unix.Mmap(int(f.Fd()), 0, mappingSize, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 	if err != nil {
 		t.Fatal(err)
 	}
-	ended, reached := make(chan told), make(chan struct{})
-	go func() { ended <- syncUntilDead(m, w, after, reached) }()
+	done, reached := make(chan syncResult), make(chan struct{})
+	go func() { done <- syncUntilError(m, guard, failAfter, reached) }()
 	<-reached
-	breakIt(device)
-	r = <-ended
-	if err := w.Check(); err == nil {
-		t.Error("the guard believes in a file system that has failed")
+	injectFailure(device)
+	r = <-done
+	if err := guard.Check(); err == nil {
+		t.Error("Check succeeded on a failed file system")
 	}
 	if err := unix.Munmap(m); err != nil {
 		t.Fatal(err)
 	}
-	if err := w.Close(); err != nil {
+	if err := guard.Close(); err != nil {
 		t.Fatal(err)
 	}
 	if err := f.Close(); err != nil {
 		t.Fatal(err)
 	}
 	device.Remount()
-	there = survived(t, path)
+	survivors = countSurvivors(t, path)
 	if err := os.Remove(path); err != nil {
 		t.Fatal(err)
 	}
-	return r, there
+	return r, survivors
 }
 
-// TestNoSyncIsBelievedThatIsNone: what the guard has confirmed is there after
-// the file system has failed, in whatever way. What msync alone calls durable is
-// the control: it is not always there (a kernel that has mended this shows 0).
-func TestNoSyncIsBelievedThatIsNone(t *testing.T) {
+// TestSyncGuardNeverConfirmsLostData checks that every record confirmed by the guard survives each
+// kind of file system failure. As a control, it logs how often msync alone reported success for
+// data that was lost; on a kernel without that bug the count is 0.
+func TestSyncGuardNeverConfirmsLostData(t *testing.T) {
 	t.Parallel()
 	testenv.RequireRoot(t)
 	rnd := rand.New(rand.NewPCG(testenv.Seed(t), 0))
-	for name, breakIt := range map[string]func(*appliancetest.Disk){
+	for name, injectFailure := range map[string]func(*appliancetest.Disk){
 		"power cut":     (*appliancetest.Disk).CutPower,
-		"journal fails": (*appliancetest.Disk).AbortJournal,
+		"journal abort": (*appliancetest.Disk).AbortJournal,
 	} {
 		t.Run(name, func(t *testing.T) {
 			device := appliancetest.NewDisk(t, 128)
-			falsely, rounds := 0, 0
-			for ; rounds < 40 && falsely < 2; rounds++ {
-				r, there := round(t, device, breakIt, 20+rnd.IntN(100))
+			falseSuccesses, rounds := 0, 0
+			for ; rounds < 40 && falseSuccesses < 2; rounds++ {
+				r, survivors := runFailureRound(t, device, injectFailure, 20+rnd.IntN(100))
 				if r.synced == 0 || r.err == nil {
-					t.Fatalf("the disk did not fail under a sync: %+v", r)
+					t.Fatalf("the disk did not fail during the sync loop: %+v", r)
 				}
-				if r.synced > there {
-					falsely++
+				if r.synced > survivors {
+					falseSuccesses++
 				}
-				if r.checked > there {
-					t.Fatalf("round %d: %d records were confirmed, %d are there", rounds, r.checked, there)
+				if r.checked > survivors {
+					t.Fatalf("round %d: %d records were confirmed, but only %d survived", rounds, r.checked, survivors)
 				}
 			}
-			t.Logf("%d of %d last syncs were called a success and were none", falsely, rounds)
+			t.Logf("msync falsely reported success in %d of %d rounds", falseSuccesses, rounds)
 		})
 	}
 }

@@ -8,8 +8,9 @@ import (
 	"forebay/wal/disk"
 )
 
-// TestAHealthyFileSystemIsBelieved: the look changes nothing of the file but its time.
-func TestAHealthyFileSystemIsBelieved(t *testing.T) {
+// TestSyncGuardPassesOnHealthyFileSystem also checks that Check leaves the file's contents and size
+// unchanged.
+func TestSyncGuardPassesOnHealthyFileSystem(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "log")
 	if err := os.WriteFile(path, []byte("what is in it"), 0o600); err != nil {
@@ -19,14 +20,14 @@ func TestAHealthyFileSystemIsBelieved(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	w, err := disk.OpenSyncGuard(path)
+	guard, err := disk.OpenSyncGuard(path)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := w.Check(); err != nil {
+	if err := guard.Check(); err != nil {
 		t.Error(err)
 	}
-	if err := w.Close(); err != nil {
+	if err := guard.Close(); err != nil {
 		t.Fatal(err)
 	}
 	after, err := os.Stat(path)
@@ -37,7 +38,7 @@ func TestAHealthyFileSystemIsBelieved(t *testing.T) {
 		t.Errorf("the file has changed: %q, %v, %d bytes; before %d", text, err, after.Size(), before.Size())
 	}
 	if _, err := disk.OpenSyncGuard(path + "-missing"); err == nil {
-		t.Error("a file that is not there is taken as a guard")
+		t.Error("OpenSyncGuard succeeded for a missing file")
 	}
 }
 
@@ -46,13 +47,13 @@ func BenchmarkCheck(b *testing.B) {
 	if err := os.WriteFile(path, nil, 0o600); err != nil {
 		b.Fatal(err)
 	}
-	w, err := disk.OpenSyncGuard(path)
+	guard, err := disk.OpenSyncGuard(path)
 	if err != nil {
 		b.Fatal(err)
 	}
-	defer w.Close()
+	defer guard.Close()
 	for b.Loop() {
-		if err := w.Check(); err != nil {
+		if err := guard.Check(); err != nil {
 			b.Fatal(err)
 		}
 	}

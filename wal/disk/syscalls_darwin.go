@@ -7,13 +7,23 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+// Allocate is not supported on macOS and always returns EOPNOTSUPP.
 func Allocate(int, int64, int64) error { return unix.EOPNOTSUPP }
-func PunchHole(*os.File, int64, int64) {}
-func SmallPages(uintptr, uintptr)      {}
-func SyncData(f *os.File) error        { return f.Sync() }
-func ReadOnly(*os.File) (bool, error)  { return false, nil }
 
-// Exchange leaves a moment in which there is no directory by the name b.
+// PunchHole does nothing on macOS.
+func PunchHole(*os.File, int64, int64) {}
+
+// SmallPages does nothing on macOS.
+func SmallPages(uintptr, uintptr) {}
+
+// SyncData syncs the file's data and metadata.
+func SyncData(f *os.File) error { return f.Sync() }
+
+// ReadOnly always reports false on macOS.
+func ReadOnly(*os.File) (bool, error) { return false, nil }
+
+// Exchange swaps two directories. Unlike the Linux version it is not atomic: each name is briefly
+// missing.
 func Exchange(a, b string) error {
 	aside := b + ".aside"
 	return errors.Join(os.Rename(b, aside), os.Rename(a, b), os.Rename(aside, a))

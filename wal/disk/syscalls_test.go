@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-func TestExchangeLeavesBothDirectories(t *testing.T) {
+func TestExchangeSwapsDirectories(t *testing.T) {
 	a, b := filepath.Join(t.TempDir(), "a"), filepath.Join(t.TempDir(), "b")
 	for _, dir := range []string{a, b} {
 		if err := errors.Join(os.Mkdir(dir, 0o700), os.WriteFile(filepath.Join(dir, "was "+filepath.Base(dir)), nil, 0o600)); err != nil {
@@ -26,7 +26,8 @@ func TestExchangeLeavesBothDirectories(t *testing.T) {
 	}
 }
 
-// TestAllocateAndPunchHole: a file gets its blocks before anything is written, and gives them back, while its size stays.
+// TestAllocateAndPunchHole checks that Allocate reserves blocks and PunchHole frees them, and that
+// neither changes the file's size.
 func TestAllocateAndPunchHole(t *testing.T) {
 	f, err := os.Create(filepath.Join(t.TempDir(), "file"))
 	if err != nil {
@@ -34,7 +35,7 @@ func TestAllocateAndPunchHole(t *testing.T) {
 	}
 	defer f.Close()
 	const size = 1 << 20
-	blocks := func(want int64) int64 {
+	allocatedBytes := func(want int64) int64 {
 		info, err := f.Stat()
 		if err != nil {
 			t.Fatal(err)
@@ -47,14 +48,14 @@ func TestAllocateAndPunchHole(t *testing.T) {
 	if err := Allocate(int(f.Fd()), 0, size); err != nil {
 		t.Fatal(err)
 	}
-	if got := blocks(0); got < size {
-		t.Errorf("it has blocks for %d bytes, want %d", got, size)
+	if got := allocatedBytes(0); got < size {
+		t.Errorf("got %d allocated bytes, want at least %d", got, size)
 	}
 	if _, err := f.Write(bytes.Repeat([]byte("x"), size)); err != nil || SyncData(f) != nil {
 		t.Fatal(err)
 	}
 	PunchHole(f, 0, size)
-	if blocks(size) >= size {
-		t.Error("it has its blocks still")
+	if allocatedBytes(size) >= size {
+		t.Error("PunchHole freed no blocks")
 	}
 }
