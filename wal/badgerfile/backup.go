@@ -16,7 +16,7 @@ import (
 	"github.com/dgraph-io/ristretto/v2/z"
 )
 
-// Backup writes all that is in the database at one moment.
+// Backup writes a consistent snapshot of the database to w, in Badger's backup format.
 func (d *DB) Backup(ctx context.Context, w io.Writer) error {
 	if err := d.Acquire(); err != nil {
 		return err
@@ -24,17 +24,17 @@ func (d *DB) Backup(ctx context.Context, w io.Writer) error {
 	defer d.Release()
 	stream := d.NewStream()
 	stream.LogPrefix = "backup"
-	stream.NumGo = 1 // each goroutine would read the database at another moment
+	stream.NumGo = 1 // multiple goroutines would each read a different snapshot
 	out := &contextWriter{ctx: ctx, w: w}
 	_, err := stream.Backup(out, 0)
-	return cmp.Or(out.err, err) // Badger hides why the context has ended
+	return cmp.Or(out.err, err) // prefer out.err, because Badger hides the context's cause
 }
 
-// contextWriter fails once its context has ended.
+// contextWriter is an io.Writer that fails once its context is done.
 type contextWriter struct {
 	ctx context.Context
 	w   io.Writer
-	err error // the first
+	err error // the first error returned by Write
 }
 
 func (c *contextWriter) Write(p []byte) (n int, err error) {
@@ -45,8 +45,8 @@ func (c *contextWriter) Write(p []byte) (n int, err error) {
 	return n, err
 }
 
-// createDB makes a database and calls fill to fill it. Errors that Badger only logs meanwhile are
-// returned, too.
+// createDB creates a database, calls fill to populate it, and closes it. The result includes errors
+// that Badger reports only to its logger.
 func createDB(
 	opts badger.Options, open func(badger.Options) (*badger.DB, error), fill func(*badger.DB) error,
 ) error {
@@ -59,8 +59,8 @@ func createDB(
 	return errors.Join(fill(db), db.Close(), l.err())
 }
 
-// LoadBackup makes a database of a backup, and calls then with it. It reads r to its end, where a
-// checksum may be verified.
+// LoadBackup creates a database from the backup in r and then calls afterLoad with it. It reads r
+// until EOF, so that a reader that verifies a trailing checksum can report a mismatch.
 func LoadBackup(opts badger.Options, r io.Reader, afterLoad func(*badger.DB) error) error {
 	return createDB(opts, badger.Open, func(db *badger.DB) error {
 		const maxPendingWrites = 16 // batches
@@ -69,18 +69,20 @@ func LoadBackup(opts badger.Options, r io.Reader, afterLoad func(*badger.DB) err
 			_, err = io.Copy(io.Discard, r)
 		}
 		if err != nil {
-			return fmt.Errorf("read the backup: %w", err)
+			return fmt.Errorf("read backup: %w", err)
 		}
 		return afterLoad(db)
 	})
 }
 
-// Rebuild makes a new database of those entries of a damaged one that keep selects, and of those
-// that add sets.
+// Rebuild creates a new database from the corrupt database in corruptDir. It copies every readable
+// entry for which keep returns true, and then calls add, which can set further entries that
+// supersede the copied ones.
 func Rebuild(
-	opts badger.Options, corruptDir string, keep func(Entry) bool, add func(set func(key, value []byte)),
+	opts badger.Options, corruptDir string, keep func(Entry) bool,
+	add func(set func(key, value []byte)),
 ) error {
-	open := badger.OpenManaged // so entries keep their versions
+	open := badger.OpenManaged // managed mode preserves the entries' versions
 	return createDB(opts, open, func(db *badger.DB) (err error) {
 		batch := db.NewManagedWriteBatch()
 		defer batch.Cancel()
@@ -110,8 +112,8 @@ func copyEntry(batch *badger.WriteBatch, e Entry) error {
 	return batch.SetEntryAt(entry, e.Version)
 }
 
-// CreateDirAtomically calls fill to make a directory beside dir, and then gives it the name dir. No files may
-// be there.
+// CreateDirAtomically calls fill to populate a temporary sibling of dir, and then renames the
+// sibling to dir. The error wraps fs.ErrExist if dir exists and is not empty.
 func CreateDirAtomically(dir string, fill func(tmpDir string) error) error {
 	if entries, _ := os.ReadDir(dir); len(entries) > 0 {
 		return fmt.Errorf("%w: %s is not empty; move it away first", fs.ErrExist, dir)
@@ -127,8 +129,8 @@ func CreateDirAtomically(dir string, fill func(tmpDir string) error) error {
 	if err := fill(tmpDir); err != nil {
 		return err
 	}
-	_ = os.Remove(dir)                             // it is empty
-	if err := os.Rename(tmpDir, dir); err != nil { // fails if dir is still there
+	_ = os.Remove(dir)                             // dir is empty or does not exist
+	if err := os.Rename(tmpDir, dir); err != nil { // fails if dir still exists
 		return err
 	}
 	return z.SyncDir(filepath.Dir(tmpDir))

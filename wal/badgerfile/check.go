@@ -17,18 +17,20 @@ import (
 	"github.com/dgraph-io/badger/v4/table"
 )
 
-// CheckDir checks all files of a database that no process has open, before Badger opens it: Badger
-// silently drops what follows damage, and deletes every table that the manifest doesn't name. Check
-// calls report for each damaged file. What a kill leaves is not damage: a log file or a manifest
-// that ends within a change, and tables that the manifest does not name yet, whose entries are
-// still where they came from.
+// CheckDir checks all files of a database that no process has open, and calls report for each
+// corrupt file. It must run before Badger opens the database, because Badger silently drops the
+// data after a corrupt entry and deletes every table that is missing from the manifest.
+//
+// The normal remains of a crash are not reported: a log file or manifest that ends with a partial
+// write, and tables that are not yet in the manifest but whose entries still exist in their source
+// files.
 func CheckDir(ctx context.Context, dir string, report func(path string, problem error)) error {
 	manifest := filepath.Join(dir, badger.ManifestFilename)
 	tables, err := readManifestTables(dir)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 		if HasDataFiles(dir) {
-			report(manifest, fmt.Errorf("%w: it is gone", ErrCorrupt))
+			report(manifest, fmt.Errorf("%w: file is missing", ErrCorrupt))
 		}
 		return nil
 	case err != nil:
@@ -40,8 +42,8 @@ func CheckDir(ctx context.Context, dir string, report func(path string, problem 
 		return err
 	}
 	if orphan != "" {
-		report(manifest, fmt.Errorf("%w: its end is missing: it does not name %s, "+
-			"and Badger would delete that", ErrCorrupt, orphan))
+		report(manifest, fmt.Errorf("%w: manifest is truncated: it does not list %s, which "+
+			"Badger would delete", ErrCorrupt, orphan))
 	}
 	entries, err := os.ReadDir(dir)
 	if err != nil {
@@ -65,14 +67,15 @@ func CheckDir(ctx context.Context, dir string, report func(path string, problem 
 		}
 	}
 	for id := range tables {
-		report(table.NewFilename(id, dir), fmt.Errorf("%w: it is gone", ErrCorrupt))
+		report(table.NewFilename(id, dir), fmt.Errorf("%w: file is missing", ErrCorrupt))
 	}
 	return nil
 }
 
-// CheckFile checks one file by its kind. The error wraps ErrCorrupt, or is that of reading it.
+// CheckFile checks a single Badger file according to its type. The error either wraps ErrCorrupt or
+// is the error from reading the file.
 func CheckFile(path string) error {
-	data, err := os.ReadFile(path) // not mapped: a process that has the database open may cut it
+	data, err := os.ReadFile(path) // no mmap: a process that has the database open may truncate it
 	if err != nil {
 		return err
 	}
@@ -84,17 +87,17 @@ func checkFileData(path string, data []byte) error {
 	switch filepath.Ext(path) {
 	case ".sst":
 		return checkTable(data)
-	case ".mem", ".vlog": // Badger does not open a database if a file lacks its head
+	case ".mem", ".vlog": // Badger cannot open the database if one of these lacks its header
 		magic = make([]byte, 8)
 	}
 	if filepath.Base(path) == badger.KeyRegistryFileName {
-		const ivSize = 16 // before the head
+		const ivSize = 16 // the IV precedes the magic string
 		magic = []byte("Hello Badger")
 		data = data[min(ivSize, len(data)):]
 	}
 	isEmptyFile := len(data) == 0 && filepath.Ext(path) != ""
 	if !isEmptyFile && !bytes.HasPrefix(data, magic) {
-		return fmt.Errorf("%w: it does not begin as Badger's files do", ErrCorrupt)
+		return fmt.Errorf("%w: invalid Badger file header", ErrCorrupt)
 	}
 	if filepath.Ext(path) == ".mem" {
 		return readMemFile(data, false, func(Entry) {})
@@ -102,8 +105,9 @@ func checkFileData(path string, data []byte) error {
 	return nil
 }
 
-// MemTableSizeBeforeCrash returns the size of the memtables that a killed database had; 0 means that it was
-// closed cleanly. If it is opened with smaller ones, Badger ends the process.
+// MemTableSizeBeforeCrash returns the memtable size that the database in dir was using when its
+// process crashed, or 0 if the database was closed cleanly. Badger terminates the process if the
+// database is reopened with smaller memtables.
 func MemTableSizeBeforeCrash(dir string) (size int64) {
 	names, _ := filepath.Glob(filepath.Join(dir, "*.mem"))
 	for _, name := range names {
@@ -114,15 +118,15 @@ func MemTableSizeBeforeCrash(dir string) (size int64) {
 	return size
 }
 
-// HasDataFiles reports whether there is a file of a database in dir that can hold records.
+// HasDataFiles reports whether dir contains any Badger tables or log files.
 func HasDataFiles(dir string) bool {
 	tables, _ := filepath.Glob(filepath.Join(dir, "*.sst"))
 	logs, _ := filepath.Glob(filepath.Join(dir, "*.mem"))
 	return len(tables)+len(logs) > 0
 }
 
-// readManifestTables returns the tables that the manifest names. Its last change may have been cut
-// short.
+// readManifestTables returns the IDs of the tables listed in the manifest. A partially written last
+// change is tolerated.
 func readManifestTables(dir string) (map[uint64]bool, error) {
 	path := filepath.Join(dir, badger.ManifestFilename)
 	data, err := os.ReadFile(path)
@@ -139,8 +143,8 @@ func readManifestTables(dir string) (map[uint64]bool, error) {
 		return nil, fmt.Errorf("%w: %w", ErrCorrupt, err)
 	}
 	if containsValidChange(data[min(end, int64(len(data))):]) {
-		return nil, fmt.Errorf("%w: at byte %d a change does not match its length; "+
-			"Badger would drop it and all after it", ErrCorrupt, end)
+		return nil, fmt.Errorf("%w: the change at byte %d does not match its length; Badger "+
+			"would drop it and all later changes", ErrCorrupt, end)
 	}
 	ids := map[uint64]bool{}
 	for id := range m.Tables {
@@ -149,10 +153,13 @@ func readManifestTables(dir string) (map[uint64]bool, error) {
 	return ids, nil
 }
 
-// findOrphanedTable returns a table that a manifest no longer names because its end is missing. name is empty
-// if there is none. A kill leaves tables without a name, too, but their entries are elsewhere as
-// well: a table that was just being made has them from a log file or other tables, and one that was
-// about to be deleted has given them to newer tables. The head (CheckpointKey) tells which it is.
+// findOrphanedTable returns the name of a table that is unlisted because the manifest was
+// truncated, or "" if there is none.
+//
+// A crash also leaves unlisted tables, but their entries exist elsewhere too: a table that was
+// being written duplicates a log file or other tables, and a table that was about to be deleted has
+// been merged into newer tables. A table is therefore an orphan only if its newest version of
+// CheckpointKey appears in no log file or listed table.
 func findOrphanedTable(dir string, inManifest map[uint64]bool) (name string, err error) {
 	maxTableID := slices.Max(append(slices.Collect(maps.Keys(inManifest)), 0))
 	names, err := filepath.Glob(filepath.Join(dir, "*.sst"))
@@ -166,13 +173,17 @@ func findOrphanedTable(dir string, inManifest map[uint64]bool) (name string, err
 				checkpointVersions[e.Version] = true
 			}
 		}
-		readCheckpoints := func(data []byte) error { return readTable(data, []byte(CheckpointKey), recordVersion) }
-		if err := withMappedFile(path, readCheckpoints); err != nil || len(checkpointVersions) == 0 {
-			continue // the table was not finished
+		readCheckpoints := func(data []byte) error {
+			return readTable(data, []byte(CheckpointKey), recordVersion)
+		}
+		if err := withMappedFile(path, readCheckpoints); err != nil ||
+			len(checkpointVersions) == 0 {
+			continue // the table was only partially written
 		}
 		tableVersion := slices.Max(slices.Collect(maps.Keys(checkpointVersions)))
 		clear(checkpointVersions)
-		readErr := ScanFiles(dir, []byte(CheckpointKey), false, recordVersion) // Check finds that again
+		// CheckDir reports read errors.
+		readErr := ScanFiles(dir, []byte(CheckpointKey), false, recordVersion)
 		if readErr == nil && !checkpointVersions[tableVersion] {
 			name = filepath.Base(path)
 		}
@@ -180,11 +191,12 @@ func findOrphanedTable(dir string, inManifest map[uint64]bool) (name string, err
 	return name, err
 }
 
-// containsValidChange reports whether another whole change follows in what Badger takes for the manifest's
-// last change, cut short.
+// containsValidChange reports whether tail, which Badger treats as a partially written last change
+// of the manifest, contains another complete change. If so, the manifest is corrupt instead of
+// torn. Each change starts with this header:
 //
-//	4 bytes  length
-//	4 bytes  CRC-32C of what follows
+//	4 bytes  length of the body
+//	4 bytes  CRC-32C of the body
 func containsValidChange(tail []byte) bool {
 	for offset := 1; offset+8 < len(tail); offset++ {
 		n := binary.BigEndian.Uint32(tail[offset:])
@@ -197,23 +209,25 @@ func containsValidChange(tail []byte) bool {
 	return false
 }
 
-var ErrCorrupt = errors.New("damaged") // wrapped by everything that fails a check
+// ErrCorrupt is wrapped by every error that reports a failed integrity check.
+var ErrCorrupt = errors.New("corrupt")
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// RemoveEmptyLogFiles removes empty log files, which a kill leaves right after they are created: with
-// one, Badger does not open the database. The caller holds the lock, as a running process may be
-// about to write to them.
+// RemoveEmptyLogFiles removes zero-length *.mem and *.vlog files. A crash right after their
+// creation leaves such files behind, and they prevent Badger from opening the database. The caller
+// must hold the directory lock, because a running process might be about to write to them.
 func RemoveEmptyLogFiles(dir string) error {
 	for _, pattern := range []string{"*.mem", "*.vlog"} {
-		names, _ := filepath.Glob(filepath.Join(dir, pattern)) // only a bad pattern is an error
+		// Glob fails only for a malformed pattern.
+		names, _ := filepath.Glob(filepath.Join(dir, pattern))
 		for _, name := range names {
 			info, err := os.Lstat(name)
 			if err == nil && info.Mode().IsRegular() && info.Size() == 0 {
 				err = os.Remove(name)
 			}
 			if err != nil {
-				return fmt.Errorf("remove an empty log file: %w", err)
+				return fmt.Errorf("remove empty log file: %w", err)
 			}
 		}
 	}

@@ -13,7 +13,7 @@ import (
 	"forebay/wal/message"
 )
 
-// DB is an open database.
+// DB is an open Badger database with the safeguards described in the package comment.
 type DB struct {
 	*badger.DB
 	unlock  func() // releases the directory lock, once Badger has closed
@@ -21,16 +21,16 @@ type DB struct {
 	journal journal // used only by the goroutine that commits
 
 	closeMu sync.RWMutex // guards closed; never held over I/O
-	closed  bool         // Acquire fails from now on
+	closed  bool         // once set, Acquire fails
 	refs    sync.WaitGroup
 
-	compactorMu      sync.Mutex // guards what follows
-	lastCommit       time.Time  // when a commit last began
-	compactorsPaused bool       // the compactors have stopped, see Rest
+	compactorMu      sync.Mutex // guards the fields below
+	lastCommit       time.Time  // start time of the most recent commit
+	compactorsPaused bool       // see PauseCompactorsIfIdle
 }
 
-// Open waits for the lock, as Lock does, and for disk space. failed is called once, when Badger
-// reports its first error.
+// Open opens the database. It waits briefly for the directory lock (see LockDir), and blocks while
+// the disk is full. onError is called at most once, with the first error that Badger logs.
 func Open(opts badger.Options, log *slog.Logger, onError func(error)) (*DB, error) {
 	d := &DB{log: &logger{log: log, dir: opts.Dir, onError: onError}}
 	defer d.log.warnIfWaitingForSpace()()
@@ -44,11 +44,12 @@ func Open(opts badger.Options, log *slog.Logger, onError func(error)) (*DB, erro
 	return d, nil
 }
 
-// openWithDirLock takes the directory lock in place of Badger, and opens the database. The caller calls
-// unlock after closing the database.
+// openWithDirLock takes the directory lock, bypassing Badger's own locking, and opens the database.
+// The caller must call unlock after closing the database.
 //
-// Badger releases its own lock only by closing the file. A child process that was forked just
-// before would keep that lock until its exec, and the database could not be reopened meanwhile.
+// Badger releases its own lock only by closing the file descriptor. A child process forked just
+// before that would hold the lock until it calls exec, and the database could not be reopened in
+// the meantime.
 func openWithDirLock(
 	opts badger.Options, open func(badger.Options) (*badger.DB, error),
 ) (db *badger.DB, unlock func(), err error) {
@@ -60,7 +61,7 @@ func openWithDirLock(
 		return nil, nil, err
 	}
 	defer func() {
-		if unlock == nil { // Badger has failed or panicked
+		if unlock == nil { // open failed or panicked
 			release()
 		}
 	}()
@@ -75,11 +76,12 @@ func (d *DB) closeAndUnlock() error {
 	return d.DB.Close()
 }
 
-// Err returns the first error that Badger has reported. After one, what it has in memory may not be
-// on disk.
+// Err returns the first error that Badger has logged. After such an error, data in Badger's memory
+// may be missing from the disk.
 func (d *DB) Err() error { return d.log.err() }
 
-// Acquire keeps the database open until Release, as a read during a close is a segmentation fault.
+// Acquire keeps the database open until Release is called, because a read concurrent with Close
+// causes a segmentation fault. It returns message.ErrClosed once Close has been called.
 func (d *DB) Acquire() error {
 	d.closeMu.RLock()
 	defer d.closeMu.RUnlock()
@@ -90,12 +92,12 @@ func (d *DB) Acquire() error {
 	return nil
 }
 
-// Release is called once for each Acquire.
+// Release must be called exactly once for each successful Acquire.
 func (d *DB) Release() { d.refs.Done() }
 
-// Read calls read with a transaction that sees everything committed before. Badger opens one only
-// between two commits, and a commit may not end while the disk hangs. If over is closed meanwhile,
-// Read returns message.ErrDiskStalled.
+// Read calls read with a read-only transaction that sees all earlier commits. Badger opens a
+// transaction only after the commit in progress has finished, which can take indefinitely if the
+// disk hangs. If cancel is closed during that wait, Read returns message.ErrDiskStalled.
 func (d *DB) Read(cancel <-chan struct{}, read func(*badger.Txn) error) error {
 	if err := d.Acquire(); err != nil {
 		return err
@@ -116,14 +118,15 @@ func (d *DB) Read(cancel <-chan struct{}, read func(*badger.Txn) error) error {
 	}
 }
 
-var errLeftOpen = errors.New("the disk is full or fails: " +
-	"what the database has in memory stays in its log file, and is read at the next start")
+var errLeftOpen = errors.New("disk is full or failing: unflushed data remains in Badger's log " +
+	"file and will be recovered at the next start")
 
-const closeTimeout = 5 * time.Second // how long Close waits for a disk that takes nothing
+// closeTimeout is how long Close waits while the disk is full or failing.
+const closeTimeout = 5 * time.Second
 
-// Close waits for all who use the database, and closes it. If the disk refuses its last flush, or
-// the directory is gone, Badger tries again for ever. Close then returns an error, and the database
-// closes once it can.
+// Close waits until every Acquire has been released and then closes the database. If the final
+// flush fails or the directory is gone, Badger retries forever. In that case Close returns an error
+// after closeTimeout, and the database finishes closing in the background when it can.
 func (d *DB) Close() error {
 	d.closeMu.Lock()
 	alreadyClosed := d.closed
@@ -152,14 +155,15 @@ func (d *DB) Close() error {
 	}
 }
 
-// PrepareCommit reports whether a commit may begin; if not, the disk is full. The goroutine that commits
-// calls it before each commit, and Sync after it. A commit fills one memtable at most.
+// PrepareCommit reports whether a commit may start; false means that the disk is full. The
+// committing goroutine must call it before each commit, and Sync afterward. A single commit must
+// not fill more than one memtable.
 func (d *DB) PrepareCommit() bool {
 	d.resumeCompactors()
 	return d.journal.ensureNextFile()
 }
 
-// Sync makes durable what was committed. After an error it is not known what is durable.
+// Sync makes all committed data durable. After an error, it is unknown which commits are durable.
 func (d *DB) Sync() error {
 	if err := d.Err(); err != nil {
 		return err
@@ -167,7 +171,8 @@ func (d *DB) Sync() error {
 	return d.journal.sync()
 }
 
-const compactorIdleTimeout = 2 * time.Second // how long after the last commit a database rests
+// compactorIdleTimeout is how long after the last commit the compactors may be paused.
+const compactorIdleTimeout = 2 * time.Second
 
 //go:linkname stopCompactions github.com/dgraph-io/badger/v4.(*DB).stopCompactions
 func stopCompactions(db *badger.DB)
@@ -185,10 +190,12 @@ func (d *DB) resumeCompactors() {
 	}
 }
 
-// PauseCompactorsIfIdle stops the compactors if nothing has been committed for a while and they have nothing left to
-// do. Looking for work twenty times a second was most of what an idle appliance did. Badger itself
-// stops them in the same way for a while. Rest must not be called during Flatten, nor twice at
-// once.
+// PauseCompactorsIfIdle stops the compactors if nothing was committed for compactorIdleTimeout and
+// no level needs compaction. It reports whether they are paused; the next commit resumes them. The
+// compactors poll for work twenty times a second, which accounted for most of an idle node's CPU
+// use. Badger itself uses the same functions to pause them temporarily.
+//
+// PauseCompactorsIfIdle must not be called concurrently with itself or with Flatten.
 func (d *DB) PauseCompactorsIfIdle() (paused bool) {
 	d.compactorMu.Lock()
 	lastCommit, paused := d.lastCommit, d.compactorsPaused
@@ -201,18 +208,19 @@ func (d *DB) PauseCompactorsIfIdle() (paused bool) {
 			return false
 		}
 	}
-	stopCompactions(d.DB) // waits for one that is still at work; commits must not wait with it
+	stopCompactions(d.DB) // waits for a running compaction; unlocked so that commits can proceed
 	d.compactorMu.Lock()
 	defer d.compactorMu.Unlock()
-	d.compactorsPaused = d.lastCommit == lastCommit // otherwise a commit has begun meanwhile
+	d.compactorsPaused = d.lastCommit == lastCommit // false if a commit started in the meantime
 	if !d.compactorsPaused {
 		startCompactions(d.DB)
 	}
 	return d.compactorsPaused
 }
 
-// Flatten merges all tables. Badger stops its compactors for that and starts them again. So they
-// must not rest before: the next commit would start others beside them, which nobody stops.
+// Flatten compacts all tables into one level. Badger stops the compactors for this and restarts
+// them afterward, so paused compactors are resumed first. Otherwise the next commit would start a
+// second set of compactors, and the first set would leak.
 func (d *DB) Flatten() error {
 	d.resumeCompactors()
 	return d.DB.Flatten(1)

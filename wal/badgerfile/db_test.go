@@ -11,9 +11,9 @@ import (
 	"github.com/dgraph-io/badger/v4"
 )
 
-// TestCompactorsEndWithTheDatabase: whether they have rested, and who has started them again.
-// synctest.Test fails if a goroutine is left behind.
-func TestCompactorsEndWithTheDatabase(t *testing.T) {
+// TestCloseStopsCompactorsAfterPauseAndFlatten checks that no compactor leaks when both Flatten and
+// a commit resume paused compactors. synctest.Test fails if a goroutine is left running.
+func TestCloseStopsCompactorsAfterPauseAndFlatten(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const memTable = 1 << 20
 		db, err := Open(badger.DefaultOptions(t.TempDir()).WithMemTableSize(memTable).WithValueThreshold(64<<10).WithValueLogFileSize(1<<20), slog.New(slog.DiscardHandler), func(error) {})
@@ -23,7 +23,7 @@ func TestCompactorsEndWithTheDatabase(t *testing.T) {
 		db.lastCommit = time.Now().Add(-time.Hour)
 		db.PauseCompactorsIfIdle()
 		if !db.compactorsPaused {
-			t.Fatal("they do not rest")
+			t.Fatal("the compactors were not paused")
 		}
 		if err := db.Flatten(); err != nil {
 			t.Fatal(err)
@@ -35,28 +35,28 @@ func TestCompactorsEndWithTheDatabase(t *testing.T) {
 	})
 }
 
-// restLogger counts how often it has kept a compaction.
-type restLogger struct {
+// pauseCountingLogger counts the Debugf calls that paused a compaction.
+type pauseCountingLogger struct {
 	badger.Logger
-	rests atomic.Int32
+	pauses atomic.Int32
 }
 
-func (l *restLogger) Debugf(format string, args ...any) {
-	since := time.Now()
+func (l *pauseCountingLogger) Debugf(format string, args ...any) {
+	start := time.Now()
 	l.Logger.Debugf(format, args...)
-	if time.Since(since) >= compactionPause {
-		l.rests.Add(1)
+	if time.Since(start) >= compactionPause {
+		l.pauses.Add(1)
 	}
 }
 
-// TestMergingRests: Badger says when a compaction has made a table, in words that another
-// version may change, and each time the compaction rests.
-func TestMergingRests(t *testing.T) {
+// TestCompactionPausesAfterEachTable guards the match on Badger's debug message in logger.Debugf,
+// whose wording may change in another version of Badger.
+func TestCompactionPausesAfterEachTable(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const memTable = 1 << 20
 		dir := t.TempDir()
-		l := &restLogger{Logger: &logger{log: slog.New(slog.DiscardHandler), dir: dir, onError: func(error) {}}}
+		l := &pauseCountingLogger{Logger: &logger{log: slog.New(slog.DiscardHandler), dir: dir, onError: func(error) {}}}
 		db, err := badger.Open(badger.DefaultOptions(dir).WithMemTableSize(memTable).WithNumMemtables(2).WithBaseTableSize(memTable).
 			WithValueThreshold(100 << 10).WithValueLogFileSize(1 << 20).WithLogger(l))
 		if err != nil {
@@ -64,27 +64,27 @@ func TestMergingRests(t *testing.T) {
 		}
 		defer db.Close()
 		value := make([]byte, memTable/20)
-		merged := int32(0)
-		for i := 0; merged == 0 && i < 2000; i++ {
+		compacted := int32(0)
+		for i := 0; compacted == 0 && i < 2000; i++ {
 			if err := db.Update(func(txn *badger.Txn) error { return txn.Set(fmt.Append(nil, i), value) }); err != nil {
 				t.Fatal(err)
 			}
 			time.Sleep(10 * time.Millisecond) // the compactors run on timers
 			for _, table := range db.Tables() {
 				if table.Level > 0 {
-					merged++
+					compacted++
 				}
 			}
 		}
-		if n := l.rests.Load(); merged == 0 || n < merged {
-			t.Errorf("merging made %d tables and rested %d times", merged, n)
+		if n := l.pauses.Load(); compacted == 0 || n < compacted {
+			t.Errorf("compaction wrote %d tables but paused %d times", compacted, n)
 		}
 	})
 }
 
-// TestACommitThatIsNotConfirmed: Badger calls it done, and the file system cannot be asked whether it
-// still lives.
-func TestACommitThatIsNotConfirmed(t *testing.T) {
+// TestSyncFailsIfGuardCheckFails checks that a commit that succeeded in Badger is not reported as
+// durable if the sync guard cannot confirm that the file system is healthy.
+func TestSyncFailsIfGuardCheckFails(t *testing.T) {
 	t.Parallel()
 	db, err := Open(badger.DefaultOptions(t.TempDir()).WithMemTableSize(1<<20).WithValueThreshold(64<<10).WithValueLogFileSize(1<<20), slog.New(slog.DiscardHandler), func(error) {})
 	if err != nil {
@@ -105,6 +105,6 @@ func TestACommitThatIsNotConfirmed(t *testing.T) {
 	}
 	db.journal.syncGuard.Close()
 	if err := commit(); err == nil {
-		t.Error("it counts as durable")
+		t.Error("Sync succeeded although the sync guard failed")
 	}
 }

@@ -1,22 +1,25 @@
-// Package badgerfile adds what the log and the embedded store need and Badger 4.9.6, which keeps
-// their data, does not offer. The tests here fail with any other version. What one must know of
-// Badger:
+// Package badgerfile wraps Badger 4.9.6 with the safeguards that the WAL and the embedded store
+// need. It depends on Badger's internals, and its tests are meant to fail with any other version.
+// It works around the following behavior:
 //
-//   - It only logs some failed syncs, unreadable values and lost tables. So the first error in its
-//     log counts as a failed write (DB.Err), and the process must restart: the kernel reports a
-//     lost write once and then marks the pages clean, so a second sync proves nothing. Only the
-//     next start does.
-//   - After one flipped bit it silently drops the rest of a log file, or what follows in a table,
-//     and it deletes tables that its manifest does not name. So all files are checked before Badger
-//     opens them, by check.go and read.go, which know its formats.
-//   - It writes through memory mappings. Where a mapped file has no blocks, a full disk ends the
-//     process (SIGBUS). So files get their blocks before they are mapped, and no commit begins
-//     before the next log file is there (journal.go). This needs a file system with fallocate, such
-//     as ext4 or XFS.
-//   - It ends the process if it opens a database with smaller memtables than before a crash: see
-//     MemTableSizeBeforeCrash. So does a read during a close: see DB.Acquire.
-//   - Its value log reports no failed sync, returns unreadable values as empty ones, and finds
-//     nothing to reclaim in a queue. So all values are in the tree.
-//   - Its compactors never rest: see DB.Rest.
-//   - It needs processors, memory and mappings: see needs.go.
+//   - Badger reports some failed syncs, unreadable values and lost tables only to its logger. The
+//     first logged error is therefore treated as a failed write (DB.Err), and the process must
+//     restart. The kernel reports a lost write only once and then marks the pages clean, so a
+//     second sync proves nothing; only reopening the database shows what is on disk.
+//   - After a single flipped bit, Badger silently drops the rest of a log file or table. It also
+//     deletes tables that are missing from its manifest. All files are therefore checked before
+//     Badger opens them (check.go and read.go, which parse its file formats).
+//   - Badger writes through memory mappings. Writing to a sparse mapped file on a full disk kills
+//     the process with SIGBUS. Files are therefore preallocated before they are mapped (mmap.go),
+//     and no commit starts until the next log file exists (journal.go). This requires a file system
+//     that supports fallocate, such as ext4 or XFS.
+//   - Badger terminates the process if a database is reopened after a crash with smaller memtables
+//     (see MemTableSizeBeforeCrash), or if a read runs concurrently with Close (see DB.Acquire).
+//   - Badger's value log does not report failed syncs, returns unreadable values as empty, and
+//     reclaims no space under a queue workload. All values are therefore stored in the LSM tree.
+//   - Badger's compactors poll for work even when idle; see DB.PauseCompactorsIfIdle.
+//   - Badger has minimum requirements for processors, memory and memory mappings; see limits.go.
+//
+// In this package, "log file" means the write-ahead log that Badger keeps for each memtable
+// (*.mem), and "table" means an SSTable (*.sst).
 package badgerfile

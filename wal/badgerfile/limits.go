@@ -7,43 +7,43 @@ import (
 	"sync"
 )
 
-// MinProcs is how many goroutines must be able to run at once. When tables are merged, one keeps
-// its processor for up to 20 ms, and another may collect garbage: if only two can run, nobody
-// answers. With four, on two processors, p99 of acceptance fell from 21 ms to 11, and with a
-// million waiting messages from 27 to 19 (21 December 2026).
+// MinProcs is the minimum value for GOMAXPROCS. A compaction occupies one P for up to 20 ms and the
+// garbage collector may occupy another, so with only two Ps no requests are served. With four Ps on
+// two processors, p99 acceptance latency fell from 21 ms to 11 ms, and from 27 ms to 19 ms with a
+// backlog of a million messages (measured on 21 December 2026).
 const MinProcs = 4
 
 const (
-	// preferredMemTableSize is the largest useful size. Larger ones take more memory, and make a restart
-	// after a kill slower.
+	// preferredMemTableSize is the largest useful memtable size. Larger memtables use more memory
+	// and slow down crash recovery.
 	preferredMemTableSize = 9 << 20 / 2
-	// A memtable gets a 96th of the process's memory, and up to a 48th if large records need it.
+	// A memtable gets 1/96 of the process's memory, or up to 1/48 if large records require it.
 	memTableDivisor, minMemTableDivisor = 96, 48
 )
 
-// MemTableSize returns the size of the memtables for a process with so much memory and records of such
-// a size, all in bytes. The size is fixed at the start.
+// MemTableSize returns the memtable size for the given process memory and maximum record size, all
+// in bytes. The size cannot change while the database is open.
 func MemTableSize(memory, recordSize int64) int64 {
 	return max(min(memory/memTableDivisor, preferredMemTableSize), MinMemTableSize(recordSize))
 }
 
-// MinMemTableSize returns the smallest memtable for records of such a size: each must fit into one
-// transaction.
+// MinMemTableSize returns the smallest memtable size at which a record of recordSize bytes fits
+// into one transaction.
 func MinMemTableSize(recordSize int64) int64 { return recordSize * 128 / 15 }
 
-// DefaultMaxRecordSize returns the size of the largest record for which a process with so much memory needs
-// no larger memtables than it has anyway.
+// DefaultMaxRecordSize returns the largest record size, in bytes, that fits the default memtable
+// size for the given process memory.
 func DefaultMaxRecordSize(memory int64) int64 { return MemTableSize(memory, 0) * 15 / 128 }
 
-// MinMemory returns how much memory a process must have for records of such a size.
+// MinMemory returns the process memory, in bytes, required for records of recordSize bytes.
 func MinMemory(recordSize int64) int64 { return MinMemTableSize(recordSize) * minMemTableDivisor }
 
-// MaxTransactionSize is Badger's limit for one transaction, 15 % of a memtable, less a margin for its
-// estimate.
+// MaxTransactionSize returns Badger's size limit for one transaction, which is 15% of a memtable,
+// minus a margin because Badger only estimates entry sizes.
 func MaxTransactionSize(memTableSize int64) int64 { return memTableSize * 15 / 100 * 9 / 10 }
 
-// MaxMapCount returns how many mappings the process may have (vm.max_map_count). Badger maps each
-// table. If it gets no mapping or no file descriptor for one, it loses the table without an error.
+// MaxMapCount returns the process's limit on memory mappings (vm.max_map_count). Badger maps every
+// table, and silently loses a table if it cannot get a mapping or a file descriptor for it.
 var MaxMapCount = sync.OnceValue(func() int {
 	text, err := os.ReadFile("/proc/sys/vm/max_map_count")
 	if n, parseErr := strconv.Atoi(strings.TrimSpace(string(text))); err == nil && parseErr == nil {

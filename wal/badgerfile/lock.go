@@ -9,14 +9,15 @@ import (
 )
 
 // ErrInUse means that a process has the database open.
-var ErrInUse = errors.New("in use by another process; stop the appliance first")
+var ErrInUse = errors.New("in use by another process; stop Forebay first")
 
-// lockTimeout is how long a lock is waited for: the process that holds it may be exiting, or may
-// only be checking whether the directory is in use.
+// lockTimeout is how long LockDir waits for the lock. The process that holds it may be exiting, or
+// may only be checking whether the directory is in use.
 const lockTimeout = 250 * time.Millisecond
 
-// LockDir takes the lock on the directory of an open database. Badger's own tools take the same lock.
-// The error wraps ErrInUse if a process has it, fs.ErrNotExist if there is no directory.
+// LockDir takes an exclusive flock on a database directory, the same lock that Badger's own tools
+// use. The error wraps ErrInUse if another process holds the lock, and fs.ErrNotExist if the
+// directory does not exist.
 func LockDir(dir string) (unlock func(), err error) {
 	f, err := os.Open(dir)
 	if err != nil {
@@ -28,7 +29,7 @@ func LockDir(dir string) (unlock func(), err error) {
 		if !errors.Is(err, unix.EWOULDBLOCK) || time.Now().After(deadline) {
 			break
 		}
-		time.Sleep(lockTimeout / 50) // flock has no time limit
+		time.Sleep(lockTimeout / 50) // poll, because flock has no timeout
 	}
 	if errors.Is(err, unix.EWOULDBLOCK) {
 		err = ErrInUse
@@ -36,7 +37,8 @@ func LockDir(dir string) (unlock func(), err error) {
 	if err != nil {
 		return nil, errors.Join(err, f.Close())
 	}
-	// Unlocked, and not only closed: a child would go on holding it.
+	// Unlock explicitly: after a plain close, a forked child would still hold the lock through its
+	// inherited descriptor.
 	return func() {
 		_ = unix.Flock(int(f.Fd()), unix.LOCK_UN)
 		f.Close()

@@ -11,8 +11,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// TestLock: who has it keeps others out, and who lets go of it soon is waited for.
-func TestLock(t *testing.T) {
+// TestLockDirIsExclusiveAndWaitsBriefly checks that a second LockDir times out, unless the lock is
+// released within lockTimeout.
+func TestLockDirIsExclusiveAndWaitsBriefly(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
@@ -22,19 +23,19 @@ func TestLock(t *testing.T) {
 		}
 		start := time.Now()
 		if _, err := LockDir(dir); !errors.Is(err, ErrInUse) || time.Since(start) != lockTimeout+lockTimeout/50 {
-			t.Fatalf("a second lock: %v after %v", err, time.Since(start))
+			t.Fatalf("second LockDir: got %v after %v, want ErrInUse after the timeout", err, time.Since(start))
 		}
 		time.AfterFunc(lockTimeout/10, unlock)
 		unlock, err = LockDir(dir)
 		if err != nil {
-			t.Fatalf("not waited for: %v", err)
+			t.Fatalf("LockDir did not wait for the lock to be released: %v", err)
 		}
 		unlock()
 	})
 }
 
-// TestCloseReleasesLockDespiteInheritedDescriptor duplicates the descriptor of the lock, as a fork
-// does. Close must release the lock all the same.
+// TestCloseReleasesLockDespiteInheritedDescriptor duplicates the lock's file descriptor, as a fork
+// does. Close must still release the lock.
 func TestCloseReleasesLockDespiteInheritedDescriptor(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()

@@ -11,13 +11,13 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// logger is a database's logger. Badger reports some failed syncs, unreadable values and lost
-// tables only here, before the commit returns. It also calls the logger at moments when we can hold
-// it up: see Debugf.
+// logger implements badger.Logger. Badger reports some failed syncs, unreadable values and lost
+// tables only to its logger, before the commit returns, so logger records the first error. It also
+// serves as a hook for throttling compactions; see Debugf.
 type logger struct {
 	log      *slog.Logger
 	dir      string
-	onError  func(error) // of the first error
+	onError  func(error) // called with the first error
 	firstErr atomic.Pointer[error]
 }
 
@@ -32,35 +32,36 @@ func (l *logger) Errorf(format string, args ...any) {
 	text := strings.TrimSpace(fmt.Sprintf(format, args...))
 	noSpace := strings.Contains(text, unix.ENOSPC.Error())
 	if noSpace && strings.Contains(text, "while creating table") {
-		l.Warningf("%s", text) // there was no block for the name of a file: Badger tries again
+		l.Warningf("%s", text) // no space for the directory entry; Badger retries
 		return
 	}
 	err := errors.New(text)
 	if l.firstErr.CompareAndSwap(nil, &err) {
-		l.log.Error("the database reports an error", "dir", l.dir, "err", err)
+		l.log.Error("Badger reported an error", "dir", l.dir, "err", err)
 		l.onError(err)
 	}
 }
 
-// Warningf is called for a failed compaction, too. That may have lost tables, so it is an error.
+// Warningf logs a warning. Badger also reports a failed compaction this way; since that may have
+// lost tables, it is treated as an error.
 func (l *logger) Warningf(format string, args ...any) {
 	if strings.Contains(format, "doCompact") {
 		l.Errorf(format, args...)
 		return
 	}
 	text := strings.TrimSpace(fmt.Sprintf(format, args...))
-	l.log.Warn("the database warns", "dir", l.dir, "err", text)
+	l.log.Warn("Badger reported a warning", "dir", l.dir, "err", text)
 }
 
 func (l *logger) Infof(string, ...any) {}
 
-// compactionPause is how long a compaction pauses after each table: otherwise its goroutines would hold
-// up those that write.
+// compactionPause is how long a compaction sleeps after each table, so that it does not starve the
+// goroutines that write.
 const compactionPause = 20 * time.Millisecond
 
-// Debugf is called by a compaction after each table, and is the only place where we can hold it up.
-// The next file may need a block for its name: if there is none, the compaction goes on without
-// that table.
+// Debugf throttles compactions. A compaction calls it after writing each table, which is the only
+// point where it can be delayed. Debugf also waits for free space: creating the next table may need
+// a block for its directory entry, and if that fails, the compaction continues without the table.
 func (l *logger) Debugf(format string, _ ...any) {
 	if !strings.Contains(format, "LOG Compact. Added") {
 		return
@@ -72,16 +73,18 @@ func (l *logger) Debugf(format string, _ ...any) {
 }
 
 func (l *logger) hasFreeSpace() bool {
-	const minFreeBytes = 1 << 20 // more than they take, whoever else makes files
+	const minFreeBytes = 1 << 20 // ample for directory entries, even if other programs create files
 	free, err := FreeBytes(l.dir)
 	return !WaitingForSpace() && (err != nil || free >= minFreeBytes)
 }
 
-// warnIfWaitingForSpace tells the operator why a database does not open, until stop is called.
+// warnIfWaitingForSpace logs a warning if, after one second, a full disk is still blocking Open.
+// Calling stop cancels the warning.
 func (l *logger) warnIfWaitingForSpace() (stop func() bool) {
 	return time.AfterFunc(time.Second, func() {
 		if WaitingForSpace() {
-			l.Warningf("the disk of %s is full: the database opens when there is space; free some",
+			l.Warningf("the disk that holds %s is full; free some space so that the database can "+
+				"open",
 				l.dir)
 		}
 	}).Stop

@@ -16,22 +16,23 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// CheckpointKey is written by each transaction of ours, with how far the database has come.
+// CheckpointKey is the key under which every WAL and embedded store transaction records the
+// database's progress.
 const CheckpointKey = "xhead"
 
-// Entry is one version of one key as it stands in a file.
+// Entry is one version of one key, as stored in a Badger file.
 type Entry struct {
-	Key       []byte // without version
+	Key       []byte // without the version suffix
 	Version   uint64
 	Value     []byte
 	ExpiresAt uint64 // Unix time; 0 means never
 	Deleted   bool
 }
 
-// ScanFiles calls fn for all versions of all keys from a given one on, in a database that no process has
-// open, as Badger would find them. With all, it calls fn for everything that can still be read,
-// also in damaged files, in tables that the manifest does not name, and of unfinished transactions.
-// An entry is valid during the call.
+// ScanFiles reads the files of a database that no process has open, and calls fn for every version
+// of every key at or after from that Badger would see. If salvage is true, it calls fn for
+// everything that is still readable, including entries in corrupt files, in tables missing from the
+// manifest, and in incomplete transactions. An Entry's slices are valid only during the call to fn.
 func ScanFiles(dir string, from []byte, salvage bool, fn func(Entry)) error {
 	tables, err := readManifestTables(dir)
 	if err != nil && !salvage && !errors.Is(err, fs.ErrNotExist) {
@@ -69,7 +70,8 @@ func ScanFiles(dir string, from []byte, salvage bool, fn func(Entry)) error {
 	return nil
 }
 
-// withMappedFile calls read with the content of a file. Only what read looks at is read from the disk.
+// withMappedFile maps a file into memory and calls read with its contents. Only the pages that read
+// accesses are loaded from disk.
 func withMappedFile(path string, read func(data []byte) error) error {
 	f, err := os.Open(path)
 	if err != nil {
@@ -81,7 +83,7 @@ func withMappedFile(path string, read func(data []byte) error) error {
 		return err
 	}
 	var data []byte
-	if info.Size() > 0 { // an empty file can't be mapped
+	if info.Size() > 0 { // an empty file cannot be mapped
 		data, err = unix.Mmap(int(f.Fd()), 0, int(info.Size()), unix.PROT_READ, unix.MAP_SHARED)
 		if err != nil {
 			return fmt.Errorf("map %s: %w", path, err)
@@ -91,13 +93,13 @@ func withMappedFile(path string, read func(data []byte) error) error {
 	return recoverCorruption(func() error { return read(data) })
 }
 
-// recoverCorruption turns a panic over a damaged table, or over a page that the disk does not give, into an
-// error.
+// recoverCorruption calls fn and converts a panic into an error that wraps ErrCorrupt. Such a panic
+// is caused by a corrupt table or by an I/O error on a mapped page.
 func recoverCorruption(fn func() error) (err error) {
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
 	defer func() {
 		if r := recover(); r != nil {
-			err = fmt.Errorf("%w: its index or a block cannot be read", ErrCorrupt)
+			err = fmt.Errorf("%w: cannot read the index or a block", ErrCorrupt)
 		}
 	}()
 	return fn()
@@ -106,27 +108,28 @@ func recoverCorruption(fn func() error) (err error) {
 func openTable(data []byte) (*table.Table, error) {
 	t, err := table.OpenInMemoryTable(data, 1, &table.Options{})
 	if err != nil {
-		return nil, fmt.Errorf("%w: its index can't be read", ErrCorrupt)
+		return nil, fmt.Errorf("%w: cannot read the table index", ErrCorrupt)
 	}
 	return t, nil
 }
 
-// checkTable checks the sums of a table's index and of every block.
+// checkTable verifies the checksums of a table's index and of all its blocks.
 func checkTable(data []byte) error {
 	t, err := openTable(data)
 	if err == nil && t.VerifyChecksum() != nil {
-		err = fmt.Errorf("%w: the checksum of a block does not match", ErrCorrupt)
+		err = fmt.Errorf("%w: block checksum mismatch", ErrCorrupt)
 	}
 	return err
 }
 
-// readTable reads a table's entries from a key on. It skips blocks that can't be read.
+// readTable calls fn for a table's entries, starting with the block that contains the key from. It
+// skips unreadable blocks and returns their errors.
 func readTable(data, from []byte, fn func(Entry)) error {
 	t, err := openTable(data)
 	if err != nil {
 		return err
 	}
-	// Each block is read by itself, so that a bad one hides no other.
+	// Read each block separately, so that a corrupt block does not hide the blocks after it.
 	starts := t.KeySplits(1<<30, nil)
 	for i, start := range starts {
 		next := ""
@@ -136,12 +139,13 @@ func readTable(data, from []byte, fn func(Entry)) error {
 				continue
 			}
 		}
-		err = errors.Join(err, recoverCorruption(func() error { return readBlock(t, start, next, fn) }))
+		blockErr := recoverCorruption(func() error { return readBlock(t, start, next, fn) })
+		err = errors.Join(err, blockErr)
 	}
 	return err
 }
 
-// newEntry takes a key with its version, as it stands in a file.
+// newEntry builds an Entry from its on-disk fields. key includes the version suffix.
 func newEntry(key, value []byte, expiresAt uint64, meta byte) Entry {
 	return Entry{
 		Key:       y.ParseKey(key),
@@ -152,7 +156,8 @@ func newEntry(key, value []byte, expiresAt uint64, meta byte) Entry {
 	}
 }
 
-// readBlock reads from one block's first key to the next block's. next is empty for the last block.
+// readBlock calls fn for the entries of one block. from is the block's first key, and next is the
+// first key of the following block, or "" for the last block.
 func readBlock(t *table.Table, from, next string, fn func(Entry)) error {
 	it := t.NewIterator(0)
 	defer it.Close()
@@ -167,26 +172,30 @@ func readBlock(t *table.Table, from, next string, fn func(Entry)) error {
 }
 
 const (
-	memFileHeaderSize = 20 // bytes at the beginning of a .mem file: key id, base IV
+	memFileHeaderSize = 20 // bytes: key ID and base IV
 
-	bitDelete = 1 << 0 // of an entry's meta byte
-	bitTxn    = 1 << 6 // part of a transaction
-	bitFinTxn = 1 << 7 // ends a transaction
+	bitDelete = 1 << 0 // meta byte: the entry is a deletion
+	bitTxn    = 1 << 6 // meta byte: the entry is part of a transaction
+	bitFinTxn = 1 << 7 // meta byte: the entry is a transaction's commit marker
 
 	maxKeyBytes   = 1 << 16 // Badger's own limit
-	maxValueBytes = 1 << 21 // twice the largest of ours
+	maxValueBytes = 1 << 21 // twice the largest value that Forebay writes
 )
 
-// readMemFile calls fn for the entries of a log file's whole transactions; with all, for every whole
-// entry. A .mem file is a row of transactions, followed by zeros. Each is synced before the next
-// begins. So if the last one is not whole, a kill or a power cut has torn it, and it was never
-// acknowledged. If one before it is not whole, it was damaged later. Badger takes that for torn,
-// too, and drops it and all that follows.
+// readMemFile calls fn for the entries of all complete transactions in a log file. If salvage is
+// true, it calls fn for every intact entry instead.
+//
+// A .mem file is a sequence of transactions followed by zeros, and each transaction is synced
+// before the next begins. An incomplete last transaction is therefore a torn write from a crash or
+// power failure, and was never acknowledged. An incomplete earlier transaction means corruption,
+// for which readMemFile returns ErrCorrupt. Badger would treat that as a torn write too, and drop
+// the transaction and everything after it.
 func readMemFile(data []byte, salvage bool, fn func(Entry)) (err error) {
-	data = data[:min(len(data), len(TrimTrailingZeros(data))+crc32.Size)] // a sum may end in zeros
+	// A checksum may end in zeros.
+	data = data[:min(len(data), len(TrimTrailingZeros(data))+crc32.Size)]
 	var txn []Entry
-	var version uint64     // of the current transaction; 0 between two
-	var firstBadOffset int // the first place where there is no whole entry; 0 if there is none
+	var version uint64     // version of the current transaction; 0 between transactions
+	var firstBadOffset int // offset of the first invalid entry; 0 if there is none
 	for offset := memFileHeaderSize; offset < len(data); {
 		e, endsTxn, size := parseMemEntry(data[offset:])
 		if size == 0 {
@@ -198,8 +207,8 @@ func readMemFile(data []byte, salvage bool, fn func(Entry)) (err error) {
 		}
 		offset += size
 		if version != 0 && e.Version != version && err == nil {
-			err = fmt.Errorf("%w: at byte %d an entry does not match its checksum; "+
-				"Badger would drop it and all after it", ErrCorrupt, max(firstBadOffset, memFileHeaderSize))
+			err = fmt.Errorf("%w: the entry at byte %d does not match its checksum; Badger would "+
+				"drop it and all later entries", ErrCorrupt, max(firstBadOffset, memFileHeaderSize))
 		}
 		version = e.Version
 		switch {
@@ -217,14 +226,15 @@ func readMemFile(data []byte, salvage bool, fn func(Entry)) (err error) {
 	return err
 }
 
-// findNextEntry returns where the next whole entry begins, at from or after it; len(data) if there is
-// none.
+// findNextEntry returns the offset of the first intact entry at or after from, or len(data) if
+// there is none.
 func findNextEntry(data []byte, from int) int {
 	for offset := from; offset+2 < len(data); offset++ {
 		switch data[offset] {
 		case bitTxn, bitTxn | bitDelete, bitFinTxn:
-			const maxUserMeta = 1 // the highest user meta byte that is written
-			if _, _, size := parseMemEntry(data[offset:]); data[offset+1] <= maxUserMeta && size > 0 {
+			const maxUserMeta = 1 // the highest user meta byte that Forebay writes
+			_, _, size := parseMemEntry(data[offset:])
+			if data[offset+1] <= maxUserMeta && size > 0 {
 				return offset
 			}
 		}
@@ -232,14 +242,14 @@ func findNextEntry(data []byte, from int) int {
 	return len(data)
 }
 
-// parseMemEntry reads an entry. size is 0 if there is no whole one. last means that the entry, which is
-// Badger's own, ends a transaction.
+// parseMemEntry parses the log file entry at the start of b. size is 0 if the entry is incomplete
+// or corrupt. endsTxn reports that the entry is Badger's commit marker. The format is:
 //
 //	1 byte   meta
 //	1 byte   user meta
 //	uvarint  key length, value length, expiry
 //	         key, value
-//	4 bytes  CRC-32C of all that
+//	4 bytes  CRC-32C of the preceding fields
 func parseMemEntry(b []byte) (e Entry, endsTxn bool, size int) {
 	offset := 2
 	var header [3]uint64
@@ -260,16 +270,19 @@ func parseMemEntry(b []byte) (e Entry, endsTxn bool, size int) {
 	if size > len(b) {
 		return e, false, 0
 	}
-	if crc32.Checksum(b[:checksumOffset], castagnoli) != binary.BigEndian.Uint32(b[checksumOffset:]) {
+	sum := crc32.Checksum(b[:checksumOffset], castagnoli)
+	if sum != binary.BigEndian.Uint32(b[checksumOffset:]) {
 		return e, false, 0
 	}
 	meta := b[0]
-	return newEntry(b[offset:valueOffset], b[valueOffset:checksumOffset], expiresAt, meta), meta&bitFinTxn != 0, size
+	e = newEntry(b[offset:valueOffset], b[valueOffset:checksumOffset], expiresAt, meta)
+	return e, meta&bitFinTxn != 0, size
 }
 
 var zeros [4096]byte
 
-// TrimTrailingZeros cuts off the zeros at the end, of which Badger's log files mostly consist.
+// TrimTrailingZeros returns data without its trailing zero bytes, which make up most of a typical
+// Badger log file.
 func TrimTrailingZeros(data []byte) []byte {
 	for len(data) >= len(zeros) && bytes.Equal(data[len(data)-len(zeros):], zeros[:]) {
 		data = data[:len(data)-len(zeros)]

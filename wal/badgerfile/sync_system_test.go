@@ -16,30 +16,31 @@ import (
 	"forebay/wal/badgerfile"
 )
 
-// written returns how many bytes this process has given the kernel to write to disks.
-func written(t *testing.T) (n int64) {
+// bytesWritten returns the number of bytes that this process has caused to be written to disk.
+func bytesWritten(t *testing.T) (n int64) {
 	t.Helper()
 	text, err := os.ReadFile("/proc/self/io")
 	if err != nil {
 		t.Fatal(err)
 	}
-	const rest = "rchar: %d wchar: %d syscr: %d syscw: %d read_bytes: %d write_bytes: %d"
-	var other int64
-	if _, err := fmt.Sscanf(string(bytes.ReplaceAll(text, []byte("\n"), []byte(" "))), rest, &other, &other, &other, &other, &other, &n); err != nil {
+	const format = "rchar: %d wchar: %d syscr: %d syscw: %d read_bytes: %d write_bytes: %d"
+	var ignored int64
+	if _, err := fmt.Sscanf(string(bytes.ReplaceAll(text, []byte("\n"), []byte(" "))), format, &ignored, &ignored, &ignored, &ignored, &ignored, &n); err != nil {
 		t.Fatal(err)
 	}
 	return n
 }
 
-// TestASyncWritesOnlyWhatIsNew, and not the megabyte around it that the kernel may have cached as one piece.
-func TestASyncWritesOnlyWhatIsNew(t *testing.T) {
+// TestSyncWritesOnlyChangedPages checks that a sync does not write the whole large folio in which
+// the kernel may have cached the new data.
+func TestSyncWritesOnlyChangedPages(t *testing.T) {
 	const commits, size = 100, 20 << 10
 	db, err := badgerfile.Open(badger.DefaultOptions(appliancetest.TempDirOnDisk(t)).WithMemTableSize(8<<20), slog.New(slog.DiscardHandler), func(error) {})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer db.Close()
-	before := written(t)
+	before := bytesWritten(t)
 	for i := range commits {
 		if !db.PrepareCommit() {
 			t.Fatal("the disk is full")
@@ -49,7 +50,7 @@ func TestASyncWritesOnlyWhatIsNew(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if each := (written(t) - before) / commits; each < size || each > 2*size {
-		t.Errorf("a sync of %d bytes writes %d", size, each)
+	if perCommit := (bytesWritten(t) - before) / commits; perCommit < size || perCommit > 2*size {
+		t.Errorf("syncing %d bytes wrote %d bytes to disk", size, perCommit)
 	}
 }

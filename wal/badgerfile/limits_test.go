@@ -10,8 +10,9 @@ import (
 	"github.com/dgraph-io/badger/v4"
 )
 
-// TestWhatBadgerNeeds: a transaction has 15 % of a memtable, and each table is mapped.
-func TestWhatBadgerNeeds(t *testing.T) {
+// TestBadgerLimitsMatchAssumptions checks the assumptions behind limits.go: a transaction is
+// limited to 15% of a memtable, and every table is memory-mapped.
+func TestBadgerLimitsMatchAssumptions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const record = 100 << 10
 		o := badger.DefaultOptions(t.TempDir()).WithMemTableSize(MinMemTableSize(record)).WithValueThreshold(record).WithValueLogFileSize(1 << 20)
@@ -21,7 +22,7 @@ func TestWhatBadgerNeeds(t *testing.T) {
 		}
 		defer db.Close()
 		if got := db.MaxBatchSize(); got != o.MemTableSize*15/100 || got < record || MaxTransactionSize(o.MemTableSize) < record {
-			t.Errorf("a transaction may have %d bytes of a memtable of %d", got, o.MemTableSize)
+			t.Errorf("unexpected transaction limit of %d bytes for a memtable of %d bytes", got, o.MemTableSize)
 		}
 		for n := byte(0); len(db.Tables()) < 2; n++ {
 			if !db.PrepareCommit() {
@@ -33,7 +34,7 @@ func TestWhatBadgerNeeds(t *testing.T) {
 			if err := db.Sync(); err != nil {
 				t.Fatal(err)
 			}
-			synctest.Wait() // a full memtable becomes a table
+			synctest.Wait() // let Badger flush a full memtable to a table
 		}
 		maps, err := os.ReadFile("/proc/self/maps")
 		if tables := len(db.Tables()); err == nil && bytes.Count(maps, []byte(o.Dir+"/0")) < tables {

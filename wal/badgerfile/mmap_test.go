@@ -12,7 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-func blocks(t *testing.T, path string) int64 {
+func allocatedBytes(t *testing.T, path string) int64 {
 	t.Helper()
 	var st unix.Stat_t
 	if err := unix.Stat(path, &st); err != nil {
@@ -21,9 +21,9 @@ func blocks(t *testing.T, path string) int64 {
 	return st.Blocks * 512
 }
 
-// TestAMappedFileHasItsBlocks: Badger maps no file for writing before it has blocks for
-// all of it, and takes the spare log file when its memtable is full.
-func TestAMappedFileHasItsBlocks(t *testing.T) {
+// TestMappedFilesArePreallocated checks that every file that Badger maps for writing is fully
+// allocated, and that Badger switches to the preallocated log file when its memtable is full.
+func TestMappedFilesArePreallocated(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const memTable = 1 << 20
@@ -32,19 +32,19 @@ func TestAMappedFileHasItsBlocks(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		taken := map[string]bool{}
+		nextFiles := map[string]bool{}
 		for i := range 100 {
 			if !db.PrepareCommit() {
 				t.Fatal("the disk is full")
 			}
-			taken[db.journal.next.Name()] = true
+			nextFiles[db.journal.next.Name()] = true
 			err := db.Update(func(txn *badger.Txn) error { return txn.Set([]byte{byte(i)}, make([]byte, 60<<10)) })
 			if err = errors.Join(err, db.Sync()); err != nil {
 				t.Fatal(err)
 			}
 		}
-		if !db.PrepareCommit() || len(taken) < 4 {
-			t.Errorf("Badger took %d spare log files for 6 MiB", len(taken)-1)
+		if !db.PrepareCommit() || len(nextFiles) < 4 {
+			t.Errorf("Badger used only %d preallocated log files for 6 MiB", len(nextFiles)-1)
 		}
 		synctest.Wait() // until no table is being created
 		names, err := filepath.Glob(filepath.Join(dir, "*.*"))
@@ -56,21 +56,21 @@ func TestAMappedFileHasItsBlocks(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if got := blocks(t, path); got < info.Size() {
-				t.Errorf("%s has %d bytes, and blocks for %d", filepath.Base(path), info.Size(), got)
+			if got := allocatedBytes(t, path); got < info.Size() {
+				t.Errorf("%s has %d bytes, but only %d are allocated", filepath.Base(path), info.Size(), got)
 			}
 		}
-		if got := blocks(t, db.journal.next.Name()); got < 2*memTable {
-			t.Errorf("the spare log file has blocks for %d bytes, want %d", got, 2*memTable)
+		if got := allocatedBytes(t, db.journal.next.Name()); got < 2*memTable {
+			t.Errorf("the next log file has %d allocated bytes, want %d", got, 2*memTable)
 		}
-		if got := blocks(t, filepath.Join(dir, ballastFileName)); got < ballastMemTables*memTable {
+		if got := allocatedBytes(t, filepath.Join(dir, ballastFileName)); got < ballastMemTables*memTable {
 			t.Errorf("the ballast has %d bytes, want %d", got, ballastMemTables*memTable)
 		}
 		if err := db.Close(); err != nil {
 			t.Fatal(err)
 		}
 		if left, _ := filepath.Glob(filepath.Join(dir, "*.mem")); len(left) > 0 {
-			t.Errorf("%v are left", left)
+			t.Errorf("log files remain after Close: %v", left)
 		}
 	})
 }

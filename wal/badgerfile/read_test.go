@@ -1,0 +1,90 @@
+package badgerfile
+
+import (
+	"bytes"
+	"hash/crc32"
+	"testing"
+)
+
+// buildMemFile returns the contents of a .mem file with the given number of complete transactions.
+// Each has three entries, of which the last two have a nonzero user meta byte.
+func buildMemFile(transactions int) []byte {
+	data := make([]byte, memFileHeaderSize)
+	for v := range uint64(transactions) {
+		for i := range byte(3) {
+			key := append([]byte{'a', i, byte(v)}, bytes.Repeat([]byte{0xff}, 7)...)
+			entry := []byte{bitTxn, min(i, 1), byte(len(key) + 1), 5, 0}
+			entry = append(append(append(entry, key...), ^byte(v+1)), "value"...)
+			data = appendWithChecksum(data, entry)
+		}
+		last := append([]byte{bitFinTxn, 0, 19, 1, 0}, "!badger!txn"...)
+		last = append(append(last, bytes.Repeat([]byte{0xff}, 7)...), ^byte(v+1), '0'+byte(v+1))
+		data = appendWithChecksum(data, last)
+	}
+	return append(data, make([]byte, 4096)...)
+}
+
+func appendWithChecksum(data, entry []byte) []byte {
+	sum := crc32.Checksum(entry, castagnoli)
+	return append(append(data, entry...), byte(sum>>24), byte(sum>>16), byte(sum>>8), byte(sum))
+}
+
+// FuzzFileParsers checks that the parsers of Badger's files terminate without a panic on any input.
+func FuzzFileParsers(f *testing.F) {
+	f.Add([]byte{})
+	f.Add(buildMemFile(3))
+	f.Add(buildMemFile(3)[:200])
+	f.Fuzz(func(t *testing.T, data []byte) {
+		committed, readable := 0, 0
+		_ = readMemFile(data, false, func(Entry) { committed++ })
+		_ = readMemFile(data, true, func(Entry) { readable++ })
+		if committed > readable {
+			t.Fatalf("read %d entries from complete transactions, but only %d in salvage mode", committed, readable)
+		}
+		_ = containsValidChange(data)
+		_ = recoverCorruption(func() error { return checkTable(data) })
+		_ = recoverCorruption(func() error { return readTable(data, nil, func(Entry) {}) })
+	})
+}
+
+// TestTornWriteIsDistinguishedFromCorruption tries every bit flip in a log file and every
+// truncation of its last transaction. Only the last transaction may be treated as torn, and none of
+// its entries are returned in that case.
+func TestTornWriteIsDistinguishedFromCorruption(t *testing.T) {
+	intact := buildMemFile(3)
+	lastTxnOffset := len(TrimTrailingZeros(buildMemFile(2)))
+	read := func(data []byte) (entries int, err error) {
+		err = readMemFile(data, false, func(Entry) { entries++ })
+		return entries, err
+	}
+	if n, err := read(intact); err != nil || n != 9 {
+		t.Fatalf("%d entries, %v", n, err)
+	}
+	n := len(TrimTrailingZeros(intact))
+	for offset := memFileHeaderSize; offset < n; offset++ {
+		for bit := range 8 {
+			corrupted := bytes.Clone(intact)
+			corrupted[offset] ^= 1 << bit
+			if entries, err := read(corrupted); (err != nil) != (offset < lastTxnOffset) || offset >= lastTxnOffset && entries != 6 {
+				t.Errorf("bit %d of byte %d of %d flipped: %d entries, %v", bit, offset, n, entries, err)
+			}
+		}
+	}
+	for cut := lastTxnOffset + 1; cut < n; cut++ {
+		torn := append(bytes.Clone(intact[:cut]), make([]byte, len(intact)-cut)...)
+		if entries, err := read(torn); err != nil || entries != 6 {
+			t.Errorf("truncated at %d of %d: %d entries, %v", cut, n, entries, err)
+		}
+	}
+}
+
+// TestSalvageLosesOnlyTheCorruptEntry checks that reading resumes at the next entry, regardless of
+// that entry's user meta byte.
+func TestSalvageLosesOnlyTheCorruptEntry(t *testing.T) {
+	data := buildMemFile(3)
+	data[memFileHeaderSize+10] ^= 0xff // in the key of the first entry
+	read := 0
+	if err := readMemFile(data, true, func(Entry) { read++ }); err == nil || read != 8 {
+		t.Errorf("read %d entries, %v; want 8 and an error", read, err)
+	}
+}
