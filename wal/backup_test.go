@@ -15,16 +15,17 @@ import (
 	"forebay/wal/message"
 )
 
-// backedUp makes a log of n messages (more than 300), backs it up while appends run, and returns the backup
-// and what was surely in it.
-func backedUp(t *testing.T, n int) (backup []byte, before held, amended message.ID) {
+// backupUnderLoad creates a WAL with n messages (n > 300) and backs it up during concurrent
+// appends. It returns the backup, the messages that it must contain, and the ID of the message that
+// has a state.
+func backupUnderLoad(t *testing.T, n int) (backup []byte, before expectedMessages, updatedID message.ID) {
 	t.Helper()
-	l := openTest(t, testConfig(t))
-	before = held{}
+	l := mustOpen(t, testConfig(t))
+	before = expectedMessages{}
 	for i := range n {
 		m := bigMessage(i, 500)
 		if i%100 == 0 {
-			m = keyed(i)
+			m = keyedMessage(i)
 		}
 		before[mustAppend(t, l, m).ID] = m.AppendEncoded(nil)
 	}
@@ -35,8 +36,8 @@ func backedUp(t *testing.T, n int) (backup []byte, before held, amended message.
 	if err := l.Complete(t.Context(), got[:100]); err != nil {
 		t.Fatal(err)
 	}
-	amended = got[100].ID
-	if err := l.UpdateState(t.Context(), amended, []byte("state")); err != nil {
+	updatedID = got[100].ID
+	if err := l.UpdateState(t.Context(), updatedID, []byte("state")); err != nil {
 		t.Fatal(err)
 	}
 	for _, e := range got[:100] {
@@ -65,14 +66,14 @@ func backedUp(t *testing.T, n int) (backup []byte, before held, amended message.
 	}
 	close(stop)
 	wg.Wait()
-	closeTest(t, l)
-	return b.Bytes(), before, amended
+	mustClose(t, l)
+	return b.Bytes(), before, updatedID
 }
 
 func TestBackupWhileRunningAndRestore(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		backup, before, amended := backedUp(t, 2000)
+		backup, before, updatedID := backupUnderLoad(t, 2000)
 		cfg := testConfig(t)
 		s, err := Restore(bytes.NewReader(backup), cfg.Dir)
 		if err != nil {
@@ -81,71 +82,72 @@ func TestBackupWhileRunningAndRestore(t *testing.T) {
 		if s.Node != cfg.Node || len(s.Findings) != 0 || s.Pending < uint64(len(before)) {
 			t.Fatalf("%+v", s)
 		}
-		l := openTest(t, cfg)
-		if e, err := l.Lookup(amended); err != nil || string(e.Progress) != "state" {
-			t.Errorf("the amended message has the state %q, %v", e.Progress, err)
+		l := mustOpen(t, cfg)
+		if e, err := l.Lookup(updatedID); err != nil || string(e.EncodedState) != "state" {
+			t.Errorf("the updated message has state %q, %v", e.EncodedState, err)
 		}
-		there := held{}
+		restored := expectedMessages{}
 		var last uint64
-		for _, e := range drain(t, l) {
+		for _, e := range dequeueAll(t, l) {
 			last = max(last, e.Seq)
 			if before[e.ID] != nil {
-				there[e.ID] = e.Payload
+				restored[e.ID] = e.Payload
 			}
 		}
-		if err := before.check(entriesOf(there)); err != nil {
+		if err := before.check(entriesOf(restored)); err != nil {
 			t.Fatal(err)
 		}
-		if r := mustAppend(t, l, keyed(300)); !r.Replayed {
+		if r := mustAppend(t, l, keyedMessage(300)); !r.Replayed {
 			t.Fatal("the idempotency keys are not in the backup")
 		}
 		if r := mustAppend(t, l, testMessage(0)); r.Seq != s.LastSeq+1 || r.Seq <= last {
-			t.Fatalf("number %d after %d", r.Seq, s.LastSeq)
+			t.Fatalf("got sequence number %d after %d", r.Seq, s.LastSeq)
 		}
-		closeTest(t, l)
+		mustClose(t, l)
 		if _, err := Restore(bytes.NewReader(backup), cfg.Dir); err == nil {
-			t.Fatal("a log was restored over another")
+			t.Fatal("Restore overwrote an existing WAL")
 		}
-		l = openTest(t, cfg)
-		closeTest(t, l)
+		l = mustOpen(t, cfg)
+		mustClose(t, l)
 	})
 }
 
-func entriesOf(h held) (all []message.Entry) {
+func entriesOf(h expectedMessages) (all []message.Entry) {
 	for id, payload := range h {
 		all = append(all, message.Entry{ID: id, Payload: payload})
 	}
 	return all
 }
 
-// TestACutBackupIsRefused, though a checksum would tell before, in an appliance.
-func TestACutBackupIsRefused(t *testing.T) {
+// TestRestoreRejectsTruncatedBackup checks the WAL's own validation. In production, the checksum of
+// the enclosing backup file would detect truncation first.
+func TestRestoreRejectsTruncatedBackup(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		backup, _, _ := backedUp(t, 2000)
-		for _, at := range []int{0, 8, 9, 11, 30, len(backup) / 2, len(backup) - 40, len(backup) - 1} {
+		backup, _, _ := backupUnderLoad(t, 2000)
+		for _, size := range []int{0, 8, 9, 11, 30, len(backup) / 2, len(backup) - 40, len(backup) - 1} {
 			dir := filepath.Join(tempDir(t), "wal")
-			if s, err := Restore(bytes.NewReader(backup[:at]), dir); err == nil {
-				t.Errorf("cut at byte %d of %d: restored, %+v", at, len(backup), s)
+			if s, err := Restore(bytes.NewReader(backup[:size]), dir); err == nil {
+				t.Errorf("truncated at byte %d of %d: Restore succeeded with %+v", size, len(backup), s)
 			}
-			if left, _ := filepath.Glob(dir + "*"); len(left) > 0 {
-				t.Errorf("cut at byte %d: left %v", at, left)
+			if leftovers, _ := filepath.Glob(dir + "*"); len(leftovers) > 0 {
+				t.Errorf("truncated at byte %d: Restore left %v behind", size, leftovers)
 			}
 		}
 	})
 }
 
-func TestRestoreTouchesNothingThatIsThere(t *testing.T) {
+func TestRestoreRejectsNonEmptyDir(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		backup, _, _ := backedUp(t, 400)
+		backup, _, _ := backupUnderLoad(t, 400)
 		dir := tempDir(t)
-		precious := filepath.Join(dir, "precious")
-		writeFile(t, precious, []byte("data"))
+		existing := filepath.Join(dir, "precious")
+		writeFile(t, existing, []byte("data"))
 		if _, err := Restore(bytes.NewReader(backup), dir); !errors.Is(err, fs.ErrExist) {
 			t.Fatal(err)
 		}
-		if string(readFile(t, precious)) != "data" {
-			t.Fatal("a file is gone")
+		if string(readFile(t, existing)) != "data" {
+			t.Fatal("Restore modified an existing file")
 		}
 		empty := filepath.Join(dir, "empty")
 		if err := os.Mkdir(empty, 0o700); err != nil {
@@ -157,26 +159,26 @@ func TestRestoreTouchesNothingThatIsThere(t *testing.T) {
 	})
 }
 
-// failingWriter fails after some bytes.
-type failingWriter struct{ left int }
+// failingWriter fails after accepting a fixed number of bytes.
+type failingWriter struct{ remaining int }
 
-var errNoClient = errors.New("the client has gone")
+var errClientDisconnected = errors.New("client disconnected")
 
 func (w *failingWriter) Write(p []byte) (int, error) {
-	if w.left -= len(p); w.left < 0 {
-		return 0, errNoClient
+	if w.remaining -= len(p); w.remaining < 0 {
+		return 0, errClientDisconnected
 	}
 	return len(p), nil
 }
 
-func TestABackupThatFailsHurtsNothing(t *testing.T) {
+func TestFailedBackupLeavesWALUsable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := openTest(t, testConfig(t))
+		l := mustOpen(t, testConfig(t))
 		for i := range 300 {
 			mustAppend(t, l, bigMessage(i, 10_000))
 		}
 		for _, after := range []int{0, 9, 10, 1 << 20} {
-			if err := l.Backup(t.Context(), &failingWriter{after}); !errors.Is(err, errNoClient) {
+			if err := l.Backup(t.Context(), &failingWriter{after}); !errors.Is(err, errClientDisconnected) {
 				t.Fatalf("after %d bytes: %v", after, err)
 			}
 		}
@@ -186,20 +188,20 @@ func TestABackupThatFailsHurtsNothing(t *testing.T) {
 			t.Fatal(err)
 		}
 		mustAppend(t, l, testMessage(0))
-		closeTest(t, l)
+		mustClose(t, l)
 		if err := l.Backup(t.Context(), new(bytes.Buffer)); !errors.Is(err, message.ErrClosed) {
 			t.Fatal(err)
 		}
 	})
 }
 
-// TestAdvance has a log go on behind more numbers than it has given out: near and far,
-// at the ends of the completions's chunks and within them. None is given out twice, what
-// waited is there, and the completions hold through other starts.
-func TestAdvance(t *testing.T) {
+// TestAdvanceToSkipsSequenceNumbers advances a restored WAL by small and large amounts, to and
+// around the boundaries of completion chunks. No sequence number may be reused, pending messages
+// must remain, and the completion set must stay consistent across restarts.
+func TestAdvanceToSkipsSequenceNumbers(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		backup, before, _ := backedUp(t, 400)
+		backup, before, _ := backupUnderLoad(t, 400)
 		later := message.NewID(uint64(time.Now().Add(time.Hour).UnixMilli()), 0, 7, message.Normal, 1)
 		last := uint64(0)
 		for _, to := range []uint64{0, 1, seqsPerChunk - 1, seqsPerChunk, seqsPerChunk + 1, 3 * seqsPerChunk, 3*seqsPerChunk + 5, 1 << 40} {
@@ -215,24 +217,24 @@ func TestAdvance(t *testing.T) {
 			}
 			want := max(last, to)
 			for round := range uint64(3) {
-				l := openTest(t, cfg)
-				if round < 2 { // the second time it is there
+				l := mustOpen(t, cfg)
+				if round < 2 { // the second call must be a no-op
 					if err := l.AdvanceTo(t.Context(), message.SeqPosition{Seq: to, ID: later}); err != nil {
 						t.Fatal(err)
 					}
 				}
 				if r := mustAppend(t, l, testMessage(1)); r.Seq != want+1+round || r.ID.Compare(later) <= 0 {
-					t.Errorf("to %d: the next is %d, %s, want %d, after %s", to, r.Seq, r.ID, want+1+round, later)
+					t.Errorf("AdvanceTo %d: next message has sequence number %d and ID %s, want %d and an ID after %s", to, r.Seq, r.ID, want+1+round, later)
 				}
 				for id := range before {
 					if _, err := l.Lookup(id); err != nil {
-						t.Fatalf("to %d: %s waited: %v", to, id, err)
+						t.Fatalf("AdvanceTo %d: look up pending message %s: %v", to, id, err)
 					}
 				}
-				closeTest(t, l)
+				mustClose(t, l)
 			}
 			if s, err := Verify(cfg.Dir); err != nil || len(s.Findings) != 0 || s.Pending != old.Pending+3 || s.LastSeq != want+3 {
-				t.Errorf("to %d: %+v, %v; before it %+v", to, s, err, old)
+				t.Errorf("AdvanceTo %d: Verify returned %+v, %v; summary after Restore was %+v", to, s, err, old)
 			}
 		}
 	})

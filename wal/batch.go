@@ -8,7 +8,7 @@ import (
 	"forebay/wal/message"
 )
 
-// batch is what is written in one transaction.
+// batch is one group commit: the operations that are written in a single Badger transaction.
 type batch struct {
 	idempotencyTTL time.Duration // how long new idempotency keys are valid
 	txn            *badger.Txn
@@ -16,27 +16,30 @@ type batch struct {
 	ops            []*op
 	bytes          int64
 	entryCount     int64
-	dirtyChunks    map[uint64]bool // those of the completions that have changed
-	appendCount    int             // how many new messages there are
+	dirtyChunks    map[uint64]bool // completion chunks changed by this batch
+	appendCount    int             // number of new messages
 	checkpoint     checkpoint
 	blocks         []*blockBuilder
-	openBlocks     [message.NumPriorities]*blockBuilder // the last one of each lane
-	replicaChanges []byte                               // for Config.Copy
-	err            error                                // the first one: nothing may be committed then
+	openBlocks     [message.NumPriorities]*blockBuilder // the block being filled for each priority
+	replicaChanges []byte                               // passed to Config.Replicate
+	// The first error; if set, the batch must not be committed.
+	err error
 }
 
-// blockBuilder is a block to which messages are still added.
+// blockBuilder accumulates the messages of a new block.
 type blockBuilder struct {
 	*block
 	records []byte
-	value   []byte // packed
+	value   []byte // the compressed and checksummed records
 	ops     []*op
 }
 
-// addMessage adds a message to the last block of its lane, or to a new one.
+// addMessage adds a message to the open block for its priority. It starts a new block if that block
+// is full or belongs to another time bucket.
 func (b *batch) addMessage(o *op, getBuffer func() []byte) {
 	blk := b.openBlocks[o.priority]
-	if blk == nil || len(blk.records)+len(o.payload) > maxBlockBytes || timeBucketOf(blk.lastID) != timeBucketOf(o.id) {
+	if blk == nil || len(blk.records)+len(o.payload) > maxBlockBytes ||
+		timeBucketOf(blk.lastID) != timeBucketOf(o.id) {
 		blk = &blockBuilder{block: new(block), records: getBuffer()}
 		b.openBlocks[o.priority] = blk
 		b.blocks = append(b.blocks, blk)
@@ -47,7 +50,7 @@ func (b *batch) addMessage(o *op, getBuffer func() []byte) {
 	blk.incomplete++
 }
 
-// has reports whether there is a value under a key, with the changes of this transaction.
+// has reports whether key exists, taking this transaction's uncommitted changes into account.
 func (b *batch) has(key []byte) bool {
 	value, err := getValue(b.txn, key)
 	b.recordError(err)
@@ -58,7 +61,7 @@ func (b *batch) set(key, value []byte) { b.recordError(b.txn.Set(key, value)) }
 
 func (b *batch) delete(key []byte) { b.recordError(b.txn.Delete(key)) }
 
-// setWithTTL writes a value that Badger drops after a while.
+// setWithTTL writes a value that Badger expires after ttl.
 func (b *batch) setWithTTL(ttl time.Duration, key, value []byte) {
 	b.recordError(b.txn.SetEntry(badger.NewEntry(key, value).WithTTL(ttl)))
 }

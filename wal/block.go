@@ -12,25 +12,25 @@ import (
 	"forebay/wal/message"
 )
 
-// Badger's work grows with the number of keys. So a commit writes all its messages of a lane as one
-// value, a block, which holds a record for each of them, compressed together. The key sorts blocks
-// by time, lane and id:
+// Badger's write cost grows with the number of keys, so a commit stores its messages of one
+// priority in a single compressed value, called a block, with one record per message. Block keys
+// sort by time, priority and ID:
 //
-//	1 byte    a
-//	8 bytes   span: the time in the ids in units of 4,096 ms
-//	1 byte    lane
-//	16 bytes  id of the last message
+//	1 byte    'a'
+//	8 bytes   time bucket: the IDs' timestamp in units of 4,096 ms
+//	1 byte    priority
+//	16 bytes  ID of the block's last message
 //
-// A block never changes. It is deleted when all of its messages are complete; until then, the
-// completions say which are.
+// Blocks are immutable. A block is deleted when all of its messages are complete; until then, the
+// completion set tracks the individual messages.
 //
-// The time comes before the lane so that new keys lie behind all old ones. With the lane first, the
-// keys of each memtable would lie between those of older blocks. Badger would then merge it with
-// all of these, and rewrite a long backlog again and again while messages are accepted. For the
-// same reason no other kind of key comes before this one.
+// Time precedes priority so that new keys sort after all old keys. With priority first, each
+// memtable's key range would overlap older blocks, and Badger would rewrite a long backlog in every
+// compaction while messages are being accepted. For the same reason, no other key prefix sorts
+// before that of blocks.
 const (
-	// maxBlockBytes is the size of a block's records, unless a single one is larger: to read one, all
-	// are read.
+	// maxBlockBytes limits the uncompressed size of a block, because reading one record decodes the
+	// whole block. A single larger record gets a block of its own.
 	maxBlockBytes = 64 << 10
 
 	timeBucketBits = 12
@@ -38,45 +38,49 @@ const (
 	blockKeySize   = priorityOffset + 1 + idSize
 )
 
-// block is what is remembered of a block while messages of it are in memory.
+// block is the in-memory metadata of a block, kept while any of its messages are in memory.
 type block struct {
-	lastID     message.ID // its last message, from which its key follows
-	incomplete int        // messages that are not complete; the writer's, once Next has returned any
-	size       int        // in bytes
+	lastID message.ID // ID of the last message, which determines the block's key
+	// Incomplete messages; owned by the writer once NextBatch has returned any.
+	incomplete int
+	size       int // size of the stored value in bytes
 }
 
 func blockKey(lastID message.ID) []byte {
-	return append(priorityPrefix(make([]byte, 0, blockKeySize), timeBucketOf(lastID), lastID.Priority()), lastID[:]...)
+	prefix := priorityPrefix(make([]byte, 0, blockKeySize), timeBucketOf(lastID), lastID.Priority())
+	return append(prefix, lastID[:]...)
 }
 
-// parseBlockKey returns the ID inside a block's key.
+// parseBlockKey validates a block key and returns the message ID in it.
 func parseBlockKey(key []byte) (message.ID, error) {
 	if len(key) != blockKeySize {
-		return message.ID{}, fmt.Errorf("%w: key % x is none of a block", errCorrupt, key)
+		return message.ID{}, fmt.Errorf("%w: key % x is not a block key", errCorrupt, key)
 	}
 	id := message.ID(key[priorityOffset+1:])
 	if !id.Valid() || !bytes.Equal(key, blockKey(id)) {
-		return message.ID{}, fmt.Errorf("%w: key % x holds no message id", errCorrupt, key)
+		return message.ID{}, fmt.Errorf("%w: key % x does not contain a valid message ID",
+			errCorrupt, key)
 	}
 	return id, nil
 }
 
 func timeBucketOf(id message.ID) uint64 { return id.UnixMilli() >> timeBucketBits }
 
-// priorityPrefix returns the beginning of the keys of a lane in a span.
+// priorityPrefix appends to dst the key prefix of the blocks with the given time bucket and
+// priority.
 func priorityPrefix(dst []byte, bucket uint64, p message.Priority) []byte {
 	dst = append(dst, prefixBlock)
 	dst = binary.BigEndian.AppendUint64(dst, bucket)
 	return append(dst, byte(p))
 }
 
-// record is one message in a block:
+// record is the encoding of one message within a block:
 //
 //	4 bytes   length of the payload
 //	8 bytes   sequence number
-//	16 bytes  id
-//	8 bytes   wall clock at acceptance; Unix ms
-//	8 bytes   timeline at acceptance; ms (log.go)
+//	16 bytes  ID
+//	8 bytes   wall clock at acceptance, in Unix ms
+//	8 bytes   monotonic timeline at acceptance, in ms (see timeline)
 //	          payload
 type record []byte
 
@@ -100,18 +104,24 @@ func (r record) seq() uint64    { return binary.BigEndian.Uint64(r[seqOffset:]) 
 func (r record) id() message.ID { return message.ID(r[idOffset:timesOffset]) }
 
 func (r record) acceptedAt() message.ClockReading {
-	wall, monotonic := binary.BigEndian.Uint64(r[timesOffset:]), binary.BigEndian.Uint64(r[timesOffset+8:])
+	wall := binary.BigEndian.Uint64(r[timesOffset:])
+	monotonic := binary.BigEndian.Uint64(r[timesOffset+8:])
 	return message.ClockReading{Wall: int64(wall), Node: message.Instant(monotonic)}
 }
 
-// entry returns the message in the record. The payload shares the memory of the record.
+// entry converts the record to a message.Entry, whose payload aliases the record's memory.
 func (r record) entry() message.Entry {
-	return message.Entry{ID: r.id(), Seq: r.seq(), Accepted: r.acceptedAt(), Payload: r[recordHeaderSize:]}
+	return message.Entry{
+		ID:       r.id(),
+		Seq:      r.seq(),
+		Accepted: r.acceptedAt(),
+		Payload:  r[recordHeaderSize:],
+	}
 }
 
-// encodeBlock makes the value of a block from its records, in the memory of dst if it fits there. It
-// compresses them (S2): messages of the same time are much alike, and Badger writes each byte up to
-// three times, which costs more.
+// encodeBlock builds a block's value from its records, reusing dst if it is large enough. The
+// records are compressed with S2: messages accepted together tend to be similar, and compressing is
+// cheaper than having Badger write each byte up to three times.
 func encodeBlock(dst, key, records []byte) []byte {
 	size := valueHeaderSize + s2.MaxEncodedLen(len(records))
 	value := slices.Grow(dst[:0], size)[:size]
@@ -121,10 +131,10 @@ func encodeBlock(dst, key, records []byte) []byte {
 	return value
 }
 
-// decodeBlock returns the records in the value of a block, in the memory of dst if they fit there, and
-// never in that of value.
+// decodeBlock verifies and decompresses a block's value and returns its records. The records use
+// dst's memory if it is large enough, and never alias value.
 func decodeBlock(dst, key, value []byte) (records []record, err error) {
-	if isReplicaKey(key) { // its checksum is that of the key in its own log
+	if isReplicaKey(key) { // a replica's checksum covers the key used by the originating node
 		key = blockKey(message.ID(key[priorityOffset+1:]))
 	}
 	lastID, err := parseBlockKey(key)
@@ -139,10 +149,10 @@ func decodeBlock(dst, key, value []byte) (records []record, err error) {
 		records, err = splitRecords(body)
 	}
 	if err == nil && (len(records) == 0 || records[len(records)-1].id() != lastID) {
-		err = fmt.Errorf("%w: it ends with another message", errCorrupt)
+		err = fmt.Errorf("%w: the last message does not match the key", errCorrupt)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("the block that ends with message %s: %w", lastID, err)
+		return nil, fmt.Errorf("decode block ending with message %s: %w", lastID, err)
 	}
 	return records, nil
 }
@@ -154,11 +164,11 @@ func splitRecords(rest []byte) (recs []record, err error) {
 			end += int(binary.BigEndian.Uint32(rest))
 		}
 		if end > len(rest) {
-			return nil, fmt.Errorf("%w: it is cut short", errCorrupt)
+			return nil, fmt.Errorf("%w: truncated record", errCorrupt)
 		}
 		r := record(rest[:end:end])
 		if r.seq() == 0 {
-			return nil, fmt.Errorf("%w: a message has no number", errCorrupt)
+			return nil, fmt.Errorf("%w: record has no sequence number", errCorrupt)
 		}
 		recs = append(recs, r)
 		rest = rest[end:]
@@ -166,12 +176,12 @@ func splitRecords(rest []byte) (recs []record, err error) {
 	return recs, nil
 }
 
-// newBlockIterator returns an iterator over the blocks of all lanes.
+// newBlockIterator returns an iterator over all blocks, including replicas.
 func newBlockIterator(txn *badger.Txn) *badger.Iterator {
 	return txn.NewIterator(badger.IteratorOptions{Prefix: []byte{prefixBlock}})
 }
 
-// priorityIterator walks over the blocks of one lane in order.
+// priorityIterator iterates over the blocks of one priority in ID order.
 type priorityIterator struct {
 	*badger.Iterator
 	priority message.Priority
@@ -182,7 +192,7 @@ func newPriorityIterator(txn *badger.Txn, p message.Priority) *priorityIterator 
 	return &priorityIterator{Iterator: newBlockIterator(txn), priority: p}
 }
 
-// seek goes to the block that has the message, or else to the next one.
+// seek moves to the block that would contain id, or to the next block after that position.
 func (it *priorityIterator) seek(id message.ID) {
 	it.key = append(priorityPrefix(it.key[:0], timeBucketOf(id), it.priority), id[:]...)
 	it.Seek(it.key)
@@ -194,7 +204,7 @@ func (it *priorityIterator) next() {
 	it.skipOtherPriorities()
 }
 
-// skipOtherPriorities passes over the blocks of other lanes.
+// skipOtherPriorities advances the iterator until it is at a block of its own priority.
 func (it *priorityIterator) skipOtherPriorities() {
 	for it.Valid() {
 		key := it.Item().Key()

@@ -19,40 +19,40 @@ import (
 	"forebay/wal/message"
 )
 
-// What a writing child tells its parent, each in one write, so that a kill
-// leaves whole ones. The bookkeeping is on the safe side of the call: a message
-// is announced before it is submitted and a completion before it is asked for.
+// Events that a writer child process reports to the parent. Each event is a single write, so a kill
+// never leaves a partial event. Submissions and completions are also reported before the call, so
+// the parent knows of every operation that may have taken effect.
 const (
-	tellSubmit    = 's' // number of the message
-	tellAccepted  = 'a' // number of the message, and its id
-	tellComplete  = 'c' // id
-	tellCompleted = 'd' // id
-	tellAmended   = 'm' // id, which is also the state
-	tellReady     = 'r'
-	tellFailed    = 'f'
-	tellFull      = 'x' // refused with ErrWALFull
-	tellSize      = 1 + 8 + 16
+	eventSubmitting   = 's' // about to append; carries the message number
+	eventAccepted     = 'a' // Append succeeded; carries the message number and ID
+	eventCompleting   = 'c' // about to complete; carries the ID
+	eventCompleted    = 'd' // Complete succeeded; carries the ID
+	eventStateUpdated = 'm' // UpdateState succeeded; carries the ID, which is also the state
+	eventReady        = 'r'
+	eventFailed       = 'f'
+	eventRejected     = 'x' // Append returned ErrWALFull
+	eventSize         = 1 + 8 + 16
 )
 
-type teller struct{ w io.Writer }
+type eventWriter struct{ w io.Writer }
 
-func (t teller) tell(kind byte, n uint64, id message.ID) {
-	var b [tellSize]byte
+func (t eventWriter) report(kind byte, n uint64, id message.ID) {
+	var b [eventSize]byte
 	b[0] = kind
 	binary.BigEndian.PutUint64(b[1:], n)
 	copy(b[9:], id[:])
 	_, _ = t.w.Write(b[:])
 }
 
-// childConfig is what parent and child agree on, by environment.
+// childConfig builds the child's configuration from environment variables set by the parent.
 func childConfig() Config {
 	cfg := realTimeConfig(os.Getenv("DIR"), 1<<20)
 	cfg.Capacity, cfg.noSync = 500, os.Getenv("UNSAFE") != ""
 	return cfg
 }
 
-// childWrite appends, takes, amends and completes until it is killed or its log
-// fails. Message n has the number as its client reference.
+// childWrite appends, dequeues, updates and completes messages until the process is killed or its
+// WAL fails.
 func childWrite() error {
 	cfg := childConfig()
 	failed := make(chan struct{})
@@ -61,29 +61,29 @@ func childWrite() error {
 	if err != nil {
 		return err
 	}
-	out := teller{os.Stdout}
+	out := eventWriter{os.Stdout}
 	from, err := strconv.ParseUint(os.Getenv("FROM"), 10, 64)
 	if err != nil {
 		return err
 	}
-	out.tell(tellReady, 0, message.ID{})
+	out.report(eventReady, 0, message.ID{})
 	const writers = 8
 	var wg sync.WaitGroup
 	for w := range uint64(writers) {
 		wg.Go(func() {
 			for n := from + w; ; n += writers {
-				m := numbered(n)
-				out.tell(tellSubmit, n, message.ID{})
+				m := numberedMessage(n)
+				out.report(eventSubmitting, n, message.ID{})
 				r, err := l.Append(background(), m)
 				if errors.Is(err, message.ErrWALFull) {
-					out.tell(tellFull, n, message.ID{})
+					out.report(eventRejected, n, message.ID{})
 					time.Sleep(time.Millisecond)
 					continue
 				}
 				if err != nil {
 					return
 				}
-				out.tell(tellAccepted, n, r.ID)
+				out.report(eventAccepted, n, r.ID)
 			}
 		})
 	}
@@ -91,115 +91,117 @@ func childWrite() error {
 		wg.Go(func() { childConsume(l, out) })
 	}
 	<-failed
-	out.tell(tellFailed, 0, message.ID{})
+	out.report(eventFailed, 0, message.ID{})
 	wg.Wait()
 	return nil
 }
 
-func childConsume(l *Log, out teller) {
+func childConsume(l *Log, out eventWriter) {
 	rnd := rand.New(rand.NewPCG(uint64(os.Getpid()), 0))
 	for {
 		got, err := l.NextBatch(background(), 1+rnd.IntN(300), time.Millisecond)
 		if err != nil {
 			return
 		}
-		keep := got[:rnd.IntN(len(got)+1)]
-		if len(keep) > 0 && rnd.IntN(4) == 0 {
-			id := keep[0].ID
+		keepInFlight := got[:rnd.IntN(len(got)+1)]
+		if len(keepInFlight) > 0 && rnd.IntN(4) == 0 {
+			id := keepInFlight[0].ID
 			if l.UpdateState(background(), id, id[:]) != nil {
 				return
 			}
-			out.tell(tellAmended, 0, id)
+			out.report(eventStateUpdated, 0, id)
 		}
-		rest := got[len(keep):]
-		for _, e := range rest {
-			out.tell(tellComplete, 0, e.ID)
+		toComplete := got[len(keepInFlight):]
+		for _, e := range toComplete {
+			out.report(eventCompleting, 0, e.ID)
 		}
-		if l.Complete(background(), rest) != nil {
+		if l.Complete(background(), toComplete) != nil {
 			return
 		}
-		for _, e := range rest {
-			out.tell(tellCompleted, 0, e.ID)
+		for _, e := range toComplete {
+			out.report(eventCompleted, 0, e.ID)
 		}
 	}
 }
 
-// numbered is message n, which knows its number.
-func numbered(n uint64) *message.Message {
+// numberedMessage returns a deterministic message whose ClientRef is n.
+func numberedMessage(n uint64) *message.Message {
 	m := bigMessage(int(n), 100+int(n*7919%1500))
 	m.ClientRef = strconv.FormatUint(n, 10)
 	return m
 }
 
-// told is the parent's account of what its children said.
-type told struct {
-	submitted map[uint64]bool
-	accepted  map[message.ID]uint64
-	completed map[message.ID]bool // false means asked for, not confirmed
-	amended   map[message.ID]bool
-	failed    bool
+// childHistory is the parent's record of the events reported by its child processes.
+type childHistory struct {
+	submitted    map[uint64]bool
+	accepted     map[message.ID]uint64
+	completed    map[message.ID]bool // false means that completion was started but not confirmed
+	stateUpdated map[message.ID]bool
+	failed       bool
 
-	taken, refused atomic.Int64 // accepted, and refused with ErrWALFull: these can be read while the child runs
+	// Counts of accepted appends and of ErrWALFull rejections. Unlike the fields above, they may be
+	// read while the child is running.
+	acceptedCount, rejectedCount atomic.Int64
 }
 
-func newTold() *told {
-	return &told{submitted: map[uint64]bool{}, accepted: map[message.ID]uint64{}, completed: map[message.ID]bool{}, amended: map[message.ID]bool{}}
+func newChildHistory() *childHistory {
+	return &childHistory{submitted: map[uint64]bool{}, accepted: map[message.ID]uint64{}, completed: map[message.ID]bool{}, stateUpdated: map[message.ID]bool{}}
 }
 
-// listen reads until the child's end. It closes reached once the child has opened its log and
-// accepted so many messages.
-func (a *told) listen(r io.Reader, messages int, reached chan<- struct{}) {
+// readEvents records a child's events until r is closed. It closes reached once the child has
+// opened its WAL and accepted the given number of messages.
+func (h *childHistory) readEvents(r io.Reader, messages int, reached chan<- struct{}) {
 	in := bufio.NewReaderSize(r, 1<<20)
-	var b [tellSize]byte
+	var b [eventSize]byte
 	for {
 		if _, err := io.ReadFull(in, b[:]); err != nil {
 			return
 		}
 		n, id := binary.BigEndian.Uint64(b[1:]), message.ID(b[9:])
 		switch b[0] {
-		case tellReady:
+		case eventReady:
 			if messages == 0 {
 				close(reached)
 			}
-		case tellSubmit:
-			a.submitted[n] = true
-		case tellAccepted:
-			a.accepted[id] = n
-			a.taken.Add(1)
+		case eventSubmitting:
+			h.submitted[n] = true
+		case eventAccepted:
+			h.accepted[id] = n
+			h.acceptedCount.Add(1)
 			if messages--; messages == 0 {
 				close(reached)
 			}
-		case tellComplete:
-			a.completed[id] = false
-		case tellCompleted:
-			a.completed[id] = true
-		case tellAmended:
-			a.amended[id] = true
-		case tellFailed:
-			a.failed = true
-		case tellFull:
-			a.refused.Add(1)
+		case eventCompleting:
+			h.completed[id] = false
+		case eventCompleted:
+			h.completed[id] = true
+		case eventStateUpdated:
+			h.stateUpdated[id] = true
+		case eventFailed:
+			h.failed = true
+		case eventRejected:
+			h.rejectedCount.Add(1)
 		}
 	}
 }
 
-// next is the first number that no child has used.
-func (a *told) next() (n uint64) {
-	for used := range a.submitted {
+// nextNumber returns the first message number that no child has used.
+func (h *childHistory) nextNumber() (n uint64) {
+	for used := range h.submitted {
 		n = max(n, used+1)
 	}
 	return n
 }
 
-// check holds a log against what was told: every message that was accepted is
-// there or was asked to be completed; none is there that was completed, or never
-// submitted, or twice. It completes what it finds if forget is set.
-func (a *told) check(t testing.TB, l *Log, forget bool) {
+// check compares the WAL with the history. Every accepted message must be present unless its
+// completion was started. No message may be present that was completed or never submitted, and none
+// twice. If reset is true, check then calls completeAndReset.
+func (h *childHistory) check(t testing.TB, l *Log, reset bool) {
 	t.Helper()
-	there := map[message.ID]bool{}
+	present := map[message.ID]bool{}
 	numbers := map[uint64]bool{}
 	err := l.db.View(func(txn *badger.Txn) error {
-		see := func(r record) error {
+		checkRecord := func(r record) error {
 			e := r.entry()
 			if err := loadState(txn, &e); err != nil {
 				return err
@@ -213,25 +215,25 @@ func (a *told) check(t testing.TB, l *Log, forget bool) {
 			switch {
 			case err != nil:
 				return err
-			case there[id] || numbers[n]:
-				return fmt.Errorf("message %d, %s, is there twice", n, id)
-			case !a.submitted[n]:
-				return fmt.Errorf("message %d, %s, was never submitted", n, id)
-			case a.completed[id]:
-				return fmt.Errorf("message %d, %s, was completed and is there", n, id)
-			case a.amended[id] && string(e.Progress) != string(id[:]):
-				return fmt.Errorf("message %d, %s, was amended and has the state %q", n, id, e.Progress)
-			case m.Body != numbered(n).Body:
-				return fmt.Errorf("message %d, %s, has another body", n, id)
+			case present[id] || numbers[n]:
+				return fmt.Errorf("message %d (%s) is present twice", n, id)
+			case !h.submitted[n]:
+				return fmt.Errorf("message %d (%s) was never submitted", n, id)
+			case h.completed[id]:
+				return fmt.Errorf("message %d (%s) was completed but is still present", n, id)
+			case h.stateUpdated[id] && string(e.EncodedState) != string(id[:]):
+				return fmt.Errorf("message %d (%s) lost its state update: got state %q", n, id, e.EncodedState)
+			case m.Body != numberedMessage(n).Body:
+				return fmt.Errorf("message %d (%s) has the wrong body", n, id)
 			}
-			there[id], numbers[n] = true, true
+			present[id], numbers[n] = true, true
 			return nil
 		}
-		return each(txn, prefixBlock, func(key, value []byte) error {
+		return forEachKey(txn, prefixBlock, func(key, value []byte) error {
 			block, err := decodeBlock(nil, key, value)
 			for _, r := range block {
 				if err == nil && !l.writer.completions.isComplete(r.seq()) {
-					err = see(r)
+					err = checkRecord(r)
 				}
 			}
 			return err
@@ -241,23 +243,24 @@ func (a *told) check(t testing.TB, l *Log, forget bool) {
 		t.Fatal(err)
 	}
 	lost := 0
-	for id, n := range a.accepted {
-		if _, asked := a.completed[id]; !there[id] && !asked {
+	for id, n := range h.accepted {
+		if _, completing := h.completed[id]; !present[id] && !completing {
 			lost++
 			if lost < 5 {
-				t.Errorf("message %d, %s, was accepted and is gone", n, id)
+				t.Errorf("message %d (%s) was accepted but is missing", n, id)
 			}
 		}
 	}
 	if lost > 0 {
-		t.Fatalf("%d of %d accepted messages are gone", lost, len(a.accepted))
+		t.Fatalf("%d of %d accepted messages are missing", lost, len(h.accepted))
 	}
-	if forget {
-		a.forget(t, l)
+	if reset {
+		h.completeAndReset(t, l)
 	}
 }
 
-func (a *told) forget(t testing.TB, l *Log) {
+// completeAndReset completes all queued messages and removes them from the history.
+func (h *childHistory) completeAndReset(t testing.TB, l *Log) {
 	t.Helper()
 	for l.QueuedCount() > 0 {
 		got, err := l.NextBatch(t.Context(), 1000, 0)
@@ -268,7 +271,7 @@ func (a *told) forget(t testing.TB, l *Log) {
 			t.Fatal(err)
 		}
 	}
-	clear(a.accepted)
-	clear(a.completed)
-	clear(a.amended)
+	clear(h.accepted)
+	clear(h.completed)
+	clear(h.stateUpdated)
 }

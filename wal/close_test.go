@@ -16,9 +16,9 @@ import (
 	"forebay/wal/message"
 )
 
-// TestCloseUnderLoadOfEveryMethod: whoever is inside when the log closes gets an
-// answer, and nobody reads what Badger has unmapped. The callers never pause, so this
-// test runs on real time.
+// TestCloseUnderLoadOfEveryMethod checks that every call in progress returns when the WAL is
+// closed, and that none reads memory that Badger has unmapped. The callers never block durably, so
+// the test runs on real time.
 func TestCloseUnderLoadOfEveryMethod(t *testing.T) {
 	t.Parallel()
 	for range testenv.Rounds(2, 30) {
@@ -26,14 +26,14 @@ func TestCloseUnderLoadOfEveryMethod(t *testing.T) {
 		cfg.Capacity = 50
 		registry := prometheus.NewPedanticRegistry()
 		cfg.Registerer = registry
-		l := openTest(t, cfg)
-		first := mustAppend(t, l, keyed(1))
-		var all sync.WaitGroup
-		begun := make(chan struct{}, 100)
+		l := mustOpen(t, cfg)
+		first := mustAppend(t, l, keyedMessage(1))
+		var callers sync.WaitGroup
+		started := make(chan struct{}, 100)
 		loop := func(name string, step func(i int) error) {
 			for range 2 {
-				all.Go(func() {
-					begun <- struct{}{}
+				callers.Go(func() {
+					started <- struct{}{}
 					for i := 0; ; i++ {
 						err := step(i)
 						if errors.Is(err, message.ErrClosed) {
@@ -48,7 +48,7 @@ func TestCloseUnderLoadOfEveryMethod(t *testing.T) {
 			}
 		}
 		ctx := background()
-		take := func() ([]message.Entry, error) { return l.NextBatch(ctx, 20, time.Millisecond) }
+		nextBatch := func() ([]message.Entry, error) { return l.NextBatch(ctx, 20, time.Millisecond) }
 		busy := make(chan struct{}, 1)
 		loop("append", func(i int) error {
 			r, err := l.Append(ctx, bigMessage(i, 2000))
@@ -57,20 +57,20 @@ func TestCloseUnderLoadOfEveryMethod(t *testing.T) {
 			}
 			return err
 		})
-		loop("keyed", func(i int) error { _, err := l.Append(ctx, keyed(i%50)); return err })
+		loop("keyed", func(i int) error { _, err := l.Append(ctx, keyedMessage(i%50)); return err })
 		loop("batch", func(i int) error {
-			ms := []*message.Message{testMessage(i), testMessage(i + 1)}
-			return l.AppendBatch(ctx, ms, make([]message.Receipt, 2))
+			msgs := []*message.Message{testMessage(i), testMessage(i + 1)}
+			return l.AppendBatch(ctx, msgs, make([]message.Receipt, 2))
 		})
 		loop("complete", func(int) error {
-			got, err := take()
+			got, err := nextBatch()
 			return errors.Join(err, l.Complete(ctx, got))
 		})
-		loop("amend", func(int) error { return l.UpdateState(ctx, first.ID, []byte("state")) })
+		loop("update state", func(int) error { return l.UpdateState(ctx, first.ID, []byte("state")) })
 		loop("lookup", func(int) error { _, err := l.Lookup(first.ID); return err })
 		loop("backup", func(int) error { return l.Backup(ctx, io.Discard) })
 		loop("self-check", func(int) error { return l.SelfCheck(ctx) })
-		loop("rest", func(int) error {
+		loop("stats", func(int) error {
 			l.Stats()
 			l.ContainsSequence(1)
 			l.FirstSequenceSince(time.Time{})
@@ -81,7 +81,7 @@ func TestCloseUnderLoadOfEveryMethod(t *testing.T) {
 			return err
 		})
 		for range 18 {
-			<-begun
+			<-started
 		}
 		<-busy
 		var closers sync.WaitGroup
@@ -93,27 +93,27 @@ func TestCloseUnderLoadOfEveryMethod(t *testing.T) {
 			})
 		}
 		closers.Wait()
-		all.Wait()
-		l = openTest(t, realTimeConfig(cfg.Dir, cfg.MemTableSize))
-		closeTest(t, l)
+		callers.Wait()
+		l = mustOpen(t, realTimeConfig(cfg.Dir, cfg.MemTableSize))
+		mustClose(t, l)
 	}
 }
 
-func TestAClosedLogAnswersEverything(t *testing.T) {
+func TestClosedWALReturnsErrClosed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := openTest(t, testConfig(t))
+		l := mustOpen(t, testConfig(t))
 		r := mustAppend(t, l, testMessage(0))
-		got := drain(t, l)
-		closeTest(t, l)
+		got := dequeueAll(t, l)
+		mustClose(t, l)
 		ctx := t.Context()
 		_, appendErr := l.Append(ctx, testMessage(0))
-		_, keyedErr := l.Append(ctx, keyed(0))
+		_, keyedErr := l.Append(ctx, keyedMessage(0))
 		_, nextErr := l.NextBatch(ctx, 1, time.Second)
 		_, lookupErr := l.Lookup(r.ID)
 		for name, err := range map[string]error{
 			"append": appendErr, "keyed append": keyedErr, "next": nextErr, "lookup": lookupErr,
 			"batch":    l.AppendBatch(ctx, []*message.Message{testMessage(0)}, make([]message.Receipt, 1)),
-			"complete": l.Complete(ctx, got), "amend": l.UpdateState(ctx, r.ID, nil),
+			"complete": l.Complete(ctx, got), "update state": l.UpdateState(ctx, r.ID, nil),
 			"backup": l.Backup(ctx, io.Discard),
 		} {
 			if !errors.Is(err, message.ErrClosed) {
@@ -127,20 +127,20 @@ func TestAClosedLogAnswersEverything(t *testing.T) {
 	})
 }
 
-func TestNextWaitsLingersAndGivesUp(t *testing.T) {
+func TestNextBatchLingersAndHonorsContext(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := openTest(t, testConfig(t))
+		l := mustOpen(t, testConfig(t))
 		ctx, cancel := context.WithCancelCause(t.Context())
-		gone := errors.New("gone")
-		waited := make(chan error, 2)
+		cause := errors.New("test cancellation")
+		errs := make(chan error, 2)
 		for range 2 {
-			go func() { _, err := l.NextBatch(ctx, 1, time.Hour); waited <- err }()
+			go func() { _, err := l.NextBatch(ctx, 1, time.Hour); errs <- err }()
 		}
 		start := time.Now()
 		synctest.Wait()
-		cancel(gone)
+		cancel(cause)
 		for range 2 {
-			if err := <-waited; !errors.Is(err, gone) {
+			if err := <-errs; !errors.Is(err, cause) {
 				t.Fatal(err)
 			}
 		}
@@ -156,7 +156,7 @@ func TestNextWaitsLingersAndGivesUp(t *testing.T) {
 			mustAppend(t, l, testMessage(i))
 		}
 		if n := <-batch; n != 3 {
-			t.Fatalf("a full batch has %d", n)
+			t.Fatalf("got a batch of %d, want 3", n)
 		}
 		mustAppend(t, l, testMessage(3))
 		if got, err := l.NextBatch(t.Context(), 3, time.Millisecond); err != nil || len(got) != 1 {
@@ -167,17 +167,17 @@ func TestNextWaitsLingersAndGivesUp(t *testing.T) {
 		if got, err := l.NextBatch(t.Context(), 3, time.Hour); err != nil || len(got) != 1 {
 			t.Fatal(len(got), err)
 		}
-		if took := time.Since(start); took != time.Millisecond {
-			t.Errorf("all calls took %v, want 1ms: only the partial batch waits", took)
+		if elapsed := time.Since(start); elapsed != time.Millisecond {
+			t.Errorf("all calls took %v, want 1ms: only the partial batch waits", elapsed)
 		}
-		closeTest(t, l)
+		mustClose(t, l)
 	})
 }
 
-func TestASecondProcessIsRefusedAndDisturbsNothing(t *testing.T) {
+func TestWALInUseOrOfOtherNodeIsRejected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
-		l := openTest(t, cfg)
+		l := mustOpen(t, cfg)
 		for i := range 100 {
 			mustAppend(t, l, testMessage(i))
 		}
@@ -187,66 +187,67 @@ func TestASecondProcessIsRefusedAndDisturbsNothing(t *testing.T) {
 			func() error { _, err := Salvage(cfg.Dir); return err },
 		} {
 			if err := try(); err == nil {
-				t.Fatal("a log that is in use was opened")
-			} else if _, damaged := err.(*CorruptError); damaged {
+				t.Fatal("opened a WAL that is in use")
+			} else if _, corrupt := err.(*CorruptError); corrupt {
 				t.Fatal(err)
 			}
 		}
 		mustAppend(t, l, testMessage(0))
-		closeTest(t, l)
+		mustClose(t, l)
 		other := cfg
 		other.Node = 8
 		if _, err := Open(other); err == nil {
-			t.Fatal("another node opened the log")
+			t.Fatal("opened the WAL with a different node number")
 		}
-		l = openTest(t, cfg)
+		l = mustOpen(t, cfg)
 		if l.QueuedCount() != 101 {
-			t.Fatalf("%d wait", l.QueuedCount())
+			t.Fatalf("got %d queued messages, want 101", l.QueuedCount())
 		}
-		closeTest(t, l)
+		mustClose(t, l)
 	})
 }
 
-// TestAppendBatchLargerThanOneTransaction is atomic for each message, in order.
+// TestAppendBatchLargerThanOneTransaction checks that a batch that spans several transactions keeps
+// its order and that each message is written intact.
 func TestAppendBatchLargerThanOneTransaction(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg, commits := testConfig(t), 0
 		cfg.commit = func(txn *badger.Txn) error { commits++; return txn.Commit() }
-		l := openTest(t, cfg)
-		ms, out := make([]*message.Message, 1000), make([]message.Receipt, 1000)
-		want := held{}
-		for i := range ms {
-			ms[i] = bigMessage(i, 3000)
-			ms[i].Priority = 2
+		l := mustOpen(t, cfg)
+		msgs, out := make([]*message.Message, 1000), make([]message.Receipt, 1000)
+		want := expectedMessages{}
+		for i := range msgs {
+			msgs[i] = bigMessage(i, 3000)
+			msgs[i].Priority = 2
 		}
-		if err := l.AppendBatch(t.Context(), ms, out); err != nil {
+		if err := l.AppendBatch(t.Context(), msgs, out); err != nil {
 			t.Fatal(err)
 		}
 		for i, r := range out {
 			if r.Err != nil || r.Seq != uint64(i+1) {
 				t.Fatalf("message %d: %+v", i, r)
 			}
-			want[r.ID] = ms[i].AppendEncoded(nil)
+			want[r.ID] = msgs[i].AppendEncoded(nil)
 		}
 		if commits < 3 {
-			t.Fatalf("%d commits: the batch fits a transaction, and proves nothing", commits)
+			t.Fatalf("got only %d commits; the batch must span at least 3 transactions", commits)
 		}
-		got := drain(t, l)
-		if err := errors.Join(want.check(got), inOrder(got)); err != nil {
+		got := dequeueAll(t, l)
+		if err := errors.Join(want.check(got), checkOrder(got)); err != nil {
 			t.Fatal(err)
 		}
 		if err := l.Complete(t.Context(), got); err != nil {
 			t.Fatal(err)
 		}
-		if err := l.Complete(t.Context(), got[:10]); err != nil { // again: harmless
+		if err := l.Complete(t.Context(), got[:10]); err != nil { // Complete is idempotent
 			t.Fatal(err)
 		}
 		if err := l.UpdateState(t.Context(), got[20].ID, []byte("late")); !errors.Is(err, message.ErrNotFound) {
-			t.Fatalf("amend a complete message: %v", err)
+			t.Fatalf("UpdateState on a complete message: got %v, want ErrNotFound", err)
 		}
 		if l.writer.completions.completed != 1000 || l.contents.totalBlockBytes() != 0 || l.QueuedCount() != 0 {
-			t.Fatalf("%d are complete, %d bytes live, %d wait", l.writer.completions.completed, l.contents.totalBlockBytes(), l.QueuedCount())
+			t.Fatalf("got %d complete, %d block bytes, %d queued; want 1000, 0, 0", l.writer.completions.completed, l.contents.totalBlockBytes(), l.QueuedCount())
 		}
-		closeTest(t, l)
+		mustClose(t, l)
 	})
 }

@@ -7,7 +7,8 @@ import (
 	"sync"
 )
 
-const seqsPerChunk = 8192 // how many sequence numbers one chunk of the completions covers
+// seqsPerChunk is the number of sequence numbers covered by one bitmap of a completionSet.
+const seqsPerChunk = 8192
 
 type bitmap [seqsPerChunk / 64]uint64
 
@@ -21,30 +22,33 @@ func (b *bitmap) count() (n int) {
 	return n
 }
 
-// completionSet knows of each sequence number that was ever issued whether its message is complete.
-// Numbers have no gaps. So a message that is neither complete nor in the log is lost, and that is
-// how a start notices it.
+// completionSet records, for every sequence number ever issued, whether its message is complete.
+// Sequence numbers have no gaps, so a message that is neither complete nor in the WAL has been
+// lost. This is how Open detects data loss.
 //
-// A chunk of 8,192 numbers takes 1 KiB, in memory and on disk, until all of them are complete; then
-// it is deleted. If a chunk was lost instead, the count of all that are complete, which the head
-// has, does not match.
+// Each chunk of 8,192 sequence numbers has a 1 KiB bitmap, in memory and on disk, which is deleted
+// once the whole chunk is complete. If a bitmap is lost instead of deleted, the total no longer
+// matches the count of complete messages in the checkpoint.
 //
-// Only the writer changes completions, and so it may read them without the lock.
+// Only the writer goroutine modifies the set, so it may read the set without locking.
 type completionSet struct {
-	lastSeq   uint64 // last number issued; numbers start at 1
-	completed uint64 // how many are complete
+	lastSeq   uint64 // last sequence number issued; the first is 1
+	completed uint64 // number of complete messages
 
-	mu         sync.Mutex         // guards what follows
-	openChunks map[uint64]*bitmap // all chunks in which a number is not complete
+	mu         sync.Mutex         // guards openChunks
+	openChunks map[uint64]*bitmap // the chunks that are not entirely complete
 }
 
 func locateSeq(seq uint64) (chunk, bit uint64) {
 	return (seq - 1) / seqsPerChunk, (seq - 1) % seqsPerChunk
 }
 
-// loadCompletionSet makes the completions of the head and the chunks that are on disk. All other chunks count
-// as complete; lost means that one of them was not, as the count in the head does not match.
-func loadCompletionSet(cp checkpoint, chunks map[uint64]*bitmap) (c *completionSet, chunkLost bool) {
+// loadCompletionSet rebuilds the set from the checkpoint and the bitmaps found on disk. A chunk
+// without a bitmap counts as complete. chunkLost reports that the resulting total differs from the
+// checkpoint's, which means that a bitmap was lost.
+func loadCompletionSet(
+	cp checkpoint, chunks map[uint64]*bitmap,
+) (c *completionSet, chunkLost bool) {
 	c = &completionSet{lastSeq: cp.Seq, openChunks: chunks}
 	totalChunks := (cp.Seq + seqsPerChunk - 1) / seqsPerChunk
 	c.completed = (totalChunks - min(totalChunks, uint64(len(c.openChunks)))) * seqsPerChunk
@@ -72,8 +76,8 @@ func (c *completionSet) isComplete(seq uint64) bool {
 	return b == nil || b.get(bit)
 }
 
-// markComplete marks a number and returns its chunk. fresh is false if it was marked before, or never
-// issued.
+// markComplete marks seq as complete and returns its chunk. changed is false if seq was already
+// complete or was never issued.
 func (c *completionSet) markComplete(seq uint64) (chunk uint64, changed bool) {
 	chunk, bit := locateSeq(seq)
 	if seq == 0 || seq > c.lastSeq || c.isComplete(seq) {
@@ -86,11 +90,13 @@ func (c *completionSet) markComplete(seq uint64) (chunk uint64, changed bool) {
 	return chunk, true
 }
 
-// skipTo issues all numbers up to the given one, and marks them as complete.
+// skipTo issues all sequence numbers up to and including to, and marks the newly issued ones as
+// complete.
 func (c *completionSet) skipTo(to uint64) {
 	for c.lastSeq < to {
 		if _, bit := locateSeq(c.lastSeq + 1); bit == 0 && to-c.lastSeq >= seqsPerChunk {
-			skipped := (to - c.lastSeq) / seqsPerChunk * seqsPerChunk // whole chunks are not kept
+			// Complete chunks need no bitmap.
+			skipped := (to - c.lastSeq) / seqsPerChunk * seqsPerChunk
 			c.lastSeq += skipped
 			c.completed += skipped
 			continue
@@ -100,8 +106,8 @@ func (c *completionSet) skipTo(to uint64) {
 	}
 }
 
-// dropChunkIfComplete returns the bitmap of a chunk. If all of it is complete, it drops the chunk and
-// returns nil.
+// dropChunkIfComplete returns a chunk's bitmap. If the whole chunk is complete, it removes the
+// bitmap from the set and returns nil.
 func (c *completionSet) dropChunkIfComplete(chunk uint64) *bitmap {
 	b := c.openChunks[chunk]
 	if b != nil && b.count() == seqsPerChunk {
@@ -113,9 +119,10 @@ func (c *completionSet) dropChunkIfComplete(chunk uint64) *bitmap {
 	return b
 }
 
-type seqSet map[uint64]*bitmap // the numbers of messages, by chunk
+// seqSet is a set of sequence numbers, stored as one bitmap per chunk.
+type seqSet map[uint64]*bitmap
 
-// add reports whether the number is new.
+// add inserts seq and reports whether it was not already in the set.
 func (s seqSet) add(seq uint64) bool {
 	chunk, bit := locateSeq(seq)
 	b := s[chunk]
@@ -135,8 +142,8 @@ func (s seqSet) has(seq uint64) bool {
 	return s[chunk] != nil && s[chunk].get(bit)
 }
 
-// findMissing returns the numbers up to last that are neither complete nor there, ascending: a finding
-// without a text for each run of them.
+// findMissing returns the sequence numbers up to lastSeq that are neither complete nor present.
+// Each consecutive range becomes one Finding without a description, in ascending order.
 func (c *completionSet) findMissing(lastSeq uint64, present seqSet) (findings []Finding) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -13,60 +13,64 @@ import (
 	"forebay/wal/message"
 )
 
-const defaultMemTableSize = 8 << 20 // bytes; the largest message fits
+const defaultMemTableSize = 8 << 20 // bytes; large enough for the largest message
 
-// Config says how a Log works. Zero fields take the defaults. Values are not checked here: package
-// config has done that.
+// Config configures a Log. Fields with their zero value get defaults. Values are validated by
+// package config, not here.
 type Config struct {
-	Dir  string // required; made if it is not there
-	Node uint16 // required, 1–65535: part of every ID
+	Dir  string // required; created if it does not exist
+	Node uint16 // required, 1–65535; embedded in every message ID
 
 	Limits
 
-	// MemTableSize is the size of one memtable in bytes; default 8 MiB. A message can have a seventh of
-	// that: see MaxRecordSize.
+	// MemTableSize is the size of one memtable in bytes. The default is 8 MiB. It limits messages
+	// to about a seventh of this size; see MaxRecordSize.
 	MemTableSize int64
-	// CommitTimeout is how long a commit may take before its callers are told that the outcome is
-	// unknown; default 10 s.
+	// CommitTimeout is how long a commit may take before its callers get message.ErrCommitTimeout.
+	// The default is 10 s.
 	CommitTimeout time.Duration
 
-	Logger     *slog.Logger          // default: discards
+	Logger     *slog.Logger          // default: discard all output
 	Registerer prometheus.Registerer // default: no metrics
 
-	// OnFatal is called once, when a write or a sync has failed or messages are gone. It must have
-	// the process end, without waiting for the log.
+	// OnFatal is called once if a write or sync fails or messages are found to be missing. It must
+	// terminate the process without waiting for the WAL.
 	OnFatal func(error)
 
-	// Replicate is called before each commit, with the changes that another node needs for its copy of
-	// this log (copies.go), and with the last number and id of the commit. It must not block. The
-	// next commit begins after a pause at the earliest, so that more messages share it.
+	// Replicate, if set, is called before each commit with the changes that a WAL follower must
+	// apply (see Log.ApplyReplicaChanges) and the commit's last sequence number and ID. It must not
+	// block. The writer waits for the returned pause before the next commit, so that more messages
+	// share that commit.
 	Replicate func(changes []byte, to message.SeqPosition) (pause time.Duration)
-	// RetainCompleted leaves blocks on disk when all their messages are complete, until Drop: see Done.
+	// RetainCompleted keeps blocks on disk after all their messages are complete, until they are
+	// passed to Log.DeleteBlocks. See Log.TakeCompletedBlocks.
 	RetainCompleted bool
 
-	// Tests replace these.
+	// Hooks for tests.
 	commit           func(*badger.Txn) error
 	clock            func() (wall time.Time, elapsed time.Duration)
-	reclaimInterval  time.Duration // how often space is reclaimed; default defaultReclaimInterval
+	reclaimInterval  time.Duration // default: defaultReclaimInterval
 	idempotencySlack time.Duration // see defaultIdempotencySlack
-	noSync           bool          // no syncs: shows that the test of power cuts notices lost messages
+	noSync           bool          // skip syncs, to prove that the power failure test detects loss
 }
 
-// Limits are the log's keys in the section buffer. Package config explains the tags.
+// Limits are the WAL's reloadable settings in the configuration section "buffer". Package config
+// documents the struct tags.
 type Limits struct {
-	// Capacity is how many messages are kept in memory for Next.
+	// Capacity is the maximum number of messages kept in memory for NextBatch.
 	Capacity int `yaml:"capacity" default:"auto" range:"1 10000000" change:"live"`
-	// Appends are refused once the log has MaxDiskBytes.
+	// MaxDiskBytes is the WAL's size on disk at which appends are rejected.
 	MaxDiskBytes message.Size `yaml:"max_disk_bytes" default:"10GiB" range:"128MiB" change:"live"`
-	// So they are if its file system has less free than MinFreeDiskBytes, or than Badger needs.
+	// MinFreeDiskBytes is the free space on the file system below which appends are rejected. It is
+	// raised to the reserve that Badger needs, if that is larger.
 	MinFreeDiskBytes message.Size `yaml:"min_free_disk_bytes" default:"1GiB" change:"live"`
-	// IdempotencyTTL applies to the keys that are claimed from now on.
+	// IdempotencyTTL is how long idempotency keys are remembered. A change affects only new keys.
 	IdempotencyTTL time.Duration `yaml:"idempotency_ttl" default:"24h" range:"1s 30d" change:"live"`
 
-	PrefetchBytes int64 `yaml:"-"` // the most that the messages in memory may take
+	PrefetchBytes int64 `yaml:"-"` // maximum total size of the messages in memory
 }
 
-// withDefaults fills in what a tool leaves out, which has no configuration.
+// withDefaults fills in unset fields, for callers that do not load a configuration file.
 func (c Config) withDefaults() Config {
 	c.Capacity = cmp.Or(c.Capacity, 50_000)
 	c.PrefetchBytes = cmp.Or(c.PrefetchBytes, 64<<20)
@@ -87,39 +91,42 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// MaxRecordSize is the size in bytes of the largest encoded message that a log with memtables of this
-// size takes.
+// MaxRecordSize returns the size in bytes of the largest encoded message that a WAL with the given
+// memtable size accepts.
 func MaxRecordSize(memTableSize int64) int {
-	return int(min(badgerfile.MaxTransactionSize(memTableSize), 1<<20)) - recordHeaderSize - 2*seqsPerChunk/8 - 4096
+	maxValueSize := int(min(badgerfile.MaxTransactionSize(memTableSize), 1<<20))
+	return maxValueSize - recordHeaderSize - 2*seqsPerChunk/8 - 4096
 }
 
-const MaxStateSize = 4 << 10 // the largest encoded state that Amend takes, in bytes
+// MaxStateSize is the size in bytes of the largest encoded state that UpdateState accepts.
+const MaxStateSize = 4 << 10
 
-// badgerOptions has Badger use little memory, and keep all values in its tree: its value log loses
-// errors.
+// badgerOptions configures Badger to use little memory and to keep all values in the LSM tree,
+// because its value log does not report errors.
 func badgerOptions(dir string, memTableSize int64) badger.Options {
 	opts := badger.DefaultOptions(dir).
-		WithDetectConflicts(false). // one writer
+		WithDetectConflicts(false). // there is only one writer
 		WithCompression(options.None).
 		WithBlockCacheSize(0).
 		WithIndexCacheSize(0).
 		WithMemTableSize(memTableSize).
-		WithNumMemtables(2). // more would need more space on disk
+		WithNumMemtables(2). // more memtables would need more disk space
 		WithNumCompactors(2).
-		// A compaction writes the new tables before it deletes the old ones. These sizes keep it
-		// within reservedMemTables.
+		// A compaction writes its new tables before it deletes the old ones. These settings keep
+		// that extra space within reservedMemTables.
 		WithNumLevelZeroTables(levelZeroTables).
 		WithNumLevelZeroTablesStall(2 * levelZeroTables).
 		WithBaseLevelSize((levelZeroTables - concurrentFlushTables) * memTableSize).
 		WithBaseTableSize(TableSize(memTableSize)).
-		WithValueLogFileSize(1 << 20). // the smallest possible: it stays empty
+		WithValueLogFileSize(1 << 20). // the minimum; the value log stays empty
 		WithMetricsEnabled(false)
-	// Badger makes up to eight tables in memory at once, and keeps that memory: so tables are small
-	// on all levels.
+	// Badger builds up to eight tables in memory at once and never frees that memory, so keep
+	// tables small on all levels.
 	opts.TableSizeMultiplier = 1
-	// A transaction holds 15 % of a memtable: so no value ever reaches the value log.
+	// With the threshold at the transaction size limit, no value ever goes to the value log.
 	return opts.WithValueThreshold(min(badgerfile.MaxTransactionSize(memTableSize), 1<<20))
 }
 
-// TableSize is about how large the files of a log with these memtables are, in bytes.
+// TableSize returns the approximate size in bytes of the WAL's table files for the given memtable
+// size.
 func TableSize(memTableSize int64) int64 { return min(max(memTableSize/2, 1<<20), 2<<20) }

@@ -5,15 +5,15 @@ import (
 	"testing/synctest"
 )
 
-// TestConfigurePrefetchBytes: as many bytes wait in memory as the last settings
-// say; the rest waits on disk, and nothing is lost by it.
+// TestConfigurePrefetchBytes checks that a new PrefetchBytes limit takes effect at run time, and
+// that the messages that stay only on disk are not lost.
 func TestConfigurePrefetchBytes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const messages, size, room = 40, 10_000, 4
+		const messages, size, messagesInMemory = 40, 10_000, 4
 		cfg := testConfig(t)
 		cfg.PrefetchBytes = 64 << 20
-		l := openTest(t, cfg)
-		defer closeTest(t, l)
+		l := mustOpen(t, cfg)
+		defer mustClose(t, l)
 		inMemory := func() (bytes int64) {
 			l.prefetch.mu.Lock()
 			defer l.prefetch.mu.Unlock()
@@ -21,19 +21,19 @@ func TestConfigurePrefetchBytes(t *testing.T) {
 		}
 		mustAppend(t, l, bigMessage(0, size))
 		if got := inMemory(); got < size {
-			t.Fatalf("%d bytes wait in memory, want the message's %d", got, size)
+			t.Fatalf("got %d bytes in memory, want at least %d", got, size)
 		}
 		limits := l.Limits()
-		limits.PrefetchBytes = room * size
+		limits.PrefetchBytes = messagesInMemory * size
 		l.Configure(limits)
 		for i := range messages {
 			mustAppend(t, l, bigMessage(i+1, size))
 		}
-		if got := inMemory(); got > room*size {
-			t.Errorf("%d bytes wait in memory, want at most %d", got, room*size)
+		if got := inMemory(); got > messagesInMemory*size {
+			t.Errorf("got %d bytes in memory, want at most %d", got, messagesInMemory*size)
 		}
-		if got := drain(t, l); len(got) != messages+1 {
-			t.Errorf("%d messages were handed out, want %d", len(got), messages+1)
+		if got := dequeueAll(t, l); len(got) != messages+1 {
+			t.Errorf("dequeued %d messages, want %d", len(got), messages+1)
 		}
 	})
 }

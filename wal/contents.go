@@ -12,21 +12,22 @@ import (
 	"forebay/wal/message"
 )
 
-// contents says what is in the log, and how far it has come. Only the writer changes it.
+// contents tracks what the WAL holds and its last durable position. Only the writer modifies it,
+// apart from the initial scan and storePosition.
 type contents struct {
 	completions   *completionSet
-	stateCount    atomic.Int64  // amended messages; while there is none, nobody looks for states
+	stateCount    atomic.Int64  // number of stored states; if 0, state lookups are skipped
 	storePosition atomic.Uint64 // see SetStorePosition
 
-	initialScanDone chan struct{} // is closed when the following include what was there at the start
-	liveBytes       atomic.Int64  // size of all blocks: see live
-	retainedBytes   atomic.Int64  // of these, of the complete ones that Config.Keep leaves on disk
-	replicaBytes    atomic.Int64  // of these, of copies of other nodes' blocks
+	initialScanDone chan struct{} // closed once the sizes below include the blocks found at startup
+	liveBytes       atomic.Int64  // total size of all blocks; see totalBlockBytes
+	retainedBytes   atomic.Int64  // the part of liveBytes in retained blocks
+	replicaBytes    atomic.Int64  // the part of liveBytes in replicas of other nodes' blocks
 
-	mu              sync.Mutex       // guards what follows
-	lastCheckpoint  checkpoint       // as of the last commit
+	mu              sync.Mutex       // guards the fields below
+	lastCheckpoint  checkpoint       // written by the last commit
 	timeIndex       []timeIndexEntry // see FirstSequenceSince
-	completedBlocks []message.ID     // see Done
+	completedBlocks []message.ID     // see TakeCompletedBlocks
 }
 
 func newContents(l *Log, insp *inspection) *contents {
@@ -45,8 +46,9 @@ func newContents(l *Log, insp *inspection) *contents {
 	return c
 }
 
-// scanBlockSizes adds the blocks that are there when it closes begun. inspect can't, as it also sees those
-// that are deleted; and a start need not wait for it.
+// scanBlockSizes adds the sizes of the existing blocks to the byte counters. It closes started once
+// it has a snapshot, and runs in the background so that Open need not wait. The sizes cannot come
+// from inspect, which reads the raw files and so also sees deleted blocks.
 func (c *contents) scanBlockSizes(
 	ctx context.Context, db *badgerfile.DB, completedBlocks []message.ID, started chan<- struct{},
 ) {
@@ -78,15 +80,16 @@ func (c *contents) totalBlockBytes() int64 {
 	return c.liveBytes.Load()
 }
 
-// DiskUsage says what the log's bytes on disk are, as far as that is known.
+// DiskUsage is an approximate breakdown of the WAL's size on disk, in bytes.
 type DiskUsage struct {
-	Pending     int64 `json:"waiting"`  // blocks with messages that the store does not have yet
-	Retained    int64 `json:"retained"` // those that it has, kept in case it loses them: see Config.Keep
-	Replicas    int64 `json:"replicas"` // copies of other nodes' messages
-	Reclaimable int64 `json:"deleted"`  // all else: deletions, and what the next compactions free
+	Pending     int64 `json:"waiting"`  // blocks with messages that are not yet in the store
+	Retained    int64 `json:"retained"` // completed blocks, kept in case the store loses them
+	Replicas    int64 `json:"replicas"` // replicas of other nodes' blocks
+	Reclaimable int64 `json:"deleted"`  // the rest, mostly deleted data awaiting compaction
 }
 
-// diskUsage is zero for the first moments after a start.
+// diskUsage breaks down the WAL's total size, onDisk. It returns the zero value until the initial
+// scan has finished.
 func (c *contents) diskUsage(onDisk int64) (u DiskUsage) {
 	select {
 	case <-c.initialScanDone:
@@ -99,7 +102,7 @@ func (c *contents) diskUsage(onDisk int64) (u DiskUsage) {
 	return u
 }
 
-// retainBlock notes a block that is complete, and stays on disk: see Done.
+// retainBlock records that a block is complete but stays on disk; see TakeCompletedBlocks.
 func (c *contents) retainBlock(blk *block) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -113,43 +116,47 @@ func (c *contents) setCheckpoint(cp checkpoint) {
 	c.lastCheckpoint = cp
 }
 
-// durableCheckpoint returns the head that the last commit has written.
+// durableCheckpoint returns the checkpoint written by the last commit.
 func (c *contents) durableCheckpoint() checkpoint {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.lastCheckpoint
 }
 
-// LastIssued returns those of the last commit.
+// LastIssued returns the highest durable sequence number and message ID.
 func (l *Log) LastIssued() message.SeqPosition {
 	cp := l.contents.durableCheckpoint()
 	return message.SeqPosition{Seq: cp.Seq, ID: cp.ID}
 }
 
-// StorePosition returns what SetStorePosition was told before the last commit. A store that has not come
-// that far has lost something.
+// StorePosition returns the last value from SetStorePosition that has been committed. An embedded
+// store that is behind this position has lost data.
 func (l *Log) StorePosition() uint64 { return l.contents.durableCheckpoint().StorePosition }
 
-// LastID returns the id of the message that was accepted last; zero if none ever was.
+// LastID returns the ID of the most recently accepted message, or zero if there has been none.
 func (l *Log) LastID() message.ID { return l.contents.durableCheckpoint().ID }
 
-// ContainsSequence reports whether the log has the message with that sequence number.
+// ContainsSequence reports whether the message with sequence number seq is in the WAL and not yet
+// complete.
 func (l *Log) ContainsSequence(seq uint64) bool {
-	return seq > 0 && seq <= l.contents.durableCheckpoint().Seq && !l.contents.completions.isComplete(seq)
+	return seq > 0 && seq <= l.contents.durableCheckpoint().Seq &&
+		!l.contents.completions.isComplete(seq)
 }
 
-// timeIndexEntry says when a number was issued.
+// timeIndexEntry records when a sequence number was issued.
 type timeIndexEntry struct {
 	Seq       uint64
-	UnixMilli int64 // Unix ms
+	UnixMilli int64
 }
 
 const (
-	timeIndexInterval   = 10 * time.Minute
-	maxTimeIndexEntries = 256 // then every other one is dropped: the older, the further they lie apart
+	timeIndexInterval = 10 * time.Minute
+	// When full, every second entry is dropped, so old entries get sparser.
+	maxTimeIndexEntries = 256
 )
 
-// addTimeIndexEntry keeps a moment, and reports true, if the last one that it has kept is old enough.
+// addTimeIndexEntry appends entry to the time index if at least timeIndexInterval has passed since
+// the previous entry. It reports whether the entry was added.
 func (c *contents) addTimeIndexEntry(entry timeIndexEntry) bool {
 	n := len(c.timeIndex)
 	if n > 0 && entry.UnixMilli-c.timeIndex[n-1].UnixMilli < timeIndexInterval.Milliseconds() {
@@ -167,9 +174,10 @@ func (c *contents) addTimeIndexEntry(entry timeIndexEntry) bool {
 	return true
 }
 
-// FirstSequenceSince returns the first number that was issued at t or later, or one soon after it; if there
-// is none yet, the next that will be issued. So an audit knows from the log itself which messages
-// the store must have.
+// FirstSequenceSince returns the first sequence number issued at or after t, or a somewhat later
+// number, because the time index is sparse. If there is none, it returns the next number to be
+// issued. Verification uses it to determine, independently of the store, which messages the store
+// must contain.
 func (l *Log) FirstSequenceSince(t time.Time) uint64 {
 	c := l.contents
 	c.mu.Lock()

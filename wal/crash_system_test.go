@@ -18,10 +18,10 @@ import (
 	"forebay/appliance/testenv"
 )
 
-// loopDisk is a small ext4 with a journal, in a file.
+// loopDisk is a small journaled ext4 file system on a loop device.
 type loopDisk struct {
-	image, at string
-	mounted   bool
+	image, mountPoint string
+	mounted           bool
 }
 
 func newLoopDisk(t *testing.T, mib int, options ...string) *loopDisk {
@@ -30,7 +30,7 @@ func newLoopDisk(t *testing.T, mib int, options ...string) *loopDisk {
 	mkfs := testenv.RequireProgram(t, "mkfs.ext4")
 	testenv.RequireProgram(t, "mount")
 	dir := t.TempDir()
-	d := &loopDisk{image: filepath.Join(dir, "image"), at: filepath.Join(dir, "mnt")}
+	d := &loopDisk{image: filepath.Join(dir, "image"), mountPoint: filepath.Join(dir, "mnt")}
 	f, err := os.Create(d.image)
 	if err != nil {
 		t.Fatal(err)
@@ -41,10 +41,10 @@ func newLoopDisk(t *testing.T, mib int, options ...string) *loopDisk {
 	if err := f.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if err := os.Mkdir(d.at, 0o700); err != nil {
+	if err := os.Mkdir(d.mountPoint, 0o700); err != nil {
 		t.Fatal(err)
 	}
-	command(t, mkfs, append(options, "-q", "-F", "-m", "0", d.image)...)
+	runCommand(t, mkfs, append(options, "-q", "-F", "-m", "0", d.image)...)
 	d.mount(t)
 	t.Cleanup(func() { d.unmount(t) })
 	return d
@@ -52,24 +52,24 @@ func newLoopDisk(t *testing.T, mib int, options ...string) *loopDisk {
 
 func (d *loopDisk) mount(t *testing.T) {
 	t.Helper()
-	command(t, "mount", "-o", "loop", d.image, d.at)
+	runCommand(t, "mount", "-o", "loop", d.image, d.mountPoint)
 	d.mounted = true
 }
 
 func (d *loopDisk) unmount(t *testing.T) {
 	t.Helper()
-	if d.mounted { // a child of this process may hold it between its fork and its exec
-		eventually(t, "the disk is free", func() bool { return exec.Command("umount", d.at).Run() == nil })
+	if d.mounted { // retry, because a forked child may hold files open until it calls exec
+		eventually(t, "the disk is unmounted", func() bool { return exec.Command("umount", d.mountPoint).Run() == nil })
 		d.mounted = false
 	}
 }
 
-// powerCut stops the file system as a loss of power does: what was not synced is
-// gone (EXT4_IOC_SHUTDOWN, without flushing the journal).
-func (d *loopDisk) powerCut(t *testing.T) {
+// simulatePowerFailure shuts the file system down so that all unsynced data is lost
+// (EXT4_IOC_SHUTDOWN without flushing the journal).
+func (d *loopDisk) simulatePowerFailure(t *testing.T) {
 	t.Helper()
 	const shutdown, noLogFlush = 0x8004587d, uint32(2)
-	f, err := os.Open(d.at)
+	f, err := os.Open(d.mountPoint)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -80,22 +80,22 @@ func (d *loopDisk) powerCut(t *testing.T) {
 	}
 }
 
-func command(t *testing.T, name string, args ...string) {
+func runCommand(t *testing.T, name string, args ...string) {
 	t.Helper()
 	if out, err := exec.Command(name, args...).CombinedOutput(); err != nil {
 		t.Fatalf("%s %s: %v: %s", name, strings.Join(args, " "), err, out)
 	}
 }
 
-// cutPower lets a child write so many messages on a disk, cuts the power, kills the child, and
-// mounts the disk again.
-func cutPower(t *testing.T, d *loopDisk, account *told, messages int, env ...string) Config {
+// writeUntilPowerFailure lets a child write the given number of messages to d, simulates a power
+// failure, kills the child, and remounts d.
+func writeUntilPowerFailure(t *testing.T, d *loopDisk, history *childHistory, messages int, env ...string) Config {
 	t.Helper()
-	cfg := realTimeConfig(filepath.Join(d.at, "wal"), 1<<20)
-	cmd := child(t, "write", append(env, "DIR="+cfg.Dir, fmt.Sprint("FROM=", account.next()))...)
-	account.writeUntil(t, cmd, messages, func() {
-		// It goes on, and may tell what it can still sync.
-		d.powerCut(t)
+	cfg := realTimeConfig(filepath.Join(d.mountPoint, "wal"), 1<<20)
+	cmd := childCommand(t, "write", append(env, "DIR="+cfg.Dir, fmt.Sprint("FROM=", history.nextNumber()))...)
+	history.runChildUntil(t, cmd, messages, func() {
+		// The child keeps running during the shutdown, so it may still report successful syncs.
+		d.simulatePowerFailure(t)
 		_ = cmd.Process.Kill()
 	})
 	d.unmount(t)
@@ -107,42 +107,42 @@ func TestPowerCutLosesNothing(t *testing.T) {
 	t.Parallel()
 	d := newLoopDisk(t, 192)
 	rnd := rand.New(rand.NewPCG(testenv.Seed(t), 0))
-	account := newTold()
+	history := newChildHistory()
 	for range testenv.Rounds(5, 20) {
-		cfg := cutPower(t, d, account, 100+rnd.IntN(3000))
-		l := openTest(t, cfg)
-		account.check(t, l, true)
-		closeTest(t, l)
+		cfg := writeUntilPowerFailure(t, d, history, 100+rnd.IntN(3000))
+		l := mustOpen(t, cfg)
+		history.check(t, l, true)
+		mustClose(t, l)
 	}
-	t.Logf("%d messages", account.next())
+	t.Logf("%d messages", history.nextNumber())
 }
 
-// TestPowerCutWithoutSyncLosesMessages is the control run: the same cut must lose
-// messages where nothing is synced, or the test above proves nothing. And the
-// log must not start as if nothing had happened, if its high-water mark has risen.
+// TestPowerCutWithoutSyncLosesMessages is the control for TestPowerCutLosesNothing. With syncs
+// disabled, the same power failure must lose messages; otherwise that test proves nothing. If the
+// high-water mark has advanced, Open detects the loss and fails.
 func TestPowerCutWithoutSyncLosesMessages(t *testing.T) {
 	t.Parallel()
 	d := newLoopDisk(t, 192)
 	for range 5 {
-		account := newTold()
-		cfg := cutPower(t, d, account, 3000, "UNSAFE=1", "KEEP=1")
+		history := newChildHistory()
+		cfg := writeUntilPowerFailure(t, d, history, 3000, "UNSAFE=1", "KEEP=1")
 		l, err := Open(cfg)
 		lost := 0
 		if err == nil {
-			there := map[string]bool{}
-			for _, e := range drain(t, l) {
-				there[e.ID.String()] = true
+			present := map[string]bool{}
+			for _, e := range dequeueAll(t, l) {
+				present[e.ID.String()] = true
 			}
-			for id := range account.accepted {
-				if !there[id.String()] {
+			for id := range history.accepted {
+				if !present[id.String()] {
 					lost++
 				}
 			}
-			closeTest(t, l)
+			mustClose(t, l)
 		} else {
-			lost = len(account.accepted) // it says so
+			lost = len(history.accepted) // Open detected the loss
 		}
-		t.Logf("%d accepted, %d lost, %v", len(account.accepted), lost, err)
+		t.Logf("%d accepted, %d lost, %v", len(history.accepted), lost, err)
 		if lost > 0 {
 			return
 		}
@@ -150,31 +150,31 @@ func TestPowerCutWithoutSyncLosesMessages(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	t.Fatal("no message was lost in 5 power cuts without syncs: the harness does not bite")
+	t.Fatal("no message was lost in 5 power failures without syncs, so the harness cannot detect loss")
 }
 
-// TestAFailedSyncAcknowledgesNothingAfterIt lets the n-th sync of a child fail
-// with EIO, really, by strace.
-func TestAFailedSyncAcknowledgesNothingAfterIt(t *testing.T) {
+// TestNothingIsAcknowledgedAfterFailedSync uses strace to make a child's fdatasync calls fail with
+// EIO from the n-th call on.
+func TestNothingIsAcknowledgedAfterFailedSync(t *testing.T) {
 	t.Parallel()
 	strace := testenv.RequireProgram(t, "strace")
 	for _, n := range []int{5, 12, 25, 60} {
-		cfg := realTimeConfig(filepath.Join(t.TempDir(), "wal"), 1<<20) // a file system that syncs
-		account := newTold()
-		self := child(t, "write", "DIR="+cfg.Dir, "FROM=0", "KEEP=1")
+		cfg := realTimeConfig(filepath.Join(t.TempDir(), "wal"), 1<<20) // not tmpfs, so that syncs are real
+		history := newChildHistory()
+		self := childCommand(t, "write", "DIR="+cfg.Dir, "FROM=0", "KEEP=1")
 		cmd := exec.Command(strace, "-f", "-qq", "-e", "trace=fdatasync", "-e", fmt.Sprintf("inject=fdatasync:error=EIO:when=%d+", n), "-o", "/dev/null", self.Path)
 		cmd.Env = self.Env
 		cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
-		account.writeUntil(t, cmd, 100_000, func() {
+		history.runChildUntil(t, cmd, 100_000, func() {
 			_ = syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL)
-			t.Errorf("n = %d: the child went on for 100,000 messages", n)
+			t.Errorf("n = %d: the child accepted 100,000 messages without failing", n)
 		})
-		if !account.failed {
-			t.Fatalf("n = %d: the log did not fail", n)
+		if !history.failed {
+			t.Fatalf("n = %d: the WAL did not fail", n)
 		}
-		t.Logf("n = %d: %d accepted before", n, len(account.accepted))
-		l := openTest(t, cfg)
-		account.check(t, l, false)
-		closeTest(t, l)
+		t.Logf("n = %d: %d messages accepted before the failure", n, len(history.accepted))
+		l := mustOpen(t, cfg)
+		history.check(t, l, false)
+		mustClose(t, l)
 	}
 }

@@ -13,9 +13,9 @@ import (
 	"forebay/appliance/testenv"
 )
 
-// writeUntil runs a writing child and calls end once it has accepted so many messages. It returns
-// when the child has ended and all that it told is known.
-func (a *told) writeUntil(t *testing.T, cmd *exec.Cmd, messages int, end func()) {
+// runChildUntil starts a writer child and calls stop once it has accepted the given number of
+// messages. It returns when the child has exited and all its events are recorded.
+func (h *childHistory) runChildUntil(t *testing.T, cmd *exec.Cmd, messages int, stop func()) {
 	t.Helper()
 	stdout, err := cmd.StdoutPipe()
 	if err != nil {
@@ -30,22 +30,22 @@ func (a *told) writeUntil(t *testing.T, cmd *exec.Cmd, messages int, end func())
 		if t.Failed() {
 			_ = cmd.Process.Kill()
 			_ = cmd.Wait()
-			t.Logf("the child said:\n%.4000s", stderr.String())
+			t.Logf("child stderr:\n%.4000s", stderr.String())
 		}
 	}()
-	reached, heard := make(chan struct{}), make(chan struct{})
-	go func() { defer close(heard); a.listen(stdout, messages, reached) }()
+	reached, eof := make(chan struct{}), make(chan struct{})
+	go func() { defer close(eof); h.readEvents(stdout, messages, reached) }()
 	select {
 	case <-reached:
-		end()
-	case <-heard:
-		if !a.failed {
-			t.Fatalf("the child ended by itself: %v", cmd.Wait())
+		stop()
+	case <-eof:
+		if !h.failed {
+			t.Fatalf("the child exited unexpectedly: %v", cmd.Wait())
 		}
 	case <-time.After(5 * time.Minute):
-		t.Fatal("the child hangs")
+		t.Fatal("timed out waiting for the child")
 	}
-	<-heard
+	<-eof
 	err = cmd.Wait()
 	if _, killed := err.(*exec.ExitError); err != nil && !killed {
 		t.Fatal(err)
@@ -56,22 +56,22 @@ func TestKillAtAnyMomentLosesNothing(t *testing.T) {
 	t.Parallel()
 	rnd := rand.New(rand.NewPCG(testenv.Seed(t), 0))
 	cfg := realTimeConfig(filepath.Join(tempDir(t), "wal"), 1<<20)
-	account := newTold()
+	history := newChildHistory()
 	total := 0
 	for round := range testenv.Rounds(5, 200) {
-		cmd := child(t, "write", "DIR="+cfg.Dir, fmt.Sprint("FROM=", account.next()))
-		account.writeUntil(t, cmd, rnd.IntN(3000), func() { _ = cmd.Process.Kill() })
-		total += len(account.accepted)
-		l := openTest(t, cfg)
-		account.check(t, l, rnd.IntN(3) == 0)
+		cmd := childCommand(t, "write", "DIR="+cfg.Dir, fmt.Sprint("FROM=", history.nextNumber()))
+		history.runChildUntil(t, cmd, rnd.IntN(3000), func() { _ = cmd.Process.Kill() })
+		total += len(history.accepted)
+		l := mustOpen(t, cfg)
+		history.check(t, l, rnd.IntN(3) == 0)
 		if rnd.IntN(2) == 0 {
-			closeTest(t, l)
+			mustClose(t, l)
 			continue
 		}
-		// The next child opens what a kill of this one would leave.
+		// Give the next child a copy of the open WAL, as if this process had been killed.
 		to := filepath.Join(filepath.Dir(cfg.Dir), fmt.Sprint("copy", round))
 		copyTree(t, cfg.Dir, to)
-		closeTest(t, l)
+		mustClose(t, l)
 		if err := os.RemoveAll(cfg.Dir); err != nil {
 			t.Fatal(err)
 		}
@@ -80,5 +80,5 @@ func TestKillAtAnyMomentLosesNothing(t *testing.T) {
 	if total == 0 {
 		t.Fatal("the children accepted nothing")
 	}
-	t.Logf("%d messages", account.next())
+	t.Logf("%d messages", history.nextNumber())
 }

@@ -11,27 +11,28 @@ import (
 	"forebay/wal/badgerfile"
 )
 
-// How much space Badger needs, in memtables:
+// Badger's disk space requirements, in multiples of the memtable size.
 const (
-	// levelZeroTables is how many new tables Badger collects before it compacts them. The later it does,
-	// the more messages are complete by then, and need not be written again; but a compaction takes
-	// more space at once.
+	// levelZeroTables is the number of level 0 tables that triggers a compaction. A higher value
+	// lets more messages complete before they would be rewritten, but each compaction then needs
+	// more temporary space.
 	levelZeroTables       = 10
-	concurrentFlushTables = 4 // are written while a compaction begins
+	concurrentFlushTables = 4 // tables that may be flushed while a compaction starts
 
-	// reservedMemTables is how much Badger may write before it can delete anything: 5 for the log files
-	// of two memtables, each of twice its size, and a table; 2*levelZeroTables for what a compaction
-	// makes of the new tables, as Badger collects no more of them until it has ended; the rest for
-	// what it writes again of the level below.
+	// reservedMemTables is how much Badger may write before it can delete anything. It is the sum
+	// of 5 for one table and the log files of two memtables (each twice the memtable size);
+	// 2*levelZeroTables for the output of a level 0 compaction, because Badger stalls writes at
+	// that many tables; and the rest for the part of the next level that the compaction rewrites.
 	reservedMemTables = 5 + 2*levelZeroTables + levelZeroTables - concurrentFlushTables
 
-	memTablesToOpen = 5 // are needed to open the log: two log files and a table
+	memTablesToOpen = 5 // needed to open the WAL: two log files and one table
 )
 
 func (c Config) reservedBytes() int64 { return reservedMemTables * c.MemTableSize }
 
-// allocatedBytes adds up what the files below dir take of the disk. Badger's files are sparse: their
-// lengths say nothing. The spare log file, which is empty, does not count.
+// allocatedBytes returns the disk space allocated to the files under dir. It counts blocks, because
+// Badger's files are sparse and their lengths are meaningless. Zero-length files, which only
+// reserve space, are not counted.
 func allocatedBytes(dir string) (total int64, err error) {
 	err = filepath.WalkDir(dir, func(_ string, d fs.DirEntry, err error) error {
 		if err == nil && !d.IsDir() {
@@ -48,9 +49,8 @@ func allocatedBytes(dir string) (total int64, err error) {
 	return total, err
 }
 
-// isFull reports whether appends must be refused. If they were refused before (was), they resume
-// only when there is a twentieth more room than the limits ask for, so that they don't stop again
-// at once.
+// isFull reports whether appends must be rejected. If they were being rejected (wasFull), they
+// resume only once there is 5% headroom on both limits, which prevents flapping.
 func (l *Limits) isFull(wasFull bool, used, free int64) bool {
 	const hysteresisDivisor = 20
 	maxUsed, minFree := int64(l.MaxDiskBytes), int64(l.MinFreeDiskBytes)
@@ -61,25 +61,25 @@ func (l *Limits) isFull(wasFull bool, used, free int64) bool {
 	return used >= maxUsed || free < minFree
 }
 
-// spaceMonitor watches how much of the disk the log takes, and says when appends must be refused.
+// spaceMonitor tracks the WAL's disk usage and decides when appends must be rejected.
 type spaceMonitor struct {
 	log          *Log
 	full         atomic.Bool
-	measured     atomic.Bool  // the disk has been measured once
-	usedBytes    atomic.Int64 // bytes of the log, as last measured
-	freeBytes    atomic.Int64 // bytes that its file system had left then
-	writtenBytes atomic.Int64 // bytes that were committed since
+	measured     atomic.Bool  // set after the first measurement
+	usedBytes    atomic.Int64 // size of the WAL at the last measurement
+	freeBytes    atomic.Int64 // free space on the file system at the last measurement
+	writtenBytes atomic.Int64 // bytes committed since the last measurement
 }
 
-// IsFull reports whether appends are refused for want of disk space.
+// IsFull reports whether appends are being rejected for lack of disk space.
 func (l *Log) IsFull() bool { return l.space.full.Load() }
 
-// measure looks at the disk, and decides whether appends are refused. was is what the last
-// measurement decided.
+// measure samples disk usage and updates whether appends are rejected. wasFull is the result of the
+// previous measurement.
 func (s *spaceMonitor) measure(wasFull bool) (full bool, err error) {
 	used, err := allocatedBytes(dbDir(s.log.cfg.Dir))
 	if err != nil {
-		return wasFull, fmt.Errorf("measure the log: %w", err)
+		return wasFull, fmt.Errorf("measure WAL size: %w", err)
 	}
 	free, err := badgerfile.FreeBytes(s.log.cfg.Dir)
 	if err != nil {
@@ -103,16 +103,16 @@ func (s *spaceMonitor) setFull(full bool) {
 		"max_disk_bytes", int64(limits.MaxDiskBytes),
 		"min_free_disk_bytes", int64(limits.MinFreeDiskBytes)}
 	if full {
-		const text = "the log's disk limit is reached: nothing is accepted until space is free"
+		const text = "WAL disk limit reached; rejecting messages until space is freed"
 		s.log.cfg.Logger.Error(text, attrs...)
 	} else {
-		s.log.cfg.Logger.Info("the log has space again: accepting", attrs...)
+		s.log.cfg.Logger.Info("WAL has disk space again; accepting messages", attrs...)
 	}
 }
 
-// recordWrite counts what the writer has written since the last measurement. Each byte counts three
-// times, as for a while it may be in a memtable's log file, in a table, and in what a compaction
-// makes of that.
+// recordWrite adds n to the bytes written since the last measurement, and marks the WAL as full if
+// the estimated usage reaches a limit. Each byte counts three times, because it can temporarily
+// exist in a memtable's log file, in a table, and in a compaction's output.
 func (s *spaceMonitor) recordWrite(n int64) {
 	estimated := 3 * s.writtenBytes.Add(n)
 	if s.full.Load() || !s.measured.Load() {
@@ -125,7 +125,7 @@ func (s *spaceMonitor) recordWrite(n int64) {
 	}
 }
 
-// isLow reports whether the log has reached its limits of space, or is near them.
+// isLow reports whether the WAL is at or near one of its disk limits.
 func (s *spaceMonitor) isLow() bool {
 	limits := s.log.limits.Load()
 	nearMax := float64(s.usedBytes.Load()) >= lowSpaceRatio*float64(limits.MaxDiskBytes)

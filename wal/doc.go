@@ -1,85 +1,92 @@
-// Package wal is the log: every accepted message is in it until the store has taken it.
+// Package wal is the write-ahead log that holds every accepted message until the store has it. A
+// message is "complete" once it has been drained to the store and passed to Log.Complete.
 //
-// # Promise
+// # Guarantees
 //
-// When Append returns nil, the message is synced to disk. From then on Next hands it out, even
-// after a crash, until Complete removes it. A crash can cause a message to be handed out again, but
-// never to be lost. On each node IDs strictly increase and sequence numbers have no gaps, across
+// When Append returns nil, the message is synced to disk. From then on NextBatch returns it, even
+// after a crash, until Complete removes it. A crash can cause a message to be returned again, but
+// never to be lost. On each node, IDs strictly increase and sequence numbers have no gaps, across
 // restarts and clock steps.
 //
-// # On disk
+// # On-disk layout
 //
-// A directory holds one Badger database and a file of ours:
+// The WAL directory contains a Badger database and the file HIGHWATER, which records the highest
+// durable sequence number about once a second. The database has these keys:
 //
-//	a span lane id   records            a block: the messages that one commit wrote to a lane,
-//	                                    up to that one (block.go)
-//	s id             state              of a message that was amended
-//	k account 0 key  id, print, expiry  an idempotency key and the answer it was given
-//	x head           seq, id, done …    the last number and ID issued, how many are complete,
-//	                                    and how far the store had come by then (SetStorePosition)
-//	x c chunk        bitmap             which numbers of a chunk of 8,192 are complete
-//	x times          seq, time          which number came first after some times
-//	x p number       zeros              fills a memtable, so that it is flushed
+//	a BUCKET PRIORITY ID   a block: messages of one priority from one commit (block.go)
+//	s ID                   a message's state, if UpdateState was called
+//	k ACCOUNT 0 KEY        an idempotency key: message ID, fingerprint and expiry
+//	xhead                  the checkpoint: last sequence number and ID, number of complete
+//	                       messages, clock reading and store position
+//	xc CHUNK               a bitmap of the complete messages among 8,192 sequence numbers
+//	xtimes                 a sparse index from time to sequence number
+//	xp N                   padding that fills a memtable to force a flush
 //
-//	HIGHWATER  the highest durable number, written about once a second
+// Each value starts with its length and a CRC-32C. The checksum covers the key as well, so a value
+// under the wrong key is detected as corrupt.
 //
-// Each value begins with its length and a CRC-32C, which covers the key, too: a value under the
-// wrong key counts as damage.
+// # Group commit
 //
-// # One writer
+// A single writer goroutine owns all database writes, the sequence numbers and the completion set.
+// It takes the queued requests (appends, completions, state updates), writes them in one Badger
+// transaction with one sync, and then wakes their callers. Related changes share a transaction, so
+// a crash leaves both or neither: a message and its idempotency key, or a block's last completion
+// and its deletion. The crash cases are:
 //
-// One goroutine owns all writes to the database, the sequence numbers and the completions. It takes
-// what is waiting in the inbox (appends, completions, amendments), writes one Badger transaction
-// with one sync, and answers all requests. What belongs together is written in one transaction: a
-// message with its idempotency key, or the deletion of a block with the last of its completions. So
-// a crash leaves both or neither:
+//	before the commit    Nothing was acknowledged, and the sequence numbers are reused.
+//	during the commit    Badger replays the transaction completely or not at all. A replayed
+//	                     message is delivered as usual, although it was never acknowledged.
+//	after the commit,    The message is delivered, although it was never acknowledged.
+//	before the response
+//	before Complete      NextBatch returns the message again; inserting it is idempotent.
 //
-//	before the commit    nothing was acknowledged; the numbers are issued again
-//	during the commit    Badger replays a transaction completely or not at all;
-//	                     an unacknowledged message that is replayed is handed out
-//	                     like any other, though its client got no answer
-//	after the commit,    the same
-//	before the answer
-//	before Complete      the message is handed out again; its insert is idempotent
+// The writer blocks only on the disk. Each request has a goroutine that waits for its result:
+// either the caller's, or, for a batch of messages from Submit, a goroutine that runs their
+// callbacks.
 //
-// The writer waits for nothing but the disk. Each request has a goroutine that waits for its
-// answer: that of the caller or, for a group of messages from Submit, one that calls them back.
-//
-// If other nodes may know an idempotency key (SetRemoteKeyLookup), that goroutine asks them before it gives
-// the request to the writer. So messages gather in one place, the inbox, and a group is one
-// question, too. Messages without a key have groups of their own, and wait for no question.
-// Only the lines of a batch come gathered already: package httpapi says why.
+// If other nodes may hold an idempotency key (see SetRemoteKeyLookup), that goroutine queries them
+// before it passes the request to the writer. Messages are thus batched in a single place, the
+// request queue, and each batch needs only one remote lookup. Messages without a key go into
+// separate batches and never wait for a lookup. The only messages that arrive already batched are
+// those of an HTTP batch request; see package httpapi.
 //
 // # Integrity
 //
-// Badger is watched, not trusted: package badgerfile says why, and what that takes.
+// The WAL does not rely on Badger to detect data loss; package badgerfile explains why.
 //
-//   - The completions say which numbers must be there. Before Badger touches its files, Open
-//     reads them itself (inspect.go): every checksum, and every block. It compares the messages
-//     with the completions, and these with the high-water mark. If anything is missing, it
-//     names it and refuses (*CorruptError), with everything as it was. Verify does the same, and
-//     Salvage makes a new log of what can be read.
-//   - The log fails if a commit fails, if Badger logs an error, or if a message can't be read back.
-//     Then nothing more is acknowledged, and Config.Fatal ends the process. Appends stop well
-//     before the disk is full.
-//   - If the disk hangs, the commit waits, but its callers do not: they are told that the outcome
-//     is unknown, and new requests are refused (stall in disk.go).
+//   - The completion set determines which sequence numbers must be present. Before Badger touches
+//     its files, Open reads them directly (inspect.go) and verifies every checksum and every block.
+//     It compares the messages with the completion set, and the checkpoint with the high-water
+//     mark. If anything is missing, Open returns a *CorruptError that lists it, and modifies
+//     nothing. Verify runs the same checks, and Salvage builds a new WAL from the readable data.
+//   - The WAL fails permanently if a commit fails, if Badger logs an error, or if a message cannot
+//     be read back. Nothing is acknowledged after that, and Config.OnFatal terminates the process.
+//     Appends are rejected well before the disk is full.
+//   - If the disk hangs, the commit keeps waiting, but its callers time out with an unknown
+//     outcome, and new requests are rejected (stall.go).
 //
-// # Where a change belongs
+// # Files
 //
-// A Log has parts, each with its own state and lock:
-//
-//	log.go          settings, clock, whether the log has failed; Open and Close
-//	operations.go   what callers have written (Append, Submit, Complete, Amend); metrics
-//	inbox.go        inbox: where requests wait for the writer, and messages gather in groups
-//	keys.go         keys: idempotency keys on their way; SetRemoteKeyLookup, Contest and Repeat
+//	log.go          Log; Open, Close and the failed state
+//	config.go       Config, Limits and the Badger options
+//	operations.go   write operations: Append, Submit, Complete, UpdateState
+//	queue.go        requestQueue: batches requests for the writer
+//	idempotency.go  idempotency key reservations and lookups
 //	writer.go       writer: the goroutine that commits
-//	block.go        what stands on disk, byte by byte
-//	completions.go  contents: which messages are complete, and how far the log has come
-//	prefetch.go     prefetch: what Next hands out, and in which order
-//	readback.go     what callers look up (Lookup, Find)
-//	disk.go         space: is the disk full? stall: does it answer? upkeep: the regular duties
-//	inspect.go      what Open checks
-//	salvage.go      verify, salvage, back up and restore
-//	copies.go       copies of other nodes' logs; blocks that are kept when complete (Done, Drop)
+//	batch.go        batch: the contents of one transaction
+//	block.go        the encoding of message blocks
+//	format.go       keys, checksummed values and the checkpoint
+//	completions.go  completionSet: which sequence numbers are complete
+//	contents.go     contents: last checkpoint, block sizes and the time index
+//	prefetch.go     prefetchBuffer: NextBatch and its ordering
+//	read.go         reads from the database: Lookup, FindByPayload
+//	replicas.go     replicas of other nodes' blocks, and retained blocks
+//	diskspace.go    spaceMonitor: rejects appends when the disk limit is reached
+//	stall.go        stallDetector: rejects appends when the disk hangs
+//	maintenance.go  maintainer: periodic tasks and space reclamation
+//	timeline.go     timeline: a monotonic clock that survives restarts
+//	inspect.go      the integrity checks that Open runs
+//	salvage.go      Verify and Salvage
+//	backup.go       Backup and Restore
+//	metrics.go      Prometheus metrics and Stats
 package wal

@@ -15,17 +15,17 @@ import (
 	"forebay/wal/message"
 )
 
-// TestEveryCommitFailsInTurn lets the n-th commit fail, for n = 1, 2, 3 … until
-// the work is done before it: in three ways, for a commit that failed may have
-// written nothing, or everything, and a failed sync may only be logged.
+// TestEveryCommitFailsInTurn makes the n-th commit fail, for n = 1, 2, 3 and so on, until the
+// workload finishes in fewer than n commits. It injects three kinds of failure: the commit writes
+// nothing, the commit writes everything, or Badger only logs a failed sync.
 func TestEveryCommitFailsInTurn(t *testing.T) {
 	t.Parallel()
-	for _, way := range []string{"nothing written", "all written", "only logged"} {
-		t.Run(way, func(t *testing.T) {
+	for _, mode := range []string{"nothing written", "all written", "only logged"} {
+		t.Run(mode, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				for n := int64(1); ; n++ {
-					if !failCommit(t, way, n) {
-						t.Logf("passes from n = %d", n)
+					if !runWithFailingCommit(t, mode, n) {
+						t.Logf("the workload has fewer than %d commits", n)
 						break
 					}
 				}
@@ -34,11 +34,12 @@ func TestEveryCommitFailsInTurn(t *testing.T) {
 	}
 }
 
-// failCommit reports whether the n-th commit was reached.
-func failCommit(t *testing.T, way string, n int64) (reached bool) {
+// runWithFailingCommit runs the workload with a failure injected into the n-th commit, and checks
+// that no acknowledged message is lost. It reports whether that commit was reached.
+func runWithFailingCommit(t *testing.T, mode string, n int64) (reached bool) {
 	t.Helper()
 	cfg := tinyConfig(t)
-	boom := errors.New("input/output error")
+	injected := errors.New("input/output error")
 	var log atomic.Pointer[Log]
 	var commits, fatals atomic.Int64
 	cfg.OnFatal = func(error) { fatals.Add(1) }
@@ -48,27 +49,27 @@ func failCommit(t *testing.T, way string, n int64) (reached bool) {
 		if commits.Add(1) != n {
 			return txn.Commit()
 		}
-		switch way {
+		switch mode {
 		case "nothing written":
 			txn.Discard()
-			return boom
+			return injected
 		case "all written":
-			return errors.Join(txn.Commit(), boom)
+			return errors.Join(txn.Commit(), injected)
 		default:
-			log.Load().db.Opts().Logger.Errorf("Error while curlf sync: %v", boom)
+			log.Load().db.Opts().Logger.Errorf("Error while curlf sync: %v", injected)
 			return txn.Commit()
 		}
 	}
-	l := openTest(t, cfg)
+	l := mustOpen(t, cfg)
 	log.Store(l)
 	close(ready)
-	acked, err := someWork(l)
+	acked, err := runMixedWorkload(l)
 	if reached = commits.Load() >= n; !reached {
 		if err != nil {
 			t.Fatal(err)
 		}
 	} else {
-		if !errors.Is(err, ErrFailed) || !strings.Contains(err.Error(), boom.Error()) {
+		if !errors.Is(err, ErrFailed) || !strings.Contains(err.Error(), injected.Error()) {
 			t.Fatalf("n = %d: %v", n, err)
 		}
 		if _, err := l.Append(background(), testMessage(0)); !errors.Is(err, ErrFailed) {
@@ -78,44 +79,45 @@ func failCommit(t *testing.T, way string, n int64) (reached bool) {
 			t.Fatalf("complete after the failure: %v", err)
 		}
 		if got := commits.Load(); got != n {
-			t.Fatalf("%d commits, the %d. failed", got, n)
+			t.Fatalf("got %d commits, want none after the failed commit %d", got, n)
 		}
-		// A goroutine of the log calls it, perhaps after others have met the failure.
+		// OnFatal runs on one of the WAL's goroutines, possibly after callers have seen the
+		// failure.
 		synctest.Wait()
 		if fatals.Load() == 0 {
-			t.Fatalf("n = %d: Fatal was not called", n)
+			t.Fatalf("n = %d: OnFatal was not called", n)
 		}
 	}
 	if err := l.Close(); reached != errors.Is(err, ErrFailed) {
 		t.Fatalf("close: %v", err)
 	}
 	if got := fatals.Load(); reached && got != 1 {
-		t.Fatalf("Fatal was called %d times", got)
+		t.Fatalf("OnFatal was called %d times, want once", got)
 	}
 	cfg.commit = nil
-	l = openTest(t, cfg)
-	defer closeTest(t, l)
+	l = mustOpen(t, cfg)
+	defer mustClose(t, l)
 	for id := range acked {
 		if _, err := l.Lookup(id); err != nil {
-			t.Fatalf("n = %d: %s was acknowledged: %v", n, id, err)
+			t.Fatalf("n = %d: acknowledged message %s is missing: %v", n, id, err)
 		}
 	}
 	return reached
 }
 
-// someWork does a little of everything and returns what was acknowledged and
-// not asked to be completed.
-func someWork(l *Log) (map[message.ID]bool, error) {
+// runMixedWorkload exercises each kind of write. It returns the IDs that were acknowledged and
+// never passed to Complete.
+func runMixedWorkload(l *Log) (map[message.ID]bool, error) {
 	acked := map[message.ID]bool{}
 	for i := range testenv.Rounds(2, 4) {
-		r, err := l.Append(background(), keyed(i))
+		r, err := l.Append(background(), keyedMessage(i))
 		if err != nil {
 			return acked, err
 		}
 		acked[r.ID] = true
-		ms := []*message.Message{testMessage(1), testMessage(2), testMessage(3)}
-		out := make([]message.Receipt, len(ms))
-		if err := l.AppendBatch(background(), ms, out); err != nil {
+		msgs := []*message.Message{testMessage(1), testMessage(2), testMessage(3)}
+		out := make([]message.Receipt, len(msgs))
+		if err := l.AppendBatch(background(), msgs, out); err != nil {
 			return acked, err
 		}
 		for _, r := range out {
@@ -136,8 +138,9 @@ func someWork(l *Log) (map[message.ID]bool, error) {
 	return acked, nil
 }
 
-// TestErrorsOfAFailedCommitReachEveryWaiter: many wait for one commit.
-func TestErrorsOfAFailedCommitReachEveryWaiter(t *testing.T) {
+// TestFailedCommitFailsAllWaiters checks that every caller that shares a failed commit gets
+// ErrFailed.
+func TestFailedCommitFailsAllWaiters(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
 		var commits atomic.Int64
@@ -148,13 +151,13 @@ func TestErrorsOfAFailedCommitReachEveryWaiter(t *testing.T) {
 			}
 			return txn.Commit()
 		}
-		l := openTest(t, cfg)
+		l := mustOpen(t, cfg)
 		var acked sync.Map
 		var wg sync.WaitGroup
 		for w := range 50 {
 			wg.Go(func() {
 				for i := 0; ; i++ {
-					r, err := l.Append(background(), keyed(w*1000+i))
+					r, err := l.Append(background(), keyedMessage(w*1000+i))
 					if err != nil {
 						if !errors.Is(err, ErrFailed) {
 							t.Error(err)
@@ -170,24 +173,25 @@ func TestErrorsOfAFailedCommitReachEveryWaiter(t *testing.T) {
 			t.Fatal(err)
 		}
 		cfg.commit = nil
-		l = openTest(t, cfg)
+		l = mustOpen(t, cfg)
 		acked.Range(func(id, _ any) bool {
 			if _, err := l.Lookup(id.(message.ID)); err != nil {
-				t.Errorf("%s was acknowledged: %v", id, err)
+				t.Errorf("acknowledged message %s is missing: %v", id, err)
 			}
 			return true
 		})
-		closeTest(t, l)
+		mustClose(t, l)
 	})
 }
 
-// TestBadgersComplaintsFailTheLog: an error line of Badger's is a failed write.
-func TestBadgersComplaintsFailTheLog(t *testing.T) {
+// TestLoggedBadgerErrorFailsWAL checks that a failed compaction, which Badger only logs, is treated
+// as a failed write.
+func TestLoggedBadgerErrorFailsWAL(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
 		failed := make(chan error, 1)
 		cfg.OnFatal = func(err error) { failed <- err }
-		l := openTest(t, cfg)
+		l := mustOpen(t, cfg)
 		l.db.Opts().Logger.Warningf("While running doCompact: %v", "too many open files")
 		if err := <-failed; !regexp.MustCompile("doCompact.*too many").MatchString(err.Error()) {
 			t.Fatal(err)

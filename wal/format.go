@@ -18,9 +18,9 @@ const (
 	idSize = len(message.ID{})
 )
 
-// The first byte of every key says what it is.
+// The first byte of a key identifies the kind of value.
 const (
-	prefixBlock       = 'a' // must come before all others: see the top of this file
+	prefixBlock       = 'a' // must sort before all other prefixes; see block.go
 	prefixIdempotency = 'k'
 	prefixState       = 's'
 	prefixMeta        = 'x'
@@ -31,7 +31,8 @@ var (
 	timeIndexKey  = []byte("xtimes")
 )
 
-// idempotencyRecordKey separates the account from the idempotency key by a NUL, which no account contains.
+// idempotencyRecordKey returns the database key for an idempotency key. The separator is a NUL
+// byte, which cannot occur in an account ID.
 func idempotencyRecordKey(key message.IdempotencyKey) []byte {
 	return []byte(string(prefixIdempotency) + key.Account + "\x00" + key.Value)
 }
@@ -42,7 +43,7 @@ func chunkKey(chunk uint64) []byte {
 	return binary.BigEndian.AppendUint64([]byte{prefixMeta, 'c'}, chunk)
 }
 
-// paddingKey returns the key of one of the values with which fillMemtable fills a memtable.
+// paddingKey returns the key of the i-th padding value written by fillMemtable.
 func paddingKey(i uint64) []byte {
 	if i == 0 {
 		return []byte{prefixIdempotency}
@@ -50,19 +51,18 @@ func paddingKey(i uint64) []byte {
 	return binary.BigEndian.AppendUint64([]byte{prefixMeta, 'p'}, i)
 }
 
-// A value of ours on disk:
+// valueHeaderSize is the size of the header that precedes the content of every checksummed value:
 //
-//	4 bytes  length of the content, big endian
+//	4 bytes  length of the content, big-endian
 //	4 bytes  CRC-32C of the key and the content
-//	         content
 const valueHeaderSize = 8
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-var errCorrupt = badgerfile.ErrCorrupt // wrapped by all errors that mean damaged data
+var errCorrupt = badgerfile.ErrCorrupt // wrapped by every error that reports corrupt data
 
-// writeValueHeader writes length and checksum into the first valueHeaderSize bytes of a value, which are left free for
-// them.
+// writeValueHeader fills in the length and checksum. The caller must have reserved the first
+// valueHeaderSize bytes of value for them.
 func writeValueHeader(value, key []byte) {
 	binary.BigEndian.PutUint32(value, uint32(len(value)-valueHeaderSize))
 	binary.BigEndian.PutUint32(value[4:], checksum(key, value[valueHeaderSize:]))
@@ -72,24 +72,25 @@ func checksum(key, content []byte) uint32 {
 	return crc32.Update(crc32.Checksum(key, castagnoli), castagnoli, content)
 }
 
-// verifyValue checks a value and returns its content.
+// verifyValue checks a value's length and checksum and returns its content.
 func verifyValue(value, key []byte) ([]byte, error) {
 	switch {
-	case len(value) < valueHeaderSize || int(binary.BigEndian.Uint32(value)) != len(value)-valueHeaderSize:
-		return nil, fmt.Errorf("%w: the value has %d bytes, which is not the length that it gives",
+	case len(value) < valueHeaderSize ||
+		int(binary.BigEndian.Uint32(value)) != len(value)-valueHeaderSize:
+		return nil, fmt.Errorf("%w: value of %d bytes does not match the length in its header",
 			errCorrupt, len(value))
 	case checksum(key, value[valueHeaderSize:]) != binary.BigEndian.Uint32(value[4:]):
-		return nil, fmt.Errorf("%w: the checksum does not match", errCorrupt)
+		return nil, fmt.Errorf("%w: checksum mismatch", errCorrupt)
 	}
 	return value[valueHeaderSize:], nil
 }
 
-// encodeValue makes the value that is written under key. v consists of numbers, arrays and structs, or
-// is a slice of these.
+// encodeValue returns the checksummed value to store under key. v must be a fixed-size value or a
+// slice of such values, as encoding/binary requires.
 func encodeValue(key []byte, v any) []byte {
 	value, err := binary.Append(make([]byte, valueHeaderSize, 128), binary.BigEndian, v)
 	if err != nil {
-		panic(err) // v is of another kind
+		panic(err) // encoding/binary does not support the type of v
 	}
 	writeValueHeader(value, key)
 	return value
@@ -98,7 +99,7 @@ func encodeValue(key []byte, v any) []byte {
 func decodeValue(value, key []byte, v any) error {
 	content, err := verifyValue(value, key)
 	if err == nil && binary.Size(v) != len(content) {
-		err = fmt.Errorf("%w: it has %d bytes", errCorrupt, len(content))
+		err = fmt.Errorf("%w: unexpected content size of %d bytes", errCorrupt, len(content))
 	}
 	if err == nil {
 		_, err = binary.Decode(content, binary.BigEndian, v)
@@ -106,7 +107,7 @@ func decodeValue(value, key []byte, v any) error {
 	return err
 }
 
-// getValue returns the value under a key, or nil.
+// getValue returns a copy of the value stored under key, or nil if the key does not exist.
 func getValue(txn *badger.Txn, key []byte) (value []byte, err error) {
 	item, err := txn.Get(key)
 	if errors.Is(err, badger.ErrKeyNotFound) {
@@ -118,10 +119,11 @@ func getValue(txn *badger.Txn, key []byte) (value []byte, err error) {
 	return value, err
 }
 
+// checkpoint is the WAL's position as of a commit. Every transaction rewrites it.
 type checkpoint struct {
 	Seq           uint64     // last sequence number issued
-	Completed     uint64     // how many of them are complete
+	Completed     uint64     // number of complete messages
 	ID            message.ID // last ID issued
 	Time          message.ClockReading
-	StorePosition uint64 // how far the embedded store had come: everything that is complete was in it then
+	StorePosition uint64 // the embedded store's position, which covers every complete message
 }

@@ -11,17 +11,17 @@ import (
 	"forebay/wal/disk"
 )
 
-// TestALogOfAnotherFormatIsLeftAlone: nothing opens or salvages it, and the program that wrote
-// it may have it back.
-func TestALogOfAnotherFormatIsLeftAlone(t *testing.T) {
+// TestOtherFormatVersionIsLeftUnchanged checks that Open and Salvage reject a WAL with another
+// format version without modifying it, so that the version that wrote it can still use it.
+func TestOtherFormatVersionIsLeftUnchanged(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		for _, format := range []int{formatVersion - 1, formatVersion + 1} {
 			cfg := testConfig(t)
-			l := openTest(t, cfg)
+			l := mustOpen(t, cfg)
 			mustAppend(t, l, testMessage(1))
-			closeTest(t, l)
-			removeAll(t, cfg.Dir, "db/*.mem") // the ballast, which every start gives up
+			mustClose(t, l)
+			removeAll(t, cfg.Dir, "db/*.mem") // remove the ballast, which every Open deletes anyway
 			if err := disk.WriteChecksummedJSON(filepath.Join(cfg.Dir, highWaterFileName), highWaterMark{Format: format, Node: 7, Seq: 1}); err != nil {
 				t.Fatal(err)
 			}
@@ -29,15 +29,15 @@ func TestALogOfAnotherFormatIsLeftAlone(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			_, opened := Open(cfg)
-			_, salvaged := Salvage(cfg.Dir)
-			for _, err := range []error{opened, salvaged} {
-				if err == nil || !strings.Contains(err.Error(), fmt.Sprintf("this program knows %d", formatVersion)) {
-					t.Errorf("a log of format %d: %v", format, err)
+			_, openErr := Open(cfg)
+			_, salvageErr := Salvage(cfg.Dir)
+			for _, err := range []error{openErr, salvageErr} {
+				if err == nil || !strings.Contains(err.Error(), fmt.Sprintf("supports only %d", formatVersion)) {
+					t.Errorf("format version %d: got %v, want an unsupported format error", format, err)
 				}
 			}
 			if after, err := os.ReadDir(dbDir(cfg.Dir)); err != nil || len(after) != len(before) {
-				t.Errorf("%d files became %d, %v", len(before), len(after), err)
+				t.Errorf("the number of files changed from %d to %d, %v", len(before), len(after), err)
 			}
 		}
 	})

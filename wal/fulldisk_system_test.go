@@ -20,34 +20,33 @@ import (
 	"forebay/wal/message"
 )
 
-// thief is another program that takes every block of a disk that is free, as soon as
-// it is free.
-type thief struct {
+// diskFiller simulates another program that allocates every disk block as soon as it becomes free.
+type diskFiller struct {
 	path string
 	done sync.WaitGroup
-	end  func() // it keeps what it has
+	stop func() // stops allocating, but keeps the allocated blocks
 }
 
-func startThief(t *testing.T, at string) *thief {
+func startDiskFiller(t *testing.T, dir string) *diskFiller {
 	t.Helper()
-	th := &thief{path: filepath.Join(at, "stolen")}
+	filler := &diskFiller{path: filepath.Join(dir, "stolen")}
 	stop := make(chan struct{})
-	th.end = sync.OnceFunc(func() { close(stop); th.done.Wait() })
-	t.Cleanup(th.end)
-	f, err := os.Create(th.path)
+	filler.stop = sync.OnceFunc(func() { close(stop); filler.done.Wait() })
+	t.Cleanup(filler.stop)
+	f, err := os.Create(filler.path)
 	if err != nil {
 		t.Fatal(err)
 	}
-	th.done.Go(func() {
+	filler.done.Go(func() {
 		defer f.Close()
-		for taken := int64(0); ; {
+		for allocated := int64(0); ; {
 			for step := int64(1 << 20); step >= 4096; {
-				err := unix.Fallocate(int(f.Fd()), 0, taken, step)
+				err := unix.Fallocate(int(f.Fd()), 0, allocated, step)
 				if err == unix.EOPNOTSUPP {
-					_, err = f.WriteAt(make([]byte, step), taken)
+					_, err = f.WriteAt(make([]byte, step), allocated)
 				}
 				if err == nil {
-					taken += step
+					allocated += step
 				} else {
 					step /= 2
 				}
@@ -58,56 +57,58 @@ func startThief(t *testing.T, at string) *thief {
 			time.Sleep(100 * time.Microsecond)
 		}
 	})
-	return th
+	return filler
 }
 
-// giveBack ends the thief and frees what it has.
-func (th *thief) giveBack(t *testing.T) {
+// release stops the filler and frees its blocks.
+func (filler *diskFiller) release(t *testing.T) {
 	t.Helper()
-	th.end()
-	if err := os.Remove(th.path); err != nil {
+	filler.stop()
+	if err := os.Remove(filler.path); err != nil {
 		t.Fatal(err)
 	}
 }
 
-// fullDiskConfig is what childConfig makes of the directory.
+// fullDiskConfig returns the configuration that a writer child uses for its WAL on d.
 func fullDiskConfig(d *loopDisk) Config {
-	return realTimeConfig(filepath.Join(d.at, "wal"), 1<<20)
+	return realTimeConfig(filepath.Join(d.mountPoint, "wal"), 1<<20)
 }
 
-// TestAFullDiskDoesNotKill: a process under load lives while another takes every block
-// that is freed, refuses meanwhile, and accepts again when there is room. Then it is
-// killed, and nothing that it accepted is lost.
-func TestAFullDiskDoesNotKill(t *testing.T) {
+// TestProcessSurvivesFullDisk checks that a process under load survives while another program takes
+// every free block, rejects messages during that time, and resumes when space is freed. After the
+// process is killed, no accepted message may be missing.
+func TestProcessSurvivesFullDisk(t *testing.T) {
 	t.Parallel()
 	d := newLoopDisk(t, 128)
 	cfg := fullDiskConfig(d)
-	account := newTold()
+	history := newChildHistory()
 	for range testenv.Rounds(1, 20) {
-		cmd := child(t, "write", "DIR="+cfg.Dir, fmt.Sprint("FROM=", account.next()))
-		account.writeUntil(t, cmd, 0, func() {
+		cmd := childCommand(t, "write", "DIR="+cfg.Dir, fmt.Sprint("FROM=", history.nextNumber()))
+		history.runChildUntil(t, cmd, 0, func() {
 			for range 3 {
-				taken, refused := account.taken.Load(), account.refused.Load()
-				eventually(t, "messages are accepted", func() bool { return account.taken.Load() > taken+1500 }) // a memtable and more
-				th := startThief(t, d.at)
-				eventually(t, "messages are refused for want of space", func() bool { return account.refused.Load() > refused+1500 })
-				th.giveBack(t)
+				accepted, rejected := history.acceptedCount.Load(), history.rejectedCount.Load()
+				// More than one memtable.
+				eventually(t, "messages are accepted", func() bool { return history.acceptedCount.Load() > accepted+1500 })
+				filler := startDiskFiller(t, d.mountPoint)
+				eventually(t, "messages are rejected for lack of space", func() bool { return history.rejectedCount.Load() > rejected+1500 })
+				filler.release(t)
 			}
 			_ = cmd.Process.Kill()
 		})
-		l := openTest(t, cfg)
-		account.check(t, l, true)
-		closeTest(t, l)
+		l := mustOpen(t, cfg)
+		history.check(t, l, true)
+		mustClose(t, l)
 	}
-	t.Logf("%d accepted, %d refused", account.taken.Load(), account.refused.Load())
+	t.Logf("%d accepted, %d rejected", history.acceptedCount.Load(), history.rejectedCount.Load())
 }
 
-// TestAFullDiskKillsWithoutAllocation is the control run: on a file system that can't
-// allocate ahead the same must end the process, or the test above proves nothing.
-func TestAFullDiskKillsWithoutAllocation(t *testing.T) {
+// TestFullDiskCausesSIGBUSWithoutFallocate is the control for TestProcessSurvivesFullDisk. On a
+// file system without fallocate, the same load must kill the process; otherwise that test proves
+// nothing.
+func TestFullDiskCausesSIGBUSWithoutFallocate(t *testing.T) {
 	t.Parallel()
 	d := newLoopDisk(t, 64, "-O", "^extent,^64bit")
-	cmd := child(t, "write", "DIR="+fullDiskConfig(d).Dir, "FROM=0")
+	cmd := childCommand(t, "write", "DIR="+fullDiskConfig(d).Dir, "FROM=0")
 	var stderr bytes.Buffer
 	cmd.Stderr = &stderr
 	stdout, err := cmd.StdoutPipe()
@@ -118,28 +119,28 @@ func TestAFullDiskKillsWithoutAllocation(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = cmd.Process.Kill() }()
-	ended := make(chan struct{})
-	account := newTold()
-	go func() { defer close(ended); account.listen(stdout, 0, make(chan struct{})) }()
-	for round := 0; round < 30 && !isClosed(ended); round++ {
-		taken, refused := account.taken.Load(), account.refused.Load()
-		eventually(t, "messages are accepted", func() bool { return isClosed(ended) || account.taken.Load() > taken+100 })
-		th := startThief(t, d.at)
-		eventually(t, "the child dies or rejects messages", func() bool { return isClosed(ended) || account.refused.Load() > refused+1500 })
-		th.giveBack(t)
+	exited := make(chan struct{})
+	history := newChildHistory()
+	go func() { defer close(exited); history.readEvents(stdout, 0, make(chan struct{})) }()
+	for round := 0; round < 30 && !isClosed(exited); round++ {
+		accepted, rejected := history.acceptedCount.Load(), history.rejectedCount.Load()
+		eventually(t, "messages are accepted", func() bool { return isClosed(exited) || history.acceptedCount.Load() > accepted+100 })
+		filler := startDiskFiller(t, d.mountPoint)
+		eventually(t, "the child dies or rejects messages", func() bool { return isClosed(exited) || history.rejectedCount.Load() > rejected+1500 })
+		filler.release(t)
 	}
 	_ = cmd.Process.Kill()
-	<-ended
+	<-exited
 	if err := cmd.Wait(); !bytes.Contains(stderr.Bytes(), []byte("SIGBUS")) {
-		t.Errorf("the process ended with %v and no SIGBUS\n%.2000s", err, stderr.Bytes())
+		t.Errorf("the process exited with %v, want SIGBUS\n%.2000s", err, stderr.Bytes())
 	}
 }
 
-// hog fills the disk but for some bytes, as another program would.
-func hog(t *testing.T, at string, leave int64) (free func()) {
+// fillDisk fills the file system, as another program might, until only leave bytes are free.
+func fillDisk(t *testing.T, dir string, leave int64) (free func()) {
 	t.Helper()
-	path := filepath.Join(at, "hog")
-	avail, err := badgerfile.FreeBytes(at)
+	path := filepath.Join(dir, "hog")
+	avail, err := badgerfile.FreeBytes(dir)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -148,13 +149,13 @@ func hog(t *testing.T, at string, leave int64) (free func()) {
 		t.Fatal(err)
 	}
 	defer f.Close()
-	taken := int64(0)
-	for step := avail; step >= 4096; { // the file's own map needs some blocks
-		if step = min(step, avail-leave-taken); step <= 0 || unix.Fallocate(int(f.Fd()), 0, taken, step) != nil {
+	allocated := int64(0)
+	for step := avail; step >= 4096; { // halve on failure, because the extent tree needs blocks too
+		if step = min(step, avail-leave-allocated); step <= 0 || unix.Fallocate(int(f.Fd()), 0, allocated, step) != nil {
 			step /= 2
 			continue
 		}
-		taken += step
+		allocated += step
 	}
 	return func() {
 		if err := os.Remove(path); err != nil {
@@ -163,16 +164,16 @@ func hog(t *testing.T, at string, leave int64) (free func()) {
 	}
 }
 
-// TestAFullDiskIsRefusedBeforeItIsFull runs on a small disk of its own: appends
-// until ErrWALFull, completes everything while it is full, is filled further from
-// outside, resumes by itself, and opens after a stop on a disk with nothing left.
-func TestAFullDiskIsRefusedBeforeItIsFull(t *testing.T) {
+// TestAppendsAreRejectedBeforeDiskIsFull runs on a small dedicated disk. It appends until
+// ErrWALFull, completes all messages while another program takes more space, checks that appends
+// resume automatically, and finally reopens the WAL on a completely full disk.
+func TestAppendsAreRejectedBeforeDiskIsFull(t *testing.T) {
 	t.Parallel()
 	d := newLoopDisk(t, 80)
 	cfg := fullDiskConfig(d)
 	cfg.Capacity, cfg.reclaimInterval = 1000, time.Second
-	l := openTest(t, cfg)
-	want := held{}
+	l := mustOpen(t, cfg)
+	want := expectedMessages{}
 	fill := func() {
 		t.Helper()
 		var mu sync.Mutex
@@ -203,17 +204,17 @@ func TestAFullDiskIsRefusedBeforeItIsFull(t *testing.T) {
 	fill()
 	var free int64
 	var err error
-	eventually(t, "half of the reserve is free, whatever compactions need for a while", func() bool {
-		free, err = badgerfile.FreeBytes(d.at)
+	eventually(t, "half of the reserve is free once compactions have finished", func() bool {
+		free, err = badgerfile.FreeBytes(d.mountPoint)
 		return err != nil || free >= cfg.withDefaults().reservedBytes()/2
 	})
 	t.Logf("full at %d messages, %d MiB free", len(want), free>>20)
-	if err != nil || len(want) < 300 { // it refuses for a moment before it has looked again
+	if err != nil || len(want) < 300 { // rejection may start early, based on an estimate
 		t.Fatalf("full at %d messages, %d MiB free, %v", len(want), free>>20, err)
 	}
-	// Another program takes more; the drain goes on all the same.
-	release := hog(t, d.at, cfg.withDefaults().reservedBytes()/2)
-	got := drain(t, l)
+	// Draining must keep working even if another program takes more space.
+	release := fillDisk(t, d.mountPoint, cfg.withDefaults().reservedBytes()/2)
+	got := dequeueAll(t, l)
 	if err := want.check(got); err != nil {
 		t.Fatal(err)
 	}
@@ -228,10 +229,10 @@ func TestAFullDiskIsRefusedBeforeItIsFull(t *testing.T) {
 		got = got[n:]
 	}
 	release()
-	eventually(t, "appends resume by themselves", func() bool { return !l.IsFull() })
+	eventually(t, "appends resume automatically", func() bool { return !l.IsFull() })
 	for i := range 100 {
 		m := bigMessage(i, 20_000)
-		eventually(t, "room for one more", func() bool { // it may be full again in between
+		eventually(t, "another append succeeds", func() bool { // the WAL may briefly be full again
 			r, err := l.Append(t.Context(), m)
 			if err == nil {
 				want[r.ID] = m.AppendEncoded(nil)
@@ -241,44 +242,45 @@ func TestAFullDiskIsRefusedBeforeItIsFull(t *testing.T) {
 			return err == nil
 		})
 	}
-	// Stopped, which leaves the ballast, and the disk filled to the last block.
-	closeTest(t, l)
-	release = hog(t, d.at, 0)
-	if free, err = badgerfile.FreeBytes(d.at); err != nil || free > 1<<20 {
+	// Close the WAL, which leaves the ballast file, and then fill the disk completely.
+	mustClose(t, l)
+	release = fillDisk(t, d.mountPoint, 0)
+	if free, err = badgerfile.FreeBytes(d.mountPoint); err != nil || free > 1<<20 {
 		t.Fatal(free, err)
 	}
-	l = openTest(t, cfg)
-	if err := want.check(drain(t, l)); err != nil {
+	l = mustOpen(t, cfg)
+	if err := want.check(dequeueAll(t, l)); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := l.Append(t.Context(), testMessage(0)); err != nil && !errors.Is(err, message.ErrWALFull) {
 		t.Fatal(err)
 	}
-	eventually(t, "a full disk is found full", func() bool { return l.IsFull() })
+	eventually(t, "the WAL detects the full disk", func() bool { return l.IsFull() })
 	release()
-	eventually(t, "appends resume by themselves", func() bool {
+	eventually(t, "appends resume automatically", func() bool {
 		_, err := l.Append(t.Context(), testMessage(0))
 		return err == nil
 	})
-	closeTest(t, l)
+	mustClose(t, l)
 }
 
-// TestOpenOnAFullDiskSaysSo: there was no room for the ballast when the log was closed.
-func TestOpenOnAFullDiskSaysSo(t *testing.T) {
+// TestOpenReportsFullDisk covers a full disk without a ballast file, as if there had been no space
+// for it when the WAL was closed.
+func TestOpenReportsFullDisk(t *testing.T) {
 	d := newLoopDisk(t, 64)
 	cfg := fullDiskConfig(d)
-	l := openTest(t, cfg)
+	l := mustOpen(t, cfg)
 	mustAppend(t, l, testMessage(0))
-	closeTest(t, l)
+	mustClose(t, l)
 	removeAll(t, cfg.Dir, "db/*.mem")
-	release := hog(t, d.at, 0)
+	release := fillDisk(t, d.mountPoint, 0)
 	if _, err := Open(cfg); err == nil || !strings.Contains(err.Error(), "is full") {
 		t.Fatal(err)
 	}
 	release()
-	l = openTest(t, cfg)
+	l = mustOpen(t, cfg)
 	if l.QueuedCount() != 1 {
-		t.Fatalf("%d wait", l.QueuedCount())
+		t.Fatalf("got %d queued messages, want 1", l.QueuedCount())
 	}
-	closeTest(t, l)
+	mustClose(t, l)
 }

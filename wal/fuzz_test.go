@@ -8,58 +8,59 @@ import (
 	"forebay/wal/message"
 )
 
-// FuzzRecord opens every kind of value: none may panic, and what opens is sealed
-// again to the same bytes; a record, which may be packed by now, to one of the same.
+// FuzzRecord decodes arbitrary bytes as every kind of value. No decoder may panic, and a decoded
+// value must re-encode to the same bytes. Blocks are compressed, so they only need to re-encode to
+// the same records.
 func FuzzRecord(f *testing.F) {
 	id := message.NewID(1, 2, 7, message.Low, 3)
 	f.Add([]byte{}, id[:])
-	f.Add(blockOf(blockKey(id), message.Entry{ID: id, Seq: 8}, message.Entry{ID: id, Seq: 9, Accepted: message.ClockReading{Wall: 5, Node: 6}, Payload: []byte("payload")}), blockKey(id))
+	f.Add(encodeTestBlock(blockKey(id), message.Entry{ID: id, Seq: 8}, message.Entry{ID: id, Seq: 9, Accepted: message.ClockReading{Wall: 5, Node: 6}, Payload: []byte("payload")}), blockKey(id))
 	f.Add(encodeValue([]byte("kacme\x00key"), idempotencyRecord{ID: id, ExpiresAt: 7}), []byte("kacme\x00key"))
 	f.Add(encodeValue(checkpointKey, checkpoint{Seq: 1, ID: id, Time: message.ClockReading{Wall: 5, Node: 6}}), checkpointKey)
 	f.Add(encodeValue(chunkKey(3), new(bitmap)[:]), chunkKey(3))
 	f.Fuzz(func(t *testing.T, value, key []byte) {
-		// The sum is made right half of the time, or the fuzzer gets nowhere.
-		for _, v := range [][]byte{value, resealed(value, key)} {
+		// Also try the input with a valid checksum, or the fuzzer would never get past that check.
+		for _, v := range [][]byte{value, withValidHeader(value, key)} {
 			if block, err := decodeBlock(nil, key, v); err == nil {
-				var again []message.Entry
+				var entries []message.Entry
 				for _, r := range block {
-					again = append(again, r.entry())
+					entries = append(entries, r.entry())
 				}
-				if same, err := decodeBlock(nil, key, blockOf(key, again...)); err != nil || !reflect.DeepEqual(same, block) {
-					t.Errorf("%+v, sealed again: %+v, %v", block, same, err)
+				if decoded, err := decodeBlock(nil, key, encodeTestBlock(key, entries...)); err != nil || !reflect.DeepEqual(decoded, block) {
+					t.Errorf("%+v re-encoded and decoded: %+v, %v", block, decoded, err)
 				}
 			}
-			var c idempotencyRecord
-			if decodeValue(v, key, &c) == nil {
-				same(t, "claim", encodeValue(key, c), v)
+			var rec idempotencyRecord
+			if decodeValue(v, key, &rec) == nil {
+				checkSameBytes(t, "idempotency record", encodeValue(key, rec), v)
 			}
-			var h checkpoint
-			if decodeValue(v, key, &h) == nil {
-				same(t, "head", encodeValue(key, h), v)
+			var cp checkpoint
+			if decodeValue(v, key, &cp) == nil {
+				checkSameBytes(t, "checkpoint", encodeValue(key, cp), v)
 			}
 			var b bitmap
 			if decodeValue(v, key, b[:]) == nil {
-				same(t, "bitmap", encodeValue(key, b[:]), v)
+				checkSameBytes(t, "bitmap", encodeValue(key, b[:]), v)
 			}
 		}
 		if got, err := parseBlockKey(key); err == nil {
-			same(t, "key", blockKey(got), key)
+			checkSameBytes(t, "key", blockKey(got), key)
 		}
 	})
 }
 
-func resealed(value, salt []byte) []byte {
+func withValidHeader(value, key []byte) []byte {
 	if len(value) < valueHeaderSize {
 		return value
 	}
 	v := bytes.Clone(value)
-	writeValueHeader(v, salt)
+	writeValueHeader(v, key)
 	return v
 }
 
-func same(t *testing.T, what string, got, want []byte) {
+func checkSameBytes(t *testing.T, what string, got, want []byte) {
 	t.Helper()
 	if !bytes.Equal(got, want) {
-		t.Errorf("%s: sealed again % x, was % x", what, got, want)
+		t.Errorf("%s: re-encoded as % x, want % x", what, got, want)
 	}
 }

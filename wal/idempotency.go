@@ -12,35 +12,38 @@ import (
 	"forebay/wal/message"
 )
 
-// keyReservations has the idempotency keys of the messages that are on their way to the disk, and knows whom
-// to ask about them. Once a message is written, its key is a claim in the database.
+// keyReservations tracks the idempotency keys of messages that are not yet durable, and looks them
+// up on other nodes. Once a message is written, its key is an idempotencyRecord in the database.
 type keyReservations struct {
-	reserved sync.Map // of *reservation, by the key of the claim
+	reserved sync.Map // database key → *reservation
 
-	remoteLookup func([]message.IdempotencyKey) []message.Receipt // see SetRemoteKeyLookup; nil if nobody is asked
-	lookupSlots  chan struct{}                                    // has an element for each group that has asked
+	// See SetRemoteKeyLookup; may be nil.
+	remoteLookup func([]message.IdempotencyKey) []message.Receipt
+	// Semaphore that limits the batches between remote lookup and commit.
+	lookupSlots chan struct{}
 }
 
-// reservation lasts from when a message comes until it is answered. Meanwhile, no other message
-// with its key is written.
+// reservation holds an idempotency key from the arrival of a message until its append has finished.
+// No other message with the same key is written during that time.
 type reservation struct {
 	key   message.IdempotencyKey
 	state atomic.Int32
 }
 
-// The states of a reservation. It leaves pending once, for one of the others.
+// The states of a reservation. It changes at most once, from pending to one of the other two.
 const (
 	reservationPending int32 = iota
-	reservationWriting       // the writer has taken the message, which may not be synced yet
-	reservationYielded       // another message goes first: see reserve and Contest
+	reservationWriting       // the writer has taken the message, but may not have synced it yet
+	reservationYielded       // another message has precedence; see reserve and CheckKeyConflicts
 )
 
-// reserve gives an append the key. If another message has it, this one yields. It still gets the
-// first answer if the key turns out to be known, as the other may be a repeat, too.
+// reserve reserves key for the append o. If another append already holds the key, o yields and will
+// not be written. It still gets the original receipt if the key turns out to be stored already,
+// because the other append may be a retry too.
 func (k *keyReservations) reserve(o *op, key message.IdempotencyKey) error {
 	dbKey := idempotencyRecordKey(key)
 	if len(dbKey) > maxIdempotencyKeyBytes {
-		return fmt.Errorf("%w: an idempotency key of %d bytes", message.ErrTooLarge, len(key.Value))
+		return fmt.Errorf("%w: idempotency key has %d bytes", message.ErrTooLarge, len(key.Value))
 	}
 	r := &reservation{key: key}
 	if other, loaded := k.reserved.LoadOrStore(string(dbKey), r); loaded {
@@ -59,35 +62,38 @@ func (k *keyReservations) release(o *op) {
 	}
 }
 
-// find returns nil if the key is not reserved.
+// find returns the reservation for key, or nil if there is none.
 func (k *keyReservations) find(key message.IdempotencyKey) *reservation {
 	value, _ := k.reserved.Load(string(idempotencyRecordKey(key)))
 	r, _ := value.(*reservation)
 	return r
 }
 
-// SetRemoteKeyLookup is for a log whose clients may have sent the same message to another node. Before the
-// log writes messages with idempotency keys, it calls ask with all keys of a group or batch. It
-// must be called before the first append.
+// SetRemoteKeyLookup enables deduplication across nodes, for clients that may have sent the same
+// message to another node. Before writing messages that have idempotency keys, the WAL calls lookup
+// once with all keys of the batch. SetRemoteKeyLookup must be called before the first append.
 //
-// ask must limit its time. It returns a receipt for each key, or none if nobody has answered. A
-// receipt that is Replayed or has an error is the answer to the message, which is not written.
+// lookup must enforce its own timeout. It returns one receipt per key, or no receipts if no node
+// responded. If a receipt has Replayed or Err set, it becomes the result of the append, and the
+// message is not written.
 func (l *Log) SetRemoteKeyLookup(lookup func([]message.IdempotencyKey) []message.Receipt) {
-	maxConcurrent := runtime.GOMAXPROCS(0) + 2 // some work while others wait for an answer or the disk
+	maxConcurrent := runtime.GOMAXPROCS(0) + 2 // extra slots cover waits for the network or disk
 	l.queue.keys.remoteLookup = lookup
 	l.queue.keys.lookupSlots = make(chan struct{}, maxConcurrent)
 }
 
-// needsRemoteLookup reports whether others must be asked before an op is written.
+// needsRemoteLookup reports whether o's idempotency key must be looked up on other nodes before o
+// is written.
 func (k *keyReservations) needsRemoteLookup(o *op) bool {
 	return k.remoteLookup != nil && o.reservation != nil
 }
 
-// lookupRemote answers the ops whose keys others know.
+// lookupRemote looks up the idempotency keys of ops on other nodes, and sets the result of each op
+// whose key is already in use there.
 func (k *keyReservations) lookupRemote(ops []op) (err error) {
-	defer func() { // a panic costs these messages, and not the process
+	defer func() { // a panic fails only these messages, not the process
 		if v := recover(); v != nil {
-			err = fmt.Errorf("ask about idempotency keys: panic: %v\n%s", v, debug.Stack())
+			err = fmt.Errorf("look up idempotency keys: panic: %v\n%s", v, debug.Stack())
 		}
 	}()
 	keyedOps := make([]*op, 0, len(ops))
@@ -108,13 +114,18 @@ func (k *keyReservations) lookupRemote(ops []op) (err error) {
 	return nil
 }
 
-// CheckKeyConflicts answers another node that asks about keys, with a receipt for each. If this log has a
-// message with the key, the receipt is that of Repeat. If one is on its way, the error is
-// ErrIdempotencyInProgress. With yield, a message that the writer has not taken yet gives way instead: it is
-// that one which gets ErrIdempotencyInProgress. The zero receipt means that the other node may go on.
+// CheckKeyConflicts serves another node's remote key lookup and returns one receipt per key. If
+// this WAL has a message with the key, the receipt is the same as from LookupIdempotencyKey. If
+// such a message is still being appended, the receipt's error is ErrIdempotencyInProgress. A zero
+// receipt means that the other node may write its message.
+//
+// If yield is true, a local append that has not yet reached the writer loses the conflict instead:
+// it fails with ErrIdempotencyInProgress, and the other node gets a zero receipt.
 func (l *Log) CheckKeyConflicts(keys []message.IdempotencyKey, yield bool) []message.Receipt {
 	receipts := make([]message.Receipt, len(keys))
-	for i, key := range keys { // reservations come first: when one ends, the claim is there
+	// Check the reservations before the database. A key is stored before its reservation is
+	// released, so this order cannot miss it.
+	for i, key := range keys {
 		r := l.queue.keys.find(key)
 		if r == nil {
 			continue
@@ -126,7 +137,7 @@ func (l *Log) CheckKeyConflicts(keys []message.IdempotencyKey, yield bool) []mes
 			receipts[i].Err = message.ErrIdempotencyInProgress
 		}
 	}
-	// If the disk does not answer, this node knows as little as one that is away.
+	// If the disk hangs, report no stored keys, which has the same effect as an unreachable node.
 	_ = l.db.Read(l.stall.stalled(), func(txn *badger.Txn) error {
 		for i, key := range keys {
 			if r, found := l.lookupKeyInTxn(txn, key); found {
@@ -138,8 +149,8 @@ func (l *Log) CheckKeyConflicts(keys []message.IdempotencyKey, yield bool) []mes
 	return receipts
 }
 
-// LookupIdempotencyKey returns what Append would answer if an earlier message has the key. It asks nobody and
-// writes nothing. If the disk does not answer, nothing is found.
+// LookupIdempotencyKey returns the receipt that Append would return if an earlier message has the
+// key. It neither contacts other nodes nor writes anything. If the disk hangs, found is false.
 func (l *Log) LookupIdempotencyKey(key message.IdempotencyKey) (r message.Receipt, found bool) {
 	if key.Value == "" {
 		return r, false
@@ -151,12 +162,15 @@ func (l *Log) LookupIdempotencyKey(key message.IdempotencyKey) (r message.Receip
 	return r, found
 }
 
-func (l *Log) lookupKeyInTxn(txn *badger.Txn, key message.IdempotencyKey) (r message.Receipt, found bool) {
+func (l *Log) lookupKeyInTxn(
+	txn *badger.Txn, key message.IdempotencyKey,
+) (r message.Receipt, found bool) {
 	rec, err := getIdempotencyRecord(txn, idempotencyRecordKey(key))
 	if err != nil || rec.ExpiresAt <= l.Now().Node {
 		return r, false
 	}
-	// A claim can be read from its commit on, but its message is durable only after the sync.
+	// The record is visible as soon as it is committed, but its message is durable only after the
+	// sync.
 	reserved := l.queue.keys.find(key)
 	switch {
 	case reserved != nil && reserved.state.Load() == reservationWriting:
@@ -171,6 +185,8 @@ func (l *Log) lookupKeyInTxn(txn *badger.Txn, key message.IdempotencyKey) (r mes
 	return r, true
 }
 
+// idempotencyRecord is the stored value of an idempotency key. It describes the first message that
+// used the key.
 type idempotencyRecord struct {
 	ID          message.ID
 	Fingerprint message.Fingerprint
@@ -178,7 +194,7 @@ type idempotencyRecord struct {
 	ExpiresAt   message.Instant
 }
 
-// getIdempotencyRecord returns the message that has used an idempotency key; the zero claim if none has.
+// getIdempotencyRecord returns the record stored under key, or the zero record if there is none.
 func getIdempotencyRecord(txn *badger.Txn, key []byte) (rec idempotencyRecord, err error) {
 	value, err := getValue(txn, key)
 	if value != nil {

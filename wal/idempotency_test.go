@@ -20,63 +20,63 @@ import (
 func TestIdempotencyKeyLifeCycle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
-		clock := newMovedClock(&cfg)
-		l := openTest(t, cfg)
-		first := mustAppend(t, l, keyed(1))
-		again := mustAppend(t, l, keyed(1))
-		if !again.Replayed || again.ID != first.ID {
-			t.Fatalf("replay: %+v, want %s", again, first.ID)
+		clock := newFakeClock(&cfg)
+		l := mustOpen(t, cfg)
+		first := mustAppend(t, l, keyedMessage(1))
+		replay := mustAppend(t, l, keyedMessage(1))
+		if !replay.Replayed || replay.ID != first.ID {
+			t.Fatalf("replay: %+v, want %s", replay, first.ID)
 		}
-		other := keyed(1)
+		other := keyedMessage(1)
 		other.Fingerprint[3]++
 		if _, err := l.Append(t.Context(), other); !errors.Is(err, message.ErrIdempotencyMismatch) {
-			t.Fatalf("another payload: %v", err)
+			t.Fatalf("different payload: got %v, want ErrIdempotencyMismatch", err)
 		}
-		elsewhere := keyed(1)
-		elsewhere.Account = "another"
+		otherAccount := keyedMessage(1)
+		otherAccount.Account = "another"
 		for _, test := range []struct {
 			m     *message.Message
 			found bool
 			err   error
-		}{{keyed(1), true, nil}, {other, true, message.ErrIdempotencyMismatch}, {keyed(2), false, nil}, {elsewhere, false, nil}, {&message.Message{Account: "a"}, false, nil}} {
+		}{{keyedMessage(1), true, nil}, {other, true, message.ErrIdempotencyMismatch}, {keyedMessage(2), false, nil}, {otherAccount, false, nil}, {&message.Message{Account: "a"}, false, nil}} {
 			r, found := l.LookupIdempotencyKey(test.m.ScopedIdempotencyKey())
 			err := r.Err
 			if found != test.found || !errors.Is(err, test.err) || r.Replayed != (found && err == nil) || r.Replayed && r.ID != first.ID {
-				t.Errorf("Repeat of %q of %s: %+v, %v, %v", test.m.IdempotencyKey, test.m.Account, r, found, err)
+				t.Errorf("LookupIdempotencyKey(%q) for account %s: %+v, %v, %v", test.m.IdempotencyKey, test.m.Account, r, found, err)
 			}
 		}
-		if r := mustAppend(t, l, elsewhere); r.Replayed {
-			t.Fatal("the key of one account answers another")
+		if r := mustAppend(t, l, otherAccount); r.Replayed {
+			t.Fatal("an idempotency key matched across accounts")
 		}
-		if err := l.Complete(t.Context(), drain(t, l)); err != nil { // the key outlives its message
+		if err := l.Complete(t.Context(), dequeueAll(t, l)); err != nil { // the key outlives its message
 			t.Fatal(err)
 		}
-		closeTest(t, l)
-		l = openTest(t, cfg)
-		if r := mustAppend(t, l, keyed(1)); !r.Replayed || r.ID != first.ID {
+		mustClose(t, l)
+		l = mustOpen(t, cfg)
+		if r := mustAppend(t, l, keyedMessage(1)); !r.Replayed || r.ID != first.ID {
 			t.Fatalf("replay after restart: %+v, want %s", r, first.ID)
 		}
 		clock.advance(24*time.Hour - time.Second)
-		if r := mustAppend(t, l, keyed(1)); !r.Replayed {
+		if r := mustAppend(t, l, keyedMessage(1)); !r.Replayed {
 			t.Fatal("the key expired too early")
 		}
 		clock.advance(2 * time.Second)
-		second := mustAppend(t, l, keyed(1))
+		second := mustAppend(t, l, keyedMessage(1))
 		if second.Replayed {
 			t.Fatal("the key did not expire")
 		}
-		if r := mustAppend(t, l, keyed(1)); !r.Replayed || r.ID != second.ID {
+		if r := mustAppend(t, l, keyedMessage(1)); !r.Replayed || r.ID != second.ID {
 			t.Fatalf("replay of the second message: %+v, want %s", r, second.ID)
 		}
-		closeTest(t, l)
+		mustClose(t, l)
 	})
 }
 
-// claims counts the idempotency keys on disk.
-func claims(t *testing.T, l *Log) (n int) {
+// countIdempotencyKeys returns the number of idempotency keys on disk.
+func countIdempotencyKeys(t *testing.T, l *Log) (n int) {
 	t.Helper()
 	err := l.db.View(func(txn *badger.Txn) error {
-		return each(txn, prefixIdempotency, func(_, _ []byte) error { n++; return nil })
+		return forEachKey(txn, prefixIdempotency, func(_, _ []byte) error { n++; return nil })
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -84,16 +84,17 @@ func claims(t *testing.T, l *Log) (n int) {
 	return n
 }
 
-// TestKeysLeaveTheDisk some time after they have expired: Badger drops them.
-func TestKeysLeaveTheDisk(t *testing.T) {
+// TestIdempotencyKeysHaveBadgerTTL checks that a key's Badger TTL ends some time after the key
+// expires.
+func TestIdempotencyKeysHaveBadgerTTL(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := openTest(t, testConfig(t))
-		mustAppend(t, l, keyed(1))
+		l := mustOpen(t, testConfig(t))
+		mustAppend(t, l, keyedMessage(1))
 		err := l.db.View(func(txn *badger.Txn) error {
-			item, err := txn.Get(idempotencyRecordKey(keyed(1).ScopedIdempotencyKey()))
+			item, err := txn.Get(idempotencyRecordKey(keyedMessage(1).ScopedIdempotencyKey()))
 			if err == nil {
-				if life := time.Until(time.Unix(int64(item.ExpiresAt()), 0)); life != 24*time.Hour+defaultIdempotencySlack {
-					t.Errorf("it stays for %v", life)
+				if ttl := time.Until(time.Unix(int64(item.ExpiresAt()), 0)); ttl != 24*time.Hour+defaultIdempotencySlack {
+					t.Errorf("got a Badger TTL of %v", ttl)
 				}
 			}
 			return err
@@ -101,19 +102,19 @@ func TestKeysLeaveTheDisk(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		closeTest(t, l)
+		mustClose(t, l)
 	})
 }
 
-func TestManyAppendsOfOneKeyGiveOneID(t *testing.T) {
+func TestConcurrentAppendsWithSameKeyGetSameID(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := openTest(t, testConfig(t))
+		l := mustOpen(t, testConfig(t))
 		var ids sync.Map
 		var wg sync.WaitGroup
 		for range 200 {
 			wg.Go(func() {
 				for {
-					r, err := l.Append(context.Background(), keyed(1))
+					r, err := l.Append(context.Background(), keyedMessage(1))
 					if err == nil {
 						ids.Store(r.ID, true)
 						return
@@ -122,7 +123,7 @@ func TestManyAppendsOfOneKeyGiveOneID(t *testing.T) {
 						t.Error(err)
 						return
 					}
-					time.Sleep(time.Millisecond) // as a client does that is told to come again
+					time.Sleep(time.Millisecond) // retry, as a client would
 				}
 			})
 		}
@@ -132,63 +133,63 @@ func TestManyAppendsOfOneKeyGiveOneID(t *testing.T) {
 		if s := l.Stats(); n != 1 || s.LastSeq != 1 {
 			t.Fatalf("%d ids, %d messages", n, s.LastSeq)
 		}
-		closeTest(t, l)
+		mustClose(t, l)
 	})
 }
 
-// TestAWaiterThatGivesUpLetsNoSecondMessageThrough holds the commit back while
-// the client of the first message goes away and another comes with its key.
-func TestAWaiterThatGivesUpLetsNoSecondMessageThrough(t *testing.T) {
+// TestCanceledAppendKeepsKeyReserved blocks the commit, cancels the first append, and checks that a
+// second append with the same key is not written.
+func TestCanceledAppendKeepsKeyReserved(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
-		entered, leave := make(chan struct{}, 10), make(chan struct{})
+		entered, unblock := make(chan struct{}, 10), make(chan struct{})
 		cfg.commit = func(txn *badger.Txn) error {
 			entered <- struct{}{}
-			<-leave
+			<-unblock
 			return txn.Commit()
 		}
-		l := openTest(t, cfg)
+		l := mustOpen(t, cfg)
 		ctx, cancel := context.WithCancel(t.Context())
-		gaveUp := make(chan error, 1)
+		firstErr := make(chan error, 1)
 		go func() {
-			_, err := l.Append(ctx, keyed(1))
-			gaveUp <- err
+			_, err := l.Append(ctx, keyedMessage(1))
+			firstErr <- err
 		}()
 		<-entered
 		cancel()
-		if err := <-gaveUp; !errors.Is(err, context.Canceled) {
+		if err := <-firstErr; !errors.Is(err, context.Canceled) {
 			t.Fatal(err)
 		}
-		if _, err := l.Append(t.Context(), keyed(1)); !errors.Is(err, message.ErrIdempotencyInProgress) {
+		if _, err := l.Append(t.Context(), keyedMessage(1)); !errors.Is(err, message.ErrIdempotencyInProgress) {
 			t.Fatalf("while the first is being written: %v", err)
 		}
 		out := make([]message.Receipt, 2)
-		if err := l.AppendBatch(t.Context(), []*message.Message{keyed(1), keyed(1)}, out); err != nil || !errors.Is(out[0].Err, message.ErrIdempotencyInProgress) || !errors.Is(out[1].Err, message.ErrIdempotencyInProgress) {
+		if err := l.AppendBatch(t.Context(), []*message.Message{keyedMessage(1), keyedMessage(1)}, out); err != nil || !errors.Is(out[0].Err, message.ErrIdempotencyInProgress) || !errors.Is(out[1].Err, message.ErrIdempotencyInProgress) {
 			t.Fatalf("in a batch: %v, %+v", err, out)
 		}
-		close(leave)
+		close(unblock)
 		synctest.Wait()
-		r := mustAppend(t, l, keyed(1))
+		r := mustAppend(t, l, keyedMessage(1))
 		if !r.Replayed || l.Stats().LastSeq != 1 {
 			t.Fatalf("%+v, %d messages", r, l.Stats().LastSeq)
 		}
-		closeTest(t, l)
+		mustClose(t, l)
 	})
 }
 
-// TestKeyAndMessageAreWrittenTogether cuts the log file behind every one of its
-// bytes in turn: what opens has both or neither.
+// TestKeyAndMessageAreWrittenTogether truncates Badger's log file at many offsets and checks that
+// each message and its idempotency key either both survive or are both lost.
 func TestKeyAndMessageAreWrittenTogether(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cfg := tinyConfig(t)
-		l := openTest(t, cfg)
+		l := mustOpen(t, cfg)
 		synctest.Wait() // the high-water mark stays at zero until time passes
 		for i := range 3 {
-			mustAppend(t, l, keyed(i))
+			mustAppend(t, l, keyedMessage(i))
 		}
 		dir := crashCopy(t, cfg.Dir)
-		closeTest(t, l)
+		mustClose(t, l)
 		mem := dbDir(dir) + "/00001.mem"
 		data := readFile(t, mem)
 		n := len(badgerfile.TrimTrailingZeros(data))
@@ -198,19 +199,19 @@ func TestKeyAndMessageAreWrittenTogether(t *testing.T) {
 			torn := append(bytes.Clone(data[:cut]), make([]byte, len(data)-cut)...)
 			writeFile(t, dbDir(cfg.Dir)+"/00001.mem", torn)
 			writeFile(t, cfg.Dir+"/"+highWaterFileName, readFile(t, dir+"/"+highWaterFileName))
-			l := openTest(t, cfg)
-			messages, keys := l.QueuedCount(), claims(t, l)
-			closeTest(t, l)
+			l := mustOpen(t, cfg)
+			messages, keys := l.QueuedCount(), countIdempotencyKeys(t, l)
+			mustClose(t, l)
 			if messages != keys {
-				t.Fatalf("cut at %d of %d: %d messages, %d keys", cut, n, messages, keys)
+				t.Fatalf("truncated at %d of %d: %d messages, %d keys", cut, n, messages, keys)
 			}
 		}
 	})
 }
 
-func TestKeysAreNotMixedUp(t *testing.T) {
+func TestIdempotencyKeysDoNotCollide(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := openTest(t, testConfig(t))
+		l := mustOpen(t, testConfig(t))
 		for _, pair := range [][2]string{{"a", "b c"}, {"a b", "c"}, {"a", "b"}, {"ab", "b"}} {
 			m := testMessage(0)
 			m.Account, m.IdempotencyKey = pair[0], pair[1]
@@ -223,23 +224,25 @@ func TestKeysAreNotMixedUp(t *testing.T) {
 		if _, err := l.Append(t.Context(), m); !errors.Is(err, message.ErrTooLarge) {
 			t.Fatalf("a key of 3,000 bytes: %v", err)
 		}
-		closeTest(t, l)
+		mustClose(t, l)
 	})
 }
 
-// TestExpiredKeysFreeTheLog: idempotency keys that have expired give back their space, though nothing
-// else is in the log, and nothing new comes.
-func TestExpiredKeysFreeTheLog(t *testing.T) {
+// TestExpiredKeysFreeDiskSpace checks that the space of expired idempotency keys is reclaimed even
+// if the WAL is otherwise empty and idle.
+func TestExpiredKeysFreeDiskSpace(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cfg := tinyConfig(t)
-		cfg.MaxDiskBytes, cfg.IdempotencyTTL, cfg.idempotencySlack, cfg.reclaimInterval = 16<<20, time.Minute, time.Nanosecond, time.Hour // the test calls reclaim
-		l := openTest(t, cfg)
-		defer closeTest(t, l)
-		merged := func() (used int64) {
-			r := upkeepOf(l)
+		// The long reclaimInterval disables background reclaiming; the test calls reclaimSpace
+		// itself.
+		cfg.MaxDiskBytes, cfg.IdempotencyTTL, cfg.idempotencySlack, cfg.reclaimInterval = 16<<20, time.Minute, time.Nanosecond, time.Hour
+		l := mustOpen(t, cfg)
+		defer mustClose(t, l)
+		compactAndMeasure := func() (used int64) {
+			r := newTestMaintainer(l)
 			r.roundsSinceCompaction = expiredKeyCompactionRounds
-			for range 2 { // the memtable is filled, then all is merged
+			for range 2 { // the first round flushes the memtable, the second compacts
 				_, err := l.space.measure(false)
 				if err == nil {
 					err = r.reclaimSpace(t.Context())
@@ -247,7 +250,7 @@ func TestExpiredKeysFreeTheLog(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
-				synctest.Wait() // Badger makes a table of the memtable
+				synctest.Wait() // let Badger flush the memtable
 			}
 			used, err := allocatedBytes(cfg.Dir)
 			if err != nil {
@@ -259,11 +262,11 @@ func TestExpiredKeysFreeTheLog(t *testing.T) {
 		for i := 0; i < 8000; {
 			batch, out := make([]*message.Message, 500), make([]message.Receipt, 500)
 			for j := range batch {
-				batch[j] = keyed(i + j)
+				batch[j] = keyedMessage(i + j)
 				batch[j].IdempotencyKey += long
 			}
 			_ = l.AppendBatch(t.Context(), batch, out)
-			if err := l.Complete(t.Context(), drain(t, l)); err != nil {
+			if err := l.Complete(t.Context(), dequeueAll(t, l)); err != nil {
 				t.Fatal(err)
 			}
 			if out[0].Err == nil {
@@ -271,18 +274,18 @@ func TestExpiredKeysFreeTheLog(t *testing.T) {
 			} else if !errors.Is(out[0].Err, message.ErrWALFull) || time.Since(first) > cfg.IdempotencyTTL {
 				t.Fatal(out[0].Err)
 			} else {
-				merged() // the messages themselves take as much
+				compactAndMeasure() // free the space of the completed messages, which are as large as the keys
 			}
 		}
-		if used := merged(); used < 10<<20 {
-			t.Fatalf("%d KiB are used by keys that have not expired: nothing is proved", used>>10)
+		if used := compactAndMeasure(); used < 10<<20 {
+			t.Fatalf("the unexpired keys use only %d KiB; the test needs at least 10 MiB", used>>10)
 		}
-		time.Sleep(cfg.IdempotencyTTL + time.Second) // Badger counts in seconds
+		time.Sleep(cfg.IdempotencyTTL + time.Second) // Badger's TTLs have a resolution of one second
 		limits := l.Limits()
-		limits.MaxDiskBytes = 1 << 20 // whatever is left, space is short
+		limits.MaxDiskBytes = 1 << 20 // force the low-space condition
 		l.Configure(limits)
-		if used := merged(); used > 5<<20 {
-			t.Errorf("%d KiB are used by a log whose keys have all expired", used>>10)
+		if used := compactAndMeasure(); used > 5<<20 {
+			t.Errorf("the WAL still uses %d KiB after all keys have expired", used>>10)
 		}
 	})
 }

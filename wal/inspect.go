@@ -17,13 +17,14 @@ import (
 	"forebay/wal/message"
 )
 
-// Finding is something that is wrong with a log, such as damaged or missing messages.
+// Finding describes one integrity problem in a WAL, such as corrupt or missing messages.
 type Finding struct {
-	Location string `json:"where,omitzero"` // the file or the key
-	// FirstSeq and Last are the numbers of the messages, if these are known.
+	Location string `json:"where,omitzero"` // file name or database key
+	// FirstSeq and LastSeq are the inclusive range of affected sequence numbers, if known.
 	FirstSeq uint64 `json:"first_seq,omitzero"`
 	LastSeq  uint64 `json:"last_seq,omitzero"`
-	// AfterID and Before are the ids of the nearest messages that can be read, if there are any.
+	// AfterID and BeforeID are the IDs of the nearest readable messages before and after that
+	// range, if there are any.
 	AfterID     message.ID `json:"after_id,omitzero"`
 	BeforeID    message.ID `json:"before_id,omitzero"`
 	Description string     `json:"text"`
@@ -32,15 +33,16 @@ type Finding struct {
 func (f Finding) String() string {
 	switch {
 	case f.LastSeq != f.FirstSeq:
-		return fmt.Sprintf("numbers %d to %d: %s", f.FirstSeq, f.LastSeq, f.Description)
+		return fmt.Sprintf("sequence numbers %d to %d: %s", f.FirstSeq, f.LastSeq, f.Description)
 	case f.FirstSeq != 0:
-		return fmt.Sprintf("number %d: %s", f.FirstSeq, f.Description)
+		return fmt.Sprintf("sequence number %d: %s", f.FirstSeq, f.Description)
 	case f.Location != "":
 		return f.Location + ": " + f.Description
 	}
 	return f.Description
 }
 
+// CorruptError is returned by Open if the WAL in Dir fails its integrity check.
 type CorruptError struct {
 	Dir      string
 	Findings []Finding
@@ -51,14 +53,14 @@ func (e *CorruptError) Error() string {
 	for _, f := range e.Findings[:min(len(e.Findings), 3)] {
 		first = append(first, f.String())
 	}
-	return fmt.Sprintf("the log in %s is damaged (%d findings): %s. Nothing was changed. "+
-		"List all with `forebay wal verify`; "+
-		"`forebay wal salvage` sets aside what can't be read and makes the rest usable",
+	return fmt.Sprintf("the WAL in %s is corrupt (%d findings): %s. Nothing was changed. Run "+
+		"`forebay wal verify` to list all findings, or `forebay wal salvage` to set the corrupt "+
+		"WAL aside and recover the readable messages",
 		e.Dir, len(e.Findings), strings.Join(first, "; "))
 }
 
-// highWaterMark says how far the log had certainly come. It has a file of its own, so that a start
-// notices if the end of the log is missing.
+// highWaterMark is a position that the WAL is known to have reached. It is stored in a separate
+// file, so that Open can detect that the tail of the WAL is missing.
 type highWaterMark struct {
 	Format int        `json:"format"`
 	Node   uint16     `json:"node"`
@@ -73,7 +75,7 @@ func writeHighWaterMark(dir string, node uint16, cp checkpoint) error {
 	return disk.WriteChecksummedJSON(filepath.Join(dir, highWaterFileName), mark)
 }
 
-// inspection is what inspect has found out about a log.
+// inspection is the result of inspect.
 type inspection struct {
 	highWater highWaterMark
 	findings  []Finding
@@ -82,22 +84,23 @@ type inspection struct {
 	timeIndex   []timeIndexEntry
 	completions *completionSet
 
-	present         seqSet // the messages that are not complete
+	present         seqSet // incomplete messages found on disk
 	queues          [message.NumPriorities]priorityQueue
-	incomplete      uint64       // how many messages are not complete
-	completedBlocks []message.ID // the last messages of those blocks that are complete
-	largestRecord   int          // size of the largest record that is not complete, in bytes
-	stateCount      int64        // how many messages have been amended
-	blockBuf        []byte       // memory for the records of one block
+	incomplete      uint64       // number of incomplete messages found on disk
+	completedBlocks []message.ID // last message IDs of the blocks that are entirely complete
+	largestRecord   int          // size in bytes of the largest incomplete record
+	stateCount      int64        // number of messages with a stored state
+	blockBuf        []byte       // scratch buffer for decoding blocks
 
-	// Only if the log is to be salvaged:
+	// Used only when salvaging.
 	salvage  bool
-	readable []message.SeqPosition // the messages that can be read, ascending: they tell when others came
+	readable []message.SeqPosition // readable messages, ascending; used to date the lost ones
 }
 
-// inspect checks a log that no process has open, and changes nothing. Every message that is not
-// complete must be there, up to the high-water mark at least. What is wrong is in found. With
-// salvage it goes on after damage, to find out what can be saved.
+// inspect checks the integrity of a WAL that no process has open, without modifying it. Every
+// incomplete message must be present, at least up to the high-water mark. Problems are returned as
+// findings, not as an error. If salvage is true, inspect continues past corrupt files to determine
+// what can be recovered.
 func inspect(dir string, salvage bool) (*inspection, error) {
 	insp := &inspection{
 		completions: &completionSet{},
@@ -113,7 +116,8 @@ func inspect(dir string, salvage bool) (*inspection, error) {
 	case err != nil && !errors.Is(err, fs.ErrNotExist):
 		return nil, err
 	case hasHighWater && insp.highWater.Format != formatVersion:
-		return nil, fmt.Errorf("the log in %s has format %d, this program knows %d",
+		return nil, fmt.Errorf("the WAL in %s has format version %d, but this version of Forebay "+
+			"supports only %d",
 			dir, insp.highWater.Format, formatVersion)
 	}
 	err = badgerfile.CheckDir(context.Background(), dbDir(dir), func(path string, problem error) {
@@ -125,24 +129,27 @@ func inspect(dir string, salvage bool) (*inspection, error) {
 	if err := insp.scanDatabase(dbDir(dir)); err != nil {
 		return nil, err
 	}
-	// Open writes the mark before the first message is accepted.
+	// Open writes the high-water mark before it accepts any message, so the file must exist.
 	if !hasHighWater && insp.checkpoint.Seq > 0 && len(insp.findings) == 0 {
-		insp.addFinding(highWaterFileName, "it is gone: whether the log is whole can't be told")
+		insp.addFinding(highWaterFileName, "file is missing, so the WAL cannot be checked for "+
+			"truncation")
 	}
 	if insp.checkpoint.Seq < insp.highWater.Seq {
-		insp.addFinding(highWaterFileName, "the log ends at number %d, and had come to %d by its "+
-			"high-water mark: the messages between are gone, if they were not complete. "+
-			"A log file (db/*.mem) is missing, or was cut short",
+		insp.addFinding(highWaterFileName, "the WAL ends at sequence number %d, but its "+
+			"high-water mark is %d: any messages in between that were not yet in the store are "+
+			"lost. A Badger log file (db/*.mem) is missing or truncated",
 			insp.checkpoint.Seq, insp.highWater.Seq)
 	}
 	return insp, nil
 }
 
 func (insp *inspection) addFinding(location, format string, args ...any) {
-	insp.findings = append(insp.findings, Finding{Location: location, Description: fmt.Sprintf(format, args...)})
+	finding := Finding{Location: location, Description: fmt.Sprintf(format, args...)}
+	insp.findings = append(insp.findings, finding)
 }
 
-// scanDatabase reads the database: first head, completions and states, then the messages.
+// scanDatabase reads the database files in two passes: first the checkpoint, completion bitmaps and
+// states, then the blocks.
 func (insp *inspection) scanDatabase(dir string) error {
 	latest := map[string]badgerfile.Entry{} // the latest version of each key
 	err := badgerfile.ScanFiles(dir, []byte{prefixState}, insp.salvage, func(e badgerfile.Entry) {
@@ -164,22 +171,25 @@ func (insp *inspection) scanDatabase(dir string) error {
 	var chunkLost bool
 	insp.completions, chunkLost = loadCompletionSet(insp.checkpoint, chunks)
 	if chunkLost {
-		insp.addFinding("", "%d messages are complete by the log's count, and %d by their bitmaps: "+
-			"some of these are gone", insp.checkpoint.Completed, insp.completions.completed)
+		insp.addFinding("", "the checkpoint counts %d complete messages, but the completion "+
+			"bitmaps count %d: some bitmaps are missing",
+			insp.checkpoint.Completed, insp.completions.completed)
 	}
 	err = badgerfile.ScanFiles(dir, nil, insp.salvage, func(e badgerfile.Entry) {
 		if e.Key[0] == prefixBlock && !e.Deleted {
 			insp.loadBlock(e.Key, e.Value, chunkLost)
 		}
 	})
-	slices.SortFunc(insp.readable, func(a, b message.SeqPosition) int { return cmp.Compare(a.Seq, b.Seq) })
+	slices.SortFunc(insp.readable, func(a, b message.SeqPosition) int {
+		return cmp.Compare(a.Seq, b.Seq)
+	})
 	for _, f := range insp.completions.findMissing(insp.checkpoint.Seq, insp.present) {
 		insp.findings = append(insp.findings, insp.describeLost(f))
 	}
 	return err
 }
 
-// loadMetadata takes in a value that is neither a block nor an idempotency key.
+// loadMetadata verifies and loads a state, checkpoint, time index or completion bitmap.
 func (insp *inspection) loadMetadata(key, value []byte, chunks map[uint64]*bitmap) {
 	var err error
 	switch {
@@ -189,7 +199,8 @@ func (insp *inspection) loadMetadata(key, value []byte, chunks map[uint64]*bitma
 	case bytes.Equal(key, checkpointKey):
 		err = decodeValue(value, key, &insp.checkpoint)
 	case bytes.Equal(key, timeIndexKey):
-		insp.timeIndex = make([]timeIndexEntry, max(len(value)-valueHeaderSize, 0)/binary.Size(timeIndexEntry{}))
+		count := max(len(value)-valueHeaderSize, 0) / binary.Size(timeIndexEntry{})
+		insp.timeIndex = make([]timeIndexEntry, count)
 		err = decodeValue(value, key, insp.timeIndex)
 	case len(key) == 10 && key[1] == 'c':
 		b := new(bitmap)
@@ -202,9 +213,9 @@ func (insp *inspection) loadMetadata(key, value []byte, chunks map[uint64]*bitma
 	}
 }
 
-// loadBlock takes in the messages of a block that are not complete. The same block may come twice, as a
-// log file and the table that was made of it can both be there. doubt means that a chunk of the
-// completions is lost: then no message counts as complete whose chunk is not there.
+// loadBlock verifies a block and records its incomplete messages. The same block may be seen twice,
+// because a log file and the table flushed from it can both exist. If chunkLost is true, a
+// completion bitmap is missing, so messages in chunks without a bitmap are treated as incomplete.
 func (insp *inspection) loadBlock(key, value []byte, chunkLost bool) {
 	recs, err := decodeBlock(insp.blockBuf, key, value)
 	if err != nil {
@@ -222,7 +233,7 @@ func (insp *inspection) loadBlock(key, value []byte, chunkLost bool) {
 		chunk, _ := locateSeq(rec.seq())
 		switch {
 		case rec.seq() > insp.checkpoint.Seq:
-			const format = "message %s has number %d, and the log ends at %d"
+			const format = "message %s has sequence number %d, but the WAL ends at %d"
 			insp.addFinding("", format, rec.id(), rec.seq(), insp.checkpoint.Seq)
 			if !insp.salvage {
 				continue
@@ -242,7 +253,7 @@ func (insp *inspection) loadBlock(key, value []byte, chunkLost bool) {
 	}
 }
 
-// countIncomplete takes in a message that is not complete.
+// countIncomplete adds an incomplete message to the totals and to its priority's queue.
 func (insp *inspection) countIncomplete(rec record) {
 	insp.incomplete++
 	insp.largestRecord = max(insp.largestRecord, len(rec))
@@ -251,14 +262,15 @@ func (insp *inspection) countIncomplete(rec record) {
 		queue.oldestOnDisk = acceptedAt.Node
 	}
 	queue.diskOnlyCount++
-	if acceptedAt.Node > insp.checkpoint.Time.Node { // if the head was lost
+	if acceptedAt.Node > insp.checkpoint.Time.Node { // possible only if the checkpoint was lost
 		insp.checkpoint.Time = acceptedAt
 	}
 }
 
-// describeLost adds to a finding what is known of its lost messages.
+// describeLost completes a finding about lost messages with a description and the nearest readable
+// messages, which bound the time of acceptance.
 func (insp *inspection) describeLost(f Finding) Finding {
-	f.Description = "accepted, not complete, and not in the log"
+	f.Description = "accepted, but neither drained to the store nor found in the WAL"
 	bySeq := func(pos message.SeqPosition, seq uint64) int { return cmp.Compare(pos.Seq, seq) }
 	i, _ := slices.BinarySearchFunc(insp.readable, f.FirstSeq, bySeq)
 	if i > 0 {

@@ -14,19 +14,20 @@ import (
 	"forebay/wal/message"
 )
 
-// ErrFailed is returned by all methods that write, once a write or a sync has failed. Package
-// message has the other errors.
-var ErrFailed = errors.New("the log has failed and takes nothing more")
+// ErrFailed is wrapped by the error of every write method once a write or sync has failed. The
+// other errors are defined in package message.
+var ErrFailed = errors.New("WAL has failed and accepts no more writes")
 
-// Log is the durable buffer. All methods are safe for concurrent use.
+// Log is the write-ahead log that durably buffers accepted messages. All methods are safe for
+// concurrent use.
 type Log struct {
 	cfg      Config
-	limits   atomic.Pointer[Limits] // what Configure was called with last; those of cfg before that
+	limits   atomic.Pointer[Limits] // initially cfg.Limits; replaced by Configure
 	db       *badgerfile.DB
 	timeline timeline
 	failure  atomic.Pointer[error]
 
-	// The parts, each with its own state and lock:
+	// Components, each with its own state and synchronization.
 	queue    *requestQueue
 	writer   *writer
 	contents *contents
@@ -34,14 +35,14 @@ type Log struct {
 	space    *spaceMonitor
 	stall    *stallDetector
 
-	maintenanceWake chan struct{} // wakes the upkeep; capacity 1
+	maintenanceWake chan struct{} // wakes the maintainer; capacity 1
 	stop            context.CancelCauseFunc
 	goroutines      sync.WaitGroup
 	closeOnce       sync.Once
 	closeErr        error
 }
 
-// start makes the parts of a log from what Open has found on disk, and starts their goroutines.
+// start creates the WAL's components from the inspection results and starts their goroutines.
 func (l *Log) start(insp *inspection) {
 	var ctx context.Context
 	ctx, l.stop = context.WithCancelCause(context.Background())
@@ -55,31 +56,35 @@ func (l *Log) start(insp *inspection) {
 	l.stall = newStallDetector(l.cfg)
 	l.writer = newWriter(l, insp.checkpoint.ID)
 
-	// Stats must be right from the start. The upkeep measures again, and logs an error.
+	// Measure now so that Stats is accurate immediately. The error can be ignored, because the
+	// maintainer measures again and logs any failure.
 	full, _ := l.space.measure(false)
 	scanStarted := make(chan struct{})
-	l.goroutines.Go(func() { l.contents.scanBlockSizes(ctx, l.db, insp.completedBlocks, scanStarted) })
-	<-scanStarted // what the writer changes is not in that count
+	l.goroutines.Go(func() {
+		l.contents.scanBlockSizes(ctx, l.db, insp.completedBlocks, scanStarted)
+	})
+	<-scanStarted // take the scan's snapshot before the writer runs, to avoid double counting
 	l.goroutines.Go(l.writer.run)
 	m := &maintainer{log: l}
 	l.goroutines.Go(func() { m.run(ctx, full) })
 	l.goroutines.Go(func() { m.reclaimLoop(ctx) })
 }
 
-// fail must be called before anything is answered that may be wrong now. From then on the log
-// refuses everything.
+// fail puts the WAL into the failed state, in which it rejects all writes. It must be called before
+// any result that err may have invalidated is returned to a caller.
 func (l *Log) fail(err error) {
 	if !l.failure.CompareAndSwap(nil, &err) {
 		return
 	}
-	l.cfg.Logger.Error("the log has failed; nothing more is accepted, "+
-		"the process must restart and verify it", "err", err)
+	l.cfg.Logger.Error("WAL has failed and accepts no more messages; the process must restart "+
+		"and verify the WAL", "err", err)
 	if l.cfg.OnFatal != nil {
 		l.cfg.OnFatal(l.Err())
 	}
 }
 
-// Err returns why the log has failed, or nil.
+// Err returns nil while the WAL is healthy, and an error that wraps ErrFailed and the cause after
+// it has failed.
 func (l *Log) Err() error {
 	if p := l.failure.Load(); p != nil {
 		return fmt.Errorf("%w: %w", ErrFailed, *p)
@@ -89,17 +94,18 @@ func (l *Log) Err() error {
 
 func (l *Log) wakeMaintainer() { signal(l.maintenanceWake) }
 
-// Now is the present moment, by the wall clock and on the log's timeline.
+// Now returns the current time on the wall clock and on the WAL's monotonic timeline.
 func (l *Log) Now() message.ClockReading { return l.timeline.now() }
 
-// Limits returns what is in force.
+// Limits returns the limits currently in effect.
 func (l *Log) Limits() Limits { return *l.limits.Load() }
 
-// MemTableSize is larger than configured if a message that waits needs it.
+// MemTableSize returns the memtable size in use. It exceeds the configured size if crash recovery
+// or a pending large message required that.
 func (l *Log) MemTableSize() int64 { return l.cfg.MemTableSize }
 
-// Configure changes the limits. If Capacity shrinks, the messages that are in memory stay there
-// until they are handed out.
+// Configure changes the limits at run time. If Capacity shrinks, messages already in memory stay
+// there until NextBatch returns them.
 func (l *Log) Configure(limits Limits) {
 	limits = Config{Limits: limits, MemTableSize: l.cfg.MemTableSize}.withDefaults().Limits
 	l.limits.Store(&limits)
@@ -107,8 +113,8 @@ func (l *Log) Configure(limits Limits) {
 	l.wakeMaintainer() // the new limits may allow appends again
 }
 
-// Close commits and answers what was appended before; later calls return ErrClosed. It waits for
-// everybody who still reads, such as a Backup. Closing twice is harmless.
+// Close commits all queued appends and closes the WAL; later operations return ErrClosed. It waits
+// for running reads, such as a Backup. Close is idempotent.
 func (l *Log) Close() error {
 	l.closeOnce.Do(func() { l.closeErr = l.close() })
 	return l.closeErr
@@ -122,13 +128,13 @@ func (l *Log) close() error {
 	highWaterErr := writeHighWaterMark(l.cfg.Dir, l.cfg.Node, l.contents.durableCheckpoint())
 	err := errors.Join(l.db.Close(), l.db.Err())
 	if failure := l.Err(); failure != nil {
-		// Badger flushes what it has in memory when it closes. That this may have worked now does
-		// not change the error: what the failed write has left on disk is unknown until the next
-		// start has checked it.
+		// Badger flushes its memtables on close. Report the failure even if that flush succeeded,
+		// because the effect of the failed write is unknown until the next Open has checked the
+		// files.
 		return errors.Join(failure, highWaterErr)
 	}
 	if err != nil {
-		return errors.Join(fmt.Errorf("close the log's database: %w", err), highWaterErr)
+		return errors.Join(fmt.Errorf("close WAL database: %w", err), highWaterErr)
 	}
 	badgerfile.ReserveBallast(dbDir(l.cfg.Dir), l.cfg.MemTableSize)
 	return highWaterErr
@@ -136,13 +142,13 @@ func (l *Log) close() error {
 
 func dbDir(dir string) string { return filepath.Join(dir, "db") }
 
-// Open opens the log in cfg.Dir, or makes a new one there. First it checks that every message that
-// must be there is there and whole: if not, the error is a *CorruptError, and nothing was changed.
-// Only one process can have the log open.
+// Open opens the WAL in cfg.Dir, creating it if necessary. It first verifies that every incomplete
+// message is present and intact; if not, it returns a *CorruptError and leaves the WAL unchanged.
+// Only one process can have the WAL open at a time.
 func Open(cfg Config) (*Log, error) {
 	cfg = cfg.withDefaults()
 	if err := os.MkdirAll(dbDir(cfg.Dir), 0o700); err != nil {
-		return nil, fmt.Errorf("make the log's directory: %w", err)
+		return nil, fmt.Errorf("create WAL directory: %w", err)
 	}
 	insp, err := cfg.checkBeforeOpen()
 	if err != nil {
@@ -161,14 +167,14 @@ func Open(cfg Config) (*Log, error) {
 	options := badgerOptions(dbDir(cfg.Dir), cfg.MemTableSize)
 	l.db, err = badgerfile.Open(options, cfg.Logger, func(error) { l.wakeMaintainer() })
 	if err != nil {
-		return nil, fmt.Errorf("open the log's database: %w", err)
+		return nil, fmt.Errorf("open WAL database: %w", err)
 	}
 	l.start(insp)
 	return l, nil
 }
 
-// checkBeforeOpen checks the log before Badger opens its files, since Badger would drop what is damaged
-// without a word.
+// checkBeforeOpen verifies the WAL before Badger opens its files, because Badger silently drops
+// corrupt data.
 func (c Config) checkBeforeOpen() (*inspection, error) {
 	unlock, err := lockWAL(c.Dir)
 	if err != nil {
@@ -178,40 +184,41 @@ func (c Config) checkBeforeOpen() (*inspection, error) {
 	if err := badgerfile.RemoveEmptyLogFiles(dbDir(c.Dir)); err != nil {
 		return nil, err
 	}
-	// On a full disk Badger would wait for ever, without saying for what.
+	// On a full disk, opening the database would block indefinitely, so fail early with a clear
+	// error.
 	free, err := badgerfile.FreeBytes(c.Dir)
 	if err != nil {
 		return nil, err
 	}
 	if need := memTablesToOpen * c.MemTableSize; free < need {
-		return nil, fmt.Errorf("the disk of %s is full: %d MiB free, "+
-			"%d MiB needed to open the log; free some space, start again",
+		return nil, fmt.Errorf("the disk that holds %s is full: %d MiB free, %d MiB needed to "+
+			"open the WAL; free some space and restart",
 			c.Dir, free>>20, need>>20)
 	}
 	insp, err := inspect(c.Dir, false)
 	switch {
 	case err != nil:
 		return nil, err
-	case insp.highWater.Node != 0 && insp.highWater.Node != c.Node: // 0 means there is no log yet
-		const advice = "set node back. If the log is there by mistake, " +
-			"move it to where it belongs, or its messages are not delivered; " +
-			"then `forebay restore FILE --component wal` restores this node's"
-		return nil, fmt.Errorf("the log in %s belongs to node %d, "+
-			"the configuration says node %d: %s", c.Dir, insp.highWater.Node, c.Node, advice)
+	case insp.highWater.Node != 0 && insp.highWater.Node != c.Node: // 0 means a new WAL
+		const advice = "restore the previous value of the node setting. If the WAL is there by " +
+			"mistake, move it to the node that owns it, or its messages will not be delivered; " +
+			"then restore this node's WAL with `forebay restore FILE --component wal`"
+		return nil, fmt.Errorf("the WAL in %s belongs to node %d, but the configuration says "+
+			"node %d: %s", c.Dir, insp.highWater.Node, c.Node, advice)
 	case len(insp.findings) > 0:
 		return nil, &CorruptError{Dir: c.Dir, Findings: insp.findings}
 	}
 	return insp, nil
 }
 
-// lockWAL takes the lock that a process holds while it has the log open.
+// lockWAL takes the directory lock that a process holds while it has the WAL open.
 func lockWAL(dir string) (unlock func(), err error) {
 	unlock, err = badgerfile.LockDir(dbDir(dir))
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		return nil, fmt.Errorf("there is no log in %s", dir)
+		return nil, fmt.Errorf("there is no WAL in %s", dir)
 	case errors.Is(err, badgerfile.ErrInUse):
-		return nil, fmt.Errorf("the log in %s is %w", dir, err)
+		return nil, fmt.Errorf("the WAL in %s is %w", dir, err)
 	}
 	return unlock, err
 }

@@ -17,7 +17,7 @@ func TestAppendNextCompleteReopen(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx := context.Background()
 		cfg := testConfig(t)
-		l := openTest(t, cfg)
+		l := mustOpen(t, cfg)
 		const n = 5000
 		ids := make([]message.ID, n)
 		var wg sync.WaitGroup
@@ -48,7 +48,7 @@ func TestAppendNextCompleteReopen(t *testing.T) {
 		if err := l.Close(); err != nil {
 			t.Fatal(err)
 		}
-		l = openTest(t, cfg)
+		l = mustOpen(t, cfg)
 		if s := l.Stats(); l.QueuedCount() != n-600 || s.LastSeq != n {
 			t.Fatalf("%+v", s)
 		}
@@ -82,7 +82,7 @@ func BenchmarkAppend(b *testing.B) {
 		b.Run(fmt.Sprintf("appenders=%d", n), func(b *testing.B) {
 			cfg := testConfig(b)
 			cfg.MemTableSize = 16 << 20
-			l := openTest(b, cfg)
+			l := mustOpen(b, cfg)
 			m := testMessage(1)
 			m.Body = string(make([]byte, 512))
 			var wg sync.WaitGroup
@@ -108,30 +108,30 @@ func BenchmarkAppend(b *testing.B) {
 	}
 }
 
-// TestRecoveryOfManyMessages logs how long it takes.
+// TestRecoveryOfManyMessages also logs how long crash recovery takes.
 func TestRecoveryOfManyMessages(t *testing.T) {
 	t.Parallel()
 	cfg := realTimeConfig(tempDir(t), 4<<20)
-	l := openTest(t, cfg)
+	l := mustOpen(t, cfg)
 	n := testenv.Rounds(20_000, 100_000)
 	for range n / 2000 {
-		ms, out := make([]*message.Message, 2000), make([]message.Receipt, 2000)
-		for j := range ms {
-			ms[j] = testMessage(j)
-			ms[j].Body = strings.Repeat("b", 300)
+		msgs, out := make([]*message.Message, 2000), make([]message.Receipt, 2000)
+		for j := range msgs {
+			msgs[j] = testMessage(j)
+			msgs[j].Body = strings.Repeat("b", 300)
 		}
-		if err := l.AppendBatch(t.Context(), ms, out); err != nil {
+		if err := l.AppendBatch(t.Context(), msgs, out); err != nil {
 			t.Fatal(err)
 		}
 	}
 	dir := crashCopy(t, cfg.Dir)
-	closeTest(t, l)
+	mustClose(t, l)
 	cfg.Dir = dir
 	start := time.Now()
-	l = openTest(t, cfg)
+	l = mustOpen(t, cfg)
 	t.Logf("%d messages recovered in %v", n, time.Since(start))
 	if l.QueuedCount() != n {
-		t.Fatalf("%d wait", l.QueuedCount())
+		t.Fatalf("got %d queued messages after recovery", l.QueuedCount())
 	}
-	closeTest(t, l)
+	mustClose(t, l)
 }

@@ -10,36 +10,37 @@ import (
 	"forebay/wal/message"
 )
 
-// maintainer is what a log has to do regularly, beside its writer.
+// maintainer runs the WAL's periodic background tasks.
 type maintainer struct {
 	log *Log
 
-	highWaterSeq uint64 // last number in the high-water mark
+	highWaterSeq uint64 // sequence number last written to the high-water mark
 
-	// Where reclaim stands:
-	roundsSinceCompaction int  // since the last compaction
-	deletesFlushed        bool // the deletions are in tables, too
+	// State of reclaimSpace.
+	roundsSinceCompaction int
+	deletesFlushed        bool // the memtable was flushed, so the next round can compact
 }
 
 const (
 	defaultReclaimInterval = 10 * time.Second
-	// After so many rounds without a compaction, one may be worth it for expired idempotency keys
-	// alone.
+	// After this many rounds without a compaction, and if space is low, the tables are compacted
+	// just to purge expired idempotency keys.
 	expiredKeyCompactionRounds = 360
 
-	// The tables are compacted when they are four times as large as the messages in them that are
-	// not complete, and at least the reserve would be gained. A busy log always has some messages
-	// that were completed just now.
+	// Normally the tables are compacted when their size reaches reclaimFactor times the live data
+	// plus Badger's reserve. The margin is needed because a busy WAL always contains some recently
+	// completed messages.
 	reclaimFactor = 4
-	// When space is short, it is enough if a fifth of the tables is gained, and two memtables'
-	// worth. Space counts as short from a level below the one at which clients are refused: else an
-	// empty log could go on refusing them.
-	lowSpaceRatio            = 0.6 // of MaxDiskBytes, or MinFreeDiskBytes of what is free
+	// When space is low, a compaction runs if it frees at least a fifth of the tables and at least
+	// two memtables' worth. The low-space threshold is well below the limit at which appends are
+	// rejected; otherwise an empty WAL could keep rejecting them.
+	lowSpaceRatio            = 0.6 // threshold for used/MaxDiskBytes and MinFreeDiskBytes/free
 	lowSpaceGainDivisor      = 5
 	lowSpaceMinGainMemTables = 2
 )
 
-// reclaimLoop gives disk space back. It has a goroutine of its own, as that can take long.
+// reclaimLoop periodically reclaims disk space. It runs in its own goroutine, because a compaction
+// can take a long time.
 func (m *maintainer) reclaimLoop(ctx context.Context) {
 	for {
 		sleepOrWake(ctx, m.log.cfg.reclaimInterval, nil)
@@ -53,19 +54,20 @@ func (m *maintainer) reclaimLoop(ctx context.Context) {
 	}
 }
 
-// shouldCompact reports whether a compaction of all tables would gain enough.
+// shouldCompact reports whether a full compaction would free enough space to be worthwhile.
 func shouldCompact(cfg Config, tableBytes, liveBytes int64, lowSpace bool) bool {
 	deadBytes := tableBytes - liveBytes
 	if lowSpace {
-		return deadBytes >= max(tableBytes/lowSpaceGainDivisor, lowSpaceMinGainMemTables*cfg.MemTableSize)
+		minGain := max(tableBytes/lowSpaceGainDivisor, lowSpaceMinGainMemTables*cfg.MemTableSize)
+		return deadBytes >= minGain
 	}
 	return deadBytes >= (reclaimFactor-1)*liveBytes+cfg.reservedBytes()
 }
 
-// reclaimSpace compacts all tables when most of what is in them was deleted: Badger by itself seldom
-// looks at the levels where that is. It can free only what is deleted in tables, and the latest
-// deletions are in the memtable. So first that is filled, to make Badger write it to a table; the
-// compaction follows in the next round.
+// reclaimSpace runs a full compaction when most of the tables' data has been deleted, because
+// Badger rarely compacts the levels that hold that data. A compaction only applies the tombstones
+// that are already in tables, and the latest tombstones are still in the memtable. Reclaiming
+// therefore takes two calls: the first forces a memtable flush, and the second compacts.
 func (m *maintainer) reclaimSpace(ctx context.Context) error {
 	l := m.log
 	if err := l.db.Acquire(); err != nil {
@@ -75,7 +77,8 @@ func (m *maintainer) reclaimSpace(ctx context.Context) error {
 	m.roundsSinceCompaction++
 	lowSpace := l.space.isLow()
 	purgeExpiredKeys := lowSpace && m.roundsSinceCompaction >= expiredKeyCompactionRounds
-	if !purgeExpiredKeys && !shouldCompact(l.cfg, messageTableBytes(l.db), l.contents.totalBlockBytes(), lowSpace) {
+	if !purgeExpiredKeys &&
+		!shouldCompact(l.cfg, messageTableBytes(l.db), l.contents.totalBlockBytes(), lowSpace) {
 		return nil
 	}
 	if !m.deletesFlushed {
@@ -85,14 +88,15 @@ func (m *maintainer) reclaimSpace(ctx context.Context) error {
 	m.deletesFlushed = false
 	m.roundsSinceCompaction = 0
 	if err := l.db.Flatten(); err != nil {
-		return fmt.Errorf("compact the log: %w", err)
+		return fmt.Errorf("compact WAL: %w", err)
 	}
 	return nil
 }
 
-// fillMemtable makes Badger write the memtable to a table. Its own function for that blocks all
-// writes. The first of the keys comes before all idempotency keys, so that the new table's range
-// covers these, too: otherwise a compaction would leave those that have expired where they are.
+// fillMemtable forces a flush by filling the memtable with padding, because Badger's own flush
+// function blocks all writes. The first padding key sorts before all idempotency keys, so that the
+// new table's key range covers them. Otherwise the compaction would skip the tables that hold
+// expired idempotency keys.
 func (m *maintainer) fillMemtable(ctx context.Context) error {
 	pad := make([]byte, min(256<<10, badgerfile.MaxTransactionSize(m.log.cfg.MemTableSize)/2))
 	ops := make([]op, m.log.cfg.MemTableSize/int64(len(pad))+1)
@@ -102,7 +106,8 @@ func (m *maintainer) fillMemtable(ctx context.Context) error {
 	return m.log.queue.commitOps(ctx, ops...)
 }
 
-// messageTableBytes is the size of the tables with messages, whose keys come before all others.
+// messageTableBytes returns the total size of the tables that contain blocks. Block keys sort
+// first, so such a table starts with a block key.
 func messageTableBytes(db *badgerfile.DB) (n int64) {
 	for _, t := range db.Tables() {
 		if t.Left[0] == prefixBlock {
@@ -113,12 +118,12 @@ func messageTableBytes(db *badgerfile.DB) (n int64) {
 }
 
 const (
-	maintenanceInterval     = time.Second      // while something is written
-	idleMaintenanceInterval = 10 * time.Second // otherwise; the next commit ends the rest
+	maintenanceInterval     = time.Second      // while the WAL is being written to
+	idleMaintenanceInterval = 10 * time.Second // while it is idle; a commit wakes the maintainer
 )
 
-// run measures the disk, writes the high-water mark and follows the clock. full is what the last
-// measurement has found.
+// run periodically measures disk usage, updates the high-water mark and checks for wall clock
+// steps, until ctx is done. full is the result of the initial measurement.
 func (m *maintainer) run(ctx context.Context, full bool) {
 	l := m.log
 	for {
@@ -128,9 +133,9 @@ func (m *maintainer) run(ctx context.Context, full bool) {
 		if l.failure.Load() == nil {
 			var err error
 			full, err = l.space.measure(full)
-			m.logTaskError(ctx, "measure the disk", err)
+			m.logTaskError(ctx, "measure disk usage", err)
 			m.logTaskError(ctx, "write the high-water mark", m.updateHighWaterMark())
-			m.logTaskError(ctx, "write down the time", m.refreshCheckpoint(ctx))
+			m.logTaskError(ctx, "refresh the checkpoint", m.refreshCheckpoint(ctx))
 		}
 		sleepOrWake(ctx, maintenanceInterval, nil)
 		if !l.IsFull() {
@@ -142,7 +147,7 @@ func (m *maintainer) run(ctx context.Context, full bool) {
 	}
 }
 
-// updateHighWaterMark writes the high-water mark, if the log has come further.
+// updateHighWaterMark rewrites the high-water mark if new sequence numbers have been committed.
 func (m *maintainer) updateHighWaterMark() error {
 	cp := m.log.contents.durableCheckpoint()
 	if cp.Seq == m.highWaterSeq {
@@ -155,15 +160,15 @@ func (m *maintainer) updateHighWaterMark() error {
 	return nil
 }
 
-// logTaskError logs that a duty has failed, unless the log closes.
+// logTaskError logs the failure of a periodic task, unless the WAL is closing.
 func (m *maintainer) logTaskError(ctx context.Context, task string, err error) {
 	if err != nil && ctx.Err() == nil && !errors.Is(err, message.ErrClosed) {
-		const text = "a regular duty of the log failed; it is tried again"
+		const text = "WAL maintenance task failed; will retry"
 		m.log.cfg.Logger.Error(text, "task", task, "err", err)
 	}
 }
 
-// sleepOrWake waits for d, for the end of ctx, or to be woken.
+// sleepOrWake waits until d has passed, ctx is done, or wake receives a value.
 func sleepOrWake(ctx context.Context, d time.Duration, wake <-chan struct{}) {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
@@ -174,15 +179,16 @@ func sleepOrWake(ctx context.Context, d time.Duration, wake <-chan struct{}) {
 	}
 }
 
-// refreshCheckpoint has the head written if the wall clock was set since the last commit, as the next
-// Open would take that for time that has passed, or if the store has come further.
+// refreshCheckpoint commits a new checkpoint if the store position has changed or the wall clock
+// was stepped since the last commit. Without a new checkpoint, the next Open would mistake the
+// clock step for elapsed time.
 func (m *maintainer) refreshCheckpoint(ctx context.Context) error {
-	const minClockStep = time.Second // to be worth a commit
+	const minClockStep = time.Second // smaller steps are not worth a commit
 	now, last := m.log.Now(), m.log.contents.durableCheckpoint()
 	wallElapsed := time.Duration(now.Wall-last.Time.Wall) * time.Millisecond
 	step := wallElapsed - now.Node.Sub(last.Time.Node)
 	if step.Abs() >= minClockStep {
-		const text = "the wall clock was set; messages live and wait as long as they would have"
+		const text = "wall clock was stepped; message delays and TTLs are not affected"
 		m.log.cfg.Logger.Warn(text, "by", step.String())
 	} else if last.StorePosition == m.log.contents.storePosition.Load() {
 		return nil

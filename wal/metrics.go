@@ -21,30 +21,33 @@ func newMetrics(l *Log) metrics {
 		factory.NewGaugeFunc(opts, value)
 	}
 	for priority := range message.Priority(message.NumPriorities) {
-		gauge("backlog_messages", "Messages accepted that the store does not have yet.",
+		gauge("backlog_messages", "Accepted messages that are not yet in the store.",
 			prometheus.Labels{"priority": priority.String()},
 			func() float64 { return float64(l.Stats().Backlog[priority]) })
 	}
-	gauge("oldest_age_seconds", "Age of the oldest message that waits or is being stored.", nil,
+	gauge("oldest_age_seconds", "Age of the oldest message that is not yet in the store.", nil,
 		func() float64 { return l.Stats().OldestAge.Seconds() })
-	gauge("disk_bytes", "Allocated size of the log on disk.", nil,
+	gauge("disk_bytes", "Disk space allocated to the WAL.", nil,
 		func() float64 { return float64(l.space.usedBytes.Load()) })
-	gauge("disk_free_bytes", "Free space of the log's file system.", nil,
+	gauge("disk_free_bytes", "Free space on the WAL's file system.", nil,
 		func() float64 { return float64(l.space.freeBytes.Load()) })
-	for use, bytesOf := range map[string]func(DiskUsage) int64{
+	for kind, bytesOf := range map[string]func(DiskUsage) int64{
 		"waiting":  func(u DiskUsage) int64 { return u.Pending },
 		"retained": func(u DiskUsage) int64 { return u.Retained },
 		"replicas": func(u DiskUsage) int64 { return u.Replicas },
 		"deleted":  func(u DiskUsage) int64 { return u.Reclaimable },
 	} {
-		gauge("used_bytes", "What the log's bytes on disk are used for.",
-			prometheus.Labels{"kind": use},
-			func() float64 { return float64(bytesOf(l.contents.diskUsage(l.space.usedBytes.Load()))) })
+		gauge("used_bytes", "Disk space used by the WAL, by kind of data.",
+			prometheus.Labels{"kind": kind},
+			func() float64 {
+				return float64(bytesOf(l.contents.diskUsage(l.space.usedBytes.Load())))
+			})
 	}
 	return metrics{
 		commitDuration: factory.NewHistogram(prometheus.HistogramOpts{
-			Name:    "forebay_wal_append_duration_seconds",
-			Help:    "Time of one group commit, from gathering to synced.",
+			Name: "forebay_wal_append_duration_seconds",
+			Help: "Duration of a group commit, from building the transaction to the end of " +
+				"the sync.",
 			Buckets: prometheus.ExponentialBuckets(0.0002, 2, 14),
 
 			NativeHistogramBucketFactor:     1.1,
@@ -59,21 +62,22 @@ func newMetrics(l *Log) metrics {
 	}
 }
 
-// AppendDuration is the histogram of the time of one group commit, in seconds.
+// AppendDuration returns the histogram of group commit durations, in seconds.
 func (l *Log) AppendDuration() prometheus.Metric { return l.writer.metrics.commitDuration }
 
+// Stats is a snapshot of the WAL's backlog and disk usage.
 type Stats struct {
-	Backlog   [message.NumPriorities]int // how many messages of each lane are not complete
-	OldestAge time.Duration              // age of the oldest of them; 0 if there are none
-	DiskBytes int64                      // what the log takes of its disk
-	DiskUsage DiskUsage                  // what that is
-	FreeBytes int64                      // what is left on the file system
-	Full      bool                       // appends are refused for want of disk space
+	Backlog   [message.NumPriorities]int // incomplete messages per priority
+	OldestAge time.Duration              // age of the oldest incomplete message, or 0
+	DiskBytes int64                      // disk space allocated to the WAL
+	DiskUsage DiskUsage                  // breakdown of DiskBytes
+	FreeBytes int64                      // free space on the file system
+	Full      bool                       // appends are rejected for lack of disk space
 	LastSeq   uint64                     // highest durable sequence number
 }
 
-// Stats takes longer the more messages are handed out and not complete: call it once a second, not
-// with each request.
+// Stats returns the current statistics. Its cost is linear in the number of messages being drained,
+// so call it about once a second, not per request.
 func (l *Log) Stats() Stats {
 	backlog, oldest := l.prefetch.backlog()
 	s := Stats{

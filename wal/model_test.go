@@ -17,27 +17,27 @@ import (
 	"forebay/wal/message"
 )
 
-// model is what a log must be, and the log itself. Its methods are the actions
-// of a rapid state machine; after each, Check holds the one against the other.
+// model pairs a Log with a reference model of its expected contents. Its exported methods are the
+// actions of a rapid state machine, and Check compares the two after each action.
 type model struct {
 	t          testing.TB
 	cfg        Config
 	log        *Log
-	made       int // messages so far
+	generated  int // number of messages generated so far
 	seq        uint64
 	last       message.ID
-	waiting    [message.NumPriorities][]message.ID // to be handed out, in order
-	taken      map[message.ID]message.Entry
-	done       []message.ID
-	payload    held
-	state      map[message.ID]string // as amended
+	queued     [message.NumPriorities][]message.ID // in the order that NextBatch must return them
+	inFlight   map[message.ID]message.Entry
+	completed  []message.ID
+	payload    expectedMessages
+	state      map[message.ID]string // as set by UpdateState
 	acceptedAt map[message.ID]time.Time
 	keys       map[string]message.ID
 	crashes    int
 }
 
 func newModel(t testing.TB, cfg Config) *model {
-	m := &model{t: t, cfg: cfg, payload: held{}, taken: map[message.ID]message.Entry{}, state: map[message.ID]string{}, keys: map[string]message.ID{}, acceptedAt: map[message.ID]time.Time{}}
+	m := &model{t: t, cfg: cfg, payload: expectedMessages{}, inFlight: map[message.ID]message.Entry{}, state: map[message.ID]string{}, keys: map[string]message.ID{}, acceptedAt: map[message.ID]time.Time{}}
 	m.open(nil)
 	return m
 }
@@ -63,26 +63,26 @@ func (m *model) open(t fataler) {
 	m.log = l
 }
 
-func (m *model) message(t *rapid.T) *message.Message {
-	m.made++
-	msg := bigMessage(m.made, rapid.SampledFrom([]int{0, 10, 300, 20_000}).Draw(t, "size"))
-	msg.Priority = message.Priority(rapid.IntRange(0, message.NumPriorities-1).Draw(t, "lane"))
+func (m *model) drawMessage(t *rapid.T) *message.Message {
+	m.generated++
+	msg := bigMessage(m.generated, rapid.SampledFrom([]int{0, 10, 300, 20_000}).Draw(t, "size"))
+	msg.Priority = message.Priority(rapid.IntRange(0, message.NumPriorities-1).Draw(t, "priority"))
 	if rapid.IntRange(0, 9).Draw(t, "webhook") == 0 {
 		msg.Channel = message.ChannelWebhook
 	}
 	if rapid.IntRange(0, 3).Draw(t, "keyed") == 0 {
-		msg.IdempotencyKey = fmt.Sprint("k", m.made)
+		msg.IdempotencyKey = fmt.Sprint("k", m.generated)
 		msg.Fingerprint = msg.PayloadFingerprint()
 	}
 	return msg
 }
 
-func (m *model) accepted(t fataler, msg *message.Message, r message.Receipt) {
+func (m *model) recordAccepted(t fataler, msg *message.Message, r message.Receipt) {
 	if r.Seq != m.seq+1 || r.ID.Compare(m.last) <= 0 || !r.ID.Valid() || r.ID.Priority() != msg.Priority || r.ID.Node() != m.cfg.Node {
-		m.fail(t, "receipt %+v after number %d, %s", r, m.seq, m.last)
+		m.fail(t, "got receipt %+v after sequence number %d, ID %s", r, m.seq, m.last)
 	}
 	m.seq, m.last = r.Seq, r.ID
-	m.waiting[msg.Priority] = append(m.waiting[msg.Priority], r.ID)
+	m.queued[msg.Priority] = append(m.queued[msg.Priority], r.ID)
 	m.payload[r.ID], m.acceptedAt[r.ID] = msg.AppendEncoded(nil), r.AcceptedAt
 	if msg.IdempotencyKey != "" {
 		m.keys[msg.IdempotencyKey] = r.ID
@@ -90,32 +90,32 @@ func (m *model) accepted(t fataler, msg *message.Message, r message.Receipt) {
 }
 
 func (m *model) Append(t *rapid.T) {
-	msg := m.message(t)
+	msg := m.drawMessage(t)
 	r, err := m.log.Append(background(), msg)
 	if err != nil {
 		t.Fatal(err)
 	}
-	m.accepted(t, msg, r)
+	m.recordAccepted(t, msg, r)
 }
 
 func (m *model) AppendBatch(t *rapid.T) {
-	ms := make([]*message.Message, rapid.IntRange(1, 60).Draw(t, "messages"))
-	for i := range ms {
-		ms[i] = m.message(t)
+	msgs := make([]*message.Message, rapid.IntRange(1, 60).Draw(t, "messages"))
+	for i := range msgs {
+		msgs[i] = m.drawMessage(t)
 	}
-	out := make([]message.Receipt, len(ms))
-	if err := m.log.AppendBatch(background(), ms, out); err != nil {
+	out := make([]message.Receipt, len(msgs))
+	if err := m.log.AppendBatch(background(), msgs, out); err != nil {
 		t.Fatal(err)
 	}
 	for i, r := range out {
 		if r.Err != nil {
 			t.Fatal(r.Err)
 		}
-		m.accepted(t, ms[i], r)
+		m.recordAccepted(t, msgs[i], r)
 	}
 }
 
-// Replay sends a key again.
+// Replay reuses an idempotency key, with a different payload and with the original payload.
 func (m *model) Replay(t *rapid.T) {
 	if len(m.keys) == 0 {
 		t.Skip("no keys")
@@ -126,11 +126,11 @@ func (m *model) Replay(t *rapid.T) {
 	}
 	slices.Sort(names)
 	key := rapid.SampledFrom(names).Draw(t, "key")
-	again := testMessage(0)
-	again.IdempotencyKey = key
-	again.Fingerprint[0] = 1 // another payload
-	if _, err := m.log.Append(background(), again); !errors.Is(err, message.ErrIdempotencyMismatch) {
-		t.Fatalf("another payload under %s: %v", key, err)
+	conflicting := testMessage(0)
+	conflicting.IdempotencyKey = key
+	conflicting.Fingerprint[0] = 1 // simulate a different payload
+	if _, err := m.log.Append(background(), conflicting); !errors.Is(err, message.ErrIdempotencyMismatch) {
+		t.Fatalf("key %s with a different payload: got %v, want ErrIdempotencyMismatch", key, err)
 	}
 	if id := m.keys[key]; m.payload[id] != nil {
 		first, err := message.Decode(m.payload[id])
@@ -139,7 +139,7 @@ func (m *model) Replay(t *rapid.T) {
 		}
 		r, err := m.log.Append(background(), &first)
 		if err != nil || !r.Replayed || r.ID != id {
-			t.Fatalf("%s again: %+v, %v, want %s", key, r, err, id)
+			t.Fatalf("replay of key %s: got %+v, %v, want ID %s", key, r, err, id)
 		}
 	}
 }
@@ -147,62 +147,64 @@ func (m *model) Replay(t *rapid.T) {
 func (m *model) Next(t *rapid.T) {
 	n := rapid.SampledFrom([]int{1, 7, 50, 1000}).Draw(t, "max")
 	if m.log.QueuedCount() == 0 {
-		t.Skip("nothing waits")
+		t.Skip("no queued messages")
 	}
-	want := m.nextBatch(n)
+	want := m.expectedBatch(n)
 	got, err := m.log.NextBatch(background(), n, 0)
 	if err != nil || len(got) != len(want) {
 		t.Fatalf("%d messages, want %d: %v", len(got), len(want), err)
 	}
 	for i, e := range got {
 		if e.ID != want[i] {
-			t.Fatalf("message %d is %s of lane %s, want %s of lane %s", i, e.ID, e.ID.Priority(), want[i], want[i].Priority())
+			t.Fatalf("message %d is %s with priority %s, want %s with priority %s", i, e.ID, e.ID.Priority(), want[i], want[i].Priority())
 		}
-		m.take(t, e)
+		m.markInFlight(t, e)
 	}
 }
 
-// nextBatch returns what a batch of at most n messages must contain. A lane whose oldest message
-// has waited more than 30 s gets a tenth of the batch, and the rest goes by priority.
-func (m *model) nextBatch(n int) (batch []message.ID) {
+// expectedBatch returns the IDs that a batch of at most n messages must contain. A priority whose
+// oldest message has waited more than 30 s gets a tenth of the batch, and the rest is filled in
+// priority order.
+func (m *model) expectedBatch(n int) (batch []message.ID) {
 	var reserved [message.NumPriorities]int
 	free := n
-	for lane := 1; lane < message.NumPriorities; lane++ {
-		if w := m.waiting[lane]; len(w) > 0 && time.Since(m.acceptedAt[w[0]]) > 30*time.Second {
-			reserved[lane] = min(len(w), (n+9)/10, free)
-			free -= reserved[lane]
+	for priority := 1; priority < message.NumPriorities; priority++ {
+		if w := m.queued[priority]; len(w) > 0 && time.Since(m.acceptedAt[w[0]]) > 30*time.Second {
+			reserved[priority] = min(len(w), (n+9)/10, free)
+			free -= reserved[priority]
 		}
 	}
-	for lane, w := range m.waiting {
-		count := min(len(w), reserved[lane]+free)
-		free -= count - reserved[lane]
+	for priority, w := range m.queued {
+		count := min(len(w), reserved[priority]+free)
+		free -= count - reserved[priority]
 		batch = append(batch, w[:count]...)
 	}
 	return batch
 }
 
-// Sleep lets time pass, so that lanes starve and the log's periodic work runs.
+// Sleep advances time, so that priorities starve and the WAL's periodic tasks run.
 func (m *model) Sleep(t *rapid.T) {
 	time.Sleep(rapid.SampledFrom([]time.Duration{31 * time.Second, 30 * time.Second, time.Second}).Draw(t, "duration"))
 }
 
-// take checks the content of e, which is the first message of its lane, and marks it as taken.
-func (m *model) take(t *rapid.T, e message.Entry) {
-	lane := e.ID.Priority()
-	m.waiting[lane] = m.waiting[lane][1:]
-	if !bytes.Equal(e.Payload, m.payload[e.ID]) || string(e.Progress) != m.state[e.ID] {
-		t.Fatalf("%s has another payload or state %q, want %q", e.ID, e.Progress, m.state[e.ID])
+// markInFlight checks the content of e, which is at the head of its priority's queue, and moves it
+// to the in-flight set.
+func (m *model) markInFlight(t *rapid.T, e message.Entry) {
+	priority := e.ID.Priority()
+	m.queued[priority] = m.queued[priority][1:]
+	if !bytes.Equal(e.Payload, m.payload[e.ID]) || string(e.EncodedState) != m.state[e.ID] {
+		t.Fatalf("%s has the wrong payload or state: got state %q, want %q", e.ID, e.EncodedState, m.state[e.ID])
 	}
-	m.taken[e.ID] = e
+	m.inFlight[e.ID] = e
 }
 
-// some draws taken messages, in a fixed order.
-func (m *model) some(t *rapid.T) []message.Entry {
-	if len(m.taken) == 0 {
-		t.Skip("nothing is taken")
+// drawInFlight draws a non-empty subset of the in-flight messages, sorted for reproducibility.
+func (m *model) drawInFlight(t *rapid.T) []message.Entry {
+	if len(m.inFlight) == 0 {
+		t.Skip("no messages in flight")
 	}
-	all := make([]message.Entry, 0, len(m.taken))
-	for _, e := range m.taken {
+	all := make([]message.Entry, 0, len(m.inFlight))
+	for _, e := range m.inFlight {
 		all = append(all, e)
 	}
 	slices.SortFunc(all, func(a, b message.Entry) int { return a.ID.Compare(b.ID) })
@@ -211,46 +213,46 @@ func (m *model) some(t *rapid.T) []message.Entry {
 }
 
 func (m *model) Complete(t *rapid.T) {
-	some := m.some(t)
-	if err := m.log.Complete(background(), some); err != nil {
+	entries := m.drawInFlight(t)
+	if err := m.log.Complete(background(), entries); err != nil {
 		t.Fatal(err)
 	}
-	for _, e := range some {
-		m.done = append(m.done, e.ID)
-		delete(m.taken, e.ID)
+	for _, e := range entries {
+		m.completed = append(m.completed, e.ID)
+		delete(m.inFlight, e.ID)
 		delete(m.payload, e.ID)
 		delete(m.state, e.ID)
 	}
 }
 
-// Amend gives another state to any message: one that waits in memory, on disk only, or is
-// taken, or is complete.
-func (m *model) Amend(t *rapid.T) {
-	if len(m.done) > 0 && rapid.IntRange(0, 9).Draw(t, "complete") == 0 {
-		if err := m.log.UpdateState(background(), rapid.SampledFrom(m.done).Draw(t, "done"), nil); !errors.Is(err, message.ErrNotFound) {
-			t.Fatalf("amend a complete message: %v", err)
+// UpdateState sets the state of a random message, which may be in memory, only on disk, in flight
+// or complete.
+func (m *model) UpdateState(t *rapid.T) {
+	if len(m.completed) > 0 && rapid.IntRange(0, 9).Draw(t, "complete") == 0 {
+		if err := m.log.UpdateState(background(), rapid.SampledFrom(m.completed).Draw(t, "done"), nil); !errors.Is(err, message.ErrNotFound) {
+			t.Fatalf("UpdateState on a complete message: got %v, want ErrNotFound", err)
 		}
 	}
 	if len(m.payload) == 0 {
-		t.Skip("nothing is there")
+		t.Skip("the WAL is empty")
 	}
 	id := rapid.SampledFrom(slices.SortedFunc(maps.Keys(m.payload), message.ID.Compare)).Draw(t, "id")
 	m.state[id] = rapid.StringN(0, 50, -1).Draw(t, "state")
 	if err := m.log.UpdateState(background(), id, []byte(m.state[id])); err != nil {
-		t.Fatalf("amend %s: %v", id, err)
+		t.Fatalf("update state of %s: %v", id, err)
 	}
 }
 
-// Reopen closes the log and opens it again.
+// Reopen closes the WAL and opens it again.
 func (m *model) Reopen(t *rapid.T) {
 	if err := m.log.Close(); err != nil {
 		t.Fatal(err)
 	}
-	m.untake()
+	m.requeueInFlight()
 	m.open(t)
 }
 
-// Crash goes on with a copy of the directory as a kill would leave it now.
+// Crash switches to a copy of the WAL directory as a kill would leave it now.
 func (m *model) Crash(t *rapid.T) {
 	m.crashes++
 	to := filepath.Join(filepath.Dir(m.cfg.Dir), fmt.Sprint("crash", m.crashes))
@@ -259,53 +261,53 @@ func (m *model) Crash(t *rapid.T) {
 		t.Fatal(err)
 	}
 	m.cfg.Dir = to
-	m.untake()
+	m.requeueInFlight()
 	m.open(t)
 }
 
-// untake: what was handed out and not completed is handed out again, in order.
-func (m *model) untake() {
-	for id := range m.taken {
-		m.waiting[id.Priority()] = append(m.waiting[id.Priority()], id)
+// requeueInFlight models a restart, after which all in-flight messages are queued again in order.
+func (m *model) requeueInFlight() {
+	for id := range m.inFlight {
+		m.queued[id.Priority()] = append(m.queued[id.Priority()], id)
 	}
-	clear(m.taken)
-	for lane := range m.waiting {
-		slices.SortFunc(m.waiting[lane], message.ID.Compare)
+	clear(m.inFlight)
+	for priority := range m.queued {
+		slices.SortFunc(m.queued[priority], message.ID.Compare)
 	}
 }
 
 func (m *model) Check(t *rapid.T) {
 	for id := range m.payload {
 		e, err := m.log.Lookup(id)
-		if err != nil || string(e.Payload) != string(m.payload[id]) || string(e.Progress) != m.state[id] {
-			t.Fatalf("look up %s: %v, progress %q, want %q", id, err, e.Progress, m.state[id])
+		if err != nil || string(e.Payload) != string(m.payload[id]) || string(e.EncodedState) != m.state[id] {
+			t.Fatalf("look up %s: %v, got state %q, want %q", id, err, e.EncodedState, m.state[id])
 		}
 	}
-	for _, id := range m.done {
+	for _, id := range m.completed {
 		if _, err := m.log.Lookup(id); !errors.Is(err, message.ErrNotFound) {
 			t.Fatalf("look up %s, which is complete: %v", id, err)
 		}
 	}
-	last, taken, waiting := m.log.Stats().LastSeq, len(m.log.prefetch.inFlight), m.log.QueuedCount()
-	if last != m.seq || taken != len(m.taken) || waiting+taken != len(m.payload) {
-		t.Fatalf("last number %d, %d taken, %d waiting; want %d, %d, and %d in all", last, taken, waiting, m.seq, len(m.taken), len(m.payload))
+	last, inFlight, waiting := m.log.Stats().LastSeq, len(m.log.prefetch.inFlight), m.log.QueuedCount()
+	if last != m.seq || inFlight != len(m.inFlight) || waiting+inFlight != len(m.payload) {
+		t.Fatalf("got last sequence number %d, %d in flight, %d queued; want %d, %d, and %d in total", last, inFlight, waiting, m.seq, len(m.inFlight), len(m.payload))
 	}
 	if n := m.log.prefetch.queuedCount; n > m.cfg.Capacity+minLoadCount {
 		t.Fatalf("%d records in memory", n)
 	}
 	if live := m.log.contents.totalBlockBytes(); (live == 0) != (len(m.payload) == 0) {
-		t.Fatalf("%d bytes of %d messages", live, len(m.payload))
+		t.Fatalf("got %d block bytes for %d messages", live, len(m.payload))
 	}
 }
 
-// finish takes what waits, and closes.
+// finish dequeues the remaining messages, checks the model once more and closes the WAL.
 func (m *model) finish(t *rapid.T) {
 	for m.log.QueuedCount() > 0 {
 		m.Next(t)
 	}
-	for lane, w := range m.waiting {
+	for priority, w := range m.queued {
 		if len(w) > 0 {
-			t.Fatalf("%d messages of lane %d were not handed out", len(w), lane)
+			t.Fatalf("%d messages of priority %d were never returned", len(w), priority)
 		}
 	}
 	m.Check(t)
@@ -314,19 +316,19 @@ func (m *model) finish(t *rapid.T) {
 	}
 }
 
-// TestProperty08_NothingIsLostWhateverHappens runs random sequences of every
-// operation, closing and crashing at any moment, against the model.
+// TestProperty08_NothingIsLostWhateverHappens runs random sequences of all operations, including
+// restarts and crashes, and compares the WAL with the model.
 func TestProperty08_NothingIsLostWhateverHappens(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		rapid.Check(sim.TB(t), func(r *rapid.T) {
 			cfg := tinyConfig(t)
 			cfg.Capacity = rapid.IntRange(1, 100).Draw(r, "capacity")
-			cfg.PrefetchBytes = 1 << 30 // no batch ends early because of its size
+			cfg.PrefetchBytes = 1 << 30 // large enough that the byte limit never shortens a batch
 			m := newModel(t, cfg)
 			defer func() { _ = m.log.Close() }()
 			r.Repeat(map[string]func(*rapid.T){
-				"append": m.Append, "batch": m.AppendBatch, "replay": m.Replay, "next": m.Next, "complete": m.Complete, "amend": m.Amend, "reopen": m.Reopen, "crash": m.Crash,
+				"append": m.Append, "batch": m.AppendBatch, "replay": m.Replay, "next": m.Next, "complete": m.Complete, "update state": m.UpdateState, "reopen": m.Reopen, "crash": m.Crash,
 				"sleep": m.Sleep, "": m.Check,
 			})
 			m.finish(r)

@@ -12,30 +12,31 @@ type opKind uint8
 
 const (
 	opAppend      opKind = iota + 1 // writes a message, and its idempotency key if it has one
-	opComplete                      // marks a message that the store has
-	opUpdateState                   // writes a state beside a message
-	opAdvance                       // has numbers and ids go on behind the given ones
-	opPad                           // fills the memtable: see fillMemtable
-	opPut                           // writes or deletes a block or state of another log: see copies.go
+	opComplete                      // marks a message as drained to the store
+	opUpdateState                   // writes a message's state
+	opAdvance                       // skips sequence numbers and IDs; see AdvanceTo
+	opPad                           // writes padding; see fillMemtable
+	// Writes or deletes a replicated or retained value; see applyPut.
+	opPut
 )
 
-// op is one change, which is written in one transaction.
+// op is a single change to the WAL. It is never split across transactions.
 type op struct {
 	kind       opKind
 	priority   message.Priority
 	id         message.ID // opAppend: set by the writer
 	seq        uint64
-	payload    []byte // the message, its state, or the value to put: none deletes the key
-	block      *block // opComplete: where the message is; nil if it was complete before
+	payload    []byte // encoded message, state or value; empty makes opPut delete
+	block      *block // opComplete: the message's block; nil if already complete
 	acceptedAt message.ClockReading
-	key        []byte // opAppend: of the claim, if there is one; opPut: of the value
+	key        []byte // database key: opAppend's idempotency record, or opPut's value
 
-	reservation *reservation          // opAppend: of the idempotency key, if there is one
-	callback    func(message.Receipt) // opAppend: of a caller of Submit
+	reservation *reservation          // opAppend: set if there is an idempotency key
+	callback    func(message.Receipt) // opAppend: set if the op came from Submit
 
-	// Set by the writer, or by the answer to a question:
-	replayed bool  // id and accepted are those of an earlier message with the same idempotency key
-	err      error // why nothing was written
+	// Results, set by the writer or by the remote key lookup.
+	replayed bool  // id and acceptedAt belong to an earlier message with the same idempotency key
+	err      error // why the op was not written
 }
 
 func (o *op) markReplayed(id message.ID, accepted message.ClockReading) {
@@ -50,26 +51,29 @@ func (o *op) receipt() message.Receipt {
 	return message.Receipt{ID: o.id, Seq: o.seq, AcceptedAt: at, Replayed: o.replayed}
 }
 
-// Append returns once the message is durable.
+// Append writes m to the WAL and returns once it is durable.
 //
-// If an earlier message of the account had the same IdempotencyKey, within Limits.IdempotencyTTL,
-// nothing is written: the receipt is the earlier one if the fingerprints are equal, and otherwise
-// the error is ErrIdempotencyMismatch. While the earlier message is still being written, it is
-// ErrIdempotencyInProgress. Others may know the key, too: see SetRemoteKeyLookup.
+// If the account used the same IdempotencyKey within Limits.IdempotencyTTL, nothing is written.
+// Append then returns the earlier message's receipt if the fingerprints match, and
+// ErrIdempotencyMismatch if they differ. While the earlier message is still being written, the
+// error is ErrIdempotencyInProgress. The earlier message may also be on another node; see
+// SetRemoteKeyLookup.
 //
-// Other errors are ErrWALFull, ErrDiskStalled, ErrTooLarge, ErrFailed and ErrClosed. If ctx ends first, or
-// the disk does not answer in time (ErrCommitTimeout), the outcome is unknown: the message may have
+// Other errors are ErrWALFull, ErrDiskStalled, ErrTooLarge, ErrFailed and ErrClosed. If ctx is done
+// first, or the commit times out (ErrCommitTimeout), the outcome is unknown: the message may have
 // been accepted.
 func (l *Log) Append(ctx context.Context, m *message.Message) (message.Receipt, error) {
 	var out [1]message.Receipt
-	_ = l.AppendBatch(ctx, []*message.Message{m}, out[:]) // the receipt has the error, too
+	_ = l.AppendBatch(ctx, []*message.Message{m}, out[:]) // the error is also in the receipt
 	return out[0], out[0].Err
 }
 
-// AppendBatch appends several messages, in order. It fills out, which must be as long as ms, with
-// their receipts: some may have been accepted and others not. An error that concerns all of them is
-// returned, too.
-func (l *Log) AppendBatch(ctx context.Context, msgs []*message.Message, receipts []message.Receipt) error {
+// AppendBatch appends msgs in order and stores each result in receipts, which must have the same
+// length. Some messages may be accepted while others are rejected. An error that affects the whole
+// batch is also returned.
+func (l *Log) AppendBatch(
+	ctx context.Context, msgs []*message.Message, receipts []message.Receipt,
+) error {
 	r := newRequest(make([]op, 0, len(msgs)))
 	msgIndexes := make([]int, 0, len(msgs)) // for each op, the index of its message
 	for i, m := range msgs {
@@ -96,11 +100,12 @@ func (l *Log) AppendBatch(ctx context.Context, msgs []*message.Message, receipts
 	return err
 }
 
-// Submit is Append for callers without a goroutine to wait in. It returns at once, and keeps
-// nothing of the message. It calls done once with the receipt, perhaps before it returns.
+// Submit is the asynchronous form of Append, for callers that must not block. It returns
+// immediately and does not retain m. done is called exactly once with the receipt, possibly before
+// Submit returns.
 //
-// Messages that come while the writer is busy form a group, whose callers are called one after the
-// other. If done waits for something, it holds up the rest of its group, and nobody else.
+// Messages submitted while the writer is busy form a batch, whose callbacks run sequentially. A
+// callback that blocks delays only the rest of its own batch.
 func (l *Log) Submit(m *message.Message, done func(message.Receipt)) {
 	o := op{callback: done}
 	err := l.prepareAppend(&o, m)
@@ -112,11 +117,11 @@ func (l *Log) Submit(m *message.Message, done func(message.Receipt)) {
 	}
 }
 
-// maxIdempotencyKeyBytes is the most bytes of an account and an idempotency key together. MaxRecordSize leaves room for
-// them.
+// maxIdempotencyKeyBytes limits the combined length of an account ID and an idempotency key.
+// MaxRecordSize leaves space for them in the transaction.
 const maxIdempotencyKeyBytes = 2048
 
-// prepareAppend encodes the message into o, and reserves its idempotency key.
+// prepareAppend encodes m into o and reserves its idempotency key.
 func (l *Log) prepareAppend(o *op, m *message.Message) error {
 	switch {
 	case l.failure.Load() != nil:
@@ -130,7 +135,7 @@ func (l *Log) prepareAppend(o *op, m *message.Message) error {
 	o.payload = m.AppendEncoded(make([]byte, 0, m.SizeHint()))
 	size, maxSize := recordHeaderSize+len(o.payload), MaxRecordSize(l.cfg.MemTableSize)
 	if size > maxSize {
-		return fmt.Errorf("%w: %d bytes, at most %d", message.ErrTooLarge, size, maxSize)
+		return fmt.Errorf("%w: %d bytes, limit is %d", message.ErrTooLarge, size, maxSize)
 	}
 	if m.IdempotencyKey == "" {
 		return nil
@@ -138,8 +143,8 @@ func (l *Log) prepareAppend(o *op, m *message.Message) error {
 	return l.queue.keys.reserve(o, m.ScopedIdempotencyKey())
 }
 
-// Complete removes messages that the store has taken. The entries must come from Next. Completing
-// twice is harmless.
+// Complete removes messages from the WAL after the store has committed them. The entries must come
+// from NextBatch. Complete is idempotent.
 func (l *Log) Complete(ctx context.Context, entries []message.Entry) error {
 	if len(entries) == 0 {
 		return nil
@@ -147,9 +152,9 @@ func (l *Log) Complete(ctx context.Context, entries []message.Entry) error {
 	return l.queue.commitOps(ctx, l.prefetch.completionOps(entries)...)
 }
 
-// UpdateState writes a new state beside a message, such as that it is canceled. Next and Lookup return it
-// with the message. The error is ErrNotFound if the message is complete or was never here, ErrWALFull,
-// or ErrTooLarge (see MaxStateSize).
+// UpdateState stores a new encoded state for a message, for example to cancel it. NextBatch and
+// Lookup return the state with the message. The error is ErrNotFound if the message is complete or
+// unknown, ErrWALFull, or ErrTooLarge (see MaxStateSize).
 func (l *Log) UpdateState(ctx context.Context, id message.ID, state []byte) error {
 	if len(state) > MaxStateSize {
 		size := len(state)
@@ -162,12 +167,13 @@ func (l *Log) UpdateState(ctx context.Context, id message.ID, state []byte) erro
 	if err != nil {
 		return err
 	}
-	return l.queue.commitOps(ctx, op{kind: opUpdateState, id: id, seq: e.Seq, priority: id.Priority(), payload: state})
+	update := op{kind: opUpdateState, id: id, seq: e.Seq, priority: id.Priority(), payload: state}
+	return l.queue.commitOps(ctx, update)
 }
 
-// SelfCheck is for a watchdog: it has the writer commit and sync, as for a message, and returns an
-// error if that fails or does not happen before ctx ends. On a full disk it is enough that the
-// writer answers.
+// SelfCheck is a liveness check for the watchdog. It makes the writer commit and sync a
+// transaction, and returns an error if that fails or does not finish before ctx is done. On a full
+// disk, any response from the writer counts as success.
 func (l *Log) SelfCheck(ctx context.Context) error {
 	if err := l.queue.commitOps(ctx); err != nil && !errors.Is(err, message.ErrWALFull) {
 		return fmt.Errorf("write self-check: %w", err)
@@ -175,16 +181,18 @@ func (l *Log) SelfCheck(ctx context.Context) error {
 	return nil
 }
 
-// SetStorePosition must be told how far the embedded store has come: by a number that rises with each
-// change there. The next commit, which follows soon, writes it down: see StorePosition.
+// SetStorePosition records the embedded store's position, a counter that increases with every
+// change to that store. The position is persisted by the next commit, which happens shortly; see
+// StorePosition.
 func (l *Log) SetStorePosition(position uint64) {
 	l.contents.storePosition.Store(position)
 	l.wakeMaintainer()
 }
 
-// AdvanceTo has the next message get a number and an id behind the given ones, if the log has not
-// come that far. An older copy of a log must not issue numbers again that messages in the store
-// have: an audit could not see if one of them is missing. The numbers in between count as complete.
+// AdvanceTo ensures that the next message gets a sequence number and ID greater than those in to.
+// The skipped sequence numbers count as complete. A WAL restored from an older backup must not
+// reuse the sequence numbers of messages in the store, or verification could not detect that one of
+// those messages is missing.
 func (l *Log) AdvanceTo(ctx context.Context, to message.SeqPosition) error {
 	return l.queue.commitOps(ctx, op{kind: opAdvance, seq: to.Seq, id: to.ID})
 }

@@ -10,36 +10,40 @@ import (
 )
 
 const (
-	// A lane whose oldest message has waited for so long gets a tenth of every batch, whatever its
-	// priority.
+	// To prevent starvation, a priority whose oldest message has waited longer than starvationAge
+	// is guaranteed a tenth of every batch.
 	starvationAge     = 30 * time.Second
 	starvationDivisor = 10
 
-	// So many messages are read back from disk at once: with fewer, the seek is most of the cost.
+	// minLoadCount is the minimum number of messages read back from disk at once. With fewer, the
+	// seek would dominate the cost.
 	minLoadCount = 2048
 
-	batchBytesDivisor = 4 // one call of Next returns at most a quarter of PrefetchBytes
+	batchBytesDivisor = 4 // NextBatch returns at most about a quarter of PrefetchBytes
 )
 
-// prefetchBuffer is the buffer of messages that Next returns. New messages stay in memory while there is
-// room. After that they are only on disk, and are read back in order. In each lane, all messages up
-// to the one named loaded are in memory or were returned by Next, and all after it are only on
-// disk. A block is in memory whole or not at all.
+// prefetchBuffer holds the messages that NextBatch will return. New messages stay in memory while
+// the buffer has capacity. Once it is full, they exist only on disk and are read back in order
+// later.
+//
+// Invariants: within each priority, all messages up to lastLoadedID are in memory or have been
+// returned by NextBatch, and all later messages are only on disk. Blocks are loaded whole.
 type prefetchBuffer struct {
 	log *Log
 
-	consumerSlot chan struct{} // held by the one call of Next that collects; capacity 1
-	wake         chan struct{} // gets an element with each commit; capacity 1
-	skipLinger   chan struct{} // see Hurry; capacity 1
+	consumerSlot chan struct{} // held by the active NextBatch call; capacity 1
+	wake         chan struct{} // signaled after each commit; capacity 1
+	skipLinger   chan struct{} // see SkipLinger; capacity 1
 	closed       <-chan struct{}
 
-	mu          sync.Mutex
-	capacity    int
-	maxBytes    int64
-	queues      [message.NumPriorities]priorityQueue
-	inFlight    map[message.ID]inFlightEntry // handed out and not complete
-	queuedCount int                          // records in memory, waiting
-	bytes       int64                        // of the messages in memory, also of those in taken
+	mu       sync.Mutex
+	capacity int
+	maxBytes int64
+	queues   [message.NumPriorities]priorityQueue
+	inFlight map[message.ID]inFlightEntry // returned by NextBatch but not yet complete
+	// Messages in memory that NextBatch has not yet returned.
+	queuedCount int
+	bytes       int64 // payload size of the queued and in-flight messages
 }
 
 type queuedEntry struct {
@@ -47,25 +51,26 @@ type queuedEntry struct {
 	block *block
 }
 
-// inFlightEntry is what is remembered of a message from Next until Complete.
+// inFlightEntry tracks a message between NextBatch and Complete.
 type inFlightEntry struct {
 	block      *block
 	size       int64
 	acceptedAt message.Instant
 }
 
+// priorityQueue is the FIFO queue of the messages of one priority.
 type priorityQueue struct {
-	inMemory      []queuedEntry   // ascending ids
-	lastLoadedID  message.ID      // last message that is or was in memory: see prefetch
+	inMemory      []queuedEntry   // in ascending ID order
+	lastLoadedID  message.ID      // last message loaded into memory; see prefetchBuffer
 	lastDurableID message.ID      // last message on disk
-	diskOnlyCount int             // how many are only on disk: those after loaded, up to durable
-	oldestOnDisk  message.Instant // none of these was accepted earlier
+	diskOnlyCount int             // messages after lastLoadedID, up to lastDurableID
+	oldestOnDisk  message.Instant // lower bound on the acceptance time of disk-only messages
 }
 
 func (q *priorityQueue) len() int { return len(q.inMemory) + q.diskOnlyCount }
 
-// oldestAcceptedAt returns when the first message that waits was accepted, or a time shortly before that;
-// Never if none waits.
+// oldestAcceptedAt returns the acceptance time of the oldest queued message, or a slightly earlier
+// time if that message is only on disk. It returns message.Never if the queue is empty.
 func (q *priorityQueue) oldestAcceptedAt() message.Instant {
 	switch {
 	case len(q.inMemory) > 0:
@@ -101,7 +106,7 @@ func (b *prefetchBuffer) configure(limits Limits) {
 	b.capacity, b.maxBytes = limits.Capacity, limits.PrefetchBytes
 }
 
-// completionOps returns the ops that complete messages, each with its block.
+// completionOps returns an opComplete for each entry, with a reference to the entry's block.
 func (b *prefetchBuffer) completionOps(entries []message.Entry) []op {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -113,7 +118,8 @@ func (b *prefetchBuffer) completionOps(entries []message.Entry) []op {
 	return ops
 }
 
-// onCommit is called by the writer after each commit.
+// onCommit adds a committed batch's new messages to the buffer and releases its completed messages.
+// Only the writer calls it.
 func (b *prefetchBuffer) onCommit(committed *batch) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -122,15 +128,15 @@ func (b *prefetchBuffer) onCommit(committed *batch) {
 	}
 	for _, o := range committed.ops {
 		if o.kind == opComplete {
-			b.bytes -= b.inFlight[o.id].size // 0 if it was complete before
+			b.bytes -= b.inFlight[o.id].size // 0 if the message was already complete
 			delete(b.inFlight, o.id)
 		}
 	}
 	signal(b.wake)
 }
 
-// addBlock keeps a new block in memory if there is room, unless messages before it are only on
-// disk.
+// addBlock queues the messages of a new block. They stay in memory only if they fit and no earlier
+// message of the same priority is disk-only.
 func (b *prefetchBuffer) addBlock(blk *blockBuilder) {
 	first, size := blk.ops[0], int64(0)
 	for _, o := range blk.ops {
@@ -154,7 +160,7 @@ func (b *prefetchBuffer) addBlock(blk *blockBuilder) {
 	b.bytes += size
 }
 
-// QueuedCount returns how many messages Next has not returned yet.
+// QueuedCount returns the number of messages that NextBatch has not yet returned.
 func (l *Log) QueuedCount() (n int) {
 	b := l.prefetch
 	b.mu.Lock()
@@ -165,8 +171,8 @@ func (l *Log) QueuedCount() (n int) {
 	return n
 }
 
-// backlog returns how many messages of each lane are not complete, and when the oldest was
-// accepted; Never if there is none.
+// backlog returns the number of incomplete messages per priority and the acceptance time of the
+// oldest, which is message.Never if there is none.
 func (b *prefetchBuffer) backlog() (counts [message.NumPriorities]int, oldest message.Instant) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -182,18 +188,20 @@ func (b *prefetchBuffer) backlog() (counts [message.NumPriorities]int, oldest me
 	return counts, oldest
 }
 
-// NextBatch returns messages for the store. For linger from the call, it waits until there are max;
-// after that, one is enough. So a message that comes after a quiet time waits for nothing.
+// NextBatch returns up to max messages to drain to the store. For the first linger after the call,
+// it waits for a full batch; after that, it returns as soon as there is any message. A message that
+// arrives after an idle period is therefore returned immediately.
 //
-// Messages of a higher priority come first, and those of the same priority in the order in which
-// they were accepted. But a lane whose oldest message has waited for 30 s gets a tenth of each
-// batch. Fewer than max are returned if they are large. No message is returned twice, until the log
-// is opened again.
+// Messages are returned by priority, and within a priority in order of acceptance, except that a
+// priority whose oldest message has waited more than 30 s gets a tenth of each batch. A batch of
+// large messages may have fewer than max. No message is returned twice until the WAL is reopened.
 //
-// The error is the cause of ctx, ErrClosed, or that the log can't be read.
-func (l *Log) NextBatch(ctx context.Context, max int, linger time.Duration) ([]message.Entry, error) {
+// The error is the cause of ctx, ErrClosed, or a read error.
+func (l *Log) NextBatch(
+	ctx context.Context, max int, linger time.Duration,
+) ([]message.Entry, error) {
 	b := l.prefetch
-	select { // one call collects at a time
+	select { // only one call collects a batch at a time
 	case b.consumerSlot <- struct{}{}:
 		defer func() { <-b.consumerSlot }()
 	case <-ctx.Done():
@@ -222,10 +230,10 @@ func (l *Log) NextBatch(ctx context.Context, max int, linger time.Duration) ([]m
 	}
 }
 
-// SkipLinger has Next return what there is, without waiting for more.
+// SkipLinger makes the current or next NextBatch call stop waiting for a full batch.
 func (l *Log) SkipLinger() { signal(l.prefetch.skipLinger) }
 
-// collectBatch returns up to max messages. Only the call of Next that holds gather may call it.
+// collectBatch dequeues up to max messages. The caller must hold consumerSlot.
 func (b *prefetchBuffer) collectBatch(max int) (out []message.Entry, err error) {
 	counts, total, bytes := b.allocateBatch(max, b.log.Now().Node)
 	for i, n := range counts {
@@ -241,16 +249,16 @@ func (b *prefetchBuffer) collectBatch(max int) (out []message.Entry, err error) 
 	if err == nil {
 		err = b.log.loadStates(out)
 	}
-	if err != nil && len(out) > 0 { // the caller must get them, as they would not be returned again
-		b.log.cfg.Logger.Error("can't read the log back", "err", err)
+	if err != nil && len(out) > 0 { // return the dequeued messages, or they would never be drained
+		b.log.cfg.Logger.Error("cannot read messages back from the WAL", "err", err)
 		return out, nil
 	}
 	return out, err
 }
 
-// allocateBatch returns how many messages of each lane a batch of max has: first a tenth of each lane that
-// has waited too long, then by priority. all is their sum, and bytes about how large the batch may
-// be.
+// allocateBatch divides a batch of max messages among the priorities: each starving priority first
+// gets a tenth, and the rest is assigned in priority order. total is the sum of counts, and bytes
+// is the batch's approximate size limit.
 func (b *prefetchBuffer) allocateBatch(
 	max int, now message.Instant,
 ) (counts [message.NumPriorities]int, total int, bytes int64) {
@@ -272,8 +280,8 @@ func (b *prefetchBuffer) allocateBatch(
 	return counts, max - remaining, b.maxBytes/batchBytesDivisor + 1
 }
 
-// takeFromQueue adds up to n messages of a lane to out, and about so many bytes, but at least one
-// message.
+// takeFromQueue appends up to n messages of priority p to out, loading them from disk if necessary.
+// It stops once the budget of bytes is exceeded, so it takes at least one message if there is any.
 func (b *prefetchBuffer) takeFromQueue(
 	p message.Priority, n int, bytes int64, out []message.Entry,
 ) ([]message.Entry, error) {
@@ -291,8 +299,8 @@ func (b *prefetchBuffer) takeFromQueue(
 	return out, nil
 }
 
-// takeFromMemory adds up to n messages of a lane to out that are in memory. It returns how many bytes may
-// still follow.
+// takeFromMemory moves up to n in-memory messages of priority p to out and marks them as in flight.
+// It also returns the remaining byte budget.
 func (b *prefetchBuffer) takeFromMemory(
 	p message.Priority, n int, bytes int64, out []message.Entry,
 ) ([]message.Entry, int64) {
@@ -301,7 +309,7 @@ func (b *prefetchBuffer) takeFromMemory(
 	q := &b.queues[p]
 	for ; n > 0 && bytes >= 0 && len(q.inMemory) > 0; n-- {
 		e := q.inMemory[0]
-		q.inMemory[0] = queuedEntry{} // else the payload would stay in memory
+		q.inMemory[0] = queuedEntry{} // let the payload be garbage collected
 		q.inMemory = q.inMemory[1:]
 		b.inFlight[e.ID] = inFlightEntry{e.block, int64(len(e.Payload)), e.Accepted.Node}
 		b.queuedCount--
@@ -311,8 +319,9 @@ func (b *prefetchBuffer) takeFromMemory(
 	return out, bytes
 }
 
-// loadFromDisk reads messages of a lane that are only on disk into memory: at least n, if there are as
-// many. It holds no lock meanwhile, so the writer can go on.
+// loadFromDisk reads disk-only messages of priority p into memory, at least n if they exist and
+// fit, and returns how many it loaded. It holds no lock during the read, so the writer is not
+// blocked.
 func (b *prefetchBuffer) loadFromDisk(p message.Priority, n int) (int, error) {
 	b.mu.Lock()
 	q, freeBytes := b.queues[p], b.maxBytes-b.bytes
@@ -324,16 +333,19 @@ func (b *prefetchBuffer) loadFromDisk(p message.Priority, n int) (int, error) {
 	found, more, err := b.log.readRange(p, q.lastLoadedID, q.lastDurableID, n, freeBytes)
 	reachedEnd := err == nil && !more
 	if missing := b.addLoaded(p, found, reachedEnd, q.lastDurableID); missing > 0 {
-		err = fmt.Errorf("%w: %d messages of lane %s are not where they were written",
+		err = fmt.Errorf("%w: %d messages of priority %s are missing from the WAL",
 			errCorrupt, missing, p)
 		b.log.fail(err)
 	}
 	return len(found), err
 }
 
-// addLoaded keeps what load has found. If that should be all up to the message to, it returns how many
-// are missing.
-func (b *prefetchBuffer) addLoaded(p message.Priority, found []queuedEntry, reachedEnd bool, to message.ID) int {
+// addLoaded queues the messages that loadFromDisk has read. If the read covered all disk-only
+// messages (it reached the end of its range, to, and no block was added since), addLoaded returns
+// the number of expected messages that were not found. Otherwise it returns 0.
+func (b *prefetchBuffer) addLoaded(
+	p message.Priority, found []queuedEntry, reachedEnd bool, to message.ID,
+) int {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	q := &b.queues[p]

@@ -9,16 +9,16 @@ import (
 	"forebay/wal/message"
 )
 
-// TestPrefetchGivesBackWhatItTook: after all is complete no bytes are left of it. A
-// few for each message would fill the buffer in time, and all would go by disk.
-func TestPrefetchGivesBackWhatItTook(t *testing.T) {
+// TestPrefetchCountersReturnToZero checks for accounting leaks. Leaking a few bytes per message
+// would eventually fill the buffer, so that every message would be read back from disk.
+func TestPrefetchCountersReturnToZero(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := openTest(t, testConfig(t))
-		defer closeTest(t, l)
+		l := mustOpen(t, testConfig(t))
+		defer mustClose(t, l)
 		for i := range 100 {
 			mustAppend(t, l, testMessage(i))
 		}
-		if err := l.Complete(t.Context(), drain(t, l)); err != nil {
+		if err := l.Complete(t.Context(), dequeueAll(t, l)); err != nil {
 			t.Fatal(err)
 		}
 		l.prefetch.mu.Lock()
@@ -29,24 +29,24 @@ func TestPrefetchGivesBackWhatItTook(t *testing.T) {
 	})
 }
 
-// TestFewLargeMessagesAreOneBatch: the bytes that a batch may have are for what waits, not
-// for what would fit. A few large messages would else leave one by one, and keep those
-// behind them waiting.
+// TestFewLargeMessagesAreOneBatch checks that a batch's byte budget is divided by the number of
+// queued messages, not by the requested batch size. Otherwise a few large messages would be drained
+// one at a time and delay the messages behind them.
 func TestFewLargeMessagesAreOneBatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const messages, size = 10, 10 << 10
 		cfg := testConfig(t)
 		cfg.PrefetchBytes = batchBytesDivisor * messages * size * 2
-		l := openTest(t, cfg)
-		defer closeTest(t, l)
+		l := mustOpen(t, cfg)
+		defer mustClose(t, l)
 		for i := range messages {
-			m := testMessage(i * message.NumPriorities) // all in one lane
+			m := testMessage(i * message.NumPriorities) // all with the same priority
 			m.Body = strings.Repeat("x", size)
 			mustAppend(t, l, m)
 		}
 		entries, err := l.NextBatch(t.Context(), 1000, time.Millisecond)
 		if err != nil || len(entries) != messages {
-			t.Errorf("got %d messages at once, want %d: %v", len(entries), messages, err)
+			t.Errorf("got %d messages in the batch, want %d: %v", len(entries), messages, err)
 		}
 	})
 }

@@ -17,20 +17,20 @@ import (
 	"forebay/wal/message"
 )
 
-// TestProperty02_OverCapacityNothingIsLostOrChanged appends more than the prefetch buffer
-// holds, from several goroutines, while another takes and completes.
+// TestProperty02_OverCapacityNothingIsLostOrChanged appends more than the prefetch buffer holds,
+// from several goroutines, while another goroutine dequeues and completes messages.
 func TestProperty02_OverCapacityNothingIsLostOrChanged(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		rapid.Check(sim.TB(t), func(r *rapid.T) {
 			cfg := tinyConfig(t)
 			cfg.Capacity = rapid.IntRange(1, 200).Draw(r, "capacity")
-			cfg.PrefetchBytes = rapid.Int64Range(1, 1<<20).Draw(r, "window bytes")
+			cfg.PrefetchBytes = rapid.Int64Range(1, 1<<20).Draw(r, "prefetch bytes")
 			count, writers := rapid.IntRange(1, 1500).Draw(r, "messages"), rapid.IntRange(1, 8).Draw(r, "writers")
 			size, batch := rapid.IntRange(0, 2000).Draw(r, "size"), rapid.IntRange(1, 700).Draw(r, "batch")
-			l := openTest(t, cfg)
+			l := mustOpen(t, cfg)
 			var mu sync.Mutex
-			want, appended := held{}, sync.WaitGroup{}
+			want, appended := expectedMessages{}, sync.WaitGroup{}
 			for w := range writers {
 				appended.Go(func() {
 					for i := w; i < count; i += writers {
@@ -48,13 +48,13 @@ func TestProperty02_OverCapacityNothingIsLostOrChanged(t *testing.T) {
 			}
 			var got []message.Entry
 			for len(got) < count && !t.Failed() {
-				some, err := l.NextBatch(background(), batch, 0)
+				entries, err := l.NextBatch(background(), batch, 0)
 				if err != nil {
 					r.Fatal(err)
 				}
-				got = append(got, some...)
+				got = append(got, entries...)
 				if rapid.Bool().Draw(r, "complete") {
-					if err := l.Complete(background(), some); err != nil {
+					if err := l.Complete(background(), entries); err != nil {
 						r.Fatal(err)
 					}
 				}
@@ -67,9 +67,9 @@ func TestProperty02_OverCapacityNothingIsLostOrChanged(t *testing.T) {
 	})
 }
 
-// TestProperty06_FullMeansOnDiskOrRefused fills the log to its disk limit: every
-// append is either refused with ErrWALFull or there after a restart.
-func TestProperty06_FullMeansOnDiskOrRefused(t *testing.T) {
+// TestProperty06_FullMeansOnDiskOrRejected fills the WAL to its disk limit. Every append must
+// either fail with ErrWALFull or be present after a restart.
+func TestProperty06_FullMeansOnDiskOrRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		rapid.Check(sim.TB(t), func(r *rapid.T) {
@@ -78,53 +78,53 @@ func TestProperty06_FullMeansOnDiskOrRefused(t *testing.T) {
 			const emptyLog = 3<<20 + 2*tinyMemTable // the size of the files that Badger maps
 			cfg.MaxDiskBytes = emptyLog + message.Size(rapid.Int64Range(64<<10, 1<<20).Draw(r, "free bytes"))
 			size := rapid.IntRange(100, 25_000).Draw(r, "size")
-			l := openTest(t, cfg)
-			want, refused := held{}, 0
-			for i := 0; refused < 3; i++ {
+			l := mustOpen(t, cfg)
+			want, rejected := expectedMessages{}, 0
+			for i := 0; rejected < 3; i++ {
 				m := bigMessage(i, size)
 				receipt, err := l.Append(background(), m)
 				switch {
 				case err == nil:
 					want[receipt.ID] = m.AppendEncoded(nil)
 				case errors.Is(err, message.ErrWALFull):
-					refused++
+					rejected++
 					time.Sleep(maintenanceInterval) // the disk is measured again, which may end the rejections
 					synctest.Wait()
 				default:
 					r.Fatal(err)
 				}
 				if message.Size(len(want)*size) > 2*cfg.MaxDiskBytes {
-					r.Fatalf("%d messages of %d bytes within a limit of %d", len(want), size, cfg.MaxDiskBytes)
+					r.Fatalf("accepted %d messages of %d bytes despite a limit of %d", len(want), size, cfg.MaxDiskBytes)
 				}
 			}
 			if len(want) == 0 {
-				r.Fatal("the log was full from the start")
+				r.Fatal("the WAL was full from the start")
 			}
 			if err := l.Close(); err != nil {
 				r.Fatal(err)
 			}
-			l = openTest(t, cfg)
-			if err := errors.Join(want.check(drain(t, l)), l.Close()); err != nil {
+			l = mustOpen(t, cfg)
+			if err := errors.Join(want.check(dequeueAll(t, l)), l.Close()); err != nil {
 				r.Fatal(err)
 			}
 		})
 	})
 }
 
-// TestProperty17_IDsAreUniqueValidAndAscending issues ids by a clock that jumps
-// as it likes, over restarts.
+// TestProperty17_IDsAreUniqueValidAndAscending issues IDs while the clock jumps arbitrarily and the
+// writer restarts.
 func TestProperty17_IDsAreUniqueValidAndAscending(t *testing.T) {
 	rapid.Check(t, func(r *rapid.T) {
 		w := writer{log: &Log{cfg: Config{Node: uint16(rapid.IntRange(1, 65535).Draw(r, "node"))}}}
-		for range rapid.IntRange(1, 50).Draw(r, "moments") {
+		for range rapid.IntRange(1, 50).Draw(r, "clock readings") {
 			now := rapid.Uint64Range(1, 1<<41).Draw(r, "now")
 			for i := range rapid.SampledFrom([]int{1, 3, 5000}).Draw(r, "count") {
-				before, lane := w.lastID, message.Priority(i%message.NumPriorities)
-				id := w.nextID(now, lane)
-				if id.Compare(before) <= 0 || !id.Valid() || id.Node() != w.log.cfg.Node || id.Priority() != lane {
-					r.Fatalf("%s (node %d, lane %s) after %s", id, id.Node(), id.Priority(), before)
+				before, priority := w.lastID, message.Priority(i%message.NumPriorities)
+				id := w.nextID(now, priority)
+				if id.Compare(before) <= 0 || !id.Valid() || id.Node() != w.log.cfg.Node || id.Priority() != priority {
+					r.Fatalf("%s (node %d, priority %s) after %s", id, id.Node(), id.Priority(), before)
 				}
-				if back, err := message.ParseID(id.String()); err != nil || back != id {
+				if parsed, err := message.ParseID(id.String()); err != nil || parsed != id {
 					r.Fatalf("%s does not parse: %v", id, err)
 				}
 			}
@@ -142,8 +142,8 @@ func TestProperty17_IDsAscendOverRestartsWithTheClockSetBack(t *testing.T) {
 			cfg := tinyConfig(t)
 			var last message.Receipt
 			for range rapid.IntRange(1, 5).Draw(r, "restarts") {
-				newMovedClock(&cfg).wall = time.UnixMilli(rapid.Int64Range(1, math.MaxInt32).Draw(r, "ms"))
-				l := openTest(t, cfg)
+				newFakeClock(&cfg).wall = time.UnixMilli(rapid.Int64Range(1, math.MaxInt32).Draw(r, "ms"))
+				l := mustOpen(t, cfg)
 				for i := range rapid.IntRange(0, 20).Draw(r, "appends") {
 					receipt, err := l.Append(background(), testMessage(i))
 					if err != nil {
@@ -162,10 +162,10 @@ func TestProperty17_IDsAscendOverRestartsWithTheClockSetBack(t *testing.T) {
 	})
 }
 
-// TestProperty03_AnyLoadIsAnsweredWithinFewCommits: however many append at once, the last has its
-// answer after 25 commits at most, which are half a second on a disk that takes 20 ms for each.
-// How long real ones take is measured (BenchmarkAccept).
-func TestProperty03_AnyLoadIsAnsweredWithinFewCommits(t *testing.T) {
+// TestProperty03_AnyLoadFinishesWithinFewCommits checks that up to 10,000 concurrent appends finish
+// within 25 commits, which is half a second on a disk that takes 20 ms per commit. BenchmarkAccept
+// measures real commit times.
+func TestProperty03_AnyLoadFinishesWithinFewCommits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
 		cfg.MemTableSize = 4 << 20
@@ -174,84 +174,84 @@ func TestProperty03_AnyLoadIsAnsweredWithinFewCommits(t *testing.T) {
 		cfg.commit = func(txn *badger.Txn) error {
 			commits.Add(1)
 			select {
-			case until := <-hang:
-				<-until
+			case unblock := <-hang:
+				<-unblock
 			default:
 			}
 			time.Sleep(20 * time.Millisecond)
 			return txn.Commit()
 		}
-		l := openTest(t, cfg)
+		l := mustOpen(t, cfg)
 		rapid.Check(sim.TB(t), func(r *rapid.T) {
-			n, size := rapid.IntRange(1, 10_000).Draw(r, "at once"), rapid.IntRange(0, 300).Draw(r, "size")
-			var answered sync.WaitGroup
+			n, size := rapid.IntRange(1, 10_000).Draw(r, "concurrency"), rapid.IntRange(0, 300).Draw(r, "size")
+			var appends sync.WaitGroup
 			send := func(i int) {
 				if _, err := l.Append(background(), bigMessage(i, size)); err != nil {
 					t.Error(err)
 				}
 			}
-			all := make(chan struct{})
-			hang <- all
-			answered.Go(func() { send(n) })
+			release := make(chan struct{})
+			hang <- release
+			appends.Go(func() { send(n) })
 			synctest.Wait()
 			commits.Store(0)
 			for i := range n {
-				answered.Go(func() { send(i) })
+				appends.Go(func() { send(i) })
 			}
 			synctest.Wait()
 			start := time.Now()
-			close(all)
-			answered.Wait()
-			if n, took := commits.Load(), time.Since(start); n > 25 || took != time.Duration(n+1)*20*time.Millisecond {
-				r.Fatalf("%d commits after the blocked one, which took %v in all", n, took)
+			close(release)
+			appends.Wait()
+			if n, elapsed := commits.Load(), time.Since(start); n > 25 || elapsed != time.Duration(n+1)*20*time.Millisecond {
+				r.Fatalf("got %d commits after the blocked commit, taking %v in total", n, elapsed)
 			}
 		})
 	})
 }
 
-// TestProperty21_HigherLanesFirstThenOrderOfAcceptance takes batches while more
-// is appended, with little memory, so that lanes spill and are read back.
-func TestProperty21_HigherLanesFirstThenOrderOfAcceptance(t *testing.T) {
+// TestProperty21_HigherPrioritiesFirstThenOrderOfAcceptance interleaves appends and NextBatch calls
+// with a small prefetch buffer, so that messages spill to disk and are read back.
+func TestProperty21_HigherPrioritiesFirstThenOrderOfAcceptance(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		rapid.Check(sim.TB(t), func(r *rapid.T) {
 			cfg := tinyConfig(t)
 			cfg.Capacity = rapid.IntRange(1, 60).Draw(r, "capacity")
-			l := openTest(t, cfg)
+			l := mustOpen(t, cfg)
 			var waiting [message.NumPriorities][]message.ID
 			r.Repeat(map[string]func(*rapid.T){
 				"append": func(r *rapid.T) {
 					n := rapid.IntRange(1, 100).Draw(r, "n")
-					ms, out := make([]*message.Message, n), make([]message.Receipt, n)
-					for i := range ms {
-						ms[i] = testMessage(i)
-						ms[i].Priority = message.Priority(rapid.IntRange(0, 3).Draw(r, "lane"))
+					msgs, out := make([]*message.Message, n), make([]message.Receipt, n)
+					for i := range msgs {
+						msgs[i] = testMessage(i)
+						msgs[i].Priority = message.Priority(rapid.IntRange(0, 3).Draw(r, "priority"))
 					}
-					if err := l.AppendBatch(background(), ms, out); err != nil {
+					if err := l.AppendBatch(background(), msgs, out); err != nil {
 						r.Fatal(err)
 					}
 					for i, receipt := range out {
-						waiting[ms[i].Priority] = append(waiting[ms[i].Priority], receipt.ID)
+						waiting[msgs[i].Priority] = append(waiting[msgs[i].Priority], receipt.ID)
 					}
 				},
 				"next": func(r *rapid.T) {
 					if l.QueuedCount() == 0 {
-						r.Skip("nothing waits")
+						r.Skip("no queued messages")
 					}
 					got, err := l.NextBatch(background(), rapid.IntRange(1, 150).Draw(r, "max"), 0)
 					if err != nil {
 						r.Fatal(err)
 					}
 					for _, e := range got {
-						lane := e.ID.Priority()
-						for higher := range lane {
+						priority := e.ID.Priority()
+						for higher := range priority {
 							if len(waiting[higher]) > 0 {
-								r.Fatalf("lane %s before lane %s", lane, higher)
+								r.Fatalf("priority %s was returned before priority %s", priority, higher)
 							}
 						}
-						if waiting[lane][0] != e.ID {
-							r.Fatalf("lane %s: %s before %s", lane, e.ID, waiting[lane][0])
+						if waiting[priority][0] != e.ID {
+							r.Fatalf("priority %s: %s was returned before %s", priority, e.ID, waiting[priority][0])
 						}
-						waiting[lane] = waiting[lane][1:]
+						waiting[priority] = waiting[priority][1:]
 					}
 				},
 			})
@@ -262,22 +262,22 @@ func TestProperty21_HigherLanesFirstThenOrderOfAcceptance(t *testing.T) {
 	})
 }
 
-// TestProperty21_AStarvingLaneGetsATenth: a lane whose oldest message has waited
-// 30 s gets a tenth of each batch, wherever its messages are.
-func TestProperty21_AStarvingLaneGetsATenth(t *testing.T) {
+// TestProperty21_StarvingPriorityGetsATenth checks that a priority whose oldest message has waited
+// more than 30 s gets a tenth of each batch, whether its messages are in memory or on disk.
+func TestProperty21_StarvingPriorityGetsATenth(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		rapid.Check(sim.TB(t), func(r *rapid.T) {
 			cfg := tinyConfig(t)
 			cfg.Capacity = rapid.IntRange(1, 500).Draw(r, "capacity")
-			clock := newMovedClock(&cfg)
-			l := openTest(t, cfg)
+			clock := newFakeClock(&cfg)
+			l := mustOpen(t, cfg)
 			fill := func(n int, p message.Priority) {
-				ms := make([]*message.Message, n)
-				for i := range ms {
-					ms[i] = testMessage(i)
-					ms[i].Priority = p
+				msgs := make([]*message.Message, n)
+				for i := range msgs {
+					msgs[i] = testMessage(i)
+					msgs[i].Priority = p
 				}
-				if err := l.AppendBatch(background(), ms, make([]message.Receipt, n)); err != nil {
+				if err := l.AppendBatch(background(), msgs, make([]message.Receipt, n)); err != nil {
 					r.Fatal(err)
 				}
 			}
@@ -285,10 +285,11 @@ func TestProperty21_AStarvingLaneGetsATenth(t *testing.T) {
 			fill(100, low)
 			age := rapid.SampledFrom([]time.Duration{29 * time.Second, 31 * time.Second}).Draw(r, "age")
 			clock.advance(age)
-			clock.set(time.Duration(rapid.Int64Range(-1e15, 1e15).Draw(r, "step"))) // which makes nobody wait longer
+			// A clock step must not affect message ages.
+			clock.stepWall(time.Duration(rapid.Int64Range(-1e15, 1e15).Draw(r, "step")))
 			starved := age > starvationAge
 			fill(400, 0)
-			fill(1, low) // a new one does not make the lane any younger
+			fill(1, low) // a new message must not reset the priority's age
 			n := rapid.IntRange(10, 300).Draw(r, "max")
 			got, err := l.NextBatch(background(), n, 0)
 			if err != nil || len(got) != n {
@@ -305,7 +306,7 @@ func TestProperty21_AStarvingLaneGetsATenth(t *testing.T) {
 				want = (n + starvationDivisor - 1) / starvationDivisor
 			}
 			if lows != want {
-				r.Fatalf("%d of %d from lane %s, want %d", lows, n, low, want)
+				r.Fatalf("%d of %d messages have priority %s, want %d", lows, n, low, want)
 			}
 			if err := l.Close(); err != nil {
 				r.Fatal(err)
@@ -314,13 +315,13 @@ func TestProperty21_AStarvingLaneGetsATenth(t *testing.T) {
 	})
 }
 
-func TestABatchOfLargeMessagesEndsByBytes(t *testing.T) {
+func TestBatchOfLargeMessagesIsLimitedByBytes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
 		cfg.MemTableSize = 4 << 20
 		cfg.PrefetchBytes = 4 << 20
-		l := openTest(t, cfg)
-		want := held{}
+		l := mustOpen(t, cfg)
+		want := expectedMessages{}
 		for i := range 60 {
 			m := bigMessage(i, 200_000)
 			want[mustAppend(t, l, m).ID] = m.AppendEncoded(nil)
@@ -343,16 +344,16 @@ func TestABatchOfLargeMessagesEndsByBytes(t *testing.T) {
 		if err := want.check(all); err != nil {
 			t.Fatal(err)
 		}
-		closeTest(t, l)
+		mustClose(t, l)
 	})
 }
 
-func TestRecordsAtTheLimitAreTakenAndAbovePolitelyRefused(t *testing.T) {
+func TestRecordAndStateSizeLimits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, memTable := range []int64{1 << 20, 4 << 20, 16 << 20} {
 			cfg := testConfig(t)
 			cfg.MemTableSize = memTable
-			l := openTest(t, cfg)
+			l := mustOpen(t, cfg)
 			m := testMessage(2)
 			m.IdempotencyKey = string(bytes.Repeat([]byte("k"), 1900))
 			m.Body = ""
@@ -368,10 +369,10 @@ func TestRecordsAtTheLimitAreTakenAndAbovePolitelyRefused(t *testing.T) {
 			if err := l.UpdateState(t.Context(), r.ID, make([]byte, MaxStateSize)); err != nil {
 				t.Fatalf("record and state at their limits: %v", err)
 			}
-			if e, err := l.Lookup(r.ID); err != nil || len(e.Progress) != MaxStateSize || len(e.Payload) < len(m.Body)-2000 {
-				t.Fatal(len(e.Progress), len(e.Payload), err)
+			if e, err := l.Lookup(r.ID); err != nil || len(e.EncodedState) != MaxStateSize || len(e.Payload) < len(m.Body)-2000 {
+				t.Fatal(len(e.EncodedState), len(e.Payload), err)
 			}
-			closeTest(t, l)
+			mustClose(t, l)
 		}
 	})
 }

@@ -11,9 +11,9 @@ import (
 	"forebay/wal/message"
 )
 
-// readRange returns the messages of a lane that follow the message from, up to the message to: whole
-// blocks, until it has n messages or about maxBytes; more says that others follow. If a block is
-// damaged, the log fails.
+// readRange returns the incomplete messages of priority p with IDs in the range (from, to]. It
+// reads whole blocks until it has n messages or about maxBytes; more reports that it stopped before
+// the end of the range. A corrupt block puts the WAL into the failed state.
 func (l *Log) readRange(
 	p message.Priority, from, to message.ID, n int, maxBytes int64,
 ) (found []queuedEntry, more bool, err error) {
@@ -59,7 +59,7 @@ func readRecords(item *badger.Item) (recs []record, err error) {
 	return recs, err
 }
 
-// loadStates adds to each message the state that Amend has written beside it.
+// loadStates fills in each entry's EncodedState with the state stored by UpdateState, if any.
 func (l *Log) loadStates(entries []message.Entry) error {
 	if len(entries) == 0 || l.contents.stateCount.Load() == 0 {
 		return nil
@@ -76,16 +76,16 @@ func loadState(txn *badger.Txn, e *message.Entry) error {
 	k := stateKey(e.ID)
 	value, err := getValue(txn, k)
 	if value != nil {
-		e.Progress, err = verifyValue(value, k)
+		e.EncodedState, err = verifyValue(value, k)
 	}
 	if err != nil {
-		return fmt.Errorf("read the state of message %s: %w", e.ID, err)
+		return fmt.Errorf("read state of message %s: %w", e.ID, err)
 	}
 	return nil
 }
 
-// Lookup returns a message with its latest state, also one that another node has accepted and this
-// one has a copy of. It is ErrNotFound once it is complete.
+// Lookup returns a message with its latest state. It also finds replicas of other nodes' messages.
+// The error is ErrNotFound if the message is unknown or already complete.
 func (l *Log) Lookup(id message.ID) (e message.Entry, err error) {
 	priority, isLocal := id.Priority(), id.Node() == l.cfg.Node
 	if !isLocal {
@@ -113,9 +113,12 @@ func (l *Log) Lookup(id message.ID) (e message.Entry, err error) {
 	return e, err
 }
 
-// FindByPayload returns the messages whose payloads match. It reads the whole log, so it is only for what is
-// seldom asked. match must not keep the payload. If a block is damaged, the log fails.
-func (l *Log) FindByPayload(ctx context.Context, match func(payload []byte) bool) ([]message.ID, error) {
+// FindByPayload returns the IDs of this node's incomplete messages whose payload satisfies match.
+// It scans the entire WAL, so it is suitable only for rare queries. match must not retain the
+// payload. A corrupt block puts the WAL into the failed state.
+func (l *Log) FindByPayload(
+	ctx context.Context, match func(payload []byte) bool,
+) ([]message.ID, error) {
 	var found []message.ID
 	blocks, err := l.ListBlocks()
 	for _, lastID := range blocks[l.cfg.Node] {
@@ -124,7 +127,7 @@ func (l *Log) FindByPayload(ctx context.Context, match func(payload []byte) bool
 			l.fail(readErr)
 		}
 		if err = cmp.Or(readErr, context.Cause(ctx)); err != nil {
-			return nil, fmt.Errorf("search the log: %w", err)
+			return nil, fmt.Errorf("search WAL: %w", err)
 		}
 		for _, e := range entries {
 			if match(e.Payload) && !l.contents.completions.isComplete(e.Seq) {

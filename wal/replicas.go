@@ -13,15 +13,17 @@ import (
 	"forebay/wal/message"
 )
 
-// replicaPriorityOffset is added to the lane of a block that is a copy of another node's. So Next hands out
-// none of its messages: package copies of the appliance decides what happens to them.
+// replicaPriorityOffset is added to the priority in the key of a replica block. This hides the
+// block's messages from NextBatch; package replication decides what happens to them.
 const replicaPriorityOffset = message.NumPriorities
 
 func isReplicaKey(key []byte) bool {
-	return len(key) == blockKeySize && key[0] == prefixBlock && key[priorityOffset] >= replicaPriorityOffset
+	return len(key) == blockKeySize && key[0] == prefixBlock &&
+		key[priorityOffset] >= replicaPriorityOffset
 }
 
-// localBlockKey returns the key that a block has in this log: its own, or that of a copy.
+// localBlockKey returns the key under which this WAL stores a block, which is a replica key if the
+// block comes from another node.
 func (l *Log) localBlockKey(lastID message.ID) []byte {
 	key := blockKey(lastID)
 	if lastID.Node() != l.cfg.Node {
@@ -30,8 +32,8 @@ func (l *Log) localBlockKey(lastID message.ID) []byte {
 	return key
 }
 
-// appendChange encodes a change: the length of the key in one byte, the key, the length of the
-// value in four, and the value. An empty value deletes the key.
+// appendChange appends one change in the replication format: a 1-byte key length, the key, a 4-byte
+// value length, and the value. An empty value means deletion.
 func appendChange(dst, key, value []byte) []byte {
 	dst = append(dst, byte(len(key)))
 	dst = append(dst, key...)
@@ -39,7 +41,8 @@ func appendChange(dst, key, value []byte) []byte {
 	return append(dst, value...)
 }
 
-// cutChange decodes the first of some changes. ok is false if it is cut short.
+// cutChange decodes the first change and returns the remaining bytes. ok is false if the change is
+// truncated.
 func cutChange(changes []byte) (key, value, rest []byte, ok bool) {
 	lengthOffset := 1 + int(changes[0])
 	valueOffset := lengthOffset + 4
@@ -53,14 +56,15 @@ func cutChange(changes []byte) (key, value, rest []byte, ok bool) {
 	return changes[1:lengthOffset], changes[valueOffset:end:end], changes[end:], true
 }
 
-// AppendBlockDeletion adds a change that deletes the block whose last message has this ID.
+// AppendBlockDeletion appends to dst a replication change that deletes the block identified by
+// lastID, the ID of its last message.
 func AppendBlockDeletion(dst []byte, lastID message.ID) []byte {
 	return appendChange(dst, blockKey(lastID), nil)
 }
 
-// ApplyReplicaChanges makes changes that another node sends, and returns once they are synced. The other
-// node's timeline is behind this one's by ahead. If the disk is full, only the deletions are made,
-// and the error is ErrWALFull.
+// ApplyReplicaChanges applies changes replicated from another node and returns once they are
+// synced. clockOffset is this node's timeline minus the other node's. If the disk is full, only the
+// deletions are applied, and the error is ErrWALFull.
 func (l *Log) ApplyReplicaChanges(
 	ctx context.Context, node uint16, clockOffset time.Duration, changes []byte,
 ) error {
@@ -69,12 +73,13 @@ func (l *Log) ApplyReplicaChanges(
 	for len(changes) > 0 {
 		key, value, rest, ok := cutChange(changes)
 		if !ok {
-			return fmt.Errorf("%w: the changes of node %d are cut short", errCorrupt, node)
+			return fmt.Errorf("%w: replication changes from node %d are truncated",
+				errCorrupt, node)
 		}
 		changes = rest
 		o, err := l.changeToOp(clockOffset, key, value)
 		if err != nil {
-			return fmt.Errorf("copy the log of node %d: %w", node, err)
+			return fmt.Errorf("replicate WAL of node %d: %w", node, err)
 		}
 		if len(o.payload) > 0 && l.IsFull() {
 			errFull = message.ErrWALFull
@@ -85,13 +90,14 @@ func (l *Log) ApplyReplicaChanges(
 	return cmp.Or(l.queue.commitOps(ctx, ops...), errFull)
 }
 
-// changeToOp checks a change and converts its times to this log's timeline. A value that is too large
-// for this log's tables is refused: Badger would write it to a file that is not synced.
+// changeToOp validates a replicated change and converts its timestamps to this WAL's timeline. A
+// value that is too large for this WAL's LSM tree is rejected, because Badger would write it to its
+// value log, which is never synced.
 func (l *Log) changeToOp(clockOffset time.Duration, key, value []byte) (o op, err error) {
 	isBlock := len(key) == blockKeySize && key[0] == prefixBlock
 	isState := len(key) == 1+idSize && key[0] == prefixState
 	if !isBlock && !isState || message.ID(key[len(key)-idSize:]).Node() == l.cfg.Node {
-		return o, fmt.Errorf("%w: key % x", errCorrupt, key)
+		return o, fmt.Errorf("%w: invalid replica key % x", errCorrupt, key)
 	}
 	if len(value) > MaxRecordSize(l.cfg.MemTableSize)+1024 {
 		return o, message.ErrTooLarge
@@ -106,7 +112,7 @@ func (l *Log) changeToOp(clockOffset time.Duration, key, value []byte) (o op, er
 	if _, err := verifyValue(value, key); err != nil {
 		return o, err
 	}
-	if !isBlock || clockOffset.Abs() < time.Second { // no message lives noticeably longer for that
+	if !isBlock || clockOffset.Abs() < time.Second { // too small an offset to affect TTLs
 		return o, nil
 	}
 	recs, err := decodeBlock(nil, key, value)
@@ -120,8 +126,8 @@ func (l *Log) changeToOp(clockOffset time.Duration, key, value []byte) (o op, er
 	return o, err
 }
 
-// applyPut writes or deletes a block or a state. With a block, the states of its messages are deleted,
-// too.
+// applyPut writes or deletes a block or a state. Deleting a block also deletes the states of its
+// messages.
 func (w *writer) applyPut(b *batch, o *op) {
 	old, err := getValue(b.txn, o.key)
 	b.recordError(err)
@@ -131,11 +137,11 @@ func (w *writer) applyPut(b *batch, o *op) {
 		if isReplicaKey(o.key) {
 			w.contents.replicaBytes.Add(sizeDelta)
 		} else {
-			w.contents.retainedBytes.Add(sizeDelta) // see Drop
+			w.contents.retainedBytes.Add(sizeDelta) // a local block, from DeleteBlocks
 		}
 	}
 	switch {
-	case bytes.Equal(o.payload, old): // two nodes may send one another the same copies
+	case bytes.Equal(o.payload, old): // unchanged; the same replica may be received more than once
 	case len(o.payload) > 0:
 		b.set(o.key, o.payload)
 		if o.key[0] == prefixState && old == nil {
@@ -154,8 +160,8 @@ func (w *writer) applyPut(b *batch, o *op) {
 	}
 }
 
-// ListBlocks returns all blocks of this log, by the nodes that wrote them. A block is named by the ID
-// of its last message.
+// ListBlocks returns all blocks in the WAL, including replicas, grouped by originating node. Each
+// block is identified by the ID of its last message.
 func (l *Log) ListBlocks() (byNode map[uint16][]message.ID, err error) {
 	byNode = map[uint16][]message.ID{}
 	err = l.db.Read(nil, func(txn *badger.Txn) error {
@@ -170,8 +176,9 @@ func (l *Log) ListBlocks() (byNode map[uint16][]message.ID, err error) {
 	return byNode, err
 }
 
-// ReadBlock reads a block: its messages, complete or not, and the changes that make a copy of it. Both
-// are empty if the block is gone.
+// ReadBlock returns all messages of a block, including complete ones, and the replication changes
+// that recreate the block and its states on a WAL follower. Both are empty if the block does not
+// exist.
 func (l *Log) ReadBlock(lastID message.ID) (entries []message.Entry, changes []byte, err error) {
 	err = l.db.Read(nil, func(txn *badger.Txn) error {
 		value, err := getValue(txn, l.localBlockKey(lastID))
@@ -185,8 +192,8 @@ func (l *Log) ReadBlock(lastID message.ID) (entries []message.Entry, changes []b
 			if l.contents.stateCount.Load() > 0 {
 				err = cmp.Or(err, loadState(txn, &e))
 			}
-			if k := stateKey(e.ID); len(e.Progress) > 0 {
-				changes = appendChange(changes, k, encodeValue(k, e.Progress))
+			if k := stateKey(e.ID); len(e.EncodedState) > 0 {
+				changes = appendChange(changes, k, encodeValue(k, e.EncodedState))
 			}
 			entries = append(entries, e)
 		}
@@ -195,8 +202,9 @@ func (l *Log) ReadBlock(lastID message.ID) (entries []message.Entry, changes []b
 	return entries, changes, err
 }
 
-// TakeCompletedBlocks returns the blocks that have become complete since the last call. With Config.Keep they stay
-// in the log until Drop.
+// TakeCompletedBlocks returns the retained blocks that have become complete since the previous
+// call. They stay on disk until they are passed to DeleteBlocks. Without Config.RetainCompleted,
+// the result is always empty.
 func (l *Log) TakeCompletedBlocks() (blocks []message.ID) {
 	c := l.contents
 	c.mu.Lock()
@@ -205,7 +213,7 @@ func (l *Log) TakeCompletedBlocks() (blocks []message.ID) {
 	return blocks
 }
 
-// DeleteBlocks deletes blocks that were kept, or are copies.
+// DeleteBlocks deletes retained or replica blocks, each identified by the ID of its last message.
 func (l *Log) DeleteBlocks(ctx context.Context, blocks []message.ID) error {
 	if len(blocks) == 0 {
 		return nil

@@ -15,18 +15,18 @@ import (
 	"forebay/wal/message"
 )
 
-// Summary is what Verify and Salvage have found out about a log.
+// Summary describes the contents and integrity of a WAL, as found by Verify, Salvage or Restore.
 type Summary struct {
 	Node     uint16 `json:"node"`
-	LastSeq  uint64 `json:"last_seq"` // the highest number that was issued
-	Pending  uint64 `json:"waiting"`  // messages that are not complete, and can be read
+	LastSeq  uint64 `json:"last_seq"` // highest sequence number issued
+	Pending  uint64 `json:"waiting"`  // readable messages that are not yet complete
 	Complete uint64 `json:"complete"`
 
-	// After Salvage:
-	CorruptDir string `json:"corrupt_wal,omitzero"` // where the damaged log is now
-	Lost       uint64 `json:"lost,omitzero"`        // how many accepted messages could not be read
+	// Set only by Salvage.
+	CorruptDir string `json:"corrupt_wal,omitzero"` // where the corrupt WAL was moved
+	Lost       uint64 `json:"lost,omitzero"`        // accepted messages that could not be recovered
 
-	Findings []Finding `json:"findings"` // why the log does not open, or did not before Salvage
+	Findings []Finding `json:"findings"` // problems that prevent (or prevented) opening the WAL
 }
 
 func (insp *inspection) summary() Summary {
@@ -39,8 +39,8 @@ func (insp *inspection) summary() Summary {
 	}
 }
 
-// Verify checks the log in dir, which no process may have open, and changes nothing. Damage is no
-// error, but stands in the summary's findings.
+// Verify checks the integrity of the WAL in dir without modifying it. No process may have the WAL
+// open. Corruption is reported in Summary.Findings, not as an error.
 func Verify(dir string) (s Summary, err error) {
 	unlock, err := lockWAL(dir)
 	if err != nil {
@@ -54,15 +54,15 @@ func Verify(dir string) (s Summary, err error) {
 	return insp.summary(), nil
 }
 
-// ErrNothingToSalvage is returned for a log that opens as it is.
-var ErrNothingToSalvage = errors.New("the log is whole: there is nothing to salvage")
+// ErrNothingToSalvage is returned by Salvage if the WAL is intact.
+var ErrNothingToSalvage = errors.New("the WAL is intact: there is nothing to salvage")
 
-// Salvage makes a damaged log usable: it writes every message that can be read to a new log, and
-// keeps the damaged one beside it. The findings name the accepted messages that could not be read.
-// Nothing else will: in the new log they count as complete. Salvage needs some 30 bytes of memory
-// for each message.
+// Salvage recovers a corrupt WAL. It copies every readable message to a new WAL in dir and moves
+// the corrupt WAL to a sibling directory. The returned findings are the only record of the accepted
+// messages that could not be recovered, because the new WAL marks them as complete. Salvage needs
+// about 30 bytes of memory per message.
 //
-// A log without findings is left alone: the error is ErrNothingToSalvage.
+// If the WAL has no findings, it is left unchanged and the error is ErrNothingToSalvage.
 func Salvage(dir string) (s Summary, err error) {
 	if s, err = Verify(dir); err == nil && len(s.Findings) == 0 {
 		err = ErrNothingToSalvage
@@ -85,22 +85,23 @@ func Salvage(dir string) (s Summary, err error) {
 			lost += f.LastSeq - f.FirstSeq + 1
 		}
 	}
-	// The new log is made beside the damaged one, and then the two are exchanged. So there is a log
-	// in dir at every moment: if there were none, a start would begin an empty one.
-	siblingDir := filepath.Clean(dir) + ".corrupt-" + time.Now().UTC().Format("20060102T150405.000Z")
+	// Build the new WAL next to the corrupt one and then swap the two atomically. dir must never be
+	// missing, because a node that started at that moment would create an empty WAL.
+	timestamp := time.Now().UTC().Format("20060102T150405.000Z")
+	siblingDir := filepath.Clean(dir) + ".corrupt-" + timestamp
 	if err = insp.rebuild(dir, siblingDir); err == nil {
 		err = disk.Exchange(siblingDir, dir)
 	}
 	if err != nil {
-		return s, errors.Join(fmt.Errorf("write the salvaged log: %w", err), os.RemoveAll(siblingDir))
+		return s, errors.Join(fmt.Errorf("write salvaged WAL: %w", err), os.RemoveAll(siblingDir))
 	}
 	s = insp.summary()
 	s.Lost, s.CorruptDir = lost, siblingDir
 	return s, z.SyncDir(filepath.Dir(siblingDir))
 }
 
-// rebuild writes what can be read of a log to a new one, in which everything else counts as
-// complete.
+// rebuild copies the readable contents of the WAL in the directory from to a new WAL in the
+// directory to. Unreadable messages are marked as complete there.
 func (insp *inspection) rebuild(from, to string) error {
 	if err := os.MkdirAll(dbDir(to), 0o700); err != nil {
 		return err
@@ -118,7 +119,7 @@ func (insp *inspection) rebuild(from, to string) error {
 	return errors.Join(err, writeHighWaterMark(to, insp.highWater.Node, insp.checkpoint))
 }
 
-// shouldKeep reports whether the new log gets the entry, too.
+// shouldKeep reports whether a Badger entry is copied to the salvaged WAL.
 func (insp *inspection) shouldKeep(e badgerfile.Entry) bool {
 	switch e.Key[0] {
 	case prefixBlock:
@@ -132,8 +133,8 @@ func (insp *inspection) shouldKeep(e badgerfile.Entry) bool {
 	return false
 }
 
-// markMissingComplete marks everything as complete that is not there, up to the highest number that is known
-// to have been issued.
+// markMissingComplete advances the checkpoint to the highest sequence number known to have been
+// issued, and marks every message up to there that is not present as complete.
 func (insp *inspection) markMissingComplete() {
 	cp := &insp.checkpoint
 	advance := func(pos message.SeqPosition) {
@@ -146,7 +147,7 @@ func (insp *inspection) markMissingComplete() {
 	if n := len(insp.readable); n > 0 {
 		advance(insp.readable[n-1])
 	}
-	if insp.highWater.Node == 0 { // the mark is lost
+	if insp.highWater.Node == 0 { // the high-water mark was lost
 		insp.highWater.Node = cp.ID.Node()
 	}
 	cp.Completed = cp.Seq - insp.incomplete

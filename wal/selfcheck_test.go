@@ -11,20 +11,20 @@ import (
 	"github.com/dgraph-io/badger/v4"
 )
 
-// TestSelfCheckLeavesNothing: it is no message, uses up no number, and the log
-// opens again as whole as before.
-func TestSelfCheckLeavesNothing(t *testing.T) {
+// TestSelfCheckLeavesNoTrace checks that a self-check adds no message, uses no sequence number, and
+// leaves a WAL that reopens cleanly.
+func TestSelfCheckLeavesNoTrace(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
 		for round := range 2 {
-			l := openTest(t, cfg)
+			l := mustOpen(t, cfg)
 			for range 3 {
 				if err := l.SelfCheck(t.Context()); err != nil {
 					t.Fatalf("round %d: %v", round, err)
 				}
 			}
 			if s := l.Stats(); s.LastSeq != 0 || l.QueuedCount() != 0 || l.contents.totalBlockBytes() != 0 {
-				t.Errorf("round %d: after self-checks the log says %+v", round, s)
+				t.Errorf("round %d: got stats %+v after self-checks, want an empty WAL", round, s)
 			}
 			if err := l.Close(); err != nil {
 				t.Fatal(err)
@@ -33,25 +33,25 @@ func TestSelfCheckLeavesNothing(t *testing.T) {
 	})
 }
 
-// TestSelfCheckSeesAStuckWriter: the control of the watchdog.
-func TestSelfCheckSeesAStuckWriter(t *testing.T) {
+// TestSelfCheckDetectsStuckWriter checks the condition that the watchdog relies on.
+func TestSelfCheckDetectsStuckWriter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		hold, held := make(chan struct{}), make(chan struct{})
-		once := sync.OnceFunc(func() { close(held); <-hold })
+		unblock, blocked := make(chan struct{}), make(chan struct{})
+		once := sync.OnceFunc(func() { close(blocked); <-unblock })
 		cfg := testConfig(t)
 		cfg.commit = func(txn *badger.Txn) error { once(); return txn.Commit() }
-		l := openTest(t, cfg)
+		l := mustOpen(t, cfg)
 		go func() { _, _ = l.Append(context.Background(), testMessage(0)) }()
-		<-held
+		<-blocked
 		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 		defer cancel()
 		err := l.SelfCheck(ctx)
-		close(hold)
+		close(unblock)
 		if !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("with a stuck writer: %v, want a deadline exceeded", err)
+			t.Errorf("with a stuck writer: got %v, want context.DeadlineExceeded", err)
 		}
 		if err := l.SelfCheck(t.Context()); err != nil {
-			t.Errorf("once it goes on: %v", err)
+			t.Errorf("after the writer resumed: %v", err)
 		}
 	})
 }

@@ -6,15 +6,15 @@ import (
 	"time"
 )
 
-// stallDetector notices when the disk hangs, so that a commit neither succeeds nor fails. The commit goes
-// on waiting. But after Config.CommitTimeout its callers are told that the outcome is unknown, and
-// new requests are refused, until the disk answers.
+// stallDetector detects a hung disk, on which a commit neither succeeds nor fails. The commit
+// itself keeps waiting, but after Config.CommitTimeout its callers get ErrCommitTimeout, and new
+// requests are rejected until the commit finishes.
 type stallDetector struct {
 	timeout time.Duration
 	logger  *slog.Logger
 	timer   *time.Timer // runs during each commit
 
-	// stalledCh is closed when a commit takes too long, and replaced when that has ended.
+	// stalledCh is closed when a commit times out, and replaced when that commit finishes.
 	stalledCh atomic.Pointer[chan struct{}]
 }
 
@@ -22,7 +22,7 @@ func newStallDetector(cfg Config) *stallDetector {
 	s := &stallDetector{timeout: cfg.CommitTimeout, logger: cfg.Logger}
 	s.reset()
 	s.timer = time.AfterFunc(time.Hour, func() {
-		const text = "the log's disk does not answer: nothing is accepted until it does"
+		const text = "WAL disk is not responding; rejecting messages until it recovers"
 		s.logger.Error(text, "waited", s.timeout)
 		close(*s.stalledCh.Load())
 	})
@@ -35,20 +35,20 @@ func (s *stallDetector) reset() {
 	s.stalledCh.Store(&ch)
 }
 
-// stalled returns a channel that is closed when a commit takes too long.
+// stalled returns a channel that is closed when a commit times out.
 func (s *stallDetector) stalled() <-chan struct{} { return *s.stalledCh.Load() }
 
-// beginCommit and end must be called around each commit.
+// beginCommit starts the timeout for a commit. It must be paired with endCommit.
 func (s *stallDetector) beginCommit() { s.timer.Reset(s.timeout) }
 
 func (s *stallDetector) endCommit() {
 	if s.timer.Stop() {
 		return
 	}
-	<-s.stalled() // the timer's function may only just have begun
+	<-s.stalled() // wait for the timer's function, which may still be running
 	s.reset()
-	s.logger.Warn("the log's disk answers again: accepting")
+	s.logger.Warn("WAL disk is responding again; accepting messages")
 }
 
-// IsStalled reports whether appends are refused because the disk does not answer.
+// IsStalled reports whether appends are being rejected because the disk is not responding.
 func (l *Log) IsStalled() bool { return isClosed(l.stall.stalled()) }

@@ -12,9 +12,9 @@ import (
 	"forebay/wal/message"
 )
 
-// TestHungDisk lets a commit hang: who waits for it is told that the outcome is
-// unknown, who comes meanwhile is refused and leaves nothing behind, and when the
-// disk answers the log goes on, with what was written and nothing else.
+// TestHungDisk blocks a commit. Its callers must get ErrCommitTimeout, and new appends must be
+// rejected without side effects. When the disk recovers, the WAL must resume with exactly the
+// messages that were committed.
 func TestHungDisk(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -22,80 +22,80 @@ func TestHungDisk(t *testing.T) {
 		hang := make(chan chan struct{}, 1)
 		cfg.commit = func(txn *badger.Txn) error {
 			select {
-			case until := <-hang:
-				<-until
+			case unblock := <-hang:
+				<-unblock
 			default:
 			}
 			return txn.Commit()
 		}
-		l := openTest(t, cfg)
-		defer closeTest(t, l)
+		l := mustOpen(t, cfg)
+		defer mustClose(t, l)
 		first := mustAppend(t, l, testMessage(0))
 
-		// A log without a limit would wait for as long as its callers.
-		patience, cancel := context.WithTimeout(background(), time.Minute)
+		// Without a commit timeout, the appends would block until this context expires.
+		ctx, cancel := context.WithTimeout(background(), time.Minute)
 		defer cancel()
-		for _, way := range []string{"one", "a batch"} {
-			until := make(chan struct{})
-			hang <- until
+		for _, mode := range []string{"Append", "AppendBatch"} {
+			unblock := make(chan struct{})
+			hang <- unblock
 			start := time.Now()
 			var err error
-			if way == "one" {
-				_, err = l.Append(patience, keyed(1))
+			if mode == "Append" {
+				_, err = l.Append(ctx, keyedMessage(1))
 			} else {
 				out := make([]message.Receipt, 2)
-				err = l.AppendBatch(patience, []*message.Message{testMessage(2), testMessage(3)}, out)
+				err = l.AppendBatch(ctx, []*message.Message{testMessage(2), testMessage(3)}, out)
 				for _, r := range out {
 					if !errors.Is(r.Err, message.ErrCommitTimeout) || !r.ID.IsZero() {
-						t.Errorf("a batch, of one message: %+v", r)
+						t.Errorf("got receipt %+v in the batch, want ErrCommitTimeout and no ID", r)
 					}
 				}
 			}
 			if !errors.Is(err, message.ErrCommitTimeout) || !l.IsStalled() {
-				t.Fatalf("%s, of a disk that hangs: %v, stalled %v", way, err, l.IsStalled())
+				t.Fatalf("%s: got %v, stalled %v; want ErrCommitTimeout and a stalled WAL", mode, err, l.IsStalled())
 			}
 			for range 100 {
-				if _, err := l.Append(patience, testMessage(4)); !errors.Is(err, message.ErrDiskStalled) {
-					t.Fatalf("%s, meanwhile: %v", way, err)
+				if _, err := l.Append(ctx, testMessage(4)); !errors.Is(err, message.ErrDiskStalled) {
+					t.Fatalf("%s: append during the stall: got %v, want ErrDiskStalled", mode, err)
 				}
 			}
-			if took := time.Since(start); took != 10*time.Second {
-				t.Errorf("%s: the results came after %v, want 10s", way, took)
+			if elapsed := time.Since(start); elapsed != 10*time.Second {
+				t.Errorf("%s: the results came after %v, want 10s", mode, elapsed)
 			}
-			close(until)
+			close(unblock)
 			synctest.Wait()
 			if l.IsStalled() {
-				t.Fatalf("%s: the log is still stalled after the commit has ended", way)
+				t.Fatalf("%s: the WAL is still stalled after the commit finished", mode)
 			}
 		}
-		again, err := l.Append(patience, keyed(1))
-		if err != nil || !again.Replayed {
-			t.Errorf("the same again: %+v, %v; want the first, which was written after all", again, err)
+		replay, err := l.Append(ctx, keyedMessage(1))
+		if err != nil || !replay.Replayed {
+			t.Errorf("retry: got %+v, %v; want a replay of the append that timed out", replay, err)
 		}
-		got := drain(t, l)
-		if len(got) != 4 || got[0].ID != first.ID || got[1].ID != again.ID {
-			t.Errorf("%d messages are in the log, want the first and the three of unknown outcome", len(got))
+		got := dequeueAll(t, l)
+		if len(got) != 4 || got[0].ID != first.ID || got[1].ID != replay.ID {
+			t.Errorf("the WAL has %d messages, want the first and the three that timed out", len(got))
 		}
 	})
 }
 
-// TestSlowDiskIsNoHungOne: work that goes on from commit to commit, each within
-// the limit, is left alone; one that is late counts as such until it ends.
-func TestSlowDiskIsNoHungOne(t *testing.T) {
+// TestSlowDiskIsNotStalled checks that the timeout applies to each commit separately, and that a
+// stall ends when the slow commit finishes.
+func TestSlowDiskIsNotStalled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := newStallDetector(Config{CommitTimeout: time.Second}.withDefaults())
-		for _, took := range []time.Duration{time.Second - 1, time.Second - 1, time.Minute, time.Second - 1} {
-			l.beginCommit()
-			time.Sleep(took)
+		detector := newStallDetector(Config{CommitTimeout: time.Second}.withDefaults())
+		for _, elapsed := range []time.Duration{time.Second - 1, time.Second - 1, time.Minute, time.Second - 1} {
+			detector.beginCommit()
+			time.Sleep(elapsed)
 			synctest.Wait()
-			if late := took > time.Second; isClosed(l.stalled()) != late {
-				t.Errorf("after %v the writer is late: %v", took, !late)
+			if late := elapsed > time.Second; isClosed(detector.stalled()) != late {
+				t.Errorf("after %v: got stalled = %v", elapsed, !late)
 			}
-			l.endCommit()
-			if isClosed(l.stalled()) {
-				t.Error("the writer is late after its end")
+			detector.endCommit()
+			if isClosed(detector.stalled()) {
+				t.Error("still stalled after endCommit")
 			}
-			time.Sleep(time.Minute) // it rests
+			time.Sleep(time.Minute) // idle time between commits must not count
 		}
 	})
 }

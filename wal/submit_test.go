@@ -14,19 +14,19 @@ import (
 	"forebay/wal/message"
 )
 
-// heldDisk is a disk whose next commit can be held up.
-type heldDisk struct {
+// blockingDisk is a commit hook that counts commits and can block the next one.
+type blockingDisk struct {
 	hang    chan chan struct{}
 	commits atomic.Int64
 }
 
-func newHeldDisk(cfg *Config) *heldDisk {
-	d := &heldDisk{hang: make(chan chan struct{}, 1)}
+func newBlockingDisk(cfg *Config) *blockingDisk {
+	d := &blockingDisk{hang: make(chan chan struct{}, 1)}
 	cfg.commit = func(txn *badger.Txn) error {
 		d.commits.Add(1)
 		select {
-		case until := <-d.hang:
-			<-until
+		case unblock := <-d.hang:
+			<-unblock
 		default:
 		}
 		return txn.Commit()
@@ -34,19 +34,20 @@ func newHeldDisk(cfg *Config) *heldDisk {
 	return d
 }
 
-// hold returns while the commit of a message hangs.
-func (d *heldDisk) hold(t *testing.T, l *Log) (first <-chan message.Receipt, release func()) {
-	until := make(chan struct{})
-	release = sync.OnceFunc(func() { close(until) })
+// blockCommit submits a message and returns once its commit is blocked. The commit proceeds when
+// release is called.
+func (d *blockingDisk) blockCommit(t *testing.T, l *Log) (first <-chan message.Receipt, release func()) {
+	unblock := make(chan struct{})
+	release = sync.OnceFunc(func() { close(unblock) })
 	t.Cleanup(release)
-	d.hang <- until
+	d.hang <- unblock
 	first = submit(l, testMessage(1))
 	synctest.Wait()
 	d.commits.Store(0)
 	return first, release
 }
 
-// submit returns where the receipt will be. A second one is a panic.
+// submit calls Submit and returns a channel that delivers the receipt. A second callback panics.
 func submit(l *Log, m *message.Message) <-chan message.Receipt {
 	receipt := make(chan message.Receipt, 1)
 	l.Submit(m, func(r message.Receipt) {
@@ -56,22 +57,22 @@ func submit(l *Log, m *message.Message) <-chan message.Receipt {
 	return receipt
 }
 
-// TestWhoWaitsIsAppendedTogether: the messages that have come while the log was busy take few
-// commits, and each caller gets the receipt of their own.
-func TestWhoWaitsIsAppendedTogether(t *testing.T) {
+// TestWaitingMessagesShareOneCommit checks that messages submitted while the writer is busy are
+// committed together, and that each caller gets its own receipt.
+func TestWaitingMessagesShareOneCommit(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
 		cfg.MemTableSize = 4 << 20
-		disk := newHeldDisk(&cfg)
-		l := openTest(t, cfg)
-		_, release := disk.hold(t, l)
+		disk := newBlockingDisk(&cfg)
+		l := mustOpen(t, cfg)
+		_, release := disk.blockCommit(t, l)
 		var receipts []<-chan message.Receipt
 		for i := range 2 * maxBatchMessages {
 			receipts = append(receipts, submit(l, testMessage(i)))
 		}
 		if n := len(l.queue.requests); n != 3 {
-			t.Errorf("there are %d groups, want one of critical messages and two of others", n)
+			t.Errorf("got %d batches, want one of critical messages and two of other messages", n)
 		}
 		release()
 		for i, receipt := range receipts {
@@ -87,17 +88,17 @@ func TestWhoWaitsIsAppendedTogether(t *testing.T) {
 	})
 }
 
-// TestTheWriterWaitsForNoCaller: one who does not return from done holds up no later message, but
-// Close waits for them.
-func TestTheWriterWaitsForNoCaller(t *testing.T) {
+// TestBlockedCallbackDoesNotBlockWriter checks that a blocked Submit callback delays no later
+// message, but does delay Close.
+func TestBlockedCallbackDoesNotBlockWriter(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := openTest(t, testConfig(t))
-		called, leave := make(chan struct{}), make(chan struct{})
+		l := mustOpen(t, testConfig(t))
+		called, unblock := make(chan struct{}), make(chan struct{})
 		var returned atomic.Bool
 		l.Submit(testMessage(1), func(message.Receipt) {
 			close(called)
-			<-leave
+			<-unblock
 			returned.Store(true)
 		})
 		<-called
@@ -106,29 +107,29 @@ func TestTheWriterWaitsForNoCaller(t *testing.T) {
 		}
 		go func() {
 			l.goroutines.Wait()
-			close(leave)
+			close(unblock)
 		}()
-		closeTest(t, l)
+		mustClose(t, l)
 		if !returned.Load() {
-			t.Error("Close has not waited for a caller")
+			t.Error("Close returned before the callback")
 		}
-		for range 2 { // the first does not leave its key in progress
-			if r := <-submit(l, keyed(1)); !errors.Is(r.Err, message.ErrClosed) {
+		for range 2 { // the first rejection must release its key reservation
+			if r := <-submit(l, keyedMessage(1)); !errors.Is(r.Err, message.ErrClosed) {
 				t.Errorf("after Close: got %v, want ErrClosed", r.Err)
 			}
 		}
 	})
 }
 
-// TestCriticalMessagesOvertake: they are written before a backlog of others, and a flood of them
-// does not keep the others out.
+// TestCriticalMessagesOvertake checks that critical messages are written ahead of a backlog, and
+// that a flood of them does not starve other messages.
 func TestCriticalMessagesOvertake(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
-		disk := newHeldDisk(&cfg)
-		l := openTest(t, cfg)
-		_, release := disk.hold(t, l)
+		disk := newBlockingDisk(&cfg)
+		l := mustOpen(t, cfg)
+		_, release := disk.blockCommit(t, l)
 		seqs := func(p message.Priority) func() []uint64 {
 			var receipts []<-chan message.Receipt
 			for range 4 * maxBatchMessages {
@@ -145,38 +146,38 @@ func TestCriticalMessagesOvertake(t *testing.T) {
 		release()
 		normal, critical := waitNormal(), waitCritical()
 		if critical[0] > normal[maxBatchMessages] {
-			t.Errorf("the first critical message has number %d: it waited for others", critical[0])
+			t.Errorf("the first critical message has sequence number %d: it waited behind the backlog", critical[0])
 		}
 		if normal[maxBatchMessages] > critical[maxBatchMessages] {
-			t.Errorf("a normal message has number %d: it had no turn", normal[maxBatchMessages])
+			t.Errorf("a normal message has sequence number %d: it was starved", normal[maxBatchMessages])
 		}
 	})
 }
 
-// TestSubmitToAHungDisk: those in the commit and those who wait for the next one are told that the
-// outcome is unknown, and are not called again when the disk answers.
-func TestSubmitToAHungDisk(t *testing.T) {
+// TestSubmitToHungDisk checks that the messages in the blocked commit and those queued behind it
+// get ErrCommitTimeout, and that their callbacks are not called again when the disk recovers.
+func TestSubmitToHungDisk(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
-		disk := newHeldDisk(&cfg)
-		l := openTest(t, cfg)
-		first, release := disk.hold(t, l)
+		disk := newBlockingDisk(&cfg)
+		l := mustOpen(t, cfg)
+		first, release := disk.blockCommit(t, l)
 		start := time.Now()
 		time.Sleep(time.Second)
 		second := submit(l, testMessage(1))
 		for _, receipt := range []<-chan message.Receipt{first, second} {
 			if r := <-receipt; !errors.Is(r.Err, message.ErrCommitTimeout) || time.Since(start) != l.cfg.CommitTimeout {
-				t.Errorf("got %+v after %v, want ErrUnanswered after %v", r, time.Since(start), l.cfg.CommitTimeout)
+				t.Errorf("got %+v after %v, want ErrCommitTimeout after %v", r, time.Since(start), l.cfg.CommitTimeout)
 			}
 		}
 		if r := <-submit(l, testMessage(1)); !errors.Is(r.Err, message.ErrDiskStalled) {
-			t.Errorf("meanwhile: got %+v, want ErrStalled", r)
+			t.Errorf("during the stall: got %+v, want ErrDiskStalled", r)
 		}
 		release()
 		synctest.Wait()
 		if r := <-submit(l, testMessage(1)); r.Err != nil || r.Seq != 3 {
-			t.Errorf("afterwards: got %+v, want number 3", r)
+			t.Errorf("after the stall: got %+v, want sequence number 3", r)
 		}
 	})
 }

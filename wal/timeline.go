@@ -6,16 +6,17 @@ import (
 	"forebay/wal/message"
 )
 
-// A timeline measures how long messages wait and live, whatever is done to the wall clock. While
-// the log is open it advances with the monotonic clock. Each commit writes down where both clocks
-// stand. The next Open goes on from there, and adds the time that has passed since by the wall
-// clock, as no other clock has run meanwhile.
+// timeline is a monotonic clock that survives restarts. It measures message delays and TTLs
+// independently of wall clock steps. While the WAL is open, it follows the system's monotonic
+// clock, and each commit records both the timeline and the wall clock. The next Open resumes from
+// that record and adds the downtime according to the wall clock, the only clock that kept running.
 type timeline struct {
 	clock func() (wall time.Time, elapsed time.Duration)
-	start message.Instant // where the timeline is when elapsed is 0
+	start message.Instant // the timeline's value when elapsed is 0
 }
 
-// systemClock is the wall clock, and the time since this call by the monotonic clock.
+// systemClock returns a function that reads the wall clock and the monotonic time elapsed since
+// systemClock was called.
 func systemClock() func() (time.Time, time.Duration) {
 	start := time.Now()
 	return func() (time.Time, time.Duration) {
@@ -24,8 +25,8 @@ func systemClock() func() (time.Time, time.Duration) {
 	}
 }
 
-// resumeTimeline continues the timeline from the last reading on disk, or begins one if that is zero. If
-// the wall clock has been set back since, no time counts as passed.
+// resumeTimeline continues the timeline from the last reading on disk, or starts a new timeline if
+// last is zero. If the wall clock is now earlier than that reading, the downtime counts as zero.
 func resumeTimeline(clock func() (time.Time, time.Duration), last message.ClockReading) timeline {
 	wall, elapsed := clock()
 	instant := message.Instant(wall.UnixMilli())

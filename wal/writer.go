@@ -9,17 +9,17 @@ import (
 	"forebay/wal/message"
 )
 
-// writer has the one goroutine that writes to the database.
+// writer holds the state of the single goroutine that writes to the database.
 type writer struct {
 	log         *Log
-	contents    *contents      // of the log: only the writer changes them
-	completions *completionSet // of the contents
+	contents    *contents      // shortcut for log.contents
+	completions *completionSet // shortcut for log.contents.completions
 	metrics     metrics
 
-	lastID               message.ID // the last one that was issued
-	nextCommitAt         time.Time  // when the next commit may begin: see Config.Copy
-	freeBuffers          [][]byte   // of former blocks, to be used again
-	maxBytes, maxEntries int64      // how much fits one transaction
+	lastID               message.ID // the most recently issued ID
+	nextCommitAt         time.Time  // earliest start of the next commit; see Config.Replicate
+	freeBuffers          [][]byte   // reusable buffers from committed blocks
+	maxBytes, maxEntries int64      // limits for one transaction
 }
 
 func newWriter(l *Log, lastID message.ID) *writer {
@@ -35,7 +35,7 @@ func newWriter(l *Log, lastID message.ID) *writer {
 	}
 }
 
-// run commits what comes into the inbox, until that is closed and empty.
+// run commits queued requests until the queue is closed and empty.
 func (w *writer) run() {
 	var reqs []*request
 	for {
@@ -46,7 +46,7 @@ func (w *writer) run() {
 		case len(reqs) == 0 && closed:
 			return
 		case len(reqs) == 0:
-			<-w.log.queue.wake // also when it is closed
+			<-w.log.queue.wake // also signaled when the queue is closed
 		case !w.log.db.PrepareCommit():
 			reqs = w.handleDiskFull(reqs, closed)
 		default:
@@ -57,10 +57,12 @@ func (w *writer) run() {
 	}
 }
 
-const spacePollInterval = 50 * time.Millisecond // how often a full disk is asked again
+// spacePollInterval is how often the writer retries while the disk is full.
+const spacePollInterval = 50 * time.Millisecond
 
-// handleDiskFull refuses appends, as the disk is full. Other requests free more space than they take:
-// they wait for some, unless the log is being closed.
+// handleDiskFull fails new appends and empty requests with ErrWALFull, and returns the remaining
+// requests. Those are retried after a pause, because they generally free more space than they use.
+// If the WAL is closing, all requests fail.
 func (w *writer) handleDiskFull(reqs []*request, closed bool) []*request {
 	reqs = slices.DeleteFunc(reqs, func(r *request) bool {
 		isAppend := len(r.ops) > 0 && r.ops[0].kind == opAppend
@@ -77,8 +79,8 @@ func (w *writer) handleDiskFull(reqs []*request, closed bool) []*request {
 	return reqs
 }
 
-// commitBatch writes as many ops as fit one transaction, answers the requests that are done, and
-// returns the others.
+// commitBatch commits as many ops as fit into one transaction, finishes the requests that are fully
+// written, and returns the remaining requests.
 func (w *writer) commitBatch(reqs []*request) []*request {
 	finished, err := w.writeTransaction(reqs)
 	if err != nil {
@@ -92,7 +94,8 @@ func (w *writer) commitBatch(reqs []*request) []*request {
 	return slices.Delete(reqs, 0, finished)
 }
 
-// writeTransaction commits one transaction, and returns how many requests are in it to their end.
+// writeTransaction commits one transaction and returns the number of requests that are now fully
+// written.
 func (w *writer) writeTransaction(reqs []*request) (finished int, err error) {
 	if err := w.log.Err(); err != nil {
 		return 0, err
@@ -116,8 +119,8 @@ func (w *writer) writeTransaction(reqs []*request) (finished int, err error) {
 	return finished, nil
 }
 
-// fillBatch adds ops to the batch until it is full, and returns how many requests are in it to their
-// end.
+// fillBatch adds ops to the batch until it is full, and returns the number of requests whose ops
+// have all been added.
 func (w *writer) fillBatch(b *batch, reqs []*request) (finished int) {
 	for _, r := range reqs {
 		for r.committedOps < len(r.ops) {
@@ -132,13 +135,14 @@ func (w *writer) fillBatch(b *batch, reqs []*request) (finished int) {
 }
 
 const (
-	entryOverhead = 64 // bytes at most, for the key, its version and what Badger adds
+	entryOverhead = 64 // upper bound in bytes for a key, its version and Badger's metadata
 	chunkBytes    = seqsPerChunk / 8
-	// reservedTxnBytes of a transaction are kept for the chunks that appends begin, and for the head.
+	// reservedTxnBytes is the space in each transaction that is reserved for the checkpoint and for
+	// completion bitmaps started by appends.
 	reservedTxnBytes = 2 * (chunkBytes + entryOverhead)
 )
 
-// opCost returns how many bytes and entries an op may add to the batch.
+// opCost returns an upper bound on the bytes and entries that o adds to the batch.
 func (w *writer) opCost(b *batch, o *op) (size, count int64) {
 	size, count = int64(recordHeaderSize+len(o.payload)+entryOverhead), 1
 	if o.key != nil {
@@ -147,10 +151,10 @@ func (w *writer) opCost(b *batch, o *op) (size, count int64) {
 	}
 	hasStates := w.contents.stateCount.Load() > 0
 	switch {
-	case hasStates && o.kind == opComplete: // it may delete a state and a block
+	case hasStates && o.kind == opComplete: // may delete a state as well as a block
 		size += entryOverhead
 		count++
-	case hasStates && o.kind == opPut && len(o.payload) == 0: // it may delete all states of a block
+	case hasStates && o.kind == opPut && len(o.payload) == 0: // may delete all of a block's states
 		size += maxBlockBytes
 		count += int64(maxBlockBytes / recordHeaderSize)
 	}
@@ -160,8 +164,8 @@ func (w *writer) opCost(b *batch, o *op) (size, count int64) {
 	return size, count
 }
 
-// addOp puts one op into the batch, unless that is full. The first op always fits: MaxRecordSize sees to
-// that.
+// addOp applies o to the batch, or returns false if the batch is full. MaxRecordSize guarantees
+// that the first op always fits.
 func (w *writer) addOp(b *batch, o *op) bool {
 	size, count := w.opCost(b, o)
 	full := b.bytes+size > w.maxBytes-reservedTxnBytes || b.entryCount+count > w.maxEntries
@@ -180,7 +184,7 @@ func (w *writer) addOp(b *batch, o *op) bool {
 		w.applyUpdateState(b, o)
 	case opAdvance:
 		w.applyAdvance(b, o)
-	case opPad: // it expires after a second: the next compaction drops it
+	case opPad: // padding expires after a second, so the next compaction drops it
 		b.setWithTTL(time.Second, paddingKey(o.seq), o.payload)
 	case opPut:
 		w.applyPut(b, o)
@@ -188,12 +192,13 @@ func (w *writer) addOp(b *batch, o *op) bool {
 	return true
 }
 
-// defaultIdempotencySlack is how much longer an idempotency key stays on disk than it is valid. Badger deletes
-// it by the wall clock, which may be set forward.
+// defaultIdempotencySlack is how long an idempotency key stays on disk after it has expired. The
+// margin is needed because Badger's TTL uses the wall clock, which may be stepped forward.
 const defaultIdempotencySlack = time.Hour
 
-// claimIdempotencyKey reports whether a message with an idempotency key is to be written. If not, it has its
-// answer: that of another node, or of an earlier message here.
+// claimIdempotencyKey tries to claim o's idempotency key and reports whether the message should be
+// written. If not, o already holds its result: a replayed receipt or an error, from this node or
+// from the remote key lookup.
 func (w *writer) claimIdempotencyKey(b *batch, o *op) bool {
 	if o.replayed || o.err != nil {
 		return false
@@ -208,13 +213,13 @@ func (w *writer) claimIdempotencyKey(b *batch, o *op) bool {
 		o.err = message.ErrIdempotencyMismatch
 	case o.reservation.state.CompareAndSwap(reservationPending, reservationWriting):
 		return true
-	default: // it has yielded
+	default: // the reservation has yielded to another message
 		o.err = message.ErrIdempotencyInProgress
 	}
 	return false
 }
 
-// applyAppend writes a message, and the claim to its idempotency key.
+// applyAppend adds a message and its idempotency record, if any, to the batch.
 func (w *writer) applyAppend(b *batch, o *op) {
 	if o.key != nil && !w.claimIdempotencyKey(b, o) {
 		return
@@ -223,7 +228,7 @@ func (w *writer) applyAppend(b *batch, o *op) {
 	o.id = w.nextID(uint64(b.now.Wall), o.priority)
 	o.acceptedAt = b.now
 	if chunk, bit := locateSeq(o.seq); bit == 0 {
-		b.dirtyChunks[chunk] = true // a new chunk must be on disk with its first message
+		b.dirtyChunks[chunk] = true // a new bitmap must be committed with its first message
 	}
 	b.addMessage(o, w.getBuffer)
 	if o.key != nil {
@@ -247,7 +252,7 @@ func (w *writer) getBuffer() (b []byte) {
 
 func (w *writer) applyComplete(b *batch, o *op) {
 	if o.block == nil {
-		return // it was complete before
+		return // already complete
 	}
 	chunk, changed := w.completions.markComplete(o.seq)
 	if !changed {
@@ -263,7 +268,8 @@ func (w *writer) applyComplete(b *batch, o *op) {
 	}
 }
 
-// completeBlock deletes a block whose messages are all complete, unless it is to be kept.
+// completeBlock deletes a block whose messages are all complete, or retains it if
+// Config.RetainCompleted is set. The block's replica is deleted in either case.
 func (w *writer) completeBlock(b *batch, blk *block) {
 	b.replicaChanges = AppendBlockDeletion(b.replicaChanges, blk.lastID)
 	if w.log.cfg.RetainCompleted {
@@ -274,7 +280,7 @@ func (w *writer) completeBlock(b *batch, blk *block) {
 	w.contents.liveBytes.Add(-int64(blk.size))
 }
 
-// deleteState deletes what Amend has written beside a message, if anything.
+// deleteState deletes the state that UpdateState stored for a message, if there is one.
 func (w *writer) deleteState(b *batch, id message.ID) {
 	if w.contents.stateCount.Load() == 0 {
 		return
@@ -285,7 +291,7 @@ func (w *writer) deleteState(b *batch, id message.ID) {
 	}
 }
 
-// applyUpdateState writes a state beside a message, unless the message is complete.
+// applyUpdateState stores a message's state, unless the message is already complete.
 func (w *writer) applyUpdateState(b *batch, o *op) {
 	isLocal := o.id.Node() == w.log.cfg.Node
 	if isLocal && w.completions.isComplete(o.seq) {
@@ -303,7 +309,7 @@ func (w *writer) applyUpdateState(b *batch, o *op) {
 	}
 }
 
-// applyAdvance has numbers and ids go on behind those of the op: see Advance.
+// applyAdvance moves the last sequence number and ID forward to those of o; see AdvanceTo.
 func (w *writer) applyAdvance(b *batch, o *op) {
 	if o.id.Compare(w.lastID) > 0 {
 		w.lastID = o.id
@@ -313,45 +319,48 @@ func (w *writer) applyAdvance(b *batch, o *op) {
 		return
 	}
 	w.completions.skipTo(o.seq)
-	// The chunks between these two are complete, and so they need not be written.
+	// Only the first and last chunk need writing. The chunks in between are entirely complete and
+	// so have no bitmap.
 	for _, seq := range []uint64{first, o.seq} {
 		chunk, _ := locateSeq(seq)
 		b.dirtyChunks[chunk] = true
 	}
 }
 
-// nextID makes the next ID: later than all before it, whatever the clock does.
+// nextID returns a new ID that is greater than all previous IDs, even if the wall clock goes back.
+// now is in Unix milliseconds.
 func (w *writer) nextID(now uint64, priority message.Priority) message.ID {
-	const maxCounter = 4095 // of a millisecond
+	const maxCounter = 4095 // the counter has 12 bits
 	ms, counter := now, uint16(0)
 	if ms <= w.lastID.UnixMilli() {
 		ms, counter = w.lastID.UnixMilli(), w.lastID.Counter()+1
 	}
 	if counter > maxCounter {
-		ms, counter = ms+1, 0 // the clock will catch up
+		ms, counter = ms+1, 0 // borrow from the next millisecond; the clock will catch up
 	}
 	w.lastID = message.NewID(ms, counter, w.log.cfg.Node, priority, rand.Uint64())
 	return w.lastID
 }
 
-// finalizeAndCommit adds the blocks, the completions and the head to the transaction, and commits it.
+// finalizeAndCommit adds the blocks, completion bitmaps and checkpoint to the transaction, passes
+// the changes to Config.Replicate, and then commits and syncs.
 func (w *writer) finalizeAndCommit(b *batch) error {
-	for _, k := range b.blocks {
-		key := blockKey(k.lastID)
-		k.value = encodeBlock(w.getBuffer(), key, k.records)
-		k.size = len(k.value)
-		w.contents.liveBytes.Add(int64(k.size))
-		b.set(key, k.value)
+	for _, blk := range b.blocks {
+		key := blockKey(blk.lastID)
+		blk.value = encodeBlock(w.getBuffer(), key, blk.records)
+		blk.size = len(blk.value)
+		w.contents.liveBytes.Add(int64(blk.size))
+		b.set(key, blk.value)
 		if w.log.cfg.Replicate != nil {
-			b.replicaChanges = appendChange(b.replicaChanges, key, k.value)
+			b.replicaChanges = appendChange(b.replicaChanges, key, blk.value)
 		}
 	}
 	for chunk := range b.dirtyChunks {
-		k := chunkKey(chunk)
+		blk := chunkKey(chunk)
 		if bits := w.completions.dropChunkIfComplete(chunk); bits != nil {
-			b.set(k, encodeValue(k, bits[:]))
+			b.set(blk, encodeValue(blk, bits[:]))
 		} else {
-			b.delete(k)
+			b.delete(blk)
 		}
 	}
 	w.writeCheckpoint(b)
@@ -360,7 +369,8 @@ func (w *writer) finalizeAndCommit(b *batch) error {
 		return b.err
 	}
 	if w.log.cfg.Replicate != nil && len(b.replicaChanges) > 0 {
-		pause := w.log.cfg.Replicate(b.replicaChanges, message.SeqPosition{Seq: b.checkpoint.Seq, ID: b.checkpoint.ID})
+		position := message.SeqPosition{Seq: b.checkpoint.Seq, ID: b.checkpoint.ID}
+		pause := w.log.cfg.Replicate(b.replicaChanges, position)
 		w.nextCommitAt = time.Now().Add(pause)
 	}
 	if err := w.log.cfg.commit(b.txn); err != nil {
@@ -372,7 +382,8 @@ func (w *writer) finalizeAndCommit(b *batch) error {
 	return w.log.db.Sync()
 }
 
-// writeCheckpoint writes down how far the log has come with the batch, and now and then when that was.
+// writeCheckpoint adds the new checkpoint to the batch, and also the time index if a new entry is
+// due.
 func (w *writer) writeCheckpoint(b *batch) {
 	b.checkpoint = checkpoint{
 		Seq:           w.completions.lastSeq,
@@ -391,7 +402,7 @@ func (w *writer) writeCheckpoint(b *batch) {
 	}
 }
 
-// publishCommit tells the other parts what was committed.
+// publishCommit makes a committed batch visible to the WAL's other components.
 func (w *writer) publishCommit(b *batch) {
 	w.contents.setCheckpoint(b.checkpoint)
 	w.log.prefetch.onCommit(b)

@@ -11,27 +11,27 @@ import (
 	"forebay/wal/message"
 )
 
-// TestProperty07_BatchesAreFullOrTimedOut: under any load, what the drain gets is as much as it
-// asked for, or all there was when its time was up. How much time it gives a batch depends on the
-// store: see TestBatchesFollowTheLoad in sink/drain.
+// TestProperty07_BatchesAreFullOrTimedOut checks that, under any load, NextBatch returns either a
+// full batch immediately or all queued messages when the linger time ends. The drain chooses the
+// linger time based on the store's speed, which is tested in sink/drain.
 func TestProperty07_BatchesAreFullOrTimedOut(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := openTest(t, testConfig(t))
-		made := 0
+		l := mustOpen(t, testConfig(t))
+		generated := 0
 		rapid.Check(sim.TB(t), func(rt *rapid.T) {
 			size, linger := rapid.IntRange(1, 200).Draw(rt, "size"), time.Duration(rapid.IntRange(1, 30).Draw(rt, "linger"))*time.Millisecond
 			waiting := rapid.IntRange(1, 500).Draw(rt, "waiting")
-			ms := make([]*message.Message, waiting)
-			for i := range ms {
-				made++
-				ms[i] = testMessage(made)
+			msgs := make([]*message.Message, waiting)
+			for i := range msgs {
+				generated++
+				msgs[i] = testMessage(generated)
 			}
-			if err := l.AppendBatch(background(), ms, make([]message.Receipt, waiting)); err != nil {
+			if err := l.AppendBatch(background(), msgs, make([]message.Receipt, waiting)); err != nil {
 				rt.Fatal(err)
 			}
 			for waiting > 0 {
-				began := time.Now()
+				start := time.Now()
 				batch, err := l.NextBatch(background(), size, linger)
 				if err != nil {
 					rt.Fatal(err)
@@ -40,8 +40,8 @@ func TestProperty07_BatchesAreFullOrTimedOut(t *testing.T) {
 				if waiting < size {
 					wait = linger
 				}
-				if took := time.Since(began); len(batch) != min(size, waiting) || took != wait {
-					rt.Fatalf("a batch of %d after %v, of %d that waited; asked for were %d within %v", len(batch), took, waiting, size, linger)
+				if elapsed := time.Since(start); len(batch) != min(size, waiting) || elapsed != wait {
+					rt.Fatalf("got a batch of %d after %v with %d queued; requested %d with linger %v", len(batch), elapsed, waiting, size, linger)
 				}
 				waiting -= len(batch)
 				if err := l.Complete(background(), batch); err != nil {

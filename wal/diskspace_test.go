@@ -9,7 +9,7 @@ import (
 	"forebay/wal/message"
 )
 
-func TestDiskGuardHasHysteresis(t *testing.T) {
+func TestDiskLimitHasHysteresis(t *testing.T) {
 	const mib = 1 << 20
 	c, full := Limits{MaxDiskBytes: 100 * mib, MinFreeDiskBytes: 200 * mib}, false
 	for i, step := range []struct {
@@ -20,26 +20,26 @@ func TestDiskGuardHasHysteresis(t *testing.T) {
 		{94 * mib, 1000 * mib, false}, {0, 199 * mib, true}, {0, 205 * mib, true}, {0, 210 * mib, false},
 	} {
 		if full = c.isFull(full, step.used, step.free); full != step.full {
-			t.Errorf("step %d: used %d MiB, free %d MiB: full is %v", i, step.used/mib, step.free/mib, full)
+			t.Errorf("step %d: used %d MiB, free %d MiB: got full = %v", i, step.used/mib, step.free/mib, full)
 		}
 	}
 }
 
-// TestDiskAndMemoryComeBack runs a queue at a small backlog for a long way: many
-// times the limit goes through it, and neither disk nor memory grows.
-func TestDiskAndMemoryComeBack(t *testing.T) {
+// TestDiskUsageIsBoundedUnderSteadyLoad passes several times the space bound through the WAL with a
+// small backlog, and checks that disk usage stays within the bound.
+func TestDiskUsageIsBoundedUnderSteadyLoad(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cfg := tinyConfig(t)
-		l := openTest(t, cfg)
+		l := mustOpen(t, cfg)
 		const rounds, batch, size = 60, 50, 12_000 // 36 MB
 		bound := 3 * cfg.withDefaults().reservedBytes()
-		most := int64(0)
+		peak := int64(0)
 		for range rounds {
 			for i := range batch {
 				mustAppend(t, l, bigMessage(i, size))
 			}
-			if err := l.Complete(t.Context(), drain(t, l)); err != nil {
+			if err := l.Complete(t.Context(), dequeueAll(t, l)); err != nil {
 				t.Fatal(err)
 			}
 			time.Sleep(time.Second)
@@ -48,41 +48,41 @@ func TestDiskAndMemoryComeBack(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			most = max(most, used)
+			peak = max(peak, used)
 		}
-		if most > bound {
-			t.Errorf("%d MiB on disk at the most, the bound is %d", most>>20, bound>>20)
+		if peak > bound {
+			t.Errorf("peak disk usage is %d MiB, want at most %d", peak>>20, bound>>20)
 		}
-		t.Logf("%d MiB went through, %d MiB on disk at the most", rounds*batch*size>>20, most>>20)
-		closeTest(t, l)
+		t.Logf("%d MiB written, peak disk usage %d MiB", rounds*batch*size>>20, peak>>20)
+		mustClose(t, l)
 	})
 }
 
-// reclaimTime covers two rounds of reclaiming, one to flush and one to compact, and the
-// measurement after them.
+// reclaimTime covers two reclaim rounds (one to flush, one to compact) and the following disk
+// measurement.
 const reclaimTime = 2*defaultReclaimInterval + maintenanceInterval + idleMaintenanceInterval
 
-// TestABacklogThatWasDrainedGivesItsSpaceBack, without another append.
-func TestABacklogThatWasDrainedGivesItsSpaceBack(t *testing.T) {
+// TestDrainedBacklogFreesDiskSpace checks that space is reclaimed without any further append.
+func TestDrainedBacklogFreesDiskSpace(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cfg := tinyConfig(t)
-		l := openTest(t, cfg)
+		l := mustOpen(t, cfg)
 		for i := range 110 {
-			ms, out := make([]*message.Message, 20), make([]message.Receipt, 20)
-			for j := range ms {
-				ms[j] = bigMessage(i*20+j, 12_000)
+			msgs, out := make([]*message.Message, 20), make([]message.Receipt, 20)
+			for j := range msgs {
+				msgs[j] = bigMessage(i*20+j, 12_000)
 			}
-			if err := l.AppendBatch(t.Context(), ms, out); err != nil {
+			if err := l.AppendBatch(t.Context(), msgs, out); err != nil {
 				t.Fatal(err)
 			}
 		}
-		// Less than the slack is not worth a compaction, and where one comes amid the drain
-		// as much may be left; and there are the memtables' files.
+		// Up to reservedBytes of garbage may remain, because that is too little to trigger a
+		// compaction. The memtables' log files come on top of that.
 		bound := cfg.withDefaults().reservedBytes() + 4*cfg.MemTableSize
 		full, err := allocatedBytes(cfg.Dir)
 		if err != nil || full < 2*bound {
-			t.Fatalf("%d MiB with the backlog, %v: nothing is proved below %d", full>>20, err, 2*bound>>20)
+			t.Fatalf("the backlog uses %d MiB (error %v); the test needs at least %d", full>>20, err, 2*bound>>20)
 		}
 		for l.QueuedCount() > 0 {
 			got, err := l.NextBatch(t.Context(), 500, 0)
@@ -99,52 +99,52 @@ func TestABacklogThatWasDrainedGivesItsSpaceBack(t *testing.T) {
 			t.Errorf("%d KiB on disk after %v, want less than %d KiB: %v", used>>10, reclaimTime, bound>>10, err)
 		}
 		t.Logf("%d MiB with the backlog, %d MiB after", full>>20, used>>20)
-		closeTest(t, l)
+		mustClose(t, l)
 	})
 }
 
-// TestALogThatReachedItsLimitResumesOnceDrained, though nothing is written then
-// that would flush the deletions: few, for the messages are large.
-func TestALogThatReachedItsLimitResumesOnceDrained(t *testing.T) {
+// TestFullWALResumesOnceDrained checks recovery when no further write would flush the tombstones.
+// The messages are large, so there are too few tombstones to fill a memtable.
+func TestFullWALResumesOnceDrained(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
 		cfg.MaxDiskBytes = 12 << 20
-		l := openTest(t, cfg)
+		l := mustOpen(t, cfg)
 		for i := 0; !l.IsFull(); i++ {
 			if _, err := l.Append(t.Context(), bigMessage(i, 50_000)); err != nil && !errors.Is(err, message.ErrWALFull) {
 				t.Fatal(err)
 			}
-			if l.IsFull() { // so far by an estimate; a measurement must confirm it
+			if l.IsFull() { // only an estimate so far; wait for a measurement to confirm it
 				time.Sleep(maintenanceInterval)
 				synctest.Wait()
 			}
 		}
-		if err := l.Complete(t.Context(), drain(t, l)); err != nil {
+		if err := l.Complete(t.Context(), dequeueAll(t, l)); err != nil {
 			t.Fatal(err)
 		}
-		// All tables of so small a log are on level 0, which Badger compacts only once it has levelZeroTables
-		// of them. Every second round of reclaiming adds one.
+		// In such a small WAL, all tables are on level 0, which Badger compacts only once it has
+		// levelZeroTables tables. Every second reclaim round adds one table.
 		time.Sleep(2 * levelZeroTables * defaultReclaimInterval)
 		mustAppend(t, l, testMessage(0))
-		closeTest(t, l)
-		l = openTest(t, cfg) // pads are no foreign keys
+		mustClose(t, l)
+		l = mustOpen(t, cfg) // padding keys must not be reported as corruption
 		if l.QueuedCount() != 1 {
-			t.Fatalf("%d wait", l.QueuedCount())
+			t.Fatalf("got %d queued messages, want 1", l.QueuedCount())
 		}
-		closeTest(t, l)
+		mustClose(t, l)
 	})
 }
 
-// TestALogThatDrainsBetweenTheStepsGivesItsSpaceBack: what is completed after the memtable was
-// filled still stands in the tables when they have been merged, and goes with the next merge.
-func TestALogThatDrainsBetweenTheStepsGivesItsSpaceBack(t *testing.T) {
+// TestCompletionsBetweenFlushAndCompactionAreReclaimed checks that blocks completed after the
+// memtable flush, which survive the following compaction, are reclaimed by a later compaction.
+func TestCompletionsBetweenFlushAndCompactionAreReclaimed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
-		cfg.MaxDiskBytes, cfg.reclaimInterval = 24<<20, time.Hour // the test calls reclaim
-		l := openTest(t, cfg)
-		defer closeTest(t, l)
+		cfg.MaxDiskBytes, cfg.reclaimInterval = 24<<20, time.Hour // the test calls reclaimSpace itself
+		l := mustOpen(t, cfg)
+		defer mustClose(t, l)
 		measure := func() {
 			if _, err := l.space.measure(false); err != nil {
 				t.Fatal(err)
@@ -168,7 +168,7 @@ func TestALogThatDrainsBetweenTheStepsGivesItsSpaceBack(t *testing.T) {
 				}
 			}
 		}
-		r := upkeepOf(l)
+		r := newTestMaintainer(l)
 		round := func() {
 			measure()
 			if err := r.reclaimSpace(t.Context()); err != nil {
@@ -178,21 +178,21 @@ func TestALogThatDrainsBetweenTheStepsGivesItsSpaceBack(t *testing.T) {
 		complete(l.QueuedCount() / 3)
 		round()
 		if !r.deletesFlushed {
-			t.Fatal("a third of the log is dead, and nothing is done about it")
+			t.Fatal("a third of the WAL is garbage, but reclaiming did not start")
 		}
 		complete(l.QueuedCount())
 		for i := 0; i < 20 && l.space.isLow(); i++ {
 			round()
-			synctest.Wait() // Badger makes a table of the memtable
+			synctest.Wait() // let Badger flush the memtable
 			measure()
 		}
 		if l.space.isLow() {
-			t.Errorf("%d KiB are still used by an empty log", l.space.usedBytes.Load()>>10)
+			t.Errorf("the empty WAL still uses %d KiB", l.space.usedBytes.Load()>>10)
 		}
 	})
 }
 
-func TestReclaimingIsWorthIt(t *testing.T) {
+func TestShouldCompact(t *testing.T) {
 	const mib = 1 << 20
 	for _, c := range []struct {
 		tables, live   int64
@@ -207,38 +207,37 @@ func TestReclaimingIsWorthIt(t *testing.T) {
 	}
 }
 
-// TestMemoryIsBoundedAtAnyBacklog holds 80 MB of messages with a few in memory.
-// Badger's own memory, for memtables and the tables it builds, is most of the
-// heap: some 100 MiB, whatever it holds.
+// TestMemoryIsBoundedAtAnyBacklog queues 80 MB of messages with only a few in memory. Most of the
+// heap is Badger's memtables and table builders, about 100 MiB regardless of the backlog.
 func TestMemoryIsBoundedAtAnyBacklog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
 		cfg.Capacity = 1000
-		l := openTest(t, cfg)
-		ms, out := make([]*message.Message, 100), make([]message.Receipt, 100)
-		for j := range ms {
-			ms[j] = bigMessage(j, 4000)
+		l := mustOpen(t, cfg)
+		msgs, out := make([]*message.Message, 100), make([]message.Receipt, 100)
+		for j := range msgs {
+			msgs[j] = bigMessage(j, 4000)
 		}
 		const n = 20_000
-		for range n / len(ms) {
-			if err := l.AppendBatch(t.Context(), ms, out); err != nil {
+		for range n / len(msgs) {
+			if err := l.AppendBatch(t.Context(), msgs, out); err != nil {
 				t.Fatal(err)
 			}
 		}
 		if l.prefetch.queuedCount > cfg.Capacity || l.QueuedCount() != n {
-			t.Errorf("%d of %d messages are in memory, want %d waiting", l.prefetch.queuedCount, l.QueuedCount(), n)
+			t.Errorf("%d of %d queued messages are in memory; want %d queued", l.prefetch.queuedCount, l.QueuedCount(), n)
 		}
-		// Tables in the making need as much again for a moment.
+		// Wait for flushes and compactions, which temporarily double the heap.
 		time.Sleep(defaultReclaimInterval)
 		if heap := heapBytes(); heap > 120<<20 {
 			t.Errorf("the heap has %d MiB", heap>>20)
 		}
-		closeTest(t, l)
-		l = openTest(t, cfg)
+		mustClose(t, l)
+		l = mustOpen(t, cfg)
 		synctest.Wait()
 		if heap := heapBytes(); heap > 60<<20 {
 			t.Errorf("after reopening, the heap has %d MiB", heap>>20)
 		}
-		closeTest(t, l)
+		mustClose(t, l)
 	})
 }

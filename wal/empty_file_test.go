@@ -10,12 +10,12 @@ import (
 	"forebay/wal/message"
 )
 
-// TestKilledWhileAFileWasMade: an empty file of Badger's, which a kill may leave,
-// keeps the log neither from opening nor from being verified.
-func TestKilledWhileAFileWasMade(t *testing.T) {
+// TestEmptyBadgerFilesAreTolerated checks that a zero-length file, which a kill during file
+// creation can leave behind, prevents neither Open nor Verify.
+func TestEmptyBadgerFilesAreTolerated(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
-		l := openTest(t, cfg)
+		l := mustOpen(t, cfg)
 		if _, err := l.Append(context.Background(), &message.Message{Account: "a", Channel: message.ChannelArchive, Body: "b"}); err != nil {
 			t.Fatal(err)
 		}
@@ -30,8 +30,8 @@ func TestKilledWhileAFileWasMade(t *testing.T) {
 			if err != nil || s.Pending != 1 {
 				t.Fatalf("verify: %+v %v", s, err)
 			}
-			if l = openTest(t, cfg); l.QueuedCount() != 1 {
-				t.Fatalf("%d wait, want 1", l.QueuedCount())
+			if l = mustOpen(t, cfg); l.QueuedCount() != 1 {
+				t.Fatalf("got %d queued messages, want 1", l.QueuedCount())
 			}
 		}
 	})

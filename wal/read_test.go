@@ -11,12 +11,12 @@ import (
 	"forebay/wal/message"
 )
 
-// TestFind finds every message that matches, wherever in the log it is, and none
-// that has left it.
-func TestFind(t *testing.T) {
+// TestFindByPayload checks that the search finds every matching message, whether queued or in
+// flight, and no complete message.
+func TestFindByPayload(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		l := openTest(t, testConfig(t))
+		l := mustOpen(t, testConfig(t))
 		var want []message.ID
 		for i := range 800 {
 			m := testMessage(i)
@@ -28,15 +28,15 @@ func TestFind(t *testing.T) {
 				want = append(want, id)
 			}
 		}
-		taken, err := l.NextBatch(background(), 40, 0)
-		if err != nil || len(taken) != 40 {
-			t.Fatalf("took %d: %v", len(taken), err)
+		inFlight, err := l.NextBatch(background(), 40, 0)
+		if err != nil || len(inFlight) != 40 {
+			t.Fatalf("NextBatch returned %d messages, want 40: %v", len(inFlight), err)
 		}
-		if err := errors.Join(l.Complete(background(), taken[:10]), l.UpdateState(background(), taken[10].ID, []byte("state"))); err != nil {
+		if err := errors.Join(l.Complete(background(), inFlight[:10]), l.UpdateState(background(), inFlight[10].ID, []byte("state"))); err != nil {
 			t.Fatal(err)
 		}
 		want = slices.DeleteFunc(want, func(id message.ID) bool {
-			return slices.ContainsFunc(taken[:10], func(e message.Entry) bool { return e.ID == id })
+			return slices.ContainsFunc(inFlight[:10], func(e message.Entry) bool { return e.ID == id })
 		})
 		match := func(payload []byte) bool { return bytes.Contains(payload, []byte("looked-for")) }
 		got, err := l.FindByPayload(background(), match)
@@ -49,10 +49,10 @@ func TestFind(t *testing.T) {
 		if !slices.Equal(got, want) {
 			t.Errorf("found %d messages, want %d", len(got), len(want))
 		}
-		ended, cancel := context.WithCancel(background())
+		canceled, cancel := context.WithCancel(background())
 		cancel()
-		if _, err := l.FindByPayload(ended, match); err == nil {
-			t.Error("a search whose caller has gone goes on")
+		if _, err := l.FindByPayload(canceled, match); err == nil {
+			t.Error("FindByPayload succeeded with a canceled context")
 		}
 	})
 }

@@ -8,23 +8,24 @@ import (
 	"forebay/wal/message"
 )
 
-// request is what is written for one caller, or for a group of messages from Submit. It gets one
-// answer. Without ops, only the head is written: see SelfCheck.
+// request is a list of operations for the writer with a single result. It comes from one caller, or
+// holds a batch of messages from Submit. A request without ops writes only the checkpoint; see
+// SelfCheck.
 type request struct {
 	ops          []op
-	committedOps int // how many of the ops are committed
+	committedOps int // number of ops already added to a transaction
 	err          error
-	done         chan struct{} // is closed when the request is answered
+	done         chan struct{} // closed when the request has finished
 
-	needsKeyLookup bool // others are asked about its idempotency keys before the writer gets it
-	critical       bool // its messages are critical: see overtake
-	bytes          int  // of the messages of a group
+	needsKeyLookup bool // look up the idempotency keys on other nodes before queuing
+	critical       bool // the messages have critical priority; see promoteCritical
+	bytes          int  // total payload size of a batch from Submit
 }
 
 func newRequest(ops []op) *request { return &request{ops: ops, done: make(chan struct{})} }
 
-// wait returns the writer's answer. If ctx ends or over is closed before it, the outcome is
-// unknown, and the writer may still change the ops.
+// wait blocks until the writer has finished the request, and returns its error. If ctx is done or
+// stalled is closed first, the outcome is unknown and the writer may still modify the ops.
 func (r *request) wait(ctx context.Context, stalled <-chan struct{}) error {
 	select {
 	case <-r.done:
@@ -36,34 +37,36 @@ func (r *request) wait(ctx context.Context, stalled <-chan struct{}) error {
 	}
 }
 
-// A group takes no more messages when it has so many, or so many bytes. One goroutine answers all
-// of a group, so its last message waits for the others.
+// Limits for a batch of messages from Submit. A single goroutine runs all callbacks of a batch, so
+// these limits bound how long the last callback waits for the others.
 const (
 	maxBatchMessages = 512
 	maxBatchBytes    = 1 << 20
 )
 
-func (r *request) isFull() bool { return len(r.ops) >= maxBatchMessages || r.bytes >= maxBatchBytes }
+func (r *request) isFull() bool {
+	return len(r.ops) >= maxBatchMessages || r.bytes >= maxBatchBytes
+}
 
-// requestPool has those that were answered, for the memory of their ops.
+// requestPool recycles finished requests in order to reuse their ops slices.
 var requestPool = sync.Pool{New: func() any { return new(request) }}
 
-// requestQueue is where requests wait for the writer.
+// requestQueue holds the requests that are waiting for the writer.
 //
-// Messages from Submit gather in groups. A group is open for more of them as long as it has to wait
-// anyway: for the writer or, if it asks about keys, for its turn to do that.
+// Messages from Submit are collected into batches. A batch accepts more messages only while it has
+// to wait anyway, either for the writer or for a remote key lookup slot.
 type requestQueue struct {
 	keys      keyReservations
 	wake      chan struct{}  // capacity 1
-	callbacks sync.WaitGroup // the goroutines of groups
+	callbacks sync.WaitGroup // the goroutines that run each batch's callbacks
 
-	mu          sync.Mutex // guards what follows, and a group for as long as it is open
-	requests    []*request // that the writer may take
-	openBatches []*request // the groups that messages join, one of each kind
+	mu          sync.Mutex // guards the fields below and the contents of open batches
+	requests    []*request // ready for the writer
+	openBatches []*request // still accepting messages; one per needsKeyLookup/critical pair
 	closed      bool
 }
 
-// submit gives the writer a request, and waits for the answer: see request.wait.
+// submit queues r for the writer and waits for the result; see request.wait.
 func (q *requestQueue) submit(ctx context.Context, r *request, stalled <-chan struct{}) error {
 	if err := q.enqueue(r, stalled); err != nil {
 		q.finish(r, err)
@@ -72,7 +75,7 @@ func (q *requestQueue) submit(ctx context.Context, r *request, stalled <-chan st
 	return r.wait(ctx, stalled)
 }
 
-// enqueue asks about the keys of a request, if it has to, and then gives it to the writer.
+// enqueue performs the remote key lookup for r, if one is needed, and then queues r for the writer.
 func (q *requestQueue) enqueue(r *request, stalled <-chan struct{}) error {
 	if r.needsKeyLookup {
 		if err := q.keys.lookupRemote(r.ops); err != nil {
@@ -98,7 +101,7 @@ func (q *requestQueue) enqueueLocked(r *request) {
 	}
 }
 
-// commitOps has the writer commit ops, and waits for that.
+// commitOps submits ops as one request and waits until they are committed.
 func (q *requestQueue) commitOps(ctx context.Context, ops ...op) error {
 	err := q.submit(ctx, newRequest(ops), nil)
 	if err == nil && len(ops) == 1 {
@@ -107,8 +110,9 @@ func (q *requestQueue) commitOps(ctx context.Context, ops ...op) error {
 	return err
 }
 
-// addToBatch adds an append to the open group of its kind, or opens one. Unless it returns an error, the
-// op's done is called once: when the writer has answered, or over is closed.
+// addToBatch adds an append to the matching open batch, opening a new batch if necessary. Unless it
+// returns an error, o's callback is called exactly once: when the writer has finished the batch, or
+// when stalled is closed.
 func (q *requestQueue) addToBatch(o *op, stalled <-chan struct{}) error {
 	needsKeyLookup, critical := q.keys.needsRemoteLookup(o), o.priority == message.Critical
 	q.mu.Lock()
@@ -135,7 +139,12 @@ func (q *requestQueue) addToBatch(o *op, stalled <-chan struct{}) error {
 
 func (q *requestQueue) openBatchLocked(needsKeyLookup, critical bool, stalled <-chan struct{}) {
 	req := requestPool.Get().(*request)
-	*req = request{ops: req.ops[:0], done: make(chan struct{}), needsKeyLookup: needsKeyLookup, critical: critical}
+	*req = request{
+		ops:            req.ops[:0],
+		done:           make(chan struct{}),
+		needsKeyLookup: needsKeyLookup,
+		critical:       critical,
+	}
 	q.openBatches = append(q.openBatches, req)
 	if !needsKeyLookup {
 		q.enqueueLocked(req)
@@ -143,20 +152,21 @@ func (q *requestQueue) openBatchLocked(needsKeyLookup, critical bool, stalled <-
 	q.callbacks.Go(func() { q.runCallbacks(req, stalled) })
 }
 
-// runCallbacks waits for a group to be written, and gives each of its callers their receipt. It has a
-// goroutine of its own, so the writer waits neither for them nor for a question.
+// runCallbacks waits until a batch is written and then calls each message's callback with its
+// receipt. It runs in its own goroutine, so that the writer never waits for a callback or a remote
+// key lookup.
 func (q *requestQueue) runCallbacks(req *request, stalled <-chan struct{}) {
 	var err error
 	if req.needsKeyLookup {
 		q.keys.lookupSlots <- struct{}{}
 		q.closeBatch(req)
 		err = q.submit(context.Background(), req, stalled)
-		<-q.keys.lookupSlots // not before: asking faster than the disk writes makes only more work
+		<-q.keys.lookupSlots // held through the commit, so that lookups do not outpace the disk
 	} else {
 		err = req.wait(context.Background(), stalled)
-		q.closeBatch(req) // if the disk hangs, the writer may not have taken it yet
+		q.closeBatch(req) // if the disk hangs, the writer may not have closed the batch yet
 	}
-	if err != nil { // the writer may still have the group
+	if err != nil { // the writer may still be using the ops, so do not recycle req
 		for i := range req.ops {
 			req.ops[i].callback(message.Receipt{Err: err})
 		}
@@ -172,24 +182,28 @@ func (q *requestQueue) runCallbacks(req *request, stalled <-chan struct{}) {
 func (q *requestQueue) closeBatch(req *request) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.openBatches = slices.DeleteFunc(q.openBatches, func(other *request) bool { return other == req })
+	q.openBatches = slices.DeleteFunc(q.openBatches, func(r *request) bool { return r == req })
 }
 
-// takeAll returns the requests that wait already, and those that have come since, in the order in
-// which they are to be written. It closes the groups among them.
+// takeAll appends all queued requests to waiting, the writer's leftover requests, and returns them
+// in write order. The batches among them stop accepting messages. closed reports whether the queue
+// has been closed.
 func (q *requestQueue) takeAll(waiting []*request) (all []*request, closed bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	all = append(waiting, q.requests...)
 	clear(q.requests)
 	q.requests = q.requests[:0]
-	q.openBatches = slices.DeleteFunc(q.openBatches, func(req *request) bool { return !req.needsKeyLookup })
+	q.openBatches = slices.DeleteFunc(q.openBatches, func(req *request) bool {
+		return !req.needsKeyLookup
+	})
 	promoteCritical(all)
 	return all, q.closed
 }
 
-// promoteCritical moves the first urgent request to the second place, unless it has the first. So if more
-// waits than fits one commit, critical messages take turns with the others, and neither starve.
+// promoteCritical moves the first critical request to second position, unless it is already first.
+// When the backlog exceeds one commit, critical and other requests therefore alternate, and neither
+// kind starves.
 func promoteCritical(reqs []*request) {
 	i := slices.IndexFunc(reqs, func(r *request) bool { return r.critical })
 	if i > 1 {
@@ -199,7 +213,7 @@ func promoteCritical(reqs []*request) {
 	}
 }
 
-// finish ends the wait for a request.
+// finish sets the request's result, releases its idempotency keys and wakes its waiter.
 func (q *requestQueue) finish(r *request, err error) {
 	r.err = err
 	for i := range r.ops {
@@ -208,7 +222,7 @@ func (q *requestQueue) finish(r *request, err error) {
 	close(r.done)
 }
 
-// close has the inbox refuse all further requests.
+// close makes the queue reject all further requests.
 func (q *requestQueue) close() {
 	q.mu.Lock()
 	q.closed = true

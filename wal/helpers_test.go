@@ -30,47 +30,49 @@ import (
 	"forebay/wal/message"
 )
 
-// childEnv names the part that this test binary plays when it runs as a child
-// of itself: a process that can be killed, or that Badger may end.
+// childEnv is the environment variable that selects the role of this test binary when it runs as a
+// child process. Tests use a child when the process must be killed or Badger may terminate it.
 const childEnv = "FOREBAY_WAL_CHILD"
 
 func TestMain(m *testing.M) {
-	parts := map[string]func() error{"write": childWrite, "open": childOpen}
-	if part := parts[os.Getenv(childEnv)]; part != nil {
-		if err := part(); err != nil {
+	roles := map[string]func() error{"write": childWrite, "open": childOpen}
+	if run := roles[os.Getenv(childEnv)]; run != nil {
+		if err := run(); err != nil {
 			fmt.Fprintln(os.Stderr, err)
 			os.Exit(3)
 		}
 		os.Exit(0)
 	}
-	// Each check opens logs: rapid's hundred would take minutes.
-	if err := flag.Set("rapid.checks", strconv.Itoa(testenv.Rounds(10, 200))); err != nil { // the command line, parsed later, wins
+	// Each rapid check opens WALs, so the default of 100 checks would take minutes.
+	// A command-line flag, parsed later, overrides this.
+	if err := flag.Set("rapid.checks", strconv.Itoa(testenv.Rounds(10, 200))); err != nil {
 		panic(err)
 	}
-	debug.SetGCPercent(300) // every log allocates large buffers that soon become garbage
+	debug.SetGCPercent(300) // every WAL allocates large, short-lived buffers
 	goleak.VerifyTestMain(m,
-		// Badger leaves these behind when it refuses to open a database.
+		// Badger leaks these goroutines when it fails to open a database.
 		goleak.IgnoreAnyFunction("github.com/dgraph-io/badger/v4.(*DB).monitorCache"),
 		goleak.IgnoreAnyFunction("github.com/dgraph-io/ristretto/v2/z.(*AllocatorPool).freeupAllocators"))
 }
 
-// child is this binary in another part, with variables of its own.
-func child(t testing.TB, part string, env ...string) *exec.Cmd {
+// childCommand returns a command that runs this test binary in the given role, with additional
+// environment variables.
+func childCommand(t testing.TB, role string, env ...string) *exec.Cmd {
 	t.Helper()
 	self, err := os.Executable()
 	if err != nil {
 		t.Fatal(err)
 	}
 	cmd := exec.Command(self)
-	cmd.Env = append(append(os.Environ(), childEnv+"="+part), env...)
+	cmd.Env = append(append(os.Environ(), childEnv+"="+role), env...)
 	return cmd
 }
 
-// tempDir is in memory where there is such a place: most tests are about what is
-// written and not about the disk, whose syncs are most of their time.
+// tempDir returns a temporary directory, on tmpfs if possible. Most tests do not depend on a real
+// disk, and syncs would dominate their run time.
 func tempDir(t testing.TB) string {
 	t.Helper()
-	if free, err := badgerfile.FreeBytes("/dev/shm"); err != nil || free < 2<<30 { // a container has 64 MiB
+	if free, err := badgerfile.FreeBytes("/dev/shm"); err != nil || free < 2<<30 { // containers often have only 64 MiB
 		return t.TempDir()
 	}
 	dir, err := os.MkdirTemp("/dev/shm", "forebay-wal-")
@@ -85,14 +87,14 @@ func tempDir(t testing.TB) string {
 	return dir
 }
 
-// testConfig is for tests on virtual time. Its memtables are so small that a few MiB make tables
-// and compactions.
+// testConfig returns a configuration for tests on virtual time. Its memtables are small, so that a
+// few MiB of messages cause flushes and compactions.
 func testConfig(t testing.TB) Config {
 	return Config{Dir: filepath.Join(tempDir(t), "wal"), Node: 7, MemTableSize: 1 << 20}
 }
 
-// tinyMemTable is for tests that open many logs: Open and Close allocate 16 memtables' worth of
-// disk space, which is most of what they cost.
+// tinyMemTable is the memtable size for tests that open many WALs. Open and Close preallocate 16
+// memtables' worth of disk space, which dominates their cost.
 const tinyMemTable = 256 << 10
 
 func tinyConfig(t testing.TB) Config {
@@ -101,13 +103,13 @@ func tinyConfig(t testing.TB) Config {
 	return cfg
 }
 
-// realTimeConfig is for tests that can't run on virtual time. Its commit timeout is so long that a
-// stalled machine is not taken for a hung disk.
+// realTimeConfig returns a configuration for tests that cannot run on virtual time. Its commit
+// timeout is long, so that an overloaded machine is not mistaken for a hung disk.
 func realTimeConfig(dir string, memTable int64) Config {
 	return Config{Dir: dir, Node: 7, MemTableSize: memTable, CommitTimeout: time.Hour}
 }
 
-func openTest(t testing.TB, cfg Config) *Log {
+func mustOpen(t testing.TB, cfg Config) *Log {
 	t.Helper()
 	l, err := Open(cfg)
 	if err != nil {
@@ -117,12 +119,12 @@ func openTest(t testing.TB, cfg Config) *Log {
 	return l
 }
 
-// upkeepOf is what a log does regularly, for a test that does it by itself.
-func upkeepOf(l *Log) *maintainer {
+// newTestMaintainer returns a maintainer whose tasks the test runs by hand.
+func newTestMaintainer(l *Log) *maintainer {
 	return &maintainer{log: l}
 }
 
-func closeTest(t testing.TB, l *Log) {
+func mustClose(t testing.TB, l *Log) {
 	t.Helper()
 	if err := l.Close(); err != nil {
 		t.Fatal(err)
@@ -133,24 +135,24 @@ func testMessage(i int) *message.Message {
 	return &message.Message{Account: "acme", Channel: message.ChannelArchive, Priority: message.Priority(i % 4), Body: fmt.Sprintf("message %d", i)}
 }
 
-// bigMessage has about n bytes that do not repeat.
+// bigMessage returns a message with a body of about n pseudorandom bytes.
 func bigMessage(i, n int) *message.Message {
 	m := testMessage(i)
-	text := noise()
+	text := randomHex()
 	from := i * 7919 % (len(text) / 2)
 	m.Body += " " + text[from:from+n]
 	return m
 }
 
-// noise is 1 MiB of hexadecimal digits that do not repeat.
-var noise = sync.OnceValue(func() string {
+// randomHex returns 1 MiB of deterministic pseudorandom hexadecimal digits.
+var randomHex = sync.OnceValue(func() string {
 	raw := make([]byte, 512<<10)
 	_, _ = rand.NewChaCha8([32]byte{1}).Read(raw)
 	return hex.EncodeToString(raw)
 })
 
-// drain takes everything that waits, without completing it.
-func drain(t testing.TB, l *Log) (all []message.Entry) {
+// dequeueAll returns all queued messages without completing them.
+func dequeueAll(t testing.TB, l *Log) (all []message.Entry) {
 	t.Helper()
 	for l.QueuedCount() > 0 {
 		got, err := l.NextBatch(t.Context(), 1000, 0)
@@ -171,9 +173,9 @@ func mustAppend(t testing.TB, l *Log, m *message.Message) message.Receipt {
 	return r
 }
 
-// crashCopy copies the log's directory as a kill would leave it: what is in the
-// page cache survives. Nothing may be appended meanwhile; Badger's own goroutines
-// may be at work.
+// crashCopy copies a WAL directory as a kill would leave it, including data that is only in the
+// page cache. The caller must not append during the copy, but Badger's background goroutines may be
+// running.
 func crashCopy(t testing.TB, dir string) string {
 	t.Helper()
 	to := filepath.Join(tempDir(t), "wal")
@@ -181,11 +183,12 @@ func crashCopy(t testing.TB, dir string) string {
 	return to
 }
 
-// copyTree copies again if files came or went meanwhile: a kill sees one moment.
+// copyTree copies a directory. It retries if files were added or removed during the copy, so that
+// the result is a consistent snapshot.
 func copyTree(t testing.TB, from, to string) {
 	t.Helper()
-	eventually(t, "a copy without a file that comes or goes", func() bool {
-		before := listing(from)
+	eventually(t, "the directory is copied without concurrent changes", func() bool {
+		before := listFiles(from)
 		if err := os.RemoveAll(to); err != nil {
 			t.Fatal(err)
 		}
@@ -193,12 +196,13 @@ func copyTree(t testing.TB, from, to string) {
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			t.Fatal(err)
 		}
-		return err == nil && before == listing(from)
+		return err == nil && before == listFiles(from)
 	})
 }
 
-// listing names every file and the size of those that only grow.
-func listing(dir string) string {
+// listFiles returns a string that lists every file under dir. For files without an extension, such
+// as the append-only manifest, it includes the size and modification time.
+func listFiles(dir string) string {
 	var b strings.Builder
 	_ = filepath.WalkDir(dir, func(path string, d fs.DirEntry, err error) error {
 		if err != nil || d.IsDir() {
@@ -239,7 +243,7 @@ func copyOnce(from, to string) error {
 	})
 }
 
-// fileSums are the SHA-256 of every file below dir, by name.
+// fileSums returns the SHA-256 of every file under dir, by relative path.
 func fileSums(t testing.TB, dir string) map[string]string {
 	t.Helper()
 	sums := map[string]string{}
@@ -266,8 +270,8 @@ func fileSums(t testing.TB, dir string) map[string]string {
 	return sums
 }
 
-// flip inverts one bit.
-func flip(t testing.TB, path string, offset int64, bit int) {
+// flipBit inverts one bit of a file.
+func flipBit(t testing.TB, path string, offset int64, bit int) {
 	t.Helper()
 	f, err := os.OpenFile(path, os.O_RDWR, 0)
 	if err != nil {
@@ -290,37 +294,37 @@ func eventually(t testing.TB, what string, cond func() bool) {
 	const limit = 5 * time.Minute
 	for start := time.Now(); !cond(); time.Sleep(5 * time.Millisecond) {
 		if time.Since(start) > limit {
-			t.Fatalf("not within %v: %s", limit, what)
+			t.Fatalf("timed out after %v waiting until %s", limit, what)
 		}
 	}
 }
 
-// held is what the test knows to be in a log.
-type held map[message.ID][]byte // payloads
+// expectedMessages holds the messages that a test expects a WAL to contain.
+type expectedMessages map[message.ID][]byte // values are payloads
 
-// check compares what a log hands out with what must be there.
-func (h held) check(got []message.Entry) error {
+// check returns an error unless got contains exactly the expected messages.
+func (h expectedMessages) check(got []message.Entry) error {
 	seen := map[message.ID]bool{}
 	for _, e := range got {
 		want, ok := h[e.ID]
 		switch {
 		case seen[e.ID]:
-			return fmt.Errorf("%s is handed out twice", e.ID)
+			return fmt.Errorf("%s was returned twice", e.ID)
 		case !ok:
-			return fmt.Errorf("%s is handed out, and was complete or never accepted", e.ID)
+			return fmt.Errorf("%s was returned, but is complete or was never accepted", e.ID)
 		case !bytes.Equal(e.Payload, want):
-			return fmt.Errorf("%s has another payload", e.ID)
+			return fmt.Errorf("%s has the wrong payload", e.ID)
 		}
 		seen[e.ID] = true
 	}
 	if len(seen) != len(h) {
-		return fmt.Errorf("%d of %d messages are handed out", len(seen), len(h))
+		return fmt.Errorf("only %d of %d messages were returned", len(seen), len(h))
 	}
 	return nil
 }
 
-// inOrder checks that the entries of each lane ascend.
-func inOrder(got []message.Entry) error {
+// checkOrder returns an error unless the IDs of each priority are in ascending order.
+func checkOrder(got []message.Entry) error {
 	var last [message.NumPriorities]message.ID
 	for _, e := range got {
 		if p := e.ID.Priority(); e.ID.Compare(last[p]) <= 0 {
@@ -332,8 +336,8 @@ func inOrder(got []message.Entry) error {
 	return nil
 }
 
-// blockOf is the value under this key of a block that has these messages.
-func blockOf(key []byte, entries ...message.Entry) []byte {
+// encodeTestBlock returns the value of a block with the given key and entries.
+func encodeTestBlock(key []byte, entries ...message.Entry) []byte {
 	var records []byte
 	for _, e := range entries {
 		records = appendRecord(records, e)
@@ -341,8 +345,9 @@ func blockOf(key []byte, entries ...message.Entry) []byte {
 	return encodeBlock(nil, key, records)
 }
 
-// each calls fn for everything under prefix. Key and value are valid during the call only.
-func each(txn *badger.Txn, prefix byte, fn func(key, value []byte) error) error {
+// forEachKey calls fn for every key with the given prefix. key and value are valid only during the
+// call.
+func forEachKey(txn *badger.Txn, prefix byte, fn func(key, value []byte) error) error {
 	it := txn.NewIterator(badger.IteratorOptions{Prefix: []byte{prefix}})
 	defer it.Close()
 	for it.Rewind(); it.Valid(); it.Next() {
@@ -372,7 +377,7 @@ func writeFile(t testing.TB, path string, data []byte) {
 	}
 }
 
-// heapBytes is what is reachable on the heap.
+// heapBytes returns the size of the live heap after a garbage collection.
 func heapBytes() int64 {
 	runtime.GC()
 	var m runtime.MemStats

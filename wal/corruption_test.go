@@ -1,0 +1,282 @@
+package wal
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"encoding/hex"
+	"encoding/json"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/google/go-cmp/cmp"
+
+	"forebay/appliance/testenv"
+	"forebay/wal/badgerfile"
+	"forebay/wal/message"
+)
+
+// openResult is what a child process found when it opened a WAL. A separate process is used because
+// Badger may terminate it.
+type openResult struct {
+	Err     string
+	Corrupt bool              // the error is a *CorruptError
+	Pending map[string]string // message ID → SHA-256 of the payload
+	Keys    map[string]string // idempotency key number → message ID
+}
+
+const fixtureKeyCount = 20 // number of idempotency keys in newCrashedWAL
+
+func childOpen() error {
+	var o openResult
+	l, err := Open(realTimeConfig(os.Getenv("DIR"), tinyMemTable))
+	if err != nil {
+		_, o.Corrupt = err.(*CorruptError)
+		o.Err = err.Error()
+		return json.NewEncoder(os.Stdout).Encode(o)
+	}
+	o.Pending, o.Keys = map[string]string{}, map[string]string{}
+	for l.QueuedCount() > 0 {
+		got, err := l.NextBatch(background(), 1000, 0)
+		if err != nil {
+			return fmt.Errorf("next: %w", err)
+		}
+		for _, e := range got {
+			o.Pending[e.ID.String()] = sha256Hex(e.Payload)
+		}
+	}
+	for i := range fixtureKeyCount {
+		r, err := l.Append(background(), keyedMessage(i))
+		if err != nil {
+			return fmt.Errorf("append key %d: %w", i, err)
+		}
+		if !r.Replayed {
+			return fmt.Errorf("key %d was forgotten", i)
+		}
+		o.Keys[fmt.Sprint(i)] = r.ID.String()
+	}
+	if err := l.Close(); err != nil {
+		return err
+	}
+	return json.NewEncoder(os.Stdout).Encode(o)
+}
+
+func sha256Hex(b []byte) string {
+	sum := sha256.Sum256(b)
+	return hex.EncodeToString(sum[:])
+}
+
+func keyedMessage(i int) *message.Message {
+	m := testMessage(i)
+	m.IdempotencyKey = fmt.Sprint("key ", i)
+	m.Fingerprint = m.PayloadFingerprint()
+	return m
+}
+
+// openInChild opens the WAL in a child process and returns the result. It fails the test if the
+// child crashes.
+func openInChild(t *testing.T, dir string) openResult {
+	t.Helper()
+	cmd := childCommand(t, "open", "DIR="+dir)
+	var stderr bytes.Buffer
+	cmd.Stderr = &stderr
+	out, err := cmd.Output()
+	if err != nil {
+		t.Fatalf("the child that opened the WAL failed: %v\n%s", err, stderr.String())
+	}
+	var o openResult
+	if err := json.Unmarshal(out, &o); err != nil {
+		t.Fatalf("%v: %q", err, out)
+	}
+	return o
+}
+
+// newCrashedWAL builds a WAL with tables, a .mem file, completions and idempotency keys. It returns
+// a copy of the WAL as a kill would leave it, the expected result of opening that copy, and the ID
+// for each sequence number. The high-water mark, which normally lags by up to a second, is brought
+// up to date.
+func newCrashedWAL(t *testing.T) (dir string, intact openResult, issued map[uint64]message.ID) {
+	t.Helper()
+	cfg := realTimeConfig(tempDir(t), tinyMemTable) // the child shares the clock that expires keys
+	l := mustOpen(t, cfg)
+	issued = map[uint64]message.ID{}
+	issue := func(r message.Receipt) { issued[r.Seq] = r.ID }
+	for i := range fixtureKeyCount {
+		issue(mustAppend(t, l, keyedMessage(i)))
+	}
+	var msgs []*message.Message
+	for i := range 1400 {
+		msgs = append(msgs, bigMessage(i, 500))
+	}
+	for part := range slices.Chunk(msgs, 50) {
+		out := make([]message.Receipt, len(part))
+		if err := l.AppendBatch(t.Context(), part, out); err != nil {
+			t.Fatal(err)
+		}
+		for _, r := range out {
+			issue(r)
+		}
+	}
+	inFlight, err := l.NextBatch(t.Context(), 500, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := l.Complete(t.Context(), inFlight[:300]); err != nil {
+		t.Fatal(err)
+	}
+	for _, e := range inFlight[300:310] {
+		if err := l.UpdateState(t.Context(), e.ID, []byte("state")); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for i := range 60 { // ensure that the .mem file has messages, regardless of earlier flushes
+		issue(mustAppend(t, l, bigMessage(i, 250)))
+	}
+	eventually(t, "all full memtables are flushed", func() bool { return len(activeMemFiles(cfg.Dir)) == 1 })
+	dir = crashCopy(t, cfg.Dir)
+	raiseHighWater(t, dir, uint64(len(issued)))
+	mustClose(t, l)
+	probe := crashCopy(t, dir)
+	if intact = openInChild(t, probe); intact.Err != "" || len(intact.Pending) != 1460+fixtureKeyCount-300 {
+		t.Fatalf("%s; %d waiting", intact.Err, len(intact.Pending))
+	}
+	return dir, intact, issued
+}
+
+// activeMemFiles returns a WAL's .mem files, except the empty files that only reserve space.
+func activeMemFiles(dir string) []string {
+	names, _ := filepath.Glob(filepath.Join(dbDir(dir), "*.mem")) // Glob fails only for a malformed pattern
+	return slices.DeleteFunc(names, func(name string) bool {
+		info, err := os.Stat(name)
+		return err != nil || info.Size() == 0
+	})
+}
+
+// offsetsToCorrupt returns the offsets at which to flip a bit: the first byte, a random byte and,
+// for data files, the middle and the end.
+func offsetsToCorrupt(t *testing.T, rnd *rand.Rand, path string) (offsets []int64) {
+	t.Helper()
+	data, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	n := int64(len(badgerfile.TrimTrailingZeros(data)))
+	if n == 0 {
+		return nil
+	}
+	offsets = []int64{0, rnd.Int64N(n)}
+	if filepath.Ext(path) == ".mem" || filepath.Ext(path) == ".sst" {
+		offsets = append(offsets, n/2, n-5)
+	}
+	return slices.DeleteFunc(offsets, func(i int64) bool { return i < 0 || i >= n })
+}
+
+func TestBitFlipInAnyFileIsDetectedOrHarmless(t *testing.T) {
+	t.Parallel()
+	dir, intact, issued := newCrashedWAL(t)
+	rnd := rand.New(rand.NewPCG(testenv.Seed(t), 1))
+	files, err := os.ReadDir(dbDir(dir))
+	if err != nil {
+		t.Fatal(err)
+	}
+	names := []string{filepath.Join("..", highWaterFileName)}
+	for _, f := range files {
+		names = append(names, f.Name())
+	}
+	kinds := map[string]int{}
+	for _, name := range names {
+		kind := filepath.Ext(name)
+		if kinds[kind]++; kind != "" && kinds[kind] > 1 {
+			continue // one of each kind is enough
+		}
+		for _, offset := range offsetsToCorrupt(t, rnd, filepath.Join(dbDir(dir), name)) {
+			bit := rnd.IntN(8)
+			t.Run(fmt.Sprintf("%s/byte=%d,bit=%d", filepath.Base(name), offset, bit), func(t *testing.T) {
+				t.Parallel()
+				corruptDir := crashCopy(t, dir)
+				flipBit(t, filepath.Join(dbDir(corruptDir), name), offset, bit)
+				checkDetectedOrHarmless(t, corruptDir, filepath.Base(name), intact, issued)
+			})
+		}
+	}
+}
+
+// checkDetectedOrHarmless opens a copy of a corrupted WAL. If Open succeeds, the contents must be
+// unchanged. If Open fails, Verify must report findings without modifying the WAL, and Salvage must
+// recover every message that it does not report as lost. It returns the text of Open's error, if
+// any.
+func checkDetectedOrHarmless(t *testing.T, corruptDir, name string, intact openResult, issued map[uint64]message.ID) string {
+	t.Helper()
+	got := openInChild(t, crashCopy(t, corruptDir))
+	if got.Err == "" {
+		if diff := cmp.Diff(intact, got); diff != "" {
+			t.Fatalf("the WAL opened, but its contents changed:\n%.2000s", diff)
+		}
+		return ""
+	}
+	if !strings.Contains(got.Err, name) && !strings.Contains(got.Err, "number") && !strings.Contains(got.Err, " id ") && !strings.Contains(got.Err, "key") {
+		t.Errorf("the error names neither the file nor a key: %s", got.Err)
+	}
+	before := fileSums(t, corruptDir)
+	s, err := Verify(corruptDir)
+	if err != nil {
+		t.Fatalf("verify: %v (open: %s)", err, got.Err)
+	}
+	if len(s.Findings) == 0 {
+		t.Fatalf("Open failed with %q, but Verify has no findings", got.Err)
+	}
+	if diff := cmp.Diff(before, fileSums(t, corruptDir)); diff != "" {
+		t.Fatalf("Verify modified the WAL:\n%s", diff)
+	}
+	checkSalvage(t, corruptDir, before, intact, issued)
+	return got.Err
+}
+
+// checkSalvage salvages a WAL and checks that the findings account for every lost message.
+func checkSalvage(t *testing.T, corruptDir string, before map[string]string, intact openResult, issued map[uint64]message.ID) {
+	t.Helper()
+	lost := 0
+	tailLost := false
+	s, err := Salvage(corruptDir)
+	for _, f := range s.Findings {
+		if f.FirstSeq != 0 {
+			lost += int(f.LastSeq - f.FirstSeq + 1)
+			if first, last := issued[f.FirstSeq], issued[f.LastSeq]; f.AfterID.Compare(first) >= 0 || !f.BeforeID.IsZero() && f.BeforeID.Compare(last) <= 0 {
+				t.Errorf("lost messages %s to %s are not between the reported IDs %s and %s", first, last, f.AfterID, f.BeforeID)
+			}
+		}
+		tailLost = tailLost || strings.Contains(f.Description, "the WAL ends at")
+	}
+	if err != nil {
+		t.Fatalf("salvage: %v", err)
+	}
+	if diff := cmp.Diff(before, fileSums(t, s.CorruptDir)); diff != "" {
+		t.Fatalf("CorruptDir differs from the corrupt WAL:\n%s", diff)
+	}
+	l := mustOpen(t, realTimeConfig(corruptDir, tinyMemTable))
+	recovered := 0
+	for _, e := range dequeueAll(t, l) {
+		want, ok := intact.Pending[e.ID.String()]
+		if !ok {
+			continue // a completed message may reappear after a salvage
+		}
+		recovered++
+		if sha256Hex(e.Payload) != want {
+			t.Fatalf("%s was recovered with the wrong payload", e.ID)
+		}
+	}
+	missing := len(intact.Pending) - recovered
+	if missing > lost && !tailLost {
+		t.Fatalf("%d messages are missing, but only %d are reported as lost", missing, lost)
+	}
+	r := mustAppend(t, l, testMessage(0))
+	if r.Seq <= s.LastSeq {
+		t.Fatalf("sequence number %d was reused; the last was %d", r.Seq, s.LastSeq)
+	}
+	mustClose(t, l)
+	t.Logf("%d recovered, %d missing, %d reported as lost", recovered, missing, lost)
+}

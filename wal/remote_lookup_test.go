@@ -1,0 +1,176 @@
+package wal
+
+import (
+	"errors"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/dgraph-io/badger/v4"
+
+	"forebay/wal/message"
+)
+
+// blockRemoteLookups installs a remote key lookup that sends each call's keys to the returned
+// channel and then blocks until release is called.
+func blockRemoteLookups(t *testing.T, l *Log) (lookups <-chan []message.IdempotencyKey, release func()) {
+	calls, unblock := make(chan []message.IdempotencyKey, 1000), make(chan struct{})
+	release = sync.OnceFunc(func() { close(unblock) })
+	t.Cleanup(release)
+	l.SetRemoteKeyLookup(func(keys []message.IdempotencyKey) []message.Receipt {
+		calls <- keys
+		<-unblock
+		return nil
+	})
+	return calls, release
+}
+
+// TestBatchSharesOneRemoteLookup checks that messages that arrive while all lookup slots are busy
+// share a single lookup, and that messages without a key do not wait for it.
+func TestBatchSharesOneRemoteLookup(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := mustOpen(t, testConfig(t))
+		lookups, release := blockRemoteLookups(t, l)
+		var receipts []<-chan message.Receipt
+		submitKeyed := func() {
+			m := keyedMessage(len(receipts))
+			m.Priority = message.Normal
+			receipts = append(receipts, submit(l, m))
+		}
+		for range cap(l.queue.keys.lookupSlots) {
+			submitKeyed()
+			<-lookups
+		}
+		for range 100 {
+			submitKeyed()
+			if r := <-submit(l, testMessage(int(message.Normal))); r.Err != nil {
+				t.Fatalf("without a key: %v", r.Err)
+			}
+		}
+		release()
+		for i, receipt := range receipts {
+			if r := <-receipt; r.Err != nil || r.Replayed {
+				t.Errorf("message %d: got %+v", i, r)
+			}
+		}
+		if keys := <-lookups; len(keys) != 100 {
+			t.Errorf("the next lookup has %d keys, want 100", len(keys))
+		}
+	})
+}
+
+// TestRemoteLookupResults checks that a message whose key is in use on another node is not written,
+// and that a panic in the lookup fails only its own batch.
+func TestRemoteLookupResults(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := mustOpen(t, testConfig(t))
+		at := time.UnixMilli(1e12).UTC()
+		known := message.Receipt{ID: message.RandomID(at, 9, message.Low), AcceptedAt: at, Replayed: true}
+		rejected := message.Receipt{Err: message.ErrIdempotencyMismatch}
+		results := []message.Receipt{known, {}, rejected}
+		l.SetRemoteKeyLookup(func(keys []message.IdempotencyKey) []message.Receipt { return results[:len(keys)] })
+		out := make([]message.Receipt, 4)
+		_ = l.AppendBatch(t.Context(), []*message.Message{testMessage(0), keyedMessage(1), keyedMessage(2), keyedMessage(3)}, out)
+		if out[0].Seq != 1 || out[1] != known || out[2].Seq != 2 || out[3] != rejected || l.QueuedCount() != 2 {
+			t.Errorf("got %+v, and %d queued messages", out, l.QueuedCount())
+		}
+		results = nil
+		if r := <-submit(l, keyedMessage(1)); r.Err == nil {
+			t.Errorf("after a panic: got %+v", r)
+		}
+		results = []message.Receipt{{}}
+		if r := <-submit(l, keyedMessage(1)); r.Err != nil || r.Seq != 3 {
+			t.Errorf("the same key again: got %+v, want sequence number 3", r)
+		}
+	})
+}
+
+// TestCheckKeyConflicts checks that a pending append blocks another node's use of its key, unless
+// the other node asks it to yield.
+func TestCheckKeyConflicts(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := mustOpen(t, testConfig(t))
+		lookups, release := blockRemoteLookups(t, l)
+		winner := submit(l, keyedMessage(1))
+		<-lookups
+		loser := submit(l, keyedMessage(2))
+		<-lookups
+		if r := l.CheckKeyConflicts([]message.IdempotencyKey{keyedMessage(1).ScopedIdempotencyKey()}, false)[0]; !errors.Is(r.Err, message.ErrIdempotencyInProgress) {
+			t.Errorf("without yield: got %+v, want ErrIdempotencyInProgress", r)
+		}
+		if r := l.CheckKeyConflicts([]message.IdempotencyKey{keyedMessage(2).ScopedIdempotencyKey()}, true)[0]; r != (message.Receipt{}) {
+			t.Errorf("with yield: got %+v, want a zero receipt", r)
+		}
+		release()
+		first := <-winner
+		if r := <-loser; !errors.Is(r.Err, message.ErrIdempotencyInProgress) || l.QueuedCount() != 1 {
+			t.Errorf("the append that yielded: got %+v, and %d queued messages", r, l.QueuedCount())
+		}
+		if r := l.CheckKeyConflicts([]message.IdempotencyKey{keyedMessage(1).ScopedIdempotencyKey()}, true)[0]; !r.Replayed || r.ID != first.ID {
+			t.Errorf("after the commit: got %+v, want a replay of %+v", r, first)
+		}
+	})
+}
+
+// TestConcurrentRetriesAreBothReplayed checks that a retry in flight does not make a second retry
+// of the same stored message fail with ErrIdempotencyInProgress.
+func TestConcurrentRetriesAreBothReplayed(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := mustOpen(t, testConfig(t))
+		first := <-submit(l, keyedMessage(1))
+		lookups, release := blockRemoteLookups(t, l)
+		retry1 := submit(l, keyedMessage(1))
+		<-lookups
+		retry2 := submit(l, keyedMessage(1))
+		release()
+		for _, r := range []message.Receipt{<-retry1, <-retry2} {
+			if !r.Replayed || r.ID != first.ID {
+				t.Errorf("got %+v, want a replay of %+v", r, first)
+			}
+		}
+		if l.QueuedCount() != 1 {
+			t.Errorf("got %d queued messages, want 1", l.QueuedCount())
+		}
+	})
+}
+
+// TestNoReplayBeforeSync covers the window between commit and sync, when the idempotency record is
+// readable but a power failure would lose its message. The message's ID must not be revealed then,
+// and the append can no longer yield.
+func TestNoReplayBeforeSync(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		cfg := testConfig(t)
+		committed, unblock := make(chan struct{}), make(chan struct{})
+		key := keyedMessage(1).ScopedIdempotencyKey()
+		blockOnce := sync.OnceFunc(func() {
+			close(committed)
+			<-unblock
+		})
+		cfg.commit = func(txn *badger.Txn) error {
+			if stored, _ := getValue(txn, idempotencyRecordKey(key)); stored != nil {
+				defer blockOnce()
+			}
+			return txn.Commit()
+		}
+		l := mustOpen(t, cfg)
+		first := submit(l, keyedMessage(1))
+		<-committed
+		if r, found := l.LookupIdempotencyKey(key); !found || !errors.Is(r.Err, message.ErrIdempotencyInProgress) {
+			t.Errorf("LookupIdempotencyKey: got %+v, %v; want ErrIdempotencyInProgress", r, found)
+		}
+		if r := l.CheckKeyConflicts([]message.IdempotencyKey{key}, true)[0]; !errors.Is(r.Err, message.ErrIdempotencyInProgress) {
+			t.Errorf("CheckKeyConflicts: got %+v, want ErrIdempotencyInProgress", r)
+		}
+		close(unblock)
+		want := <-first
+		if r, _ := l.LookupIdempotencyKey(key); want.Err != nil || r.ID != want.ID {
+			t.Errorf("after the sync: got %+v, want a replay of %+v", r, want)
+		}
+	})
+}

@@ -1,0 +1,214 @@
+package wal
+
+import (
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"forebay/wal/message"
+)
+
+// followerClockOffset is how far the follower's timeline is ahead of the owner's.
+const followerClockOffset = 4 * 24 * time.Hour
+
+// replicatedPair is two WALs, where follower holds the replicas of owner's messages.
+type replicatedPair struct {
+	t               testing.TB
+	owner, follower *Log
+	mu              sync.Mutex
+	changes         []byte
+}
+
+func newReplicatedPair(t testing.TB) *replicatedPair {
+	c := &replicatedPair{t: t}
+	cfg := testConfig(t)
+	cfg.Replicate = func(changes []byte, _ message.SeqPosition) (pause time.Duration) {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		c.changes = append(c.changes, changes...)
+		return 0
+	}
+	c.owner = mustOpen(t, cfg)
+	cfg = testConfig(t)
+	cfg.Node = 8
+	c.follower = mustOpen(t, cfg)
+	return c
+}
+
+// replicate applies the owner's pending changes to the follower.
+func (c *replicatedPair) replicate() {
+	c.t.Helper()
+	c.mu.Lock()
+	changes := c.changes
+	c.changes = nil
+	c.mu.Unlock()
+	if err := c.follower.ApplyReplicaChanges(c.t.Context(), 7, followerClockOffset, changes); err != nil {
+		c.t.Fatal(err)
+	}
+}
+
+// replicas returns the owner's messages that are stored on the follower.
+func (c *replicatedPair) replicas() (all []message.Entry) {
+	c.t.Helper()
+	blocks, err := c.follower.ListBlocks()
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	for _, last := range blocks[7] {
+		entries, _, err := c.follower.ReadBlock(last)
+		if err != nil {
+			c.t.Fatal(err)
+		}
+		all = append(all, entries...)
+	}
+	return all
+}
+
+// TestFollowerMirrorsOwner checks that a follower stores the owner's messages and states, never
+// returns them from NextBatch, keeps them across a salvage and a restart, and deletes them when the
+// owner completes them.
+func TestFollowerMirrorsOwner(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newReplicatedPair(t)
+		for i := range 40 {
+			mustAppend(t, c.owner, testMessage(i))
+		}
+		own := mustAppend(t, c.follower, testMessage(0))
+		waiting := dequeueAll(t, c.owner)
+		canceled := waiting[3].ID
+		if err := c.owner.UpdateState(t.Context(), canceled, []byte("canceled")); err != nil {
+			t.Fatal(err)
+		}
+		c.replicate()
+		check := func(want int) {
+			t.Helper()
+			all := c.replicas()
+			if len(all) != want || !slices.ContainsFunc(all, func(e message.Entry) bool { return e.ID == canceled && string(e.EncodedState) == "canceled" }) {
+				t.Fatalf("the follower has %d replicas, want %d including one with a state", len(all), want)
+			}
+			if e, err := c.follower.Lookup(canceled); err != nil || string(e.EncodedState) != "canceled" {
+				t.Fatalf("look up a replica: %+v %v", e, err)
+			}
+			if all[0].Accepted.Node != waiting[0].Accepted.Node.Add(followerClockOffset) {
+				t.Fatalf("accepted at %v, want %v later than %v", all[0].Accepted, followerClockOffset, waiting[0].Accepted)
+			}
+		}
+		check(40)
+		mustClose(t, c.follower)
+		removeAll(t, c.follower.cfg.Dir, highWaterFileName)
+		if _, err := Salvage(c.follower.cfg.Dir); err != nil {
+			t.Fatal(err)
+		}
+		c.follower = mustOpen(t, c.follower.cfg)
+		check(40)
+		checkDiskUsage(t, c.follower, "waiting replicas")
+		if got := dequeueAll(t, c.follower); len(got) != 1 || got[0].ID != own.ID {
+			t.Errorf("the follower dequeued %d messages, want only its own message", len(got))
+		}
+		if err := c.owner.Complete(t.Context(), waiting); err != nil {
+			t.Fatal(err)
+		}
+		c.replicate()
+		if left := c.replicas(); len(left) > 0 || c.follower.contents.stateCount.Load() > 0 {
+			t.Errorf("%d replicas and %d states remain after completion", len(left), c.follower.contents.stateCount.Load())
+		}
+		checkDiskUsage(t, c.follower, "waiting")
+	})
+}
+
+// checkDiskUsage checks that exactly the kinds listed in want are nonzero in the WAL's DiskUsage,
+// ignoring Reclaimable, and that they add up to the total block size.
+func checkDiskUsage(t *testing.T, l *Log, want string) {
+	t.Helper()
+	all := l.contents.totalBlockBytes()
+	u := l.Stats().DiskUsage
+	var got []string
+	for _, use := range []struct {
+		name  string
+		bytes int64
+	}{{"waiting", u.Pending}, {"retained", u.Retained}, {"replicas", u.Replicas}} {
+		if use.bytes > 0 {
+			got = append(got, use.name)
+		}
+	}
+	if text := strings.Join(got, " "); text != want || u.Pending+u.Retained+u.Replicas != all {
+		t.Errorf("got disk usage %+v for %d block bytes, want kinds %q", u, all, want)
+	}
+}
+
+// TestRetainedBlocksStayUntilDeleted checks that completed blocks survive a restart until
+// DeleteBlocks is called, and that NextBatch does not return their messages.
+func TestRetainedBlocksStayUntilDeleted(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		cfg := testConfig(t)
+		cfg.RetainCompleted = true
+		l := mustOpen(t, cfg)
+		for i := range 40 {
+			mustAppend(t, l, testMessage(i))
+		}
+		waiting := dequeueAll(t, l)
+		last := waiting[39]
+		if err := l.Complete(t.Context(), waiting[:39]); err != nil {
+			t.Fatal(err)
+		}
+		mustClose(t, l)
+		l = mustOpen(t, cfg)
+		count := func() int {
+			blocks, err := l.ListBlocks()
+			if err != nil {
+				t.Fatal(err)
+			}
+			return len(blocks[7])
+		}
+		if got := dequeueAll(t, l); len(got) != 1 || got[0].ID != last.ID || count() != 40 {
+			t.Fatalf("after a restart: got %d queued messages and %d blocks, want 1 and 40", len(got), count())
+		}
+		checkDiskUsage(t, l, "waiting retained")
+		if err := l.DeleteBlocks(t.Context(), l.TakeCompletedBlocks()); err != nil || count() != 1 || !l.ContainsSequence(last.Seq) {
+			t.Fatalf("DeleteBlocks returned %v and left %d blocks, want only the incomplete block", err, count())
+		}
+		checkDiskUsage(t, l, "waiting")
+		if err := l.Complete(t.Context(), []message.Entry{last}); err != nil {
+			t.Fatal(err)
+		}
+		checkDiskUsage(t, l, "retained")
+		if err := l.DeleteBlocks(t.Context(), l.TakeCompletedBlocks()); err != nil || count() != 0 || l.contents.totalBlockBytes() != 0 {
+			t.Errorf("DeleteBlocks returned %v and left %d blocks, %d bytes; want none", err, count(), l.contents.totalBlockBytes())
+		}
+	})
+}
+
+// TestPauseBetweenCommits checks that all messages that arrive during the pause returned by
+// Config.Replicate share one commit.
+func TestPauseBetweenCommits(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		var commits atomic.Int32
+		cfg := testConfig(t)
+		cfg.Replicate = func([]byte, message.SeqPosition) time.Duration {
+			commits.Add(1)
+			return time.Second
+		}
+		l := mustOpen(t, cfg)
+		mustAppend(t, l, testMessage(0))
+		start := time.Now()
+		var wg sync.WaitGroup
+		for range 20 {
+			wg.Go(func() {
+				if _, err := l.Append(t.Context(), testMessage(0)); err != nil {
+					t.Error(err)
+				}
+			})
+		}
+		wg.Wait()
+		if commits.Load() != 2 || time.Since(start) != time.Second {
+			t.Errorf("%d commits after %v, want 2 after 1s", commits.Load(), time.Since(start))
+		}
+	})
+}

@@ -1,0 +1,55 @@
+package wal
+
+import (
+	"errors"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"forebay/wal/message"
+)
+
+// TestFullWALRejectsStateUpdates checks that the space reserve is kept for completions. Repeated
+// state updates of the pending messages could otherwise exhaust it.
+func TestFullWALRejectsStateUpdates(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cfg := testConfig(t)
+		cfg.MaxDiskBytes, cfg.reclaimInterval = 12<<20, time.Hour
+		l := mustOpen(t, cfg)
+		synctest.Wait() // the disk is not measured again until virtual time advances
+		r := mustAppend(t, l, testMessage(0))
+		var err error
+		for i := 0; err == nil; i++ {
+			_, err = l.Append(t.Context(), bigMessage(i, 20_000))
+		}
+		if !errors.Is(err, message.ErrWALFull) {
+			t.Fatal(err)
+		}
+		if err := l.UpdateState(t.Context(), r.ID, []byte("state")); !errors.Is(err, message.ErrWALFull) {
+			t.Errorf("UpdateState on a full WAL: got %v, want ErrWALFull", err)
+		}
+		if err := l.Complete(t.Context(), dequeueAll(t, l)); err != nil {
+			t.Errorf("Complete: %v", err)
+		}
+		mustClose(t, l)
+	})
+}
+
+// TestCompletingManyMessagesWithStateFitsTransactions covers the worst case for transaction size:
+// each message is alone in its block and has a state, so completing it deletes two keys.
+func TestCompletingManyMessagesWithStateFitsTransactions(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := mustOpen(t, testConfig(t))
+		for i := range int(l.writer.maxEntries) {
+			r := mustAppend(t, l, testMessage(i))
+			if err := l.UpdateState(t.Context(), r.ID, []byte("state")); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if err := l.Complete(t.Context(), dequeueAll(t, l)); err != nil {
+			t.Errorf("Complete: %v", err)
+		}
+		mustClose(t, l)
+	})
+}
