@@ -12,11 +12,13 @@ import (
 	"forebay/wal/message"
 )
 
-const cancelPollInterval = 10 * time.Millisecond // how often a cancellation looks whether the store has answered
+// cancelPollInterval is how often Cancel checks whether an in-flight insert has finished.
+const cancelPollInterval = 10 * time.Millisecond
 
-// Cancel cancels a message that is still in the log, and returns it as it is then. If it is too
-// late, that has another status. The error is sink.ErrNotFound if the store has the message
-// already. After any other error, the message may be canceled or not.
+// Cancel cancels a message that is still in the WAL and returns its resulting record. If it is too
+// late to cancel, the record has a status other than Canceled. The error is sink.ErrNotFound if the
+// store already has the message, in which case the dispatcher must cancel it. After any other
+// error, the outcome is unknown.
 func (d *Drain) Cancel(ctx context.Context, id message.ID) (message.Record, error) {
 	for {
 		e, err := d.cfg.Log.Lookup(id)
@@ -49,16 +51,18 @@ func (d *Drain) Cancel(ctx context.Context, id message.ID) (message.Record, erro
 		if d.cfg.IsUnreplicated == nil || d.cfg.IsUnreplicated(id) {
 			return r, nil
 		}
-		e.Progress = r.State.AppendEncoded(nil)
+		e.EncodedState = r.State.AppendEncoded(nil)
 		if err := d.StoreEntries(ctx, []message.Entry{e}, false); err != nil {
-			return r, fmt.Errorf("%w: another node may have the message, and the store is down: %w", message.ErrUnavailable, err)
+			return r, fmt.Errorf("%w: the message may be replicated on another node, and the "+
+				"store is unavailable: %w", message.ErrUnavailable, err)
 		}
 		return cancelResult(d.cfg.Store.Get(ctx, r.Account, id))
 	}
 }
 
-// cancelResult turns the store's version of a message into the result of Cancel. A message that
-// still waits there is for the dispatcher to cancel.
+// cancelResult converts the store's version of a message into the result of Cancel. A message that
+// is still pending in the store yields sink.ErrNotFound, so that the caller cancels it through the
+// dispatcher.
 func cancelResult(stored message.Record, err error) (message.Record, error) {
 	if err == nil && stored.Status.IsPending() {
 		return message.Record{}, sink.ErrNotFound
@@ -66,8 +70,9 @@ func cancelResult(stored message.Record, err error) (message.Record, error) {
 	return stored, err
 }
 
-// tryMarkCanceled has a message stored as canceled. It returns false if the store may already have the
-// message as it was.
+// tryMarkCanceled arranges for a message to be inserted with the status Canceled. It returns false
+// if the message is in an in-flight batch, because the store may then already have the uncanceled
+// message.
 func (d *Drain) tryMarkCanceled(id message.ID) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -13,13 +13,14 @@ import (
 	"forebay/wal/message"
 )
 
-// If another node may have a replica of a message, the store decides about its cancellation. Cancel
-// must report that decision even while the message is still in the WAL. ErrNotFound is only for a
-// message that the dispatcher can cancel: for any other, the caller would ask again without a pause.
-func TestCancelOfReplicatedMessageReportsWhatTheStoreHas(t *testing.T) {
+// If another node may have a replica of a message, the store decides whether it is canceled. Cancel
+// must report that decision even while the message is still in the WAL. It may return ErrNotFound
+// only for a message that the dispatcher can cancel; otherwise the caller would retry in a busy
+// loop.
+func TestCancelOfReplicatedMessageReportsStoredStatus(t *testing.T) {
 	for _, test := range []struct {
 		name    string
-		stored  message.Status // by the other node; 0 means that it has not stored the message
+		stored  message.Status // as inserted by the other node; 0 means not inserted
 		want    message.Status
 		wantErr error
 	}{
@@ -29,26 +30,26 @@ func TestCancelOfReplicatedMessageReportsWhatTheStoreHas(t *testing.T) {
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				w := newWorld(t)
+				f := newFixture(t)
 				// The only worker hangs in its first insert, so later messages stay in the WAL.
 				release := make(chan struct{})
 				var inserts atomic.Int32
-				w.store.Intercept = func(context.Context) error {
+				f.store.Intercept = func(context.Context) error {
 					if inserts.Add(1) == 1 {
 						<-release
 					}
 					return nil
 				}
-				w.accept(toHook("a"), 1)
-				p := w.start(drain.Config{
+				f.accept(webhookMessage("a"), 1)
+				p := f.start(drain.Config{
 					Workers: 1, Settings: drain.Settings{BatchSize: 1}, IsUnreplicated: func(message.ID) bool { return false },
 				})
 				defer p.stop()
 				defer close(release)
 				synctest.Wait()
-				id := w.accept(toHook("a"), 1)[0]
+				id := f.accept(webhookMessage("a"), 1)[0]
 				if test.stored != 0 {
-					w.store.records[id] = message.Record{State: message.State{Status: test.stored}}
+					f.store.records[id] = message.Record{State: message.State{Status: test.stored}}
 				}
 
 				got, err := p.Cancel(t.Context(), id)
@@ -60,24 +61,24 @@ func TestCancelOfReplicatedMessageReportsWhatTheStoreHas(t *testing.T) {
 	}
 }
 
-// A cancellation may be the only insert that notices an outage, and it gives up when its request
-// times out. The workers must not wait for that insert to succeed.
-func TestDrainResumesAfterACancellationGaveUp(t *testing.T) {
+// The insert made by Cancel may be the only one that notices an outage, and it gives up when its
+// request times out. The workers must not wait for that insert to succeed.
+func TestDrainResumesAfterCancelTimesOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t)
-		w.store.SetDown("connection refused")
-		p := w.start(drain.Config{Workers: 1, IsUnreplicated: func(message.ID) bool { return false }})
+		f := newFixture(t)
+		f.store.SetDown("connection refused")
+		p := f.start(drain.Config{Workers: 1, IsUnreplicated: func(message.ID) bool { return false }})
 		defer p.stop()
-		ids := w.accept(toHook("a"), 2)
+		ids := f.accept(webhookMessage("a"), 2)
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
 		if _, err := p.Cancel(ctx, ids[0]); !errors.Is(err, message.ErrUnavailable) {
 			t.Fatalf("cancel during the outage: %v", err)
 		}
 
-		w.store.SetDown("")
+		f.store.SetDown("")
 		time.Sleep(time.Second)
-		if got := w.store.count(); got != len(ids) {
+		if got := f.store.count(); got != len(ids) {
 			t.Errorf("%d of %d messages are stored a second after the outage", got, len(ids))
 		}
 	})

@@ -1,28 +1,29 @@
-// Package drain moves accepted messages from the log into the store.
+// Package drain moves accepted messages from the WAL into the store.
 //
-//	log.Next ─► decode ─► check ─► store.Insert ─► log.Complete
+//	Log.NextBatch ─► decode ─► validate ─► Store.Insert ─► Log.Complete
 //
-// # Promise
+// # Guarantees
 //
-// A message leaves the log only when the store has it, and then at once: if it still has to be
-// sent, it also stands in the store's queue. After a crash before that, the log hands the message
-// out again. If the store has it already, the store recognizes it.
+// A message is removed from the WAL as soon as the store has committed it, and never earlier. If it
+// still has to be sent, it is then also in the store's delivery queue. After a crash between the
+// insert and the removal, the WAL returns the message again, and the store deduplicates it.
 //
-// # Batches
+// # Batching
 //
-// A full batch is inserted at once, and so is a message that comes after a quiet time. Otherwise
-// inserts begin at least 8 ms apart, and keep the store busy for at most half of the time, but no
-// message waits for more than Tuning.BatchTimeout. The more messages come, the longer inserts take,
-// so the more come together, until batches are full. They grow further with the backlog, and
-// shrink if the store is slow.
+// A full batch is inserted immediately, as is a message that arrives after an idle period.
+// Otherwise inserts start at least 8 ms apart and keep the store busy at most half of the time, but
+// no message waits longer than Settings.BatchTimeout. Higher load makes inserts slower, which in
+// turn makes batches larger, until they are full. With a backlog, batches grow beyond
+// Settings.BatchSize; if the store is slow, they shrink.
 //
-// # While the store is down
+// # Store outages
 //
-// Each worker tries its batch again, at growing intervals, as far as the store's gate allows that;
-// the nodes share it. If the store refuses a whole batch for another reason, the batch is tried
-// again slowly and for ever, and the log says so: only an operator may decide to drop messages. So
-// an entry that can't be decoded stays in the log, too.
+// Each worker retries its batch with exponential backoff, whenever the database's circuit breaker
+// allows it. The breaker's state is shared by all nodes. If the store rejects a whole batch for any
+// other reason, the batch is retried indefinitely with a longer backoff and each failure is logged,
+// because only an operator may decide to drop messages. For the same reason, an entry that cannot
+// be decoded stays in the WAL.
 //
-// Nothing new is sent in the meantime. A message with an idempotency key may also stand in another
-// node's log, and only the store can decide which of the two is sent.
+// No new messages are delivered during an outage. A message with an idempotency key may also be in
+// another node's WAL, and only the store can decide which of the two is sent.
 package drain

@@ -19,129 +19,133 @@ import (
 	"forebay/wal/message"
 )
 
-// TestEachCallMayFail: whichever call to the store fails, and how, everything is stored once
-// in the end, and leaves the log only then.
-func TestEachCallMayFail(t *testing.T) {
+// TestAnyInsertMayFail checks that, whichever insert fails and in whichever way, every message is
+// eventually stored once and is removed from the WAL only after that.
+func TestAnyInsertMayFail(t *testing.T) {
 	faults := map[string]error{
-		"down":    &sink.UnavailableError{Err: errors.New("connection refused")},
-		"refused": errors.New("relation does not exist"),
+		"down":     &sink.UnavailableError{Err: errors.New("connection refused")},
+		"rejected": errors.New("relation does not exist"),
 	}
 	for name, fault := range faults {
 		for n := range int32(6) {
 			synctest.Test(t, func(t *testing.T) {
-				w := newWorld(t)
+				f := newFixture(t)
 				var calls atomic.Int32
-				w.store.Intercept = func(context.Context) error {
+				f.store.Intercept = func(context.Context) error {
 					if calls.Add(1) == n+1 {
 						return fault
 					}
 					return nil
 				}
-				ids := w.accept(toStore, 50)
-				p := w.start(drain.Config{Workers: 2, Settings: drain.Settings{BatchSize: 10}})
+				ids := f.accept(archiveMessage, 50)
+				p := f.start(drain.Config{Workers: 2, Settings: drain.Settings{BatchSize: 10}})
 				time.Sleep(time.Minute)
 				if err := p.stop(); err != nil {
 					t.Error(err)
 				}
-				if got := w.store.count(); got != len(ids) || w.left() != 0 {
-					t.Errorf("call %d is %s: %d of %d messages are stored, %d are left in the log", n+1, name, got, len(ids), w.left())
+				if got := f.store.count(); got != len(ids) || f.remainingInWAL() != 0 {
+					t.Errorf("insert %d fails (%s): %d of %d messages are stored, %d remain in the WAL", n+1, name, got, len(ids), f.remainingInWAL())
 				}
 			})
 		}
 	}
 }
 
-// TestFewCallsWhileDown: of a store that doesn't take anything one worker finds out when it does,
-// ever more rarely. What waits is taken from the log only then: something more important may come.
-func TestFewCallsWhileDown(t *testing.T) {
-	for name, known := range map[string]bool{"known": true, "not known": false} {
+// TestInsertsBackOffDuringOutage checks that the drain retries only the batches that it already
+// holds, with backoff. It must not read more from the WAL during the outage, because messages with
+// a higher priority may still arrive.
+func TestInsertsBackOffDuringOutage(t *testing.T) {
+	for name, healthReportsDown := range map[string]bool{"reported by Health": true, "detected by insert": false} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				w := newWorld(t)
+				f := newFixture(t)
 				var down atomic.Bool
 				down.Store(true)
-				w.store.Intercept = func(context.Context) error {
+				f.store.Intercept = func(context.Context) error {
 					if down.Load() {
-						// As with a real store, the next worker already waits for a batch when this fails.
+						// As with a real store, the next worker is already waiting for a batch when
+						// this insert fails.
 						time.Sleep(time.Millisecond)
-						return &sink.UnavailableError{Err: errors.New("a test")}
+						return &sink.UnavailableError{Err: errors.New("simulated outage")}
 					}
 					return nil
 				}
-				if known {
-					w.store.SetDown("a test")
+				if healthReportsDown {
+					f.store.SetDown("simulated outage")
 				}
-				p := w.start(drain.Config{Workers: 4, Settings: drain.Settings{BatchSize: 10}})
+				p := f.start(drain.Config{Workers: 4, Settings: drain.Settings{BatchSize: 10}})
 				defer p.stop()
-				w.accept(toStore, 1)
+				f.accept(archiveMessage, 1)
 				time.Sleep(time.Second)
-				w.accept(toStore, 1000)
+				f.accept(archiveMessage, 1000)
 				time.Sleep(10 * time.Minute)
-				w.mu.Lock()
-				taken := len(w.taken)
-				w.mu.Unlock()
-				if n := len(w.calls()); known && (taken > 1 || n > 0) || !known && (taken > 1+10 || n < 2*60 || n > 2*130) {
-					t.Errorf("%d calls in ten minutes, %d messages taken; want one call every 5 to 10 seconds for each of the first two batches", n, taken)
+				f.mu.Lock()
+				inFlight := len(f.inFlight)
+				f.mu.Unlock()
+				if n := len(f.takeInserts()); healthReportsDown && (inFlight > 1 || n > 0) || !healthReportsDown && (inFlight > 1+10 || n < 2*60 || n > 2*130) {
+					t.Errorf("got %d inserts in ten minutes and %d messages in flight; want one insert every 5 to 10 seconds for each of the first two batches", n, inFlight)
 				}
-				if p.Stats().FailingSince.IsZero() != known {
-					t.Error("the store is said to be up")
+				if p.Stats().FailingSince.IsZero() != healthReportsDown {
+					t.Error("FailingSince must be set if and only if an insert has failed")
 				}
-				w.store.SetDown("")
+				f.store.SetDown("")
 				down.Store(false)
 				time.Sleep(11 * time.Second)
-				if w.left() != 0 || !p.Stats().FailingSince.IsZero() {
-					t.Errorf("11 s after the store is up, %d messages are left, and it is said to be down since %v", w.left(), p.Stats().FailingSince)
+				if f.remainingInWAL() != 0 || !p.Stats().FailingSince.IsZero() {
+					t.Errorf("11s after the outage: %d messages remain and FailingSince is %v, want 0 and zero", f.remainingInWAL(), p.Stats().FailingSince)
 				}
 			})
 		})
 	}
 }
 
-// TestSlowStore: that a store is slow is seen while it is, also by its gate, and not for ever after.
-func TestSlowStore(t *testing.T) {
+// TestSlowInsertIsVisibleWhileInFlight checks that a slow insert shows up in Stats.Latency and
+// opens the circuit breaker before it finishes, and that both recover afterward.
+func TestSlowInsertIsVisibleWhileInFlight(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		gates := breaker.New(breaker.Config{Node: 1, Members: func() []uint16 { return []uint16{1} }, Logger: slog.New(slog.DiscardHandler),
+		breakers := breaker.New(breaker.Config{Node: 1, Members: func() []uint16 { return []uint16{1} }, Logger: slog.New(slog.DiscardHandler),
 			Settings: breaker.Settings{FailureThreshold: 1, Timeout: 4 * time.Second, RecoveryTime: time.Second}})
 		var running sync.WaitGroup
 		ctx, cancel := context.WithCancel(t.Context())
-		running.Go(func() { gates.Run(ctx, func(context.Context, breaker.Report) error { return nil }) })
+		running.Go(func() { breakers.Run(ctx, func(context.Context, breaker.Report) error { return nil }) })
 		defer running.Wait()
 		defer cancel()
-		w := newWorld(t)
-		w.store.Intercept = func(context.Context) error { time.Sleep(5 * time.Second); return nil }
-		p := w.start(drain.Config{Breakers: gates})
+		f := newFixture(t)
+		f.store.Intercept = func(context.Context) error { time.Sleep(5 * time.Second); return nil }
+		p := f.start(drain.Config{Breakers: breakers})
 		defer p.stop()
-		w.accept(toStore, 1)
-		state := func() breaker.CircuitState { return gates.Status(sink.DatabaseBreakerName).State }
-		for after, want := range []time.Duration{3 * time.Second, 4 * time.Second, 0} {
-			time.Sleep([]time.Duration{3100 * time.Millisecond, 1500 * time.Millisecond, 12 * time.Second}[after])
+		f.accept(archiveMessage, 1)
+		state := func() breaker.CircuitState { return breakers.Status(sink.DatabaseBreakerName).State }
+		for step, want := range []time.Duration{3 * time.Second, 4 * time.Second, 0} {
+			time.Sleep([]time.Duration{3100 * time.Millisecond, 1500 * time.Millisecond, 12 * time.Second}[step])
 			if got := p.Stats().Latency; got.Truncate(time.Second) != want {
-				t.Errorf("look %d: an insert takes %v, want %v", after, got, want)
+				t.Errorf("check %d: got latency %v, want %v", step, got, want)
 			}
-			if open := state() == breaker.StateOpen; open != (after == 1) {
-				t.Errorf("look %d: the breaker is open: %v", after, open)
+			if open := state() == breaker.StateOpen; open != (step == 1) {
+				t.Errorf("check %d: got breaker open = %v", step, open)
 			}
 		}
-		w.store.Intercept = nil
-		w.accept(toStore, 1)
+		f.store.Intercept = nil
+		f.accept(archiveMessage, 1)
 		time.Sleep(time.Second)
-		if w.left() != 0 || state() != breaker.StateClosed {
-			t.Errorf("%d messages are left, and the breaker is %s", w.left(), state())
+		if f.remainingInWAL() != 0 || state() != breaker.StateClosed {
+			t.Errorf("%d messages remain and the breaker is %s, want 0 and closed", f.remainingInWAL(), state())
 		}
 	})
 }
 
-// TestBatchesAdapt: a backlog is stored in batches of five times the usual size, or a tenth of it where the store is slow.
-func TestBatchesAdapt(t *testing.T) {
-	for elapsed, want := range map[time.Duration]int{10 * time.Millisecond: 500, 3 * time.Second: 10} {
+// TestBatchSizeAdaptsToLatency checks that a backlog is drained in batches of five times BatchSize,
+// or a tenth of BatchSize if the store is slow.
+func TestBatchSizeAdaptsToLatency(t *testing.T) {
+	for latency, want := range map[time.Duration]int{10 * time.Millisecond: 500, 3 * time.Second: 10} {
 		synctest.Test(t, func(t *testing.T) {
-			w := newWorld(t)
-			w.store.Intercept = func(context.Context) error { time.Sleep(elapsed); return nil }
-			w.accept(toStore, 6000)
-			p := w.start(drain.Config{Workers: 1, Settings: drain.Settings{BatchSize: 100}})
+			f := newFixture(t)
+			f.store.Intercept = func(context.Context) error { time.Sleep(latency); return nil }
+			f.accept(archiveMessage, 6000)
+			p := f.start(drain.Config{Workers: 1, Settings: drain.Settings{BatchSize: 100}})
 			time.Sleep(time.Minute)
-			if calls := w.calls(); len(calls) < 10 || calls[9].n != want {
-				t.Errorf("where an insert takes %v, the batches are %v, want the tenth of %d messages", elapsed, calls, want)
+			if calls := f.takeInserts(); len(calls) < 10 || calls[9].n != want {
+				t.Errorf("insert latency %v: got batches %v, want %d messages in the tenth batch", latency, calls, want)
 			}
 			if err := p.stop(); err != nil {
 				t.Error(err)
@@ -150,159 +154,163 @@ func TestBatchesAdapt(t *testing.T) {
 	}
 }
 
-// TestBatchesFollowTheLoad: at any rate and with any store, a message waits for others only as long
-// as that is worth it, and the store never gets a trickle of tiny batches.
+// TestBatchesFollowTheLoad checks, for various message rates and store latencies, that a message
+// waits for its batch no longer than is useful, and that the store never gets a rapid series of
+// tiny batches.
 func TestBatchesFollowTheLoad(t *testing.T) {
 	const ms = time.Millisecond
 	for _, c := range []struct {
-		name           string
-		every, elapsed time.Duration // from one message to the next, and for an insert
-		timeout        time.Duration
-		apart          time.Duration // how inserts should follow each other
+		name              string
+		interval, latency time.Duration // time between messages; duration of an insert
+		timeout           time.Duration
+		gap               time.Duration // expected time between inserts
 	}{
-		{"each goes at once", 50 * ms, 2 * ms, 100 * ms, 50 * ms},
-		{"a quick store", ms, ms, 100 * ms, 8 * ms},
-		{"a store that is far away", ms, 15 * ms, 100 * ms, 30 * ms},
-		{"a slow store", ms, 80 * ms, 100 * ms, 100 * ms},
-		{"a short timeout", ms, ms, 3 * ms, 3 * ms},
+		{"low rate", 50 * ms, 2 * ms, 100 * ms, 50 * ms},
+		{"fast store", ms, ms, 100 * ms, 8 * ms},
+		{"remote store", ms, 15 * ms, 100 * ms, 30 * ms},
+		{"slow store", ms, 80 * ms, 100 * ms, 100 * ms},
+		{"short timeout", ms, ms, 3 * ms, 3 * ms},
 		{"full batches", ms / 10, 15 * ms, 100 * ms, 20 * ms},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			w := newWorld(t)
-			w.store.Intercept = func(context.Context) error { time.Sleep(c.elapsed); return nil }
-			tuning := drain.Settings{BatchSize: 200, BatchTimeout: c.timeout}
-			defer w.start(drain.Config{Settings: tuning}).stop()
+			f := newFixture(t)
+			f.store.Intercept = func(context.Context) error { time.Sleep(c.latency); return nil }
+			settings := drain.Settings{BatchSize: 200, BatchTimeout: c.timeout}
+			defer f.start(drain.Config{Settings: settings}).stop()
 			time.Sleep(time.Second)
-			began := time.Now()
-			for time.Since(began) < time.Second {
-				w.accept(toStore, 1)
-				time.Sleep(c.every)
+			start := time.Now()
+			for time.Since(start) < time.Second {
+				f.accept(archiveMessage, 1)
+				time.Sleep(c.interval)
 				synctest.Wait()
 			}
-			calls := w.calls()
-			if waited := calls[0].at.Sub(began); waited != 0 {
+			calls := f.takeInserts()
+			if waited := calls[0].at.Sub(start); waited != 0 {
 				t.Errorf("%s: the first message waited for %v", c.name, waited)
 			}
 			for i := len(calls) / 2; i < len(calls); i++ {
-				if apart := calls[i].at.Sub(calls[i-1].at); apart != c.apart {
-					t.Fatalf("%s: inserts are %v apart, want %v", c.name, apart, c.apart)
+				if gap := calls[i].at.Sub(calls[i-1].at); gap != c.gap {
+					t.Fatalf("%s: inserts are %v apart, want %v", c.name, gap, c.gap)
 				}
 			}
 		})
 	}
 }
 
-// TestSlowInsertDelaysNoOthers: one slow sync is no reason to wait longer for the next batch.
-func TestSlowInsertDelaysNoOthers(t *testing.T) {
+// TestSlowInsertDoesNotDelayNextBatch checks that a single slow insert does not increase the linger
+// time.
+func TestSlowInsertDoesNotDelayNextBatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t)
+		f := newFixture(t)
 		var inserts atomic.Int32
-		w.store.Intercept = func(context.Context) error {
+		f.store.Intercept = func(context.Context) error {
 			if inserts.Add(1) == 3 {
 				time.Sleep(45 * time.Millisecond)
 			}
 			return nil
 		}
-		defer w.start(drain.Config{Workers: 1}).stop()
+		defer f.start(drain.Config{Workers: 1}).stop()
 		for range 6 {
 			time.Sleep(60 * time.Millisecond)
-			w.accept(toStore, 1)
+			f.accept(archiveMessage, 1)
 			synctest.Wait()
-			if calls := w.calls(); len(calls) != 1 {
-				t.Fatalf("after %d inserts, a message waits", inserts.Load())
+			if calls := f.takeInserts(); len(calls) != 1 {
+				t.Fatalf("after %d inserts, a message was not inserted immediately", inserts.Load())
 			}
 		}
 	})
 }
 
-// TestUnreadableEntry: it stays in the log and holds up nobody.
-func TestUnreadableEntry(t *testing.T) {
+// TestUndecodableEntryStaysInWAL also checks that the entry does not block other messages.
+func TestUndecodableEntryStaysInWAL(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t)
-		w.accept(toStore, 3)
-		bad := w.put(message.Normal, []byte("nonsense"))
-		w.accept(toStore, 3)
-		p := w.start(drain.Config{})
+		f := newFixture(t)
+		f.accept(archiveMessage, 3)
+		bad := f.appendPayload(message.Normal, []byte("nonsense"))
+		f.accept(archiveMessage, 3)
+		p := f.start(drain.Config{})
 		time.Sleep(time.Second)
 		if err := p.stop(); err != nil {
 			t.Error(err)
 		}
-		if _, err := p.Lookup(bad); err != nil || w.left() != 1 || w.store.count() != 6 {
-			t.Errorf("the entry: %v; %d left in the log, %d stored; want only the entry, and 6", err, w.left(), w.store.count())
+		if _, err := p.Lookup(bad); err != nil || f.remainingInWAL() != 1 || f.store.count() != 6 {
+			t.Errorf("Lookup returned %v; %d remain in the WAL, %d are stored; want nil, 1 and 6", err, f.remainingInWAL(), f.store.count())
 		}
 	})
 }
 
-// TestChannelOfANewerVersion: its message can be read, and stays in the log for that version.
-func TestChannelOfANewerVersion(t *testing.T) {
+// TestUnknownChannelStaysInWAL checks that a message for a channel of a newer version can be
+// decoded, and stays in the WAL for that version.
+func TestUnknownChannelStaysInWAL(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t)
-		newer := toStore
+		f := newFixture(t)
+		newer := archiveMessage
 		newer.Channel = message.Channel(len(message.Channels) + 1)
-		id := w.accept(newer, 1)[0]
-		w.accept(toStore, 3)
-		p := w.start(drain.Config{})
+		id := f.accept(newer, 1)[0]
+		f.accept(archiveMessage, 3)
+		p := f.start(drain.Config{})
 		time.Sleep(time.Second)
 		if err := p.stop(); err != nil {
 			t.Error(err)
 		}
-		if w.left() != 1 || w.store.count() != 3 {
-			t.Errorf("%d left in the log, %d stored; want 1 and 3", w.left(), w.store.count())
+		if f.remainingInWAL() != 1 || f.store.count() != 3 {
+			t.Errorf("%d remain in the WAL, %d are stored; want 1 and 3", f.remainingInWAL(), f.store.count())
 		}
 		entry, _ := p.Lookup(id)
 		if r, err := entry.Record(); err != nil || r.Channel != newer.Channel {
-			t.Errorf("the log has %+v, %v", r, err)
+			t.Errorf("the WAL has %+v, %v", r, err)
 		}
 	})
 }
 
-// TestRefusedAfterAnOutage: a batch that the store refuses, once it is up again, holds up no other.
-func TestRefusedAfterAnOutage(t *testing.T) {
+// TestBatchRejectedAfterOutageBlocksNoOthers covers a batch that first fails because the store is
+// down, and is then rejected once the store is up.
+func TestBatchRejectedAfterOutageBlocksNoOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t)
+		f := newFixture(t)
 		var calls atomic.Int32
-		w.store.Intercept = func(context.Context) error {
-			return map[int32]error{1: &sink.UnavailableError{Err: errors.New("a test")}, 2: errors.New("a test")}[calls.Add(1)]
+		f.store.Intercept = func(context.Context) error {
+			return map[int32]error{1: &sink.UnavailableError{Err: errors.New("simulated outage")}, 2: errors.New("simulated rejection")}[calls.Add(1)]
 		}
-		p := w.start(drain.Config{Workers: 2, Settings: drain.Settings{BatchSize: 10}})
+		p := f.start(drain.Config{Workers: 2, Settings: drain.Settings{BatchSize: 10}})
 		defer p.stop()
-		w.accept(toStore, 1)
+		f.accept(archiveMessage, 1)
 		time.Sleep(time.Second)
-		w.accept(toStore, 10)
+		f.accept(archiveMessage, 10)
 		time.Sleep(time.Second)
-		if n := w.store.count(); n != 10 {
-			t.Errorf("%d messages are stored while one is refused, want 10", n)
+		if n := f.store.count(); n != 10 {
+			t.Errorf("got %d stored messages while one batch is rejected, want 10", n)
 		}
 	})
 }
 
-// TestRefusedEntry: a message that the store never takes holds up nobody either.
-func TestRefusedEntry(t *testing.T) {
+// TestEntryRejectedByStoreStaysInWAL also checks that the entry does not block other messages.
+func TestEntryRejectedByStoreStaysInWAL(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t)
-		w.accept(toStore, 3)
-		never := toStore
-		never.Account = "never"
-		bad := w.accept(never, 1)[0]
-		w.accept(toStore, 3)
-		p := w.start(drain.Config{})
+		f := newFixture(t)
+		f.accept(archiveMessage, 3)
+		rejected := archiveMessage
+		rejected.Account = rejectedAccount
+		bad := f.accept(rejected, 1)[0]
+		f.accept(archiveMessage, 3)
+		p := f.start(drain.Config{})
 		time.Sleep(time.Second)
 		if err := p.stop(); err != nil {
 			t.Error(err)
 		}
-		if _, err := p.Lookup(bad); err != nil || w.left() != 1 || w.store.count() != 6 {
-			t.Errorf("the entry: %v; %d left in the log, %d stored; want only the entry, and 6", err, w.left(), w.store.count())
+		if _, err := p.Lookup(bad); err != nil || f.remainingInWAL() != 1 || f.store.count() != 6 {
+			t.Errorf("Lookup returned %v; %d remain in the WAL, %d are stored; want nil, 1 and 6", err, f.remainingInWAL(), f.store.count())
 		}
 	})
 }
 
-// TestRejected: a message that was accepted and can't be sent is stored as rejected, with the reason, and
-// holds up nobody.
-func TestRejected(t *testing.T) {
+// TestInvalidMessageIsStoredAsRejected checks that a message that fails validation is stored with
+// the reason, and does not affect other messages.
+func TestInvalidMessageIsStoredAsRejected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t)
-		ids := append(w.accept(toHook("nowhere"), 1), w.accept(toHook("a"), 1)...)
-		p := w.start(drain.Config{Validate: func(r *message.Record) *message.Failure {
+		f := newFixture(t)
+		ids := append(f.accept(webhookMessage("nowhere"), 1), f.accept(webhookMessage("a"), 1)...)
+		p := f.start(drain.Config{Validate: func(r *message.Record) *message.Failure {
 			if r.To == "nowhere" {
 				return &message.Failure{Code: "no_address"}
 			}
@@ -312,67 +320,68 @@ func TestRejected(t *testing.T) {
 		if err := p.stop(); err != nil {
 			t.Error(err)
 		}
-		r, err := w.store.Get(t.Context(), "a", ids[0])
+		r, err := f.store.Get(t.Context(), "a", ids[0])
 		if err != nil || r.Status != message.Rejected || r.Error == nil || r.Error.Code != "no_address" || r.FailedAt.IsZero() {
-			t.Errorf("stored as %+v, %v, want it rejected", r.State, err)
+			t.Errorf("got state %+v, %v; want rejected", r.State, err)
 		}
-		if got := w.store.status(ids[1]); got != message.Queued {
+		if got := f.store.status(ids[1]); got != message.Queued {
 			t.Errorf("the other message is %v, want queued", got)
 		}
 	})
 }
 
-// TestStop: an insert in progress may finish within the grace period, and what it stored
-// leaves the log. One that takes longer is given up, and its messages stay.
-func TestStop(t *testing.T) {
-	for elapsed, left := range map[time.Duration]int{3 * time.Second: 0, time.Minute: 10} {
+// TestShutdownWaitsForInsertWithinGracePeriod checks that an in-flight insert may finish within the
+// grace period, and that its messages are then removed from the WAL. A slower insert is aborted,
+// and its messages stay in the WAL.
+func TestShutdownWaitsForInsertWithinGracePeriod(t *testing.T) {
+	for latency, wantRemaining := range map[time.Duration]int{3 * time.Second: 0, time.Minute: 10} {
 		synctest.Test(t, func(t *testing.T) {
-			w := newWorld(t)
-			w.store.Intercept = func(ctx context.Context) error {
+			f := newFixture(t)
+			f.store.Intercept = func(ctx context.Context) error {
 				select {
-				case <-time.After(elapsed):
+				case <-time.After(latency):
 					return nil
 				case <-ctx.Done():
 					return context.Cause(ctx)
 				}
 			}
-			w.accept(toStore, 10)
-			p := w.start(drain.Config{Settings: drain.Settings{ShutdownGrace: 10 * time.Second}})
+			f.accept(archiveMessage, 10)
+			p := f.start(drain.Config{Settings: drain.Settings{ShutdownGrace: 10 * time.Second}})
 			time.Sleep(time.Second)
-			began := time.Now()
+			start := time.Now()
 			if err := p.stop(); err != nil {
 				t.Error(err)
 			}
-			if elapsed := time.Since(began); elapsed > 10*time.Second || w.left() != left {
-				t.Errorf("an insert of %v: stopped after %v, with %d messages left, want %d", elapsed, elapsed, w.left(), left)
+			if stopTime := time.Since(start); stopTime > 10*time.Second || f.remainingInWAL() != wantRemaining {
+				t.Errorf("insert latency %v: stopped after %v with %d messages remaining, want %d", latency, stopTime, f.remainingInWAL(), wantRemaining)
 			}
 		})
 	}
 }
 
-// TestStopEmptiesTheLog: what waits goes to the store before the drain ends, also past a call that
-// fails. A store that is down, or refuses it, holds up nobody for long.
-func TestStopEmptiesTheLog(t *testing.T) {
-	down, refused := &sink.UnavailableError{Err: errors.New("connection refused")}, errors.New("relation does not exist")
+// TestShutdownEmptiesWAL checks that all queued messages are stored before Run returns, even if one
+// insert fails. If the store is down or rejects the batches, Run must return promptly instead.
+func TestShutdownEmptiesWAL(t *testing.T) {
+	down, rejected := &sink.UnavailableError{Err: errors.New("connection refused")}, errors.New("relation does not exist")
 	for name, tc := range map[string]struct {
-		fault    error
-		from, to int32 // of the calls, which fail
-		down     string
-		stored   int
-		atMost   time.Duration
+		fault       error
+		from, to    int32 // inclusive range of the inserts that fail
+		down        string
+		stored      int
+		maxDuration time.Duration
 	}{
-		"up":           {stored: 5000, atMost: 10 * time.Second},
-		"a call fails": {fault: down, from: 1, to: 1, stored: 5000, atMost: 10 * time.Second},
-		"begins":       {down: begins, stored: 5000, atMost: 15 * time.Second},
-		"down":         {fault: down, to: 1 << 30, down: "a test", atMost: 2 * time.Second},
-		"refuses":      {fault: refused, to: 1 << 30, atMost: 2 * time.Second},
+		"up":               {stored: 5000, maxDuration: 10 * time.Second},
+		"one insert fails": {fault: down, from: 1, to: 1, stored: 5000, maxDuration: 10 * time.Second},
+		"starting":         {down: reasonStarting, stored: 5000, maxDuration: 15 * time.Second},
+		"down":             {fault: down, to: 1 << 30, down: "simulated outage", maxDuration: 2 * time.Second},
+		"rejects":          {fault: rejected, to: 1 << 30, maxDuration: 2 * time.Second},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			w := newWorld(t)
+			f := newFixture(t)
 			var calls atomic.Int32
-			hold := make(chan struct{})
-			w.store.Intercept = func(context.Context) error {
-				<-hold
+			release := make(chan struct{})
+			f.store.Intercept = func(context.Context) error {
+				<-release
 				if tc.fault != nil {
 					if n := calls.Add(1) - 1; n >= tc.from && n <= tc.to {
 						return tc.fault
@@ -381,49 +390,49 @@ func TestStopEmptiesTheLog(t *testing.T) {
 				time.Sleep(100 * time.Millisecond)
 				return nil
 			}
-			w.accept(toStore, 5000)
-			w.store.SetDown(tc.down)
-			p := w.start(drain.Config{Workers: 2, Settings: drain.Settings{BatchSize: 100, ShutdownGrace: time.Minute}})
+			f.accept(archiveMessage, 5000)
+			f.store.SetDown(tc.down)
+			p := f.start(drain.Config{Workers: 2, Settings: drain.Settings{BatchSize: 100, ShutdownGrace: time.Minute}})
 			synctest.Wait()
-			began := time.Now()
-			time.AfterFunc(time.Millisecond, func() { close(hold) })
-			if tc.down == begins {
-				time.AfterFunc(3*time.Second, func() { w.store.SetDown("") })
+			start := time.Now()
+			time.AfterFunc(time.Millisecond, func() { close(release) })
+			if tc.down == reasonStarting {
+				time.AfterFunc(3*time.Second, func() { f.store.SetDown("") })
 			}
 			if err := p.stop(); err != nil {
 				t.Errorf("%s: %v", name, err)
 			}
-			if elapsed := time.Since(began); elapsed > tc.atMost || w.store.count() != tc.stored || w.left() != 5000-tc.stored {
-				t.Errorf("%s: stopped after %v, with %d stored and %d left in the log, want %d within %v", name, elapsed, w.store.count(), w.left(), tc.stored, tc.atMost)
+			if elapsed := time.Since(start); elapsed > tc.maxDuration || f.store.count() != tc.stored || f.remainingInWAL() != 5000-tc.stored {
+				t.Errorf("%s: stopped after %v with %d stored and %d remaining in the WAL, want %d stored within %v", name, elapsed, f.store.count(), f.remainingInWAL(), tc.stored, tc.maxDuration)
 			}
 		})
 	}
 }
 
-// TestLogFails: the drain ends with the log's error.
-func TestLogFails(t *testing.T) {
+func TestRunReturnsWALError(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t)
-		p := w.start(drain.Config{})
+		f := newFixture(t)
+		p := f.start(drain.Config{})
 		synctest.Wait()
 		p.mu.Lock()
 		p.dead = true
 		p.mu.Unlock()
-		w.accept(toStore, 1)
+		f.accept(archiveMessage, 1)
 		synctest.Wait()
 		if err := p.stop(); !errors.Is(err, errDead) {
-			t.Errorf("run: %v, want %v", err, errDead)
+			t.Errorf("Run returned %v, want %v", err, errDead)
 		}
 	})
 }
 
-// TestCancel: a message can be canceled in the log, and on its way to the store as long as
-// the store can't have it. Then the answer waits until the store has told.
+// TestCancel checks that a message can be canceled while it is in the WAL, and also in a batch that
+// the store definitely does not have. While the store may have the batch, Cancel must wait for the
+// outcome of the insert.
 func TestCancel(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t)
-		hang := make(chan error)
-		w.store.Intercept = func(context.Context) error { return <-hang }
+		f := newFixture(t)
+		insertResults := make(chan error)
+		f.store.Intercept = func(context.Context) error { return <-insertResults }
 		cancel := func(p *process, id message.ID) chan error {
 			done := make(chan error, 1)
 			go func() {
@@ -436,45 +445,45 @@ func TestCancel(t *testing.T) {
 			synctest.Wait()
 			return done
 		}
-		ids := w.accept(toHook("a"), 2)
-		p := w.start(drain.Config{Workers: 1, Settings: drain.Settings{BatchSize: 2}})
-		synctest.Wait() // both are offered
-		ids = append(ids, w.accept(toHook("a"), 1)...)
-		inLog := cancel(p, ids[2])
-		offered := cancel(p, ids[0])
+		ids := f.accept(webhookMessage("a"), 2)
+		p := f.start(drain.Config{Workers: 1, Settings: drain.Settings{BatchSize: 2}})
+		synctest.Wait() // both messages are in flight
+		ids = append(ids, f.accept(webhookMessage("a"), 1)...)
+		queuedCancel := cancel(p, ids[2])
+		inFlightCancel := cancel(p, ids[0])
 		time.Sleep(time.Second)
-		if err := <-inLog; err != nil {
-			t.Errorf("in the log: %v", err)
+		if err := <-queuedCancel; err != nil {
+			t.Errorf("cancel a queued message: %v", err)
 		}
 		select {
-		case err := <-offered:
-			t.Fatalf("the store may have it: %v", err)
+		case err := <-inFlightCancel:
+			t.Fatalf("Cancel returned during the insert: %v", err)
 		default:
 		}
-		hang <- &sink.UnavailableError{Err: errors.New("connection refused")} // it hasn't
+		insertResults <- &sink.UnavailableError{Err: errors.New("connection refused")} // the insert definitely failed
 		time.Sleep(time.Second)
-		if err := <-offered; err != nil {
-			t.Errorf("after the store has said that it does not have it: %v", err)
+		if err := <-inFlightCancel; err != nil {
+			t.Errorf("cancel after the insert failed: %v", err)
 		}
-		hang <- &sink.UnavailableError{Err: errors.New("connection reset"), OutcomeUnknown: true}
-		lost := cancel(p, ids[1])
+		insertResults <- &sink.UnavailableError{Err: errors.New("connection reset"), OutcomeUnknown: true}
+		ambiguousCancel := cancel(p, ids[1])
 		time.Sleep(time.Second)
-		hang <- &sink.UnavailableError{Err: errors.New("connection refused")} // says nothing of the call before
+		insertResults <- &sink.UnavailableError{Err: errors.New("connection refused")} // the previous outcome is still unknown
 		time.Sleep(time.Second)
 		select {
-		case err := <-lost:
-			t.Fatalf("the store may have it from the lost call: %v", err)
+		case err := <-ambiguousCancel:
+			t.Fatalf("Cancel returned while the outcome of an insert was unknown: %v", err)
 		default:
 		}
-		hang <- nil
-		hang <- nil
+		insertResults <- nil
+		insertResults <- nil
 		time.Sleep(time.Second)
-		if err := <-lost; !errors.Is(err, sink.ErrNotFound) {
-			t.Errorf("the store has it: %v, want %v", err, sink.ErrNotFound)
+		if err := <-ambiguousCancel; !errors.Is(err, sink.ErrNotFound) {
+			t.Errorf("cancel a stored message: got %v, want %v", err, sink.ErrNotFound)
 		}
-		got := []message.Status{w.store.status(ids[0]), w.store.status(ids[1]), w.store.status(ids[2])}
+		got := []message.Status{f.store.status(ids[0]), f.store.status(ids[1]), f.store.status(ids[2])}
 		if want := []message.Status{message.Canceled, message.Queued, message.Canceled}; !slices.Equal(got, want) {
-			t.Errorf("in the store they are %v, want %v", got, want)
+			t.Errorf("got statuses %v in the store, want %v", got, want)
 		}
 		if err := p.stop(); err != nil {
 			t.Error(err)
@@ -482,27 +491,27 @@ func TestCancel(t *testing.T) {
 	})
 }
 
-// TestCancelWithAFullLog: a message whose cancellation could not be written is sent, wherever
-// it is meanwhile.
-func TestCancelWithAFullLog(t *testing.T) {
-	for _, taken := range []int{1, 2} { // the second message is in the log, or on its way to the store
+// TestCancelFailsIfWALIsFull checks that a message is still sent if its cancellation could not be
+// written to the WAL.
+func TestCancelFailsIfWALIsFull(t *testing.T) {
+	for _, batchSize := range []int{1, 2} { // the second message is either queued in the WAL or in a batch
 		synctest.Test(t, func(t *testing.T) {
-			w := newWorld(t)
-			w.full = true
-			hang := make(chan error)
-			w.store.Intercept = func(context.Context) error { return <-hang }
-			ids := w.accept(toHook("a"), taken)
-			p := w.start(drain.Config{Workers: 1, Settings: drain.Settings{BatchSize: taken}})
+			f := newFixture(t)
+			f.full = true
+			insertResults := make(chan error)
+			f.store.Intercept = func(context.Context) error { return <-insertResults }
+			ids := f.accept(webhookMessage("a"), batchSize)
+			p := f.start(drain.Config{Workers: 1, Settings: drain.Settings{BatchSize: batchSize}})
 			synctest.Wait()
-			ids = append(ids, w.accept(toHook("a"), 2-taken)...)
-			hang <- &sink.UnavailableError{Err: errors.New("connection refused")}
+			ids = append(ids, f.accept(webhookMessage("a"), 2-batchSize)...)
+			insertResults <- &sink.UnavailableError{Err: errors.New("connection refused")}
 			if _, err := p.Cancel(t.Context(), ids[1]); err == nil {
-				t.Error("canceled, and the log has not been told")
+				t.Error("Cancel succeeded although the WAL is full")
 			}
-			close(hang)
+			close(insertResults)
 			time.Sleep(time.Minute)
-			if got := w.store.status(ids[1]); got != message.Queued {
-				t.Errorf("in the store it is %v, want queued", got)
+			if got := f.store.status(ids[1]); got != message.Queued {
+				t.Errorf("got status %v in the store, want queued", got)
 			}
 			if err := p.stop(); err != nil {
 				t.Error(err)
@@ -511,9 +520,8 @@ func TestCancelWithAFullLog(t *testing.T) {
 	}
 }
 
-// TestNothingIsLost: a store that comes and goes, calls whose answer is lost, cancellations,
-// and processes that are stopped or killed at any moment. Each message is stored, and as
-// canceled if its sender was told so.
+// TestNothingIsLost mixes store outages, lost responses, cancellations, restarts and kills at
+// random. Every message must be stored, with the status Canceled if Cancel reported that status.
 func TestNothingIsLost(t *testing.T) {
 	for seed := range uint64(testenv.Rounds(20, 1000)) {
 		synctest.Test(t, func(t *testing.T) { testNothingIsLost(t, rand.New(rand.NewPCG(seed, 1))) })
@@ -521,33 +529,33 @@ func TestNothingIsLost(t *testing.T) {
 }
 
 func testNothingIsLost(t *testing.T, r *rand.Rand) {
-	w := newWorld(t)
-	w.store.Lost = func() bool { return rand.N(4) == 0 }
+	f := newFixture(t)
+	f.store.LoseResponse = func() bool { return rand.N(4) == 0 }
 	cfg := drain.Config{Workers: 1 + r.IntN(4), Settings: drain.Settings{BatchSize: 1 + r.IntN(100)}}
-	p := w.start(cfg)
+	p := f.start(cfg)
 	var (
 		all      []message.ID
-		asked    sync.WaitGroup
+		cancels  sync.WaitGroup
 		mu       sync.Mutex // guards canceled
 		canceled []message.ID
 	)
 	for range 60 {
-		all = append(all, w.accept(toHook("a"), r.IntN(50))...)
+		all = append(all, f.accept(webhookMessage("a"), r.IntN(50))...)
 		time.Sleep(time.Duration(r.IntN(2000)) * time.Millisecond)
 		switch r.IntN(12) {
 		case 0, 1, 2:
-			w.store.SetDown("a test")
+			f.store.SetDown("simulated outage")
 		case 3, 4:
-			w.store.SetDown("")
+			f.store.SetDown("")
 		case 5, 6, 7:
 			if len(all) == 0 {
 				continue
 			}
 			id, p := all[r.IntN(len(all))], p
-			asked.Go(func() {
+			cancels.Go(func() {
 				ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 				defer cancel()
-				if x, err := p.Cancel(ctx, id); err == nil && x.Status == message.Canceled {
+				if record, err := p.Cancel(ctx, id); err == nil && record.Status == message.Canceled {
 					mu.Lock()
 					defer mu.Unlock()
 					canceled = append(canceled, id)
@@ -555,24 +563,24 @@ func testNothingIsLost(t *testing.T, r *rand.Rand) {
 			})
 		case 8:
 			p.stop()
-			p = w.start(cfg)
+			p = f.start(cfg)
 		case 9:
 			p.kill()
-			p = w.start(cfg)
+			p = f.start(cfg)
 		}
 	}
-	w.store.SetDown("")
+	f.store.SetDown("")
 	time.Sleep(10 * time.Minute)
-	asked.Wait()
+	cancels.Wait()
 	if err := p.stop(); err != nil {
 		t.Error(err)
 	}
-	if n := w.store.count(); n != len(all) || w.left() != 0 {
-		t.Errorf("%d of %d messages are stored, %d are left in the log", n, len(all), w.left())
+	if n := f.store.count(); n != len(all) || f.remainingInWAL() != 0 {
+		t.Errorf("%d of %d messages are stored, %d remain in the WAL", n, len(all), f.remainingInWAL())
 	}
 	for _, id := range canceled {
-		if s := w.store.status(id); s != message.Canceled {
-			t.Errorf("a message whose sender was told that it is canceled is %v", s)
+		if s := f.store.status(id); s != message.Canceled {
+			t.Errorf("Cancel reported success, but the stored status is %v", s)
 		}
 	}
 }

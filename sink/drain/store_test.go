@@ -9,31 +9,36 @@ import (
 	"forebay/wal/message"
 )
 
-// memory is a store in memory.
-type memory struct {
-	Intercept func(context.Context) error // called before each insert; its error becomes the call's
-	Lost      func() bool                 // whether the answer to a call is lost; nil means none is
+// fakeStore is an in-memory store with fault injection.
+type fakeStore struct {
+	Intercept    func(context.Context) error // called before each insert; an error fails the insert
+	LoseResponse func() bool                 // reports whether to lose an insert's response; nil means never
 
-	mu      sync.Mutex // guards what follows
-	down    string     // why; empty means it is up
+	mu      sync.Mutex // guards the fields below
+	down    string     // reason for the outage; empty means up
 	records map[message.ID]message.Record
 }
 
-const begins = "it has not been reached yet"
+const (
+	// reasonStarting is the outage reason that makes Health report the store as starting.
+	reasonStarting = "not connected yet"
+	// rejectedAccount is an account whose messages Insert always rejects.
+	rejectedAccount = "never"
+)
 
-func (m *memory) SetDown(why string) {
+func (m *fakeStore) SetDown(reason string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.down = why
+	m.down = reason
 }
 
-func (m *memory) Health() sink.Health {
+func (m *fakeStore) Health() sink.Health {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return sink.Health{Up: m.down == "", Starting: m.down == begins, Detail: m.down}
+	return sink.Health{Up: m.down == "", Starting: m.down == reasonStarting, Detail: m.down}
 }
 
-func (m *memory) Insert(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
+func (m *fakeStore) Insert(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
 	if m.Intercept != nil {
 		if err := m.Intercept(ctx); err != nil {
 			return nil, err
@@ -46,7 +51,7 @@ func (m *memory) Insert(ctx context.Context, batch []message.Record) ([]sink.Ins
 	}
 	results := make([]sink.InsertResult, len(batch))
 	for i, r := range batch {
-		if r.Account == "never" {
+		if r.Account == rejectedAccount {
 			results[i].Outcome = sink.InsertRejected
 			continue
 		}
@@ -60,14 +65,13 @@ func (m *memory) Insert(ctx context.Context, batch []message.Record) ([]sink.Ins
 		}
 		results[i] = sink.InsertResult{Outcome: outcome, State: m.records[r.ID].State}
 	}
-	if m.Lost != nil && m.Lost() {
+	if m.LoseResponse != nil && m.LoseResponse() {
 		return nil, &sink.UnavailableError{Err: errors.New("connection reset"), OutcomeUnknown: true}
 	}
 	return results, nil
 }
 
-// status returns how far a message is; 0 means it is not there.
-func (m *memory) Get(_ context.Context, _ string, id message.ID) (message.Record, error) {
+func (m *fakeStore) Get(_ context.Context, _ string, id message.ID) (message.Record, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	r, ok := m.records[id]
@@ -80,13 +84,14 @@ func (m *memory) Get(_ context.Context, _ string, id message.ID) (message.Record
 	return r, nil
 }
 
-func (m *memory) status(id message.ID) message.Status {
+// status returns a message's stored status, or 0 if the message is not stored.
+func (m *fakeStore) status(id message.ID) message.Status {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.records[id].Status
 }
 
-func (m *memory) count() int {
+func (m *fakeStore) count() int {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return len(m.records)

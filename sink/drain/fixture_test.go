@@ -1,0 +1,266 @@
+package drain_test
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"log/slog"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"go.uber.org/goleak"
+
+	"forebay/sink"
+	"forebay/sink/drain"
+	"forebay/wal/message"
+)
+
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+
+// fixture is a fake WAL and a fake store, which both outlive the simulated processes that use them.
+type fixture struct {
+	t     *testing.T
+	store *fakeStore
+
+	mu       sync.Mutex // guards the fields below
+	seq      uint64
+	newest   message.ID
+	queued   []message.Entry // in order of acceptance
+	inFlight map[message.ID]message.Entry
+	states   map[message.ID][]byte
+	wake     chan struct{} // closed and replaced when an entry is added
+	inserts  []insertCall  // every Insert call since the last takeInserts
+	full     bool          // makes UpdateState fail
+}
+
+type insertCall struct {
+	at time.Time
+	n  int
+}
+
+func newFixture(t *testing.T) *fixture {
+	return &fixture{t: t, store: &fakeStore{records: map[message.ID]message.Record{}}, inFlight: map[message.ID]message.Entry{}, states: map[message.ID][]byte{},
+		wake: make(chan struct{})}
+}
+
+// accept appends n copies of m to the WAL and returns their IDs.
+func (f *fixture) accept(m message.Message, n int) (ids []message.ID) {
+	if m.Account == "" {
+		m.Account = "a"
+	}
+	for range n {
+		ids = append(ids, f.appendPayload(m.Priority, m.AppendEncoded(nil)))
+	}
+	return ids
+}
+
+func (f *fixture) appendPayload(priority message.Priority, payload []byte) message.ID {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.seq++
+	now := time.Now().UnixMilli()
+	e := message.Entry{ID: message.NewID(uint64(now)+f.seq/4096, uint16(f.seq%4096), 1, priority, f.seq), Seq: f.seq, Payload: payload,
+		Accepted: message.ClockReading{Wall: now, Node: message.Instant(now)}}
+	f.queued, f.newest = append(f.queued, e), e.ID
+	close(f.wake)
+	f.wake = make(chan struct{})
+	return e.ID
+}
+
+var archiveMessage = message.Message{Channel: message.ChannelArchive, Priority: message.Normal, Body: "hello"}
+
+func webhookMessage(path string) message.Message {
+	return message.Message{Channel: message.ChannelWebhook, Priority: message.Normal, To: path, Body: "hello"}
+}
+
+// process simulates one run of Forebay. It can access the WAL and the store until it is killed.
+type process struct {
+	*fixture
+	*drain.Drain
+	dead bool // guarded by fixture.mu
+	stop func() error
+}
+
+var errDead = errors.New("the process is dead")
+
+// start runs a drain in a new simulated process.
+func (f *fixture) start(cfg drain.Config) *process {
+	f.t.Helper()
+	f.mu.Lock()
+	for _, e := range f.inFlight { // requeue the entries that the previous process had in flight
+		f.queued = append(f.queued, e)
+	}
+	clear(f.inFlight)
+	cfg.LastIDAtStartup = f.newest
+	slices.SortFunc(f.queued, func(a, b message.Entry) int { return a.ID.Compare(b.ID) })
+	f.mu.Unlock()
+	p := &process{fixture: f}
+	cfg.Log, cfg.Store, cfg.Logger = p, processStore{p}, slog.New(slog.DiscardHandler)
+	if cfg.Validate == nil {
+		cfg.Validate = func(*message.Record) *message.Failure { return nil }
+	}
+	cfg.Destination = func(m *message.Message) string { return "webhook:x:443/" + m.To }
+	settings := &cfg.Settings
+	settings.BatchSize, settings.BatchTimeout = cmp.Or(settings.BatchSize, 1000), cmp.Or(settings.BatchTimeout, 100*time.Millisecond)
+	settings.MaxBatchBytes, settings.ShutdownGrace = cmp.Or(settings.MaxBatchBytes, 8<<20), cmp.Or(settings.ShutdownGrace, 10*time.Second)
+	p.Drain = drain.New(cfg)
+	ctx, cancel := context.WithCancel(context.Background())
+	done := make(chan error, 1)
+	go func() { done <- p.Run(ctx) }()
+	p.stop = func() error {
+		cancel()
+		return <-done
+	}
+	return p
+}
+
+// kill simulates a crash: from now on, the process's writes to the WAL and the store fail.
+func (p *process) kill() {
+	p.mu.Lock()
+	p.dead = true
+	p.mu.Unlock()
+	p.stop()
+}
+
+// lockIfAlive locks the fixture, or returns errDead without holding the lock if the process was
+// killed.
+func (p *process) lockIfAlive() error {
+	p.mu.Lock()
+	if p.dead {
+		p.mu.Unlock()
+		return errDead
+	}
+	return nil
+}
+
+// NextBatch implements drain.Log.
+func (p *process) NextBatch(ctx context.Context, maxCount int, linger time.Duration) ([]message.Entry, error) {
+	lingerTimeout := time.After(linger)
+	for lingered := linger <= 0; ; {
+		if err := p.lockIfAlive(); err != nil {
+			return nil, err
+		}
+		n, wake := len(p.queued), p.wake
+		if n >= maxCount || n > 0 && lingered {
+			n = min(n, maxCount)
+			out := slices.Clone(p.queued[:n])
+			p.queued = slices.Delete(p.queued, 0, n)
+			for i := range out {
+				out[i].EncodedState = p.states[out[i].ID]
+				p.inFlight[out[i].ID] = out[i]
+			}
+			p.mu.Unlock()
+			return out, nil
+		}
+		p.mu.Unlock()
+		select {
+		case <-wake:
+		case <-lingerTimeout:
+			lingered = true
+		case <-ctx.Done():
+			return nil, context.Cause(ctx)
+		}
+	}
+}
+
+// Complete implements drain.Log. It fails the test if the store does not have one of the entries.
+func (p *process) Complete(_ context.Context, done []message.Entry) error {
+	for _, e := range done {
+		if p.store.status(e.ID) == 0 {
+			p.t.Errorf("message %d was completed, but the store does not have it", e.Seq)
+		}
+	}
+	if err := p.lockIfAlive(); err != nil {
+		return err
+	}
+	defer p.mu.Unlock()
+	for _, e := range done {
+		if _, ok := p.inFlight[e.ID]; !ok {
+			p.t.Errorf("message %d was completed, but is not in flight", e.Seq)
+		}
+		delete(p.inFlight, e.ID)
+	}
+	return nil
+}
+
+// Lookup implements drain.Log.
+func (p *process) Lookup(id message.ID) (message.Entry, error) {
+	if err := p.lockIfAlive(); err != nil {
+		return message.Entry{}, err
+	}
+	defer p.mu.Unlock()
+	e, ok := p.inFlight[id]
+	if i := slices.IndexFunc(p.queued, func(e message.Entry) bool { return e.ID == id }); i >= 0 {
+		e, ok = p.queued[i], true
+	}
+	if !ok {
+		return e, sink.ErrNotFound
+	}
+	e.EncodedState = p.states[id]
+	return e, nil
+}
+
+// UpdateState implements drain.Log.
+func (p *process) UpdateState(_ context.Context, id message.ID, state []byte) error {
+	time.Sleep(time.Millisecond)
+	if _, err := p.Lookup(id); err != nil {
+		return err
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.full {
+		return errors.New("the WAL is full")
+	}
+	p.states[id] = bytes.Clone(state)
+	return nil
+}
+
+// QueuedCount implements drain.Log.
+func (p *process) QueuedCount() int {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return len(p.queued)
+}
+
+// Now implements drain.Log.
+func (p *process) Now() message.ClockReading {
+	now := time.Now().UnixMilli()
+	return message.ClockReading{Wall: now, Node: message.Instant(now)}
+}
+
+// processStore is a process's view of the store. It records inserts, and fails them once the
+// process is killed.
+type processStore struct{ *process }
+
+func (s processStore) Insert(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
+	if err := s.lockIfAlive(); err != nil {
+		return nil, err
+	}
+	s.inserts = append(s.inserts, insertCall{time.Now(), len(batch)})
+	s.mu.Unlock()
+	return s.store.Insert(ctx, batch)
+}
+
+func (s processStore) Get(ctx context.Context, account string, id message.ID) (message.Record, error) {
+	return s.store.Get(ctx, account, id)
+}
+
+func (s processStore) Health() sink.Health { return s.store.Health() }
+
+// remainingInWAL returns the number of messages that have not been completed.
+func (f *fixture) remainingInWAL() int {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return len(f.queued) + len(f.inFlight)
+}
+
+// takeInserts returns the inserts made since the previous call.
+func (f *fixture) takeInserts() []insertCall {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	defer func() { f.inserts = nil }()
+	return f.inserts
+}
