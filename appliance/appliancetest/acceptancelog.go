@@ -11,30 +11,30 @@ import (
 	"time"
 )
 
-// AcceptanceLog are what one account was given by all nodes, to be held against its
-// plan. It is safe for concurrent use.
+// AcceptanceLog records when the nodes accepted the messages of one account, so that a test can
+// check them against the account's plan. It is safe for concurrent use.
 type AcceptanceLog struct {
-	mu       sync.Mutex // guards all below
+	mu       sync.Mutex // guards the fields below
 	accepted []Acceptance
-	outcomes map[string]int // of all submissions, by status and code
+	outcomes map[string]int // number of submissions by HTTP status and problem code
 	sent     int
 }
 
-// Acceptance is one message that was accepted, at some moment from Asked to
-// Answered.
+// Acceptance is one accepted message. The node accepted it at some time between SentAt and
+// RespondedAt.
 type Acceptance struct {
 	Node                int
 	SentAt, RespondedAt time.Time
 }
 
-// NewAcceptanceLog returns empty ones.
+// NewAcceptanceLog returns an empty AcceptanceLog.
 func NewAcceptanceLog() *AcceptanceLog { return &AcceptanceLog{outcomes: map[string]int{}} }
 
-// Submit sends one message to a node and writes down what came of it.
+// Submit sends one message to a node and records the result.
 func (l *AcceptanceLog) Submit(t Target, node int) SubmitResult {
 	l.mu.Lock()
 	l.sent++
-	ref := "taking-" + strconv.Itoa(l.sent)
+	ref := "message-" + strconv.Itoa(l.sent)
 	l.mu.Unlock()
 	sentAt := time.Now()
 	result := postSubmission(t, Submission{ClientRef: ref, Body: ref})
@@ -49,8 +49,8 @@ func (l *AcceptanceLog) Submit(t Target, node int) SubmitResult {
 	return result
 }
 
-// RunLoad has clients send to a node, each one message after the other with a pause
-// between, until ctx ends.
+// RunLoad runs the given number of concurrent clients until ctx is done. Each client sends one
+// message at a time to the node and pauses between messages.
 func (l *AcceptanceLog) RunLoad(ctx context.Context, t Target, node, clients int, pause time.Duration) {
 	var wg sync.WaitGroup
 	for range clients {
@@ -67,7 +67,7 @@ func (l *AcceptanceLog) RunLoad(ctx context.Context, t Target, node, clients int
 	wg.Wait()
 }
 
-// Filter returns those for which keep returns true.
+// Filter returns a new AcceptanceLog with the acceptances for which keep returns true.
 func (l *AcceptanceLog) Filter(keep func(Acceptance) bool) *AcceptanceLog {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -80,23 +80,24 @@ func (l *AcceptanceLog) Filter(keep func(Acceptance) bool) *AcceptanceLog {
 	return filtered
 }
 
-// Count is how many submissions ended in an outcome: "202", "429 rate_limited".
+// Count returns the number of submissions with the given outcome, such as "202" or "429
+// rate_limited".
 func (l *AcceptanceLog) Count(outcome string) int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.outcomes[outcome]
 }
 
-// Summary is all outcomes, for a test's log.
+// Summary formats the counts of all outcomes for the test log.
 func (l *AcceptanceLog) Summary() string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return fmt.Sprint(l.outcomes)
 }
 
-// LongestGap is the longest time between two answers after another that said 202,
-// of one node, from the last one before a moment to the first one after another.
-// Where nothing came after, it lasts until now.
+// LongestGap returns the longest time between two consecutive 202 responses of one node, from the
+// last response before from to the first response after to. If no response followed, the gap lasts
+// until now.
 func (l *AcceptanceLog) LongestGap(node int, from, to time.Time) (longest time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -118,10 +119,10 @@ func (l *AcceptanceLog) LongestGap(node int, from, to time.Time) (longest time.D
 	return longest
 }
 
-// CheckRateLimit holds all that was taken against a plan: rate messages in any window,
-// wherever it starts, and burst at once. When exactly each one was accepted is
-// not known, so it finds what is wrong for certain: too many whose whole time
-// from asked to answered lies in one interval.
+// CheckRateLimit checks the accepted messages against a plan that allows rate messages in any
+// sliding window and burst messages at the same instant. The exact time of each acceptance is
+// unknown, so only certain violations are reported: a message counts toward an interval only if
+// both its request and its response lie within that interval.
 func (l *AcceptanceLog) CheckRateLimit(window time.Duration, rate, burst int) error {
 	l.mu.Lock()
 	accepted := slices.Clone(l.accepted)
@@ -138,11 +139,12 @@ func (l *AcceptanceLog) CheckRateLimit(window time.Duration, rate, burst int) er
 			if span <= window && n > rate {
 				return fmt.Errorf("%d accepted within %v, the limit is %d in %v", n, span, rate, window)
 			}
-			// Clocks run apart by 0.2 % at most, and a millisecond is the unit of
-			// cluster time.
+			// Clock rates differ by at most 0.2%, and cluster time has a resolution of one
+			// millisecond.
 			refilled := float64(rate) * (span + time.Millisecond).Seconds() / window.Seconds() * 1.002
 			if n > burst+int(refilled) {
-				return fmt.Errorf("%d accepted within %v, the burst is %d and %.1f have flown in", n, span, burst, refilled)
+				return fmt.Errorf("%d accepted within %v, the burst is %d and %.1f tokens were "+
+					"refilled", n, span, burst, refilled)
 			}
 		}
 	}

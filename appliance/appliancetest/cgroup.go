@@ -13,26 +13,27 @@ import (
 	"forebay/appliance/testenv"
 )
 
-// Cgroup is a control group of the kernel whose processes get no more than so much
-// memory: at the limit the kernel kills one of them.
+// Cgroup is a Linux control group with a memory limit. When the limit is reached, the kernel kills
+// one of the group's processes.
 type Cgroup struct {
 	tb            testing.TB
 	path          string
-	limit         string // file with the limit
-	oomEventsFile string // file with a line oom_kill
+	limitFile     string // name of the file that holds the memory limit
+	oomEventsFile string // name of the file that has the oom_kill counter
 }
 
-// NewCgroup makes one, with either version of the kernel's interface, for as long as the
-// test runs: make it before its processes, which end first then. Only root may.
+// NewCgroup creates a control group (cgroup v1 or v2) with memoryLimit in bytes, and removes it
+// when the test ends. Call it before creating the group's processes, so that their cleanup runs
+// first. It requires root.
 func NewCgroup(tb testing.TB, memoryLimit int64) *Cgroup {
 	tb.Helper()
 	testenv.RequireRoot(tb)
 	const root = "/sys/fs/cgroup"
 	g := &Cgroup{tb: tb, path: filepath.Join(root, "memory", fmt.Sprintf("forebay-test-%d-%d", os.Getpid(), time.Now().UnixNano()))}
-	g.limit, g.oomEventsFile = "memory.limit_in_bytes", "memory.oom_control"
+	g.limitFile, g.oomEventsFile = "memory.limit_in_bytes", "memory.oom_control"
 	if _, err := os.Stat(filepath.Join(root, "memory")); err != nil {
 		g.path = filepath.Join(root, filepath.Base(g.path))
-		g.limit, g.oomEventsFile = "memory.max", "memory.events"
+		g.limitFile, g.oomEventsFile = "memory.max", "memory.events"
 	}
 	g.create(memoryLimit)
 	return g
@@ -50,13 +51,13 @@ func (g *Cgroup) NewChild(bytes int64) *Cgroup {
 func (g *Cgroup) create(bytes int64) {
 	tb := g.tb
 	tb.Helper()
-	if g.limit == "memory.max" { // in version 2, the parent must enable the controller
+	if g.limitFile == "memory.max" { // in cgroup v2, the parent must enable the controller
 		if err := os.WriteFile(filepath.Join(filepath.Dir(g.path), "cgroup.subtree_control"), []byte("+memory"), 0o644); err != nil {
-			tb.Fatalf("have groups limit memory: %v", err)
+			tb.Fatalf("enable the memory controller: %v", err)
 		}
 	}
 	if err := os.Mkdir(g.path, 0o755); err != nil {
-		tb.Fatalf("make a control group: %v", err)
+		tb.Fatalf("create control group: %v", err)
 	}
 	tb.Cleanup(func() {
 		Eventually(tb, time.Minute, "the control group is empty", func() bool { return os.Remove(g.path) == nil })
@@ -64,8 +65,8 @@ func (g *Cgroup) create(bytes int64) {
 	if bytes == 0 {
 		return
 	}
-	if err := os.WriteFile(filepath.Join(g.path, g.limit), strconv.AppendInt(nil, bytes, 10), 0o644); err != nil {
-		tb.Fatalf("limit the memory of a control group: %v", err)
+	if err := os.WriteFile(filepath.Join(g.path, g.limitFile), strconv.AppendInt(nil, bytes, 10), 0o644); err != nil {
+		tb.Fatalf("set memory limit of control group: %v", err)
 	}
 }
 
@@ -83,7 +84,7 @@ func (g *Cgroup) readFile(file string) string {
 	return string(text)
 }
 
-// OOMKills is how many of its processes the kernel has killed for want of memory.
+// OOMKills returns the number of the group's processes that the kernel's OOM killer has killed.
 func (g *Cgroup) OOMKills() int {
 	for line := range strings.Lines(g.readFile(g.oomEventsFile)) {
 		if n, ok := strings.CutPrefix(strings.TrimSpace(line), "oom_kill "); ok {
@@ -91,6 +92,6 @@ func (g *Cgroup) OOMKills() int {
 			return kills
 		}
 	}
-	g.tb.Error("the kernel does not say how many it has killed")
+	g.tb.Error("the control group has no oom_kill counter")
 	return 0
 }

@@ -18,24 +18,24 @@ import (
 	"forebay/httpapi/admin"
 )
 
-// Target is an appliance as a client sees it.
+// Target holds what a client needs to send requests to a node's public API.
 type Target struct {
 	URL    string
 	APIKey string
 	Client *http.Client
 }
 
-// responseTimeout is far beyond what any answer may take.
+// responseTimeout is much longer than any response should take.
 const responseTimeout = 60 * time.Second
 
-// ResponseBody is what messages and refusals have in common.
+// ResponseBody holds the main fields of a response, which is either a message or problem details.
 type ResponseBody struct {
 	ID     string `json:"id"`
-	Status any    `json:"status"` // a word in a message, a number in a refusal
+	Status any    `json:"status"` // a string in a message, a number in problem details
 	Code   string `json:"code"`
 }
 
-// MessageView is a message as its sender sees it.
+// MessageView is a message as the public API returns it.
 type MessageView struct {
 	Status        string
 	Final         bool
@@ -60,7 +60,8 @@ func (n *Node) must(action string, err error) {
 	}
 }
 
-// Request sends a request to the public API, with pairs of headers and their values.
+// Request sends a request to the public API and returns the response's status and body. header
+// holds alternating header names and values.
 func (n *Node) Request(method, path, body string, header ...string) (status int, text string) {
 	n.tb.Helper()
 	status, text, err := n.Target().request(method, path, body, header...)
@@ -68,12 +69,12 @@ func (n *Node) Request(method, path, body string, header ...string) (status int,
 	return status, text
 }
 
-// MustGet is Ask for a GET that must succeed. Like a client, it asks again after a 503: the store has
-// only so long for an answer.
+// MustGet sends a GET request that must succeed and returns the response body. Like a real client,
+// it retries after a 503, which the node returns when a store query times out.
 func (n *Node) MustGet(path string) (text string) {
 	n.tb.Helper()
 	var status int
-	Eventually(n.tb, time.Minute, path+" is answered", func() bool {
+	Eventually(n.tb, time.Minute, path+" returns a status other than 503", func() bool {
 		status, text = n.Request(http.MethodGet, path, "")
 		return status != http.StatusServiceUnavailable
 	})
@@ -106,7 +107,7 @@ func (t Target) request(
 	return resp.StatusCode, string(response), err
 }
 
-// Get asks the public API and decodes the answer into v.
+// Get sends a GET request to the public API and decodes the response body into v.
 func (t Target) Get(path string, v any) (status int, err error) {
 	status, text, err := t.request(http.MethodGet, path, "")
 	if err != nil {
@@ -115,11 +116,11 @@ func (t Target) Get(path string, v any) (status int, err error) {
 	return status, json.Unmarshal([]byte(text), v)
 }
 
-// AddEndpoint gives the account an endpoint that gets all events.
+// AddEndpoint registers an endpoint for the account that receives all events.
 func (t Target) AddEndpoint(url string) error {
 	status, text, err := t.request(http.MethodPost, "/v1/endpoints", `{"url":"`+url+`"}`)
 	if err == nil && status != http.StatusCreated {
-		err = fmt.Errorf("add an endpoint: %d %s", status, text)
+		err = fmt.Errorf("add endpoint: %d %s", status, text)
 	}
 	return err
 }
@@ -133,19 +134,19 @@ func (n *Node) requestJSON(method, path, body string, header ...string) (status 
 	return status, r
 }
 
-// Submit sends a message as it is written.
+// Submit posts body, unchanged, to /v1/messages.
 func (n *Node) Submit(body string, header ...string) (status int, r ResponseBody) {
 	n.tb.Helper()
 	return n.requestJSON(http.MethodPost, "/v1/messages", body, header...)
 }
 
-// Get asks the public API.
+// Get sends a GET request to the public API and decodes the response.
 func (n *Node) Get(path string) (status int, r ResponseBody) {
 	n.tb.Helper()
 	return n.requestJSON(http.MethodGet, path, "")
 }
 
-// MustSubmit sends a message that must be accepted, and returns its id.
+// MustSubmit sends a message that must be accepted, and returns its ID.
 func (n *Node) MustSubmit(fields map[string]any) (id string) {
 	n.tb.Helper()
 	body, err := json.Marshal(fields)
@@ -157,8 +158,8 @@ func (n *Node) MustSubmit(fields map[string]any) (id string) {
 	return r.ID
 }
 
-// GetMessage gets a message, as a client does: again if the appliance has just started and has not
-// reached its store yet.
+// GetMessage looks up a message. Like a real client, it retries after a 503, which a node returns
+// if it has just started and has not connected to its store yet.
 func (n *Node) GetMessage(id string) (v MessageView) {
 	n.tb.Helper()
 	Eventually(n.tb, time.Minute, id+" can be looked up", func() bool {
@@ -172,7 +173,7 @@ func (n *Node) GetMessage(id string) (v MessageView) {
 	return v
 }
 
-// WaitForStatus waits until a message has that status.
+// WaitForStatus waits until a message has the status want, and returns the message.
 func (n *Node) WaitForStatus(id, want string) (v MessageView) {
 	n.tb.Helper()
 	Eventually(n.tb, time.Minute, id+" is "+want, func() bool {
@@ -182,17 +183,17 @@ func (n *Node) WaitForStatus(id, want string) (v MessageView) {
 	return v
 }
 
-// BackUp writes a backup into a file.
+// BackUp writes a backup of the node to the file at path.
 func (n *Node) BackUp(path string) {
 	n.tb.Helper()
 	f, err := os.Create(path)
-	n.must("make a file", err)
+	n.must("create backup file", err)
 	defer f.Close()
 	_, err = n.Admin.Backup(context.Background(), f)
 	n.must("back up", err)
 }
 
-// ScrapeMetrics is what Prometheus sees.
+// ScrapeMetrics returns the node's metrics in the Prometheus text format.
 func (n *Node) ScrapeMetrics() string {
 	n.tb.Helper()
 	resp, err := n.Client.Get(n.OpsURL + "/metrics")
@@ -203,7 +204,7 @@ func (n *Node) ScrapeMetrics() string {
 	return string(text)
 }
 
-// Metric is the sum of the series that begin so.
+// Metric returns the sum of all series whose name and labels start with prefix.
 func (n *Node) Metric(prefix string) (sum float64) {
 	n.tb.Helper()
 	for line := range strings.Lines(n.ScrapeMetrics()) {
@@ -217,7 +218,7 @@ func (n *Node) Metric(prefix string) (sum float64) {
 	return sum
 }
 
-// ReloadConfig has the node take up what its configuration file says now.
+// ReloadConfig makes the node reload its configuration file.
 func (n *Node) ReloadConfig() reload.Result {
 	n.tb.Helper()
 	r, err := n.Admin.ReloadConfig(context.Background())
@@ -225,7 +226,7 @@ func (n *Node) ReloadConfig() reload.Result {
 	return r
 }
 
-// RunningConfig is the configuration that the node runs with.
+// RunningConfig returns the configuration that the node is running with.
 func (n *Node) RunningConfig() config.Status {
 	n.tb.Helper()
 	c, err := admin.QuickCall[config.Status](context.Background(), n.Admin.Client, "GET /config")
@@ -233,12 +234,14 @@ func (n *Node) RunningConfig() config.Status {
 	return c
 }
 
-// TrySubmit sends a message, from any goroutine; empty means it was not acknowledged.
+// TrySubmit sends a message and returns its ID, or "" if the message was not acknowledged. It may
+// be called from any goroutine.
 func (t Target) TrySubmit(fields map[string]any) (id string) {
 	return t.trySubmit(http.StatusAccepted, fields)
 }
 
-// TrySubmitStored sends a message and waits until the store has it; empty means nobody knows.
+// TrySubmitStored sends a message, waits until it is in the store, and returns its ID. It returns
+// "" if the node did not confirm that, in which case the message may or may not be stored.
 func (t Target) TrySubmitStored(fields map[string]any) (id string) {
 	return t.trySubmit(http.StatusCreated, fields, "Prefer", "wait=30")
 }
@@ -256,7 +259,7 @@ func (t Target) trySubmit(wantStatus int, fields map[string]any, header ...strin
 	return r.ID
 }
 
-// ChangedKeys are the names of settings.
+// ChangedKeys returns the names of the settings in changes.
 func ChangedKeys(changes []config.Change) []string {
 	names := []string{}
 	for _, change := range changes {
@@ -265,16 +268,17 @@ func ChangedKeys(changes []config.Change) []string {
 	return names
 }
 
-// AdminAPI is the admin API of an appliance.
+// AdminAPI is the part of the admin API that WaitUntilDrained and CheckNoneMissing use.
 type AdminAPI interface {
 	Verify(context.Context, time.Time) (recovery.Verification, error)
 	Status(context.Context) (monitor.Status, error)
 }
 
-// WaitUntilDrained waits until the log is empty: the store has everything.
+// WaitUntilDrained waits until the WAL's backlog is empty, which means that all messages are in the
+// store.
 func WaitUntilDrained(tb testing.TB, c AdminAPI) {
 	tb.Helper()
-	Eventually(tb, time.Minute, "the log is empty", func() bool {
+	Eventually(tb, time.Minute, "the WAL is drained", func() bool {
 		s, err := c.Status(context.Background())
 		if err != nil {
 			return false
@@ -287,14 +291,15 @@ func WaitUntilDrained(tb testing.TB, c AdminAPI) {
 	})
 }
 
-// CheckNoneMissing asks the appliance to prove itself. All has been drained.
+// CheckNoneMissing runs a verification and fails the test unless every accepted message is stored
+// and has a final status. The WAL must have been drained.
 func CheckNoneMissing(tb testing.TB, c AdminAPI) {
 	tb.Helper()
 	result, err := c.Verify(context.Background(), time.Time{})
 	if err != nil {
-		tb.Fatalf("audit: %v", err)
+		tb.Fatalf("verify: %v", err)
 	}
 	if result.Missing != 0 || result.Pending != 0 || result.Accepted != result.Stored || result.Final != result.Stored {
-		tb.Fatalf("audit: %+v", result)
+		tb.Fatalf("verification found missing, pending or unfinished messages: %+v", result)
 	}
 }

@@ -15,18 +15,19 @@ import (
 	"time"
 )
 
-// Clock is the wall clock of one process; the machine's belongs to everybody. A process
-// reads the time with code that the kernel maps into it (vdso(7)). Before the process
-// begins to run, Clock puts other code there, which asks the kernel and adds an offset.
-// Monotonic clocks stay as they are.
+// Clock shifts the wall clock of one process without changing the machine's clock, which all tests
+// share. A process reads the time with code that the kernel maps into it (vdso(7)). Before the
+// process starts to run, Clock replaces that code with code that makes the system call and adds an
+// offset. Monotonic clocks are not affected.
 type Clock struct {
 	tb         testing.TB
 	offset     int64 // seconds
-	offsetAddr int64 // where the process has it
+	offsetAddr int64 // address of the offset in the process's memory
 	pid        int
 }
 
-// clockGettimePatch is __vdso_clock_gettime(edi: clock, rsi: *timespec). The offset follows it.
+// clockGettimePatch is the amd64 code that replaces __vdso_clock_gettime(edi: clock, rsi:
+// *timespec). The offset is stored directly after the code.
 var clockGettimePatch = []byte{
 	0xb8, 228, 0, 0, 0, // mov eax, SYS_clock_gettime
 	0x0f, 0x05, // syscall
@@ -38,36 +39,37 @@ var clockGettimePatch = []byte{
 	0x90, 0x90,
 }
 
-// UseOwnClock gives the process a wall clock of its own, from its next start on.
+// UseOwnClock gives the process its own wall clock, beginning with its next start.
 func (p *Process) UseOwnClock() *Clock {
 	p.tb.Helper()
 	if runtime.GOARCH != "amd64" {
-		p.tb.Skip("the code that sets the clock of one process is for amd64")
+		p.tb.Skip("shifting the clock of one process is implemented only for amd64")
 	}
 	p.clock = &Clock{tb: p.tb}
 	return p.clock
 }
 
-// Shift sets the clock to so much later than it is, or earlier; in whole seconds. The
-// process need not run.
+// Shift moves the clock forward by delta, or backward if delta is negative, in whole seconds. The
+// process does not have to be running.
 func (c *Clock) Shift(delta time.Duration) {
 	c.tb.Helper()
 	c.offset += int64(delta / time.Second)
 	if c.pid != 0 {
 		err := writeProcessMemory(c.pid, c.offsetAddr, binary.LittleEndian.AppendUint64(nil, uint64(c.offset)))
-		if err != nil && !errors.Is(err, fs.ErrNotExist) { // it has ended; the next one begins with this clock
+		// An exited process gets the offset on restart.
+		if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			c.tb.Fatalf("set the clock: %v", err)
 		}
 	}
 }
 
-// Now is the time by this clock.
+// Now returns the current time on the shifted clock.
 func (c *Clock) Now() time.Time { return time.Now().Add(time.Duration(c.offset) * time.Second) }
 
-// startProcess starts a process that stops before its first instruction, changes its clock and
-// lets it run.
+// startProcess starts a process under ptrace, which stops it before its first instruction. It then
+// patches the process's vDSO and detaches.
 func (c *Clock) startProcess(start func(*syscall.SysProcAttr) (pid int, err error)) error {
-	runtime.LockOSThread() // only the thread that started it may let it go
+	runtime.LockOSThread() // only the thread that started the process may detach from it
 	defer runtime.UnlockOSThread()
 	pid, err := start(&syscall.SysProcAttr{Ptrace: true})
 	if err != nil {
@@ -86,7 +88,7 @@ func (c *Clock) startProcess(start func(*syscall.SysProcAttr) (pid int, err erro
 	return err
 }
 
-// findClockGettime returns the address of the code that reads the clocks.
+// findClockGettime returns the address of __vdso_clock_gettime in the given process.
 func findClockGettime(pid int) (int64, error) {
 	maps, err := os.ReadFile(fmt.Sprintf("/proc/%d/maps", pid))
 	if err != nil {
@@ -123,7 +125,7 @@ func findClockGettime(pid int) (int64, error) {
 			}
 		}
 	}
-	return 0, fmt.Errorf("process %d has no vDSO that could be changed", pid)
+	return 0, fmt.Errorf("process %d has no vDSO that can be patched", pid)
 }
 
 func writeProcessMemory(pid int, addr int64, data []byte) error {

@@ -14,18 +14,18 @@ import (
 	"forebay/sink/sinktest/freeport"
 )
 
-// Cluster is several appliances in this process that are one group. The account
-// "acme" is there with one key for all of them.
+// Cluster is a cluster of nodes that all run in the test process. After StartCluster, the account
+// "acme" exists and its API key is valid on all nodes.
 type Cluster struct {
-	Nodes  map[uint16]*Node // those that run
+	Nodes  map[uint16]*Node // the running nodes, by node ID
 	APIKey string
 
 	tb      testing.TB
 	configs map[uint16]config.Config
 }
 
-// StartCluster starts n appliances, numbered from 1, and waits until all are
-// ready. options change the configuration of each node.
+// StartCluster starts n nodes, numbered from 1, and waits until all are ready. The options are
+// applied to the configuration of each node.
 func StartCluster(tb testing.TB, n int, options ...Option) *Cluster {
 	tb.Helper()
 	c := NewCluster(tb, n, options...)
@@ -38,14 +38,15 @@ func StartCluster(tb testing.TB, n int, options ...Option) *Cluster {
 	return c
 }
 
-// WaitForKey waits until every node that runs knows a key: one that was made on
-// another node arrives a moment later.
+// WaitForKey waits until every running node accepts the API key. A key that was created on one node
+// takes a moment to replicate to the others.
 func (c *Cluster) WaitForKey(key string) {
 	c.tb.Helper()
 	for nodeID, n := range c.Nodes {
 		t := n.Target()
 		t.APIKey = key
-		Eventually(c.tb, time.Minute, fmt.Sprintf("node %d knows the key", nodeID), func() bool {
+		Eventually(c.tb, time.Minute, fmt.Sprintf("node %d accepts the API key",
+			nodeID), func() bool {
 			var page any
 			status, err := t.Get("/v1/messages?limit=1", &page)
 			return err == nil && status == http.StatusOK
@@ -53,7 +54,7 @@ func (c *Cluster) WaitForKey(key string) {
 	}
 }
 
-// NewCluster names n nodes and starts none.
+// NewCluster configures n nodes without starting them.
 func NewCluster(tb testing.TB, n int, options ...Option) *Cluster {
 	tb.Helper()
 	c := &Cluster{Nodes: map[uint16]*Node{}, tb: tb, configs: map[uint16]config.Config{}}
@@ -67,7 +68,7 @@ func NewCluster(tb testing.TB, n int, options ...Option) *Cluster {
 	return c
 }
 
-// Add names one more node.
+// Add configures an additional node without starting it.
 func (c *Cluster) Add(node uint16, address string, peers map[uint16]string, options ...Option) {
 	c.tb.Helper()
 	cfg := DefaultConfig(c.tb.TempDir())
@@ -89,7 +90,8 @@ func (c *Cluster) Configure(node uint16, options ...Option) {
 	c.configs[node] = cfg
 }
 
-// Start starts nodes together and waits until all of them are ready and have a vote.
+// Start starts the given nodes concurrently and waits until all of them are ready and are Raft
+// voters.
 func (c *Cluster) Start(nodes ...uint16) {
 	c.tb.Helper()
 	for _, n := range nodes {
@@ -97,7 +99,7 @@ func (c *Cluster) Start(nodes ...uint16) {
 	}
 	for _, n := range nodes {
 		c.Nodes[n].waitReady()
-		Eventually(c.tb, time.Minute, fmt.Sprintf("node %d has a vote", n), func() bool {
+		Eventually(c.tb, time.Minute, fmt.Sprintf("node %d is a voter", n), func() bool {
 			return slices.ContainsFunc(c.Nodes[n].raftStatus().Members, func(m roster.Member) bool {
 				return m.Node == n && (m.Role == "voter" || m.Role == "leader")
 			})
@@ -105,7 +107,7 @@ func (c *Cluster) Start(nodes ...uint16) {
 	}
 }
 
-// Launch starts a node and does not wait.
+// Launch starts a node without waiting until it is ready.
 func (c *Cluster) Launch(node uint16) *Node {
 	c.tb.Helper()
 	n := launch(c.tb, c.configs[node])
@@ -132,7 +134,7 @@ func (c *Cluster) Kill(node uint16) {
 	n.Kill()
 }
 
-// Leader waits until all nodes that run agree on a leader that runs.
+// Leader waits until all running nodes agree on a leader that is also running, and returns its ID.
 func (c *Cluster) Leader() uint16 {
 	c.tb.Helper()
 	var leader uint16
@@ -150,7 +152,7 @@ func (c *Cluster) Leader() uint16 {
 	return leader
 }
 
-// Followers lists the nodes that run and do not lead, ascending.
+// Followers returns the IDs of the running nodes other than the leader, in ascending order.
 func (c *Cluster) Followers() []uint16 {
 	c.tb.Helper()
 	leader := c.Leader()

@@ -11,16 +11,16 @@ import (
 	"forebay/appliance/config"
 )
 
-// ConfigFile is a configuration file of a test.
+// ConfigFile is the configuration file of a test node.
 type ConfigFile struct {
 	Path    string
 	base    string
-	environ []string // beside that of Files
+	environ []string // added to the environment variables that Files sets
 	tb      testing.TB
 }
 
-// NewConfigFile writes a configuration file in a directory of its own, which says what
-// Config says, and below that more.
+// NewConfigFile writes a configuration file in a new directory. The file contains the base settings
+// (data_dir and environment), followed by extraYAML.
 func NewConfigFile(tb testing.TB, extraYAML string) *ConfigFile {
 	tb.Helper()
 	data := tb.TempDir()
@@ -30,7 +30,7 @@ func NewConfigFile(tb testing.TB, extraYAML string) *ConfigFile {
 	return f
 }
 
-// Write writes the file in place.
+// Write overwrites the file in place with the base settings and extraYAML.
 func (f *ConfigFile) Write(extraYAML string) {
 	f.tb.Helper()
 	if err := os.WriteFile(f.Path, []byte(f.Text(extraYAML)), 0o600); err != nil {
@@ -38,7 +38,8 @@ func (f *ConfigFile) Write(extraYAML string) {
 	}
 }
 
-// WriteWithOverride writes the file with another value for a key that Config says.
+// WriteWithOverride is like Write, but sets the top-level key to value, replacing a base setting of
+// that name.
 func (f *ConfigFile) WriteWithOverride(key, value, extraYAML string) {
 	base := f.base
 	defer func() { f.base = base }()
@@ -46,7 +47,7 @@ func (f *ConfigFile) WriteWithOverride(key, value, extraYAML string) {
 	f.Write(extraYAML)
 }
 
-// TextWithOverride is what WriteWithOverride writes.
+// TextWithOverride returns the text that WriteWithOverride would write.
 func (f *ConfigFile) TextWithOverride(key, value, extraYAML string) (text string) {
 	for line := range strings.Lines(f.base) {
 		if !strings.HasPrefix(line, key+":") {
@@ -56,10 +57,11 @@ func (f *ConfigFile) TextWithOverride(key, value, extraYAML string) (text string
 	return text + key + ": " + value + "\n" + extraYAML
 }
 
-// Text is what Write writes.
+// Text returns the text that Write would write.
 func (f *ConfigFile) Text(extraYAML string) string { return f.base + extraYAML }
 
-// Files is the file with the variables that keep a test's node on loopback.
+// Files returns the configuration sources of the node: this file, and environment variables that
+// make the node listen only on loopback.
 func (f *ConfigFile) Files() config.Files {
 	environ := f.environ
 	if environ == nil {
@@ -69,9 +71,9 @@ func (f *ConfigFile) Files() config.Files {
 		"FOREBAY_BUFFER_MIN_FREE_DISK_BYTES=256MiB", "FOREBAY_HTTP_SHUTDOWN_DELAY=0s"}, environ...)}
 }
 
-// StartClusterFromFiles starts n nodes that are one group, each from a file of its own
-// that says the same: what NewFile writes, and more, which must have the tier
-// "development". The files are not watched.
+// StartClusterFromFiles starts a cluster of n nodes. Each node has its own configuration file,
+// written by NewConfigFile with the same extraYAML, which must define the plan "development". The
+// files are not watched for changes.
 func StartClusterFromFiles(tb testing.TB, n int, extraYAML string) (*Cluster, map[uint16]*ConfigFile) {
 	tb.Helper()
 	c := NewCluster(tb, n)
@@ -102,7 +104,8 @@ func StartClusterFromFiles(tb testing.TB, n int, extraYAML string) (*Cluster, ma
 	return c, files
 }
 
-// StartFromFile starts a node from the file.
+// StartFromFile starts a node from the configuration file f. If customize is not nil, it can change
+// the node's options first.
 func StartFromFile(tb testing.TB, f *ConfigFile, customize func(*appliance.Options)) *Node {
 	tb.Helper()
 	c, _, err := f.Files().Load()
@@ -119,8 +122,9 @@ func StartFromFile(tb testing.TB, f *ConfigFile, customize func(*appliance.Optio
 	return n
 }
 
-// StartWithoutFileWatch starts a node from a new file that it reads only when it is told to, and
-// that changes nothing of this process, such as its limit of memory.
+// StartWithoutFileWatch starts a node from a new configuration file that is reloaded only on
+// request. The node does not apply process-wide settings, such as the memory limit, to the test
+// process.
 func StartWithoutFileWatch(tb testing.TB, text string) (*Node, *ConfigFile) {
 	tb.Helper()
 	f := NewConfigFile(tb, text)

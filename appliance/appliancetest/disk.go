@@ -14,8 +14,8 @@ import (
 	"forebay/appliance/testenv"
 )
 
-// TempDirOnDisk is a directory on a disk, for as long as the test runs, also where other temporary
-// ones are in memory: what is there would count as a process's own.
+// TempDirOnDisk returns a directory on a real disk and removes it when the test ends. Other
+// temporary directories may be on tmpfs, where files count toward the memory usage of the process.
 func TempDirOnDisk(tb testing.TB) string {
 	tb.Helper()
 	dir, err := os.MkdirTemp("/var/tmp", "forebay-")
@@ -26,18 +26,18 @@ func TempDirOnDisk(tb testing.TB) string {
 	return dir
 }
 
-// Disk is a small ext4 with a journal, in a file: one that can be full, and
-// whose power can be cut. It needs root.
+// Disk is a small journaled ext4 file system in an image file. A test can fill it up or simulate a
+// power failure on it. It requires root.
 type Disk struct {
-	Path string // where it is mounted
+	Path string // mount point
 
 	tb      testing.TB
 	image   string
 	mounted bool
 }
 
-// NewDisk makes and mounts a disk of so many MiB. It goes with the test; start
-// no process on it whose end comes later than that.
+// NewDisk creates and mounts a disk of mib MiB, and unmounts it when the test ends. Every process
+// that uses the disk must have exited by then.
 func NewDisk(tb testing.TB, mib int) *Disk {
 	tb.Helper()
 	testenv.RequireRoot(tb)
@@ -61,7 +61,7 @@ func NewDisk(tb testing.TB, mib int) *Disk {
 func (d *Disk) run(name string, args ...string) (output string) {
 	d.tb.Helper()
 	cmd := exec.Command(name, args...)
-	if cmd.Err != nil { // not every user's path has it
+	if cmd.Err != nil { // /usr/sbin is not in every user's PATH
 		cmd = exec.Command(filepath.Join("/usr/sbin", name), args...)
 	}
 	out, err := cmd.CombinedOutput()
@@ -73,25 +73,27 @@ func (d *Disk) run(name string, args ...string) (output string) {
 
 func (d *Disk) mount() {
 	d.tb.Helper()
-	// A device of its own each time: mount -o loop would take one that is about to go.
+	// Attach a new loop device each time: mount -o loop would reuse a device that is about to be
+	// detached.
 	device := d.run("losetup", "--find", "--show", d.image)
 	d.run("mount", device, d.Path)
-	d.run("losetup", "--detach", device) // once it is unmounted
+	d.run("losetup", "--detach", device) // takes effect when the device is unmounted
 	d.mounted = true
 }
 
 func (d *Disk) unmount() {
 	d.tb.Helper()
 	if d.mounted {
-		// A program that another test starts at this moment has the files of this process until it
-		// runs.
-		Eventually(d.tb, 30*time.Second, "the disk is no longer used", func() bool { return exec.Command("umount", d.Path).Run() == nil })
+		// A child process that another test is starting at this moment shares this process's open
+		// files until it calls exec, which keeps the disk busy.
+		Eventually(d.tb, 30*time.Second, "the disk can be unmounted",
+			func() bool { return exec.Command("umount", d.Path).Run() == nil })
 		d.mounted = false
 	}
 }
 
-// CutPower stops the disk as a loss of power does: what is not synced is gone
-// (EXT4_IOC_SHUTDOWN without a flush of the journal), and every write fails.
+// CutPower simulates a power failure (EXT4_IOC_SHUTDOWN without a journal flush): unsynced data is
+// lost, and every later write fails.
 func (d *Disk) CutPower() {
 	d.tb.Helper()
 	const shutdown = 0x8004587d
@@ -106,21 +108,21 @@ func (d *Disk) CutPower() {
 	}
 }
 
-// AbortJournal does what ext4 does when its disk refuses a write of the journal:
-// nothing is written to that any more.
+// AbortJournal aborts the journal, as ext4 does after a journal write fails. Nothing can be written
+// to the journal afterward.
 func (d *Disk) AbortJournal() {
 	d.tb.Helper()
 	d.run("mount", "-o", "remount,abort", d.Path)
 }
 
-// Remount brings the disk back after CutPower or AbortJournal. No process may use it.
+// Remount makes the disk usable again after CutPower or AbortJournal. No process may be using it.
 func (d *Disk) Remount() {
 	d.tb.Helper()
 	d.unmount()
 	d.mount()
 }
 
-// Fill takes space until only so many bytes are left, or gives back what it has taken.
+// Fill grows or shrinks a filler file until freeBytes bytes are free on the disk.
 func (d *Disk) Fill(freeBytes int64) {
 	d.tb.Helper()
 	f, err := os.OpenFile(filepath.Join(d.Path, "filling"), os.O_CREATE|os.O_WRONLY, 0o600)
@@ -154,7 +156,7 @@ func (d *Disk) freeBytes() int64 {
 	return int64(st.Bavail) * st.Bsize
 }
 
-// Unfill gives back what Fill has taken.
+// Unfill frees the space that Fill has allocated.
 func (d *Disk) Unfill() {
 	d.tb.Helper()
 	if err := os.Remove(filepath.Join(d.Path, "filling")); err != nil {

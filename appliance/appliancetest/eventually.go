@@ -5,15 +5,16 @@ import (
 	"time"
 )
 
-// Eventually waits until the condition holds, looking often at first and then 20
-// times a second, for to look costs the appliance something. It fails the test when
-// the condition does not hold within the limit.
+// Eventually polls until the condition holds, and fails the test if it does not hold within
+// timeout. Polling starts fast and slows down to 20 times a second, because each check puts load on
+// the node.
 func Eventually(tb testing.TB, timeout time.Duration, description string, condition func() bool) {
 	tb.Helper()
 	pollUntil(tb, timeout, 50*time.Millisecond, description, condition)
 }
 
-// EventuallySlow is Eventually for conditions that take a new process to look at.
+// EventuallySlow is like Eventually but polls less often, for conditions that start a process on
+// each check.
 func EventuallySlow(tb testing.TB, timeout time.Duration, description string, condition func() bool) {
 	tb.Helper()
 	pollUntil(tb, timeout, 500*time.Millisecond, description, condition)
@@ -24,7 +25,7 @@ func pollUntil(tb testing.TB, timeout, maxInterval time.Duration, description st
 	deadline := time.Now().Add(timeout)
 	for pause := maxInterval / 10; !condition(); pause = min(pause*5/4, maxInterval) {
 		if time.Now().After(deadline) {
-			tb.Fatalf("not within %v: %s", timeout, description)
+			tb.Fatalf("timed out after %v waiting until: %s", timeout, description)
 		}
 		time.Sleep(pause)
 	}

@@ -19,42 +19,41 @@ import (
 	"forebay/wal/message"
 )
 
-// Submission is one message to send on channel store.
+// Submission is one message to send on the archive channel.
 type Submission struct {
-	ClientRef      string // client_ref, unique in its ledger
+	ClientRef      string // client_ref; must be unique within a Ledger
 	Priority       message.Priority
 	Body           string
 	IdempotencyKey string // Idempotency-Key; empty means none
-	WaitSeconds    int    // Prefer: wait, in seconds; 0 means not asked for
+	WaitSeconds    int    // Prefer: wait, in seconds; 0 omits the header
 }
 
-// SubmitResult is what came back for a submission.
+// SubmitResult is the response to a submission, or the error that prevented a response.
 type SubmitResult struct {
-	StatusCode        int    // 0 means no answer came, and Err says why
-	ID                string // of an accepted message
-	MessageStatus     string // its status
-	ProblemCode       string // of a refusal
+	StatusCode        int    // 0 means that there was no response; see Err
+	ID                string // ID of the message, if it was accepted
+	MessageStatus     string // status of the message, if it was accepted
+	ProblemCode       string // problem code, if the message was rejected
 	RetryAfter        string
 	PreferenceApplied string // Preference-Applied
 	Replayed          bool
-	Unreplicated      bool // Forebay-Copies: 1
-	Truncated         bool // an answer began and did not end
+	Unreplicated      bool // Forebay-Replicas: 1
+	Truncated         bool // the response body was cut off or is not valid JSON
 	Err               error
 	Latency           time.Duration
 }
 
-// Ledger remembers what was sent and what the appliance said to it, so that
-// both can be held against what is there in the end. It is safe for concurrent
-// use.
+// Ledger records the messages that were submitted and the responses to them, so that a test can
+// compare both with the final contents of the store. It is safe for concurrent use.
 type Ledger struct {
 	mu         sync.Mutex
-	sent       map[string]fingerprint // by ref
-	acked      map[string]string      // id to ref
-	unresolved map[string]Submission  // by ref: sent, and no answer has come
-	rejected   map[string]bool        // refs that got nothing but refusals
-	outcomes   map[string]int         // answers by status and code
+	sent       map[string]fingerprint // by client_ref
+	acked      map[string]string      // message ID to client_ref
+	unresolved map[string]Submission  // by client_ref: submissions whose outcome is unknown
+	rejected   map[string]bool        // client_refs for which every submission was rejected
+	outcomes   map[string]int         // number of responses by HTTP status and problem code
 	maxLatency time.Duration
-	violations []string // answers that break the contract whatever comes later
+	violations []string // responses that violate the API contract by themselves
 }
 
 type fingerprint struct {
@@ -67,7 +66,7 @@ func NewLedger() *Ledger {
 	return &Ledger{sent: map[string]fingerprint{}, acked: map[string]string{}, unresolved: map[string]Submission{}, rejected: map[string]bool{}, outcomes: map[string]int{}}
 }
 
-// Submit sends one message and writes down what came of it.
+// Submit sends one message and records the result.
 func (l *Ledger) Submit(t Target, s Submission) SubmitResult {
 	l.mu.Lock()
 	l.sent[s.ClientRef] = fingerprint{sha256.Sum256([]byte(s.Body)), s.Priority}
@@ -88,7 +87,8 @@ func (l *Ledger) record(s Submission, result SubmitResult) {
 	}
 	switch {
 	case result.Truncated:
-		l.violations = append(l.violations, fmt.Sprintf("%s: the answer was cut off: %v", s.ClientRef, result.Err))
+		l.violations = append(l.violations, fmt.Sprintf("%s: truncated response: %v",
+			s.ClientRef, result.Err))
 	case result.StatusCode == http.StatusAccepted || result.StatusCode == http.StatusCreated:
 		if _, err := message.ParseID(result.ID); err != nil {
 			l.violations = append(l.violations, fmt.Sprintf("%s: accepted as %q: %v", s.ClientRef, result.ID, err))
@@ -100,9 +100,9 @@ func (l *Ledger) record(s Submission, result SubmitResult) {
 		delete(l.rejected, s.ClientRef)
 		delete(l.unresolved, s.ClientRef)
 	case result.StatusCode == 0, result.ProblemCode == "unavailable":
-		// No answer, or that of a log whose write has just failed: what it was
-		// writing may be on disk all the same. That is a message its client did
-		// not hear of, and must ask for again.
+		// Either there was no response, or a WAL write has just failed and its data may be on disk
+		// anyway. In both cases the message may exist without the client knowing, so the client
+		// must retry.
 		l.unresolved[s.ClientRef] = s
 	case result.StatusCode >= 400:
 		if _, unresolved := l.unresolved[s.ClientRef]; !unresolved {
@@ -117,9 +117,9 @@ func (l *Ledger) record(s Submission, result SubmitResult) {
 func outcomeKey(result SubmitResult) string {
 	switch {
 	case result.Truncated:
-		return "torn"
+		return "truncated"
 	case result.StatusCode == 0:
-		return "no answer"
+		return "no response"
 	case result.ProblemCode != "":
 		return strconv.Itoa(result.StatusCode) + " " + result.ProblemCode
 	}
@@ -137,7 +137,7 @@ func postSubmission(t Target, s Submission) (result SubmitResult) {
 	return t.Send("", map[string]any{"channel": "archive", "priority": s.Priority.String(), "client_ref": s.ClientRef, "body": s.Body}, header)
 }
 
-// Send posts a message, or what is to become of one, to a path below /v1/messages.
+// Send posts fields as JSON to /v1/messages, followed by path.
 func (t Target) Send(path string, fields map[string]any, header http.Header) (result SubmitResult) {
 	ctx, cancel := context.WithTimeout(context.Background(), responseTimeout)
 	defer cancel()
@@ -173,10 +173,9 @@ func (t Target) Send(path string, fields map[string]any, header http.Header) (re
 	return result
 }
 
-// RunLoad sends messages from so many connections at once, each one after the
-// other with a pause between them, until ctx ends; what is under way then is
-// waited for. next makes message number n, with random numbers that depend on
-// seed alone.
+// RunLoad sends messages on the given number of concurrent connections until ctx is done, and then
+// waits for the requests in flight. Each connection sends one message at a time and pauses between
+// messages. next builds message number n, using random numbers that depend only on seed.
 func (l *Ledger) RunLoad(
 	ctx context.Context, t Target, connections int, pause time.Duration, seed uint64,
 	next func(n int, r *rand.Rand) Submission,
@@ -188,7 +187,7 @@ func (l *Ledger) RunLoad(
 			for n := w; ctx.Err() == nil; n += connections {
 				wait := pause
 				if result := l.Submit(t, next(n, r)); result.StatusCode == 0 || result.StatusCode == http.StatusServiceUnavailable {
-					wait = max(wait, 3*time.Millisecond) // the appliance is down or full: look again, do not hammer
+					wait = max(wait, 3*time.Millisecond) // the node is down or full, so back off
 				}
 				select {
 				case <-ctx.Done():
@@ -200,8 +199,9 @@ func (l *Ledger) RunLoad(
 	workers.Wait()
 }
 
-// MixedSubmissions makes messages of all priorities and of many sizes up to max bytes, a
-// third of them with an idempotency key. Refs begin with prefix.
+// MixedSubmissions returns a generator of messages with random priorities and random bodies of up
+// to maxSize characters. Every third message has an idempotency key. Each client_ref starts with
+// prefix.
 func MixedSubmissions(prefix string, maxSize int) func(n int, r *rand.Rand) Submission {
 	return func(n int, r *rand.Rand) Submission {
 		s := Submission{ClientRef: prefix + strconv.Itoa(n), Priority: message.Priority(r.IntN(message.NumPriorities)), Body: RandomText(r, 1+r.IntN(1+r.IntN(maxSize)))}
@@ -212,7 +212,7 @@ func MixedSubmissions(prefix string, maxSize int) func(n int, r *rand.Rand) Subm
 	}
 }
 
-// RandomText makes text of n characters, some of them outside ASCII.
+// RandomText returns n random characters, some of them non-ASCII.
 func RandomText(r *rand.Rand, n int) string {
 	const alphabet = "etaoin shrdlu\n\"\\/<>&'%_0123456789äß€漢😀"
 	letters := []rune(alphabet)
@@ -223,8 +223,8 @@ func RandomText(r *rand.Rand, n int) string {
 	return b.String()
 }
 
-// RetryUnresolved sends again what has an idempotency key and got no answer, as a client
-// does that wants to be sure.
+// RetryUnresolved retries every submission that has an idempotency key and an unknown outcome, as a
+// careful client would.
 func (l *Ledger) RetryUnresolved(t Target) {
 	l.mu.Lock()
 	var retries []Submission
@@ -239,7 +239,7 @@ func (l *Ledger) RetryUnresolved(t Target) {
 	}
 }
 
-// Acked returns a copy of what was acknowledged: id to client_ref.
+// Acked returns a copy of the map from the ID of each acknowledged message to its client_ref.
 func (l *Ledger) Acked() map[string]string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -250,22 +250,23 @@ func (l *Ledger) Acked() map[string]string {
 	return acked
 }
 
-// Summary is what came back, in words, and the slowest answer.
+// Summary formats the response counts and the maximum latency for the test log.
 func (l *Ledger) Summary() string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return fmt.Sprintf("%d sent, %d acknowledged; answers %v; slowest %v", len(l.sent), len(l.acked), l.outcomes, l.maxLatency.Round(time.Millisecond))
+	return fmt.Sprintf("%d sent, %d acknowledged; responses %v; max latency %v",
+		len(l.sent), len(l.acked), l.outcomes, l.maxLatency.Round(time.Millisecond))
 }
 
-// Count is how many answers of that kind there were: "202", "503 draining",
-// "no answer", "torn".
+// Count returns the number of submissions with the given outcome, such as "202", "503 draining",
+// "no response" or "truncated".
 func (l *Ledger) Count(outcome string) int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.outcomes[outcome]
 }
 
-// Outcomes returns a copy of the counts by kind.
+// Outcomes returns a copy of the submission counts by outcome.
 func (l *Ledger) Outcomes() map[string]int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -276,9 +277,9 @@ func (l *Ledger) Outcomes() map[string]int {
 	return counts
 }
 
-// Compare holds what is stored against the ledger. It is an error if an
-// acknowledged message is missing, is there twice, or is changed, and if there
-// is a row that was never submitted, or whose submission was refused.
+// Compare checks the rows of the store against the ledger. It returns an error if an acknowledged
+// message is missing, duplicated or modified, or if a row belongs to a message that was never
+// submitted or was rejected.
 func (l *Ledger) Compare(rows []Row) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -287,7 +288,7 @@ func (l *Ledger) Compare(rows []Row) error {
 	seen, stored := make(map[string]bool, len(rows)), make(map[string]int, len(rows))
 	for _, row := range rows {
 		if seen[row.ID] {
-			violations.add(row.ID + " is there twice")
+			violations.add(row.ID + " is stored twice")
 		}
 		seen[row.ID] = true
 		sent, known := l.sent[row.ClientRef]
@@ -295,29 +296,30 @@ func (l *Ledger) Compare(rows []Row) error {
 		case !known:
 			violations.add(fmt.Sprintf("%s (%q) was never submitted", row.ID, row.ClientRef))
 		case l.rejected[row.ClientRef]:
-			violations.add(fmt.Sprintf("%s (%s) was refused and is there", row.ID, row.ClientRef))
+			violations.add(fmt.Sprintf("%s (%s) was rejected but is stored", row.ID, row.ClientRef))
 		case sent.body != sha256.Sum256([]byte(row.Body)) || sent.priority.String() != row.Priority:
-			violations.add(fmt.Sprintf("%s (%s) is changed", row.ID, row.ClientRef))
+			violations.add(fmt.Sprintf("%s (%s) is stored with a different body or priority",
+				row.ID, row.ClientRef))
 		}
 		if ref, ok := l.acked[row.ID]; ok && ref != row.ClientRef {
 			violations.add(fmt.Sprintf("%s was accepted as %s and is stored as %s", row.ID, ref, row.ClientRef))
 		}
 		if row.Status != message.Duplicate.String() {
 			if stored[row.ClientRef]++; stored[row.ClientRef] == 2 {
-				violations.add(row.ClientRef + " is stored twice under two ids")
+				violations.add(row.ClientRef + " is stored twice, with different IDs")
 			}
 		}
 	}
 	for id, ref := range l.acked {
 		if !seen[id] {
-			violations.add(fmt.Sprintf("%s (%s) was acknowledged and is missing", id, ref))
+			violations.add(fmt.Sprintf("%s (%s) was acknowledged but is missing", id, ref))
 		}
 	}
 	return violations.err()
 }
 
-// CheckLookups asks for each of these messages by id. Each must be found with its own
-// client_ref and, where want is not empty, have that status.
+// CheckLookups looks up each message in acked by its ID. Each message must be found with the right
+// client_ref and, if want is not empty, with that status.
 func (l *Ledger) CheckLookups(t Target, acked map[string]string, want string) error {
 	ids := make(chan string)
 	var mu sync.Mutex
@@ -342,11 +344,12 @@ func (l *Ledger) CheckLookups(t Target, acked map[string]string, want string) er
 	return violations.err()
 }
 
-// checkLookup waits out a store that is not up yet after a start.
+// checkLookup looks up one message and describes what is wrong with it, or returns "". It retries
+// while the store is still unavailable after a start.
 func checkLookup(t Target, id, ref, want string) (violation string) {
 	var v struct {
 		ID        string
-		Status    any    // a word in a message, a number in a refusal
+		Status    any    // a string in a message, a number in problem details
 		ClientRef string `json:"client_ref"`
 	}
 	deadline := time.Now().Add(responseTimeout)
@@ -366,7 +369,7 @@ func checkLookup(t Target, id, ref, want string) (violation string) {
 	return ""
 }
 
-// violationList collects what is wrong, and shows not too much of it.
+// violationList counts violations and keeps the first ten for the error message.
 type violationList struct {
 	shown []string
 	count int
@@ -381,5 +384,5 @@ func (v *violationList) err() error {
 	if v.count == 0 {
 		return nil
 	}
-	return errors.New(fmt.Sprint(v.count, " faults:\n  ") + strings.Join(v.shown, "\n  "))
+	return errors.New(fmt.Sprint(v.count, " violations:\n  ") + strings.Join(v.shown, "\n  "))
 }

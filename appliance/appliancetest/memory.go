@@ -11,7 +11,7 @@ import (
 	"time"
 )
 
-// MemoryWatcher follows a process's own memory.
+// MemoryWatcher tracks the peak anonymous memory of a process.
 type MemoryWatcher struct {
 	once sync.Once
 	stop chan struct{}
@@ -19,10 +19,11 @@ type MemoryWatcher struct {
 	peak atomic.Int64 // bytes
 }
 
-// WatchMemory follows the memory of a process that runs until End, or the test's end.
+// WatchMemory samples the memory of the running process until MemoryWatcher.Stop is called or the
+// test ends.
 func (p *Process) WatchMemory() *MemoryWatcher {
 	w := &MemoryWatcher{stop: make(chan struct{})}
-	p.tb.Cleanup(func() { w.Stop() }) // before the process goes
+	p.tb.Cleanup(func() { w.Stop() }) // runs before the cleanup that kills the process
 	w.done.Go(func() {
 		tick := time.NewTicker(10 * time.Millisecond)
 		defer tick.Stop()
@@ -38,24 +39,24 @@ func (p *Process) WatchMemory() *MemoryWatcher {
 	return w
 }
 
-// Stop returns the peak.
+// Stop ends the sampling and returns the peak in bytes.
 func (w *MemoryWatcher) Stop() int64 {
 	w.once.Do(func() { close(w.stop) })
 	w.done.Wait()
 	return w.peak.Load()
 }
 
-// MemoryUsage is what a process uses, in bytes.
+// MemoryUsage is the memory usage of a process, in bytes.
 type MemoryUsage struct {
-	Anonymous int64 // its own: what no file backs
-	Resident  int64 // with the pages of mapped files that happen to be cached
-	Peak      int64 // highest Resident
+	Anonymous int64 // resident memory that is not backed by a file (RssAnon)
+	Resident  int64 // includes the cached pages of mapped files (VmRSS)
+	Peak      int64 // maximum of Resident (VmHWM)
 }
 
-// Memory reads the memory of the process.
+// Memory returns the current memory usage of the process.
 func (p *Process) Memory() MemoryUsage { return ReadMemoryUsage(p.tb, p.cmd.Process.Pid) }
 
-// ReadMemoryUsage reads the memory of any process.
+// ReadMemoryUsage returns the current memory usage of the process with the given PID.
 func ReadMemoryUsage(tb testing.TB, pid int) (m MemoryUsage) {
 	tb.Helper()
 	data, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))

@@ -18,40 +18,41 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// NoisyNeighbor is something that is shared, and somebody who does the worst with it that they may: a
-// customer within their plan, or a stranger. Whoever adds a shared thing adds a row to Neighbours.
+// NoisyNeighbor is a scenario in which a shared resource is abused as far as the limits allow,
+// either by a tenant that stays within its plan or by an unauthenticated client. Every new shared
+// resource needs an entry in NoisyNeighbors.
 type NoisyNeighbor struct {
 	SharedResource string
-	UsesEmail      bool // the good customer's messages are mails; else they are webhooks
-	// startAbuse begins, and returns when it is under way. It goes on until ctx ends; h.running knows of
-	// it.
+	UsesEmail      bool // the victim's messages are emails instead of webhooks
+	// startAbuse starts the abuse and returns once it is running. The abuse continues until ctx is
+	// done. Its goroutines are tracked by h.workers.
 	startAbuse func(h *IsolationHarness, ctx context.Context)
 }
 
-// NoisyNeighbors is the table.
+// NoisyNeighbors lists the abuse scenarios for all shared resources.
 var NoisyNeighbors = []NoisyNeighbor{
-	{"connections: idle ones", false, func(h *IsolationHarness, ctx context.Context) { h.holdConnections(ctx, 2*neighborMaxConnections, "") }},
-	{"connections: half of a request", false, func(h *IsolationHarness, ctx context.Context) {
+	{"connections: idle", false, func(h *IsolationHarness, ctx context.Context) { h.holdConnections(ctx, 2*neighborMaxConnections, "") }},
+	{"connections: incomplete requests", false, func(h *IsolationHarness, ctx context.Context) {
 		h.holdConnections(ctx, 2*neighborMaxConnections, "GET /healthz HTTP/1.1\r\nHo")
 	}},
-	{"connections: answers that nobody reads", false, func(h *IsolationHarness, ctx context.Context) {
+	{"connections: unread responses", false, func(h *IsolationHarness, ctx context.Context) {
 		h.holdConnections(ctx, 2*neighborMaxConnections, strings.Repeat("GET /openapi.yaml HTTP/1.1\r\nHost: x\r\n\r\n", 100))
 	}},
-	{"memory for bodies: reports that WhatsApp did not send", false, func(h *IsolationHarness, ctx context.Context) {
+	{"body memory: forged WhatsApp reports", false, func(h *IsolationHarness, ctx context.Context) {
 		h.holdConnections(ctx, 50, "POST /hooks/whatsapp HTTP/1.1\r\nHost: x\r\nX-Hub-Signature-256: sha256=00\r\nContent-Length: 4000000\r\n\r\n"+strings.Repeat("x", 100_000))
 	}},
-	{"memory for bodies: large and slow ones", false, func(h *IsolationHarness, ctx context.Context) {
+	{"body memory: large, slow uploads", false, func(h *IsolationHarness, ctx context.Context) {
 		h.holdConnections(ctx, 100, h.requestHeaders("POST /v1/messages", "Content-Type: application/json", "Content-Length: 250000")+strings.Repeat("x", 100_000))
 	}},
-	{"feeds", false, func(h *IsolationHarness, ctx context.Context) {
+	{"status streams", false, func(h *IsolationHarness, ctx context.Context) {
 		h.holdConnections(ctx, 200, h.requestHeaders("GET /v1/stream"))
 	}},
-	{"disk for answers: batches that read none", false, func(h *IsolationHarness, ctx context.Context) {
+	{"disk for batch responses: unread responses", false, func(h *IsolationHarness, ctx context.Context) {
 		for range 4 {
 			h.streamEndlessBatch(ctx, "{\n", false)
 		}
 	}},
-	{"lines of a batch: refused ones", false, func(h *IsolationHarness, ctx context.Context) {
+	{"batch lines: rejected lines", false, func(h *IsolationHarness, ctx context.Context) {
 		for range 4 {
 			h.streamEndlessBatch(ctx, `{"channel":"archive","body":"x"}`+"\n", true)
 		}
@@ -59,17 +60,17 @@ var NoisyNeighbors = []NoisyNeighbor{
 	{"requests: messages over the limit", false, func(h *IsolationHarness, ctx context.Context) {
 		h.floodRequests(ctx, http.MethodPost, "/v1/messages", `{"channel":"archive","body":"x"}`)
 	}},
-	{"questions: usage", false, func(h *IsolationHarness, ctx context.Context) { h.floodRequests(ctx, http.MethodGet, "/v1/usage", "") }},
-	{"questions: lists for an unused reference", false, func(h *IsolationHarness, ctx context.Context) {
+	{"queries: usage", false, func(h *IsolationHarness, ctx context.Context) { h.floodRequests(ctx, http.MethodGet, "/v1/usage", "") }},
+	{"queries: lists for an unused client_ref", false, func(h *IsolationHarness, ctx context.Context) {
 		h.floodRequests(ctx, http.MethodGet, "/v1/messages?client_ref=never", "")
 	}},
-	{"places of a channel: a receiver that never answers", false, func(h *IsolationHarness, _ context.Context) {
+	{"delivery slots: a receiver that never responds", false, func(h *IsolationHarness, _ context.Context) {
 		h.submitBatch(200, func(int) string { return `"channel":"webhook","to":"` + h.hangingReceiver.URL() + `/x"` })
 	}},
-	{"places of a channel: dead addresses", false, func(h *IsolationHarness, _ context.Context) {
+	{"delivery slots: unreachable URLs", false, func(h *IsolationHarness, _ context.Context) {
 		h.submitBatch(200, func(n int) string { return fmt.Sprintf(`"channel":"webhook","to":"http://127.0.2.%d:1/x"`, n+1) })
 	}},
-	{"a relay: refused mails", true, func(h *IsolationHarness, _ context.Context) {
+	{"SMTP relay: rejected recipients", true, func(h *IsolationHarness, _ context.Context) {
 		h.submitBatch(50, func(n int) string {
 			return fmt.Sprintf(`"channel":"email","subject":"s","to":"%s"`, rejectedRecipient(n))
 		})
@@ -85,7 +86,8 @@ func rejectedRecipient(n int) string {
 	return fmt.Sprintf("nobody-%d@example.org", n%numRejectedRecipients)
 }
 
-// IsolationHarness is an appliance with a customer who does nothing unusual, and one who does.
+// IsolationHarness is a node with two tenants: a victim that behaves normally, and a noisy
+// neighbor.
 type IsolationHarness struct {
 	*Node
 	victim, noisy             Target
@@ -95,7 +97,7 @@ type IsolationHarness struct {
 	workers                   sync.WaitGroup
 }
 
-// NewIsolationHarness starts one.
+// NewIsolationHarness starts the node, an SMTP server and the webhook receivers.
 func NewIsolationHarness(tb testing.TB) *IsolationHarness {
 	tb.Helper()
 	rules := sinktest.NewFaultRules(tb, 1)
@@ -117,8 +119,9 @@ func NewIsolationHarness(tb testing.TB) *IsolationHarness {
 	return h
 }
 
-// MeasureLatency sends the good customer's messages, n times one of each priority, while the neighbour does
-// their worst; nil means while nobody does. It returns how long each took to its receiver, sorted.
+// MeasureLatency sends n critical and n normal messages as the victim while the neighbor abuses its
+// resource. A nil neighbor measures the baseline. It returns the sorted latencies from submission
+// to delivery.
 func (h *IsolationHarness) MeasureLatency(
 	neighbor *NoisyNeighbor, useEmail bool, n int,
 ) (critical, normal []time.Duration) {
@@ -127,8 +130,8 @@ func (h *IsolationHarness) MeasureLatency(
 	defer h.workers.Wait()
 	defer cancel()
 	if neighbor != nil {
-		h.noisyAccounts++ // each with a plan that is not used yet
-		h.noisy = Target{h.URL, EnsureAccount(h.tb, h.Admin, fmt.Sprint("greedy-", h.noisyAccounts), "premium"), h.Client}
+		h.noisyAccounts++ // a new account each time, so that its quota is unused
+		h.noisy = Target{h.URL, EnsureAccount(h.tb, h.Admin, fmt.Sprint("noisy-", h.noisyAccounts), "premium"), h.Client}
 		neighbor.startAbuse(h, ctx)
 	}
 	for range n {
@@ -140,8 +143,8 @@ func (h *IsolationHarness) MeasureLatency(
 	return critical, normal
 }
 
-// submitAsVictim sends a message of the good customer's. The function that it returns waits until it has
-// arrived, and says how long it took.
+// submitAsVictim sends a message as the victim. The returned function waits until the message is
+// delivered and returns the time since its submission.
 func (h *IsolationHarness) submitAsVictim(priority string, useEmail bool) (waitForDelivery func() time.Duration) {
 	h.tb.Helper()
 	m, deliveryCount := map[string]any{"channel": "webhook", "to": h.receiver.URL() + "/x", "body": "x", "priority": priority}, h.receiver.TimesAccepted
@@ -152,17 +155,19 @@ func (h *IsolationHarness) submitAsVictim(priority string, useEmail bool) (waitF
 	id := h.MustSubmit(m)
 	return func() time.Duration {
 		h.tb.Helper()
-		pollUntil(h.tb, time.Minute, time.Millisecond, "a message beside others arrives", func() bool { return deliveryCount(id) > 0 })
+		pollUntil(h.tb, time.Minute, time.Millisecond, "the victim's message is delivered",
+			func() bool { return deliveryCount(id) > 0 })
 		return time.Since(start)
 	}
 }
 
-// requestHeaders is that of a request of the greedy customer.
+// requestHeaders returns the request line and headers of a request from the noisy tenant.
 func (h *IsolationHarness) requestHeaders(requestLine string, fields ...string) string {
 	return requestLine + " HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer " + h.noisy.APIKey + "\r\n" + strings.Join(append(fields, "", ""), "\r\n")
 }
 
-// connect connects from an address that is not the good customer's. It may be refused.
+// connect opens a connection from a different IP address than the victim's. It returns nil if the
+// connection fails.
 func (h *IsolationHarness) connect(ctx context.Context) net.Conn {
 	conn, err := (&net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 2)}}).DialContext(ctx, "tcp", h.Addr().String())
 	if err != nil {
@@ -181,7 +186,8 @@ func (h *IsolationHarness) holdConnections(ctx context.Context, connections int,
 	}
 }
 
-// streamEndlessBatch sends lines without end, and reads the answers or not.
+// streamEndlessBatch sends a batch request that repeats line forever. It reads the response only if
+// readResponses is set.
 func (h *IsolationHarness) streamEndlessBatch(ctx context.Context, line string, readResponses bool) {
 	conn := h.connect(ctx)
 	if conn == nil {
@@ -199,7 +205,7 @@ func (h *IsolationHarness) streamEndlessBatch(ctx context.Context, line string, 
 	})
 }
 
-// floodRequests asks the same again and again, from more connections than the plan has requests at a time.
+// floodRequests repeats one request on more connections than the plan's concurrency limit allows.
 func (h *IsolationHarness) floodRequests(ctx context.Context, method, path, body string) {
 	noisy := h.noisy
 	for range 120 {
@@ -211,7 +217,7 @@ func (h *IsolationHarness) floodRequests(ctx context.Context, method, path, body
 	}
 }
 
-// submitBatch has the greedy customer send messages, as one batch.
+// submitBatch sends n messages in one batch as the noisy tenant.
 func (h *IsolationHarness) submitBatch(n int, fieldsFor func(int) string) {
 	h.tb.Helper()
 	var lines strings.Builder

@@ -19,8 +19,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Network is a switch with machines on it, each a network namespace of its own:
-// what happens to their traffic happens to nothing else. It needs root.
+// Network is a virtual switch that connects hosts. Each host is a separate network namespace, so
+// injected network faults affect nothing else on the machine. It requires root.
 type Network struct {
 	tb    testing.TB
 	name  string
@@ -28,8 +28,8 @@ type Network struct {
 	lossy bool
 }
 
-// NewNetwork makes a network of so many machines, numbered from 1. It is removed
-// when the test ends.
+// NewNetwork creates a network with the given number of hosts, numbered from 1. It is removed when
+// the test ends.
 func NewNetwork(tb testing.TB, hosts int) *Network {
 	tb.Helper()
 	testenv.RequireRoot(tb)
@@ -38,7 +38,8 @@ func NewNetwork(tb testing.TB, hosts int) *Network {
 	n := &Network{tb: tb, name: fmt.Sprintf("fb%d-%08x", os.Getpid(), rand.Uint32()), hosts: hosts}
 	tb.Cleanup(func() {
 		for _, namespace := range append([]string{n.hubNamespace()}, n.namespaces()...) {
-			_ = exec.Command("ip", "netns", "del", namespace).Run() // one that was never made is gone already
+			// Fails if the namespace was never created.
+			_ = exec.Command("ip", "netns", "del", namespace).Run()
 		}
 	})
 	n.run("ip", "netns", "add", n.hubNamespace())
@@ -59,7 +60,7 @@ func NewNetwork(tb testing.TB, hosts int) *Network {
 
 func (n *Network) hubNamespace() string { return n.name + "-hub" }
 
-// Namespace is the name of a machine's.
+// Namespace returns the name of a host's network namespace.
 func (n *Network) Namespace(host int) string { return fmt.Sprintf("%s-%d", n.name, host) }
 
 func (n *Network) namespaces() (all []string) {
@@ -69,10 +70,10 @@ func (n *Network) namespaces() (all []string) {
 	return all
 }
 
-// HostAddress is a machine's in any Network.
+// HostAddress returns the IP address of a host, which is the same in every Network.
 func HostAddress(host int) string { return fmt.Sprintf("10.77.0.%d", host) }
 
-// Address is a machine's.
+// Address returns the IP address of a host.
 func (n *Network) Address(host int) string { return HostAddress(host) }
 
 func macAddress(host int) string { return fmt.Sprintf("02:00:00:00:00:%02x", host) }
@@ -84,11 +85,11 @@ func (n *Network) run(args ...string) {
 	}
 }
 
-// Cut loses what one machine sends to another, and says nothing of it. The other
-// way goes on.
+// Cut silently drops all packets that one host sends to another. The opposite direction is not
+// affected.
 func (n *Network) Cut(from, to int) { n.setARPEntry(from, to, "02:00:00:00:00:ff") }
 
-// Heal undoes all cuts, and losses.
+// Heal undoes Cut, Isolate and DropPackets.
 func (n *Network) Heal() {
 	n.tb.Helper()
 	if n.lossy {
@@ -106,13 +107,13 @@ func (n *Network) Heal() {
 	}
 }
 
-// setARPEntry says which hardware address a machine sends to for another's.
+// setARPEntry sets the MAC address that host from uses to reach host to.
 func (n *Network) setARPEntry(from, to int, mac string) {
 	n.tb.Helper()
 	n.run("ip", "-n", n.Namespace(from), "neigh", "replace", n.Address(to), "lladdr", mac, "dev", "eth0", "nud", "permanent")
 }
 
-// Isolate cuts a machine off from all others, both ways.
+// Isolate cuts a host off from all others, in both directions.
 func (n *Network) Isolate(host int) {
 	n.tb.Helper()
 	for other := range n.hosts {
@@ -123,8 +124,7 @@ func (n *Network) Isolate(host int) {
 	}
 }
 
-// DropPackets loses so many of a hundred packets that reach a machine from another, each by
-// chance, until Heal.
+// DropPackets randomly drops the given percentage of the packets between hosts, until Heal.
 func (n *Network) DropPackets(percent int) {
 	n.tb.Helper()
 	for _, namespace := range n.namespaces() {
@@ -135,29 +135,29 @@ func (n *Network) DropPackets(percent int) {
 	n.lossy = true
 }
 
-// DroppedPackets is how many packets Lose has lost so far.
+// DroppedPackets returns the number of packets that DropPackets has dropped so far.
 func (n *Network) DroppedPackets() (packets int) {
 	n.tb.Helper()
 	for _, namespace := range n.namespaces() {
 		out, err := exec.Command("ip", "netns", "exec", namespace, "/usr/sbin/nft", "list", "counter", "inet", "loss", "lost").Output()
 		if err != nil {
-			n.tb.Fatalf("count lost packets: %v", err)
+			n.tb.Fatalf("count dropped packets: %v", err)
 		}
 		_, after, _ := strings.Cut(string(out), "packets ")
 		count, _, _ := strings.Cut(after, " ")
 		lost, err := strconv.Atoi(count)
 		if err != nil {
-			n.tb.Fatalf("count lost packets: %v in %q", err, out)
+			n.tb.Fatalf("count dropped packets: %v in %q", err, out)
 		}
 		packets += lost
 	}
 	return packets
 }
 
-// pingTimeout is far beyond what a packet needs on a machine that is busy.
+// pingTimeout is much longer than a round trip takes, even on a busy machine.
 const pingTimeout = 2 * time.Second
 
-// Ping reports whether a packet gets from one machine to the other and back.
+// Ping reports whether a packet can travel from one host to the other and back.
 func (n *Network) Ping(from, to int) bool {
 	ctx, cancel := context.WithTimeout(context.Background(), pingTimeout)
 	defer cancel()
@@ -168,7 +168,8 @@ func (n *Network) Ping(from, to int) bool {
 	return err == nil || errors.Is(err, unix.ECONNREFUSED)
 }
 
-// Listen opens a port on a machine, for a service that is there and runs in the test.
+// Listen opens a TCP port on a host, for a server that runs in the test process but appears to be
+// on that host.
 func (n *Network) Listen(host, port int) (l net.Listener) {
 	n.tb.Helper()
 	err := runInNamespace(n.Namespace(host), func() (err error) {
@@ -176,12 +177,12 @@ func (n *Network) Listen(host, port int) (l net.Listener) {
 		return err
 	})
 	if err != nil {
-		n.tb.Fatalf("listen on machine %d: %v", host, err)
+		n.tb.Fatalf("listen on host %d: %v", host, err)
 	}
 	return l
 }
 
-// dialInNamespace dials from within a namespace.
+// dialInNamespace opens a TCP connection from within a network namespace.
 func dialInNamespace(ctx context.Context, namespace, address string) (conn net.Conn, err error) {
 	err = runInNamespace(namespace, func() (err error) {
 		conn, err = (&net.Dialer{Timeout: responseTimeout}).DialContext(ctx, "tcp", address)
@@ -190,9 +191,12 @@ func dialInNamespace(ctx context.Context, namespace, address string) (conn net.C
 	return conn, err
 }
 
-// runInNamespace has f open a socket or start a process in a namespace, where that stays.
+// runInNamespace calls f in a network namespace. Sockets that f opens and processes that it starts
+// remain in that namespace.
 func runInNamespace(namespace string, f func() error) error {
-	runtime.LockOSThread() // a thread that could not go back is not unlocked, and so ends with its goroutine
+	// If the thread cannot return to its original namespace, it stays locked and exits with its
+	// goroutine.
+	runtime.LockOSThread()
 	originalNS, err := os.Open("/proc/thread-self/ns/net")
 	if err != nil {
 		return err

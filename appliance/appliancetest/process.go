@@ -21,30 +21,31 @@ import (
 	"forebay/sink/sinktest/freeport"
 )
 
-// Process is an appliance in a process of its own: the real binary.
+// Process is a node that runs the real forebay binary in a separate process.
 type Process struct {
-	namespace string // of the network; empty means the test's
+	namespace string // network namespace; empty means that of the test process
 	URL       string
 	OpsURL    string
 	APIKey    string
 	DataDir   string // data_dir
 
 	Client    *http.Client
-	Anomalies *anomalytest.Watcher // a catch of a safety net fails the test, unless it is expected here
+	Anomalies *anomalytest.Watcher // fails the test on any anomaly that the test does not expect
 
 	tb        testing.TB
 	env       []string
-	fileLimit uint64  // RLIMIT_NOFILE of the process; 0 means that of the test
-	cgroup    *Cgroup // nil means that of the test
-	clock     *Clock  // nil means that of the machine
+	fileLimit uint64  // RLIMIT_NOFILE; 0 inherits the limit of the test process
+	cgroup    *Cgroup // nil inherits the control group of the test process
+	clock     *Clock  // nil means the machine's clock
 	cmd       *exec.Cmd
 	mu        sync.Mutex
-	logTail   []string // of what it logged
+	logTail   []string // the last lines of log output
 	done      chan error
 }
 
-// binaryEnvVar names the forebay command that tests run; without it, it is built. It has
-// not the prefix of settings, which the command would look at.
+// binaryEnvVar is the environment variable with the path of the forebay binary that tests run. If
+// it is unset, Binary builds the binary. The name avoids the prefix FOREBAY_, because forebay would
+// treat it as a setting.
 const binaryEnvVar = "FOREBAYTEST_BINARY"
 
 var binaryBuild struct {
@@ -53,8 +54,8 @@ var binaryBuild struct {
 	err  error
 }
 
-// Binary returns the path of the forebay command, and builds it first if nobody has: once
-// for a test binary.
+// Binary returns the path of the forebay binary. Unless FOREBAYTEST_BINARY is set, the first call
+// in a test process builds it.
 func Binary(tb testing.TB) string {
 	tb.Helper()
 	binaryBuild.once.Do(func() {
@@ -78,19 +79,20 @@ func Binary(tb testing.TB) string {
 	return binaryBuild.path
 }
 
-// RemoveBinary is for TestMain, after the last test.
+// RemoveBinary deletes the binary that Binary has built. TestMain calls it after the last test.
 func RemoveBinary() {
 	if binaryBuild.path != "" && binaryBuild.path != os.Getenv(binaryEnvVar) {
 		os.RemoveAll(filepath.Dir(binaryBuild.path))
 	}
 }
 
-// UnreachableDatabase is the setting of a database that is not there: the appliance accepts and keeps.
+// UnreachableDatabase is a setting that points to a database that does not exist. The node accepts
+// messages and keeps them in the WAL.
 const UnreachableDatabase = "FOREBAY_DATABASE_URL=postgres://127.0.0.1:1/none"
 
-// StartProcess starts an appliance with its data in dir and these settings (such
-// as FOREBAY_BUFFER_CAPACITY=100), waits until it is ready, and makes the
-// account "acme" with a key. It is killed when the test ends.
+// StartProcess starts a node with the data directory dir and the given settings (environment
+// variables such as FOREBAY_BUFFER_CAPACITY=100), waits until it is ready, and creates the account
+// "acme" with an API key. The process is killed when the test ends.
 func StartProcess(tb testing.TB, dir string, settings ...string) *Process {
 	tb.Helper()
 	p := NewProcess(tb, dir, settings...)
@@ -98,7 +100,7 @@ func StartProcess(tb testing.TB, dir string, settings ...string) *Process {
 	return p
 }
 
-// StartWithAccount starts a process for the first time and makes the account "acme" with a
+// StartWithAccount starts the process for the first time and creates the account "acme" with an API
 // key.
 func (p *Process) StartWithAccount() {
 	p.tb.Helper()
@@ -106,7 +108,7 @@ func (p *Process) StartWithAccount() {
 	p.APIKey = p.EnsureDefaultAccount()
 }
 
-// NewProcess prepares the same and starts nothing.
+// NewProcess prepares a process like StartProcess, but does not start it.
 func NewProcess(tb testing.TB, dir string, settings ...string) *Process {
 	tb.Helper()
 	api, ops := freeport.Address(tb), freeport.Address(tb)
@@ -119,7 +121,7 @@ func NewProcess(tb testing.TB, dir string, settings ...string) *Process {
 	}
 	p.env = append(os.Environ(), "FOREBAY_CONFIG="+config, "FOREBAY_DATA_DIR="+dir, "FOREBAY_HTTP_LISTEN="+api,
 		"FOREBAY_HTTP_OPS_LISTEN="+ops, "FOREBAY_BUFFER_MIN_FREE_DISK_BYTES=256MiB", "FOREBAY_HTTP_SHUTDOWN_DELAY=0s",
-		// Not in the way of tests of other things.
+		// The limits are high enough not to affect tests that are not about rate limiting.
 		"FOREBAY_RATE_LIMITING_PLANS={test: {requests_per_minute: 100000000, burst: 1000000, concurrent: 100000}}")
 	p.env = append(p.env, settings...)
 	p.Anomalies = anomalytest.Watch(tb)
@@ -127,17 +129,16 @@ func NewProcess(tb testing.TB, dir string, settings ...string) *Process {
 	return p
 }
 
-// LimitFiles sets how many files the process may open when it is started next,
-// with prlimit: soft and hard limit.
+// LimitFiles sets the soft and hard limit on open files (with prlimit) for the next start.
 func (p *Process) LimitFiles(n uint64) { p.fileLimit = n }
 
-// SetCgroup puts the process into a control group when it is started next.
+// SetCgroup makes the process run in the control group g, beginning with its next start.
 func (p *Process) SetCgroup(g *Cgroup) { p.cgroup = g }
 
 // SetEnv changes settings for the next start.
 func (p *Process) SetEnv(settings ...string) { p.env = append(p.env, settings...) }
 
-// SetNamespace puts the process into a network namespace, and its client too.
+// SetNamespace makes both the process and its HTTP client use the named network namespace.
 func (p *Process) SetNamespace(name string) {
 	p.namespace = name
 	p.Client.Transport.(*http.Transport).DialContext = func(ctx context.Context, _, address string) (net.Conn, error) {
@@ -145,12 +146,13 @@ func (p *Process) SetNamespace(name string) {
 	}
 }
 
-// AsNode is the process for those that ask the public API. It has no Admin.
+// AsNode returns a Node for calling the process's public API and metrics endpoint. The Node's Admin
+// is not set.
 func (p *Process) AsNode() *Node {
 	return &Node{URL: p.URL, OpsURL: p.OpsURL, APIKey: p.APIKey, Client: p.Client, tb: p.tb}
 }
 
-// Target is the process as a client sees it.
+// Target returns what a client needs to send requests to the process's public API.
 func (p *Process) Target() Target { return Target{p.URL, p.APIKey, p.Client} }
 
 // Start starts the process and waits until it is ready.
@@ -160,7 +162,7 @@ func (p *Process) Start() {
 	p.WaitUntilReady(60 * time.Second)
 }
 
-// Spawn starts the process and does not wait.
+// Spawn starts the process without waiting until it is ready.
 func (p *Process) Spawn() {
 	p.tb.Helper()
 	p.cmd = p.Command("serve")
@@ -200,8 +202,8 @@ func (p *Process) Spawn() {
 	}(p.cmd, p.done)
 }
 
-// Command is any forebay command with the environment of this process: the same
-// configuration, so the same data and admin socket.
+// Command returns a forebay command that has the environment of this process, and therefore the
+// same configuration, data directory and admin socket.
 func (p *Process) Command(args ...string) *exec.Cmd {
 	p.tb.Helper()
 	cmd := exec.Command(Binary(p.tb), args...)
@@ -209,7 +211,8 @@ func (p *Process) Command(args ...string) *exec.Cmd {
 	return cmd
 }
 
-// Output runs a forebay command on the machine of this process, and returns what it says.
+// Output runs a forebay command in the network namespace of this process and returns its combined
+// stdout and stderr.
 func (p *Process) Output(args ...string) (out []byte, err error) {
 	p.tb.Helper()
 	cmd := p.Command(args...)
@@ -227,14 +230,15 @@ func (p *Process) Output(args ...string) (out []byte, err error) {
 
 const (
 	maxTailLines  = 40
-	maxCrashLines = 60 // of a crash the beginning counts, not the end
+	maxCrashLines = 60 // after a crash, the first lines matter, not the last
 )
 
 func (p *Process) captureLog(r io.Reader) {
 	lines := bufio.NewScanner(r)
 	lines.Buffer(nil, 1<<20)
 	crashLines := 0
-	var fullLog io.Writer = io.Discard // DEV
+	var fullLog io.Writer = io.Discard
+	// For debugging, FOREBAYTEST_LOGS names a directory that receives the complete log output.
 	if dir := os.Getenv("FOREBAYTEST_LOGS"); dir != "" {
 		fullLog, _ = os.OpenFile(filepath.Join(dir, strings.ReplaceAll(p.DataDir, "/", "_")), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
 	}
@@ -256,14 +260,14 @@ func (p *Process) captureLog(r io.Reader) {
 	}
 }
 
-// LogTail is the end of what the process has logged.
+// LogTail returns the last lines that the process has logged.
 func (p *Process) LogTail() string {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return strings.Join(p.logTail, "\n")
 }
 
-// WaitForStore waits until the store is up. A process is ready without it.
+// WaitForStore waits until the store is up. A node reports ready before that.
 func (p *Process) WaitForStore() {
 	p.tb.Helper()
 	c := p.Admin()
@@ -274,7 +278,8 @@ func (p *Process) WaitForStore() {
 	})
 }
 
-// WaitUntilReady waits until /readyz says so.
+// WaitUntilReady waits until /readyz returns 200. It fails the test if the process exits first or
+// the timeout expires.
 func (p *Process) WaitUntilReady(timeout time.Duration) {
 	p.tb.Helper()
 	deadline := time.Now().Add(timeout)
@@ -282,7 +287,7 @@ func (p *Process) WaitUntilReady(timeout time.Duration) {
 		select {
 		case err := <-p.done:
 			p.done <- err
-			p.tb.Fatalf("forebay ended: %v\n%s", err, p.LogTail())
+			p.tb.Fatalf("forebay exited: %v\n%s", err, p.LogTail())
 		case <-time.After(20 * time.Millisecond):
 		}
 		if r, err := p.Client.Get(p.URL + "/readyz"); err == nil {
@@ -298,7 +303,8 @@ func (p *Process) WaitUntilReady(timeout time.Duration) {
 	}
 }
 
-// EnsureDefaultAccount makes the account "acme", if it is not there, and returns a new key of it.
+// EnsureDefaultAccount creates the account "acme" if it does not exist, and returns a new API key
+// for it.
 func (p *Process) EnsureDefaultAccount() string {
 	p.tb.Helper()
 	c := p.Admin()
@@ -306,12 +312,12 @@ func (p *Process) EnsureDefaultAccount() string {
 	return EnsureAccount(p.tb, c, "acme", "test")
 }
 
-// Admin returns a client of the admin socket.
+// Admin returns a client for the process's admin socket.
 func (p *Process) Admin() Admin {
 	return NewAdmin(filepath.Join(p.DataDir, "admin.sock"))
 }
 
-// Kill kills the process as kill -9 does, and waits until it is gone.
+// Kill sends SIGKILL to the process and waits until it has exited.
 func (p *Process) Kill() {
 	if p.cmd == nil || p.cmd.Process == nil {
 		return
@@ -320,25 +326,26 @@ func (p *Process) Kill() {
 	p.Wait()
 }
 
-// Signal sends a signal.
+// Signal sends the signal s to the process.
 func (p *Process) Signal(s syscall.Signal) { p.cmd.Process.Signal(s) }
 
-// Wait waits until the process has ended and returns how.
+// Wait waits until the process has exited and returns the error from exec.Cmd.Wait.
 func (p *Process) Wait() error {
 	err := <-p.done
 	p.done <- err
 	return err
 }
 
-// IsExiting reports whether the process has come to its end, be it that threads of it, its
-// first among them, still hang in the kernel. None runs or sleeps then (proc(5), stat).
+// IsExiting reports whether the process has exited or is exiting, even if some of its threads,
+// including the main thread, are still blocked in the kernel. In that case no thread is in state R
+// or S (see stat in proc(5)).
 func (p *Process) IsExiting() bool {
 	threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/stat", p.PID()))
 	return !slices.ContainsFunc(threads, func(path string) bool {
-		text, _ := os.ReadFile(path) // none means the thread has ended
+		text, _ := os.ReadFile(path) // a read error means that the thread has exited
 		return strings.Contains(string(text), ") R ") || strings.Contains(string(text), ") S ")
 	})
 }
 
-// PID is the number of the process.
+// PID returns the process ID.
 func (p *Process) PID() int { return p.cmd.Process.Pid }

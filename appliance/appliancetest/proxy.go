@@ -8,27 +8,28 @@ import (
 	"testing"
 )
 
-// SocketProxy is one node's way to a server behind a Unix socket. While it is cut, nothing passes,
-// and nobody is told: connections stay open and can be made.
+// SocketProxy forwards one node's connections to a server's Unix socket. While the proxy is cut, it
+// forwards no data and neither side is notified: connections stay open, and new connections
+// succeed.
 type SocketProxy struct {
-	Dir string // has a socket of the same name as the server's
+	Dir string // contains the proxy's socket, which has the same name as the server's
 
-	forwardMu sync.RWMutex // held for reading by what passes
+	forwardMu sync.RWMutex // read-locked while forwarding data, write-locked while cut
 }
 
-// NewSocketProxy makes a wire to the socket at path, until the test ends.
+// NewSocketProxy starts a proxy for the socket at path. It runs until the test ends.
 func NewSocketProxy(tb testing.TB, path string) *SocketProxy {
 	tb.Helper()
 	p := &SocketProxy{Dir: tb.TempDir()}
 	l, err := net.Listen("unix", filepath.Join(p.Dir, filepath.Base(path)))
 	if err != nil {
-		tb.Fatalf("listen for a wire: %v", err)
+		tb.Fatalf("listen on proxy socket: %v", err)
 	}
 	p.Serve(tb, l, path)
 	return p
 }
 
-// Serve passes on what comes to a listener to the socket at path, until the test ends.
+// Serve forwards the connections that l accepts to the socket at path, until the test ends.
 func (p *SocketProxy) Serve(tb testing.TB, l net.Listener, path string) {
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
@@ -40,18 +41,20 @@ func (p *SocketProxy) Serve(tb testing.TB, l net.Listener, path string) {
 				return
 			}
 			server, err := net.Dial("unix", path)
-			if err != nil { // it is down
+			if err != nil { // the server is down
 				client.Close()
 				continue
 			}
-			context.AfterFunc(ctx, func() { client.Close(); server.Close() }) // a machine that was cut off ends none
+			// A host that was cut off never closes its connections, so close them when the test
+			// ends.
+			context.AfterFunc(ctx, func() { client.Close(); server.Close() })
 			running.Go(func() { p.forward(client, server) })
 			running.Go(func() { p.forward(server, client) })
 		}
 	})
 }
 
-// forward carries bytes until either side ends.
+// forward copies data in one direction until either connection fails or is closed.
 func (p *SocketProxy) forward(from, to net.Conn) {
 	defer from.Close()
 	defer to.Close()
@@ -67,8 +70,8 @@ func (p *SocketProxy) forward(from, to net.Conn) {
 	}
 }
 
-// Cut cuts the wire until Heal.
+// Cut stops forwarding data until Heal is called.
 func (p *SocketProxy) Cut() { p.forwardMu.Lock() }
 
-// Heal lets pass what waits and all that comes.
+// Heal resumes forwarding, starting with the data that was held back.
 func (p *SocketProxy) Heal() { p.forwardMu.Unlock() }

@@ -12,15 +12,15 @@ import (
 	"forebay/wal/message"
 )
 
-// Row is a message as it stands in a store.
+// Row is a message as it is recorded in the store.
 type Row struct {
 	ID, ClientRef, Priority, Status, Body string
 	Seq                                   uint64
 	StoredAt                              int64 // Unix µs
 }
 
-// PostgresRows reads every row of the database at url, in the order of
-// acceptance, past the appliance's own code.
+// PostgresRows reads all messages from the database at url, in order of acceptance. It queries the
+// database directly, without using Forebay's store code.
 func PostgresRows(tb testing.TB, url string) []Row {
 	tb.Helper()
 	ctx := context.Background()
@@ -44,8 +44,8 @@ func PostgresRows(tb testing.TB, url string) []Row {
 	return rows
 }
 
-// EmbeddedRows reads every message of the embedded store in a data directory
-// whose appliance is stopped.
+// EmbeddedRows reads all messages from the embedded store in a data directory. The node must be
+// stopped.
 func EmbeddedRows(tb testing.TB, dataDir string) []Row {
 	tb.Helper()
 	store, err := embedded.Open(embedded.Config{Dir: filepath.Join(dataDir, "store")})

@@ -11,15 +11,14 @@ import (
 	"forebay/appliance/testenv"
 )
 
-// DiskStall is a disk that has stopped answering one process.
+// DiskStall simulates a disk that has stopped responding, for one process.
 type DiskStall struct {
-	traceFile string // file
+	traceFile string // output file of strace
 	cmd       *exec.Cmd
 }
 
-// StallDisk has the disk of the process stop: from now on every sync of it takes
-// as long as given, by strace, which needs leave to trace (root). It returns once
-// all threads are traced.
+// StallDisk uses strace to delay every sync call of the process by syncDelay. It requires root for
+// ptrace, and returns once all threads are traced.
 func (p *Process) StallDisk(syncDelay time.Duration) *DiskStall {
 	p.tb.Helper()
 	testenv.RequireRoot(p.tb)
@@ -27,7 +26,7 @@ func (p *Process) StallDisk(syncDelay time.Duration) *DiskStall {
 	const syscalls = "fsync,fdatasync,msync"
 	s.cmd = exec.Command(testenv.RequireProgram(p.tb, "strace"), "-f", "-o", s.traceFile, "-e", "trace="+syscalls,
 		"-e", fmt.Sprintf("inject=%s:delay_enter=%d", syscalls, syncDelay.Microseconds()), "-p", fmt.Sprint(p.PID()))
-	stderrFile := filepath.Join(p.tb.TempDir(), "said")
+	stderrFile := filepath.Join(p.tb.TempDir(), "stderr")
 	out, err := os.Create(stderrFile)
 	if err != nil {
 		p.tb.Fatal(err)
@@ -45,8 +44,8 @@ func (p *Process) StallDisk(syncDelay time.Duration) *DiskStall {
 	return s
 }
 
-// End has the disk run again; what was under way goes on at once. It may be
-// called again, and after the process has ended.
+// End ends the stall, and the delayed syncs continue immediately. It may be called more than once,
+// and after the process has exited.
 func (s *DiskStall) End() {
 	if s.cmd.ProcessState == nil {
 		s.cmd.Process.Kill()
@@ -54,7 +53,7 @@ func (s *DiskStall) End() {
 	}
 }
 
-// StalledSyncs is how many syncs were held up so far.
+// StalledSyncs returns the number of syncs that have been delayed so far.
 func (s *DiskStall) StalledSyncs() int {
 	text, err := os.ReadFile(s.traceFile)
 	if err != nil {

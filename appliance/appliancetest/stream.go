@@ -9,21 +9,21 @@ import (
 	"sync"
 )
 
-// StatusStream reads an account's /v1/events until the test ends.
+// StatusStream collects an account's status updates from /v1/stream until the test ends.
 type StatusStream struct {
-	mu   sync.Mutex // guards what follows
+	mu   sync.Mutex // guards text
 	text strings.Builder
 }
 
-// OpenStream opens the feed of the node's account.
+// OpenStream opens the status stream of the node's account.
 func (n *Node) OpenStream() *StatusStream {
 	n.tb.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
 	req, err := http.NewRequestWithContext(ctx, "GET", n.URL+"/v1/stream", nil)
-	n.must("make a request", err)
+	n.must("create request", err)
 	req.Header.Set("Authorization", "Bearer "+n.APIKey)
 	resp, err := n.Client.Do(req)
-	n.must("open the feed", err)
+	n.must("open status stream", err)
 	stream, done := &StatusStream{}, make(chan struct{})
 	go func() {
 		defer close(done)
@@ -42,7 +42,8 @@ func (n *Node) OpenStream() *StatusStream {
 	return stream
 }
 
-// First is the data of the first event of that kind; empty means none came yet.
+// First returns the data of the first server-sent event of the given kind, or "" if none has
+// arrived yet.
 func (s *StatusStream) First(kind string) string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -55,7 +56,7 @@ func (s *StatusStream) First(kind string) string {
 
 var statusUpdatePattern = regexp.MustCompile(`(?m)^event: (message\.\w+)\ndata: (.*)$`)
 
-// UpdateKinds are the kinds of a message's events, in order.
+// UpdateKinds returns the kinds of the status updates that have arrived for a message, in order.
 func (s *StatusStream) UpdateKinds(id string) (kinds []string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -19,16 +19,16 @@ import (
 	"forebay/wal/message"
 )
 
-// WebhookReceiver takes signed webhooks and keeps account of them.
+// WebhookReceiver is an HTTP server that accepts and records webhooks that have a signature header.
 type WebhookReceiver struct {
 	*httptest.Server
-	mu           sync.Mutex // guards what follows
+	mu           sync.Mutex // guards the fields below
 	bodiesByPath map[string][]string
 	countByID    map[string]int
 	failuresLeft map[string]int
 }
 
-// NewWebhookReceiver starts one, until the test ends.
+// NewWebhookReceiver starts a receiver that runs until the test ends.
 func NewWebhookReceiver(tb testing.TB) *WebhookReceiver {
 	r := &WebhookReceiver{bodiesByPath: map[string][]string{}, countByID: map[string]int{}, failuresLeft: map[string]int{}}
 	r.Server = sim.NewServer(tb, r)
@@ -52,42 +52,43 @@ func (r *WebhookReceiver) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 	r.countByID[req.Header.Get("webhook-id")]++
 }
 
-// FailNext answers the next calls of a path with 503.
+// FailNext makes the receiver respond with 503 to the given number of subsequent requests for path.
 func (r *WebhookReceiver) FailNext(path string, times int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.failuresLeft[path] = times
 }
 
-// Bodies returns the bodies that were taken at a path.
+// Bodies returns the bodies of the requests that were accepted at path.
 func (r *WebhookReceiver) Bodies(path string) []string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return slices.Clone(r.bodiesByPath[path])
 }
 
-// DeliveryCounts is how often each message was taken.
+// DeliveryCounts returns how many times each message was delivered, by message ID.
 func (r *WebhookReceiver) DeliveryCounts() map[string]int {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return maps.Clone(r.countByID)
 }
 
-// DeliveryCount is how often one message has arrived.
+// DeliveryCount returns how many times the given message was delivered.
 func (r *WebhookReceiver) DeliveryCount(id string) int {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.countByID[id]
 }
 
-// WithWebhooks lets a node call receivers of a test, and try again soon.
+// WithWebhooks is an Option that allows webhooks to plain HTTP receivers on loopback and shortens
+// the retry backoff.
 func WithWebhooks(c *config.Config) {
 	c.Channels.Webhook.AllowCIDRs, c.Channels.Webhook.AllowHTTP = []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}, true
 	c.Delivery.BaseDelay, c.Delivery.MaxDelay = 20*time.Millisecond, 200*time.Millisecond
 }
 
-// EndpointRequest asks the public API about the endpoints of the account "acme", and decodes the answer,
-// which must be a success. The path goes on after /v1/endpoints.
+// EndpointRequest sends a request to /v1/endpoints, followed by path, as the account "acme". The
+// request must succeed. It returns the decoded response.
 func EndpointRequest[T any](n *Node, method, path string, fields map[string]any) (response T) {
 	n.tb.Helper()
 	body := ""
@@ -106,7 +107,7 @@ func EndpointRequest[T any](n *Node, method, path string, fields map[string]any)
 	return response
 }
 
-// AddEndpoint adds an endpoint with an address, and returns its id and its secret.
+// AddEndpoint registers an endpoint with the given URL, and returns its ID and signing secret.
 func (n *Node) AddEndpoint(url string) (id, secret string) {
 	n.tb.Helper()
 	id = EndpointRequest[httpapi.EndpointView](n, "POST", "", map[string]any{"url": url}).ID

@@ -1,5 +1,5 @@
-// Package testenv tells tests about the environment they run in: which programs are installed,
-// whether they run as root, and how much random testing is wanted.
+// Package testenv describes the environment that tests run in: which programs are installed,
+// whether the tests run as root, and how many rounds randomized tests should run.
 //
 // A test that lacks a prerequisite is skipped with a message that names the prerequisite. The make
 // targets list these messages, and count a skipped test as a failure if CI=true.
@@ -13,8 +13,8 @@ import (
 	"testing"
 )
 
-// RequireProgram returns the path of an installed program, or skips the test. It searches PATH and then
-// the directories for system programs, which are not in an ordinary user's PATH on Debian.
+// RequireProgram returns the path of an installed program, or skips the test. It searches PATH and
+// then the directories for system programs, which are not in an ordinary user's PATH on Debian.
 func RequireProgram(tb testing.TB, name string) string {
 	tb.Helper()
 	for _, dir := range []string{"", "/usr/sbin/", "/sbin/"} {
@@ -49,8 +49,8 @@ func Seed(tb testing.TB) uint64 {
 	return seed
 }
 
-// Rounds returns how often a randomized test repeats: many times if the tests were built with the
-// soak tag, and a few times otherwise.
+// Rounds returns the number of times that a randomized test repeats: many if the tests were built
+// with the soak tag, and few otherwise.
 func Rounds(few, many int) int {
 	if soakBuild {
 		return many

@@ -162,10 +162,10 @@ func (c *backendConn) Read(p []byte) (int, error) {
 	}
 	for c.pid != 0 && !c.waitReadable(timeout) {
 		if c.copyState.Load() != copyIdle { // a partition may be holding back the rest of the data
-			return 0, sim.ErrServerWaits
+			return 0, sim.ErrServerBlocked
 		}
 		if c.waitingForLock = c.monitor.isWaiting(c.pid); c.waitingForLock {
-			return 0, sim.ErrServerWaits
+			return 0, sim.ErrServerBlocked
 		}
 		timeout = pollTimeout
 	}

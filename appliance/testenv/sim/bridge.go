@@ -7,17 +7,17 @@ import (
 	"time"
 )
 
-// ErrServerWaits is returned by the Read method of a bridged connection if the real server cannot
+// ErrServerBlocked is returned by the Read method of a bridged connection if the real server cannot
 // respond before something else happens in the simulation, for example before another client
 // releases a lock.
-var ErrServerWaits = errors.New("the server waits for another client")
+var ErrServerBlocked = errors.New("server is blocked on another client")
 
 // Bridge makes a real server reachable as a host of the network, at the path of a Unix socket.
 // The dial function connects to the real server.
 //
 // The clock stands still while a client waits for the real connection, so the server responds in
 // no virtual time, however busy the machine is. This requires a protocol in which clients read
-// only after they have sent a request. To let the clock advance, Read returns ErrServerWaits; the
+// only after they have sent a request. To let the clock advance, Read returns ErrServerBlocked; the
 // read is then repeated after a virtual pause.
 func (n *Network) Bridge(host, path string, dial func() (net.Conn, error)) {
 	n.mu.Lock()
@@ -26,9 +26,10 @@ func (n *Network) Bridge(host, path string, dial func() (net.Conn, error)) {
 }
 
 // Filler is implemented by a bridged connection whose client sometimes holds a mutex while it
-// reads. Such a read would stop the clock if it blocked, so it gets a message without meaning.
+// reads. Such a read would stop the virtual clock if it blocked, so it receives a no-op protocol
+// message (filler data) instead.
 type Filler interface {
-	// ObserveWrite is called with what the client writes, even during a partition.
+	// ObserveWrite is called with the data that the client writes, even during a partition.
 	ObserveWrite(p []byte)
 	// Fill is called when a read is about to block. It returns the data to read instead, or nil.
 	Fill() []byte
@@ -57,7 +58,7 @@ type bridgedConn struct {
 	server     net.Conn
 	sendMu     sync.Mutex // keeps the writes to server in order
 	unsent     []byte     // written during a partition; guarded by Network.mu
-	fillerData []byte     // from Filler.Fill, and not read yet
+	fillerData []byte     // returned by Filler.Fill and not read yet
 }
 
 func (b *bridgedConn) Write(p []byte) (int, error) {
@@ -79,7 +80,7 @@ func (b *bridgedConn) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// flush sends what has been written, unless there is a partition.
+// flush sends the buffered writes to the real server, unless there is a partition.
 func (b *bridgedConn) flush() error {
 	b.sendMu.Lock()
 	defer b.sendMu.Unlock()
@@ -111,7 +112,7 @@ func (b *bridgedConn) Read(p []byte) (int, error) {
 			return 0, err
 		}
 		n, err := b.server.Read(p)
-		if !errors.Is(err, ErrServerWaits) {
+		if !errors.Is(err, ErrServerBlocked) {
 			return n, err
 		}
 		if !b.hasFillerData() {

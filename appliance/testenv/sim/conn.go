@@ -9,8 +9,8 @@ import (
 	"time"
 )
 
-// bufferSize is how many unread bytes a connection holds before Write blocks. It is the most that
-// Linux lets a TCP send buffer grow to by default.
+// bufferSize is the number of unread bytes that a connection holds before Write blocks. It equals
+// Linux's default maximum for a TCP send buffer.
 const bufferSize = 4 << 20
 
 // conn is one end of a connection. Network.mu guards all of its fields.
@@ -75,7 +75,8 @@ func (c *conn) Write(p []byte) (int, error) {
 	}
 }
 
-// checkUsable returns the error that ends a read or write, if there is one.
+// checkUsable returns the error that a read or write must fail with because the connection is
+// closed or reset or the deadline has passed. Otherwise it returns nil.
 func (c *conn) checkUsable(op string, d *deadline) error {
 	switch {
 	case c.closed:
@@ -129,7 +130,7 @@ func (c *conn) abort() {
 
 type deadline struct {
 	at    time.Time
-	timer *time.Timer // wakes blocked calls at that time
+	timer *time.Timer // wakes blocked reads or writes when the deadline passes
 }
 
 func (c *conn) setDeadline(d *deadline, at time.Time) {

@@ -8,10 +8,10 @@ import (
 	"testing"
 )
 
-// The hosts that the functions of this file use.
+// Names of the simulated hosts on which the test's own clients and servers run.
 const (
 	ClientHost = "client" // makes the test's own requests; Isolate never cuts it off
-	ServerHost = "server" // runs the stand-ins for webhook receivers and providers
+	ServerHost = "server" // runs the fake webhook receivers and providers
 )
 
 // Listen listens on a free port of 127.0.0.1, on ServerHost. The caller closes the listener.

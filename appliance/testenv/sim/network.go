@@ -15,7 +15,7 @@ import (
 // Network is an in-memory network of named hosts. All hosts have the address 127.0.0.1 and share
 // one set of ports; the names only serve to inject faults. Data arrives without delay.
 type Network struct {
-	realTimeCalls chan func() // see Outside
+	realTimeCalls chan func() // see RunOnRealTime
 
 	mu         sync.Mutex // guards the fields below, and all listeners and connections
 	changed    *sync.Cond // signaled when a partition heals or a dial is canceled
@@ -23,8 +23,8 @@ type Network struct {
 	bridges    map[string]bridge
 	conns      map[*conn]struct{}
 	isolated   map[string]bool
-	partitions map[[2]string]bool // has both orders of each pair
-	listenPort int                // the last one that was assigned
+	partitions map[[2]string]bool // contains both orders of each pair of hosts
+	listenPort int                // the most recently assigned listener port
 	sourcePort int
 }
 
@@ -36,7 +36,8 @@ func newNetwork(realTimeCalls chan func()) *Network {
 		conns:         map[*conn]struct{}{},
 		isolated:      map[string]bool{},
 		partitions:    map[[2]string]bool{},
-		listenPort:    10_000, // below the kernel's ephemeral ports, which package freeport reserves
+		// Below the kernel's ephemeral ports, which package freeport reserves.
+		listenPort: 10_000,
 	}
 	n.changed = sync.NewCond(&n.mu)
 	return n
@@ -44,7 +45,7 @@ func newNetwork(realTimeCalls chan func()) *Network {
 
 // Isolate cuts a host off from all others except ClientHost, until Rejoin or Heal. As with TCP,
 // neither side is notified: dials and reads block, and data that was written in the meantime
-// arrives afterwards.
+// arrives afterward.
 func (n *Network) Isolate(host string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -118,7 +119,7 @@ type Host struct {
 	name    string
 }
 
-// Host returns the host of that name. Hosts need not be declared.
+// Host returns the host with the given name. Hosts need not be declared.
 func (n *Network) Host(name string) Host { return Host{n, name} }
 
 // LookupNetIP resolves "localhost" and the names under the reserved top-level domain "test" to
@@ -134,8 +135,8 @@ func (Host) LookupNetIP(_ context.Context, _, host string) ([]netip.Addr, error)
 // LookupCNAME returns host itself, because the network has no aliases.
 func (Host) LookupCNAME(_ context.Context, host string) (string, error) { return host, nil }
 
-// Listen is net.Listen for the networks "tcp" and "unix". It creates no file for a Unix socket.
-// If the port is in use, a listener on another loopback address such as 127.0.0.2 can share it. That
+// Listen is net.Listen for the networks "tcp" and "unix". It creates no file for a Unix socket. If
+// the port is in use, a listener on another loopback address such as 127.0.0.2 can share it. That
 // listener gets only the connections to its own address.
 func (h Host) Listen(network, address string) (net.Listener, error) {
 	n := h.network
@@ -219,7 +220,7 @@ type listener struct {
 	backlog []*conn
 	closed  bool
 
-	wildcard bool // it listens on 0.0.0.0, which a server may treat differently from loopback
+	wildcard bool // bound to 0.0.0.0, which a server may treat differently from loopback
 }
 
 func (l *listener) Addr() net.Addr {

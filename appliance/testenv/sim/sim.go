@@ -27,8 +27,8 @@ import (
 	"time"
 )
 
-// StartTime is the time at which every simulation begins. It is fixed, so that no test passes or fails
-// depending on the time of day.
+// StartTime is the time at which every simulation begins. It is fixed, so that no test passes or
+// fails depending on the time of day.
 var StartTime = time.Date(2026, time.June, 10, 10, 0, 0, 0, time.UTC)
 
 // networks maps each test that is in a simulation to its *Network.
@@ -85,8 +85,8 @@ func Run(t *testing.T, test func(t *testing.T)) {
 	}
 }
 
-// RunOnRealTime calls f on real time, while the clock of tb's simulation stands still. It is for starting
-// and stopping real processes. If f calls tb.Fatal, the test ends as usual.
+// RunOnRealTime calls f on real time, while the clock of tb's simulation stands still. Use it to
+// start and stop real processes. If f calls tb.Fatal, the test ends as usual.
 func RunOnRealTime(tb testing.TB, f func()) {
 	network := NetworkOf(tb)
 	if network == nil {
@@ -109,13 +109,14 @@ func RunOnRealTime(tb testing.TB, f func()) {
 	}
 }
 
-// stallInterval is how much real time may pass without a virtual second before serveRealTimeCalls prints
-// a diagnosis.
+// stallInterval is how much real time may pass without the virtual clock advancing by a second
+// before serveRealTimeCalls prints a diagnosis.
 const stallInterval = 20 * time.Second
 
-// serveRealTimeCalls runs the functions that are passed to Outside until the channel is closed. If the
-// virtual clock stalls, it prints the goroutines that are responsible, once. It never fails the
-// test, because a slow machine looks the same: a real hang ends with the timeout of go test.
+// serveRealTimeCalls runs the functions that are passed to RunOnRealTime until the channel is
+// closed. If the virtual clock stalls, it prints the goroutines that are responsible, once. It
+// never fails the test, because a slow machine looks the same: a real hang ends with the timeout of
+// go test.
 func serveRealTimeCalls(test string, functions <-chan func(), ticks *atomic.Int64) {
 	ticker := time.NewTicker(stallInterval)
 	defer ticker.Stop()

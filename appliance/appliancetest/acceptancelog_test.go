@@ -1,0 +1,35 @@
+package appliancetest
+
+import (
+	"strings"
+	"testing"
+	"time"
+)
+
+// CheckRateLimit detects a single excess message if the request and response times prove it, and
+// reports nothing if they leave room for doubt.
+func TestCheckRateLimitReportsOnlyCertainViolations(t *testing.T) {
+	start := time.Now()
+	at := func(ms int) time.Time { return start.Add(time.Duration(ms) * time.Millisecond) }
+	for name, test := range map[string]struct {
+		accepted [][2]int // request and response times, in milliseconds
+		want     string   // substring of the error; empty means no error
+	}{
+		"within the plan":                  {[][2]int{{0, 1}, {2, 3}, {990, 995}, {1003, 1004}}, ""},
+		"one too many in a window":         {[][2]int{{0, 1}, {300, 301}, {600, 601}, {900, 901}}, "4 accepted within"},
+		"across a fixed window's boundary": {[][2]int{{700, 701}, {950, 951}, {1250, 1251}, {1600, 1601}}, "4 accepted within"},
+		"possibly before the window":       {[][2]int{{0, 999}, {1100, 1101}, {1400, 1401}, {1700, 1701}}, ""},
+		"burst exceeded":                   {[][2]int{{0, 5}, {0, 6}, {1, 7}}, "the burst is 2"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			log := NewAcceptanceLog()
+			for _, times := range test.accepted {
+				log.accepted = append(log.accepted, Acceptance{1, at(times[0]), at(times[1])})
+			}
+			err := log.CheckRateLimit(time.Second, 3, 2)
+			if (err == nil) != (test.want == "") || err != nil && !strings.Contains(err.Error(), test.want) {
+				t.Errorf("got %v, want %q", err, test.want)
+			}
+		})
+	}
+}
