@@ -206,7 +206,7 @@ func (t *Tracker) resendBatch(req *admin.Request, body ResendRequest) (any, erro
 	}
 	var resp ResendResponse
 	// Deferred, so that messages resent before an error are logged too.
-	defer func() { req.AddLogAttr("requeued", resp.Resent) }()
+	defer func() { req.AddLogAttr("resent", resp.Resent) }()
 	reject := func(id message.ID, code string) {
 		resp.Rejected = append(resp.Rejected, ResendRejection{ID: id, Code: code})
 	}
