@@ -16,36 +16,37 @@ import (
 )
 
 const (
-	maxAuditLogBytes      = 16 << 20 // bytes, after which the file is full
-	maxAuditLinesReturned = 500      // lines
+	maxAuditLogBytes      = 16 << 20 // the file is rotated when it reaches this size
+	maxAuditLinesReturned = 500      // per node; see AuditLog.Latest
 )
 
-// AuditLog is the file that says who did what, with a JSON object in each line. Lines are only added.
-// A full file is kept as Path.1 until the next one is full.
+// AuditLog is an append-only file that records operators' actions, one JSON object per line. When
+// the file reaches 16 MiB it is renamed to Path + ".1", replacing the previously rotated file.
 type AuditLog struct {
 	Path string
+	// this node's ID, which is added to every entry
 	Node uint16
 
-	lastRejectionAt atomic.Int64 // when an operator was refused last, in Unix seconds
-	mu              sync.Mutex   // is held while a line is written
+	lastRejectionAt atomic.Int64 // Unix seconds of an authenticated caller's last rejection
+	mu              sync.Mutex   // serializes writes
 
-	seenMu         sync.Mutex                 // guards what follows
-	currentMinute  int64                      // in Unix minutes
-	seenThisMinute map[[sha256.Size]byte]bool // who has read what in that minute
+	seenMu         sync.Mutex                 // guards the two fields below
+	currentMinute  int64                      // minutes since the Unix epoch
+	seenThisMinute map[[sha256.Size]byte]bool // hashes of the entries seen in currentMinute
 }
 
-// Logger returns a logger whose lines go into the record.
+// Logger returns a logger that writes JSON lines to the audit log.
 func (l *AuditLog) Logger() *slog.Logger {
 	return slog.New(slog.NewJSONHandler(l, nil)).With("node", l.Node)
 }
 
-// Write adds a line. It does not sync the file: the disk may hang, and operators must be able to
-// find out why.
+// Write appends a line to the file, rotating the file first if it is full. Write does not fsync,
+// because operators must still be able to use the admin API to diagnose a disk that hangs.
 func (l *AuditLog) Write(line []byte) (n int, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if info, err := os.Stat(l.Path); err == nil && info.Size() >= maxAuditLogBytes {
-		_ = os.Rename(l.Path, l.Path+".1") // if this fails, the file goes on growing
+		_ = os.Rename(l.Path, l.Path+".1") // if rotation fails, the file keeps growing
 	}
 	f, err := os.OpenFile(l.Path, os.O_APPEND|os.O_CREATE|os.O_WRONLY, 0o600)
 	if err == nil {
@@ -55,9 +56,10 @@ func (l *AuditLog) Write(line []byte) (n int, err error) {
 	return n, err
 }
 
-// Latest returns the last lines, the newest first. One that a crash has torn is left out.
+// Latest returns up to 500 of the most recent lines, newest first. Lines that are not valid JSON,
+// such as a partial write before a crash, are skipped.
 func (l *AuditLog) Latest() (lines []jsontext.Value) {
-	text, _ := os.ReadFile(l.Path) // before the first line there is no file
+	text, _ := os.ReadFile(l.Path) // the file does not exist until the first write
 	allLines := slices.Collect(bytes.Lines(text))
 	for _, line := range slices.Backward(allLines[max(0, len(allLines)-maxAuditLinesReturned):]) {
 		if jsontext.Value(line).IsValid() {
@@ -67,8 +69,10 @@ func (l *AuditLog) Latest() (lines []jsontext.Value) {
 	return lines
 }
 
-// shouldLogRejection reports whether it is recorded that an actor was refused. That is so once a second, and
-// for strangers once a minute, as otherwise they could push all else out of the record.
+// shouldLogRejection reports whether a request rejected with 401 or 403 should be written to the
+// audit log. Rejections are limited to one entry per second for authenticated callers and one per
+// minute for unauthenticated clients (an empty actor), so that a flood of them cannot rotate all
+// other entries out of the log.
 func (l *AuditLog) shouldLogRejection(actor string) bool {
 	if actor == "" {
 		return l.isFirstThisMinute("")
@@ -77,7 +81,8 @@ func (l *AuditLog) shouldLogRejection(actor string) bool {
 	return l.lastRejectionAt.Swap(now) != now
 }
 
-// isFirstThisMinute reports whether a reading has not been recorded yet in this minute.
+// isFirstThisMinute reports whether this is the first call with the given entry in the current
+// minute. It is used to deduplicate repetitive audit log entries.
 func (l *AuditLog) isFirstThisMinute(entry string) bool {
 	key := sha256.Sum256([]byte(entry))
 	l.seenMu.Lock()
@@ -90,7 +95,7 @@ func (l *AuditLog) isFirstThisMinute(entry string) bool {
 	return isFirst
 }
 
-// getClusterAuditLog answers with what all nodes have recorded, the newest first.
+// getClusterAuditLog returns the recent audit log entries of all nodes, newest first.
 func getClusterAuditLog(req *Request) (any, error) {
 	linesByNode, nodeErrs := CallAllNodes[[]jsontext.Value](req)
 	lines := slices.Concat(linesByNode...)
@@ -104,6 +109,6 @@ func entryTime(line jsontext.Value) time.Time {
 	var entry struct {
 		Time time.Time `json:"time"`
 	}
-	_ = json.Unmarshal(line, &entry) // without a time it comes last
+	_ = json.Unmarshal(line, &entry) // an entry without a valid time sorts last
 	return entry.Time
 }

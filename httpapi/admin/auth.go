@@ -18,7 +18,8 @@ import (
 	"forebay/raftstate/account"
 )
 
-// The roles. Each of them but Billing may also do what the ones before it may.
+// Roles that a token can have. From RoleMetrics to RoleAdmin, each role includes the permissions of
+// the roles before it. RoleBilling is outside this hierarchy (see Operation.AllowBilling).
 const (
 	RoleMetrics  = "metrics"
 	RoleViewer   = "viewer"
@@ -27,25 +28,28 @@ const (
 	RoleBilling  = "billing"
 )
 
+// Roles lists every role in rank order, with a description of its permissions. The descriptions
+// appear in 403 responses and in the help of `forebay token create`.
 var Roles = []struct{ Name, Permissions string }{
 	{RoleMetrics, "may only read the status page, /status.json and /metrics"},
 	{RoleViewer, "may only read: messages, accounts, the configuration"},
-	{RoleOperator, "may only read, cancel and requeue messages, test senders, force breakers, " +
-		"enable endpoints and take addresses off suppression lists"},
+	{RoleOperator, "may only read, cancel and resend messages, test providers, force circuit " +
+		"breakers, enable endpoints and remove addresses from suppression lists"},
 	{RoleAdmin, "may do everything"},
 	{RoleBilling, "may only read and change accounts and plans, and read and revoke keys"},
 }
 
+// roleRank returns the index of role in Roles, or -1 if the role is unknown.
 func roleRank(role string) int {
 	return slices.IndexFunc(Roles, func(r struct{ Name, Permissions string }) bool {
 		return r.Name == role
 	})
 }
 
-// IsRole reports whether there is a role of this name.
+// IsRole reports whether name is a known role.
 func IsRole(name string) bool { return roleRank(name) >= 0 }
 
-// Allows reports whether a role may use the operation. A role that is not known may use nothing.
+// Allows reports whether role may use the operation. An unknown role may not use any operation.
 func (o Operation) Allows(role string) bool {
 	if role == RoleBilling {
 		return o.AllowBilling
@@ -53,8 +57,8 @@ func (o Operation) Allows(role string) bool {
 	return IsRole(o.MinRole) && roleRank(role) >= roleRank(o.MinRole)
 }
 
-// HashToken returns the hash that is stored of a token. White space around the token does not count.
-// Without a token, the hash is zero.
+// HashToken returns the SHA-256 hash under which a token is stored. Leading and trailing whitespace
+// is ignored. An empty token yields the zero hash.
 func HashToken(token string) account.Hash {
 	token = strings.TrimSpace(token)
 	if token == "" {
@@ -65,35 +69,41 @@ func HashToken(token string) account.Hash {
 
 type actorKey struct{}
 
+// WithActor returns a context that identifies the caller of a request on the admin socket.
+// SocketHandler grants that caller the admin role.
 func WithActor(ctx context.Context, actor string) context.Context {
 	return context.WithValue(ctx, actorKey{}, actor)
 }
 
-const headerPerson = "Forebay-Person" // see Client.Person
+const headerOnBehalfOf = "Forebay-Person" // carries Client.OnBehalfOf
 
 var loginNamePattern = regexp.MustCompile(`^[\w.@-]{1,64}$`)
 
-// caller is who makes a request.
+// caller is the authenticated identity behind a request.
 type caller struct {
-	actor            string // for the log
+	actor            string // the caller's name in log output and the audit log
 	role             string
 	tokenHash        account.Hash // zero on the admin socket
-	sessionExpiresAt time.Time    // when the caller's session ends; zero if a token was shown
+	sessionExpiresAt time.Time    // zero if the request carried a token instead of a session
 }
 
-// authenticatePeer accepts every caller that the kernel has named.
+// authenticatePeer is the authenticator for the admin socket. It grants the admin role to every
+// caller whose peer credentials are known.
 func authenticatePeer(r *http.Request, _ Operation) (caller, error) {
 	if actor, ok := r.Context().Value(actorKey{}).(string); ok {
-		// With sudo, the kernel says root. Who that was is the caller's word, and comes second.
-		if person := r.Header.Get(headerPerson); loginNamePattern.MatchString(person) {
+		// Under sudo the peer credentials identify root. The client reports the original user in a
+		// header. That name is unverified, so it is only appended to the verified one.
+		if person := r.Header.Get(headerOnBehalfOf); loginNamePattern.MatchString(person) {
 			actor += " for " + person
 		}
 		return caller{actor: actor, role: RoleAdmin}, nil
 	}
-	return caller{}, problem.New(problem.Forbidden, "the kernel does not say who is calling")
+	return caller{}, problem.New(problem.Forbidden, "the caller's peer credentials could not be "+
+		"determined")
 }
 
-// authenticateToken is the authenticator for TCP, where each operator has a token.
+// authenticateToken is the authenticator for TCP, where operators identify themselves with a token
+// or a session cookie.
 func (h *Handler) authenticateToken(r *http.Request, op Operation) (caller, error) {
 	var err error
 	operators := h.cfg.Operators()
@@ -101,31 +111,37 @@ func (h *Handler) authenticateToken(r *http.Request, op Operation) (caller, erro
 	switch {
 	case len(operators) == 0:
 		err = problem.New(problem.Forbidden,
-			"nobody has a token yet; create one on that machine: `forebay token create NAME`")
+			"no tokens exist yet; run `forebay token create NAME` on the server to create one")
 	case !known:
 		err = problem.New(problem.Unauthenticated,
-			"a valid token is needed: `forebay token create NAME` creates one; without a token, "+
-				"use http://127.0.0.1 or http://localhost on the appliance's machine, and no proxy")
+			"a valid token is needed; create one with `forebay token create NAME`. To view the "+
+				"status without a token, use http://127.0.0.1 or http://localhost on the server "+
+				"itself, without a proxy")
 	case !op.Allows(c.role):
 		err = problem.New(problem.Forbidden, "this token "+describeRole(c.role))
 	}
 	return c, err
 }
 
-// describeRole says what a role may do.
+// describeRole returns a description of the role's permissions that completes the sentence "this
+// token ...".
 func describeRole(role string) string {
 	if !IsRole(role) {
-		return "has the unknown role " + strconv.Quote(role) + ", which allows nothing"
+		return "has the unknown role " + strconv.Quote(role) + ", which has no permissions"
 	}
 	return Roles[roleRank(role)].Permissions
 }
 
-// identifyCaller returns the operator whose token a request has, if there is one: as a bearer token, as
-// the password of any user, or as a session. The user's name is not verified; it only follows the
-// token's name in parentheses. Two Authorization headers count as none, as a proxy might go by the
-// other one. But a session counts beside a password: browsers add by themselves the password that
-// has opened the page.
-func (h *Handler) identifyCaller(operators []account.Operator, r *http.Request) (c caller, known bool) {
+// identifyCaller returns the operator that the request's credentials belong to, if any. The
+// credentials are a bearer token, a token sent as the Basic auth password, or a session cookie. The
+// Basic auth user name is not verified; it is only appended to the operator's name in parentheses.
+//
+// A request with two Authorization headers is unauthenticated, because a proxy might act on the
+// other header. A session takes precedence over a Basic auth password, because browsers
+// automatically resend the password that was used to open the page.
+func (h *Handler) identifyCaller(
+	operators []account.Operator, r *http.Request,
+) (c caller, known bool) {
 	user, token, isBasicAuth := r.BasicAuth()
 	authHeaderCount := len(r.Header["Authorization"])
 	if !isBasicAuth {
@@ -149,10 +165,11 @@ func (h *Handler) identifyCaller(operators []account.Operator, r *http.Request) 
 	return c, known
 }
 
-// isLocalRequest reports whether a request can only come from somebody who sits at this machine, given
-// that the listener is on loopback. Its Host must be a name that every browser takes for this
-// machine (RFC 6761, section 6.3), as another site's name may have been made to resolve to
-// 127.0.0.1 (DNS rebinding). And no proxy may have passed it on, whose clients can be anywhere.
+// isLocalRequest reports whether a request received on a loopback listener must have originated on
+// this machine. Two conditions apply besides a loopback peer address. The Host header must be a
+// name that every browser resolves to this machine (RFC 6761, section 6.3), because an attacker can
+// make another site's name resolve to 127.0.0.1 (DNS rebinding). And the request must not have
+// passed through a proxy, whose clients can be anywhere.
 func isLocalRequest(r *http.Request) bool {
 	peer, _, err := net.SplitHostPort(r.RemoteAddr)
 	return err == nil && isLoopbackHost(peer) && isLoopbackHost(stripPort(r.Host)) && !isProxied(r)
@@ -174,8 +191,9 @@ func isLoopbackHost(name string) bool {
 	return err == nil && ip.Unmap().IsLoopback()
 }
 
-// isProxied reports whether a request shows signs of a proxy: its fields, or HTTP/1.0, which nginx
-// speaks unless it is told otherwise, and no browser or scraper does.
+// isProxied reports whether a request appears to have come through a proxy: it has a forwarding
+// header, or it uses HTTP/1.0, which is nginx's default for upstream requests but is not used by
+// browsers or metrics scrapers.
 func isProxied(r *http.Request) bool {
 	for name := range r.Header {
 		isProxyHeader := slices.Contains([]string{"Forwarded", "Via", "X-Real-Ip"}, name)

@@ -1,30 +1,35 @@
-// Package admin is the operator's side of the appliance: the handler behind the admin socket and
-// the ops listener, and a client for commands.
+// Package admin implements the admin API: the HTTP handlers behind the admin socket and the ops
+// listener, and the client that the forebay commands use to call them.
 //
-// It does not know what operators can do. Each part of the appliance declares that, as a list of
-// Operations, and this package makes routes, rights, the record and calls between nodes of them.
-// Bodies and answers are the parts' own, too; the status is that of appliance/monitor.
+// The package does not define what operators can do. Each component of the node declares its own
+// list of Operations, and this package derives the routes, role checks, audit log entries and
+// node-to-node calls from those declarations. The components also define their request and response
+// bodies. The status document is defined in appliance/monitor.
 //
-// Where a change belongs:
+// New operations are declared by the component that implements them and are collected in
+// appliance/operations.go. The files of this package are:
 //
-//	a new operation                              the part that does it: appliance/operations.go
-//	what an operation is                         operation.go
-//	how nodes ask each other                     nodes.go
-//	routers, health, metrics, the feed           handler.go, feed.go
-//	the admin socket, connections                listen.go
-//	how a request is read and answered           request.go
-//	what is logged and recorded, in which words  record.go
-//	the OpenAPI document                         openapi.go, shapes.yaml
-//	who may call                                 auth.go
-//	logins at the status page                    session.go
-//	what /readyz says                            api.go
-//	what commands call                           client.go
+//	operation.go      the Operation type
+//	handler.go        routers, health checks, /metrics
+//	request.go        decoding requests, writing responses and problem details
+//	auth.go           authentication and roles
+//	session.go        browser sessions for the status page
+//	nodes.go          node-to-node calls
+//	request_log.go    request logging and redaction
+//	audit_log.go      the audit log file
+//	status_stream.go  the status page's event stream and history
+//	readiness.go      the response body of /readyz
+//	openapi.go        the OpenAPI document, generated from the operations and shapes.yaml
+//	listen.go         the admin socket, connection limits, graceful shutdown
+//	peer_*.go         peer credentials of Unix sockets
+//	client.go         the client
 //
-// # Who may call
+// # Access control
 //
-// On the admin socket, the kernel names the caller (SO_PEERCRED), and the file's mode 0660 decides
-// who may connect at all. Over TCP, callers of /admin/v1 need a token whose role the operation
-// allows. If the ops listener is not on loopback, everything on it but /healthz and /readyz needs a
-// token. On loopback, that is so for requests that may not come from somebody at this machine (see
-// isLocalRequest). Each change is logged with its author.
+// On the admin socket, the kernel identifies the caller (SO_PEERCRED), and the socket file's mode
+// (0660) determines which users can connect. Over TCP, requests to /admin/v1 need a token with a
+// role that the operation allows. If the ops listener is not bound to a loopback address, the
+// status page and /metrics need a token too; /healthz and /readyz never do. On loopback, the same
+// rule applies to any request that may have originated on another machine (see isLocalRequest).
+// Every change is logged with the name of the caller.
 package admin

@@ -19,21 +19,23 @@ import (
 	"forebay/wal/message"
 )
 
-// Config has everything that a Handler serves. All fields are required.
+// Config holds the dependencies of a Handler. All fields are required.
 type Config struct {
-	Operations []Operation // of all parts, and those of this package
+	Operations []Operation // every component's, plus BuiltinOperations
 	Nodes      *NodeRPC
-	Operators  func() []account.Operator // who may call over TCP; each has a token
-	// ResolveAccount returns the id of the account that has a name now, or that would get it.
+	Operators  func() []account.Operator // the operators whose tokens are accepted over TCP
+	// ResolveAccount returns the ID of the account that currently has the given name, or the ID
+	// that a new account with that name would get.
 	ResolveAccount func(message.AccountName) message.AccountID
-	MapError       func(error) error // turns errors that the caller may see into problems
+	MapError       func(error) error // converts errors that are safe to expose into problems
 	AuditLog       *AuditLog
 
+	// returns the current status document, to be encoded as JSON
 	Status func() any
-	// LatestStatus returns the status as JSON, and a channel that is closed when there is a newer one. At
-	// the end, there is no channel.
+	// LatestStatus returns the most recent status as JSON, and a channel that is closed when a
+	// newer status is available. The channel is nil once the node has stopped publishing updates.
 	LatestStatus func() (status []byte, updated <-chan struct{})
-	History      func(since time.Time) any // the last hour, or what came after since
+	History      func(since time.Time) any // samples after since, covering at most the last hour
 	Readiness    func() Readiness
 	Gatherer     prometheus.Gatherer // for /metrics
 	StatusPage   http.Handler        // for / and /assets/
@@ -42,17 +44,19 @@ type Config struct {
 	Registerer prometheus.Registerer // for metrics about /metrics itself
 }
 
-// Handler serves operators: Socket on the admin socket, and Ops on the ops listener.
+// Handler serves the admin API, on the admin socket (ServeSocket) and on the ops listener
+// (ServeOps).
 type Handler struct {
 	cfg           Config
-	operations    []Operation // those that operators can ask for
-	paths         []string    // of everything that it serves
+	operations    []Operation // cfg.Operations without the node-only operations
+	paths         []string    // every route's path pattern, for redacting logged URLs
 	sessions      sessionStore
-	auditLogger   *slog.Logger // writes to the record
+	auditLogger   *slog.Logger // writes to the audit log
 	metrics       http.Handler
-	shutdownGrace time.Duration // for requests in flight when serving ends; see run
+	shutdownGrace time.Duration // time that in-flight requests get at shutdown; see runServer
 }
 
+// New returns a Handler that serves cfg.Operations.
 func New(cfg Config) *Handler {
 	h := &Handler{cfg: cfg, metrics: metricsHandler(&cfg), shutdownGrace: shutdownGrace}
 	h.auditLogger = cfg.AuditLog.Logger()
@@ -66,7 +70,7 @@ func New(cfg Config) *Handler {
 	return h
 }
 
-// BuiltinOperations returns those that this package does itself.
+// BuiltinOperations returns the operations that this package implements itself.
 func BuiltinOperations(auditLog *AuditLog) []Operation {
 	return []Operation{{
 		Route: "GET /status", Summary: statusSummary,
@@ -74,39 +78,45 @@ func BuiltinOperations(auditLog *AuditLog) []Operation {
 		Command: "status",
 		Handle:  getStatus,
 	}, {
-		Route: "GET /audit-log", Summary: "read who did what",
-		MinRole:      RoleAdmin,
-		Command:      "audit-log",
-		Handle:       getClusterAuditLog,
-		HandleOnNode: func(context.Context, NodeRequest) (any, error) { return auditLog.Latest(), nil },
+		Route: "GET /audit-log", Summary: "read the audit log",
+		MinRole: RoleAdmin,
+		Command: "audit-log",
+		Handle:  getClusterAuditLog,
+		HandleOnNode: func(context.Context, NodeRequest) (any, error) {
+			return auditLog.Latest(), nil
+		},
 	}, {
-		Route: "GET /operations", Summary: "list what one's role may ask for",
+		Route: "GET /operations", Summary: "list the operations that the caller's role allows",
 		MinRole: RoleViewer, AllowBilling: true,
 		Handle: listAllowedRoutes,
 	}, {
-		Route: "GET /openapi.yaml", Summary: "read the description of what one's role may ask for",
+		Route: "GET /openapi.yaml", Summary: "read the OpenAPI document for the caller's role",
 		MinRole: RoleViewer, AllowBilling: true,
 		Handle: serveOpenAPI,
 	}}
 }
 
-const statusSummary = "look at the status"
+const statusSummary = "show the status"
 
 func getStatus(req *Request) (any, error) { return req.handler.cfg.Status(), nil }
 
-// publicHandler serves what is no operation: anybody may ask for it who gets this far.
+// publicHandler wraps an endpoint outside /admin/v1. It does not authenticate the caller: any token
+// check is up to the router in front of it or to handle.
 func (h *Handler) publicHandler(summary string, handle func(*Request) (any, error)) http.Handler {
 	return h.operationHandler(nil, Operation{Summary: summary, Handle: handle})
 }
 
-// rejectingHandler answers every request with err. who names the caller for the record, unless it is nil.
-func (h *Handler) rejectingHandler(authenticate authenticator, summary string, err error) http.Handler {
+// rejectingHandler returns a handler that fails every request with err. If authenticate is not nil,
+// it runs first, so that the audit log can name the caller.
+func (h *Handler) rejectingHandler(
+	authenticate authenticator, summary string, err error,
+) http.Handler {
 	reject := func(*Request) (any, error) { return nil, err }
 	return h.operationHandler(authenticate, Operation{Summary: summary, Handle: reject})
 }
 
-// SocketHandler returns the handler of the admin socket. The request's context names the caller (see
-// WithActor).
+// SocketHandler returns the handler for the admin socket. The request context must identify the
+// caller (see WithActor).
 func (h *Handler) SocketHandler() http.Handler {
 	r := h.newRouter(authenticatePeer)
 	h.addAdminRoutes(r, authenticatePeer)
@@ -114,8 +124,9 @@ func (h *Handler) SocketHandler() http.Handler {
 	return r
 }
 
-// OpsHandler returns the handler of the ops listener. If that is on loopback, somebody at this machine
-// needs no token to see how the appliance is doing: see isLocalRequest.
+// OpsHandler returns the handler for the ops listener. If the listener is bound to a loopback
+// address, local requests (see isLocalRequest) can read the status page and the metrics without a
+// token.
 func (h *Handler) OpsHandler(loopback bool) http.Handler {
 	allowAll := func(_ Operation, next http.Handler) http.Handler { return next }
 	local, protected := h.newOpsRouter(true, allowAll), h.newOpsRouter(false, h.requireToken)
@@ -128,9 +139,10 @@ func (h *Handler) OpsHandler(loopback bool) http.Handler {
 	})
 }
 
-// newOpsRouter chains three routers: each gets the requests for which the one before it has no path.
-// The first one is open to everybody. The routes of the second one check the caller themselves. For
-// all else, closed may demand a token.
+// newOpsRouter chains three routers, each of which receives the requests that the previous one has
+// no route for. The first (health checks and login) is open to all clients. The routes of the
+// second (/admin/v1) authenticate the caller themselves. All remaining requests pass through
+// protect, which may require a token.
 func (h *Handler) newOpsRouter(
 	detailed bool, protect func(Operation, http.Handler) http.Handler,
 ) http.Handler {
@@ -140,12 +152,13 @@ func (h *Handler) newOpsRouter(
 	h.addMonitoringRoutes(monitoring)
 	public.NotFound = admin
 	admin.NotFound = protect(Operation{MinRole: RoleMetrics}, monitoring)
-	admin.MethodNotAllowed = protect(Operation{MinRole: RoleMetrics, AllowBilling: true}, admin.MethodNotAllowed)
+	anyRole := Operation{MinRole: RoleMetrics, AllowBilling: true}
+	admin.MethodNotAllowed = protect(anyRole, admin.MethodNotAllowed)
 	h.addAdminRoutes(admin, h.authenticateToken)
 	return public
 }
 
-// requireToken demands a token whose role may use op.
+// requireToken is middleware that rejects requests without a token whose role allows op.
 func (h *Handler) requireToken(op Operation, next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if _, err := h.authenticateToken(r, op); err != nil {
@@ -159,18 +172,19 @@ func (h *Handler) requireToken(op Operation, next http.Handler) http.Handler {
 func (h *Handler) newRouter(authenticate authenticator) *httprouter.Router {
 	return &httprouter.Router{
 		HandleMethodNotAllowed: true,
-		NotFound: h.rejectingHandler(authenticate, "ask for a path that does not exist",
-			problem.New(problem.NotFound, "there is nothing at this path")),
-		MethodNotAllowed: h.rejectingHandler(authenticate, "use a method that a path does not have",
-			problem.New(problem.MethodNotAllowed, "this path does not have this method")),
+		NotFound: h.rejectingHandler(authenticate, "request an unknown path",
+			problem.New(problem.NotFound, "no resource exists at this path")),
+		MethodNotAllowed: h.rejectingHandler(authenticate, "use an unsupported method",
+			problem.New(problem.MethodNotAllowed, "this path does not support the request method")),
 	}
 }
 
 const adminPrefix = "/admin/v1"
 
-// addAdminRoutes adds the routes of /admin/v1. httprouter does not allow a name where another path of
-// the same method has a parameter, so the routes of a single message are in a router of their own,
-// behind r.
+// addAdminRoutes registers the /admin/v1 routes on r. httprouter does not allow a static segment
+// where another route with the same method has a parameter (/messages/resend and
+// /messages/:message), so the routes for a single message go into a separate router that r falls
+// back to.
 func (h *Handler) addAdminRoutes(r *httprouter.Router, authenticate authenticator) {
 	messageByID := h.newRouter(nil)
 	messageByID.NotFound = r.NotFound
@@ -186,7 +200,8 @@ func (h *Handler) addAdminRoutes(r *httprouter.Router, authenticate authenticato
 	}
 }
 
-// addLoginRoutes are open, as login checks the token itself.
+// addLoginRoutes registers /login without authentication, because the login handler checks the
+// token itself.
 func (h *Handler) addLoginRoutes(r *httprouter.Router) {
 	r.Handler(http.MethodGet, "/login", h.publicHandler("log in", h.login))
 	r.Handler(http.MethodPost, "/login", h.publicHandler("log in", h.login))
@@ -205,8 +220,8 @@ func (h *Handler) addMonitoringRoutes(r *httprouter.Router) {
 	}
 }
 
-// addHealthRoutes serves /healthz and /readyz to everybody. If detailed is set, the answers have the
-// texts for operators.
+// addHealthRoutes registers /healthz and /readyz, which need no token. If detailed is true, /readyz
+// includes the diagnostic text meant for operators.
 func (h *Handler) addHealthRoutes(r *httprouter.Router, detailed bool) {
 	healthz := h.publicHandler(statusSummary, func(req *Request) (any, error) {
 		req.beginResponse("text/plain; charset=utf-8")
@@ -230,12 +245,15 @@ func (h *Handler) addHealthRoutes(r *httprouter.Router, detailed bool) {
 	}
 }
 
+// ServeSocket serves the admin socket until ctx is canceled. Callers are identified by the peer
+// credentials of their connection.
 func (h *Handler) ServeSocket(ctx context.Context, l net.Listener) error {
 	next := h.SocketHandler()
 	return runServer(ctx, l, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		actor, err := peerActor(wire.RequestConn(r.Context()))
-		if err != nil { // without an actor, every request is refused
-			h.cfg.Logger.ErrorContext(r.Context(), "admin: it is not known who the caller is",
+		if err != nil { // without an actor, authenticatePeer rejects the request
+			h.cfg.Logger.ErrorContext(r.Context(), "admin: cannot read the caller's peer "+
+				"credentials",
 				"error", err)
 		} else {
 			r = r.WithContext(WithActor(r.Context(), actor))
@@ -244,8 +262,8 @@ func (h *Handler) ServeSocket(ctx context.Context, l net.Listener) error {
 	}), h.cfg.Logger, h.shutdownGrace)
 }
 
-// ServeOps serves the ops listener until ctx ends. Which routes need a token depends on its actual
-// address.
+// ServeOps serves the ops listener until ctx is canceled. Which routes need a token depends on
+// whether l is bound to a loopback address (see OpsHandler).
 func (h *Handler) ServeOps(ctx context.Context, l net.Listener) error {
 	return runServer(ctx, l, h.OpsHandler(isLoopback(l.Addr())), h.cfg.Logger, h.shutdownGrace)
 }

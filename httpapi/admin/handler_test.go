@@ -18,7 +18,8 @@ import (
 	"forebay/wal/message"
 )
 
-// call sends one request to handler as the peer "uid=0(root)", on this machine.
+// call sends one request to handler from a loopback address, with the actor "uid=0(root)". headers
+// are name and value pairs.
 func call(handler http.Handler, method, target, body string, headers ...string) *httptest.ResponseRecorder {
 	r := httptest.NewRequest(method, target, strings.NewReader(body))
 	r.Host, r.RemoteAddr = "127.0.0.1:9090", "127.0.0.1:1234"
@@ -36,41 +37,42 @@ func call(handler http.Handler, method, target, body string, headers ...string) 
 
 const acmeJSON = `{"id":"acme","name":"Acme","plan":"basic","suspended":false,"created_at":"2023-11-14T22:13:20Z","keys":1}`
 
-// TestRoutes is the contract: request → status, body, log record.
+// TestRoutes checks the response status, the response body and the log line for each kind of
+// request.
 func TestRoutes(t *testing.T) {
-	problem := func(code, title string, status string, rest string) string {
+	problemJSON := func(code, title string, status string, rest string) string {
 		return `{"type":"/problems/` + code + `","title":"` + title + `","status":` + status + rest + `}`
 	}
 	for name, test := range map[string]struct {
 		method, target, body string
 		status               int
-		want                 string // a part of the body
-		log                  string // a part of the log; empty means nothing above debug
+		want                 string // a substring of the response body
+		log                  string // a substring of the log; if empty, only debug lines may be logged
 	}{
 		"list accounts":  {"GET", "/accounts", "", 200, `{"data":[` + acmeJSON + `]}`, ""},
 		"show account":   {"GET", "/accounts/acme", "", 200, acmeJSON, ""},
-		"show none":      {"GET", "/accounts/none", "", 404, problem("not_found", "Not found", "404", `,"detail":"there is no account none","instance":"req-1","code":"not_found"`), ""},
+		"show missing":   {"GET", "/accounts/none", "", 404, problemJSON("not_found", "Not found", "404", `,"detail":"there is no account none","instance":"req-1","code":"not_found"`), ""},
 		"create":         {"POST", "/accounts", `{"id":"b","plan":"basic","name":"B"}`, 201, `{"id":"b","name":"B","plan":"basic"`, `msg="admin: change" request="POST /admin/v1/accounts" actor="uid=0(root)" request_id=req-1 remote=127.0.0.1:1234 body="map[id:b name:B plan:basic]" noted=true`},
-		"unknown member": {"POST", "/accounts", `{"id":"b","plan":"basic","admin":true}`, 400, `"errors":[{"pointer":"#/admin","detail":"is not known"}]`, "code=malformed"},
+		"unknown field":  {"POST", "/accounts", `{"id":"b","plan":"basic","admin":true}`, 400, `"errors":[{"pointer":"#/admin","detail":"is not a known field"}]`, "code=malformed"},
 		"wrong type":     {"POST", "/accounts", `{"id":7,"plan":"basic"}`, 400, `"errors":[{"pointer":"#/id","detail":"must be a string"}]`, "code=malformed"},
-		"member twice":   {"POST", "/accounts", `{"id":"b","id":"c","plan":"basic"}`, 400, `"errors":[{"pointer":"#/id","detail":"occurs twice"}]`, "code=malformed"},
-		"other case":     {"POST", "/accounts", `{"ID":"b","plan":"basic"}`, 400, `"pointer":"#/ID"`, "code=malformed"},
-		"trailing":       {"POST", "/accounts", `{"id":"b","plan":"basic"} {}`, 400, `"code":"malformed"`, "code=malformed"},
+		"repeated field": {"POST", "/accounts", `{"id":"b","id":"c","plan":"basic"}`, 400, `"errors":[{"pointer":"#/id","detail":"occurs more than once"}]`, "code=malformed"},
+		"wrong case":     {"POST", "/accounts", `{"ID":"b","plan":"basic"}`, 400, `"pointer":"#/ID"`, "code=malformed"},
+		"trailing data":  {"POST", "/accounts", `{"id":"b","plan":"basic"} {}`, 400, `"code":"malformed"`, "code=malformed"},
 		"bad UTF-8":      {"POST", "/accounts", "{\"id\":\"\xff\"}", 400, `"code":"malformed"`, "code=malformed"},
 		"too large":      {"POST", "/accounts", `{"id":"` + strings.Repeat("a", maxBodyBytes) + `"}`, 413, `"code":"too_large"`, "code=too_large"},
 		"patch":          {"PATCH", "/accounts/acme", `{"suspended":true,"callback_url":"https://h/?token=hunter2"}`, 200, acmeJSON, `request="PATCH /admin/v1/accounts/acme" actor="uid=0(root)" request_id=req-1 remote=127.0.0.1:1234 body="map[callback_url:… suspended:true]"`},
-		"patch none":     {"PATCH", "/accounts/none", `{}`, 404, `"code":"not_found"`, `msg="admin: change refused"`},
-		"patch nothing":  {"PATCH", "/accounts/acme", `{}`, 200, acmeJSON, "admin: change"},
+		"patch missing":  {"PATCH", "/accounts/none", `{}`, 404, `"code":"not_found"`, `msg="admin: change rejected"`},
+		"empty patch":    {"PATCH", "/accounts/acme", `{}`, 200, acmeJSON, "admin: change"},
 		"delete":         {"DELETE", "/accounts/acme?waiting=cancel", "", 204, "", `request="DELETE /admin/v1/accounts/acme" actor="uid=0(root)"`},
-		"no message":     {"GET", "/messages/nonsense", "", 404, `"code":"not_found"`, ""},
+		"bad message ID": {"GET", "/messages/nonsense", "", 404, `"code":"not_found"`, ""},
 		"status":         {"GET", "/status", "", 200, `{"node":7,"version":"1.2.3"}`, ""},
 		"backup":         {"GET", "/backup", "", 200, "backup", ""},
 		"drain":          {"POST", "/drain", "", 202, "", `request="POST /admin/v1/drain" actor="uid=0(root)"`},
-		"no method":      {"PUT", "/accounts", "", 405, `"code":"method_not_allowed"`, "code=method_not_allowed"},
-		"no path":        {"GET", "/nothing", "", 404, `"code":"not_found"`, ""},
+		"wrong method":   {"PUT", "/accounts", "", 405, `"code":"method_not_allowed"`, "code=method_not_allowed"},
+		"unknown path":   {"GET", "/nothing", "", 404, `"code":"not_found"`, ""},
 	} {
 		t.Run(name, func(t *testing.T) {
-			w := newWorld(t)
+			w := newFixture(t)
 			got := call(w.SocketHandler(), test.method, "/admin/v1"+test.target, test.body)
 			if got.Code != test.status || !strings.Contains(got.Body.String(), test.want) {
 				t.Errorf("got %d %s, want %d %s", got.Code, got.Body, test.status, test.want)
@@ -79,17 +81,17 @@ func TestRoutes(t *testing.T) {
 			if !strings.Contains(logs, test.log) || test.log == "" && strings.Contains(strings.ReplaceAll(logs, "level=DEBUG", ""), "level=") {
 				t.Errorf("got log %s, want %s", logs, test.log)
 			}
-			for _, secret := range []string{secretKey, secretToken, "hunter2"} {
+			for _, secret := range []string{secretKey, adminToken, "hunter2"} {
 				if strings.Contains(logs, secret) {
 					t.Errorf("%q is in the log", secret)
 				}
 			}
-			wantKind := "application/json"
+			wantContentType := "application/json"
 			if test.status >= 400 {
-				wantKind = "application/problem+json"
+				wantContentType = "application/problem+json"
 			}
-			if kind := got.Header().Get("Content-Type"); kind != wantKind && got.Body.Len() > 0 && name != "backup" {
-				t.Errorf("got content type %q, want %q", kind, wantKind)
+			if contentType := got.Header().Get("Content-Type"); contentType != wantContentType && got.Body.Len() > 0 && name != "backup" {
+				t.Errorf("got content type %q, want %q", contentType, wantContentType)
 			}
 			if got.Header().Get("X-Request-Id") != "req-1" || got.Header().Get("Cache-Control") != "no-store" {
 				t.Errorf("got headers %v", got.Header())
@@ -98,9 +100,9 @@ func TestRoutes(t *testing.T) {
 	}
 }
 
-func TestPrivateCauseStaysInTheLog(t *testing.T) {
-	w := newWorld(t)
-	w.err = errPrivate
+func TestInternalErrorIsLoggedButNotExposed(t *testing.T) {
+	w := newFixture(t)
+	w.err = errWithSecret
 	got := call(w.SocketHandler(), "GET", "/admin/v1/accounts/acme", "")
 	if got.Code != 503 || strings.Contains(got.Body.String(), "hunter2") || got.Header().Get("Retry-After") == "" {
 		t.Errorf("got %d %s %v", got.Code, got.Body, got.Header())
@@ -110,10 +112,10 @@ func TestPrivateCauseStaysInTheLog(t *testing.T) {
 	}
 }
 
-func TestPanicIsAnsweredAndLogged(t *testing.T) {
-	w := newWorld(t, func(w *world) { w.cfg.Status = func() any { panic("oh no") } })
+func TestPanicIsLoggedAndReturns503(t *testing.T) {
+	w := newFixture(t, func(w *fixture) { w.cfg.Status = func() any { panic("oh no") } })
 	for _, handler := range []http.Handler{w.SocketHandler(), w.OpsHandler(true)} {
-		got := call(handler, "GET", "/admin/v1/status", "", "Authorization", "Bearer "+secretToken)
+		got := call(handler, "GET", "/admin/v1/status", "", "Authorization", "Bearer "+adminToken)
 		if got.Code != 503 || strings.Contains(got.Body.String(), "oh no") {
 			t.Errorf("got %d %s", got.Code, got.Body)
 		}
@@ -123,8 +125,8 @@ func TestPanicIsAnsweredAndLogged(t *testing.T) {
 	}
 }
 
-// TestHostileRequests sends to the ops listener what gets around careless
-// checks. None of it may reach a handler without the token.
+// TestHostileRequests sends the ops listener requests that are known to bypass naive access checks.
+// None of them may reach an operation without a valid token.
 func TestHostileRequests(t *testing.T) {
 	basic := func(user, password string) string {
 		r := httptest.NewRequest("GET", "/", nil)
@@ -132,98 +134,99 @@ func TestHostileRequests(t *testing.T) {
 		return r.Header.Get("Authorization")
 	}
 	for name, test := range map[string]struct {
-		method, target string
-		headers        []string
-		onLoopback     int
-		elsewhere      int
+		method, target  string
+		headers         []string
+		wantOnLoopback  int
+		wantOffLoopback int
 	}{
-		"no credentials":      {"GET", "/admin/v1/accounts", nil, 401, 401},
-		"double slash":        {"GET", "//admin/v1/accounts", nil, 404, 401},
-		"dot segment":         {"GET", "/x/../admin/v1/accounts", nil, 404, 401},
-		"encoded dots":        {"GET", "/healthz/%2e%2e/admin/v1/accounts", nil, 404, 401},
-		"encoded slash":       {"GET", "/admin%2fv1%2faccounts", nil, 401, 401},
-		"semicolon":           {"GET", "/healthz;/admin/v1/accounts", nil, 404, 401},
-		"upper case":          {"GET", "/ADMIN/v1/accounts", nil, 404, 401},
-		"trailing slash":      {"GET", "/admin/v1/accounts/", nil, 404, 401},
-		"X-Original-URL":      {"GET", "/nothing", []string{"X-Original-URL", "/admin/v1/accounts", "X-Rewrite-URL", "/admin/v1/accounts"}, 404, 401},
-		"method override":     {"GET", "/admin/v1/accounts", []string{"X-HTTP-Method-Override", "POST", "Authorization", "Bearer " + secretToken}, 200, 200},
-		"method in query":     {"GET", "/admin/v1/drain?_method=POST", []string{"Authorization", "Bearer " + secretToken}, 405, 405},
-		"forwarded":           {"GET", "/admin/v1/accounts", []string{"X-Forwarded-For", "127.0.0.1", "Forwarded", "for=127.0.0.1"}, 401, 401},
-		"bearer":              {"GET", "/admin/v1/accounts", []string{"Authorization", "Bearer " + secretToken}, 200, 200},
-		"bearer lower case":   {"GET", "/admin/v1/accounts", []string{"Authorization", "bearer " + secretToken}, 200, 200},
-		"wrong bearer":        {"GET", "/admin/v1/accounts", []string{"Authorization", "Bearer " + secretToken[1:]}, 401, 401},
-		"empty bearer":        {"GET", "/admin/v1/accounts", []string{"Authorization", "Bearer "}, 401, 401},
-		"token alone":         {"GET", "/admin/v1/accounts", []string{"Authorization", secretToken}, 401, 401},
-		"basic":               {"GET", "/admin/v1/accounts", []string{"Authorization", basic("anyone", secretToken)}, 200, 200},
-		"basic wrong":         {"GET", "/admin/v1/accounts", []string{"Authorization", basic("admin", "admin")}, 401, 401},
-		"basic token as user": {"GET", "/admin/v1/accounts", []string{"Authorization", basic(secretToken, "")}, 401, 401},
-		"basic broken":        {"GET", "/admin/v1/accounts", []string{"Authorization", "Basic %%%"}, 401, 401},
-		"other site's page": {"POST", "/admin/v1/drain", []string{"Authorization", basic("x", secretToken),
+		"no credentials":       {"GET", "/admin/v1/accounts", nil, 401, 401},
+		"double slash":         {"GET", "//admin/v1/accounts", nil, 404, 401},
+		"dot segment":          {"GET", "/x/../admin/v1/accounts", nil, 404, 401},
+		"encoded dots":         {"GET", "/healthz/%2e%2e/admin/v1/accounts", nil, 404, 401},
+		"encoded slash":        {"GET", "/admin%2fv1%2faccounts", nil, 401, 401},
+		"semicolon":            {"GET", "/healthz;/admin/v1/accounts", nil, 404, 401},
+		"upper case":           {"GET", "/ADMIN/v1/accounts", nil, 404, 401},
+		"trailing slash":       {"GET", "/admin/v1/accounts/", nil, 404, 401},
+		"X-Original-URL":       {"GET", "/nothing", []string{"X-Original-URL", "/admin/v1/accounts", "X-Rewrite-URL", "/admin/v1/accounts"}, 404, 401},
+		"method override":      {"GET", "/admin/v1/accounts", []string{"X-HTTP-Method-Override", "POST", "Authorization", "Bearer " + adminToken}, 200, 200},
+		"method in query":      {"GET", "/admin/v1/drain?_method=POST", []string{"Authorization", "Bearer " + adminToken}, 405, 405},
+		"forwarded":            {"GET", "/admin/v1/accounts", []string{"X-Forwarded-For", "127.0.0.1", "Forwarded", "for=127.0.0.1"}, 401, 401},
+		"bearer":               {"GET", "/admin/v1/accounts", []string{"Authorization", "Bearer " + adminToken}, 200, 200},
+		"bearer lower case":    {"GET", "/admin/v1/accounts", []string{"Authorization", "bearer " + adminToken}, 200, 200},
+		"wrong bearer":         {"GET", "/admin/v1/accounts", []string{"Authorization", "Bearer " + adminToken[1:]}, 401, 401},
+		"empty bearer":         {"GET", "/admin/v1/accounts", []string{"Authorization", "Bearer "}, 401, 401},
+		"token without scheme": {"GET", "/admin/v1/accounts", []string{"Authorization", adminToken}, 401, 401},
+		"basic":                {"GET", "/admin/v1/accounts", []string{"Authorization", basic("anyone", adminToken)}, 200, 200},
+		"basic wrong":          {"GET", "/admin/v1/accounts", []string{"Authorization", basic("admin", "admin")}, 401, 401},
+		"basic token as user":  {"GET", "/admin/v1/accounts", []string{"Authorization", basic(adminToken, "")}, 401, 401},
+		"basic malformed":      {"GET", "/admin/v1/accounts", []string{"Authorization", "Basic %%%"}, 401, 401},
+		"cross-origin": {"POST", "/admin/v1/drain", []string{"Authorization", basic("x", adminToken),
 			"Sec-Fetch-Site", "cross-site", "Origin", "https://evil.example"}, 403, 403},
 		"options": {"OPTIONS", "/admin/v1/accounts", nil, 405, 401},
 		"trace":   {"TRACE", "/admin/v1/accounts", nil, 405, 401},
 	} {
 		t.Run(name, func(t *testing.T) {
-			w := newWorld(t)
-			for loopback, want := range map[bool]int{true: test.onLoopback, false: test.elsewhere} {
+			w := newFixture(t)
+			for loopback, want := range map[bool]int{true: test.wantOnLoopback, false: test.wantOffLoopback} {
 				if got := call(w.OpsHandler(loopback), test.method, test.target, "", test.headers...); got.Code != want {
 					t.Errorf("loopback %v: got %d %s, want %d", loopback, got.Code, got.Body, want)
 				}
 			}
-			if w.drained || strings.Contains(w.logs.String(), secretToken) {
+			if w.drained || strings.Contains(w.logs.String(), adminToken) {
 				t.Errorf("drained %v, log %s", w.drained, w.logs)
 			}
 		})
 	}
 }
 
-// TestReadingToken: it shows how the appliance is doing, and nothing of accounts and
-// messages; and it changes nothing.
-func TestReadingToken(t *testing.T) {
-	w := newWorld(t)
+// A token with the metrics role can read the status page and the metrics, but cannot read accounts
+// or messages or make changes.
+func TestMetricsTokenCanOnlyReadMonitoringRoutes(t *testing.T) {
+	w := newFixture(t)
 	for request, want := range map[string]int{
-		"GET /status.json": 200, "GET /metrics": 200, "GET /": 404, "GET /healthz": 200, // there is no page here
+		// The test's StatusPage returns 404.
+		"GET /status.json": 200, "GET /metrics": 200, "GET /": 404, "GET /healthz": 200,
 		"GET /admin/v1/accounts": 403, "GET /admin/v1/status": 403, "GET /admin/v1/backup": 403, "POST /admin/v1/drain": 403, "DELETE /admin/v1/accounts/acme": 403,
 	} {
 		method, target, _ := strings.Cut(request, " ")
 		for _, loopback := range []bool{true, false} {
-			got := call(w.OpsHandler(loopback), method, target, "", "Authorization", "Bearer "+readingToken)
+			got := call(w.OpsHandler(loopback), method, target, "", "Authorization", "Bearer "+metricsToken)
 			if got.Code != want || want == 403 && !strings.Contains(got.Body.String(), "may only read") {
 				t.Errorf("%s, loopback %v: got %d %s, want %d", request, loopback, got.Code, got.Body, want)
 			}
 		}
 	}
-	if w.drained || strings.Contains(w.logs.String(), readingToken) {
+	if w.drained || strings.Contains(w.logs.String(), metricsToken) {
 		t.Errorf("drained %v, log %s", w.drained, w.logs)
 	}
 }
 
-// TestRecord: who has read texts and secrets, changed something, or failed to log in, stands in the record, and nothing else.
-func TestRecord(t *testing.T) {
-	w := newWorld(t)
-	for _, request := range []string{"GET /status", "GET /messages/" + someID.String(), "PATCH /accounts/acme", "GET /accounts"} {
+// The audit log records sensitive reads, changes and failed logins, but not ordinary reads.
+func TestAuditLogRecordsChangesAndSensitiveReads(t *testing.T) {
+	w := newFixture(t)
+	for _, request := range []string{"GET /status", "GET /messages/" + testMessageID.String(), "PATCH /accounts/acme", "GET /accounts"} {
 		method, target, _ := strings.Cut(request, " ")
-		call(w.OpsHandler(true), method, "/admin/v1"+target, "", "Authorization", "Bearer "+secretToken)
+		call(w.OpsHandler(true), method, "/admin/v1"+target, "", "Authorization", "Bearer "+adminToken)
 	}
 	for range 100 {
 		call(w.OpsHandler(true), "POST", "/login", "", "Authorization", "Bearer wrong")
 	}
-	var answer List[map[string]any]
+	var response List[map[string]any]
 	got := call(w.SocketHandler(), "GET", "/admin/v1/audit-log", "")
-	if err := json.Unmarshal(got.Body.Bytes(), &answer); err != nil || len(answer.Data) < 3 || len(answer.Data) > 50 {
+	if err := json.Unmarshal(got.Body.Bytes(), &response); err != nil || len(response.Data) < 3 || len(response.Data) > 50 {
 		t.Fatalf("got %d %s, %v", got.Code, got.Body, err)
 	}
-	slices.Reverse(answer.Data)
-	for i, want := range []string{"GET /admin/v1/messages/" + someID.String(), "PATCH /admin/v1/accounts/acme", "POST /login"} {
-		if e := answer.Data[i]; e["request"] != want || e["remote"] != "127.0.0.1:1234" || e["time"] == nil || e["node"] != 7.0 || (e["actor"] == "token") != (i < 2) {
-			t.Errorf("got %v, want %s", e, want)
+	slices.Reverse(response.Data)
+	for i, want := range []string{"GET /admin/v1/messages/" + testMessageID.String(), "PATCH /admin/v1/accounts/acme", "POST /login"} {
+		if entry := response.Data[i]; entry["request"] != want || entry["remote"] != "127.0.0.1:1234" || entry["time"] == nil || entry["node"] != 7.0 || (entry["actor"] == "token") != (i < 2) {
+			t.Errorf("got %v, want %s", entry, want)
 		}
 	}
 }
 
-// TestStrangersCannotFillTheRecord, and so push out of it what operators have done.
-func TestStrangersCannotFillTheRecord(t *testing.T) {
-	w := newWorld(t)
+// Unauthenticated clients must not be able to rotate operators' actions out of the audit log.
+func TestUnauthenticatedClientsCannotFillAuditLog(t *testing.T) {
+	w := newFixture(t)
 	long := strings.Repeat("X", 10_000)
 	for range 20 {
 		call(w.OpsHandler(false), "DELETE", "/login", "")
@@ -232,13 +235,13 @@ func TestStrangersCannotFillTheRecord(t *testing.T) {
 	}
 	call(w.OpsHandler(false), long, "/admin/v1/accounts/"+long, "", "Authorization", "Bearer wrong")
 	if lines := w.cfg.AuditLog.Latest(); len(lines) != 1 || len(lines[0]) > 500 {
-		t.Errorf("got %d lines, want a short one for the wrong token: %.300s", len(lines), lines[0])
+		t.Errorf("got %d lines, want one short line for the wrong token: %.300s", len(lines), lines[0])
 	}
 }
 
-func TestWithoutToken(t *testing.T) {
-	w := newWorld(t, func(w *world) { w.tokens = nil })
-	for target, want := range map[string][2]int{ // on loopback, elsewhere
+func TestAccessWhenNoTokensExist(t *testing.T) {
+	w := newFixture(t, func(w *fixture) { w.operators = nil })
+	for target, want := range map[string][2]int{ // status on a loopback listener, status on any other listener
 		"/admin/v1/accounts": {403, 403},
 		"/status.json":       {200, 403},
 		"/metrics":           {200, 403},
@@ -257,12 +260,12 @@ func TestWithoutToken(t *testing.T) {
 	}
 }
 
-// TestTwoTokensAreNone: of two tokens nobody can say whose request it is.
-func TestTwoTokensAreNone(t *testing.T) {
-	w := newWorld(t)
+// A request with two Authorization headers has no unambiguous caller.
+func TestTwoAuthorizationHeadersAreRejected(t *testing.T) {
+	w := newFixture(t)
 	r := httptest.NewRequest("GET", "/admin/v1/accounts", nil)
 	r.Host, r.RemoteAddr = "127.0.0.1:9090", "127.0.0.1:1234"
-	r.Header["Authorization"] = []string{"Bearer " + secretToken, "Bearer other"}
+	r.Header["Authorization"] = []string{"Bearer " + adminToken, "Bearer other"}
 	got := httptest.NewRecorder()
 	w.OpsHandler(true).ServeHTTP(got, r)
 	if got.Code != 401 {
@@ -270,10 +273,10 @@ func TestTwoTokensAreNone(t *testing.T) {
 	}
 }
 
-func TestSocketWithoutPeerIsRefused(t *testing.T) {
-	w := newWorld(t)
+func TestSocketRejectsRequestWithoutPeerCredentials(t *testing.T) {
+	w := newFixture(t)
 	r := httptest.NewRequest("GET", "/admin/v1/accounts", nil)
-	r.Header.Set("Authorization", "Bearer "+secretToken)
+	r.Header.Set("Authorization", "Bearer "+adminToken)
 	got := httptest.NewRecorder()
 	w.SocketHandler().ServeHTTP(got, r)
 	if got.Code != 403 {
@@ -281,17 +284,17 @@ func TestSocketWithoutPeerIsRefused(t *testing.T) {
 	}
 }
 
-func TestHealth(t *testing.T) {
-	w := newWorld(t)
+func TestHealthAndReadinessEndpoints(t *testing.T) {
+	w := newFixture(t)
 	if got := call(w.OpsHandler(true), "GET", "/healthz", ""); got.Code != 200 || got.Body.String() != "ok\n" {
 		t.Errorf("healthz: got %d %q", got.Code, got.Body)
 	}
-	want := `{"status":"ready","checks":{"store":{"status":"degraded","detail":"db.internal refuses"},"wal":{"status":"ok"}}}`
+	want := `{"status":"ready","checks":{"store":{"status":"degraded","detail":"db.internal is unreachable"},"wal":{"status":"ok"}}}`
 	if got := call(w.OpsHandler(true), "GET", "/readyz", ""); got.Code != 200 || strings.TrimSpace(got.Body.String()) != want {
 		t.Errorf("readyz: got %d %s, want %s", got.Code, got.Body, want)
 	}
 	if got := call(w.OpsHandler(false), "GET", "/readyz", "").Body.String(); strings.Contains(got, "db.internal") {
-		t.Errorf("a stranger is told %s", got)
+		t.Errorf("the response to an unauthenticated client contains details: %s", got)
 	}
 	w.ready.Status = StatusUnready
 	if got := call(w.OpsHandler(true), "HEAD", "/readyz", ""); got.Code != 503 {
@@ -302,7 +305,7 @@ func TestHealth(t *testing.T) {
 func TestMetricsEndpoint(t *testing.T) {
 	reg := prometheus.NewPedanticRegistry()
 	reg.MustRegister(prometheus.NewCounter(prometheus.CounterOpts{Name: "forebay_things_total", Help: "Things."}))
-	w := newWorld(t, func(w *world) { w.cfg.Gatherer, w.cfg.Registerer = reg, reg })
+	w := newFixture(t, func(w *fixture) { w.cfg.Gatherer, w.cfg.Registerer = reg, reg })
 	got := call(w.OpsHandler(true), "GET", "/metrics", "", "Accept", "application/openmetrics-text")
 	if got.Code != 200 || !strings.Contains(got.Body.String(), "forebay_things_total 0") || !strings.HasSuffix(got.Body.String(), "# EOF\n") {
 		t.Errorf("got %d %s", got.Code, got.Body)
@@ -312,15 +315,15 @@ func TestMetricsEndpoint(t *testing.T) {
 	}
 }
 
-func TestFailedBackup(t *testing.T) {
-	w := newWorld(t)
-	w.backup = func(context.Context, io.Writer) error { return errPrivate }
+func TestFailedBackupReturns503OrAbortsResponse(t *testing.T) {
+	w := newFixture(t)
+	w.backup = func(context.Context, io.Writer) error { return errWithSecret }
 	if got := call(w.SocketHandler(), "GET", "/admin/v1/backup", ""); got.Code != 503 {
 		t.Errorf("before the first byte: got %d, want 503", got.Code)
 	}
 	w.backup = func(_ context.Context, out io.Writer) error {
 		io.WriteString(out, "half")
-		return errPrivate
+		return errWithSecret
 	}
 	defer func() {
 		if v := recover(); !errors.Is(v.(error), http.ErrAbortHandler) {
@@ -328,16 +331,16 @@ func TestFailedBackup(t *testing.T) {
 		}
 	}()
 	call(w.SocketHandler(), "GET", "/admin/v1/backup", "")
-	t.Error("the answer was not cut off")
+	t.Error("the response was not aborted")
 }
 
-// TestWhatStandsNowhere: a path or method that there is not gets a true answer, but on a closed
-// listener only with a token.
-func TestWhatStandsNowhere(t *testing.T) {
-	w := newWorld(t)
+// An unknown path gets 404 and an unsupported method gets 405. On a non-loopback listener, a
+// request without a token gets 401 instead.
+func TestUnknownPathsAndMethods(t *testing.T) {
+	w := newFixture(t)
 	for request, want := range map[string]int{
 		"GET /admin/v1/nothing": 404, "GET /nothing": 404, "GET /messages/": 404, "PUT /status.json": 405, "PATCH /admin/v1/status": 405,
-		"POST /admin/v1/messages/" + someID.String(): 405, "GET /admin/v1/messages/resend": 405, "DELETE /admin/v1/messages": 405,
+		"POST /admin/v1/messages/" + testMessageID.String(): 405, "GET /admin/v1/messages/resend": 405, "DELETE /admin/v1/messages": 405,
 	} {
 		method, path, _ := strings.Cut(request, " ")
 		if got := call(w.OpsHandler(true), method, path, ""); got.Code != want || got.Header().Get("Content-Type") != problem.ContentType {
@@ -346,25 +349,26 @@ func TestWhatStandsNowhere(t *testing.T) {
 		if got := call(w.OpsHandler(false), method, path, ""); got.Code != 401 {
 			t.Errorf("%s without a token: got %d %s, want 401", request, got.Code, got.Body)
 		}
-		if got := call(w.OpsHandler(false), method, path, "", "Authorization", "Bearer "+secretToken); got.Code != want {
+		if got := call(w.OpsHandler(false), method, path, "", "Authorization", "Bearer "+adminToken); got.Code != want {
 			t.Errorf("%s with a token: got %d %s, want %d", request, got.Code, got.Body, want)
 		}
 	}
 }
 
-// TestRecordHasWords: people read what was asked for, without knowing the routes.
-func TestRecordHasWords(t *testing.T) {
-	id := `"` + someID.String() + `"`
+// Each audit log entry describes the action in words, so that readers do not need to know the
+// routes.
+func TestAuditLogDescribesActions(t *testing.T) {
+	id := `"` + testMessageID.String() + `"`
 	for _, test := range []struct{ request, body, want string }{
 		{"PATCH /accounts/acme", `{"suspended":true,"callback_url":"https://h/hunter2"}`,
 			"change account acme (callback url: …, suspended: yes)"},
 		{"DELETE /people/hunter2@example.org", "", "erase …"},
 		{"POST /messages/resend", `{"ids":[` + id + `]}`,
-			"send messages again (ids: " + someID.String() + ")"},
+			"send messages again (ids: " + testMessageID.String() + ")"},
 		{"POST /messages/resend", `{"ids":[` + strings.Repeat(id+",", 4) + id + `],"priority":""}`,
 			"send messages again (ids: 5 items, priority: none)"},
 	} {
-		w := newWorld(t)
+		w := newFixture(t)
 		method, path, _ := strings.Cut(test.request, " ")
 		call(w.SocketHandler(), method, "/admin/v1"+path, test.body)
 		lines := w.cfg.AuditLog.Latest()
@@ -374,54 +378,54 @@ func TestRecordHasWords(t *testing.T) {
 	}
 }
 
-// TestRecordOfAllNodes: it has the lines of all nodes that answer, the newest first, also if a crash
-// has torn one.
-func TestRecordOfAllNodes(t *testing.T) {
-	other := newWorld(t)
-	w := newWorld(t, func(w *world) { w.cfg.Nodes = others{2: other, 3: nil}.nodes() })
+// The cluster's audit log has the entries of all reachable nodes, newest first, and skips a line
+// that a crash left incomplete.
+func TestAuditLogMergesAllNodes(t *testing.T) {
+	other := newFixture(t)
+	w := newFixture(t, func(w *fixture) { w.cfg.Nodes = peerNodes{2: other, 3: nil}.newRPC() })
 	const first, second, third = `{"time":"2026-01-01T00:00:01Z"}`, `{"time":"2026-01-01T00:00:02Z"}`,
 		`{"time":"2026-01-01T00:00:03Z"}`
 	io.WriteString(w.cfg.AuditLog, first+"\n"+third+"\n"+`{"time":"20`)
 	io.WriteString(other.cfg.AuditLog, second+"\n")
-	want := `{"data":[` + third + "," + second + "," + first + `],"unreachable_nodes":["node 3 is away"]}`
+	want := `{"data":[` + third + "," + second + "," + first + `],"unreachable_nodes":["node 3 is unreachable"]}`
 	if got := call(w.SocketHandler(), "GET", "/admin/v1/audit-log", "").Body.String(); got != want+"\n" {
 		t.Errorf("got %s, want %s", got, want)
 	}
 }
 
-// TestNodesCanAskOnlyForTheirShare: an operation without Here is out of their reach.
-func TestNodesCanAskOnlyForTheirShare(t *testing.T) {
-	w := newWorld(t)
+// Other nodes cannot call an operation that has no HandleOnNode function.
+func TestNodesCannotCallOperatorOnlyOperations(t *testing.T) {
+	w := newFixture(t)
 	_, err := w.cfg.Nodes.HandleCall(t.Context(), 2, []byte(`{"route":"POST /drain"}`))
 	if err == nil || w.drained {
 		t.Errorf("got %v, drained %v", err, w.drained)
 	}
 }
 
-// TestOnlyNodesCanAskForTheirOperations: even root on the socket finds no such path.
-func TestOnlyNodesCanAskForTheirOperations(t *testing.T) {
-	w := newWorld(t, func(w *world) { w.cfg.Nodes = others{2: newWorld(t)}.nodes() })
-	q := NodeRequest{Route: "NODE /echo", Account: "acme", Body: "hello"}
-	if got, err := CallNode[string](t.Context(), w.cfg.Nodes, 2, q); got != "7 acme hello" {
-		t.Errorf("a node gets %q, %v", got, err)
+// A node-only operation has no HTTP route, even for root on the admin socket.
+func TestOperatorsCannotCallNodeOnlyOperations(t *testing.T) {
+	w := newFixture(t, func(w *fixture) { w.cfg.Nodes = peerNodes{2: newFixture(t)}.newRPC() })
+	nodeReq := NodeRequest{Route: "NODE /echo", Account: "acme", Body: "hello"}
+	if got, err := CallNode[string](t.Context(), w.cfg.Nodes, 2, nodeReq); got != "7 acme hello" {
+		t.Errorf("call to a member: got %q, %v", got, err)
 	}
-	if _, err := CallNode[string](t.Context(), w.cfg.Nodes, 3, q); !errors.Is(err, message.ErrNotFound) {
-		t.Errorf("a node that is no member: %v", err)
+	if _, err := CallNode[string](t.Context(), w.cfg.Nodes, 3, nodeReq); !errors.Is(err, message.ErrNotFound) {
+		t.Errorf("call to a non-member: got %v, want ErrNotFound", err)
 	}
 	for _, method := range []string{"NODE", "GET", "POST"} {
 		if got := call(w.SocketHandler(), method, "/admin/v1/echo", ""); got.Code != 404 {
-			t.Errorf("%s: an operator gets %d %s", method, got.Code, got.Body)
+			t.Errorf("%s on the admin socket: got %d %s, want 404", method, got.Code, got.Body)
 		}
 	}
 }
 
-func TestBreakersInReadiness(t *testing.T) {
+func TestReadinessInlinesBreakersInJSON(t *testing.T) {
 	text, err := json.Marshal(ComponentCheck{Breakers: map[string]BreakerCheck{"whatsapp": {State: "closed"}}}, json.Deterministic(true))
 	if want := `{"whatsapp":{"state":"closed"}}`; err != nil || string(text) != want {
 		t.Errorf("got %s, %v, want %s", text, err, want)
 	}
-	var back ComponentCheck
-	if err := json.Unmarshal(text, &back); err != nil || back.Breakers["whatsapp"].State != "closed" {
-		t.Errorf("read back: got %+v, %v", back, err)
+	var decoded ComponentCheck
+	if err := json.Unmarshal(text, &decoded); err != nil || decoded.Breakers["whatsapp"].State != "closed" {
+		t.Errorf("decode: got %+v, %v", decoded, err)
 	}
 }

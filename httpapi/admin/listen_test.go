@@ -24,8 +24,8 @@ import (
 	"forebay/raftstate/account"
 )
 
-// serve runs f until the test ends.
-func serve(t *testing.T, f func(context.Context) error) {
+// serveInBackground runs f until the test ends.
+func serveInBackground(t *testing.T, f func(context.Context) error) {
 	t.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
@@ -37,11 +37,13 @@ func serve(t *testing.T, f func(context.Context) error) {
 	t.Cleanup(func() { cancel(); running.Wait() })
 }
 
-func socket(t *testing.T, w *world) (path string, client *Client) {
+// serveSocket serves the admin socket until the test ends, and returns its path and a client for
+// it.
+func serveSocket(t *testing.T, w *fixture) (path string, client *Client) {
 	t.Helper()
 	path = filepath.Join(t.TempDir(), "admin.sock")
 	l := listenUnix(t, path)
-	serve(t, func(ctx context.Context) error { return w.ServeSocket(ctx, l) })
+	serveInBackground(t, func(ctx context.Context) error { return w.ServeSocket(ctx, l) })
 	client = NewSocketClient(path)
 	if sim.NetworkOf(t) != nil {
 		client.Dial = sim.Dialer(t)
@@ -65,8 +67,8 @@ func listenUnix(t *testing.T, path string) net.Listener {
 }
 
 func TestPeerCredentialsAreTheActor(t *testing.T) {
-	w := newWorld(t)
-	path, client := socket(t, w)
+	w := newFixture(t)
+	path, client := serveSocket(t, w)
 	info, err := os.Stat(path)
 	if err != nil || info.Mode().Perm() != socketMode {
 		t.Errorf("got mode %v, %v, want %o", info.Mode(), err, socketMode)
@@ -79,8 +81,9 @@ func TestPeerCredentialsAreTheActor(t *testing.T) {
 	}
 }
 
-// TestListenSocketSpoilsNoDirectory: what other goroutines make while the socket is made can be entered.
-func TestListenSocketSpoilsNoDirectory(t *testing.T) {
+// Directories that other goroutines create during ListenSocket must get their normal mode, which
+// would not be the case if ListenSocket changed the umask.
+func TestListenSocketDoesNotChangeUmask(t *testing.T) {
 	dir, done := t.TempDir(), make(chan struct{})
 	go func() {
 		defer close(done)
@@ -90,19 +93,19 @@ func TestListenSocketSpoilsNoDirectory(t *testing.T) {
 			}
 		}
 	}()
-	for made := filepath.Join(dir, "made"); ; {
+	for subdir := filepath.Join(dir, "made"); ; {
 		select {
 		case <-done:
 			return
 		default:
 		}
-		if err := os.Mkdir(made, 0o700); err != nil {
+		if err := os.Mkdir(subdir, 0o700); err != nil {
 			t.Fatal(err)
 		}
-		if info, err := os.Stat(made); err != nil || info.Mode().Perm() != 0o700 {
+		if info, err := os.Stat(subdir); err != nil || info.Mode().Perm() != 0o700 {
 			t.Fatalf("got mode %v, %v, want 0700", info.Mode(), err)
 		}
-		os.Remove(made)
+		os.Remove(subdir)
 	}
 }
 
@@ -110,62 +113,63 @@ func TestListenSocketSpoilsNoDirectory(t *testing.T) {
 func TestClient(t *testing.T) {
 	t.Run("socket", func(t *testing.T) {
 		sim.Run(t, func(t *testing.T) {
-			_, client := socket(t, newWorld(t))
-			callAll(t, client)
+			_, client := serveSocket(t, newFixture(t))
+			checkAllCalls(t, client)
 		})
 	})
 	t.Run("tcp", func(t *testing.T) {
 		sim.Run(t, func(t *testing.T) {
-			w, l := newWorld(t), sim.Listen(t)
-			serve(t, func(ctx context.Context) error { return w.ServeOps(ctx, l) })
-			client, err := NewClient("http://"+l.Addr().String()+"/", secretToken)
+			w, l := newFixture(t), sim.Listen(t)
+			serveInBackground(t, func(ctx context.Context) error { return w.ServeOps(ctx, l) })
+			client, err := NewClient("http://"+l.Addr().String()+"/", adminToken)
 			if err != nil {
 				t.Fatal(err)
 			}
 			client.Dial = sim.Dialer(t)
 			t.Cleanup(client.Close)
-			callAll(t, client)
+			checkAllCalls(t, client)
 		})
 	})
 }
 
-func callAll(t *testing.T, c *Client) {
+func checkAllCalls(t *testing.T, c *Client) {
 	ctx := t.Context()
-	same := func(what string, want, got any, err error) {
+	checkEqual := func(name string, want, got any, err error) {
 		t.Helper()
 		if diff := cmp.Diff(want, got); diff != "" || err != nil {
-			t.Errorf("%s: %v (-want +got):\n%s", what, err, diff)
+			t.Errorf("%s: %v (-want +got):\n%s", name, err, diff)
 		}
 	}
 	list, err := Call[List[account.Account]](ctx, c, "GET /accounts", nil)
-	same("accounts", []account.Account{acme}, list.Data, err)
+	checkEqual("accounts", []account.Account{acme}, list.Data, err)
 	a, err := Call[account.Account](ctx, c, "GET /accounts/acme", nil)
-	same("account", acme, a, err)
-	a, err = Call[account.Account](ctx, c, "POST /accounts", newAccount{ID: "b", Tier: "basic", Name: "B"})
-	same("create", account.Account{ID: "b", Plan: "basic", Name: "B", CreatedAt: birth}, a, err)
-	yes := true
-	a, err = Call[account.Account](ctx, c, "PATCH /accounts/acme", account.Changes{Suspended: &yes})
-	same("patch", acme, a, err)
+	checkEqual("account", acme, a, err)
+	a, err = Call[account.Account](ctx, c, "POST /accounts", createAccountRequest{ID: "b", Plan: "basic", Name: "B"})
+	checkEqual("create", account.Account{ID: "b", Plan: "basic", Name: "B", CreatedAt: createdAt}, a, err)
+	suspended := true
+	a, err = Call[account.Account](ctx, c, "PATCH /accounts/acme", account.Changes{Suspended: &suspended})
+	checkEqual("patch", acme, a, err)
 	_, err = Call[any](ctx, c, "DELETE /accounts/acme?waiting=cancel", nil)
-	same("delete", nil, nil, err)
+	checkEqual("delete", nil, nil, err)
 	status, err := QuickCall[map[string]any](ctx, c, "GET /status")
-	same("status", "1.2.3", status["version"], err)
+	checkEqual("status", "1.2.3", status["version"], err)
 	_, err = Call[any](ctx, c, "POST /drain", nil)
-	same("drain", nil, nil, err)
+	checkEqual("drain", nil, nil, err)
 	var b bytes.Buffer
 	n, err := c.Stream(ctx, "GET /backup", nil, &b)
-	same("backup", "backup", b.String(), err)
-	same("size", int64(6), n, nil)
+	checkEqual("backup", "backup", b.String(), err)
+	checkEqual("size", int64(6), n, nil)
 
 	_, err = Call[account.Account](ctx, c, "GET /accounts/a%3Fb%23c", nil)
-	refused, ok := errors.AsType[*problem.Problem](err)
-	if !ok || refused.Code != problem.Invalid || !strings.HasPrefix(refused.Error(), `"a?b#c" is not the name of an account: id `) {
-		t.Errorf("no account: got %v", err)
+	p, ok := errors.AsType[*problem.Problem](err)
+	if !ok || p.Code != problem.Invalid || !strings.HasPrefix(p.Error(), `"a?b#c" is not a valid account name: id `) {
+		t.Errorf("invalid account name: got %v", err)
 	}
 }
 
-// TestClientGivesUp: systemd has the socket, and the appliance cannot start.
-func TestClientGivesUp(t *testing.T) {
+// The connection is accepted but never served, as when systemd holds the socket and Forebay fails
+// to start.
+func TestQuickCallTimesOutWithoutResponse(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		path := filepath.Join(t.TempDir(), "admin.sock")
@@ -177,25 +181,25 @@ func TestClientGivesUp(t *testing.T) {
 		if _, err := QuickCall[map[string]any](t.Context(), c, "GET /status"); !errors.Is(err, ErrUnreachable) || !strings.Contains(err.Error(), "journalctl -u forebay") {
 			t.Errorf("got %v", err)
 		}
-		if took := time.Since(start); took != quickCallTimeout {
-			t.Errorf("the client gave up after %v, want %v", took, quickCallTimeout)
+		if elapsed := time.Since(start); elapsed != quickCallTimeout {
+			t.Errorf("the client gave up after %v, want %v", elapsed, quickCallTimeout)
 		}
 	})
 }
 
-func TestClientSeesACutBackup(t *testing.T) {
-	w := newWorld(t)
+func TestClientDetectsTruncatedBackup(t *testing.T) {
+	w := newFixture(t)
 	w.backup = func(_ context.Context, out io.Writer) error {
 		out.Write(bytes.Repeat([]byte("x"), 1<<20))
-		return errPrivate
+		return errWithSecret
 	}
-	_, client := socket(t, w)
+	_, client := serveSocket(t, w)
 	if _, err := client.Stream(t.Context(), "GET /backup", nil, io.Discard); err == nil {
-		t.Error("a backup that was cut off looks whole")
+		t.Error("Stream returned no error for a truncated backup")
 	}
 }
 
-func TestClientErrorsSayWhatToDo(t *testing.T) {
+func TestClientErrorsAreActionable(t *testing.T) {
 	c := NewSocketClient(filepath.Join(t.TempDir(), "none.sock"))
 	_, err := QuickCall[map[string]any](t.Context(), c, "GET /status")
 	if !errors.Is(err, fs.ErrNotExist) || !strings.Contains(err.Error(), "is it running?") || strings.Contains(err.Error(), "http://") {
@@ -203,7 +207,7 @@ func TestClientErrorsSayWhatToDo(t *testing.T) {
 	}
 	for _, bad := range []string{"", "localhost:9090", "ftp://x", "http://"} {
 		if _, err := NewClient(bad, ""); err == nil {
-			t.Errorf("%q is taken for a server", bad)
+			t.Errorf("NewClient accepted the invalid server URL %q", bad)
 		}
 	}
 }
@@ -218,12 +222,12 @@ func TestStaleSocketIsReplaced(t *testing.T) {
 	if _, err := ListenSocket(path); !errors.Is(err, ErrSocketInUse) {
 		t.Errorf("a live socket: got %v, want ErrSocketInUse", err)
 	}
-	l.Close() // as a killed process leaves it
-	ours, err := ListenSocket(path)
+	l.Close() // leaves the socket file behind, as a killed process does
+	replacement, err := ListenSocket(path)
 	if err != nil {
 		t.Fatalf("a stale socket: %v", err)
 	}
-	if err := ours.Close(); err != nil {
+	if err := replacement.Close(); err != nil {
 		t.Error(err)
 	}
 	if left, _ := os.ReadDir(filepath.Dir(path)); len(left) != 0 {
@@ -231,22 +235,22 @@ func TestStaleSocketIsReplaced(t *testing.T) {
 	}
 }
 
-func TestFileThatIsNoSocketStays(t *testing.T) {
+func TestListenSocketDoesNotRemoveRegularFile(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "admin.sock")
 	if err := os.WriteFile(path, []byte("precious"), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := ListenSocket(path); err == nil {
-		t.Fatal("listening over a file")
+		t.Fatal("ListenSocket succeeded on a regular file")
 	}
 	if b, _ := os.ReadFile(path); string(b) != "precious" {
 		t.Error("the file was removed")
 	}
 }
 
-func TestServeEndsThoughABackupGoesOn(t *testing.T) {
+func TestShutdownCancelsBackupAfterGracePeriod(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		w := newWorld(t)
+		w := newFixture(t)
 		started, cause := make(chan struct{}), make(chan error, 1)
 		w.backup = func(ctx context.Context, out io.Writer) error {
 			out.Write([]byte("x"))
@@ -259,30 +263,30 @@ func TestServeEndsThoughABackupGoesOn(t *testing.T) {
 		l := listenUnix(t, path)
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		ended := make(chan error, 1)
-		go func() { ended <- w.ServeSocket(ctx, l) }()
+		serveErr := make(chan error, 1)
+		go func() { serveErr <- w.ServeSocket(ctx, l) }()
 		client := NewSocketClient(path)
 		client.Dial = sim.Dialer(t)
 		defer client.Close()
-		copied := make(chan error, 1)
+		streamErr := make(chan error, 1)
 		go func() {
 			_, err := client.Stream(context.Background(), "GET /backup", nil, io.Discard)
-			copied <- err
+			streamErr <- err
 		}()
 		<-started
 		start := time.Now()
 		cancel()
 		if err := <-cause; !errors.Is(err, errStopping) {
-			t.Errorf("the backup ended for %v, want errStopping", err)
+			t.Errorf("the backup was canceled with cause %v, want errStopping", err)
 		}
-		if took := time.Since(start); took != shutdownGrace {
-			t.Errorf("the backup was stopped after %v, want %v", took, shutdownGrace)
+		if elapsed := time.Since(start); elapsed != shutdownGrace {
+			t.Errorf("the backup was stopped after %v, want %v", elapsed, shutdownGrace)
 		}
-		if err := <-ended; err != nil {
+		if err := <-serveErr; err != nil {
 			t.Errorf("serve: %v", err)
 		}
-		if <-copied == nil {
-			t.Error("the client took half a backup for a whole one")
+		if <-streamErr == nil {
+			t.Error("Stream returned no error for a truncated backup")
 		}
 	})
 }
@@ -295,13 +299,13 @@ func TestIsLoopback(t *testing.T) {
 	}
 }
 
-// TestStrangersDoNotSilenceTheListener: more connections than there may be, idle, with half of a
-// request or with a status page that is open, keep nobody from asking how the appliance is.
-func TestStrangersDoNotSilenceTheListener(t *testing.T) {
+// Health checks and metrics must stay reachable when unauthenticated clients exceed the connection
+// limit with idle connections, incomplete requests and status streams.
+func TestUnauthenticatedClientsCannotExhaustConnections(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		w := newWorld(t)
+		w := newFixture(t)
 		l := sim.Listen(t)
-		serve(t, func(ctx context.Context) error { return w.ServeOps(ctx, l) })
+		serveInBackground(t, func(ctx context.Context) error { return w.ServeOps(ctx, l) })
 		for n := range maxConnections + 50 {
 			c := sim.Dial(t, l.Addr().String())
 			_, _ = io.WriteString(c, []string{"", "GET /healthz HTTP/1.1\r\nHo", "GET /events HTTP/1.1\r\nHost: localhost\r\n\r\n"}[n%3])

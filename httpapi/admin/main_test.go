@@ -25,41 +25,41 @@ import (
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 const (
-	secretToken  = "correct-horse-battery-staple"
-	readingToken = "only-for-reading"
+	adminToken   = "correct-horse-battery-staple"
+	metricsToken = "only-for-reading"
 	secretKey    = "fb_live_aaaaaaaaaaaa_secretsecret"
 )
 
 var (
-	birth  = time.UnixMilli(1_700_000_000_000).UTC()
-	someID = message.NewID(1_700_000_000_000, 1, 7, message.High, 42)
+	createdAt     = time.UnixMilli(1_700_000_000_000).UTC()
+	testMessageID = message.NewID(1_700_000_000_000, 1, 7, message.High, 42)
 )
 
-// world is a handler with a few operations.
-type world struct {
+// fixture is a Handler with a few fake operations, and the state that those operations use.
+type fixture struct {
 	*Handler
-	cfg     Config
-	tokens  tokens
-	err     error // with which looking for an account fails
-	drained bool
-	ready   Readiness
-	backup  func(ctx context.Context, w io.Writer) error
-	logs    *journal
+	cfg       Config
+	operators operatorList
+	err       error // if set, account lookups fail with this error
+	drained   bool
+	ready     Readiness
+	backup    func(ctx context.Context, w io.Writer) error
+	logs      *logBuffer
 }
 
-func newWorld(t testing.TB, options ...func(*world)) *world {
+func newFixture(t testing.TB, options ...func(*fixture)) *fixture {
 	t.Helper()
-	w := &world{logs: &journal{}, ready: Readiness{Status: StatusReady,
-		Checks: map[string]ComponentCheck{"wal": {Status: "ok"}, "store": {Status: "degraded", Detail: "db.internal refuses"}}}}
+	w := &fixture{logs: &logBuffer{}, ready: Readiness{Status: StatusReady,
+		Checks: map[string]ComponentCheck{"wal": {Status: "ok"}, "store": {Status: "degraded", Detail: "db.internal is unreachable"}}}}
 	w.backup = func(_ context.Context, out io.Writer) error {
 		_, err := io.WriteString(out, "backup")
 		return err
 	}
-	w.tokens = tokens{{Name: "token", Role: RoleAdmin, TokenHash: HashToken(secretToken + "\n")}, {Name: "token", Role: RoleMetrics, TokenHash: HashToken(readingToken)}}
+	w.operators = operatorList{{Name: "token", Role: RoleAdmin, TokenHash: HashToken(adminToken + "\n")}, {Name: "token", Role: RoleMetrics, TokenHash: HashToken(metricsToken)}}
 	reg := prometheus.NewPedanticRegistry()
 	w.cfg = Config{
-		Nodes:          others{}.nodes(),
-		Operators:      func() []account.Operator { return w.tokens },
+		Nodes:          peerNodes{}.newRPC(),
+		Operators:      func() []account.Operator { return w.operators },
 		ResolveAccount: func(name message.AccountName) message.AccountID { return name.ID(1) },
 		AuditLog:       &AuditLog{Path: filepath.Join(t.TempDir(), "audit.jsonl"), Node: 7},
 		MapError:       func(err error) error { return err },
@@ -71,42 +71,43 @@ func newWorld(t testing.TB, options ...func(*world)) *world {
 		Registerer:     reg,
 	}
 	w.cfg.Operations = append(w.operations(), BuiltinOperations(w.cfg.AuditLog)...)
-	for _, o := range options {
-		o(w)
+	for _, option := range options {
+		option(w)
 	}
 	w.cfg.Nodes.Operations = w.cfg.Operations
 	w.Handler = New(w.cfg)
 	return w
 }
 
-// journal is a log that many may write and one reads.
-type journal struct {
-	mu sync.Mutex
-	b  bytes.Buffer
+// logBuffer collects log output. It is safe for concurrent use.
+type logBuffer struct {
+	mu  sync.Mutex
+	buf bytes.Buffer
 }
 
-func (j *journal) Write(p []byte) (int, error) {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	return j.b.Write(p)
+func (b *logBuffer) Write(p []byte) (int, error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.buf.Write(p)
 }
 
-func (j *journal) String() string {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	return j.b.String()
+func (b *logBuffer) String() string {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.buf.String()
 }
 
-// tokens are those of operators.
-type tokens []account.Operator
+// operatorList holds the operators whose tokens the fixture accepts.
+type operatorList []account.Operator
 
-var acme = account.Account{ID: "acme", Name: "Acme", Plan: "basic", CreatedAt: birth, ActiveKeys: 1}
+var acme = account.Account{ID: "acme", Name: "Acme", Plan: "basic", CreatedAt: createdAt, ActiveKeys: 1}
 
-// operations are one of each kind. Those of the appliance are tested there.
-func (w *world) operations() []Operation {
-	find := func(x *Request) (any, error) {
-		if w.err == nil && x.Account.Name().String() != acme.ID {
-			return nil, problem.New(problem.NotFound, "there is no account "+x.Account.Name().String())
+// operations returns one fake operation of each kind. The real operations are tested in package
+// appliance.
+func (w *fixture) operations() []Operation {
+	findAccount := func(req *Request) (any, error) {
+		if w.err == nil && req.Account.Name().String() != acme.ID {
+			return nil, problem.New(problem.NotFound, "there is no account "+req.Account.Name().String())
 		}
 		return acme, w.err
 	}
@@ -115,18 +116,18 @@ func (w *world) operations() []Operation {
 		Handle: func(*Request) (any, error) { return NewList([]account.Account{acme}, nil) },
 	}, {
 		Route: "POST /accounts", Summary: "create an account", MinRole: RoleAdmin, LoggedFields: "id plan name",
-		Handle: WithBody(func(x *Request, body newAccount) (any, error) {
-			x.Status = http.StatusCreated
-			x.AddLogAttr("noted", true)
-			return account.Account{ID: body.ID, Name: body.Name, Plan: body.Tier, CreatedAt: birth}, nil
+		Handle: WithBody(func(req *Request, body createAccountRequest) (any, error) {
+			req.Status = http.StatusCreated
+			req.AddLogAttr("noted", true)
+			return account.Account{ID: body.ID, Name: body.Name, Plan: body.Plan, CreatedAt: createdAt}, nil
 		}),
 	}, {
-		Route: "GET /accounts/:account", Summary: "look at account :account", MinRole: RoleViewer,
-		Handle: find,
+		Route: "GET /accounts/:account", Summary: "show account :account", MinRole: RoleViewer,
+		Handle: findAccount,
 	}, {
 		Route: "PATCH /accounts/:account", Summary: "change account :account", MinRole: RoleAdmin,
 		LoggedFields: "suspended",
-		Handle:       WithBody(func(x *Request, _ account.Changes) (any, error) { return find(x) }),
+		Handle:       WithBody(func(req *Request, _ account.Changes) (any, error) { return findAccount(req) }),
 	}, {
 		Route: "DELETE /accounts/:account", Summary: "delete account :account", MinRole: RoleAdmin,
 		Handle: func(*Request) (any, error) { return nil, nil },
@@ -137,61 +138,61 @@ func (w *world) operations() []Operation {
 		Route: "GET /messages", Summary: "list messages", MinRole: RoleViewer,
 		Handle: func(*Request) (any, error) { return nil, nil },
 	}, {
-		Route: "GET /messages/:message", Summary: "look at message :message", MinRole: RoleViewer,
+		Route: "GET /messages/:message", Summary: "show message :message", MinRole: RoleViewer,
 		Sensitive: true,
 		Handle:    func(*Request) (any, error) { return nil, message.ErrNotFound },
 	}, {
 		Route: "POST /messages/resend", Summary: "send messages again", MinRole: RoleOperator,
 		LoggedFields: "ids priority",
-		Handle:       WithBody(func(*Request, order) (any, error) { return nil, nil }),
+		Handle:       WithBody(func(*Request, resendRequest) (any, error) { return nil, nil }),
 	}, {
 		Route: "GET /backup", Summary: "make a backup", MinRole: RoleAdmin, Sensitive: true,
-		Handle: func(x *Request) (any, error) {
-			return nil, w.backup(x.Context(), x.StreamWriter("application/octet-stream"))
+		Handle: func(req *Request) (any, error) {
+			return nil, w.backup(req.Context(), req.StreamWriter("application/octet-stream"))
 		},
 	}, {
-		Route: "NODE /echo", Summary: "say who has asked what",
-		HandleOnNode: NodeHandlerWithBody(func(_ context.Context, q NodeRequest, text string) (string, error) {
-			return fmt.Sprint(q.From, " ", q.Account, " ", text), nil
+		Route: "NODE /echo", Summary: "echo the calling node, the account and the body",
+		HandleOnNode: NodeHandlerWithBody(func(_ context.Context, nodeReq NodeRequest, text string) (string, error) {
+			return fmt.Sprint(nodeReq.From, " ", nodeReq.Account, " ", text), nil
 		}),
 	}, {
 		Route: "POST /drain", Summary: "stop the node", MinRole: RoleAdmin,
-		Handle: func(x *Request) (any, error) {
+		Handle: func(req *Request) (any, error) {
 			w.drained = true
-			x.Status = http.StatusAccepted
+			req.Status = http.StatusAccepted
 			return nil, nil
 		},
 	}}
 }
 
-// others are the other nodes of a cluster. One that is nil does not answer.
-type others map[uint16]*world
+// peerNodes maps node IDs to the other nodes of a cluster. A nil entry is an unreachable node.
+type peerNodes map[uint16]*fixture
 
-// nodes returns the way to them from node 7.
-func (o others) nodes() *NodeRPC {
+// newRPC returns a NodeRPC through which node 7 calls the peers.
+func (peers peerNodes) newRPC() *NodeRPC {
 	members := []roster.Member{{Node: 7, Reachable: true}}
-	for node := range o {
+	for node := range peers {
 		members = append(members, roster.Member{Node: node, Reachable: true})
 	}
 	call := func(ctx context.Context, node uint16, request []byte) ([]byte, error) {
-		if o[node] == nil {
-			return nil, fmt.Errorf("node %d is away", node)
+		if peers[node] == nil {
+			return nil, fmt.Errorf("node %d is unreachable", node)
 		}
-		return o[node].cfg.Nodes.HandleCall(ctx, 7, request)
+		return peers[node].cfg.Nodes.HandleCall(ctx, 7, request)
 	}
 	return &NodeRPC{LocalID: 7, Members: func() []roster.Member { return members }, Call: call}
 }
 
-var errPrivate = errors.New("dial db.internal: password hunter2")
+var errWithSecret = errors.New("dial db.internal: password hunter2")
 
-type newAccount struct {
+type createAccountRequest struct {
 	ID          string `json:"id"`
-	Tier        string `json:"plan"`
+	Plan        string `json:"plan"`
 	Name        string `json:"name,omitzero"`
 	CallbackURL string `json:"callback_url,omitzero"`
 }
 
-type order struct {
+type resendRequest struct {
 	IDs      []message.ID `json:"ids"`
 	Priority string       `json:"priority,omitzero"`
 }

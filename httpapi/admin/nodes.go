@@ -18,35 +18,39 @@ import (
 )
 
 const (
-	nodeCallTimeout     = 5 * time.Second  // how long another node gets to answer
-	longNodeCallTimeout = 10 * time.Minute // the same for an operation that is Long
+	nodeCallTimeout     = 5 * time.Second  // for a call to another node
+	longNodeCallTimeout = 10 * time.Minute // for an operation that is LongRunning
 )
 
-// NodeRPC is the one way in which a node asks another for what an operator or a client wants: it
-// names an operation, and the other node runs its Here. The node that asks has checked who may.
+// NodeRPC is how a node calls other nodes on behalf of an operator or an API client. The request
+// names an operation, and the receiving node runs that operation's HandleOnNode. The calling node
+// is responsible for authorization.
 type NodeRPC struct {
 	LocalID uint16
 	Members func() []roster.Member
-	// Call carries a request to a node, where Answer gets it, and brings the answer back. Of the
-	// errors there, message.ErrNotFound and httpapi.ErrNotCancelable stay what they are. All others
-	// are message.ErrUnavailable, and httpapi.ErrNodeUnreachable if the node does not answer.
+	// Call sends an encoded request to a node, which passes it to HandleCall, and returns the
+	// encoded response. The remote errors message.ErrNotFound and httpapi.ErrNotCancelable are
+	// preserved. All other errors match message.ErrUnavailable, and also httpapi.ErrNodeUnreachable
+	// if the node did not respond.
 	Call func(ctx context.Context, node uint16, request []byte) ([]byte, error)
-	// Operations is the whole table. It must be set before anybody asks or answers.
+	// Operations lists all operations, including the node-only ones. It must be set before any call
+	// is made or received.
 	Operations []Operation
 }
 
-// NodeRequest asks a node for its share of an operation.
+// NodeRequest asks a node to run its part of an operation (Operation.HandleOnNode).
 type NodeRequest struct {
 	Route string `json:"route"`
-	// Account is the one that the operator's path names, or that of the client who asks.
+	// Account is the account in the path of the operator's request, or the account of the API
+	// client on whose behalf the call is made.
 	Account message.AccountID `json:"account,omitzero"`
-	Params  map[string]string `json:"params,omitzero"` // the parts of the path, by their names
+	Params  map[string]string `json:"params,omitzero"` // path parameters by name
 	Query   url.Values        `json:"query,omitzero"`
-	Body    any               `json:"body,omitzero"` // the other node reads it with NodeHandlerWithBody
-	From    uint16            `json:"-"`             // the node that asks; Answer sets it
+	Body    any               `json:"body,omitzero"` // decoded by NodeHandlerWithBody
+	From    uint16            `json:"-"`             // the calling node; set by HandleCall
 }
 
-// NewNodeRequest returns an operator's request as it is passed on. body may be nil.
+// NewNodeRequest converts the operator's request into a request for other nodes. body may be nil.
 func (req *Request) NewNodeRequest(body any) NodeRequest {
 	params := map[string]string{}
 	for _, p := range httprouter.ParamsFromContext(req.Context()) {
@@ -56,7 +60,8 @@ func (req *Request) NewNodeRequest(body any) NodeRequest {
 		Query: req.HTTP.URL.Query(), Body: body}
 }
 
-// NodeHandlerWithBody makes the Here of an operation for which nodes send each other a body.
+// NodeHandlerWithBody adapts handle into an Operation.HandleOnNode function that first decodes
+// NodeRequest.Body from JSON. The body is required.
 func NodeHandlerWithBody[Body, Result any](
 	handle func(context.Context, NodeRequest, Body) (Result, error),
 ) func(context.Context, NodeRequest) (any, error) {
@@ -64,25 +69,28 @@ func NodeHandlerWithBody[Body, Result any](
 		var body Body
 		raw, hasBody := nodeReq.Body.(*jsontext.Value)
 		if !hasBody || json.Unmarshal(*raw, &body) != nil {
-			return nil, fmt.Errorf("the body of %q can't be read", nodeReq.Route)
+			return nil, fmt.Errorf("decode body of %q: missing or invalid JSON", nodeReq.Route)
 		}
 		return handle(ctx, nodeReq, body)
 	}
 }
 
-// findNodeOperation returns the operation of a route, if nodes have a share in it.
+// findNodeOperation returns the operation with the given route, or an error if there is none with a
+// HandleOnNode function.
 func (n *NodeRPC) findNodeOperation(route string) (*Operation, error) {
 	for i := range n.Operations {
 		if op := &n.Operations[i]; op.Route == route && op.HandleOnNode != nil {
 			return op, nil
 		}
 	}
-	return nil, fmt.Errorf("nodes do not ask each other for %q", route)
+	return nil, fmt.Errorf("no node-to-node operation has the route %q", route)
 }
 
-// HandleCall does this node's share of what a member of the cluster asks for.
+// HandleCall runs the request that cluster member from sent through Call, and returns the result as
+// JSON.
 func (n *NodeRPC) HandleCall(ctx context.Context, from uint16, request []byte) ([]byte, error) {
-	nodeReq := NodeRequest{From: from, Body: new(jsontext.Value)} // only Here knows the body's type
+	// The body stays raw JSON, because only the operation's HandleOnNode knows its type.
+	nodeReq := NodeRequest{From: from, Body: new(jsontext.Value)}
 	if err := json.Unmarshal(request, &nodeReq); err != nil {
 		return nil, fmt.Errorf("read request: %w", err)
 	}
@@ -97,8 +105,8 @@ func (n *NodeRPC) HandleCall(ctx context.Context, from uint16, request []byte) (
 	return json.Marshal(result)
 }
 
-// CallNode has one node, which may be this one, do its share. The errors are those of Nodes.Call,
-// and message.ErrNotFound if there is no such node.
+// CallNode runs nodeReq on one node, which may be the local node. It returns message.ErrNotFound if
+// the node is not a cluster member. For other errors, see NodeRPC.Call.
 func CallNode[T any](ctx context.Context, n *NodeRPC, node uint16, nodeReq NodeRequest) (T, error) {
 	var result T
 	if !slices.ContainsFunc(n.Members(), func(m roster.Member) bool { return m.Node == node }) {
@@ -123,14 +131,17 @@ func CallNode[T any](ctx context.Context, n *NodeRPC, node uint16, nodeReq NodeR
 		return result, err
 	}
 	if err := json.Unmarshal(response, &result); err != nil {
-		return result, fmt.Errorf("read answer of node %d: %w", node, err)
+		return result, fmt.Errorf("decode response from node %d: %w", node, err)
 	}
 	return result, nil
 }
 
-// CallOtherNodes asks all nodes but this one at once. take gets one answer after the other.
-func CallOtherNodes[T any](ctx context.Context, n *NodeRPC, nodeReq NodeRequest, onResult func(T, error)) {
-	var mu sync.Mutex // held while take runs
+// CallOtherNodes runs nodeReq concurrently on every member except the local node, and waits for all
+// calls to finish. onResult is called once per node, never concurrently.
+func CallOtherNodes[T any](
+	ctx context.Context, n *NodeRPC, nodeReq NodeRequest, onResult func(T, error),
+) {
+	var mu sync.Mutex // serializes calls to onResult
 	var calls sync.WaitGroup
 	for _, m := range n.Members() {
 		if m.Node == n.LocalID {
@@ -152,8 +163,9 @@ func CallOtherNodes[T any](ctx context.Context, n *NodeRPC, nodeReq NodeRequest,
 	calls.Wait()
 }
 
-// CallAllNodes has every node do its share of an operator's request, also this one if it is no member any
-// more. T is what Here returns. There is an error for each node that has given no answer.
+// CallAllNodes runs the HandleOnNode function of req's operation on every member, and on the local
+// node even if it is no longer a member. T must be the type that HandleOnNode returns. nodeErrs has
+// one error for each node that failed or did not respond.
 func CallAllNodes[T any](req *Request) (results []T, nodeErrs []error) {
 	collect := func(result T, err error) {
 		if err != nil {
@@ -173,7 +185,8 @@ func CallAllNodes[T any](req *Request) (results []T, nodeErrs []error) {
 	return results, nodeErrs
 }
 
-// ErrorStrings returns what an answer says of the nodes that CallAllNodes has missed.
+// ErrorStrings converts the errors from CallAllNodes to strings, for use in a response such as
+// List.NodeErrors.
 func ErrorStrings(nodeErrs []error) (texts []string) {
 	for _, err := range nodeErrs {
 		texts = append(texts, err.Error())

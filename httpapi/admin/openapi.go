@@ -11,20 +11,21 @@ import (
 	"go.yaml.in/yaml/v4"
 )
 
-// openAPIBase has all of the OpenAPI document that the table of operations does not know.
+// openAPIBase holds the parts of the OpenAPI document that cannot be derived from the operations.
 //
 //go:embed shapes.yaml
 var openAPIBase []byte
 
 type object = map[string]any
 
-// allowedOperations returns those that the caller may use.
+// allowedOperations returns the operations that the caller's role may use.
 func (req *Request) allowedOperations() []Operation {
 	forbidden := func(op Operation) bool { return !op.Allows(req.Role()) }
 	return slices.DeleteFunc(slices.Clone(req.handler.operations), forbidden)
 }
 
-// listAllowedRoutes tells the status page which buttons to offer.
+// listAllowedRoutes returns the routes that the caller may use. The status page uses the list to
+// decide which buttons to show.
 func listAllowedRoutes(req *Request) (any, error) {
 	var routes []string
 	for _, op := range req.allowedOperations() {
@@ -38,14 +39,15 @@ func serveOpenAPI(req *Request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	_, _ = req.StreamWriter("application/yaml").Write(text) // an error means that the caller has left
+	// Fails only if the client has disconnected.
+	_, _ = req.StreamWriter("application/yaml").Write(text)
 	return nil, nil
 }
 
-// buildOpenAPI describes operations. Paths, summaries and roles are their own, and bodies and answers
-// are those of shapes.yaml.
+// buildOpenAPI returns an OpenAPI document, as YAML, that describes the given operations. Paths,
+// summaries and roles come from the operations; request and response bodies come from shapes.yaml.
 func buildOpenAPI(operations []Operation) ([]byte, error) {
-	_, document, _ := bytes.Cut(openAPIBase, []byte("\n\n")) // after the comment
+	_, document, _ := bytes.Cut(openAPIBase, []byte("\n\n")) // skip the file's leading comment
 	preamble, rest, _ := bytes.Cut(document, []byte("\nshapes:\n"))
 	var byRoute map[string]object
 	if err := yaml.Load(rest, &byRoute); err != nil {
@@ -64,7 +66,8 @@ func buildOpenAPI(operations []Operation) ([]byte, error) {
 	return slices.Concat(preamble, []byte("\n"), text), err
 }
 
-// pathTemplate returns the path of a route as OpenAPI writes it, and its parameters.
+// pathTemplate converts an httprouter path such as /accounts/:account into an OpenAPI path template
+// and the matching parameter objects.
 func pathTemplate(route string) (path string, parameters []object) {
 	parts := strings.Split(route, "/")
 	for i, part := range parts {
@@ -77,6 +80,8 @@ func pathTemplate(route string) (path string, parameters []object) {
 	return strings.Join(parts, "/"), parameters
 }
 
+// describeOperation returns the OpenAPI operation object for op. base is the route's entry in
+// shapes.yaml, if any.
 func describeOperation(op Operation, base object) object {
 	words := strings.Fields(op.Summary)
 	for i, word := range words {
@@ -85,13 +90,13 @@ func describeOperation(op Operation, base object) object {
 		}
 	}
 	summary := strings.Join(words, " ")
-	var security []object // any one of them will do
+	var security []object // alternatives: any one of these roles is sufficient
 	for _, role := range Roles {
 		if op.Allows(role.Name) {
 			security = append(security, object{"token": []string{role.Name}})
 		}
 	}
-	responses := object{"2XX": object{"description": "It is done."}}
+	responses := object{"2XX": object{"description": "The operation succeeded."}}
 	if declared, ok := base["responses"].(object); ok {
 		responses = maps.Clone(declared)
 	}

@@ -5,50 +5,57 @@ import (
 	"strings"
 )
 
-// Operation is something that an operator, or another node, can ask for. The part that does it
-// declares it, once. Routes, rights, the record, commands, documents and what nodes ask each other
-// all follow from these declarations.
+// Operation is an action that an operator or another node can request. The component that
+// implements an operation declares it once; the route, role check, audit log entry, CLI command,
+// documentation and node-to-node call are all derived from that declaration.
 type Operation struct {
-	// Route is below /admin/v1, such as "GET /accounts/:account". With NODE in place of a method,
-	// only nodes can ask for it. Then it has nothing but Words and Here.
+	// Route is a method and a path relative to /admin/v1, such as "GET /accounts/:account". If the
+	// method is NODE, only other nodes can call the operation, and only Summary and HandleOnNode
+	// apply.
 	Route string
-	// Summary say what it does, to people. They follow "may", or a person's name. A word such as
-	// :account stands for that part of the path.
+	// Summary describes the operation in the audit log and the documentation. It is a lowercase
+	// imperative phrase, such as "delete account :account". A word that starts with a colon is a
+	// placeholder for the path parameter of that name.
 	Summary string
 
-	MinRole      string // the lowest one that may use it; without one, nobody may
-	AllowBilling bool   // the role Billing may use it, too
+	MinRole      string // the lowest role that may use the operation; if empty, none may
+	AllowBilling bool   // whether RoleBilling may also use the operation
 
-	// Command is the one that asks for it, such as "account show ID", or several with commas. It is
-	// made from this row. Its arguments fill the path, and those that are left are sent by their
-	// names. Operations can share a command: then a flag chooses, as in "audit --write-off", or the
-	// first whose path the arguments fill.
+	// Command is the CLI command that calls the operation, such as "account show ID", or a
+	// comma-separated list of commands. The command is generated from this declaration: its
+	// arguments fill in the path parameters, and any remaining arguments are sent by name. Several
+	// operations can share a command. In that case a flag selects the operation, as in "verify
+	// --write-off", or else the first operation whose path parameters the arguments fill is used.
 	Command string
 
-	// LoggedFields names the members of the body whose values may be logged. All others are taken for
-	// secrets, or addresses of people.
+	// LoggedFields is a space-separated list of the request body's fields whose values may be
+	// logged. All other fields are assumed to contain secrets or personal addresses, and are
+	// redacted.
 	LoggedFields string
-	// Sensitive means that the answer shows texts, recipients or secrets. Then its callers are
-	// recorded, like those of every change.
+	// Sensitive means that the response contains message content, recipients or secrets. Requests
+	// for such an operation are written to the audit log, as all changes are.
 	Sensitive bool
-	// Polled means that the page or a command asks it again and again. A caller's same request is
-	// then recorded once a minute, as it would push all else out of the record.
+	// Polled means that the status page or a command calls the operation repeatedly. Identical
+	// requests from one caller are then written to the audit log only once per minute, so that they
+	// do not crowd out other entries.
 	Polled bool
 
-	// Handle returns the answer, which is sent as JSON. If the caller is at fault, the error is a
-	// *problem.Problem or a *rejection.Error.
+	// Handle runs the operation and returns the response body, which is encoded as JSON. For a
+	// client error, it returns a *problem.Problem or a *rejection.Error.
 	Handle func(*Request) (any, error)
 
-	// HandleOnNode is one node's share of the work, if other nodes have a share: see Nodes. Nothing else of
-	// an operation can be called by another node.
+	// HandleOnNode runs one node's part of an operation that involves several nodes (see NodeRPC),
+	// and is nil for other operations. It is the only part of an operation that another node can
+	// call.
 	HandleOnNode func(context.Context, NodeRequest) (any, error)
-	LongRunning  bool // Here may go through many messages: it gets minutes, not seconds
+	// HandleOnNode may scan many messages, so its timeout is minutes instead of seconds.
+	LongRunning bool
 }
 
-// IsNodeOnly reports whether the operation is out of the reach of operators.
+// IsNodeOnly reports whether only other nodes, and not operators, can call the operation.
 func (o Operation) IsNodeOnly() bool { return strings.HasPrefix(o.Route, "NODE ") }
 
-// Commands returns those of Command, one by one.
+// Commands splits Command into individual commands.
 func (o Operation) Commands() []string {
 	if o.Command == "" {
 		return nil
@@ -56,13 +63,14 @@ func (o Operation) Commands() []string {
 	return strings.Split(o.Command, ", ")
 }
 
-// MethodAndPath returns the two halves of the route. The path begins with /admin/v1.
+// MethodAndPath splits Route into its method and its full path, including the /admin/v1 prefix.
 func (o Operation) MethodAndPath() (method, path string) {
 	method, path, _ = strings.Cut(o.Route, " ")
 	return method, adminPrefix + path
 }
 
-// WithBody makes the Do of an operation that has a JSON body, which may be left out.
+// WithBody adapts handle into an Operation.Handle function that first decodes the JSON request
+// body. If the request has no body, handle receives the zero T.
 func WithBody[T any](handle func(*Request, T) (any, error)) func(*Request) (any, error) {
 	return func(req *Request) (any, error) {
 		var body T
@@ -75,10 +83,13 @@ func WithBody[T any](handle func(*Request, T) (any, error)) func(*Request) (any,
 	}
 }
 
-// List is the answer of an operation that lists things.
+// List is the response body of an operation that returns a collection.
 type List[T any] struct {
-	Data       []T      `json:"data"`
-	NodeErrors []string `json:"unreachable_nodes,omitempty"` // the nodes whose share is missing, and why
+	Data []T `json:"data"`
+	// One error per node whose results are missing.
+	NodeErrors []string `json:"unreachable_nodes,omitempty"`
 }
 
+// NewList wraps data in a List and passes err through, for use as the return value of
+// Operation.Handle.
 func NewList[T any](data []T, err error) (any, error) { return List[T]{Data: data}, err }

@@ -7,8 +7,8 @@ import (
 	"testing"
 )
 
-func TestPeerUserIsWhoConnected(t *testing.T) {
-	dir, err := os.MkdirTemp("", "peer") // a short path
+func TestPeerUIDIsConnectingUser(t *testing.T) {
+	dir, err := os.MkdirTemp("", "peer") // t.TempDir can exceed the length limit of a socket path
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -34,6 +34,6 @@ func TestPeerUserIsWhoConnected(t *testing.T) {
 	}
 	defer f.Close()
 	if user, err := peerUID(int(f.Fd())); err != nil || user != uint32(os.Getuid()) {
-		t.Errorf("user %d, %v", user, err)
+		t.Errorf("got user ID %d, %v, want this process's user ID", user, err)
 	}
 }

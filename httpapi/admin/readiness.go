@@ -1,25 +1,30 @@
 package admin
 
-// Readiness is the answer to GET /readyz. Only if it is unready, the status is 503.
+// Readiness is the response body of GET /readyz. The HTTP status is 503 if Status is StatusUnready,
+// and 200 otherwise.
 type Readiness struct {
 	Status string                    `json:"status"`          // ready, degraded or unready
-	Reason string                    `json:"reason,omitzero"` // for operators
+	Reason string                    `json:"reason,omitzero"` // diagnostic text for operators
 	Checks map[string]ComponentCheck `json:"checks"`
 }
 
-// ComponentCheck is one part of Readiness. Detail is for operators.
+// ComponentCheck is the health of one component in Readiness. Detail is diagnostic text for
+// operators.
 type ComponentCheck struct {
 	Status string `json:"status,omitzero"` // ok, degraded, failed
 	Detail string `json:"detail,omitzero"`
-	// Breakers are by name. That of webhook has the worst state of all hosts.
+	// Breakers holds the state of each circuit breaker by name. The webhook entry reports the worst
+	// state among the breakers of all webhook hosts.
 	Breakers map[string]BreakerCheck `json:",embed"`
 }
 
+// BreakerCheck is the state of one circuit breaker in Readiness.
 type BreakerCheck struct {
 	State string `json:"state"` // closed, half-open, open
 }
 
-// WithoutDetail leaves out the texts for operators.
+// WithoutDetail returns a copy of r without the diagnostic text (Reason and Detail), which
+// unauthenticated clients must not see.
 func (r Readiness) WithoutDetail() Readiness {
 	checks := make(map[string]ComponentCheck, len(r.Checks))
 	for name, c := range r.Checks {
@@ -28,6 +33,7 @@ func (r Readiness) WithoutDetail() Readiness {
 	return Readiness{Status: r.Status, Checks: checks}
 }
 
+// Values of Readiness.Status.
 const (
 	StatusReady    = "ready"
 	StatusDegraded = "degraded"

@@ -22,16 +22,16 @@ import (
 )
 
 const (
-	maxBodyBytes          = 64 << 10         // bytes of a request's body
-	writeTimeout          = 30 * time.Second // for an answer, or for each piece of a stream
+	maxBodyBytes          = 64 << 10         // for a request body
+	writeTimeout          = 30 * time.Second // for a whole response, or for each write to a stream
 	unavailableRetryAfter = 5 * time.Second
 )
 
-// Request is an operator's request, whose caller may use the operation.
+// Request is an authorized admin API request, as passed to Operation.Handle.
 type Request struct {
 	HTTP    *http.Request
-	Account message.AccountID // that the path names; empty if it names none
-	Status  int               // of the answer (default 200, or 204 without a body)
+	Account message.AccountID // the account in the path; empty if the route has none
+	Status  int               // the response status (default 200, or 204 if there is no body)
 	Nodes   *NodeRPC          // for CallNode
 
 	handler   *Handler
@@ -40,54 +40,59 @@ type Request struct {
 	caller    caller
 
 	w               http.ResponseWriter
-	responseStarted bool // a part of the answer is written
+	responseStarted bool // part of the response may already have been sent
 
-	redactedBody map[string]any // as it may be logged
-	logAttrs     []slog.Attr    // for the log and the record
+	redactedBody map[string]any // the request body, with only the loggable values
+	logAttrs     []slog.Attr    // extra attributes for the request log and the audit log
 }
 
-// authenticator returns a request's caller. The error is a *problem.Problem if that may not use the
-// operation.
+// authenticator identifies the caller of a request. It returns a *problem.Problem if the caller is
+// unauthenticated or may not use the operation.
 type authenticator func(*http.Request, Operation) (caller, error)
 
+// Context returns the context of the HTTP request.
 func (req *Request) Context() context.Context { return req.HTTP.Context() }
 
-// Actor names the caller, as the record does.
+// Actor returns the caller's name as it appears in the audit log.
 func (req *Request) Actor() string { return req.caller.actor }
 
-// Role is the caller's.
+// Role returns the caller's role.
 func (req *Request) Role() string { return req.caller.role }
 
-// Param returns a part of the path. For the account, use the field Account. It has no secret that
-// somebody has pasted there, as it may go into the group's log: a key stands for its id.
+// Param returns the named path parameter; for the account, use the Account field instead. The value
+// may end up in the Raft log, so secrets pasted into the path by mistake are removed: an API key is
+// replaced by its ID, and a token is redacted.
 func (req *Request) Param(name string) string {
 	return redactSecrets(httprouter.ParamsFromContext(req.Context()).ByName(name))
 }
 
-// Query returns a parameter of the query string.
+// Query returns the named query parameter.
 func (req *Request) Query(name string) string { return req.HTTP.URL.Query().Get(name) }
 
-// IfMatch returns the version that the caller wants to change (If-Match: RFC 9110, section 13.1.1),
-// if it names one.
+// IfMatch returns the version in the If-Match header (RFC 9110, section 13.1.1) without quotes. It
+// returns "" if the header is absent or "*".
 func (req *Request) IfMatch() string { return strings.Trim(req.HTTP.Header.Get("If-Match"), `"*`) }
 
-// SetHeader sets a header of the answer.
+// SetHeader sets a response header.
 func (req *Request) SetHeader(name, value string) { req.w.Header().Set(name, value) }
 
-// AddLogAttr adds something harmless to the request's line in the log and in the record.
+// AddLogAttr adds an attribute to the request's log line and audit log entry. The value must not
+// contain secrets or personal data.
 func (req *Request) AddLogAttr(key string, value any) {
 	req.logAttrs = append(req.logAttrs, slog.Any(key, value))
 }
 
-// Log logs a line of its own, which names the caller. Its values must be harmless.
+// Log writes a separate log line with the actor and the request ID. The values in args must not
+// contain secrets or personal data.
 func (req *Request) Log(msg string, args ...any) {
 	logger := req.handler.cfg.Logger.With("actor", req.caller.actor)
 	logger.InfoContext(req.Context(), msg, append(args, "request_id", req.requestID)...)
 }
 
-// StreamWriter returns a writer for an answer of this media type, in place of JSON. The whole may take
-// long, but the client must go on reading. If Do fails after the first write, the connection is cut
-// off, so that nobody takes the answer for complete.
+// StreamWriter returns a writer for a streamed response with the given media type, in place of a
+// JSON response. The stream has no overall time limit, but each write must complete within 30
+// seconds. If Handle fails after the first write, the connection is aborted, so that the client
+// does not mistake the partial response for a complete one.
 func (req *Request) StreamWriter(mediaType string) io.Writer { return streamWriter{req, mediaType} }
 
 type streamWriter struct {
@@ -100,19 +105,20 @@ func (s streamWriter) Write(p []byte) (int, error) {
 	return s.req.w.Write(p)
 }
 
-// ResolveAccount returns the id of the account that has a name now, or that would get it. The caller
-// has written the name in a path, a parameter or a body.
+// ResolveAccount parses an account name from the request's path, query or body. It returns the ID
+// of the account that currently has that name, or the ID that a new account with that name would
+// get. An invalid name yields a *problem.Problem.
 func (req *Request) ResolveAccount(text string) (message.AccountID, error) {
 	name, ok := message.ParseAccountName(text)
 	if !ok {
 		return "", problem.New(problem.Invalid,
-			fmt.Sprintf("%q is not the name of an account", text),
+			fmt.Sprintf("%q is not a valid account name", text),
 			problem.FieldError{Pointer: "#/id", Detail: message.NameRule})
 	}
 	return req.handler.cfg.ResolveAccount(name), nil
 }
 
-// ResolveOptionalAccount is ResolveAccount for a name that may be left out. Then there is no id.
+// ResolveOptionalAccount is like ResolveAccount, but returns an empty ID for an empty name.
 func (req *Request) ResolveOptionalAccount(text string) (message.AccountID, error) {
 	if text == "" {
 		return "", nil
@@ -120,8 +126,9 @@ func (req *Request) ResolveOptionalAccount(text string) (message.AccountID, erro
 	return req.ResolveAccount(text)
 }
 
-// accountInPath returns the id of the account that the path names, if the route has one. An empty
-// part of the path is refused: with /accounts//keys, it would stand for the platform keys.
+// accountInPath returns the ID of the account in the path, or "" if the route has no account
+// parameter. An empty parameter is rejected, because /accounts//keys would otherwise refer to the
+// platform keys.
 func (req *Request) accountInPath() (message.AccountID, error) {
 	for _, param := range httprouter.ParamsFromContext(req.Context()) {
 		if param.Key == "account" {
@@ -131,11 +138,12 @@ func (req *Request) accountInPath() (message.AccountID, error) {
 	return "", nil
 }
 
-// decodeBody reads the body, and notes for the log what may be shown of it.
+// decodeBody decodes the JSON request body into dst and saves a redacted copy for logging.
 func (req *Request) decodeBody(dst any) error {
 	mediaType, _, err := mime.ParseMediaType(req.HTTP.Header.Get("Content-Type"))
 	if err != nil || mediaType != "application/json" {
-		return problem.New(problem.UnsupportedMediaType, "send application/json")
+		return problem.New(problem.UnsupportedMediaType, "the Content-Type must be "+
+			"application/json")
 	}
 	body, err := io.ReadAll(http.MaxBytesReader(req.w, req.HTTP.Body, maxBodyBytes))
 	if _, tooLarge := errors.AsType[*http.MaxBytesError](err); tooLarge {
@@ -147,7 +155,8 @@ func (req *Request) decodeBody(dst any) error {
 	if err != nil {
 		return problem.New(problem.Malformed, "the body could not be read")
 	}
-	http.NewResponseController(req.w).SetReadDeadline(time.Time{}) // as in serve
+	// Clear the read deadline, for the same reason as in operationHandler.
+	http.NewResponseController(req.w).SetReadDeadline(time.Time{})
 	if err := json.Unmarshal(body, dst, json.RejectUnknownMembers(true)); err != nil {
 		return problem.FromJSONError(err)
 	}
@@ -157,15 +166,16 @@ func (req *Request) decodeBody(dst any) error {
 	return nil
 }
 
-// beginResponse begins the answer. The client must read it, or the next piece of it, within writeTimeout.
+// beginResponse sets the Content-Type and gives the client writeTimeout to read the response, or
+// the next chunk of a streamed response.
 func (req *Request) beginResponse(mediaType string) {
 	req.responseStarted = true
 	req.w.Header().Set("Content-Type", mediaType)
 	http.NewResponseController(req.w).SetWriteDeadline(time.Now().Add(writeTimeout))
 }
 
-// operationHandler authenticates the caller, sends the answer or the problem, and logs the request. Without
-// who, anybody may call.
+// operationHandler returns a handler that authenticates the caller, runs op, writes the response or
+// the problem details, and logs the request. If authenticate is nil, no credentials are required.
 func (h *Handler) operationHandler(authenticate authenticator, op Operation) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		req := &Request{HTTP: r, Nodes: h.cfg.Nodes, handler: h, op: op, w: w}
@@ -175,8 +185,9 @@ func (h *Handler) operationHandler(authenticate authenticator, op Operation) htt
 		header.Set("Cache-Control", "no-store")
 		header.Set("X-Content-Type-Options", "nosniff")
 		if r.ContentLength == 0 {
-			// The read deadline of a request that has been read would end a long audit: net/http
-			// would think that its caller has gone.
+			// The request has been read completely, so clear the read deadline. If it expired
+			// during a long operation such as verification, net/http would treat the client as
+			// disconnected and cancel the request.
 			http.NewResponseController(w).SetReadDeadline(time.Time{})
 		}
 		err := h.cfg.MapError(problem.CatchPanic(req.runOperation, authenticate))
@@ -184,7 +195,7 @@ func (h *Handler) operationHandler(authenticate authenticator, op Operation) htt
 		h.logRequest(req, p, err)
 		switch {
 		case err == nil:
-		case req.responseStarted: // cut the answer off, so that nobody takes it for complete
+		case req.responseStarted: // abort, so that the partial response does not look complete
 			panic(http.ErrAbortHandler)
 		default:
 			req.writeProblem(p)
@@ -192,8 +203,8 @@ func (h *Handler) operationHandler(authenticate authenticator, op Operation) htt
 	})
 }
 
-// runOperation does the operation and sends its answer. After an error there is no answer, or only a part
-// of it.
+// runOperation authorizes the request, runs the operation and writes its response. If it returns an
+// error, the response is either unwritten or incomplete.
 func (req *Request) runOperation(authenticate authenticator) (err error) {
 	if authenticate != nil {
 		req.caller, err = authenticate(req.HTTP, req.op)
@@ -229,7 +240,7 @@ func (req *Request) runOperation(authenticate authenticator) (err error) {
 	if req.Status != 0 {
 		req.w.WriteHeader(req.Status)
 	}
-	req.w.Write(append(encoded, '\n')) // an error means that the caller has left
+	req.w.Write(append(encoded, '\n')) // fails only if the client has disconnected
 	return nil
 }
 
@@ -237,21 +248,24 @@ func (req *Request) isWrite() bool {
 	return req.HTTP.Method != http.MethodGet && req.HTTP.Method != http.MethodHead
 }
 
-// checkCrossOrigin refuses changes that another site's page sends: the browser would add a stored
-// password to them.
+// checkCrossOrigin rejects cross-origin write requests (CSRF), to which the browser would attach a
+// stored Basic auth password.
 func checkCrossOrigin(r *http.Request) error {
 	if err := http.NewCrossOriginProtection().Check(r); err != nil {
-		return problem.New(problem.Forbidden, "changes cannot come from another site's page")
+		return problem.New(problem.Forbidden, "cross-origin requests are not allowed to make "+
+			"changes")
 	}
 	return nil
 }
 
+// toProblem converts err into the problem details for the client. Unrecognized errors and problems
+// with an internal cause become a generic 503, so that internal details appear only in the log.
 func toProblem(err error) *problem.Problem {
 	if err == nil {
 		return nil
 	}
 	p := problem.New(problem.Unavailable,
-		"a part of the appliance does not work at the moment; its log says which")
+		"a component of the node is currently unavailable; see the node's log for details")
 	original, ok := problem.FromError(err)
 	switch {
 	case ok && original.Cause == nil:
@@ -259,12 +273,13 @@ func toProblem(err error) *problem.Problem {
 	case errors.Is(err, message.ErrNotFound):
 		p = problem.New(problem.NotFound, "there is no such message")
 	case errors.Is(err, httpapi.ErrNotCancelable):
-		p = problem.New(problem.NotCancelable, "the message is being sent, or is final already")
+		p = problem.New(problem.NotCancelable, "the message is being sent or already has a final "+
+			"status")
 	case errors.Is(err, httpapi.ErrNodeUnreachable):
-		p.Detail = "the message is on another node, which does not answer now; " +
-			"see `forebay cluster status`"
+		p.Detail = "the message is on another node, which is currently unreachable; see `forebay " +
+			"cluster status`"
 	case errors.Is(err, message.ErrUnavailable):
-		p.Detail = "the store does not answer now"
+		p.Detail = "the store is currently unavailable"
 	}
 	if p.Code.Status() == http.StatusServiceUnavailable {
 		p.RetryAfter = unavailableRetryAfter
@@ -276,7 +291,9 @@ func (req *Request) writeProblem(p *problem.Problem) {
 	if p.Code == problem.Unauthenticated {
 		challenges := []string{`Bearer realm="forebay"`, `Basic realm="forebay", charset="UTF-8"`}
 		if mode := req.HTTP.Header.Get("Sec-Fetch-Mode"); mode != "" && mode != "navigate" {
-			challenges = challenges[:1] // the page asks for the token itself, so the browser must not
+			// The status page prompts for the token itself, so omit the Basic challenge, which
+			// would open the browser's login dialog.
+			challenges = challenges[:1]
 		}
 		req.w.Header()["WWW-Authenticate"] = challenges
 	}

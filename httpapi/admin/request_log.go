@@ -16,20 +16,22 @@ import (
 	"forebay/httpapi/problem"
 )
 
-// What may be logged of a request is declared: the parts of paths here, by their names in the
-// routes, and the members of a body by its operation. Everything else may be a secret or a person's
-// address, and never gets into the log or the record.
-const loggablePathParams = "account key plan message breaker node sender endpoint receiver name"
+// loggablePathParams lists the path parameters whose values may be logged. Logging works from
+// allowlists: this one for paths, and Operation.LoggedFields for bodies. Any other value could be a
+// secret or a personal address, and is never written to log output or the audit log.
+const loggablePathParams = "account key plan message breaker node provider endpoint receiver name"
 
-const redacted = "…" // stands in the log for what was there, and is not shown
+const redacted = "…" // replaces a value that must not be logged
 
-// redactBody returns a body as it may be logged: the values of the others are hidden. If the body is
-// free, so that the caller may have made up their names, they are left out.
+// redactBody returns the fields of a JSON request body for logging, with every value redacted that
+// is not in loggableFields or is a nested object. If freeForm is true, the field names are also
+// chosen by the caller, so those fields are omitted entirely.
 func redactBody(body []byte, loggableFields []string, freeForm bool) map[string]any {
 	fields := map[string]any{}
-	_ = json.Unmarshal(body, &fields) // decode has just done it
+	_ = json.Unmarshal(body, &fields) // decodeBody has already parsed the body
 	for name, value := range fields {
-		if _, isObject := value.(map[string]any); !isObject && slices.Contains(loggableFields, name) {
+		_, isObject := value.(map[string]any)
+		if !isObject && slices.Contains(loggableFields, name) {
 			continue
 		}
 		fields[name] = redacted
@@ -40,7 +42,7 @@ func redactBody(body []byte, loggableFields []string, freeForm bool) map[string]
 	return fields
 }
 
-// redactedRequestLine returns the method and path of a request as they may be logged.
+// redactedRequestLine returns the request's method and path, redacted and truncated for logging.
 func (h *Handler) redactedRequestLine(r *http.Request) string {
 	method := truncate(r.Method, len(http.MethodOptions))
 	for _, path := range h.paths {
@@ -51,19 +53,20 @@ func (h *Handler) redactedRequestLine(r *http.Request) string {
 	return method + " " + redacted
 }
 
-// People paste an API key or a token where its name belongs. The first has its id in it.
+// Patterns for API keys and tokens, which users sometimes paste into a path in place of an ID or a
+// name. The capture group of apiKeyPattern is the key's ID.
 var (
 	apiKeyPattern = regexp.MustCompile(`fb_(?:live|test)_([a-z2-7]{12})_[a-z2-7]{26}[^/]*`)
 	tokenPattern  = regexp.MustCompile(`fb_(?:admin_[A-Z2-7]{26}|link_[^/]{80})[^/]*`)
 )
 
-// redactSecrets returns a path, or a part of one, with an id in place of each API key, and without
-// tokens.
+// redactSecrets replaces each API key in a path or path segment with the key's ID, and redacts each
+// token.
 func redactSecrets(text string) string {
 	return tokenPattern.ReplaceAllString(apiKeyPattern.ReplaceAllString(text, "$1"), redacted)
 }
 
-// truncate shortens a text that a caller has chosen to at most so many characters.
+// truncate shortens caller-supplied text to maxRunes characters, followed by an ellipsis.
 func truncate(text string, maxRunes int) string {
 	if runes := []rune(text); len(runes) > maxRunes {
 		return string(runes[:maxRunes]) + redacted
@@ -72,13 +75,14 @@ func truncate(text string, maxRunes int) string {
 }
 
 const (
-	maxLoggedPathLength  = 200 // characters
-	maxLoggedValueLength = 80  // characters of a value in words; the record has the whole body beside them
-	maxLoggedListItems   = 3   // items; of longer lists the words have only the number
+	maxLoggedPathLength = 200 // characters
+	// Characters per value in describeAction; the body attribute is complete.
+	maxLoggedValueLength = 80
+	maxLoggedListItems   = 3 // describeAction shows only the length of longer lists
 )
 
-// describeAction says in words what a request asks for, such as "change account acme (tier: basic)". It uses
-// only what may be logged.
+// describeAction returns a human-readable description of the request for the audit log, such as
+// "change account acme (plan: basic)". It includes only values that may be logged.
 func (req *Request) describeAction() string {
 	words := strings.Fields(req.op.Summary)
 	for i, word := range words {
@@ -102,7 +106,7 @@ func (req *Request) describeAction() string {
 	return strings.Join(words, " ")
 }
 
-// formatValue returns a value of JSON as people read it.
+// formatValue formats a decoded JSON value for human readers.
 func formatValue(value any) string {
 	switch v := value.(type) {
 	case nil:
@@ -127,14 +131,16 @@ func formatValue(value any) string {
 	return cmp.Or(truncate(fmt.Sprint(value), maxLoggedValueLength), "none")
 }
 
-// logRequest logs each change, each attempt at one, and every fault of the appliance itself.
+// logRequest logs the request, and also writes it to the audit log if it is a change, an attempted
+// change, a sensitive read or a failed authentication. Successful reads are logged at debug level
+// and server errors at error level.
 func (h *Handler) logRequest(req *Request, p *problem.Problem, err error) {
 	attrs := []slog.Attr{
 		slog.String("request", h.redactedRequestLine(req.HTTP)),
 		slog.String("actor", req.caller.actor),
 		slog.String("request_id", req.requestID),
 	}
-	// Callers on the socket have no address.
+	// Connections to the admin socket have no remote address.
 	if remote := req.HTTP.RemoteAddr; remote != "" && remote != "@" {
 		attrs = append(attrs, slog.String("remote", remote))
 	}
@@ -147,12 +153,13 @@ func (h *Handler) logRequest(req *Request, p *problem.Problem, err error) {
 	case p != nil && p.Code.Status() >= http.StatusInternalServerError:
 		level, msg = slog.LevelError, "admin: request failed"
 	case p != nil && (p.Code == problem.Unauthenticated || p.Code == problem.Forbidden):
-		level, msg = slog.LevelWarn, "admin: access refused"
-		audited = req.HTTP.Header.Get("Authorization") != "" && h.cfg.AuditLog.shouldLogRejection(req.caller.actor)
-	case req.caller.actor == "": // anybody can ask for this, as often as they like
+		level, msg = slog.LevelWarn, "admin: access denied"
+		audited = req.HTTP.Header.Get("Authorization") != "" &&
+			h.cfg.AuditLog.shouldLogRejection(req.caller.actor)
+	case req.caller.actor == "": // unauthenticated clients must not be able to fill the audit log
 		audited = false
 	case req.isWrite() && p != nil:
-		level, msg = slog.LevelInfo, "admin: change refused"
+		level, msg = slog.LevelInfo, "admin: change rejected"
 	case req.isWrite():
 		level, msg = slog.LevelInfo, "admin: change"
 	}
@@ -161,10 +168,13 @@ func (h *Handler) logRequest(req *Request, p *problem.Problem, err error) {
 		audited = h.cfg.AuditLog.isFirstThisMinute(req.Actor() + " " + req.HTTP.URL.RequestURI())
 	}
 	if audited {
-		h.auditLogger.With("action", req.describeAction()).LogAttrs(req.Context(), slog.LevelInfo, msg, attrs...)
+		auditLogger := h.auditLogger.With("action", req.describeAction())
+		auditLogger.LogAttrs(req.Context(), slog.LevelInfo, msg, attrs...)
 	}
 	if level == slog.LevelError {
-		attrs = append(attrs, slog.Any("error", err)) // not for the record, which is kept longer
+		// The error may contain sensitive details, so it is left out of the audit log, which is
+		// retained longer than log output.
+		attrs = append(attrs, slog.Any("error", err))
 	}
 	h.cfg.Logger.LogAttrs(req.Context(), level, msg, attrs...)
 }

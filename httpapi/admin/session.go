@@ -9,24 +9,26 @@ import (
 	"time"
 )
 
-// A browser that has shown a token gets a session in a cookie, so that a login survives a reload
-// and is valid in every tab. Only requests from the page itself carry the cookie (SameSite), and no
-// script can read it.
+// A browser that presents a token gets a session cookie, so that the login survives a page reload
+// and applies to every tab. The cookie is sent only with same-site requests (SameSite=Strict) and
+// cannot be read by scripts (HttpOnly).
 const (
 	sessionCookie = "forebay_session"
-	sessionTTL    = 24 * time.Hour // from the login; nothing prolongs it
-	maxSessions   = 1000           // on this node; then the one that ends first makes room
+	sessionTTL    = 24 * time.Hour // from login; activity does not extend it
+	maxSessions   = 1000           // per node; beyond this, the oldest session is evicted
 )
 
-// sessionStore are the logins at this node. They are only in memory, so nothing that is stored, backed
-// up or logged can stand for one. After a restart, people log in again.
+// sessionStore holds this node's browser sessions. Sessions exist only in memory, so nothing that
+// is stored, backed up or logged can be used to forge one. Users have to log in again after a
+// restart.
 type sessionStore struct {
-	mu sync.Mutex // guards open
-	// byHash has who has logged in. A session ends early when nobody has its token any more.
+	mu sync.Mutex // guards byHash
+	// byHash maps the SHA-256 hash of a session ID to its caller. A session becomes invalid early
+	// if the token that created it is revoked (see identifyCaller).
 	byHash map[[sha256.Size]byte]caller
 }
 
-// create returns the text of a new session, which only its browser has.
+// create starts a session for c and returns the session ID. The store keeps only the ID's hash.
 func (s *sessionStore) create(c caller) string {
 	now, sessionID := time.Now(), rand.Text()
 	c.sessionExpiresAt = now.Add(sessionTTL)
@@ -48,15 +50,16 @@ func (s *sessionStore) create(c caller) string {
 func (s *sessionStore) evictOldestLocked() {
 	var oldest [sha256.Size]byte
 	for key, session := range s.byHash {
-		if oldestSession, found := s.byHash[oldest]; !found || session.sessionExpiresAt.Before(oldestSession.sessionExpiresAt) {
+		oldestSession, found := s.byHash[oldest]
+		if !found || session.sessionExpiresAt.Before(oldestSession.sessionExpiresAt) {
 			oldest = key
 		}
 	}
 	delete(s.byHash, oldest)
 }
 
-// lookup returns the session whose cookie a request has. ok is false if there is none, or if it has
-// ended.
+// lookup returns the session for the request's cookie. ok is false if there is no such session or
+// it has expired.
 func (s *sessionStore) lookup(r *http.Request) (session caller, ok bool) {
 	cookie, err := r.Cookie(sessionCookie)
 	if err != nil {
@@ -76,9 +79,13 @@ func (s *sessionStore) remove(r *http.Request) {
 	}
 }
 
-// login begins a session for a caller that shows a token (POST, from the page), or lets a browser
-// that follows a link have the link's session (GET ?session=). A GET without that only says whether
-// there is a session.
+// login handles three kinds of request:
+//
+//   - POST with a token, sent by the status page, creates a session.
+//   - GET with ?session=ID, from a login link, sets the cookie for that existing session and
+//     redirects to the status page.
+//   - Any other GET, including one with an invalid link, only reports whether the caller is logged
+//     in.
 func (h *Handler) login(req *Request) (any, error) {
 	linkSession := req.Query("session")
 	if linkSession != "" {
@@ -95,10 +102,10 @@ func (h *Handler) login(req *Request) (any, error) {
 	switch {
 	case linkSession != "":
 		req.setSessionCookie(linkSession, int(time.Until(c.sessionExpiresAt)/time.Second))
-		// The path is relative, as a proxy may have put the page below one of its own.
+		// Use a relative URL, because a reverse proxy may serve the page under a path prefix.
 		req.w.Header().Set("Location", "./")
 		req.Status = http.StatusSeeOther
-	case c.sessionExpiresAt.IsZero(): // a session does not begin another one
+	case c.sessionExpiresAt.IsZero(): // only a token can create a session, not another session
 		req.setSessionCookie(h.sessions.create(c), int(sessionTTL/time.Second))
 	}
 	return nil, nil
@@ -110,8 +117,8 @@ func (h *Handler) logout(req *Request) (any, error) {
 	return nil, nil
 }
 
-// setSessionCookie sets a cookie without a path, so that browsers send it only to the place of the page,
-// and not to its neighbours behind a proxy.
+// setSessionCookie sets the cookie without a Path attribute. Browsers then send it only to URLs
+// under the status page's own path, and not to other applications behind the same reverse proxy.
 func (req *Request) setSessionCookie(value string, maxAge int) {
 	http.SetCookie(req.w, &http.Cookie{Name: sessionCookie, Value: value, MaxAge: maxAge,
 		HttpOnly: true, SameSite: http.SameSiteStrictMode, Secure: req.HTTP.TLS != nil})

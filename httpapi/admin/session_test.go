@@ -13,8 +13,8 @@ import (
 	"time"
 )
 
-// logIn returns the cookie that whoever shows a token gets.
-func logIn(t *testing.T, w *world, token string) string {
+// logIn logs in with token and returns the session cookie as "name=value".
+func logIn(t *testing.T, w *fixture, token string) string {
 	t.Helper()
 	got := call(w.OpsHandler(false), "POST", "/login", "", "Authorization", "Bearer "+token)
 	cookies := got.Result().Cookies()
@@ -25,8 +25,9 @@ func logIn(t *testing.T, w *world, token string) string {
 	return cookies[0].Name + "=" + cookies[0].Value
 }
 
-// forged is a session as the token's hash once signed them. Every backup has that hash.
-func forged(token string) string {
+// forgeSession returns a session value signed with the token's hash. Such a value must not be
+// accepted, because every backup contains that hash.
+func forgeSession(token string) string {
 	hash := HashToken(token)
 	claim := fmt.Sprint(time.Now().Add(time.Hour).Unix(), ".") + base64.RawURLEncoding.EncodeToString([]byte("token"))
 	mac := hmac.New(sha256.New, hash[:])
@@ -34,82 +35,82 @@ func forged(token string) string {
 	return claim + "." + base64.RawURLEncoding.EncodeToString(mac.Sum(nil))
 }
 
-// TestSession: who shows the token once is let in by a cookie that no script can read, until they
-// log out or the token changes. Another site's page can change nothing with it.
-func TestSession(t *testing.T) {
-	w := newWorld(t)
-	ask := func(method, target string, header ...string) *httptest.ResponseRecorder {
+// Logging in with a token sets an HttpOnly cookie that authenticates the browser until it logs out
+// or the token changes. Cross-origin requests cannot use the cookie to make changes.
+func TestSessionCookieAuthenticatesUntilLogout(t *testing.T) {
+	w := newFixture(t)
+	send := func(method, target string, header ...string) *httptest.ResponseRecorder {
 		return call(w.OpsHandler(false), method, target, "", header...)
 	}
-	if got := ask("POST", "/login", "Authorization", "Bearer wrong"); got.Code != 401 || got.Header().Get("Set-Cookie") != "" {
-		t.Errorf("a wrong token: %d, %v", got.Code, got.Header())
+	if got := send("POST", "/login", "Authorization", "Bearer wrong"); got.Code != 401 || got.Header().Get("Set-Cookie") != "" {
+		t.Errorf("wrong token: got %d, %v, want 401 without a cookie", got.Code, got.Header())
 	}
-	session := logIn(t, w, secretToken)
+	session := logIn(t, w, adminToken)
 	_, value, _ := strings.Cut(session, "=")
-	got := ask("GET", "/login?session="+value)
+	got := send("GET", "/login?session="+value)
 	if got.Code != 303 || got.Header().Get("Location") != "./" || got.Result().Cookies()[0].Value != value {
-		t.Errorf("a link that logs in: %d, %v", got.Code, got.Header())
+		t.Errorf("login link: got %d, %v, want a redirect that sets the cookie", got.Code, got.Header())
 	}
-	hash := HashToken(secretToken)
-	reading := "Basic " + base64.StdEncoding.EncodeToString([]byte("x:"+readingToken))
+	hash := HashToken(adminToken)
+	metricsBasicAuth := "Basic " + base64.StdEncoding.EncodeToString([]byte("x:"+metricsToken))
 	for name, test := range map[string]struct {
-		header []string
-		code   int
-		inside string
+		header   []string
+		code     int
+		loggedIn string
 	}{
 		"session":       {[]string{"Cookie", session}, 202, "true"},
 		"none":          {nil, 401, "false"},
-		"forged":        {[]string{"Cookie", sessionCookie + "=" + forged(secretToken)}, 401, "false"},
-		"the hash":      {[]string{"Cookie", sessionCookie + "=" + string(hash[:])}, 401, "false"},
-		"a cut one":     {[]string{"Cookie", session[:len(session)-1]}, 401, "false"},
-		"an empty one":  {[]string{"Cookie", sessionCookie + "="}, 401, "false"},
+		"forged":        {[]string{"Cookie", sessionCookie + "=" + forgeSession(adminToken)}, 401, "false"},
+		"token hash":    {[]string{"Cookie", sessionCookie + "=" + string(hash[:])}, 401, "false"},
+		"truncated":     {[]string{"Cookie", session[:len(session)-1]}, 401, "false"},
+		"empty":         {[]string{"Cookie", sessionCookie + "="}, 401, "false"},
 		"wrong token":   {[]string{"Cookie", session, "Authorization", "Bearer wrong"}, 401, "false"},
-		"reading token": {[]string{"Cookie", session, "Authorization", reading}, 202, "true"},
-		"another site":  {[]string{"Cookie", session, "Sec-Fetch-Site", "cross-site"}, 403, "true"},
+		"metrics token": {[]string{"Cookie", session, "Authorization", metricsBasicAuth}, 202, "true"},
+		"cross-origin":  {[]string{"Cookie", session, "Sec-Fetch-Site", "cross-site"}, 403, "true"},
 	} {
-		if got := ask("POST", "/admin/v1/drain", test.header...); got.Code != test.code {
-			t.Errorf("%s: a change: %d %s, want %d", name, got.Code, got.Body, test.code)
+		if got := send("POST", "/admin/v1/drain", test.header...); got.Code != test.code {
+			t.Errorf("%s: POST /drain: got %d %s, want %d", name, got.Code, got.Body, test.code)
 		}
-		if got := ask("GET", "/login", test.header...); got.Body.String() != `{"admin":`+test.inside+"}\n" {
-			t.Errorf("%s: got %s, want %s", name, got.Body, test.inside)
+		if got := send("GET", "/login", test.header...); got.Body.String() != `{"admin":`+test.loggedIn+"}\n" {
+			t.Errorf("%s: got %s, want %s", name, got.Body, test.loggedIn)
 		}
 	}
-	other := logIn(t, w, secretToken)
-	if got := ask("DELETE", "/login", "Cookie", session); got.Result().Cookies()[0].MaxAge >= 0 {
+	other := logIn(t, w, adminToken)
+	if got := send("DELETE", "/login", "Cookie", session); got.Result().Cookies()[0].MaxAge >= 0 {
 		t.Errorf("logout: %v", got.Header())
 	}
-	for cookie, want := range map[string]int{session: 401, other: 200} { // somebody may have kept it
-		if got := ask("GET", "/admin/v1/status", "Cookie", cookie); got.Code != want {
-			t.Errorf("after a logout: %d, want %d", got.Code, want)
+	for cookie, want := range map[string]int{session: 401, other: 200} { // a saved copy of the cookie must stop working
+		if got := send("GET", "/admin/v1/status", "Cookie", cookie); got.Code != want {
+			t.Errorf("after logout: got %d, want %d", got.Code, want)
 		}
 	}
-	w.tokens = tokens{{Role: RoleAdmin, TokenHash: HashToken("another")}}
-	if got := ask("GET", "/admin/v1/status", "Cookie", other); got.Code != 401 {
-		t.Errorf("with the token before: %d", got.Code)
+	w.operators = operatorList{{Role: RoleAdmin, TokenHash: HashToken("another")}}
+	if got := send("GET", "/admin/v1/status", "Cookie", other); got.Code != 401 {
+		t.Errorf("after the token was replaced: got %d, want 401", got.Code)
 	}
-	w.tokens = nil
-	if got := ask("GET", "/admin/v1/status", "Cookie", other); got.Code != 403 {
-		t.Errorf("without any token: %d", got.Code)
+	w.operators = nil
+	if got := send("GET", "/admin/v1/status", "Cookie", other); got.Code != 403 {
+		t.Errorf("after all tokens were removed: got %d, want 403", got.Code)
 	}
 	if log := w.logs.String(); strings.Contains(log, value) {
-		t.Errorf("the log has the session:\n%s", log)
+		t.Errorf("the log contains the session ID:\n%s", log)
 	}
 }
 
-// TestSessionEndsForGood: a session lasts for a day, whatever it is used for.
-func TestSessionEndsForGood(t *testing.T) {
+// A session expires one day after login, and using it neither extends it nor creates a new one.
+func TestSessionCannotBeExtended(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t)
-		session := logIn(t, w, secretToken)
+		w := newFixture(t)
+		session := logIn(t, w, adminToken)
 		_, value, _ := strings.Cut(session, "=")
 		time.Sleep(sessionTTL - time.Second)
-		for _, again := range []*httptest.ResponseRecorder{
+		for _, resp := range []*httptest.ResponseRecorder{
 			call(w.OpsHandler(false), "POST", "/login", "", "Cookie", session),
 			call(w.OpsHandler(false), "GET", "/login?session="+value, ""),
 		} {
-			for _, cookie := range again.Result().Cookies() {
+			for _, cookie := range resp.Result().Cookies() {
 				if cookie.Value != value || cookie.MaxAge > 1 {
-					t.Errorf("a session has begun %v", cookie)
+					t.Errorf("the session was extended or replaced: %v", cookie)
 				}
 			}
 		}
@@ -122,13 +123,13 @@ func TestSessionEndsForGood(t *testing.T) {
 	})
 }
 
-// TestManySessions: they take bounded memory. Those that end first make room.
-func TestManySessions(t *testing.T) {
+// Sessions use bounded memory, because the oldest one is evicted at the limit.
+func TestSessionCountIsBounded(t *testing.T) {
 	s := &sessionStore{}
 	for range maxSessions + 10 {
 		s.create(caller{actor: "x", tokenHash: HashToken("x")})
 	}
 	if len(s.byHash) != maxSessions {
-		t.Errorf("%d sessions are open, want %d", len(s.byHash), maxSessions)
+		t.Errorf("got %d sessions, want %d", len(s.byHash), maxSessions)
 	}
 }

@@ -1,21 +1,21 @@
-# GET /admin/v1/openapi.yaml is this file, with paths in place of `shapes`. These are made from the table of operations
-# (openapi.go). `shapes` adds by route what the table does not know: bodies, answers, headers. Each route for billing needs that.
+# GET /admin/v1/openapi.yaml serves this file, with `shapes` replaced by `paths`, which openapi.go generates from the operations.
+# `shapes` adds, by route, what the operations do not declare: bodies, responses and headers. Every billing route needs an entry.
 
 openapi: 3.1.0
 info:
-  title: Forebay, for operators and billing systems
+  title: Forebay admin API
   version: "1"
-  summary: What your role may ask for.
+  summary: The operations that your role allows, for operators and billing systems.
   description: |
-    These routes are on the ops listener (`http.ops_listen`). Each needs a token with one of the roles that it names, which you
-    create with `forebay token create NAME --role ROLE`. Changes take effect on all nodes within a second.
+    These routes are served on the ops listener (`http.ops_listen`). Each route requires a token with one of the roles that it lists.
+    Create a token with `forebay token create NAME --role ROLE`. Changes take effect on all nodes within a second.
 
-    Bodies and answers are described for the routes that the role `billing` may use.
-    That role cannot create keys or set an account's `callback_url`: with either, it could read whom the account writes to.
+    Request and response bodies are documented for the routes that the `billing` role may use. That role cannot create API keys
+    or set an account's `callback_url`, because either would let it see the recipients of the account's messages.
 
-    PUT and PATCH change only the fields in their body, so you can repeat every request safely. To avoid overwriting somebody
-    else's change, send the `ETag` that you got as `If-Match`: if the account, key or plan has changed since then, the answer is
-    412. (The `ETag` of a key also changes when the time of its last use is updated, at most once an hour.)
+    PUT and PATCH change only the fields in the request body, so every request is safe to retry. To avoid overwriting a concurrent
+    change, send the `ETag` that you received as `If-Match`: if the account, key or plan has changed since then, the response is
+    412. (The `ETag` of a key also changes when its `last_used_at` is updated, which happens at most once an hour.)
 servers:
   - url: /admin/v1
 
@@ -28,24 +28,24 @@ components:
     AccountChange: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/AccountChange"}}}}
   responses:
     Account:
-      description: The account as it is now.
+      description: The current state of the account.
       headers: {ETag: {schema: {type: string}}}
       content: {application/json: {schema: {$ref: "#/components/schemas/Account"}}}
     Plan:
-      description: The plan as it is now.
+      description: The current state of the plan.
       headers: {ETag: {schema: {type: string}}}
       content: {application/json: {schema: {$ref: "#/components/schemas/Plan"}}}
     Problem:
-      description: Problem details (RFC 9457), as in the API for clients. `code` is stable.
+      description: Problem details (RFC 9457), as in the public API. The values of `code` are stable.
       content: {application/problem+json: {schema: {type: object, required: [code, status], properties: {code: {type: string}, status: {type: integer}, detail: {type: string}}}}}
   schemas:
     AccountChange:
       type: object
       properties:
-        plan: {type: string, description: The name of its plan.}
+        plan: {type: string, description: The name of the account's plan.}
         name: {type: string}
-        time_zone: {type: string, description: "Time zone for its daily and monthly quotas, such as Europe/Berlin. Default: UTC."}
-        providers: {type: string, description: "Its own senders, separated by commas, the preferred one first. Empty: those of its plan."}
+        time_zone: {type: string, description: "The time zone for the account's daily and monthly quotas, such as Europe/Berlin. Default: UTC."}
+        providers: {type: string, description: "The account's own providers, comma-separated, in order of preference. If empty, the plan's providers are used."}
         suspended: {type: boolean}
     Account:
       type: object
@@ -59,7 +59,7 @@ components:
         providers: {type: string}
         suspended: {type: boolean}
         created_at: {type: string, format: date-time}
-        keys: {type: integer, description: Number of valid keys.}
+        keys: {type: integer, description: The number of valid API keys.}
         version: {type: integer}
     Key:
       type: object
@@ -69,7 +69,7 @@ components:
         account: {type: string}
         label: {type: string}
         test: {type: boolean}
-        scopes: {enum: [send, read]}
+        scopes: {enum: [send, read, endpoints], description: The scope that the key is restricted to. Absent if the key has all scopes.}
         created_at: {type: string, format: date-time}
         last_used_at: {type: string, format: date-time}
         expires_at: {type: string, format: date-time}
@@ -77,29 +77,29 @@ components:
         version: {type: integer}
     Plan:
       type: object
-      description: The fields are those of `rate_limiting.plans.PLAN` in the configuration.
+      description: The fields are the same as in `rate_limiting.plans.PLAN` in the configuration.
       properties:
         name: {type: string}
         requests_per_minute: {type: integer}
         burst: {type: integer}
         concurrent: {type: integer}
-        per_day: {type: integer, description: "Messages in a day of the account's time zone. 0: no limit."}
+        per_day: {type: integer, description: "The maximum number of messages per day, in the account's time zone. 0 means no limit."}
         per_month: {type: integer}
-        bytes_per_day: {type: string, description: "What an account may store in such a day, for example 5GiB. 0: no limit."}
-        endpoints: {type: integer, description: Endpoints that an account may have.}
+        bytes_per_day: {type: string, description: "The maximum amount of message data that an account may store per day, for example 5GiB. 0 means no limit."}
+        endpoints: {type: integer, description: The maximum number of endpoints per account.}
         highest_priority: {enum: [critical, high, normal, low]}
         mode: {enum: [enforce, shadow]}
         channels: {type: array, items: {enum: [archive, whatsapp, email, webhook, http]}}
         providers: {type: array, items: {type: string}}
-        text_retention: {type: string, description: "Such as 7d. 0s: as long as the record."}
+        text_retention: {type: string, description: "How long subjects, texts and attachments are retained, for example 7d. 0s means as long as the message."}
         version: {type: integer}
 
 shapes:
   GET /accounts:
     responses:
-      "200": {description: "All accounts, by id.", content: {application/json: {schema: {type: object, properties: {data: {type: array, items: {$ref: "#/components/schemas/Account"}}}}}}}
+      "200": {description: "All accounts, sorted by ID.", content: {application/json: {schema: {type: object, properties: {data: {type: array, items: {$ref: "#/components/schemas/Account"}}}}}}}
   POST /accounts:
-    requestBody: {required: true, content: {application/json: {schema: {type: object, required: [id, plan], properties: {id: {type: string}, plan: {type: string, description: The name of its plan.}, name: {type: string}}}}}}
+    requestBody: {required: true, content: {application/json: {schema: {type: object, required: [id, plan], properties: {id: {type: string}, plan: {type: string, description: The name of the account's plan.}, name: {type: string}}}}}}
     responses:
       "201": {$ref: "#/components/responses/Account"}
   GET /accounts/:account:
@@ -119,9 +119,9 @@ shapes:
   DELETE /accounts/:account:
     parameters:
       - $ref: "#/components/parameters/IfMatch"
-      - {name: waiting, in: query, description: What happens to messages that still wait. Required if there are any., schema: {enum: [cancel, send]}}
+      - {name: waiting, in: query, description: What to do with the account's unsent messages. Required if there are any., schema: {enum: [cancel, send]}}
     responses:
-      "204": {description: The account is deleted.}
+      "204": {description: The account was deleted.}
   GET /accounts/:account/keys:
     responses:
       "200": {description: "The keys, without their secrets.", content: {application/json: {schema: {type: object, properties: {data: {type: array, items: {$ref: "#/components/schemas/Key"}}}}}}}
@@ -132,24 +132,24 @@ shapes:
   DELETE /keys/:key: *revokeKey
   GET /plans:
     responses:
-      "200": {description: "All plans, by name.", content: {application/json: {schema: {type: object, properties: {data: {type: array, items: {$ref: "#/components/schemas/Plan"}}}}}}}
+      "200": {description: "All plans, sorted by name.", content: {application/json: {schema: {type: object, properties: {data: {type: array, items: {$ref: "#/components/schemas/Plan"}}}}}}}
   GET /plans/:plan:
     responses:
       "200": {$ref: "#/components/responses/Plan"}
   PUT /plans/:plan:
-    description: The change holds until the next one, by this route or in a configuration file. A restart does not undo it.
+    description: The change stays in effect until the plan is changed again, through this route or in a configuration file. A restart does not revert it.
     parameters: [{$ref: "#/components/parameters/IfMatch"}]
     requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/Plan"}}}}
     responses:
       "200": {$ref: "#/components/responses/Plan"}
   DELETE /plans/:plan:
-    description: While an account is on the plan, the answer is 409 `in_use`. A restart does not bring the plan back, even if a configuration file has it.
+    description: Fails with 409 `in_use` while any account is on the plan. A restart does not restore the plan, even if a configuration file still defines it.
     parameters: [{$ref: "#/components/parameters/IfMatch"}]
     responses:
-      "204": {description: The plan is deleted.}
+      "204": {description: The plan was deleted.}
   GET /operations:
     responses:
-      "200": {description: "Their routes, such as `GET /accounts/:account`.", content: {application/json: {schema: {type: object, properties: {data: {type: array, items: {type: string}}}}}}}
+      "200": {description: "The routes of the allowed operations, such as `GET /accounts/:account`.", content: {application/json: {schema: {type: object, properties: {data: {type: array, items: {type: string}}}}}}}
   GET /openapi.yaml:
     responses:
-      "200": {description: OpenAPI 3.1., content: {application/yaml: {schema: {type: string}}}}
+      "200": {description: An OpenAPI 3.1 document., content: {application/yaml: {schema: {type: string}}}}

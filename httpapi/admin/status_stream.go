@@ -12,7 +12,7 @@ import (
 )
 
 const (
-	streamRetryInterval = 2 * time.Second  // how long a browser waits before it connects again
+	streamRetryInterval = 2 * time.Second  // how long a browser waits before reconnecting
 	streamWriteTimeout  = 10 * time.Second // how long a browser may take to read an event
 )
 
@@ -29,16 +29,16 @@ func (h *Handler) serveHistory(req *Request) (any, error) {
 }
 
 // streamStatus streams the status as server-sent events (WHATWG HTML, section 9.2). Each event is a
-// complete status, so a viewer that connects again does not need those that it has missed, and
-// Last-Event-ID is ignored. For its charts it has /history.json.
+// complete status, so a client that reconnects does not need the events that it missed, and
+// Last-Event-ID is ignored. The status page fills gaps in its charts from /history.json.
 func (h *Handler) streamStatus(req *Request) (any, error) {
 	req.beginResponse("text/event-stream")
-	req.w.Header().Set("X-Accel-Buffering", "no") // otherwise a proxy would hold events back
+	req.w.Header().Set("X-Accel-Buffering", "no") // stop nginx from buffering the events
 	if _, err := fmt.Fprintf(req.w, "retry: %d\n", streamRetryInterval.Milliseconds()); err != nil {
-		return nil, nil // the viewer has left
+		return nil, nil // the client has disconnected
 	}
 	_, updated := h.cfg.LatestStatus()
-	// The first event is the status as it is now, not as it was a second ago.
+	// Compute a fresh status for the first event, because the cached one can be a second old.
 	event, err := json.Marshal(h.cfg.Status(), json.Deterministic(true))
 	if err != nil {
 		return nil, err
@@ -46,7 +46,7 @@ func (h *Handler) streamStatus(req *Request) (any, error) {
 	controller := http.NewResponseController(req.w)
 	for updated != nil {
 		controller.SetWriteDeadline(time.Now().Add(streamWriteTimeout))
-		// An event has no line breaks.
+		// The JSON contains no line breaks, so it fits in a single data line.
 		_, err := fmt.Fprintf(req.w, "id: %d\ndata: %s\n\n", time.Now().UnixMilli(), event)
 		if err != nil || controller.Flush() != nil {
 			return nil, nil

@@ -11,14 +11,14 @@ import (
 	"forebay/appliance/testenv/sim"
 )
 
-// TestForeignNameShowsTheToken calls a real listener on loopback by all sorts of
-// names. A page of another site, whose name was made to stand for 127.0.0.1, sends
-// that name as Host, and learns nothing.
-func TestForeignNameShowsTheToken(t *testing.T) {
+// TestForeignHostHeaderRequiresToken calls a loopback listener with various Host headers. In a DNS
+// rebinding attack, another site's name resolves to 127.0.0.1 and the browser sends that name as
+// Host. Such a request must not reveal anything.
+func TestForeignHostHeaderRequiresToken(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		w := newWorld(t)
+		w := newFixture(t)
 		l := sim.Listen(t)
-		serve(t, func(ctx context.Context) error { return w.ServeOps(ctx, l) })
+		serveInBackground(t, func(ctx context.Context) error { return w.ServeOps(ctx, l) })
 		client := sim.Client(t)
 		get := func(host, path, token string) (int, string) {
 			req, err := http.NewRequestWithContext(t.Context(), "GET", "http://"+l.Addr().String()+path, nil)
@@ -44,7 +44,7 @@ func TestForeignNameShowsTheToken(t *testing.T) {
 			"[::1]:9090", "[::1]"} {
 			for _, path := range []string{"/status.json", "/metrics"} {
 				if code, body := get(host, path, ""); code != 200 {
-					t.Errorf("%s called by %q: %d %s", path, host, code, body)
+					t.Errorf("%s with Host %q: got %d %s, want 200", path, host, code, body)
 				}
 			}
 		}
@@ -52,24 +52,25 @@ func TestForeignNameShowsTheToken(t *testing.T) {
 			for _, path := range []string{"/status.json", "/metrics", "/", "/nothing"} {
 				code, body := get(host, path, "")
 				if code != 401 || !strings.Contains(body, "use http://127.0.0.1 or http://localhost") {
-					t.Errorf("%s called by %q: %d %s", path, host, code, body)
+					t.Errorf("%s with Host %q: got %d %s, want 401", path, host, code, body)
 				}
 			}
-			for _, token := range []string{secretToken, readingToken} { // as a Prometheus behind a proxy or a service has it
+			// Like Prometheus scraping through a proxy or a service name.
+			for _, token := range []string{adminToken, metricsToken} {
 				if code, _ := get(host, "/metrics", token); code != 200 {
-					t.Errorf("%q with a token: %d", host, code)
+					t.Errorf("Host %q with a token: got %d, want 200", host, code)
 				}
 			}
 			if code, body := get(host, "/readyz", ""); code != 200 || strings.Contains(body, "db.internal") {
-				t.Errorf("readiness called by %q: %d %s", host, code, body)
+				t.Errorf("/readyz with Host %q: got %d %s, want 200 without details", host, code, body)
 			}
 		}
 	})
 }
 
-// TestForeignNameWithoutToken: where no token is set, none can be shown.
-func TestForeignNameWithoutToken(t *testing.T) {
-	w := newWorld(t, func(w *world) { w.tokens = nil })
+// If no tokens exist, a request with a foreign Host header is forbidden, except for health checks.
+func TestForeignHostHeaderWhenNoTokensExist(t *testing.T) {
+	w := newFixture(t, func(w *fixture) { w.operators = nil })
 	for target, want := range map[string]int{"http://evil.example:9090/status.json": 403, "http://localhost:9090/status.json": 200, "http://evil.example:9090/healthz": 200} {
 		got, r := httptest.NewRecorder(), httptest.NewRequest("GET", target, nil)
 		r.RemoteAddr = "127.0.0.1:4711"
@@ -80,35 +81,35 @@ func TestForeignNameWithoutToken(t *testing.T) {
 	}
 }
 
-// TestProxySpeaksForNobodyHere: whatever comes through a proxy on this machine needs a token, also
-// if the proxy or its client says that the host is localhost.
-func TestProxySpeaksForNobodyHere(t *testing.T) {
-	w := newWorld(t)
-	get := func(loopback bool, change func(*http.Request)) int {
+// Any request that comes through a proxy on this machine needs a token, even if its Host header is
+// localhost.
+func TestProxiedRequestRequiresToken(t *testing.T) {
+	w := newFixture(t)
+	get := func(loopback bool, modify func(*http.Request)) int {
 		r := httptest.NewRequest("GET", "http://localhost:9090/status.json", nil)
 		r.RemoteAddr = "127.0.0.1:4711"
-		change(r)
+		modify(r)
 		got := httptest.NewRecorder()
 		w.OpsHandler(loopback).ServeHTTP(got, r)
 		return got.Code
 	}
 	if got := get(true, func(*http.Request) {}); got != 200 {
-		t.Errorf("somebody at the machine: %d", got)
+		t.Errorf("local request: got %d, want 200", got)
 	}
 	if got := get(false, func(*http.Request) {}); got != 401 {
-		t.Errorf("at a listener that others reach: %d", got)
+		t.Errorf("non-loopback listener: got %d, want 401", got)
 	}
-	through := map[string]func(*http.Request){
-		"HTTP/1.0":     func(r *http.Request) { r.Proto, r.ProtoMinor = "HTTP/1.0", 0 },
-		"another peer": func(r *http.Request) { r.RemoteAddr = "192.0.2.7:4711" },
-		"no peer":      func(r *http.Request) { r.RemoteAddr = "" },
+	proxySigns := map[string]func(*http.Request){
+		"HTTP/1.0":    func(r *http.Request) { r.Proto, r.ProtoMinor = "HTTP/1.0", 0 },
+		"remote peer": func(r *http.Request) { r.RemoteAddr = "192.0.2.7:4711" },
+		"no peer":     func(r *http.Request) { r.RemoteAddr = "" },
 	}
 	for _, name := range []string{"Forwarded", "Via", "X-Real-Ip", "X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto",
 		"X-Forwarded-Port", "X-Forwarded-Server"} {
-		through[name] = func(r *http.Request) { r.Header.Set(name, "127.0.0.1") }
+		proxySigns[name] = func(r *http.Request) { r.Header.Set(name, "127.0.0.1") }
 	}
-	for name, change := range through {
-		if got := get(true, change); got != 401 {
+	for name, modify := range proxySigns {
+		if got := get(true, modify); got != 401 {
 			t.Errorf("%s: got %d, want 401", name, got)
 		}
 	}

@@ -1,0 +1,27 @@
+package admin
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+// Rejections are logged once per second for operators, and once per minute for unauthenticated
+// clients.
+func TestRejectionLoggingIsRateLimited(t *testing.T) {
+	for actor, want := range map[string]int{"anna": 120, "": 2} {
+		synctest.Test(t, func(t *testing.T) {
+			var auditLog AuditLog
+			recorded := 0
+			for range 1200 {
+				if auditLog.shouldLogRejection(actor) {
+					recorded++
+				}
+				time.Sleep(100 * time.Millisecond)
+			}
+			if recorded != want {
+				t.Errorf("%d rejections of actor %q were logged in two minutes, want %d", recorded, actor, want)
+			}
+		})
+	}
+}
