@@ -1,5 +1,7 @@
-// Package body bounds the memory for bodies: Budget does so for those of requests, Lines for
-// streams, and Answers for what clients do not read yet.
+// Package body limits the memory used by HTTP request and response bodies. Budget reads whole
+// request bodies, LineReader reads streamed bodies line by line, and ResponseBuffer holds batch
+// results that the client has not read yet. Data that does not fit in memory goes to disk (see
+// Spill).
 package body
 
 import (
@@ -18,48 +20,53 @@ import (
 )
 
 const (
-	initialBufferSize   = 4 << 10  // most bodies fit into it
-	maxPooledBufferSize = 64 << 10 // larger buffers are kept apart, as few bodies need them
+	initialBufferSize   = 4 << 10  // large enough for most bodies
+	maxPooledBufferSize = 64 << 10 // larger buffers are rare and have their own pool
 
+	// how long Budget.Reserve waits for memory
 	reserveTimeout = 10 * time.Second
 )
 
-// MemoryFactor is how often a message is in memory while it is appended: decoded, and as a record of the
-// log.
+// MemoryFactor is the number of copies of a message that are in memory while it is appended to the
+// WAL: the decoded message and its WAL record.
 const MemoryFactor = 2
 
-// Budget reads request bodies, and bounds the memory that all of them take together with the
-// messages that are made of them. Memory is counted before it is taken, and shared by account. Only
-// the first, small buffer of a body is not counted: net/http has as much for each connection. A
-// large body that finds no room goes to a file as it arrives, and waits there. (To leave the body
-// with its sender would cost more than it saves: the kernel holds 100 KiB of each connection that
-// nobody reads, and when it runs short of memory it drops what arrives, until senders try again
-// only once a minute.)
+// Budget reads request bodies and limits the total memory used by the bodies and the messages
+// decoded from them. Memory is reserved before it is allocated, and each account gets a fair share.
+// Only a body's small initial buffer is not counted, because net/http already allocates as much for
+// each connection.
+//
+// If there is no memory for a large body, the body is spilled to disk as it arrives and waits
+// there. Applying TCP backpressure instead would cost more than it saves: the kernel buffers 100
+// KiB for each connection that is not being read, and when it runs low on memory it drops incoming
+// packets, until clients back off to one retransmission per minute.
 type Budget struct {
-	Spill *Spill // if it is nil, a body that finds no room is refused
+	Spill *Spill // if nil, a body that does not fit in memory is rejected
 
-	maxBodySize  atomic.Int64   // of one body, in bytes
-	memory       fairshare.Pool // bytes
-	smallBuffers sync.Pool      // of *Buffer, with up to maxPooledBufferSize bytes
-	largeBuffers sync.Pool      // of *[]byte, the memory of larger buffers
+	maxBodySize  atomic.Int64   // in bytes
+	memory       fairshare.Pool // in bytes
+	smallBuffers sync.Pool      // *Buffer values with a capacity of at most maxPooledBufferSize
+	largeBuffers sync.Pool      // *[]byte values with a larger capacity
 }
 
-// largeBodySuffix marks the holder of an account's large bodies: they must not keep out its small ones.
+// largeBodySuffix is appended to an account's name to form a separate fair-share owner for its
+// large bodies, so that they cannot starve the same account's small requests.
 const largeBodySuffix = "\x00"
 
-// Buffer holds a body. It belongs to the caller of Read until Put.
+// Buffer holds a request body. The caller of Budget.Read owns the Buffer until it calls Budget.Put.
 type Buffer struct {
-	// Bytes is the body, which is complete after Keep: until then its beginning may be in a file.
+	// Bytes is the body. It is only guaranteed to be complete after Budget.ReserveMessage has
+	// succeeded; until then, the start of the body may be on disk.
 	Bytes []byte
 
-	owner              string // whom all of this memory counts for
+	owner              string // the fair-share owner that the reservations are charged to
 	reservedForBody    int64
-	reservedForMessage int64           // counted for the message that will be made of the body
-	spilled            spilledBody     // the beginning of the body, if there was no room for it
-	clientCtx          context.Context // ends when the client hangs up
+	reservedForMessage int64           // bytes reserved in advance for the decoded message
+	spilled            spilledBody     // the start of the body, if it did not fit in memory
+	clientCtx          context.Context // canceled when the client disconnects
 }
 
-// Reservation is memory that counts for its holder until Release.
+// Reservation is an amount of memory that is charged to Owner until it is passed to Budget.Release.
 type Reservation struct {
 	Bytes int64
 	Owner string
@@ -67,19 +74,22 @@ type Reservation struct {
 
 func (b *Buffer) size() int64 { return b.spilled.size + int64(len(b.Bytes)) }
 
+// SetLimits sets the maximum size of a single body and the size of the whole budget, both in bytes.
 func (b *Budget) SetLimits(maxBodySize, totalSize int64) {
 	b.maxBodySize.Store(maxBodySize)
 	b.memory.SetSize(totalSize)
 }
 
+// InUse returns the number of bytes that are currently reserved.
 func (b *Budget) InUse() int64 { return b.memory.Used() }
 
-// Read reads the whole body of r. The buffer must be given back with Put when nothing points into
-// it any more.
+// Read reads the whole body of r and charges the memory to owner. The caller must return the buffer
+// with Put once nothing references its bytes. Read returns a problem if the body is too large,
+// cannot be read, or fits neither in memory nor on disk.
 func (b *Budget) Read(r *http.Request, owner string) (*Buffer, *problem.Problem) {
 	limit := b.maxBodySize.Load()
 	if r.ContentLength > limit {
-		return nil, withCloseConn(tooLargeProblem(limit)) // rather than reading what is announced
+		return nil, withCloseConn(tooLargeProblem(limit)) // close instead of draining the body
 	}
 	preallocate := b.Spill != nil && r.ContentLength > initialBufferSize
 	buf := b.newBuffer(r.ContentLength, owner, preallocate)
@@ -104,8 +114,10 @@ func (b *Budget) Read(r *http.Request, owner string) (*Buffer, *problem.Problem)
 	}
 }
 
-// ensureCapacity sees to it that more can be read into the buffer: it grows, or goes to a file. One that
-// was to get its memory at once does not grow. preemptFor reports false if there is room nowhere.
+// ensureCapacity makes sure that buf has spare capacity for the next read, by growing it or by
+// spilling its contents to disk. If preallocate is true, the buffer never grows: a body that did
+// not get all of its memory up front is spilled. ensureCapacity returns false if neither memory nor
+// disk space is available.
 func (b *Budget) ensureCapacity(buf *Buffer, limit int64, preallocate bool) bool {
 	if len(buf.Bytes) < cap(buf.Bytes) {
 		return true
@@ -118,16 +130,22 @@ func (b *Budget) ensureCapacity(buf *Buffer, limit int64, preallocate bool) bool
 	return b.spillToDisk(buf)
 }
 
-// newBuffer returns a Buffer for a body of this size, which is negative if it is unknown. If atOnce is
-// set and there is room, the Buffer has memory for the whole body from the beginning.
+// newBuffer returns a Buffer for a body of the given size, which is negative if unknown. If
+// preallocate is true and the budget allows it, memory for the whole body and its decoded message
+// is reserved up front.
 func (b *Budget) newBuffer(size int64, owner string, preallocate bool) *Buffer {
 	if size < 0 || size > initialBufferSize {
 		owner += largeBodySuffix
 	}
-	bodyCap := size + 1 // one byte more, to see the end of the body
+	bodyCap := size + 1 // one extra byte, so that a final read can return io.EOF
 	messageSize := MemoryFactor * size
 	if preallocate && b.memory.TryAcquire(owner, bodyCap+messageSize) {
-		return &Buffer{Bytes: b.allocate(bodyCap)[:0], owner: owner, reservedForBody: bodyCap, reservedForMessage: messageSize}
+		return &Buffer{
+			Bytes:              b.allocate(bodyCap)[:0],
+			owner:              owner,
+			reservedForBody:    bodyCap,
+			reservedForMessage: messageSize,
+		}
 	}
 	buf, _ := b.smallBuffers.Get().(*Buffer)
 	if buf == nil {
@@ -137,19 +155,19 @@ func (b *Budget) newBuffer(size int64, owner string, preallocate bool) *Buffer {
 	return buf
 }
 
-// allocate returns memory that may have been used before: clearing new memory costs as much as reading
-// a body.
+// allocate returns a slice of the given length that may contain old data. It reuses pooled memory
+// because zeroing a new allocation costs as much as reading the body.
 func (b *Budget) allocate(size int64) []byte {
 	pooled, _ := b.largeBuffers.Get().(*[]byte)
-	// Only size is counted, so it must not be much larger.
+	// Only size bytes are charged to the budget, so do not reuse a much larger buffer.
 	if pooled != nil && int64(cap(*pooled)) >= size && int64(cap(*pooled)) <= 2*size {
 		return (*pooled)[:size]
 	}
 	return make([]byte, size)
 }
 
-// growBuffer doubles the buffer, up to one byte over the limit. It reports false if there is no room for
-// that.
+// growBuffer doubles the buffer's capacity, up to limit+1 bytes. It returns false if the memory
+// cannot be reserved or part of the body is already on disk.
 func (b *Budget) growBuffer(buf *Buffer, limit int64) bool {
 	size := max(min(2*int64(cap(buf.Bytes)), limit+1), int64(cap(buf.Bytes))+1)
 	if buf.spilled.size > 0 || !b.memory.TryAcquire(buf.owner, size-buf.reservedForBody) {
@@ -160,8 +178,8 @@ func (b *Budget) growBuffer(buf *Buffer, limit int64) bool {
 	return true
 }
 
-// spillToDisk moves what has arrived of a body to a file, and gives back the memory. It reports false if
-// it cannot.
+// spillToDisk moves the buffered part of a body to disk and releases its memory. It returns false
+// if the data could not be spilled.
 func (b *Budget) spillToDisk(buf *Buffer) bool {
 	if b.Spill == nil || !b.Spill.appendBody(&buf.spilled, buf.owner, buf.Bytes) {
 		return false
@@ -175,11 +193,15 @@ func (b *Budget) spillToDisk(buf *Buffer) bool {
 	return true
 }
 
-// ReserveMessage counts the memory of the message that will be made of the body, until Release. A large body
-// waits for room, if necessary in a file, and is in memory afterwards. Keep reports false if there
-// is no room for a small body, or in the file for a large one, if the client hangs up, or if stop
-// ends.
-func (b *Budget) ReserveMessage(stopCtx context.Context, buf *Buffer) (reservation Reservation, ok bool) {
+// ReserveMessage reserves memory for the message that will be decoded from buf. The caller must
+// pass the reservation to Release. If memory is exhausted, a large body waits for it on disk. On
+// success, buf.Bytes holds the complete body.
+//
+// ok is false if there is no memory for a small body, if a large body cannot be spilled or read
+// back, or if the client disconnects or stopCtx is canceled during the wait.
+func (b *Budget) ReserveMessage(
+	stopCtx context.Context, buf *Buffer,
+) (reservation Reservation, ok bool) {
 	size := buf.size()
 	reservation = Reservation{MemoryFactor * size, buf.owner}
 	if reservation.Bytes <= buf.reservedForMessage {
@@ -209,8 +231,9 @@ func (b *Budget) ReserveMessage(stopCtx context.Context, buf *Buffer) (reservati
 	return reservation, true
 }
 
-// Reserve waits until there is room for something other than a body, such as a line of a batch. It
-// reports false if there is none in time.
+// Reserve reserves memory for something other than a whole body, such as one line of a batch. It
+// waits for up to 10 seconds, and returns false if the memory does not become available or ctx is
+// canceled.
 func (b *Budget) Reserve(ctx context.Context, r Reservation) bool {
 	if b.memory.TryAcquire(r.Owner, r.Bytes) {
 		return true
@@ -220,9 +243,11 @@ func (b *Budget) Reserve(ctx context.Context, r Reservation) bool {
 	return b.memory.Acquire(ctx, r.Owner, r.Bytes) == nil
 }
 
+// Release returns the memory of a reservation to the budget.
 func (b *Budget) Release(r Reservation) { b.memory.Release(r.Owner, r.Bytes) }
 
-// Put takes the buffer back. The caller must not use it any more.
+// Put releases the buffer's memory and disk space and returns the buffer to the pool. The caller
+// must not use it afterward.
 func (b *Budget) Put(buf *Buffer) {
 	b.memory.Release(buf.owner, buf.reservedForBody+buf.reservedForMessage)
 	b.Spill.removeBody(&buf.spilled)
@@ -234,24 +259,28 @@ func (b *Budget) Put(buf *Buffer) {
 	}
 }
 
+// OverloadedProblem returns the response for a request whose body does not fit in the budget. It
+// asks the client to retry after one second, and closes the connection.
 func OverloadedProblem() *problem.Problem {
-	const detail = "The appliance holds as many request bodies as it can."
+	const detail = "The server has no capacity left to buffer the request body. Try again later."
 	return withCloseConn(problem.New(problem.Overloaded, detail).WithRetryAfter(time.Second))
 }
 
+// ReadErrorProblem returns the response for an error while reading a request body: request_timeout
+// if the read deadline passed, and malformed otherwise. It closes the connection.
 func ReadErrorProblem(err error) *problem.Problem {
-	p := problem.New(problem.Malformed, "The body did not arrive whole.")
+	p := problem.New(problem.Malformed, "The request body is incomplete.")
 	if errors.Is(err, os.ErrDeadlineExceeded) {
-		p = problem.New(problem.RequestTimeout, "The body did not arrive in time.")
+		p = problem.New(problem.RequestTimeout, "The request body was not received in time.")
 	}
 	p.Cause = err
 	return withCloseConn(p)
 }
 
 func tooLargeProblem(limit int64) *problem.Problem {
-	return problem.New(problem.TooLarge, "A message may have at most "+strconv.FormatInt(limit, 10)+
-		" bytes (the operator's setting http.max_body_bytes). To send a larger file with an "+
-		"e-mail, give its address in attachments[].url: it is fetched when the e-mail is sent.")
+	return problem.New(problem.TooLarge, "A message must not exceed "+strconv.FormatInt(limit, 10)+
+		" bytes (the server setting http.max_body_bytes). To attach a larger file to an email, "+
+		"pass its URL in attachments[].url; the file is downloaded when the email is sent.")
 }
 
 func withCloseConn(p *problem.Problem) *problem.Problem {

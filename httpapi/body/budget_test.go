@@ -14,66 +14,67 @@ import (
 	"pgregory.net/rapid"
 )
 
-// TestLargeBodiesTakeTurns: there is room for two at once. All of a hundred arrive at their
-// sender's pace, whatever waits, and none is refused. Who hangs up is not waited for, nor who still
-// waits when the appliance stops.
-func TestLargeBodiesTakeTurns(t *testing.T) {
+// The budget has memory for two bodies at a time. A hundred concurrent bodies are all read without
+// delaying their clients, and none is rejected. A body stops waiting for memory when its client
+// disconnects or the server stops.
+func TestLargeBodiesWaitForMemoryOnDisk(t *testing.T) {
 	dir := t.TempDir()
 	synctest.Test(t, func(t *testing.T) {
 		const size = 100 << 10
 		text := strings.Repeat("0123456789abcdef", size/16)
 		b := Budget{Spill: NewSpill(dir, func() bool { return false })}
 		b.SetLimits(size, 8*size)
-		running, stop := context.WithCancel(t.Context())
-		read := func(client context.Context) *Buffer {
-			r, _ := http.NewRequestWithContext(client, http.MethodPost, "/", strings.NewReader(text))
+		serverCtx, stop := context.WithCancel(t.Context())
+		read := func(clientCtx context.Context) *Buffer {
+			r, _ := http.NewRequestWithContext(clientCtx, http.MethodPost, "/", strings.NewReader(text))
 			buf, p := b.Read(r, "a")
 			if p != nil {
-				t.Errorf("a body is refused: %v", p)
+				t.Errorf("the body was rejected: %v", p)
 			}
 			return buf
 		}
-		began := time.Now()
-		var all sync.WaitGroup
+		start := time.Now()
+		var wg sync.WaitGroup
 		for range 100 {
-			all.Go(func() {
+			wg.Go(func() {
 				buf := read(t.Context())
-				if time.Since(began) > 0 {
-					t.Error("a sender waits for others")
+				if time.Since(start) > 0 {
+					t.Error("reading a body was delayed by other requests")
 				}
-				held, ok := b.ReserveMessage(running, buf)
-				if !ok || string(buf.Bytes) != text || held.Bytes != MemoryFactor*size {
-					t.Errorf("kept %v, with %d bytes and %d for the message", ok, len(buf.Bytes), held.Bytes)
+				reservation, ok := b.ReserveMessage(serverCtx, buf)
+				if !ok || string(buf.Bytes) != text || reservation.Bytes != MemoryFactor*size {
+					t.Errorf("ReserveMessage: got ok %v, a body of %d bytes and a reservation of %d bytes", ok, len(buf.Bytes), reservation.Bytes)
 				}
 				b.Put(buf)
-				time.Sleep(100 * time.Millisecond) // it is written to the log
-				b.Release(held)
+				time.Sleep(100 * time.Millisecond) // simulates the WAL write
+				b.Release(reservation)
 			})
 		}
-		all.Wait()
-		if time.Since(began) < time.Second {
-			t.Error("more were in memory than there is room for")
+		wg.Wait()
+		if time.Since(start) < time.Second {
+			t.Error("more bodies were in memory concurrently than the budget allows")
 		}
 		if n := b.InUse(); n != 0 || b.Spill.Size() != 0 {
-			t.Errorf("%d bytes are counted and not in use, and %d on disk", n, b.Spill.Size())
+			t.Errorf("%d bytes of memory and %d bytes of disk space are still reserved, want none", n, b.Spill.Size())
 		}
 		b.memory.TryAcquire("others", 6*size)
 		time.AfterFunc(2*time.Hour, stop)
-		for _, patience := range []time.Duration{time.Hour, 3 * time.Hour} { // the appliance stops before the second hangs up
-			began := time.Now()
-			client, hangUp := context.WithTimeout(t.Context(), patience)
-			buf := read(client)
-			if _, ok := b.ReserveMessage(running, buf); ok || time.Since(began) != time.Hour {
-				t.Errorf("a body without room is answered after %v, taken %v", time.Since(began), ok)
+		// The first client disconnects after an hour. The server stops an hour into the second client's wait.
+		for _, clientTimeout := range []time.Duration{time.Hour, 3 * time.Hour} {
+			start := time.Now()
+			clientCtx, disconnect := context.WithTimeout(t.Context(), clientTimeout)
+			buf := read(clientCtx)
+			if _, ok := b.ReserveMessage(serverCtx, buf); ok || time.Since(start) != time.Hour {
+				t.Errorf("without memory, ReserveMessage returned after %v with ok %v, want 1h and false", time.Since(start), ok)
 			}
 			b.Put(buf)
-			hangUp()
+			disconnect()
 		}
 	})
 }
 
-// TestProperty18_BuffersHaveOneOwner: a body stays as it was read until its owner puts the buffer back, whoever reads
-// others meanwhile. Afterwards the memory is used again.
+// A body is not modified until its owner calls Put, even while other bodies are read. After Put,
+// the buffer is reused.
 func TestProperty18_BuffersHaveOneOwner(t *testing.T) {
 	var b Budget
 	b.SetLimits(maxPooledBufferSize, 1<<30)
@@ -92,17 +93,17 @@ func TestProperty18_BuffersHaveOneOwner(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var owners []owner
 		for i := range rapid.IntRange(1, 50).Draw(t, "steps") {
-			if n := len(owners); n > 0 && rapid.Bool().Draw(t, "put one back") {
-				at := rapid.IntRange(0, n-1).Draw(t, "which")
-				b.Put(owners[at].buf)
-				owners = slices.Delete(owners, at, at+1)
+			if n := len(owners); n > 0 && rapid.Bool().Draw(t, "release a buffer") {
+				index := rapid.IntRange(0, n-1).Draw(t, "index")
+				b.Put(owners[index].buf)
+				owners = slices.Delete(owners, index, index+1)
 			} else {
 				text := strings.Repeat(string(rune('A'+i)), rapid.IntRange(1, 2*initialBufferSize).Draw(t, "length"))
 				owners = append(owners, owner{read(text), text})
 			}
 			for _, o := range owners {
 				if string(o.buf.Bytes) != o.text {
-					t.Fatalf("a body of %d × %.1s has become %d × %.1s", len(o.text), o.text, len(o.buf.Bytes), o.buf.Bytes)
+					t.Fatalf("a body of %d × %.1s was overwritten with %d × %.1s", len(o.text), o.text, len(o.buf.Bytes), o.buf.Bytes)
 				}
 			}
 		}
@@ -117,7 +118,7 @@ func TestProperty18_BuffersHaveOneOwner(t *testing.T) {
 		b.Put(read("x"))
 	}
 	runtime.ReadMemStats(&after)
-	if each := (after.TotalAlloc - before.TotalAlloc) / bodies; each > initialBufferSize/2 {
-		t.Errorf("a short body takes %d bytes of new memory, as if its buffer of %d were not used again", each, initialBufferSize)
+	if bytesPerBody := (after.TotalAlloc - before.TotalAlloc) / bodies; bytesPerBody > initialBufferSize/2 {
+		t.Errorf("a short body allocates %d bytes, so the %d-byte buffer is not being reused", bytesPerBody, initialBufferSize)
 	}
 }

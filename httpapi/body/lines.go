@@ -11,16 +11,17 @@ import (
 
 const lineBufferSize = 32 << 10
 
+// LineReader reads a streamed request body line by line, and charges its buffers to a Budget.
 type LineReader struct {
 	source      *bufio.Reader
 	budget      *Budget
 	owner       string
-	maxLineSize int    // of one line, in bytes, as it was when the stream began
-	longLine    []byte // a line that is longer than the buffer of source
+	maxLineSize int    // in bytes; the body size limit when the stream started
+	longLine    []byte // accumulates a line that is longer than source's buffer
 }
 
-// NewLineReader returns the lines of source. Until Close, their memory counts with the large bodies of
-// the account.
+// NewLineReader returns a LineReader for source, or a problem if the budget is exhausted. Until
+// Close is called, the reader's memory is charged to the account's share for large bodies.
 func NewLineReader(source io.Reader, b *Budget, account string) (*LineReader, *problem.Problem) {
 	owner := account + largeBodySuffix
 	if !b.memory.TryAcquire(owner, lineBufferSize) {
@@ -34,11 +35,14 @@ func NewLineReader(source io.Reader, b *Budget, account string) (*LineReader, *p
 	}, nil
 }
 
-func (l *LineReader) Close() { l.budget.memory.Release(l.owner, int64(lineBufferSize+cap(l.longLine))) }
+// Close returns the reader's memory to the budget.
+func (l *LineReader) Close() {
+	l.budget.memory.Release(l.owner, int64(lineBufferSize+cap(l.longLine)))
+}
 
-// Next returns the next line without its end (LF or CRLF). The line is valid until the following
-// call. A line that is over the limit, or finds no memory, is skipped and reported as a problem. At
-// the end of the stream the error is io.EOF; the last line may lack its LF.
+// Next returns the next line without its LF or CRLF terminator. The line is valid until the next
+// call. A line that exceeds the size limit or the memory budget is skipped and reported in p. At
+// the end of the stream, err is io.EOF. The last line does not need a terminator.
 func (l *LineReader) Next() (line []byte, p *problem.Problem, err error) {
 	l.longLine = l.longLine[:0]
 	for size := 0; ; {
@@ -50,7 +54,7 @@ func (l *LineReader) Next() (line []byte, p *problem.Problem, err error) {
 			return nil, nil, err
 		}
 		switch {
-		case p != nil: // the line is lost: keep nothing of it
+		case p != nil: // the line is already rejected, so discard the rest of it
 		case size > l.maxLineSize+len("\r\n"):
 			p = tooLargeProblem(int64(l.maxLineSize))
 		case lineEnded && size == len(fragment):
@@ -74,7 +78,7 @@ func (l *LineReader) Next() (line []byte, p *problem.Problem, err error) {
 	}
 }
 
-// appendFragment adds a part to the long line. It reports false if there is no memory for the part.
+// appendFragment appends fragment to l.longLine. It returns false if the memory cannot be reserved.
 func (l *LineReader) appendFragment(fragment []byte) bool {
 	if need := len(l.longLine) + len(fragment); need > cap(l.longLine) {
 		size := max(need, 2*cap(l.longLine))

@@ -6,40 +6,44 @@ import (
 	"sync"
 )
 
-const maxResponseMemory = 64 << 10 // how many bytes of answers a batch holds back without a file
+const maxResponseMemory = 64 << 10 // bytes of results that a batch buffers before spilling
 
-// ResponseBuffer hold the answers to a batch until its client reads them. Most clients send all of a body
-// first, and some proxies stop sending the body once an answer begins. So answering begins when the
-// body has ended, when the client has asked for it, or when the client seems to wait, as it has
-// sent nothing for a while. From then on, reading and sending do not wait for each other.
+// ResponseBuffer holds the results of a batch request until the client reads them. Most clients
+// send the whole request body before they read the response, and some proxies stop forwarding the
+// body once the response starts. The results are therefore held back until the request body has
+// ended, the client has asked for immediate results, the client has been idle long enough that it
+// appears to be waiting for them, or the buffer is full. From then on, reading the request and
+// sending the response proceed independently.
 //
-// The newest answers are in memory. What does not fit there goes to a file. One goroutine calls
-// Put, and another one Take.
+// The newest results are kept in memory, and older ones are spilled to a file. One goroutine calls
+// Append and another calls Next.
 type ResponseBuffer struct {
-	// mu guards what follows. It is held during file access, too, as whoever waits for it needs
-	// the file.
+	// mu guards the fields below. It is also held during file I/O, because any goroutine that waits
+	// for the lock needs the file as well.
 	mu                      sync.Mutex
-	changed                 sync.Cond // of mu
+	changed                 sync.Cond // uses mu
 	spill                   *Spill
 	account                 string
-	file                    *os.File // made when it is first needed
-	fileSize                int64    // of file
-	readOffset, writeOffset int64    // the part of file that has not been taken yet
-	memory                  []byte   // the answers that follow those in file
-	sendingStarted          bool     // answers may be taken
-	clientIdle              bool     // the client has sent nothing for a while, so they may be taken, too
-	finished                bool     // there will be no more answers, or nobody will take them any more
-	err                     error    // why they ended, if not regularly
+	file                    *os.File // created on first use
+	fileSize                int64    // bytes of disk space reserved for file
+	readOffset, writeOffset int64    // the range of file that Next has not returned yet
+	memory                  []byte   // the results that come after those in file
+	sendingStarted          bool     // results are no longer held back
+	clientIdle              bool     // the client appears to be waiting, so results may be sent
+	finished                bool     // Finish has been called
+	err                     error    // the error passed to Finish
 }
 
-// NewResponseBuffer returns the answers to an account's batch. If begun is set, they may be sent at once.
+// NewResponseBuffer returns a buffer for the results of a batch, whose disk usage is charged to
+// account. If sendImmediately is true, results are not held back.
 func NewResponseBuffer(s *Spill, account string, sendImmediately bool) *ResponseBuffer {
 	b := &ResponseBuffer{spill: s, account: account, sendingStarted: sendImmediately}
 	b.changed.L = &b.mu
 	return b
 }
 
-// SetClientIdle says whether the client has sent nothing for so long that it seems to wait for answers.
+// SetClientIdle records whether the client has sent nothing for so long that it appears to be
+// waiting for results.
 func (b *ResponseBuffer) SetClientIdle(idle bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -47,8 +51,8 @@ func (b *ResponseBuffer) SetClientIdle(idle bool) {
 	b.changed.Broadcast()
 }
 
-// Append adds a copy of text. If there is no room, it first waits for the client to read. It reports
-// false after End.
+// Append adds a copy of data. If there is no space in memory or on disk, it stops holding results
+// back and blocks until the client has read some. It returns false once Finish has been called.
 func (b *ResponseBuffer) Append(data []byte) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -65,7 +69,8 @@ func (b *ResponseBuffer) Append(data []byte) bool {
 	return !b.finished
 }
 
-// spillLocked moves what is in memory to the file. It reports false if that is not possible.
+// spillLocked moves the in-memory results to the file. It returns false if no disk space can be
+// reserved or the write fails.
 func (b *ResponseBuffer) spillLocked() bool {
 	if b.readOffset == b.writeOffset {
 		b.readOffset, b.writeOffset = 0, 0
@@ -88,9 +93,9 @@ func (b *ResponseBuffer) spillLocked() bool {
 	return true
 }
 
-// Next waits for answers that may be sent, and returns some of them. It uses the memory of buffer
-// again. If it returns nothing, there are no more answers, and the error says why, unless this is
-// the regular end.
+// Next blocks until results may be sent and returns the next chunk of them. It takes ownership of
+// buffer, typically the previous chunk, and reuses its memory. An empty chunk means that there are
+// no more results; the error is then the one passed to Finish, or an error from reading the file.
 func (b *ResponseBuffer) Next(buffer []byte) ([]byte, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -109,20 +114,20 @@ func (b *ResponseBuffer) Next(buffer []byte) ([]byte, error) {
 	}
 	chunk := append(buffer[:0], make([]byte, min(b.writeOffset-b.readOffset, maxResponseMemory))...)
 	if _, err := b.file.ReadAt(chunk, b.readOffset); err != nil {
-		return nil, fmt.Errorf("read answers that were held back: %w", err)
+		return nil, fmt.Errorf("read spilled batch results: %w", err)
 	}
 	b.readOffset += int64(len(chunk))
 	return chunk, nil
 }
 
-// canSendLocked reports whether there are answers that may be sent.
+// canSendLocked reports whether there are buffered results that are not being held back.
 func (b *ResponseBuffer) canSendLocked() bool {
 	hasData := len(b.memory) > 0 || b.readOffset < b.writeOffset
 	return hasData && (b.sendingStarted || b.clientIdle)
 }
 
-// Finish says that there will be no more answers or, with an error, that nobody takes them any more.
-// Only the first call counts.
+// Finish signals that no more results will be appended or, if err is not nil, that they can no
+// longer be sent. Only the first call has an effect.
 func (b *ResponseBuffer) Finish(err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -132,10 +137,10 @@ func (b *ResponseBuffer) Finish(err error) {
 	b.changed.Broadcast()
 }
 
-// Close gives back the disk space of the answers. It is called when nobody uses them any more.
+// Close releases the buffer's disk space. It must be called after the last call to Append and Next.
 func (b *ResponseBuffer) Close() {
 	b.spill.diskSpace.Release(b.account, b.fileSize)
 	if b.file != nil {
-		_ = b.file.Close() // the file has no name, and is gone with this
+		_ = b.file.Close() // the file is already unlinked, so closing it deletes it
 	}
 }

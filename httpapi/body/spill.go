@@ -9,37 +9,40 @@ import (
 )
 
 const (
-	maxSpillBytes = 4 << 30 // bytes in all files
-	slotSize      = 1 << 20 // more than the largest body
+	maxSpillBytes = 4 << 30 // total size of all spill files
+	slotSize      = 1 << 20 // must be larger than the largest allowed body
 )
 
-// Spill is the disk space, shared by account, for what finds no room in memory: bodies, and answers
-// that clients do not read yet. Its files have no names, so they are gone when the process ends.
+// Spill manages disk space for data that does not fit in memory: request bodies, and batch results
+// that clients have not read yet. Each account gets a fair share of the space. Spill files are
+// unlinked as soon as they are created, so they disappear when the process exits.
 type Spill struct {
 	dir          string
 	resourcesLow func() bool
-	diskSpace    fairshare.Pool // bytes
+	diskSpace    fairshare.Pool // in bytes
 
-	mu sync.Mutex // guards what follows
-	// All bodies are in one file, each in a slot: with a file for each, every connection would need
-	// another descriptor.
+	mu sync.Mutex // guards the fields below
+	// bodyFile holds all spilled bodies, each in a fixed-size slot. A file per body would need a
+	// second file descriptor for every connection.
 	bodyFile   *os.File
-	freeSlots  []int64 // free slots of bodies, by their offsets
+	freeSlots  []int64 // offsets of the unused slots in bodyFile
 	nextOffset int64
 }
 
-// NewSpill returns a Spill that makes its files in dir or, if dir is empty, where temporary files
-// are. Nothing more is taken while short reports that disk or memory are short.
+// NewSpill returns a Spill that creates its files in dir, or in the default temporary directory if
+// dir is empty. The Spill accepts no more data while resourcesLow reports that disk space or memory
+// is low.
 func NewSpill(dir string, resourcesLow func() bool) *Spill {
 	s := &Spill{dir: dir, resourcesLow: resourcesLow}
 	s.diskSpace.SetSize(maxSpillBytes)
 	return s
 }
 
+// Size returns the number of bytes of disk space that are currently reserved.
 func (s *Spill) Size() int64 { return s.diskSpace.Used() }
 
-// reserveGrowth counts the bytes by which a holder's part of a file grows. It reports false if there is no
-// room for them.
+// reserveGrowth reserves the disk space needed for owner's data to grow from oldSize to newSize
+// bytes. It returns false if the space is not available.
 func (s *Spill) reserveGrowth(owner string, oldSize, newSize int64) bool {
 	return newSize <= oldSize || !s.resourcesLow() && s.diskSpace.TryAcquire(owner, newSize-oldSize)
 }
@@ -68,10 +71,10 @@ func (s *Spill) allocateSlot() (offset int64, err error) {
 	return s.nextOffset - slotSize, nil
 }
 
-// spilledBody is the part of a body that is in a file.
+// spilledBody locates the part of a request body that is on disk.
 type spilledBody struct {
-	offset int64 // the offset of its slot
-	size   int64 // 0 while it has no slot
+	offset int64 // of the body's slot in Spill.bodyFile
+	size   int64 // 0 until a slot is allocated
 	owner  string
 }
 
@@ -89,7 +92,7 @@ func (s *Spill) appendBody(b *spilledBody, owner string, p []byte) (ok bool) {
 		}
 	}
 	_, err := s.bodyFile.WriteAt(p, b.offset+b.size)
-	b.size = newSize // also after an error, so that remove gives the space back
+	b.size = newSize // even after an error, so that removeBody releases the space
 	return err == nil
 }
 

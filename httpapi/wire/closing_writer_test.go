@@ -9,8 +9,8 @@ import (
 	"forebay/appliance/testenv/sim"
 )
 
-// TestResponseDuringShutdownClosesConnection: the shutdown begins while the handler runs. The response has
-// Connection: close, whichever call writes its headers.
+// If shutdown begins while a handler is running, the response has "Connection: close", no matter
+// which call writes its headers.
 func TestResponseDuringShutdownClosesConnection(t *testing.T) {
 	for name, respond := range map[string]func(http.ResponseWriter){
 		"WriteHeader": func(w http.ResponseWriter) { w.WriteHeader(http.StatusOK) },

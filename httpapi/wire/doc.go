@@ -1,26 +1,33 @@
-// Package wire manages the connections of the HTTP servers: it decides what they may do, and what
-// serves them.
+// Package wire manages the connections of Forebay's HTTP servers. It enforces connection limits and
+// timeouts, and routes each request to one of two paths:
 //
-//	Server ──► plain requests: fastConn, on package reactor
-//	      └──► all others: net/http, behind a guard
+//	Server ──► fast path:     fastConn, on the event loop of package reactor
+//	      └──► net/http path: http.Server, reading through an httpConn
 //
-// Nearly every request is plain: it is small, of one of a few kinds, and arrives whole. Plain
-// requests are served without net/http, which spends as much time around a handler as the handler
-// spends on a message, and keeps two buffers and a stack for each connection, busy or not. (With a
-// goroutine for each connection, but without net/http, a request takes a quarter more processor
-// time than with package reactor.) What is served here is a strict subset of what net/http serves,
-// with the same handlers and the same meaning; a differential test in package httpapi checks this.
-// At its first request of another kind, a connection moves to net/http, together with what was read
-// of that request, and stays there. Connections with TLS are served by net/http from the beginning.
+// Almost every request is eligible for the fast path: it is small, targets one of a few routes, and
+// arrives in one piece. These requests bypass net/http, whose per-request overhead is about as
+// large as the handler's own work on a message, and which keeps two buffers and a goroutine stack
+// for every connection, even an idle one. (Bypassing net/http but keeping a goroutine per
+// connection uses 25% more CPU per request than package reactor.) The fast path accepts a strict
+// subset of the requests that net/http accepts, with the same handlers and the same semantics; a
+// differential test in package httpapi verifies this. On its first ineligible request, a connection
+// is handed off to net/http permanently, along with the bytes already read. TLS connections use
+// net/http from the start.
 //
-// There is no HTTP/2: the guard, which refuses ambiguous framing, sits between TLS and
-// net/http, which then speaks HTTP/1.1 only.
+// HTTP/2 is not supported. httpConn, which rejects ambiguous request framing, sits between TLS and
+// net/http, so net/http only ever speaks HTTP/1.1.
 //
-// Where a change belongs:
+// The files of this package are:
 //
-//	what a connection may do, and for how long    wire.go, guard.go, unsent.go
-//	start, stop, restart, too many connections    wire.go, idle.go, closing_writer.go
-//	what is refused as ambiguous                  framing.go
-//	what is served without net/http, and how      plain.go
-//	epoll                                         reactor
+//	server.go           Server: accept loop, connection limit, shutdown
+//	eviction.go         choosing which idle connection to close at the limit
+//	idle.go             tracking whether a connection is idle
+//	fast_conn.go        fast path: connection handling
+//	fast_request.go     fast path: request parsing and eligibility
+//	response_writer.go  fast path: writing responses
+//	handoff.go          the listener that passes connections to net/http
+//	http_conn.go        net/http path: deadlines, error responses, lingering close
+//	framing.go          net/http path: detecting ambiguous framing (request smuggling)
+//	closing_writer.go   net/http path: "Connection: close" during shutdown
+//	unsent.go           limiting the kernel's send buffer
 package wire

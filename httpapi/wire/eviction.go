@@ -8,16 +8,18 @@ import (
 	"slices"
 )
 
-// evictionCandidate is a connection that was seen waiting.
+// evictionCandidate is a connection that was idle when the server last scanned its connections.
 type evictionCandidate struct {
 	conn   *httpConn
 	status idleStatus
-	rank   int // how many connections its holder still has when it is this one's turn to be closed
+	rank   int // the client's connection count once its older candidates have been evicted
 }
 
-// idleConns returns the connections that wait, and how many connections each holder has, whether they
-// wait or not.
-func (s *Server) idleConns() (candidates []evictionCandidate, connsByClient map[netip.AddrPort]int) {
+// idleConns returns the idle connections, and the total number of connections (idle or busy) of
+// each client.
+func (s *Server) idleConns() (
+	candidates []evictionCandidate, connsByClient map[netip.AddrPort]int,
+) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for c := range s.conns {
@@ -28,12 +30,16 @@ func (s *Server) idleConns() (candidates []evictionCandidate, connsByClient map[
 	return candidates, maps.Clone(s.connsByClient)
 }
 
-// evictIdleConn closes the connection that has waited longest among those of the holder that has most of
-// all. It reports false if no connection waits but those of holders that have fewer than the new
-// one's. If refused is set, it chooses among the connections that are open only to be refused, and
-// otherwise among all others. Each search for such connections also finds the next ones to close.
+// evictIdleConn closes one idle connection to free a slot for a new connection from clientKey. It
+// picks the longest-idle connection of the client with the most connections. Clients with fewer
+// connections than clientKey are exempt, and evictIdleConn returns false if no other connection is
+// idle.
+//
+// If overLimit is true, only connections accepted above the limit (httpConn.overLimit) are
+// considered; otherwise only the regular ones. Each scan queues several candidates, so that most
+// calls do not need to scan.
 func (s *Server) evictIdleConn(overLimit bool, clientKey netip.AddrPort) bool {
-	for range 2 { // all that an earlier search found may have sent something since
+	for range 2 { // candidates from an earlier scan may all have become active, so rescan once
 		for len(s.evictionQueues[overLimit]) > 0 {
 			candidate := s.evictionQueues[overLimit][0]
 			s.evictionQueues[overLimit] = s.evictionQueues[overLimit][1:]
@@ -56,23 +62,32 @@ func (s *Server) hasFewerConns(clientKey, other netip.AddrPort) bool {
 	return s.connsByClient[clientKey] < s.connsByClient[other]
 }
 
-// findEvictionCandidates returns the first sixteenth of the connections that preemptFor may close, in order.
-func (s *Server) findEvictionCandidates(overLimit bool, clientKey netip.AddrPort) []evictionCandidate {
+// findEvictionCandidates sorts the connections that evictIdleConn may close into eviction order and
+// returns the first sixteenth of them.
+func (s *Server) findEvictionCandidates(
+	overLimit bool, clientKey netip.AddrPort,
+) []evictionCandidate {
 	candidates, connsByClient := s.idleConns()
 	candidates = slices.DeleteFunc(candidates, func(c evictionCandidate) bool {
-		return c.conn.overLimit != overLimit || connsByClient[c.conn.clientKey] < connsByClient[clientKey]
+		return c.conn.overLimit != overLimit ||
+			connsByClient[c.conn.clientKey] < connsByClient[clientKey]
 	})
-	slices.SortFunc(candidates, func(x, y evictionCandidate) int { return x.status.since.Compare(y.status.since) })
-	for c := range candidates {
-		clientKey := candidates[c].conn.clientKey
-		candidates[c].rank = connsByClient[clientKey]
+	slices.SortFunc(candidates, func(x, y evictionCandidate) int {
+		return x.status.since.Compare(y.status.since)
+	})
+	for i := range candidates {
+		clientKey := candidates[i].conn.clientKey
+		candidates[i].rank = connsByClient[clientKey]
 		connsByClient[clientKey]--
 	}
-	slices.SortStableFunc(candidates, func(x, y evictionCandidate) int { return cmp.Compare(y.rank, x.rank) })
+	slices.SortStableFunc(candidates, func(x, y evictionCandidate) int {
+		return cmp.Compare(y.rank, x.rank)
+	})
 	return slices.Clone(candidates[:(len(candidates)+15)/16])
 }
 
-// closeIfStillIdle closes the connection if it still waits as it was seen to.
+// closeIfStillIdle closes the connection if its idle status still equals observed, and reports
+// whether it did.
 func (c *httpConn) closeIfStillIdle(observed idleStatus) bool {
 	socket := c.idle.socket.Load()
 	if !c.idle.markBusyIfUnchanged(observed) {
@@ -83,7 +98,7 @@ func (c *httpConn) closeIfStillIdle(observed idleStatus) bool {
 	}
 	conn := c.Conn
 	if tlsConn, ok := conn.(*tls.Conn); ok {
-		conn = tlsConn.NetConn() // to close the tls.Conn could take seconds, as it says goodbye
+		conn = tlsConn.NetConn() // tls.Conn.Close can block for seconds sending close_notify
 	}
-	return conn.Close() == nil // the goroutine that reads from it notices, and tidies up
+	return conn.Close() == nil // the goroutine reading from conn gets an error and cleans up
 }

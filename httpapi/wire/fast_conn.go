@@ -13,23 +13,23 @@ import (
 )
 
 const (
-	// A request that fills inputSize goes to net/http: epoll would not tell of bytes that were left
-	// behind it.
+	// A request that fills the whole read buffer is handed off to net/http, because edge-triggered
+	// epoll would not report any bytes left in the socket after it.
 	readBufferSize = 16 << 10
-	// partialRequestTimeout is how long the rest of a request may take to arrive. After that net/http takes
-	// over.
+	// partialRequestTimeout is how long the fast path waits for the rest of a partially received
+	// request before handing the connection off to net/http.
 	partialRequestTimeout = 100 * time.Millisecond
 )
 
-// fastConn is a connection that is served without net/http. Whoever owns its socket owns all of
-// its fields.
+// fastConn is a connection on the fast path. The goroutine that currently owns the socket (see
+// package reactor) has exclusive access to all fields.
 type fastConn struct {
 	server   *Server
-	httpConn *httpConn // goes to net/http with the connection, should that move there
+	httpConn *httpConn // passed to net/http if the connection is handed off
 	socket   *reactor.Conn
 	request  fastRequest
 	response FastResponseWriter
-	readBuf  *readBuffer // what has been read of a request, if anything
+	readBuf  *readBuffer // the bytes of the current request; nil between requests
 }
 
 func newFastConn(s *Server, hc *httpConn) *fastConn {
@@ -42,12 +42,12 @@ func newFastConn(s *Server, hc *httpConn) *fastConn {
 type readBuffer struct {
 	data        [readBufferSize]byte
 	n           int
-	firstByteAt time.Time // when its first byte was read
+	firstByteAt time.Time // when the first byte of the request was read
 }
 
 var readBufferPool = sync.Pool{New: func() any { return new(readBuffer) }}
 
-// onReady is called when there is something to read, or when the connection has rested for too long.
+// onReady is called by the reactor when the socket is readable or its timeout has expired.
 func (c *fastConn) onReady(socket *reactor.Conn) {
 	defer c.recoverPanic()
 	wasIdle := c.httpConn.idle.markDataReceived()
@@ -64,20 +64,21 @@ func (c *fastConn) onReady(socket *reactor.Conn) {
 		c.handOffToNetHTTP()
 	case err != nil, expired && !hasData, expired && !wasIdle:
 		c.close()
-	case expired: // net/http has answers for slow clients
+	case expired: // a partial request: the net/http path handles slow clients
 		c.handOffToNetHTTP()
 	case !hasData:
-		c.waitForNextRequest() // the connection was woken for bytes that had already been read
+		c.waitForNextRequest() // spurious wakeup for bytes that were already read
 	default:
 		c.serveBufferedRequest()
 	}
 }
 
-// serveBufferedRequest serves the request that was read if it is plain and whole. It waits for the rest of a plain
-// one, and hands all others over to net/http.
+// serveBufferedRequest serves the buffered request if it is complete and eligible for the fast
+// path. It waits for the rest of an incomplete eligible request, and hands any other request off to
+// net/http.
 func (c *fastConn) serveBufferedRequest() {
 	data := c.readBuf.data[:c.readBuf.n]
-	// An empty line before a request means nothing (RFC 9112 §2.2).
+	// Ignore an empty line before the request line (RFC 9112 §2.2).
 	data = bytes.TrimPrefix(data, []byte("\r\n"))
 	skipped := c.readBuf.n - len(data)
 	eligible, complete := c.request.parse(data)
@@ -90,13 +91,14 @@ func (c *fastConn) serveBufferedRequest() {
 		c.socket.Park(timeLeft)
 	default:
 		c.httpConn.idle.markBusy()
-		// The next request may begin before this returns.
+		// Once the handler has sent its response, another goroutine may start on the next request,
+		// even before this call returns.
 		c.request.handle(&c.response, &c.request.Request, c.request.params)
 	}
 }
 
-// recoverPanic is deferred by functions that own the connection: a panic ends the connection, and
-// not the process.
+// recoverPanic is deferred by the functions that own the connection, so that a panic closes the
+// connection instead of crashing the process.
 func (c *fastConn) recoverPanic() {
 	if v := recover(); v != nil {
 		c.server.logPanic(v)
@@ -104,7 +106,8 @@ func (c *fastConn) recoverPanic() {
 	}
 }
 
-// sendResponse sends the answer, and does not wait for the client to take it.
+// sendResponse writes the buffered response without blocking on a slow client. If abort is true, it
+// closes the connection instead.
 func (c *fastConn) sendResponse(abort bool) {
 	defer c.recoverPanic()
 	c.releaseReadBuffer()
@@ -112,7 +115,7 @@ func (c *fastConn) sendResponse(abort bool) {
 		c.close()
 		return
 	}
-	if c.response.buf == nil { // the answer has no body
+	if c.response.buf == nil { // the handler wrote no body
 		_, _ = c.response.Write(nil)
 	}
 	data := *c.response.buf
@@ -127,8 +130,9 @@ func (c *fastConn) sendResponse(abort bool) {
 	}
 }
 
-// sendInBackground sends the rest of an answer that the socket has no room for yet. It also sends the
-// answers that end their connection, which must stay open until the client has them.
+// sendInBackground uses a goroutine to send the part of a response that did not fit in the socket's
+// send buffer. It also handles the final response on a connection, which needs a lingering close so
+// that the client receives it. A connection that stays open is then handed off to net/http.
 func (c *fastConn) sendInBackground(unsent []byte, closeAfter bool) {
 	c.server.backgroundSends.Go(func() {
 		if detached := c.detachFromReactor(); !detached {
@@ -138,7 +142,8 @@ func (c *fastConn) sendInBackground(unsent []byte, closeAfter bool) {
 		defer context.AfterFunc(c.server.abortCtx, func() { _ = conn.Close() })()
 		var err error
 		if len(unsent) > 0 {
-			_ = conn.SetWriteDeadline(time.Now().Add(responseWriteTimeout)) // an error shows at the write
+			// If setting the deadline fails, so does the write.
+			_ = conn.SetWriteDeadline(time.Now().Add(responseWriteTimeout))
 			if _, err = conn.Write(unsent); err == nil {
 				err = conn.SetWriteDeadline(time.Time{})
 			}
@@ -148,11 +153,12 @@ func (c *fastConn) sendInBackground(unsent []byte, closeAfter bool) {
 			return
 		}
 		c.httpConn.state.Store(connFinished)
-		_ = c.httpConn.Close() // there is nobody to report an error to
+		_ = c.httpConn.Close() // best effort
 	})
 }
 
-// waitForNextRequest waits for the next request. Meanwhile, nothing of the last request and its answer is kept.
+// waitForNextRequest parks the connection until the next request arrives. It first releases the
+// previous request and response, so that an idle connection holds no buffers.
 func (c *fastConn) waitForNextRequest() {
 	c.releaseReadBuffer()
 	c.response.reset()
@@ -182,8 +188,8 @@ func (c *fastConn) handOffToNetHTTP() {
 	}
 }
 
-// detachFromReactor takes the connection from the reactor. It reports false if the connection was lost on the
-// way.
+// detachFromReactor converts the reactor's socket back into a net.Conn. It returns false if that
+// fails, in which case the connection is closed.
 func (c *fastConn) detachFromReactor() bool {
 	c.httpConn.idle.socket.Store(nil)
 	c.httpConn.idle.markBusy()

@@ -12,19 +12,19 @@ import (
 	"golang.org/x/net/http/httpguts"
 )
 
-const maxFastPathHeaders = 24 // in a head; requests with more are unusual, and go to net/http
+const maxFastPathHeaders = 24 // requests with more header fields are rare and go to net/http
 
-// fastRequest is reused for the connection's next request: a handler may keep its strings, but
-// nothing else of it.
+// fastRequest is an http.Request parsed on the fast path. It is reused for the next request on the
+// connection, so a handler may retain its strings but nothing else.
 type fastRequest struct {
 	http.Request
 	conn         *fastConn
 	handle       httprouter.Handle
 	params       httprouter.Params
-	size         int // of the whole request; 0 until its head has arrived
+	size         int // of the whole request in bytes; 0 until the headers are complete
 	url          url.URL
-	headerValues [maxFastPathHeaders]string // the slices in the header are cut from this array
-	unreadBody   []byte                     // what the handler has not read yet, a part of conn's input
+	headerValues [maxFastPathHeaders]string // backing array for the value slices in Header
+	unreadBody   []byte                     // a slice of conn.readBuf
 }
 
 func (r *fastRequest) init(c *fastConn, remoteAddr string) {
@@ -41,7 +41,8 @@ func (r *fastRequest) init(c *fastConn, remoteAddr string) {
 	r.Request = *request.WithContext(c.server.abortCtx)
 }
 
-// reset drops the request's strings, so that the text they are parts of can be freed.
+// reset clears the request's strings, so that the header text that they point into can be garbage
+// collected.
 func (r *fastRequest) reset() {
 	clear(r.Header)
 	clear(r.headerValues[:])
@@ -49,20 +50,20 @@ func (r *fastRequest) reset() {
 	r.params, r.unreadBody = nil, nil
 }
 
-// parse takes a request from what was read. It reports as plain whether the request can be served
-// without net/http, as far as is known, and nothing follows it; and as whole whether all of it has
+// parse parses the request in b. eligible reports whether the request qualifies for the fast path
+// and is not followed by further bytes. complete reports whether all of an eligible request has
 // arrived.
 //
-// A request is plain if Config.Plain has a handler for it, and its head asks nothing of the server
-// itself: it has no transfer coding, no expectation, no wish for another protocol or for a wait,
-// and no field twice. What net/http would refuse is never plain.
+// A request qualifies if its headers are complete, Config.LookupFastPath returns a handler for it,
+// and it needs no special handling by the server: no Transfer-Encoding, Expect, Upgrade or Prefer
+// header, and no repeated header. A request that net/http would reject never qualifies.
 func (r *fastRequest) parse(b []byte) (eligible, complete bool) {
 	r.size = 0
 	headersEnd := bytes.Index(b, []byte("\r\n\r\n"))
 	if headersEnd < 0 {
 		return false, false
 	}
-	// All strings that the handler may keep are parts of this one copy.
+	// Copy the headers once. Every string that the handler may retain is a substring of this copy.
 	line, headers, _ := strings.Cut(string(b[:headersEnd+2]), "\r\n")
 	if !r.parseRequestLine(line) || !r.parseHeaders(headers) {
 		return false, true
@@ -89,8 +90,8 @@ func (r *fastRequest) parseRequestLine(line string) bool {
 	return true
 }
 
-// parseHeaders takes the header, each line of which ends with CRLF. It reports whether the request is
-// still plain.
+// parseHeaders parses the CRLF-terminated header lines and reports whether the request is still
+// eligible for the fast path.
 func (r *fastRequest) parseHeaders(headers string) bool {
 	clear(r.Header)
 	r.Host, r.ContentLength = "", 0
@@ -124,8 +125,8 @@ func (r *fastRequest) parseHeaders(headers string) bool {
 	return r.Method == wantMethod && r.Host != ""
 }
 
-// acceptHeader reports whether a request with this field is still plain, as the field asks nothing of
-// the server itself.
+// acceptHeader reports whether a request with this header field is eligible for the fast path. For
+// Content-Length, it also sets r.ContentLength.
 func (r *fastRequest) acceptHeader(name, value string) bool {
 	switch name {
 	case "Content-Length":
@@ -140,8 +141,8 @@ func (r *fastRequest) acceptHeader(name, value string) bool {
 	return true
 }
 
-// Read reads the body. At the end of the body the input buffer goes back to the pool, before the
-// wait for the log.
+// Read reads the request body. At the end of the body it returns the read buffer to the pool, so
+// that the buffer is not held while the request waits for the WAL.
 func (r *fastRequest) Read(p []byte) (int, error) {
 	n := copy(p, r.unreadBody)
 	r.unreadBody = r.unreadBody[n:]

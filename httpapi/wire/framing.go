@@ -6,27 +6,27 @@ import (
 	"strconv"
 )
 
-// framingScanner follows the bytes of an HTTP/1 connection closely enough to know where each request's
-// head is. It refuses heads that let two readers disagree about where the request ends (RFC 9112
-// §6, §11.2): those with both Content-Length and Transfer-Encoding, with several of either, or with
-// lines that end in a bare LF or are folded. It also refuses expectations that cannot be met, and
-// chunks whose extensions are not well-formed.
+// framingScanner tracks the request boundaries in an HTTP/1 byte stream to prevent request
+// smuggling. It rejects headers that could make two parsers disagree about where a request ends
+// (RFC 9112 §6, §11.2): both Content-Length and Transfer-Encoding, more than one of either, lines
+// that end in a bare LF, and folded lines. It also rejects unsupported Expect values and malformed
+// chunk extensions.
 //
-// net/http accepts some of these and keeps the connection. What is accepted here is a strict subset
-// of what net/http accepts, with the same meaning, so the two always agree on where a request
-// begins. Following a body of known length costs next to nothing; in a head, the end of each line
-// must be searched for.
+// net/http accepts some of these requests and keeps the connection open. The scanner accepts a
+// strict subset of what net/http accepts, with the same meaning, so the two always agree on where a
+// request starts. Skipping over a body of known length is nearly free; only the headers have to be
+// searched for line endings.
 type framingScanner struct {
 	state             framingState
-	remaining         int64  // bytes of the body or the chunk that are still to come
-	partialLine       []byte // the beginning of a line whose end has not arrived; net/http bounds its length
-	completedRequests int    // requests that have been passed on to their end
+	remaining         int64  // bytes left in the current body or chunk
+	partialLine       []byte // a line whose terminator has not arrived; net/http limits its length
+	completedRequests int    // requests that have been scanned to their end
 
-	// What the current head says:
-	hasContentLength  bool // it has a Content-Length, which is in remain
-	chunked           bool // it has Transfer-Encoding: chunked
-	notHTTP11         bool // the version is not HTTP/1.1: net/http then ignores Transfer-Encoding
-	unsupportedExpect bool // it was refused for its expectation, not for being ambiguous
+	// State from the current request's headers:
+	hasContentLength  bool // the value is in remaining
+	chunked           bool // Transfer-Encoding is chunked
+	notHTTP11         bool // another HTTP version, for which net/http ignores Transfer-Encoding
+	unsupportedExpect bool // rejected for its Expect header, not for ambiguous framing
 }
 
 type framingState uint8
@@ -41,12 +41,12 @@ const (
 	inTrailer
 )
 
-// hasPartialHeaders reports whether a head has begun but not ended.
+// hasPartialHeaders reports whether a request has started but its headers are not yet complete.
 func (f *framingScanner) hasPartialHeaders() bool {
 	return f.state == inHeader || f.state == inRequestLine && len(f.partialLine) > 0
 }
 
-// isBetweenRequests reports whether the next byte is the first of a request.
+// isBetweenRequests reports whether the next byte starts a new request.
 func (f *framingScanner) isBetweenRequests() bool {
 	return f.state == inRequestLine && len(f.partialLine) == 0
 }
@@ -54,9 +54,9 @@ func (f *framingScanner) isBeforeBody() bool { return f.state <= inHeader }
 
 func isCROrLF(c byte) bool { return c == '\r' || c == '\n' }
 
-// scan follows b and returns how many of its bytes may be passed on: all, or those before a line
-// that is refused. After a refusal scan must not be called again. It also stops after a request
-// that is followed by an empty line.
+// scan advances the scanner over b and returns how many bytes may be passed to net/http: all of b,
+// or only the bytes before a rejected line. scan must not be called again after a rejection. It
+// also stops early, without rejecting anything, at an empty line that follows a request.
 func (f *framingScanner) scan(b []byte) int {
 	for i := 0; i < len(b); {
 		if f.state == inBody || f.state == inChunk {
@@ -98,14 +98,15 @@ func (f *framingScanner) scan(b []byte) int {
 	return len(b)
 }
 
-// scanLine takes one line, without its CRLF, and reports whether the line is accepted.
+// scanLine processes one line, without its CRLF, and reports whether the line is acceptable.
 func (f *framingScanner) scanLine(line []byte) bool {
 	switch f.state {
 	case inRequestLine:
 		if bytes.IndexByte(line, '\r') >= 0 {
-			return false // net/http skips some such lines, and takes the next for the request line
+			// Net/http skips some such lines and would parse the next one as the request line.
+			return false
 		}
-		if len(line) > 0 { // net/http skips empty lines here, or refuses them itself
+		if len(line) > 0 { // net/http either skips or rejects empty lines here
 			f.state = inHeader
 			f.hasContentLength, f.chunked = false, false
 			f.notHTTP11 = !bytes.HasSuffix(line, []byte("HTTP/1.1"))
@@ -149,7 +150,7 @@ func (f *framingScanner) scanHeaderLine(line []byte) bool {
 		return true
 	}
 	switch line[0] {
-	case ' ', '\t': // a folded line
+	case ' ', '\t': // obsolete line folding
 		return false
 	case 'c', 'C':
 		if hasHeaderName(line, headerContentLength) {
@@ -171,7 +172,8 @@ func (f *framingScanner) scanHeaderLine(line []byte) bool {
 		}
 	case 'e', 'E':
 		if hasHeaderName(line, headerExpect) {
-			f.unsupportedExpect = !bytes.EqualFold(headerValue(line, headerExpect), []byte("100-continue"))
+			expect := headerValue(line, headerExpect)
+			f.unsupportedExpect = !bytes.EqualFold(expect, []byte("100-continue"))
 			return !f.unsupportedExpect
 		}
 	}
@@ -179,25 +181,29 @@ func (f *framingScanner) scanHeaderLine(line []byte) bool {
 }
 
 func hasHeaderName(line []byte, name string) bool {
-	return len(line) > len(name) && line[len(name)] == ':' && bytes.EqualFold(line[:len(name)], []byte(name))
+	return len(line) > len(name) && line[len(name)] == ':' &&
+		bytes.EqualFold(line[:len(name)], []byte(name))
 }
 
-// headerValue returns the value of a field that has that name.
+// headerValue returns the trimmed value of a header line for which hasHeaderName(line, name) is
+// true.
 func headerValue(line []byte, name string) []byte { return bytes.Trim(line[len(name)+1:], " \t") }
 
 func parseContentLength(value string) (int64, bool) {
-	const bits = 60 // so the sum with the length of a head still fits into an int64
+	const bits = 60 // so that adding the size of the headers cannot overflow an int64
 	n, err := strconv.ParseUint(value, 10, bits)
 	return int64(n), err == nil
 }
 
-// chunkExtensionsPattern matches well-formed chunk extensions (RFC 9112 §7.1.1). Their content is ignored.
-var chunkExtensionsPattern = regexp.MustCompile("^([ \t]*;[ \t]*" + tokenPattern + "([ \t]*=[ \t]*(" + tokenPattern +
+// chunkExtensionsPattern matches well-formed chunk extensions (RFC 9112 §7.1.1). Their content is
+// ignored.
+var chunkExtensionsPattern = regexp.MustCompile("^([ \t]*;[ \t]*" + tokenPattern +
+	"([ \t]*=[ \t]*(" + tokenPattern +
 	`|"([^"\\\x00-\x08\x0a-\x1f\x7f]|\\[^\x00-\x08\x0a-\x1f\x7f])*"))?)*$`)
 
 const tokenPattern = "[-!#$%&'*+.^_`|~0-9A-Za-z]+" // RFC 9110 §5.6.2
 
-// scanChunkSize takes the line that announces a chunk (RFC 9112 §7.1).
+// scanChunkSize processes a chunk-size line (RFC 9112 §7.1) and reports whether it is valid.
 func (f *framingScanner) scanChunkSize(line []byte) bool {
 	size, _, found := bytes.Cut(line, []byte(";"))
 	if found && !chunkExtensionsPattern.Match(line[len(size):]) {

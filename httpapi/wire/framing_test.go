@@ -15,65 +15,65 @@ import (
 func TestFraming(t *testing.T) {
 	const get = "GET / HTTP/1.1\r\nHost: x\r\n\r\n"
 	tests := []struct {
-		name string
-		in   string
-		good bool
+		name     string
+		in       string
+		accepted bool
 	}{
 		{"get", get, true},
-		{"two", get + get, true},
+		{"two requests", get + get, true},
 		{"empty line before", "\r\n" + get, true},
 		{"length", "POST / HTTP/1.1\r\ncontent-LENGTH: 3\r\n\r\nabc" + get, true},
 		{"zero length", "POST / HTTP/1.1\r\nContent-Length: 0\r\n\r\n" + get, true},
-		{"body may hold anything", "POST / HTTP/1.1\r\nContent-Length: 4\r\n\r\na\n b" + get, true},
+		{"body is not scanned", "POST / HTTP/1.1\r\nContent-Length: 4\r\n\r\na\n b" + get, true},
 		{"chunked", "POST / HTTP/1.1\r\nTransfer-Encoding: Chunked\r\n\r\n3;a=b\r\na\nb\r\n0\r\nX: y\r\n\r\n" + get, true},
 		{"other headers", "POST / HTTP/1.1\r\nContent-Type: a\r\nTE: trailers\r\nTransfer-Encodings: x\r\n\r\n", true},
 
-		{"both", "POST / HTTP/1.1\r\nContent-Length: 3\r\nTransfer-Encoding: chunked\r\n\r\n", false},
-		{"both, the other way", "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\nContent-Length: 3\r\n\r\n", false},
+		{"length and encoding", "POST / HTTP/1.1\r\nContent-Length: 3\r\nTransfer-Encoding: chunked\r\n\r\n", false},
+		{"encoding and length", "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\nContent-Length: 3\r\n\r\n", false},
 		{"two lengths", "POST / HTTP/1.1\r\nContent-Length: 3\r\nContent-Length: 3\r\n\r\n", false},
 		{"list of lengths", "POST / HTTP/1.1\r\nContent-Length: 3, 3\r\n\r\n", false},
 		{"two encodings", "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\nTransfer-Encoding: chunked\r\n\r\n", false},
-		{"other encoding", "POST / HTTP/1.1\r\nTransfer-Encoding: gzip, chunked\r\n\r\n", false},
+		{"unsupported encoding", "POST / HTTP/1.1\r\nTransfer-Encoding: gzip, chunked\r\n\r\n", false},
 		{"encoding in 1.0", "POST / HTTP/1.0\r\nTransfer-Encoding: chunked\r\n\r\n", false},
 		{"signed length", "POST / HTTP/1.1\r\nContent-Length: +3\r\n\r\n", false},
-		{"no length", "POST / HTTP/1.1\r\nContent-Length:\r\n\r\n", false},
+		{"empty length", "POST / HTTP/1.1\r\nContent-Length:\r\n\r\n", false},
 		{"huge length", "POST / HTTP/1.1\r\nContent-Length: 9999999999999999999\r\n\r\n", false},
 		{"bare LF in the request line", "GET / HTTP/1.1\nHost: x\r\n\r\n", false},
 		{"bare LF in a header", "GET / HTTP/1.1\r\nHost: x\n\r\n", false},
 		{"bare LF at the end", "GET / HTTP/1.1\r\nHost: x\r\n\n", false},
 		{"folded", "GET / HTTP/1.1\r\nHost: x\r\n y\r\n\r\n", false},
 		{"CR in the request line", "\r\r\r\nPOST / HTTP/1.0\r\n", false},
-		{"chunk size", "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n0x3\r\nabc\r\n", false},
+		{"chunk size with a 0x prefix", "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n0x3\r\nabc\r\n", false},
 		{"chunk size with a space", "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3 \r\nabc\r\n", false},
-		{"chunk end", "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabcd\r\n", false},
+		{"chunk longer than its size", "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabcd\r\n", false},
 		{"chunk extensions", "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3;a;b=c ; d\t=\t\"\xff;\\\"\"\r\nabc\r\n0;e\r\n\r\n" + get, true},
-		{"no chunk extension", "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3;\r\nabc\r\n", false},
+		{"empty chunk extension", "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3;\r\nabc\r\n", false},
 		{"chunk extension, then a space", "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3;a \r\nabc\r\n", false},
 		{"chunk extension without a value", "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3;a=\r\nabc\r\n", false},
 		{"chunk extension with an open quote", "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3;a=\"b\\\"\r\nabc\r\n", false},
 		{"chunk extension with a NUL", "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3;\x00a\r\nabc\r\n", false},
-		{"expectation", "POST / HTTP/1.1\r\nexpect: 100-Continue\r\n\r\n" + get, true},
-		{"other expectation", "POST / HTTP/1.1\r\nExpect: 100-continue, x\r\n\r\n", false},
-		{"bare LF behind a chunk size", "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3\nabc\r\n", false},
+		{"Expect: 100-continue", "POST / HTTP/1.1\r\nexpect: 100-Continue\r\n\r\n" + get, true},
+		{"unsupported Expect", "POST / HTTP/1.1\r\nExpect: 100-continue, x\r\n\r\n", false},
+		{"bare LF after a chunk size", "POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3\nabc\r\n", false},
 	}
 	for _, tt := range tests {
-		for _, step := range []int{1, 2, 7, len(tt.in)} {
+		for _, readSize := range []int{1, 2, 7, len(tt.in)} {
 			var f framingScanner
-			good := true
-			for in := []byte(tt.in); len(in) > 0 && good; {
-				n := min(step, len(in))
-				good = f.scan(in[:n]) == n
+			accepted := true
+			for in := []byte(tt.in); len(in) > 0 && accepted; {
+				n := min(readSize, len(in))
+				accepted = f.scan(in[:n]) == n
 				in = in[n:]
 			}
-			if good != tt.good {
-				t.Errorf("%s, %d bytes at a time: in order %v, want %v", tt.name, step, good, tt.good)
+			if accepted != tt.accepted {
+				t.Errorf("%s, %d bytes at a time: got accepted %v, want %v", tt.name, readSize, accepted, tt.accepted)
 			}
 		}
 	}
 }
 
-// What framing accepts, net/http reads as the same requests: the two end every
-// request at the same byte.
+// FuzzFraming checks that framingScanner and net/http end every request at the same byte, for any
+// input that the scanner accepts.
 func FuzzFraming(f *testing.F) {
 	for _, s := range []string{
 		"GET / HTTP/1.1\r\nHost: x\r\n\r\nGET / HTTP/1.1\r\nHost: x\r\n\r\n",
@@ -85,7 +85,7 @@ func FuzzFraming(f *testing.F) {
 		f.Add([]byte(s))
 	}
 	f.Fuzz(func(t *testing.T, in []byte) {
-		checkAgreement(t, in)
+		checkAgreesWithNetHTTP(t, in)
 	})
 }
 
@@ -93,10 +93,10 @@ type fataler interface {
 	Fatalf(format string, args ...any)
 }
 
-func checkAgreement(t fataler, in []byte) {
+func checkAgreesWithNetHTTP(t fataler, in []byte) {
 	r := bufio.NewReader(bytes.NewReader(in))
 	var f framingScanner
-	for at := 0; ; {
+	for offset := 0; ; {
 		req, err := http.ReadRequest(r)
 		if err != nil || req.ProtoMajor != 1 {
 			return // net/http closes the connection here
@@ -105,20 +105,20 @@ func checkAgreement(t fataler, in []byte) {
 		if err != nil {
 			return
 		}
-		end := len(in) - r.Buffered() - remaining(in, r)
-		if n := f.scan(in[at:end]); n < end-at {
-			return // refused: net/http sees no more either
+		end := len(in) - r.Buffered() - unreadByBufio(in, r)
+		if n := f.scan(in[offset:end]); n < end-offset {
+			return // rejected, so net/http would not see the rest either
 		}
 		if f.state != inRequestLine || f.partialLine != nil {
-			t.Fatalf("net/http ends a request at byte %d of %q, framing is in state %d", end, in, f.state)
+			t.Fatalf("net/http ends a request at byte %d of %q, but the scanner is in state %d", end, in, f.state)
 		}
-		at = end
+		offset = end
 	}
 }
 
-// remaining is what the bytes.Reader below r still holds: bufio reads 4 KiB
-// ahead, and the inputs here are shorter.
-func remaining(in []byte, r *bufio.Reader) int {
+// unreadByBufio returns how many bytes of in have not been read into r's buffer yet. The result is
+// usually 0, because bufio reads 4 KiB ahead and most inputs are shorter.
+func unreadByBufio(in []byte, r *bufio.Reader) int {
 	if len(in) <= r.Size() {
 		return 0
 	}
@@ -137,17 +137,17 @@ func TestFramingAgreesWithNetHTTP(t *testing.T) {
 				in.WriteString(rapid.SampledFrom([]string{"A: b\r\n", "Content-Length: %[1]d\r\n", "Transfer-Encoding: chunked\r\n",
 					"content-length:%[1]d\r\n", " folded\r\n", "Content-Length: %[1]d\n", "Content-Length\t: %[1]d\r\n", "Transfer-Encoding: chunked\t\r\n"}).Draw(t, "header"))
 			}
-			head := in.String()
+			headers := in.String()
 			in.Reset()
-			in.WriteString(strings.ReplaceAll(head, "%[1]d", fmt.Sprint(len(body))))
+			in.WriteString(strings.ReplaceAll(headers, "%[1]d", fmt.Sprint(len(body))))
 			in.WriteString("\r\n")
-			if strings.Contains(strings.ToLower(head[strings.LastIndex(head, "POST"):]), "chunked") {
+			if strings.Contains(strings.ToLower(headers[strings.LastIndex(headers, "POST"):]), "chunked") {
 				fmt.Fprintf(&in, "%x\r\n%s\r\n0\r\n\r\n", len(body), body)
 			} else {
 				in.WriteString(body)
 			}
 		}
-		checkAgreement(t, []byte(in.String()))
+		checkAgreesWithNetHTTP(t, []byte(in.String()))
 	})
 }
 
@@ -160,7 +160,7 @@ func BenchmarkFraming(b *testing.B) {
 	b.ReportAllocs()
 	for b.Loop() {
 		if f.scan(in) != len(in) {
-			b.Fatal("refused")
+			b.Fatal("the scanner rejected a valid request")
 		}
 	}
 }

@@ -2,9 +2,10 @@ package wire
 
 import "net"
 
-// handoffListener passes connections on to net/http, which takes it for a listener.
+// handoffListener is a net.Listener through which the Server passes already accepted connections to
+// net/http.
 type handoffListener struct {
-	conns  chan *httpConn // those that net/http has not accepted yet
+	conns  chan *httpConn // connections waiting for net/http to call Accept
 	closed chan struct{}
 }
 
@@ -12,7 +13,7 @@ func (h *handoffListener) enqueue(c *httpConn) {
 	select {
 	case h.conns <- c:
 	case <-h.closed:
-		_ = c.Close() // there is nobody to report an error to
+		_ = c.Close() // best effort
 	}
 }
 

@@ -17,67 +17,70 @@ import (
 	"forebay/httpapi/problem"
 )
 
-// These limit how long a connection that is being closed is still read from. Without that, a reset
-// would destroy the answer.
+// Limits for a lingering close, during which the server keeps reading from a connection that it is
+// closing. Otherwise a TCP reset could destroy the last response (see lingerBeforeClose).
 const (
-	lingerIdleTimeout  = time.Second      // without a byte
-	lingerTotalTimeout = 10 * time.Second // in all
+	lingerIdleTimeout  = time.Second      // maximum time without receiving data
+	lingerTotalTimeout = 10 * time.Second // maximum total time
 	lingerBufferSize   = 16 << 10
 )
 
-// httpConn is a connection as net/http sees it. It does three things that net/http itself does not:
+// httpConn wraps the connection that net/http reads from and writes to. It adds three behaviors:
 //
-//   - it refuses ambiguous framing (see framing). To net/http it looks as if the client had sent
-//     nothing from the bad line on, so net/http answers the earlier requests and closes the
-//     connection. Then the refusal is sent;
-//   - it sends a problem in place of the plain text that net/http itself answers with;
-//   - it answers 408 if a head does not arrive in time.
+//   - It rejects ambiguous framing (see framingScanner). net/http sees EOF at the offending line,
+//     so it responds to the earlier requests and closes the connection. Close then sends the
+//     rejection.
+//   - It replaces net/http's own plain-text error responses with problem details.
+//   - It responds with 408 if the request headers do not arrive in time.
 type httpConn struct {
 	net.Conn
 	server    *Server
-	clientKey netip.AddrPort // see Limits.holder
+	clientKey netip.AddrPort // see Limits.clientKey
 	closed    atomic.Bool
-	state     atomic.Int32 // connOpen or one of the states after it
+	state     atomic.Int32 // connOpen, connRejected, connLastResponse or connFinished
 	idle      idleTracker
 
-	// There were too many connections when it came: its first request is refused, unless
-	// Config.Always lets it in.
+	// overLimit means that the connection was accepted above the connection limit. Its first
+	// request is rejected unless Config.IsExemptFromLimit allows it.
 	overLimit bool
 
-	// Owned by the connection's goroutine.
-	startedRequests int  // requests that net/http has read the head of
-	inHandler       bool // a handler has the request; otherwise what is written comes from net/http itself
+	// Accessed only by net/http's goroutine for this connection.
+	startedRequests int // requests whose headers net/http has read
+	// A handler is serving a request; if false, writes come from net/http itself.
+	inHandler bool
 
-	// Owned by the reader; net/http has one at a time.
-	buffered       []byte    // bytes that were read from the connection, but not passed to net/http yet
-	requestStart   time.Time // when the current request began, or an empty line before it
-	onlyEmptyLines bool      // only empty lines have arrived of the current request
+	// Accessed only by the goroutine that is reading; net/http never reads concurrently.
+	buffered       []byte    // bytes read from the socket but not yet passed to net/http
+	requestStart   time.Time // when the current request, or an empty line before it, started
+	onlyEmptyLines bool      // only empty lines have arrived since the previous request
 	framing        framingScanner
 }
 
 const (
 	connOpen         int32 = iota
-	connRejected           // a head was refused: nothing more is read; the client is told
-	connLastResponse       // the answer that is being written is the last one
-	connFinished           // the last answer is written: net/http has no more to say
+	connRejected           // the headers were rejected: reading stops, and Close sends the error
+	connLastResponse       // the response being written is the connection's last
+	// The last response has been written; further errors from net/http are dropped.
+	connFinished
 )
 
 var (
-	errFraming      = errors.New("framing of the body is broken")
-	errReadPanicked = errors.New("the connection could not be read")
+	errFraming      = errors.New("read request body: invalid chunked encoding")
+	errReadPanicked = errors.New("read connection: recovered from a panic")
 )
 
 func (c *httpConn) Read(p []byte) (n int, err error) {
 	defer func() {
-		if v := recover(); v != nil { // net/http does not protect all goroutines that read
+		// Net/http does not recover panics in its background read goroutine.
+		if v := recover(); v != nil {
 			c.server.logPanic(v)
-			c.state.Store(connFinished) // the client is not at fault, and is told nothing
+			c.state.Store(connFinished) // not the client's error, so no response is sent
 			n, err = 0, errReadPanicked
 		}
 	}()
 	if c.state.Load() != connOpen {
 		if len(p) == 1 && c.state.Load() == connRejected {
-			return 0, nil // net/http only checks whether the client has left, and it has not
+			return 0, nil // net/http's disconnect check; the client is still connected
 		}
 		return 0, io.EOF
 	}
@@ -89,40 +92,44 @@ func (c *httpConn) Read(p []byte) (n int, err error) {
 	n, err = c.skipEmptyLines(p, n, err)
 	if validLen := c.framing.scan(p[:n]); validLen < n {
 		switch {
-		case validLen > 0 && c.framing.isBetweenRequests() && isCROrLF(p[validLen]): // the next read returns the rest
+		case validLen > 0 && c.framing.isBetweenRequests() && isCROrLF(p[validLen]):
+			// An empty line follows the request. Keep the remaining bytes for the next read.
 			c.buffered = append(bytes.Clone(p[validLen:n]), c.buffered...)
 		case c.framing.isBeforeBody():
 			c.state.Store(connRejected)
 		default:
 			c.state.Store(connLastResponse)
-			return validLen, errFraming // the handler answers the client
+			return validLen, errFraming // the handler sends the error response
 		}
 		n = validLen
 	}
-	// While a request is answered, net/http reads one byte to notice if the client leaves, and ends
-	// that read with a deadline of its own: the client is not late then.
-	if err != nil && len(p) > 1 && c.framing.hasPartialHeaders() && errors.Is(err, os.ErrDeadlineExceeded) {
-		const detail = "The head of the request did not arrive in time."
+	// While a handler runs, net/http reads a single byte to detect a disconnect, and interrupts
+	// that read by setting its own deadline. Such a timeout does not mean that the client is slow.
+	if err != nil && len(p) > 1 && c.framing.hasPartialHeaders() &&
+		errors.Is(err, os.ErrDeadlineExceeded) {
+		const detail = "The request headers were not received in time."
 		c.sendProblem(problem.New(problem.RequestTimeout, detail))
 	}
 	return n, err
 }
 
-// rejectPlaintext answers a client that speaks plain HTTP to a port with TLS, if that is why a
-// read has failed.
+// rejectPlaintext sends an error response if err shows that the client sent unencrypted HTTP to a
+// TLS port.
 func (c *httpConn) rejectPlaintext(err error) {
 	recordErr, ok := errors.AsType[tls.RecordHeaderError](err)
-	// Plain HTTP begins with a method, and TLS with a number.
+	// An HTTP request starts with an uppercase method name, whereas a TLS record starts with a
+	// small content type number.
 	if !ok || recordErr.Conn == nil || recordErr.RecordHeader[0] < 'A' {
 		return
 	}
 	c.state.Store(connFinished)
-	p := problem.New(problem.Malformed, "This port speaks TLS: use https.")
+	p := problem.New(problem.Malformed, "This port requires TLS. Use an https:// URL.")
 	_, _ = recordErr.Conn.Write(c.server.renderProblem(p))
 }
 
-// skipEmptyLines takes the result of a read, and reads on while that has only empty lines. Between
-// requests they mean nothing (RFC 9112 §2.2), but net/http skips one only after a POST.
+// skipEmptyLines strips empty lines before a request from the result of a read, and reads again if
+// nothing else is left. Such lines should be ignored (RFC 9112 §2.2), but net/http skips them only
+// after a POST.
 func (c *httpConn) skipEmptyLines(p []byte, n int, err error) (int, error) {
 	for c.framing.isBetweenRequests() && n > 0 && isCROrLF(p[0]) {
 		n = copy(p, bytes.TrimLeft(p[:n], "\r\n"))
@@ -137,7 +144,7 @@ func (c *httpConn) skipEmptyLines(p []byte, n int, err error) (int, error) {
 	return n, err
 }
 
-// readRaw returns what was read before, if there is any, and otherwise reads from the connection.
+// readRaw returns the bytes in c.buffered if there are any, and otherwise reads from the socket.
 func (c *httpConn) readRaw(p []byte) (n int, err error) {
 	if len(c.buffered) > 0 {
 		n = copy(p, c.buffered)
@@ -146,9 +153,9 @@ func (c *httpConn) readRaw(p []byte) (n int, err error) {
 			c.buffered = nil
 		}
 	} else {
-		// With one byte, net/http only checks whether the client has left.
+		// A one-byte read is net/http's disconnect check, which must not get a deadline.
 		if len(p) > 1 && c.framing.isBeforeBody() {
-			_ = c.Conn.SetReadDeadline(c.readDeadline()) // after an error here, the read fails, too
+			_ = c.Conn.SetReadDeadline(c.readDeadline()) // if this fails, so does the read
 		}
 		n, err = c.Conn.Read(p)
 	}
@@ -158,9 +165,10 @@ func (c *httpConn) readRaw(p []byte) (n int, err error) {
 	return n, err
 }
 
-// readDeadline returns when the next request must have begun or, once it has begun, when its head must
-// be complete. allow sets the deadline for a body. (The time limits of net/http could not be
-// changed, as it reads them without a lock.)
+// readDeadline returns the deadline for the next request to start or, once it has started, for its
+// headers to be complete. setRequestDeadlines sets the deadline for the body. The timeouts of
+// http.Server are not used because net/http reads them without a lock, so they could not be changed
+// on a configuration reload.
 func (c *httpConn) readDeadline() time.Time {
 	switch {
 	case c.framing.hasPartialHeaders(), c.onlyEmptyLines:
@@ -171,8 +179,9 @@ func (c *httpConn) readDeadline() time.Time {
 	return time.Now().Add(c.server.limits.Load().IdleTimeout)
 }
 
-// Write passes an answer on. While no handler has a request, net/http writes only to say why it
-// refuses one, and then closes the connection: the client gets a problem in place of that text.
+// Write passes a handler's response through to the socket. Outside a handler, net/http writes only
+// to reject a request before closing the connection. Write replaces that plain-text response with
+// problem details.
 func (c *httpConn) Write(p []byte) (int, error) {
 	if c.inHandler {
 		return c.Conn.Write(p)
@@ -183,58 +192,63 @@ func (c *httpConn) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// finishRequest is called when net/http begins to wait for the next request. If the body of the last one
-// was not read to its end, nothing more is read, as the rest of that body would be taken for a
-// request.
+// finishRequest is called when net/http starts waiting for the next request. If the previous
+// request's body was not read to the end, the connection stops reading, because the rest of that
+// body would be parsed as a new request.
 func (c *httpConn) finishRequest() {
 	c.inHandler = false
 	c.onlyEmptyLines = false
-	c.requestStart = time.Now() // the next request may have arrived long ago, and waited for this answer
+	// Restart the read timeout, because a pipelined request may have been waiting for this response
+	// for a long time.
+	c.requestStart = time.Now()
 	if c.framing.completedRequests < c.startedRequests {
 		c.state.CompareAndSwap(connOpen, connLastResponse)
 		return
 	}
 	c.idle.markIdle()
-	nextRequestStarted := c.framing.completedRequests > c.startedRequests || !c.framing.isBetweenRequests() || len(c.buffered) > 0
+	nextRequestStarted := c.framing.completedRequests > c.startedRequests ||
+		!c.framing.isBetweenRequests() || len(c.buffered) > 0
 	if nextRequestStarted {
 		c.idle.markDataReceived()
 	}
 }
 
-// problemFor returns the problem that takes the place of net/http's own answer.
+// problemFor returns the problem details that replace an error response generated by net/http.
 func (c *httpConn) problemFor(response []byte) *problem.Problem {
 	switch {
 	case c.framing.unsupportedExpect:
-		const detail = "The only expectation that can be met is 100-continue."
+		const detail = "The only supported value of the Expect header is 100-continue."
 		return problem.New(problem.Malformed, detail)
 	case c.state.Load() == connRejected:
-		return problem.New(problem.Malformed, "The head is ambiguous: send either Content-Length "+
-			"or Transfer-Encoding: chunked, once, and end lines with CRLF.")
+		return problem.New(problem.Malformed, "The request framing is ambiguous. Send either one "+
+			"Content-Length header or one Transfer-Encoding: chunked header, and end every line "+
+			"with CRLF.")
 	}
 	status, _ := bytes.CutPrefix(response, []byte("HTTP/1.1 "))
 	switch string(status[:min(3, len(status))]) {
 	case "431":
 		return problem.New(problem.HeadersTooLarge,
-			"The head of a request may have at most "+strconv.Itoa(maxHeaderBytes)+" bytes.")
+			"The request headers must not exceed "+strconv.Itoa(maxHeaderBytes)+" bytes.")
 	case "501":
-		return problem.New(problem.Malformed, "The only Transfer-Encoding is chunked.")
+		return problem.New(problem.Malformed, "The only supported Transfer-Encoding is chunked.")
 	case "505":
-		return problem.New(problem.Malformed, "The protocol is HTTP/1.1.")
+		return problem.New(problem.Malformed, "This HTTP version is not supported. Use HTTP/1.1.")
 	}
-	return problem.New(problem.Malformed, "The head is not well-formed HTTP/1.1.")
+	return problem.New(problem.Malformed, "The request line or headers are not valid HTTP/1.1.")
 }
 
-// sendProblem writes a problem as the last answer of the connection. It is called only while no handler is
+// sendProblem writes p as the connection's last response. It must not be called while a handler is
 // writing.
 func (c *httpConn) sendProblem(p *problem.Problem) {
 	c.state.Store(connFinished)
-	// If there is no room for a few hundred bytes, the client has stopped reading.
+	// Use a short deadline: if a few hundred bytes do not fit in the send buffer, the client has
+	// stopped reading.
 	_ = c.Conn.SetWriteDeadline(time.Now().Add(lingerIdleTimeout))
 	_, _ = c.Conn.Write(c.server.renderProblem(p))
 }
 
-// Close lets the client receive the last answer before it closes the connection. A second call
-// closes it at once.
+// Close closes the connection after giving the client time to receive the last response. A second
+// call closes it immediately.
 func (c *httpConn) Close() error {
 	if c.closed.Swap(true) {
 		return c.Conn.Close()
@@ -249,7 +263,7 @@ func (c *httpConn) Close() error {
 	return c.Conn.Close()
 }
 
-// CloseWrite lets net/http end its answer before it closes the connection.
+// CloseWrite half-closes the connection, which net/http does to flush its response before closing.
 func (c *httpConn) CloseWrite() error { return closeWrite(c.Conn) }
 
 func closeWrite(c net.Conn) error {
@@ -259,9 +273,9 @@ func closeWrite(c net.Conn) error {
 	return nil
 }
 
-// lingerBeforeClose ends the answer, and then reads what the client still sends, until the client stops or
-// pauses, or lingerTotalTimeout has passed. A connection that is closed with unread bytes is reset, and
-// the client may see that instead of the answer.
+// lingerBeforeClose half-closes the connection and discards incoming data until the client closes
+// its side, pauses for lingerIdleTimeout, or lingerTotalTimeout has passed. Closing a socket with
+// unread data sends a TCP reset, which the client may see instead of the response.
 func lingerBeforeClose(c net.Conn) {
 	if closeWrite(c) != nil {
 		return
@@ -279,7 +293,8 @@ func lingerBeforeClose(c net.Conn) {
 
 type connContextKey struct{}
 
-// contextWithConn adds the guard to the context of its requests, for http.Server.ConnContext.
+// contextWithConn is the http.Server.ConnContext hook. It stores the httpConn in the context of the
+// connection's requests.
 func contextWithConn(ctx context.Context, conn net.Conn) context.Context {
 	if c, ok := conn.(*httpConn); ok {
 		return context.WithValue(ctx, connContextKey{}, c)
@@ -287,59 +302,65 @@ func contextWithConn(ctx context.Context, conn net.Conn) context.Context {
 	return ctx
 }
 
-// connFromContext returns the guard of a request's connection, or nil if the request is served without
-// net/http: a fastConn has a guard, too, but does not add it to the context.
+// connFromContext returns the httpConn of a request served by net/http. It returns nil for a fast
+// path request: a fastConn also has an httpConn, but does not store it in the context.
 func connFromContext(ctx context.Context) *httpConn {
 	c, _ := ctx.Value(connContextKey{}).(*httpConn)
 	return c
 }
 
-// RequestConn returns the connection of a request that net/http serves.
+// RequestConn returns the underlying connection of a request served by net/http. It must not be
+// called for a fast path request.
 func RequestConn(ctx context.Context) net.Conn { return connFromContext(ctx).Conn }
 
-// MarkAdmitted keeps the connection of a request that was let in open until the request is answered.
-// Connections that are not held may be closed to make room for new ones.
+// MarkAdmitted protects the request's connection from eviction until the response is sent. Handlers
+// call it once they have authenticated the request. Until then, the connection may be closed to
+// free a slot for a new one.
 func MarkAdmitted(ctx context.Context) {
 	if c := connFromContext(ctx); c != nil {
 		c.idle.markBusy()
 	}
 }
 
-// setRequestDeadlines starts the time limits for the body, if there is one, and for the answer. After the answer
-// net/http lifts the one for reading.
+// setRequestDeadlines sets the read deadline for the request body, if there is one, and the write
+// deadline for the response. net/http clears the read deadline after the response.
 func (c *httpConn) setRequestDeadlines(hasBody bool) {
 	readTimeout := c.server.limits.Load().ReadTimeout
 	if hasBody {
 		_ = c.SetReadDeadline(time.Now().Add(readTimeout))
 	}
-	_ = c.SetWriteDeadline(time.Now().Add(readTimeout + c.server.cfg.MaxHandlerDuration + responseWriteTimeout))
+	writeTimeout := readTimeout + c.server.cfg.MaxHandlerDuration + responseWriteTimeout
+	_ = c.SetWriteDeadline(time.Now().Add(writeTimeout))
 }
 
-// ClearReadDeadline lifts the time limit for the body, which has arrived. From now on net/http reads only to
-// notice if the client leaves, and what is left of the limit would end the request while the log
-// writes.
+// ClearReadDeadline removes the read deadline once the request body has been received. From then on
+// net/http reads only to detect a disconnect, and an expiring deadline would cancel the request
+// during the WAL write.
 func ClearReadDeadline(ctx context.Context) {
 	if c := connFromContext(ctx); c != nil {
 		_ = c.SetReadDeadline(time.Time{})
 	}
 }
 
-// ResetWriteDeadline starts the time limit for the answer anew, after the client had to wait for the
-// appliance.
+// ResetWriteDeadline restarts the response's write timeout. Handlers call it after the server has
+// made the request wait, so that the delay does not count against the client.
 func ResetWriteDeadline(ctx context.Context) {
 	if c := connFromContext(ctx); c != nil {
-		_ = c.SetWriteDeadline(time.Now().Add(c.server.cfg.MaxHandlerDuration + responseWriteTimeout))
+		writeTimeout := c.server.cfg.MaxHandlerDuration + responseWriteTimeout
+		_ = c.SetWriteDeadline(time.Now().Add(writeTimeout))
 	}
 }
 
-// CloseAfterResponse makes the current answer the last of its connection, whatever its header says.
+// CloseAfterResponse closes the request's connection after the current response, regardless of the
+// response's Connection header. It has no effect on the fast path.
 func CloseAfterResponse(ctx context.Context) {
 	if c := connFromContext(ctx); c != nil {
 		c.state.CompareAndSwap(connOpen, connLastResponse)
 	}
 }
 
-// trackConnState follows what net/http does with a connection, for http.Server.ConnState.
+// trackConnState is the http.Server.ConnState hook. It updates the connection's request count and
+// idle status.
 func trackConnState(conn net.Conn, state http.ConnState) {
 	c := conn.(*httpConn)
 	switch state {

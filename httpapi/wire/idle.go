@@ -8,17 +8,17 @@ import (
 	"forebay/httpapi/wire/reactor"
 )
 
-// idleTracker tells whether a connection may be closed to make room: it waits for a request or for the
-// rest of one, or its request has not been let in (see Hold). Whoever serves the connection keeps
-// this up to date.
+// idleTracker records whether a connection is idle, and can therefore be evicted. A connection is
+// idle while it waits for all or part of a request, and while its request has not been admitted
+// (see MarkAdmitted). The goroutine that serves the connection keeps the status up to date.
 type idleTracker struct {
-	socket atomic.Pointer[reactor.Conn] // nil while net/http has the connection
+	socket atomic.Pointer[reactor.Conn] // nil unless the connection is on the fast path
 
-	mu     sync.Mutex // guards wait
+	mu     sync.Mutex // guards status
 	status idleStatus
 }
 
-// idleStatus says what a connection waits for, and since when.
+// idleStatus is a connection's idle state and the time at which the connection became idle.
 type idleStatus struct {
 	state idleState
 	since time.Time
@@ -27,9 +27,9 @@ type idleStatus struct {
 type idleState uint8
 
 const (
-	notIdle            idleState = iota // its request was let in, or it is being closed
-	idleNoData                          // nothing of a request has arrived
-	idlePartialRequest                  // a part of one has, or one that was not let in
+	notIdle            idleState = iota // serving an admitted request, or being closed
+	idleNoData                          // no byte of the next request has arrived
+	idlePartialRequest                  // the request is incomplete or has not been admitted
 )
 
 func (t *idleTracker) get() idleStatus {
@@ -47,8 +47,8 @@ func (t *idleTracker) set(status idleStatus) {
 func (t *idleTracker) markIdle() { t.set(idleStatus{idleNoData, time.Now()}) }
 func (t *idleTracker) markBusy() { t.set(idleStatus{state: notIdle}) }
 
-// markDataReceived is called when something has arrived. It reports false if the connection was not waiting
-// any more.
+// markDataReceived records that bytes of a request have arrived. It returns false, and changes
+// nothing, if the connection is not idle.
 func (t *idleTracker) markDataReceived() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -59,7 +59,8 @@ func (t *idleTracker) markDataReceived() bool {
 	return true
 }
 
-// markBusyIfUnchanged ends a wait, and reports false if something has happened since it was seen.
+// markBusyIfUnchanged marks the connection as busy if its status still equals observed, and reports
+// whether it did.
 func (t *idleTracker) markBusyIfUnchanged(observed idleStatus) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -9,22 +9,22 @@ import (
 	"time"
 )
 
-// FastResponseWriter is the http.ResponseWriter of a plain request. Its handler may return before the request
-// is answered. When it is, Send must be called once: it sends the answer or, if abort is set, cuts
-// the connection off.
+// FastResponseWriter is the http.ResponseWriter of a fast path request. Unlike with net/http, the
+// handler may return before the response is ready. Once it is ready, Send must be called exactly
+// once.
 type FastResponseWriter struct {
 	server     *Server
 	conn       *fastConn
 	header     http.Header
 	status     int     // 0 until WriteHeader is called
-	buf        *[]byte // head and body; nil until Write is called
-	closeAfter bool    // the connection ends after this answer
+	buf        *[]byte // the serialized response; nil until Write is called
+	closeAfter bool    // close the connection after this response
 }
 
-const maxPooledResponseSize = 16 << 10 // in bytes; a buffer that has grown larger is not reused
+const maxPooledResponseSize = 16 << 10 // in bytes; larger buffers are not returned to the pool
 
-// responseBufferPool holds buffers for answers. One is taken only when an answer is written, not during
-// the wait for the log.
+// responseBufferPool holds response buffers. A request takes one only when it writes its response,
+// and so holds none while it waits for the WAL.
 var responseBufferPool = sync.Pool{New: func() any { return new(make([]byte, 0, 1<<10)) }}
 
 func (w *FastResponseWriter) reset() {
@@ -35,16 +35,20 @@ func (w *FastResponseWriter) reset() {
 	w.status, w.buf = 0, nil
 }
 
+// Send sends the response or, if abort is true, closes the connection without sending it.
 func (w *FastResponseWriter) Send(abort bool) { w.conn.sendResponse(abort) }
 
+// Header implements http.ResponseWriter.
 func (w *FastResponseWriter) Header() http.Header { return w.header }
 
+// WriteHeader implements http.ResponseWriter. Only the first call has an effect.
 func (w *FastResponseWriter) WriteHeader(status int) { w.status = cmp.Or(w.status, status) }
 
-// Write implements http.ResponseWriter. It is called once.
+// Write implements http.ResponseWriter. It must be called at most once, with the whole body.
 func (w *FastResponseWriter) Write(body []byte) (int, error) {
 	w.WriteHeader(http.StatusOK)
-	w.closeAfter = w.server.shutdownCtx.Err() != nil || strings.EqualFold(w.header.Get("Connection"), "close")
+	w.closeAfter = w.server.shutdownCtx.Err() != nil ||
+		strings.EqualFold(w.header.Get("Connection"), "close")
 	if w.closeAfter {
 		w.header["Connection"] = []string{"close"}
 	}

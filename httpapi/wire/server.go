@@ -23,46 +23,53 @@ import (
 )
 
 const (
-	maxHeaderBytes       = 16 << 10         // of a request's head; net/http allows 4 KiB more
-	responseWriteTimeout = 15 * time.Second // the time that a client gets to take an answer
+	maxHeaderBytes       = 16 << 10         // net/http allows 4 KiB more than this
+	responseWriteTimeout = 15 * time.Second // how long a client has to read a response
 )
 
-// Config says what is served. All fields must be set, but Plain only if the event loop is used.
+// Config configures a Server. All fields are required, except that LookupFastPath may be nil if
+// NoEventLoop is set.
 type Config struct {
 	Handler http.Handler
-	// LookupFastPath returns the handler of requests with this target that are served without net/http, if
-	// nothing else about them speaks against it. There may be none. Their answers are short, and
-	// their handler gets an *Answer.
+	// LookupFastPath returns the fast path handler for a method and request target, or nil if there
+	// is none. A request with a handler still goes to net/http if its headers or size require it.
+	// Fast path handlers must produce short responses, and their http.ResponseWriter is a
+	// *FastResponseWriter.
 	LookupFastPath func(method, target string) (httprouter.Handle, httprouter.Params)
-	NoEventLoop    bool // all requests go to net/http
-	// IsExemptFromLimit reports whether a request is served even if there are too many connections.
+	NoEventLoop    bool // disables the fast path, so that net/http serves all requests
+	// IsExemptFromLimit reports whether a request is served even above the connection limit.
 	IsExemptFromLimit func(*http.Request) bool
 
-	// ShutdownIdleGrace is how long connections without a request are kept at the end: one may be on its way.
+	// ShutdownIdleGrace is how long idle connections stay open during shutdown, because a request
+	// may already be in transit.
 	ShutdownIdleGrace time.Duration
-	// MaxHandlerDuration is the longest that a handler takes, unless it sets a deadline of its own.
+	// MaxHandlerDuration is the longest time that a handler is expected to run. It extends the
+	// write deadline, unless the handler sets its own.
 	MaxHandlerDuration time.Duration
 
-	OnReject func(problem.Code) // counts the refusals that handlers do not see
-	OnEvict  func()             // counts idle connections that were closed for new ones
+	OnReject func(problem.Code) // called for each request rejected before it reaches a handler
+	OnEvict  func()             // called for each idle connection that is evicted
 	Logger   *slog.Logger
 }
 
-// Limits are the keys for connections in the section http. Package config explains the tags.
+// Limits holds the connection settings of the http section of the configuration. The struct tags
+// are documented in package config.
 type Limits struct {
-	// MaxConnections is how many are open at a time.
+	// MaxConnections is the maximum number of open connections.
 	MaxConnections int `yaml:"max_connections" default:"20000" range:"1 1000000" change:"live"`
-	// ReadTimeout is for a request's head, and for its body.
+	// ReadTimeout limits the time to receive a request's headers and, separately, its body.
 	ReadTimeout time.Duration `yaml:"read_timeout" default:"10s" range:"100ms 10m" change:"live"`
-	// IdleTimeout is for the next request on a connection.
+	// IdleTimeout is how long a keep-alive connection may wait for its next request.
 	IdleTimeout time.Duration `yaml:"idle_timeout" default:"75s" range:"1s 1h" change:"live"`
-	// The connections of Proxies carry the requests of many clients.
+	// TrustedProxies lists the networks of reverse proxies, whose connections carry the requests of
+	// many clients.
 	TrustedProxies []netip.Prefix `yaml:"trusted_proxies" change:"live"`
 }
 
-// clientKey returns whom a connection counts for. Before its first request, only its address is known.
-// The connections of a trusted proxy carry the requests of many clients, so each of them counts for
-// itself.
+// clientKey returns the key under which a connection is counted for fair eviction. The key is the
+// IP address (the /64 prefix for IPv6), because nothing else is known before the first request. A
+// trusted proxy carries the requests of many clients, so each of its connections gets its own key,
+// which includes the port.
 func (l *Limits) clientKey(addr net.Addr) netip.AddrPort {
 	tcp, ok := addr.(*net.TCPAddr)
 	if !ok {
@@ -75,46 +82,52 @@ func (l *Limits) clientKey(addr net.Addr) netip.AddrPort {
 	return netip.AddrPortFrom(fairshare.SiteAddr(remote.Addr()), 0)
 }
 
-// IsTrustedProxy reports whether an address is that of a trusted proxy.
+// IsTrustedProxy reports whether addr is in one of the TrustedProxies networks.
 func (l *Limits) IsTrustedProxy(addr netip.Addr) bool {
-	return slices.ContainsFunc(l.TrustedProxies, func(p netip.Prefix) bool { return p.Contains(addr) })
+	return slices.ContainsFunc(l.TrustedProxies, func(p netip.Prefix) bool {
+		return p.Contains(addr)
+	})
 }
 
-// Server serves connections: plain requests by itself, all others by net/http. At most
-// Limits.MaxConnections are open at a time. For each new connection above that, the server closes
-// one that has no request that was let in (see Hold): one of the address that has most connections,
-// and never of one that has fewer than the new one's. So whoever holds them, somebody else always
-// gets in. If there is none to close, the first request of the new connection is answered 503
-// overloaded, rather than left waiting in the kernel's queue, unless Config.Always lets it in.
+// Server is an HTTP/1.1 server that serves eligible requests on the fast path and all others
+// through net/http.
+//
+// At most Limits.MaxConnections connections are open at a time. For each new connection above the
+// limit, the server evicts a connection that has no admitted request (see MarkAdmitted). It evicts
+// from the client with the most connections, and never from a client that has fewer than the new
+// connection's client, so no single client can lock the others out. If nothing can be evicted, the
+// new connection is still accepted rather than left in the listen backlog, and its first request
+// gets 503 overloaded unless Config.IsExemptFromLimit allows it.
 type Server struct {
-	Handler http.Handler // as in Config
+	Handler http.Handler // initialized from Config.Handler
 
 	cfg        Config
-	limits     atomic.Pointer[Limits] // apply from the next request on
+	limits     atomic.Pointer[Limits] // changes apply from the next request on
 	httpServer *http.Server
-	handoff    handoffListener // passes connections to http
+	handoff    handoffListener // passes connections to httpServer
 
-	acceptLoopWG    sync.WaitGroup               // counts Serve while it runs
-	evictionQueues  map[bool][]evictionCandidate // what preemptFor closes next; only Serve uses it
-	backgroundSends sync.WaitGroup               // answers that their clients take slowly
+	acceptLoopWG    sync.WaitGroup               // tracks the running Serve call
+	evictionQueues  map[bool][]evictionCandidate // keyed by httpConn.overLimit; used only by Serve
+	backgroundSends sync.WaitGroup               // tracks the goroutines of sendInBackground
 
-	// shutdownCtx ends when connections are to be closed after their next answer, and cutOff when all
-	// are to be cut off.
+	// Once shutdownCtx is canceled, connections are closed after their next response. Once abortCtx
+	// is canceled, they are closed immediately.
 	shutdownCtx, abortCtx context.Context
 	beginShutdown, abort  context.CancelFunc
 
-	mu            sync.Mutex // guards what follows
+	mu            sync.Mutex // guards the fields below
 	conns         map[*httpConn]struct{}
-	connsByClient map[netip.AddrPort]int // how many of them each holder has
-	listener      net.Listener           // that Serve accepts from
-	reactor       *reactor.Reactor       // has those that http has not; nil if no event loop runs
+	connsByClient map[netip.AddrPort]int // number of open connections per client key
+	listener      net.Listener           // the listener passed to Serve
+	// Watches the fast path connections; nil if the event loop is not running.
+	reactor *reactor.Reactor
 }
 
-// maxOverLimitConns is how many connections may be open only to be refused. More are closed without an
-// answer.
+// maxOverLimitConns is how many connections may be open above the limit in order to receive a 503
+// response. Beyond that, connections are closed without a response.
 const maxOverLimitConns = 64
 
-// New returns a server. SetLimits must be called before the server is used.
+// New returns a Server. SetLimits must be called before Serve.
 func New(cfg Config) *Server {
 	var protocols http.Protocols
 	protocols.SetHTTP1(true)
@@ -137,21 +150,24 @@ func New(cfg Config) *Server {
 		ConnState:      trackConnState,
 		Protocols:      &protocols,
 
-		DisableGeneralOptionsHandler: true, // OPTIONS * is answered and counted like all others
+		// Pass "OPTIONS *" to the handler like any other request.
+		DisableGeneralOptionsHandler: true,
 	}
 	return s
 }
 
+// SetLimits replaces the server's limits. It is safe to call while the server is running.
 func (s *Server) SetLimits(l Limits) { s.limits.Store(&l) }
 
+// OpenConns returns the number of open connections.
 func (s *Server) OpenConns() int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return len(s.conns)
 }
 
-// BusyConns returns the number of connections with a request that was let in. Strangers cannot raise
-// this number.
+// BusyConns returns the number of connections that are serving an admitted request. Unauthenticated
+// clients cannot increase this number.
 func (s *Server) BusyConns() (n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -174,7 +190,7 @@ func (s *Server) serveNetHTTP(w http.ResponseWriter, r *http.Request) {
 		s.cfg.OnReject(problem.Overloaded)
 		CloseAfterResponse(r.Context())
 		p := &problem.Problem{Code: problem.Overloaded, RetryAfter: time.Second,
-			Detail: "The appliance has as many connections as it can serve."}
+			Detail: "The server has reached its connection limit. Try again later."}
 		p.Write(w, problem.RequestID(r.Header))
 		return
 	}
@@ -183,12 +199,13 @@ func (s *Server) serveNetHTTP(w http.ResponseWriter, r *http.Request) {
 	writer.closeIfShuttingDown() // in case the handler has written nothing
 }
 
-// acceptRetryDelay is how long Serve waits when it cannot accept, as files or memory are short.
+// acceptRetryDelay is how long Serve waits after Accept fails, typically because file descriptors
+// or memory are exhausted.
 const acceptRetryDelay = 100 * time.Millisecond
 
 // Serve accepts connections from l until the server is stopped or l is closed, and then returns
-// http.ErrServerClosed. Connections that are open by then are still served. Those with TLS must be
-// of type *tls.Conn. Serve is called once.
+// http.ErrServerClosed. Connections that are already open continue to be served. TLS connections
+// must have the type *tls.Conn. Serve must be called only once.
 func (s *Server) Serve(l net.Listener) error {
 	r, err := s.start(l)
 	if err != nil {
@@ -203,7 +220,7 @@ func (s *Server) Serve(l net.Listener) error {
 		case errors.Is(err, net.ErrClosed):
 			return http.ErrServerClosed
 		default:
-			s.cfg.Logger.Error("connections cannot be accepted", "err", err)
+			s.cfg.Logger.Error("failed to accept a connection", "err", err)
 			time.Sleep(acceptRetryDelay)
 		}
 	}
@@ -223,11 +240,13 @@ func (s *Server) start(l net.Listener) (r *reactor.Reactor, err error) {
 	}
 	s.reactor = r
 	s.acceptLoopWG.Add(1)
-	go func() { _ = s.httpServer.Serve(&s.handoff) }() // until Shutdown or Close, which wait for it
+	// Runs until Shutdown or Close, which wait for it.
+	go func() { _ = s.httpServer.Serve(&s.handoff) }()
 	return r, nil
 }
 
-// serveConn serves a new connection, if there is room for it.
+// serveConn applies the connection limit to a new connection and assigns it to the fast path or to
+// net/http.
 func (s *Server) serveConn(r *reactor.Reactor, conn net.Conn) {
 	limits := s.limits.Load()
 	hc := &httpConn{Conn: conn, server: s, clientKey: limits.clientKey(conn.RemoteAddr())}
@@ -236,7 +255,7 @@ func (s *Server) serveConn(r *reactor.Reactor, conn net.Conn) {
 		return
 	}
 	limitUnsentBytes(conn)
-	hc.idle.markIdle() // before it is among the open ones, or it would count as busy
+	hc.idle.markIdle() // before adding it to s.conns, where it would otherwise count as busy
 	s.mu.Lock()
 	s.conns[hc] = struct{}{}
 	s.connsByClient[hc.clientKey]++
@@ -257,15 +276,17 @@ func (s *Server) serveConn(r *reactor.Reactor, conn net.Conn) {
 	socket.Park(limits.ReadTimeout)
 }
 
-// admitConn closes another connection if there are too many. If none can be closed, the new one is
-// marked as refused. It reports false if there is not even room for that.
+// admitConn enforces the connection limit for the new connection c by evicting an idle connection
+// if necessary. If none can be evicted, it sets c.overLimit. It returns false if c must be closed
+// because too many connections are already over the limit.
 func (s *Server) admitConn(c *httpConn, limits *Limits) bool {
 	excess := s.OpenConns() - limits.MaxConnections
 	if excess < 0 {
 		return true
 	}
 	if evicted := s.evictIdleConn(false, c.clientKey); evicted {
-		if excess >= maxOverLimitConns { // the limit was lowered: each new connection closes two old ones
+		// The limit was lowered. Evict two connections for each new one until it is met.
+		if excess >= maxOverLimitConns {
 			s.evictIdleConn(false, c.clientKey)
 		}
 		return true
@@ -291,13 +312,14 @@ func (s *Server) removeConn(c *httpConn) {
 }
 
 func (s *Server) logPanic(v any) {
-	if v != http.ErrAbortHandler { // that is how a handler says that its answer must be cut off
-		s.cfg.Logger.Error("a connection was ended by a panic",
+	if v != http.ErrAbortHandler { // handlers use this panic deliberately to abort a response
+		s.cfg.Logger.Error("connection closed after a panic",
 			"panic", v, "stack", string(debug.Stack()))
 	}
 }
 
-// renderProblem renders a problem as a whole HTTP/1.1 answer, with a request id of its own, and counts it.
+// renderProblem serializes p as a complete HTTP/1.1 response with a new request ID, and reports it
+// to Config.OnReject.
 func (s *Server) renderProblem(p *problem.Problem) []byte {
 	s.cfg.OnReject(p.Code)
 	id := problem.NewRequestID()
@@ -309,9 +331,9 @@ func (s *Server) renderProblem(p *problem.Problem) []byte {
 
 const shutdownPollInterval = 10 * time.Millisecond
 
-// DrainConns stops accepting, and serves each open connection until it has had a last answer or ctx
-// ends. If another process holds the listening socket as well, new connections wait there for that
-// process.
+// DrainConns stops accepting connections and waits until every open connection has closed after its
+// last response, or until ctx is canceled. If another process also holds the listening socket, new
+// connections wait in its backlog for that process.
 func (s *Server) DrainConns(ctx context.Context) {
 	s.stopAccepting()
 	for s.OpenConns() > 0 && ctx.Err() == nil {
@@ -319,10 +341,11 @@ func (s *Server) DrainConns(ctx context.Context) {
 	}
 }
 
-// Shutdown stops accepting, and waits until everything is answered. If ctx ends before that,
-// Shutdown returns an error, and Close must be called.
+// Shutdown stops accepting connections, waits for all in-flight requests to finish, and closes the
+// server. If ctx is canceled first, Shutdown returns an error and the caller must call Close.
 func (s *Server) Shutdown(ctx context.Context) error {
-	// http.Server.Shutdown would drop requests whose head has not been read yet.
+	// http.Server.Shutdown is not used because it drops requests whose headers have not been read
+	// yet.
 	graceCtx, cancel := context.WithTimeout(ctx, s.cfg.ShutdownIdleGrace)
 	defer cancel()
 	s.DrainConns(graceCtx)
@@ -348,8 +371,8 @@ func sleepPollInterval(ctx context.Context) {
 	}
 }
 
-// Close cuts off every connection. It waits for the handlers of plain requests, but not for those
-// of net/http.
+// Close closes all connections immediately. It waits for fast path handlers to finish, but not for
+// handlers running under net/http.
 func (s *Server) Close() error {
 	s.stopAccepting()
 	s.abort()
@@ -371,7 +394,7 @@ func (s *Server) stopAccepting() {
 	l := s.listener
 	s.mu.Unlock()
 	if l != nil {
-		_ = l.Close() // whoever opened it may have closed it already
+		_ = l.Close() // the listener's owner may already have closed it
 	}
 	s.acceptLoopWG.Wait()
 }

@@ -7,12 +7,14 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// maxUnsentBytes is about how much of an answer the kernel keeps for a client that doesn't read. By
-// default that is 4 MiB for each connection, which a stranger can fill by asking for the API's
-// description again and again. What is on its way doesn't count, so a distant client is not slowed.
+// maxUnsentBytes is roughly how much response data the kernel buffers for a client that is not
+// reading (TCP_NOTSENT_LOWAT). The default is up to 4 MiB per connection, which an unauthenticated
+// client could fill by repeatedly requesting the OpenAPI document. Data in flight does not count
+// toward the limit, so high-latency clients are not slowed down.
 const maxUnsentBytes = 64 << 10
 
-// limitUnsentBytes sets maxUnsentBytes. A connection for which that fails works all the same.
+// limitUnsentBytes applies maxUnsentBytes to conn. Errors are ignored, because the connection works
+// without the limit.
 func limitUnsentBytes(conn net.Conn) {
 	if tlsConn, ok := conn.(*tls.Conn); ok {
 		conn = tlsConn.NetConn()

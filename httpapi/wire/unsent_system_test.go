@@ -12,30 +12,30 @@ import (
 	"time"
 )
 
-// TestUnreadAnswersAreNotPiledUp: the kernel takes little for a client that reads nothing. Left to
-// itself, it takes 4 MiB.
-func TestUnreadAnswersAreNotPiledUp(t *testing.T) {
+// The kernel buffers only a small part of the response for a client that does not read. By default
+// it would buffer 4 MiB.
+func TestKernelBuffersLittleOfUnreadResponse(t *testing.T) {
 	t.Parallel()
-	for name, encrypted := range map[string]bool{"in the clear": false, "TLS": true} {
+	for name, encrypted := range map[string]bool{"plaintext": false, "TLS": true} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			taken := make(chan int, 1)
+			written := make(chan int, 1)
 			conn := dialServer(t, encrypted, func(w http.ResponseWriter, _ *http.Request) {
 				_ = http.NewResponseController(w).SetWriteDeadline(time.Now().Add(time.Second))
 				n, _ := w.Write(make([]byte, 16<<20))
-				taken <- n
+				written <- n
 			})
 			if _, err := io.WriteString(conn, "GET / HTTP/1.1\r\nHost: x\r\n\r\n"); err != nil {
 				t.Fatal(err)
 			}
-			if n := <-taken; n > 1<<20 { // the client's own kernel has some of it
-				t.Errorf("%d KiB were taken", n>>10)
+			if n := <-written; n > 1<<20 { // allow for the client's receive buffer
+				t.Errorf("the kernel buffered %d KiB, want at most 1 MiB", n>>10)
 			}
 		})
 	}
 }
 
-// dialServer returns a connection to a server of its own.
+// dialServer starts a server with the given handler and returns a connection to it.
 func dialServer(t *testing.T, encrypted bool, handle http.HandlerFunc) net.Conn {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -47,9 +47,9 @@ func dialServer(t *testing.T, encrypted bool, handle http.HandlerFunc) net.Conn 
 		t.Fatal(err)
 	}
 	if encrypted {
-		certified := httptest.NewTLSServer(nil)
-		certified.Close()
-		l = tls.NewListener(l, certified.TLS)
+		tlsServer := httptest.NewTLSServer(nil)
+		tlsServer.Close()
+		l = tls.NewListener(l, tlsServer.TLS)
 		conn = tls.Client(conn, &tls.Config{InsecureSkipVerify: true})
 	}
 	s := newServer(io.Discard, func(c *Config, _ *Limits) { c.Handler = handle })

@@ -22,56 +22,57 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("net/http.(*conn).closeWriteAndWait")) // for half a second
+	// net/http's goroutine sleeps there for half a second after closing a connection.
+	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("net/http.(*conn).closeWriteAndWait"))
 }
 
-// newServer returns a server whose handler says 200 to everything. Requests for /plain are
-// plain.
+// newServer returns a server that responds to every request with 200. Requests for /fast use the
+// fast path.
 func newServer(logs io.Writer, options ...func(*Config, *Limits)) *Server {
-	ok := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { w.WriteHeader(http.StatusOK) })
-	var plain httprouter.Router
+	respondOK := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { w.WriteHeader(http.StatusOK) })
+	var fastRouter httprouter.Router
 	for _, method := range []string{http.MethodGet, http.MethodPost} {
-		plain.Handle(method, "/plain", func(w http.ResponseWriter, r *http.Request, _ httprouter.Params) {
+		fastRouter.Handle(method, "/fast", func(w http.ResponseWriter, r *http.Request, _ httprouter.Params) {
 			_, _ = io.Copy(io.Discard, r.Body)
-			ok(w, r)
+			respondOK(w, r)
 			w.(*FastResponseWriter).Send(false)
 		})
 	}
-	cfg := Config{Handler: ok,
+	cfg := Config{Handler: respondOK,
 		LookupFastPath: func(method, target string) (httprouter.Handle, httprouter.Params) {
-			handle, params, _ := plain.Lookup(method, target)
+			handle, params, _ := fastRouter.Lookup(method, target)
 			return handle, params
 		},
 		IsExemptFromLimit: func(*http.Request) bool { return false }, OnReject: func(problem.Code) {}, OnEvict: func() {},
 		MaxHandlerDuration: time.Minute, ShutdownIdleGrace: 250 * time.Millisecond, Logger: slog.New(slog.NewTextHandler(logs, nil))}
 	limits := Limits{MaxConnections: 100, ReadTimeout: time.Hour, IdleTimeout: time.Hour}
-	for _, o := range options {
-		o(&cfg, &limits)
+	for _, option := range options {
+		option(&cfg, &limits)
 	}
 	s := New(cfg)
 	s.SetLimits(limits)
 	return s
 }
 
-// eventually polls until ok, for at most a minute.
+// eventually polls until ok returns true, and fails the test after a minute.
 func eventually(t *testing.T, what string, ok func() bool) {
 	t.Helper()
 	deadline := time.Now().Add(time.Minute)
 	for !ok() {
 		if time.Now().After(deadline) {
-			t.Fatalf("never happened: %s", what)
+			t.Fatalf("timed out waiting until %s", what)
 		}
 		time.Sleep(2 * time.Millisecond)
 	}
 }
 
-// FuzzPlainRequest: what is served without net/http, that and the guard would read as the
-// same one request.
-func FuzzPlainRequest(f *testing.F) {
+// FuzzFastPathRequest checks that net/http and framingScanner parse any input that the fast path
+// accepts as the same single request.
+func FuzzFastPathRequest(f *testing.F) {
 	for _, s := range []string{
-		"POST /plain HTTP/1.1\r\nHost: x\r\nConnection: keep-alive\r\nX: \xff\t.\r\nContent-Length: 2\r\n\r\nab",
-		"POST /plain HTTP/1.1\r\nHost: x\r\nX: y\nContent-Length: 2\r\n\r\nab", "POST /plain HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\nContent-Length: 2\r\n\r\nab",
-		"POST /plain HTTP/1.1\r\nHost: x\r\n x: y\r\nContent-Length: 2\r\n\r\nab", "GET /plain HTTP/1.1\r\nhost: [::1]:80\r\n\r\n",
+		"POST /fast HTTP/1.1\r\nHost: x\r\nConnection: keep-alive\r\nX: \xff\t.\r\nContent-Length: 2\r\n\r\nab",
+		"POST /fast HTTP/1.1\r\nHost: x\r\nX: y\nContent-Length: 2\r\n\r\nab", "POST /fast HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\nContent-Length: 2\r\n\r\nab",
+		"POST /fast HTTP/1.1\r\nHost: x\r\n x: y\r\nContent-Length: 2\r\n\r\nab", "GET /fast HTTP/1.1\r\nhost: [::1]:80\r\n\r\n",
 	} {
 		f.Add([]byte(s))
 	}
@@ -79,68 +80,69 @@ func FuzzPlainRequest(f *testing.F) {
 	f.Fuzz(func(t *testing.T, in []byte) {
 		var got fastRequest
 		got.init(c, "")
-		plain, whole := got.parse(in)
-		if !plain {
+		eligible, complete := got.parse(in)
+		if !eligible {
 			return
 		}
-		if !whole {
+		if !complete {
 			in = append(bytes.Clone(in), make([]byte, got.size-len(in))...)
 		}
-		if plain, whole = got.parse(in); !plain || !whole || got.size != len(in) {
-			t.Fatalf("%q with its body: plain %v, whole %v, %d bytes", in, plain, whole, got.size)
+		if eligible, complete = got.parse(in); !eligible || !complete || got.size != len(in) {
+			t.Fatalf("%q with its body: got eligible %v, complete %v, size %d", in, eligible, complete, got.size)
 		}
-		var guard framingScanner
-		if n := guard.scan(in); n < len(in) || !guard.isBetweenRequests() {
-			t.Fatalf("the guard takes %d bytes of %q, and is in state %d", n, in, guard.state)
+		var scanner framingScanner
+		if n := scanner.scan(in); n < len(in) || !scanner.isBetweenRequests() {
+			t.Fatalf("the scanner accepted %d bytes of %q and is in state %d", n, in, scanner.state)
 		}
 		want, err := http.ReadRequest(bufio.NewReader(bytes.NewReader(in)))
 		if err != nil {
-			t.Fatalf("net/http refuses %q: %v", in, err)
+			t.Fatalf("net/http rejects %q: %v", in, err)
 		}
 		if got.Method != want.Method || got.URL.Path != want.URL.Path || got.URL.RawQuery != want.URL.RawQuery || got.Host != want.Host ||
 			got.ContentLength != want.ContentLength || want.Close || len(want.TransferEncoding) > 0 || !maps.EqualFunc(got.Header, want.Header, slices.Equal) {
-			t.Fatalf("of %q\nhere:     %+v\nnet/http: %+v", in, got.Request, want)
+			t.Fatalf("the parsers disagree on %q\nfast path: %+v\nnet/http:  %+v", in, got.Request, want)
 		}
 	})
 }
 
-// wildConn says once that it has read more than it was asked for.
-type wildConn struct {
+// overreadConn causes a panic in its caller: its first Read reports more bytes than the buffer
+// holds.
+type overreadConn struct {
 	net.Conn
-	done bool
+	triggered bool
 }
 
-func (c *wildConn) Read(p []byte) (int, error) {
-	if c.done {
+func (c *overreadConn) Read(p []byte) (int, error) {
+	if c.triggered {
 		return c.Conn.Read(p)
 	}
-	c.done = true
+	c.triggered = true
 	return len(p) + 1, nil
 }
 
-// CloseWrite spares the test the second for which the server would wait before it closes the connection.
-func (c *wildConn) CloseWrite() error { return closeWrite(c.Conn) }
+// CloseWrite supports half-close, without which the server would linger for a second before closing
+// the connection.
+func (c *overreadConn) CloseWrite() error { return closeWrite(c.Conn) }
 
-type wildListener struct{ net.Listener }
+type overreadListener struct{ net.Listener }
 
-func (l wildListener) Accept() (net.Conn, error) {
+func (l overreadListener) Accept() (net.Conn, error) {
 	conn, err := l.Listener.Accept()
 	if err != nil {
 		return nil, err
 	}
-	return &wildConn{Conn: conn}, nil
+	return &overreadConn{Conn: conn}, nil
 }
 
-// TestPanicEndsOneConnection: a fault in what reads requests costs the connection that it
-// is found with, and no other.
-func TestPanicEndsOneConnection(t *testing.T) {
+// A panic while reading a request closes only the affected connection, and is logged.
+func TestPanicClosesOnlyOneConnection(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
-		wrap  func(net.Listener) net.Listener
-		plain func(method, target string) (httprouter.Handle, httprouter.Params)
+		wrap           func(net.Listener) net.Listener
+		lookupFastPath func(method, target string) (httprouter.Handle, httprouter.Params)
 	}{
-		"net/http reads":       {func(l net.Listener) net.Listener { return wildListener{l} }, func(string, string) (httprouter.Handle, httprouter.Params) { return nil, nil }},
-		"the event loop reads": {func(l net.Listener) net.Listener { return l }, func(_, target string) (httprouter.Handle, httprouter.Params) { panic("on purpose, for " + target) }},
+		"net/http path": {func(l net.Listener) net.Listener { return overreadListener{l} }, func(string, string) (httprouter.Handle, httprouter.Params) { return nil, nil }},
+		"fast path":     {func(l net.Listener) net.Listener { return l }, func(_, target string) (httprouter.Handle, httprouter.Params) { panic("on purpose, for " + target) }},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -149,7 +151,7 @@ func TestPanicEndsOneConnection(t *testing.T) {
 				t.Fatal(err)
 			}
 			var logs bytes.Buffer
-			server := newServer(&logs, func(c *Config, _ *Limits) { c.LookupFastPath = test.plain })
+			server := newServer(&logs, func(c *Config, _ *Limits) { c.LookupFastPath = test.lookupFastPath })
 			served := make(chan error)
 			go func() { served <- server.Serve(test.wrap(inner)) }()
 			conn, err := net.Dial("tcp", inner.Addr().String())
@@ -157,16 +159,16 @@ func TestPanicEndsOneConnection(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer conn.Close()
-			_, _ = io.WriteString(conn, "GET /plain HTTP/1.1\r\nHost: x\r\n\r\n")
+			_, _ = io.WriteString(conn, "GET /fast HTTP/1.1\r\nHost: x\r\n\r\n")
 			_ = conn.SetReadDeadline(time.Now().Add(time.Minute))
-			if answer, err := io.ReadAll(conn); len(answer) > 0 || errors.Is(err, os.ErrDeadlineExceeded) {
-				t.Errorf("got %q, %v; want no answer, and the end", answer, err)
+			if response, err := io.ReadAll(conn); len(response) > 0 || errors.Is(err, os.ErrDeadlineExceeded) {
+				t.Errorf("got %q, %v; want the connection closed without a response", response, err)
 			}
 			conn.Close()
 			server.Close()
 			<-served
-			if n := strings.Count(logs.String(), "ended by a panic"); n != 1 {
-				t.Errorf("%d panics are logged, want 1: %s", n, &logs)
+			if n := strings.Count(logs.String(), "closed after a panic"); n != 1 {
+				t.Errorf("%d panics were logged, want 1: %s", n, &logs)
 			}
 		})
 	}

@@ -1,14 +1,15 @@
 //go:build linux
 
-// Package reactor serves thousands of connections with a few goroutines: one waits for all
-// connections, and those that have something to read get a goroutine for as long as they need it. A
-// connection that waits, for its client or for a disk, has no goroutine, and so no stack that the
-// garbage collector would have to look through.
+// Package reactor is an epoll event loop that serves thousands of connections with a few
+// goroutines. One goroutine polls all connections, and a connection gets a worker goroutine only
+// while it has work to do. A connection that is waiting for its client or for a disk write has no
+// goroutine, and therefore no stack for the garbage collector to scan.
 //
-// A connection is either at rest, and watched by the reactor, or it has an owner. When the reactor
-// calls the function ready that was given to Add, the goroutine of that call becomes the owner.
-// Ownership may be passed to other goroutines, and ends with Rest, Detach or Close. Nobody but the
-// owner touches the socket, so its descriptor cannot be closed and reused while it is in use.
+// A connection is either parked, in which case the reactor watches it, or owned by a goroutine.
+// When the reactor calls the onReady function that was passed to Add, the goroutine that runs
+// onReady becomes the owner. Ownership can be passed to another goroutine, and ends with Park,
+// Detach or Close. Only the owner uses the socket, so its file descriptor cannot be closed and
+// reused while it is in use.
 package reactor
 
 import (
@@ -26,34 +27,39 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-var ErrClosed = errors.New("the reactor is closed") // returned once the reactor is ending
+// ErrClosed is returned by Add once Close has been called.
+var ErrClosed = errors.New("the reactor is closed")
 
 const (
-	maxEventsPerWait = 512                    // how many connections are found ready at once, at most
-	sweepInterval    = 100 * time.Millisecond // the precision of the time at rest
+	maxEventsPerWait = 512                    // events returned by one epoll_wait call
+	sweepInterval    = 100 * time.Millisecond // the resolution of Park timeouts
 )
 
+// Reactor watches parked connections and runs their callbacks on a pool of workers.
 type Reactor struct {
-	epollFD    int      // descriptor of file
-	epollFile  *os.File // Go's poller watches it in turn, so that waiting holds no thread
+	epollFD    int      // the file descriptor of epollFile
+	epollFile  *os.File // watched by Go's netpoller, so that waiting does not block a thread
 	workers    workerPool
 	startTime  time.Time
-	sweepTimer *time.Timer // runs while there are connections
+	sweepTimer *time.Timer // runs expireIdleConns while there are connections
 	pollLoopWG sync.WaitGroup
-	openConns  sync.WaitGroup // counts conns
+	openConns  sync.WaitGroup // counts the entries of conns
 
-	mu      sync.Mutex // guards what follows
+	mu sync.Mutex // guards the fields below
+	// by file descriptor
 	conns   map[int32]*Conn
 	closing bool
 }
 
+// Open creates a Reactor and starts its goroutines. The caller must call Close.
 func Open() (*Reactor, error) {
 	fd, err := unix.EpollCreate1(unix.EPOLL_CLOEXEC)
 	if err != nil {
-		return nil, fmt.Errorf("make an epoll: %w", err)
+		return nil, fmt.Errorf("create epoll instance: %w", err)
 	}
-	if err := unix.SetNonblock(fd, true); err != nil { // otherwise Go's poller does not watch it
-		return nil, errors.Join(fmt.Errorf("make an epoll: %w", err), unix.Close(fd))
+	if err := unix.SetNonblock(fd, true); err != nil { // required for Go's netpoller to watch it
+		return nil, errors.Join(fmt.Errorf("set epoll instance to non-blocking: %w",
+			err), unix.Close(fd))
 	}
 	r := &Reactor{
 		epollFD:   fd,
@@ -65,16 +71,16 @@ func Open() (*Reactor, error) {
 	r.sweepTimer.Stop()
 	raw, err := r.epollFile.SyscallConn()
 	if err != nil {
-		return nil, errors.Join(fmt.Errorf("watch the epoll: %w", err), r.epollFile.Close())
+		return nil, errors.Join(fmt.Errorf("poll epoll instance: %w", err), r.epollFile.Close())
 	}
 	r.workers.start()
 	r.pollLoopWG.Go(func() { r.pollLoop(raw) })
 	return r, nil
 }
 
-// Add takes over the socket of conn, closes conn, and returns a Conn that the caller owns. The
-// reactor calls ready whenever the Conn is at rest and there is something to read, or its time at
-// rest is over. ready may block. After an error, conn is unchanged.
+// Add takes over the socket of conn, closes conn, and returns a Conn that the caller owns. Whenever
+// the Conn is parked and becomes readable or times out, the reactor calls onReady, which may block.
+// If Add fails, conn remains usable.
 func (r *Reactor) Add(conn net.Conn, onReady func(*Conn)) (*Conn, error) {
 	fd, err := dupSocketFD(conn)
 	if err != nil {
@@ -93,21 +99,23 @@ func (r *Reactor) Add(conn net.Conn, onReady func(*Conn)) (*Conn, error) {
 		r.sweepTimer.Reset(sweepInterval)
 	}
 	r.mu.Unlock()
-	// Edge triggered: a read that does not fill its buffer has read everything.
+	// Edge-triggered mode is sufficient, because a read that does not fill its buffer has drained
+	// the socket.
 	event := unix.EpollEvent{Events: unix.EPOLLIN | unix.EPOLLRDHUP | unix.EPOLLET, Fd: int32(fd)}
 	if err := unix.EpollCtl(r.epollFD, unix.EPOLL_CTL_ADD, fd, &event); err != nil {
 		c.Close()
-		return nil, fmt.Errorf("watch a connection: %w", err)
+		return nil, fmt.Errorf("add connection to epoll: %w", err)
 	}
-	_ = conn.Close() // the socket stays open through the other descriptor
+	_ = conn.Close() // the duplicated descriptor keeps the socket open
 	return c, nil
 }
 
-// dupSocketFD returns another descriptor of the socket, one that Go's poller does not know.
+// dupSocketFD duplicates conn's file descriptor. The duplicate is not registered with Go's
+// netpoller.
 func dupSocketFD(conn net.Conn) (fd int, err error) {
 	socket, ok := conn.(syscall.Conn)
 	if !ok {
-		return 0, fmt.Errorf("take over a connection: a %T has no socket", conn)
+		return 0, fmt.Errorf("duplicate socket: %T has no file descriptor", conn)
 	}
 	raw, err := socket.SyscallConn()
 	if err == nil {
@@ -117,12 +125,12 @@ func dupSocketFD(conn net.Conn) (fd int, err error) {
 		err = errors.Join(controlErr, err)
 	}
 	if err != nil {
-		return 0, fmt.Errorf("take over a connection: %w", err)
+		return 0, fmt.Errorf("duplicate socket: %w", err)
 	}
 	return fd, nil
 }
 
-// pollLoop wakes the connections that have something to read, until the epoll is closed.
+// pollLoop dispatches readable connections to the workers until the epoll instance is closed.
 func (r *Reactor) pollLoop(epoll syscall.RawConn) {
 	events := make([]unix.EpollEvent, maxEventsPerWait)
 	var n int
@@ -145,19 +153,19 @@ func (r *Reactor) dispatchEvents(events []unix.EpollEvent) {
 	defer r.mu.Unlock()
 	for _, e := range events {
 		c := r.conns[e.Fd]
-		if c == nil { // the connection was closed meanwhile
+		if c == nil { // the connection was closed after the event fired
 			continue
 		}
 		if e.Events&(unix.EPOLLRDHUP|unix.EPOLLHUP|unix.EPOLLERR) != 0 {
 			c.peerClosed.Store(true)
 		}
-		if wasIdle := c.markReadable(); wasIdle {
+		if wasParked := c.markReadable(); wasParked {
 			r.workers.submit(c)
 		}
 	}
 }
 
-// expireIdleConns wakes connections that have rested for too long.
+// expireIdleConns dispatches the parked connections whose timeout has passed.
 func (r *Reactor) expireIdleConns() {
 	now := int64(time.Since(r.startTime))
 	var expired []*Conn
@@ -176,12 +184,12 @@ func (r *Reactor) expireIdleConns() {
 	}
 }
 
-// Close cuts off all connections, waits until their owners have noticed, and ends the reactor. Add
-// fails from then on.
+// Close shuts down all sockets, waits until every connection has been closed or detached, and stops
+// the reactor's goroutines. Later calls to Add fail with ErrClosed.
 func (r *Reactor) Close() error {
 	r.mu.Lock()
 	r.closing = true
-	for fd := range r.conns { // while it is in conns, its descriptor is not reused
+	for fd := range r.conns { // a descriptor cannot be reused while it is in conns
 		_ = unix.Shutdown(int(fd), unix.SHUT_RDWR)
 	}
 	r.mu.Unlock()
@@ -192,7 +200,8 @@ func (r *Reactor) Close() error {
 	return err
 }
 
-// unregister is called before a connection's descriptor is closed or given away.
+// unregister removes c from the reactor. It must be called before c's descriptor is closed or
+// detached.
 func (r *Reactor) unregister(c *Conn) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -200,25 +209,27 @@ func (r *Reactor) unregister(c *Conn) {
 	r.openConns.Done()
 }
 
-// workerPool are the goroutines that serve connections. A few of them take one connection after the
-// other, which saves switching goroutines and new stacks. But a connection may make its goroutine
-// wait, and at times all of them wait. Then more and more goroutines are added to help, until the
-// queue is empty. (Two other ways were tried: a goroutine for each connection, and goroutines that
-// wait for the next connection when they are done. A request then takes up to a third more
-// processor time.)
+// workerPool runs the onReady callbacks. A few long-lived goroutines take connections from a queue,
+// which avoids goroutine switches and new stacks. Callbacks may block, however, and sometimes all
+// workers are blocked. The pool then keeps adding temporary goroutines until the queue is empty.
+//
+// Two alternatives were measured: a new goroutine for each ready connection, and goroutines that
+// stay to wait for another connection when they finish. They use up to a third more CPU per
+// request.
 type workerPool struct {
 	queue      chan *Conn
 	goroutines sync.WaitGroup
 
-	dequeued        atomic.Uint64 // connections that have left the queue
-	stallTimerArmed atomic.Bool   // whether timer runs
-	stallTimer      *time.Timer   // looks whether the queue moves
-	lastDequeued    uint64        // the value of taken when timer last fired
+	dequeued        atomic.Uint64 // total number of connections taken from queue
+	stallTimerArmed atomic.Bool   // whether stallTimer is running
+	stallTimer      *time.Timer   // runs checkStall
+	lastDequeued    uint64        // the value of dequeued when stallTimer last fired
 }
 
 const (
-	workerQueueSize = 16 << 10         // connections; each further one gets a goroutine of its own
-	stallThreshold  = time.Millisecond // how long the queue must stand still before goroutines are added
+	// When the queue is full, each connection gets its own goroutine.
+	workerQueueSize = 16 << 10
+	stallThreshold  = time.Millisecond // time without progress after which goroutines are added
 )
 
 func (w *workerPool) start() {
@@ -239,7 +250,7 @@ func (w *workerPool) serve(c *Conn) {
 	c.onReady(c)
 }
 
-// submit has the connection's function ready called, and does not wait for that.
+// submit schedules a call to c.onReady without waiting for it.
 func (w *workerPool) submit(c *Conn) {
 	select {
 	case w.queue <- c:
@@ -255,7 +266,8 @@ func (w *workerPool) armStallTimer() {
 	}
 }
 
-// checkStall is called by the timer: it adds goroutines if the queue has stood still.
+// checkStall runs when stallTimer fires. If no connection has been dequeued since the previous
+// check, it adds one goroutine for every eight queued connections.
 func (w *workerPool) checkStall() {
 	if dequeued := w.dequeued.Load(); dequeued != w.lastDequeued {
 		w.lastDequeued = dequeued
@@ -264,7 +276,8 @@ func (w *workerPool) checkStall() {
 			w.goroutines.Go(w.drainQueue)
 		}
 	}
-	// Only then look at the queue: whoever adds to it from now on sets the timer.
+	// Clear the flag before checking the queue, so that a concurrent submit either is seen here or
+	// arms the timer itself.
 	w.stallTimerArmed.Swap(false)
 	if len(w.queue) > 0 {
 		w.armStallTimer()
@@ -283,60 +296,62 @@ func (w *workerPool) drainQueue() {
 	}
 }
 
-// close returns when no goroutine is left. run must not be called after it.
+// close waits for all workers to exit. submit must not be called afterward.
 func (w *workerPool) close() {
 	close(w.queue)
 	w.goroutines.Wait()
 }
 
-// Conn is a connection that a Reactor watches. Only its owner may call its methods, except for
+// Conn is a connection managed by a Reactor. Only its owner may call its methods, except for
 // Expire.
 type Conn struct {
 	reactor      *Reactor
 	fd           int
 	onReady      func(*Conn)
 	state        atomic.Int32
-	idleDeadline atomic.Int64 // when its time at rest is over, in ns since the reactor began
-	peerClosed   atomic.Bool  // the client sends nothing more, or has gone
+	idleDeadline atomic.Int64 // when Park times out, in nanoseconds since Reactor.startTime
+	peerClosed   atomic.Bool  // the client has closed its side of the connection
 	expired      bool
 }
 
 const (
-	stateIdle          int32 = iota
-	stateOwned               // the connection has an owner
-	stateOwnedReadable       // it has an owner, and there has been something to read since
+	// parked and watched by the reactor
+	stateParked        int32 = iota
+	stateOwned               // owned by a goroutine
+	stateOwnedReadable       // owned, and a read event has arrived in the meantime
 )
 
-// markReadable is called when there is something to read. It reports whether the connection was at rest, so
-// that ready must be called.
+// markReadable records a read event. It returns true if the connection was parked, in which case
+// the caller now owns it and must submit it to the workers.
 func (c *Conn) markReadable() bool {
-	for { // the owner may give the connection back at any moment
+	for { // retry, because the owner may park the connection concurrently
 		switch {
-		case c.state.CompareAndSwap(stateIdle, stateOwned):
+		case c.state.CompareAndSwap(stateParked, stateOwned):
 			return true
-		case c.state.CompareAndSwap(stateOwned, stateOwnedReadable), c.state.Load() == stateOwnedReadable:
+		case c.state.CompareAndSwap(stateOwned, stateOwnedReadable),
+			c.state.Load() == stateOwnedReadable:
 			return false
 		}
 	}
 }
 
-// expireIfDue wakes the connection if it has rested for too long.
+// expireIfDue dispatches the connection if it is parked and its timeout has passed.
 func (c *Conn) expireIfDue(now int64) {
-	if !c.state.CompareAndSwap(stateIdle, stateOwned) {
+	if !c.state.CompareAndSwap(stateParked, stateOwned) {
 		return
 	}
 	c.expired = c.idleDeadline.Load() < now
-	if !c.expired { // it has begun to rest anew since sweep looked
+	if !c.expired { // parked again with a new deadline since expireIdleConns checked
 		c.releaseOwnership()
 		return
 	}
 	c.reactor.workers.submit(c)
 }
 
-// Expire ends the time at rest early. Anybody may call it. It reports false if the connection is
-// not at rest.
+// Expire makes a parked connection time out immediately. Any goroutine may call it. It returns
+// false if the connection is not parked.
 func (c *Conn) Expire() bool {
-	if !c.state.CompareAndSwap(stateIdle, stateOwned) {
+	if !c.state.CompareAndSwap(stateParked, stateOwned) {
 		return false
 	}
 	c.expired = true
@@ -344,14 +359,14 @@ func (c *Conn) Expire() bool {
 	return true
 }
 
-// Expired reports whether ready was called because the time at rest was over.
+// Expired reports whether onReady was called because the Park timeout passed or Expire was called.
 func (c *Conn) Expired() bool { return c.expired }
 
-// Read reads what has arrived, without waiting: it returns 0 and no error if that is nothing. The
-// error is io.EOF if the client has closed its side.
+// Read reads from the socket without blocking. It returns 0 and a nil error if no data is
+// available, and io.EOF if the client has closed its side of the connection.
 func (c *Conn) Read(p []byte) (int, error) {
-	// If there is nothing to read, ended was set for an earlier connection with the same
-	// descriptor.
+	// Clear peerClosed and restore it only if data is read. If the read would block, the flag came
+	// from a stale event for an earlier connection with the same descriptor.
 	peerClosed := c.peerClosed.Swap(false)
 	switch n, err := syscall.Read(c.fd, p); {
 	case errors.Is(err, unix.EAGAIN):
@@ -368,7 +383,8 @@ func (c *Conn) Read(p []byte) (int, error) {
 	}
 }
 
-// Write writes as much of p as the socket has room for now, which may be less than all.
+// Write writes to the socket without blocking. If the send buffer is full, it writes less than
+// len(p) and returns a nil error.
 func (c *Conn) Write(p []byte) (int, error) {
 	switch n, err := syscall.Write(c.fd, p); {
 	case errors.Is(err, unix.EAGAIN):
@@ -380,11 +396,13 @@ func (c *Conn) Write(p []byte) (int, error) {
 	}
 }
 
-// Park gives the connection back to the reactor until there is something to read, or limit has
-// passed.
+// Park gives up ownership of the connection. The reactor calls onReady when the connection becomes
+// readable or timeout has passed.
 func (c *Conn) Park(timeout time.Duration) {
 	c.expired = false
-	if c.peerClosed.Load() { // the end may have come with what was read, and there is no second event
+	// The FIN may have arrived together with the data that was just read, in which case epoll
+	// sends no further event.
+	if c.peerClosed.Load() {
 		c.state.Store(stateOwned)
 		c.reactor.workers.submit(c)
 		return
@@ -394,16 +412,17 @@ func (c *Conn) Park(timeout time.Duration) {
 }
 
 func (c *Conn) releaseOwnership() {
-	if !c.state.CompareAndSwap(stateOwned, stateIdle) {
-		c.state.Store(stateOwned) // something came meanwhile
+	if !c.state.CompareAndSwap(stateOwned, stateParked) {
+		c.state.Store(stateOwned) // a read event arrived while the connection was owned
 		c.reactor.workers.submit(c)
 	}
 }
 
-// Detach takes the connection from the reactor, and returns it as a net.Conn. After an error the
+// Detach removes the connection from the reactor and returns it as a net.Conn. If Detach fails, the
 // connection is closed.
 func (c *Conn) Detach() (net.Conn, error) {
-	// The socket stays open under another descriptor, so epoll would go on watching it.
+	// Deregister explicitly: net.FileConn keeps the socket open under a duplicate descriptor, so
+	// closing c.fd would not remove it from epoll.
 	err := unix.EpollCtl(c.reactor.epollFD, unix.EPOLL_CTL_DEL, c.fd, nil)
 	c.reactor.unregister(c)
 	f := os.NewFile(uintptr(c.fd), "socket")
@@ -413,12 +432,13 @@ func (c *Conn) Detach() (net.Conn, error) {
 		err = errors.Join(err, conn.Close())
 	}
 	if err != nil {
-		return nil, fmt.Errorf("give a connection away: %w", err)
+		return nil, fmt.Errorf("detach connection: %w", err)
 	}
 	return conn, nil
 }
 
+// Close removes the connection from the reactor and closes the socket.
 func (c *Conn) Close() {
 	c.reactor.unregister(c)
-	_ = unix.Close(c.fd) // nothing is buffered that could be lost
+	_ = unix.Close(c.fd) // Conn buffers no data, so an error cannot mean data loss
 }

@@ -15,16 +15,16 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-const long = time.Hour
+const longTimeout = time.Hour
 
-// world is a reactor with clients.
-type world struct {
+// fixture is a Reactor with a listener for test clients.
+type fixture struct {
 	*testing.T
 	*Reactor
 	listener net.Listener
 }
 
-func newWorld(t *testing.T) *world {
+func newFixture(t *testing.T) *fixture {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -39,11 +39,12 @@ func newWorld(t *testing.T) *world {
 			t.Error(err)
 		}
 	})
-	return &world{t, r, l}
+	return &fixture{t, r, l}
 }
 
-// connect returns the client's side of a connection that is served by ready.
-func (w *world) connect(ready func(*Conn), limit time.Duration) net.Conn {
+// connect opens a connection that the reactor serves with onReady, parks it with the given timeout,
+// and returns the client's side.
+func (w *fixture) connect(onReady func(*Conn), timeout time.Duration) net.Conn {
 	w.Helper()
 	client, err := net.Dial("tcp", w.listener.Addr().String())
 	if err != nil {
@@ -54,35 +55,35 @@ func (w *world) connect(ready func(*Conn), limit time.Duration) net.Conn {
 	if err != nil {
 		w.Fatal(err)
 	}
-	c, err := w.Add(server, ready)
+	c, err := w.Add(server, onReady)
 	if err != nil {
 		w.Fatal(err)
 	}
-	c.Park(limit)
+	c.Park(timeout)
 	if err := client.SetDeadline(time.Now().Add(time.Minute)); err != nil {
 		w.Fatal(err)
 	}
 	return client
 }
 
-func (w *world) count() int {
+func (w *fixture) connCount() int {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return len(w.conns)
 }
 
-func (w *world) eventually(what string, ok func() bool) {
+func (w *fixture) eventually(what string, ok func() bool) {
 	w.Helper()
 	tick := time.NewTicker(time.Millisecond)
 	defer tick.Stop()
 	for deadline := time.Now().Add(time.Minute); !ok(); <-tick.C {
 		if time.Now().After(deadline) {
-			w.Fatalf("never happened: %s", what)
+			w.Fatalf("timed out waiting until %s", what)
 		}
 	}
 }
 
-// echo answers with what it reads.
+// echo writes back the data that it reads.
 func echo(c *Conn) {
 	var b [64]byte
 	n, err := c.Read(b[:])
@@ -93,10 +94,10 @@ func echo(c *Conn) {
 		c.Close()
 		return
 	}
-	c.Park(long)
+	c.Park(longTimeout)
 }
 
-func (w *world) exchange(client net.Conn, text string) {
+func (w *fixture) checkEcho(client net.Conn, text string) {
 	w.Helper()
 	got := make([]byte, len(text))
 	if _, err := io.WriteString(client, text); err != nil {
@@ -107,31 +108,31 @@ func (w *world) exchange(client net.Conn, text string) {
 	}
 }
 
-func TestServe(t *testing.T) {
-	w := newWorld(t)
+func TestServesConcurrentConnections(t *testing.T) {
+	w := newFixture(t)
 	clients := make([]net.Conn, 50)
 	for i := range clients {
-		clients[i] = w.connect(echo, long)
+		clients[i] = w.connect(echo, longTimeout)
 	}
-	var all sync.WaitGroup
+	var wg sync.WaitGroup
 	for _, c := range clients {
-		all.Go(func() {
+		wg.Go(func() {
 			for range 200 {
-				w.exchange(c, "hello")
+				w.checkEcho(c, "hello")
 			}
 		})
 	}
-	all.Wait()
+	wg.Wait()
 	for _, c := range clients {
 		c.Close()
 	}
-	w.eventually("the connections are forgotten", func() bool { return w.count() == 0 })
+	w.eventually("all connections are unregistered", func() bool { return w.connCount() == 0 })
 }
 
-// TestEndBehindTheLast: a client may end right behind what it sends last. Both come as
-// one event, and both are told of.
-func TestEndBehindTheLast(t *testing.T) {
-	w := newWorld(t)
+// If a client half-closes right after sending data, epoll reports both in one event. The callback
+// must see both the data and the EOF.
+func TestDataAndEOFInOneEvent(t *testing.T) {
+	w := newFixture(t)
 	client, err := net.Dial("tcp", w.listener.Addr().String())
 	if err != nil {
 		t.Fatal(err)
@@ -149,18 +150,18 @@ func TestEndBehindTheLast(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	c.Park(long)
+	c.Park(longTimeout)
 	if got, err := io.ReadAll(client); err != nil || string(got) != "hello" {
-		t.Errorf("got %q, %v; want what was sent, and an end", got, err)
+		t.Errorf("got %q, %v; want the echoed data followed by EOF", got, err)
 	}
 }
 
-// TestEndOfAnother: an event may be of a connection that is closed, whose number
-// another one has now. That one stays open, and is not asked again and again.
-func TestEndOfAnother(t *testing.T) {
-	w := newWorld(t)
+// A hangup event can belong to a closed connection whose descriptor has been reused. The new
+// connection must stay open and must not be dispatched in a busy loop.
+func TestStaleHangupEventIsIgnored(t *testing.T) {
+	w := newFixture(t)
 	var calls atomic.Int32
-	client := w.connect(func(c *Conn) { calls.Add(1); echo(c) }, long)
+	client := w.connect(func(c *Conn) { calls.Add(1); echo(c) }, longTimeout)
 	w.mu.Lock()
 	for _, c := range w.conns {
 		c.peerClosed.Store(true)
@@ -169,17 +170,17 @@ func TestEndOfAnother(t *testing.T) {
 		}
 	}
 	w.mu.Unlock()
-	w.exchange(client, "hello")
-	if n := calls.Load(); n > 3 { // its own event may come after the message was read
-		t.Errorf("%d calls for one event and one message", n)
+	w.checkEcho(client, "hello")
+	if n := calls.Load(); n > 3 { // the real read event may arrive after the data has been read
+		t.Errorf("got %d callbacks for one stale event and one message, want at most 3", n)
 	}
 }
 
-// TestWhatComesMeanwhile: what arrives while somebody has the connection is told of
-// when it is at rest again.
-func TestWhatComesMeanwhile(t *testing.T) {
-	w := newWorld(t)
-	entered, leave := make(chan struct{}), make(chan struct{})
+// Data that arrives while a connection is owned triggers a callback once the connection is parked
+// again.
+func TestDataReceivedWhileOwnedIsDispatchedAfterPark(t *testing.T) {
+	w := newFixture(t)
+	entered, unblock := make(chan struct{}), make(chan struct{})
 	first := true
 	client := w.connect(func(c *Conn) {
 		if !first {
@@ -191,9 +192,9 @@ func TestWhatComesMeanwhile(t *testing.T) {
 			t.Errorf("got %d, %v", n, err)
 		}
 		close(entered)
-		<-leave
-		c.Park(long)
-	}, long)
+		<-unblock
+		c.Park(longTimeout)
+	}, longTimeout)
 	if _, err := io.WriteString(client, "one"); err != nil {
 		t.Fatal(err)
 	}
@@ -201,7 +202,7 @@ func TestWhatComesMeanwhile(t *testing.T) {
 	if _, err := io.WriteString(client, "two"); err != nil {
 		t.Fatal(err)
 	}
-	w.eventually("it is noticed", func() bool {
+	w.eventually("the read event is recorded", func() bool {
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		for _, c := range w.conns {
@@ -209,37 +210,36 @@ func TestWhatComesMeanwhile(t *testing.T) {
 		}
 		return false
 	})
-	close(leave)
+	close(unblock)
 	got := make([]byte, 3)
 	if _, err := io.ReadFull(client, got); err != nil || string(got) != "two" {
 		t.Errorf("got %q, %v", got, err)
 	}
 }
 
-// TestOthersGoOn: connections whose goroutines wait, and be they many more than there
-// are, hold up no other.
-func TestOthersGoOn(t *testing.T) {
-	w := newWorld(t)
+// Blocked callbacks do not hold up other connections, even if they far outnumber the workers.
+func TestBlockedCallbacksDoNotStallOtherConnections(t *testing.T) {
+	w := newFixture(t)
 	release := make(chan struct{})
 	var waiting atomic.Int32
-	const many = 300
-	for range many {
+	const blockedConns = 300
+	for range blockedConns {
 		client := w.connect(func(c *Conn) {
 			waiting.Add(1)
 			<-release
 			c.Close()
-		}, long)
+		}, longTimeout)
 		if _, err := io.WriteString(client, "x"); err != nil {
 			t.Fatal(err)
 		}
 	}
-	w.eventually("all wait", func() bool { return waiting.Load() == many })
-	w.exchange(w.connect(echo, long), "hello")
+	w.eventually("all callbacks are blocked", func() bool { return waiting.Load() == blockedConns })
+	w.checkEcho(w.connect(echo, longTimeout), "hello")
 	close(release)
 }
 
-func TestExpiry(t *testing.T) {
-	w := newWorld(t)
+func TestParkTimesOut(t *testing.T) {
+	w := newFixture(t)
 	var expired atomic.Bool
 	client := w.connect(func(c *Conn) {
 		expired.Store(c.Expired())
@@ -250,45 +250,45 @@ func TestExpiry(t *testing.T) {
 	}
 }
 
-// TestExpire: anybody may end a connection's rest, but nobody what it does.
-func TestExpire(t *testing.T) {
-	w := newWorld(t)
-	leave, all := make(chan struct{}), make(chan *Conn, 9)
+// Expire times out a parked connection, but has no effect on an owned one.
+func TestExpireAffectsOnlyParkedConnections(t *testing.T) {
+	w := newFixture(t)
+	unblock, busyConns := make(chan struct{}), make(chan *Conn, 9)
 	busy := w.connect(func(c *Conn) {
-		all <- c
-		<-leave
+		busyConns <- c
+		<-unblock
 		echo(c)
-	}, long)
+	}, longTimeout)
 	if _, err := io.WriteString(busy, "hello"); err != nil {
 		t.Fatal(err)
 	}
-	if (<-all).Expire() {
+	if (<-busyConns).Expire() {
 		t.Error("a busy connection expired")
 	}
-	close(leave)
+	close(unblock)
 	if _, err := io.ReadFull(busy, make([]byte, 5)); err != nil {
 		t.Error(err)
 	}
-	one := make(chan *Conn, 1)
+	idleConns := make(chan *Conn, 1)
 	idle := w.connect(func(c *Conn) {
 		if c.Expired() {
 			c.Close()
 			return
 		}
-		one <- c
+		idleConns <- c
 		echo(c)
-	}, long)
-	w.exchange(idle, "hello")
-	c := <-one
-	w.eventually("it is at rest, and can be ended", c.Expire)
+	}, longTimeout)
+	w.checkEcho(idle, "hello")
+	c := <-idleConns
+	w.eventually("the connection is parked and Expire succeeds", c.Expire)
 	if _, err := idle.Read(make([]byte, 1)); !errors.Is(err, io.EOF) {
-		t.Errorf("got %v, want the end", err)
+		t.Errorf("got %v, want EOF", err)
 	}
 }
 
-// TestDetach: what is taken from the reactor works on by itself, and is not watched.
-func TestDetach(t *testing.T) {
-	w := newWorld(t)
+// A detached connection keeps working as a net.Conn and is no longer watched by the reactor.
+func TestDetachedConnectionKeepsWorking(t *testing.T) {
+	w := newFixture(t)
 	detached := make(chan net.Conn, 1)
 	client := w.connect(func(c *Conn) {
 		conn, err := c.Detach()
@@ -296,7 +296,7 @@ func TestDetach(t *testing.T) {
 			t.Error(err)
 		}
 		detached <- conn
-	}, long)
+	}, longTimeout)
 	if _, err := io.WriteString(client, "hello"); err != nil {
 		t.Fatal(err)
 	}
@@ -306,34 +306,35 @@ func TestDetach(t *testing.T) {
 	if _, err := io.ReadFull(conn, got); err != nil || !bytes.Equal(got, []byte("hello")) {
 		t.Errorf("got %q, %v", got, err)
 	}
-	if n := w.count(); n != 0 {
-		t.Errorf("%d connections are watched", n)
+	if n := w.connCount(); n != 0 {
+		t.Errorf("got %d registered connections, want 0", n)
 	}
 }
 
-func TestOnlySockets(t *testing.T) {
-	w := newWorld(t)
+func TestAddRejectsConnectionWithoutSocket(t *testing.T) {
+	w := newFixture(t)
 	server, other := net.Pipe()
 	defer other.Close()
 	if _, err := w.Add(server, echo); err == nil {
-		t.Error("a pipe has no socket")
+		t.Error("Add accepted a net.Pipe, which has no file descriptor")
 	}
 	server.Close()
 }
 
-// TestClose cuts off who does not read.
+// Close must return even if clients keep their connections open, which the fixture's cleanup
+// checks. It must also work on a reactor without connections.
 func TestClose(t *testing.T) {
-	w := newWorld(t)
+	w := newFixture(t)
 	clients := make([]net.Conn, 20)
 	for i := range clients {
-		clients[i] = w.connect(echo, long)
-		w.exchange(clients[i], "hello")
+		clients[i] = w.connect(echo, longTimeout)
+		w.checkEcho(clients[i], "hello")
 	}
 	r, err := Open()
 	if err != nil {
 		t.Fatal(err)
 	}
 	if err := r.Close(); err != nil {
-		t.Errorf("one without connections: %v", err)
+		t.Errorf("close a reactor without connections: %v", err)
 	}
 }

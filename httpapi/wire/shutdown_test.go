@@ -11,16 +11,18 @@ import (
 	"forebay/appliance/testenv/sim"
 )
 
-// onBothPaths runs test for the event loop on real time, and for net/http on virtual time.
+// onBothPaths runs test twice: with the event loop in real time, and with only net/http in virtual
+// time.
 func onBothPaths(t *testing.T, test func(t *testing.T)) {
 	t.Run("event_loop", test)
 	t.Run("net_http", func(t *testing.T) { sim.Run(t, test) })
 }
 
-// startWithConnection starts a server for the path that t runs on, and returns once it has accepted a connection.
-func startWithConnection(t *testing.T, linger time.Duration) (*Server, net.Conn) {
+// startWithConnection starts a server and returns once it has accepted a connection. The event loop
+// is disabled if t runs in a simulation.
+func startWithConnection(t *testing.T, idleGrace time.Duration) (*Server, net.Conn) {
 	t.Helper()
-	s := newServer(io.Discard, func(c *Config, _ *Limits) { c.NoEventLoop, c.ShutdownIdleGrace = sim.NetworkOf(t) != nil, linger })
+	s := newServer(io.Discard, func(c *Config, _ *Limits) { c.NoEventLoop, c.ShutdownIdleGrace = sim.NetworkOf(t) != nil, idleGrace })
 	l, served := sim.Listen(t), make(chan error, 1)
 	go func() { served <- s.Serve(l) }()
 	t.Cleanup(func() {
@@ -35,7 +37,8 @@ func startWithConnection(t *testing.T, linger time.Duration) (*Server, net.Conn)
 	return s, conn
 }
 
-// beginShutdown returns once the shutdown has begun. The function that it returns waits for the end.
+// beginShutdown starts Shutdown in the background and returns once it has begun. The returned
+// function waits for Shutdown to finish.
 func beginShutdown(t *testing.T, s *Server) (wait func()) {
 	stopped := make(chan error, 1)
 	go func() { stopped <- s.Shutdown(t.Context()) }()
@@ -60,28 +63,28 @@ func checkLastResponse(t *testing.T, conn net.Conn, text string) {
 	}
 }
 
-// TestShutdownDoesNotWaitForReserve: a connection that has sent nothing delays a shutdown by Config.Linger, and not by
-// its read timeout.
-func TestShutdownDoesNotWaitForReserve(t *testing.T) {
+// A connection that has sent nothing delays shutdown by Config.ShutdownIdleGrace, not by its read
+// timeout.
+func TestShutdownClosesUnusedConnectionAfterGracePeriod(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
-		const linger = 2*shutdownPollInterval + time.Millisecond
-		s, conn := startWithConnection(t, linger)
+		const idleGrace = 2*shutdownPollInterval + time.Millisecond
+		s, conn := startWithConnection(t, idleGrace)
 		start := time.Now()
 		wait := beginShutdown(t, s)
 		if _, err := conn.Read(make([]byte, 1)); err != io.EOF {
 			t.Fatalf("got %v, want the connection to be closed", err)
 		}
 		wait()
-		want := linger + shutdownPollInterval
-		if took := time.Since(start); took < want || took > want && sim.NetworkOf(t) != nil {
-			t.Errorf("the shutdown took %v, want %v", took, want)
+		want := idleGrace + shutdownPollInterval
+		if elapsed := time.Since(start); elapsed < want || elapsed > want && sim.NetworkOf(t) != nil {
+			t.Errorf("the shutdown took %v, want %v", elapsed, want)
 		}
 	})
 }
 
-// TestShutdownServesRequestsWhileItLingers: a request may be on its way when the shutdown begins.
-func TestShutdownServesRequestsWhileItLingers(t *testing.T) {
-	for _, path := range []string{"plain", "other"} {
+// A request that is in transit when shutdown begins must still be served.
+func TestShutdownServesRequestsDuringGracePeriod(t *testing.T) {
+	for _, path := range []string{"fast", "other"} {
 		t.Run(path, func(t *testing.T) {
 			onBothPaths(t, func(t *testing.T) {
 				s, conn := startWithConnection(t, time.Hour)
@@ -93,17 +96,16 @@ func TestShutdownServesRequestsWhileItLingers(t *testing.T) {
 	}
 }
 
-// TestSlowRequestMovesToNetHTTPDuringShutdown: net/http still takes connections from the event loop after the listener
-// is closed.
+// The event loop can still hand connections off to net/http after the listener is closed.
 func TestSlowRequestMovesToNetHTTPDuringShutdown(t *testing.T) {
 	s, conn := startWithConnection(t, time.Hour)
 	wait := beginShutdown(t, s)
 	s.acceptLoopWG.Wait()
-	waiting, _ := s.idleConns()
-	if _, err := io.WriteString(conn, "POST /plain HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\na"); err != nil {
+	idle, _ := s.idleConns()
+	if _, err := io.WriteString(conn, "POST /fast HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\na"); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the connection leaves the event loop", func() bool { return waiting[0].conn.idle.socket.Load() == nil })
+	eventually(t, "the connection leaves the event loop", func() bool { return idle[0].conn.idle.socket.Load() == nil })
 	checkLastResponse(t, conn, "b")
 	wait()
 }

@@ -8,10 +8,11 @@ import (
 	"time"
 )
 
-// Reactor takes no connections where there is no epoll, so that net/http serves all of them.
+// Reactor is a stub for platforms without epoll. Add always fails, so net/http serves every
+// connection.
 type Reactor struct{}
 
-// Conn only lets the callers compile: none is ever made.
+// Conn is a stub that lets callers compile. No Conn is ever created on these platforms.
 type Conn struct{ net.Conn }
 
 func Open() (*Reactor, error)                             { return &Reactor{}, nil }
