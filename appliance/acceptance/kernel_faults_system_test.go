@@ -20,13 +20,14 @@ import (
 )
 
 // TestClusterSurvivesKernelFaults injects the faults that the cluster simulation cannot: a frozen
-// process, a link that works in one direction only, packet loss and a stalled disk. The cluster has
-// to keep taking changes, to lose none of them, and to hold a greedy account to its plan.
+// process, a link that works in one direction only, packet loss and a stalled disk. The cluster
+// must keep accepting Raft writes, lose none of them, and enforce the plan of an account that
+// exceeds it.
 func TestClusterSurvivesKernelFaults(t *testing.T) {
 	t.Parallel()
 	const window, rate, burst = 10 * time.Second, 100, 20
-	c := startMachines(t, "FOREBAY_RATE_LIMITING_WINDOW="+window.String(),
-		"FOREBAY_RATE_LIMITING_WITHOUT_QUORUM=reject", // so that no node adds its own share
+	c := startNamespacedCluster(t, "FOREBAY_RATE_LIMITING_WINDOW="+window.String(),
+		"FOREBAY_RATE_LIMITING_WITHOUT_QUORUM=reject", // so that a node without quorum does not add a local share
 		fmt.Sprintf("FOREBAY_RATE_LIMITING_PLANS={tight: {requests_per_minute: %d, burst: %d, concurrent: 50}}", rate, burst))
 	key := appliancetest.EnsureAccount(t, c.admins[1], "greedy", "tight")
 	accepted := appliancetest.NewAcceptanceLog()
@@ -43,11 +44,11 @@ func TestClusterSurvivesKernelFaults(t *testing.T) {
 	t.Log("the leader is frozen")
 	leader, followers := c.awaitLeader()
 	c.nodes[leader].Signal(syscall.SIGSTOP)
-	c.awaitChange(followers...)
+	c.awaitWriteAccepted(followers...)
 	c.nodes[leader].Signal(syscall.SIGCONT)
 	c.awaitConvergence()
 
-	t.Log("the leader receives packets, but those that it sends are lost")
+	t.Log("the leader receives packets, but its outgoing packets are lost")
 	leader, followers = c.awaitLeader()
 	for _, n := range followers {
 		c.network.Cut(leader, n)
@@ -55,14 +56,14 @@ func TestClusterSurvivesKernelFaults(t *testing.T) {
 	if c.network.Ping(leader, followers[0]) {
 		t.Error("the link still works")
 	}
-	c.awaitChange(followers...)
+	c.awaitWriteAccepted(followers...)
 	c.network.Heal()
 	c.awaitConvergence()
 
 	t.Log("30 % of all packets are lost")
 	c.network.DropPackets(30)
 	appliancetest.Eventually(t, time.Minute, "100 packets are lost", func() bool { return c.network.DroppedPackets() >= 100 })
-	c.awaitChange(1, 2, 3)
+	c.awaitWriteAccepted(1, 2, 3)
 	c.network.Heal()
 	c.awaitConvergence()
 
@@ -73,7 +74,7 @@ func TestClusterSurvivesKernelFaults(t *testing.T) {
 		status, _ := c.nodes[leader].Target().Get("/readyz", new(any))
 		return disk.StalledSyncs() > 0 && status == http.StatusServiceUnavailable
 	})
-	c.awaitChange(followers...)
+	c.awaitWriteAccepted(followers...)
 	disk.End()
 	c.nodes[leader].WaitUntilReady(time.Minute)
 	c.awaitConvergence()
@@ -86,23 +87,23 @@ func TestClusterSurvivesKernelFaults(t *testing.T) {
 	must(t, "check the limit", accepted.CheckRateLimit(window, rate, burst))
 }
 
-// machines are three nodes, each a process in a network namespace of its own.
-type machines struct {
+// namespacedCluster is a cluster of three processes, each in its own network namespace.
+type namespacedCluster struct {
 	t       *testing.T
 	network *appliancetest.Network
 	nodes   map[int]*appliancetest.Process
 	admins  map[int]appliancetest.Admin
 
-	attempts int      // to create an account
-	created  []string // the accounts whose creation was acknowledged
+	attempts int      // number of attempts to create an account
+	created  []string // IDs of the accounts whose creation was acknowledged
 }
 
-func startMachines(t *testing.T, settings ...string) *machines {
-	c := &machines{t: t, network: appliancetest.NewNetwork(t, 3),
+func startNamespacedCluster(t *testing.T, settings ...string) *namespacedCluster {
+	c := &namespacedCluster{t: t, network: appliancetest.NewNetwork(t, 3),
 		nodes: map[int]*appliancetest.Process{}, admins: map[int]appliancetest.Admin{}}
 	certs := t.TempDir()
 	_, err := peernet.GenerateCertificates(certs, certs, []uint16{1, 2, 3})
-	must(t, "make certificates", err)
+	must(t, "generate certificates", err)
 	address := func(n int) string { return c.network.Address(n) + ":7000" }
 	for n := 1; n <= 3; n++ {
 		cert, key := peernet.NodeFiles(uint16(n))
@@ -121,17 +122,17 @@ func startMachines(t *testing.T, settings ...string) *machines {
 	for _, p := range c.nodes {
 		p.WaitUntilReady(time.Minute)
 	}
-	awaitVotes(t, c.nodes[1], c.nodes[2], c.nodes[3])
+	awaitAllVoters(t, c.nodes[1], c.nodes[2], c.nodes[3])
 	return c
 }
 
-// awaitLeader waits until all nodes name the same leader.
-func (c *machines) awaitLeader() (leader int, followers []int) {
+// awaitLeader waits until all nodes report the same leader.
+func (c *namespacedCluster) awaitLeader() (leader int, followers []int) {
 	c.t.Helper()
 	appliancetest.Eventually(c.t, time.Minute, "all nodes agree on a leader", func() bool {
 		leaders := map[int]bool{}
 		for _, admin := range c.admins {
-			status, _ := admin.Cluster(c.t.Context()) // names no leader after an error
+			status, _ := admin.Cluster(c.t.Context()) // after an error, status.Leader is 0
 			leader = int(status.Leader)
 			leaders[leader] = true
 		}
@@ -140,10 +141,10 @@ func (c *machines) awaitLeader() (leader int, followers []int) {
 	return leader, slices.DeleteFunc([]int{1, 2, 3}, func(n int) bool { return n == leader })
 }
 
-// awaitChange waits until one of these nodes acknowledges the creation of an account.
-func (c *machines) awaitChange(nodes ...int) {
+// awaitWriteAccepted waits until one of the given nodes acknowledges the creation of an account.
+func (c *namespacedCluster) awaitWriteAccepted(nodes ...int) {
 	c.t.Helper()
-	appliancetest.Eventually(c.t, time.Minute, "the cluster takes a change", func() bool {
+	appliancetest.Eventually(c.t, time.Minute, "the cluster accepts a write", func() bool {
 		ctx, cancel := context.WithTimeout(c.t.Context(), 5*time.Second)
 		defer cancel()
 		c.attempts++ // an attempt without a response may have succeeded, so each has its own ID
@@ -156,10 +157,11 @@ func (c *machines) awaitChange(nodes ...int) {
 	})
 }
 
-// awaitConvergence waits until every node has every acknowledged change, including a new one.
-func (c *machines) awaitConvergence() {
+// awaitConvergence creates another account and waits until every node has all acknowledged
+// accounts.
+func (c *namespacedCluster) awaitConvergence() {
 	c.t.Helper()
-	c.awaitChange(1, 2, 3)
+	c.awaitWriteAccepted(1, 2, 3)
 	for n, admin := range c.admins {
 		appliancetest.Eventually(c.t, time.Minute, fmt.Sprintf("node %d has all accounts", n), func() bool {
 			accounts, _ := admin.Accounts(c.t.Context()) // empty after an error

@@ -11,9 +11,9 @@ import (
 	"forebay/raftstate/limiter"
 )
 
-// A node holds a lease for each account that it has been serving, so these accounts do not notice
-// an election. An account that the node has not seen yet waits for the new leader, and is not
-// rejected.
+// A node holds a rate limit lease for each account that it has been serving, so an election does
+// not delay those accounts. A request of an account without a lease waits for the new leader and is
+// not rejected.
 func TestActiveAccountsDoNotWaitForAnElection(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)
@@ -29,26 +29,26 @@ func TestActiveAccountsDoNotWaitForAnElection(t *testing.T) {
 			}
 			return time.Since(start)
 		}
-		const interval = 200 * time.Millisecond // 300 a minute, of the 1,000 that the plan allows
-		var usual time.Duration
+		const interval = 200 * time.Millisecond // 300 per minute; the plan allows 1,000
+		var baseline time.Duration
 		for range 50 {
-			usual = responseTime(active)
+			baseline = responseTime(active)
 			time.Sleep(interval)
 		}
 
-		// To the other nodes, this is a machine that has lost power.
+		// To the other nodes, the isolated leader looks like a machine that has lost power.
 		sim.NetworkOf(t).Isolate(appliancetest.HostName(leader))
 		defer sim.NetworkOf(t).Heal()
-		var waiting sync.WaitGroup
-		defer waiting.Wait()
-		waiting.Go(func() {
-			if took := responseTime(idle); took < 500*time.Millisecond || took >= limiter.WaitTimeout {
-				t.Errorf("the idle account waited %v, want the time of an election", took)
+		var idleClient sync.WaitGroup
+		defer idleClient.Wait()
+		idleClient.Go(func() {
+			if elapsed := responseTime(idle); elapsed < 500*time.Millisecond || elapsed >= limiter.WaitTimeout {
+				t.Errorf("the idle account waited %v, want the duration of an election", elapsed)
 			}
 		})
 		for i := range 25 {
-			if took := responseTime(active); took > usual {
-				t.Errorf("request %d of the active account took %v, and %v before the election", i, took, usual)
+			if elapsed := responseTime(active); elapsed > baseline {
+				t.Errorf("request %d of the active account took %v, want at most %v as before the election", i, elapsed, baseline)
 			}
 			time.Sleep(interval)
 		}

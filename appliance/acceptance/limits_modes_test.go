@@ -18,263 +18,261 @@ import (
 	"forebay/raftstate/account"
 )
 
-// sendUntil sends messages of a key to a node until an answer is not 202, at most
-// n, and returns how many were and that answer.
-func sendUntil(t *testing.T, node *appliancetest.Node, key string, n int) (taken int, last limitedAnswer) {
+// sendUntilRejected submits up to n messages with the API key and stops at the first response other
+// than 202. It returns the number of accepted messages and the last response.
+func sendUntilRejected(t *testing.T, node *appliancetest.Node, key string, n int) (accepted int, last limitResponse) {
 	t.Helper()
-	for taken < n {
-		if last, _ = submitAs(t, node, key, "/v1/messages", "application/json", storeBody); last.status != http.StatusAccepted {
-			return taken, last
+	for accepted < n {
+		if last, _ = requestWithKey(t, node, key, "/v1/messages", "application/json", archiveMessageJSON); last.status != http.StatusAccepted {
+			return accepted, last
 		}
-		taken++
+		accepted++
 	}
-	return taken, last
+	return accepted, last
 }
 
-// TestClusterRefusesWithoutQuorum: rate_limiting.without_quorum: refuse. A node
-// that is left alone takes nothing, whatever it holds, and says 503 and not 429;
-// with the others back it goes on.
-func TestClusterRefusesWithoutQuorum(t *testing.T) {
+// With rate_limiting.without_quorum set to reject, a node that has lost quorum rejects all
+// messages, even if its lease has tokens left. It responds with 503, not 429, and accepts messages
+// again once the other nodes are back.
+func TestClusterRejectsWithoutQuorum(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		c := appliancetest.StartCluster(t, 3, withLimits(time.Hour, account.Plan{RequestsPerMinute: 1000, Burst: 1000, Concurrent: 30}),
+		c := appliancetest.StartCluster(t, 3, withSmallPlan(time.Hour, account.Plan{RequestsPerMinute: 1000, Burst: 1000, Concurrent: 30}),
 			func(c *config.Config) { c.RateLimiting.WithoutQuorum = "reject" })
-		key := smallAccount(t, c.Nodes[c.Leader()])
+		key := ensureSmallAccount(t, c.Nodes[c.Leader()])
 		c.WaitForKey(key)
-		alone := c.Followers()[0]
-		n := c.Nodes[alone]
-		if taken, last := sendUntil(t, n, key, 5); taken != 5 {
-			t.Fatalf("with the group: %d of 5 taken, then %d %s", taken, last.status, last.Code)
+		survivor := c.Followers()[0]
+		n := c.Nodes[survivor]
+		if accepted, last := sendUntilRejected(t, n, key, 5); accepted != 5 {
+			t.Fatalf("with quorum: %d of 5 accepted, then %d %s", accepted, last.status, last.Code)
 		}
-		// Else that it refuses would say nothing.
-		appliancetest.Eventually(t, time.Minute, "the node holds something", func() bool {
-			held, err := n.Admin.Limits(t.Context(), "small")
+		// Without tokens, the node would reject messages whatever the setting is.
+		appliancetest.Eventually(t, time.Minute, "the node has leased tokens", func() bool {
+			view, err := n.Admin.Limits(t.Context(), "small")
 			must(t, "show the limits", err)
-			return slices.ContainsFunc(held.Leases, func(h limits.LeaseView) bool { return h.Node == alone && h.Tokens > 0 })
+			return slices.ContainsFunc(view.Leases, func(lease limits.LeaseView) bool { return lease.Node == survivor && lease.Tokens > 0 })
 		})
-		gone := []uint16{}
+		stopped := []uint16{}
 		for _, node := range []uint16{1, 2, 3} {
-			if node != alone {
-				gone = append(gone, node)
+			if node != survivor {
+				stopped = append(stopped, node)
 				c.Stop(node)
 			}
 		}
-		appliancetest.Eventually(t, time.Minute, "the node that is left refuses", func() bool {
-			a, _ := submitAs(t, n, key, "/v1/messages", "application/json", storeBody)
-			return a.status != http.StatusAccepted
+		appliancetest.Eventually(t, time.Minute, "the surviving node rejects messages", func() bool {
+			resp, _ := requestWithKey(t, n, key, "/v1/messages", "application/json", archiveMessageJSON)
+			return resp.status != http.StatusAccepted
 		})
 		for range 20 {
-			a, text := submitAs(t, n, key, "/v1/messages", "application/json", storeBody)
-			if a.status != http.StatusServiceUnavailable || a.Code != "unavailable" || a.header.Get("Retry-After") == "" {
-				t.Fatalf("without the group: got %d %s, want 503 unavailable", a.status, text)
+			resp, text := requestWithKey(t, n, key, "/v1/messages", "application/json", archiveMessageJSON)
+			if resp.status != http.StatusServiceUnavailable || resp.Code != "unavailable" || resp.header.Get("Retry-After") == "" {
+				t.Fatalf("without quorum: got %d %s, want 503 unavailable", resp.status, text)
 			}
 		}
-		wantReadiness(t, n, http.StatusServiceUnavailable, "unready")
-		c.Start(gone...)
-		appliancetest.Eventually(t, time.Minute, "with the group back it takes again", func() bool {
-			a, _ := submitAs(t, n, key, "/v1/messages", "application/json", storeBody)
-			return a.status == http.StatusAccepted
+		awaitReadiness(t, n, http.StatusServiceUnavailable, "unready")
+		c.Start(stopped...)
+		appliancetest.Eventually(t, time.Minute, "the node accepts messages after quorum is restored", func() bool {
+			resp, _ := requestWithKey(t, n, key, "/v1/messages", "application/json", archiveMessageJSON)
+			return resp.status == http.StatusAccepted
 		})
-		wantReadiness(t, n, http.StatusOK, "ready")
+		awaitReadiness(t, n, http.StatusOK, "ready")
 	})
 }
 
-// wantReadiness waits for what /readyz says to a load balancer.
-func wantReadiness(t *testing.T, n *appliancetest.Node, status int, word string) {
+// awaitReadiness waits until /readyz returns the given HTTP status code and readiness state.
+func awaitReadiness(t *testing.T, n *appliancetest.Node, statusCode int, state string) {
 	t.Helper()
-	appliancetest.Eventually(t, time.Minute, fmt.Sprintf("/readyz says %d %s", status, word), func() bool {
+	appliancetest.Eventually(t, time.Minute, fmt.Sprintf("/readyz returns %d %s", statusCode, state), func() bool {
 		got, r := readiness(t, n)
-		return got == status && r.Status == word
+		return got == statusCode && r.Status == state
 	})
 }
 
-// TestLimitsSwitchedOffAndOn: rate_limiting.enabled while the appliance runs. Off,
-// nothing is limited and no answer speaks of limits; on again, what was spent before
-// still counts.
-func TestLimitsSwitchedOffAndOn(t *testing.T) {
+// A reload can change rate_limiting.enabled. While rate limiting is disabled, no request is limited
+// and responses have no RateLimit headers. When it is enabled again, earlier usage still counts.
+func TestRateLimitingCanBeToggledByReload(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const limit = 5
 		text := fmt.Sprintf("rate_limiting: {enabled: %%v, window: 1h, plans: {small: {requests_per_minute: %d, burst: %[1]d, concurrent: 9}}}\n", limit)
 		f := appliancetest.NewConfigFile(t, fmt.Sprintf(text, true))
 		n := appliancetest.StartFromFile(t, f, func(o *appliance.Options) { o.DisableFileWatch = true })
-		key := smallAccount(t, n)
-		if taken, last := sendUntil(t, n, key, limit+1); taken != limit || last.status != http.StatusTooManyRequests {
-			t.Fatalf("%d taken, then %d, want %d and 429", taken, last.status, limit)
+		key := ensureSmallAccount(t, n)
+		if accepted, last := sendUntilRejected(t, n, key, limit+1); accepted != limit || last.status != http.StatusTooManyRequests {
+			t.Fatalf("%d accepted, then %d, want %d and 429", accepted, last.status, limit)
 		}
-		set := func(on bool, mode string) {
+		setEnabled := func(enabled bool, mode string) {
 			t.Helper()
-			f.Write(fmt.Sprintf(text, on))
+			f.Write(fmt.Sprintf(text, enabled))
 			if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied {
 				t.Fatalf("reload: %+v", r)
 			}
-			if _, text := submitAs(t, n, key, "/v1/limits", "", ""); !strings.Contains(text, `"mode":"`+mode+`"`) {
+			if _, text := requestWithKey(t, n, key, "/v1/limits", "", ""); !strings.Contains(text, `"mode":"`+mode+`"`) {
 				t.Errorf("GET /v1/limits: %s, want mode %s", text, mode)
 			}
 		}
-		set(false, "off")
-		if taken, last := sendUntil(t, n, key, 4*limit); taken != 4*limit || len(last.header["Ratelimit"]) > 0 || len(last.header["Ratelimit-Policy"]) > 0 {
-			t.Errorf("switched off: %d taken, then %d with %v", taken, last.status, last.header)
+		setEnabled(false, "off")
+		if accepted, last := sendUntilRejected(t, n, key, 4*limit); accepted != 4*limit || len(last.header["Ratelimit"]) > 0 || len(last.header["Ratelimit-Policy"]) > 0 {
+			t.Errorf("rate limiting disabled: %d accepted, then %d with %v", accepted, last.status, last.header)
 		}
-		set(true, "enforce")
-		if a, text := submitAs(t, n, key, "/v1/messages", "application/json", storeBody); a.status != http.StatusTooManyRequests {
-			t.Errorf("on again: got %d %s, want 429: what was spent counts", a.status, text)
+		setEnabled(true, "enforce")
+		if resp, text := requestWithKey(t, n, key, "/v1/messages", "application/json", archiveMessageJSON); resp.status != http.StatusTooManyRequests {
+			t.Errorf("rate limiting enabled again: got %d %s, want 429 because earlier usage counts", resp.status, text)
 		}
 	})
 }
 
-// TestShadowRefusesNothing: scenario 27, over HTTP. A plan of mode shadow counts
-// what it would refuse, and refuses nothing.
-func TestShadowRefusesNothing(t *testing.T) {
+// A plan in shadow mode counts the messages that exceed its limits, but rejects none of them.
+func TestShadowModeRejectsNothing(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		const limit, sent, inBatch = 5, 20, 10
-		n := appliancetest.Start(t, withLimits(time.Hour, account.Plan{RequestsPerMinute: limit, Burst: limit, Concurrent: 2, Mode: "shadow"}))
-		key := smallAccount(t, n)
+		const limit, sent, batchSize = 5, 20, 10
+		n := appliancetest.Start(t, withSmallPlan(time.Hour, account.Plan{RequestsPerMinute: limit, Burst: limit, Concurrent: 2, Mode: "shadow"}))
+		key := ensureSmallAccount(t, n)
 		for i := range sent {
-			if a, text := submitAs(t, n, key, "/v1/messages", "application/json", storeBody); a.status != http.StatusAccepted {
-				t.Fatalf("message %d: got %d %s", i+1, a.status, text)
+			if resp, text := requestWithKey(t, n, key, "/v1/messages", "application/json", archiveMessageJSON); resp.status != http.StatusAccepted {
+				t.Fatalf("message %d: got %d %s", i+1, resp.status, text)
 			}
 		}
-		_, text := submitAs(t, n, key, "/v1/messages/batch", "application/x-ndjson", strings.Repeat(storeBody+"\n", inBatch))
-		if got := strings.Count(text, `"status":"accepted"`); got != inBatch {
-			t.Errorf("%d of %d lines accepted:\n%s", got, inBatch, text)
+		_, text := requestWithKey(t, n, key, "/v1/messages/batch", "application/x-ndjson", strings.Repeat(archiveMessageJSON+"\n", batchSize))
+		if got := strings.Count(text, `"status":"accepted"`); got != batchSize {
+			t.Errorf("%d of %d lines accepted:\n%s", got, batchSize, text)
 		}
-		if _, text := submitAs(t, n, key, "/v1/limits", "application/json", ""); !strings.Contains(text, `"mode":"shadow"`) {
+		if _, text := requestWithKey(t, n, key, "/v1/limits", "application/json", ""); !strings.Contains(text, `"mode":"shadow"`) {
 			t.Errorf("GET /v1/limits: %s", text)
 		}
 		v, err := n.Admin.Limits(t.Context(), "small")
 		must(t, "show the limits", err)
-		// The group tells a moment later of messages for which the node did not know.
-		want := float64(sent + inBatch - limit)
-		appliancetest.Eventually(t, time.Minute, "what is over the limit has been counted", func() bool { return decisions(t, n, "shadow") >= want })
-		if over := decisions(t, n, "shadow"); !v.Shadow || over != want {
-			t.Errorf("shadow %v, %v counted as over the limit of %d messages, want %v", v.Shadow, over, limit, want)
+		// If the node could not decide locally, a message is counted shortly afterward, when the
+		// cluster responds.
+		want := float64(sent + batchSize - limit)
+		appliancetest.Eventually(t, time.Minute, "the messages over the limit are counted", func() bool { return limiterDecisions(t, n, "shadow") >= want })
+		if overLimit := limiterDecisions(t, n, "shadow"); !v.Shadow || overLimit != want {
+			t.Errorf("shadow %v, %v counted as over the limit of %d messages, want %v", v.Shadow, overLimit, limit, want)
 		}
-		if got := decisions(t, n, "rate") + decisions(t, n, "burst") + decisions(t, n, "concurrent"); got != 0 {
-			t.Errorf("%v refused", got)
+		if got := limiterDecisions(t, n, "rate") + limiterDecisions(t, n, "burst") + limiterDecisions(t, n, "concurrent"); got != 0 {
+			t.Errorf("%v messages were rejected, want 0", got)
 		}
 	})
 }
 
-// decisions is what a node's metrics say of its limiter's decisions.
-func decisions(t *testing.T, n *appliancetest.Node, outcome string) float64 {
+// limiterDecisions returns the node's count of rate limiter decisions with the given outcome.
+func limiterDecisions(t *testing.T, n *appliancetest.Node, outcome string) float64 {
 	t.Helper()
 	return n.Metric(`forebay_limiter_decisions_total{outcome="` + outcome + `"}`)
 }
 
-// withinASecond runs change, which returns when the change is in force on every node, and fails
-// the test if that takes more than a second.
-func withinASecond(t *testing.T, what string, change func()) {
+// checkAppliedWithinSecond fails the test if change takes more than a second. change must not
+// return before its change is in effect on every node.
+func checkAppliedWithinSecond(t *testing.T, what string, change func()) {
 	t.Helper()
-	began := time.Now()
+	start := time.Now()
 	change()
-	if took := time.Since(began); took > time.Second {
-		t.Errorf("%s: in force on all nodes after %v, want at most 1s", what, took)
+	if elapsed := time.Since(start); elapsed > time.Second {
+		t.Errorf("%s: in effect on all nodes after %v, want at most 1s", what, elapsed)
 	}
 }
 
-// TestClusterPlanChangesEverywhere: an account is put on another plan, and every
-// node holds it to that within a second. A lowered one holds from the first message
-// on a node that knows of it, though the node had much in stock, and nothing is
-// forgotten that was spent. (The bucket of a burst that was used up fills at the new
-// pace, here 500/s.)
-func TestClusterPlanChangesEverywhere(t *testing.T) {
+// When an account moves to another plan, every node enforces the new plan within a second. A lower
+// plan applies to the first message after a node has learned of the change, even if the node has
+// many leased tokens left, and earlier usage still counts. (An empty burst bucket refills at the
+// new plan's rate, here 500/s.)
+func TestPlanChangeReachesAllNodesWithinSecond(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		c := appliancetest.StartCluster(t, 3, withLimits(time.Minute, account.Plan{RequestsPerMinute: 9, Burst: 9, Concurrent: 30}), func(c *config.Config) {
+		c := appliancetest.StartCluster(t, 3, withSmallPlan(time.Minute, account.Plan{RequestsPerMinute: 9, Burst: 9, Concurrent: 30}), func(c *config.Config) {
 			c.RateLimiting.Plans["large"] = account.Plan{RequestsPerMinute: 30000, Burst: 3000, Concurrent: 30, HighestPriority: "critical", Mode: "enforce"}
 		})
-		key := smallAccount(t, c.Nodes[c.Leader()])
+		key := ensureSmallAccount(t, c.Nodes[c.Leader()])
 		c.WaitForKey(key)
-		by := c.Followers()[0]
-		for number, n := range c.Nodes { // warm and used up everywhere
-			if _, last := sendUntil(t, n, key, 20); last.status != http.StatusTooManyRequests {
-				t.Fatalf("node %d: got %d %s, want the small plan to be used up", number, last.status, last.Code)
+		follower := c.Followers()[0]
+		for nodeID, n := range c.Nodes { // exhaust the plan on every node
+			if _, last := sendUntilRejected(t, n, key, 20); last.status != http.StatusTooManyRequests {
+				t.Fatalf("node %d: got %d %s, want the small plan to be exhausted", nodeID, last.status, last.Code)
 			}
 		}
-		onPlan := func(n *appliancetest.Node, tier string) bool {
-			_, text := submitAs(t, n, key, "/v1/limits", "", "")
-			return strings.Contains(text, `"plan":"`+tier+`"`)
+		onPlan := func(n *appliancetest.Node, plan string) bool {
+			_, text := requestWithKey(t, n, key, "/v1/limits", "", "")
+			return strings.Contains(text, `"plan":"`+plan+`"`)
 		}
-		change := func(tier string, holds func(number uint16, n *appliancetest.Node)) {
+		changePlan := func(plan string, checkNode func(nodeID uint16, n *appliancetest.Node)) {
 			t.Helper()
-			withinASecond(t, "plan "+tier, func() {
-				_, err := c.Nodes[by].Admin.PatchAccount(t.Context(), "small", account.Changes{Plan: &tier})
+			checkAppliedWithinSecond(t, "plan "+plan, func() {
+				_, err := c.Nodes[follower].Admin.PatchAccount(t.Context(), "small", account.Changes{Plan: &plan})
 				must(t, "change the plan", err)
-				for number, n := range c.Nodes {
-					appliancetest.Eventually(t, time.Minute, fmt.Sprintf("node %d knows of plan %s", number, tier), func() bool { return onPlan(n, tier) })
-					holds(number, n)
+				for nodeID, n := range c.Nodes {
+					appliancetest.Eventually(t, time.Minute, fmt.Sprintf("node %d reports plan %s", nodeID, plan), func() bool { return onPlan(n, plan) })
+					checkNode(nodeID, n)
 				}
 			})
 		}
-		change("large", func(number uint16, n *appliancetest.Node) {
-			appliancetest.Eventually(t, time.Minute, fmt.Sprintf("node %d takes messages", number), func() bool {
-				taken, _ := sendUntil(t, n, key, 1)
-				return taken == 1
+		changePlan("large", func(nodeID uint16, n *appliancetest.Node) {
+			appliancetest.Eventually(t, time.Minute, fmt.Sprintf("node %d accepts messages", nodeID), func() bool {
+				accepted, _ := sendUntilRejected(t, n, key, 1)
+				return accepted == 1
 			})
 		})
-		for number, n := range c.Nodes {
-			if taken, last := sendUntil(t, n, key, 5); taken != 5 {
-				t.Errorf("node %d on the large plan: %d of 5 taken, then %d %s", number, taken, last.status, last.Code)
+		for nodeID, n := range c.Nodes {
+			if accepted, last := sendUntilRejected(t, n, key, 5); accepted != 5 {
+				t.Errorf("node %d on the large plan: %d of 5 accepted, then %d %s", nodeID, accepted, last.status, last.Code)
 			}
 		}
-		change("small", func(number uint16, n *appliancetest.Node) {
-			if a, _ := submitAs(t, n, key, "/v1/messages", "application/json", storeBody); a.status != http.StatusTooManyRequests {
-				t.Errorf("node %d knows that the plan is lowered, and answers %d %s, want 429: what was spent counts", number, a.status, a.Code)
+		changePlan("small", func(nodeID uint16, n *appliancetest.Node) {
+			if resp, _ := requestWithKey(t, n, key, "/v1/messages", "application/json", archiveMessageJSON); resp.status != http.StatusTooManyRequests {
+				t.Errorf("node %d after the downgrade: got %d %s, want 429 because earlier usage counts", nodeID, resp.status, resp.Code)
 			}
 		})
 	})
 }
 
-// The cluster's load in TestClusterReload: clients on
-// each node, and the pause of each between two messages.
+// The load in TestReloadedLimitReachesAllNodesUnderLoad: the number of clients per node, and each
+// client's pause between messages.
 const (
 	reloadClients = 4
 	reloadPause   = 50 * time.Millisecond
 )
 
-// TestClusterReload changes a limit in the files of a cluster under load and
-// reloads one node: within a second all three hold accounts to it, and no request
-// fails.
-func TestClusterReload(t *testing.T) {
+// TestReloadedLimitReachesAllNodesUnderLoad changes a limit in the configuration files of a cluster
+// under load and reloads one node. All three nodes must enforce the new limit within a second, and
+// no request of the load may fail.
+func TestReloadedLimitReachesAllNodesUnderLoad(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		tiers := func(limit int) string {
+		configWithLimit := func(limit int) string {
 			return fmt.Sprintf("rate_limiting: {window: 1h, plans: {development: {requests_per_minute: 100000000, burst: 1000000, concurrent: 100000}, "+
 				"small: {requests_per_minute: %d, burst: %d, concurrent: 30}}}\n", limit, limit)
 		}
-		c, files := appliancetest.StartClusterFromFiles(t, 3, tiers(9))
-		key := smallAccount(t, c.Nodes[c.Leader()])
+		c, files := appliancetest.StartClusterFromFiles(t, 3, configWithLimit(9))
+		key := ensureSmallAccount(t, c.Nodes[c.Leader()])
 		c.WaitForKey(key)
 		load := appliancetest.NewAcceptanceLog()
 		ctx, stop := context.WithCancel(t.Context())
 		var clients sync.WaitGroup
-		for number, n := range c.Nodes {
-			clients.Go(func() { load.RunLoad(ctx, n.Target(), int(number), reloadClients, reloadPause) })
+		for nodeID, n := range c.Nodes {
+			clients.Go(func() { load.RunLoad(ctx, n.Target(), int(nodeID), reloadClients, reloadPause) })
 		}
 		defer clients.Wait()
 		defer stop()
-		appliancetest.Eventually(t, time.Minute, "the load is there", func() bool { return load.Count("202") > 100 })
-		by := c.Followers()[0]
+		appliancetest.Eventually(t, time.Minute, "the load is running", func() bool { return load.Count("202") > 100 })
+		follower := c.Followers()[0]
 		for _, limit := range []int{4000, 6} {
 			for _, f := range files {
-				f.Write(tiers(limit))
+				f.Write(configWithLimit(limit))
 			}
-			withinASecond(t, fmt.Sprint("reload of limit ", limit), func() {
-				if r := c.Nodes[by].ReloadConfig(); r.Outcome != reload.OutcomeApplied || len(r.Rejected) > 0 {
+			checkAppliedWithinSecond(t, fmt.Sprint("reload of limit ", limit), func() {
+				if r := c.Nodes[follower].ReloadConfig(); r.Outcome != reload.OutcomeApplied || len(r.Rejected) > 0 {
 					t.Fatalf("reload: %+v", r)
 				}
-				for number, n := range c.Nodes {
-					appliancetest.Eventually(t, time.Minute, fmt.Sprintf("node %d holds to the new limit", number), func() bool {
-						a, _ := submitAs(t, n, key, "/v1/messages", "application/json", storeBody)
-						return (a.status == http.StatusAccepted) == (limit == 4000) && strings.Contains(a.header.Get("RateLimit-Policy"), fmt.Sprintf(`"minute";q=%d;`, limit))
+				for nodeID, n := range c.Nodes {
+					appliancetest.Eventually(t, time.Minute, fmt.Sprintf("node %d enforces the new limit", nodeID), func() bool {
+						resp, _ := requestWithKey(t, n, key, "/v1/messages", "application/json", archiveMessageJSON)
+						return (resp.status == http.StatusAccepted) == (limit == 4000) && strings.Contains(resp.header.Get("RateLimit-Policy"), fmt.Sprintf(`"minute";q=%d;`, limit))
 					})
 				}
 			})
 			if limit == 4000 {
 				for _, n := range c.Nodes {
-					sendUntil(t, n, key, 20) // so that six are spent when six are the limit
+					sendUntilRejected(t, n, key, 20) // use more than the next limit of 6
 				}
 			}
 		}
 		before := load.Count("202")
-		appliancetest.Eventually(t, time.Minute, "the load goes on", func() bool { return load.Count("202") > before+100 })
+		appliancetest.Eventually(t, time.Minute, "the load continues", func() bool { return load.Count("202") > before+100 })
 		stop()
 		clients.Wait()
 		if want := fmt.Sprintf("map[202:%d]", load.Count("202")); load.Summary() != want {

@@ -18,132 +18,132 @@ import (
 	"forebay/raftstate/limiter"
 )
 
-// TestClusterCountsAlone: rate_limiting.distributed: false. Each node counts by
-// itself, so three nodes give three times the plan, and none more than it.
-func TestClusterCountsAlone(t *testing.T) {
+// With rate_limiting.distributed set to false, each node enforces the full plan independently.
+// Three nodes accept three times the limit, and no node accepts more than the limit.
+func TestLocalLimitsApplyPerNode(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const limit = 12
-		c := appliancetest.StartCluster(t, 3, withLimits(time.Hour, account.Plan{RequestsPerMinute: limit, Burst: limit, Concurrent: 30}),
+		c := appliancetest.StartCluster(t, 3, withSmallPlan(time.Hour, account.Plan{RequestsPerMinute: limit, Burst: limit, Concurrent: 30}),
 			func(c *config.Config) { c.RateLimiting.Distributed = false })
-		key := smallAccount(t, c.Nodes[c.Leader()])
+		key := ensureSmallAccount(t, c.Nodes[c.Leader()])
 		c.WaitForKey(key)
-		for number, n := range c.Nodes { // for a moment after its start a node counts with the others
-			appliancetest.Eventually(t, time.Minute, fmt.Sprintf("node %d says that it counts alone", number), func() bool {
+		for nodeID, n := range c.Nodes { // a node briefly uses distributed limits after it starts
+			appliancetest.Eventually(t, time.Minute, fmt.Sprintf("node %d reports local limits", nodeID), func() bool {
 				s, err := n.Admin.Status(t.Context())
 				return err == nil && s.Limiter.Mode == "local"
 			})
 		}
-		takings := appliancetest.NewAcceptanceLog()
-		for number, n := range c.Nodes {
+		responses := appliancetest.NewAcceptanceLog()
+		for nodeID, n := range c.Nodes {
 			target := n.Target()
 			target.APIKey = key
 			for i := range limit + 3 {
-				a := takings.Submit(target, int(number))
-				if want := http.StatusAccepted; i < limit && a.StatusCode != want {
-					t.Errorf("node %d, message %d: got %d %s, want %d", number, i+1, a.StatusCode, a.ProblemCode, want)
+				resp := responses.Submit(target, int(nodeID))
+				if want := http.StatusAccepted; i < limit && resp.StatusCode != want {
+					t.Errorf("node %d, message %d: got %d %s, want %d", nodeID, i+1, resp.StatusCode, resp.ProblemCode, want)
 				}
-				if i >= limit && a.StatusCode != http.StatusTooManyRequests {
-					t.Errorf("node %d, message %d: got %d, want 429", number, i+1, a.StatusCode)
+				if i >= limit && resp.StatusCode != http.StatusTooManyRequests {
+					t.Errorf("node %d, message %d: got %d, want 429", nodeID, i+1, resp.StatusCode)
 				}
 			}
 		}
-		// The checker that other tests hold against a shared limit finds what these did.
-		if err := takings.CheckRateLimit(time.Hour, limit, 3*limit); err == nil || !strings.Contains(err.Error(), "accepted within") {
-			t.Errorf("three times the limit, and the checker says %v", err)
+		// Control: CheckRateLimit, which other tests use to check a shared limit, must detect this
+		// excess.
+		if err := responses.CheckRateLimit(time.Hour, limit, 3*limit); err == nil || !strings.Contains(err.Error(), "accepted within") {
+			t.Errorf("CheckRateLimit of three times the limit: got %v, want a violation", err)
 		}
 	})
 }
 
-// TestClusterCountsAloneAndTogether: rate_limiting.distributed is changed and changed back
-// by a reload of one node, under load. All nodes follow. Alone they accept more than the
-// plan, and together again no more than it.
-func TestClusterCountsAloneAndTogether(t *testing.T) {
+// Reloading one node under load switches rate_limiting.distributed for all nodes. With local
+// limits, the nodes together accept more than the plan. After switching back, they accept no more
+// than the plan.
+func TestReloadSwitchesBetweenLocalAndDistributedLimits(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const limit, window = 20, 2 * time.Second
 		text := "rate_limiting: {distributed: %t, window: 2s, plans: {development: {requests_per_minute: 100000000, burst: 1000000, concurrent: 100000}, " +
 			"small: {requests_per_minute: 20, burst: 20, concurrent: 30}}}\n"
 		c, files := appliancetest.StartClusterFromFiles(t, 3, fmt.Sprintf(text, true))
-		key := smallAccount(t, c.Nodes[c.Leader()])
+		key := ensureSmallAccount(t, c.Nodes[c.Leader()])
 		c.WaitForKey(key)
-		load := func(k *appliancetest.AcceptanceLog) (end func()) {
+		startLoad := func(k *appliancetest.AcceptanceLog) (stopLoad func()) {
 			ctx, stop := context.WithCancel(t.Context())
 			var clients sync.WaitGroup
-			for number, n := range c.Nodes {
+			for nodeID, n := range c.Nodes {
 				target := n.Target()
 				target.APIKey = key
-				clients.Go(func() { k.RunLoad(ctx, target, int(number), 2, 40*time.Millisecond) })
+				clients.Go(func() { k.RunLoad(ctx, target, int(nodeID), 2, 40*time.Millisecond) })
 			}
 			return func() { stop(); clients.Wait() }
 		}
-		by := c.Followers()[0]
-		change := func(together bool, mode string) {
+		follower := c.Followers()[0]
+		setDistributed := func(distributed bool, mode string) {
 			t.Helper()
 			for _, f := range files {
-				f.Write(fmt.Sprintf(text, together))
+				f.Write(fmt.Sprintf(text, distributed))
 			}
-			if r := c.Nodes[by].ReloadConfig(); r.Outcome != reload.OutcomeApplied || !slices.Equal(appliancetest.ChangedKeys(r.Applied), []string{"rate_limiting.distributed"}) || len(r.NeedsRestart) > 0 {
+			if r := c.Nodes[follower].ReloadConfig(); r.Outcome != reload.OutcomeApplied || !slices.Equal(appliancetest.ChangedKeys(r.Applied), []string{"rate_limiting.distributed"}) || len(r.NeedsRestart) > 0 {
 				t.Fatalf("reload: %+v", r)
 			}
-			for number, n := range c.Nodes {
-				appliancetest.Eventually(t, time.Minute, fmt.Sprintf("node %d counts %s", number, mode), func() bool {
+			for nodeID, n := range c.Nodes {
+				appliancetest.Eventually(t, time.Minute, fmt.Sprintf("node %d is in mode %s", nodeID, mode), func() bool {
 					s, err := n.Admin.Status(t.Context())
 					return err == nil && s.Limiter.Mode == mode
 				})
 			}
 		}
 		all := appliancetest.NewAcceptanceLog()
-		end := load(all)
-		defer func() { end() }()
+		stopLoad := startLoad(all)
+		defer func() { stopLoad() }()
 		appliancetest.Eventually(t, time.Minute, "the limit is reached", func() bool { return all.Count("429 rate_limited")+all.Count("429 burst_limited") > 20 })
 		for range 2 {
-			change(false, "local")
+			setDistributed(false, "local")
 			since := time.Now()
 			appliancetest.Eventually(t, time.Minute, "the nodes together accept more than the plan", func() bool {
 				return all.Filter(func(k appliancetest.Acceptance) bool { return k.SentAt.After(since) }).CheckRateLimit(window, 2*limit, 100*limit) != nil
 			})
-			change(true, "distributed")
+			setDistributed(true, "distributed")
 		}
-		end()
-		end = func() {}
+		stopLoad()
+		stopLoad = func() {}
 		t.Log(all.Summary())
-		together := appliancetest.NewAcceptanceLog()
-		end = load(together)
-		appliancetest.Eventually(t, time.Minute, "several windows pass", func() bool { return together.Count("202") > 4*limit })
-		end()
-		end = func() {}
-		if err := together.CheckRateLimit(window, limit, limit); err != nil {
-			t.Errorf("together again: %v", err)
+		distributed := appliancetest.NewAcceptanceLog()
+		stopLoad = startLoad(distributed)
+		appliancetest.Eventually(t, time.Minute, "several windows pass", func() bool { return distributed.Count("202") > 4*limit })
+		stopLoad()
+		stopLoad = func() {}
+		if err := distributed.CheckRateLimit(window, limit, limit); err != nil {
+			t.Errorf("after switching back to distributed limits: %v", err)
 		}
-		for number, n := range c.Nodes {
+		for nodeID, n := range c.Nodes {
 			n.ReloadConfig()
 			if d := drift(t, n); d != nil {
-				t.Errorf("node %d: drift %q", number, d)
+				t.Errorf("node %d: drift %q", nodeID, d)
 			}
 		}
 	})
 }
 
-// TestWindowOfANodeThatCountsAlone: the window also counts with
-// rate_limiting.distributed: false, and a reload changes it: who was over the limit for ten
-// minutes is let in within seconds.
-func TestWindowOfANodeThatCountsAlone(t *testing.T) {
+// rate_limiting.window also applies to local limits, and a reload changes it. After a ten-minute
+// window is shortened, an account that was over its limit is accepted again within seconds.
+func TestReloadChangesWindowOfLocalLimits(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const limit = 5
 		text := fmt.Sprintf("rate_limiting: {distributed: false, window: %%s, plans: {small: {requests_per_minute: %d, burst: %[1]d, concurrent: 9}}}\n", limit)
-		// Spending is counted in parts of the window, which are five seconds of this one.
+		// Usage is counted in fractions of the window, which are five seconds long for this window.
 		f := appliancetest.NewConfigFile(t, fmt.Sprintf(text, "10m"))
 		n := appliancetest.StartFromFile(t, f, func(o *appliance.Options) { o.DisableFileWatch = true })
-		key := smallAccount(t, n)
-		if _, last := sendUntil(t, n, key, limit+1); last.status != http.StatusTooManyRequests {
+		key := ensureSmallAccount(t, n)
+		if _, last := sendUntilRejected(t, n, key, limit+1); last.status != http.StatusTooManyRequests {
 			t.Fatalf("message %d in ten minutes: got %d, want 429", limit+1, last.status)
 		}
 		f.Write(fmt.Sprintf(text, "1s"))
 		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied || !slices.Contains(appliancetest.ChangedKeys(r.Applied), "rate_limiting.window") {
 			t.Fatalf("reload: %+v", r)
 		}
-		appliancetest.Eventually(t, time.Minute, "it is let in", func() bool {
-			a, _ := submitAs(t, n, key, "/v1/messages", "application/json", storeBody)
-			return a.status == http.StatusAccepted
+		appliancetest.Eventually(t, time.Minute, "a message is accepted", func() bool {
+			resp, _ := requestWithKey(t, n, key, "/v1/messages", "application/json", archiveMessageJSON)
+			return resp.status == http.StatusAccepted
 		})
 		if drift := n.RunningConfig().Drift; len(drift) > 0 {
 			t.Errorf("drift %q", drift)
@@ -151,44 +151,46 @@ func TestWindowOfANodeThatCountsAlone(t *testing.T) {
 	})
 }
 
-// TestClusterGoesOnWithoutQuorum: of three nodes one is left. It is never unready, refuses
-// nobody for want of a leader, and after ten seconds accepts each account's share of its
-// plan, also of one that was never used there: who comes earlier waits for that. Started anew without the others, it knows its accounts and does the same.
-func TestClusterGoesOnWithoutQuorum(t *testing.T) {
+// The last surviving node of three never becomes unready and rejects no request for lack of a
+// leader. After ten seconds it enforces its share of each account's plan, even for an account that
+// it has never served. Earlier requests wait until then. After a restart without the other nodes,
+// it still has its accounts and behaves the same way.
+func TestNodeWithoutQuorumEnforcesItsShareOfPlan(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		const plan, nodes, window = 30, 3, 20 * time.Second
-		c := appliancetest.StartCluster(t, nodes, withLimits(window, account.Plan{RequestsPerMinute: plan, Burst: plan, Concurrent: 30}))
-		cold := smallAccount(t, c.Nodes[c.Leader()])
-		time.Sleep(time.Second) // for the key to replicate; c.Await would use the account on every node
+		const planLimit, nodes, window = 30, 3, 20 * time.Second
+		c := appliancetest.StartCluster(t, nodes, withSmallPlan(window, account.Plan{RequestsPerMinute: planLimit, Burst: planLimit, Concurrent: 30}))
+		unusedKey := ensureSmallAccount(t, c.Nodes[c.Leader()])
+		time.Sleep(time.Second) // for the key to replicate; c.WaitForKey would use the account on every node
 		leader, followers := c.Leader(), c.Followers()
-		left := followers[0]
+		survivor := followers[0]
 		c.Stop(followers[1]) // first, so that no other leader can be elected
 		c.Stop(leader)
-		n := c.Nodes[left]
-		// The ten seconds begin when the node misses the leader, and Raft randomizes that timeout.
-		asked := time.Now()
-		a, text := submitAs(t, n, cold, "/v1/messages", "application/json", storeBody)
-		if waited := time.Since(asked); a.status != http.StatusAccepted || waited < 10*time.Second || waited >= limiter.WaitTimeout {
-			t.Errorf("the first message without a leader: got %d %s after %v, want 202 after 10s to %v", a.status, text, waited, limiter.WaitTimeout)
+		n := c.Nodes[survivor]
+		// The ten seconds begin when the node detects the loss of the leader, and Raft randomizes
+		// that timeout.
+		start := time.Now()
+		resp, text := requestWithKey(t, n, unusedKey, "/v1/messages", "application/json", archiveMessageJSON)
+		if waited := time.Since(start); resp.status != http.StatusAccepted || waited < 10*time.Second || waited >= limiter.WaitTimeout {
+			t.Errorf("the first message without a leader: got %d %s after %v, want 202 after 10s to %v", resp.status, text, waited, limiter.WaitTimeout)
 		}
 		if s, err := n.Admin.Status(t.Context()); err != nil || s.Limiter.Mode != limiter.ModeShare {
 			t.Errorf("limiter mode %q, %v; want %q", s.Limiter.Mode, err, limiter.ModeShare)
 		}
-		const most = plan/nodes - 1 // the first message is part of the share
-		if taken, last := sendUntil(t, n, cold, plan); taken > most || last.status != http.StatusTooManyRequests {
-			t.Errorf("%d accepted, then %d %s, want at most %d of a plan of %d, and 429", taken, last.status, last.Code, most, plan)
+		const maxAccepted = planLimit/nodes - 1 // the first message is part of the share
+		if accepted, last := sendUntilRejected(t, n, unusedKey, planLimit); accepted > maxAccepted || last.status != http.StatusTooManyRequests {
+			t.Errorf("%d accepted, then %d %s, want at most %d of a plan of %d, and 429", accepted, last.status, last.Code, maxAccepted, planLimit)
 		}
-		wantReadiness(t, n, http.StatusOK, "degraded")
+		awaitReadiness(t, n, http.StatusOK, "degraded")
 
-		c.Stop(left)
-		n = c.Launch(left)
-		wantReadiness(t, n, http.StatusOK, "degraded")
-		appliancetest.Eventually(t, time.Minute, "started without the others, it accepts for an account of a large plan", func() bool {
-			a, _ := submitAs(t, n, n.APIKey, "/v1/messages", "application/json", storeBody)
-			return a.status == http.StatusAccepted
+		c.Stop(survivor)
+		n = c.Launch(survivor)
+		awaitReadiness(t, n, http.StatusOK, "degraded")
+		appliancetest.Eventually(t, time.Minute, "the node accepts messages of a large plan after a restart without quorum", func() bool {
+			resp, _ := requestWithKey(t, n, n.APIKey, "/v1/messages", "application/json", archiveMessageJSON)
+			return resp.status == http.StatusAccepted
 		})
-		if a, text := submitAs(t, n, "fb_live_unknown", "/v1/messages", "application/json", storeBody); a.status != http.StatusUnauthorized {
-			t.Errorf("an unknown key: got %d %s, want 401", a.status, text)
+		if resp, text := requestWithKey(t, n, "fb_live_unknown", "/v1/messages", "application/json", archiveMessageJSON); resp.status != http.StatusUnauthorized {
+			t.Errorf("an unknown key: got %d %s, want 401", resp.status, text)
 		}
 	})
 }

@@ -17,8 +17,8 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// listed is what GET /v1/messages answers, by id, each as it was sent.
-func listed(t *testing.T, n *appliancetest.Node, query url.Values) map[string]string {
+// listMessagesByID reads all pages of GET /v1/messages and returns each message's raw JSON by ID.
+func listMessagesByID(t *testing.T, n *appliancetest.Node, query url.Values) map[string]string {
 	t.Helper()
 	all := map[string]string{}
 	for query = maps.Clone(query); ; {
@@ -41,37 +41,37 @@ func listed(t *testing.T, n *appliancetest.Node, query url.Values) map[string]st
 	}
 }
 
-// blocking is a receiver that answers nothing until it is let go.
-func blocking(t *testing.T) (address string, letGo func()) {
-	held := make(chan struct{})
-	server := sim.NewServer(t, http.HandlerFunc(func(http.ResponseWriter, *http.Request) { <-held }))
+// startBlockingReceiver starts a webhook receiver that does not respond until release is called.
+func startBlockingReceiver(t *testing.T) (receiverURL string, release func()) {
+	unblock := make(chan struct{})
+	server := sim.NewServer(t, http.HandlerFunc(func(http.ResponseWriter, *http.Request) { <-unblock }))
 	released := false
-	letGo = func() {
+	release = func() {
 		if !released {
 			released = true
-			close(held)
+			close(unblock)
 		}
 	}
-	t.Cleanup(func() { letGo(); server.Close() })
-	return server.URL, letGo
+	t.Cleanup(func() { release(); server.Close() })
+	return server.URL, release
 }
 
-func withPatience(c *config.Config) {
+func withLongTimeouts(c *config.Config) {
 	c.Channels.Webhook.Timeout, c.CircuitBreaker.Timeout = time.Minute, time.Minute
-	c.Delivery.BaseDelay, c.Delivery.MaxDelay = time.Hour, time.Hour // a try that failed is the last of this test
+	c.Delivery.BaseDelay, c.Delivery.MaxDelay = time.Hour, time.Hour // no retry happens during the test
 }
 
-// TestListHasWhatWasJustSent: a message is in the list that is asked for once it is
-// accepted, though the store takes messages in by batches.
-func TestListHasWhatWasJustSent(t *testing.T) {
+// A message appears in the list as soon as it is accepted, although the store receives messages in
+// batches.
+func TestListIncludesJustAcceptedMessage(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		n := appliancetest.Start(t, appliancetest.WithWebhooks, withPatience)
-		slow, letGo := blocking(t)
-		defer letGo()
+		n := appliancetest.Start(t, appliancetest.WithWebhooks, withLongTimeouts)
+		slow, release := startBlockingReceiver(t)
+		defer release()
 		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "archive", "body": "b"}), "stored") // the store is up
 		for range 3 {
 			for _, fields := range []map[string]any{{"channel": "archive", "body": "b"}, {"channel": "webhook", "to": slow, "body": "b"}} {
-				if id := n.MustSubmit(fields); listed(t, n, url.Values{"limit": {"100"}})[id] == "" {
+				if id := n.MustSubmit(fields); listMessagesByID(t, n, url.Values{"limit": {"100"}})[id] == "" {
 					t.Errorf("%v is not in the list", fields)
 				}
 			}
@@ -79,35 +79,34 @@ func TestListHasWhatWasJustSent(t *testing.T) {
 	})
 }
 
-// TestListTellsWhatIsTrueNow: what is listed, and under which status, is what is told
-// of the one message, also where the store was told something else and nothing since:
-// a message whose time has come, one that is being sent, and one that waits for
-// another try.
-func TestListTellsWhatIsTrueNow(t *testing.T) {
+// A message's entry in the list, and the status filter that finds it, agree with GET
+// /v1/messages/{id}. This also holds when the store has an older status: for a scheduled message
+// that has become due, a message that is being sent, and a message that waits for a retry.
+func TestListShowsCurrentStatus(t *testing.T) {
 	t.Parallel()
-	stores(t, func(t *testing.T, options ...appliancetest.Option) {
-		options = append(options, appliancetest.WithWebhooks, withPatience)
+	simulateEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		options = append(options, appliancetest.WithWebhooks, withLongTimeouts)
 		n := appliancetest.Start(t, options...)
-		r, failing := appliancetest.NewWebhookReceiver(t), map[string]any{"channel": "webhook", "body": "b", "client_ref": "r"}
-		slow, letGo := blocking(t)
-		slowLater, letGoLater := blocking(t) // a host of which nothing is known gets one call at a time
+		r, template := appliancetest.NewWebhookReceiver(t), map[string]any{"channel": "webhook", "body": "b", "client_ref": "r"}
+		slow, release := startBlockingReceiver(t)
+		slowLater, releaseLater := startBlockingReceiver(t) // a new host gets only one request at a time
 		r.FailNext("/due", 1000)
 		r.FailNext("/retry", 1000)
-		accept := func(to string, in time.Duration) string {
-			fields := maps.Clone(failing)
+		submit := func(to string, delay time.Duration) string {
+			fields := maps.Clone(template)
 			fields["to"] = to
-			if in > 0 {
-				fields["send_at"] = time.Now().Add(in).UTC().Format(time.RFC3339Nano)
+			if delay > 0 {
+				fields["send_at"] = time.Now().Add(delay).UTC().Format(time.RFC3339Nano)
 			}
 			return n.MustSubmit(fields)
 		}
 		want := map[string]string{
-			accept(r.URL+"/due", 2*time.Second): "queued",
-			accept(r.URL+"/later", time.Hour):   "scheduled",
-			accept(r.URL+"/retry", 0):           "queued",
-			accept(slow, 0):                     "sending",
-			accept(slowLater, time.Second):      "sending",
-			accept(r.URL+"/ok", 0):              "delivered",
+			submit(r.URL+"/due", 2*time.Second): "queued",
+			submit(r.URL+"/later", time.Hour):   "scheduled",
+			submit(r.URL+"/retry", 0):           "queued",
+			submit(slow, 0):                     "sending",
+			submit(slowLater, time.Second):      "sending",
+			submit(r.URL+"/ok", 0):              "delivered",
 		}
 		for id, status := range want {
 			appliancetest.Eventually(t, time.Minute, id+" is "+status, func() bool {
@@ -118,38 +117,37 @@ func TestListTellsWhatIsTrueNow(t *testing.T) {
 		for _, limit := range []string{"1", "100"} {
 			byStatus := map[string]string{}
 			for _, status := range []string{"accepted", "queued", "scheduled", "sending", "sent", "delivered", "failed"} {
-				for id := range listed(t, n, url.Values{"status": {status}, "client_ref": {"r"}, "limit": {limit}}) {
+				for id := range listMessagesByID(t, n, url.Values{"status": {status}, "client_ref": {"r"}, "limit": {limit}}) {
 					byStatus[id] += status
 				}
 			}
 			if diff := cmp.Diff(want, byStatus); diff != "" {
-				t.Errorf("limit %s: want (-), listed by status (+):\n%s", limit, diff)
+				t.Errorf("limit %s: listed by status (-want +got):\n%s", limit, diff)
 			}
-			for id, text := range listed(t, n, url.Values{"channel": {"webhook"}, "limit": {limit}}) {
-				if one := n.MustGet("/v1/messages/" + id); one != text {
-					t.Errorf("limit %s: listed as %s\nand told as %s", limit, text, one)
+			for id, text := range listMessagesByID(t, n, url.Values{"channel": {"webhook"}, "limit": {limit}}) {
+				if fetched := n.MustGet("/v1/messages/" + id); fetched != text {
+					t.Errorf("limit %s: listed as %s\nbut shown as %s", limit, text, fetched)
 				}
 			}
 		}
-		letGo()
-		letGoLater()
+		release()
+		releaseLater()
 		for id, status := range want {
 			if status == "sending" {
 				n.WaitForStatus(id, "delivered")
 			}
 		}
-		if left := listed(t, n, url.Values{"status": {"sending"}}); len(left) != 0 {
-			t.Errorf("sending once all were sent: %v", left)
+		if sending := listMessagesByID(t, n, url.Values{"status": {"sending"}}); len(sending) != 0 {
+			t.Errorf("still listed as sending after all were delivered: %v", sending)
 		}
 	})
 }
 
-// TestClusterListTellsWhatIsTrueNow: on every node, of every node's messages in the
-// database that they share.
-func TestClusterListTellsWhatIsTrueNow(t *testing.T) {
+// With a shared database, every node lists the current status of every other node's messages.
+func TestClusterListShowsCurrentStatus(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, withPatience, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
-		slow, _ := blocking(t)
+		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, withLongTimeouts, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+		slow, _ := startBlockingReceiver(t)
 		r := appliancetest.NewWebhookReceiver(t)
 		r.FailNext("/x", 1000)
 		want := map[string]string{}
@@ -166,10 +164,10 @@ func TestClusterListTellsWhatIsTrueNow(t *testing.T) {
 			}
 			got := map[string]string{}
 			for _, status := range []string{"queued", "sending"} {
-				for id, text := range listed(t, n, url.Values{"status": {status}, "limit": {"2"}}) {
+				for id, text := range listMessagesByID(t, n, url.Values{"status": {status}, "limit": {"2"}}) {
 					got[id] += status
-					if one := n.MustGet("/v1/messages/" + id); one != text {
-						t.Errorf("%s: listed as %s\nbut shown as %s", n.URL, text, one)
+					if fetched := n.MustGet("/v1/messages/" + id); fetched != text {
+						t.Errorf("%s: listed as %s\nbut shown as %s", n.URL, text, fetched)
 					}
 				}
 			}
@@ -178,16 +176,17 @@ func TestClusterListTellsWhatIsTrueNow(t *testing.T) {
 			}
 		}
 
-		// What they say does not travel: this would be more than a node may answer.
+		// Nodes must not include message bodies when they query each other's statuses. These bodies
+		// together would exceed the size limit of a response between nodes.
 		_, err := c.Nodes[1].Admin.ForceBreaker(t.Context(), "webhook:"+strings.TrimPrefix(r.URL, "http://"), "open")
-		must(t, "hold the receiver's breaker open", err) // so that no node is busy with sending
+		must(t, "force the receiver's breaker open", err) // so that no node is busy with sending
 		large := strings.Repeat("x", 200<<10)
 		for range 90 {
 			c.Nodes[1].MustSubmit(map[string]any{"channel": "webhook", "to": r.URL + "/x", "body": large, "client_ref": "large"})
 		}
-		appliancetest.Eventually(t, time.Minute, "another node knows what they wait for", func() bool {
+		appliancetest.Eventually(t, time.Minute, "another node lists the messages with their hold reasons", func() bool {
 			waiting := 0
-			for _, text := range listed(t, c.Nodes[2], url.Values{"client_ref": {"large"}, "status": {"queued"}, "limit": {"100"}}) {
+			for _, text := range listMessagesByID(t, c.Nodes[2], url.Values{"client_ref": {"large"}, "status": {"queued"}, "limit": {"100"}}) {
 				if strings.Contains(text, `"hold_reason":`) {
 					waiting++
 				}

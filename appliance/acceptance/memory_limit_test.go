@@ -18,9 +18,9 @@ import (
 	"forebay/wal/message"
 )
 
-// criticals sends short critical messages, one after the other, until stop is
-// closed; what came of each is in the ledger.
-func criticals(ledger *appliancetest.Ledger, target appliancetest.Target, prefix string, stop <-chan struct{}) {
+// sendCriticalMessages submits short critical messages one at a time until stop is closed, and
+// records the results in the ledger.
+func sendCriticalMessages(ledger *appliancetest.Ledger, target appliancetest.Target, prefix string, stop <-chan struct{}) {
 	for i := 0; ; i++ {
 		select {
 		case <-stop:
@@ -31,9 +31,9 @@ func criticals(ledger *appliancetest.Ledger, target appliancetest.Target, prefix
 	}
 }
 
-// letters are n random ones, as an encoding in base 64 has them: cheap to make and to encode,
-// and hard to pack.
-func letters(r *rand.Rand, n int) string {
+// randomBase64Text returns n random characters from a 64-character alphabet. Such text is cheap to
+// generate, needs no JSON escaping, and compresses poorly.
+func randomBase64Text(r *rand.Rand, n int) string {
 	text := make([]byte, n)
 	for i := range text {
 		text[i] = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789+-"[r.IntN(64)]
@@ -41,21 +41,22 @@ func letters(r *rand.Rand, n int) string {
 	return string(text)
 }
 
-// slowloris opens count connections that send a byte every 500 ms and never finish a request.
-// open returns how many of them the server has not closed yet; stop closes the rest.
-func slowloris(t *testing.T, address string, count int) (open func() int, stop func()) {
+// startSlowloris opens count connections that send a byte every 500 ms and never finish a request.
+// countOpen returns how many of the connections the server has not closed yet; stop closes the
+// rest.
+func startSlowloris(t *testing.T, address string, count int) (countOpen func() int, stop func()) {
 	t.Helper()
 	var conns []net.Conn
-	var left atomic.Int64
+	var openConns atomic.Int64
 	var running sync.WaitGroup
 	for range count {
 		c := sim.Dial(t, address)
 		conns = append(conns, c)
 		fmt.Fprint(c, "POST /v1/messages HTTP/1.1\r\nHost: x\r\nX-Slow: ")
-		left.Add(1)
+		openConns.Add(1)
 		running.Go(func() {
 			_, _ = io.Copy(io.Discard, c) // until the server closes or resets the connection
-			left.Add(-1)
+			openConns.Add(-1)
 		})
 	}
 	quit := make(chan struct{})
@@ -71,7 +72,7 @@ func slowloris(t *testing.T, address string, count int) (open func() int, stop f
 			}
 		}
 	})
-	return func() int { return int(left.Load()) }, func() {
+	return func() int { return int(openConns.Load()) }, func() {
 		close(quit)
 		for _, c := range conns {
 			c.Close()
@@ -80,29 +81,29 @@ func slowloris(t *testing.T, address string, count int) (open func() int, stop f
 	}
 }
 
-func address(url string) string { return strings.TrimPrefix(url, "http://") }
+func hostPortOf(url string) string { return strings.TrimPrefix(url, "http://") }
 
-// TestSlowClients: five hundred connections that never finish a request cost a
-// good client nothing, and are cut off.
-func TestSlowClients(t *testing.T) {
+// Five hundred connections that never finish a request do not affect a well-behaved client, and are
+// closed at the read timeout.
+func TestSlowClientsTimeOut(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const slow, readTimeout = 500, 2 * time.Second
 		n := appliancetest.Start(t, func(c *config.Config) { c.HTTP.ReadTimeout = readTimeout })
-		open, stop := slowloris(t, address(n.URL), slow)
+		countOpen, stop := startSlowloris(t, hostPortOf(n.URL), slow)
 		defer stop()
 		ledger := appliancetest.NewLedger()
-		loadWhile(ledger, n.Target(), 4, "good-", 1, func() {
+		runLoadDuring(ledger, n.Target(), 4, "good-", 1, func() {
 			time.Sleep(readTimeout - time.Nanosecond)
 			synctest.Wait()
-			if got, served := open(), ledger.Count("202"); got != slow || served < 100 {
+			if got, served := countOpen(), ledger.Count("202"); got != slow || served < 100 {
 				t.Errorf("just before the read timeout: %d slow connections are open and %d messages accepted, want %d and at least 100", got, served, slow)
 			}
 			time.Sleep(time.Nanosecond)
 			synctest.Wait()
-			if got := open(); got != 0 {
+			if got := countOpen(); got != 0 {
 				t.Errorf("at the read timeout: %d slow connections are open, want none", got)
 			}
 		})
-		must(t, "the answers", checkOutcomes(ledger, "202"))
+		must(t, "check the responses", checkOutcomes(ledger, "202"))
 	})
 }

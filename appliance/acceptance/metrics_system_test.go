@@ -9,8 +9,9 @@ import (
 	"forebay/appliance/testenv"
 )
 
-// TestRules lets Prometheus's own tool check the rules and run their tests.
-func TestRules(t *testing.T) {
+// TestPrometheusRulesPassPromtool validates the packaged rules and runs their unit tests with
+// promtool.
+func TestPrometheusRulesPassPromtool(t *testing.T) {
 	t.Parallel()
 	for _, arguments := range [][]string{{"check", "rules", "forebay.rules.yml"}, {"test", "rules", "forebay.rules_test.yml"}} {
 		cmd := exec.Command(testenv.RequireProgram(t, "promtool"), arguments...)

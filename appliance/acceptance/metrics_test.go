@@ -20,8 +20,9 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// contract are the metrics that operators may build on, with their labels.
-var contract = map[string]string{
+// metricsContract maps each metric that operators can rely on, without the forebay_ prefix, to its
+// sorted label names.
+var metricsContract = map[string]string{
 	"http_requests_total": "code,route", "http_request_duration_seconds": "route", "messages_accepted_total": "channel,priority",
 	"submissions_rejected_total": "code", "messages_final_total": "channel,status",
 	"wal_append_duration_seconds": "", "wal_batch_messages": "", "wal_backlog_messages": "priority", "wal_oldest_age_seconds": "", "wal_disk_bytes": "", "wal_used_bytes": "kind", "verification_last_success_timestamp_seconds": "", "wal_unreplicated": "",
@@ -32,13 +33,14 @@ var contract = map[string]string{
 	"raft_leader": "", "config_version": "", "config_reloads_total": "outcome", "config_last_reload_success": "", "anomalies_total": "check", "log_lines_dropped_total": "",
 }
 
-var sample = regexp.MustCompile(`^forebay_([a-z0-9_]+?)(?:\{([^}]*)\})? \S+$`)
+var samplePattern = regexp.MustCompile(`^forebay_([a-z0-9_]+?)(?:\{([^}]*)\})? \S+$`)
 
-// labelsOf reads a scrape: name → the labels of its series, without le.
-func labelsOf(text string) map[string]string {
+// parseMetricLabels parses a Prometheus scrape and maps each metric name to its sorted,
+// comma-separated label names, excluding "le".
+func parseMetricLabels(text string) map[string]string {
 	found := map[string]string{}
 	for line := range strings.Lines(text) {
-		m := sample.FindStringSubmatch(strings.TrimSpace(line))
+		m := samplePattern.FindStringSubmatch(strings.TrimSpace(line))
 		if m == nil {
 			continue
 		}
@@ -60,21 +62,21 @@ func labelsOf(text string) map[string]string {
 	return found
 }
 
-// TestMetricsKeepTheContract holds /metrics of a real appliance that has done a
-// bit of everything, with either store, against the promised names and labels.
-func TestMetricsKeepTheContract(t *testing.T) {
+// TestMetricsMatchContract compares /metrics with the promised names and labels, for both stores,
+// after the node has accepted one message and rejected another.
+func TestMetricsMatchContract(t *testing.T) {
 	t.Parallel()
-	stores(t, func(t *testing.T, options ...appliancetest.Option) {
+	simulateEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		n := appliancetest.Start(t, options...)
-		if status, a := n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=30"); status != http.StatusCreated {
-			t.Fatalf("%d %+v", status, a)
+		if status, resp := n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=30"); status != http.StatusCreated {
+			t.Fatalf("%d %+v", status, resp)
 		}
 		n.Submit(`{"channel":"archive"}`)
-		found := labelsOf(n.ScrapeMetrics())
-		for name, labels := range contract {
+		found := parseMetricLabels(n.ScrapeMetrics())
+		for name, labels := range metricsContract {
 			switch got, ok := found[name]; {
 			case !ok:
-				t.Errorf("forebay_%s is not there", name)
+				t.Errorf("forebay_%s is missing", name)
 			case ok && got != labels:
 				t.Errorf("forebay_%s has the labels %q, want %q", name, got, labels)
 			}
@@ -82,23 +84,22 @@ func TestMetricsKeepTheContract(t *testing.T) {
 		for _, label := range []string{"account", "host", "id", "url", "recipient"} {
 			for name, labels := range found {
 				if slices.Contains(strings.Split(labels, ","), label) {
-					t.Errorf("forebay_%s has a label that a client chooses: %s", name, label)
+					t.Errorf("forebay_%s has a label with client-controlled values: %s", name, label)
 				}
 			}
 		}
 	})
 }
 
-var metricName = regexp.MustCompile(`\b(forebay_[a-z0-9_]+)`)
+var metricNamePattern = regexp.MustCompile(`\b(forebay_[a-z0-9_]+)`)
 
-// TestPackagedQueries: every metric that the Prometheus rules and the dashboard
-// ask for is there.
-func TestPackagedQueries(t *testing.T) {
+// Every metric that the Prometheus rules or the Grafana dashboard query must exist.
+func TestPackagedQueriesUseExistingMetrics(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=10")
 		known := map[string]bool{}
-		for _, name := range slices.Concat(slices.Collect(maps.Keys(contract)), slices.Collect(maps.Keys(labelsOf(n.ScrapeMetrics()))), []string{"verification_missing_messages"}) {
+		for _, name := range slices.Concat(slices.Collect(maps.Keys(metricsContract)), slices.Collect(maps.Keys(parseMetricLabels(n.ScrapeMetrics()))), []string{"verification_missing_messages"}) {
 			for _, suffix := range []string{"", "_bucket", "_sum", "_count"} {
 				known["forebay_"+name+suffix] = true
 			}
@@ -106,14 +107,14 @@ func TestPackagedQueries(t *testing.T) {
 		for _, file := range []string{"prometheus/forebay.rules.yml", "grafana/forebay.json"} {
 			text, err := os.ReadFile(filepath.Join("../../packaging", file))
 			must(t, "read "+file, err)
-			asked := metricName.FindAllString(string(text), -1)
-			for _, name := range asked {
+			queried := metricNamePattern.FindAllString(string(text), -1)
+			for _, name := range queried {
 				if !known[name] {
-					t.Errorf("%s asks for %s, which there is not", file, name)
+					t.Errorf("%s queries the unknown metric %s", file, name)
 				}
 			}
-			if len(asked) < 10 {
-				t.Errorf("%s asks for %d metrics only: the test is blind", file, len(asked))
+			if len(queried) < 10 {
+				t.Errorf("found that %s queries only %d metrics, want at least 10", file, len(queried))
 			}
 		}
 		f, err := os.Open("../../packaging/grafana/forebay.json")
@@ -131,15 +132,15 @@ func TestPackagedQueries(t *testing.T) {
 		ids := map[int]bool{}
 		for _, p := range dashboard.Panels {
 			if ids[p.ID] || p.Title == "" || p.Type != "row" && len(p.Targets) == 0 {
-				t.Errorf("panel %d %q is there twice, or shows nothing", p.ID, p.Title)
+				t.Errorf("panel %d %q has a duplicate ID, no title or no query", p.ID, p.Title)
 			}
 			ids[p.ID] = true
 		}
 	})
 }
 
-// TestEveryRuleIsTested: the rules' own tests have each alert fire, and have it not
-// fire just before.
+// The unit tests of the Prometheus rules must have a firing case and a non-firing case for each
+// alert.
 func TestEveryRuleIsTested(t *testing.T) {
 	t.Parallel()
 	read := func(name string, into any) {
@@ -160,33 +161,33 @@ func TestEveryRuleIsTested(t *testing.T) {
 	}
 	read("forebay.rules.yml", &rules)
 	read("forebay.rules_test.yml", &tests)
-	type seen struct{ fires, silent bool }
-	alerts := map[string]seen{}
+	type coverage struct{ fires, silent bool }
+	alerts := map[string]coverage{}
 	for _, test := range tests.Tests {
 		for _, c := range test.Cases {
 			s := alerts[c.Name]
-			alerts[c.Name] = seen{s.fires || len(c.Expected) > 0, s.silent || len(c.Expected) == 0}
+			alerts[c.Name] = coverage{s.fires || len(c.Expected) > 0, s.silent || len(c.Expected) == 0}
 		}
 	}
 	count := 0
 	for _, group := range rules.Groups {
 		for _, rule := range group.Rules {
 			if rule.Alert == "" {
-				continue // it records
+				continue // a recording rule
 			}
 			count++
-			if alerts[rule.Alert] != (seen{true, true}) {
-				t.Errorf("%s is not tested both to fire and not to: %+v", rule.Alert, alerts[rule.Alert])
+			if alerts[rule.Alert] != (coverage{true, true}) {
+				t.Errorf("%s lacks a firing or a non-firing test case: %+v", rule.Alert, alerts[rule.Alert])
 			}
 		}
 	}
 	if count < 5 {
-		t.Errorf("%d alerts were found: the test is blind", count)
+		t.Errorf("found %d alerts, want at least 5", count)
 	}
 }
 
-// statusContract is what the status promises to have, by the names that scripts
-// and the page read: [] is any element of a list that has one, * any name.
+// statusContract lists the JSON paths in /status.json that scripts and the status page rely on.
+// "[]" matches any element of a nonempty array, and "*" matches any key.
 var statusContract = strings.Fields(`
 	node version uptime_seconds health pressure.level pressure.signals[].name
 	intake.rate intake.accepted_total intake.rejected.* intake.latency.p50 intake.latency.p90 intake.latency.p99
@@ -198,18 +199,18 @@ var statusContract = strings.Fields(`
 	config.version config.loaded_at config.drift
 	alerts[].name alerts[].severity alerts[].since alerts[].remediation`)
 
-// readyContract is what /readyz promises to have.
+// readyContract lists the JSON paths that /readyz must contain.
 var readyContract = strings.Fields(`status checks.wal.status checks.store.status checks.raft.status checks.memory.status checks.disk.status checks.breakers.webhook.state`)
 
-// has reports whether the JSON value has what the path names.
-func has(v any, path string) bool {
+// hasJSONPath reports whether the decoded JSON value v has a non-null value at path.
+func hasJSONPath(v any, path string) bool {
 	if path == "" {
 		return v != nil
 	}
 	if rest, ok := strings.CutPrefix(path, "[]"); ok {
 		list, _ := v.([]any)
 		for _, element := range list {
-			if has(element, strings.TrimPrefix(rest, ".")) {
+			if hasJSONPath(element, strings.TrimPrefix(rest, ".")) {
 				return true
 			}
 		}
@@ -224,34 +225,33 @@ func has(v any, path string) bool {
 		return len(object) > 0
 	}
 	value, ok := object[name]
-	return ok && has(value, rest)
+	return ok && hasJSONPath(value, rest)
 }
 
-// lacking are the paths that a body does not have.
-func lacking(body []byte, paths []string) (missing []string) {
+// missingJSONPaths returns the paths that the JSON document in body lacks.
+func missingJSONPaths(body []byte, paths []string) (missing []string) {
 	var v any
 	if err := json.Unmarshal(body, &v); err != nil {
 		return paths
 	}
 	for _, path := range paths {
-		if !has(v, path) {
+		if !hasJSONPath(v, path) {
 			missing = append(missing, path)
 		}
 	}
 	return missing
 }
 
-// TestStatusKeepsTheContract reads what a leader whose database is down says of
-// itself, as a script would: without the types that wrote it. The feed sends the
-// same.
-func TestStatusKeepsTheContract(t *testing.T) {
+// TestStatusMatchesContract reads the status of a leader whose database is down. Like a script, it
+// does not use the Go types that produced the JSON. The live feed sends the same document.
+func TestStatusMatchesContract(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(pg.URL()))
 		n := c.Nodes[c.Leader()]
 		read := func(url string) []byte {
 			resp, err := n.Client.Get(url)
-			must(t, "ask "+url, err)
+			must(t, "get "+url, err)
 			defer resp.Body.Close()
 			body, err := io.ReadAll(resp.Body)
 			must(t, "read "+url, err)
@@ -261,15 +261,15 @@ func TestStatusKeepsTheContract(t *testing.T) {
 			t.Fatalf("a message before the outage: %d", status)
 		}
 		if status, _ := n.Submit(`{"channel":"nowhere"}`); status != http.StatusUnprocessableEntity {
-			t.Fatalf("a message that is none: %d", status)
+			t.Fatalf("an invalid message: got %d, want 422", status)
 		}
-		if got := lacking(read(n.OpsURL+"/status.json"), statusContract); len(got) == 0 {
-			t.Error("the control: nothing is lacking though no alert fires and the database is up")
+		if got := missingJSONPaths(read(n.OpsURL+"/status.json"), statusContract); len(got) == 0 {
+			t.Error("control: no path is missing, although no alert fires and the database is up")
 		}
 		pg.Stop(sinktest.StopFast)
 		var missing []string
 		for deadline := time.Now().Add(time.Minute); ; {
-			if missing = lacking(read(n.OpsURL+"/status.json"), statusContract); len(missing) == 0 {
+			if missing = missingJSONPaths(read(n.OpsURL+"/status.json"), statusContract); len(missing) == 0 {
 				break
 			}
 			if time.Now().After(deadline) {
@@ -277,26 +277,26 @@ func TestStatusKeepsTheContract(t *testing.T) {
 			}
 			time.Sleep(100 * time.Millisecond)
 		}
-		if missing := lacking(read(n.URL+"/readyz"), readyContract); len(missing) > 0 {
+		if missing := missingJSONPaths(read(n.URL+"/readyz"), readyContract); len(missing) > 0 {
 			t.Errorf("/readyz lacks %q", missing)
 		}
 	})
 }
 
-// TestStatusLeavesNothingOut: what a part has nothing to say of is empty and not
-// gone, so that a script need not ask first.
-func TestStatusLeavesNothingOut(t *testing.T) {
+// A status field without content is present and empty, so scripts do not have to check whether it
+// exists.
+func TestStatusIncludesEmptyFields(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t, func(c *config.Config) { c.Channels.Webhook.Enabled = false })
 		resp, err := n.Client.Get(n.OpsURL + "/status.json")
-		must(t, "ask for the status", err)
+		must(t, "get the status", err)
 		defer resp.Body.Close()
 		var s map[string]any
 		must(t, "read the status", json.NewDecoder(resp.Body).Decode(&s))
 		store, _ := s["store"].(map[string]any)
 		for name, object := range map[string]map[string]any{"channels": s, "alerts": s, "limiter": s, "pressure": s, "pool": store, "down_since": store} {
 			if _, ok := object[name]; !ok {
-				t.Errorf("%s is not there: %v", name, s)
+				t.Errorf("%s is missing: %v", name, s)
 			}
 		}
 	})

@@ -9,33 +9,33 @@ import (
 	"forebay/appliance/appliancetest"
 )
 
-// TestLevelsOfTheDisk fills a real file system level by level, and frees it: each
-// level holds until it is clearly left.
-func TestLevelsOfTheDisk(t *testing.T) {
+// TestPressureFollowsDiskUsage fills a real file system through each pressure level and then frees
+// it. A level persists until the signal has fallen clearly below its threshold (hysteresis).
+func TestPressureFollowsDiskUsage(t *testing.T) {
 	t.Parallel()
-	const mib, kept = 1 << 20, 256.0 // MiB that buffer.min_free_disk_bytes keeps free
+	const mib, minFree = 1 << 20, 256.0 // minFree is buffer.min_free_disk_bytes in MiB
 	disk := appliancetest.NewDisk(t, 1536)
 	p := appliancetest.StartProcess(t, filepath.Join(disk.Path, "data"))
 	c := p.Admin()
 	defer c.Close()
 	disk.Fill(1 << 30)
-	stands(t, p.Target(), c, normal, "")
+	awaitPressure(t, p.Target(), c, normalPressure, "")
 	for _, step := range []struct {
 		value float64
-		want  level
+		want  pressureBehavior
 	}{
-		{0.77, elevated}, {0.90, high}, {0.975, critical}, {1.05, full},
-		{0.92, critical}, // under its level by less than the relief
-		{0.83, high}, {0.68, elevated}, {0.5, normal},
+		{0.77, elevatedPressure}, {0.90, highPressure}, {0.975, criticalPressure}, {1.05, storageFull},
+		{0.92, criticalPressure}, // below the threshold, but within the hysteresis
+		{0.83, highPressure}, {0.68, elevatedPressure}, {0.5, normalPressure},
 	} {
-		// The appliance takes space and gives it back meanwhile.
-		stands(t, p.Target(), c, step.want, "disk", func() { disk.Fill(int64(kept / step.value * mib)) })
+		// Refill repeatedly, because the node allocates and frees space in the meantime.
+		awaitPressure(t, p.Target(), c, step.want, "disk", func() { disk.Fill(int64(minFree / step.value * mib)) })
 	}
 }
 
-// TestLevelsOfConnectionsOnTheEventLoop is TestLevelsOfConnections on real sockets. A simulation
-// has no epoll, so there net/http serves every connection.
-func TestLevelsOfConnectionsOnTheEventLoop(t *testing.T) {
+// TestPressureFollowsConnectionsOnEventLoop is TestPressureFollowsConnections on real sockets. A
+// simulation has no epoll, so net/http serves all of its connections.
+func TestPressureFollowsConnectionsOnEventLoop(t *testing.T) {
 	t.Parallel()
-	testLevelsOfConnections(t)
+	testPressureFollowsConnections(t)
 }

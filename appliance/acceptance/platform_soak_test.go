@@ -9,9 +9,9 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// TestEventsOfAPlatformOnPostgres repeats TestEventsOfAPlatform with the other store.
-func TestEventsOfAPlatformOnPostgres(t *testing.T) {
+// TestPlatformEventFanOutOnPostgres repeats TestPlatformEventFanOut with PostgreSQL as the store.
+func TestPlatformEventFanOutOnPostgres(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		testEventsOfAPlatform(t, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+		testPlatformEventFanOut(t, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
 	})
 }

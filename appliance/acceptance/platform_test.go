@@ -26,20 +26,21 @@ import (
 	"forebay/wal/message"
 )
 
-// TestEventsOfAPlatform: a platform has many customers with one to five endpoints each, and knows nothing but /v1. They add and change
-// endpoints while events flow, some receivers are dead for a while, and the appliance is killed. Each event reaches the endpoints
-// that wanted it when it was accepted, and no others; the lists of deliveries say the same as the receivers.
-func TestEventsOfAPlatform(t *testing.T) {
-	simulate(t, func(t *testing.T) { testEventsOfAPlatform(t) })
+// A platform has many customers with one to five endpoints each, and uses only the /v1 API. The
+// customers add and change endpoints while events are submitted, some receivers are temporarily
+// down, and the node is killed repeatedly. Each event must reach exactly the endpoints that were
+// subscribed when it was accepted, and its list of deliveries must match what the receivers got.
+func TestPlatformEventFanOut(t *testing.T) {
+	simulate(t, func(t *testing.T) { testPlatformEventFanOut(t) })
 }
 
-func testEventsOfAPlatform(t *testing.T, options ...appliancetest.Option) {
+func testPlatformEventFanOut(t *testing.T, options ...appliancetest.Option) {
 	const kills, arrivalInterval = 3, 30 * time.Millisecond
 	customers := testenv.Rounds(20, 300)
-	s := newShop(t, options...)
+	s := newTestPlatform(t, options...)
 	var all sync.WaitGroup
 	for i := range customers {
-		all.Go(func() { s.customer(i) })
+		all.Go(func() { s.runCustomer(i) })
 		time.Sleep(arrivalInterval)
 		if i > 0 && i%(customers/(kills+1)) == 0 {
 			s.node.Kill()
@@ -47,69 +48,70 @@ func testEventsOfAPlatform(t *testing.T, options ...appliancetest.Option) {
 		}
 	}
 	all.Wait()
-	s.dead.Store(false)
-	s.compare(kills * unrecorded)
+	s.outage.Store(false)
+	s.checkDeliveries(kills * unrecorded)
 	appliancetest.WaitUntilDrained(t, s.node.Admin)
 	appliancetest.CheckNoneMissing(t, s.node.Admin)
 }
 
-// shop is the platform, and the receivers of its customers.
-type shop struct {
+// testPlatform simulates a multi-tenant platform and its customers' webhook receivers.
+type testPlatform struct {
 	node      *appliancetest.Node // replaced after each kill, so the customers do not use it
 	url       string
 	client    *http.Client
 	t         *testing.T
 	key       string
 	receivers *httptest.Server
-	dead      atomic.Bool // those whose path says so answer 503
+	outage    atomic.Bool // while set, receivers with "dead" in their path respond with 503
 
-	mu       sync.Mutex                // guards what follows
-	secrets  map[string]string         // by receiver: CUSTOMER/NUMBER
-	names    map[string]string         // of receivers, by endpoint
-	arrived  map[string]map[string]int // by webhook-id and receiver
-	expected map[string][]string       // receivers, by event
-	owners   map[string]string         // of events
+	mu            sync.Mutex                // guards the maps below
+	secrets       map[string]string         // signing secret by receiver name (CUSTOMER/NUMBER)
+	receiverNames map[string]string         // receiver name by endpoint ID
+	arrived       map[string]map[string]int // number of arrivals by webhook-id and receiver name
+	expected      map[string][]string       // receiver names by event ID
+	owners        map[string]string         // customer by event ID
 }
 
-func newShop(t *testing.T, options ...appliancetest.Option) *shop {
-	s := &shop{t: t, secrets: map[string]string{}, names: map[string]string{}, arrived: map[string]map[string]int{},
+func newTestPlatform(t *testing.T, options ...appliancetest.Option) *testPlatform {
+	s := &testPlatform{t: t, secrets: map[string]string{}, receiverNames: map[string]string{}, arrived: map[string]map[string]int{},
 		expected: map[string][]string{}, owners: map[string]string{}}
 	s.receivers = sim.NewServer(t, s)
-	s.dead.Store(true)
+	s.outage.Store(true)
 	s.node = appliancetest.Start(t, append(options, appliancetest.WithWebhooks, func(c *config.Config) {
 		c.HTTP.Listen = "127.0.0.1:8080" // the same after a restart
 		c.RateLimiting.Enabled, c.Delivery.MaxDelay = false, time.Second
 	})...)
 	s.url, s.client = s.node.URL, sim.Client(t)
 	key, err := s.node.Admin.CreateKey(t.Context(), "", cluster.CreateKeyRequest{Platform: true, Prefix: "customer-"})
-	must(t, "make the platform's key", err)
+	must(t, "create the platform key", err)
 	s.key = key.Secret
 	return s
 }
 
-// ServeHTTP is the receiver that the path names: /CUSTOMER/NUMBER/…. It knows its own secret alone.
-func (s *shop) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+// ServeHTTP acts as the receiver that the path names: /CUSTOMER/NUMBER/…. The request's signature
+// must be valid for that receiver's secret and invalid for another receiver's.
+func (s *testPlatform) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	body, err := io.ReadAll(r.Body)
 	path := strings.SplitN(r.URL.Path, "/", 4)
 	name := path[1] + "/" + path[2]
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for other, secret := range s.secrets { // any one
+	for other, secret := range s.secrets { // check against one arbitrary other secret
 		if other != name {
-			if hook, bad := standardwebhooks.NewWebhook(secret); bad != nil || hook.Verify(body, r.Header) == nil {
-				s.t.Errorf("the secret of %s verifies a webhook for %s (%v)", other, name, bad)
+			if hook, secretErr := standardwebhooks.NewWebhook(secret); secretErr != nil || hook.Verify(body, r.Header) == nil {
+				s.t.Errorf("the secret of %s verifies a webhook for %s (%v)", other, name, secretErr)
 			}
 			break
 		}
 	}
-	own, bad := standardwebhooks.NewWebhook(s.secrets[name])
-	if err = errors.Join(err, bad); err == nil {
-		err = own.Verify(body, r.Header)
+	verifier, secretErr := standardwebhooks.NewWebhook(s.secrets[name])
+	if err = errors.Join(err, secretErr); err == nil {
+		err = verifier.Verify(body, r.Header)
 	}
 	if err != nil || r.Header.Get("forebay-event-type") != "invoice.paid" || string(body) != `{ "of":"`+path[1]+`" }` {
 		s.t.Errorf("%s got %q, %v: %v", name, body, r.Header, err)
 	}
-	if s.dead.Load() && strings.HasPrefix(path[3], "dead") {
+	if s.outage.Load() && strings.HasPrefix(path[3], "dead") {
 		w.WriteHeader(http.StatusServiceUnavailable)
 		return
 	}
@@ -120,15 +122,16 @@ func (s *shop) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	s.arrived[id][name]++
 }
 
-// ask sends a request of a customer until it is answered, also while the appliance is killed, and returns the status.
-func (s *shop) ask(customer, method, path, key, body string, into any) int {
+// requestWithRetry sends a request on behalf of a customer and returns the status code. It retries
+// until there is a definite response, so it outlasts a restart of the node.
+func (s *testPlatform) requestWithRetry(customer, method, path, idempotencyKey, body string, into any) int {
 	const pause = 20 * time.Millisecond // before each request, so that the kills fall between a customer's steps
 	for deadline := time.Now().Add(2 * time.Minute); time.Now().Before(deadline); {
 		time.Sleep(pause)
 		req, err := http.NewRequest(method, s.url+path, strings.NewReader(body))
 		must(s.t, "make a request", err)
 		for name, value := range map[string]string{"Authorization": "Bearer " + s.key, "Content-Type": "application/json",
-			"Forebay-Account": customer, "Forebay-Plan": "premium", "Idempotency-Key": key} {
+			"Forebay-Account": customer, "Forebay-Plan": "premium", "Idempotency-Key": idempotencyKey} {
 			if value != "" {
 				req.Header.Set(name, value)
 			}
@@ -137,111 +140,113 @@ func (s *shop) ask(customer, method, path, key, body string, into any) int {
 		if err != nil {
 			continue
 		}
-		answer, err := io.ReadAll(resp.Body)
+		respBody, err := io.ReadAll(resp.Body)
 		resp.Body.Close()
-		if err != nil || resp.StatusCode >= 500 || resp.StatusCode == http.StatusConflict && key != "" {
+		if err != nil || resp.StatusCode >= 500 || resp.StatusCode == http.StatusConflict && idempotencyKey != "" {
 			continue
 		}
 		if resp.StatusCode < 300 && into != nil {
-			must(s.t, method+" "+path, json.Unmarshal(answer, into))
+			must(s.t, method+" "+path, json.Unmarshal(respBody, into))
 		}
 		return resp.StatusCode
 	}
-	s.t.Errorf("%s %s of %s: no answer", method, path, customer)
+	s.t.Errorf("%s %s of %s: no response", method, path, customer)
 	return 0
 }
 
-// subscriber is an endpoint of a customer's.
-type subscriber struct {
-	ID   string
-	URL  string
-	name string // of its receiver
-	gets bool   // invoice.paid
+// customerEndpoint is a webhook endpoint that a customer has registered.
+type customerEndpoint struct {
+	ID           string
+	URL          string
+	receiverName string
+	subscribed   bool // whether the endpoint subscribes to invoice.paid
 }
 
-// add makes an endpoint, once, although nobody may hear the answer to that.
-func (s *shop) add(customer string, number int) subscriber {
-	kinds := []string{"*", "invoice.*", "user.created", "invoice.paid"}
-	e := subscriber{name: fmt.Sprint(customer, "/", number), gets: kinds[number%4] != "user.created"}
-	url := s.receivers.URL + "/" + e.name + map[bool]string{true: "/dead", false: "/up"}[number%5 == 1]
-	if status := s.ask(customer, "POST", "/v1/endpoints", "", fmt.Sprintf(`{"url":%q,"types":[%q]}`, url, kinds[number%4]), &e); status >= 300 {
-		var list struct{ Data []subscriber }
-		s.ask(customer, "GET", "/v1/endpoints", "", "", &list)
-		at := slices.IndexFunc(list.Data, func(e subscriber) bool { return e.URL == url })
-		if at < 0 {
-			s.t.Errorf("%s can't have the endpoint %s: %d", customer, url, status)
+// addEndpoint creates an endpoint exactly once. If the response is lost and the retry is rejected
+// as a duplicate, it looks up the endpoint by URL.
+func (s *testPlatform) addEndpoint(customer string, number int) customerEndpoint {
+	eventTypes := []string{"*", "invoice.*", "user.created", "invoice.paid"}
+	e := customerEndpoint{receiverName: fmt.Sprint(customer, "/", number), subscribed: eventTypes[number%4] != "user.created"}
+	url := s.receivers.URL + "/" + e.receiverName + map[bool]string{true: "/dead", false: "/up"}[number%5 == 1]
+	if status := s.requestWithRetry(customer, "POST", "/v1/endpoints", "", fmt.Sprintf(`{"url":%q,"types":[%q]}`, url, eventTypes[number%4]), &e); status >= 300 {
+		var list struct{ Data []customerEndpoint }
+		s.requestWithRetry(customer, "GET", "/v1/endpoints", "", "", &list)
+		index := slices.IndexFunc(list.Data, func(e customerEndpoint) bool { return e.URL == url })
+		if index < 0 {
+			s.t.Errorf("%s cannot create the endpoint %s: %d", customer, url, status)
 			return e
 		}
-		e.ID = list.Data[at].ID
+		e.ID = list.Data[index].ID
 	}
 	var secret message.WebhookSecret
-	s.ask(customer, "GET", "/v1/endpoints/"+e.ID+"/secret", "", "", &secret)
+	s.requestWithRetry(customer, "GET", "/v1/endpoints/"+e.ID+"/secret", "", "", &secret)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.secrets[e.name], s.names[e.ID] = secret.Secret, e.name
+	s.secrets[e.receiverName], s.receiverNames[e.ID] = secret.Secret, e.receiverName
 	return e
 }
 
-// customer adds endpoints and changes them, with an event after each step.
-func (s *shop) customer(i int) {
+// runCustomer adds and changes the endpoints of customer i, and submits an event after each step.
+func (s *testPlatform) runCustomer(i int) {
 	name := fmt.Sprint("customer-", i)
-	var own []subscriber
+	var endpoints []customerEndpoint
 	send := func(step string) {
 		var event appliancetest.ResponseBody
-		s.ask(name, "POST", "/v1/messages", step, `{"channel":"webhook","type":"invoice.paid","payload":{ "of":"`+name+`" }}`, &event)
+		s.requestWithRetry(name, "POST", "/v1/messages", step, `{"channel":"webhook","type":"invoice.paid","payload":{ "of":"`+name+`" }}`, &event)
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		s.owners[event.ID], s.expected[event.ID] = name, []string{}
-		for _, e := range own {
-			if e.gets {
-				s.expected[event.ID] = append(s.expected[event.ID], e.name)
+		for _, e := range endpoints {
+			if e.subscribed {
+				s.expected[event.ID] = append(s.expected[event.ID], e.receiverName)
 			}
 		}
 	}
 	for n := range 1 + i%5 {
-		own = append(own, s.add(name, n))
+		endpoints = append(endpoints, s.addEndpoint(name, n))
 		send(fmt.Sprint("with ", n))
 	}
-	first, last := &own[0], &own[len(own)-1]
-	s.ask(name, "PATCH", "/v1/endpoints/"+last.ID, "", fmt.Sprintf(`{"url":"%s/%s/moved"}`, s.receivers.URL, last.name), nil)
+	first, last := &endpoints[0], &endpoints[len(endpoints)-1]
+	s.requestWithRetry(name, "PATCH", "/v1/endpoints/"+last.ID, "", fmt.Sprintf(`{"url":"%s/%s/moved"}`, s.receivers.URL, last.receiverName), nil)
 	send("moved")
-	s.ask(name, "PATCH", "/v1/endpoints/"+first.ID, "", `{"types":["user.created"]}`, nil)
-	first.gets = false
+	s.requestWithRetry(name, "PATCH", "/v1/endpoints/"+first.ID, "", `{"types":["user.created"]}`, nil)
+	first.subscribed = false
 	send("unsubscribed")
 }
 
-// compare waits until all deliveries have arrived, and compares their lists with what the receivers got. No more than most are there
-// twice: a kill can only repeat what was not recorded.
-func (s *shop) compare(most int) {
-	twice := 0
+// checkDeliveries waits until all deliveries are final, and compares each event's list of
+// deliveries with what the receivers got. At most maxDuplicates deliveries may be repeated, because
+// a kill repeats only those whose outcome was not recorded yet.
+func (s *testPlatform) checkDeliveries(maxDuplicates int) {
+	duplicates := 0
 	for id, want := range s.expected {
 		var event httpapi.MessageView
 		appliancetest.Eventually(s.t, 3*time.Minute, "the deliveries of "+id, func() bool {
 			event = httpapi.MessageView{}
-			s.ask(s.owners[id], "GET", "/v1/messages/"+id, "", "", &event)
+			s.requestWithRetry(s.owners[id], "GET", "/v1/messages/"+id, "", "", &event)
 			return event.Status == "stored" && !slices.ContainsFunc(event.Deliveries, func(d httpapi.DeliveryView) bool { return !d.Final })
 		})
 		var listed []string
 		for _, d := range event.Deliveries {
-			listed = append(listed, s.names[d.Endpoint])
+			listed = append(listed, s.receiverNames[d.Endpoint])
 			if d.Status != "delivered" {
-				s.t.Errorf("%s at %s: %s", id, s.names[d.Endpoint], d.Status)
+				s.t.Errorf("%s at %s: %s", id, s.receiverNames[d.Endpoint], d.Status)
 			}
 		}
 		s.mu.Lock()
 		got := slices.Sorted(maps.Keys(s.arrived[id]))
 		for _, times := range s.arrived[id] {
-			twice += times - 1
+			duplicates += times - 1
 		}
 		s.mu.Unlock()
 		slices.Sort(listed)
 		slices.Sort(want)
 		if !slices.Equal(listed, want) || !slices.Equal(got, want) {
-			s.t.Errorf("%s of %s: the list has %v, the receivers %v, want %v", id, s.owners[id], listed, got, want)
+			s.t.Errorf("%s of %s: listed deliveries %v, received by %v, want %v", id, s.owners[id], listed, got, want)
 		}
 	}
-	if len(s.arrived) > len(s.expected) || twice > most {
-		s.t.Errorf("%d events arrived of %d, %d deliveries twice", len(s.arrived), len(s.expected), twice)
+	if len(s.arrived) > len(s.expected) || duplicates > maxDuplicates {
+		s.t.Errorf("%d events arrived of %d, with %d duplicate deliveries", len(s.arrived), len(s.expected), duplicates)
 	}
-	s.t.Logf("%d events to %d endpoints, %d deliveries twice", len(s.expected), len(s.names), twice)
+	s.t.Logf("%d events to %d endpoints, %d duplicate deliveries", len(s.expected), len(s.receiverNames), duplicates)
 }

@@ -14,52 +14,52 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// TestPlannedReplacement: one machine after the other is stopped in good order under load, and replaced
-// by one with the same number and an empty data directory. The database has every message that was
-// accepted.
-func TestPlannedReplacement(t *testing.T) {
+// A node is repeatedly stopped gracefully under load and replaced by a node with the same ID and an
+// empty data directory. The database must have every accepted message.
+func TestPlannedReplacementLosesNothing(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg, ledger := sinktest.StartPostgres(t), appliancetest.NewLedger()
 		for machine := range 3 {
 			n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
 			before := ledger.Count("202")
-			loadWhile(ledger, n.Target(), 20, fmt.Sprintf("m%d-", machine), uint64(machine), func() {
-				appliancetest.Eventually(t, time.Minute, "messages are taken", func() bool { return ledger.Count("202") > before+testenv.Rounds(100, 300) })
+			runLoadDuring(ledger, n.Target(), 20, fmt.Sprintf("m%d-", machine), uint64(machine), func() {
+				appliancetest.Eventually(t, time.Minute, "messages are accepted", func() bool { return ledger.Count("202") > before+testenv.Rounds(100, 300) })
 				must(t, "stop", n.Stop())
 			})
-			must(t, "compare the database with what was accepted", ledger.Compare(appliancetest.PostgresRows(t, pg.URL())))
+			must(t, "compare the database with the accepted messages", ledger.Compare(appliancetest.PostgresRows(t, pg.URL())))
 		}
 	})
 }
 
-// TestStrangerOnTheDatabase: an appliance that was given another one's database by mistake accepts
-// messages and keeps them, says why, and changes nothing there. It has the database once it is told to
-// take it, and the other one is then the stranger.
-func TestStrangerOnTheDatabase(t *testing.T) {
+// A node that is mistakenly configured with another cluster's database keeps accepted messages in
+// its WAL, raises an alert and does not change the database. After an operator makes it adopt the
+// database, the previous owner is locked out in the same way.
+func TestForeignClusterMustAdoptDatabase(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
-		holder := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), appliancetest.WithWebhooks)
-		waiting := holder.MustSubmit(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b", "send_at": time.Now().Add(time.Hour)})
-		holder.WaitForStatus(waiting, "scheduled")
-		stranger := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
-		refused := func(n *appliancetest.Node) {
+		owner := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), appliancetest.WithWebhooks)
+		scheduledID := owner.MustSubmit(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b", "send_at": time.Now().Add(time.Hour)})
+		owner.WaitForStatus(scheduledID, "scheduled")
+		foreign := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
+		awaitOwnershipAlert := func(n *appliancetest.Node) {
 			t.Helper()
-			appliancetest.EventuallySlow(t, time.Minute, "an alert says whose the database is, and what to do", func() bool {
+			appliancetest.EventuallySlow(t, time.Minute, "an alert reports the ownership conflict and the command that resolves it", func() bool {
 				s, err := n.Admin.Status(t.Context())
 				return err == nil && s.Health == admin.StatusDegraded && slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool {
-					return a.Name == "database_down" && strings.Contains(a.Summary, "belongs to another appliance") && strings.Contains(a.Summary, "forebay database adopt")
+					return a.Name == "database_down" && strings.Contains(a.Summary, "belongs to another cluster") && strings.Contains(a.Summary, "forebay database adopt")
 				})
 			})
 		}
-		refused(stranger)
-		id := stranger.MustSubmit(map[string]any{"channel": "archive", "body": "kept"})
-		if rows := appliancetest.PostgresRows(t, pg.URL()); len(rows) != 1 || rows[0].ID != waiting {
-			t.Errorf("the database has %+v, want only the holder's message", rows)
+		awaitOwnershipAlert(foreign)
+		id := foreign.MustSubmit(map[string]any{"channel": "archive", "body": "kept"})
+		if rows := appliancetest.PostgresRows(t, pg.URL()); len(rows) != 1 || rows[0].ID != scheduledID {
+			t.Errorf("the database has %+v, want only the owner's message", rows)
 		}
-		must(t, "take the database", stranger.Admin.AdoptDatabase(t.Context()))
-		stranger.WaitForStatus(id, "stored")
-		// Stop before its next audit, which takes seconds to check the other appliance's sequence numbers.
-		must(t, "stop", stranger.Stop())
-		refused(holder)
+		must(t, "adopt the database", foreign.Admin.AdoptDatabase(t.Context()))
+		foreign.WaitForStatus(id, "stored")
+		// Stop before the next verification, which takes seconds to check the other node's sequence
+		// numbers.
+		must(t, "stop", foreign.Stop())
+		awaitOwnershipAlert(owner)
 	})
 }

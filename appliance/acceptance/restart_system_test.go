@@ -24,27 +24,27 @@ import (
 	"forebay/sink/sinktest/freeport"
 )
 
-// TestStopSignals: SIGTERM under load ends the real process with 0 and loses
-// nothing; a second one ends it at once and loses nothing either.
-func TestStopSignals(t *testing.T) {
+// On SIGTERM under load, the process exits with status 0 and loses no message. A second SIGTERM
+// makes it exit immediately, also without loss.
+func TestSIGTERMLosesNothing(t *testing.T) {
 	t.Parallel()
 	dir := filepath.Join(t.TempDir(), "data")
 	p := appliancetest.StartProcess(t, dir)
 	ledger := appliancetest.NewLedger()
-	underLoad := func() {
+	awaitTraffic := func() {
 		before := ledger.Count("202")
 		appliancetest.Eventually(t, time.Minute, "messages are accepted", func() bool { return ledger.Count("202") > before+100 })
 	}
 
-	loadWhile(ledger, p.Target(), 20, "once-", 1, func() {
-		underLoad()
+	runLoadDuring(ledger, p.Target(), 20, "once-", 1, func() {
+		awaitTraffic()
 		stopGracefully(t, p)
 	})
 	p.Start()
 	must(t, "look up after SIGTERM", ledger.CheckLookups(p.Target(), ledger.Acked(), ""))
 
-	loadWhile(ledger, p.Target(), 20, "twice-", 2, func() {
-		underLoad()
+	runLoadDuring(ledger, p.Target(), 20, "twice-", 2, func() {
+		awaitTraffic()
 		p.Signal(syscall.SIGTERM)
 		p.Signal(syscall.SIGTERM)
 		if err := p.Wait(); err != nil && exitCode(err) != 1 {
@@ -55,15 +55,15 @@ func TestStopSignals(t *testing.T) {
 	must(t, "look up after two SIGTERM", ledger.CheckLookups(p.Target(), ledger.Acked(), ""))
 	ledger.RetryUnresolved(p.Target())
 	appliancetest.WaitUntilDrained(t, p.Admin())
-	commandAudit(t, p)
+	runVerifyCommand(t, p)
 	stopGracefully(t, p)
-	must(t, "compare the store with what was sent", ledger.Compare(appliancetest.EmbeddedRows(t, dir)))
+	must(t, "compare the store with the submitted messages", ledger.Compare(appliancetest.EmbeddedRows(t, dir)))
 	t.Log(ledger.Summary())
 }
 
-// TestSecondStart: a second appliance on the same data is refused in words, and
-// the first one does not notice.
-func TestSecondStart(t *testing.T) {
+// A second node on the same data directory exits with a short error, and the first node is
+// unaffected.
+func TestSecondNodeOnSameDataDirFailsToStart(t *testing.T) {
 	t.Parallel()
 	dir := filepath.Join(t.TempDir(), "data")
 	p := appliancetest.StartProcess(t, dir)
@@ -71,23 +71,22 @@ func TestSecondStart(t *testing.T) {
 	second.Spawn()
 	err := second.Wait()
 	if exitCode(err) != 1 || !strings.Contains(second.LogTail(), "another") && !strings.Contains(second.LogTail(), "in use") {
-		t.Fatalf("the second appliance: %v\n%s", err, second.LogTail())
+		t.Fatalf("the second node: %v\n%s", err, second.LogTail())
 	}
 	if strings.Count(second.LogTail(), "\n") > 3 {
-		t.Errorf("the refusal is no single line:\n%s", second.LogTail())
+		t.Errorf("the error has too many lines:\n%s", second.LogTail())
 	}
 	ledger := appliancetest.NewLedger()
-	if a := ledger.Submit(p.Target(), appliancetest.Submission{ClientRef: "after", Body: "still here", WaitSeconds: 10}); a.StatusCode != 201 {
-		t.Fatalf("the first appliance after it: %+v", a)
+	if result := ledger.Submit(p.Target(), appliancetest.Submission{ClientRef: "after", Body: "still here", WaitSeconds: 10}); result.StatusCode != 201 {
+		t.Fatalf("submit to the first node: got %+v, want 201", result)
 	}
 }
 
-// TestRestartOnAnInheritedSocketRefusesNobody restarts appliances again and
-// again on one listening socket, as systemd holds it, under load over
-// connections that are kept alive.
-func TestRestartOnAnInheritedSocketRefusesNobody(t *testing.T) {
+// TestRestartOnInheritedSocketDropsNoRequests restarts a node several times on the same listening
+// socket, as with systemd socket activation, under load on keep-alive connections.
+func TestRestartOnInheritedSocketDropsNoRequests(t *testing.T) {
 	t.Parallel()
-	n := appliancetest.Start(t) // makes the account
+	n := appliancetest.Start(t) // creates the account
 	must(t, "stop", n.Stop())
 	c := appliancetest.DefaultConfig(n.DataDir())
 
@@ -95,7 +94,7 @@ func TestRestartOnAnInheritedSocketRefusesNobody(t *testing.T) {
 	must(t, "listen", err)
 	defer tcp.Close()
 	file, err := tcp.(*net.TCPListener).File()
-	must(t, "take the socket's file", err)
+	must(t, "get the socket's file descriptor", err)
 	defer file.Close()
 
 	start := func() (stop func() error) {
@@ -105,9 +104,9 @@ func TestRestartOnAnInheritedSocketRefusesNobody(t *testing.T) {
 			Logger: slog.New(slog.DiscardHandler)})
 		must(t, "start", err)
 		ctx, cancel := context.WithCancel(context.Background())
-		ended := make(chan error, 1)
-		go func() { ended <- a.Run(ctx) }()
-		return func() error { cancel(); return <-ended }
+		done := make(chan error, 1)
+		go func() { done <- a.Run(ctx) }()
+		return func() error { cancel(); return <-done }
 	}
 	stop := start()
 	target := appliancetest.Target{URL: "http://" + tcp.Addr().String(), APIKey: n.APIKey,
@@ -118,7 +117,7 @@ func TestRestartOnAnInheritedSocketRefusesNobody(t *testing.T) {
 		before := ledger.Count("202")
 		appliancetest.Eventually(t, time.Minute, "messages are accepted", func() bool { return ledger.Count("202") > before+100 })
 	}
-	loadWhile(ledger, target, 16, "r-", testenv.Seed(t), func() {
+	runLoadDuring(ledger, target, 16, "r-", testenv.Seed(t), func() {
 		for range 3 {
 			awaitTraffic()
 			must(t, "stop", stop())
@@ -126,56 +125,55 @@ func TestRestartOnAnInheritedSocketRefusesNobody(t *testing.T) {
 		}
 		awaitTraffic()
 	})
-	must(t, "every answer is 202", checkOutcomes(ledger, "202"))
+	must(t, "check the responses", checkOutcomes(ledger, "202"))
 	must(t, "look up", ledger.CheckLookups(target, ledger.Acked(), ""))
 	target.Client.CloseIdleConnections()
 	must(t, "stop", stop())
 }
 
-// TestWatchdogIsFedWhileMessagesGetThrough: the service manager hears that the
-// appliance lives for as long as its log takes messages, and not from one whose
-// process is well and whose disk is not.
-func TestWatchdogIsFedWhileMessagesGetThrough(t *testing.T) {
+// The node sends keep-alive pings to the systemd watchdog as long as WAL writes complete. The pings
+// stop when the disk stalls, even though the process is still running.
+func TestSystemdWatchdogIsPingedOnlyWhileWALWorks(t *testing.T) {
 	testenv.RequireRoot(t)
 	testenv.RequireProgram(t, "strace")
 	t.Parallel()
 	const interval = 1500 * time.Millisecond
-	at := &net.UnixAddr{Name: filepath.Join(t.TempDir(), "notify"), Net: "unixgram"}
-	manager, err := net.ListenUnixgram("unixgram", at)
-	must(t, "listen as a service manager does", err)
+	addr := &net.UnixAddr{Name: filepath.Join(t.TempDir(), "notify"), Net: "unixgram"}
+	manager, err := net.ListenUnixgram("unixgram", addr)
+	must(t, "listen on the notification socket", err)
 	defer manager.Close()
-	fed := func(within time.Duration) bool {
-		must(t, "set a deadline", manager.SetReadDeadline(time.Now().Add(within)))
-		for said := make([]byte, 256); ; {
-			n, err := manager.Read(said)
+	pinged := func(timeout time.Duration) bool {
+		must(t, "set a deadline", manager.SetReadDeadline(time.Now().Add(timeout)))
+		for buf := make([]byte, 256); ; {
+			n, err := manager.Read(buf)
 			if err != nil {
 				return false
 			}
-			if strings.Contains(string(said[:n]), "WATCHDOG=1") {
+			if strings.Contains(string(buf[:n]), "WATCHDOG=1") {
 				return true
 			}
 		}
 	}
-	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), "NOTIFY_SOCKET="+at.Name, "WATCHDOG_USEC="+fmt.Sprint(interval.Microseconds()))
-	if !fed(time.Minute) {
-		t.Fatal("the watchdog was never fed")
+	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), "NOTIFY_SOCKET="+addr.Name, "WATCHDOG_USEC="+fmt.Sprint(interval.Microseconds()))
+	if !pinged(time.Minute) {
+		t.Fatal("the watchdog was never pinged")
 	}
 	disk := p.StallDisk(time.Minute)
-	hungry := time.Now()
-	for fed(interval) {
-		if time.Since(hungry) > 20*time.Second {
-			t.Fatal("the watchdog is fed though no message gets through")
+	stalledAt := time.Now()
+	for pinged(interval) {
+		if time.Since(stalledAt) > 20*time.Second {
+			t.Fatal("the watchdog is pinged although the disk is stalled")
 		}
 	}
 	disk.End()
-	if !fed(time.Minute) {
-		t.Error("the disk answers again, and the watchdog is not fed")
+	if !pinged(time.Minute) {
+		t.Error("the watchdog is not pinged after the disk has recovered")
 	}
 }
 
-// TestStopBehindALoadBalancer restarts a cluster's leader behind HAProxy and nginx, as the
-// manual configures them, without sockets of systemd: nobody is refused.
-func TestStopBehindALoadBalancer(t *testing.T) {
+// TestRestartBehindLoadBalancerDropsNoRequests restarts a cluster's leader behind HAProxy and
+// nginx, configured as in the manual and without socket activation. Every request must be accepted.
+func TestRestartBehindLoadBalancerDropsNoRequests(t *testing.T) {
 	testenv.RequireProgram(t, "haproxy")
 	testenv.RequireProgram(t, "nginx")
 	t.Parallel()
@@ -189,8 +187,8 @@ func TestStopBehindALoadBalancer(t *testing.T) {
 	}
 	haproxy, nginx := freeport.Address(t), freeport.Address(t)
 	urls := []string{
-		startProxy(t, haproxy, shownFile(t, "deployment.md", "haproxy", append(replace, "bind :80", "bind "+haproxy)...), "haproxy", "-db", "-f"),
-		startProxy(t, nginx, nginxConfig(t.TempDir(), shownFile(t, "deployment.md", "nginx", append(replace, "listen 80", "listen "+nginx)...)), "nginx", "-c"),
+		startProxy(t, haproxy, configFromManual(t, "deployment.md", "haproxy", append(replace, "bind :80", "bind "+haproxy)...), "haproxy", "-db", "-f"),
+		startProxy(t, nginx, nginxConfig(t.TempDir(), configFromManual(t, "deployment.md", "nginx", append(replace, "listen 80", "listen "+nginx)...)), "nginx", "-c"),
 	}
 	ledger := appliancetest.NewLedger()
 	during := func() {
@@ -201,14 +199,14 @@ func TestStopBehindALoadBalancer(t *testing.T) {
 	for i, url := range urls {
 		target, next := appliancetest.Target{URL: url, APIKey: c.APIKey, Client: &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 100}}}, during
 		defer target.Client.CloseIdleConnections()
-		during = func() { loadWhile(ledger, target, 8, fmt.Sprintf("p%d-", i), testenv.Seed(t), next) }
+		during = func() { runLoadDuring(ledger, target, 8, fmt.Sprintf("p%d-", i), testenv.Seed(t), next) }
 	}
 	during()
 	for _, n := range c.Nodes {
-		n.Drain() // all at once: each takes its time
+		n.Drain() // start all shutdowns now, so that their delays overlap
 	}
 	t.Log(ledger.Summary())
-	must(t, "every answer is 202", checkOutcomes(ledger, "202"))
+	must(t, "check the responses", checkOutcomes(ledger, "202"))
 	if len(ledger.Acked()) < 100 {
 		t.Errorf("only %d messages were sent", len(ledger.Acked()))
 	}
@@ -222,21 +220,22 @@ func exitCode(err error) int {
 	return -1
 }
 
-// shownFile is the file of this kind that a page of the manual shows.
-func shownFile(t *testing.T, page, kind string, replace ...string) string {
+// configFromManual returns the first code block in the given language on a page of the manual.
+// replace lists pairs of old and new strings.
+func configFromManual(t *testing.T, page, language string, replace ...string) string {
 	t.Helper()
 	all, err := os.ReadFile("../../packaging/doc/" + page)
 	must(t, "read the manual", err)
-	_, text, found := strings.Cut(string(all), "```"+kind+"\n")
-	text, _, ended := strings.Cut(text, "```")
-	if !found || !ended {
-		t.Fatalf("the manual shows no configuration of %s", kind)
+	_, text, found := strings.Cut(string(all), "```"+language+"\n")
+	text, _, closed := strings.Cut(text, "```")
+	if !found || !closed {
+		t.Fatalf("the manual shows no configuration of %s", language)
 	}
 	return strings.NewReplacer(replace...).Replace(text)
 }
 
-// startProxy runs a real proxy with a configuration until the test ends, and returns its
-// URL once it answers.
+// startProxy runs a proxy with the configuration text until the test ends. It returns the proxy's
+// URL once the proxy reaches a ready node.
 func startProxy(t *testing.T, address, text string, command ...string) string {
 	t.Helper()
 	file := filepath.Join(t.TempDir(), "proxy.conf")
@@ -247,7 +246,7 @@ func startProxy(t *testing.T, address, text string, command ...string) string {
 	must(t, "start "+command[0], cmd.Start())
 	t.Cleanup(func() { _ = cmd.Process.Kill(); _ = cmd.Wait() })
 	url := "http://" + address
-	appliancetest.Eventually(t, time.Minute, command[0]+" has a node", func() bool {
+	appliancetest.Eventually(t, time.Minute, command[0]+" reaches a node", func() bool {
 		r, err := http.Get(url + "/readyz")
 		if err != nil {
 			return false
@@ -258,12 +257,12 @@ func startProxy(t *testing.T, address, text string, command ...string) string {
 	return url
 }
 
-// nginxConfig puts a file of /etc/nginx/conf.d into a whole configuration of a process that
-// leaves nothing outside of dir.
+// nginxConfig wraps a snippet for /etc/nginx/conf.d in a complete nginx configuration that writes
+// only to dir.
 func nginxConfig(dir, text string) string {
 	paths := ""
-	for _, of := range []string{"client_body", "proxy", "fastcgi", "uwsgi", "scgi"} {
-		paths += fmt.Sprintf("%s_temp_path %s/%[1]s;\n", of, dir)
+	for _, name := range []string{"client_body", "proxy", "fastcgi", "uwsgi", "scgi"} {
+		paths += fmt.Sprintf("%s_temp_path %s/%[1]s;\n", name, dir)
 	}
 	return fmt.Sprintf("daemon off; master_process off; pid %s/pid; error_log stderr warn;\nevents {}\nhttp {\naccess_log off;\n%s%s}\n", dir, paths, text)
 }

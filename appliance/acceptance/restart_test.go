@@ -13,7 +13,7 @@ import (
 	"forebay/appliance/testenv/sim"
 )
 
-// stopGracefully stops a process with SIGTERM, which must succeed.
+// stopGracefully sends SIGTERM to the process and fails the test unless it exits with status 0.
 func stopGracefully(t *testing.T, p *appliancetest.Process) {
 	t.Helper()
 	p.Signal(syscall.SIGTERM)
@@ -22,63 +22,61 @@ func stopGracefully(t *testing.T, p *appliancetest.Process) {
 	}
 }
 
-// checkOutcomes fails for answers that the moment does not explain.
+// checkOutcomes returns an error if the ledger has recorded an outcome that is not in allowed.
 func checkOutcomes(ledger *appliancetest.Ledger, allowed ...string) error {
 	for got, n := range ledger.Outcomes() {
 		known := false
-		for _, a := range allowed {
-			known = known || a == got
+		for _, outcome := range allowed {
+			known = known || outcome == got
 		}
 		if !known {
-			return fmt.Errorf("%d answers were %q, want only %q", n, got, allowed)
+			return fmt.Errorf("%d responses were %q, want only %q", n, got, allowed)
 		}
 	}
 	return nil
 }
 
-// loadPause is the time between two messages of a connection. Without it, a load would stop a
-// virtual clock, and on real time it would take the processors from other tests.
+// loadPause is the time between two messages on one connection. Without a pause, the load would
+// keep virtual time from advancing, or in real time would take the CPU from other tests.
 const loadPause = 40 * time.Millisecond
 
-// loadWhile sends messages while during runs, and returns when the last answer
-// is there.
-func loadWhile(ledger *appliancetest.Ledger, target appliancetest.Target, connections int, prefix string, seed uint64, during func()) {
+// runLoadDuring submits messages while action runs, and returns after the last response.
+func runLoadDuring(ledger *appliancetest.Ledger, target appliancetest.Target, connections int, prefix string, seed uint64, action func()) {
 	ctx, cancel := context.WithCancel(context.Background())
-	loaded := make(chan struct{})
+	done := make(chan struct{})
 	go func() {
-		defer close(loaded)
+		defer close(done)
 		ledger.RunLoad(ctx, target, connections, loadPause, seed, appliancetest.MixedSubmissions(prefix, 2000))
 	}()
-	during()
+	action()
 	cancel()
-	<-loaded
+	<-done
 }
 
-// TestProperty08_GracefulStopAtAnyMoment: a stop at any moment under any load
-// gives each request either a whole answer or a closed connection, and each
-// acknowledged message is there after the next start.
+// When a node is stopped at any moment under any load, each request gets either a complete response
+// or a closed connection, and every acknowledged message exists after the next start.
 func TestProperty08_GracefulStopAtAnyMoment(t *testing.T) {
 	t.Parallel()
-	simulateWorlds(t, func(t *testing.T, w world, options ...appliancetest.Option) {
+	simulateWorlds(t, func(t *testing.T, w storeFixture, options ...appliancetest.Option) {
 		round := 0
 		n := appliancetest.Start(t, options...)
 		ledger := appliancetest.NewLedger()
 		rapid.Check(sim.TB(t), func(rt *rapid.T) {
 			round++
 			connections := rapid.IntRange(1, 40).Draw(rt, "connections")
-			// Requests take no virtual time, so the stop only meets some in flight if it comes
-			// at an instant when the connections send.
-			after := loadPause * time.Duration(rapid.IntRange(1, 6).Draw(rt, "pauses before the stop"))
-			var stopped error
-			loadWhile(ledger, n.Target(), connections, fmt.Sprintf("s%d-", round), uint64(round), func() {
-				time.Sleep(after)
-				stopped = n.Stop()
+			// Requests take no virtual time, so requests are in flight during the stop only if it
+			// happens at an instant when the connections send.
+			delay := loadPause * time.Duration(rapid.IntRange(1, 6).Draw(rt, "pauses before the stop"))
+			var stopErr error
+			runLoadDuring(ledger, n.Target(), connections, fmt.Sprintf("s%d-", round), uint64(round), func() {
+				time.Sleep(delay)
+				stopErr = n.Stop()
 			})
-			if stopped != nil {
-				rt.Fatalf("stop: %v", stopped)
+			if stopErr != nil {
+				rt.Fatalf("stop: %v", stopErr)
 			}
 			n = n.Restart()
-			if err := checkOutcomes(ledger, "202", "503 draining", "no answer"); err != nil {
+			if err := checkOutcomes(ledger, "202", "503 draining", "no response"); err != nil {
 				rt.Fatal(err)
 			}
 			if err := ledger.CheckLookups(n.Target(), ledger.Acked(), ""); err != nil {
@@ -89,7 +87,7 @@ func TestProperty08_GracefulStopAtAnyMoment(t *testing.T) {
 		appliancetest.WaitUntilDrained(t, n.Admin)
 		appliancetest.CheckNoneMissing(t, n.Admin)
 		must(t, "stop", n.Stop())
-		must(t, "compare the store with what was sent", ledger.Compare(w.rows(t, n.DataDir())))
+		must(t, "compare the store with the submitted messages", ledger.Compare(w.readRows(t, n.DataDir())))
 		t.Log(ledger.Summary())
 	})
 }

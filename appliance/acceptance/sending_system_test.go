@@ -25,15 +25,15 @@ import (
 	"forebay/wal/message"
 )
 
-// TestSendingExamples runs the programs of the manual's page for those who send, as they stand there. Each is refused twice,
-// hears nothing once, and gets a callback that is forged.
+// TestSendingExamples runs the example programs in sending.md unchanged. Each program is rejected
+// twice. All but the shell example also lose one response and receive a forged callback.
 func TestSendingExamples(t *testing.T) {
 	t.Parallel()
 	page, err := os.ReadFile("../../packaging/doc/sending.md")
 	must(t, "read the page", err)
 	n := appliancetest.Start(t, appliancetest.WithWebhooks)
 	node, err := url.Parse(n.URL)
-	must(t, "read the address", err)
+	must(t, "parse the URL", err)
 	for language, command := range map[string][]string{
 		"bash":       {"bash"},
 		"python":     {"python3"},
@@ -55,28 +55,28 @@ func TestSendingExamples(t *testing.T) {
 				testenv.RequireProgram(t, "mono")
 			}
 			program := blocks[len(blocks)-1][1]
-			if language == "typescript" { // this node knows JavaScript alone
+			if language == "typescript" { // the installed Node.js cannot run TypeScript, so strip the types
 				program = regexp.MustCompile(`, type \w+|: (object\b|string\b|boolean\b|Buffer\b|IncomingHttpHeaders\b|Promise<string>)`).ReplaceAllString(program, "")
 			}
 			file := filepath.Join(t.TempDir(), "example."+map[string]string{"typescript": "mjs", "go": "go"}[language])
 			must(t, "write the example", os.WriteFile(file, []byte(program), 0o600))
-			must(t, "write what Mono lacks", os.WriteFile(filepath.Join(filepath.Dir(file), "json.cs"), []byte(monoJSON), 0o600))
+			must(t, "write the JSON shim for Mono", os.WriteFile(filepath.Join(filepath.Dir(file), "json.cs"), []byte(monoJSON), 0o600))
 
 			key := appliancetest.EnsureAccount(t, n.Admin, language, "development")
 			secret, err := admin.Call[message.WebhookSecret](t.Context(), n.Admin.Client, "GET /accounts/"+language+"/secret", nil)
 			must(t, "get the secret", err)
-			keys := make(chan string, 10) // of the requests
-			var tries sync.Mutex
-			lost := language != "bash" // the first acceptance; curl does not repeat that
-			refusals := []int{http.StatusTooManyRequests, http.StatusServiceUnavailable}
+			keys := make(chan string, 10) // the Idempotency-Key of each request
+			var mu sync.Mutex
+			dropResponse := language != "bash" // drop the first 202; curl would not retry after that
+			rejections := []int{http.StatusTooManyRequests, http.StatusServiceUnavailable}
 			proxy := httputil.NewSingleHostReverseProxy(node)
 			front := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-				tries.Lock()
-				defer tries.Unlock()
+				mu.Lock()
+				defer mu.Unlock()
 				keys <- r.Header.Get("Idempotency-Key")
-				if len(refusals) == 0 {
-					if lost {
-						lost = false
+				if len(rejections) == 0 {
+					if dropResponse {
+						dropResponse = false
 						proxy.ServeHTTP(httptest.NewRecorder(), r)
 						panic(http.ErrAbortHandler)
 					}
@@ -84,19 +84,20 @@ func TestSendingExamples(t *testing.T) {
 					return
 				}
 				w.Header().Set("Retry-After", "1")
-				w.WriteHeader(refusals[0])
-				refusals = refusals[1:]
+				w.WriteHeader(rejections[0])
+				rejections = rejections[1:]
 			}))
 			t.Cleanup(front.Close)
 			runExample(t, command, file, language == "bash", "FOREBAY_URL="+front.URL, "FOREBAY_KEY="+key, "FOREBAY_SECRET="+secret.Secret)
 			if first := <-keys; first == "" || first != <-keys || first != <-keys {
-				t.Error("it does not repeat itself with the same key")
+				t.Error("the example does not retry with the same idempotency key")
 			}
 		})
 	}
 }
 
-// monoJSON is what the example in C# uses of System.Text.Json, which only .NET has.
+// monoJSON implements the parts of System.Text.Json that the C# example uses, because Mono lacks
+// that library.
 const monoJSON = `namespace System.Text.Json
 {
     using System.Collections.Generic;
@@ -119,48 +120,49 @@ const monoJSON = `namespace System.Text.Json
 }
 `
 
-// runExample runs a program until it has told that its message was accepted and, if it can hear of that, stored.
-func runExample(t *testing.T, command []string, file string, deaf bool, environment ...string) {
+// runExample runs an example program until it has printed that its message was accepted and, unless
+// noCallbacks is set, stored. A program that receives callbacks must then reject a forged one.
+func runExample(t *testing.T, command []string, file string, noCallbacks bool, environment ...string) {
 	t.Helper()
 	port := strconv.Itoa(freeport.Port(t))
 	hook := "http://127.0.0.1:" + port
-	run := exec.Command(command[0], append(command[1:], file)...)
-	run.Dir = filepath.Dir(file)
-	if runs, compiled := map[string][]string{"go": {"./example"}, "mcs": {"mono", "example"}}[command[0]]; compiled {
-		out, err := run.CombinedOutput()
+	cmd := exec.Command(command[0], append(command[1:], file)...)
+	cmd.Dir = filepath.Dir(file)
+	if argv, compiled := map[string][]string{"go": {"./example"}, "mcs": {"mono", "example"}}[command[0]]; compiled {
+		out, err := cmd.CombinedOutput()
 		must(t, "build: "+string(out), err)
-		run = exec.Command(runs[0], runs[1:]...)
-		run.Dir = filepath.Dir(file)
+		cmd = exec.Command(argv[0], argv[1:]...)
+		cmd.Dir = filepath.Dir(file)
 	}
-	run.Env, run.Stderr = append(os.Environ(), append(environment, "PORT="+port, "CALLBACK_URL="+hook)...), t.Output()
-	out, err := run.StdoutPipe()
+	cmd.Env, cmd.Stderr = append(os.Environ(), append(environment, "PORT="+port, "CALLBACK_URL="+hook)...), t.Output()
+	out, err := cmd.StdoutPipe()
 	must(t, "start", err)
-	must(t, "start", run.Start())
-	defer run.Wait()
-	defer run.Process.Kill()
-	kill := time.AfterFunc(time.Minute, func() { run.Process.Kill() })
+	must(t, "start", cmd.Start())
+	defer cmd.Wait()
+	defer cmd.Process.Kill()
+	kill := time.AfterFunc(time.Minute, func() { cmd.Process.Kill() })
 	defer kill.Stop()
-	said := bufio.NewScanner(out)
-	accepted, told := false, deaf
-	for !accepted || !told {
-		if !said.Scan() {
-			t.Fatalf("it ends, or a minute has passed; accepted: %v, told of it: %v", accepted, told)
+	lines := bufio.NewScanner(out)
+	accepted, gotCallback := false, noCallbacks
+	for !accepted || !gotCallback {
+		if !lines.Scan() {
+			t.Fatalf("the example exited or timed out; accepted: %v, callback received: %v", accepted, gotCallback)
 		}
-		accepted = accepted || strings.Contains(said.Text(), "accepted")
-		told = told || strings.Contains(said.Text(), "message.stored")
+		accepted = accepted || strings.Contains(lines.Text(), "accepted")
+		gotCallback = gotCallback || strings.Contains(lines.Text(), "message.stored")
 	}
-	if deaf {
+	if noCallbacks {
 		return
 	}
 	forged, err := http.NewRequest(http.MethodPost, hook, strings.NewReader(`{"type":"message.sent","data":{"id":"x"}}`))
-	must(t, "forge", err)
+	must(t, "create the forged callback", err)
 	for name, value := range map[string]string{"webhook-id": "x", "webhook-timestamp": strconv.FormatInt(time.Now().Unix(), 10), "webhook-signature": "v1,Zm9yZ2Vk v1,ü"} {
 		forged.Header.Set(name, value)
 	}
-	answer, err := http.DefaultClient.Do(forged)
-	must(t, "send what is forged", err)
-	answer.Body.Close()
-	if answer.StatusCode != http.StatusUnauthorized {
-		t.Errorf("what is forged is answered with %d", answer.StatusCode)
+	resp, err := http.DefaultClient.Do(forged)
+	must(t, "send the forged callback", err)
+	resp.Body.Close()
+	if resp.StatusCode != http.StatusUnauthorized {
+		t.Errorf("forged callback: got %d, want 401", resp.StatusCode)
 	}
 }

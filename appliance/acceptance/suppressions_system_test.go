@@ -20,8 +20,8 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// TestDeliveryExamples sends each example of the manual's page on delivery, and runs its commands, in the order in which they stand there.
-// The configurations are those of TestSenders.
+// TestDeliveryExamples submits each example message in delivery.md and runs its commands, in the
+// order of the page. TestProviderFallbackAndAccess covers the page's configuration examples.
 func TestDeliveryExamples(t *testing.T) {
 	testenv.RequireProgram(t, "curl")
 	t.Parallel()
@@ -32,30 +32,30 @@ func TestDeliveryExamples(t *testing.T) {
 	must(t, "write the secret", os.WriteFile(secret, []byte("bounce secret\n"), 0o600))
 	files := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "an invoice") }))
 	defer files.Close()
-	relay, meta := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil), freeWhatsApp(t, 1, nil)
-	n := appliancetest.Start(t, appliancetest.WithWebhooks, withMail(relay), withWhatsApp(t, meta), func(c *config.Config) { c.Channels.Bounces.SecretFile = secret })
-	first := n.MustSubmit(mailTo("carl@example.org"))
+	relay, meta := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil), newUnlimitedWhatsAppServer(t, 1, nil)
+	n := appliancetest.Start(t, appliancetest.WithWebhooks, withSMTPRelay(relay), withWhatsApp(t, meta), func(c *config.Config) { c.Channels.Bounces.SecretFile = secret })
+	first := n.MustSubmit(emailTo("carl@example.org"))
 	n.WaitForStatus(first, "sent")
-	here := strings.NewReplacer("https://HOST", n.URL, "https://files.example.org", files.URL, "/etc/mail/forebay-secret", secret, "curl -sf", "curl -sSf", "curl ", "curl -sSf ")
+	localize := strings.NewReplacer("https://HOST", n.URL, "https://files.example.org", files.URL, "/etc/mail/forebay-secret", secret, "curl -sf", "curl -sSf", "curl ", "curl -sSf ")
 	sent, run := 0, 0
 	for _, block := range regexp.MustCompile("(?s)```(\\w*)\n(.*?)```").FindAllStringSubmatch(string(page), -1) {
-		text := here.Replace(block[2])
+		text := localize.Replace(block[2])
 		switch {
 		case block[1] == "json":
-			var order map[string]any
-			must(t, "read "+text, json.Unmarshal([]byte(text), &order))
-			n.WaitForStatus(n.MustSubmit(order), "sent")
+			var submission map[string]any
+			must(t, "read "+text, json.Unmarshal([]byte(text), &submission))
+			n.WaitForStatus(n.MustSubmit(submission), "sent")
 			sent++
 		case strings.Contains(text, "curl "):
 			c := exec.Command("sh", "-ec", text)
-			c.Dir, c.Env, c.Stdin = dir, append(os.Environ(), "KEY="+n.APIKey), strings.NewReader(returned(relay, first, "carl@example.org", "5.1.1"))
-			said, err := c.CombinedOutput()
-			must(t, "run "+text+string(said), err)
+			c.Dir, c.Env, c.Stdin = dir, append(os.Environ(), "KEY="+n.APIKey), strings.NewReader(bounceForMessage(relay, first, "carl@example.org", "5.1.1"))
+			output, err := c.CombinedOutput()
+			must(t, "run "+text+string(output), err)
 			run++
 		}
 	}
 	n.WaitForStatus(first, "undelivered")
-	if wrong := append(relay.Violations(), meta.Violations()...); sent < 4 || run != 2 || len(wrong) > 0 {
-		t.Errorf("%d examples were sent, %d run; a real service would refuse %q", sent, run, wrong)
+	if violations := append(relay.Violations(), meta.Violations()...); sent < 4 || run != 2 || len(violations) > 0 {
+		t.Errorf("%d examples were sent and %d run; a real provider would reject %q", sent, run, violations)
 	}
 }

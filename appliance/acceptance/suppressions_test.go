@@ -14,94 +14,96 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// withMail has a node send by a relay.
-func withMail(relay *sinktest.SMTPServer) appliancetest.Option {
+// withSMTPRelay enables the email channel with the given relay.
+func withSMTPRelay(relay *sinktest.SMTPServer) appliancetest.Option {
 	return func(c *config.Config) {
 		e := &c.Channels.Email
 		e.Enabled, e.Host, e.Port, e.TLS, e.From = true, relay.Host(), relay.Port(), "none", "Forebay <noreply@example.org>"
 	}
 }
 
-func mailTo(address string) map[string]any {
+func emailTo(address string) map[string]any {
 	return map[string]any{"channel": "email", "to": address, "subject": "Hello", "body": "text"}
 }
 
-// TestSuppressionList: whom the relay does not know gets no second mail, and what waits for somebody who comes on the list
-// never goes, until the address is taken off it.
-func TestSuppressionList(t *testing.T) {
+// An address that the relay rejects as unknown gets no further email. Suppressing an address also
+// suppresses its pending messages. Email is sent again once the address is removed from the list.
+func TestSuppressionListBlocksEmail(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, sinktest.NewFaultRules(t, 1).First(1, "rcpt 550 5.1.1"), nil)
-		n := appliancetest.Start(t, withMail(relay))
-		n.WaitForStatus(n.MustSubmit(mailTo("nobody@example.org")), "failed")
-		if v := n.WaitForStatus(n.MustSubmit(mailTo("Nobody@example.org")), "suppressed"); !v.Final || v.Error.Code != "suppressed" || len(v.Attempts) > 0 {
-			t.Errorf("the next mail to an address that does not exist: %+v", v)
+		n := appliancetest.Start(t, withSMTPRelay(relay))
+		n.WaitForStatus(n.MustSubmit(emailTo("nobody@example.org")), "failed")
+		if v := n.WaitForStatus(n.MustSubmit(emailTo("Nobody@example.org")), "suppressed"); !v.Final || v.Error.Code != "suppressed" || len(v.Attempts) > 0 {
+			t.Errorf("the next email to an address that does not exist: %+v", v)
 		}
-		later := mailTo("ann@example.org")
+		later := emailTo("ann@example.org")
 		later["send_at"] = time.Now().Add(time.Hour).Format(time.RFC3339)
-		waits := n.MustSubmit(later)
-		n.WaitForStatus(waits, "scheduled")
+		scheduledID := n.MustSubmit(later)
+		n.WaitForStatus(scheduledID, "scheduled")
 		if status, text := n.Request(http.MethodPut, "/v1/suppressions/ann@example.org", `{"reason":"unsubscribe"}`); status != 204 {
-			t.Fatalf("put on the list: %d %s", status, text)
+			t.Fatalf("add to the suppression list: %d %s", status, text)
 		}
-		if v := n.GetMessage(waits); v.Status != "suppressed" {
-			t.Errorf("what waited: %+v", v)
+		if v := n.GetMessage(scheduledID); v.Status != "suppressed" {
+			t.Errorf("scheduled message: got %+v, want suppressed", v)
 		}
 		if _, text := n.Request(http.MethodGet, "/v1/suppressions?format=csv", ""); !strings.Contains(text, "\nann@example.org,unsubscribe,") || !strings.Contains(text, "\nnobody@example.org,bounce,") {
-			t.Errorf("the list: %s", text)
+			t.Errorf("suppression list: %s", text)
 		}
 		if status, _ := n.Request(http.MethodDelete, "/v1/suppressions/nobody@example.org", ""); status != 204 {
-			t.Errorf("take off the list: %d", status)
+			t.Errorf("remove from the suppression list: %d", status)
 		}
-		n.WaitForStatus(n.MustSubmit(mailTo("nobody@example.org")), "sent")
+		n.WaitForStatus(n.MustSubmit(emailTo("nobody@example.org")), "sent")
 		if relay.TotalAccepted() != 1 {
-			t.Errorf("the relay took %d mails, want the last alone", relay.TotalAccepted())
+			t.Errorf("the relay accepted %d emails, want only the last one", relay.TotalAccepted())
 		}
 	})
 }
 
-// TestWhatsAppWishes: who stops marketing messages in WhatsApp comes on the list of who has written to them by that number, and is
-// taken off when they resume them. Who has put them on the list for another reason keeps them there.
-func TestWhatsAppWishes(t *testing.T) {
+// A user who opts out of marketing messages in WhatsApp is added to the suppression list of the
+// account that wrote to them from that number, and is removed on opting in again. An entry that was
+// added for another reason stays.
+func TestWhatsAppOptOutUpdatesSuppressionList(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		meta := freeWhatsApp(t, 1, nil)
+		meta := newUnlimitedWhatsAppServer(t, 1, nil)
 		n := appliancetest.Start(t, withWhatsApp(t, meta))
-		hook := func(value string) {
+		postPreference := func(value string) {
 			t.Helper()
 			for _, person := range []int{1, 2} {
-				body := sinktest.WhatsAppPreferenceBody(number(person)[1:], value)
+				body := sinktest.WhatsAppPreferenceBody(phoneNumber(person)[1:], value)
 				if status, text := n.Request(http.MethodPost, "/hooks/whatsapp", string(body), "X-Hub-Signature-256", sinktest.HubSignature(sinktest.WhatsAppSecret, body)); status != 200 {
-					t.Fatalf("the hook says %d %s", status, text)
+					t.Fatalf("post to the hook: got %d %s", status, text)
 				}
 			}
 		}
-		n.WaitForStatus(n.MustSubmit(text(number(1))), "sent")
-		n.WaitForStatus(n.MustSubmit(text(number(2))), "sent")
-		if status, text := n.Request(http.MethodPut, "/v1/suppressions/%2B"+number(2)[1:], ""); status != 204 {
-			t.Fatalf("put on the list: %d %s", status, text)
+		n.WaitForStatus(n.MustSubmit(whatsAppTo(phoneNumber(1))), "sent")
+		n.WaitForStatus(n.MustSubmit(whatsAppTo(phoneNumber(2))), "sent")
+		if status, text := n.Request(http.MethodPut, "/v1/suppressions/%2B"+phoneNumber(2)[1:], ""); status != 204 {
+			t.Fatalf("add to the suppression list: %d %s", status, text)
 		}
-		hook("stop")
-		n.WaitForStatus(n.MustSubmit(text(number(1))), "suppressed")
-		urgent := text(number(1))
+		postPreference("stop")
+		n.WaitForStatus(n.MustSubmit(whatsAppTo(phoneNumber(1))), "suppressed")
+		urgent := whatsAppTo(phoneNumber(1))
 		urgent["priority"] = "critical"
 		n.WaitForStatus(n.MustSubmit(urgent), "sent")
-		hook("resume")
-		n.WaitForStatus(n.MustSubmit(text(number(1))), "sent")
-		n.WaitForStatus(n.MustSubmit(text(number(2))), "suppressed")
+		postPreference("resume")
+		n.WaitForStatus(n.MustSubmit(whatsAppTo(phoneNumber(1))), "sent")
+		n.WaitForStatus(n.MustSubmit(whatsAppTo(phoneNumber(2))), "suppressed")
 	})
 }
 
-// returned is a delivery status notification about a mail of ours (RFC 3464).
-func returned(relay *sinktest.SMTPServer, id, address, status string) string {
+// bounceForMessage returns a delivery status notification (RFC 3464) for the message with the given
+// ID that the relay has received.
+func bounceForMessage(relay *sinktest.SMTPServer, id, address, status string) string {
 	sent := ""
 	for _, m := range relay.RecentEmails() {
 		if strings.Contains(m.Text, id) {
 			sent = m.Text
 		}
 	}
-	return bounceOf(sent, address, status)
+	return formatBounce(sent, address, status)
 }
 
-func bounceOf(sent, address, status string) string {
+func formatBounce(sent, address, status string) string {
 	return strings.NewReplacer("ADDRESS", address, "STATUS", status, "MAIL", sent).Replace(`From: Mail Delivery System <Mailer-Daemon@relay.test>
 To: noreply@example.org
 Subject: Mail delivery failed: returning message to sender
@@ -132,104 +134,105 @@ MAIL
 `)
 }
 
-// TestBounce: a mail that comes back shows on its message, and the next one to that address isn't sent. Nobody else can say so.
-// Who unsubscribes gets critical messages alone.
-func TestBounce(t *testing.T) {
+// A bounce updates its message's status and suppresses later emails to the address. An
+// unauthenticated bounce has no effect. A recipient who has unsubscribed gets only critical
+// messages.
+func TestBouncesAndUnsubscribesSuppressRecipient(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
 		secret := filepath.Join(t.TempDir(), "secret")
 		must(t, "write the secret", os.WriteFile(secret, []byte("bounce secret\n"), 0o600))
-		n := appliancetest.Start(t, withMail(relay), func(c *config.Config) {
+		n := appliancetest.Start(t, withSMTPRelay(relay), func(c *config.Config) {
 			c.Channels.Bounces.SecretFile, c.Channels.Bounces.MailgunKeyFile, c.HTTP.PublicURL = secret, secret, "https://mail.example.org/"
 		})
-		hook := func(body, secret string, want int) {
+		postBounce := func(body, secret string, want int) {
 			t.Helper()
 			if status, text := n.Request(http.MethodPost, "/hooks/email", body, "Content-Type", "message/rfc822", "Authorization", "Bearer "+secret); status != want {
-				t.Errorf("the hook says %d %s, want %d", status, text, want)
+				t.Errorf("post to the hook: got %d %s, want %d", status, text, want)
 			}
 		}
-		id := n.MustSubmit(mailTo("ann@example.org"))
+		id := n.MustSubmit(emailTo("ann@example.org"))
 		n.WaitForStatus(id, "sent")
-		report := returned(relay, id, "Ann@example.org", "5.0.0")
-		hook(report, "guessed", 403)
+		report := bounceForMessage(relay, id, "Ann@example.org", "5.0.0")
+		postBounce(report, "guessed", 403)
 		if v := n.GetMessage(id); v.Status != "sent" {
 			t.Errorf("after a forged bounce: %+v", v)
 		}
 		for range 2 {
-			hook(report, "bounce secret", 200)
+			postBounce(report, "bounce secret", 200)
 			if v := n.GetMessage(id); v.Status != "undelivered" || v.Error.Code != "bounce" || v.Error.ChannelCode != "5.0.0" {
 				t.Errorf("after its bounce: %+v", v)
 			}
 		}
-		n.WaitForStatus(n.MustSubmit(mailTo("ann@example.org")), "suppressed")
+		n.WaitForStatus(n.MustSubmit(emailTo("ann@example.org")), "suppressed")
 
-		// One member of an alias has left: the others go on getting mails.
-		team := n.MustSubmit(mailTo("team@example.org"))
+		// A bounce for one member of an alias must not suppress the alias.
+		team := n.MustSubmit(emailTo("team@example.org"))
 		n.WaitForStatus(team, "sent")
-		hook(returned(relay, team, "dora@example.org", "5.1.1"), "bounce secret", 200)
+		postBounce(bounceForMessage(relay, team, "dora@example.org", "5.1.1"), "bounce secret", 200)
 		if v := n.GetMessage(team); v.Status != "sent" {
 			t.Errorf("after the bounce of a member: %+v", v)
 		}
-		n.WaitForStatus(n.MustSubmit(mailTo("team@example.org")), "sent")
+		n.WaitForStatus(n.MustSubmit(emailTo("team@example.org")), "sent")
 
-		// Some providers write their own name for a mail into its Message-ID.
-		renamed := n.MustSubmit(mailTo("emil@example.org"))
+		// Some providers replace the Message-ID with their own ID for the email.
+		renamed := n.MustSubmit(emailTo("emil@example.org"))
 		n.WaitForStatus(renamed, "sent")
-		report = strings.ReplaceAll(returned(relay, renamed, "emil@example.org", "5.1.1"), renamed, n.GetMessage(renamed).ProviderID)
-		hook(strings.ReplaceAll(report, "emil@", "another@"), "bounce secret", 200)
+		report = strings.ReplaceAll(bounceForMessage(relay, renamed, "emil@example.org", "5.1.1"), renamed, n.GetMessage(renamed).ProviderID)
+		postBounce(strings.ReplaceAll(report, "emil@", "another@"), "bounce secret", 200)
 		if v := n.GetMessage(renamed); v.Status != "sent" {
-			t.Errorf("after the bounce of a mail to another with the same name: %+v", v)
+			t.Errorf("after a bounce with the same provider ID for another recipient: %+v", v)
 		}
-		hook(report, "bounce secret", 200)
+		postBounce(report, "bounce secret", 200)
 		n.WaitForStatus(renamed, "undelivered")
-		n.WaitForStatus(n.MustSubmit(mailTo("emil@example.org")), "suppressed")
+		n.WaitForStatus(n.MustSubmit(emailTo("emil@example.org")), "suppressed")
 
-		// What comes back of a copy is not the recipient's fault.
-		order := mailTo("bob@example.org")
-		order["cc"] = []string{"carl@example.org"}
-		id = n.MustSubmit(order)
+		// A bounce for a Cc address suppresses that address, but does not fail the message.
+		submission := emailTo("bob@example.org")
+		submission["cc"] = []string{"carl@example.org"}
+		id = n.MustSubmit(submission)
 		n.WaitForStatus(id, "sent")
-		hook(returned(relay, id, "carl@example.org", "5.1.1"), "bounce secret", 200)
+		postBounce(bounceForMessage(relay, id, "carl@example.org", "5.1.1"), "bounce secret", 200)
 		if v := n.GetMessage(id); v.Status != "sent" {
-			t.Errorf("after the bounce of a copy: %+v", v)
+			t.Errorf("after the bounce of a Cc address: %+v", v)
 		}
-		n.WaitForStatus(n.MustSubmit(mailTo("carl@example.org")), "suppressed")
+		n.WaitForStatus(n.MustSubmit(emailTo("carl@example.org")), "suppressed")
 
-		// Mailgun tells first that a mail has arrived.
-		id = n.MustSubmit(mailTo("dora@example.org"))
+		// Mailgun reports the delivery before the spam complaint.
+		id = n.MustSubmit(emailTo("dora@example.org"))
 		n.WaitForStatus(id, "sent")
 		for _, event := range []string{"delivered", "complained"} {
 			body := sinktest.MailgunReport("bounce secret", time.Now(), "a8ce"+event, `{"event":"`+event+`","recipient":"dora@example.org","message":{"headers":{"message-id":"`+id+`@example.org"}}}`)
 			if status, text := n.Request(http.MethodPost, "/hooks/email", body); status != 200 {
-				t.Errorf("the hook says %d %s", status, text)
+				t.Errorf("post to the hook: got %d %s", status, text)
 			}
 			if v := n.GetMessage(id); v.Status != "delivered" {
 				t.Errorf("after Mailgun's %s: %+v", event, v)
 			}
 		}
-		n.WaitForStatus(n.MustSubmit(mailTo("dora@example.org")), "suppressed")
+		n.WaitForStatus(n.MustSubmit(emailTo("dora@example.org")), "suppressed")
 
-		order = mailTo("bob@example.org")
-		order["unsubscribe"] = true
-		n.WaitForStatus(n.MustSubmit(order), "sent")
+		submission = emailTo("bob@example.org")
+		submission["unsubscribe"] = true
+		n.WaitForStatus(n.MustSubmit(submission), "sent")
 		latest := relay.RecentEmails()
 		m, err := mail.ReadMessage(strings.NewReader(latest[len(latest)-1].Text))
-		must(t, "read the mail", err)
-		link, ours := strings.CutPrefix(strings.Trim(m.Header.Get("List-Unsubscribe"), "<>"), "https://mail.example.org")
-		if !ours || m.Header.Get("List-Unsubscribe-Post") != "List-Unsubscribe=One-Click" {
-			t.Fatalf("the mail has no link to unsubscribe: %v", m.Header)
+		must(t, "read the email", err)
+		link, hasPublicURL := strings.CutPrefix(strings.Trim(m.Header.Get("List-Unsubscribe"), "<>"), "https://mail.example.org")
+		if !hasPublicURL || m.Header.Get("List-Unsubscribe-Post") != "List-Unsubscribe=One-Click" {
+			t.Fatalf("the email has no unsubscribe link: %v", m.Header)
 		}
 		for _, step := range []struct {
 			method, path string
 			status       int
-			next         string // what becomes of the next mail
+			next         string // expected status of the next email
 		}{{"GET", link, 200, "sent"}, {"POST", link[:len(link)-1], 404, "sent"}, {"POST", link, 200, "suppressed"}} {
 			if status, text := n.Request(step.method, step.path, "List-Unsubscribe=One-Click", "Content-Type", "application/x-www-form-urlencoded"); status != step.status {
 				t.Errorf("%s %s: %d %s", step.method, step.path, status, text)
 			}
-			n.WaitForStatus(n.MustSubmit(mailTo("bob@example.org")), step.next)
+			n.WaitForStatus(n.MustSubmit(emailTo("bob@example.org")), step.next)
 		}
-		urgent := mailTo("bob@example.org")
+		urgent := emailTo("bob@example.org")
 		urgent["priority"] = "critical"
 		n.WaitForStatus(n.MustSubmit(urgent), "sent")
 	})

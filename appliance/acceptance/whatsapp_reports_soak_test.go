@@ -9,9 +9,10 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// TestStatusReportsOnPostgres repeats TestStatusReports with the other store.
-func TestStatusReportsOnPostgres(t *testing.T) {
+// TestStatusReportsInAnyOrderOnPostgres repeats TestStatusReportsInAnyOrder with PostgreSQL as the
+// store.
+func TestStatusReportsInAnyOrderOnPostgres(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		testStatusReports(t, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+		testStatusReportsInAnyOrder(t, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
 	})
 }

@@ -12,10 +12,10 @@ import (
 	"forebay/appliance/appliancetest"
 )
 
-// TestClusterKeysWithoutADatabase: three nodes have a store each. A request that is repeated at
-// another one gets the first answer, also in a batch, and another payload is refused. Of requests
-// with one key that come to all at the same time, one is accepted. So nothing is sent twice.
-func TestClusterKeysWithoutADatabase(t *testing.T) {
+// Each of three nodes has its own embedded store. A request or batch that is repeated on another
+// node gets the original response, and the same key with a different payload is rejected. Of
+// concurrent requests with one key on all nodes, only one is accepted. So no message is sent twice.
+func TestIdempotencyKeysSpanNodesWithoutDatabase(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		hooks := appliancetest.NewWebhookReceiver(t)
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks)
@@ -27,11 +27,11 @@ func TestClusterKeysWithoutADatabase(t *testing.T) {
 		for _, nodes := range [][2]uint16{{1, 2}, {2, 1}, {3, 1}, {2, 3}} {
 			key := rand.Text()
 			first := send(nodes[0], key, message)
-			again := send(nodes[1], key, message)
+			repeated := send(nodes[1], key, message)
 			sent[first.ID] = true
-			same := again.ID == first.ID && again.Replayed && again.StatusCode == http.StatusAccepted
+			same := repeated.ID == first.ID && repeated.Replayed && repeated.StatusCode == http.StatusAccepted
 			if first.StatusCode != http.StatusAccepted || !same {
-				t.Fatalf("at %v: %+v, and repeated %+v; want the same message", nodes, first, again)
+				t.Fatalf("at %v: %+v, and repeated %+v; want the same message", nodes, first, repeated)
 			}
 			other := send(nodes[1], key, map[string]any{"channel": "archive", "body": "other"})
 			if other.StatusCode != http.StatusUnprocessableEntity || other.ProblemCode != "idempotency_mismatch" {
@@ -41,13 +41,13 @@ func TestClusterKeysWithoutADatabase(t *testing.T) {
 		batch := func(node uint16, key string) string {
 			_, text := c.Nodes[node].Request(http.MethodPost, "/v1/messages/batch", `{"channel":"archive","body":"b"}`+"\n",
 				"Content-Type", "application/x-ndjson", "Idempotency-Key", key)
-			var a appliancetest.ResponseBody
-			must(t, "read "+text, json.Unmarshal([]byte(text), &a))
-			return a.ID
+			var body appliancetest.ResponseBody
+			must(t, "read "+text, json.Unmarshal([]byte(text), &body))
+			return body.ID
 		}
 		key := rand.Text()
-		if first, again := batch(1, key), batch(3, key); first == "" || again != first {
-			t.Fatalf("a batch is accepted as %q, and repeated as %q", first, again)
+		if first, repeated := batch(1, key), batch(3, key); first == "" || repeated != first {
+			t.Fatalf("a batch is accepted as %q, and repeated as %q", first, repeated)
 		}
 
 		ledger := appliancetest.NewLedger()
@@ -59,54 +59,55 @@ func TestClusterKeysWithoutADatabase(t *testing.T) {
 				}
 			}
 		}
-		must(t, "the answers", checkOutcomes(ledger, "202", "409 in_progress"))
+		must(t, "check the responses", checkOutcomes(ledger, "202", "409 in_progress"))
 		for id := range sent {
 			c.Nodes[1].WaitForStatus(id, "delivered")
 		}
-		if calls := len(hooks.Bodies("/hook")); calls != len(sent) {
-			t.Errorf("the receiver got %d requests, want %d", calls, len(sent))
+		if requests := len(hooks.Bodies("/hook")); requests != len(sent) {
+			t.Errorf("the receiver got %d requests, want %d", requests, len(sent))
 		}
 	})
 }
 
-// TestClusterListsWithoutADatabase: each of three nodes lists the messages of all, page by page, and by
-// what they have in common, and counts them for the usage. While one is away, the others say so.
-func TestClusterListsWithoutADatabase(t *testing.T) {
+// Each of three nodes with embedded stores lists the messages of all nodes, with pagination and
+// filters, and counts them in the usage. While a node is down, the others report that it is
+// unreachable.
+func TestListAndUsageSpanNodesWithoutDatabase(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)
-		var all []string // the newest first
-		turns := []uint16{1, 3, 3, 2, 1}
+		var all []string // newest first
+		nodeOrder := []uint16{1, 3, 3, 2, 1}
 		for i := range 40 {
-			node := c.Nodes[turns[i%len(turns)]]
-			order := fmt.Sprintf(`{"channel":"archive","body":"b","client_ref":"%d"}`, i%2)
-			status, a := node.Submit(order, "Prefer", "wait=30")
+			node := c.Nodes[nodeOrder[i%len(nodeOrder)]]
+			body := fmt.Sprintf(`{"channel":"archive","body":"b","client_ref":"%d"}`, i%2)
+			status, resp := node.Submit(body, "Prefer", "wait=30")
 			if status != http.StatusCreated {
-				t.Fatalf("submit: %d %+v", status, a)
+				t.Fatalf("submit: %d %+v", status, resp)
 			}
-			all = append(all, a.ID)
+			all = append(all, resp.ID)
 		}
-		slices.Sort(all) // within a millisecond, the IDs of two nodes do not say which came first
+		slices.Sort(all) // IDs from different nodes in the same millisecond are not in order of acceptance
 		slices.Reverse(all)
 		type list struct {
-			Data       []struct{ ID string }
-			HasMore    bool     `json:"has_more"`
-			NextCursor string   `json:"next_cursor"`
-			Unanswered []uint16 `json:"unreachable_nodes"`
+			Data             []struct{ ID string }
+			HasMore          bool     `json:"has_more"`
+			NextCursor       string   `json:"next_cursor"`
+			UnreachableNodes []uint16 `json:"unreachable_nodes"`
 		}
-		ask := func(n *appliancetest.Node, q url.Values, away ...uint16) (l list) {
+		getPage := func(n *appliancetest.Node, q url.Values, wantUnreachable ...uint16) (l list) {
 			t.Helper()
 			text := n.MustGet("/v1/messages?" + q.Encode())
 			must(t, "read "+text, json.Unmarshal([]byte(text), &l))
-			if !slices.Equal(l.Unanswered, away) {
-				t.Fatalf("%s does not hear %v, want %v", n.URL, l.Unanswered, away)
+			if !slices.Equal(l.UnreachableNodes, wantUnreachable) {
+				t.Fatalf("%s reports the unreachable nodes %v, want %v", n.URL, l.UnreachableNodes, wantUnreachable)
 			}
 			return l
 		}
-		for number, n := range c.Nodes {
+		for nodeID, n := range c.Nodes {
 			for _, limit := range []string{"7", "100"} {
 				var got []string
 				for q := (url.Values{"limit": {limit}}); ; {
-					page := ask(n, q)
+					page := getPage(n, q)
 					for _, m := range page.Data {
 						got = append(got, m.ID)
 					}
@@ -116,11 +117,11 @@ func TestClusterListsWithoutADatabase(t *testing.T) {
 					q.Set("cursor", page.NextCursor)
 				}
 				if !slices.Equal(got, all) {
-					t.Errorf("node %d lists, in pages of %s:\n%v\nwant\n%v", number, limit, got, all)
+					t.Errorf("node %d lists, in pages of %s:\n%v\nwant\n%v", nodeID, limit, got, all)
 				}
 			}
-			if found := ask(n, url.Values{"client_ref": {"1"}, "limit": {"100"}}); len(found.Data) != 20 {
-				t.Errorf("node %d finds %d messages, want 20", number, len(found.Data))
+			if found := getPage(n, url.Values{"client_ref": {"1"}, "limit": {"100"}}); len(found.Data) != 20 {
+				t.Errorf("node %d finds %d messages, want 20", nodeID, len(found.Data))
 			}
 		}
 		usage := func(n *appliancetest.Node) (status int, total int) {
@@ -129,20 +130,20 @@ func TestClusterListsWithoutADatabase(t *testing.T) {
 			must(t, "read "+text, json.Unmarshal([]byte(text), &u))
 			return status, u.Total
 		}
-		for number, n := range c.Nodes {
+		for nodeID, n := range c.Nodes {
 			if status, total := usage(n); status != http.StatusOK || total != len(all) {
-				t.Errorf("node %d counts %d messages: %d, want %d", number, total, status, len(all))
+				t.Errorf("node %d counts %d messages: %d, want %d", nodeID, total, status, len(all))
 			}
 		}
-		gone := c.Followers()[0]
-		c.Stop(gone)
-		for number, n := range c.Nodes {
+		stopped := c.Followers()[0]
+		c.Stop(stopped)
+		for nodeID, n := range c.Nodes {
 			if status, _ := usage(n); status != http.StatusServiceUnavailable {
-				t.Errorf("without node %d, node %d answers %d for the usage", gone, number, status)
+				t.Errorf("without node %d, node %d responds to the usage request with %d, want 503", stopped, nodeID, status)
 			}
-			page := ask(n, url.Values{"limit": {"100"}}, gone)
+			page := getPage(n, url.Values{"limit": {"100"}}, stopped)
 			if n := len(page.Data); n == 0 || n == len(all) {
-				t.Errorf("without node %d, node %d lists %d messages", gone, number, n)
+				t.Errorf("without node %d, node %d lists %d messages", stopped, nodeID, n)
 			}
 		}
 	})

@@ -38,10 +38,10 @@ var elsewhere = map[string]string{
 	"forebay account delete":                          "TestAccountStopsAndEnds",
 	"forebay plan set":                                "TestAccountStopsAndEnds",
 	"forebay plan delete":                             "TestAPlanBelongsToNobody",
-	"forebay outbox":                                  "TestRelayFollowsTheTransaction",
-	"forebay provider list":                           "TestSenders",
-	"forebay provider test":                           "TestSenders",
-	"forebay provider test sms":                       "TestProviders",
+	"forebay outbox":                                  "TestOutboxSendsOnlyCommittedRows",
+	"forebay provider list":                           "TestProviderFallbackAndAccess",
+	"forebay provider test":                           "TestProviderFallbackAndAccess",
+	"forebay provider test sms":                       "TestProviderExamplesInManual",
 	"forebay erase":                                   "TestAccountStopsAndEnds",
 	"forebay erase --to ann@example.org":              "TestAccountStopsAndEnds",
 	"forebay export --to ann@example.org > ann.jsonl": "TestAccountStopsAndEnds",
@@ -157,10 +157,10 @@ func (m *manual) left(typed string) (left []string) {
 	for _, b := range m.blocks {
 		switch {
 		case b.followed, b.page == "sending": // TestSendingExamples, in appliance
-		case b.page == "outbox": // TestRelayFollowsTheTransaction, in appliance
+		case b.page == "outbox": // TestOutboxSendsOnlyCommittedRows, in appliance
 		case b.page == "containers": // TestContainers
 		case b.page == "contributing": // examples of style, which nobody runs
-		case b.kind == "haproxy", b.kind == "nginx": // TestStopBehindALoadBalancer, in appliance
+		case b.kind == "haproxy", b.kind == "nginx": // TestRestartBehindLoadBalancerDropsNoRequests, in appliance
 		case b.kind != "sh":
 			left = append(left, b.page+", "+b.section+": the file "+strings.SplitN(b.text, "\n", 2)[0])
 		default:

@@ -20,8 +20,9 @@ import (
 	"forebay/raftstate/account"
 )
 
-// TestNothingSecretIsLogged has an appliance log as much as it can while it accepts, sends, fails and is administered. Every
-// text, address and secret that it is given contains the word hush, and its log, record and metrics must not.
+// TestNothingSecretIsLogged runs a node with the most verbose logging while it handles submissions,
+// failing deliveries and admin requests. Every message body, address and secret contains the word
+// "hush", which must not appear in the log, the audit log or the metrics.
 func TestNothingSecretIsLogged(t *testing.T) {
 	logs := t.TempDir()
 	t.Setenv("FOREBAYTEST_LOGS", logs)
@@ -49,14 +50,14 @@ func TestNothingSecretIsLogged(t *testing.T) {
 		{"GET", "/problems/hush", ""},
 		{"GET", "/hush/hush", ""},
 	} {
-		code, text := send(t, p, p.APIKey, r.method, r.path, "application/json", r.body)
+		code, text := requestProcess(t, p, p.APIKey, r.method, r.path, "application/json", r.body)
 		if code >= http.StatusInternalServerError {
 			t.Errorf("%s %s: %d %s", r.method, r.path, code, text)
 		}
 	}
 	url := "http://127.0.0.1:1/hush"
 	_, err := c.PatchAccount(t.Context(), "acme", account.Changes{CallbackURL: &url})
-	must(t, "set a callback address", err)
+	must(t, "set a callback URL", err)
 	list, err := c.Endpoints(t.Context(), "acme")
 	must(t, "list endpoints", err)
 	change := httpapi.PatchEndpointRequest{URL: &url, Headers: map[string]*string{"X-Hush": &url}}
@@ -67,17 +68,17 @@ func TestNothingSecretIsLogged(t *testing.T) {
 		"POST /providers/email/test": delivery.TestProviderRequest{To: "hush@example.org"}, "GET /messages?to=hush@example.org": nil,
 		"GET /hush": nil, "POST /hush/hush": nil} {
 		_, err = admin.Call[any](t.Context(), c.Client, request, body)
-		t.Logf("%s: %v", request, err) // some must fail, and are logged as well
+		t.Logf("%s: %v", request, err) // some of these requests are meant to fail, so that failures are logged too
 	}
 	appliancetest.Eventually(t, time.Minute, "a delivery fails", func() bool {
-		_, text := send(t, p, p.APIKey, "GET", "/v1/messages?channel=webhook", "", "")
+		_, text := requestProcess(t, p, p.APIKey, "GET", "/v1/messages?channel=webhook", "", "")
 		return strings.Contains(text, `"outcome":`) || strings.Contains(text, `"hold_reason"`)
 	})
-	answer, err := p.Client.Get(p.OpsURL + "/metrics")
+	resp, err := p.Client.Get(p.OpsURL + "/metrics")
 	must(t, "read the metrics", err)
-	defer answer.Body.Close()
+	defer resp.Body.Close()
 	var metrics strings.Builder
-	_, err = io.Copy(&metrics, answer.Body)
+	_, err = io.Copy(&metrics, resp.Body)
 	must(t, "read the metrics", err)
 	p.Kill()
 	found := map[string]string{"metrics": metrics.String()}
@@ -98,17 +99,18 @@ func TestNothingSecretIsLogged(t *testing.T) {
 	}
 }
 
-// send makes a request with a key, and returns the answer's status and text.
-func send(t *testing.T, p *appliancetest.Process, key, method, path, kind, body string) (code int, text string) {
+// requestProcess sends a request with the API key to the process, and returns the response's status
+// code and body.
+func requestProcess(t *testing.T, p *appliancetest.Process, key, method, path, contentType, body string) (code int, text string) {
 	t.Helper()
 	r, err := http.NewRequestWithContext(t.Context(), method, p.URL+path, strings.NewReader(body))
 	must(t, "make a request", err)
 	r.Header.Set("Authorization", "Bearer "+key)
-	r.Header.Set("Content-Type", kind)
-	answer, err := p.Client.Do(r)
+	r.Header.Set("Content-Type", contentType)
+	resp, err := p.Client.Do(r)
 	must(t, method+" "+path, err)
-	defer answer.Body.Close()
-	all, err := io.ReadAll(answer.Body)
-	must(t, "read the answer", err)
-	return answer.StatusCode, string(all)
+	defer resp.Body.Close()
+	respBody, err := io.ReadAll(resp.Body)
+	must(t, "read the response", err)
+	return resp.StatusCode, string(respBody)
 }

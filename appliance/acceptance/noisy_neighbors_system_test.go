@@ -9,9 +9,9 @@ import (
 	"forebay/appliance/appliancetest"
 )
 
-// TestNeighbours: whatever is shared, and whoever does the worst with it that they may, another
-// customer's messages arrive within seconds. `make bench` has the exact figures.
-func TestNeighbours(t *testing.T) {
+// For each shared resource, one tenant uses the resource as heavily as it is allowed to. Another
+// tenant's messages must still arrive within seconds. `make bench` measures the exact latencies.
+func TestNoisyNeighborsDoNotDelayOtherTenants(t *testing.T) {
 	h := appliancetest.NewIsolationHarness(t)
 	for _, n := range appliancetest.NoisyNeighbors {
 		t.Run(n.SharedResource, func(t *testing.T) {

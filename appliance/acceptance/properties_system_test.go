@@ -13,10 +13,9 @@ import (
 	"forebay/appliance/testenv"
 )
 
-// TestProperty01_AnyNumberAtOnceIsAccepted: up to 10,000 clients that send at the same moment
-// each get their 202, in time and with an id. How long that takes is measured beside a bare
-// handler (BenchmarkAccept).
-func TestProperty01_AnyNumberAtOnceIsAccepted(t *testing.T) {
+// Up to 10,000 clients that submit at the same moment each get a 202 with an ID before they time
+// out. BenchmarkAccept measures the latency against a bare HTTP handler.
+func TestProperty01_ConcurrentRequestsAreAccepted(t *testing.T) {
 	// Not parallel: this many clients need the processors to themselves.
 	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), appliancetest.UnreachableDatabase,
 		"FOREBAY_RATE_LIMITING_ENABLED=false")
@@ -25,7 +24,7 @@ func TestProperty01_AnyNumberAtOnceIsAccepted(t *testing.T) {
 		got, err := loadtest.Run(t.Context(), loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: clients, Count: uint64(clients), Timeout: time.Minute})
 		must(t, "send", err)
 		if got.OK != uint64(clients) {
-			t.Errorf("%d of %d at once were accepted: %v %v", got.OK, clients, got.StatusCodes, got.Errors)
+			t.Errorf("%d of %d concurrent requests were accepted: %v %v", got.OK, clients, got.StatusCodes, got.Errors)
 		}
 	}
 }

@@ -18,8 +18,9 @@ import (
 	"forebay/wal/message"
 )
 
-// posted has what an appliance has posted, by type, and checks each against /openapi.yaml.
-type posted struct {
+// validatingReceiver validates the callbacks and alerts that a node posts against /openapi.yaml,
+// and counts them by type.
+type validatingReceiver struct {
 	t   *testing.T
 	doc *openapi3.T
 
@@ -27,56 +28,56 @@ type posted struct {
 	seen map[string]int
 }
 
-func (p *posted) ServeHTTP(_ http.ResponseWriter, r *http.Request) {
+func (p *validatingReceiver) ServeHTTP(_ http.ResponseWriter, r *http.Request) {
 	body, err := io.ReadAll(r.Body)
 	var event map[string]any
 	if err != nil || json.Unmarshal(body, &event) != nil {
 		p.t.Errorf("posted %q (%v), want JSON", body, err)
 		return
 	}
-	kind, _ := event["type"].(string)
-	name, _, _ := strings.Cut(kind, ".")
+	eventType, _ := event["type"].(string)
+	name, _, _ := strings.Cut(eventType, ".")
 	item := p.doc.Webhooks[name]
 	if item == nil {
-		p.t.Errorf("the description has nothing that fits %s", body)
+		p.t.Errorf("the OpenAPI document has no webhook for %s", body)
 		return
 	}
 	if err = item.Post.RequestBody.Value.Content["application/json"].Schema.Value.VisitJSON(event); err != nil {
-		p.t.Errorf("%s is not as described: %v", body, err)
+		p.t.Errorf("%s does not match its schema: %v", body, err)
 	}
 	for _, header := range item.Parameters {
 		if r.Header.Get(header.Value.Name) == "" {
-			p.t.Errorf("%s has no header %s", kind, header.Value.Name)
+			p.t.Errorf("%s has no header %s", eventType, header.Value.Name)
 		}
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.seen[kind]++
+	p.seen[eventType]++
 }
 
-func (p *posted) has(kind string) bool {
+func (p *validatingReceiver) hasReceived(eventType string) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.seen[kind] > 0
+	return p.seen[eventType] > 0
 }
 
-// TestWhatIsPostedIsDescribed: callbacks, and alerts to the operator, are as /openapi.yaml says, which has an example of each.
-func TestWhatIsPostedIsDescribed(t *testing.T) {
+// Callbacks and alert notifications match their schemas in /openapi.yaml.
+func TestCallbacksAndAlertsMatchOpenAPI(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		p := &posted{t: t, seen: map[string]int{}}
+		p := &validatingReceiver{t: t, seen: map[string]int{}}
 		receiver := sim.NewServer(t, p)
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) {
 			c.Alerts.WebhookURL = message.Secret(receiver.URL)
-		}, withLimits(time.Minute, account.Plan{RequestsPerMinute: 1000, Burst: 1000, Concurrent: 10, MessagesPerDay: 20}))
+		}, withSmallPlan(time.Minute, account.Plan{RequestsPerMinute: 1000, Burst: 1000, Concurrent: 10, MessagesPerDay: 20}))
 		status, text := n.Request(http.MethodGet, "/openapi.yaml", "")
 		doc, err := openapi3.NewLoader().LoadFromData([]byte(text))
 		if status != http.StatusOK || err != nil {
-			t.Fatalf("read the description: %d, %v", status, err)
+			t.Fatalf("read the OpenAPI document: %d, %v", status, err)
 		}
 		p.doc = doc
-		n.APIKey = smallAccount(t, n)
+		n.APIKey = ensureSmallAccount(t, n)
 		_, err = n.Admin.PatchAccount(t.Context(), "small", account.Changes{CallbackURL: &receiver.URL})
-		must(t, "set the callback address", err)
+		must(t, "set the callback URL", err)
 		_, err = n.Admin.ForceBreaker(t.Context(), "email", "open")
 		must(t, "force a breaker, which raises an alert", err)
 		later := time.Now().Add(time.Hour).UTC().Format(time.RFC3339)
@@ -88,12 +89,12 @@ func TestWhatIsPostedIsDescribed(t *testing.T) {
 			m["body"] = "b"
 			n.MustSubmit(m)
 		}
-		for _, kind := range []string{"message.stored", "message.queued", "message.expired", "message.scheduled", "alert.firing"} {
-			appliancetest.Eventually(t, time.Minute, kind+" is posted", func() bool { return p.has(kind) })
+		for _, eventType := range []string{"message.stored", "message.queued", "message.expired", "message.scheduled", "alert.firing"} {
+			appliancetest.Eventually(t, time.Minute, eventType+" is posted", func() bool { return p.hasReceived(eventType) })
 		}
 		appliancetest.Eventually(t, time.Minute, "most of the quota is used", func() bool {
-			n.Request(http.MethodPost, "/v1/messages", storeBody)
-			return p.has("quota.reached")
+			n.Request(http.MethodPost, "/v1/messages", archiveMessageJSON)
+			return p.hasReceived("quota.reached")
 		})
 	})
 }

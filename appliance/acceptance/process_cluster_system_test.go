@@ -15,9 +15,9 @@ import (
 	"forebay/sink/sinktest/freeport"
 )
 
-// threeWithDatabase are three processes that are a group and have one database, each by its
-// own URL.
-func threeWithDatabase(t *testing.T, urls [3]string, settings ...string) (nodes []*appliancetest.Process) {
+// startThreeProcessCluster starts a cluster of three processes that share one database. Node i+1
+// connects to it with urls[i].
+func startThreeProcessCluster(t *testing.T, urls [3]string, settings ...string) (nodes []*appliancetest.Process) {
 	t.Helper()
 	var addresses, peers []string
 	for n := range 3 {
@@ -34,7 +34,7 @@ func threeWithDatabase(t *testing.T, urls [3]string, settings ...string) (nodes 
 	for _, p := range nodes {
 		p.WaitUntilReady(time.Minute)
 	}
-	awaitVotes(t, nodes...)
+	awaitAllVoters(t, nodes...)
 	nodes[0].APIKey = nodes[0].EnsureDefaultAccount()
 	for _, p := range nodes[1:] {
 		p.APIKey = nodes[0].APIKey
@@ -42,15 +42,16 @@ func threeWithDatabase(t *testing.T, urls [3]string, settings ...string) (nodes 
 	return nodes
 }
 
-// awaitVotes waits until each node knows that all have a vote. They are ready before that.
-func awaitVotes(t *testing.T, nodes ...*appliancetest.Process) {
+// awaitAllVoters waits until every node reports all nodes as Raft voters. Nodes become ready before
+// that.
+func awaitAllVoters(t *testing.T, nodes ...*appliancetest.Process) {
 	t.Helper()
-	voteless := func(m roster.Member) bool { return m.Role != "voter" && m.Role != "leader" }
+	isNonvoter := func(m roster.Member) bool { return m.Role != "voter" && m.Role != "leader" }
 	for _, p := range nodes {
 		c := p.Admin()
-		appliancetest.Eventually(t, time.Minute, "all nodes have a vote", func() bool {
+		appliancetest.Eventually(t, time.Minute, "all nodes are voters", func() bool {
 			s, err := c.Status(t.Context())
-			return err == nil && len(s.Raft.Members) == len(nodes) && !slices.ContainsFunc(s.Raft.Members, voteless)
+			return err == nil && len(s.Raft.Members) == len(nodes) && !slices.ContainsFunc(s.Raft.Members, isNonvoter)
 		})
 		c.Close()
 	}

@@ -1,0 +1,200 @@
+// Package acceptance tests the behavior that users and operators see of complete nodes, both
+// in-process and as separate processes, with real databases, disks, networks and services. Each
+// file is named after the behavior that it tests.
+package acceptance
+
+import (
+	"context"
+	"encoding/json"
+	"flag"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"strconv"
+	"sync"
+	"testing"
+	"time"
+
+	"go.uber.org/goleak"
+
+	"forebay/appliance/appliancetest"
+	"forebay/appliance/recovery"
+	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/sim"
+	"forebay/sink/sinktest"
+	"forebay/wal/message"
+)
+
+// storeFixture is the store that a test's nodes use. It lets the test read the stored messages
+// directly.
+type storeFixture struct {
+	pg *sinktest.Postgres // nil means the embedded store
+}
+
+// forEachStore runs a test in real time, once with the embedded store and once with PostgreSQL.
+func forEachStore(t *testing.T, test func(t *testing.T, w storeFixture)) {
+	t.Run("store=embedded", func(t *testing.T) {
+		t.Parallel()
+		test(t, storeFixture{})
+	})
+	t.Run("store=postgres", func(t *testing.T) {
+		t.Parallel()
+		test(t, storeFixture{sinktest.StartPostgres(t)})
+	})
+}
+
+// processEnv returns env plus the environment variables that make a process use this store.
+func (w storeFixture) processEnv(env ...string) []string {
+	if w.pg != nil {
+		env = append(env, "FOREBAY_DATABASE_URL="+w.pg.URL(), "FOREBAY_DATABASE_MIN_POOL_SIZE=1", "FOREBAY_DATABASE_MAX_POOL_SIZE=8")
+	}
+	return env
+}
+
+// readRows returns all stored messages. With the embedded store, the node that uses dir must be
+// stopped.
+func (w storeFixture) readRows(t *testing.T, dir string) []appliancetest.Row {
+	t.Helper()
+	if w.pg == nil {
+		return appliancetest.EmbeddedRows(t, dir)
+	}
+	return appliancetest.PostgresRows(t, w.pg.URL())
+}
+
+// runVerifyCommand is like appliancetest.CheckNoneMissing, but runs `forebay verify`.
+func runVerifyCommand(t *testing.T, p *appliancetest.Process) {
+	t.Helper()
+	out, err := p.Command("verify", "--output", "json").CombinedOutput()
+	var result recovery.Verification
+	if err == nil {
+		err = json.Unmarshal(out, &result)
+	}
+	if err != nil || result.Missing != 0 || result.Pending != 0 || result.Accepted != result.Stored {
+		t.Fatalf("forebay verify: %v\n%s\n%s", err, out, p.LogTail())
+	}
+}
+
+func must(t testing.TB, what string, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatalf("%s: %v", what, err)
+	}
+}
+
+// awaitRaftCatchUp returns once the node has applied all Raft commands committed so far. The node
+// that made a change waits for the other nodes for only half a second. A node always waits for its
+// own commands, so this function submits one that has no effect.
+func awaitRaftCatchUp(t *testing.T, n *appliancetest.Node) {
+	t.Helper()
+	_, err := n.Admin.ForceBreaker(t.Context(), "email", "auto")
+	must(t, "catch up", err)
+}
+
+func TestMain(m *testing.M) {
+	// Each rapid check needs a running node, so the default of 100 checks would take minutes. Most
+	// tests spend their time waiting for alerts, elections and timeouts, so more tests run in
+	// parallel than there are CPUs.
+	for name, value := range map[string]string{"rapid.checks": strconv.Itoa(testenv.Rounds(2, 20)), "test.parallel": "10"} {
+		if err := flag.Set(name, value); err != nil { // command-line flags are parsed later and take precedence
+			panic(err)
+		}
+	}
+	goleak.VerifyTestMain(m, goleak.Cleanup(func(code int) {
+		appliancetest.RemoveBinary()
+		os.Exit(code)
+	}),
+		// Badger leaks these two goroutines when it fails to open a corrupt directory. In
+		// production, the process exits at that point.
+		goleak.IgnoreAnyFunction("github.com/dgraph-io/badger/v4.(*DB).monitorCache"),
+		goleak.IgnoreAnyFunction("github.com/dgraph-io/ristretto/v2/z.(*AllocatorPool).freeupAllocators"))
+}
+
+// simulate runs a test on virtual time, in parallel with other tests.
+func simulate(t *testing.T, test func(t *testing.T)) {
+	t.Helper()
+	t.Parallel()
+	sim.Run(t, test)
+}
+
+// simulateEachStore runs a test on virtual time, once with the embedded store and once with
+// PostgreSQL.
+func simulateEachStore(t *testing.T, test func(t *testing.T, options ...appliancetest.Option)) {
+	t.Run("store=embedded", func(t *testing.T) {
+		simulate(t, func(t *testing.T) { test(t) })
+	})
+	t.Run("store=postgres", func(t *testing.T) {
+		simulate(t, func(t *testing.T) {
+			test(t, appliancetest.WithPostgres(sinktest.StartPostgres(t).URL()))
+		})
+	})
+}
+
+func TestMessageReachesTheStore(t *testing.T) {
+	t.Parallel()
+	simulateEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		n := appliancetest.Start(t, options...)
+		status, resp := n.Submit(`{"channel":"archive","body":"hello","client_ref":"r1"}`)
+		if status != 202 || resp.Status != "accepted" {
+			t.Fatalf("%d %+v", status, resp)
+		}
+		if status, v := n.Get("/v1/messages/" + resp.ID); status != 200 || v.ID != resp.ID {
+			t.Fatalf("%d %+v", status, v)
+		}
+		appliancetest.Eventually(t, time.Minute, "the message is stored", func() bool {
+			_, v := n.Get("/v1/messages/" + resp.ID)
+			return v.Status == "stored"
+		})
+		status, waited := n.Submit(`{"channel":"archive","body":"hello again"}`, "Prefer", "wait=10")
+		if status != 201 || waited.Status != "stored" {
+			t.Fatalf("Prefer: wait: %d %+v", status, waited)
+		}
+		n = n.Restart()
+		for _, id := range []string{resp.ID, waited.ID} {
+			// The node becomes ready before its store does, and responds with 503 until then.
+			appliancetest.Eventually(t, time.Minute, id+" is found after a restart", func() bool {
+				status, v := n.Get("/v1/messages/" + id)
+				return status == 200 && v.Status == "stored"
+			})
+		}
+		verification, err := n.Admin.Verify(context.Background(), time.Time{})
+		if err != nil || verification.Accepted != 2 || verification.Missing != 0 || verification.Stored != 2 {
+			t.Fatalf("%+v %v", verification, err)
+		}
+	})
+}
+
+// makeSubmissions returns one submission for each body size. All have the given priority, or random
+// priorities if priority is message.NumPriorities or greater.
+func makeSubmissions(prefix string, seed uint64, sizes []int, priority int) []appliancetest.Submission {
+	r := rand.New(rand.NewPCG(seed, 1))
+	out := make([]appliancetest.Submission, len(sizes))
+	for i, size := range sizes {
+		p := message.Priority(priority)
+		if priority >= message.NumPriorities {
+			p = message.Priority(r.IntN(message.NumPriorities))
+		}
+		out[i] = appliancetest.Submission{ClientRef: fmt.Sprint(prefix, i), Priority: p, Body: appliancetest.RandomText(r, size)}
+	}
+	return out
+}
+
+// sendAll submits the messages over the given number of concurrent connections, and returns the
+// results in the order of the submissions.
+func sendAll(ledger *appliancetest.Ledger, target appliancetest.Target, submissions []appliancetest.Submission, connections int) []appliancetest.SubmitResult {
+	results := make([]appliancetest.SubmitResult, len(submissions))
+	next := make(chan int)
+	var clients sync.WaitGroup
+	for range connections {
+		clients.Go(func() {
+			for i := range next {
+				results[i] = ledger.Submit(target, submissions[i])
+			}
+		})
+	}
+	for i := range submissions {
+		next <- i
+	}
+	close(next)
+	clients.Wait()
+	return results
+}

@@ -1,0 +1,246 @@
+//go:build system
+
+package acceptance
+
+import (
+	"bytes"
+	"fmt"
+	"math/rand/v2"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"forebay/appliance/appliancetest"
+	"forebay/appliance/cluster"
+	"forebay/appliance/testenv"
+)
+
+// newOutboxCommandApp prepares an application for `forebay outbox`, which reads the database URL
+// and the API key from files. The outbox table is created from the schema that the command prints.
+func newOutboxCommandApp(t *testing.T) *outboxCommandApp {
+	schema, err := exec.Command(appliancetest.Binary(t), "outbox", "--print-schema").Output()
+	must(t, "print the schema", err)
+	a := &outboxCommandApp{outboxApp: newOutboxApp(t, string(schema)), secretsDir: t.TempDir()}
+	a.writeSecret("database.url", a.databaseURL)
+	a.writeSecret("api.key", a.key)
+	return a
+}
+
+// outboxCommandApp is an outboxApp whose pollers run as separate processes.
+type outboxCommandApp struct {
+	*outboxApp
+	secretsDir string // contains database.url and api.key
+}
+
+func (a *outboxCommandApp) writeSecret(name, text string) {
+	must(a.t, "write "+name, os.WriteFile(filepath.Join(a.secretsDir, name), []byte(text+"\n"), 0o600))
+}
+
+func (a *outboxCommandApp) pollerCommand(url string) *exec.Cmd {
+	cmd := exec.CommandContext(a.t.Context(), appliancetest.Binary(a.t), "outbox",
+		"--database-file", "database.url", "--key-file", "api.key", "--url", url)
+	cmd.Dir = a.secretsDir
+	return cmd
+}
+
+// startPoller starts a `forebay outbox` process that runs until the test ends.
+func (a *outboxCommandApp) startPoller(url string) *exec.Cmd {
+	cmd := a.pollerCommand(url)
+	cmd.Stderr = a.t.Output()
+	must(a.t, "start a poller", cmd.Start())
+	a.t.Cleanup(func() { cmd.Wait() })
+	return cmd
+}
+
+// newProxy returns a reverse proxy to the node.
+func (a *outboxCommandApp) newProxy() *httputil.ReverseProxy {
+	target, err := url.Parse(a.node.URL)
+	must(a.t, "read the URL", err)
+	proxy := httputil.NewSingleHostReverseProxy(target)
+	proxy.Transport = a.node.Client.Transport
+	proxy.ErrorHandler = func(w http.ResponseWriter, _ *http.Request, _ error) {
+		w.WriteHeader(http.StatusBadGateway)
+	}
+	return proxy
+}
+
+// A message is sent if its transaction commits, however late, and is not sent if the transaction
+// rolls back. The SQL statements come from the manual.
+func TestOutboxSendsOnlyCommittedRows(t *testing.T) {
+	t.Parallel()
+	a := newOutboxCommandApp(t)
+	page, err := os.ReadFile("../../packaging/doc/outbox.md")
+	must(t, "read the manual", err)
+	blocks := regexp.MustCompile("(?s)```sql\n(.*?)```").FindAllStringSubmatch(string(page), -1)
+	orderSQL := func(number, end string) string {
+		return strings.NewReplacer("4711", number, "your order", number, "COMMIT;", end).
+			Replace(blocks[0][1])
+	}
+	a.exec("CREATE TABLE orders (id int)")
+	poller := a.startPoller(a.node.URL)
+
+	lateConn, err := a.db.Acquire(t.Context())
+	must(t, "connect", err)
+	defer lateConn.Release()
+	_, err = lateConn.Exec(t.Context(), orderSQL("1", ""))
+	must(t, "begin an order", err)
+	a.exec(orderSQL("2", "ROLLBACK"))
+	a.exec(orderSQL("3", "COMMIT"))
+	a.awaitNoRows("true")
+	_, err = lateConn.Exec(t.Context(), "COMMIT")
+	must(t, "commit the first order", err)
+	a.awaitNoRows("true")
+
+	a.exec(`INSERT INTO forebay_outbox (message) VALUES
+		('{"channel": "archive", "body": "low", "priority": "low"}'),
+		('{"channel": "archive", "body": "first"}'),
+		('{"channel": "archive", "body": "second"}'),
+		('{"channel": "archive", "body": "high", "priority": "high"}')`)
+	a.awaitNoRows("true")
+	for _, block := range blocks[1:] {
+		a.exec(block[1])
+	}
+	must(t, "stop the poller", poller.Process.Signal(syscall.SIGTERM))
+	must(t, "wait for the poller", poller.Wait())
+	var got []string
+	for _, row := range a.stopAndReadMessages() {
+		got = append(got, row.Body)
+	}
+	want := []string{"Thank you for 3.", "Thank you for 1.", "high", "first", "second", "low"}
+	if !slices.Equal(got, want) {
+		t.Errorf("the node has %q, want %q", got, want)
+	}
+}
+
+// Three pollers share an outbox and are killed at random requests, before or after the node has
+// received the request. In the end, each row of the orders table must have exactly one message.
+func TestOutboxSendsExactlyOnceDespiteKills(t *testing.T) {
+	t.Parallel()
+	const pollers, kills, orders = 3, 4, 100 // kills and orders are per poller
+	seed := testenv.Seed(t)
+	a := newOutboxCommandApp(t)
+	a.exec("CREATE TABLE orders AS SELECT id FROM forebay_outbox")
+	var replayed atomic.Int32
+	proxy := a.newProxy()
+	proxy.ModifyResponse = func(r *http.Response) error {
+		if r.Header.Get("Idempotent-Replayed") != "" {
+			replayed.Add(1)
+		}
+		return nil
+	}
+	// runUntilKilled runs a poller and kills it during its nth request. If forward is set, that
+	// request still reaches the node.
+	runUntilKilled := func(n int32, forward bool) error {
+		var requests atomic.Int32
+		reached, killed := make(chan struct{}), make(chan struct{})
+		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			if requests.Add(1) != n {
+				proxy.ServeHTTP(w, r)
+				return
+			}
+			if forward {
+				proxy.ServeHTTP(httptest.NewRecorder(), r)
+			}
+			close(reached)
+			<-killed
+		}))
+		defer server.Close()
+		defer close(killed)
+		cmd := a.pollerCommand(server.URL)
+		if err := cmd.Start(); err != nil {
+			return err
+		}
+		defer cmd.Wait()
+		defer cmd.Process.Kill()
+		for timeout := time.After(2 * time.Minute); ; {
+			// Keep inserting orders, because the other pollers may claim all existing ones.
+			_, err := a.db.Exec(t.Context(), `WITH placed AS (INSERT INTO orders
+					SELECT gen_random_uuid() FROM generate_series(1, $1::int) RETURNING id)
+				INSERT INTO forebay_outbox (id, message) SELECT id,
+					json_build_object('channel', 'archive', 'body', 'b', 'client_ref', id)
+				FROM placed`, orders/kills)
+			if err != nil {
+				return err
+			}
+			select {
+			case <-reached:
+				return nil
+			case <-timeout:
+				return fmt.Errorf("the poller made %d requests, want %d", requests.Load(), n)
+			case <-time.After(500 * time.Millisecond):
+			}
+		}
+	}
+	var all sync.WaitGroup
+	for i := range uint64(pollers) {
+		all.Go(func() {
+			random := rand.New(rand.NewPCG(seed, i))
+			for kill := range kills {
+				if err := runUntilKilled(1+random.Int32N(orders/kills), kill%2 == 0); err != nil {
+					t.Error(err)
+					return
+				}
+			}
+		})
+	}
+	all.Wait()
+	finalProxy := httptest.NewServer(proxy)
+	t.Cleanup(finalProxy.Close)
+	for range pollers {
+		a.startPoller(finalProxy.URL)
+	}
+	a.awaitNoRows("true")
+
+	var refs []string
+	for _, row := range a.stopAndReadMessages() {
+		refs = append(refs, row.ClientRef)
+	}
+	placed := a.countRows("orders")
+	a.exec("DELETE FROM orders WHERE id = ANY($1)", refs)
+	if lost := a.countRows("orders"); lost > 0 || len(refs) != placed {
+		t.Errorf("%d orders have %d messages, and %d have none", placed, len(refs), lost)
+	}
+	if replayed.Load() == 0 {
+		t.Error("control: no row was posted twice")
+	}
+}
+
+// An error that retrying cannot fix makes the poller exit with an explanation, and leaves the
+// outbox rows untouched.
+func TestOutboxExitsOnConfigurationError(t *testing.T) {
+	t.Parallel()
+	a := newOutboxCommandApp(t)
+	a.insertMessages("", "order-", 1)
+	readOnlyKey, err := a.node.Admin.CreateKey(t.Context(), "acme", cluster.CreateKeyRequest{Scope: "read"})
+	must(t, "create a key", err)
+	for _, c := range []struct{ database, key, want string }{
+		{a.pg.URL(), readOnlyKey.Secret, "not allowed to send"},
+		{a.pg.URL(), "fb_live_secret", "the API key is unknown"},
+		{a.pg.NewDatabase(), a.node.APIKey, "--print-schema"},
+		{"postgres://shop:secret@db:port/shop", a.node.APIKey, "invalid database URL"},
+	} {
+		a.writeSecret("database.url", c.database)
+		a.writeSecret("api.key", c.key)
+		cmd := a.pollerCommand(a.node.URL)
+		output, _ := cmd.CombinedOutput()
+		leaksSecret := bytes.Contains(output, []byte("secret"))
+		if cmd.ProcessState.ExitCode() != 1 || !bytes.Contains(output, []byte(c.want)) || leaksSecret {
+			t.Errorf("%v: %s\nwant exit status 1 and %q", cmd.ProcessState, output, c.want)
+		}
+	}
+	if n := a.countRows("forebay_outbox WHERE problem IS NULL"); n != 1 {
+		t.Errorf("%d rows are pending, want 1", n)
+	}
+}

@@ -1,0 +1,324 @@
+package acceptance
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus/testutil/promlint"
+	"pgregory.net/rapid"
+
+	"forebay/appliance/appliancetest"
+	"forebay/appliance/config"
+	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/sim"
+	"forebay/appliance/tracking"
+	"forebay/sink/sinktest"
+	"forebay/wal/message"
+)
+
+// The load exceeds a tiny buffer capacity while the database is unavailable. Every message must be
+// either persisted or rejected. Once the database is back, it must have all accepted messages
+// unchanged, and none of the rejected (here, oversized) messages.
+func TestProperty02_OverCapacity(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		pg := sinktest.StartPostgres(t)
+		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withCapacity(100), func(c *config.Config) { c.HTTP.MaxBodyBytes = 8 * config.KiB })
+		if status, resp := n.Submit(`{"channel":"archive","body":"first","client_ref":"first"}`, "Prefer", "wait=30"); status != http.StatusCreated {
+			t.Fatalf("%d %+v", status, resp)
+		}
+		ledger, round := appliancetest.NewLedger(), 0
+		rapid.Check(sim.TB(t), func(rt *rapid.T) {
+			round++
+			bursts := rapid.IntRange(1, 3).Draw(rt, "bursts")
+			connections := rapid.IntRange(1, 64).Draw(rt, "connections")
+			pg.Pause()
+			for b := range bursts {
+				sendAll(ledger, n.Target(), submissionsOf(rt, fmt.Sprintf("p02-%d-%d-", round, b), 100, testenv.Rounds(150, 500), 10_000), connections)
+				if b == bursts-1 {
+					pg.Resume() // the drain begins after the last burst
+				}
+			}
+			if err := checkOutcomes(ledger, "202", "413 too_large"); err != nil {
+				rt.Fatal(err)
+			}
+			appliancetest.WaitUntilDrained(t, n.Admin)
+			rows := slices.DeleteFunc(appliancetest.PostgresRows(t, pg.URL()), func(r appliancetest.Row) bool { return r.ClientRef == "first" })
+			if err := ledger.Compare(rows); err != nil {
+				rt.Fatal(err)
+			}
+		})
+		appliancetest.CheckNoneMissing(t, n.Admin)
+		t.Log(ledger.Summary())
+	})
+}
+
+// Message IDs are valid, unique and increase in order of acceptance, also across restarts.
+func TestProperty17_IDsAcrossRestarts(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		n := appliancetest.Start(t)
+		ledger, round := appliancetest.NewLedger(), 0
+		var last message.ID
+		rapid.Check(sim.TB(t), func(rt *rapid.T) {
+			round++
+			for _, result := range sendAll(ledger, n.Target(), submissionsOf(rt, fmt.Sprintf("p17-%d-", round), 20, 100, 300), 1) {
+				id, err := message.ParseID(result.ID)
+				if err != nil || id.Compare(last) <= 0 || id.Node() != 1 || result.StatusCode != http.StatusAccepted {
+					rt.Fatalf("%+v after %v: %v", result, last, err)
+				}
+				last = id
+			}
+			if rapid.Bool().Draw(rt, "restart") {
+				n = n.Restart()
+			}
+		})
+	})
+}
+
+// The counts in /metrics and in the status match the responses that clients received.
+func TestProperty20_MetricsAgreeWithWhatWasSent(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		n := appliancetest.Start(t)
+		ledger, round := appliancetest.NewLedger(), 0
+		rapid.Check(sim.TB(t), func(rt *rapid.T) {
+			round++
+			bad := rapid.IntRange(0, 20).Draw(rt, "invalid")
+			sendAll(ledger, n.Target(), submissionsOf(rt, fmt.Sprintf("p20-%d-", round), 20, 100, 2000), 8)
+			for range bad {
+				if status, resp := n.Submit(`{"channel":"archive"}`); status != http.StatusUnprocessableEntity {
+					rt.Fatalf("%d %+v", status, resp)
+				}
+			}
+			before := n.Metric(`forebay_submissions_rejected_total{code="invalid"}`)
+			n.Submit(`{"channel":"archive"}`)
+			if after := n.Metric(`forebay_submissions_rejected_total{code="invalid"}`); after != before+1 {
+				rt.Fatalf("rejection counter went from %v to %v, want an increase of 1", before, after)
+			}
+			appliancetest.WaitUntilDrained(t, n.Admin)
+			want := float64(ledger.Count("202"))
+			if got := n.Metric(`forebay_messages_accepted_total{`); got != want {
+				rt.Fatalf("accepted: counted %v, sent %v", got, want)
+			}
+			if got := n.Metric(`forebay_store_rows_total{outcome="new"}`); got != want {
+				rt.Fatalf("stored: counted %v, sent %v", got, want)
+			}
+			// Each request appears once in its route's histogram, and each message belongs to
+			// exactly one batch, so both totals must equal the number sent.
+			accepted := n.Metric(`forebay_http_requests_total{code="202",route="POST /v1/messages"}`)
+			counted := accepted + n.Metric(`forebay_http_requests_total{code="422",route="POST /v1/messages"}`)
+			timed := n.Metric(`forebay_http_request_duration_seconds_count{route="POST /v1/messages"}`)
+			if rejected := n.Metric(`forebay_submissions_rejected_total{code="invalid"}`); accepted != want || timed != want+rejected || counted != timed {
+				rt.Fatalf("%v responses with 202 (want %v), %v requests counted, %v timed (want %v)", accepted, want, counted, timed, want+rejected)
+			}
+			if batched, committed := n.Metric(`forebay_store_batch_messages_sum`), n.Metric(`forebay_wal_batch_messages_sum`); batched != want || committed != want {
+				rt.Fatalf("store batches have %v messages and WAL batches %v, want %v", batched, committed, want)
+			}
+			s, err := n.Admin.Status(context.Background())
+			if err != nil || float64(s.Intake.AcceptedTotal) != want {
+				rt.Fatalf("status: %+v %v, sent %v", s.Intake, err, want)
+			}
+		})
+	})
+}
+
+// The metrics, the status, the verification and the account's usage report the same counts. This
+// holds for submitted and resent messages, with or without callbacks, whatever their final status
+// is.
+func TestProperty20_AllCountsAgree(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		n := appliancetest.Start(t, appliancetest.WithWebhooks)
+		callbacks := appliancetest.NewWebhookReceiver(t)
+		stored, failed, submitted := 0, []string{}, 0
+		rapid.Check(sim.TB(t), func(rt *rapid.T) {
+			for range rapid.IntRange(0, 10).Draw(rt, "stored") {
+				n.MustSubmit(map[string]any{"channel": "archive", "body": "x"})
+				stored++
+			}
+			// These fail because the URL has a private address.
+			for i := range rapid.IntRange(1, 5).Draw(rt, "rejected") {
+				m := map[string]any{"channel": "webhook", "to": "https://10.0.0.1/x", "body": "x"}
+				if i == 0 || rapid.Bool().Draw(rt, "with a callback") {
+					m["callback_url"] = callbacks.URL + "/callback"
+				}
+				failed = append(failed, n.MustSubmit(m))
+			}
+			submitted = stored + len(failed)
+			appliancetest.WaitUntilDrained(t, n.Admin)
+			for range rapid.IntRange(1, 3).Draw(rt, "resent") {
+				// May have been resent already, which creates no new message.
+				id := rapid.SampledFrom(failed).Draw(rt, "which")
+				_, err := n.Admin.Resend(t.Context(), tracking.ResendRequest{IDs: []message.ID{parseID(rt, id)}})
+				must(t, "resend", err)
+			}
+			appliancetest.WaitUntilDrained(t, n.Admin)
+			verification, err := n.Admin.Verify(t.Context(), time.Time{})
+			must(t, "verify", err)
+			usage, err := n.Admin.Usage(t.Context(), "acme", "")
+			must(t, "usage", err)
+			s, err := n.Admin.Status(t.Context())
+			must(t, "status", err)
+			accepted := n.Metric(`forebay_messages_accepted_total{`)
+			if float64(verification.Accepted) != accepted || float64(usage.Total) != accepted || float64(s.Intake.AcceptedTotal) != accepted || accepted < float64(submitted) {
+				rt.Fatalf("accepted messages: verification %d, metric %v, usage %d, status %d; %d were submitted",
+					verification.Accepted, accepted, usage.Total, s.Intake.AcceptedTotal, submitted)
+			}
+			if rows, final := n.Metric(`forebay_store_rows_total{outcome="new"}`), n.Metric(`forebay_messages_final_total{`); verification.Stored != verification.Accepted ||
+				verification.Final != verification.Stored || rows != float64(verification.Stored) || final != float64(verification.Final) {
+				rt.Fatalf("verification reports %+v, but the metrics count %v stored and %v final", verification, rows, final)
+			}
+		})
+		appliancetest.Eventually(t, time.Minute, "a callback arrives", func() bool { return len(callbacks.Bodies("/callback")) > 0 })
+		if n.Metric(`forebay_messages_accepted_total{`) == float64(submitted) {
+			t.Error("control: no resend created a new message")
+		}
+	})
+}
+
+func parseID(t *rapid.T, text string) message.ID {
+	t.Helper()
+	id, err := message.ParseID(text)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return id
+}
+
+// All of Forebay's own metrics pass the Prometheus linter.
+func TestMetricsPassPromlint(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		n := appliancetest.Start(t)
+		n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=10")
+		problems, err := promlint.New(strings.NewReader(n.ScrapeMetrics())).Lint()
+		must(t, "lint", err)
+		for _, p := range problems {
+			if strings.HasPrefix(p.Metric, "forebay_") {
+				t.Errorf("%s: %s", p.Metric, p.Text)
+			}
+		}
+	})
+}
+
+// Among the messages that wait during a database outage, those with a higher priority are stored no
+// later than those with a lower priority.
+func TestProperty21_CriticalFirst(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		pg := sinktest.StartPostgres(t)
+		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withCapacity(100), func(c *config.Config) { c.Buffer.BatchSize = smallBatchSize })
+		if status, result := n.Submit(`{"channel":"archive","body":"first"}`, "Prefer", "wait=30"); status != http.StatusCreated {
+			t.Fatalf("%d %+v", status, result)
+		}
+		ledger, round := appliancetest.NewLedger(), 0
+		rapid.Check(sim.TB(t), func(rt *rapid.T) {
+			round++
+			// The first messages make the drain detect the outage. Messages that it picks up before
+			// then are not ordered relative to later ones.
+			pg.Stop(sinktest.StopFast)
+			blockers := sendAll(ledger, n.Target(), makeSubmissions(fmt.Sprintf("p21-%d-first-", round), 1, slices.Repeat([]int{1}, 40), 0), 1)
+			appliancetest.Eventually(t, time.Minute, "the drain detects the outage", func() bool {
+				s, err := n.Admin.Status(context.Background())
+				return err == nil && s.Store.DownSince != nil
+			})
+			// Before it detects the outage, each drain worker may pick up a batch in order of
+			// acceptance, regardless of the priority of later messages. So the check skips the
+			// first maxMessagesInWorkers messages.
+			sizes := slices.Repeat([]int{rapid.IntRange(1, 50).Draw(rt, "size")}, maxMessagesInWorkers+rapid.IntRange(140, 180).Draw(rt, "count"))
+			results := sendAll(ledger, n.Target(), makeSubmissions(fmt.Sprintf("p21-%d-", round), rapid.Uint64().Draw(rt, "seed"), sizes, message.NumPriorities), 1)
+			pg.Start()
+			appliancetest.WaitUntilDrained(t, n.Admin)
+			rank := map[string]int{} // position in order of acceptance, by message ID
+			for i, result := range results {
+				rank[result.ID] = i
+			}
+			var rows []appliancetest.Row
+			found, transactions := 0, insertingTransactions(t, pg)
+			for _, row := range appliancetest.PostgresRows(t, pg.URL()) {
+				if position, ok := rank[row.ID]; ok {
+					found++
+					if position >= maxMessagesInWorkers {
+						row.StoredAt = transactions[row.ID]
+						rows = append(rows, row)
+					}
+				}
+			}
+			if found != len(results) || len(blockers) != 40 {
+				rt.Fatalf("%d rows, want %d", found, len(results))
+			}
+			if err := checkPriorityOrder(rows); err != nil {
+				rt.Fatal(err)
+			}
+		})
+	})
+}
+
+// insertingTransactions returns the ID of the transaction that wrote each message. These IDs give
+// the order of the inserts; stored_at does not, because inserts take no virtual time.
+func insertingTransactions(t *testing.T, pg *sinktest.Postgres) map[string]int64 {
+	t.Helper()
+	conn, err := sinktest.Connect(t.Context(), t, pg.URL())
+	must(t, "connect", err)
+	defer conn.Close(t.Context())
+	var transactions map[string]int64
+	const query = "SELECT json_object_agg(id, xmin::text::bigint) FROM messages"
+	must(t, "read the transaction IDs", conn.QueryRow(t.Context(), query).Scan(&transactions))
+	return transactions
+}
+
+// maxMessagesInWorkers is how many messages the drain workers can hold in
+// TestProperty21_CriticalFirst: four workers, each with a batch of the maximum size.
+const (
+	smallBatchSize       = 4
+	maxMessagesInWorkers = 4 * 5 * smallBatchSize
+)
+
+// checkPriorityOrder checks that higher-priority messages were stored first. Concurrent batches can
+// commit in any order, so a message may be stored before a limited number of higher-priority
+// messages.
+func checkPriorityOrder(rows []appliancetest.Row) error {
+	const maxOvertaken = maxMessagesInWorkers * 3 / 4 // the batches of the other three workers
+	rows = slices.Clone(rows)
+	slices.SortStableFunc(rows, func(a, b appliancetest.Row) int { return cmp.Compare(a.StoredAt, b.StoredAt) })
+	var remaining [message.NumPriorities]int // number of rows not yet visited, by priority
+	for _, row := range rows {
+		remaining[priorityOf(row)]++
+	}
+	for _, row := range rows {
+		p := priorityOf(row)
+		remaining[p]--
+		higherRemaining := 0
+		for _, n := range remaining[:p] {
+			higherRemaining += n
+		}
+		if higherRemaining > maxOvertaken {
+			return fmt.Errorf("a message of priority %v was stored before %d messages of higher priority", p, higherRemaining)
+		}
+	}
+	return nil
+}
+
+// This is the control for checkPriorityOrder: rows of mixed priorities in order of acceptance must
+// fail the check.
+func TestCheckPriorityOrderDetectsWrongOrder(t *testing.T) {
+	t.Parallel()
+	var rows []appliancetest.Row
+	for i := range 1800 {
+		rows = append(rows, appliancetest.Row{Priority: message.Priority(i % message.NumPriorities).String(), StoredAt: int64(i)})
+	}
+	if checkPriorityOrder(rows) == nil {
+		t.Error("checkPriorityOrder accepts rows that are not ordered by priority")
+	}
+	slices.SortStableFunc(rows, func(a, b appliancetest.Row) int { return cmp.Compare(priorityOf(a), priorityOf(b)) })
+	for i := range rows {
+		rows[i].StoredAt = int64(i)
+	}
+	must(t, "rows in order of priority", checkPriorityOrder(rows))
+}
+
+func priorityOf(row appliancetest.Row) message.Priority {
+	p, _ := message.ParsePriority(row.Priority)
+	return p
+}

@@ -1,0 +1,90 @@
+package acceptance
+
+import (
+	"fmt"
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+
+	"forebay/appliance/appliancetest"
+	"forebay/appliance/config"
+	"forebay/raftstate/account"
+	"forebay/sink/email"
+	"forebay/sink/sinktest"
+)
+
+// The first provider rejects the login, so its emails are sent through its fallback, each exactly
+// once. Another account's provider is down, and that account's emails wait for it. No account can
+// use a provider that is not assigned to it.
+func TestProviderFallbackAndAccess(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		first := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true}, nil, nil)
+		second := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		smtpProvider := func(port int, change func(*config.Provider)) *config.Provider {
+			s := &config.Provider{Channel: "email", Email: email.Settings{Host: "127.0.0.1", Port: port, TLS: "none", From: "a@example.org", ReplyTo: "b@example.org", Connections: 4}}
+			change(s)
+			return s
+		}
+		n := appliancetest.Start(t, func(c *config.Config) {
+			c.Providers = map[string]*config.Provider{
+				"first": smtpProvider(first.Port(), func(s *config.Provider) {
+					s.Email.Username, s.Email.Password, s.Fallback = "forebay", "wrong", "second"
+				}),
+				"second": smtpProvider(second.Port(), func(*config.Provider) {}),
+				"broken": smtpProvider(1, func(*config.Provider) {}),
+			}
+		})
+		other := *n
+		other.APIKey = appliancetest.EnsureAccount(t, n.Admin, "other", "premium")
+		submission := map[string]any{"channel": "email", "to": "c@example.org", "subject": "s", "body": "b"}
+		checkForbidden := func(n *appliancetest.Node, provider string) {
+			t.Helper()
+			body := fmt.Sprintf(`{"channel": "email", "to": "c@example.org", "subject": "s", "body": "b", "provider": %q}`, provider)
+			if status, r := n.Submit(body); status != http.StatusForbidden || r.Code != "forbidden" {
+				t.Errorf("submit with provider %q: got %d %s, want 403 forbidden", provider, status, r.Code)
+			}
+		}
+		checkForbidden(n, "") // neither the account nor its plan has a provider, and channels.email is disabled
+		for name, providerNames := range map[string]string{"acme": "first", "other": "broken,second"} {
+			_, err := n.Admin.PatchAccount(t.Context(), name, account.Changes{Providers: &providerNames})
+			must(t, "assign providers to an account", err)
+		}
+		if _, err := n.Admin.PatchAccount(t.Context(), "acme", account.Changes{Providers: new("none")}); err == nil {
+			t.Error("assigning an unknown provider succeeded, want an error")
+		}
+		checkForbidden(n, "broken")
+		checkForbidden(&other, "first")
+		waitingID := other.MustSubmit(submission)
+		var ids []string
+		for range 50 {
+			ids = append(ids, n.MustSubmit(submission))
+		}
+		appliancetest.Eventually(t, time.Minute, "the fallback provider sends the emails", func() bool { return second.TotalAccepted() >= len(ids) })
+		for _, id := range ids {
+			n.WaitForStatus(id, "sent")
+			if second.TimesAccepted(id) != 1 || first.TimesAccepted(id) != 0 {
+				t.Errorf("%s was sent %d times by the fallback and %d times by the first provider, want 1 and 0", id, second.TimesAccepted(id), first.TimesAccepted(id))
+			}
+		}
+		if text := second.RecentEmails()[0].Text; !strings.Contains(text, "Reply-To: <b@example.org>") {
+			t.Errorf("the provider's reply_to is not in %s", text)
+		}
+		if v := other.WaitForStatus(waitingID, "queued"); first.TimesAccepted(waitingID)+second.TimesAccepted(waitingID) != 0 {
+			t.Errorf("the other account's email is %+v, want it to wait for its own provider", v)
+		}
+		submission["provider"] = "second"
+		other.WaitForStatus(other.MustSubmit(submission), "sent")
+
+		list, err := n.Admin.Providers(t.Context())
+		if err != nil || len(list) != 3 || list[1].Name != "first" || list[1].Fallback != "second" || list[1].Channel != "email" {
+			t.Errorf("providers: got %+v, %v", list, err)
+		}
+		if _, err := n.Admin.TestProvider(t.Context(), "first", "d@example.org"); err == nil || !strings.Contains(err.Error(), "535") {
+			t.Errorf("test a provider with a wrong password: got %v, want a 535 error", err)
+		}
+		if got, err := n.Admin.TestProvider(t.Context(), "second", "d@example.org"); err != nil || got.ChannelCode != "250" {
+			t.Errorf("test a working provider: got %+v, %v, want 250", got, err)
+		}
+	})
+}

@@ -1,0 +1,137 @@
+package acceptance
+
+import (
+	"bytes"
+	"fmt"
+	"io/fs"
+	"math/rand/v2"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv"
+	"forebay/raftstate/account"
+	"forebay/wal/message"
+)
+
+// storingRequest is an API request that makes the node store data. body returns the body of the ith
+// request.
+type storingRequest struct {
+	method, path, contentType string
+	body                      func(i int) string
+}
+
+func randomLowercase(n int) string {
+	text := make([]byte, n)
+	for i := range text {
+		text[i] = 'a' + byte(rand.N(26))
+	}
+	return string(text)
+}
+
+// storingRequests returns every kind of request that stores data. The largest bodies are a fraction
+// of perDay bytes.
+func storingRequests(perDay int) map[string]storingRequest {
+	const json = "application/json"
+	message := func(int) string { return fmt.Sprintf(`{"channel":"archive","body":%q}`, randomLowercase(perDay/25)) }
+	return map[string]storingRequest{
+		"messages": {"POST", "/v1/messages", json, message},
+		"batches": {"POST", "/v1/messages/batch", "application/x-ndjson", func(i int) string {
+			return strings.Repeat(message(i)+"\n", 3)
+		}},
+		"metadata": {"POST", "/v1/messages", json, func(int) string {
+			return fmt.Sprintf(`{"channel":"archive","body":"x","metadata":{%q:%q}}`, randomLowercase(64), randomLowercase(512))
+		}},
+		"lists": {"PUT", "/v1/suppressions", "text/csv", func(int) string {
+			var list strings.Builder
+			for range perDay / 1000 {
+				fmt.Fprintf(&list, "%s@%s.%s.example\n", randomLowercase(60), randomLowercase(60), randomLowercase(60))
+			}
+			return list.String()
+		}},
+		"addresses": {"PUT", "/v1/suppressions/ADDRESS", json, func(int) string { return "{}" }},
+		"endpoints": {"PATCH", "/v1/endpoints/ENDPOINT", json, func(i int) string {
+			return fmt.Sprintf(`{"headers":{"X-A":%q}}`, randomLowercase(4000))
+		}},
+		"keys": {"POST", "/v1/keys", json, func(int) string { return "" }},
+	}
+}
+
+// Whichever request an account repeats, the account is rejected before it has stored much more than
+// its plan allows, and the response names the exhausted quota. Another account's messages are still
+// accepted.
+func TestNoAccountCanFillDisk(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		// A configuration file cannot set the quota below 4 MiB, so that any single message fits.
+		// The test normally uses less, because the small requests would have to be repeated
+		// thousands of times.
+		perDay := testenv.Rounds(256<<10, 5<<20)
+		n := appliancetest.Start(t, withSmallPlan(time.Minute, account.Plan{
+			RequestsPerMinute: 1_000_000, Burst: 100_000, Concurrent: 1000, BytesPerDay: message.Size(perDay),
+		}))
+		c, dir := n.Admin, n.DataDir()
+		send := func(key, method, path, contentType, body string) (code int, text string) {
+			return n.Request(method, path, body, "Authorization", "Bearer "+key, "Content-Type", contentType)
+		}
+		before := writtenBytes(t, dir)
+		for name, w := range storingRequests(perDay) {
+			key, rejected := appliancetest.EnsureAccount(t, c, name, "small"), false
+			code, text := send(key, "POST", "/v1/endpoints", "application/json", `{"url":"https://example.org/"}`)
+			if code != http.StatusCreated {
+				t.Fatalf("add an endpoint: %d %s", code, text)
+			}
+			list, err := c.Endpoints(t.Context(), name)
+			must(t, "list endpoints", err)
+			for i := 0; !rejected; i++ {
+				path := strings.NewReplacer("ADDRESS", randomLowercase(60)+"@example.org", "ENDPOINT", list[0].ID).Replace(w.path)
+				code, text := send(key, w.method, path, w.contentType, w.body(i))
+				switch {
+				case strings.Contains(text, `"violated-policies":["bytes"]`), code == http.StatusConflict && name == "keys":
+					rejected = true
+					t.Logf("%s: %d requests, then %d", name, i, code)
+				case code >= 300 || i > perDay/1000:
+					t.Fatalf("%s: request %d: got %d %s", name, i, code, text)
+				}
+			}
+			const critical = `{"channel":"archive","priority":"critical","body":"x"}`
+			if code, text := send(n.APIKey, "POST", "/v1/messages", "application/json", critical); code != http.StatusAccepted {
+				t.Errorf("after all %s, another account gets %d %s", name, code, text)
+			}
+		}
+		appliancetest.WaitUntilDrained(t, c)
+		// Stored data also takes space in the WAL, and in files that are not yet compacted.
+		if grown, maxGrowth := writtenBytes(t, dir)-before, int64(3*perDay*len(storingRequests(perDay))); grown > maxGrowth {
+			t.Errorf("the data directory has grown by %d KiB, want at most %d", grown>>10, maxGrowth>>10)
+		}
+	})
+}
+
+// writtenBytes returns how many bytes have been written to the files in dir. It does not count
+// blocks of zeros, because Badger preallocates its log files however little is stored.
+func writtenBytes(t *testing.T, dir string) (size int64) {
+	t.Helper()
+	buffer, zeros := make([]byte, 64<<10), make([]byte, 64<<10)
+	err := filepath.WalkDir(dir, func(path string, e fs.DirEntry, err error) error {
+		if err != nil || !e.Type().IsRegular() {
+			return nil // files may be deleted during the walk
+		}
+		file, err := os.Open(path)
+		if err != nil {
+			return nil
+		}
+		defer file.Close()
+		for err == nil {
+			var n int
+			if n, err = file.Read(buffer); !bytes.Equal(buffer[:n], zeros[:n]) {
+				size += int64(n)
+			}
+		}
+		return nil
+	})
+	must(t, "walk "+dir, err)
+	return size
+}

@@ -1,0 +1,121 @@
+package acceptance
+
+import (
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strconv"
+	"sync"
+	"testing"
+	"time"
+
+	"forebay/appliance/appliancetest"
+	"forebay/appliance/config"
+	"forebay/appliance/testenv/sim"
+	"forebay/raftstate/account"
+	"forebay/sink/sinktest"
+	"forebay/sink/whatsapp"
+)
+
+// fakeGraphAPI is a WhatsApp Cloud API that accepts every message and records the callback data
+// that status reports would echo.
+type fakeGraphAPI struct {
+	mu           sync.Mutex // guards callbackData
+	callbackData []string
+}
+
+func (g *fakeGraphAPI) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	var request struct {
+		Callback string `json:"biz_opaque_callback_data"`
+	}
+	_ = json.NewDecoder(r.Body).Decode(&request)
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.callbackData = append(g.callbackData, request.Callback)
+	_, _ = io.WriteString(w, fmt.Sprintf(`{"messages":[{"id":"wamid.%d"}]}`, len(g.callbackData)))
+}
+
+func (g *fakeGraphAPI) lastMessage() (wamid, callback string) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return fmt.Sprint("wamid.", len(g.callbackData)), g.callbackData[len(g.callbackData)-1]
+}
+
+// Two tenants each have their own WhatsApp number and app secret. A report signed by one tenant
+// cannot change the other tenant's messages, whichever number it claims to be for, and even if it
+// arrives before the message is sent. A tenant's own reports do take effect.
+func TestStatusReportsAffectOnlyTheirOwnProvider(t *testing.T) {
+	t.Parallel()
+	simulateEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		meta := new(fakeGraphAPI)
+		server := sim.NewServer(t, meta)
+		defer server.Close()
+		dir := t.TempDir()
+		numbers, providerConfigs := map[string]string{"acme": "111", "bob": "222"}, map[string]*config.Provider{}
+		for account, number := range numbers {
+			secret := filepath.Join(dir, account)
+			must(t, "write a secret", os.WriteFile(secret, []byte(account+"-secret\n"), 0o600))
+			providerConfigs["wa-"+account] = &config.Provider{Channel: "whatsapp", WhatsApp: whatsapp.Settings{BaseURL: server.URL, APIVersion: "v23.0",
+				PhoneNumberID: number, AccessTokenFile: secret, AppSecretFile: secret}}
+		}
+		options = append(options, func(c *config.Config) { c.Providers = providerConfigs })
+		n := appliancetest.Start(t, options...)
+		bob := *n
+		bob.APIKey = appliancetest.EnsureAccount(t, n.Admin, "bob", "premium")
+		_, err := n.Admin.PatchAccount(t.Context(), "bob", account.Changes{Providers: new("wa-bob")})
+		must(t, "give bob his provider", err)
+
+		postReport := func(signer, number, value string) {
+			t.Helper()
+			body := fmt.Appendf(nil, `{"object":"whatsapp_business_account","entry":[{"changes":[{"value":{"metadata":{"phone_number_id":%q},%s}}]}]}`, number, value)
+			if status, text := n.Request("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", sinktest.HubSignature(signer+"-secret", body)); status != 200 {
+				t.Fatalf("%s posts %s for number %s: got %d %s, want 200", signer, value, number, status, text)
+			}
+		}
+		failureReport := func(wamid, callback string, code int) string {
+			return fmt.Sprintf(`"statuses":[{"id":%q,"biz_opaque_callback_data":%q,"status":"failed","timestamp":%q,"errors":[{"code":%d}]}]`,
+				wamid, callback, strconv.FormatInt(time.Now().Unix(), 10), code)
+		}
+		optOut := fmt.Sprintf(`"user_preferences":[{"wa_id":%q,"value":"stop"}]`, phoneNumber(1)[1:])
+		// Reports for a message that has not been sent yet.
+		for _, claimedNumber := range []string{"111", "222", "", "333"} {
+			postReport("acme", claimedNumber, failureReport("wamid.1", "", 131026))
+		}
+		id := bob.MustSubmit(whatsAppTo(phoneNumber(1)))
+		bob.WaitForStatus(id, "sent")
+		wamid, callback := meta.lastMessage()
+		for _, claimedNumber := range []string{"111", "222", "", "333"} {
+			for _, ref := range [][2]string{{wamid, ""}, {"", id}, {"", callback}, {wamid, callback}, {"222 " + wamid, ""}} {
+				postReport("acme", claimedNumber, failureReport(ref[0], ref[1], 131026))
+				// A payment error, which would stop the provider.
+				postReport("acme", claimedNumber, failureReport(ref[0], ref[1], 131042))
+			}
+			postReport("acme", claimedNumber, optOut)
+		}
+		if v := bob.GetMessage(id); v.Status != "sent" || v.ProviderID != wamid {
+			t.Errorf("after acme's reports: %+v", v)
+		}
+		id = bob.MustSubmit(whatsAppTo(phoneNumber(1)))
+		bob.WaitForStatus(id, "sent")
+
+		postReport("bob", "222", optOut)
+		bob.WaitForStatus(bob.MustSubmit(whatsAppTo(phoneNumber(1))), "suppressed")
+		// Identify the message by Meta's ID or by Forebay's callback data.
+		for i, byProviderID := range []bool{true, false} {
+			to := phoneNumber(2 + i)
+			id := bob.MustSubmit(whatsAppTo(to))
+			bob.WaitForStatus(id, "sent")
+			wamid, callback = meta.lastMessage()
+			if byProviderID {
+				callback = ""
+			} else {
+				wamid = ""
+			}
+			postReport("bob", "222", failureReport(wamid, callback, 131026))
+			bob.WaitForStatus(id, "undelivered")
+		}
+	})
+}
