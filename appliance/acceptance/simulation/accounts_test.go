@@ -16,10 +16,10 @@ import (
 	"forebay/raftstate/account"
 )
 
-// accountModel makes random changes to accounts and keys, and remembers the state that the
+// accountModel makes random changes to accounts and API keys, and tracks the state that the
 // acknowledged changes must have produced.
 type accountModel struct {
-	paused atomic.Bool // no change begins while it is set
+	paused atomic.Bool // while set, no new change starts
 
 	random   *rand.Rand
 	accounts []*modelAccount
@@ -29,7 +29,8 @@ type modelAccount struct {
 	id, plan string
 	exists   bool
 	keys     map[string]*modelKey // by ID
-	unknown  bool                 // a change got no response, so the account is not used any more
+	// A change got no response, so the account's state is unknown and it is no longer used.
+	unknown bool
 }
 
 type modelKey struct {
@@ -43,7 +44,7 @@ func newAccountModel(seed uint64) *accountModel {
 	return &accountModel{random: rand.New(rand.NewPCG(seed, 3))}
 }
 
-// change makes one change through a node.
+// change makes one random change through a node's admin API.
 func (m *accountModel) change(ctx context.Context, admin appliancetest.Admin) {
 	if m.paused.Load() {
 		return

@@ -9,11 +9,11 @@ import (
 	"forebay/wal/message"
 )
 
-// maxCalmDelay is how long the steady account's webhooks may take from request to arrival while the
-// testCluster is healthy, whatever the other accounts do.
-const maxCalmDelay = time.Second
+// maxFaultFreeDelay is how long the steady account's webhooks may take from request to arrival
+// while the cluster is healthy, whatever the other accounts do.
+const maxFaultFreeDelay = time.Second
 
-// check returns the violations of the four guarantees, at most a few of each.
+// check returns the violations of the four guarantees, at most five for each guarantee.
 func (h *history) check() []string {
 	var all []string
 	for _, guarantee := range []struct {
@@ -23,7 +23,7 @@ func (h *history) check() []string {
 		{"202 means durable", h.checkDurability},
 		{"a limit is never exceeded", h.checkLimits},
 		{"nothing accepted is lost", h.checkDelivery},
-		{"one tenant's trouble stays theirs", h.checkIsolation},
+		{"tenants are isolated", h.checkIsolation},
 	} {
 		found := guarantee.check()
 		for i, v := range found[:min(len(found), 5)] {
@@ -37,8 +37,8 @@ type violations []string
 
 func (v *violations) add(format string, args ...any) { *v = append(*v, fmt.Sprintf(format, args...)) }
 
-// checkDurability requires the database to have every accepted message and no rejected one, and the
-// nodes' own verification to agree.
+// checkDurability checks that the database has every accepted message and no rejected message, and
+// that the nodes' own verification agrees.
 func (h *history) checkDurability() (v violations) {
 	type sequenceNumber struct {
 		node uint16
@@ -74,8 +74,8 @@ func (h *history) checkDurability() (v violations) {
 	return v
 }
 
-// checkLimits requires the nodes with a quorum to keep the greedy account to its plan together.
-// Each node that is cut off from the majority may add its equal share of the plan.
+// checkLimits checks that the nodes with quorum together accept no more than the greedy account's
+// plan. Each node that is cut off from the majority may add its equal share of the plan.
 func (h *history) checkLimits() (v violations) {
 	var accepted []request
 	rejected := 0
@@ -122,20 +122,20 @@ func (h *history) checkLimits() (v violations) {
 	return v
 }
 
-// checkDelivery requires every accepted message to arrive. Delivery is at least once, but a webhook
-// is repeated only because of a fault, and a WhatsApp message fails rather than being repeated.
+// checkDelivery checks that every accepted message arrives. Delivery is at least once, but only a
+// fault may cause a duplicate webhook, and a WhatsApp message must fail rather than be sent twice.
 func (h *history) checkDelivery() (v violations) {
 	for _, r := range h.requests {
 		if !h.mustSurvive(r) || r.kind == greedyMessage {
 			continue
 		}
 		arrivals, status := h.arrivals[r.id], h.rows[r.id].Status
-		// A database that fails over to a lagging standby forgets outcomes and cancellations.
-		forgotten := h.failovers.overlap(r.sent, r.responded.Add(2*time.Second)) ||
+		// A failover to a lagging standby loses recorded outcomes and cancellations.
+		lostInFailover := h.failovers.overlap(r.sent, r.responded.Add(2*time.Second)) ||
 			len(arrivals) > 0 && h.failovers.contain(arrivals[0])
 		switch {
 		case r.canceled:
-			if !forgotten && (status != "canceled" || len(arrivals) > 0) {
+			if !lostInFailover && (status != "canceled" || len(arrivals) > 0) {
 				v.add("%v was canceled, but is %s and arrived %d times", r, status, len(arrivals))
 			}
 		case r.kind == steadyScheduled:
@@ -147,8 +147,8 @@ func (h *history) checkDelivery() (v violations) {
 			if !unknownOutcome {
 				v.add("%v never arrived, and is %s", r, status)
 			}
-		case len(arrivals) > 1 && !forgotten:
-			if r.kind == steadyWhatsApp || h.calm.contain(arrivals[0]) {
+		case len(arrivals) > 1 && !lostInFailover:
+			if r.kind == steadyWhatsApp || h.faultFree.contain(arrivals[0]) {
 				v.add("%v arrived %d times: %v", r, len(arrivals), arrivals)
 			}
 		}
@@ -156,23 +156,23 @@ func (h *history) checkDelivery() (v violations) {
 	return v
 }
 
-// checkIsolation requires the steady account not to notice the other accounts' trouble: it is never
-// rate limited, and while the cluster is healthy its webhooks are accepted and arrive promptly.
-// A fault of one node must not make the other nodes reject its messages either.
+// checkIsolation checks that the other accounts do not affect the steady account. It is never rate
+// limited, and while the cluster is healthy its webhooks are accepted and arrive promptly. A fault
+// on one node must not make the other nodes reject its messages either.
 func (h *history) checkIsolation() (v violations) {
 	if h.failedAttempts == 0 {
 		v.add("isolation was not tested: no receiver failed")
 	}
 	for _, r := range h.requests {
-		calm, arrivals := h.calm.contain(r.sent), h.arrivals[r.id]
+		faultFree, arrivals := h.faultFree.contain(r.sent), h.arrivals[r.id]
 		switch {
 		case r.account != steady:
 		case r.status == http.StatusTooManyRequests:
 			v.add("%v was rate limited within its plan", r)
-		case !r.accepted() && (calm || h.available[r.node].contain(r.sent)):
+		case !r.accepted() && (faultFree || h.available[r.node].contain(r.sent)):
 			v.add("%v was not accepted by a healthy node", r)
-		case !calm || r.kind != steadyWebhook && r.kind != steadyEvent:
-		case len(arrivals) > 0 && arrivals[0].Sub(r.sent) > maxCalmDelay:
+		case !faultFree || r.kind != steadyWebhook && r.kind != steadyEvent:
+		case len(arrivals) > 0 && arrivals[0].Sub(r.sent) > maxFaultFreeDelay:
 			v.add("%v arrived late, after %v", r, arrivals[0].Sub(r.sent))
 		}
 	}

@@ -28,18 +28,20 @@ import (
 
 var allNodes = []uint16{1, 2, 3}
 
-// next returns the node after n. It normally holds the replica of n's WAL.
-func next(n uint16) uint16 { return n%3 + 1 }
+// nextNode returns the node after n in the ring, which normally holds the replica of n's WAL.
+func nextNode(n uint16) uint16 { return n%3 + 1 }
 
 const (
-	// calmPeriod is how long the cluster runs without an infrastructure fault after each recovery.
-	calmPeriod = 5 * time.Second
-	// recoveryTimeout covers the longest wait of an open circuit breaker, which is ten minutes.
+	// faultFreePeriod is how long the cluster runs without an infrastructure fault after each
+	// recovery.
+	faultFreePeriod = 5 * time.Second
+	// recoveryTimeout exceeds the longest cooldown of an open circuit breaker, which is ten
+	// minutes.
 	recoveryTimeout = 11 * time.Minute
 )
 
-// testCluster is the system under test, with everything around it. Only the test's own goroutine calls
-// the methods that start, stop or inspect nodes.
+// testCluster is the cluster under test, with its network, database and receivers. Only the test's
+// own goroutine calls the methods that start, stop or inspect nodes.
 type testCluster struct {
 	*appliancetest.Cluster
 	t        *testing.T
@@ -49,7 +51,7 @@ type testCluster struct {
 	postgres *sinktest.Postgres
 	certsDir string
 	configs  map[uint16]config.Config
-	keys     map[string]string // by account
+	keys     map[string]string // API key by account
 	receiver *receiver
 	accounts *accountModel
 	recorder *recorder
@@ -64,7 +66,7 @@ func startCluster(t *testing.T, seed uint64, replicas int) *testCluster {
 	}
 	c.receiver = startReceiver(t, c.recorder)
 	_, err := peernet.GenerateCertificates(c.certsDir, c.certsDir, allNodes)
-	c.must("make certificates", err)
+	c.must("generate certificates", err)
 	token := filepath.Join(t.TempDir(), "token")
 	c.must("write the WhatsApp token", os.WriteFile(token, []byte("token"), 0o600))
 
@@ -107,7 +109,7 @@ func (c *testCluster) must(what string, err error) {
 // run injects the faults in random order under load, and returns the complete history.
 func (c *testCluster) run(faults []fault) *history {
 	stopWorkload := c.startWorkload()
-	c.stayCalm()
+	c.runWithoutFaults()
 	for _, i := range c.random.Perm(len(faults)) {
 		node := allNodes[c.random.IntN(len(allNodes))]
 		c.t.Logf("%s seed %d: %s, node %d", time.Now().UTC().Format(time.TimeOnly), c.seed, faults[i].name, node)
@@ -115,21 +117,22 @@ func (c *testCluster) run(faults []fault) *history {
 		c.awaitHealthy()
 		c.recorder.quorumRestored()
 		c.awaitDeliveries(steadyWebhook, steadyEvent)
-		c.stayCalm()
+		c.runWithoutFaults()
 	}
 	stopWorkload()
 	c.awaitDeliveries(steadyWebhook, steadyEvent, steadyWhatsApp, unluckyWebhook)
 	return c.finishHistory()
 }
 
-func (c *testCluster) stayCalm() {
+func (c *testCluster) runWithoutFaults() {
 	start := time.Now()
-	time.Sleep(calmPeriod)
-	c.recorder.update(func(h *history) { h.calm = append(h.calm, period{start, time.Now()}) })
-	time.Sleep(maxCalmDelay) // so that the next fault does not hit the last message of the period
+	time.Sleep(faultFreePeriod)
+	c.recorder.update(func(h *history) { h.faultFree = append(h.faultFree, period{start, time.Now()}) })
+	time.Sleep(maxFaultFreeDelay) // so that the next fault does not hit the last message of the period
 }
 
-// poll calls the condition once a second until it holds, and reports whether it did in time.
+// poll evaluates the condition once a second, and reports whether it became true within
+// recoveryTimeout.
 func poll(condition func() bool) bool {
 	for deadline := time.Now().Add(recoveryTimeout); !condition(); time.Sleep(time.Second) {
 		if time.Now().After(deadline) {
@@ -139,7 +142,7 @@ func poll(condition func() bool) bool {
 	return true
 }
 
-// awaitStatus waits until the condition holds for the status of all these nodes at the same time.
+// awaitStatus waits until the statuses of all given nodes satisfy the condition at the same time.
 func (c *testCluster) awaitStatus(what string, nodes []uint16, condition func(monitor.Status) bool) {
 	c.t.Helper()
 	var status monitor.Status
@@ -150,11 +153,11 @@ func (c *testCluster) awaitStatus(what string, nodes []uint16, condition func(mo
 			return err != nil || !condition(status)
 		})
 	}) {
-		c.t.Fatalf("seed %d: not within %v: %s\n%v %+v", c.seed, recoveryTimeout, what, err, status)
+		c.t.Fatalf("seed %d: timed out after %v waiting until %s\n%v %+v", c.seed, recoveryTimeout, what, err, status)
 	}
 }
 
-// awaitQuorum waits until all nodes have a vote and a leader, and reach each other.
+// awaitQuorum waits until all nodes are voters, have a leader and can reach each other.
 func (c *testCluster) awaitQuorum() {
 	c.t.Helper()
 	c.awaitStatus("all nodes are voters", allNodes, allAreVoters)
@@ -170,15 +173,17 @@ func (c *testCluster) awaitHealthy() {
 	c.t.Helper()
 	c.awaitStatus("all nodes are healthy", allNodes, func(s monitor.Status) bool {
 		drained := s.Store.Up && !s.Store.Partitioned && s.WAL.OldestAgeSeconds < 1
-		// A node that has a leader again keeps to its own share of the plans for up to a second.
+		// After regaining a leader, a node still enforces its local share of each plan for up to a
+		// second.
 		rejoined := allAreVoters(s) && s.Limiter.Mode != limiter.ModeShare
 		return rejoined && s.Health != "unready" && drained && !s.WAL.Unreplicated
 	})
 }
 
-// awaitDeliveries waits until the messages of these kinds that have been accepted so far have
-// arrived or have failed. If they never do, the checker reports it.
-func (c *testCluster) awaitDeliveries(kinds ...kind) {
+// awaitDeliveries waits until all messages of the given kinds that were accepted so far have
+// arrived or failed. It does not fail the test on timeout, because the checker reports missing
+// messages.
+func (c *testCluster) awaitDeliveries(kinds ...messageKind) {
 	var pending []request
 	c.recorder.update(func(h *history) { pending = slices.Clone(h.requests) })
 	arrived := poll(func() bool {
@@ -232,7 +237,8 @@ func (c *testCluster) awaitStored() {
 	}
 }
 
-// finishHistory adds the final state of the database to the history. The workload has stopped.
+// finishHistory adds the final state of the database to the history. Call it after stopping the
+// workload.
 func (c *testCluster) finishHistory() *history {
 	var missing uint64
 	for _, n := range allNodes {
@@ -247,12 +253,12 @@ func (c *testCluster) finishHistory() *history {
 	return h
 }
 
-// checkNodesAgree checks that all nodes have the same replicated state, byte for byte, and that it
-// has every acknowledged change of an account.
+// checkNodesAgree checks that all nodes have the same replicated state, byte for byte, and that
+// this state includes every acknowledged account change.
 func (c *testCluster) checkNodesAgree() {
 	c.t.Helper()
-	// A snapshot begins with the cluster time of its last command. The limiter sends commands now
-	// and then even without load, so the snapshots are taken again until those times are equal.
+	// A snapshot begins with the cluster time of its last command. The limiter sends occasional
+	// commands even without load, so retake the snapshots until those times are equal.
 	var snapshots [3]string
 	poll(func() bool {
 		for i, n := range allNodes {
@@ -262,7 +268,7 @@ func (c *testCluster) checkNodesAgree() {
 		return strings.HasPrefix(snapshots[1], start) && strings.HasPrefix(snapshots[2], start)
 	})
 	if !strings.Contains(snapshots[0], `"account":"`+greedy+`"`) {
-		c.t.Errorf("the snapshot has no state of the limiter: %s", snapshots[0])
+		c.t.Errorf("the snapshot has no limiter state: %s", snapshots[0])
 	}
 	for i, n := range allNodes {
 		if diff := cmp.Diff(strings.Split(snapshots[0], ","), strings.Split(snapshots[i], ",")); diff != "" {
@@ -279,7 +285,7 @@ func (c *testCluster) backUp(node uint16) []byte {
 	return backup.Bytes()
 }
 
-// readSnapshot returns a node's replicated state, as its backup has it.
+// readSnapshot returns the Raft snapshot from a new backup of the node.
 func (c *testCluster) readSnapshot(node uint16) string {
 	backup := c.backUp(node)
 	archive, err := zip.NewReader(bytes.NewReader(backup), int64(len(backup)))

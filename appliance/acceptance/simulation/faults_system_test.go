@@ -19,7 +19,7 @@ import (
 	"forebay/wal"
 )
 
-// rareFaults are the procedures of the manual, and combinations of faults.
+// rareFaults are the operating procedures from the manual, and combinations of faults.
 var rareFaults = []fault{
 	{"isolate", (*testCluster).isolate},
 	{"kill two nodes", (*testCluster).killTwo},
@@ -29,7 +29,7 @@ var rareFaults = []fault{
 	{"restore each node in turn", func(c *testCluster, n uint16) { c.oneAtATime(n, c.backUpAndRestore) }},
 	{"restore all nodes together", (*testCluster).restoreAll},
 	{"salvage a corrupt WAL", (*testCluster).salvageWAL},
-	{"replace the certificate authority", (*testCluster).replaceAuthority},
+	{"replace the certificate authority", (*testCluster).replaceCA},
 	{"point another cluster at the database", (*testCluster).startForeignNode},
 	{"hang the database", (*testCluster).hangDatabase},
 	{"crash the database without synchronous commit", (*testCluster).crashAsynchronousDatabase},
@@ -37,14 +37,14 @@ var rareFaults = []fault{
 	{"bring the old primary back", (*testCluster).bringOldPrimaryBack},
 	{"return after the replica was stored", (*testCluster).returnAfterTakeover},
 	{"isolate a node that has a backlog", (*testCluster).isolateWithBacklog},
-	{"lose the follower and then the node", func(c *testCluster, n uint16) { c.loseTwoInTurn(next(n), n) }},
-	{"lose the node and then its follower", func(c *testCluster, n uint16) { c.loseTwoInTurn(n, next(n)) }},
+	{"lose the follower and then the node", func(c *testCluster, n uint16) { c.loseTwoInTurn(nextNode(n), n) }},
+	{"lose the node and then its follower", func(c *testCluster, n uint16) { c.loseTwoInTurn(n, nextNode(n)) }},
 	{"lose the follower two minutes after the node", (*testCluster).loseFollowerLater},
 	{"lose a node while its follower is unreachable", (*testCluster).loseWithoutFollower},
 }
 
 func (c *testCluster) oneAtATime(first uint16, action func(n uint16)) {
-	for _, n := range []uint16{first, next(first), next(next(first))} {
+	for _, n := range []uint16{first, nextNode(first), nextNode(nextNode(first))} {
 		action(n)
 		c.awaitHealthy()
 	}
@@ -53,10 +53,10 @@ func (c *testCluster) oneAtATime(first uint16, action func(n uint16)) {
 func (c *testCluster) killTwo(n uint16) {
 	c.recorder.quorumLost(allNodes...)
 	c.Kill(n)
-	c.Kill(next(n))
+	c.Kill(nextNode(n))
 	c.sleepThroughFault()
 	c.Launch(n)
-	c.Launch(next(n))
+	c.Launch(nextNode(n))
 }
 
 func (c *testCluster) replaceMachine(n uint16) {
@@ -69,7 +69,7 @@ func (c *testCluster) replaceMachine(n uint16) {
 func (c *testCluster) removeAndAdd(n uint16) {
 	defer c.othersStayAvailable(n)()
 	c.recorder.quorumLost(n)
-	admin := c.Nodes[next(n)].Admin
+	admin := c.Nodes[nextNode(n)].Admin
 	_, err := admin.RemoveMember(c.t.Context(), strconv.Itoa(int(n)))
 	c.must("remove a node", err)
 	c.sleepBetween(0, 20*time.Second)
@@ -115,7 +115,8 @@ func (c *testCluster) restoreAll(uint16) {
 	}
 }
 
-// salvageWAL flips a bit in the WAL of a node that has stopped gracefully, so no message waits.
+// salvageWAL flips a bit in a node's WAL and then salvages it. The node is stopped gracefully
+// first, so the WAL has no undrained messages.
 func (c *testCluster) salvageWAL(n uint16) {
 	defer c.othersStayAvailable(n)()
 	c.Stop(n)
@@ -134,12 +135,12 @@ func (c *testCluster) salvageWAL(n uint16) {
 	c.Launch(n)
 }
 
-// replaceAuthority follows the manual's three steps while the nodes run. It then breaks all
-// connections, so that the nodes have to use the new certificates.
-func (c *testCluster) replaceAuthority(uint16) {
+// replaceCA replaces the certificate authority in the manual's three steps while the nodes run. It
+// then resets all connections, so that the nodes have to use the new certificates.
+func (c *testCluster) replaceCA(uint16) {
 	newDir := c.t.TempDir()
 	_, err := peernet.GenerateCertificates(newDir, newDir, allNodes)
-	c.must("make certificates", err)
+	c.must("generate certificates", err)
 	install := func(name string, dirs ...string) {
 		var content []byte
 		for _, dir := range dirs {
@@ -165,7 +166,8 @@ func (c *testCluster) replaceAuthority(uint16) {
 	time.Sleep(5 * time.Second) // for the status to show whether the nodes still reach each other
 }
 
-// startForeignNode starts a separate installation with the same node number and database URL.
+// startForeignNode starts a node of another cluster with the same node ID and database URL. That
+// node must not write to the database.
 func (c *testCluster) startForeignNode(n uint16) {
 	foreign := appliancetest.Start(c.t, appliancetest.WithPostgres(c.postgres.URL()), func(cfg *config.Config) {
 		cfg.NodeID = n
@@ -173,11 +175,11 @@ func (c *testCluster) startForeignNode(n uint16) {
 	id := foreign.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
 	noticed := poll(func() bool {
 		s, err := foreign.Admin.Status(c.t.Context())
-		return err == nil && strings.Contains(s.Store.Detail, "belongs to another appliance")
+		return err == nil && strings.Contains(s.Store.Detail, "belongs to another cluster")
 	})
 	c.must("stop the foreign node", foreign.Stop())
 	if _, stored := c.readRows(c.postgres)[id]; stored || !noticed {
-		c.t.Errorf("seed %d: the foreign node stored its message: %v; noticed its mistake: %v", c.seed, stored, noticed)
+		c.t.Errorf("seed %d: the foreign node stored its message: %v; reported the ownership conflict: %v", c.seed, stored, noticed)
 	}
 }
 
@@ -196,7 +198,8 @@ func (c *testCluster) crashAsynchronousDatabase(n uint16) {
 	c.awaitStored()
 }
 
-// failOver promotes a standby that lacks the last seconds. It returns the old primary, stopped.
+// failOver promotes a standby that lacks the last few seconds of commits. It returns the old
+// primary, which is stopped.
 func (c *testCluster) failOver() (oldPrimary *sinktest.Postgres) {
 	// Outcomes are committed with a short delay, so the standby may lack slightly older ones.
 	start := time.Now().Add(-time.Second)
@@ -213,7 +216,7 @@ func (c *testCluster) failOver() (oldPrimary *sinktest.Postgres) {
 }
 
 // bringOldPrimaryBack restarts each node with a URL that lists the old primary first. Although that
-// server takes writes, no node may use it.
+// server accepts writes, no node may use it.
 func (c *testCluster) bringOldPrimaryBack(first uint16) {
 	old := c.failOver()
 	old.Start()
@@ -228,7 +231,8 @@ func (c *testCluster) bringOldPrimaryBack(first uint16) {
 	old.Stop(sinktest.StopFast)
 }
 
-// returnAfterTakeover restarts a node with its old WAL after its follower has stored the replica.
+// returnAfterTakeover restarts a node with its old WAL after its WAL follower has drained the
+// replica to the database.
 func (c *testCluster) returnAfterTakeover(n uint16) {
 	c.postgres.Stop(sinktest.StopFast)
 	c.awaitDatabaseDown()
@@ -245,13 +249,14 @@ func (c *testCluster) isolateWithBacklog(n uint16) {
 	c.recorder.quorumLost(n)
 	c.network.Isolate(appliancetest.HostName(n))
 	c.awaitNoLeader(n)
-	time.Sleep(2 * time.Minute) // the follower stores its replica after a minute of silence
+	time.Sleep(2 * time.Minute) // the WAL follower drains its replica once the node has been unreachable for a minute
 	c.network.Heal()
 }
 
 func (c *testCluster) awaitReplicas() {
 	c.awaitQuorum()
-	// A follower checks every 5 s for replicas that a replaced node lacks, and then passes them on.
+	// A WAL follower checks every 5 s for replicas that a replaced node lacks, and then forwards
+	// them.
 	time.Sleep(10 * time.Second)
 	c.awaitStatus("each WAL has a replica", allNodes, func(s monitor.Status) bool { return !s.WAL.Unreplicated })
 }
@@ -265,21 +270,22 @@ func (c *testCluster) loseTwoInTurn(first, second uint16) {
 	})
 }
 
-// loseFollowerLater relies on the follower having passed its replica on to the third node.
+// loseFollowerLater loses a node and, two minutes later, its WAL follower. By then the follower
+// must have forwarded its replica to the third node.
 func (c *testCluster) loseFollowerLater(n uint16) {
-	c.duringDatabaseOutage(next(n), func() {
+	c.duringDatabaseOutage(nextNode(n), func() {
 		c.loseMachine(n)
 		time.Sleep(2 * time.Minute)
 		c.Launch(n)
 		c.awaitQuorum()
-		c.loseMachine(next(n))
+		c.loseMachine(nextNode(n))
 	})
 }
 
 func (c *testCluster) loseWithoutFollower(n uint16) {
 	c.duringDatabaseOutage(n, func() {
 		c.recorder.quorumLost(allNodes...)
-		c.network.Isolate(appliancetest.HostName(next(n)))
+		c.network.Isolate(appliancetest.HostName(nextNode(n)))
 		c.sleepBetween(0, 5*time.Second)
 		c.loseMachine(n)
 		c.network.Heal()

@@ -9,9 +9,9 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// fault is something that happens to the infrastructure, or that an operator does to it. When
-// inject returns, the cause is gone and all nodes run, but the cluster may still have to recover.
-// A fault checks that it had an effect, unless stopping a node or the database makes that obvious.
+// fault is an infrastructure failure or an operator action. When inject returns, the cause is gone
+// and all nodes are running, but the cluster may still have to recover. inject checks that the
+// fault had an effect, unless stopping a node or the database makes that obvious.
 type fault struct {
 	name   string
 	inject func(c *testCluster, node uint16)
@@ -31,10 +31,12 @@ var commonFaults = []fault{
 	}},
 }
 
-func (c *testCluster) sleepBetween(low, high time.Duration) { time.Sleep(between(c.random, low, high)) }
+func (c *testCluster) sleepBetween(low, high time.Duration) {
+	time.Sleep(randomDuration(c.random, low, high))
+}
 
-// sleepThroughFault waits for a time that may or may not be long enough for other nodes to take
-// over a silent node's queue, which they do after 45 s.
+// sleepThroughFault sleeps for a random time that may or may not exceed 45 s, after which other
+// nodes take over the delivery queue of an unreachable node.
 func (c *testCluster) sleepThroughFault() { c.sleepBetween(time.Second, time.Minute) }
 
 // othersStayAvailable records that the nodes other than n have to accept messages until the
@@ -43,7 +45,7 @@ func (c *testCluster) othersStayAvailable(n uint16) (end func()) {
 	start := time.Now()
 	return func() {
 		c.recorder.update(func(h *history) {
-			for _, other := range []uint16{next(n), next(next(n))} {
+			for _, other := range []uint16{nextNode(n), nextNode(nextNode(n))} {
 				h.available[other] = append(h.available[other], period{start, time.Now()})
 			}
 		})
@@ -83,22 +85,24 @@ func (c *testCluster) isolate(n uint16) {
 	c.network.Heal()
 }
 
-// partitionFromPeers leaves a node its clients, the database and the receivers.
+// partitionFromPeers cuts a node off from the other nodes, but not from its clients, the database
+// or the receivers.
 func (c *testCluster) partitionFromPeers(n uint16) {
 	defer c.othersStayAvailable(n)()
 	c.recorder.quorumLost(n)
-	c.network.Partition(appliancetest.HostName(n), appliancetest.HostName(next(n)))
-	c.network.Partition(appliancetest.HostName(n), appliancetest.HostName(next(next(n))))
+	c.network.Partition(appliancetest.HostName(n), appliancetest.HostName(nextNode(n)))
+	c.network.Partition(appliancetest.HostName(n), appliancetest.HostName(nextNode(nextNode(n))))
 	c.awaitNoLeader(n)
 	c.sleepThroughFault()
 	c.network.Heal()
 }
 
-// partitionFollowers must not cause an election, because both followers still reach the leader.
+// partitionFollowers cuts the link between the two followers. That must not cause an election,
+// because both still reach the leader.
 func (c *testCluster) partitionFollowers(uint16) {
 	leader, followers := c.Leader(), c.Followers()
 	c.network.Partition(appliancetest.HostName(followers[0]), appliancetest.HostName(followers[1]))
-	c.awaitStatus("the followers miss each other", followers, func(s monitor.Status) bool {
+	c.awaitStatus("the followers cannot reach each other", followers, func(s monitor.Status) bool {
 		return !allAreVoters(s)
 	})
 	c.sleepBetween(5*time.Second, 15*time.Second)
@@ -111,7 +115,7 @@ func (c *testCluster) partitionFollowers(uint16) {
 func (c *testCluster) partitionFromDatabase(n uint16) {
 	defer c.othersStayAvailable(n)()
 	c.network.Partition(appliancetest.HostName(n), c.postgres.Host())
-	c.awaitStatus("the node misses the database", []uint16{n}, func(s monitor.Status) bool {
+	c.awaitStatus("the node cannot reach the database", []uint16{n}, func(s monitor.Status) bool {
 		return !s.Store.Up || s.Store.Partitioned
 	})
 	c.sleepThroughFault()
@@ -119,7 +123,7 @@ func (c *testCluster) partitionFromDatabase(n uint16) {
 }
 
 func (c *testCluster) awaitDatabaseDown() {
-	c.awaitStatus("the nodes miss the database", allNodes, func(s monitor.Status) bool { return !s.Store.Up })
+	c.awaitStatus("the nodes report the database as down", allNodes, func(s monitor.Status) bool { return !s.Store.Up })
 }
 
 func (c *testCluster) stopDatabase(uint16) {
@@ -134,25 +138,25 @@ func (c *testCluster) stopDatabase(uint16) {
 
 func (c *testCluster) eraseDisk(n uint16) { c.must("erase a disk", os.RemoveAll(c.configs[n].DataDir)) }
 
-// loseMachine ends a node without warning, and its disk with it.
+// loseMachine kills a node and erases its disk.
 func (c *testCluster) loseMachine(n uint16) {
 	c.Kill(n)
 	c.recorder.update(func(h *history) { h.diskLost[n] = time.Now() })
 	c.eraseDisk(n)
 }
 
-// duringDatabaseOutage calls lose while the WALs have messages that the database lacks. After that,
-// node n is down. The database and a replacement for n return in random order.
+// duringDatabaseOutage calls lose while the WALs have messages that the database lacks. lose must
+// leave node n down. The database and a replacement for n then start in random order.
 func (c *testCluster) duringDatabaseOutage(n uint16, lose func()) {
 	c.postgres.Stop(sinktest.StopFast)
 	c.awaitStatus("the WALs have a backlog", allNodes, func(s monitor.Status) bool {
 		return s.WAL.OldestAgeSeconds > 2
 	})
 	lose()
-	returns := []func(){c.postgres.Start, func() { c.Launch(n) }}
+	recoveries := []func(){c.postgres.Start, func() { c.Launch(n) }}
 	first := c.random.IntN(2)
-	returns[first]()
+	recoveries[first]()
 	c.sleepBetween(0, 10*time.Second)
-	returns[1-first]()
+	recoveries[1-first]()
 	c.awaitStored()
 }

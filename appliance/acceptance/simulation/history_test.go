@@ -12,35 +12,35 @@ import (
 	"forebay/appliance/testenv/sim"
 )
 
-// history is what clients and receivers saw during a run, what the faults permit, and the final
-// state of the database.
+// history records what clients and receivers observed during a run, the periods in which faults
+// relax the guarantees, and the final state of the database.
 type history struct {
 	requests       []request
-	arrivals       map[string][]time.Time // when a receiver accepted a message, by the message's ID
+	arrivals       map[string][]time.Time // times at which a receiver accepted each message, by message ID
 	failedAttempts int                    // requests that a receiver failed on purpose
 
-	calm          periods              // the cluster was healthy and had no backlog
+	faultFree     periods              // the cluster was healthy and had no backlog
 	available     map[uint16]periods   // other nodes had faults, but this one had to keep accepting
 	withoutQuorum map[uint16]periods   // the node may have been cut off from the majority
 	diskLost      map[uint16]time.Time // when the node last lost its disk without draining its WAL
-	failovers     periods              // what the database committed in these periods was lost
+	failovers     periods              // the database lost the commits of these periods
 
 	rows                  map[string]appliancetest.Row // by ID
-	missingByVerification uint64                       // according to the nodes' own sequence numbers
+	missingByVerification uint64                       // number of missing sequence numbers that the nodes reported
 }
 
 // request is a submitted message and the response to it.
 type request struct {
-	kind            kind
+	kind            messageKind
 	account, ref    string
 	node            uint16
 	sent, responded time.Time
 
 	status       int    // 0 if there was no response
-	code         string // of a rejection
-	id           string // of an accepted message
-	unreplicated bool   // the response said that only one node has the message
-	canceled     bool   // a later request to cancel it succeeded
+	code         string // problem code of a rejection
+	id           string // ID of an accepted message
+	unreplicated bool   // according to the response, only one node has the message
+	canceled     bool   // a later cancellation request succeeded
 }
 
 func (r request) accepted() bool { return r.status == http.StatusAccepted }
@@ -50,25 +50,25 @@ func (r request) String() string {
 		r.ref, r.id, r.node, r.sent.UTC().Format("15:04:05.000"), r.status, r.code)
 }
 
-// mustSurvive reports whether the message was accepted, and is not covered by the one documented
-// exception: a node said that it had no replica, and then lost its disk.
+// mustSurvive reports whether the message was accepted and is not covered by the one documented
+// exception: a node acknowledged it as unreplicated and then lost its disk.
 func (h *history) mustSurvive(r request) bool {
 	return r.accepted() && !(r.unreplicated && r.sent.Before(h.diskLost[r.node]))
 }
 
 func (h *history) summary() string {
-	responses, repeats := map[string]int{}, 0
+	responses, duplicates := map[string]int{}, 0
 	for _, r := range h.requests {
 		responses[fmt.Sprint(r.status, r.code)]++
 	}
 	for _, times := range h.arrivals {
-		repeats += len(times) - 1
+		duplicates += len(times) - 1
 	}
-	return fmt.Sprintf("%v of virtual time; responses %v; %d arrived, %d repeats, %d failed attempts",
-		time.Since(sim.StartTime).Round(time.Second), responses, len(h.arrivals), repeats, h.failedAttempts)
+	return fmt.Sprintf("%v of virtual time; responses %v; %d arrived, %d duplicates, %d failed attempts",
+		time.Since(sim.StartTime).Round(time.Second), responses, len(h.arrivals), duplicates, h.failedAttempts)
 }
 
-// period is a span of time. Its end is zero while it lasts.
+// period is a span of time. end is zero while the period is ongoing.
 type period struct{ start, end time.Time }
 
 type periods []period
@@ -123,7 +123,8 @@ func (r *recorder) quorumRestored() {
 	})
 }
 
-// finish returns the history, which later arrivals do not change. The workload has stopped.
+// finish returns a copy of the history that later arrivals do not change. Call it after stopping
+// the workload.
 func (r *recorder) finish() *history {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -26,13 +26,13 @@ const (
 	closedConnection
 )
 
-// receiver plays everything outside of the cluster: a healthy webhook receiver, a flaky one, and
-// the WhatsApp provider.
+// receiver simulates the services outside the cluster: a healthy webhook receiver, a flaky webhook
+// receiver and the WhatsApp provider.
 type receiver struct {
 	healthyURL, flakyURL, providerURL string
 
 	recorder        *recorder
-	flaky, provider atomic.Int32 // the current failure of each
+	flaky, provider atomic.Int32 // the current failure mode of each service
 }
 
 func startReceiver(t *testing.T, recorder *recorder) *receiver {
@@ -83,17 +83,17 @@ func (r *receiver) respond(w http.ResponseWriter, req *http.Request, f failure) 
 func (r *receiver) failWebhooks(ctx context.Context, random *rand.Rand) {
 	for ctx.Err() == nil {
 		r.flaky.Store(int32(serverError) + random.Int32N(int32(closedConnection)))
-		sleep(ctx, between(random, 3*time.Second, 15*time.Second))
+		sleep(ctx, randomDuration(random, 3*time.Second, 15*time.Second))
 		r.flaky.Store(int32(noFailure))
-		sleep(ctx, between(random, 3*time.Second, 15*time.Second))
+		sleep(ctx, randomDuration(random, 3*time.Second, 15*time.Second))
 	}
 }
 
 // failProvider gives the provider outages that open its circuit breaker, until ctx ends.
 func (r *receiver) failProvider(ctx context.Context, random *rand.Rand) {
-	for sleep(ctx, between(random, 10*time.Second, 3*time.Minute)) {
+	for sleep(ctx, randomDuration(random, 10*time.Second, 3*time.Minute)) {
 		r.provider.Store(int32(serverError))
-		sleep(ctx, between(random, 5*time.Second, 30*time.Second))
+		sleep(ctx, randomDuration(random, 5*time.Second, 30*time.Second))
 		r.provider.Store(int32(noFailure))
 	}
 }

@@ -1,16 +1,16 @@
-// Package simulation runs a whole cluster through random faults on virtual time, and checks what
-// happened against Forebay's four guarantees.
+// Package simulation runs a whole cluster through random faults on virtual time, and checks the
+// results against Forebay's four guarantees.
 //
-// The cluster has three nodes, a real PostgreSQL and production's default timings. Several accounts
-// send messages to it all the time (workload_test.go). One infrastructure fault at a time is
-// injected (faults_test.go), each followed by recovery and a few calm seconds. Independently of
-// that, one account exceeds its plan, another one's receiver keeps failing, and the WhatsApp
-// provider has outages. Everything is recorded in a history, which the checker examines at the end
-// (checker_test.go).
+// The cluster has three nodes, a real PostgreSQL server and the default production timings. Several
+// accounts submit messages continuously (workload_test.go). One infrastructure fault at a time is
+// injected (faults_test.go), each followed by recovery and a few fault-free seconds. Independently
+// of those faults, one account exceeds its plan, another account's receiver keeps failing, and the
+// WhatsApp provider has outages. Everything is recorded in a history, which the checker examines at
+// the end (checker_test.go).
 //
 // The seed determines the faults, their order, their targets and their durations. The Go scheduler
-// and Raft's election timers are not seeded, so a failure that depends on a race may need several
-// runs with its seed to show again.
+// and Raft's election timers are not seeded, so reproducing a failure that depends on a race may
+// take several runs with its seed.
 //
 // Faults that need a real kernel, such as packet loss, a frozen process or a stalled disk, are in
 // the system tests of the parent package.
@@ -27,8 +27,8 @@ import (
 	"forebay/appliance/testenv/sim"
 )
 
-// TestClusterSimulation runs fixed seeds, which together draw each of the common faults once. The
-// system tier adds the rare faults, and the soak tier runs all of them with random seeds.
+// TestClusterSimulation runs fixed seeds, which together inject each of the common faults once. The
+// system tier adds the rare faults, and the soak tier runs all faults with random seeds.
 func TestClusterSimulation(t *testing.T) {
 	const seeds = 3
 	for seed := range uint64(seeds) {
@@ -54,19 +54,19 @@ func simulate(t *testing.T, seed uint64, faults []fault) {
 		}
 		c.checkNodesAgree()
 		if !t.Failed() {
-			checkTheChecker(t, h)
+			checkViolationsAreDetected(t, h)
 		}
 	})
 }
 
-// TestSimulationDetectsLossWithoutReplica is the control for the whole simulation: with a single
-// replica, a disk that is lost during a database outage must cost messages.
+// TestSimulationDetectsLossWithoutReplica is the control for the whole simulation: with
+// buffer.replicas set to 1, losing a disk during a database outage must lose messages.
 func TestSimulationDetectsLossWithoutReplica(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		c := startCluster(t, 1, 1)
 		stop := c.startWorkload()
-		time.Sleep(calmPeriod)
+		time.Sleep(faultFreePeriod)
 		c.postgres.Kill()
 		time.Sleep(5 * time.Second)
 		c.Kill(1)
@@ -82,17 +82,18 @@ func TestSimulationDetectsLossWithoutReplica(t *testing.T) {
 	})
 }
 
-// checkTheChecker falsifies a valid history in one way at a time. The checker must notice each.
-func checkTheChecker(t *testing.T, valid *history) {
+// checkViolationsAreDetected falsifies a valid history in one way at a time. The checker must
+// report each change as a violation.
+func checkViolationsAreDetected(t *testing.T, valid *history) {
 	t.Helper()
-	// first returns the first message of that kind that was accepted in a calm period.
-	first := func(h *history, kind kind) *request {
+	// first returns the first message of that kind that was accepted in a fault-free period.
+	first := func(h *history, kind messageKind) *request {
 		for i, r := range h.requests {
-			if r.kind == kind && r.accepted() && h.calm.contain(r.sent) {
+			if r.kind == kind && r.accepted() && h.faultFree.contain(r.sent) {
 				return &h.requests[i]
 			}
 		}
-		t.Fatalf("no %s was accepted in a calm period", kind)
+		t.Fatalf("no %s was accepted in a fault-free period", kind)
 		return nil
 	}
 	for want, falsify := range map[string]func(h *history){
@@ -119,7 +120,7 @@ func checkTheChecker(t *testing.T, valid *history) {
 		"was rate limited": func(h *history) { first(h, steadyEvent).status = 429 },
 		"arrived late": func(h *history) {
 			r := first(h, steadyWebhook)
-			h.arrivals[r.id] = []time.Time{r.sent.Add(2 * maxCalmDelay)}
+			h.arrivals[r.id] = []time.Time{r.sent.Add(2 * maxFaultFreeDelay)}
 		},
 	} {
 		h := *valid
