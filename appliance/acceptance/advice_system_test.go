@@ -15,16 +15,18 @@ import (
 	"forebay/sink/sinktest/freeport"
 )
 
-// Tests that do what the appliance advises, with the command as it was printed. TestPolicyAdvice wants one for each advice that
+// The tests in this file run the commands that Forebay suggests in its errors and alerts, exactly
+// as they are printed. TestPolicyAdvice requires such a test for every suggested command that
 // changes something.
 
-// advises runs a command until its answer advises one that begins with want, and returns that without "forebay".
-func (o operating) advises(line, want string) (command string) {
+// waitForAdvice repeats the command line until its output suggests a command that starts with want.
+// It returns the suggested command without the leading "forebay".
+func (o operatorCLI) waitForAdvice(line, want string) (command string) {
 	o.t.Helper()
 	var out []byte
 	defer func() {
 		if command == "" {
-			o.t.Logf("forebay %s says:\n%s\n%s", line, out, o.LogTail())
+			o.t.Logf("forebay %s printed:\n%s\n%s", line, out, o.LogTail())
 		}
 	}()
 	appliancetest.EventuallySlow(o.t, time.Minute, "forebay "+line+" advises forebay "+want, func() bool {
@@ -36,146 +38,153 @@ func (o operating) advises(line, want string) (command string) {
 	return command
 }
 
-// follows runs a command that was printed. fill has what stands in it for the operator to fill in, each followed by what it is.
-func (o operating) follows(command string, fill ...string) string {
+// runAdvice runs a suggested command and returns its output. placeholders holds pairs of a
+// placeholder in the command and the value to substitute.
+func (o operatorCLI) runAdvice(command string, placeholders ...string) string {
 	o.t.Helper()
-	return strings.TrimSpace(o.does(strings.NewReplacer(fill...).Replace(command)))
+	return strings.TrimSpace(o.mustRun(strings.NewReplacer(placeholders...).Replace(command)))
 }
 
-// refusesToStart starts the appliance, which ends, and returns the command that its log advises.
-func (o operating) refusesToStart(want string) string {
+// adviceFromFailedStart starts the node, which must fail, and returns the command that its log
+// suggests. That command must start with want.
+func (o operatorCLI) adviceFromFailedStart(want string) string {
 	o.t.Helper()
 	o.Spawn()
 	err := o.Wait()
 	_, command, found := strings.Cut(o.LogTail(), "`forebay "+want)
 	if err == nil || !found {
-		o.t.Fatalf("the start ends with %v, want the advice forebay %s:\n%s", err, want, o.LogTail())
+		o.t.Fatalf("start: got %v, want a failure that suggests forebay %s:\n%s", err, want, o.LogTail())
 	}
 	command, _, _ = strings.Cut(want+command, "`")
 	return command
 }
 
-func (o operating) isOver(alert string) {
+func (o operatorCLI) waitForAlertResolved(alert string) {
 	o.t.Helper()
-	appliancetest.EventuallySlow(o.t, time.Minute, alert+" is over", func() bool { return !strings.Contains(o.does("status"), alert) })
+	appliancetest.EventuallySlow(o.t, time.Minute, alert+" is resolved", func() bool { return !strings.Contains(o.mustRun("status"), alert) })
 }
 
-// TestAdviceInACluster: machines are replaced, come back with an old disk, and go for good. Whoever does what the nodes say ends
-// with a cluster that has all accounts and all messages, also if it was the last node that had them.
+// TestAdviceInACluster replaces machines, brings one back with an old disk, and removes others
+// permanently. An operator who follows the nodes' advice must end up with a cluster that has all
+// accounts and all messages, even if only one node still had them.
 func TestAdviceInACluster(t *testing.T) {
 	t.Parallel()
-	var nodes [4]operating
-	var ports [4]string
+	var nodes [4]operatorCLI
+	var addresses [4]string
 	var peers []string
 	for n := 1; n <= 3; n++ {
-		ports[n] = freeport.Address(t)
-		peers = append(peers, fmt.Sprintf("%d: %q", n, ports[n]))
+		addresses[n] = freeport.Address(t)
+		peers = append(peers, fmt.Sprintf("%d: %q", n, addresses[n]))
 	}
 	for n := 1; n <= 3; n++ {
-		nodes[n] = operating{t, appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"), fmt.Sprint("FOREBAY_NODE=", n),
-			"FOREBAY_CLUSTER_LISTEN="+ports[n], "FOREBAY_CLUSTER_PEERS={"+strings.Join(peers, ", ")+"}")}
+		nodes[n] = operatorCLI{t, appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"), fmt.Sprint("FOREBAY_NODE=", n),
+			"FOREBAY_CLUSTER_LISTEN="+addresses[n], "FOREBAY_CLUSTER_PEERS={"+strings.Join(peers, ", ")+"}")}
 		nodes[n].Spawn()
 	}
 	first, second, third := nodes[1], nodes[2], nodes[3]
-	whole := func(nodes ...operating) {
+	wantHealthy := func(nodes ...operatorCLI) {
 		t.Helper()
 		for _, o := range nodes {
 			o.WaitUntilReady(time.Minute)
-			o.sees("account list", "kept")
-			o.does("verify")
+			o.waitForOutput("account list", "kept")
+			o.mustRun("verify")
 		}
 	}
 	for _, o := range nodes[1:] {
 		o.WaitUntilReady(time.Minute)
 	}
-	first.does("account create kept --plan test")
-	first.APIKey = strings.TrimSpace(first.does("key create kept"))
-	first.sends("before-", 30)
+	first.mustRun("account create kept --plan test")
+	first.APIKey = strings.TrimSpace(first.mustRun("key create kept"))
+	first.submitMessages("before-", 30)
 
-	// Two of three machines are replaced at once. The last one must not begin anew.
-	for _, o := range []operating{second, third} {
+	// Two of the three machines are replaced at the same time. The remaining node must not discard
+	// its state.
+	for _, o := range []operatorCLI{second, third} {
 		o.Kill()
 	}
-	old := second.DataDir + ".old"
-	out, err := exec.Command("cp", "-a", "--sparse=always", second.DataDir, old).CombinedOutput()
-	must(t, "keep an old disk "+string(out), err)
-	for _, o := range []operating{second, third} {
-		must(t, "lose the disk", os.RemoveAll(o.DataDir))
+	oldDataDir := second.DataDir + ".old"
+	out, err := exec.Command("cp", "-a", "--sparse=always", second.DataDir, oldDataDir).CombinedOutput()
+	must(t, "copy the data directory "+string(out), err)
+	for _, o := range []operatorCLI{second, third} {
+		must(t, "erase the disk", os.RemoveAll(o.DataDir))
 		o.Spawn()
 	}
-	recover := second.advises("cluster status", "cluster recover")
-	first.does("drain --wait")
-	first.fails("restore --component raft --empty", "refused, as accounts would be lost")
-	first.Start() // as the last one that has the accounts, it goes on without a leader
-	if again := first.advises("status", "cluster recover"); again != recover {
-		t.Errorf("node 2 advises %s, and node 1 %s", recover, again)
+	recoverCommand := second.waitForAdvice("cluster status", "cluster recover")
+	first.mustRun("drain --wait")
+	first.mustFail("restore --component raft --empty", "refused, as accounts would be lost")
+	first.Start() // this node has the only copy of the accounts, and runs without a leader
+	if firstAdvice := first.waitForAdvice("status", "cluster recover"); firstAdvice != recoverCommand {
+		t.Errorf("node 2 suggests %s, but node 1 suggests %s", recoverCommand, firstAdvice)
 	}
-	first.fails("cluster remove 2", "`forebay "+recover+"`")
-	first.does("drain --wait")
-	first.follows(first.advises("restore --component raft --empty", recover))
+	first.mustFail("cluster remove 2", "`forebay "+recoverCommand+"`")
+	first.mustRun("drain --wait")
+	first.runAdvice(first.waitForAdvice("restore --component raft --empty", recoverCommand))
 	first.Start()
-	whole(first, second, third)
+	wantHealthy(first, second, third)
 
-	// A machine comes back with the disk that was given up.
+	// A machine comes back with its disk from before the recovery.
 	second.Kill()
-	must(t, "lose the disk", os.RemoveAll(second.DataDir))
-	must(t, "put the old one back", os.Rename(old, second.DataDir))
+	must(t, "erase the disk", os.RemoveAll(second.DataDir))
+	must(t, "restore the old disk", os.Rename(oldDataDir, second.DataDir))
 	second.Spawn()
-	anew := second.advises("cluster status", "restore --component raft --empty")
+	resetCommand := second.waitForAdvice("cluster status", "restore --component raft --empty")
 	second.Kill()
-	second.fails("cluster recover", "the others go on without this node")
-	second.follows(anew)
+	second.mustFail("cluster recover", "the other nodes are running without this node")
+	second.runAdvice(resetCommand)
 	second.Start()
-	whole(second)
+	wantHealthy(second)
 
-	// A part of its disk is gone.
+	// The machine loses its Raft directory.
 	second.Kill()
-	must(t, "lose the accounts", os.RemoveAll(filepath.Join(second.DataDir, "raft")))
-	second.follows(second.refusesToStart("restore --component raft"))
+	must(t, "delete the Raft directory", os.RemoveAll(filepath.Join(second.DataDir, "raft")))
+	second.runAdvice(second.adviceFromFailedStart("restore --component raft"))
 	second.Start()
-	whole(second)
+	wantHealthy(second)
 
-	// A machine is gone for good, and then it is not: once with its disk, once without.
+	// A machine is removed from the cluster and then comes back, first with its disk and then
+	// without.
 	third.Kill()
-	first.follows(first.advises("status", "cluster remove 3"))
-	first.isOver("raft_member_unreachable")
+	first.runAdvice(first.waitForAdvice("status", "cluster remove 3"))
+	first.waitForAlertResolved("raft_member_unreachable")
 	third.Spawn()
-	first.follows(third.advises("status", "cluster add 3"), "ADDRESS", ports[3])
-	whole(third)
+	first.runAdvice(third.waitForAdvice("status", "cluster add 3"), "ADDRESS", addresses[3])
+	wantHealthy(third)
 	third.Kill()
-	first.follows(first.advises("cluster add 4 "+ports[3], "cluster remove 3"))
-	must(t, "lose the disk", os.RemoveAll(third.DataDir))
+	first.runAdvice(first.waitForAdvice("cluster add 4 "+addresses[3], "cluster remove 3"))
+	must(t, "erase the disk", os.RemoveAll(third.DataDir))
 	third.Spawn()
-	first.follows(third.advises("cluster status", "cluster add 3"))
-	whole(first, second, third)
+	first.runAdvice(third.waitForAdvice("cluster status", "cluster add 3"))
+	wantHealthy(first, second, third)
 
-	// The last node is to be alone from now on. That is refused while the others are there.
-	first.does("drain --wait")
+	// The first node is reconfigured to run without a cluster. Recovery is rejected while the other
+	// nodes are running.
+	first.mustRun("drain --wait")
 	first.SetEnv("FOREBAY_CLUSTER_LISTEN=", "FOREBAY_CLUSTER_PEERS={}")
-	alone := first.refusesToStart("cluster recover")
-	first.fails(alone, "it is not lost")
+	standaloneCommand := first.adviceFromFailedStart("cluster recover")
+	first.mustFail(standaloneCommand, "the cluster is not lost")
 	second.Kill()
 	third.Kill()
-	first.follows(alone)
+	first.runAdvice(standaloneCommand)
 	first.Start()
-	whole(first)
+	wantHealthy(first)
 }
 
-// TestAdviceOfRefusals: a command is refused and says which other one helps. After that, it works.
-func TestAdviceOfRefusals(t *testing.T) {
+// TestAdviceResolvesRejectedCommands runs commands that fail or warn and suggest another command.
+// After the suggested command has run, the original command works.
+func TestAdviceResolvesRejectedCommands(t *testing.T) {
 	t.Parallel()
-	p := operating{t, appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), "FOREBAY_BUFFER_REPLICAS=2")}
+	p := operatorCLI{t, appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), "FOREBAY_BUFFER_REPLICAS=2")}
 	backup := filepath.Join(t.TempDir(), "backup")
-	p.does("account create taken --plan test")
-	p.does("token create anna")
-	token := p.follows(p.advises("account list --server "+p.OpsURL, "token create"), "NAME", "ben --role viewer")
+	p.mustRun("account create taken --plan test")
+	p.mustRun("token create anna")
+	token := p.runAdvice(p.waitForAdvice("account list --server "+p.OpsURL, "token create"), "NAME", "ben --role viewer")
 	must(t, "write the token", os.WriteFile(backup+".token", []byte(token), 0o600))
-	p.does("account list --server " + p.OpsURL + " --token-file " + backup + ".token")
-	p.does("breaker open whatsapp")
+	p.mustRun("account list --server " + p.OpsURL + " --token-file " + backup + ".token")
+	p.mustRun("breaker open whatsapp")
 	for _, test := range []struct {
 		line, advice string
-		fill         []string
-		then         string // works afterwards; empty means line
+		placeholders []string
+		followUp     string // must succeed afterward; empty means line itself
 	}{
 		{"account create taken --plan test", "account set", []string{"ID", "taken --name Taken"}, "account show taken"},
 		{"token create anna", "token revoke", []string{"NAME", "anna"}, ""},
@@ -184,27 +193,27 @@ func TestAdviceOfRefusals(t *testing.T) {
 		{"config check", "backup --force", []string{"FILE", backup}, ""},
 		{"cluster recover", "drain --wait", nil, ""},
 	} {
-		p.follows(p.advises(test.line, test.advice), test.fill...)
-		if test.then == "" {
-			test.then = test.line
+		p.runAdvice(p.waitForAdvice(test.line, test.advice), test.placeholders...)
+		if test.followUp == "" {
+			test.followUp = test.line
 		}
-		p.does(test.then)
+		p.mustRun(test.followUp)
 	}
 
-	// A plan that is in use was taken out of the configuration.
+	// A plan that is in use is removed from the configuration.
 	p.SetEnv("FOREBAY_RATE_LIMITING_PLANS={other: {requests_per_minute: 100, burst: 10, concurrent: 10}}")
 	p.Start()
-	for range 2 { // accounts have it, and one is named at a time
-		p.follows(p.advises("config reload", "account set"), "…", "other")
+	for range 2 { // two accounts use the plan, and the advice names one at a time
+		p.runAdvice(p.waitForAdvice("config reload", "account set"), "…", "other")
 	}
-	p.does("config reload")
-	p.isOver("config_drift")
-	p.does("verify")
+	p.mustRun("config reload")
+	p.waitForAlertResolved("config_drift")
+	p.mustRun("verify")
 
-	// A restored store sends nothing until it is told to.
-	p.does("drain --wait")
-	p.does("restore " + backup)
+	// A restored store delivers nothing until an operator releases its messages.
+	p.mustRun("drain --wait")
+	p.mustRun("restore " + backup)
 	p.Start()
-	p.follows(p.advises("status", "message release"))
-	p.isOver("delivery_paused")
+	p.runAdvice(p.waitForAdvice("status", "message release"))
+	p.waitForAlertResolved("delivery_paused")
 }

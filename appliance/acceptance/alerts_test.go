@@ -24,151 +24,154 @@ import (
 	"forebay/wal/message"
 )
 
-// Each alert is raised here by what it is about, in real appliances, and seen to
-// be over by itself; those of an outage and a certificate are in
-// live_status_test.go. TestEveryAlert of the watch holds that no alert is left out.
+// The tests in this file trigger each alert through its real cause on real nodes, and check that it
+// resolves by itself. The outage and certificate alerts are tested together with the live status.
+// TestEachConditionRaisesExactlyOneAlert in package monitor checks that no alert is left out.
 
-// none checks that none of these alerts is firing.
-func none(t *testing.T, c appliancetest.AdminAPI, names ...string) {
+// wantNotFiring checks that none of the named alerts is firing.
+func wantNotFiring(t *testing.T, c appliancetest.AdminAPI, names ...string) {
 	t.Helper()
 	for _, name := range names {
-		if fires(c, name) {
-			t.Errorf("%s fires although all is well", name)
+		if isAlertFiring(c, name) {
+			t.Errorf("alert %s is firing, want it inactive", name)
 		}
 	}
 }
 
-// endsSoon gives a node a certificate like the one that it has, from the same
-// authority, that ends in an hour.
-func endsSoon(t *testing.T, dir string, node uint16) {
+// reissueExpiringCertificate replaces a node's certificate with one from the same CA that expires
+// in an hour.
+func reissueExpiringCertificate(t *testing.T, dir string, node uint16) {
 	t.Helper()
 	cert, key := peernet.NodeFiles(node)
-	authority, err := tls.LoadX509KeyPair(filepath.Join(dir, peernet.CAFile), filepath.Join(dir, peernet.CAKeyFile))
-	must(t, "read the authority", err)
+	ca, err := tls.LoadX509KeyPair(filepath.Join(dir, peernet.CAFile), filepath.Join(dir, peernet.CAKeyFile))
+	must(t, "read the CA", err)
 	pair, err := tls.LoadX509KeyPair(filepath.Join(dir, cert), filepath.Join(dir, key))
 	must(t, "read the certificate", err)
 	pair.Leaf.NotAfter = time.Now().Add(time.Hour)
-	der, err := x509.CreateCertificate(rand.Reader, pair.Leaf, authority.Leaf, pair.Leaf.PublicKey, authority.PrivateKey)
-	must(t, "make a certificate", err)
-	must(t, "write it", os.WriteFile(filepath.Join(dir, cert), pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o600))
+	der, err := x509.CreateCertificate(rand.Reader, pair.Leaf, ca.Leaf, pair.Leaf.PublicKey, ca.PrivateKey)
+	must(t, "create a certificate", err)
+	must(t, "write the certificate", os.WriteFile(filepath.Join(dir, cert), pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o600))
 }
 
-// TestAlertsOfACluster: three nodes. The certificate of one ends soon, until it is
-// renewed; one has another file than the others: it says so, or they do, and name the
-// keys. Then two of the three go.
-func TestAlertsOfACluster(t *testing.T) {
+// TestClusterAlerts runs three nodes. The certificate of node 2 is about to expire until it is
+// renewed. Node 3 has a different configuration than the others, so either node 3 or the others
+// report drift and name the keys. Then two of the three nodes stop.
+func TestClusterAlerts(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		r, certs := newReceiver(t), t.TempDir()
+		r, certs := newAlertReceiver(t), t.TempDir()
 		c := appliancetest.NewCluster(t, 3, func(c *config.Config) {
 			cert, key := peernet.NodeFiles(c.NodeID)
 			c.Alerts.WebhookURL = message.Secret(r.URL)
 			c.Cluster.CertFile, c.Cluster.KeyFile, c.Cluster.CAFile = filepath.Join(certs, cert), filepath.Join(certs, key), filepath.Join(certs, peernet.CAFile)
 		})
 		_, err := peernet.GenerateCertificates(certs, certs, []uint16{1, 2, 3})
-		must(t, "make certificates", err)
-		endsSoon(t, certs, 2)
-		odd := func(c *config.Config) {
+		must(t, "generate certificates", err)
+		reissueExpiringCertificate(t, certs, 2)
+		differentConfig := func(c *config.Config) {
 			c.RateLimiting.Window = account.Duration(30 * time.Second)
 			c.CircuitBreaker.FailureThreshold, c.CircuitBreaker.RecoveryTime = 9, 90*time.Second
 			c.RateLimiting.Plans = map[string]account.Plan{"development": c.RateLimiting.Plans["development"], "premium": c.RateLimiting.Plans["premium"],
 				"enterprise": c.RateLimiting.Plans["enterprise"], "basic": {RequestsPerMinute: 7, Burst: 7, Concurrent: 7, HighestPriority: "critical", Mode: "enforce"}}
 		}
-		c.Configure(3, odd)
+		c.Configure(3, differentConfig)
 		c.Start(1, 2, 3)
-		left, other := apart(t, c)
-		alertComes(t, other.Admin, r, "config_drift")
-		alertComes(t, c.Nodes[2].Admin, r, "certificate_expiring")
-		none(t, c.Nodes[1].Admin, "certificate_expiring")
-		_, err = peernet.GenerateCertificates(certs, certs, []uint16{2}) // and nothing else: nodes read it by themselves
+		inSync, drifted := waitForDrift(t, c)
+		awaitAlertFiring(t, drifted.Admin, r, "config_drift")
+		awaitAlertFiring(t, c.Nodes[2].Admin, r, "certificate_expiring")
+		wantNotFiring(t, c.Nodes[1].Admin, "certificate_expiring")
+		// No reload is needed: nodes pick up the new file by themselves.
+		_, err = peernet.GenerateCertificates(certs, certs, []uint16{2})
 		must(t, "renew a certificate", err)
-		alertGoes(t, c.Nodes[2].Admin, r, "certificate_expiring")
-		none(t, left.Admin, "config_drift", "raft_member_unreachable", "raft_no_leader")
-		leftAlone(t, c, left, r)
+		awaitAlertResolved(t, c.Nodes[2].Admin, r, "certificate_expiring")
+		wantNotFiring(t, inSync.Admin, "config_drift", "raft_member_unreachable", "raft_no_leader")
+		checkQuorumLossAlerts(t, c, inSync, r)
 	})
 }
 
-// apart waits until node 3, which has another file than the others, or they see that they
-// differ, and name the keys. It returns a node that agrees with the group and one that
-// does not.
-func apart(t *testing.T, c *appliancetest.Cluster) (agrees, differs *appliancetest.Node) {
+// waitForDrift waits until either node 3, whose configuration differs, or the other two nodes
+// report drift, and checks the keys that they name. It returns one node that agrees with the
+// cluster's configuration and one that does not.
+func waitForDrift(t *testing.T, c *appliancetest.Cluster) (inSync, drifted *appliancetest.Node) {
 	t.Helper()
-	var differ, agree []uint16
-	appliancetest.Eventually(t, time.Minute, "the group has what one of the files says, and whoever has another sees it", func() bool {
-		differ, agree = nil, nil
+	var driftedIDs, inSyncIDs []uint16
+	appliancetest.Eventually(t, time.Minute, "the cluster has adopted one configuration, and the nodes with the other report drift", func() bool {
+		driftedIDs, inSyncIDs = nil, nil
 		for n := range uint16(3) {
-			if drift(t, c.Nodes[n+1]) != nil {
-				differ = append(differ, n+1)
+			if driftKeys(t, c.Nodes[n+1]) != nil {
+				driftedIDs = append(driftedIDs, n+1)
 			} else {
-				agree = append(agree, n+1)
+				inSyncIDs = append(inSyncIDs, n+1)
 			}
 		}
-		// Node 3 is alone with its file, whichever file has won.
-		return slices.Equal(differ, []uint16{3}) || slices.Equal(agree, []uint16{3})
+		// Whichever configuration was adopted, node 3 is on the opposite side from nodes 1 and 2.
+		return slices.Equal(driftedIDs, []uint16{3}) || slices.Equal(inSyncIDs, []uint16{3})
 	})
 	want := []string{"rate_limiting.window", "rate_limiting.plans.basic", "circuit_breaker.failure_threshold", "circuit_breaker.recovery_time"}
-	if diff := gocmp.Diff(want, drift(t, c.Nodes[differ[0]])); diff != "" {
+	if diff := gocmp.Diff(want, driftKeys(t, c.Nodes[driftedIDs[0]])); diff != "" {
 		t.Errorf("drift (-want +got):\n%s", diff)
 	}
-	agrees, differs = c.Nodes[agree[0]], c.Nodes[differ[0]]
-	here, there := agrees.RunningConfig().Values, differs.RunningConfig().Values
+	inSync, drifted = c.Nodes[inSyncIDs[0]], c.Nodes[driftedIDs[0]]
+	inSyncValues, driftedValues := inSync.RunningConfig().Values, drifted.RunningConfig().Values
 	for _, section := range []string{"rate_limiting", "circuit_breaker"} {
-		if diff := gocmp.Diff(here[section], there[section]); diff != "" {
-			t.Errorf("nodes of one group show another %s as running:\n%s", section, diff)
+		if diff := gocmp.Diff(inSyncValues[section], driftedValues[section]); diff != "" {
+			t.Errorf("nodes of one cluster run with different %s settings:\n%s", section, diff)
 		}
 	}
-	return agrees, differs
+	return inSync, drifted
 }
 
-// leftAlone stops the others, one by one, and starts them again with the file of the one
-// that is left.
-func leftAlone(t *testing.T, c *appliancetest.Cluster, left *appliancetest.Node, r *receiver) {
+// checkQuorumLossAlerts stops the nodes other than survivor one by one, and restarts them with the
+// survivor's configuration. The alerts must fire and then resolve.
+func checkQuorumLossAlerts(t *testing.T, c *appliancetest.Cluster, survivor *appliancetest.Node, r *alertReceiver) {
 	t.Helper()
-	var gone []uint16
+	var stopped []uint16
 	for n := range uint16(3) {
-		if c.Nodes[n+1] != left {
-			gone = append(gone, n+1)
+		if c.Nodes[n+1] != survivor {
+			stopped = append(stopped, n+1)
 		}
 	}
-	c.Stop(gone[0])
-	alertComes(t, left.Admin, r, "raft_member_unreachable")
-	c.Stop(gone[1])
-	alertComes(t, left.Admin, r, "raft_no_leader")
-	for _, n := range gone { // they come back with one mind
+	c.Stop(stopped[0])
+	awaitAlertFiring(t, survivor.Admin, r, "raft_member_unreachable")
+	c.Stop(stopped[1])
+	awaitAlertFiring(t, survivor.Admin, r, "raft_no_leader")
+	for _, n := range stopped { // all nodes now have the same configuration
 		c.Configure(n, func(c *config.Config) {
-			c.RateLimiting, c.CircuitBreaker = left.StartupConfig().RateLimiting, left.StartupConfig().CircuitBreaker
+			c.RateLimiting, c.CircuitBreaker = survivor.StartupConfig().RateLimiting, survivor.StartupConfig().CircuitBreaker
 		})
 	}
-	c.Start(gone...)
+	c.Start(stopped...)
 	for _, name := range []string{"raft_no_leader", "raft_member_unreachable"} {
-		alertGoes(t, left.Admin, r, name)
+		awaitAlertResolved(t, survivor.Admin, r, name)
 	}
-	for number, n := range c.Nodes {
-		if got := drift(t, n); got != nil {
-			t.Errorf("node %d still shows the drift %q", number, got)
+	for nodeID, n := range c.Nodes {
+		if got := driftKeys(t, n); got != nil {
+			t.Errorf("node %d still reports drift in %q", nodeID, got)
 		}
 	}
 }
 
-// drift are the keys in which a node differs; nil means in none.
-func drift(t *testing.T, n *appliancetest.Node) []string {
+// driftKeys returns the configuration keys for which a node reports drift, or nil if there are
+// none.
+func driftKeys(t *testing.T, n *appliancetest.Node) []string {
 	t.Helper()
 	s, err := n.Admin.Status(t.Context())
-	must(t, "ask for the status", err)
+	must(t, "get the status", err)
 	if len(s.Config.Drift) == 0 {
 		return nil
 	}
 	return s.Config.Drift
 }
 
-// TestAlertsOfDelivery: an access token that is refused stops its channel, until it is
-// mended; and a webhook host that is down is its account's business, although its breaker opens.
-func TestAlertsOfDelivery(t *testing.T) {
+// TestDeliveryAlerts checks that a rejected access token stops its channel and raises an alert
+// until the token is fixed. A webhook host that is down is the account's problem, so it raises no
+// alert although its breaker opens.
+func TestDeliveryAlerts(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		r := newReceiver(t)
+		r := newAlertReceiver(t)
 		const host = "127.0.0.1:8000" // refuses connections until the test listens there
 		rules := sinktest.NewFaultRules(t, 4)
-		meta := sinktest.NewWhatsAppServer(t, 4, rules)
-		meta.OpenAllServiceWindows() // within a day, so that text may be sent
+		whatsApp := sinktest.NewWhatsAppServer(t, 4, rules)
+		whatsApp.OpenAllServiceWindows() // so that free-form text may be sent
 		token := filepath.Join(t.TempDir(), "token")
 		must(t, "write a bad token", os.WriteFile(token, []byte("revoked"), 0o600))
 		text := fmt.Sprintf(`alerts: {webhook_url: %q}
@@ -176,94 +179,95 @@ circuit_breaker: {failure_threshold: 2, recovery_time: 1s}
 channels:
   webhook: {allow_cidrs: [127.0.0.0/8], allow_http: true}
   whatsapp: {enabled: true, base_url: %q, phone_number_id: %q, access_token_file: %q}
-`, r.URL, meta.URL(), sinktest.WhatsAppNumber, token)
+`, r.URL, whatsApp.URL(), sinktest.WhatsAppNumber, token)
 		f := appliancetest.NewConfigFile(t, text+"delivery: {base_delay: 20ms, max_delay: 100ms, max_attempts: 100}\n")
 		n := appliancetest.StartFromFile(t, f, nil)
-		none(t, n.Admin, "channel_stopped", "breaker_open")
+		wantNotFiring(t, n.Admin, "channel_stopped", "breaker_open")
 
-		late := n.MustSubmit(map[string]any{"channel": "whatsapp", "to": "+4915112345678", "body": "text"})
-		waits := n.MustSubmit(map[string]any{"channel": "webhook", "to": "http://" + host + "/down", "body": "x"})
-		alertComes(t, n.Admin, r, "channel_stopped")
-		appliancetest.Eventually(t, time.Minute, "the host's breaker opens", func() bool { return breakerOf(t, n, "webhook:"+host).State == "open" })
-		none(t, n.Admin, "breaker_open")
+		whatsAppID := n.MustSubmit(map[string]any{"channel": "whatsapp", "to": "+4915112345678", "body": "text"})
+		webhookID := n.MustSubmit(map[string]any{"channel": "webhook", "to": "http://" + host + "/down", "body": "x"})
+		awaitAlertFiring(t, n.Admin, r, "channel_stopped")
+		appliancetest.Eventually(t, time.Minute, "the host's breaker opens", func() bool { return mustBreakerStatus(t, n, "webhook:"+host).State == "open" })
+		wantNotFiring(t, n.Admin, "breaker_open")
 
 		must(t, "write the good token", os.WriteFile(token, []byte(sinktest.WhatsAppToken), 0o600))
 		f.Write(text + "delivery: {base_delay: 20ms, max_delay: 100ms, max_attempts: 99}\n")
 		n.ReloadConfig()
 		l, err := sim.NetworkOf(t).Host(sim.ServerHost).Listen("tcp", host)
 		must(t, "open the port", err)
-		newMoodyAt(t, l)
-		alertGoes(t, n.Admin, r, "channel_stopped")
-		n.WaitForStatus(late, "sent")
-		n.WaitForStatus(waits, "delivered")
+		newFlakyServerOn(t, l)
+		awaitAlertResolved(t, n.Admin, r, "channel_stopped")
+		n.WaitForStatus(whatsAppID, "sent")
+		n.WaitForStatus(webhookID, "delivered")
 	})
 }
 
-// TestAlertsOfAConfiguration: a file that cannot be used, one that waits for a
-// restart, and, with thresholds under what the process uses, memory.
-func TestAlertsOfAConfiguration(t *testing.T) {
+// TestConfigurationAlerts triggers the alerts for an invalid file, for a change that needs a
+// restart, and for memory (by setting the thresholds below the process's usage).
+func TestConfigurationAlerts(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		r := newReceiver(t)
+		r := newAlertReceiver(t)
 		text := fmt.Sprintf("alerts: {webhook_url: %q}\n", r.URL)
-		// The process of the tests uses more than 16 MiB and less than 7 GiB.
-		const roomy, tight = "memory: {limit: 8GiB, elevated: 0.9, high: 0.95, critical: 0.99}\n", "memory: {limit: 8GiB, elevated: 0.001, high: 0.002, critical: 0.99}\n"
-		f := appliancetest.NewConfigFile(t, text+roomy)
+		// The test process uses more than 16 MiB and less than 7 GiB.
+		const highThresholds, lowThresholds = "memory: {limit: 8GiB, elevated: 0.9, high: 0.95, critical: 0.99}\n", "memory: {limit: 8GiB, elevated: 0.001, high: 0.002, critical: 0.99}\n"
+		f := appliancetest.NewConfigFile(t, text+highThresholds)
 		n := appliancetest.StartFromFile(t, f, nil)
-		none(t, n.Admin, "config_reload_failed", "config_drift", "memory")
+		wantNotFiring(t, n.Admin, "config_reload_failed", "config_drift", "memory")
 
-		f.Write(text + roomy + "bufer: {}\n")
+		f.Write(text + highThresholds + "bufer: {}\n")
 		n.ReloadConfig()
-		alertComes(t, n.Admin, r, "config_reload_failed")
-		f.Write(text + tight + "node: 7\n")
+		awaitAlertFiring(t, n.Admin, r, "config_reload_failed")
+		f.Write(text + lowThresholds + "node: 7\n")
 		n.ReloadConfig()
 		for _, name := range []string{"memory", "config_drift"} {
-			alertComes(t, n.Admin, r, name)
+			awaitAlertFiring(t, n.Admin, r, name)
 		}
-		alertGoes(t, n.Admin, r, "config_reload_failed")
-		f.Write(text + roomy)
+		awaitAlertResolved(t, n.Admin, r, "config_reload_failed")
+		f.Write(text + highThresholds)
 		n.ReloadConfig()
 		for _, name := range []string{"memory", "config_drift"} {
-			alertGoes(t, n.Admin, r, name)
+			awaitAlertResolved(t, n.Admin, r, name)
 		}
 	})
 }
 
-// TestAlertOfMissingMessages deletes a stored message behind the appliance's
-// back. The audit misses it, and says so no longer once it is there again.
-func TestAlertOfMissingMessages(t *testing.T) {
+// TestMissingMessagesAlert deletes a stored message directly in the database. Verification reports
+// the message as missing, and the alert resolves once the row is back.
+func TestMissingMessagesAlert(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		pg, r := sinktest.StartPostgres(t), newReceiver(t)
+		pg, r := sinktest.StartPostgres(t), newAlertReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) { c.Alerts.WebhookURL = message.Secret(r.URL) })
 		for range 3 {
 			n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=30")
 		}
-		audit := func(missing uint64) {
+		wantMissing := func(missing uint64) {
 			t.Helper()
 			a, err := n.Admin.Verify(t.Context(), time.Time{})
 			if err != nil || a.Missing != missing {
-				t.Fatalf("audit: %+v %v, want %d missing", a, err, missing)
+				t.Fatalf("verify: got %+v, %v; want %d missing", a, err, missing)
 			}
 		}
-		audit(0)
+		wantMissing(0)
 		must(t, "stop", n.Stop())
 		c := n.StartupConfig()
-		_, err := recovery.Restore(t.Context(), c, recovery.RestoreOptions{Part: "wal", Empty: true}) // it would give the message back
-		must(t, "begin the log anew", err)
+		// Otherwise the WAL would restore the deleted message.
+		_, err := recovery.Restore(t.Context(), c, recovery.RestoreOptions{Component: "wal", Empty: true})
+		must(t, "reset the WAL", err)
 		n = appliancetest.StartWithConfig(t, c)
-		none(t, n.Admin, "messages_missing")
+		wantNotFiring(t, n.Admin, "messages_missing")
 		appliancetest.Eventually(t, time.Minute, "the store is up", func() bool {
 			s, err := n.Admin.Status(t.Context())
 			return err == nil && s.Store.Up
 		})
 		pg.ExecSQL("CREATE TABLE kept AS SELECT * FROM messages WHERE seq = 2")
 		pg.ExecSQL("DELETE FROM messages WHERE seq = 2")
-		audit(1)
-		alertComes(t, n.Admin, r, "messages_missing")
+		wantMissing(1)
+		awaitAlertFiring(t, n.Admin, r, "messages_missing")
 		if got := n.Metric("forebay_verification_missing_messages"); got != 1 {
-			t.Errorf("/metrics says %v missing, want 1", got)
+			t.Errorf("/metrics: got %v missing messages, want 1", got)
 		}
 		pg.ExecSQL("INSERT INTO messages SELECT * FROM kept")
-		audit(0)
-		alertGoes(t, n.Admin, r, "messages_missing")
+		wantMissing(0)
+		awaitAlertResolved(t, n.Admin, r, "messages_missing")
 	})
 }

@@ -12,14 +12,15 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// TestSlowFilesDelayNobodyElse: ten customers send mails whose attachments come from servers that do not answer. Another's mails
-// wait for one delivery slot at most, with and without attachments.
-func TestSlowFilesDelayNobodyElse(t *testing.T) {
+// TestSlowAttachmentsDoNotDelayOtherAccounts has ten accounts send emails whose attachments come
+// from a server that does not respond. The emails of another account, with and without attachments,
+// wait for at most one delivery slot.
+func TestSlowAttachmentsDoNotDelayOtherAccounts(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		done, asked := make(chan struct{}), new(atomic.Int32)
+		done, slowRequests := make(chan struct{}), new(atomic.Int32)
 		files := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			if r.URL.Path == "/slow" {
-				asked.Add(1)
+				slowRequests.Add(1)
 				select {
 				case <-done:
 				case <-r.Context().Done():
@@ -29,38 +30,39 @@ func TestSlowFilesDelayNobodyElse(t *testing.T) {
 		}))
 		defer close(done)
 		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
-		n := appliancetest.Start(t, appliancetest.WithWebhooks, withMail(relay))
-		with := func(path string) map[string]any {
-			m := mailTo("ann@example.org")
+		n := appliancetest.Start(t, appliancetest.WithWebhooks, withSMTPRelay(relay))
+		emailWithAttachment := func(path string) map[string]any {
+			m := emailTo("ann@example.org")
 			m["attachments"] = []any{map[string]any{"filename": "a.txt", "url": files.URL + path}}
 			return m
 		}
-		slowest := func() (most time.Duration) {
-			for _, order := range []map[string]any{mailTo("ann@example.org"), with("/quick")} {
+		maxLatency := func() (longest time.Duration) {
+			for _, fields := range []map[string]any{emailTo("ann@example.org"), emailWithAttachment("/quick")} {
 				for range 5 {
-					began := time.Now()
-					id := n.MustSubmit(order)
-					for relay.TimesAccepted(id) == 0 && time.Since(began) < time.Minute {
+					start := time.Now()
+					id := n.MustSubmit(fields)
+					for relay.TimesAccepted(id) == 0 && time.Since(start) < time.Minute {
 						time.Sleep(time.Millisecond)
 					}
-					most = max(most, time.Since(began))
+					longest = max(longest, time.Since(start))
 					n.WaitForStatus(id, "sent")
 				}
 			}
-			return most
+			return longest
 		}
-		before := slowest()
+		before := maxLatency()
 		for i := range 10 {
 			other := *n
 			other.APIKey = appliancetest.EnsureAccount(t, n.Admin, fmt.Sprint("slow", i), "premium")
 			for range 20 {
-				other.MustSubmit(with("/slow"))
+				other.MustSubmit(emailWithAttachment("/slow"))
 			}
 		}
-		appliancetest.Eventually(t, 10*time.Second, "each has a file fetched", func() bool { return asked.Load() >= 10 })
-		// A mail keeps its delivery slot for 300 ms while it waits for its files. The test polls every millisecond.
-		if after := slowest(); after > before+301*time.Millisecond {
-			t.Errorf("a mail took up to %v, and %v before", after, before)
+		appliancetest.Eventually(t, 10*time.Second, "ten attachment downloads have started", func() bool { return slowRequests.Load() >= 10 })
+		// An email keeps its delivery slot for 300 ms while it waits for its attachments. The test
+		// polls every millisecond.
+		if after := maxLatency(); after > before+301*time.Millisecond {
+			t.Errorf("maximum latency is %v with slow attachments, and %v without", after, before)
 		}
 	})
 }

@@ -16,14 +16,14 @@ import (
 	"forebay/appliance/testenv/sim"
 )
 
-// TestCoreOutlivesAuxiliaryParts: while the appliance runs, it loses the listener of its status
-// page, its configuration is broken, and the receiver of the alerts about that never answers.
-// Messages are accepted, stored and delivered all the same.
-func TestCoreOutlivesAuxiliaryParts(t *testing.T) {
+// TestCoreOutlivesAuxiliaryComponents closes the status page's listener on a running node and
+// breaks its configuration file, while the alert receiver never responds. Messages are still
+// accepted, stored and delivered.
+func TestCoreOutlivesAuxiliaryComponents(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		var alerted atomic.Bool
 		pager := sim.NewServer(t, http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
-			io.Copy(io.Discard, r.Body) // or the server would not notice that the caller has gone
+			io.Copy(io.Discard, r.Body) // otherwise the server does not notice that the client has disconnected
 			alerted.Store(true)
 			<-r.Context().Done()
 		}))
@@ -34,23 +34,23 @@ func TestCoreOutlivesAuxiliaryParts(t *testing.T) {
 			o.Listeners = map[string]net.Listener{"ops": ops}
 		})
 
-		must(t, "take the listener away", ops.Close())
+		must(t, "close the listener", ops.Close())
 		file.Write("not: [yaml")
 		n.ReloadConfig()
-		appliancetest.Eventually(t, time.Minute, "the appliance has met all three faults", func() bool {
+		appliancetest.Eventually(t, time.Minute, "the node has encountered all three faults", func() bool {
 			s, err := n.Admin.Status(t.Context())
 			fires := func(name string) bool {
 				return slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool { return a.Name == name })
 			}
-			met := fires("component_unavailable") && fires("config_reload_failed")
-			return err == nil && met && alerted.Load()
+			bothFiring := fires("component_unavailable") && fires("config_reload_failed")
+			return err == nil && bothFiring && alerted.Load()
 		})
 
 		receiver := appliancetest.NewWebhookReceiver(t)
 		id := n.MustSubmit(map[string]any{"channel": "webhook", "to": receiver.URL + "/in", "body": "b"})
 		n.WaitForStatus(id, "delivered")
 		if status, r := readiness(t, n); status != http.StatusOK {
-			t.Errorf("/readyz says %d, %+v; want 200", status, r)
+			t.Errorf("/readyz: got %d, %+v; want 200", status, r)
 		}
 		must(t, "stop", n.Stop())
 	})

@@ -14,17 +14,17 @@ import (
 	"forebay/wal/message"
 )
 
-// TestRestoreAsksTheDatabase walks the manual's restore on a real process whose
-// database is named by a file, as it is in production: the restored log goes on
-// behind what the database has. Where that file cannot be read nothing is
-// restored, for the numbers would be given out again.
-func TestRestoreAsksTheDatabase(t *testing.T) {
+// TestRestoreContinuesAfterDatabaseSequence follows the manual's restore procedure on a real
+// process whose database URL is in a file, as in production. The restored WAL continues after the
+// last sequence number in the database. If the URL file cannot be read, nothing is restored,
+// because sequence numbers would be reused.
+func TestRestoreContinuesAfterDatabaseSequence(t *testing.T) {
 	t.Parallel()
 	pg := sinktest.StartPostgres(t)
-	url := filepath.Join(t.TempDir(), "database_url")
-	must(t, "write the address", os.WriteFile(url, []byte(pg.URL()+"\n"), 0o600))
+	urlFile := filepath.Join(t.TempDir(), "database_url")
+	must(t, "write the database URL", os.WriteFile(urlFile, []byte(pg.URL()+"\n"), 0o600))
 	dir := filepath.Join(t.TempDir(), "data")
-	p := appliancetest.StartProcess(t, dir, "FOREBAY_DATABASE_URL_FILE="+url, "FOREBAY_DATABASE_MIN_POOL_SIZE=1", "FOREBAY_DATABASE_MAX_POOL_SIZE=8")
+	p := appliancetest.StartProcess(t, dir, "FOREBAY_DATABASE_URL_FILE="+urlFile, "FOREBAY_DATABASE_MIN_POOL_SIZE=1", "FOREBAY_DATABASE_MAX_POOL_SIZE=8")
 	send := func(prefix string) {
 		l := appliancetest.NewLedger()
 		sendAll(l, p.Target(), makeSubmissions(prefix, 1, make([]int, 50), message.NumPriorities), 4)
@@ -39,17 +39,17 @@ func TestRestoreAsksTheDatabase(t *testing.T) {
 	}
 	send("after-")
 	p.Kill()
-	must(t, "lose the disk", os.RemoveAll(dir))
+	must(t, "erase the disk", os.RemoveAll(dir))
 
-	away := url + ".away"
-	must(t, "take the address away", os.Rename(url, away))
+	movedURLFile := urlFile + ".away"
+	must(t, "move the URL file away", os.Rename(urlFile, movedURLFile))
 	if out, err := p.Command("restore", backup).CombinedOutput(); err == nil || !strings.Contains(string(out), "database.url_file") {
-		t.Errorf("restore without the database's address: %v\n%s", err, out)
+		t.Errorf("restore without the database URL: got %v, want an error that names the setting\n%s", err, out)
 	}
 	if _, err := os.Stat(filepath.Join(dir, "wal")); err == nil {
-		t.Error("it has restored all the same")
+		t.Error("the failed restore created a WAL")
 	}
-	must(t, "put it back", os.Rename(away, url))
+	must(t, "move the URL file back", os.Rename(movedURLFile, urlFile))
 	out, err := p.Command("restore", backup, "--output", "json").Output()
 	must(t, "restore", err)
 	var report struct {
@@ -57,9 +57,9 @@ func TestRestoreAsksTheDatabase(t *testing.T) {
 	}
 	must(t, "read the report", json.Unmarshal(out, &report))
 	if report.LastSeq < 100 {
-		t.Errorf("the restored log goes on behind number %d, and the database has 100", report.LastSeq)
+		t.Errorf("the restored WAL continues after sequence number %d, want at least 100", report.LastSeq)
 	}
 	p.Start()
 	send("again-")
-	commandAudit(t, p)
+	runVerifyCommand(t, p)
 }

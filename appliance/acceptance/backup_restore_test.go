@@ -26,13 +26,14 @@ import (
 	"forebay/wal/message"
 )
 
-// TestBackupUnderLoad takes a backup while messages come in and wait, restores
-// it elsewhere and starts there: keys work, what was accepted before the backup
-// is there, what waited drains, and what is in the database already is not there
-// twice. Of a database that went on after the backup no number is given out again.
+// TestBackupUnderLoad takes a backup while messages are arriving and others wait in the WAL,
+// restores it to a new directory, and starts a node there. API keys still work, all messages
+// accepted before the backup exist, the backlog drains, and messages that were already in the
+// database are not duplicated. Sequence numbers that reached the database after the backup are not
+// reused.
 func TestBackupUnderLoad(t *testing.T) {
 	t.Parallel()
-	simulateWorlds(t, func(t *testing.T, w world, options ...appliancetest.Option) {
+	simulateEachBackend(t, func(t *testing.T, w storeFixture, options ...appliancetest.Option) {
 		messages := testenv.Rounds(60, 300)
 		first := appliancetest.Start(t, options...)
 		before, during := appliancetest.NewLedger(), appliancetest.NewLedger()
@@ -40,19 +41,19 @@ func TestBackupUnderLoad(t *testing.T) {
 		appliancetest.WaitUntilDrained(t, first.Admin)
 		if w.pg != nil {
 			synctest.Wait()
-			w.pg.Pause() // so that these wait in the log
+			w.pg.Pause() // so that the next messages stay in the WAL
 		}
 		sendAll(before, first.Target(), makeSubmissions("waiting-", 2, slices.Repeat([]int{700}, messages), message.NumPriorities), 8)
 		file := filepath.Join(t.TempDir(), "backup.zip")
-		loadWhile(during, first.Target(), 4, "during-", 3, func() {
-			appliancetest.Eventually(t, time.Minute, "messages are taken", func() bool { return during.Count("202") > 50 })
+		runLoadDuring(during, first.Target(), 4, "during-", 3, func() {
+			appliancetest.Eventually(t, time.Minute, "messages are accepted", func() bool { return during.Count("202") > 50 })
 			first.BackUp(file)
 		})
 		if w.pg != nil {
 			w.pg.Resume()
 		}
 		key := first.APIKey
-		must(t, "stop", first.Stop()) // it goes on for a while, as a real one would have
+		must(t, "stop", first.Stop()) // the node has kept running after the backup, as it would in production
 
 		c := appliancetest.DefaultConfig(filepath.Join(t.TempDir(), "data"))
 		for _, o := range options {
@@ -63,49 +64,50 @@ func TestBackupUnderLoad(t *testing.T) {
 			must(t, "restore", err)
 		})
 		second := appliancetest.StartWithConfig(t, c)
-		old := second.Target()
-		old.APIKey = key
-		must(t, "look up with the old key", before.CheckLookups(old, before.Acked(), ""))
+		oldKeyTarget := second.Target()
+		oldKeyTarget.APIKey = key
+		must(t, "look up with the old key", before.CheckLookups(oldKeyTarget, before.Acked(), ""))
 		appliancetest.WaitUntilDrained(t, second.Admin)
-		must(t, "look up all, drained", before.CheckLookups(old, before.Acked(), "stored"))
+		must(t, "look up all messages after the drain", before.CheckLookups(oldKeyTarget, before.Acked(), "stored"))
 		after := appliancetest.NewLedger()
-		sendAll(after, old, makeSubmissions("after-", 4, slices.Repeat([]int{700}, messages/3), message.NumPriorities), 8)
+		sendAll(after, oldKeyTarget, makeSubmissions("after-", 4, slices.Repeat([]int{700}, messages/3), message.NumPriorities), 8)
 		appliancetest.WaitUntilDrained(t, second.Admin)
 		appliancetest.CheckNoneMissing(t, second.Admin)
 		must(t, "stop", second.Stop())
-		rows := w.rows(t, c.DataDir)
-		must(t, "what was accepted before the backup", before.Compare(of(rows, "stored-", "waiting-")))
-		must(t, "what was accepted after the restore", after.Compare(of(rows, "after-")))
-		numbers := map[uint64]string{}
+		rows := w.readRows(t, c.DataDir)
+		must(t, "compare messages accepted before the backup", before.Compare(rowsWithPrefix(rows, "stored-", "waiting-")))
+		must(t, "compare messages accepted after the restore", after.Compare(rowsWithPrefix(rows, "after-")))
+		refsBySeq := map[uint64]string{}
 		for _, row := range rows {
-			if other := numbers[row.Seq]; other != "" {
-				t.Fatalf("number %d stands for %s and for %s", row.Seq, other, row.ClientRef)
+			if other := refsBySeq[row.Seq]; other != "" {
+				t.Fatalf("sequence number %d is used by both %s and %s", row.Seq, other, row.ClientRef)
 			}
-			numbers[row.Seq] = row.ClientRef
+			refsBySeq[row.Seq] = row.ClientRef
 		}
 		refs := map[string]bool{}
-		for _, row := range of(rows, "during-") {
+		for _, row := range rowsWithPrefix(rows, "during-") {
 			if refs[row.ClientRef] {
-				t.Errorf("%s is there twice", row.ClientRef)
+				t.Errorf("%s is stored twice", row.ClientRef)
 			}
 			refs[row.ClientRef] = true
 		}
-		t.Logf("%d of %d that came in during the backup are there", len(refs), during.Count("202"))
+		t.Logf("%d of the %d messages accepted during the backup are stored", len(refs), during.Count("202"))
 	})
 }
 
-// of are the rows whose client_ref begins with one of these.
-func of(rows []appliancetest.Row, prefixes ...string) (some []appliancetest.Row) {
+// rowsWithPrefix returns the rows whose client_ref starts with one of the prefixes.
+func rowsWithPrefix(rows []appliancetest.Row, prefixes ...string) (matching []appliancetest.Row) {
 	for _, row := range rows {
 		if slices.ContainsFunc(prefixes, func(p string) bool { return strings.HasPrefix(row.ClientRef, p) }) {
-			some = append(some, row)
+			matching = append(matching, row)
 		}
 	}
-	return some
+	return matching
 }
 
-// TestRestoreOverData: what was there is kept. Moved back into its place it goes on.
-func TestRestoreOverData(t *testing.T) {
+// TestRestoreKeepsExistingData checks that a restore moves the existing data aside, and that a node
+// can run on that data again after it is moved back.
+func TestRestoreKeepsExistingData(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		early := n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
@@ -115,71 +117,72 @@ func TestRestoreOverData(t *testing.T) {
 		late := n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
 		n.WaitForStatus(late, "stored")
 		if _, err := recovery.Restore(t.Context(), appliancetest.DefaultConfig(n.DataDir()), recovery.RestoreOptions{BackupFile: file}); !errors.Is(err, badgerfile.ErrInUse) {
-			t.Errorf("while it runs: %v", err)
+			t.Errorf("restore while the node is running: got %v, want ErrInUse", err)
 		}
 		must(t, "stop", n.Stop())
 		c := appliancetest.DefaultConfig(n.DataDir())
-		done, err := recovery.Restore(t.Context(), c, recovery.RestoreOptions{BackupFile: file})
+		result, err := recovery.Restore(t.Context(), c, recovery.RestoreOptions{BackupFile: file})
 		must(t, "restore", err)
-		has := func(ids ...string) {
+		wantMessages := func(ids ...string) {
 			n := appliancetest.StartWithConfig(t, c)
 			n.APIKey = key
 			for _, id := range []string{early, late} {
 				status, _ := n.Request("GET", "/v1/messages/"+id, "")
 				if want := slices.Contains(ids, id); (status == http.StatusOK) != want {
-					t.Errorf("message %s: %d, and that it is there is %v", id, status, want)
+					t.Errorf("message %s: got status %d, want found = %v", id, status, want)
 				}
 			}
 			must(t, "stop", n.Stop())
 		}
-		has(early)
-		kept, err := os.ReadDir(done.MovedTo)
-		must(t, "list what was there", err)
-		for _, part := range kept {
-			must(t, "delete what was restored", os.RemoveAll(filepath.Join(n.DataDir(), part.Name())))
-			must(t, "move back what was there", os.Rename(filepath.Join(done.MovedTo, part.Name()), filepath.Join(n.DataDir(), part.Name())))
+		wantMessages(early)
+		oldEntries, err := os.ReadDir(result.MovedTo)
+		must(t, "list the old data", err)
+		for _, entry := range oldEntries {
+			must(t, "delete the restored data", os.RemoveAll(filepath.Join(n.DataDir(), entry.Name())))
+			must(t, "move the old data back", os.Rename(filepath.Join(result.MovedTo, entry.Name()), filepath.Join(n.DataDir(), entry.Name())))
 		}
-		has(early, late)
+		wantMessages(early, late)
 	})
 }
 
-// TestRestoreInACluster walks the manual's restore on one machine of three, and then on all of them at
-// once. What was changed since the backup holds as long as one node knows of it, and there is one cluster.
+// TestRestoreInACluster follows the manual's restore procedure on one of three machines, and then
+// on all of them at once. Changes made after a backup survive as long as one node has them, and the
+// nodes form a single cluster.
 func TestRestoreInACluster(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		nodes := appliancetest.StartCluster(t, 3)
 		backups := t.TempDir()
-		backUp := func(n uint16) string { return filepath.Join(backups, fmt.Sprint(n)) }
+		backupPath := func(n uint16) string { return filepath.Join(backups, fmt.Sprint(n)) }
 		restore := func(n uint16, loseDisk bool) {
 			dir := nodes.Nodes[n].DataDir()
 			nodes.Stop(n)
 			if loseDisk {
-				must(t, "lose the disk", os.RemoveAll(dir))
+				must(t, "erase the disk", os.RemoveAll(dir))
 			}
 			var c config.Config
 			nodes.Configure(n, func(next *config.Config) { c = *next })
-			_, err := recovery.Restore(t.Context(), c, recovery.RestoreOptions{BackupFile: backUp(n)})
+			_, err := recovery.Restore(t.Context(), c, recovery.RestoreOptions{BackupFile: backupPath(n)})
 			must(t, "restore", err)
 		}
-		create := func(n uint16, id string) {
+		createAccount := func(n uint16, id string) {
 			_, err := nodes.Nodes[n].Admin.CreateAccount(t.Context(), cluster.CreateAccountRequest{ID: id, Plan: "development"})
 			must(t, "create an account", err)
 		}
-		nodes.Nodes[2].BackUp(backUp(2))
-		create(1, "later")
+		nodes.Nodes[2].BackUp(backupPath(2))
+		createAccount(1, "later")
 		for _, loseDisk := range []bool{false, true} {
 			restore(2, loseDisk)
 			nodes.Start(2)
 		}
 		nodes.WaitForKey(nodes.APIKey)
 
-		nodes.Nodes[1].BackUp(backUp(1))
-		create(2, "latest")
-		appliancetest.Eventually(t, time.Minute, "node 3 knows the account", func() bool {
+		nodes.Nodes[1].BackUp(backupPath(1))
+		createAccount(2, "latest")
+		appliancetest.Eventually(t, time.Minute, "node 3 has the account", func() bool {
 			_, err := nodes.Nodes[3].Admin.Account(t.Context(), "latest")
 			return err == nil
 		})
-		nodes.Nodes[3].BackUp(backUp(3)) // so this one is the newest
+		nodes.Nodes[3].BackUp(backupPath(3)) // so that node 3 has the newest backup
 		for _, n := range []uint16{1, 2, 3} {
 			restore(n, true)
 		}
@@ -200,8 +203,9 @@ func TestRestoreInACluster(t *testing.T) {
 	})
 }
 
-// TestRestoreRefuses: from what is no whole backup.
-func TestRestoreRefuses(t *testing.T) {
+// TestRestoreRejectsInvalidBackups tries the backup of another node, and backups that are empty,
+// truncated or corrupt.
+func TestRestoreRejectsInvalidBackups(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
 		n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=10")
@@ -211,16 +215,16 @@ func TestRestoreRefuses(t *testing.T) {
 		other := appliancetest.DefaultConfig(filepath.Join(t.TempDir(), "data"))
 		other.NodeID++
 		if _, err := recovery.Restore(context.Background(), other, recovery.RestoreOptions{BackupFile: file}); err == nil || !strings.Contains(err.Error(), "it is of node 1, and the configuration says node 2") {
-			t.Errorf("as another node: %v", err)
+			t.Errorf("restore as another node: got %v, want an error that names both nodes", err)
 		}
 		if _, err := os.Stat(other.DataDir); !errors.Is(err, fs.ErrNotExist) {
-			t.Errorf("as another node it made a data directory: %v", err)
+			t.Errorf("the rejected restore created a data directory: %v", err)
 		}
-		whole, err := os.ReadFile(file)
+		intact, err := os.ReadFile(file)
 		must(t, "read the backup", err)
-		flipped := slices.Clone(whole)
+		flipped := slices.Clone(intact)
 		flipped[len(flipped)/2] ^= 4
-		for name, content := range map[string][]byte{"nothing": nil, "half": whole[:len(whole)/2], "a flipped bit": flipped} {
+		for name, content := range map[string][]byte{"empty": nil, "truncated": intact[:len(intact)/2], "a flipped bit": flipped} {
 			must(t, "write", os.WriteFile(file, content, 0o600))
 			c := appliancetest.DefaultConfig(filepath.Join(t.TempDir(), "data"))
 			if _, err := recovery.Restore(context.Background(), c, recovery.RestoreOptions{BackupFile: file}); err == nil {
@@ -233,15 +237,15 @@ func TestRestoreRefuses(t *testing.T) {
 	})
 }
 
-// TestRestoredStoreHolds: a restored embedded store doesn't know what was sent after its
-// backup. So nothing is sent until an operator releases the messages, neither what the
-// backup has nor what is new, not even after another restart; and then everything.
-func TestRestoredStoreHolds(t *testing.T) {
+// TestRestoredStorePausesDelivery restores an embedded store, which cannot know what was sent after
+// its backup. No message, old or new, is sent until an operator releases the messages, not even
+// after another restart. After the release, all are delivered.
+func TestRestoredStorePausesDelivery(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		r := appliancetest.NewWebhookReceiver(t)
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
 		_, err := n.Admin.ForceBreaker(t.Context(), "webhook", "open")
-		must(t, "hold the breaker open", err)
+		must(t, "force the breaker open", err)
 		send := func() string {
 			return n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL + "/held", "body": "b"})
 		}
@@ -258,29 +262,29 @@ func TestRestoredStoreHolds(t *testing.T) {
 		n = appliancetest.StartWithConfig(t, c)
 		n.APIKey = key
 		_, err = n.Admin.ForceBreaker(t.Context(), "webhook", "auto")
-		must(t, "let the breaker go", err)
+		must(t, "return the breaker to automatic control", err)
 		ids = append(ids, send())
 		n = n.Restart()
 		ids = append(ids, send())
-		appliancetest.Eventually(t, time.Minute, "the alert delivery_paused fires", func() bool { return fires(n.Admin, "delivery_paused") })
+		appliancetest.Eventually(t, time.Minute, "the alert delivery_paused fires", func() bool { return isAlertFiring(n.Admin, "delivery_paused") })
 		for _, id := range ids {
-			appliancetest.Eventually(t, time.Minute, id+" waits", func() bool { return n.GetMessage(id).HoldReason == "channel_stopped" })
+			appliancetest.Eventually(t, time.Minute, id+" is paused", func() bool { return n.GetMessage(id).HoldReason == "channel_stopped" })
 		}
-		if calls := r.Bodies("/held"); len(calls) > 0 {
-			t.Errorf("sent before the release: %v", calls)
+		if deliveries := r.Bodies("/held"); len(deliveries) > 0 {
+			t.Errorf("sent before the release: %v", deliveries)
 		}
 		must(t, "release", n.Admin.ReleaseMessages(t.Context()))
 		for _, id := range ids {
 			n.WaitForStatus(id, "delivered")
 		}
-		appliancetest.Eventually(t, time.Minute, "the alert is over", func() bool { return !fires(n.Admin, "delivery_paused") })
+		appliancetest.Eventually(t, time.Minute, "the alert is resolved", func() bool { return !isAlertFiring(n.Admin, "delivery_paused") })
 		must(t, "stop", n.Stop())
 	})
 }
 
-// TestDatabaseWaitsForTheEmbeddedStore: an appliance that is given a database does not start
-// while its embedded store still has something to send.
-func TestDatabaseWaitsForTheEmbeddedStore(t *testing.T) {
+// TestSwitchToDatabaseRequiresNoPendingMessages checks that a node that is given a database does
+// not start while its embedded store still has messages to send.
+func TestSwitchToDatabaseRequiresNoPendingMessages(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
 		id := n.MustSubmit(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b", "send_at": time.Now().Add(time.Hour)})
@@ -294,7 +298,7 @@ func TestDatabaseWaitsForTheEmbeddedStore(t *testing.T) {
 			a.Close()
 		}
 		if err == nil || !strings.Contains(err.Error(), "1 messages in the embedded store have to be sent") {
-			t.Fatalf("start with a database: %v, want a refusal", err)
+			t.Fatalf("start with a database: got %v, want an error about the pending message", err)
 		}
 		must(t, "move the store away", os.Rename(filepath.Join(n.DataDir(), "store"), filepath.Join(t.TempDir(), "store")))
 		a, err = appliance.New(appliance.Options{Config: c, Network: sim.NetworkOf(t).Host(appliancetest.HostName(1))})

@@ -16,12 +16,13 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// TestALockedTable: an insert that waits for a lock counts as failed when its time is over, and not when it returns. Then the
-// breaker is open for all to see, and what has waited is stored once.
+// TestLockedTableOpensBreaker checks that an insert that waits for a lock counts as failed when its
+// timeout expires, not only when it returns. The breaker is then visibly open, and the waiting
+// message is stored exactly once after the lock is released.
 //
 // This test needs real time: while a COPY waits for the server, pgx holds a mutex, which would stop
 // a virtual clock.
-func TestALockedTable(t *testing.T) {
+func TestLockedTableOpensBreaker(t *testing.T) {
 	t.Parallel()
 	pg := sinktest.StartPostgres(t)
 	n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
@@ -35,12 +36,12 @@ func TestALockedTable(t *testing.T) {
 	must(t, "lock the table", err)
 	id := n.MustSubmit(map[string]any{"channel": "archive", "body": "meanwhile"})
 	appliancetest.Eventually(t, time.Minute, "the breaker opens while the insert waits", func() bool {
-		b := breakerOf(t, n, "database")
+		b := mustBreakerStatus(t, n, "database")
 		return b.State != "closed" && strings.Contains(b.Reason, "no response within 1s")
 	})
 	_, err = conn.Exec(t.Context(), "ROLLBACK")
 	must(t, "unlock the table", err)
 	n.WaitForStatus(id, "stored")
-	appliancetest.Eventually(t, time.Minute, "the breaker closes", func() bool { return breakerOf(t, n, "database").State == "closed" })
+	appliancetest.Eventually(t, time.Minute, "the breaker closes", func() bool { return mustBreakerStatus(t, n, "database").State == "closed" })
 	appliancetest.CheckNoneMissing(t, n.Admin)
 }

@@ -18,8 +18,8 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// breakerOf is what an appliance says of one breaker.
-func breakerOf(t *testing.T, n *appliancetest.Node, name string) breaker.Status {
+// mustBreakerStatus returns the status of the named breaker on a node. The breaker must exist.
+func mustBreakerStatus(t *testing.T, n *appliancetest.Node, name string) breaker.Status {
 	t.Helper()
 	list, err := n.Admin.Breakers(context.Background())
 	must(t, "list the breakers", err)
@@ -32,9 +32,9 @@ func breakerOf(t *testing.T, n *appliancetest.Node, name string) breaker.Status 
 	return breaker.Status{}
 }
 
-// TestDatabaseBreaker: an outage opens the database's breaker, everything shows
-// it, messages are accepted and wait, and when the database is back the breaker
-// closes at once, not after the recovery time.
+// TestDatabaseBreaker checks that an outage opens the database's breaker, that /readyz shows it,
+// and that messages are still accepted. When the database is back, the breaker closes immediately
+// instead of after the recovery time.
 func TestDatabaseBreaker(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
@@ -42,13 +42,13 @@ func TestDatabaseBreaker(t *testing.T) {
 			c.CircuitBreaker = breaker.Settings{FailureThreshold: 3, Timeout: 10 * time.Second, RecoveryTime: time.Hour}
 		})
 		ledger := appliancetest.NewLedger()
-		loadWhile(ledger, n.Target(), 4, "breaker-", 1, func() {
-			appliancetest.Eventually(t, time.Minute, "messages are taken, and the store is up", func() bool {
+		runLoadDuring(ledger, n.Target(), 4, "breaker-", 1, func() {
+			appliancetest.Eventually(t, time.Minute, "messages are accepted, and the store is up", func() bool {
 				_, r := readiness(t, n)
 				return ledger.Count("202") > 20 && r.Checks["store"].Status == "ok"
 			})
 			pg.Kill()
-			appliancetest.Eventually(t, time.Minute, "the breaker opens", func() bool { return breakerOf(t, n, "database").State == "open" })
+			appliancetest.Eventually(t, time.Minute, "the breaker opens", func() bool { return mustBreakerStatus(t, n, "database").State == "open" })
 			var r struct {
 				Status string
 				Checks struct {
@@ -56,27 +56,28 @@ func TestDatabaseBreaker(t *testing.T) {
 				}
 			}
 			status, err := n.Target().Get("/readyz", &r)
-			must(t, "ask /readyz", err)
+			must(t, "get /readyz", err)
 			if got := r.Checks.Breakers["database"].State; status != http.StatusOK || r.Status != admin.StatusDegraded || got != "open" {
 				t.Errorf("/readyz: got %d %s and the breaker %q, want 200 degraded and open", status, r.Status, got)
 			}
 			before := ledger.Count("202")
 			appliancetest.Eventually(t, time.Minute, "messages are accepted meanwhile", func() bool { return ledger.Count("202") > before+50 })
 			pg.Start()
-			appliancetest.Eventually(t, time.Minute, "the breaker closes", func() bool { return breakerOf(t, n, "database").State == "closed" })
+			appliancetest.Eventually(t, time.Minute, "the breaker closes", func() bool { return mustBreakerStatus(t, n, "database").State == "closed" })
 		})
-		must(t, "the answers", checkOutcomes(ledger, "202"))
+		must(t, "check the responses", checkOutcomes(ledger, "202"))
 		appliancetest.WaitUntilDrained(t, n.Admin)
 		appliancetest.CheckNoneMissing(t, n.Admin)
-		must(t, "look up all", ledger.CheckLookups(n.Target(), ledger.Acked(), "stored"))
+		must(t, "look up all messages", ledger.CheckLookups(n.Target(), ledger.Acked(), "stored"))
 		must(t, "stop", n.Stop())
 	})
 }
 
-// TestADatabaseThatIsGivenUp: a configuration that has lost its database is refused, for nobody would
-// send what that has. Who means it says so. The group remembers that its breaker was open, and nobody
-// is warned of it any more.
-func TestADatabaseThatIsGivenUp(t *testing.T) {
+// TestSwitchFromDatabaseToEmbeddedStore checks that a node does not start if database.url was
+// removed from its configuration, because the messages in the database would never be sent. The
+// operator has to confirm the switch by creating an empty store. The Raft state still has the
+// database's breaker as open, but that no longer causes a warning.
+func TestSwitchFromDatabaseToEmbeddedStore(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithPostgres("postgres://127.0.0.1:1/none"), func(c *config.Config) { c.CircuitBreaker.FailureThreshold = 1 })
 		id := n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
@@ -89,77 +90,77 @@ func TestADatabaseThatIsGivenUp(t *testing.T) {
 			if err == nil {
 				a.Close()
 			}
-			t.Fatalf("start without the database: %v, want a refusal", err)
+			t.Fatalf("start without the database: got %v, want an error that names database.url", err)
 		}
-		_, err = recovery.Restore(t.Context(), c, recovery.RestoreOptions{Part: "store", Empty: true})
-		must(t, "begin a store", err)
+		_, err = recovery.Restore(t.Context(), c, recovery.RestoreOptions{Component: "store", Empty: true})
+		must(t, "create an empty store", err)
 		n = appliancetest.StartWithConfig(t, c)
 		n.WaitForStatus(id, "stored")
-		if b := breakerOf(t, n, "database"); b.State != "closed" {
-			t.Errorf("with the embedded store the breaker is %+v", b)
+		if b := mustBreakerStatus(t, n, "database"); b.State != "closed" {
+			t.Errorf("breaker with the embedded store: got %+v, want closed", b)
 		}
 		if _, r := readiness(t, n); r.Status != admin.StatusReady {
-			t.Errorf("with the embedded store: %+v", r)
+			t.Errorf("/readyz with the embedded store: got %+v, want ready", r)
 		}
 	})
 }
 
-// TestNoDatabaseNoBreaker: without a database there is nothing to hold back, and who tries
-// is told so. What was held before can be let go.
-func TestNoDatabaseNoBreaker(t *testing.T) {
+// TestDatabaseBreakerCannotBeForcedWithoutDatabase checks that forcing the database's breaker fails
+// on a node with the embedded store. Removing an earlier override is still allowed.
+func TestDatabaseBreakerCannotBeForcedWithoutDatabase(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
-		for _, position := range []string{"open", "close"} {
-			if b, err := n.Admin.ForceBreaker(t.Context(), "database", position); err == nil {
-				t.Errorf("%s: got %+v, want an error", position, b)
+		for _, action := range []string{"open", "close"} {
+			if b, err := n.Admin.ForceBreaker(t.Context(), "database", action); err == nil {
+				t.Errorf("%s: got %+v, want an error", action, b)
 			}
 		}
 		_, err := n.Admin.ForceBreaker(t.Context(), "database", "auto")
-		must(t, "set it to auto", err)
+		must(t, "return the breaker to automatic control", err)
 	})
 }
 
-// TestForcedBreaker: an operator holds the database's breaker open; nothing is
-// stored, all is accepted, and a restart does not forget it.
-func TestForcedBreaker(t *testing.T) {
+// TestForcedDatabaseBreakerSurvivesRestart forces the database's breaker open. Messages are
+// accepted but not stored, and the override persists across a restart.
+func TestForcedDatabaseBreakerSurvivesRestart(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
 		_, err := n.Admin.ForceBreaker(t.Context(), "database", "open")
-		must(t, "force it open", err)
+		must(t, "force the breaker open", err)
 		ledger := appliancetest.NewLedger()
-		submitSome := func(ref string) {
+		submit := func(ref string) {
 			if a := ledger.Submit(n.Target(), appliancetest.Submission{ClientRef: ref, Body: ref}); a.StatusCode != http.StatusAccepted {
 				t.Fatalf("submit: %+v", a)
 			}
 		}
-		submitSome("held-1")
+		submit("held-1")
 		n = n.Restart()
-		b := breakerOf(t, n, "database")
+		b := mustBreakerStatus(t, n, "database")
 		if b.State != "open" || b.Forced != "open" || b.ForcedBy == "" {
-			t.Fatalf("after a restart: got %+v, want it forced open by who did it", b)
+			t.Fatalf("after a restart: got %+v, want forced open, with the actor", b)
 		}
-		submitSome("held-2")
-		must(t, "look up what waits", ledger.CheckLookups(n.Target(), ledger.Acked(), "accepted"))
+		submit("held-2")
+		must(t, "look up the messages in the WAL", ledger.CheckLookups(n.Target(), ledger.Acked(), "accepted"))
 		_, err = n.Admin.ForceBreaker(t.Context(), "database", "auto")
-		must(t, "let it go", err)
+		must(t, "return the breaker to automatic control", err)
 		appliancetest.WaitUntilDrained(t, n.Admin)
-		must(t, "look up what is stored", ledger.CheckLookups(n.Target(), ledger.Acked(), "stored"))
+		must(t, "look up the stored messages", ledger.CheckLookups(n.Target(), ledger.Acked(), "stored"))
 		must(t, "stop", n.Stop())
 	})
 }
 
-// wantCalls checks how many calls a server has seen so far.
-func wantCalls(t *testing.T, when string, m *moody, want int) {
+// wantRequestCount checks how many requests the server has received so far.
+func wantRequestCount(t *testing.T, when string, server *flakyServer, want int) {
 	t.Helper()
-	if calls := m.seen(); calls != want {
-		t.Errorf("%s: the server has seen %d calls, want %d", when, calls, want)
+	if got := server.requestCount(); got != want {
+		t.Errorf("%s: the server has received %d requests, want %d", when, got, want)
 	}
 }
 
-// awaitView waits until an operator sees the message so: unlike clients he is answered by
-// a node that has no leader.
-func awaitView(t *testing.T, n *appliancetest.Node, id, what string, holds func(appliancetest.MessageView) bool) {
+// waitForMessageView waits until the message satisfies condition. It uses the admin API, which,
+// unlike the public API, responds on a node that has no leader.
+func waitForMessageView(t *testing.T, n *appliancetest.Node, id, description string, condition func(appliancetest.MessageView) bool) {
 	t.Helper()
 	var v appliancetest.MessageView
 	defer func() {
@@ -167,34 +168,34 @@ func awaitView(t *testing.T, n *appliancetest.Node, id, what string, holds func(
 			t.Logf("%s, last seen: %+v", id, v)
 		}
 	}()
-	appliancetest.Eventually(t, time.Minute, what, func() bool {
+	appliancetest.Eventually(t, time.Minute, description, func() bool {
 		text, err := n.Admin.Message(t.Context(), id)
-		must(t, "look a message up", err)
+		must(t, "look up the message", err)
 		v = appliancetest.MessageView{}
-		must(t, "read a message", json.Unmarshal(text, &v))
-		return holds(v)
+		must(t, "decode the message", json.Unmarshal(text, &v))
+		return condition(v)
 	})
 }
 
-func heldBack(v appliancetest.MessageView) bool {
+func isBlockedByBreaker(v appliancetest.MessageView) bool {
 	return v.Status == "queued" && v.HoldReason == "breaker_open"
 }
 
-// TestHeldBreakerOverRestarts: what waits behind a breaker that an operator holds open
-// waits on, however often the appliance is started.
-func TestHeldBreakerOverRestarts(t *testing.T) {
+// TestForcedBreakerBlocksDeliveryAcrossRestarts checks that messages behind a breaker that is
+// forced open stay queued, however often the node restarts.
+func TestForcedBreakerBlocksDeliveryAcrossRestarts(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		m := newMoody(t)
+		server := newFlakyServer(t)
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
 		_, err := n.Admin.ForceBreaker(t.Context(), "webhook", "open")
-		must(t, "hold it open", err)
+		must(t, "force the breaker open", err)
 		if _, r := readiness(t, n); r.Checks["breakers"].Breakers["webhook"].State != "open" || r.Checks["breakers"].Breakers["email"].State != "closed" {
-			t.Fatalf("/readyz has the breakers %+v, want that of webhook open and that of email closed", r.Checks["breakers"])
+			t.Fatalf("/readyz: got breakers %+v, want webhook open and email closed", r.Checks["breakers"])
 		}
 		var ids []string
 		submit := func() {
-			id := n.MustSubmit(map[string]any{"channel": "webhook", "to": m.URL + "/", "body": "b"})
-			awaitView(t, n, id, "a message is held back", heldBack)
+			id := n.MustSubmit(map[string]any{"channel": "webhook", "to": server.URL + "/", "body": "b"})
+			waitForMessageView(t, n, id, "the breaker blocks the message", isBlockedByBreaker)
 			ids = append(ids, id)
 		}
 		submit()
@@ -202,50 +203,52 @@ func TestHeldBreakerOverRestarts(t *testing.T) {
 			submit()
 			n = n.Restart()
 			submit()
-			wantCalls(t, "after a restart", m, 0)
+			wantRequestCount(t, "after a restart", server, 0)
 		}
 		_, err = n.Admin.ForceBreaker(t.Context(), "webhook", "auto")
-		must(t, "let it go", err)
+		must(t, "return the breaker to automatic control", err)
 		for _, id := range ids {
 			n.WaitForStatus(id, "delivered")
 		}
-		wantCalls(t, "in the end", m, len(ids))
+		wantRequestCount(t, "at the end", server, len(ids))
 	})
 }
 
-// TestClusterHeldBreakerAtAStart: a node that starts learns from the group how the breakers
-// stand before it sends anything. Where there is no group to ask, it goes by what it last
-// knew, and sends what may be sent.
-func TestClusterHeldBreakerAtAStart(t *testing.T) {
+// TestStartingNodeRespectsForcedBreaker checks that a starting node gets the breaker states from
+// the cluster before it sends anything. Without a quorum, it uses the last states that it knew and
+// sends on the channels that are not blocked.
+func TestStartingNodeRespectsForcedBreaker(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		m := newMoody(t)
-		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, withWhatsApp(t, freeWhatsApp(t, 1, nil)))
+		server := newFlakyServer(t)
+		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, withWhatsApp(t, newUnlimitedWhatsAppServer(t, 1, nil)))
 		node := c.Followers()[0]
-		// later submits a message that is due when the node is started again.
+		// schedule submits a message that becomes due while the node is stopped.
 		var due time.Time
-		later := func(order map[string]any) string {
+		schedule := func(fields map[string]any) string {
 			due = time.Now().Add(10 * time.Second)
-			order["send_at"] = due.UTC().Format(time.RFC3339Nano)
-			return c.Nodes[node].MustSubmit(order)
+			fields["send_at"] = due.UTC().Format(time.RFC3339Nano)
+			return c.Nodes[node].MustSubmit(fields)
 		}
-		call := func() map[string]any { return map[string]any{"channel": "webhook", "to": m.URL + "/", "body": "b"} }
+		newWebhook := func() map[string]any {
+			return map[string]any{"channel": "webhook", "to": server.URL + "/", "body": "b"}
+		}
 
-		first := later(call())
+		first := schedule(newWebhook())
 		c.Stop(node)
 		_, err := c.Nodes[c.Leader()].Admin.ForceBreaker(t.Context(), "webhook", "open")
-		must(t, "hold it open while the node is away", err)
+		must(t, "force the breaker open while the node is stopped", err)
 		time.Sleep(time.Until(due))
 		c.Start(node)
-		awaitView(t, c.Nodes[node], first, "a message that came due meanwhile is held back", heldBack)
+		waitForMessageView(t, c.Nodes[node], first, "the breaker blocks a message that became due meanwhile", isBlockedByBreaker)
 
-		second, free := later(call()), later(text(number(1)))
+		second, unblocked := schedule(newWebhook()), schedule(whatsAppTo(phoneNumber(1)))
 		for _, n := range []uint16{1, 2, 3} {
 			c.Stop(n)
 		}
 		time.Sleep(time.Until(due))
 		c.Launch(node)
-		awaitView(t, c.Nodes[node], second, "without a quorum a message is held back", heldBack)
-		awaitView(t, c.Nodes[node], free, "without a quorum the node sends by another channel", func(v appliancetest.MessageView) bool { return v.Status == "sent" })
+		waitForMessageView(t, c.Nodes[node], second, "without a quorum the breaker blocks the message", isBlockedByBreaker)
+		waitForMessageView(t, c.Nodes[node], unblocked, "without a quorum the node sends on another channel", func(v appliancetest.MessageView) bool { return v.Status == "sent" })
 
 		for n := range uint16(3) {
 			if n+1 != node {
@@ -253,9 +256,9 @@ func TestClusterHeldBreakerAtAStart(t *testing.T) {
 			}
 		}
 		c.WaitForKey(c.APIKey)
-		wantCalls(t, "before it is let go", m, 0)
+		wantRequestCount(t, "while the breaker is forced open", server, 0)
 		_, err = c.Nodes[node].Admin.ForceBreaker(t.Context(), "webhook", "auto")
-		must(t, "let it go", err)
+		must(t, "return the breaker to automatic control", err)
 		c.Nodes[node].WaitForStatus(first, "delivered")
 		c.Nodes[node].WaitForStatus(second, "delivered")
 	})

@@ -17,54 +17,55 @@ import (
 	"forebay/sink/sinktest/freeport"
 )
 
-// TestAccountMovesToAnotherCell follows the manual: while an account sends, its programs get the key of another
-// cell. Each message that was accepted arrives, once.
+// TestAccountMovesToAnotherCell follows the manual: while an account is sending, its clients switch
+// to an API key of another cell (an independent cluster). Each accepted message is delivered
+// exactly once.
 func TestAccountMovesToAnotherCell(t *testing.T) {
 	t.Parallel()
-	local := func(c *config.Config) {
+	allowLoopback := func(c *config.Config) {
 		c.Channels.Webhook.AllowCIDRs, c.Channels.Webhook.AllowHTTP = []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}, true
 	}
-	cells, secrets := []*appliancetest.Node{appliancetest.Start(t, local), appliancetest.Start(t, local)}, []string(nil)
+	cells, secrets := []*appliancetest.Node{appliancetest.Start(t, allowLoopback), appliancetest.Start(t, allowLoopback)}, []string(nil)
 	for _, cell := range cells {
 		secret, err := cell.Admin.WebhookSecret(t.Context(), "acme")
 		must(t, "read the secret", err)
 		secrets = append(secrets, secret.Secret)
 	}
-	hooks := sinktest.NewWebhookReceiver(t, false, nil, secrets...)
-	lines, address := filepath.Join(t.TempDir(), "cells.map"), freeport.Address(t)
-	must(t, "write the map", os.WriteFile(lines, []byte(strings.Split(cells[1].APIKey, "_")[2]+" cell2\n"), 0o644))
-	url := startProxy(t, address, shownFile(t, "scaling.md", "haproxy", "/etc/haproxy/cells.map", lines, "bind :80", "bind "+address,
+	webhooks := sinktest.NewWebhookReceiver(t, false, nil, secrets...)
+	mapFile, address := filepath.Join(t.TempDir(), "cells.map"), freeport.Address(t)
+	must(t, "write the map", os.WriteFile(mapFile, []byte(strings.Split(cells[1].APIKey, "_")[2]+" cell2\n"), 0o644))
+	url := startProxy(t, address, configFromManual(t, "scaling.md", "haproxy", "/etc/haproxy/cells.map", mapFile, "bind :80", "bind "+address,
 		"10.0.1.1:8080", cells[0].Addr().String(), "10.0.2.1:8080", cells[1].Addr().String()), "haproxy", "-db", "-f")
-	appliancetest.Eventually(t, time.Minute, "the other cell answers", func() bool {
+	appliancetest.Eventually(t, time.Minute, "the second cell responds", func() bool {
 		var limits any
 		status, err := appliancetest.Target{URL: url, APIKey: cells[1].APIKey, Client: http.DefaultClient}.Get("/v1/limits", &limits)
 		return err == nil && status == http.StatusOK
 	})
-	of := map[string]*appliancetest.Node{} // by message
+	cellByID := map[string]*appliancetest.Node{} // by message ID
 	for i := range 40 {
 		cell := cells[0]
-		if i >= 20 && i%2 == 0 || i >= 30 { // one program after the other has the new key
+		if i >= 20 && i%2 == 0 || i >= 30 { // the clients switch to the new key one by one
 			cell = cells[1]
 		}
 		client := appliancetest.Target{URL: url, APIKey: cell.APIKey, Client: http.DefaultClient}
-		id := client.TrySubmit(map[string]any{"channel": "webhook", "to": hooks.URL() + "/x", "body": "x"})
+		id := client.TrySubmit(map[string]any{"channel": "webhook", "to": webhooks.URL() + "/x", "body": "x"})
 		if id == "" {
 			t.Fatalf("message %d was not accepted", i)
 		}
-		of[id] = cell
-		if here, _ := cell.Get("/v1/messages/" + id); here != http.StatusOK {
-			t.Errorf("message %d is not in the cell of its key: %d", i, here)
+		cellByID[id] = cell
+		if status, _ := cell.Get("/v1/messages/" + id); status != http.StatusOK {
+			t.Errorf("message %d is not in the cell of its key: %d", i, status)
 		}
 	}
-	for id, cell := range of {
+	for id, cell := range cellByID {
 		cell.WaitForStatus(id, "delivered")
 	}
 	for _, cell := range cells {
 		appliancetest.CheckNoneMissing(t, cell.Admin)
 	}
-	for id := range of {
-		if n := hooks.TimesAccepted(id); n != 1 {
-			t.Errorf("message %s arrived %d times", id, n)
+	for id := range cellByID {
+		if n := webhooks.TimesAccepted(id); n != 1 {
+			t.Errorf("message %s was delivered %d times, want once", id, n)
 		}
 	}
 }

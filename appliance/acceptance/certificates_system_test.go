@@ -19,26 +19,26 @@ func TestAccessLogOnTheFastPath(t *testing.T) {
 	testAccessLog(t)
 }
 
-// TestRenewedCertificateTakesEffect: a node notices by itself that the files of its certificate
+// TestRenewedCertificateTakesEffect checks that a node notices by itself that its certificate files
 // have been replaced. TestReloadCertificate checks what clients see during the change.
 func TestRenewedCertificateTakesEffect(t *testing.T) {
 	t.Parallel()
-	cert, key := selfSigned(t, time.Hour)
-	nextCert, nextKey := selfSigned(t, time.Hour)
+	cert, key := writeSelfSignedCert(t, time.Hour)
+	nextCert, nextKey := writeSelfSignedCert(t, time.Hour)
 	file := appliancetest.NewConfigFile(t, "")
 	n := appliancetest.StartFromFile(t, file, nil)
 	clients := newTLSClients(t, n, cert, nextCert)
-	awaitCertificate := func(what string) {
+	waitForCertificate := func(description string) {
 		t.Helper()
-		want := derOf(t, cert)
-		appliancetest.Eventually(t, time.Minute, "the API presents "+what, func() bool {
-			status, shown, _ := clients.submit(clients.fresh)
-			return status == http.StatusAccepted && bytes.Equal(shown, want)
+		want := readCertificateDER(t, cert)
+		appliancetest.Eventually(t, time.Minute, "the API presents "+description, func() bool {
+			status, presented, _ := clients.submit(clients.fresh)
+			return status == http.StatusAccepted && bytes.Equal(presented, want)
 		})
 	}
 	file.Write(fmt.Sprintf("http: {tls_cert_file: %q, tls_key_file: %q}\n", cert, key))
-	awaitCertificate("the first certificate")
+	waitForCertificate("the first certificate")
 	must(t, "replace the key", os.Rename(nextKey, key))
 	must(t, "replace the certificate", os.Rename(nextCert, cert))
-	awaitCertificate("the renewed certificate")
+	waitForCertificate("the renewed certificate")
 }

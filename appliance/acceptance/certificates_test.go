@@ -25,11 +25,11 @@ import (
 	"forebay/appliance/testenv/sim"
 )
 
-// tlsClients are clients of a public API that speaks TLS: one that connects anew
-// for each request, and one that keeps its connection.
+// tlsClients holds two HTTPS clients of the public API: fresh opens a new connection for each
+// request, and keepAlive reuses its connection.
 type tlsClients struct {
-	url, key    string
-	fresh, kept *http.Client
+	url, key         string
+	fresh, keepAlive *http.Client
 }
 
 func newTLSClients(t *testing.T, n *appliancetest.Node, certificates ...string) *tlsClients {
@@ -40,16 +40,16 @@ func newTLSClients(t *testing.T, n *appliancetest.Node, certificates ...string) 
 		must(t, "read a certificate", err)
 		trusted.AppendCertsFromPEM(text)
 	}
-	transport := func(anew bool) *http.Client {
-		return &http.Client{Timeout: 20 * time.Second, Transport: &http.Transport{DialContext: sim.Dialer(t), DisableKeepAlives: anew, TLSClientConfig: &tls.Config{RootCAs: trusted, ServerName: "localhost"}}}
+	newClient := func(disableKeepAlives bool) *http.Client {
+		return &http.Client{Timeout: 20 * time.Second, Transport: &http.Transport{DialContext: sim.Dialer(t), DisableKeepAlives: disableKeepAlives, TLSClientConfig: &tls.Config{RootCAs: trusted, ServerName: "localhost"}}}
 	}
-	c := &tlsClients{"https://" + n.Addr().String(), n.APIKey, transport(true), transport(false)}
-	t.Cleanup(c.kept.CloseIdleConnections)
+	c := &tlsClients{"https://" + n.Addr().String(), n.APIKey, newClient(true), newClient(false)}
+	t.Cleanup(c.keepAlive.CloseIdleConnections)
 	return c
 }
 
-// submit returns the status and the certificate that was shown.
-func (c *tlsClients) submit(client *http.Client) (status int, shown []byte, err error) {
+// submit sends a message and returns the response status and the server's certificate in DER form.
+func (c *tlsClients) submit(client *http.Client) (status int, presented []byte, err error) {
 	req, err := http.NewRequest("POST", c.url+"/v1/messages", strings.NewReader(`{"channel":"archive","body":"b"}`))
 	if err != nil {
 		return 0, nil, err
@@ -61,11 +61,11 @@ func (c *tlsClients) submit(client *http.Client) (status int, shown []byte, err 
 		return 0, nil, err
 	}
 	defer resp.Body.Close()
-	_, err = io.Copy(io.Discard, resp.Body) // else the connection is not kept
+	_, err = io.Copy(io.Discard, resp.Body) // otherwise the connection is not reused
 	return resp.StatusCode, resp.TLS.PeerCertificates[0].Raw, err
 }
 
-func derOf(t *testing.T, name string) []byte {
+func readCertificateDER(t *testing.T, name string) []byte {
 	t.Helper()
 	text, err := os.ReadFile(name)
 	must(t, "read a certificate", err)
@@ -73,42 +73,42 @@ func derOf(t *testing.T, name string) []byte {
 	return block.Bytes
 }
 
-// TestReloadCertificate: the public API goes from plain HTTP to TLS, and from one
-// certificate to the next, while clients send: each request is taken, a new
-// connection sees the new certificate, one that is kept goes on. A pair that does
-// not fit is refused with the line, and the old certificate stays.
+// TestReloadCertificate switches the public API from plain HTTP to TLS, and then to a new
+// certificate while clients are sending. Every request is accepted, new connections get the new
+// certificate, and an existing connection keeps working. A key that does not match the certificate
+// is rejected with the line number, and the old certificate stays in use.
 func TestReloadCertificate(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		cert, key := selfSigned(t, time.Hour)
-		nextCert, nextKey := selfSigned(t, time.Hour)
-		first, second := derOf(t, cert), derOf(t, nextCert)
+		cert, key := writeSelfSignedCert(t, time.Hour)
+		nextCert, nextKey := writeSelfSignedCert(t, time.Hour)
+		first, second := readCertificateDER(t, cert), readCertificateDER(t, nextCert)
 		f := appliancetest.NewConfigFile(t, "")
 		n := appliancetest.StartFromFile(t, f, nil)
 		c := newTLSClients(t, n, cert, nextCert)
 		if _, _, err := c.submit(c.fresh); err == nil {
-			t.Fatal("TLS before there is a certificate")
+			t.Fatal("a TLS request succeeded before a certificate was configured")
 		}
 		text := fmt.Sprintf("http:\n  tls_cert_file: %q\n  tls_key_file: %q\n", cert, key)
 		f.Write(text)
 		n.ReloadConfig()
-		if status, shown, err := c.submit(c.fresh); status != http.StatusAccepted || !bytes.Equal(shown, first) {
-			t.Fatalf("the first request over TLS: %d %v, with the first certificate: %v", status, err, bytes.Equal(shown, first))
+		if status, presented, err := c.submit(c.fresh); status != http.StatusAccepted || !bytes.Equal(presented, first) {
+			t.Fatalf("the first request over TLS: %d %v, with the first certificate: %v", status, err, bytes.Equal(presented, first))
 		}
-		if status, _, err := c.submit(c.kept); status != http.StatusAccepted {
-			t.Fatalf("on a connection to keep: %d %v", status, err)
+		if status, _, err := c.submit(c.keepAlive); status != http.StatusAccepted {
+			t.Fatalf("request on the keep-alive connection: %d %v", status, err)
 		}
 
 		ctx, stop := context.WithCancel(t.Context())
-		var senders sync.WaitGroup
-		var mu sync.Mutex // guards what follows
+		var clients sync.WaitGroup
+		var mu sync.Mutex // guards failed and sent
 		var failed []string
 		sent := map[string]int{} // by certificate
 		for range 4 {
-			senders.Go(func() {
+			clients.Go(func() {
 				for ; ctx.Err() == nil; time.Sleep(20 * time.Millisecond) {
-					status, shown, err := c.submit(c.fresh)
+					status, presented, err := c.submit(c.fresh)
 					mu.Lock()
-					sent[string(shown)]++
+					sent[string(presented)]++
 					if status != http.StatusAccepted {
 						failed = append(failed, fmt.Sprint(status, " ", err))
 					}
@@ -121,84 +121,85 @@ func TestReloadCertificate(t *testing.T) {
 			defer mu.Unlock()
 			return sent[string(certificate)]
 		}
-		appliancetest.Eventually(t, time.Minute, "requests with the first certificate", func() bool { return count(first) > 20 })
-		// As a tool that renews it does: the key and the certificate, one after the other.
+		appliancetest.Eventually(t, time.Minute, "requests have succeeded with the first certificate", func() bool { return count(first) > 20 })
+		// Replace the key and then the certificate, as a renewal tool does.
 		must(t, "replace the key", os.Rename(nextKey, key))
 		must(t, "replace the certificate", os.Rename(nextCert, cert))
 		n.ReloadConfig()
-		appliancetest.Eventually(t, time.Minute, "requests with the second certificate", func() bool { return count(second) > 20 })
+		appliancetest.Eventually(t, time.Minute, "requests have succeeded with the second certificate", func() bool { return count(second) > 20 })
 		stop()
-		senders.Wait()
+		clients.Wait()
 		if len(failed) > 0 {
-			t.Errorf("%d of %d requests failed, as %q", len(failed), count(first)+count(second), failed[0])
+			t.Errorf("%d of %d requests failed, the first with %q", len(failed), count(first)+count(second), failed[0])
 		}
 		t.Logf("%d requests with the first certificate, %d with the second, %d failed", count(first), count(second), len(failed))
-		if status, shown, err := c.submit(c.kept); status != http.StatusAccepted || !bytes.Equal(shown, first) {
-			t.Errorf("the connection that was kept: %d %v, a new one: %v", status, err, !bytes.Equal(shown, first))
+		if status, presented, err := c.submit(c.keepAlive); status != http.StatusAccepted || !bytes.Equal(presented, first) {
+			t.Errorf("request on the keep-alive connection: %d %v, reconnected: %v", status, err, !bytes.Equal(presented, first))
 		}
 
-		_, stranger := selfSigned(t, time.Hour)
-		f.Write(strings.Replace(text, key, stranger, 1))
+		_, mismatchedKey := writeSelfSignedCert(t, time.Hour)
+		f.Write(strings.Replace(text, key, mismatchedKey, 1))
 		r := n.ReloadConfig()
 		if r.Outcome != reload.OutcomeRejected || len(r.Rejected) != 1 || r.Rejected[0].Location != f.Path+":4" || r.Rejected[0].Key != "http.tls_cert_file" || !strings.Contains(r.Rejected[0].Message, "private key does not match public key") {
-			t.Errorf("a key of another certificate: %+v", r)
+			t.Errorf("reload with a mismatched key: got %+v, want it rejected", r)
 		}
-		if status, shown, err := c.submit(c.fresh); status != http.StatusAccepted || !bytes.Equal(shown, second) {
-			t.Errorf("after a refused pair: %d %v, the second certificate: %v", status, err, bytes.Equal(shown, second))
+		if status, presented, err := c.submit(c.fresh); status != http.StatusAccepted || !bytes.Equal(presented, second) {
+			t.Errorf("after the rejected reload: %d %v, with the second certificate: %v", status, err, bytes.Equal(presented, second))
 		}
 	})
 }
 
-// TestReloadAdminToken: the token changes with its file; the old one is refused
-// from then on. An empty file changes nothing.
+// TestReloadAdminToken checks that the admin token changes with its file and that the old token is
+// rejected afterward. An empty file changes nothing.
 func TestReloadAdminToken(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		token := filepath.Join(t.TempDir(), "token")
 		must(t, "write the token", os.WriteFile(token, []byte("correct-horse\n"), 0o600))
 		f := appliancetest.NewConfigFile(t, fmt.Sprintf("http: {admin_token_file: %q}\n", token))
 		n := appliancetest.StartFromFile(t, f, nil)
-		asks := func(token string) int {
+		statusOf := func(token string) int {
 			req, err := http.NewRequest("GET", n.OpsURL+"/admin/v1/accounts", nil)
-			must(t, "make a request", err)
+			must(t, "create a request", err)
 			req.Header.Set("Authorization", "Bearer "+token)
 			resp, err := n.Client.Do(req)
-			must(t, "ask", err)
+			must(t, "send the request", err)
 			resp.Body.Close()
 			return resp.StatusCode
 		}
-		if asks("correct-horse") != http.StatusOK || asks("battery-staple") != http.StatusUnauthorized {
-			t.Fatalf("at first: %d, and %d with another", asks("correct-horse"), asks("battery-staple"))
+		if statusOf("correct-horse") != http.StatusOK || statusOf("battery-staple") != http.StatusUnauthorized {
+			t.Fatalf("before the change: got %d with the right token and %d with a wrong one", statusOf("correct-horse"), statusOf("battery-staple"))
 		}
-		must(t, "write another", os.WriteFile(token, []byte("battery-staple\n"), 0o600))
+		must(t, "write a new token", os.WriteFile(token, []byte("battery-staple\n"), 0o600))
 		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied || len(r.Applied) != 1 || strings.Contains(fmt.Sprint(r), "staple") {
 			t.Errorf("reload: %+v", r)
 		}
-		if asks("correct-horse") != http.StatusUnauthorized || asks("battery-staple") != http.StatusOK {
-			t.Errorf("after the change: %d with the old one, %d with the new one", asks("correct-horse"), asks("battery-staple"))
+		if statusOf("correct-horse") != http.StatusUnauthorized || statusOf("battery-staple") != http.StatusOK {
+			t.Errorf("after the change: got %d with the old token and %d with the new one", statusOf("correct-horse"), statusOf("battery-staple"))
 		}
-		// An empty file is a mistake, not an open door and not a locked one.
+		// An empty file is a mistake. It must neither disable authentication nor lock operators
+		// out.
 		must(t, "empty the file", os.WriteFile(token, nil, 0o600))
-		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeRejected || !strings.Contains(r.Rejected[0].Message, "is empty; write the secret into it") {
+		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeRejected || !strings.Contains(r.Rejected[0].Message, "is empty; it must contain the secret") {
 			t.Errorf("reload of an empty file: %+v", r)
 		}
-		if got := asks("battery-staple"); got != http.StatusOK {
-			t.Errorf("after a refused change: %d", got)
+		if got := statusOf("battery-staple"); got != http.StatusOK {
+			t.Errorf("after the rejected reload: got %d, want 200", got)
 		}
 		f.Write("")
 		n.ReloadConfig()
-		if got := asks("battery-staple"); got != http.StatusForbidden {
-			t.Errorf("without a token there is no administration over TCP: %d", got)
+		if got := statusOf("battery-staple"); got != http.StatusForbidden {
+			t.Errorf("admin API over TCP without a configured token: got %d, want 403", got)
 		}
 	})
 }
 
-// TestOperatorsOverTLS: the operators' listener gets a certificate and a token that may only
-// read while it runs. By that a Prometheus reads the metrics, under whichever name.
-func TestOperatorsOverTLS(t *testing.T) {
+// TestOperationsPortOverTLS gives the operations listener of a running node a certificate and a
+// metrics token. With that token, Prometheus can read the metrics under any host name.
+func TestOperationsPortOverTLS(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		f := appliancetest.NewConfigFile(t, "")
 		n := appliancetest.StartFromFile(t, f, nil)
-		cert, key := selfSigned(t, time.Hour)
+		cert, key := writeSelfSignedCert(t, time.Hour)
 		token := filepath.Join(t.TempDir(), "token")
 		must(t, "write the token", os.WriteFile(token, []byte("reads\n"), 0o600))
 		f.Write(fmt.Sprintf("http: {ops_tls_cert_file: %q, ops_tls_key_file: %q, metrics_token_file: %q}\n", cert, key, token))
@@ -206,55 +207,55 @@ func TestOperatorsOverTLS(t *testing.T) {
 			t.Fatalf("reload: %+v", r)
 		}
 		client := newTLSClients(t, n, cert).fresh
-		asks := func(path, host, token string) int {
+		statusOf := func(path, host, token string) int {
 			req, err := http.NewRequest(http.MethodGet, "https://"+n.OpsAddr().String()+path, nil)
-			must(t, "make a request", err)
+			must(t, "create a request", err)
 			req.Host = host
 			if token != "" {
 				req.Header.Set("Authorization", "Bearer "+token)
 			}
 			resp, err := client.Do(req)
-			must(t, "ask over TLS", err)
+			must(t, "send the request over TLS", err)
 			resp.Body.Close()
 			return resp.StatusCode
 		}
-		for _, ask := range []struct {
+		for _, test := range []struct {
 			path, host, token string
 			want              int
 		}{{"/metrics", "forebay.monitoring.svc", "reads", 200}, {"/", "forebay.monitoring.svc", "reads", 200}, {"/status.json", "localhost", "", 200},
 			{"/metrics", "forebay.monitoring.svc", "", 401}, {"/admin/v1/accounts", "localhost", "reads", 403}} {
-			if got := asks(ask.path, ask.host, ask.token); got != ask.want {
-				t.Errorf("%s at %s with the token %q: %d, want %d", ask.path, ask.host, ask.token, got, ask.want)
+			if got := statusOf(test.path, test.host, test.token); got != test.want {
+				t.Errorf("%s at %s with the token %q: got %d, want %d", test.path, test.host, test.token, got, test.want)
 			}
 		}
 		resp, err := n.Client.Get(n.OpsURL + "/metrics")
-		must(t, "ask without TLS", err)
+		must(t, "send the request without TLS", err)
 		resp.Body.Close()
 		if resp.StatusCode != http.StatusBadRequest {
-			t.Errorf("without TLS: %d", resp.StatusCode)
+			t.Errorf("without TLS: got %d, want 400", resp.StatusCode)
 		}
 	})
 }
 
-// lines is a log that can be read while it is written.
-type lines struct {
+// jsonLogBuffer collects JSON log output. It can be read while it is being written.
+type jsonLogBuffer struct {
 	mu   sync.Mutex // guards text
 	text bytes.Buffer
 }
 
-func (l *lines) Write(p []byte) (int, error) {
+func (l *jsonLogBuffer) Write(p []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.text.Write(p)
 }
 
-// requests are the lines of the access log.
-func (l *lines) requests(t *testing.T) (list []map[string]any) {
+// accessLogEntries returns the decoded access log lines.
+func (l *jsonLogBuffer) accessLogEntries(t *testing.T) (list []map[string]any) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for line := range strings.Lines(l.text.String()) {
 		fields := map[string]any{}
-		must(t, "read a line of the log", json.Unmarshal([]byte(line), &fields))
+		must(t, "decode a log line", json.Unmarshal([]byte(line), &fields))
 		if fields["msg"] == "request" {
 			list = append(list, fields)
 		}
@@ -262,12 +263,12 @@ func (l *lines) requests(t *testing.T) (list []map[string]any) {
 	return list
 }
 
-// TestAccessLog: nothing is logged until the access log is switched on, and then one line a
-// request, with the client's address from a proxy that is trusted.
+// TestAccessLog checks that requests are logged only while the access log is enabled, one line
+// each. The client address comes from X-Forwarded-For only if the proxy is trusted.
 func TestAccessLog(t *testing.T) { simulate(t, testAccessLog) }
 
 func testAccessLog(t *testing.T) {
-	var log lines
+	var log jsonLogBuffer
 	f := appliancetest.NewConfigFile(t, "")
 	n := appliancetest.StartFromFile(t, f, func(o *appliance.Options) {
 		o.DisableFileWatch, o.Logger = true, slog.New(slog.NewJSONHandler(&log, nil))
@@ -275,8 +276,8 @@ func testAccessLog(t *testing.T) {
 	header := map[string]string{"Authorization": "Bearer " + n.APIKey, "Content-Type": "application/json", "X-Forwarded-For": "1.1.1.1, 198.51.100.7"}
 	send := func() {
 		t.Helper()
-		req, err := http.NewRequest(http.MethodPost, n.URL+"/v1/messages", strings.NewReader(storeBody))
-		must(t, "make a request", err)
+		req, err := http.NewRequest(http.MethodPost, n.URL+"/v1/messages", strings.NewReader(archiveMessageJSON))
+		must(t, "create a request", err)
 		for name, value := range header {
 			req.Header.Set(name, value)
 		}
@@ -294,18 +295,18 @@ func testAccessLog(t *testing.T) {
 	f.Write("http: {access_log: true, trusted_proxies: [127.0.0.0/8]}\n")
 	n.ReloadConfig()
 	send()
-	header["Prefer"] = "wait=1" // by net/http
+	header["Prefer"] = "wait=1" // forces the net/http path
 	send()
 	f.Write("")
 	n.ReloadConfig()
 	send()
-	got := log.requests(t)
+	got := log.accessLogEntries(t)
 	if len(got) != 3 {
-		t.Fatalf("%d lines, want 3: %v", len(got), got)
+		t.Fatalf("got %d access log lines, want 3: %v", len(got), got)
 	}
 	for i, client := range []string{"127.0.0.1", "198.51.100.7", "198.51.100.7"} {
 		if l := got[i]; l["client"] != client || l["method"] != "POST" || l["path"] != "/v1/messages" || l["account"] != "acme" || l["status"] == nil || l["request_id"] == nil || l["duration"] == nil {
-			t.Errorf("line %d: %v, want the client %s", i+1, l, client)
+			t.Errorf("line %d: got %v, want client %s", i+1, l, client)
 		}
 	}
 }

@@ -17,69 +17,70 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// TestMailToARealServer sends the whole way to exim4, over STARTTLS and with a
-// login: mails lie on its disk, each once, over a few connections, with the same
-// Message-ID however often they were tried; a recipient that it does not know is
-// tried again; a password that it does not take stops the channel, and costs no attempt.
-func TestMailToARealServer(t *testing.T) {
+// TestEmailThroughExim sends email to a real Exim server, with STARTTLS and authentication. Each
+// email is stored on the server exactly once, over few connections, with the same Message-ID on
+// every attempt. An unknown recipient is retried. A rejected password stops the channel without
+// using up an attempt.
+func TestEmailThroughExim(t *testing.T) {
 	t.Parallel()
 	server := sinktest.StartExim(t)
 	certificate, err := tls.LoadX509KeyPair(server.CertFile, strings.Replace(server.CertFile, "cert.pem", "key.pem", 1))
 	must(t, "read the certificate", err)
-	box := sinktest.NewIMAPServer(t, certificate)
+	mailbox := sinktest.NewIMAPServer(t, certificate)
 	password := filepath.Join(t.TempDir(), "password")
-	write := func(text string) { must(t, "write the password", os.WriteFile(password, []byte(text+"\n"), 0o600)) }
-	write("wrong")
+	writePassword := func(text string) { must(t, "write the password", os.WriteFile(password, []byte(text+"\n"), 0o600)) }
+	writePassword("wrong")
 	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), "SSL_CERT_FILE="+server.CertFile, "FOREBAY_RATE_LIMITING_ENABLED=false",
 		"FOREBAY_CHANNELS_EMAIL_ENABLED=true", "FOREBAY_CHANNELS_EMAIL_HOST=127.0.0.1", fmt.Sprint("FOREBAY_CHANNELS_EMAIL_PORT=", server.Port),
 		"FOREBAY_CHANNELS_EMAIL_USERNAME="+sinktest.SMTPUser, "FOREBAY_CHANNELS_EMAIL_PASSWORD_FILE="+password, "FOREBAY_CHANNELS_EMAIL_FROM=Forebay <noreply@mail.example.org>",
-		"FOREBAY_CHANNELS_EMAIL_IMAP_ADDRESS="+box.Address, "FOREBAY_CHANNELS_EMAIL_CONNECTIONS=2", "FOREBAY_DELIVERY_BASE_DELAY=50ms", "FOREBAY_DELIVERY_MAX_DELAY=200ms")
+		"FOREBAY_CHANNELS_EMAIL_IMAP_ADDRESS="+mailbox.Address, "FOREBAY_CHANNELS_EMAIL_CONNECTIONS=2", "FOREBAY_DELIVERY_BASE_DELAY=50ms", "FOREBAY_DELIVERY_MAX_DELAY=200ms")
 	n := p.AsNode()
-	mail := func(to string, more map[string]any) string {
-		order := map[string]any{"channel": "email", "to": to, "subject": "Größe", "body": "Grüße\n.\nFrom x"}
-		for key, value := range more {
-			order[key] = value
+	sendEmail := func(to string, extra map[string]any) string {
+		fields := map[string]any{"channel": "email", "to": to, "subject": "Größe", "body": "Grüße\n.\nFrom x"}
+		for key, value := range extra {
+			fields[key] = value
 		}
-		return n.MustSubmit(order)
+		return n.MustSubmit(fields)
 	}
-	first := mail("first@example.org", nil)
-	appliancetest.Eventually(t, time.Minute, "a refused password stops the channel", func() bool { return n.GetMessage(first).HoldReason == "channel_stopped" })
+	first := sendEmail("first@example.org", nil)
+	appliancetest.Eventually(t, time.Minute, "a rejected password stops the channel", func() bool { return n.GetMessage(first).HoldReason == "channel_stopped" })
 	if v := n.GetMessage(first); len(v.Attempts) != 0 {
-		t.Errorf("a refused password cost an attempt: %+v", v)
+		t.Errorf("a rejected password used up an attempt: %+v", v)
 	}
-	appliancetest.Eventually(t, time.Minute, "it is said that the mailbox can't be read", func() bool {
+	appliancetest.Eventually(t, time.Minute, "the status reports that the mailbox is unreadable", func() bool {
 		s, err := p.Admin().Status(t.Context())
 		return err == nil && slices.ContainsFunc(s.Channels, func(c dispatch.ChannelStats) bool { return c.Name == "email" && c.MailboxError != "" })
 	})
-	write(sinktest.SMTPPassword)
+	writePassword(sinktest.SMTPPassword)
 	p.Kill()
 	p.Spawn()
 	p.WaitUntilReady(time.Minute)
 	n.WaitForStatus(first, "sent")
 
-	later := mail("later@example.org", nil) // 450 4.2.1 until the server is open
-	ids := []string{first, later}
+	deferred := sendEmail("later@example.org", nil) // 450 4.2.1 until AcceptDeferredRecipient is called
+	ids := []string{first, deferred}
 	for i := range 18 {
-		more := map[string]any{"html": "<p>Grüße</p>"}
+		extra := map[string]any{"html": "<p>Grüße</p>"}
 		if i == 0 {
-			more["headers"] = map[string]string{"List-Unsubscribe": "<https://example.org/off?u=1>", "List-Unsubscribe-Post": "List-Unsubscribe=One-Click"}
+			extra["headers"] = map[string]string{"List-Unsubscribe": "<https://example.org/off?u=1>", "List-Unsubscribe-Post": "List-Unsubscribe=One-Click"}
 		}
-		ids = append(ids, mail(fmt.Sprintf("a%d@example.org", i), more))
+		ids = append(ids, sendEmail(fmt.Sprintf("a%d@example.org", i), extra))
 	}
-	nobody := mail("nobody@example.org", nil) // a bare 550
-	appliancetest.Eventually(t, time.Minute, "the recipient that is not there is refused", func() bool { return len(n.GetMessage(nobody).Attempts) > 0 })
-	ids = append(ids, mail("last@example.org", map[string]any{"html": "<p>Grüße</p>"})) // whose success tells that the server is well
-	appliancetest.Eventually(t, time.Minute, "a deferred mail is tried again", func() bool { return len(n.GetMessage(later).Attempts) > 2 })
+	unknownRecipient := sendEmail("nobody@example.org", nil) // 550 without an enhanced status code
+	appliancetest.Eventually(t, time.Minute, "the unknown recipient is rejected", func() bool { return len(n.GetMessage(unknownRecipient).Attempts) > 0 })
+	// This success shows that the server is healthy.
+	ids = append(ids, sendEmail("last@example.org", map[string]any{"html": "<p>Grüße</p>"}))
+	appliancetest.Eventually(t, time.Minute, "the deferred email is retried", func() bool { return len(n.GetMessage(deferred).Attempts) > 2 })
 	server.AcceptDeferredRecipient(t)
 	for _, id := range ids {
 		v := n.WaitForStatus(id, "sent")
 		if v.ProviderID == "" {
-			t.Errorf("%s: the server's own id is not kept: %+v", id, v)
+			t.Errorf("%s has no provider ID: %+v", id, v)
 		}
 	}
-	// It is tried twice more, a minute apart, until it is its own fault.
-	if v := n.GetMessage(nobody); v.Status != "queued" || v.Attempts[0].Outcome != "unclassified_failure" || v.Error.Code != "invalid_recipient" || v.Error.ChannelCode != "550" {
-		t.Errorf("a recipient that is not there: %+v", v)
+	// The message gets two more attempts, a minute apart, before the failure counts as permanent.
+	if v := n.GetMessage(unknownRecipient); v.Status != "queued" || v.Attempts[0].Outcome != "unclassified_failure" || v.Error.Code != "invalid_recipient" || v.Error.ChannelCode != "550" {
+		t.Errorf("unknown recipient: got %+v, want it queued after an unclassified failure", v)
 	}
 	texts := server.WaitForEmails(t, len(ids))
 	for i, id := range ids {
@@ -93,35 +94,35 @@ func TestMailToARealServer(t *testing.T) {
 				t.Errorf("%s: one-click unsubscribe %v", id, has)
 			}
 			if !strings.Contains(text, "with esmtpsa") || strings.Contains(text, "multipart/alternative") != (i > 1) {
-				t.Errorf("%s: not over TLS with a login, or of other parts:\n%s", id, text)
+				t.Errorf("%s: not sent with TLS and authentication, or has the wrong MIME parts:\n%s", id, text)
 			}
 		}
 		if found != 1 {
-			t.Errorf("%s lies there %d times", id, found)
+			t.Errorf("%s is on the server %d times, want once", id, found)
 		}
 	}
-	for _, text := range texts { // one comes back
+	for _, text := range texts { // one email bounces
 		if strings.Contains(text, "Message-ID: <"+ids[2]+"@") {
-			box.Deliver(t, bounceOf(text, "a0@example.org", "5.1.1"))
+			mailbox.Deliver(t, formatBounce(text, "a0@example.org", "5.1.1"))
 		}
 	}
 	n.WaitForStatus(ids[2], "undelivered")
-	n.WaitForStatus(mail("a0@example.org", nil), "suppressed")
+	n.WaitForStatus(sendEmail("a0@example.org", nil), "suppressed")
 
-	// One that was refused, and two of the pool; a mail that is deferred does not cost
-	// its connection.
+	// Expect one connection with the rejected password and two for the pool. A deferred email does
+	// not close its connection.
 	if got := server.ConnectionCount(t); got < 2 || got > 8 {
-		t.Errorf("%d mails took %d connections", len(ids), got)
+		t.Errorf("%d emails used %d connections, want 2 to 8", len(ids), got)
 	}
 
-	// Alerts reach people the same way.
+	// Alerts are sent through the same relay.
 	p.Kill()
 	p.SetEnv("FOREBAY_ALERTS_EMAIL=ops@example.org")
 	p.Spawn()
 	p.WaitUntilReady(time.Minute)
 	_, err = p.Admin().ForceBreaker(t.Context(), "webhook", "open")
-	must(t, "hold a breaker", err)
-	appliancetest.Eventually(t, time.Minute, "an alert comes by mail", func() bool {
+	must(t, "force a breaker open", err)
+	appliancetest.Eventually(t, time.Minute, "an alert arrives by email", func() bool {
 		return slices.ContainsFunc(server.WaitForEmails(t, len(ids)+1), func(text string) bool {
 			return strings.Contains(text, "To: <ops@example.org>") && strings.Contains(strings.ReplaceAll(text, "=\n", ""), "Forebay, node 1: The breaker of webhook is held open by ")
 		})

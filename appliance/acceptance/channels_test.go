@@ -20,25 +20,25 @@ import (
 	"forebay/wal/message"
 )
 
-// TestChannelsDeliver sends over each channel, with faults on the way, to
-// stand-ins that check what they are sent as the real services do.
+// TestChannelsDeliver sends email and WhatsApp messages, with injected faults, to fake providers
+// that validate requests as the real providers do.
 func TestChannelsDeliver(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const messages = 40
-		mailRules := sinktest.NewFaultRules(t, 7).WithProbability(0.1, "rcpt 451 4.3.0").WithProbability(0.1, sinktest.FaultDropAfterData).WithProbability(0.05, sinktest.FaultDropInBody)
-		mails := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, mailRules, nil)
-		metaRules := sinktest.NewFaultRules(t, 8).WithProbability(0.1, sinktest.GraphError(500, 131000, 0)).WithProbability(0.1, sinktest.FaultDropAfterAccept)
-		meta := sinktest.NewWhatsAppServer(t, 8, metaRules)
-		meta.OpenAllServiceWindows()
-		meta.SetRate(time.Second/10_000, 10_000)
+		emailRules := sinktest.NewFaultRules(t, 7).WithProbability(0.1, "rcpt 451 4.3.0").WithProbability(0.1, sinktest.FaultDropAfterData).WithProbability(0.05, sinktest.FaultDropInBody)
+		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, emailRules, nil)
+		whatsAppRules := sinktest.NewFaultRules(t, 8).WithProbability(0.1, sinktest.GraphError(500, 131000, 0)).WithProbability(0.1, sinktest.FaultDropAfterAccept)
+		whatsApp := sinktest.NewWhatsAppServer(t, 8, whatsAppRules)
+		whatsApp.OpenAllServiceWindows()
+		whatsApp.SetRate(time.Second/10_000, 10_000)
 		token := filepath.Join(t.TempDir(), "token")
 		must(t, "write the token", os.WriteFile(token, []byte(sinktest.WhatsAppToken), 0o600))
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) {
-			c.CircuitBreaker.FailureThreshold = 1000 // the faults are the messages' here, not the services'
+			c.CircuitBreaker.FailureThreshold = 1000 // these faults are per message and must not open a breaker
 			e := &c.Channels.Email
-			e.Enabled, e.Host, e.Port, e.TLS, e.From = true, mails.Host(), mails.Port(), "none", "Forebay <noreply@example.org>"
+			e.Enabled, e.Host, e.Port, e.TLS, e.From = true, relay.Host(), relay.Port(), "none", "Forebay <noreply@example.org>"
 			w := &c.Channels.WhatsApp
-			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile, w.MessagesPerSecond = true, meta.URL(), sinktest.WhatsAppNumber, token, 10_000
+			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile, w.MessagesPerSecond = true, whatsApp.URL(), sinktest.WhatsAppNumber, token, 10_000
 		})
 		var ids []string
 		for i := range messages {
@@ -47,11 +47,12 @@ func TestChannelsDeliver(t *testing.T) {
 		}
 		unknown := 0
 		for _, id := range ids {
-			// After each cut answer WhatsApp has 30 s to report, and some messages meet two or three.
+			// After each lost response, WhatsApp gets 30 s to send a status report. Some messages
+			// lose two or three responses.
 			appliancetest.Eventually(t, 3*time.Minute, id+" is sent", func() bool {
 				v := n.GetMessage(id)
 				if v.Final && v.Status != "sent" {
-					t.Fatalf("%s ended as %+v", id, v)
+					t.Fatalf("%s has the wrong final status: %+v", id, v)
 				}
 				return v.Status == "sent"
 			})
@@ -60,78 +61,81 @@ func TestChannelsDeliver(t *testing.T) {
 					unknown++
 				}
 			}
-			if mails.TimesAccepted(id)+meta.TimesAccepted(id) == 0 {
-				t.Errorf("%s is sent, and nobody took it", id)
+			if relay.TimesAccepted(id)+whatsApp.TimesAccepted(id) == 0 {
+				t.Errorf("%s is marked sent, but no provider accepted it", id)
 			}
 		}
-		cuts := mailRules.Hits(sinktest.FaultDropAfterData) + metaRules.Hits(sinktest.FaultDropAfterAccept)
-		// Inside a mail as short as these a cut may come after its end was on the way.
-		if extra := mails.TotalAccepted() + meta.TotalAccepted() - len(ids); extra > cuts || extra > unknown || unknown > cuts+mailRules.Hits(sinktest.FaultDropInBody) || cuts == 0 {
-			t.Errorf("%d messages went twice, %d attempts were unknown, %d answers were cut", extra, unknown, cuts)
+		lostResponses := emailRules.Hits(sinktest.FaultDropAfterData) + whatsAppRules.Hits(sinktest.FaultDropAfterAccept)
+		// These emails are so short that a connection may be dropped "in the body" after the client
+		// has already sent the end of the data.
+		if duplicates := relay.TotalAccepted() + whatsApp.TotalAccepted() - len(ids); duplicates > lostResponses || duplicates > unknown || unknown > lostResponses+emailRules.Hits(sinktest.FaultDropInBody) || lostResponses == 0 {
+			t.Errorf("%d duplicates, %d attempts with an unknown outcome, %d lost responses", duplicates, unknown, lostResponses)
 		}
-		if wrong := append(mails.Violations(), meta.Violations()...); len(wrong) > 0 {
-			t.Errorf("a real service would refuse: %q", wrong)
+		if violations := append(relay.Violations(), whatsApp.Violations()...); len(violations) > 0 {
+			t.Errorf("a real provider would reject: %q", violations)
 		}
-		t.Logf("%d messages, %d unknown outcomes, %d taken in all", len(ids), unknown, mails.TotalAccepted()+meta.TotalAccepted())
+		t.Logf("%d messages, %d unknown outcomes, %d accepted by the providers", len(ids), unknown, relay.TotalAccepted()+whatsApp.TotalAccepted())
 	})
 }
 
-// TestUnknownOutcomeOfAChannel: where an answer is lost, each channel goes by its own
-// setting: one does not send twice, whatever becomes of the message, the other tries again.
-func TestUnknownOutcomeOfAChannel(t *testing.T) {
+// TestUnknownOutcomeSettingIsPerChannel loses a response on two channels with different
+// unknown_outcome settings. The channel set to fail never sends twice, and the channel set to retry
+// sends again.
+func TestUnknownOutcomeSettingIsPerChannel(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		mails := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, sinktest.NewFaultRules(t, 1).First(1, sinktest.FaultDropAfterData), nil)
-		meta := freeWhatsApp(t, 1, sinktest.NewFaultRules(t, 1).First(1, sinktest.FaultDropAfterAccept))
-		n := appliancetest.Start(t, withWhatsApp(t, meta), func(c *config.Config) {
-			c.Channels.WhatsApp.UnknownOutcome = "fail" // and delivery's is retry
+		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, sinktest.NewFaultRules(t, 1).First(1, sinktest.FaultDropAfterData), nil)
+		whatsApp := newUnlimitedWhatsAppServer(t, 1, sinktest.NewFaultRules(t, 1).First(1, sinktest.FaultDropAfterAccept))
+		n := appliancetest.Start(t, withWhatsApp(t, whatsApp), func(c *config.Config) {
+			c.Channels.WhatsApp.UnknownOutcome = "fail" // email uses delivery.unknown_outcome, which is retry
 			e := &c.Channels.Email
-			e.Enabled, e.Host, e.Port, e.TLS, e.From = true, mails.Host(), mails.Port(), "none", "noreply@example.org"
+			e.Enabled, e.Host, e.Port, e.TLS, e.From = true, relay.Host(), relay.Port(), "none", "noreply@example.org"
 		})
-		once := n.MustSubmit(text(number(1)))
-		twice := n.MustSubmit(map[string]any{"channel": "email", "to": "a@example.org", "subject": "s", "body": "b"})
+		whatsAppID := n.MustSubmit(whatsAppTo(phoneNumber(1)))
+		emailID := n.MustSubmit(map[string]any{"channel": "email", "to": "a@example.org", "subject": "s", "body": "b"})
 		var v appliancetest.MessageView
 		appliancetest.Eventually(t, 90*time.Second, "the message fails, as WhatsApp reports nothing for 30 s", func() bool {
-			v = n.GetMessage(once)
+			v = n.GetMessage(whatsAppID)
 			return v.Status == "failed"
 		})
-		if v.Attempts[0].Outcome != "unknown" || meta.TimesAccepted(once) != 1 {
-			t.Errorf("by WhatsApp: %+v, arrived %d times, want once", v, meta.TimesAccepted(once))
+		if v.Attempts[0].Outcome != "unknown" || whatsApp.TimesAccepted(whatsAppID) != 1 {
+			t.Errorf("WhatsApp: got %+v, accepted %d times, want once", v, whatsApp.TimesAccepted(whatsAppID))
 		}
-		if v := n.WaitForStatus(twice, "sent"); v.Attempts[0].Outcome != "unknown" || mails.TimesAccepted(twice) != 2 {
-			t.Errorf("by mail: %+v, arrived %d times, want twice", v, mails.TimesAccepted(twice))
+		if v := n.WaitForStatus(emailID, "sent"); v.Attempts[0].Outcome != "unknown" || relay.TimesAccepted(emailID) != 2 {
+			t.Errorf("email: got %+v, accepted %d times, want twice", v, relay.TimesAccepted(emailID))
 		}
 	})
 }
 
-// TestWebhookSecrets: what operators see signs what an account sends to its own addresses,
-// and two secrets do after a rotation. Such an address is never switched off.
+// TestWebhookSecrets checks that the account's secret, as the admin API shows it, signs webhooks
+// that are sent directly to a URL, and that both the old and the new secret verify after a
+// rotation. Unlike an endpoint, such a URL is never disabled.
 func TestWebhookSecrets(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
 		first, err := n.Admin.WebhookSecret(t.Context(), "acme")
-		must(t, "ask for the secret", err)
+		must(t, "get the secret", err)
 		second, err := n.Admin.RotateWebhookSecret(t.Context(), "acme")
 		must(t, "rotate the secret", err)
 		if !strings.HasPrefix(first.Secret, "whsec_") || second.Previous != first.Secret || second.Secret == first.Secret {
 			t.Fatalf("got %+v, then %+v", first, second)
 		}
 		rules := sinktest.NewFaultRules(t, 1).ForRecipient("/gone", "410")
-		for _, good := range []string{first.Secret, second.Secret} {
-			r := sinktest.NewWebhookReceiver(t, false, rules, good)
+		for _, secret := range []string{first.Secret, second.Secret} {
+			r := sinktest.NewWebhookReceiver(t, false, rules, secret)
 			n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL() + "/a", "body": "{}"}), "delivered")
 			for range 2 {
 				v := n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL() + "/gone", "body": "{}"}), "failed")
 				if v.Error.Code != "recipient_refused" {
-					t.Errorf("an address that is gone: %+v", v.Error)
+					t.Errorf("URL that returns 410: got %+v, want recipient_refused", v.Error)
 				}
 			}
 		}
 	})
 }
 
-// TestOperatorsSeeCauses: what an operator looks at names the cause in the words of the system,
-// whether a channel has stopped or its service can't be reached. The sender sees a short text.
-func TestOperatorsSeeCauses(t *testing.T) {
+// TestOperatorsSeeUnderlyingErrors checks that the admin API shows the underlying system error when
+// a provider or receiver is unreachable. The public API shows only a short, generic message.
+func TestOperatorsSeeUnderlyingErrors(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t, func(c *config.Config) {
 			c.Channels.Email = email.Settings{Enabled: true, Host: "127.0.0.1", Port: 1, TLS: "starttls", From: "a@example.org", Connections: 1}
@@ -144,7 +148,7 @@ func TestOperatorsSeeCauses(t *testing.T) {
 			"webhook:127.0.0.1:1": {"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b"},
 		} {
 			id := n.MustSubmit(fields)
-			appliancetest.Eventually(t, time.Minute, "an operator reads why "+channel+" fails", func() bool {
+			appliancetest.Eventually(t, time.Minute, "the admin API shows why "+channel+" fails", func() bool {
 				m, err := operator.Message(t.Context(), id)
 				must(t, "show a message", err)
 				return strings.Contains(string(m), cause)
@@ -164,26 +168,27 @@ func TestOperatorsSeeCauses(t *testing.T) {
 			must(t, "get", err)
 			text, err := io.ReadAll(resp.Body)
 			resp.Body.Close()
-			if answer := string(text); err != nil || strings.Contains(answer, cause) || !strings.Contains(answer, "could not be reached") {
-				t.Errorf("the sender reads %s, %v", answer, err)
+			if body := string(text); err != nil || strings.Contains(body, cause) || !strings.Contains(body, "could not be reached") {
+				t.Errorf("public API: got %s, %v; want only the generic message", body, err)
 			}
 		}
 		status, err := operator.Status(t.Context())
 		must(t, "read the status", err)
 		for _, b := range status.Breakers {
 			if b.Name == "email" && !strings.Contains(b.Reason, cause) {
-				t.Errorf("the status says of e-mail: %+v", b)
+				t.Errorf("the email breaker in the status does not name the cause: %+v", b)
 			}
 		}
 	})
 }
 
-// TestProxyForAll: webhooks, WhatsApp and alerts go through the proxy that is configured.
-func TestProxyForAll(t *testing.T) {
+// TestAllOutboundHTTPUsesProxy checks that webhooks, WhatsApp requests and alerts go through the
+// configured proxy.
+func TestAllOutboundHTTPUsesProxy(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		var asked sync.Map
+		var requests sync.Map
 		proxy := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			asked.Store(r.Method+" "+r.Host, true)
+			requests.Store(r.Method+" "+r.Host, true)
 			w.WriteHeader(http.StatusBadGateway)
 		}))
 		token := filepath.Join(t.TempDir(), "token")
@@ -196,10 +201,10 @@ func TestProxyForAll(t *testing.T) {
 		n.MustSubmit(map[string]any{"channel": "webhook", "to": "https://127.0.0.1:9/", "body": "text"})
 		n.MustSubmit(map[string]any{"channel": "whatsapp", "to": "+4915112345678", "body": "text"})
 		_, err := n.Admin.ForceBreaker(t.Context(), "email", "open") // raises an alert
-		must(t, "hold a breaker open", err)
+		must(t, "force a breaker open", err)
 		for _, host := range []string{"127.0.0.1:9", "graph.example.org:443", "alerts.example.org:443"} {
-			appliancetest.Eventually(t, time.Minute, "the proxy is asked for "+host, func() bool {
-				_, ok := asked.Load("CONNECT " + host)
+			appliancetest.Eventually(t, time.Minute, "the proxy receives a CONNECT for "+host, func() bool {
+				_, ok := requests.Load("CONNECT " + host)
 				return ok
 			})
 		}

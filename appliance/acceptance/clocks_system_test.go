@@ -14,75 +14,77 @@ import (
 	"forebay/sink/sinktest/freeport"
 )
 
-// TestTheWallClockIsSet sets the wall clock of a real process to and fro, with a kill in
-// between, while messages wait for their time, for a retry and for their end. Each lives
-// and waits as long as it would have, and accepted_at is what the clock says.
-func TestTheWallClockIsSet(t *testing.T) {
+// TestWallClockStepsDoNotAffectTimers steps the wall clock of a real process forward and backward,
+// with a kill in between, while messages wait for send_at, for a retry and for their expiry. Each
+// message waits as long as it would have without the steps, and accepted_at follows the clock.
+func TestWallClockStepsDoNotAffectTimers(t *testing.T) {
 	t.Parallel()
-	worlds(t, func(t *testing.T, w world) {
+	forEachStore(t, func(t *testing.T, w storeFixture) {
 		const (
-			delay = 8 * time.Second  // of what is scheduled
-			life  = 6 * time.Second  // of what can't be delivered
-			slack = 40 * time.Second // a guard against hangs; less than a step of the clock
+			delay = 8 * time.Second  // until the scheduled messages are due
+			ttl   = 6 * time.Second  // of the undeliverable messages
+			slack = 40 * time.Second // guards against hangs; shorter than any clock step
 		)
-		hooks := appliancetest.NewWebhookReceiver(t)
-		hooks.FailNext("/later", 4)
-		hooks.FailNext("/never", 1<<30)
-		p := appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"), w.settings("FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[127.0.0.0/8]",
+		webhooks := appliancetest.NewWebhookReceiver(t)
+		webhooks.FailNext("/later", 4)
+		webhooks.FailNext("/never", 1<<30)
+		p := appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"), w.processEnv("FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[127.0.0.0/8]",
 			"FOREBAY_CHANNELS_WEBHOOK_ALLOW_HTTP=true", "FOREBAY_CIRCUIT_BREAKER_FAILURE_THRESHOLD=1000",
 			"FOREBAY_DELIVERY_BASE_DELAY=500ms", "FOREBAY_DELIVERY_MAX_DELAY=500ms")...)
 		clock := p.UseOwnClock()
 		p.StartWithAccount()
 		n := p.AsNode()
 		type message struct {
-			id, want string
-			step     int
-			at       time.Time
-			least    time.Duration // until its end
+			id, want    string
+			step        int
+			at          time.Time
+			minDuration time.Duration // minimum time until the final status
 		}
-		var open []message
-		submit := func(step int, want string, least time.Duration, fields map[string]any) {
-			at, clocked := time.Now(), clock.Now()
+		var pending []message
+		submit := func(step int, want string, minDuration time.Duration, fields map[string]any) {
+			at, clockTime := time.Now(), clock.Now()
 			fields["channel"], fields["body"] = "webhook", "x"
-			m := message{n.MustSubmit(fields), want, step, at, least}
-			if at := n.GetMessage(m.id).AcceptedAt; at.Before(clocked.Add(-time.Second)) || at.After(clock.Now().Add(time.Second)) {
-				t.Errorf("after %d steps: accepted_at is %v, and the clock says %v", step, at, clock.Now())
+			m := message{n.MustSubmit(fields), want, step, at, minDuration}
+			if at := n.GetMessage(m.id).AcceptedAt; at.Before(clockTime.Add(-time.Second)) || at.After(clock.Now().Add(time.Second)) {
+				t.Errorf("after %d steps: accepted_at is %v, but the clock shows %v", step, at, clock.Now())
 			}
-			open = append(open, m)
+			pending = append(pending, m)
 		}
-		for i, by := range []time.Duration{time.Minute, -time.Minute, 24 * time.Hour, -48 * time.Hour, 24 * time.Hour} {
-			submit(i, "delivered", delay, map[string]any{"to": hooks.URL + "/scheduled", "send_at": clock.Now().Add(delay), "ttl_seconds": 3600})
-			submit(i, "delivered", 0, map[string]any{"to": hooks.URL + "/later", "ttl_seconds": 3600})
-			submit(i, "expired", life, map[string]any{"to": hooks.URL + "/never", "ttl_seconds": int(life / time.Second)})
-			clock.Shift(by)
+		for i, delta := range []time.Duration{time.Minute, -time.Minute, 24 * time.Hour, -48 * time.Hour, 24 * time.Hour} {
+			submit(i, "delivered", delay, map[string]any{"to": webhooks.URL + "/scheduled", "send_at": clock.Now().Add(delay), "ttl_seconds": 3600})
+			submit(i, "delivered", 0, map[string]any{"to": webhooks.URL + "/later", "ttl_seconds": 3600})
+			submit(i, "expired", ttl, map[string]any{"to": webhooks.URL + "/never", "ttl_seconds": int(ttl / time.Second)})
+			clock.Shift(delta)
 			if i == 2 {
-				time.Sleep(4 * time.Second) // the WAL checks the clock every second, and nothing shows when it has recorded a step
+				// The WAL checks the clock every second, and there is no way to observe that it has
+				// recorded a step.
+				time.Sleep(4 * time.Second)
 				p.Kill()
 				p.Start()
 			}
 		}
-		appliancetest.Eventually(t, delay+slack, "all have ended", func() bool {
-			open = slices.DeleteFunc(open, func(m message) bool {
-				v, took := n.GetMessage(m.id), time.Since(m.at)
-				if v.Final && (v.Status != m.want || took < m.least) {
-					t.Errorf("step %d: a message is %s after %v, want %s after %v", m.step, v.Status, took, m.want, m.least)
+		appliancetest.Eventually(t, delay+slack, "all messages have a final status", func() bool {
+			pending = slices.DeleteFunc(pending, func(m message) bool {
+				v, elapsed := n.GetMessage(m.id), time.Since(m.at)
+				if v.Final && (v.Status != m.want || elapsed < m.minDuration) {
+					t.Errorf("step %d: a message is %s after %v, want %s after %v", m.step, v.Status, elapsed, m.want, m.minDuration)
 				}
 				return v.Final
 			})
-			return len(open) == 0
+			return len(pending) == 0
 		})
 	})
 }
 
-// TestClocksThatDiffer: a node whose clock is wrong is told from both sides, and beside
-// the database's.
-func TestClocksThatDiffer(t *testing.T) {
+// TestClockSkewAlerts gives one node a wrong clock. The other nodes alert about that node, and that
+// node alerts about them and about the database.
+func TestClockSkewAlerts(t *testing.T) {
 	t.Parallel()
-	pg := world{sinktest.StartPostgres(t)}
+	pg := storeFixture{sinktest.StartPostgres(t)}
 	addresses := [...]any{freeport.Address(t), freeport.Address(t), freeport.Address(t)}
 	var nodes [len(addresses)]*appliancetest.Process
 	for i := range nodes {
-		nodes[i] = appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"), pg.settings(fmt.Sprint("FOREBAY_NODE=", i+1),
+		nodes[i] = appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"), pg.processEnv(fmt.Sprint("FOREBAY_NODE=", i+1),
 			fmt.Sprint("FOREBAY_CLUSTER_LISTEN=", addresses[i]), fmt.Sprintf("FOREBAY_CLUSTER_PEERS={1: %q, 2: %q, 3: %q}", addresses[:]...))...)
 	}
 	nodes[1].UseOwnClock().Shift(-90 * time.Second)
@@ -95,7 +97,7 @@ func TestClocksThatDiffer(t *testing.T) {
 	want := [len(nodes)][]string{{"node 2"}, {"database", "node 1", "node 3"}, {"node 2"}}
 	for i, p := range nodes {
 		var got []string
-		appliancetest.Eventually(t, time.Minute, fmt.Sprintf("node %d warns of the clock of %v", i+1, want[i]), func() bool {
+		appliancetest.Eventually(t, time.Minute, fmt.Sprintf("node %d alerts about clock skew with %v", i+1, want[i]), func() bool {
 			s, _ := p.Admin().Status(t.Context())
 			got = got[:0]
 			for _, a := range s.Alerts {

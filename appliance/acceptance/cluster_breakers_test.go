@@ -23,112 +23,113 @@ import (
 	"forebay/wal/message"
 )
 
-// moody is a service that fails the calls of some nodes: a message's id says which node it
-// is from. It takes webhooks, and messages as WhatsApp does.
-type moody struct {
+// flakyServer is a fake webhook receiver and WhatsApp API that fails the requests of selected
+// nodes. It determines the sending node from the message ID.
+type flakyServer struct {
 	*httptest.Server
-	mu    sync.Mutex // guards what follows
-	ill   map[uint16]bool
-	calls int
-	taken map[string]int // by message
+	mu           sync.Mutex // guards the fields below
+	failingNodes map[uint16]bool
+	requests     int
+	accepted     map[string]int // by message ID
 }
 
-func newMoody(t *testing.T) *moody { return newMoodyAt(t, nil) }
+func newFlakyServer(t *testing.T) *flakyServer { return newFlakyServerOn(t, nil) }
 
-// newMoodyAt is one that listens there; nil means on a loopback port.
-func newMoodyAt(t *testing.T, l net.Listener) *moody {
-	m := &moody{ill: map[uint16]bool{}, taken: map[string]int{}}
-	m.Server = sim.NewUnstartedServer(t, m)
+// newFlakyServerOn starts a flakyServer on the listener l, or on a loopback port if l is nil.
+func newFlakyServerOn(t *testing.T, l net.Listener) *flakyServer {
+	s := &flakyServer{failingNodes: map[uint16]bool{}, accepted: map[string]int{}}
+	s.Server = sim.NewUnstartedServer(t, s)
 	if l != nil {
-		m.Listener.Close()
-		m.Listener = l
+		s.Listener.Close()
+		s.Listener = l
 	}
-	m.Start()
-	return m
+	s.Start()
+	return s
 }
 
-func (m *moody) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+func (s *flakyServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	var sent struct {
 		ID string `json:"biz_opaque_callback_data"`
 	}
 	if sent.ID = r.Header.Get("webhook-id"); sent.ID == "" {
 		_ = json.UnmarshalRead(r.Body, &sent)
 	}
-	text, _, _ := strings.Cut(sent.ID, ".") // before the proof
+	text, _, _ := strings.Cut(sent.ID, ".") // WhatsApp callback data has a dot and a proof after the ID
 	id, err := message.ParseID(text)
 	if err != nil {
 		w.WriteHeader(http.StatusBadRequest)
 		return
 	}
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.calls++
-	if m.ill[id.Node()] {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.requests++
+	if s.failingNodes[id.Node()] {
 		w.WriteHeader(http.StatusServiceUnavailable)
 	} else {
-		m.taken[id.String()]++
+		s.accepted[id.String()]++
 		_, _ = io.WriteString(w, `{"messages":[{"id":"wamid.`+id.String()+`"}]}`)
 	}
 }
 
-// fails has the calls of these nodes fail, and of no others.
-func (m *moody) fails(nodes ...uint16) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.ill = map[uint16]bool{}
+// failNodes makes the requests of exactly these nodes fail.
+func (s *flakyServer) failNodes(nodes ...uint16) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.failingNodes = map[uint16]bool{}
 	for _, n := range nodes {
-		m.ill[n] = true
+		s.failingNodes[n] = true
 	}
 }
 
-func (m *moody) seen() (calls int) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return m.calls
+func (s *flakyServer) requestCount() (count int) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.requests
 }
 
-// TestClusterBreaker is one service for three nodes over a real group: it fails one node alone,
-// then all, and comes back; a node that starts meanwhile finds the breaker as it is.
+// TestClusterBreaker runs three nodes against one provider, which first fails for one node, then
+// for all nodes, and then recovers. A node that restarts meanwhile gets the breaker's current
+// state.
 func TestClusterBreaker(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		m := newMoody(t)
+		provider := newFlakyServer(t)
 		token := filepath.Join(t.TempDir(), "token")
 		must(t, "write the token", os.WriteFile(token, []byte("token"), 0o600))
 		c := appliancetest.StartCluster(t, 3, func(c *config.Config) {
 			w := &c.Channels.WhatsApp
-			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile, w.MessagesPerSecond = true, m.URL, sinktest.WhatsAppNumber, token, 10_000
+			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile, w.MessagesPerSecond = true, provider.URL, sinktest.WhatsAppNumber, token, 10_000
 			c.CircuitBreaker = breaker.Settings{FailureThreshold: 3, Timeout: 5 * time.Second, RecoveryTime: 2 * time.Second}
-			// However often a message was the probe, its next attempt is due soon.
+			// However often a message was used as the probe, its next attempt is due soon.
 			c.Delivery.BaseDelay, c.Delivery.MaxDelay = 20*time.Millisecond, 5*time.Second
 		})
 		sent := map[string]uint16{}
 		send := func(nodes ...uint16) {
 			for _, n := range nodes {
-				sent[c.Nodes[n].MustSubmit(text(number(len(sent))))] = n
+				sent[c.Nodes[n].MustSubmit(whatsAppTo(phoneNumber(len(sent))))] = n
 			}
 		}
 		states := func() (all string) {
 			for n := uint16(1); n <= 3; n++ {
 				if c.Nodes[n] != nil {
-					b := breakerIn(t, c.Nodes[n], "whatsapp")
+					b := breakerStatus(t, c.Nodes[n], "whatsapp")
 					all += fmt.Sprintf("%d:%s%v ", n, b.State, b.OpenOnNodes)
 				}
 			}
 			return all
 		}
-		await := func(what string, holds func() bool) {
+		waitUntil := func(description string, condition func() bool) {
 			t.Helper()
 			deadline := time.Now().Add(time.Minute)
-			for !holds() {
+			for !condition() {
 				if time.Now().After(deadline) {
-					t.Fatalf("not within a minute: %s; the breaker: %s", what, states())
+					t.Fatalf("timed out waiting until: %s; breaker states: %s", description, states())
 				}
 				time.Sleep(200 * time.Millisecond)
 			}
 		}
-		alert := func(n uint16) string {
+		alertSummary := func(n uint16) string {
 			s, err := c.Nodes[n].Admin.Status(t.Context())
-			must(t, "ask for the status", err)
+			must(t, "get the status", err)
 			for _, a := range s.Alerts {
 				if a.Name == "breaker_open" && a.Subject == "whatsapp" {
 					return a.Summary
@@ -137,99 +138,101 @@ func TestClusterBreaker(t *testing.T) {
 			return ""
 		}
 
-		// One node fails, and the others succeed in the same time.
-		m.fails(3)
+		// Requests fail for one node while they succeed for the others.
+		provider.failNodes(3)
 		send(1, 2, 3)
-		await("node 3's breaker is open for it alone, all know so, and the alert names it", func() bool {
-			send(1, 2) // who succeeds must say so within the recovery time
+		waitUntil("the breaker is open only on node 3, all nodes report that, and the alert names the node", func() bool {
+			send(1, 2) // the healthy nodes must report a success within the recovery time
 			return strings.HasPrefix(states(), "1:closed[3] 2:closed[3] 3:") && !strings.Contains(states(), "3:closed") &&
-				strings.Contains(alert(3), "from node 3") && alert(1) == "" && alert(2) == ""
+				strings.Contains(alertSummary(3), "from node 3") && alertSummary(1) == "" && alertSummary(2) == ""
 		})
-		if b := breakerIn(t, c.Nodes[3], "whatsapp"); !strings.Contains(b.Reason, "503") || !strings.Contains(alert(3), b.Reason) {
-			t.Errorf("the reason is %q, and the alert says %q; want both to say 503", b.Reason, alert(3))
+		if b := breakerStatus(t, c.Nodes[3], "whatsapp"); !strings.Contains(b.Reason, "503") || !strings.Contains(alertSummary(3), b.Reason) {
+			t.Errorf("got reason %q and alert %q; want both to mention 503", b.Reason, alertSummary(3))
 		}
 
-		// All fail.
-		m.fails(1, 2, 3)
-		await("the breaker is open for all", func() bool {
+		// Requests fail for all nodes.
+		provider.failNodes(1, 2, 3)
+		waitUntil("the breaker is open on all nodes", func() bool {
 			send(1, 2)
-			return openForAll(states())
+			return isOpenClusterWide(states())
 		})
-		moved := c.Followers()[0]
-		c.Stop(moved)
-		c.Start(moved)
-		if b := breakerIn(t, c.Nodes[moved], "whatsapp"); b.State == "closed" || b.Reason == "" {
-			t.Errorf("node %d started anew has the breaker %+v, want it as the group has it", moved, b)
+		restarted := c.Followers()[0]
+		c.Stop(restarted)
+		c.Start(restarted)
+		if b := breakerStatus(t, c.Nodes[restarted], "whatsapp"); b.State == "closed" || b.Reason == "" {
+			t.Errorf("restarted node %d: got breaker %+v, want the cluster's state", restarted, b)
 		}
-		calls := m.seen()
-		await("it is probed", func() bool { return m.seen() > calls })
-		m.fails()
-		await("it is closed for all", func() bool { return states() == "1:closed[] 2:closed[] 3:closed[] " })
+		requests := provider.requestCount()
+		waitUntil("a probe is sent", func() bool { return provider.requestCount() > requests })
+		provider.failNodes()
+		waitUntil("the breaker is closed on all nodes", func() bool { return states() == "1:closed[] 2:closed[] 3:closed[] " })
 		send(1, 2, 3)
-		waiting := func() (list []string) {
-			m.mu.Lock()
-			defer m.mu.Unlock()
+		undelivered := func() (list []string) {
+			provider.mu.Lock()
+			defer provider.mu.Unlock()
 			for id, n := range sent {
-				if m.taken[id] == 0 {
+				if provider.accepted[id] == 0 {
 					list = append(list, fmt.Sprintf("%s of node %d", id, n))
 				}
 			}
 			return list
 		}
-		closed := time.Now()
-		await("what was sent before, meanwhile and now is delivered from all nodes", func() bool { return len(waiting()) == 0 })
-		t.Logf("%d messages delivered %v after the breaker closed", len(sent), time.Since(closed).Round(time.Millisecond))
+		closedAt := time.Now()
+		waitUntil("all messages of all nodes are delivered", func() bool { return len(undelivered()) == 0 })
+		t.Logf("%d messages delivered %v after the breaker closed", len(sent), time.Since(closedAt).Round(time.Millisecond))
 	})
 }
 
-// TestClusterBreakerOverARestart: what all nodes know to be down, they still know when all have started again. So the service
-// is called once, and not by each message of each node.
-func TestClusterBreakerOverARestart(t *testing.T) {
+// TestClusterBreakerStaysOpenAfterRestart checks that a breaker that is open for the whole cluster
+// is still open after all nodes have restarted. The provider then gets a probe, not a request for
+// every message on every node.
+func TestClusterBreakerStaysOpenAfterRestart(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		m := newMoody(t)
-		m.fails(1, 2, 3)
+		provider := newFlakyServer(t)
+		provider.failNodes(1, 2, 3)
 		token := filepath.Join(t.TempDir(), "token")
 		must(t, "write the token", os.WriteFile(token, []byte("token"), 0o600))
 		c := appliancetest.StartCluster(t, 3, func(c *config.Config) {
 			w := &c.Channels.WhatsApp
-			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile, w.MessagesPerSecond = true, m.URL, sinktest.WhatsAppNumber, token, 10_000
+			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile, w.MessagesPerSecond = true, provider.URL, sinktest.WhatsAppNumber, token, 10_000
 		})
 		var ids []string
 		for i := range 60 {
-			ids = append(ids, c.Nodes[uint16(1+i%3)].MustSubmit(text(number(i))))
+			ids = append(ids, c.Nodes[uint16(1+i%3)].MustSubmit(whatsAppTo(phoneNumber(i))))
 		}
-		open := func(when string) {
+		wantOpen := func(when string) {
 			t.Helper()
-			for number, n := range c.Nodes {
-				appliancetest.Eventually(t, time.Minute, fmt.Sprintf("%s, node %d knows that WhatsApp is down", when, number), func() bool {
-					b := breakerIn(t, n, "whatsapp")
-					byTheGroup := b.State != "closed" && len(b.OpenOnNodes) == 0
-					return byTheGroup && strings.Contains(b.Reason, "503")
+			for nodeID, n := range c.Nodes {
+				appliancetest.Eventually(t, time.Minute, fmt.Sprintf("%s, the WhatsApp breaker is open on node %d", when, nodeID), func() bool {
+					b := breakerStatus(t, n, "whatsapp")
+					clusterWide := b.State != "closed" && len(b.OpenOnNodes) == 0
+					return clusterWide && strings.Contains(b.Reason, "503")
 				})
 			}
 		}
-		open("after the first calls")
-		for number := range uint16(3) {
-			c.Stop(number + 1)
+		wantOpen("after the first requests")
+		for nodeID := range uint16(3) {
+			c.Stop(nodeID + 1)
 		}
-		before := m.seen()
+		before := provider.requestCount()
 		c.Start(1, 2, 3)
-		open("after all have started again")
+		wantOpen("after all nodes have restarted")
 		time.Sleep(5 * time.Second)
-		if calls := m.seen() - before; calls > 3 {
-			t.Errorf("WhatsApp was called %d times since, want once, or once by each node", calls)
+		if requests := provider.requestCount() - before; requests > 3 {
+			t.Errorf("got %d WhatsApp requests since the restart, want at most one per node", requests)
 		}
-		m.fails()
+		provider.failNodes()
 		_, err := c.Nodes[1].Admin.ForceBreaker(t.Context(), "whatsapp", "auto")
-		must(t, "have it tried at once", err)
+		must(t, "trigger an immediate probe", err)
 		for i, id := range ids {
 			c.Nodes[uint16(1+i%3)].WaitForStatus(id, "sent")
 		}
 	})
 }
 
-// openForAll: every node has it open, or half-open for a probe, and none alone.
-func openForAll(states string) bool {
+// isOpenClusterWide reports whether the breaker is open or half-open on every node, and not just
+// for individual nodes.
+func isOpenClusterWide(states string) bool {
 	for _, s := range strings.Fields(states) {
 		if !strings.HasSuffix(s, ":open[]") && !strings.HasSuffix(s, ":half-open[]") {
 			return false
@@ -238,8 +241,9 @@ func openForAll(states string) bool {
 	return true
 }
 
-// breakerIn is a breaker as a node lists it; one that it does not know is closed.
-func breakerIn(t *testing.T, n *appliancetest.Node, name string) breaker.Status {
+// breakerStatus returns the status of the named breaker on a node. A breaker that the node does not
+// list is closed.
+func breakerStatus(t *testing.T, n *appliancetest.Node, name string) breaker.Status {
 	t.Helper()
 	list, err := n.Admin.Breakers(t.Context())
 	must(t, "list the breakers", err)
@@ -251,33 +255,33 @@ func breakerIn(t *testing.T, n *appliancetest.Node, name string) breaker.Status 
 	return breaker.Status{Name: name, State: "closed"}
 }
 
-// TestClusterForcedBreaker: an operator's word on one node is every node's, with
-// who said it, and over a restart of all.
+// TestClusterForcedBreaker checks that forcing a breaker on one node applies to all nodes, records
+// the actor, and survives a restart of all nodes.
 func TestClusterForcedBreaker(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)
-		want := func(when, state, forced string) {
+		wantState := func(when, state, forced string) {
 			t.Helper()
-			for number, n := range c.Nodes {
+			for nodeID, n := range c.Nodes {
 				var b breaker.Status
-				appliancetest.Eventually(t, time.Minute, fmt.Sprintf("%s: node %d has it %s", when, number, state), func() bool {
-					b = breakerIn(t, n, "email")
+				appliancetest.Eventually(t, time.Minute, fmt.Sprintf("%s: the breaker on node %d is %s", when, nodeID, state), func() bool {
+					b = breakerStatus(t, n, "email")
 					return string(b.State) == state && string(b.Forced) == forced
 				})
 				if !strings.HasPrefix(b.ForcedBy, "uid=") || b.ForcedAt.IsZero() {
-					t.Errorf("%s: node %d says it was forced by %q at %v, want who did it and when", when, number, b.ForcedBy, b.ForcedAt)
+					t.Errorf("%s: node %d: got forced by %q at %v, want the actor and the time", when, nodeID, b.ForcedBy, b.ForcedAt)
 				}
 			}
 		}
-		for _, word := range []struct{ action, state, forced string }{{"open", "open", "open"}, {"close", "closed", "closed"}, {"auto", "closed", ""}, {"open", "open", "open"}} {
-			_, err := c.Nodes[c.Followers()[0]].Admin.ForceBreaker(t.Context(), "email", word.action)
-			must(t, "force it: "+word.action, err)
-			want(word.action, word.state, word.forced)
+		for _, step := range []struct{ action, state, forced string }{{"open", "open", "open"}, {"close", "closed", "closed"}, {"auto", "closed", ""}, {"open", "open", "open"}} {
+			_, err := c.Nodes[c.Followers()[0]].Admin.ForceBreaker(t.Context(), "email", step.action)
+			must(t, "force the breaker: "+step.action, err)
+			wantState(step.action, step.state, step.forced)
 		}
 		for _, n := range []uint16{1, 2, 3} {
 			c.Stop(n)
 		}
 		c.Start(2, 3, 1)
-		want("after a restart", "open", "open")
+		wantState("after a restart", "open", "open")
 	})
 }

@@ -23,15 +23,15 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// TestCrashesInACluster lets three nodes and their database go through every fault, one after
-// the other in random order and under load. What was accepted arrives, or nobody can know
-// whether it has; only webhooks whose outcome was not recorded arrive twice.
+// TestCrashesInACluster injects every fault into three nodes and their database, one at a time, in
+// random order and under load. Each accepted message is delivered or fails with an unknown outcome.
+// Only webhooks whose outcome was not recorded are delivered twice.
 func TestCrashesInACluster(t *testing.T) {
 	t.Parallel()
 	const workers, policy = 8, "fail"
 	seed := testenv.Seed(t)
 	r := rand.New(rand.NewPCG(seed, 0))
-	s := newServices(t, seed)
+	s := newFakeChannelServers(t, seed)
 	pg := sinktest.StartPostgres(t)
 	f := &clusterFaults{pg: pg, r: r}
 	var urls [3]string
@@ -39,23 +39,23 @@ func TestCrashesInACluster(t *testing.T) {
 	if err != nil || len(sockets) != 1 {
 		t.Fatalf("sockets of the database: %v %v", sockets, err)
 	}
-	for n := range f.wires {
-		f.wires[n] = appliancetest.NewSocketProxy(t, sockets[0])
-		urls[n] = strings.Replace(pg.URL(), pg.Dir(), f.wires[n].Dir, 1)
+	for n := range f.proxies {
+		f.proxies[n] = appliancetest.NewSocketProxy(t, sockets[0])
+		urls[n] = strings.Replace(pg.URL(), pg.Dir(), f.proxies[n].Dir, 1)
 	}
-	f.nodes = threeWithDatabase(t, urls, append(s.settings(t, workers, policy), "FOREBAY_CIRCUIT_BREAKER_TIMEOUT=5s")...)
+	f.nodes = startThreeProcessCluster(t, urls, append(s.settings(t, workers, policy), "FOREBAY_CIRCUIT_BREAKER_TIMEOUT=5s")...)
 
-	l := &trickler{acked: map[string]string{}}
+	l := &slowLoad{acked: map[string]string{}}
 	stop := make(chan struct{})
 	var load sync.WaitGroup
 	for client := range 6 {
-		load.Go(func() { l.trickle(f.nodes[client%3], s, client, stop) })
+		load.Go(func() { l.run(f.nodes[client%3], s, client, stop) })
 	}
 	faults, passes := f.all(), testenv.Rounds(1, 10)
 	for range passes {
 		for _, i := range r.Perm(len(faults)) {
 			t.Logf("%s %s", time.Now().Format(time.TimeOnly), faults[i].name)
-			faults[i].happens()
+			faults[i].inject()
 			for _, p := range f.nodes {
 				p.WaitUntilReady(time.Minute)
 			}
@@ -63,21 +63,21 @@ func TestCrashesInACluster(t *testing.T) {
 	}
 	close(stop)
 	load.Wait()
-	s.await(t, f.nodes[0], l.acked, policy, passes*len(faults)*unrecorded)
+	s.waitAndCheck(t, f.nodes[0], l.acked, policy, passes*len(faults)*maxUnrecordedAttempts)
 	for _, p := range f.nodes {
 		appliancetest.WaitUntilDrained(t, p.Admin())
-		commandAudit(t, p)
+		runVerifyCommand(t, p)
 	}
 }
 
-// trickler sends messages and remembers those that were accepted.
-type trickler struct {
+// slowLoad sends messages at a low rate and records the accepted ones.
+type slowLoad struct {
 	mu    sync.Mutex
-	acked map[string]string // the channel, by ID
+	acked map[string]string // message ID to channel
 }
 
-// trickle sends some messages a second until stop is closed.
-func (l *trickler) trickle(p *appliancetest.Process, s *services, client int, stop <-chan struct{}) {
+// run sends ten messages a second until stop is closed.
+func (l *slowLoad) run(p *appliancetest.Process, s *fakeChannelServers, client int, stop <-chan struct{}) {
 	tick := time.NewTicker(100 * time.Millisecond)
 	defer tick.Stop()
 	for i := client; ; i += 7 {
@@ -86,47 +86,47 @@ func (l *trickler) trickle(p *appliancetest.Process, s *services, client int, st
 			return
 		case <-tick.C:
 		}
-		order := s.order(i)
-		if id := p.Target().TrySubmit(order); id != "" {
+		fields := s.nthMessage(i)
+		if id := p.Target().TrySubmit(fields); id != "" {
 			l.mu.Lock()
-			l.acked[id] = order["channel"].(string)
+			l.acked[id] = fields["channel"].(string)
 			l.mu.Unlock()
 		}
 	}
 }
 
-// clusterFaults are what can happen to three nodes and their database.
+// clusterFaults injects faults into three nodes and their database.
 type clusterFaults struct {
-	nodes []*appliancetest.Process
-	wires [3]*appliancetest.SocketProxy // of each node to the database
-	pg    *sinktest.Postgres
-	r     *rand.Rand
+	nodes   []*appliancetest.Process
+	proxies [3]*appliancetest.SocketProxy // between each node and the database
+	pg      *sinktest.Postgres
+	r       *rand.Rand
 }
 
 type clusterFault struct {
-	name    string
-	happens func() // and is over when it returns
+	name   string
+	inject func() // returns when the fault is over
 }
 
-// takenOver is about when others take over the queue of a silent node: 15 s and its longest
-// attempt after its last beat.
-const takenOver = 22 * time.Second
+// takeoverDelay is approximately how long after a node's last heartbeat the other nodes take over
+// its queue: 15 s plus the duration of its longest attempt.
+const takeoverDelay = 22 * time.Second
 
-func (f *clusterFaults) one() *appliancetest.Process { return f.nodes[f.r.IntN(len(f.nodes))] }
+func (f *clusterFaults) randomNode() *appliancetest.Process { return f.nodes[f.r.IntN(len(f.nodes))] }
 
-func (f *clusterFaults) pause(least time.Duration, random int) {
-	time.Sleep(least + time.Duration(f.r.IntN(random))*time.Millisecond)
+func (f *clusterFaults) sleep(minimum time.Duration, maxJitterMillis int) {
+	time.Sleep(minimum + time.Duration(f.r.IntN(maxJitterMillis))*time.Millisecond)
 }
 
 func (f *clusterFaults) all() []clusterFault {
 	return []clusterFault{
 		{"a node is killed and starts again", func() {
-			p := f.one()
+			p := f.randomNode()
 			p.Kill()
-			f.pause(0, 1000)
+			f.sleep(0, 1000)
 			p.Spawn()
 		}},
-		{"two nodes are killed and start at once", func() {
+		{"two nodes are killed and restarted immediately", func() {
 			first := f.r.IntN(3)
 			a, b := f.nodes[first], f.nodes[(first+1)%3]
 			a.Kill()
@@ -136,39 +136,39 @@ func (f *clusterFaults) all() []clusterFault {
 		}},
 		{"the database is killed", func() {
 			f.pg.Kill()
-			f.pause(0, 2000)
+			f.sleep(0, 2000)
 			f.pg.Start()
 		}},
 		{"the database hangs", func() {
 			f.pg.Pause()
-			f.pause(2*time.Second, 4000)
+			f.sleep(2*time.Second, 4000)
 			f.pg.Resume()
 		}},
 		{"the database is read-only", func() {
 			f.pg.ExecSQL("ALTER SYSTEM SET default_transaction_read_only = on")
 			f.pg.ExecSQL("SELECT pg_reload_conf()")
-			f.pause(2*time.Second, 2000)
+			f.sleep(2*time.Second, 2000)
 			f.pg.ExecSQL("ALTER SYSTEM RESET default_transaction_read_only")
 			f.pg.ExecSQL("SELECT pg_reload_conf()")
 		}},
-		// These last until others take over a queue.
+		// The following faults last until another node takes over the queue.
 		{"a node is killed and starts again while its queue is taken over", func() {
-			p := f.one()
+			p := f.randomNode()
 			p.Kill()
-			f.pause(takenOver-3*time.Second, 6000)
+			f.sleep(takeoverDelay-3*time.Second, 6000)
 			p.Spawn()
 		}},
-		{"a node is frozen until others have its queue", func() {
-			p := f.one()
+		{"a node is frozen until its queue is taken over", func() {
+			p := f.randomNode()
 			p.Signal(syscall.SIGSTOP)
-			f.pause(takenOver+5*time.Second, 3000)
+			f.sleep(takeoverDelay+5*time.Second, 3000)
 			p.Signal(syscall.SIGCONT)
 		}},
-		{"a node is cut off from the database until others have its queue", func() {
-			w := f.wires[f.r.IntN(3)]
-			w.Cut()
-			f.pause(takenOver+5*time.Second, 3000)
-			w.Heal()
+		{"a node is cut off from the database until its queue is taken over", func() {
+			proxy := f.proxies[f.r.IntN(3)]
+			proxy.Cut()
+			f.sleep(takeoverDelay+5*time.Second, 3000)
+			proxy.Heal()
 		}},
 	}
 }
@@ -179,7 +179,7 @@ func TestClusterStatusAdvisesOnALostNode(t *testing.T) {
 	t.Parallel()
 	url := sinktest.StartPostgres(t).URL()
 	// The breaker's timeout is part of the time until another node takes over a queue.
-	nodes := threeWithDatabase(t, [3]string{url, url, url}, "FOREBAY_CIRCUIT_BREAKER_TIMEOUT=5s")
+	nodes := startThreeProcessCluster(t, [3]string{url, url, url}, "FOREBAY_CIRCUIT_BREAKER_TIMEOUT=5s")
 	lost, survivor := nodes[0], nodes[1]
 	scheduled := map[string]any{"channel": "webhook", "to": "https://receiver.example/", "body": "b",
 		"send_at": time.Now().Add(time.Hour).Format(time.RFC3339)}
@@ -197,19 +197,19 @@ func TestClusterStatusAdvisesOnALostNode(t *testing.T) {
 			return m.Node == 1 && len(m.Queues) == 1 && m.Queues[0].Owner > 1 && m.Queues[0].Waiting > 0
 		})
 	})
-	operator := operating{t, survivor}
-	out := operator.does("cluster status")
+	operator := operatorCLI{t, survivor}
+	out := operator.mustRun("cluster status")
 	for _, want := range []string{
-		"Node 1 does not answer. Messages that it still had to send: ",
-		"3. If it is not to be replaced: `forebay cluster remove 1`",
+		"Node 1 is unreachable. Messages that it had not sent yet: ",
+		"3. If you do not plan to replace it, run `forebay cluster remove 1`",
 	} {
 		if !strings.Contains(out, want) {
 			t.Errorf("`forebay cluster status` lacks %q:\n%s", want, out)
 		}
 	}
 
-	operator.does("cluster remove 1")
-	if out := operator.does("cluster status"); strings.Contains(out, "does not answer") {
+	operator.mustRun("cluster remove 1")
+	if out := operator.mustRun("cluster status"); strings.Contains(out, "is unreachable") {
 		t.Errorf("the node is still reported after its removal:\n%s", out)
 	}
 	appliancetest.Eventually(t, time.Minute, "no alert about the cluster is left", func() bool {
@@ -219,11 +219,12 @@ func TestClusterStatusAdvisesOnALostNode(t *testing.T) {
 }
 
 // TestCommandsAccountForTheReplicaOfALostNode loses a node with its disk while the database is
-// down. A drain must say that a survivor still has its messages, and an audit must find them.
+// down. A drain must report that a survivor still has the node's messages, and verification must
+// find them.
 func TestCommandsAccountForTheReplicaOfALostNode(t *testing.T) {
 	t.Parallel()
 	pg := sinktest.StartPostgres(t)
-	nodes := threeWithDatabase(t, [3]string{pg.URL(), pg.URL(), pg.URL()}, "FOREBAY_BUFFER_REPLICAS=2")
+	nodes := startThreeProcessCluster(t, [3]string{pg.URL(), pg.URL(), pg.URL()}, "FOREBAY_BUFFER_REPLICAS=2")
 	lost, survivors := nodes[0], nodes[1:]
 	pg.Stop(sinktest.StopFast)
 	appliancetest.Eventually(t, time.Minute, "a message is on two nodes", func() bool {
@@ -240,11 +241,11 @@ func TestCommandsAccountForTheReplicaOfALostNode(t *testing.T) {
 		must(t, "stop", p.Wait())
 		p.Spawn()
 	}
-	if !strings.Contains(string(output), "node 1 is silent, and copies of its messages are left here") {
+	if !strings.Contains(string(output), "node 1 is unreachable, and replicas of its messages remain on this node") {
 		t.Errorf("no drain mentions the replica:\n%s", output)
 	}
 	pg.Start()
-	appliancetest.EventuallySlow(t, 3*time.Minute, "another node finds all messages of the lost one", func() bool {
+	appliancetest.EventuallySlow(t, 3*time.Minute, "another node finds all messages of the lost node", func() bool {
 		var result recovery.Verification
 		out, err := survivors[1].Command("verify", "--node", "1", "--output", "json").Output()
 		return err == nil && json.Unmarshal(out, &result) == nil && result.Node == 1 && result.Accepted > 0 && result.Missing == 0

@@ -10,21 +10,21 @@ import (
 	"forebay/appliance/appliancetest"
 )
 
-// TestDrainWithoutQuorum: a node that has never seen a leader since its start says for
-// whom it waits, and can be told to stop.
+// TestDrainWithoutQuorum checks that a node that has not seen a leader since it started reports
+// which nodes it is waiting for, and can still be drained.
 func TestDrainWithoutQuorum(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.NewCluster(t, 3).Launch(1)
-		const waits = "a group is founded when all nodes in cluster.peers are there: node 2 does not answer, node 3 does not answer"
-		appliancetest.Eventually(t, time.Minute, "the node says for whom it waits", func() bool {
+		const wantReason = "the cluster is bootstrapped once all nodes in cluster.peers are reachable: node 2 is unreachable, node 3 is unreachable"
+		appliancetest.Eventually(t, time.Minute, "the node reports which nodes it is waiting for", func() bool {
 			s, err := n.Admin.Cluster(t.Context())
-			return err == nil && s.WaitingFor == waits
+			return err == nil && s.WaitingFor == wantReason
 		})
 		r, err := n.Client.Get(n.OpsURL + "/readyz")
-		must(t, "ask whether it is ready", err)
+		must(t, "get /readyz", err)
 		defer r.Body.Close()
-		if text, err := io.ReadAll(r.Body); err != nil || r.StatusCode != http.StatusServiceUnavailable || !strings.Contains(string(text), waits) {
-			t.Errorf("ready: got %d %s, %v, want 503 and for whom it waits", r.StatusCode, text, err)
+		if text, err := io.ReadAll(r.Body); err != nil || r.StatusCode != http.StatusServiceUnavailable || !strings.Contains(string(text), wantReason) {
+			t.Errorf("/readyz: got %d %s, %v; want 503 and the unreachable nodes", r.StatusCode, text, err)
 		}
 		must(t, "drain", n.Admin.Drain(t.Context()))
 		appliancetest.Eventually(t, time.Minute, "the node has stopped", func() bool {

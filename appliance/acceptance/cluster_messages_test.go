@@ -13,31 +13,31 @@ import (
 	"forebay/wal/message"
 )
 
-// TestClusterOneKeyForAllNodes makes accounts and keys on whichever node, and
-// shows them on all, with the leader gone and back, and after all have gone.
-func TestClusterOneKeyForAllNodes(t *testing.T) {
+// TestAPIKeysWorkOnAllNodes creates accounts and keys on different nodes and uses them on all
+// nodes, including after the leader has restarted and after all nodes have restarted.
+func TestAPIKeysWorkOnAllNodes(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)
 		for _, n := range c.Nodes {
 			wantAccepted(t, n)
 		}
-		wantPlatform(t, c.Nodes[1], c.Nodes[2])
-		killed := c.Leader()
-		c.Stop(killed)
+		checkPlatformKey(t, c.Nodes[1], c.Nodes[2])
+		oldLeader := c.Leader()
+		c.Stop(oldLeader)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		follower := c.Nodes[c.Followers()[0]]
 		if _, err := follower.Admin.CreateAccount(ctx, cluster.CreateAccountRequest{ID: "later", Plan: "basic"}); err != nil {
-			t.Fatalf("make an account on a follower: %v", err)
+			t.Fatalf("create an account on a follower: %v", err)
 		}
 		key, err := follower.Admin.CreateKey(ctx, "later", cluster.CreateKeyRequest{})
-		must(t, "make a key on a follower", err)
+		must(t, "create a key on a follower", err)
 		follower.APIKey = key.Secret
-		wantAccepted(t, follower) // at once, on the node where it was made
-		c.Start(killed)
+		wantAccepted(t, follower) // a key works immediately on the node that created it
+		c.Start(oldLeader)
 		c.WaitForKey(key.Secret)
-		c.Nodes[killed].APIKey = key.Secret
-		wantAccepted(t, c.Nodes[killed])
+		c.Nodes[oldLeader].APIKey = key.Secret
+		wantAccepted(t, c.Nodes[oldLeader])
 
 		for _, n := range []uint16{1, 2, 3} {
 			c.Stop(n)
@@ -51,16 +51,16 @@ func TestClusterOneKeyForAllNodes(t *testing.T) {
 	})
 }
 
-// wantPlatform has a platform key send for an account that did not exist, and read on another node
-// what was sent; and change its plan there, which then holds on the first.
-func wantPlatform(t *testing.T, first, second *appliancetest.Node) {
+// checkPlatformKey uses a platform key to send for an account that does not exist yet, and then
+// uses the account on the second node. A plan change on the second node must apply on the first.
+func checkPlatformKey(t *testing.T, first, second *appliancetest.Node) {
 	t.Helper()
 	key, err := first.Admin.CreateKey(t.Context(), "", cluster.CreateKeyRequest{Platform: true, Prefix: "user-"})
-	must(t, "make a platform key", err)
+	must(t, "create a platform key", err)
 	for _, step := range []struct {
-		n                            *appliancetest.Node
-		method, path, who, plan, say string
-		status                       int
+		n                                       *appliancetest.Node
+		method, path, accountID, plan, wantText string
+		status                                  int
 	}{
 		{first, "POST", "/v1/messages", "user-1", "basic", `"accepted"`, 202},
 		{second, "POST", "/v1/messages", "user-1", "", `"accepted"`, 202},
@@ -71,24 +71,24 @@ func wantPlatform(t *testing.T, first, second *appliancetest.Node) {
 		{first, "GET", "/v1/limits", "acme", "", "forbidden", 403},
 		{second, "GET", "/v1/limits", "", "", "Forebay-Account", 400},
 	} {
-		status, text := step.n.Request(step.method, step.path, storeBody, "Authorization", "Bearer "+key.Secret, "Forebay-Account", step.who, "Forebay-Plan", step.plan)
-		if status != step.status || !strings.Contains(text, step.say) {
-			t.Errorf("%s %s for %q on %q: got %d %s, want %d with %s", step.method, step.path, step.who, step.plan, status, text, step.status, step.say)
+		status, text := step.n.Request(step.method, step.path, archiveMessageJSON, "Authorization", "Bearer "+key.Secret, "Forebay-Account", step.accountID, "Forebay-Plan", step.plan)
+		if status != step.status || !strings.Contains(text, step.wantText) {
+			t.Errorf("%s %s for %q on %q: got %d %s, want %d with %s", step.method, step.path, step.accountID, step.plan, status, text, step.status, step.wantText)
 		}
 	}
 	account, err := second.Admin.Account(t.Context(), "user-1")
 	if err != nil || account.Plan != "premium" || account.ActiveKeys != 0 {
-		t.Errorf("the account that was made: %+v, %v", account, err)
+		t.Errorf("the implicitly created account: got %+v, %v", account, err)
 	}
 }
 
-// wantAccepted wants a node to take a message; one that has to ask for the account's limits
-// may need a leader first.
+// wantAccepted checks that a node accepts a message. It retries after a 503, because the node may
+// need a leader to lease the account's quota.
 func wantAccepted(t *testing.T, n *appliancetest.Node) {
 	t.Helper()
 	var status int
 	var a appliancetest.ResponseBody
-	appliancetest.Eventually(t, time.Minute, "the node can ask for the account's limits", func() bool {
+	appliancetest.Eventually(t, time.Minute, "the node can lease the account's quota", func() bool {
 		status, a = n.Submit(`{"channel":"archive","body":"from anywhere"}`)
 		return status != http.StatusServiceUnavailable
 	})
@@ -97,78 +97,79 @@ func wantAccepted(t *testing.T, n *appliancetest.Node) {
 	}
 }
 
-// TestClusterAnyMessageOnAnyNode reads messages on the nodes that have not
-// accepted them: while they are in the log, once they are in a store that is
-// one node's alone, and with that node gone.
+// TestClusterAnyMessageOnAnyNode looks up messages on the nodes that did not accept them: while
+// they are in the WAL, when they are in the accepting node's embedded store, and when that node is
+// down.
 func TestClusterAnyMessageOnAnyNode(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)
 		ids := map[uint16]string{}
-		for number, n := range c.Nodes {
+		for nodeID, n := range c.Nodes {
 			status, a := n.Submit(`{"channel":"archive","body":"from anywhere"}`)
 			if status != http.StatusAccepted {
-				t.Fatalf("node %d: got %d", number, status)
+				t.Fatalf("node %d: got %d", nodeID, status)
 			}
-			ids[number] = a.ID
+			ids[nodeID] = a.ID
 		}
 		wantEverywhere := func(when string) {
 			t.Helper()
-			for number, n := range c.Nodes {
+			for nodeID, n := range c.Nodes {
 				for owner, id := range ids {
 					want := http.StatusOK
 					if c.Nodes[owner] == nil {
 						want = http.StatusServiceUnavailable
 					}
 					if status, a := n.Get("/v1/messages/" + id); status != want || want == http.StatusOK && a.ID != id {
-						t.Errorf("%s, on node %d, of node %d: got %d %+v, want %d", when, number, owner, status, a, want)
+						t.Errorf("%s, on node %d, message of node %d: got %d %+v, want %d", when, nodeID, owner, status, a, want)
 					}
 					if _, err := n.Admin.Message(t.Context(), id); (err == nil) != (want == http.StatusOK) {
-						t.Errorf("%s, an operator on node %d, of node %d: %v", when, number, owner, err)
+						t.Errorf("%s, admin API on node %d, message of node %d: %v", when, nodeID, owner, err)
 					}
 				}
 			}
 		}
-		wantEverywhere("at once")
+		wantEverywhere("immediately")
 		for _, n := range c.Nodes {
 			appliancetest.WaitUntilDrained(t, n.Admin)
 		}
 		wantEverywhere("stored")
 
-		// Another account does not see it on any node; nobody sees what is not there.
+		// Another account cannot see the messages on any node, and an ID from an unknown node is
+		// not found.
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		_, err := c.Nodes[1].Admin.CreateAccount(ctx, cluster.CreateAccountRequest{ID: "other", Plan: "basic"})
-		must(t, "make an account", err)
+		must(t, "create an account", err)
 		key, err := c.Nodes[1].Admin.CreateKey(ctx, "other", cluster.CreateKeyRequest{})
-		must(t, "make a key", err)
+		must(t, "create a key", err)
 		c.WaitForKey(key.Secret)
-		for number, n := range c.Nodes {
-			stranger := *n
-			stranger.APIKey = key.Secret
+		for nodeID, n := range c.Nodes {
+			otherAccount := *n
+			otherAccount.APIKey = key.Secret
 			for _, id := range ids {
-				if status, _ := stranger.Get("/v1/messages/" + id); status != http.StatusNotFound {
-					t.Errorf("another account on node %d: got %d, want 404", number, status)
+				if status, _ := otherAccount.Get("/v1/messages/" + id); status != http.StatusNotFound {
+					t.Errorf("another account on node %d: got %d, want 404", nodeID, status)
 				}
 			}
-			nowhere := message.NewID(uint64(time.Now().UnixMilli()), 0, 999, message.Normal, 1).String()
-			if status, _ := n.Get("/v1/messages/" + nowhere); status != http.StatusNotFound {
-				t.Errorf("a message of no node, on node %d: got %d, want 404", number, status)
+			unknownID := message.NewID(uint64(time.Now().UnixMilli()), 0, 999, message.Normal, 1).String()
+			if status, _ := n.Get("/v1/messages/" + unknownID); status != http.StatusNotFound {
+				t.Errorf("message of an unknown node, on node %d: got %d, want 404", nodeID, status)
 			}
 		}
 
 		c.Stop(c.Followers()[0])
-		wantEverywhere("one node gone")
+		wantEverywhere("one node down")
 	})
 }
 
-// TestClusterStatus: readiness, members and how they are, by the routes and the
-// metrics of each node.
+// TestClusterStatus checks the members' roles, reachability and lag as each node reports them,
+// before and after a follower is stopped and removed.
 func TestClusterStatus(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)
 		leader := c.Leader()
-		for number, n := range c.Nodes {
-			appliancetest.Eventually(t, time.Minute, "every node is seen to be reachable and caught up", func() bool {
+		for nodeID, n := range c.Nodes {
+			appliancetest.Eventually(t, time.Minute, "all members are reported as reachable and caught up", func() bool {
 				s, err := n.Admin.Cluster(t.Context())
 				if err != nil || s.Leader != leader || len(s.Members) != 3 {
 					return false
@@ -181,42 +182,42 @@ func TestClusterStatus(t *testing.T) {
 				return true
 			})
 			if _, ok := c.Nodes[leader]; !ok {
-				t.Fatalf("node %d says node %d leads, which does not run", number, leader)
+				t.Fatalf("node %d reports node %d as the leader, which is not running", nodeID, leader)
 			}
 		}
-		gone := c.Followers()[0]
-		c.Stop(gone)
-		left := c.Nodes[c.Leader()]
-		appliancetest.Eventually(t, time.Minute, "the one that is gone is seen to be", func() bool {
-			s, err := left.Admin.Cluster(t.Context())
-			must(t, "ask for the members", err)
+		stopped := c.Followers()[0]
+		c.Stop(stopped)
+		survivor := c.Nodes[c.Leader()]
+		appliancetest.Eventually(t, time.Minute, "the stopped node is reported as unreachable", func() bool {
+			s, err := survivor.Admin.Cluster(t.Context())
+			must(t, "get the members", err)
 			for _, m := range s.Members {
-				if m.Node == gone {
+				if m.Node == stopped {
 					return !m.Reachable && m.Lag == nil
 				}
 			}
 			return false
 		})
-		wantAccepted(t, left)
-		if _, err := left.Admin.RemoveMember(t.Context(), strconv.Itoa(int(gone))); err != nil {
-			t.Errorf("remove it: %v", err)
+		wantAccepted(t, survivor)
+		if _, err := survivor.Admin.RemoveMember(t.Context(), strconv.Itoa(int(stopped))); err != nil {
+			t.Errorf("remove the stopped node: %v", err)
 		}
-		if s, err := left.Admin.Cluster(t.Context()); err != nil || len(s.Members) != 2 {
+		if s, err := survivor.Admin.Cluster(t.Context()); err != nil || len(s.Members) != 2 {
 			t.Errorf("got %+v, %v, want two members", s, err)
 		}
-		if _, err := left.Admin.RemoveMember(t.Context(), "9"); err == nil {
-			t.Error("a node that is no member was removed")
+		if _, err := survivor.Admin.RemoveMember(t.Context(), "9"); err == nil {
+			t.Error("removing a non-member succeeded, want an error")
 		}
 	})
 }
 
-// TestClusterCancelOnAnyNode: the node that has a message decides, whichever is
-// asked, and all say the same from then on.
+// TestClusterCancelOnAnyNode checks that the node that owns a message decides on its cancellation,
+// whichever node receives the request, and that all nodes report the same result afterward.
 func TestClusterCancelOnAnyNode(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)
 		later := time.Now().Add(time.Hour).UTC().Format(time.RFC3339)
-		status, waiting := c.Nodes[1].Submit(`{"channel":"webhook","to":"https://later.invalid/","body":"b","send_at":"` + later + `"}`)
+		status, scheduled := c.Nodes[1].Submit(`{"channel":"webhook","to":"https://later.invalid/","body":"b","send_at":"` + later + `"}`)
 		if status != http.StatusAccepted {
 			t.Fatalf("submit: %d", status)
 		}
@@ -224,22 +225,22 @@ func TestClusterCancelOnAnyNode(t *testing.T) {
 		if status != http.StatusCreated {
 			t.Fatalf("submit and wait: %d", status)
 		}
-		for _, number := range []uint16{2, 3, 1, 2} {
-			if status, text := c.Nodes[number].Request("POST", "/v1/messages/"+waiting.ID+"/cancel", ""); status != 200 || !strings.Contains(text, `"status":"canceled"`) {
-				t.Errorf("cancel on node %d: %d %s, want 200 and canceled", number, status, text)
+		for _, nodeID := range []uint16{2, 3, 1, 2} {
+			if status, text := c.Nodes[nodeID].Request("POST", "/v1/messages/"+scheduled.ID+"/cancel", ""); status != 200 || !strings.Contains(text, `"status":"canceled"`) {
+				t.Errorf("cancel on node %d: %d %s, want 200 and canceled", nodeID, status, text)
 			}
-			if status, text := c.Nodes[number].Request("POST", "/v1/messages/"+stored.ID+"/cancel", ""); status != 409 || !strings.Contains(text, `"not_cancelable"`) {
-				t.Errorf("cancel what is stored on node %d: %d %s, want 409", number, status, text)
+			if status, text := c.Nodes[nodeID].Request("POST", "/v1/messages/"+stored.ID+"/cancel", ""); status != 409 || !strings.Contains(text, `"not_cancelable"`) {
+				t.Errorf("cancel a stored message on node %d: got %d %s, want 409", nodeID, status, text)
 			}
 		}
-		for number, n := range c.Nodes {
-			if status, text := n.Request("GET", "/v1/messages/"+waiting.ID, ""); status != 200 || !strings.Contains(text, `"status":"canceled"`) {
-				t.Errorf("the message on node %d: %d %s, want it canceled", number, status, text)
+		for nodeID, n := range c.Nodes {
+			if status, text := n.Request("GET", "/v1/messages/"+scheduled.ID, ""); status != 200 || !strings.Contains(text, `"status":"canceled"`) {
+				t.Errorf("the message on node %d: %d %s, want it canceled", nodeID, status, text)
 			}
 		}
 		c.Stop(1)
-		if status, text := c.Nodes[2].Request("POST", "/v1/messages/"+waiting.ID+"/cancel", ""); status != http.StatusServiceUnavailable {
-			t.Errorf("cancel with its node gone: %d %s, want 503", status, text)
+		if status, text := c.Nodes[2].Request("POST", "/v1/messages/"+scheduled.ID+"/cancel", ""); status != http.StatusServiceUnavailable {
+			t.Errorf("cancel while the owning node is down: got %d %s, want 503", status, text)
 		}
 	})
 }

@@ -18,10 +18,11 @@ import (
 	"forebay/httpapi/admin"
 )
 
-// TestRollbackOfFilesThatTheServiceCannotWrite: as under the unit of the package, the service sees
-// its files read-only. A command that can write them rolls back, under the login behind sudo, and
-// that outlasts a crash. One that can't, as in Kubernetes, says why and changes nothing.
-func TestRollbackOfFilesThatTheServiceCannotWrite(t *testing.T) {
+// TestRollbackOfReadOnlyConfigFiles gives the server a read-only view of its configuration files,
+// as the package's systemd unit does. A command that can write the files rolls them back, records
+// the user behind sudo as the actor, and the rollback survives a crash. A command that cannot write
+// them, as in Kubernetes, explains why and changes nothing.
+func TestRollbackOfReadOnlyConfigFiles(t *testing.T) {
 	t.Parallel()
 	testenv.RequireRoot(t)
 	const good, bad = "buffer: {batch_size: 500} # hush\n", "buffer: {batch_size: 501} # hush\n"
@@ -30,45 +31,45 @@ func TestRollbackOfFilesThatTheServiceCannotWrite(t *testing.T) {
 	must(t, "write the configuration", os.WriteFile(file, []byte(good), 0o600))
 	must(t, "mount the directory", unix.Mount(etc, sandbox, "", unix.MS_BIND, ""))
 	t.Cleanup(func() { _ = unix.Unmount(sandbox, unix.MNT_DETACH) })
-	must(t, "make it read-only", unix.Mount("", sandbox, "", unix.MS_BIND|unix.MS_REMOUNT|unix.MS_RDONLY, ""))
+	must(t, "remount it read-only", unix.Mount("", sandbox, "", unix.MS_BIND|unix.MS_REMOUNT|unix.MS_RDONLY, ""))
 	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"),
 		"FOREBAY_CONFIG="+filepath.Join(sandbox, "forebay.yaml"))
-	run := func(environ []string, words ...string) (string, error) {
-		cmd := p.Command(words...)
+	run := func(environ []string, args ...string) (string, error) {
+		cmd := p.Command(args...)
 		cmd.Env = slices.Concat(cmd.Env, []string{"TMPDIR=" + t.TempDir()}, environ)
 		out, err := cmd.CombinedOutput()
 		return string(out), err
 	}
-	says := func(want string) {
+	wantFile := func(want string) {
 		t.Helper()
 		if text, err := os.ReadFile(file); string(text) != want {
-			t.Fatalf("the file says %q, want %q: %v", text, want, err)
+			t.Fatalf("file content: got %q, want %q: %v", text, want, err)
 		}
 	}
 
 	out, err := run([]string{"EDITOR=/bin/sed -i s/size/sise/"}, "config", "edit", "--config", file)
-	if err == nil || !strings.Contains(out, "did you mean buffer.batch_size?") || !strings.Contains(out, "your text is in") {
-		t.Errorf("an edit with a mistake: %v\n%s", err, out)
+	if err == nil || !strings.Contains(out, "did you mean buffer.batch_size?") || !strings.Contains(out, "your edits are saved in") {
+		t.Errorf("edit with a misspelled key: %v\n%s", err, out)
 	}
-	says(good)
+	wantFile(good)
 	out, err = run([]string{"EDITOR=/bin/sed -i s/500/501/", "SUDO_USER=anna"}, "config", "edit", "--config", file)
 	must(t, "edit: "+out, err)
-	says(bad)
+	wantFile(bad)
 
 	out, err = run(nil, "config", "rollback", "1")
 	if err == nil || !strings.Contains(out, "read-only file system") || !strings.Contains(out, "ConfigMap") {
-		t.Errorf("a rollback that nobody can write: %v\n%s", err, out)
+		t.Errorf("rollback without write access: %v\n%s", err, out)
 	}
-	says(bad)
+	wantFile(bad)
 	c := p.Admin()
 	defer c.Close()
-	refusal, err := admin.Call[any](t.Context(), c.Client, "POST /config/rollback", reload.RollbackRequest{Version: 1})
-	if text := fmt.Sprint(refusal, err); !strings.Contains(text, "cannot_write") || strings.Contains(text, "hush") {
-		t.Errorf("the refusal must not have the text of a file: %s", text)
+	response, err := admin.Call[any](t.Context(), c.Client, "POST /config/rollback", reload.RollbackRequest{Version: 1})
+	if text := fmt.Sprint(response, err); !strings.Contains(text, "cannot_write") || strings.Contains(text, "hush") {
+		t.Errorf("got %s, want cannot_write without the content of the file", text)
 	}
 	out, err = run([]string{"SUDO_USER=ben"}, "config", "rollback", "1", "--config", file)
 	must(t, "roll back: "+out, err)
-	says(good)
+	wantFile(good)
 
 	p.Kill()
 	p.Start()
@@ -80,9 +81,9 @@ func TestRollbackOfFilesThatTheServiceCannotWrite(t *testing.T) {
 	}
 }
 
-// TestAPlanBelongsToNobody: the commands and the file each change and delete the plans that the
-// other has made. No restart undoes that, not even one with a broken file.
-func TestAPlanBelongsToNobody(t *testing.T) {
+// TestPlansCanBeChangedByCommandAndByFile checks that commands can change and delete plans from the
+// configuration file, and vice versa. A restart does not undo that, not even with an invalid file.
+func TestPlansCanBeChangedByCommandAndByFile(t *testing.T) {
 	t.Parallel()
 	const limits = "{requests_per_minute: 5, burst: 5, concurrent: 5}"
 	file := filepath.Join(t.TempDir(), "forebay.yaml")
@@ -96,12 +97,12 @@ func TestAPlanBelongsToNobody(t *testing.T) {
 		must(t, line+": "+string(out), err)
 		return string(out)
 	}
-	has := func(when string, want map[string]bool) {
+	wantPlans := func(when string, want map[string]bool) {
 		t.Helper()
 		list := run("plan list")
-		for name, there := range want {
-			if strings.Contains(list, name) != there {
-				t.Fatalf("%s: plan %s is there: %v, want %v\n%s", when, name, !there, there, list)
+		for name, exists := range want {
+			if strings.Contains(list, name) != exists {
+				t.Fatalf("%s: plan %s exists: got %v, want %v\n%s", when, name, !exists, exists, list)
 			}
 		}
 	}
@@ -111,27 +112,27 @@ func TestAPlanBelongsToNobody(t *testing.T) {
 	run("account create smith --plan copper")
 	out, err := p.Output("plan", "delete", "copper")
 	if err == nil || !strings.Contains(string(out), "in use by account smith") {
-		t.Errorf("a plan with an account is deleted: %v\n%s", err, out)
+		t.Errorf("delete a plan that is in use: got %v, want an error\n%s", err, out)
 	}
 	run("account set smith --plan basic")
 	run("plan delete copper")
 	run("plan delete gold")
-	left := map[string]bool{"gold": false, "copper": false, "tin": true, "lead": true}
-	has("after the commands", left)
+	remaining := map[string]bool{"gold": false, "copper": false, "tin": true, "lead": true}
+	wantPlans("after the commands", remaining)
 
 	p.Kill()
 	p.Start()
 	run("config reload")
-	has("after a restart and a reload", left)
+	wantPlans("after a restart and a reload", remaining)
 
 	p.Kill()
 	write("rate_limiting: {plans: {gold: " + limits + "}}\nbuffer: {batch_sise: 1}\n")
 	p.Start()
 	write("rate_limiting: {plans: {gold: " + limits + ", tin: " + limits + "}}\n")
 	run("config reload")
-	has("after a start with a broken file", left)
+	wantPlans("after a start with an invalid file", remaining)
 
 	write("rate_limiting: {plans: {gold: " + limits + "}}\n")
 	run("config reload")
-	has("after the file has lost one", map[string]bool{"tin": false, "lead": true})
+	wantPlans("after a plan was removed from the file", map[string]bool{"tin": false, "lead": true})
 }

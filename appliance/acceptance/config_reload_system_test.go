@@ -11,7 +11,8 @@ import (
 	"forebay/sink/anomaly"
 )
 
-// TestSavedFileTakesEffect without a command, and the file system has told the appliance of it.
+// TestSavedFileTakesEffect checks that a saved file is applied without a command, and that the node
+// learned of the change from a file system event.
 func TestSavedFileTakesEffect(t *testing.T) {
 	t.Parallel()
 	f := appliancetest.NewConfigFile(t, "")
@@ -23,6 +24,6 @@ func TestSavedFileTakesEffect(t *testing.T) {
 		})
 	}
 	if missed := n.Anomalies.Anomalies(anomaly.CheckFiles); len(missed) != 0 {
-		t.Errorf("changes had no event: %q", missed)
+		t.Errorf("changes were found without a file system event: %q", missed)
 	}
 }

@@ -23,19 +23,19 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// body sends a message of about that many bytes and returns the status.
-func bodyOf(t *testing.T, n *appliancetest.Node, size int) int {
+// submitBodyOfSize sends a message whose body has size bytes, and returns the response status.
+func submitBodyOfSize(t *testing.T, n *appliancetest.Node, size int) int {
 	t.Helper()
 	status, _ := n.Submit(`{"channel":"archive","body":"` + strings.Repeat("x", size) + `"}`)
 	return status
 }
 
-func TestReloadAnswers(t *testing.T) {
+func TestReloadReportsAppliedAndRejectedChanges(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		f := appliancetest.NewConfigFile(t, "http: {max_body_bytes: 2KiB}\n")
 		n := appliancetest.StartFromFile(t, f, nil)
-		if got := bodyOf(t, n, 4000); got != http.StatusRequestEntityTooLarge {
-			t.Fatalf("a large body: %d before the change", got)
+		if got := submitBodyOfSize(t, n, 4000); got != http.StatusRequestEntityTooLarge {
+			t.Fatalf("large body before the change: got %d, want 413", got)
 		}
 		first := n.RunningConfig().Version
 
@@ -47,39 +47,39 @@ func TestReloadAnswers(t *testing.T) {
 		if diff := cmp.Diff([]string{"node"}, appliancetest.ChangedKeys(r.NeedsRestart)); diff != "" {
 			t.Error(diff)
 		}
-		if got := bodyOf(t, n, 4000); got != http.StatusAccepted {
-			t.Errorf("a large body: %d after the change", got)
+		if got := submitBodyOfSize(t, n, 4000); got != http.StatusAccepted {
+			t.Errorf("large body after the change: got %d, want 202", got)
 		}
 		c := n.RunningConfig()
 		if c.Version != first+1 || !slices.Equal(c.Drift, []string{"node"}) {
-			t.Errorf("version %d, drift %q; want %d, node", c.Version, c.Drift, first+1)
+			t.Errorf("got version %d, drift %q; want %d, node", c.Version, c.Drift, first+1)
 		}
 
-		// What is not valid changes nothing, and every mistake is named.
+		// An invalid file changes nothing, and every error in it is reported.
 		f.Write("http: {max_body_bytes: 1MiB, read_timeout: 5}\nbufer: {}\n")
 		r = n.ReloadConfig()
 		if r.Outcome != reload.OutcomeRejected || len(r.Rejected) != 3 || len(r.Applied) != 0 || !strings.Contains(fmt.Sprint(r.Rejected), "did you mean buffer?") {
 			t.Errorf("invalid file: %+v", r)
 		}
 		if !strings.HasSuffix(r.Rejected[0].Location, "forebay.yaml:3") {
-			t.Errorf("the place of the mistake is %q", r.Rejected[0].Location)
+			t.Errorf("got error location %q, want line 3", r.Rejected[0].Location)
 		}
 		if c := n.RunningConfig(); c.Version != first+1 || c.LastError == "" {
 			t.Errorf("after a rejected change: version %d, last error %q", c.Version, c.LastError)
 		}
 
-		// Back to the first version: the broken file is replaced by the one of that version.
+		// Roll back to the first version, whose file replaces the invalid file.
 		r, err := n.Admin.RollbackConfig(t.Context(), first)
 		must(t, "roll back", err)
 		if r.Outcome != reload.OutcomeApplied || r.Version != first+2 {
 			t.Errorf("rollback: %+v", r)
 		}
-		if got := bodyOf(t, n, 4000); got != http.StatusRequestEntityTooLarge {
-			t.Errorf("a large body: %d after the rollback", got)
+		if got := submitBodyOfSize(t, n, 4000); got != http.StatusRequestEntityTooLarge {
+			t.Errorf("large body after the rollback: got %d, want 413", got)
 		}
 		c = n.RunningConfig()
 		if text, _ := os.ReadFile(f.Path); len(c.Drift) > 0 || string(text) != f.Text("http: {max_body_bytes: 2KiB}\n") {
-			t.Errorf("after a rollback the drift is %q, and the file says %s", c.Drift, text)
+			t.Errorf("after the rollback: got drift %q and file content %s", c.Drift, text)
 		}
 		list, err := n.Admin.ConfigHistory(t.Context())
 		must(t, "history", err)
@@ -93,14 +93,14 @@ func TestReloadAnswers(t *testing.T) {
 			t.Error(diff)
 		}
 		if _, err := n.Admin.RollbackConfig(t.Context(), 999); err == nil || !strings.Contains(err.Error(), "not_found") {
-			t.Errorf("rollback to a version that is not there: %v", err)
+			t.Errorf("rollback to an unknown version: got %v, want not_found", err)
 		}
 	})
 }
 
-// TestReloadProposesToTheGroup: a reload that somebody asks for puts in force what the
-// files say of the whole group, also if they have said so before.
-func TestReloadProposesToTheGroup(t *testing.T) {
+// TestExplicitReloadReappliesClusterSettings checks that an explicitly requested reload applies the
+// cluster-wide settings in the files, even if the files have not changed since the last reload.
+func TestExplicitReloadReappliesClusterSettings(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		f := appliancetest.NewConfigFile(t, "rate_limiting: {plans: {gold: {requests_per_minute: 5, burst: 5, concurrent: 5}}}\n")
 		n := appliancetest.StartFromFile(t, f, nil)
@@ -108,21 +108,22 @@ func TestReloadProposesToTheGroup(t *testing.T) {
 		must(t, "create an account", err)
 		f.Write("")
 		n.ReloadConfig()
-		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeRejected || !slices.Equal(drift(t, n), []string{"rate_limiting.plans.gold"}) {
-			t.Errorf("with an account on the plan: %+v, drift %q", r, drift(t, n))
+		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeRejected || !slices.Equal(driftKeys(t, n), []string{"rate_limiting.plans.gold"}) {
+			t.Errorf("with an account on the plan: %+v, drift %q", r, driftKeys(t, n))
 		}
 		must(t, "delete the account", n.Admin.DeleteAccount(t.Context(), "rich", ""))
-		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied || drift(t, n) != nil {
-			t.Errorf("without one: %+v, drift %q", r, drift(t, n))
+		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied || driftKeys(t, n) != nil {
+			t.Errorf("with no account on the plan: %+v, drift %q", r, driftKeys(t, n))
 		}
 		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeUnchanged {
-			t.Errorf("once more: %+v", r)
+			t.Errorf("repeated reload: got %+v, want unchanged", r)
 		}
 	})
 }
 
-// TestReloadOfAPlanInUse: a plan that accounts are on is left out of the file. It stays;
-// the alert names it, and the answer says which accounts, and what to do; the rest of the file counts.
+// TestReloadOfAPlanInUse removes a plan that accounts use from the file. The plan is kept, an alert
+// names it, and the reload result names the accounts and what to do. The rest of the file is
+// applied.
 func TestReloadOfAPlanInUse(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const gold = "rate_limiting: {plans: {gold: {requests_per_minute: 5, burst: 5, concurrent: 5}}}\n"
@@ -133,29 +134,29 @@ func TestReloadOfAPlanInUse(t *testing.T) {
 			must(t, "create an account", err)
 		}
 		first := n.RunningConfig().Version
-		says := func(what string, r reload.Result, outcome string, applied ...string) {
+		wantResult := func(description string, r reload.Result, outcome string, applied ...string) {
 			t.Helper()
 			if r.Outcome != outcome || !slices.Equal(appliancetest.ChangedKeys(r.Applied), applied) || len(r.Rejected) != 1 || r.Rejected[0].Key != "rate_limiting.plans.gold" ||
 				!strings.Contains(r.Rejected[0].Message, "2 accounts, poor among them") || !strings.Contains(r.Rejected[0].Message, "forebay account set poor --plan") {
-				t.Errorf("%s: %+v", what, r)
+				t.Errorf("%s: %+v", description, r)
 			}
 		}
 		f.Write("")
 		found, err := n.Reload(t.Context(), "file", "the watcher")
-		must(t, "take up the file", err)
-		says("found by the watcher", found, reload.OutcomeRejected)
-		says("reload", n.ReloadConfig(), reload.OutcomeRejected)
+		must(t, "reload the file", err)
+		wantResult("found by the watcher", found, reload.OutcomeRejected)
+		wantResult("reload", n.ReloadConfig(), reload.OutcomeRejected)
 		f.Write("buffer: {batch_size: 500}\n")
-		says("with another change", n.ReloadConfig(), reload.OutcomeApplied, "buffer.batch_size")
+		wantResult("with another change", n.ReloadConfig(), reload.OutcomeApplied, "buffer.batch_size")
 		if c := n.RunningConfig(); c.Version != first+1 || !slices.Equal(c.Drift, []string{"rate_limiting.plans.gold"}) || !strings.Contains(c.YAML, "gold:") {
 			t.Errorf("running: version %d, drift %q\n%s", c.Version, c.Drift, c.YAML)
 		}
-		appliancetest.Eventually(t, time.Minute, "the alert says what to do", func() bool {
+		appliancetest.Eventually(t, time.Minute, "the alert has a remediation", func() bool {
 			s, err := n.Admin.Status(t.Context())
-			must(t, "ask for the status", err)
+			must(t, "get the status", err)
 			return slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool {
 				return a.Name == "config_drift" && strings.Contains(a.Summary, "rate_limiting.plans.gold") &&
-					strings.Contains(a.WhatToDo, "forebay config reload")
+					strings.Contains(a.Remediation, "forebay config reload")
 			})
 		})
 		basic := "basic"
@@ -163,14 +164,15 @@ func TestReloadOfAPlanInUse(t *testing.T) {
 			_, err := n.Admin.PatchAccount(t.Context(), id, account.Changes{Plan: &basic})
 			must(t, "move an account", err)
 		}
-		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied || len(r.Rejected) > 0 || drift(t, n) != nil {
-			t.Errorf("with nobody on it: %+v, drift %q", r, drift(t, n))
+		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied || len(r.Rejected) > 0 || driftKeys(t, n) != nil {
+			t.Errorf("with no account on the plan: %+v, drift %q", r, driftKeys(t, n))
 		}
 	})
 }
 
-// A step that fails leaves what ran before: all of it, and seen to be so.
-func TestReloadStepFails(t *testing.T) {
+// If one step of a reload fails, the previous configuration stays in effect completely and is
+// reported as the running one.
+func TestFailedReloadStepIsRolledBack(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		f := appliancetest.NewConfigFile(t, "log: {level: info}\nhttp: {max_body_bytes: 2KiB}\n")
 		var calls []string
@@ -194,15 +196,15 @@ func TestReloadStepFails(t *testing.T) {
 		}
 		mu.Lock()
 		if len(calls) != 2 || calls[0] != "debug" || calls[1] != "info" {
-			t.Errorf("the step was applied with %q, want debug and then, to take it back, info", calls)
+			t.Errorf("the step was called with %q, want debug and then info to revert it", calls)
 		}
 		mu.Unlock()
-		if got := bodyOf(t, n, 4000); got != http.StatusRequestEntityTooLarge {
-			t.Errorf("a large body: %d; the step before was not taken back", got)
+		if got := submitBodyOfSize(t, n, 4000); got != http.StatusRequestEntityTooLarge {
+			t.Errorf("large body: got %d, want 413; the earlier step was not reverted", got)
 		}
 		after := n.RunningConfig()
 		if after.Version != before.Version || after.YAML != before.YAML || after.LastError == "" {
-			t.Errorf("what runs is version %d, was %d", after.Version, before.Version)
+			t.Errorf("running version: got %d, want %d, unchanged and with an error", after.Version, before.Version)
 		}
 		list, err := n.Admin.ConfigHistory(t.Context())
 		must(t, "history", err)
@@ -214,10 +216,10 @@ func TestReloadStepFails(t *testing.T) {
 	})
 }
 
-// TestReloadThatHarms: under load a change has the appliance refuse what it took before. It
-// stays, as nobody but an operator knows what it is for; an alert names the command that
-// takes it back.
-func TestReloadThatHarms(t *testing.T) {
+// TestHarmfulReloadRaisesAlertWithRollbackCommand applies a change under load that makes the node
+// reject messages. The change is not reverted automatically, because only an operator knows whether
+// it is intended. An alert names the command that rolls it back.
+func TestHarmfulReloadRaisesAlertWithRollbackCommand(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		f := appliancetest.NewConfigFile(t, "")
 		n := appliancetest.StartFromFile(t, f, func(o *appliance.Options) {
@@ -226,7 +228,7 @@ func TestReloadThatHarms(t *testing.T) {
 		first := n.RunningConfig().Version
 		ledger, stop := appliancetest.NewLedger(), make(chan struct{})
 		var load sync.WaitGroup
-		load.Go(func() { criticals(ledger, n.Target(), "load-", stop) })
+		load.Go(func() { sendCriticalMessages(ledger, n.Target(), "load-", stop) })
 		defer load.Wait()
 		defer close(stop)
 		appliancetest.Eventually(t, 30*time.Second, "messages are accepted", func() bool { return ledger.Count("202") > 10 })
@@ -236,30 +238,30 @@ func TestReloadThatHarms(t *testing.T) {
 		}
 		appliancetest.Eventually(t, time.Minute, "an alert names the command", func() bool {
 			s, err := n.Admin.Status(t.Context())
-			must(t, "ask for the status", err)
+			must(t, "get the status", err)
 			return slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool {
-				return a.Name == "error_rate" && strings.Contains(a.WhatToDo, fmt.Sprintf("`forebay config rollback %d`", first))
+				return a.Name == "error_rate" && strings.Contains(a.Remediation, fmt.Sprintf("`forebay config rollback %d`", first))
 			})
 		})
 		if got := n.RunningConfig().Version; got != first+1 {
-			t.Errorf("version %d runs, want %d: nobody has taken it back", got, first+1)
+			t.Errorf("running version: got %d, want %d (no automatic rollback)", got, first+1)
 		}
 		_, err := n.Admin.RollbackConfig(t.Context(), first)
 		must(t, "roll back", err)
 		accepted := ledger.Count("202")
 		appliancetest.Eventually(t, 30*time.Second, "messages are accepted again", func() bool { return ledger.Count("202") > accepted+10 })
-		f.Write("buffer: {min_free_disk_bytes: 0}\n") // as little as the log itself needs
+		f.Write("buffer: {min_free_disk_bytes: 0}\n") // 0 means the minimum that the WAL needs
 		n.ReloadConfig()
 		s, err := n.Admin.Status(t.Context())
-		must(t, "ask for the status", err)
+		must(t, "get the status", err)
 		if got := s.WAL.MinFreeBytes; got < 1<<20 || got > 512<<20 {
-			t.Errorf("%d bytes are kept free", got)
+			t.Errorf("got %d bytes of minimum free space, want 1 to 512 MiB", got)
 		}
 	})
 }
 
-// The history outlives the process, and a version of before a restart can be
-// gone back to.
+// The configuration history survives a restart, and a version from before the restart can be
+// restored.
 func TestReloadHistoryOutlivesRestart(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		token := filepath.Join(t.TempDir(), "token")
@@ -271,7 +273,7 @@ func TestReloadHistoryOutlivesRestart(t *testing.T) {
 		must(t, "stop", n.Stop())
 		n = appliancetest.StartFromFile(t, f, nil)
 		if got := n.RunningConfig().Version; got != first {
-			t.Errorf("the same configuration is version %d, and %d after a restart", first, got)
+			t.Errorf("an unchanged configuration has version %d before a restart and %d after it", first, got)
 		}
 		must(t, "stop", n.Stop())
 		f.Write(fmt.Sprintf(text, "8KiB"))
@@ -280,41 +282,41 @@ func TestReloadHistoryOutlivesRestart(t *testing.T) {
 		must(t, "list the versions", err)
 		v := history[0]
 		if diff := cmp.Diff([]string{"http.max_body_bytes"}, appliancetest.ChangedKeys(v.Changes)); !v.Running || v.Version != first+1 || diff != "" {
-			t.Errorf("another configuration: %+v\n%s", v, diff)
+			t.Errorf("changed configuration: %+v\n%s", v, diff)
 		}
 		r, err := n.Admin.RollbackConfig(t.Context(), first)
 		must(t, "roll back", err)
-		if got := bodyOf(t, n, 4000); r.Outcome != reload.OutcomeApplied || got != http.StatusRequestEntityTooLarge {
-			t.Errorf("%+v, and a large body is answered %d", r, got)
+		if got := submitBodyOfSize(t, n, 4000); r.Outcome != reload.OutcomeApplied || got != http.StatusRequestEntityTooLarge {
+			t.Errorf("rollback: got %+v and status %d for a large body; want applied and 413", r, got)
 		}
 	})
 }
 
-// TestReloadWithTheDatabaseInAFile: the usual setup, whose address is a secret in a file of its own,
-// takes changes like any other. Another address waits for the next start.
-func TestReloadWithTheDatabaseInAFile(t *testing.T) {
+// TestReloadWithDatabaseURLFile checks that reloads work in the usual setup, where the database URL
+// is in a separate secret file. A changed URL takes effect only after a restart.
+func TestReloadWithDatabaseURLFile(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		pg, url := sinktest.StartPostgres(t), filepath.Join(t.TempDir(), "database_url")
-		must(t, "write the address", os.WriteFile(url, []byte(pg.URL()+"\n"), 0o600))
+		pg, urlFile := sinktest.StartPostgres(t), filepath.Join(t.TempDir(), "database_url")
+		must(t, "write the database URL", os.WriteFile(urlFile, []byte(pg.URL()+"\n"), 0o600))
 		const text = "database: {url_file: %q, min_pool_size: 1, max_pool_size: 4}\nbuffer: {batch_size: %d}\n"
-		f := appliancetest.NewConfigFile(t, fmt.Sprintf(text, url, 400))
+		f := appliancetest.NewConfigFile(t, fmt.Sprintf(text, urlFile, 400))
 		n := appliancetest.StartFromFile(t, f, nil)
 		first := n.RunningConfig().Version
-		f.Write(fmt.Sprintf(text, url, 500))
+		f.Write(fmt.Sprintf(text, urlFile, 500))
 		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied || len(r.NeedsRestart) > 0 {
 			t.Fatalf("reload: %+v", r)
 		}
 		if r, err := n.Admin.RollbackConfig(t.Context(), first); err != nil || r.Outcome != reload.OutcomeApplied {
 			t.Fatalf("roll back: %+v, %v", r, err)
 		}
-		must(t, "write another address", os.WriteFile(url, []byte(pg.URL()+"&application_name=other\n"), 0o600))
-		f.Write(fmt.Sprintf(text, url, 500))
+		must(t, "change the database URL", os.WriteFile(urlFile, []byte(pg.URL()+"&application_name=other\n"), 0o600))
+		f.Write(fmt.Sprintf(text, urlFile, 500))
 		r := n.ReloadConfig()
 		if diff := cmp.Diff([]string{"database.url_file"}, appliancetest.ChangedKeys(r.NeedsRestart)); diff != "" || r.Outcome != reload.OutcomeApplied {
-			t.Errorf("with another address: %+v\n%s", r, diff)
+			t.Errorf("with a changed URL: %+v\n%s", r, diff)
 		}
 		if drift := n.RunningConfig().Drift; !slices.Equal(drift, []string{"database.url_file"}) {
-			t.Errorf("another address waits, and the drift is %q", drift)
+			t.Errorf("with a changed URL: got drift %q, want database.url_file", drift)
 		}
 	})
 }

@@ -23,8 +23,9 @@ import (
 	"forebay/httpapi/admin"
 )
 
-// withPasswords is a configuration with a password in each place where one can be written.
-const withPasswords = `# the old password was hush
+// configWithPasswords is a configuration that has a password in every place where one can be
+// written.
+const configWithPasswords = `# the old password was hush
 database: {url: "postgres://forebay:hush@127.0.0.1:1/none"}
 alerts: {webhook_url: "http://127.0.0.1:1/hush"}
 channels: {proxy_url: "http://forebay:hush@127.0.0.1:1"}
@@ -36,39 +37,40 @@ providers:
     body: '{"to": {{json .To}}}'
 `
 
-// TestPasswordsInTheFilesStayInTheHistory: the history has the files as they were written. Nothing
-// else has their passwords: no answer, no command, no line of the log, no other file, no backup.
-func TestPasswordsInTheFilesStayInTheHistory(t *testing.T) {
+// TestPasswordsAppearOnlyInHistoryFile checks that the history file, which keeps the configuration
+// files verbatim, is the only place with their passwords. They appear in no response, command
+// output, log line, other file or backup.
+func TestPasswordsAppearOnlyInHistoryFile(t *testing.T) {
 	logs, data := t.TempDir(), filepath.Join(t.TempDir(), "data")
 	t.Setenv("FOREBAYTEST_LOGS", logs)
 	file, backup := filepath.Join(t.TempDir(), "forebay.yaml"), filepath.Join(t.TempDir(), "backup")
 	write := func(text string) { must(t, "write the file", os.WriteFile(file, []byte(text), 0o600)) }
-	write(withPasswords)
+	write(configWithPasswords)
 	p := appliancetest.StartProcess(t, data, "FOREBAY_CONFIG="+file, "FOREBAY_LOG_LEVEL=debug")
-	lacks := func(what string, text []byte) {
+	wantNoPassword := func(source string, text []byte) {
 		t.Helper()
 		if i := bytes.Index(text, []byte("hush")); i >= 0 {
-			t.Errorf("%s shows a password: %s", what, text[max(0, i-200):i+4])
+			t.Errorf("%s shows a password: %s", source, text[max(0, i-200):i+4])
 		}
 	}
 	run := func(line, want string) {
 		t.Helper()
 		out, err := p.Output(strings.Fields(line)...)
-		lacks(line, out)
+		wantNoPassword(line, out)
 		if !bytes.Contains(out, []byte(want)) {
-			t.Errorf("%s does not say %q: %v\n%s", line, want, err, out)
+			t.Errorf("the output of %s lacks %q: %v\n%s", line, want, err, out)
 		}
 	}
 
-	write(strings.ReplaceAll(withPasswords, "hush", "hush2"))
+	write(strings.ReplaceAll(configWithPasswords, "hush", "hush2"))
 	run("config reload", "database.url")
-	for _, mistake := range [][2]string{{`1/none"`, `1/none`}, {"webhook_url", "webhook_uri"}, {"proxy_url: ", "proxy_url:"}} {
-		write(strings.Replace(withPasswords, mistake[0], mistake[1], 1))
+	for _, typo := range [][2]string{{`1/none"`, `1/none`}, {"webhook_url", "webhook_uri"}, {"proxy_url: ", "proxy_url:"}} {
+		write(strings.Replace(configWithPasswords, typo[0], typo[1], 1))
 		run("config reload", "rejected")
 		run("config check", "forebay.yaml:")
 	}
 	p.Kill()
-	p.Start() // with the mistake, and so from the history
+	p.Start() // the file is invalid, so the node starts from the history
 	run("config rollback 1", "applied")
 	for _, output := range []string{"", " --output json"} {
 		run("config diff 1 2"+output, "")
@@ -82,24 +84,24 @@ func TestPasswordsInTheFilesStayInTheHistory(t *testing.T) {
 
 	c := p.Admin()
 	defer c.Close()
-	for _, route := range append(plainRoutes(t), "GET /config/diff?from=1&to=2") {
+	for _, route := range append(parameterlessGetRoutes(t), "GET /config/diff?from=1&to=2") {
 		body, err := admin.Call[jsontext.Value](t.Context(), c.Client, route, nil)
-		lacks(route, fmt.Append(body, err)) // some fail without the database
+		wantNoPassword(route, fmt.Append(body, err)) // some fail without the database
 	}
 	for _, path := range []string{"/status.json", "/readyz", "/metrics"} {
-		answer, err := http.Get(p.OpsURL + path)
-		must(t, "ask for "+path, err)
-		lacks(path, readAll(t, answer.Body))
+		response, err := http.Get(p.OpsURL + path)
+		must(t, "get "+path, err)
+		wantNoPassword(path, readAndClose(t, response.Body))
 	}
 
 	run("backup "+backup, "")
 	archive, err := zip.OpenReader(backup)
 	must(t, "open the backup", err)
 	defer archive.Close()
-	for _, part := range archive.File {
-		content, err := part.Open()
-		must(t, "open a part of the backup", err)
-		lacks("the backup's "+part.Name, readAll(t, content))
+	for _, entry := range archive.File {
+		content, err := entry.Open()
+		must(t, "open a file in the backup", err)
+		wantNoPassword("the backup's "+entry.Name, readAndClose(t, content))
 	}
 
 	p.Kill()
@@ -111,7 +113,7 @@ func TestPasswordsInTheFilesStayInTheHistory(t *testing.T) {
 			}
 			content, err := os.Open(path)
 			if err == nil {
-				lacks(path, readAll(t, content))
+				wantNoPassword(path, readAndClose(t, content))
 			}
 			return err
 		}))
@@ -119,15 +121,15 @@ func TestPasswordsInTheFilesStayInTheHistory(t *testing.T) {
 	text, err := os.ReadFile(history)
 	must(t, "read the history", err)
 	info, err := os.Stat(history)
-	must(t, "look at the history", err)
+	must(t, "stat the history file", err)
 	if !bytes.Contains(text, []byte("hush2")) || info.Mode().Perm() != 0o600 {
-		t.Errorf("the history has the mode %v, and says %s", info.Mode(), text)
+		t.Errorf("history file: got mode %v and content %s; want 0600 and the password", info.Mode(), text)
 	}
 }
 
-// plainRoutes returns all routes that only look, and need no name. TestOperations keeps the
-// manual's list of them whole.
-func plainRoutes(t *testing.T) (routes []string) {
+// parameterlessGetRoutes returns the admin API's GET routes that have no path parameter, as the
+// manual lists them. TestOperations ensures that the manual's list is complete.
+func parameterlessGetRoutes(t *testing.T) (routes []string) {
 	manual, err := os.ReadFile("../../packaging/doc/admin.md")
 	must(t, "read the manual", err)
 	for _, found := range regexp.MustCompile("`(GET /[a-z/]+)`").FindAllStringSubmatch(string(manual), -1) {
@@ -139,8 +141,9 @@ func plainRoutes(t *testing.T) (routes []string) {
 	return routes
 }
 
-// readAll reads and closes r. The log's files are sparse, and have nothing beyond their beginning.
-func readAll(t *testing.T, r io.ReadCloser) []byte {
+// readAndClose reads the first 8 MiB of r and closes it. The WAL's files are sparse and have data
+// only at their beginning.
+func readAndClose(t *testing.T, r io.ReadCloser) []byte {
 	defer r.Close()
 	text, err := io.ReadAll(io.LimitReader(r, 8<<20))
 	must(t, "read", err)

@@ -13,27 +13,26 @@ import (
 	"forebay/appliance/testenv"
 )
 
-// TestKillDuringDelivery kills a real process with -9 while it delivers over all
-// channels, to services that now and then take a message and never say so: what it
-// had acknowledged reaches its receiver, and no more is sent twice than may have
-// been in flight at the kills or was taken in silence. Where delivery.unknown_outcome
-// is fail, nothing but a webhook is sent twice, and what nobody can know ends as
-// failed for that reason.
+// TestKillDuringDelivery sends SIGKILL to a real process while it delivers on all channels, to
+// providers that sometimes accept a message without responding. Every acknowledged message reaches
+// its recipient. Duplicates are limited to the attempts that may have been in flight at a kill or
+// whose response was lost. If delivery.unknown_outcome is fail, only webhooks are sent twice, and
+// other messages with an unknown outcome fail for that reason.
 func TestKillDuringDelivery(t *testing.T) {
 	t.Parallel()
 	for _, policy := range []string{"retry", "fail"} {
 		t.Run("unknown_outcome="+policy, func(t *testing.T) {
 			t.Parallel()
-			killDuringDelivery(t, policy)
+			testKillDuringDelivery(t, policy)
 		})
 	}
 }
 
-func killDuringDelivery(t *testing.T, policy string) {
+func testKillDuringDelivery(t *testing.T, policy string) {
 	const workers = 8
 	seed := testenv.Seed(t)
 	r := rand.New(rand.NewPCG(seed, 0))
-	s := newServices(t, seed)
+	s := newFakeChannelServers(t, seed)
 	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), s.settings(t, workers, policy)...)
 	var mu sync.Mutex
 	acked := map[string]string{} // id → channel
@@ -49,10 +48,10 @@ func killDuringDelivery(t *testing.T, policy string) {
 						return
 					case <-time.After(5 * time.Millisecond):
 					}
-					order := s.order(i)
-					if id := p.Target().TrySubmit(order); id != "" {
+					fields := s.nthMessage(i)
+					if id := p.Target().TrySubmit(fields); id != "" {
 						mu.Lock()
-						acked[id] = order["channel"].(string)
+						acked[id] = fields["channel"].(string)
 						mu.Unlock()
 					}
 				}
@@ -61,18 +60,18 @@ func killDuringDelivery(t *testing.T, policy string) {
 		func() {
 			defer load.Wait()
 			defer close(stop)
-			awaitLoad(t, func() int {
+			waitForMoreRequests(t, func() int {
 				mu.Lock()
 				defer mu.Unlock()
 				return len(acked)
 			}, 100+r.IntN(300))
-			appliancetest.Eventually(t, time.Minute, "a response of a provider is cut off", func() bool { return s.cuts() > 0 })
+			appliancetest.Eventually(t, time.Minute, "a response of a provider is cut off", func() bool { return s.lostResponses() > 0 })
 			p.Kill()
 		}()
 		p.Spawn()
 		p.WaitUntilReady(time.Minute)
 	}
-	s.await(t, p, acked, policy, rounds*unrecorded)
+	s.waitAndCheck(t, p, acked, policy, rounds*maxUnrecordedAttempts)
 	appliancetest.WaitUntilDrained(t, p.Admin())
-	commandAudit(t, p)
+	runVerifyCommand(t, p)
 }

@@ -24,70 +24,72 @@ import (
 	"forebay/raftstate/account"
 )
 
-// credential is a kind of key with which somebody calls a route.
+// credential is one kind of API key, with the responses that it should get.
 type credential struct {
-	name    string
-	key     string
-	account string          // in Forebay-Account
-	refused int             // the answer of every route that needs a key; 0 if that depends on the right
-	rights  map[string]bool // that it has
+	name         string
+	key          string
+	account      string          // sent in the Forebay-Account header
+	rejectStatus int             // status of every route that needs a key; 0 if it depends on the scope
+	scopes       map[string]bool // the scopes that the key has
 }
 
-// route is one as the appliance describes it in /openapi.yaml.
+// route is an operation of the public API, as described in /openapi.yaml.
 type route struct {
 	method, path string
-	right        string // that the key must have; empty if the route needs no key
+	scope        string // required scope; empty if the route needs no key
 }
 
-// TestEveryRouteAsksForItsRight calls every route with every kind of key. What it must answer follows from what the appliance
-// says at /openapi.yaml, so a new route is covered as soon as it is described there. No key gets at another account's messages.
-func TestEveryRouteAsksForItsRight(t *testing.T) {
+// TestEveryRouteRequiresItsScope calls every route with every kind of key. The expected response
+// follows from /openapi.yaml, so a new route is covered as soon as it is described there. No key
+// can access another account's messages.
+func TestEveryRouteRequiresItsScope(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
-		theirs := n.MustSubmit(map[string]any{"channel": "archive", "body": "private", "to": "private-person@example.org"})
-		n.WaitForStatus(theirs, "stored")
-		all := credentials(t, n)
-		for _, op := range described(t, n) {
-			for _, c := range all {
-				status, text := call(t, n, op, c, theirs)
+		privateID := n.MustSubmit(map[string]any{"channel": "archive", "body": "private", "to": "private-person@example.org"})
+		n.WaitForStatus(privateID, "stored")
+		credentials := createCredentials(t, n)
+		for _, op := range documentedRoutes(t, n) {
+			for _, c := range credentials {
+				status, text := callRoute(t, n, op, c, privateID)
 				denied := status == http.StatusUnauthorized || status == http.StatusForbidden
 				switch {
-				case op.right == "" || c.refused == 0 && c.rights[op.right]:
-					if denied && !strings.HasPrefix(op.path, "/hooks/") { // hooks have secrets of their own
-						t.Errorf("%s %s with %s: refused with %d %s", op.method, op.path, c.name, status, text)
+				case op.scope == "" || c.rejectStatus == 0 && c.scopes[op.scope]:
+					// Hooks are authenticated by their own secrets.
+					if denied && !strings.HasPrefix(op.path, "/hooks/") {
+						t.Errorf("%s %s with %s: rejected with %d %s", op.method, op.path, c.name, status, text)
 					}
-				case c.refused != 0 && status != c.refused, !denied:
-					t.Errorf("%s %s with %s: got %d %s, want %d", op.method, op.path, c.name, status, text, c.refused)
+				case c.rejectStatus != 0 && status != c.rejectStatus, !denied:
+					t.Errorf("%s %s with %s: got %d %s, want %d", op.method, op.path, c.name, status, text, c.rejectStatus)
 				}
 				if strings.Contains(text, "private-person@example.org") || strings.Contains(op.path, "{id}") && status < 300 {
-					t.Errorf("%s %s with %s gets at another account's message: %d %s", op.method, op.path, c.name, status, text)
+					t.Errorf("%s %s with %s accesses another account's message: %d %s", op.method, op.path, c.name, status, text)
 				}
 			}
 		}
-		if n.GetMessage(theirs).Status != "stored" {
+		if n.GetMessage(privateID).Status != "stored" {
 			t.Error("another account's message has changed")
 		}
 	})
 }
 
-// credentials are those of an account that has sent nothing.
-func credentials(t *testing.T, n *appliancetest.Node) []credential {
+// createCredentials creates every kind of credential, for accounts that have sent no messages.
+func createCredentials(t *testing.T, n *appliancetest.Node) []credential {
 	t.Helper()
-	all := map[string]bool{account.ScopeSend: true, account.ScopeRead: true, account.ScopeAny: true, account.ScopeEndpoints: true}
-	create := func(account string, order cluster.CreateKeyRequest) cluster.CreateKeyResponse {
+	allScopes := map[string]bool{account.ScopeSend: true, account.ScopeRead: true, account.ScopeAny: true, account.ScopeEndpoints: true}
+	createKey := func(account string, request cluster.CreateKeyRequest) cluster.CreateKeyResponse {
 		t.Helper()
-		key, err := n.Admin.CreateKey(t.Context(), account, order)
+		key, err := n.Admin.CreateKey(t.Context(), account, request)
 		must(t, "create a key", err)
 		return key
 	}
 	for _, id := range []string{"other", "late"} {
 		appliancetest.EnsureAccount(t, n.Admin, id, "development")
 	}
-	good, revoked, expired := create("other", cluster.CreateKeyRequest{}), create("other", cluster.CreateKeyRequest{}), create("other", cluster.CreateKeyRequest{TTLSeconds: 1})
+	valid, revoked, expired := createKey("other", cluster.CreateKeyRequest{}), createKey("other", cluster.CreateKeyRequest{}), createKey("other", cluster.CreateKeyRequest{TTLSeconds: 1})
 	_, err := admin.Call[any](t.Context(), n.Admin.Client, "DELETE /keys/"+revoked.ID, nil)
 	must(t, "revoke a key", err)
-	suspended, stop := create("late", cluster.CreateKeyRequest{}), true
-	_, err = n.Admin.PatchAccount(t.Context(), "late", account.Changes{Suspended: &stop})
+	suspended, suspend := createKey("late", cluster.CreateKeyRequest{}), true
+	_, err = n.Admin.PatchAccount(t.Context(), "late", account.Changes{Suspended: &suspend})
 	must(t, "suspend an account", err)
 	platform, err := admin.Call[cluster.CreateKeyResponse](t.Context(), n.Admin.Client, "POST /keys", cluster.CreateKeyRequest{Platform: true, Prefix: "oth"})
 	must(t, "create a platform key", err)
@@ -95,83 +97,85 @@ func credentials(t *testing.T, n *appliancetest.Node) []credential {
 	must(t, "create a token", err)
 	time.Sleep(time.Second) // the TTL of the key that expires
 	return []credential{
-		{name: "no key", refused: 401},
-		{name: "an unknown key", key: good.Secret[:len(good.Secret)-1] + "7", refused: 401},
-		{name: "a revoked key", key: revoked.Secret, refused: 401},
-		{name: "an expired key", key: expired.Secret, refused: 401},
-		{name: "an operator's token", key: operator.Secret, refused: 401},
-		{name: "a suspended account's key", key: suspended.Secret, refused: 403},
-		{name: "a key and another account's name", key: good.Secret, account: "acme", refused: 403},
-		{name: "a platform key for others", key: platform.Secret, account: "acme", refused: 403},
-		{name: "a platform key", key: platform.Secret, account: "other", rights: all},
-		{name: "a key", key: good.Secret, rights: all},
-		{name: "a key that may read", key: create("other", cluster.CreateKeyRequest{Scope: account.ScopeRead}).Secret,
-			rights: map[string]bool{account.ScopeRead: true, account.ScopeAny: true}},
-		{name: "a key that may send", key: create("other", cluster.CreateKeyRequest{Scope: account.ScopeSend}).Secret,
-			rights: map[string]bool{account.ScopeSend: true, account.ScopeAny: true}},
+		{name: "no key", rejectStatus: 401},
+		{name: "an unknown key", key: valid.Secret[:len(valid.Secret)-1] + "7", rejectStatus: 401},
+		{name: "a revoked key", key: revoked.Secret, rejectStatus: 401},
+		{name: "an expired key", key: expired.Secret, rejectStatus: 401},
+		{name: "an operator's token", key: operator.Secret, rejectStatus: 401},
+		{name: "a suspended account's key", key: suspended.Secret, rejectStatus: 403},
+		{name: "a key and another account's name", key: valid.Secret, account: "acme", rejectStatus: 403},
+		{name: "a platform key with another prefix", key: platform.Secret, account: "acme", rejectStatus: 403},
+		{name: "a platform key", key: platform.Secret, account: "other", scopes: allScopes},
+		{name: "a key", key: valid.Secret, scopes: allScopes},
+		{name: "a key with the read scope", key: createKey("other", cluster.CreateKeyRequest{Scope: account.ScopeRead}).Secret,
+			scopes: map[string]bool{account.ScopeRead: true, account.ScopeAny: true}},
+		{name: "a key with the send scope", key: createKey("other", cluster.CreateKeyRequest{Scope: account.ScopeSend}).Secret,
+			scopes: map[string]bool{account.ScopeSend: true, account.ScopeAny: true}},
 	}
 }
 
-// described reads the routes and their rights from the appliance.
-func described(t *testing.T, n *appliancetest.Node) (all []route) {
+// documentedRoutes reads the routes and their scopes from the node's /openapi.yaml.
+func documentedRoutes(t *testing.T, n *appliancetest.Node) (routes []route) {
 	t.Helper()
 	_, text := n.Request(http.MethodGet, "/openapi.yaml", "")
 	doc, err := openapi3.NewLoader().LoadFromData([]byte(text))
-	must(t, "read the description", err)
+	must(t, "parse the OpenAPI description", err)
 	paths := doc.Paths.Map()
 	for _, path := range slices.Sorted(maps.Keys(paths)) {
 		for method, declared := range paths[path].Operations() {
 			op := route{method: method, path: path}
 			if declared.Security == nil {
-				t.Errorf("%s %s does not say which right it needs", method, path)
+				t.Errorf("%s %s does not declare its scope", method, path)
 			} else if len(*declared.Security) > 0 {
-				op.right = (*declared.Security)[0]["key"][0]
+				op.scope = (*declared.Security)[0]["key"][0]
 			}
-			all = append(all, op)
+			routes = append(routes, op)
 		}
 	}
-	return all
+	return routes
 }
 
-// call returns an answer, or how it begins: feeds do not end.
-func call(t *testing.T, n *appliancetest.Node, op route, c credential, id string) (status int, text string) {
+// callRoute sends a request to a route and returns the response. It omits the body of an event
+// stream, which never ends.
+func callRoute(t *testing.T, n *appliancetest.Node, op route, c credential, id string) (status int, text string) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
 	path := strings.NewReplacer("{id}", id, "{", "", "}", "").Replace(op.path)
 	r, err := http.NewRequestWithContext(ctx, op.method, n.URL+path, http.NoBody)
-	must(t, "make a request", err)
+	must(t, "create a request", err)
 	if c.key != "" {
 		r.Header.Set("Authorization", "Bearer "+c.key)
 	}
 	if c.account != "" {
 		r.Header.Set("Forebay-Account", c.account)
 	}
-	answer, err := n.Client.Do(r)
+	response, err := n.Client.Do(r)
 	must(t, op.method+" "+path, err)
-	defer answer.Body.Close()
-	if strings.HasPrefix(answer.Header.Get("Content-Type"), "text/event-stream") {
-		return answer.StatusCode, ""
+	defer response.Body.Close()
+	if strings.HasPrefix(response.Header.Get("Content-Type"), "text/event-stream") {
+		return response.StatusCode, ""
 	}
-	body, err := io.ReadAll(answer.Body)
+	body, err := io.ReadAll(response.Body)
 	must(t, op.method+" "+path, err)
-	return answer.StatusCode, string(body)
+	return response.StatusCode, string(body)
 }
 
-// TestNothingInABackupLogsIn tries every text of the replicated state that a backup has as a key, a token and a session.
-func TestNothingInABackupLogsIn(t *testing.T) {
+// TestBackupContainsNoUsableCredentials tries every string in a backup's Raft state as an API key,
+// an operator token and a session cookie.
+func TestBackupContainsNoUsableCredentials(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
-		made, err := admin.Call[cluster.CreateTokenResponse](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "anna", Role: admin.RoleAdmin})
+		token, err := admin.Call[cluster.CreateTokenResponse](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "anna", Role: admin.RoleAdmin})
 		must(t, "create a token", err)
-		page, err := admin.NewClient(n.OpsURL, made.Secret)
-		must(t, "make a client", err)
-		page.Dial = sim.Dialer(t)
-		defer page.Close()
-		session, err := page.Login(t.Context())
+		client, err := admin.NewClient(n.OpsURL, token.Secret)
+		must(t, "create a client", err)
+		client.Dial = sim.Dialer(t)
+		defer client.Close()
+		session, err := client.Login(t.Context())
 		must(t, "log in", err)
-		if get(t, n.OpsURL+"/admin/v1/tokens", http.Header{"Cookie": {"forebay_session=" + session}}) != http.StatusOK {
-			t.Fatal("a session is not let in")
+		if getStatusCode(t, n.OpsURL+"/admin/v1/tokens", http.Header{"Cookie": {"forebay_session=" + session}}) != http.StatusOK {
+			t.Fatal("a valid session was rejected")
 		}
 
 		file := filepath.Join(t.TempDir(), "backup")
@@ -183,28 +187,28 @@ func TestNothingInABackupLogsIn(t *testing.T) {
 		must(t, "read the state", err)
 		texts := regexp.MustCompile(`"([^"]+)"`).FindAllSubmatch(state, -1)
 		if len(texts) < 50 || !bytes.Contains(state, []byte("anna")) {
-			t.Fatalf("the state has %d texts: %s", len(texts), state)
+			t.Fatalf("the state has only %d strings or lacks the operator: %s", len(texts), state)
 		}
 		for _, found := range texts {
 			text := string(found[1])
-			shown := http.Header{"Authorization": {"Bearer " + text}}
-			if get(t, n.URL+"/v1/limits", shown) < 400 || get(t, n.OpsURL+"/admin/v1/tokens", shown) < 400 ||
-				get(t, n.OpsURL+"/admin/v1/tokens", http.Header{"Cookie": {"forebay_session=" + text}}) < 400 {
-				t.Errorf("%q of the backup is let in", text)
+			bearer := http.Header{"Authorization": {"Bearer " + text}}
+			if getStatusCode(t, n.URL+"/v1/limits", bearer) < 400 || getStatusCode(t, n.OpsURL+"/admin/v1/tokens", bearer) < 400 ||
+				getStatusCode(t, n.OpsURL+"/admin/v1/tokens", http.Header{"Cookie": {"forebay_session=" + text}}) < 400 {
+				t.Errorf("the string %q from the backup is accepted as a credential", text)
 			}
 		}
 	})
 }
 
-func get(t *testing.T, url string, header http.Header) (status int) {
+func getStatusCode(t *testing.T, url string, header http.Header) (status int) {
 	t.Helper()
 	r, err := http.NewRequestWithContext(t.Context(), http.MethodGet, url, http.NoBody)
-	must(t, "make a request", err)
+	must(t, "create a request", err)
 	r.Header, r.Host = header, header.Get("Host")
 	client := sim.Client(t)
 	defer client.CloseIdleConnections()
-	answer, err := client.Do(r)
-	must(t, "ask "+url, err)
-	answer.Body.Close()
-	return answer.StatusCode
+	response, err := client.Do(r)
+	must(t, "get "+url, err)
+	response.Body.Close()
+	return response.StatusCode
 }

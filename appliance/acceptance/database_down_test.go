@@ -26,44 +26,45 @@ import (
 	"forebay/wal/message"
 )
 
-// readiness is the answer of /readyz.
+// readiness returns the status and the decoded body of /readyz.
 func readiness(t *testing.T, n *appliancetest.Node) (status int, r admin.Readiness) {
 	t.Helper()
 	var text jsontext.Value
 	status, err := n.Target().Get("/readyz", &text)
-	must(t, "ask /readyz", err)
-	must(t, "read its answer", json.Unmarshal(text, &r))
+	must(t, "get /readyz", err)
+	must(t, "decode the response", json.Unmarshal(text, &r))
 	return status, r
 }
 
-// refuseInserts has the server refuse every message with an error of this code.
-func refuseInserts(pg *sinktest.Postgres, code string) {
+// rejectInserts makes the database fail every insert into messages with the given SQLSTATE.
+func rejectInserts(pg *sinktest.Postgres, code string) {
 	pg.ExecSQL(`CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS
 		$$ BEGIN RAISE 'could not extend file: No space left on device' USING ERRCODE = '` + code + `'; END $$`)
 	pg.ExecSQL("CREATE TRIGGER refuse BEFORE INSERT ON messages FOR EACH ROW EXECUTE FUNCTION refuse()")
 }
 
-// TestFullDiskOfTheDatabase: operators are told so, also when the server has ended because of it.
-func TestFullDiskOfTheDatabase(t *testing.T) {
+// TestAlertReportsFullDatabaseDisk checks that the alert names the full disk as the cause, even
+// after the database server has crashed because of it.
+func TestAlertReportsFullDatabaseDisk(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
-		told := func(id string) {
+		waitForAlert := func(symptom string) {
 			t.Helper()
-			appliancetest.Eventually(t, time.Minute, "the alert says that the disk is full, "+id, func() bool {
+			appliancetest.Eventually(t, time.Minute, "the alert says that the disk is full, "+symptom, func() bool {
 				s, err := n.Admin.Status(t.Context())
-				must(t, "ask for the status", err)
+				must(t, "get the status", err)
 				return strings.Contains(s.Store.Detail, "the disk of the database server is full") &&
 					slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool {
-						return a.Name == "database_down" && strings.Contains(a.Summary, id) && strings.Contains(a.Summary, s.Store.Detail)
+						return a.Name == "database_down" && strings.Contains(a.Summary, symptom) && strings.Contains(a.Summary, s.Store.Detail)
 					})
 			})
 		}
-		refuseInserts(pg, "53100")
+		rejectInserts(pg, "53100")
 		message := n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
-		told("takes no messages")
+		waitForAlert("is rejecting writes")
 		pg.Kill()
-		told("does not answer")
+		waitForAlert("is not responding")
 		pg.Start()
 		pg.ExecSQL(sinktest.DropTriggerSQL("refuse"))
 		n.WaitForStatus(message, "stored")
@@ -71,15 +72,14 @@ func TestFullDiskOfTheDatabase(t *testing.T) {
 	})
 }
 
-// TestDatabaseFaults breaks the database in many ways while messages come in.
-// Each is accepted all the same; when the database is whole again each is there,
-// once and unchanged.
+// TestDatabaseFaults breaks the database in many ways while messages are arriving. Every message is
+// still accepted, and is stored exactly once and unchanged after the database has recovered.
 func TestDatabaseFaults(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withCapacity(200))
 		ledger := appliancetest.NewLedger()
-		store := func(status string) func() bool {
+		storeStatusIs := func(status string) func() bool {
 			return func() bool {
 				code, r := readiness(t, n)
 				return code == http.StatusOK && r.Checks["store"].Status == status
@@ -94,40 +94,41 @@ func TestDatabaseFaults(t *testing.T) {
 		}{
 			{"killed", pg.Kill, pg.Start},
 			{"paused", func() { pg.Pause() }, pg.Resume},
-			{"out of connections", func() { takeConnections(pg) }, func() { pg.ExecSQL("ALTER ROLE forebay CONNECTION LIMIT -1") }},
+			{"out of connections", func() { exhaustConnections(pg) }, func() { pg.ExecSQL("ALTER ROLE forebay CONNECTION LIMIT -1") }},
 			{"read-only, as after a failover", func() { setReadOnly(pg, "SET default_transaction_read_only = on") }, func() { setReadOnly(pg, "RESET default_transaction_read_only") }},
-			{"its disk is full", func() { refuseInserts(pg, "53100") }, func() { pg.ExecSQL(sinktest.DropTriggerSQL("refuse")) }},
+			{"its disk is full", func() { rejectInserts(pg, "53100") }, func() { pg.ExecSQL(sinktest.DropTriggerSQL("refuse")) }},
 			{"table renamed by its operator", rename("messages", "elsewhere"), rename("elsewhere", "messages")},
 		} {
 			t.Logf("fault: %s", fault.name)
-			loadWhile(ledger, n.Target(), testenv.Rounds(1, 4), fmt.Sprintf("fault-%d-", i), 1, func() {
-				appliancetest.Eventually(t, time.Minute, "the store is up", store("ok"))
+			runLoadDuring(ledger, n.Target(), testenv.Rounds(1, 4), fmt.Sprintf("fault-%d-", i), 1, func() {
+				appliancetest.Eventually(t, time.Minute, "the store is up", storeStatusIs("ok"))
 				fault.begin()
-				appliancetest.Eventually(t, time.Minute, "/readyz is 200, and degraded by the store", store("degraded"))
+				appliancetest.Eventually(t, time.Minute, "/readyz is 200, and degraded by the store", storeStatusIs("degraded"))
 				before := ledger.Count("202")
 				appliancetest.Eventually(t, time.Minute, "messages are accepted meanwhile", func() bool { return ledger.Count("202") > before+50 })
-				must(t, "look up while the database is down", ledger.CheckLookups(n.Target(), waiting(t, n, ledger, i), ""))
+				must(t, "look up while the database is down", ledger.CheckLookups(n.Target(), submitWhileDown(t, n, ledger, i), ""))
 				fault.heal()
-				appliancetest.Eventually(t, time.Minute, "the store is up again", store("ok"))
+				appliancetest.Eventually(t, time.Minute, "the store is up again", storeStatusIs("ok"))
 			})
 		}
-		must(t, "the answers", checkOutcomes(ledger, "202"))
+		must(t, "check the responses", checkOutcomes(ledger, "202"))
 		appliancetest.WaitUntilDrained(t, n.Admin)
 		appliancetest.CheckNoneMissing(t, n.Admin)
-		must(t, "look up all", ledger.CheckLookups(n.Target(), ledger.Acked(), "stored"))
+		must(t, "look up all messages", ledger.CheckLookups(n.Target(), ledger.Acked(), "stored"))
 		must(t, "compare the database with what was sent", ledger.Compare(appliancetest.PostgresRows(t, pg.URL())))
 		t.Log(ledger.Summary())
 	})
 }
 
-// takeConnections leaves none for the appliance: what it has is cut, and what it
-// asks for is refused as when the server has too many (SQLSTATE 53300).
-func takeConnections(pg *sinktest.Postgres) {
+// exhaustConnections terminates the node's database connections and makes the server reject new
+// ones with "too many connections" (SQLSTATE 53300).
+func exhaustConnections(pg *sinktest.Postgres) {
 	pg.ExecSQL("ALTER ROLE forebay CONNECTION LIMIT 0")
 	pg.ExecSQL("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'forebay'")
 }
 
-// setReadOnly makes the server one that a standby has taken over from, or undoes it.
+// setReadOnly runs ALTER SYSTEM with setting to make the server read-only, as after a failover, or
+// writable again.
 func setReadOnly(pg *sinktest.Postgres, setting string) {
 	pg.ExecSQL("ALTER SYSTEM " + setting)
 	pg.ExecSQL("SELECT pg_reload_conf()")
@@ -137,9 +138,9 @@ func withCapacity(n int) appliancetest.Option {
 	return func(c *config.Config) { c.Buffer.Capacity, c.Buffer.BackpressureThreshold = n, n*8/10 }
 }
 
-// waiting is what was acknowledged in the last moment, and so is surely in the
-// log while nothing drains: a message that was just sent for this.
-func waiting(t *testing.T, n *appliancetest.Node, ledger *appliancetest.Ledger, round int) map[string]string {
+// submitWhileDown sends new messages and returns their client_refs by ID. Since nothing is drained
+// while the database is down, these messages are certain to be in the WAL.
+func submitWhileDown(t *testing.T, n *appliancetest.Node, ledger *appliancetest.Ledger, round int) map[string]string {
 	t.Helper()
 	acked := map[string]string{}
 	for i := range 20 {
@@ -153,9 +154,9 @@ func waiting(t *testing.T, n *appliancetest.Node, ledger *appliancetest.Ledger, 
 	return acked
 }
 
-// TestRefusedRow: what the database refuses for its own fault is set aside alone,
-// and its sender sees why.
-func TestRefusedRow(t *testing.T) {
+// TestRejectedRowIsQuarantined checks that a row that the database rejects because of its content
+// is quarantined without affecting other rows, and that the client sees why.
+func TestRejectedRowIsQuarantined(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()))
@@ -177,7 +178,7 @@ func TestRefusedRow(t *testing.T) {
 		}
 		appliancetest.WaitUntilDrained(t, n.Admin)
 		appliancetest.CheckNoneMissing(t, n.Admin)
-		must(t, "look up the good ones", ledger.CheckLookups(n.Target(), ledger.Acked(), "stored"))
+		must(t, "look up the valid messages", ledger.CheckLookups(n.Target(), ledger.Acked(), "stored"))
 		for _, id := range poisoned {
 			var v struct {
 				Status string
@@ -186,21 +187,21 @@ func TestRefusedRow(t *testing.T) {
 			}
 			status, err := n.Target().Get("/v1/messages/"+id, &v)
 			if err != nil || status != http.StatusOK || v.Status != "failed" || !v.Final || v.Error.Code != "store_refused" || v.Error.Category != "store" {
-				t.Errorf("the refused message: %d %+v %v", status, v, err)
+				t.Errorf("rejected message: got %d %+v, %v; want failed with store_refused", status, v, err)
 			}
 			if strings.Contains(v.Error.Message, "no_poison") {
-				t.Errorf("the answer names parts of the database: %q", v.Error.Message)
+				t.Errorf("the response reveals a database constraint: %q", v.Error.Message)
 			}
 		}
 		status, a := n.Submit(`{"channel":"archive","body":"poison"}`, "Prefer", "wait=30")
 		if status != http.StatusCreated || a.Status != "failed" {
-			t.Errorf("Prefer: wait for a row that is refused: %d %+v", status, a)
+			t.Errorf("Prefer: wait for a rejected row: got %d %+v, want 201 failed", status, a)
 		}
 	})
 }
 
-// TestProperty09_AllConnectionsInUse: with any number of connections and any
-// number of callers over it, each message waits its turn and none fails.
+// TestProperty09_AllConnectionsInUse checks that, for any pool size and any larger number of
+// concurrent clients, requests wait for a connection and none fails.
 func TestProperty09_AllConnectionsInUse(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
@@ -235,9 +236,9 @@ func TestProperty09_AllConnectionsInUse(t *testing.T) {
 	})
 }
 
-// TestProperty16_AnswerDoesNotWaitForTheDatabase: any messages sent while the
-// database answers nothing at all are acknowledged before it answers again.
-func TestProperty16_AnswerDoesNotWaitForTheDatabase(t *testing.T) {
+// TestProperty16_ResponseDoesNotWaitForTheDatabase checks that messages that are sent while the
+// database is unresponsive are acknowledged before it responds again.
+func TestProperty16_ResponseDoesNotWaitForTheDatabase(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withCapacity(100))
@@ -247,7 +248,7 @@ func TestProperty16_AnswerDoesNotWaitForTheDatabase(t *testing.T) {
 		ledger, round := appliancetest.NewLedger(), 0
 		rapid.Check(sim.TB(t), func(rt *rapid.T) {
 			round++
-			submissions := submissionsOf(rt, fmt.Sprintf("p%d-", round), 50, 300, 20_000)
+			submissions := drawSubmissions(rt, fmt.Sprintf("p%d-", round), 50, 300, 20_000)
 			pg.Pause()
 			defer pg.Resume()
 			sendAll(ledger, n.Target(), submissions, 8)
@@ -256,38 +257,40 @@ func TestProperty16_AnswerDoesNotWaitForTheDatabase(t *testing.T) {
 			}
 		})
 		appliancetest.WaitUntilDrained(t, n.Admin)
-		audit, err := n.Admin.Verify(context.Background(), time.Time{})
-		if err != nil || audit.Missing != 0 || audit.Stored != uint64(1+len(ledger.Acked())) {
-			t.Fatalf("audit: %+v %v", audit, err)
+		verification, err := n.Admin.Verify(context.Background(), time.Time{})
+		if err != nil || verification.Missing != 0 || verification.Stored != uint64(1+len(ledger.Acked())) {
+			t.Fatalf("verify: %+v %v", verification, err)
 		}
-		must(t, "look up all", ledger.CheckLookups(n.Target(), ledger.Acked(), "stored"))
+		must(t, "look up all messages", ledger.CheckLookups(n.Target(), ledger.Acked(), "stored"))
 		t.Log(ledger.Summary())
 	})
 }
 
-// submissionsOf draws so many messages with bodies of up to max characters.
-func submissionsOf(rt *rapid.T, prefix string, least, most, max int) []appliancetest.Submission {
+// drawSubmissions draws between minCount and maxCount messages with bodies of up to maxSize
+// characters.
+func drawSubmissions(rt *rapid.T, prefix string, minCount, maxCount, maxSize int) []appliancetest.Submission {
 	return rapid.Custom(func(rt *rapid.T) []appliancetest.Submission {
 		seed := rapid.Uint64().Draw(rt, "seed")
-		sizes := rapid.SliceOfN(rapid.OneOf(rapid.IntRange(1, 300), rapid.IntRange(1, max)), least, most).Draw(rt, "sizes")
-		lane := rapid.SampledFrom([]int{message.NumPriorities, 0, 1, 2, 3}).Draw(rt, "lane") // Lanes: a mix
-		return makeSubmissions(prefix, seed, sizes, lane)
+		sizes := rapid.SliceOfN(rapid.OneOf(rapid.IntRange(1, 300), rapid.IntRange(1, maxSize)), minCount, maxCount).Draw(rt, "sizes")
+		// NumPriorities selects a mix of priorities.
+		priority := rapid.SampledFrom([]int{message.NumPriorities, 0, 1, 2, 3}).Draw(rt, "priority")
+		return makeSubmissions(prefix, seed, sizes, priority)
 	}).Draw(rt, "submissions")
 }
 
-// TestAuditAfterChangeOfStore: what the embedded store had before there was a database is
-// not missing. With either store, no audit passes of a node that never was.
-func TestAuditAfterChangeOfStore(t *testing.T) {
+// TestVerifyAfterSwitchToDatabase checks that messages in the embedded store do not count as
+// missing after a switch to PostgreSQL. With either store, verifying an unknown node is an error.
+func TestVerifyAfterSwitchToDatabase(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
-		noNode := func() {
+		wantUnknownNodeError := func() {
 			t.Helper()
 			a, err := admin.Call[recovery.Verification](t.Context(), n.Admin.Client, "GET /verify?node=9", nil)
 			if !problem.Is(err, problem.NotFound) || !strings.Contains(err.Error(), "no node 9") {
-				t.Errorf("audit of a node that there is not: %+v %v", a, err)
+				t.Errorf("verify an unknown node: got %+v, %v; want not_found", a, err)
 			}
 		}
-		noNode()
+		wantUnknownNodeError()
 		for range 20 {
 			n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "archive", "body": "b"}), "stored")
 		}
@@ -296,10 +299,10 @@ func TestAuditAfterChangeOfStore(t *testing.T) {
 		appliancetest.WithPostgres(sinktest.StartPostgres(t).URL())(&c)
 		n = appliancetest.StartWithConfig(t, c)
 		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "archive", "body": "b"}), "stored")
-		audit, err := n.Admin.Verify(t.Context(), time.Time{})
-		if err != nil || audit.Accepted != 1 || audit.Missing != 0 || audit.Stored != 1 || audit.Final != 1 {
-			t.Errorf("audit: %+v %v, want the one message since then", audit, err)
+		verification, err := n.Admin.Verify(t.Context(), time.Time{})
+		if err != nil || verification.Accepted != 1 || verification.Missing != 0 || verification.Stored != 1 || verification.Final != 1 {
+			t.Errorf("verify: got %+v, %v; want only the message since the switch", verification, err)
 		}
-		noNode()
+		wantUnknownNodeError()
 	})
 }

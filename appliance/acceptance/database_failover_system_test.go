@@ -13,12 +13,13 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// TestDatabaseFailsOver kills the database under load, and its standby takes over. Messages are
-// accepted all the time. Each arrives, over whichever channel; twice only what was in flight.
+// TestDatabaseFailsOver kills the primary database under load and promotes its standby. Messages
+// are accepted throughout. Every message is delivered, on all channels, and only attempts that were
+// in flight are repeated.
 func TestDatabaseFailsOver(t *testing.T) {
 	t.Parallel()
 	const workers, clients, policy = 8, 6, "retry"
-	s := newServices(t, testenv.Seed(t))
+	s := newFakeChannelServers(t, testenv.Seed(t))
 	primary := sinktest.StartPostgres(t)
 	standby := primary.StartStandby()
 	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), append(s.settings(t, workers, policy), "FOREBAY_DATABASE_URL="+primary.MultiHostURL(standby))...)
@@ -39,42 +40,42 @@ func TestDatabaseFailsOver(t *testing.T) {
 					return
 				case <-time.After(10 * time.Millisecond):
 				}
-				order := s.order(i)
-				id := p.Target().TrySubmit(order)
+				fields := s.nthMessage(i)
+				id := p.Target().TrySubmit(fields)
 				if id == "" {
 					t.Errorf("message %d was not accepted", i)
 					return
 				}
 				mu.Lock()
-				acked[id] = order["channel"].(string)
+				acked[id] = fields["channel"].(string)
 				mu.Unlock()
 			}
 		})
 	}
-	store := func(up bool) func() bool {
+	storeUpIs := func(up bool) func() bool {
 		return func() bool {
 			status, err := p.Admin().Status(t.Context())
 			return err == nil && status.Store.Up == up
 		}
 	}
-	more := func(during string) {
+	waitForMoreMessages := func(phase string) {
 		t.Helper()
 		before := count()
-		appliancetest.Eventually(t, time.Minute, "messages are accepted "+during, func() bool { return count() > before+200 })
+		appliancetest.Eventually(t, time.Minute, "messages are accepted "+phase, func() bool { return count() > before+200 })
 	}
-	more("before")
+	waitForMoreMessages("before the failover")
 	primary.Kill()
-	appliancetest.Eventually(t, time.Minute, "the appliance notices", store(false))
-	more("while there is only a standby")
+	appliancetest.Eventually(t, time.Minute, "the node reports the store as down", storeUpIs(false))
+	waitForMoreMessages("while there is only a standby")
 	standby.Promote()
-	appliancetest.Eventually(t, time.Minute, "the appliance finds the new server", store(true))
-	more("afterwards")
+	appliancetest.Eventually(t, time.Minute, "the node connects to the new primary", storeUpIs(true))
+	waitForMoreMessages("after the failover")
 	close(stop)
 	load.Wait()
-	s.await(t, p, acked, policy, workers)
-	audit, err := p.Admin().Verify(t.Context(), time.Time{})
-	must(t, "audit", err)
-	if audit.Missing+audit.RecoverableFromWAL != 0 || audit.Accepted < uint64(len(acked)) {
-		t.Errorf("audit: %+v", audit)
+	s.waitAndCheck(t, p, acked, policy, workers)
+	verification, err := p.Admin().Verify(t.Context(), time.Time{})
+	must(t, "verify", err)
+	if verification.Missing+verification.RecoverableFromWAL != 0 || verification.Accepted < uint64(len(acked)) {
+		t.Errorf("verify: %+v", verification)
 	}
 }

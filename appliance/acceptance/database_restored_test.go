@@ -10,12 +10,12 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// TestRestoredDatabaseHolds: an appliance is restored from a backup, and its database, too, in
-// which messages wait that were sent after the backup was made. They are not sent again before an
-// operator releases them. If the database went on, nothing waits.
-func TestRestoredDatabaseHolds(t *testing.T) {
+// TestRestoredDatabasePausesDelivery restores both a node and its database from backups. The
+// restored database has pending messages that were in fact sent after the backup, and they are not
+// sent again until an operator releases them. If only the node is restored, delivery is not paused.
+func TestRestoredDatabasePausesDelivery(t *testing.T) {
 	t.Parallel()
-	for name, restored := range map[string]bool{"with its database": true, "alone": false} {
+	for name, restoreDatabase := range map[string]bool{"node and database": true, "node only": false} {
 		t.Run(name, func(t *testing.T) {
 			simulate(t, func(t *testing.T) {
 				pg, r := sinktest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
@@ -24,23 +24,23 @@ func TestRestoredDatabaseHolds(t *testing.T) {
 				hook := map[string]any{"channel": "webhook", "to": r.URL + "/hook", "body": "b"}
 				send := func() string { return n.MustSubmit(hook) }
 				_, err := n.Admin.ForceBreaker(t.Context(), "webhook", "open")
-				must(t, "hold the breaker open", err)
+				must(t, "force the breaker open", err)
 				ids := []string{send(), send(), send()}
 				appliancetest.WaitUntilDrained(t, n.Admin)
 				file, key := filepath.Join(t.TempDir(), "backup.zip"), n.APIKey
 				n.BackUp(file)
 				var backup *sinktest.Postgres
-				if restored {
+				if restoreDatabase {
 					backup = pg.Backup()
 				}
 				_, err = n.Admin.ForceBreaker(t.Context(), "webhook", "auto")
-				must(t, "let the breaker go", err)
+				must(t, "return the breaker to automatic control", err)
 				for _, id := range ids {
 					n.WaitForStatus(id, "delivered")
 				}
 				must(t, "stop", n.Stop())
 
-				if restored {
+				if restoreDatabase {
 					pg.Stop(sinktest.StopFast)
 					backup.Start()
 					pg = backup
@@ -53,21 +53,21 @@ func TestRestoredDatabaseHolds(t *testing.T) {
 				n = appliancetest.StartWithConfig(t, c)
 				n.APIKey = key
 				_, err = n.Admin.ForceBreaker(t.Context(), "webhook", "auto")
-				must(t, "let the breaker go", err)
+				must(t, "return the breaker to automatic control", err)
 				ids = append(ids, send())
-				if restored {
+				if restoreDatabase {
 					for _, id := range ids {
-						appliancetest.Eventually(t, time.Minute, id+" waits", func() bool {
+						appliancetest.Eventually(t, time.Minute, id+" is paused", func() bool {
 							return n.GetMessage(id).HoldReason == "channel_stopped"
 						})
 					}
-					appliancetest.Eventually(t, time.Minute, "an alert says why", func() bool {
-						return fires(n.Admin, "delivery_paused")
+					appliancetest.Eventually(t, time.Minute, "the alert delivery_paused fires", func() bool {
+						return isAlertFiring(n.Admin, "delivery_paused")
 					})
-					if calls := r.Bodies("/hook"); len(calls) != 3 {
-						t.Errorf("%d calls before the release, want 3 before the restore", len(calls))
+					if deliveries := r.Bodies("/hook"); len(deliveries) != 3 {
+						t.Errorf("got %d deliveries before the release, want only the 3 from before the restore", len(deliveries))
 					}
-					const canceled = "a message is canceled, once this node has the queue"
+					const canceled = "a message can be canceled, which requires this node to own the queue"
 					appliancetest.Eventually(t, 3*time.Minute, canceled, func() bool {
 						_, err := n.Admin.CancelMessage(t.Context(), ids[0])
 						return err == nil
@@ -79,11 +79,11 @@ func TestRestoredDatabaseHolds(t *testing.T) {
 					n.WaitForStatus(id, "delivered")
 				}
 				want := 4
-				if restored { // two were sent again, as nobody has canceled them
+				if restoreDatabase { // the two messages that were not canceled are sent again
 					want = 6
 				}
-				if calls := r.Bodies("/hook"); len(calls) != want {
-					t.Errorf("%d calls in the end, want %d", len(calls), want)
+				if deliveries := r.Bodies("/hook"); len(deliveries) != want {
+					t.Errorf("got %d deliveries in total, want %d", len(deliveries), want)
 				}
 				must(t, "stop", n.Stop())
 			})

@@ -21,11 +21,11 @@ import (
 	"forebay/wal/message"
 )
 
-// TestDelivery: messages reach a real HTTP server through a real appliance, with
-// retries, rejections, send_at, and over a restart.
+// TestDelivery sends webhooks through a real node to an HTTP server. It covers retries, rejections,
+// send_at and a restart.
 func TestDelivery(t *testing.T) {
 	t.Parallel()
-	stores(t, func(t *testing.T, options ...appliancetest.Option) {
+	simulateEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		options = append(options, appliancetest.WithWebhooks)
 		n := appliancetest.Start(t, options...)
 		r := appliancetest.NewWebhookReceiver(t)
@@ -35,7 +35,7 @@ func TestDelivery(t *testing.T) {
 		id := n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL + "/a", "body": `{"x":1}`, "callback_url": "https://127.0.0.1:1/never"})
 		v := n.WaitForStatus(id, "delivered")
 		if got := r.Bodies("/a"); len(got) != 1 || got[0] != `{"x":1}` || len(v.Attempts) != 3 || !v.Final {
-			t.Errorf("%d calls, %+v", len(got), v)
+			t.Errorf("%d deliveries, %+v", len(got), v)
 		}
 
 		// A private address is rejected after acceptance.
@@ -63,7 +63,7 @@ func TestDelivery(t *testing.T) {
 		}
 		n.WaitForStatus(id, "delivered")
 		if len(r.Bodies("/b")) != 0 {
-			t.Error("sent before its time")
+			t.Error("a message was sent before its send_at")
 		}
 
 		// Each message is sent exactly once across a graceful restart.
@@ -90,46 +90,47 @@ func TestDelivery(t *testing.T) {
 	})
 }
 
-var callbackKind = regexp.MustCompile(`"type":"(message\.\w+)"`)
+var callbackTypePattern = regexp.MustCompile(`"type":"(message\.\w+)"`)
 
-// toldInOrder holds the feed's events of a message against the table of statuses,
-// and the last of them against what became of it.
-func toldInOrder(t *testing.T, f *appliancetest.StatusStream, id, fate string) {
+// wantOrderedUpdates checks that the status updates of a message on the stream follow the allowed
+// status transitions and end with finalStatus.
+func wantOrderedUpdates(t *testing.T, stream *appliancetest.StatusStream, id, finalStatus string) {
 	t.Helper()
-	appliancetest.Eventually(t, time.Minute, id+" is told to be "+fate, func() bool { return slices.Contains(f.UpdateKinds(id), "message."+fate) })
-	kinds := f.UpdateKinds(id)
-	var before message.Status
+	appliancetest.Eventually(t, time.Minute, id+" has the status update "+finalStatus, func() bool { return slices.Contains(stream.UpdateKinds(id), "message."+finalStatus) })
+	kinds := stream.UpdateKinds(id)
+	var previous message.Status
 	for _, kind := range kinds {
-		now, ok := message.ParseStatus(strings.TrimPrefix(kind, "message."))
-		if !ok || before.Valid() && !before.CanReach(now) {
-			t.Errorf("%s was told to be %v", id, kinds)
+		current, ok := message.ParseStatus(strings.TrimPrefix(kind, "message."))
+		if !ok || previous.Valid() && !previous.CanReach(current) {
+			t.Errorf("%s has an invalid sequence of status updates: %v", id, kinds)
 		}
-		before = now
+		previous = current
 	}
-	if before.String() != fate {
-		t.Errorf("%s was told to be %v, and is %s", id, kinds, fate)
+	if previous.String() != finalStatus {
+		t.Errorf("%s: got status updates %v, want the last one to be %s", id, kinds, finalStatus)
 	}
 }
 
-// TestEveryChangeIsTold: the feed of an account has each change of a message in its
-// order, also from scheduled to queued, but no attempts; its callback address has each
-// status that the message came to. Callbacks live as long as webhooks do by configuration.
-func TestEveryChangeIsTold(t *testing.T) {
+// TestEveryStatusChangeIsReported checks that the account's stream has each status change of a
+// message in order, including the change from scheduled to queued, but no attempts. The callback
+// URL receives every status that the message reached. Callbacks have the configured default TTL of
+// webhooks.
+func TestEveryStatusChangeIsReported(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) { c.Channels.Webhook.DefaultTTL = 2 * time.Hour })
 		r := appliancetest.NewWebhookReceiver(t)
 		r.FailNext("/to", 1)
-		feed := n.OpenStream()
-		id := n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL + "/to", "body": "x", "callback_url": r.URL + "/told",
+		stream := n.OpenStream()
+		id := n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL + "/to", "body": "x", "callback_url": r.URL + "/callback",
 			"send_at": time.Now().Add(6 * time.Second).Format(time.RFC3339Nano)})
 		n.WaitForStatus(id, "delivered")
-		kinds := func() []string { return feed.UpdateKinds(id) }
+		kinds := func() []string { return stream.UpdateKinds(id) }
 		want := []string{"message.scheduled", "message.queued", "message.delivered"}
-		appliancetest.Eventually(t, time.Minute, "the feed and the callback address have the end", func() bool {
-			return slices.Contains(kinds(), "message.delivered") && len(r.Bodies("/told")) >= 4
+		appliancetest.Eventually(t, time.Minute, "the stream and the callback URL have the final status", func() bool {
+			return slices.Contains(kinds(), "message.delivered") && len(r.Bodies("/callback")) >= 4
 		})
 		if diff := cmp.Diff(want, kinds()); diff != "" {
-			t.Errorf("the feed (-want +got):\n%s", diff)
+			t.Errorf("stream (-want +got):\n%s", diff)
 		}
 		callbacks, err := n.Admin.Messages(t.Context(), appliancetest.MessageQuery{ClientRef: id, Limit: 10})
 		must(t, "list callbacks", err)
@@ -142,25 +143,25 @@ func TestEveryChangeIsTold(t *testing.T) {
 				ExpiresAt  time.Time `json:"expires_at"`
 			}
 			if err := json.Unmarshal(text, &c); err != nil || c.ExpiresAt.Sub(c.AcceptedAt) != 2*time.Hour {
-				t.Errorf("%v: a callback lives for %s", err, c.ExpiresAt.Sub(c.AcceptedAt))
+				t.Errorf("%v: got a callback TTL of %s, want 2h", err, c.ExpiresAt.Sub(c.AcceptedAt))
 			}
 		}
-		var told []string
-		for _, body := range r.Bodies("/told") {
-			if m := callbackKind.FindStringSubmatch(body); m != nil {
-				told = append(told, m[1])
+		var callbackTypes []string
+		for _, body := range r.Bodies("/callback") {
+			if m := callbackTypePattern.FindStringSubmatch(body); m != nil {
+				callbackTypes = append(callbackTypes, m[1])
 			}
 		}
-		slices.Sort(told) // they are sent side by side
-		if diff := cmp.Diff([]string{"message.delivered", "message.queued", "message.scheduled", "message.sent"}, told); diff != "" {
-			t.Errorf("the callback address (-want +got):\n%s", diff)
+		slices.Sort(callbackTypes) // callbacks are sent concurrently
+		if diff := cmp.Diff([]string{"message.delivered", "message.queued", "message.scheduled", "message.sent"}, callbackTypes); diff != "" {
+			t.Errorf("callbacks (-want +got):\n%s", diff)
 		}
 	})
 }
 
-// TestWhatTheDatabaseIsWaitedForSaysSo: what was accepted while the database is down
-// and needs it, is told to wait for it, at once, and by itself no more.
-func TestWhatTheDatabaseIsWaitedForSaysSo(t *testing.T) {
+// TestHoldReasonWhileDatabaseIsDown checks that a message that is accepted while the database is
+// down has the hold reason store_down, and that the reason is cleared once the message is stored.
+func TestHoldReasonWhileDatabaseIsDown(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
@@ -168,53 +169,53 @@ func TestWhatTheDatabaseIsWaitedForSaysSo(t *testing.T) {
 		})
 		pg.Stop(sinktest.StopFast)
 		id := n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
-		appliancetest.Eventually(t, time.Minute, "it waits for the store", func() bool {
+		appliancetest.Eventually(t, time.Minute, "the hold reason is store_down", func() bool {
 			v := n.GetMessage(id)
 			return v.Status == "accepted" && v.HoldReason == "store_down"
 		})
 		pg.Start()
 		if v := n.WaitForStatus(id, "stored"); v.HoldReason != "" {
-			t.Errorf("once stored it waits for %q", v.HoldReason)
+			t.Errorf("stored message: got hold reason %q, want none", v.HoldReason)
 		}
 	})
 }
 
-// TestTestKeys: messages of a test key go the whole way but for the call to the
-// provider, and their recipients choose what becomes of them, on every channel. With
-// another key these recipients are none.
-func TestTestKeys(t *testing.T) {
+// TestTestKeysSimulateDelivery checks that messages sent with a test key go through every step
+// except the request to the provider. On every channel, special recipients select the simulated
+// outcome. With a live key, these recipients have no special meaning.
+func TestTestKeysSimulateDelivery(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		mails := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
-		meta := freeWhatsApp(t, 1, nil)
-		hooks := appliancetest.NewWebhookReceiver(t)
-		n := appliancetest.Start(t, appliancetest.WithWebhooks, withWhatsApp(t, meta), func(c *config.Config) {
+		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		whatsApp := newUnlimitedWhatsAppServer(t, 1, nil)
+		webhooks := appliancetest.NewWebhookReceiver(t)
+		n := appliancetest.Start(t, appliancetest.WithWebhooks, withWhatsApp(t, whatsApp), func(c *config.Config) {
 			e := &c.Channels.Email
-			e.Enabled, e.Host, e.Port, e.TLS, e.From = true, mails.Host(), mails.Port(), "none", "noreply@example.org"
+			e.Enabled, e.Host, e.Port, e.TLS, e.From = true, relay.Host(), relay.Port(), "none", "noreply@example.org"
 		})
-		live := n.APIKey
+		liveKey := n.APIKey
 		key, err := n.Admin.CreateKey(t.Context(), "acme", cluster.CreateKeyRequest{Test: true})
-		must(t, "make a test key", err)
+		must(t, "create a test key", err)
 		n.APIKey = key.Secret
 		outcomes := []struct{ digit, name, status, code string }{{"1", "delivered", "delivered", ""}, {"2", "failed", "failed", "recipient_unreachable"},
 			{"3", "slow", "delivered", ""}, {"4", "throttled", "delivered", ""}}
 		type sent struct{ id, status, code, name string }
 		var all []sent
 		send := func(channel, to, status, code, name string) {
-			order := map[string]any{"channel": channel, "to": to, "body": "b", "callback_url": hooks.URL + "/told"}
+			fields := map[string]any{"channel": channel, "to": to, "body": "b", "callback_url": webhooks.URL + "/callback"}
 			if channel == "email" {
-				order["subject"] = "s"
+				fields["subject"] = "s"
 			}
-			all = append(all, sent{n.MustSubmit(order), status, code, name})
+			all = append(all, sent{n.MustSubmit(fields), status, code, name})
 		}
 		for _, o := range outcomes {
 			send("whatsapp", "+0001234567"+o.digit, o.status, o.code, o.name)
 			send("email", o.name+"@test.invalid", o.status, o.code, o.name)
 			send("webhook", "https://test.invalid/"+o.name, o.status, o.code, o.name)
 		}
-		send("whatsapp", number(1), "delivered", "", "")
-		send("whatsapp", "+4915112345672", "delivered", "", "") // nobody's wish, but a number
+		send("whatsapp", phoneNumber(1), "delivered", "", "")
+		send("whatsapp", "+4915112345672", "delivered", "", "") // Ends in 2, but is an ordinary number.
 		send("email", "somebody@example.org", "delivered", "", "")
-		send("webhook", hooks.URL+"/real", "delivered", "", "")
+		send("webhook", webhooks.URL+"/real", "delivered", "", "")
 		for _, s := range all {
 			v := n.WaitForStatus(s.id, s.status)
 			if v.Error.Code != s.code || !v.Final || len(v.Attempts) == 0 {
@@ -223,40 +224,40 @@ func TestTestKeys(t *testing.T) {
 			if first := v.Attempts[0].Outcome; s.name == "throttled" && (len(v.Attempts) != 2 || first != "throttled" || v.Attempts[1].N != 2) || s.name != "throttled" && len(v.Attempts) != 1 {
 				t.Errorf("%+v: attempts %+v", s, v.Attempts)
 			}
-			appliancetest.Eventually(t, time.Minute, "the end of "+s.id+" is told", func() bool {
-				return strings.Contains(strings.Join(hooks.Bodies("/told"), "\n"), `"type":"message.`+s.status+`"`) && strings.Contains(strings.Join(hooks.Bodies("/told"), "\n"), s.id)
+			appliancetest.Eventually(t, time.Minute, "the callback for the final status of "+s.id+" arrives", func() bool {
+				return strings.Contains(strings.Join(webhooks.Bodies("/callback"), "\n"), `"type":"message.`+s.status+`"`) && strings.Contains(strings.Join(webhooks.Bodies("/callback"), "\n"), s.id)
 			})
 		}
-		if mails.TotalAccepted()+meta.TotalAccepted()+len(hooks.Bodies("/real")) != 0 {
-			t.Errorf("test messages left: %d mails, %d to WhatsApp, %d webhooks", mails.TotalAccepted(), meta.TotalAccepted(), len(hooks.Bodies("/real")))
+		if relay.TotalAccepted()+whatsApp.TotalAccepted()+len(webhooks.Bodies("/real")) != 0 {
+			t.Errorf("test messages were really sent: %d emails, %d WhatsApp messages, %d webhooks", relay.TotalAccepted(), whatsApp.TotalAccepted(), len(webhooks.Bodies("/real")))
 		}
 		if u, err := n.Admin.Usage(t.Context(), "acme", ""); err != nil || u.Total != 0 {
-			t.Errorf("test messages are counted: %+v, %v", u, err)
+			t.Errorf("test messages count toward usage: %+v, %v", u, err)
 		}
-		n.APIKey = live // the same recipients, and a control that others are sent to
-		for channel, to := range map[string]string{"whatsapp": "+00012345671", "email": "delivered@test.invalid", "webhook": hooks.URL + "/real"} {
-			order := map[string]any{"channel": channel, "to": to, "body": "b"}
+		n.APIKey = liveKey // repeat with the special recipients, and a real receiver as a control
+		for channel, to := range map[string]string{"whatsapp": "+00012345671", "email": "delivered@test.invalid", "webhook": webhooks.URL + "/real"} {
+			fields := map[string]any{"channel": channel, "to": to, "body": "b"}
 			if channel == "email" {
-				order["subject"] = "s"
+				fields["subject"] = "s"
 			}
 			want := map[string]string{"whatsapp": "rejected", "email": "sent", "webhook": "delivered"}[channel]
-			n.WaitForStatus(n.MustSubmit(order), want)
+			n.WaitForStatus(n.MustSubmit(fields), want)
 		}
-		if mails.TotalAccepted() != 1 || meta.TotalAccepted() != 0 || len(hooks.Bodies("/real")) != 1 {
-			t.Errorf("of a live key: %d mails, %d to WhatsApp, %d webhooks, want 1, 0 and 1", mails.TotalAccepted(), meta.TotalAccepted(), len(hooks.Bodies("/real")))
+		if relay.TotalAccepted() != 1 || whatsApp.TotalAccepted() != 0 || len(webhooks.Bodies("/real")) != 1 {
+			t.Errorf("live key: got %d emails, %d WhatsApp messages, %d webhooks; want 1, 0 and 1", relay.TotalAccepted(), whatsApp.TotalAccepted(), len(webhooks.Bodies("/real")))
 		}
 	})
 }
 
-// TestDueLaterOfAChannel: the status counts for each channel what is due later, also what
-// was before a restart, and no longer what is canceled.
-func TestDueLaterOfAChannel(t *testing.T) {
+// TestStatusCountsDeferredMessages checks that the status counts the deferred messages of each
+// channel, including those from before a restart and excluding canceled ones.
+func TestStatusCountsDeferredMessages(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
-		later := func(want int) func() bool {
+		deferredCountIs := func(want int) func() bool {
 			return func() bool {
 				s, err := n.Admin.Status(t.Context())
-				must(t, "ask for the status", err)
+				must(t, "get the status", err)
 				return len(s.Channels) == 1 && s.Channels[0].Name == "webhook" && s.Channels[0].Deferred == want
 			}
 		}
@@ -264,47 +265,47 @@ func TestDueLaterOfAChannel(t *testing.T) {
 		for range 3 {
 			id = n.MustSubmit(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b", "send_at": time.Now().Add(time.Hour)})
 		}
-		appliancetest.Eventually(t, time.Minute, "three messages are due later", later(3))
+		appliancetest.Eventually(t, time.Minute, "three messages are deferred", deferredCountIs(3))
 		n = n.Restart()
-		appliancetest.Eventually(t, time.Minute, "three messages are due later after the restart", later(3))
+		appliancetest.Eventually(t, time.Minute, "three messages are deferred after the restart", deferredCountIs(3))
 		_, err := n.Admin.CancelMessage(t.Context(), id)
-		must(t, "cancel one", err)
-		appliancetest.Eventually(t, time.Minute, "two are left", later(2))
+		must(t, "cancel a message", err)
+		appliancetest.Eventually(t, time.Minute, "two messages are deferred", deferredCountIs(2))
 		must(t, "stop", n.Stop())
 	})
 }
 
-// TestHoldReasonOfAChannelThatIsOff: a message waits for a breaker that is held open, for its
-// channel while that is switched off, and then for the breaker again.
-func TestHoldReasonOfAChannelThatIsOff(t *testing.T) {
+// TestHoldReasonOfDisabledChannel checks that a message's hold reason changes from breaker_open to
+// channel_disabled while its channel is disabled, and back afterward.
+func TestHoldReasonOfDisabledChannel(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n, f := appliancetest.StartWithoutFileWatch(t, "")
 		r := appliancetest.NewWebhookReceiver(t)
-		turn := func(on bool) {
+		setEnabled := func(enabled bool) {
 			t.Helper()
-			f.Write(fmt.Sprintf("channels: {webhook: {enabled: %v, allow_cidrs: [127.0.0.0/8], allow_http: true}}\n", on))
+			f.Write(fmt.Sprintf("channels: {webhook: {enabled: %v, allow_cidrs: [127.0.0.0/8], allow_http: true}}\n", enabled))
 			if r := n.ReloadConfig(); r.Outcome != reload.OutcomeApplied {
-				t.Fatalf("switch the channel, on: %v: %+v", on, r)
+				t.Fatalf("reload with enabled=%v: got %+v, want applied", enabled, r)
 			}
 		}
-		turn(true)
+		setEnabled(true)
 		_, err := n.Admin.ForceBreaker(t.Context(), "webhook", "open")
-		must(t, "hold the breaker open", err)
+		must(t, "force the breaker open", err)
 		id := n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL + "/held", "body": "b"})
-		waits := func(want string) {
+		waitForHoldReason := func(want string) {
 			t.Helper()
-			appliancetest.Eventually(t, time.Minute, "the message waits for "+want, func() bool { return n.GetMessage(id).HoldReason == want })
+			appliancetest.Eventually(t, time.Minute, "the hold reason is "+want, func() bool { return n.GetMessage(id).HoldReason == want })
 		}
-		waits("breaker_open")
-		turn(false)
-		waits("channel_disabled")
-		turn(true)
-		waits("breaker_open")
-		turn(false)
+		waitForHoldReason("breaker_open")
+		setEnabled(false)
+		waitForHoldReason("channel_disabled")
+		setEnabled(true)
+		waitForHoldReason("breaker_open")
+		setEnabled(false)
 		_, err = n.Admin.ForceBreaker(t.Context(), "webhook", "auto")
-		must(t, "let the breaker go", err)
-		waits("channel_disabled")
-		turn(true)
+		must(t, "return the breaker to automatic control", err)
+		waitForHoldReason("channel_disabled")
+		setEnabled(true)
 		n.WaitForStatus(id, "delivered")
 		if got := len(r.Bodies("/held")); got != 1 {
 			t.Errorf("the message was sent %d times", got)

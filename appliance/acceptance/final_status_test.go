@@ -21,8 +21,9 @@ import (
 	"forebay/wal/message"
 )
 
-// past puts messages into a stopped node's store: what became of them before.
-func past(t *testing.T, dir string, batch ...message.Record) {
+// seedStore inserts messages into the embedded store of a stopped node, as if they had been
+// processed earlier.
+func seedStore(t *testing.T, dir string, batch ...message.Record) {
 	t.Helper()
 	store, err := embedded.Open(embedded.Config{Dir: filepath.Join(dir, "store")})
 	must(t, "open the store", err)
@@ -31,10 +32,10 @@ func past(t *testing.T, dir string, batch ...message.Record) {
 	must(t, "close the store", store.Close())
 }
 
-// TestLifeOfMessages: failed messages are accepted anew, once; WhatsApp's reports
-// move a message on, and are told to who follows; what came of all is counted.
-// Everything also after a restart.
-func TestLifeOfMessages(t *testing.T) {
+// TestResendReportsAndUsage checks that failed messages are resent only once, that WhatsApp status
+// reports advance a message, and that usage counts the resulting statuses. The results are the same
+// after a restart.
+func TestResendReportsAndUsage(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		secrets := t.TempDir()
 		for name, text := range map[string]string{"app": "app secret\n", "verify": "verify token\n"} {
@@ -55,31 +56,32 @@ func TestLifeOfMessages(t *testing.T) {
 				r.Channel, r.To, r.State = message.ChannelWhatsApp, "+4915112345678",
 					message.State{Status: message.Sent, SentAt: at.UTC().Truncate(time.Millisecond), ProviderID: sinktest.WhatsAppNumber + " wamid.4", Attempts: []message.Attempt{{Number: 1, At: at, Outcome: "sent"}}}
 			}
-			if i == 5 { // of an account's messages, none is this
-				r.Channel, r.To, r.IsCallback = message.ChannelWebhook, "https://told.invalid/", true
+			if i == 5 { // a callback, which does not count as one of the account's messages
+				r.Channel, r.To, r.IsCallback = message.ChannelWebhook, "https://callback.invalid/", true
 			}
 			batch = append(batch, r)
 		}
-		past(t, n.DataDir(), batch...)
+		seedStore(t, n.DataDir(), batch...)
 		n = n.Restart()
 
 		unknown, err := message.ParseID("019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f")
-		must(t, "read an id", err)
+		must(t, "parse an ID", err)
 		failed := []message.ID{batch[0].ID, batch[1].ID, batch[2].ID, batch[3].ID, unknown}
-		for i, dry := range []bool{true, false, false} {
-			a, err := n.Admin.Resend(context.Background(), tracking.ResendRequest{IDs: failed, DryRun: dry})
-			must(t, "requeue", err)
+		for i, dryRun := range []bool{true, false, false} {
+			a, err := n.Admin.Resend(context.Background(), tracking.ResendRequest{IDs: failed, DryRun: dryRun})
+			must(t, "resend", err)
 			if a.Matched != 4 || len(a.Rejected) != 1 || a.Resent != []int{0, 4, 0}[i] || a.AlreadyResent != []int{0, 0, 4}[i] {
-				t.Errorf("requeue, dry run %v: %+v", dry, a)
+				t.Errorf("resend, dry run %v: %+v", dryRun, a)
 			}
 		}
-		appliancetest.WaitUntilDrained(t, n.Admin) // those that were accepted anew have the same reference, and are stored by now
+		// The resent messages have the same client_ref, and must be stored before the cancel below.
+		appliancetest.WaitUntilDrained(t, n.Admin)
 		if status, text := n.Request("GET", "/v1/messages?client_ref=again", ""); status != 200 || !strings.Contains(text, `"resend_of":"`+batch[0].ID.String()) ||
 			!strings.Contains(text, `"priority":"low"`) {
 			t.Errorf("the new message: %d %s", status, text)
 		}
 		if status, text := n.Request("GET", "/v1/messages/"+batch[0].ID.String(), ""); status != 200 || !strings.Contains(text, `"status":"failed"`) {
-			t.Errorf("the failed message: %d %s, want it as it was", status, text)
+			t.Errorf("the failed original: got %d %s, want it unchanged", status, text)
 		}
 		for path, want := range map[string]int{batch[0].ID.String() + "/cancel": 409, "cancel?client_ref=again": 409} {
 			if status, text := n.Request("POST", "/v1/messages/"+path, ""); status != want {
@@ -129,9 +131,9 @@ func TestLifeOfMessages(t *testing.T) {
 	})
 }
 
-// TestRepeatedReportIsToldOnce: a report has a callback if it changes the message, and
-// only then, however often the provider repeats it.
-func TestRepeatedReportIsToldOnce(t *testing.T) {
+// TestRepeatedReportCausesOneCallback checks that a status report causes a callback only if it
+// changes the message, however often the provider repeats it.
+func TestRepeatedReportCausesOneCallback(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		secret := filepath.Join(t.TempDir(), "app")
 		must(t, "write a secret", os.WriteFile(secret, []byte("app secret"), 0o600))
@@ -141,17 +143,19 @@ func TestRepeatedReportIsToldOnce(t *testing.T) {
 		must(t, "stop", n.Stop())
 		at := time.Now().Add(-time.Minute)
 		r := message.Record{ID: message.NewID(uint64(at.UnixMilli()), 0, 1, message.High, 1), Seq: 1,
-			Message: message.Message{Account: "acme", Channel: message.ChannelWhatsApp, To: "+4915112345678", Body: "b", CallbackURL: "https://told.invalid/"},
+			Message: message.Message{Account: "acme", Channel: message.ChannelWhatsApp, To: "+4915112345678", Body: "b", CallbackURL: "https://callback.invalid/"},
 			State:   message.State{Status: message.Delivered, SentAt: at.UTC(), DeliveredAt: at.UTC(), ProviderID: sinktest.WhatsAppNumber + " wamid.1"}}
-		past(t, n.DataDir(), r)
+		seedStore(t, n.DataDir(), r)
 		n = n.Restart()
-		told := func() int {
+		callbackCount := func() int {
 			_, text := n.Request("GET", "/v1/messages?channel=webhook", "")
 			return strings.Count(text, `"channel":"webhook"`)
 		}
 		report := func(status string) {
 			t.Helper()
-			body := sinktest.WhatsAppStatusBody(map[string]any{"id": "wamid.1", "status": status, "timestamp": fmt.Sprint(at.Unix()), "biz_opaque_callback_data": r.ID.String()}) // without a proof: Meta's name tells
+			// The callback data has no proof tag, so the message is identified by Meta's message
+			// ID.
+			body := sinktest.WhatsAppStatusBody(map[string]any{"id": "wamid.1", "status": status, "timestamp": fmt.Sprint(at.Unix()), "biz_opaque_callback_data": r.ID.String()})
 			sum := hmac.New(sha256.New, []byte("app secret"))
 			sum.Write(body)
 			if code, text := n.Request("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", "sha256="+hex.EncodeToString(sum.Sum(nil))); code != 200 {
@@ -161,15 +165,15 @@ func TestRepeatedReportIsToldOnce(t *testing.T) {
 		for _, status := range []string{"sent", "delivered", "read", "read", "delivered", "read"} {
 			report(status)
 		}
-		if got := told(); got != 1 {
-			t.Errorf("%d callbacks, want one of read", got)
+		if got := callbackCount(); got != 1 {
+			t.Errorf("got %d callbacks, want one, for the status read", got)
 		}
 	})
 }
 
-// endsOf is how many messages of WhatsApp have ended, by status, as the metrics of all nodes
-// say it.
-func endsOf(t *testing.T, nodes map[uint16]*appliancetest.Node) string {
+// whatsAppFinalCounts formats the number of WhatsApp messages by final status, summed over the
+// metrics of all nodes.
+func whatsAppFinalCounts(t *testing.T, nodes map[uint16]*appliancetest.Node) string {
 	t.Helper()
 	sum := map[string]float64{}
 	for _, status := range []string{"sent", "delivered", "read", "undelivered", "failed"} {
@@ -182,32 +186,33 @@ func endsOf(t *testing.T, nodes map[uint16]*appliancetest.Node) string {
 	return fmt.Sprint(sum)
 }
 
-// TestClusterCountsEndsOnce: what was sent counts as ended once its provider has said what
-// became of it, as that, and once, however often, in what order and to which node it is said.
-func TestClusterCountsEndsOnce(t *testing.T) {
+// TestClusterCountsFinalStatusOnce checks that a sent message is counted in the final status metric
+// when its provider reports the result, and only once, regardless of how often, in which order and
+// to which node the reports are sent.
+func TestClusterCountsFinalStatusOnce(t *testing.T) {
 	t.Parallel()
-	stores(t, func(t *testing.T, options ...appliancetest.Option) {
-		meta := freeWhatsApp(t, 1, nil)
-		meta.PauseUpdates()
-		c := appliancetest.StartCluster(t, 2, append(options, withWhatsApp(t, meta))...)
+	simulateEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		whatsApp := newUnlimitedWhatsAppServer(t, 1, nil)
+		whatsApp.PauseUpdates()
+		c := appliancetest.StartCluster(t, 2, append(options, withWhatsApp(t, whatsApp))...)
 		var ids []string
 		for i := range 4 {
-			ids = append(ids, c.Nodes[1].MustSubmit(text(number(i))))
+			ids = append(ids, c.Nodes[1].MustSubmit(whatsAppTo(phoneNumber(i))))
 		}
 		for _, id := range ids {
 			c.Nodes[1].WaitForStatus(id, "sent")
 		}
-		if got := endsOf(t, c.Nodes); got != "map[]" {
-			t.Errorf("%s have ended before any report, want none", got)
+		if got := whatsAppFinalCounts(t, c.Nodes); got != "map[]" {
+			t.Errorf("final counts before any report: got %s, want none", got)
 		}
 		report := func(node uint16, i int, status string) {
 			t.Helper()
-			said := map[string]any{"id": c.Nodes[1].GetMessage(ids[i]).ProviderID, "status": status,
-				"timestamp": strconv.FormatInt(time.Now().Unix(), 10), "biz_opaque_callback_data": meta.CallbackData(ids[i])}
+			update := map[string]any{"id": c.Nodes[1].GetMessage(ids[i]).ProviderID, "status": status,
+				"timestamp": strconv.FormatInt(time.Now().Unix(), 10), "biz_opaque_callback_data": whatsApp.CallbackData(ids[i])}
 			if status == "failed" {
-				said["errors"] = []any{map[string]any{"code": 131026, "title": "Message undeliverable"}}
+				update["errors"] = []any{map[string]any{"code": 131026, "title": "Message undeliverable"}}
 			}
-			body := sinktest.WhatsAppStatusBody(said)
+			body := sinktest.WhatsAppStatusBody(update)
 			if code, text := c.Nodes[node].Request("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", sinktest.HubSignature(sinktest.WhatsAppSecret, body)); code != 200 {
 				t.Fatalf("report: %d %s", code, text)
 			}
@@ -221,59 +226,61 @@ func TestClusterCountsEndsOnce(t *testing.T) {
 				report(node, 3, "sent")
 			}
 		}
-		if got, want := endsOf(t, c.Nodes), "map[delivered:1 read:1 undelivered:1]"; got != want {
-			t.Errorf("%s have ended, want %s", got, want)
+		if got, want := whatsAppFinalCounts(t, c.Nodes), "map[delivered:1 read:1 undelivered:1]"; got != want {
+			t.Errorf("final counts: got %s, want %s", got, want)
 		}
 		c.Stop(1)
 		c.Start(1)
-		before := endsOf(t, c.Nodes)
+		before := whatsAppFinalCounts(t, c.Nodes)
 		report(2, 0, "failed")
 		report(1, 1, "read")
-		if got := endsOf(t, c.Nodes); got != before {
-			t.Errorf("%s have ended after reports on what had ended before a restart, want %s as before", got, before)
+		if got := whatsAppFinalCounts(t, c.Nodes); got != before {
+			t.Errorf("final counts after reports on messages that were final before the restart: got %s, want %s", got, before)
 		}
 	})
 }
 
-// sentAgo are messages that the provider took that long ago, and has not spoken of since.
-func sentAgo(ago time.Duration, n int) (batch []message.Record) {
+// recordsSentAgo returns n messages that the provider accepted the given time ago and has not
+// reported on since.
+func recordsSentAgo(ago time.Duration, n int) (batch []message.Record) {
 	at := time.Now().Add(-ago)
 	for i := range n {
 		batch = append(batch, message.Record{ID: message.NewID(uint64(at.UnixMilli()), uint16(i), 1, message.High, 1), Seq: uint64(at.UnixMilli()) + uint64(i),
-			Message: message.Message{Account: "acme", Channel: message.ChannelWhatsApp, To: "+4915112345678", Body: "b", CallbackURL: "https://told.invalid/"},
+			Message: message.Message{Account: "acme", Channel: message.ChannelWhatsApp, To: "+4915112345678", Body: "b", CallbackURL: "https://callback.invalid/"},
 			State:   message.State{Status: message.Sent, SentAt: at.UTC(), ProviderID: sinktest.WhatsAppNumber + " wamid." + ago.String() + string(rune('0'+i))}})
 	}
 	return batch
 }
 
-// TestNoReport: an appliance that runs gives up, by itself, what was sent 30 days ago without a
-// report since, and nothing sooner. That is final: a report that comes after all changes nothing.
-func TestNoReport(t *testing.T) {
+// TestSentMessageWithoutReportBecomesFinal checks that a running node finalizes messages that were
+// sent 30 days ago and have had no report since, and no newer ones. A report that arrives later
+// changes nothing.
+func TestSentMessageWithoutReportBecomesFinal(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		meta := freeWhatsApp(t, 1, nil)
-		n := appliancetest.Start(t, withWhatsApp(t, meta))
+		whatsApp := newUnlimitedWhatsAppServer(t, 1, nil)
+		n := appliancetest.Start(t, withWhatsApp(t, whatsApp))
 		must(t, "stop", n.Stop())
-		old, young := sentAgo(message.MaxReportWindow+time.Minute, 3), sentAgo(message.MaxReportWindow-10*time.Minute, 3)
-		past(t, n.DataDir(), append(old, young...)...)
+		old, recent := recordsSentAgo(message.MaxReportWindow+time.Minute, 3), recordsSentAgo(message.MaxReportWindow-10*time.Minute, 3)
+		seedStore(t, n.DataDir(), append(old, recent...)...)
 		n = n.Restart()
 		for _, r := range old {
-			appliancetest.Eventually(t, time.Minute, r.ID.String()+" is given up", func() bool {
+			appliancetest.Eventually(t, time.Minute, r.ID.String()+" is final", func() bool {
 				v := n.GetMessage(r.ID.String())
 				return v.Final && v.Status == "sent" && v.Error.Code == message.CodeNoReport
 			})
 		}
-		for _, r := range young {
+		for _, r := range recent {
 			if v := n.GetMessage(r.ID.String()); v.Final || v.Error.Code != "" {
-				t.Errorf("%s is given up before its time: %+v", r.ID, v)
+				t.Errorf("%s was finalized too early: %+v", r.ID, v)
 			}
 		}
 		body := sinktest.WhatsAppStatusBody(map[string]any{"id": message.BareProviderID(old[0].ProviderID), "status": "delivered", "timestamp": strconv.FormatInt(time.Now().Unix(), 10)})
 		status, text := n.Request("POST", "/hooks/whatsapp", string(body), "X-Hub-Signature-256", sinktest.HubSignature(sinktest.WhatsAppSecret, body))
 		if v := n.GetMessage(old[0].ID.String()); status != 200 || v.Status != "sent" || !v.Final {
-			t.Errorf("after a late report (%d %s) it is %+v", status, text, v)
+			t.Errorf("after a late report (%d %s): got %+v, want final and sent", status, text, v)
 		}
 		if all, sent := n.Metric(`forebay_messages_final_total{channel="whatsapp"`), n.Metric(`forebay_messages_final_total{channel="whatsapp",status="sent"}`); all != 3 || sent != 3 {
-			t.Errorf("the metric counts %v ends, %v of them as sent, want the 3 that were given up, as sent", all, sent)
+			t.Errorf("the metric counts %v final messages, %v of them sent; want 3 and 3", all, sent)
 		}
 	})
 }

@@ -22,45 +22,46 @@ import (
 )
 
 func loginCode(to string) map[string]any {
-	m := text(to)
+	m := whatsAppTo(to)
 	m["priority"], m["ttl_seconds"] = "critical", 300
 	return m
 }
 
-// TestLoginCodesPassBadNumbers has somebody enter a number that does not exist every two seconds.
-// Good codes of the same account are sent immediately, and the operator is alerted.
-func TestLoginCodesPassBadNumbers(t *testing.T) {
+// TestInvalidNumbersDoNotDelayLoginCodes submits a login code for a nonexistent number every two
+// seconds. Codes for valid numbers from the same account are sent immediately, and the operator is
+// alerted.
+func TestInvalidNumbersDoNotDelayLoginCodes(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		rules := sinktest.NewFaultRules(t, 1)
-		n := appliancetest.Start(t, withWhatsApp(t, freeWhatsApp(t, 1, rules)))
+		n := appliancetest.Start(t, withWhatsApp(t, newUnlimitedWhatsAppServer(t, 1, rules)))
 		var bad string
 		for i := range 40 {
-			rules.ForRecipient(number(i), sinktest.GraphError(400, 100, 0))
-			bad = n.MustSubmit(loginCode(number(i)))
+			rules.ForRecipient(phoneNumber(i), sinktest.GraphError(400, 100, 0))
+			bad = n.MustSubmit(loginCode(phoneNumber(i)))
 			good := ""
 			if i%5 == 4 {
-				good = n.MustSubmit(loginCode(number(100 + i)))
+				good = n.MustSubmit(loginCode(phoneNumber(100 + i)))
 			}
 			time.Sleep(2 * time.Second)
 			if good != "" && n.GetMessage(good).Status != "sent" {
-				t.Fatalf("after %d bad numbers, a good code is %+v", i, n.GetMessage(good))
+				t.Fatalf("after %d invalid numbers, a code for a valid number is %+v, want sent", i, n.GetMessage(good))
 			}
 		}
 		if v := n.GetMessage(bad); v.HoldReason != "retry_budget" {
-			t.Errorf("a code to a bad number waits for %q, want its retry budget", v.HoldReason)
+			t.Errorf("code for an invalid number: got hold reason %q, want retry_budget", v.HoldReason)
 		}
-		wantRejectionAlert(t, n, "first attempts of the account acme")
+		wantRejectionAlert(t, n, "first attempts for account acme")
 	})
 }
 
-// TestAlertWhenTheOnlyRecipientIsRejected stands for a provider that posts to one chat, and whose
+// TestAlertWhenTheOnlyRecipientIsRejected models a provider that posts to a single chat and whose
 // token has been revoked.
 func TestAlertWhenTheOnlyRecipientIsRejected(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		rules := sinktest.NewFaultRules(t, 1).ForRecipient(number(0), sinktest.GraphError(400, 100, 0))
-		n := appliancetest.Start(t, withWhatsApp(t, freeWhatsApp(t, 1, rules)))
+		rules := sinktest.NewFaultRules(t, 1).ForRecipient(phoneNumber(0), sinktest.GraphError(400, 100, 0))
+		n := appliancetest.Start(t, withWhatsApp(t, newUnlimitedWhatsAppServer(t, 1, rules)))
 		for range 5 {
-			n.MustSubmit(text(number(0)))
+			n.MustSubmit(whatsAppTo(phoneNumber(0)))
 		}
 		time.Sleep(40 * time.Second)
 		wantRejectionAlert(t, n, "Accounts affected: acme.")
@@ -74,14 +75,14 @@ func wantRejectionAlert(t *testing.T, n *appliancetest.Node, summary string) {
 	if !slices.ContainsFunc(s.Alerts, func(a monitor.Alert) bool {
 		return a.Name == "messages_rejected" && strings.Contains(a.Summary, summary)
 	}) {
-		t.Errorf("no alert says %q: %+v", summary, s.Alerts)
+		t.Errorf("no alert contains %q: %+v", summary, s.Alerts)
 	}
 }
 
 // TestCriticalMessagesProbeAnOpenBreakerEarly runs three nodes with the default breaker settings.
 func TestCriticalMessagesProbeAnOpenBreakerEarly(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		provider := newMoody(t)
+		provider := newFlakyServer(t)
 		token := filepath.Join(t.TempDir(), "token")
 		must(t, "write the token", os.WriteFile(token, []byte("token"), 0o600))
 		c := appliancetest.StartCluster(t, 3, func(c *config.Config) {
@@ -89,29 +90,29 @@ func TestCriticalMessagesProbeAnOpenBreakerEarly(t *testing.T) {
 			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile = true, provider.URL, sinktest.WhatsAppNumber, token
 		})
 		nodes := []uint16{1, 2, 3}
-		provider.fails(nodes...)
+		provider.failNodes(nodes...)
 		for i := range 15 {
-			c.Nodes[nodes[i%3]].MustSubmit(text(number(i)))
+			c.Nodes[nodes[i%3]].MustSubmit(whatsAppTo(phoneNumber(i)))
 		}
 		time.Sleep(2 * time.Second)
 		for _, n := range nodes {
-			if b := breakerIn(t, c.Nodes[n], "whatsapp"); b.State != "open" {
+			if b := breakerStatus(t, c.Nodes[n], "whatsapp"); b.State != "open" {
 				t.Fatalf("the breaker is %s on node %d, want open", b.State, n)
 			}
 		}
-		before := provider.seen()
+		before := provider.requestCount()
 		time.Sleep(10 * time.Second)
-		if probes := provider.seen() - before; probes > 0 {
+		if probes := provider.requestCount() - before; probes > 0 {
 			t.Errorf("%d probes before the recovery time, without a critical message", probes)
 		}
 
 		var codes []string
 		for _, n := range nodes {
-			codes = append(codes, c.Nodes[n].MustSubmit(loginCode(number(100+int(n)))))
+			codes = append(codes, c.Nodes[n].MustSubmit(loginCode(phoneNumber(100+int(n)))))
 		}
 		var probes []time.Time
 		for end := time.Now().Add(25 * time.Second); time.Now().Before(end); time.Sleep(100 * time.Millisecond) {
-			for before+len(probes) < provider.seen() {
+			for before+len(probes) < provider.requestCount() {
 				probes = append(probes, time.Now())
 			}
 		}
@@ -124,7 +125,7 @@ func TestCriticalMessagesProbeAnOpenBreakerEarly(t *testing.T) {
 			}
 		}
 
-		provider.fails()
+		provider.failNodes()
 		time.Sleep(7 * time.Second) // the recovery time is not over yet
 		for i, id := range codes {
 			if v := c.Nodes[nodes[i]].GetMessage(id); v.Status != "sent" {
@@ -134,8 +135,8 @@ func TestCriticalMessagesProbeAnOpenBreakerEarly(t *testing.T) {
 	})
 }
 
-// limitedRelay is a mail relay that takes 200 ms for a mail, and three mails at a time. Like
-// Microsoft 365, it reports that limit only after the mail's content:
+// limitedRelay is an SMTP relay that needs 200 ms per email and handles three emails at a time.
+// Like Microsoft 365, it reports that limit only after it has received the content:
 // https://learn.microsoft.com/exchange/troubleshoot/send-emails/smtp-submission-improvements
 type limitedRelay struct{ busy, accepted, rejected atomic.Int32 }
 
@@ -170,11 +171,11 @@ func TestRelayWithThreeConnections(t *testing.T) {
 		})
 		start := time.Now()
 		for i := range 150 {
-			n.MustSubmit(mailTo(fmt.Sprintf("a%d@example.org", i)))
+			n.MustSubmit(emailTo(fmt.Sprintf("a%d@example.org", i)))
 		}
 		time.Sleep(11*time.Second - time.Since(start)) // three connections need 10 s
 		if accepted, rejected := relay.accepted.Load(), relay.rejected.Load(); accepted != 150 || rejected < 1 || rejected > 8 {
-			t.Errorf("%d of 150 mails in 11 s, with %d rejections; want all, and 1 to 8", accepted, rejected)
+			t.Errorf("%d of 150 emails in 11 s, with %d rejections; want all, and 1 to 8", accepted, rejected)
 		}
 	})
 }

@@ -11,8 +11,9 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// A node that is cut off from the database has another node record the outcomes of its attempts.
-// If the partition heals before its queue is taken over, the node itself has to make the retries.
+// A node that is cut off from the database forwards the outcomes of its attempts to another node,
+// which records them. If the partition heals before the node's queue is taken over, the node must
+// make the retries itself.
 func TestRetryAfterAnotherNodeRecordedTheFailure(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
@@ -30,7 +31,7 @@ func TestRetryAfterAnotherNodeRecordedTheFailure(t *testing.T) {
 		appliancetest.Eventually(t, time.Minute, "the first attempt begins", func() bool { return attempts.Load() == 1 })
 
 		sim.NetworkOf(t).Partition(appliancetest.HostName(1), pg.Host())
-		appliancetest.Eventually(t, time.Minute, "the node uses the others' connections", func() bool {
+		appliancetest.Eventually(t, time.Minute, "the node forwards its database requests", func() bool {
 			status, err := node.Admin.Status(t.Context())
 			return err == nil && status.Store.Partitioned
 		})
@@ -40,7 +41,8 @@ func TestRetryAfterAnotherNodeRecordedTheFailure(t *testing.T) {
 		})
 
 		sim.NetworkOf(t).Heal()
-		// That is too short for the periodic scan of the queues to be the reason.
+		// The timeout is too short for the periodic scan of the queues to be what triggers the
+		// retry.
 		appliancetest.Eventually(t, 5*time.Second, "the retry arrives", func() bool { return attempts.Load() == 2 })
 		node.WaitForStatus(id, "delivered")
 	})

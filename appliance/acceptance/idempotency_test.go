@@ -13,15 +13,15 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// TestIdempotency: under one key there is one message, whoever asks, however
-// often, also at the same time and after a restart.
+// TestIdempotency checks that one idempotency key creates one message, however often the request is
+// repeated, including concurrently and after a restart.
 func TestIdempotency(t *testing.T) {
 	t.Parallel()
-	stores(t, func(t *testing.T, options ...appliancetest.Option) {
+	simulateEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
 		n := appliancetest.Start(t, options...)
 		ledger := appliancetest.NewLedger()
-		one := appliancetest.Submission{ClientRef: "one", Body: "first", IdempotencyKey: "k-1"}
-		first := ledger.Submit(n.Target(), one)
+		submission := appliancetest.Submission{ClientRef: "one", Body: "first", IdempotencyKey: "k-1"}
+		first := ledger.Submit(n.Target(), submission)
 		if first.StatusCode != http.StatusAccepted || first.Replayed {
 			t.Fatalf("first: %+v", first)
 		}
@@ -29,29 +29,29 @@ func TestIdempotency(t *testing.T) {
 		if other.StatusCode != http.StatusAccepted || other.ID == first.ID {
 			t.Fatalf("another key: %+v", other)
 		}
-		again := func(when string) {
+		checkRepeat := func(when string) {
 			t.Helper()
-			if a := ledger.Submit(n.Target(), one); a.StatusCode != http.StatusAccepted || a.ID != first.ID || !a.Replayed {
-				t.Errorf("the same again %s: %+v, want %s replayed", when, a, first.ID)
+			if a := ledger.Submit(n.Target(), submission); a.StatusCode != http.StatusAccepted || a.ID != first.ID || !a.Replayed {
+				t.Errorf("repeat %s: got %+v, want %s replayed", when, a, first.ID)
 			}
-			if status, a := n.Submit(`{"channel":"archive","priority":"critical","client_ref":"one","body":"something else"}`, "Idempotency-Key", one.IdempotencyKey); status != 422 || a.Code != "idempotency_mismatch" {
-				t.Errorf("another payload %s: %d %+v", when, status, a)
+			if status, a := n.Submit(`{"channel":"archive","priority":"critical","client_ref":"one","body":"something else"}`, "Idempotency-Key", submission.IdempotencyKey); status != 422 || a.Code != "idempotency_mismatch" {
+				t.Errorf("different payload %s: got %d %+v, want 422 idempotency_mismatch", when, status, a)
 			}
 		}
-		again("at once")
+		checkRepeat("immediately")
 		appliancetest.WaitUntilDrained(t, n.Admin)
-		again("after it was stored")
+		checkRepeat("after it was stored")
 		n = n.Restart()
-		again("after a restart")
+		checkRepeat("after a restart")
 
-		ids := concurrently(ledger, "same-", 60, 6, n.Target())
-		for key, answers := range ids {
-			distinct := slices.Compact(slices.Sorted(slices.Values(answers)))
+		ids := submitConcurrently(ledger, "same-", 60, 6, n.Target())
+		for key, messageIDs := range ids {
+			distinct := slices.Compact(slices.Sorted(slices.Values(messageIDs)))
 			if len(distinct) != 1 {
 				t.Errorf("%s was accepted as %q, want one id", key, distinct)
 			}
 		}
-		must(t, "the answers", checkOutcomes(ledger, "202", "409 in_progress"))
+		must(t, "check the responses", checkOutcomes(ledger, "202", "409 in_progress"))
 		appliancetest.WaitUntilDrained(t, n.Admin)
 		appliancetest.CheckNoneMissing(t, n.Admin)
 		must(t, "stop", n.Stop())
@@ -68,19 +68,20 @@ func TestIdempotency(t *testing.T) {
 	})
 }
 
-// concurrently sends each of so many keyed messages several times at once, to the targets in
-// turn, and returns the ids by key.
-func concurrently(ledger *appliancetest.Ledger, prefix string, keys, times int, targets ...appliancetest.Target) map[string][]string {
+// submitConcurrently sends one message for each of the given number of idempotency keys, several
+// times concurrently, rotating through the targets. It returns the message IDs of the responses by
+// key.
+func submitConcurrently(ledger *appliancetest.Ledger, prefix string, keys, times int, targets ...appliancetest.Target) map[string][]string {
 	var mu sync.Mutex
 	ids := map[string][]string{}
-	var senders sync.WaitGroup
+	var clients sync.WaitGroup
 	for k := range keys {
 		for i := range times {
-			senders.Go(func() {
+			clients.Go(func() {
 				target := targets[i%len(targets)]
 				s := appliancetest.Submission{ClientRef: fmt.Sprint(prefix, k), Body: "b", IdempotencyKey: fmt.Sprint(prefix, k)}
 				a := ledger.Submit(target, s)
-				for a.StatusCode == http.StatusConflict { // in progress: the client asks again
+				for a.StatusCode == http.StatusConflict { // the first request is still in progress, so retry
 					time.Sleep(time.Millisecond)
 					a = ledger.Submit(target, s)
 				}
@@ -90,69 +91,70 @@ func concurrently(ledger *appliancetest.Ledger, prefix string, keys, times int, 
 			})
 		}
 	}
-	senders.Wait()
+	clients.Wait()
 	return ids
 }
 
-// TestClaimsAcrossNodes: a request that is repeated at another node gets the first answer,
-// with or without Prefer and in a batch, as long as the database answers. While it
-// hangs, the repeat is accepted after a moment, and becomes a duplicate.
-func TestClaimsAcrossNodes(t *testing.T) {
+// TestIdempotencyAcrossNodes checks that a request that is repeated on another node gets the
+// original response, with or without Prefer and in a batch, as long as the database responds. While
+// the database hangs, the repeat is accepted after a short delay and later gets the status
+// duplicate.
+func TestIdempotencyAcrossNodes(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
 		nodes := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(pg.URL())).Nodes
-		one, two := nodes[1], nodes[2]
+		node1, node2 := nodes[1], nodes[2]
 		const body, other = `{"channel":"archive","body":"once"}`, `{"channel":"archive","body":"other"}`
-		appliancetest.Eventually(t, time.Minute, "the second node has the database", func() bool {
-			s, err := two.Admin.Status(t.Context())
+		appliancetest.Eventually(t, time.Minute, "the second node is connected to the database", func() bool {
+			s, err := node2.Admin.Status(t.Context())
 			return err == nil && s.Store.Up
 		})
 
 		for i, prefer := range [][]string{nil, {"Prefer", "wait=1"}} {
 			key := []string{"Idempotency-Key", fmt.Sprint("k", i)}
-			_, first := one.Submit(body, append(key, "Prefer", "wait=30")...)
+			_, first := node1.Submit(body, append(key, "Prefer", "wait=30")...)
 			headers := slices.Concat(key, prefer)
-			if status, again := two.Submit(body, headers...); status/100 != 2 || again.ID != first.ID {
-				t.Errorf("repeat with %q: %d %+v, want %s", headers, status, again, first.ID)
+			if status, repeat := node2.Submit(body, headers...); status/100 != 2 || repeat.ID != first.ID {
+				t.Errorf("repeat with %q: %d %+v, want %s", headers, status, repeat, first.ID)
 			}
-			if status, a := two.Submit(other, headers...); status != http.StatusUnprocessableEntity || a.Code != "idempotency_mismatch" {
+			if status, a := node2.Submit(other, headers...); status != http.StatusUnprocessableEntity || a.Code != "idempotency_mismatch" {
 				t.Errorf("another payload with %q: %d %+v, want 422 idempotency_mismatch", headers, status, a)
 			}
 		}
-		batch := func(n *appliancetest.Node) string {
+		submitBatch := func(n *appliancetest.Node) string {
 			_, text := n.Request(http.MethodPost, "/v1/messages/batch", body+"\n", "Content-Type", "application/x-ndjson", "Idempotency-Key", "lines")
 			var a appliancetest.ResponseBody
 			must(t, "read "+text, json.Unmarshal([]byte(text), &a))
 			return a.ID
 		}
-		id := batch(one)
-		appliancetest.WaitUntilDrained(t, one.Admin)
-		if again := batch(two); id == "" || again != id {
-			t.Errorf("the repeated batch was accepted as %q, want %q", again, id)
+		id := submitBatch(node1)
+		appliancetest.WaitUntilDrained(t, node1.Admin)
+		if repeat := submitBatch(node2); id == "" || repeat != id {
+			t.Errorf("the repeated batch was accepted as %q, want %q", repeat, id)
 		}
 
-		_, first := one.Submit(body, "Idempotency-Key", "late", "Prefer", "wait=30")
+		_, first := node1.Submit(body, "Idempotency-Key", "late", "Prefer", "wait=30")
 		pg.Pause()
-		began := time.Now()
-		status, late := two.Submit(body, "Idempotency-Key", "late")
-		if took := time.Since(began); status != http.StatusAccepted || late.ID == first.ID || took != 50*time.Millisecond {
-			t.Errorf("while the database hangs: %d %+v after %v, want another message after 50ms", status, late, took)
+		start := time.Now()
+		status, late := node2.Submit(body, "Idempotency-Key", "late")
+		if elapsed := time.Since(start); status != http.StatusAccepted || late.ID == first.ID || elapsed != 50*time.Millisecond {
+			t.Errorf("while the database hangs: %d %+v after %v, want another message after 50ms", status, late, elapsed)
 		}
 		pg.Resume()
-		appliancetest.WaitUntilDrained(t, two.Admin)
+		appliancetest.WaitUntilDrained(t, node2.Admin)
 		var v struct {
 			Status      string
 			Final       bool
 			DuplicateOf string `json:"duplicate_of"`
 		}
-		if status, err := two.Target().Get("/v1/messages/"+late.ID, &v); err != nil || status != http.StatusOK || v.Status != "duplicate" || v.DuplicateOf != first.ID || !v.Final {
+		if status, err := node2.Target().Get("/v1/messages/"+late.ID, &v); err != nil || status != http.StatusOK || v.Status != "duplicate" || v.DuplicateOf != first.ID || !v.Final {
 			t.Fatalf("the duplicate: %d %+v %v", status, v, err)
 		}
 	})
 }
 
-// TestPreferWait: with the database up the answer is 201 and says what became of
-// the message; with it down it is 202, after the time that was asked for.
+// TestPreferWait checks that the response is 201 with the message's final status while the database
+// is up. While it is down, the response is 202 after the requested time.
 func TestPreferWait(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
@@ -169,6 +171,6 @@ func TestPreferWait(t *testing.T) {
 		}
 		pg.Start()
 		appliancetest.WaitUntilDrained(t, n.Admin)
-		must(t, "look up all", ledger.CheckLookups(n.Target(), ledger.Acked(), "stored"))
+		must(t, "look up all messages", ledger.CheckLookups(n.Target(), ledger.Acked(), "stored"))
 	})
 }

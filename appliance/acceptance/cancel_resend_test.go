@@ -1,0 +1,281 @@
+package acceptance
+
+import (
+	"encoding/csv"
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"forebay/appliance/appliancetest"
+	"forebay/appliance/config"
+	"forebay/appliance/testenv"
+	"forebay/sink/sinktest"
+)
+
+// TestCancelRacesWithAttempt cancels messages just as they are about to be sent. The race has
+// exactly one winner: after a 200 response the message is never delivered and stays canceled, even
+// after a kill, and after a 409 response it is delivered once. Repeating the cancel request gives
+// the same response.
+func TestCancelRacesWithAttempt(t *testing.T) {
+	t.Parallel()
+	simulateEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		messages := testenv.Rounds(40, 400)
+		webhooks := appliancetest.NewWebhookReceiver(t)
+		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks)...)
+		waitForStore := func() {
+			appliancetest.Eventually(t, time.Minute, "the store is up", func() bool {
+				s, err := n.Admin.Status(t.Context())
+				return err == nil && s.Store.Up
+			})
+		}
+		waitForStore() // otherwise all messages are canceled while still in the WAL
+		ids, statuses := make([]string, messages), make([]int, messages)
+		// A cancel at the same virtual time as the attempt races with it, and may get either response.
+		timings := []struct {
+			sendAfter, cancelAfter time.Duration
+			want                   int
+		}{
+			{0, 0, 0},
+			{time.Second, time.Second - time.Millisecond, http.StatusOK},
+			{time.Second, time.Second, 0},
+			{time.Second, time.Second + time.Millisecond, http.StatusConflict},
+		}
+		var clients sync.WaitGroup
+		for i := range messages {
+			clients.Go(func() {
+				timing := timings[i%len(timings)]
+				startAfter := time.Second + time.Duration(i)*time.Millisecond
+				if timing.want == http.StatusOK { // these come last, so that the kill follows a cancel immediately
+					startAfter += time.Second
+				}
+				time.Sleep(time.Until(time.Now().Truncate(time.Second).Add(startAfter)))
+				start := time.Now()
+				fields := map[string]any{"channel": "webhook", "to": fmt.Sprintf("%s/%d", webhooks.URL, i), "body": "x"}
+				if timing.sendAfter > 0 {
+					fields["send_at"] = start.Add(timing.sendAfter)
+				}
+				ids[i] = n.Target().TrySubmit(fields)
+				time.Sleep(time.Until(start.Add(timing.cancelAfter)))
+				statuses[i] = n.Target().Send("/"+ids[i]+"/cancel", nil, nil).StatusCode
+				if timing.want != 0 && statuses[i] != timing.want {
+					t.Errorf("cancel after %v of a message that is due after %v: got %d, want %d",
+						timing.cancelAfter, timing.sendAfter, statuses[i], timing.want)
+				}
+			})
+		}
+		clients.Wait()
+		n.Kill()
+		n = appliancetest.StartWithConfig(t, n.StartupConfig())
+		appliancetest.WaitUntilDrained(t, n.Admin)
+		waitForStore() // the WAL may be drained before the store is up
+		canceled, late := 0, 0
+		for i, id := range ids {
+			repeatStatus, text := n.Request("POST", "/v1/messages/"+id+"/cancel", "")
+			deliveries := webhooks.DeliveryCounts()[id]
+			v := n.GetMessage(id)
+			switch {
+			case statuses[i] == http.StatusOK && repeatStatus == http.StatusOK && deliveries == 0 && v.Status == "canceled" && v.Final:
+				canceled++
+			case statuses[i] == http.StatusConflict && repeatStatus == http.StatusConflict && strings.Contains(text, `"not_cancelable"`) && deliveries == 1 && v.Status == "delivered":
+				late++
+			default:
+				t.Errorf("%s: cancel returned %d, then %d %s; the message was delivered %d times and is %s", id, statuses[i], repeatStatus, text, deliveries, v.Status)
+			}
+		}
+		t.Logf("%d canceled in time, %d too late", canceled, late)
+	})
+}
+
+// TestSendAtAndTTL checks that no attempt is made before send_at, or at or after the end of
+// ttl_seconds, which counts from send_at. A waiting message shows its hold reason and the time of
+// its next attempt. Usage counts the final statuses, in JSON and in CSV.
+func TestSendAtAndTTL(t *testing.T) {
+	t.Parallel()
+	simulateEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		webhooks := appliancetest.NewWebhookReceiver(t)
+		webhooks.FailNext("/never", 1<<30)
+		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks, func(c *config.Config) {
+			c.CircuitBreaker.FailureThreshold, c.Delivery.MaxAttempts = 1000, 100
+		})...)
+		appliancetest.Eventually(t, time.Minute, "the store is up", func() bool {
+			_, r := readiness(t, n)
+			return r.Checks["store"].Status == "ok"
+		})
+		sendAt := time.Now().Add(8 * time.Second).UTC().Truncate(time.Millisecond)
+		submit := func(path string, extra map[string]any) string {
+			fields := map[string]any{"channel": "webhook", "to": webhooks.URL + path, "body": "x"}
+			for k, v := range extra {
+				fields[k] = v
+			}
+			return n.MustSubmit(fields)
+		}
+		deliverable := submit("/later", map[string]any{"send_at": sendAt.Format(time.RFC3339Nano), "ttl_seconds": 60})
+		undeliverable := submit("/never", map[string]any{"send_at": sendAt.Format(time.RFC3339Nano), "ttl_seconds": 5})
+		farFuture := submit("/resting", map[string]any{"send_at": sendAt.Add(time.Hour).Format(time.RFC3339Nano)})
+		for _, id := range []string{deliverable, undeliverable, farFuture} {
+			v := n.WaitForStatus(id, "scheduled")
+			if v.HoldReason != "scheduled" || v.Final || id != farFuture && !v.NextAttemptAt.Equal(sendAt) {
+				t.Errorf("%s: got %+v, want it scheduled for %v", id, v, sendAt)
+			}
+		}
+		var view struct {
+			Status    string
+			ExpiresAt time.Time `json:"expires_at"`
+			FailedAt  time.Time `json:"failed_at"`
+			Error     struct{ Code, Category string }
+			Attempts  []struct{ At time.Time }
+		}
+		n.WaitForStatus(deliverable, "delivered")
+		n.WaitForStatus(undeliverable, "expired")
+		for id, minAttempts := range map[string]int{deliverable: 1, undeliverable: 2} {
+			_, text := n.Request("GET", "/v1/messages/"+id, "")
+			view.Attempts, view.Error.Code = nil, ""
+			must(t, "read the message", json.Unmarshal([]byte(text), &view))
+			if len(view.Attempts) < minAttempts {
+				t.Fatalf("got %d attempts, want at least %d", len(view.Attempts), minAttempts)
+			}
+			if id == deliverable && !view.Attempts[0].At.Equal(sendAt) {
+				t.Errorf("the first attempt is at %v, want %v", view.Attempts[0].At, sendAt)
+			}
+			for _, a := range view.Attempts {
+				if a.At.Before(sendAt) || !a.At.Before(view.ExpiresAt) {
+					t.Errorf("got an attempt at %v, want it between %v and %v", a.At, sendAt, view.ExpiresAt)
+				}
+			}
+		}
+		if _, text := n.Request("GET", "/v1/messages/"+undeliverable, ""); json.Unmarshal([]byte(text), &view) != nil || !view.ExpiresAt.Equal(sendAt.Add(5*time.Second)) || view.FailedAt.Before(view.ExpiresAt) || view.Error.Code == "" {
+			t.Errorf("expired message has wrong times or no error: %s", text)
+		}
+		if status, text := n.Request("POST", "/v1/messages/"+farFuture+"/cancel", ""); status != 200 || !strings.Contains(text, `"status":"canceled"`) {
+			t.Errorf("cancel a scheduled message: got %d %s, want 200 and canceled", status, text)
+		}
+		appliancetest.WaitUntilDrained(t, n.Admin)
+		wantWebhookUsage(t, n, map[string]int{"delivered": 1, "expired": 1, "canceled": 1})
+	})
+}
+
+// wantWebhookUsage checks that the account's usage, in both JSON and CSV, has the given number of
+// webhooks for each status.
+func wantWebhookUsage(t *testing.T, n *appliancetest.Node, want map[string]int) {
+	t.Helper()
+	status, text := n.Request("GET", "/v1/usage", "")
+	var usage struct {
+		Total int
+		Data  []struct {
+			Channel, Status string
+			Count           int
+		}
+	}
+	must(t, "read the usage", json.Unmarshal([]byte(text), &usage))
+	_, csvText := n.Request("GET", "/v1/usage?format=csv", "")
+	rows, err := csv.NewReader(strings.NewReader(csvText)).ReadAll()
+	must(t, "read the CSV", err)
+	total := 0
+	for name, count := range want {
+		total += count
+		line := []string{"webhook", name, fmt.Sprint(count)}
+		inJSON := slices.ContainsFunc(usage.Data, func(d struct {
+			Channel, Status string
+			Count           int
+		}) bool {
+			return d.Channel == line[0] && d.Status == line[1] && d.Count == count
+		})
+		if !inJSON || !slices.ContainsFunc(rows, func(r []string) bool { return slices.Equal(r[1:], line) }) {
+			t.Errorf("usage: %d %s\n%s\nwant %v", status, text, csvText, line)
+		}
+	}
+	if usage.Total != total {
+		t.Errorf("total usage: got %d, want %d", usage.Total, total)
+	}
+}
+
+// TestCancelByReferenceWhileDatabaseIsDown checks that messages in the WAL are canceled permanently
+// while the database is down. Messages in the database can be canceled once it is back.
+func TestCancelByReferenceWhileDatabaseIsDown(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		pg := sinktest.StartPostgres(t)
+		n := appliancetest.Start(t, appliancetest.WithWebhooks, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
+			c.Database.ConnectionTimeout = 2 * time.Second
+		})
+		webhooks := appliancetest.NewWebhookReceiver(t)
+		later := time.Now().Add(time.Hour).UTC().Format(time.RFC3339)
+		scheduled := n.MustSubmit(map[string]any{"channel": "webhook", "to": webhooks.URL + "/x", "body": "b", "client_ref": "r", "send_at": later})
+		n.WaitForStatus(scheduled, "scheduled")
+		pg.Stop(sinktest.StopFast)
+		ids := []string{scheduled, n.MustSubmit(map[string]any{"channel": "archive", "body": "b", "client_ref": "r"}),
+			n.MustSubmit(map[string]any{"channel": "webhook", "to": webhooks.URL + "/x", "body": "b", "client_ref": "r", "send_at": later})}
+		other := n.MustSubmit(map[string]any{"channel": "archive", "body": "client_ref r", "client_ref": "rr"})
+		cancel := func(ref string) (int, string) {
+			return n.Request(http.MethodPost, "/v1/messages/cancel?client_ref="+ref, "")
+		}
+		for range 2 {
+			status, text := cancel("r")
+			if status != http.StatusOK || !strings.Contains(text, `"canceled":2`) || !strings.Contains(text, `"incomplete":true`) {
+				t.Fatalf("cancel while the store is down: got %d %s, want 2 canceled and incomplete", status, text)
+			}
+		}
+		if status, text := cancel("unheard"); status != http.StatusServiceUnavailable {
+			t.Errorf("cancel a reference that may be in the store: got %d %s, want 503", status, text)
+		}
+		pg.Start()
+		appliancetest.WaitUntilDrained(t, n.Admin)
+		n.WaitForStatus(ids[1], "canceled")
+		n.WaitForStatus(ids[2], "canceled")
+		n.WaitForStatus(other, "stored")
+		if status, text := cancel("r"); status != http.StatusOK || !strings.Contains(text, `"canceled":3`) || strings.Contains(text, "incomplete") {
+			t.Errorf("cancel again with the store up: got %d %s, want 3 canceled and not incomplete", status, text)
+		}
+		n.WaitForStatus(ids[0], "canceled")
+		if len(webhooks.Bodies("/x")) != 0 {
+			t.Error("a canceled message was delivered")
+		}
+	})
+}
+
+// TestClusterCancelByReference checks that a request to any node cancels the matching messages of
+// all nodes, each of which has its own store. If a node is down, the response is marked incomplete.
+func TestClusterCancelByReference(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks)
+		later := time.Now().Add(time.Hour).UTC().Format(time.RFC3339)
+		schedule := func(n *appliancetest.Node, ref string) string {
+			return n.MustSubmit(map[string]any{"channel": "webhook", "to": "http://127.0.0.1:1/", "body": "b", "client_ref": ref, "send_at": later})
+		}
+		var ids []string
+		for _, n := range c.Nodes {
+			ids = append(ids, schedule(n, "r"))
+		}
+		follower := c.Nodes[c.Followers()[0]]
+		status, text := follower.Request(http.MethodPost, "/v1/messages/cancel?client_ref=r", "")
+		if status != http.StatusOK || !strings.Contains(text, `"canceled":3`) || strings.Contains(text, "incomplete") {
+			t.Fatalf("cancel on one node: got %d %s, want the messages of all 3 nodes canceled", status, text)
+		}
+		for nodeID, n := range c.Nodes {
+			for _, id := range ids {
+				if v := n.GetMessage(id); v.Status != "canceled" {
+					t.Errorf("on node %d %s is %s", nodeID, id, v.Status)
+				}
+			}
+		}
+		idsByNode, stopped := map[uint16]string{}, c.Followers()[1]
+		for nodeID, n := range c.Nodes {
+			idsByNode[nodeID] = schedule(n, "again")
+		}
+		c.Stop(stopped)
+		status, text = follower.Request(http.MethodPost, "/v1/messages/cancel?client_ref=again", "")
+		if status != http.StatusOK || !strings.Contains(text, `"canceled":2`) || !strings.Contains(text, `"incomplete":true`) {
+			t.Errorf("with a node down: got %d %s, want 2 canceled and incomplete", status, text)
+		}
+		if _, err := follower.Admin.CancelMessage(t.Context(), idsByNode[stopped]); err == nil || !strings.Contains(err.Error(), "another node") {
+			t.Errorf("cancel a message of the stopped node through the admin API: got %v, want an error", err)
+		}
+		if status, text = follower.Request(http.MethodPost, "/v1/messages/cancel?client_ref=unheard", ""); status != http.StatusServiceUnavailable {
+			t.Errorf("cancel a reference that only the stopped node may have: got %d %s, want 503", status, text)
+		}
+	})
+}

@@ -1,0 +1,125 @@
+package acceptance
+
+import (
+	"fmt"
+	"net/http"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"forebay/appliance/appliancetest"
+	"forebay/appliance/config"
+	"forebay/appliance/testenv/sim"
+	"forebay/sink/sinktest"
+)
+
+// TestNodeCutOffFromTheDatabase silently partitions one of three nodes from the database. The
+// messages that it accepts are still delivered, by forwarding through the other nodes, which also
+// take over its pending messages. The node reports itself unready to load balancers, but clients
+// that reach it get the same responses as on other nodes. When no node can reach the database, all
+// nodes report ready.
+func TestNodeCutOffFromTheDatabase(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		pg, webhooks := sinktest.StartPostgres(t), newFlakyServer(t)
+		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
+			c.CircuitBreaker.Timeout = 5 * time.Second // part of the delay before a queue is taken over
+		})
+		partitioned, network := c.Nodes[3], sim.NetworkOf(t)
+		partitionFromDatabase := func(n uint16) {
+			synctest.Wait() // pgx holds a mutex during a COPY, so a partition in the middle of one would stop the clock
+			network.Partition(appliancetest.HostName(n), pg.Host())
+		}
+		sent := map[string]time.Time{}
+		send := func(n *appliancetest.Node, header ...string) {
+			t.Helper()
+			body := fmt.Sprintf(`{"channel":"webhook","to":%q,"body":"b"}`, webhooks.URL)
+			status, a := n.Submit(body, header...)
+			if status/100 != 2 {
+				t.Fatalf("submit: got %d %+v, want 2xx", status, a)
+			}
+			sent[a.ID] = time.Now()
+		}
+		waitForDeliveries := func(when string) {
+			t.Helper()
+			appliancetest.Eventually(t, time.Minute, "all messages are delivered "+when, func() bool {
+				webhooks.mu.Lock()
+				defer webhooks.mu.Unlock()
+				for id := range sent {
+					if webhooks.accepted[id] == 0 {
+						return false
+					}
+				}
+				return true
+			})
+		}
+		readyStatus := func(n *appliancetest.Node) int {
+			status, _ := n.Request(http.MethodGet, "/readyz", "")
+			return status
+		}
+		send(partitioned, "Prefer", "wait=30")
+		waitForDeliveries("before the partition")
+		for id := range sent { // if the outcome is not recorded yet, the queue's next owner sends it again
+			partitioned.WaitForStatus(id, "delivered")
+		}
+		later := time.Now().Add(10 * time.Second).UTC().Format(time.RFC3339)
+		status, scheduled := partitioned.Submit(fmt.Sprintf(`{"channel":"webhook","to":%q,"body":"b","send_at":%q}`,
+			webhooks.URL, later), "Prefer", "wait=30")
+		if status != http.StatusCreated {
+			t.Fatalf("schedule a message: %d %+v", status, scheduled)
+		}
+
+		partitionFromDatabase(3)
+		appliancetest.Eventually(t, time.Minute, "the partitioned node reports unready", func() bool {
+			send(partitioned)
+			time.Sleep(250 * time.Millisecond)
+			return readyStatus(partitioned) == http.StatusServiceUnavailable
+		})
+		sent[scheduled.ID] = time.Now()
+		waitForDeliveries("while the node is cut off")
+		if a, b := readyStatus(c.Nodes[1]), readyStatus(c.Nodes[2]); a != http.StatusOK || b != http.StatusOK {
+			t.Errorf("/readyz of the other nodes: got %d and %d, want 200", a, b)
+		}
+		for id := range sent {
+			partitioned.WaitForStatus(id, "delivered")
+		}
+		_, list := partitioned.Request(http.MethodGet, "/v1/messages?limit=100", "")
+		if strings.Count(list, `"id"`) < min(len(sent), 100) {
+			t.Errorf("the node lists %s, want %d messages", list, len(sent))
+		}
+		status, a := partitioned.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=30")
+		if status != http.StatusCreated || a.Status != "stored" {
+			t.Errorf("Prefer: wait on the partitioned node: got %d %+v, want 201 stored", status, a)
+		}
+
+		partitionFromDatabase(1)
+		partitionFromDatabase(2)
+		appliancetest.Eventually(t, time.Minute, "all nodes are ready when none can reach the database", func() bool {
+			return readyStatus(partitioned)+readyStatus(c.Nodes[1])+readyStatus(c.Nodes[2]) == 3*http.StatusOK
+		})
+		for _, n := range c.Nodes {
+			send(n)
+		}
+		network.Heal()
+		waitForDeliveries("after the partition")
+		for id := range sent {
+			partitioned.WaitForStatus(id, "delivered")
+		}
+		for _, n := range c.Nodes {
+			// Verification is never forwarded through another node.
+			appliancetest.Eventually(t, time.Minute, "the node itself reaches the database", func() bool {
+				s, err := n.Admin.Status(t.Context())
+				return err == nil && s.Store.Up && !s.Store.Partitioned
+			})
+			appliancetest.WaitUntilDrained(t, n.Admin)
+			appliancetest.CheckNoneMissing(t, n.Admin)
+		}
+		webhooks.mu.Lock()
+		defer webhooks.mu.Unlock()
+		for id := range sent {
+			if webhooks.accepted[id] != 1 {
+				t.Errorf("message %s was delivered %d times, want once", id, webhooks.accepted[id])
+			}
+		}
+	})
+}

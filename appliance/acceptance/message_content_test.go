@@ -1,0 +1,152 @@
+package acceptance
+
+import (
+	"encoding/base64"
+	"encoding/json"
+	"io"
+	"math/rand/v2"
+	"net/http"
+	"net/mail"
+	"net/url"
+	"strings"
+	"testing"
+
+	"github.com/google/go-cmp/cmp"
+
+	"forebay/appliance/appliancetest"
+	"forebay/appliance/testenv/sim"
+	"forebay/appliance/tracking"
+	"forebay/httpapi/admin"
+	"forebay/sink/sinktest"
+)
+
+func lastEmail(relay *sinktest.SMTPServer) sinktest.Email {
+	all := relay.RecentEmails()
+	return all[len(all)-1]
+}
+
+// TestRecipientsWithDisplayNames checks that display names appear in the email's headers, while the
+// envelope, search, suppression and erasure use only the address.
+func TestRecipientsWithDisplayNames(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		n := appliancetest.Start(t, withSMTPRelay(relay))
+		const ann = "Ann Example <ann@example.org>"
+		fields := emailTo(ann)
+		fields["cc"] = []string{"Größe, Bob <bob@example.org>"}
+		fields["bcc"] = []string{"Hidden <eve@example.org>"}
+		fields["reply_to"] = `"Billing \"EU\"" <billing@example.org>`
+		id := n.MustSubmit(fields)
+		n.WaitForStatus(id, "sent")
+		got := lastEmail(relay)
+		if got.To != "ann@example.org bob@example.org eve@example.org" {
+			t.Errorf("got envelope recipients %s, want the three bare addresses", got.To)
+		}
+		m, err := mail.ReadMessage(strings.NewReader(got.Text))
+		must(t, "parse the email", err)
+		for header, want := range map[string]mail.Address{
+			"To":       {Name: "Ann Example", Address: "ann@example.org"},
+			"Cc":       {Name: "Größe, Bob", Address: "bob@example.org"},
+			"Reply-To": {Name: `Billing "EU"`, Address: "billing@example.org"},
+		} {
+			list, _ := m.Header.AddressList(header)
+			if diff := cmp.Diff([]*mail.Address{&want}, list); diff != "" {
+				t.Errorf("%s (-want +got):\n%s", header, diff)
+			}
+		}
+		if strings.Contains(got.Text, "Hidden") {
+			t.Errorf("the email reveals the Bcc recipient:\n%s", got.Text)
+		}
+
+		for _, to := range []string{"ann@example.org", ann} {
+			_, list := n.Request(http.MethodGet, "/v1/messages?to="+url.QueryEscape(to), "")
+			if !strings.Contains(list, id) || !strings.Contains(list, `"to":"ann@example.org"`) {
+				t.Errorf("search for %s: got %s, want the message with its bare address", to, list)
+			}
+		}
+		for fields, want := range map[string]int{
+			`"to":"Ann\r\nBcc: eve <ann@example.org>"`:                      422,
+			`"to":"ann@example.org","names":{"ann@example.org":"\r\nBcc:"}`: 400,
+		} {
+			body := `{"channel":"email","subject":"Hello","body":"text",` + fields + `}`
+			if status, text := n.Request(http.MethodPost, "/v1/messages", body); status != want {
+				t.Errorf("%s: %d %s, want %d", fields, status, text, want)
+			}
+		}
+
+		n.Request(http.MethodPut, "/v1/suppressions/Bob%20%3Cbob@example.org%3E", "")
+		n.WaitForStatus(n.MustSubmit(emailTo("Somebody Else <Bob@example.org>")), "suppressed")
+		n.WaitForStatus(n.MustSubmit(fields), "suppressed") // because of its Cc recipient
+
+		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "archive", "to": ann, "body": "note"}), "stored")
+		erased, err := admin.Call[tracking.ErasureResponse](t.Context(), n.Admin.Client, "POST /erasures",
+			tracking.DataSubject{To: ann})
+		if err != nil || erased.Erased != 3 {
+			t.Errorf("erased %+v, %v; want two emails and a note", erased, err)
+		}
+	})
+}
+
+// TestAttachmentSizes checks that an invoice of typical size fits into the request. A larger one is
+// rejected with advice to attach it by URL, which then works.
+func TestAttachmentSizes(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		large := make([]byte, 2<<20)
+		_, _ = rand.NewChaCha8([32]byte{}).Read(large)
+		typical := large[:300<<10]
+		files := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			_, _ = w.Write(large)
+		}))
+		defer files.Close()
+		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		n := appliancetest.Start(t, appliancetest.WithWebhooks, withSMTPRelay(relay))
+		invoice := func(field string, value any) map[string]any {
+			fields := emailTo("ann@example.org")
+			fields["attachments"] = []any{map[string]any{"filename": "invoice.pdf", field: value}}
+			return fields
+		}
+		wantAttachment := func(fields map[string]any, file []byte) {
+			t.Helper()
+			n.WaitForStatus(n.MustSubmit(fields), "sent")
+			text := strings.ReplaceAll(lastEmail(relay).Text, "\r\n", "")
+			if !strings.Contains(text, base64.StdEncoding.EncodeToString(file)) {
+				t.Errorf("the email of %d bytes lacks its attachment of %d bytes", len(text), len(file))
+			}
+		}
+		wantAttachment(invoice("content", typical), typical)
+
+		body, err := json.Marshal(invoice("content", large))
+		must(t, "encode the request", err)
+		status, text := n.Request(http.MethodPost, "/v1/messages", string(body))
+		if status != http.StatusRequestEntityTooLarge ||
+			!strings.Contains(text, "http.max_body_bytes") || !strings.Contains(text, "attachments[].url") {
+			t.Errorf("invoice of 2 MiB: got %d %s, want 413 with advice", status, text)
+		}
+		wantAttachment(invoice("url", files.URL+"/4711.pdf"), large)
+	})
+}
+
+// TestNumericBodyIsSentAsText checks that a body of digits, such as a login code, is not sent as
+// JSON, which a receiver would parse as a number.
+func TestNumericBodyIsSentAsText(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		received := make(chan string, 1)
+		receiver := sim.NewServer(t, http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+			body, _ := io.ReadAll(r.Body)
+			received <- r.Header.Get("Content-Type") + " " + string(body)
+		}))
+		defer receiver.Close()
+		n := appliancetest.Start(t, appliancetest.WithWebhooks)
+		for want, fields := range map[string]map[string]any{
+			"text/plain; charset=utf-8 471100": {"body": "471100"},
+			`application/json "471100"`:        {"payload": "471100"},
+			"application/json 471100":          {"payload": 471100},
+		} {
+			fields["channel"], fields["to"] = "webhook", receiver.URL
+			n.WaitForStatus(n.MustSubmit(fields), "delivered")
+			if got := <-received; got != want {
+				t.Errorf("%v arrives as %s, want %s", fields, got, want)
+			}
+		}
+	})
+}

@@ -1,0 +1,65 @@
+package acceptance
+
+import (
+	"slices"
+	"testing"
+	"time"
+
+	"forebay/appliance/appliancetest"
+	"forebay/appliance/recovery"
+	"forebay/sink/sinktest"
+	"forebay/wal/message"
+)
+
+// TestVerificationDetectsLostMessages checks that a store that has lost its oldest messages, or all
+// of them, is detected, because the WAL records which sequence numbers must exist. Verification
+// runs automatically after each start of the node and each restart of the database. The database
+// gets back the messages that are still in the WAL.
+func TestVerificationDetectsLostMessages(t *testing.T) {
+	t.Parallel()
+	simulateEachBackend(t, func(t *testing.T, w storeFixture, options ...appliancetest.Option) {
+		n := appliancetest.Start(t, options...)
+		const messages = 30
+		sendAll(appliancetest.NewLedger(), n.Target(), makeSubmissions("lost-", 1, slices.Repeat([]int{10}, messages), message.NumPriorities), 4)
+		appliancetest.WaitUntilDrained(t, n.Admin)
+		appliancetest.CheckNoneMissing(t, n.Admin)
+		if w.pg != nil {
+			w.pg.ExecSQL("DELETE FROM messages WHERE seq <= 20")
+			w.pg.Stop(sinktest.StopFast)
+			w.pg.Start()
+			appliancetest.Eventually(t, time.Minute, "verification finds the messages in the WAL", func() bool {
+				s, err := n.Admin.Status(t.Context())
+				return err == nil && s.WAL.RecoverableMessages == 20 && s.WAL.MissingMessages == 0
+			})
+			appliancetest.EventuallySlow(t, 3*time.Minute, "the messages are stored again", func() bool { return len(appliancetest.PostgresRows(t, w.pg.URL())) == messages })
+			appliancetest.CheckNoneMissing(t, n.Admin)
+			if s, err := n.Admin.Status(t.Context()); err != nil || time.Since(s.WAL.VerifiedAt) > time.Minute {
+				t.Errorf("last successful verification: got %v, %v; want just now", s.WAL.VerifiedAt, err)
+			}
+			return
+		}
+		must(t, "stop", n.Stop())
+		c := appliancetest.DefaultConfig(n.DataDir())
+		_, err := recovery.Restore(t.Context(), c, recovery.RestoreOptions{Component: "store", Empty: true})
+		must(t, "reset the store", err)
+		n = appliancetest.StartWithConfig(t, c)
+		appliancetest.Eventually(t, time.Minute, "verification reports the messages as missing", func() bool { return n.Metric("forebay_verification_missing_messages") == messages })
+		if at := n.Metric("forebay_verification_last_success_timestamp_seconds"); at != 0 {
+			t.Errorf("a verification succeeded at %v, want none since the start", at)
+		}
+	})
+}
+
+// simulateEachBackend runs a test on virtual time, once with each store, and gives the test access to
+// the database server.
+func simulateEachBackend(t *testing.T, test func(t *testing.T, w storeFixture, options ...appliancetest.Option)) {
+	t.Run("store=embedded", func(t *testing.T) {
+		simulate(t, func(t *testing.T) { test(t, storeFixture{}) })
+	})
+	t.Run("store=postgres", func(t *testing.T) {
+		simulate(t, func(t *testing.T) {
+			pg := sinktest.StartPostgres(t)
+			test(t, storeFixture{pg}, appliancetest.WithPostgres(pg.URL()))
+		})
+	})
+}

@@ -1,0 +1,119 @@
+package acceptance
+
+import (
+	"fmt"
+	"net/http"
+	"os"
+	"slices"
+	"testing"
+	"time"
+
+	"forebay/appliance/appliancetest"
+	"forebay/appliance/config"
+	"forebay/sink/sinktest"
+)
+
+// TestWALReplicaSurvivesLossOfNode loses a node with its disk while the database is down. With two
+// replicas, the other nodes can look up the messages that it had accepted and later store them, and
+// a replacement machine reuses none of its sequence numbers. With one replica, the messages are
+// lost. The node that has the replica is needed until it is stored, and a drain reports that.
+func TestWALReplicaSurvivesLossOfNode(t *testing.T) {
+	t.Parallel()
+	for replicas, survives := range map[int]bool{2: true, 1: false} {
+		t.Run(fmt.Sprint("replicas=", replicas), func(t *testing.T) {
+			simulate(t, func(t *testing.T) {
+				pg := sinktest.StartPostgres(t)
+				url := pg.URL()
+				c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(url), func(c *config.Config) { c.Buffer.Replicas = replicas })
+				lost := c.Nodes[1]
+				pg.Stop(sinktest.StopFast)
+				var ids []string
+				for range 50 {
+					a := lost.Target().Send("", map[string]any{"channel": "archive", "body": "b"}, nil)
+					if a.StatusCode != http.StatusAccepted || survives && a.Unreplicated {
+						t.Fatalf("submit: got %+v, want it accepted with %d replicas", a, replicas)
+					}
+					ids = append(ids, a.ID)
+				}
+				c.Kill(1)
+				must(t, "erase the disk", os.RemoveAll(lost.DataDir()))
+				for _, id := range ids {
+					if survives {
+						c.Nodes[3].MustGet("/v1/messages/" + id)
+					} else if status, text := c.Nodes[3].Request(http.MethodGet, "/v1/messages/"+id, ""); status == http.StatusOK {
+						t.Fatalf("an unreplicated message of the lost node was found: %s", text)
+					}
+				}
+				if !survives {
+					return
+				}
+				var replicaOwners []uint16
+				for _, nodeID := range []uint16{2, 3} {
+					report, err := c.Nodes[nodeID].Admin.DrainAndWait(t.Context())
+					must(t, "drain", err)
+					replicaOwners = append(replicaOwners, report.ReplicasOfNode)
+					c.Stop(nodeID)
+					c.Launch(nodeID)
+				}
+				if !slices.Contains(replicaOwners, 1) {
+					t.Errorf("the drained nodes have replicas of nodes %v, want node 1", replicaOwners)
+				}
+				pg.Start()
+				var rows []appliancetest.Row
+				allStored := func() bool {
+					rows = appliancetest.PostgresRows(t, url)
+					return !slices.ContainsFunc(ids, func(id string) bool {
+						return !slices.ContainsFunc(rows, func(r appliancetest.Row) bool { return r.ID == id })
+					})
+				}
+				// A WAL follower stores its replica after the owner has been unreachable this long.
+				time.Sleep(time.Minute)
+				appliancetest.EventuallySlow(t, time.Minute, "the database has the lost node's messages", allStored)
+				c.Start(1)
+				ids = append(ids, c.Nodes[1].MustSubmit(map[string]any{"channel": "archive", "body": "b"}))
+				appliancetest.EventuallySlow(t, time.Minute, "the database has the new message, too", allStored)
+				idsBySeq := map[string]string{}
+				for _, r := range rows {
+					if otherID := idsBySeq[fmt.Sprint(r.Seq)]; otherID != "" && slices.Contains(ids, otherID) && slices.Contains(ids, r.ID) {
+						t.Errorf("sequence number %d is used by both %s and %s", r.Seq, otherID, r.ID)
+					}
+					idsBySeq[fmt.Sprint(r.Seq)] = r.ID
+				}
+				appliancetest.CheckNoneMissing(t, c.Nodes[1].Admin)
+			})
+		})
+	}
+}
+
+// TestWALRestoresMessagesLostInFailover promotes a standby that lags behind. The messages that it
+// lacks are stored again from the WAL.
+func TestWALRestoresMessagesLostInFailover(t *testing.T) {
+	simulate(t, func(t *testing.T) {
+		primary := sinktest.StartPostgres(t)
+		standby := primary.StartStandby()
+		n := appliancetest.Start(t, appliancetest.WithPostgres(primary.MultiHostURL(standby)))
+		send := func() string {
+			id := n.Target().TrySubmitStored(map[string]any{"channel": "archive", "body": "b"})
+			if id == "" {
+				t.Fatal("the message was not stored")
+			}
+			return id
+		}
+		send()
+		primary.DetachStandby(standby)
+		var ids []string
+		appliancetest.Eventually(t, time.Minute, "the standby lags behind", func() bool {
+			ids = append(ids, send())
+			return len(appliancetest.PostgresRows(t, standby.URL()))+20 < len(ids)
+		})
+		primary.Kill()
+		standby.Promote()
+		appliancetest.EventuallySlow(t, 3*time.Minute, "the new primary has all messages", func() bool {
+			rows := appliancetest.PostgresRows(t, standby.URL())
+			return !slices.ContainsFunc(ids, func(id string) bool {
+				return !slices.ContainsFunc(rows, func(r appliancetest.Row) bool { return r.ID == id })
+			})
+		})
+		appliancetest.CheckNoneMissing(t, n.Admin)
+	})
+}
