@@ -2,17 +2,20 @@ openapi: 3.1.0
 info:
   title: Forebay
   version: "1"
-  summary: Accepts one-way messages, and answers once they are safe on disk.
+  summary: Accepts one-way messages and responds as soon as they are durable on disk.
   description: |
-    The appliance answers a submission as soon as the message is safe on disk. It checks the recipient, stores the message in
-    the database and delivers it afterwards. The message's status shows how far it has come.
+    Forebay responds to a submission as soon as the message is durable on disk. Afterward, Forebay validates the
+    recipient, stores the message in the database and delivers it. The message's `status` shows its progress.
 
-    An API key belongs to an account and gives access to the messages of that account. A key may be restricted to sending,
-    to reading, or to endpoints: `security` says for each operation which right it needs (`send`, `read`, `endpoints`, or `any`
-    of the first two). A platform key is for the backend of a service with many users: each request names an account
-    in the header `Forebay-Account`, and is handled as if that account had sent it.
+    An API key belongs to one account and gives access to that account's messages. A key can be restricted by scope. The
+    `security` entry of each operation names the required scope: `send`, `read`, `endpoints`, or `any`, which means
+    either `send` or `read`.
 
-    Errors are problem details (RFC 9457). Their `code` never changes, and `type` links to a page that explains it.
+    A platform key is for the backend of a service with many users. Each request with a platform key names an account in
+    the `Forebay-Account` header, and is handled as if that account had sent it.
+
+    Errors are returned as problem details (RFC 9457). The `code` of a problem is stable, and its `type` links to a page
+    that explains the code.
 servers:
   - url: /
 security:
@@ -30,7 +33,7 @@ paths:
       tags: [messages]
       operationId: submitMessage
       security: [{key: [send]}]
-      summary: Submit one message
+      summary: Submit a message
       parameters:
         - $ref: "#/components/parameters/IdempotencyKey"
         - $ref: "#/components/parameters/Prefer"
@@ -45,7 +48,8 @@ paths:
               shortest: {value: {channel: archive, body: Hello}}
       responses:
         "201":
-          description: "The message is in the database. You get this answer only with `Prefer: wait`."
+          description: |
+            The message is stored in the database. This status is returned only for requests with `Prefer: wait`.
           headers:
             Forebay-Pressure: {$ref: "#/components/headers/Pressure"}
             Location: {$ref: "#/components/headers/Location"}
@@ -59,7 +63,7 @@ paths:
             application/json:
               schema: {$ref: "#/components/schemas/Receipt"}
         "202":
-          description: The message is durable on this appliance's disk.
+          description: The message was accepted and is durable on this node's disk.
           headers:
             Forebay-Pressure: {$ref: "#/components/headers/Pressure"}
             Location: {$ref: "#/components/headers/Location"}
@@ -90,29 +94,31 @@ paths:
       security: [{key: [read]}]
       summary: List messages, newest first
       description: |
-        A message appears in the list once it is in the database, usually a moment after it was accepted. Callbacks are listed
-        only with `channel=webhook`, and deliveries of events only with that or with their endpoint. A key with the right
-        `endpoints` may list only what was sent to one endpoint.
+        A message appears in the list once it is stored in the database, usually shortly after it was accepted.
+        Callbacks are listed only if you filter by `channel=webhook`. Deliveries of events are listed only if you filter
+        by `channel=webhook` or by `endpoint`. An API key with the `endpoints` scope can list only the messages to a
+        single endpoint.
 
-        If you search for something rare among millions of messages, a page may have fewer messages than `limit`, or none,
-        although `has_more` is true. Continue with `next_cursor`. Searches by `client_ref` find all messages at once.
+        If a filter matches few messages among millions, a page can contain fewer than `limit` messages, or none, even
+        though `has_more` is true. Continue with `next_cursor`. A search by `client_ref` finds all matching messages
+        directly.
 
-        Empty parameters are ignored, and unknown ones are refused. A `+` that is not escaped is read as a plus sign, or as a
-        space if that finds nothing.
+        Empty parameters are ignored, and unknown parameters are rejected. An unescaped `+` is interpreted as a plus
+        sign first, and as a space if no message matches.
       parameters:
         - {name: status, in: query, schema: {$ref: "#/components/schemas/Status"}}
         - {name: channel, in: query, schema: {$ref: "#/components/schemas/Channel"}}
         - {name: to, in: query, schema: {type: string, minLength: 1}}
-        - {name: endpoint, in: query, description: "The id of an endpoint: what was sent to it, and what became of that.", schema: {type: string, pattern: "^ep_[a-z2-7]{16}$"}}
+        - {name: endpoint, in: query, description: An endpoint ID. Lists the messages to that endpoint with their statuses., schema: {type: string, pattern: "^ep_[a-z2-7]{16}$"}}
         - {name: client_ref, in: query, schema: {type: string, minLength: 1}}
-        - {name: accepted_after, in: query, description: Inclusive., schema: {type: string, format: date-time}}
-        - {name: accepted_before, in: query, description: Exclusive., schema: {type: string, format: date-time}}
+        - {name: accepted_after, in: query, description: Lists only messages that were accepted at or after this time., schema: {type: string, format: date-time}}
+        - {name: accepted_before, in: query, description: Lists only messages that were accepted before this time., schema: {type: string, format: date-time}}
         - {name: limit, in: query, schema: {type: integer, minimum: 1, maximum: 100, default: 20}}
-        - {name: cursor, in: query, description: "`next_cursor` from the previous answer to the same query.", schema: {type: string}}
+        - {name: cursor, in: query, description: The `next_cursor` value from the previous response to the same query., schema: {type: string}}
         - $ref: "#/components/parameters/RequestId"
       responses:
         "200":
-          description: One page.
+          description: One page of messages.
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Page"}
@@ -131,31 +137,34 @@ paths:
       tags: [messages]
       operationId: submitBatch
       security: [{key: [send]}]
-      summary: Submit a stream of messages
+      summary: Submit a batch of messages
       description: |
-        Send one message per line, and any number of lines. The answer has one line for each message, in the same order. An
-        invalid line does not affect the others. Blank lines are skipped, but count for `index`.
+        Send one message per line, with any number of lines. The response has one line for each message, in the same
+        order. An invalid line does not affect the other lines. Blank lines are skipped, but are counted in `index`.
 
-        Send an `Idempotency-Key`, so that you can repeat the batch after a broken connection. Each line then gets its own key,
-        made from your key and the line's index, and lines that were already accepted are marked `replayed`.
+        Send an `Idempotency-Key` so that you can retry the batch after a connection failure. Forebay derives a separate
+        key for each line from your key and the line's index, and marks lines that were already accepted as `replayed`.
 
-        The answer begins when the body has ended, so you can send everything before you read. To get answers while you send,
-        add `Prefer: respond-async`: each message is then answered as soon as it is safe on disk. The same happens if you send
-        nothing for two seconds while there are answers. The appliance keeps the answers to several million lines that you have
-        not read yet. If there are more, it stops reading until you read.
+        By default, the response starts after the request body has ended, so you can send the whole batch before you
+        read. To receive results while you are still sending, add `Prefer: respond-async`. Each result is then sent as
+        soon as its message is durable on disk. Forebay also switches to this mode if you send nothing for two seconds
+        while results are pending.
+
+        Forebay buffers up to several million results that you have not read yet. When that buffer is full, Forebay
+        stops reading the request until you read from the response.
       parameters:
         - $ref: "#/components/parameters/IdempotencyKey"
-        - {name: Prefer, in: header, description: "`respond-async` (RFC 7240) begins the answer at once.", schema: {type: string}}
+        - {name: Prefer, in: header, description: "With `respond-async` (RFC 7240), the response starts immediately instead of after the request body has ended.", schema: {type: string}}
         - $ref: "#/components/parameters/TraceParent"
         - $ref: "#/components/parameters/RequestId"
       requestBody:
         required: true
         content:
           application/x-ndjson:
-            schema: {type: string, description: "Lines of Submission."}
+            schema: {type: string, description: Newline-delimited JSON with one `Submission` object per line.}
       responses:
         "200":
-          description: Lines of BatchLine.
+          description: One result for each submitted message, in the order of the request.
           headers:
             Preference-Applied: {schema: {type: string, enum: [respond-async]}}
             RateLimit: {$ref: "#/components/headers/RateLimit"}
@@ -163,7 +172,7 @@ paths:
             X-Request-Id: {$ref: "#/components/headers/RequestId"}
           content:
             application/x-ndjson:
-              schema: {type: string, description: "Lines of BatchLine."}
+              schema: {type: string, description: Newline-delimited JSON with one `BatchLine` object per line.}
         "400": {$ref: "#/components/responses/Problem"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
@@ -203,19 +212,20 @@ paths:
       tags: [messages]
       operationId: cancelByReference
       security: [{key: [send]}]
-      summary: Cancel all messages with a reference
+      summary: Cancel all messages with a client reference
       description: |
-        Cancels the newest 1,000 messages with this `client_ref` that can still be canceled, on all nodes. If `has_more` is true,
-        there may be others, so send the request again. It is not an error to cancel a message twice. A `+` that is not escaped
-        is read as a plus sign, or as a space if that finds nothing.
+        Cancels the newest 1,000 cancelable messages that have this `client_ref`, on all nodes. If `has_more` is true,
+        more messages may match, so repeat the request. Canceling a message twice is not an error.
+
+        An unescaped `+` is interpreted as a plus sign first, and as a space if no message matches.
       parameters:
         - {name: client_ref, in: query, required: true, schema: {type: string, minLength: 1}}
         - $ref: "#/components/parameters/RequestId"
       responses:
         "200":
           description: |
-            At least one message is canceled. The list includes messages that were canceled earlier. A key that may not read gets
-            only their required fields.
+            At least one matching message is canceled. The list includes messages that were canceled earlier. If the API
+            key lacks the `read` scope, each message contains only its required fields.
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Canceled"}
@@ -237,14 +247,18 @@ paths:
       operationId: cancelMessage
       security: [{key: [send]}]
       summary: Cancel a message that is accepted, scheduled or queued
-      description: If the answer is 200, the message is never sent. If you cancel it again, the answer is 200 too. Canceling an event
-        cancels all of its deliveries that can still be canceled; the answer is 409 if there is none.
+      description: |
+        A 200 response guarantees that the message will not be sent. Canceling the same message again also returns 200.
+
+        Canceling an event cancels all of its deliveries that are still cancelable. If no delivery is cancelable, the
+        response is 409.
       parameters:
         - {name: id, in: path, required: true, schema: {type: string}}
         - $ref: "#/components/parameters/RequestId"
       responses:
         "200":
-          description: The message, canceled. A key that may not read gets only its required fields.
+          description: |
+            The canceled message. If the API key lacks the `read` scope, the message contains only its required fields.
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Message"}
@@ -263,13 +277,15 @@ paths:
       tags: [messages]
       operationId: resendMessage
       security: [{key: [send]}]
-      summary: Send a message again
+      summary: Resend a message
       description: |
-        This makes a new message with the same text, recipient, priority and `client_ref`, whatever has become of the first one. It
-        counts against the plan like any other. Receivers of webhooks get it with the `webhook-id` of the first one.
+        Creates a new message with the same content, recipient, priority and `client_ref` as the original, whether or
+        not the original was delivered. The new message counts against the plan like any other message. A webhook
+        receiver gets the new message with the `webhook-id` of the original.
 
-        The first message must not be on its way any more, and its text must not have been deleted. Otherwise, the answer is 409
-        `not_resendable`. A key with the right `endpoints` may only send again what was sent to an endpoint.
+        Delivery of the original must have ended, and its content must not have been deleted. Otherwise, the response is
+        409 `not_resendable`. An API key with the `endpoints` scope can resend only messages that were sent to an
+        endpoint.
       parameters:
         - {name: id, in: path, required: true, schema: {type: string}}
         - $ref: "#/components/parameters/IdempotencyKey"
@@ -283,7 +299,8 @@ paths:
             schema: {$ref: "#/components/schemas/ResendRequest"}
       responses:
         "201":
-          description: "The new message is in the database. You get this answer only with `Prefer: wait`."
+          description: |
+            The new message is stored in the database. This status is returned only for requests with `Prefer: wait`.
           headers: &receiptHeaders
             Forebay-Pressure: {$ref: "#/components/headers/Pressure"}
             Location: {$ref: "#/components/headers/Location"}
@@ -297,7 +314,7 @@ paths:
             application/json:
               schema: {$ref: "#/components/schemas/Receipt"}
         "202":
-          description: The new message is durable on this appliance's disk.
+          description: The new message was accepted and is durable on this node's disk.
           headers: *receiptHeaders
           content:
             application/json:
@@ -322,20 +339,21 @@ paths:
       tags: [messages]
       operationId: streamStatusUpdates
       security: [{key: [read]}]
-      summary: Follow the status changes of this account's messages
+      summary: Stream status updates for the account's messages
       description: |
-        This node sends the account's events as they happen (server-sent events). They are those that the appliance also posts
-        to callback addresses: see `webhooks` in this document. An event's name is its `type`.
+        The node streams the account's status updates in real time as server-sent events. The updates are the same ones
+        that Forebay posts as callbacks; see `webhooks` in this document. The name of each server-sent event is the
+        update's `type`.
 
-        To continue after a lost connection, send the ID of the last event as `Last-Event-ID`. If some events in between are no
-        longer in memory, the feed starts with the event `gap`. The appliance ends the feed if you read too slowly, or if it is
-        under high pressure. You can then connect again.
+        To resume after a lost connection, send the ID of the last update that you received in `Last-Event-ID`. If some
+        of the missed updates are no longer in memory, the stream starts with an event named `gap`. Forebay closes the
+        stream if you read too slowly or if the node is under high load. You can then reconnect.
       parameters:
         - {name: Last-Event-ID, in: header, schema: {type: string}}
         - $ref: "#/components/parameters/RequestId"
       responses:
         "200":
-          description: The feed. It does not end by itself.
+          description: A stream of server-sent events that stays open indefinitely.
           content:
             text/event-stream:
               schema: {type: string}
@@ -352,20 +370,20 @@ paths:
       tags: [messages]
       operationId: usage
       security: [{key: [read]}]
-      summary: Count the messages of a month by day (UTC), channel and status
-      description: "Test messages are not counted. For CSV, send `Accept: text/csv` or `format=csv`."
+      summary: Get message counts for a month by day (UTC), channel and status
+      description: "Test messages are not counted. To get CSV, send `Accept: text/csv` or `format=csv`."
       parameters:
-        - {name: month, in: query, description: "For example 2026-11. Default: the current month.", schema: {type: string, pattern: "^[0-9]{4}-[0-9]{2}$"}}
+        - {name: month, in: query, description: "The month to report, for example 2026-11. Defaults to the current month.", schema: {type: string, pattern: "^[0-9]{4}-[0-9]{2}$"}}
         - {name: format, in: query, schema: {type: string, enum: [json, csv]}}
         - $ref: "#/components/parameters/RequestId"
       responses:
         "200":
-          description: The counts.
+          description: The message counts.
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Usage"}
             text/csv:
-              schema: {type: string, description: "day,channel,status,count, with a header line."}
+              schema: {type: string, description: "CSV with a header line and the columns day, channel, status and count."}
         "400": {$ref: "#/components/responses/Problem"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
@@ -381,12 +399,14 @@ paths:
       tags: [endpoints]
       operationId: listEndpoints
       security: [{key: [endpoints]}]
-      summary: List the endpoints of this account, the oldest first
+      summary: List the account's endpoints, oldest first
       description: |
-        An endpoint is an address in your customer's system that gets events. It has a secret and headers of its own.
+        An endpoint is a URL in your customer's system that receives events. Each endpoint has its own signing secret
+        and custom headers.
 
-        If an endpoint has failed for a day, you get the event `endpoint.failing`. It is switched off when it has failed for five
-        days, or when it answers 410. Messages to it then fail at once.
+        When an endpoint has been failing for one day, you receive an `endpoint.failing` callback. Forebay disables an
+        endpoint that has been failing for five days or that responds with 410. Messages to a disabled endpoint fail
+        immediately.
       parameters:
         - $ref: "#/components/parameters/RequestId"
       responses:
@@ -405,9 +425,10 @@ paths:
       tags: [endpoints]
       operationId: createEndpoint
       security: [{key: [endpoints]}]
-      summary: Add an endpoint
+      summary: Create an endpoint
       description: |
-        An account can have 100 endpoints, unless its plan says otherwise, and only one for each address.
+        An account can have up to 100 endpoints, unless its plan sets a different limit. Each of the account's endpoints
+        must have a different URL.
       parameters:
         - $ref: "#/components/parameters/RequestId"
       requestBody:
@@ -418,7 +439,7 @@ paths:
             example: {url: "https://hooks.acme.example/in", types: [invoice.*]}
       responses:
         "201":
-          description: The endpoint.
+          description: The new endpoint.
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Endpoint"}
@@ -439,7 +460,7 @@ paths:
       tags: [endpoints]
       operationId: getEndpoint
       security: [{key: [endpoints]}]
-      summary: Show an endpoint
+      summary: Get an endpoint
       parameters:
         - $ref: "#/components/parameters/RequestId"
       responses:
@@ -459,9 +480,10 @@ paths:
       tags: [endpoints]
       operationId: changeEndpoint
       security: [{key: [endpoints]}]
-      summary: Change an endpoint
+      summary: Update an endpoint
       description: |
-        What you leave out stays as it is. A new address holds for messages that wait, too: they are sent there at once.
+        Omitted fields are not changed. A new URL also applies to pending messages, which are sent to the new URL
+        immediately.
       parameters:
         - $ref: "#/components/parameters/RequestId"
       requestBody:
@@ -472,7 +494,7 @@ paths:
             example: {types: [invoice.paid, user.*], headers: {Authorization: Bearer 4711, X-Old: null}}
       responses:
         "200":
-          description: The endpoint as it is now.
+          description: The updated endpoint.
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Endpoint"}
@@ -492,12 +514,11 @@ paths:
       operationId: deleteEndpoint
       security: [{key: [endpoints]}]
       summary: Delete an endpoint
-      description: |
-        Messages that wait for it are canceled.
+      description: Pending messages to the endpoint are canceled.
       parameters:
         - $ref: "#/components/parameters/RequestId"
       responses:
-        "204": {description: The endpoint is deleted.}
+        "204": {description: The endpoint was deleted.}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
         "404": {$ref: "#/components/responses/Problem"}
@@ -511,15 +532,15 @@ paths:
       tags: [endpoints]
       operationId: getEndpointSecret
       security: [{key: [endpoints]}]
-      summary: Show the secret with which everything is signed that is sent to an endpoint
+      summary: Get an endpoint's signing secret
       description: |
-        Give it to whoever receives at this address, and to nobody else. With it, and a library of
-        [Standard Webhooks](https://www.standardwebhooks.com), the receiver checks the signature of each request.
+        Share this secret only with the owner of the endpoint's receiver. The receiver uses the secret and a
+        [Standard Webhooks](https://www.standardwebhooks.com) library to verify the signature of each request.
       parameters:
         - $ref: "#/components/parameters/RequestId"
       responses:
         "200":
-          description: The secret.
+          description: The signing secret.
           content:
             application/json:
               schema: {$ref: "#/components/schemas/EndpointSecret"}
@@ -537,14 +558,14 @@ paths:
       tags: [endpoints]
       operationId: rotateEndpointSecret
       security: [{key: [endpoints]}]
-      summary: Replace the secret of an endpoint
+      summary: Rotate an endpoint's signing secret
       description: |
-        For a day, requests are signed with both, so that the receiver can change over.
+        For one day, requests are signed with both the old and the new secret, so that the receiver has time to switch.
       parameters:
         - $ref: "#/components/parameters/RequestId"
       responses:
         "200":
-          description: The new secret.
+          description: The new signing secret.
           content:
             application/json:
               schema: {$ref: "#/components/schemas/EndpointSecret"}
@@ -562,10 +583,11 @@ paths:
       tags: [endpoints]
       operationId: resendToEndpoint
       security: [{key: [endpoints]}]
-      summary: Send messages to an endpoint again
+      summary: Resend messages to an endpoint
       description: |
-        This makes new messages with low priority, the newest first, and each counts against the plan. Receivers get them with the
-        `webhook-id` of the first ones. It is harmless to repeat the request within a day: each message is sent again only once.
+        Creates a new message with priority `low` for each matching message, newest first. Each new message counts
+        against the plan, and the receiver gets it with the `webhook-id` of the original. The request is safe to retry
+        within one day: each message is resent only once.
       parameters:
         - $ref: "#/components/parameters/RequestId"
       requestBody:
@@ -575,7 +597,9 @@ paths:
             schema: {$ref: "#/components/schemas/BulkResendRequest"}
       responses:
         "200":
-          description: What was sent. If `has_more` is true, the request got no further, for example because of the plan's limits.
+          description: |
+            The number of resent messages. If `has_more` is true, the request stopped early, for example because the
+            account reached a limit of its plan.
           content:
             application/json:
               schema: {$ref: "#/components/schemas/BulkResendResult"}
@@ -598,15 +622,15 @@ paths:
       tags: [endpoints]
       operationId: enableEndpoint
       security: [{key: [endpoints]}]
-      summary: Switch an endpoint on again
+      summary: Enable an endpoint
       description: |
-        Messages that failed in the meantime are not sent again by themselves. Those that wait for another attempt are tried at
-        once, also if the endpoint was on before.
+        Messages that failed while the endpoint was disabled are not resent automatically. Messages that are waiting for
+        a retry are attempted immediately, even if the endpoint was already enabled.
       parameters:
         - $ref: "#/components/parameters/RequestId"
       responses:
         "200":
-          description: The endpoint as it is now.
+          description: The updated endpoint.
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Endpoint"}
@@ -624,14 +648,13 @@ paths:
       tags: [endpoints]
       operationId: disableEndpoint
       security: [{key: [endpoints]}]
-      summary: Switch an endpoint off
-      description: |
-        Messages to it fail at once, with the code `endpoint_disabled`.
+      summary: Disable an endpoint
+      description: Messages to a disabled endpoint fail immediately with the code `endpoint_disabled`.
       parameters:
         - $ref: "#/components/parameters/RequestId"
       responses:
         "200":
-          description: The endpoint as it is now.
+          description: The updated endpoint.
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Endpoint"}
@@ -649,10 +672,11 @@ paths:
       tags: [endpoints]
       operationId: testEndpoint
       security: [{key: [endpoints]}]
-      summary: Send an example event to an endpoint, and show its answer
+      summary: Send a test event to an endpoint and return the receiver's response
       description: |
-        The event is sent at once, and once only. It is no message, and changes nothing. This also works while the endpoint is
-        switched off. Its body is the example that `GET /v1/event-types` has for its type, if there is one.
+        The test event is sent immediately and is not retried. The test creates no message and changes no state, and
+        also works while the endpoint is disabled. If `GET /v1/event-types` lists an example for the event type, that
+        example is used as the request body.
       parameters:
         - $ref: "#/components/parameters/RequestId"
       requestBody:
@@ -662,7 +686,7 @@ paths:
             schema: {$ref: "#/components/schemas/EndpointTestEvent"}
       responses:
         "200":
-          description: What became of the event.
+          description: The result of the test.
           content:
             application/json:
               schema: {$ref: "#/components/schemas/EndpointTest"}
@@ -684,13 +708,13 @@ paths:
       tags: [endpoints]
       operationId: getEndpointDelivery
       security: [{key: [endpoints]}]
-      summary: Get a message to an endpoint, with the body that the endpoint gets
+      summary: Get a message to an endpoint, including the request body that the endpoint receives
       parameters:
-        - {name: message, in: path, required: true, description: "An `id` from `GET /v1/messages?endpoint=ID`.", schema: {type: string}}
+        - {name: message, in: path, required: true, description: "A message `id` from `GET /v1/messages?endpoint=ID`.", schema: {type: string}}
         - $ref: "#/components/parameters/RequestId"
       responses:
         "200":
-          description: The message.
+          description: The message and its request body.
           content:
             application/json:
               schema: {$ref: "#/components/schemas/EndpointDelivery"}
@@ -708,13 +732,13 @@ paths:
       tags: [endpoints]
       operationId: listEventTypes
       security: [{key: [endpoints]}]
-      summary: List the types of events that customers can choose
-      description: They are those in the setting `portal.event_types`. You can also send events of other types.
+      summary: List the event types that customers can subscribe to
+      description: Returns the event types in the `portal.event_types` setting. You can also send events of other types.
       parameters:
         - $ref: "#/components/parameters/RequestId"
       responses:
         "200":
-          description: The catalogue.
+          description: The event types.
           content:
             application/json:
               schema: {$ref: "#/components/schemas/EventTypeList"}
@@ -731,15 +755,17 @@ paths:
       tags: [endpoints]
       operationId: createPortalLink
       security: [{key: [endpoints]}]
-      summary: Make a link to the page on which a customer manages the endpoints of this account
+      summary: Create a link to the portal in which a customer manages the account's endpoints
       description: |
-        Send your customer to the link, or show it in an `<iframe>`. Make a new one for each visit: links are not stored.
+        Redirect your customer to the link, or embed the link in an `<iframe>`. Links are not stored, so create a new
+        link for each visit.
 
-        Behind its `#` the link has a key with the right `endpoints`, for this account. That key cannot make another link, or set
-        headers and secrets, and it does not see `metadata` and `client_ref`. Addresses that it sets must be `https` and lead
-        to public hosts, whatever the appliance allows for your own.
+        The link's URL fragment (after `#`) contains a key with the `endpoints` scope for this account. That key cannot
+        create another link, set headers or secrets, or read `metadata` and `client_ref`. URLs that are set with that
+        key must use `https` and resolve to public hosts, even if the server allows other URLs for your own API keys.
 
-        A link ends early if the key that has made it ends, or if the account is suspended.
+        A link becomes invalid before it expires if the API key that created it is no longer valid, or if the account is
+        suspended.
       parameters:
         - $ref: "#/components/parameters/RequestId"
       requestBody:
@@ -749,7 +775,7 @@ paths:
             schema: {$ref: "#/components/schemas/NewPortalLink"}
       responses:
         "200":
-          description: The link.
+          description: The portal link.
           content:
             application/json:
               schema: {$ref: "#/components/schemas/PortalLink"}
@@ -769,23 +795,24 @@ paths:
       tags: [account]
       operationId: listSuppressions
       security: [{key: [read]}]
-      summary: List the addresses to which nothing is sent
+      summary: List suppressed addresses
       description: |
-        A message to an address on this list ends at once as `suppressed`. Hard bounces, complaints and unsubscribes put addresses
-        on the list, and so can you. To get the whole list as CSV, send `Accept: text/csv` or `format=csv`.
+        A message to an address on the suppression list is not sent and immediately gets the status `suppressed`. Hard
+        bounces, complaints and unsubscribes add addresses to the list automatically, and you can add addresses
+        yourself. To export the whole list as CSV, send `Accept: text/csv` or `format=csv`.
       parameters:
         - {name: limit, in: query, schema: {type: integer, minimum: 1, maximum: 100, default: 20}}
-        - {name: cursor, in: query, description: "`next_cursor` from the previous page.", schema: {type: string}}
+        - {name: cursor, in: query, description: The `next_cursor` value from the previous page., schema: {type: string}}
         - {name: format, in: query, schema: {type: string, enum: [json, csv]}}
         - $ref: "#/components/parameters/RequestId"
       responses:
         "200":
-          description: One page, sorted by address.
+          description: One page of the suppression list, sorted by address.
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Suppressions"}
             text/csv:
-              schema: {type: string, description: "address,reason,created_at, with a header line."}
+              schema: {type: string, description: "CSV with a header line and the columns address, reason and created_at."}
         "400": {$ref: "#/components/responses/Problem"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
@@ -798,20 +825,21 @@ paths:
       tags: [account]
       operationId: importSuppressions
       security: [{key: [send]}]
-      summary: Add the addresses of a CSV file to the list
+      summary: Import addresses into the suppression list from a CSV file
       description: |
-        Each line has an address and optionally a reason and a time, as in the exported list. The file may have at most 4 MiB.
-        Addresses that are already on the list stay there. If a line has a mistake, nothing is changed.
+        Each line contains an address and, optionally, a reason and a time, in the format of the exported list. The
+        maximum file size is 4 MiB. Addresses that are already on the list stay on it. If any line is invalid, the list
+        is not changed.
 
-        The list may have 1,000 addresses for each message that your plan allows in a minute. What does not fit is refused with
-        422, and some of the addresses before it may be on the list then.
+        The list can hold 1,000 addresses for each message per minute that your plan allows. An import that exceeds this
+        limit is rejected with 422, but some of its earlier addresses may already have been added.
       parameters:
         - $ref: "#/components/parameters/RequestId"
       requestBody:
         required: true
         content: {text/csv: {schema: {type: string}}}
       responses:
-        "204": {description: The addresses are on the list.}
+        "204": {description: The addresses are on the suppression list.}
         "400": {$ref: "#/components/responses/Problem"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
@@ -825,14 +853,16 @@ paths:
 
   /v1/suppressions/{address}:
     parameters:
-      - {name: address, in: path, required: true, description: "An e-mail address, in any case, or a phone number with +.", schema: {type: string}}
+      - {name: address, in: path, required: true, description: "An email address (case-insensitive), or a phone number with a leading +.", schema: {type: string}}
       - $ref: "#/components/parameters/RequestId"
     put:
       tags: [account]
       operationId: suppress
       security: [{key: [send]}]
-      summary: Add an address to the list
-      description: Messages that wait for this address end as `suppressed`. The reason `unsubscribe` does not replace another reason.
+      summary: Add an address to the suppression list
+      description: |
+        Pending messages to this address get the status `suppressed`. If the address is already listed for another
+        reason, the reason `unsubscribe` does not replace that reason.
       requestBody:
         required: false
         content:
@@ -843,7 +873,7 @@ paths:
               properties:
                 reason: {$ref: "#/components/schemas/Reason"}
       responses:
-        "204": {description: The address is on the list.}
+        "204": {description: The address is on the suppression list.}
         "400": {$ref: "#/components/responses/Problem"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
@@ -857,9 +887,9 @@ paths:
       tags: [account]
       operationId: unsuppress
       security: [{key: [send]}]
-      summary: Remove an address from the list
+      summary: Remove an address from the suppression list
       responses:
-        "204": {description: The address is not on the list.}
+        "204": {description: "The address was removed, or was not on the suppression list."}
         "401": {$ref: "#/components/responses/Unauthenticated"}
         "403": {$ref: "#/components/responses/Problem"}
         "429": {$ref: "#/components/responses/RateLimited"}
@@ -872,15 +902,16 @@ paths:
       tags: [account]
       operationId: rotateKey
       security: [{key: [any]}]
-      summary: Replace the secret in the key of this request
+      summary: Rotate the secret of the API key that authenticates this request
       description: |
-        The new text stands for the same key: it has the same ID and rights, expires at the same time, and is revoked together
-        with the old one. The old text stays valid for a day. So if the answer with the new one is lost, you can ask again.
+        The new secret belongs to the same API key, so the key's ID, scopes and expiration time do not change, and
+        revoking the key invalidates both secrets. The old secret stays valid for one day, so you can repeat the request
+        if the response is lost.
       parameters:
         - $ref: "#/components/parameters/RequestId"
       responses:
         "201":
-          description: The key with its new secret. It is shown only this once.
+          description: The API key with its new secret. The secret cannot be retrieved again.
           content:
             application/json:
               schema:
@@ -901,7 +932,7 @@ paths:
     get:
       tags: [appliance]
       operationId: checkHook
-      summary: Meta's verification request
+      summary: Respond to Meta's webhook verification request
       security: []
       parameters:
         - {name: hub.mode, in: query, schema: {type: string}}
@@ -909,7 +940,7 @@ paths:
         - {name: hub.challenge, in: query, schema: {type: string}}
       responses:
         "200":
-          description: The challenge.
+          description: The value of `hub.challenge`.
           content:
             text/plain:
               schema: {type: string}
@@ -919,8 +950,10 @@ paths:
     post:
       tags: [appliance]
       operationId: receiveHook
-      summary: Status updates from Meta
-      description: The answer is 200 once the updates are safe on disk. Meta may send them in any order, and more than once.
+      summary: Receive WhatsApp status updates from Meta
+      description: |
+        Forebay responds with 200 once the updates are durable on disk. Meta may send updates in any order and more than
+        once.
       security: []
       parameters:
         - {name: X-Hub-Signature-256, in: header, schema: {type: string}}
@@ -931,7 +964,7 @@ paths:
             schema: {type: object}
       responses:
         "200":
-          description: Accepted.
+          description: The updates were accepted.
           content:
             text/plain:
               schema: {type: string}
@@ -945,11 +978,11 @@ paths:
     post:
       tags: [appliance]
       operationId: receiveMail
-      summary: Bounces and complaints
+      summary: Receive email bounces and complaints
       description: |
-        Send a delivery status notification (RFC 3464) or an abuse report (RFC 5965), with the secret from `channels.bounces` as a
-        bearer token. Amazon SES (through SNS) and Mailgun can also send their reports here. The answer is 200 once the report is
-        safe on disk. Any other mail is ignored.
+        Post a delivery status notification (RFC 3464) or an abuse report (RFC 5965), with the secret from
+        `channels.bounces.secret_file` as a bearer token. Amazon SES (through SNS) and Mailgun can also post their
+        reports to this path. Forebay responds with 200 once the report is durable on disk. Any other email is ignored.
       security: []
       parameters:
         - {name: Authorization, in: header, schema: {type: string}}
@@ -959,7 +992,7 @@ paths:
           "*/*": {schema: {type: string}}
       responses:
         "200":
-          description: Accepted.
+          description: The request was accepted.
           content:
             text/plain:
               schema: {type: string}
@@ -974,11 +1007,11 @@ paths:
     get:
       tags: [appliance]
       operationId: unsubscribePage
-      summary: The page behind the unsubscribe link in an e-mail
-      description: The page has a button. Opening it changes nothing.
+      summary: Get the page that an email's unsubscribe link opens
+      description: The page contains a confirmation button. Opening the page does not unsubscribe the recipient.
       security: []
       responses:
-        "200": {description: The page., content: {text/html: {schema: {type: string}}}}
+        "200": {description: The unsubscribe page., content: {text/html: {schema: {type: string}}}}
         "404": {$ref: "#/components/responses/Problem"}
         "503": {$ref: "#/components/responses/RetryLater"}
     post:
@@ -987,7 +1020,7 @@ paths:
       summary: Add the recipient to the account's suppression list (RFC 8058)
       security: []
       responses:
-        "200": {description: The recipient is on the list., content: {text/html: {schema: {type: string}}}}
+        "200": {description: The recipient is on the suppression list., content: {text/html: {schema: {type: string}}}}
         "404": {$ref: "#/components/responses/Problem"}
         "503": {$ref: "#/components/responses/RetryLater"}
 
@@ -997,12 +1030,12 @@ paths:
       tags: [account]
       operationId: getLimits
       security: [{key: [any]}]
-      summary: Get the limits of the account's plan, and how much is left
+      summary: Get the limits of the account's plan and the remaining quota
       parameters:
         - $ref: "#/components/parameters/RequestId"
       responses:
         "200":
-          description: The limits, as this node knows them.
+          description: The limits and the remaining quota, according to this node.
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Limits"}
@@ -1016,38 +1049,40 @@ paths:
     get:
       tags: [appliance]
       operationId: openAPI
-      summary: This document
+      summary: Get this OpenAPI document
       security: []
       responses:
         "200":
-          description: This document.
+          description: This OpenAPI document.
           content: {application/yaml: {schema: {type: string}}}
 
   /portal/{file}:
     get:
       tags: [appliance]
       operationId: portalPage
-      summary: The page for customers, and its files
-      description: The page itself is `/portal/`. It shows nothing without the key from a link (`POST /v1/portal`).
+      summary: Get the customer portal and its static files
+      description: |
+        The portal's page is at `/portal/`. The page displays no data without the key from a portal link
+        (`POST /v1/portal`).
       security: []
       parameters:
         - {name: file, in: path, required: true, schema: {type: string}}
       responses:
         "200": {description: The file.}
-        "304": {description: The browser has it already.}
-        "404": {description: There is no such file.}
+        "304": {description: The browser's cached copy is still current.}
+        "404": {description: The file was not found.}
 
   /problems/{code}:
     get:
       tags: [appliance]
       operationId: problemPage
-      summary: Explain a problem code, and what to do about it
+      summary: Get the explanation of a problem code
       security: []
       parameters:
         - {name: code, in: path, required: true, schema: {type: string}}
       responses:
         "200":
-          description: A short page.
+          description: A short text that explains the problem and how to resolve it.
           content: {text/plain: {schema: {type: string}}}
         "404": {$ref: "#/components/responses/Problem"}
 
@@ -1055,29 +1090,31 @@ paths:
     get:
       tags: [appliance]
       operationId: healthz
-      summary: Check whether the process is serving
+      summary: Check whether the process is serving requests (liveness)
       security: []
       responses:
         "200":
-          description: The process is serving.
+          description: The process is serving requests.
           content: {text/plain: {schema: {type: string}}}
 
   /readyz:
     get:
       tags: [appliance]
       operationId: readyz
-      summary: Check whether submissions are accepted
+      summary: Check whether the node accepts submissions (readiness)
       security: []
       responses:
         "200":
-          description: Ready or degraded. Submissions are accepted even if the database or a channel is down.
+          description: |
+            The node is ready or degraded. A node accepts submissions even if the database or a channel is down.
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Readiness"}
         "503":
-          description: >-
-            Unready. Submissions are refused, whatever their priority, or will be soon because the appliance is stopping; or
-            this node alone has lost the database, and clients are better served by the others.
+          description: |
+            The node is not ready, for one of three reasons. The node rejects submissions of every priority; the node is
+            shutting down and will soon reject them; or only this node has lost its database connection, so clients
+            should use the other nodes.
           headers:
             Retry-After: {$ref: "#/components/headers/RetryAfter"}
           content:
@@ -1087,19 +1124,22 @@ paths:
 webhooks:
   message:
     parameters: &signed
-      - {name: webhook-id, in: header, required: true, description: "The same in every repetition, so that you can recognize duplicates.", schema: {type: string}}
-      - {name: forebay-event-type, in: header, required: true, description: "The same as `type` in the body.", schema: {type: string}}
-      - {name: webhook-timestamp, in: header, required: true, description: Seconds since 1970 (UTC). Refuse what is older than five minutes., schema: {type: string}}
-      - {name: webhook-signature, in: header, required: true, description: "By Standard Webhooks: `v1,` and a signature in base64. While a secret is being replaced, there are two, with a space between them.", schema: {type: string}}
+      - {name: webhook-id, in: header, required: true, description: "An ID that stays the same across retries, so that you can detect duplicates.", schema: {type: string}}
+      - {name: forebay-event-type, in: header, required: true, description: The same value as `type` in the body., schema: {type: string}}
+      - {name: webhook-timestamp, in: header, required: true, description: The Unix time in seconds. Reject requests that are more than five minutes old., schema: {type: string}}
+      - {name: webhook-signature, in: header, required: true, description: "The signature in Standard Webhooks format: `v1,` followed by the signature in base64. During a secret rotation, the header contains two signatures, separated by a space.", schema: {type: string}}
     post:
       operationId: onMessage
       security: []
-      summary: A message has reached another status
+      summary: The status of a message has changed
       description: |
-        The appliance posts this to the message's `callback_url` or, if it has none, to that of the account: once for each status
-        that a message reaches after `accepted`, except `sending`. Answer with 2xx, or it is repeated. Callbacks may arrive in any
-        order. If the provider reports a later status first, `message.sent` may come after it; the status that is furthest along
-        counts. A callback can arrive twice, even after a 2xx, so hearing a status twice must do no harm.
+        Forebay posts this callback once for each status that a message reaches after `accepted`, except `sending`. The
+        callback goes to the message's `callback_url` or, if the message has none, to the account's callback URL.
+        Respond with a 2xx status, or Forebay retries the callback.
+
+        Callbacks can arrive in any order. For example, if the provider reports a later status first, `message.sent` can
+        arrive after that status. Treat the most advanced status as the current one. A callback can also arrive twice,
+        even after a 2xx response, so your handler must be idempotent.
       requestBody:
         required: true
         content:
@@ -1120,42 +1160,43 @@ webhooks:
                 accepted_at: "2026-11-23T13:20:00.123Z"
                 sent_at: "2026-11-23T13:20:00.540Z"
                 delivered_at: "2026-11-23T13:20:02.000Z"
-      responses: {"2XX": {description: The appliance does not repeat it.}}
+      responses: {"2XX": {description: The callback is acknowledged and is not retried.}}
   endpoint:
     parameters: *signed
     post:
       operationId: onEndpoint
       security: []
-      summary: A webhook endpoint is failing, or was switched off
+      summary: A webhook endpoint is failing or has been disabled
       description: |
-        `endpoint.failing` means that an endpoint has been failing for a day, and will be switched off. `endpoint.disabled` means
-        that it was. The appliance posts both to the account's callback address. `data` has no `url`.
+        `endpoint.failing` means that an endpoint has been failing for one day and will be disabled if the failures
+        continue. `endpoint.disabled` means that the endpoint has been disabled. Forebay posts both callbacks to the
+        account's callback URL. The endpoint in `data` has no `url` field.
       requestBody:
         required: true
         content:
           application/json:
             schema: {$ref: "#/components/schemas/EndpointEvent"}
-      responses: {"2XX": {description: The appliance does not repeat it.}}
+      responses: {"2XX": {description: The callback is acknowledged and is not retried.}}
   quota:
     parameters: *signed
     post:
       operationId: onQuota
       security: []
-      summary: The account has used 80 or 100 % of what its plan allows in a day or month
-      description: The appliance posts this to the account's callback address.
+      summary: The account has used 80% or 100% of a daily or monthly quota
+      description: Forebay posts this callback to the account's callback URL.
       requestBody:
         required: true
         content:
           application/json:
             schema: {$ref: "#/components/schemas/QuotaEvent"}
             example: {type: quota.reached, timestamp: "2026-11-23T13:20:00.123Z", account: acme, data: {period: 2026-11, percent: 80}}
-      responses: {"2XX": {description: The appliance does not repeat it.}}
+      responses: {"2XX": {description: The callback is acknowledged and is not retried.}}
   alert:
     post:
       operationId: onAlert
       security: []
-      summary: Something is wrong with the appliance, or is right again
-      description: The appliance posts this to the operator's `alerts.webhook_url`. It is not signed.
+      summary: An alert is firing or has been resolved
+      description: Forebay posts this notification to the operator's `alerts.webhook_url`. The request is not signed.
       requestBody:
         required: true
         content:
@@ -1166,8 +1207,8 @@ webhooks:
               timestamp: "2026-11-23T13:20:03Z"
               node: 1
               version: "1.0.0"
-              alert: {name: disk, severity: warning, since: "2026-11-23T13:20:00Z", summary: The disk is filling up., remediation: Make room.}
-      responses: {"2XX": {description: The appliance does not repeat it.}}
+              alert: {name: disk, severity: warning, since: "2026-11-23T13:20:00Z", summary: The disk is filling up., remediation: Free up disk space.}
+      responses: {"2XX": {description: The notification is acknowledged and is not retried.}}
 
 components:
   securitySchemes:
@@ -1180,42 +1221,51 @@ components:
       name: Forebay-Account
       in: header
       description: |
-        The account that the request is for. Required with a platform key, and only allowed there. A name has 1 to 64 characters
-        (a-z, 0-9, `.`, `_` and `-`) and starts with a letter or digit. If the key is not for this account, the answer is 403.
+        The account on whose behalf the request is made. This header is required with a platform key and is not allowed
+        with other keys. An account name has 1 to 64 characters (a-z, 0-9, `.`, `_` and `-`) and starts with a letter or
+        digit. If the key has no access to the account, the response is 403.
       schema: {type: string, pattern: "^[a-z0-9][a-z0-9._-]{0,63}$"}
     Plan:
       name: Forebay-Plan
       in: header
       description: |
-        The plan of the account in `Forebay-Account`. Only allowed with a platform key that may send. If the account does not
-        exist, it is created with this plan. If it is on another plan, it is moved to this one. You can send this header with
-        every request; it costs nothing if nothing changes.
+        The plan of the account in `Forebay-Account`. This header is allowed only with a platform key that has the
+        `send` scope. If the account does not exist, Forebay creates it with this plan. If the account has a different
+        plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
+        when the plan is unchanged.
 
-        The answer is 422 `invalid` if the account does not exist and this header is missing, or if there is no such plan.
+        The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
+        exist.
       schema: {type: string, minLength: 1, maxLength: 64}
-    EndpointID: {name: id, in: path, required: true, description: The id of an endpoint., schema: {type: string}}
+    EndpointID: {name: id, in: path, required: true, description: The endpoint ID., schema: {type: string}}
     IdempotencyKey:
       name: Idempotency-Key
       in: header
       description: |
-        Makes it safe to repeat a request. For 24 hours (unless configured otherwise), a request with the same key and the same
-        payload returns the first answer again, and does not count towards the plan. Refusals are not remembered. A key is
-        printable ASCII. Quotes around it are ignored.
+        Makes the request safe to retry. For 24 hours by default, a request with the same key and the same payload
+        returns the original response and does not count toward the plan. Rejected requests are not recorded under the
+        key. The key must consist of printable ASCII characters. Surrounding quotation marks are ignored.
       schema: {type: string, minLength: 1, maxLength: 513}
     Prefer:
       name: Prefer
       in: header
-      description: "With `wait=N` (RFC 7240), the answer comes when the message is in the database, or after N seconds (at most 30)."
+      description: |
+        With `wait=N` (RFC 7240), Forebay responds when the message is stored in the database or after N seconds (at
+        most 30), whichever comes first.
       schema: {type: string}
     TraceParent:
       name: traceparent
       in: header
-      description: W3C Trace Context. The appliance keeps it and passes it on when it delivers the message. An invalid one is ignored.
+      description: |
+        A W3C Trace Context header. Forebay stores the value and propagates it when it delivers the message. An invalid
+        value is ignored.
       schema: {type: string}
     RequestId:
       name: X-Request-Id
       in: header
-      description: An ID of your own for this request, 1 to 128 visible ASCII characters. The answer returns it. If it is missing, the appliance generates one.
+      description: |
+        Your own ID for this request, with 1 to 128 visible ASCII characters. The response includes the same ID. If you
+        omit the header, Forebay generates an ID.
       schema: {type: string}
 
   headers:
@@ -1226,7 +1276,9 @@ components:
     PreferenceApplied:
       schema: {type: string, pattern: "^wait=[0-9]+$"}
     Replicas:
-      description: "The message is on one machine only, because no other machine can take a copy at the moment. Sent only if the appliance is configured to keep two copies."
+      description: |
+        Indicates that the message is stored on only one node, because no other node can currently accept a replica.
+        Sent only if the server is configured to keep two replicas.
       schema: {type: string, enum: ["1"]}
     IdempotentReplayed:
       description: The message had already been accepted with the same `Idempotency-Key`.
@@ -1235,27 +1287,29 @@ components:
       required: true
       schema: {type: string}
     RateLimit:
-      description: How much is left of the limit that you will reach first (draft-ietf-httpapi-ratelimit-headers).
+      description: The remaining quota of the limit that you will reach first (draft-ietf-httpapi-ratelimit-headers).
       schema: {type: string}
     RateLimitPolicy:
       description: The plan's limits (draft-ietf-httpapi-ratelimit-headers).
       schema: {type: string}
     Pressure:
-      description: The appliance is under pressure. Slow down before it has to refuse messages. The header is absent when all is normal.
+      description: |
+        The server is under load. Reduce your request rate before the server starts to reject messages. The header is
+        absent under normal load.
       schema: {type: string, enum: [elevated, high, critical]}
     RetryAfter:
-      description: Whole seconds.
+      description: The number of whole seconds to wait before retrying.
       required: true
       schema: {type: string, pattern: "^[1-9][0-9]*$"}
 
   responses:
     Problem:
-      description: Refused. The same request will be refused again.
+      description: The request was rejected. Retrying the same request will not succeed.
       content:
         application/problem+json:
           schema: {$ref: "#/components/schemas/Problem"}
     Unauthenticated:
-      description: The key is missing, unknown or revoked.
+      description: The API key is missing, unknown or revoked.
       headers:
         WWW-Authenticate: {required: true, schema: {type: string, enum: [Bearer]}}
       content:
@@ -1263,16 +1317,18 @@ components:
           schema: {$ref: "#/components/schemas/Problem"}
     RateLimited:
       description: |
-        The account has reached a limit of its plan: `rate_limited`, `burst_limited` or `too_many_concurrent`. Send the same request
-        again after the time in Retry-After. It is then accepted, unless other clients of the account were faster. The refused
-        request does not count towards the limits.
+        The account has reached a limit of its plan. The problem code is `rate_limited`, `burst_limited` or
+        `too_many_concurrent`. Retry the same request after the time in `Retry-After`. The retry is then accepted,
+        unless other clients of the account have used up the quota first. The rejected request does not count toward the
+        limits.
 
-        If a quota for the day or month is used up, `violated-policies` says so, and Retry-After is the time until the day or month
-        ends in the account's time zone. `bytes` is the quota for what the account may store in a day: messages with their
-        attachments, addresses on the suppression list, headers for endpoints, and keys.
+        If a daily or monthly quota is exhausted, `violated-policies` names that quota, and `Retry-After` is the time
+        until the day or month ends in the account's time zone. The `bytes` quota limits the data that the account may
+        store per day: messages with their attachments, suppression list entries, endpoint headers and API keys.
 
-        Requests that send no messages have their own limit on each node: 20 times as many as the plan allows messages, and a
-        tenth of these at once. All requests except `/v1/limits` count as requests in flight, including feeds.
+        Requests that do not submit messages have a separate rate limit on each node. That limit is 20 times the plan's
+        message rate, and one tenth of the limit is available as a burst. All requests except `/v1/limits` count toward
+        the concurrency limit, including streams.
       headers:
         Retry-After: {$ref: "#/components/headers/RetryAfter"}
         RateLimit: {$ref: "#/components/headers/RateLimit"}
@@ -1281,7 +1337,7 @@ components:
         application/problem+json:
           schema: {$ref: "#/components/schemas/Problem"}
     RetryLater:
-      description: Refused for now. Send the same request again after the time in Retry-After.
+      description: The request was rejected temporarily. Retry the same request after the time in `Retry-After`.
       headers:
         Forebay-Pressure: {$ref: "#/components/headers/Pressure"}
         Retry-After: {$ref: "#/components/headers/RetryAfter"}
@@ -1296,26 +1352,32 @@ components:
       required: [id, host, types, state, created_at, updated_at]
       properties:
         id: {type: string, example: ep_k5mxq2v7aj4znd3c}
-        url: {type: string, description: The address. Events about an endpoint have only its host.}
+        url: {type: string, description: The endpoint's URL. Callbacks about an endpoint omit this field and include only `host`.}
         host: {type: string}
         description: {type: string}
-        types: {type: array, items: {type: string}, description: "The types of events that it gets."}
-        headers: {type: array, items: {type: string}, description: The names of the headers that you have set.}
+        types: {type: array, items: {type: string}, description: The event types that the endpoint subscribes to.}
+        headers: {type: array, items: {type: string}, description: The names of the endpoint's custom headers.}
         state:
           type: string
           enum: [healthy, failing, disabled]
-          description: "failing: for ten minutes or longer. disabled: messages to it fail at once."
-        since: {type: string, format: date-time, description: "When it began to fail, without a success since then."}
-        last_response: {type: string, description: "What it answered when that was noted: a status such as 503, or the code of an error."}
+          description: |
+            `failing` means that the endpoint has been failing for at least ten minutes. `disabled` means that messages
+            to the endpoint fail immediately.
+        since: {type: string, format: date-time, description: The time of the endpoint's first failure since its last success.}
+        last_response: {type: string, description: "The receiver's response at the time when the failure was recorded: an HTTP status such as 503, or an error code."}
         disabled_at: {type: string, format: date-time}
         reason:
           type: string
           enum: [account, operator, gone, failed]
           description: |
-            Who or what has switched it off. `account`: you. `operator`: an operator, and you can't switch it on again. `gone`: it
-            answered 410. `failed`: it failed for five days.
+            Why the endpoint is disabled.
+
+            - `account`: you disabled the endpoint.
+            - `operator`: an operator disabled the endpoint, and you cannot enable it.
+            - `gone`: the receiver responded with 410.
+            - `failed`: the endpoint failed for five days.
         created_at: {type: string, format: date-time}
-        updated_at: {type: string, format: date-time, description: When its settings were last changed.}
+        updated_at: {type: string, format: date-time, description: When the endpoint's settings were last changed.}
     EndpointList:
       type: object
       additionalProperties: false
@@ -1327,47 +1389,51 @@ components:
       maxItems: 100
       items: {type: string}
       description: |
-        The types of events that an endpoint gets: `invoice.paid`, all that begin with `invoice.` (`invoice.*`), or all (`*`, the
-        default). An endpoint with an empty list only gets what is sent to itself.
+        The event types that an endpoint subscribes to. Each entry is an exact type (`invoice.paid`), a prefix pattern
+        (`invoice.*`), or `*` for all types, which is the default. An endpoint with an empty list receives only messages
+        that are addressed to it directly.
     NewEndpoint:
       type: object
       additionalProperties: false
       required: [url]
       properties:
-        url: {type: string, maxLength: 2048, description: An `https` URL that leads to a public host.}
-        description: {type: string, maxLength: 200, description: One line for people.}
+        url: {type: string, maxLength: 2048, description: An `https` URL that resolves to a public host.}
+        description: {type: string, maxLength: 200, description: "A one-line, human-readable description of the endpoint."}
         types: {$ref: "#/components/schemas/EndpointTypes"}
         headers:
           type: object
           additionalProperties: {type: string}
           description: |
-            Headers that are sent beside the signature, such as `Authorization`, at most 4 KiB together. Their values are never
-            shown. You cannot set `Host`, `Content-…`, `Webhook-…` and other headers that the appliance or the connection needs.
+            Custom headers that are sent with each request in addition to the signature, such as `Authorization`. The
+            total size is limited to 4 KiB. The API never returns the header values. You cannot set `Host`, `Content-…`,
+            `Webhook-…`, or other headers that Forebay or the HTTP connection needs.
         secret:
           type: string
           description: |
-            For receivers that have a secret from another system: `whsec_` and 24 to 64 bytes in Base64. Otherwise the endpoint gets
-            a new one.
+            The signing secret, for a receiver that already has a secret from another system. The format is `whsec_`
+            followed by 24 to 64 bytes in base64. If you omit this field, Forebay generates a secret.
     EndpointChanges:
       type: object
       additionalProperties: false
       properties:
-        url: {type: string, maxLength: 2048, description: An `https` URL that leads to a public host.}
-        description: {type: string, maxLength: 200, description: One line for people.}
+        url: {type: string, maxLength: 2048, description: An `https` URL that resolves to a public host.}
+        description: {type: string, maxLength: 200, description: "A one-line, human-readable description of the endpoint."}
         types: {$ref: "#/components/schemas/EndpointTypes"}
         headers:
           type: object
           additionalProperties: {type: [string, "null"]}
-          description: Each header is changed by itself, and `null` removes it.
+          description: |
+            The custom headers to set. Headers that you do not list are not changed, and the value `null` removes a
+            header.
     EndpointSecret:
       type: object
       additionalProperties: false
       required: [secret, rotated_at]
       properties:
         secret: {type: string, example: whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw}
-        rotated_at: {type: string, format: date-time, description: When it was made.}
-        previous: {type: string, description: The one before it.}
-        previous_until: {type: string, format: date-time, description: "Until then, requests are signed with both."}
+        rotated_at: {type: string, format: date-time, description: When the current secret was created.}
+        previous: {type: string, description: The previous secret.}
+        previous_until: {type: string, format: date-time, description: "Until this time, requests are signed with both the current and the previous secret."}
     EndpointDelivery:
       type: object
       additionalProperties: false
@@ -1375,7 +1441,7 @@ components:
       properties:
         message: {$ref: "#/components/schemas/Message"}
         webhook_id: {$ref: "#/components/schemas/Id"}
-        body: {type: string, description: Missing if the text was deleted.}
+        body: {type: string, description: The request body that the endpoint receives. Omitted if the message's content has been deleted.}
     EventTypeList:
       type: object
       additionalProperties: false
@@ -1389,18 +1455,18 @@ components:
       properties:
         name: {type: string, example: invoice.paid}
         description: {type: string}
-        example: {description: A payload.}
+        example: {description: An example payload for this event type.}
     NewPortalLink:
       type: object
       additionalProperties: false
       properties:
-        ttl_seconds: {type: integer, minimum: 1, maximum: 86400, default: 3600, description: How long the link is valid.}
+        ttl_seconds: {type: integer, minimum: 1, maximum: 86400, default: 3600, description: The lifetime of the link in seconds.}
     PortalLink:
       type: object
       additionalProperties: false
       required: [url, expires_at]
       properties:
-        url: {type: string, description: "It begins with the setting `http.public_url`, or else with the address of this request."}
+        url: {type: string, description: "The portal link. Its base URL is the `http.public_url` setting or, if that is not set, the base URL of this request."}
         expires_at: {type: string, format: date-time}
     EndpointTestEvent:
       type: object
@@ -1412,10 +1478,10 @@ components:
       additionalProperties: false
       required: [outcome, duration_ms]
       properties:
-        outcome: {type: string, description: "As in the attempts of a message. `sent`: the receiver has taken the event."}
-        channel_code: {type: string, description: "The status that the receiver answered, such as 204."}
+        outcome: {type: string, description: "The outcome of the test, with the same values as the outcome of a delivery attempt. `sent` means that the receiver accepted the event."}
+        channel_code: {type: string, description: "The HTTP status of the receiver's response, such as 204."}
         duration_ms: {type: integer}
-        response: {type: string, description: "The first kilobyte of the receiver's answer, as plain text."}
+        response: {type: string, description: "The first kilobyte of the receiver's response, as plain text."}
         error: {$ref: "#/components/schemas/Failure"}
     Limits:
       type: object
@@ -1427,42 +1493,44 @@ components:
           type: object
           required: [requests_per_minute, burst, concurrent]
           properties:
-            requests_per_minute: {type: integer, description: Messages in any period of `window_seconds`.}
-            burst: {type: integer, description: Messages at once.}
-            concurrent: {type: integer, description: Requests in flight.}
+            requests_per_minute: {type: integer, description: The maximum number of messages in any sliding window of `window_seconds`.}
+            burst: {type: integer, description: The maximum number of messages in one burst.}
+            concurrent: {type: integer, description: The maximum number of requests in flight.}
             window_seconds: {type: integer}
-            per_day: {type: integer, description: "Messages in a day of the account's time zone. Missing if there is no limit."}
-            per_month: {type: integer, description: The same for a month.}
-            bytes_per_day: {type: integer, description: "What the account may store in such a day. Missing if there is no limit."}
+            per_day: {type: integer, description: The maximum number of messages per day in the account's time zone. Omitted if there is no limit.}
+            per_month: {type: integer, description: The maximum number of messages per month in the account's time zone. Omitted if there is no limit.}
+            bytes_per_day: {type: integer, description: The maximum number of bytes that the account may store per day in its time zone. Omitted if there is no limit.}
         remaining:
           type: object
           properties:
             minute: {type: integer}
             burst: {type: integer}
             concurrent: {type: integer}
-            day: {type: integer, description: Only if the plan has a limit for a day.}
-            month: {type: integer, description: Only if the plan has a limit for a month.}
-            bytes: {type: integer, description: Only if the plan has a limit for what is stored in a day.}
+            day: {type: integer, description: Present only if the plan has a daily message quota.}
+            month: {type: integer, description: Present only if the plan has a monthly message quota.}
+            bytes: {type: integer, description: Present only if the plan has a daily storage quota.}
         resets:
           type: object
-          description: Seconds until more becomes available; 0 if nothing is used.
+          description: |
+            For each limit, the number of seconds until more quota becomes available, or 0 if none of the quota is in
+            use.
           properties:
             minute: {type: integer}
             burst: {type: integer}
-            day: {type: integer, description: Until the day ends.}
-            month: {type: integer, description: Until the month ends.}
-            bytes: {type: integer, description: Until the day ends.}
-        in_flight: {type: integer, description: Requests in flight on this node.}
+            day: {type: integer, description: The number of seconds until the day ends.}
+            month: {type: integer, description: The number of seconds until the month ends.}
+            bytes: {type: integer, description: The number of seconds until the day ends.}
+        in_flight: {type: integer, description: The number of the account's requests that are in flight on this node.}
         rejected:
           type: array
-          description: Why this node has answered 429 in the last 24 hours, the latest reason first.
+          description: The limits for which this node has responded with 429 in the last 24 hours, most recent first.
           items:
             type: object
             additionalProperties: false
             required: [limit, count, first, last, detail]
             properties:
               limit: {type: string, enum: [minute, burst, concurrent, day, month, bytes]}
-              count: {type: integer, description: "Requests, and lines of batches. After an hour without any, counting begins anew."}
+              count: {type: integer, description: The number of rejected requests and batch lines. The count restarts after one hour without a rejection.}
               first: {$ref: "#/components/schemas/Time"}
               last: {$ref: "#/components/schemas/Time"}
               detail: {type: string}
@@ -1472,50 +1540,54 @@ components:
       pattern: "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$"
     Time:
       type: string
-      description: "RFC 3339, in UTC, with milliseconds."
+      description: An RFC 3339 timestamp in UTC with millisecond precision.
       pattern: "^[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}:[0-9]{2}\\.[0-9]{3}Z$"
     Channel:
       type: string
-      description: "`http` is any other service that the operator has configured, such as one for SMS. Its `to` is whatever that service expects."
+      description: |
+        The delivery channel. `http` covers any other provider that the operator has configured, such as an SMS service.
+        On that channel, the format of `to` depends on the provider.
       enum: [archive, whatsapp, email, webhook, http]
     Priority:
       type: string
       enum: [critical, high, normal, low]
     Reason:
       type: string
-      description: "Why the address is on the list. Messages with priority `critical` are still sent if the reason is `unsubscribe`."
+      description: |
+        Why the address is on the suppression list. Messages with priority `critical` are still sent if the reason is
+        `unsubscribe`.
       enum: [bounce, complaint, unsubscribe, manual]
     Status:
       type: string
       enum: [accepted, queued, sending, sent, delivered, read, undelivered, failed, rejected, canceled, expired,
              duplicate, scheduled, stored, suppressed]
       description: |
-        How far a message has come.
+        The delivery status of a message.
 
-        | status | what it means | what can follow |
+        | Status | Meaning | Possible next statuses |
         |---|---|---|
-        | `accepted` | It is safe on disk. | `stored`, `scheduled`, `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
-        | `stored` | It is in the database. That is all there is to do on the channel `archive`. | |
-        | `scheduled` | It waits for its `send_at`. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
-        | `queued` | It waits to be sent, for the first time or again. `hold_reason` says what it waits for. | `sending`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
-        | `sending` | An attempt is under way. | `sent`, `queued`, `expired`, `failed` |
-        | `sent` | The mail relay, WhatsApp or another service has taken it. Most e-mails get no further, and no message of the channel `http` does. | `delivered`, `read`, `undelivered`, or `queued` if WhatsApp could not deliver it for now |
-        | `delivered` | It has arrived. | `read` |
-        | `read` | The recipient has opened it, as WhatsApp reports. | |
-        | `undelivered` | It was sent, and has not arrived. | `delivered` |
-        | `failed` | It could not be sent. | `delivered` |
-        | `expired` | It could not be sent in time. | `delivered` |
-        | `canceled` | You or the operator have canceled it. | `delivered` |
-        | `suppressed` | The address is on the suppression list. | `delivered` |
-        | `rejected` | The appliance cannot send it, for example because the address is not valid. | |
+        | `accepted` | The message is durable on disk. | `stored`, `scheduled`, `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
+        | `stored` | The message is stored in the database. This is the final status on the `archive` channel. | |
+        | `scheduled` | The message is waiting for its `send_at` time. | `queued`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired` |
+        | `queued` | The message is waiting for its first attempt or a retry. `hold_reason` gives the reason. | `sending`, `rejected`, `duplicate`, `suppressed`, `canceled`, `expired`, `failed` |
+        | `sending` | A delivery attempt is in flight. | `sent`, `queued`, `expired`, `failed` |
+        | `sent` | The provider accepted the message. Most emails, and all messages on the `http` channel, keep this status. | `delivered`, `read`, `undelivered`, or `queued` if WhatsApp reports a temporary failure |
+        | `delivered` | The message reached the recipient. | `read` |
+        | `read` | WhatsApp reported that the recipient opened the message. | |
+        | `undelivered` | The message was sent, but did not reach the recipient. | `delivered` |
+        | `failed` | The message could not be sent. | `delivered` |
+        | `expired` | The message could not be sent before it expired. | `delivered` |
+        | `canceled` | You or an operator canceled the message. | `delivered` |
+        | `suppressed` | The recipient's address is on the suppression list. | `delivered` |
+        | `rejected` | Forebay cannot send the message, for example because the address is invalid. | |
         | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
 
-        `error` says why a message did not arrive. Such a message can only become `delivered` if an answer of the mail relay or
-        of WhatsApp was lost, so that the message had been sent after all.
+        If a message did not arrive, its `error` field gives the reason. Such a message can become `delivered` only if a
+        response from the SMTP relay or WhatsApp was lost and the message had in fact been sent.
 
     Submission:
       type: object
-      description: "You can set any field but `channel` to `null`, which is the same as leaving it out."
+      description: A message to submit. Setting any field except `channel` to `null` is the same as omitting the field.
       additionalProperties: false
       required: [channel]
       properties:
@@ -1524,135 +1596,160 @@ components:
           type: [string, "null"]
           maxLength: 100
           pattern: '^[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*$'
-          description: "`webhook` only. What the webhook tells of, such as `invoice.paid`. Receivers get it in the header `forebay-event-type`.
-            Without `to`, the message is an event: it goes to each endpoint of the account that wants this type."
+          description: |
+            `webhook` only. The event type, such as `invoice.paid`. Receivers get the type in the `forebay-event-type`
+            header. A message with a `type` and without `to` is an event, which is delivered to every endpoint of the
+            account that subscribes to the type.
         to:
           type: [string, "null"]
-          description: Required unless `channel` is `archive`, or the message is an event (see `type`). A phone number in E.164 format
-            with +, an e-mail address, an https URL, or the id of one of the account's endpoints. Spaces and invisible characters at the beginning and end are removed. Elsewhere, they are refused.
-            An e-mail address may have a name, here and in `cc`, `bcc` and `reply_to`, as in `Ann Example <ann@example.org>`. Only the
-            e-mail shows the name. Answers, searches and the suppression list have the address alone.
+          description: |
+            The recipient: a phone number in E.164 format with a leading +, an email address, an https URL, or the ID of
+            one of the account's endpoints. Required unless `channel` is `archive` or the message is an event (see
+            `type`). Spaces and invisible characters are removed from the beginning and end, and are rejected anywhere
+            else.
+
+            An email address in `to`, `cc`, `bcc` or `reply_to` can include a display name, as in
+            `Ann Example <ann@example.org>`. The name appears only in the email itself. Responses, searches and the
+            suppression list use the address without the name.
         payload:
-          description: "`webhook` only. Any JSON value but `null`, which is sent exactly as it is written here. Use `body` for text: it is sent as `text/plain`, unless it is a JSON object or array."
+          description: |
+            `webhook` only. Any JSON value except `null`. The value is sent exactly as written. To send text, use `body`
+            instead, which is sent as `text/plain` unless it contains a JSON object or array.
         body:
           type: [string, "null"]
-          description: Required unless `template`, `media`, `html` or `payload` is given. For `whatsapp`, at most 4,096 characters, and not together with `template` or `media`.
-        subject: {type: [string, "null"], description: "`email` only, and required there. One line of at most 2,000 bytes."}
-        html: {type: [string, "null"], description: "`email` only."}
-        template: {anyOf: [{$ref: "#/components/schemas/Template"}, {type: "null"}], description: "`whatsapp` only. Replaces `body`; a message with both is refused."}
-        media: {anyOf: [{$ref: "#/components/schemas/Media"}, {type: "null"}], description: "`whatsapp` only. A file, instead of a template."}
-        in_reply_to: {type: [string, "null"], maxLength: 512, description: "`whatsapp` only. WhatsApp's ID of the message that you reply to."}
-        provider: {type: [string, "null"], description: "`email`, `whatsapp` and `http` only. One of the account's senders. Default: the first one."}
+          description: |
+            The text of the message. Required unless `template`, `media`, `html` or `payload` is set. On the `whatsapp`
+            channel, the text is limited to 4,096 characters and cannot be combined with `template` or `media`.
+        subject: {type: [string, "null"], description: "`email` only, and required on that channel. A single line of at most 2,000 bytes."}
+        html: {type: [string, "null"], description: "`email` only. The HTML body of the email."}
+        template: {anyOf: [{$ref: "#/components/schemas/Template"}, {type: "null"}], description: "`whatsapp` only. A template to send instead of `body`. A message with both fields is rejected."}
+        media: {anyOf: [{$ref: "#/components/schemas/Media"}, {type: "null"}], description: "`whatsapp` only. A file to send instead of a template."}
+        in_reply_to: {type: [string, "null"], maxLength: 512, description: "`whatsapp` only. The WhatsApp ID of the message that you are replying to."}
+        provider: {type: [string, "null"], description: "`email`, `whatsapp` and `http` only. The name of one of the account's providers. Defaults to the account's first provider for the channel."}
         reply_to: {type: [string, "null"], description: "`email` only. The address for replies."}
-        cc: {type: [array, "null"], items: {type: string}, maxItems: 49, description: "`email` only. Each recipient counts as a message against the plan."}
-        bcc: {type: [array, "null"], items: {type: string}, maxItems: 49, description: "`email` only. Recipients that the others do not see."}
+        cc: {type: [array, "null"], items: {type: string}, maxItems: 49, description: "`email` only. Additional recipients. Each recipient counts as one message against the plan."}
+        bcc: {type: [array, "null"], items: {type: string}, maxItems: 49, description: "`email` only. Additional recipients that are hidden from the other recipients."}
         headers:
           type: [object, "null"]
-          description: "`email` only. Allowed are `Auto-Submitted`, `Comments`, `Feedback-ID`, `Importance`, `In-Reply-To`, `Keywords`,
-            `List-Archive`, `List-Help`, `List-ID`, `List-Owner`, `List-Post`, `List-Subscribe`, `List-Unsubscribe`, `List-Unsubscribe-Post`,
-            `Organization`, `Precedence`, `Priority`, `References`, `X-Auto-Response-Suppress`, `X-Entity-Ref-ID`, `X-Priority`, and those
-            that the operator has added in `channels.email_headers`. Any other is refused, because mail relays take some for commands.
-            A value may be folded as in an e-mail. It needs a space after at most 900 bytes."
+          description: |
+            `email` only. Custom email headers. The allowed headers are `Auto-Submitted`, `Comments`, `Feedback-ID`,
+            `Importance`, `In-Reply-To`, `Keywords`, `List-Archive`, `List-Help`, `List-ID`, `List-Owner`, `List-Post`,
+            `List-Subscribe`, `List-Unsubscribe`, `List-Unsubscribe-Post`, `Organization`, `Precedence`, `Priority`,
+            `References`, `X-Auto-Response-Suppress`, `X-Entity-Ref-ID`, `X-Priority`, and any headers that the operator
+            has added to `channels.email_headers`. Other headers are rejected, because SMTP relays interpret some
+            headers as commands.
+
+            A value may be folded across lines as in an email, and must not contain more than 900 consecutive bytes
+            without a space.
           additionalProperties: {type: string, minLength: 1, maxLength: 16384}
         attachments:
           type: [array, "null"]
           maxItems: 20
-          description: "`email` only."
+          description: "`email` only. The files to attach."
           items: {$ref: "#/components/schemas/Attachment"}
         unsubscribe:
           type: [boolean, "null"]
-          description: "`email` only. Lets the recipient unsubscribe with one click (RFC 8058). This puts the address on the account's suppression
-            list. Not allowed together with `cc` or `bcc`."
-        priority: {anyOf: [{$ref: "#/components/schemas/Priority"}, {type: "null"}], description: "Default: normal. If the plan does not allow the priority, the answer is 403."}
+          description: |
+            `email` only. Enables one-click unsubscribe (RFC 8058). When the recipient unsubscribes, the address is
+            added to the account's suppression list. Cannot be combined with `cc` or `bcc`.
+        priority: {anyOf: [{$ref: "#/components/schemas/Priority"}, {type: "null"}], description: "Defaults to `normal`. If the plan does not allow the priority, the response is 403."}
         send_at:
           type: [string, "null"]
           format: date-time
-          description: The message is not sent before this time, which may be at most 35 days ahead. A time in the past means now.
+          description: |
+            The earliest time at which the message is sent, at most 35 days in the future. With a time in the past, the
+            message is sent immediately.
         ttl_seconds:
           type: [integer, "null"]
           minimum: 1
           maximum: 2592000
-          description: "The message expires this many seconds after it was submitted, or after `send_at`. Until then, it is retried.
-            Default: 24 hours, or 72 hours for webhooks, unless configured otherwise."
-        client_ref: {type: [string, "null"], maxLength: 100, description: "Your own reference, by which you can find the message."}
+          description: |
+            The message expires this many seconds after it was submitted, or after `send_at` if that is set. The message
+            is retried until it expires. Defaults to 24 hours, or 72 hours for webhooks, unless the operator has
+            configured other defaults.
+        client_ref: {type: [string, "null"], maxLength: 100, description: "Your own reference, which you can use to search for the message."}
         metadata:
           type: [object, "null"]
           maxProperties: 16
           propertyNames: {minLength: 1, maxLength: 64}
           additionalProperties: {type: [string, "null"], maxLength: 512}
-          description: Kept with the message.
+          description: Your own key-value pairs, which are stored with the message.
         callback_url:
           type: [string, "null"]
           format: uri
           pattern: "^https:"
-          description: The appliance posts each status that the message reaches after `accepted` to this address. Callbacks can arrive in any order, and twice.
+          description: |
+            The URL to which Forebay posts each status that the message reaches after `accepted`. Callbacks can arrive
+            in any order and more than once.
 
     Template:
       type: object
-      description: "A WhatsApp template, with the texts that it is filled with."
+      description: A WhatsApp template and the values of its parameters.
       additionalProperties: false
       required: [name, language]
       properties:
         name: {type: string, minLength: 1}
         language: {type: string, minLength: 1}
-        parameters: {type: [array, "null"], items: {type: string}, description: "The parameters of the template's body, if they are numbered."}
+        parameters: {type: [array, "null"], items: {type: string}, description: "The parameter values for the template's body, if the template uses numbered parameters."}
         components:
           type: [array, "null"]
-          description: "Use this instead of `parameters` for all other templates, in the format of `template.components` in Meta's Cloud API."
+          description: |
+            The template's components, in the format of `template.components` in Meta's Cloud API. Use this field
+            instead of `parameters` if the template needs more than numbered body parameters.
           items: {$ref: "#/components/schemas/TemplateComponent"}
     TemplateComponent:
       type: object
       required: [type]
       properties:
-        type: {type: string, description: "`header`, `body`, `button`, `carousel` …"}
-        sub_type: {type: string, description: "The kind of button: `url`, `quick_reply`, `copy_code` …"}
-        index: {type: [integer, string], description: "The number of the button, from 0."}
+        type: {type: string, description: "The component type, such as `header`, `body`, `button` or `carousel`."}
+        sub_type: {type: string, description: "The button type, such as `url`, `quick_reply` or `copy_code`."}
+        index: {type: [integer, string], description: The zero-based position of the button.}
         parameters: {type: array, items: {$ref: "#/components/schemas/TemplateParameter"}}
     TemplateParameter:
       type: object
-      description: "A text, or anything else that Meta's Cloud API allows there."
+      description: A text parameter, or any other parameter that Meta's Cloud API allows in the component.
       additionalProperties: true
       required: [type]
       properties:
-        type: {type: string, description: "`text`, `currency`, `image`, `payload` …"}
+        type: {type: string, description: "The parameter type, such as `text`, `currency`, `image` or `payload`."}
         text: {type: string}
     Media:
       type: object
-      description: A file for WhatsApp. Set either `link` or `id`.
+      description: A file to send by WhatsApp. Set either `link` or `id`.
       additionalProperties: false
       required: [type]
       properties:
         type: {type: string, enum: [image, video, audio, document, sticker]}
-        link: {type: string, description: "An https URL, from which WhatsApp fetches the file."}
+        link: {type: string, description: An https URL from which WhatsApp downloads the file.}
         id: {type: string, description: The ID of a file that you have uploaded to WhatsApp.}
-        caption: {type: string, maxLength: 1024, description: Not for audio and stickers.}
-        filename: {type: string, maxLength: 240, description: Only for documents.}
+        caption: {type: string, maxLength: 1024, description: The file's caption. Not allowed for audio and stickers.}
+        filename: {type: string, maxLength: 240, description: The file's name. Allowed only for documents.}
     Attachment:
       type: object
-      description: A file in an e-mail. Set either `content` or `url`.
+      description: An email attachment. Set either `content` or `url`.
       additionalProperties: false
       required: [filename]
       properties:
         filename: {type: string, minLength: 1, maxLength: 240}
-        content_type: {type: string, description: "For example application/pdf. Default: derived from the filename."}
-        content: {type: string, contentEncoding: base64, description: "The file itself. It counts towards the size of the request, which is usually limited to 512 KiB. Use `url` for larger files."}
-        url: {type: string, description: An https URL from which the file is fetched when the e-mail is sent.}
-        content_id: {type: string, description: "A name by which `html` can show the file: `<img src=\"cid:…\">`."}
+        content_type: {type: string, description: "The media type, for example application/pdf. By default, the type is derived from the filename."}
+        content: {type: string, contentEncoding: base64, description: "The file's content in base64. The content counts toward the request size, which is usually limited to 512 KiB. Use `url` for larger files."}
+        url: {type: string, description: An https URL from which Forebay downloads the file when it sends the email.}
+        content_id: {type: string, description: "An ID with which `html` can embed the file, as in `<img src=\"cid:…\">`."}
 
     ResendRequest:
       type: object
       additionalProperties: false
       properties:
-        endpoint: {type: string, description: "Only for events: the ID of one endpoint. Only this one gets the event again."}
+        endpoint: {type: string, description: For events only. The ID of an endpoint. The event is resent only to this endpoint.}
 
     BulkResendRequest:
       type: object
       additionalProperties: false
       required: [since]
       properties:
-        since: {type: string, format: date-time, description: Only messages that were accepted at this time or later.}
-        status: {type: string, enum: [failed, all], default: failed, description: "failed: those that did not arrive."}
-        cursor: {type: string, description: "`next_cursor` of the previous answer to the same request."}
+        since: {type: string, format: date-time, description: Resends only messages that were accepted at or after this time.}
+        status: {type: string, enum: [failed, all], default: failed, description: Which messages to resend. `failed` selects only messages that did not arrive.}
+        cursor: {type: string, description: The `next_cursor` value from the previous response to the same request.}
     BulkResendResult:
       type: object
       additionalProperties: false
@@ -1660,7 +1757,7 @@ components:
       properties:
         resent: {type: integer, minimum: 0}
         has_more: {type: boolean}
-        next_cursor: {type: string, description: "With `has_more`."}
+        next_cursor: {type: string, description: The cursor with which to continue. Present if `has_more` is true.}
 
     Receipt:
       type: object
@@ -1680,7 +1777,7 @@ components:
         id: {$ref: "#/components/schemas/Id"}
         status: {type: string, enum: [accepted]}
         replayed: {type: boolean, description: "The message had already been accepted with the same `Idempotency-Key`."}
-        replicas: {type: integer, enum: [1], description: "The message is on one machine only, as with the header `Forebay-Replicas` for a single message."}
+        replicas: {type: integer, enum: [1], description: Indicates that the message is stored on only one node. Equivalent to the `Forebay-Replicas` header for a single message.}
         error: {$ref: "#/components/schemas/Problem"}
 
     Message:
@@ -1690,15 +1787,16 @@ components:
       properties:
         id: {$ref: "#/components/schemas/Id"}
         channel: {$ref: "#/components/schemas/Channel"}
-        type: {type: string, description: "What a webhook tells of, such as `invoice.paid`."}
+        type: {type: string, description: "The event type of a webhook, such as `invoice.paid`."}
         event: {$ref: "#/components/schemas/Id"}
         to: {type: string}
         status: {$ref: "#/components/schemas/Status"}
         final:
           type: boolean
           description: |
-            The status will not change any more, and no callback follows. While a report may still come, this is false: for
-            7 days after an e-mail was sent, and for 30 days with WhatsApp. So do not wait for it to learn that a message was sent.
+            True if the status will not change again and no further callback follows. The field stays false while a
+            delivery report can still arrive: for 7 days after an email was sent, and for 30 days after a WhatsApp
+            message was sent. To find out whether a message was sent, check `status` instead of waiting for `final`.
         priority: {$ref: "#/components/schemas/Priority"}
         client_ref: {type: string}
         metadata: {type: object, additionalProperties: {type: string}}
@@ -1713,25 +1811,37 @@ components:
         next_attempt_at: {$ref: "#/components/schemas/Time"}
         hold_reason:
           type: string
-          description: "What the message is waiting for. scheduled: its `send_at`; retry: the next attempt; store_down: the database;
-            breaker_open: a service that is down; throttled: a service that takes fewer messages; channel_stopped, channel_disabled: the
-            operator, because the channel has stopped or is disabled; suspended: the operator, who has suspended the account;
-            retry_budget: its turn among retries, of which many were rejected (see `hold`);
-            backlog: nothing but others, which come first; node_unreachable: a node of the appliance that does not respond."
+          description: |
+            Why the message is waiting.
+
+            - `scheduled`: the `send_at` time has not been reached.
+            - `retry`: the next attempt is not due yet.
+            - `store_down`: the database is unavailable.
+            - `breaker_open`: the provider or receiver is down, and its circuit breaker is open.
+            - `throttled`: the provider or receiver is applying a rate limit.
+            - `channel_stopped`: the channel has stopped, and an operator must fix the cause.
+            - `channel_disabled`: the channel is disabled, and an operator must enable it.
+            - `suspended`: an operator has suspended the account.
+            - `retry_budget`: retries are being limited because many retries were rejected (see `hold`).
+            - `backlog`: other messages are ahead in the queue.
+            - `node_unreachable`: the node that has the message is not responding.
         hold: {$ref: "#/components/schemas/Hold"}
         provider_id: {type: string}
         duplicate_of: {$ref: "#/components/schemas/Id"}
-        resend_of: {$ref: "#/components/schemas/Id", description: "The message or event that this one sends again. If that was sent again before, it is the first one."}
+        resend_of: {$ref: "#/components/schemas/Id", description: "The ID of the message or event that this message resends. After several resends, this is always the ID of the original."}
         error: {$ref: "#/components/schemas/Failure"}
-        attempts: {type: array, items: {$ref: "#/components/schemas/Attempt"}, description: "If there were many, only the last ones are shown."}
+        attempts: {type: array, items: {$ref: "#/components/schemas/Attempt"}, description: "The delivery attempts. If there were many attempts, only the most recent ones are included."}
         deliveries:
           type: array
-          description: "What became of an event at each endpoint that it went to. The event itself is `stored`, and stays so. Lists
-            leave this out."
+          description: |
+            For an event, the state of its delivery to each endpoint. The event itself keeps the status `stored`.
+            Message lists omit this field.
           items: {$ref: "#/components/schemas/Delivery"}
     Delivery:
       type: object
-      description: An event on its way to one endpoint. It is a message of its own, whose `event` names the event.
+      description: |
+        The delivery of an event to one endpoint. A delivery is a separate message whose `event` field contains the
+        event's ID.
       additionalProperties: false
       required: [id, endpoint, status, final]
       properties:
@@ -1745,46 +1855,55 @@ components:
         attempts: {type: array, items: {$ref: "#/components/schemas/Attempt"}}
     Failure:
       type: object
-      description: Why a message did not arrive, or was not sent at the last attempt.
+      description: Why the message did not arrive, or why its last attempt failed.
       additionalProperties: false
       required: [code, category, retryable]
       properties:
         code: {type: string}
         category: {type: string}
         retryable: {type: boolean}
-        channel_code: {type: string, description: "The provider's own code."}
+        channel_code: {type: string, description: The provider's own status or error code.}
         message: {type: string}
     Hold:
       type: object
-      description: "The limit that the message is waiting for: a rate limit if `hold_reason` is `throttled`, or a retry budget if it
-        is `retry_budget`. The limit rises as the provider accepts messages."
+      description: |
+        The limit that the message is waiting for: a rate limit if `hold_reason` is `throttled`, or a retry budget if
+        `hold_reason` is `retry_budget`. The limit rises as the provider accepts messages.
       additionalProperties: false
       required: [scope, per_minute]
       properties:
         scope:
           type: string
           enum: [recipient, destination, account, provider]
-          description: "Which messages share the limit. destination: your messages to one recipient domain, WhatsApp country and
-            template, or webhook URL; provider: those of all accounts that the mail relay, sending number or API is rejecting."
-        per_minute: {type: integer, description: How many requests a minute the limit allows at present.}
+          description: |
+            Which messages share the limit. `destination` covers your messages to one recipient domain, one WhatsApp
+            country and template, or one webhook URL. `provider` covers the messages of all accounts that the provider
+            is currently rejecting.
+        per_minute: {type: integer, description: The number of requests per minute that the limit currently allows.}
     Attempt:
       type: object
       additionalProperties: false
       required: [n, at, outcome, duration_ms]
       properties:
-        n: {type: integer, minimum: 1, description: The number of the attempt.}
+        n: {type: integer, minimum: 1, description: "The number of the attempt, starting at 1."}
         at: {$ref: "#/components/schemas/Time"}
         outcome:
           type: string
-          description: "permanent_failure: the recipient or the content is at fault; unclassified_failure: refused for a reason that is not clear yet;
-            temporary_failure: the trouble may pass, so the message is retried; throttled: there were too many messages, so it is retried;
-            unknown: the message was sent, but no answer came."
+          description: |
+            The outcome of the attempt. The outcomes of unsuccessful attempts include:
+
+            - `permanent_failure`: the recipient or the content was rejected.
+            - `unclassified_failure`: the message was rejected for a reason that is not yet known.
+            - `temporary_failure`: the failure may be transient, so the message is retried.
+            - `throttled`: the provider or receiver applied a rate limit, so the message is retried.
+            - `unknown`: the request was sent, but no response arrived.
         channel_code: {type: string}
         duration_ms: {type: integer, minimum: 0}
         response:
           type: string
-          description: "What the receiver, the mail relay or WhatsApp answered: the first kilobyte, as plain text. Only the last five
-            attempts have it, and callbacks do not."
+          description: |
+            The first kilobyte of the response from the webhook receiver, the SMTP relay or WhatsApp, as plain text.
+            Included only for the last five attempts, and omitted in callbacks.
 
     Canceled:
       type: object
@@ -1793,7 +1912,7 @@ components:
       properties:
         canceled: {type: integer, minimum: 1}
         has_more: {type: boolean}
-        incomplete: {type: boolean, description: "A node or the database did not answer, so there may be other messages. Try again."}
+        incomplete: {type: boolean, description: "True if a node or the database did not respond, so more messages may match. Retry the request."}
         data: {type: array, items: {$ref: "#/components/schemas/Message"}}
     UsageCount:
       type: object
@@ -1832,20 +1951,21 @@ components:
           type: array
           items: {$ref: "#/components/schemas/Suppression"}
         has_more: {type: boolean}
-        next_cursor: {type: string, description: "With `has_more`."}
+        next_cursor: {type: string, description: The cursor for the next page. Present if `has_more` is true.}
     Page:
       type: object
       additionalProperties: false
       required: [data, has_more]
       properties:
         data: {type: array, items: {$ref: "#/components/schemas/Message"}}
-        has_more: {type: boolean, description: "There may be older messages, even if this page is not full."}
-        next_cursor: {type: string, description: "With `has_more`."}
+        has_more: {type: boolean, description: "True if older messages may match, even if this page is not full."}
+        next_cursor: {type: string, description: The cursor for the next page. Present if `has_more` is true.}
         unreachable_nodes:
           type: array
           items: {type: integer}
-          description: >-
-            Nodes that do not answer. Their messages are missing from this page. Only in a cluster without a database.
+          description: |
+            The nodes that did not respond. Their messages are missing from this page. Present only in a cluster without
+            PostgreSQL.
 
     Readiness:
       type: object
@@ -1872,7 +1992,8 @@ components:
         errors: {type: array, items: {$ref: "#/components/schemas/FieldError"}}
         violated-policies:
           type: array
-          description: The limits that were reached, if the status is 429. They have the same names as in RateLimit-Policy.
+          description: |
+            For status 429, the limits that were exceeded. The names are the same as in the `RateLimit-Policy` header.
           items: {type: string, enum: [minute, burst, concurrent, day, month, bytes]}
         retry_after_seconds: {type: integer, minimum: 1}
 
@@ -1881,8 +2002,8 @@ components:
       additionalProperties: false
       required: [detail]
       properties:
-        pointer: {type: string, description: "The field in the body (RFC 6901), for example `#/to`."}
-        parameter: {type: string, description: "The query parameter, or the header."}
+        pointer: {type: string, description: "A JSON pointer (RFC 6901) to the invalid field in the body, for example `#/to`."}
+        parameter: {type: string, description: The name of the invalid query parameter or header.}
         detail: {type: string}
 
     MessageEvent:
@@ -1919,9 +2040,9 @@ components:
           additionalProperties: false
           required: [period, percent]
           properties:
-            period: {type: string, description: "A day or a month of the account's time zone, such as 2026-11-23 or 2026-11."}
+            period: {type: string, description: "The day or month in the account's time zone, such as 2026-11-23 or 2026-11."}
             percent: {type: integer, enum: [80, 100]}
-            unit: {type: string, enum: [bytes], description: "Only if it is about what may be stored in a day, and not about messages."}
+            unit: {type: string, enum: [bytes], description: "Present only for the daily storage quota, and omitted for message quotas."}
     AlertEvent:
       type: object
       additionalProperties: false
@@ -1929,16 +2050,16 @@ components:
       properties:
         type: {type: string, enum: [alert.firing, alert.resolved]}
         timestamp: {type: string, format: date-time}
-        node: {type: integer, description: The number of the node that raises it.}
-        version: {type: string, description: That of the appliance.}
+        node: {type: integer, description: The number of the node that raised the alert.}
+        version: {type: string, description: The Forebay version of that node.}
         alert: {$ref: "#/components/schemas/Alert"}
     Alert:
       type: object
       additionalProperties: false
       required: [name, severity, since, summary, remediation]
       properties:
-        name: {type: string, description: "It never changes, so you can route by it."}
-        subject: {type: string, description: "What it is about if there are several, such as a node."}
+        name: {type: string, description: "The name of the alert. Names are stable, so you can use them to route alerts."}
+        subject: {type: string, description: "The affected resource, such as a node, if the alert can apply to several resources."}
         severity: {type: string, enum: [critical, warning, notice]}
         since: {type: string, format: date-time}
         summary: {type: string}
