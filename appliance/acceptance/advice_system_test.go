@@ -111,7 +111,7 @@ func TestAdviceInACluster(t *testing.T) {
 	}
 	recoverCommand := second.waitForAdvice("cluster status", "cluster recover")
 	first.mustRun("drain --wait")
-	first.mustFail("restore --component raft --empty", "refused, as accounts would be lost")
+	first.mustFail("restore --component raft --empty", "accounts would be lost")
 	first.Start() // this node has the only copy of the accounts, and runs without a leader
 	if firstAdvice := first.waitForAdvice("status", "cluster recover"); firstAdvice != recoverCommand {
 		t.Errorf("node 2 suggests %s, but node 1 suggests %s", recoverCommand, firstAdvice)

@@ -77,7 +77,7 @@ func TestHealthIsConsistentEverywhere(t *testing.T) {
 	n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "archive", "body": "b"}), "stored")
 	wantHealth("nothing is wrong", admin.StatusReady, "")
 	forceBreaker("webhook", "open")
-	wantHealth("a breaker is forced open", admin.StatusDegraded, "The breaker of webhook is held open")
+	wantHealth("a breaker is forced open", admin.StatusDegraded, "The circuit breaker for webhook was forced open")
 	forceBreaker("webhook", "auto")
 	forceBreaker("database", "open")
 	for range 40 {

@@ -214,7 +214,7 @@ func TestRestoreRejectsInvalidBackups(t *testing.T) {
 		must(t, "stop", n.Stop())
 		other := appliancetest.DefaultConfig(filepath.Join(t.TempDir(), "data"))
 		other.NodeID++
-		if _, err := recovery.Restore(context.Background(), other, recovery.RestoreOptions{BackupFile: file}); err == nil || !strings.Contains(err.Error(), "it is of node 1, and the configuration says node 2") {
+		if _, err := recovery.Restore(context.Background(), other, recovery.RestoreOptions{BackupFile: file}); err == nil || !strings.Contains(err.Error(), "the backup is from node 1, but the configuration says node 2") {
 			t.Errorf("restore as another node: got %v, want an error that names both nodes", err)
 		}
 		if _, err := os.Stat(other.DataDir); !errors.Is(err, fs.ErrNotExist) {
@@ -297,7 +297,7 @@ func TestSwitchToDatabaseRequiresNoPendingMessages(t *testing.T) {
 		if err == nil {
 			a.Close()
 		}
-		if err == nil || !strings.Contains(err.Error(), "1 messages in the embedded store have to be sent") {
+		if err == nil || !strings.Contains(err.Error(), "the embedded store has 1 unsent messages") {
 			t.Fatalf("start with a database: got %v, want an error about the pending message", err)
 		}
 		must(t, "move the store away", os.Rename(filepath.Join(n.DataDir(), "store"), filepath.Join(t.TempDir(), "store")))

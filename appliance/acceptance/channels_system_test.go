@@ -124,7 +124,7 @@ func TestEmailThroughExim(t *testing.T) {
 	must(t, "force a breaker open", err)
 	appliancetest.Eventually(t, time.Minute, "an alert arrives by email", func() bool {
 		return slices.ContainsFunc(server.WaitForEmails(t, len(ids)+1), func(text string) bool {
-			return strings.Contains(text, "To: <ops@example.org>") && strings.Contains(strings.ReplaceAll(text, "=\n", ""), "Forebay, node 1: The breaker of webhook is held open by ")
+			return strings.Contains(text, "To: <ops@example.org>") && strings.Contains(strings.ReplaceAll(text, "=\n", ""), "Forebay, node 1: The circuit breaker for webhook was forced open by ")
 		})
 	})
 }

@@ -112,7 +112,7 @@ func TestClusterMembersByCommand(t *testing.T) {
 	})
 	appliancetest.EventuallySlow(t, time.Minute, "another node is the leader", func() bool {
 		out := first.mustRun("cluster status")
-		return !strings.Contains(out, "leader  4") && !strings.Contains(out, "leader  none")
+		return !regexp.MustCompile(`(?m)^leader +(4|none)\b`).MatchString(out)
 	})
 	first.wantExit("cluster remove 4", 1, "node 4 is not a member")
 

@@ -67,7 +67,7 @@ func checkPlatformKey(t *testing.T, first, second *appliancetest.Node) {
 		{second, "GET", "/v1/limits", "user-1", "", `"plan":"basic"`, 200},
 		{second, "POST", "/v1/messages", "user-1", "premium", `"accepted"`, 202},
 		{first, "GET", "/v1/limits", "user-1", "", `"plan":"premium"`, 200},
-		{first, "GET", "/v1/limits", "user-1", "gold", "there are basic,", 422},
+		{first, "GET", "/v1/limits", "user-1", "gold", "the available plans are basic,", 422},
 		{first, "GET", "/v1/limits", "acme", "", "forbidden", 403},
 		{second, "GET", "/v1/limits", "", "", "Forebay-Account", 400},
 	} {

@@ -47,7 +47,7 @@ func TestFileChangeAppearsInAuditLogOfAllNodes(t *testing.T) {
 
 		result, err := node1.Admin.RollbackConfig(ctx, first)
 		must(t, "roll back", err)
-		if result.Outcome != reload.OutcomeApplied || !strings.Contains(result.Detail, "are not: rate_limiting.plans.basic. ") {
+		if result.Outcome != reload.OutcomeApplied || !strings.Contains(result.Detail, "still differ: rate_limiting.plans.basic. ") {
 			t.Errorf("rollback: %+v", result)
 		}
 		waitForConfig("failure_threshold: 5\n", "burst: 77\n")

@@ -137,7 +137,7 @@ func TestReloadOfAPlanInUse(t *testing.T) {
 		wantResult := func(description string, r reload.Result, outcome string, applied ...string) {
 			t.Helper()
 			if r.Outcome != outcome || !slices.Equal(appliancetest.ChangedKeys(r.Applied), applied) || len(r.Rejected) != 1 || r.Rejected[0].Key != "rate_limiting.plans.gold" ||
-				!strings.Contains(r.Rejected[0].Message, "2 accounts, poor among them") || !strings.Contains(r.Rejected[0].Message, "forebay account set poor --plan") {
+				!strings.Contains(r.Rejected[0].Message, "2 accounts, including poor") || !strings.Contains(r.Rejected[0].Message, "forebay account set poor --plan") {
 				t.Errorf("%s: %+v", description, r)
 			}
 		}

@@ -296,7 +296,7 @@ func TestEmergencyProcedures(t *testing.T) {
 		return strings.Contains(out, "breaker_forced whatsapp, since ") && strings.Contains(out, "→ To return the breaker to automatic control, run `forebay breaker auto whatsapp`.")
 	})
 	forebay("breaker auto whatsapp")
-	if out := forebay("breaker list"); strings.Contains(out, "open by") {
+	if out := forebay("breaker list"); strings.Contains(strings.Join(strings.Fields(out), " "), " open uid=") {
 		t.Errorf("breaker list, after auto:\n%s", out)
 	}
 	if out := forebay("verify"); !strings.Contains(out, "missing   0") {
