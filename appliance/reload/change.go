@@ -9,44 +9,47 @@ import (
 	"forebay/appliance/config"
 )
 
-// Step applies a configuration to a part of the appliance. To undo a step, Apply is called again
-// with the old configuration.
+// Step applies a configuration to one component of the node. To undo a step, the Reloader calls
+// Apply again with the old configuration.
 type Step struct {
 	Name  string
 	Apply func(config.Config) error
 }
 
-// The outcomes of a change.
+// The outcomes of a reload or rollback, as reported in Result.Outcome.
 const (
-	OutcomeApplied   = "applied"   // everything that can change without a restart has changed
-	OutcomeUnchanged = "unchanged" // there was nothing to change
-	OutcomeRejected  = "rejected"  // it is not valid, or all of it was refused; nothing has changed
-	OutcomeFailed    = "failed"    // a part could not apply it; what ran before is in force again
+	OutcomeApplied   = "applied"   // every change that does not need a restart took effect
+	OutcomeUnchanged = "unchanged" // there was nothing to apply
+	OutcomeRejected  = "rejected"  // the configuration is invalid or every change was rejected
+	OutcomeFailed    = "failed"    // a Step failed, and the previous configuration was restored
 )
 
-// Result is the answer to a reload or a rollback.
+// Result describes the outcome of a reload or rollback. It is the admin API's response body.
 type Result struct {
 	Outcome      string          `json:"outcome"`
-	Version      uint64          `json:"version"` // the one in force now
+	Version      uint64          `json:"version"` // the version now in effect
 	Detail       string          `json:"detail,omitzero"`
 	Applied      []config.Change `json:"applied"`
 	NeedsRestart []config.Change `json:"needs_restart"`
-	// Rejected has what was refused. With the outcome Applied, everything else took effect.
+	// Rejected lists the problems with the changes that were not applied. If Outcome is
+	// OutcomeApplied, all other changes took effect.
 	Rejected config.Problems `json:"rejected"`
-	// Warnings are about settings that are valid, but probably mistakes.
+	// Warnings describes settings that are valid but probably mistakes.
 	Warnings []string `json:"warnings,omitempty"`
-	// WriteDenied says that a rollback lacks nothing but the right to write the files.
+	// WriteDenied reports that a rollback failed only because the process has no permission to
+	// write the configuration files.
 	WriteDenied bool `json:"cannot_write,omitzero"`
 }
 
-// applyChange puts in force what the files say, as far as that needs no restart.
+// applyChange applies those values in fileConfig that can change without a restart.
 func (r *Reloader) applyChange(fileConfig config.Config, v Version) Result {
 	s := *r.state.Load()
 	from := r.effectiveConfig(s.running)
 	pendingRestart := r.changesNeedingRestart(from, fileConfig)
 	to := fileConfig.WithRunningValues(from, pendingRestart)
-	// Unless somebody has asked for a reload, the cluster hears of this node's files only if they
-	// have changed for it. They may be older than those of the other nodes.
+	// This node's files may be older than those of other nodes. Their cluster-wide settings are
+	// therefore proposed to the cluster only if they changed in the files or an operator requested
+	// the reload.
 	explicit := v.Source == SourceAdmin || v.Source == SourceSignal
 	propose := (explicit || clusterSettingsDiffer(s.fileConfig, fileConfig)) && clusterSettingsDiffer(r.withClusterSettings(from), fileConfig)
 	withPlans, plansInUse := r.withResultingPlans(to)
@@ -54,14 +57,15 @@ func (r *Reloader) applyChange(fileConfig config.Config, v Version) Result {
 	if propose {
 		to = withPlans
 	}
-	// The new values must also fit the keys that do not change.
+	// Validate again: the new values must also be consistent with the keys that keep their running
+	// values.
 	if err := to.Validate(); err != nil {
 		return r.reject(v, err)
 	}
 	result := Result{Version: s.version, Applied: config.Diff(from, to),
 		NeedsRestart: pendingRestart, Rejected: plansInUse}
-	// The steps also run if no key has changed: channels that have stopped try again. The cluster
-	// comes last, because what it has agreed on is not for this node to take back.
+	// The steps run even if no key changed, so that a reload restarts stopped channels. The Raft
+	// proposal comes last, because this node cannot undo a change that the cluster has committed.
 	var finalSteps []Step
 	if propose {
 		finalSteps = append(finalSteps, r.proposalStep(fileConfig, v.Actor))
@@ -96,51 +100,55 @@ func (r *Reloader) applyChange(fileConfig config.Config, v Version) Result {
 	return result
 }
 
-// changesNeedingRestart returns the keys that differ, and whose new values only the next start can apply.
+// changesNeedingRestart returns the changes between from and next that can only take effect at the
+// next start.
 func (r *Reloader) changesNeedingRestart(from, next config.Config) (changes []config.Change) {
 	for _, c := range config.Diff(from, next) {
-		// A body must fit into a memtable of the log, whose size is fixed at the start.
+		// A request body must fit into a WAL memtable, whose size is fixed at startup.
 		tooLarge := c.Key == "http.max_body_bytes" &&
 			!r.cfg.StartupConfig.SupportsBodySize(next.HTTP.MaxBodyBytes)
-		// What is missing has not started yet.
+		// A disabled component has not started yet, so its keys can change without a restart.
 		if config.NeedsRestart(c.Key) && !r.isDisabled(c.Key) || tooLarge {
-			c.Reason = "is fixed until the next start"
+			c.Reason = "cannot change without a restart"
 			changes = append(changes, c)
 		}
 	}
 	return changes
 }
 
-// markReverted makes the result that of a change that has failed.
+// markReverted updates result to report that the change failed and was undone.
 func markReverted(result *Result, reason string) {
-	result.Outcome, result.Detail = OutcomeFailed, reason+"; what ran before runs on"
+	result.Outcome, result.Detail = OutcomeFailed, reason+"; the previous configuration is still "+
+		"in effect"
 	for _, k := range result.Applied {
-		problem := config.Problem{Key: k.Key, Message: "taken back"}
+		problem := config.Problem{Key: k.Key, Message: "reverted"}
 		result.Rejected = append(result.Rejected, problem)
 	}
 	result.Applied = nil
 }
 
-// applySteps runs all steps, and then those that can't be undone. If one fails, apply undoes the others.
+// applySteps runs the configured steps and then finalSteps, which cannot be undone. If a step
+// fails, applySteps undoes the configured steps that have run.
 func (r *Reloader) applySteps(from, to config.Config, finalSteps ...Step) error {
 	to = to.Complete()
 	for i, s := range slices.Concat(r.cfg.Steps, finalSteps) {
 		if err := s.Apply(to); err != nil {
-			started := r.cfg.Steps[:min(i+1, len(r.cfg.Steps))] // the failed one may be half done
+			// Includes the failed step, which may have been partly applied.
+			started := r.cfg.Steps[:min(i+1, len(r.cfg.Steps))]
 			return errors.Join(fmt.Errorf("step %q failed: %w", s.Name, err), r.undoSteps(started, from))
 		}
 	}
 	return nil
 }
 
-// undoSteps applies the old configuration to some steps, the last one first.
+// undoSteps applies the old configuration to the started steps in reverse order.
 func (r *Reloader) undoSteps(started []Step, old config.Config) (err error) {
 	old = old.Complete()
 	for _, s := range slices.Backward(started) {
 		if stepErr := s.Apply(old); stepErr != nil {
-			r.cfg.Logger.Error("configuration: a step could not be taken back",
+			r.cfg.Logger.Error("configuration: failed to undo a step",
 				"step", s.Name, "err", stepErr)
-			err = errors.Join(err, fmt.Errorf("take back step %q: %w", s.Name, stepErr))
+			err = errors.Join(err, fmt.Errorf("undo step %q: %w", s.Name, stepErr))
 		}
 	}
 	return err

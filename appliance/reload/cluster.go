@@ -14,19 +14,21 @@ import (
 	"forebay/raftstate/account"
 )
 
-// Cluster has the settings and plans that all nodes share. raftstate.Plans explains its methods.
+// Cluster holds the settings and plans that all nodes share. raftstate.Plans implements it and
+// documents the methods.
 type Cluster interface {
 	Settings() (s raftstate.Settings, ready bool)
-	Configure(ctx context.Context, s raftstate.Settings, by string) error
+	Configure(ctx context.Context, s raftstate.Settings, changedBy string) error
 	ChangedBy() string
 
 	All() map[string]account.Plan
-	Preview(raftstate.Settings) (all map[string]account.Plan, kept map[string]string)
+	Preview(raftstate.Settings) (all map[string]account.Plan, undeletable map[string]string)
 	Put(context.Context, account.PutPlan) (*account.Plan, error)
 	Delete(context.Context, account.DeletePlan) error
 }
 
-// withClusterSettings returns c with the group's settings, once this node knows them.
+// withClusterSettings returns c with the cluster-wide settings from the Raft state. It returns c
+// unchanged until the Raft state is loaded.
 func (r *Reloader) withClusterSettings(c config.Config) config.Config {
 	if s, ready := r.cfg.Cluster.Settings(); ready {
 		return c.WithClusterSettings(s)
@@ -34,7 +36,8 @@ func (r *Reloader) withClusterSettings(c config.Config) config.Config {
 	return c
 }
 
-// effectiveConfig is agreed with the plans as they are now, whoever has changed them.
+// effectiveConfig is like withClusterSettings, but also includes the current plans, whether they
+// were set in a file or through the API.
 func (r *Reloader) effectiveConfig(c config.Config) config.Config {
 	if s, ready := r.cfg.Cluster.Settings(); ready {
 		c = c.WithClusterSettings(s)
@@ -43,13 +46,14 @@ func (r *Reloader) effectiveConfig(c config.Config) config.Config {
 	return c
 }
 
-// clusterSettingsDiffer reports whether two configurations say different things of the whole cluster.
+// clusterSettingsDiffer reports whether a and b have different cluster-wide settings.
 func clusterSettingsDiffer(a, b config.Config) bool {
 	return !reflect.DeepEqual(a.ClusterSettings(), b.ClusterSettings())
 }
 
-// initialConfig returns the configuration that is in force after a start with c. A group of several nodes
-// keeps its settings; see raftstate.Config.
+// initialConfig returns the configuration in effect after the node starts with c. A multi-node
+// cluster keeps its existing cluster-wide settings, and so does a node whose files are invalid; see
+// raftstate.Config.
 func (r *Reloader) initialConfig(c config.Config) config.Config {
 	keepsClusterSettings := c.Cluster.Listen != "" || r.cfg.FilesErr != nil
 	if s, _ := r.cfg.Cluster.Settings(); keepsClusterSettings && s.IsSet() {
@@ -61,8 +65,8 @@ func (r *Reloader) initialConfig(c config.Config) config.Config {
 
 const planKeyPrefix = "rate_limiting.plans."
 
-// withResultingPlans returns c with the plans that the group will have once it has heard of c. The problems name
-// the plans that stay because accounts are on them.
+// withResultingPlans returns c with the plans that the cluster would have after applying c. The
+// problems name the plans that cannot be deleted because accounts still use them.
 func (r *Reloader) withResultingPlans(c config.Config) (_ config.Config, problems config.Problems) {
 	plans, plansInUse := r.cfg.Cluster.Preview(c.ClusterSettings())
 	for _, name := range slices.Sorted(maps.Keys(plansInUse)) {
@@ -74,7 +78,7 @@ func (r *Reloader) withResultingPlans(c config.Config) (_ config.Config, problem
 
 const proposalTimeout = 30 * time.Second
 
-// proposalStep is the step that tells the group what the files say.
+// proposalStep returns the step that proposes fileConfig's cluster-wide settings through Raft.
 func (r *Reloader) proposalStep(fileConfig config.Config, actor string) Step {
 	return Step{Name: "cluster", Apply: func(config.Config) error {
 		ctx, cancel := context.WithTimeout(context.Background(), proposalTimeout)
@@ -84,13 +88,14 @@ func (r *Reloader) proposalStep(fileConfig config.Config, actor string) Step {
 	}}
 }
 
-// driftedKeys compares this node's files with its own keys as they run, and with the group's settings. It
-// returns the keys that differ.
+// driftedKeys returns the keys whose values in this node's files differ from the values in effect,
+// including the cluster-wide settings.
 func (r *Reloader) driftedKeys(s *state) []string {
 	return collapsePlanKeys(config.Diff(r.withClusterSettings(s.running), s.fileConfig))
 }
 
-// collapsePlanKeys returns the keys of changes. A plan counts as one key.
+// collapsePlanKeys returns the keys of changes, with all keys of one plan collapsed into a single
+// key such as "rate_limiting.plans.basic".
 func collapsePlanKeys(changes []config.Change) []string {
 	keys := []string{}
 	for _, c := range changes {

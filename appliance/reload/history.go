@@ -15,44 +15,48 @@ import (
 	"forebay/wal/disk"
 )
 
-// Version is an entry of the history: a change that was applied, or that has failed.
+// Version is an entry in the configuration history: a change that was applied or that failed.
 type Version struct {
-	Version        uint64          `json:"version"`
-	CreatedAt      time.Time       `json:"at"`
-	Actor          string          `json:"actor"`
-	Source         string          `json:"source"`
-	RollbackTarget uint64          `json:"rollback_of,omitzero"` // the version that a rollback went back to
+	Version   uint64    `json:"version"`
+	CreatedAt time.Time `json:"at"`
+	Actor     string    `json:"actor"`
+	Source    string    `json:"source"`
+	// The version that a rollback restored.
+	RollbackTarget uint64          `json:"rollback_of,omitzero"`
 	Outcome        string          `json:"outcome"`
 	Reason         string          `json:"reason,omitzero"`
 	Running        bool            `json:"running"`
 	Changes        []config.Change `json:"changed"`
 
-	// These are only in the history's file, and in no answer. YAML is what was in force, without
-	// secrets. Files has the texts that it came from, with any secret that is written there.
+	// YAML and Files are stored in the history file but never appear in an API response. YAML is
+	// the effective configuration without secrets. Files maps each configuration file's name to its
+	// contents, including any secrets written in the file.
 	YAML  string            `json:"yaml,omitzero"`
 	Files map[string]string `json:"files,omitzero"`
 }
 
-// HistoryFile returns the path of the history in a data directory.
+// HistoryFile returns the path of the configuration history file in dataDir.
 func HistoryFile(dataDir string) string { return filepath.Join(dataDir, "config-history") }
 
-// ReadHistory returns the history in a data directory, the newest version first. Only the service and
-// root can read it.
+// ReadHistory returns the configuration history in dataDir, newest version first. Only the service
+// user and root have permission to read the file.
 func ReadHistory(dataDir string) (history []Version, err error) {
 	if err := disk.ReadChecksummedJSON(HistoryFile(dataDir), &history); err != nil {
-		return nil, fmt.Errorf("read the configuration's history: %w", err)
+		return nil, fmt.Errorf("read configuration history: %w", err)
 	}
 	return history, nil
 }
 
-// loadOrResetHistory reads the versions of the configuration, the newest first. A history that can't be
-// read is kept beside the new one. Should that fail, the new one can't be written either.
+// loadOrResetHistory reads the configuration history, newest version first. An unreadable file is
+// renamed to NAME.corrupt, and the history starts empty. If the rename fails, writing the new
+// history will fail too, so the old file is not overwritten.
 func loadOrResetHistory(file string, logger *slog.Logger) (history []Version) {
 	err := disk.ReadChecksummedJSON(file, &history)
 	if err == nil || errors.Is(err, fs.ErrNotExist) {
 		return history
 	}
-	logger.Error("the configuration's history can't be read; it begins anew, and the file is kept",
+	logger.Error("cannot read the configuration history; keeping the file and starting a new "+
+		"history",
 		"file", file+".corrupt", "err", errors.Join(err, os.Rename(file, file+".corrupt")))
 	return nil
 }
@@ -65,8 +69,8 @@ func (r *Reloader) recordApplied(s *state, changes []config.Change, v Version) {
 
 const maxHistoryVersions = 100
 
-// appendHistory adds a version to the history. If the history cannot be written, this is only logged: the
-// disk may be full, and the change may be what helps.
+// appendHistory adds v to the history and saves the history. A write error is only logged: the disk
+// may be full, and the configuration change may be the fix for that.
 func (r *Reloader) appendHistory(s *state, c config.Config, changes []config.Change,
 	v *Version) {
 	v.Version, v.CreatedAt, v.YAML, v.Changes = 1, time.Now().UTC(), c.YAML(), changes
@@ -79,12 +83,12 @@ func (r *Reloader) appendHistory(s *state, c config.Config, changes []config.Cha
 		"version", v.Version, "actor", v.Actor, "source", v.Source, "at", v.CreatedAt, "reason", v.Reason,
 		"changes", changes)
 	if err := disk.WriteChecksummedJSON(r.cfg.HistoryFile, s.history); err != nil {
-		r.cfg.Logger.Error("the configuration's history cannot be written; "+
-			"after a restart, nobody can go back to this version", "version", v.Version, "err", err)
+		r.cfg.Logger.Error("cannot write the configuration history; rolling back to this version "+
+			"will not be possible after a restart", "version", v.Version, "err", err)
 	}
 }
 
-// listHistory returns the versions as operators see them.
+// listHistory returns the history for the admin API, without the YAML and the file contents.
 func (r *Reloader) listHistory() []Version {
 	s := r.state.Load()
 	list := slices.Clone(s.history)
@@ -101,11 +105,11 @@ func (r *Reloader) findVersion(number uint64) (Version, error) {
 			return v, nil
 		}
 	}
-	const detail = "there is no such version; `forebay config history` lists them"
+	const detail = "no such configuration version; `forebay config history` lists the versions"
 	return Version{}, problem.New(problem.NotFound, detail)
 }
 
-// Diff says in which keys two versions differ.
+// Diff lists the keys that differ between two configuration versions.
 type Diff struct {
 	From    uint64          `json:"from"`
 	To      uint64          `json:"to"`
@@ -120,23 +124,24 @@ func (r *Reloader) diffVersions(from, to uint64) (Diff, error) {
 			return Diff{}, err
 		}
 		if parsed[i], err = r.parseVersion(v.YAML); err != nil {
-			const detail = "version %d was written by another version of forebay, " +
-				"and this one cannot read it"
+			const detail = "version %d was written by a different release of Forebay and cannot " +
+				"be read by this release"
 			return Diff{}, problem.New(problem.Invalid, fmt.Sprintf(detail, number))
 		}
 	}
 	return Diff{From: from, To: to, Changes: config.Diff(parsed[0], parsed[1])}, nil
 }
 
-// parseVersion reads a version to compare it with others. Its text has no secrets, such as
-// database.url. So all versions get the secrets of the start, and do not differ in them.
+// parseVersion parses a version's YAML for comparison with other versions. The YAML omits secrets
+// such as database.url, so every version gets the secrets of the startup configuration, and secrets
+// never show up as differences.
 func (r *Reloader) parseVersion(text string) (config.Config, error) {
 	c, _, err := config.Parse(text, "history", r.cfg.StartupConfig)
 	return c, err
 }
 
-// changesSinceLastApplied returns the keys that this start has changed, compared with the last version that was
-// in force.
+// changesSinceLastApplied returns the differences between the last applied version and the
+// configuration that the node has just started with.
 func (r *Reloader) changesSinceLastApplied(s *state) []config.Change {
 	last := lastAppliedVersion(s.history)
 	if last.Version == 0 {
@@ -145,12 +150,13 @@ func (r *Reloader) changesSinceLastApplied(s *state) []config.Change {
 	before, err := r.parseVersion(last.YAML)
 	current, currentErr := r.parseVersion(s.running.YAML())
 	if err != nil || currentErr != nil {
-		return nil // the last version was written by a forebay that had other keys
+		return nil // the last version was written by a release with different keys
 	}
 	return config.Diff(before, current)
 }
 
-// lastAppliedVersion returns the newest version that was in force, or one with the number 0.
+// lastAppliedVersion returns the newest version that was applied, or the zero Version if there is
+// none.
 func lastAppliedVersion(history []Version) Version {
 	for _, v := range history {
 		if v.Outcome == OutcomeApplied {

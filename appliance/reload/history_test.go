@@ -11,82 +11,85 @@ import (
 	"forebay/raftstate/account"
 )
 
-// TestOtherTextsAreAnotherVersion, also if nothing changes that runs. So going back by one version
-// takes back one edit, and no text that was accepted is lost.
-func TestOtherTextsAreAnotherVersion(t *testing.T) {
+// TestChangedFileContentsCreateNewVersion checks that an edit creates a version even if no running
+// value changes. Rolling back one version therefore undoes exactly one edit, and no accepted file
+// contents are lost.
+func TestChangedFileContentsCreateNewVersion(t *testing.T) {
 	reload := func(t *testing.T, w *watchedFile) {
-		_, err := w.reloads.Reload(t.Context(), SourceAdmin, "anna")
-		do(t, err)
+		_, err := w.reloader.Reload(t.Context(), SourceAdmin, "anna")
+		mustSucceed(t, err)
 	}
 	restart := func(t *testing.T, w *watchedFile) {
-		c := w.reloads.cfg
-		start, _, err := c.Files.Load()
-		do(t, err)
-		c.StartupConfig, c.Registerer = start, nil
-		w.reloads = Open(c)
+		c := w.reloader.cfg
+		startupConfig, _, err := c.Files.Load()
+		mustSucceed(t, err)
+		c.StartupConfig, c.Registerer = startupConfig, nil
+		w.reloader = Open(c)
 	}
 	const first = "database: {url: 'postgres://u:old@h/d'}\n"
 	for name, edit := range map[string]struct {
-		text   string
-		takeUp func(*testing.T, *watchedFile)
+		text      string
+		applyEdit func(*testing.T, *watchedFile)
 	}{
 		"a comment":                  {first + "# precious\n", reload},
 		"a key that needs a restart": {first + "node: 2\n", reload},
 		"a password, at a restart":   {"database: {url: 'postgres://u:new@h/d'}\n", restart},
 	} {
 		t.Run(name, func(t *testing.T) {
-			w := openFile(t, func(dir string) { put(t, filepath.Join(dir, "forebay.yaml"), first) })
-			put(t, w.path, edit.text)
-			edit.takeUp(t, w)
-			edit.takeUp(t, w) // the same texts are the same version
-			put(t, w.path, edit.text+batch(7))
+			w := newWatchedFile(t, func(dir string) { writeFile(t, filepath.Join(dir, "forebay.yaml"), first) })
+			writeFile(t, w.path, edit.text)
+			edit.applyEdit(t, w)
+			edit.applyEdit(t, w) // unchanged contents do not create another version
+			writeFile(t, w.path, edit.text+batchSizeYAML(7))
 			reload(t, w)
-			if got := w.reloads.detailedStatus().Version; got != 3 {
-				t.Errorf("after two edits version %d runs, want 3", got)
+			if got := w.reloader.detailedStatus().Version; got != 3 {
+				t.Errorf("got version %d after two edits, want 3", got)
 			}
-			_, err := w.reloads.rollBack("ben", w.reloads.detailedStatus().Version-1)
-			do(t, err)
+			_, err := w.reloader.rollBack("ben", w.reloader.detailedStatus().Version-1)
+			mustSucceed(t, err)
 			if text, err := os.ReadFile(w.path); string(text) != edit.text {
-				t.Errorf("one version back the file says %q, want %q: %v", text, edit.text, err)
+				t.Errorf("after rolling back one version, got file contents %q, want %q: %v", text, edit.text, err)
 			}
 		})
 	}
 }
 
-// TestAFileComesBackPrivate: nobody remembers who could read it, and it may have a secret.
-func TestAFileComesBackPrivate(t *testing.T) {
-	w := openFile(t, func(dir string) {
-		do(t, os.Mkdir(filepath.Join(dir, "conf.d"), 0o755))
-		put(t, filepath.Join(dir, "forebay.yaml"), batch(1))
-		put(t, filepath.Join(dir, "conf.d", "20.yaml"), "database: {url: 'postgres://u:hush@h/d'}\n")
+// TestRollbackRecreatesFileWithPrivateMode checks that a deleted file is not world-readable when a
+// rollback recreates it. Its original mode is not recorded, and it may contain a secret.
+func TestRollbackRecreatesFileWithPrivateMode(t *testing.T) {
+	w := newWatchedFile(t, func(dir string) {
+		mustSucceed(t, os.Mkdir(filepath.Join(dir, "conf.d"), 0o755))
+		writeFile(t, filepath.Join(dir, "forebay.yaml"), batchSizeYAML(1))
+		writeFile(t, filepath.Join(dir, "conf.d", "20.yaml"), "database: {url: 'postgres://u:hush@h/d'}\n")
 	})
 	dropIn := filepath.Join(w.dir, "conf.d", "20.yaml")
-	do(t, os.Chmod(w.path, 0o644))
-	do(t, os.Remove(dropIn))
-	put(t, w.path, batch(2))
-	_, err := w.reloads.rollBack("ben", 1)
-	do(t, err)
+	mustSucceed(t, os.Chmod(w.path, 0o644))
+	mustSucceed(t, os.Remove(dropIn))
+	writeFile(t, w.path, batchSizeYAML(2))
+	_, err := w.reloader.rollBack("ben", 1)
+	mustSucceed(t, err)
 	for path, want := range map[string]os.FileMode{w.path: 0o644, dropIn: 0o640} {
 		info, err := os.Stat(path)
-		do(t, err)
+		mustSucceed(t, err)
 		if info.Mode() != want {
-			t.Errorf("%s has the mode %v, want %v", path, info.Mode(), want)
+			t.Errorf("%s: got mode %v, want %v", path, info.Mode(), want)
 		}
 	}
 }
 
-// TestTheClustersChangeHasItsOwnVersion, even if a reload comes before this node has noticed it.
-func TestTheClustersChangeHasItsOwnVersion(t *testing.T) {
-	w := openFile(t, nil)
-	c := w.reloads.cfg
-	group := &withWindow{files: c.StartupConfig}
-	c.Cluster, c.Registerer = group, nil
+// TestClusterChangeGetsItsOwnVersion checks that a change to the cluster-wide settings is recorded
+// separately, even if a reload happens before this node has noticed the change.
+func TestClusterChangeGetsItsOwnVersion(t *testing.T) {
+	w := newWatchedFile(t, nil)
+	c := w.reloader.cfg
+	cluster := &hourWindowCluster{fileConfig: c.StartupConfig}
+	c.Cluster, c.Registerer = cluster, nil
 	r := Open(c)
 	r.SyncClusterSettings()
-	group.files.CircuitBreaker.Timeout = 7 * time.Second
-	put(t, w.path, batch(2))
+	cluster.fileConfig.CircuitBreaker.Timeout = 7 * time.Second
+	writeFile(t, w.path, batchSizeYAML(2))
 	_, err := r.Reload(t.Context(), SourceFile, "anna")
-	do(t, err)
+	mustSucceed(t, err)
 	for i, want := range []struct{ source, key string }{
 		{SourceFile, "buffer.batch_size"}, {SourceCluster, "circuit_breaker.timeout"},
 	} {
@@ -97,33 +100,34 @@ func TestTheClustersChangeHasItsOwnVersion(t *testing.T) {
 	}
 }
 
-// refusing is a group that doesn't let go of a plan, whatever the files say.
-type refusing struct{ *withWindow }
+// planInUseCluster is a Cluster that never allows the plan "basic" to be deleted.
+type planInUseCluster struct{ *hourWindowCluster }
 
-func (refusing) Preview(s raftstate.Settings) (map[string]account.Plan, map[string]string) {
+func (planInUseCluster) Preview(s raftstate.Settings) (map[string]account.Plan, map[string]string) {
 	return s.RateLimiting.Plans, map[string]string{"basic": "accounts have it"}
 }
 
-// TestARejectedEditIsInNoVersion, also not in the next one that the cluster makes. A rollback
-// would bring it back.
-func TestARejectedEditIsInNoVersion(t *testing.T) {
-	w := openFile(t, nil)
-	c := w.reloads.cfg
-	group := refusing{&withWindow{files: c.StartupConfig}}
-	c.Cluster, c.Registerer = group, nil
+// TestRejectedEditIsNotRecordedInHistory checks that rejected file contents do not end up in any
+// version, including the next one created by a cluster-wide change. Otherwise a rollback would
+// bring them back.
+func TestRejectedEditIsNotRecordedInHistory(t *testing.T) {
+	w := newWatchedFile(t, nil)
+	c := w.reloader.cfg
+	cluster := planInUseCluster{&hourWindowCluster{fileConfig: c.StartupConfig}}
+	c.Cluster, c.Registerer = cluster, nil
 	r := Open(c)
 	r.SyncClusterSettings()
-	put(t, w.path, batch(1)+"# rejected\n")
+	writeFile(t, w.path, batchSizeYAML(1)+"# rejected\n")
 	result, err := r.Reload(t.Context(), SourceFile, "anna")
-	do(t, err)
-	group.files.CircuitBreaker.Timeout = 7 * time.Second
+	mustSucceed(t, err)
+	cluster.fileConfig.CircuitBreaker.Timeout = 7 * time.Second
 	r.SyncClusterSettings()
 	if next := r.detailedStatus().Version; result.Outcome != OutcomeRejected || next != result.Version+1 {
-		t.Fatalf("%+v, and then version %d; want a rejection, and a new version", result, next)
+		t.Fatalf("got %+v and then version %d, want a rejection and then a new version", result, next)
 	}
 	_, err = r.rollBack("ben", r.detailedStatus().Version)
-	do(t, err)
-	if text, err := os.ReadFile(w.path); string(text) != batch(1) {
-		t.Errorf("the cluster's version has the file %q, want %q: %v", text, batch(1), err)
+	mustSucceed(t, err)
+	if text, err := os.ReadFile(w.path); string(text) != batchSizeYAML(1) {
+		t.Errorf("after rolling back to the cluster's version, got file contents %q, want %q: %v", text, batchSizeYAML(1), err)
 	}
 }

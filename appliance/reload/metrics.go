@@ -17,11 +17,11 @@ func newMetrics(r prometheus.Registerer) metrics {
 		return factory.NewGauge(prometheus.GaugeOpts{Name: name, Help: help})
 	}
 	m := metrics{
-		version: gauge("forebay_config_version", "The version of the configuration that runs."),
+		version: gauge("forebay_config_version", "Version number of the configuration in effect."),
 		lastReloadSuccess: gauge("forebay_config_last_reload_success",
-			"Whether the last change took effect (1) or not (0)."),
+			"Whether the last configuration reload succeeded (1) or failed (0)."),
 		reloads: factory.NewCounterVec(prometheus.CounterOpts{Name: "forebay_config_reloads_total",
-			Help: "Changes of the configuration that were asked for, by outcome.",
+			Help: "Configuration reloads and rollbacks, by outcome.",
 		}, []string{"outcome"}),
 	}
 	outcomes := []string{OutcomeApplied, OutcomeUnchanged, OutcomeRejected, OutcomeFailed}

@@ -12,7 +12,7 @@ import (
 const planAuditFields = "requests_per_minute burst concurrent per_day per_month bytes_per_day " +
 	"endpoints highest_priority mode channels text_retention providers"
 
-// Operations returns what operators can do with the configuration and the plans.
+// Operations returns the admin operations on the configuration and on plans.
 func (r *Reloader) Operations() []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /plans", Summary: "list the plans",
@@ -20,7 +20,7 @@ func (r *Reloader) Operations() []admin.Operation {
 		Command: "plan list",
 		Handle:  func(*admin.Request) (any, error) { return admin.NewList(r.listPlans(), nil) },
 	}, {
-		Route: "GET /plans/:plan", Summary: "look at plan :plan",
+		Route: "GET /plans/:plan", Summary: "show plan :plan",
 		MinRole: admin.RoleViewer, AllowBilling: true,
 		Handle: func(req *admin.Request) (any, error) { return r.getPlan(req.Param("plan")) },
 	}, {
@@ -39,7 +39,7 @@ func (r *Reloader) Operations() []admin.Operation {
 			return nil, r.cfg.Cluster.Delete(req.Context(), cmd)
 		},
 	}, {
-		Route: "GET /config", Summary: "look at the configuration",
+		Route: "GET /config", Summary: "show the configuration",
 		MinRole: admin.RoleViewer,
 		Command: "config show",
 		Handle:  func(*admin.Request) (any, error) { return r.detailedStatus(), nil },
@@ -52,7 +52,7 @@ func (r *Reloader) Operations() []admin.Operation {
 			return respondWithResult(req, result), err
 		},
 	}, {
-		Route: "POST /config/rollback", Summary: "roll the configuration back",
+		Route: "POST /config/rollback", Summary: "roll back the configuration",
 		MinRole: admin.RoleAdmin, LoggedFields: "version",
 		Command: "config rollback VERSION",
 		Handle: admin.WithBody(func(req *admin.Request, body RollbackRequest) (any, error) {
@@ -72,8 +72,8 @@ func (r *Reloader) Operations() []admin.Operation {
 	}}
 }
 
-// respondWithResult answers with the whole result in any case. If the change was refused, the status
-// says so.
+// respondWithResult sets the HTTP status for a rejected (422) or failed (409) change. It returns
+// result, which is the response body for every outcome.
 func respondWithResult(req *admin.Request, result Result) any {
 	req.AddLogAttr("outcome", result.Outcome)
 	req.AddLogAttr("version", result.Version)
@@ -91,7 +91,7 @@ func (r *Reloader) handleDiff(req *admin.Request) (any, error) {
 	to, toErr := strconv.ParseUint(req.Query("to"), 10, 64)
 	if fromErr != nil || toErr != nil {
 		return nil, httpapi.InvalidParameter("from",
-			"must be the number of a version, and so must `to`")
+			"must be a version number, and so must `to`")
 	}
 	return r.diffVersions(from, to)
 }

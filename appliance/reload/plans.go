@@ -14,7 +14,8 @@ import (
 	"forebay/raftstate/account"
 )
 
-// This file has what the API does with plans. Follow notes each change in the history.
+// This file implements the admin API's operations on plans. SyncClusterSettings records each change
+// in the configuration history.
 
 func (r *Reloader) listPlans() []account.Plan {
 	byName := func(a, b account.Plan) int { return strings.Compare(a.Name, b.Name) }
@@ -29,8 +30,9 @@ func (r *Reloader) getPlan(name string) (account.Plan, error) {
 	return p, nil
 }
 
-// putPlan creates a plan, or changes the values that are given. Its keys and values follow the same
-// rules as in the configuration. match is the version that is to be changed.
+// putPlan creates a plan, or merges values into an existing one. Keys and values are validated by
+// the same rules as in the configuration files. ifMatch is the expected version of the plan, from
+// the If-Match header.
 func (r *Reloader) putPlan(
 	ctx context.Context, name string, values map[string]any, ifMatch, actor string,
 ) (*account.Plan, error) {
@@ -49,7 +51,7 @@ func (r *Reloader) putPlan(
 	}
 	c, _, err := config.Parse(string(text), "the plan", r.Current())
 	if problems, ok := errors.AsType[config.Problems](err); ok {
-		p := problem.New(problem.Invalid, "the plan is not valid")
+		p := problem.New(problem.Invalid, "the plan is invalid")
 		for _, invalid := range problems {
 			pointer := "#/" + strings.TrimPrefix(invalid.Key, planKeyPrefix+name+".")
 			p.Errors = append(p.Errors, problem.FieldError{Pointer: pointer, Detail: invalid.Message})

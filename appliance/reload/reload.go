@@ -1,20 +1,3 @@
-// Package reload changes the configuration while the appliance runs.
-//
-// The files are the configuration. What they say is in force, with two exceptions: a key that needs
-// a restart keeps its value until then, and what belongs to the whole cluster is what the nodes
-// have agreed on (cluster.go). The status compares the files with that, and calls the keys that
-// differ drift. Plans can also be changed by the API, and the last change counts (plans.go).
-//
-// A version in the history is what was in force, and the texts of the files (history.go). When
-// either changes, there is another one, even for a comment. A rollback puts the texts back, and is
-// then a change like any other (rollback.go). So it lasts beyond a restart. The texts may contain
-// secrets, so they never leave the data directory in any other way.
-//
-// fsnotify wakes the reload. A look at the files every few seconds is the net for file systems
-// without events, and says so when it was needed (see Run).
-//
-// A change is validated as a whole, and then applied in steps. If a step fails, all steps are
-// undone, so that there is always one consistent configuration in force (change.go).
 package reload
 
 import (
@@ -37,69 +20,76 @@ import (
 	"forebay/sink/anomaly"
 )
 
+// The sources of a configuration change, as recorded in Version.Source.
 const (
-	SourceStart    = "start"    // the appliance started with it
-	SourceFile     = "file"     // a file changed
+	SourceStart    = "start"    // the node started with this configuration
+	SourceFile     = "file"     // a configuration file changed
 	SourceSignal   = "sighup"   // the process received SIGHUP
-	SourceAdmin    = "admin"    // an operator asked for a reload
-	SourceRollback = "rollback" // an operator went back to an earlier version
-	SourceCluster  = "cluster"  // it was changed for all nodes, by the API or on another node
+	SourceAdmin    = "admin"    // an operator requested a reload
+	SourceRollback = "rollback" // an operator rolled back to an earlier version
+	SourceCluster  = "cluster"  // cluster-wide settings changed through the API or on another node
 )
 
-// Config has what Open needs to make Reloads. Fields are required unless they say otherwise.
+// Config holds the parameters of Open. Fields are required unless noted otherwise.
 type Config struct {
 	Files              config.Files
-	StartupConfig      config.Config   // the configuration with which the appliance has started
-	FilesErr           error           // see Beginning
-	DisabledComponents config.Problems // see Beginning
-	HistoryFile        string          // the path of the file that contains the history
+	StartupConfig      config.Config   // the configuration that the node started with
+	FilesErr           error           // see Startup
+	DisabledComponents config.Problems // see Startup
+	HistoryFile        string          // path of the configuration history file
 	Steps              []Step
 	Cluster            Cluster
-	// Check returns an error if a start would refuse the configuration.
+	// Check returns an error if the node would fail to start with the configuration.
 	Check func(config.Config, config.Sources) error
 
-	AuditLog   *slog.Logger // writes to the record of who did what; may be nil
+	AuditLog   *slog.Logger // records who changed the configuration; may be nil
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
 }
 
-// Reloader changes the configuration. Its methods are safe for concurrent use.
+// Reloader applies configuration changes to a running node. Its methods are safe for concurrent
+// use.
 type Reloader struct {
-	cfg          Config
-	metrics      metrics
-	missedEvents *anomaly.Reporter // the look at the files
+	cfg     Config
+	metrics metrics
+	// Reports changes that were found by polling, without an fsnotify event.
+	missedEvents *anomaly.Reporter
 	state        atomic.Pointer[state]
-	newWatcher   func(paths []string) *watcher // the function of this name, except in tests
+	newWatcher   func(paths []string) *watcher // the package's newWatcher; replaced in tests
 
-	// changeLock holds a token while the configuration is changed, and guards the fields below. A
-	// change can wait up to proposalTimeout for the cluster, so this is a channel and not a mutex:
-	// a goroutine that waits for a mutex stops the virtual clock of testing/synctest.
+	// changeLock is held during a configuration change and guards the fields below. A change can
+	// wait up to proposalTimeout for the cluster, so the lock is a channel and not a mutex: a
+	// goroutine blocked on a mutex stops the virtual clock of testing/synctest.
 	changeLock chan struct{}
 
-	lastRead   filesSnapshot // the last reading of the files, whether it was applied or not
-	emptyFiles []string      // files that were empty when they were last accepted
+	// The result of the last read of the files, whether or not it was applied.
+	lastRead   filesSnapshot
+	emptyFiles []string // files that were empty when they were last accepted
 }
 
+// filesSnapshot is the result of reading the configuration files once.
 type filesSnapshot struct {
 	config.Config
-	contents           map[string]string // of the files
-	rejectReason       string            // why a start would refuse the configuration; empty if it would not
-	disabledComponents string            // what it lacks
+	contents           map[string]string // file contents by name
+	rejectReason       string            // why the configuration is invalid; empty if it is valid
+	disabledComponents string            // the problems that disable optional components, as text
 }
 
+// state is an immutable snapshot of the Reloader's state. A change publishes a modified copy.
 type state struct {
-	version            uint64
-	loadedAt           time.Time
-	running            config.Config
-	fileConfig         config.Config     // what the files said when they were last accepted
-	contents           map[string]string // of these files
-	lastError          string            // the error of the last change, if that failed
-	disabledComponents config.Problems   // why parts of the appliance are missing since the start
-	history            []Version         // the newest first
+	version  uint64
+	loadedAt time.Time
+	running  config.Config
+	// The configuration in the files when they were last accepted.
+	fileConfig         config.Config
+	contents           map[string]string // contents of those files, by name
+	lastError          string            // the error from the last change; empty if it succeeded
+	disabledComponents config.Problems   // why components have been disabled since startup
+	history            []Version         // newest first
 }
 
-// Open reads the history. The configuration with which the appliance has started becomes a version,
-// if it is new.
+// Open loads the configuration history and returns a Reloader. If the startup configuration differs
+// from the last applied version, Open records it as a new version.
 func Open(c Config) *Reloader {
 	c.Files.Environment = c.StartupConfig.Environment
 	c.AuditLog = cmp.Or(c.AuditLog, slog.New(slog.DiscardHandler))
@@ -110,7 +100,7 @@ func Open(c Config) *Reloader {
 	s := state{loadedAt: time.Now(), running: r.initialConfig(c.StartupConfig), fileConfig: c.StartupConfig, history: history,
 		disabledComponents: c.DisabledComponents}
 	if c.FilesErr == nil {
-		// If the files have changed since the start has read them, Run applies them at once.
+		// If the files have changed since they were read at startup, Run applies them immediately.
 		_, sources, _ := c.Files.Load()
 		s.contents, r.emptyFiles = sources.Contents, sources.EmptyFiles
 		r.lastRead = filesSnapshot{Config: c.StartupConfig, contents: s.contents, disabledComponents: c.DisabledComponents.Error()}
@@ -118,7 +108,9 @@ func Open(c Config) *Reloader {
 		s.contents, s.lastError = lastAppliedVersion(history).Files, oneLine(c.FilesErr)
 		r.lastRead = filesSnapshot{rejectReason: c.FilesErr.Error()}
 		if clusterSettings, _ := c.Cluster.Settings(); clusterSettings.IsSet() {
-			s.fileConfig = s.fileConfig.WithClusterSettings(clusterSettings) // the history also has the plans of the API
+			// The startup configuration came from the history, which also includes plans created
+			// through the API.
+			s.fileConfig = s.fileConfig.WithClusterSettings(clusterSettings)
 		}
 	}
 	c.logStartupProblems()
@@ -140,25 +132,28 @@ func Open(c Config) *Reloader {
 func (r *Reloader) lock()   { r.changeLock <- struct{}{} }
 func (r *Reloader) unlock() { <-r.changeLock }
 
-// LastError returns why the last change failed, or why the files were not used at the start.
+// LastError returns why the last change failed or why the files were not used at startup. It
+// returns "" if there is no such error.
 func (r *Reloader) LastError() string { return r.state.Load().lastError }
 
-// DisabledComponents returns without which parts the appliance runs since its start, and why.
+// DisabledComponents returns the problems that have kept optional components disabled since
+// startup.
 func (r *Reloader) DisabledComponents() config.Problems {
 	return slices.Clone(r.state.Load().disabledComponents)
 }
 
+// Current returns the configuration in effect.
 func (r *Reloader) Current() config.Config { return r.state.Load().running }
 
-// SyncClusterSettings adds a version if the settings of the whole cluster were changed, but not by this node's
-// files.
+// SyncClusterSettings applies cluster-wide settings that were changed through the API or on another
+// node, and records them as a new version.
 func (r *Reloader) SyncClusterSettings() {
 	r.lock()
 	defer r.unlock()
 	r.syncClusterSettingsLocked()
 }
 
-// syncClusterSettingsLocked is Follow for a caller that holds the lock.
+// syncClusterSettingsLocked is SyncClusterSettings for a caller that holds changeLock.
 func (r *Reloader) syncClusterSettingsLocked() {
 	s := *r.state.Load()
 	before := s.running
@@ -167,16 +162,19 @@ func (r *Reloader) syncClusterSettingsLocked() {
 		r.recordApplied(&s, changes, Version{Actor: r.cfg.Cluster.ChangedBy(), Source: SourceCluster})
 		r.publishState(s)
 		if err := r.applySteps(s.running, s.running); err != nil {
-			r.cfg.Logger.Error("configuration: a part refuses the cluster's settings", "err", err)
+			r.cfg.Logger.Error("configuration: a component rejected the cluster-wide settings",
+				"err", err)
 		}
 	}
 }
 
-// Reload reads the files again, and returns when their configuration is in force. The history gets
-// source and who.
+// Reload rereads the configuration files and applies them before it returns. source (one of the
+// Source constants) and actor are recorded in the history. An invalid configuration is reported in
+// the Result; the error is non-nil only if the node has no configuration file.
 func (r *Reloader) Reload(_ context.Context, source, actor string) (Result, error) {
 	if r.cfg.Files.Path == "" {
-		const detail = "the appliance has no configuration file that it could reload"
+		const detail = "there is nothing to reload: the node was started without a configuration " +
+			"file"
 		return Result{}, problem.New(problem.Invalid, detail)
 	}
 	r.lock()
@@ -184,16 +182,17 @@ func (r *Reloader) Reload(_ context.Context, source, actor string) (Result, erro
 	return r.reloadLocked(Version{Source: source, Actor: actor}), nil
 }
 
-// reloadLocked is Reload for a caller that holds the lock.
+// reloadLocked is Reload for a caller that holds changeLock.
 func (r *Reloader) reloadLocked(v Version) Result {
-	r.syncClusterSettingsLocked() // or what others have just changed would be a part of this version
+	r.syncClusterSettingsLocked() // so that recent changes on other nodes get their own version
 	s := r.state.Load()
 	next, sources, disabled, err := r.loadFiles(r.cfg.Files)
-	// A file that is rewritten in place is empty for a moment. An empty file would set every key to
-	// its default.
+	// A file that is rewritten in place is briefly empty. Applying an empty file would reset every
+	// key to its default.
 	for _, name := range sources.EmptyFiles {
 		if err == nil && v.Source == SourceFile && !slices.Contains(r.emptyFiles, name) {
-			const text = "is empty, perhaps for a moment; if not, run `forebay config reload`"
+			const text = "is empty, possibly because it is being written; if it is meant to be " +
+				"empty, run `forebay config reload`"
 			err = config.Problems{{Location: name, Message: text}}
 		}
 	}
@@ -201,7 +200,7 @@ func (r *Reloader) reloadLocked(v Version) Result {
 	if err != nil {
 		snapshot = filesSnapshot{rejectReason: err.Error()}
 	}
-	// Another reload may have read the change already, or the files may say the same as before.
+	// Another reload may have picked up the change already, or the contents may be unchanged.
 	if v.Source == SourceFile && snapshot.equal(r.lastRead) {
 		return Result{Outcome: OutcomeUnchanged, Version: s.version}
 	}
@@ -228,12 +227,13 @@ func (a filesSnapshot) equal(b filesSnapshot) bool {
 		len(config.Diff(a.Config, b.Config)) == 0
 }
 
-// loadFiles returns the configuration in the files, why parts are still missing, and why the
-// configuration is refused.
+// loadFiles reads and validates files. It returns the configuration, its sources, the problems that
+// keep components disabled, and an error if the configuration must be rejected.
 func (r *Reloader) loadFiles(files config.Files) (config.Config, config.Sources, config.Problems, error) {
 	c, sources, loadErr := files.Load()
 	disabled, err := r.checkConfig(c, sources, loadErr)
-	// If the files name another environment now, the next start will read that one's overlay.
+	// If the files now name a different environment, the next start will read that environment's
+	// overlay, so validate that combination too.
 	if err == nil && c.Environment != files.Environment {
 		files.Environment = ""
 		disabled, err = r.checkConfig(files.Load())
@@ -241,16 +241,16 @@ func (r *Reloader) loadFiles(files config.Files) (config.Config, config.Sources,
 	return c, sources, disabled, err
 }
 
-// warnings returns likely mistakes in what the next start will read.
+// warnings returns likely mistakes in the configuration that the next start will read.
 func (r *Reloader) warnings(c config.Config, sources config.Sources) []string {
 	if files := r.cfg.Files; c.Environment != files.Environment {
 		files.Environment = ""
-		c, sources, _ = files.Load() // load has checked it
+		c, sources, _ = files.Load() // loadFiles has already checked for errors
 	}
 	return config.Warnings(c, sources)
 }
 
-// writeAuditEntry writes into the record who has changed the files, and what came of it.
+// writeAuditEntry records the actor and the outcome of a configuration change in the audit log.
 func (r *Reloader) writeAuditEntry(v Version, result Result) {
 	keys := changedKeys(slices.Concat(result.Applied, result.NeedsRestart))
 	action := "change the configuration"
@@ -264,9 +264,10 @@ func (r *Reloader) writeAuditEntry(v Version, result Result) {
 	entry.Info("configuration: change", "version", result.Version)
 }
 
-// reject reports that a configuration is not valid. The configuration in force stays as it is.
+// reject logs and records that a configuration is invalid. The running configuration is unchanged.
 func (r *Reloader) reject(v Version, err error) Result {
-	r.cfg.Logger.Error("configuration: the change is rejected, and the old one stays in force",
+	r.cfg.Logger.Error("configuration: change rejected; the previous configuration is still in "+
+		"effect",
 		"actor", v.Actor, "source", v.Source, "problems", err)
 	s := *r.state.Load()
 	s.lastError = oneLine(err)

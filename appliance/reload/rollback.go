@@ -8,20 +8,21 @@ import (
 	"forebay/httpapi/problem"
 )
 
-const writeDeniedFormat = "%v. Nothing has changed. If root can write there, as with the package, run " +
-	"`forebay config rollback %d` with sudo on that machine. Otherwise change the files where " +
-	"they come from, for example in the ConfigMap"
+const writeDeniedFormat = "%v. Nothing was changed. If the files are writable by root, as with " +
+	"the Debian package, run `forebay config rollback %d` with sudo on that machine. Otherwise " +
+	"change the files at their source, for example in the ConfigMap"
 
 // RollbackRequest is the body of POST /config/rollback.
 type RollbackRequest struct {
 	Version uint64 `json:"version"`
 }
 
-// rollBack puts the files of a version back, and reloads them. If they are no longer valid,
-// for example because a secret is gone, nothing changes.
+// rollBack restores the configuration files of a version and reloads them. If the old files are no
+// longer valid, for example because a secret file is gone, nothing changes.
 //
-// The package's service may not write its own configuration. It refuses, and says so. The command
-// then takes the texts from the history's file, writes them, and asks again.
+// When installed from the Debian package, the service has no permission to write its own
+// configuration, and rollBack returns a Result with WriteDenied set. `forebay config rollback` then
+// reads the contents from the history file, writes the files itself, and repeats the request.
 func (r *Reloader) rollBack(actor string, version uint64) (Result, error) {
 	r.lock()
 	defer r.unlock()
@@ -31,7 +32,8 @@ func (r *Reloader) rollBack(actor string, version uint64) (Result, error) {
 	}
 	files := r.cfg.Files
 	if files.Path == "" || len(old.Files) == 0 {
-		const detail = "this version did not come from configuration files, so none can be put back"
+		const detail = "this version did not come from configuration files, so there are no " +
+			"files to restore"
 		return Result{}, problem.New(problem.Invalid, detail)
 	}
 	v := Version{Source: SourceRollback, Actor: actor, RollbackTarget: version}
@@ -48,19 +50,19 @@ func (r *Reloader) rollBack(actor string, version uint64) (Result, error) {
 	}
 	result := r.reloadLocked(v)
 	if keys := r.unrestoredKeys(old); len(keys) > 0 && result.Detail == "" {
-		result.Detail = "the files are as they were, but these keys are not: " +
-			strings.Join(keys, ", ") + ". They wait for a restart, or were set by a variable, " +
-			"through the API, or in the files of another node"
+		result.Detail = "the files were restored, but these keys still differ: " +
+			strings.Join(keys, ", ") + ". They need a restart, or were set by an environment " +
+			"variable, through the API, or in another node's files"
 	}
 	return result, nil
 }
 
-// unrestoredKeys returns the keys whose values in force are not those of a version.
+// unrestoredKeys returns the keys whose running values differ from their values in old.
 func (r *Reloader) unrestoredKeys(old Version) []string {
 	target, targetErr := r.parseVersion(old.YAML)
 	current, currentErr := r.parseVersion(r.Current().YAML())
 	if targetErr != nil || currentErr != nil {
-		return nil // the version was written by a forebay that had other keys
+		return nil // the version was written by a release with different keys
 	}
 	return collapsePlanKeys(config.Diff(target, current))
 }

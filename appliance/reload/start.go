@@ -8,28 +8,29 @@ import (
 	"forebay/appliance/config"
 )
 
-// Startup is what an appliance starts with.
+// Startup is the configuration that a node starts with, as chosen by LoadStartup.
 type Startup struct {
-	Config             config.Config
-	Sources            config.Sources
-	FilesErr           error           // why the files do not count, but what was last in force; nil if they do
-	DisabledComponents config.Problems // why the appliance starts without some parts
+	Config  config.Config
+	Sources config.Sources
+	// Why the files were rejected and the last applied version is used; nil if the files are used.
+	FilesErr           error
+	DisabledComponents config.Problems // why optional components are disabled
 }
 
-// LoadStartup decides with what an appliance starts. The argument load reads the files, and check returns
-// what is wrong with their configuration.
+// LoadStartup chooses the configuration that a node starts with. load reads the files, and check
+// validates the loaded configuration.
 //
-// A start fails only if going on would lose messages or open a door to others:
+// Startup fails only if continuing could lose messages or weaken security:
 //
-//   - A part that the appliance can do without is left out. These are all that need a file, such as
-//     a token or a certificate, except where the key has the tag vital (see config.Config). The
-//     part comes back once its file is right.
-//   - If the files have any other mistake, the configuration that was last in force stays in force,
-//     as it would have without the restart. It must not be another appliance's, so the files must
-//     still say which appliance this is.
-//   - What is left ends the start: a first configuration with mistakes, a vital file, and whatever
-//     is wrong with the log, the store, the accounts or the data directory, which their own
-//     packages refuse.
+//   - An optional component with a problem is disabled. Every component that needs a file, such as
+//     a token or a certificate, is optional unless its key has the "vital" tag (see config.Config).
+//     The component is enabled again once its file is fixed.
+//   - If the files have any other error, the node uses the last applied configuration from the
+//     history, just as it would have without the restart. That configuration must not be another
+//     node's, so the files must still identify the node.
+//   - All other problems are fatal: an invalid first configuration, a problem with a vital file,
+//     and any problem with the WAL, the store, the accounts or the data directory. The packages
+//     that own those report such problems themselves.
 func LoadStartup(load func() (config.Config, config.Sources, error),
 	check func(config.Config, config.Sources) error) (Startup, error) {
 	c, sources, loadErr := load()
@@ -37,8 +38,10 @@ func LoadStartup(load func() (config.Config, config.Sources, error),
 	if err == nil {
 		return Startup{Config: c, Sources: sources, DisabledComponents: disabled}, nil
 	}
-	err = config.JoinProblems(err, disabled) // who corrects the one wants to know of the other
-	if len(sources.Files) == 0 {             // nobody knows whose data directory it is
+	// Report both kinds of problem, so that the operator can fix them together.
+	err = config.JoinProblems(err, disabled)
+	// Without any file, the node that owns the data directory is unknown.
+	if len(sources.Files) == 0 {
 		return Startup{}, err
 	}
 	last, lastSources, historyErr := lastAppliedConfig(c)
@@ -52,8 +55,8 @@ func LoadStartup(load func() (config.Config, config.Sources, error),
 	return Startup{Config: last, Sources: lastSources, FilesErr: err, DisabledComponents: disabled}, nil
 }
 
-// classifyProblems separates what is wrong with a configuration: parts that are missing, and all else. The
-// argument found is what is known already.
+// classifyProblems splits a configuration's problems into those that only disable a component and
+// all others. loadErr holds the problems found while loading.
 func classifyProblems(c config.Config, s config.Sources, loadErr error,
 	check func(config.Config, config.Sources) error) (disabled config.Problems, err error) {
 	disablesComponent := func(p config.Problem) bool { return p.DisablesComponent }
@@ -63,10 +66,10 @@ func classifyProblems(c config.Config, s config.Sources, loadErr error,
 	return config.SplitProblems(config.JoinProblems(loadErr, check(c, s)), disablesComponent)
 }
 
-var errNoVersion = errors.New("no configuration was in force yet")
+var errNoVersion = errors.New("no configuration has been applied yet")
 
-// lastAppliedConfig returns the configuration that was last in force in the data directory of c. It takes
-// the secrets that the history lacks from c.
+// lastAppliedConfig returns the last applied configuration from the history in c.DataDir. The
+// history omits secrets, so they are copied from c.
 func lastAppliedConfig(c config.Config) (config.Config, config.Sources, error) {
 	history, err := ReadHistory(c.DataDir)
 	if err != nil {
@@ -79,8 +82,8 @@ func lastAppliedConfig(c config.Config) (config.Config, config.Sources, error) {
 	return config.Parse(last.YAML, fmt.Sprintf("version %d", last.Version), c)
 }
 
-// checkConfig returns which parts are still missing with a configuration, and why it can't be put in
-// force. A part that is not missing yet must not become so.
+// checkConfig returns the problems that would keep components disabled under c, and an error if c
+// cannot be applied. A reload that would disable a running component is an error.
 func (r *Reloader) checkConfig(c config.Config, s config.Sources, loadErr error) (config.Problems, error) {
 	disabled, err := classifyProblems(c, s, loadErr, r.cfg.Check)
 	newlyDisabled, _ := config.SplitProblems(disabled, func(p config.Problem) bool { return !r.isDisabled(p.Key) })
@@ -90,7 +93,7 @@ func (r *Reloader) checkConfig(c config.Config, s config.Sources, loadErr error)
 	return disabled, err
 }
 
-// isDisabled reports whether the part that needs a key is missing since the start.
+// isDisabled reports whether the component that uses key has been disabled since startup.
 func (r *Reloader) isDisabled(key string) bool {
 	return hasProblemForKey(r.state.Load().disabledComponents, key)
 }
@@ -99,26 +102,26 @@ func hasProblemForKey(problems config.Problems, key string) bool {
 	return slices.ContainsFunc(problems, func(p config.Problem) bool { return p.Key == key })
 }
 
-// updateDisabledComponents notes what is still missing after a reload.
+// updateDisabledComponents records which components are still disabled after a reload.
 func (r *Reloader) updateDisabledComponents(disabled config.Problems) {
 	s := *r.state.Load()
 	for _, p := range s.disabledComponents {
 		if !hasProblemForKey(disabled, p.Key) {
-			r.cfg.Logger.Info("configuration: a part is no longer missing", "key", p.Key)
+			r.cfg.Logger.Info("configuration: component enabled again", "key", p.Key)
 		}
 	}
 	s.disabledComponents = disabled
 	r.publishState(s)
 }
 
-// logStartupProblems logs what was wrong at the start.
+// logStartupProblems logs the configuration problems that the node started with.
 func (c *Config) logStartupProblems() {
 	if c.FilesErr != nil {
-		c.Logger.Error("configuration: the files have mistakes, and what was last in force stays so",
+		c.Logger.Error("configuration: the files are invalid; using the last applied configuration",
 			"problems", c.FilesErr)
 	}
 	for _, p := range c.DisabledComponents {
-		c.Logger.Error("configuration: the appliance starts without a part",
+		c.Logger.Error("configuration: starting with a component disabled",
 			"key", p.Key, "where", p.Location, "problem", p.Message)
 	}
 }

@@ -16,13 +16,14 @@ import (
 	"forebay/appliance/testenv/sim"
 )
 
-// TestWhatIsMissingComesBack by itself, each part when its own cause is gone: a file that is written, and something that no file
-// tells of, such as a right. A part that is there is not given up for a file that goes.
-func TestWhatIsMissingComesBack(t *testing.T) {
+// TestDisabledComponentsRecoverAutomatically checks that each disabled component is enabled once
+// its own problem is fixed, whether by writing a file or by a change that produces no event, such
+// as new permissions. A running component is not disabled when its file disappears.
+func TestDisabledComponentsRecoverAutomatically(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		dir := t.TempDir()
-		path, admin, read := filepath.Join(dir, "forebay.yaml"), filepath.Join(dir, "admin"), filepath.Join(dir, "read")
-		put(t, path, "http: {admin_token_file: "+admin+", metrics_token_file: "+read+"}\n")
+		path, adminTokenFile, metricsTokenFile := filepath.Join(dir, "forebay.yaml"), filepath.Join(dir, "admin"), filepath.Join(dir, "read")
+		writeFile(t, path, "http: {admin_token_file: "+adminTokenFile+", metrics_token_file: "+metricsTokenFile+"}\n")
 		var allowed atomic.Bool
 		check := func(config.Config, config.Sources) error {
 			if allowed.Load() {
@@ -31,44 +32,44 @@ func TestWhatIsMissingComesBack(t *testing.T) {
 			return config.Problems{{Key: "channels.email.from", Message: "no", DisablesComponent: true}}
 		}
 		files := config.Files{Path: path}
-		with, err := LoadStartup(files.Load, check)
-		do(t, err)
-		r := Open(Config{Files: files, StartupConfig: with.Config, FilesErr: with.FilesErr, DisabledComponents: with.DisabledComponents, Check: check,
-			HistoryFile: HistoryFile(dir), Cluster: alone{},
+		startup, err := LoadStartup(files.Load, check)
+		mustSucceed(t, err)
+		r := Open(Config{Files: files, StartupConfig: startup.Config, FilesErr: startup.FilesErr, DisabledComponents: startup.DisabledComponents, Check: check,
+			HistoryFile: HistoryFile(dir), Cluster: emptyCluster{},
 			Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry()})
 		events := runWithEvents(t, r)
-		lacks := func(want ...string) {
+		checkDisabled := func(want ...string) {
 			t.Helper()
 			var keys []string
 			for _, p := range r.DisabledComponents() {
 				keys = append(keys, p.Key)
 			}
 			if !slices.Equal(keys, want) {
-				t.Fatalf("missing are %q, want %q", keys, want)
+				t.Fatalf("got disabled components %q, want %q", keys, want)
 			}
 		}
-		lacks("http.admin_token_file", "http.metrics_token_file", "channels.email.from")
-		events.apply(t, func() { put(t, admin, "secret") })
-		lacks("http.metrics_token_file", "channels.email.from")
+		checkDisabled("http.admin_token_file", "http.metrics_token_file", "channels.email.from")
+		events.applyChange(t, func() { writeFile(t, adminTokenFile, "secret") })
+		checkDisabled("http.metrics_token_file", "channels.email.from")
 		if token := r.Current().HTTP.AdminToken.Reveal(); token != "secret" {
-			t.Errorf("the token is %q", token)
+			t.Errorf("got token %q, want the file's contents", token)
 		}
 		allowed.Store(true)
 		time.Sleep(debounceDelay + pollInterval)
 		synctest.Wait()
-		lacks("http.metrics_token_file")
+		checkDisabled("http.metrics_token_file")
 
-		do(t, os.Remove(admin))
+		mustSucceed(t, os.Remove(adminTokenFile))
 		result, err := r.Reload(t.Context(), SourceAdmin, "anna")
-		do(t, err)
+		mustSucceed(t, err)
 		if token := r.Current().HTTP.AdminToken.Reveal(); len(result.Rejected) != 1 || token != "secret" {
-			t.Errorf("without the file the token is %q, and the answer %+v", token, result)
+			t.Errorf("with the token file removed, got token %q and result %+v, want the old token and one rejection", token, result)
 		}
-		lacks("http.metrics_token_file")
-		events.apply(t, func() {
-			put(t, admin, "another")
-			put(t, read, "too")
+		checkDisabled("http.metrics_token_file")
+		events.applyChange(t, func() {
+			writeFile(t, adminTokenFile, "another")
+			writeFile(t, metricsTokenFile, "too")
 		})
-		lacks()
+		checkDisabled()
 	})
 }

@@ -11,7 +11,7 @@ func (r *Reloader) baseStatus(s *state) config.Status {
 
 const maxStatusVersions = 10
 
-// Status returns the configuration's part of the node's status.
+// Status returns the configuration section of the node's status, with the most recent versions.
 func (r *Reloader) Status() config.Status {
 	s := r.state.Load()
 	status := r.baseStatus(s)
@@ -22,7 +22,7 @@ func (r *Reloader) Status() config.Status {
 	return status
 }
 
-// detailedStatus returns the answer to GET /config.
+// detailedStatus returns the response body for GET /config.
 func (r *Reloader) detailedStatus() config.Status {
 	s := r.state.Load()
 	status, effective := r.baseStatus(s), r.effectiveConfig(s.running)

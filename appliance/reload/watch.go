@@ -17,32 +17,34 @@ import (
 )
 
 const (
-	// debounceDelay is how long the files must stay the same before they are read. So several writes
-	// count as one change, and no half-written file is read.
+	// debounceDelay is how long the files must stay unchanged before they are read, so that several
+	// writes count as one change and a half-written file is not read.
 	debounceDelay = 300 * time.Millisecond
-	// pollInterval is the time between two looks at the files while there are no events.
+	// pollInterval is how often the files are polled while there are no fsnotify events.
 	pollInterval = 5 * time.Second
 )
 
-// Run applies changes of the files until ctx ends.
+// Run watches the configuration files and applies changes until ctx is canceled.
 //
-// Only a look at the files tells whether they have changed. An event wakes it for the next look at
-// once. File systems such as NFS send no events, so it also looks every few seconds. If such a look
-// finds a change, the log and a metric say so.
+// Changes are detected by comparing file metadata; an fsnotify event only triggers that comparison
+// immediately. File systems such as NFS send no events, so Run also polls every pollInterval. A
+// change found by polling is reported as an anomaly in a log message and a metric.
 func (r *Reloader) Run(ctx context.Context) error {
-	var applied fingerprints // none yet: the files may have changed since the start has read them
+	// Initially empty, because the files may have changed since they were read at startup.
+	var applied fingerprints
 	for r.cfg.Files.Path != "" && ctx.Err() == nil {
 		applied = r.reloadOrWait(ctx, applied)
 	}
 	return nil
 }
 
-// reloadOrWait applies the files if they are no longer those that were applied last. Otherwise it waits
-// until they may have changed. It returns the versions that are applied now.
+// reloadOrWait reloads the files if their fingerprints differ from applied. Otherwise it waits
+// until the files may have changed. It returns the fingerprints of the files that were last
+// reloaded.
 func (r *Reloader) reloadOrWait(ctx context.Context, applied fingerprints) fingerprints {
-	// This comes before the look, so that no change is missed between the two. The watcher is a new
-	// one each time, because the configuration may name other files now, and a directory may be
-	// another one.
+	// Start watching before checking the files, so that no change is missed in between. The watcher
+	// is recreated every time, because the configuration may now refer to different files, and a
+	// directory may have been replaced.
 	watched := r.state.Load()
 	w := r.newWatcher(append(r.inputPaths(), r.cfg.Files.DropInDir()))
 	defer w.close()
@@ -55,13 +57,13 @@ func (r *Reloader) reloadOrWait(ctx context.Context, applied fingerprints) finge
 		return applied
 	}
 	if _, err := r.Reload(ctx, SourceFile, r.describeLastModifiedFile()); err != nil {
-		r.cfg.Logger.Error("configuration: the changed file could not be taken up", "err", err)
+		r.cfg.Logger.Error("configuration: failed to reload the changed file", "err", err)
 	}
 	return current
 }
 
-// waitUntilStable returns the versions of the files once they have stayed the same for debounceDelay and no
-// command is changing them, or when ctx ends.
+// waitUntilStable returns the files' fingerprints once they have been unchanged for debounceDelay
+// and no command holds the lock on the files, or when ctx is canceled.
 func (r *Reloader) waitUntilStable(ctx context.Context) fingerprints {
 	for current := r.statFiles(); ; {
 		previous := current
@@ -76,8 +78,8 @@ func (r *Reloader) waitUntilStable(ctx context.Context) fingerprints {
 
 var errNoEvents = errors.New("the file system sends no events")
 
-// waitForChange returns after an event, when a look finds that the files have changed, or when ctx ends.
-// watched is the state whose files w watches.
+// waitForChange returns after an fsnotify event, when polling finds that the files have changed, or
+// when ctx is canceled. watched is the state from which w's list of files was taken.
 func (r *Reloader) waitForChange(ctx context.Context, w *watcher, watched *state, applied fingerprints) {
 	for !w.wait(ctx, pollInterval) {
 		changed := applied.changedFiles(r.statFiles())
@@ -86,31 +88,32 @@ func (r *Reloader) waitForChange(ctx context.Context, w *watcher, watched *state
 			continue
 		}
 		if r.state.Load() != watched {
-			return // a command has been carried out, after which other files may count
+			// A reload has run in the meantime, so the list of files to watch may be outdated.
+			return
 		}
-		if !w.wait(ctx, debounceDelay) { // otherwise the event was on its way
-			r.missedEvents.Report("a file has changed without an event",
+		if !w.wait(ctx, debounceDelay) { // the event may still be on its way
+			r.missedEvents.Report("a configuration file changed without a file system event",
 				"files", changed, "poll_interval", pollInterval, "err", cmp.Or(w.err, errNoEvents))
 		}
 		return
 	}
 }
 
-// retryDisabledComponents takes up what was missing, if it is there now. Its cause may be gone without a
-// change of these files: somebody may have changed who may read one.
+// retryDisabledComponents reloads the configuration if any component is disabled. The cause may
+// have been fixed without changing a fingerprint, for example by correcting a file's permissions.
 func (r *Reloader) retryDisabledComponents(ctx context.Context) {
 	if len(r.state.Load().disabledComponents) == 0 {
 		return
 	}
 	if _, err := r.Reload(ctx, SourceFile, r.describeLastModifiedFile()); err != nil {
-		r.cfg.Logger.Error("configuration: what was missing could not be taken up", "err", err)
+		r.cfg.Logger.Error("configuration: failed to enable disabled components", "err", err)
 	}
 }
 
 func (r *Reloader) inputPaths() []string { return r.cfg.Files.InputPaths(r.state.Load().fileConfig) }
 
-// fingerprints has a text for each file that exists. The text changes whenever the file is written or
-// replaced.
+// fingerprints maps the path of each existing file to a string that changes whenever the file is
+// written or replaced.
 type fingerprints map[string]string
 
 func (r *Reloader) statFiles() fingerprints {
@@ -123,8 +126,8 @@ func (r *Reloader) statFiles() fingerprints {
 	return current
 }
 
-// changedFiles returns the names of the files that were written, replaced, created or removed between
-// v and now.
+// changedFiles returns the paths of the files that were written, replaced, created or removed
+// between f and current.
 func (f fingerprints) changedFiles(current fingerprints) (names []string) {
 	all := maps.Clone(current)
 	maps.Copy(all, f)
@@ -137,8 +140,9 @@ func (f fingerprints) changedFiles(current fingerprints) (names []string) {
 	return names
 }
 
-// describeLastModifiedFile returns the name and the owner of the file that changed last. Who has changed it is
-// known only if a command has done that, such as config edit.
+// describeLastModifiedFile returns the name and owner of the most recently modified file, for use
+// as the actor of a change. The real actor is known only if a command such as `config edit` made
+// the change.
 func (r *Reloader) describeLastModifiedFile() string {
 	var newest os.FileInfo
 	for _, name := range r.inputPaths() {

@@ -16,21 +16,21 @@ import (
 	"forebay/sink/retry"
 )
 
-// watcher tells that something has happened to files. It does not tell what: whoever is woken looks
-// at the files.
+// watcher signals that a watched file may have changed. It does not say which file or how: the
+// caller must check the files.
 type watcher struct {
-	notify    chan struct{} // has a value if there was an event since the last wait
-	err       error         // why some events may be missing, if that is known
+	notify    chan struct{} // holds a value if there was an event since the last call to wait
+	err       error         // why events may be missed, if known
 	fsWatcher *fsnotify.Watcher
 	readers   sync.WaitGroup
 }
 
-// newWatcher watches some paths, which need not exist. The caller must call close.
+// newWatcher watches paths, which need not exist. The caller must call close.
 //
-// It watches each file and everything on the way to it, because each part of that may be replaced:
-// editors write another file of the same name, and Kubernetes moves a link to a directory. The file
-// itself is watched for the sake of containers: if it is mounted there alone, its directory has no
-// events when it is written.
+// It watches each file and every directory and symlink on the path to it, because any of them may
+// be replaced: editors write a new file with the same name, and Kubernetes swaps a symlink to a
+// directory. The file itself is watched for containers: if a single file is bind-mounted, writing
+// to it produces no event on its directory.
 func newWatcher(paths []string) *watcher {
 	w := &watcher{notify: make(chan struct{}, 1)}
 	if w.fsWatcher, w.err = fsnotify.NewWatcher(); w.err != nil {
@@ -43,13 +43,14 @@ func newWatcher(paths []string) *watcher {
 	for path := range watched {
 		names[filepath.Base(path)] = true
 	}
-	// Both channels are read before anything is added: fsnotify holds the lock that Add needs until
-	// its error is read.
+	// Start reading both channels before calling Add: until its error is received, fsnotify holds a
+	// lock that Add needs.
 	w.readers.Go(func() {
 		for event := range w.fsWatcher.Events {
-			// Other files of these directories may change all the time. Only the last part of the
-			// path is compared: if links lead to a directory, fsnotify knows it by one of its
-			// paths. A new drop-in is in no list yet.
+			// Ignore unrelated files in the watched directories, which may change constantly. Only
+			// the base name is compared, because fsnotify reports a directory that is reachable
+			// through symlinks under just one of its paths. Any .yaml file counts, because a new
+			// drop-in is not in names yet.
 			name := filepath.Base(event.Name)
 			if names[name] || strings.HasSuffix(name, ".yaml") {
 				retry.Signal(w.notify)
@@ -63,7 +64,7 @@ func newWatcher(paths []string) *watcher {
 	})
 	for path := range watched {
 		err := w.fsWatcher.Add(path)
-		// What is created later has an event in its directory.
+		// A missing path is fine: creating it produces an event on its directory.
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			w.err = errors.Join(w.err, fmt.Errorf("watch %s: %w", path, err))
 		}
@@ -71,7 +72,8 @@ func newWatcher(paths []string) *watcher {
 	return w
 }
 
-// wait reports whether there was an event, or ctx has ended, before the time was over.
+// wait blocks until an event arrives, ctx is canceled or maxWait elapses. It returns false only if
+// maxWait elapsed.
 func (w *watcher) wait(ctx context.Context, maxWait time.Duration) bool {
 	timeout := time.NewTimer(maxWait)
 	defer timeout.Stop()
@@ -87,28 +89,29 @@ func (w *watcher) wait(ctx context.Context, maxWait time.Duration) bool {
 
 func (w *watcher) close() {
 	if w.fsWatcher != nil {
-		_ = w.fsWatcher.Close() // nobody needs it any more
+		_ = w.fsWatcher.Close() // the watcher is being discarded
 	}
 	w.readers.Wait()
 }
 
-// pathSet has the paths that lead to a file: its own, those of its directories, and the same for the
-// targets of links.
+// pathSet holds the paths that lead to a file: the file's own path, its ancestor directories, and,
+// recursively, the same for the targets of symlinks.
 type pathSet map[string]bool
 
 func (s pathSet) addWithAncestors(path string) {
 	if s[path] {
-		return // this also ends a circle of links
+		return // this also terminates symlink cycles
 	}
 	s[path] = true
 	directory := filepath.Dir(path)
 	s.addWithAncestors(directory)
 	target, err := os.Readlink(path)
 	if err != nil {
-		return // it is no link
+		return // not a symlink
 	}
 	if !filepath.IsAbs(target) {
-		directory, _ = filepath.EvalSymlinks(directory) // a link in it was just read
+		// Cannot fail: a symlink in this directory was just read.
+		directory, _ = filepath.EvalSymlinks(directory)
 		target = filepath.Join(directory, target)
 	}
 	s.addWithAncestors(target)
