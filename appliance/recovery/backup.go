@@ -16,72 +16,76 @@ import (
 	"forebay/wal/disk"
 )
 
-// A backup is a zip file with a member for each part of the data directory, in this order:
-// partRaft, partWAL, partStore. A database is not in it, as that has backups of its own.
-
-// Backup writes a backup while the appliance runs. The log is backed up before the store: a message
-// that moves from one to the other meanwhile is then in both, which is harmless, and never in
-// neither.
+// Backup writes a backup of the running node to w. A backup is a zip file with one member for each
+// component of the data directory, in this order: "raft", "wal" and, with the embedded store,
+// "store". PostgreSQL is not included; it has its own backup tools.
+//
+// The WAL is backed up before the store, so a message that is drained during the backup may end up
+// in both, which is harmless, but never in neither.
 func (d *DataDir) Backup(ctx context.Context, w io.Writer, store sink.Store) error {
 	z := zip.NewWriter(w)
 	writers := map[string]func(io.Writer) error{
-		partRaft:  d.cluster.WriteBackup,
-		partWAL:   func(w io.Writer) error { return d.wal.Backup(ctx, w) },
-		partStore: func(w io.Writer) error { return store.(*embedded.Store).Backup(ctx, w) },
+		componentRaft:  d.cluster.WriteBackup,
+		componentWAL:   func(w io.Writer) error { return d.wal.Backup(ctx, w) },
+		componentStore: func(w io.Writer) error { return store.(*embedded.Store).Backup(ctx, w) },
 	}
-	for _, part := range activeParts(d.cfg) {
-		// Stored, not deflated: somebody waits for the backup.
-		member, err := z.CreateHeader(&zip.FileHeader{Name: part, Method: zip.Store})
+	for _, component := range activeComponents(d.cfg) {
+		// Members are not compressed, because an operator is waiting for the backup.
+		member, err := z.CreateHeader(&zip.FileHeader{Name: component, Method: zip.Store})
 		if err == nil {
-			err = writers[part](member)
+			err = writers[component](member)
 		}
 		if err != nil {
-			return fmt.Errorf("back up %s: %w", part, err)
+			return fmt.Errorf("back up %s: %w", component, err)
 		}
 	}
 	err := z.Close()
-	if err == nil { // a backup that can't be added to the list is still good
+	if err == nil { // the backup is valid even if recording its time fails
 		times := append(d.BackupTimes(), time.Now().UTC())
 		_ = disk.WriteChecksummedJSON(filepath.Join(d.cfg.DataDir, "BACKUPS"), times[max(0, len(times)-1000):])
 	}
 	return err
 }
 
+// BackupTimes returns the times of the last 1000 backups, oldest first. It returns nil if the list
+// cannot be read.
 func (d *DataDir) BackupTimes() (times []time.Time) {
 	_ = disk.ReadChecksummedJSON(filepath.Join(d.cfg.DataDir, "BACKUPS"), &times)
 	return times
 }
 
-// backupFile is an open backup whose checksums were verified.
+// backupFile is an open backup whose checksums have been verified.
 type backupFile struct {
 	*zip.ReadCloser
 	members         map[string]*zip.File
-	previousRaftDir string // where the replaced replicated state was moved to
+	previousRaftDir string // where the Raft state that is being replaced was moved
 }
 
-// openBackup verifies all checksums of a backup, and that the backup is of this node.
+// openBackup opens a backup, verifies all its checksums, and checks that it was made by the given
+// node.
 func openBackup(file string, node uint16) (*backupFile, error) {
 	z, err := zip.OpenReader(file)
 	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, fs.ErrPermission) {
-		return nil, fmt.Errorf("read the backup: %w", err)
+		return nil, fmt.Errorf("read backup: %w", err)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("%s is not a backup, or is cut short: %w", file, err)
+		return nil, fmt.Errorf("%s is not a backup or is truncated: %w", file, err)
 	}
 	b := &backupFile{ReadCloser: z, members: map[string]*zip.File{}}
 	for _, f := range z.File {
 		b.members[f.Name] = f
-		err = errors.Join(err, b.readPart(f.Name, func(r io.Reader) error { _, err := io.Copy(io.Discard, r); return err }))
+		err = errors.Join(err, b.readComponent(f.Name, func(r io.Reader) error { _, err := io.Copy(io.Discard, r); return err }))
 	}
-	if err == nil && (b.members[partRaft] == nil || b.members[partWAL] == nil) {
-		err = fmt.Errorf("%s is not a backup of an appliance", file)
+	if err == nil && (b.members[componentRaft] == nil || b.members[componentWAL] == nil) {
+		err = fmt.Errorf("%s is not a Forebay backup", file)
 	}
 	if err == nil {
-		err = b.readPart(partWAL, func(walBackup io.Reader) error {
+		err = b.readComponent(componentWAL, func(walBackup io.Reader) error {
 			backupNode, err := wal.ReadBackupNode(walBackup)
 			if err == nil && backupNode != node {
-				err = fmt.Errorf("it is of node %d, and the configuration says node %d; "+
-					"write node: %[1]d, on whichever machine, and see that no other appliance has that number", backupNode, node)
+				err = fmt.Errorf("the backup is from node %d, but the configuration says node "+
+					"%d; to restore it on this machine, set node: %[1]d and make sure that no "+
+					"other node uses that ID", backupNode, node)
 			}
 			return err
 		})
@@ -92,13 +96,13 @@ func openBackup(file string, node uint16) (*backupFile, error) {
 	return b, nil
 }
 
-func (b *backupFile) readPart(part string, consume func(io.Reader) error) error {
-	r, err := b.members[part].Open()
+func (b *backupFile) readComponent(component string, consume func(io.Reader) error) error {
+	r, err := b.members[component].Open()
 	if err == nil {
 		err = errors.Join(consume(r), r.Close())
 	}
 	if err != nil {
-		return fmt.Errorf("read %s from the backup: %w", part, err)
+		return fmt.Errorf("read %s from backup: %w", component, err)
 	}
 	return nil
 }

@@ -8,9 +8,9 @@ import (
 	"forebay/raftstate"
 )
 
-// RecoverCluster makes this node a group of its own, after the other nodes are lost for good: see
-// raftstate.Recover. Its appliance must be stopped. The next start takes the accounts that are
-// there, even if they had once come further.
+// RecoverCluster turns this node into a single-voter cluster after the other nodes have been
+// permanently lost; see raftstate.Recover. The node must be stopped. The next start accepts the
+// Raft state on disk, even if it is behind the position recorded in the inventory.
 func RecoverCluster(ctx context.Context, c config.Config) (lostNodes []uint16, err error) {
 	i, err := openInventory(c)
 	if err != nil {
@@ -18,28 +18,29 @@ func RecoverCluster(ctx context.Context, c config.Config) (lostNodes []uint16, e
 	}
 	defer i.Close()
 	raftConfig := c.RaftConfig()
-	raftConfig.Fatal = func(error) {} // nothing runs that could
+	raftConfig.Fatal = func(error) {} // no background task that could fail is running
 	if lostNodes, err = raftstate.Recover(ctx, raftConfig); err == nil {
-		err = i.allowNextStart(ctx, partRaft)
+		err = i.allowNextStart(ctx, componentRaft)
 	}
 	return lostNodes, err
 }
 
-// checkAccountsExistElsewhere returns an error if the accounts of this node would be lost, should it begin anew
-// without them. from says where it gets them instead.
+// checkAccountsExistElsewhere returns an error if discarding this node's Raft state would lose
+// accounts. source tells the operator where the node will get the accounts from; it is empty if
+// there are no accounts to lose.
 func (i *inventory) checkAccountsExistElsewhere(ctx context.Context) (source string, err error) {
 	node, err := raftstate.FindStateSource(ctx, i.cfg.RaftConfig())
 	switch {
 	case err != nil:
-		return "", fmt.Errorf("refused, as accounts would be lost: %w. Nothing was changed. "+
-			"To give them up all the same, add --yes-lose-accounts", err)
+		return "", fmt.Errorf("accounts would be lost: %w. Nothing was changed. To discard them "+
+			"anyway, add --yes-lose-accounts", err)
 	case node != 0:
-		source = fmt.Sprintf("those that node %d has", node)
+		source = fmt.Sprintf("from node %d", node)
 	}
 	return source, nil
 }
 
-// hasPeers reports whether other nodes have the accounts, too.
+// hasPeers reports whether c lists other nodes, which also hold the accounts.
 func hasPeers(c config.Config) bool {
 	for node := range c.Cluster.Peers {
 		if node != c.NodeID {

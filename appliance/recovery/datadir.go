@@ -15,74 +15,80 @@ import (
 	"forebay/wal/message"
 )
 
-// DataDir refuses a start if something is missing that the last start has left in the data directory.
+// DataDir is a locked data directory. It stops the node from starting if data that was present at
+// the last start is missing or stale.
 type DataDir struct {
 	*inventory
 	logger *slog.Logger
 
-	// From Compare on:
-	wal                *wal.Log
-	cluster            *raftstate.Node
-	formerStoreLastSeq uint64 // last number in the embedded store, if a database has replaced it
+	// Set by CheckNotStale:
+	wal     *wal.Log
+	cluster *raftstate.Node
+	// Last sequence number in the embedded store, if PostgreSQL has replaced that store.
+	formerStoreLastSeq uint64
 }
 
-// Open locks the data directory, and returns an error if a part of it is missing. It must be called
-// before the parts are opened, as each begins anew in an empty directory. Close must be called,
-// also after an error.
+// Open locks the data directory and returns an error if one of its components is missing. It must
+// be called before the components are opened, because each would silently initialize an empty
+// directory. If the returned DataDir is not nil, the caller must close it, even after an error.
 func Open(c config.Config, logger *slog.Logger) (*DataDir, error) {
 	i, err := openInventory(c)
 	if err != nil {
 		return nil, err
 	}
-	if err = i.checkPartsPresent(); err == nil && !i.isComplete() {
-		err = i.saveWatermarks(nil) // before the first part is made
+	if err = i.checkComponentsPresent(); err == nil && !i.isComplete() {
+		err = i.saveWatermarks(nil) // write the inventory before the first component is created
 	}
 	return &DataDir{inventory: i, logger: logger}, err
 }
 
-// CheckNotStale returns an error if a part is behind where it was before: it may be an older copy, or its
-// newest file is gone. The log knows how far the embedded store had come. The store must not be
-// open yet.
+// CheckNotStale returns an error if a component is behind its recorded position, which means that
+// it is an older copy or has lost its newest file. The embedded store's position is recorded in the
+// WAL, the other positions in the inventory. The store must not be open yet.
 func (d *DataDir) CheckNotStale(log *wal.Log, cluster *raftstate.Node) (err error) {
 	d.wal, d.cluster = log, cluster
 	if d.formerStoreLastSeq, err = checkFormerStore(d.cfg); err != nil {
 		return err
 	}
-	if recorded := d.parts[partWAL]; recorded.Any { // also on a first start, which so leaves a log that is not empty
+	// Also runs on the first start, so that the WAL is never empty afterward.
+	if recorded := d.watermarks[componentWAL]; recorded.Any {
 		if err := log.AdvanceTo(context.Background(), recorded.SeqPosition); err != nil {
 			return err
 		}
 	}
-	if recorded := d.parts[partWAL]; !recorded.Any && log.LastIssued().Seq < recorded.Seq {
-		return partError(d.cfg, partWAL, true, staleCopyReason)
+	if recorded := d.watermarks[componentWAL]; !recorded.Any && log.LastIssued().Seq < recorded.Seq {
+		return componentError(d.cfg, componentWAL, true, staleCopyReason)
 	}
-	if recorded := d.parts[partRaft]; !recorded.Any && cluster.LastIndexAtOpen() < recorded.Seq {
-		return partError(d.cfg, partRaft, true, staleCopyReason)
+	if recorded := d.watermarks[componentRaft]; !recorded.Any && cluster.LastIndexAtOpen() < recorded.Seq {
+		return componentError(d.cfg, componentRaft, true, staleCopyReason)
 	}
 	if !d.cfg.UsesEmbeddedStore() {
 		return nil
 	}
-	checkpoint, err := embedded.ReadCheckpoint(partDir(d.cfg, partStore))
+	checkpoint, err := embedded.ReadCheckpoint(componentDir(d.cfg, componentStore))
 	if err != nil {
 		return err
 	}
 	if checkpoint.Position < log.StorePosition() {
-		if !d.parts[partStore].Any {
-			return partError(d.cfg, partStore, true,
-				"lacks its newest changes: a file of it is missing or was cut short, or it is an older copy")
+		if !d.watermarks[componentStore].Any {
+			return componentError(d.cfg, componentStore, true,
+				"is missing its most recent changes: one of its files is missing or truncated, "+
+					"or it is an older copy")
 		}
 		log.SetStorePosition(checkpoint.Position)
-		if err := log.SelfCheck(context.Background()); err != nil { // commits the position, before Opened notes the store
+		// Commits the position before MarkOpened records the store.
+		if err := log.SelfCheck(context.Background()); err != nil {
 			return err
 		}
 	}
 	return d.advanceSequencePast(context.Background(), lastIssuedInCheckpoint(checkpoint, d.cfg.NodeID))
 }
 
-// MarkOpened writes down that all parts are there, and how far they have come.
+// MarkOpened records in the inventory that all components exist, and their current positions.
 func (d *DataDir) MarkOpened() error {
 	err := d.savePositions()
-	if err != nil && d.isComplete() { // on a full disk, for example
+	// For example, the disk is full; the old inventory is still valid.
+	if err != nil && d.isComplete() {
 		d.warnInventoryNotSaved(err)
 		return nil
 	}
@@ -90,18 +96,20 @@ func (d *DataDir) MarkOpened() error {
 }
 
 func (d *DataDir) savePositions() error {
-	marks := map[string]watermark{
-		partRaft:       {SeqPosition: message.SeqPosition{Seq: d.cluster.Status().AppliedIndex}},
-		partWAL:        {SeqPosition: d.wal.LastIssued()},
+	watermarks := map[string]watermark{
+		componentRaft:  {SeqPosition: message.SeqPosition{Seq: d.cluster.Status().AppliedIndex}},
+		componentWAL:   {SeqPosition: d.wal.LastIssued()},
 		databaseMarker: {Any: !d.cfg.UsesEmbeddedStore()},
 	}
 	if d.cfg.UsesEmbeddedStore() {
-		marks[partStore] = watermark{Any: !hasData(d.cfg, partStore)} // on a full disk it may not have been made yet
+		// On a full disk the store may not have been created yet.
+		watermarks[componentStore] = watermark{Any: !hasData(d.cfg, componentStore)}
 	}
-	return d.saveWatermarks(marks)
+	return d.saveWatermarks(watermarks)
 }
 
-// RecordPositions writes down how far the parts have come, so that the next start refuses an older copy.
+// RecordPositions records the components' current positions in the inventory, so that the next
+// start rejects an older copy. Errors are logged.
 func (d *DataDir) RecordPositions() {
 	if err := d.savePositions(); err != nil {
 		d.warnInventoryNotSaved(err)
@@ -109,16 +117,17 @@ func (d *DataDir) RecordPositions() {
 }
 
 func (d *DataDir) warnInventoryNotSaved(err error) {
-	d.logger.Warn("The inventory of the data directory could not be written. "+
-		"An older copy of a part may go unnoticed at the next start.", "err", err)
+	d.logger.Warn("cannot write the data directory's inventory; the next start may not detect a "+
+		"stale component", "err", err)
 }
 
-const backlogQueryTimeout = 10 * time.Second // for the embedded store to say what it still has to send
+const backlogQueryTimeout = 10 * time.Second // for counting the embedded store's unsent messages
 
-// checkFormerStore returns an error if a database is configured and the embedded store still has
-// messages to send: nobody would send them. Otherwise it returns the last number in that store.
+// checkFormerStore handles a switch from the embedded store to PostgreSQL. It returns an error if
+// the embedded store still has unsent messages, because they would never be delivered. Otherwise it
+// returns the last sequence number in the embedded store, or 0 if there was no switch.
 func checkFormerStore(c config.Config) (lastSeq uint64, err error) {
-	dir := partDir(c, partStore)
+	dir := componentDir(c, componentStore)
 	if c.UsesEmbeddedStore() || !badgerfile.HasDataFiles(dir) {
 		return 0, nil
 	}
@@ -128,14 +137,14 @@ func checkFormerStore(c config.Config) (lastSeq uint64, err error) {
 		store, err = openEmbeddedStore(c)
 	}
 	if err != nil {
-		return 0, fmt.Errorf("look for messages that the embedded store still has to send: %w. "+
-			"To give them up, move %s away", err, dir)
+		return 0, fmt.Errorf("check embedded store for unsent messages: %w. To discard them, "+
+			"move %s elsewhere", err, dir)
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), backlogQueryTimeout)
 	defer cancel()
 	counts, err := store.Backlog(ctx)
 	if err = errors.Join(err, store.Close()); err != nil {
-		return 0, fmt.Errorf("look for messages that the embedded store still has to send: %w", err)
+		return 0, fmt.Errorf("check embedded store for unsent messages: %w", err)
 	}
 	pending := 0
 	for _, n := range counts {
@@ -144,11 +153,11 @@ func checkFormerStore(c config.Config) (lastSeq uint64, err error) {
 	if pending == 0 {
 		return lastIssuedInCheckpoint(checkpoint, c.NodeID).Seq, nil
 	}
-	return 0, fmt.Errorf("%d messages in the embedded store have to be sent, and with a database nobody would: "+
-		"start without database.url until `forebay status` shows nothing queued or due later, "+
-		"or move %s away, which gives them up", pending, dir)
+	return 0, fmt.Errorf("the embedded store has %d unsent messages, which would never be "+
+		"delivered with a database configured: start without database.url until `forebay status` "+
+		"shows nothing queued or due later, or move %s elsewhere to discard them", pending, dir)
 }
 
 func openEmbeddedStore(cfg config.Config) (*embedded.Store, error) {
-	return embedded.Open(embedded.Config{Dir: partDir(cfg, partStore)})
+	return embedded.Open(embedded.Config{Dir: componentDir(cfg, componentStore)})
 }

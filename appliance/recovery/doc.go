@@ -1,8 +1,13 @@
-// Package recovery keeps the parts of a data directory together: the log, the replicated state and
-// the embedded store. It backs them up, restores and replaces them, and refuses a start that finds
-// less than the last one left.
+// Package recovery keeps the components of a data directory consistent with each other: the WAL,
+// the Raft state and the embedded store. It backs them up and restores them, stops a node from
+// starting if a component is missing or stale, and verifies that no accepted message is lost.
 //
-//	what a start checks, and notes for the next    guard.go, inventory.go
-//	backup, and restore of all parts or one        backup.go
-//	whether a message is missing                   audit.go
+//	datadir.go, inventory.go  startup checks, and the state recorded for the next start
+//	errors.go                 startup errors that tell the operator how to recover
+//	sequence.go               keeping sequence numbers unique after a restore
+//	backup.go, restore.go     backup, and restore of all components or a single one
+//	cluster.go                recovery from a permanent loss of quorum
+//	verify.go, writtenoff.go  verification that no message is missing
+//	retained.go               deleting WAL blocks that were retained after the drain
+//	operations.go             admin operations
 package recovery

@@ -11,66 +11,75 @@ import (
 	"forebay/raftstate/storage"
 )
 
-const staleCopyReason = "is an older copy, or another node's: it had come further by the last start"
+const staleCopyReason = "is an older copy or belongs to another node: it is behind the position " +
+	"recorded at the last start"
 
-// databaseUnconfiguredError is the error if the configuration no longer names the database: nobody would send
-// the messages in it.
+// databaseUnconfiguredError returns the startup error for a configuration that no longer names a
+// database, whose messages would never be delivered.
 func (i *inventory) databaseUnconfiguredError() error {
 	flag := "--empty"
-	if hasData(i.cfg, partStore) { // the store in use before the database
+	if hasData(i.cfg, componentStore) { // the embedded store that was used before the database
 		flag = "--as-is"
 	}
-	return fmt.Errorf("messages were stored in a database at the last start, and none is configured now. Nothing was changed. "+
-		"Set database.url or database.url_file again (of the files in conf.d, those count that end in .yaml). "+
-		"To go on without what the database has: `forebay restore --component store %s`", flag)
+	return fmt.Errorf("messages were stored in a database at the last start, but no database is "+
+		"configured now. Nothing was changed. Set database.url or database.url_file again (files "+
+		"in conf.d are read only if their names end in .yaml). To continue without the messages "+
+		"in the database: `forebay restore --component store %s`", flag)
 }
 
-// partError says what is wrong with a part, and what to do: first what loses least. old means that it
-// can be used, but is an older copy or another node's.
-func partError(c config.Config, part string, stale bool, reason string) error {
+// componentError returns a startup error that says what is wrong with a component and lists the
+// remedies, least destructive first. stale means that the component is usable, but is an older copy
+// or belongs to another node.
+func componentError(c config.Config, component string, stale bool, reason string) error {
 	asIsAdvice := ""
-	if stale && !(part == partRaft && hasPeers(c)) { // a node of a cluster would have forgotten how it voted
-		asIsAdvice = fmt.Sprintf("To go on with what is there: `forebay restore --component %s --as-is`. ", part)
+	// A cluster member must not use stale Raft state: it could have forgotten a vote.
+	if stale && !(component == componentRaft && hasPeers(c)) {
+		asIsAdvice = fmt.Sprintf("To continue with the existing data: `forebay restore "+
+			"--component %s --as-is`. ", component)
 	}
 	return fmt.Errorf("%s %s. Nothing was changed. If it was moved, put it back. %s%s",
-		partDir(c, part), reason, asIsAdvice, replacementAdvice(c, part))
+		componentDir(c, component), reason, asIsAdvice, replacementAdvice(c, component))
 }
 
-// replacementAdvice says how to replace a part that can't be used.
-func replacementAdvice(c config.Config, part string) string {
-	if part == partRaft && hasPeers(c) {
-		return "To have this node get the accounts from the others: `forebay restore --component raft --empty`, which asks them first"
+// replacementAdvice tells the operator how to replace an unusable component.
+func replacementAdvice(c config.Config, component string) string {
+	if component == componentRaft && hasPeers(c) {
+		return "To fetch the accounts from the other nodes: `forebay restore --component raft " +
+			"--empty`, which first checks that they have them"
 	}
 	flags := "--empty"
-	if part == partRaft {
+	if component == componentRaft {
 		flags += " --yes-lose-accounts"
 	}
-	return fmt.Sprintf("To restore it from a backup: `forebay restore FILE --component %s`. "+
-		"To begin it anew: `forebay restore --component %[1]s %s`, which loses %s", part, flags, describeDataLoss(part))
+	return fmt.Sprintf("To restore it from a backup: `forebay restore FILE --component %s`. To "+
+		"reinitialize it: `forebay restore --component %[1]s %s`, which loses %s",
+		component, flags, describeDataLoss(component))
 }
 
-// describeDataLoss says what is lost if a part begins anew.
-func describeDataLoss(part string) string {
-	switch part {
-	case partRaft:
+// describeDataLoss describes the data that is lost if a component is reinitialized.
+func describeDataLoss(component string) string {
+	switch component {
+	case componentRaft:
 		return "all accounts and keys: every client gets 401 until it has a new key"
-	case partWAL:
-		return "every message that the store does not have yet"
+	case componentWAL:
+		return "every message that is not in the store yet"
 	}
-	return "all stored messages, and what became of them"
+	return "all stored messages and their delivery history"
 }
 
-// ExplainStartupError adds what to do to an error with which a start has failed: if the accounts are damaged,
-// or if the appliance may not read its own data, so that nobody begins anew.
+// ExplainStartupError adds recovery advice to a startup error in two cases: the Raft state is
+// corrupt, or the process has no permission to read its data. In the second case the advice keeps
+// the operator from reinitializing intact data. Other errors are returned unchanged.
 func ExplainStartupError(c config.Config, err error) error {
 	if errors.As(err, new(*storage.CorruptError)) {
-		return fmt.Errorf("%w. %s", err, replacementAdvice(c, partRaft))
+		return fmt.Errorf("%w. %s", err, replacementAdvice(c, componentRaft))
 	}
 	var pathErr *fs.PathError
 	if !errors.Is(err, fs.ErrPermission) || !errors.As(err, &pathErr) ||
 		!strings.HasPrefix(pathErr.Path, c.DataDir) && !strings.HasPrefix(pathErr.Path, c.WALDir()) {
 		return err
 	}
-	return fmt.Errorf("%w. The data are there, but this process may not read them. Nothing was changed. "+
-		"As root, give them to the user that it runs as: `chown -R %d:%d %s`", err, os.Geteuid(), os.Getegid(), c.DataDir)
+	return fmt.Errorf("%w. The data exists, but this process has no permission to read it. "+
+		"Nothing was changed. As root, make the service user the owner: `chown -R %d:%d %s`",
+		err, os.Geteuid(), os.Getegid(), c.DataDir)
 }

@@ -18,110 +18,115 @@ import (
 	"forebay/wal/message"
 )
 
-// The parts of a data directory. Operators and backups call them the same.
+// The components of a data directory. The same names are used by `forebay restore --component` and
+// for the members of a backup.
 const (
-	partRaft  = "raft"  // accounts, plans, keys (hashes)
-	partWAL   = "wal"   // the log
-	partStore = "store" // the embedded store, if that is in use
+	componentRaft  = "raft"  // accounts, plans and API key hashes
+	componentWAL   = "wal"   // the write-ahead log
+	componentStore = "store" // the embedded store, if used
 
-	databaseMarker = "database" // in the inventory, in place of partStore, if messages are stored in a database
+	// Inventory entry that records whether messages are stored in PostgreSQL.
+	databaseMarker = "database"
 )
 
-func activeParts(c config.Config) []string {
+func activeComponents(c config.Config) []string {
 	if c.UsesEmbeddedStore() {
-		return []string{partRaft, partWAL, partStore}
+		return []string{componentRaft, componentWAL, componentStore}
 	}
-	return []string{partRaft, partWAL}
+	return []string{componentRaft, componentWAL}
 }
 
-func partDir(c config.Config, part string) string {
-	switch part {
-	case partWAL:
+func componentDir(c config.Config, component string) string {
+	switch component {
+	case componentWAL:
 		return c.WALDir()
-	case partRaft:
+	case componentRaft:
 		return c.RaftConfig().Dir
 	}
-	return filepath.Join(c.DataDir, part)
+	return filepath.Join(c.DataDir, component)
 }
 
-func hasData(c config.Config, part string) bool {
-	dir := partDir(c, part)
-	switch part {
-	case partRaft:
+func hasData(c config.Config, component string) bool {
+	dir := componentDir(c, component)
+	switch component {
+	case componentRaft:
 		info, err := os.Stat(filepath.Join(dir, "raft.db"))
 		return err == nil && info.Size() > 0
-	case partWAL:
+	case componentWAL:
 		dir = filepath.Join(dir, "db")
 	}
 	return badgerfile.HasDataFiles(dir)
 }
 
-// An inventory remembers, in the file INVENTORY, which parts a data directory has. Each part begins
-// anew in an empty directory. So without an inventory nobody would notice that a part was lost with
-// all that was in it.
+// An inventory records, in the file INVENTORY, which components a data directory has. Each
+// component silently initializes an empty directory, so without the inventory the loss of a whole
+// component would go unnoticed.
 //
-// The file is written before the first part is made. So if there is data without it, the inventory
-// was lost: then all parts must be there, and it is written again. An inventory is not safe for
-// concurrent use.
+// The file is written before the first component is created. Data without an inventory therefore
+// means that the inventory was lost; in that case all components must be present, and the file is
+// rewritten. An inventory is not safe for concurrent use.
 type inventory struct {
-	cfg    config.Config
-	dirID  string               // see resolveDirID
-	parts  map[string]watermark // all that are used
-	unlock func()
+	cfg        config.Config
+	dirID      string               // see resolveDirID
+	watermarks map[string]watermark // includes every component in use
+	unlock     func()
 }
 
-// watermark is how far a part has come. It never goes back.
+// watermark is the recorded position of a component. A component's position never decreases.
 type watermark struct {
 	message.SeqPosition
-	Any bool // the next start accepts whatever is there, even nothing: an operator wants that, or the part is new
+	// The next start accepts any state, even none, because the component is new or an operator
+	// asked for that.
+	Any bool
 }
 
 type inventoryContents struct {
-	Node  uint16               `json:"node"`
-	DirID string               `json:"data_dir_id"`
-	Parts map[string]watermark `json:"parts"`
+	Node       uint16               `json:"node"`
+	DirID      string               `json:"data_dir_id"`
+	Watermarks map[string]watermark `json:"parts"`
 }
 
 const inventoryFile = "INVENTORY"
 
 func (i *inventory) path() string { return filepath.Join(i.cfg.DataDir, inventoryFile) }
 
-// openInventory locks the data directory, which must exist. The error is badgerfile.ErrInUse if
-// another process uses it.
+// openInventory locks the data directory, which must exist, and loads its inventory. The error
+// wraps badgerfile.ErrInUse if another process holds the lock.
 func openInventory(c config.Config) (*inventory, error) {
 	unlock, err := badgerfile.LockDir(c.DataDir)
 	if err != nil {
-		return nil, fmt.Errorf("the data directory %s: %w", c.DataDir, err)
+		return nil, fmt.Errorf("lock data directory %s: %w", c.DataDir, err)
 	}
-	i := &inventory{cfg: c, parts: map[string]watermark{}, unlock: unlock}
-	parts := activeParts(c)
+	i := &inventory{cfg: c, watermarks: map[string]watermark{}, unlock: unlock}
+	components := activeComponents(c)
 	var saved inventoryContents
 	err = disk.ReadChecksummedJSON(i.path(), &saved)
 	i.dirID = resolveDirID(c.DataDir, saved.DirID)
 	switch {
 	case err == nil && saved.Node == c.NodeID:
-		maps.Copy(i.parts, saved.Parts)
+		maps.Copy(i.watermarks, saved.Watermarks)
 	case err != nil && !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, disk.ErrCorrupt):
 		unlock()
 		return nil, err
-	case slices.ContainsFunc(parts, func(part string) bool { return hasData(c, part) }): // the inventory was lost
-		for _, part := range parts {
-			i.parts[part] = watermark{}
+	// The inventory was lost.
+	case slices.ContainsFunc(components, func(component string) bool { return hasData(c, component) }):
+		for _, component := range components {
+			i.watermarks[component] = watermark{}
 		}
 	}
-	for _, part := range parts {
-		if _, known := i.parts[part]; !known {
-			i.parts[part] = watermark{Any: true}
+	for _, component := range components {
+		if _, known := i.watermarks[component]; !known {
+			i.watermarks[component] = watermark{Any: true}
 		}
 	}
 	return i, nil
 }
 
-// resolveDirID returns the name of a data directory: the known one, unless the directory is a copy, which
-// has another inode.
+// resolveDirID returns the ID of a data directory. It keeps recordedID unless the directory is a
+// copy, which is detected by its different inode number and gets a new ID.
 func resolveDirID(dir, recordedID string) string {
 	var stat syscall.Stat_t
-	_ = syscall.Stat(dir, &stat) // can't fail: the directory is open
+	_ = syscall.Stat(dir, &stat) // cannot fail: the directory is open
 	inode := fmt.Sprintf("%d-", stat.Ino)
 	if strings.HasPrefix(recordedID, inode) {
 		return recordedID
@@ -129,45 +134,48 @@ func resolveDirID(dir, recordedID string) string {
 	return inode + rand.Text()
 }
 
+// DirID returns the ID of the data directory. A copy of the directory has a different ID.
 func (i *inventory) DirID() string { return i.dirID }
 
+// Close unlocks the data directory.
 func (i *inventory) Close() error {
 	i.unlock()
 	return nil
 }
 
-// checkPartsPresent returns an error if a part is missing that was there at the last start.
-func (i *inventory) checkPartsPresent() error {
-	for _, part := range activeParts(i.cfg) {
-		if part == partStore && i.parts[databaseMarker].Any { // the configuration may have been purged, but not the data
+// checkComponentsPresent returns an error if a component that existed at the last start is missing.
+func (i *inventory) checkComponentsPresent() error {
+	for _, component := range activeComponents(i.cfg) {
+		// The configuration may have been purged while the data was kept.
+		if component == componentStore && i.watermarks[databaseMarker].Any {
 			return i.databaseUnconfiguredError()
 		}
-		if i.parts[part].Any {
+		if i.watermarks[component].Any {
 			continue
 		}
-		if _, err := os.ReadDir(partDir(i.cfg, part)); errors.Is(err, fs.ErrNotExist) {
-			return partError(i.cfg, part, false, "is missing, and was there at the last start")
+		if _, err := os.ReadDir(componentDir(i.cfg, component)); errors.Is(err, fs.ErrNotExist) {
+			return componentError(i.cfg, component, false, "is missing, but existed at the last start")
 		} else if err != nil {
-			return err // the part may be there, and unreadable
+			return err // the component may exist but be unreadable
 		}
-		if !hasData(i.cfg, part) {
-			return partError(i.cfg, part, false, "is empty, and was not at the last start")
+		if !hasData(i.cfg, component) {
+			return componentError(i.cfg, component, false, "is empty, but had data at the last start")
 		}
 	}
 	return nil
 }
 
 func (i *inventory) isComplete() bool {
-	return !slices.ContainsFunc(activeParts(i.cfg), func(part string) bool { return i.parts[part].Any })
+	return !slices.ContainsFunc(activeComponents(i.cfg), func(component string) bool { return i.watermarks[component].Any })
 }
 
-// saveWatermarks writes down how far the given parts have come.
-func (i *inventory) saveWatermarks(marks map[string]watermark) error {
-	next := maps.Clone(i.parts)
-	maps.Copy(next, marks)
+// saveWatermarks updates the watermarks of the given components and writes the inventory file.
+func (i *inventory) saveWatermarks(watermarks map[string]watermark) error {
+	next := maps.Clone(i.watermarks)
+	maps.Copy(next, watermarks)
 	if err := disk.WriteChecksummedJSON(i.path(), inventoryContents{i.cfg.NodeID, i.dirID, next}); err != nil {
 		return err
 	}
-	i.parts = next
+	i.watermarks = next
 	return nil
 }

@@ -16,10 +16,10 @@ import (
 	"forebay/wal/message"
 )
 
-// Operations returns what operators can do about losses, before and after.
+// Operations returns the admin operations for backups and verification.
 func Operations(dataDir *DataDir, verifier *Verifier) []admin.Operation {
 	return []admin.Operation{{
-		Route: "GET /backup", Summary: "make a backup",
+		Route: "GET /backup", Summary: "create a backup",
 		MinRole: admin.RoleAdmin, Sensitive: true,
 		Command: "backup FILE",
 		Handle: func(req *admin.Request) (any, error) {
@@ -30,7 +30,7 @@ func Operations(dataDir *DataDir, verifier *Verifier) []admin.Operation {
 			return nil, err
 		},
 	}, {
-		Route: "GET /verify", Summary: "check that no message is missing",
+		Route: "GET /verify", Summary: "verify that no message is missing",
 		MinRole: admin.RoleViewer,
 		Command: "verify",
 		Handle: func(req *admin.Request) (any, error) {
@@ -38,15 +38,15 @@ func Operations(dataDir *DataDir, verifier *Verifier) []admin.Operation {
 		},
 		HandleOnNode: verifier.verifyLocally, LongRunning: true,
 	}, {
-		Route: "POST /verify/write-off", Summary: "write off the messages that are missing",
+		Route: "POST /verify/write-off", Summary: "write off missing messages",
 		MinRole: admin.RoleOperator,
 		Command: "verify --write-off",
 		Handle:  func(req *admin.Request) (any, error) { return verifier.WriteOff(req.Context()) },
 	}}
 }
 
-// parseQuery reads which node is to be audited, and since when. By default it is this one, with all of
-// its messages.
+// parseQuery returns the node to verify and the start of the time range. The defaults are this node
+// and all of its messages.
 func (v *Verifier) parseQuery(query url.Values) (node uint16, since time.Time, err error) {
 	if text := query.Get("since"); text != "" {
 		since, err = time.Parse(time.RFC3339, text)
@@ -56,7 +56,7 @@ func (v *Verifier) parseQuery(query url.Values) (node uint16, since time.Time, e
 	}
 	number, err := strconv.ParseUint(cmp.Or(query.Get("node"), "0"), 10, 16)
 	if err != nil {
-		return 0, since, httpapi.InvalidParameter("node", "must be the number of a node")
+		return 0, since, httpapi.InvalidParameter("node", "must be a node ID")
 	}
 	return cmp.Or(uint16(number), v.node), since, nil
 }
@@ -69,8 +69,10 @@ func (v *Verifier) verifyLocally(ctx context.Context, req admin.NodeRequest) (an
 	return v.VerifyNode(ctx, node, since)
 }
 
-// handleVerify has a node audit itself. If that node is gone, its messages are in the common store and
-// in copies on other nodes. Then all of them look, and the answer that misses the fewest counts.
+// handleVerify asks the requested node to verify its own messages. If that node is unreachable or
+// was removed, its messages are in the shared store and in WAL replicas on other nodes. In that
+// case every node runs the verification, and the result with the fewest missing messages is
+// returned.
 func (v *Verifier) handleVerify(req *admin.Request, sharedStore bool) (any, error) {
 	node, since, err := v.parseQuery(req.HTTP.URL.Query())
 	if err != nil {
@@ -81,8 +83,9 @@ func (v *Verifier) handleVerify(req *admin.Request, sharedStore bool) (any, erro
 	}
 	result, err := admin.CallNode[Verification](req.Context(), req.Nodes, node, req.NewNodeRequest(nil))
 	unknownNode := errors.Is(err, message.ErrNotFound)
-	noSuchNode := problem.New(problem.NotFound, fmt.Sprintf("there is no node %d, and no message "+
-		"that it has accepted; `forebay cluster status` lists the nodes", node))
+	noSuchNode := problem.New(problem.NotFound, fmt.Sprintf("node %d is not a member of the "+
+		"cluster, and no messages from it were found; `forebay cluster status` lists the nodes",
+		node))
 	if unknownNode && !sharedStore {
 		return nil, noSuchNode
 	}
@@ -101,8 +104,9 @@ func (v *Verifier) handleVerify(req *admin.Request, sharedStore bool) (any, erro
 	return best, nil
 }
 
-// bestVerification returns the audit that misses the fewest messages and, of several such, knows the most:
-// a node without copies knows of no message, and so it misses none either.
+// bestVerification returns the result with the fewest missing messages. Ties go to the result that
+// covers the most messages, because a node without replicas knows of no messages and so reports
+// none missing.
 func bestVerification(results []Verification) Verification {
 	return slices.MinFunc(results, func(a, b Verification) int {
 		return cmp.Or(cmp.Compare(a.Missing, b.Missing), cmp.Compare(b.Accepted, a.Accepted))

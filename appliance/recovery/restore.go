@@ -22,36 +22,42 @@ import (
 
 const restoreTimeout = time.Minute
 
-// backupParts are in the order in which they are restored: the log's numbers continue after those
-// in the store.
-var backupParts = []string{partStore, partRaft, partWAL}
+// restoreOrder lists the components in the order in which they are restored. The WAL comes after
+// the store, because its sequence numbers continue after the store's highest.
+var restoreOrder = []string{componentStore, componentRaft, componentWAL}
 
+// RestoreOptions selects what Restore replaces, and with what.
 type RestoreOptions struct {
-	Part       string // raft, wal or store; empty means all parts in the backup
-	BackupFile string // the file from which the part is restored
-	Empty      bool   // instead, the part begins anew
-	AsIs       bool   // instead, what is there is accepted, although the last start left something else
+	Component  string // "raft", "wal" or "store"; empty means all components in the backup
+	BackupFile string // the backup to restore from
+	Empty      bool   // reinitialize the component instead of restoring it
+	AsIs       bool   // accept the existing data instead, even if it is stale or partly corrupt
 
-	// LoseAccounts lets the replicated state begin anew even if no other node has the accounts.
+	// LoseAccounts allows the Raft state to be reinitialized even if no other node has the
+	// accounts.
 	LoseAccounts bool
 }
 
+// RestoreResult describes what Restore did, for output to the operator.
 type RestoreResult struct {
-	Dir            string `json:"directory"`
-	*wal.Summary          // of the log, if that was restored
-	MovedTo        string `json:"old_data_moved_to,omitzero"` // directory to which the replaced parts were moved
-	AccountsSource string `json:"accounts,omitzero"`          // where the accounts come from
-	DataLoss       string `json:"data_loss,omitzero"`         // what was in the part and is not in the replacement
+	Dir          string `json:"directory"`
+	*wal.Summary        // describes the WAL, if it was restored
+	// Directory to which the replaced components were moved.
+	MovedTo string `json:"old_data_moved_to,omitzero"`
+	// Where the node will get its accounts from.
+	AccountsSource string `json:"accounts,omitzero"`
+	// Describes the data that the replacement lacks.
+	DataLoss string `json:"data_loss,omitzero"`
 }
 
-// Restore replaces the data directory of a stopped appliance, or a part of it, and keeps what was
-// there. A backup is verified before anything is changed. A restored log continues after the
-// highest number in the store, so a database must answer.
+// Restore replaces the data directory of a stopped node, or one component of it, and moves the old
+// data aside. A backup is verified before anything is changed. A restored WAL continues after the
+// highest sequence number in the store, so a configured database must be reachable.
 //
-// In a cluster, a node keeps the accounts that it has: they are newer than those in the backup, and
-// the other nodes have them, too.
+// In a cluster, a node keeps its existing accounts: they are newer than those in the backup, and
+// the other nodes have them too.
 func Restore(ctx context.Context, cfg config.Config, opts RestoreOptions) (result RestoreResult, err error) {
-	parts, b := backupParts, &backupFile{}
+	components, b := restoreOrder, &backupFile{}
 	if opts.BackupFile != "" {
 		if b, err = openBackup(opts.BackupFile, cfg.NodeID); err != nil {
 			return result, err
@@ -59,123 +65,129 @@ func Restore(ctx context.Context, cfg config.Config, opts RestoreOptions) (resul
 		defer b.Close()
 	}
 	switch result.Dir = cfg.DataDir; {
-	case opts.Part != "":
-		parts = []string{opts.Part}
-		result.Dir, result.DataLoss = partDir(cfg, opts.Part), describeDataLoss(opts.Part)
-		if !slices.Contains(backupParts, opts.Part) {
-			return result, fmt.Errorf("there is no part %q: choose raft, wal or store", opts.Part)
+	case opts.Component != "":
+		components = []string{opts.Component}
+		result.Dir, result.DataLoss = componentDir(cfg, opts.Component), describeDataLoss(opts.Component)
+		if !slices.Contains(restoreOrder, opts.Component) {
+			return result, fmt.Errorf("unknown component %q: choose raft, wal or store", opts.Component)
 		}
-		if opts.BackupFile != "" && b.members[opts.Part] == nil {
-			return result, fmt.Errorf("%s has no part %s", opts.BackupFile, opts.Part)
+		if opts.BackupFile != "" && b.members[opts.Component] == nil {
+			return result, fmt.Errorf("backup %s does not contain the component %s",
+				opts.BackupFile, opts.Component)
 		}
 	case !hasPeers(cfg):
-		result.AccountsSource = "those of the backup"
-	case raftstate.HasState(cfg.NodeID, partDir(cfg, partRaft)):
-		parts = []string{partStore, partWAL}
-		result.AccountsSource = "those that this node has"
+		result.AccountsSource = "from the backup"
+	case raftstate.HasState(cfg.NodeID, componentDir(cfg, componentRaft)):
+		components = []string{componentStore, componentWAL}
+		result.AccountsSource = "kept from this node"
 	default:
-		result.AccountsSource = "those that another node has; " +
-			"if all nodes were restored, those of the newest backup, once all have started"
+		result.AccountsSource = "from another node or, if all nodes were restored, from the " +
+			"newest backup once all nodes have started"
 	}
-	if slices.Contains(parts, partWAL) && !opts.AsIs && (opts.Part != "" || !cfg.UsesEmbeddedStore()) { // before anything is changed
+	// Check that the store is readable before changing anything.
+	if slices.Contains(components, componentWAL) && !opts.AsIs && (opts.Component != "" || !cfg.UsesEmbeddedStore()) {
 		if _, err := lastIssuedOffline(ctx, cfg); err != nil {
 			return result, err
 		}
 	}
 	if err := os.MkdirAll(cfg.DataDir, 0o700); err != nil {
-		return result, fmt.Errorf("make the data directory: %w", err)
+		return result, fmt.Errorf("create data directory: %w", err)
 	}
 	inv, err := openInventory(cfg)
 	if err != nil {
 		return result, err
 	}
 	defer inv.Close()
-	if opts.Part == partRaft && opts.Empty && !opts.LoseAccounts {
+	if opts.Component == componentRaft && opts.Empty && !opts.LoseAccounts {
 		if result.AccountsSource, err = inv.checkAccountsExistElsewhere(ctx); err != nil {
 			return result, err
 		}
 		result.DataLoss = ""
 	}
 	if opts.AsIs {
-		result.DataLoss = "what had changed in it since that copy, or can't be read any more"
-		result.MovedTo, err = inv.acceptAsIs(ctx, opts.Part)
+		result.DataLoss = "changes made since this copy, and any data that is no longer readable"
+		result.MovedTo, err = inv.acceptAsIs(ctx, opts.Component)
 		return result, err
 	}
-	err = inv.replaceParts(ctx, parts, b, opts, &result)
+	err = inv.replaceComponents(ctx, components, b, opts, &result)
 	return result, err
 }
 
-func (i *inventory) replaceParts(
-	ctx context.Context, parts []string, b *backupFile, opts RestoreOptions, result *RestoreResult,
+func (i *inventory) replaceComponents(
+	ctx context.Context, components []string, b *backupFile, opts RestoreOptions, result *RestoreResult,
 ) (err error) {
-	before, startMarks := i.parts, map[string]watermark{}
-	if opts.Part == "" {
-		startMarks[databaseMarker] = watermark{Any: !i.cfg.UsesEmbeddedStore()}
+	before, startWatermarks := i.watermarks, map[string]watermark{}
+	if opts.Component == "" {
+		startWatermarks[databaseMarker] = watermark{Any: !i.cfg.UsesEmbeddedStore()}
 	}
-	for _, part := range parts {
-		startMarks[part] = watermark{SeqPosition: i.parts[part].SeqPosition, Any: opts.Part == "" && b.members[part] == nil}
+	for _, component := range components {
+		startWatermarks[component] = watermark{SeqPosition: i.watermarks[component].SeqPosition, Any: opts.Component == "" && b.members[component] == nil}
 	}
-	if err = i.saveWatermarks(startMarks); err == nil { // a start is refused until all parts are in place
-		if result.MovedTo, err = i.moveAside(parts, before); result.MovedTo != "" {
-			b.previousRaftDir = filepath.Join(result.MovedTo, partRaft)
+	// The node cannot start until all components are in place.
+	if err = i.saveWatermarks(startWatermarks); err == nil {
+		if result.MovedTo, err = i.moveAside(components, before); result.MovedTo != "" {
+			b.previousRaftDir = filepath.Join(result.MovedTo, componentRaft)
 		}
 	}
-	for _, part := range parts {
+	for _, component := range components {
 		switch {
 		case err != nil:
 		case opts.Empty:
-			err = i.allowNextStart(ctx, part)
-		case b.members[part] != nil:
+			err = i.allowNextStart(ctx, component)
+		case b.members[component] != nil:
 			var s wal.Summary
-			s, err = b.restorePart(ctx, i, part)
-			if part == partWAL {
+			s, err = b.restoreComponent(ctx, i, component)
+			if component == componentWAL {
 				result.Summary = &s
 			}
-			if opts.Part != "" {
-				result.DataLoss = "what has changed in it since the backup"
+			if opts.Component != "" {
+				result.DataLoss = "changes made since the backup"
 			}
 		}
 	}
 	return err
 }
 
-// restorePart puts one part in its place, which must be empty. The summary is of the log.
-func (b *backupFile) restorePart(
-	ctx context.Context, inv *inventory, part string,
+// restoreComponent restores one component into its directory, which must be empty. The summary is
+// meaningful only for the WAL.
+func (b *backupFile) restoreComponent(
+	ctx context.Context, inv *inventory, component string,
 ) (s wal.Summary, err error) {
-	dir := partDir(inv.cfg, part)
-	err = b.readPart(part, func(r io.Reader) (err error) {
-		switch part {
-		case partRaft:
+	dir := componentDir(inv.cfg, component)
+	err = b.readComponent(component, func(r io.Reader) (err error) {
+		switch component {
+		case componentRaft:
 			return raftstate.RestoreBackup(inv.cfg.NodeID, dir, b.previousRaftDir, r)
-		case partStore:
+		case componentStore:
 			return embedded.Restore(r, dir)
 		}
 		s, err = wal.Restore(r, dir)
 		return err
 	})
 	if err == nil {
-		err = inv.allowNextStart(ctx, part)
+		err = inv.allowNextStart(ctx, component)
 	}
-	s.LastSeq = max(s.LastSeq, inv.parts[part].Seq)
+	s.LastSeq = max(s.LastSeq, inv.watermarks[component].Seq)
 	return s, err
 }
 
-// acceptAsIs lets the next start use what can be read of a part. kept is where a damaged part was
-// moved.
-func (i *inventory) acceptAsIs(ctx context.Context, part string) (movedTo string, err error) {
-	dir := partDir(i.cfg, part)
-	if !hasData(i.cfg, part) {
-		return "", fmt.Errorf("there is nothing in %s", dir)
+// acceptAsIs lets the next start use the readable data of a component. If the component was corrupt
+// and had to be salvaged, movedTo is where the original was moved.
+func (i *inventory) acceptAsIs(ctx context.Context, component string) (movedTo string, err error) {
+	dir := componentDir(i.cfg, component)
+	if !hasData(i.cfg, component) {
+		return "", fmt.Errorf("no data found in %s", dir)
 	}
-	switch part {
-	case partWAL:
+	switch component {
+	case componentWAL:
 		var s wal.Summary
 		if s, err = wal.Salvage(dir); errors.Is(err, wal.ErrNothingToSalvage) {
 			err = nil
 		}
 		movedTo = s.CorruptDir
-	case partStore: // it does not know what was sent since: its messages wait until an operator releases them
+	// A stale store does not know which messages have been sent since, so delivery is paused until
+	// an operator releases it.
+	case componentStore:
 		var store *embedded.Store
 		if store, err = openEmbeddedStore(i.cfg); err == nil {
 			err = errors.Join(store.PauseDelivery(ctx), store.Close())
@@ -186,49 +198,50 @@ func (i *inventory) acceptAsIs(ctx context.Context, part string) (movedTo string
 	if err != nil {
 		return movedTo, err
 	}
-	return movedTo, i.allowNextStart(ctx, part)
+	return movedTo, i.allowNextStart(ctx, component)
 }
 
-// salvageStore makes a store of what can be read of a damaged one. The damaged one is kept.
+// salvageStore builds a new embedded store from the readable data of a corrupt one, which is kept
+// in movedTo.
 func (i *inventory) salvageStore(ctx context.Context) (movedTo string, err error) {
-	movedTo, err = i.moveAside([]string{partStore}, i.parts)
+	movedTo, err = i.moveAside([]string{componentStore}, i.watermarks)
 	if err != nil {
 		return movedTo, err
 	}
-	dir, corruptDir := partDir(i.cfg, partStore), filepath.Join(movedTo, partStore)
+	dir, corruptDir := componentDir(i.cfg, componentStore), filepath.Join(movedTo, componentStore)
 	if err = embedded.Salvage(ctx, corruptDir, dir); err != nil {
 		return "", errors.Join(err, os.Rename(corruptDir, dir))
 	}
 	return movedTo, nil
 }
 
-// allowNextStart lets the next start accept whatever is there of the part. A log continues after the last
-// number that was issued.
-func (i *inventory) allowNextStart(ctx context.Context, part string) error {
+// allowNextStart lets the next start accept the component in any state. For the WAL, it also
+// records the last issued sequence number, so that numbering continues after it.
+func (i *inventory) allowNextStart(ctx context.Context, component string) error {
 	m := watermark{Any: true}
-	if part == partWAL {
+	if component == componentWAL {
 		stored, err := lastIssuedOffline(ctx, i.cfg)
 		if err != nil {
 			return err
 		}
-		m.SeqPosition = i.parts[part].SeqPosition
+		m.SeqPosition = i.watermarks[component].SeqPosition
 		m.Seq = max(m.Seq, stored.Seq)
 		if stored.ID.Compare(m.ID) > 0 {
 			m.ID = stored.ID
 		}
 	}
-	marks := map[string]watermark{part: m}
-	if part == partStore {
-		marks[databaseMarker] = watermark{}
+	watermarks := map[string]watermark{component: m}
+	if component == componentStore {
+		watermarks[databaseMarker] = watermark{}
 	}
-	return i.saveWatermarks(marks)
+	return i.saveWatermarks(watermarks)
 }
 
-// moveAside moves parts into a directory of their own, from which they can be moved back. kept is empty
-// if there are none.
-func (i *inventory) moveAside(parts []string, marks map[string]watermark) (movedTo string, err error) {
-	existing := slices.DeleteFunc(slices.Clone(parts), func(part string) bool {
-		_, err := os.Stat(partDir(i.cfg, part))
+// moveAside moves components into a new pre-restore directory, from which an operator can move them
+// back. movedTo is empty if none of the components exists.
+func (i *inventory) moveAside(components []string, watermarks map[string]watermark) (movedTo string, err error) {
+	existing := slices.DeleteFunc(slices.Clone(components), func(component string) bool {
+		_, err := os.Stat(componentDir(i.cfg, component))
 		return errors.Is(err, fs.ErrNotExist)
 	})
 	if len(existing) == 0 {
@@ -239,21 +252,21 @@ func (i *inventory) moveAside(parts []string, marks map[string]watermark) (moved
 	if err != nil {
 		movedTo = ""
 	} else {
-		err = disk.WriteChecksummedJSON(filepath.Join(movedTo, inventoryFile), inventoryContents{i.cfg.NodeID, i.dirID, marks})
+		err = disk.WriteChecksummedJSON(filepath.Join(movedTo, inventoryFile), inventoryContents{i.cfg.NodeID, i.dirID, watermarks})
 	}
-	for _, part := range existing {
+	for _, component := range existing {
 		if err == nil {
-			err = os.Rename(partDir(i.cfg, part), filepath.Join(movedTo, part))
+			err = os.Rename(componentDir(i.cfg, component), filepath.Join(movedTo, component))
 		}
 	}
 	if err != nil {
-		return movedTo, fmt.Errorf("keep what was there: %w", err)
+		return movedTo, fmt.Errorf("move old data aside: %w", err)
 	}
 	return movedTo, nil
 }
 
-// PreserveOwner calls write. If root runs it, the files then go to the owner of dir: otherwise the
-// service could not read them.
+// PreserveOwner calls write. If the process runs as root, it then gives all files in dir and
+// extraDirs to the owner of dir, so that the service user can still read them.
 func PreserveOwner(dir string, write func() error, extraDirs ...string) error {
 	info, err := os.Stat(dir)
 	if err != nil || os.Geteuid() != 0 {

@@ -8,20 +8,19 @@ import (
 	"forebay/wal/message"
 )
 
-// blockRetention is how long the log keeps messages that the database has taken: a standby that replaces
-// it may lack the newest.
+// blockRetention is how long the WAL retains messages that are already in PostgreSQL. After a
+// failover, the promoted standby may lack the most recent messages.
 const blockRetention = time.Minute
 
-// retainedBlocks frees the blocks that the log has kept although all of their messages are in the
-// store.
+// retainedBlocks deletes the WAL blocks that were retained after all their messages were stored.
 type retainedBlocks struct {
 	wal        *wal.Log
-	candidates []message.ID // to be freed
-	listedAt   time.Time    // when these were found
+	candidates []message.ID // the blocks to delete next
+	listedAt   time.Time    // when candidates was collected
 }
 
-// release frees what was kept long enough, if the database is still the same one; or at once when
-// disk space is short.
+// release deletes the candidates once blockRetention has passed, provided that the database server
+// has not changed. If disk space is low, it deletes them immediately.
 func (b *retainedBlocks) release(ctx context.Context, sameDatabase bool) {
 	stats := b.wal.Stats()
 	lowOnDisk := stats.Full || stats.DiskBytes > int64(b.wal.Limits().MaxDiskBytes)/2

@@ -13,13 +13,15 @@ import (
 	"forebay/wal/message"
 )
 
-const initSequenceTimeout = 5 * time.Second // how long a new log waits for the database
+const initSequenceTimeout = 5 * time.Second // how long a node with a new WAL waits for the database
 
-// InitSequence must be called before messages are accepted. If the log is new, the database may
-// have messages that an earlier log of this node has accepted: the new numbers then continue after
-// theirs. If the database is down, or other nodes have copies of such messages, nobody knows the
-// last number. Then the new ones begin at the Unix time in ns, which no earlier number can have
-// reached.
+// InitSequence chooses the first sequence number of a new WAL. It must be called before messages
+// are accepted.
+//
+// The database may hold messages that this node accepted with a previous WAL; numbering then
+// continues after them. If the database is down, or other nodes hold replicas of such messages, the
+// last number is unknown. Numbering then starts at the Unix time in nanoseconds, which is higher
+// than any earlier sequence number.
 func (d *DataDir) InitSequence(
 	ctx context.Context, store sink.Store, peersHaveReplicas func(context.Context) bool,
 ) error {
@@ -33,56 +35,62 @@ func (d *DataDir) InitSequence(
 	if err == nil {
 		stored, err = queryLastIssued(queryCtx, store, d.cfg.NodeID)
 	}
-	if peersHaveReplicas(ctx) || err != nil { // copied must be called in any case
+	// peersHaveReplicas must be called even after an error.
+	if peersHaveReplicas(ctx) || err != nil {
 		stored.Seq = uint64(time.Now().UnixNano())
 	}
 	return d.wal.AdvanceTo(ctx, stored)
 }
 
-// SyncSequenceWithDatabase waits for the database, and has the log's numbers continue after those that the
-// database has of this node.
+// SyncSequenceWithDatabase waits for the database and then advances the WAL's sequence number past
+// the highest one that the database has for this node. It logs errors and always returns nil.
 func (d *DataDir) SyncSequenceWithDatabase(ctx context.Context, store sink.Store) error {
-	if d.cfg.UsesEmbeddedStore() || sink.WaitUntilUp(ctx, store) != nil || d.wal.LastIssued().Seq == 0 { // a new log: see InitSequence
+	// InitSequence handles a new WAL.
+	if d.cfg.UsesEmbeddedStore() || sink.WaitUntilUp(ctx, store) != nil || d.wal.LastIssued().Seq == 0 {
 		return nil
 	}
 	stored, err := queryLastIssued(ctx, store, d.cfg.NodeID)
 	if err == nil {
 		err = d.advanceSequencePast(ctx, stored)
 	}
-	if err != nil && ctx.Err() == nil { // a log that fails ends the process by itself
-		d.logger.Warn("It is not known whether the database has later messages of this node than its log.", "err", err)
+	if err != nil && ctx.Err() == nil { // a WAL failure stops the process on its own
+		d.logger.Warn("cannot check whether the database has newer messages from this node than "+
+			"the WAL", "err", err)
 	}
 	return nil
 }
 
-// advanceSequencePast has the log's numbers continue after those that the store has of this node, so that
-// none stands for two messages. The store's are higher if the whole data directory is an older
-// copy.
+// advanceSequencePast advances the WAL's sequence number past stored, the store's highest for this
+// node, so that no number is used for two messages. The store can be ahead if the whole data
+// directory is an older copy.
 func (d *DataDir) advanceSequencePast(ctx context.Context, stored message.SeqPosition) error {
-	walSeq := d.wal.LastIssued().Seq // asked after the store, which gets everything from the log
+	// Read after the store's position, because the store gets all its messages from the WAL.
+	walSeq := d.wal.LastIssued().Seq
 	if stored.Seq <= walSeq {
 		return nil
 	}
-	d.logger.Error("The store has later messages of this node than its log, which is an older copy. "+
-		"New messages get numbers behind those. See `forebay verify`.", "store_seq", stored.Seq, "wal_seq", walSeq)
+	d.logger.Error("the store has newer messages from this node than the WAL, which must be an "+
+		"older copy; sequence numbers will continue after the store's. See `forebay verify`",
+		"store_seq", stored.Seq, "wal_seq", walSeq)
 	return d.wal.AdvanceTo(ctx, stored)
 }
 
-// queryLastIssued asks the database for the last message of a node.
+// queryLastIssued returns the position of a node's last message in PostgreSQL.
 func queryLastIssued(ctx context.Context, store sink.Store, node uint16) (message.SeqPosition, error) {
 	return store.(*postgres.Store).LastIssued(ctx, node)
 }
 
-// lastIssuedOffline asks the store of a stopped appliance for the last message of this node.
+// lastIssuedOffline returns the position of this node's last message in the store while the node is
+// stopped.
 func lastIssuedOffline(ctx context.Context, cfg config.Config) (last message.SeqPosition, err error) {
 	if !cfg.UsesEmbeddedStore() {
 		if last, err = lastIssuedInDatabase(ctx, cfg); err != nil {
-			err = fmt.Errorf("find this node's last message number, "+
-				"after which the restored log must continue (start the database first): %w", err)
+			err = fmt.Errorf("find this node's last sequence number, after which the restored "+
+				"WAL must continue (start the database first): %w", err)
 		}
 		return last, err
 	}
-	checkpoint, err := embedded.ReadCheckpoint(partDir(cfg, partStore))
+	checkpoint, err := embedded.ReadCheckpoint(componentDir(cfg, componentStore))
 	return lastIssuedInCheckpoint(checkpoint, cfg.NodeID), err
 }
 
@@ -96,7 +104,7 @@ func lastIssuedInCheckpoint(checkpoint embedded.Checkpoint, node uint16) (last m
 func lastIssuedInDatabase(ctx context.Context, cfg config.Config) (last message.SeqPosition, err error) {
 	url := cfg.Database.URL.Reveal()
 	if url == "" {
-		return last, errors.New("the database's address was not read from database.url_file")
+		return last, errors.New("the database URL could not be read from database.url_file")
 	}
 	settings := cfg.Database.Settings
 	settings.MinPoolSize, settings.MaxPoolSize = 0, 1
@@ -107,7 +115,7 @@ func lastIssuedInDatabase(ctx context.Context, cfg config.Config) (last message.
 	runCtx, stop := context.WithTimeout(ctx, restoreTimeout)
 	runErr := make(chan error, 1)
 	go func() {
-		defer stop() // ends the wait after an error that a retry does not cure
+		defer stop() // ends the wait below after a non-retryable error
 		runErr <- store.Run(runCtx)
 	}()
 	if err = sink.WaitUntilUp(runCtx, store); err == nil {

@@ -23,18 +23,20 @@ import (
 )
 
 const (
-	verifyChunkSize  = 1 << 20 // sequence numbers checked at a time
-	maxListedMissing = 1000    // missing numbers that are listed; further ones are only counted
+	verifyChunkSize = 1 << 20 // sequence numbers checked per query
+	// Missing sequence numbers beyond this limit are counted but not listed.
+	maxListedMissing = 1000
 )
 
 const (
-	verifyPollInterval = 5 * time.Second // how often Run checks whether an audit is due
+	verifyPollInterval = 5 * time.Second // how often Run checks whether a verification is due
 	verifyInterval     = 24 * time.Hour
-	minVerifyBackoff   = time.Minute // after an audit that failed or found messages missing; doubled each time, up to an hour
+	// Delay after a verification that failed or found missing messages; doubles up to one hour.
+	minVerifyBackoff = time.Minute
 )
 
-// Verification compares all numbers that a node gave to accepted messages, from From to To, with the log
-// and the store. Missing must be 0.
+// Verification is the result of checking a node's sequence numbers, From through To, against the
+// WAL and the store. Missing is 0 unless messages were lost.
 type Verification struct {
 	Node     uint16 `json:"node"`
 	From     uint64 `json:"from"`
@@ -42,53 +44,61 @@ type Verification struct {
 	Accepted uint64 `json:"accepted"`
 	Stored   uint64 `json:"stored"`
 	Final    uint64 `json:"final"`
-	Pending  uint64 `json:"waiting"` // in the log, and not in the store yet
-	// RecoverableFromWAL are those that the store has lost. It gets them again from the log.
-	RecoverableFromWAL uint64   `json:"in_wal,omitzero"`
-	WrittenOff         uint64   `json:"written_off,omitzero"`  // in neither, as an operator knows
-	Missing            uint64   `json:"missing"`               // in neither
-	MissingSeqs        []uint64 `json:"missing_seqs,omitzero"` // at most maxListedMissing
+	Pending  uint64 `json:"waiting"` // in the WAL and not yet in the store
+	// RecoverableFromWAL counts messages that the store has lost but the WAL still retains. They
+	// will be stored again.
+	RecoverableFromWAL uint64 `json:"in_wal,omitzero"`
+	// Lost, and written off by an operator.
+	WrittenOff  uint64   `json:"written_off,omitzero"`
+	Missing     uint64   `json:"missing"`               // in neither the WAL nor the store
+	MissingSeqs []uint64 `json:"missing_seqs,omitzero"` // at most maxListedMissing
 
-	missingRanges []seqRange // all of them
+	missingRanges []seqRange // all missing sequence numbers
 }
 
-// Verifier checks that no accepted message is lost: each has a number, and each number must be in
-// the log or in the store.
+// Verifier checks that no accepted message is lost. Every accepted message has a sequence number,
+// and every issued number must be in the WAL or in the store.
 type Verifier struct {
-	node               uint16
-	wal                *wal.Log
-	inWAL              func(seq uint64) bool // reports whether the log has a message, or a copy of another node's
+	node uint16
+	wal  *wal.Log
+	// Reports whether a message is in the local WAL or, for another node, in a replica.
+	inWAL              func(seq uint64) bool
 	store              sink.Store
-	drain              *drain.Drain // stores again what the store has lost
-	formerStoreLastSeq uint64       // see Guard; only later numbers are audited
+	drain              *drain.Drain // stores messages again after the store has lost them
+	formerStoreLastSeq uint64       // see DataDir; only higher sequence numbers are verified
 	logger             *slog.Logger
 	lossDetector       lossDetector
 
-	repairEnabled atomic.Bool   // an audit stores messages again if the one before found that the store lacks what the log has
+	// Set during a verification that stores lost messages again, after the previous one found some.
+	repairEnabled atomic.Bool
 	missing       atomic.Uint64 // see Missing
 	recoverable   atomic.Uint64 // see RecoverableFromWAL
-	lastSuccess   atomic.Int64  // see Good; Unix seconds
+	lastSuccess   atomic.Int64  // see LastSuccess; Unix seconds
 	writeOffs     writeOffList
 }
 
-// lossDetector tells when one of Run's audits misses messages without a known reason. A start is one,
-// and so is another server: these audits report what a crash or a failover has cost.
+// lossDetector reports an anomaly when a periodic verification finds missing messages without a
+// known cause. A node restart and a change of database server are known causes: the verifications
+// after them report what a crash or a failover has lost.
 type lossDetector struct {
 	anomalies    *anomaly.Reporter
-	lastServerID string // of the last audit
-	lastComplete bool   // that has found every message
+	lastServerID string // the database server at the last verification
+	lastComplete bool   // the last verification found every message
 }
 
 func (d *lossDetector) observe(result *Verification, serverID string) {
 	complete := result.Missing+result.RecoverableFromWAL == 0
 	if !complete && d.lastComplete && serverID == d.lastServerID {
-		d.anomalies.Report("the store has lost messages since the last audit, without a restart",
+		d.anomalies.Report("the store has lost messages since the last verification, without a "+
+			"restart or failover",
 			"missing", result.Missing, "in_wal", result.RecoverableFromWAL)
 	}
 	d.lastServerID = serverID
 	d.lastComplete = complete
 }
 
+// NewVerifier returns a Verifier for this node's messages and registers its metrics. It must be
+// called after CheckNotStale.
 func (d *DataDir) NewVerifier(store sink.Store, drainer *drain.Drain, registerer prometheus.Registerer) *Verifier {
 	v := &Verifier{node: d.cfg.NodeID, wal: d.wal, inWAL: d.wal.ContainsSequence, store: store, drain: drainer, formerStoreLastSeq: d.formerStoreLastSeq, logger: d.logger,
 		writeOffs: writeOffList{path: filepath.Join(d.cfg.DataDir, writtenOffFile)}}
@@ -96,24 +106,25 @@ func (d *DataDir) NewVerifier(store sink.Store, drainer *drain.Drain, registerer
 	v.writeOffs.load(d.logger)
 	registerer.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "forebay_verification_missing_messages",
-		Help: "Accepted messages that the last whole audit found neither in the log nor in the store. Must be 0. " +
-			"Those that were written off do not count.",
+		Help: "Accepted messages that the last full verification found in neither the WAL nor " +
+			"the store, excluding written-off messages. Must be 0.",
 	}, func() float64 { return float64(v.Missing()) }), prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "forebay_verification_last_success_timestamp_seconds",
-		Help: "When the last whole audit found every accepted message. 0: none has since the start.",
+		Help: "Unix time of the last full verification that found every accepted message, or 0 " +
+			"if there has been none since startup.",
 	}, func() float64 { return float64(v.lastSuccess.Load()) }))
 	return v
 }
 
-// Missing returns how many messages the last full audit found missing.
+// Missing returns how many messages the last full verification found missing.
 func (v *Verifier) Missing() uint64 { return v.missing.Load() }
 
-// RecoverableFromWAL returns how many messages the store had lost by the last full audit, and the log still has.
-// The next audit gives them to the store again.
+// RecoverableFromWAL returns how many messages the last full verification found missing from the
+// store but retained in the WAL. The next periodic verification stores them again.
 func (v *Verifier) RecoverableFromWAL() uint64 { return v.recoverable.Load() }
 
-// LastSuccess returns when the last full audit found every message; zero means that none has since the
-// start.
+// LastSuccess returns when a full verification last found every message, or the zero time if none
+// has since startup.
 func (v *Verifier) LastSuccess() time.Time {
 	if unixSeconds := v.lastSuccess.Load(); unixSeconds != 0 {
 		return time.Unix(unixSeconds, 0).UTC()
@@ -121,16 +132,19 @@ func (v *Verifier) LastSuccess() time.Time {
 	return time.Time{}
 }
 
-// Run audits once the store is up after a start, as messages may have been lost before; when
-// another server has taken over as the database, as that may lack the newest messages; and once a
-// day.
+// Run verifies all messages at the following times, until ctx is canceled:
+//
+//   - after startup, once the store is up, because a crash may have lost messages;
+//   - after a database failover, because the new server may lack the most recent messages;
+//   - once a day.
 func (v *Verifier) Run(ctx context.Context) error {
 	var (
-		serverID    string
-		nextRun     time.Time
-		backoff     time.Duration // after an audit that was not whole
-		needsRepair bool          // the store lacks messages that the log has
-		complete    bool          // the last audit found that it has them all
+		serverID string
+		nextRun  time.Time
+		// Delay after a verification that failed or found messages missing.
+		backoff     time.Duration
+		needsRepair bool // the store lacks messages that the WAL retains
+		complete    bool // the last verification found nothing to recover from the WAL
 	)
 	retained := retainedBlocks{wal: v.wal}
 	return retry.Repeat(ctx, verifyPollInterval, verifyPollInterval, func() {
@@ -145,7 +159,8 @@ func (v *Verifier) Run(ctx context.Context) error {
 		needsRepair = result.RecoverableFromWAL > 0
 		complete = err == nil && !needsRepair
 		serverID, nextRun = health.ServerID, time.Now().Add(verifyInterval)
-		if !complete || result.Missing > 0 { // another node may still be storing what is missing
+		// Another node may still be storing the missing messages.
+		if !complete || result.Missing > 0 {
 			backoff = min(max(minVerifyBackoff, 2*backoff), time.Hour)
 			nextRun = time.Now().Add(backoff)
 		} else {
@@ -155,7 +170,7 @@ func (v *Verifier) Run(ctx context.Context) error {
 		case ctx.Err() != nil:
 			return
 		case err != nil:
-			v.logger.Warn("the audit could not be made, and is tried again", "err", err)
+			v.logger.Warn("verification failed; will retry", "err", err)
 			return
 		}
 		v.lossDetector.observe(&result, v.store.Health().ServerID)
@@ -165,16 +180,18 @@ func (v *Verifier) Run(ctx context.Context) error {
 		} else if result.RecoverableFromWAL > 0 {
 			level = slog.LevelWarn
 		}
-		v.logger.Log(ctx, level, "audit", "from", result.From, "to", result.To, "accepted", result.Accepted, "stored", result.Stored,
+		v.logger.Log(ctx, level, "verification finished", "from", result.From, "to", result.To, "accepted", result.Accepted, "stored", result.Stored,
 			"final", result.Final, "waiting", result.Pending, "in_wal", result.RecoverableFromWAL,
 			"missing", result.Missing, "missing_seqs", result.MissingSeqs)
 	})
 }
 
-// Verify looks in the log and in the store for every number that this node has issued since the
-// given time. A message that is in neither is missing, unless retention has deleted it. The log
-// says which numbers were issued, as the store may have lost messages. Only the store knows which
-// ones an earlier log of this node has issued.
+// Verify looks up every sequence number that this node has issued since the given time in the WAL
+// and in the store. The zero time requests a full verification, which also updates the metrics. A
+// message that is in neither place is missing, unless retention has deleted it.
+//
+// The range of issued numbers comes from the WAL, because the store may have lost messages. Numbers
+// issued by a previous WAL of this node are known only to the store.
 func (v *Verifier) Verify(ctx context.Context, since time.Time) (Verification, error) {
 	result, err := v.scan(ctx, since)
 	if err == nil && since.IsZero() {
@@ -187,8 +204,9 @@ func (v *Verifier) Verify(ctx context.Context, since time.Time) (Verification, e
 	return result, err
 }
 
-// WriteOff audits all messages, and no longer counts those as missing that it misses now. The
-// answer names them once more.
+// WriteOff runs a full verification and records the missing messages as written off, so that later
+// verifications do not count them as missing. The result lists their sequence numbers one last
+// time.
 func (v *Verifier) WriteOff(ctx context.Context) (Verification, error) {
 	result, err := v.scan(ctx, time.Time{})
 	if err == nil && len(result.missingRanges) > 0 {
@@ -206,7 +224,7 @@ func (v *Verifier) scan(ctx context.Context, since time.Time) (Verification, err
 	last := v.wal.Stats().LastSeq
 	cutoff, err := v.store.RetentionCutoff(ctx)
 	if err != nil {
-		return Verification{}, fmt.Errorf("find out what retention has deleted: %w", err)
+		return Verification{}, fmt.Errorf("read retention cutoff: %w", err)
 	}
 	if since.Before(cutoff) {
 		since = cutoff
@@ -214,10 +232,11 @@ func (v *Verifier) scan(ctx context.Context, since time.Time) (Verification, err
 	first := v.wal.FirstSequenceSince(since)
 	firstStored, err := v.store.FirstSequenceSince(ctx, v.node, since)
 	if err != nil {
-		return Verification{}, fmt.Errorf("find the first message: %w", err)
+		return Verification{}, fmt.Errorf("find first stored message: %w", err)
 	}
 	result := Verification{Node: v.node, To: last}
-	if firstInWAL := v.wal.FirstSequenceSince(time.Time{}); firstStored > 0 && firstStored < firstInWAL { // it is a number of an earlier log
+	// firstStored was issued by a previous WAL.
+	if firstInWAL := v.wal.FirstSequenceSince(time.Time{}); firstStored > 0 && firstStored < firstInWAL {
 		err = v.scanPreviousWAL(ctx, max(firstStored, v.formerStoreLastSeq+1), firstInWAL-1, &result)
 	} else if firstStored > 0 {
 		first = min(first, firstStored)
@@ -230,13 +249,13 @@ func (v *Verifier) scan(ctx context.Context, since time.Time) (Verification, err
 	return result, err
 }
 
-// recoverFromWAL looks for messages that the store lacks in what the log keeps, and returns the numbers of
-// those that are not there. If the audit before has found some, too, the store gets them again;
-// otherwise inLog says how many there are.
+// recoverFromWAL searches the retained WAL blocks for the missing messages and returns the sequence
+// numbers that it does not find. If repairEnabled is set, it stores the messages that it finds
+// again; otherwise it returns their count as recoverable.
 func (v *Verifier) recoverFromWAL(
 	ctx context.Context, missing []uint64,
 ) (lost []uint64, recoverable uint64, err error) {
-	if v.wal == nil { // that of another node
+	if v.wal == nil { // verifying another node's messages
 		return missing, 0, nil
 	}
 	repair := v.repairEnabled.Load()
@@ -259,12 +278,14 @@ func (v *Verifier) recoverFromWAL(
 	if !repair {
 		return lost, uint64(len(recovered)), err
 	}
-	v.logger.Warn("the store had lost messages", "lost", len(lost)+len(recovered), "recovered", len(recovered))
+	v.logger.Warn("the store lost messages; those retained in the WAL were stored again",
+		"lost", len(lost)+len(recovered), "recovered", len(recovered))
 	return lost, 0, err
 }
 
-// scanPreviousWAL audits the numbers of a log that no longer exists, up to last at most. Only the
-// store knows how many that has issued: they end before a whole stretch that the store lacks.
+// scanPreviousWAL verifies the sequence numbers issued by a WAL that no longer exists, up to last.
+// Only the store knows where that range ends, so the scan stops at the first chunk of
+// verifyChunkSize numbers that contains no message.
 func (v *Verifier) scanPreviousWAL(ctx context.Context, from, last uint64, result *Verification) error {
 	result.From = from
 	for more := true; more && from <= last; from += verifyChunkSize {
@@ -277,7 +298,8 @@ func (v *Verifier) scanPreviousWAL(ctx context.Context, from, last uint64, resul
 	return nil
 }
 
-// VerifyNode audits any node. Another node's messages are in the store, or in copies on this one.
+// VerifyNode is like Verify, but for any node. Another node's messages are looked up in the store
+// and in this node's replicas of that node's WAL.
 func (v *Verifier) VerifyNode(
 	ctx context.Context, node uint16, since time.Time,
 ) (result Verification, err error) {
@@ -310,14 +332,15 @@ func (v *Verifier) VerifyNode(
 	return result, err
 }
 
-// scanRange audits a range of numbers. Unless all are known to be issued, missing ones at its
-// end do not count: they may never have been. It returns false if no number is left that counts.
+// scanRange verifies the sequence numbers from through to and adds the counts to result. Unless
+// allIssued is set, missing numbers at the end of the range are ignored, because they may never
+// have been issued. nonEmpty is false if that leaves no numbers.
 func (v *Verifier) scanRange(
 	ctx context.Context, from, to uint64, allIssued bool, result *Verification,
 ) (nonEmpty bool, err error) {
-	// A message leaves the log only when the store has it. So a message that was first not in the
-	// store, and then not in the log, was either stored in between, which a second look at the
-	// store shows, or is lost.
+	// A message leaves the WAL only after it is in the store. A message that is absent from the
+	// store and then absent from the WAL was therefore either drained between the two checks or
+	// lost. A second query to the store distinguishes the two cases.
 	absent, err := v.store.MissingSequences(ctx, v.node, from, to, verifyChunkSize)
 	missing := slices.DeleteFunc(slices.Clone(absent), v.inWAL)
 	result.Pending += uint64(len(absent) - len(missing))
@@ -339,7 +362,7 @@ func (v *Verifier) scanRange(
 		counts, err = v.store.CountInRange(ctx, v.node, from, to)
 	}
 	if err != nil {
-		return false, fmt.Errorf("audit: %w", err)
+		return false, fmt.Errorf("verify messages: %w", err)
 	}
 	result.Accepted += to - from + 1
 	result.Stored += counts.Stored

@@ -10,13 +10,14 @@ import (
 	"forebay/wal/disk"
 )
 
-// seqRange is a range of message numbers.
+// seqRange is an inclusive range of sequence numbers.
 type seqRange struct {
 	First uint64 `json:"first"`
 	Last  uint64 `json:"last"`
 }
 
-// appendToRanges adds ascending numbers to ascending spans, which end before them.
+// appendToRanges appends seqs to ranges, merging consecutive numbers. Both must be ascending, and
+// seqs must start after the last range.
 func appendToRanges(ranges []seqRange, seqs []uint64) []seqRange {
 	for _, n := range seqs {
 		if last := len(ranges) - 1; last >= 0 && ranges[last].Last+1 == n {
@@ -30,19 +31,21 @@ func appendToRanges(ranges []seqRange, seqs []uint64) []seqRange {
 
 const writtenOffFile = "WRITTEN-OFF"
 
-// writeOffList are this node's messages that an operator knows to be lost. The zero value has none.
-// No number is ever given to another message, so the file stays true whatever is restored.
+// writeOffList holds the sequence numbers of this node's messages that an operator has acknowledged
+// as lost. The zero value is an empty list. Sequence numbers are never reused, so the file stays
+// valid after any restore.
 type writeOffList struct {
 	path string
 
-	mu     sync.Mutex // guards spans
-	ranges []seqRange // they may overlap
+	mu     sync.Mutex // guards ranges
+	ranges []seqRange // may overlap
 }
 
-// load reads the file, which may be missing. Without it, an audit misses the messages again.
+// load reads the list from its file, which need not exist. If the file is lost, verification
+// reports the messages as missing again.
 func (w *writeOffList) load(logger *slog.Logger) {
 	if err := disk.ReadChecksummedJSON(w.path, &w.ranges); err != nil && !errors.Is(err, fs.ErrNotExist) {
-		logger.Warn("It is not known which messages were written off.", "err", err)
+		logger.Warn("cannot read the list of written-off messages", "err", err)
 	}
 }
 
@@ -57,7 +60,7 @@ func (w *writeOffList) add(lost []seqRange) error {
 	return nil
 }
 
-// exclude returns the numbers that were not written off, and how many were.
+// exclude removes the written-off sequence numbers from missing and returns how many it removed.
 func (w *writeOffList) exclude(missing []uint64) (remaining []uint64, excluded uint64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

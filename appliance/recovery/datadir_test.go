@@ -10,9 +10,10 @@ import (
 	"forebay/appliance/config"
 )
 
-// TestACrashInTheFirstStart leaves some of the parts: the next start is the first one. Without the
-// inventory the same looks like a loss, and is refused.
-func TestACrashInTheFirstStart(t *testing.T) {
+// TestStartSucceedsAfterCrashDuringFirstStart checks that a crash that leaves only some components
+// does not block the next start. Without the inventory, the same state looks like data loss and is
+// rejected.
+func TestStartSucceedsAfterCrashDuringFirstStart(t *testing.T) {
 	c := config.Config{NodeID: 1, DataDir: t.TempDir()}
 	start := func() error {
 		d, err := Open(c, slog.New(slog.DiscardHandler))
@@ -24,11 +25,11 @@ func TestACrashInTheFirstStart(t *testing.T) {
 	if err := start(); err != nil {
 		t.Fatal(err)
 	}
-	state := partDir(c, partRaft)
-	if err := os.Mkdir(state, 0o700); err != nil {
+	raftDir := componentDir(c, componentRaft)
+	if err := os.Mkdir(raftDir, 0o700); err != nil {
 		t.Fatal(err)
 	}
-	if err := os.WriteFile(filepath.Join(state, "raft.db"), []byte("made"), 0o600); err != nil {
+	if err := os.WriteFile(filepath.Join(raftDir, "raft.db"), []byte("made"), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	if err := start(); err != nil {

@@ -1,0 +1,175 @@
+package recovery
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/google/go-cmp/cmp"
+	"github.com/google/go-cmp/cmp/cmpopts"
+
+	"forebay/sink"
+	"forebay/sink/anomaly"
+	"forebay/sink/anomaly/anomalytest"
+	"forebay/wal"
+	"forebay/wal/message"
+)
+
+// testWALConfig configures a small WAL on real time, with a commit timeout that does not fire on a
+// stalled machine.
+func testWALConfig(t *testing.T) wal.Config {
+	return wal.Config{Dir: t.TempDir(), Node: 1, MemTableSize: 1 << 20, CommitTimeout: time.Hour}
+}
+
+// countingStore is an empty store that records when each verification starts.
+type countingStore struct {
+	sink.Store
+	sync.Mutex // guards the fields below
+	health     sink.Health
+	verifiedAt []time.Time
+	err        error
+}
+
+func (s *countingStore) Health() sink.Health {
+	s.Lock()
+	defer s.Unlock()
+	return s.health
+}
+
+func (s *countingStore) RetentionCutoff(context.Context) (time.Time, error) {
+	s.Lock()
+	defer s.Unlock()
+	s.verifiedAt = append(s.verifiedAt, time.Now())
+	return time.Time{}, s.err
+}
+
+func (s *countingStore) FirstSequenceSince(context.Context, uint16, time.Time) (uint64, error) {
+	return 0, nil
+}
+
+// TestVerificationSchedule checks that verification runs soon after startup, after a database
+// failover and once a day, and that a failed verification is retried.
+func TestVerificationSchedule(t *testing.T) {
+	log, err := wal.Open(testWALConfig(t))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer log.Close()
+	synctest.Test(t, func(t *testing.T) {
+		s := &countingStore{}
+		ctx, cancel := context.WithCancel(t.Context())
+		verifier := &Verifier{node: 1, wal: log, inWAL: log.ContainsSequence, store: s, logger: slog.New(slog.DiscardHandler)}
+		runErr := make(chan error, 1)
+		go func() { runErr <- verifier.Run(ctx) }()
+		checkAfter := func(what string, d time.Duration, want int, change func()) {
+			t.Helper()
+			time.Sleep(d)
+			synctest.Wait()
+			s.Lock()
+			defer s.Unlock()
+			if len(s.verifiedAt) != want {
+				t.Errorf("%s: got %d verifications, want %d", what, len(s.verifiedAt), want)
+			}
+			change()
+		}
+		checkAfter("while the store is down", time.Hour, 0, func() { s.health = sink.Health{Up: true, ServerID: "a"} })
+		checkAfter("after the store is up", 10*time.Second, 1, func() {})
+		checkAfter("after almost a day", 23*time.Hour, 1, func() {})
+		checkAfter("on the next day", time.Hour, 2, func() { s.health.ServerID, s.err = "b", sink.ErrNotFound })
+		checkAfter("after a failover", 10*time.Second, 3, func() { s.err = nil })
+		checkAfter("after a failed verification", 2*time.Minute, 4, func() {})
+		checkAfter("with no further changes", 20*time.Hour, 4, cancel)
+		if err := <-runErr; err != nil {
+			t.Error(err)
+		}
+	})
+}
+
+// fixedSeqStore is a store that holds messages from node 1 with the given sequence numbers.
+type fixedSeqStore struct {
+	countingStore
+	seqs []uint64
+}
+
+func (s *fixedSeqStore) FirstSequenceSince(context.Context, uint16, time.Time) (uint64, error) {
+	return s.seqs[0], nil
+}
+
+func (s *fixedSeqStore) MissingSequences(ctx context.Context, _ uint16, from, to uint64, _ int) (missing []uint64, err error) {
+	if ctx.Err() != nil {
+		return nil, ctx.Err()
+	}
+	for seq := from; seq <= to; seq++ {
+		if !slices.Contains(s.seqs, seq) {
+			missing = append(missing, seq)
+		}
+	}
+	return missing, nil
+}
+
+func (s *fixedSeqStore) CountInRange(_ context.Context, _ uint16, from, to uint64) (counts sink.MessageCounts, err error) {
+	for _, seq := range s.seqs {
+		if seq >= from && seq <= to {
+			counts.Stored++
+		}
+	}
+	return counts, nil
+}
+
+// TestUnexplainedLossIsReportedAsAnomaly checks that messages lost while the database server stays
+// the same are reported as an anomaly, once. Messages found missing after startup or after a
+// failover are not an anomaly.
+func TestUnexplainedLossIsReportedAsAnomaly(t *testing.T) {
+	watcher := anomalytest.Watch(t)
+	watcher.Expect(anomaly.CheckVerification)
+	detector := lossDetector{anomalies: anomaly.New(anomaly.CheckVerification, slog.New(watcher.Handler()), nil)}
+	for i, step := range []struct {
+		serverID      string
+		result        Verification
+		wantAnomalies int // cumulative
+	}{
+		{"", Verification{Missing: 1}, 0},
+		{"", Verification{}, 0},
+		{"", Verification{Missing: 1}, 1},
+		{"", Verification{Missing: 1}, 1},
+		{"a", Verification{}, 1},
+		{"b", Verification{RecoverableFromWAL: 1}, 1},
+		{"b", Verification{}, 1},
+		{"b", Verification{RecoverableFromWAL: 1}, 2},
+	} {
+		detector.observe(&step.result, step.serverID)
+		if lines := watcher.Anomalies(anomaly.CheckVerification); len(lines) != step.wantAnomalies {
+			t.Fatalf("after verification %d: got %q, want %d anomalies", i+1, lines, step.wantAnomalies)
+		}
+	}
+}
+
+// TestVerificationCoversPreviousWAL simulates a machine that was replaced while the database was
+// down, so the new WAL's sequence numbers start at the Unix time in nanoseconds. Verification must
+// cover the ranges of both WALs but not the gap between them, even if the previous WAL was started
+// only shortly before.
+func TestVerificationCoversPreviousWAL(t *testing.T) {
+	const newWALStart = 1_700_000_000_000_000_000
+	for _, oldWALStart := range []uint64{0, newWALStart - uint64(30*time.Second)} {
+		log, err := wal.Open(testWALConfig(t))
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer log.Close()
+		if err := log.AdvanceTo(t.Context(), message.SeqPosition{Seq: newWALStart}); err != nil {
+			t.Fatal(err)
+		}
+		verifier := &Verifier{node: 1, wal: log, inWAL: log.ContainsSequence, store: &fixedSeqStore{seqs: []uint64{oldWALStart + 3, oldWALStart + 4, oldWALStart + 6, oldWALStart + 9}}, logger: slog.New(slog.DiscardHandler)}
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		got, err := verifier.Verify(ctx, time.Time{})
+		want := Verification{Node: 1, From: oldWALStart + 3, To: newWALStart, Accepted: 7, Stored: 4, Missing: 3, MissingSeqs: []uint64{oldWALStart + 5, oldWALStart + 7, oldWALStart + 8}}
+		if diff := cmp.Diff(want, got, cmpopts.IgnoreUnexported(Verification{})); err != nil || diff != "" {
+			t.Errorf("%v\n%s", err, diff)
+		}
+	}
+}
