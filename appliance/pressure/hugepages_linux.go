@@ -2,5 +2,6 @@ package pressure
 
 import "golang.org/x/sys/unix"
 
-// adviseHugePages asks for huge pages for this memory. Not every kernel has them.
+// adviseHugePages asks the kernel to back memory with transparent huge pages. Errors are ignored,
+// because not every kernel supports them.
 func adviseHugePages(memory []byte) { _ = unix.Madvise(memory, unix.MADV_HUGEPAGE) }

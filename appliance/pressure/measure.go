@@ -13,11 +13,13 @@ import (
 )
 
 const (
-	backlogAgeLimitFactor = 10              // times alerts.backlog_age is the limit for the age of the backlog
-	slowBatchThreshold    = 3 * time.Second // is the limit for the duration of a batch; the drain makes slow batches smaller long before
+	// The limit for the backlog's age is this multiple of alerts.backlog_age.
+	backlogAgeLimitFactor = 10
+	// Limit for a batch's duration; the drain shrinks slow batches long before it is reached.
+	slowBatchThreshold = 3 * time.Second
 )
 
-// Measure reads all signals from the parts of an appliance.
+// Measure reads the current value of every signal from the node's components.
 func Measure(
 	c config.Config, l *wal.Log, d *drain.Drain, store sink.Store, api *httpapi.API,
 ) (r Readings) {
@@ -32,26 +34,29 @@ func Measure(
 			r[s] = Reading{Value: value / limit, Detail: fmt.Sprintf(format, args...)}
 		}
 	}
-	setReading(SignalBacklog, float64(backlog), float64(buffer.Capacity), "%d messages wait, buffer.capacity is %d", backlog, buffer.Capacity)
+	setReading(SignalBacklog, float64(backlog), float64(buffer.Capacity),
+		"%d messages waiting, buffer.capacity is %d", backlog, buffer.Capacity)
 	r[SignalBacklog].Thresholds.Elevated = float64(buffer.BackpressureThreshold) / float64(buffer.Capacity)
 	setReading(SignalWAL, float64(stats.DiskBytes), float64(buffer.MaxDiskBytes),
 		"%s of %s (buffer.max_disk_bytes)", truncateToMiB(stats.DiskBytes), buffer.MaxDiskBytes)
-	minFree := int64(l.Limits().MinFreeDiskBytes) // may be more than is configured
+	minFree := int64(l.Limits().MinFreeDiskBytes) // may be higher than the configured value
 	setReading(SignalDisk, float64(minFree), float64(max(stats.FreeBytes, minFree)),
-		"%s free, %s are kept free (buffer.min_free_disk_bytes)", truncateToMiB(stats.FreeBytes), truncateToMiB(minFree))
+		"%s free, %s reserved (buffer.min_free_disk_bytes)",
+		truncateToMiB(stats.FreeBytes), truncateToMiB(minFree))
 	memory, limit := RuntimeMemory(), uint64(c.Memory.Limit)
 	setReading(SignalMemory, float64(memory), float64(limit), "%s of %s (memory.limit)", truncateToMiB(memory), truncateToMiB(limit))
 	r[SignalMemory].Thresholds = c.Memory.Thresholds
 	r[SignalMemory].Full = memory >= limit && ResidentMemory() >= limit
 	setReading(SignalBacklogAge, stats.OldestAge.Seconds(), backlogAgeLimitFactor*c.Alerts.BacklogAge.Seconds(),
-		"the oldest message waits for %v", stats.OldestAge.Round(time.Second))
+		"the oldest message has been waiting for %v", stats.OldestAge.Round(time.Second))
 	drainStats, cause := d.Stats(), store.Health().Detail
 	if !drainStats.FailingSince.IsZero() {
 		drainStats.Latency = 0 // the store is down, not slow
 	}
 	setReading(SignalStore, drainStats.Latency.Seconds(), slowBatchThreshold.Seconds(),
 		"a batch takes %v. %s", drainStats.Latency.Round(10*time.Millisecond), cause)
-	// Idle connections do not count: they are closed when others need their place.
+	// Idle connections do not count, because they are evicted when new connections need their
+	// slots.
 	busy := api.Server().BusyConns()
 	maxConnections := api.Limits().MaxConnections
 	setReading(SignalConnections, float64(busy), float64(maxConnections), "%d of %d connections have a request in progress", busy, maxConnections)

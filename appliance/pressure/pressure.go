@@ -1,16 +1,16 @@
-// Package pressure combines measurements of the appliance into one level. Every part that refuses
-// work under load asks for this level, and nothing else decides. httpapi.Pressure says what happens
-// at each level.
+// Package pressure combines a node's resource measurements into a single pressure level. All load
+// shedding decisions are based on this level. httpapi.Pressure describes what happens at each
+// level.
 //
-// Each signal is a fraction of its own limit, and has thresholds for the levels. The highest level
-// that any signal causes counts. A signal leaves a level only when it has fallen clearly below the
-// threshold, so that the appliance does not switch back and forth.
+// Each signal is a fraction of its own limit and has a threshold for each level. The node's level
+// is the highest level of any signal. A signal leaves a level only after falling clearly below the
+// threshold (hysteresis), so that the level does not flap.
 //
-// Not every signal can cause every level. Memory and disk can, because nothing else helps when they
-// run out. A long or old backlog and a slow store cause no more than elevated: absorbing an outage
-// of the store is what the log is for. Connections cause no more than high: the listener refuses
-// those above the limit, and clients that are connected should be served. Only memory can be full:
-// if the disk is, the log itself refuses messages.
+// Not every signal can reach every level. Memory and disk can reach Critical, because only load
+// shedding helps when they run out. A large or old backlog and a slow store stop at Elevated,
+// because absorbing a store outage is the purpose of the WAL. Connections stop at High: the
+// listener rejects connections above the limit, and connected clients should still be served. Only
+// memory can reach Full; when the disk is full, the WAL itself rejects messages.
 package pressure
 
 import (
@@ -31,7 +31,8 @@ import (
 	"forebay/sink/retry"
 )
 
-// The levels. forebay_pressure_level has the same numbers, but Critical instead of Full.
+// The pressure levels. The forebay_pressure_level metric uses the same values, but reports Full as
+// Critical.
 const (
 	Normal   = httpapi.PressureNormal
 	Elevated = httpapi.PressureElevated
@@ -40,50 +41,56 @@ const (
 	Full     = httpapi.PressureFull
 )
 
+// Signal identifies one of the measurements that determine the pressure level.
 type Signal uint8
 
+// The signals.
 const (
-	SignalBacklog     Signal = iota // messages that wait in the log, against buffer.capacity
-	SignalWAL                       // size of the log, against buffer.max_disk_bytes
-	SignalDisk                      // buffer.min_free_disk_bytes, against the free space
-	SignalMemory                    // memory of the process, against memory.limit
-	SignalBacklogAge                // age of the oldest waiting message
-	SignalStore                     // how long the last batch took
-	SignalConnections               // connections with a request in progress, against http.max_connections
-	numSignals                      // number of signals
+	SignalBacklog    Signal = iota // messages waiting in the WAL, relative to buffer.capacity
+	SignalWAL                      // size of the WAL, relative to buffer.max_disk_bytes
+	SignalDisk                     // buffer.min_free_disk_bytes, relative to the free disk space
+	SignalMemory                   // process memory, relative to memory.limit
+	SignalBacklogAge               // age of the oldest waiting message
+	SignalStore                    // duration of the last batch written to the store
+	// Connections with a request in flight, relative to http.max_connections.
+	SignalConnections
+	numSignals
 )
 
+// String returns the signal's name as used in metrics and in the status.
 func (s Signal) String() string {
 	return [numSignals]string{"backlog", "wal", "disk", "memory", "age", "store", "connections"}[s]
 }
 
-// maxLevels are the highest levels that the signals can cause; see the package comment.
+// maxLevels holds the highest level that each signal's thresholds can cause; see the package
+// comment.
 var maxLevels = [numSignals]httpapi.Pressure{
 	SignalBacklog: Elevated, SignalWAL: Critical, SignalDisk: Critical, SignalMemory: Critical, SignalBacklogAge: Elevated, SignalStore: Elevated, SignalConnections: High}
 
-// relief is how far below its threshold a value must fall to leave a level. The backlog goes up and
-// down with every batch.
+// To leave a level, a value must fall below the level's threshold by this fraction of the
+// threshold. The backlog gets a wider margin, because it rises and falls with every batch.
 const (
 	hysteresis        = 1.0 / 16
 	backlogHysteresis = 1.0 / 8
 )
 
-// defaultThresholds are the thresholds of the signals for which operators set none.
+// defaultThresholds applies to signals that have no configured thresholds.
 var defaultThresholds = config.Thresholds{Elevated: 0.70, High: 0.85, Critical: 0.95}
 
-// Reading is the measurement of a signal.
+// Reading is one measurement of a signal.
 type Reading struct {
-	Value      float64           // fraction of the limit
-	Full       bool              // of memory: nothing more may be accepted
-	Detail     string            // the figures behind it, for people
-	Thresholds config.Thresholds // the usual ones, if there are none
+	Value      float64           // fraction of the signal's limit
+	Full       bool              // memory only: no more messages may be accepted
+	Detail     string            // human-readable description of the underlying values
+	Thresholds config.Thresholds // the zero value means defaultThresholds
 
-	// The gauge adds these:
+	// Set by the Gauge:
 
 	Signal Signal
-	Level  httpapi.Pressure // that this signal alone would cause
+	Level  httpapi.Pressure // the level that this signal would cause on its own
 }
 
+// Readings holds one Reading for each Signal.
 type Readings [numSignals]Reading
 
 func (rs *Readings) highestLevel() (level httpapi.Pressure) {
@@ -93,7 +100,8 @@ func (rs *Readings) highestLevel() (level httpapi.Pressure) {
 	return level
 }
 
-// withLevels returns new readings with their levels, which also depend on those before.
+// withLevels returns a copy of measured with Signal and Level set. Because of hysteresis, the
+// levels also depend on the previous readings in rs.
 func (rs *Readings) withLevels(measured *Readings) Readings {
 	result := *measured
 	for signal := range numSignals {
@@ -122,35 +130,39 @@ func (r *Reading) nextLevel(previous httpapi.Pressure) httpapi.Pressure {
 	return Normal
 }
 
-const SampleInterval = 250 * time.Millisecond // between two measurements, no more may arrive than the limits have room for
+// SampleInterval is the time between measurements. It must be short enough that the load arriving
+// in one interval fits into the headroom below the limits.
+const SampleInterval = 250 * time.Millisecond
 
+// Config holds the parameters of New.
 type Config struct {
-	Measure    func() Readings // returns the values of all signals. It must not block.
+	Measure    func() Readings // returns the values of all signals; must not block
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
 }
 
-// Gauge measures the pressure. It is safe for concurrent use, and Level takes no lock.
+// Gauge samples the signals and tracks the pressure level. It is safe for concurrent use, and Level
+// is lock-free.
 type Gauge struct {
 	cfg   Config
-	level atomic.Uint32 // the level
+	level atomic.Uint32 // the current httpapi.Pressure
 
 	levelMetric  prometheus.Gauge
 	signalMetric *prometheus.GaugeVec
 
-	mu         sync.Mutex // guards what follows
+	mu         sync.Mutex // guards the fields below
 	readings   Readings
 	levelSince time.Time
 }
 
-// New returns a gauge whose level is Normal until Run measures.
+// New returns a Gauge whose level is Normal until Run takes the first sample.
 func New(cfg Config) *Gauge {
 	metrics := promauto.With(cfg.Registerer)
 	g := &Gauge{cfg: cfg, levelSince: time.Now(),
 		levelMetric: metrics.NewGauge(prometheus.GaugeOpts{Name: "forebay_pressure_level",
 			Help: "Pressure level: 0 normal, 1 elevated, 2 high, 3 critical."}),
 		signalMetric: metrics.NewGaugeVec(prometheus.GaugeOpts{Name: "forebay_pressure_signal",
-			Help: "Signals from which the pressure level follows, each as a fraction of its limit."}, []string{"signal"})}
+			Help: "Signals that determine the pressure level, each as a fraction of its limit."}, []string{"signal"})}
 	for s := range numSignals {
 		g.readings[s].Signal = s
 		g.signalMetric.WithLabelValues(s.String())
@@ -158,8 +170,10 @@ func New(cfg Config) *Gauge {
 	return g
 }
 
+// Level returns the current pressure level.
 func (g *Gauge) Level() httpapi.Pressure { return httpapi.Pressure(g.level.Load()) }
 
+// Run samples the signals every SampleInterval until ctx is canceled.
 func (g *Gauge) Run(ctx context.Context) error {
 	for {
 		g.sample()
@@ -192,14 +206,15 @@ func (g *Gauge) sample() {
 	}
 }
 
+// SignalLevel returns the level that signal s would cause on its own.
 func (g *Gauge) SignalLevel(s Signal) httpapi.Pressure {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.readings[s].Level
 }
 
-// Status returns the last measurement, and since when the level is as it is. The signal with the
-// highest level, and of these the highest value, comes first.
+// Status returns the latest readings and the time of the last level change. The readings are sorted
+// by level and then by value, highest first.
 func (g *Gauge) Status() (readings []Reading, since time.Time) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -212,8 +227,9 @@ func (g *Gauge) Status() (readings []Reading, since time.Time) {
 
 const reclaimInterval = 5 * time.Second
 
-// ReclaimMemory collects garbage while memory is short: the collector runs by itself only when more is
-// allocated, and until then messages would be refused because of garbage.
+// ReclaimMemory periodically forces a garbage collection while memory pressure is above Normal,
+// until ctx is canceled. The collector otherwise runs only as more memory is allocated, so garbage
+// could keep the node rejecting messages.
 func (g *Gauge) ReclaimMemory(ctx context.Context) error {
 	return retry.Repeat(ctx, reclaimInterval, reclaimInterval, func() {
 		if g.SignalLevel(SignalMemory) > Normal {

@@ -23,9 +23,9 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// TestEachSignalClimbsToItsTop: each signal reaches its highest level and no higher,
-// and leaves a level only when the value has fallen clearly below the threshold.
-func TestEachSignalClimbsToItsTop(t *testing.T) {
+// TestEachSignalReachesItsMaxLevel checks that each signal reaches its maximum level and no higher,
+// and leaves a level only after falling clearly below the threshold.
+func TestEachSignalReachesItsMaxLevel(t *testing.T) {
 	for signal := range numSignals {
 		var s Readings
 		set := func(v float64) httpapi.Pressure {
@@ -35,13 +35,13 @@ func TestEachSignalClimbsToItsTop(t *testing.T) {
 			s = s.withLevels(&r)
 			return s.highestLevel()
 		}
-		top := maxLevels[signal]
+		maxLevel := maxLevels[signal]
 		for _, c := range []struct {
 			value float64
 			want  httpapi.Pressure
 		}{
-			{0.1, Normal}, {0.69, Normal}, {0.8, Elevated}, {0.86, min(High, top)}, {0.96, min(Critical, top)}, {0.92, min(Critical, top)},
-			{0.86, min(High, top)}, {0.82, min(High, top)}, {0.76, Elevated}, {0.71, Elevated}, {0.5, Normal},
+			{0.1, Normal}, {0.69, Normal}, {0.8, Elevated}, {0.86, min(High, maxLevel)}, {0.96, min(Critical, maxLevel)}, {0.92, min(Critical, maxLevel)},
+			{0.86, min(High, maxLevel)}, {0.82, min(High, maxLevel)}, {0.76, Elevated}, {0.71, Elevated}, {0.5, Normal},
 		} {
 			if got := set(c.value); got != c.want {
 				t.Errorf("%v at %v: got %v, want %v", signal, c.value, got, c.want)
@@ -50,9 +50,9 @@ func TestEachSignalClimbsToItsTop(t *testing.T) {
 	}
 }
 
-// TestProperty05_WindowBackpressure: whatever the fill does, back-pressure is on from
-// the threshold, and off when the fill is below it by more than the relief. In between,
-// it does not change.
+// TestProperty05_WindowBackpressure checks that, for any sequence of backlog sizes, backpressure is
+// on at or above the threshold and off once the backlog is below the threshold by more than the
+// hysteresis. In between, it keeps its previous state.
 func TestProperty05_WindowBackpressure(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		threshold := rapid.Float64Range(0.05, 1).Draw(t, "threshold")
@@ -77,48 +77,49 @@ func TestProperty05_WindowBackpressure(t *testing.T) {
 	})
 }
 
-// TestProperty04_MemoryShedsFirst: if the accepted messages of each priority take at
-// most a certain share of the memory between two measurements, then everything but
-// critical is refused before the limit is reached, and everything at the limit.
-// Control: without the levels, a steady full load exceeds the limit.
+// TestProperty04_MemoryShedsFirst assumes that the messages accepted between two samples use a
+// bounded fraction of the memory. It checks that all but critical messages are rejected before the
+// limit is reached, and all messages at the limit. As a control, a steady full load must exceed the
+// limit without load shedding.
 func TestProperty04_MemoryShedsFirst(t *testing.T) {
-	// simulate returns the share of the memory that the load would take without the levels.
+	// simulate returns the fraction of the memory limit that the load would use without load
+	// shedding.
 	simulate := func(t rapid.TB, load []int) float64 {
 		var s Readings
-		used, wild := 0.0, 0.0
+		used, withoutShedding := 0.0, 0.0
 		for _, tenths := range load {
-			ask := float64(tenths) / 10
+			demand := float64(tenths) / 10
 			var r Readings
 			r[SignalMemory].Value, r[SignalMemory].Full = used, used >= 1
 			s = s.withLevels(&r)
-			// Critical messages are few: they take a fiftieth of what all messages take.
-			take, drained := 0.04*ask, 0.001
+			// Critical messages are rare: they make up a fiftieth of the load.
+			accepted, drained := 0.04*demand, 0.001
 			switch s.highestLevel() {
 			case Full:
-				take = 0
+				accepted = 0
 			case Critical:
-				take /= 50
+				accepted /= 50
 			}
-			used = max(used+take-drained, 0)
-			wild = max(wild+0.04*ask-drained, 0)
+			used = max(used+accepted-drained, 0)
+			withoutShedding = max(withoutShedding+0.04*demand-drained, 0)
 			if used > 1 {
-				t.Fatalf("the limit is exceeded at level %v", s.highestLevel())
+				t.Fatalf("memory limit exceeded at level %v", s.highestLevel())
 			}
 			if used >= 0.96 && s.highestLevel() < Elevated {
 				t.Fatalf("with %v of the memory in use, the level is %v", used, s.highestLevel())
 			}
 		}
-		return wild
+		return withoutShedding
 	}
 	rapid.Check(t, func(t *rapid.T) {
 		simulate(t, rapid.SliceOfN(rapid.IntRange(0, 10), 20, 400).Draw(t, "load"))
 	})
 	if simulate(t, slices.Repeat([]int{10}, 100)) <= 1 {
-		t.Error("control: the load would not have exceeded the limit without the levels")
+		t.Error("control: the load would not have exceeded the limit without load shedding")
 	}
 }
 
-func TestGauge(t *testing.T) {
+func TestGaugeReportsHighestSignalLevel(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var mu sync.Mutex
 		var memory float64
@@ -144,7 +145,7 @@ func TestGauge(t *testing.T) {
 			return g.Level()
 		}
 		if level := set(0); level != High {
-			t.Errorf("got %v, want high: of connections", level)
+			t.Errorf("got %v, want high, caused by connections", level)
 		}
 		if level := set(0.96); level != Critical {
 			t.Errorf("got %v, want critical", level)
@@ -159,7 +160,7 @@ func TestGauge(t *testing.T) {
 			t.Errorf("metric: got %v, want 3", got)
 		}
 		if level := set(0.1); level != High {
-			t.Errorf("got %v, want high: of connections", level)
+			t.Errorf("got %v, want high, caused by connections", level)
 		}
 		cancel()
 		running.Wait()
@@ -170,7 +171,7 @@ func TestGauge(t *testing.T) {
 }
 
 func TestResidentMemory(t *testing.T) {
-	debug.FreeOSMemory() // or the ballast could reuse pages that are already resident
+	debug.FreeOSMemory() // otherwise the ballast could reuse pages that are already resident
 	before := ResidentMemory()
 	ballast := make([]byte, 64<<20)
 	for i := 0; i < len(ballast); i += 4096 {
@@ -184,7 +185,8 @@ func TestResidentMemory(t *testing.T) {
 	}
 }
 
-// TestTuneRuntime: the collector has its limits from the configuration, unless the environment has some.
+// TestTuneRuntime checks that the runtime's limits come from the configuration unless environment
+// variables override them.
 func TestTuneRuntime(t *testing.T) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
 	defer debug.SetGCPercent(debug.SetGCPercent(100))
@@ -194,7 +196,7 @@ func TestTuneRuntime(t *testing.T) {
 		TuneRuntime(c, func(string) string { return set })
 		got := [3]int64{int64(runtime.GOMAXPROCS(1)), int64(debug.SetGCPercent(100)), debug.SetMemoryLimit(1 << 40)}
 		if got != want {
-			t.Errorf("with %q in the environment: processors, growth in percent and limit are %v, want %v", set, got, want)
+			t.Errorf("with the variables set to %q: got GOMAXPROCS, GC percent and memory limit %v, want %v", set, got, want)
 		}
 	}
 }

@@ -13,19 +13,20 @@ import (
 	"forebay/wal/badgerfile"
 )
 
-// RuntimeMemory returns how many bytes the Go runtime holds. They count against its soft limit.
+// RuntimeMemory returns the number of bytes held by the Go runtime, which is the value that counts
+// against the runtime's soft memory limit.
 func RuntimeMemory() uint64 {
 	samples := [...]metrics.Sample{{Name: "/memory/classes/total:bytes"}, {Name: "/memory/classes/heap/released:bytes"}}
 	metrics.Read(samples[:])
 	return samples[0].Value.Uint64() - samples[1].Value.Uint64()
 }
 
-// ResidentMemory returns how many bytes of this process are in memory, without the mapped tables of
-// the log, which the kernel can drop. Unlike RuntimeMemory, it does not count memory that was never
-// used, such as the rest of the buffers in which Badger builds its tables. Without /proc, it
-// returns RuntimeMemory.
+// ResidentMemory returns the process's resident set size in bytes, excluding file-backed pages such
+// as the WAL's memory-mapped tables, which the kernel can evict. Unlike RuntimeMemory, it does not
+// count memory that was never touched, such as the unused part of Badger's table buffers. Without
+// /proc, it returns RuntimeMemory.
 func ResidentMemory() uint64 {
-	var size, resident, shared uint64 // pages: proc(5), statm
+	var size, resident, shared uint64 // in pages; see statm in proc(5)
 	text, err := os.ReadFile("/proc/self/statm")
 	if err == nil {
 		_, err = fmt.Sscan(string(text), &size, &resident, &shared)
@@ -37,22 +38,24 @@ func ResidentMemory() uint64 {
 }
 
 const (
-	gcPercent         = 60        // by which the heap may grow between two collections; see TuneRuntime
-	hugePageHeapBytes = 640 << 20 // bytes of the heap that get huge pages: more than ten thousand connections need
+	gcPercent         = 60        // the default for GOGC; see TuneRuntime
+	hugePageHeapBytes = 640 << 20 // heap backed by huge pages; more than 10,000 connections need
 )
 
-// SetSoftMemoryLimit sets the runtime's soft limit below the first level of pressure, so that garbage is
-// collected before it causes pressure. GOMEMLIMIT takes precedence.
+// SetSoftMemoryLimit sets the runtime's soft memory limit just below the Elevated threshold, so
+// that garbage is collected before it causes pressure. GOMEMLIMIT takes precedence.
 func SetSoftMemoryLimit(cfg config.Config, getenv func(string) string) {
 	if getenv("GOMEMLIMIT") == "" {
 		debug.SetMemoryLimit(int64(0.9 * cfg.Memory.Elevated * float64(cfg.Memory.Limit)))
 	}
 }
 
-// TuneRuntime tunes the Go runtime for a process that is one appliance. GOMEMLIMIT, GOGC and
-// GOMAXPROCS take precedence. The collector runs somewhat more often than by default, which saves a
-// fifth of the memory for about 2 % of the processor time. When it ran less often, the memory more
-// than doubled, and nothing was gained, as using fresh memory costs as much.
+// TuneRuntime tunes the Go runtime for a process that runs a single node. GOMEMLIMIT, GOGC and
+// GOMAXPROCS take precedence.
+//
+// The garbage collector runs somewhat more often than by default, which saves a fifth of the memory
+// for about 2% of CPU time. Running it less often more than doubled memory use and saved no time,
+// because touching fresh memory costs as much as collecting.
 func TuneRuntime(cfg config.Config, getenv func(string) string) {
 	SetSoftMemoryLimit(cfg, getenv)
 	if getenv("GOGC") == "" {
@@ -61,18 +64,19 @@ func TuneRuntime(cfg config.Config, getenv func(string) string) {
 	if getenv("GOMAXPROCS") == "" && runtime.GOMAXPROCS(0) < badgerfile.MinProcs {
 		runtime.GOMAXPROCS(badgerfile.MinProcs)
 	}
-	// The system gives huge pages only on request. The heap grows from its lowest address, so the
-	// range that is allocated here, and released at once, will be used later. With little memory,
-	// huge pages would cost too much.
+	// The kernel may provide transparent huge pages only on request (madvise). The heap grows from
+	// its lowest address, so the range that is allocated here and immediately freed will be reused
+	// later. With a small memory limit, huge pages would waste too much of it.
 	if cfg.Memory.Limit < 4*hugePageHeapBytes {
 		return
 	}
-	var heap strings.Builder // unlike make, it does not clear the memory, which would use all of it
+	// Unlike make, Grow does not zero the memory, which would make all of it resident.
+	var heap strings.Builder
 	heap.Grow(hugePageHeapBytes)
 	heap.WriteByte(0)
 	adviseHugePages(unsafe.Slice(unsafe.StringData(heap.String()), hugePageHeapBytes))
 	runtime.KeepAlive(&heap)
-	// If a collection ran during the allocation, it has counted this memory as used, and the next
-	// one would come too late.
+	// A collection during the allocation would have counted this memory as live and delayed the
+	// next collection too long, so collect again now.
 	runtime.GC()
 }
