@@ -17,28 +17,31 @@ import (
 	"forebay/wal/message"
 )
 
-// Config says which messages to send, and where. For fields that are zero, withDefaults sets the
-// defaults.
+// Config describes which messages to send, and where. Fields left at their zero value get the
+// defaults in withDefaults.
 type Config struct {
-	URL         string        // the address of the public API
-	TLS         *tls.Config   // for https; by default, the system's CAs must have signed the certificate for the host of URL
-	APIKeys     []string      // API keys, at least one; they are used in turn
-	Rate        float64       // messages per second over all connections; 0 means a closed loop
-	Connections int           // number of connections to keep open
-	Duration    time.Duration // how long to send, without the wait for the last answers; 0 means until Count is reached
+	URL         string      // base URL of the public API
+	TLS         *tls.Config // for https; nil verifies the server against the system's CAs
+	APIKeys     []string    // at least one; used round-robin
+	Rate        float64     // messages per second across all connections; 0 means a closed loop
+	Connections int         // number of connections to keep open
+	// How long to send, excluding the wait for the last responses; 0 means until Count is reached.
+	Duration    time.Duration
 	Count       uint64        // number of messages; 0 means as many as Duration allows
-	Timeout     time.Duration // the longest wait for a connection, and for each answer
+	Timeout     time.Duration // timeout for connecting and for each response
 	Channel, To string
-	Priorities  []message.Priority // used in turn
-	BodySizes   []int              // lengths of the texts in bytes, used in turn
+	Priorities  []message.Priority // used round-robin
+	BodySizes   []int              // message body sizes in bytes, used round-robin
 
-	AckLog   io.Writer             // if set, it gets a line with the id and client_ref of each acknowledged message
-	Progress func(sent, ok uint64) // if set, it is called every second
+	// If set, receives a line with the id and client_ref of each acknowledged message.
+	AckLog   io.Writer
+	Progress func(sent, ok uint64) // if set, called every second
 
-	// Dial opens the connections. By default it is net.Dialer's DialContext.
+	// Dial opens the connections. The default is net.Dialer.DialContext.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 }
 
+// spareFiles is the number of file descriptors reserved for uses other than connections.
 const spareFiles = 100
 
 func (c Config) withDefaults() Config {
@@ -61,20 +64,22 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
+// Validate returns an error if c is invalid or needs more connections than the open file limit
+// allows.
 func (c Config) Validate() error {
 	c = c.withDefaults()
 	u, err := url.Parse(c.URL)
 	switch {
 	case err != nil || u.Host == "" || u.Scheme != "http" && u.Scheme != "https":
-		return fmt.Errorf("url %q is not the address of an API; write http://host:port", c.URL)
+		return fmt.Errorf("url %q is not a valid API URL; use the form http://host:port", c.URL)
 	case len(c.APIKeys) == 0:
 		return errors.New("no API key: create one with `forebay key create ACCOUNT`")
 	case slices.ContainsFunc(c.APIKeys, func(k string) bool { return k == "" || strings.ContainsAny(k, " \r\n") }):
-		return errors.New("an API key is empty or has spaces in it; write one key a line")
+		return errors.New("an API key is empty or contains whitespace; put one key on each line")
 	case min(c.Rate, float64(c.Connections), float64(slices.Min(c.BodySizes)), float64(c.Duration), float64(c.Timeout)) < 0:
 		return errors.New("rate, connections, size, duration and timeout cannot be negative")
 	}
-	// Without this check, the limit would show only when some of the connections fail.
+	// Without this check, a low limit would only show up as failures of some connections.
 	var limit syscall.Rlimit
 	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit); err != nil {
 		return fmt.Errorf("read file limit: %w", err)

@@ -32,14 +32,14 @@ type submission struct {
 	ClientRef                        string `json:"client_ref"`
 }
 
-// api answers as the appliance does and keeps what it got.
-type api struct {
-	mu   sync.Mutex
-	got  []submission
-	hook func(n int, w http.ResponseWriter) (answered bool) // before the answer to message n
+// fakeAPI responds like Forebay's public API and records the submissions that it receives.
+type fakeAPI struct {
+	mu          sync.Mutex
+	submissions []submission
+	hook        func(n int, w http.ResponseWriter) (responded bool) // called before responding to message n
 }
 
-func (a *api) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+func (a *fakeAPI) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	var s submission
 	if err := json.NewDecoder(r.Body).Decode(&s); err != nil {
 		http.Error(w, err.Error(), http.StatusBadRequest)
@@ -47,8 +47,8 @@ func (a *api) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	s.Key = strings.TrimPrefix(r.Header.Get("Authorization"), "Bearer ")
 	a.mu.Lock()
-	n := len(a.got)
-	a.got = append(a.got, s)
+	n := len(a.submissions)
+	a.submissions = append(a.submissions, s)
 	a.mu.Unlock()
 	if a.hook != nil && a.hook(n, w) {
 		return
@@ -59,7 +59,7 @@ func (a *api) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	fmt.Fprintf(w, `{"id":%q,"status":"accepted"}`, id)
 }
 
-func serve(t *testing.T, h http.Handler) *httptest.Server {
+func startServer(t *testing.T, h http.Handler) *httptest.Server {
 	t.Helper()
 	s := sim.NewUnstartedServer(t, h)
 	s.Config.ErrorLog = log.New(io.Discard, "", 0)
@@ -79,11 +79,11 @@ func mustRun(t *testing.T, c Config) Result {
 	return result
 }
 
-func TestEveryMessageOnce(t *testing.T) {
+func TestEveryMessageIsSentOnce(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		for _, rate := range []float64{0, 20000} {
-			handler := &api{}
-			server := serve(t, handler)
+			handler := &fakeAPI{}
+			server := startServer(t, handler)
 			var acked bytes.Buffer
 			result := mustRun(t, Config{URL: server.URL, APIKeys: []string{"k1", "k2", "k3"}, Count: 2000, Connections: 20, Rate: rate, AckLog: &acked,
 				Priorities: []message.Priority{message.Critical, message.Low}, BodySizes: []int{10, 3000}})
@@ -91,7 +91,7 @@ func TestEveryMessageOnce(t *testing.T) {
 				t.Errorf("rate %v: got %+v", rate, result)
 			}
 			refs, count := map[string]bool{}, map[string]int{}
-			for _, s := range handler.got {
+			for _, s := range handler.submissions {
 				refs[s.ClientRef] = true
 				count[s.Key]++
 				count[s.Priority]++
@@ -99,45 +99,46 @@ func TestEveryMessageOnce(t *testing.T) {
 				count[fmt.Sprint(s.Priority, " ", len(s.Body))]++
 			}
 			if len(refs) != 2000 || count["k1"] != 667 || count["k3"] != 666 {
-				t.Errorf("rate %v: %d different refs, %v", rate, len(refs), count)
+				t.Errorf("rate %v: got %d distinct client_refs and counts %v", rate, len(refs), count)
 			}
 			if count["low"] != 1000 || count["critical"] != 1000 || count["10"] != 1000 || count["3000"] != 1000 || count["low 3000"] != 500 {
-				t.Errorf("rate %v: the mix is %v", rate, count)
+				t.Errorf("rate %v: got an uneven mix of priorities and sizes: %v", rate, count)
 			}
 			lines := strings.Split(strings.TrimSuffix(acked.String(), "\n"), "\n")
 			for _, line := range lines {
 				id, ref, _ := strings.Cut(line, " ")
 				if _, err := message.ParseID(id); err != nil || !refs[ref] {
-					t.Fatalf("acknowledged: %q", line)
+					t.Fatalf("invalid line in the acknowledgment log: %q", line)
 				}
 			}
 			slices.Sort(lines)
 			if len(slices.Compact(lines)) != 2000 {
-				t.Errorf("rate %v: %d acknowledgements written", rate, len(lines))
+				t.Errorf("rate %v: got %d lines in the acknowledgment log, want 2000 distinct lines", rate, len(lines))
 			}
 		}
 	})
 }
 
-// A server that stalls once: the open loop reports the stall for every message
-// that was due in it.
-func TestStallIsReported(t *testing.T) {
+// TestStallAffectsAllMessagesDueDuringIt checks that an open loop reports a server stall in the
+// latency of every message that was due during the stall.
+func TestStallAffectsAllMessagesDueDuringIt(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		const stall = 400 * time.Millisecond
-		handler := &api{hook: func(n int, _ http.ResponseWriter) bool {
+		handler := &fakeAPI{hook: func(n int, _ http.ResponseWriter) bool {
 			if n == 100 {
 				time.Sleep(stall)
 			}
 			return false
 		}}
-		server := serve(t, handler)
+		server := startServer(t, handler)
 		result := mustRun(t, Config{URL: server.URL, APIKeys: []string{"k"}, Count: 1000, Rate: 1000, Connections: 1})
 		if result.OK != 1000 || result.Mode != "open loop" {
 			t.Fatalf("got %+v", result)
 		}
-		// The latencies of those 400 messages are 1 to 400 ms. The histogram keeps three digits.
+		// The latencies of the 400 stalled messages are 1 to 400 ms. The histogram keeps three
+		// significant digits.
 		if l := result.Latency; l.P50 != 0 || math.Round(l.P90) != 300 || math.Round(l.Max) != 400 {
-			t.Errorf("latency is %+v; 400 messages of 1,000 were due in a stall of %v", l, stall)
+			t.Errorf("got latency %+v, but 400 of 1,000 messages were due during a stall of %v", l, stall)
 		}
 	})
 }
@@ -145,8 +146,8 @@ func TestStallIsReported(t *testing.T) {
 func TestUnsentIsCounted(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		release := make(chan struct{})
-		handler := &api{hook: func(int, http.ResponseWriter) bool { <-release; return false }}
-		server := serve(t, handler)
+		handler := &fakeAPI{hook: func(int, http.ResponseWriter) bool { <-release; return false }}
+		server := startServer(t, handler)
 		time.AfterFunc(300*time.Millisecond, func() { close(release) })
 		result := mustRun(t, Config{URL: server.URL, APIKeys: []string{"k"}, Rate: 1000, Duration: 100 * time.Millisecond, Connections: 2})
 		if result.Sent != 2 || result.Unsent != 98 {
@@ -155,11 +156,11 @@ func TestUnsentIsCounted(t *testing.T) {
 	})
 }
 
-func TestServerDies(t *testing.T) {
+func TestCountsAddUpWhenServerDies(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		var server *httptest.Server
 		dead := make(chan struct{})
-		handler := &api{hook: func(n int, _ http.ResponseWriter) bool {
+		handler := &fakeAPI{hook: func(n int, _ http.ResponseWriter) bool {
 			if n == 200 {
 				go func() {
 					defer close(dead)
@@ -169,41 +170,41 @@ func TestServerDies(t *testing.T) {
 			}
 			return false
 		}}
-		server = serve(t, handler)
+		server = startServer(t, handler)
 		var acked bytes.Buffer
 		result := mustRun(t, Config{URL: server.URL, APIKeys: []string{"k"}, Rate: 2000, Duration: 500 * time.Millisecond, Connections: 8, AckLog: &acked})
 		<-dead
 		if result.OK < 100 || result.Errors["connect"] == 0 {
 			t.Errorf("got %+v", result)
 		}
-		answered := uint64(0)
+		responded := uint64(0)
 		for _, n := range result.StatusCodes {
-			answered += n
+			responded += n
 		}
-		if lost := result.Errors["closed"] + result.Errors["malformed"] + result.Errors["timeout"]; answered+lost != result.Sent {
-			t.Errorf("%d answers and %d without one are not the %d sent", answered, lost, result.Sent)
+		if lost := result.Errors["closed"] + result.Errors["malformed"] + result.Errors["timeout"]; responded+lost != result.Sent {
+			t.Errorf("%d responses and %d requests without a response do not add up to the %d sent", responded, lost, result.Sent)
 		}
 		if n := uint64(strings.Count(acked.String(), "\n")); n != result.OK {
-			t.Errorf("%d acknowledgements written, %d counted", n, result.OK)
+			t.Errorf("got %d lines in the acknowledgment log, want %d", n, result.OK)
 		}
 	})
 }
 
-func TestNobodyThere(t *testing.T) {
+func TestRunFailsIfServerIsUnreachable(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		closed := sim.Listen(t)
 		closed.Close()
 		_, err := Run(t.Context(), Config{URL: "http://" + closed.Addr().String(), APIKeys: []string{"k"}, Count: 1, Connections: 3, Dial: sim.Dialer(t)})
-		if err == nil || !strings.Contains(err.Error(), "is the appliance running") {
+		if err == nil || !strings.Contains(err.Error(), "is Forebay running") {
 			t.Errorf("got %v", err)
 		}
 	})
 }
 
-func TestTimeout(t *testing.T) {
+func TestTimeoutsAreCounted(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		release := make(chan struct{})
-		server := serve(t, &api{hook: func(int, http.ResponseWriter) bool { <-release; return false }})
+		server := startServer(t, &fakeAPI{hook: func(int, http.ResponseWriter) bool { <-release; return false }})
 		defer close(release)
 		result := mustRun(t, Config{URL: server.URL, APIKeys: []string{"k"}, Count: 4, Connections: 2, Timeout: 50 * time.Millisecond})
 		if result.Errors["timeout"] != 4 || result.Sent != 4 || result.OK != 0 {
@@ -212,35 +213,35 @@ func TestTimeout(t *testing.T) {
 	})
 }
 
-func TestProgress(t *testing.T) {
+func TestProgressIsReported(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		told := make(chan struct{})
-		server := serve(t, &api{hook: func(n int, _ http.ResponseWriter) bool {
+		reported := make(chan struct{})
+		server := startServer(t, &fakeAPI{hook: func(n int, _ http.ResponseWriter) bool {
 			if n == 3 {
-				<-told
+				<-reported
 			}
 			return false
 		}})
 		var sent, ok uint64
-		tell := func(s, o uint64) {
+		onProgress := func(s, o uint64) {
 			if sent == 0 && s > 0 {
 				sent, ok = s, o
-				close(told)
+				close(reported)
 			}
 		}
-		mustRun(t, Config{URL: server.URL, APIKeys: []string{"k"}, Count: 5, Connections: 1, Progress: tell})
+		mustRun(t, Config{URL: server.URL, APIKeys: []string{"k"}, Count: 5, Connections: 1, Progress: onProgress})
 		if sent != 3 || ok != 3 {
-			t.Errorf("after a second, it told of %d sent and %d accepted", sent, ok)
+			t.Errorf("first progress report: got %d sent and %d accepted, want 3 and 3", sent, ok)
 		}
 	})
 }
 
-func TestCancelEndsAtOnce(t *testing.T) {
+func TestCancelStopsRunImmediately(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		release := make(chan struct{})
-		server := serve(t, &api{hook: func(n int, _ http.ResponseWriter) bool {
+		server := startServer(t, &fakeAPI{hook: func(n int, _ http.ResponseWriter) bool {
 			if n == 3 {
 				cancel()
 			}
@@ -257,9 +258,10 @@ func TestCancelEndsAtOnce(t *testing.T) {
 	})
 }
 
-// TestRefusalsAndClosedConnections uses real sockets, so that the default dialer is tested too.
-func TestRefusalsAndClosedConnections(t *testing.T) {
-	server := serve(t, &api{hook: func(n int, w http.ResponseWriter) bool {
+// TestRejectionsAndReconnectsAreCounted uses real sockets, so that the default dialer is tested
+// too.
+func TestRejectionsAndReconnectsAreCounted(t *testing.T) {
+	server := startServer(t, &fakeAPI{hook: func(n int, w http.ResponseWriter) bool {
 		if n%2 == 0 {
 			return false
 		}
@@ -270,7 +272,7 @@ func TestRefusalsAndClosedConnections(t *testing.T) {
 	}})
 	result := mustRun(t, Config{URL: server.URL, APIKeys: []string{"k"}, Count: 100, Connections: 1, Timeout: time.Hour})
 	if result.Rejected["overloaded"] != 50 {
-		t.Errorf("refused: %v", result.Rejected)
+		t.Errorf("got rejections %v, want 50 overloaded", result.Rejected)
 	}
 	if diff := cmp.Diff(map[int]uint64{202: 50, 503: 50}, result.StatusCodes); diff != "" || len(result.Errors) != 0 || result.Reconnects != 49 {
 		t.Errorf("%s\n%+v", diff, result)
@@ -279,7 +281,7 @@ func TestRefusalsAndClosedConnections(t *testing.T) {
 
 func TestTLS(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		server := sim.NewUnstartedServer(t, &api{})
+		server := sim.NewUnstartedServer(t, &fakeAPI{})
 		server.Config.ErrorLog = log.New(io.Discard, "", 0)
 		server.StartTLS()
 		roots := x509.NewCertPool()
@@ -290,7 +292,7 @@ func TestTLS(t *testing.T) {
 		}
 		c.TLS = nil
 		if _, err := Run(t.Context(), c); err == nil || !strings.Contains(err.Error(), "certificate") {
-			t.Errorf("an unknown certificate: %v", err)
+			t.Errorf("untrusted certificate: got %v, want a certificate error", err)
 		}
 	})
 }
@@ -301,10 +303,10 @@ func TestValidate(t *testing.T) {
 		t.Fatal(err)
 	}
 	for want, change := range map[string]func(*Config){
-		"no API key":            func(c *Config) { c.APIKeys = nil },
-		"an API key":            func(c *Config) { c.APIKeys = []string{"a\nb"} },
-		"the address of an API": func(c *Config) { c.URL = "localhost:8080" },
-		"negative":              func(c *Config) { c.Connections = -1 },
+		"no API key":          func(c *Config) { c.APIKeys = nil },
+		"an API key":          func(c *Config) { c.APIKeys = []string{"a\nb"} },
+		"not a valid API URL": func(c *Config) { c.URL = "localhost:8080" },
+		"negative":            func(c *Config) { c.Connections = -1 },
 	} {
 		c := good
 		change(&c)

@@ -8,16 +8,17 @@ import (
 	"time"
 )
 
-// requestTemplates has the prepared parts of all requests. A request is a head, a rest, the number of the
-// message, and an end.
+// requestTemplates holds the precomputed pieces of all requests. A request consists of headers, a
+// prefix, the message number and a suffix.
 type requestTemplates struct {
-	refPrefix string   // the beginning of each client_ref, before the number
-	headers   []string // one for each key
-	prefixes  []string // the text between head and number, for each size and priority
-	suffixes  []string // the text after the number, in the order of rests
+	refPrefix string   // the start of every client_ref, before the message number
+	headers   []string // one for each API key
+	prefixes  []string // the text between headers and message number, for each size and priority
+	suffixes  []string // the text after the message number, indexed like prefixes
 }
 
-const refDigits = 12 // the number in a client_ref always has this many digits, so that requests of one kind have the same length
+// Message numbers are zero-padded to this width, so that Content-Length can be precomputed.
+const refDigits = 12
 
 func newRequestTemplates(c Config, u *url.URL) *requestTemplates {
 	r := &requestTemplates{refPrefix: fmt.Sprintf("bench-%x-", time.Now().UnixNano())}
@@ -40,8 +41,8 @@ func newRequestTemplates(c Config, u *url.URL) *requestTemplates {
 	return r
 }
 
-// randomText returns random letters that compress about as well as real text, unlike a run of one
-// letter.
+// randomText returns random letters that compress about as well as real text, unlike a single
+// repeated letter.
 func randomText(size int) string {
 	const letters = "eeeeeeetttttaaaaooooiiinnnsssrrhhdlucmfygpwbvk     "
 	var b strings.Builder

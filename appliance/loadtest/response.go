@@ -7,19 +7,19 @@ import (
 	"strconv"
 )
 
-const readBufferSize = 1024 // bytes. A typical answer fits into the buffer, and each line of an answer's head must.
+const readBufferSize = 1024 // bytes; fits a typical response, and must fit each header line
 
-var errMalformedResponse = errors.New("malformed answer")
+var errMalformedResponse = errors.New("malformed response")
 
 type response struct {
 	statusCode      int
-	id              string // the id of the accepted message, if the caller wanted it
-	problemCode     string // the code of the problem, if the answer is one
-	connectionClose bool   // the server closes the connection after this answer
+	id              string // ID of the accepted message, if requested
+	problemCode     string // the problem code of an error response
+	connectionClose bool   // the server closes the connection after this response
 }
 
-// readResponse reads one whole response from r (RFC 9112 §6). It must have a Content-Length, as the
-// appliance's answers do.
+// readResponse reads one complete response from r (RFC 9112 §6). The response must have a
+// Content-Length header, as Forebay's responses do.
 func readResponse(r *bufio.Reader, wantID bool) (resp response, err error) {
 	line, err := readLine(r)
 	if err != nil {
@@ -53,7 +53,7 @@ func readResponse(r *bufio.Reader, wantID bool) (resp response, err error) {
 	if length < 0 {
 		return resp, errMalformedResponse
 	}
-	if wantID || resp.statusCode >= 400 { // the code or the id stands at the beginning of the body
+	if wantID || resp.statusCode >= 400 { // the problem code or the ID is at the start of the body
 		bodyStart, err := r.Peek(min(length, readBufferSize))
 		if err != nil {
 			return resp, err

@@ -12,7 +12,7 @@ import (
 
 const testID = "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f"
 
-func TestReadAnswer(t *testing.T) {
+func TestReadResponse(t *testing.T) {
 	body := `{"id":"` + testID + `","status":"accepted"}`
 	for name, tc := range map[string]struct {
 		text  string
@@ -27,12 +27,12 @@ func TestReadAnswer(t *testing.T) {
 	} {
 		for _, src := range []io.Reader{strings.NewReader(tc.text), iotest.OneByteReader(strings.NewReader(tc.text))} {
 			r := bufio.NewReaderSize(src, readBufferSize)
-			a, err := readResponse(r, true)
-			if err != nil || a.statusCode != tc.code || a.connectionClose != tc.close || (a.id == testID) != tc.id {
-				t.Errorf("%s: got %d, id %q, close %v, %v", name, a.statusCode, a.id, a.connectionClose, err)
+			got, err := readResponse(r, true)
+			if err != nil || got.statusCode != tc.code || got.connectionClose != tc.close || (got.id == testID) != tc.id {
+				t.Errorf("%s: got %d, id %q, close %v, %v", name, got.statusCode, got.id, got.connectionClose, err)
 			}
 			if rest, _ := io.ReadAll(r); len(rest) != 0 {
-				t.Errorf("%s: %q was left", name, rest)
+				t.Errorf("%s: %q was left unread", name, rest)
 			}
 		}
 	}
@@ -53,13 +53,13 @@ func TestReadAnswer(t *testing.T) {
 	}
 }
 
-// Whatever comes, the reader ends; and where net/http also reads an answer, the
-// status is the same.
-func FuzzReadAnswer(f *testing.F) {
+// FuzzReadResponse checks that readResponse terminates on any input, and that it agrees with
+// net/http on the status code whenever both can parse the response.
+func FuzzReadResponse(f *testing.F) {
 	f.Add([]byte("HTTP/1.1 202 Accepted\r\nContent-Length: 2\r\n\r\n{}"))
 	f.Add([]byte("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\n\r\nx"))
 	f.Fuzz(func(t *testing.T, data []byte) {
-		a, err := readResponse(bufio.NewReaderSize(strings.NewReader(string(data)), readBufferSize), true)
+		got, err := readResponse(bufio.NewReaderSize(strings.NewReader(string(data)), readBufferSize), true)
 		if err != nil {
 			return
 		}
@@ -68,8 +68,8 @@ func FuzzReadAnswer(f *testing.F) {
 			return
 		}
 		resp.Body.Close()
-		if resp.StatusCode >= 200 && resp.StatusCode != a.statusCode {
-			t.Errorf("got %d, net/http says %d", a.statusCode, resp.StatusCode)
+		if resp.StatusCode >= 200 && resp.StatusCode != got.statusCode {
+			t.Errorf("got %d, net/http says %d", got.statusCode, resp.StatusCode)
 		}
 	})
 }

@@ -10,22 +10,26 @@ import (
 	"github.com/HdrHistogram/hdrhistogram-go"
 )
 
+// Result holds the measurements of a load test.
 type Result struct {
 	Mode        string            `json:"mode"` // "open loop" or "closed loop"
 	TargetRate  float64           `json:"target_rate,omitempty"`
 	Connections int               `json:"connections"`
-	Seconds     float64           `json:"seconds"` // from the start to the last answer
+	Seconds     float64           `json:"seconds"` // from the start to the last response
 	Sent        uint64            `json:"sent"`
-	OK          uint64            `json:"ok"`       // answers with a status of 2xx
-	StatusCodes map[int]uint64    `json:"codes"`    // number of answers by status
-	Rejected    map[string]uint64 `json:"rejected"` // number of answers by the code of their problem
+	OK          uint64            `json:"ok"`       // number of 2xx responses
+	StatusCodes map[int]uint64    `json:"codes"`    // number of responses by HTTP status
+	Rejected    map[string]uint64 `json:"rejected"` // number of error responses by problem code
 	Errors      map[string]uint64 `json:"errors"`
-	Unsent      uint64            `json:"unsent"` // messages that were due, but no connection was free before the end
-	Reconnects  uint64            `json:"reconnects"`
-	Throughput  float64           `json:"throughput"` // answers 2xx per second
-	Latency     LatencySummary    `json:"latency"`    // of answers 2xx, from the moment the message was due
+	// Messages that were due but found no free connection before the end.
+	Unsent     uint64  `json:"unsent"`
+	Reconnects uint64  `json:"reconnects"`
+	Throughput float64 `json:"throughput"` // 2xx responses per second
+	// For 2xx responses, measured from when the message was due.
+	Latency LatencySummary `json:"latency"`
 }
 
+// LatencySummary holds the mean, percentiles and maximum of the latency, in milliseconds.
 type LatencySummary struct {
 	Mean float64 `json:"mean_ms"`
 	P50  float64 `json:"p50_ms"`
@@ -35,23 +39,23 @@ type LatencySummary struct {
 	Max  float64 `json:"max_ms"`
 }
 
-// These are the keys of Result.Errors. They say what happened instead of an answer.
+// The keys of Result.Errors, which counts failures to get a response.
 const (
-	errorKindConnect   = "connect"   // no connection could be made; nothing was sent
-	errorKindClosed    = "closed"    // the connection ended after the message was sent
-	errorKindTimeout   = "timeout"   // no answer within Timeout
-	errorKindMalformed = "malformed" // the answer was not HTTP
-	errorKindCanceled  = "stopped"   // Run was canceled while an answer was awaited
+	errorKindConnect   = "connect"   // connecting failed; nothing was sent
+	errorKindClosed    = "closed"    // the connection closed after the request was sent
+	errorKindTimeout   = "timeout"   // no response within Timeout
+	errorKindMalformed = "malformed" // the response was not valid HTTP
+	errorKindCanceled  = "stopped"   // Run was canceled while waiting for a response
 )
 
-const maxLatency = 10 * time.Minute // longer latencies are counted as this one
+const maxLatency = 10 * time.Minute // longer latencies are clamped to this value
 
 type recorder struct {
 	mu              sync.Mutex // guards the fields below
 	result          Result
-	latency         *hdrhistogram.Histogram // of answers 2xx, in µs
-	firstConnectErr error                   // the first error in making a connection
-	lastResponseAt  time.Time               // the time of the last answer
+	latency         *hdrhistogram.Histogram // for 2xx responses, in microseconds
+	firstConnectErr error
+	lastResponseAt  time.Time
 	ackLog          *bufio.Writer
 }
 
@@ -79,7 +83,8 @@ func (r *recorder) recordResponse(resp response, refPrefix string, i uint64, due
 	}
 	if resp.statusCode/100 == 2 {
 		r.result.OK++
-		_ = r.latency.RecordValue(min(max(now.Sub(due), 0), maxLatency).Microseconds()) // the value is always in range
+		// The value is always in range.
+		_ = r.latency.RecordValue(min(max(now.Sub(due), 0), maxLatency).Microseconds())
 		if resp.id != "" {
 			var line [128]byte
 			text := appendPaddedNumber(append(append(append(line[:0], resp.id...), ' '), refPrefix...), i)

@@ -1,18 +1,18 @@
-// Package loadtest sends messages to an appliance and measures its answers. `forebay bench`, the
-// benchmarks and the crash tests use it.
+// Package loadtest sends messages to a Forebay node and measures the responses. It is used by
+// `forebay bench`, the benchmarks and the crash tests.
 //
-// With a rate (an open loop), message i is due at start + i/rate, whatever the appliance does, and
-// any free connection takes the next message. Latency is measured from the moment the message was
-// due. So a stall shows in every message that was due during the stall, as real clients would see
-// it. A message that was due before the end but never got a connection counts as unsent.
+// With a target rate (open loop), message i is due at start + i/rate regardless of how the server
+// behaves, and any free connection takes the next message. Latency is measured from when the
+// message was due, so a stall affects every message that was due during it, as it would for real
+// clients. A message that was due before the end but never got a connection counts as unsent.
 //
-// Without a rate (a closed loop), each connection sends its next message as soon as the last one is
-// answered. This finds the highest throughput, but its latencies say little.
+// Without a rate (closed loop), each connection sends its next message as soon as it has the
+// previous response. This finds the maximum throughput, but the latencies mean little.
 //
-// The generator often shares a machine with the appliance that it measures. So each connection is
-// one goroutine with a small buffer, requests are prepared before the start, and only the necessary
-// part of an answer is read. (With net/http, the generator was a tenth slower.) Messages are never
-// sent again; a message without an answer may have been accepted.
+// The generator often shares a machine with the node under test, so it is kept cheap: each
+// connection is one goroutine with a small buffer, requests are precomputed, and only the necessary
+// parts of a response are parsed. (With net/http, the generator was 10% slower.) Requests are never
+// retried; a message that got no response may still have been accepted.
 package loadtest
 
 import (
@@ -33,26 +33,26 @@ import (
 
 type runner struct {
 	cfg       Config
-	tlsConfig *tls.Config // nil if the API is called without TLS
+	tlsConfig *tls.Config // nil for plain HTTP
 	addr      string      // host:port
 	requests  *requestTemplates
 	recorder  *recorder
 
-	ready     sync.WaitGroup // done when every connection has been tried once
-	started   chan struct{}  // closed when the sending begins; start and end are set before that
+	ready     sync.WaitGroup // done once every worker has made its first connection attempt
+	started   chan struct{}  // closed when sending begins, after start and end are set
 	start     time.Time
 	end       time.Time // zero if only Count ends the run
 	nextIndex atomic.Uint64
 }
 
-// Run sends the messages and returns the measurements, also if ctx ends early. The Result counts
-// errors of single messages.
+// Run sends the messages and returns the measurements, even if ctx is canceled early. Failures of
+// individual messages are counted in the Result and are not returned as errors.
 func Run(ctx context.Context, c Config) (Result, error) {
 	if err := c.Validate(); err != nil {
-		return Result{}, fmt.Errorf("check load test: %w", err)
+		return Result{}, fmt.Errorf("validate load test: %w", err)
 	}
 	c = c.withDefaults()
-	u, _ := url.Parse(c.URL) // Validate has parsed it without an error
+	u, _ := url.Parse(c.URL) // Validate has already parsed the URL successfully
 	r := &runner{cfg: c, requests: newRequestTemplates(c, u), recorder: newRecorder(c), started: make(chan struct{})}
 	port := "80"
 	if u.Scheme == "https" {
@@ -69,11 +69,11 @@ func Run(ctx context.Context, c Config) (Result, error) {
 	}
 	r.ready.Wait()
 	if r.recorder.result.Errors[errorKindConnect] >= uint64(c.Connections) {
-		// Not one connection could be made. A single error says this better than a table full of
-		// errors.
+		// Every connection attempt failed. A single error is clearer than a table of error counts.
 		cancel()
 		workers.Wait()
-		return Result{}, fmt.Errorf("connect to %s: %w; is the appliance running there?", r.addr, r.recorder.firstConnectErr)
+		return Result{}, fmt.Errorf("connect to %s: %w; is Forebay running there?",
+			r.addr, r.recorder.firstConnectErr)
 	}
 	r.start = time.Now()
 	if c.Duration > 0 {
@@ -107,8 +107,8 @@ func (r *runner) reportProgress(ctx context.Context) {
 	}
 }
 
-// nextMessage returns the number of the next message and the time when it is due, which is zero in a
-// closed loop.
+// nextMessage returns the number of the next message and when it is due. due is zero in a closed
+// loop, and ok is false if no messages are left.
 func (r *runner) nextMessage() (i uint64, due time.Time, ok bool) {
 	i = r.nextIndex.Add(1) - 1
 	if r.cfg.Count > 0 && i >= r.cfg.Count {
@@ -135,11 +135,12 @@ func (r *runner) dueCount(now time.Time) uint64 {
 }
 
 type connection struct {
-	net.Conn      // nil while there is no connection
-	reader        *bufio.Reader
-	request       []byte
-	timer         *time.Timer
-	stopAfterFunc func() bool // stops the function that waits for the end of the context
+	net.Conn // nil while there is no connection
+	reader   *bufio.Reader
+	request  []byte
+	timer    *time.Timer
+	// Unregisters the context.AfterFunc that interrupts I/O on cancellation.
+	stopAfterFunc func() bool
 }
 
 func (c *connection) sleep(ctx context.Context, d time.Duration) {
@@ -151,15 +152,17 @@ func (c *connection) sleep(ctx context.Context, d time.Duration) {
 }
 
 const (
-	connectStagger = 200 * time.Microsecond // between two connections, so that they are not all made at once
-	reconnectDelay = 100 * time.Millisecond // after a failure, so that a server that is down is not hammered
+	// Delay between initial connections, so that they are not all opened simultaneously.
+	connectStagger = 200 * time.Microsecond
+	// Delay after a failed attempt, to avoid hammering a server that is down.
+	reconnectDelay = 100 * time.Millisecond
 )
 
 func (r *runner) runWorker(ctx context.Context, workerIndex int) {
 	c := connection{reader: bufio.NewReaderSize(nil, readBufferSize), timer: time.NewTimer(0), request: r.requests.appendRequest(nil, 0)}
 	defer c.disconnect()
 	c.sleep(ctx, connectStagger*time.Duration(workerIndex))
-	r.connect(ctx, &c) // a failure is counted, and the first message tries again
+	r.connect(ctx, &c) // a failure is counted, and the first message reconnects
 	r.ready.Done()
 	select {
 	case <-r.started:
@@ -176,8 +179,8 @@ func (r *runner) runWorker(ctx context.Context, workerIndex int) {
 			c.sleep(ctx, wait)
 		}
 		now := time.Now()
-		// If the connection was free when the message was due, it sends, even if this goroutine
-		// wakes up late.
+		// A connection that was free when the message was due sends it, even if this goroutine
+		// wakes up after the end of the run.
 		if ctx.Err() != nil || wait <= 0 && r.isPastEnd(now) {
 			return
 		}
@@ -201,11 +204,12 @@ func (r *runner) runWorker(ctx context.Context, workerIndex int) {
 func (r *runner) send(ctx context.Context, c *connection, i uint64, due time.Time) {
 	_ = c.SetDeadline(time.Now().Add(r.cfg.Timeout)) // if this fails, the write fails, too
 	if ctx.Err() != nil {
-		return // the end of ctx had set a deadline in the past, which the new one may have replaced
+		// Cancellation set a deadline in the past, which SetDeadline above may have overwritten.
+		return
 	}
 	_, err := c.Write(c.request)
-	// An answer is read even after a failed write: a server that refuses a request early answers
-	// and closes.
+	// Read the response even after a failed write: a server that rejects a request early sends its
+	// response and then closes the connection.
 	resp, readErr := readResponse(c.reader, r.cfg.AckLog != nil)
 	if err == nil || readErr == nil {
 		err = readErr
@@ -251,7 +255,7 @@ func (r *runner) connect(ctx context.Context, c *connection) bool {
 	}
 	c.Conn = conn
 	c.reader.Reset(conn)
-	// When ctx ends, a read that is in progress must end, too.
+	// Interrupt any blocked read when ctx is canceled.
 	c.stopAfterFunc = context.AfterFunc(ctx, func() { _ = conn.SetDeadline(time.Unix(1, 0)) })
 	return true
 }
