@@ -48,8 +48,8 @@ func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
 		{"high error rate", func(s *Status) { s.Intake.ErrorRate = .02 }, "error_rate", "critical", "", "2.0 %"},
 		{"old backlog", func(s *Status) { s.WAL.OldestAgeSeconds = 90 }, "backlog_age", "warning", "", "90 s"},
 		{"long backlog", func(s *Status) {
-			s.Pressure = newPressure("elevated", PressureSignal{Name: "backlog", Level: "elevated", Value: 1.463, Detail: "73150 messages wait, buffer.capacity is 50000"})
-		}, "backlog", "warning", "", "at 146 % of its limit: 73150 messages wait, buffer.capacity is 50000. No requests are being rejected yet."},
+			s.Pressure = newPressure("elevated", PressureSignal{Name: "backlog", Level: "elevated", Value: 1.463, Detail: "73150 messages waiting, buffer.capacity is 50000"})
+		}, "backlog", "warning", "", "at 146 % of its limit: 73150 messages waiting, buffer.capacity is 50000. No requests are being rejected yet."},
 		{"database down", func(s *Status) { s.Store.Up, s.Store.Detail = false, "connection refused" }, "database_down", "critical", "", "connection refused."},
 		{"node partitioned from the database", func(s *Status) {
 			s.Store.Up, s.Store.Partitioned, s.Store.Detail = false, true, "i/o timeout"
