@@ -5,23 +5,22 @@ import (
 	"time"
 )
 
-// delayer lets a stand-in keep its callers waiting for as long as a test likes: so
-// that all of a load is accepted before the first of it is delivered.
+// delayer lets a test pause or slow down a fake server, for example so that a whole load is
+// accepted before the first message is delivered.
 type delayer struct {
 	mu      sync.Mutex
-	resumed chan struct{} // nil means open
+	resumed chan struct{} // closed on resume; nil if not paused
 	latency time.Duration
 }
 
-// SetLatency makes every call from now on take d longer, as the way to a real service
-// and its own work do.
+// SetLatency delays every later request by latency, to simulate network and processing time.
 func (d *delayer) SetLatency(latency time.Duration) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.latency = latency
 }
 
-// Pause makes whoever calls from now on wait, until resume is called, once.
+// Pause blocks all later requests until resume is called. resume must be called only once.
 func (d *delayer) Pause() (resume func()) {
 	resumed := make(chan struct{})
 	d.mu.Lock()
@@ -35,7 +34,8 @@ func (d *delayer) Pause() (resume func()) {
 	}
 }
 
-// delay returns when the stand-in may answer, or has ended.
+// delay blocks while the server is paused and then for the configured latency. It returns early if
+// done is closed.
 func (d *delayer) delay(done <-chan struct{}) {
 	d.mu.Lock()
 	resumed, latency := d.resumed, d.latency

@@ -5,13 +5,13 @@ import (
 	"sync"
 )
 
-// DeliveryLog is a stand-in's ledger: what it has accepted, under our message
-// ids, also where it never came to say so.
+// DeliveryLog records the messages that a fake server has accepted, by Forebay message ID. It
+// includes messages for which the client never received a response.
 type DeliveryLog struct {
 	mu         sync.Mutex
 	countByID  map[string]int
 	total      int
-	violations []string // what a real service would have refused
+	violations []string // at most 100; see Violations
 }
 
 func (d *DeliveryLog) recordAccepted(id string) {
@@ -32,14 +32,14 @@ func (d *DeliveryLog) recordViolation(format string, args ...any) {
 	}
 }
 
-// TimesAccepted says how often the message was accepted.
+// TimesAccepted returns how many times the message with the given ID was accepted.
 func (d *DeliveryLog) TimesAccepted(id string) int {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.countByID[id]
 }
 
-// AcceptedCounts returns how often each message was accepted.
+// AcceptedCounts returns how many times each message was accepted, by message ID.
 func (d *DeliveryLog) AcceptedCounts() map[string]int {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -50,15 +50,15 @@ func (d *DeliveryLog) AcceptedCounts() map[string]int {
 	return counts
 }
 
-// TotalAccepted counts what was accepted, repeats too.
+// TotalAccepted returns the number of accepted messages, including duplicates.
 func (d *DeliveryLog) TotalAccepted() int {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.total
 }
 
-// Violations lists what a real service would have refused and the channel sent all
-// the same: a wrong signature, a missing field, a token that does not fit.
+// Violations describes the requests that a real provider would have rejected as invalid, for
+// example because of a wrong signature, a missing field or an invalid token.
 func (d *DeliveryLog) Violations() []string {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -11,7 +11,7 @@ import (
 	"forebay/wal/message"
 )
 
-// listDeliveries returns the deliveries of an event as the store lists them.
+// listDeliveries returns the event's deliveries, as reported by Store.List.
 func (q *queueSuite) listDeliveries(t testingT, event message.ID, limit int) []message.Record {
 	t.Helper()
 	page, err := q.store.List(context.Background(), message.Query{Event: event, Limit: limit})
@@ -21,8 +21,9 @@ func (q *queueSuite) listDeliveries(t testingT, event message.ID, limit int) []m
 	return page.Records
 }
 
-// testEventFanOut: an event is stored with a delivery for each of its endpoints. These have its text,
-// which is stored once, and are sent like any other message. A repeat brings no more of them.
+// testEventFanOut checks that inserting an event creates one delivery per endpoint. The deliveries
+// carry the event's payload, which is stored only once, and are sent like any other message.
+// Inserting the event again creates no further deliveries.
 func (q *queueSuite) testEventFanOut(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	input := n.accept(eventMessage(account, "ep_a", "ep_b", "ep_c"))
@@ -32,7 +33,8 @@ func (q *queueSuite) testEventFanOut(t *testing.T) {
 	checkStored(t, input, stored, sink.InsertNew, message.ID{})
 	offered, changed, _ := q.hooks.takeRecorded()
 	if len(offered) != 3 || len(changed) != 1 {
-		t.Fatalf("%d offered and %d changed, want three deliveries and the event", len(offered), len(changed))
+		t.Fatalf("got %d offered and %d changed, want 3 deliveries offered and the event changed",
+			len(offered), len(changed))
 	}
 	found, err := q.queue.ReadFlows(context.Background(), []sink.Cursor{{Flow: q.flowFor(account, "webhook"), Limit: 10}})
 	if err != nil || len(found) != 3 {
@@ -46,35 +48,36 @@ func (q *queueSuite) testEventFanOut(t *testing.T) {
 			t.Errorf("delivery %d: %+v", i, r)
 		}
 		if remaining := time.Until(d.ExpiresAt); remaining != 59*time.Minute {
-			t.Errorf("it expires in %v, want an hour but for the minute that the event was in the log", remaining)
+			t.Errorf("the delivery expires in %v, want 59m (the TTL minus the time spent in the "+
+				"WAL)", remaining)
 		}
 		storedDelivery := q.get(t, account, r.ID)
-		checkEqual(t, "in the store", storedDelivery.Message, r.WithoutEventContent())
-		checkEqual(t, "its state", storedDelivery.State, r.State)
+		checkEqual(t, "stored delivery", storedDelivery.Message, r.WithoutEventContent())
+		checkEqual(t, "stored delivery state", storedDelivery.State, r.State)
 		if !slices.ContainsFunc(listed, func(l message.Record) bool { return l.ID == r.ID }) {
 			t.Errorf("%s is not among the deliveries of its event", r.ID)
 		}
 	}
 	q.recordChanges(t, sink.Change{Delivery: found[0], State: withAttempt(found[0].Record.State, message.Delivered, "sent")},
 		sink.Change{Delivery: found[1], State: withAttempt(found[1].Record.State, message.Queued, "temporary_failure"), RetryDelay: time.Millisecond})
-	if repeated := q.wakeUntilReady(t, found[1].Record.ID); repeated.Record.Body != input.Body {
-		t.Errorf("it is to be sent again as %+v, without the text", repeated.Record.Message)
+	if repeated := q.promoteUntilReady(t, found[1].Record.ID); repeated.Record.Body != input.Body {
+		t.Errorf("the retry does not have the event's body: %+v", repeated.Record.Message)
 	}
 	if repeated := q.insert(t, input)[0]; repeated.Outcome != sink.InsertExisting || repeated.State.Status != message.Stored {
-		t.Errorf("repeat: %v %v", repeated.Outcome, repeated.State.Status)
+		t.Errorf("reinsert: got outcome %v and status %v", repeated.Outcome, repeated.State.Status)
 	}
-	checkEqual(t, "deliveries after a repeat", len(q.listDeliveries(t, input.ID, 10)), 3)
+	checkEqual(t, "deliveries after reinsert", len(q.listDeliveries(t, input.ID, 10)), 3)
 	checkEqual(t, "callbacks", len(q.readyIDs(t, account, "webhook:callback")), 0)
 	q.checkCountedOnce(t, n, account)
 }
 
-// checkCountedOnce: for the audit, the usage and a list of what was submitted, the event is all
-// there is.
+// checkCountedOnce checks that verification, usage and the list of submitted messages count only
+// the event, and not its deliveries.
 func (q *queueSuite) checkCountedOnce(t testingT, n *fakeNode, account string) {
 	t.Helper()
-	tally, err := q.store.CountInRange(context.Background(), n.id, 1, 10)
-	if err != nil || tally != (sink.MessageCounts{Stored: 1, Final: 1}) {
-		t.Errorf("tally %+v, error %v", tally, err)
+	counts, err := q.store.CountInRange(context.Background(), n.id, 1, 10)
+	if err != nil || counts != (sink.MessageCounts{Stored: 1, Final: 1}) {
+		t.Errorf("got counts %+v, error %v, want 1 stored and 1 final", counts, err)
 	}
 	usage, err := q.store.Usage(context.Background(),
 		message.UsageQuery{Account: account, From: time.Now().Add(-48 * time.Hour), To: time.Now().Add(24 * time.Hour)})
@@ -88,13 +91,14 @@ func (q *queueSuite) checkCountedOnce(t testingT, n *fakeNode, account string) {
 		c.query.Account, c.query.Limit = account, 10
 		page, err := q.store.List(context.Background(), c.query)
 		if err != nil || len(page.Records) != c.want {
-			t.Errorf("%+v selects %d messages, error %v, want %d", c.query, len(page.Records), err, c.want)
+			t.Errorf("query %+v: got %d messages, error %v, want %d",
+				c.query, len(page.Records), err, c.want)
 		}
 	}
 }
 
-// testEventsWithoutDeliveries: an event that is canceled, rejected, a duplicate, or wanted by nobody has no
-// deliveries. One that is scheduled has some that wait, and no others.
+// testEventsWithoutDeliveries checks that an event has no deliveries if it is canceled, rejected or
+// a duplicate, or has no subscribed endpoints. A scheduled event has only scheduled deliveries.
 func (q *queueSuite) testEventsWithoutDeliveries(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	m := eventMessage(account, "ep_a", "ep_b")
@@ -115,17 +119,18 @@ func (q *queueSuite) testEventsWithoutDeliveries(t *testing.T) {
 		}
 		for _, d := range deliveries {
 			if scheduled := d.Status == message.Scheduled && d.ScheduledAt.Equal(batch[5].SendAt); scheduled != (i == 5) {
-				t.Errorf("a delivery of event %d: %+v", i, d.State)
+				t.Errorf("a delivery of event %d has the wrong state: %+v", i, d.State)
 			}
 		}
 	}
-	if offered, _, _ := q.hooks.takeRecorded(); len(offered) != 5 { // three of them callbacks
-		t.Errorf("%d are offered, want 5", len(offered))
+	// Two deliveries and three callbacks.
+	if offered, _, _ := q.hooks.takeRecorded(); len(offered) != 5 {
+		t.Errorf("got %d offered deliveries, want 5", len(offered))
 	}
 }
 
-// testConcurrentEventInserts: whoever brings the same events at the same time, each endpoint gets each of
-// them once. Some have as many endpoints as an account may have.
+// testConcurrentEventInserts checks that each endpoint gets exactly one delivery per event when the
+// same events are inserted concurrently. Some events have the maximum number of endpoints.
 func (q *queueSuite) testConcurrentEventInserts(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	var events []message.Record
@@ -152,7 +157,8 @@ func (q *queueSuite) testConcurrentEventInserts(t *testing.T) {
 		}
 		for _, e := range r.EndpointIDs {
 			if got[e] != 1 {
-				t.Fatalf("%s gets an event for %d endpoints %d times", e, len(r.EndpointIDs), got[e])
+				t.Fatalf("endpoint %s (one of %d) got %d deliveries of the event, want 1",
+					e, len(r.EndpointIDs), got[e])
 			}
 		}
 	}

@@ -25,13 +25,13 @@ import (
 	"forebay/sink/sinktest/freeport"
 )
 
-// Exim is a real mail server, Debian's exim4, private to a test: it listens on a
-// loopback port, wants STARTTLS and a login (SMTPUser, SMTPPassword), refuses
-// the local part "nobody", defers "later" until it is open, and keeps what it
-// takes as files.
+// Exim is a real mail server (Debian's exim4) that runs for one test. It listens on a loopback
+// port, requires STARTTLS and authentication (SMTPUser, SMTPPassword), and saves accepted emails as
+// files. It rejects recipients with the local part "nobody", and defers the local part "later"
+// until AcceptDeferredRecipient is called.
 type Exim struct {
 	Port         int
-	CertFile     string // the file of its certificate, in PEM
+	CertFile     string // path of the server's PEM certificate
 	roots        *x509.CertPool
 	dir, mailDir string
 }
@@ -83,8 +83,8 @@ plain:
   server_set_id = $auth2
 `
 
-// StartExim starts one. It needs the exim4 of Debian and the right to start it,
-// which is root's. Otherwise the test is skipped.
+// StartExim starts an Exim server and stops it when the test ends. The test is skipped unless exim4
+// is installed and the process runs as root.
 func StartExim(t testing.TB) *Exim {
 	t.Helper()
 	binary := testenv.RequireProgram(t, "exim4")
@@ -112,7 +112,7 @@ func StartExim(t testing.TB) *Exim {
 		_ = cmd.Wait()
 		if t.Failed() {
 			log, _ := os.ReadFile(filepath.Join(dir, "log", "mainlog"))
-			t.Logf("exim4 said:\n%s%s", output.String(), log)
+			t.Logf("exim4 output and log:\n%s%s", output.String(), log)
 		}
 	})
 	e.waitUntilListening(t)
@@ -143,7 +143,8 @@ func (e *Exim) writeFiles(t testing.TB, dir string, owner *user.User) {
 			t.Fatal(err)
 		}
 	}
-	if err := os.WriteFile(filepath.Join(dir, "exim.conf"), []byte(config), 0o644); err != nil { // root's, as exim wants it
+	// Exim requires its configuration file to be owned by root.
+	if err := os.WriteFile(filepath.Join(dir, "exim.conf"), []byte(config), 0o644); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -180,15 +181,15 @@ func (e *Exim) waitUntilListening(t testing.TB) {
 			return
 		}
 	}
-	t.Fatal("exim4 does not listen")
+	t.Fatal("timed out waiting for exim4 to listen")
 }
 
-// ClientTLSConfig trusts the server's certificate.
+// ClientTLSConfig returns a TLS configuration that trusts the server's certificate.
 func (e *Exim) ClientTLSConfig() *tls.Config {
 	return &tls.Config{RootCAs: e.roots, MinVersion: tls.VersionTLS12}
 }
 
-// AcceptDeferredRecipient lets the server take mail for "later".
+// AcceptDeferredRecipient makes the server accept email for the local part "later".
 func (e *Exim) AcceptDeferredRecipient(t testing.TB) {
 	t.Helper()
 	if err := os.WriteFile(filepath.Join(e.dir, "open"), nil, 0o644); err != nil {
@@ -196,7 +197,7 @@ func (e *Exim) AcceptDeferredRecipient(t testing.TB) {
 	}
 }
 
-// ConnectionCount counts those that were made and gave their name, by the server's log.
+// ConnectionCount returns the number of SMTP connection entries in the server's log.
 func (e *Exim) ConnectionCount(t testing.TB) int {
 	t.Helper()
 	log, err := os.ReadFile(filepath.Join(e.dir, "log", "mainlog"))
@@ -206,8 +207,8 @@ func (e *Exim) ConnectionCount(t testing.TB) int {
 	return bytes.Count(log, []byte("SMTP connection from [127.0.0.1]"))
 }
 
-// WaitForEmails waits until the server has delivered n mails and returns their texts, as
-// they lie on its disk.
+// WaitForEmails waits until the server has delivered at least n emails, and returns their raw
+// contents.
 func (e *Exim) WaitForEmails(t testing.TB, n int) (texts []string) {
 	t.Helper()
 	ticker := time.NewTicker(20 * time.Millisecond)
@@ -215,10 +216,11 @@ func (e *Exim) WaitForEmails(t testing.TB, n int) (texts []string) {
 	var names []string
 	for deadline := time.Now().Add(time.Minute); len(names) < n; <-ticker.C {
 		if time.Now().After(deadline) {
-			t.Fatalf("%d of %d mails were delivered", len(names), n)
+			t.Fatalf("timed out with %d of %d emails delivered", len(names), n)
 		}
 		var err error
-		if names, err = filepath.Glob(filepath.Join(e.mailDir, "q*")); err != nil { // a name with q is whole
+		// Exim renames a file to q* once it is completely written.
+		if names, err = filepath.Glob(filepath.Join(e.mailDir, "q*")); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -8,9 +8,9 @@ import (
 	"testing"
 )
 
-// FaultRules decide which call to a stand-in meets which fault. They are asked once
-// for each call, in the order of the calls; chance comes from a seed that the
-// test's log shows.
+// FaultRules decides which fault, if any, a fake server injects into each request. The rules are
+// evaluated once per request, in request order, and the first match wins. Random choices use a seed
+// that is written to the test log. A nil *FaultRules injects no faults.
 type FaultRules struct {
 	mu           sync.Mutex
 	rng          *rand.Rand
@@ -24,13 +24,13 @@ type faultRule struct {
 	hits  int
 }
 
-// Fault names a fault that a stand-in knows how to have. Empty means none.
+// Fault names a failure that a fake server can inject. The empty Fault means none.
 type Fault string
 
-// NewFaultRules makes rules without any: every call goes well.
+// NewFaultRules returns an empty rule set, under which every request succeeds.
 func NewFaultRules(t testing.TB, seed uint64) *FaultRules {
 	t.Helper()
-	t.Logf("stand-in rules from seed %d", seed)
+	t.Logf("fault injection seed: %d", seed)
 	return &FaultRules{rng: rand.New(rand.NewPCG(seed, 1))}
 }
 
@@ -41,12 +41,12 @@ func (r *FaultRules) add(fault Fault, match func(int, string, *rand.Rand) bool) 
 	return r
 }
 
-// ForRecipient gives every call for a recipient the fault.
+// ForRecipient injects fault into every request for recipient.
 func (r *FaultRules) ForRecipient(recipient string, fault Fault) *FaultRules {
 	return r.add(fault, func(_ int, got string, _ *rand.Rand) bool { return got == recipient })
 }
 
-// FirstForRecipient gives the first n calls for a recipient the fault.
+// FirstForRecipient injects fault into the first n requests for recipient.
 func (r *FaultRules) FirstForRecipient(recipient string, n int, fault Fault) *FaultRules {
 	return r.add(fault, func(_ int, got string, _ *rand.Rand) bool {
 		if got != recipient || n == 0 {
@@ -57,29 +57,29 @@ func (r *FaultRules) FirstForRecipient(recipient string, n int, fault Fault) *Fa
 	})
 }
 
-// First gives the first n calls the fault.
+// First injects fault into the first n requests.
 func (r *FaultRules) First(n int, fault Fault) *FaultRules {
 	return r.add(fault, func(requestNum int, _ string, _ *rand.Rand) bool { return requestNum <= n })
 }
 
-// EveryNth gives each nth call the fault.
+// EveryNth injects fault into every nth request.
 func (r *FaultRules) EveryNth(n int, fault Fault) *FaultRules {
 	return r.add(fault, func(requestNum int, _ string, _ *rand.Rand) bool { return requestNum%n == 0 })
 }
 
-// WithProbability gives a call the fault with a probability of 0 to 1.
+// WithProbability injects fault into each request with probability p, from 0 to 1.
 func (r *FaultRules) WithProbability(p float64, fault Fault) *FaultRules {
 	return r.add(fault, func(_ int, _ string, rng *rand.Rand) bool { return rng.Float64() < p })
 }
 
-// Clear forgets the rules: from now on every call goes well.
+// Clear removes all rules, so that later requests succeed.
 func (r *FaultRules) Clear() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.rules = nil
 }
 
-// nextFault says what the next call meets: the first rule that matches.
+// nextFault counts a request and returns the fault of the first rule that matches it.
 func (r *FaultRules) nextFault(recipient string) Fault {
 	if r == nil {
 		return ""
@@ -96,7 +96,7 @@ func (r *FaultRules) nextFault(recipient string) Fault {
 	return ""
 }
 
-// Hits counts the calls that met the fault.
+// Hits returns the number of requests into which the current rules have injected fault.
 func (r *FaultRules) Hits(fault Fault) (n int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -108,5 +108,6 @@ func (r *FaultRules) Hits(fault Fault) (n int) {
 	return n
 }
 
-// discardLogger is for servers that report every connection a test cuts.
+// discardLogger returns a logger for servers that would otherwise log every connection that a test
+// drops.
 func discardLogger() *log.Logger { return log.New(io.Discard, "", 0) }

@@ -11,14 +11,14 @@ import (
 	"forebay/wal/message"
 )
 
-// genText generates what may stand in a message: any valid UTF-8 without NUL,
-// which is refused where messages come in.
+// genText generates text that is allowed in a message: any valid UTF-8 except NUL, which the API
+// rejects.
 func genText(maxRunes int) *rapid.Generator[string] {
 	runes := rapid.OneOf(rapid.Rune(), rapid.RuneFrom([]rune{'a', '\'', '"', '\\', '{', ',', '\n', '\t', 'é', '世', '😀', '\u0301', '\u200b', '\ufffd', '\U0010ffff'}))
 	return rapid.StringOfN(runes.Filter(func(r rune) bool { return r != 0 && utf8.ValidRune(r) }), 0, maxRunes, -1)
 }
 
-// genTime generates a time in whole milliseconds, or none.
+// genTime generates a time with millisecond precision, or the zero time.
 func genTime() *rapid.Generator[time.Time] {
 	return rapid.Custom(func(t *rapid.T) time.Time {
 		if rapid.Bool().Draw(t, "none") {
@@ -28,7 +28,7 @@ func genTime() *rapid.Generator[time.Time] {
 	})
 }
 
-// genMessage generates a message of the account, without an idempotency key.
+// genMessage generates a message for the account, without an idempotency key.
 func genMessage(account string) *rapid.Generator[message.Message] {
 	return rapid.Custom(func(t *rapid.T) message.Message {
 		m := message.Message{
@@ -59,8 +59,8 @@ func genMessage(account string) *rapid.Generator[message.Message] {
 	})
 }
 
-// genState generates a state that a message may have before the store hears of
-// it: its channel was faster than the database.
+// genState generates a state that a message can already have when it is inserted, which happens if
+// delivery is faster than the drain to the store.
 func genState() *rapid.Generator[message.State] {
 	return rapid.Custom(func(t *rapid.T) message.State {
 		s := message.State{
@@ -90,12 +90,12 @@ func genState() *rapid.Generator[message.State] {
 	})
 }
 
-// archiveMessage is the smallest message of the account.
+// archiveMessage returns a minimal message on the archive channel.
 func archiveMessage(account string) message.Message {
 	return message.Message{Account: account, Channel: message.ChannelArchive, Priority: message.Normal, Body: "hello"}
 }
 
-// keyedMessage is plain with an idempotency key.
+// keyedMessage returns an archiveMessage with an idempotency key.
 func keyedMessage(account, key string) message.Message {
 	m := archiveMessage(account)
 	m.IdempotencyKey = key
@@ -103,37 +103,38 @@ func keyedMessage(account, key string) message.Message {
 	return m
 }
 
-// whatsAppMessage is a message of the account that goes somewhere.
+// whatsAppMessage returns a minimal WhatsApp message.
 func whatsAppMessage(account string) message.Message {
 	m := archiveMessage(account)
 	m.Channel, m.To = message.ChannelWhatsApp, "+4915112345678"
 	return m
 }
 
-// webhookMessage is a message that is delivered to a destination.
+// webhookMessage returns a minimal webhook message to https://destination.
 func webhookMessage(account, destination string) message.Message {
 	return message.Message{Account: account, Channel: message.ChannelWebhook, Priority: message.Normal, To: "https://" + destination, Body: "hello"}
 }
 
-// eventMessage is a message for these endpoints.
+// eventMessage returns an event that fans out to the given endpoints.
 func eventMessage(account string, endpoints ...string) message.Message {
 	return message.Message{Account: account, Channel: message.ChannelWebhook, Priority: message.Normal, Type: "invoice.paid",
 		EndpointIDs: endpoints, Body: `{"total":12}`, Parts: &message.Parts{BodyIsJSON: true}, TraceParent: "00-1-2-01", RequestID: "r",
 		TTL: time.Hour, CallbackURL: "webhook:callback", ClientRef: "ref " + account}
 }
 
-// recentTime is so long ago that a provider may still report on what was sent then.
+// recentTime is a time in the past that is still within the window for provider reports.
 var recentTime = sim.StartTime.Add(-time.Hour)
 
+// timeAt returns the time ms milliseconds after recentTime.
 func timeAt(ms int64) time.Time { return recentTime.Add(time.Duration(ms) * time.Millisecond) }
 
-// sentState is what we write when the provider has taken a message.
+// sentState returns the state that Forebay records when a provider has accepted a message.
 func sentState(providerID string) message.State {
 	return message.State{Status: message.Sent, SentAt: timeAt(10), ProviderID: providerID,
 		Attempts: []message.Attempt{{Number: 1, At: timeAt(5), Outcome: "sent", ChannelCode: "200", Duration: 1500 * time.Microsecond}}}
 }
 
-// withAttempt is a state after one more attempt.
+// withAttempt returns a copy of s with the given status and one more attempt.
 func withAttempt(s message.State, status message.Status, outcome string) message.State {
 	s.Status = status
 	s.Attempts = append(slices.Clone(s.Attempts), message.Attempt{Number: len(s.Attempts) + 1, At: timeAt(int64(len(s.Attempts))), Outcome: outcome})

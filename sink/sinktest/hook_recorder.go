@@ -8,14 +8,14 @@ import (
 	"forebay/wal/message"
 )
 
-// HookRecorder is what a store has told its hooks.
+// HookRecorder records the calls that a store makes to its sink.Hooks.
 type HookRecorder struct {
-	mu          sync.Mutex // guards what follows
+	mu          sync.Mutex // guards the fields below
 	offered     []*sink.Delivery
 	changed     []message.Record
 	dueDelays   []time.Duration
-	finalCounts map[message.ID]int // how often
-	inNextTx    func()             // called in the next transaction that has a callback
+	finalCounts map[message.ID]int // number of OnFinal calls per message
+	inNextTx    func()             // see runInNextTx
 }
 
 func (h *HookRecorder) recordOffered(deliveries []*sink.Delivery) {
@@ -24,7 +24,8 @@ func (h *HookRecorder) recordOffered(deliveries []*sink.Delivery) {
 	h.offered = append(h.offered, deliveries...)
 }
 
-// recordFinal is Hooks.Ended. A message that is not final does not count as ended.
+// recordFinal implements Hooks.OnFinal. If the message is not actually final, its count is set to
+// -1, so that checkFinalHookCalls fails.
 func (h *HookRecorder) recordFinal(r *message.Record) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -37,8 +38,8 @@ func (h *HookRecorder) recordFinal(r *message.Record) {
 	}
 }
 
-// Hooks returns the hooks that the store under test is opened with. A message with a
-// callback URL has callbacks, to that URL as a destination.
+// Hooks returns the hooks to open the store under test with. They create a callback for each status
+// change of a message that has a callback URL, and use that URL as the callback's destination.
 func (h *HookRecorder) Hooks() sink.Hooks {
 	return sink.Hooks{
 		Destination: func(m *message.Message) string { return m.Channel.String() },
@@ -67,7 +68,7 @@ func (h *HookRecorder) Hooks() sink.Hooks {
 	}
 }
 
-// takeRecorded returns what was heard since the last call.
+// takeRecorded returns and clears the hook calls recorded since the previous call.
 func (h *HookRecorder) takeRecorded() (offered []*sink.Delivery, changed []message.Record, due []time.Duration) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -76,7 +77,7 @@ func (h *HookRecorder) takeRecorded() (offered []*sink.Delivery, changed []messa
 	return offered, changed, due
 }
 
-// runInNextTx has something done within the next transaction that has a callback.
+// runInNextTx arranges for fn to run inside the next store transaction that creates a callback.
 func (h *HookRecorder) runInNextTx(fn func()) {
 	h.mu.Lock()
 	defer h.mu.Unlock()

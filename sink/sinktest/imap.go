@@ -15,22 +15,24 @@ import (
 	"forebay/appliance/testenv/sim"
 )
 
-// IMAPServer is a server with the mailbox of SMTPUser, over TLS.
+// IMAPServer is an in-memory IMAP server that serves the mailbox of SMTPUser over TLS.
 type IMAPServer struct {
 	Address string
-	// OAuthToken is the one of XOAUTH2 that is good; nil means that this is not offered.
+	// OAuthToken is the valid XOAUTH2 token. If it is nil, the server does not offer XOAUTH2.
 	OAuthToken atomic.Pointer[string]
 
 	user  *imapmemserver.User
 	roots *x509.CertPool
 }
 
-// NewIMAPServer starts one on a loopback port, with a certificate of its own or the given one.
+// NewIMAPServer starts an IMAPServer on a loopback port. If no certificates are given, it uses a
+// self-signed one.
 func NewIMAPServer(t testing.TB, certificates ...tls.Certificate) *IMAPServer {
 	t.Helper()
 	s := &IMAPServer{user: imapmemserver.NewUser(SMTPUser, SMTPPassword), roots: x509.NewCertPool()}
 	if len(certificates) == 0 {
-		certServer := sim.NewTLSServer(t, nil) // for its certificate, good for 127.0.0.1
+		// Only for its certificate, which is valid for 127.0.0.1.
+		certServer := sim.NewTLSServer(t, nil)
 		certificates = certServer.TLS.Certificates
 		s.roots.AddCert(certServer.Certificate())
 		certServer.Close()
@@ -56,12 +58,12 @@ func NewIMAPServer(t testing.TB, certificates ...tls.Certificate) *IMAPServer {
 	return s
 }
 
-// ClientTLSConfig trusts the server's own certificate.
+// ClientTLSConfig returns a TLS configuration that trusts the server's self-signed certificate.
 func (s *IMAPServer) ClientTLSConfig() *tls.Config {
 	return &tls.Config{RootCAs: s.roots, MinVersion: tls.VersionTLS12}
 }
 
-// Deliver delivers a mail.
+// Deliver appends an email to the inbox, converting its line endings to CRLF.
 func (s *IMAPServer) Deliver(t testing.TB, email string) {
 	t.Helper()
 	text := strings.NewReader(strings.ReplaceAll(strings.ReplaceAll(email, "\r\n", "\n"), "\n", "\r\n"))
@@ -70,7 +72,7 @@ func (s *IMAPServer) Deliver(t testing.TB, email string) {
 	}
 }
 
-// MessageCounts returns how many mails there are, and how many of them are unread.
+// MessageCounts returns the total and unread number of emails in the inbox.
 func (s *IMAPServer) MessageCounts(t testing.TB) (total, unread uint32) {
 	t.Helper()
 	status, err := s.user.Status("INBOX", &imap.StatusOptions{NumMessages: true, NumUnseen: true})
@@ -83,7 +85,7 @@ func (s *IMAPServer) MessageCounts(t testing.TB) (total, unread uint32) {
 type imapSession struct {
 	*imapmemserver.UserSession
 	server             *IMAPServer
-	errorChallengeSent bool // that the token is not good
+	errorChallengeSent bool // the client has been sent the XOAUTH2 error for an invalid token
 }
 
 func (s *imapSession) AuthenticateMechanisms() []string {
@@ -95,7 +97,7 @@ func (s *imapSession) AuthenticateMechanisms() []string {
 
 func (s *imapSession) Authenticate(string) (sasl.Server, error) { return s, nil }
 
-// Next is the server's side of XOAUTH2: see xoauth2.
+// Next implements sasl.Server for XOAUTH2, in the same way as xoauth2Server.
 func (s *imapSession) Next(response []byte) (challenge []byte, done bool, err error) {
 	token, hasPrefix := strings.CutPrefix(string(response), "user="+SMTPUser+"\x01auth=Bearer ")
 	switch {

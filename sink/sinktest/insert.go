@@ -17,7 +17,7 @@ import (
 	"forebay/wal/message"
 )
 
-// testFieldsRoundTrip: every field of a message comes back as it went in.
+// testFieldsRoundTrip checks that every field of a message is read back unchanged.
 func (s *storeSuite) testFieldsRoundTrip(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
 	rapid.Check(sim.TB(t), func(t *rapid.T) {
@@ -26,8 +26,9 @@ func (s *storeSuite) testFieldsRoundTrip(t *testing.T) {
 			input.IdempotencyKey = fmt.Sprint("key ", input.Seq)
 			input.Fingerprint = input.PayloadFingerprint()
 		}
-		if rapid.Bool().Draw(t, "clock set back") { // since then IDs are ahead of it
-			input.Accepted.Wall = int64(input.ID.UnixMilli()) - rapid.Int64Range(1, 1e11).Draw(t, "by")
+		// After the clock steps back, IDs are ahead of the wall clock.
+		if rapid.Bool().Draw(t, "clock set back") {
+			input.Accepted.Wall = int64(input.ID.UnixMilli()) - rapid.Int64Range(1, 1e11).Draw(t, "clock step")
 		}
 		res := s.insert(t, input)[0]
 		checkStored(t, input, res, sink.InsertNew, message.ID{})
@@ -36,11 +37,12 @@ func (s *storeSuite) testFieldsRoundTrip(t *testing.T) {
 	})
 }
 
-// testLongFields: nothing that is let in is too long for the store or for one
-// of its indexes.
+// testLongFields checks that the longest values that the API accepts fit in the store and in its
+// indexes.
 func (s *storeSuite) testLongFields(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 2))
-	randomText := func(n int) string { // nothing that compression could make fit
+	// Incompressible, so that compression cannot hide a size limit.
+	randomText := func(n int) string {
 		var b strings.Builder
 		for b.Len() < n {
 			b.WriteRune(rune(0x4e00 + rng.IntN(0x5000)))
@@ -70,7 +72,8 @@ func (s *storeSuite) testLongFields(t *testing.T) {
 	checkEqual(t, "page", page, message.Page{Records: []message.Record{input}})
 }
 
-// testInsertKeepsState: a record that is past accepted keeps its state, whole.
+// testInsertKeepsState checks that a record that has progressed beyond the status accepted is
+// inserted with its whole state.
 func (s *storeSuite) testInsertKeepsState(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
 	rapid.Check(sim.TB(t), func(t *rapid.T) {
@@ -84,7 +87,8 @@ func (s *storeSuite) testInsertKeepsState(t *testing.T) {
 	})
 }
 
-// testReinsertIsIdempotent: a record that is there already is known, whatever the repeat says.
+// testReinsertIsIdempotent checks that reinserting a stored record returns InsertExisting and
+// changes nothing, even if the record's contents differ.
 func (s *storeSuite) testReinsertIsIdempotent(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
 	a, b := n.accept(archiveMessage(account)), n.accept(archiveMessage(account))
@@ -95,23 +99,24 @@ func (s *storeSuite) testReinsertIsIdempotent(t *testing.T) {
 	c := n.accept(archiveMessage(account))
 	second := s.insert(t, c, changed, b, c)
 	checkStored(t, c, second[0], sink.InsertNew, message.ID{})
-	checkEqual(t, "repeats", second[1:], []sink.InsertResult{{Outcome: sink.InsertExisting, State: first[0].State},
-		{Outcome: sink.InsertExisting, State: first[1].State}, {Outcome: sink.InsertExisting, State: second[0].State}})
+	checkEqual(t, "reinserts",
+		second[1:], []sink.InsertResult{{Outcome: sink.InsertExisting, State: first[0].State},
+			{Outcome: sink.InsertExisting, State: first[1].State}, {Outcome: sink.InsertExisting, State: second[0].State}})
 	a.State = first[0].State
 	checkEqual(t, "record", s.get(t, account, a.ID), a)
 }
 
 func (s *storeSuite) testEmptyBatch(t *testing.T) {
 	if got := s.insert(t); len(got) != 0 {
-		t.Errorf("results of nothing: %v", got)
+		t.Errorf("got results for an empty batch: %v", got)
 	}
 }
 
-// testPoisonRecordIsQuarantined: a record that the store refuses for its own fault is kept as
-// failed and costs nobody else anything.
+// testPoisonRecordIsQuarantined checks that a record that the store rejects because of its contents
+// is stored as failed, without affecting the rest of the batch.
 func (s *storeSuite) testPoisonRecordIsQuarantined(t *testing.T) {
 	if s.poison == nil {
-		return // this store says that it refuses nothing
+		return // this store accepts every record
 	}
 	n, account := s.newNode(), s.newAccount()
 	var batch []message.Record
@@ -128,37 +133,40 @@ func (s *storeSuite) testPoisonRecordIsQuarantined(t *testing.T) {
 		if !poisoned[i] {
 			checkStored(t, r, results[i], sink.InsertNew, message.ID{})
 			r.State = results[i].State
-			checkEqual(t, "record beside a bad one", s.get(t, account, r.ID), r)
+			checkEqual(t, "valid record in a batch with poison records", s.get(t, account, r.ID), r)
 			continue
 		}
 		s.checkQuarantined(t, r, results[i])
 	}
 	for i, repeated := range s.insert(t, batch...) {
-		checkEqual(t, "repeat", repeated, sink.InsertResult{Outcome: sink.InsertExisting, State: results[i].State})
+		checkEqual(t, "reinsert",
+			repeated, sink.InsertResult{Outcome: sink.InsertExisting, State: results[i].State})
 	}
-	tally, err := s.store.CountInRange(context.Background(), n.id, 1, n.seq)
+	counts, err := s.store.CountInRange(context.Background(), n.id, 1, n.seq)
 	if err != nil {
 		t.Fatalf("count: %v", err)
 	}
-	checkEqual(t, "tally", tally, sink.MessageCounts{Stored: 10, Final: 10})
+	checkEqual(t, "counts", counts, sink.MessageCounts{Stored: 10, Final: 10})
 }
 
 func (s *storeSuite) checkQuarantined(t *testing.T, input message.Record, res sink.InsertResult) {
 	t.Helper()
 	if res.Outcome != sink.InsertQuarantined || res.State.Status != message.Failed || res.State.FailedAt.IsZero() ||
 		res.State.Error == nil || res.State.Error.Category != "store" || res.State.Error.Retryable {
-		t.Errorf("result of a bad record: %v %+v %+v, want it set aside as failed, by the store, for good", res.Outcome, res.State, res.State.Error)
+		t.Errorf("poison record: got %v %+v %+v, want it quarantined with a permanent store error",
+			res.Outcome, res.State, res.State.Error)
 	}
 	checkStoredAt(t, res.State.StoredAt)
 	got := s.get(t, input.Account, input.ID)
-	checkEqual(t, "state of a bad record", got.State, res.State)
+	checkEqual(t, "state of the poison record", got.State, res.State)
 	if got.Seq != input.Seq || got.Account != input.Account || got.Channel != input.Channel || got.Priority != input.Priority {
-		t.Errorf("bad record came back as %d %q %v %v, want %d %q %v %v", got.Seq, got.Account, got.Channel, got.Priority,
+		t.Errorf("poison record: got %d %q %v %v, want %d %q %v %v",
+			got.Seq, got.Account, got.Channel, got.Priority,
 			input.Seq, input.Account, input.Channel, input.Priority)
 	}
 }
 
-// testConcurrentInserts: overlapping batches at once take each record once.
+// testConcurrentInserts checks that concurrent, overlapping batches store each record exactly once.
 func (s *storeSuite) testConcurrentInserts(t *testing.T) {
 	const workers, size, stride = 6, 60, 15
 	n, account := s.newNode(), s.newAccount()
@@ -173,7 +181,7 @@ func (s *storeSuite) testConcurrentInserts(t *testing.T) {
 	for w := range workers {
 		wg.Go(func() {
 			batch := append([]message.Record(nil), records[w*stride:w*stride+size]...)
-			if w%2 == 1 { // against each other: row locks in another order
+			if w%2 == 1 { // reverse the batch, so that row locks are taken in opposite orders
 				for i, j := 0, len(batch)-1; i < j; i, j = i+1, j-1 {
 					batch[i], batch[j] = batch[j], batch[i]
 				}
@@ -199,29 +207,31 @@ func (s *storeSuite) testConcurrentInserts(t *testing.T) {
 	wg.Wait()
 	for _, r := range records {
 		if timesInserted[r.ID] == 0 || timesNew[r.ID] != 1 {
-			t.Errorf("record %d was inserted %d times and new %d times, want once", r.Seq, timesInserted[r.ID], timesNew[r.ID])
+			t.Errorf("record %d was inserted %d times and reported as new %d times, want new "+
+				"exactly once", r.Seq, timesInserted[r.ID], timesNew[r.ID])
 		}
 	}
-	tally, err := s.store.CountInRange(context.Background(), n.id, 1, n.seq)
+	counts, err := s.store.CountInRange(context.Background(), n.id, 1, n.seq)
 	if err != nil {
 		t.Fatalf("count: %v", err)
 	}
-	checkEqual(t, "tally", tally, sink.MessageCounts{Stored: n.seq, Final: n.seq})
+	checkEqual(t, "counts", counts, sink.MessageCounts{Stored: n.seq, Final: n.seq})
 }
 
-// insertWithRetry repeats an insert that says it may be repeated: two
-// transactions that meet head on may end in one of them being Down.
+// insertWithRetry retries an insert that fails with a sink.UnavailableError, which can happen when
+// two concurrent transactions conflict or deadlock.
 func (s *storeSuite) insertWithRetry(batch []message.Record) (results []sink.InsertResult, err error) {
 	for range 20 {
 		results, err = s.store.Insert(context.Background(), batch)
-		if down := (*sink.UnavailableError)(nil); !errors.As(err, &down) {
+		if unavailable := (*sink.UnavailableError)(nil); !errors.As(err, &unavailable) {
 			break
 		}
 	}
 	return results, err
 }
 
-// testCanceledContext: a call whose context has ended says so, and harms nothing.
+// testCanceledContext checks that a call with a canceled context returns context.Canceled and has
+// no effect.
 func (s *storeSuite) testCanceledContext(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
 	ctx, cancel := context.WithCancel(context.Background())
@@ -240,16 +250,16 @@ func (s *storeSuite) testCanceledContext(t *testing.T) {
 	checkStored(t, r, s.insert(t, r)[0], sink.InsertNew, message.ID{})
 }
 
-// testHealth: a store that is up says so, and which kind it is.
+// testHealth checks that a running store reports that it is up, and reports its kind.
 func (s *storeSuite) testHealth(t *testing.T) {
 	if h := s.store.Health(); !h.Up || !h.DownSince.IsZero() || h.Kind == "" || h.Detail != "" {
-		t.Errorf("health = %+v, want up, a kind and no complaint", h)
+		t.Errorf("got health %+v, want up, with a kind and no detail", h)
 	}
 }
 
-// testIdempotencyKeys: the first message with a key keeps it; a later one of the same
-// account becomes its duplicate, from whichever node; other accounts are not
-// concerned.
+// testIdempotencyKeys checks that the first message with an idempotency key owns the key. A later
+// message of the same account with that key becomes a duplicate, regardless of which node accepted
+// it. Other accounts can use the same key.
 func (s *storeSuite) testIdempotencyKeys(t *testing.T) {
 	n1, n2 := s.newNode(), s.newNode()
 	account, otherAccount := s.newAccount(), s.newAccount()
@@ -268,29 +278,35 @@ func (s *storeSuite) testIdempotencyKeys(t *testing.T) {
 		r.State = results[i].State
 		checkEqual(t, "record", s.get(t, r.Account, r.ID), r)
 	}
-	// A repeat of either is known and changes nothing; a third one is the
-	// duplicate of the first, not of the second.
+	// Reinserting either message changes nothing. A third message with the key is a duplicate of
+	// the first, not of the second.
 	third := n1.accept(keyedMessage(account, "key"))
 	repeats := s.insert(t, duplicate, first, third)
-	checkEqual(t, "repeat of the duplicate", repeats[0], sink.InsertResult{Outcome: sink.InsertExisting, State: results[0].State})
+	checkEqual(t, "reinsert of the duplicate",
+		repeats[0], sink.InsertResult{Outcome: sink.InsertExisting, State: results[0].State})
 	if repeats[1].Outcome != sink.InsertExisting || repeats[1].State.Status != message.Stored {
-		t.Errorf("repeat of the first: %v %v, want known and stored", repeats[1].Outcome, repeats[1].State.Status)
+		t.Errorf("reinsert of the first message: got %v %v, want InsertExisting and stored",
+			repeats[1].Outcome, repeats[1].State.Status)
 	}
 	checkStored(t, third, repeats[2], sink.InsertDuplicate, first.ID)
 
-	// Another payload is not what its sender takes for delivered.
+	// A different payload with the same key also gets an error, so that the client does not assume
+	// that it was delivered.
 	changed := keyedMessage(account, "key")
 	changed.Body += " and more"
 	changed.Fingerprint = changed.PayloadFingerprint()
 	mismatched := n2.accept(changed)
 	state := s.insert(t, mismatched)[0].State
 	if state.Status != message.Duplicate || state.DuplicateOf != first.ID || state.Error == nil || state.Error.Code != "idempotency_mismatch" {
-		t.Errorf("another payload with the same key: got %+v", state)
+		t.Errorf("different payload with the same key: got %+v, want a duplicate with "+
+			"idempotency_mismatch", state)
 	}
-	checkEqual(t, "state of another payload", s.get(t, account, mismatched.ID).State, state)
+	checkEqual(t, "state of the mismatched duplicate",
+		s.get(t, account, mismatched.ID).State, state)
 }
 
-// testIdempotencyKeysInOneBatch: within a batch the first in order keeps the key.
+// testIdempotencyKeysInOneBatch checks that, within a batch, the first record in batch order owns
+// the key, even if another was accepted earlier.
 func (s *storeSuite) testIdempotencyKeysInOneBatch(t *testing.T) {
 	n1, n2 := s.newNode(), s.newNode()
 	account := s.newAccount()
@@ -302,11 +318,12 @@ func (s *storeSuite) testIdempotencyKeysInOneBatch(t *testing.T) {
 	checkStored(t, newer, results[0], sink.InsertNew, message.ID{})
 	checkStored(t, between, results[1], sink.InsertNew, message.ID{})
 	checkStored(t, older, results[2], sink.InsertDuplicate, newer.ID)
-	checkEqual(t, "repeat", results[3], sink.InsertResult{Outcome: sink.InsertExisting, State: results[0].State})
+	checkEqual(t, "reinsert",
+		results[3], sink.InsertResult{Outcome: sink.InsertExisting, State: results[0].State})
 }
 
-// testIdempotencyKeyRace: of many nodes that bring the same keys at once, each key has
-// one winner, and all losers name it.
+// testIdempotencyKeyRace checks that when several nodes insert the same keys concurrently, each key
+// has exactly one owner and all other messages are duplicates of that owner.
 func (s *storeSuite) testIdempotencyKeyRace(t *testing.T) {
 	const nodes, keys = 6, 12
 	account := s.newAccount()
@@ -338,30 +355,30 @@ func (s *storeSuite) testIdempotencyKeyRace(t *testing.T) {
 	}
 	wg.Wait()
 	for key, outcomes := range byKey {
-		var winner message.ID
+		var owner message.ID
 		for _, o := range outcomes {
 			if o.result.State.Status == message.Stored {
-				if !winner.IsZero() {
-					t.Errorf("%s has two winners", key)
+				if !owner.IsZero() {
+					t.Errorf("%s has two owners", key)
 				}
-				winner = o.record.ID
+				owner = o.record.ID
 			}
 		}
 		for _, o := range outcomes {
-			if o.record.ID != winner && (o.result.State.Status != message.Duplicate || o.result.State.DuplicateOf != winner) {
-				t.Errorf("%s: %s is %v of %s, want a duplicate of %s", key, o.record.ID, o.result.State.Status, o.result.State.DuplicateOf, winner)
+			if o.record.ID != owner && (o.result.State.Status != message.Duplicate || o.result.State.DuplicateOf != owner) {
+				t.Errorf("%s: %s is %v of %s, want a duplicate of %s", key, o.record.ID, o.result.State.Status, o.result.State.DuplicateOf, owner)
 			}
 		}
 	}
 }
 
-// testIdempotencyKeyExpiry: two messages share a key's fate only if they were accepted
-// less than the claim's time apart. Not the clock of the store decides, but
-// the ids: a backlog that drains late gets the same answers, and a message that
-// comes late does not take a key back from one accepted long after it.
+// testIdempotencyKeyExpiry checks that two messages with the same key are duplicates only if they
+// were accepted less than the idempotency TTL apart. The timestamps in the message IDs decide this,
+// not the store's clock. A backlog that drains late therefore gets the same results, and an old
+// message that is inserted late does not take the key from a much newer one.
 func (s *storeSuite) testIdempotencyKeyExpiry(t *testing.T) {
 	if s.idempotencyTTL == 0 {
-		return // the store was not told of a time short enough to test
+		return // WithIdempotencyTTL was not used
 	}
 	n, account := s.newNode(), s.newAccount()
 	late := n.accept(keyedMessage(account, "key"))

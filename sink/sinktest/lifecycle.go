@@ -17,8 +17,9 @@ import (
 	"forebay/wal/message"
 )
 
-// updateStates records states as somebody does who does not know how the messages stand, and
-// returns what they have become; zero means the message is not there.
+// updateStates records the states in batch like a caller that does not know the messages' current
+// states. It returns the resulting states, with a zero State for a message that is not in the
+// store.
 func (s *storeSuite) updateStates(t testingT, batch ...message.Record) []message.State {
 	t.Helper()
 	changes := make([]sink.Change, len(batch))
@@ -41,8 +42,8 @@ func (s *storeSuite) updateStates(t testingT, batch ...message.Record) []message
 	return states
 }
 
-// testUpdate: states are merged; what is not there is named; a repeat and an
-// older state change nothing; the message itself is untouched.
+// testUpdate checks that RecordChanges merges states and leaves the message's content untouched. A
+// change to an unknown message, a repeated change and an outdated state do not overwrite anything.
 func (s *storeSuite) testUpdate(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
 	a, b, unknown := n.accept(whatsAppMessage(account)), n.accept(whatsAppMessage(account)), n.accept(whatsAppMessage(account))
@@ -57,7 +58,7 @@ func (s *storeSuite) testUpdate(t *testing.T) {
 	s.updateStates(t, withState(a, message.State{Status: message.Sending}))
 	checkEqual(t, "states", s.updateStates(t, withState(a, retry), withState(unknown, retry)), []message.State{want, {}})
 	checkEqual(t, "record", s.get(t, account, a.ID), withState(a, want))
-	checkEqual(t, "record beside", s.get(t, account, b.ID), b)
+	checkEqual(t, "untouched record", s.get(t, account, b.ID), b)
 
 	done := sentState("wamid." + account)
 	done.Attempts = append(slices.Clone(retry.Attempts), done.Attempts...)
@@ -66,22 +67,24 @@ func (s *storeSuite) testUpdate(t *testing.T) {
 		checkEqual(t, "states", s.updateStates(t, withState(a, done), withState(b, message.State{Status: message.Canceled})),
 			[]message.State{want, b.Merge(message.State{Status: message.Canceled})})
 	}
-	checkEqual(t, "an older state", s.updateStates(t, withState(a, retry), withState(b, sentState("late"))), []message.State{want, b.Merge(message.State{Status: message.Canceled}).Merge(sentState("late"))})
+	checkEqual(t, "states after outdated changes",
+		s.updateStates(t, withState(a, retry), withState(b, sentState("late"))), []message.State{want, b.Merge(message.State{Status: message.Canceled}).Merge(sentState("late"))})
 	checkEqual(t, "record", s.get(t, account, a.ID), withState(a, want))
 	page, err := s.store.List(context.Background(), message.Query{Account: account, Status: message.Sent, Limit: 10})
 	if err != nil {
 		t.Fatalf("list: %v", err)
 	}
-	checkEqual(t, "page of the sent", page, message.Page{Records: []message.Record{withState(a, want)}})
-	tally, err := s.store.CountInRange(context.Background(), n.id, 1, 3)
+	checkEqual(t, "page of sent messages",
+		page, message.Page{Records: []message.Record{withState(a, want)}})
+	counts, err := s.store.CountInRange(context.Background(), n.id, 1, 3)
 	if err != nil {
 		t.Fatalf("count: %v", err)
 	}
-	checkEqual(t, "tally", tally, sink.MessageCounts{Stored: 2, Final: 1})
+	checkEqual(t, "counts", counts, sink.MessageCounts{Stored: 2, Final: 1})
 }
 
-// testErase: of what is erased only the number is left, whatever there was of it, and nothing else
-// changes.
+// testErase checks that erasing a message leaves only a tombstone with its sequence number,
+// whichever fields it had. Other messages, usage and verification counts are unaffected.
 func (s *storeSuite) testErase(t *testing.T) {
 	n, account, other := s.newNode(), s.newAccount(), s.newAccount()
 	var records []message.Record
@@ -120,7 +123,7 @@ func (s *storeSuite) testErase(t *testing.T) {
 			ids, records[i] = append(ids, records[i].ID), records[i].Tombstone()
 		}
 	}
-	for range 2 { // again: nothing more
+	for range 2 { // erasing is idempotent
 		if err := s.store.Erase(context.Background(), append(ids, n.accept(whatsAppMessage(account)).ID)); err != nil {
 			t.Fatalf("erase: %v", err)
 		}
@@ -129,25 +132,27 @@ func (s *storeSuite) testErase(t *testing.T) {
 	for _, want := range records {
 		checkEqual(t, "record", s.get(t, "", want.ID), want)
 	}
-	for _, q := range []message.Query{{Account: account}, {ClientRef: "ref " + account}, {To: strings.ToLower(to)}, {To: "copy-" + records[1].To, Copied: true}, {To: "copy-" + records[2].To, Copied: true, Account: other}, {Status: message.Failed, Account: account}, {Status: message.Sent, Account: account}} {
+	for _, q := range []message.Query{{Account: account}, {ClientRef: "ref " + account}, {To: strings.ToLower(to)}, {To: "copy-" + records[1].To, MatchCCAndBCC: true}, {To: "copy-" + records[2].To, MatchCCAndBCC: true, Account: other}, {Status: message.Failed, Account: account}, {Status: message.Sent, Account: account}} {
 		q.Limit = 1000
 		page := listFullPage(t, s.store, q)
 		want := slices.DeleteFunc(slices.Clone(records), func(r message.Record) bool { return !q.Matches(&r) })
 		sortNewestFirst(want)
-		checkEqual(t, fmt.Sprintf("those that %+v selects", q), page.Records, want)
+		checkEqual(t, fmt.Sprintf("records matching %+v", q), page.Records, want)
 	}
 	checkEqual(t, "usage", usage(), before)
 	if missing, err := s.store.MissingSequences(context.Background(), n.id, 1, 30, 10); err != nil || len(missing) > 0 {
 		t.Errorf("missing: %v, %v", missing, err)
 	}
-	tally, err := s.store.CountInRange(context.Background(), n.id, 1, 30)
-	checkEqual(t, "tally", tally, sink.MessageCounts{Stored: 30, Final: uint64(len(slices.DeleteFunc(records, func(r message.Record) bool { return !r.IsFinal() })))})
+	counts, err := s.store.CountInRange(context.Background(), n.id, 1, 30)
+	checkEqual(t, "counts",
+		counts, sink.MessageCounts{Stored: 30, Final: uint64(len(slices.DeleteFunc(records, func(r message.Record) bool { return !r.IsFinal() })))})
 	if err != nil {
 		t.Error(err)
 	}
 }
 
-// testUsage: messages count on their day (UTC), by what has become of them.
+// testUsage checks that messages are counted by the UTC day on which they were accepted, their
+// channel and their current status.
 func (s *storeSuite) testUsage(t *testing.T) {
 	n, account, other := s.newNode(), s.newAccount(), s.newAccount()
 	midnight := time.Now().UTC().Truncate(24 * time.Hour)
@@ -169,7 +174,8 @@ func (s *storeSuite) testUsage(t *testing.T) {
 		records[i].State = res.State
 	}
 	for _, r := range records[:10] {
-		checkEqual(t, "record", s.get(t, r.Account, r.ID), r) // also: whether it is a callback
+		// Also checks that IsCallback is stored.
+		checkEqual(t, "record", s.get(t, r.Account, r.ID), r)
 	}
 	sent := slices.Clone(records[10:30])
 	for i := range sent {
@@ -193,7 +199,7 @@ func (s *storeSuite) testUsage(t *testing.T) {
 	}
 }
 
-// expectedUsage counts the obvious way.
+// expectedUsage is a reference implementation of Store.Usage.
 func expectedUsage(records []message.Record, q message.UsageQuery) []message.UsageCount {
 	counts := make(map[message.UsageCount]uint64)
 	for _, r := range records {
@@ -212,8 +218,9 @@ func expectedUsage(records []message.Record, q message.UsageQuery) []message.Usa
 	return list
 }
 
-// testLifecycleModel drives the store and a model of it with the same updates and reports, in
-// any order, and wants the same of both; and no transition that is forbidden.
+// testLifecycleModel applies the same random sequence of inserts, updates and reports to the store
+// and to lifecycleModel. It checks that their states agree and that no invalid status transition
+// occurs.
 func (s *storeSuite) testLifecycleModel(t *testing.T) {
 	rapid.Check(sim.TB(t), func(t *rapid.T) {
 		n, account := s.newNode(), s.newAccount()
@@ -232,14 +239,15 @@ func (s *storeSuite) testLifecycleModel(t *testing.T) {
 				got := s.insert(t, r)[0]
 				want, added := model.insert(r)
 				if (got.Outcome == sink.InsertNew) != added || got.State.Status != want.Status {
-					t.Fatalf("insert: %v %v, want %v, new: %v", got.Outcome, got.State.Status, want.Status, added)
+					t.Fatalf("insert: got outcome %v and status %v, want status %v and new %v",
+						got.Outcome, got.State.Status, want.Status, added)
 				}
 			case 1:
 				r := recordGen.Draw(t, "update")
 				r.State = genState().Draw(t, "state")
 				r.ProviderID = providerIDGen.Draw(t, "provider id")
 				if slices.ContainsFunc(before, func(b message.Record) bool { return b.ID != r.ID && b.ProviderID == r.ProviderID }) {
-					r.ProviderID = "" // two messages with one are no provider's doing
+					r.ProviderID = "" // a provider never gives two messages the same ID
 				}
 				got := s.updateStates(t, r)[0]
 				want := model.mergeState(r)
@@ -248,38 +256,39 @@ func (s *storeSuite) testLifecycleModel(t *testing.T) {
 			case 2:
 				r := message.Report{Channel: message.ChannelWhatsApp, ProviderID: providerIDGen.Draw(t, "provider id"), At: timeAt(rapid.Int64Range(1, 9).Draw(t, "at")),
 					Status: rapid.SampledFrom([]message.Status{message.Sent, message.Delivered, message.Read, message.Undelivered}).Draw(t, "status")}
-				if id := recordGen.Draw(t, "of").ID; model.byID(id) != nil && rapid.Bool().Draw(t, "names ours") {
-					r.ProviderID, r.ID = "", id // which is stored before it is sent
+				if id := recordGen.Draw(t, "reported message").ID; model.byID(id) != nil && rapid.Bool().Draw(t, "by message ID") {
+					// Only for stored messages, since a message is stored before it is sent.
+					r.ProviderID, r.ID = "", id
 				}
 				s.applyReports(t, r)
 				for _, want := range model.applyReport(r) {
 					got := s.get(t, account, want.ID)
 					got.StoredAt, want.StoredAt = time.Time{}, time.Time{}
-					checkEqual(t, "changed", got, want)
+					checkEqual(t, "record changed by the report", got, want)
 				}
 			}
 			for _, b := range before {
 				if current := s.get(t, account, b.ID); current.Status != b.Status && !b.Status.CanReach(current.Status) {
-					t.Fatalf("%v became %v", b.Status, current.Status)
+					t.Fatalf("invalid status transition from %v to %v", b.Status, current.Status)
 				}
 			}
 		}
 		for _, want := range model.records {
 			got := s.get(t, account, want.ID)
 			got.StoredAt, want.StoredAt = time.Time{}, time.Time{}
-			checkEqual(t, "record at the end", got, want)
+			checkEqual(t, "final record", got, want)
 		}
 	})
 }
 
-// lifecycleModel is the obvious way to keep the states of messages: a slice, and the reports of
-// what is not known yet beside it.
+// lifecycleModel is a reference implementation of how a store tracks message states. It also holds
+// the reports that do not match any message yet.
 type lifecycleModel struct {
 	records      []message.Record
 	earlyReports []message.Report
 }
 
-// find returns a message that is there, or nil.
+// find returns the first record for which match is true, or nil.
 func (m *lifecycleModel) find(match func(*message.Record) bool) *message.Record {
 	for i := range m.records {
 		if match(&m.records[i]) {
@@ -293,7 +302,7 @@ func (m *lifecycleModel) byID(id message.ID) *message.Record {
 	return m.find(func(r *message.Record) bool { return r.ID == id })
 }
 
-// insert adds a message that is not there, and returns how it stands now.
+// insert adds r unless it already exists, and returns the stored record.
 func (m *lifecycleModel) insert(r message.Record) (current message.Record, added bool) {
 	if known := m.byID(r.ID); known != nil {
 		return *known, false
@@ -305,7 +314,8 @@ func (m *lifecycleModel) insert(r message.Record) (current message.Record, added
 	return r, true
 }
 
-// mergeState merges a state, and returns what the message's has become; zero means it is not there.
+// mergeState merges r's state into the stored message and returns the result, or a zero State if
+// the message does not exist.
 func (m *lifecycleModel) mergeState(r message.Record) message.State {
 	known := m.byID(r.ID)
 	if known == nil {
@@ -316,7 +326,8 @@ func (m *lifecycleModel) mergeState(r message.Record) message.State {
 	return known.State
 }
 
-// applyReport merges a report or keeps it, and returns the message if that changed it.
+// applyReport merges a report into its message, or saves the report for later if no message
+// matches. It returns the message if its state changed.
 func (m *lifecycleModel) applyReport(report message.Report) (changed []message.Record) {
 	r := m.find(func(r *message.Record) bool { return r.Channel == report.Channel && r.ID == report.ID })
 	if r == nil && report.ProviderID != "" {
@@ -333,7 +344,7 @@ func (m *lifecycleModel) applyReport(report message.Report) (changed []message.R
 	return changed
 }
 
-// applyEarlyReports merges the reports that came before the provider's id of a message.
+// applyEarlyReports merges the reports that arrived before r's provider ID was recorded.
 func (m *lifecycleModel) applyEarlyReports(r *message.Record) {
 	providerID := r.ProviderID
 	if providerID == "" {
@@ -349,7 +360,8 @@ func (m *lifecycleModel) applyEarlyReports(r *message.Record) {
 	})
 }
 
-// testFindByProviderID: a message is found by what its provider calls it, on its channel alone.
+// testFindByProviderID checks that a message can be found by its provider ID, but only on its own
+// channel.
 func (s *storeSuite) testFindByProviderID(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
 	r, other := n.accept(whatsAppMessage(account)), n.accept(whatsAppMessage(account))
@@ -358,7 +370,7 @@ func (s *storeSuite) testFindByProviderID(t *testing.T) {
 	r.State, other.State = sentState(providerID), sentState(providerID+"2")
 	r.State = s.updateStates(t, r, other)[0]
 	for c, want := range map[message.Channel][]message.Record{message.ChannelWhatsApp: {r}, message.ChannelEmail: nil} {
-		got, err := s.store.FindByProviderID(t.Context(), c, "nobody's", providerID)
+		got, err := s.store.FindByProviderID(t.Context(), c, "unknown ID", providerID)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -13,8 +13,8 @@ import (
 	"forebay/wal/message"
 )
 
-// testGet: a message is found by its account and by those who may see every
-// account, and by nobody else.
+// testGet checks that a message is visible to its own account and to operators (an empty account),
+// but not to other accounts.
 func (s *storeSuite) testGet(t *testing.T) {
 	n, account, other := s.newNode(), s.newAccount(), s.newAccount()
 	r, unknown := n.accept(archiveMessage(account)), n.accept(archiveMessage(account))
@@ -31,7 +31,8 @@ func (s *storeSuite) testGet(t *testing.T) {
 	}
 }
 
-// testUnknownChannel: a message of a channel that only a newer version knows is shown like any other.
+// testUnknownChannel checks that Get and List work for a message whose channel only a newer version
+// of Forebay knows.
 func (s *storeSuite) testUnknownChannel(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
 	m := archiveMessage(account)
@@ -44,13 +45,13 @@ func (s *storeSuite) testUnknownChannel(t *testing.T) {
 	}
 	for _, got := range []message.Record{s.get(t, account, r.ID), page.Records[0]} {
 		if got.Channel.String() != "unknown" || got.Body != m.Body || got.Status != message.Queued {
-			t.Errorf("the message is %+v", got)
+			t.Errorf("got %+v, want a queued message on the channel \"unknown\"", got)
 		}
 	}
 }
 
-// testListPages: pages follow each other newest first without a gap and without
-// an overlap, also where many messages of several nodes share a millisecond.
+// testListPages checks that pages are ordered newest first, without gaps or overlaps, even if many
+// messages from several nodes have the same millisecond timestamp.
 func (s *storeSuite) testListPages(t *testing.T) {
 	account, neighbor := s.newAccount(), s.newAccount()
 	nodes := []*fakeNode{s.newNode(), s.newNode(), s.newNode()}
@@ -92,12 +93,13 @@ func (s *storeSuite) testListPages(t *testing.T) {
 	}
 	page, err := s.store.List(context.Background(), message.Query{Account: account, Before: want[59].ID, Limit: 10})
 	if err != nil || len(page.Records) != 0 || !page.Next.IsZero() {
-		t.Errorf("page behind the last: %d records, next %v, error %v", len(page.Records), page.Next, err)
+		t.Errorf("page after the last record: got %d records, next %v, error %v, want an empty "+
+			"page", len(page.Records), page.Next, err)
 	}
 }
 
-// testListFilters: each filter alone and all together select exactly what they
-// say; a time is compared as it is, also between two milliseconds.
+// testListFilters checks that each filter, individually and in combination, selects exactly the
+// matching messages. Time bounds are compared without rounding to milliseconds.
 func (s *storeSuite) testListFilters(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
 	var records []message.Record
@@ -141,8 +143,8 @@ func (s *storeSuite) testListFilters(t *testing.T) {
 	}
 }
 
-// listFullPage returns a whole page, which a store may give in several, and says whether there is
-// another.
+// listFullPage returns a full page of q.Limit records, even if the store needs several List calls
+// to fill it. page.Next is set only if more records exist.
 func listFullPage(t testingT, store sink.Store, q message.Query) (page message.Page) {
 	t.Helper()
 	for limit := q.Limit; ; {
@@ -162,7 +164,8 @@ func listFullPage(t testingT, store sink.Store, q message.Query) (page message.P
 	}
 }
 
-// testListSparseMatches: what is rare among many messages is found, in several pages.
+// testListSparseMatches checks that a few matches among many messages are found, and that a long
+// search is split across several List calls.
 func (s *storeSuite) testListSparseMatches(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
 	var records, rare []message.Record
@@ -183,13 +186,14 @@ func (s *storeSuite) testListSparseMatches(t *testing.T) {
 	checkEqual(t, "page", listFullPage(t, s.store, q), expectedPage(rare, q))
 	q.To, q.Channel = "", message.ChannelEmail
 	if first, err := s.store.List(context.Background(), q); err != nil || first.Next.IsZero() || len(first.Records) > 0 {
-		t.Errorf("a search that takes too long: %d records, next %v, error %v; want that it goes on", len(first.Records), first.Next, err)
+		t.Errorf("long search: got %d records, next %v, error %v, want an empty page with a "+
+			"cursor", len(first.Records), first.Next, err)
 	}
 	checkEqual(t, "page", listFullPage(t, s.store, q), message.Page{})
 }
 
-// testListDueScheduled: a scheduled message whose time has come is listed with those that are
-// queued, and with those that are scheduled until then.
+// testListDueScheduled checks that a scheduled message is listed as scheduled until its time, and
+// as queued from then on.
 func (s *storeSuite) testListDueScheduled(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
 	due := time.UnixMilli(int64(n.clockMillis)).UTC().Add(time.Hour)
@@ -208,7 +212,7 @@ func (s *storeSuite) testListDueScheduled(t *testing.T) {
 	for i, res := range s.insert(t, records...) {
 		records[i].State = res.State
 	}
-	seen := map[int]bool{} // how many were queued
+	seen := map[int]bool{} // the distinct numbers of queued messages
 	for _, at := range []time.Time{{}, due.Add(-time.Hour), due.Add(-time.Millisecond), due, due.Add(time.Hour)} {
 		for _, q := range []message.Query{{Status: message.Queued}, {Status: message.Scheduled}, {Status: message.Queued, ClientRef: "ref"}, {}} {
 			q.Account, q.At, q.Limit = account, at, 1000
@@ -223,11 +227,12 @@ func (s *storeSuite) testListDueScheduled(t *testing.T) {
 		}
 	}
 	if len(seen) < 3 {
-		t.Errorf("the times did not tell messages apart: %v were queued", seen)
+		t.Errorf("the query times gave too few distinct numbers of queued messages: %v", seen)
 	}
 }
 
-// testListAllAccounts: a query without an account is an operator's.
+// testListAllAccounts checks that a query without an account, as an operator makes it, covers all
+// accounts.
 func (s *storeSuite) testListAllAccounts(t *testing.T) {
 	n, a, b := s.newNode(), s.newAccount(), s.newAccount()
 	var records []message.Record
@@ -245,7 +250,8 @@ func (s *storeSuite) testListAllAccounts(t *testing.T) {
 	}
 }
 
-// testListWithoutContent: a list of outlines has all of the records but what they say.
+// testListWithoutContent checks that Query.OmitContent returns complete records except for their
+// content.
 func (s *storeSuite) testListWithoutContent(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
 	m := whatsAppMessage(account)
@@ -254,26 +260,26 @@ func (s *storeSuite) testListWithoutContent(t *testing.T) {
 	r := n.accept(m)
 	r.State = s.insert(t, r)[0].State
 	r.Subject, r.Body, r.HTML, r.Parts = "", "", "", nil
-	got, err := s.store.List(context.Background(), message.Query{Account: account, Limit: 2, Outline: true})
+	got, err := s.store.List(context.Background(), message.Query{Account: account, Limit: 2, OmitContent: true})
 	if err != nil || m.Body == "" {
 		t.Fatalf("list: %v", err)
 	}
-	checkEqual(t, "outlines", got.Records, []message.Record{r})
+	checkEqual(t, "records without content", got.Records, []message.Record{r})
 }
 
-// sortNewestFirst sorts records as List returns them.
+// sortNewestFirst sorts records into the order that List uses.
 func sortNewestFirst(records []message.Record) {
 	slices.SortFunc(records, func(a, b message.Record) int { return bytes.Compare(b.ID[:], a.ID[:]) })
 }
 
-// expectedPage answers a query the obvious way.
+// expectedPage is a reference implementation of Store.List.
 func expectedPage(records []message.Record, q message.Query) message.Page {
 	var page message.Page
 	for _, r := range records {
 		at := r.AcceptedAt()
 		status := r.Status
 		if !q.At.IsZero() && status == message.Scheduled && !r.ScheduledAt.After(q.At) {
-			status = message.Queued // its time has come
+			status = message.Queued // the scheduled time has passed
 		}
 		if q.Account != "" && r.Account != q.Account || q.Status != 0 && status != q.Status ||
 			q.Channel != 0 && r.Channel != q.Channel || q.To != "" && r.To != q.To ||
@@ -285,7 +291,7 @@ func expectedPage(records []message.Record, q message.Query) message.Page {
 			!q.Before.IsZero() && bytes.Compare(r.ID[:], q.Before[:]) >= 0 {
 			continue
 		}
-		if q.Outline {
+		if q.OmitContent {
 			r.Message = r.Message.WithoutContent()
 		}
 		page.Records = append(page.Records, r)

@@ -10,32 +10,32 @@ import (
 	"forebay/sink"
 )
 
-// manualPath is the manual's page about delivery, from the package of a channel.
+// manualPath is the path of the manual's delivery page, relative to a channel's package.
 const manualPath = "../../packaging/doc/delivery.md"
 
-// manualTableRow returns an answer as the manual has it.
-func manualTableRow(c sink.ResponseRule) string {
-	outcome := c.Outcome.String()
+// manualTableRow formats a response rule as a Markdown table row for the manual.
+func manualTableRow(rule sink.ResponseRule) string {
+	outcome := rule.Outcome.String()
 	switch {
-	case c.RecipientOnly:
+	case rule.RecipientOnly:
 		outcome += ", for this recipient"
-	case c.Outcome == sink.OutcomeThrottled && c.ProviderWide:
-		outcome += ", for the whole sender"
+	case rule.Outcome == sink.OutcomeThrottled && rule.ProviderWide:
+		outcome += ", for the whole provider"
 	}
-	if c.RetryAfter > 0 {
-		outcome += ", for at least " + strings.TrimSuffix(strings.TrimSuffix(c.RetryAfter.Round(time.Second).String(), "0s"), "0m")
+	if rule.RetryAfter > 0 {
+		outcome += ", for at least " + strings.TrimSuffix(strings.TrimSuffix(rule.RetryAfter.Round(time.Second).String(), "0s"), "0m")
 	}
 	code := ""
-	if c.Code != "" {
-		code = "`" + c.Code + "`"
+	if rule.Code != "" {
+		code = "`" + rule.Code + "`"
 	}
-	return fmt.Sprintf("| %s | %s | %s | %s |\n", c.Response, outcome, code, c.Text)
+	return fmt.Sprintf("| %s | %s | %s | %s |\n", rule.Response, outcome, code, rule.Text)
 }
 
-// CheckManualTable compares a channel's table of answers with the one in the manual, which stands
-// between the comments <!-- NAME --> and <!-- end -->. With UPDATE_MANUAL=1 in the environment it
-// writes it there.
-func CheckManualTable(t *testing.T, name string, classifications []sink.ResponseRule) {
+// CheckManualTable checks that the manual's table of a channel's response rules is up to date. The
+// table is between the comments <!-- NAME --> and <!-- end -->. With UPDATE_MANUAL=1 in the
+// environment, CheckManualTable rewrites the table instead of failing.
+func CheckManualTable(t *testing.T, name string, rules []sink.ResponseRule) {
 	t.Helper()
 	page, err := os.ReadFile(manualPath)
 	if err != nil {
@@ -47,16 +47,17 @@ func CheckManualTable(t *testing.T, name string, classifications []sink.Response
 	if !ok || !hasEnd {
 		t.Fatalf("%s has no table between %q and <!-- end -->", manualPath, strings.TrimSpace(marker))
 	}
-	want := "\n| answer | the attempt ends as | code | the sender reads |\n|---|---|---|---|\n"
-	for _, c := range classifications {
-		want += manualTableRow(c)
+	want := "\n| response | attempt outcome | error code | error message |\n|---|---|---|---|\n"
+	for _, rule := range rules {
+		want += manualTableRow(rule)
 	}
 	want += "\n"
 	if got == want {
 		return
 	}
 	if os.Getenv("UPDATE_MANUAL") == "" {
-		t.Fatalf("the table %s in %s is not the channel's; run the test with UPDATE_MANUAL=1", name, manualPath)
+		t.Fatalf("the %s table in %s is out of date; run the test with UPDATE_MANUAL=1 to "+
+			"regenerate it", name, manualPath)
 	}
 	if err := os.WriteFile(manualPath, []byte(before+marker+want+"<!-- end -->\n"+after), 0o644); err != nil {
 		t.Fatal(err)

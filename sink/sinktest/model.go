@@ -14,8 +14,8 @@ import (
 	"forebay/wal/message"
 )
 
-// testStoreModel drives the store and an obvious model of it with the same calls, in
-// any order, and wants the same answers.
+// testStoreModel applies the same random sequence of calls to the store and to storeModel, and
+// checks that the results agree.
 func (s *storeSuite) testStoreModel(t *testing.T) {
 	rapid.Check(sim.TB(t), func(t *rapid.T) {
 		m := &storeModel{storeSuite: s, keyOwners: make(map[string]message.ID), indexByID: make(map[message.ID]int)}
@@ -33,24 +33,25 @@ func (s *storeSuite) testStoreModel(t *testing.T) {
 	})
 }
 
-// storeModel is what the store should hold of one run's accounts and nodes.
+// storeModel is a reference model of the store's contents, for the accounts and nodes of one rapid
+// run.
 type storeModel struct {
 	*storeSuite
 	nodes     []*fakeNode
 	accounts  []string
-	accepted  []message.Record      // everything that was ever accepted
+	accepted  []message.Record      // every accepted record, whether or not it has been inserted
 	indexByID map[message.ID]int    // index into records
-	records   []message.Record      // as they should be in the store
-	keyOwners map[string]message.ID // account and key → who has it
+	records   []message.Record      // the expected contents of the store
+	keyOwners map[string]message.ID // account and idempotency key → the message that owns the key
 }
 
-// insertBatch inserts new records, some of them with keys that others have too,
-// mixed with repeats.
+// insertBatch inserts a mix of new records, some with shared idempotency keys, and previously
+// accepted records.
 func (m *storeModel) insertBatch(t *rapid.T) {
 	var batch []message.Record
 	for range rapid.IntRange(1, 8).Draw(t, "size") {
 		if len(m.accepted) > 0 && rapid.IntRange(0, 3).Draw(t, "repeat") == 0 {
-			batch = append(batch, rapid.SampledFrom(m.accepted).Draw(t, "of"))
+			batch = append(batch, rapid.SampledFrom(m.accepted).Draw(t, "repeated record"))
 			continue
 		}
 		n := rapid.SampledFrom(m.nodes).Draw(t, "node")
@@ -65,7 +66,7 @@ func (m *storeModel) insertBatch(t *rapid.T) {
 		msg.IdempotencyKey = rapid.SampledFrom([]string{"", "", "k", "l", "m"}).Draw(t, "key")
 		r := n.accept(msg)
 		m.accepted = append(m.accepted, r)
-		if rapid.IntRange(0, 9).Draw(t, "held back") > 0 {
+		if rapid.IntRange(0, 9).Draw(t, "insert now") > 0 {
 			batch = append(batch, r)
 		}
 	}
@@ -76,7 +77,8 @@ func (m *storeModel) insertBatch(t *rapid.T) {
 
 func (m *storeModel) applyInsert(t *rapid.T, input message.Record, res sink.InsertResult) {
 	if index, ok := m.indexByID[input.ID]; ok {
-		checkEqual(t, "repeat", res, sink.InsertResult{Outcome: sink.InsertExisting, State: m.records[index].State})
+		checkEqual(t, "reinsert",
+			res, sink.InsertResult{Outcome: sink.InsertExisting, State: m.records[index].State})
 		return
 	}
 	outcome, ownerKey := sink.InsertNew, input.Account+"\x00"+input.IdempotencyKey
@@ -95,7 +97,7 @@ func (m *storeModel) applyInsert(t *rapid.T, input message.Record, res sink.Inse
 
 func (m *storeModel) checkGet(t *rapid.T) {
 	if len(m.accepted) == 0 {
-		t.Skip("nothing to get")
+		t.Skip("no records to get")
 	}
 	r := rapid.SampledFrom(m.accepted).Draw(t, "record")
 	account := rapid.SampledFrom([]string{"", m.accounts[0], m.accounts[1]}).Draw(t, "account")
@@ -123,11 +125,11 @@ func (m *storeModel) checkList(t *rapid.T) {
 	if len(m.accepted) > 0 {
 		recordGen := rapid.SampledFrom(m.accepted)
 		if rapid.IntRange(0, 2).Draw(t, "after") == 0 {
-			r := recordGen.Draw(t, "after which")
+			r := recordGen.Draw(t, "after record")
 			q.AcceptedAfter = r.AcceptedAt()
 		}
 		if rapid.IntRange(0, 2).Draw(t, "before") == 0 {
-			r := recordGen.Draw(t, "before which")
+			r := recordGen.Draw(t, "before record")
 			q.AcceptedBefore = r.AcceptedAt()
 		}
 		if rapid.IntRange(0, 2).Draw(t, "cursor") == 0 {
@@ -137,7 +139,7 @@ func (m *storeModel) checkList(t *rapid.T) {
 	checkEqual(t, fmt.Sprintf("page of %+v", q), listFullPage(t, m.store, q), expectedPage(m.records, q))
 }
 
-// drawSeqRange draws a range of sequence numbers around those that exist.
+// drawSeqRange draws a node and a range of sequence numbers that may extend past its last one.
 func (m *storeModel) drawSeqRange(t *rapid.T) (n *fakeNode, from, to uint64) {
 	n = rapid.SampledFrom(m.nodes).Draw(t, "node")
 	from = rapid.Uint64Range(1, n.seq+1).Draw(t, "from")
@@ -181,5 +183,5 @@ func (m *storeModel) checkMissing(t *rapid.T) {
 	if err != nil {
 		t.Fatalf("missing: %v", err)
 	}
-	checkEqual(t, fmt.Sprintf("missing of %d to %d", from, to), got, want)
+	checkEqual(t, fmt.Sprintf("missing sequence numbers in %d to %d", from, to), got, want)
 }

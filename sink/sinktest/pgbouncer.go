@@ -14,9 +14,9 @@ import (
 
 const pgbouncerPort = 6432
 
-// StartPgbouncer starts a real pgbouncer in transaction mode before the server, with its
-// defaults and few connections, and returns how the URL of a database becomes one that leads
-// through it. It is stopped when the test ends. Without pgbouncer the test is skipped.
+// StartPgbouncer starts a real pgbouncer in front of the server, in transaction pooling mode with a
+// small pool, and stops it when the test ends. The returned function rewrites a database URL to
+// connect through pgbouncer. The test is skipped if pgbouncer is not installed.
 func (p *Postgres) StartPgbouncer() (rewriteURL func(url string) string) {
 	p.tb.Helper()
 	pgbouncer := testenv.RequireProgram(p.tb, "pgbouncer")
@@ -46,7 +46,7 @@ func (p *Postgres) StartPgbouncer() (rewriteURL func(url string) string) {
 		}
 		if time.Now().After(deadline) {
 			log, _ := os.ReadFile(filepath.Join(p.dir, "pgbouncer.log"))
-			p.tb.Fatalf("pgbouncer does not answer: %v\n%s", err, log)
+			p.tb.Fatalf("timed out connecting to pgbouncer: %v\n%s", err, log)
 		}
 	}
 	return func(url string) string {

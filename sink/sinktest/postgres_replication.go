@@ -7,18 +7,20 @@ import (
 	"strconv"
 )
 
-// StartStandby starts a server that follows this one, which from then on commits nothing that the
-// other doesn't have. Clients can only read there until Promote.
+// StartStandby starts a synchronous streaming replica of p, so that p's later commits wait for the
+// standby. The standby is read-only until Promote.
 func (p *Postgres) StartStandby() *Postgres {
 	p.tb.Helper()
 	s := p.baseBackup("--write-recovery-conf")
 	s.Start()
-	p.ExecSQL("ALTER SYSTEM SET synchronous_standby_names = '*'") // in this server's own file
+	// After the base backup, so that the standby does not inherit it.
+	p.ExecSQL("ALTER SYSTEM SET synchronous_standby_names = '*'")
 	p.ExecSQL("SELECT pg_reload_conf()")
 	return s
 }
 
-// Backup copies the server as it is now. The copy does not run before Start.
+// Backup takes a base backup of the server and returns it as a new server, which does not run until
+// Start is called.
 func (p *Postgres) Backup() *Postgres {
 	p.tb.Helper()
 	return p.baseBackup()
@@ -28,7 +30,7 @@ func (p *Postgres) baseBackup(args ...string) *Postgres {
 	p.tb.Helper()
 	s := &Postgres{tb: p.tb, binDir: p.binDir, port: p.port, owner: p.owner, settings: p.settings, clock: p.clock}
 	if err := s.copyFrom(p, args); err != nil {
-		p.tb.Fatalf("copy PostgreSQL: %v", err)
+		p.tb.Fatalf("take base backup: %v", err)
 	}
 	if s.clock != nil {
 		s.joinSimulation()
@@ -50,23 +52,24 @@ func (p *Postgres) copyFrom(primary *Postgres, args []string) (err error) {
 		"--pgdata="+filepath.Join(p.dir, "data"), "--checkpoint=fast")
 	out, err := p.command("pg_basebackup", args...).CombinedOutput()
 	if err != nil {
-		return fmt.Errorf("copy the primary: %w: %s", err, out)
+		return fmt.Errorf("run pg_basebackup: %w: %s", err, out)
 	}
 	return nil
 }
 
-// Promote makes a standby the server that is written to. The one that it followed must be gone.
+// Promote promotes a standby to primary. The old primary must already be stopped.
 func (p *Postgres) Promote() {
 	p.tb.Helper()
 	p.ExecSQL("SELECT pg_promote()")
 }
 
-// MultiHostURL is the connection string of whichever of two servers can be written to.
+// MultiHostURL returns a connection string that connects to whichever of p and standby is the
+// primary.
 func (p *Postgres) MultiHostURL(standby *Postgres) string {
 	return fmt.Sprintf("postgres://%s@/%s?host=%s,%s&port=%d,%d&target_session_attrs=read-write", pgRole, pgDatabase, p.dir, standby.dir, p.port, standby.port)
 }
 
-// DetachStandby has a standby follow no longer, and commits without it.
+// DetachStandby stops replication to standby. From then on, p commits without waiting for it.
 func (p *Postgres) DetachStandby(standby *Postgres) {
 	p.tb.Helper()
 	p.ExecSQL("ALTER SYSTEM RESET synchronous_standby_names")
@@ -75,14 +78,14 @@ func (p *Postgres) DetachStandby(standby *Postgres) {
 	standby.ExecSQL("SELECT pg_reload_conf()")
 }
 
-// FailOver kills the server. From then on its standby answers in its place, with what it has. What
-// the server had is left to the standby, which has stopped: Start makes it the old primary that
-// comes back.
+// FailOver kills the primary p and promotes the standby's data at p's address. It swaps the two
+// data directories, so standby is left stopped with the old primary's data: calling standby.Start
+// simulates the old primary coming back.
 func (p *Postgres) FailOver(standby *Postgres) {
 	p.tb.Helper()
 	p.Kill()
 	standby.Stop(StopFast)
-	primaryData, standbyData, swapDir := filepath.Join(p.dir, "data"), filepath.Join(standby.dir, "data"), filepath.Join(p.dir, "aside")
+	primaryData, standbyData, swapDir := filepath.Join(p.dir, "data"), filepath.Join(standby.dir, "data"), filepath.Join(p.dir, "swap")
 	for _, move := range [][2]string{{primaryData, swapDir}, {standbyData, primaryData}, {swapDir, standbyData}} {
 		if err := os.Rename(move[0], move[1]); err != nil {
 			p.tb.Fatalf("fail over: %v", err)

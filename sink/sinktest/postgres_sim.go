@@ -23,9 +23,9 @@ import (
 // Host returns the name of the server's host in a simulated network.
 func (p *Postgres) Host() string { return "postgres-" + filepath.Base(p.dir) }
 
-// ShareWithSimulation returns a handle through which a simulation uses a server that was started outside of it,
-// which is cheaper than starting another one. Only one simulation at a time may use the server. It
-// must work in a database from NewDatabase, and must not stop the server.
+// ShareWithSimulation returns a handle through which a simulation can use a server that was started
+// outside of it, which is cheaper than starting another one. Only one simulation at a time may use
+// the server. The simulation must use a database from NewDatabase, and must not stop the server.
 func (p *Postgres) ShareWithSimulation(tb testing.TB) *Postgres {
 	tb.Helper()
 	shared := *p
@@ -50,8 +50,8 @@ func (p *Postgres) joinSimulation() {
 	})
 }
 
-// virtualClock passes the time of a simulation to PostgreSQL through a file. Functions that read
-// the file come before the built-in now() and clock_timestamp() in the search path.
+// virtualClock passes a simulation's virtual time to PostgreSQL through a file. SQL functions that
+// read the file shadow the built-in now() and clock_timestamp() in the search path.
 type virtualClock struct {
 	file *os.File
 
@@ -64,7 +64,8 @@ func newVirtualClock(p *Postgres) *virtualClock {
 	file, err := os.Create(filepath.Join(p.dir, "clock"))
 	if err == nil {
 		p.tb.Cleanup(func() { _ = file.Close() })
-		err = file.Chmod(0o644) // whatever the umask is: the server may run as another user
+		// Regardless of the umask, because the server may run as another user.
+		err = file.Chmod(0o644)
 	}
 	if err != nil {
 		p.tb.Fatalf("create the clock for PostgreSQL: %v", err)
@@ -97,17 +98,17 @@ func (c *virtualClock) update() error {
 	return err
 }
 
-// backendConn is the real connection behind a simulated one. It updates the clock before each
-// request, and lets virtual time pass while its backend waits for another client. Without that,
-// a client that holds a lock across a virtual sleep would never wake up.
+// backendConn is the real PostgreSQL connection behind a simulated one. It updates the virtual
+// clock before each request, and lets virtual time advance while its backend waits for another
+// client's lock. Otherwise a client that holds a lock across a virtual sleep would never wake up.
 type backendConn struct {
 	*net.UnixConn
 	clock   *virtualClock
 	monitor *lockWaitMonitor
 
-	startupBuf     []byte // received before pid, and not parsed yet
+	startupBuf     []byte // unparsed bytes received while pid is still unknown
 	pid            uint32 // of the backend; 0 until the server has sent it
-	waitingForLock bool   // the last Read found the backend waiting
+	waitingForLock bool   // the backend was waiting for a lock at the last Read
 
 	copyState atomic.Int32
 }
@@ -127,7 +128,8 @@ func (c *backendConn) ObserveWrite(p []byte) {
 		return
 	}
 	switch messageType := p[0]; {
-	case messageType == 'Q' && bytes.HasPrefix(p[headerSize:], []byte("copy ")): // as pgx.Conn.CopyFrom writes it
+	// As pgx.Conn.CopyFrom writes it.
+	case messageType == 'Q' && bytes.HasPrefix(p[headerSize:], []byte("copy ")):
 		c.copyState.Store(copySending)
 	case messageType == 'c' || messageType == 'f': // CopyDone, CopyFail
 		c.copyState.Store(copySent)
@@ -153,15 +155,17 @@ func (c *backendConn) Write(p []byte) (int, error) {
 }
 
 func (c *backendConn) Read(p []byte) (int, error) {
-	// How long the backend may be silent, in real time, before the monitor is asked about it. This
-	// only affects how much work that is, not what the client sees.
+	// pollTimeout is how long to wait, in real time, for data from the backend before checking
+	// whether it is blocked on a lock. It affects only the number of checks, not what the client
+	// sees.
 	const pollTimeout = 20 * time.Millisecond
 	timeout := pollTimeout
 	if c.waitingForLock {
 		timeout = 0
 	}
 	for c.pid != 0 && !c.waitReadable(timeout) {
-		if c.copyState.Load() != copyIdle { // a partition may be holding back the rest of the data
+		// A network partition may be delaying the rest of the COPY data.
+		if c.copyState.Load() != copyIdle {
 			return 0, sim.ErrServerBlocked
 		}
 		if c.waitingForLock = c.monitor.isWaiting(c.pid); c.waitingForLock {
@@ -208,12 +212,12 @@ func (c *backendConn) findPID(received []byte) {
 	}
 }
 
-// lockWaitMonitor asks a server what its backends are waiting for.
+// lockWaitMonitor queries a server to find out which backends are blocked on locks.
 type lockWaitMonitor struct {
 	url string
 
 	mu   sync.Mutex
-	conn *pgconn.PgConn // nil until it is needed, and after an error
+	conn *pgconn.PgConn // nil until first use, and after an error
 }
 
 // isWaiting reports whether a backend waits for a lock that another backend holds.

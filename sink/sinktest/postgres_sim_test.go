@@ -13,7 +13,8 @@ import (
 	"forebay/appliance/testenv/sim"
 )
 
-// TestClockAdvancesWhileCopyWaits covers the mutex that pgx holds while it reads during COPY FROM.
+// Virtual time must advance while COPY FROM is blocked, even though pgx holds a mutex during its
+// background read.
 func TestClockAdvancesWhileCopyWaits(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		pg := StartPostgres(t)
@@ -31,7 +32,7 @@ func TestClockAdvancesWhileCopyWaits(t *testing.T) {
 			t.Cleanup(func() { conn.Close(context.Background()) })
 			return conn
 		}
-		copier, other := connect(), connect()
+		copyConn, other := connect(), connect()
 		exec := func(sql string) func() {
 			return func() {
 				if _, err := other.Exec(t.Context(), sql); err != nil {
@@ -48,17 +49,17 @@ func TestClockAdvancesWhileCopyWaits(t *testing.T) {
 			{"partition", pg.Pause, pg.Resume},
 		} {
 			obstacle.begin()
-			began := time.Now()
-			var ended sync.WaitGroup
-			ended.Go(func() {
+			start := time.Now()
+			var wg sync.WaitGroup
+			wg.Go(func() {
 				time.Sleep(time.Second)
 				obstacle.end()
 			})
-			_, err := copier.PgConn().CopyFrom(t.Context(), strings.NewReader(fmt.Sprintln(n)), "copy numbers from stdin")
-			if elapsed := time.Since(began); err != nil || elapsed < time.Second {
+			_, err := copyConn.PgConn().CopyFrom(t.Context(), strings.NewReader(fmt.Sprintln(n)), "copy numbers from stdin")
+			if elapsed := time.Since(start); err != nil || elapsed < time.Second {
 				t.Errorf("%s: COPY ended after %v with error %v, want it to succeed after a second", obstacle.name, elapsed, err)
 			}
-			ended.Wait()
+			wg.Wait()
 		}
 	})
 }

@@ -14,7 +14,7 @@ import (
 	"github.com/jackc/pgx/v5"
 )
 
-func TestPostgresPause(t *testing.T) {
+func TestPostgresPauseSuspendsAllProcesses(t *testing.T) {
 	pg := StartPostgres(t)
 	ctx := context.Background()
 	conn, err := pgx.Connect(ctx, pg.URL())
@@ -22,11 +22,11 @@ func TestPostgresPause(t *testing.T) {
 		t.Fatalf("connect: %v", err)
 	}
 	defer conn.Close(ctx)
-	for round := range 20 { // while connections come and go
+	for round := range 20 { // suspend the server while backends are starting and exiting
 		stop := make(chan struct{})
-		var calls sync.WaitGroup
+		var clients sync.WaitGroup
 		for range 4 {
-			calls.Go(func() {
+			clients.Go(func() {
 				for {
 					select {
 					case <-stop:
@@ -42,7 +42,7 @@ func TestPostgresPause(t *testing.T) {
 		for _, pid := range pg.suspendProcesses() {
 			stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 			if err == nil && !strings.Contains(string(stat), ") T ") && !strings.Contains(string(stat), ") Z ") {
-				t.Errorf("round %d: process %d runs: %s", round, pid, stat)
+				t.Errorf("round %d: process %d is still running: %s", round, pid, stat)
 			}
 		}
 		children, err := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", pg.PostmasterPID()))
@@ -51,22 +51,22 @@ func TestPostgresPause(t *testing.T) {
 		}
 		for _, pid := range strings.Fields(string(children)) {
 			if stat, err := os.ReadFile("/proc/" + pid + "/stat"); err == nil && !strings.Contains(string(stat), ") T ") && !strings.Contains(string(stat), ") Z ") {
-				t.Errorf("round %d: process %s was missed: %s", round, pid, stat)
+				t.Errorf("round %d: process %s was not suspended: %s", round, pid, stat)
 			}
 		}
 		close(stop)
 		pg.Resume()
-		calls.Wait()
+		clients.Wait()
 	}
 	pg.Pause()
-	answer := make(chan error, 1)
-	go func() { answer <- conn.Ping(ctx) }()
+	pingErr := make(chan error, 1)
+	go func() { pingErr <- conn.Ping(ctx) }()
 	time.Sleep(50 * time.Millisecond)
-	if len(answer) > 0 {
-		t.Error("a paused server answered")
+	if len(pingErr) > 0 {
+		t.Error("a paused server responded to a ping")
 	}
 	pg.Resume()
-	if err := <-answer; err != nil {
+	if err := <-pingErr; err != nil {
 		t.Errorf("ping after the pause: %v", err)
 	}
 }

@@ -8,22 +8,22 @@ import (
 	"syscall"
 )
 
-// templateVersion is part of the template's name; raise it when what is below
+// templateVersion is part of the template directory's name. Increment it whenever makeTemplate
 // changes.
 const templateVersion = 1
 
-// ensureTemplate returns a data directory to copy from, and makes it when it is not
-// there: initdb costs more than all the rest of a start. The template stays in
-// the temporary directory for the next run, as a build cache does, under a name
-// that says by which server and for whom it was made.
+// ensureTemplate returns the path of a template data directory, creating it if necessary. Servers
+// copy the template because initdb takes longer than the rest of the startup. The template is
+// cached in the temporary directory across test runs, under a name that includes the OS user and
+// the PostgreSQL version.
 func (p *Postgres) ensureTemplate() (string, error) {
 	version, err := p.command("initdb", "--version").Output()
 	if err != nil {
-		return "", fmt.Errorf("ask initdb for its version: %w", err)
+		return "", fmt.Errorf("run initdb --version: %w", err)
 	}
 	words := strings.Fields(string(version)) // initdb (PostgreSQL) 15.18 (Debian …)
 	if len(words) < 3 {
-		return "", fmt.Errorf("version of initdb: %q", version)
+		return "", fmt.Errorf("parse initdb version %q", version)
 	}
 	uid := os.Geteuid()
 	if p.owner != nil {
@@ -32,17 +32,18 @@ func (p *Postgres) ensureTemplate() (string, error) {
 	name := fmt.Sprintf("forebay-sinktest-%d-%d-%s", templateVersion, uid, words[2])
 	path := filepath.Join(os.TempDir(), name)
 	if info, err := os.Lstat(path); err == nil {
-		// Anybody may write to the temporary directory: trust only our own.
+		// The temporary directory is world-writable, so trust only a template that the server's
+		// user owns.
 		if stat, ok := info.Sys().(*syscall.Stat_t); !ok || !info.IsDir() || int(stat.Uid) != uid {
-			return "", fmt.Errorf("%s is not a directory of user %d: remove it", path, uid)
+			return "", fmt.Errorf("%s is not a directory owned by user %d: remove it", path, uid)
 		}
 		return path, nil
 	}
 	return path, p.makeTemplate(path)
 }
 
-// makeTemplate builds the template beside its place and renames it: a template
-// under its name is whole, and of two test binaries one wins.
+// makeTemplate builds the template in a scratch directory and renames it to path. The template is
+// therefore either complete or absent, and if two test binaries race, one of them wins.
 func (p *Postgres) makeTemplate(path string) error {
 	workDir, err := os.MkdirTemp("", "pginit")
 	if err != nil {
@@ -64,7 +65,7 @@ func (p *Postgres) makeTemplate(path string) error {
 	if out, err := initdb.CombinedOutput(); err != nil {
 		return fmt.Errorf("initdb: %w: %s", err, out)
 	}
-	// One statement a line: that is how single-user mode reads.
+	// Single-user mode reads one statement per line.
 	singleUserCmd := p.command("postgres", "--single", "-D", data, "-c", "fsync=off", "postgres")
 	singleUserCmd.Stdin = strings.NewReader("CREATE ROLE " + pgRole + " LOGIN PASSWORD '" + pgPassword + "'\n" +
 		"CREATE DATABASE " + pgDatabase + " OWNER " + pgRole + "\n")
@@ -73,7 +74,7 @@ func (p *Postgres) makeTemplate(path string) error {
 	}
 	if err := os.Rename(data, path); err != nil {
 		if _, statErr := os.Stat(filepath.Join(path, "PG_VERSION")); statErr != nil {
-			return fmt.Errorf("keep template: %w", err)
+			return fmt.Errorf("move template into place: %w", err)
 		}
 	}
 	return nil

@@ -14,8 +14,8 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// ask runs a query for one number.
-func ask(t *testing.T, url, sql string) (n int, err error) {
+// queryInt runs a query that returns a single integer.
+func queryInt(t *testing.T, url, sql string) (n int, err error) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
@@ -27,17 +27,17 @@ func ask(t *testing.T, url, sql string) (n int, err error) {
 	return n, conn.QueryRow(ctx, sql).Scan(&n)
 }
 
-func want(t *testing.T, url, sql string, number int) {
+func checkQueryResult(t *testing.T, url, sql string, wantResult int) {
 	t.Helper()
-	if got, err := ask(t, url, sql); err != nil || got != number {
-		t.Errorf("%s = %d, error %v; want %d", sql, got, err, number)
+	if got, err := queryInt(t, url, sql); err != nil || got != wantResult {
+		t.Errorf("%s = %d, error %v; want %d", sql, got, err, wantResult)
 	}
 }
 
-func TestPostgresStops(t *testing.T) {
+func TestPostgresKeepsDataAcrossStopModes(t *testing.T) {
 	pg := StartPostgres(t, WithFsync(), WithMaxConnections(7))
-	want(t, pg.URL(), "SELECT count(*) FROM pg_settings WHERE name = 'fsync' AND setting = 'on'", 1)
-	want(t, pg.URL(), "SELECT setting::int FROM pg_settings WHERE name = 'max_connections'", 10)
+	checkQueryResult(t, pg.URL(), "SELECT count(*) FROM pg_settings WHERE name = 'fsync' AND setting = 'on'", 1)
+	checkQueryResult(t, pg.URL(), "SELECT setting::int FROM pg_settings WHERE name = 'max_connections'", 10)
 	pg.ExecSQL("CREATE TABLE kept AS SELECT generate_series(1, $1::int) AS n", 3)
 	pg.ExecSQL("GRANT SELECT ON kept TO forebay")
 	for name, stop := range map[string]func(){
@@ -46,24 +46,24 @@ func TestPostgresStops(t *testing.T) {
 		"kill":      pg.Kill,
 	} {
 		stop()
-		if _, err := ask(t, pg.URL(), "SELECT 1"); err == nil {
-			t.Errorf("%s: it still answers", name)
+		if _, err := queryInt(t, pg.URL(), "SELECT 1"); err == nil {
+			t.Errorf("%s: the server still responds after being stopped", name)
 		}
 		pg.Start()
-		want(t, pg.URL(), "SELECT count(*) FROM kept", 3)
+		checkQueryResult(t, pg.URL(), "SELECT count(*) FROM kept", 3)
 	}
 }
 
-func TestPostgresDatabases(t *testing.T) {
+func TestPostgresNewDatabaseAndTCP(t *testing.T) {
 	pg := StartPostgres(t, WithTCP(), WithSetting("work_mem", "5MB"))
 	one, two := pg.NewDatabase(), pg.NewDatabase()
 	if one == two {
-		t.Fatalf("two databases at %s", one)
+		t.Fatalf("both databases have the URL %s", one)
 	}
-	want(t, one, "SELECT count(*) FROM pg_class WHERE relnamespace = 'public'::regnamespace", 0)
-	want(t, pg.TCPURL(pg.Password()), "SELECT setting::int FROM pg_settings WHERE name = 'work_mem'", 5<<10)
-	var refused *pgconn.PgError
-	if _, err := ask(t, pg.TCPURL("wrong"), "SELECT 1"); !errors.As(err, &refused) || refused.Code != "28P01" {
+	checkQueryResult(t, one, "SELECT count(*) FROM pg_class WHERE relnamespace = 'public'::regnamespace", 0)
+	checkQueryResult(t, pg.TCPURL(pg.Password()), "SELECT setting::int FROM pg_settings WHERE name = 'work_mem'", 5<<10)
+	var pgErr *pgconn.PgError
+	if _, err := queryInt(t, pg.TCPURL("wrong"), "SELECT 1"); !errors.As(err, &pgErr) || pgErr.Code != "28P01" {
 		t.Errorf("wrong password: error %v, want 28P01", err)
 	}
 	if _, err := os.Stat(pg.Dir()); err != nil {

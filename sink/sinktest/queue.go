@@ -12,22 +12,22 @@ import (
 	"forebay/wal/message"
 )
 
-// QueueStore is a store with its queue.
+// QueueStore is a store that also implements the delivery queue.
 type QueueStore interface {
 	sink.Store
 	sink.Queue
 }
 
-// queueSuite is one store under test.
+// queueSuite holds the state of one run of RunQueueSuite.
 type queueSuite struct {
 	storeSuite
 	queue  sink.Queue
 	poison func(*message.State)
 }
 
-// RunQueueSuite holds a store to what sink.Queue promises. open returns a new, empty store
-// with these hooks that does not run yet. spoil, if not nil, puts a text of others into a
-// state that the store refuses.
+// RunQueueSuite runs the conformance suite for sink.Queue. open must return a new, empty store that
+// uses the given hooks and has not been started. poison, if not nil, must modify a state so that it
+// contains provider-supplied text that the store rejects.
 //
 // The suite runs in a simulation, whose t is passed to open.
 func RunQueueSuite(
@@ -40,20 +40,37 @@ func RunQueueSuite(
 		StartStore(t, store)
 		hooks.takeRecorded()
 		runCases(t, []suiteCase{
-			{"insert delivers", q.testInsertCreatesDeliveries}, {"nothing to send", q.testInsertWithoutDelivery}, {"flows", q.testScanFlows},
-			{"first tries", q.testRetriesHaveOwnFlow},
-			{"schedule", q.testSchedule}, {"wake during a change", q.testWakeDuringChange}, {"retry", q.testRetry}, {"expired", q.testExpired},
-			{"waiting", q.testPendingByAccount}, {"record", q.testRecordOutcomes}, {"move", q.testChangeDestination},
-			{"record again", q.testRecordIsIdempotent}, {"record refused", q.testRecordWithPoisonText}, {"reports end deliveries", q.testReportCompletesDelivery},
-			{"early reports", q.testReportBeforeRecord}, {"given back", q.testReportRequeuesMessage}, {"callbacks", q.testCallbacks}, {"callbacks have no number", q.testCallbacksHaveNoSequenceNumber},
-			{"events", q.testEventFanOut}, {"events without deliveries", q.testEventsWithoutDeliveries}, {"events at once", q.testConcurrentEventInserts},
-			{"backlog", q.testBacklog}, {"suppressions", q.testSuppressions}, {"full suppression list", q.testFullSuppressionList}, {"model", q.testQueueModel},
+			{"insert creates deliveries", q.testInsertCreatesDeliveries},
+			{"insert without delivery", q.testInsertWithoutDelivery},
+			{"scan flows", q.testScanFlows},
+			{"retries have their own flow", q.testRetriesHaveOwnFlow},
+			{"scheduled message", q.testSchedule},
+			{"promote during a change", q.testPromoteDuringChange},
+			{"retry", q.testRetry},
+			{"list expired", q.testExpired},
+			{"visit pending", q.testPendingByAccount},
+			{"record outcomes", q.testRecordOutcomes},
+			{"change destination", q.testChangeDestination},
+			{"recording is idempotent", q.testRecordIsIdempotent},
+			{"outcome with poison text", q.testRecordWithPoisonText},
+			{"report completes delivery", q.testReportCompletesDelivery},
+			{"report before outcome", q.testReportBeforeRecord},
+			{"report requeues message", q.testReportRequeuesMessage},
+			{"callbacks", q.testCallbacks},
+			{"callbacks have no sequence number", q.testCallbacksHaveNoSequenceNumber},
+			{"event fan-out", q.testEventFanOut},
+			{"events without deliveries", q.testEventsWithoutDeliveries},
+			{"concurrent event inserts", q.testConcurrentEventInserts},
+			{"backlog", q.testBacklog},
+			{"suppressions", q.testSuppressions},
+			{"full suppression list", q.testFullSuppressionList},
+			{"queue model", q.testQueueModel},
 		})
 	})
 }
 
-// enqueue accepts and inserts messages to a destination, and returns their deliveries as they
-// were offered.
+// enqueue inserts count copies of m for the destination, and returns the deliveries that the store
+// offered through its hooks.
 func (q *queueSuite) enqueue(
 	t testingT, n *fakeNode, m message.Message, destination string, count int,
 ) []*sink.Delivery {
@@ -69,13 +86,13 @@ func (q *queueSuite) enqueue(
 	return offered
 }
 
-// flowFor is that of an account's messages of normal priority to a destination, as long as none was
-// tried.
+// flowFor returns the flow of an account's normal-priority first attempts to a destination.
 func (q *queueSuite) flowFor(account, destination string) sink.Flow {
 	return sink.Flow{Queue: q.queue.Ownership().Queues[0], Priority: message.Normal, Account: account, Destination: destination}
 }
 
-// readyIDs returns the ids that are ready, whether they were tried before or not.
+// readyIDs returns the sorted IDs of the ready deliveries to a destination, both first attempts and
+// retries.
 func (q *queueSuite) readyIDs(t testingT, account, destination string) []message.ID {
 	t.Helper()
 	firstAttempts := q.flowFor(account, destination)
@@ -90,7 +107,8 @@ func (q *queueSuite) readyIDs(t testingT, account, destination string) []message
 	return ids
 }
 
-// testRetriesHaveOwnFlow: what was tried before is a flow of its own, also after a wait.
+// testRetriesHaveOwnFlow checks that retries are in a separate flow from first attempts, whether or
+// not they were deferred.
 func (q *queueSuite) testRetriesHaveOwnFlow(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	deliveries := q.enqueue(t, n, webhookMessage(account, "a"), "email/a", 4)
@@ -98,7 +116,7 @@ func (q *queueSuite) testRetriesHaveOwnFlow(t *testing.T) {
 		sink.Change{Delivery: deliveries[2], State: withAttempt(deliveries[2].Record.State, message.Queued, "temporary_failure"), RetryDelay: time.Millisecond})
 	time.Sleep(time.Millisecond)
 	if _, _, err := q.queue.PromoteDue(context.Background(), 100); err != nil {
-		t.Fatalf("wake: %v", err)
+		t.Fatalf("promote due deliveries: %v", err)
 	}
 	flows, firstDeliveries := q.scanFlows(t, q.flowFor(account, ""), 2, 10)
 	firstAttempts := q.flowFor(account, "email/a")
@@ -106,10 +124,10 @@ func (q *queueSuite) testRetriesHaveOwnFlow(t *testing.T) {
 	retries.IsRetry = true
 	checkEqual(t, "flows", flows, []sink.Flow{firstAttempts, retries})
 	want := []message.ID{deliveries[0].Record.ID, deliveries[3].Record.ID, deliveries[1].Record.ID, deliveries[2].Record.ID}
-	checkEqual(t, "first tries, then the others", deliveryIDs(firstDeliveries), want)
+	checkEqual(t, "first attempts, then retries", deliveryIDs(firstDeliveries), want)
 	for _, d := range firstDeliveries {
 		if d.Flow() != firstAttempts && d.Flow() != retries {
-			t.Errorf("a delivery says that its flow is %+v", d.Flow())
+			t.Errorf("a delivery has the unexpected flow %+v", d.Flow())
 		}
 	}
 }
@@ -121,7 +139,7 @@ func deliveryIDs(deliveries []*sink.Delivery) (ids []message.ID) {
 	return ids
 }
 
-// recordChanges records changes that must not fail.
+// recordChanges calls RecordChanges and fails the test on an error.
 func (q *queueSuite) recordChanges(t testingT, changes ...sink.Change) {
 	t.Helper()
 	if err := q.queue.RecordChanges(context.Background(), changes); err != nil {
@@ -129,18 +147,18 @@ func (q *queueSuite) recordChanges(t testingT, changes ...sink.Change) {
 	}
 }
 
-// checkFind returns a delivery that must be there, or nil if none may be.
+// checkFind checks whether FindDelivery finds the delivery, and returns the delivery or nil.
 func (q *queueSuite) checkFind(t testingT, id message.ID, wantFound bool) *sink.Delivery {
 	t.Helper()
 	d, node, err := q.queue.FindDelivery(context.Background(), id)
 	if (err == nil) != wantFound || err == nil && node == 0 {
-		t.Fatalf("find %s: node %d, error %v, want it there: %v", id, node, err, wantFound)
+		t.Fatalf("find %s: got node %d, error %v, want found: %v", id, node, err, wantFound)
 	}
 	return d
 }
 
-// testInsertCreatesDeliveries: what has a destination is offered at once, and found by flow, with
-// its whole message and the rest of its life.
+// testInsertCreatesDeliveries checks that a message with a destination is offered for delivery
+// immediately and can be read from its flow, with its full content and remaining TTL.
 func (q *queueSuite) testInsertCreatesDeliveries(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	m := webhookMessage(account, "a.example")
@@ -164,27 +182,29 @@ func (q *queueSuite) testInsertCreatesDeliveries(t *testing.T) {
 		}
 		for _, d := range []*sink.Delivery{d, want} {
 			if remaining := time.Until(d.ExpiresAt); remaining != time.Hour-time.Second {
-				t.Errorf("expires in %v, want an hour but for the second that it was in the log", remaining)
+				t.Errorf("the delivery expires in %v, want 59m59s (the TTL minus the time spent "+
+					"in the WAL)", remaining)
 			}
 		}
 	}
-	// A repeat changes nothing, also when the message has been sent.
+	// Reinserting a message changes nothing, even after it has been sent.
 	q.recordChanges(t, sink.Change{Delivery: offered[0], State: withAttempt(offered[0].Record.State, message.Delivered, "sent")})
 	repeat := offered[0].Record
 	repeat.State = message.State{Status: message.Accepted}
 	q.hooks.takeRecorded()
 	if res := q.insert(t, repeat)[0]; res.Outcome != sink.InsertExisting || res.State.Status != message.Delivered {
-		t.Errorf("repeat: %v %v", res.Outcome, res.State.Status)
+		t.Errorf("reinsert: got outcome %v and status %v", res.Outcome, res.State.Status)
 	}
 	if offered, changed, _ := q.hooks.takeRecorded(); len(offered)+len(changed) != 0 {
-		t.Errorf("a repeat offers %d deliveries and changes %d records", len(offered), len(changed))
+		t.Errorf("the reinsert offered %d deliveries and changed %d records, want none",
+			len(offered), len(changed))
 	}
 	q.checkFind(t, repeat.ID, false)
-	checkEqual(t, "waiting", q.readyIDs(t, account, "webhook:a.example:443/1"), deliveryIDs(offered[1:]))
+	checkEqual(t, "ready deliveries", q.readyIDs(t, account, "webhook:a.example:443/1"), deliveryIDs(offered[1:]))
 }
 
-// testInsertWithoutDelivery: messages without a destination, that were rejected, sent already, or
-// lost their key have no delivery.
+// testInsertWithoutDelivery checks that no delivery is created for a message that has no
+// destination, was rejected, was already sent, or is a duplicate.
 func (q *queueSuite) testInsertWithoutDelivery(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	batch := []message.Record{n.accept(webhookMessage(account, "a")), n.accept(webhookMessage(account, "a")), n.accept(webhookMessage(account, "a")), n.accept(keyedMessage(account, "k")), n.accept(keyedMessage(account, "k"))}
@@ -199,14 +219,16 @@ func (q *queueSuite) testInsertWithoutDelivery(t *testing.T) {
 	offered, changed, _ := q.hooks.takeRecorded()
 	checkEqual(t, "offered", deliveryIDs(offered), []message.ID{batch[3].ID})
 	if results[4].Outcome != sink.InsertDuplicate || len(changed) != len(batch) {
-		t.Errorf("outcome %v, %d changed, want a duplicate and all", results[4].Outcome, len(changed))
+		t.Errorf("got outcome %v and %d changed records, want a duplicate and all records changed",
+			results[4].Outcome, len(changed))
 	}
 	for i, r := range batch {
 		q.checkFind(t, r.ID, i == 3)
 	}
 }
 
-// testSchedule: a scheduled message waits for its time, and is queued then.
+// testSchedule checks that a scheduled message is deferred until its send time and then becomes
+// queued.
 func (q *queueSuite) testSchedule(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	r := n.accept(webhookMessage(account, "a"))
@@ -224,24 +246,26 @@ func (q *queueSuite) testSchedule(t *testing.T) {
 	if len(due) != 1 || due[0] != 300*time.Millisecond {
 		t.Errorf("due in %v, want 300 ms", due)
 	}
-	if ids := deliveryIDs(offered); !slices.Contains(ids, late.ID) || slices.Contains(ids, r.ID) || len(ids) != 2 { // and a callback
+	// The second one is a callback.
+	if ids := deliveryIDs(offered); !slices.Contains(ids, late.ID) || slices.Contains(ids, r.ID) || len(ids) != 2 {
 		t.Errorf("offered %v", ids)
 	}
 	q.checkFind(t, r.ID, true)
-	woken := q.wakeUntilReady(t, r.ID)
+	promoted := q.promoteUntilReady(t, r.ID)
 	if waited := time.Since(start); waited != 300*time.Millisecond {
-		t.Errorf("woken after %v, want 300 ms", waited)
+		t.Errorf("promoted after %v, want 300 ms", waited)
 	}
-	if woken.Record.Status != message.Queued || q.get(t, account, r.ID).Status != message.Queued {
-		t.Errorf("woken as %v", woken.Record.Status)
+	if promoted.Record.Status != message.Queued || q.get(t, account, r.ID).Status != message.Queued {
+		t.Errorf("promoted with status %v, want queued", promoted.Record.Status)
 	}
-	checkEqual(t, "waiting", q.readyIDs(t, account, "webhook:a"), []message.ID{r.ID, late.ID})
+	checkEqual(t, "ready deliveries", q.readyIDs(t, account, "webhook:a"), []message.ID{r.ID, late.ID})
 	checkEqual(t, "callbacks", q.callbackStatuses(t, account, r.ID), []string{"queued", "scheduled"})
 }
 
-// testWakeDuringChange: a delivery is canceled while those are woken that are due. That hides none
-// of the others: Wake says that more are due for as long as any is.
-func (q *queueSuite) testWakeDuringChange(t *testing.T) {
+// testPromoteDuringChange cancels a due delivery while PromoteDue is running. The other due
+// deliveries must not be missed: PromoteDue has to report a nextDue of 0 for as long as any
+// delivery is due.
+func (q *queueSuite) testPromoteDuringChange(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	m := webhookMessage(account, "a")
 	m.CallbackURL = "webhook:callback"
@@ -254,43 +278,46 @@ func (q *queueSuite) testWakeDuringChange(t *testing.T) {
 	q.recordChanges(t, changes...)
 	time.Sleep(10 * time.Millisecond) // until all are due
 
-	wake := func() (ready int, next time.Duration) {
+	promote := func() (ready int, next time.Duration) {
 		found, next, err := q.queue.PromoteDue(context.Background(), 5)
 		if err != nil {
-			t.Errorf("wake: %v", err)
+			t.Errorf("promote due deliveries: %v", err)
 		}
 		return len(found), next
 	}
-	woken := make(chan int, 1)
+	promoted := make(chan int, 1)
 	q.hooks.runInNextTx(func() {
 		go func() {
-			ready, next := wake()
+			ready, next := promote()
 			if next != 0 {
-				t.Errorf("%d are ready, and the next is due in %v; want others to be due", ready, next)
+				t.Errorf("promoted %d deliveries with the next due in %v, want more to be due now",
+					ready, next)
 			}
-			woken <- ready
+			promoted <- ready
 		}()
-		time.Sleep(50 * time.Millisecond) // until it waits for this transaction
+		time.Sleep(50 * time.Millisecond) // let PromoteDue block on this transaction
 	})
 	q.recordChanges(t, sink.Change{Delivery: changes[0].Delivery, State: changes[0].State.AsCanceled()})
-	totalWoken := <-woken
+	totalPromoted := <-promoted
 	for next := time.Duration(0); next == 0; {
 		ready := 0
-		ready, next = wake()
-		totalWoken += ready
+		ready, next = promote()
+		totalPromoted += ready
 	}
-	if waiting := q.readyIDs(t, account, "webhook:a"); len(waiting) != 8 || totalWoken != 8 {
-		t.Errorf("%d of 8 deliveries were woken, and %d are ready", totalWoken, len(waiting))
+	if readyIDs := q.readyIDs(t, account, "webhook:a"); len(readyIDs) != 8 || totalPromoted != 8 {
+		t.Errorf("%d deliveries were promoted and %d are ready, want 8 each",
+			totalPromoted, len(readyIDs))
 	}
 }
 
-// wakeUntilReady wakes deliveries until a certain one is ready.
-func (q *queueSuite) wakeUntilReady(t testingT, id message.ID) *sink.Delivery {
+// promoteUntilReady calls PromoteDue, sleeping between calls, until the delivery with the given ID
+// is ready.
+func (q *queueSuite) promoteUntilReady(t testingT, id message.ID) *sink.Delivery {
 	t.Helper()
 	for deadline := time.Now().Add(waitTimeout); time.Now().Before(deadline); {
 		ready, next, err := q.queue.PromoteDue(context.Background(), 100)
 		if err != nil {
-			t.Fatalf("wake: %v", err)
+			t.Fatalf("promote due deliveries: %v", err)
 		}
 		for _, d := range ready {
 			if d.Record.ID == id {
@@ -298,15 +325,15 @@ func (q *queueSuite) wakeUntilReady(t testingT, id message.ID) *sink.Delivery {
 			}
 		}
 		if next < 0 {
-			t.Fatalf("nothing is due any more")
+			t.Fatalf("no deferred deliveries are left")
 		}
 		time.Sleep(next)
 	}
-	t.Fatalf("%s is not due", id)
+	t.Fatalf("timed out waiting for %s to become due", id)
 	return nil
 }
 
-// callbackStatuses returns the statuses that callbacks tell of a message, in order.
+// callbackStatuses returns the statuses reported by a message's callbacks, sorted alphabetically.
 func (q *queueSuite) callbackStatuses(t testingT, account string, id message.ID) (statuses []string) {
 	t.Helper()
 	found, err := q.queue.ReadFlows(context.Background(), []sink.Cursor{{Flow: q.flowFor(account, "webhook:callback"), Limit: 1000}})

@@ -14,8 +14,8 @@ import (
 	"forebay/wal/message"
 )
 
-// testScanFlows: Scan pages through flows in the order of account and destination, whatever is
-// in them, and Read goes on in each.
+// testScanFlows checks that ScanFlows pages through the flows ordered by account and destination,
+// whatever characters those contain, and that ReadFlows resumes from a cursor within a flow.
 func (q *queueSuite) testScanFlows(t *testing.T) {
 	n := q.newNode()
 	var want []message.ID
@@ -24,7 +24,7 @@ func (q *queueSuite) testScanFlows(t *testing.T) {
 			want = append(want, deliveryIDs(q.enqueue(t, n, webhookMessage(account, "a"), destination, 3))[:2]...)
 		}
 	}
-	after := q.flowFor("flow-a", "") // after what is before the account's first destination
+	after := q.flowFor("flow-a", "") // sorts before the account's first destination
 	for _, limit := range []int{1, 5, 12, 100} {
 		var got []message.ID
 		for cursor := after; cursor.Account <= "flow-b"; {
@@ -43,11 +43,11 @@ func (q *queueSuite) testScanFlows(t *testing.T) {
 	}
 	rest, err := q.queue.ReadFlows(context.Background(), []sink.Cursor{{Flow: q.flowFor("flow-b", "email"), After: want[17], Limit: 5}, {Flow: q.flowFor("flow-a", "email"), After: want[0], Limit: 1}, {Flow: q.flowFor("flow-a", "none"), Limit: 1}})
 	if err != nil || len(rest) != 2 || rest[0].Record.Account != "flow-b" || rest[1].Record.ID != want[1] {
-		t.Errorf("read on: %v, error %v", deliveryIDs(rest), err)
+		t.Errorf("read from cursors: got %v, error %v", deliveryIDs(rest), err)
 	}
 }
 
-// scanFlows returns flows, and the first deliveries of each.
+// scanFlows returns up to limit flows, and the first perFlow deliveries of each.
 func (q *queueSuite) scanFlows(t testingT, after sink.Flow, limit, perFlow int) ([]sink.Flow, []*sink.Delivery) {
 	t.Helper()
 	flows, err := q.queue.ScanFlows(context.Background(), after, limit)
@@ -62,8 +62,8 @@ func (q *queueSuite) scanFlows(t testingT, after sink.Flow, limit, perFlow int) 
 	return flows, firstDeliveries
 }
 
-// testQueueModel drives the queue and an obvious model of it with the same calls, in any
-// order, and wants the same deliveries in both.
+// testQueueModel applies the same random sequence of inserts and changes to the queue and to a
+// reference model, and checks that both have the same ready deliveries.
 func (q *queueSuite) testQueueModel(t *testing.T) {
 	rapid.Check(sim.TB(t), func(t *rapid.T) {
 		n, accounts := q.newNode(), []string{q.newAccount(), q.newAccount()}
@@ -87,7 +87,7 @@ func (q *queueSuite) testQueueModel(t *testing.T) {
 			for _, id := range rapid.SliceOfNDistinct(rapid.SampledFrom(ids), 1, len(ids), rapid.ID).Draw(t, "recorded") {
 				d := *pending[id]
 				c := sink.Change{Delivery: &d, State: withAttempt(d.Record.State, rapid.SampledFrom([]message.Status{message.Queued, message.Sending, message.Failed, message.Delivered}).Draw(t, "status"), "")}
-				if c.State.Status.IsPending() && rapid.Bool().Draw(t, "later") {
+				if c.State.Status.IsPending() && rapid.Bool().Draw(t, "deferred") {
 					c.RetryDelay = 1 << 42 // more than an hour
 				}
 				changes = append(changes, c)
@@ -107,7 +107,7 @@ func (q *queueSuite) testQueueModel(t *testing.T) {
 	})
 }
 
-// checkModel compares what Scan finds of the accounts with what should be ready.
+// checkModel compares the accounts' ready deliveries in the queue with those in the model.
 func (q *queueSuite) checkModel(
 	t testingT, accounts []string, pending map[message.ID]*sink.Delivery, ready map[message.ID]bool,
 ) {
@@ -126,7 +126,7 @@ func (q *queueSuite) checkModel(
 			})
 			flow := q.flowFor(account, "")
 			flow.Priority = priority
-			const flows = 6 // three destinations, with first tries and those that were tried before
+			const flows = 6 // three destinations, each with first attempts and retries
 			_, found := q.scanFlows(t, flow, flows, 100)
 			found = slices.DeleteFunc(found, func(d *sink.Delivery) bool { return d.Record.Account != account })
 			checkEqual(t, "ready", deliveryIDs(found), deliveryIDs(want))

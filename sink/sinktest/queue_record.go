@@ -10,24 +10,27 @@ import (
 	"forebay/wal/message"
 )
 
-// testRetry: what is to be sent again is due then, and ready at once if it says so.
+// testRetry checks that a retry becomes ready after its RetryDelay, or immediately if the delay is
+// zero.
 func (q *queueSuite) testRetry(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	deliveries := q.enqueue(t, n, webhookMessage(account, "a"), "webhook:a", 3)
 	delayed, immediate, untouched := deliveries[0], deliveries[1], deliveries[2]
 	retry := withAttempt(delayed.Record.State, message.Queued, "temporary_failure")
 	q.recordChanges(t, sink.Change{Delivery: delayed, State: retry, RetryDelay: 200 * time.Millisecond}, sink.Change{Delivery: immediate, State: retry})
-	checkEqual(t, "waiting", q.readyIDs(t, account, "webhook:a"), []message.ID{immediate.Record.ID, untouched.Record.ID})
-	if d := q.wakeUntilReady(t, delayed.Record.ID); len(d.Record.Attempts) != 1 {
-		t.Errorf("woken with %d attempts, want 1", len(d.Record.Attempts))
+	checkEqual(t, "ready deliveries", q.readyIDs(t, account, "webhook:a"), []message.ID{immediate.Record.ID, untouched.Record.ID})
+	if d := q.promoteUntilReady(t, delayed.Record.ID); len(d.Record.Attempts) != 1 {
+		t.Errorf("promoted with %d attempts, want 1", len(d.Record.Attempts))
 	}
-	checkEqual(t, "waiting", q.readyIDs(t, account, "webhook:a"), deliveryIDs(deliveries))
+	checkEqual(t, "ready deliveries", q.readyIDs(t, account, "webhook:a"), deliveryIDs(deliveries))
 	if ready, next, err := q.queue.PromoteDue(context.Background(), 100); err != nil || len(ready) != 0 || next >= 0 {
-		t.Errorf("wake: %d ready, next in %v, error %v; want nothing", len(ready), next, err)
+		t.Errorf("promote: got %d ready, next due in %v, error %v; want nothing due",
+			len(ready), next, err)
 	}
 }
 
-// testPendingByAccount: all that waits of one account is found, ready or not, and may be ended meanwhile.
+// testPendingByAccount checks that VisitPending visits all of an account's pending deliveries,
+// ready or deferred, and that the visitor can cancel them along the way.
 func (q *queueSuite) testPendingByAccount(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	deliveries := q.enqueue(t, n, webhookMessage(account, "a"), "webhook:a", 600)
@@ -47,22 +50,22 @@ func (q *queueSuite) testPendingByAccount(t *testing.T) {
 			return q.queue.RecordChanges(context.Background(), changes)
 		})
 		if err != nil || len(ids) != want {
-			t.Errorf("%d wait, error %v, want %d", len(ids), err, want)
+			t.Errorf("visited %d deliveries, error %v, want %d", len(ids), err, want)
 		}
 	}
 }
 
-// testExpired: a delivery whose message has expired is found, ready or not, and stays until
-// its end is recorded.
+// testExpired checks that ListExpired returns the deliveries of expired messages, ready or
+// deferred, until a final status is recorded for them.
 func (q *queueSuite) testExpired(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	m := webhookMessage(account, "a")
-	m.TTL = time.Second // which it was in the log for
+	m.TTL = time.Second // equal to the time that enqueue says the message spent in the WAL
 	deliveries := q.enqueue(t, n, m, "webhook:a", 2)
 	m.TTL = time.Hour
 	q.enqueue(t, n, m, "webhook:a", 1)
 	q.recordChanges(t, sink.Change{Delivery: deliveries[1], State: withAttempt(deliveries[1].Record.State, message.Queued, "temporary_failure"), RetryDelay: time.Hour})
-	time.Sleep(time.Millisecond) // a store may round the rest of a life up to that
+	time.Sleep(time.Millisecond) // a store may round the remaining TTL up to a millisecond
 	for _, want := range [][]message.ID{deliveryIDs(deliveries), deliveryIDs(deliveries), nil} {
 		found, err := q.queue.ListExpired(context.Background(), 100)
 		if err != nil {
@@ -92,8 +95,8 @@ func (q *queueSuite) testExpired(t *testing.T) {
 	}
 }
 
-// testRecordOutcomes: outcomes of all kinds in one batch are in the message, and what is at an end
-// has no delivery.
+// testRecordOutcomes checks that a batch with different kinds of outcomes updates each message's
+// state, and that a final status removes the delivery.
 func (q *queueSuite) testRecordOutcomes(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	deliveries := q.enqueue(t, n, webhookMessage(account, "a"), "webhook:a", 4)
@@ -107,41 +110,44 @@ func (q *queueSuite) testRecordOutcomes(t *testing.T) {
 	q.hooks.takeRecorded()
 	q.recordChanges(t, changes...)
 	if _, changed, _ := q.hooks.takeRecorded(); len(changed) != 4 {
-		t.Errorf("%d changes heard, want 4", len(changed))
+		t.Errorf("OnStatusChange reported %d changes, want 4", len(changed))
 	}
 	for i, c := range changes {
 		checkEqual(t, "state", q.get(t, account, deliveries[i].Record.ID).State, c.State)
 		q.checkFind(t, deliveries[i].Record.ID, i == 3)
 	}
-	// Two changes of one delivery: the later one counts.
+	// If a batch has two changes for one delivery, the later one wins.
 	q.recordChanges(t, sink.Change{Delivery: deliveries[3], State: withAttempt(s, message.Queued, "temporary_failure")}, sink.Change{Delivery: deliveries[3], State: delivered})
-	checkEqual(t, "the later state", q.get(t, account, deliveries[3].Record.ID).Status, message.Delivered)
+	checkEqual(t, "status after two changes",
+		q.get(t, account, deliveries[3].Record.ID).Status, message.Delivered)
 	q.checkFind(t, deliveries[3].Record.ID, false)
 	if err := q.queue.RecordChanges(context.Background(), nil); err != nil {
-		t.Errorf("record nothing: %v", err)
+		t.Errorf("record an empty batch: %v", err)
 	}
 }
 
-// testChangeDestination: a delivery goes to another destination with a change, and stays there with a later one.
+// testChangeDestination checks that a change can move a delivery to another destination, and that a
+// later change without a destination leaves it there.
 func (q *queueSuite) testChangeDestination(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	for _, d := range q.enqueue(t, n, webhookMessage(account, "a"), "first/a", 2) {
 		moved := *d
 		moved.Record.Destination = "second/a"
 		q.recordChanges(t, sink.Change{Delivery: &moved, State: d.Record.State})
-		checkEqual(t, "waiting at the first", slices.Contains(q.readyIDs(t, account, "first/a"), d.Record.ID), false)
-		checkEqual(t, "waiting at the second", slices.Contains(q.readyIDs(t, account, "second/a"), d.Record.ID), true)
-		noDestination := *d // as whoever knows the message alone has it
+		checkEqual(t, "ready at the old destination", slices.Contains(q.readyIDs(t, account, "first/a"), d.Record.ID), false)
+		checkEqual(t, "ready at the new destination", slices.Contains(q.readyIDs(t, account, "second/a"), d.Record.ID), true)
+		noDestination := *d // as from a caller that has only the message, not its delivery
 		noDestination.Record.Destination = ""
 		q.recordChanges(t, sink.Change{Delivery: &noDestination, State: withAttempt(d.Record.State, message.Queued, "temporary_failure")})
 		found, _, err := q.queue.FindDelivery(context.Background(), d.Record.ID)
 		if err != nil || found.Record.Destination != "second/a" {
-			t.Errorf("found %+v, error %v, want it at the second", found, err)
+			t.Errorf("got %+v, error %v, want the new destination", found, err)
 		}
 	}
 }
 
-// testRecordIsIdempotent: whoever has no answer records the same again, and nothing happens twice.
+// testRecordIsIdempotent checks that recording the same change again, as a caller does after losing
+// the response, creates no duplicate callbacks or hook calls.
 func (q *queueSuite) testRecordIsIdempotent(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	m := webhookMessage(account, "a")
@@ -162,18 +168,20 @@ func (q *queueSuite) testRecordIsIdempotent(t *testing.T) {
 	}
 	checkEqual(t, "callbacks", q.callbackStatuses(t, account, d.Record.ID), []string{"queued", "sent"})
 	if offered, changed, _ := q.hooks.takeRecorded(); len(offered) != 1 || len(changed) != 1 {
-		t.Errorf("%d offered and %d changed, want the callback and the message once", len(offered), len(changed))
+		t.Errorf("got %d offered and %d changed, want one callback offered and one message "+
+			"changed", len(offered), len(changed))
 	}
-	// An outcome that comes late does not bring a message back.
+	// A late outcome of an earlier attempt does not requeue the message.
 	q.recordChanges(t, sink.Change{Delivery: d, State: withAttempt(d.Record.State, message.Queued, "temporary_failure"), RetryDelay: time.Hour})
 	checkEqual(t, "state", q.get(t, account, d.Record.ID).State, sent)
 	q.checkFind(t, d.Record.ID, false)
 }
 
-// testRecordWithPoisonText: a text of others that the store does not take costs nobody an outcome.
+// testRecordWithPoisonText checks that if the store rejects provider-supplied text in one state,
+// all outcomes in the batch are still recorded, that one without the text.
 func (q *queueSuite) testRecordWithPoisonText(t *testing.T) {
 	if q.poison == nil {
-		return // the store takes every text
+		return // this store accepts any text
 	}
 	n, account := q.newNode(), q.newAccount()
 	deliveries := q.enqueue(t, n, webhookMessage(account, "a"), "webhook:a", 9)
@@ -196,8 +204,8 @@ func (q *queueSuite) testRecordWithPoisonText(t *testing.T) {
 	}
 }
 
-// testReportCompletesDelivery: a report that proves the sending ends the delivery, and the record of the
-// sending that comes later is merged.
+// testReportCompletesDelivery checks that a provider report that proves a message was sent removes
+// the delivery, and that the attempt's outcome is merged when it is recorded afterward.
 func (q *queueSuite) testReportCompletesDelivery(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	m := webhookMessage(account, "a")
@@ -214,7 +222,8 @@ func (q *queueSuite) testReportCompletesDelivery(t *testing.T) {
 	}
 }
 
-// testReportBeforeRecord: a report by the provider's id waits for the record that names it.
+// testReportBeforeRecord checks that a report that identifies its message by provider ID is saved
+// until an outcome with that provider ID is recorded.
 func (q *queueSuite) testReportBeforeRecord(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	m := webhookMessage(account, "a")
@@ -229,9 +238,9 @@ func (q *queueSuite) testReportBeforeRecord(t *testing.T) {
 	}
 }
 
-// testReportRequeuesMessage: a message that the provider could not deliver after all is to be sent again,
-// whether that is reported before our record of the sending or after it; but not for a report that
-// is repeated. If it is delivered meanwhile, that is the end.
+// testReportRequeuesMessage checks that a message is queued again when the provider reports a
+// retryable failure, whether the report arrives before or after the outcome "sent" is recorded. A
+// duplicate of that report does not requeue it a second time, and a later delivery report is final.
 func (q *queueSuite) testReportRequeuesMessage(t *testing.T) {
 	for _, early := range []bool{false, true} {
 		n, account := q.newNode(), q.newAccount()
@@ -251,10 +260,11 @@ func (q *queueSuite) testReportRequeuesMessage(t *testing.T) {
 		if !early {
 			q.applyReports(t, report)
 		}
-		q.applyReports(t, sentReport) // late, or once more
-		requeued := q.wakeUntilReady(t, d.Record.ID)
+		q.applyReports(t, sentReport) // arrives late, or is a duplicate
+		requeued := q.promoteUntilReady(t, d.Record.ID)
 		if r := requeued.Record; r.Status != message.Queued || r.Destination != "whatsapp" || len(r.Attempts) != 1 || r.ProviderID != "" || requeued.ExpiresAt.IsZero() {
-			t.Errorf("early %v: it is to be sent again as %+v to %q, expires %v", early, r.State, r.Destination, requeued.ExpiresAt)
+			t.Errorf("early %v: requeued with state %+v, destination %q and expiry %v",
+				early, r.State, r.Destination, requeued.ExpiresAt)
 		}
 		sent = withAttempt(requeued.Record.State, message.Sent, "sent")
 		sent.SentAt, sent.ProviderID = timeAt(9), account+"again"
@@ -264,13 +274,13 @@ func (q *queueSuite) testReportRequeuesMessage(t *testing.T) {
 		report.ProviderID, report.Status, report.Failure = sent.ProviderID, message.Delivered, nil
 		q.applyReports(t, report)
 		if got := q.get(t, account, d.Record.ID); got.Status != message.Delivered || got.Error != nil {
-			t.Errorf("early %v: %+v, want it delivered", early, got.State)
+			t.Errorf("early %v: got %+v, want delivered", early, got.State)
 		}
 	}
 }
 
-// testCallbacks: each change of status after accepted has its callback, whoever makes it,
-// and a callback has none.
+// testCallbacks checks that every status change after accepted creates a callback, whichever store
+// method makes the change, and that callbacks do not have callbacks of their own.
 func (q *queueSuite) testCallbacks(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	m := webhookMessage(account, "a")
@@ -291,7 +301,7 @@ func (q *queueSuite) testCallbacks(t *testing.T) {
 	q.applyReports(t, message.Report{Channel: message.ChannelWhatsApp, ID: d.Record.ID, Status: message.Delivered, At: timeAt(9)})
 	checkEqual(t, "callbacks", q.callbackStatuses(t, account, d.Record.ID), []string{"delivered", "queued", "sent"})
 
-	// One that nobody reports of is told to be at its end.
+	// A message that never gets a provider report has one more callback when it becomes final.
 	other := q.enqueue(t, n, m, "whatsapp", 1)
 	d = other[0]
 	if d.Record.IsCallback {
@@ -323,15 +333,16 @@ func (q *queueSuite) testCallbacks(t *testing.T) {
 	checkEqual(t, "callbacks of callbacks", len(q.readyIDs(t, account, "webhook:callback")), 0)
 }
 
-// testCallbacksHaveNoSequenceNumber: callbacks have no sequence number, and an audit does not see them.
+// testCallbacksHaveNoSequenceNumber checks that callbacks have no sequence number, so that
+// verification ignores them.
 func (q *queueSuite) testCallbacksHaveNoSequenceNumber(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	m := webhookMessage(account, "a")
 	m.CallbackURL = "webhook:callback"
 	q.enqueue(t, n, m, "webhook:a", 5)
-	tally, err := q.store.CountInRange(context.Background(), n.id, 0, 100)
-	if err != nil || tally != (sink.MessageCounts{Stored: 5}) {
-		t.Errorf("tally %+v, error %v, want the 5 messages", tally, err)
+	counts, err := q.store.CountInRange(context.Background(), n.id, 0, 100)
+	if err != nil || counts != (sink.MessageCounts{Stored: 5}) {
+		t.Errorf("got counts %+v, error %v, want only the 5 messages", counts, err)
 	}
 	missing, err := q.store.MissingSequences(context.Background(), n.id, 1, 6, 10)
 	if err != nil || len(missing) != 1 || missing[0] != 6 {
@@ -339,16 +350,18 @@ func (q *queueSuite) testCallbacksHaveNoSequenceNumber(t *testing.T) {
 	}
 	first, err := q.store.FirstSequenceSince(context.Background(), n.id, time.Time{})
 	if err != nil || first != 1 {
-		t.Errorf("first %d, error %v", first, err)
+		t.Errorf("got first sequence number %d, error %v, want 1", first, err)
 	}
 }
 
-// testBacklog: deliveries are counted by service, ready and later ones apart.
+// testBacklog checks that Backlog counts deliveries by service, with ready and deferred deliveries
+// counted separately.
 func (q *queueSuite) testBacklog(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	deliveries := append(q.enqueue(t, n, webhookMessage(account, "a"), "webhook:backlog.example:443/a", 3), q.enqueue(t, n, webhookMessage(account, "a"), "webhook:backlog.example:443/b", 2)...)
 	q.recordChanges(t, sink.Change{Delivery: deliveries[4], State: withAttempt(deliveries[4].Record.State, message.Queued, "temporary_failure"), RetryDelay: time.Hour})
-	for deadline := time.Now().Add(waitTimeout); ; time.Sleep(50 * time.Millisecond) { // it may be some seconds old
+	// A store may cache the counts for a few seconds.
+	for deadline := time.Now().Add(waitTimeout); ; time.Sleep(50 * time.Millisecond) {
 		list, err := q.queue.Backlog(context.Background())
 		if err != nil {
 			t.Fatalf("backlog: %v", err)
@@ -361,7 +374,7 @@ func (q *queueSuite) testBacklog(t *testing.T) {
 			}
 		}
 		if time.Now().After(deadline) {
-			t.Fatalf("backlog without the service: %+v", list)
+			t.Fatalf("the service is missing from the backlog: %+v", list)
 		}
 	}
 }

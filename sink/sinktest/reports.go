@@ -12,9 +12,10 @@ import (
 	"forebay/wal/message"
 )
 
-// What providers say of messages after they were sent, and that they may never do so.
+// This file tests provider reports, which update a message's status after it was sent, and messages
+// that never get one.
 
-// applyReports brings reports that must not fail.
+// applyReports calls ApplyReports and fails the test on an error.
 func (s *storeSuite) applyReports(t testingT, reports ...message.Report) {
 	t.Helper()
 	if err := s.store.ApplyReports(context.Background(), reports); err != nil {
@@ -22,7 +23,8 @@ func (s *storeSuite) applyReports(t testingT, reports ...message.Report) {
 	}
 }
 
-// testReports: by the provider's id or by ours, of this channel, in any order.
+// testReports checks that reports are matched by provider ID or message ID, only within their
+// channel, and can arrive in any order.
 func (s *storeSuite) testReports(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
 	var batch []message.Record
@@ -32,7 +34,7 @@ func (s *storeSuite) testReports(t *testing.T) {
 		r.State = sentState(fmt.Sprint("wamid ", account, " ", i))
 		batch = append(batch, r)
 	}
-	// One's provider id is another's in another channel.
+	// A message on another channel has the same provider ID as batch[0].
 	otherChannel := n.accept(whatsAppMessage(account))
 	otherChannel.Channel = message.ChannelEmail
 	s.insert(t, otherChannel)
@@ -54,7 +56,7 @@ func (s *storeSuite) testReports(t *testing.T) {
 	reports := []message.Report{newReport(0, message.Read, 40), newReport(1, message.Undelivered, 30), newReport(0, message.Delivered, 30),
 		newReport(0, message.Read, 40), byID, {Channel: message.ChannelWhatsApp, Status: message.Delivered}, {ProviderID: batch[2].ProviderID, Status: message.Read}}
 	s.applyReports(t, reports...)
-	s.applyReports(t, reports...) // a repeat changes nothing
+	s.applyReports(t, reports...) // applying reports is idempotent
 	for i, want := range []message.Status{message.Read, message.Undelivered, message.Sent, message.Delivered} {
 		got := s.get(t, account, batch[i].ID)
 		if got.Status != want {
@@ -62,20 +64,22 @@ func (s *storeSuite) testReports(t *testing.T) {
 		}
 	}
 	if got := s.get(t, account, batch[0].ID); !got.DeliveredAt.Equal(timeAt(30)) || !got.ReadAt.Equal(timeAt(40)) || !got.SentAt.Equal(timeAt(10)) {
-		t.Errorf("times of the read one: sent %v, delivered %v, read %v", got.SentAt, got.DeliveredAt, got.ReadAt)
+		t.Errorf("wrong timestamps on the read message: sent %v, delivered %v, read %v",
+			got.SentAt, got.DeliveredAt, got.ReadAt)
 	}
 	if got := s.get(t, account, batch[1].ID); got.Error == nil || got.Error.ChannelCode != "131026" || !got.FailedAt.Equal(timeAt(30)) {
-		t.Errorf("the undelivered one failed at %v for %+v", got.FailedAt, got.Error)
+		t.Errorf("undelivered message: got FailedAt %v and error %+v", got.FailedAt, got.Error)
 	}
 	if got := s.get(t, account, otherChannel.ID); got.Status != message.Sent {
-		t.Errorf("a report of another channel made it %v", got.Status)
+		t.Errorf("a report for another channel changed the status to %v", got.Status)
 	}
-	s.checkFinalHookCalls(t, 1, batch[0], batch[1], batch[3], otherChannel) // no report follows an e-mail
+	// An email is final once sent.
+	s.checkFinalHookCalls(t, 1, batch[0], batch[1], batch[3], otherChannel)
 	s.checkFinalHookCalls(t, 0, batch[2])
 }
 
-// testEarlyReports: what is reported before the provider's id is known is merged when that
-// comes.
+// testEarlyReports checks that reports that arrive before a message's provider ID is recorded are
+// merged once it is.
 func (s *storeSuite) testEarlyReports(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
 	first, second, third := n.accept(whatsAppMessage(account)), n.accept(whatsAppMessage(account)), n.accept(whatsAppMessage(account))
@@ -84,28 +88,29 @@ func (s *storeSuite) testEarlyReports(t *testing.T) {
 		return message.Report{Channel: message.ChannelWhatsApp, ProviderID: providerID, Status: status, At: timeAt(ms)}
 	}
 	firstID, secondID := "early 1 "+account, "early 2 "+account
-	for range 2 { // and repeated
+	for range 2 { // duplicates must not matter
 		s.applyReports(t, report(firstID, message.Read, 40), report(secondID, message.Delivered, 30), report(firstID, message.Delivered, 30))
 	}
 	first.State, second.State = sentState(firstID), sentState(secondID)
 	got := s.updateStates(t, first, second)
 	if got[0].Status != message.Read || !got[0].DeliveredAt.Equal(timeAt(30)) {
-		t.Errorf("the first came to %v, delivered %v, want read and delivered at %v", got[0].Status, got[0].DeliveredAt, timeAt(30))
+		t.Errorf("first message: got %v, delivered at %v, want read and delivered at %v",
+			got[0].Status, got[0].DeliveredAt, timeAt(30))
 	}
 	if got[1].Status != message.Delivered {
-		t.Errorf("the second came to %v, want delivered", got[1].Status)
+		t.Errorf("second message: got %v, want delivered", got[1].Status)
 	}
-	// They are used up, and harm nobody who gets the same id later.
+	// The early reports are consumed, and do not affect a later message with the same provider ID.
 	third.State = sentState(secondID)
 	if got := s.updateStates(t, third)[0]; got.Status != message.Sent {
-		t.Errorf("another message with the id came to %v, want sent", got.Status)
+		t.Errorf("later message with the same provider ID: got %v, want sent", got.Status)
 	}
 	s.checkFinalHookCalls(t, 1, first, second)
 	s.checkFinalHookCalls(t, 0, third)
 }
 
-// testReportsRace: a report and the record of its sending that come at the same
-// time both count, whichever is first.
+// testReportsRace checks that a report and the outcome "sent" both take effect if they are recorded
+// concurrently, whichever commits first.
 func (s *storeSuite) testReportsRace(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
 	const messages = 24
@@ -140,10 +145,12 @@ func (s *storeSuite) testReportsRace(t *testing.T) {
 	s.checkFinalHookCalls(t, 1, batch...)
 }
 
-// testUnreportedBecomeFinal: what was sent long ago becomes final, in batches, and only that.
+// testUnreportedBecomeFinal checks that FinalizeUnreported finalizes, in batches, exactly those
+// messages that were sent before the cutoff and never got a report.
 func (s *storeSuite) testUnreportedBecomeFinal(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
-	firstSentAt := recentTime.Add(2*time.Hour - message.MaxReportWindow) // before all other tests' messages
+	// Before the messages of all other cases.
+	firstSentAt := recentTime.Add(2*time.Hour - message.MaxReportWindow)
 	var batch []message.Record
 	for i := range 7 {
 		r := n.accept(whatsAppMessage(account))
@@ -164,26 +171,27 @@ func (s *storeSuite) testUnreportedBecomeFinal(t *testing.T) {
 		}
 		for _, r := range records {
 			if r.Account != account {
-				continue // of a test before this one
+				continue // left over from an earlier case
 			}
 			finalized = append(finalized, r.ID)
 			checkEqual(t, "record", s.get(t, account, r.ID), r)
 			if r.Status != message.Sent || r.Error == nil || r.Error.Code != message.CodeNoReport || !r.IsFinal() {
-				t.Errorf("%s is %v with %+v, want sent for good with %s", r.ID, r.Status, r.Error, message.CodeNoReport)
+				t.Errorf("%s is %v with %+v, want the final status sent with code %s",
+					r.ID, r.Status, r.Error, message.CodeNoReport)
 			}
 		}
 	}
 	want := []message.ID{batch[1].ID, batch[2].ID, batch[3].ID, batch[4].ID}
 	slices.SortFunc(finalized, message.ID.Compare)
-	checkEqual(t, "given up", finalized, want)
-	tally, err := s.store.CountInRange(context.Background(), n.id, 1, n.seq)
+	checkEqual(t, "finalized messages", finalized, want)
+	counts, err := s.store.CountInRange(context.Background(), n.id, 1, n.seq)
 	if err != nil {
 		t.Fatalf("count: %v", err)
 	}
-	checkEqual(t, "tally", tally, sink.MessageCounts{Stored: 7, Final: 5})
+	checkEqual(t, "counts", counts, sink.MessageCounts{Stored: 7, Final: 5})
 	s.applyReports(t, message.Report{Channel: message.ChannelWhatsApp, ProviderID: batch[1].ProviderID, Status: message.Delivered, At: timeAt(0)})
 	if got := s.get(t, account, batch[1].ID); got.Status != message.Delivered || got.Error != nil {
-		t.Errorf("a late report made it %v with %+v, want delivered", got.Status, got.Error)
+		t.Errorf("after a late report: got %v with %+v, want delivered", got.Status, got.Error)
 	}
 	s.checkFinalHookCalls(t, 1, batch[:5]...)
 	s.checkFinalHookCalls(t, 0, batch[5:]...)

@@ -21,32 +21,36 @@ import (
 	"forebay/sink/sinktest/step"
 )
 
-// What the SMTP stand-in takes as a login.
+// The credentials that the test SMTP and IMAP servers accept.
 const (
 	SMTPUser     = "forebay"
 	SMTPPassword = "correct horse"
 )
 
-// The faults that the stand-in knows are "STAGE CODE" or "STAGE CODE ENHANCED",
-// such as "rcpt 550 5.1.1", where the stage is greet, auth, mail, rcpt or data
-// (the reply to the final dot), and these. Faults of greet, auth and mail are of
-// Connections, the others of Rules.
+// Faults that SMTPServer can inject. In addition, a fault of the form "STAGE CODE" or "STAGE CODE
+// ENHANCED", such as "rcpt 550 5.1.1", sends that SMTP reply. STAGE is greet, auth, mail, rcpt or
+// data (the reply to the final dot). FaultHangAtHelo and the stages greet, auth and mail belong in
+// SMTPServer.ConnRules; all other faults belong in SMTPServer.Rules.
 const (
-	FaultDropAtRcpt     Fault = "cut rcpt" // cuts the connection instead of answering RCPT
-	FaultDropInBody     Fault = "cut body" // cuts it inside the mail
-	FaultDropAfterData  Fault = "cut dot"  // takes the mail and cuts before the reply
-	FaultHangAfterData  Fault = "hang dot" // takes the mail and does not reply
-	FaultDropAfterReply Fault = "bye"      // takes the mail, says so, and cuts at once
-	FaultHangAtHelo     Fault = "hang helo"
+	// Closes the connection instead of replying to RCPT.
+	FaultDropAtRcpt Fault = "drop at rcpt"
+	// Closes the connection partway through the email.
+	FaultDropInBody    Fault = "drop in body"
+	FaultDropAfterData Fault = "drop after data" // accepts the email and closes without replying
+	FaultHangAfterData Fault = "hang after data" // accepts the email and never replies
+	// Accepts the email, replies, and closes immediately.
+	FaultDropAfterReply Fault = "drop after reply"
+	// never replies to EHLO or HELO
+	FaultHangAtHelo Fault = "hang at helo"
 )
 
-// SMTPServer is a stand-in for a mail relay.
+// SMTPServer is a fake SMTP relay with fault injection.
 type SMTPServer struct {
 	DeliveryLog
 	delayer
-	Rules            *FaultRules // asked at RCPT
-	ConnRules        *FaultRules // asked when a connection comes
-	MaxEmailsPerConn int         // a connection is answered 421 after so many; 0 means never
+	Rules            *FaultRules // evaluated for each RCPT command
+	ConnRules        *FaultRules // evaluated for each new connection
+	MaxEmailsPerConn int         // after this many emails, reply 421 and close; 0 means no limit
 
 	server         *smtp.Server
 	tlsConfig      *tls.Config
@@ -56,34 +60,34 @@ type SMTPServer struct {
 	mu             sync.Mutex
 	connCount      int
 	recentEmails   []Email  // at most 100
-	authMechanisms []string // the mechanisms that were tried
+	authMechanisms []string // the SASL mechanisms that clients have tried
 }
 
-// Email is one that was taken.
+// Email is an email that SMTPServer has accepted.
 type Email struct {
-	From, To string // several recipients with spaces between them
-	UTF8     bool   // SMTPUTF8 was asked for
+	From, To string // the envelope; multiple recipients are separated by spaces
+	UTF8     bool   // the client requested SMTPUTF8
 	Text     string
 }
 
-// SMTPOptions say what kind of relay it is.
+// SMTPOptions configures the features and behavior of an SMTPServer.
 type SMTPOptions struct {
-	ImplicitTLS      bool       // TLS from the first byte
-	NoTLS            bool       // no TLS at all
-	NoAuth           bool       // no login wanted
-	NoUTF8           bool       // SMTPUTF8 is not offered
-	BrokenMechanisms []string   // mechanisms that it offers beside PLAIN, and that refuse everybody
-	StepFault        step.Fault // what it does at one step of the protocol; with TLS, up to STARTTLS
-	// ValidateToken reports whether a token of XOAUTH2 is good, which is then the only way to log in; nil
-	// means by password.
+	ImplicitTLS      bool       // use TLS from the first byte instead of STARTTLS
+	NoTLS            bool       // do not support TLS
+	NoAuth           bool       // do not require authentication
+	NoUTF8           bool       // do not offer SMTPUTF8
+	BrokenMechanisms []string   // SASL mechanisms that are offered besides PLAIN but always fail
+	StepFault        step.Fault // a fault at one protocol step; has no effect once TLS has started
+	// ValidateToken reports whether an XOAUTH2 token is valid. If it is set, XOAUTH2 is the only
+	// mechanism offered; if it is nil, clients authenticate with a password.
 	ValidateToken func(token string) bool
 }
 
-// NewSMTPServer starts one on a loopback port.
+// NewSMTPServer starts an SMTPServer on a loopback port and stops it when the test ends.
 func NewSMTPServer(t testing.TB, opts SMTPOptions, rules, connRules *FaultRules) *SMTPServer {
 	t.Helper()
 	s := &SMTPServer{Rules: rules, ConnRules: connRules, done: make(chan struct{})}
-	certServer := sim.NewTLSServer(t, nil) // for its certificate, good for 127.0.0.1
+	certServer := sim.NewTLSServer(t, nil) // only for its certificate, which is valid for 127.0.0.1
 	s.tlsConfig = &tls.Config{Certificates: certServer.TLS.Certificates, MinVersion: tls.VersionTLS12}
 	s.roots = x509.NewCertPool()
 	s.roots.AddCert(certServer.Certificate())
@@ -109,7 +113,7 @@ func NewSMTPServer(t testing.TB, opts SMTPOptions, rules, connRules *FaultRules)
 	t.Cleanup(func() {
 		close(s.done)
 		_ = s.server.Close()
-		_ = l.Close() // Serve may not have begun, and so not be known to Close
+		_ = l.Close() // Close does not know the listener if Serve has not started yet
 		if err := <-served; err != nil && !errors.Is(err, smtp.ErrServerClosed) && !errors.Is(err, net.ErrClosed) {
 			t.Error(err)
 		}
@@ -117,39 +121,40 @@ func NewSMTPServer(t testing.TB, opts SMTPOptions, rules, connRules *FaultRules)
 	return s
 }
 
-// Host and Port are where it listens.
+// Host returns the IP address that the server listens on.
 func (s *SMTPServer) Host() string { return s.addr.IP.String() }
 
-// Port is the port of Host.
+// Port returns the port that the server listens on.
 func (s *SMTPServer) Port() int { return s.addr.Port }
 
-// ClientTLSConfig trusts the stand-in's certificate.
+// ClientTLSConfig returns a TLS configuration that trusts the server's certificate.
 func (s *SMTPServer) ClientTLSConfig() *tls.Config {
 	return &tls.Config{RootCAs: s.roots, MinVersion: tls.VersionTLS12}
 }
 
-// ConnectionCount counts the connections that ever came.
+// ConnectionCount returns the total number of connections accepted so far.
 func (s *SMTPServer) ConnectionCount() int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.connCount
 }
 
-// AuthMechanismsTried returns the mechanisms by which somebody tried to log in, in order.
+// AuthMechanismsTried returns the SASL mechanisms that clients have tried, in order.
 func (s *SMTPServer) AuthMechanismsTried() []string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return slices.Clone(s.authMechanisms)
 }
 
-// RecentEmails returns the mails that were taken last, the oldest first.
+// RecentEmails returns the last 100 accepted emails, oldest first.
 func (s *SMTPServer) RecentEmails() []Email {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return append([]Email(nil), s.recentEmails...)
 }
 
-// smtpListener greets with a fault where the rules want one.
+// smtpListener picks a fault from ConnRules for each new connection, and injects greeting faults
+// itself.
 type smtpListener struct {
 	net.Listener
 	server    *SMTPServer
@@ -175,13 +180,14 @@ func (l *smtpListener) Accept() (net.Conn, error) {
 	}
 }
 
-// smtpConn remembers the fault of its connection.
+// smtpConn carries a connection's fault from the listener to the SMTP session.
 type smtpConn struct {
 	net.Conn
 	fault Fault
 }
 
-// smtpErrorForFault reads a fault "STAGE CODE ENHANCED"; nil means none of this stage.
+// smtpErrorForFault returns the reply for a fault of the form "STAGE CODE [ENHANCED]", or nil if
+// the fault does not apply to stage.
 func smtpErrorForFault(fault Fault, stage string) *smtp.SMTPError {
 	rest, ok := strings.CutPrefix(string(fault), stage+" ")
 	if !ok {
@@ -192,10 +198,11 @@ func smtpErrorForFault(fault Fault, stage string) *smtp.SMTPError {
 	if err != nil {
 		return nil
 	}
-	e := &smtp.SMTPError{Code: code, EnhancedCode: smtp.NoEnhancedCode, Message: "as the rules of the test say"}
+	e := &smtp.SMTPError{Code: code, EnhancedCode: smtp.NoEnhancedCode, Message: "fault injected " +
+		"by the test"}
 	if enhanced != "" {
 		if _, err := fmt.Sscanf(enhanced, "%d.%d.%d", &e.EnhancedCode[0], &e.EnhancedCode[1], &e.EnhancedCode[2]); err != nil {
-			panic("sinktest: no such fault: " + string(fault))
+			panic("sinktest: unknown fault: " + string(fault))
 		}
 	}
 	return e
@@ -205,7 +212,7 @@ type smtpSession struct {
 	server        *SMTPServer
 	conn          *smtp.Conn
 	opts          SMTPOptions
-	connFault     Fault // the connection's
+	connFault     Fault // from ConnRules
 	authenticated bool
 	emailCount    int
 
@@ -229,10 +236,10 @@ func (s *SMTPServer) newSession(c *smtp.Conn, opts SMTPOptions) (smtp.Session, e
 	return session, nil
 }
 
-// dropConnection ends the connection without a word.
+// dropConnection closes the connection without sending a reply.
 func (s *smtpSession) dropConnection() error {
 	_ = s.conn.Conn().Close()
-	return errors.New("cut")
+	return errors.New("connection dropped")
 }
 
 func (s *smtpSession) AuthMechanisms() []string {
@@ -245,15 +252,16 @@ func (s *smtpSession) AuthMechanisms() []string {
 	return append([]string{sasl.Plain}, s.opts.BrokenMechanisms...)
 }
 
-// brokenMechanism is a mechanism that is offered and refuses everybody.
+// brokenMechanism is a SASL mechanism that the server offers but that rejects every client.
 type brokenMechanism struct{}
 
 func (brokenMechanism) Next([]byte) (challenge []byte, done bool, err error) {
 	return nil, true, &smtp.SMTPError{Code: 535, EnhancedCode: smtp.EnhancedCode{5, 7, 8}, Message: "no secret in the database"}
 }
 
-// xoauth2Server is the server's side, as Google and Microsoft document it: a refusal is explained first,
-// and follows the client's empty answer.
+// xoauth2Server is the server side of XOAUTH2, as documented by Google and Microsoft. For an
+// invalid token it first sends an error challenge, and rejects the login after the client's empty
+// response.
 type xoauth2Server struct {
 	*smtpSession
 	errorChallengeSent bool
@@ -304,7 +312,7 @@ func (s *smtpSession) Logout() error { return nil }
 
 func (s *smtpSession) Mail(from string, opts *smtp.MailOptions) error {
 	if _, encrypted := s.conn.TLSConnectionState(); !encrypted && !s.opts.NoTLS {
-		s.server.recordViolation("a mail without TLS")
+		s.server.recordViolation("email sent without TLS")
 		return &smtp.SMTPError{Code: 530, EnhancedCode: smtp.EnhancedCode{5, 7, 0}, Message: "STARTTLS first"}
 	}
 	if !s.authenticated {
@@ -373,28 +381,29 @@ func (s *SMTPServer) recordEmail(id string, m Email) {
 	}
 }
 
-// validateEmail returns our id from a mail's Message-ID, and what is wrong with it.
+// validateEmail checks an email's headers and line lengths. It returns the Forebay message ID from
+// the Message-ID header, or a description of the first violation.
 func validateEmail(text string) (id, violation string) {
 	m, err := netmail.ReadMessage(strings.NewReader(text))
 	if err != nil {
-		return "", "not a mail: " + err.Error()
+		return "", "malformed email: " + err.Error()
 	}
 	for _, name := range []string{"Message-Id", "Date", "From", "To", "Subject", "Mime-Version", "Content-Type"} {
 		if len(m.Header[name]) != 1 {
-			return "", fmt.Sprintf("%d headers %s", len(m.Header[name]), name)
+			return "", fmt.Sprintf("got %d %s headers, want 1", len(m.Header[name]), name)
 		}
 	}
 	if _, err := m.Header.Date(); err != nil {
-		return "", "Date: " + err.Error()
+		return "", "invalid Date header: " + err.Error()
 	}
 	for line := range strings.SplitSeq(text, "\r\n") {
 		if len(line) > 998 {
-			return "", "a line of more than 998 bytes"
+			return "", "a line is longer than 998 bytes"
 		}
 	}
 	id, domain, ok := strings.Cut(strings.Trim(m.Header.Get("Message-Id"), "<>"), "@")
 	if !ok || domain == "" {
-		return "", "Message-ID " + m.Header.Get("Message-Id")
+		return "", "invalid Message-ID " + m.Header.Get("Message-Id")
 	}
 	return id, ""
 }

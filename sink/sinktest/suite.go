@@ -1,13 +1,16 @@
-// Package sinktest has what the tests of the sink share: the conformance suites of sink.Store and
-// sink.Queue, and the services that messages go to: PostgreSQL, mail servers, stand-ins for
-// WhatsApp and for receivers of webhooks.
+// Package sinktest provides shared test support for the sink packages: the conformance suites for
+// sink.Store and sink.Queue, real PostgreSQL, pgbouncer and Exim servers, and fake SMTP, IMAP,
+// WhatsApp and webhook servers with fault injection.
 //
-// Where a change belongs:
+// The files of this package are:
 //
-//	the suite of sink.Store             suite.go, insert.go, list.go, life.go, reports.go
-//	the suite of sink.Queue             queue.go, queue_model.go, queue_record.go, events.go
-//	PostgreSQL, a pooler, a mail server postgres.go, postgres_process.go, pgbouncer.go, exim.go
-//	stand-ins, and what they answer     whatsapp*.go, smtp.go, webhook.go, rules.go
+//	sink.Store suite   suite.go, insert.go, list.go, lifecycle.go, reports.go, verify.go, model.go
+//	sink.Queue suite   queue.go, queue_model.go, queue_record.go, events.go, suppressions.go
+//	suite helpers      generators.go, hook_recorder.go
+//	real servers       postgres*.go, pgbouncer.go, exim.go
+//	fake servers       smtp.go, imap.go, webhook.go, whatsapp*.go
+//	fault injection    faults.go, delayer.go, delivery_log.go
+//	channel helpers    network.go, manual.go
 package sinktest
 
 import (
@@ -26,38 +29,38 @@ import (
 	"forebay/wal/message"
 )
 
-// waitTimeout bounds every wait for something that must happen.
+// waitTimeout is how long the suites wait for a condition before failing.
 const waitTimeout = 30 * time.Second
 
-// Option tells RunStoreSuite about something that not every store has or shows.
+// Option enables cases of RunStoreSuite that need store-specific setup.
 type Option func(*storeSuite)
 
-// WithIdempotencyTTL says for how long the store was told to honour a claim on an
-// idempotency key, at most 10 minutes, and has the suite test that a claim ends.
+// WithIdempotencyTTL enables the test of idempotency key expiry. d is the TTL that the store was
+// configured with, and must be at most 10 minutes.
 func WithIdempotencyTTL(d time.Duration) Option { return func(s *storeSuite) { s.idempotencyTTL = d } }
 
-// WithPoison says how to make a record one that the store refuses for its own
-// fault, and has the suite test that such a record is set aside alone.
+// WithPoison enables the test of quarantining. poison must modify a record so that the store
+// rejects it because of its contents.
 func WithPoison(poison func(*message.Record)) Option {
 	return func(s *storeSuite) { s.poison = poison }
 }
 
-// checkFinalHookCalls checks how often the store has said that each of the messages has ended.
+// checkFinalHookCalls checks that the store has called Hooks.OnFinal exactly want times for each
+// record.
 func (s *storeSuite) checkFinalHookCalls(t testingT, want int, records ...message.Record) {
 	t.Helper()
 	s.hooks.mu.Lock()
 	defer s.hooks.mu.Unlock()
 	for _, r := range records {
 		if n := s.hooks.finalCounts[r.ID]; n != want {
-			t.Errorf("%s has ended %d times, want %d", r.ID, n, want)
+			t.Errorf("OnFinal was called for %s %d times, want %d", r.ID, n, want)
 		}
 	}
 }
 
-// RunStoreSuite holds a store to what sink.Store promises. open returns a new, empty store
-// with these hooks that does not run yet; the suite runs and closes it. Everything
-// is tested against one store, which therefore also holds what is none of the
-// current test's business, as a real one does.
+// RunStoreSuite runs the conformance suite for sink.Store. open must return a new, empty store that
+// uses the given hooks and has not been started; the suite runs and closes it. All cases share one
+// store, so each case also sees unrelated data, as in production.
 //
 // The suite runs in a simulation, whose t is passed to open.
 func RunStoreSuite(t *testing.T, open func(*testing.T, sink.Hooks) QueueStore, opts ...Option) {
@@ -69,40 +72,40 @@ func RunStoreSuite(t *testing.T, open func(*testing.T, sink.Hooks) QueueStore, o
 		}
 		StartStore(t, s.store)
 		runCases(t, []suiteCase{
-			{"fields", s.testFieldsRoundTrip},
+			{"fields round-trip", s.testFieldsRoundTrip},
 			{"long fields", s.testLongFields},
-			{"progress", s.testInsertKeepsState},
-			{"known", s.testReinsertIsIdempotent},
+			{"insert keeps state", s.testInsertKeepsState},
+			{"reinsert is idempotent", s.testReinsertIsIdempotent},
 			{"empty batch", s.testEmptyBatch},
 			{"get", s.testGet},
-			{"newer channel", s.testUnknownChannel},
-			{"claims", s.testIdempotencyKeys},
-			{"claims in one batch", s.testIdempotencyKeysInOneBatch},
-			{"claims race", s.testIdempotencyKeyRace},
-			{"claim ends", s.testIdempotencyKeyExpiry},
-			{"set aside", s.testPoisonRecordIsQuarantined},
+			{"unknown channel", s.testUnknownChannel},
+			{"idempotency keys", s.testIdempotencyKeys},
+			{"idempotency keys in one batch", s.testIdempotencyKeysInOneBatch},
+			{"idempotency key race", s.testIdempotencyKeyRace},
+			{"idempotency key expiry", s.testIdempotencyKeyExpiry},
+			{"poison record is quarantined", s.testPoisonRecordIsQuarantined},
 			{"list pages", s.testListPages},
 			{"list filters", s.testListFilters},
-			{"list outlines", s.testListWithoutContent},
-			{"list rare", s.testListSparseMatches},
-			{"list due", s.testListDueScheduled},
-			{"list of every account", s.testListAllAccounts},
+			{"list without content", s.testListWithoutContent},
+			{"list sparse matches", s.testListSparseMatches},
+			{"list due scheduled messages", s.testListDueScheduled},
+			{"list all accounts", s.testListAllAccounts},
 			{"update", s.testUpdate},
 			{"reports", s.testReports},
 			{"early reports", s.testEarlyReports},
-			{"reports race", s.testReportsRace},
-			{"unreported", s.testUnreportedBecomeFinal},
-			{"named", s.testFindByProviderID},
+			{"report races with outcome", s.testReportsRace},
+			{"unreported messages become final", s.testUnreportedBecomeFinal},
+			{"find by provider ID", s.testFindByProviderID},
 			{"usage", s.testUsage},
-			{"life model", s.testLifecycleModel},
+			{"lifecycle model", s.testLifecycleModel},
 			{"count", s.testCount},
-			{"missing", s.testMissingSequenceNumbers},
+			{"missing sequence numbers", s.testMissingSequenceNumbers},
 			{"erase", s.testErase},
-			{"first since", s.testFirstSince},
+			{"first sequence number since", s.testFirstSince},
 			{"concurrent inserts", s.testConcurrentInserts},
-			{"canceled", s.testCanceledContext},
+			{"canceled context", s.testCanceledContext},
 			{"health", s.testHealth},
-			{"model", s.testStoreModel},
+			{"store model", s.testStoreModel},
 		})
 	})
 }
@@ -113,20 +116,20 @@ type suiteCase struct {
 	run  func(*testing.T)
 }
 
-// runCases runs the cases in order until one fails. They share a store and therefore a simulation,
-// which cannot have subtests, so the log names each case.
+// runCases runs the cases in order and stops at the first failure. The cases share a store and
+// therefore a simulation, which does not support subtests, so each case's name is logged instead.
 func runCases(t *testing.T, cases []suiteCase) {
 	for _, c := range cases {
 		t.Logf("case %q", c.name)
 		c.run(t)
-		if t.Failed() { // rapid refuses to run in a test that has failed
+		if t.Failed() { // rapid cannot run in a test that has already failed
 			return
 		}
 	}
 }
 
-// StartStore runs the store until the test ends, then closes it, and returns when
-// it is up.
+// StartStore runs the store in the background and waits until it is up. The store is stopped and
+// closed when the test ends.
 func StartStore(t *testing.T, store sink.Store) {
 	t.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
@@ -150,14 +153,15 @@ func StartStore(t *testing.T, store sink.Store) {
 		case <-tick.C:
 		case err := <-runErr:
 			runErr <- err
-			t.Fatalf("run store: ended before it was up: %v", err)
+			t.Fatalf("run store: returned before the store was up: %v", err)
 		case <-deadline.C:
 			t.Fatalf("store is not up after %v: %s", waitTimeout, store.Health().Detail)
 		}
 	}
 }
 
-// storeSuite is one store under test and what makes each test's data its own.
+// storeSuite holds the store under test, and counters that give each case its own nodes and
+// accounts.
 type storeSuite struct {
 	store          QueueStore
 	hooks          *HookRecorder
@@ -175,15 +179,15 @@ type testingT interface {
 	Fatalf(format string, args ...any)
 }
 
-// newAccount returns an account's name that no other test has.
+// newAccount returns an account name that no other case uses.
 func (s *storeSuite) newAccount() string { return fmt.Sprintf("account-%d", s.accountCount.Add(1)) }
 
-// newNode returns an appliance that no other test has.
+// newNode returns a fakeNode with an ID that no other case uses.
 func (s *storeSuite) newNode() *fakeNode {
 	return &fakeNode{id: uint16(s.nodeCount.Add(1)), clockMillis: uint64(time.Now().Add(-30 * time.Minute).UnixMilli())}
 }
 
-// fakeNode issues ids and sequence numbers as an appliance does.
+// fakeNode assigns message IDs and sequence numbers as a real node does.
 type fakeNode struct {
 	id          uint16
 	clockMillis uint64
@@ -191,14 +195,14 @@ type fakeNode struct {
 	seq         uint64
 }
 
-// advanceClock lets d pass on the node's clock.
+// advanceClock advances the node's clock by d.
 func (n *fakeNode) advanceClock(d time.Duration) {
 	n.clockMillis += uint64(d.Milliseconds())
 	n.counter = 0
 }
 
-// accept makes a record of m, in the same millisecond as the one before while
-// that has numbers left.
+// accept returns a record for m with the next sequence number and a new ID. The clock advances only
+// when the ID counter for the current millisecond is exhausted.
 func (n *fakeNode) accept(m message.Message) message.Record {
 	n.seq++
 	if n.counter++; n.counter > 4095 {
@@ -208,7 +212,7 @@ func (n *fakeNode) accept(m message.Message) message.Record {
 	return message.Record{ID: id, Seq: n.seq, Message: m, State: message.State{Status: message.Accepted}}
 }
 
-// insert inserts a batch that must not fail.
+// insert calls Store.Insert and fails the test on an error.
 func (s *storeSuite) insert(t testingT, batch ...message.Record) []sink.InsertResult {
 	t.Helper()
 	results, err := s.store.Insert(context.Background(), batch)
@@ -221,7 +225,7 @@ func (s *storeSuite) insert(t testingT, batch ...message.Record) []sink.InsertRe
 	return results
 }
 
-// get returns a record that must be there.
+// get calls Store.Get and fails the test on an error.
 func (s *storeSuite) get(t testingT, account string, id message.ID) message.Record {
 	t.Helper()
 	got, err := s.store.Get(context.Background(), account, id)
@@ -231,8 +235,8 @@ func (s *storeSuite) get(t testingT, account string, id message.ID) message.Reco
 	return got
 }
 
-// checkEqual compares what the store gave with what it should have given. A time is
-// the same in any zone; an empty list is as good as none.
+// checkEqual reports a diff if got and want differ. Times are compared regardless of time zone, and
+// empty slices and maps equal nil.
 func checkEqual(t testingT, label string, got, want any) {
 	t.Helper()
 	if diff := cmp.Diff(want, got, cmpopts.EquateEmpty()); diff != "" {
@@ -240,9 +244,9 @@ func checkEqual(t testingT, label string, got, want any) {
 	}
 }
 
-// checkStored holds a result to what becomes of a record that is stored as
-// itself or as a duplicate: a record that nobody has worked on becomes stored
-// or queued, one that is further along stays where it is.
+// checkStored checks the result of inserting a new record or a duplicate. A new record with the
+// status accepted must become stored or queued, and one that has progressed further must keep its
+// state.
 func checkStored(
 	t testingT, input message.Record, got sink.InsertResult, outcome sink.InsertOutcome, duplicateOf message.ID,
 ) {
@@ -259,7 +263,7 @@ func checkStored(
 	case input.Status == message.Accepted:
 		want.Status = message.Queued
 	}
-	want.StoredAt = got.State.StoredAt // checked by itself
+	want.StoredAt = got.State.StoredAt // checked separately below
 	checkEqual(t, "state of "+input.ID.String(), got.State, want)
 	checkStoredAt(t, got.State.StoredAt)
 }
@@ -268,7 +272,7 @@ func checkStoredAt(t testingT, at time.Time) {
 	t.Helper()
 	// Virtual time only passes during a call while it waits for a lock.
 	if age := time.Since(at); age < 0 || age > time.Second {
-		t.Errorf("stored at %v, that is %v ago", at, age)
+		t.Errorf("StoredAt is %v, which is %v ago; want the current time", at, age)
 	}
 	if !at.Equal(at.Truncate(time.Millisecond)) {
 		t.Errorf("stored at %v, want whole milliseconds", at)

@@ -10,8 +10,9 @@ import (
 	"forebay/wal/message"
 )
 
-// testSuppressions: a list stops what comes and what waits for its addresses, of its account alone,
-// and learns from how messages end.
+// testSuppressions checks that an account's suppression list blocks both new and pending messages
+// to the listed addresses, without affecting other accounts, and that hard bounces are added to the
+// list automatically.
 func (s *storeSuite) testSuppressions(t *testing.T) {
 	n, account, other := s.newNode(), s.newAccount(), s.newAccount()
 	ctx := context.Background()
@@ -36,7 +37,8 @@ func (s *storeSuite) testSuppressions(t *testing.T) {
 		got := s.get(t, r.Account, r.ID)
 		_, _, err := s.store.FindDelivery(ctx, r.ID)
 		if queued := err == nil; got.Status != want || queued != want.IsPending() || want == message.Suppressed && (got.Error == nil || got.FailedAt.IsZero()) {
-			t.Errorf("%s is %v for %+v, in the queue %v, want %v", label, got.Status, got.Error, queued, want)
+			t.Errorf("%s: got status %v, error %+v, queued %v; want %v",
+				label, got.Status, got.Error, queued, want)
 		}
 	}
 	reasons := func() (found []string) {
@@ -51,37 +53,38 @@ func (s *storeSuite) testSuppressions(t *testing.T) {
 		return found
 	}
 
-	before, later, otherAccountRecord, urgent := email(account, "Ann@Example.org", message.Normal), email(account, "ann@example.org", message.Normal), email(other, "ann@example.org", message.Normal), email(account, "ann@example.org", message.Critical)
-	later.SendAt = time.Now().Add(time.Hour)
-	s.insert(t, before, later, otherAccountRecord, urgent)
+	pending, scheduled, otherAccountRecord, pendingCritical := email(account, "Ann@Example.org", message.Normal), email(account, "ann@example.org", message.Normal), email(other, "ann@example.org", message.Normal), email(account, "ann@example.org", message.Critical)
+	scheduled.SendAt = time.Now().Add(time.Hour)
+	s.insert(t, pending, scheduled, otherAccountRecord, pendingCritical)
 	suppress("ann@example.org", message.ReasonUnsubscribe)
-	checkStatus("what waited", before, message.Suppressed)
-	checkStatus("what was scheduled", later, message.Suppressed)
-	checkStatus("another account's", otherAccountRecord, message.Queued)
-	checkStatus("a critical one", urgent, message.Queued)
-	s.checkFinalHookCalls(t, 1, before, later)
+	checkStatus("pending message", pending, message.Suppressed)
+	checkStatus("scheduled message", scheduled, message.Suppressed)
+	checkStatus("another account's message", otherAccountRecord, message.Queued)
+	checkStatus("critical message", pendingCritical, message.Queued)
+	s.checkFinalHookCalls(t, 1, pending, scheduled)
 
-	after, withCC, critical, unsuppressed := email(account, "ann@example.org", message.Normal), email(account, "bob@example.org", message.Normal, "ANN@example.org"), email(account, "ann@example.org", message.Critical), email(account, "bob@example.org", message.Normal)
-	results := s.insert(t, after, withCC, critical, unsuppressed)
+	incoming, withCC, critical, unsuppressed := email(account, "ann@example.org", message.Normal), email(account, "bob@example.org", message.Normal, "ANN@example.org"), email(account, "ann@example.org", message.Critical), email(account, "bob@example.org", message.Normal)
+	results := s.insert(t, incoming, withCC, critical, unsuppressed)
 	if results[0].Outcome != sink.InsertNew || results[0].State.Status != message.Suppressed {
-		t.Errorf("the insert says %+v, want a new message that is suppressed", results[0])
+		t.Errorf("insert: got %+v, want a new message with the status suppressed", results[0])
 	}
-	checkStatus("what came after", after, message.Suppressed)
-	checkStatus("what came with a copy", withCC, message.Suppressed)
-	checkStatus("a critical one after", critical, message.Queued)
-	checkStatus("one to somebody else", unsuppressed, message.Queued)
+	checkStatus("new message", incoming, message.Suppressed)
+	checkStatus("new message with a suppressed CC address", withCC, message.Suppressed)
+	checkStatus("new critical message", critical, message.Queued)
+	checkStatus("message to another address", unsuppressed, message.Queued)
 
 	suppress("ann@example.org", message.ReasonManual)
-	checkStatus("a critical one, for a stronger reason", critical, message.Suppressed)
-	suppress("ann@example.org", message.ReasonUnsubscribe) // replaces no other reason
-	checkEqual(t, "the list", reasons(), []string{"ann@example.org manual"})
+	checkStatus("critical message after a manual suppression", critical, message.Suppressed)
+	suppress("ann@example.org", message.ReasonUnsubscribe) // must not replace the existing reason
+	checkEqual(t, "suppression list", reasons(), []string{"ann@example.org manual"})
 
-	// What becomes of messages: the first is refused, the second bounces, the third passes. One was
-	// refused before the store had it: that was down.
+	// Outcomes add addresses to the list: a rejected recipient and a hard bounce do, but a full
+	// mailbox does not. rejectedEarlier is inserted already rejected, as happens while the
+	// store is down.
 	rejected, bounced, mailboxFull := email(account, "c@example.org", message.Normal), email(account, "d@example.org", message.Normal), email(account, "e@example.org", message.Normal)
-	next, earlier := email(account, "d@example.org", message.Normal), email(account, "bob@example.org", message.Normal)
-	earlier.State = message.State{Status: message.Failed, FailedAt: timeAt(20), Error: &message.Failure{Code: "invalid_recipient", Category: "recipient"}}
-	s.insert(t, rejected, bounced, mailboxFull, next, earlier)
+	toBouncedAddress, rejectedEarlier := email(account, "d@example.org", message.Normal), email(account, "bob@example.org", message.Normal)
+	rejectedEarlier.State = message.State{Status: message.Failed, FailedAt: timeAt(20), Error: &message.Failure{Code: "invalid_recipient", Category: "recipient"}}
+	s.insert(t, rejected, bounced, mailboxFull, toBouncedAddress, rejectedEarlier)
 	rejected.State = message.State{Status: message.Failed, FailedAt: timeAt(20), Error: &message.Failure{Code: "invalid_recipient", Category: "recipient", ChannelCode: "550 5.1.1"}}
 	bounced.State, mailboxFull.State = sentState("d"+account), sentState("e"+account)
 	s.updateStates(t, rejected, bounced, mailboxFull)
@@ -89,21 +92,23 @@ func (s *storeSuite) testSuppressions(t *testing.T) {
 		return message.Report{Channel: message.ChannelEmail, ID: r.ID, Status: message.Undelivered, At: timeAt(30), Failure: &message.Failure{Code: message.ReasonBounce, Category: "recipient", Retryable: retryable}}
 	}
 	s.applyReports(t, report(bounced, false), report(mailboxFull, true))
-	checkEqual(t, "the list", reasons(), []string{"ann@example.org manual", "bob@example.org bounce", "c@example.org bounce", "d@example.org bounce"})
-	checkStatus("what waited for the one that bounced", next, message.Suppressed)
-	checkStatus("what waited for the one that was refused before", unsuppressed, message.Suppressed)
+	checkEqual(t, "suppression list", reasons(), []string{"ann@example.org manual", "bob@example.org bounce", "c@example.org bounce", "d@example.org bounce"})
+	checkStatus("pending message to the address that bounced", toBouncedAddress, message.Suppressed)
+	checkStatus("pending message to the address that was rejected before the insert",
+		unsuppressed, message.Suppressed)
 	if page, err := s.store.ListSuppressions(ctx, account, "c", 1); err != nil || len(page) != 1 || page[0].Address != "c@example.org" || page[0].Account != account {
-		t.Errorf("from c on: %+v, %v", page, err)
+		t.Errorf("list starting at \"c\": got %+v, %v", page, err)
 	}
 
 	suppress("ann@example.org", "")
 	afterRemoval := email(account, "ann@example.org", message.Normal)
 	s.insert(t, afterRemoval)
-	checkStatus("one after the address was taken off", afterRemoval, message.Queued)
+	checkStatus("message after the address was removed", afterRemoval, message.Queued)
 }
 
-// testFullSuppressionList: a list gets no more entries than it may have, unless they come from recipients and
-// providers. What is on it can be changed and removed, and that makes room.
+// testFullSuppressionList checks that a suppression list cannot grow beyond maxEntries, except
+// through unlimited updates (maxEntries 0), which are used for recipients' opt-outs and provider
+// reports. Entries of a full list can still be updated or removed, and removing one frees a slot.
 func (s *storeSuite) testFullSuppressionList(t *testing.T) {
 	ctx, account := context.Background(), s.newAccount()
 	add := func(maxEntries int, want error, addresses ...string) {

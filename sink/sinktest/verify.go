@@ -10,8 +10,8 @@ import (
 	"forebay/wal/message"
 )
 
-// testCount: each node's messages are counted by their own numbers, and those
-// that are final beside those that are not.
+// testCount checks that CountInRange counts the stored and the final messages in a range of one
+// node's sequence numbers.
 func (s *storeSuite) testCount(t *testing.T) {
 	n, emptyNode := s.newNode(), s.newNode()
 	account := s.newAccount()
@@ -50,8 +50,8 @@ func (s *storeSuite) testCount(t *testing.T) {
 	}
 }
 
-// testMissingSequenceNumbers: what is not there is named, in order, and no more than asked
-// for, however long the range is.
+// testMissingSequenceNumbers checks that MissingSequences returns the gaps in ascending order and
+// respects the limit, even for a huge range.
 func (s *storeSuite) testMissingSequenceNumbers(t *testing.T) {
 	n, emptyNode := s.newNode(), s.newNode()
 	account := s.newAccount()
@@ -86,8 +86,8 @@ func (s *storeSuite) testMissingSequenceNumbers(t *testing.T) {
 	}
 }
 
-// testFirstSince: where a node's numbers begin at a time, past what other nodes
-// accepted.
+// testFirstSince checks that FirstSequenceSince returns a node's first stored sequence number at or
+// after a given time, ignoring other nodes' messages.
 func (s *storeSuite) testFirstSince(t *testing.T) {
 	store := s.store
 	n, other, emptyNode := s.newNode(), s.newNode(), s.newNode()
@@ -113,10 +113,11 @@ func (s *storeSuite) testFirstSince(t *testing.T) {
 		{n, at(20), 20}, {n, at(20).Add(time.Millisecond), 0}, {emptyNode, time.Time{}, 0}} {
 		got, err := store.FirstSequenceSince(context.Background(), c.node.id, c.t)
 		if err != nil {
-			t.Fatalf("first since: %v", err)
+			t.Fatalf("first sequence number since: %v", err)
 		}
 		if got != c.want {
-			t.Errorf("first of node %d since %v = %d, want %d", c.node.id, c.t, got, c.want)
+			t.Errorf("first sequence number of node %d since %v = %d, want %d",
+				c.node.id, c.t, got, c.want)
 		}
 	}
 }

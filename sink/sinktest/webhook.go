@@ -20,21 +20,24 @@ import (
 	standardwebhooks "github.com/standard-webhooks/standard-webhooks/libraries/go"
 )
 
-// The faults that the webhook receiver knows, beside a status in digits
-// ("503", or "429 120" with a Retry-After).
+// Faults that WebhookReceiver can inject. In addition, a numeric fault such as "503" sends that
+// status, and "429 120" also sets Retry-After to 120.
 const (
-	FaultDropAfterAccept Fault = "cut"      // takes the message and cuts the connection
-	FaultDropBeforeRead  Fault = "refuse"   // cuts the connection before anything was read
-	FaultHang            Fault = "hang"     // takes the message and says nothing until the caller goes
-	FaultTrickle         Fault = "trickle"  // answers 200 and then a byte of body now and then, for ever
-	FaultHugeBody        Fault = "huge"     // answers 200 and 10 MB
-	FaultHugeHeader      Fault = "header"   // answers 200 with a header of 1 MB
-	FaultRedirect        Fault = "redirect" // answers 302 to an address inside
-	FaultGarbage         Fault = "garbage"  // answers what is not HTTP
+	// Accepts the message and closes without responding.
+	FaultDropAfterAccept Fault = "drop after accept"
+	// Closes the connection before reading the body.
+	FaultDropBeforeRead Fault = "drop before read"
+	FaultHang           Fault = "hang" // accepts the message and never responds
+	// Responds 200 with an endless body, one byte at a time.
+	FaultTrickle    Fault = "trickle"
+	FaultHugeBody   Fault = "huge body"   // responds 200 with a 10 MiB body
+	FaultHugeHeader Fault = "huge header" // responds 200 with a 1 MiB header
+	FaultRedirect   Fault = "redirect"    // redirects to a link-local address (SSRF)
+	FaultGarbage    Fault = "garbage"     // responds with data that is not HTTP
 )
 
-// WebhookReceiver is a stand-in for a customer's server: it verifies every
-// signature with the library that customers use.
+// WebhookReceiver is a fake of a customer's webhook server. It verifies every signature with the
+// Standard Webhooks library that customers use.
 type WebhookReceiver struct {
 	DeliveryLog
 	delayer
@@ -45,19 +48,20 @@ type WebhookReceiver struct {
 
 	mu           sync.Mutex
 	secrets      []string
-	requests     []WebhookRequest // the latest 1,000
-	bytesWritten int64            // bytes of answers' bodies that were written out
+	requests     []WebhookRequest // the last 1,000
+	bytesWritten int64            // see BytesWritten
 	connCount    int
 }
 
-// WebhookRequest is one call as it came.
+// WebhookRequest is a request that a WebhookReceiver has received.
 type WebhookRequest struct {
 	Path   string
 	Header http.Header
 	Body   string
 }
 
-// NewWebhookReceiver starts one on a loopback port; every secret is good.
+// NewWebhookReceiver starts a WebhookReceiver on a loopback port and stops it when the test ends.
+// It accepts signatures made with any of the secrets.
 func NewWebhookReceiver(
 	t testing.TB, useTLS bool, rules *FaultRules, secrets ...string,
 ) *WebhookReceiver {
@@ -85,38 +89,40 @@ func NewWebhookReceiver(
 	return r
 }
 
-// URL is the receiver's address.
+// URL returns the receiver's base URL.
 func (r *WebhookReceiver) URL() string { return r.server.URL }
 
-// AddSecret makes another secret good: that of an account which did not exist before.
+// AddSecret makes the receiver accept another signing secret, such as that of a newly created
+// account.
 func (r *WebhookReceiver) AddSecret(secret string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.secrets = append(r.secrets[:len(r.secrets):len(r.secrets)], secret)
 }
 
-// ClientTLSConfig trusts the receiver's certificate.
+// ClientTLSConfig returns a TLS configuration that trusts the receiver's certificate.
 func (r *WebhookReceiver) ClientTLSConfig() *tls.Config {
 	pool := x509.NewCertPool()
 	pool.AddCert(r.server.Certificate())
 	return &tls.Config{RootCAs: pool, MinVersion: tls.VersionTLS12}
 }
 
-// Requests returns the latest calls, the oldest first.
+// Requests returns the last 1,000 valid requests, oldest first.
 func (r *WebhookReceiver) Requests() []WebhookRequest {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return append([]WebhookRequest(nil), r.requests...)
 }
 
-// BytesWritten counts the bytes of answers' bodies that were taken off the receiver.
+// BytesWritten returns how many bytes of FaultHugeBody responses were written before clients
+// stopped reading.
 func (r *WebhookReceiver) BytesWritten() int64 {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.bytesWritten
 }
 
-// ConnectionCount counts those that were ever opened.
+// ConnectionCount returns the total number of connections accepted so far.
 func (r *WebhookReceiver) ConnectionCount() int {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -147,15 +153,16 @@ func (r *WebhookReceiver) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 	r.respond(w, req, fault)
 }
 
+// verifyRequest describes what is wrong with the request, or returns "" if it is valid.
 func (r *WebhookReceiver) verifyRequest(req *http.Request, body []byte) string {
 	if req.Method != http.MethodPost {
-		return "method " + req.Method
+		return "unexpected method " + req.Method
 	}
 	if id := req.Header.Get("Webhook-Id"); id == "" || strings.Contains(id, ".") {
-		return fmt.Sprintf("webhook-id %q", id)
+		return fmt.Sprintf("invalid webhook-id %q", id)
 	}
 	if contentType := req.Header.Get("Content-Type"); contentType != "application/json" && contentType != "text/plain; charset=utf-8" {
-		return "content type " + contentType
+		return "unexpected content type " + contentType
 	}
 	r.mu.Lock()
 	secrets := r.secrets
@@ -165,7 +172,7 @@ func (r *WebhookReceiver) verifyRequest(req *http.Request, body []byte) string {
 			return ""
 		}
 	}
-	return "no signature fits"
+	return "no valid signature"
 }
 
 func (r *WebhookReceiver) respond(w http.ResponseWriter, req *http.Request, fault Fault) {
@@ -200,7 +207,7 @@ func (r *WebhookReceiver) respond(w http.ResponseWriter, req *http.Request, faul
 		}
 	case FaultHugeHeader:
 		r.recordAccepted(id)
-		w.Header().Set("X-Much", strings.Repeat("x", 1<<20))
+		w.Header().Set("X-Padding", strings.Repeat("x", 1<<20))
 		w.WriteHeader(http.StatusOK)
 	case FaultRedirect:
 		w.Header().Set("Location", "http://169.254.169.254/latest/meta-data/")
@@ -214,7 +221,7 @@ func (r *WebhookReceiver) respond(w http.ResponseWriter, req *http.Request, faul
 		text, retryAfter, _ := strings.Cut(string(fault), " ")
 		status, err := strconv.Atoi(text)
 		if err != nil {
-			panic("sinktest: no such fault: " + string(fault))
+			panic("sinktest: unknown fault: " + string(fault))
 		}
 		if retryAfter != "" {
 			w.Header().Set("Retry-After", retryAfter)

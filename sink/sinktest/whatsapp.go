@@ -19,7 +19,7 @@ import (
 	"forebay/appliance/testenv/sim"
 )
 
-// What the WhatsApp stand-in wants, as the real service would of one account.
+// The credentials, phone number ID and API version that WhatsAppServer expects.
 const (
 	WhatsAppToken   = "EAAG-a-token"
 	WhatsAppNumber  = "106540352242922"
@@ -27,34 +27,43 @@ const (
 	WhatsAppSecret  = "an-app-secret"
 )
 
-// The faults that the stand-in knows beside those of the webhook receiver's HTTP
-// (cut, refuse, hang) and Graph errors, which GraphError makes.
+// Faults that WhatsAppServer can inject. It also supports FaultDropAfterAccept,
+// FaultDropBeforeRead, FaultHang, FaultTrickle, FaultHugeBody and FaultRedirect, and the Graph API
+// errors from GraphError.
 const (
-	FaultProxyErrorPage        Fault = "html"    // a proxy's 502 page
-	FaultEmptyBody             Fault = "empty"   // takes the message and answers 200 with nothing
-	FaultNoID                  Fault = "noid"    // takes the message and answers 200 without an id
-	FaultUpdatesBeforeResponse Fault = "early"   // sends the updates before the answer
-	FaultUpdatesThenDrop       Fault = "toldcut" // sends the updates, and cuts the line instead of an answer
-	FaultNoUpdates             Fault = "silent"  // takes the message and never sends an update
-	FaultHeldForAssessment     Fault = "held"    // takes the message for an assessment of its template, and drops it
+	FaultProxyErrorPage Fault = "proxy error page" // responds with a proxy's HTML 502 page
+	// Accepts the message and responds 200 with no body.
+	FaultEmptyBody Fault = "empty body"
+	// Accepts the message and responds 200 without a message ID.
+	FaultNoID Fault = "no ID"
+	// Posts the status updates before responding.
+	FaultUpdatesBeforeResponse Fault = "updates before response"
+	// Posts the status updates and closes without responding.
+	FaultUpdatesThenDrop Fault = "updates then drop"
+	// Accepts the message and never posts a status update.
+	FaultNoUpdates Fault = "no updates"
+	// Holds the message for quality assessment, then fails it.
+	FaultHeldForAssessment Fault = "held for assessment"
 )
 
-// GraphError is a fault: an error of the Graph API under an HTTP status.
+// GraphError returns a fault that responds with the given HTTP status and Graph API error code and
+// subcode.
 func GraphError(status, code, subcode int) Fault {
 	return Fault(fmt.Sprintf("graph %d %d %d 0", status, code, subcode))
 }
 
-// GraphErrorWithRetryAfter is GraphError with a Retry-After, in seconds.
+// GraphErrorWithRetryAfter is like GraphError, but also sets the Retry-After header.
 func GraphErrorWithRetryAfter(status, code, seconds int) Fault {
 	return Fault(fmt.Sprintf("graph %d %d 0 %d", status, code, seconds))
 }
 
-// GraphAsyncFailure is a fault: the message is taken, and an update says that it failed.
-func GraphAsyncFailure(code int) Fault { return Fault(fmt.Sprintf("later %d", code)) }
+// GraphAsyncFailure returns a fault that accepts the message and later posts a failed status update
+// with the given error code.
+func GraphAsyncFailure(code int) Fault { return Fault(fmt.Sprintf("async %d", code)) }
 
-// WhatsAppServer is a stand-in for the Cloud API that checks what it is sent as
-// strictly, holds callers to Meta's limits, and posts signed updates: shuffled,
-// repeated, with some left out.
+// WhatsAppServer is a fake of the WhatsApp Cloud API. It validates requests strictly, enforces
+// Meta's rate limits, and posts signed status updates, which it shuffles, duplicates and partly
+// omits.
 type WhatsAppServer struct {
 	DeliveryLog
 	Rules *FaultRules
@@ -66,17 +75,18 @@ type WhatsAppServer struct {
 
 	mu              sync.Mutex
 	token           string
-	hookURL         string // where updates go; empty means nowhere
+	hookURL         string // the URL that status updates are posted to; if empty, none are posted
 	rng             *rand.Rand
-	templates       map[string]string // name and language → the components and parameters that it needs
+	templates       map[string]string // "name/language" → the required components and parameters
 	messageCount    int
-	lastBody        []byte // the latest body that was accepted
-	lastTraceParent string // and its traceparent
+	lastBody        []byte // the body of the last accepted request
+	lastTraceParent string // the traceparent header of the last accepted request
 	limits          whatsAppLimits
 	updates         statusUpdates
 }
 
-// NewWhatsAppServer starts one on a loopback port.
+// NewWhatsAppServer starts a WhatsAppServer on a loopback port and stops it when the test ends.
+// seed determines the random choices for status updates.
 func NewWhatsAppServer(t testing.TB, seed uint64, rules *FaultRules) *WhatsAppServer {
 	t.Helper()
 	w := &WhatsAppServer{Rules: rules, done: make(chan struct{}), token: WhatsAppToken, rng: rand.New(rand.NewPCG(seed, 2)), client: sim.Client(t),
@@ -96,31 +106,31 @@ func NewWhatsAppServer(t testing.TB, seed uint64, rules *FaultRules) *WhatsAppSe
 	return w
 }
 
-// URL is what channels.whatsapp.base_url is set to.
+// URL returns the value to use for channels.whatsapp.base_url.
 func (w *WhatsAppServer) URL() string { return w.server.URL }
 
-// SetToken makes another access token the good one.
+// SetToken replaces the access token that the server accepts.
 func (w *WhatsAppServer) SetToken(token string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.token = token
 }
 
-// PostUpdatesTo says where updates of accepted messages go.
+// PostUpdatesTo sets the URL that status updates are posted to.
 func (w *WhatsAppServer) PostUpdatesTo(url string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.hookURL = url
 }
 
-// LastBody returns the body that was accepted last.
+// LastBody returns the body of the last accepted request.
 func (w *WhatsAppServer) LastBody() []byte {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return bytes.Clone(w.lastBody)
 }
 
-// LastTraceParent returns the traceparent that came with it.
+// LastTraceParent returns the traceparent header of the last accepted request.
 func (w *WhatsAppServer) LastTraceParent() string {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -156,14 +166,14 @@ type whatsAppRequest struct {
 	CallbackData string `json:"biz_opaque_callback_data"`
 }
 
-// messageID is ours, which stands before the proof.
+// messageID returns the Forebay message ID, which precedes the signature in the callback data.
 func (r *whatsAppRequest) messageID() string {
 	id, _, _ := strings.Cut(r.CallbackData, ".")
 	return id
 }
 
-// whatsAppComponent is one of a template's, with the kinds of parameters that Meta's reference has
-// for its type (Cloud API, "Template messages").
+// whatsAppComponent is a component of a template message, with the parameter types from Meta's
+// reference (Cloud API, "Template messages").
 type whatsAppComponent struct {
 	Type       string `json:"type"`
 	SubType    string `json:"sub_type"`
@@ -188,7 +198,7 @@ type whatsAppMedia struct {
 	Filename string `json:"filename"`
 }
 
-// isValid reports whether the API would take the media.
+// isValid reports whether the media has exactly one of a link and an ID, as the API requires.
 func (m *whatsAppMedia) isValid() bool { return m != nil && (m.Link == "") != (m.ID == "") }
 
 // ServeHTTP implements http.Handler.
@@ -217,7 +227,8 @@ func (w *WhatsAppServer) ServeHTTP(rw http.ResponseWriter, req *http.Request) {
 	w.respond(rw, req, fault, &msg, body)
 }
 
-// validateRequest returns the code with which the real service would refuse the call.
+// validateRequest returns the error with which the real API would reject the request, or an empty
+// reason if the request is valid.
 func (w *WhatsAppServer) validateRequest(
 	req *http.Request, msg *whatsAppRequest, decodeErr error,
 ) (code, subcode int, reason string) {
@@ -229,27 +240,27 @@ func (w *WhatsAppServer) validateRequest(
 	case req.URL.Path != "/"+WhatsAppVersion+"/"+WhatsAppNumber+"/messages" || req.Method != http.MethodPost:
 		return 100, 33, "no such object: " + req.Method + " " + req.URL.Path
 	case req.Header.Get("Content-Type") != "application/json" || decodeErr != nil:
-		return 100, 0, fmt.Sprintf("not a JSON body of this API: %v", decodeErr)
+		return 100, 0, fmt.Sprintf("invalid JSON body or content type: %v", decodeErr)
 	case req.Header.Get("Idempotency-Key") != "":
-		return 100, 0, "an idempotency key lets the transport repeat the call"
+		return 100, 0, "an Idempotency-Key header would make net/http retry the request"
 	case msg.Product != "whatsapp" || msg.RecipientType != "individual":
-		return 100, 0, "messaging_product or recipient_type"
+		return 100, 0, "invalid messaging_product or recipient_type"
 	case !e164Pattern.MatchString(msg.To):
 		return 131009, 0, "to is not E.164: " + msg.To
 	case len(msg.CallbackData) > 512 || msg.CallbackData == "":
-		return 131009, 0, "biz_opaque_callback_data"
+		return 131009, 0, "biz_opaque_callback_data is empty or too long"
 	}
 	switch msg.Type {
 	case "text":
 		if msg.Text == nil || msg.Text.Body == "" || utf8.RuneCountInString(msg.Text.Body) > 4096 {
-			return 131009, 0, "text.body"
+			return 131009, 0, "text.body is empty or too long"
 		}
 	case "template":
 		return w.validateTemplate(msg)
 	default:
 		media, known := map[string]*whatsAppMedia{"image": msg.Image, "video": msg.Video, "audio": msg.Audio, "document": msg.Document, "sticker": msg.Sticker}[msg.Type]
 		if !known {
-			return 131051, 0, "type " + msg.Type
+			return 131051, 0, "unsupported type " + msg.Type
 		}
 		if !media.isValid() {
 			return 131009, 0, msg.Type + " must have a link or an id"
@@ -261,7 +272,7 @@ func (w *WhatsAppServer) validateRequest(
 func (w *WhatsAppServer) validateTemplate(msg *whatsAppRequest) (code, subcode int, reason string) {
 	t := msg.Template
 	if t == nil {
-		return 131008, 0, "template"
+		return 131008, 0, "template is missing"
 	}
 	want, ok := w.templates[t.Name+"/"+t.Language.Code]
 	if !ok {
@@ -271,14 +282,14 @@ func (w *WhatsAppServer) validateTemplate(msg *whatsAppRequest) (code, subcode i
 	for _, c := range t.Components {
 		got += " " + strings.TrimSuffix(c.Type+"/"+c.SubType, "/")
 		if c.Type == "button" && fmt.Sprint(c.Index) != "0" {
-			return 132012, 0, "the template has one button"
+			return 132012, 0, "the button index must be 0"
 		}
 		for _, p := range c.Parameters {
 			if p.Type == "text" && (p.Text == "" || strings.ContainsAny(p.Text, "\n\t") || strings.Contains(p.Text, "     ")) {
-				return 132018, 0, "parameter"
+				return 132018, 0, "a text parameter is empty or contains disallowed whitespace"
 			}
 			if utf8.RuneCountInString(p.Text) > 1024 {
-				return 132005, 0, "a parameter longer than any template"
+				return 132005, 0, "a text parameter is longer than 1024 characters"
 			}
 			if p.Type == "image" && !p.Image.isValid() || p.Type == "document" && !p.Document.isValid() {
 				return 132012, 0, "a " + p.Type + " without a link or an id"
@@ -287,7 +298,7 @@ func (w *WhatsAppServer) validateTemplate(msg *whatsAppRequest) (code, subcode i
 		}
 	}
 	if got = strings.TrimSpace(got); got != want {
-		return 132000, 0, fmt.Sprintf("%q, want %q", got, want)
+		return 132000, 0, fmt.Sprintf("got template components %q, want %q", got, want)
 	}
 	return 0, 0, ""
 }
@@ -309,12 +320,12 @@ func (w *WhatsAppServer) respond(
 	if rest, ok := strings.CutPrefix(string(fault), "graph "); ok {
 		var status, code, subcode, retryAfter int
 		if _, err := fmt.Sscan(rest, &status, &code, &subcode, &retryAfter); err != nil {
-			panic("sinktest: no such fault: " + string(fault))
+			panic("sinktest: unknown fault: " + string(fault))
 		}
 		if retryAfter > 0 {
 			rw.Header().Set("Retry-After", strconv.Itoa(retryAfter))
 		}
-		writeGraphError(rw, status, code, subcode, "as the rules of the test say")
+		writeGraphError(rw, status, code, subcode, "fault injected by the test")
 		return
 	}
 	if fault == FaultRedirect {
@@ -365,7 +376,7 @@ func (w *WhatsAppServer) respond(
 	_ = json.NewEncoder(rw).Encode(response)
 }
 
-// trickleBody answers a byte now and then until the caller goes.
+// trickleBody writes the response one byte at a time until the client disconnects.
 func (w *WhatsAppServer) trickleBody(rw http.ResponseWriter, req *http.Request) {
 	tick := time.NewTicker(50 * time.Millisecond)
 	defer tick.Stop()

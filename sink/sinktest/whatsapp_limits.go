@@ -2,8 +2,8 @@ package sinktest
 
 import "time"
 
-// What Meta lets one business phone number do (Cloud API, "Throughput", "Pair
-// rate limits" and "Customer service windows").
+// Meta's limits for one business phone number (Cloud API, "Throughput", "Pair rate limits" and
+// "Customer service windows").
 const (
 	whatsAppMessagesPerSecond = 80
 	whatsAppPairInterval      = 6 * time.Second
@@ -11,21 +11,25 @@ const (
 	whatsAppServiceWindow     = 24 * time.Hour
 )
 
-// rateLimit is one in so long, beyond a burst.
+// rateLimit is a token bucket that holds burst tokens and gains one per interval.
 type rateLimit struct {
 	interval time.Duration
 	burst    int
 }
 
-// whatsAppLimits are those limits and how far each is used up. WhatsApp.mu guards
-// them.
+// whatsAppLimits holds the server's limits and their current usage. It is guarded by
+// WhatsAppServer.mu.
 type whatsAppLimits struct {
 	numberRate, pairRate rateLimit
-	numberFullAt         time.Time            // when the number's bucket is whole again
-	pairFullAt           map[string]time.Time // and those of recipients
-	lastInboundAt        map[string]time.Time // when a recipient wrote last
-	allWindowsOpen       bool                 // all have written just now
-	rejectionsByCode     map[int]int          // refusals, by code
+	// When the business number's token bucket is full again.
+	numberFullAt time.Time
+	pairFullAt   map[string]time.Time // when each recipient's token bucket is full again
+	// When each recipient last sent a message to the business.
+	lastInboundAt map[string]time.Time
+	// The customer service window is open for every recipient.
+	allWindowsOpen bool
+	// Number of rejected requests per Graph API error code.
+	rejectionsByCode map[int]int
 }
 
 func newWhatsAppLimits() whatsAppLimits {
@@ -33,44 +37,47 @@ func newWhatsAppLimits() whatsAppLimits {
 		pairFullAt: map[string]time.Time{}, lastInboundAt: map[string]time.Time{}, rejectionsByCode: map[int]int{}}
 }
 
-// SetRate gives the number another pace than a message in an 80th of a second
-// beyond a burst of 80, and SetPairRate a recipient another one than a message in
-// 6 s beyond a burst of 45: the same rules in scaled time.
+// SetRate overrides the business number's throughput limit, which defaults to 80 messages per
+// second with a burst of 80. Tests use it to run the same rules on a scaled clock.
 func (w *WhatsAppServer) SetRate(interval time.Duration, burst int) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.limits.numberRate = rateLimit{interval, burst}
 }
 
-// SetPairRate is described at SetRate.
+// SetPairRate overrides the per-recipient limit, which defaults to one message every 6 seconds with
+// a burst of 45.
 func (w *WhatsAppServer) SetPairRate(interval time.Duration, burst int) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.limits.pairRate = rateLimit{interval, burst}
 }
 
-// OpenServiceWindow opens the window of 24 hours in which the recipient may be sent text.
+// OpenServiceWindow simulates an inbound message from the recipient at the given time, which opens
+// the 24-hour window in which free-form text may be sent.
 func (w *WhatsAppServer) OpenServiceWindow(to string, at time.Time) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.limits.lastInboundAt[to] = at
 }
 
-// OpenAllServiceWindows opens the windows of all recipients for good.
+// OpenAllServiceWindows permanently opens the customer service window for all recipients.
 func (w *WhatsAppServer) OpenAllServiceWindows() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.limits.allWindowsOpen = true
 }
 
-// LimitRejections counts the calls that a limit refused, by Meta's code.
+// LimitRejections returns how many requests a limit has rejected with the given Graph API error
+// code.
 func (w *WhatsAppServer) LimitRejections(code int) int {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.limits.rejectionsByCode[code]
 }
 
-// enforceLimits holds a call to the limits; code 0: it may be taken.
+// enforceLimits charges a request against the limits. It returns a code of 0 if the request is
+// allowed.
 func (w *WhatsAppServer) enforceLimits(msg *whatsAppRequest, now time.Time) (status, code int, reason string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -94,8 +101,8 @@ func (w *WhatsAppServer) enforceLimits(msg *whatsAppRequest, now time.Time) (sta
 	return 0, 0, ""
 }
 
-// take takes one from a bucket that is whole again at full, and says when it is
-// then (GCRA); false means it is empty.
+// take removes one token from a bucket that will be full at fullAt, and returns the new time at
+// which it will be full (GCRA). It returns false if the bucket is empty.
 func (l rateLimit) take(fullAt, now time.Time) (time.Time, bool) {
 	if fullAt.Before(now) {
 		fullAt = now

@@ -14,56 +14,58 @@ import (
 	"time"
 )
 
-// statusUpdates are what a WhatsApp has to say of the messages that it took. WhatsApp.mu
-// guards them.
+// statusUpdates holds a WhatsAppServer's status updates for accepted messages. It is guarded by
+// WhatsAppServer.mu.
 type statusUpdates struct {
-	paused         bool
-	pending        []any
-	failureRate    float64             // chance that a message fails later
-	finalStatuses  map[string][]string // by our id: the last status that updates give it, each time it was taken
-	callbackData   map[string]string   // what updates return for each of our ids
-	unackedCount   int                 // that the hook did not answer 200
-	unackedBatches [][]any             // the same, by body
+	paused      bool
+	pending     []any
+	failureRate float64 // probability that an accepted message fails later
+	// By Forebay message ID; one status for each time that the message was accepted.
+	finalStatuses  map[string][]string
+	callbackData   map[string]string // biz_opaque_callback_data by Forebay message ID
+	unackedCount   int               // number of updates that never got a 200 response
+	unackedBatches [][]any           // those updates, one slice per request
 }
 
-// PauseUpdates keeps updates back until PostPendingUpdates, but those of FaultUpdatesBeforeResponse and FaultUpdatesThenDrop.
+// PauseUpdates holds back status updates until PostPendingUpdates is called. Updates caused by
+// FaultUpdatesBeforeResponse and FaultUpdatesThenDrop are still posted.
 func (w *WhatsAppServer) PauseUpdates() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.updates.paused = true
 }
 
-// SetAsyncFailureRate makes messages fail after they were taken, with a chance of 0 to 1.
+// SetAsyncFailureRate sets the probability, from 0 to 1, that an accepted message later fails.
 func (w *WhatsAppServer) SetAsyncFailureRate(probability float64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.updates.failureRate = probability
 }
 
-// FinalStatuses is what the updates of a message make of it, for each time that it was
-// taken: sent, delivered, read or undelivered.
+// FinalStatuses returns the status that the message's updates lead to (sent, delivered, read or
+// undelivered), once for each time that the message was accepted.
 func (w *WhatsAppServer) FinalStatuses(id string) []string {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return append([]string(nil), w.updates.finalStatuses[id]...)
 }
 
-// CallbackData is what updates of a message return to us.
+// CallbackData returns the biz_opaque_callback_data that the message's status updates carry.
 func (w *WhatsAppServer) CallbackData(id string) string {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.updates.callbackData[id]
 }
 
-// UnackedUpdates counts updates that no 200 came for.
+// UnackedUpdates returns the number of status updates that never got a 200 response.
 func (w *WhatsAppServer) UnackedUpdates() int {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.updates.unackedCount
 }
 
-// scheduleUpdates chooses what becomes of a message, and tells it now, soon or when it is
-// asked to.
+// scheduleUpdates generates a message's status updates. It posts them in the background, or before
+// returning if the fault requires that, or saves them if updates are paused.
 func (w *WhatsAppServer) scheduleUpdates(id string, msg *whatsAppRequest, fault Fault) {
 	if fault == FaultNoUpdates {
 		return
@@ -86,19 +88,21 @@ func (w *WhatsAppServer) scheduleUpdates(id string, msg *whatsAppRequest, fault 
 	}
 }
 
-// generateUpdatesLocked makes the updates of a message, in any order, some of them twice.
+// generateUpdatesLocked returns a message's status updates in random order, with one of them
+// duplicated.
 func (w *WhatsAppServer) generateUpdatesLocked(id string, msg *whatsAppRequest, fault Fault) []any {
 	code, fails := 131026, w.rng.Float64() < w.updates.failureRate
 	if fault == FaultHeldForAssessment {
 		code, fails = 132015, true
 	}
-	if text, ok := strings.CutPrefix(string(fault), "later "); ok {
+	if text, ok := strings.CutPrefix(string(fault), "async "); ok {
 		fails = true
 		if _, err := fmt.Sscan(text, &code); err != nil {
-			panic("sinktest: no such fault: " + string(fault))
+			panic("sinktest: unknown fault: " + string(fault))
 		}
 	}
-	names := [][]string{{"sent", "delivered", "read"}, {"sent", "read"}, {"sent", "delivered"}, {"sent"}}[w.rng.IntN(4)] // delivered may be left out
+	// Meta may skip "delivered".
+	names := [][]string{{"sent", "delivered", "read"}, {"sent", "read"}, {"sent", "delivered"}, {"sent"}}[w.rng.IntN(4)]
 	if fails {
 		names = [][]string{{"sent", "failed"}, {"failed"}}[w.rng.IntN(2)]
 	}
@@ -122,8 +126,9 @@ func (w *WhatsAppServer) generateUpdatesLocked(id string, msg *whatsAppRequest, 
 	return statuses
 }
 
-// PostPendingUpdates posts the updates that were kept back: those of all messages shuffled,
-// each third of them twice, in bodies of up to most. It returns how many it posted.
+// PostPendingUpdates posts the updates that PauseUpdates held back. It shuffles them across
+// messages, duplicates about a third of them, and sends up to maxPerRequest in each request. It
+// returns the number of updates posted.
 func (w *WhatsAppServer) PostPendingUpdates(maxPerRequest int) int {
 	w.mu.Lock()
 	hookURL, statuses := w.hookURL, w.updates.pending
@@ -146,7 +151,8 @@ func (w *WhatsAppServer) PostPendingUpdates(maxPerRequest int) int {
 	return len(statuses)
 }
 
-// postUpdates posts a message's updates in one body, or each alone.
+// postUpdates posts a message's updates in a single request or, if separately is true, in one
+// request each.
 func (w *WhatsAppServer) postUpdates(hookURL string, statuses []any, separately bool) {
 	if !separately {
 		w.postBatch(hookURL, statuses)
@@ -159,7 +165,7 @@ func (w *WhatsAppServer) postUpdates(hookURL string, statuses []any, separately 
 
 func (w *WhatsAppServer) postBatch(hookURL string, statuses []any) {
 	body := WhatsAppStatusBody(statuses...)
-	for range 5 { // Meta repeats what was not answered 200
+	for range 5 { // Meta retries until it gets a 200 response
 		req, err := http.NewRequest(http.MethodPost, hookURL, bytes.NewReader(body))
 		if err != nil {
 			break
@@ -180,7 +186,8 @@ func (w *WhatsAppServer) postBatch(hookURL string, statuses []any) {
 	w.updates.unackedBatches = append(w.updates.unackedBatches, statuses)
 }
 
-// RetryUnackedUpdates posts what no 200 came for once more, as Meta does for days.
+// RetryUnackedUpdates reposts the updates that never got a 200 response, as Meta does for several
+// days.
 func (w *WhatsAppServer) RetryUnackedUpdates() {
 	w.mu.Lock()
 	hookURL, batches := w.hookURL, w.updates.unackedBatches
@@ -191,8 +198,8 @@ func (w *WhatsAppServer) RetryUnackedUpdates() {
 	}
 }
 
-// WhatsAppStatusBody is the body of an update with these statuses, with every character
-// beyond ASCII escaped, as Meta writes it.
+// WhatsAppStatusBody returns a webhook body that contains the given status updates. Non-ASCII
+// characters are escaped, as in Meta's requests.
 func WhatsAppStatusBody(statuses ...any) []byte {
 	body, err := json.Marshal(map[string]any{"object": "whatsapp_business_account", "entry": []any{map[string]any{"id": "102290129340398",
 		"changes": []any{map[string]any{"field": "messages", "value": map[string]any{"messaging_product": "whatsapp",
@@ -211,7 +218,8 @@ func WhatsAppStatusBody(statuses ...any) []byte {
 	return out.Bytes()
 }
 
-// WhatsAppPreferenceBody is the body that says that a person has stopped or resumed marketing messages.
+// WhatsAppPreferenceBody returns the webhook body that Meta posts when a user stops or resumes
+// marketing messages.
 func WhatsAppPreferenceBody(waID, value string) []byte {
 	return fmt.Appendf(nil, `{"object": "whatsapp_business_account", "entry": [{"id": "102290129340398", "changes": [{"value": {"messaging_product": "whatsapp",
 		"metadata": {"display_phone_number": "15550783881", "phone_number_id": %q}, "contacts": [{"profile": {"name": "Sheena Nelson"}, "wa_id": %q}],
@@ -219,14 +227,15 @@ func WhatsAppPreferenceBody(waID, value string) []byte {
 		"field": "user_preferences"}]}]}`, WhatsAppNumber, waID, value)
 }
 
-// HubSignature is the value of X-Hub-Signature-256 for a body.
+// HubSignature returns the X-Hub-Signature-256 header value for a body.
 func HubSignature(secret string, body []byte) string {
 	sum := hmac.New(sha256.New, []byte(secret))
 	sum.Write(body)
 	return "sha256=" + hex.EncodeToString(sum.Sum(nil))
 }
 
-// MailgunReport is the body that Mailgun posts for an event: it signs the time and a token.
+// MailgunReport returns the body that Mailgun posts for an event. Its signature covers the
+// timestamp and the token.
 func MailgunReport(key string, at time.Time, token, event string) string {
 	signature := strings.TrimPrefix(HubSignature(key, fmt.Append(nil, at.Unix(), token)), "sha256=")
 	return fmt.Sprintf(`{"signature":{"timestamp":"%d","token":%q,"signature":%q},"event-data":%s}`, at.Unix(), token, signature, event)

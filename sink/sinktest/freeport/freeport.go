@@ -1,4 +1,4 @@
-// Package freeport finds addresses for the servers of tests.
+// Package freeport reserves loopback ports for test servers.
 package freeport
 
 import (
@@ -11,15 +11,15 @@ import (
 	"testing"
 )
 
-// Address is 127.0.0.1 with a free port.
+// Address returns "127.0.0.1:PORT" for a port reserved with Port.
 func Address(tb testing.TB) string {
 	tb.Helper()
 	return net.JoinHostPort("127.0.0.1", strconv.Itoa(Port(tb)))
 }
 
-// Port is a port of 127.0.0.1 where nobody listens, kept for the test until its end: the
-// kernel gives it to no one who asks for any, nor to a connection, also while the test's own
-// server is down. That can take it, as servers set SO_REUSEADDR.
+// Port reserves a free port on 127.0.0.1 until the test ends. The kernel does not assign the port
+// to a listener on port 0 or to an outgoing connection, even while the test's own server is down.
+// That server can still bind the port explicitly, because servers set SO_REUSEADDR.
 func Port(tb testing.TB) int {
 	tb.Helper()
 	port, socket, err := reservePort()
@@ -30,16 +30,16 @@ func Port(tb testing.TB) int {
 	return port
 }
 
-// reservePort binds a socket that never listens.
+// reservePort binds a socket to a free port without listening on it.
 func reservePort() (int, io.Closer, error) {
-	syscall.ForkLock.RLock() // no process that is started now gets it
+	syscall.ForkLock.RLock() // keep a concurrent fork from inheriting the descriptor
 	fd, err := syscall.Socket(syscall.AF_INET, syscall.SOCK_STREAM, 0)
 	syscall.CloseOnExec(fd)
 	syscall.ForkLock.RUnlock()
 	if err != nil {
 		return 0, nil, os.NewSyscallError("socket", err)
 	}
-	socket := os.NewFile(uintptr(fd), "held port")
+	socket := os.NewFile(uintptr(fd), "reserved port")
 	err = errors.Join(syscall.SetsockoptInt(fd, syscall.SOL_SOCKET, syscall.SO_REUSEADDR, 1),
 		syscall.Bind(fd, &syscall.SockaddrInet4{Addr: [4]byte{127, 0, 0, 1}}))
 	bound, nameErr := syscall.Getsockname(fd)

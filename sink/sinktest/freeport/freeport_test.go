@@ -5,18 +5,18 @@ import (
 	"testing"
 )
 
-// TestAddress: while 500 addresses are kept, nobody else gets one of them, neither to listen
-// nor for a connection. Each refuses connections, and a server can listen there, and again.
-func TestAddress(t *testing.T) {
+// Reserved ports are not assigned to other listeners or to outgoing connections. Connections to
+// them are refused, and a server can listen on them repeatedly.
+func TestReservedPortsAreNotReassigned(t *testing.T) {
 	const n = 500
-	kept := map[string]bool{}
+	reserved := map[string]bool{}
 	for range n {
-		kept[Address(t)] = true
+		reserved[Address(t)] = true
 	}
-	if len(kept) != n {
-		t.Errorf("%d addresses for %d who asked", len(kept), n)
+	if len(reserved) != n {
+		t.Errorf("got %d distinct addresses, want %d", len(reserved), n)
 	}
-	for range 2 * n { // of some 28,000 ports: dozens would be ours, were they not kept
+	for range 2 * n { // with about 28,000 ephemeral ports, dozens would collide without the reservation
 		l, err := net.Listen("tcp", "127.0.0.1:0")
 		if err != nil {
 			t.Fatal(err)
@@ -27,19 +27,19 @@ func TestAddress(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer c.Close()
-		if kept[l.Addr().String()] || kept[c.LocalAddr().String()] {
-			t.Errorf("%s or %s was given to somebody else", l.Addr(), c.LocalAddr())
+		if reserved[l.Addr().String()] || reserved[c.LocalAddr().String()] {
+			t.Errorf("%s or %s was assigned although it is reserved", l.Addr(), c.LocalAddr())
 		}
 	}
-	for address := range kept {
+	for address := range reserved {
 		if c, err := net.Dial("tcp", address); err == nil {
 			c.Close()
-			t.Errorf("somebody answers at %s", address)
+			t.Errorf("a connection to the reserved address %s succeeded", address)
 		}
 		for range 2 {
 			l, err := net.Listen("tcp", address)
 			if err != nil {
-				t.Errorf("its owner can't listen: %v", err)
+				t.Errorf("listen on a reserved address: %v", err)
 				break
 			}
 			l.Close()

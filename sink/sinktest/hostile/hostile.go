@@ -1,4 +1,4 @@
-// Package hostile has what strangers may send to keep a parser busy, for tests.
+// Package hostile tests parsers of untrusted input against algorithmic complexity attacks.
 package hostile
 
 import (
@@ -10,8 +10,8 @@ import (
 	"time"
 )
 
-// pathologicalInputs returns texts of about n bytes whose parsing may cost far more than their length: what is
-// nested, repeated, continued for long, or never ends.
+// pathologicalInputs returns named MIME and JSON inputs of about n bytes that may take superlinear
+// time to parse, because they are deeply nested, highly repetitive, very long or unterminated.
 func pathologicalInputs(n int) map[string]string {
 	repeat := func(text string) string { return strings.Repeat(text, n/len(text)) }
 	nested := func(opener, inside, closer string) string {
@@ -30,7 +30,7 @@ func pathologicalInputs(n int) map[string]string {
 	const multipartHeader = "Content-Type: multipart/x; boundary=a\r\n\r\n"
 	return map[string]string{
 		"nested parts":       parts.String(),
-		"equal boundaries":   multipartHeader + repeat("--a\r\n"+multipartHeader),
+		"same boundaries":    multipartHeader + repeat("--a\r\n"+multipartHeader),
 		"many parts":         multipartHeader + repeat("--a\r\n\r\n\r\n"),
 		"many reports":       multipartHeader + repeat("--a\r\n"+report+"\r\n"),
 		"many recipients":    report + repeat("\r\nAction: failed\r\nFinal-Recipient: x;a@b.example\r\n"),
@@ -38,18 +38,18 @@ func pathologicalInputs(n int) map[string]string {
 		"long header":        "Subject:" + repeat("\r\n =?utf-8?q?=41?=") + "\r\n\r\n",
 		"encoded boundary":   `Content-Type: multipart/x; boundary="` + repeat("=?utf-8?b?") + "\"\r\n\r\n",
 		"many parameters":    "Content-Type: multipart/x" + repeat(";a*0=b") + "\r\n\r\n",
-		"almost a boundary":  multipartHeader + "--a\r\n\r\n" + repeat("\r\n--") + "\r\n--a--",
+		"boundary prefixes":  multipartHeader + "--a\r\n\r\n" + repeat("\r\n--") + "\r\n--a--",
 		"base64":             "Content-Type: message/rfc822\r\nContent-Transfer-Encoding: base64\r\n\r\n" + repeat("YTo\r\n"),
 		"quoted-printable":   "Content-Type: message/rfc822\r\nContent-Transfer-Encoding: quoted-printable\r\n\r\n" + repeat("=\r\n"),
 		"long diagnostic":    report + "Diagnostic-Code:" + repeat(" 5.1.") + "\r\n\r\n",
 		"long address":       report + "Final-Recipient: x;" + repeat("a@") + "b.example\r\n\r\n",
 		"comments":           report + "Final-Recipient: x;" + repeat("(") + "\r\n\r\n",
 		"international name": report + "Final-Recipient: x;a@" + repeat("üä.") + "\r\n\r\n",
-		"nested lists":       nested("[", "", "]"),
+		"nested arrays":      nested("[", "", "]"),
 		"nested objects":     nested(`{"entry":`, "0", "}"),
-		"open objects":       repeat(`{"a":`),
-		"many names":         "{" + names.String() + `"a":0}`,
-		"equal names":        "{" + repeat(`"a":0,`) + `"a":0}`,
+		"unclosed objects":   repeat(`{"a":`),
+		"many keys":          "{" + names.String() + `"a":0}`,
+		"duplicate keys":     "{" + repeat(`"a":0,`) + `"a":0}`,
 		"escapes":            `{"object":"` + repeat(`\u00e4`) + `"}`,
 		"long number":        `{"a":` + repeat("9") + "}",
 		"spaces":             repeat(" ") + "{}",
@@ -61,13 +61,13 @@ func pathologicalInputs(n int) map[string]string {
 
 const (
 	inputSize      = 512 << 10
-	maxTimePerByte = 4 * time.Microsecond // ten times what the slowest takes that only looks at each byte a few times
+	maxTimePerByte = 4 * time.Microsecond // ten times the cost of the slowest linear-time parser
 	noiseThreshold = 50 * time.Millisecond
 )
 
-// CheckLinearTime checks that the time a parser takes grows with the length of its input, and no faster,
-// whatever a stranger sends. wrap puts a text where a stranger's words are in the parser's input;
-// nil means that it is all of the input.
+// CheckLinearTime checks that the CPU time of parse grows at most linearly with the size of its
+// input, for a set of pathological inputs. wrap embeds each input where the attacker-controlled
+// text goes in the parser's input. If wrap is nil, the attacker controls the whole input.
 func CheckLinearTime(t *testing.T, wrap func(string) []byte, parse func([]byte)) {
 	t.Helper()
 	if wrap == nil {
@@ -76,25 +76,26 @@ func CheckLinearTime(t *testing.T, wrap func(string) []byte, parse func([]byte))
 	halfInputs := pathologicalInputs(inputSize / 2)
 	for name, text := range pathologicalInputs(inputSize) {
 		input, halfInput := wrap(text), wrap(halfInputs[name])
-		var took, halfTook time.Duration
-		for range 3 { // others may have disturbed it
-			if halfTook = cpuTime(parse, halfInput); halfTook > time.Duration(len(input))*maxTimePerByte {
-				t.Fatalf("%s: %d bytes took %v", name, len(halfInput), halfTook)
+		var elapsed, halfElapsed time.Duration
+		for range 3 { // measure again in case of noise from other processes
+			if halfElapsed = cpuTime(parse, halfInput); halfElapsed > time.Duration(len(input))*maxTimePerByte {
+				t.Fatalf("%s: %d bytes took %v", name, len(halfInput), halfElapsed)
 			}
-			took = cpuTime(parse, input)
-			if took < noiseThreshold || took < time.Duration(len(input))*maxTimePerByte && took < 3*halfTook {
-				took = 0
+			elapsed = cpuTime(parse, input)
+			if elapsed < noiseThreshold || elapsed < time.Duration(len(input))*maxTimePerByte && elapsed < 3*halfElapsed {
+				elapsed = 0
 				break
 			}
 		}
-		if took > 0 {
-			t.Errorf("%s: %d bytes took %v, and half of them %v", name, len(input), took, halfTook)
+		if elapsed > 0 {
+			t.Errorf("%s: %d bytes took %v, but half as many took %v",
+				name, len(input), elapsed, halfElapsed)
 		}
 	}
 }
 
-// cpuTime returns how long a processor was busy with an input. Unlike time, it does not
-// depend on what else runs.
+// cpuTime returns the CPU time that parse spends on input. Unlike wall-clock time, it is largely
+// independent of the load on the machine.
 func cpuTime(parse func([]byte), input []byte) time.Duration {
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()

@@ -1,5 +1,5 @@
-// Package step makes a mail relay slow, silent or odd at one step of SMTP. It stands between the
-// connection and the server, and knows no step after STARTTLS.
+// Package step injects a delay, a disconnect or a different reply at one step of an SMTP session.
+// It wraps the server's side of the raw connection, so it cannot recognize any step after STARTTLS.
 package step
 
 import (
@@ -8,37 +8,40 @@ import (
 	"time"
 )
 
-// The steps that are not named after a command.
+// Values of Fault.At other than SMTP command names.
 const (
+	// the server's initial 220 reply
 	Greeting = "greeting"
-	Content  = "content" // the answer to the whole mail
-	Every    = "each"
+	Content  = "content" // the reply to the email's content, after the final dot
+	// every step
+	Every = "every"
 
-	replied = "answered"
+	// internal state: the server has started its reply to the current step
+	replied = "replied"
 )
 
-// Fault is what a relay does instead of answering at once. Its zero value does nothing.
+// Fault describes how the server misbehaves at one step. The zero value injects nothing.
 type Fault struct {
-	At    string        // one of the above, or a command such as RCPT
-	Delay time.Duration // it waits before it answers
-	Drop  bool          // it ends the connection
-	Reply string        // it says this instead
+	At    string        // Greeting, Content, Every, or a command such as "RCPT"
+	Delay time.Duration // how long to wait before replying
+	Drop  bool          // close the connection instead of replying
+	Reply string        // if not empty, replaces the server's reply
 }
 
 type conn struct {
 	net.Conn
 	fault         Fault
 	done          <-chan struct{}
-	currentStep   string // the step that is under way
-	replyReplaced bool   // it has said something else, and leaves out the rest of the answer
+	currentStep   string // the step that the next reply belongs to
+	replyReplaced bool   // Fault.Reply was sent, so the rest of the real reply is discarded
 }
 
-// Wrap returns a relay's side of a connection on which it does so. Closing over ends all waits.
+// Wrap returns the server's connection c with fault injected. Closing done ends any delay early.
 func Wrap(c net.Conn, fault Fault, done <-chan struct{}) net.Conn {
 	return &conn{Conn: c, fault: fault, done: done, currentStep: Greeting}
 }
 
-// Read notes which command the next answer is for.
+// Read records which command the next reply belongs to.
 func (c *conn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
 	c.replyReplaced = false
@@ -49,6 +52,7 @@ func (c *conn) Read(p []byte) (int, error) {
 	return n, err
 }
 
+// Write applies the fault if the reply belongs to the fault's step.
 func (c *conn) Write(p []byte) (int, error) {
 	applies := c.fault.At == c.currentStep || c.fault.At == Every && c.currentStep != replied
 	switch {
