@@ -9,103 +9,104 @@ import (
 	"testing"
 )
 
-// followed has the commands that the appliance advises and that change something, by the package whose texts name them, and the
-// test that does what is advised, in the situation in which it is. A format verb in a command is written as %.
-var followed = map[string]map[string]string{
-	"appliance/config": {"backup --force FILE": "TestRestoreAsksTheDatabase", "token create NAME": "TestServerWithToken"},
+// adviceTests lists every state-changing command that Forebay recommends in its output. It maps the
+// package that prints the advice, and then the command, to the test that follows the advice in the
+// situation where it is printed. A format verb in a command is written as %.
+var adviceTests = map[string]map[string]string{
+	"appliance/config": {"backup --force FILE": "TestRestoreContinuesAfterDatabaseSequence", "token create NAME": "TestServerWithToken"},
 	"appliance/cmd/forebay": {
-		"verify --write-off":  "TestDatabaseGoneProcedure",
+		"verify --write-off":  "TestDatabaseOutageProcedure",
 		"cluster remove NODE": "TestLostQuorumProcedure",
 		"drain --wait":        "TestLostQuorumProcedure",
 		"key create ACCOUNT":  "TestLostQuorumProcedure",
-		"message release":     "TestRestoredStoreHolds",
+		"message release":     "TestRestoredStorePausesDelivery",
 		"token revoke NAME":   "TestRoles",
-		"wal salvage":         "TestDamagedLogProcedure",
+		"wal salvage":         "TestCorruptWALProcedure",
 	},
 	"appliance/loadtest": {"key create ACCOUNT": "TestLostQuorumProcedure"},
 	"appliance/recovery": {
-		"restore --component % %":          "TestPartsOfADataDirectory",
-		"restore --component % --as-is":    "TestPartsOfADataDirectory",
+		"restore --component % %":          "TestDataDirLossIsDetectedAndRecoverable",
+		"restore --component % --as-is":    "TestDataDirLossIsDetectedAndRecoverable",
 		"restore --component raft --empty": "TestAdviceInACluster",
-		"restore --component store %":      "TestWhatErrorsAdvise",
-		"restore FILE --component %":       "TestPartsOfADataDirectory",
+		"restore --component store %":      "TestSuggestedCommandsRepairCorruptDataDir",
+		"restore FILE --component %":       "TestDataDirLossIsDetectedAndRecoverable",
 	},
-	"appliance/outbox": {"outbox --print-schema": "TestRelayFollowsTheTransaction"},
+	"appliance/outbox": {"outbox": "TestOutboxSendsOnlyCommittedRows", "outbox --print-schema": "TestOutboxSendsOnlyCommittedRows"},
 	"appliance/reload": {"config reload": "TestReloadCommands",
-		"config rollback %": "TestRollbackOfFilesThatTheServiceCannotWrite"},
-	"appliance/tracking": {"account delete ID --waiting cancel": "TestAccountStopsAndEnds"},
+		"config rollback %": "TestRollbackOfReadOnlyConfigFiles"},
+	"appliance/tracking": {"account delete ID --waiting cancel": "TestAccountSuspensionCancellationAndDeletion"},
 	"appliance/monitor": {
-		"verify --write-off":            "TestDatabaseGoneProcedure",
+		"verify --write-off":            "TestDatabaseOutageProcedure",
 		"breaker auto %":                "TestEmergencyProcedures",
 		"cluster add % ADDRESS":         "TestAdviceInACluster",
-		"cluster certs":                 "TestCertificatesAreReadAgain",
-		"cluster certs --dir new-certs": "TestWhoIsLetInNoMore",
+		"cluster certs":                 "TestCertificatesAreReloaded",
+		"cluster certs --dir new-certs": "TestRevocationAppliesToOpenConnections",
 		"cluster recover":               "TestAdviceInACluster",
 		"config reload":                 "TestReloadCommands",
-		"drain --wait":                  "TestDrainSaysWhatIsLeft",
+		"drain --wait":                  "TestDrainWaitReportsRemainingMessages",
 		"config rollback %":             "TestReloadCommands",
-		"message release":               "TestRestoredStoreHolds",
+		"message release":               "TestRestoredStorePausesDelivery",
 	},
 	"httpapi/admin": {"token create NAME": "TestServerWithToken"},
 	"raftstate": {
 		"cluster add % %":                  "TestAdviceInACluster",
 		"cluster add NODE ADDRESS":         "TestAdviceInACluster",
-		"cluster certs":                    "TestRecoverAsksWithGoodCertificates",
+		"cluster certs":                    "TestRecoverFailsOnTLSMismatch",
 		"cluster recover":                  "TestAdviceInACluster",
 		"cluster remove %":                 "TestAdviceInACluster",
 		"restore --component raft --empty": "TestAdviceInACluster",
-		"restore FILE --component raft":    "TestPartsOfADataDirectory",
+		"restore FILE --component raft":    "TestDataDirLossIsDetectedAndRecoverable",
 	},
 	"raftstate/account": {"account set % --plan …": "TestReloadOfAPlanInUse",
 		"account set ID": "TestAdminCommands", "token revoke NAME": "TestRoles"},
-	"raftstate/peernet": {"cluster certs": "TestWhoIsLetIn", "restore --component raft --empty": "TestBeginAnewInAnotherGroup"},
+	"raftstate/peernet": {"cluster certs": "TestOnlyAuthenticatedClusterMembersAreAccepted", "restore --component raft --empty": "TestStateSourceMustHaveAllAccountsAndKeys"},
 	"raftstate/roster":  {"cluster remove %": "TestAdviceInACluster"},
-	"raftstate/storage": {"restore FILE --component raft": "TestPartsOfADataDirectory"},
-	"sink/dispatch":     {"message release": "TestRestoredStoreHolds"},
+	"raftstate/storage": {"restore FILE --component raft": "TestDataDirLossIsDetectedAndRecoverable"},
+	"sink/dispatch":     {"message release": "TestRestoredStorePausesDelivery"},
 	"sink/embedded": {
-		"restore --component store --as-is": "TestWhatErrorsAdvise",
-		"restore FILE --component store":    "TestWhatErrorsAdvise",
+		"restore --component store --as-is": "TestSuggestedCommandsRepairCorruptDataDir",
+		"restore FILE --component store":    "TestSuggestedCommandsRepairCorruptDataDir",
 	},
-	"sink/postgres": {"database adopt": "TestStrangerOnTheDatabase"},
-	"wal":           {"restore FILE --component wal": "TestPartsOfADataDirectory", "wal salvage": "TestWhatErrorsAdvise"},
+	"sink/postgres": {"database adopt": "TestForeignClusterMustAdoptDatabase"},
+	"wal":           {"restore FILE --component wal": "TestDataDirLossIsDetectedAndRecoverable", "wal salvage": "TestSuggestedCommandsRepairCorruptDataDir"},
 }
 
-// asks are the commands that change nothing.
-var asks = regexp.MustCompile(`^(status|verify|serve|\w+ (list|show|status|verify|check|history|diff))\b`)
+// readOnlyCommand matches the commands that change nothing.
+var readOnlyCommand = regexp.MustCompile(`^(status|verify|serve|\w+ (list|show|status|verify|check|history|diff))\b`)
 
-// TestPolicyAdvice: whoever does what the appliance says loses nothing. So each command that it advises is one that a test has
-// followed, or changes nothing.
+// TestPolicyAdvice checks that following Forebay's advice is safe: every recommended command is
+// either read-only or exercised by a test in adviceTests.
 func TestPolicyAdvice(t *testing.T) {
 	t.Parallel()
 	declared, found := declaredTests(t), map[string]map[string]bool{}
-	comment, joined := regexp.MustCompile(`(?m)(^|\s)//.*$`), regexp.MustCompile(`"\s*\+\s*"`)
+	comment, concatenation := regexp.MustCompile(`(?m)(^|\s)//.*$`), regexp.MustCompile(`"\s*\+\s*"`)
 	advice, verb := regexp.MustCompile("`forebay ([^`]+)`"), regexp.MustCompile(`[%{](\[\d\])?\w+}?`)
-	sources(t, func(path string, text []byte) {
-		folder := filepath.Dir(path)
+	walkSourceFiles(t, func(path string, text []byte) {
+		dir := filepath.Dir(path)
 		if strings.HasSuffix(path, "_test.go") || slices.Contains([]string{".md", ".yaml", ".yml"}, filepath.Ext(path)) ||
-			slices.Contains([]string{"appliancetest", "sinktest"}, filepath.Base(folder)) || filepath.Base(path) == "help.txt" {
+			slices.Contains([]string{"appliancetest", "sinktest"}, filepath.Base(dir)) || filepath.Base(path) == "help.txt" {
 			return
 		}
 		if !bytes.Contains(text, []byte("`forebay")) { // much faster than the regular expressions
 			return
 		}
-		text = joined.ReplaceAll(comment.ReplaceAll(text, nil), nil)
+		text = concatenation.ReplaceAll(comment.ReplaceAll(text, nil), nil)
 		for _, m := range advice.FindAllSubmatch(text, -1) {
 			command := verb.ReplaceAllString(string(m[1]), "%")
-			if found[folder] == nil {
-				found[folder] = map[string]bool{}
+			if found[dir] == nil {
+				found[dir] = map[string]bool{}
 			}
-			found[folder][command] = true
-			if test := followed[folder][command]; !asks.MatchString(command) && declared[test] == nil {
-				t.Errorf("%s advises `forebay %s`: follow that in a test, in each situation in which it is printed, "+
-					"and name the test in appliance/advice_test.go", path, command)
+			found[dir][command] = true
+			if test := adviceTests[dir][command]; !readOnlyCommand.MatchString(command) && declared[test] == nil {
+				t.Errorf("%s recommends `forebay %s`: add a test that follows this advice in each situation where it "+
+					"is printed, and list the test in appliance/advice_test.go", path, command)
 			}
 		}
 	})
-	for folder, commands := range followed {
+	for dir, commands := range adviceTests {
 		for command := range commands {
-			if !found[folder][command] {
-				t.Errorf("%s no longer advises `forebay %s`", folder, command)
+			if !found[dir][command] {
+				t.Errorf("%s no longer recommends `forebay %s`", dir, command)
 			}
 		}
 	}

@@ -21,8 +21,10 @@ import (
 	"forebay/wal/message"
 )
 
-// A baseline is a server that does less: the test binary, run again.
-const baselineVariable = "FOREBAY_TEST_BASELINE" // kind, space, address, space, database URL
+// baselineVariable makes the test binary run as a baseline: a minimal server to compare Forebay
+// with. Its value is "KIND ADDRESS DATABASE_URL", where KIND is "bare" (stores nothing) or "insert"
+// (one INSERT per request).
+const baselineVariable = "FOREBAY_TEST_BASELINE"
 
 func runBaseline(spec string) {
 	kind, rest, _ := strings.Cut(spec, " ")
@@ -81,7 +83,7 @@ type submission struct {
 	To        string `json:"to"`
 }
 
-// startBaseline runs a baseline in a process of its own.
+// startBaseline runs a baseline server in a separate process.
 func startBaseline(b *testing.B, kind, url string) (base string, pid int) {
 	b.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -97,13 +99,13 @@ func startBaseline(b *testing.B, kind, url string) (base string, pid int) {
 		b.Fatal(err)
 	}
 	b.Cleanup(func() { cmd.Process.Kill(); cmd.Wait() })
-	awaitListener(b, addr)
+	waitForListener(b, addr)
 	return "http://" + addr, cmd.Process.Pid
 }
 
-func awaitListener(b *testing.B, address string) {
+func waitForListener(b *testing.B, address string) {
 	b.Helper()
-	appliancetest.Eventually(b, time.Minute, "somebody listens at "+address, func() bool {
+	appliancetest.Eventually(b, time.Minute, "a server is listening on "+address, func() bool {
 		c, err := net.Dial("tcp", address)
 		if err == nil {
 			c.Close()

@@ -30,9 +30,9 @@ import (
 	"forebay/wal/message"
 )
 
-// The benchmarks of this file are whole scenarios with real processes, each
-// beside its baseline in the same run; they report ratios. Run them with
-// `make bench`, which passes -benchtime 1x. The table is printed at the end.
+// The benchmarks in this file are end-to-end scenarios with real processes. Each reports a ratio to
+// a baseline measured in the same run. Run them with `make bench`, which passes -benchtime 1x. A
+// summary table is printed at the end.
 
 func init() {
 	beforeTests = func() {
@@ -43,42 +43,43 @@ func init() {
 	afterTests = printTable
 }
 
-// table collects the lines that TestMain prints.
-var table struct {
+// resultTable collects the rows of the summary table that TestMain prints.
+var resultTable struct {
 	mu    sync.Mutex
 	lines []string
 }
 
-func report(what, figure, target string) {
-	table.mu.Lock()
-	defer table.mu.Unlock()
-	table.lines = append(table.lines, what+"\t"+figure+"\t"+target)
+func report(name, result, target string) {
+	resultTable.mu.Lock()
+	defer resultTable.mu.Unlock()
+	resultTable.lines = append(resultTable.lines, name+"\t"+result+"\t"+target)
 }
 
 func printTable() {
-	if len(table.lines) == 0 {
+	if len(resultTable.lines) == 0 {
 		return
 	}
 	fmt.Println()
 	w := tabwriter.NewWriter(os.Stdout, 0, 0, 2, ' ', 0)
-	fmt.Fprintln(w, "measure\tfigure\ttarget")
-	for _, l := range table.lines {
+	fmt.Fprintln(w, "benchmark\tresult\ttarget")
+	for _, l := range resultTable.lines {
 		fmt.Fprintln(w, l)
 	}
 	w.Flush()
 }
 
-func load(b *testing.B, c loadtest.Config) loadtest.Result {
+func runLoad(b *testing.B, c loadtest.Config) loadtest.Result {
 	b.Helper()
-	r, err := mixedLoad(c)
+	r, err := runMixedLoad(c)
 	if err != nil {
 		b.Fatal(err)
 	}
 	return r
 }
 
-// mixedLoad sends messages of the size and the priorities that all are measured with.
-func mixedLoad(c loadtest.Config) (loadtest.Result, error) {
+// runMixedLoad runs a load test with the message size and mix of priorities that all benchmarks
+// use.
+func runMixedLoad(c loadtest.Config) (loadtest.Result, error) {
 	c.BodySizes = []int{512}
 	c.Priorities = []message.Priority{message.Critical, message.Normal, message.High, message.Normal, message.Low, message.Normal, message.High, message.Normal, message.Low, message.Normal}
 	return loadtest.Run(context.Background(), c)
@@ -89,53 +90,53 @@ func median(v []float64) float64 {
 	return v[len(v)/2]
 }
 
-const rounds = 3 // of the appliance and its baseline in turn; the median counts
+const rounds = 3 // Forebay and its baseline alternate for this many rounds; the median is reported
 
-// calmRate is a load that leaves the machine room, in messages a second. In a closed
-// loop latency is another word for throughput: with ten thousand always under way, the
-// mean is ten thousand divided by it.
-const calmRate = 10_000
+// moderateRate is a load, in messages per second, that does not saturate the machine. Latency is
+// also measured at this rate because in a closed loop it only mirrors throughput: with 10,000
+// requests always in flight, the mean latency is 10,000 divided by the throughput.
+const moderateRate = 10_000
 
-// BenchmarkAccept measures durable acceptance against a handler that decodes the
-// same JSON, issues an id and stores nothing. The case connections=10000 measures criterion 1.3:
-// it reports the p99 latency with a request in flight on every connection, and at calmRate.
+// BenchmarkAccept compares durable acceptance with a bare handler that decodes the same JSON,
+// issues an ID and stores nothing. The case connections=10000 measures criterion 1.3: it reports
+// the p99 latency with a request in flight on every connection, and at moderateRate.
 func BenchmarkAccept(b *testing.B) {
 	for _, conns := range []int{1000, 10000} {
 		b.Run(fmt.Sprintf("connections=%d", conns), func(b *testing.B) {
-			var ours, bare, p99, bareP99, calm, memory []float64
-			var refused uint64
+			var ours, bare, p99, bareP99, moderate, memory []float64
+			var rejected uint64
 			for range rounds {
 				base, pid := startBaseline(b, "bare", "")
-				r := load(b, loadtest.Config{URL: base, APIKeys: []string{"none"}, Connections: conns, Duration: 8 * time.Second})
+				r := runLoad(b, loadtest.Config{URL: base, APIKeys: []string{"none"}, Connections: conns, Duration: 8 * time.Second})
 				bare, bareP99 = append(bare, r.Throughput), append(bareP99, r.Latency.P99)
 				m := appliancetest.ReadMemoryUsage(b, pid)
 
 				p := appliancetest.StartProcess(b, filepath.Join(b.TempDir(), "data"), appliancetest.UnreachableDatabase)
-				r = load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: conns, Duration: 8 * time.Second})
+				r = runLoad(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: conns, Duration: 8 * time.Second})
 				requireAllConnections(b, r)
 				ours = append(ours, r.Throughput)
 				p99 = append(p99, r.Latency.P99)
 				memory = append(memory, float64(p.Memory().Peak)/float64(m.Peak))
-				refused += r.Sent - r.OK
-				r = load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: conns, Rate: calmRate, Duration: 4 * time.Second})
+				rejected += r.Sent - r.OK
+				r = runLoad(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: conns, Rate: moderateRate, Duration: 4 * time.Second})
 				requireAllConnections(b, r)
-				calm = append(calm, r.Latency.P99)
-				refused += r.Sent - r.OK
+				moderate = append(moderate, r.Latency.P99)
+				rejected += r.Sent - r.OK
 				p.Kill()
 			}
 			name := fmt.Sprintf("accept, %d connections", conns)
 			report(name+": throughput ÷ bare handler", fmt.Sprintf("%.2f (%.0f/s ÷ %.0f/s)", median(ours)/median(bare), median(ours), median(bare)), "≥ 0.85")
-			report(name+": not 202", fmt.Sprint(refused), "0")
-			latency, size := "", "" // with few connections, what any process needs is most of its memory
+			report(name+": responses other than 202", fmt.Sprint(rejected), "0")
+			latencyTarget, memoryTarget := "", "" // no targets: with few connections, fixed overhead dominates memory use
 			if conns == 10000 {
-				latency, size = "< 500 ms", "≤ 1.4"
+				latencyTarget, memoryTarget = "< 500 ms", "≤ 1.4"
 			}
-			report(name+": p99", fmt.Sprintf("%.0f ms (bare handler: %.0f ms)", median(p99), median(bareP99)), latency)
-			report(fmt.Sprintf("%s, %d messages/s: p99", name, calmRate), fmt.Sprintf("%.0f ms", median(calm)), latency)
-			report(name+": peak memory ÷ bare handler", fmt.Sprintf("%.2f", median(memory)), size)
+			report(name+": p99", fmt.Sprintf("%.0f ms (bare handler: %.0f ms)", median(p99), median(bareP99)), latencyTarget)
+			report(fmt.Sprintf("%s, %d messages/s: p99", name, moderateRate), fmt.Sprintf("%.0f ms", median(moderate)), latencyTarget)
+			report(name+": peak memory ÷ bare handler", fmt.Sprintf("%.2f", median(memory)), memoryTarget)
 			b.ReportMetric(median(ours)/median(bare), "ratio")
 			b.ReportMetric(median(p99), "ms-p99")
-			b.ReportMetric(median(calm), "ms-p99-calm")
+			b.ReportMetric(median(moderate), "ms-p99-moderate")
 		})
 	}
 }
@@ -149,64 +150,64 @@ func requireAllConnections(b *testing.B, r loadtest.Result) {
 	}
 }
 
-// BenchmarkInsertPerRequest measures against a handler that does one INSERT for
-// each request, through a pool.
+// BenchmarkInsertPerRequest compares acceptance with a handler that runs one INSERT per request
+// through a connection pool.
 func BenchmarkInsertPerRequest(b *testing.B) {
 	pg := sinktest.StartPostgres(b, sinktest.WithFsync())
-	var ours, theirs []float64
+	var ours, baseline []float64
 	for range rounds {
 		base, _ := startBaseline(b, "insert", pg.URL())
-		r := load(b, loadtest.Config{URL: base, APIKeys: []string{"none"}, Connections: 1000, Duration: 8 * time.Second})
-		theirs = append(theirs, r.Throughput)
+		r := runLoad(b, loadtest.Config{URL: base, APIKeys: []string{"none"}, Connections: 1000, Duration: 8 * time.Second})
+		baseline = append(baseline, r.Throughput)
 		p := appliancetest.StartProcess(b, filepath.Join(b.TempDir(), "data"), appliancetest.UnreachableDatabase)
-		r = load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: 1000, Duration: 8 * time.Second})
+		r = runLoad(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: 1000, Duration: 8 * time.Second})
 		ours = append(ours, r.Throughput)
 		p.Kill()
 	}
-	report("accept, 1000 connections: throughput ÷ one INSERT a request", fmt.Sprintf("%.1f (%.0f/s ÷ %.0f/s)", median(ours)/median(theirs), median(ours), median(theirs)), "≥ 5")
-	b.ReportMetric(median(ours)/median(theirs), "ratio")
+	report("accept, 1000 connections: throughput ÷ one INSERT per request", fmt.Sprintf("%.1f (%.0f/s ÷ %.0f/s)", median(ours)/median(baseline), median(ours), median(baseline)), "≥ 5")
+	b.ReportMetric(median(ours)/median(baseline), "ratio")
 }
 
-// BenchmarkToRow measures from the client to the row: client, appliance and
-// database share the machine. The clock stops when the last row is there. Clients
-// with much to send put it into batches, of which a line costs them little. The bare
-// handler, which neither keeps nor stores anything, says how fast the machine is.
-func BenchmarkToRow(b *testing.B) {
+// BenchmarkClientToRow measures end-to-end throughput from the client to rows in PostgreSQL, with
+// client, node and database on one machine. The clock stops when the last row is stored. It also
+// measures batch requests, which high-volume clients use because they cost little per message. The
+// bare handler, which stores nothing, shows how fast the machine is.
+func BenchmarkClientToRow(b *testing.B) {
 	base, _ := startBaseline(b, "bare", "")
-	bare := load(b, loadtest.Config{URL: base, APIKeys: []string{"none"}, Connections: 256, Duration: 8 * time.Second}).Throughput
-	for _, way := range []struct {
+	bare := runLoad(b, loadtest.Config{URL: base, APIKeys: []string{"none"}, Connections: 256, Duration: 8 * time.Second}).Throughput
+	for _, mode := range []struct {
 		name, target string
 		send         func(*testing.B, *appliancetest.Process, time.Duration) (accepted uint64)
 	}{
-		{"one message a request", "≥ 25,000/s", func(b *testing.B, p *appliancetest.Process, d time.Duration) uint64 {
-			return load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: 256, Duration: d}).OK
+		{"one message per request", "≥ 25,000/s", func(b *testing.B, p *appliancetest.Process, d time.Duration) uint64 {
+			return runLoad(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: 256, Duration: d}).OK
 		}},
 		{"batches of 500", "", sendBatches},
 	} {
-		b.Run(strings.ReplaceAll(way.name, " ", "_"), func(b *testing.B) {
+		b.Run(strings.ReplaceAll(mode.name, " ", "_"), func(b *testing.B) {
 			pg := sinktest.StartPostgres(b, sinktest.WithFsync())
 			p := appliancetest.StartProcess(b, filepath.Join(b.TempDir(), "data"), "FOREBAY_DATABASE_URL="+pg.URL())
-			way.send(b, p, 2*time.Second)
-			awaitStored(b, p)
-			before, start := stored(b, p), time.Now()
-			accepted := way.send(b, p, 20*time.Second)
+			mode.send(b, p, 2*time.Second)
+			waitUntilDrained(b, p)
+			before, start := storedCount(b, p), time.Now()
+			accepted := mode.send(b, p, 20*time.Second)
 			sent := time.Since(start)
-			awaitStored(b, p)
-			took := time.Since(start)
-			rows := stored(b, p) - before
+			waitUntilDrained(b, p)
+			elapsed := time.Since(start)
+			rows := storedCount(b, p) - before
 			if rows != accepted {
 				b.Fatalf("%d acknowledged, %d rows", accepted, rows)
 			}
-			rate := float64(rows) / took.Seconds()
-			report("client to row in PostgreSQL, "+way.name, fmt.Sprintf("%.0f rows/s (%.2f of the bare handler; the last of them %.1f s after the client)",
-				rate, rate/bare, (took-sent).Seconds()), way.target)
+			rate := float64(rows) / elapsed.Seconds()
+			report("client to row in PostgreSQL, "+mode.name, fmt.Sprintf("%.0f rows/s (%.2f of the bare handler; last row %.1f s after the last request)",
+				rate, rate/bare, (elapsed-sent).Seconds()), mode.target)
 			b.ReportMetric(rate, "rows/s")
 		})
 	}
 }
 
-// sendBatches has eight clients send batches for so long, and returns how many
-// messages were accepted.
+// sendBatches sends batches from eight clients for the duration d, and returns how many messages
+// were accepted.
 func sendBatches(b *testing.B, p *appliancetest.Process, d time.Duration) uint64 {
 	const lines, clients = 500, 8
 	var batch strings.Builder
@@ -228,52 +229,53 @@ func sendBatches(b *testing.B, p *appliancetest.Process, d time.Duration) uint64
 	return sent.Load()
 }
 
-func awaitStored(b *testing.B, p *appliancetest.Process) {
+func waitUntilDrained(b *testing.B, p *appliancetest.Process) {
 	b.Helper()
 	c := p.Admin()
 	defer c.Close()
-	appliancetest.Eventually(b, 10*time.Minute, "the log is empty", func() bool {
-		time.Sleep(100 * time.Millisecond) // asking costs the appliance something
+	appliancetest.Eventually(b, 10*time.Minute, "the WAL is drained", func() bool {
+		time.Sleep(100 * time.Millisecond) // poll slowly, because status requests use the node's CPU
 		s, err := c.Status(context.Background())
 		if err != nil {
 			return false
 		}
 		var n uint64
-		for _, lane := range s.WAL.Backlog {
-			n += lane
+		for _, count := range s.WAL.Backlog {
+			n += count
 		}
 		return n == 0
 	})
 }
 
-func stored(b *testing.B, p *appliancetest.Process) uint64 {
+func storedCount(b *testing.B, p *appliancetest.Process) uint64 {
 	b.Helper()
 	c := p.Admin()
 	defer c.Close()
 	a, err := c.Verify(context.Background(), time.Time{})
 	if err != nil || a.Missing != 0 {
-		b.Fatalf("audit: %+v %v", a, err)
+		b.Fatalf("verify: %+v %v", a, err)
 	}
 	return a.Stored
 }
 
-// fill makes a log with n messages, as a long outage of the database leaves it.
-func fill(b *testing.B, dir string, n int) {
+// fillWAL creates a data directory whose WAL holds n messages, as after a long database outage.
+func fillWAL(b *testing.B, dir string, n int) {
 	b.Helper()
-	must2(b, os.MkdirAll(dir, 0o700))
-	first, err := recovery.Open(config.Config{NodeID: 1, DataDir: dir}, slog.New(slog.DiscardHandler)) // else a start would miss the other parts
-	must2(b, err)
-	must2(b, first.Close())
+	mustSucceed(b, os.MkdirAll(dir, 0o700))
+	// Writes the inventory; without it, startup would report the other components as lost.
+	first, err := recovery.Open(config.Config{NodeID: 1, DataDir: dir}, slog.New(slog.DiscardHandler))
+	mustSucceed(b, err)
+	mustSucceed(b, first.Close())
 	l, err := wal.Open(wal.Config{Dir: filepath.Join(dir, "wal"), Node: 1})
 	if err != nil {
 		b.Fatal(err)
 	}
-	const group = 2000
-	ms, out := make([]*message.Message, group), make([]message.Receipt, group)
+	const batchSize = 2000
+	ms, out := make([]*message.Message, batchSize), make([]message.Receipt, batchSize)
 	for i := range ms {
 		ms[i] = &message.Message{Account: "acme", Channel: message.ChannelArchive, Priority: message.Priority(i % message.NumPriorities), Body: strings.Repeat("a message of five hundred and twelve bytes, ", 12)[:512], ClientRef: "backlog"}
 	}
-	for done := 0; done < n; done += group {
+	for done := 0; done < n; done += batchSize {
 		if err := l.AppendBatch(context.Background(), ms, out); err != nil {
 			b.Fatal(err)
 		}
@@ -283,55 +285,55 @@ func fill(b *testing.B, dir string, n int) {
 	}
 }
 
-// awaitRest waits until the kernel has written what filling the logs left to write, and
-// the appliances have merged their tables: neither is a matter of what waits.
-func awaitRest(b *testing.B, nodes ...*appliancetest.Process) {
+// waitUntilIdle waits until the kernel has flushed the data written by fillWAL and the nodes have
+// finished compaction. Both are side effects of the setup, not costs of a backlog.
+func waitUntilIdle(b *testing.B, nodes ...*appliancetest.Process) {
 	b.Helper()
 	syscall.Sync()
 	used := func() (total time.Duration) {
 		for _, p := range nodes {
-			total += processorOf(b, p.PID())
+			total += processCPUTime(b, p.PID())
 		}
 		return total
 	}
-	appliancetest.Eventually(b, 5*time.Minute, "the appliances rest", func() bool {
+	appliancetest.Eventually(b, 5*time.Minute, "the nodes are idle", func() bool {
 		before := used()
 		time.Sleep(time.Second)
 		return used()-before < 100*time.Millisecond*time.Duration(len(nodes))
 	})
 }
 
-// processorOf is the processor time that a process has used.
-func processorOf(b *testing.B, pid int) time.Duration {
+// processCPUTime returns the CPU time used by the process pid.
+func processCPUTime(b *testing.B, pid int) time.Duration {
 	b.Helper()
-	const ofProcess = 2                 // clock_getcpuclockid(3)
-	clock := int32(^pid)<<3 | ofProcess // as the kernel's MAKE_PROCESS_CPUCLOCK
+	const cpuClockSched = 2                 // see clock_getcpuclockid(3)
+	clock := int32(^pid)<<3 | cpuClockSched // like the kernel's MAKE_PROCESS_CPUCLOCK macro
 	var t unix.Timespec
-	must2(b, unix.ClockGettime(clock, &t))
+	mustSucceed(b, unix.ClockGettime(clock, &t))
 	return time.Duration(t.Nano())
 }
 
-// BenchmarkBacklog measures whether acceptance and start suffer from what waits.
-// The appliances take turns, so that what else the machine does meets them alike.
+// BenchmarkBacklog measures whether a large backlog slows down acceptance or startup. The nodes are
+// measured alternately, so that background noise on the machine affects them equally.
 func BenchmarkBacklog(b *testing.B) {
 	backlogs := []int{0, 1_000_000, 5_000_000}
 	nodes, p99 := make([]*appliancetest.Process, len(backlogs)), make([][]float64, len(backlogs))
 	for i, n := range backlogs {
 		dir := filepath.Join(b.TempDir(), "data")
-		fill(b, dir, n)
+		fillWAL(b, dir, n)
 		nodes[i] = appliancetest.StartProcess(b, dir, appliancetest.UnreachableDatabase)
 	}
 	for range 5 {
 		for i, p := range nodes {
-			awaitRest(b, nodes...)
-			r := load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: 256, Rate: 5000, Duration: 15 * time.Second})
+			waitUntilIdle(b, nodes...)
+			r := runLoad(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: 256, Rate: 5000, Duration: 15 * time.Second})
 			p99[i] = append(p99[i], r.Latency.P99)
 		}
 	}
 	for i, n := range backlogs {
-		b.Logf("p99 with %d waiting, in ms: %.1f", n, p99[i])
+		b.Logf("p99 with a backlog of %d, in ms: %.1f", n, p99[i])
 		if n > 0 {
-			report(fmt.Sprintf("p99 of acceptance with %d waiting ÷ with none", n),
+			report(fmt.Sprintf("p99 of acceptance with a backlog of %d ÷ with no backlog", n),
 				fmt.Sprintf("%.2f (%.2f ms ÷ %.2f ms)", median(p99[i])/median(p99[0]), median(p99[i]), median(p99[0])), "≤ 1.2")
 		}
 	}
@@ -344,18 +346,18 @@ func BenchmarkBacklog(b *testing.B) {
 		if backlogs[i] == 1_000_000 {
 			target = "≤ 2 s"
 		}
-		report(fmt.Sprintf("ready after kill -9 with %d waiting", backlogs[i]), fmt.Sprintf("%.2f s", time.Since(start).Seconds()), target)
+		report(fmt.Sprintf("ready after kill -9 with a backlog of %d", backlogs[i]), fmt.Sprintf("%.2f s", time.Since(start).Seconds()), target)
 		p.Kill()
 	}
 }
 
-// BenchmarkDrain measures the drain alone against plain COPY of the same rows,
-// and the memory of a long one.
+// BenchmarkDrain compares the drain's throughput, without concurrent submissions, with a plain COPY
+// of the same rows.
 func BenchmarkDrain(b *testing.B) {
 	const rows = 500_000
 	dir := filepath.Join(b.TempDir(), "data")
-	fill(b, dir, rows)
-	var drain, copied []float64
+	fillWAL(b, dir, rows)
+	var drainRates, copyRates []float64
 	for range rounds {
 		pg := sinktest.StartPostgres(b, sinktest.WithFsync())
 		fresh := filepath.Join(b.TempDir(), "data")
@@ -363,19 +365,19 @@ func BenchmarkDrain(b *testing.B) {
 			b.Fatalf("%v: %s", err, out)
 		}
 		p := appliancetest.StartProcess(b, fresh, "FOREBAY_DATABASE_URL="+pg.URL())
-		start := firstRow(b, pg)
-		awaitStored(b, p)
-		drain = append(drain, rows/time.Since(start).Seconds())
+		start := waitForFirstRow(b, pg)
+		waitUntilDrained(b, p)
+		drainRates = append(drainRates, rows/time.Since(start).Seconds())
 		p.Signal(syscall.SIGTERM)
 		p.Wait()
-		copied = append(copied, copyRows(b, pg))
+		copyRates = append(copyRates, measureCopyRate(b, pg))
 	}
-	report("the drain alone ÷ COPY of the same rows", fmt.Sprintf("%.2f (%.0f/s ÷ %.0f/s)", median(drain)/median(copied), median(drain), median(copied)), "≥ 0.6")
-	b.ReportMetric(median(drain)/median(copied), "ratio")
+	report("drain throughput ÷ COPY of the same rows", fmt.Sprintf("%.2f (%.0f/s ÷ %.0f/s)", median(drainRates)/median(copyRates), median(drainRates), median(copyRates)), "≥ 0.6")
+	b.ReportMetric(median(drainRates)/median(copyRates), "ratio")
 }
 
-// firstRow waits until rows arrive and says when that was.
-func firstRow(b *testing.B, pg *sinktest.Postgres) time.Time {
+// waitForFirstRow waits until the messages table has a row and returns the current time.
+func waitForFirstRow(b *testing.B, pg *sinktest.Postgres) time.Time {
 	b.Helper()
 	pool, err := pgxpool.New(context.Background(), pg.URL())
 	if err != nil {
@@ -390,9 +392,9 @@ func firstRow(b *testing.B, pg *sinktest.Postgres) time.Time {
 	return time.Now()
 }
 
-// copyRows reads the rows that the drain wrote, empties the table, and measures
-// COPY of them into it.
-func copyRows(b *testing.B, pg *sinktest.Postgres) float64 {
+// measureCopyRate exports the rows that the drain wrote, truncates the table, and returns how many
+// rows per second COPY loads back into it.
+func measureCopyRate(b *testing.B, pg *sinktest.Postgres) float64 {
 	b.Helper()
 	ctx := context.Background()
 	pool, err := pgxpool.New(ctx, pg.URL())
@@ -429,17 +431,17 @@ func copyRows(b *testing.B, pg *sinktest.Postgres) float64 {
 	return float64(in.RowsAffected()) / time.Since(start).Seconds()
 }
 
-// BenchmarkDrainMemory measures the memory of draining five million messages.
+// BenchmarkDrainMemory measures memory use while draining five million messages.
 func BenchmarkDrainMemory(b *testing.B) {
 	const backlog = 5_000_000
 	pg := sinktest.StartPostgres(b, sinktest.WithFsync())
 	dir := filepath.Join(b.TempDir(), "data")
-	fill(b, dir, backlog)
+	fillWAL(b, dir, backlog)
 	p := appliancetest.StartProcess(b, dir, "FOREBAY_DATABASE_URL="+pg.URL())
 	stop := make(chan struct{})
 	var anonymous, resident int64
-	var watch sync.WaitGroup
-	watch.Go(func() {
+	var sampler sync.WaitGroup
+	sampler.Go(func() {
 		for {
 			select {
 			case <-stop:
@@ -451,9 +453,9 @@ func BenchmarkDrainMemory(b *testing.B) {
 		}
 	})
 	start := time.Now()
-	awaitStored(b, p)
-	took := time.Since(start)
+	waitUntilDrained(b, p)
+	elapsed := time.Since(start)
 	close(stop)
-	watch.Wait()
-	report(fmt.Sprintf("memory while %d drain", backlog), fmt.Sprintf("%d MiB of its own; %d MiB with cached pages of its files (%.0f rows/s)", anonymous>>20, resident>>20, backlog/took.Seconds()), "< 300 MiB")
+	sampler.Wait()
+	report(fmt.Sprintf("memory while draining %d messages", backlog), fmt.Sprintf("%d MiB anonymous; %d MiB including file-backed pages (%.0f rows/s)", anonymous>>20, resident>>20, backlog/elapsed.Seconds()), "< 300 MiB")
 }

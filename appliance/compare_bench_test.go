@@ -18,24 +18,25 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// toolsVariable names the directory with the programs that `make compare` builds: the HTTP
-// server in front of the others, and NATS.
+// toolsVariable names the directory with the programs that `make compare` builds: NATS, and the
+// HTTP front end for the systems under comparison.
 const toolsVariable = "FOREBAY_COMPARE"
 
-// contender is one way to keep a message before the answer.
+// contender is a system under comparison, which persists each message before acknowledging it.
 type contender struct {
 	name string
-	// start runs it with nothing in it, and returns where messages go, the key, and the
-	// processes whose memory counts.
+	// start starts the system with no data. It returns the URL for submissions, the API key, and
+	// the processes whose memory use is measured.
 	start func() (url, key string, pids []int)
-	kill  func() // all of it, as kill -9 does
-	// survivors are the references of the messages that are there after another start; nil means it keeps none.
-	survivors func(acked map[string]string) map[string]bool
-	deliver   func() // begins to post messages to their receivers; nil means it does by itself
+	kill  func() // kills all its processes, like kill -9
+	// survivors restarts the system and returns the client_refs of the messages that it still has.
+	// It is nil for a system that is not tested for message loss.
+	survivors     func(acked map[string]string) map[string]bool
+	startDelivery func() // starts delivering messages to their receivers; nil if delivery is automatic
 }
 
-// BenchmarkCompare puts the appliance beside what people use instead: the same client, the
-// same machine, in turn; all but nginx have synced a message to disk when they answer.
+// BenchmarkCompare compares Forebay with common alternatives, measured alternately with the same
+// client on the same machine. All except nginx sync a message to disk before they respond.
 func BenchmarkCompare(b *testing.B) {
 	tools := os.Getenv(toolsVariable)
 	if tools == "" {
@@ -43,30 +44,30 @@ func BenchmarkCompare(b *testing.B) {
 	}
 	for _, connections := range []int{100, 1000, 5000} {
 		b.Run(fmt.Sprint("connections=", connections), func(b *testing.B) {
-			all := []contender{ceiling(b), ours(b), peer(b, tools, "file", plainFile), peer(b, tools, "redis", redisServer), peer(b, tools, "nats", natsServer), peer(b, tools, "copy", postgresServer)}
-			figures := make([]figure, len(all))
+			all := []contender{nginxContender(b), forebayContender(b), backendContender(b, tools, "file", plainFile), backendContender(b, tools, "redis", redisServer), backendContender(b, tools, "nats", natsServer), backendContender(b, tools, "copy", postgresServer)}
+			results := make([]measurements, len(all))
 			for range rounds {
 				for i, c := range all {
 					url, key, pids := c.start()
-					figures[i].add(b, connections, url, key, pids)
+					results[i].add(b, connections, url, key, pids)
 					c.kill()
 				}
 			}
 			for i, c := range all {
-				figures[i].report(c.name, connections)
+				results[i].report(c.name, connections)
 			}
 		})
 	}
 	b.Run("killed", func(b *testing.B) {
-		for _, c := range []contender{ours(b), peer(b, tools, "file", plainFile), peer(b, tools, "redis", redisServer), peer(b, tools, "nats", natsServer), peer(b, tools, "copy", postgresServer)} {
-			lost, acked := lostByKill(b, &c)
+		for _, c := range []contender{forebayContender(b), backendContender(b, tools, "file", plainFile), backendContender(b, tools, "redis", redisServer), backendContender(b, tools, "nats", natsServer), backendContender(b, tools, "copy", postgresServer)} {
+			lost, acked := countLostAfterKill(b, &c)
 			report(c.name+": lost by kill -9 under load", fmt.Sprintf("%d of %d", lost, acked), "0")
 		}
 	})
 	b.Run("cluster", func(b *testing.B) {
-		for _, c := range []contender{ourCluster(b), peer(b, tools, "nats", natsCluster), peer(b, tools, "rabbitmq", rabbitCluster)} {
+		for _, c := range []contender{forebayClusterContender(b), backendContender(b, tools, "nats", natsCluster), backendContender(b, tools, "rabbitmq", rabbitCluster)} {
 			url, key, pids := c.start()
-			var f figure
+			var f measurements
 			for range rounds {
 				f.add(b, 1000, url, key, pids)
 			}
@@ -75,19 +76,20 @@ func BenchmarkCompare(b *testing.B) {
 		}
 	})
 	b.Run("receiver", func(b *testing.B) {
-		for _, c := range []contender{ours(b), ours(b, "FOREBAY_BUFFER_BATCH_TIMEOUT=1ms"), peer(b, tools, "redis", redisServer), peer(b, tools, "nats", natsServer)} {
-			p50, p99 := toReceiver(b, c)
-			report(fmt.Sprintf("%s: from the request to the receiver, %d/s", c.name, deliveryRate), fmt.Sprintf("p50 %.1f ms, p99 %.1f ms", p50, p99), "")
+		for _, c := range []contender{forebayContender(b), forebayContender(b, "FOREBAY_BUFFER_BATCH_TIMEOUT=1ms"), backendContender(b, tools, "redis", redisServer), backendContender(b, tools, "nats", natsServer)} {
+			p50, p99 := measureDeliveryLatency(b, c)
+			report(fmt.Sprintf("%s: latency from request to receiver, %d/s", c.name, deliveryRate), fmt.Sprintf("p50 %.1f ms, p99 %.1f ms", p50, p99), "")
 		}
 	})
 }
 
-// figure has what was measured of one contender: throughput, p50, p99, and MiB of memory.
-type figure [4][]float64
+// measurements holds one contender's samples of throughput, p50, p99 and memory in MiB, in that
+// order.
+type measurements [4][]float64
 
-func (f *figure) add(b *testing.B, connections int, url, key string, pids []int) {
+func (f *measurements) add(b *testing.B, connections int, url, key string, pids []int) {
 	b.Helper()
-	r := load(b, loadtest.Config{URL: url, APIKeys: []string{key}, Connections: connections, Duration: 3 * time.Second})
+	r := runLoad(b, loadtest.Config{URL: url, APIKeys: []string{key}, Connections: connections, Duration: 3 * time.Second})
 	if r.OK != r.Sent {
 		b.Errorf("%d of %d were not accepted: %v %v", r.Sent-r.OK, r.Sent, r.StatusCodes, r.Errors)
 	}
@@ -100,49 +102,51 @@ func (f *figure) add(b *testing.B, connections int, url, key string, pids []int)
 	}
 }
 
-func (f *figure) report(name string, connections int) {
+func (f *measurements) report(name string, connections int) {
 	report(fmt.Sprintf("%s, %d connections", name, connections), fmt.Sprintf("%.0f/s, p50 %.1f ms, p99 %.1f ms, %.0f MiB", median(f[0]), median(f[1]), median(f[2]), median(f[3])), "")
 }
 
-const deliveryRate = 1000 // messages a second, which leaves all of them room
+const deliveryRate = 1000 // messages per second; low enough that no contender is saturated
 
-// toReceiver sends webhooks for some seconds, and returns how many milliseconds they took from before the
-// request until they were with their receiver.
-func toReceiver(b *testing.B, c contender) (p50, p99 float64) {
+// measureDeliveryLatency sends webhooks for five seconds and returns the latency, in milliseconds,
+// from just before the request until the webhook reaches its receiver.
+func measureDeliveryLatency(b *testing.B, c contender) (p50, p99 float64) {
 	b.Helper()
 	url, key, _ := c.start()
 	defer c.kill()
-	if c.deliver != nil {
-		c.deliver()
+	if c.startDelivery != nil {
+		c.startDelivery()
 	}
-	return timeWebhooks(b, url, key, deliveryRate, 5*time.Second)
+	return measureWebhookLatency(b, url, key, deliveryRate, 5*time.Second)
 }
 
-// lostByKill counts the acknowledged messages that are gone after everything was killed.
-func lostByKill(b *testing.B, c *contender) (lost, acked int) {
+// countLostAfterKill kills the contender under load, and counts the acknowledged messages that are
+// gone after a restart.
+func countLostAfterKill(b *testing.B, c *contender) (lost, acked int) {
 	url, key, _ := c.start()
 	var lines bytes.Buffer
 	killed := time.AfterFunc(2*time.Second, c.kill)
 	defer killed.Stop()
-	if _, err := mixedLoad(loadtest.Config{URL: url, APIKeys: []string{key}, Connections: 100, Duration: 3 * time.Second, AckLog: &lines}); err != nil {
+	if _, err := runMixedLoad(loadtest.Config{URL: url, APIKeys: []string{key}, Connections: 100, Duration: 3 * time.Second, AckLog: &lines}); err != nil {
 		b.Fatal(err)
 	}
-	ids := map[string]string{} // by reference
+	ids := map[string]string{} // by client_ref
 	for line := range strings.Lines(lines.String()) {
 		id, ref, _ := strings.Cut(strings.TrimSpace(line), " ")
 		ids[ref] = id
 	}
-	there := c.survivors(ids)
+	present := c.survivors(ids)
 	for ref := range ids {
-		if !there[ref] {
+		if !present[ref] {
 			lost++
 		}
 	}
 	return lost, len(ids)
 }
 
-// ours is an appliance with its embedded store, and these settings.
-func ours(b *testing.B, settings ...string) contender {
+// forebayContender is a single Forebay node with the embedded store and the given environment
+// variables.
+func forebayContender(b *testing.B, settings ...string) contender {
 	var p *appliancetest.Process
 	settings = append(settings, "FOREBAY_CHANNELS_WEBHOOK_ALLOW_HTTP=true", "FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[127.0.0.0/8]")
 	return contender{name: strings.Join(append([]string{"forebay"}, settings[:len(settings)-2]...), ", "),
@@ -154,17 +158,18 @@ func ours(b *testing.B, settings ...string) contender {
 		survivors: func(acked map[string]string) map[string]bool {
 			p.Start()
 			defer p.Kill()
-			return found(b, p, acked)
+			return lookUpMessages(b, p, acked)
 		}}
 }
 
-// found asks the appliance for each message.
-func found(b *testing.B, p *appliancetest.Process, acked map[string]string) map[string]bool {
-	refs, there := make(chan string), map[string]bool{}
-	var mu sync.Mutex // guards there
-	var askers sync.WaitGroup
+// lookUpMessages requests each acknowledged message from the node and reports, by client_ref,
+// whether it exists.
+func lookUpMessages(b *testing.B, p *appliancetest.Process, acked map[string]string) map[string]bool {
+	refs, present := make(chan string), map[string]bool{}
+	var mu sync.Mutex // guards present
+	var workers sync.WaitGroup
 	for range 32 {
-		askers.Go(func() {
+		workers.Go(func() {
 			for ref := range refs {
 				req, _ := http.NewRequest(http.MethodGet, p.URL+"/v1/messages/"+acked[ref], nil)
 				req.Header.Set("Authorization", "Bearer "+p.APIKey)
@@ -175,7 +180,7 @@ func found(b *testing.B, p *appliancetest.Process, acked map[string]string) map[
 				}
 				resp.Body.Close()
 				mu.Lock()
-				there[ref] = resp.StatusCode == http.StatusOK
+				present[ref] = resp.StatusCode == http.StatusOK
 				mu.Unlock()
 			}
 		})
@@ -184,16 +189,17 @@ func found(b *testing.B, p *appliancetest.Process, acked map[string]string) map[
 		refs <- ref
 	}
 	close(refs)
-	askers.Wait()
-	return there
+	workers.Wait()
+	return present
 }
 
-// ourCluster is three appliances, two of which have synced a message before its answer, with the PostgreSQL that they drain into.
-func ourCluster(b *testing.B) contender {
+// forebayClusterContender is a three-node Forebay cluster with PostgreSQL. Two nodes sync each
+// message before it is acknowledged.
+func forebayClusterContender(b *testing.B) contender {
 	var nodes []*appliancetest.Process
-	return contender{name: "forebay, two copies",
+	return contender{name: "forebay, two replicas",
 		start: func() (string, string, []int) {
-			nodes = threeNodes(b, "FOREBAY_DATABASE_URL="+sinktest.StartPostgres(b, sinktest.WithFsync()).URL(), "FOREBAY_BUFFER_REPLICAS=2")
+			nodes = startThreeNodes(b, "FOREBAY_DATABASE_URL="+sinktest.StartPostgres(b, sinktest.WithFsync()).URL(), "FOREBAY_BUFFER_REPLICAS=2")
 			return nodes[0].URL, nodes[0].APIKey, []int{nodes[0].PID(), nodes[1].PID(), nodes[2].PID()}
 		},
 		kill: func() {

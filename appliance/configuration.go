@@ -10,7 +10,7 @@ import (
 	"forebay/sink/postgres"
 )
 
-// This file hands the parts their settings while they run. See package reload.
+// This file applies configuration changes to the running components. See package reload.
 
 func (a *Appliance) openReloader() error {
 	a.reloader = reload.Open(reload.Config{
@@ -29,16 +29,17 @@ func (a *Appliance) openReloader() error {
 	return nil
 }
 
-// currentConfig returns the configuration in force, including changes since the start.
+// currentConfig returns the configuration in effect, including changes since startup.
 func (a *Appliance) currentConfig() config.Config { return a.reloader.Current() }
 
-// Reload puts in force what the configuration's files say now. source and who go into the history.
+// Reload rereads and applies the configuration files. source and actor are recorded in the
+// configuration history; see reload.Reloader.Reload.
 func (a *Appliance) Reload(ctx context.Context, source, actor string) (reload.Result, error) {
 	return a.reloader.Reload(ctx, source, actor)
 }
 
-// reloadSteps hand each part of a running appliance its own settings. They run at every reload,
-// and when another node has changed settings of the whole cluster.
+// reloadSteps returns the steps that pass each component its settings. They run on every reload,
+// and when another node changes the cluster-wide settings.
 func (a *Appliance) reloadSteps(applyProcessConfig func(config.Config) error) []reload.Step {
 	if applyProcessConfig == nil {
 		applyProcessConfig = func(config.Config) error { return nil }
@@ -54,11 +55,11 @@ func (a *Appliance) reloadSteps(applyProcessConfig func(config.Config) error) []
 		{Name: "store", Apply: func(c config.Config) error {
 			return a.store.Configure(c.Database.Settings)
 		}},
-		{Name: "parts that take all that is valid", Apply: func(c config.Config) error {
+		{Name: "components that accept any valid configuration", Apply: func(c config.Config) error {
 			a.wal.Configure(c.Buffer.Limits)
 			a.drain.Configure(c.Buffer.Settings)
 			a.delivery.ApplyConfig(c)
-			a.api.Configure(c.HTTP.Limits) // after delivery, for the channels that are on now
+			a.api.Configure(c.HTTP.Limits) // after delivery, which determines the enabled channels
 			a.limits.Configure(c.RateLimiting)
 			a.tracker.SetStoreConnections(c.Database.MaxPoolSize)
 			return nil
@@ -67,10 +68,10 @@ func (a *Appliance) reloadSteps(applyProcessConfig func(config.Config) error) []
 	}
 }
 
-// CheckConfig returns, as config.Problems, what New would refuse in a configuration that has been loaded
-// with its secrets: it makes the parts that need neither the data directory nor the network, and
-// throws them away. It does not check what only shows at the start: a port in use, a full disk, the
-// process's file limit.
+// CheckConfig returns, as config.Problems, the errors that New would report for c, whose secrets
+// must be loaded. It builds and discards the components that need neither the data directory nor
+// the network. It cannot detect problems that only appear at startup, such as a port in use, a full
+// disk or a low open file limit.
 func CheckConfig(c config.Config, s config.Sources) error {
 	var problems config.Problems
 	addProblem := func(key string, disablesComponent bool, err error) {
@@ -91,7 +92,8 @@ func CheckConfig(c config.Config, s config.Sources) error {
 		addProblem(key, true, postgres.CheckURL(c.Database.URL.Reveal()))
 	}
 	if t := c.Cluster.TLSFiles; t != (peernet.TLSFiles{}) {
-		addProblem("cluster.tls_cert_file", false, t.Check()) // without the others, an account could send more than its plan allows
+		// Fatal: cut off from the other nodes, this node could let an account exceed its plan.
+		addProblem("cluster.tls_cert_file", false, t.Check())
 	}
 	_, err := c.Portal.ReadLogo()
 	addProblem("portal.logo_file", true, err)

@@ -10,55 +10,57 @@ import (
 	"testing"
 )
 
-// TestPolicyCriteria: the manual's table has a row for each criterion, and among its tests are those of the 22
-// properties.
+// TestPolicyCriteria checks that the table in packaging/doc/criteria.md has all 50 criteria, that
+// each has a mutant, and that the table lists the tests for all 22 properties.
 func TestPolicyCriteria(t *testing.T) {
 	t.Parallel()
-	rows, tests := criteria(t), ""
+	rows, tests := testsByCriterion(t), ""
 	if len(rows) != 50 {
-		t.Errorf("%d criteria, want 50", len(rows))
+		t.Errorf("got %d criteria, want 50", len(rows))
 	}
 	for criterion, named := range rows {
 		tests += strings.Join(named, " ")
 		if !slices.ContainsFunc(mutants, func(m mutant) bool { return m.criterion == criterion }) {
-			t.Errorf("criterion %s has no edit that takes out what keeps it: add one in appliance/mutants_test.go", criterion)
+			t.Errorf("criterion %s has no mutant: add one in appliance/mutants_test.go", criterion)
 		}
 	}
 	if all := regexp.MustCompile(`TestProperty(\d\d)_`).FindAllString(tests, -1); len(slices.Compact(slices.Sorted(slices.Values(all)))) != 22 {
-		t.Errorf("the properties in the table of criteria are %q, want 22", all)
+		t.Errorf("got property tests %q in the table of criteria, want 22 distinct properties", all)
 	}
 }
 
-// TestMutantsStillApply: the text that each mutant replaces is still in the source, and the mutant
-// names a criterion or a test that exists.
+// TestMutantsStillApply checks that the text that each mutant replaces is still in the source, and
+// that each mutant names an existing criterion or test.
 func TestMutantsStillApply(t *testing.T) {
 	t.Parallel()
-	rows, declared := criteria(t), declaredTests(t)
+	rows, declared := testsByCriterion(t), declaredTests(t)
 	for _, m := range mutants {
 		if _, err := m.apply(); err != nil {
 			t.Error(err)
 		}
 		if rows[m.criterion] == nil && declared[m.criterion] == nil {
-			t.Errorf("mutant %q: %s is neither a criterion nor a test", m.what, m.criterion)
+			t.Errorf("mutant %q: %s is neither a criterion nor a test", m.description, m.criterion)
 		}
 	}
 }
 
-// TestPolicyOperations: for each thing that an operator does, a test shows what becomes of the messages.
+// TestPolicyOperations checks that every procedure in packaging/doc/operations.md names a test that
+// shows its effect on messages.
 func TestPolicyOperations(t *testing.T) {
 	t.Parallel()
-	if n := len(provenRows(t, "operations.md", `(?m)^\| ([^|]{20,}?) \|.*\|.*$`)); n < 2 {
-		t.Errorf("%d operations", n)
+	if n := len(testsByRow(t, "operations.md", `(?m)^\| ([^|]{20,}?) \|.*\|.*$`)); n < 2 {
+		t.Errorf("got %d operations, want at least 2", n)
 	}
 }
 
-// criteria are the names of the tests for each criterion.
-func criteria(t *testing.T) map[string][]string {
-	return provenRows(t, "criteria.md", `(?m)^\| (\d+\.\d) \|.*$`)
+// testsByCriterion returns the names of the tests for each criterion.
+func testsByCriterion(t *testing.T) map[string][]string {
+	return testsByRow(t, "criteria.md", `(?m)^\| (\d+\.\d) \|.*$`)
 }
 
-// provenRows returns the tests that each row of a page of the manual names. They must exist.
-func provenRows(t *testing.T, page, row string) map[string][]string {
+// testsByRow returns the tests named in each table row of a manual page, keyed by the first
+// submatch of the row pattern. It fails if a row names no test or a test that does not exist.
+func testsByRow(t *testing.T, page, row string) map[string][]string {
 	declared := declaredTests(t)
 	table, err := os.ReadFile("../packaging/doc/" + page)
 	must(t, "read the table", err)
@@ -67,7 +69,7 @@ func provenRows(t *testing.T, page, row string) map[string][]string {
 		for _, name := range regexp.MustCompile("`((?:Test|Benchmark)[A-Za-z0-9_]+)`").FindAllStringSubmatch(row[0], -1) {
 			rows[row[1]] = append(rows[row[1]], name[1])
 			if declared[name[1]] == nil {
-				t.Errorf("%s: %s: names %s, which there is not", page, row[1], name[1])
+				t.Errorf("%s: %s: names %s, which does not exist", page, row[1], name[1])
 			}
 		}
 		if len(rows[row[1]]) == 0 {
@@ -95,7 +97,7 @@ func declaredTests(t *testing.T) map[string][]testLocation {
 		testIndex.byName = map[string][]testLocation{}
 		declaration := regexp.MustCompile(`\nfunc ((?:Test|Benchmark)\w+)\(`)
 		constraint := regexp.MustCompile(`^//go:build .*\b(system|soak|bench)\b`)
-		sources(t, func(path string, text []byte) {
+		walkSourceFiles(t, func(path string, text []byte) {
 			if !strings.HasSuffix(path, "_test.go") {
 				return
 			}

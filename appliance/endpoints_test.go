@@ -18,106 +18,109 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// TestFailingEndpointsAreTold: an endpoint that answers 410 or has failed for days is
-// switched off. Its account is told before and then, by its feed and its callback address;
-// operators find it in the status and the list of endpoints, and no alert is raised.
-func TestFailingEndpointsAreTold(t *testing.T) {
+// TestFailingEndpointsAreReported checks that an endpoint is disabled when it responds with 410 or
+// has been failing for days. Its account is notified beforehand and afterward, through the stream
+// and its callback URL. Operators see the endpoint in the status and in the list of endpoints, and
+// no alert fires.
+func TestFailingEndpointsAreReported(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) {
-			c.CircuitBreaker.FailureThreshold = 1000 // a host behind an open breaker fails no more
+			// An open breaker would stop further attempts, and so further failures.
+			c.CircuitBreaker.FailureThreshold = 1000
 		})
-		told := appliancetest.NewWebhookReceiver(t)
-		address := told.URL + "/account"
-		_, err := n.Admin.PatchAccount(t.Context(), "acme", account.Changes{CallbackURL: &address})
-		must(t, "set the callback address", err)
+		callbacks := appliancetest.NewWebhookReceiver(t)
+		callbackURL := callbacks.URL + "/account"
+		_, err := n.Admin.PatchAccount(t.Context(), "acme", account.Changes{CallbackURL: &callbackURL})
+		must(t, "set the callback URL", err)
 		rules := sinktest.NewFaultRules(t, 3).ForRecipient("/gone", "410").ForRecipient("/ill", "503")
 		r := sinktest.NewWebhookReceiver(t, false, rules)
 		gone, secret := n.AddEndpoint(r.URL() + "/gone")
 		r.AddSecret(secret)
-		ill, secret := n.AddEndpoint(r.URL() + "/ill")
+		unhealthy, secret := n.AddEndpoint(r.URL() + "/ill")
 		r.AddSecret(secret)
-		events := n.OpenStream()
-		awaitTold := func(kind, id string) {
+		stream := n.OpenStream()
+		waitForNotification := func(kind, id string) {
 			t.Helper()
-			appliancetest.Eventually(t, time.Minute, kind+" is told of "+id, func() bool {
-				return strings.Contains(events.First(kind), id) && slices.ContainsFunc(told.Bodies("/account"), func(body string) bool {
+			appliancetest.Eventually(t, time.Minute, kind+" is reported for "+id, func() bool {
+				return strings.Contains(stream.First(kind), id) && slices.ContainsFunc(callbacks.Bodies("/account"), func(body string) bool {
 					return strings.Contains(body, kind) && strings.Contains(body, id)
 				})
 			})
 		}
-		awaitCount := func(failing, disabled int) {
+		waitForCounts := func(failing, disabled int) {
 			t.Helper()
 			var s monitor.Status
-			appliancetest.Eventually(t, time.Minute, fmt.Sprintf("%d endpoints fail and %d are off", failing, disabled), func() bool {
+			appliancetest.Eventually(t, time.Minute, fmt.Sprintf("%d endpoints are failing and %d are disabled", failing, disabled), func() bool {
 				s, err = n.Admin.Status(t.Context())
 				must(t, "status", err)
 				return s.Webhooks.Failing == failing && s.Webhooks.Disabled == disabled
 			})
 			if len(s.Alerts) > 0 {
-				t.Errorf("an account's address raises an alert: %+v", s.Alerts)
+				t.Errorf("an account's endpoint raised an alert: %+v", s.Alerts)
 			}
 		}
-		awaitCount(0, 0)
+		waitForCounts(0, 0)
 
 		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "webhook", "to": gone, "body": "{}"}), "failed")
-		awaitTold("endpoint.disabled", gone)
-		awaitCount(0, 1)
+		waitForNotification("endpoint.disabled", gone)
+		waitForCounts(0, 1)
 
-		// An endpoint is switched off after five days of failures: three are over when this one fails again.
-		must(t, "look back", n.KeepHealth(t.Context(), ill, endpoint.Health{FailingSince: time.Now().Add(-72 * time.Hour)}))
-		late := n.MustSubmit(map[string]any{"channel": "webhook", "to": ill, "body": "{}"})
-		awaitTold("endpoint.failing", ill)
-		awaitCount(1, 1)
+		// An endpoint is disabled after five days of failures. This one has been failing for three
+		// days when it fails again.
+		must(t, "backdate the first failure", n.SetEndpointHealth(t.Context(), unhealthy, endpoint.Health{FailingSince: time.Now().Add(-72 * time.Hour)}))
+		retried := n.MustSubmit(map[string]any{"channel": "webhook", "to": unhealthy, "body": "{}"})
+		waitForNotification("endpoint.failing", unhealthy)
+		waitForCounts(1, 1)
 		list, err := n.Admin.Endpoints(t.Context(), "")
 		must(t, "list the endpoints", err)
-		if len(list) != 2 || list[0].ID != gone || list[0].DisabledReason != endpoint.DisabledGone || list[0].URL != "" || list[1].ID != ill ||
+		if len(list) != 2 || list[0].ID != gone || list[0].DisabledReason != endpoint.DisabledGone || list[0].URL != "" || list[1].ID != unhealthy ||
 			list[1].State != endpoint.Failing || list[1].LastResponse != "503" || list[1].Account != "acme" {
-			t.Fatalf("endpoints that fail: %+v", list)
+			t.Fatalf("got unhealthy endpoints %+v", list)
 		}
 		if rules.Hits("503") == 0 || rules.Hits("410") == 0 {
-			t.Error("no fault was seen: nothing is proved")
+			t.Error("an injected fault was never triggered, so the test proves nothing")
 		}
 		rules.Clear()
-		n.WaitForStatus(late, "delivered") // a success that came later would end what is kept below
-		awaitCount(0, 1)
-		must(t, "switch it on", n.Admin.EnableEndpoint(t.Context(), gone))
-		awaitCount(0, 0)
+		n.WaitForStatus(retried, "delivered") // a later success would reset the health that is set below
+		waitForCounts(0, 1)
+		must(t, "enable the endpoint", n.Admin.EnableEndpoint(t.Context(), gone))
+		waitForCounts(0, 0)
 
 		rules.ForRecipient("/ill", "503")
-		must(t, "look back", n.KeepHealth(t.Context(), ill, endpoint.Health{FailingSince: time.Now().Add(-121 * time.Hour), Warned: true}))
-		n.MustSubmit(map[string]any{"channel": "webhook", "to": ill, "body": "{}"})
-		awaitCount(0, 1)
+		must(t, "backdate the first failure", n.SetEndpointHealth(t.Context(), unhealthy, endpoint.Health{FailingSince: time.Now().Add(-121 * time.Hour), Warned: true}))
+		n.MustSubmit(map[string]any{"channel": "webhook", "to": unhealthy, "body": "{}"})
+		waitForCounts(0, 1)
 	})
 }
 
-// TestCallbackOfAnAccountIsHeldToTheConfiguration: an account's callback address may
-// be http exactly where those of messages may.
-func TestCallbackOfAnAccountIsHeldToTheConfiguration(t *testing.T) {
+// TestAccountCallbackURLObeysAllowHTTP checks that an account's callback URL may use plain HTTP
+// exactly when a message's callback URL may.
+func TestAccountCallbackURLObeysAllowHTTP(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		plain := "http://127.0.0.1:1/hook"
+		httpURL := "http://127.0.0.1:1/hook"
 		for _, allowed := range []bool{false, true} {
 			options := []appliancetest.Option{}
 			if allowed {
 				options = append(options, appliancetest.WithWebhooks)
 			}
 			n := appliancetest.Start(t, options...)
-			_, patched := n.Admin.PatchAccount(t.Context(), "acme", account.Changes{CallbackURL: &plain})
-			_, created := n.Admin.CreateAccount(t.Context(), cluster.CreateAccountRequest{ID: "other", Plan: "development", CallbackURL: plain})
-			for what, err := range map[string]error{"change": patched, "create": created} {
+			_, patched := n.Admin.PatchAccount(t.Context(), "acme", account.Changes{CallbackURL: &httpURL})
+			_, created := n.Admin.CreateAccount(t.Context(), cluster.CreateAccountRequest{ID: "other", Plan: "development", CallbackURL: httpURL})
+			for action, err := range map[string]error{"change": patched, "create": created} {
 				if allowed != (err == nil) || !allowed && !strings.Contains(err.Error(), "channels.webhook.allow_http") {
-					t.Errorf("allow_http %v: %s an account with %s: %v", allowed, what, plain, err)
+					t.Errorf("allow_http %v: %s an account with %s: %v", allowed, action, httpURL, err)
 				}
 			}
 			a, err := n.Admin.Account(t.Context(), "acme")
 			must(t, "show the account", err)
-			if got := a.CallbackURL == plain; got != allowed {
-				t.Errorf("allow_http %v: the account's address is %q", allowed, a.CallbackURL)
+			if got := a.CallbackURL == httpURL; got != allowed {
+				t.Errorf("allow_http %v: got the account's callback URL %q", allowed, a.CallbackURL)
 			}
-			status, text := n.Request(http.MethodPost, "/v1/messages", `{"channel":"archive","body":"b","callback_url":"`+plain+`"}`)
+			status, text := n.Request(http.MethodPost, "/v1/messages", `{"channel":"archive","body":"b","callback_url":"`+httpURL+`"}`)
 			if (status == http.StatusAccepted) != allowed {
-				t.Errorf("allow_http %v: a message with that address: %d %s", allowed, status, text)
+				t.Errorf("allow_http %v: message with the same callback URL: got %d %s", allowed, status, text)
 			}
 		}
 	})

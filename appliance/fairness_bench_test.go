@@ -17,55 +17,57 @@ import (
 	"forebay/sink/sinktest/freeport"
 )
 
-// customer is an account of a node, with a key.
-func customer(b *testing.B, n *appliancetest.Node, name string) appliancetest.Target {
+// createAccountTarget creates an account with an API key and returns a Target for submitting as
+// that account.
+func createAccountTarget(b *testing.B, n *appliancetest.Node, name string) appliancetest.Target {
 	b.Helper()
 	_, err := n.Admin.CreateAccount(context.Background(), cluster.CreateAccountRequest{ID: name, Plan: "development"})
-	must2(b, err)
+	mustSucceed(b, err)
 	key, err := n.Admin.CreateKey(context.Background(), name, cluster.CreateKeyRequest{Label: "bench"})
-	must2(b, err)
+	mustSucceed(b, err)
 	return appliancetest.Target{URL: n.URL, APIKey: key.Secret, Client: n.Client}
 }
 
-// trusting starts receivers that trust the customer's signatures and answer as late
-// as a real one.
-func trusting(b *testing.B, n *appliancetest.Node, account string, rules *sinktest.FaultRules) *sinktest.WebhookReceiver {
+// startReceiverFor starts a webhook receiver that accepts the account's signatures and responds
+// with a realistic latency.
+func startReceiverFor(b *testing.B, n *appliancetest.Node, account string, rules *sinktest.FaultRules) *sinktest.WebhookReceiver {
 	b.Helper()
 	r := sinktest.NewWebhookReceiver(b, false, rules)
 	secret, err := n.Admin.WebhookSecret(context.Background(), account)
-	must2(b, err)
+	mustSucceed(b, err)
 	r.AddSecret(secret.Secret)
-	r.SetLatency(usualAnswer)
+	r.SetLatency(providerLatency)
 	return r
 }
 
-// BenchmarkDeadHost delivers to a hundred hosts of ten accounts, all well or one of
-// them dead: what the other ninety-nine keep of their throughput.
+// BenchmarkDeadHost delivers webhooks to 100 hosts of ten accounts. It measures the throughput of
+// 99 hosts while the remaining host is dead, relative to their throughput while it is healthy.
 func BenchmarkDeadHost(b *testing.B) {
-	each := 200
+	perHost := 200
 	if testing.Short() {
-		each = 40
+		perHost = 40
 	}
 	for range b.N {
-		shares := map[string][]float64{}
-		healthy := hundredHosts(b, each, "")
+		ratios := map[string][]float64{}
+		healthy := rateOfHealthyHosts(b, perHost, "")
 		for range rounds {
-			for _, dead := range []string{"never answers", "refuses"} {
-				with := hundredHosts(b, each, dead)
-				again := hundredHosts(b, each, "")
-				shares[dead] = append(shares[dead], 2*with/(healthy+again))
-				healthy = again
+			for _, dead := range []string{"hangs", "refuses connections"} {
+				withDeadHost := rateOfHealthyHosts(b, perHost, dead)
+				nextHealthy := rateOfHealthyHosts(b, perHost, "")
+				ratios[dead] = append(ratios[dead], 2*withDeadHost/(healthy+nextHealthy))
+				healthy = nextHealthy
 			}
 		}
-		for dead, of := range shares {
-			b.ReportMetric(median(of), strings.ReplaceAll(dead, " ", "_"))
-			report("webhooks to 99 hosts beside one that "+dead+", of their rate without it", fmt.Sprintf("%.2f (%.2f)", median(of), of), "≥ 0.95")
+		for dead, samples := range ratios {
+			b.ReportMetric(median(samples), strings.ReplaceAll(dead, " ", "_"))
+			report("webhooks to 99 hosts while another host "+dead+" ÷ while it is healthy", fmt.Sprintf("%.2f (%.2f)", median(samples), samples), "≥ 0.95")
 		}
 	}
 }
 
-// hundredHosts returns how many sends a second the ninety-nine get.
-func hundredHosts(b *testing.B, each int, dead string) float64 {
+// rateOfHealthyHosts returns the deliveries per second to the 99 healthy hosts. dead says how the
+// remaining host fails; it is empty if that host is healthy too.
+func rateOfHealthyHosts(b *testing.B, perHost int, dead string) float64 {
 	b.Helper()
 	n := appliancetest.Start(b, appliancetest.WithWebhooks, func(c *config.Config) { c.RateLimiting.Enabled = false })
 	const accounts, hosts = 10, 10
@@ -74,18 +76,18 @@ func hundredHosts(b *testing.B, each int, dead string) float64 {
 	total := 0
 	for a := range accounts {
 		name := fmt.Sprint("customer", a)
-		target := customer(b, n, name)
+		target := createAccountTarget(b, n, name)
 		var urls []string
 		for h := range hosts {
 			switch {
-			case a == 0 && h == 0 && dead == "refuses":
+			case a == 0 && h == 0 && dead == "refuses connections":
 				urls = append(urls, "http://"+freeport.Address(b))
 				continue
 			case a == 0 && h == 0 && dead != "":
-				urls = append(urls, trusting(b, n, name, sinktest.NewFaultRules(b, 1).EveryNth(1, sinktest.FaultHang)).URL())
+				urls = append(urls, startReceiverFor(b, n, name, sinktest.NewFaultRules(b, 1).EveryNth(1, sinktest.FaultHang)).URL())
 				continue
 			}
-			r := trusting(b, n, name, nil)
+			r := startReceiverFor(b, n, name, nil)
 			if a != 0 || h != 0 {
 				receivers = append(receivers, r)
 			}
@@ -93,19 +95,19 @@ func hundredHosts(b *testing.B, each int, dead string) float64 {
 			urls = append(urls, r.URL())
 		}
 		var lines strings.Builder
-		for i := range each * hosts {
+		for i := range perHost * hosts {
 			fmt.Fprintf(&lines, `{"channel":"webhook","to":"%s/x","body":"x"}`+"\n", urls[i%hosts])
 		}
-		postBatch(b, target, lines.String(), each*hosts)
-		total += each * hosts
+		postBatch(b, target, lines.String(), perHost*hosts)
+		total += perHost * hosts
 	}
-	awaitRows(b, n, total)
+	waitForStoredCount(b, n, total)
 	start := time.Now()
-	for _, open := range resume {
-		open()
+	for _, resumeReceiver := range resume {
+		resumeReceiver()
 	}
-	want := len(receivers) * each
-	appliancetest.Eventually(b, 5*time.Minute, "the others have all", func() bool {
+	want := len(receivers) * perHost
+	appliancetest.Eventually(b, 5*time.Minute, "the healthy hosts have received all messages", func() bool {
 		got := 0
 		for _, r := range receivers {
 			got += r.TotalAccepted()
@@ -113,13 +115,13 @@ func hundredHosts(b *testing.B, each int, dead string) float64 {
 		return got >= want
 	})
 	rate := float64(want) / time.Since(start).Seconds()
-	must2(b, n.Stop())
+	mustSucceed(b, n.Stop())
 	return rate
 }
 
-// BenchmarkBurst measures when an account's single message arrives, alone and
-// while a hundred thousand of another account wait on the same channel in the same
-// priority.
+// BenchmarkBurst measures the delivery latency of one account's single messages, first on an idle
+// node and then while 100,000 messages of another account are queued on the same channel with the
+// same priority.
 func BenchmarkBurst(b *testing.B) {
 	burst := 100_000
 	if testing.Short() {
@@ -127,44 +129,44 @@ func BenchmarkBurst(b *testing.B) {
 	}
 	for range b.N {
 		n := appliancetest.Start(b, appliancetest.WithWebhooks, func(c *config.Config) { c.RateLimiting.Enabled = false })
-		busy, quiet := trusting(b, n, "acme", nil), (*sinktest.WebhookReceiver)(nil)
-		other := customer(b, n, "other")
-		quiet = trusting(b, n, "other", nil)
+		busy, quiet := startReceiverFor(b, n, "acme", nil), (*sinktest.WebhookReceiver)(nil)
+		other := createAccountTarget(b, n, "other")
+		quiet = startReceiverFor(b, n, "other", nil)
 		const singles = 15
-		alone := arrivals(b, other, quiet, singles)
+		idle := medianDeliveryLatency(b, other, quiet, singles)
 		lines := strings.Repeat(fmt.Sprintf(`{"channel":"webhook","to":"%s/x","body":"x"}`+"\n", busy.URL()), burst)
 		postBatch(b, n.Target(), lines, burst)
-		awaitRows(b, n, burst)
-		with := arrivals(b, other, quiet, singles)
+		waitForStoredCount(b, n, burst)
+		duringBurst := medianDeliveryLatency(b, other, quiet, singles)
 		left := burst - busy.TotalAccepted()
 		if left < burst/20 {
-			b.Fatalf("%d of the burst wait at the end: nothing is measured", left)
+			b.Fatalf("only %d messages of the burst were still queued at the end, so the measurement is invalid", left)
 		}
-		b.ReportMetric(with.Seconds()/alone.Seconds(), "ratio")
-		report(fmt.Sprintf("one account's message beside %d of another (%d left at the end)", burst, left),
-			fmt.Sprintf("%.2f × its time alone (%v, %v)", with.Seconds()/alone.Seconds(), with.Round(time.Millisecond), alone.Round(time.Millisecond)), "≤ 2")
-		must2(b, n.Stop())
+		b.ReportMetric(duringBurst.Seconds()/idle.Seconds(), "ratio")
+		report(fmt.Sprintf("latency of one account's message during another's burst of %d (%d left at the end)", burst, left),
+			fmt.Sprintf("%.2f × its latency on an idle node (%v, %v)", duringBurst.Seconds()/idle.Seconds(), duringBurst.Round(time.Millisecond), idle.Round(time.Millisecond)), "≤ 2")
+		mustSucceed(b, n.Stop())
 	}
 }
 
-// arrivals sends messages one after another and returns the median time until one
-// has arrived.
-func arrivals(b *testing.B, from appliancetest.Target, at *sinktest.WebhookReceiver, n int) time.Duration {
+// medianDeliveryLatency sends n messages one at a time and returns the median time until each
+// reaches the receiver.
+func medianDeliveryLatency(b *testing.B, from appliancetest.Target, receiver *sinktest.WebhookReceiver, n int) time.Duration {
 	b.Helper()
-	var took []time.Duration
+	var latencies []time.Duration
 	for range n {
-		start, before := time.Now(), at.TotalAccepted()
-		if id := from.TrySubmit(map[string]any{"channel": "webhook", "to": at.URL() + "/y", "body": "x"}); id == "" {
+		start, before := time.Now(), receiver.TotalAccepted()
+		if id := from.TrySubmit(map[string]any{"channel": "webhook", "to": receiver.URL() + "/y", "body": "x"}); id == "" {
 			b.Fatal("a message was not accepted")
 		}
-		for at.TotalAccepted() == before {
+		for receiver.TotalAccepted() == before {
 			if time.Since(start) > time.Minute {
 				b.Fatal("a message has not arrived after a minute")
 			}
 			time.Sleep(500 * time.Microsecond)
 		}
-		took = append(took, time.Since(start))
+		latencies = append(latencies, time.Since(start))
 	}
-	slices.Sort(took)
-	return took[len(took)/2]
+	slices.Sort(latencies)
+	return latencies[len(latencies)/2]
 }

@@ -20,20 +20,20 @@ import (
 	"forebay/appliance/loadtest"
 )
 
-// BenchmarkFeed measures what twenty viewers of the live feed cost: the time of
-// the processor that they take, against all that there is. Acceptance is bound by
-// the processor, so that is what it loses; two throughputs, compared, would drown
-// in their own noise.
+// BenchmarkFeed measures the CPU time that twenty viewers of the status page's live feed use, as a
+// percentage of all CPUs. Acceptance is CPU-bound, so it loses the same percentage. Comparing two
+// throughputs directly would be too noisy.
 func BenchmarkFeed(b *testing.B) {
 	const viewers, span = 20, 15 * time.Second
 	p := appliancetest.StartProcess(b, filepath.Join(b.TempDir(), "data"), appliancetest.UnreachableDatabase)
-	load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: 64, Rate: 500, Duration: 5 * time.Second}) // so that there is something to show
+	// So that the feed has data to show.
+	runLoad(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: 64, Rate: 500, Duration: 5 * time.Second})
 	measure := func() float64 {
-		before := processorTime(b, p.PID())
-		load(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: 4, Rate: 50, Duration: span})
-		return (processorTime(b, p.PID()) - before).Seconds() / span.Seconds() / float64(runtime.NumCPU())
+		before := procStatCPUTime(b, p.PID())
+		runLoad(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: 4, Rate: 50, Duration: span})
+		return (procStatCPUTime(b, p.PID()) - before).Seconds() / span.Seconds() / float64(runtime.NumCPU())
 	}
-	alone := measure()
+	withoutViewers := measure()
 	ctx, cancel := context.WithCancel(context.Background())
 	var watching sync.WaitGroup
 	var events atomic.Int64
@@ -53,20 +53,20 @@ func BenchmarkFeed(b *testing.B) {
 			}
 		})
 	}
-	watched := measure()
+	withViewers := measure()
 	cancel()
 	watching.Wait()
 	http.DefaultClient.CloseIdleConnections()
 	if n := events.Load(); n < viewers*int64(span/time.Second)/2 {
 		b.Errorf("%d viewers saw %d events in %v", viewers, n, span)
 	}
-	report(fmt.Sprintf("the live feed with %d viewers: of the processor", viewers), fmt.Sprintf("%.2f %% (%.2f %% ‒ %.2f %%, %d events)", 100*(watched-alone), 100*watched, 100*alone, events.Load()), "< 1 %")
-	b.ReportMetric(100*(watched-alone), "%CPU")
+	report(fmt.Sprintf("CPU use of the live feed with %d viewers", viewers), fmt.Sprintf("%.2f %% (%.2f %% ‒ %.2f %%, %d events)", 100*(withViewers-withoutViewers), 100*withViewers, 100*withoutViewers, events.Load()), "< 1 %")
+	b.ReportMetric(100*(withViewers-withoutViewers), "%CPU")
 }
 
-// processorTime is what a process has used so far (proc(5), utime and stime, in
-// hundredths of a second).
-func processorTime(b *testing.B, pid int) time.Duration {
+// procStatCPUTime returns the CPU time used by the process pid: utime plus stime from proc(5),
+// which counts hundredths of a second.
+func procStatCPUTime(b *testing.B, pid int) time.Duration {
 	b.Helper()
 	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 	if err != nil {

@@ -25,36 +25,37 @@ import (
 	"forebay/wal/message"
 )
 
-// BenchmarkLatency measures the time from the request until a webhook is with its receiver, and
-// what that costs PostgreSQL: the sooner a message is stored, the fewer share a transaction. The
-// baseline is the least that anybody could write instead: see startPlainOutbox.
+// BenchmarkLatency measures the time from a request until its webhook reaches the receiver, and the
+// CPU that PostgreSQL uses for it: the sooner a message is stored, the fewer messages share a
+// transaction. The baseline is the simplest possible alternative; see startPlainOutbox.
 func BenchmarkLatency(b *testing.B) {
 	pg := sinktest.StartPostgres(b, sinktest.WithFsync())
 	p := appliancetest.StartProcess(b, filepath.Join(b.TempDir(), "data"),
 		"FOREBAY_DATABASE_URL="+pg.URL(),
 		"FOREBAY_CHANNELS_WEBHOOK_ALLOW_HTTP=true",
 		"FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[127.0.0.0/8]")
-	timeWebhooks(b, p.URL, p.APIKey, 1, time.Second) // after which the tables are there
+	measureWebhookLatency(b, p.URL, p.APIKey, 1, time.Second) // ensures that the tables exist
 	addOldPartitions(b, pg)
 	plain := startPlainOutbox(b, pg)
-	// A server that has run for a while uses the files of its log again, and makes no new ones.
+	// Reach a steady state in which PostgreSQL recycles its WAL segments instead of creating new
+	// ones.
 	for range 6 {
 		pg.ExecSQL("SELECT pg_logical_emit_message(true, '', ''), pg_switch_wal()")
 	}
 	pg.ExecSQL("CHECKPOINT")
-	// Otherwise the kernel writes all that to disk in the middle of a measurement.
+	// Flush now, or the kernel would write the setup's data to disk in the middle of a measurement.
 	syscall.Sync()
-	// The connections get to know the tables, and the audit that follows a start passes.
-	timeWebhooks(b, p.URL, p.APIKey, 1000, 5*time.Second)
+	// Warm up the connections' caches, and let the verification that follows startup finish.
+	measureWebhookLatency(b, p.URL, p.APIKey, 1000, 5*time.Second)
 	for _, c := range []struct {
 		rate  int
 		cores string
 	}{{20, ""}, {200, "≤ 0.15"}, {1000, ""}} {
 		b.Run(fmt.Sprint("rate=", c.rate), func(b *testing.B) {
 			measure := func(url string) (p50, p99, cores float64) {
-				used, began := pg.CPUTime(), time.Now()
-				p50, p99 = timeWebhooks(b, url, p.APIKey, c.rate, 8*time.Second)
-				return p50, p99, float64(pg.CPUTime()-used) / float64(time.Since(began))
+				used, start := pg.CPUTime(), time.Now()
+				p50, p99 = measureWebhookLatency(b, url, p.APIKey, c.rate, 8*time.Second)
+				return p50, p99, float64(pg.CPUTime()-used) / float64(time.Since(start))
 			}
 			p50, p99, cores := measure(p.URL)
 			plainP50, plainP99, plainCores := measure(plain)
@@ -65,26 +66,27 @@ func BenchmarkLatency(b *testing.B) {
 			b.ReportMetric(plainP99, "plain-p99-ms")
 			b.ReportMetric(cores/plainCores, "cores/plain")
 			name := fmt.Sprintf("webhooks through PostgreSQL, %d/s: ", c.rate)
-			report(name+"from the request to the receiver",
+			report(name+"latency from request to receiver",
 				fmt.Sprintf("p50 %.1f ms, p99 %.1f ms (plain outbox: %.1f, %.1f)",
 					p50, p99, plainP50, plainP99), "≤ 10 ms, ≤ 40 ms")
-			report(name+"cores of the database",
+			report(name+"CPU cores used by the database",
 				fmt.Sprintf("%.3f (÷ plain outbox: %.2f)", cores, cores/plainCores), c.cores)
 		})
 	}
 }
 
-// startPlainOutbox starts a server that inserts a row for each webhook, posts it, and deletes the
-// row: two prepared statements on a table with one index. It returns its URL.
+// startPlainOutbox starts a server that inserts a row for each webhook, posts the webhook and
+// deletes the row, using two prepared statements on a table with one index. It returns the server's
+// URL.
 func startPlainOutbox(b *testing.B, pg *sinktest.Postgres) string {
 	pool, err := pgxpool.New(b.Context(), pg.NewDatabase()+"&pool_max_conns=16&pool_min_conns=16")
-	must2(b, err)
+	mustSucceed(b, err)
 	b.Cleanup(pool.Close)
 	_, err = pool.Exec(b.Context(), "CREATE TABLE outbox (id bigserial PRIMARY KEY, body text)")
-	must2(b, err)
+	mustSucceed(b, err)
 	client := http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 1000}}
 	b.Cleanup(client.CloseIdleConnections)
-	pass := func(r *http.Request) error {
+	deliver := func(r *http.Request) error {
 		var m struct{ To, Body string }
 		if err := json.NewDecoder(r.Body).Decode(&m); err != nil {
 			return err
@@ -103,7 +105,7 @@ func startPlainOutbox(b *testing.B, pg *sinktest.Postgres) string {
 		return err
 	}
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if err := pass(r); err != nil {
+		if err := deliver(r); err != nil {
 			b.Error(err)
 		}
 		w.WriteHeader(http.StatusAccepted)
@@ -112,10 +114,10 @@ func startPlainOutbox(b *testing.B, pg *sinktest.Postgres) string {
 	return server.URL
 }
 
-// addOldPartitions gives the table messages as many partitions as it has after three months.
+// addOldPartitions gives the messages table as many partitions as it would have after three months.
 func addOldPartitions(b *testing.B, pg *sinktest.Postgres) {
 	conn, err := pgx.Connect(b.Context(), pg.URL())
-	must2(b, err)
+	mustSucceed(b, err)
 	defer conn.Close(b.Context())
 	today := time.Now().Truncate(24 * time.Hour)
 	for days := 8; days < 88; days += 4 {
@@ -123,16 +125,16 @@ func addOldPartitions(b *testing.B, pg *sinktest.Postgres) {
 		_, err := conn.Exec(b.Context(), fmt.Sprintf(
 			"CREATE TABLE old_%d PARTITION OF messages FOR VALUES FROM ('%s') TO ('%s')",
 			days, message.MinIDAt(from), message.MinIDAt(to)))
-		must2(b, err)
+		mustSucceed(b, err)
 	}
 }
 
-// timeWebhooks sends so many webhooks a second, and returns how many milliseconds they took from
-// before the request until they were with their receiver.
-func timeWebhooks(b *testing.B, url, key string, rate int, d time.Duration) (p50, p99 float64) {
+// measureWebhookLatency sends rate webhooks per second for the duration d. It returns the latency,
+// in milliseconds, from just before the request until the webhook reaches its receiver.
+func measureWebhookLatency(b *testing.B, url, key string, rate int, d time.Duration) (p50, p99 float64) {
 	b.Helper()
-	var mu sync.Mutex // guards took
-	var took []float64
+	var mu sync.Mutex // guards latencies
+	var latencies []float64
 	receiver := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		now := time.Now().UnixNano()
 		body, _ := io.ReadAll(r.Body)
@@ -142,14 +144,14 @@ func timeWebhooks(b *testing.B, url, key string, rate int, d time.Duration) (p50
 		}
 		mu.Lock()
 		defer mu.Unlock()
-		took = append(took, float64(now-sent)/1e6)
+		latencies = append(latencies, float64(now-sent)/1e6)
 	}))
 	defer receiver.Close()
 	client := http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 1000}}
 	defer client.CloseIdleConnections()
 	send := func() {
-		const form = `{"channel":"webhook","to":"%s/x","body":"%d"}`
-		body := fmt.Sprintf(form, receiver.URL, time.Now().UnixNano())
+		const bodyFormat = `{"channel":"webhook","to":"%s/x","body":"%d"}`
+		body := fmt.Sprintf(bodyFormat, receiver.URL, time.Now().UnixNano())
 		req, _ := http.NewRequest(http.MethodPost, url+"/v1/messages", strings.NewReader(body))
 		req.Header.Set("Authorization", "Bearer "+key)
 		req.Header.Set("Content-Type", "application/json")
@@ -159,23 +161,23 @@ func timeWebhooks(b *testing.B, url, key string, rate int, d time.Duration) (p50
 			return
 		}
 		defer resp.Body.Close()
-		io.Copy(io.Discard, resp.Body) // so that the connection is used again
+		io.Copy(io.Discard, resp.Body) // so that the connection is reused
 		if resp.StatusCode != http.StatusAccepted {
 			b.Errorf("not accepted: %s", resp.Status)
 		}
 	}
-	total, began := int(d.Seconds()*float64(rate)), time.Now()
+	total, start := int(d.Seconds()*float64(rate)), time.Now()
 	var senders sync.WaitGroup
 	for n := range total {
-		time.Sleep(time.Until(began.Add(time.Duration(n) * time.Second / time.Duration(rate))))
+		time.Sleep(time.Until(start.Add(time.Duration(n) * time.Second / time.Duration(rate))))
 		senders.Go(send)
 	}
 	senders.Wait()
-	appliancetest.Eventually(b, time.Minute, "all have arrived", func() bool {
+	appliancetest.Eventually(b, time.Minute, "all webhooks have arrived", func() bool {
 		mu.Lock()
 		defer mu.Unlock()
-		return len(took) >= total
+		return len(latencies) >= total
 	})
-	slices.Sort(took)
-	return took[len(took)/2], took[len(took)*99/100]
+	slices.Sort(latencies)
+	return latencies[len(latencies)/2], latencies[len(latencies)*99/100]
 }

@@ -11,41 +11,44 @@ import (
 	"time"
 )
 
-// lifecycle has what ends an appliance: somebody asks it to stop, or a part fails. After a failure
-// the log is not drained, and no part is waited for longer than failureGracePeriod.
+// lifecycle tracks a node's goroutines and the two ways in which a node stops: a requested shutdown
+// or the failure of a component. After a failure the WAL is not drained, and components get at most
+// failureGracePeriod to stop.
 type lifecycle struct {
-	stopRequested chan struct{} // closed when somebody has asked
+	stopRequested chan struct{} // closed by Drain
 	stopOnce      sync.Once
-	fatal         chan error // the first failure; capacity 1, as later ones follow from it
+	// The first fatal error; capacity 1, because later errors are consequences of the first.
+	fatal chan error
 
-	drainDone   chan struct{} // closed when left is known
+	drainDone   chan struct{} // closed once drainReport is set
 	drainReport DrainReport
 
-	draining atomic.Bool // the appliance is stopping: /readyz says so, and new submissions are refused soon
+	// Shutdown has begun: /readyz fails, and new submissions will soon be rejected.
+	draining atomic.Bool
 	failed   atomic.Bool
 
-	// The goroutines of Run, in phases, which the stop ends one after the other:
+	// Run's goroutines, grouped into phases that shutdown stops one after another:
 
-	base       *phase // what the others work with
-	drain      *phase // what takes messages from the log, and what may be interrupted
-	limits     *phase // what has this node's share of the accounts' limits
-	monitoring *phase // what shows operators the stop
+	base       *phase // the store and Raft, which the other phases depend on
+	drain      *phase // the drain, delivery, and tasks that are safe to interrupt
+	limits     *phase // the limiter, which holds leases on the accounts' limits
+	monitoring *phase // status and admin API, so that operators can watch the shutdown
 	goroutines sync.WaitGroup
 	logger     *slog.Logger
 
 	closeOnce sync.Once
-	closeErr  error // of the first close
+	closeErr  error // the result of the first call to close
 }
 
-// failureGracePeriod is how long the parts get to end after one of them has failed: a disk that hangs
-// must not keep the process from being started again.
+// failureGracePeriod is how long components get to stop after one of them has failed. It is short,
+// so that a hung disk cannot keep the process from being restarted.
 const failureGracePeriod = 3 * time.Second
 
 func newLifecycle() *lifecycle {
 	return &lifecycle{stopRequested: make(chan struct{}), drainDone: make(chan struct{}), fatal: make(chan error, 1)}
 }
 
-// reportFatal ends Run with an error, as a part has failed. It does not block.
+// reportFatal reports the failure of a component, which makes Run return err. It does not block.
 func (l *lifecycle) reportFatal(err error) {
 	select {
 	case l.fatal <- err:
@@ -53,10 +56,11 @@ func (l *lifecycle) reportFatal(err error) {
 	}
 }
 
-const defaultCloseTimeout = time.Minute // how long a Close without a stop may take
+// Limits a Close that was not preceded by a graceful shutdown.
+const defaultCloseTimeout = time.Minute
 
-// close calls release once, and returns its error every time. After a failure it waits for
-// failureGracePeriod only.
+// close calls release once, and returns its error on every call. It waits up to timeout, or only
+// failureGracePeriod after a failure.
 func (l *lifecycle) close(release func() error, timeout time.Duration) error {
 	if l.failed.Load() {
 		timeout = 0
@@ -65,13 +69,14 @@ func (l *lifecycle) close(release func() error, timeout time.Duration) error {
 		l.closeOnce.Do(func() { l.closeErr = release() })
 	})
 	if !finished {
-		l.failed.Store(true) // who closes once more need not wait as long again
-		return errors.New("not everything could be closed in time: the disk may not answer")
+		l.failed.Store(true) // so that another call to close waits only failureGracePeriod
+		return errors.New("timed out closing the node's components; the disk may be unresponsive")
 	}
 	return l.closeErr
 }
 
-// runWithTimeout reports whether f returned in time. If not, f goes on until the process ends.
+// runWithTimeout reports whether f returned within timeout. If it did not, f keeps running in the
+// background.
 func runWithTimeout(timeout time.Duration, f func()) bool {
 	done := make(chan struct{})
 	go func() {
@@ -86,7 +91,7 @@ func runWithTimeout(timeout time.Duration, f func()) bool {
 	}
 }
 
-// closeIf closes a part, if New has made it.
+// closeIf calls closeFn if the component was created, which it may not have been if New failed.
 func closeIf(created bool, name string, closeFn func() error) error {
 	if !created {
 		return nil
@@ -97,7 +102,8 @@ func closeIf(created bool, name string, closeFn func() error) error {
 	return nil
 }
 
-// initPhases makes the phases. They go on when ctx ends, as the stop that then begins needs them.
+// initPhases creates the phases. Canceling ctx does not cancel them, because the graceful shutdown
+// that follows still needs their goroutines.
 func (l *lifecycle) initPhases(ctx context.Context, logger *slog.Logger) {
 	l.logger = logger
 	l.base = l.newPhase(context.WithoutCancel(ctx))
@@ -106,30 +112,31 @@ func (l *lifecycle) initPhases(ctx context.Context, logger *slog.Logger) {
 	l.monitoring = l.newPhase(l.base.ctx)
 }
 
-// abort ends every phase at once, and returns err for Run to return.
+// abort cancels all phases immediately and returns err, for Run to return.
 func (l *lifecycle) abort(err error) error {
 	l.failed.Store(true)
 	l.base.cancel(err)
 	return err
 }
 
-// wait waits until every goroutine has returned; if Run returns an error, no longer than
-// failureGracePeriod.
+// wait waits for all goroutines to return. err is Run's result; if it is not nil, wait gives up
+// after failureGracePeriod.
 func (l *lifecycle) wait(err error) {
 	if err == nil {
 		l.goroutines.Wait()
 	} else if !runWithTimeout(failureGracePeriod, l.goroutines.Wait) {
 		l.logger.Error(
-			"parts did not end after the failure of one; the process ends without them")
+			"some components did not stop after a fatal error; exiting without waiting for them")
 	}
 }
 
-// phase is some of the goroutines of Run, which the stop ends together.
+// phase is a set of Run's goroutines that are stopped together during shutdown.
 type phase struct {
 	lifecycle *lifecycle
 	ctx       context.Context
 	cancel    context.CancelCauseFunc
-	awaited   map[string]<-chan struct{} // by the names of the parts; closed when they have ended
+	// By component name; each channel is closed when its goroutine returns.
+	awaited map[string]<-chan struct{}
 }
 
 func (l *lifecycle) newPhase(parent context.Context) *phase {
@@ -137,12 +144,13 @@ func (l *lifecycle) newPhase(parent context.Context) *phase {
 	return &phase{l, ctx, cancel, map[string]<-chan struct{}{}}
 }
 
-// start starts a part for whose end the stop waits before it takes the next step.
+// start runs a component in a goroutine. stop waits for that goroutine.
 func (p *phase) start(name string, run func(context.Context) error) {
 	p.awaited[name] = p.startUnawaited(name, run)
 }
 
-// startUnawaited starts a part for whose end the stop does not wait.
+// startUnawaited runs a component in a goroutine that stop cancels but does not wait for. An error
+// from run is fatal to the node.
 func (p *phase) startUnawaited(name string, run func(context.Context) error) (ended <-chan struct{}) {
 	done := make(chan struct{})
 	p.lifecycle.goroutines.Go(func() {
@@ -154,14 +162,15 @@ func (p *phase) startUnawaited(name string, run func(context.Context) error) (en
 	return done
 }
 
-// stop tells the parts to end, with the cause, and waits for them until limit ends.
+// stop cancels the phase with the given cause, and waits for its awaited components until ctx is
+// done.
 func (p *phase) stop(ctx context.Context, cause error) {
 	p.cancel(cause)
 	for name, done := range p.awaited {
 		select {
 		case <-done:
 		case <-ctx.Done():
-			p.lifecycle.logger.Error("a part did not stop in time", "component", name)
+			p.lifecycle.logger.Error("a component did not stop in time", "component", name)
 		}
 	}
 }

@@ -9,74 +9,75 @@ import (
 	"time"
 )
 
-// TestPhases: the end of a phase waits for the parts that it must wait for, and for
-// no others, and for none beyond the limit; the other phases go on.
-func TestPhases(t *testing.T) {
+// TestPhaseStopWaitsOnlyForAwaitedComponents checks that stopping a phase waits for its awaited
+// components, but not for the others and not past the deadline, and that the other phases keep
+// running.
+func TestPhaseStopWaitsOnlyForAwaitedComponents(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
-		p := newLifecycle()
-		p.initPhases(ctx, slog.New(slog.DiscardHandler))
-		ends := func(after time.Duration) func(context.Context) error {
+		lc := newLifecycle()
+		lc.initPhases(ctx, slog.New(slog.DiscardHandler))
+		stopsAfter := func(after time.Duration) func(context.Context) error {
 			return func(ctx context.Context) error {
 				<-ctx.Done()
 				time.Sleep(after)
 				return nil
 			}
 		}
-		p.base.start("base", ends(0))
-		p.drain.start("awaited", ends(time.Second))
-		p.drain.startUnawaited("aside", ends(2*time.Second))
-		p.monitoring.start("slow", ends(time.Hour))
-		cancel() // asks for a stop, which needs all of them
+		lc.base.start("base", stopsAfter(0))
+		lc.drain.start("awaited", stopsAfter(time.Second))
+		lc.drain.startUnawaited("unawaited", stopsAfter(2*time.Second))
+		lc.monitoring.start("slow", stopsAfter(time.Hour))
+		cancel() // requests a graceful shutdown, which still needs every phase
 		synctest.Wait()
-		if err := errors.Join(p.base.ctx.Err(), p.drain.ctx.Err(), p.monitoring.ctx.Err()); err != nil {
-			t.Fatalf("the end of Run's context ended a phase: %v", err)
+		if err := errors.Join(lc.base.ctx.Err(), lc.drain.ctx.Err(), lc.monitoring.ctx.Err()); err != nil {
+			t.Fatalf("canceling Run's context canceled a phase: %v", err)
 		}
 
-		began := time.Now()
-		limit, cancelLimit := context.WithTimeout(t.Context(), 10*time.Second)
-		defer cancelLimit()
-		p.drain.stop(limit, errStopping)
-		if took := time.Since(began); took != time.Second {
-			t.Errorf("the phase ended after %v, want the second of the part that is awaited", took)
+		start := time.Now()
+		deadlineCtx, cancelDeadline := context.WithTimeout(t.Context(), 10*time.Second)
+		defer cancelDeadline()
+		lc.drain.stop(deadlineCtx, errStopping)
+		if elapsed := time.Since(start); elapsed != time.Second {
+			t.Errorf("the phase stopped after %v, want 1s, the time that the awaited component needs", elapsed)
 		}
-		if !errors.Is(context.Cause(p.drain.ctx), errStopping) || p.base.ctx.Err() != nil || p.monitoring.ctx.Err() != nil {
-			t.Errorf("after drain ended: drain %v, base %v, watch %v", context.Cause(p.drain.ctx), p.base.ctx.Err(), p.monitoring.ctx.Err())
+		if !errors.Is(context.Cause(lc.drain.ctx), errStopping) || lc.base.ctx.Err() != nil || lc.monitoring.ctx.Err() != nil {
+			t.Errorf("after stopping the drain phase: drain %v, base %v, monitoring %v", context.Cause(lc.drain.ctx), lc.base.ctx.Err(), lc.monitoring.ctx.Err())
 		}
-		p.monitoring.stop(limit, nil)
-		if took := time.Since(began); took != 10*time.Second {
-			t.Errorf("a slow part was waited for until %v, want the limit", took)
+		lc.monitoring.stop(deadlineCtx, nil)
+		if elapsed := time.Since(start); elapsed != 10*time.Second {
+			t.Errorf("waited for a slow component until %v, want the deadline of 10s", elapsed)
 		}
-		p.base.stop(limit, errStopping)
-		p.wait(nil)
+		lc.base.stop(deadlineCtx, errStopping)
+		lc.wait(nil)
 	})
 }
 
-// TestFailure: after a failure every phase ends at once, with the failure as the cause,
-// and what hangs is not waited for.
-func TestFailure(t *testing.T) {
+// TestFailureCancelsAllPhasesImmediately checks that a failure cancels every phase with the error
+// as the cause, and that hung components are abandoned after the grace period.
+func TestFailureCancelsAllPhasesImmediately(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := newLifecycle()
-		p.initPhases(t.Context(), slog.New(slog.DiscardHandler))
-		broken, disk := errors.New("broken"), make(chan struct{})
-		p.drain.start("fails", func(context.Context) error { return broken })
-		p.base.start("hangs", func(context.Context) error { <-disk; return nil })
-		err := p.abort(<-p.fatal)
-		if !errors.Is(err, broken) || !errors.Is(context.Cause(p.monitoring.ctx), broken) {
-			t.Errorf("the failure is %v, the cause of the end %v", err, context.Cause(p.monitoring.ctx))
+		lc := newLifecycle()
+		lc.initPhases(t.Context(), slog.New(slog.DiscardHandler))
+		errBroken, unblock := errors.New("broken"), make(chan struct{})
+		lc.drain.start("fails", func(context.Context) error { return errBroken })
+		lc.base.start("hangs", func(context.Context) error { <-unblock; return nil })
+		err := lc.abort(<-lc.fatal)
+		if !errors.Is(err, errBroken) || !errors.Is(context.Cause(lc.monitoring.ctx), errBroken) {
+			t.Errorf("got error %v and cancellation cause %v, want the component's error for both", err, context.Cause(lc.monitoring.ctx))
 		}
-		began := time.Now()
-		p.wait(err)
-		if err := p.close(func() error { <-disk; return nil }, defaultCloseTimeout); err == nil {
-			t.Error("close waited for what hangs")
+		start := time.Now()
+		lc.wait(err)
+		if err := lc.close(func() error { <-unblock; return nil }, defaultCloseTimeout); err == nil {
+			t.Error("close returned nil although the release function hung")
 		}
-		if took := time.Since(began); took != 2*failureGracePeriod {
-			t.Errorf("the end took %v, want twice %v", took, failureGracePeriod)
+		if elapsed := time.Since(start); elapsed != 2*failureGracePeriod {
+			t.Errorf("stopping took %v, want twice %v", elapsed, failureGracePeriod)
 		}
-		close(disk)
-		p.goroutines.Wait()
-		if err := p.close(nil, defaultCloseTimeout); err != nil {
-			t.Errorf("a later close: %v", err)
+		close(unblock)
+		lc.goroutines.Wait()
+		if err := lc.close(nil, defaultCloseTimeout); err != nil {
+			t.Errorf("second close: got %v, want nil", err)
 		}
 	})
 }

@@ -21,28 +21,28 @@ import (
 	"forebay/sink/sinktest/freeport"
 )
 
-// limitedAccounts is how many accounts the cost of limits is measured with.
+// limitedAccounts is the number of accounts in the benchmarks of rate limiting.
 const limitedAccounts = 10_000
 
-// limitedCluster is three appliances, each a process, that are one group.
+// limitedCluster is a cluster of three Forebay processes with rate-limited accounts.
 type limitedCluster struct {
 	*testing.B
-	file  string // of the configuration of all of them
-	nodes []*appliancetest.Process
-	keys  []string // one for each of the accounts
+	configFile string // shared by all nodes
+	nodes      []*appliancetest.Process
+	keys       []string // one API key per account
 }
 
 func startLimitedCluster(b *testing.B, accounts int) *limitedCluster {
-	c := &limitedCluster{B: b, file: filepath.Join(b.TempDir(), "forebay.yaml")}
-	c.write(true)
-	pg := sinktest.StartPostgres(b) // whose breaker is held open: it gets nothing, and knows the nodes' numbers
+	c := &limitedCluster{B: b, configFile: filepath.Join(b.TempDir(), "forebay.yaml")}
+	c.writeConfig(true)
+	pg := sinktest.StartPostgres(b) // only supplies sequence numbers: its breaker is forced open, so nothing is stored
 	addresses, peers := []string{}, "{"
 	for n := range 3 {
 		addresses = append(addresses, freeport.Address(b))
 		peers += fmt.Sprintf("%d: '%s', ", n+1, addresses[n])
 	}
 	for n, address := range addresses {
-		p := appliancetest.NewProcess(b, filepath.Join(b.TempDir(), "data"), "FOREBAY_DATABASE_URL="+pg.URL(), "FOREBAY_DATABASE_MAX_POOL_SIZE=8", "FOREBAY_DATABASE_MIN_POOL_SIZE=1", "FOREBAY_CONFIG="+c.file, fmt.Sprint("FOREBAY_NODE=", n+1),
+		p := appliancetest.NewProcess(b, filepath.Join(b.TempDir(), "data"), "FOREBAY_DATABASE_URL="+pg.URL(), "FOREBAY_DATABASE_MAX_POOL_SIZE=8", "FOREBAY_DATABASE_MIN_POOL_SIZE=1", "FOREBAY_CONFIG="+c.configFile, fmt.Sprint("FOREBAY_NODE=", n+1),
 			"FOREBAY_CLUSTER_LISTEN="+address, "FOREBAY_CLUSTER_PEERS="+peers+"}",
 			"FOREBAY_RATE_LIMITING_PLANS={premium: {requests_per_minute: 1000, burst: 200, concurrent: 100}}")
 		p.Spawn()
@@ -51,24 +51,25 @@ func startLimitedCluster(b *testing.B, accounts int) *limitedCluster {
 	for _, p := range c.nodes {
 		p.WaitUntilReady(time.Minute)
 	}
-	c.populate(accounts)
+	c.createAccounts(accounts)
 	return c
 }
 
-// write writes the configuration: whether there are limits.
-func (c *limitedCluster) write(on bool) {
-	must2(c.B, os.WriteFile(c.file, fmt.Appendf(nil, "rate_limiting: {enabled: %v}\n", on), 0o600))
+// writeConfig writes the configuration file, with rate limiting enabled or disabled.
+func (c *limitedCluster) writeConfig(on bool) {
+	mustSucceed(c.B, os.WriteFile(c.configFile, fmt.Appendf(nil, "rate_limiting: {enabled: %v}\n", on), 0o600))
 }
 
-// populate makes the accounts, with a key each.
-func (c *limitedCluster) populate(accounts int) {
+// createAccounts forces the database's breaker open and creates the accounts, with one API key
+// each.
+func (c *limitedCluster) createAccounts(accounts int) {
 	c.Helper()
 	operator := c.nodes[0].Admin()
 	defer operator.Close()
 	_, err := operator.ForceBreaker(context.Background(), "database", "open")
-	must2(c.B, err)
+	mustSucceed(c.B, err)
 	c.keys = make([]string, accounts)
-	forAll(c.B, accountNames(accounts), func(i int, name string) error {
+	forEachConcurrently(c.B, accountNames(accounts), func(i int, name string) error {
 		if _, err := operator.CreateAccount(context.Background(), cluster.CreateAccountRequest{ID: name, Plan: "premium"}); err != nil {
 			return err
 		}
@@ -78,22 +79,22 @@ func (c *limitedCluster) populate(accounts int) {
 	})
 }
 
-// restart starts all nodes anew, with limits or without, and with empty logs: nothing
-// takes the messages from them, and a log that grows is compacted at times of its own,
-// which cost more than any limit.
+// restart restarts all nodes with rate limiting enabled or disabled, and with empty WALs. Nothing
+// drains the WALs, and a growing WAL is compacted at unpredictable times, which costs more than
+// rate limiting does.
 func (c *limitedCluster) restart(on bool) {
 	c.Helper()
 	for _, p := range c.nodes {
 		p.Kill()
 		if out, err := p.Command("restore", "--component", "wal", "--empty").CombinedOutput(); err != nil {
-			c.Fatalf("begin the log anew: %v\n%s", err, out)
+			c.Fatalf("reinitialize the WAL: %v\n%s", err, out)
 		}
-		sentinel, _ := filepath.Glob(filepath.Join(p.DataDir, "pre-restore-*"))
-		for _, dir := range sentinel {
-			must2(c.B, os.RemoveAll(dir))
+		oldDirs, _ := filepath.Glob(filepath.Join(p.DataDir, "pre-restore-*"))
+		for _, dir := range oldDirs {
+			mustSucceed(c.B, os.RemoveAll(dir))
 		}
 	}
-	c.write(on)
+	c.writeConfig(on)
 	for _, p := range c.nodes {
 		p.Spawn()
 	}
@@ -102,13 +103,13 @@ func (c *limitedCluster) restart(on bool) {
 	}
 }
 
-// load has every node accept from all accounts, as fast as it goes, and returns
-// how many messages a second that were and what time of the processor each took.
-func (c *limitedCluster) load(span time.Duration) (throughput float64, each time.Duration) {
+// runLoad submits messages from all accounts to every node as fast as possible. It returns the
+// messages per second and the CPU time per message.
+func (c *limitedCluster) runLoad(span time.Duration) (throughput float64, cpuPerMessage time.Duration) {
 	c.Helper()
 	var used time.Duration
 	for _, p := range c.nodes {
-		used -= processorTime(c.B, p.PID())
+		used -= procStatCPUTime(c.B, p.PID())
 	}
 	results := make([]loadtest.Result, len(c.nodes))
 	var clients sync.WaitGroup
@@ -116,139 +117,146 @@ func (c *limitedCluster) load(span time.Duration) (throughput float64, each time
 		clients.Go(func() {
 			var err error
 			if results[n], err = loadtest.Run(context.Background(), loadtest.Config{URL: p.URL, APIKeys: c.keys, Connections: 128, Duration: span,
-				BodySizes: []int{32}}); err != nil { // small: the logs stay so, too
+				BodySizes: []int{32}}); err != nil { // small messages keep the WALs small
 				c.Errorf("load node %d: %v", n+1, err)
 			}
 		})
 	}
 	clients.Wait()
 	for _, p := range c.nodes {
-		used += processorTime(c.B, p.PID())
+		used += procStatCPUTime(c.B, p.PID())
 	}
-	var taken uint64
+	var accepted uint64
 	for _, r := range results {
 		if r.OK != r.Sent {
-			c.Errorf("%d of %d taken: %v", r.OK, r.Sent, r.StatusCodes)
+			c.Errorf("%d of %d accepted: %v", r.OK, r.Sent, r.StatusCodes)
 		}
-		taken += r.OK
+		accepted += r.OK
 		throughput += r.Throughput
 	}
-	return throughput, used / time.Duration(max(taken, 1))
+	return throughput, used / time.Duration(max(accepted, 1))
 }
 
-// BenchmarkLimits measures what the limits cost three nodes that accept from ten
-// thousand accounts: first while each node meets each account, for whose first
-// message it asks the group, and then for as long as it takes that all of them need
-// more and report what they have spent. Each pair is compared by itself, for the
-// machine may change from one to the next.
+// BenchmarkLimits measures the cost of rate limiting for three nodes that accept messages from
+// 10,000 accounts. It first measures the cold phase, in which each account's first message on a
+// node needs a lease from the cluster. It then runs long enough for every account to renew its
+// leases and report its usage. Runs with and without limits are compared in pairs, because the
+// machine's speed may drift.
 func BenchmarkLimits(b *testing.B) {
-	const meeting, span, pairs = 5 * time.Second, 30 * time.Second, 5
+	const coldSpan, span, pairs = 5 * time.Second, 30 * time.Second, 5
 	c := startLimitedCluster(b, limitedAccounts)
 	var rates, costs, cold, with, without []float64
 	for i := range pairs {
 		var first, rate [2]float64
 		var cost [2]time.Duration
-		for j := range 2 { // every other pair the other way round
+		for j := range 2 { // alternate the order within the pairs
 			on := (i + j) % 2
 			c.restart(on == 1)
-			first[on], _ = c.load(meeting)
-			rate[on], cost[on] = c.load(span)
+			first[on], _ = c.runLoad(coldSpan)
+			rate[on], cost[on] = c.runLoad(span)
 		}
-		b.Logf("with limits %.0f/s, %v each (%.0f/s at first); without %.0f/s, %v each (%.0f/s)", rate[1], cost[1], first[1], rate[0], cost[0], first[0])
+		b.Logf("with limits %.0f/s, %v each (%.0f/s cold); without %.0f/s, %v each (%.0f/s cold)", rate[1], cost[1], first[1], rate[0], cost[0], first[0])
 		rates, costs, cold = append(rates, rate[1]/rate[0]), append(costs, float64(cost[1])/float64(cost[0])), append(cold, first[1]/first[0])
 		with, without = append(with, rate[1]), append(without, rate[0])
 	}
-	const what = "accept on three nodes, 10,000 accounts: "
-	report(what+"throughput with limits ÷ without",
+	const prefix = "accept on three nodes, 10,000 accounts: "
+	report(prefix+"throughput with limits ÷ without",
 		fmt.Sprintf("%.3f (%.0f/s ÷ %.0f/s; median of %d pairs)", median(rates), median(with), median(without), pairs), "≥ 0.95")
-	report(what+"processor time a message with limits ÷ without", fmt.Sprintf("%.3f", median(costs)), "")
-	report(what+"throughput in the first five seconds, when no node knows any account", fmt.Sprintf("%.3f", median(cold)), "")
+	report(prefix+"CPU time per message with limits ÷ without", fmt.Sprintf("%.3f", median(costs)), "")
+	report(prefix+"throughput in the first five seconds, before any node has a lease", fmt.Sprintf("%.3f", median(cold)), "")
 	b.ReportMetric(median(rates), "ratio")
 }
 
-// target is a node as an account sees it.
+// target returns a Target for submitting to a node as the given account.
 func (c *limitedCluster) target(node, account int) appliancetest.Target {
 	t := c.nodes[node].Target()
 	t.APIKey = c.keys[account]
 	return t
 }
 
-// BenchmarkLimitShare measures how much of its plan an account gets that asks for more
-// all the time, on one node and on three: in how many windows it gets the messages of two.
-func BenchmarkLimitShare(b *testing.B) {
+// BenchmarkLimitUtilization measures what fraction of its plan's rate an account gets if it always
+// tries to exceed the plan, on one node and across three. The fraction is two windows divided by
+// the time needed to get two windows' worth of messages accepted.
+func BenchmarkLimitUtilization(b *testing.B) {
 	c := startLimitedCluster(b, 2)
-	var alone, spread float64
+	var oneNode, threeNodes float64
 	var both sync.WaitGroup
-	both.Go(func() { alone = c.share(0, 0) })
-	both.Go(func() { spread = c.share(1, 0, 1, 2) })
+	both.Go(func() { oneNode = c.measureUtilization(0, 0) })
+	both.Go(func() { threeNodes = c.measureUtilization(1, 0, 1, 2) })
 	both.Wait()
-	const what = "part of its plan that an account gets on "
-	report(what+"one node", fmt.Sprintf("%.3f", alone), "≥ 0.97, never over 1")
-	report(what+"three nodes", fmt.Sprintf("%.3f", spread), "≥ 0.95, never over 1")
-	b.ReportMetric(alone, "alone")
-	b.ReportMetric(spread, "spread")
+	const prefix = "fraction of its plan that an account gets on "
+	report(prefix+"one node", fmt.Sprintf("%.3f", oneNode), "≥ 0.97, never over 1")
+	report(prefix+"three nodes", fmt.Sprintf("%.3f", threeNodes), "≥ 0.95, never over 1")
+	b.ReportMetric(oneNode, "one-node")
+	b.ReportMetric(threeNodes, "three-nodes")
 }
 
-// share has an account ask these nodes for more than its plan, "premium", until it has
-// had that twice and one message more, and wants it never to have had more in a window.
-func (c *limitedCluster) share(account int, nodes ...int) float64 {
+// measureUtilization submits to the given nodes faster than the plan "premium" allows, until one
+// message more than two windows' worth has been accepted. It fails if the account exceeds its plan
+// in any window.
+func (c *limitedCluster) measureUtilization(account int, nodes ...int) float64 {
 	c.Helper()
 	const rate, burst, windows = 1000, 200, 2
 	ctx, stop := context.WithTimeout(context.Background(), 2*windows*limiter.DefaultWindow)
 	defer stop()
-	taken, began := appliancetest.NewAcceptanceLog(), time.Now()
+	accepted, start := appliancetest.NewAcceptanceLog(), time.Now()
 	var clients sync.WaitGroup
 	for _, n := range nodes {
-		clients.Go(func() { taken.RunLoad(ctx, c.target(n, account), n, 1, time.Duration(len(nodes))*10*time.Millisecond) })
+		clients.Go(func() {
+			accepted.RunLoad(ctx, c.target(n, account), n, 1, time.Duration(len(nodes))*10*time.Millisecond)
+		})
 	}
-	for taken.Count("202") <= windows*rate && ctx.Err() == nil {
+	for accepted.Count("202") <= windows*rate && ctx.Err() == nil {
 		time.Sleep(10 * time.Millisecond)
 	}
-	took := time.Since(began)
+	elapsed := time.Since(start)
 	stop()
 	clients.Wait()
-	if err := taken.CheckRateLimit(limiter.DefaultWindow, rate, burst); err != nil {
+	if err := accepted.CheckRateLimit(limiter.DefaultWindow, rate, burst); err != nil {
 		c.Errorf("account %d: %v", account, err)
 	}
-	return float64(windows*limiter.DefaultWindow) / float64(took)
+	return float64(windows*limiter.DefaultWindow) / float64(elapsed)
 }
 
-// BenchmarkLimitElection measures how long the first message of an account takes that
-// comes while there is no leader, or just after: one every 30 ms from its death on.
+// BenchmarkLimitElection measures the latency of an account's first message during or just after a
+// leader election. A new account submits every 30 ms, starting when the leader is killed.
 func BenchmarkLimitElection(b *testing.B) {
-	const elections, each = 5, 100
-	c := startLimitedCluster(b, elections*each)
-	var took []float64
-	refused := 0
+	const elections, perElection = 5, 100
+	c := startLimitedCluster(b, elections*perElection)
+	var latencies []float64
+	rejected := 0
 	for round := range elections {
-		leader := c.leader()
+		leader := c.waitForLeader()
 		c.nodes[leader].Kill()
-		answers := make([]appliancetest.SubmitResult, each)
+		results := make([]appliancetest.SubmitResult, perElection)
 		var clients sync.WaitGroup
-		for i := range answers {
-			left := (leader + 1 + i%2) % len(c.nodes)
-			clients.Go(func() { answers[i] = appliancetest.NewAcceptanceLog().Submit(c.target(left, round*each+i), left) })
+		for i := range results {
+			survivor := (leader + 1 + i%2) % len(c.nodes)
+			clients.Go(func() {
+				results[i] = appliancetest.NewAcceptanceLog().Submit(c.target(survivor, round*perElection+i), survivor)
+			})
 			time.Sleep(30 * time.Millisecond)
 		}
 		clients.Wait()
-		for _, a := range answers {
-			took = append(took, a.Latency.Seconds())
+		for _, a := range results {
+			latencies = append(latencies, a.Latency.Seconds())
 			if a.StatusCode != http.StatusAccepted {
-				refused++
+				rejected++
 			}
 		}
 		c.nodes[leader].Spawn()
 		c.nodes[leader].WaitUntilReady(time.Minute)
 	}
-	slices.Sort(took)
-	p99 := took[len(took)*99/100]
+	slices.Sort(latencies)
+	p99 := latencies[len(latencies)*99/100]
 	report(fmt.Sprintf("first message of an account while a leader is elected, %d elections: p99", elections),
-		fmt.Sprintf("%.1f s (median %.0f ms; %d of %d refused)", p99, 1000*median(took), refused, len(took)), "< 3 s")
+		fmt.Sprintf("%.1f s (median %.0f ms; %d of %d rejected)", p99, 1000*median(latencies), rejected, len(latencies)), "< 3 s")
 	b.ReportMetric(p99, "s,p99")
 }
 
-// leader waits until all nodes agree on who leads, and returns its place.
-func (c *limitedCluster) leader() (place int) {
+// waitForLeader waits until all nodes agree on the leader, and returns the leader's index in
+// c.nodes.
+func (c *limitedCluster) waitForLeader() (index int) {
 	c.Helper()
 	appliancetest.Eventually(c.B, time.Minute, "all nodes agree on a leader", func() bool {
 		seen := map[uint16]bool{}
@@ -259,9 +267,9 @@ func (c *limitedCluster) leader() (place int) {
 			if err != nil || s.Leader == 0 {
 				return false
 			}
-			seen[s.Leader], place = true, int(s.Leader)-1
+			seen[s.Leader], index = true, int(s.Leader)-1
 		}
 		return len(seen) == 1
 	})
-	return place
+	return index
 }

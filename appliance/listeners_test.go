@@ -13,8 +13,9 @@ import (
 	"forebay/sink/sinktest/freeport"
 )
 
-// TestPort: it is closed until clients can be served, and then theirs alone.
-func TestPort(t *testing.T) {
+// TestAPIPortStaysClosedUntilServing checks that connections are refused until openAPI is called,
+// and that the port cannot be bound by another listener afterward.
+func TestAPIPortStaysClosedUntilServing(t *testing.T) {
 	t.Parallel()
 	hosts := []string{"127.0.0.1", ""}
 	if l, err := net.Listen("tcp", "[::1]:0"); err == nil { // many containers have no IPv6
@@ -25,7 +26,7 @@ func TestPort(t *testing.T) {
 		_, port, _ := net.SplitHostPort(freeport.Address(t))
 		c := config.Config{HTTP: config.HTTP{Listen: host + ":" + port, AdminSocket: filepath.Join(t.TempDir(), "s")}}
 		var l listeners
-		syscall.ForkLock.RLock() // a process that another test forks now would keep the port open until it has begun
+		syscall.ForkLock.RLock() // a child forked by another test would keep the port open until it calls exec
 		err := l.open(c, slog.New(slog.DiscardHandler))
 		syscall.ForkLock.RUnlock()
 		if err != nil {
@@ -34,26 +35,27 @@ func TestPort(t *testing.T) {
 		defer l.close()
 		connect := func() (net.Conn, error) { return net.Dial("tcp", l.api.Addr().String()) }
 		if _, err := connect(); !errors.Is(err, syscall.ECONNREFUSED) {
-			t.Errorf("before it is open: got %v, want connection refused", err)
+			t.Errorf("before openAPI: got %v, want connection refused", err)
 		}
-		clients, err := l.openAPI()
+		apiListener, err := l.openAPI()
 		if err != nil {
 			t.Fatalf("open: %v", err)
 		}
-		defer clients.Close()
+		defer apiListener.Close()
 		if err := new(listeners).open(c, slog.New(slog.DiscardHandler)); !errors.Is(err, syscall.EADDRINUSE) {
-			t.Errorf("%s was taken twice: %v", host, err)
+			t.Errorf("binding %s a second time: got %v, want EADDRINUSE", host, err)
 		}
 		conn, err := connect()
 		if err != nil {
-			t.Fatalf("open, and %v", err)
+			t.Fatalf("connect after openAPI: %v", err)
 		}
 		conn.Close()
 	}
 }
 
-// TestListenersForOperatorsMayWait: what keeps them closed does not keep clients away.
-func TestListenersForOperatorsMayWait(t *testing.T) {
+// TestAdminListenerFailuresAreNotFatal checks that the public API's listener opens even if the ops
+// listener and the admin socket cannot, and that the admin socket opens once its problem is fixed.
+func TestAdminListenerFailuresAreNotFatal(t *testing.T) {
 	t.Parallel()
 	_, port, _ := net.SplitHostPort(freeport.Address(t))
 	dir := filepath.Join(t.TempDir(), "later")
@@ -63,16 +65,16 @@ func TestListenersForOperatorsMayWait(t *testing.T) {
 		t.Fatalf("open: %v", err)
 	}
 	defer l.close()
-	if m := l.ops.problems(); len(m) != 1 || m[0].Key != "http.ops_listen" || l.ops.addr() != nil {
-		t.Errorf("with the port of clients it is said that %+v", m)
+	if problems := l.ops.problems(); len(problems) != 1 || problems[0].Key != "http.ops_listen" || l.ops.addr() != nil {
+		t.Errorf("ops listener on the API's port: got problems %+v, want one for http.ops_listen", problems)
 	}
-	if m := l.adminSocket.problems(); len(m) != 1 || m[0].Key != "http.admin_socket" {
-		t.Errorf("without its directory it is said of the admin socket that %+v", m)
+	if problems := l.adminSocket.problems(); len(problems) != 1 || problems[0].Key != "http.admin_socket" {
+		t.Errorf("admin socket without its directory: got problems %+v, want one for http.admin_socket", problems)
 	}
 	if err := os.Mkdir(dir, 0o700); err != nil {
 		t.Fatal(err)
 	}
 	if !l.adminSocket.tryOpen() || l.adminSocket.problems() != nil {
-		t.Errorf("with its directory the admin socket is missing: %+v", l.adminSocket.problems())
+		t.Errorf("the admin socket did not open after its directory was created: %+v", l.adminSocket.problems())
 	}
 }

@@ -15,15 +15,16 @@ import (
 	"forebay/raftstate/peernet"
 )
 
-// The benchmarks, which have a build tag of their own, replace these hooks.
+// The benchmarks, which have their own build tag, replace these hooks.
 var beforeTests, afterTests = func() {}, func() {}
 
-// The tests of this package need its inside, or measure. Those of what users see are in
-// acceptance.
+// This package holds the benchmarks and the tests that need access to its internals. Black-box
+// tests are in package acceptance.
 func TestMain(m *testing.M) {
 	beforeTests()
-	// Each check needs an appliance: rapid's hundred would take minutes.
-	if err := flag.Set("rapid.checks", strconv.Itoa(testenv.Rounds(3, 50))); err != nil { // the command line, parsed later, wins
+	// Each rapid check needs a running node, so the default of 100 checks would take minutes.
+	// A command-line flag is parsed later and overrides this.
+	if err := flag.Set("rapid.checks", strconv.Itoa(testenv.Rounds(3, 50))); err != nil {
 		panic(err)
 	}
 	goleak.VerifyTestMain(m, goleak.Cleanup(func(code int) {
@@ -31,27 +32,29 @@ func TestMain(m *testing.M) {
 		afterTests()
 		os.Exit(code)
 	}),
-		// Badger leaves these two behind where it refuses a damaged directory. The program ends then.
+		// Badger leaks these two goroutines when it fails to open a corrupt directory. In
+		// production the process exits then.
 		goleak.IgnoreAnyFunction("github.com/dgraph-io/badger/v4.(*DB).monitorCache"),
 		goleak.IgnoreAnyFunction("github.com/dgraph-io/ristretto/v2/z.(*AllocatorPool).freeupAllocators"))
 }
 
-func must(t testing.TB, what string, err error) {
+func must(t testing.TB, action string, err error) {
 	t.Helper()
 	if err != nil {
-		t.Fatalf("%s: %v", what, err)
+		t.Fatalf("%s: %v", action, err)
 	}
 }
 
-// TestClusterNobodyIsAnsweredTooSoon: nodes ask as soon as the group is open, which is
-// before there is anything to answer with.
-func TestClusterNobodyIsAnsweredTooSoon(t *testing.T) {
+// TestNodeRPCIsUnknownUntilHandlersExist checks that a starting node responds with CodeUnknownRPC.
+// Other nodes can call it as soon as Raft is open, which is before the components that handle the
+// calls exist.
+func TestNodeRPCIsUnknownUntilHandlersExist(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		codes, err := appliance.CallsAtStart(t.Context(), appliance.Options{
+		codes, err := appliance.RPCCodesDuringStartup(t.Context(), appliance.Options{
 			Config: appliancetest.DefaultConfig(t.TempDir()), Network: sim.NetworkOf(t).Host(appliancetest.HostName(1)),
 		})
-		must(t, "open the group", err)
+		must(t, "open the cluster", err)
 		for path, code := range codes {
 			if code != peernet.CodeUnknownRPC {
 				t.Errorf("%s: got %s, want %s", path, code, peernet.CodeUnknownRPC)

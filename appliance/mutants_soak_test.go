@@ -18,7 +18,7 @@ import (
 // criterion. Each mutant must make one of the tests fail, and each test must fail with one of the
 // mutants. There is a subtest for each criterion.
 func TestMutants(t *testing.T) {
-	rows, declared := criteria(t), declaredTests(t)
+	rows, declared := testsByCriterion(t), declaredTests(t)
 	byCriterion := map[string][]mutant{}
 	for _, m := range mutants {
 		byCriterion[m.criterion] = append(byCriterion[m.criterion], m)
@@ -30,8 +30,9 @@ func TestMutants(t *testing.T) {
 		}
 		tests = slices.DeleteFunc(tests, func(name string) bool { return strings.HasPrefix(name, "Benchmark") })
 		t.Run(criterion, func(t *testing.T) {
-			// A test on real time could fail because of the load, and seem to have caught the mutant.
-			if !slices.ContainsFunc(groupTests(tests, declared), testGroup.tagged) {
+			// A test on real time could fail under parallel load, and so appear to have killed the
+			// mutant.
+			if !slices.ContainsFunc(splitTestsByPackage(tests, declared), testSet.tagged) {
 				t.Parallel()
 			}
 			checkMutants(t, byCriterion[criterion], tests, declared)
@@ -45,17 +46,17 @@ func checkMutants(t *testing.T, mutants []mutant, tests []string, declared map[s
 	for _, m := range mutants {
 		env := mutantEnv(t, m)
 		var failed []string
-		for _, group := range groupTests(tests, declared) {
-			if len(failed) > 0 { // the mutant is caught: only tests that have never failed can show something new
-				group.names = slices.DeleteFunc(group.names, func(name string) bool { return !slices.Contains(neverFailed, name) })
+		for _, set := range splitTestsByPackage(tests, declared) {
+			if len(failed) > 0 { // the mutant is already killed, so run only the tests that have not failed yet
+				set.names = slices.DeleteFunc(set.names, func(name string) bool { return !slices.Contains(neverFailed, name) })
 			}
-			if len(group.names) > 0 {
-				failed = append(failed, group.run(t, m, env)...)
+			if len(set.names) > 0 {
+				failed = append(failed, set.run(t, m, env)...)
 			}
 		}
-		t.Logf("%s: %s", m.what, strings.Join(failed, ", "))
+		t.Logf("%s: %s", m.description, strings.Join(failed, ", "))
 		if len(failed) == 0 {
-			t.Errorf("%s, and that fails none of %s", m.what, strings.Join(tests, ", "))
+			t.Errorf("mutant %q survived: it fails none of %s", m.description, strings.Join(tests, ", "))
 		}
 		neverFailed = slices.DeleteFunc(neverFailed, func(name string) bool { return slices.Contains(failed, name) })
 	}
@@ -83,48 +84,50 @@ func mutantEnv(t *testing.T, m mutant) []string {
 		"RAPID_SHRINKTIME=1ns", "RAPID_NOFAILFILE=true")
 }
 
-// testGroup is a set of tests in one package, which run from one test binary.
-type testGroup struct {
+// testSet is a set of tests in one package, which run from one test binary.
+type testSet struct {
 	dir   string
 	tags  []string // the build tags that the tests need
 	names []string
 }
 
-func (g testGroup) tagged() bool { return len(g.tags) > 0 }
+func (s testSet) tagged() bool { return len(s.tags) > 0 }
 
-// groupTests groups tests by package. Packages that need no build tag come first, as they are cheaper.
-func groupTests(names []string, declared map[string][]testLocation) []testGroup {
-	var groups []testGroup
+// splitTestsByPackage splits tests into one set per package. Sets that need no build tag come
+// first, because they are cheaper to run.
+func splitTestsByPackage(names []string, declared map[string][]testLocation) []testSet {
+	var sets []testSet
 	for _, name := range names {
 		for _, location := range declared[name] {
-			i := slices.IndexFunc(groups, func(g testGroup) bool { return g.dir == location.dir })
+			i := slices.IndexFunc(sets, func(s testSet) bool { return s.dir == location.dir })
 			if i < 0 {
-				i, groups = len(groups), append(groups, testGroup{dir: location.dir})
+				i, sets = len(sets), append(sets, testSet{dir: location.dir})
 			}
-			g := &groups[i]
-			g.names = append(g.names, name)
+			s := &sets[i]
+			s.names = append(s.names, name)
 			if location.tag != "" { // every other tier may use the helpers of the system tier
-				g.tags = slices.Compact(slices.Sorted(slices.Values(append(g.tags, "system", location.tag))))
+				s.tags = slices.Compact(slices.Sorted(slices.Values(append(s.tags, "system", location.tag))))
 			}
 		}
 	}
-	slices.SortStableFunc(groups, func(a, b testGroup) int { return len(a.tags) - len(b.tags) })
-	return groups
+	slices.SortStableFunc(sets, func(a, b testSet) int { return len(a.tags) - len(b.tags) })
+	return sets
 }
 
 var testResult = regexp.MustCompile(`(?m)^--- (PASS|FAIL|SKIP): (\w+) `)
 
-// run compiles the group's package in env, runs the tests, and returns the names of those that fail.
-func (g testGroup) run(t *testing.T, m mutant, env []string) (failed []string) {
-	dir, binary := filepath.Join("..", g.dir), filepath.Join(t.TempDir(), "mutant.test")
+// run compiles the set's package in env, runs the tests, and returns the names of the tests that
+// fail.
+func (s testSet) run(t *testing.T, m mutant, env []string) (failed []string) {
+	dir, binary := filepath.Join("..", s.dir), filepath.Join(t.TempDir(), "mutant.test")
 	defer os.Remove(binary)
-	build := exec.Command("go", "test", "-c", "-vet=off", "-ldflags=-s -w", "-tags="+strings.Join(g.tags, ","), "-o", binary)
+	build := exec.Command("go", "test", "-c", "-vet=off", "-ldflags=-s -w", "-tags="+strings.Join(s.tags, ","), "-o", binary)
 	build.Dir, build.Env = dir, env
 	if output, err := build.CombinedOutput(); err != nil {
-		t.Fatalf("%s: compile %s: %v\n%s", m.what, g.dir, err, output)
+		t.Fatalf("%s: compile %s: %v\n%s", m.description, s.dir, err, output)
 	}
-	// A test that panics ends the process, so the tests without a result run again in a new one.
-	for pending := slices.Clone(g.names); len(pending) > 0; {
+	// A panicking test ends the process, so tests without a result are run again in a new process.
+	for pending := slices.Clone(s.names); len(pending) > 0; {
 		cmd := exec.Command(binary, "-test.v", "-test.timeout=3m", "-test.run=^("+strings.Join(pending, "|")+")$")
 		cmd.Dir, cmd.Env = dir, env
 		output, err := cmd.CombinedOutput()
@@ -141,7 +144,7 @@ func (g testGroup) run(t *testing.T, m mutant, env []string) (failed []string) {
 		}
 		if len(pending) == before {
 			t.Errorf("%s: no result from %s, which crash or hang: %v\n%s",
-				m.what, strings.Join(pending, ", "), err, output[:min(len(output), 2000)])
+				m.description, strings.Join(pending, ", "), err, output[:min(len(output), 2000)])
 			break
 		}
 	}

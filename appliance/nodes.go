@@ -11,12 +11,12 @@ import (
 	"forebay/wal/message"
 )
 
-// This file carries the requests of admin.NodeRPC over the cluster's port.
+// This file transports admin.NodeRPC calls between nodes over the cluster port.
 
 const rpcOperation = "operation"
 
-// sentinelErrorsByCode mean the same on the node that has asked. They travel under the codes that clients get
-// for them.
+// sentinelErrorsByCode lists the errors that keep their identity across a call between nodes. On
+// the wire, each is represented by the problem code that an API client would get for it.
 var sentinelErrorsByCode = map[problem.Code]error{
 	problem.NotFound:      message.ErrNotFound,
 	problem.NotCancelable: httpapi.ErrNotCancelable,
@@ -35,7 +35,8 @@ func (a *Appliance) handleNodeCall(ctx context.Context, from uint16, request []b
 	return nil, peernet.NewError(string(problem.Unavailable), err.Error())
 }
 
-// callNode is Nodes.Call. A node that does not know the call is still starting.
+// callNode implements admin.NodeRPC.Call. A node that has no handler for the RPC is still starting,
+// and is treated as unreachable.
 func (a *Appliance) callNode(ctx context.Context, node uint16, request []byte) ([]byte, error) {
 	response, err := a.cluster.Net.Call(ctx, node, rpcOperation, request)
 	if err == nil {
@@ -46,7 +47,7 @@ func (a *Appliance) callNode(ctx context.Context, node uint16, request []byte) (
 		return nil, sentinel
 	}
 	if errors.Is(err, peernet.ErrUnreachable) || code == peernet.CodeUnknownRPC {
-		return nil, fmt.Errorf("ask node %d: %w: %w", node, httpapi.ErrNodeUnreachable, err)
+		return nil, fmt.Errorf("call node %d: %w: %w", node, httpapi.ErrNodeUnreachable, err)
 	}
-	return nil, fmt.Errorf("ask node %d: %w: %w", node, message.ErrUnavailable, err)
+	return nil, fmt.Errorf("call node %d: %w: %w", node, message.ErrUnavailable, err)
 }

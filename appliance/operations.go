@@ -20,16 +20,18 @@ func (a *Appliance) buildAdmin() error {
 	c := a.adminConfig()
 	a.admin = admin.New(c)
 	a.nodeRPC.Operations = c.Operations
-	a.cluster.Net.Handle(rpcOperation, a.handleNodeCall) // not before there is something to answer with
+	// Only now, because the handler needs the operations.
+	a.cluster.Net.Handle(rpcOperation, a.handleNodeCall)
 	return nil
 }
 
-// Operations returns the table of operations, for commands and documents. No appliance is behind
-// it, so its functions must not be called.
+// Operations returns the table of admin operations, for generating CLI commands and documentation.
+// The table is not backed by a running node, so its handlers must not be called.
 func Operations() []admin.Operation { return new(Appliance).operations() }
 
-// operations puts the table together. To add an operation, declare it in the part that does it.
-// The parts may be nil: they must not be used before Do or Here is called.
+// operations assembles the table of admin operations. To add an operation, declare it in the
+// component that implements it. The components may be nil here, so they must not be dereferenced
+// until Handle or HandleOnNode is called.
 func (a *Appliance) operations() []admin.Operation {
 	return slices.Concat(
 		a.clusterAPI().Operations(),
@@ -89,7 +91,7 @@ func (a *Appliance) nodeOperations() []admin.Operation {
 	}}
 }
 
-// mapClusterError turns errors of the group into answers to operators.
+// mapClusterError converts Raft errors into problem details for the admin API.
 func mapClusterError(err error) error {
 	peerErr, _ := errors.AsType[*peernet.Error](err)
 	switch {
@@ -98,11 +100,11 @@ func mapClusterError(err error) error {
 		return fmt.Errorf("%w: %w", problem.New(problem.Code(peerErr.Code), peerErr.Detail), err)
 	case errors.Is(err, raftstate.ErrUnknownOutcome):
 		return fmt.Errorf("%w: %w", problem.New(problem.UnknownOutcome,
-			"it is not known whether the change was made; look, and repeat it if it was not"), err)
+			"the change may or may not have been applied; check, and repeat it if it was not"), err)
 	case errors.Is(err, raftstate.ErrNotReady), errors.Is(err, raftstate.ErrClosed):
 		return fmt.Errorf("%w: %w", problem.New(problem.Unavailable,
-			"the group of nodes has no leader, or this node is not in touch with it; "+
-				"`forebay cluster status` shows who is away"), err)
+			"the cluster has no leader, or this node cannot reach the leader; `forebay cluster "+
+				"status` shows which nodes are unreachable"), err)
 	}
 	return err
 }

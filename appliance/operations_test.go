@@ -23,29 +23,31 @@ import (
 	"forebay/raftstate/account"
 )
 
-// The tests of the table of operations. Most of them go through all of it, so a new operation is
-// covered as soon as it is declared.
+// This file tests the table of admin operations. Most tests iterate over the whole table, so a new
+// operation is covered as soon as it is declared.
 
-// ofOperators returns the table without what only nodes can ask for.
-func ofOperators() []admin.Operation {
+// operatorOperations returns all operations except the node-only ones.
+func operatorOperations() []admin.Operation {
 	return slices.DeleteFunc(appliance.Operations(), admin.Operation.IsNodeOnly)
 }
 
-// desk is an operator's way into a real appliance, with a log and a record that the test can read.
-type desk struct {
+// adminHarness is an admin API handler for a real node, with log output and an audit log that the
+// test can read.
+type adminHarness struct {
 	*admin.Handler
-	node   *appliancetest.Node
-	log    *bytes.Buffer
-	record *admin.AuditLog
+	node     *appliancetest.Node
+	log      *bytes.Buffer
+	auditLog *admin.AuditLog
 }
 
-// newDesk serves the operations of a node. Only stopping it has no effect.
-func newDesk(t *testing.T, n *appliancetest.Node, options ...func(*admin.Config)) *desk {
-	d := &desk{node: n, log: new(bytes.Buffer)}
-	d.record = &admin.AuditLog{Path: filepath.Join(t.TempDir(), "audit.jsonl")}
+// newAdminHarness serves the operations of n. All of them take effect, except that POST /drain is a
+// no-op.
+func newAdminHarness(t *testing.T, n *appliancetest.Node, options ...func(*admin.Config)) *adminHarness {
+	h := &adminHarness{node: n, log: new(bytes.Buffer)}
+	h.auditLog = &admin.AuditLog{Path: filepath.Join(t.TempDir(), "audit.jsonl")}
 	c := n.AdminConfig()
-	c.AuditLog = d.record
-	c.Logger = slog.New(slog.NewTextHandler(d.log, &slog.HandlerOptions{Level: slog.LevelDebug}))
+	c.AuditLog = h.auditLog
+	c.Logger = slog.New(slog.NewTextHandler(h.log, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	c.Registerer = prometheus.NewRegistry()
 	for i, op := range c.Operations {
 		if op.Route == "POST /drain" {
@@ -55,14 +57,15 @@ func newDesk(t *testing.T, n *appliancetest.Node, options ...func(*admin.Config)
 	for _, change := range options {
 		change(&c)
 	}
-	d.Handler = admin.New(c)
-	return d
+	h.Handler = admin.New(c)
+	return h
 }
 
 func doNothing(*admin.Request) (any, error) { return nil, nil }
 
-// operate sends a request such as "GET /accounts" as the peer "root", on this machine.
-func operate(to http.Handler, request, body string, headers ...string) *httptest.ResponseRecorder {
+// adminRequest sends a request such as "GET /accounts" from the loopback address, as the actor
+// "root".
+func adminRequest(handler http.Handler, request, body string, headers ...string) *httptest.ResponseRecorder {
 	method, path, _ := strings.Cut(request, " ")
 	r := httptest.NewRequest(method, "/admin/v1"+path, strings.NewReader(body))
 	r.Host, r.RemoteAddr = "127.0.0.1:9090", "127.0.0.1:1234"
@@ -71,29 +74,30 @@ func operate(to http.Handler, request, body string, headers ...string) *httptest
 		r.Header.Set(headers[i], headers[i+1])
 	}
 	w := httptest.NewRecorder()
-	to.ServeHTTP(w, r.WithContext(admin.WithActor(r.Context(), "root")))
+	handler.ServeHTTP(w, r.WithContext(admin.WithActor(r.Context(), "root")))
 	return w
 }
 
-// token creates a token with a role, and returns the header that shows it.
-func (d *desk) token(t *testing.T, role string) []string {
+// createToken creates a token with the given role and returns its Authorization header as a name
+// and a value.
+func (h *adminHarness) createToken(t *testing.T, role string) []string {
 	t.Helper()
-	got := operate(d.SocketHandler(), "POST /tokens", `{"name":"`+role+`s","role":"`+role+`"}`)
-	var made cluster.CreateTokenResponse
-	must(t, "read the token", json.Unmarshal(got.Body.Bytes(), &made))
-	if got.Code != 201 || made.CreatedBy != "root" || strings.Contains(d.log.String(), made.Secret) {
-		t.Fatalf("create a token: %d %s; log %s", got.Code, got.Body, d.log)
+	got := adminRequest(h.SocketHandler(), "POST /tokens", `{"name":"`+role+`s","role":"`+role+`"}`)
+	var created cluster.CreateTokenResponse
+	must(t, "read the token", json.Unmarshal(got.Body.Bytes(), &created))
+	if got.Code != 201 || created.CreatedBy != "root" || strings.Contains(h.log.String(), created.Secret) {
+		t.Fatalf("create a token: %d %s; log %s", got.Code, got.Body, h.log)
 	}
-	return []string{"Authorization", "Bearer " + made.Secret}
+	return []string{"Authorization", "Bearer " + created.Secret}
 }
 
-// TestOperationsAnswer is the contract: request → status, body, words in the record. Each step
-// builds on those before it.
-func TestOperationsAnswer(t *testing.T) {
+// TestOperationResponsesAndAuditEntries checks the status, the response body and the audit log
+// entry for a sequence of requests. Each step builds on the earlier ones.
+func TestOperationResponsesAndAuditEntries(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
-		d := newDesk(t, n)
+		h := newAdminHarness(t, n)
 		id := n.MustSubmit(map[string]any{"channel": "archive", "body": "the text", "client_ref": "r"})
 		n.WaitForStatus(id, "stored")
 		keys, err := n.Admin.Keys(t.Context(), "acme")
@@ -104,8 +108,8 @@ func TestOperationsAnswer(t *testing.T) {
 			request, body string
 			header        string // name: value
 			status        int
-			want          string // a part of the answer
-			what          string // in the record; empty means that nothing is recorded
+			want          string // substring of the response body
+			wantAction    string // prefix of the audit log's action; empty if nothing is recorded
 		}{
 			{"GET /accounts", "", "", 200, `{"data":[{"id":"acme",`, ""},
 			{"GET /accounts/none", "", "", 404, `"code":"not_found"`, ""},
@@ -145,7 +149,7 @@ func TestOperationsAnswer(t *testing.T) {
 			{"GET /messages?account=b", "", "", 200, `{"data":[],`, "list messages"},
 			{"GET /messages?contains=R&callbacks=false", "", "", 200, id, "list messages"},
 			{"GET /messages?callbacks=some", "", "", 422, "true or false", "list messages"},
-			{"GET /messages?limit=0&colour=red", "", "", 400, `{"parameter":"colour"`, "list messages"},
+			{"GET /messages?limit=0&color=red", "", "", 400, `{"parameter":"color"`, "list messages"},
 			{"POST /exports", `{"account":"acme"}`, "", 200, `"content":{"body":"the text"}}` + "\n",
 				"export messages with their content (account: acme)"},
 			{"POST /erasures", `{}`, "", 422, `"code":"invalid"`, "erase messages"},
@@ -154,8 +158,8 @@ func TestOperationsAnswer(t *testing.T) {
 			{"GET /verify", "", "", 200, `"from":1,"to":1,"accepted":1,"stored":1`, ""},
 			{"GET /verify?since=2999-01-01T00:00:00Z", "", "", 200, `"accepted":0`, ""},
 			{"GET /verify?since=yesterday", "", "", 422, `"parameter":"since"`, ""},
-			{"GET /verify?node=9", "", "", 404, "there is no node 9", ""},
-			{"GET /backup", "", "", 200, "", "make a backup"},
+			{"GET /verify?node=9", "", "", 404, "node 9 is not a member", ""},
+			{"GET /backup", "", "", 200, "", "create a backup"},
 			{"POST /erasures", `{"account":"acme"}`, "", 200, `{"erased":1,"backups":["`, "erase"},
 
 			{"POST /breakers/email/open", "", "", 200, `"forced":"open","forced_by":"root"`,
@@ -163,15 +167,15 @@ func TestOperationsAnswer(t *testing.T) {
 			{"POST /breakers/email/close", "", "", 200, `"forced":"closed"`, "force breaker email closed"},
 			{"POST /breakers/webhook:%5B::1%5D:443/auto", "", "", 404, `webhook:[::1]:443;`,
 				"return breaker webhook:[::1]:443 to automatic mode"},
-			{"POST /breakers/email/kick", "", "", 404, `"not_found"`, "ask for a path"},
+			{"POST /breakers/email/kick", "", "", 404, `"not_found"`, "request an unknown path"},
 			{"POST /receivers/none/retry", "", "", 404, `"not_found"`, "retry the messages waiting for none now"},
 			{"GET /limits/acme", "", "", 200, `{"account":"acme","plan":"development"`, ""},
 			{"GET /cluster", "", "", 200, `"members":[{`, ""},
 			{"DELETE /cluster/members/four", "", "", 404, "invalid node", "remove node four from"},
 		} {
-			before := len(d.record.Latest())
+			before := len(h.auditLog.Latest())
 			name, value, _ := strings.Cut(step.header, ": ")
-			got := operate(d.SocketHandler(), step.request, step.body, name, value)
+			got := adminRequest(h.SocketHandler(), step.request, step.body, name, value)
 			if got.Code != step.status || !strings.Contains(got.Body.String(), step.want) {
 				t.Errorf("%s: got %d %.500s, want %d %s",
 					step.request, got.Code, got.Body, step.status, step.want)
@@ -181,39 +185,40 @@ func TestOperationsAnswer(t *testing.T) {
 				replayed && strings.Contains(got.Body.String(), `"key"`) {
 				t.Errorf("%s: replayed %v: %s", step.request, replayed, got.Body)
 			}
-			lines := d.record.Latest()
+			lines := h.auditLog.Latest()
 			added := fmt.Sprintf("%s", lines[:len(lines)-before])
-			if step.what == "" && len(lines) > before ||
-				step.what != "" && !strings.Contains(added, `"action":"`+step.what) {
-				t.Errorf("%s: the record has %s, want %q", step.request, added, step.what)
+			if step.wantAction == "" && len(lines) > before ||
+				step.wantAction != "" && !strings.Contains(added, `"action":"`+step.wantAction) {
+				t.Errorf("%s: got audit log entries %s, want %q", step.request, added, step.wantAction)
 			}
 		}
 		for _, secret := range []string{"hunter2", "fb_test_", "the text\""} {
-			if all := fmt.Sprintf("%s %s", d.log, d.record.Latest()); strings.Contains(all, secret) {
-				t.Errorf("%q is in the log or the record", secret)
+			if all := fmt.Sprintf("%s %s", h.log, h.auditLog.Latest()); strings.Contains(all, secret) {
+				t.Errorf("%q appears in the log output or the audit log", secret)
 			}
 		}
 	})
 }
 
-// TestFollowingIsRecordedOnceAMinute: a list that is live must not push all else out of the record.
-func TestFollowingIsRecordedOnceAMinute(t *testing.T) {
+// TestPollingIsAuditedOncePerMinute checks that repeatedly polling a list does not flood the audit
+// log.
+func TestPollingIsAuditedOncePerMinute(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		d := newDesk(t, appliancetest.Start(t))
+		h := newAdminHarness(t, appliancetest.Start(t))
 		time.Sleep(time.Until(time.Now().Truncate(time.Minute).Add(time.Minute)))
 		for second := range 3 * 60 {
-			operate(d.SocketHandler(), "GET /messages", "")
-			if lines, want := d.record.Latest(), 1+second/60; len(lines) != want {
-				t.Fatalf("after %d s the record has %s, want %d lines", second, lines, want)
+			adminRequest(h.SocketHandler(), "GET /messages", "")
+			if lines, want := h.auditLog.Latest(), 1+second/60; len(lines) != want {
+				t.Fatalf("after %d s: got audit log %s, want %d lines", second, lines, want)
 			}
 			time.Sleep(time.Second)
 		}
 	})
 }
 
-// filled gives each parameter of a route a value.
-func filled(route, account string) string {
+// fillRoute substitutes a value for each parameter in route.
+func fillRoute(route, account string) string {
 	parts := strings.Split(route, "/")
 	for i, part := range parts {
 		if part == ":account" {
@@ -225,48 +230,48 @@ func filled(route, account string) string {
 	return strings.Join(parts, "/")
 }
 
-// TestOperationsTakeOnlyNamesForAccounts: none takes the id of an account for its name, wherever it
-// stands.
-func TestOperationsTakeOnlyNamesForAccounts(t *testing.T) {
+// TestOperationsRejectInvalidAccountNames checks that no operation accepts an internal account ID
+// or a malformed name as an account name, whether in the path, the query or the body.
+func TestOperationsRejectInvalidAccountNames(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		d := newDesk(t, appliancetest.Start(t))
-		socket := d.SocketHandler()
-		refused := func(request, body string) {
+		h := newAdminHarness(t, appliancetest.Start(t))
+		socket := h.SocketHandler()
+		rejected := func(request, body string) {
 			t.Helper()
-			got := operate(socket, request, body)
-			if got.Code != 422 || !strings.Contains(got.Body.String(), `is not the name of an account`) {
+			got := adminRequest(socket, request, body)
+			if got.Code != 422 || !strings.Contains(got.Body.String(), `is not a valid account name`) {
 				t.Errorf("%s %s: got %d %s, want 422", request, body, got.Code, got.Body)
 			}
 		}
 		for _, name := range []string{"acme~1", "acme~2", "~", "ACME", ""} {
-			for _, op := range ofOperators() {
+			for _, op := range operatorOperations() {
 				noPath := name == "" && strings.HasSuffix(op.Route, ":account") // such as /accounts/
 				if strings.Contains(op.Route, ":account") && !noPath {
-					refused(filled(op.Route, name), "")
+					rejected(fillRoute(op.Route, name), "")
 				}
 			}
-			refused("POST /accounts", `{"id":"`+name+`","plan":"basic"}`)
-			if name == "" { // elsewhere it may be left out
+			rejected("POST /accounts", `{"id":"`+name+`","plan":"basic"}`)
+			if name == "" { // the requests below allow the account to be omitted
 				continue
 			}
-			refused("GET /messages?account="+name, "")
-			refused("GET /endpoints?account="+name, "")
-			refused("POST /erasures", `{"account":"`+name+`"}`)
-			refused("POST /exports", `{"account":"`+name+`"}`)
+			rejected("GET /messages?account="+name, "")
+			rejected("GET /endpoints?account="+name, "")
+			rejected("POST /erasures", `{"account":"`+name+`"}`)
+			rejected("POST /exports", `{"account":"`+name+`"}`)
 		}
 	})
 }
 
-// TestRoles: what is made with each role does its work and nothing else, until it is revoked.
+// TestRoles checks that a token grants exactly the permissions of its role, until it is revoked.
 func TestRoles(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		d := newDesk(t, appliancetest.Start(t))
-		ops := d.OpsHandler(false)
+		h := newAdminHarness(t, appliancetest.Start(t))
+		ops := h.OpsHandler(false)
 		tokens := map[string][]string{}
 		for _, r := range admin.Roles {
-			tokens[r.Name] = d.token(t, r.Name)
+			tokens[r.Name] = h.createToken(t, r.Name)
 		}
 		for request, allowed := range map[string]string{
 			"GET /accounts":                "viewer operator admin billing",
@@ -279,76 +284,77 @@ func TestRoles(t *testing.T) {
 			"DELETE /cluster/members/none": "admin",
 		} {
 			for role, token := range tokens {
-				got := operate(ops, request, "", token...)
+				got := adminRequest(ops, request, "", token...)
 				if (got.Code != 403) != strings.Contains(allowed, role) || got.Code == 401 {
-					t.Errorf("%s with role %s: got %d, allowed are %s", request, role, got.Code, allowed)
+					t.Errorf("%s with role %s: got %d; the allowed roles are %s", request, role, got.Code, allowed)
 				}
 			}
 		}
-		if !strings.Contains(d.log.String(), `request="PATCH /admin/v1/accounts/acme" actor=billings`) {
-			t.Errorf("the log does not say who it was: %s", d.log)
+		if !strings.Contains(h.log.String(), `request="PATCH /admin/v1/accounts/acme" actor=billings`) {
+			t.Errorf("the log output does not name the actor: %s", h.log)
 		}
-		operate(d.SocketHandler(), "DELETE /tokens/viewers", "")
-		if got := operate(ops, "GET /accounts", "", tokens[admin.RoleViewer]...); got.Code != 401 {
-			t.Errorf("a revoked token: %d", got.Code)
+		adminRequest(h.SocketHandler(), "DELETE /tokens/viewers", "")
+		if got := adminRequest(ops, "GET /accounts", "", tokens[admin.RoleViewer]...); got.Code != 401 {
+			t.Errorf("revoked token: got %d, want 401", got.Code)
 		}
 
-		// Callbacks name recipients, whom the role billing must not read.
+		// Callbacks contain recipients' addresses, which the billing role must not be able to read.
 		for request, body := range map[string]string{
 			"POST /accounts":       `{"id":"b","plan":"basic"`,
 			"PUT /accounts/acme":   `{"plan":"basic"`,
 			"PATCH /accounts/acme": `{"plan":"basic"`,
 		} {
 			const redirect = `,"callback_url":"https://shop.example/"}`
-			if got := operate(ops, request, body+redirect, tokens[admin.RoleBilling]...); got.Code != 403 {
+			if got := adminRequest(ops, request, body+redirect, tokens[admin.RoleBilling]...); got.Code != 403 {
 				t.Errorf("billing sets callback_url with %s: got %d %s", request, got.Code, got.Body)
 			}
-			if got := operate(ops, request, body+"}", tokens[admin.RoleBilling]...); got.Code >= 300 {
+			if got := adminRequest(ops, request, body+"}", tokens[admin.RoleBilling]...); got.Code >= 300 {
 				t.Errorf("billing: %s: got %d %s", request, got.Code, got.Body)
 			}
 		}
 	})
 }
 
-// TestOperationsAskForTheirRole calls every operation with every kind of token. What it must answer
-// follows from the role that it names.
-func TestOperationsAskForTheirRole(t *testing.T) {
+// TestOperationsEnforceTheirRole calls every operation with every kind of credential. The expected
+// status follows from the operation's MinRole and AllowBilling.
+func TestOperationsEnforceTheirRole(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		// Each of these may all that the ones before it may. Billing stands beside them.
-		ladder := map[string]int{admin.RoleMetrics: 1, admin.RoleViewer: 2, admin.RoleOperator: 3, admin.RoleAdmin: 4}
+		// Each role includes the permissions of the lower ones. The billing role is outside this
+		// hierarchy.
+		rank := map[string]int{admin.RoleMetrics: 1, admin.RoleViewer: 2, admin.RoleOperator: 3, admin.RoleAdmin: 4}
 		var operators []account.Operator
 		for _, role := range []string{"metrics", "viewer", "operator", "admin", "billing", "root", ""} {
 			operators = append(operators, account.Operator{Role: role, TokenHash: admin.HashToken("of-" + role)})
 		}
-		d := newDesk(t, appliancetest.Start(t), func(c *admin.Config) {
+		h := newAdminHarness(t, appliancetest.Start(t), func(c *admin.Config) {
 			c.Operators = func() []account.Operator { return operators }
 			for i := range c.Operations {
 				c.Operations[i].Handle = doNothing
 			}
 		})
-		strangers := map[string][]string{
+		unauthenticated := map[string][]string{
 			"no token":           nil,
 			"an unknown token":   {"Authorization", "Bearer x"},
-			"an API key":         {"Authorization", "Bearer " + d.node.APIKey},
+			"an API key":         {"Authorization", "Bearer " + h.node.APIKey},
 			"an unknown session": {"Cookie", "forebay_session=x"},
 		}
-		for _, ops := range []http.Handler{d.OpsHandler(true), d.OpsHandler(false)} {
-			for _, op := range ofOperators() {
-				if ladder[op.MinRole] == 0 {
-					t.Errorf("%s is for the role %q, which does not exist", op.Route, op.MinRole)
+		for _, ops := range []http.Handler{h.OpsHandler(true), h.OpsHandler(false)} {
+			for _, op := range operatorOperations() {
+				if rank[op.MinRole] == 0 {
+					t.Errorf("%s requires the role %q, which does not exist", op.Route, op.MinRole)
 				}
-				request := filled(op.Route, "acme")
-				for name, header := range strangers {
-					if got := operate(ops, request, "", header...).Code; got != 401 {
+				request := fillRoute(op.Route, "acme")
+				for name, header := range unauthenticated {
+					if got := adminRequest(ops, request, "", header...).Code; got != 401 {
 						t.Errorf("%s with %s: got %d, want 401", op.Route, name, got)
 					}
 				}
 				for _, o := range operators {
-					may := ladder[o.Role] >= ladder[op.MinRole] || o.Role == admin.RoleBilling && op.AllowBilling
-					got := operate(ops, request, "", "Authorization", "Bearer of-"+o.Role).Code
-					if may && got >= 300 || !may && got != 403 {
-						t.Errorf("%s with role %q: got %d, allowed %v", op.Route, o.Role, got, may)
+					allowed := rank[o.Role] >= rank[op.MinRole] || o.Role == admin.RoleBilling && op.AllowBilling
+					got := adminRequest(ops, request, "", "Authorization", "Bearer of-"+o.Role).Code
+					if allowed && got >= 300 || !allowed && got != 403 {
+						t.Errorf("%s with role %q: got %d, allowed %v", op.Route, o.Role, got, allowed)
 					}
 				}
 			}

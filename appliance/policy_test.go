@@ -40,52 +40,52 @@ func goList(t *testing.T, args ...string) []goPackage {
 		if err := d.Decode(&p); errors.Is(err, io.EOF) {
 			return packages
 		} else if err != nil {
-			t.Fatalf("read what go list says: %v", err)
+			t.Fatalf("decode go list output: %v", err)
 		}
 		packages = append(packages, p)
 	}
 }
 
-// duties are what this project's owner has fixed: these libraries do this work in the product. The test
-// shows the behaviour that depends on it.
-var duties = []struct{ library, room, duty, test string }{
-	{"github.com/dgraph-io/badger/v4", "wal", "the log that has each message before the answer",
+// requiredLibraries lists the libraries that the project's owner requires, the package that must
+// use each one and for what purpose, and a test of the behavior that depends on it.
+var requiredLibraries = []struct{ library, dir, purpose, test string }{
+	{"github.com/dgraph-io/badger/v4", "wal", "the WAL, which holds each message before it is acknowledged",
 		"TestPowerCutLosesNothing"},
-	{"github.com/hashicorp/raft", "raftstate", "all nodes agree on the state of limiter and breakers",
-		"TestClusterBreakerOverARestart"},
-	{"github.com/hashicorp/raft-boltdb/v2", "raftstate/storage", "keeps what they have agreed on",
-		"TestGatesOverARestart"},
-	{"github.com/jackc/pgx/v5", "sink/postgres", "the log is drained into PostgreSQL", "TestDatabaseBreaker"},
-	{"github.com/fsnotify/fsnotify", "appliance/reload", "a changed file wakes the reload",
-		"TestEveryChangeHasAnEvent"},
-	{"github.com/julienschmidt/httprouter", "httpapi", "finds the handler of a client's request",
-		"TestBothWaysFindTheSameHandler"},
-	{"github.com/julienschmidt/httprouter", "httpapi/wire", "also in the event loop",
-		"TestBothWaysFindTheSameHandler"},
-	{"github.com/julienschmidt/httprouter", "httpapi/admin", "finds the handler of an operator's request",
+	{"github.com/hashicorp/raft", "raftstate", "replicates the state of the limiter and the circuit breakers",
+		"TestClusterBreakerStaysOpenAfterRestart"},
+	{"github.com/hashicorp/raft-boltdb/v2", "raftstate/storage", "persists the Raft log",
+		"TestTrippedBreakerIsReplicatedAndSurvivesRestart"},
+	{"github.com/jackc/pgx/v5", "sink/postgres", "drains the WAL into PostgreSQL", "TestDatabaseBreaker"},
+	{"github.com/fsnotify/fsnotify", "appliance/reload", "triggers a reload when a file changes",
+		"TestEveryChangeProducesEvent"},
+	{"github.com/julienschmidt/httprouter", "httpapi", "routes public API requests",
+		"TestBothHTTPPathsRouteIdentically"},
+	{"github.com/julienschmidt/httprouter", "httpapi/wire", "routes requests on the fast path",
+		"TestBothHTTPPathsRouteIdentically"},
+	{"github.com/julienschmidt/httprouter", "httpapi/admin", "routes admin API requests",
 		"TestRoutes"},
-	{"github.com/prometheus/client_golang", "httpapi/admin", "serves the metrics", "TestMetricsKeepTheContract"},
+	{"github.com/prometheus/client_golang", "httpapi/admin", "serves the metrics", "TestMetricsMatchContract"},
 }
 
-// TestPolicyDuties: each library is imported where it does its duty, by a package that is in the
-// forebay command. What only tests import does not count.
-func TestPolicyDuties(t *testing.T) {
+// TestPolicyRequiredLibraries checks that each required library is imported by its designated
+// package, and that this package is part of the forebay command. Imports from tests do not count.
+func TestPolicyRequiredLibraries(t *testing.T) {
 	t.Parallel()
-	tests, imports := declaredTests(t), map[string][]string{} // by room
+	tests, imports := declaredTests(t), map[string][]string{} // by package directory
 	for _, p := range goList(t, "-deps", "./appliance/cmd/forebay") {
 		if inside, ours := strings.CutPrefix(p.ImportPath, "forebay/"); ours {
 			imports[inside] = p.Imports
 		}
 	}
-	for _, d := range duties {
-		does := slices.ContainsFunc(imports[d.room], func(path string) bool {
+	for _, d := range requiredLibraries {
+		imported := slices.ContainsFunc(imports[d.dir], func(path string) bool {
 			return path == d.library || strings.HasPrefix(path, d.library+"/")
 		})
-		if !does {
-			t.Errorf("%s does not import %s, whose duty there is: %s", d.room, d.library, d.duty)
+		if !imported {
+			t.Errorf("%s does not import %s (purpose: %s)", d.dir, d.library, d.purpose)
 		}
 		if tests[d.test] == nil {
-			t.Errorf("there is no %s, which shows that %s does its duty: %s", d.test, d.library, d.duty)
+			t.Errorf("%s does not exist, but must test the use of %s (purpose: %s)", d.test, d.library, d.purpose)
 		}
 	}
 }
@@ -99,8 +99,8 @@ func readText(t *testing.T, path string) string {
 	return string(text)
 }
 
-// sources calls visit with each file of the repository that people write.
-func sources(t *testing.T, visit func(path string, text []byte)) {
+// walkSourceFiles calls visit for each hand-written file in the repository.
+func walkSourceFiles(t *testing.T, visit func(path string, text []byte)) {
 	t.Helper()
 	err := filepath.WalkDir("..", func(path string, d fs.DirEntry, err error) error {
 		if err != nil {
@@ -131,34 +131,35 @@ func sources(t *testing.T, visit func(path string, text []byte)) {
 	}
 }
 
-// TestPolicyReadme: the files that a newcomer is told to read are there.
-func TestPolicyReadme(t *testing.T) {
+// TestPolicyArchitectureFiles checks that the source files named in architecture.md exist.
+func TestPolicyArchitectureFiles(t *testing.T) {
 	t.Parallel()
-	text, err := os.ReadFile("../README.md")
+	text, err := os.ReadFile("../packaging/doc/architecture.md")
 	if err != nil {
 		t.Fatal(err)
 	}
 	named, dir := regexp.MustCompile("`([a-z_/]+\\.go)`").FindAllStringSubmatch(string(text), -1), ""
 	for _, m := range named {
 		if d := filepath.Dir(m[1]); d != "." {
-			dir = d // what follows without one is in the same
+			dir = d // a bare file name is in the directory of the previous file
 		}
 		if _, err := os.Stat(filepath.Join("..", dir, filepath.Base(m[1]))); err != nil {
 			t.Error(err)
 		}
 	}
 	if len(named) < 10 {
-		t.Errorf("%d files found: the test no longer finds them", len(named))
+		t.Errorf("found only %d file names: the pattern no longer matches the document", len(named))
 	}
 }
 
-// TestPolicyTopLevel: the project's owner has fixed the top-level folders.
+// TestPolicyTopLevel checks that all Go code is in the top-level directories that the project's
+// owner has prescribed.
 func TestPolicyTopLevel(t *testing.T) {
 	t.Parallel()
 	allowed := []string{"appliance", "httpapi", "packaging", "raftstate", "sink", "wal", "web"}
-	sources(t, func(path string, _ []byte) {
+	walkSourceFiles(t, func(path string, _ []byte) {
 		if top, _, _ := strings.Cut(path, "/"); filepath.Ext(path) == ".go" && !slices.Contains(allowed, top) {
-			t.Errorf("%s is outside the top-level folders %q", path, allowed)
+			t.Errorf("%s is outside the top-level directories %q", path, allowed)
 		}
 	})
 }

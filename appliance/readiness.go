@@ -7,21 +7,22 @@ import (
 	"forebay/httpapi/admin"
 )
 
-// The statuses of a check. A part has failed only if submissions are refused because of it, or are
-// better sent to others.
+// The statuses of a readiness check. A check fails only if submissions are being rejected because
+// of it, or should be sent to other nodes.
 const (
 	checkOK       = "ok"
 	checkDegraded = "degraded"
 	checkFailed   = "failed"
 )
 
-// readiness says how the appliance is: unready while messages are refused or others should get
-// them, degraded if anything else is wrong.
+// readiness returns the node's readiness: unready while submissions are rejected or should go to
+// other nodes, and degraded if anything else is wrong.
 func (a *Appliance) readiness() admin.Readiness {
 	breakers, anyOpen := a.delivery.BreakerChecks()
 	r := admin.Readiness{Status: admin.StatusReady, Checks: map[string]admin.ComponentCheck{"breakers": {Breakers: breakers}}}
 	if anyOpen {
-		r.Status, r.Reason = admin.StatusDegraded, "a service cannot be reached, or is held: see its breaker"
+		r.Status, r.Reason = admin.StatusDegraded, "a circuit breaker is open: a provider is "+
+			"unreachable, or its breaker was forced open"
 	}
 	for _, name := range []string{"wal", "disk", "memory", "store", "raft", "config"} {
 		r.Checks[name] = admin.ComponentCheck{Status: checkOK}
@@ -32,30 +33,34 @@ func (a *Appliance) readiness() admin.Readiness {
 		active                bool
 		check, status, detail string
 	}{
-		{a.lifecycle.draining.Load(), "wal", checkFailed, "the appliance is stopping"},
-		{a.wal.Err() != nil, "wal", checkFailed, "the log has failed; the process must restart and verify it"},
-		{a.wal.IsStalled(), "wal", checkFailed, "the log's disk does not answer; nothing is accepted until it does"},
+		{a.lifecycle.draining.Load(), "wal", checkFailed, "the node is shutting down"},
+		{a.wal.Err() != nil, "wal", checkFailed, "the WAL has failed; the process must restart " +
+			"and verify it"},
+		{a.wal.IsStalled(), "wal", checkFailed, "the WAL's disk is unresponsive; no messages are " +
+			"accepted until it recovers"},
 		{a.hasBackpressure(), "wal", checkDegraded, "backpressure: the backlog is over buffer.backpressure_threshold"},
 		{a.wal.IsFull(), "disk", checkFailed,
 			"the disk limit is reached: see buffer.max_disk_bytes and buffer.min_free_disk_bytes"},
 		{max(a.pressure.SignalLevel(pressure.SignalWAL), a.pressure.SignalLevel(pressure.SignalDisk)) >= pressure.High, "disk", checkDegraded,
-			"disk space is short, and what is less important is refused: " +
-				"see buffer.max_disk_bytes and buffer.min_free_disk_bytes"},
+			"disk space is low, so lower-priority messages are rejected: see " +
+				"buffer.max_disk_bytes and buffer.min_free_disk_bytes"},
 		{memory == pressure.Full, "memory", checkFailed, "the memory limit is reached: see memory.limit"},
 		{memory >= pressure.High, "memory", checkDegraded,
-			"memory is short, and what is less important is refused: see memory.limit"},
+			"memory is low, so lower-priority messages are rejected: see memory.limit"},
 		{a.forwarder != nil && a.forwarder.IsWithdrawn(), "store", checkFailed,
-			"only this node can't reach the database: its clients should go to the others. " + store.Detail},
-		{!store.Up, "store", checkDegraded, store.Detail}, // what is accepted meanwhile waits in the log
+			"only this node cannot reach the database; its clients should use the other nodes. " + store.Detail},
+		{!store.Up, "store", checkDegraded, store.Detail}, // accepted messages wait in the WAL
 		{!drainStats.FailingSince.IsZero(), "store", checkDegraded, drainStats.DownReason},
-		{raft.NotMember, "raft", checkFailed, "this node is not a member of the group: `forebay status` says what to do"},
-		{!raft.Ready, "raft", checkFailed, "the accounts are not loaded: " + cmp.Or(raft.WaitingFor, "they are being read")},
+		{raft.NotMember, "raft", checkFailed, "this node is not a member of the cluster: " +
+			"`forebay status` says what to do"},
+		{!raft.Ready, "raft", checkFailed, "the accounts are not loaded: " + cmp.Or(raft.WaitingFor, "loading is in progress")},
 		{a.limits.IsRejecting(), "raft", checkFailed,
-			"no leader answers, and messages are refused without one: see rate_limiting.without_quorum"},
-		{raft.Leader == 0, "raft", checkDegraded, "no leader: accounts can't be changed"},
+			"no leader is reachable, so messages are rejected: see rate_limiting.without_quorum"},
+		{raft.Leader == 0, "raft", checkDegraded, "no leader: accounts cannot be changed"},
 		{len(a.disabledComponents()) > 0, "config", checkDegraded,
-			"a part is missing: `forebay status` says which, and why"},
-		{a.reloader.LastError() != "", "config", checkDegraded, "the configuration's files can't be used: see `forebay status`"},
+			"a component is disabled: `forebay status` says which one and why"},
+		{a.reloader.LastError() != "", "config", checkDegraded, "the configuration files cannot " +
+			"be applied: see `forebay status`"},
 	} {
 		if !condition.active || r.Checks[condition.check].Status != checkOK {
 			continue

@@ -30,18 +30,18 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// graph stands in for WhatsApp's API and remembers its calls.
-type graph struct {
+// fakeGraphAPI is a fake WhatsApp Graph API that records its requests.
+type fakeGraphAPI struct {
 	*httptest.Server
-	mu    sync.Mutex
-	calls string // their paths and tokens
+	mu       sync.Mutex
+	requests string // one line per request, with its path and Authorization header
 }
 
-func newGraph(t *testing.T) *graph {
-	g := &graph{}
+func newFakeGraphAPI(t *testing.T) *fakeGraphAPI {
+	g := &fakeGraphAPI{}
 	g.Server = sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		g.mu.Lock()
-		g.calls += r.URL.Path + " " + r.Header.Get("Authorization") + "\n"
+		g.requests += r.URL.Path + " " + r.Header.Get("Authorization") + "\n"
 		g.mu.Unlock()
 		w.Header().Set("Content-Type", "application/json")
 		io.WriteString(w, `{"messages":[{"id":"wamid.1"}]}`)
@@ -50,128 +50,128 @@ func newGraph(t *testing.T) *graph {
 	return g
 }
 
-func (g *graph) saw(part string) func() bool {
+func (g *fakeGraphAPI) received(substring string) func() bool {
 	return func() bool {
 		g.mu.Lock()
 		defer g.mu.Unlock()
-		return strings.Contains(g.calls, part)
+		return strings.Contains(g.requests, substring)
 	}
 }
 
-// relay stands in for a mail server and remembers what is said to it.
-type relay struct {
-	listener net.Listener
-	work     sync.WaitGroup
-	mu       sync.Mutex
-	said     strings.Builder
-	mails    int
-	open     map[net.Conn]bool
-	peak     int           // connections at once
-	hold     chan struct{} // nil means mails are taken at once; else when it is closed
+// fakeRelay is a fake SMTP relay that records the commands that it receives.
+type fakeRelay struct {
+	listener   net.Listener
+	goroutines sync.WaitGroup
+	mu         sync.Mutex
+	transcript strings.Builder
+	emails     int
+	openConns  map[net.Conn]bool
+	peakConns  int           // maximum number of concurrent connections
+	hold       chan struct{} // if not nil, the relay does not accept an email until this channel is closed
 }
 
-const wrong = "wrong" // a relay lets nobody in who has this as name or password
+const badCredential = "wrong" // fakeRelay rejects any login whose username or password contains this string
 
-func newRelay(t *testing.T, address string) *relay {
+func newFakeRelay(t *testing.T, address string) *fakeRelay {
 	l, err := sim.NetworkOf(t).Host("relay").Listen("tcp", address)
-	must(t, "listen as a mail server", err)
-	r := &relay{listener: l, open: map[net.Conn]bool{}}
-	r.work.Go(func() {
+	must(t, "listen for SMTP", err)
+	r := &fakeRelay{listener: l, openConns: map[net.Conn]bool{}}
+	r.goroutines.Go(func() {
 		for conn, err := l.Accept(); err == nil; conn, err = l.Accept() {
 			r.mu.Lock()
-			r.open[conn] = true
-			r.peak = max(r.peak, len(r.open))
+			r.openConns[conn] = true
+			r.peakConns = max(r.peakConns, len(r.openConns))
 			r.mu.Unlock()
-			r.work.Go(func() { r.talk(conn) })
+			r.goroutines.Go(func() { r.serveConn(conn) })
 		}
 	})
 	t.Cleanup(func() {
 		l.Close()
 		r.mu.Lock()
-		for conn := range r.open {
+		for conn := range r.openConns {
 			conn.Close()
 		}
 		r.mu.Unlock()
-		r.work.Wait()
+		r.goroutines.Wait()
 	})
 	return r
 }
 
-func (r *relay) port() int { return r.listener.Addr().(*net.TCPAddr).Port }
+func (r *fakeRelay) port() int { return r.listener.Addr().(*net.TCPAddr).Port }
 
-func (r *relay) note(text string) {
+func (r *fakeRelay) record(text string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.said.WriteString(text + "\n")
+	r.transcript.WriteString(text + "\n")
 }
 
-func (r *relay) heard(part string) func() bool {
+func (r *fakeRelay) received(substring string) func() bool {
 	return func() bool {
 		r.mu.Lock()
 		defer r.mu.Unlock()
-		return strings.Contains(r.said.String(), part)
+		return strings.Contains(r.transcript.String(), substring)
 	}
 }
 
-func (r *relay) reset(hold chan struct{}) {
+func (r *fakeRelay) reset(hold chan struct{}) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.said.Reset()
-	r.mails, r.peak, r.hold = 0, 0, hold
+	r.transcript.Reset()
+	r.emails, r.peakConns, r.hold = 0, 0, hold
 }
 
-func (r *relay) count() (mails, peak int) {
+func (r *fakeRelay) count() (emails, peak int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.mails, r.peak
+	return r.emails, r.peakConns
 }
 
-func (r *relay) talk(conn net.Conn) {
+func (r *fakeRelay) serveConn(conn net.Conn) {
 	defer func() {
 		conn.Close()
 		r.mu.Lock()
-		delete(r.open, conn)
+		delete(r.openConns, conn)
 		r.mu.Unlock()
 	}()
 	in := bufio.NewReader(conn)
-	say := func(text string) { io.WriteString(conn, text+"\r\n") }
-	say("220 relay ESMTP")
-	if first, err := in.Peek(1); err != nil || first[0] == 0x16 { // a TLS record: handshake
-		r.note("TLS handshake")
+	reply := func(text string) { io.WriteString(conn, text+"\r\n") }
+	reply("220 relay ESMTP")
+	if first, err := in.Peek(1); err != nil || first[0] == 0x16 { // 0x16 starts a TLS handshake record
+		r.record("TLS handshake")
 		return
 	}
 	for line, err := in.ReadString('\n'); err == nil; line, err = in.ReadString('\n') {
 		line = strings.TrimSpace(line)
-		r.note(line)
+		r.record(line)
 		switch verb, argument, _ := strings.Cut(line, " "); strings.ToUpper(verb) {
 		case "EHLO":
-			say("250-relay\r\n250-STARTTLS\r\n250 AUTH PLAIN")
+			reply("250-relay\r\n250-STARTTLS\r\n250 AUTH PLAIN")
 		case "AUTH":
 			login, _ := base64.StdEncoding.DecodeString(strings.TrimPrefix(argument, "PLAIN "))
-			r.note("login " + strings.ReplaceAll(string(login), "\x00", "/"))
-			if strings.Contains(string(login), wrong) {
-				say("535 5.7.8 bad credentials")
+			r.record("login " + strings.ReplaceAll(string(login), "\x00", "/"))
+			if strings.Contains(string(login), badCredential) {
+				reply("535 5.7.8 bad credentials")
 				continue
 			}
-			say("235 welcome")
+			reply("235 welcome")
 		case "DATA":
-			say("354 go on")
+			reply("354 go on")
 			for text, err := in.ReadString('\n'); err == nil && text != ".\r\n"; text, err = in.ReadString('\n') {
 			}
-			r.take()
-			say("250 taken")
+			r.acceptEmail()
+			reply("250 taken")
 		case "STARTTLS":
 			return
 		case "QUIT":
-			say("221 bye")
+			reply("221 bye")
 			return
 		default:
-			say("250 yes")
+			reply("250 yes")
 		}
 	}
 }
 
-func (r *relay) take() {
+func (r *fakeRelay) acceptEmail() {
 	r.mu.Lock()
 	hold := r.hold
 	r.mu.Unlock()
@@ -179,45 +179,46 @@ func (r *relay) take() {
 		<-hold
 	}
 	r.mu.Lock()
-	r.mails++
+	r.emails++
 	r.mu.Unlock()
 }
 
-// channelsWorld is a node whose file is written anew for each case.
-type channelsWorld struct {
+// channelsHarness is a node with fake providers, whose configuration file is rewritten for each
+// test case.
+type channelsHarness struct {
 	*appliancetest.Node
-	t     *testing.T
-	file  *appliancetest.ConfigFile
-	base  map[string]string // keys below channels
-	graph [2]*graph
-	relay *relay
-	port  *relay // another one on another port
-	host  *relay // another one on another address, on the port of relay
-	sent  []string
+	t              *testing.T
+	file           *appliancetest.ConfigFile
+	base           map[string]string // the base configuration, by key below "channels."
+	graph          [2]*fakeGraphAPI
+	relay          *fakeRelay
+	otherPortRelay *fakeRelay // a second relay on a different port
+	otherHostRelay *fakeRelay // a third relay on a different address, with the same port as relay
+	sent           []string
 }
 
-func newChannelsWorld(t *testing.T) *channelsWorld {
-	w := &channelsWorld{t: t, graph: [2]*graph{newGraph(t), newGraph(t)}, relay: newRelay(t, "127.0.0.1:0"), port: newRelay(t, "127.0.0.1:0")}
-	w.host = newRelay(t, net.JoinHostPort("127.0.0.25", strconv.Itoa(w.relay.port())))
+func newChannelsHarness(t *testing.T) *channelsHarness {
+	w := &channelsHarness{t: t, graph: [2]*fakeGraphAPI{newFakeGraphAPI(t), newFakeGraphAPI(t)}, relay: newFakeRelay(t, "127.0.0.1:0"), otherPortRelay: newFakeRelay(t, "127.0.0.1:0")}
+	w.otherHostRelay = newFakeRelay(t, net.JoinHostPort("127.0.0.25", strconv.Itoa(w.relay.port())))
 	w.Node, w.file = appliancetest.StartWithoutFileWatch(t, "")
 	w.base = map[string]string{
 		"webhook.enabled": "true", "whatsapp.enabled": "true", "whatsapp.base_url": w.graph[0].URL, "whatsapp.phone_number_id": `"111"`, "whatsapp.messages_per_second": "10000",
-		"whatsapp.access_token_file": w.secret("token"), "whatsapp.app_secret_file": w.secret("app"), "whatsapp.verify_token_file": w.secret("verify"),
+		"whatsapp.access_token_file": w.secretFile("token"), "whatsapp.app_secret_file": w.secretFile("app"), "whatsapp.verify_token_file": w.secretFile("verify"),
 		"email.enabled": "true", "email.host": "127.0.0.1", "email.port": strconv.Itoa(w.relay.port()), "email.tls": "none", "email.from": "first@example.org",
-		"email.username": "first", "email.password_file": w.secret("password"),
+		"email.username": "first", "email.password_file": w.secretFile("password"),
 	}
 	return w
 }
 
-// secret is a file that holds its own name.
-func (w *channelsWorld) secret(name string) string {
+// secretFile creates a file that contains its own name, and returns its path.
+func (w *channelsHarness) secretFile(name string) string {
 	path := filepath.Join(w.t.TempDir(), name)
 	must(w.t, "write a secret", os.WriteFile(path, []byte(name+"\n"), 0o600))
 	return path
 }
 
-// put reloads with one key changed; empty means with none.
-func (w *channelsWorld) put(key, value string) reload.Result {
+// reloadWith reloads the base configuration with one key changed, or unchanged if key is empty.
+func (w *channelsHarness) reloadWith(key, value string) reload.Result {
 	w.t.Helper()
 	all := maps.Clone(w.base)
 	if key != "" {
@@ -236,25 +237,25 @@ func (w *channelsWorld) put(key, value string) reload.Result {
 	return w.Node.ReloadConfig()
 }
 
-func (w *channelsWorld) mail() {
+func (w *channelsHarness) submitEmail() {
 	w.t.Helper()
 	w.sent = append(w.sent, w.Node.MustSubmit(map[string]any{"channel": "email", "to": fmt.Sprintf("a%d@example.org", len(w.sent)), "subject": "s", "body": "b"}))
 }
 
-func (w *channelsWorld) text() {
+func (w *channelsHarness) submitWhatsApp() {
 	w.t.Helper()
 	w.sent = append(w.sent, w.Node.MustSubmit(map[string]any{"channel": "whatsapp", "to": fmt.Sprintf("+4915112345%03d", len(w.sent)), "body": "b"}))
 }
 
-// refuses: messages for the channel are refused at the door.
-func (w *channelsWorld) refuses(body string) func() bool {
+// rejectsAsDisabled returns a check that the API rejects body because its channel is not enabled.
+func (w *channelsHarness) rejectsAsDisabled(body string) func() bool {
 	return func() bool {
 		status, text := w.Node.Request("POST", "/v1/messages", body)
 		return status == http.StatusUnprocessableEntity && strings.Contains(text, "not enabled")
 	}
 }
 
-func (w *channelsWorld) takesReports(secret string) func() bool {
+func (w *channelsHarness) acceptsWhatsAppReports(secret string) func() bool {
 	return func() bool {
 		const body = `{"object":"whatsapp_business_account","entry":[]}`
 		mac := hmac.New(sha256.New, []byte(secret))
@@ -264,14 +265,14 @@ func (w *channelsWorld) takesReports(secret string) func() bool {
 	}
 }
 
-func (w *channelsWorld) takesBounces(secret string) func() bool {
+func (w *channelsHarness) acceptsBounces(secret string) func() bool {
 	return func() bool {
 		status, _ := w.Node.Request("POST", "/hooks/email", "nothing", "Authorization", "Bearer "+secret, "Content-Type", "message/rfc822")
 		return status == http.StatusOK
 	}
 }
 
-func (w *channelsWorld) takesMailgun(key string) func() bool {
+func (w *channelsHarness) acceptsMailgunReports(key string) func() bool {
 	body := sinktest.MailgunReport(key, time.Now(), "a8ce0edb2dd8", `{"event":"opened"}`)
 	return func() bool {
 		status, _ := w.Node.Request("POST", "/hooks/email", body)
@@ -279,8 +280,9 @@ func (w *channelsWorld) takesMailgun(key string) func() bool {
 	}
 }
 
-// asksMailbox: a mailbox that does not answer is named.
-func (w *channelsWorld) asksMailbox(address string) func() bool {
+// pollsMailbox returns a check that the status reports an error for the unreachable mailbox at
+// address.
+func (w *channelsHarness) pollsMailbox(address string) func() bool {
 	return func() bool {
 		time.Sleep(4 * time.Second) // the interval at which mailboxes are polled
 		s, err := w.Admin.Status(w.t.Context())
@@ -288,10 +290,11 @@ func (w *channelsWorld) asksMailbox(address string) func() bool {
 	}
 }
 
-// stops: a mail is accepted, and stops the channel.
-func (w *channelsWorld) stops() {
+// stopEmailChannel submits an email and waits until the relay's login error has stopped the
+// channel.
+func (w *channelsHarness) stopEmailChannel() {
 	w.t.Helper()
-	w.mail()
+	w.submitEmail()
 	appliancetest.Eventually(w.t, time.Minute, "the channel has stopped", func() bool {
 		s, err := w.Admin.Status(w.t.Context())
 		return err == nil && slices.ContainsFunc(s.Channels, func(c dispatch.ChannelStats) bool { return strings.Contains(c.StopReason, "535") })
@@ -299,99 +302,103 @@ func (w *channelsWorld) stops() {
 	time.Sleep(time.Second) // so that the channel's rate limit does not delay the next attempt
 }
 
-func (w *channelsWorld) subscribes(token string) func() bool {
+func (w *channelsHarness) acceptsVerifyToken(token string) func() bool {
 	return func() bool {
 		status, _ := w.Node.Request("GET", "/hooks/whatsapp?hub.mode=subscribe&hub.challenge=word&hub.verify_token="+token, "")
 		return status == http.StatusOK
 	}
 }
 
-// oneConnection: while a mail is held up, no second one is on its way.
-func (w *channelsWorld) oneConnection() bool {
+// usesOneConnection reports whether the node sends three emails over a single connection, even
+// though the relay delays the first one.
+func (w *channelsHarness) usesOneConnection() bool {
 	for _, id := range w.sent {
-		appliancetest.Eventually(w.t, time.Minute, id+" has ended", func() bool { v := w.Node.GetMessage(id); return v.Final || v.Status == "sent" })
+		appliancetest.Eventually(w.t, time.Minute, id+" is sent or final", func() bool { v := w.Node.GetMessage(id); return v.Final || v.Status == "sent" })
 	}
-	appliancetest.Eventually(w.t, time.Minute, "the connections of before are closed", func() bool {
+	appliancetest.Eventually(w.t, time.Minute, "earlier connections are closed", func() bool {
 		w.relay.mu.Lock()
 		defer w.relay.mu.Unlock()
-		return len(w.relay.open) == 0
+		return len(w.relay.openConns) == 0
 	})
 	hold := make(chan struct{})
 	w.relay.reset(hold)
 	for range 3 {
-		w.mail()
+		w.submitEmail()
 	}
-	time.Sleep(time.Second) // all mails that have a connection now wait for the relay
+	time.Sleep(time.Second) // by now, every email that has a connection is waiting for the relay
 	close(hold)
-	appliancetest.Eventually(w.t, time.Minute, "all have come", func() bool { mails, _ := w.relay.count(); return mails == 3 })
+	appliancetest.Eventually(w.t, time.Minute, "all emails have arrived", func() bool { emails, _ := w.relay.count(); return emails == 3 })
 	_, peak := w.relay.count()
 	return peak == 1
 }
 
-// TestReloadChannels changes each key of the channels on a running appliance, one
-// at a time, and sees it in what the outside services are told, or in what is
-// taken from them. A key that is new in the schema has to be added here.
+// TestReloadChannels changes each key under "channels" on a running node, one at a time, and
+// observes the effect in the requests that providers receive or in the requests that the node
+// accepts from them. A key that is added to the schema must be added here.
 func TestReloadChannels(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		w := newChannelsWorld(t)
+		w := newChannelsHarness(t)
 		type change struct {
-			value string
-			act   func() // what makes it show; nil means nothing has to be done
-			shows func() bool
+			value      string
+			act        func() // triggers the observable effect; nil if no action is needed
+			tookEffect func() bool
 		}
-		inForce := func(key, value string) func() bool {
+		isApplied := func(key, value string) func() bool {
 			return func() bool {
-				text, _ := w.InForce("channels." + key)
+				text, _ := w.AppliedValue("channels." + key)
 				return text == value
 			}
 		}
 		cases := map[string]change{
-			"webhook.enabled":              {"false", nil, w.refuses(`{"channel":"webhook","to":"https://example.org/","body":"b"}`)},
-			"whatsapp.enabled":             {"false", nil, w.refuses(`{"channel":"whatsapp","to":"+4915112345678","body":"b"}`)},
-			"whatsapp.base_url":            {w.graph[1].URL, w.text, w.graph[1].saw("/111/messages")},
-			"whatsapp.api_version":         {"v99.0", w.text, w.graph[0].saw("/v99.0/")},
-			"whatsapp.phone_number_id":     {`"222"`, w.text, w.graph[0].saw("/222/messages")},
-			"whatsapp.access_token_file":   {w.secret("another-token"), w.text, w.graph[0].saw("Bearer another-token")},
-			"whatsapp.app_secret_file":     {w.secret("another-app"), nil, w.takesReports("another-app")},
-			"whatsapp.verify_token_file":   {w.secret("another-verify"), nil, w.subscribes("another-verify")},
-			"whatsapp.messages_per_second": {"77", nil, inForce("whatsapp.messages_per_second", "77")},
-			"whatsapp.unknown_outcome":     {"fail", nil, inForce("whatsapp.unknown_outcome", "fail")},
-			"email.unknown_outcome":        {"fail", nil, inForce("email.unknown_outcome", "fail")},
-			"email.enabled":                {"false", nil, w.refuses(`{"channel":"email","to":"a@example.org","subject":"s","body":"b"}`)},
-			"email.host":                   {"127.0.0.25", w.mail, w.host.heard("MAIL FROM")},
-			"email.port":                   {strconv.Itoa(w.port.port()), w.mail, w.port.heard("MAIL FROM")},
-			"email.tls":                    {"starttls", w.mail, w.relay.heard("STARTTLS")},
-			"email.username":               {"another", w.mail, w.relay.heard("login /another/password")},
-			"email.password_file":          {w.secret("another-password"), w.mail, w.relay.heard("login /first/another-password")},
-			"email.from":                   {"another@example.org", w.mail, w.relay.heard("another@example.org")},
-			"email.helo_name":              {"mail.example.org", w.mail, w.relay.heard("EHLO mail.example.org")},
-			"email.connections":            {"1", nil, w.oneConnection},
-			"email.imap_address":           {"127.0.0.1:1", nil, w.asksMailbox("127.0.0.1:1")},
-			"bounces.mailgun_key_file":     {w.secret("mailgun"), nil, w.takesMailgun("mailgun")},
-			"bounces.secret_file":          {w.secret("another-bounce"), nil, w.takesBounces("another-bounce")},
-			"email.messages_per_second":    {"77", nil, inForce("email.messages_per_second", "77")},
+			"webhook.enabled":              {"false", nil, w.rejectsAsDisabled(`{"channel":"webhook","to":"https://example.org/","body":"b"}`)},
+			"whatsapp.enabled":             {"false", nil, w.rejectsAsDisabled(`{"channel":"whatsapp","to":"+4915112345678","body":"b"}`)},
+			"whatsapp.base_url":            {w.graph[1].URL, w.submitWhatsApp, w.graph[1].received("/111/messages")},
+			"whatsapp.api_version":         {"v99.0", w.submitWhatsApp, w.graph[0].received("/v99.0/")},
+			"whatsapp.phone_number_id":     {`"222"`, w.submitWhatsApp, w.graph[0].received("/222/messages")},
+			"whatsapp.access_token_file":   {w.secretFile("another-token"), w.submitWhatsApp, w.graph[0].received("Bearer another-token")},
+			"whatsapp.app_secret_file":     {w.secretFile("another-app"), nil, w.acceptsWhatsAppReports("another-app")},
+			"whatsapp.verify_token_file":   {w.secretFile("another-verify"), nil, w.acceptsVerifyToken("another-verify")},
+			"whatsapp.messages_per_second": {"77", nil, isApplied("whatsapp.messages_per_second", "77")},
+			"whatsapp.unknown_outcome":     {"fail", nil, isApplied("whatsapp.unknown_outcome", "fail")},
+			"email.unknown_outcome":        {"fail", nil, isApplied("email.unknown_outcome", "fail")},
+			"email.enabled":                {"false", nil, w.rejectsAsDisabled(`{"channel":"email","to":"a@example.org","subject":"s","body":"b"}`)},
+			"email.host":                   {"127.0.0.25", w.submitEmail, w.otherHostRelay.received("MAIL FROM")},
+			"email.port":                   {strconv.Itoa(w.otherPortRelay.port()), w.submitEmail, w.otherPortRelay.received("MAIL FROM")},
+			"email.tls":                    {"starttls", w.submitEmail, w.relay.received("STARTTLS")},
+			"email.username":               {"another", w.submitEmail, w.relay.received("login /another/password")},
+			"email.password_file":          {w.secretFile("another-password"), w.submitEmail, w.relay.received("login /first/another-password")},
+			"email.from":                   {"another@example.org", w.submitEmail, w.relay.received("another@example.org")},
+			"email.helo_name":              {"mail.example.org", w.submitEmail, w.relay.received("EHLO mail.example.org")},
+			"email.connections":            {"1", nil, w.usesOneConnection},
+			"email.imap_address":           {"127.0.0.1:1", nil, w.pollsMailbox("127.0.0.1:1")},
+			"bounces.mailgun_key_file":     {w.secretFile("mailgun"), nil, w.acceptsMailgunReports("mailgun")},
+			"bounces.secret_file":          {w.secretFile("another-bounce"), nil, w.acceptsBounces("another-bounce")},
+			"email.messages_per_second":    {"77", nil, isApplied("email.messages_per_second", "77")},
 		}
 		for _, l := range config.Config.Leaves(config.Config{}) {
-			key, below := strings.CutPrefix(l.Key, "channels.")
-			if _, figure := w.InForce(l.Key); !below || figure && cases[key].shows == nil || strings.HasPrefix(key, "email.oauth.") || key == "email.reply_to" {
-				continue // see TestOAuth and TestSenders
-			}
-			c, there := cases[key]
-			if !there {
-				t.Errorf("%s: nothing proves that it changes", l.Key)
+			key, isChannelKey := strings.CutPrefix(l.Key, "channels.")
+			if _, hasAppliedValue := w.AppliedValue(l.Key); !isChannelKey || hasAppliedValue && cases[key].tookEffect == nil || strings.HasPrefix(key, "email.oauth.") || key == "email.reply_to" {
+				// Covered by other tests, such as TestOAuthTokenIsCachedAndRefreshed and
+				// TestProviderFallbackAndAccess.
 				continue
 			}
-			w.put("", "")
+			c, ok := cases[key]
+			if !ok {
+				t.Errorf("%s: no test case checks that a change takes effect", l.Key)
+				continue
+			}
+			w.reloadWith("", "")
 			w.relay.reset(nil)
 			if c.act != nil {
 				c.act()
-				time.Sleep(time.Second) // until the message is sent
+				time.Sleep(time.Second) // wait until the message is sent
 			}
-			if key != "email.connections" && c.shows() { // the control; of that one it is what else is seen below
-				t.Errorf("%s: what is to be seen after the change is there before it", l.Key)
+			// Control; email.connections has its own at the end of the test.
+			if key != "email.connections" && c.tookEffect() {
+				t.Errorf("%s: the expected effect is already visible before the change", l.Key)
 			}
-			if r := w.put(key, c.value); r.Outcome != reload.OutcomeApplied || !slices.Contains(appliancetest.ChangedKeys(r.Applied), l.Key) {
+			if r := w.reloadWith(key, c.value); r.Outcome != reload.OutcomeApplied || !slices.Contains(appliancetest.ChangedKeys(r.Applied), l.Key) {
 				t.Errorf("%s to %s: %+v", l.Key, c.value, r)
 				continue
 			}
@@ -399,44 +406,45 @@ func TestReloadChannels(t *testing.T) {
 				c.act()
 			}
 			time.Sleep(time.Second)
-			if !c.shows() {
+			if !c.tookEffect() {
 				t.Errorf("%s: the change to %s has no effect", l.Key, c.value)
 			}
 		}
-		w.put("email.connections", "3") // the control: the case of one connection can fail
-		if w.oneConnection() {
-			t.Error("three connections are allowed, and the mails used only one")
+		w.reloadWith("email.connections", "3") // control: usesOneConnection must be able to return false
+		if w.usesOneConnection() {
+			t.Error("three connections are allowed, but the emails used only one")
 		}
 	})
 }
 
-// TestReloadRepairsAChannel: a relay refuses our login, so the channel has stopped. Its mails leave at once when
-// the same file has another password, and after a rollback.
-func TestReloadRepairsAChannel(t *testing.T) {
+// TestReloadRestartsStoppedChannel stops the email channel with a rejected login. Queued emails
+// must be sent immediately after a reload that finds a new password in the same file, and after a
+// rollback.
+func TestReloadRestartsStoppedChannel(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		w := newChannelsWorld(t)
-		password := func(text string) {
+		w := newChannelsHarness(t)
+		writePassword := func(text string) {
 			must(t, "write the password", os.WriteFile(w.base["email.password_file"], []byte(text), 0o600))
 		}
-		leaves := func(n int) {
+		checkSent := func(n int) {
 			t.Helper()
 			synctest.Wait()
-			if mails, _ := w.relay.count(); mails != n {
-				t.Fatalf("the relay has %d mails immediately after the change, want %d", mails, n)
+			if emails, _ := w.relay.count(); emails != n {
+				t.Fatalf("got %d emails at the relay immediately after the change, want %d", emails, n)
 			}
-			w.WaitForStatus(w.sent[n-1], "sent") // until then the channel is still shown as stopped
+			w.WaitForStatus(w.sent[n-1], "sent") // the channel is shown as stopped until then
 		}
-		password(wrong)
-		w.put("", "")
-		w.stops()
-		password("right")
+		writePassword(badCredential)
+		w.reloadWith("", "")
+		w.stopEmailChannel()
+		writePassword("right")
 		good := w.Node.ReloadConfig()
-		leaves(1)
-		w.put("email.username", wrong)
-		w.stops()
+		checkSent(1)
+		w.reloadWith("email.username", badCredential)
+		w.stopEmailChannel()
 		_, err := w.Admin.RollbackConfig(t.Context(), good.Version)
 		must(t, "roll back", err)
-		leaves(2)
+		checkSent(2)
 	})
 }

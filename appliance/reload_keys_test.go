@@ -22,9 +22,9 @@ import (
 	"forebay/wal/message"
 )
 
-// otherValues are valid values for keys whose own rule does not let one be made
-// from the value that is there.
-var otherValues = map[string]string{
+// alternativeValues holds valid values for the keys for which alternativeValue cannot derive one
+// from the current value.
+var alternativeValues = map[string]string{
 	"node": "2", "http.max_connections": "9000", "environment": "staging", "data_dir": "/elsewhere", "http.listen": "127.0.0.1:9999", "http.ops_listen": "127.0.0.1:9998",
 	"http.admin_socket": "/elsewhere.sock", "http.trusted_proxies": "[10.0.0.0/8]", "rate_limiting.without_quorum": "reject", "delivery.unknown_outcome": "fail",
 	"channels.whatsapp.unknown_outcome": "fail", "channels.email.unknown_outcome": "fail",
@@ -35,29 +35,29 @@ var otherValues = map[string]string{
 	"buffer.replicas": "2", "buffer.capacity": "30000", "buffer.backpressure_threshold": "20000", "database.min_pool_size": "3", "memory.limit": "256MiB",
 }
 
-// notAlone are keys that change only with others, which other tests change.
-var notAlone = []string{"portal.logo_file", "database.url", "database.url_file", "http.tls_cert_file", "http.tls_key_file", "http.ops_tls_cert_file", "http.ops_tls_key_file", "http.admin_token_file", "http.metrics_token_file", "cluster.listen",
+// interdependentKeys lists the keys that can only be changed together with other keys. Other tests
+// cover them.
+var interdependentKeys = []string{"portal.logo_file", "database.url", "database.url_file", "http.tls_cert_file", "http.tls_key_file", "http.ops_tls_cert_file", "http.ops_tls_key_file", "http.admin_token_file", "http.metrics_token_file", "cluster.listen",
 	"cluster.advertise", "cluster.peers", "cluster.tls_cert_file", "cluster.tls_key_file", "cluster.tls_ca_file",
 	"channels.whatsapp.enabled", "channels.email.enabled", "channels.email.username", "channels.email.password_file", "channels.email.oauth.token_url", "channels.bounces.secret_file", "channels.bounces.mailgun_key_file"}
 
-// provedBy names the tests that prove, on a running appliance, what a key that
-// changes there does, where its part has no figure to be asked for.
-var provedBy = map[string]string{
+// reloadTestsByKey covers the keys for which AppliedValue has no value. It maps each key or section
+// to the test that checks the effect of changing it on a running node.
+var reloadTestsByKey = map[string]string{
 	"http.tls_cert_file": "TestReloadCertificate", "http.tls_key_file": "TestReloadCertificate", "http.admin_token_file": "TestReloadAdminToken",
-	"http.ops_tls_cert_file": "TestOperatorsOverTLS", "http.ops_tls_key_file": "TestOperatorsOverTLS", "http.metrics_token_file": "TestOperatorsOverTLS",
+	"http.ops_tls_cert_file": "TestOperationsPortOverTLS", "http.ops_tls_key_file": "TestOperationsPortOverTLS", "http.metrics_token_file": "TestOperationsPortOverTLS",
 	"http.access_log": "TestAccessLog", "http.trusted_proxies": "TestAccessLog",
-	"portal":                   "TestPortalIsThePlatforms",
-	"http.shutdown_delay":      "TestStopBehindALoadBalancer",
-	"channels.webhook.enabled": "TestReloadChannels", "channels.whatsapp": "TestReloadChannels", "channels.email": "TestReloadChannels", "channels.bounces.secret_file": "TestReloadChannels", "channels.bounces.mailgun_key_file": "TestReloadChannels", "log": "TestReloadLog",
+	"portal":                   "TestPortalSettingsApplyOnReload",
+	"http.shutdown_delay":      "TestRestartBehindLoadBalancerDropsNoRequests",
+	"channels.webhook.enabled": "TestReloadChannels", "channels.whatsapp": "TestReloadChannels", "channels.email": "TestReloadChannels", "channels.bounces.secret_file": "TestReloadChannels", "channels.bounces.mailgun_key_file": "TestReloadChannels", "log": "TestReloadLogLevelAndFormat",
 }
 
-// needsDatabase are keys of the store in PostgreSQL: the embedded store has no use
-// for them.
-var needsDatabase = []string{"database.max_pool_size", "database.min_pool_size", "database.connection_timeout"}
+// postgresOnlyKeys lists the keys that the embedded store ignores.
+var postgresOnlyKeys = []string{"database.max_pool_size", "database.min_pool_size", "database.connection_timeout"}
 
-// proof names the test of a key; empty means there is none.
-func proof(key string) string {
-	for k, test := range provedBy {
+// reloadTestFor returns the name of the test that covers key, or "" if there is none.
+func reloadTestFor(key string) string {
+	for k, test := range reloadTestsByKey {
 		if key == k || strings.HasPrefix(key, k+".") {
 			return test
 		}
@@ -65,25 +65,24 @@ func proof(key string) string {
 	return ""
 }
 
-// TestPolicyProofs: the tests that provedBy names exist, and each of its keys is
-// one of the schema's.
-func TestPolicyProofs(t *testing.T) {
+// TestPolicyReloadTests checks that all tests and configuration keys in reloadTestsByKey exist.
+func TestPolicyReloadTests(t *testing.T) {
 	t.Parallel()
 	declared, leaves := declaredTests(t), config.Config{}.Leaves()
-	for key, test := range provedBy {
+	for key, test := range reloadTestsByKey {
 		if declared[test] == nil {
-			t.Errorf("%s: there is no %s", key, test)
+			t.Errorf("%s: %s does not exist", key, test)
 		}
 		if !slices.ContainsFunc(leaves, func(l config.Leaf) bool { return l.Key == key || strings.HasPrefix(l.Key, key+".") }) {
-			t.Errorf("there is no key %s", key)
+			t.Errorf("no such key: %s", key)
 		}
 	}
 }
 
-// another returns a valid value other than the one that is there.
-func another(l config.Leaf) string {
+// alternativeValue returns a valid value for a key that differs from its current value.
+func alternativeValue(l config.Leaf) string {
 	text := l.Text()
-	if v, ok := otherValues[l.Key]; ok {
+	if v, ok := alternativeValues[l.Key]; ok {
 		return v
 	}
 	if strings.HasSuffix(l.Key, ".mode") {
@@ -116,16 +115,16 @@ func another(l config.Leaf) string {
 	return text + "x"
 }
 
-// nested is a key with its value as YAML.
-func nested(key, value string) string {
+// nestedYAML returns a YAML document that sets a dotted key to value.
+func nestedYAML(key, value string) string {
 	parts := strings.Split(key, ".")
 	return strings.Join(parts, ": {") + ": " + value + strings.Repeat("}", len(parts)-1) + "\n"
 }
 
-// TestReloadEveryKey changes each key of the schema, one at a time, on a running
-// appliance with either store: one that is tagged live or cluster is in force
-// afterwards, in the parts that it configures, or has a test of its own; one that
-// is tagged restart is answered as such, and what runs stays.
+// TestReloadEveryKey changes each key in the schema, one at a time, on a running node with each
+// store. A key tagged "live" or "cluster" must take effect in the components that it configures, or
+// have its own test. A key tagged "restart" must be reported as needing a restart and keep its
+// running value.
 func TestReloadEveryKey(t *testing.T) {
 	t.Parallel()
 	t.Run("store=embedded", func(t *testing.T) {
@@ -139,42 +138,42 @@ func TestReloadEveryKey(t *testing.T) {
 }
 
 func reloadEveryKey(t *testing.T, pg *sinktest.Postgres) {
-	base, begun := "", ""
+	base, initial := "", ""
 	if pg != nil {
 		base = fmt.Sprintf("database: {url: %q", pg.URL())
-		begun = base + "}\n"
+		initial = base + "}\n"
 	}
-	n, f := appliancetest.StartWithoutFileWatch(t, begun)
+	n, f := appliancetest.StartWithoutFileWatch(t, initial)
 	measured := 0
 	loaded, _, err := f.Files().Load()
 	must(t, "load", err)
 	for _, l := range loaded.Leaves() {
-		if _, ok := n.InForce(l.Key); l.ChangeMode != "restart" && !ok && proof(l.Key) == "" && !(pg == nil && slices.Contains(needsDatabase, l.Key)) {
-			t.Errorf("%s [%s]: nothing proves that it changes: give it a figure (InForce) or a test (provedBy)", l.Key, l.ChangeMode)
+		if _, ok := n.AppliedValue(l.Key); l.ChangeMode != "restart" && !ok && reloadTestFor(l.Key) == "" && !(pg == nil && slices.Contains(postgresOnlyKeys, l.Key)) {
+			t.Errorf("%s [%s]: nothing checks that a change takes effect: add the key to AppliedValue or to reloadTestsByKey", l.Key, l.ChangeMode)
 		}
-		if slices.Contains(notAlone, l.Key) || strings.HasSuffix(l.Key, ".providers") || strings.HasPrefix(l.Key, "rate_limiting.plans.development.") || slices.Contains([]string{"http.listen", "http.ops_listen", "http.shutdown_delay", "buffer.min_free_disk_bytes"}, l.Key) {
-			continue // the last ones: this test's variables say them
+		if slices.Contains(interdependentKeys, l.Key) || strings.HasSuffix(l.Key, ".providers") || strings.HasPrefix(l.Key, "rate_limiting.plans.development.") || slices.Contains([]string{"http.listen", "http.ops_listen", "http.shutdown_delay", "buffer.min_free_disk_bytes"}, l.Key) {
+			continue // the keys in the last list are set by this test's environment variables
 		}
 		if section, _, _ := strings.Cut(l.Key, "."); pg != nil && section != "database" && section != "buffer" && section != "memory" {
 			continue // no store reads this key, so the run with the embedded store covers it
 		}
-		value := another(l)
-		text := nested(l.Key, value)
+		value := alternativeValue(l)
+		text := nestedYAML(l.Key, value)
 		if rest, ok := strings.CutPrefix(text, "database: {"); ok && pg != nil {
 			text = base + ", " + rest
 		} else if pg != nil {
 			text += base + "}\n"
 		}
 		if l.Key == "environment" || l.Key == "data_dir" {
-			f.WriteWithOverride(l.Key, value, strings.TrimPrefix(text, nested(l.Key, value)))
+			f.WriteWithOverride(l.Key, value, strings.TrimPrefix(text, nestedYAML(l.Key, value)))
 		} else {
 			f.Write(text)
 		}
 		before := n.RunningConfig()
 		r := n.ReloadConfig()
 		list, other := r.Applied, r.NeedsRestart
-		fixed := l.ChangeMode == "restart"
-		if fixed {
+		needsRestart := l.ChangeMode == "restart"
+		if needsRestart {
 			list, other = other, list
 		}
 		if r.Outcome == reload.OutcomeRejected || len(list) == 0 || !slices.Contains(appliancetest.ChangedKeys(list), l.Key) || slices.Contains(appliancetest.ChangedKeys(other), l.Key) {
@@ -182,15 +181,15 @@ func reloadEveryKey(t *testing.T, pg *sinktest.Postgres) {
 			continue
 		}
 		after := n.RunningConfig()
-		if got := valueOf(after, l.Key); !fixed && got == valueOf(before, l.Key) {
-			t.Errorf("%s: what runs is %s as before", l.Key, got)
-		} else if fixed && got != valueOf(before, l.Key) {
-			t.Errorf("%s: what runs is %s", l.Key, got)
+		if got := valueOf(after, l.Key); !needsRestart && got == valueOf(before, l.Key) {
+			t.Errorf("%s: the running value is still %s", l.Key, got)
+		} else if needsRestart && got != valueOf(before, l.Key) {
+			t.Errorf("%s: the running value changed to %s without a restart", l.Key, got)
 		}
-		if got, ok := n.InForce(l.Key); ok && !fixed {
+		if got, ok := n.AppliedValue(l.Key); ok && !needsRestart {
 			measured++
-			if want := plain(value); got != want {
-				t.Errorf("%s: its part works with %s, want %s", l.Key, got, want)
+			if want := normalizeValue(value); got != want {
+				t.Errorf("%s: the component uses %s, want %s", l.Key, got, want)
 			}
 		}
 		if pg != nil {
@@ -199,14 +198,14 @@ func reloadEveryKey(t *testing.T, pg *sinktest.Postgres) {
 			f.Write("")
 		}
 		if r := n.ReloadConfig(); r.Outcome == reload.OutcomeRejected || r.Outcome == reload.OutcomeFailed {
-			t.Fatalf("%s back: %+v", l.Key, r)
+			t.Fatalf("revert %s: %+v", l.Key, r)
 		}
 	}
-	t.Logf("%d keys were measured in the parts that they configure", measured)
+	t.Logf("%d keys were checked in the components that they configure", measured)
 }
 
-// plain is a value as InForce writes it: durations as Go's, sizes in bytes.
-func plain(value string) string {
+// normalizeValue formats a value as AppliedValue does: durations in Go syntax and sizes in bytes.
+func normalizeValue(value string) string {
 	if _, err := strconv.Atoi(value); err == nil {
 		return value
 	}
@@ -231,9 +230,8 @@ func valueOf(c config.Status, key string) string {
 	return fmt.Sprint(node)
 }
 
-// TestProperty22_ReloadTakesEffectOrChangesNothing: any set of changes that are
-// all valid takes effect without a restart; one that is not valid among them,
-// and nothing changes.
+// TestProperty22_ReloadTakesEffectOrChangesNothing checks that any set of valid changes takes
+// effect without a restart, and that nothing changes if one of the changes is invalid.
 func TestProperty22_ReloadTakesEffectOrChangesNothing(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
@@ -266,7 +264,7 @@ func TestProperty22_ReloadTakesEffectOrChangesNothing(t *testing.T) {
 		}
 		invalid := []setting{{"buffer.capacity", "0"}, {"buffer.batch_size", "many"}, {"http.read_timeout", "5"}, {"http.max_body_bytes", "3MiB"},
 			{"buffer.no_such_key", "1"}, {"database.min_pool_size", "100000"}, {"memory.high", "0.1"}, {"log.level", "loud"}, {"channels.email.enabled", "true"}}
-		var mu sync.Mutex // rapid runs one check at a time; the counts are read after it
+		var mu sync.Mutex // guards counts
 		counts := map[string]int{}
 		check := func(rt *rapid.T, bad *setting) {
 			list := valid(rt)
@@ -276,13 +274,13 @@ func TestProperty22_ReloadTakesEffectOrChangesNothing(t *testing.T) {
 			}
 			before := map[string]string{}
 			for _, s := range list {
-				before[s.key], _ = n.InForce(s.key)
+				before[s.key], _ = n.AppliedValue(s.key)
 			}
 			var text strings.Builder
 			sections := map[string][]string{}
 			for _, s := range list {
 				section, key, _ := strings.Cut(s.key, ".")
-				sections[section] = append(sections[section], strings.TrimSuffix(nested(key, s.value), "\n"))
+				sections[section] = append(sections[section], strings.TrimSuffix(nestedYAML(key, s.value), "\n"))
 			}
 			for section, lines := range sections {
 				fmt.Fprintf(&text, "%s: {%s}\n", section, strings.Join(lines, ", "))
@@ -299,8 +297,8 @@ func TestProperty22_ReloadTakesEffectOrChangesNothing(t *testing.T) {
 					rt.Fatalf("%+v with %+v invalid: %+v", list, *bad, r)
 				}
 				for _, s := range list {
-					if got, _ := n.InForce(s.key); got != before[s.key] {
-						rt.Fatalf("%s is %s in force, was %s", s.key, got, before[s.key])
+					if got, _ := n.AppliedValue(s.key); got != before[s.key] {
+						rt.Fatalf("%s changed to %s after a rejected reload, want %s", s.key, got, before[s.key])
 					}
 				}
 				return
@@ -309,8 +307,8 @@ func TestProperty22_ReloadTakesEffectOrChangesNothing(t *testing.T) {
 				rt.Fatalf("%+v: %+v", list, r)
 			}
 			for _, s := range list {
-				if got, ok := n.InForce(s.key); !ok || got != plain(s.value) {
-					rt.Fatalf("%s is %s in force, want %s", s.key, got, s.value)
+				if got, ok := n.AppliedValue(s.key); !ok || got != normalizeValue(s.value) {
+					rt.Fatalf("%s: the component uses %s, want %s", s.key, got, s.value)
 				}
 			}
 		}
@@ -327,8 +325,8 @@ func TestProperty22_ReloadTakesEffectOrChangesNothing(t *testing.T) {
 	})
 }
 
-// TestReloadUnderLoad: a thousand requests a second go on while the configuration
-// changes again and again; none fails.
+// TestReloadUnderLoad checks that no submission fails while the configuration is reloaded
+// repeatedly under a load of 1,000 requests per second.
 func TestReloadUnderLoad(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) { reloadUnderLoad(t, testenv.Rounds(30, 500)) })
@@ -364,7 +362,8 @@ func reloadUnderLoad(t *testing.T, reloads int) {
 	appliancetest.CheckNoneMissing(t, n.Admin)
 }
 
-// trySubmit sends a message from a goroutine that must not end the test.
+// trySubmit submits a message and returns any error instead of failing the test, so that other
+// goroutines can call it.
 func trySubmit(n *appliancetest.Node, body string) (status int, err error) {
 	req, err := http.NewRequest("POST", n.URL+"/v1/messages", strings.NewReader(body))
 	if err != nil {

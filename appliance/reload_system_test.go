@@ -4,9 +4,9 @@ package appliance_test
 
 import "testing"
 
-// TestReloadUnderLoadInTheEventLoop is TestReloadUnderLoad on real sockets. Only there does the
-// event loop serve the requests.
-func TestReloadUnderLoadInTheEventLoop(t *testing.T) {
+// TestReloadUnderLoadOnFastPath is TestReloadUnderLoad on real sockets, which the event loop needs
+// in order to serve the requests.
+func TestReloadUnderLoadOnFastPath(t *testing.T) {
 	t.Parallel()
 	reloadUnderLoad(t, 100)
 }

@@ -11,23 +11,23 @@ import (
 	"forebay/sink/retry"
 )
 
-// retryListener is a listener for operators. If it can't be opened at the start, for example because
-// another program has its port, or if it fails later, the appliance goes on without it, and opens
-// it as soon as that works.
+// retryListener is an optional listener, used for the ops port and the admin socket. If it cannot
+// be opened at startup, for example because the port is in use, or if it fails later, the node
+// keeps running without it and retries until it can be opened.
 type retryListener struct {
-	configKey string // of its setting
+	configKey string // the configuration key that sets the address
 	open      func() (net.Listener, error)
 	logger    *slog.Logger
 
 	mu       sync.Mutex
-	listener net.Listener // nil until it is open
-	lastErr  error        // why it is not open
+	listener net.Listener // nil while not open
+	lastErr  error        // why the listener is not open
 	closed   bool
 }
 
-const listenRetryInterval = time.Second // how often a listener that can't be opened is tried again
+const listenRetryInterval = time.Second
 
-// tryOpen opens the listener, if it is not open yet, and reports whether it is.
+// tryOpen opens the listener if it is not open yet, and reports whether it is open.
 func (l *retryListener) tryOpen() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -38,15 +38,16 @@ func (l *retryListener) tryOpen() bool {
 	l.listener, l.lastErr = l.open()
 	switch {
 	case l.lastErr != nil && previousErr == nil:
-		l.logger.Error("a listener for operators can't be opened; "+
-			"the appliance goes on without it, and tries again", "key", l.configKey, "err", l.lastErr)
+		l.logger.Error("cannot open an admin listener; running without it and retrying",
+			"key", l.configKey, "err", l.lastErr)
 	case l.lastErr == nil && previousErr != nil:
-		l.logger.Info("a listener for operators is open", "key", l.configKey, "address", l.listener.Addr())
+		l.logger.Info("admin listener opened", "key", l.configKey, "address", l.listener.Addr())
 	}
 	return l.listener != nil
 }
 
-// serve calls by with the listener whenever it is open, until ctx ends.
+// serve calls the serve function whenever the listener is open, until ctx is canceled or the
+// function returns nil.
 func (l *retryListener) serve(
 	ctx context.Context, serve func(context.Context, net.Listener) error,
 ) error {
@@ -64,18 +65,18 @@ func (l *retryListener) serve(
 	}
 }
 
-// closeAfterError closes a listener that takes no more connections.
+// closeAfterError closes a listener that has stopped accepting connections, so that it is reopened.
 func (l *retryListener) closeAfterError(err error) {
-	l.logger.Error("a listener for operators has failed; "+
-		"the appliance goes on without it, and tries again", "key", l.configKey, "err", err)
+	l.logger.Error("an admin listener failed; running without it and retrying",
+		"key", l.configKey, "err", err)
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	_ = l.listener.Close() // the server may have done that
+	_ = l.listener.Close() // the server may have closed it already
 	l.listener = nil
 	l.lastErr = err
 }
 
-// addr returns nil while the listener is not open.
+// addr returns the listener's address, or nil while it is not open.
 func (l *retryListener) addr() net.Addr {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -85,7 +86,7 @@ func (l *retryListener) addr() net.Addr {
 	return l.listener.Addr()
 }
 
-// problems says why the listener is not open, if it isn't.
+// problems returns why the listener is not open, or nil if it is open.
 func (l *retryListener) problems() config.Problems {
 	l.mu.Lock()
 	defer l.mu.Unlock()

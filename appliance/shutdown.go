@@ -11,39 +11,44 @@ import (
 	"forebay/sink/postgres"
 )
 
-var errStopping = errors.New("the appliance is stopping")
+var errStopping = errors.New("the node is shutting down")
 
-const closeBudgetDivisor = 5 // a fifth of the shutdown time is kept for what comes after the drain
+// A fifth of the shutdown timeout is reserved for the steps after the drain.
+const closeBudgetDivisor = 5
 
-// shutdown ends what Run has started. The order matters: each step says why it comes there.
+// shutdown gracefully stops everything that Run started. The order matters; each step explains its
+// position.
 func (a *Appliance) shutdown(server *wire.Server) error {
 	lc := a.lifecycle
 	start, timeout := time.Now(), a.currentConfig().HTTP.ShutdownTimeout
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	sdNotify(daemon.SdNotifyStopping)
-	sdNotify(extendTimeoutState(timeout + failureGracePeriod)) // the unit allows for the usual one
+	// The systemd unit only allows for the default timeout.
+	sdNotify(extendTimeoutState(timeout + failureGracePeriod))
 	a.logger.Info("stopping", "in_flight_connections", a.api.Server().OpenConns(), "waiting", a.wal.QueuedCount())
 
-	// 1. /readyz says that the node is not ready, but it goes on accepting until load balancers
-	// have noticed. Then the clients are moved to other nodes, or to the next process, and each
-	// gets a last answer first.
+	// Step 1: Fail /readyz, but keep accepting messages until load balancers have noticed. Then let
+	// each connection finish one last request, so that clients move to other nodes or to the next
+	// process.
 	a.lifecycle.draining.Store(true)
 	a.listeners.waitForLoadBalancers(ctx, a.currentConfig().HTTP)
 	a.listeners.drainConnections(ctx, a.currentConfig().HTTP, server)
 	a.api.Drain(min(2*time.Second, timeout/4))
 
-	// 2. Requests in flight finish: the log may already hold what they are about to acknowledge.
+	// Step 2: Wait for in-flight requests, whose messages may already be in the WAL but are not yet
+	// acknowledged.
 	requestsCtx, cancelRequests := context.WithTimeout(ctx, timeout/2)
 	defer cancelRequests()
 	if err := server.Shutdown(requestsCtx); err != nil {
-		a.logger.Warn("requests were cut off", "err", err)
-		runWithTimeout(failureGracePeriod, func() { server.Close() }) // a request may wait for a disk that hangs
+		a.logger.Warn("in-flight requests were aborted", "err", err)
+		// A request may be blocked on a hung disk.
+		runWithTimeout(failureGracePeriod, func() { server.Close() })
 	}
 
-	// 3. The log is emptied into the store, so that somebody who then deletes the data directory
-	// loses nothing. What the store does not take stays on disk for the next start. Meanwhile the
-	// attempts under way end, and are recorded.
+	// Step 3: Drain the WAL into the store, so that the data directory can be deleted afterward
+	// without losing messages. Messages that the store does not accept stay on disk for the next
+	// start. Meanwhile, in-flight delivery attempts finish and their outcomes are recorded.
 	deadline, _ := ctx.Deadline()
 	settings := a.drain.Settings()
 	drainDeadline := deadline.Add(-timeout / closeBudgetDivisor)
@@ -52,18 +57,18 @@ func (a *Appliance) shutdown(server *wire.Server) error {
 	lc.drain.stop(ctx, errStopping)
 	report := a.finishDrain(ctx, drainDeadline)
 
-	// 4. No request needs the accounts' limits any more: the other nodes get this node's share
-	// back.
+	// Step 4: No request needs the limiter anymore, so return this node's leases for the other
+	// nodes to use.
 	lc.limits.stop(ctx, nil)
 
-	// 5. Operators could watch until here.
+	// Step 5: Stop the status and the admin API, which let operators watch the steps above.
 	lc.monitoring.stop(ctx, nil)
 
-	// 6. Nobody uses the store and the replicated state any more.
-	runWithTimeout(failureGracePeriod, a.dataDir.RecordPositions) // a disk may hang
+	// Step 6: Stop the store and Raft, which now have no users.
+	runWithTimeout(failureGracePeriod, a.dataDir.RecordPositions) // the disk may be hung
 	lc.base.stop(ctx, errStopping)
 
-	// 7. The log is closed last: everything above may still have written to it.
+	// Step 7: Close the WAL last, because all of the above may have written to it.
 	err := a.close(time.Until(deadline))
 	a.logger.Info("stopped", "duration", time.Since(start).Round(time.Millisecond).String(), "left_in_wal", report.InWAL)
 	select {
@@ -74,18 +79,22 @@ func (a *Appliance) shutdown(server *wire.Server) error {
 	}
 }
 
-// DrainReport says what a stop has left on this machine, and nowhere else. It is the answer to POST
-// /drain?wait=true.
+// DrainReport describes the data that exists only on this machine after a shutdown. It is the
+// response body of POST /drain?wait=true.
 type DrainReport struct {
-	InWAL              int  `json:"wal"`                 // accepted messages that are not in the store
-	UnrecordedOutcomes int  `json:"unrecorded_outcomes"` // sent, and not recorded: they are sent again
-	EmbeddedStore      bool `json:"embedded"`            // the store is on this machine, too
-	Unsent             int  `json:"unsent"`              // messages there that still have to be sent
-	// ReplicasOfNode is a silent node of whose messages only copies on this machine are left.
+	// Accepted messages that are not in the store.
+	InWAL int `json:"wal"`
+	// Delivery attempts whose outcome was not recorded; they will be repeated.
+	UnrecordedOutcomes int  `json:"unrecorded_outcomes"`
+	EmbeddedStore      bool `json:"embedded"` // the store itself is on this machine
+	// Messages in the embedded store that have not been sent yet.
+	Unsent int `json:"unsent"`
+	// ReplicasOfNode is the ID of an unreachable node whose messages may exist only in replicas on
+	// this machine, or 0 if there is none.
 	ReplicasOfNode uint16 `json:"replicas_of,omitzero"`
 }
 
-// waitForDrainReport waits until a stop has handed over what it can, and returns what it could not.
+// waitForDrainReport waits until the shutdown has drained all it can, and returns what is left.
 func (l *lifecycle) waitForDrainReport(ctx context.Context) (DrainReport, error) {
 	select {
 	case <-l.drainDone:
@@ -95,8 +104,9 @@ func (l *lifecycle) waitForDrainReport(ctx context.Context) (DrainReport, error)
 	}
 }
 
-// finishDrain finds out what is only on this machine, after the drain and delivery have ended. Until
-// emptied, the store still gets messages of other nodes that this one has copies of.
+// finishDrain determines which data exists only on this machine, after the drain and delivery have
+// stopped. Until drainDeadline, it first stores the messages of other nodes that this node holds
+// replicas of.
 func (a *Appliance) finishDrain(ctx context.Context, drainDeadline time.Time) DrainReport {
 	report := DrainReport{UnrecordedOutcomes: a.delivery.UnrecordedCount(), EmbeddedStore: a.cfg.UsesEmbeddedStore()}
 	for _, n := range a.wal.Stats().Backlog {
@@ -108,20 +118,21 @@ func (a *Appliance) finishDrain(ctx context.Context, drainDeadline time.Time) Dr
 	if report.EmbeddedStore {
 		counts, err := a.store.Backlog(ctx)
 		if err != nil {
-			a.logger.Warn("It is not known whether the embedded store still has messages to send.", "err", err)
+			a.logger.Warn("cannot check whether the embedded store has unsent messages", "err", err)
 		}
 		for _, n := range counts {
 			report.Unsent += n.Ready + n.Deferred
 		}
 	}
 	if report.InWAL > 0 {
-		a.logger.Warn("The store did not take all messages. Keep the data directory: nobody else has them, "+
-			"and the next start with it hands them over.", "messages", report.InWAL, "data_dir", a.cfg.DataDir)
+		a.logger.Warn("some messages could not be stored. Keep the data directory: it holds the "+
+			"only copy, and the next start will store them",
+			"messages", report.InWAL, "data_dir", a.cfg.DataDir)
 	}
 	if database, ok := a.store.(*postgres.Store); ok && database.Health().Up && report == (DrainReport{}) {
 		if err := database.ReleaseQueues(ctx); err != nil {
-			a.logger.Warn("The database was not told that this appliance has stopped. "+
-				"Others wait longer before they send what it still had to send.", "err", err)
+			a.logger.Warn("cannot release this node's delivery queues in the database; other "+
+				"nodes will take them over after a delay", "err", err)
 		}
 	}
 	a.lifecycle.drainReport = report

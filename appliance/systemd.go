@@ -10,8 +10,9 @@ import (
 	"forebay/sink/retry"
 )
 
-// notifyReady tells the service manager when the appliance is ready, and then feeds its watchdog. It
-// may take hours until a group has a leader, if most nodes are down.
+// notifyReady notifies the service manager once the node is ready, and then runs the watchdog. It
+// keeps extending the startup timeout, because electing a leader can take hours if most nodes are
+// down.
 func (a *Appliance) notifyReady(ctx context.Context) error {
 	for {
 		waitCtx, cancel := context.WithTimeout(ctx, time.Minute)
@@ -29,7 +30,8 @@ func (a *Appliance) notifyReady(ctx context.Context) error {
 		}
 		sdNotify(extendTimeoutState(2 * time.Minute))
 	}
-	for !a.listeners.serving.Load() && !a.lifecycle.draining.Load() { // a new log first asks the database for its numbers
+	// With a new WAL, serving waits for InitSequence.
+	for !a.listeners.serving.Load() && !a.lifecycle.draining.Load() {
 		if retry.Wait(ctx, 10*time.Millisecond) != nil {
 			return nil
 		}
@@ -48,14 +50,14 @@ func (a *Appliance) notifyReady(ctx context.Context) error {
 	return a.runWatchdog(ctx)
 }
 
-const watchdogPingsPerInterval = 3 // how often the watchdog is fed within its interval, so that one feed may fail
+// Several pings per watchdog interval, so that one failed self-check is tolerated.
+const watchdogPingsPerInterval = 3
 
-// runWatchdog tells the service manager that the appliance works, as long as the self-check
-// succeeds.
+// runWatchdog pings the systemd watchdog as long as the WAL's self-check succeeds.
 func (a *Appliance) runWatchdog(ctx context.Context) error {
 	interval, err := daemon.SdWatchdogEnabled(false)
 	if err != nil {
-		return fmt.Errorf("read the watchdog's interval: %w", err)
+		return fmt.Errorf("read watchdog interval: %w", err)
 	}
 	if interval == 0 {
 		return nil
@@ -69,7 +71,8 @@ func (a *Appliance) runWatchdog(ctx context.Context) error {
 		if err == nil {
 			sdNotify(daemon.SdNotifyWatchdog)
 		} else if ctx.Err() == nil {
-			a.logger.Error("the self-check failed; if it goes on, the service manager ends the process", "err", err)
+			a.logger.Error("WAL self-check failed; if this continues, the service manager will "+
+				"kill the process", "err", err)
 		}
 		select {
 		case <-tick.C:
@@ -79,7 +82,8 @@ func (a *Appliance) runWatchdog(ctx context.Context) error {
 	}
 }
 
-// extendTimeoutState asks the service manager for more time to start or stop.
+// extendTimeoutState returns the sd_notify(3) message that asks the service manager for more time
+// to start or stop.
 func extendTimeoutState(t time.Duration) string {
 	return fmt.Sprintf("EXTEND_TIMEOUT_USEC=%d", t.Microseconds())
 }

@@ -10,9 +10,9 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// TestScheduledMessageIsSentOnTime checks that the store's Due hook reaches the dispatcher. Without
-// the hook a scheduled message would still be sent, but only when the dispatcher next polls the
-// store, which it does every 30 seconds.
+// TestScheduledMessageIsSentOnTime checks that the store's OnDue hook reaches the dispatcher.
+// Without the hook a scheduled message would still be sent, but only when the dispatcher next polls
+// the store, which it does every 30 seconds.
 func TestScheduledMessageIsSentOnTime(t *testing.T) {
 	t.Parallel()
 	for _, store := range []string{"embedded", "postgres"} {

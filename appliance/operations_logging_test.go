@@ -23,9 +23,10 @@ import (
 	"forebay/wal/message"
 )
 
-// shownNow are the members of bodies whose values are logged and recorded. A person must have looked at each: it can be neither
-// a secret nor an address of somebody.
-var shownNow = []string{
+// loggedBodyFields lists, for each route, the request body fields whose values appear in log output
+// and in the audit log. Before adding a field, make sure that it can hold neither a secret nor a
+// recipient's address.
+var loggedBodyFields = []string{
 	"PATCH /accounts/:account name plan providers time_zone", "POST /accounts id name plan",
 	"POST /accounts/:account/keys label prefix scopes", "POST /cluster/members address", "POST /erasures account",
 	"POST /exports account", "POST /keys label prefix scopes", "POST /messages/resend priority",
@@ -35,90 +36,91 @@ var shownNow = []string{
 		"providers requests_per_minute text_retention",
 }
 
-// TestOperationsLogOnlyWhatIsDeclared sends every route bodies, paths and queries in which each text is unique, and looks for the
-// texts in the log, the record and the metrics. It finds out from the refusals which members a route has, so a new route or
-// member is covered as soon as it is there.
-func TestOperationsLogOnlyWhatIsDeclared(t *testing.T) {
+// TestOperationsLogOnlyDeclaredFields sends each route a body, path and query in which every string
+// is unique, and searches the log output and the audit log for those strings. It discovers a
+// route's fields from the validation errors, so new routes and fields are covered automatically.
+func TestOperationsLogOnlyDeclaredFields(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		names := membersInSource(t)
-		var shown []string
+		names := jsonFieldNames(t)
+		var logged []string
 		n := appliancetest.Start(t)
-		for _, op := range ofOperators() {
-			d := newDesk(t, n)
-			target, address := op.Route, false
+		for _, op := range operatorOperations() {
+			h := newAdminHarness(t, n)
+			target, hasAddress := op.Route, false
 			for part := range strings.SplitSeq(op.Route, "/") {
 				if name := strings.TrimLeft(part, ":*"); name != part {
 					target = strings.Replace(target, part, "path-"+name, 1)
-					address = address || name == "address"
+					hasAddress = hasAddress || name == "address"
 				}
 			}
 			target += "?waiting=query-waiting&secret=query-secret&to=query-to"
-			body := acceptedBody(t, d.SocketHandler(), target, names)
-			where := fmt.Sprintf("%s %s", d.log, d.record.Latest())
-			if strings.Contains(where, "query-") || address && strings.Contains(where, "path-address") {
-				t.Errorf("%s: a part of the path or query is in the log: %s", op.Route, where)
+			body := findAcceptedBody(t, h.SocketHandler(), target, names)
+			output := fmt.Sprintf("%s %s", h.log, h.auditLog.Latest())
+			if strings.Contains(output, "query-") || hasAddress && strings.Contains(output, "path-address") {
+				t.Errorf("%s: a path or query value was logged: %s", op.Route, output)
 			}
 			line := []string{op.Route}
 			for _, name := range slices.Sorted(maps.Keys(body)) {
-				if strings.Contains(where, marker(name)) {
+				if strings.Contains(output, uniqueMarker(name)) {
 					line = append(line, name)
 				}
 			}
 			if len(line) > 1 {
-				shown = append(shown, strings.Join(line, " "))
+				logged = append(logged, strings.Join(line, " "))
 			}
 		}
-		slices.Sort(shown)
-		if diff := cmp.Diff(shownNow, shown); diff != "" {
-			t.Errorf("what is logged of bodies has changed (- declared here, + logged):\n%s", diff)
+		slices.Sort(logged)
+		if diff := cmp.Diff(loggedBodyFields, logged); diff != "" {
+			t.Errorf("the logged body fields have changed (- declared here, + logged):\n%s", diff)
 		}
 	})
 }
 
-func marker(name string) string { return "text-of-" + name + "-" }
+func uniqueMarker(name string) string { return "text-of-" + name + "-" }
 
-// acceptedBody sends a route all members that there are, and leaves out or changes the one that it complains of, until it reads the
-// body. It returns that body.
-func acceptedBody(t *testing.T, to http.Handler, request string, names []string) map[string]any {
+// findAcceptedBody sends a route a body with all known fields, and then removes or retypes each
+// field that the route rejects until the body is decoded successfully. It returns that body.
+func findAcceptedBody(t *testing.T, handler http.Handler, request string, names []string) map[string]any {
 	t.Helper()
-	kinds := func(name string) []any {
-		m := marker(name)
+	candidates := func(name string) []any {
+		m := uniqueMarker(name)
 		return []any{m, []string{m}, []string{message.NewID(1, 1, 7, message.High, 42).String()}, map[string]string{m: m}, 1, true}
 	}
 	body, tried := map[string]any{}, map[string]int{}
 	for _, name := range names {
-		body[name] = kinds(name)[0]
+		body[name] = candidates(name)[0]
 	}
 	for range 10 * len(names) {
 		text, err := json.Marshal(body)
 		if err != nil {
 			t.Fatal(err)
 		}
-		response := operate(to, request, string(text))
-		var refusal problem.Problem
+		response := adminRequest(handler, request, string(text))
+		var rejection problem.Problem
 		if response.Code != http.StatusBadRequest {
 			return body
 		}
-		if err := json.Unmarshal(response.Body.Bytes(), &refusal); err != nil || len(refusal.Errors) == 0 {
+		if err := json.Unmarshal(response.Body.Bytes(), &rejection); err != nil || len(rejection.Errors) == 0 {
 			t.Fatalf("%s: %s %v", request, response.Body, err)
 		}
-		if refusal.Errors[0].Pointer == "" { // it complains of the query
+		if rejection.Errors[0].Pointer == "" { // the error is about the query, not the body
 			return body
 		}
-		name, _, _ := strings.Cut(strings.TrimPrefix(refusal.Errors[0].Pointer, "#/"), "/")
-		if tried[name]++; refusal.Errors[0].Detail == "is not known" || tried[name] == len(kinds(name)) {
+		name, _, _ := strings.Cut(strings.TrimPrefix(rejection.Errors[0].Pointer, "#/"), "/")
+		if tried[name]++; rejection.Errors[0].Detail == "is not a known field" || tried[name] == len(candidates(name)) {
 			delete(body, name)
 		} else {
-			body[name] = kinds(name)[tried[name]]
+			body[name] = candidates(name)[tried[name]]
 		}
 	}
-	t.Fatalf("%s: no body is read", request)
+	t.Fatalf("%s: found no body that the route accepts", request)
 	return nil
 }
 
-// membersInSource returns the JSON names of all fields in the packages that declare bodies.
-func membersInSource(t *testing.T) (names []string) {
+// jsonFieldNames returns the JSON names of all struct fields in the packages that declare request
+// bodies.
+func jsonFieldNames(t *testing.T) (names []string) {
 	t.Helper()
 	for _, dir := range []string{"../httpapi/admin", "../httpapi", "../raftstate/account", "../wal/message"} {
 		files, err := filepath.Glob(dir + "/*.go")

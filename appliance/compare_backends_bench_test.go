@@ -1,0 +1,231 @@
+//go:build bench
+
+package appliance_test
+
+import (
+	"bufio"
+	"bytes"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"forebay/sink/sinktest"
+	"forebay/sink/sinktest/freeport"
+)
+
+// backend is a message broker or database behind the comparison's HTTP front end. Its start
+// function reuses the existing data if restart is set.
+type backend struct {
+	start func(restart bool) (location string, pids []int)
+	kill  func()
+}
+
+// backendContender is a backend combined with the HTTP front end from the tools directory.
+func backendContender(b *testing.B, tools, kind string, newBackend func(b *testing.B, tools string) backend) contender {
+	store := newBackend(b, tools)
+	var servers []*exec.Cmd // the front end and its delivery process
+	var location string
+	names := map[string]string{"file": "plain file with group commit", "redis": "Redis Streams, appendfsync always", "nats": "NATS JetStream, atomic batches, sync_interval always",
+		"copy": "batched COPY into PostgreSQL", "rabbitmq": "RabbitMQ, quorum queues"}
+	return contender{name: names[kind],
+		start: func() (string, string, []int) {
+			started, pids := store.start(false)
+			location = started
+			address := freeport.Address(b)
+			servers = []*exec.Cmd{spawnServer(b, address, filepath.Join(tools, "compare"), address, kind, location)}
+			return "http://" + address, "none", append(pids, servers[0].Process.Pid)
+		},
+		startDelivery: func() {
+			cmd := exec.Command(filepath.Join(tools, "compare"), "deliver", kind, location)
+			cmd.Stderr = os.Stderr
+			mustSucceed(b, cmd.Start())
+			servers = append(servers, cmd)
+		},
+		kill: func() {
+			for _, cmd := range servers {
+				killProcess(cmd)
+			}
+			store.kill()
+		},
+		survivors: func(map[string]string) map[string]bool {
+			location, _ = store.start(true)
+			defer store.kill()
+			dump := exec.Command(filepath.Join(tools, "compare"), "dump", kind, location)
+			dump.Stderr = os.Stderr
+			out, err := dump.Output()
+			if err != nil {
+				b.Errorf("%s: %v", kind, err)
+			}
+			present := map[string]bool{}
+			for lines := bufio.NewScanner(bytes.NewReader(out)); lines.Scan(); {
+				present[lines.Text()] = true
+			}
+			return present
+		}}
+}
+
+// spawnServer starts a server and waits until it is listening. The server is killed when the
+// benchmark ends.
+func spawnServer(b *testing.B, address, program string, args ...string) *exec.Cmd {
+	b.Helper()
+	cmd := exec.Command(program, args...)
+	cmd.Stderr = os.Stderr
+	if err := cmd.Start(); err != nil {
+		b.Fatal(err)
+	}
+	b.Cleanup(func() { killProcess(cmd) })
+	waitForListener(b, address)
+	return cmd
+}
+
+func killProcess(cmd *exec.Cmd) {
+	if cmd.ProcessState == nil {
+		_ = cmd.Process.Kill()
+		_ = cmd.Wait()
+	}
+}
+
+func plainFile(b *testing.B, _ string) backend {
+	var path string
+	return backend{kill: func() {}, start: func(restart bool) (string, []int) {
+		if !restart {
+			path = filepath.Join(b.TempDir(), "messages")
+		}
+		return path, nil
+	}}
+}
+
+// singleProcessBackend is a backend that consists of one process with its own data directory.
+func singleProcessBackend(b *testing.B, run func(address, dir string) *exec.Cmd, url string) backend {
+	var cmd *exec.Cmd
+	var dir string
+	return backend{kill: func() { killProcess(cmd) }, start: func(restart bool) (string, []int) {
+		if !restart {
+			dir = b.TempDir()
+		}
+		address := freeport.Address(b)
+		cmd = run(address, dir)
+		return url + address, []int{cmd.Process.Pid}
+	}}
+}
+
+func redisServer(b *testing.B, _ string) backend {
+	return singleProcessBackend(b, func(address, dir string) *exec.Cmd {
+		_, port, _ := strings.Cut(address, ":")
+		return spawnServer(b, address, "redis-server", "--bind", "127.0.0.1", "--port", port, "--dir", dir, "--appendonly", "yes", "--appendfsync", "always", "--save", "", "--loglevel", "warning")
+	}, "")
+}
+
+func natsServer(b *testing.B, tools string) backend {
+	return singleProcessBackend(b, func(address, dir string) *exec.Cmd {
+		return startNATS(b, tools, address, dir, "")
+	}, "nats://")
+}
+
+func startNATS(b *testing.B, tools, address, dir, extraConfig string) *exec.Cmd {
+	config := filepath.Join(dir, "nats.conf")
+	mustSucceed(b, os.WriteFile(config, fmt.Appendf(nil, "listen: %q\njetstream { store_dir: %q, sync_interval: always }\n%s", address, dir, extraConfig), 0o600))
+	return spawnServer(b, address, filepath.Join(tools, "nats-server"), "-c", config, "-l", filepath.Join(dir, "log"))
+}
+
+// clusterBackend is a backend of three servers. It cannot be restarted.
+func clusterBackend(b *testing.B, url string, start func(dirs, clients []string) []*exec.Cmd) backend {
+	var cmds []*exec.Cmd
+	return backend{start: func(bool) (string, []int) {
+		var dirs, clients, urls []string
+		for range 3 {
+			dirs, clients = append(dirs, b.TempDir()), append(clients, freeport.Address(b))
+			urls = append(urls, url+clients[len(clients)-1])
+		}
+		cmds = start(dirs, clients)
+		var pids []int
+		for i, cmd := range cmds {
+			waitForListener(b, clients[i])
+			pids = append(pids, cmd.Process.Pid)
+		}
+		return strings.Join(urls, ","), pids
+	}, kill: func() {
+		for _, cmd := range cmds {
+			killProcess(cmd)
+		}
+	}}
+}
+
+func natsCluster(b *testing.B, tools string) backend {
+	return clusterBackend(b, "nats://", func(dirs, clients []string) (cmds []*exec.Cmd) {
+		routes := []string{freeport.Address(b), freeport.Address(b), freeport.Address(b)}
+		for i := range clients {
+			cmds = append(cmds, startNATS(b, tools, clients[i], dirs[i], fmt.Sprintf("server_name: n%d\ncluster { name: compare, listen: %q, routes: [%q, %q, %q] }\n",
+				i, routes[i], "nats://"+routes[0], "nats://"+routes[1], "nats://"+routes[2])))
+		}
+		return cmds
+	})
+}
+
+// rabbitCluster runs Debian's RabbitMQ, whose quorum queues sync a message before confirming it.
+func rabbitCluster(b *testing.B, _ string) backend {
+	return clusterBackend(b, "amqp://", func(dirs, clients []string) (cmds []*exec.Cmd) {
+		// For epmd, through which Erlang nodes find each other.
+		port := strconv.Itoa(freeport.Port(b))
+		// Epmd logs an error for every readiness probe.
+		spawnServer(b, "127.0.0.1:"+port, "sh", "-c", "exec epmd -address 127.0.0.1 -port "+port+" 2>/dev/null")
+		for i, dir := range dirs {
+			mustSucceed(b, os.WriteFile(filepath.Join(dir, ".erlang.cookie"), []byte("compare"), 0o400))
+			mustSucceed(b, os.WriteFile(filepath.Join(dir, "rabbitmq.conf"), fmt.Appendf(nil, "listeners.tcp.1 = %s\ncluster_formation.peer_discovery_backend = classic_config\n"+
+				"cluster_formation.classic_config.nodes.1 = r0@localhost\ncluster_formation.classic_config.nodes.2 = r1@localhost\ncluster_formation.classic_config.nodes.3 = r2@localhost\n", clients[i]), 0o600))
+			cmd := exec.Command("/usr/lib/rabbitmq/bin/rabbitmq-server")
+			cmd.Env = append(os.Environ(), "HOME="+dir, "ERL_EPMD_ADDRESS=127.0.0.1", "ERL_EPMD_PORT="+port, "RABBITMQ_NODENAME=r"+strconv.Itoa(i)+"@localhost",
+				"RABBITMQ_DIST_PORT="+strconv.Itoa(freeport.Port(b)), "RABBITMQ_MNESIA_BASE="+dir, "RABBITMQ_LOG_BASE="+dir, "RABBITMQ_ENABLED_PLUGINS_FILE="+filepath.Join(dir, "plugins"),
+				// Makes the script exec the server instead of forking it.
+				"RABBITMQ_CONFIG_FILE="+filepath.Join(dir, "rabbitmq.conf"), "RABBITMQ_CONF_ENV_FILE=/dev/null", "RUNNING_UNDER_SYSTEMD=1",
+				"RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS=-kernel inet_dist_use_interface {127,0,0,1}")
+			mustSucceed(b, cmd.Start())
+			b.Cleanup(func() { killProcess(cmd) })
+			cmds = append(cmds, cmd)
+		}
+		return cmds
+	})
+}
+
+// nginxContender responds with 202 and stores nothing. It is an upper bound: no server that
+// persists messages can be faster with this client.
+func nginxContender(b *testing.B) contender {
+	var cmd *exec.Cmd
+	return contender{name: "nginx, which stores nothing",
+		start: func() (string, string, []int) {
+			dir, address := b.TempDir(), freeport.Address(b)
+			config := filepath.Join(dir, "nginx.conf")
+			mustSucceed(b, os.WriteFile(config, fmt.Appendf(nil, `daemon off; master_process off; pid pid; worker_rlimit_nofile 20000;
+events { worker_connections 10000; }
+http { access_log off; keepalive_requests 1000000000; default_type application/json;
+client_body_temp_path t; proxy_temp_path t; fastcgi_temp_path t; uwsgi_temp_path t; scgi_temp_path t;
+server { listen %s; location / { return 202 '{"id":"$request_id","status":"accepted"}'; } } }`, address), 0o600))
+			cmd = spawnServer(b, address, "nginx", "-e", "stderr", "-p", dir, "-c", config)
+			return "http://" + address, "none", []int{cmd.Process.Pid}
+		},
+		kill: func() { killProcess(cmd) }}
+}
+
+// postgresServer uses one PostgreSQL server for all runs. Its memory is shared between many
+// processes and is not measured.
+func postgresServer(b *testing.B, _ string) backend {
+	var pg *sinktest.Postgres
+	var killed atomic.Bool
+	var url string
+	return backend{kill: func() { killed.Store(true); pg.Kill() }, start: func(restart bool) (string, []int) {
+		if pg == nil {
+			pg = sinktest.StartPostgres(b, sinktest.WithFsync())
+		} else if killed.CompareAndSwap(true, false) {
+			pg.Start()
+		}
+		if !restart {
+			url = pg.NewDatabase()
+		}
+		return url, nil
+	}}
+}

@@ -1,0 +1,304 @@
+package appliance_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"math/rand/v2"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"forebay/appliance"
+	"forebay/appliance/appliancetest"
+	"forebay/appliance/cluster"
+	"forebay/appliance/config"
+	"forebay/appliance/recovery"
+	"forebay/appliance/testenv"
+	"forebay/appliance/testenv/sim"
+	"forebay/sink/sinktest"
+	"forebay/wal"
+)
+
+// dataDirs holds the data directories of stopped nodes that use the embedded store.
+type dataDirs struct {
+	current, older, otherNode string // otherNode belongs to node 2
+	backup                    string // path of a backup that is older than both directories of node 1
+	want                      appliance.RecoveredState
+}
+
+// makeDataDirs creates the directories below root.
+func makeDataDirs(t *testing.T, root string) (d dataDirs) {
+	send := func(n *appliancetest.Node, stored int) {
+		for range stored {
+			n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=10")
+		}
+		later := time.Now().Add(24 * time.Hour).UTC().Format(time.RFC3339)
+		n.Submit(`{"channel":"archive","body":"waits","send_at":"` + later + `"}`)
+	}
+	first := appliancetest.Start(t)
+	send(first, 3)
+	d.backup = filepath.Join(root, "backup.zip")
+	first.BackUp(d.backup)
+	must(t, "stop", first.Stop())
+
+	d.current, d.older = filepath.Join(root, "now"), filepath.Join(root, "last-week")
+	c := appliancetest.DefaultConfig(d.current)
+	// So that the directory also has a Raft snapshot.
+	_, err := recovery.Restore(context.Background(), c, recovery.RestoreOptions{BackupFile: d.backup})
+	must(t, "restore", err)
+	n := appliancetest.StartWithConfig(t, c)
+	send(n, 2)
+	must(t, "stop", n.Stop())
+	appliancetest.CopyDir(t, d.current, d.older)
+	n = appliancetest.StartWithConfig(t, c)
+	_, err = n.Admin.CreateAccount(context.Background(), cluster.CreateAccountRequest{ID: "newcomer", Plan: "development"})
+	must(t, "create an account", err)
+	send(n, 4)
+	must(t, "stop", n.Stop())
+
+	other := appliancetest.Start(t, func(c *config.Config) { c.NodeID = 2 })
+	send(other, 1)
+	must(t, "stop", other.Stop())
+	d.otherNode = filepath.Join(root, "other")
+	appliancetest.CopyDir(t, other.DataDir(), d.otherNode)
+	d.want = appliance.RecoveredState{Accounts: 2, LastSeq: 12, Found: 12}
+	return d
+}
+
+// tmpfsDir returns a temporary directory on tmpfs if available. The disk is not under test, and its
+// syncs would take most of the time.
+func tmpfsDir(t *testing.T) string {
+	t.Helper()
+	base := "/dev/shm"
+	if info, err := os.Stat(base); err != nil || !info.IsDir() {
+		base = ""
+	}
+	dir, err := os.MkdirTemp(base, "forebay-") // short, because the admin socket's path length is limited
+	must(t, "create a directory", err)
+	t.Cleanup(func() { must(t, "remove the directory", os.RemoveAll(dir)) })
+	return dir
+}
+
+// TestDataDirLossIsDetectedAndRecoverable removes, empties or swaps each file and directory in a
+// data directory, one at a time. The next start must either find all data or fail with an error
+// that recommends a command. After that command, the node must start and must not reuse a sequence
+// number.
+func TestDataDirLossIsDetectedAndRecoverable(t *testing.T) {
+	t.Parallel()
+	var d dataDirs
+	root := tmpfsDir(t)
+	sim.Run(t, func(t *testing.T) { d = makeDataDirs(t, root) })
+	swapSources := map[string]string{"from another node": d.otherNode, "from an older copy": d.older}
+	corruptions := map[string]func(path, rel string) error{
+		"removed": func(path, _ string) error { return os.RemoveAll(path) },
+		"emptied": func(path, _ string) error {
+			if info, err := os.Stat(path); err != nil || !info.IsDir() {
+				return errors.Join(err, os.Truncate(path, 0))
+			}
+			return errors.Join(os.RemoveAll(path), os.Mkdir(path, 0o700))
+		},
+		"from another node":  func(path, rel string) error { return replaceWithCopy(path, filepath.Join(d.otherNode, rel)) },
+		"from an older copy": func(path, rel string) error { return replaceWithCopy(path, filepath.Join(d.older, rel)) },
+	}
+	type corruptPath struct{ rel, corruption string }
+	var cases, badgerCases []corruptPath
+	err := filepath.WalkDir(d.current, func(path string, e fs.DirEntry, err error) error {
+		rel, _ := filepath.Rel(d.current, path)
+		if err != nil || rel == "." || !e.IsDir() && !e.Type().IsRegular() {
+			return err
+		}
+		for _, name := range slices.Sorted(maps.Keys(corruptions)) {
+			if source, isSwap := swapSources[name]; isSwap {
+				if !e.IsDir() && strings.Contains(rel, "/") {
+					continue // swapping individual files inside a database is not a realistic mistake
+				}
+				if _, err := os.Stat(filepath.Join(source, rel)); errors.Is(err, fs.ErrNotExist) {
+					continue
+				}
+			}
+			if parent := filepath.Dir(rel); parent == "store" || parent == "wal/db" {
+				badgerCases = append(badgerCases, corruptPath{rel, name})
+			} else {
+				cases = append(cases, corruptPath{rel, name})
+			}
+		}
+		return nil
+	})
+	must(t, "walk", err)
+	// Badger's files make up most of the cases and behave alike, so only the soak tier tests all of
+	// them.
+	order := rand.New(rand.NewPCG(testenv.Seed(t), 0)).Perm(len(badgerCases))
+	for _, i := range order[:testenv.Rounds(4, len(order))] {
+		cases = append(cases, badgerCases[i])
+	}
+	for _, tc := range cases {
+		t.Run(tc.rel+" "+tc.corruption, func(t *testing.T) {
+			t.Parallel()
+			dir := filepath.Join(tmpfsDir(t), "data")
+			appliancetest.CopyDir(t, d.current, dir)
+			must(t, "corrupt the data directory", corruptions[tc.corruption](filepath.Join(dir, tc.rel), tc.rel))
+			c := appliancetest.DefaultConfig(dir)
+			c.Memory.Limit, c.HTTP.MaxBodyBytes = 192*config.MiB, 64*config.KiB // small memtables make startup cheaper
+			sim.Run(t, func(t *testing.T) {
+				time.Sleep(time.Hour) // every simulation starts at the same time, including the one that wrote the data
+				d.startOrFollowAdvice(t, c)
+			})
+		})
+	}
+}
+
+func replaceWithCopy(path, other string) error {
+	out, err := exec.Command("cp", "-a", "--sparse=always", other, path+".other").CombinedOutput()
+	if err != nil {
+		return fmt.Errorf("%w: %s", err, out)
+	}
+	return errors.Join(os.RemoveAll(path), os.Rename(path+".other", path))
+}
+
+var restoreAdvice = regexp.MustCompile("`forebay restore (FILE )?--component (raft|wal|store)( --empty| --as-is)?( --yes-lose-accounts)?`")
+
+func (d dataDirs) startOrFollowAdvice(t *testing.T, c config.Config) {
+	t.Helper()
+	got, err := d.start(t, c, d.want.Accounts)
+	if err == nil {
+		if got != d.want {
+			t.Fatalf("the node started with %+v, want %+v", got, d.want)
+		}
+		return
+	}
+	t.Logf("startup failed: %v", err)
+	advice := restoreAdvice.FindAllStringSubmatch(err.Error(), -1)
+	salvage := strings.Contains(err.Error(), "`forebay wal salvage`")
+	if len(advice) == 0 && !salvage {
+		t.Fatal("the error does not recommend a command")
+	}
+	originalDir := c.DataDir
+	if salvage {
+		c.DataDir = originalDir + "-salvaged"
+		appliancetest.CopyDir(t, originalDir, c.DataDir)
+		_, err := wal.Salvage(c.WALDir())
+		must(t, "salvage", err)
+		d.checkSequenceContinues(t, c, "salvage")
+	}
+	for i, a := range advice {
+		r := recovery.RestoreOptions{Component: a[2], Empty: a[3] == " --empty", AsIs: a[3] == " --as-is", LoseAccounts: a[4] != ""}
+		if a[1] != "" {
+			r.BackupFile = d.backup
+		}
+		c.DataDir = fmt.Sprint(originalDir, "-", i)
+		appliancetest.CopyDir(t, originalDir, c.DataDir)
+		_, err := recovery.Restore(context.Background(), c, r)
+		must(t, a[0], err)
+		d.checkSequenceContinues(t, c, a[0])
+	}
+}
+
+// checkSequenceContinues starts the node again and checks that its WAL continues after every
+// sequence number issued before.
+func (d dataDirs) checkSequenceContinues(t *testing.T, c config.Config, after string) {
+	t.Helper()
+	got, err := d.start(t, c, 0)
+	if err != nil {
+		t.Errorf("after %s: %v", after, err)
+	} else if got.LastSeq < d.want.LastSeq {
+		t.Errorf("after %s: got last sequence number %d, want at least %d", after, got.LastSeq, d.want.LastSeq)
+	}
+}
+
+func (d dataDirs) start(t *testing.T, c config.Config, accounts int) (h appliance.RecoveredState, err error) {
+	c.HTTP.AdminSocket = filepath.Join(c.DataDir, "a.sock")
+	a, err := newAppliance(t, c)
+	if err != nil {
+		return h, err
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+	h, err = a.RecoveredState(ctx, accounts)
+	return h, errors.Join(err, a.Close())
+}
+
+// newAppliance creates a node in t's simulation without running it.
+func newAppliance(t *testing.T, c config.Config) (*appliance.Appliance, error) {
+	return appliance.New(appliance.Options{Config: c, Network: sim.NetworkOf(t).Host(appliancetest.HostName(c.NodeID)), DisableFileWatch: true})
+}
+
+// TestSequenceContinuesAfterDatabase checks that a node with a new data directory or a
+// reinitialized WAL never reuses a sequence number that is in the database. The same must hold when
+// switching between the embedded store and the database.
+func TestSequenceContinuesAfterDatabase(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		pg := sinktest.StartPostgres(t)
+		c := appliancetest.DefaultConfig(filepath.Join(t.TempDir(), "data"))
+		appliancetest.WithPostgres(pg.URL())(&c)
+		send := func(n *appliancetest.Node) {
+			t.Helper()
+			for range 3 {
+				n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=10")
+			}
+		}
+		runWithNewDataDir := func(use func(*appliancetest.Node)) {
+			t.Helper()
+			c.DataDir = filepath.Join(t.TempDir(), "data")
+			c.HTTP.AdminSocket = filepath.Join(t.TempDir(), "a.sock")
+			n := appliancetest.StartWithConfig(t, c)
+			use(n)
+			appliancetest.CheckNoneMissing(t, n.Admin)
+			must(t, "stop", n.Stop())
+		}
+		runWithNewDataDir(send)
+		runWithNewDataDir(send)
+		pg.Stop(sinktest.StopFast)
+		runWithNewDataDir(func(n *appliancetest.Node) { // the database is down, so the last sequence number is unknown
+			for range 3 {
+				n.Submit(`{"channel":"archive","body":"b"}`)
+			}
+			pg.Start()
+			appliancetest.WaitUntilDrained(t, n.Admin)
+		})
+		runWithNewDataDir(send)
+
+		must(t, "remove the WAL", os.RemoveAll(c.WALDir()))
+		if _, err := newAppliance(t, c); err == nil || !strings.Contains(err.Error(), "`forebay restore --component wal --empty`") {
+			t.Errorf("without its WAL: got %v, want advice to reinitialize it", err)
+		}
+		_, err := recovery.Restore(t.Context(), c, recovery.RestoreOptions{Component: "wal", Empty: true})
+		must(t, "reinitialize the WAL", err)
+		n := appliancetest.StartWithConfig(t, c)
+		send(n)
+		must(t, "stop", n.Stop())
+
+		for i := range 2 { // switch to the embedded store and back
+			withoutDatabase := c
+			withoutDatabase.Database.URL = ""
+			_, err := recovery.Restore(t.Context(), withoutDatabase, recovery.RestoreOptions{Component: "store", Empty: i == 0, AsIs: i > 0})
+			must(t, "continue without the database", err)
+			n = appliancetest.StartWithConfig(t, withoutDatabase)
+			send(n)
+			must(t, "stop", n.Stop())
+			n = appliancetest.StartWithConfig(t, c)
+			send(n)
+			appliancetest.CheckNoneMissing(t, n.Admin)
+			must(t, "stop", n.Stop())
+		}
+		seen := map[uint64]bool{}
+		rows := appliancetest.PostgresRows(t, pg.URL())
+		for _, row := range append(rows, appliancetest.EmbeddedRows(t, c.DataDir)...) {
+			if seen[row.Seq] {
+				t.Errorf("sequence number %d is used by two messages", row.Seq)
+			}
+			seen[row.Seq] = true
+		}
+		if len(seen) != 27 {
+			t.Errorf("got %d stored messages, want 27", len(seen))
+		}
+	})
+}

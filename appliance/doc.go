@@ -1,0 +1,22 @@
+// Package appliance assembles a Forebay node. It creates all components, connects them, and starts
+// and stops them in order: see New, Appliance.Run and shutdown.go.
+//
+// The components do not depend on each other directly. These are the connections on a message's
+// path:
+//
+//	httpapi ► wal              direct; through replication.Log with PostgreSQL
+//	wal ► sink/drain ► store   buildDrain in wiring.go; through forwarding.Store with PostgreSQL
+//	store ► sink/dispatch      storeHooks in wiring.go
+//	sink/dispatch ► channels   package delivery
+//
+// Where to make a change:
+//
+//	enforcing an account's plan                     package limits
+//	providers, callbacks and delivery reports       package delivery
+//	admin operations and calls between nodes        operations.go, nodes.go
+//	status, alerts and /readyz                      status.go, readiness.go
+//	applying a configuration key on reload          configuration.go
+//	listeners and TLS certificates                  listeners.go, retrylistener.go
+//	startup and shutdown                            lifecycle.go, shutdown.go, systemd.go
+//	which configuration errors prevent startup      reload.LoadStartup
+package appliance

@@ -1,0 +1,36 @@
+//go:build bench
+
+package appliance_test
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"forebay/appliance/appliancetest"
+)
+
+// BenchmarkNeighbors measures tenant isolation: the p99 delivery latency of a well-behaved account
+// next to a noisy neighbor, which abuses a shared resource as much as its plan allows, relative to
+// the p99 without that neighbor.
+func BenchmarkNeighbors(b *testing.B) {
+	const n = 100
+	p99 := func(latencies []time.Duration) time.Duration { return latencies[n*99/100-1] }
+	for range b.N {
+		for _, neighbor := range appliancetest.NoisyNeighbors {
+			h := appliancetest.NewIsolationHarness(b)
+			h.MeasureLatency(nil, neighbor.UsesEmail, 5) // warm up
+			critical, normal := h.MeasureLatency(nil, neighbor.UsesEmail, n)
+			criticalWith, normalWith := h.MeasureLatency(&neighbor, neighbor.UsesEmail, n)
+			for _, result := range []struct {
+				priority               string
+				baseline, withNeighbor time.Duration
+				target                 string
+			}{{"critical", p99(critical), p99(criticalWith), "≤ 1.5"}, {"normal", p99(normal), p99(normalWith), "≤ 2"}} {
+				report("noisy neighbor ("+neighbor.SharedResource+"): "+result.priority+", p99 delivery latency", fmt.Sprintf("%.2f × its latency without the neighbor (%v, %v)", result.withNeighbor.Seconds()/result.baseline.Seconds(),
+					result.withNeighbor.Round(100*time.Microsecond), result.baseline.Round(100*time.Microsecond)), result.target)
+			}
+			mustSucceed(b, h.Stop())
+		}
+	}
+}

@@ -1,0 +1,129 @@
+//go:build bench
+
+package appliance_test
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"runtime"
+	"strconv"
+	"testing"
+	"time"
+
+	"forebay/appliance/appliancetest"
+	"forebay/appliance/loadtest"
+	"forebay/sink/sinktest"
+	"forebay/sink/sinktest/freeport"
+)
+
+// BenchmarkReplicas measures what WAL replication costs clients, relative to buffer.replicas: 1. It
+// covers two replicas that are synced before the response, while the database is down, and
+// buffer.replicas: auto, while the database is up.
+//
+// All nodes and the load generator share the CPUs, so the follower's work affects the result. In
+// the "pinned" case the node that receives the messages has CPUs of its own, as if it ran on a
+// separate machine.
+func BenchmarkReplicas(b *testing.B) {
+	for name, pinned := range map[string]bool{"two": false, "pinned": true} {
+		b.Run(name, func(b *testing.B) {
+			busy100, busy1000, moderate := compareReplicaSetting(b, "2", pinned, func() string { return appliancetest.UnreachableDatabase })
+			for _, f := range []struct {
+				connections int
+				samplePair
+				target string
+			}{{100, busy100, "≥ 0.75"}, {1000, busy1000, "≥ 0.85"}} {
+				if pinned {
+					f.target = ""
+				}
+				report(fmt.Sprintf("two replicas (%s), %d connections: throughput ÷ one replica", name, f.connections), f.String(), f.target)
+				b.ReportMetric(f.ratio(), fmt.Sprintf("ratio_%d", f.connections))
+			}
+			report(fmt.Sprintf("two replicas (%s), 2,000 messages/s: p99 in µs ÷ one replica", name), moderate.String(), "≤ 2.5")
+		})
+	}
+	b.Run("auto", func(b *testing.B) {
+		busy100, busy1000, _ := compareReplicaSetting(b, "auto", false, func() string { return "FOREBAY_DATABASE_URL=" + sinktest.StartPostgres(b, sinktest.WithFsync()).URL() })
+		report("replicas: auto, 100 connections: throughput ÷ one replica", busy100.String(), "≈ 1")
+		report("replicas: auto, 1000 connections: throughput ÷ one replica", busy1000.String(), "≈ 1")
+	})
+}
+
+// samplePair holds the samples for one setting of buffer.replicas and for the baseline of one
+// replica.
+type samplePair struct{ replicated, baseline []float64 }
+
+func (p samplePair) ratio() float64 { return median(p.replicated) / median(p.baseline) }
+
+func (p samplePair) String() string {
+	return fmt.Sprintf("%.2f (%.0f ÷ %.0f)", p.ratio(), median(p.replicated), median(p.baseline))
+}
+
+// compareReplicaSetting measures the throughput with 100 and 1,000 connections, and the p99 latency
+// under moderate load.
+func compareReplicaSetting(b *testing.B, replicas string, pinned bool, database func() string) (busy100, busy1000, moderate samplePair) {
+	b.Helper()
+	for range rounds {
+		for _, setting := range []string{"1", replicas} {
+			nodes := startThreeNodes(b, database(), "FOREBAY_BUFFER_REPLICAS="+setting)
+			if pinned {
+				pinToCPUs(b, nodes)
+			}
+			measure := func(p *samplePair, connections int, rate float64) {
+				r := runLoad(b, loadtest.Config{URL: nodes[0].URL, APIKeys: []string{nodes[0].APIKey}, Connections: connections, Rate: rate, Duration: 3 * time.Second})
+				v, to := r.Throughput, &p.baseline
+				if rate > 0 {
+					v = r.Latency.P99 * 1000
+				}
+				if setting != "1" {
+					to = &p.replicated
+				}
+				*to = append(*to, v)
+			}
+			measure(&moderate, 100, 2000)
+			measure(&busy100, 100, 0)
+			measure(&busy1000, 1000, 0)
+			for _, p := range nodes {
+				p.Kill()
+			}
+		}
+	}
+	return busy100, busy1000, moderate
+}
+
+// startThreeNodes starts a cluster with the given environment variables. The first node's APIKey is
+// set.
+func startThreeNodes(b *testing.B, settings ...string) (nodes []*appliancetest.Process) {
+	b.Helper()
+	addresses := []string{freeport.Address(b), freeport.Address(b), freeport.Address(b)}
+	for n, address := range addresses {
+		p := appliancetest.NewProcess(b, filepath.Join(b.TempDir(), "data"), append(settings, fmt.Sprint("FOREBAY_NODE=", n+1),
+			"FOREBAY_CLUSTER_LISTEN="+address, fmt.Sprintf("FOREBAY_CLUSTER_PEERS={1: %q, 2: %q, 3: %q}", addresses[0], addresses[1], addresses[2]))...)
+		p.Spawn()
+		nodes = append(nodes, p)
+	}
+	for _, p := range nodes {
+		p.WaitUntilReady(time.Minute)
+	}
+	nodes[0].APIKey = nodes[0].EnsureDefaultAccount()
+	return nodes
+}
+
+// pinToCPUs pins the first node to half of the CPUs, and the other nodes and this process to the
+// other half, until the benchmark ends.
+func pinToCPUs(b *testing.B, nodes []*appliancetest.Process) {
+	b.Helper()
+	all := runtime.NumCPU()
+	half := max(all/2, 1)
+	pin := func(pid, first, last int) {
+		if out, err := exec.Command("taskset", "-a", "-c", "-p", fmt.Sprintf("%d-%d", first, last), strconv.Itoa(pid)).CombinedOutput(); err != nil {
+			b.Fatalf("taskset: %v: %s", err, out)
+		}
+	}
+	pin(nodes[0].PID(), 0, half-1)
+	for _, pid := range []int{nodes[1].PID(), nodes[2].PID(), os.Getpid()} {
+		pin(pid, all-half, all-1)
+	}
+	b.Cleanup(func() { pin(os.Getpid(), 0, all-1) })
+}
