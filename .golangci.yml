@@ -1,4 +1,4 @@
-# The rules for the source. `make lint` checks them.
+# The golangci-lint configuration. `make lint` runs the linter.
 version: "2"
 
 run:
@@ -17,7 +17,7 @@ linters:
     - depguard # which package may import which
     - forbidigo # banned calls
     - godoclint # package comments
-    - godox # notes about unfinished work
+    - godox # TODO comments
     - govet
     - lll # line length
     - misspell # typos and banned words
@@ -39,16 +39,17 @@ linters:
         path: ^packaging/
 
   settings:
-    # Top-level folders do not import each other; they meet in appliance. The exceptions are in the
-    # allow lists: pure packages, which do no I/O, and the packages of wal for files on disk.
-    # A pattern is a prefix of an import path, unless it ends in $. Test files may import anything.
+    # Top-level directories do not import each other; package appliance wires them together. The
+    # allow lists name the exceptions: pure packages, which do no I/O, and the packages under wal
+    # that handle files on disk. A pattern matches a prefix of an import path, unless it ends in $.
+    # Test files may import anything.
     depguard:
       rules:
         wal:
           list-mode: lax
           files: ["!$test", "!${config-path}/wal/**", "!${config-path}/appliance/**"]
           deny:
-            - {pkg: forebay/wal, desc: "top-level folders meet in appliance"}
+            - {pkg: forebay/wal, desc: "only appliance may import other top-level directories"}
           allow:
             - forebay/wal/message
             - forebay/wal/badgerfile
@@ -57,12 +58,12 @@ linters:
           list-mode: lax
           files: ["!$test", "!${config-path}/httpapi/**", "!${config-path}/appliance/**"]
           deny:
-            - {pkg: forebay/httpapi, desc: "top-level folders meet in appliance"}
+            - {pkg: forebay/httpapi, desc: "only appliance may import other top-level directories"}
         raftstate:
           list-mode: lax
           files: ["!$test", "!${config-path}/raftstate/**", "!${config-path}/appliance/**"]
           deny:
-            - {pkg: forebay/raftstate, desc: "top-level folders meet in appliance"}
+            - {pkg: forebay/raftstate, desc: "only appliance may import other top-level directories"}
           allow:
             - forebay/raftstate/account
             - forebay/raftstate/endpoint
@@ -76,12 +77,12 @@ linters:
           list-mode: lax
           files: ["!$test", "!${config-path}/sink/**", "!${config-path}/appliance/**"]
           deny:
-            - {pkg: forebay/sink, desc: "top-level folders meet in appliance"}
+            - {pkg: forebay/sink, desc: "only appliance may import other top-level directories"}
         web:
           list-mode: lax
           files: ["!$test", "!${config-path}/web/**", "!${config-path}/appliance/**"]
           deny:
-            - {pkg: forebay/web, desc: "top-level folders meet in appliance"}
+            - {pkg: forebay/web, desc: "only appliance may import other top-level directories"}
         appliance:
           list-mode: lax
           files: ["!$test", "!${config-path}/appliance/**"]
@@ -90,14 +91,14 @@ linters:
           allow:
             - forebay/appliance/testenv # for test-support packages; see test-code
 
-        vocabulary:
+        shared-types:
           list-mode: lax
           files:
             - "!$test"
             - ${config-path}/raftstate/{breaker,rejection}/*.go
             - ${config-path}/wal/message/*.go
           deny:
-            - {pkg: forebay/, desc: "a vocabulary package imports nothing of Forebay"}
+            - {pkg: forebay/, desc: "a package of shared types must not import other Forebay packages"}
         pure:
           list-mode: lax
           files:
@@ -105,7 +106,7 @@ linters:
             - ${config-path}/httpapi/problem/*.go
             - ${config-path}/raftstate/{account,endpoint,fairshare,fence,limiter,roster}/*.go
           deny:
-            - {pkg: forebay/, desc: "a pure package imports only the vocabulary packages"}
+            - {pkg: forebay/, desc: "a pure package may import only the packages of shared types"}
           allow:
             - forebay/raftstate/rejection
             - forebay/wal/message
@@ -116,7 +117,7 @@ linters:
             - ${config-path}/appliance/*/**
             - "!${config-path}/appliance/{acceptance,appliancetest,cmd,testenv}/**"
           deny:
-            - {pkg: forebay/appliance, desc: "the components of appliance share only config"}
+            - {pkg: forebay/appliance, desc: "packages under appliance may share only appliance/config"}
           allow:
             - forebay/appliance/config
         stores-and-channels:
@@ -140,12 +141,12 @@ linters:
             - "!${config-path}/sink/sinktest/**"
             - "!${config-path}/sink/anomaly/anomalytest/**"
           deny:
-            - {pkg: forebay/appliance/acceptance, desc: "test code stays out of the binary"}
-            - {pkg: forebay/appliance/appliancetest, desc: "test code stays out of the binary"}
-            - {pkg: forebay/appliance/testenv, desc: "test code stays out of the binary"}
-            - {pkg: forebay/sink/sinktest, desc: "test code stays out of the binary"}
-            - {pkg: forebay/sink/anomaly/anomalytest, desc: "test code stays out of the binary"}
-            - {pkg: testing, desc: "test code stays out of the binary"}
+            - {pkg: forebay/appliance/acceptance, desc: "test code must not be linked into the binary"}
+            - {pkg: forebay/appliance/appliancetest, desc: "test code must not be linked into the binary"}
+            - {pkg: forebay/appliance/testenv, desc: "test code must not be linked into the binary"}
+            - {pkg: forebay/sink/sinktest, desc: "test code must not be linked into the binary"}
+            - {pkg: forebay/sink/anomaly/anomalytest, desc: "test code must not be linked into the binary"}
+            - {pkg: testing, desc: "test code must not be linked into the binary"}
 
     forbidigo:
       forbid:
@@ -163,14 +164,18 @@ linters:
       line-length: 100
       tab-width: 4
 
-    # The extra words once had a meaning that only this project knew. A correction must be one word.
+    # The extra words ban project jargon in favor of standard terms. A correction must be one word.
     misspell:
-      ignore-rules: [adress] # a test sends this on purpose
+      ignore-rules: [adress] # a test sends this typo on purpose
       extra-words:
+        - {typo: breather, correction: cooldown}
+        - {typo: copier, correction: replicator}
+        - {typo: detour, correction: forwarding}
         - {typo: knock, correction: probe}
         - {typo: knocks, correction: probes}
         - {typo: outlet, correction: queue}
         - {typo: outlets, correction: queues}
+        - {typo: patrol, correction: watchdog}
         - {typo: revisit, correction: redeliver}
         - {typo: rung, correction: level}
         - {typo: rungs, correction: levels}

@@ -1,11 +1,11 @@
-# The targets, with what follows ## as their help.
+# `make help` lists the targets. The text after ## on a target's line is its help text.
 
 GO       ?= go
-# The version is asked of git, where there is one, and goes into the binary.
+# The version comes from git, if available, and is linked into the binary.
 VERSION  ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo dev)
 BIN      := bin/forebay
 
-# The version of the linter is fixed, so that it reports the same on every machine.
+# The linter is pinned, so that it reports the same findings on every machine.
 LINT_VERSION := v2.15.0
 LINT         := bin/golangci-lint-$(LINT_VERSION)
 
@@ -15,10 +15,10 @@ SBOM         := bin/cyclonedx-gomod-$(SBOM_VERSION)
 
 TEST    := GO=$(GO) packaging/scripts/test.sh
 INSTALL := packaging/scripts/install-test-programs.sh
-# Benchmarks use an installed PostgreSQL.
+# Benchmarks need an installed PostgreSQL. If there is none, this argument makes $(INSTALL) add it.
 POSTGRES := $(if $(wildcard /usr/lib/postgresql/*/bin/initdb),,initdb=postgresql)
 
-# Tests and the binary are compiled alike, so that most of it is done once.
+# Tests and the binary use the same compiler flags, so that they share the build cache.
 export CGO_ENABLED := 0
 export GOFLAGS     := $(shell $(GO) env GOFLAGS 2>/dev/null) -trimpath
 
@@ -31,28 +31,28 @@ help: ## show this help
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 build: ## build bin/forebay
-	@$(GO) list -m >/dev/null 2>&1 || { echo "This needs Go 1.26 or newer (https://go.dev/dl); here is: $$($(GO) version 2>&1)" >&2; exit 1; }
-	@test -e $(BIN) || echo 'Building $(BIN); the first time this takes some minutes.'
+	@$(GO) list -m >/dev/null 2>&1 || { echo "Building Forebay needs Go 1.26 or newer (https://go.dev/dl). Found: $$($(GO) version 2>&1)" >&2; exit 1; }
+	@test -e $(BIN) || echo 'Building $(BIN). The first build takes a few minutes.'
 	@$(GO) build -ldflags '-s -w -X main.version=$(VERSION)' -o $(BIN) ./appliance/cmd/forebay
 
-run: build ## run an appliance on this machine, with an account ready to use; data under ./data
+run: build ## run Forebay in development mode, with an account ready to use and its data in ./data
 	@exec $(BIN) serve --dev
 
-# Each tier can be narrowed: make test PKG=./wal RUN='TestOne|TestTwo'
+# PKG and RUN select packages and tests in each test tier: make test PKG=./wal RUN='TestOne|TestTwo'
 test: test-tools ## run the tests that need only Go and PostgreSQL, as any user
 	@$(TEST) default
 
 test-system: test-tools system-programs bin/clients/package.json ## run the tests that need root, other programs or real time, and the race detector
 	@$(TEST) system
 
-soak: test-tools system-programs ## run all randomized tests with many rounds, then fuzz and mutants (hours)
+soak: test-tools system-programs ## run all randomized tests with many iterations, then the fuzz and mutation tests (takes hours)
 	@$(TEST) soak
 
-fuzz: test-tools ## run each fuzz target for FUZZTIME (30s)
+fuzz: test-tools ## run each fuzz target for FUZZTIME (default 30s)
 	@$(TEST) fuzz
 
-# The mutants of one criterion: make mutants RUN=1.3
-mutants: test-tools system-programs ## break the code behind each criterion of the manual, and check that its tests fail
+# To run only the mutants of one acceptance criterion: make mutants RUN=1.3
+mutants: test-tools system-programs ## run the mutation tests: break the code behind each acceptance criterion and check that its tests fail
 	@$(TEST) mutants
 
 test-tools: build bin/gotestsum
@@ -63,34 +63,36 @@ bin/gotestsum: packaging/go.mod
 system-programs:
 	@$(INSTALL)
 
-# It makes a TypeScript client of the API's description, for the tests in packaging/clients.
+# Installs the npm packages that the tests in packaging/clients use to generate a TypeScript client
+# from the OpenAPI description.
 bin/clients/package.json: packaging/clients/package.json | system-programs
 	@command -v npm >/dev/null || exit 0; mkdir -p $(@D) && cp $< $@; \
 	npm install --prefix $(@D) --silent --no-fund --no-audit --no-package-lock || { rm $@; exit 1; }
 
-# Where a server lies its own user must be able to read.
-OTHERS := 13 18
-postgres: test-tools ## run the store's tests on the oldest and the newest PostgreSQL that it is for; needs micromamba
-	@set -e; umask 022; for version in $(OTHERS); do \
+# The servers are installed under TMPDIR with umask 022, because root runs them as another user, who
+# must be able to read their files.
+POSTGRES_VERSIONS := 13 18
+postgres: test-tools ## run the store's tests on the oldest and newest supported PostgreSQL versions (needs micromamba)
+	@set -e; umask 022; for version in $(POSTGRES_VERSIONS); do \
 		dir=$${TMPDIR:-/tmp}/forebay-postgres-$$version; \
 		micromamba create --yes --quiet --prefix "$$dir" --override-channels --channel conda-forge postgresql=$$version; \
 		"$$dir/bin/postgres" --version; \
 		FOREBAY_TEST_POSTGRES=$$dir/bin PKG=./sink/postgres $(TEST) default; \
 	done
 
-bench: build ## measure, each figure beside its baseline (an hour on two cores)
+bench: build ## run the benchmarks and report each result next to its baseline (takes an hour on two cores)
 	@$(INSTALL) $(POSTGRES)
 	@$(GO) test -tags system,bench -run '^$$' -bench . -benchtime 1x -timeout 120m ./appliance
 
-# A part of it: make compare RUN='Compare/connections=100$$', Compare/killed, Compare/cluster or Compare/receiver
-compare: ## measure beside Redis Streams, NATS JetStream, RabbitMQ, COPY into PostgreSQL and nginx (6 minutes)
+# To run only one scenario: make compare RUN='Compare/connections=100$$', Compare/killed, Compare/cluster or Compare/receiver
+compare: ## benchmark against Redis Streams, NATS JetStream, RabbitMQ, PostgreSQL COPY and nginx (takes 6 minutes)
 	@$(INSTALL) $(POSTGRES) redis-server=redis-server /usr/lib/rabbitmq/bin/rabbitmq-server=rabbitmq-server
 	@mkdir -p bin
 	@$(GO) -C packaging build -o ../bin/compare ./compare
 	@$(GO) -C packaging build -o ../bin/nats-server github.com/nats-io/nats-server/v2
 	@FOREBAY_COMPARE=$(CURDIR)/bin $(GO) test -tags system,bench -run '^$$' -bench '$(or $(RUN),Compare)' -benchtime 1x -timeout 60m ./appliance
 
-lint: $(LINT) ## check the source with golangci-lint, and that the command also compiles for macOS
+lint: $(LINT) ## run golangci-lint, and check that forebay also compiles for macOS
 	@$(LINT) run ./...
 	@GOOS=darwin $(GO) vet ./appliance/cmd/forebay
 
@@ -98,8 +100,8 @@ $(LINT):
 	@GOBIN=$(CURDIR)/bin $(GO) install github.com/golangci/golangci-lint/v2/cmd/golangci-lint@$(LINT_VERSION)
 	@mv bin/golangci-lint $@
 
-# The package's version sorts by the commit's time, and a commit always gives the
-# same package.
+# The package version and all file timestamps come from the commit time, so versions sort
+# chronologically and builds are reproducible.
 export SOURCE_DATE_EPOCH ?= $(shell git log -1 --format=%ct 2>/dev/null || echo 0)
 DEB_VERSION ?= 0.1.0+$(shell date -u -d @$(SOURCE_DATE_EPOCH) +%Y%m%d.%H%M%S)
 DEB_ARCH    := $(shell $(GO) env GOARCH)
@@ -111,13 +113,14 @@ package: build ## build dist/forebay_VERSION_ARCH.deb
 	@bin/forebay completion zsh > dist/completion/_forebay
 	@bin/forebay completion fish > dist/completion/forebay.fish
 	@GOARCH= $(GO) -C packaging build -o ../dist/nfpm github.com/goreleaser/nfpm/v2/cmd/nfpm
-	@said=$$(BINARY=$(BIN) VERSION=$(DEB_VERSION) ARCH=$(DEB_ARCH) dist/nfpm package --config packaging/nfpm.yaml --packager deb --target dist/ 2>&1) || { echo "$$said" >&2; exit 1; }; \
-	echo "$$said" | grep -v '^using'
+	@output=$$(BINARY=$(BIN) VERSION=$(DEB_VERSION) ARCH=$(DEB_ARCH) dist/nfpm package --config packaging/nfpm.yaml --packager deb --target dist/ 2>&1) || { echo "$$output" >&2; exit 1; }; \
+	echo "$$output" | grep -v '^using'
 
-# What stands beside the binary: its time is the commit's, so that the same commit gives the same bytes.
+# The path prefix of the release artifacts. Their timestamps are the commit time, so that a commit
+# always produces the same bytes.
 RELEASE := dist/release/forebay_$(DEB_VERSION)
 
-containers: test-tools system-programs image ## follow the manual's page on containers on a machine with Docker: the image, Compose
+containers: test-tools system-programs image ## test the image and the Compose file by running the commands in the manual's containers page
 	@$(TEST) containers
 
 image: build ## build dist/forebay-image.tar, for podman load or docker load
@@ -135,7 +138,7 @@ $(SBOM):
 SBOM_FLAGS       := -json -std -noserial -notimestamp -short-purls -version $(VERSION)
 DROP_TOOL_HASHES := /"tools": \[/,/"externalReferences"/{/"hashes": \[/,/\]/d}
 
-release: build $(SBOM) ## build all that is published, for amd64 and arm64: archives, packages, images, contents, checksums; and try it
+release: build $(SBOM) ## build the archives, packages, images, SBOMs and checksums for amd64 and arm64, and test the images
 	@$(INSTALL) qemu-aarch64-static=qemu-user-static
 	@rm -rf dist/release && mkdir -p dist/release
 	@set -e; umask 022; for arch in amd64 arm64; do \
@@ -143,12 +146,12 @@ release: build $(SBOM) ## build all that is published, for amd64 and arm64: arch
 		mv dist/forebay-image.tar $(RELEASE)_$${arch}_image.tar; mv dist/forebay_*_$$arch.deb dist/release; \
 		$(SBOM) bin $(SBOM_FLAGS) -output $(RELEASE)_$$arch.cdx.json dist/$$arch/forebay; \
 		sed -i '$(DROP_TOOL_HASHES)' $(RELEASE)_$$arch.cdx.json; \
-		FOREBAYTEST_IMAGE=$(CURDIR)/$(RELEASE)_$${arch}_image.tar GOARCH= $(GO) -C packaging test -tags system -count 1 -run TestImage ./test; \
+		FOREBAYTEST_IMAGE=$(CURDIR)/$(RELEASE)_$${arch}_image.tar GOARCH= $(GO) -C packaging test -tags system -count 1 -run TestImageRunsAsConfigured ./test; \
 		cp dist/image/LICENSES packaging/forebay.yaml dist/$$arch; \
 		tar --sort=name --mtime=@$(SOURCE_DATE_EPOCH) --owner=0 --group=0 --numeric-owner --mode=a+rX,u+w,go-w \
 			--transform="s,^$$arch,forebay," -C dist -c $$arch | gzip -9n > $(RELEASE)_$$arch.tar.gz; \
 	done
 	@cd dist/release && sha256sum * > SHA256SUMS && ls -sh
 
-clean: ## remove what was built; the data under ./data stays
+clean: ## remove bin and dist, but not ./data
 	@rm -rf bin dist

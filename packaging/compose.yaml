@@ -1,22 +1,22 @@
-# Appliances with PostgreSQL, in containers. First run `make image` and `docker load -i dist/forebay-image.tar`.
+# Runs Forebay and PostgreSQL in containers. First run `make image` and `docker load -i dist/forebay-image.tar`.
 #
-#   docker compose up                           start one appliance; its API is on port 8080
-#   docker compose --profile cluster up proxy   start three appliances behind a proxy, on the same port
-#   docker compose --profile cluster down       stop them and keep their data; add --volumes to delete it, too
+#   docker compose up                           start one node, with its API on port 8080
+#   docker compose --profile cluster up proxy   start three nodes behind a proxy, on the same port
+#   docker compose --profile cluster down       stop the nodes and keep their data; add --volumes to delete the data
 #
-# Change the database's password before anybody else can reach the database.
+# Change the database password before you expose the database to a network.
 
-x-appliance: &appliance
+x-node: &node
   image: localhost/forebay:latest
   restart: unless-stopped
-  stop_grace_period: 40s # must be more than http.shutdown_timeout
+  stop_grace_period: 40s # must be longer than http.shutdown_timeout
   depends_on: {database: {condition: service_healthy}}
 
 x-settings: &settings
   FOREBAY_DATABASE_URL: postgres://forebay:change-me@database/forebay?sslmode=disable
 
 x-member: &member
-  <<: *appliance
+  <<: *node
   profiles: [cluster]
   depends_on: {database: {condition: service_healthy}, certificate-3: {condition: service_completed_successfully}}
 
@@ -38,26 +38,26 @@ services:
     healthcheck: {test: [CMD, pg_isready, -U, forebay, -h, 127.0.0.1], interval: 2s, retries: 30}
 
   forebay:
-    <<: *appliance
+    <<: *node
     environment: *settings
     ports: ["8080:8080"]
-    volumes: ["alone:/data"]
+    volumes: ["standalone:/data"]
 
-  # Each appliance gets its own certificate and key, and none the key of the authority: with that it could pass for any other.
+  # Each node gets only its own certificate and key. No node gets the CA's key, which would let it impersonate the others.
   certificate-1:
     <<: *certificate
     command: [cluster, certs, --ca, /tmp, --dir, /data, "1"]
-    volumes: ["authority:/tmp", "certificate-1:/data"]
+    volumes: ["ca:/tmp", "certificate-1:/data"]
   certificate-2:
     <<: *certificate
     depends_on: {certificate-1: {condition: service_completed_successfully}}
     command: [cluster, certs, --ca, /tmp, --dir, /data, "2"]
-    volumes: ["authority:/tmp", "certificate-2:/data"]
+    volumes: ["ca:/tmp", "certificate-2:/data"]
   certificate-3:
     <<: *certificate
     depends_on: {certificate-2: {condition: service_completed_successfully}}
     command: [cluster, certs, --ca, /tmp, --dir, /data, "3"]
-    volumes: ["authority:/tmp", "certificate-3:/data"]
+    volumes: ["ca:/tmp", "certificate-3:/data"]
 
   forebay-1:
     <<: *member
@@ -97,4 +97,4 @@ services:
         resolvers docker
           parse-resolv-conf
 
-volumes: {database: {}, alone: {}, authority: {}, certificate-1: {}, certificate-2: {}, certificate-3: {}, node-1: {}, node-2: {}, node-3: {}}
+volumes: {database: {}, standalone: {}, ca: {}, certificate-1: {}, certificate-2: {}, certificate-3: {}, node-1: {}, node-2: {}, node-3: {}}

@@ -1,11 +1,11 @@
-// What builds the package and tests it, apart from the appliance: nfpm brings
-// dependencies that must not be among those of the binary.
+// This module builds and tests the release artifacts. It is separate from the main module, so that
+// the dependencies of tools such as nfpm do not become dependencies of the forebay binary.
 module forebay/packaging
 
 go 1.26.0
 
 tool (
-	// 2.46 and newer need a module that cannot be had.
+	// nfpm 2.46 and newer depend on a module that could not be downloaded.
 	github.com/goreleaser/nfpm/v2/cmd/nfpm
 	github.com/nats-io/nats-server/v2
 	github.com/oapi-codegen/oapi-codegen/v2/cmd/oapi-codegen

@@ -1,8 +1,9 @@
-# Three appliances on Kubernetes 1.28 or newer. They need two secrets: see doc/containers.md.
+# A three-node Forebay cluster for Kubernetes 1.28 or newer. It needs two Secrets: see
+# doc/containers.md.
 apiVersion: v1
 kind: Service
 metadata: {name: forebay-nodes}
-spec: # gives each appliance a name by which the others find it, even before it is ready
+spec: # a headless Service: gives each node a DNS name that resolves even before the node is ready
   clusterIP: None
   publishNotReadyAddresses: true
   selector: {app: forebay}
@@ -18,7 +19,7 @@ spec:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: {name: forebay}
-spec: # with two of three running, all limits stay fully in force
+spec: # two of three nodes are a quorum, so rate limits and quotas stay fully enforced
   maxUnavailable: 1
   selector: {matchLabels: {app: forebay}}
 ---
@@ -28,14 +29,14 @@ metadata: {name: forebay}
 spec:
   serviceName: forebay-nodes
   replicas: 3
-  ordinals: {start: 1} # the number of a pod is that of its appliance, which is never 0
-  podManagementPolicy: Parallel # the cluster forms only when all three have started
+  ordinals: {start: 1} # a pod's ordinal is its node number, which must not be 0
+  podManagementPolicy: Parallel # the cluster bootstraps only after all three nodes have started
   selector: {matchLabels: {app: forebay}}
   template:
     metadata: {labels: {app: forebay}}
     spec:
-      automountServiceAccountToken: false # an appliance never asks Kubernetes anything
-      terminationGracePeriodSeconds: 40 # must be more than http.shutdown_timeout
+      automountServiceAccountToken: false # Forebay does not use the Kubernetes API
+      terminationGracePeriodSeconds: 40 # must be longer than http.shutdown_timeout
       securityContext: {runAsNonRoot: true, fsGroup: 65532}
       affinity:
         podAntiAffinity:
@@ -56,12 +57,12 @@ spec:
             - {name: FOREBAY_CLUSTER_TLS_CA_FILE, value: /certificates/ca.pem}
             - {name: FOREBAY_CLUSTER_TLS_CERT_FILE, value: /certificates/node.pem}
             - {name: FOREBAY_CLUSTER_TLS_KEY_FILE, value: /certificates/node-key.pem}
-          readinessProbe: # fails only if messages would be refused, not if the database is down
+          readinessProbe: # fails only if the node would reject messages, not if the database is down
             httpGet: {path: /readyz, port: ops}
             periodSeconds: 1
             timeoutSeconds: 5
             failureThreshold: 2
-          livenessProbe: # uses the operators' port, which clients cannot reach; a start may take long, because the log is read
+          livenessProbe: # uses the ops port, which clients cannot reach; allows two minutes, because a node reads its WAL at startup
             httpGet: {path: /healthz, port: ops}
             periodSeconds: 10
             timeoutSeconds: 10
@@ -72,7 +73,7 @@ spec:
             - {name: data, mountPath: /data}
             - {name: tmp, mountPath: /tmp}
             - {name: secrets, mountPath: /secrets, readOnly: true}
-            # Each appliance gets its own key, and not those of the others.
+            # Each node mounts only its own private key, not the keys of the other nodes.
             - {name: certificates, mountPath: /certificates/ca.pem, subPath: ca.pem, readOnly: true}
             - {name: certificates, mountPath: /certificates/node.pem, subPathExpr: node-$(FOREBAY_NODE).pem, readOnly: true}
             - {name: certificates, mountPath: /certificates/node-key.pem, subPathExpr: node-$(FOREBAY_NODE)-key.pem, readOnly: true}

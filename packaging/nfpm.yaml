@@ -1,5 +1,5 @@
-# The Debian package, built by `make package` (nfpm.goreleaser.com). dist/ is what
-# the Makefile puts together first; mtimes come from SOURCE_DATE_EPOCH.
+# Defines the Debian package, which `make package` builds with nfpm (nfpm.goreleaser.com). The
+# Makefile generates the files under dist/ first. Modification times come from SOURCE_DATE_EPOCH.
 name: forebay
 arch: ${ARCH}
 platform: linux
@@ -8,10 +8,11 @@ section: net
 priority: optional
 maintainer: Forebay <forebay@localhost>
 description: |
-  durable buffer for one-way messages
-  Takes messages over HTTP, makes each durable in a write-ahead log before it
-  answers, holds every account to the limits of its plan, and drains the log into
-  PostgreSQL and out through WhatsApp, e-mail and webhooks.
+  durable buffer for outbound messages
+  Forebay accepts messages over HTTP and syncs each one to a write-ahead log
+  before it responds. It enforces the rate limits and quotas of each account's
+  plan, stores the messages in PostgreSQL, and delivers them by webhook, email,
+  WhatsApp and HTTP providers.
 depends: [systemd (>= 252), init-system-helpers (>= 1.60), debconf (>= 0.5) | debconf-2.0]
 recommends: [ca-certificates]
 suggests: [postgresql, prometheus]
@@ -20,10 +21,10 @@ scripts:
   postinstall: packaging/deb/postinst
   postremove: packaging/deb/postrm
 deb:
-  compression: zstd # as small within a twentieth, in a tenth of the time
+  compression: zstd # within 5% of the size that xz achieves, in a tenth of the time
   scripts:
     templates: packaging/deb/templates
-contents: # with their modes, as those here depend on who has checked them out
+contents: # file modes are explicit, because the modes in a checkout depend on the user's umask
   - {src: '${BINARY}', dst: /usr/bin/forebay, expand: true, file_info: {mode: 0755}}
   - {src: packaging/systemd/forebay.service, dst: /lib/systemd/system/forebay.service, file_info: &readable {mode: 0644}}
   - {src: packaging/systemd/forebay-api.socket, dst: /lib/systemd/system/forebay-api.socket, file_info: *readable}

@@ -1,7 +1,8 @@
 //go:build system
 
-// Package clients tests that the API's description makes clients: those that oapi-codegen (Go) and openapi-typescript make
-// of it compile, and send the messages that the manual shows.
+// Package clients tests that working clients can be generated from the OpenAPI description. The
+// clients from oapi-codegen (Go) and openapi-typescript must compile and must send the example
+// messages in the manual unchanged.
 package clients
 
 import (
@@ -24,13 +25,13 @@ import (
 	_ "go.yaml.in/yaml/v3"
 )
 
-const description = "../../httpapi/openapi.yaml"
+const openAPIPath = "../../httpapi/openapi.yaml"
 
-// installed is where `make test-system` has put what package.json names.
-const installed = "../../bin/clients/node_modules"
+// nodeModulesDir is where `make test-system` installs the dependencies in package.json.
+const nodeModulesDir = "../../bin/clients/node_modules"
 
-// examples returns the messages in the manual.
-func examples(t *testing.T) (all []string) {
+// readManualExamples returns the JSON of every example message in the manual.
+func readManualExamples(t *testing.T) (examples []string) {
 	t.Helper()
 	pages, err := filepath.Glob("../doc/*.md")
 	if err != nil {
@@ -42,29 +43,30 @@ func examples(t *testing.T) (all []string) {
 			t.Fatal(err)
 		}
 		for _, block := range regexp.MustCompile("(?s)```json\n(\\{\"channel\".*?)```").FindAllStringSubmatch(string(text), -1) {
-			all = append(all, block[1])
+			examples = append(examples, block[1])
 		}
 	}
-	if !strings.Contains(strings.Join(all, ""), "login_code") {
-		t.Fatalf("the manual has %d messages, and the login code is not among them", len(all))
+	if !strings.Contains(strings.Join(examples, ""), "login_code") {
+		t.Fatalf("found %d example messages in the manual, but not the login_code example", len(examples))
 	}
-	return all
+	return examples
 }
 
-// TestClients: each client gets an address and sends all examples there.
-func TestClients(t *testing.T) {
+// TestGeneratedClientsSendManualExamples builds each client, runs it with the URL of a test server,
+// and compares the requests that the server receives with the manual's examples.
+func TestGeneratedClientsSendManualExamples(t *testing.T) {
 	for name, build := range map[string]func(t *testing.T, dir string, examples []string) *exec.Cmd{
-		"go": goClient, "typescript": typescriptClient,
+		"go": buildGoClient, "typescript": buildTypeScriptClient,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			want := examples(t)
+			want := readManualExamples(t)
 			var got []string
 			server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 				body, _ := io.ReadAll(r.Body)
 				got = append(got, string(body))
 				if r.URL.Path != "/v1/messages" || r.Header.Get("Content-Type") != "application/json" {
-					t.Errorf("sent to %s as %s", r.URL, r.Header.Get("Content-Type"))
+					t.Errorf("got a request to %s with Content-Type %s, want /v1/messages and application/json", r.URL, r.Header.Get("Content-Type"))
 				}
 				w.Header().Set("Content-Type", "application/json")
 				w.WriteHeader(http.StatusAccepted)
@@ -74,13 +76,13 @@ func TestClients(t *testing.T) {
 			client := build(t, t.TempDir(), want)
 			client.Args = append(client.Args, server.URL)
 			if out, err := client.CombinedOutput(); err != nil {
-				t.Fatalf("send: %v\n%s", err, out)
+				t.Fatalf("run client: %v\n%s", err, out)
 			}
 			if len(got) != len(want) {
-				t.Fatalf("%d messages were sent, want %d", len(got), len(want))
+				t.Fatalf("client sent %d messages, want %d", len(got), len(want))
 			}
 			for i := range want {
-				if sent, example := meaning(t, got[i]), meaning(t, want[i]); !reflect.DeepEqual(sent, example) {
+				if sent, example := parseMessage(t, got[i]), parseMessage(t, want[i]); !reflect.DeepEqual(sent, example) {
 					t.Errorf("sent %v, want %v", sent, example)
 				}
 			}
@@ -88,61 +90,64 @@ func TestClients(t *testing.T) {
 	}
 }
 
-// meaning returns what the appliance reads in a message: a field that is null is one that is missing.
-func meaning(t *testing.T, text string) map[string]any {
+// parseMessage decodes a message as Forebay interprets it: a null field is the same as a missing
+// field.
+func parseMessage(t *testing.T, text string) map[string]any {
 	t.Helper()
 	var m map[string]any
 	if err := json.Unmarshal([]byte(text), &m); err != nil {
 		t.Fatalf("%s: %v", text, err)
 	}
-	return withoutNull(m).(map[string]any)
+	return dropNullFields(m).(map[string]any)
 }
 
-func withoutNull(v any) any {
+// dropNullFields recursively deletes the null members of the objects in a decoded JSON value.
+func dropNullFields(v any) any {
 	switch v := v.(type) {
 	case map[string]any:
 		for name, member := range v {
 			if member == nil {
 				delete(v, name)
 			} else {
-				v[name] = withoutNull(member)
+				v[name] = dropNullFields(member)
 			}
 		}
 	case []any:
 		for i := range v {
-			v[i] = withoutNull(v[i])
+			v[i] = dropNullFields(v[i])
 		}
 	}
 	return v
 }
 
-// run returns what a command writes to its standard output. That is without what go says when it
-// first has to download a module.
-func run(t *testing.T, dir, name string, args ...string) []byte {
+// runCommand runs a command in dir and returns its standard output. Standard error is kept
+// separate, because the go command reports module downloads there.
+func runCommand(t *testing.T, dir, name string, args ...string) []byte {
 	t.Helper()
-	var remarks strings.Builder
+	var stderr strings.Builder
 	cmd := exec.Command(name, args...)
 	cmd.Dir = dir
-	cmd.Stderr = &remarks
+	cmd.Stderr = &stderr
 	out, err := cmd.Output()
 	if err != nil {
-		t.Fatalf("%s %s: %v\n%s%s", name, strings.Join(args, " "), err, out, &remarks)
+		t.Fatalf("%s %s: %v\n%s%s", name, strings.Join(args, " "), err, out, &stderr)
 	}
 	return out
 }
 
-func write(t *testing.T, dir, name, text string) {
+func writeFile(t *testing.T, dir, name, text string) {
 	t.Helper()
 	if err := os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600); err != nil {
 		t.Fatal(err)
 	}
 }
 
-// goClient reads the examples into the generated types, which refuse fields that they lack.
-func goClient(t *testing.T, dir string, examples []string) *exec.Cmd {
-	made := run(t, ".", "go", "tool", "oapi-codegen", "-generate", "types,client", "-package", "main", description)
-	write(t, dir, "client.go", string(made))
-	write(t, dir, "main.go", `package main
+// buildGoClient generates and builds a Go client, and returns the command that runs it. The client
+// decodes the examples into the generated types and fails on any field that those types lack.
+func buildGoClient(t *testing.T, dir string, examples []string) *exec.Cmd {
+	generated := runCommand(t, ".", "go", "tool", "oapi-codegen", "-generate", "types,client", "-package", "main", openAPIPath)
+	writeFile(t, dir, "client.go", string(generated))
+	writeFile(t, dir, "main.go", `package main
 
 import (
 	"context"
@@ -157,57 +162,61 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	for _, example := range []string{`+quoted(examples)+`} {
+	for _, example := range []string{`+quoteAll(examples)+`} {
 		var m Submission
 		in := json.NewDecoder(strings.NewReader(example))
 		in.DisallowUnknownFields()
 		if err := in.Decode(&m); err != nil {
 			log.Fatal(err)
 		}
-		answer, err := client.SubmitMessageWithResponse(context.Background(), nil, m)
-		if err != nil || answer.JSON202 == nil || answer.JSON202.Status != "accepted" {
-			log.Fatal(answer, err)
+		resp, err := client.SubmitMessageWithResponse(context.Background(), nil, m)
+		if err != nil || resp.JSON202 == nil || resp.JSON202.Status != "accepted" {
+			log.Fatal(resp, err)
 		}
 	}
 }
 `)
-	for _, name := range []string{"go.mod", "go.sum"} { // of this module, which has what the client imports
+	// Reuse this module's files, which already list the client's dependencies.
+	for _, name := range []string{"go.mod", "go.sum"} {
 		text, err := os.ReadFile("../" + name)
 		if err != nil {
 			t.Fatal(err)
 		}
-		write(t, dir, name, string(text))
+		writeFile(t, dir, name, string(text))
 	}
-	run(t, dir, "go", "build", "-o", "client", ".")
+	runCommand(t, dir, "go", "build", "-o", "client", ".")
 	return exec.Command(filepath.Join(dir, "client"))
 }
 
-func quoted(examples []string) string {
-	var all []string
+// quoteAll formats the examples as a comma-separated list of Go string literals.
+func quoteAll(examples []string) string {
+	var literals []string
 	for _, e := range examples {
-		all = append(all, fmt.Sprintf("%q", e))
+		literals = append(literals, fmt.Sprintf("%q", e))
 	}
-	return strings.Join(all, ", ")
+	return strings.Join(literals, ", ")
 }
 
-// typescriptClient has the examples as literals, so the compiler checks them against the generated types.
-func typescriptClient(t *testing.T, dir string, examples []string) *exec.Cmd {
-	tools, err := filepath.Abs(installed + "/.bin")
+// buildTypeScriptClient generates and compiles a TypeScript client, and returns the command that
+// runs it. The examples are embedded as literals, so the compiler checks them against the generated
+// types.
+func buildTypeScriptClient(t *testing.T, dir string, examples []string) *exec.Cmd {
+	toolsDir, err := filepath.Abs(nodeModulesDir + "/.bin")
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, program := range []string{"node", filepath.Join(tools, "openapi-typescript"), filepath.Join(tools, "tsc")} {
+	for _, program := range []string{"node", filepath.Join(toolsDir, "openapi-typescript"), filepath.Join(toolsDir, "tsc")} {
 		if _, err := exec.LookPath(program); err != nil {
 			t.Skipf("%s is not installed", filepath.Base(program))
 		}
 	}
-	yaml, err := filepath.Abs(description)
+	specPath, err := filepath.Abs(openAPIPath)
 	if err != nil {
 		t.Fatal(err)
 	}
-	run(t, dir, filepath.Join(tools, "openapi-typescript"), yaml, "-o", "forebay.ts")
-	write(t, dir, "package.json", `{"type":"module"}`)
-	write(t, dir, "client.ts", `import type { components, webhooks } from "./forebay.js";
+	runCommand(t, dir, filepath.Join(toolsDir, "openapi-typescript"), specPath, "-o", "forebay.ts")
+	writeFile(t, dir, "package.json", `{"type":"module"}`)
+	writeFile(t, dir, "client.ts", `import type { components, webhooks } from "./forebay.js";
 
 type Callback = webhooks["message"]["post"]["requestBody"]["content"]["application/json"];
 export const deliveredTo = (c: Callback): string | undefined => (c.type === "message.delivered" ? c.data.to : undefined);
@@ -215,12 +224,12 @@ export const deliveredTo = (c: Callback): string | undefined => (c.type === "mes
 declare const process: { argv: string[] };
 const examples: components["schemas"]["Submission"][] = [`+strings.Join(examples, ",\n")+`];
 for (const m of examples) {
-  const answer = await fetch(process.argv[2] + "/v1/messages", {
+  const response = await fetch(process.argv[2] + "/v1/messages", {
     method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(m) });
-  const receipt: components["schemas"]["Receipt"] = await answer.json();
+  const receipt: components["schemas"]["Receipt"] = await response.json();
   if (receipt.status !== "accepted") throw new Error(receipt.status);
 }
 `)
-	run(t, dir, filepath.Join(tools, "tsc"), "--strict", "--target", "es2022", "--module", "nodenext", "--lib", "es2022,dom", "client.ts")
+	runCommand(t, dir, filepath.Join(toolsDir, "tsc"), "--strict", "--target", "es2022", "--module", "nodenext", "--lib", "es2022,dom", "client.ts")
 	return exec.Command("node", filepath.Join(dir, "client.js"))
 }

@@ -14,31 +14,34 @@ import (
 	"github.com/redis/rueidis"
 )
 
-// deliverers post each message to the address in it, and acknowledge it then. They do not return.
-var deliverers = map[string]func(where string) error{"redis": deliverRedis, "nats": deliverNATS}
+// deliverFuncs maps a backend name to a function that consumes the backend's messages, posts each
+// message to its URL, and then acknowledges it. The functions return only on an error.
+var deliverFuncs = map[string]func(target string) error{"redis": deliverRedis, "nats": deliverNATS}
 
-var poster = http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 32}}
+var httpClient = http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 32}}
 
-// posting has an element for each call that is under way.
-var posting = make(chan struct{}, 32)
+// requestSlots is a semaphore that limits the number of delivery requests in flight.
+var requestSlots = make(chan struct{}, 32)
 
-// post ends the process if the receiver does not take the message: there are no retries.
-func post(to, body string, done func() error) {
-	posting <- struct{}{}
+// postAsync posts body to url in a new goroutine and then calls ack. It blocks while all request
+// slots are in use. There are no retries: the process exits if the request or ack fails.
+func postAsync(url, body string, ack func() error) {
+	requestSlots <- struct{}{}
 	go func() {
-		defer func() { <-posting }()
-		resp, err := poster.Post(to, "text/plain", strings.NewReader(body))
+		defer func() { <-requestSlots }()
+		resp, err := httpClient.Post(url, "text/plain", strings.NewReader(body))
 		if err == nil {
 			_, _ = io.Copy(io.Discard, resp.Body)
 			resp.Body.Close()
-			err = done()
+			err = ack()
 		}
 		if err != nil {
-			log.Fatalf("compare: deliver to %s: %v", to, err)
+			log.Fatalf("compare: deliver to %s: %v", url, err)
 		}
 	}()
 }
 
+// deliverRedis delivers the messages of the Redis stream through a consumer group.
 func deliverRedis(address string) error {
 	client, err := rueidis.NewClient(rueidis.ClientOption{InitAddress: []string{address}, DisableCache: true})
 	if err != nil {
@@ -49,18 +52,19 @@ func deliverRedis(address string) error {
 		return err
 	}
 	for {
-		read, err := client.Do(ctx, client.B().Xreadgroup().Group("senders", "one").Count(100).Block(0).Streams().Key("messages").Id(">").Build()).AsXRead()
+		entries, err := client.Do(ctx, client.B().Xreadgroup().Group("senders", "one").Count(100).Block(0).Streams().Key("messages").Id(">").Build()).AsXRead()
 		if err != nil {
 			return err
 		}
-		for _, e := range read["messages"] {
-			post(e.FieldValues["to"], e.FieldValues["body"], func() error {
+		for _, e := range entries["messages"] {
+			postAsync(e.FieldValues["to"], e.FieldValues["body"], func() error {
 				return client.Do(ctx, client.B().Xack().Key("messages").Group("senders").Id(e.ID).Build()).Error()
 			})
 		}
 	}
 }
 
+// deliverNATS delivers the messages of all JetStream streams, with one durable consumer per stream.
 func deliverNATS(url string) error {
 	conn, err := nats.Connect(url)
 	if err != nil {
@@ -70,18 +74,18 @@ func deliverNATS(url string) error {
 	if err != nil {
 		return err
 	}
-	for n := range natsStreams(url) {
-		senders, err := js.CreateOrUpdateConsumer(context.Background(), fmt.Sprintf("messages%d", n), jetstream.ConsumerConfig{Durable: "senders", AckPolicy: jetstream.AckExplicitPolicy})
+	for n := range natsStreamCount(url) {
+		consumer, err := js.CreateOrUpdateConsumer(context.Background(), fmt.Sprintf("messages%d", n), jetstream.ConsumerConfig{Durable: "senders", AckPolicy: jetstream.AckExplicitPolicy})
 		if err != nil {
 			return err
 		}
-		_, err = senders.Consume(func(got jetstream.Msg) {
+		_, err = consumer.Consume(func(msg jetstream.Msg) {
 			var id string
 			var m submission
-			if err := json.Unmarshal(got.Data(), &[]any{&id, &m}); err != nil {
-				log.Fatalf("compare: read a message: %v", err)
+			if err := json.Unmarshal(msg.Data(), &[]any{&id, &m}); err != nil {
+				log.Fatalf("compare: decode message: %v", err)
 			}
-			post(m.To, m.Body, got.Ack)
+			postAsync(m.To, m.Body, msg.Ack)
 		})
 		if err != nil {
 			return err

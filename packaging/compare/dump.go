@@ -16,11 +16,13 @@ import (
 	"github.com/redis/rueidis"
 )
 
-// dumpers print the client_ref of every message that is there, a line each: after a crash.
-var dumpers = map[string]func(where string, out *bufio.Writer) error{"file": dumpFile, "redis": dumpRedis, "nats": dumpNATS, "copy": dumpPostgres}
+// dumpFuncs maps a backend name to a function that prints the client_ref of every stored message,
+// one per line. The benchmark uses the output to check which messages survived a crash.
+var dumpFuncs = map[string]func(target string, out *bufio.Writer) error{"file": dumpFile, "redis": dumpRedis, "nats": dumpNATS, "copy": dumpPostgres}
 
-// refOf reads a message as it is written to a file and to NATS.
-func refOf(line []byte) (string, error) {
+// parseClientRef returns the client_ref of a message in the JSON encoding of the file and NATS
+// backends.
+func parseClientRef(line []byte) (string, error) {
 	var id string
 	var m submission
 	err := json.Unmarshal(line, &[]any{&id, &m})
@@ -33,18 +35,20 @@ func dumpFile(path string, out *bufio.Writer) error {
 		return err
 	}
 	defer f.Close()
-	lines := bufio.NewScanner(f)
-	for lines.Scan() {
-		if ref, err := refOf(lines.Bytes()); err == nil { // the last may be half a line
+	scanner := bufio.NewScanner(f)
+	for scanner.Scan() {
+		// A crash may have truncated the last line.
+		if ref, err := parseClientRef(scanner.Bytes()); err == nil {
 			fmt.Fprintln(out, ref)
 		}
 	}
-	return lines.Err()
+	return scanner.Err()
 }
 
 func dumpRedis(address string, out *bufio.Writer) error {
 	client, err := rueidis.NewClient(rueidis.ClientOption{InitAddress: []string{address}, DisableCache: true})
-	for err != nil && strings.HasPrefix(err.Error(), "LOADING") { // it is still reading its file
+	// Redis is still loading its data from disk.
+	for err != nil && strings.HasPrefix(err.Error(), "LOADING") {
 		time.Sleep(50 * time.Millisecond)
 		client, err = rueidis.NewClient(rueidis.ClientOption{InitAddress: []string{address}, DisableCache: true})
 	}
@@ -52,15 +56,15 @@ func dumpRedis(address string, out *bufio.Writer) error {
 		return err
 	}
 	defer client.Close()
-	for from := "-"; ; {
-		page, err := client.Do(context.Background(), client.B().Xrange().Key("messages").Start(from).End("+").Count(10_000).Build()).AsXRange()
+	for start := "-"; ; {
+		page, err := client.Do(context.Background(), client.B().Xrange().Key("messages").Start(start).End("+").Count(10_000).Build()).AsXRange()
 		if err != nil || len(page) == 0 {
 			return err
 		}
 		for _, entry := range page {
 			fmt.Fprintln(out, entry.FieldValues["client_ref"])
 		}
-		from = "(" + page[len(page)-1].ID
+		start = "(" + page[len(page)-1].ID
 	}
 }
 
@@ -74,33 +78,33 @@ func dumpNATS(url string, out *bufio.Writer) error {
 	if err != nil {
 		return err
 	}
-	for n := range natsStreams(url) {
+	for n := range natsStreamCount(url) {
 		ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 		defer cancel()
-		s, err := js.Stream(ctx, fmt.Sprintf("messages%d", n))
+		stream, err := js.Stream(ctx, fmt.Sprintf("messages%d", n))
 		if err != nil {
 			return err
 		}
-		info, err := s.Info(ctx)
+		info, err := stream.Info(ctx)
 		if err != nil {
 			return err
 		}
-		all, err := s.OrderedConsumer(ctx, jetstream.OrderedConsumerConfig{})
+		consumer, err := stream.OrderedConsumer(ctx, jetstream.OrderedConsumerConfig{})
 		if err != nil {
 			return err
 		}
-		for left := int(info.State.Msgs); left > 0; {
-			batch, err := all.Fetch(min(left, 1000))
+		for remaining := int(info.State.Msgs); remaining > 0; {
+			batch, err := consumer.Fetch(min(remaining, 1000))
 			if err != nil {
 				return err
 			}
 			for m := range batch.Messages() {
-				ref, err := refOf(m.Data())
+				ref, err := parseClientRef(m.Data())
 				if err != nil {
 					return err
 				}
 				fmt.Fprintln(out, ref)
-				left--
+				remaining--
 			}
 			if err := errors.Join(batch.Error(), ctx.Err()); err != nil {
 				return err

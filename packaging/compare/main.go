@@ -1,12 +1,13 @@
-// Command compare is the HTTP server that `make compare` puts in front of other ways to keep
-// a message: it answers 202 when the one behind it says that the message is safe.
+// Command compare is the HTTP server that `make compare` runs in front of the systems that Forebay
+// is benchmarked against. It responds with 202 once the backend reports that the message is
+// durable.
 //
 //	compare LISTEN  file FILE | redis ADDRESS | nats URL[,URL…] | rabbitmq URL[,URL…] | copy URL
 //	compare dump    file FILE | …
 //	compare deliver redis ADDRESS | nats URL
 //
-// The second form prints the references of what is there. The third posts each message to
-// the address in it, and forgets it then.
+// The first form serves HTTP at the address LISTEN. The second form prints the client_ref of every
+// stored message. The third form posts each stored message to its URL and then acknowledges it.
 package main
 
 import (
@@ -22,9 +23,11 @@ import (
 	"time"
 )
 
-// keeper keeps a message, and returns when it would survive a power cut.
-type keeper func(ctx context.Context, id string, m *submission) error
+// storeFunc stores a message and returns once the message is durable, which means that it would
+// survive a power failure.
+type storeFunc func(ctx context.Context, id string, m *submission) error
 
+// submission is the subset of Forebay's request body that the benchmark sends.
 type submission struct {
 	Channel   string `json:"channel"`
 	To        string `json:"to"`
@@ -33,38 +36,43 @@ type submission struct {
 	ClientRef string `json:"client_ref"`
 }
 
-var keepers = map[string]func(string) (keeper, error){"file": openFile, "redis": openRedis, "nats": openNATS, "rabbitmq": openRabbitMQ, "copy": openPostgres}
+// backends maps a backend name to the function that opens the backend at a path, address or URL.
+var backends = map[string]func(string) (storeFunc, error){"file": openFile, "redis": openRedis, "nats": openNATS, "rabbitmq": openRabbitMQ, "copy": openPostgres}
 
 func main() {
-	if len(os.Args) != 4 || keepers[os.Args[2]] == nil {
-		log.Fatal("usage: compare LISTEN|dump|deliver file|redis|nats|rabbitmq|copy WHERE")
+	if len(os.Args) != 4 || backends[os.Args[2]] == nil {
+		log.Fatal("usage: compare LISTEN|dump|deliver file|redis|nats|rabbitmq|copy TARGET")
 	}
 	log.Fatalf("compare: %s: %v", os.Args[2], run(os.Args[1], os.Args[2], os.Args[3]))
 }
 
-func run(what, kind, where string) error {
-	if dump := dumpers[kind]; what == "dump" && dump != nil {
+// run executes one form of the command. mode is "dump", "deliver" or the address to listen on.
+func run(mode, backend, target string) error {
+	if dump := dumpFuncs[backend]; mode == "dump" && dump != nil {
 		out := bufio.NewWriter(os.Stdout)
-		if err := errors.Join(dump(where, out), out.Flush()); err != nil {
+		if err := errors.Join(dump(target, out), out.Flush()); err != nil {
 			return err
 		}
 		os.Exit(0)
 	}
-	if deliver := deliverers[kind]; what == "deliver" && deliver != nil {
-		return deliver(where)
+	if deliver := deliverFuncs[backend]; mode == "deliver" && deliver != nil {
+		return deliver(target)
 	}
-	keep, err := keepers[kind](where)
-	for tries := 0; err != nil && tries < 100; tries++ { // the nodes of a cluster are still finding each other
+	store, err := backends[backend](target)
+	// A backend's cluster may still be forming.
+	for retries := 0; err != nil && retries < 100; retries++ {
 		time.Sleep(200 * time.Millisecond)
-		keep, err = keepers[kind](where)
+		store, err = backends[backend](target)
 	}
 	if err != nil {
 		return err
 	}
-	return http.ListenAndServe(what, door(keep))
+	return http.ListenAndServe(mode, newSubmitHandler(store))
 }
 
-func door(keep keeper) http.HandlerFunc {
+// newSubmitHandler returns a handler that stores each submitted message and then responds like
+// Forebay's POST /v1/messages.
+func newSubmitHandler(store storeFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		var m submission
 		if err := json.NewDecoder(http.MaxBytesReader(w, r.Body, 256<<10)).Decode(&m); err != nil {
@@ -74,7 +82,7 @@ func door(keep keeper) http.HandlerFunc {
 		var random [16]byte
 		rand.Read(random[:])
 		id := fmt.Sprintf("%x-%x-%x-%x-%x", random[:4], random[4:6], random[6:8], random[8:10], random[10:])
-		if err := keep(r.Context(), id, &m); err != nil {
+		if err := store(r.Context(), id, &m); err != nil {
 			http.Error(w, err.Error(), http.StatusServiceUnavailable)
 			return
 		}

@@ -1,3 +1,3 @@
-# What the Debian package sets beside forebay.yaml.
+# Settings that the Debian package applies on top of forebay.yaml.
 http:
-  admin_socket: /run/forebay/admin.sock   # forebay-admin.socket listens there: root and the group forebay
+  admin_socket: /run/forebay/admin.sock   # opened by forebay-admin.socket, for root and the group forebay

@@ -1,7 +1,9 @@
-# Rules for Prometheus. Load this file with rule_files, and check it with `promtool check rules`.
+# Prometheus recording and alerting rules for Forebay. Load this file with rule_files, and check it
+# with `promtool check rules`.
 #
-# ForebayAlert passes on the alerts that the appliance raises itself. The other alerts are those
-# that it cannot raise, because it is down or because they compare several appliances.
+# ForebayAlert forwards the alerts that a node raises itself. The other rules cover conditions that
+# a node does not alert on, for example because it is down or because the rule compares several
+# nodes.
 groups:
   - name: forebay.rates
     interval: 15s
@@ -24,49 +26,49 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "Forebay on {{ $labels.instance }} does not answer."
+          summary: "Forebay on {{ $labels.instance }} is not responding to scrapes."
           remediation: "On that machine, run `systemctl status forebay`, then `journalctl -u forebay -n 50`. Accepted messages are safe on its disk."
 
       - alert: ForebayAlert
         expr: forebay_alerts_firing{name=~"error_rate|messages_missing|database_down|database_unsafe|delivery_paused|messages_stuck|channel_stopped|webhooks_failing|raft_no_leader"} > 0
         labels: {severity: critical}
         annotations:
-          summary: "Forebay on {{ $labels.instance }} raises the alert {{ $labels.name }}."
-          remediation: "Its status page, or `forebay status --output json`, says what to do."
+          summary: "Forebay on {{ $labels.instance }} is firing the alert {{ $labels.name }}."
+          remediation: "See the node's status page, or run `forebay status --output json`, for the remediation steps."
 
       - alert: ForebayAlert
         expr: forebay_alerts_firing{name!~"error_rate|messages_missing|database_down|database_unsafe|delivery_paused|messages_stuck|channel_stopped|webhooks_failing|raft_no_leader"} > 0
         labels: {severity: warning}
         annotations:
-          summary: "Forebay on {{ $labels.instance }} raises the alert {{ $labels.name }}."
-          remediation: "Its status page, or `forebay status --output json`, says what to do."
+          summary: "Forebay on {{ $labels.instance }} is firing the alert {{ $labels.name }}."
+          remediation: "See the node's status page, or run `forebay status --output json`, for the remediation steps."
 
       - alert: ForebayDiskFillingUp
         expr: predict_linear(forebay_wal_disk_free_bytes[30m], 4 * 3600) < 0 and deriv(forebay_wal_disk_bytes[30m]) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "At this rate the disk of {{ $labels.instance }} will be full within four hours."
-          remediation: "Check that the database is up, so that the log can drain, or give the file system of data_dir more space."
+          summary: "At the current rate, the WAL will fill the disk of {{ $labels.instance }} within four hours."
+          remediation: "Check that the database is up, so that the WAL can drain, or add space to the file system that contains data_dir."
 
       - alert: ForebayMessagesQuarantined
         expr: increase(forebay_store_rows_total{outcome="quarantined"}[10m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "The database refused {{ $value | humanize }} messages of {{ $labels.instance }} because of their content."
-          remediation: "They are kept and marked as failed. `forebay message list --status failed` and the journal say why."
+          summary: "The database rejected {{ $value | humanize }} messages from {{ $labels.instance }} because of their content."
+          remediation: "The messages are quarantined: kept and marked as failed. For the reasons, run `forebay message list --status failed` or see the node's log."
 
       - alert: ForebayAnomalyDetected
         expr: increase(forebay_anomalies_total{check!="files"}[10m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "The safety net {{ $labels.check }} of {{ $labels.instance }} has caught something."
-          remediation: "The journal has the cause. The manual's page on troubleshooting says what to do for each net."
+          summary: "The background check {{ $labels.check }} on {{ $labels.instance }} detected an anomaly."
+          remediation: "Search the node's log for 'anomaly detected' to find the cause. The manual's troubleshooting page describes what to do for each check."
 
       - alert: ForebayMultipleLeaders
         expr: sum by (job) (forebay_raft_leader) > 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} nodes of {{ $labels.job }} claim to lead: they are separate clusters, or one is cut off."
-          remediation: "Compare `forebay cluster status` on each node."
+          summary: "{{ $value }} nodes of {{ $labels.job }} claim to be the Raft leader. Either they belong to separate clusters, or one of them is partitioned from the others."
+          remediation: "Run `forebay cluster status` on each node and compare the output."

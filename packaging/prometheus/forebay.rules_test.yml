@@ -1,12 +1,13 @@
-# Tests for the rules, for `promtool test rules`. Each alert has a case in which it fires, and one in
-# which it does not, because the value is just below its limit or the time has not quite come.
-# (A test in appliance/acceptance checks that no alert is missing here.)
+# Unit tests for forebay.rules.yml, run with `promtool test rules`. Each alert has one case in which
+# it fires and one in which it does not, because the value is just below the threshold or the
+# condition has not held long enough. A test in appliance/acceptance checks that every alert is
+# covered here.
 rule_files: [forebay.rules.yml]
 evaluation_interval: 5s
 tests:
-  - name: an appliance that does not answer is gone after half a minute
+  - name: ForebayDown fires after a node has been unreachable for 30 seconds
     interval: 15s
-    input_series: # 0 from 2m15s on
+    input_series: # node a is down from 2m15s
       - {series: 'up{job="forebay",instance="a:9090"}', values: '1x8 0x12 1x4'}
       - {series: 'up{job="forebay",instance="b:9090"}', values: '1x25'}
       - {series: 'up{job="node",instance="a:9100"}', values: '0x25'}
@@ -17,11 +18,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: forebay, instance: "a:9090"}
             exp_annotations:
-              summary: "Forebay on a:9090 does not answer."
+              summary: "Forebay on a:9090 is not responding to scrapes."
               remediation: "On that machine, run `systemctl status forebay`, then `journalctl -u forebay -n 50`. Accepted messages are safe on its disk."
       - {alertname: ForebayDown, eval_time: 5m30s, exp_alerts: []}
 
-  - name: the appliance's own alerts are passed on, with their names, as long as they fire
+  - name: ForebayAlert forwards a node's own alerts, with their names, while they fire
     interval: 15s
     input_series:
       - {series: 'forebay_alerts_firing{job="forebay",instance="a",name="disk"}', values: '0x3 1x3 0x4'}
@@ -33,13 +34,13 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: forebay, instance: a, name: disk}
             exp_annotations:
-              summary: "Forebay on a raises the alert disk."
-              remediation: "Its status page, or `forebay status --output json`, says what to do."
+              summary: "Forebay on a is firing the alert disk."
+              remediation: "See the node's status page, or run `forebay status --output json`, for the remediation steps."
       - {alertname: ForebayAlert, eval_time: 2m, exp_alerts: []}
 
-  - name: the log will fill the disk within four hours; no alert for five hours, or if something else fills it
+  - name: ForebayDiskFillingUp fires if the WAL fills the disk in four hours, but not in five or if other files fill it
     interval: 1m
-    input_series: # 1 MB a second: 14,400 MB in four hours
+    input_series: # 1 MB per second, which is 14,400 MB in four hours
       - {series: 'forebay_wal_disk_free_bytes{job="forebay",instance="a"}', values: '14000000000-60000000x10'}
       - {series: 'forebay_wal_disk_bytes{job="forebay",instance="a"}', values: '1000000000+60000000x10'}
       - {series: 'forebay_wal_disk_free_bytes{job="forebay",instance="b"}', values: '18000000000-60000000x10'}
@@ -53,10 +54,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: forebay, instance: a}
             exp_annotations:
-              summary: "At this rate the disk of a will be full within four hours."
-              remediation: "Check that the database is up, so that the log can drain, or give the file system of data_dir more space."
+              summary: "At the current rate, the WAL will fill the disk of a within four hours."
+              remediation: "Check that the database is up, so that the WAL can drain, or add space to the file system that contains data_dir."
 
-  - name: the database refuses a message because of its content
+  - name: ForebayMessagesQuarantined fires when the database rejects a message because of its content
     interval: 15s
     input_series:
       - {series: 'forebay_store_rows_total{job="forebay",instance="a",outcome="quarantined"}', values: '0x39 1x60'}
@@ -68,11 +69,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: forebay, instance: a, outcome: quarantined}
             exp_annotations:
-              summary: "The database refused 1 messages of a because of their content."
-              remediation: "They are kept and marked as failed. `forebay message list --status failed` and the journal say why."
+              summary: "The database rejected 1 messages from a because of their content."
+              remediation: "The messages are quarantined: kept and marked as failed. For the reasons, run `forebay message list --status failed` or see the node's log."
       - {alertname: ForebayMessagesQuarantined, eval_time: 21m, exp_alerts: []}
 
-  - name: a safety net catches something; a file system without events is no fault
+  - name: ForebayAnomalyDetected fires for an anomaly, but not for a file system without change notifications
     interval: 15s
     input_series:
       - {series: 'forebay_anomalies_total{job="forebay",instance="a",check="ready_scan"}', values: '0x39 1x60'}
@@ -84,13 +85,13 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: forebay, instance: a, check: ready_scan}
             exp_annotations:
-              summary: "The safety net ready_scan of a has caught something."
-              remediation: "The journal has the cause. The manual's page on troubleshooting says what to do for each net."
+              summary: "The background check ready_scan on a detected an anomaly."
+              remediation: "Search the node's log for 'anomaly detected' to find the cause. The manual's troubleshooting page describes what to do for each check."
       - {alertname: ForebayAnomalyDetected, eval_time: 21m, exp_alerts: []}
 
-  - name: one leader is right, two are not
+  - name: ForebayMultipleLeaders fires for two leaders, but not for one or none
     interval: 15s
-    input_series: # a leads until 2m, nobody from 2m15s, both from 5m15s
+    input_series: # a is the leader until 2m, there is no leader from 2m15s, and both are leaders from 5m15s
       - {series: 'forebay_raft_leader{job="forebay",instance="a"}', values: '1x8 0x11 1x20'}
       - {series: 'forebay_raft_leader{job="forebay",instance="b"}', values: '0x20 1x20'}
     alert_rule_test:
@@ -100,10 +101,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: forebay}
             exp_annotations:
-              summary: "2 nodes of forebay claim to lead: they are separate clusters, or one is cut off."
-              remediation: "Compare `forebay cluster status` on each node."
+              summary: "2 nodes of forebay claim to be the Raft leader. Either they belong to separate clusters, or one of them is partitioned from the others."
+              remediation: "Run `forebay cluster status` on each node and compare the output."
 
-  - name: an alert that is critical in the appliance is critical here, and comes once
+  - name: a node's critical alert is forwarded once, with severity critical
     interval: 15s
     input_series:
       - {series: 'forebay_alerts_firing{job="forebay",instance="a",name="database_down"}', values: '1x11'}
@@ -114,5 +115,5 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: forebay, instance: a, name: database_down}
             exp_annotations:
-              summary: "Forebay on a raises the alert database_down."
-              remediation: "Its status page, or `forebay status --output json`, says what to do."
+              summary: "Forebay on a is firing the alert database_down."
+              remediation: "See the node's status page, or run `forebay status --output json`, for the remediation steps."

@@ -18,14 +18,17 @@ import (
 	"golang.org/x/crypto/x509roots/fallback/bundle"
 )
 
-const user = 65532 // without a name or rights anywhere else
+// imageUID is the unprivileged user and group ID that the container runs as. Hosts do not normally
+// assign this ID to a user.
+const imageUID = 65532
 
-// writeImage writes an image with the binary, what it reads, and nothing that could be run beside
-// it. Below files are LICENSES and forebay.yaml.
-func writeImage(binary, arch, files, version, out string) error {
+// writeImage writes a container image to the tar file outPath. The image contains the binary and
+// the files that the binary reads, but no other executable. filesDir must contain LICENSES and
+// forebay.yaml.
+func writeImage(binary, arch, filesDir, version, outPath string) error {
 	layer, err := tarball.LayerFromOpener(func() (io.ReadCloser, error) {
 		var b bytes.Buffer
-		err := writeFiles(&b, binary, files)
+		err := writeLayer(&b, binary, filesDir)
 		return io.NopCloser(&b), err
 	})
 	if err != nil {
@@ -42,34 +45,37 @@ func writeImage(binary, arch, files, version, out string) error {
 	config = config.DeepCopy()
 	config.OS, config.Architecture, config.Created = "linux", arch, v1.Time{Time: commitTime()}
 	config.Config = v1.Config{
-		Entrypoint: []string{"/forebay"}, Cmd: []string{"serve"}, User: fmt.Sprintf("%d:%d", user, user), WorkingDir: "/data",
+		Entrypoint: []string{"/forebay"}, Cmd: []string{"serve"}, User: fmt.Sprintf("%d:%d", imageUID, imageUID), WorkingDir: "/data",
 		Env:          []string{"PATH=/", "FOREBAY_DATA_DIR=/data", "ZONEINFO=/zoneinfo.zip"},
 		ExposedPorts: map[string]struct{}{"8080/tcp": {}, "9090/tcp": {}}, Volumes: map[string]struct{}{"/data": {}},
 		Labels:     map[string]string{"org.opencontainers.image.title": "forebay", "org.opencontainers.image.version": version},
 		StopSignal: "SIGTERM",
-		// By the socket for commands, so that nobody can make it unhealthy by holding its ports.
+		// The health check uses the admin socket, so clients cannot make the container unhealthy by
+		// exhausting the connections of its TCP ports.
 		Healthcheck: &v1.HealthConfig{Test: []string{"CMD", "/forebay", "status"}, Interval: 5 * time.Second},
 	}
 	if image, err = mutate.ConfigFile(image, config); err != nil {
 		return err
 	}
-	tag, err := name.NewTag("localhost/forebay:latest") // a second one would come before or after it by chance
+	// Use only one tag: the order of several tags in the archive would not be reproducible.
+	tag, err := name.NewTag("localhost/forebay:latest")
 	if err != nil {
 		return err
 	}
-	return tarball.WriteToFile(out, tag, image)
+	return tarball.WriteToFile(outPath, tag, image)
 }
 
-func writeFiles(out io.Writer, binary, files string) error {
-	zones, err := zoneinfo()
+// writeLayer writes the image's file system to out as a tar archive.
+func writeLayer(out io.Writer, binary, filesDir string) error {
+	zoneinfoFile, err := zoneinfoPath()
 	if err != nil {
 		return err
 	}
 	w := tar.NewWriter(out)
-	dir := func(name string, mode int64, owner int) error {
+	addDir := func(name string, mode int64, owner int) error {
 		return w.WriteHeader(&tar.Header{Typeflag: tar.TypeDir, Name: name, Mode: mode, Uid: owner, Gid: owner, ModTime: commitTime()})
 	}
-	file := func(name string, mode int64, content []byte, err error) error {
+	addFile := func(name string, mode int64, content []byte, err error) error {
 		if err == nil {
 			err = w.WriteHeader(&tar.Header{Name: name, Mode: mode, Size: int64(len(content)), ModTime: commitTime()})
 		}
@@ -78,22 +84,24 @@ func writeFiles(out io.Writer, binary, files string) error {
 		}
 		return err
 	}
-	read := func(name string, mode int64, path string) error {
+	copyFile := func(name string, mode int64, path string) error {
 		content, err := os.ReadFile(path)
-		return file(name, mode, content, err)
+		return addFile(name, mode, content, err)
 	}
 	for _, step := range []func() error{
-		func() error { return dir("data/", 0o700, user) },
-		func() error { return dir("tmp/", 0o1777, 0) },
-		func() error { return dir("etc/forebay/", 0o755, 0) },
-		func() error { return read("etc/forebay/forebay.yaml", 0o644, filepath.Join(files, "forebay.yaml")) },
-		func() error { return file("etc/ssl/certs/ca-certificates.crt", 0o644, roots(), nil) },
+		func() error { return addDir("data/", 0o700, imageUID) },
+		func() error { return addDir("tmp/", 0o1777, 0) },
+		func() error { return addDir("etc/forebay/", 0o755, 0) },
 		func() error {
-			return file("etc/passwd", 0o644, fmt.Appendf(nil, "root:x:0:0::/:/\nforebay:x:%d:%d::/data:/\n", user, user), nil)
+			return copyFile("etc/forebay/forebay.yaml", 0o644, filepath.Join(filesDir, "forebay.yaml"))
 		},
-		func() error { return read("LICENSES", 0o644, filepath.Join(files, "LICENSES")) },
-		func() error { return read("zoneinfo.zip", 0o644, zones) },
-		func() error { return read("forebay", 0o755, binary) },
+		func() error { return addFile("etc/ssl/certs/ca-certificates.crt", 0o644, caBundlePEM(), nil) },
+		func() error {
+			return addFile("etc/passwd", 0o644, fmt.Appendf(nil, "root:x:0:0::/:/\nforebay:x:%d:%d::/data:/\n", imageUID, imageUID), nil)
+		},
+		func() error { return copyFile("LICENSES", 0o644, filepath.Join(filesDir, "LICENSES")) },
+		func() error { return copyFile("zoneinfo.zip", 0o644, zoneinfoFile) },
+		func() error { return copyFile("forebay", 0o755, binary) },
 		w.Close,
 	} {
 		if err := step(); err != nil {
@@ -103,11 +111,12 @@ func writeFiles(out io.Writer, binary, files string) error {
 	return nil
 }
 
-// roots are Mozilla's certificate authorities.
-func roots() []byte {
+// caBundlePEM returns Mozilla's root CA certificates in PEM format.
+func caBundlePEM() []byte {
 	var out bytes.Buffer
 	for root := range bundle.Roots() {
-		_ = pem.Encode(&out, &pem.Block{Type: "CERTIFICATE", Bytes: root.Certificate}) // to memory
+		// Writing to a bytes.Buffer cannot fail.
+		_ = pem.Encode(&out, &pem.Block{Type: "CERTIFICATE", Bytes: root.Certificate})
 	}
 	return out.Bytes()
 }

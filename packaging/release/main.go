@@ -1,8 +1,10 @@
-// Command release makes what stands beside the binary in a release, so that the same commit always
-// gives the same bytes:
+// Command release builds the release artifacts that accompany the binary. Its output is
+// reproducible: the same commit always produces the same bytes.
 //
-//	release image    BINARY FILES VERSION OUT   a container image for `podman load` and `docker load`
-//	release licenses BINARY                     the licenses of Go and of the modules inside
+//	release image    BINARY FILES VERSION OUT   write a container image for `podman load` and `docker load`
+//	release licenses BINARY                     print the licenses of Go and of the modules in the binary
+//
+// FILES is a directory that contains LICENSES and forebay.yaml.
 package main
 
 import (
@@ -28,23 +30,25 @@ func main() {
 
 func run(args []string) error {
 	if len(args) < 2 {
-		return errors.New("say image or licenses, and the binary: see the package comment")
+		return errors.New("usage: release image BINARY FILES VERSION OUT | release licenses BINARY")
 	}
 	info, err := buildinfo.ReadFile(args[1])
 	if err != nil {
 		return err
 	}
-	switch what, rest := args[0], args[2:]; {
-	case what == "image" && len(rest) == 3:
-		return writeImage(args[1], setting(info, "GOARCH"), rest[0], rest[1], rest[2])
-	case what == "licenses" && len(rest) == 0:
-		return writeLicences(os.Stdout, info)
+	switch command, rest := args[0], args[2:]; {
+	case command == "image" && len(rest) == 3:
+		return writeImage(args[1], buildSetting(info, "GOARCH"), rest[0], rest[1], rest[2])
+	case command == "licenses" && len(rest) == 0:
+		return writeLicenses(os.Stdout, info)
 	default:
-		return fmt.Errorf("%s with %d arguments: see the package comment", what, len(rest))
+		return fmt.Errorf("unknown command %s or wrong number of arguments (%d after the "+
+			"binary): see the package comment", command, len(rest))
 	}
 }
 
-func setting(info *debug.BuildInfo, key string) string {
+// buildSetting returns the value of a build setting such as GOARCH, or "" if the binary lacks it.
+func buildSetting(info *debug.BuildInfo, key string) string {
 	for _, s := range info.Settings {
 		if s.Key == key {
 			return s.Value
@@ -53,24 +57,24 @@ func setting(info *debug.BuildInfo, key string) string {
 	return ""
 }
 
-// commitTime is the time of all files: that of the commit.
+// commitTime returns the commit time from SOURCE_DATE_EPOCH. All files get this timestamp.
 func commitTime() time.Time {
 	seconds, _ := strconv.ParseInt(os.Getenv("SOURCE_DATE_EPOCH"), 10, 64)
 	return time.Unix(seconds, 0).UTC()
 }
 
-// writeLicences writes the licence files of Go and of each module in the binary.
-func writeLicences(out *os.File, info *debug.BuildInfo) error {
-	root, err := goroot()
+// writeLicenses writes the license files of Go and of each module in the binary.
+func writeLicenses(out *os.File, info *debug.BuildInfo) error {
+	root, err := findGOROOT()
 	if err != nil {
-		return fmt.Errorf("find Go's licence: %w", err)
+		return fmt.Errorf("find Go's license: %w", err)
 	}
 	dirs := map[string]string{"Go": root}
 	names := []string{"Go"}
 	for _, m := range info.Deps {
 		dir, err := exec.Command("go", "list", "-C", "..", "-m", "-f", "{{.Dir}}", m.Path).Output()
 		if err != nil {
-			return fmt.Errorf("find the files of %s: %w", m.Path, err)
+			return fmt.Errorf("find directory of module %s: %w", m.Path, err)
 		}
 		dirs[m.Path], names = strings.TrimSpace(string(dir)), append(names, m.Path)
 	}
@@ -81,7 +85,7 @@ func writeLicences(out *os.File, info *debug.BuildInfo) error {
 			return err
 		}
 		for _, e := range entries {
-			if !isLicence(e) {
+			if !isLicenseFile(e) {
 				continue
 			}
 			text, err := os.ReadFile(filepath.Join(dirs[name], e.Name()))
@@ -92,24 +96,24 @@ func writeLicences(out *os.File, info *debug.BuildInfo) error {
 			fmt.Fprintf(out, "==== %s: %s\n\n%s\n\n", name, e.Name(), strings.TrimSpace(string(text)))
 		}
 		if !found {
-			return fmt.Errorf("%s has no licence file", name)
+			return fmt.Errorf("%s has no license file", name)
 		}
 	}
 	return nil
 }
 
-func isLicence(e fs.DirEntry) bool {
+func isLicenseFile(e fs.DirEntry) bool {
 	name := strings.ToUpper(e.Name())
 	return !e.IsDir() && (strings.HasPrefix(name, "LICEN") || strings.HasPrefix(name, "COPYING") || strings.HasPrefix(name, "NOTICE") || strings.HasPrefix(name, "PATENTS"))
 }
 
-func goroot() (string, error) {
+func findGOROOT() (string, error) {
 	root, err := exec.Command("go", "env", "GOROOT").Output()
 	return strings.TrimSpace(string(root)), err
 }
 
-// zoneinfo is the file of time zones that comes with Go.
-func zoneinfo() (string, error) {
-	root, err := goroot()
+// zoneinfoPath returns the path of the time zone database that ships with Go.
+func zoneinfoPath() (string, error) {
+	root, err := findGOROOT()
 	return filepath.Join(root, "lib", "time", "zoneinfo.zip"), err
 }

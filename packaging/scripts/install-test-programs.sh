@@ -1,12 +1,11 @@
-#!/usr/bin/env bash
-# Installs the Debian packages that the system tests need and the machine lacks. It lists them
-# first. Tests start their own servers, so no service of these packages is started or left enabled.
+# Lists and then installs the missing Debian packages that the system tests need. Tests start their
+# own servers, so the services of these packages are neither started nor left enabled.
 #
-# Usage: install-test-programs.sh [PROGRAM=PACKAGE ...], where the arguments add to the list below.
+# Usage: install-test-programs.sh [PROGRAM=PACKAGE ...]. The arguments extend the list below.
 set -euo pipefail
 PATH=$PATH:/usr/sbin:/sbin
 
-# PROGRAM=PACKAGE. PostgreSQL is not listed, because find-postgres.sh provides it.
+# Each entry is PROGRAM=PACKAGE. PostgreSQL is not listed, because find-postgres.sh provides it.
 wanted=(
 	chromium=chromium curl=curl exim4=exim4-daemon-light gcc=gcc haproxy=haproxy ip=iproute2
 	mcs=mono-mcs mkfs.ext4=e2fsprogs mmdebstrap=mmdebstrap nft=nftables nginx=nginx-light node=nodejs
@@ -54,7 +53,7 @@ for package in $(comm -13 <(echo "$before") <(installed_packages)); do
 	for file in $(dpkg-query --listfiles "$package" | grep -E '^/etc/init.d/.|/systemd/system/[^/@]+\.(service|socket|timer)$'); do
 		name=${file##*/}
 		if [[ $file == /etc/init.d/* ]]; then
-			"${as_root[@]}" update-rc.d "$name" disable 2>/dev/null || true # a script without run levels
+			"${as_root[@]}" update-rc.d "$name" disable 2>/dev/null || true # fails for a script without runlevels
 		elif [[ $(systemctl is-enabled "$name" 2>/dev/null) == enabled ]]; then
 			"${as_root[@]}" systemctl --quiet disable "$name" 2>/dev/null
 		fi

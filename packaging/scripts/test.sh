@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Runs one tier of tests, and ends with the numbers of passed, failed and skipped tests and the
+# Runs one tier of tests, then prints the numbers of passed, failed and skipped tests and the
 # reasons for the skips. With CI=true, a skipped test is a failure.
 #
 # Usage: test.sh TIER, from the root of the repository. The Makefile calls this script after it has
-# built bin/forebay and bin/gotestsum. Two variables narrow a run:
+# built bin/forebay and bin/gotestsum. Two variables select the tests to run:
 #
 #   PKG  packages of the main module, such as ./wal/...
 #   RUN  a regular expression for go test -run
@@ -13,10 +13,10 @@ set -euo pipefail
 race_packages=(./wal ./httpapi ./httpapi/wire/... ./raftstate ./raftstate/breaker ./raftstate/limiter
 	./raftstate/peernet ./sink/drain ./sink/dispatch ./sink/embedded ./appliance/replication)
 
-# These tests change a member's address. hashicorp/raft 1.7.3 then reads the member's unchanged ID
-# without its lock (https://github.com/hashicorp/raft/issues/681), and Go's race detector cannot
-# ignore a dependency. So they run in the default tier only.
-raft_address_tests='^Test(MachinesComeBack|MachinesAreRestored|NodeThatMovedIsFoundAgain|AGroupDoesNotGrowByItsConfiguration)$'
+# These tests change a cluster member's address. hashicorp/raft 1.7.3 then reads the member's
+# unchanged ID without holding its lock (https://github.com/hashicorp/raft/issues/681), and Go's race
+# detector cannot ignore a dependency. These tests therefore never run with -race.
+raft_address_tests='^(TestClusterRestartsWithAnyDisksInAnyOrder|TestRestoredNodesFormOneClusterWithNewestState|TestNodeAddressChangeIsReplicated|TestConfiguredPeersAreNotAddedAutomatically)$'
 
 failed=0
 
@@ -25,17 +25,20 @@ go_test() {
 	"${GO:-go}" test -json -vet=off -count=1 "$@" || failed=1
 }
 
-# tests_in prints a pattern for go test -run that matches the tests in files with that suffix.
+# tests_in SUFFIX prints a pattern for go test -run that matches the tests in all files whose names
+# end in SUFFIX.
 tests_in() {
 	echo "^($(grep -rhoP --include="*$1" '^func \KTest\w+' . | grep -vx TestMain | paste -sd '|'))\$"
 }
 
-# packages_with prints the packages of the main module that have files with that suffix.
+# packages_with SUFFIX prints the packages of the main module that have a file whose name ends in
+# SUFFIX.
 packages_with() {
 	find . -name "*$1" -not -path './packaging/*' -not -path './bin/*' -printf '%h\n' | sort -u
 }
 
-# The tiers follow. PKG and the lists of packages are split into words on purpose.
+# One function per test tier follows. PKG and the package lists are unquoted on purpose, so that the
+# shell splits them into words.
 # shellcheck disable=SC2086,SC2046
 
 tier_default() {
@@ -53,7 +56,7 @@ tier_system() {
 	CGO_ENABLED=1 go_test -timeout 40m -race -cpu 1 -run "${RUN:-}" -skip "$raft_address_tests" "${race_packages[@]}"
 }
 
-# The soak tag raises the number of rounds of every randomized test.
+# The soak build tag raises the number of iterations of every randomized test.
 tier_soak() {
 	RAPID_CHECKS=1000 go_test -timeout 6h -tags system,soak -run "${RUN:-}" -skip '^TestMutants$' ${PKG:-./...}
 	[[ -z ${PKG:-}${RUN:-} ]] || return 0
@@ -75,10 +78,10 @@ tier_mutants() {
 
 tier_containers() {
 	cd packaging
-	go_test -timeout 30m -tags containers -run TestContainers ./test
+	go_test -timeout 30m -tags containers -run TestContainerInstructionsWork ./test
 }
 
-# summarize is called by gotestsum, which sets the variables.
+# summarize prints the totals. gotestsum calls it after the run and sets the TESTS_* variables.
 summarize() {
 	echo "$((TESTS_TOTAL - TESTS_FAILED - TESTS_SKIPPED)) passed, $TESTS_FAILED failed, $TESTS_SKIPPED skipped"
 	if [[ ${CI:-} == true && $TESTS_SKIPPED -gt 0 ]]; then
@@ -87,13 +90,14 @@ summarize() {
 	fi
 }
 
-# Most of what tests write are databases that live for seconds, so it goes to memory if there is
-# plenty. Tests of disk faults make their own file systems.
+# temporary_root prints the parent directory for the tests' temporary files. Most of these files are
+# databases that live for seconds, so they go to /dev/shm if there is plenty of free memory. Tests
+# that inject disk faults create their own file systems.
 temporary_root() {
-	local plenty_kib=12000000 memory shm
+	local min_free_kib=12000000 memory shm
 	memory=$(awk '/^MemAvailable/ { print $2 }' /proc/meminfo)
 	shm=$(df -k --output=avail /dev/shm | tail -n 1)
-	if ((memory > plenty_kib && shm > plenty_kib)) && ! findmnt -no OPTIONS /dev/shm | grep -q noexec; then
+	if ((memory > min_free_kib && shm > min_free_kib)) && ! findmnt -no OPTIONS /dev/shm | grep -q noexec; then
 		echo /dev/shm
 	else
 		echo "${TMPDIR:-/tmp}"
@@ -101,9 +105,9 @@ temporary_root() {
 }
 
 main() {
-	# Root runs servers as other users, who must be able to read the files of the tests.
+	# Root runs servers as other users, who must be able to read the tests' files.
 	umask 022
-	# The name is short because it is part of the paths of Unix sockets.
+	# The directory name is short because Unix socket paths, which include it, have a length limit.
 	TMPDIR=$(mktemp -d "$(temporary_root)/fXXX")
 	trap 'rm -rf "$TMPDIR"' EXIT
 	chmod 1777 "$TMPDIR"

@@ -12,70 +12,73 @@ import (
 	"time"
 )
 
-// TestContainers follows the page on containers on a machine that has Docker and nothing else. It has a build
-// tag of its own (make containers), as it takes minutes, and not every machine that runs tests lets containers start.
-func TestContainers(t *testing.T) {
+// TestContainerInstructionsWork runs the commands of the manual's containers page on a machine that
+// has Docker but no Forebay installation. The test has its own build tag (`make containers`),
+// because it takes minutes and not every test host can start containers.
+func TestContainerInstructionsWork(t *testing.T) {
 	requireRoot(t)
 	requirePrograms(t, "mmdebstrap", "unshare", "nsenter")
-	m := withDocker(t)
+	m := bootDockerMachine(t)
 	m.manual = readManual(t)
-	must(t, "make a directory", os.MkdirAll(m.root+"/root/dist", 0o755))
-	must(t, "make a directory", os.MkdirAll(m.root+"/root/packaging", 0o755))
-	m.copy("../../dist/forebay-image.tar", "/root/dist/forebay-image.tar")
-	m.copy("../compose.yaml", "/root/packaging/compose.yaml")
+	must(t, "create directory", os.MkdirAll(m.root+"/root/dist", 0o755))
+	must(t, "create directory", os.MkdirAll(m.root+"/root/packaging", 0o755))
+	m.copyFile("../../dist/forebay-image.tar", "/root/dist/forebay-image.tar")
+	m.copyFile("../compose.yaml", "/root/packaging/compose.yaml")
 
-	m.run("cd; " + standIns)
+	m.mustRun("cd; " + fakeImagesScript)
 
-	m.follow("containers", "Try it", "serve --dev", "serve --dev > dev.log 2>&1 & timeout 60 sh -c 'until grep -q Ctrl-C dev.log; do sleep 0.2; done'")
-	m.run(`cd; grep '^  curl' dev.log > commands; test $(. ./commands | grep -c accepted) = 2; timeout 30 sh -c 'until grep "a webhook has arrived" dev.log; do sleep 0.2; done'; docker stop $(docker ps -q)`)
+	m.follow("containers", "Quick start", "serve --dev", "serve --dev > dev.log 2>&1 & timeout 60 sh -c 'until grep -q Ctrl-C dev.log; do sleep 0.2; done'")
+	m.mustRun(`cd; grep '^  curl' dev.log > commands; test $(. ./commands | grep -c accepted) = 2; timeout 30 sh -c 'until grep "webhook received" dev.log; do sleep 0.2; done'; docker stop $(docker ps -q)`)
 
-	m.follow("containers", "Run it")
-	m.run("docker rm --force forebay")
+	m.follow("containers", "Running a single node")
+	m.mustRun("docker rm --force forebay")
 
-	m.follow("containers", "With PostgreSQL", "docker compose down", "")
-	m.awaitRows("stored|1")
+	m.follow("containers", "Docker Compose with PostgreSQL", "docker compose down", "")
+	m.waitForStatusCounts("stored|1")
 	compose := func(command string) string {
-		return m.run("cd /root/packaging; docker compose --profile cluster " + command)
+		return m.mustRun("cd /root/packaging; docker compose --profile cluster " + command)
 	}
 	compose("down --volumes")
 
-	m.follow("containers", "Three behind a proxy")
+	m.follow("containers", "Docker Compose with three nodes")
 	post := func(message string) {
 		t.Helper()
-		m.run(`cd /root/packaging; curl -sSf -m 30 http://localhost:8080/v1/messages -H "Authorization: Bearer $(cat acme.key)" -H 'Content-Type: application/json' -d '` + message + "'")
+		m.mustRun(`cd /root/packaging; curl -sSf -m 30 http://localhost:8080/v1/messages -H "Authorization: Bearer $(cat acme.key)" -H 'Content-Type: application/json' -d '` + message + "'")
 	}
 	post(`{"channel":"webhook","to":"http://receiver:3000/","body":"Hello"}`)
-	m.awaitRows("delivered|1", "stored|1")
-	m.run("docker kill packaging-forebay-2-1")
+	m.waitForStatusCounts("delivered|1", "stored|1")
+	m.mustRun("docker kill packaging-forebay-2-1")
 	for range 20 {
 		post(`{"channel":"archive","body":"with two"}`)
 	}
-	m.awaitRows("delivered|1", "stored|21")
+	m.waitForStatusCounts("delivered|1", "stored|21")
 	compose("down")
-	if left := m.run("docker ps --all --quiet"); left != "" {
-		t.Errorf("down leaves containers: %s", left)
+	if remaining := m.mustRun("docker ps --all --quiet"); remaining != "" {
+		t.Errorf("containers remain after docker compose down: %s", remaining)
 	}
 	compose("up --detach --wait proxy")
 	post(`{"channel":"archive","body":"after a pause"}`)
-	m.awaitRows("delivered|1", "stored|22")
+	m.waitForStatusCounts("delivered|1", "stored|22")
 	compose("down --volumes")
 }
 
-// awaitRows waits until the database has so many messages of each status.
-func (m *machine) awaitRows(want ...string) {
+// waitForStatusCounts waits until the database's message counts by status equal want. Each element
+// has the form "status|count", sorted by status.
+func (m *machine) waitForStatusCounts(want ...string) {
 	m.t.Helper()
 	var rows string
-	defer func() { m.t.Log("the database has", strings.Fields(rows)) }()
+	defer func() { m.t.Log("message counts by status:", strings.Fields(rows)) }()
 	eventually(m.t, time.Minute, strings.Join(want, ", "), func() bool {
 		var err error
-		rows, err = m.try(`cd /root/packaging; docker compose exec -T database psql -h /tmp -U forebay -At -c 'SELECT status, count(*) FROM messages GROUP BY 1 ORDER BY 1'`)
+		rows, err = m.tryRun(`cd /root/packaging; docker compose exec -T database psql -h /tmp -U forebay -At -c 'SELECT status, count(*) FROM messages GROUP BY 1 ORDER BY 1'`)
 		return err == nil && rows == strings.Join(want, "\n")
 	})
 }
 
-// standIns makes images by the names that compose.yaml has, of the machine's own software, as there is no
-// registry. They do what is asked of them there. A receiver of webhooks goes with them.
-const standIns = `
+// fakeImagesScript builds substitutes for the PostgreSQL and HAProxy images in compose.yaml from
+// the machine's own packages, because the machine cannot reach a registry. The substitutes support
+// only what compose.yaml needs. The script also adds a webhook receiver to the Compose project.
+const fakeImagesScript = `
 cat > /usr/local/bin/database <<'END'
 #!/bin/sh -e
 data=/var/lib/postgresql/data
@@ -110,12 +113,14 @@ services:
 END
 `
 
-// withDocker starts a machine of Debian 13, the first that has Docker Compose 2, in namespaces of its own.
-func withDocker(t *testing.T) *machine {
+// bootDockerMachine starts dockerd on a Debian 13 file system, in new namespaces. Debian 13 is the
+// first release that has Docker Compose 2.
+func bootDockerMachine(t *testing.T) *machine {
 	t.Helper()
-	tree := debian(t, "ca-certificates,curl,docker.io,docker-cli,docker-compose,haproxy,iproute2,iptables,postgresql,procps", "trixie")()
-	m := &machine{t: t, root: layered(t, tree)}
-	images := t.TempDir() // overlays do not lie upon overlays
+	rootFS := startRootFSBuild(t, "ca-certificates,curl,docker.io,docker-cli,docker-compose,haproxy,iproute2,iptables,postgresql,procps", "trixie")()
+	m := &machine{t: t, root: mountOverlay(t, rootFS)}
+	// Docker's data directory must be outside the machine's root, because overlayfs does not nest.
+	dockerDataDir := t.TempDir()
 	var log bytes.Buffer
 	cmd := exec.Command("unshare", "--mount", "--uts", "--ipc", "--net", "--pid", "--fork", "--kill-child", "sh", "-ec", `
 mount --make-rprivate / && cd "$0"
@@ -124,23 +129,23 @@ mount -t proc proc proc && mount --rbind /sys sys && mount --rbind /dev dev && m
 for d in run tmp; do mount -t tmpfs $d $d; done
 pivot_root . old && umount -l old && mount --make-rshared /
 ip link set lo up
-exec /usr/sbin/dockerd --log-level error --exec-opt native.cgroupdriver=cgroupfs`, m.root, images)
+exec /usr/sbin/dockerd --log-level error --exec-opt native.cgroupdriver=cgroupfs`, m.root, dockerDataDir)
 	cmd.Env = []string{"PATH=/usr/sbin:/usr/bin:/sbin:/bin"}
 	cmd.Stdout, cmd.Stderr = &log, &log
-	must(t, "start the machine", cmd.Start())
+	must(t, "start machine", cmd.Start())
 	t.Cleanup(func() {
 		if t.Failed() {
-			said, _ := m.try("cd /root/packaging; docker compose --profile cluster ps --all; docker compose --profile cluster logs --tail 20")
-			t.Logf("the containers:\n%s\nDocker:\n%s", said, log.String())
+			containerLogs, _ := m.tryRun("cd /root/packaging; docker compose --profile cluster ps --all; docker compose --profile cluster logs --tail 20")
+			t.Logf("containers:\n%s\ndockerd log:\n%s", containerLogs, log.String())
 		}
-		if m.init != 0 { // Docker ends its containers first
-			syscall.Kill(m.init, syscall.SIGTERM)
+		if m.initPID != 0 { // on SIGTERM, dockerd stops its containers first
+			syscall.Kill(m.initPID, syscall.SIGTERM)
 		}
 		cmd.Wait()
 	})
-	eventually(t, time.Minute, "Docker answers", func() bool {
-		m.init = child(cmd.Process.Pid)
-		_, err := m.try("docker version")
+	eventually(t, time.Minute, "dockerd responds", func() bool {
+		m.initPID = onlyChildPID(cmd.Process.Pid)
+		_, err := m.tryRun("docker version")
 		return err == nil
 	})
 	return m

@@ -23,8 +23,9 @@ import (
 	"gopkg.in/yaml.v3"
 )
 
-// forContainers finds the variables of appliances in the files for Compose and Kubernetes.
-func forContainers(t *testing.T) (all [][]string) {
+// readContainerEnvs returns the environment variables (KEY=value) of each Forebay container in
+// compose.yaml and kubernetes.yaml.
+func readContainerEnvs(t *testing.T) (envs [][]string) {
 	t.Helper()
 	type environment map[string]string
 	var compose struct {
@@ -41,13 +42,13 @@ func forContainers(t *testing.T) (all [][]string) {
 			for key, value := range s.Environment {
 				env = append(env, key+"="+value)
 			}
-			all = append(all, env)
+			envs = append(envs, env)
 		}
 	}
 	text, err = os.ReadFile("../kubernetes.yaml")
 	must(t, "read kubernetes.yaml", err)
-	for _, part := range strings.Split(string(text), "\n---\n") {
-		var set struct {
+	for _, document := range strings.Split(string(text), "\n---\n") {
+		var statefulSet struct {
 			Spec struct {
 				Template struct {
 					Spec struct {
@@ -58,24 +59,24 @@ func forContainers(t *testing.T) (all [][]string) {
 				}
 			}
 		}
-		must(t, "read kubernetes.yaml", yaml.Unmarshal([]byte(part), &set))
-		for _, c := range set.Spec.Template.Spec.Containers {
+		must(t, "read kubernetes.yaml", yaml.Unmarshal([]byte(document), &statefulSet))
+		for _, c := range statefulSet.Spec.Template.Spec.Containers {
 			env := []string{"FOREBAY_NODE=1"}
 			for _, v := range c.Env[1:] {
 				env = append(env, v.Name+"="+strings.ReplaceAll(v.Value, "$(FOREBAY_NODE)", "1"))
 			}
-			all = append(all, env)
+			envs = append(envs, env)
 		}
 	}
-	if len(all) != 5 {
-		t.Fatalf("%d appliances in the two files", len(all))
+	if len(envs) != 5 {
+		t.Fatalf("found %d Forebay containers in compose.yaml and kubernetes.yaml, want 5", len(envs))
 	}
-	return all
+	return envs
 }
 
-// TestNodesGetTheirOwnKeyOnly: in neither file does an appliance see the key of another one, or
-// that of the authority.
-func TestNodesGetTheirOwnKeyOnly(t *testing.T) {
+// TestNodesMountOnlyTheirOwnKey checks that neither compose.yaml nor kubernetes.yaml gives a node
+// access to another node's private key or to the CA's key.
+func TestNodesMountOnlyTheirOwnKey(t *testing.T) {
 	var compose struct {
 		Services map[string]struct{ Command, Volumes []string }
 	}
@@ -83,11 +84,11 @@ func TestNodesGetTheirOwnKeyOnly(t *testing.T) {
 	must(t, "read compose.yaml", errors.Join(err, yaml.Unmarshal(text, &compose)))
 	for _, node := range []string{"1", "2", "3"} {
 		if got, want := compose.Services["forebay-"+node].Volumes, []string{"node-" + node + ":/data", "certificate-" + node + ":/certs:ro"}; !slices.Equal(got, want) {
-			t.Errorf("forebay-%s sees %v, want %v", node, got, want)
+			t.Errorf("forebay-%s mounts %v, want %v", node, got, want)
 		}
-		makes := compose.Services["certificate-"+node]
-		if got, want := strings.Join(makes.Command, " "), "cluster certs --ca /tmp --dir /data "+node; got != want || !slices.Contains(makes.Volumes, "certificate-"+node+":/data") {
-			t.Errorf("certificate-%s has %v from %q, want %q", node, makes.Volumes, got, want)
+		certService := compose.Services["certificate-"+node]
+		if got, want := strings.Join(certService.Command, " "), "cluster certs --ca /tmp --dir /data "+node; got != want || !slices.Contains(certService.Volumes, "certificate-"+node+":/data") {
+			t.Errorf("certificate-%s mounts %v and runs %q, want its own volume and %q", node, certService.Volumes, got, want)
 		}
 	}
 	text, err = os.ReadFile("../kubernetes.yaml")
@@ -97,19 +98,20 @@ func TestNodesGetTheirOwnKeyOnly(t *testing.T) {
 		if strings.Contains(line, "{name: certificates, mountPath") {
 			mounts++
 			if !strings.Contains(line, "subPath: ca.pem") && !strings.Contains(line, "subPathExpr: node-$(FOREBAY_NODE)") {
-				t.Errorf("an appliance sees more than its own key: %s", line)
+				t.Errorf("a node mounts more than its own key: %s", line)
 			}
 		}
 	}
 	if mounts != 3 {
-		t.Errorf("%d certificates are mounted, want 3", mounts)
+		t.Errorf("got %d certificate mounts, want 3", mounts)
 	}
 }
 
-// TestImage runs the container image as its configuration says: with its files alone, as its user, with
-// its variables. Few kernels let a container start inside of another, so this is no container.
-// make release has it try the images of the release, those for other processors under qemu.
-func TestImage(t *testing.T) {
+// TestImageRunsAsConfigured runs the container image with only the image's files and with the user
+// and environment from the image's configuration. It uses chroot instead of a container, because
+// few kernels allow nested containers. `make release` runs this test on each release image, using
+// QEMU for other architectures.
+func TestImageRunsAsConfigured(t *testing.T) {
 	requireRoot(t) // for chroot
 	file := os.Getenv("FOREBAYTEST_IMAGE")
 	if file == "" {
@@ -120,30 +122,30 @@ func TestImage(t *testing.T) {
 		file = "../../dist/forebay-image.tar"
 	}
 	if info, err := os.Stat(file); err != nil || info.Size() > 40<<20 {
-		t.Fatalf("the image has %d bytes, want 40 MiB at most; %v", info.Size(), err)
+		t.Fatalf("image size is %d bytes, want at most 40 MiB (stat error: %v)", info.Size(), err)
 	}
 	image, err := tarball.ImageFromPath(file, nil)
-	must(t, "read the image", err)
+	must(t, "read image", err)
 	config, err := image.ConfigFile()
-	must(t, "read its configuration", err)
+	must(t, "read image configuration", err)
 	root := filepath.Join(t.TempDir(), "root")
 	files := mutate.Extract(image)
-	must(t, "unpack it", unpack(tar.NewReader(files), root))
-	must(t, "unpack it", files.Close())
-	must(t, "open the way to it", errors.Join(os.Chmod(filepath.Dir(root), 0o755), os.Chmod(filepath.Dir(filepath.Dir(root)), 0o755)))
+	must(t, "extract image", extractTar(tar.NewReader(files), root))
+	must(t, "extract image", files.Close())
+	must(t, "make parent directories accessible", errors.Join(os.Chmod(filepath.Dir(root), 0o755), os.Chmod(filepath.Dir(filepath.Dir(root)), 0o755)))
 
 	if config.Architecture != runtime.GOARCH {
 		emulator := map[string]string{"arm64": "/usr/bin/qemu-aarch64-static", "amd64": "/usr/bin/qemu-x86_64-static"}[config.Architecture]
 		requirePrograms(t, emulator)
 		program, err := os.ReadFile(emulator)
-		must(t, "read the emulator", errors.Join(err, os.WriteFile(root+"/emulator", program, 0o755)))
+		must(t, "copy emulator", errors.Join(err, os.WriteFile(root+"/emulator", program, 0o755)))
 		config.Config.Entrypoint = append([]string{"/emulator"}, config.Config.Entrypoint...)
 	}
 
-	id, group, _ := strings.Cut(config.Config.User, ":")
-	uid, err1 := strconv.Atoi(id)
+	user, group, _ := strings.Cut(config.Config.User, ":")
+	uid, err1 := strconv.Atoi(user)
 	gid, err2 := strconv.Atoi(group)
-	must(t, "read its user", errors.Join(err1, err2))
+	must(t, "parse image user", errors.Join(err1, err2))
 	if uid == 0 {
 		t.Error("the image runs as root")
 	}
@@ -154,17 +156,17 @@ func TestImage(t *testing.T) {
 			SysProcAttr: &syscall.SysProcAttr{Chroot: root, Credential: &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}}}
 	}
 	serve := command(config.Config.Cmd...)
-	said := filepath.Join(t.TempDir(), "log")
-	log, err := os.Create(said)
-	must(t, "make a file for its log", err)
-	defer log.Close()
-	serve.Stdout, serve.Stderr = log, log
-	must(t, "start it", serve.Start())
+	logPath := filepath.Join(t.TempDir(), "log")
+	logFile, err := os.Create(logPath)
+	must(t, "create log file", err)
+	defer logFile.Close()
+	serve.Stdout, serve.Stderr = logFile, logFile
+	must(t, "start server", serve.Start())
 	defer func() {
-		must(t, "stop it", serve.Process.Signal(syscall.SIGTERM))
+		must(t, "stop server", serve.Process.Signal(syscall.SIGTERM))
 		if err := serve.Wait(); err != nil || t.Failed() {
-			text, _ := os.ReadFile(said)
-			t.Errorf("it ended with %v:\n%s", err, text)
+			text, _ := os.ReadFile(logPath)
+			t.Errorf("server exited with %v:\n%s", err, text)
 		}
 	}()
 	run := func(args ...string) string {
@@ -175,9 +177,9 @@ func TestImage(t *testing.T) {
 		}
 		return strings.TrimSpace(string(out))
 	}
-	eventually(t, time.Minute, "it is ready", func() bool {
-		text, err := os.ReadFile(said)
-		must(t, "read its log", err)
+	eventually(t, time.Minute, "the server logs its API address", func() bool {
+		text, err := os.ReadFile(logPath)
+		must(t, "read server log", err)
 		_, after, ready := strings.Cut(string(text), `"api":"`)
 		address, _, _ := strings.Cut(after, `"`)
 		env = append(env, "FOREBAY_URL=http://"+address)
@@ -186,22 +188,25 @@ func TestImage(t *testing.T) {
 	run("account", "create", "acme", "--plan", "basic")
 	run("cluster", "certs", "--dir", "/data/certs", "1", "2", "3")
 	must(t, "write secrets", errors.Join(os.Mkdir(root+"/secrets", 0o755), os.Symlink("/data/certs", root+"/certs"), os.Symlink("/data/certs", root+"/certificates"),
-		os.Symlink("node-1.pem", root+"/data/certs/node.pem"), os.Symlink("node-1-key.pem", root+"/data/certs/node-key.pem"), // as mounted
+		// The file names that kubernetes.yaml mounts.
+		os.Symlink("node-1.pem", root+"/data/certs/node.pem"), os.Symlink("node-1-key.pem", root+"/data/certs/node-key.pem"),
 		os.WriteFile(root+"/secrets/admin-token", []byte(strings.Repeat("t0", 20)), 0o644), os.WriteFile(root+"/secrets/database-url", []byte("postgres://u:p@db/x?sslmode=disable"), 0o644)))
-	for _, set := range forContainers(t) {
+	for _, containerEnv := range readContainerEnvs(t) {
 		check := command("config", "check")
-		check.Env = append(slices.Clone(config.Config.Env), set...)
+		check.Env = append(slices.Clone(config.Config.Env), containerEnv...)
 		if out, err := check.CombinedOutput(); err != nil {
-			t.Errorf("%v: %v\n%s", set, err, out)
+			t.Errorf("config check with environment %v: %v\n%s", containerEnv, err, out)
 		}
 	}
 	env = append(env, "FOREBAY_KEY="+run("key", "create", "acme"))
 	if sent := run("send", "--wait", "30", "--output", "json", "from an image"); !strings.Contains(sent, `"stored"`) {
-		t.Errorf("a message: %s", sent)
+		t.Errorf("forebay send printed %s, want status stored", sent)
 	}
 }
 
-func unpack(r *tar.Reader, root string) error {
+// extractTar extracts the directories and regular files of an archive under root, with their modes
+// and owners.
+func extractTar(r *tar.Reader, root string) error {
 	for {
 		h, err := r.Next()
 		if err == io.EOF {

@@ -1,8 +1,8 @@
 //go:build system || containers
 
-// Package test installs the Debian package on a machine with a real systemd and
-// does to it what operators and accidents do. It needs root, systemd-container
-// and mmdebstrap; `make test-system` installs them.
+// Package test installs the Debian package on a machine with a real systemd, and runs it through
+// operator procedures and failures. It also tests the container image. The tests need root,
+// systemd-container and mmdebstrap; `make test-system` installs these packages.
 package test
 
 import (
@@ -22,25 +22,25 @@ import (
 	"time"
 )
 
-// machine is a container in which systemd is the first process.
+// machine is a Debian container. Its init process is systemd, or dockerd in the Docker test.
 type machine struct {
-	t      *testing.T
-	root   string
-	init   int // its first process, as seen from outside
-	manual *manual
-	typed  strings.Builder // all that was run on it
-	waits  string          // the id of a message that waits for its hour
+	t           *testing.T
+	root        string // host path of the root directory
+	initPID     int    // host PID of the machine's init process
+	manual      *manual
+	history     strings.Builder // every script that was run on the machine
+	scheduledID string          // ID of a message that is scheduled for an hour after the start of the test
 }
 
-// software is what is on the machine beside Debian's own: what the package needs,
-// and what the manual's commands do.
-const software = "systemd,systemd-sysv,dbus,debconf,init-system-helpers,procps,ca-certificates,sudo,curl,postgresql"
+// machinePackages lists the packages that are installed on top of minimal Debian: the dependencies
+// of the Forebay package and the programs that the manual's commands use.
+const machinePackages = "systemd,systemd-sysv,dbus,debconf,init-system-helpers,procps,ca-certificates,sudo,curl,postgresql"
 
-// hosts is the release and the package sources of this host.
-func hosts(t *testing.T) (suite string, sources []string) {
+// readHostRelease returns the Debian codename of the host and the file that lists its apt sources.
+func readHostRelease(t *testing.T) (suite string, sources []string) {
 	t.Helper()
 	release, err := os.ReadFile("/etc/os-release")
-	must(t, "read the release", err)
+	must(t, "read /etc/os-release", err)
 	for line := range strings.Lines(string(release)) {
 		if name, ok := strings.CutPrefix(strings.TrimSpace(line), "VERSION_CODENAME="); ok {
 			suite = name
@@ -54,97 +54,100 @@ func hosts(t *testing.T) (suite string, sources []string) {
 	return suite, nil
 }
 
-// debian begins to make the tree that machines start from. await waits until it is whole, and returns it. It stays
-// in the user's cache, as what Go compiles does, for the next run and for other checkouts.
-func debian(t *testing.T, software, suite string, sources ...string) (await func() string) {
+// startRootFSBuild starts building a Debian root file system with the given packages in the
+// background. The returned function waits for the build and returns the directory. The result is
+// kept in the user's cache directory, like Go's build cache, for later runs and other checkouts.
+func startRootFSBuild(t *testing.T, packages, suite string, sources ...string) (waitForBuild func() string) {
 	t.Helper()
 	cache, err := os.UserCacheDir()
-	must(t, "find the cache", err)
-	whole := filepath.Join(cache, "forebay-test", fmt.Sprintf("%s-%08x", suite, crc32.ChecksumIEEE([]byte(software))))
-	if _, err := os.Stat(whole); err == nil {
-		return func() string { return whole }
+	must(t, "find cache directory", err)
+	cachedDir := filepath.Join(cache, "forebay-test", fmt.Sprintf("%s-%08x", suite, crc32.ChecksumIEEE([]byte(packages))))
+	if _, err := os.Stat(cachedDir); err == nil {
+		return func() string { return cachedDir }
 	}
-	tree := fmt.Sprint(whole, ".", os.Getpid())
-	must(t, "make room for the tree", os.MkdirAll(tree, 0o755))
-	args := append([]string{"--variant=minbase", "--dpkgopt=force-unsafe-io", "--include=" + software, suite, tree}, sources...)
+	buildDir := fmt.Sprint(cachedDir, ".", os.Getpid())
+	must(t, "create build directory", os.MkdirAll(buildDir, 0o755))
+	args := append([]string{"--variant=minbase", "--dpkgopt=force-unsafe-io", "--include=" + packages, suite, buildDir}, sources...)
 	var log bytes.Buffer
-	making := exec.Command("mmdebstrap", args...)
-	making.Stdout, making.Stderr = &log, &log
-	must(t, "start mmdebstrap", making.Start())
-	wait := sync.OnceValue(making.Wait)
-	t.Cleanup(func() { // for a test that fails before it needs the tree
-		making.Process.Signal(syscall.SIGTERM)
+	build := exec.Command("mmdebstrap", args...)
+	build.Stdout, build.Stderr = &log, &log
+	must(t, "start mmdebstrap", build.Start())
+	wait := sync.OnceValue(build.Wait)
+	t.Cleanup(func() { // stops the build if the test fails before waiting for it
+		build.Process.Signal(syscall.SIGTERM)
 		wait()
-		os.RemoveAll(tree) // if another run was quicker, too
+		os.RemoveAll(buildDir) // the directory also remains if another run filled the cache first
 	})
 	return func() string {
 		if err := wait(); err != nil {
-			t.Fatalf("%v: %v\n%s", making, err, log.String())
+			t.Fatalf("%v: %v\n%s", build, err, log.String())
 		}
-		if err := os.Rename(tree, whole); err != nil && !errors.Is(err, syscall.ENOTEMPTY) && !errors.Is(err, syscall.EEXIST) {
-			t.Fatalf("keep the tree: %v", err)
+		if err := os.Rename(buildDir, cachedDir); err != nil && !errors.Is(err, syscall.ENOTEMPTY) && !errors.Is(err, syscall.EEXIST) {
+			t.Fatalf("move root file system into the cache: %v", err)
 		}
-		return whole
+		return cachedDir
 	}
 }
 
-// layered is a copy of the tree that vanishes with the test.
-func layered(t *testing.T, tree string) (root string) {
+// mountOverlay mounts a writable overlay on rootFS and returns the mount point. Changes are
+// discarded when the test ends.
+func mountOverlay(t *testing.T, rootFS string) (root string) {
 	t.Helper()
 	dir := t.TempDir()
-	mount := func(source, target, kind, options string) {
-		must(t, "make "+target, os.MkdirAll(target, 0o755))
-		must(t, "mount "+target, syscall.Mount(source, target, kind, 0, options))
+	mount := func(source, target, fsType, options string) {
+		must(t, "create "+target, os.MkdirAll(target, 0o755))
+		must(t, "mount "+target, syscall.Mount(source, target, fsType, 0, options))
 		t.Cleanup(func() { syscall.Unmount(target, syscall.MNT_DETACH) })
 	}
 	mount("tmpfs", dir+"/layer", "tmpfs", "mode=755")
 	for _, d := range []string{"upper", "work"} {
-		must(t, "make a layer", os.Mkdir(dir+"/layer/"+d, 0o755))
+		must(t, "create overlay directory", os.Mkdir(dir+"/layer/"+d, 0o755))
 	}
-	mount("overlay", dir+"/root", "overlay", "lowerdir="+tree+",upperdir="+dir+"/layer/upper,workdir="+dir+"/layer/work")
+	mount("overlay", dir+"/root", "overlay", "lowerdir="+rootFS+",upperdir="+dir+"/layer/upper,workdir="+dir+"/layer/work")
 	return dir + "/root"
 }
 
-// boot starts a machine on a copy of the tree.
-func boot(t *testing.T, tree string) *machine {
+// bootMachine boots systemd on a writable overlay of rootFS and waits until the boot has finished.
+func bootMachine(t *testing.T, rootFS string) *machine {
 	t.Helper()
-	m := &machine{t: t, root: layered(t, tree)}
+	m := &machine{t: t, root: mountOverlay(t, rootFS)}
 	var log bytes.Buffer
 	cmd := exec.Command("systemd-nspawn", "--directory", m.root, "--register=no", "--keep-unit", "--boot", "--private-network", "--quiet", "--machine=forebay-"+strconv.Itoa(os.Getpid()))
 	cmd.Stdout, cmd.Stderr = &log, &log
 	leave := enterControlGroup(t)
 	must(t, "start systemd-nspawn", cmd.Start())
 	leave()
-	ended := make(chan error, 1)
-	go func() { ended <- cmd.Wait() }()
+	exited := make(chan error, 1)
+	go func() { exited <- cmd.Wait() }()
 	t.Cleanup(func() {
-		if m.init != 0 {
-			syscall.Kill(m.init, syscall.SIGKILL)
+		if m.initPID != 0 {
+			syscall.Kill(m.initPID, syscall.SIGKILL)
 		}
 		cmd.Process.Kill()
-		<-ended
+		<-exited
 		if t.Failed() {
-			t.Logf("the machine's console:\n%s", log.String())
+			t.Logf("machine console:\n%s", log.String())
 		}
 	})
-	eventually(t, 2*time.Minute, "the machine runs", func() bool {
-		m.init = child(cmd.Process.Pid)
-		_, err := m.try("systemctl is-active --quiet multi-user.target")
+	eventually(t, 2*time.Minute, "the machine has booted", func() bool {
+		m.initPID = onlyChildPID(cmd.Process.Pid)
+		_, err := m.tryRun("systemctl is-active --quiet multi-user.target")
 		return err == nil
 	})
 	return m
 }
 
-// child is the only child of a process, else 0: nspawn has another one before that which stays.
-func child(parent int) int {
+// onlyChildPID returns the PID of the only child of a process, or 0 if the process has no child or
+// several. systemd-nspawn starts a short-lived child before the child that becomes init.
+func onlyChildPID(parent int) int {
 	children, _ := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", parent))
 	pid, _ := strconv.Atoi(strings.TrimSpace(string(children)))
 	return pid
 }
 
-// enterControlGroup moves this process to a group of its own while nspawn
-// starts, which makes others beside it; leave goes back. Where systemd runs the
-// host it does that itself.
+// enterControlGroup moves this process into a new cgroup, so that systemd-nspawn inherits that
+// cgroup and can create its own cgroups next to it. The returned function moves the process back.
+// On a host that runs systemd, enterControlGroup does nothing, because systemd manages the cgroups.
 func enterControlGroup(t *testing.T) (leave func()) {
 	const hierarchy = "/sys/fs/cgroup/systemd"
 	if _, err := os.Stat("/run/systemd/system"); err == nil {
@@ -153,70 +156,71 @@ func enterControlGroup(t *testing.T) (leave func()) {
 	if _, err := os.Stat(hierarchy); err != nil {
 		return func() {}
 	}
-	group := fmt.Sprintf("%s/forebay-test-%d", hierarchy, os.Getpid())
-	must(t, "make a control group", os.MkdirAll(group+"/nspawn", 0o755))
-	own, err := os.ReadFile("/proc/self/cgroup")
-	must(t, "read the control group", err)
-	back := hierarchy
-	for line := range strings.Lines(string(own)) {
+	cgroup := fmt.Sprintf("%s/forebay-test-%d", hierarchy, os.Getpid())
+	must(t, "create cgroup", os.MkdirAll(cgroup+"/nspawn", 0o755))
+	membership, err := os.ReadFile("/proc/self/cgroup")
+	must(t, "read /proc/self/cgroup", err)
+	original := hierarchy
+	for line := range strings.Lines(string(membership)) {
 		if path, ok := strings.CutPrefix(strings.SplitN(strings.TrimSpace(line), ":", 2)[1], "name=systemd:"); ok {
-			back += path
+			original += path
 		}
 	}
-	move := func(to string) {
-		must(t, "enter "+to, os.WriteFile(to+"/cgroup.procs", []byte(strconv.Itoa(os.Getpid())), 0o644))
+	moveTo := func(dir string) {
+		must(t, "enter "+dir, os.WriteFile(dir+"/cgroup.procs", []byte(strconv.Itoa(os.Getpid())), 0o644))
 	}
-	move(group + "/nspawn")
-	return func() { move(back) }
+	moveTo(cgroup + "/nspawn")
+	return func() { moveTo(original) }
 }
 
-// try runs a shell command on the machine and returns what it printed.
-func (m *machine) try(script string) (string, error) {
+// tryRun runs a shell script on the machine and returns its combined output.
+func (m *machine) tryRun(script string) (string, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Minute)
 	defer cancel()
-	m.typed.WriteString(script + "\n")
+	m.history.WriteString(script + "\n")
 	out, err := m.command(ctx, script).CombinedOutput()
 	return strings.TrimSpace(string(out)), err
 }
 
+// command returns a command that runs a shell script in the machine's namespaces.
 func (m *machine) command(ctx context.Context, script string) *exec.Cmd {
-	cmd := exec.CommandContext(ctx, "nsenter", "--target", strconv.Itoa(m.init), "--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup", "--root", "--wd", "bash", "-c", script)
-	cmd.WaitDelay = time.Second // what it has started may live on, and hold its output
+	cmd := exec.CommandContext(ctx, "nsenter", "--target", strconv.Itoa(m.initPID), "--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup", "--root", "--wd", "bash", "-c", script)
+	cmd.WaitDelay = time.Second // a background process of the script may keep the output pipe open
 	cmd.Env = []string{"PATH=/usr/sbin:/usr/bin:/sbin:/bin", "DEBIAN_FRONTEND=noninteractive", "HOME=/root", "USER=root", "LC_ALL=C.UTF-8"}
 	return cmd
 }
 
-// run is try for what must succeed.
-func (m *machine) run(script string) string {
+// mustRun is like tryRun, but fails the test if the script fails.
+func (m *machine) mustRun(script string) string {
 	m.t.Helper()
-	out, err := m.try(script)
+	out, err := m.tryRun(script)
 	if err != nil {
-		journal, _ := m.try("journalctl --no-pager -n 40 -u 'forebay*'")
+		journal, _ := m.tryRun("journalctl --no-pager -n 40 -u 'forebay*'")
 		m.t.Fatalf("%s: %v\n%s\n%s", script, err, out, journal)
 	}
 	return out
 }
 
-// fails is try for what must not.
-func (m *machine) fails(script string) string {
+// mustFail is like tryRun, but fails the test unless the script exits with a nonzero status.
+func (m *machine) mustFail(script string) string {
 	m.t.Helper()
-	out, err := m.try(script)
+	out, err := m.tryRun(script)
 	if !errors.As(err, new(*exec.ExitError)) {
-		m.t.Fatalf("%s: %v, want it to fail\n%s", script, err, out)
+		m.t.Fatalf("%s: got error %v, want a nonzero exit status\n%s", script, err, out)
 	}
 	return out
 }
 
-// copy brings a file onto the machine.
-func (m *machine) copy(from, to string) {
+// copyFile copies a file from the host to the machine.
+func (m *machine) copyFile(from, to string) {
 	m.t.Helper()
 	content, err := os.ReadFile(from)
 	must(m.t, "read "+from, err)
 	must(m.t, "write "+to, os.WriteFile(m.root+to, content, 0o644))
 }
 
-// requireRoot skips the test unless it runs as root. This module does not depend on the main one, so it cannot use
-// package testenv.
+// requireRoot skips the test unless it runs as root. This module does not depend on the main
+// module, so it cannot use package testenv.
 func requireRoot(t *testing.T) {
 	t.Helper()
 	if os.Geteuid() != 0 {
@@ -234,14 +238,14 @@ func requirePrograms(t *testing.T, names ...string) {
 	}
 }
 
-func must(t *testing.T, what string, err error) {
+func must(t *testing.T, action string, err error) {
 	t.Helper()
 	if err != nil {
-		t.Fatalf("%s: %v", what, err)
+		t.Fatalf("%s: %v", action, err)
 	}
 }
 
-func output(t *testing.T, cmd *exec.Cmd) string {
+func commandOutput(t *testing.T, cmd *exec.Cmd) string {
 	t.Helper()
 	out, err := cmd.CombinedOutput()
 	if err != nil {
@@ -250,13 +254,14 @@ func output(t *testing.T, cmd *exec.Cmd) string {
 	return strings.TrimSpace(string(out))
 }
 
-func eventually(t *testing.T, limit time.Duration, what string, holds func() bool) {
+// eventually polls cond until it returns true, and fails the test after the timeout.
+func eventually(t *testing.T, timeout time.Duration, description string, cond func() bool) {
 	t.Helper()
-	deadline := time.Now().Add(limit)
-	for !holds() {
+	deadline := time.Now().Add(timeout)
+	for !cond() {
 		if time.Now().After(deadline) {
-			t.Fatalf("not within %v: %s", limit, what)
+			t.Fatalf("timed out after %v waiting until %s", timeout, description)
 		}
-		time.Sleep(200 * time.Millisecond) // to look is to start programs
+		time.Sleep(200 * time.Millisecond) // poll slowly, because most conditions start processes
 	}
 }

@@ -10,87 +10,91 @@ import (
 	"testing"
 )
 
-// A manual is what the README and the manual tell to type and to write into files.
+// manual contains the commands and configuration files that appear in the README and the manual.
 type manual struct {
-	blocks []*block
-	named  map[string]string // commands in running text, up to their first argument, and the page
+	blocks         []*codeBlock
+	inlineCommands map[string]string // maps each command in inline code, up to its first argument, to its page
 }
 
-// A block stands between fences: of sh, commands; of yaml and ini, a file, whose
-// name is its first line. Others, and json, show what is sent or answered.
-type block struct {
-	page, section, kind, text string
-	followed                  bool
+// codeBlock is a fenced code block. An sh block contains commands. A yaml or ini block contains a
+// file, with the file's path in a comment on the first line. Blocks in json or without a language
+// show requests and output, and are not collected.
+type codeBlock struct {
+	page, section, language, text string
+	followed                      bool // set once a test has run the block's commands or written its file
 }
 
-// elsewhere are the commands that this test does not run, with what does.
-var elsewhere = map[string]string{
-	"make run":                "TestServeDev, but for the build",
-	"make test":               "CI",
-	"go test ./sink/dispatch": "make test", "go test ./appliance/acceptance -run TestDelivery": "make test", "go test ./... -run Property08": "make test",
-	// In appliance, with receivers that fail and with more nodes.
+// testedElsewhere maps each command that this package does not run to the test or procedure that
+// covers the command.
+var testedElsewhere = map[string]string{
+	"make run":  "TestServeDev, except for the build",
+	"make test": "CI",
+	// Tests in the main module cover these commands, with failing receivers and with more nodes.
 	"forebay endpoint enable":                         "TestEndpoints",
 	"forebay endpoint set":                            "TestWebhookCommands",
 	"forebay cluster add 6 10.0.0.6:7070":             "TestClusterMembersByCommand",
 	"forebay cluster transfer":                        "TestClusterMembersByCommand",
 	"forebay cluster remove":                          "TestClusterMembersByCommand",
 	"forebay cluster remove 3":                        "TestClusterMembersByCommand",
-	"forebay account delete":                          "TestAccountStopsAndEnds",
-	"forebay plan set":                                "TestAccountStopsAndEnds",
-	"forebay plan delete":                             "TestAPlanBelongsToNobody",
+	"forebay account delete":                          "TestAccountSuspensionCancellationAndDeletion",
+	"forebay plan set":                                "TestAccountSuspensionCancellationAndDeletion",
+	"forebay plan delete":                             "TestPlansCanBeChangedByCommandAndByFile",
 	"forebay outbox":                                  "TestOutboxSendsOnlyCommittedRows",
 	"forebay provider list":                           "TestProviderFallbackAndAccess",
 	"forebay provider test":                           "TestProviderFallbackAndAccess",
 	"forebay provider test sms":                       "TestProviderExamplesInManual",
-	"forebay erase":                                   "TestAccountStopsAndEnds",
-	"forebay erase --to ann@example.org":              "TestAccountStopsAndEnds",
-	"forebay export --to ann@example.org > ann.jsonl": "TestAccountStopsAndEnds",
-	"forebay usage":                                   "the commands' own tests",
-	// The three steps by which a certificate authority is replaced.
+	"forebay erase":                                   "TestAccountSuspensionCancellationAndDeletion",
+	"forebay erase --to ann@example.org":              "TestAccountSuspensionCancellationAndDeletion",
+	"forebay export --to ann@example.org > ann.jsonl": "TestAccountSuspensionCancellationAndDeletion",
+	"forebay usage":                                   "the tests in appliance/cmd/forebay",
+	// The three steps that replace a certificate authority.
 	"forebay cluster certs --dir new-certs 1 2 3":  "TestClusterSimulationOfRareFaults",
 	"cat certs/ca.pem new-certs/ca.pem > both.pem": "TestClusterSimulationOfRareFaults",
-	"forebay account list":                         "the commands' own tests",
-	"forebay token list":                           "the commands' own tests",
-	"forebay key list":                             "the commands' own tests",
-	"forebay key list acme":                        "the commands' own tests",
-	"forebay message follow":                       "the commands' own tests",
-	// Replacing a machine has the steps of a lost quorum, which are followed there.
+	"forebay account list":                         "the tests in appliance/cmd/forebay",
+	"forebay token list":                           "the tests in appliance/cmd/forebay",
+	"forebay key list":                             "the tests in appliance/cmd/forebay",
+	"forebay key list acme":                        "the tests in appliance/cmd/forebay",
+	"forebay message follow":                       "the tests in appliance/cmd/forebay",
+	// Replacing a machine takes the same steps as recovering from a lost quorum, which this package
+	// tests.
 	"sudo systemctl stop 'forebay*'":          "emergency, The cluster has lost its quorum",
 	"sudo -u forebay forebay cluster recover": "emergency, The cluster has lost its quorum",
 	"sudo systemctl start forebay":            "emergency, The cluster has lost its quorum",
-	"forebay message resend":                  "TestRequeueCommand",
-	"forebay message release":                 "TestRestoredStoreHolds",
+	"forebay message resend":                  "TestResendCommand",
+	"forebay message release":                 "TestRestoredStorePausesDelivery",
 }
 
-// inText finds commands in running text.
-var inText = regexp.MustCompile("`(?:bin/)?(forebay(?: [a-z]+)+)[ `]")
+// inlineCommandPattern matches a forebay command in inline code and captures its leading words.
+var inlineCommandPattern = regexp.MustCompile("`(?:bin/)?(forebay(?: [a-z]+)+)[ `]")
 
+// readManual parses the README and all pages of the manual.
 func readManual(t *testing.T) *manual {
 	t.Helper()
 	pages, err := filepath.Glob("../doc/*.md")
-	must(t, "find the manual", err)
-	m := &manual{named: map[string]string{}}
+	must(t, "list manual pages", err)
+	m := &manual{inlineCommands: map[string]string{}}
 	for _, path := range append(pages, "../../README.md") {
 		text, err := os.ReadFile(path)
-		must(t, "read the manual", err)
-		m.read(strings.TrimSuffix(filepath.Base(path), ".md"), string(text))
+		must(t, "read manual page", err)
+		m.parsePage(strings.TrimSuffix(filepath.Base(path), ".md"), string(text))
 	}
 	if len(m.blocks) < 20 {
-		t.Fatalf("%d blocks found in the manual", len(m.blocks))
+		t.Fatalf("found %d code blocks in the manual, want at least 20", len(m.blocks))
 	}
 	return m
 }
 
-func (m *manual) read(page, text string) {
+// parsePage adds the code blocks and inline commands of a Markdown page to m.
+func (m *manual) parsePage(page, text string) {
 	section := ""
-	var b *block
+	var b *codeBlock
 	for line := range strings.Lines(text) {
-		fence, fenced := strings.CutPrefix(line, "```")
+		info, isFence := strings.CutPrefix(line, "```")
 		switch {
-		case fenced && b == nil:
-			b = &block{page: page, section: section, kind: strings.TrimSpace(fence)}
-		case fenced:
-			if b.kind != "" && b.kind != "json" {
+		case isFence && b == nil:
+			b = &codeBlock{page: page, section: section, language: strings.TrimSpace(info)}
+		case isFence:
+			if b.language != "" && b.language != "json" {
 				m.blocks = append(m.blocks, b)
 			}
 			b = nil
@@ -100,15 +104,16 @@ func (m *manual) read(page, text string) {
 			if strings.HasPrefix(line, "#") {
 				section = strings.TrimSpace(strings.TrimLeft(line, "#"))
 			}
-			for _, command := range inText.FindAllStringSubmatch(line, -1) {
-				m.named[command[1]] = page
+			for _, command := range inlineCommandPattern.FindAllStringSubmatch(line, -1) {
+				m.inlineCommands[command[1]] = page
 			}
 		}
 	}
 }
 
-// commands are those of a block, without what they say of themselves.
-func (b *block) commands() (lines []string) {
+// commands returns the commands of an sh block, with continuation lines joined and trailing
+// comments removed.
+func (b *codeBlock) commands() (lines []string) {
 	for line := range strings.Lines(strings.ReplaceAll(b.text, "\\\n", "")) {
 		if line, _, _ = strings.Cut(strings.TrimSpace(line), "  #"); line != "" {
 			lines = append(lines, strings.TrimSpace(line))
@@ -117,64 +122,68 @@ func (b *block) commands() (lines []string) {
 	return lines
 }
 
-// follow does what a section says, block by block, with other words for those that
-// stand for something, in pairs as of strings.NewReplacer. It returns what was said.
-func (m *machine) follow(page, section string, replace ...string) string {
+// follow carries out a section of the manual: in order, it runs each sh block and writes each file
+// block. replacements are old and new pairs, as for strings.NewReplacer, that fill in placeholders.
+// follow returns the output of the commands.
+func (m *machine) follow(page, section string, replacements ...string) string {
 	m.t.Helper()
-	var said []string
+	var outputs []string
 	for _, b := range m.manual.blocks {
 		if b.page != page || b.section != section {
 			continue
 		}
-		text := strings.NewReplacer(replace...).Replace(b.text)
-		if b.kind == "sh" {
-			said = append(said, m.run("set -e; cd /root\n"+text))
+		text := strings.NewReplacer(replacements...).Replace(b.text)
+		if b.language == "sh" {
+			outputs = append(outputs, m.mustRun("set -e; cd /root\n"+text))
 		} else {
-			m.write(text)
+			m.writeFileBlock(text)
 		}
 		b.followed = true
 	}
-	if said == nil {
-		m.t.Fatalf("the manual's page %s tells nothing to do under %q", page, section)
+	if outputs == nil {
+		m.t.Fatalf("manual page %s has no sh block under the heading %q", page, section)
 	}
-	return strings.Join(said, "\n")
+	return strings.Join(outputs, "\n")
 }
 
-// write makes the file that a block shows.
-func (m *machine) write(text string) {
+// writeFileBlock writes the text of a code block to the path that its first line names.
+func (m *machine) writeFileBlock(text string) {
 	m.t.Helper()
 	path := regexp.MustCompile(`^# (/\S+)`).FindStringSubmatch(text)
 	if path == nil {
-		m.t.Fatalf("the file of this block has no name:\n%s", text)
+		m.t.Fatalf("code block does not start with a file path:\n%s", text)
 	}
-	must(m.t, "make the directory of "+path[1], os.MkdirAll(filepath.Dir(m.root+path[1]), 0o755))
+	must(m.t, "create parent directory of "+path[1], os.MkdirAll(filepath.Dir(m.root+path[1]), 0o755))
 	must(m.t, "write "+path[1], os.WriteFile(m.root+path[1], []byte(text), 0o644))
 }
 
-// left are the commands and files of the manual that nobody has tried; typed is all
-// that was run.
-func (m *manual) left(typed string) (left []string) {
+// findUntested returns the commands and files in the manual that no test covers. history contains
+// every script that was run on the machine.
+func (m *manual) findUntested(history string) (untested []string) {
 	for _, b := range m.blocks {
 		switch {
-		case b.followed, b.page == "sending": // TestSendingExamples, in appliance
-		case b.page == "outbox": // TestOutboxSendsOnlyCommittedRows, in appliance
-		case b.page == "containers": // TestContainers
-		case b.page == "contributing": // examples of style, which nobody runs
-		case b.kind == "haproxy", b.kind == "nginx": // TestRestartBehindLoadBalancerDropsNoRequests, in appliance
-		case b.kind != "sh":
-			left = append(left, b.page+", "+b.section+": the file "+strings.SplitN(b.text, "\n", 2)[0])
+		case b.followed:
+		case b.page == "sending": // covered by TestSendingExamples in appliance/acceptance
+		case b.page == "outbox": // covered by TestOutboxSendsOnlyCommittedRows in appliance/acceptance
+		case b.page == "containers": // covered by TestContainerInstructionsWork
+		case b.page == "contributing": // style examples and development commands
+		case b.language == "haproxy", b.language == "nginx":
+			// Tests in appliance/acceptance run real proxies with these files, for example
+			// TestRestartBehindLoadBalancerDropsNoRequests.
+		case b.language != "sh":
+			untested = append(untested, b.page+", "+b.section+": file "+strings.SplitN(b.text, "\n", 2)[0])
 		default:
 			for _, line := range b.commands() {
-				if elsewhere[line] == "" {
-					left = append(left, b.page+", "+b.section+": "+line)
+				if testedElsewhere[line] == "" {
+					untested = append(untested, b.page+", "+b.section+": "+line)
 				}
 			}
 		}
 	}
-	for command, page := range m.named {
-		if elsewhere[command] == "" && !strings.Contains(typed, command) {
-			left = append(left, page+": "+command)
+	for command, page := range m.inlineCommands {
+		if testedElsewhere[command] == "" && !strings.Contains(history, command) {
+			untested = append(untested, page+": "+command)
 		}
 	}
-	return left
+	return untested
 }

@@ -12,20 +12,21 @@ import (
 	"time"
 )
 
-// TestPackage is the life of an installation, in order, by the manual's own commands
-// where it has any. At the end none of the manual's commands is left.
-func TestPackage(t *testing.T) {
+// TestPackageLifecycle takes one installation through its whole life, from the first install to the
+// purge, using the manual's own commands wherever the manual has them. Finally it checks that every
+// command in the manual is covered by a test.
+func TestPackageLifecycle(t *testing.T) {
 	requireRoot(t)
 	requirePrograms(t, "make", "mmdebstrap", "systemd-nspawn", "nsenter")
-	suite, sources := hosts(t)
-	tree := debian(t, software, suite, sources...)
-	former, deb := packageOf(t, formerVersion), packageOf(t, thisVersion)
-	m := boot(t, tree())
+	suite, sources := readHostRelease(t)
+	waitForRootFS := startRootFSBuild(t, machinePackages, suite, sources...)
+	previousDeb, currentDeb := buildPackage(t, previousVersion), buildPackage(t, currentVersion)
+	m := bootMachine(t, waitForRootFS())
 	m.manual = readManual(t)
-	must(t, "make a directory", os.MkdirAll(m.root+"/root/dist", 0o755))
-	m.copy(former, "/root/forebay_OLDER_amd64.deb")
-	m.copy(deb, "/root/dist/forebay_VERSION_amd64.deb")
-	m.copy(deb, "/root/forebay_VERSION_amd64.deb")
+	must(t, "create directory", os.MkdirAll(m.root+"/root/dist", 0o755))
+	m.copyFile(previousDeb, "/root/forebay_OLDER_amd64.deb")
+	m.copyFile(currentDeb, "/root/dist/forebay_VERSION_amd64.deb")
+	m.copyFile(currentDeb, "/root/forebay_VERSION_amd64.deb")
 
 	step := func(name string, f func(*machine)) {
 		if !t.Failed() {
@@ -34,176 +35,190 @@ func TestPackage(t *testing.T) {
 			t.Logf("%s: %.1f s", name, time.Since(start).Seconds())
 		}
 	}
-	step("install the release before this one", begin)
-	step("upgrade under load", upgrade)
-	step("take the release back", takeBack)
-	step("the unit", looks)
-	step("an operator's day", operate)
-	step("restart under load", restart)
-	step("reload", reload)
-	step("edit", edit)
-	step("kill", kill)
-	step("hang", hang)
-	step("starts that fail", failStarts)
-	step("a port that is taken", takePort)
-	step("a damaged log", salvage)
-	step("a database, and a lost disk", restore)
-	step("remove, install again, purge", remove)
-	step("a cluster", cluster)
+	step("install the previous release", installPreviousRelease)
+	step("upgrade under load", checkUpgrade)
+	step("roll back the release", checkReleaseRollback)
+	step("check the installed files and units", checkInstalledFiles)
+	step("run routine operations", checkRoutineOperations)
+	step("restart under load", checkRestart)
+	step("reload the configuration", checkReload)
+	step("edit the configuration", checkConfigEdit)
+	step("recover from SIGKILL", checkKillRecovery)
+	step("recover from a hang", checkWatchdogRecovery)
+	step("recover from failed starts", checkFailedStarts)
+	step("start while the ops port is in use", checkOpsPortInUse)
+	step("salvage a corrupt WAL", checkWALSalvage)
+	step("restore a backup with PostgreSQL", checkBackupRestore)
+	step("remove, reinstall and purge", checkRemoveAndPurge)
+	step("form and recover a cluster", checkCluster)
 	if !t.Failed() {
-		for _, command := range m.manual.left(m.typed.String()) {
-			t.Errorf("no test does what the manual says: %s", command)
+		for _, command := range m.manual.findUntested(m.history.String()) {
+			t.Errorf("no test covers this part of the manual: %s", command)
 		}
 	}
 }
 
-// The release before this one is this program, too, by a lower version.
+// The "previous release" is built from the same source, with a lower version number.
 const (
-	formerVersion = "0.0.9~test"
-	thisVersion   = "0.1.0~test"
+	previousVersion = "0.0.9~test"
+	currentVersion  = "0.1.0~test"
 )
 
-func packageOf(t *testing.T, version string) string {
+// buildPackage builds the Debian package with the given version and returns its path.
+func buildPackage(t *testing.T, version string) string {
 	t.Helper()
 	root, err := filepath.Abs("../..")
-	must(t, "name the repository", err)
+	must(t, "find repository root", err)
 	cmd := exec.Command("make", "--silent", "package", "VERSION="+version, "DEB_VERSION="+version)
 	cmd.Dir = root
-	output(t, cmd)
-	deb := filepath.Join(root, "dist", "forebay_"+version+"_"+output(t, exec.Command("go", "env", "GOARCH"))+".deb")
+	commandOutput(t, cmd)
+	deb := filepath.Join(root, "dist", "forebay_"+version+"_"+commandOutput(t, exec.Command("go", "env", "GOARCH"))+".deb")
 	t.Cleanup(func() { os.Remove(deb) })
 	return deb
 }
 
-// begin has the former release take messages, of which one waits for its hour until
-// the end of this test.
-func begin(m *machine) {
-	m.run("dpkg -i /root/forebay_OLDER_amd64.deb")
-	m.awaitReady()
-	m.run("printf 'buffer: {batch_size: 1001}\n' > /etc/forebay/conf.d/50-test.yaml")
-	m.run("forebay account create first --plan premium && forebay key create first > /root/first.key")
-	m.waits = m.send("--channel webhook --to https://example.org/ --send-at "+time.Now().Add(time.Hour).UTC().Format(time.RFC3339), "later")
-	m.underLoad(func() {})
-	m.audit()
+// installPreviousRelease installs the previous release and submits messages to it. One message is
+// scheduled for an hour later, so that it stays pending during the upgrade and the rollback.
+func installPreviousRelease(m *machine) {
+	m.mustRun("dpkg -i /root/forebay_OLDER_amd64.deb")
+	m.waitForReady()
+	m.mustRun("printf 'buffer: {batch_size: 1001}\n' > /etc/forebay/conf.d/50-test.yaml")
+	m.mustRun("forebay account create first --plan premium && forebay key create first > /root/first.key")
+	m.scheduledID = m.sendMessage("--channel webhook --to https://example.org/ --send-at "+time.Now().Add(time.Hour).UTC().Format(time.RFC3339), "later")
+	m.runUnderLoad(func() {})
+	m.verifyNoneMissing()
 }
 
-// send sends a message and returns its id.
-func (m *machine) send(options, text string) string {
+// sendMessage runs `forebay send` and returns the message's ID.
+func (m *machine) sendMessage(flags, text string) string {
 	m.t.Helper()
 	var sent struct{ ID string }
-	must(m.t, "read the answer", json.Unmarshal([]byte(m.run("forebay send --output json --key-file /root/first.key "+options+" "+text)), &sent))
+	must(m.t, "parse output of forebay send", json.Unmarshal([]byte(m.mustRun("forebay send --output json --key-file /root/first.key "+flags+" "+text)), &sent))
 	return sent.ID
 }
 
-func upgrade(m *machine) {
-	before := m.property("MainPID")
+// checkUpgrade upgrades the package under load, and checks that the process is replaced and that
+// the configuration and all messages are preserved.
+func checkUpgrade(m *machine) {
+	oldPID := m.unitProperty("MainPID")
 	m.follow("emergency", "Before an upgrade")
-	m.underLoad(func() {
-		m.follow("README", "Run it", "make package", ":", "apt install", "apt install -y")
+	m.runUnderLoad(func() {
+		m.follow("getting-started", "Install the package", "make package", ":", "apt install", "apt install -y")
 	})
-	if after := m.property("MainPID"); after == before {
-		m.t.Error("the old process is still there")
+	if newPID := m.unitProperty("MainPID"); newPID == oldPID {
+		m.t.Error("the upgrade did not replace the process")
 	}
-	if shown := m.run("forebay config show"); !strings.Contains(shown, "1001") {
-		m.t.Errorf("the upgrade changed the configuration:\n%s", shown)
+	if config := m.mustRun("forebay config show"); !strings.Contains(config, "1001") {
+		m.t.Errorf("the upgrade changed the configuration:\n%s", config)
 	}
-	m.audit()
-	m.run("forebay message show " + m.waits)
+	m.verifyNoneMissing()
+	m.mustRun("forebay message show " + m.scheduledID)
 }
 
-func looks(m *machine) {
-	m.run("test $(stat -c %U:%a /var/lib/forebay) = forebay:700")
-	m.run("test $(stat -c %U:%G:%a /run/forebay/admin.sock) = root:forebay:660")
-	m.run("systemd-analyze --man=no verify forebay.service forebay-api.socket forebay-ops.socket forebay-admin.socket")
-	m.run("test -f /usr/share/man/man1/forebay.1.gz -a -f /usr/share/bash-completion/completions/forebay")
-	m.follow("security", "Measures")
+// checkInstalledFiles checks the installed files, their permissions, and the hardening of the unit.
+func checkInstalledFiles(m *machine) {
+	m.mustRun("test $(stat -c %U:%a /var/lib/forebay) = forebay:700")
+	m.mustRun("test $(stat -c %U:%G:%a /run/forebay/admin.sock) = root:forebay:660")
+	m.mustRun("systemd-analyze --man=no verify forebay.service forebay-api.socket forebay-ops.socket forebay-admin.socket")
+	m.mustRun("test -f /usr/share/man/man1/forebay.1.gz -a -f /usr/share/bash-completion/completions/forebay")
+	m.follow("security", "systemd hardening")
 }
 
-func restart(m *machine) {
-	before := m.property("MainPID")
-	m.underLoad(func() {
+// checkRestart checks that restarts under load neither fail a request nor lose a message.
+func checkRestart(m *machine) {
+	oldPID := m.unitProperty("MainPID")
+	m.runUnderLoad(func() {
 		for range 2 {
-			m.run("systemctl restart forebay.service")
-			m.awaitReady()
+			m.mustRun("systemctl restart forebay.service")
+			m.waitForReady()
 		}
 	})
-	if after := m.property("MainPID"); after == before {
-		m.t.Errorf("the process %s was not restarted", before)
+	if newPID := m.unitProperty("MainPID"); newPID == oldPID {
+		m.t.Errorf("process %s was not restarted", oldPID)
 	}
-	m.audit()
+	m.verifyNoneMissing()
 }
 
-func reload(m *machine) {
-	m.run(`sed -i 's/1001/1002/' /etc/forebay/conf.d/50-test.yaml`)
-	m.run("systemctl reload forebay.service")
-	if shown := m.run("forebay config show"); !strings.Contains(shown, "1002") {
-		m.t.Errorf("after a reload forebay config show says\n%s", shown)
+// checkReload checks that `systemctl reload` applies a valid configuration, and that it fails for
+// an invalid configuration without stopping the service.
+func checkReload(m *machine) {
+	m.mustRun(`sed -i 's/1001/1002/' /etc/forebay/conf.d/50-test.yaml`)
+	m.mustRun("systemctl reload forebay.service")
+	if config := m.mustRun("forebay config show"); !strings.Contains(config, "1002") {
+		m.t.Errorf("after the reload, forebay config show lacks the new value 1002:\n%s", config)
 	}
-	m.run(`sed -i 's/1002/many/' /etc/forebay/conf.d/50-test.yaml`)
-	m.fails("systemctl reload forebay.service") // waits for the answer, which is no
-	m.run("systemctl is-active forebay.service")
-	m.run(`sed -i 's/many/1001/' /etc/forebay/conf.d/50-test.yaml`)
-	m.run("systemctl reload forebay.service")
+	m.mustRun(`sed -i 's/1002/many/' /etc/forebay/conf.d/50-test.yaml`)
+	m.mustFail("systemctl reload forebay.service") // the reload waits for the node, which rejects the value
+	m.mustRun("systemctl is-active forebay.service")
+	m.mustRun(`sed -i 's/many/1001/' /etc/forebay/conf.d/50-test.yaml`)
+	m.mustRun("systemctl reload forebay.service")
 }
 
-// edit changes the packaged file, which the service itself can't write.
-func edit(m *machine) {
-	m.run("EDITOR='sed -i 1i#edited' forebay config edit forebay.yaml")
-	m.run("grep -qx '#edited' /etc/forebay/forebay.yaml")
-	m.fails("EDITOR='sed -i 1ibufer:' forebay config edit forebay.yaml")
-	m.run("EDITOR='sed -i 1d' forebay config edit forebay.yaml")
-	m.fails("grep -e bufer -e '#edited' /etc/forebay/forebay.yaml")
-	m.run("systemctl reload forebay.service") // it can still read the file
+// checkConfigEdit checks that `forebay config edit` can change the packaged configuration file,
+// which the service itself cannot write, and that it rejects an invalid change.
+func checkConfigEdit(m *machine) {
+	m.mustRun("EDITOR='sed -i 1i#edited' forebay config edit forebay.yaml")
+	m.mustRun("grep -qx '#edited' /etc/forebay/forebay.yaml")
+	m.mustFail("EDITOR='sed -i 1ibufer:' forebay config edit forebay.yaml")
+	m.mustRun("EDITOR='sed -i 1d' forebay config edit forebay.yaml")
+	m.mustFail("grep -e bufer -e '#edited' /etc/forebay/forebay.yaml")
+	m.mustRun("systemctl reload forebay.service") // the service can still read the file
 }
 
-func kill(m *machine) {
-	before := m.property("MainPID")
-	m.run("kill -9 " + before)
-	m.awaitOther(before)
-	m.audit()
+// checkKillRecovery checks that systemd restarts a killed process and that no message is lost.
+func checkKillRecovery(m *machine) {
+	oldPID := m.unitProperty("MainPID")
+	m.mustRun("kill -9 " + oldPID)
+	m.waitForNewProcess(oldPID)
+	m.verifyNoneMissing()
 }
 
-// failStarts: what keeps the service from starting for a while does not keep it down.
-func failStarts(m *machine) {
-	m.run("mv /etc/forebay/forebay.yaml /root/ && kill -9 " + m.property("MainPID"))
-	eventually(m.t, time.Minute, "it tries again, more slowly", func() bool {
-		return strings.Contains(m.run("journalctl --no-pager -u forebay.service"), "starts have failed; trying again in 2s")
+// checkFailedStarts checks that the service backs off while its starts fail, and comes up on its
+// own once the cause is fixed.
+func checkFailedStarts(m *machine) {
+	m.mustRun("mv /etc/forebay/forebay.yaml /root/ && kill -9 " + m.unitProperty("MainPID"))
+	eventually(m.t, time.Minute, "the service backs off between starts", func() bool {
+		return strings.Contains(m.mustRun("journalctl --no-pager -u forebay.service"), "starts failed; retrying in 2s")
 	})
-	if limit := m.property("StartLimitIntervalUSec"); limit != "0" {
-		m.t.Errorf("systemd gives up when too many starts fail within %s", limit)
+	if limit := m.unitProperty("StartLimitIntervalUSec"); limit != "0" {
+		m.t.Errorf("StartLimitIntervalUSec = %s, want 0, so that systemd never stops restarting the service", limit)
 	}
-	m.run("mv /root/forebay.yaml /etc/forebay/")
-	m.awaitReady()
+	m.mustRun("mv /root/forebay.yaml /etc/forebay/")
+	m.waitForReady()
 }
 
-// takePort has another program listen where the status page is when the service starts, as Prometheus does by default.
-func takePort(m *machine) {
-	m.run("systemctl stop 'forebay*'")
-	m.run("systemd-run --unit taker systemd-socket-activate --listen 127.0.0.1:9090 /bin/cat")
-	eventually(m.t, time.Minute, "the port is taken", func() bool {
-		_, err := m.try("grep -q 0100007F:2382 /proc/net/tcp")
+// checkOpsPortInUse starts the service while another program listens on the ops port, as Prometheus
+// does by default. The service must start, report the problem, and listen on the port once it is
+// free.
+func checkOpsPortInUse(m *machine) {
+	m.mustRun("systemctl stop 'forebay*'")
+	m.mustRun("systemd-run --unit taker systemd-socket-activate --listen 127.0.0.1:9090 /bin/cat")
+	eventually(m.t, time.Minute, "the other program listens on the ops port", func() bool {
+		_, err := m.tryRun("grep -q 0100007F:2382 /proc/net/tcp")
 		return err == nil
 	})
-	m.run("systemctl start forebay.service")
-	m.awaitReady()
-	said := func() bool { return strings.Contains(m.run("forebay status"), "http.ops_listen") }
-	eventually(m.t, time.Minute, "it says that the port is taken", said)
-	m.run("systemctl stop taker")
-	eventually(m.t, time.Minute, "the status page is there", func() bool { return !said() })
-	m.run("systemctl restart forebay.service")
-	m.awaitReady()
-	m.run("systemctl is-active forebay-ops.socket")
+	m.mustRun("systemctl start forebay.service")
+	m.waitForReady()
+	reportsConflict := func() bool { return strings.Contains(m.mustRun("forebay status"), "http.ops_listen") }
+	eventually(m.t, time.Minute, "the status reports that the ops port is in use", reportsConflict)
+	m.mustRun("systemctl stop taker")
+	eventually(m.t, time.Minute, "the status no longer reports that the ops port is in use", func() bool { return !reportsConflict() })
+	m.mustRun("systemctl restart forebay.service")
+	m.waitForReady()
+	m.mustRun("systemctl is-active forebay-ops.socket")
 }
 
-func hang(m *machine) {
-	m.run("mkdir -p /run/systemd/system/forebay.service.d && printf '[Service]\nWatchdogSec=3\nTimeoutAbortSec=1\n' > /run/systemd/system/forebay.service.d/test.conf && systemctl daemon-reload && systemctl restart forebay.service")
-	m.awaitReady()
-	before := m.property("MainPID")
-	m.run("kill -STOP " + before)
-	m.awaitOther(before)
-	if log := m.run("journalctl --no-pager -u forebay.service"); !strings.Contains(log, "Watchdog timeout") {
-		m.t.Errorf("no watchdog in the journal:\n%s", log)
+// checkWatchdogRecovery checks that the systemd watchdog replaces a process that hangs, and that no
+// message is lost.
+func checkWatchdogRecovery(m *machine) {
+	m.mustRun("mkdir -p /run/systemd/system/forebay.service.d && printf '[Service]\nWatchdogSec=3\nTimeoutAbortSec=1\n' > /run/systemd/system/forebay.service.d/test.conf && systemctl daemon-reload && systemctl restart forebay.service")
+	m.waitForReady()
+	oldPID := m.unitProperty("MainPID")
+	m.mustRun("kill -STOP " + oldPID)
+	m.waitForNewProcess(oldPID)
+	if journal := m.mustRun("journalctl --no-pager -u forebay.service"); !strings.Contains(journal, "Watchdog timeout") {
+		m.t.Errorf("the journal reports no watchdog timeout:\n%s", journal)
 	}
-	m.run("rm -r /run/systemd/system/forebay.service.d && systemctl daemon-reload")
-	m.audit()
+	m.mustRun("rm -r /run/systemd/system/forebay.service.d && systemctl daemon-reload")
+	m.verifyNoneMissing()
 }

@@ -9,8 +9,8 @@ import (
 	"time"
 )
 
-// load is what forebay bench reports.
-type load struct {
+// benchResult is the JSON output of `forebay bench`.
+type benchResult struct {
 	Sent       uint64            `json:"sent"`
 	OK         uint64            `json:"ok"`
 	Codes      map[string]uint64 `json:"codes"`
@@ -18,74 +18,80 @@ type load struct {
 	Reconnects uint64            `json:"reconnects"`
 }
 
-// underLoad sends 200 messages a second while during runs, and checks that every one
-// of them was accepted.
-func (m *machine) underLoad(during func()) {
+// runUnderLoad calls action while `forebay bench` sends 200 messages per second, and checks that
+// every message was accepted.
+func (m *machine) runUnderLoad(action func()) {
 	m.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Minute)
 	defer cancel()
-	before := m.accepted()
+	acceptedBefore := m.acceptedTotal()
 	bench := m.command(ctx, "exec forebay bench --accounts 20 --rate 200 --connections 50 --duration 10m --timeout 60s --output json 2>/dev/null")
 	var out strings.Builder
 	bench.Stdout = &out
-	must(m.t, "start the load", bench.Start())
-	eventually(m.t, time.Minute, "the load is taken", func() bool { return m.accepted() > before+200 })
-	during()
-	m.run("pkill --signal INT --full '^forebay bench'")
+	must(m.t, "start forebay bench", bench.Start())
+	eventually(m.t, time.Minute, "the node has accepted 200 messages of the load", func() bool { return m.acceptedTotal() > acceptedBefore+200 })
+	action()
+	m.mustRun("pkill --signal INT --full '^forebay bench'")
 	err := bench.Wait()
-	var l load
-	if jsonErr := json.Unmarshal([]byte(out.String()), &l); jsonErr != nil {
-		m.t.Fatalf("the load: %v: %v\n%s", err, jsonErr, out.String())
+	var result benchResult
+	if jsonErr := json.Unmarshal([]byte(out.String()), &result); jsonErr != nil {
+		m.t.Fatalf("forebay bench: exit error %v, parse output: %v\n%s", err, jsonErr, out.String())
 	}
-	unanswered := l.Errors["stopped"] // by the end of the load
-	delete(l.Errors, "stopped")
-	if l.OK == 0 || l.OK+unanswered != l.Sent || len(l.Errors) != 0 {
-		m.t.Errorf("under load: %+v: want every request accepted", l)
+	inFlight := result.Errors["stopped"] // requests that were in flight when the load was stopped
+	delete(result.Errors, "stopped")
+	if result.OK == 0 || result.OK+inFlight != result.Sent || len(result.Errors) != 0 {
+		m.t.Errorf("forebay bench reported %+v, want every request accepted", result)
 	}
 }
 
-// accepted is how many messages the service has taken since its start.
-func (m *machine) accepted() uint64 {
-	var s struct {
+// acceptedTotal returns the number of messages that the service has accepted since it started.
+func (m *machine) acceptedTotal() uint64 {
+	var status struct {
 		Intake struct {
 			Total uint64 `json:"accepted_total"`
 		}
 	}
-	must(m.t, "read the status", json.Unmarshal([]byte(m.run("forebay status --output json")), &s))
-	return s.Intake.Total
+	must(m.t, "parse status", json.Unmarshal([]byte(m.mustRun("forebay status --output json")), &status))
+	return status.Intake.Total
 }
 
-// audit checks that nothing that was accepted is missing.
-func (m *machine) audit() { m.t.Helper(); m.auditAfter(false) }
+// verifyNoneMissing waits until `forebay verify` reports that all accepted messages are stored.
+func (m *machine) verifyNoneMissing() { m.t.Helper(); m.waitForVerification(false) }
 
-// auditAfter is audit, also after a restore, which has given up what came after the backup.
-func (m *machine) auditAfter(restored bool) {
+// waitForVerification waits until `forebay verify` reports that no message is waiting. If
+// wantMissing is true, the command must fail and report missing messages, as it does after a
+// restore has discarded the messages accepted since the backup. Otherwise no message may be
+// missing.
+func (m *machine) waitForVerification(wantMissing bool) {
 	m.t.Helper()
-	eventually(m.t, time.Minute, "the audit finds nothing waiting, and missing only what was given up", func() bool {
-		out, err := m.try("forebay verify --output json 2>/dev/null")
-		var a struct{ Accepted, Stored, Waiting, Missing uint64 }
-		return (err != nil) == restored && json.Unmarshal([]byte(out), &a) == nil && a.Accepted > 0 && a.Waiting == 0 && (a.Missing > 0) == restored && a.Stored+a.Missing == a.Accepted
+	eventually(m.t, time.Minute, "forebay verify reports no waiting messages, and missing messages only after a restore", func() bool {
+		out, err := m.tryRun("forebay verify --output json 2>/dev/null")
+		var report struct{ Accepted, Stored, Waiting, Missing uint64 }
+		return (err != nil) == wantMissing && json.Unmarshal([]byte(out), &report) == nil && report.Accepted > 0 && report.Waiting == 0 && (report.Missing > 0) == wantMissing && report.Stored+report.Missing == report.Accepted
 	})
 }
 
-func (m *machine) property(name string) string {
-	return m.run("systemctl show --value --property " + name + " forebay.service")
+// unitProperty returns the value of a systemd property of forebay.service.
+func (m *machine) unitProperty(name string) string {
+	return m.mustRun("systemctl show --value --property " + name + " forebay.service")
 }
 
-func (m *machine) awaitReady() {
+// waitForReady waits until the unit is active and the node responds to `forebay status`.
+func (m *machine) waitForReady() {
 	m.t.Helper()
 	eventually(m.t, time.Minute, "the service is active", func() bool {
-		out, err := m.try("systemctl is-active forebay.service && forebay status --output json")
+		out, err := m.tryRun("systemctl is-active forebay.service && forebay status --output json")
 		return err == nil && strings.HasPrefix(out, "active")
 	})
 }
 
-// awaitOther waits until another process than this one serves.
-func (m *machine) awaitOther(before string) {
+// waitForNewProcess waits until the service's main process is no longer oldPID and the new process
+// is ready.
+func (m *machine) waitForNewProcess(oldPID string) {
 	m.t.Helper()
-	eventually(m.t, time.Minute, "another process serves", func() bool {
-		pid := m.property("MainPID")
-		return pid != before && pid != "0"
+	eventually(m.t, time.Minute, "the service has a new main process", func() bool {
+		pid := m.unitProperty("MainPID")
+		return pid != oldPID && pid != "0"
 	})
-	m.awaitReady()
+	m.waitForReady()
 }
