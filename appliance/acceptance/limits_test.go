@@ -237,7 +237,7 @@ func TestPlanRestrictsChannelsAndDailyQuota(t *testing.T) {
 				t.Errorf("%s: got %d %s, want %d", body, resp.status, text, want)
 			}
 		}
-		appliancetest.Eventually(t, time.Minute, "the cluster has the plans of the configuration file", func() bool { return drift(t, n) == nil })
+		appliancetest.Eventually(t, time.Minute, "the cluster has the plans of the configuration file", func() bool { return driftKeys(t, n) == nil })
 		checkDailyQuota(t, n, key, zone)
 		appliancetest.Eventually(t, time.Minute, "the account is notified at 80 % and 100 % of its quota", func() bool {
 			all := strings.Join(hooks.Bodies("/callback"), "\n")

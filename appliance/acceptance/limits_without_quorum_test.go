@@ -117,7 +117,7 @@ func TestReloadSwitchesBetweenLocalAndDistributedLimits(t *testing.T) {
 		}
 		for nodeID, n := range c.Nodes {
 			n.ReloadConfig()
-			if d := drift(t, n); d != nil {
+			if d := driftKeys(t, n); d != nil {
 				t.Errorf("node %d: drift %q", nodeID, d)
 			}
 		}

@@ -92,7 +92,7 @@ func TestDatabaseOutageAlertsFireAndResolve(t *testing.T) {
 		if status, resp := n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=30"); status != http.StatusCreated {
 			t.Fatalf("%d %+v", status, resp)
 		}
-		none(t, n.Admin, "database_down", "backlog_age")
+		wantNotFiring(t, n.Admin, "database_down", "backlog_age")
 		pg.Stop(sinktest.StopFast)
 		appliancetest.Eventually(t, time.Minute, "the alert acceptance_latency fires", func() bool {
 			n.Submit(`{"channel":"archive","body":"b"}`)

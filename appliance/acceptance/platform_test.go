@@ -49,7 +49,7 @@ func testPlatformEventFanOut(t *testing.T, options ...appliancetest.Option) {
 	}
 	all.Wait()
 	s.outage.Store(false)
-	s.checkDeliveries(kills * unrecorded)
+	s.checkDeliveries(kills * maxUnrecordedAttempts)
 	appliancetest.WaitUntilDrained(t, s.node.Admin)
 	appliancetest.CheckNoneMissing(t, s.node.Admin)
 }

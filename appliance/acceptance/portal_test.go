@@ -54,10 +54,10 @@ func TestPortalKeyIsRejectedOnOtherRoutes(t *testing.T) {
 		n.WaitForStatus(id, "stored")
 		_, header := createPortalLink(t, n)
 		link := credential{key: strings.TrimPrefix(header[1], "Bearer ")}
-		for _, op := range described(t, n) {
-			status, text := call(t, n, op, link, id)
+		for _, op := range documentedRoutes(t, n) {
+			status, text := callRoute(t, n, op, link, id)
 			used := slices.Contains(portalRoutes, op.method+" "+op.path)
-			if op.right != "" && used == (status == http.StatusForbidden) || used && status == http.StatusUnauthorized {
+			if op.scope != "" && used == (status == http.StatusForbidden) || used && status == http.StatusUnauthorized {
 				t.Errorf("%s %s, used by the portal: %v: got %d %s", op.method, op.path, used, status, text)
 			}
 		}
@@ -73,7 +73,7 @@ func TestPortalKeyIsRejectedOnOtherRoutes(t *testing.T) {
 		for _, declared := range slices.DeleteFunc(appliance.Operations(), admin.Operation.IsNodeOnly) {
 			method, path, _ := strings.Cut(declared.Route, " ")
 			op := route{method: method, path: regexp.MustCompile(`[:*]\w+`).ReplaceAllString(path, "acme")}
-			if status, text := call(t, ops, op, link, ""); status != http.StatusUnauthorized {
+			if status, text := callRoute(t, ops, op, link, ""); status != http.StatusUnauthorized {
 				t.Errorf("%s /admin/v1%s: got %d %s", method, path, status, text)
 			}
 		}
@@ -185,7 +185,7 @@ portal:
 			t.Fatalf("reload: %+v", r)
 		}
 		checkContains("/portal/", "frame-ancestors https://app.example.org *.example.net;", "Tom &amp; &lt;Jerry&gt;", `<img src="logo"`)
-		checkContains("/portal/theme.css", "--brand: #ffd60a; --brand-ink: #000000")
+		checkContains("/portal/theme.css", "--brand: #ffd60a; --brand-text: #000000")
 		checkContains("/portal/logo", "<svg/>", "sandbox")
 		checkContains("/v1/event-types", `"example":{"total":12.50,"id":"47","at":"2026-11-23","lines":[true,null,"ä\n"]}}`, `{"as":"text"}},{"name":"bare"}]`)
 		if link, _ := createPortalLink(t, n); !strings.HasPrefix(link.URL, "https://hooks.example.org/below/portal/#fb_link_") {

@@ -39,7 +39,7 @@ func TestProperty02_OverCapacity(t *testing.T) {
 			connections := rapid.IntRange(1, 64).Draw(rt, "connections")
 			pg.Pause()
 			for b := range bursts {
-				sendAll(ledger, n.Target(), submissionsOf(rt, fmt.Sprintf("p02-%d-%d-", round, b), 100, testenv.Rounds(150, 500), 10_000), connections)
+				sendAll(ledger, n.Target(), drawSubmissions(rt, fmt.Sprintf("p02-%d-%d-", round, b), 100, testenv.Rounds(150, 500), 10_000), connections)
 				if b == bursts-1 {
 					pg.Resume() // the drain begins after the last burst
 				}
@@ -66,7 +66,7 @@ func TestProperty17_IDsAcrossRestarts(t *testing.T) {
 		var last message.ID
 		rapid.Check(sim.TB(t), func(rt *rapid.T) {
 			round++
-			for _, result := range sendAll(ledger, n.Target(), submissionsOf(rt, fmt.Sprintf("p17-%d-", round), 20, 100, 300), 1) {
+			for _, result := range sendAll(ledger, n.Target(), drawSubmissions(rt, fmt.Sprintf("p17-%d-", round), 20, 100, 300), 1) {
 				id, err := message.ParseID(result.ID)
 				if err != nil || id.Compare(last) <= 0 || id.Node() != 1 || result.StatusCode != http.StatusAccepted {
 					rt.Fatalf("%+v after %v: %v", result, last, err)
@@ -88,7 +88,7 @@ func TestProperty20_MetricsAgreeWithWhatWasSent(t *testing.T) {
 		rapid.Check(sim.TB(t), func(rt *rapid.T) {
 			round++
 			bad := rapid.IntRange(0, 20).Draw(rt, "invalid")
-			sendAll(ledger, n.Target(), submissionsOf(rt, fmt.Sprintf("p20-%d-", round), 20, 100, 2000), 8)
+			sendAll(ledger, n.Target(), drawSubmissions(rt, fmt.Sprintf("p20-%d-", round), 20, 100, 2000), 8)
 			for range bad {
 				if status, resp := n.Submit(`{"channel":"archive"}`); status != http.StatusUnprocessableEntity {
 					rt.Fatalf("%d %+v", status, resp)

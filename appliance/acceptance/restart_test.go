@@ -57,7 +57,7 @@ func runLoadDuring(ledger *appliancetest.Ledger, target appliancetest.Target, co
 // or a closed connection, and every acknowledged message exists after the next start.
 func TestProperty08_GracefulStopAtAnyMoment(t *testing.T) {
 	t.Parallel()
-	simulateWorlds(t, func(t *testing.T, w storeFixture, options ...appliancetest.Option) {
+	simulateEachBackend(t, func(t *testing.T, w storeFixture, options ...appliancetest.Option) {
 		round := 0
 		n := appliancetest.Start(t, options...)
 		ledger := appliancetest.NewLedger()

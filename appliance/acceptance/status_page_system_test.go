@@ -110,7 +110,7 @@ func (p *browserPage) awaitToast(text string) {
 func (p *browserPage) clickAndConfirm(selector string) {
 	p.t.Helper()
 	p.click(selector)
-	p.do("confirm "+selector, chromedp.WaitVisible("#sure-yes"), chromedp.Click("#sure-yes"))
+	p.do("confirm "+selector, chromedp.WaitVisible("#confirm-yes"), chromedp.Click("#confirm-yes"))
 }
 
 // saveScreenshot saves a screenshot in the directory FOREBAY_TEST_SCREENSHOTS, if that variable is
@@ -137,7 +137,7 @@ func (p *browserPage) checkNoProblems() {
 	}
 }
 
-const headlineJS = `document.getElementById("verdict").textContent`
+const headlineJS = `document.getElementById("health-title").textContent`
 
 // The status page shows accepted messages, reports when the node goes down, and reconnects when the
 // node is back.
@@ -147,17 +147,17 @@ func TestStatusPageShowsActivityAndReconnects(t *testing.T) {
 	c.HTTP.OpsListen = freeport.Address(t) // fixed, so that the browser can reconnect after the restart
 	n := appliancetest.StartWithConfig(t, c)
 	p := openPage(t, n.OpsURL)
-	p.await(headlineJS + ` === "Ready, and waiting for the first message."`)
+	p.await(headlineJS + ` === "Ready for the first message."`)
 	p.do("try to log in", chromedp.Click("#login"), chromedp.SendKeys("#token", "anything"), chromedp.Click("#login-form .primary"))
-	p.await(`document.getElementById("login-wrong").textContent.includes("no tokens exist yet")`)
+	p.await(`document.getElementById("login-error").textContent.includes("no tokens exist yet")`)
 	p.do("cancel the login", chromedp.Click("#login-cancel"))
 	n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=10")
-	p.await(headlineJS + ` === "All is well." && document.getElementById("intake").textContent.includes("Accepted since the start1")`)
+	p.await(headlineJS + ` === "Forebay is healthy." && document.getElementById("intake").textContent.includes("Accepted since startup1")`)
 
 	must(t, "stop", n.Stop())
-	p.await(headlineJS + `.startsWith("The appliance ") && document.documentElement.dataset.link === "gone"`)
+	p.await(headlineJS + `.startsWith("Forebay ") && document.documentElement.dataset.connection === "lost"`)
 	appliancetest.StartWithConfig(t, c)
-	p.await(`document.documentElement.dataset.link === "live" && document.getElementById("who-node").textContent.startsWith("Node 1, version test, up ")`)
+	p.await(`document.documentElement.dataset.connection === "live" && document.getElementById("node-info").textContent.startsWith("Node 1, version test, up ")`)
 	p.checkNoProblems()
 }
 
@@ -178,9 +178,9 @@ func TestStatusPageAdminActions(t *testing.T) {
 	first := n.RunningConfig().Version
 
 	p := openPage(t, n.OpsURL)
-	p.await(headlineJS + ` === "Ready, and waiting for the first message." && getComputedStyle(document.querySelector("#breakers .buttons")).display === "none"`)
+	p.await(headlineJS + ` === "Ready for the first message." && getComputedStyle(document.querySelector("#breakers .buttons")).display === "none"`)
 	p.do("log in with a wrong token", chromedp.Click("#login"), chromedp.SendKeys("#token", "wrong-horse"), chromedp.Click("#login-form .primary"))
-	p.await(`document.getElementById("login-wrong").textContent === "That is not a token." && document.activeElement.id === "token"`)
+	p.await(`document.getElementById("login-error").textContent === "Invalid token." && document.activeElement.id === "token"`)
 	p.do("log in", chromedp.KeyEvent("correct-horse"), chromedp.KeyEvent(kb.Tab), chromedp.KeyEvent("Anna Müller"), chromedp.KeyEvent(kb.Enter))
 	p.await(`document.getElementById("login").textContent === "Log out"`)
 
@@ -193,10 +193,10 @@ func TestStatusPageAdminActions(t *testing.T) {
 	if r := n.ReloadConfig(); len(r.Applied) != 1 || r.Applied[0].Key != "http.admin_token_file" {
 		t.Fatalf("reload of a new token: %+v", r)
 	}
-	p.clickAndConfirm(`#breakers [aria-label="Pause: the breaker of database"]`)
-	p.awaitToast("Not done: a valid token is needed")
+	p.clickAndConfirm(`#breakers [aria-label="Block: circuit breaker for database"]`)
+	p.awaitToast("Failed: a valid token is needed")
 	p.await(`document.getElementById("login").textContent === "Log in" && getComputedStyle(document.querySelector("#breakers .buttons")).display === "none"`)
-	if b := breakerOf(t, n, "database"); b.Forced != "" {
+	if b := mustBreakerStatus(t, n, "database"); b.Forced != "" {
 		t.Errorf("the old token forced a breaker: %+v", b)
 	}
 	p.checkNoProblems()
@@ -209,12 +209,12 @@ func TestStatusPageExplainsPressure(t *testing.T) {
 	n := appliancetest.Start(t, withMaxConnections(100))
 	n.Submit(`{"channel":"archive","body":"b"}`, "Prefer", "wait=10")
 	p := openPage(t, n.OpsURL)
-	p.await(headlineJS + ` === "All is well."`)
+	p.await(headlineJS + ` === "Forebay is healthy."`)
 	conns := openPartialRequests(t, n, 88)
 	awaitPressure(t, n.Target(), n.Admin, highPressure, "connections")
-	p.await(headlineJS + ` === "Low-priority messages are refused." && document.querySelector("#ladder [aria-current]").textContent === "high"`)
-	p.await(`document.getElementById("verdict-more").textContent.includes(" of 100 connections have a request in progress.") && document.getElementById("verdict-do-text").textContent.startsWith("Look for a client that opens too many")`)
-	p.await(`/Refused: overloaded[1-9]/.test(document.getElementById("intake").textContent) && document.querySelector("#signals .c-warn").closest(".signal").textContent.startsWith("connections")`)
+	p.await(headlineJS + ` === "Low-priority messages are being rejected." && document.querySelector("#pressure-levels [aria-current]").textContent === "high"`)
+	p.await(`document.getElementById("health-detail").textContent.includes(" of 100 connections have a request in progress.") && document.getElementById("remediation-text").textContent.startsWith("Look for a client that opens too many")`)
+	p.await(`/Rejected: overloaded[1-9]/.test(document.getElementById("intake").textContent) && document.querySelector("#signals .c-warn").closest(".signal").textContent.startsWith("connections")`)
 	if level := signalLevels(t, n)["connections"]; level != "high" {
 		t.Errorf("the signal's own level is %q in /status.json", level)
 	}
@@ -229,7 +229,7 @@ func TestStatusPageExplainsPressure(t *testing.T) {
 	for _, c := range conns {
 		c.Close()
 	}
-	p.await(headlineJS + ` === "All is well." && document.querySelector("#ladder [aria-current]").textContent === "normal"`)
+	p.await(headlineJS + ` === "Forebay is healthy." && document.querySelector("#pressure-levels [aria-current]").textContent === "normal"`)
 	p.checkNoProblems()
 }
 
@@ -253,26 +253,26 @@ func checkResendFromPage(t *testing.T, p *browserPage, n *appliancetest.Node, ho
 		n.WaitForStatus(id, "failed")
 		ids = append(ids, id)
 	}
-	p.do("open the messages and search", chromedp.Click(`nav a[href="messages"]`), chromedp.SendKeys("#find-text", "order-7"))
-	p.await(`document.querySelectorAll("#found tr").length === 2 && document.getElementById("found").textContent.includes("` + ids[0] + `")`)
+	p.do("open the messages and search", chromedp.Click(`nav a[href="messages"]`), chromedp.SendKeys("#filter-text", "order-7"))
+	p.await(`document.querySelectorAll("#results tr").length === 2 && document.getElementById("results").textContent.includes("` + ids[0] + `")`)
 	p.saveScreenshot("real-failed")
-	p.click(`#found a[href="messages?id=` + ids[0] + `"]`)
-	p.await(`!document.getElementById("message").hidden && document.getElementById("timeline").textContent.includes("Attempt 1: ") && document.getElementById("message-now").textContent.startsWith("failed")`)
-	p.do("show the message content", chromedp.Click("#message-text"))
+	p.click(`#results a[href="messages?id=` + ids[0] + `"]`)
+	p.await(`!document.getElementById("message").hidden && document.getElementById("timeline").textContent.includes("Attempt 1: ") && document.getElementById("message-status").textContent.startsWith("failed")`)
+	p.do("show the message content", chromedp.Click("#content-toggle"))
 	p.await(`document.getElementById("message-content").textContent === "Textagain"`)
 	p.saveScreenshot("real-message")
-	p.do("dismiss the confirmation", chromedp.Click("#message-requeue"), chromedp.WaitVisible("#sure-yes"), chromedp.KeyEvent(kb.Escape))
-	p.await(`!document.getElementById("sure-dialog").open`)
+	p.do("dismiss the confirmation", chromedp.Click("#message-resend"), chromedp.WaitVisible("#confirm-yes"), chromedp.KeyEvent(kb.Escape))
+	p.await(`!document.getElementById("confirm-dialog").open`)
 	if got := hooks.Bodies("/down"); len(got) != 0 {
 		t.Fatalf("Escape confirmed the dialog: %q", got)
 	}
-	p.clickAndConfirm("#message-requeue")
-	p.awaitToast("It is in the queue again, as a new message.")
+	p.clickAndConfirm("#message-resend")
+	p.awaitToast("Resent as a new message.")
 	appliancetest.Eventually(t, time.Minute, "the receiver has the message", func() bool { return len(hooks.Bodies("/down")) == 1 })
-	p.do("go back to the search", chromedp.Click("#message-back"), chromedp.SendKeys("#find-text", "order-7"))
-	p.await(`document.querySelectorAll("#found tr").length === 3 && !document.getElementById("found-requeue").hidden`)
-	p.clickAndConfirm("#found-requeue")
-	p.awaitToast("1 message is in the queue again. 1 had been requeued before.")
+	p.do("go back to the search", chromedp.Click("#message-back"), chromedp.SendKeys("#filter-text", "order-7"))
+	p.await(`document.querySelectorAll("#results tr").length === 3 && !document.getElementById("results-resend").hidden`)
+	p.clickAndConfirm("#results-resend")
+	p.awaitToast("Resent 1 message. 1 had already been resent.")
 	appliancetest.Eventually(t, time.Minute, "the receiver has the other message", func() bool { return len(hooks.Bodies("/down")) == 2 })
 	p.do("go back to the status", chromedp.Click(`nav a[href="./"]`))
 }
@@ -281,28 +281,28 @@ func checkForceBreakerFromPage(t *testing.T, p *browserPage, n *appliancetest.No
 	t.Helper()
 	// Use only the keyboard: focus the button, press Enter, tab to the dialog's second button and
 	// confirm.
-	p.await(`(document.querySelector('#breakers [aria-label="Pause: the breaker of webhook"]')?.focus(), document.activeElement.dataset.verb === "open")`)
-	p.do("press Enter", chromedp.KeyEvent(kb.Enter), chromedp.WaitVisible("#sure-yes"), chromedp.KeyEvent(kb.Tab), chromedp.KeyEvent(kb.Enter))
-	p.awaitToast("Done")
-	p.await(`document.getElementById("breakers").textContent.includes("paused by token(Anna Müller) since")`)
-	if b := breakerOf(t, n, "webhook"); b.Forced != "open" || b.ForcedBy != "token(Anna Müller)" {
+	p.await(`(document.querySelector('#breakers [aria-label="Block: circuit breaker for webhook"]')?.focus(), document.activeElement.dataset.action === "open")`)
+	p.do("press Enter", chromedp.KeyEvent(kb.Enter), chromedp.WaitVisible("#confirm-yes"), chromedp.KeyEvent(kb.Tab), chromedp.KeyEvent(kb.Enter))
+	p.awaitToast("Circuit breaker updated")
+	p.await(`document.getElementById("breakers").textContent.includes("set to block by token(Anna Müller) on")`)
+	if b := mustBreakerStatus(t, n, "webhook"); b.Forced != "open" || b.ForcedBy != "token(Anna Müller)" {
 		t.Errorf("the breaker is %+v", b)
 	}
 	blockedID := n.MustSubmit(map[string]any{"channel": "webhook", "to": hooks.URL + "/held", "body": "b"})
 	appliancetest.Eventually(t, time.Minute, "the message waits for the breaker", func() bool { return n.GetMessage(blockedID).HoldReason == "breaker_open" })
 	appliancetest.Eventually(t, time.Minute, "the alert breaker_forced fires", func() bool { return isAlertFiring(n.Admin, "breaker_forced") })
-	p.await(headlineJS + ` === "Sending to webhook is paused by hand." && document.getElementById("verdict-more").textContent.startsWith("The breaker of webhook is held open by token(Anna Müller). Its messages wait.")`)
+	p.await(headlineJS + ` === "The webhook circuit breaker is forced open." && document.getElementById("health-detail").textContent.startsWith("The circuit breaker for webhook was forced open by token(Anna Müller). The affected messages stay queued.")`)
 	p.saveScreenshot("real-held")
 	if got := hooks.Bodies("/held"); len(got) != 0 {
 		t.Errorf("the open breaker did not block %q", got)
 	}
-	p.clickAndConfirm(`#breakers [aria-label="Never pause: the breaker of webhook"]`)
-	appliancetest.Eventually(t, time.Minute, "the breaker is forced closed", func() bool { return breakerOf(t, n, "webhook").Forced == "closed" })
+	p.clickAndConfirm(`#breakers [aria-label="Never block: circuit breaker for webhook"]`)
+	appliancetest.Eventually(t, time.Minute, "the breaker is forced closed", func() bool { return mustBreakerStatus(t, n, "webhook").Forced == "closed" })
 	n.WaitForStatus(blockedID, "delivered")
-	p.await(`document.getElementById("breakers").textContent.includes("kept going by token(Anna Müller)")`)
-	p.clickAndConfirm(`#breakers [aria-label="Automatic: the breaker of webhook"]`)
+	p.await(`document.getElementById("breakers").textContent.includes("set to never block by token(Anna Müller)")`)
+	p.clickAndConfirm(`#breakers [aria-label="Automatic: circuit breaker for webhook"]`)
 	appliancetest.Eventually(t, time.Minute, "the breaker is released", func() bool {
-		b := breakerOf(t, n, "webhook")
+		b := mustBreakerStatus(t, n, "webhook")
 		return b.Forced == "" && b.State == "closed"
 	})
 	appliancetest.Eventually(t, time.Minute, "the alert breaker_forced resolves", func() bool { return !isAlertFiring(n.Admin, "breaker_forced") })
@@ -318,16 +318,16 @@ func checkRollbackFromPage(t *testing.T, p *browserPage, n *appliancetest.Node, 
 		t.Fatalf("reload: %+v", r)
 	}
 	rollbackButton := func(version uint64) string {
-		return fmt.Sprintf(`#versions [aria-label="Go back to it: version %d"]`, version)
+		return fmt.Sprintf(`#versions [aria-label="Roll back to version %d"]`, version)
 	}
 	p.await(`document.getElementById("config").textContent.includes("Version` + fmt.Sprint(first+1) + `")`)
 	p.clickAndConfirm(rollbackButton(first))
-	p.awaitToast(fmt.Sprintf("Configuration %d is running again, as version %d.", first, first+2))
+	p.awaitToast(fmt.Sprintf("Rolled back to version %d, which is now running as version %d.", first, first+2))
 	c := n.RunningConfig()
 	if c.Version != first+2 {
 		t.Errorf("version %d is running", c.Version)
 	}
-	if got := bodyOf(t, n, 4000); got != http.StatusRequestEntityTooLarge {
+	if got := submitBodyOfSize(t, n, 4000); got != http.StatusRequestEntityTooLarge {
 		t.Errorf("a large body: %d after the rollback", got)
 	}
 	list, err := n.Admin.ConfigHistory(t.Context())
@@ -341,7 +341,7 @@ func checkRollbackFromPage(t *testing.T, p *browserPage, n *appliancetest.Node, 
 	// A rollback to a version that refers to a deleted file is rejected with an explanation.
 	must(t, "remove the file", os.Remove(whatsAppTokenFile))
 	p.clickAndConfirm(rollbackButton(first + 1))
-	p.awaitToast("Not done: channels.whatsapp.access_token_file " + whatsAppTokenFile + " does not exist")
+	p.awaitToast("Failed: channels.whatsapp.access_token_file " + whatsAppTokenFile + " does not exist")
 	if c := n.RunningConfig(); c.Version != first+2 {
 		t.Errorf("version %d is running after a rejected rollback", c.Version)
 	}

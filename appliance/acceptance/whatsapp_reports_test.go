@@ -103,7 +103,7 @@ func testStatusReportsInAnyOrder(t *testing.T, options ...appliancetest.Option) 
 	}
 	t.Logf("%d updates late, %d messages early", posted, rules.Hits(sinktest.FaultUpdatesBeforeResponse))
 	for _, id := range ids {
-		toldInOrder(t, stream, id, n.GetMessage(id).Status)
+		wantOrderedUpdates(t, stream, id, n.GetMessage(id).Status)
 	}
 	if meta.UnackedUpdates() > 0 {
 		t.Errorf("the hook did not acknowledge %d updates", meta.UnackedUpdates())
@@ -194,7 +194,7 @@ func startReportsCluster(t *testing.T, w storeFixture, meta *sinktest.WhatsAppSe
 // again. In the end, all nodes show each message's reported status.
 func TestReportToAnyNodePreventsDuplicateSend(t *testing.T) {
 	t.Parallel()
-	simulateWorlds(t, func(t *testing.T, w storeFixture, _ ...appliancetest.Option) {
+	simulateEachBackend(t, func(t *testing.T, w storeFixture, _ ...appliancetest.Option) {
 		const messages = 30
 		seed := testenv.Seed(t)
 		rules := sinktest.NewFaultRules(t, seed)
@@ -238,7 +238,7 @@ func TestReportToAnyNodePreventsDuplicateSend(t *testing.T) {
 // sending node queries the node that received it.
 func TestReportWhileSendingNodeIsDownPreventsDuplicateSend(t *testing.T) {
 	t.Parallel()
-	simulateWorlds(t, func(t *testing.T, w storeFixture, _ ...appliancetest.Option) {
+	simulateEachBackend(t, func(t *testing.T, w storeFixture, _ ...appliancetest.Option) {
 		const messages = 5 // few, because requests to a provider that never responds are soon throttled
 		seed := testenv.Seed(t)
 		rules := sinktest.NewFaultRules(t, seed).First(messages, sinktest.FaultDropAfterAccept)

@@ -53,7 +53,7 @@ func TestIdempotencyKeysSpanNodesWithoutDatabase(t *testing.T) {
 		ledger := appliancetest.NewLedger()
 		targets := []appliancetest.Target{c.Nodes[1].Target(), c.Nodes[2].Target(), c.Nodes[3].Target()}
 		for range 6 {
-			for key, ids := range concurrently(ledger, rand.Text(), 10, 6, targets...) {
+			for key, ids := range submitConcurrently(ledger, rand.Text(), 10, 6, targets...) {
 				if distinct := slices.Compact(slices.Sorted(slices.Values(ids))); len(distinct) != 1 {
 					t.Fatalf("%s was accepted as %q, want one ID", key, distinct)
 				}
