@@ -53,14 +53,14 @@ func TestHealthIsConsistentEverywhere(t *testing.T) {
 			if r.Status != health || !strings.Contains(r.Reason, reason) {
 				return false
 			}
-			pageText, err := chromedp.Run(p.ctx, chromedp.Evaluate[string](`["who-node", "verdict", "verdict-more", "verdict-technical"].map((id) => document.getElementById(id).textContent).join(" ")`))
+			pageText, err := chromedp.Run(p.ctx, chromedp.Evaluate[string](`["node-info", "health-title", "health-detail", "health-technical"].map((id) => document.getElementById(id).textContent).join(" ")`))
 			must(t, "read the page", err)
 			lastSeen = append(lastSeen, pageText)
-			_, detail, _ := strings.Cut(r.Reason, "; ") // the page shows the first part in its title
+			_, detail, _ := strings.Cut(r.Reason, ", so ") // the page shows the first part in its title
 			// The page may show the cause on a separate line.
 			sentence, cause, _ := strings.Cut(strings.TrimSuffix(cmp.Or(detail, r.Reason), "."), ": ")
 			hasReason := strings.Contains(pageText, sentence) && strings.Contains(pageText, cause)
-			if !strings.Contains(pageText, ", "+health+" ") || !hasReason || (health == admin.StatusReady) != strings.Contains(pageText, "All is well") {
+			if !strings.Contains(pageText, ", "+health+" ") || !hasReason || (health == admin.StatusReady) != strings.Contains(pageText, "Forebay is healthy") {
 				return false
 			}
 			output, err := exec.Command(appliancetest.Binary(t), "--config", file, "status").CombinedOutput()
