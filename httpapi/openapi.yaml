@@ -24,7 +24,7 @@ tags:
   - name: messages
   - name: account
   - name: endpoints
-  - name: appliance
+  - name: server
 
 paths:
   /v1/messages:
@@ -930,7 +930,7 @@ paths:
 
   /hooks/whatsapp:
     get:
-      tags: [appliance]
+      tags: [server]
       operationId: checkHook
       summary: Respond to Meta's webhook verification request
       security: []
@@ -948,7 +948,7 @@ paths:
         "404": {$ref: "#/components/responses/Problem"}
         "431": {$ref: "#/components/responses/Problem"}
     post:
-      tags: [appliance]
+      tags: [server]
       operationId: receiveHook
       summary: Receive WhatsApp status updates from Meta
       description: |
@@ -976,7 +976,7 @@ paths:
 
   /hooks/email:
     post:
-      tags: [appliance]
+      tags: [server]
       operationId: receiveMail
       summary: Receive email bounces and complaints
       description: |
@@ -1005,7 +1005,7 @@ paths:
     parameters:
       - {name: token, in: path, required: true, schema: {type: string}}
     get:
-      tags: [appliance]
+      tags: [server]
       operationId: unsubscribePage
       summary: Get the page that an email's unsubscribe link opens
       description: The page contains a confirmation button. Opening the page does not unsubscribe the recipient.
@@ -1015,7 +1015,7 @@ paths:
         "404": {$ref: "#/components/responses/Problem"}
         "503": {$ref: "#/components/responses/RetryLater"}
     post:
-      tags: [appliance]
+      tags: [server]
       operationId: unsubscribe
       summary: Add the recipient to the account's suppression list (RFC 8058)
       security: []
@@ -1047,7 +1047,7 @@ paths:
 
   /openapi.yaml:
     get:
-      tags: [appliance]
+      tags: [server]
       operationId: openAPI
       summary: Get this OpenAPI document
       security: []
@@ -1058,7 +1058,7 @@ paths:
 
   /portal/{file}:
     get:
-      tags: [appliance]
+      tags: [server]
       operationId: portalPage
       summary: Get the customer portal and its static files
       description: |
@@ -1074,7 +1074,7 @@ paths:
 
   /problems/{code}:
     get:
-      tags: [appliance]
+      tags: [server]
       operationId: problemPage
       summary: Get the explanation of a problem code
       security: []
@@ -1088,7 +1088,7 @@ paths:
 
   /healthz:
     get:
-      tags: [appliance]
+      tags: [server]
       operationId: healthz
       summary: Check whether the process is serving requests (liveness)
       security: []
@@ -1099,7 +1099,7 @@ paths:
 
   /readyz:
     get:
-      tags: [appliance]
+      tags: [server]
       operationId: readyz
       summary: Check whether the node accepts submissions (readiness)
       security: []
