@@ -17,8 +17,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// The settings in this file favor the systems that Forebay is compared with: each value is the one
-// with which that system was fastest.
+// The batch sizes and connection counts in this file are tuned for each competing system: they are
+// the values that gave it the highest throughput.
 
 // pendingWrite is a message that is queued for a batchWriter.
 type pendingWrite struct {

@@ -76,7 +76,7 @@ func startRootFSBuild(t *testing.T, packages, suite string, sources ...string) (
 	t.Cleanup(func() { // stops the build if the test fails before waiting for it
 		build.Process.Signal(syscall.SIGTERM)
 		wait()
-		os.RemoveAll(buildDir) // the directory also remains if another run filled the cache first
+		os.RemoveAll(buildDir) // also needed on success, if another test run cached its file system first
 	})
 	return func() string {
 		if err := wait(); err != nil {

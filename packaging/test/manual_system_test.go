@@ -13,7 +13,7 @@ import (
 // manual contains the commands and configuration files that appear in the README and the manual.
 type manual struct {
 	blocks         []*codeBlock
-	inlineCommands map[string]string // maps each command in inline code, up to its first argument, to its page
+	inlineCommands map[string]string // inline command, without its arguments → the page that mentions it
 }
 
 // codeBlock is a fenced code block. An sh block contains commands. A yaml or ini block contains a

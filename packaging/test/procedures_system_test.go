@@ -83,7 +83,7 @@ func checkReleaseRollback(m *machine) {
 // checkWALSalvage corrupts a message in the WAL, checks that the service does not start, and
 // follows the manual's procedure to salvage the WAL.
 func checkWALSalvage(m *machine) {
-	const marker = "QZXJ9K8WVY7H4B3U0G2P" // has no repetition, so compression leaves it unchanged in the WAL
+	const marker = "QZXJ9K8WVY7H4B3U0G2P" // a string without repetition, so that it can be found in the compressed WAL
 	// The node has an unreachable database from its first start, so all messages stay in the WAL.
 	m.mustRun(`systemctl stop 'forebay*' && rm -r /var/lib/forebay && printf 'database: {url: "postgres://127.0.0.1:1/gone"}\n' > /etc/forebay/conf.d/60-gone.yaml && systemctl start forebay`)
 	m.waitForReady()

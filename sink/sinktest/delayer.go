@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// delayer lets a test pause or slow down a fake server, for example so that a whole load is
-// accepted before the first message is delivered.
+// delayer lets a test pause or slow down a fake server. For example, a test can pause the server
+// until Forebay has accepted all of the test's messages.
 type delayer struct {
 	mu      sync.Mutex
 	resumed chan struct{} // closed on resume; nil if not paused

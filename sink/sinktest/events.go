@@ -123,7 +123,7 @@ func (q *queueSuite) testEventsWithoutDeliveries(t *testing.T) {
 			}
 		}
 	}
-	// Two deliveries and three callbacks.
+	// Expect five offered deliveries: two to endpoints, and three callbacks.
 	if offered, _, _ := q.hooks.takeRecorded(); len(offered) != 5 {
 		t.Errorf("got %d offered deliveries, want 5", len(offered))
 	}

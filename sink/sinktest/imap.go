@@ -31,7 +31,7 @@ func NewIMAPServer(t testing.TB, certificates ...tls.Certificate) *IMAPServer {
 	t.Helper()
 	s := &IMAPServer{user: imapmemserver.NewUser(SMTPUser, SMTPPassword), roots: x509.NewCertPool()}
 	if len(certificates) == 0 {
-		// Only for its certificate, which is valid for 127.0.0.1.
+		// Start an HTTPS test server only to borrow its certificate, which is valid for 127.0.0.1.
 		certServer := sim.NewTLSServer(t, nil)
 		certificates = certServer.TLS.Certificates
 		s.roots.AddCert(certServer.Certificate())

@@ -26,7 +26,8 @@ func (s *storeSuite) testFieldsRoundTrip(t *testing.T) {
 			input.IdempotencyKey = fmt.Sprint("key ", input.Seq)
 			input.Fingerprint = input.PayloadFingerprint()
 		}
-		// After the clock steps back, IDs are ahead of the wall clock.
+		// Simulate a system clock that was set back, which leaves the timestamps in message IDs
+		// ahead of the wall clock.
 		if rapid.Bool().Draw(t, "clock set back") {
 			input.Accepted.Wall = int64(input.ID.UnixMilli()) - rapid.Int64Range(1, 1e11).Draw(t, "clock step")
 		}
@@ -41,7 +42,7 @@ func (s *storeSuite) testFieldsRoundTrip(t *testing.T) {
 // indexes.
 func (s *storeSuite) testLongFields(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 2))
-	// Incompressible, so that compression cannot hide a size limit.
+	// Use random text, which is incompressible, so that compression cannot hide a size limit.
 	randomText := func(n int) string {
 		var b strings.Builder
 		for b.Len() < n {
@@ -290,8 +291,8 @@ func (s *storeSuite) testIdempotencyKeys(t *testing.T) {
 	}
 	checkStored(t, third, repeats[2], sink.InsertDuplicate, first.ID)
 
-	// A different payload with the same key also gets an error, so that the client does not assume
-	// that it was delivered.
+	// A message that reuses the key with a different payload is stored with an error, so that the
+	// client does not assume that the new payload was delivered.
 	changed := keyedMessage(account, "key")
 	changed.Body += " and more"
 	changed.Fingerprint = changed.PayloadFingerprint()

@@ -17,9 +17,9 @@ import (
 	"forebay/wal/message"
 )
 
-// updateStates records the states in batch like a caller that does not know the messages' current
-// states. It returns the resulting states, with a zero State for a message that is not in the
-// store.
+// updateStates writes the state of each record in batch to the store, without first reading the
+// message's current state. It returns the resulting states, with a zero State for a message that is
+// not in the store.
 func (s *storeSuite) updateStates(t testingT, batch ...message.Record) []message.State {
 	t.Helper()
 	changes := make([]sink.Change, len(batch))
@@ -174,7 +174,7 @@ func (s *storeSuite) testUsage(t *testing.T) {
 		records[i].State = res.State
 	}
 	for _, r := range records[:10] {
-		// Also checks that IsCallback is stored.
+		// Read the record back, to check that the store preserves IsCallback.
 		checkEqual(t, "record", s.get(t, r.Account, r.ID), r)
 	}
 	sent := slices.Clone(records[10:30])
@@ -257,7 +257,9 @@ func (s *storeSuite) testLifecycleModel(t *testing.T) {
 				r := message.Report{Channel: message.ChannelWhatsApp, ProviderID: providerIDGen.Draw(t, "provider id"), At: timeAt(rapid.Int64Range(1, 9).Draw(t, "at")),
 					Status: rapid.SampledFrom([]message.Status{message.Sent, message.Delivered, message.Read, message.Undelivered}).Draw(t, "status")}
 				if id := recordGen.Draw(t, "reported message").ID; model.byID(id) != nil && rapid.Bool().Draw(t, "by message ID") {
-					// Only for stored messages, since a message is stored before it is sent.
+					// Identify the message by its ID instead of its provider ID. This is done only
+					// for stored messages, because a provider cannot report on a message that was
+					// never stored and sent.
 					r.ProviderID, r.ID = "", id
 				}
 				s.applyReports(t, r)

@@ -212,7 +212,7 @@ func (s *storeSuite) testListDueScheduled(t *testing.T) {
 	for i, res := range s.insert(t, records...) {
 		records[i].State = res.State
 	}
-	seen := map[int]bool{} // the distinct numbers of queued messages
+	seen := map[int]bool{} // the set of result sizes seen when listing queued messages
 	for _, at := range []time.Time{{}, due.Add(-time.Hour), due.Add(-time.Millisecond), due, due.Add(time.Hour)} {
 		for _, q := range []message.Query{{Status: message.Queued}, {Status: message.Scheduled}, {Status: message.Queued, ClientRef: "ref"}, {}} {
 			q.Account, q.At, q.Limit = account, at, 1000

@@ -7,8 +7,8 @@ import (
 	"forebay/sink"
 )
 
-// Network returns the network for a store or channel under test: a host of tb's simulation, or
-// nil, which selects the real network, if tb is not in a simulation.
+// Network returns the network for a store or channel under test. If tb runs in a simulation, that
+// is a simulated host. Otherwise Network returns nil, which selects the real network.
 func Network(tb testing.TB) sink.Network {
 	if network := sim.NetworkOf(tb); network != nil {
 		return network.Host("node")

@@ -13,7 +13,8 @@ func (p *Postgres) StartStandby() *Postgres {
 	p.tb.Helper()
 	s := p.baseBackup("--write-recovery-conf")
 	s.Start()
-	// After the base backup, so that the standby does not inherit it.
+	// Enable synchronous replication only after the base backup, so that the standby does not
+	// inherit the setting.
 	p.ExecSQL("ALTER SYSTEM SET synchronous_standby_names = '*'")
 	p.ExecSQL("SELECT pg_reload_conf()")
 	return s

@@ -23,9 +23,10 @@ import (
 // Host returns the name of the server's host in a simulated network.
 func (p *Postgres) Host() string { return "postgres-" + filepath.Base(p.dir) }
 
-// ShareWithSimulation returns a handle through which a simulation can use a server that was started
-// outside of it, which is cheaper than starting another one. Only one simulation at a time may use
-// the server. The simulation must use a database from NewDatabase, and must not stop the server.
+// ShareWithSimulation lets a simulation use a server that was started outside the simulation, which
+// is cheaper than starting a new server. It returns a handle for the simulation to use. Only one
+// simulation at a time may use the server. The simulation must use a database from NewDatabase, and
+// must not stop the server.
 func (p *Postgres) ShareWithSimulation(tb testing.TB) *Postgres {
 	tb.Helper()
 	shared := *p
@@ -64,7 +65,8 @@ func newVirtualClock(p *Postgres) *virtualClock {
 	file, err := os.Create(filepath.Join(p.dir, "clock"))
 	if err == nil {
 		p.tb.Cleanup(func() { _ = file.Close() })
-		// Regardless of the umask, because the server may run as another user.
+		// Make the file world-readable regardless of the umask, because the server may run as
+		// another user.
 		err = file.Chmod(0o644)
 	}
 	if err != nil {
@@ -117,18 +119,19 @@ type backendConn struct {
 const (
 	copyIdle    = iota
 	copySending // the client is sending the data of COPY FROM
-	copySent    // the client has sent all data, and may have one more read in the background
+	copySent    // the client has sent all COPY data; a background read may be pending
 )
 
-// ObserveWrite implements sim.Filler. During COPY FROM, pgx reads one message at a time in a
-// background goroutine that holds a mutex, and after sending the data it waits for that mutex.
+// ObserveWrite implements sim.Filler. It tracks the progress of COPY FROM in the client's writes,
+// so that Fill can unblock pgx. During COPY FROM, pgx holds a mutex while it reads in a background
+// goroutine, and it waits for that mutex after sending the data.
 func (c *backendConn) ObserveWrite(p []byte) {
 	const headerSize = 5
 	if len(p) < headerSize {
 		return
 	}
 	switch messageType := p[0]; {
-	// As pgx.Conn.CopyFrom writes it.
+	// Detect the start of a COPY by the lowercase statement that pgx.Conn.CopyFrom sends.
 	case messageType == 'Q' && bytes.HasPrefix(p[headerSize:], []byte("copy ")):
 		c.copyState.Store(copySending)
 	case messageType == 'c' || messageType == 'f': // CopyDone, CopyFail
@@ -138,8 +141,8 @@ func (c *backendConn) ObserveWrite(p []byte) {
 	}
 }
 
-// Fill implements sim.Filler. It ends a background read of COPY FROM with an empty NoticeResponse,
-// which a server may send at any time.
+// Fill implements sim.Filler. It unblocks pgx's background read during COPY FROM by returning an
+// empty NoticeResponse. This is harmless, because a server may send a notice at any time.
 func (c *backendConn) Fill() []byte {
 	if c.copyState.Load() == copySending || c.copyState.CompareAndSwap(copySent, copyIdle) {
 		return []byte{'N', 0, 0, 0, 5, 0}

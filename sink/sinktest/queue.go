@@ -86,7 +86,8 @@ func (q *queueSuite) enqueue(
 	return offered
 }
 
-// flowFor returns the flow of an account's normal-priority first attempts to a destination.
+// flowFor returns the sink.Flow (a group of deliveries in the queue) that holds an account's
+// normal-priority first attempts to a destination.
 func (q *queueSuite) flowFor(account, destination string) sink.Flow {
 	return sink.Flow{Queue: q.queue.Ownership().Queues[0], Priority: message.Normal, Account: account, Destination: destination}
 }
@@ -107,8 +108,8 @@ func (q *queueSuite) readyIDs(t testingT, account, destination string) []message
 	return ids
 }
 
-// testRetriesHaveOwnFlow checks that retries are in a separate flow from first attempts, whether or
-// not they were deferred.
+// testRetriesHaveOwnFlow checks that the queue keeps retries and first attempts in separate
+// sink.Flow groups, for both immediate and delayed retries.
 func (q *queueSuite) testRetriesHaveOwnFlow(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	deliveries := q.enqueue(t, n, webhookMessage(account, "a"), "email/a", 4)
@@ -157,8 +158,9 @@ func (q *queueSuite) checkFind(t testingT, id message.ID, wantFound bool) *sink.
 	return d
 }
 
-// testInsertCreatesDeliveries checks that a message with a destination is offered for delivery
-// immediately and can be read from its flow, with its full content and remaining TTL.
+// testInsertCreatesDeliveries checks that inserting a message with a destination passes its
+// delivery to the store's hooks immediately. The delivery must also be readable from the queue,
+// with its full content and remaining TTL.
 func (q *queueSuite) testInsertCreatesDeliveries(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	m := webhookMessage(account, "a.example")
@@ -246,7 +248,8 @@ func (q *queueSuite) testSchedule(t *testing.T) {
 	if len(due) != 1 || due[0] != 300*time.Millisecond {
 		t.Errorf("due in %v, want 300 ms", due)
 	}
-	// The second one is a callback.
+	// The offered deliveries must include the message that is already due, but not the scheduled
+	// one. The other offered delivery is a callback.
 	if ids := deliveryIDs(offered); !slices.Contains(ids, late.ID) || slices.Contains(ids, r.ID) || len(ids) != 2 {
 		t.Errorf("offered %v", ids)
 	}

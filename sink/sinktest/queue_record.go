@@ -60,7 +60,7 @@ func (q *queueSuite) testPendingByAccount(t *testing.T) {
 func (q *queueSuite) testExpired(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	m := webhookMessage(account, "a")
-	m.TTL = time.Second // equal to the time that enqueue says the message spent in the WAL
+	m.TTL = time.Second // enqueue reports 1s spent in the WAL, so the message expires immediately
 	deliveries := q.enqueue(t, n, m, "webhook:a", 2)
 	m.TTL = time.Hour
 	q.enqueue(t, n, m, "webhook:a", 1)
@@ -177,8 +177,8 @@ func (q *queueSuite) testRecordIsIdempotent(t *testing.T) {
 	q.checkFind(t, d.Record.ID, false)
 }
 
-// testRecordWithPoisonText checks that if the store rejects provider-supplied text in one state,
-// all outcomes in the batch are still recorded, that one without the text.
+// testRecordWithPoisonText checks a batch in which one outcome contains provider text that the
+// store rejects. All outcomes must still be recorded; the affected outcome only loses its text.
 func (q *queueSuite) testRecordWithPoisonText(t *testing.T) {
 	if q.poison == nil {
 		return // this store accepts any text
@@ -204,8 +204,9 @@ func (q *queueSuite) testRecordWithPoisonText(t *testing.T) {
 	}
 }
 
-// testReportCompletesDelivery checks that a provider report that proves a message was sent removes
-// the delivery, and that the attempt's outcome is merged when it is recorded afterward.
+// testReportCompletesDelivery checks the case in which a provider's report arrives before the
+// attempt's outcome is recorded. The report proves that the message was sent, so it must remove the
+// pending delivery. The later outcome must be merged into the message's state.
 func (q *queueSuite) testReportCompletesDelivery(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	m := webhookMessage(account, "a")
@@ -222,8 +223,8 @@ func (q *queueSuite) testReportCompletesDelivery(t *testing.T) {
 	}
 }
 
-// testReportBeforeRecord checks that a report that identifies its message by provider ID is saved
-// until an outcome with that provider ID is recorded.
+// testReportBeforeRecord checks that the store saves a report with an unknown provider ID, and
+// applies the report once an outcome with that ID is recorded.
 func (q *queueSuite) testReportBeforeRecord(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	m := webhookMessage(account, "a")

@@ -73,7 +73,8 @@ func (s *storeSuite) testReports(t *testing.T) {
 	if got := s.get(t, account, otherChannel.ID); got.Status != message.Sent {
 		t.Errorf("a report for another channel changed the status to %v", got.Status)
 	}
-	// An email is final once sent.
+	// The OnFinal hook is also called for the email, because an email's status is final once it is
+	// sent.
 	s.checkFinalHookCalls(t, 1, batch[0], batch[1], batch[3], otherChannel)
 	s.checkFinalHookCalls(t, 0, batch[2])
 }
@@ -149,7 +150,7 @@ func (s *storeSuite) testReportsRace(t *testing.T) {
 // messages that were sent before the cutoff and never got a report.
 func (s *storeSuite) testUnreportedBecomeFinal(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
-	// Before the messages of all other cases.
+	// Use an earlier send time than any other test case, because all cases share one store.
 	firstSentAt := recentTime.Add(2*time.Hour - message.MaxReportWindow)
 	var batch []message.Record
 	for i := range 7 {

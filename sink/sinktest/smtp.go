@@ -72,12 +72,13 @@ type Email struct {
 
 // SMTPOptions configures the features and behavior of an SMTPServer.
 type SMTPOptions struct {
-	ImplicitTLS      bool       // use TLS from the first byte instead of STARTTLS
-	NoTLS            bool       // do not support TLS
-	NoAuth           bool       // do not require authentication
-	NoUTF8           bool       // do not offer SMTPUTF8
-	BrokenMechanisms []string   // SASL mechanisms that are offered besides PLAIN but always fail
-	StepFault        step.Fault // a fault at one protocol step; has no effect once TLS has started
+	ImplicitTLS      bool     // use TLS from the first byte instead of STARTTLS
+	NoTLS            bool     // do not support TLS
+	NoAuth           bool     // do not require authentication
+	NoUTF8           bool     // do not offer SMTPUTF8
+	BrokenMechanisms []string // SASL mechanisms that are offered besides PLAIN but always fail
+	// A fault at one SMTP command or reply; has no effect once TLS has started.
+	StepFault step.Fault
 	// ValidateToken reports whether an XOAUTH2 token is valid. If it is set, XOAUTH2 is the only
 	// mechanism offered; if it is nil, clients authenticate with a password.
 	ValidateToken func(token string) bool
@@ -113,7 +114,7 @@ func NewSMTPServer(t testing.TB, opts SMTPOptions, rules, connRules *FaultRules)
 	t.Cleanup(func() {
 		close(s.done)
 		_ = s.server.Close()
-		_ = l.Close() // Close does not know the listener if Serve has not started yet
+		_ = l.Close() // s.server.Close misses the listener if Serve has not started yet
 		if err := <-served; err != nil && !errors.Is(err, smtp.ErrServerClosed) && !errors.Is(err, net.ErrClosed) {
 			t.Error(err)
 		}

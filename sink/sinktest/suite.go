@@ -116,8 +116,9 @@ type suiteCase struct {
 	run  func(*testing.T)
 }
 
-// runCases runs the cases in order and stops at the first failure. The cases share a store and
-// therefore a simulation, which does not support subtests, so each case's name is logged instead.
+// runCases runs the cases in order and stops at the first failure. It logs each case's name instead
+// of using subtests, because the cases share one simulation and a simulation does not support
+// subtests.
 func runCases(t *testing.T, cases []suiteCase) {
 	for _, c := range cases {
 		t.Logf("case %q", c.name)
@@ -270,7 +271,8 @@ func checkStored(
 
 func checkStoredAt(t testingT, at time.Time) {
 	t.Helper()
-	// Virtual time only passes during a call while it waits for a lock.
+	// The timestamp must be almost current, because virtual time advances during a store call only
+	// while the call waits for a lock.
 	if age := time.Since(at); age < 0 || age > time.Second {
 		t.Errorf("StoredAt is %v, which is %v ago; want the current time", at, age)
 	}

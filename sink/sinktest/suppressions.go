@@ -78,9 +78,9 @@ func (s *storeSuite) testSuppressions(t *testing.T) {
 	suppress("ann@example.org", message.ReasonUnsubscribe) // must not replace the existing reason
 	checkEqual(t, "suppression list", reasons(), []string{"ann@example.org manual"})
 
-	// Outcomes add addresses to the list: a rejected recipient and a hard bounce do, but a full
-	// mailbox does not. rejectedEarlier is inserted already rejected, as happens while the
-	// store is down.
+	// A rejected recipient and a hard bounce add the address to the suppression list, but a full
+	// mailbox does not. rejectedEarlier already has its rejection when it is inserted, as happens
+	// if a message is sent while the store is down.
 	rejected, bounced, mailboxFull := email(account, "c@example.org", message.Normal), email(account, "d@example.org", message.Normal), email(account, "e@example.org", message.Normal)
 	toBouncedAddress, rejectedEarlier := email(account, "d@example.org", message.Normal), email(account, "bob@example.org", message.Normal)
 	rejectedEarlier.State = message.State{Status: message.Failed, FailedAt: timeAt(20), Error: &message.Failure{Code: "invalid_recipient", Category: "recipient"}}
@@ -106,9 +106,9 @@ func (s *storeSuite) testSuppressions(t *testing.T) {
 	checkStatus("message after the address was removed", afterRemoval, message.Queued)
 }
 
-// testFullSuppressionList checks that a suppression list cannot grow beyond maxEntries, except
-// through unlimited updates (maxEntries 0), which are used for recipients' opt-outs and provider
-// reports. Entries of a full list can still be updated or removed, and removing one frees a slot.
+// testFullSuppressionList checks that a suppression list cannot grow beyond maxEntries. Opt-outs
+// and provider reports bypass the limit by passing a maxEntries of 0. Entries of a full list can
+// still be updated or removed, and removing one frees a slot.
 func (s *storeSuite) testFullSuppressionList(t *testing.T) {
 	ctx, account := context.Background(), s.newAccount()
 	add := func(maxEntries int, want error, addresses ...string) {

@@ -20,7 +20,8 @@ type statusUpdates struct {
 	paused      bool
 	pending     []any
 	failureRate float64 // probability that an accepted message fails later
-	// By Forebay message ID; one status for each time that the message was accepted.
+	// finalStatuses maps a Forebay message ID to its final statuses, one for each time that the
+	// server accepted the message.
 	finalStatuses  map[string][]string
 	callbackData   map[string]string // biz_opaque_callback_data by Forebay message ID
 	unackedCount   int               // number of updates that never got a 200 response
@@ -64,8 +65,8 @@ func (w *WhatsAppServer) UnackedUpdates() int {
 	return w.updates.unackedCount
 }
 
-// scheduleUpdates generates a message's status updates. It posts them in the background, or before
-// returning if the fault requires that, or saves them if updates are paused.
+// scheduleUpdates generates a message's status updates and normally posts them in the background.
+// Some faults make it post them before returning. While updates are paused, it saves them instead.
 func (w *WhatsAppServer) scheduleUpdates(id string, msg *whatsAppRequest, fault Fault) {
 	if fault == FaultNoUpdates {
 		return
