@@ -9,9 +9,10 @@ import (
 	"testing"
 )
 
-// adviceTests lists every state-changing command that Forebay recommends in its output. It maps the
-// package that prints the advice, and then the command, to the test that follows the advice in the
-// situation where it is printed. A format verb in a command is written as %.
+// adviceTests lists every state-changing command that Forebay recommends in its output. The outer
+// key is the package that prints the advice, and the inner key is the command, with each format
+// verb written as %. The value names a test that runs the command in the situation in which it is
+// recommended.
 var adviceTests = map[string]map[string]string{
 	"appliance/config": {"backup --force FILE": "TestRestoreContinuesAfterDatabaseSequence", "token create NAME": "TestServerWithToken"},
 	"appliance/cmd/forebay": {
@@ -87,7 +88,7 @@ func TestPolicyAdvice(t *testing.T) {
 			slices.Contains([]string{"appliancetest", "sinktest"}, filepath.Base(dir)) || filepath.Base(path) == "help.txt" {
 			return
 		}
-		if !bytes.Contains(text, []byte("`forebay")) { // much faster than the regular expressions
+		if !bytes.Contains(text, []byte("`forebay")) { // skip most files without running the slow regular expressions
 			return
 		}
 		text = concatenation.ReplaceAll(comment.ReplaceAll(text, nil), nil)

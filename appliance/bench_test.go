@@ -92,14 +92,15 @@ func median(v []float64) float64 {
 
 const rounds = 3 // Forebay and its baseline alternate for this many rounds; the median is reported
 
-// moderateRate is a load, in messages per second, that does not saturate the machine. Latency is
-// also measured at this rate because in a closed loop it only mirrors throughput: with 10,000
-// requests always in flight, the mean latency is 10,000 divided by the throughput.
-const moderateRate = 10_000
+// moderateLoadRate is a load, in messages per second, that does not saturate the machine. Latency is
+// measured at this rate too, because at full load it only mirrors throughput: with 10,000 requests
+// always in flight, the mean latency is 10,000 divided by the throughput.
+const moderateLoadRate = 10_000
 
-// BenchmarkAccept compares durable acceptance with a bare handler that decodes the same JSON,
-// issues an ID and stores nothing. The case connections=10000 measures criterion 1.3: it reports
-// the p99 latency with a request in flight on every connection, and at moderateRate.
+// BenchmarkAccept compares Forebay's durable acceptance of messages with a bare handler that
+// decodes the same JSON, issues an ID and stores nothing. It reports the p99 latency twice: with a
+// request in flight on every connection, and at moderateLoadRate. The case connections=10000 covers
+// criterion 1.3 in packaging/doc/criteria.md.
 func BenchmarkAccept(b *testing.B) {
 	for _, conns := range []int{1000, 10000} {
 		b.Run(fmt.Sprintf("connections=%d", conns), func(b *testing.B) {
@@ -118,7 +119,7 @@ func BenchmarkAccept(b *testing.B) {
 				p99 = append(p99, r.Latency.P99)
 				memory = append(memory, float64(p.Memory().Peak)/float64(m.Peak))
 				rejected += r.Sent - r.OK
-				r = runLoad(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: conns, Rate: moderateRate, Duration: 4 * time.Second})
+				r = runLoad(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: conns, Rate: moderateLoadRate, Duration: 4 * time.Second})
 				requireAllConnections(b, r)
 				moderate = append(moderate, r.Latency.P99)
 				rejected += r.Sent - r.OK
@@ -127,12 +128,13 @@ func BenchmarkAccept(b *testing.B) {
 			name := fmt.Sprintf("accept, %d connections", conns)
 			report(name+": throughput ÷ bare handler", fmt.Sprintf("%.2f (%.0f/s ÷ %.0f/s)", median(ours)/median(bare), median(ours), median(bare)), "≥ 0.85")
 			report(name+": responses other than 202", fmt.Sprint(rejected), "0")
-			latencyTarget, memoryTarget := "", "" // no targets: with few connections, fixed overhead dominates memory use
+			// No targets: with few connections, fixed overhead dominates memory use.
+			latencyTarget, memoryTarget := "", ""
 			if conns == 10000 {
 				latencyTarget, memoryTarget = "< 500 ms", "≤ 1.4"
 			}
 			report(name+": p99", fmt.Sprintf("%.0f ms (bare handler: %.0f ms)", median(p99), median(bareP99)), latencyTarget)
-			report(fmt.Sprintf("%s, %d messages/s: p99", name, moderateRate), fmt.Sprintf("%.0f ms", median(moderate)), latencyTarget)
+			report(fmt.Sprintf("%s, %d messages/s: p99", name, moderateLoadRate), fmt.Sprintf("%.0f ms", median(moderate)), latencyTarget)
 			report(name+": peak memory ÷ bare handler", fmt.Sprintf("%.2f", median(memory)), memoryTarget)
 			b.ReportMetric(median(ours)/median(bare), "ratio")
 			b.ReportMetric(median(p99), "ms-p99")
@@ -262,7 +264,8 @@ func storedCount(b *testing.B, p *appliancetest.Process) uint64 {
 func fillWAL(b *testing.B, dir string, n int) {
 	b.Helper()
 	mustSucceed(b, os.MkdirAll(dir, 0o700))
-	// Writes the inventory; without it, startup would report the other components as lost.
+	// Opening the directory writes its inventory file. Without that file, a node that finds only a
+	// WAL would report its Raft state and store as lost.
 	first, err := recovery.Open(config.Config{NodeID: 1, DataDir: dir}, slog.New(slog.DiscardHandler))
 	mustSucceed(b, err)
 	mustSucceed(b, first.Close())
@@ -286,7 +289,8 @@ func fillWAL(b *testing.B, dir string, n int) {
 }
 
 // waitUntilIdle waits until the kernel has flushed the data written by fillWAL and the nodes have
-// finished compaction. Both are side effects of the setup, not costs of a backlog.
+// finished compaction. That work results from the benchmark's setup and must not be measured as a
+// cost of the backlog.
 func waitUntilIdle(b *testing.B, nodes ...*appliancetest.Process) {
 	b.Helper()
 	syscall.Sync()

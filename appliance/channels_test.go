@@ -12,14 +12,15 @@ import (
 	"forebay/wal/message"
 )
 
-// TestChannelListsAreComplete compares the channel table with every list of channels that cannot be
-// generated from it. When a channel is added, this test shows where else it must be listed.
+// TestChannelListsAreComplete checks the hand-written lists of channels, in documents, SQL and
+// struct tags, against the channels defined in package message. When a channel is added, this test
+// shows where else it must be listed.
 func TestChannelListsAreComplete(t *testing.T) {
 	t.Parallel()
 	all, withProviders := message.Channel.Valid, message.Channel.HasProviders
 	withReports := message.Channel.HasDeliveryReports
 	for _, tc := range []struct {
-		file, list string // list is a pattern; in every match, its first submatch holds the channel names
+		file, list string // list is a regular expression whose first group captures the channel names
 		predicate  func(message.Channel) bool
 	}{
 		{"raftstate/account/plan.go", `json:"channels,omitzero" oneof:"(.*?)"`, all},

@@ -18,14 +18,15 @@ import (
 	"forebay/sink/sinktest/freeport"
 )
 
-// backend is a message broker or database behind the comparison's HTTP front end. Its start
-// function reuses the existing data if restart is set.
+// backend is a message broker or database that Forebay is compared with. A small HTTP front end
+// passes submissions to it. Calling start with restart set reuses the existing data.
 type backend struct {
 	start func(restart bool) (location string, pids []int)
 	kill  func()
 }
 
-// backendContender is a backend combined with the HTTP front end from the tools directory.
+// backendContender returns a system to compare Forebay with: the backend that newBackend creates,
+// behind the HTTP front end in the tools directory.
 func backendContender(b *testing.B, tools, kind string, newBackend func(b *testing.B, tools string) backend) contender {
 	store := newBackend(b, tools)
 	var servers []*exec.Cmd // the front end and its delivery process
@@ -170,9 +171,9 @@ func natsCluster(b *testing.B, tools string) backend {
 // rabbitCluster runs Debian's RabbitMQ, whose quorum queues sync a message before confirming it.
 func rabbitCluster(b *testing.B, _ string) backend {
 	return clusterBackend(b, "amqp://", func(dirs, clients []string) (cmds []*exec.Cmd) {
-		// For epmd, through which Erlang nodes find each other.
+		// Pick a port for epmd, the daemon through which Erlang nodes find each other.
 		port := strconv.Itoa(freeport.Port(b))
-		// Epmd logs an error for every readiness probe.
+		// Discard epmd's stderr, because it logs an error whenever spawnServer probes its port.
 		spawnServer(b, "127.0.0.1:"+port, "sh", "-c", "exec epmd -address 127.0.0.1 -port "+port+" 2>/dev/null")
 		for i, dir := range dirs {
 			mustSucceed(b, os.WriteFile(filepath.Join(dir, ".erlang.cookie"), []byte("compare"), 0o400))
@@ -181,7 +182,8 @@ func rabbitCluster(b *testing.B, _ string) backend {
 			cmd := exec.Command("/usr/lib/rabbitmq/bin/rabbitmq-server")
 			cmd.Env = append(os.Environ(), "HOME="+dir, "ERL_EPMD_ADDRESS=127.0.0.1", "ERL_EPMD_PORT="+port, "RABBITMQ_NODENAME=r"+strconv.Itoa(i)+"@localhost",
 				"RABBITMQ_DIST_PORT="+strconv.Itoa(freeport.Port(b)), "RABBITMQ_MNESIA_BASE="+dir, "RABBITMQ_LOG_BASE="+dir, "RABBITMQ_ENABLED_PLUGINS_FILE="+filepath.Join(dir, "plugins"),
-				// Makes the script exec the server instead of forking it.
+				// RUNNING_UNDER_SYSTEMD makes the start script exec the server instead of forking
+				// it.
 				"RABBITMQ_CONFIG_FILE="+filepath.Join(dir, "rabbitmq.conf"), "RABBITMQ_CONF_ENV_FILE=/dev/null", "RUNNING_UNDER_SYSTEMD=1",
 				"RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS=-kernel inet_dist_use_interface {127,0,0,1}")
 			mustSucceed(b, cmd.Start())
@@ -192,8 +194,8 @@ func rabbitCluster(b *testing.B, _ string) backend {
 	})
 }
 
-// nginxContender responds with 202 and stores nothing. It is an upper bound: no server that
-// persists messages can be faster with this client.
+// nginxContender returns an nginx server that responds with 202 and stores nothing. Its throughput
+// is an upper bound: no server that persists messages can be faster with this client.
 func nginxContender(b *testing.B) contender {
 	var cmd *exec.Cmd
 	return contender{name: "nginx, which stores nothing",
@@ -211,8 +213,8 @@ server { listen %s; location / { return 202 '{"id":"$request_id","status":"accep
 		kill: func() { killProcess(cmd) }}
 }
 
-// postgresServer uses one PostgreSQL server for all runs. Its memory is shared between many
-// processes and is not measured.
+// postgresServer returns a backend that uses one PostgreSQL server for all runs. The server's
+// memory use is not measured, because it is shared between many processes.
 func postgresServer(b *testing.B, _ string) backend {
 	var pg *sinktest.Postgres
 	var killed atomic.Bool

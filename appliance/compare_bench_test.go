@@ -77,14 +77,14 @@ func BenchmarkCompare(b *testing.B) {
 	})
 	b.Run("receiver", func(b *testing.B) {
 		for _, c := range []contender{forebayContender(b), forebayContender(b, "FOREBAY_BUFFER_BATCH_TIMEOUT=1ms"), backendContender(b, tools, "redis", redisServer), backendContender(b, tools, "nats", natsServer)} {
-			p50, p99 := measureDeliveryLatency(b, c)
+			p50, p99 := measureContenderLatency(b, c)
 			report(fmt.Sprintf("%s: latency from request to receiver, %d/s", c.name, deliveryRate), fmt.Sprintf("p50 %.1f ms, p99 %.1f ms", p50, p99), "")
 		}
 	})
 }
 
-// measurements holds one contender's samples of throughput, p50, p99 and memory in MiB, in that
-// order.
+// measurements holds the samples for one system under comparison: throughput, p50 latency, p99
+// latency and memory in MiB, in that order.
 type measurements [4][]float64
 
 func (f *measurements) add(b *testing.B, connections int, url, key string, pids []int) {
@@ -106,11 +106,11 @@ func (f *measurements) report(name string, connections int) {
 	report(fmt.Sprintf("%s, %d connections", name, connections), fmt.Sprintf("%.0f/s, p50 %.1f ms, p99 %.1f ms, %.0f MiB", median(f[0]), median(f[1]), median(f[2]), median(f[3])), "")
 }
 
-const deliveryRate = 1000 // messages per second; low enough that no contender is saturated
+const deliveryRate = 1000 // messages per second; too low to saturate any of the compared systems
 
-// measureDeliveryLatency sends webhooks for five seconds and returns the latency, in milliseconds,
+// measureContenderLatency sends webhooks for five seconds and returns the latency, in milliseconds,
 // from just before the request until the webhook reaches its receiver.
-func measureDeliveryLatency(b *testing.B, c contender) (p50, p99 float64) {
+func measureContenderLatency(b *testing.B, c contender) (p50, p99 float64) {
 	b.Helper()
 	url, key, _ := c.start()
 	defer c.kill()
@@ -120,7 +120,7 @@ func measureDeliveryLatency(b *testing.B, c contender) (p50, p99 float64) {
 	return measureWebhookLatency(b, url, key, deliveryRate, 5*time.Second)
 }
 
-// countLostAfterKill kills the contender under load, and counts the acknowledged messages that are
+// countLostAfterKill kills the system c under load, and counts the acknowledged messages that are
 // gone after a restart.
 func countLostAfterKill(b *testing.B, c *contender) (lost, acked int) {
 	url, key, _ := c.start()
@@ -130,7 +130,7 @@ func countLostAfterKill(b *testing.B, c *contender) (lost, acked int) {
 	if _, err := runMixedLoad(loadtest.Config{URL: url, APIKeys: []string{key}, Connections: 100, Duration: 3 * time.Second, AckLog: &lines}); err != nil {
 		b.Fatal(err)
 	}
-	ids := map[string]string{} // by client_ref
+	ids := map[string]string{} // message IDs by client_ref
 	for line := range strings.Lines(lines.String()) {
 		id, ref, _ := strings.Cut(strings.TrimSpace(line), " ")
 		ids[ref] = id

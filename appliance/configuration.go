@@ -59,7 +59,9 @@ func (a *Appliance) reloadSteps(applyProcessConfig func(config.Config) error) []
 			a.wal.Configure(c.Buffer.Limits)
 			a.drain.Configure(c.Buffer.Settings)
 			a.delivery.ApplyConfig(c)
-			a.api.Configure(c.HTTP.Limits) // after delivery, which determines the enabled channels
+			// Configure the API after delivery, because delivery determines which channels are
+			// enabled.
+			a.api.Configure(c.HTTP.Limits)
 			a.limits.Configure(c.RateLimiting)
 			a.tracker.SetStoreConnections(c.Database.MaxPoolSize)
 			return nil
@@ -68,10 +70,12 @@ func (a *Appliance) reloadSteps(applyProcessConfig func(config.Config) error) []
 	}
 }
 
-// CheckConfig returns, as config.Problems, the errors that New would report for c, whose secrets
-// must be loaded. It builds and discards the components that need neither the data directory nor
-// the network. It cannot detect problems that only appear at startup, such as a port in use, a full
-// disk or a low open file limit.
+// CheckConfig finds the errors that New would report for c, without starting a node, and returns
+// them as config.Problems. The secrets of c must be loaded.
+//
+// It builds and discards the components that need neither the data directory nor the network. It
+// cannot detect problems that only appear at startup, such as a port in use, a full disk or a low
+// open file limit.
 func CheckConfig(c config.Config, s config.Sources) error {
 	var problems config.Problems
 	addProblem := func(key string, disablesComponent bool, err error) {
@@ -92,7 +96,8 @@ func CheckConfig(c config.Config, s config.Sources) error {
 		addProblem(key, true, postgres.CheckURL(c.Database.URL.Reveal()))
 	}
 	if t := c.Cluster.TLSFiles; t != (peernet.TLSFiles{}) {
-		// Fatal: cut off from the other nodes, this node could let an account exceed its plan.
+		// A bad cluster certificate prevents startup. Without it this node cannot reach the other
+		// nodes, and could let an account exceed its plan's limits.
 		addProblem("cluster.tls_cert_file", false, t.Check())
 	}
 	_, err := c.Portal.ReadLogo()

@@ -10,8 +10,9 @@ import (
 	"testing"
 )
 
-// TestPolicyCriteria checks that the table in packaging/doc/criteria.md has all 50 criteria, that
-// each has a mutant, and that the table lists the tests for all 22 properties.
+// TestPolicyCriteria checks the table of acceptance criteria in packaging/doc/criteria.md. The
+// table must have all 50 criteria and name all 22 property tests, and each criterion must have a
+// mutant (an injected bug; see mutants_test.go).
 func TestPolicyCriteria(t *testing.T) {
 	t.Parallel()
 	rows, tests := testsByCriterion(t), ""
@@ -29,9 +30,9 @@ func TestPolicyCriteria(t *testing.T) {
 	}
 }
 
-// TestMutantsStillApply checks that the text that each mutant replaces is still in the source, and
-// that each mutant names an existing criterion or test.
-func TestMutantsStillApply(t *testing.T) {
+// TestMutantsMatchCurrentSource checks that each mutant (an injected bug) can still be applied: the text
+// that it replaces must be in the source, and the criterion or test that it names must exist.
+func TestMutantsMatchCurrentSource(t *testing.T) {
 	t.Parallel()
 	rows, declared := testsByCriterion(t), declaredTests(t)
 	for _, m := range mutants {
@@ -44,8 +45,8 @@ func TestMutantsStillApply(t *testing.T) {
 	}
 }
 
-// TestPolicyOperations checks that every procedure in packaging/doc/operations.md names a test that
-// shows its effect on messages.
+// TestPolicyOperations checks that every procedure in packaging/doc/operations.md names an existing
+// test, which shows what the procedure does to messages.
 func TestPolicyOperations(t *testing.T) {
 	t.Parallel()
 	if n := len(testsByRow(t, "operations.md", `(?m)^\| ([^|]{20,}?) \|.*\|.*$`)); n < 2 {
@@ -53,13 +54,15 @@ func TestPolicyOperations(t *testing.T) {
 	}
 }
 
-// testsByCriterion returns the names of the tests for each criterion.
+// testsByCriterion returns the names of the tests for each acceptance criterion in
+// packaging/doc/criteria.md.
 func testsByCriterion(t *testing.T) map[string][]string {
 	return testsByRow(t, "criteria.md", `(?m)^\| (\d+\.\d) \|.*$`)
 }
 
-// testsByRow returns the tests named in each table row of a manual page, keyed by the first
-// submatch of the row pattern. It fails if a row names no test or a test that does not exist.
+// testsByRow returns the tests named in each table row of a manual page. The regular expression row
+// matches one table row, and its first group is the key in the result. The test fails if a row
+// names no test or a test that does not exist.
 func testsByRow(t *testing.T, page, row string) map[string][]string {
 	declared := declaredTests(t)
 	table, err := os.ReadFile("../packaging/doc/" + page)
@@ -82,7 +85,7 @@ func testsByRow(t *testing.T, page, row string) map[string][]string {
 // testLocation says where a test is declared.
 type testLocation struct {
 	dir string // relative to the root of the repository
-	tag string // "system", "soak" or "bench"; empty in the default tier
+	tag string // build tag: "system", "soak", "bench" or none
 }
 
 var testIndex struct {
@@ -90,8 +93,8 @@ var testIndex struct {
 	byName map[string][]testLocation
 }
 
-// declaredTests returns the locations of the tests and benchmarks of all tiers, by name. The
-// caller must not modify the result.
+// declaredTests returns the locations of all tests and benchmarks in the repository, whatever their
+// build tags, by name. The caller must not modify the result.
 func declaredTests(t *testing.T) map[string][]testLocation {
 	testIndex.once.Do(func() {
 		testIndex.byName = map[string][]testLocation{}

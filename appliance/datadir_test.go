@@ -30,11 +30,11 @@ import (
 // dataDirs holds the data directories of stopped nodes that use the embedded store.
 type dataDirs struct {
 	current, older, otherNode string // otherNode belongs to node 2
-	backup                    string // path of a backup that is older than both directories of node 1
+	backup                    string // path of a backup of node 1, made before both current and older
 	want                      appliance.RecoveredState
 }
 
-// makeDataDirs creates the directories below root.
+// makeDataDirs runs a few nodes and returns the data directories that they leave under root.
 func makeDataDirs(t *testing.T, root string) (d dataDirs) {
 	send := func(n *appliancetest.Node, stored int) {
 		for range stored {
@@ -51,7 +51,7 @@ func makeDataDirs(t *testing.T, root string) (d dataDirs) {
 
 	d.current, d.older = filepath.Join(root, "now"), filepath.Join(root, "last-week")
 	c := appliancetest.DefaultConfig(d.current)
-	// So that the directory also has a Raft snapshot.
+	// Create the directory by restoring the backup, so that it also contains a Raft snapshot.
 	_, err := recovery.Restore(context.Background(), c, recovery.RestoreOptions{BackupFile: d.backup})
 	must(t, "restore", err)
 	n := appliancetest.StartWithConfig(t, c)
@@ -133,8 +133,8 @@ func TestDataDirLossIsDetectedAndRecoverable(t *testing.T) {
 		return nil
 	})
 	must(t, "walk", err)
-	// Badger's files make up most of the cases and behave alike, so only the soak tier tests all of
-	// them.
+	// Badger's files make up most of the cases and behave alike, so test a random sample of four.
+	// The soak run tests all of them.
 	order := rand.New(rand.NewPCG(testenv.Seed(t), 0)).Perm(len(badgerCases))
 	for _, i := range order[:testenv.Rounds(4, len(order))] {
 		cases = append(cases, badgerCases[i])
@@ -148,8 +148,10 @@ func TestDataDirLossIsDetectedAndRecoverable(t *testing.T) {
 			c := appliancetest.DefaultConfig(dir)
 			c.Memory.Limit, c.HTTP.MaxBodyBytes = 192*config.MiB, 64*config.KiB // small memtables make startup cheaper
 			sim.Run(t, func(t *testing.T) {
-				time.Sleep(time.Hour) // every simulation starts at the same time, including the one that wrote the data
-				d.startOrFollowAdvice(t, c)
+				// Move the virtual clock past the data's timestamps. Every simulation starts at the
+				// same time, including the one that wrote the data.
+				time.Sleep(time.Hour)
+				d.checkStartOrSuggestedRecovery(t, c)
 			})
 		})
 	}
@@ -165,7 +167,7 @@ func replaceWithCopy(path, other string) error {
 
 var restoreAdvice = regexp.MustCompile("`forebay restore (FILE )?--component (raft|wal|store)( --empty| --as-is)?( --yes-lose-accounts)?`")
 
-func (d dataDirs) startOrFollowAdvice(t *testing.T, c config.Config) {
+func (d dataDirs) checkStartOrSuggestedRecovery(t *testing.T, c config.Config) {
 	t.Helper()
 	got, err := d.start(t, c, d.want.Accounts)
 	if err == nil {
@@ -230,10 +232,10 @@ func newAppliance(t *testing.T, c config.Config) (*appliance.Appliance, error) {
 	return appliance.New(appliance.Options{Config: c, Network: sim.NetworkOf(t).Host(appliancetest.HostName(c.NodeID)), DisableFileWatch: true})
 }
 
-// TestSequenceContinuesAfterDatabase checks that a node with a new data directory or a
-// reinitialized WAL never reuses a sequence number that is in the database. The same must hold when
+// TestSequenceNumbersInDatabaseAreNeverReused checks that a node never reuses a sequence number that is in
+// the database: not with a new data directory, not with a reinitialized WAL, and not after
 // switching between the embedded store and the database.
-func TestSequenceContinuesAfterDatabase(t *testing.T) {
+func TestSequenceNumbersInDatabaseAreNeverReused(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)

@@ -30,8 +30,8 @@ import (
 
 const (
 	benchWorkers = 32 // concurrent deliveries, for both Forebay and the baseline loop
-	// Response time of a nearby provider; the local fake servers have no network latency of their
-	// own.
+	// providerLatency is the response time of a nearby provider. The fake servers add it, because
+	// they run locally and have no network latency of their own.
 	providerLatency = 5 * time.Millisecond
 )
 
@@ -55,16 +55,16 @@ func (f *deliveryFixture) usePostgres(b *testing.B) {
 }
 
 // BenchmarkDelivery compares delivery through a node, including recording every outcome, with a
-// loop that calls the same channel client directly. The fake server is paused until all messages
-// are accepted and stored. It shares the CPUs with both, so with zero latency the benchmark
-// measures only CPU cost.
+// baseline loop that calls the same channel client directly. The fake provider is paused until all
+// messages are accepted and stored. The provider runs on the same CPUs as the sender, so with zero
+// latency the benchmark measures only CPU cost.
 func BenchmarkDelivery(b *testing.B) {
 	type setting struct {
 		store, channel string
 		total          int
 		latency        time.Duration
 		newFixture     func(*testing.B) deliveryFixture
-		want           float64 // minimum fraction of the loop's rate
+		want           float64 // minimum throughput, as a fraction of the direct client's
 	}
 	var settings []setting
 	for _, store := range []string{"postgres", "embedded"} {
@@ -124,7 +124,8 @@ func BenchmarkEvents(b *testing.B) {
 			}
 			for range b.N {
 				webhookCost := cost(webhooks, 3, 3)
-				// The event and its three deliveries reach a final status.
+				// Expect four final statuses: one for the event and one for each of its three
+				// deliveries.
 				eventCost := cost(`{"channel":"webhook","type":"a.b","payload":{"a":1}}`+"\n", 1, 4)
 				b.ReportMetric(float64(eventCost)/float64(webhookCost), "ratio")
 				report("CPU time of an event to three endpoints ("+store+") ÷ three webhooks",
@@ -251,8 +252,9 @@ func (f deliveryFixture) batchLine() string {
 	return fmt.Sprintf(`{"channel":%q,"to":%q,"body":%q%s}`+"\n", m.Channel, m.To, m.Body, extraFields)
 }
 
-// measureDelivery calls submit, which must submit n messages, while the fake server is paused. It
-// then resumes the server and returns the deliveries per second.
+// measureDelivery returns how many messages per second the node delivers. It pauses the fake
+// provider, calls the submit function to queue n messages, and starts timing when it resumes the
+// provider.
 func (f deliveryFixture) measureDelivery(b *testing.B, node *appliancetest.Node, n int, submit func()) float64 {
 	b.Helper()
 	before, finals := f.acceptedCount(), node.Metric("forebay_messages_final_total{")

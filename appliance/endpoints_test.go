@@ -18,15 +18,16 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// TestFailingEndpointsAreReported checks that an endpoint is disabled when it responds with 410 or
-// has been failing for days. Its account is notified beforehand and afterward, through the stream
-// and its callback URL. Operators see the endpoint in the status and in the list of endpoints, and
-// no alert fires.
+// TestFailingEndpointsAreReported checks that a webhook endpoint is disabled when it responds with
+// 410 or has been failing for days. The endpoint's account is notified before and after that
+// happens, through the status stream and the account's callback URL. Operators see the endpoint in
+// the node's status and in the list of endpoints, but no alert fires.
 func TestFailingEndpointsAreReported(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) {
-			// An open breaker would stop further attempts, and so further failures.
+			// Keep the circuit breaker closed, because the test needs the failing attempts to
+			// continue.
 			c.CircuitBreaker.FailureThreshold = 1000
 		})
 		callbacks := appliancetest.NewWebhookReceiver(t)
@@ -82,7 +83,9 @@ func TestFailingEndpointsAreReported(t *testing.T) {
 			t.Error("an injected fault was never triggered, so the test proves nothing")
 		}
 		rules.Clear()
-		n.WaitForStatus(retried, "delivered") // a later success would reset the health that is set below
+		// Wait for the pending retry now. If it succeeded later, it would reset the endpoint health
+		// that is set below.
+		n.WaitForStatus(retried, "delivered")
 		waitForCounts(0, 1)
 		must(t, "enable the endpoint", n.Admin.EnableEndpoint(t.Context(), gone))
 		waitForCounts(0, 0)

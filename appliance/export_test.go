@@ -94,8 +94,9 @@ func (a *Appliance) addBufferValues(values appliedValues) {
 	values.add("http.shutdown_timeout", a.delivery.Settings().ShutdownGrace*4)
 }
 
-// addMemoryBudgetMismatches adds an entry to memory.limit for each component whose memory budget
-// differs from the budget derived from c.
+// addMemoryBudgetMismatches compares each component's actual memory budget with the budget derived
+// from c. It records each mismatch as an extra value of memory.limit, which fails the caller's
+// comparison.
 func (a *Appliance) addMemoryBudgetMismatches(values appliedValues, c config.Config) {
 	want, drain := c.MemoryBudget(), a.drain.Settings()
 	for component, sizes := range map[string][2]int64{
@@ -183,9 +184,9 @@ func (a *Appliance) addDeliveryValues(values appliedValues) {
 	}
 }
 
-// RPCCodesDuringStartup opens only the Raft component, which is the point from which other nodes
-// can call this one. It then calls each RPC on the node itself and returns the error codes by RPC
-// name.
+// RPCCodesDuringStartup returns the error code, by RPC name, with which a partly started node
+// responds to calls from other nodes. It opens only the Raft component, after which other nodes can
+// connect, and then sends each RPC to the node itself.
 func RPCCodesDuringStartup(ctx context.Context, o Options) (codes map[string]string, err error) {
 	a := newAppliance(o)
 	if err := a.openCluster(); err != nil {
@@ -212,9 +213,10 @@ type RecoveredState struct {
 	Missing  uint64
 }
 
-// RecoveredState returns the data that the node found at startup. It waits for the given number of
-// accounts, because Raft applies its log only once it has a leader. It also runs the store and
-// waits for it, because a store whose corruption check is slow finishes opening in Run.
+// RecoveredState returns the data that the node found at startup. It waits until the given number
+// of accounts is loaded, because Raft applies its log only once it has a leader. It also calls the
+// store's Run and waits until the store responds, because a slow corruption check makes the store
+// finish opening there.
 func (a *Appliance) RecoveredState(ctx context.Context, accounts int) (state RecoveredState, err error) {
 	runCtx, stop := context.WithCancel(ctx)
 	runErr := make(chan error, 1)

@@ -20,13 +20,13 @@ import (
 	"forebay/appliance/loadtest"
 )
 
-// BenchmarkFeed measures the CPU time that twenty viewers of the status page's live feed use, as a
-// percentage of all CPUs. Acceptance is CPU-bound, so it loses the same percentage. Comparing two
-// throughputs directly would be too noisy.
+// BenchmarkFeed measures the CPU time spent on twenty viewers of the status page's live feed, as a
+// percentage of all CPUs. Accepting messages is CPU-bound, so its throughput drops by the same
+// percentage. Measuring that drop directly would be too noisy.
 func BenchmarkFeed(b *testing.B) {
 	const viewers, span = 20, 15 * time.Second
 	p := appliancetest.StartProcess(b, filepath.Join(b.TempDir(), "data"), appliancetest.UnreachableDatabase)
-	// So that the feed has data to show.
+	// Submit some messages first, so that the feed has data to show.
 	runLoad(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: 64, Rate: 500, Duration: 5 * time.Second})
 	measure := func() float64 {
 		before := procStatCPUTime(b, p.PID())

@@ -25,9 +25,10 @@ import (
 	"forebay/wal/message"
 )
 
-// BenchmarkLatency measures the time from a request until its webhook reaches the receiver, and the
-// CPU that PostgreSQL uses for it: the sooner a message is stored, the fewer messages share a
-// transaction. The baseline is the simplest possible alternative; see startPlainOutbox.
+// BenchmarkLatency measures the time from a request until its webhook reaches the receiver. It also
+// measures PostgreSQL's CPU use, because the two trade off: the sooner a message is stored, the
+// fewer messages share a transaction. The baseline is a minimal outbox server; see
+// startPlainOutbox.
 func BenchmarkLatency(b *testing.B) {
 	pg := sinktest.StartPostgres(b, sinktest.WithFsync())
 	p := appliancetest.StartProcess(b, filepath.Join(b.TempDir(), "data"),
@@ -45,7 +46,8 @@ func BenchmarkLatency(b *testing.B) {
 	pg.ExecSQL("CHECKPOINT")
 	// Flush now, or the kernel would write the setup's data to disk in the middle of a measurement.
 	syscall.Sync()
-	// Warm up the connections' caches, and let the verification that follows startup finish.
+	// Warm up the database connections' caches, and give the node time to finish its startup check
+	// for missing messages.
 	measureWebhookLatency(b, p.URL, p.APIKey, 1000, 5*time.Second)
 	for _, c := range []struct {
 		rate  int

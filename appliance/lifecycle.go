@@ -17,21 +17,23 @@ import (
 type lifecycle struct {
 	stopRequested chan struct{} // closed by Drain
 	stopOnce      sync.Once
-	// The first fatal error; capacity 1, because later errors are consequences of the first.
+	// fatal receives the first fatal error. Its capacity is 1, because later errors are
+	// consequences of the first.
 	fatal chan error
 
 	drainDone   chan struct{} // closed once drainReport is set
 	drainReport DrainReport
 
-	// Shutdown has begun: /readyz fails, and new submissions will soon be rejected.
+	// draining is set once shutdown has begun: /readyz fails, and new submissions will soon be
+	// rejected.
 	draining atomic.Bool
 	failed   atomic.Bool
 
 	// Run's goroutines, grouped into phases that shutdown stops one after another:
 
 	base       *phase // the store and Raft, which the other phases depend on
-	drain      *phase // the drain, delivery, and tasks that are safe to interrupt
-	limits     *phase // the limiter, which holds leases on the accounts' limits
+	drain      *phase // the WAL drain, message delivery, and tasks that are safe to interrupt
+	limits     *phase // the rate limiter, which leases parts of each account's limits
 	monitoring *phase // status and admin API, so that operators can watch the shutdown
 	goroutines sync.WaitGroup
 	logger     *slog.Logger
@@ -56,11 +58,12 @@ func (l *lifecycle) reportFatal(err error) {
 	}
 }
 
-// Limits a Close that was not preceded by a graceful shutdown.
+// defaultCloseTimeout is how long Close waits for the components if there was no graceful shutdown
+// before it.
 const defaultCloseTimeout = time.Minute
 
-// close calls release once, and returns its error on every call. It waits up to timeout, or only
-// failureGracePeriod after a failure.
+// close runs the release function on its first call, and returns that function's error on every
+// call. It waits for release up to timeout, or only failureGracePeriod if a component has failed.
 func (l *lifecycle) close(release func() error, timeout time.Duration) error {
 	if l.failed.Load() {
 		timeout = 0
@@ -91,7 +94,8 @@ func runWithTimeout(timeout time.Duration, f func()) bool {
 	}
 }
 
-// closeIf calls closeFn if the component was created, which it may not have been if New failed.
+// closeIf closes a component by calling closeFn, unless created is false. A component may not have
+// been created if New failed partway.
 func closeIf(created bool, name string, closeFn func() error) error {
 	if !created {
 		return nil
@@ -135,7 +139,8 @@ type phase struct {
 	lifecycle *lifecycle
 	ctx       context.Context
 	cancel    context.CancelCauseFunc
-	// By component name; each channel is closed when its goroutine returns.
+	// awaited maps the name of each component that stop waits for to a channel that is closed when
+	// the component's goroutine returns.
 	awaited map[string]<-chan struct{}
 }
 
@@ -144,13 +149,14 @@ func (l *lifecycle) newPhase(parent context.Context) *phase {
 	return &phase{l, ctx, cancel, map[string]<-chan struct{}{}}
 }
 
-// start runs a component in a goroutine. stop waits for that goroutine.
+// start runs a component in a goroutine. Unlike with startUnawaited, phase.stop waits for that
+// goroutine to return.
 func (p *phase) start(name string, run func(context.Context) error) {
 	p.awaited[name] = p.startUnawaited(name, run)
 }
 
-// startUnawaited runs a component in a goroutine that stop cancels but does not wait for. An error
-// from run is fatal to the node.
+// startUnawaited runs a component in a goroutine. Stopping the phase cancels the goroutine's
+// context but does not wait for the goroutine. An error from the component is fatal to the node.
 func (p *phase) startUnawaited(name string, run func(context.Context) error) (ended <-chan struct{}) {
 	done := make(chan struct{})
 	p.lifecycle.goroutines.Go(func() {
@@ -162,8 +168,8 @@ func (p *phase) startUnawaited(name string, run func(context.Context) error) (en
 	return done
 }
 
-// stop cancels the phase with the given cause, and waits for its awaited components until ctx is
-// done.
+// stop cancels the phase with the given cause. It then waits for the components that were run with
+// phase.start, but no longer than until ctx is done.
 func (p *phase) stop(ctx context.Context, cause error) {
 	p.cancel(cause)
 	for name, done := range p.awaited {

@@ -9,9 +9,9 @@ import (
 	"time"
 )
 
-// TestPhaseStopWaitsOnlyForAwaitedComponents checks that stopping a phase waits for its awaited
-// components, but not for the others and not past the deadline, and that the other phases keep
-// running.
+// TestPhaseStopWaitsOnlyForAwaitedComponents checks that stopping one shutdown phase waits for the
+// components run with start, but not for those run with startUnawaited, and never past the
+// deadline. The other phases must keep running.
 func TestPhaseStopWaitsOnlyForAwaitedComponents(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
@@ -28,7 +28,7 @@ func TestPhaseStopWaitsOnlyForAwaitedComponents(t *testing.T) {
 		lc.drain.start("awaited", stopsAfter(time.Second))
 		lc.drain.startUnawaited("unawaited", stopsAfter(2*time.Second))
 		lc.monitoring.start("slow", stopsAfter(time.Hour))
-		cancel() // requests a graceful shutdown, which still needs every phase
+		cancel() // requests a graceful shutdown, which must not cancel any phase yet
 		synctest.Wait()
 		if err := errors.Join(lc.base.ctx.Err(), lc.drain.ctx.Err(), lc.monitoring.ctx.Err()); err != nil {
 			t.Fatalf("canceling Run's context canceled a phase: %v", err)

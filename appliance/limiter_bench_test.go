@@ -25,8 +25,8 @@ import (
 	"forebay/wal/message"
 )
 
-// The benchmarks in this file call a node's limiter client directly, because HTTP and the WAL cost
-// so much more that they would hide it.
+// The benchmarks in this file call a node's limiter client directly. Going through HTTP and the WAL
+// would cost so much more that the limiter's cost could not be measured.
 
 // member is a node of a real Raft cluster, with its limiter client.
 type member struct {
@@ -89,7 +89,7 @@ func forEachConcurrently(b *testing.B, names []string, f func(i int, name string
 	b.Helper()
 	todo := make(chan int)
 	var working sync.WaitGroup
-	for range 100 { // the admin API allows fewer connections than the public API
+	for range 100 { // only 100 workers, because the admin API allows fewer connections than the public API
 		working.Go(func() {
 			for i := range todo {
 				if err := f(i, names[i]); err != nil {
@@ -257,9 +257,9 @@ func startClient(b *testing.B, cluster *fakeCluster, now func() time.Duration) *
 	return client
 }
 
-// BenchmarkLimitDecision measures a complete admission decision for a warm account: Admit,
-// AcquireTokens, SettleTokens and Release. The baseline is the unavoidable minimum: looking up the
-// account by name and reading the clock.
+// BenchmarkLimitDecision measures a complete rate-limit decision (Admit, AcquireTokens,
+// SettleTokens and Release) for an account that the node has already seen. The baseline is the
+// unavoidable minimum: looking up the account by name and reading the clock.
 func BenchmarkLimitDecision(b *testing.B) {
 	const decisions = 500_000
 	client := startClient(b, &fakeCluster{state: limiter.NewState()}, nil)
@@ -325,9 +325,9 @@ func BenchmarkLimitMemory(b *testing.B) {
 	client := startClient(b, cluster, cluster.clock)
 	forEachConcurrently(b, names, func(_ int, name string) error { return admitOne(client, name, unlimited) })
 	used := heap() - empty
-	cluster.advance(limiter.LeaseDuration / 2) // a minute without a request
+	cluster.advance(limiter.LeaseDuration / 2) // the accounts are idle for a minute
 	appliancetest.Eventually(b, time.Minute, "the node has returned the leases of idle accounts", func() bool {
-		cluster.advance(100 * time.Millisecond) // the client checks once per second of this clock
+		cluster.advance(100 * time.Millisecond) // the client looks for idle accounts once per second of fake time
 		return client.Status().Leases == 0
 	})
 	if cluster.accountCount() != accounts {

@@ -35,7 +35,9 @@ type limitedCluster struct {
 func startLimitedCluster(b *testing.B, accounts int) *limitedCluster {
 	c := &limitedCluster{B: b, configFile: filepath.Join(b.TempDir(), "forebay.yaml")}
 	c.writeConfig(true)
-	pg := sinktest.StartPostgres(b) // only supplies sequence numbers: its breaker is forced open, so nothing is stored
+	// The database only supplies the initial sequence numbers. Nothing is stored in it, because
+	// createAccounts forces its circuit breaker open.
+	pg := sinktest.StartPostgres(b)
 	addresses, peers := []string{}, "{"
 	for n := range 3 {
 		addresses = append(addresses, freeport.Address(b))
@@ -79,9 +81,9 @@ func (c *limitedCluster) createAccounts(accounts int) {
 	})
 }
 
-// restart restarts all nodes with rate limiting enabled or disabled, and with empty WALs. Nothing
-// drains the WALs, and a growing WAL is compacted at unpredictable times, which costs more than
-// rate limiting does.
+// restart restarts all nodes with rate limiting enabled or disabled. It also empties their WALs,
+// which nothing drains in this benchmark. A growing WAL is compacted at unpredictable times, and
+// that would distort the result by more than rate limiting costs.
 func (c *limitedCluster) restart(on bool) {
 	c.Helper()
 	for _, p := range c.nodes {
@@ -138,10 +140,10 @@ func (c *limitedCluster) runLoad(span time.Duration) (throughput float64, cpuPer
 }
 
 // BenchmarkLimits measures the cost of rate limiting for three nodes that accept messages from
-// 10,000 accounts. It first measures the cold phase, in which each account's first message on a
-// node needs a lease from the cluster. It then runs long enough for every account to renew its
-// leases and report its usage. Runs with and without limits are compared in pairs, because the
-// machine's speed may drift.
+// 10,000 accounts. It first measures a cold phase, in which a node must lease part of an account's
+// limit from the cluster before it accepts the account's first message. It then runs long enough
+// for every lease to be renewed and its usage reported. Runs with and without limits are compared
+// in pairs, because the machine's speed may drift.
 func BenchmarkLimits(b *testing.B) {
 	const coldSpan, span, pairs = 5 * time.Second, 30 * time.Second, 5
 	c := startLimitedCluster(b, limitedAccounts)
@@ -175,8 +177,9 @@ func (c *limitedCluster) target(node, account int) appliancetest.Target {
 }
 
 // BenchmarkLimitUtilization measures what fraction of its plan's rate an account gets if it always
-// tries to exceed the plan, on one node and across three. The fraction is two windows divided by
-// the time needed to get two windows' worth of messages accepted.
+// tries to exceed the plan, on one node and across three. It times how long the account needs to
+// get the allowance of two rate-limit windows accepted, and divides the length of two windows by
+// that time.
 func BenchmarkLimitUtilization(b *testing.B) {
 	c := startLimitedCluster(b, 2)
 	var oneNode, threeNodes float64
@@ -191,9 +194,9 @@ func BenchmarkLimitUtilization(b *testing.B) {
 	b.ReportMetric(threeNodes, "three-nodes")
 }
 
-// measureUtilization submits to the given nodes faster than the plan "premium" allows, until one
-// message more than two windows' worth has been accepted. It fails if the account exceeds its plan
-// in any window.
+// measureUtilization returns the fraction of its plan's rate that the account reaches. It submits
+// to the given nodes faster than the plan "premium" allows, until more messages are accepted than
+// two rate-limit windows permit. The benchmark fails if the account exceeds its plan in any window.
 func (c *limitedCluster) measureUtilization(account int, nodes ...int) float64 {
 	c.Helper()
 	const rate, burst, windows = 1000, 200, 2

@@ -14,9 +14,10 @@ import (
 	"testing"
 )
 
-// TestMutants applies each mutant, one at a time, and runs the tests that the manual names for its
-// criterion. Each mutant must make one of the tests fail, and each test must fail with one of the
-// mutants. There is a subtest for each criterion.
+// TestMutants checks that the tests of each acceptance criterion detect bugs. It applies each
+// mutant (an injected bug), one at a time, and runs the tests that packaging/doc/criteria.md names
+// for the mutant's criterion. Each mutant must fail at least one test, and each test must fail for
+// at least one mutant. There is a subtest for each criterion.
 func TestMutants(t *testing.T) {
 	rows, declared := testsByCriterion(t), declaredTests(t)
 	byCriterion := map[string][]mutant{}
@@ -30,9 +31,9 @@ func TestMutants(t *testing.T) {
 		}
 		tests = slices.DeleteFunc(tests, func(name string) bool { return strings.HasPrefix(name, "Benchmark") })
 		t.Run(criterion, func(t *testing.T) {
-			// A test on real time could fail under parallel load, and so appear to have killed the
-			// mutant.
-			if !slices.ContainsFunc(splitTestsByPackage(tests, declared), testSet.tagged) {
+			// Run in parallel only if no test needs a build tag. Tagged tests use the real clock,
+			// so they could fail from load alone and appear to have detected the mutant.
+			if !slices.ContainsFunc(splitTestsByPackage(tests, declared), testSet.needsBuildTags) {
 				t.Parallel()
 			}
 			checkMutants(t, byCriterion[criterion], tests, declared)
@@ -40,14 +41,17 @@ func TestMutants(t *testing.T) {
 	}
 }
 
-// checkMutants runs the tests of one criterion against the criterion's mutants.
+// checkMutants runs the given tests against each mutant. It reports mutants that no test detects
+// and tests that detect no mutant.
 func checkMutants(t *testing.T, mutants []mutant, tests []string, declared map[string][]testLocation) {
 	neverFailed := slices.Clone(tests)
 	for _, m := range mutants {
 		env := mutantEnv(t, m)
 		var failed []string
 		for _, set := range splitTestsByPackage(tests, declared) {
-			if len(failed) > 0 { // the mutant is already killed, so run only the tests that have not failed yet
+			// A test has already detected this mutant, so run only the tests that have detected
+			// none yet.
+			if len(failed) > 0 {
 				set.names = slices.DeleteFunc(set.names, func(name string) bool { return !slices.Contains(neverFailed, name) })
 			}
 			if len(set.names) > 0 {
@@ -66,8 +70,9 @@ func checkMutants(t *testing.T, mutants []mutant, tests []string, declared map[s
 	}
 }
 
-// mutantEnv returns an environment in which the go command compiles the mutant. The mutant is an
-// overlay, so no source file changes. GOFLAGS also applies it to the forebay binary, if a test builds one.
+// mutantEnv returns an environment in which the go command compiles the mutated source. It passes
+// -overlay in GOFLAGS, so no source file changes and a forebay binary that a test builds is mutated
+// too.
 func mutantEnv(t *testing.T, m mutant) []string {
 	text, err := m.apply()
 	must(t, "apply the mutant", err)
@@ -80,7 +85,8 @@ func mutantEnv(t *testing.T, m mutant) []string {
 	must(t, "encode the overlay", err)
 	must(t, "write the overlay", os.WriteFile(overlay, replacements, 0o600))
 	return append(os.Environ(), "FOREBAYTEST_BINARY=", "GOFLAGS="+os.Getenv("GOFLAGS")+" -overlay="+overlay,
-		// Otherwise rapid would minimize each failure and save it beside the sources.
+		// Keep the rapid library from shrinking each failing input and saving it beside the
+		// sources.
 		"RAPID_SHRINKTIME=1ns", "RAPID_NOFAILFILE=true")
 }
 
@@ -91,7 +97,7 @@ type testSet struct {
 	names []string
 }
 
-func (s testSet) tagged() bool { return len(s.tags) > 0 }
+func (s testSet) needsBuildTags() bool { return len(s.tags) > 0 }
 
 // splitTestsByPackage splits tests into one set per package. Sets that need no build tag come
 // first, because they are cheaper to run.
@@ -105,7 +111,7 @@ func splitTestsByPackage(names []string, declared map[string][]testLocation) []t
 			}
 			s := &sets[i]
 			s.names = append(s.names, name)
-			if location.tag != "" { // every other tier may use the helpers of the system tier
+			if location.tag != "" { // soak and bench tests may use helpers that have the system tag
 				s.tags = slices.Compact(slices.Sorted(slices.Values(append(s.tags, "system", location.tag))))
 			}
 		}

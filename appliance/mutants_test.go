@@ -7,13 +7,15 @@ import (
 	"strings"
 )
 
-// mutant is an edit to one source file that breaks the code behind a criterion. The text old must
-// occur exactly once in file, and is replaced by new. description states the resulting bug. If no
-// criterion covers the behavior, criterion is the name of the test that must fail.
+// mutant is a deliberately injected bug: an edit to one source file that violates an acceptance
+// criterion in packaging/doc/criteria.md. The edit replaces the text in the field old, which must
+// occur exactly once in the file, with the text in the field new. The description states the
+// resulting bug. If no criterion covers the behavior, the field criterion names the test that must
+// fail.
 type mutant struct{ criterion, description, file, old, new string }
 
-// mutants has at least one mutant for each criterion in packaging/doc/criteria.md. Keep old short,
-// so that it survives unrelated changes to the code.
+// mutants has at least one injected bug for each criterion in packaging/doc/criteria.md. Keep the
+// text to be replaced short, so that it still matches after unrelated changes to the code.
 var mutants = []mutant{
 	{"1.1", "a node serves only 200 connections", "httpapi/wire/server.go",
 		`default:"20000" range:"1 1000000"`,

@@ -10,9 +10,9 @@ import (
 	"forebay/appliance/appliancetest"
 )
 
-// BenchmarkNeighbors measures tenant isolation: the p99 delivery latency of a well-behaved account
-// next to a noisy neighbor, which abuses a shared resource as much as its plan allows, relative to
-// the p99 without that neighbor.
+// BenchmarkNeighbors measures tenant isolation. A noisy neighbor account uses a shared resource as
+// heavily as its plan allows. The benchmark reports a well-behaved account's p99 delivery latency
+// with that neighbor, relative to its p99 without.
 func BenchmarkNeighbors(b *testing.B) {
 	const n = 100
 	p99 := func(latencies []time.Duration) time.Duration { return latencies[n*99/100-1] }

@@ -15,8 +15,8 @@ import (
 
 const rpcOperation = "operation"
 
-// sentinelErrorsByCode lists the errors that keep their identity across a call between nodes. On
-// the wire, each is represented by the problem code that an API client would get for it.
+// sentinelErrorsByCode lists the errors that errors.Is still recognizes after an RPC between nodes.
+// On the wire, each is represented by the problem code that an API client would get for it.
 var sentinelErrorsByCode = map[problem.Code]error{
 	problem.NotFound:      message.ErrNotFound,
 	problem.NotCancelable: httpapi.ErrNotCancelable,

@@ -20,7 +20,7 @@ func (a *Appliance) buildAdmin() error {
 	c := a.adminConfig()
 	a.admin = admin.New(c)
 	a.nodeRPC.Operations = c.Operations
-	// Only now, because the handler needs the operations.
+	// Register the RPC handler last, because it needs the operations that were just assigned.
 	a.cluster.Net.Handle(rpcOperation, a.handleNodeCall)
 	return nil
 }

@@ -79,8 +79,9 @@ func TestOperationsLogOnlyDeclaredFields(t *testing.T) {
 
 func uniqueMarker(name string) string { return "text-of-" + name + "-" }
 
-// findAcceptedBody sends a route a body with all known fields, and then removes or retypes each
-// field that the route rejects until the body is decoded successfully. It returns that body.
+// findAcceptedBody returns a request body that the route can decode. It starts with all the given
+// field names and resends the request, each time changing the type of the rejected field or
+// removing that field.
 func findAcceptedBody(t *testing.T, handler http.Handler, request string, names []string) map[string]any {
 	t.Helper()
 	candidates := func(name string) []any {

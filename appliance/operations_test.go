@@ -26,7 +26,8 @@ import (
 // This file tests the table of admin operations. Most tests iterate over the whole table, so a new
 // operation is covered as soon as it is declared.
 
-// operatorOperations returns all operations except the node-only ones.
+// operatorOperations returns the admin operations that operators can call, omitting those that only
+// other nodes can call.
 func operatorOperations() []admin.Operation {
 	return slices.DeleteFunc(appliance.Operations(), admin.Operation.IsNodeOnly)
 }
@@ -246,7 +247,8 @@ func TestOperationsRejectInvalidAccountNames(t *testing.T) {
 		}
 		for _, name := range []string{"acme~1", "acme~2", "~", "ACME", ""} {
 			for _, op := range operatorOperations() {
-				noPath := name == "" && strings.HasSuffix(op.Route, ":account") // such as /accounts/
+				// An empty name would give a different route, such as /accounts/.
+				noPath := name == "" && strings.HasSuffix(op.Route, ":account")
 				if strings.Contains(op.Route, ":account") && !noPath {
 					rejected(fillRoute(op.Route, name), "")
 				}
@@ -298,7 +300,8 @@ func TestRoles(t *testing.T) {
 			t.Errorf("revoked token: got %d, want 401", got.Code)
 		}
 
-		// Callbacks contain recipients' addresses, which the billing role must not be able to read.
+		// The billing role must not be able to set callback_url, because callbacks would reveal
+		// recipients' addresses to it.
 		for request, body := range map[string]string{
 			"POST /accounts":       `{"id":"b","plan":"basic"`,
 			"PUT /accounts/acme":   `{"plan":"basic"`,

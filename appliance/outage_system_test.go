@@ -52,8 +52,8 @@ func (o outage) runUnderLoad(tb testing.TB, p *appliancetest.Process, pg *sinkte
 	memory := p.WatchMemory()
 	bulk.URL, bulk.APIKeys, bulk.Timeout = p.URL, []string{p.APIKey}, time.Minute
 	bulk.Priorities = []message.Priority{message.High, message.Normal, message.Normal, message.Low, message.Normal, message.High, message.Normal, message.Normal, message.Low}
-	// The longest that a connection stays idle; the node closes a connection that sends no request
-	// for 10 s.
+	// idle limits the number of connections below, so that none waits longer than this between
+	// requests. The node closes a connection that sends no request for 10 s.
 	const idle = 5 * time.Second
 	critical := loadtest.Config{URL: p.URL, APIKeys: bulk.APIKeys, Timeout: time.Minute, Connections: 50 * int(min(bulk.Duration, idle)/time.Second), Rate: 50, Count: uint64(50 * bulk.Duration.Seconds()),
 		Priorities: []message.Priority{message.Critical}}

@@ -46,8 +46,9 @@ func goList(t *testing.T, args ...string) []goPackage {
 	}
 }
 
-// requiredLibraries lists the libraries that the project's owner requires, the package that must
-// use each one and for what purpose, and a test of the behavior that depends on it.
+// requiredLibraries lists the libraries that the project's owner requires. Each entry names the
+// package that must use the library, the purpose, and a test of the behavior that depends on the
+// library.
 var requiredLibraries = []struct{ library, dir, purpose, test string }{
 	{"github.com/dgraph-io/badger/v4", "wal", "the WAL, which holds each message before it is acknowledged",
 		"TestPowerCutLosesNothing"},

@@ -7,8 +7,8 @@ import (
 	"forebay/httpapi/admin"
 )
 
-// The statuses of a readiness check. A check fails only if submissions are being rejected because
-// of it, or should be sent to other nodes.
+// The statuses of a readiness check. A check has the status "failed" only if its problem causes
+// submissions to be rejected, or means that clients should use other nodes.
 const (
 	checkOK       = "ok"
 	checkDegraded = "degraded"
@@ -49,7 +49,8 @@ func (a *Appliance) readiness() admin.Readiness {
 			"memory is low, so lower-priority messages are rejected: see memory.limit"},
 		{a.forwarder != nil && a.forwarder.IsWithdrawn(), "store", checkFailed,
 			"only this node cannot reach the database; its clients should use the other nodes. " + store.Detail},
-		{!store.Up, "store", checkDegraded, store.Detail}, // accepted messages wait in the WAL
+		// Only degraded, because the WAL still accepts messages.
+		{!store.Up, "store", checkDegraded, store.Detail},
 		{!drainStats.FailingSince.IsZero(), "store", checkDegraded, drainStats.DownReason},
 		{raft.NotMember, "raft", checkFailed, "this node is not a member of the cluster: " +
 			"`forebay status` says what to do"},

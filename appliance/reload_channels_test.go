@@ -120,7 +120,7 @@ func (r *fakeRelay) reset(hold chan struct{}) {
 	r.emails, r.peakConns, r.hold = 0, 0, hold
 }
 
-func (r *fakeRelay) count() (emails, peak int) {
+func (r *fakeRelay) emailsAndPeakConns() (emails, peak int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.emails, r.peakConns
@@ -189,7 +189,7 @@ type channelsHarness struct {
 	*appliancetest.Node
 	t              *testing.T
 	file           *appliancetest.ConfigFile
-	base           map[string]string // the base configuration, by key below "channels."
+	base           map[string]string // the base configuration; keys omit the prefix "channels."
 	graph          [2]*fakeGraphAPI
 	relay          *fakeRelay
 	otherPortRelay *fakeRelay // a second relay on a different port
@@ -280,8 +280,8 @@ func (w *channelsHarness) acceptsMailgunReports(key string) func() bool {
 	}
 }
 
-// pollsMailbox returns a check that the status reports an error for the unreachable mailbox at
-// address.
+// pollsMailbox returns a function that reports whether the node polls the IMAP mailbox at address.
+// The mailbox is unreachable, so a poll shows up as an error in the node's status.
 func (w *channelsHarness) pollsMailbox(address string) func() bool {
 	return func() bool {
 		time.Sleep(4 * time.Second) // the interval at which mailboxes are polled
@@ -327,8 +327,8 @@ func (w *channelsHarness) usesOneConnection() bool {
 	}
 	time.Sleep(time.Second) // by now, every email that has a connection is waiting for the relay
 	close(hold)
-	appliancetest.Eventually(w.t, time.Minute, "all emails have arrived", func() bool { emails, _ := w.relay.count(); return emails == 3 })
-	_, peak := w.relay.count()
+	appliancetest.Eventually(w.t, time.Minute, "all emails have arrived", func() bool { emails, _ := w.relay.emailsAndPeakConns(); return emails == 3 })
+	_, peak := w.relay.emailsAndPeakConns()
 	return peak == 1
 }
 
@@ -379,8 +379,8 @@ func TestReloadChannels(t *testing.T) {
 		for _, l := range config.Config.Leaves(config.Config{}) {
 			key, isChannelKey := strings.CutPrefix(l.Key, "channels.")
 			if _, hasAppliedValue := w.AppliedValue(l.Key); !isChannelKey || hasAppliedValue && cases[key].tookEffect == nil || strings.HasPrefix(key, "email.oauth.") || key == "email.reply_to" {
-				// Covered by other tests, such as TestOAuthTokenIsCachedAndRefreshed and
-				// TestProviderFallbackAndAccess.
+				// Skip the keys that other tests cover, such as TestOAuthTokenIsCachedAndRefreshed
+				// and TestProviderFallbackAndAccess.
 				continue
 			}
 			c, ok := cases[key]
@@ -394,7 +394,8 @@ func TestReloadChannels(t *testing.T) {
 				c.act()
 				time.Sleep(time.Second) // wait until the message is sent
 			}
-			// Control; email.connections has its own at the end of the test.
+			// As a control, the effect must not be visible before the change. The control for
+			// email.connections is at the end of the test.
 			if key != "email.connections" && c.tookEffect() {
 				t.Errorf("%s: the expected effect is already visible before the change", l.Key)
 			}
@@ -417,9 +418,9 @@ func TestReloadChannels(t *testing.T) {
 	})
 }
 
-// TestReloadRestartsStoppedChannel stops the email channel with a rejected login. Queued emails
-// must be sent immediately after a reload that finds a new password in the same file, and after a
-// rollback.
+// TestReloadRestartsStoppedChannel checks that queued emails are sent as soon as bad SMTP
+// credentials, which stop the email channel, are corrected. The credentials are corrected once by a
+// reload that finds a new password in the same file, and once by a rollback.
 func TestReloadRestartsStoppedChannel(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
@@ -430,10 +431,10 @@ func TestReloadRestartsStoppedChannel(t *testing.T) {
 		checkSent := func(n int) {
 			t.Helper()
 			synctest.Wait()
-			if emails, _ := w.relay.count(); emails != n {
+			if emails, _ := w.relay.emailsAndPeakConns(); emails != n {
 				t.Fatalf("got %d emails at the relay immediately after the change, want %d", emails, n)
 			}
-			w.WaitForStatus(w.sent[n-1], "sent") // the channel is shown as stopped until then
+			w.WaitForStatus(w.sent[n-1], "sent") // the status shows the channel as stopped until an email is sent
 		}
 		writePassword(badCredential)
 		w.reloadWith("", "")

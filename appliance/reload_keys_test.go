@@ -22,8 +22,8 @@ import (
 	"forebay/wal/message"
 )
 
-// alternativeValues holds valid values for the keys for which alternativeValue cannot derive one
-// from the current value.
+// alternativeValues holds a valid, non-default value for each configuration key for which the
+// function alternativeValue cannot compute one.
 var alternativeValues = map[string]string{
 	"node": "2", "http.max_connections": "9000", "environment": "staging", "data_dir": "/elsewhere", "http.listen": "127.0.0.1:9999", "http.ops_listen": "127.0.0.1:9998",
 	"http.admin_socket": "/elsewhere.sock", "http.trusted_proxies": "[10.0.0.0/8]", "rate_limiting.without_quorum": "reject", "delivery.unknown_outcome": "fail",
@@ -41,8 +41,9 @@ var interdependentKeys = []string{"portal.logo_file", "database.url", "database.
 	"cluster.advertise", "cluster.peers", "cluster.tls_cert_file", "cluster.tls_key_file", "cluster.tls_ca_file",
 	"channels.whatsapp.enabled", "channels.email.enabled", "channels.email.username", "channels.email.password_file", "channels.email.oauth.token_url", "channels.bounces.secret_file", "channels.bounces.mailgun_key_file"}
 
-// reloadTestsByKey covers the keys for which AppliedValue has no value. It maps each key or section
-// to the test that checks the effect of changing it on a running node.
+// reloadTestsByKey maps a configuration key or section to the test that checks the effect of
+// changing it on a running node. It lists the keys that TestReloadEveryKey cannot check through
+// AppliedValue.
 var reloadTestsByKey = map[string]string{
 	"http.tls_cert_file": "TestReloadCertificate", "http.tls_key_file": "TestReloadCertificate", "http.admin_token_file": "TestReloadAdminToken",
 	"http.ops_tls_cert_file": "TestOperationsPortOverTLS", "http.ops_tls_key_file": "TestOperationsPortOverTLS", "http.metrics_token_file": "TestOperationsPortOverTLS",
@@ -152,7 +153,9 @@ func reloadEveryKey(t *testing.T, pg *sinktest.Postgres) {
 			t.Errorf("%s [%s]: nothing checks that a change takes effect: add the key to AppliedValue or to reloadTestsByKey", l.Key, l.ChangeMode)
 		}
 		if slices.Contains(interdependentKeys, l.Key) || strings.HasSuffix(l.Key, ".providers") || strings.HasPrefix(l.Key, "rate_limiting.plans.development.") || slices.Contains([]string{"http.listen", "http.ops_listen", "http.shutdown_delay", "buffer.min_free_disk_bytes"}, l.Key) {
-			continue // the keys in the last list are set by this test's environment variables
+			// Skip the keys that cannot be changed alone in the file. For example, environment
+			// variables override the four keys listed last.
+			continue
 		}
 		if section, _, _ := strings.Cut(l.Key, "."); pg != nil && section != "database" && section != "buffer" && section != "memory" {
 			continue // no store reads this key, so the run with the embedded store covers it

@@ -18,9 +18,10 @@ import (
 	"forebay/sink/sinktest/freeport"
 )
 
-// BenchmarkReplicas measures what WAL replication costs clients, relative to buffer.replicas: 1. It
-// covers two replicas that are synced before the response, while the database is down, and
-// buffer.replicas: auto, while the database is up.
+// BenchmarkReplicas measures how much WAL replication slows clients down, relative to no
+// replication (buffer.replicas: 1). It measures two settings: buffer.replicas: 2 with the database
+// down, where both replicas are synced before the response, and buffer.replicas: auto with the
+// database up.
 //
 // All nodes and the load generator share the CPUs, so the follower's work affects the result. In
 // the "pinned" case the node that receives the messages has CPUs of its own, as if it ran on a

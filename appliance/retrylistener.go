@@ -46,8 +46,8 @@ func (l *retryListener) tryOpen() bool {
 	return l.listener != nil
 }
 
-// serve calls the serve function whenever the listener is open, until ctx is canceled or the
-// function returns nil.
+// serve passes the open listener to the given function. If that function fails, the listener is
+// reopened and the function is called again, until ctx is canceled or the function returns nil.
 func (l *retryListener) serve(
 	ctx context.Context, serve func(context.Context, net.Listener) error,
 ) error {

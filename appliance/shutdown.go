@@ -13,7 +13,8 @@ import (
 
 var errStopping = errors.New("the node is shutting down")
 
-// A fifth of the shutdown timeout is reserved for the steps after the drain.
+// closeBudgetDivisor reserves a fifth of the shutdown timeout for the steps that follow draining
+// the WAL.
 const closeBudgetDivisor = 5
 
 // shutdown gracefully stops everything that Run started. The order matters; each step explains its
@@ -24,7 +25,8 @@ func (a *Appliance) shutdown(server *wire.Server) error {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	sdNotify(daemon.SdNotifyStopping)
-	// The systemd unit only allows for the default timeout.
+	// Ask systemd for enough time, because the unit's stop timeout only covers the default shutdown
+	// timeout.
 	sdNotify(extendTimeoutState(timeout + failureGracePeriod))
 	a.logger.Info("stopping", "in_flight_connections", a.api.Server().OpenConns(), "waiting", a.wal.QueuedCount())
 
@@ -42,7 +44,7 @@ func (a *Appliance) shutdown(server *wire.Server) error {
 	defer cancelRequests()
 	if err := server.Shutdown(requestsCtx); err != nil {
 		a.logger.Warn("in-flight requests were aborted", "err", err)
-		// A request may be blocked on a hung disk.
+		// Limit the wait for Close, because a request may be blocked on a hung disk.
 		runWithTimeout(failureGracePeriod, func() { server.Close() })
 	}
 
@@ -57,15 +59,16 @@ func (a *Appliance) shutdown(server *wire.Server) error {
 	lc.drain.stop(ctx, errStopping)
 	report := a.finishDrain(ctx, drainDeadline)
 
-	// Step 4: No request needs the limiter anymore, so return this node's leases for the other
-	// nodes to use.
+	// Step 4: No request needs the rate limiter anymore. Stop it, which returns this node's share
+	// of each account's limits to the cluster for the other nodes to use.
 	lc.limits.stop(ctx, nil)
 
 	// Step 5: Stop the status and the admin API, which let operators watch the steps above.
 	lc.monitoring.stop(ctx, nil)
 
 	// Step 6: Stop the store and Raft, which now have no users.
-	runWithTimeout(failureGracePeriod, a.dataDir.RecordPositions) // the disk may be hung
+	// With a timeout, because the disk may be hung.
+	runWithTimeout(failureGracePeriod, a.dataDir.RecordPositions)
 	lc.base.stop(ctx, errStopping)
 
 	// Step 7: Close the WAL last, because all of the above may have written to it.
@@ -89,8 +92,9 @@ type DrainReport struct {
 	EmbeddedStore      bool `json:"embedded"` // the store itself is on this machine
 	// Messages in the embedded store that have not been sent yet.
 	Unsent int `json:"unsent"`
-	// ReplicasOfNode is the ID of an unreachable node whose messages may exist only in replicas on
-	// this machine, or 0 if there is none.
+	// ReplicasOfNode is the ID of an unreachable node whose WAL this node has replicated. The
+	// replicas may be the only remaining copy of that node's messages. It is 0 if there is no such
+	// node.
 	ReplicasOfNode uint16 `json:"replicas_of,omitzero"`
 }
 
@@ -104,9 +108,9 @@ func (l *lifecycle) waitForDrainReport(ctx context.Context) (DrainReport, error)
 	}
 }
 
-// finishDrain determines which data exists only on this machine, after the drain and delivery have
-// stopped. Until drainDeadline, it first stores the messages of other nodes that this node holds
-// replicas of.
+// finishDrain returns a report of the data that exists only on this machine. It is called after the
+// WAL drain and delivery have stopped. If this node holds replicas of other nodes' messages, it
+// first tries until drainDeadline to write those messages to the store.
 func (a *Appliance) finishDrain(ctx context.Context, drainDeadline time.Time) DrainReport {
 	report := DrainReport{UnrecordedOutcomes: a.delivery.UnrecordedCount(), EmbeddedStore: a.cfg.UsesEmbeddedStore()}
 	for _, n := range a.wal.Stats().Backlog {

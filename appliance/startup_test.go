@@ -24,8 +24,8 @@ func TestOnlyUnsafeConfigErrorsAreFatal(t *testing.T) {
 	for name, c := range map[string]struct {
 		file, variable string // contents of the file, and an environment variable
 		firstStart     bool   // no configuration has been applied yet
-		dropIn         bool   // an unreadable drop-in exists
-		before         string // the previously applied file; empty means good
+		dropIn         bool   // create an unreadable file in conf.d
+		before         string // the previously applied file; empty means the constant good
 		wantErr        string // substring of the error; empty if startup succeeds
 	}{
 		"nothing is wrong":      {file: good},
@@ -45,7 +45,8 @@ func TestOnlyUnsafeConfigErrorsAreFatal(t *testing.T) {
 		"the cluster's certificate is gone": {firstStart: true, wantErr: "cluster.tls_cert_file",
 			file: good + "cluster: {listen: '10.0.0.1:7000', tls_cert_file: /none, tls_key_file: /none, tls_ca_file: /none}\n"},
 
-		// Falling back to the history requires knowing which node owns the data directory.
+		// With invalid files, a node may fall back to its last applied configuration only if the
+		// files still identify the node. In these cases they do not.
 		"a drop-in that may set the node ID":   {file: strings.Replace(good, "node: 2\n", "", 1), dropIn: true, wantErr: "10.yaml"},
 		"a typo, and another node's directory": {file: strings.Replace(good, "node: 2", "node: 3", 1) + "bufer: {}\n", wantErr: "bufer"},
 		"a typo, and another environment":      {file: good + "bufer: {}\n", variable: "FOREBAY_ENVIRONMENT=test", wantErr: "bufer"},

@@ -30,7 +30,8 @@ func (a *Appliance) notifyReady(ctx context.Context) error {
 		}
 		sdNotify(extendTimeoutState(2 * time.Minute))
 	}
-	// With a new WAL, serving waits for InitSequence.
+	// Do not report readiness until the public API is serving. With a new WAL, the API first has to
+	// wait for InitSequence.
 	for !a.listeners.serving.Load() && !a.lifecycle.draining.Load() {
 		if retry.Wait(ctx, 10*time.Millisecond) != nil {
 			return nil
@@ -50,7 +51,8 @@ func (a *Appliance) notifyReady(ctx context.Context) error {
 	return a.runWatchdog(ctx)
 }
 
-// Several pings per watchdog interval, so that one failed self-check is tolerated.
+// watchdogPingsPerInterval is more than one, so that a single failed self-check does not make
+// systemd kill the process.
 const watchdogPingsPerInterval = 3
 
 // runWatchdog pings the systemd watchdog as long as the WAL's self-check succeeds.

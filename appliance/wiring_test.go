@@ -27,8 +27,8 @@ func TestScheduledMessageIsSentOnTime(t *testing.T) {
 				arrivals := make(chan time.Time, 1)
 				receiver := sim.NewServer(t, http.HandlerFunc(func(http.ResponseWriter, *http.Request) { arrivals <- time.Now() }))
 
-				// The messages are scheduled one after the other, so that a poll that happens to find
-				// the first one in time cannot find the second one, too.
+				// Schedule two messages in turn. A periodic poll could find the first one on time
+				// by chance, but not both.
 				for range 2 {
 					// Begin at a whole second, because PostgreSQL rounds times to microseconds.
 					time.Sleep(time.Until(time.Now().Truncate(time.Second).Add(time.Second)))

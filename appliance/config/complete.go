@@ -10,7 +10,8 @@ import (
 // be valid.
 func (c Config) Complete() Config {
 	budget := c.MemoryBudget()
-	// A configuration that fails this check is never applied.
+	// The error can be ignored, because a configuration for which FileBudget fails is never
+	// applied.
 	connections, tables, _ := c.FileBudget()
 
 	c.HTTP.ConnectionCapacity = connections
@@ -27,8 +28,8 @@ func (c Config) Complete() Config {
 	c.Database.IdempotencyTTL = c.Buffer.IdempotencyTTL
 	c.Database.AttemptTimeout = c.CircuitBreaker.Timeout
 	c.Database.MaxTables = tables
-	// The embedded store stops accepting writes later than the WAL does, so that a full WAL can
-	// still be drained.
+	// The embedded store requires less free disk space than the WAL, so that it still accepts the
+	// WAL's messages when the WAL is full.
 	c.Database.MinFreeBytes = uint64(max(c.Buffer.MinFreeDiskBytes/2, 64*MiB))
 
 	c.Delivery.AttemptTimeout = c.CircuitBreaker.Timeout

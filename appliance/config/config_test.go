@@ -46,8 +46,9 @@ var comparePrefixes = cmp.Comparer(func(a, b netip.Prefix) bool { return a == b 
 
 const samplePath = "../../packaging/forebay.yaml"
 
-// The packaged sample must list every key with its default value and its change mode.
-func TestSampleEqualsDefaults(t *testing.T) {
+// The sample configuration in packaging/ must list every key with its default value, and say when a
+// change takes effect: [live], [cluster] or [restart].
+func TestSampleConfigEqualsDefaults(t *testing.T) {
 	got, sources, err := load(defaults(), Files{Path: samplePath}, 4*GiB)
 	if err != nil {
 		t.Fatal(err)
@@ -135,7 +136,7 @@ func TestAutoBodySizeFollowsMemoryLimit(t *testing.T) {
 	}
 }
 
-func TestThresholdFollowsCapacity(t *testing.T) {
+func TestBackpressureThresholdFollowsCapacity(t *testing.T) {
 	c, _, err := loadText(t, "buffer: {capacity: 1000}")
 	if err != nil || c.Buffer.BackpressureThreshold != 800 {
 		t.Errorf("got %d, %v; want 800", c.Buffer.BackpressureThreshold, err)

@@ -50,8 +50,8 @@ func (d *decoder) decodeValue(n *yaml.Node, v reflect.Value, path string, allowA
 
 var keyPattern = regexp.MustCompile(`^[\w.-]{1,64}$`)
 
-// forEachPair calls visit for each key of a mapping. It reports malformed and duplicate keys as
-// problems. expected describes the mapping in the error for a node of another kind.
+// forEachPair calls visit for each key of a YAML mapping, and reports malformed and duplicate keys
+// as problems. If n is not a mapping, it reports a problem that includes the text in expected.
 func (d *decoder) forEachPair(
 	n *yaml.Node, path, expected string, visit func(key string, keyNode, value *yaml.Node),
 ) {
@@ -131,9 +131,9 @@ func (d *decoder) decodeProviderChannel(n *yaml.Node, provider *Provider, path s
 	return channel.HasProviders()
 }
 
-// recordLineLocations records the source location of each line of a multi-line value. Only a
-// literal block (|) preserves line breaks, so in any other style all lines get the value's
-// location.
+// recordLineLocations records the source location of each line of a multi-line value. Only a YAML
+// literal block (|) preserves line breaks, so in any other style all lines get the location where
+// the value starts.
 func (d *decoder) recordLineLocations(n *yaml.Node, key string) {
 	for line := 1; line <= 1+strings.Count(n.Value, "\n"); line++ {
 		lineNode := n

@@ -17,7 +17,8 @@ type Change struct {
 // provider that was added or removed, Old or New is empty. A key that names a file also differs if
 // the file's content has changed.
 func Diff(from, to Config) (changes []Change) {
-	// Fast path for the usual case, because the status calls Diff every second.
+	// Return early in the usual case of no changes, because collecting the node's status calls Diff
+	// every second.
 	if reflect.DeepEqual(from, to) {
 		return nil
 	}
@@ -28,7 +29,8 @@ func Diff(from, to Config) (changes []Change) {
 		switch {
 		// Skip keys that are already listed or have not changed.
 		case i >= len(before) && inBefore, inBefore && inAfter && oldLeaf.equal(newLeaf):
-		// The URL was loaded from database.url_file, so the change is reported for that key.
+		// Skip database.url if it was loaded from database.url_file, because the change is reported
+		// for that key instead.
 		case l.Key == "database.url" && from.Database.URLFile+to.Database.URLFile != "":
 		default:
 			c := Change{Key: l.Key}
@@ -68,9 +70,10 @@ func (l Leaf) equal(other Leaf) bool {
 // NeedsRestart reports whether a change to key takes effect only after a restart.
 func NeedsRestart(key string) bool { return leavesByKey(&Config{})[key].ChangeMode == "restart" }
 
-// WithRunningValues returns a copy of c in which the given keys, and the contents of the files that
-// they name, are reset to their values in running. It is used for changes that need a restart. The
-// keys must not belong to a plan or a provider.
+// WithRunningValues returns a copy of c in which the given keys keep the values that they have in
+// the running configuration. For a key that names a file, the loaded content is kept too. Callers
+// use it to hold back changes that need a restart. The keys must not belong to a plan or a
+// provider.
 func (c Config) WithRunningValues(running Config, keys []Change) Config {
 	to, from := leavesByKey(&c), leavesByKey(&running)
 	for _, k := range keys {

@@ -12,8 +12,8 @@ import (
 	"forebay/wal/message"
 )
 
-// A stored version contains the whole configuration except its secrets, so parsing it and reading
-// the secrets again must reproduce the original.
+// The configuration history stores each version as YAML with its secrets redacted. Parsing that
+// YAML and reading the secrets again must reproduce the original configuration.
 func TestParseRestoresConfigFromRedactedYAML(t *testing.T) {
 	dir := writeFiles(t, map[string]string{"token": "hunter2"})
 	c, sources, err := loadText(t, "node: 3\ndatabase: {url: 'postgres://u:hunter2@h/d'}\nhttp: {admin_token_file: "+filepath.Join(dir, "token")+"}\n"+
@@ -40,10 +40,10 @@ func TestParseRestoresConfigFromRedactedYAML(t *testing.T) {
 	}
 }
 
-// Parse keeps the stored version's proxy URL, unless that URL was redacted because it contained a
-// secret.
+// Parse takes the proxy URL from the YAML stored in the configuration history. It uses the running
+// configuration's URL only if the stored URL was redacted because it contained a password.
 func TestParseTakesOnlyProxySecretFromRunningConfig(t *testing.T) {
-	for _, test := range [][3]message.Secret{ // stored, running, want
+	for _, test := range [][3]message.Secret{ // proxy URLs: in the history, in the running configuration, expected
 		{"", "http://wrong:1", ""},
 		{"http://proxy:1", "http://wrong:1", "http://proxy:1"},
 		{"http://u:hunter2@proxy:1", "http://u:hunter3@proxy:1", "http://u:hunter3@proxy:1"},

@@ -18,11 +18,12 @@ import (
 // Names are relative to the main file's directory, such as conf.d/20-database.yaml.
 type Edits map[string]*string
 
-// WithRestoreEdits returns f with the edits that make Load read exactly the files in texts, which
-// maps relative names to contents.
+// WithRestoreEdits returns a copy of f whose Edits restore an earlier set of configuration files.
+// texts maps the relative name of each of those files to its content. Any other drop-in or overlay
+// file is removed.
 //
-// historyFile is the service's private history file from which texts came. The texts may contain
-// secrets, and their original permissions are not recorded. A recreated file therefore gets
+// historyFile is the path of the configuration history from which texts was read. The texts may
+// contain secrets, and their original permissions are not recorded. A recreated file therefore gets
 // historyFile's group and no permissions for other users.
 func (f Files) WithRestoreEdits(texts map[string]string, historyFile string) (Files, error) {
 	existing, err := f.listFiles(f.DropInDir(), dropInNamePattern)
@@ -123,8 +124,8 @@ func statPermissions(path string) (perm disk.Permissions, exists bool) {
 }
 
 // permissionsFor returns the owner and mode with which to write path. An existing file keeps its
-// own. A new file copies them from the main file or, failing that, from its directory, so that the
-// service can read it.
+// owner and mode. A new file gets those of the main configuration file or, failing that, of its
+// directory, so that the service can read it.
 func (f Files) permissionsFor(path string) disk.Permissions {
 	if current, exists := statPermissions(path); exists {
 		return current

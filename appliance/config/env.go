@@ -40,8 +40,9 @@ var (
 	serviceLinkValuePattern = regexp.MustCompile(`^(tcp|udp|sctp)://`)
 )
 
-// applyEnvVars applies each FOREBAY_ environment variable as a separate layer. An empty variable
-// counts as unset, because Docker Compose passes unset variables as empty strings.
+// applyEnvVars applies each FOREBAY_ environment variable on top of the configuration loaded so
+// far. An empty variable counts as unset, because Docker Compose passes unset variables as empty
+// strings.
 func (l *loader) applyEnvVars(environ []string) {
 	vars := map[string]string{}
 	for _, entry := range environ {

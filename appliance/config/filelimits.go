@@ -14,7 +14,8 @@ import (
 // process's descriptor limit, because Badger can silently lose tables when no descriptor is free.
 const (
 	reservedFiles = 1024 // for listeners, Raft, pipes and libraries
-	// minTables is reserved for the embedded store, which also gets any descriptors left over.
+	// minTables is the number of table files reserved for the embedded store. The store may also
+	// use any file descriptors that are left over.
 	minTables        = 1024
 	minConnections   = 16
 	reservedMappings = 2048 // for the runtime's heap and threads

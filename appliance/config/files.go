@@ -14,19 +14,19 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Files identifies the sources of a configuration: the main file, the drop-ins and overlay next to
-// it, and the environment variables.
+// Files identifies the sources of a configuration: the main file, the drop-ins (conf.d/*.yaml), the
+// environment's overlay (forebay.ENV.yaml), and the environment variables.
 type Files struct {
 	Path    string   // the main file; if empty, the configuration cannot be reloaded
 	Environ []string // in the format of os.Environ
-	// Environment selects the overlay file. If it is empty, the environment is taken from Environ
-	// or from the files. A running process pins it to the environment in which the process started.
-	// Otherwise a reload could switch to the test environment's channels while keeping the
+	// Environment selects the overlay file, forebay.ENV.yaml. If it is empty, the environment is
+	// taken from Environ or from the files. A running node sets it to the environment in which it
+	// started. Otherwise a reload could switch to the test environment's channels while keeping the
 	// production database, and send production messages through the test channels.
 	Environment string
 	Edits       Edits // unsaved changes; Load reads the files as if these were written
 
-	historyFile string // the source of Edits during a rollback; see WithRestoreEdits
+	historyFile string // during a rollback, the file that Edits came from; see WithRestoreEdits
 }
 
 // ResolvePath returns the path of the main configuration file: flagPath (from --config) if set,
@@ -134,7 +134,8 @@ func (f Files) Lock() (unlock func(), err error) {
 	if err != nil {
 		return nil, fmt.Errorf("lock configuration: %w", err)
 	}
-	// Ignore failures: without the lock, the change may only be recorded without its author.
+	// Ignore a failure to lock. At worst, the server reloads the change on its own and records it
+	// without the user's name.
 	_ = unix.Flock(int(dir.Fd()), unix.LOCK_EX)
 	return func() { _ = dir.Close() }, nil
 }

@@ -5,8 +5,8 @@ import (
 	"go.yaml.in/yaml/v4"
 )
 
-// maxJSONBytes limits the size of a form:"json" value. The limit also stops the expansion of a
-// self-referencing YAML alias.
+// maxJSONBytes limits the size of the value of a field tagged form:"json". The limit also stops the
+// expansion of a self-referencing YAML alias.
 const maxJSONBytes = 16 << 10
 
 // decodeJSON converts the YAML value of a field tagged form:"json" to JSON. A scalar must already
@@ -60,6 +60,6 @@ func appendJSON(dst []byte, n *yaml.Node) []byte {
 }
 
 func appendJSONString(dst []byte, s string) []byte {
-	dst, _ = jsontext.AppendQuote(dst, s) // YAML is valid UTF-8
+	dst, _ = jsontext.AppendQuote(dst, s) // cannot fail, because YAML text is valid UTF-8
 	return dst
 }

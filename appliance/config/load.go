@@ -25,8 +25,9 @@ type Sources struct {
 	// Contents maps relative file names (see Edits) to file contents, which may include secrets.
 	Contents       map[string]string
 	keyLocations   map[string]string
-	missingOverlay string // the path of the environment's overlay, if that file does not exist
-	// unreadableKeys lists top-level keys that are unknown or failed to parse. "" means any key.
+	missingOverlay string // path of the environment's forebay.ENV.yaml, if that file does not exist
+	// unreadableKeys lists top-level keys that are unknown or failed to parse. An entry of "" means
+	// that any key may be affected, for example because a file could not be read.
 	unreadableKeys []string
 }
 
@@ -92,15 +93,15 @@ func (l *loader) finish(availableMemory message.Size) (Config, Sources, error) {
 	l.clampDefaultMinimums()
 	l.cfg = l.cfg.resolveAuto(availableMemory)
 	var problems Problems
-	// Check this here and not in Validate, because ReadSecrets later copies the file's content into
-	// URL.
+	// Check that database.url and database.url_file are not both set. Validate cannot do that,
+	// because it also runs after ReadSecrets has copied the file's content into URL.
 	if d := l.cfg.Database; d.URL != "" && d.URLFile != "" {
 		problems.add("", databaseURLFileKey, "cannot be set together with database.url; remove "+
 			"one of them")
 	}
 	var invalid Problems
 	errors.As(l.cfg.Validate(), &invalid)
-	// Normalize the plans, so that they compare equal to the replicated copy.
+	// Normalize the plans, so that they compare equal to the same plans in the Raft state.
 	l.cfg.RateLimiting.RateLimiting = l.cfg.RateLimiting.Normalized()
 	return l.cfg, l.sources, JoinProblems(l.problems.asError(), append(problems, invalid...).withLocations(l.sources).asError())
 }
@@ -153,8 +154,8 @@ func (l *loader) loadDocument(name string, content []byte) {
 	}
 }
 
-// applyLayer decodes one layer into the configuration. location returns the source location of a
-// node in that layer.
+// applyLayer decodes one source, such as a file or an environment variable, on top of the
+// configuration loaded so far. location returns where a YAML node of that source came from.
 func (l *loader) applyLayer(n *yaml.Node, location func(*yaml.Node) string) {
 	d := decoder{location: location, problems: &l.problems, keyLocations: map[string]string{}}
 	d.decodeValue(n, reflect.ValueOf(&l.cfg).Elem(), "", false)
@@ -215,7 +216,7 @@ func (l *loader) loadDropInsAndOverlay() error {
 // Parse applies text, which is the output of Config.YAML, on top of the defaults and validates the
 // result. name identifies the text in problem locations.
 //
-// Secrets that are redacted in text are taken from running: the alert webhook URL, the proxy URL,
+// Redacted secrets are taken from the running configuration: the alert webhook URL, the proxy URL,
 // the URLs and headers of HTTP providers, and the database URL unless it comes from a file.
 func Parse(text, name string, running Config) (Config, Sources, error) {
 	l := newLoader(defaults(), Files{})
@@ -228,7 +229,7 @@ func Parse(text, name string, running Config) (Config, Sources, error) {
 			p.HTTP = p.HTTP.RestoreRedacted(&runningProvider.HTTP)
 		}
 	}
-	l.cfg.Database.URL = "" // ReadSecrets loads it from URLFile
+	l.cfg.Database.URL = "" // clear the redacted URL; ReadSecrets loads the real one from URLFile
 	if l.cfg.Database.URLFile == "" {
 		l.cfg.Database.URL = running.Database.URL
 	}

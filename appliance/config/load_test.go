@@ -45,8 +45,8 @@ func TestLaterLayersOverrideEarlierOnes(t *testing.T) {
 	}
 }
 
-// A missing overlay is an error if other overlays exist, and a warning otherwise. The default
-// environment needs no overlay.
+// If the environment's overlay file, forebay.ENV.yaml, is missing, that is an error if overlays for
+// other environments exist, and a warning otherwise. The default environment needs no overlay.
 func TestMissingOverlay(t *testing.T) {
 	for name, tc := range map[string]struct {
 		name                     string // main file's name; empty means forebay.yaml

@@ -47,9 +47,10 @@ func (c Config) resolveAuto(availableMemory message.Size) Config {
 // the limit even when all of them are busy. Each component rejects work beyond its budget. About a
 // third of the limit is left for the Go runtime and for everything that has no budget.
 type MemoryBudget struct {
-	RequestBodies  message.Size // all in-flight request bodies together
-	Prefetch       message.Size // messages read ahead from the WAL for the drain
-	InsertBatch    message.Size // the messages of one insert; up to four inserts run concurrently
+	RequestBodies message.Size // all in-flight request bodies together
+	Prefetch      message.Size // messages read ahead from the WAL for the drain
+	// One batch written to the store; up to four are written concurrently.
+	InsertBatch    message.Size
 	ChannelQueue   message.Size // the cached messages of one channel's queue
 	MemTable       message.Size // each memtable of the WAL and of the embedded store
 	MaxConnections int          // maximum number of client connections

@@ -48,9 +48,9 @@ func (p Problems) Error() string {
 	return strings.Join(lines, "\n")
 }
 
-// JoinProblems appends the Problems in newErr to those in err. It omits problems that may be mere
-// consequences of an existing problem in the same section. If either error is not a Problems, it
-// returns the first non-nil error.
+// JoinProblems appends the Problems in newErr to those in err. It omits a new problem that may just
+// be a consequence of an existing problem in the same configuration section. If either error is not
+// of type Problems, it returns the first non-nil error.
 func JoinProblems(err, newErr error) error {
 	var existing, added Problems
 	if err != nil && !errors.As(err, &existing) || !errors.As(newErr, &added) {

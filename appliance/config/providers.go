@@ -18,8 +18,8 @@ import (
 type Channels struct {
 	// ProxyURL is the HTTP proxy for alert webhooks and for all deliveries except SMTP.
 	ProxyURL message.Secret `yaml:"proxy_url" change:"live"`
-	// CaptureOnly accepts messages for provider-based channels that have no provider configured,
-	// and records them as delivered without sending them.
+	// CaptureOnly is a development mode. If a channel such as email has no provider configured, its
+	// messages are still accepted, and are recorded as delivered without being sent.
 	CaptureOnly bool `yaml:"capture" change:"live"`
 	// EmailHeaders lists the additional email headers that clients may set.
 	EmailHeaders []string `yaml:"email_headers" change:"live"`
@@ -41,9 +41,9 @@ func (c *Channels) Proxy() *url.URL {
 
 // Provider is a named SMTP relay, WhatsApp number or HTTP API.
 //
-// Of the fields tagged channel, only the one that matches Channel applies, and its keys appear
-// directly under the provider. Keys tagged provider:"-" are omitted, because they exist only in the
-// channels section.
+// Only one of the fields Email, WhatsApp and HTTP applies: the one whose channel tag matches
+// Channel. In YAML, its keys appear directly under the provider. Keys tagged provider:"-" are
+// omitted, because they exist only in the channels section.
 type Provider struct {
 	Channel string `yaml:"channel" change:"live"` // validated by validator.checkProvider
 

@@ -116,9 +116,9 @@ func TestProviderShowsOnlyKeysOfItsChannel(t *testing.T) {
 	}
 }
 
-// An error in the files must not prevent a node from starting with its last valid configuration.
-// The stored version has the provider's URL and headers redacted, so they are taken from the
-// current files if possible.
+// An error in the files must not prevent a node from starting with its last valid configuration
+// from the history. The history has the provider's URL and headers redacted, so they are taken from
+// the current files if possible.
 func TestStoredProviderTakesSecretsFromCurrentFiles(t *testing.T) {
 	const keys = "channel: http\nurl: https://a.example/hunter2\nheaders: {X-Key: k}\nbody: '{}'"
 	stored, _, err := loadProvider(t, keys)

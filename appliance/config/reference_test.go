@@ -53,7 +53,8 @@ func renderReference(sample string) string {
 		switch plan, key, isPlanKey := strings.Cut(strings.TrimPrefix(rest, "plans."), "."); {
 		case !nested && isLeaf:
 			name = "top level"
-		// The sample documents the plan keys only under basic.
+		// Skip the plans other than basic, because the sample file documents the plan keys only
+		// there.
 		case strings.HasPrefix(rest, "plans.") && plan != "basic":
 			continue
 		case strings.HasPrefix(rest, "plans.") && isPlanKey:

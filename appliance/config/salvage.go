@@ -49,9 +49,9 @@ func (l *loader) salvage(name string, content []byte) {
 // identityKeys are the keys that identify a node.
 var identityKeys = []string{"node", "environment", "data_dir"}
 
-// IdentifiesSameNode reports whether c, which was loaded from s, configures the same node as other.
-// The files may contain errors, but it returns false if an error could be hiding one of
-// identityKeys.
+// IdentifiesSameNode reports whether c and other have the same node ID, environment and data
+// directory. c must have been loaded from s, whose files may contain errors. The result is false if
+// such an error could have kept one of those three keys from being read.
 func (s Sources) IdentifiesSameNode(c, other Config) bool {
 	for _, key := range identityKeys {
 		mayHideKey := func(name string) bool { return name == "" || closestMatch(name, []string{key}) != "" }

@@ -44,7 +44,8 @@ func schemaFields(t reflect.Type) []field {
 	return fields
 }
 
-// fieldCache maps a reflect.Type to its []field. One reload walks the schema dozens of times.
+// fieldCache maps a reflect.Type to its []field. The result is cached because one reload walks the
+// schema dozens of times.
 var fieldCache sync.Map
 
 // channelFields returns the keys that a Provider inherits from one channel's settings struct.
@@ -80,16 +81,16 @@ type Leaf struct {
 	ChangeMode string // how a change takes effect: live, cluster or restart
 	value      reflect.Value
 	tag        reflect.StructTag
-	// fileContent points to the field that holds the content of the file that value names, or is
-	// nil. That field has the same name without the File suffix, as in AdminTokenFile and
-	// AdminToken.
+	// fileContent is nil unless the key names a secret file. It then points to the struct field
+	// that receives the file's content, such as AdminToken for AdminTokenFile.
 	fileContent *message.Secret
 }
 
 func (l Leaf) isFilePath() bool { return strings.HasSuffix(l.Key, "_file") }
 
-// leaves returns every value of c in schema order. A list or a map of scalars counts as one value.
-// Setting a leaf's value modifies c, except for the leaves of plans, which are copies.
+// leaves returns every key of c with its value, in schema order. A list or a map of scalars counts
+// as one value. Setting a returned value modifies c, except for the keys of plans, whose values are
+// copies.
 func leaves(c *Config) []Leaf { return appendLeaves(nil, "", reflect.ValueOf(c).Elem()) }
 
 func appendLeaves(dst []Leaf, path string, v reflect.Value) []Leaf {
@@ -156,8 +157,9 @@ func isAuto(tag reflect.StructTag) bool { return tag.Get("default") == "auto" }
 
 func toFloat(v reflect.Value) float64 { return v.Convert(reflect.TypeFor[float64]()).Float() }
 
-// setFromText parses text into v. If allowAuto is true, it also accepts "auto". An error completes
-// the sentence "VALUE is …" and shows the expected format.
+// setFromText parses text into v. If allowAuto is true, it also accepts "auto". The text of an
+// error is a fragment such as "not a whole number; use digits only", which the caller prefixes with
+// "VALUE is ".
 func setFromText(v reflect.Value, text string, allowAuto bool) error {
 	if allowAuto && text == "auto" {
 		v.SetInt(Auto)

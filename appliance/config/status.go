@@ -12,8 +12,8 @@ type Status struct {
 	// LastError is the error from the last reload or startup that could not apply the files.
 	LastError string `json:"last_error,omitzero"`
 
-	// These fields are set only in the node's status.
-	// DisabledComponents lists the problems because of which a component is disabled.
+	// DisabledComponents lists the configuration problems that keep a component disabled. Like
+	// History, it is set only in the node's status, not in GET /config.
 	DisabledComponents Problems `json:"component_errors,omitzero"`
 	// History lists the most recent configuration versions, newest first.
 	History []VersionSummary `json:"history,omitzero"`

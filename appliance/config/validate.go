@@ -40,7 +40,7 @@ func (c *Config) Validate() error {
 	v.checkMemory(c)
 	for name := range c.RateLimiting.Plans {
 		v.require(namePattern.MatchString(name), plansKey+"."+name, "is not a valid plan name; "+nameRule)
-		// The daily storage quota must be large enough for any single message.
+		// The plan's bytes_per_day quota must be large enough for any single message.
 		bytesPerDay := c.RateLimiting.Plans[name].BytesPerDay
 		v.require(bytesPerDay <= 0 || bytesPerDay >= 4*MiB, plansKey+"."+name+".bytes_per_day",
 			"%s is too small; use at least 4MiB, 0 for no limit, or auto", bytesPerDay)
@@ -203,8 +203,8 @@ func (v *validator) checkCluster(c *raftstate.ClusterConfig, node uint16) {
 		v.require(peer > 0, key, "0 is not a node number; use 1 to 65535")
 		v.checkReachable(key, addr, c.Peers)
 	}
-	// The size rule applies only when bootstrapping. If the peers do not include this node, they
-	// are members of an existing cluster that this node joins.
+	// Require one, three or five peers only when bootstrapping a cluster. If the peers do not
+	// include this node, they are members of an existing cluster that this node joins.
 	if n := len(c.Peers); c.Peers[node] != "" {
 		v.require(n == 1 || n == 3 || n == 5, "cluster.peers", "has %d nodes; a new cluster must "+
 			"have one, three or five", n)

@@ -20,11 +20,12 @@ import (
 // Config describes which messages to send, and where. Fields left at their zero value get the
 // defaults in withDefaults.
 type Config struct {
-	URL         string      // base URL of the public API
-	TLS         *tls.Config // for https; nil verifies the server against the system's CAs
-	APIKeys     []string    // at least one; used round-robin
-	Rate        float64     // messages per second across all connections; 0 means a closed loop
-	Connections int         // number of connections to keep open
+	URL     string      // base URL of the public API
+	TLS     *tls.Config // for https; nil verifies the server against the system's CAs
+	APIKeys []string    // at least one; used round-robin
+	// Total messages per second; 0 sends as fast as responses arrive (closed loop).
+	Rate        float64
+	Connections int // number of connections to keep open
 	// How long to send, excluding the wait for the last responses; 0 means until Count is reached.
 	Duration    time.Duration
 	Count       uint64        // number of messages; 0 means as many as Duration allows

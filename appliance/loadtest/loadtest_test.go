@@ -119,8 +119,8 @@ func TestEveryMessageIsSentOnce(t *testing.T) {
 	})
 }
 
-// TestStallAffectsAllMessagesDueDuringIt checks that an open loop reports a server stall in the
-// latency of every message that was due during the stall.
+// TestStallAffectsAllMessagesDueDuringIt checks that, at a fixed request rate, a server stall
+// counts toward the latency of every message that was scheduled during the stall.
 func TestStallAffectsAllMessagesDueDuringIt(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		const stall = 400 * time.Millisecond
@@ -143,7 +143,7 @@ func TestStallAffectsAllMessagesDueDuringIt(t *testing.T) {
 	})
 }
 
-func TestUnsentIsCounted(t *testing.T) {
+func TestUnsentMessagesAreCounted(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		release := make(chan struct{})
 		handler := &fakeAPI{hook: func(int, http.ResponseWriter) bool { <-release; return false }}

@@ -18,7 +18,7 @@ type requestTemplates struct {
 }
 
 // Message numbers are zero-padded to this width, so that Content-Length can be precomputed.
-const refDigits = 12
+const messageNumberDigits = 12
 
 func newRequestTemplates(c Config, u *url.URL) *requestTemplates {
 	r := &requestTemplates{refPrefix: fmt.Sprintf("bench-%x-", time.Now().UnixNano())}
@@ -34,7 +34,7 @@ func newRequestTemplates(c Config, u *url.URL) *requestTemplates {
 		suffix := `","body":"` + randomText(size) + `"}`
 		for _, p := range c.Priorities {
 			body := fmt.Sprintf(`{"channel":%q,%s"priority":%q,"client_ref":"%s`, c.Channel, to, p, r.refPrefix)
-			r.prefixes = append(r.prefixes, fmt.Sprintf("Content-Length: %d\r\n\r\n%s", len(body)+refDigits+len(suffix), body))
+			r.prefixes = append(r.prefixes, fmt.Sprintf("Content-Length: %d\r\n\r\n%s", len(body)+messageNumberDigits+len(suffix), body))
 			r.suffixes = append(r.suffixes, suffix)
 		}
 	}
@@ -60,9 +60,9 @@ func (r *requestTemplates) appendRequest(dst []byte, i uint64) []byte {
 }
 
 func appendPaddedNumber(dst []byte, n uint64) []byte {
-	var digits [refDigits]byte
+	var digits [messageNumberDigits]byte
 	for i := range digits {
-		digits[refDigits-1-i] = '0' + byte(n%10)
+		digits[messageNumberDigits-1-i] = '0' + byte(n%10)
 		n /= 10
 	}
 	return append(dst, digits[:]...)

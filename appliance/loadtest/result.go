@@ -21,11 +21,13 @@ type Result struct {
 	StatusCodes map[int]uint64    `json:"codes"`    // number of responses by HTTP status
 	Rejected    map[string]uint64 `json:"rejected"` // number of error responses by problem code
 	Errors      map[string]uint64 `json:"errors"`
-	// Messages that were due but found no free connection before the end.
+	// Unsent counts the messages that were scheduled during the run but never sent, because no
+	// connection was free.
 	Unsent     uint64  `json:"unsent"`
 	Reconnects uint64  `json:"reconnects"`
 	Throughput float64 `json:"throughput"` // 2xx responses per second
-	// For 2xx responses, measured from when the message was due.
+	// Latency covers the 2xx responses. It is measured from the time at which each message was
+	// scheduled to be sent.
 	Latency LatencySummary `json:"latency"`
 }
 
@@ -83,12 +85,13 @@ func (r *recorder) recordResponse(resp response, refPrefix string, i uint64, due
 	}
 	if resp.statusCode/100 == 2 {
 		r.result.OK++
-		// The value is always in range.
+		// RecordValue cannot fail, because the latency is clamped to the histogram's range.
 		_ = r.latency.RecordValue(min(max(now.Sub(due), 0), maxLatency).Microseconds())
 		if resp.id != "" {
 			var line [128]byte
 			text := appendPaddedNumber(append(append(append(line[:0], resp.id...), ' '), refPrefix...), i)
-			_, _ = r.ackLog.Write(append(text, '\n')) // Flush returns the error
+			// A write error is reported by the final Flush.
+			_, _ = r.ackLog.Write(append(text, '\n'))
 		}
 	}
 }

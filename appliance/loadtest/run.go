@@ -107,8 +107,8 @@ func (r *runner) reportProgress(ctx context.Context) {
 	}
 }
 
-// nextMessage returns the number of the next message and when it is due. due is zero in a closed
-// loop, and ok is false if no messages are left.
+// nextMessage returns the number of the next message and the time at which to send it. That time is
+// zero if there is no target rate. ok is false if no messages are left.
 func (r *runner) nextMessage() (i uint64, due time.Time, ok bool) {
 	i = r.nextIndex.Add(1) - 1
 	if r.cfg.Count > 0 && i >= r.cfg.Count {
@@ -162,7 +162,7 @@ func (r *runner) runWorker(ctx context.Context, workerIndex int) {
 	c := connection{reader: bufio.NewReaderSize(nil, readBufferSize), timer: time.NewTimer(0), request: r.requests.appendRequest(nil, 0)}
 	defer c.disconnect()
 	c.sleep(ctx, connectStagger*time.Duration(workerIndex))
-	r.connect(ctx, &c) // a failure is counted, and the first message reconnects
+	r.connect(ctx, &c) // on failure, the error is counted and the loop below connects again
 	r.ready.Done()
 	select {
 	case <-r.started:
@@ -179,8 +179,8 @@ func (r *runner) runWorker(ctx context.Context, workerIndex int) {
 			c.sleep(ctx, wait)
 		}
 		now := time.Now()
-		// A connection that was free when the message was due sends it, even if this goroutine
-		// wakes up after the end of the run.
+		// Stop at the end of the run. A worker that was already waiting for the message's scheduled
+		// time still sends the message, even if it wakes up after the end.
 		if ctx.Err() != nil || wait <= 0 && r.isPastEnd(now) {
 			return
 		}
@@ -204,7 +204,8 @@ func (r *runner) runWorker(ctx context.Context, workerIndex int) {
 func (r *runner) send(ctx context.Context, c *connection, i uint64, due time.Time) {
 	_ = c.SetDeadline(time.Now().Add(r.cfg.Timeout)) // if this fails, the write fails, too
 	if ctx.Err() != nil {
-		// Cancellation set a deadline in the past, which SetDeadline above may have overwritten.
+		// Return instead of blocking: cancellation interrupts I/O by setting a deadline in the
+		// past, and SetDeadline above may have overwritten that deadline.
 		return
 	}
 	_, err := c.Write(c.request)

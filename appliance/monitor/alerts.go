@@ -16,8 +16,9 @@ type trackedAlert struct {
 	lastSeen time.Time // when the problem was last observed
 }
 
-// alertTracker debounces the problems that the rules find on each tick into alerts that fire and
-// resolve. The caller supplies the current time.
+// alertTracker turns the problems that the rules find each second into alerts. An alert fires once
+// its problem has lasted for firingDelay, and resolves once the problem has been absent for
+// resolveDelay. The caller supplies the current time.
 type alertTracker struct {
 	byKey        map[alertKey]*trackedAlert
 	resolveDelay time.Duration // see Config.ResolveDelay
@@ -70,9 +71,9 @@ func (t *alertTracker) update(now time.Time, problems []Alert) (changes []Notifi
 	return changes
 }
 
-// firingAlerts returns the firing alerts, most severe first. If error_rate would come first, it
-// swaps places with a resource alert that explains the errors, so that the cause precedes the
-// symptom.
+// firingAlerts returns the firing alerts, most severe first. As an exception, the error_rate alert
+// gives up first place to a memory, connections or critical disk alert, so that the cause is listed
+// before the symptom.
 func (t *alertTracker) firingAlerts() []Alert {
 	list := make([]Alert, 0, len(t.byKey))
 	for _, a := range t.byKey {

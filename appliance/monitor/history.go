@@ -70,8 +70,8 @@ func (h *History) add(s *Status) point {
 	return p
 }
 
-// since returns the points after t. The result shares points with h, which is safe because points
-// are immutable.
+// since returns the points after t. The result shares the points' memory with h, which is safe
+// because a point is never modified.
 func (h *History) since(t time.Time) History {
 	after := float64(t.Unix())
 	first := sort.Search(len(h.Points), func(i int) bool { return h.Points[i][0] > after })

@@ -19,8 +19,8 @@ import (
 
 const (
 	tickInterval = time.Second
-	// Under high pressure the live feed is published only every few ticks, so that its subscribers
-	// do not compete with message processing.
+	// Under high resource pressure, the status page's live feed is updated only every few ticks, so
+	// that its subscribers do not compete with message processing.
 	ticksPerEventUnderPressure = 5
 )
 
@@ -167,8 +167,8 @@ func (m *Monitor) updateFiringMetric(firing []Alert) {
 	}
 }
 
-// statusEvent is one update of the live feed. It is encoded lazily and at most once, so it costs
-// nothing if there are no subscribers.
+// statusEvent is one update of the status page's live feed. It is encoded lazily and at most once,
+// so it costs nothing if there are no subscribers.
 type statusEvent struct {
 	encode     func() []byte
 	superseded chan struct{} // closed when a newer event is published; nil once Run has returned

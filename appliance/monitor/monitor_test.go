@@ -212,9 +212,9 @@ func TestWebhookNotificationsArriveInOrder(t *testing.T) {
 	})
 }
 
-// A receiver that is unreachable for hours blocks nothing, and the failure is logged once, without
-// the URL. When the receiver recovers, it gets only the latest notifications of each alert, however
-// often the alert flapped.
+// A notification receiver that is unreachable for hours must not block the monitor, and the failure
+// is logged once, without the URL. When the receiver recovers, it gets only the latest
+// notifications of each alert, regardless of how often the alert fired and resolved.
 func TestNotificationsAreCoalescedWhileReceiverIsDown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var node fakeNode
@@ -238,7 +238,8 @@ func TestNotificationsAreCoalescedWhileReceiverIsDown(t *testing.T) {
 		if strings.Contains(logs, "hunter2") || strings.Count(logs, "will_retry=true") != 1 {
 			t.Errorf("want one retry line and no URL in the log, got %s", logs)
 		}
-		// The first notification was already in flight, so it was not coalesced.
+		// "disk firing" arrives twice, because the first notification was already being sent and so
+		// could not be replaced by later ones.
 		if want := []string{"disk firing", "disk firing", "disk resolved", "database_down firing"}; !slices.Equal(transport.received, want) {
 			t.Errorf("received %q, want %q", transport.received, want)
 		}

@@ -116,7 +116,7 @@ func (nf *notifier) deliver(ctx context.Context, n Notification) {
 			return
 		}
 		rejected := errors.Is(err, errRejected) || sink.OutcomeOf(sink.AsDeliveryError(err)) == sink.OutcomePermanentFailure
-		// Log only once per notification.
+		// Log the failure only once per notification, when the backoff nears its maximum.
 		if 2*delay >= maxSendBackoff && (rejected || delay < maxSendBackoff) {
 			nf.logger.Error("failed to send alert notification",
 				"alert", n.Alert.Name, "type", n.Type, "error", err, "will_retry", !rejected)

@@ -62,8 +62,9 @@ func variantID(name string, useVariant bool, variant string) string {
 	return name
 }
 
-// raise adds an alert built from the template with the given ID and returns it. values alternates
-// placeholder names and their replacements. The placeholder "subject" also sets Alert.Subject.
+// raise adds an alert built from the alerts.txt template with the given ID, and returns the alert.
+// values holds pairs of a placeholder name and its replacement. The placeholder "subject" also sets
+// Alert.Subject.
 func (e *evaluator) raise(id string, values ...string) *Alert {
 	a := alertTemplates[id]
 	for i := 0; i < len(values); i += 2 {
@@ -244,7 +245,8 @@ const (
 	certExpiryWarning  = 21 * 24 * time.Hour
 	certExpiryCritical = 3 * 24 * time.Hour
 
-	// The CA alerts earlier, because all node certificates expire with it.
+	// The CA certificate raises its alert earlier than a node certificate, because all node
+	// certificates become invalid with it.
 	caExpiryWarning  = 90 * 24 * time.Hour
 	caExpiryCritical = 21 * 24 * time.Hour
 )
@@ -286,14 +288,16 @@ func (e *evaluator) checkBreakers() {
 		// A failing webhook host is a problem for the accounts that use it, not for operators.
 		isWebhookHost := strings.HasPrefix(b.Name, "webhook:")
 		switch {
-		// The alert for the forced webhook breaker already covers every host.
+		// Skip a host's breaker if the whole webhook channel is forced open, which has its own
+		// alert.
 		case b.Forced == "open" && isWebhookHost && e.isForcedOpen("webhook"):
 		case b.Forced != "":
 			e.raise(variantID("breaker_forced", b.Forced == "open", "open"),
 				"subject", b.Name, "state", string(b.Forced), "actor", cmp.Or(b.ForcedBy, "an operator"))
-		// A fatal failure raises channel_stopped instead.
+		// Skip webhook hosts, closed breakers, and breakers opened by a fatal failure such as bad
+		// credentials. A fatal failure raises channel_stopped instead.
 		case isWebhookHost, b.State == "closed", b.Fatal:
-		// checkDatabase reports this case.
+		// Skip the database's breaker during an outage, which checkDatabase reports.
 		case b.Name == "database" && (!e.Store.Up || e.Store.DownSince != nil):
 		default:
 			fromNodes := ""
@@ -325,16 +329,16 @@ func (e *evaluator) checkChannels() {
 	}
 }
 
-// How long rejections must persist before they raise an alert. Temporary rejections get more time,
-// because many relays defer the first emails to a domain (greylisting).
+// How long a provider must keep rejecting messages before an alert is raised. Temporary rejections
+// get more time, because many relays defer the first emails to a domain (greylisting).
 const (
 	rejectionAlertDelay          = 30 * time.Second
 	temporaryRejectionAlertDelay = 10 * time.Minute
 )
 
-// checkRejections raises alerts for providers that reject most first attempts of an account, or all
-// messages to a domain. A provider that rejects everything raises a single alert, which lists the
-// affected accounts.
+// checkRejections raises an alert if a provider rejects most of one account's messages on their
+// first attempt, or all messages to one domain. A provider that rejects everything raises a single
+// alert, which lists the affected accounts.
 func (e *evaluator) checkRejections() {
 	for _, c := range e.Channels {
 		for _, r := range c.Rejections { // the provider-wide entry comes first
@@ -378,8 +382,8 @@ func rejectedAccounts(all []dispatch.RejectionSummary) string {
 	return " Accounts affected: " + strings.Join(names, ", ") + "."
 }
 
-// minWebhookSampleSize is the minimum number of attempted URLs from which failures indicate a
-// problem on this node.
+// minWebhookSampleSize is how many distinct webhook URLs must have been attempted before a high
+// failure rate is taken as a problem on this node.
 const minWebhookSampleSize = 10
 
 // checkWebhooks raises an alert if most webhook URLs are failing. Some failures are normal and

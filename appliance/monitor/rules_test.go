@@ -200,7 +200,7 @@ func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
 	}
 }
 
-// Receivers route on alert names, so the manual must list every name.
+// The manual must list every alert name, because operators use the names to route notifications.
 func TestManualListsEveryAlert(t *testing.T) {
 	page, err := os.ReadFile("../../packaging/doc/monitoring.md")
 	if err != nil {

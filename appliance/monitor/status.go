@@ -14,8 +14,8 @@ import (
 )
 
 // Status is a snapshot of one node. It is the response to GET /status and /status.json, and the
-// payload of each event in the live feed. Components that have their own statistics type appear
-// with that type unchanged. Package appliance fills it in (see appliance/status.go).
+// payload of each event in the status page's live feed. Some fields reuse the statistics types of
+// the components that they describe. Package appliance fills it in (see appliance/status.go).
 type Status struct {
 	Node          uint16    `json:"node"`
 	Version       string    `json:"version"`
@@ -153,9 +153,10 @@ type WebhookStatus struct {
 	// Attempted is the estimated number of distinct URLs to which this node sent a request in the
 	// last two minutes.
 	Attempted int `json:"attempted_urls"`
-	Succeeded int `json:"successful_urls"` // attempted URLs that accepted a message
+	Succeeded int `json:"successful_urls"` // how many of the attempted URLs accepted a message
 
-	// Paused describes the messages that are queued for blocked receivers.
+	// Paused describes the messages that stay queued because delivery to their webhook receivers is
+	// currently blocked.
 	Paused webhook.BlockedBacklog `json:"backlog,omitzero"`
 }
 

@@ -86,8 +86,8 @@ const (
 	markRejectedSQL = "UPDATE forebay_outbox SET problem = $2 WHERE id = $1"
 )
 
-// toPrintableASCII replaces everything but printable ASCII with "?", so that the text can be stored
-// in any database encoding. A problem's text may quote any part of a message.
+// toPrintableASCII replaces everything but printable ASCII with "?", so that a rejection's text can
+// be stored in any database encoding. That text may quote any part of the rejected message.
 func toPrintableASCII(problem string) string {
 	return strings.Map(func(r rune) rune {
 		if r < ' ' || r > '~' {
@@ -106,7 +106,7 @@ func asConfigError(err error) error {
 		return nil
 	case pgErr.Code == "42P01", pgErr.Code == "42703": // undefined_table, undefined_column
 		return fmt.Errorf("%w; create the table using `forebay outbox --print-schema`", err)
-	// insufficient_privilege
+	// 42501 is insufficient_privilege.
 	case pgErr.Code == "42501":
 		return fmt.Errorf("%w; grant SELECT, UPDATE and DELETE on forebay_outbox", err)
 	// Class 28 is a failed login, and 3D000 is a database that does not exist.

@@ -26,12 +26,13 @@ const (
 	maxConcurrentBatches = 8 // each batch uses one database connection
 	maxBatchRows         = 50
 
-	batchTimeBudget = time.Second // after this, a batch starts no further request
+	batchTimeBudget = time.Second // a batch sends no more requests after this time
 	requestTimeout  = 10 * time.Second
 	batchTimeout    = 30 * time.Second
 
-	idleDelay = 100 * time.Millisecond // after a round that processed no rows
-	// After a round that failed to reach the database or Forebay.
+	// Pause before polling again if the last poll processed no rows.
+	idleDelay = 100 * time.Millisecond
+	// errorDelay is the pause before polling again if the database or Forebay could not be reached.
 	errorDelay       = time.Second
 	errorLogInterval = time.Minute // minimum time between repeated error log messages
 )
@@ -41,7 +42,7 @@ type Config struct {
 	DatabaseURL string // the application's PostgreSQL database
 	URL         string // base URL of Forebay's public API, without a trailing slash
 	TLS         *tls.Config
-	APIKey      string // an account key or a platform key
+	APIKey      string // an API key for one account, or a platform key for many accounts
 	Logger      *slog.Logger
 
 	// Dial opens the connections to the database and to the API. If it is nil, the operating
@@ -124,7 +125,7 @@ func (p *Poller) Run(ctx context.Context) error {
 	}
 }
 
-// accountBatch is one account's batch in a round, with its results.
+// accountBatch holds the results of posting one batch of an account's outbox rows.
 type accountBatch struct {
 	account     string
 	processed   int       // rows that were accepted or permanently rejected

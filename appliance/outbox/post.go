@@ -24,17 +24,19 @@ const (
 	expectContinueThreshold = 16 << 10
 	maxResponseBytes        = 1 << 20
 
-	// Used if there is no Retry-After, as for a suspended account.
+	// defaultRetryAfter is how long an account is paused after a temporary rejection without a
+	// Retry-After header, such as for a suspended account.
 	defaultRetryAfter = 5 * time.Second
-	// An account that has exhausted its monthly quota may be upgraded at any time.
+	// maxRetryAfter caps the pause that Retry-After requests. An exhausted monthly quota may ask
+	// for weeks, but the account may be upgraded at any time.
 	maxRetryAfter = time.Minute
 )
 
 var errInvalidAPIKey = errors.New("the API key is unknown or is not allowed to send messages; " +
 	"`forebay key list` shows the valid keys")
 
-// permanentRejectionCodes lists the problem codes that concern the row itself. Any other rejection
-// is treated as temporary.
+// permanentRejectionCodes lists the API error codes that mean that the row's own content is
+// unacceptable, so that retrying cannot help. Any other rejection is treated as temporary.
 var permanentRejectionCodes = []problem.Code{
 	problem.Malformed, problem.Forbidden, problem.TooLarge, problem.Invalid,
 	problem.IdempotencyMismatch, problem.HeadersTooLarge,

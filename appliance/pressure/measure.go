@@ -13,9 +13,10 @@ import (
 )
 
 const (
-	// The limit for the backlog's age is this multiple of alerts.backlog_age.
+	// The backlog age signal reaches 100 % at this multiple of alerts.backlog_age.
 	backlogAgeLimitFactor = 10
-	// Limit for a batch's duration; the drain shrinks slow batches long before it is reached.
+	// slowBatchThreshold is the time to store one batch at which the store signal reaches 100 %.
+	// The drain makes its batches smaller long before they take this long.
 	slowBatchThreshold = 3 * time.Second
 )
 
@@ -39,7 +40,8 @@ func Measure(
 	r[SignalBacklog].Thresholds.Elevated = float64(buffer.BackpressureThreshold) / float64(buffer.Capacity)
 	setReading(SignalWAL, float64(stats.DiskBytes), float64(buffer.MaxDiskBytes),
 		"%s of %s (buffer.max_disk_bytes)", truncateToMiB(stats.DiskBytes), buffer.MaxDiskBytes)
-	minFree := int64(l.Limits().MinFreeDiskBytes) // may be higher than the configured value
+	// The WAL's effective minimum, which may exceed the configured one.
+	minFree := int64(l.Limits().MinFreeDiskBytes)
 	setReading(SignalDisk, float64(minFree), float64(max(stats.FreeBytes, minFree)),
 		"%s free, %s reserved (buffer.min_free_disk_bytes)",
 		truncateToMiB(stats.FreeBytes), truncateToMiB(minFree))
@@ -55,8 +57,8 @@ func Measure(
 	}
 	setReading(SignalStore, drainStats.Latency.Seconds(), slowBatchThreshold.Seconds(),
 		"a batch takes %v. %s", drainStats.Latency.Round(10*time.Millisecond), cause)
-	// Idle connections do not count, because they are evicted when new connections need their
-	// slots.
+	// Count only connections with a request in progress. Idle connections are closed when new
+	// connections need room.
 	busy := api.Server().BusyConns()
 	maxConnections := api.Limits().MaxConnections
 	setReading(SignalConnections, float64(busy), float64(maxConnections), "%d of %d connections have a request in progress", busy, maxConnections)

@@ -67,8 +67,9 @@ func (s Signal) String() string {
 var maxLevels = [numSignals]httpapi.Pressure{
 	SignalBacklog: Elevated, SignalWAL: Critical, SignalDisk: Critical, SignalMemory: Critical, SignalBacklogAge: Elevated, SignalStore: Elevated, SignalConnections: High}
 
-// To leave a level, a value must fall below the level's threshold by this fraction of the
-// threshold. The backlog gets a wider margin, because it rises and falls with every batch.
+// A signal drops to a lower pressure level only when it is this fraction below the current level's
+// threshold, so that the level does not flap. The backlog gets a wider margin, because it rises and
+// falls with every batch.
 const (
 	hysteresis        = 1.0 / 16
 	backlogHysteresis = 1.0 / 8
@@ -79,8 +80,9 @@ var defaultThresholds = config.Thresholds{Elevated: 0.70, High: 0.85, Critical: 
 
 // Reading is one measurement of a signal.
 type Reading struct {
-	Value      float64           // fraction of the signal's limit
-	Full       bool              // memory only: no more messages may be accepted
+	Value float64 // fraction of the signal's limit
+	// The memory limit is reached, so no message may be accepted; memory signal only.
+	Full       bool
 	Detail     string            // human-readable description of the underlying values
 	Thresholds config.Thresholds // the zero value means defaultThresholds
 
@@ -130,8 +132,9 @@ func (r *Reading) nextLevel(previous httpapi.Pressure) httpapi.Pressure {
 	return Normal
 }
 
-// SampleInterval is the time between measurements. It must be short enough that the load arriving
-// in one interval fits into the headroom below the limits.
+// SampleInterval is the time between measurements. It must be short, so that the load arriving in
+// one interval cannot use up the margin between the load-shedding thresholds and the resource
+// limits.
 const SampleInterval = 250 * time.Millisecond
 
 // Config holds the parameters of New.

@@ -50,9 +50,9 @@ func TestEachSignalReachesItsMaxLevel(t *testing.T) {
 	}
 }
 
-// TestProperty05_WindowBackpressure checks that, for any sequence of backlog sizes, backpressure is
-// on at or above the threshold and off once the backlog is below the threshold by more than the
-// hysteresis. In between, it keeps its previous state.
+// TestProperty05_WindowBackpressure checks backpressure for any sequence of backlog sizes.
+// Backpressure must be on at or above the threshold, and off once the backlog is below the
+// threshold by more than the hysteresis margin. In between, it keeps its previous state.
 func TestProperty05_WindowBackpressure(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		threshold := rapid.Float64Range(0.05, 1).Draw(t, "threshold")
@@ -77,10 +77,10 @@ func TestProperty05_WindowBackpressure(t *testing.T) {
 	})
 }
 
-// TestProperty04_MemoryShedsFirst assumes that the messages accepted between two samples use a
-// bounded fraction of the memory. It checks that all but critical messages are rejected before the
-// limit is reached, and all messages at the limit. As a control, a steady full load must exceed the
-// limit without load shedding.
+// TestProperty04_MemoryShedsFirst checks that load shedding keeps memory use within its limit:
+// non-critical messages are rejected before the limit is reached, and all messages at the limit.
+// The model assumes that the messages accepted between two samples use a bounded fraction of the
+// memory. As a control, a steady full load must exceed the limit without load shedding.
 func TestProperty04_MemoryShedsFirst(t *testing.T) {
 	// simulate returns the fraction of the memory limit that the load would use without load
 	// shedding.

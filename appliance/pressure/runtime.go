@@ -38,8 +38,10 @@ func ResidentMemory() uint64 {
 }
 
 const (
-	gcPercent         = 60        // the default for GOGC; see TuneRuntime
-	hugePageHeapBytes = 640 << 20 // heap backed by huge pages; more than 10,000 connections need
+	gcPercent = 60 // the default for GOGC; see TuneRuntime
+	// hugePageHeapBytes is how much of the heap is backed by huge pages. It is enough for 10,000
+	// client connections.
+	hugePageHeapBytes = 640 << 20
 )
 
 // SetSoftMemoryLimit sets the runtime's soft memory limit just below the Elevated threshold, so
@@ -64,9 +66,10 @@ func TuneRuntime(cfg config.Config, getenv func(string) string) {
 	if getenv("GOMAXPROCS") == "" && runtime.GOMAXPROCS(0) < badgerfile.MinProcs {
 		runtime.GOMAXPROCS(badgerfile.MinProcs)
 	}
-	// The kernel may provide transparent huge pages only on request (madvise). The heap grows from
-	// its lowest address, so the range that is allocated here and immediately freed will be reused
-	// later. With a small memory limit, huge pages would waste too much of it.
+	// Request transparent huge pages for the heap, because the kernel may provide them only after
+	// madvise. The code below allocates a large range, marks it and frees it; the heap grows from
+	// its lowest address, so it will reuse that range. Skip this if the memory limit is small,
+	// because huge pages would waste too much of it.
 	if cfg.Memory.Limit < 4*hugePageHeapBytes {
 		return
 	}
@@ -76,7 +79,7 @@ func TuneRuntime(cfg config.Config, getenv func(string) string) {
 	heap.WriteByte(0)
 	adviseHugePages(unsafe.Slice(unsafe.StringData(heap.String()), hugePageHeapBytes))
 	runtime.KeepAlive(&heap)
-	// A collection during the allocation would have counted this memory as live and delayed the
-	// next collection too long, so collect again now.
+	// Collect now to reset the GC's target. A collection during the allocation above would have
+	// counted that memory as live, and delayed the next collection for too long.
 	runtime.GC()
 }

@@ -20,8 +20,8 @@ import (
 // component of the data directory, in this order: "raft", "wal" and, with the embedded store,
 // "store". PostgreSQL is not included; it has its own backup tools.
 //
-// The WAL is backed up before the store, so a message that is drained during the backup may end up
-// in both, which is harmless, but never in neither.
+// The WAL is backed up before the store. A message that moves to the store meanwhile may end up
+// in both parts of the backup, which is harmless, but cannot be missing from both.
 func (d *DataDir) Backup(ctx context.Context, w io.Writer, store sink.Store) error {
 	z := zip.NewWriter(w)
 	writers := map[string]func(io.Writer) error{
@@ -30,7 +30,8 @@ func (d *DataDir) Backup(ctx context.Context, w io.Writer, store sink.Store) err
 		componentStore: func(w io.Writer) error { return store.(*embedded.Store).Backup(ctx, w) },
 	}
 	for _, component := range activeComponents(d.cfg) {
-		// Members are not compressed, because an operator is waiting for the backup.
+		// Do not compress the zip entries: that would take longer, and an operator is waiting for
+		// the backup.
 		member, err := z.CreateHeader(&zip.FileHeader{Name: component, Method: zip.Store})
 		if err == nil {
 			err = writers[component](member)
@@ -58,7 +59,7 @@ func (d *DataDir) BackupTimes() (times []time.Time) {
 type backupFile struct {
 	*zip.ReadCloser
 	members         map[string]*zip.File
-	previousRaftDir string // where the Raft state that is being replaced was moved
+	previousRaftDir string // directory to which the restore moved the old Raft state
 }
 
 // openBackup opens a backup, verifies all its checksums, and checks that it was made by the given

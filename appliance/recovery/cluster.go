@@ -9,8 +9,8 @@ import (
 )
 
 // RecoverCluster turns this node into a single-voter cluster after the other nodes have been
-// permanently lost; see raftstate.Recover. The node must be stopped. The next start accepts the
-// Raft state on disk, even if it is behind the position recorded in the inventory.
+// permanently lost; see raftstate.Recover. The node must be stopped. The next start skips the check
+// for stale Raft state, because the state on disk may be older than the last recorded position.
 func RecoverCluster(ctx context.Context, c config.Config) (lostNodes []uint16, err error) {
 	i, err := openInventory(c)
 	if err != nil {
@@ -20,7 +20,7 @@ func RecoverCluster(ctx context.Context, c config.Config) (lostNodes []uint16, e
 	raftConfig := c.RaftConfig()
 	raftConfig.Fatal = func(error) {} // no background task that could fail is running
 	if lostNodes, err = raftstate.Recover(ctx, raftConfig); err == nil {
-		err = i.allowNextStart(ctx, componentRaft)
+		err = i.skipChecksAtNextStart(ctx, componentRaft)
 	}
 	return lostNodes, err
 }

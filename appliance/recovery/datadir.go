@@ -24,7 +24,8 @@ type DataDir struct {
 	// Set by CheckNotStale:
 	wal     *wal.Log
 	cluster *raftstate.Node
-	// Last sequence number in the embedded store, if PostgreSQL has replaced that store.
+	// formerStoreLastSeq is the last sequence number in the embedded store if the node has switched
+	// from that store to PostgreSQL, and 0 otherwise.
 	formerStoreLastSeq uint64
 }
 
@@ -36,21 +37,24 @@ func Open(c config.Config, logger *slog.Logger) (*DataDir, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err = i.checkComponentsPresent(); err == nil && !i.isComplete() {
-		err = i.saveWatermarks(nil) // write the inventory before the first component is created
+	if err = i.checkComponentsPresent(); err == nil && !i.requiresAllComponents() {
+		// Write the inventory file before the first component is created.
+		err = i.saveWatermarks(nil)
 	}
 	return &DataDir{inventory: i, logger: logger}, err
 }
 
-// CheckNotStale returns an error if a component is behind its recorded position, which means that
-// it is an older copy or has lost its newest file. The embedded store's position is recorded in the
-// WAL, the other positions in the inventory. The store must not be open yet.
+// CheckNotStale returns an error if the WAL, the Raft state or the embedded store is older than it
+// was at the last run. That means that it was replaced by an older copy or has lost its newest
+// file. The embedded store's last position is recorded in the WAL, and the other two in the
+// inventory file. The store must not be open yet.
 func (d *DataDir) CheckNotStale(log *wal.Log, cluster *raftstate.Node) (err error) {
 	d.wal, d.cluster = log, cluster
 	if d.formerStoreLastSeq, err = checkFormerStore(d.cfg); err != nil {
 		return err
 	}
-	// Also runs on the first start, so that the WAL is never empty afterward.
+	// A new or restored WAL continues after the recorded sequence number. This write also happens
+	// on the first start, so a WAL that has been opened is never empty.
 	if recorded := d.watermarks[componentWAL]; recorded.Any {
 		if err := log.AdvanceTo(context.Background(), recorded.SeqPosition); err != nil {
 			return err
@@ -76,7 +80,8 @@ func (d *DataDir) CheckNotStale(log *wal.Log, cluster *raftstate.Node) (err erro
 					"or it is an older copy")
 		}
 		log.SetStorePosition(checkpoint.Position)
-		// Commits the position before MarkOpened records the store.
+		// SelfCheck forces a WAL commit. The lowered store position must be on disk before
+		// MarkOpened turns the staleness check for the store back on.
 		if err := log.SelfCheck(context.Background()); err != nil {
 			return err
 		}
@@ -84,11 +89,13 @@ func (d *DataDir) CheckNotStale(log *wal.Log, cluster *raftstate.Node) (err erro
 	return d.advanceSequencePast(context.Background(), lastIssuedInCheckpoint(checkpoint, d.cfg.NodeID))
 }
 
-// MarkOpened records in the inventory that all components exist, and their current positions.
+// MarkOpened records in the inventory file that the WAL, the Raft state and the store now exist,
+// and their current positions. The next start then fails if one of them is missing or older.
 func (d *DataDir) MarkOpened() error {
 	err := d.savePositions()
-	// For example, the disk is full; the old inventory is still valid.
-	if err != nil && d.isComplete() {
+	// A failed write, for example on a full disk, does not prevent startup if the existing
+	// inventory file already lists every component.
+	if err != nil && d.requiresAllComponents() {
 		d.warnInventoryNotSaved(err)
 		return nil
 	}
@@ -102,14 +109,15 @@ func (d *DataDir) savePositions() error {
 		databaseMarker: {Any: !d.cfg.UsesEmbeddedStore()},
 	}
 	if d.cfg.UsesEmbeddedStore() {
-		// On a full disk the store may not have been created yet.
+		// Do not require the store at the next start if it has no data yet, which can happen on a
+		// full disk.
 		watermarks[componentStore] = watermark{Any: !hasData(d.cfg, componentStore)}
 	}
 	return d.saveWatermarks(watermarks)
 }
 
-// RecordPositions records the components' current positions in the inventory, so that the next
-// start rejects an older copy. Errors are logged.
+// RecordPositions writes the WAL's last sequence number and the applied Raft index to the inventory
+// file, so that the next start rejects an older copy of either. Errors are logged.
 func (d *DataDir) RecordPositions() {
 	if err := d.savePositions(); err != nil {
 		d.warnInventoryNotSaved(err)

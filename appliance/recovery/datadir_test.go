@@ -10,9 +10,9 @@ import (
 	"forebay/appliance/config"
 )
 
-// TestStartSucceedsAfterCrashDuringFirstStart checks that a crash that leaves only some components
-// does not block the next start. Without the inventory, the same state looks like data loss and is
-// rejected.
+// TestStartSucceedsAfterCrashDuringFirstStart simulates a crash during the first start, after the
+// Raft state was created but before the WAL. The next start must succeed. If the inventory file is
+// deleted, the same directory looks like data loss and must be rejected.
 func TestStartSucceedsAfterCrashDuringFirstStart(t *testing.T) {
 	c := config.Config{NodeID: 1, DataDir: t.TempDir()}
 	start := func() error {

@@ -14,11 +14,12 @@ import (
 const staleCopyReason = "is an older copy or belongs to another node: it is behind the position " +
 	"recorded at the last start"
 
-// databaseUnconfiguredError returns the startup error for a configuration that no longer names a
-// database, whose messages would never be delivered.
+// databaseUnconfiguredError returns the startup error for a node that used a database at its last
+// start but has none configured now. The messages in that database would never be delivered.
 func (i *inventory) databaseUnconfiguredError() error {
 	flag := "--empty"
-	if hasData(i.cfg, componentStore) { // the embedded store that was used before the database
+	// An embedded store remains from before the switch to the database.
+	if hasData(i.cfg, componentStore) {
 		flag = "--as-is"
 	}
 	return fmt.Errorf("messages were stored in a database at the last start, but no database is "+
@@ -32,7 +33,8 @@ func (i *inventory) databaseUnconfiguredError() error {
 // or belongs to another node.
 func componentError(c config.Config, component string, stale bool, reason string) error {
 	asIsAdvice := ""
-	// A cluster member must not use stale Raft state: it could have forgotten a vote.
+	// Do not suggest keeping stale Raft state in a cluster, because the node could have forgotten a
+	// vote.
 	if stale && !(component == componentRaft && hasPeers(c)) {
 		asIsAdvice = fmt.Sprintf("To continue with the existing data: `forebay restore "+
 			"--component %s --as-is`. ", component)
@@ -68,8 +70,9 @@ func describeDataLoss(component string) string {
 }
 
 // ExplainStartupError adds recovery advice to a startup error in two cases: the Raft state is
-// corrupt, or the process has no permission to read its data. In the second case the advice keeps
-// the operator from reinitializing intact data. Other errors are returned unchanged.
+// corrupt, or the process has no permission to read its data. Without advice on the permissions, an
+// operator might assume corruption and reinitialize intact data. Other errors are returned
+// unchanged.
 func ExplainStartupError(c config.Config, err error) error {
 	if errors.As(err, new(*storage.CorruptError)) {
 		return fmt.Errorf("%w. %s", err, replacementAdvice(c, componentRaft))

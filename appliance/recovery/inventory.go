@@ -19,13 +19,14 @@ import (
 )
 
 // The components of a data directory. The same names are used by `forebay restore --component` and
-// for the members of a backup.
+// for the entries in a backup's zip file.
 const (
 	componentRaft  = "raft"  // accounts, plans and API key hashes
 	componentWAL   = "wal"   // the write-ahead log
 	componentStore = "store" // the embedded store, if used
 
-	// Inventory entry that records whether messages are stored in PostgreSQL.
+	// databaseMarker is not a component but an extra key in the inventory file. Its watermark has
+	// Any set if messages are stored in PostgreSQL.
 	databaseMarker = "database"
 )
 
@@ -68,15 +69,17 @@ func hasData(c config.Config, component string) bool {
 type inventory struct {
 	cfg        config.Config
 	dirID      string               // see resolveDirID
-	watermarks map[string]watermark // includes every component in use
+	watermarks map[string]watermark // last recorded position of each component in use, by name
 	unlock     func()
 }
 
-// watermark is the recorded position of a component. A component's position never decreases.
+// watermark is the last recorded position of a data directory component: the WAL's last sequence
+// number or the applied Raft index. Positions never decrease, so a component that is behind its
+// watermark is an older copy.
 type watermark struct {
 	message.SeqPosition
-	// The next start accepts any state, even none, because the component is new or an operator
-	// asked for that.
+	// Any disables the startup checks for the component: the next start accepts any data, or none.
+	// It is set if the component is new, or if an operator has restored or reinitialized it.
 	Any bool
 }
 
@@ -108,7 +111,8 @@ func openInventory(c config.Config) (*inventory, error) {
 	case err != nil && !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, disk.ErrCorrupt):
 		unlock()
 		return nil, err
-	// The inventory was lost.
+	// There is data but no usable inventory file, so the file was lost. Require every component to
+	// be present.
 	case slices.ContainsFunc(components, func(component string) bool { return hasData(c, component) }):
 		for _, component := range components {
 			i.watermarks[component] = watermark{}
@@ -146,7 +150,8 @@ func (i *inventory) Close() error {
 // checkComponentsPresent returns an error if a component that existed at the last start is missing.
 func (i *inventory) checkComponentsPresent() error {
 	for _, component := range activeComponents(i.cfg) {
-		// The configuration may have been purged while the data was kept.
+		// The last start used a database, but none is configured now. That happens if the
+		// configuration was purged while the data was kept.
 		if component == componentStore && i.watermarks[databaseMarker].Any {
 			return i.databaseUnconfiguredError()
 		}
@@ -165,7 +170,7 @@ func (i *inventory) checkComponentsPresent() error {
 	return nil
 }
 
-func (i *inventory) isComplete() bool {
+func (i *inventory) requiresAllComponents() bool {
 	return !slices.ContainsFunc(activeComponents(i.cfg), func(component string) bool { return i.watermarks[component].Any })
 }
 

@@ -105,8 +105,8 @@ func (v *Verifier) handleVerify(req *admin.Request, sharedStore bool) (any, erro
 }
 
 // bestVerification returns the result with the fewest missing messages. Ties go to the result that
-// covers the most messages, because a node without replicas knows of no messages and so reports
-// none missing.
+// covers the most messages. Otherwise a node without WAL replicas could win, because it knows of no
+// messages and so reports none missing.
 func bestVerification(results []Verification) Verification {
 	return slices.MinFunc(results, func(a, b Verification) int {
 		return cmp.Or(cmp.Compare(a.Missing, b.Missing), cmp.Compare(b.Accepted, a.Accepted))

@@ -4,8 +4,9 @@ import (
 	"testing"
 )
 
-// TestBestVerificationPrefersNodeWithReplicas checks that, for a lost node, the result from the
-// node that holds its replicas wins, whether that node responds first or last.
+// TestBestVerificationPrefersNodeWithReplicas checks which result is chosen when all nodes verify
+// the messages of a lost node. The node that holds the lost node's WAL replicas must win, whether
+// it responds first or last.
 func TestBestVerificationPrefersNodeWithReplicas(t *testing.T) {
 	follower := Verification{Accepted: 50, Pending: 50}
 	for name, other := range map[string]Verification{

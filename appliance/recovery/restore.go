@@ -46,7 +46,7 @@ type RestoreResult struct {
 	MovedTo string `json:"old_data_moved_to,omitzero"`
 	// Where the node will get its accounts from.
 	AccountsSource string `json:"accounts,omitzero"`
-	// Describes the data that the replacement lacks.
+	// DataLoss describes the data that is lost by replacing the component.
 	DataLoss string `json:"data_loss,omitzero"`
 }
 
@@ -84,7 +84,8 @@ func Restore(ctx context.Context, cfg config.Config, opts RestoreOptions) (resul
 		result.AccountsSource = "from another node or, if all nodes were restored, from the " +
 			"newest backup once all nodes have started"
 	}
-	// Check that the store is readable before changing anything.
+	// A restored WAL needs the store's last sequence number, so check that it can be read before
+	// changing anything.
 	if slices.Contains(components, componentWAL) && !opts.AsIs && (opts.Component != "" || !cfg.UsesEmbeddedStore()) {
 		if _, err := lastIssuedOffline(ctx, cfg); err != nil {
 			return result, err
@@ -123,7 +124,8 @@ func (i *inventory) replaceComponents(
 	for _, component := range components {
 		startWatermarks[component] = watermark{SeqPosition: i.watermarks[component].SeqPosition, Any: opts.Component == "" && b.members[component] == nil}
 	}
-	// The node cannot start until all components are in place.
+	// Update the inventory file before moving anything, so that the node refuses to start if the
+	// restore is interrupted.
 	if err = i.saveWatermarks(startWatermarks); err == nil {
 		if result.MovedTo, err = i.moveAside(components, before); result.MovedTo != "" {
 			b.previousRaftDir = filepath.Join(result.MovedTo, componentRaft)
@@ -133,7 +135,7 @@ func (i *inventory) replaceComponents(
 		switch {
 		case err != nil:
 		case opts.Empty:
-			err = i.allowNextStart(ctx, component)
+			err = i.skipChecksAtNextStart(ctx, component)
 		case b.members[component] != nil:
 			var s wal.Summary
 			s, err = b.restoreComponent(ctx, i, component)
@@ -165,7 +167,7 @@ func (b *backupFile) restoreComponent(
 		return err
 	})
 	if err == nil {
-		err = inv.allowNextStart(ctx, component)
+		err = inv.skipChecksAtNextStart(ctx, component)
 	}
 	s.LastSeq = max(s.LastSeq, inv.watermarks[component].Seq)
 	return s, err
@@ -185,8 +187,8 @@ func (i *inventory) acceptAsIs(ctx context.Context, component string) (movedTo s
 			err = nil
 		}
 		movedTo = s.CorruptDir
-	// A stale store does not know which messages have been sent since, so delivery is paused until
-	// an operator releases it.
+	// An old copy of the store does not record which messages were sent after the copy was made. To
+	// avoid duplicates, pause delivery until an operator releases it.
 	case componentStore:
 		var store *embedded.Store
 		if store, err = openEmbeddedStore(i.cfg); err == nil {
@@ -198,7 +200,7 @@ func (i *inventory) acceptAsIs(ctx context.Context, component string) (movedTo s
 	if err != nil {
 		return movedTo, err
 	}
-	return movedTo, i.allowNextStart(ctx, component)
+	return movedTo, i.skipChecksAtNextStart(ctx, component)
 }
 
 // salvageStore builds a new embedded store from the readable data of a corrupt one, which is kept
@@ -215,9 +217,9 @@ func (i *inventory) salvageStore(ctx context.Context) (movedTo string, err error
 	return movedTo, nil
 }
 
-// allowNextStart lets the next start accept the component in any state. For the WAL, it also
-// records the last issued sequence number, so that numbering continues after it.
-func (i *inventory) allowNextStart(ctx context.Context, component string) error {
+// skipChecksAtNextStart disables the next start's checks for missing or stale data in the component. For
+// the WAL, it also records the last issued sequence number, so that numbering continues after it.
+func (i *inventory) skipChecksAtNextStart(ctx context.Context, component string) error {
 	m := watermark{Any: true}
 	if component == componentWAL {
 		stored, err := lastIssuedOffline(ctx, i.cfg)
@@ -265,8 +267,9 @@ func (i *inventory) moveAside(components []string, watermarks map[string]waterma
 	return movedTo, nil
 }
 
-// PreserveOwner calls write. If the process runs as root, it then gives all files in dir and
-// extraDirs to the owner of dir, so that the service user can still read them.
+// PreserveOwner runs the write function and then repairs file ownership. If the process runs as
+// root, all files in dir and extraDirs are given to the owner of dir, so that the service user can
+// still read them.
 func PreserveOwner(dir string, write func() error, extraDirs ...string) error {
 	info, err := os.Stat(dir)
 	if err != nil || os.Geteuid() != 0 {

@@ -35,7 +35,8 @@ func (d *DataDir) InitSequence(
 	if err == nil {
 		stored, err = queryLastIssued(queryCtx, store, d.cfg.NodeID)
 	}
-	// peersHaveReplicas must be called even after an error.
+	// Call peersHaveReplicas first, so that its wait for the other nodes happens even if the
+	// database query failed.
 	if peersHaveReplicas(ctx) || err != nil {
 		stored.Seq = uint64(time.Now().UnixNano())
 	}
@@ -45,7 +46,7 @@ func (d *DataDir) InitSequence(
 // SyncSequenceWithDatabase waits for the database and then advances the WAL's sequence number past
 // the highest one that the database has for this node. It logs errors and always returns nil.
 func (d *DataDir) SyncSequenceWithDatabase(ctx context.Context, store sink.Store) error {
-	// InitSequence handles a new WAL.
+	// Skip a new WAL, for which InitSequence chooses the first sequence number.
 	if d.cfg.UsesEmbeddedStore() || sink.WaitUntilUp(ctx, store) != nil || d.wal.LastIssued().Seq == 0 {
 		return nil
 	}
@@ -53,18 +54,20 @@ func (d *DataDir) SyncSequenceWithDatabase(ctx context.Context, store sink.Store
 	if err == nil {
 		err = d.advanceSequencePast(ctx, stored)
 	}
-	if err != nil && ctx.Err() == nil { // a WAL failure stops the process on its own
+	// Only log the error; if the WAL itself failed, it stops the process.
+	if err != nil && ctx.Err() == nil {
 		d.logger.Warn("cannot check whether the database has newer messages from this node than "+
 			"the WAL", "err", err)
 	}
 	return nil
 }
 
-// advanceSequencePast advances the WAL's sequence number past stored, the store's highest for this
-// node, so that no number is used for two messages. The store can be ahead if the whole data
-// directory is an older copy.
+// advanceSequencePast makes the WAL continue numbering after the given position, which is this
+// node's highest in the store, so that no sequence number is used twice. The store can be ahead of
+// the WAL if the whole data directory is an older copy.
 func (d *DataDir) advanceSequencePast(ctx context.Context, stored message.SeqPosition) error {
-	// Read after the store's position, because the store gets all its messages from the WAL.
+	// Read the WAL's position after the store's. Every message passes through the WAL first, so in
+	// this order an up-to-date WAL never appears to be behind.
 	walSeq := d.wal.LastIssued().Seq
 	if stored.Seq <= walSeq {
 		return nil

@@ -31,7 +31,8 @@ const (
 const (
 	verifyPollInterval = 5 * time.Second // how often Run checks whether a verification is due
 	verifyInterval     = 24 * time.Hour
-	// Delay after a verification that failed or found missing messages; doubles up to one hour.
+	// minVerifyBackoff is the first delay after a verification that failed or found missing
+	// messages. The delay doubles with each repetition, up to one hour.
 	minVerifyBackoff = time.Minute
 )
 
@@ -48,7 +49,8 @@ type Verification struct {
 	// RecoverableFromWAL counts messages that the store has lost but the WAL still retains. They
 	// will be stored again.
 	RecoverableFromWAL uint64 `json:"in_wal,omitzero"`
-	// Lost, and written off by an operator.
+	// WrittenOff counts the lost messages whose loss an operator has acknowledged with `forebay
+	// verify --write-off`.
 	WrittenOff  uint64   `json:"written_off,omitzero"`
 	Missing     uint64   `json:"missing"`               // in neither the WAL nor the store
 	MissingSeqs []uint64 `json:"missing_seqs,omitzero"` // at most maxListedMissing
@@ -61,7 +63,8 @@ type Verification struct {
 type Verifier struct {
 	node uint16
 	wal  *wal.Log
-	// Reports whether a message is in the local WAL or, for another node, in a replica.
+	// inWAL reports whether a sequence number is in the local WAL or, when verifying another node,
+	// in the local replica of that node's WAL.
 	inWAL              func(seq uint64) bool
 	store              sink.Store
 	drain              *drain.Drain // stores messages again after the store has lost them
@@ -69,7 +72,8 @@ type Verifier struct {
 	logger             *slog.Logger
 	lossDetector       lossDetector
 
-	// Set during a verification that stores lost messages again, after the previous one found some.
+	// repairEnabled makes the running verification copy lost messages from the WAL to the store
+	// again. Run sets it if the previous verification found such messages.
 	repairEnabled atomic.Bool
 	missing       atomic.Uint64 // see Missing
 	recoverable   atomic.Uint64 // see RecoverableFromWAL
@@ -77,9 +81,9 @@ type Verifier struct {
 	writeOffs     writeOffList
 }
 
-// lossDetector reports an anomaly when a periodic verification finds missing messages without a
-// known cause. A node restart and a change of database server are known causes: the verifications
-// after them report what a crash or a failover has lost.
+// lossDetector reports an anomaly (a sign of a bug) when a periodic verification finds missing
+// messages without a known cause. The known causes are a crash and a database failover, so losses
+// are not reported on the first verification after a restart or a change of database server.
 type lossDetector struct {
 	anomalies    *anomaly.Reporter
 	lastServerID string // the database server at the last verification
@@ -149,7 +153,7 @@ func (v *Verifier) Run(ctx context.Context) error {
 	retained := retainedBlocks{wal: v.wal}
 	return retry.Repeat(ctx, verifyPollInterval, verifyPollInterval, func() {
 		health := v.store.Health()
-		retained.release(ctx, complete && health.Up && health.ServerID == serverID)
+		retained.deleteIfSafeOrLowOnDisk(ctx, complete && health.Up && health.ServerID == serverID)
 		if !health.Up || health.ServerID == serverID && time.Now().Before(nextRun) {
 			return
 		}
@@ -159,7 +163,8 @@ func (v *Verifier) Run(ctx context.Context) error {
 		needsRepair = result.RecoverableFromWAL > 0
 		complete = err == nil && !needsRepair
 		serverID, nextRun = health.ServerID, time.Now().Add(verifyInterval)
-		// Another node may still be storing the missing messages.
+		// Verify again soon after a problem, because it may be temporary. For example, another node
+		// may still be storing the missing messages.
 		if !complete || result.Missing > 0 {
 			backoff = min(max(minVerifyBackoff, 2*backoff), time.Hour)
 			nextRun = time.Now().Add(backoff)
@@ -235,7 +240,8 @@ func (v *Verifier) scan(ctx context.Context, since time.Time) (Verification, err
 		return Verification{}, fmt.Errorf("find first stored message: %w", err)
 	}
 	result := Verification{Node: v.node, To: last}
-	// firstStored was issued by a previous WAL.
+	// If the store has numbers from before this WAL's first, an earlier WAL of this node issued
+	// them. Verify that range separately.
 	if firstInWAL := v.wal.FirstSequenceSince(time.Time{}); firstStored > 0 && firstStored < firstInWAL {
 		err = v.scanPreviousWAL(ctx, max(firstStored, v.formerStoreLastSeq+1), firstInWAL-1, &result)
 	} else if firstStored > 0 {
@@ -249,9 +255,10 @@ func (v *Verifier) scan(ctx context.Context, since time.Time) (Verification, err
 	return result, err
 }
 
-// recoverFromWAL searches the retained WAL blocks for the missing messages and returns the sequence
-// numbers that it does not find. If repairEnabled is set, it stores the messages that it finds
-// again; otherwise it returns their count as recoverable.
+// recoverFromWAL looks for the missing messages in the part of the WAL that is kept for a while
+// after storing. It returns the sequence numbers that are not there as lost. If repairEnabled is
+// set, it writes the messages that it finds to the store again; otherwise it only counts them as
+// recoverable.
 func (v *Verifier) recoverFromWAL(
 	ctx context.Context, missing []uint64,
 ) (lost []uint64, recoverable uint64, err error) {
@@ -283,9 +290,9 @@ func (v *Verifier) recoverFromWAL(
 	return lost, 0, err
 }
 
-// scanPreviousWAL verifies the sequence numbers issued by a WAL that no longer exists, up to last.
-// Only the store knows where that range ends, so the scan stops at the first chunk of
-// verifyChunkSize numbers that contains no message.
+// scanPreviousWAL verifies the sequence numbers in [from, last] that were issued by a WAL that no
+// longer exists. The last number that this WAL issued is unknown, so the scan stops at the first
+// chunk of verifyChunkSize numbers that contains no message.
 func (v *Verifier) scanPreviousWAL(ctx context.Context, from, last uint64, result *Verification) error {
 	result.From = from
 	for more := true; more && from <= last; from += verifyChunkSize {
@@ -332,9 +339,9 @@ func (v *Verifier) VerifyNode(
 	return result, err
 }
 
-// scanRange verifies the sequence numbers from through to and adds the counts to result. Unless
+// scanRange verifies the sequence numbers in [from, to] and adds the counts to result. Unless
 // allIssued is set, missing numbers at the end of the range are ignored, because they may never
-// have been issued. nonEmpty is false if that leaves no numbers.
+// have been issued. nonEmpty is false if the whole range was ignored.
 func (v *Verifier) scanRange(
 	ctx context.Context, from, to uint64, allIssued bool, result *Verification,
 ) (nonEmpty bool, err error) {

@@ -19,8 +19,8 @@ import (
 	"forebay/wal/message"
 )
 
-// testWALConfig configures a small WAL on real time, with a commit timeout that does not fire on a
-// stalled machine.
+// testWALConfig configures a small WAL. The WAL uses the real clock, so its commit timeout is long
+// enough not to fire on a stalled machine.
 func testWALConfig(t *testing.T) wal.Config {
 	return wal.Config{Dir: t.TempDir(), Node: 1, MemTableSize: 1 << 20, CommitTimeout: time.Hour}
 }
@@ -130,7 +130,7 @@ func TestUnexplainedLossIsReportedAsAnomaly(t *testing.T) {
 	for i, step := range []struct {
 		serverID      string
 		result        Verification
-		wantAnomalies int // cumulative
+		wantAnomalies int // total anomalies reported so far
 	}{
 		{"", Verification{Missing: 1}, 0},
 		{"", Verification{}, 0},
@@ -149,9 +149,9 @@ func TestUnexplainedLossIsReportedAsAnomaly(t *testing.T) {
 }
 
 // TestVerificationCoversPreviousWAL simulates a machine that was replaced while the database was
-// down, so the new WAL's sequence numbers start at the Unix time in nanoseconds. Verification must
-// cover the ranges of both WALs but not the gap between them, even if the previous WAL was started
-// only shortly before.
+// down. The new WAL cannot learn the last sequence number, so it starts numbering at the Unix time
+// in nanoseconds. Verification must cover the old and the new WAL's numbers but not the gap between
+// them, even if the gap is only 30 seconds' worth.
 func TestVerificationCoversPreviousWAL(t *testing.T) {
 	const newWALStart = 1_700_000_000_000_000_000
 	for _, oldWALStart := range []uint64{0, newWALStart - uint64(30*time.Second)} {

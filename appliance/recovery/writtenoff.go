@@ -41,8 +41,8 @@ type writeOffList struct {
 	ranges []seqRange // may overlap
 }
 
-// load reads the list from its file, which need not exist. If the file is lost, verification
-// reports the messages as missing again.
+// load reads the written-off sequence numbers from their file, which need not exist. If the file is
+// lost, verification reports those messages as missing again.
 func (w *writeOffList) load(logger *slog.Logger) {
 	if err := disk.ReadChecksummedJSON(w.path, &w.ranges); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		logger.Warn("cannot read the list of written-off messages", "err", err)

@@ -47,9 +47,9 @@ func (r *Reloader) applyChange(fileConfig config.Config, v Version) Result {
 	from := r.effectiveConfig(s.running)
 	pendingRestart := r.changesNeedingRestart(from, fileConfig)
 	to := fileConfig.WithRunningValues(from, pendingRestart)
-	// This node's files may be older than those of other nodes. Their cluster-wide settings are
-	// therefore proposed to the cluster only if they changed in the files or an operator requested
-	// the reload.
+	// Propose the files' cluster-wide settings to the cluster only if they changed in the files or
+	// an operator requested the reload. Otherwise a node with outdated files would overwrite newer
+	// settings from other nodes.
 	explicit := v.Source == SourceAdmin || v.Source == SourceSignal
 	propose := (explicit || clusterSettingsDiffer(s.fileConfig, fileConfig)) && clusterSettingsDiffer(r.withClusterSettings(from), fileConfig)
 	withPlans, plansInUse := r.withResultingPlans(to)
@@ -57,15 +57,16 @@ func (r *Reloader) applyChange(fileConfig config.Config, v Version) Result {
 	if propose {
 		to = withPlans
 	}
-	// Validate again: the new values must also be consistent with the keys that keep their running
-	// values.
+	// Validate the merged configuration. The files were valid on their own, but their new values
+	// may conflict with the keys that keep their old values until a restart.
 	if err := to.Validate(); err != nil {
 		return r.reject(v, err)
 	}
 	result := Result{Version: s.version, Applied: config.Diff(from, to),
 		NeedsRestart: pendingRestart, Rejected: plansInUse}
-	// The steps run even if no key changed, so that a reload restarts stopped channels. The Raft
-	// proposal comes last, because this node cannot undo a change that the cluster has committed.
+	// Run the steps even if no key changed, so that a reload restarts channels that an error has
+	// stopped. The Raft proposal comes last, because this node cannot undo a change that the
+	// cluster has committed.
 	var finalSteps []Step
 	if propose {
 		finalSteps = append(finalSteps, r.proposalStep(fileConfig, v.Actor))
@@ -100,8 +101,8 @@ func (r *Reloader) applyChange(fileConfig config.Config, v Version) Result {
 	return result
 }
 
-// changesNeedingRestart returns the changes between from and next that can only take effect at the
-// next start.
+// changesNeedingRestart compares two configurations and returns the changes that can only take
+// effect at the next start.
 func (r *Reloader) changesNeedingRestart(from, next config.Config) (changes []config.Change) {
 	for _, c := range config.Diff(from, next) {
 		// A request body must fit into a WAL memtable, whose size is fixed at startup.
@@ -127,13 +128,13 @@ func markReverted(result *Result, reason string) {
 	result.Applied = nil
 }
 
-// applySteps runs the configured steps and then finalSteps, which cannot be undone. If a step
-// fails, applySteps undoes the configured steps that have run.
+// applySteps applies the new configuration by running r.cfg.Steps and then finalSteps. If any step
+// fails, it undoes those of r.cfg.Steps that have run. finalSteps cannot be undone.
 func (r *Reloader) applySteps(from, to config.Config, finalSteps ...Step) error {
 	to = to.Complete()
 	for i, s := range slices.Concat(r.cfg.Steps, finalSteps) {
 		if err := s.Apply(to); err != nil {
-			// Includes the failed step, which may have been partly applied.
+			// Undo the failed step too, because it may have been partly applied.
 			started := r.cfg.Steps[:min(i+1, len(r.cfg.Steps))]
 			return errors.Join(fmt.Errorf("step %q failed: %w", s.Name, err), r.undoSteps(started, from))
 		}

@@ -51,9 +51,9 @@ func clusterSettingsDiffer(a, b config.Config) bool {
 	return !reflect.DeepEqual(a.ClusterSettings(), b.ClusterSettings())
 }
 
-// initialConfig returns the configuration in effect after the node starts with c. A multi-node
-// cluster keeps its existing cluster-wide settings, and so does a node whose files are invalid; see
-// raftstate.Config.
+// initialConfig returns the configuration in effect after the node starts with c. The cluster-wide
+// settings already in the Raft state take precedence over those in c if the node belongs to a
+// multi-node cluster or its files are invalid. See raftstate.Config.
 func (r *Reloader) initialConfig(c config.Config) config.Config {
 	keepsClusterSettings := c.Cluster.Listen != "" || r.cfg.FilesErr != nil
 	if s, _ := r.cfg.Cluster.Settings(); keepsClusterSettings && s.IsSet() {

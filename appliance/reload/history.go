@@ -132,9 +132,9 @@ func (r *Reloader) diffVersions(from, to uint64) (Diff, error) {
 	return Diff{From: from, To: to, Changes: config.Diff(parsed[0], parsed[1])}, nil
 }
 
-// parseVersion parses a version's YAML for comparison with other versions. The YAML omits secrets
-// such as database.url, so every version gets the secrets of the startup configuration, and secrets
-// never show up as differences.
+// parseVersion parses the YAML of a history entry, for comparison with other entries. The YAML
+// omits secrets such as database.url, so they are filled in from the startup configuration. Secrets
+// therefore never show up as differences.
 func (r *Reloader) parseVersion(text string) (config.Config, error) {
 	c, _, err := config.Parse(text, "history", r.cfg.StartupConfig)
 	return c, err
@@ -150,7 +150,7 @@ func (r *Reloader) changesSinceLastApplied(s *state) []config.Change {
 	before, err := r.parseVersion(last.YAML)
 	current, currentErr := r.parseVersion(s.running.YAML())
 	if err != nil || currentErr != nil {
-		return nil // the last version was written by a release with different keys
+		return nil // cannot compare: a Forebay release with different keys wrote the last version
 	}
 	return config.Diff(before, current)
 }

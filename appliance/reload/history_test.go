@@ -82,7 +82,7 @@ func TestRollbackRecreatesFileWithPrivateMode(t *testing.T) {
 func TestClusterChangeGetsItsOwnVersion(t *testing.T) {
 	w := newWatchedFile(t, nil)
 	c := w.reloader.cfg
-	cluster := &hourWindowCluster{fileConfig: c.StartupConfig}
+	cluster := &fixedRateWindowCluster{fileConfig: c.StartupConfig}
 	c.Cluster, c.Registerer = cluster, nil
 	r := Open(c)
 	r.SyncClusterSettings()
@@ -101,19 +101,19 @@ func TestClusterChangeGetsItsOwnVersion(t *testing.T) {
 }
 
 // planInUseCluster is a Cluster that never allows the plan "basic" to be deleted.
-type planInUseCluster struct{ *hourWindowCluster }
+type planInUseCluster struct{ *fixedRateWindowCluster }
 
 func (planInUseCluster) Preview(s raftstate.Settings) (map[string]account.Plan, map[string]string) {
 	return s.RateLimiting.Plans, map[string]string{"basic": "accounts have it"}
 }
 
-// TestRejectedEditIsNotRecordedInHistory checks that rejected file contents do not end up in any
-// version, including the next one created by a cluster-wide change. Otherwise a rollback would
-// bring them back.
+// TestRejectedEditIsNotRecordedInHistory checks that rejected file contents never enter the
+// configuration history, not even when a cluster-wide change creates the next version. Otherwise a
+// rollback would bring them back.
 func TestRejectedEditIsNotRecordedInHistory(t *testing.T) {
 	w := newWatchedFile(t, nil)
 	c := w.reloader.cfg
-	cluster := planInUseCluster{&hourWindowCluster{fileConfig: c.StartupConfig}}
+	cluster := planInUseCluster{&fixedRateWindowCluster{fileConfig: c.StartupConfig}}
 	c.Cluster, c.Registerer = cluster, nil
 	r := Open(c)
 	r.SyncClusterSettings()

@@ -52,19 +52,19 @@ type Config struct {
 type Reloader struct {
 	cfg     Config
 	metrics metrics
-	// Reports changes that were found by polling, without an fsnotify event.
+	// missedEvents reports file changes that only polling found, because fsnotify sent no event.
 	missedEvents *anomaly.Reporter
 	state        atomic.Pointer[state]
-	newWatcher   func(paths []string) *watcher // the package's newWatcher; replaced in tests
+	newWatcher   func(paths []string) *watcher // creates the file watcher; replaced in tests
 
-	// changeLock is held during a configuration change and guards the fields below. A change can
-	// wait up to proposalTimeout for the cluster, so the lock is a channel and not a mutex: a
-	// goroutine blocked on a mutex stops the virtual clock of testing/synctest.
+	// changeLock is held during a configuration change and guards the fields below. It is a channel
+	// instead of a mutex because a change can wait up to proposalTimeout for the cluster, and a
+	// goroutine blocked on a mutex would stop the virtual clock of testing/synctest.
 	changeLock chan struct{}
 
 	// The result of the last read of the files, whether or not it was applied.
 	lastRead   filesSnapshot
-	emptyFiles []string // files that were empty when they were last accepted
+	emptyFiles []string // configuration files that were already empty at the last valid reload
 }
 
 // filesSnapshot is the result of reading the configuration files once.
@@ -80,9 +80,10 @@ type state struct {
 	version  uint64
 	loadedAt time.Time
 	running  config.Config
-	// The configuration in the files when they were last accepted.
+	// fileConfig is the configuration in the files at the last successful reload. Unlike running,
+	// it includes the changes that are waiting for a restart.
 	fileConfig         config.Config
-	contents           map[string]string // contents of those files, by name
+	contents           map[string]string // contents of the files behind fileConfig, by name
 	lastError          string            // the error from the last change; empty if it succeeded
 	disabledComponents config.Problems   // why components have been disabled since startup
 	history            []Version         // newest first
@@ -108,8 +109,9 @@ func Open(c Config) *Reloader {
 		s.contents, s.lastError = lastAppliedVersion(history).Files, oneLine(c.FilesErr)
 		r.lastRead = filesSnapshot{rejectReason: c.FilesErr.Error()}
 		if clusterSettings, _ := c.Cluster.Settings(); clusterSettings.IsSet() {
-			// The startup configuration came from the history, which also includes plans created
-			// through the API.
+			// The files are invalid, so the startup configuration came from the history and
+			// includes plans created through the API. Use the cluster's settings, so that those
+			// plans do not appear to come from the files.
 			s.fileConfig = s.fileConfig.WithClusterSettings(clusterSettings)
 		}
 	}
@@ -184,11 +186,12 @@ func (r *Reloader) Reload(_ context.Context, source, actor string) (Result, erro
 
 // reloadLocked is Reload for a caller that holds changeLock.
 func (r *Reloader) reloadLocked(v Version) Result {
-	r.syncClusterSettingsLocked() // so that recent changes on other nodes get their own version
+	r.syncClusterSettingsLocked() // record pending cluster-wide changes as a separate version first
 	s := r.state.Load()
 	next, sources, disabled, err := r.loadFiles(r.cfg.Files)
-	// A file that is rewritten in place is briefly empty. Applying an empty file would reset every
-	// key to its default.
+	// Reject a file that has just become empty, unless an operator requested the reload. A file
+	// that is rewritten in place is briefly empty, and applying it would reset every key to its
+	// default.
 	for _, name := range sources.EmptyFiles {
 		if err == nil && v.Source == SourceFile && !slices.Contains(r.emptyFiles, name) {
 			const text = "is empty, possibly because it is being written; if it is meant to be " +
@@ -200,7 +203,8 @@ func (r *Reloader) reloadLocked(v Version) Result {
 	if err != nil {
 		snapshot = filesSnapshot{rejectReason: err.Error()}
 	}
-	// Another reload may have picked up the change already, or the contents may be unchanged.
+	// Ignore a file event if the files are the same as at the last read, for example because
+	// another reload has already picked up the change.
 	if v.Source == SourceFile && snapshot.equal(r.lastRead) {
 		return Result{Outcome: OutcomeUnchanged, Version: s.version}
 	}
@@ -233,7 +237,7 @@ func (r *Reloader) loadFiles(files config.Files) (config.Config, config.Sources,
 	c, sources, loadErr := files.Load()
 	disabled, err := r.checkConfig(c, sources, loadErr)
 	// If the files now name a different environment, the next start will read that environment's
-	// overlay, so validate that combination too.
+	// forebay.ENV.yaml instead, so validate that combination too.
 	if err == nil && c.Environment != files.Environment {
 		files.Environment = ""
 		disabled, err = r.checkConfig(files.Load())

@@ -20,22 +20,22 @@ import (
 	"forebay/raftstate/account"
 )
 
-// hourWindowCluster is a Cluster whose rate limit window is one hour, regardless of this node's
+// fixedRateWindowCluster is a Cluster whose rate limit window is one hour, regardless of this node's
 // files.
-type hourWindowCluster struct {
+type fixedRateWindowCluster struct {
 	emptyCluster
 	fileConfig config.Config
 }
 
-func (w hourWindowCluster) Settings() (s raftstate.Settings, ready bool) {
+func (w fixedRateWindowCluster) Settings() (s raftstate.Settings, ready bool) {
 	s = w.fileConfig.ClusterSettings()
 	s.RateLimiting.Window = account.Duration(time.Hour)
 	return s, true
 }
 
-func (w hourWindowCluster) All() map[string]account.Plan { return w.fileConfig.RateLimiting.Plans }
+func (w fixedRateWindowCluster) All() map[string]account.Plan { return w.fileConfig.RateLimiting.Plans }
 
-func (hourWindowCluster) ChangedBy() string { return "somebody on node 2" }
+func (fixedRateWindowCluster) ChangedBy() string { return "somebody on node 2" }
 
 // TestChangeOnAnotherNodeIsAppliedWithoutReload checks that this node's components receive a
 // cluster-wide setting that was changed on another node.
@@ -45,7 +45,7 @@ func TestChangeOnAnotherNodeIsAppliedWithoutReload(t *testing.T) {
 	startupConfig, _, err := files.Load()
 	mustSucceed(t, err)
 	startupConfig.Cluster.Listen = "127.0.0.1:7070"
-	cluster, applied := &hourWindowCluster{fileConfig: startupConfig}, time.Duration(0)
+	cluster, applied := &fixedRateWindowCluster{fileConfig: startupConfig}, time.Duration(0)
 	r := Open(Config{Files: files, StartupConfig: startupConfig, HistoryFile: filepath.Join(t.TempDir(), "history"), Cluster: cluster,
 		Steps:  []Step{{Apply: func(c config.Config) error { applied = c.Delivery.AttemptTimeout; return nil }}},
 		Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry()})
@@ -56,8 +56,8 @@ func TestChangeOnAnotherNodeIsAppliedWithoutReload(t *testing.T) {
 	}
 }
 
-// TestSyncWaitsForSlowReload checks that changes run one at a time, and that a waiting change does
-// not stop the virtual clock.
+// TestSyncWaitsForSlowReload checks that SyncClusterSettings waits for a reload in progress, and
+// that it waits in a way that lets synctest's virtual clock advance.
 func TestSyncWaitsForSlowReload(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWatchedFile(t, nil)
@@ -75,8 +75,9 @@ func TestSyncWaitsForSlowReload(t *testing.T) {
 	})
 }
 
-// TestRollbackLeavesClusterSettingsUnchanged checks that rolling back another key does not apply
-// cluster-wide settings from this node's files that were never in effect.
+// TestRollbackLeavesClusterSettingsUnchanged uses a node whose files disagree with the cluster's
+// settings. Rolling back an unrelated key must not push the files' cluster-wide settings to the
+// cluster.
 func TestRollbackLeavesClusterSettingsUnchanged(t *testing.T) {
 	files := config.Files{Path: filepath.Join(t.TempDir(), "forebay.yaml")}
 	writeFile(t, files.Path, batchSizeYAML(1))
@@ -85,7 +86,7 @@ func TestRollbackLeavesClusterSettingsUnchanged(t *testing.T) {
 	startupConfig.Cluster.Listen = "127.0.0.1:7070"
 	history := filepath.Join(t.TempDir(), "history")
 	open := func() *Reloader {
-		r := Open(Config{Files: files, StartupConfig: startupConfig, HistoryFile: history, Cluster: hourWindowCluster{fileConfig: startupConfig},
+		r := Open(Config{Files: files, StartupConfig: startupConfig, HistoryFile: history, Cluster: fixedRateWindowCluster{fileConfig: startupConfig},
 			Check:  func(config.Config, config.Sources) error { return nil },
 			Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry()})
 		return r
@@ -100,8 +101,7 @@ func TestRollbackLeavesClusterSettingsUnchanged(t *testing.T) {
 	if len(result.Applied) != 1 || result.Applied[0].Key != "buffer.batch_size" || result.Outcome != OutcomeApplied {
 		t.Errorf("got %+v, want only buffer.batch_size applied", result)
 	}
-	// The same holds after a restart that finds a different value in the files than in the last
-	// version.
+	// A rollback must also leave the cluster-wide settings alone after a restart with edited files.
 	writeFile(t, files.Path, batchSizeYAML(3))
 	startupConfig.Buffer.BatchSize = 3
 	r = open()

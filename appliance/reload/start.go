@@ -12,7 +12,8 @@ import (
 type Startup struct {
 	Config  config.Config
 	Sources config.Sources
-	// Why the files were rejected and the last applied version is used; nil if the files are used.
+	// FilesErr is nil if Config comes from the configuration files. Otherwise it says why the files
+	// were rejected, and Config is the last applied version from the history.
 	FilesErr           error
 	DisabledComponents config.Problems // why optional components are disabled
 }
@@ -38,9 +39,11 @@ func LoadStartup(load func() (config.Config, config.Sources, error),
 	if err == nil {
 		return Startup{Config: c, Sources: sources, DisabledComponents: disabled}, nil
 	}
-	// Report both kinds of problem, so that the operator can fix them together.
+	// Add the problems that only disable a component to the error, so that the operator can fix
+	// everything at once.
 	err = config.JoinProblems(err, disabled)
-	// Without any file, the node that owns the data directory is unknown.
+	// Do not fall back to the history if no file could be read, because the data directory might
+	// belong to another node.
 	if len(sources.Files) == 0 {
 		return Startup{}, err
 	}

@@ -30,7 +30,8 @@ const (
 // immediately. File systems such as NFS send no events, so Run also polls every pollInterval. A
 // change found by polling is reported as an anomaly in a log message and a metric.
 func (r *Reloader) Run(ctx context.Context) error {
-	// Initially empty, because the files may have changed since they were read at startup.
+	// Start with no fingerprints, which forces one reload, because the files may have changed since
+	// they were read at startup.
 	var applied fingerprints
 	for r.cfg.Files.Path != "" && ctx.Err() == nil {
 		applied = r.reloadOrWait(ctx, applied)
@@ -38,9 +39,9 @@ func (r *Reloader) Run(ctx context.Context) error {
 	return nil
 }
 
-// reloadOrWait reloads the files if their fingerprints differ from applied. Otherwise it waits
-// until the files may have changed. It returns the fingerprints of the files that were last
-// reloaded.
+// reloadOrWait reloads the configuration if the files' fingerprints (size, modification time and
+// inode) have changed since the last reload. Otherwise it waits until the files may have changed.
+// It takes the fingerprints from the last reload and returns the updated ones.
 func (r *Reloader) reloadOrWait(ctx context.Context, applied fingerprints) fingerprints {
 	// Start watching before checking the files, so that no change is missed in between. The watcher
 	// is recreated every time, because the configuration may now refer to different files, and a
@@ -62,8 +63,8 @@ func (r *Reloader) reloadOrWait(ctx context.Context, applied fingerprints) finge
 	return current
 }
 
-// waitUntilStable returns the files' fingerprints once they have been unchanged for debounceDelay
-// and no command holds the lock on the files, or when ctx is canceled.
+// waitUntilStable waits until the files have been unchanged for debounceDelay and no CLI command is
+// editing them, or until ctx is canceled. It returns the files' fingerprints.
 func (r *Reloader) waitUntilStable(ctx context.Context) fingerprints {
 	for current := r.statFiles(); ; {
 		previous := current
@@ -79,7 +80,8 @@ func (r *Reloader) waitUntilStable(ctx context.Context) fingerprints {
 var errNoEvents = errors.New("the file system sends no events")
 
 // waitForChange returns after an fsnotify event, when polling finds that the files have changed, or
-// when ctx is canceled. watched is the state from which w's list of files was taken.
+// when ctx is canceled. The parameter watched is the Reloader's state at the time when w was
+// created.
 func (r *Reloader) waitForChange(ctx context.Context, w *watcher, watched *state, applied fingerprints) {
 	for !w.wait(ctx, pollInterval) {
 		changed := applied.changedFiles(r.statFiles())
@@ -91,7 +93,8 @@ func (r *Reloader) waitForChange(ctx context.Context, w *watcher, watched *state
 			// A reload has run in the meantime, so the list of files to watch may be outdated.
 			return
 		}
-		if !w.wait(ctx, debounceDelay) { // the event may still be on its way
+		// Give a late event time to arrive before reporting it as missed.
+		if !w.wait(ctx, debounceDelay) {
 			r.missedEvents.Report("a configuration file changed without a file system event",
 				"files", changed, "poll_interval", pollInterval, "err", cmp.Or(w.err, errNoEvents))
 		}
@@ -100,7 +103,8 @@ func (r *Reloader) waitForChange(ctx context.Context, w *watcher, watched *state
 }
 
 // retryDisabledComponents reloads the configuration if any component is disabled. The cause may
-// have been fixed without changing a fingerprint, for example by correcting a file's permissions.
+// have been fixed in a way that polling cannot detect, for example by correcting a file's
+// permissions.
 func (r *Reloader) retryDisabledComponents(ctx context.Context) {
 	if len(r.state.Load().disabledComponents) == 0 {
 		return

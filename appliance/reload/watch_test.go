@@ -40,14 +40,14 @@ type watchedFile struct {
 	reloader  *Reloader
 	anomalies *anomalytest.Watcher
 	logOutput *bytes.Buffer // safe to read after Run has returned
-	events    *eventRelay   // set by watchFile
+	events    *eventRelay   // set only by the function startWatchingNewFile
 }
 
 func batchSizeYAML(n int) string { return fmt.Sprintf("buffer: {batch_size: %d}\n", n) }
 
-// watchFile creates a configuration file and applies changes to it until the test ends. It must be
+// startWatchingNewFile creates a configuration file and applies changes to it until the test ends. It must be
 // called inside sim.Run.
-func watchFile(t *testing.T, prepare func(dir string)) *watchedFile {
+func startWatchingNewFile(t *testing.T, prepare func(dir string)) *watchedFile {
 	t.Helper()
 	w := newWatchedFile(t, prepare)
 	w.events = runWithEvents(t, w.reloader)
@@ -61,7 +61,8 @@ func startReloader(t *testing.T, r *Reloader) {
 	t.Cleanup(running.Wait)
 }
 
-// eventTimeout is measured in real time and only guards against a hang.
+// eventTimeout limits the wait for an fsnotify event, on the real clock. It only guards against a
+// hang.
 const eventTimeout = 5 * time.Minute
 
 // eventRelay passes real fsnotify events to a Reloader that runs on virtual time. A goroutine that
@@ -85,8 +86,9 @@ func runWithEvents(t *testing.T, r *Reloader) *eventRelay {
 	return e
 }
 
-// applyChange waits until Run is idle, calls change, and relays the event that fsnotify must report for
-// it. It returns debounceDelay later, when Run has read the files.
+// applyChange makes a change to the files and waits until Run has reloaded them. It calls the
+// change function while Run is idle, waits for the real fsnotify event, and passes that event to
+// Run. The test fails if there is no event.
 func (e *eventRelay) applyChange(t *testing.T, change func()) {
 	t.Helper()
 	time.Sleep(4 * debounceDelay)
@@ -225,7 +227,7 @@ func TestWatchAppliesEveryKindOfChange(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			sim.Run(t, func(t *testing.T) {
-				w := watchFile(t, nil)
+				w := startWatchingNewFile(t, nil)
 				for n := range 3 {
 					w.events.applyChange(t, func() { change(t, w.dir, batchSizeYAML(10+n)) })
 					w.checkBatchSize(t, 10+n)
@@ -235,8 +237,8 @@ func TestWatchAppliesEveryKindOfChange(t *testing.T) {
 	}
 }
 
-// TestEveryChangeProducesEvent uses fsnotify directly, on real time. There is no polling, so only
-// an event ends the wait.
+// TestEveryChangeProducesEvent checks that each way of changing a file produces an fsnotify event.
+// It uses the watcher directly, on the real clock, so polling cannot hide a missing event.
 func TestEveryChangeProducesEvent(t *testing.T) {
 	t.Parallel()
 	for name, change := range changeMethods {
@@ -289,7 +291,7 @@ func TestPollingDetectsChangeWithoutEvent(t *testing.T) {
 func TestNewlyReferencedFileIsWatched(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		w, secret := watchFile(t, nil), filepath.Join(t.TempDir(), "token")
+		w, secret := startWatchingNewFile(t, nil), filepath.Join(t.TempDir(), "token")
 		for n, text := range []string{"first", "second"} {
 			w.events.applyChange(t, func() {
 				writeFile(t, secret, text)
@@ -309,7 +311,7 @@ func TestNewlyReferencedFileIsWatched(t *testing.T) {
 func TestRollbackSurvivesLaterFileChange(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		w := watchFile(t, nil)
+		w := startWatchingNewFile(t, nil)
 		w.events.applyChange(t, func() { writeFile(t, w.path, batchSizeYAML(2)) })
 		w.checkBatchSize(t, 2)
 		if r, err := w.reloader.rollBack("me", 1); err != nil || r.Outcome != OutcomeApplied {
@@ -332,7 +334,7 @@ func TestRollbackSurvivesLaterFileChange(t *testing.T) {
 func TestEmptyFileNeedsExplicitReload(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		w := watchFile(t, nil)
+		w := startWatchingNewFile(t, nil)
 		writeFile(t, w.path, "")
 		if _, err := w.reloader.Reload(t.Context(), SourceFile, "me"); err != nil || w.reloader.Current().Buffer.BatchSize != 1 {
 			t.Errorf("the empty file was applied, or Reload failed: %v", err)
@@ -348,7 +350,7 @@ func TestEmptyFileNeedsExplicitReload(t *testing.T) {
 func TestExistingEmptyDropInDoesNotBlockReload(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		w := watchFile(t, func(dir string) {
+		w := startWatchingNewFile(t, func(dir string) {
 			writeFile(t, filepath.Join(dir, "forebay.yaml"), batchSizeYAML(1))
 			mustSucceed(t, os.Mkdir(filepath.Join(dir, "conf.d"), 0o700))
 			writeFile(t, filepath.Join(dir, "conf.d", "99-local.yaml"), "")
@@ -383,7 +385,8 @@ func TestHistorySurvivesRestart(t *testing.T) {
 		list := r.listHistory()
 		return list
 	}
-	// Every start rewrites the whole history, so only the last ten versions come from real starts.
+	// Write most of the history directly, because each call to open rewrites the whole file and is
+	// slow. Only the last ten versions come from real starts.
 	var earlier []Version
 	for n := maxHistoryVersions - 5; n > 0; n-- {
 		earlier = append(earlier, Version{Version: uint64(n), Outcome: OutcomeApplied})

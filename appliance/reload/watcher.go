@@ -43,14 +43,14 @@ func newWatcher(paths []string) *watcher {
 	for path := range watched {
 		names[filepath.Base(path)] = true
 	}
-	// Start reading both channels before calling Add: until its error is received, fsnotify holds a
-	// lock that Add needs.
+	// Start reading the Events and Errors channels before calling Add. While fsnotify waits to send
+	// an error, it holds a lock that Add needs.
 	w.readers.Go(func() {
 		for event := range w.fsWatcher.Events {
-			// Ignore unrelated files in the watched directories, which may change constantly. Only
-			// the base name is compared, because fsnotify reports a directory that is reachable
-			// through symlinks under just one of its paths. Any .yaml file counts, because a new
-			// drop-in is not in names yet.
+			// Ignore unrelated files in the watched directories, which may change constantly.
+			// Compare only the base name, because fsnotify uses just one path for a directory that
+			// symlinks make reachable under several. Accept any .yaml file, because it may be a new
+			// file in conf.d.
 			name := filepath.Base(event.Name)
 			if names[name] || strings.HasSuffix(name, ".yaml") {
 				retry.Signal(w.notify)
@@ -58,7 +58,8 @@ func newWatcher(paths []string) *watcher {
 		}
 	})
 	w.readers.Go(func() {
-		for range w.fsWatcher.Errors { // events may have been lost
+		// Treat an error as a change, because events may have been lost.
+		for range w.fsWatcher.Errors {
 			retry.Signal(w.notify)
 		}
 	})
@@ -100,7 +101,7 @@ type pathSet map[string]bool
 
 func (s pathSet) addWithAncestors(path string) {
 	if s[path] {
-		return // this also terminates symlink cycles
+		return // already added; returning here also ends symlink cycles
 	}
 	s[path] = true
 	directory := filepath.Dir(path)

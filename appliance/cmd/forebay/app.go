@@ -61,9 +61,9 @@ type usageError struct{ error }
 
 func usagef(format string, args ...any) error { return usageError{fmt.Errorf(format, args...)} }
 
-// newCommand returns a command whose positional arguments are validated against its use line: WORD
-// is required, [WORD] is optional, and [WORD…] accepts any number of values. The help text comes
-// from help.txt.
+// newCommand returns a command that validates its positional arguments against use, the cobra usage
+// line. In that line, WORD is required, [WORD] is optional, and [WORD…] accepts any number of
+// values. The help text comes from help.txt.
 func newCommand(use string, run func(cmd *cobra.Command, args []string) error) *cobra.Command {
 	return &cobra.Command{Use: use, Args: checkArguments, RunE: run}
 }
@@ -148,8 +148,9 @@ func (a *app) adminClient() (*admin.Client, error) {
 		c, _, err := a.loadConfig()
 		if errors.As(err, new(config.Problems)) {
 			if _, statErr := os.Stat(c.AdminSocket()); statErr == nil {
-				// The files are invalid, but a server is still running with an earlier, valid
-				// configuration.
+				// The configuration files are invalid, but the admin socket exists, so a server may
+				// still be running with an earlier configuration. Ignore the error and connect to
+				// it.
 				err = nil
 			}
 		}
@@ -173,7 +174,8 @@ func (a *app) adminClient() (*admin.Client, error) {
 	return client, nil
 }
 
-// withClient adapts run to a cobra action that connects to the running node's admin API.
+// withClient returns a cobra action that connects to the running node's admin API and passes the
+// client to the given function.
 func (a *app) withClient(
 	run func(ctx context.Context, c *admin.Client, args []string) error,
 ) func(*cobra.Command, []string) error {

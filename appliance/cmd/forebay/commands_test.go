@@ -93,7 +93,7 @@ func TestAdminCommands(t *testing.T) {
 			checkJSONOutput(t, runCommand(t, f.dir, nil, append(args, "--output", "json")...))
 		})
 	}
-	// Stdin is not a terminal, so there is no prompt.
+	// Stdin is not a terminal, so `message resend` does not ask for confirmation.
 	o := runCommand(t, f.dir, nil, "message", "resend", "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f")
 	if o.code != 0 || !strings.Contains(o.stdout, "resent          2") || o.stderr != "" {
 		t.Errorf("message resend by id: %+v", o)
@@ -379,7 +379,7 @@ func TestSend(t *testing.T) {
 	}
 	mu.Unlock()
 	checkJSONOutput(t, runCommand(t, t.TempDir(), env("good"), "send", "x", "-o", "json"))
-	// The CLI must pass 0 through, so that the server can reject it.
+	// The CLI must send --ttl 0 instead of omitting it, so that the server can reject the value.
 	runCommand(t, t.TempDir(), env("good"), "send", "x", "--ttl", "0", "--priority", "")
 	mu.Lock()
 	if want := `{"body":"x","channel":"archive","ttl_seconds":0}`; body != want {

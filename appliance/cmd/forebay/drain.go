@@ -95,7 +95,8 @@ func waitForExit(
 		switch {
 		case err == nil && s.UptimeSeconds < time.Since(requestedAt).Seconds():
 			return true, nil
-		// The request hangs because systemd holds the socket until the next process is ready.
+		// A request that hangs means that the old process is gone: systemd keeps the socket open
+		// until the next process is ready.
 		case errors.Is(err, admin.ErrNoResponse):
 			if !warned {
 				const text = "forebay: the node has stopped, and the restarted process is not " +

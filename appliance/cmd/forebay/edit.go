@@ -75,8 +75,9 @@ func (a *app) rollBackConfig(ctx context.Context, c *admin.Client, request reloa
 	return a.printReloadResult(result)
 }
 
-// withRollbackEdits returns files with the edits that restore the given version. The contents come
-// from the history file on disk, because admin API responses have their secrets redacted.
+// withRollbackEdits returns a copy of files whose Edits restore the given configuration version. It
+// reads the old contents from the history file on disk, because admin API responses have their
+// secrets redacted.
 func withRollbackEdits(files config.Files, dataDir string, version uint64) (config.Files, error) {
 	history, err := reload.ReadHistory(dataDir)
 	if errors.Is(err, fs.ErrPermission) {
@@ -171,8 +172,8 @@ func fileToEdit(files config.Files, args []string) string {
 	return filepath.Base(files.Path)
 }
 
-// runEditor opens the user's editor on a temporary copy of before, and returns the copy's path and
-// its edited text.
+// runEditor writes the given content to a temporary file and opens the user's editor on it. It
+// returns the file's path and its edited text.
 func (a *app) runEditor(ctx context.Context, before []byte) (draftPath, text string, err error) {
 	file, err := os.CreateTemp(a.getenv("TMPDIR"), "forebay-*.yaml")
 	if err != nil {
@@ -194,8 +195,9 @@ func (a *app) runEditor(ctx context.Context, before []byte) (draftPath, text str
 	return file.Name(), string(after), err
 }
 
-// validateAndSave writes the edits if the resulting configuration is valid and the file at path
-// still contains before. On success, the files remain locked until the caller calls unlock.
+// validateAndSave validates the edited configuration and writes files.Edits to disk. It fails if
+// the file at path has changed since its content was read into before. On success, the files remain
+// locked until the caller calls unlock.
 func validateAndSave(files config.Files, path string, before []byte) (unlock func(), err error) {
 	c, sources, err := files.Load()
 	err = config.JoinProblems(err, appliance.CheckConfig(c, sources))

@@ -34,7 +34,7 @@ func newLogger(q *logQueue) (logger *slog.Logger, configure func(config.Log)) {
 }
 
 const (
-	logQueueSize = 10_000 // lines buffered for a slow reader
+	logQueueSize = 10_000 // maximum number of log lines buffered while the output is blocked
 	// logFlushTimeout is how long to wait at exit for the buffered lines to be written.
 	logFlushTimeout = 2 * time.Second
 )
@@ -46,13 +46,13 @@ type logQueue struct {
 	out          io.Writer
 	directLogger atomic.Pointer[slog.Logger] // bypasses the queue to report dropped lines
 	dropped      atomic.Uint64               // total number of dropped lines
-	lines        chan []byte                 // a nil line stops run
+	lines        chan []byte                 // sending nil ends the run goroutine
 	done         chan struct{}               // closed when run returns
 }
 
 func newLogQueue(out io.Writer) *logQueue {
 	q := &logQueue{out: out, lines: make(chan []byte, logQueueSize), done: make(chan struct{})}
-	go q.run() // stopped by close, which gives up waiting if out is blocked
+	go q.run() // close stops this goroutine, or abandons it if a write to out is blocked
 	return q
 }
 
@@ -69,7 +69,8 @@ func (q *logQueue) run() {
 	defer close(q.done)
 	reported := uint64(0)
 	for line := <-q.lines; line != nil; line = <-q.lines {
-		// The reader has exited, or the log file's disk is full.
+		// Count the line as dropped if the write fails, for example because the reading process has
+		// exited or the disk is full.
 		if _, err := q.out.Write(line); err != nil {
 			q.dropped.Add(1)
 			continue

@@ -21,7 +21,7 @@ func TestLogSettingsApplyToExistingLoggers(t *testing.T) {
 		{"info", "json", `"msg":"x","a":1,"g":{"b":2,"c":3}}`},
 		{"info", "text", `msg=x a=1 g.b=2 g.c=3`},
 	} {
-		synctest.Test(t, func(t *testing.T) { // closing the queue has a timeout
+		synctest.Test(t, func(t *testing.T) { // use virtual time, because q.close has a timeout
 			var b strings.Builder
 			q := newLogQueue(&b)
 			logger, configure := newLogger(q)
@@ -63,7 +63,7 @@ var droppedLinesPattern = regexp.MustCompile(`"msg":"dropped log lines[^}]*"line
 func TestLoggingNeverBlocks(t *testing.T) {
 	for _, name := range []string{"hangs", "fails"} {
 		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) { // closing the queue has a timeout
+			synctest.Test(t, func(t *testing.T) { // use virtual time, because q.close has a timeout
 				out := &stalledWriter{failuresLeft: 1}
 				if name == "hangs" {
 					out = &stalledWriter{writeStarted: make(chan struct{}, 1), release: make(chan struct{})}

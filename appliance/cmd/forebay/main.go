@@ -65,7 +65,8 @@ func execute(ctx context.Context, a *app, args []string) int {
 	root.SetOut(a.stdout)
 	root.SetErr(a.stderr)
 	err := root.ExecuteContext(ctx)
-	if log, ok := a.stderr.(*logQueue); ok { // set by `forebay serve`
+	// `forebay serve` replaces stderr with a queue, which must be flushed.
+	if log, ok := a.stderr.(*logQueue); ok {
 		defer log.close()
 	}
 	if err == nil {
@@ -82,7 +83,7 @@ func execute(ctx context.Context, a *app, args []string) int {
 		err = cause
 	}
 	text := strings.Join(strings.FieldsFunc(err.Error(), func(r rune) bool { return r == '\n' || r == '\r' }), "; ")
-	// Some errors already start with the command's name.
+	// Prefix the program's name, unless the error already starts with it.
 	if !strings.HasPrefix(text, "forebay ") && !strings.HasPrefix(text, "forebay: ") {
 		text = "forebay: " + text
 	}

@@ -15,8 +15,9 @@ import (
 // envPrefixPattern matches an "env NAME=value" prefix before a shell command.
 var envPrefixPattern = regexp.MustCompile(`^env (?:[A-Z_]+=\S* )+`)
 
-// extractCommands returns the forebay commands in a Markdown page. lines come from shell code
-// blocks. inline commands come from code spans in the text and may omit their arguments.
+// extractCommands returns the forebay commands in a Markdown page. The first result holds the
+// commands in shell code blocks. The second holds those in inline code spans, which may omit their
+// arguments.
 func extractCommands(page string) (lines, inline []string) {
 	inShell := false
 	for line := range strings.Lines(page) {
@@ -133,7 +134,8 @@ func parseCommandLine(line string, requireArgs bool) error {
 	return nil
 }
 
-// This negative control shows that the two tests above can fail.
+// parseCommandLine must reject invalid commands. Otherwise the tests of the commands in the manual
+// and in error messages could never fail.
 func TestParseCommandLineRejectsInvalidCommands(t *testing.T) {
 	for _, line := range []string{"forebay acount list", "forebay config diff", "forebay send --prioritty high x", "forebay key revok x"} {
 		if parseCommandLine(line, true) == nil {

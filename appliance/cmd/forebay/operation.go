@@ -20,9 +20,9 @@ import (
 
 // This file generates CLI commands from the table of admin operations. See admin.Operation.Command.
 
-// addOperationCommands generates a command for each command line named in table. A generated
-// command sends one request and prints the response. If a handwritten command with that name
-// already exists, only its help is extended with the request.
+// addOperationCommands generates a CLI command for each admin operation in table that declares one.
+// A generated command sends one request and prints the response. If a handwritten command with that
+// name already exists, it is kept, and a description of the request is added to its help.
 func addOperationCommands(a *app, root *cobra.Command, table []admin.Operation) {
 	optionsByCommand := commandOptions()
 	generated := map[string]*operationCommand{}
@@ -78,7 +78,8 @@ func findOrCreateCommand(parent *cobra.Command, name string) *cobra.Command {
 	return cmd
 }
 
-// Matches a parameter in a route or an operation summary.
+// paramPattern matches a parameter, such as :account, in a route or in an admin operation's
+// summary.
 var paramPattern = regexp.MustCompile(`[:*]\w+`)
 
 // substituteParams replaces the parameters in text with values, in order, and returns the unused
@@ -121,8 +122,8 @@ func requestHelp(op admin.Operation, args []string, flag string) string {
 		label, method, substituteArgNames(path, args), role)
 }
 
-// matchRoute picks the first route whose path parameters args can fill. It returns the resulting
-// "METHOD /path" and the number of arguments used.
+// matchRoute picks the first route for which args has enough values to fill all path parameters. It
+// returns the resulting "METHOD /path" and the number of arguments used.
 func matchRoute(routes, args []string) (request string, used int) {
 	var escaped []string
 	for _, arg := range args {
@@ -165,7 +166,7 @@ type operationCommand struct {
 	view         view
 	checkResult  func(result any) error // decides from the response whether the command failed
 
-	confirmation string // printed before the arguments if the response has no body
+	confirmation string // word such as "deleted" to print if the response has no body
 }
 
 func newOperationCommand(cmd *cobra.Command, args []string, options ...commandOption) *operationCommand {
@@ -180,8 +181,8 @@ func newOperationCommand(cmd *cobra.Command, args []string, options ...commandOp
 	return o
 }
 
-// addRoute adds a candidate route. If flag is not empty, addRoute instead defines a Boolean flag
-// that selects this route over all others.
+// addRoute adds an admin API route that the command may call. If flag is not empty, addRoute
+// defines a Boolean flag with that name, and the route is used only if the flag is set.
 func (o *operationCommand) addRoute(route, flag string) {
 	if flag == "" {
 		o.routes = append(o.routes, route)

@@ -15,8 +15,8 @@ import (
 	"forebay/appliance/recovery"
 )
 
-// commandOption adds something to a generated command that its admin operation does not specify,
-// such as a flag or an output format.
+// commandOption customizes a command that is generated from an admin operation, for example by
+// adding a flag or an output format.
 type commandOption func(*operationCommand)
 
 // commandOptions returns the options of generated commands, by command name. Commands that are not
@@ -113,8 +113,8 @@ func withFixedValue(name string, value any) commandOption {
 	return func(o *operationCommand) { o.values[name] = value }
 }
 
-// withArgNames sets the request field names of the positional arguments, where these differ from
-// the names in the use line.
+// withArgNames sets the request fields in which the positional arguments are sent. By default, the
+// fields are named after the arguments in the command's usage line.
 func withArgNames(names ...string) commandOption {
 	return func(o *operationCommand) { o.argNames = names }
 }

@@ -76,12 +76,14 @@ type jsonNode struct {
 	children []*jsonNode // an object's members or an array's elements
 }
 
-// toJSONNode returns a response as --output json prints it, with invisible characters replaced. The
-// response arrived as JSON, so encoding and decoding it cannot fail.
+// toJSONNode converts an API response to the JSON tree that --output json would print, with
+// invisible characters replaced. The response arrived as JSON, so encoding and decoding it cannot
+// fail.
 func toJSONNode(result any) *jsonNode {
 	text, _ := json.Marshal(result, json.Deterministic(true))
 	return decodeNode(jsontext.NewDecoder(strings.NewReader(sanitizeText(string(text))),
-		jsontext.AllowDuplicateNames(true))) // names may differ only in invisible characters
+		// Two names may become equal when invisible characters are replaced.
+		jsontext.AllowDuplicateNames(true)))
 }
 
 // decodeNode reads the next value from a decoder of valid JSON.
@@ -179,7 +181,8 @@ func printFields(w io.Writer, result any) {
 	}
 	for _, list := range lists {
 		var names []string
-		for _, item := range list.children { // items may have different fields
+		// Collect the columns from all items, because their fields may differ.
+		for _, item := range list.children {
 			for _, member := range item.children {
 				if member.name != "response" && !slices.Contains(names, member.name) {
 					names = append(names, member.name)

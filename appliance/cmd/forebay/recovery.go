@@ -52,7 +52,8 @@ type walReport struct {
 }
 
 // nextStepAdvice returns the instructions to print after a command has modified the data directory.
-// If root has just created the directory, they include handing it over to the service user.
+// If the command ran as root and root owns the directory, the instructions include a chown to the
+// service user.
 func nextStepAdvice(dir string) string {
 	text := "start the node, then run `forebay verify` to check for missing messages"
 	if info, err := os.Stat(dir); err == nil && os.Geteuid() == 0 && info.Sys().(*syscall.Stat_t).Uid == 0 {
@@ -61,8 +62,8 @@ func nextStepAdvice(dir string) string {
 	return text
 }
 
-// withWALDir returns a cobra action that calls run on the WAL directory given as an argument or, by
-// default, on the configured one.
+// withWALDir returns a cobra action that applies the run function to a WAL directory and prints the
+// result. The directory is the command's argument or, by default, the configured one.
 func withWALDir(
 	a *app, verb string, run func(dir string) (wal.Summary, error), printReport func(walReport) error,
 ) func(*cobra.Command, []string) error {
@@ -126,7 +127,7 @@ func restoreCommand(a *app) *cobra.Command {
 		c, sources, err := a.loadConfig()
 		// Restoring the WAL needs the database, because sequence numbers resume after the highest
 		// one stored there.
-		if err == nil && opts.Part != "raft" && opts.Part != "store" {
+		if err == nil && opts.Component != "raft" && opts.Component != "store" {
 			err = c.ReadDatabaseURL(sources)
 		}
 		if err != nil {
@@ -135,7 +136,7 @@ func restoreCommand(a *app) *cobra.Command {
 		opts.BackupFile = strings.Join(args, "")
 		return runRestore(cmd.Context(), a, c, opts)
 	})
-	cmd.Flags().StringVar(&opts.Part, "component", "", "")
+	cmd.Flags().StringVar(&opts.Component, "component", "", "")
 	cmd.Flags().BoolVar(&opts.Empty, "empty", false, "")
 	cmd.Flags().BoolVar(&opts.AsIs, "as-is", false, "")
 	cmd.Flags().BoolVar(&opts.LoseAccounts, "yes-lose-accounts", false, "")
@@ -157,9 +158,9 @@ func runRestore(ctx context.Context, a *app, c config.Config, opts recovery.Rest
 		return err
 	}
 	switch {
-	case c.UsesEmbeddedStore() && (opts.Part == "" || opts.Part == "store" && !opts.Empty):
+	case c.UsesEmbeddedStore() && (opts.Component == "" || opts.Component == "store" && !opts.Empty):
 		report.Paused = "delivery will be paused when the node starts, " + releaseAdvice
-	case !c.UsesEmbeddedStore() && opts.Part == "":
+	case !c.UsesEmbeddedStore() && opts.Component == "":
 		report.Paused = "if the database was also restored, delivery will be paused when the " +
 			"node starts, " + releaseAdvice
 	}
@@ -180,7 +181,7 @@ func validateRestoreSource(opts recovery.RestoreOptions, args []string) error {
 		}
 	}
 	switch {
-	case opts.Part == "" && (opts.Empty || opts.AsIs):
+	case opts.Component == "" && (opts.Empty || opts.AsIs):
 		return usagef("forebay restore: --empty and --as-is apply to a single component; add " +
 			"--component raft, wal or store")
 	case sources != 1:

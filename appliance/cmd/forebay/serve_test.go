@@ -94,7 +94,7 @@ func (s *devServer) stop(t *testing.T) int {
 
 // A saved key that is revoked or expired must be replaced, even if the account has other active
 // keys.
-func TestDevKeyIsValid(t *testing.T) {
+func TestRevokedOrExpiredDevKeyIsReplaced(t *testing.T) {
 	for extraFields, want := range map[string]string{
 		"": "fb_live_aaaaaaaaaaaa_old", `,"revoked_at":"2026-01-01T00:00:00Z"`: "new", `,"expires_at":"2026-01-01T00:00:00Z"`: "new",
 	} {

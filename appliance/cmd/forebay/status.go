@@ -98,7 +98,8 @@ func fitToTerminal(text string, size *unix.Winsize) string {
 		return text
 	}
 	lines := strings.Split(strings.TrimSuffix(text, "\n"), "\n")
-	// The first line's value is a single word, so the last gap in that line is the column boundary.
+	// Find the width of the label column from the first line. That line's value is a single word,
+	// so its last double space is the column boundary.
 	labelWidth := strings.LastIndex(lines[0], "  ") + 2
 	var rows []string
 	for _, line := range lines {
