@@ -101,7 +101,7 @@ func TestAccountSuspensionCancellationAndDeletion(t *testing.T) {
 		c.Nodes[1].WaitForStatus(repeat.ID, "stored")
 		newID := c.Nodes[2].MustSubmit(map[string]any{"channel": "archive", "body": "x"})
 		c.Nodes[2].WaitForStatus(newID, "stored")
-		// Operators see the account name, which they can use in queries.
+		// The admin API shows a message's account by name, so that operators can use it in queries.
 		waitForField(map[uint16]string{2: newID}, `"account":"acme"`)
 		totalUsage := func(query string) uint64 {
 			u, err := admin.Call[httpapi.UsageView](ctx, operator.Client, "GET /usage/acme"+query, nil)
@@ -164,9 +164,9 @@ func checkBillingToken(t *testing.T, c *appliancetest.Cluster) {
 	}
 }
 
-// checkIdempotentProvisioning repeats the requests of a provisioning system on different nodes.
-// Nothing may be created twice, and a request with an outdated If-Match version must change
-// nothing.
+// checkIdempotentProvisioning sends the same account and key management requests to different
+// nodes, as a provisioning system that retries would. Nothing may be created twice, and a request
+// with an outdated If-Match version must change nothing.
 func checkIdempotentProvisioning(t *testing.T, c *appliancetest.Cluster, token string) {
 	t.Helper()
 	etag, keyID := "", ""

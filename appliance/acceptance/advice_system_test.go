@@ -65,8 +65,8 @@ func (o operatorCLI) waitForAlertResolved(alert string) {
 }
 
 // TestAdviceInACluster replaces machines, brings one back with an old disk, and removes others
-// permanently. An operator who follows the nodes' advice must end up with a cluster that has all
-// accounts and all messages, even if only one node still had them.
+// permanently. After each step it runs the commands that the nodes suggest. The cluster must end up
+// with all accounts and all messages, even if only one node still had them.
 func TestAdviceInACluster(t *testing.T) {
 	t.Parallel()
 	var nodes [4]operatorCLI
@@ -184,7 +184,7 @@ func TestAdviceResolvesRejectedCommands(t *testing.T) {
 	for _, test := range []struct {
 		line, advice string
 		placeholders []string
-		followUp     string // must succeed afterward; empty means line itself
+		followUp     string // must succeed after the suggested command; if empty, the original command must
 	}{
 		{"account create taken --plan test", "account set", []string{"ID", "taken --name Taken"}, "account show taken"},
 		{"token create anna", "token revoke", []string{"NAME", "anna"}, ""},
@@ -203,7 +203,7 @@ func TestAdviceResolvesRejectedCommands(t *testing.T) {
 	// A plan that is in use is removed from the configuration.
 	p.SetEnv("FOREBAY_RATE_LIMITING_PLANS={other: {requests_per_minute: 100, burst: 10, concurrent: 10}}")
 	p.Start()
-	for range 2 { // two accounts use the plan, and the advice names one at a time
+	for range 2 { // two accounts use the plan, and each suggested command covers only one
 		p.runAdvice(p.waitForAdvice("config reload", "account set"), "…", "other")
 	}
 	p.mustRun("config reload")

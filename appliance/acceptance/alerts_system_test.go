@@ -28,7 +28,7 @@ func TestHealthIsConsistentEverywhere(t *testing.T) {
 	pg := sinktest.StartPostgres(t, sinktest.WithFsync())
 	c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
 		c.Buffer.Replicas, c.Buffer.Capacity, c.Buffer.BackpressureThreshold = 2, 20, 15
-		// These depend on the speed of the machine, and are not the subject here.
+		// Disable the latency and backlog age alerts, which depend on the speed of the machine.
 		c.Alerts.P99Latency, c.Alerts.BacklogAge = time.Hour, time.Hour
 	})
 	n := c.Nodes[1]
@@ -56,8 +56,9 @@ func TestHealthIsConsistentEverywhere(t *testing.T) {
 			pageText, err := chromedp.Run(p.ctx, chromedp.Evaluate[string](`["node-info", "health-title", "health-detail", "health-technical"].map((id) => document.getElementById(id).textContent).join(" ")`))
 			must(t, "read the page", err)
 			lastSeen = append(lastSeen, pageText)
-			_, detail, _ := strings.Cut(r.Reason, ", so ") // the page shows the first part in its title
-			// The page may show the cause on a separate line.
+			_, detail, _ := strings.Cut(r.Reason, ", so ") // the page shows the text before ", so " in its title
+			// The page may show the cause (the text after ": ") on a separate line, so check the
+			// two parts separately.
 			sentence, cause, _ := strings.Cut(strings.TrimSuffix(cmp.Or(detail, r.Reason), "."), ": ")
 			hasReason := strings.Contains(pageText, sentence) && strings.Contains(pageText, cause)
 			if !strings.Contains(pageText, ", "+health+" ") || !hasReason || (health == admin.StatusReady) != strings.Contains(pageText, "Forebay is healthy") {
@@ -83,7 +84,7 @@ func TestHealthIsConsistentEverywhere(t *testing.T) {
 	for range 40 {
 		n.MustSubmit(map[string]any{"channel": "archive", "body": "b"})
 	}
-	// The reason is either the backlog or the breaker.
+	// Accept any reason, because /readyz may name either the backlog or the open breaker.
 	wantHealth("the backlog exceeds the capacity", admin.StatusDegraded, "")
 	forceBreaker("database", "auto")
 	wantHealth("everything has recovered", admin.StatusReady, "")

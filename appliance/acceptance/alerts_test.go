@@ -53,9 +53,12 @@ func reissueExpiringCertificate(t *testing.T, dir string, node uint16) {
 	must(t, "write the certificate", os.WriteFile(filepath.Join(dir, cert), pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o600))
 }
 
-// TestClusterAlerts runs three nodes. The certificate of node 2 is about to expire until it is
-// renewed. Node 3 has a different configuration than the others, so either node 3 or the others
-// report drift and name the keys. Then two of the three nodes stop.
+// TestClusterAlerts triggers three alerts in a three-node cluster:
+//
+//   - Certificate expiry: the certificate of node 2 is about to expire, and is then renewed.
+//   - Configuration drift: node 3 is configured differently, so either node 3 or the other two
+//     nodes alert and name the settings that differ.
+//   - Quorum loss: two of the three nodes stop.
 func TestClusterAlerts(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		r, certs := newAlertReceiver(t), t.TempDir()
@@ -88,9 +91,9 @@ func TestClusterAlerts(t *testing.T) {
 	})
 }
 
-// waitForDrift waits until either node 3, whose configuration differs, or the other two nodes
-// report drift, and checks the keys that they name. It returns one node that agrees with the
-// cluster's configuration and one that does not.
+// waitForDrift waits for reports of configuration drift, and checks the settings that they name.
+// Node 3 is configured differently, so the reports come either from node 3 or from the other two
+// nodes. It returns one node that agrees with the cluster's configuration and one that does not.
 func waitForDrift(t *testing.T, c *appliancetest.Cluster) (inSync, drifted *appliancetest.Node) {
 	t.Helper()
 	var driftedIDs, inSyncIDs []uint16
@@ -103,7 +106,8 @@ func waitForDrift(t *testing.T, c *appliancetest.Cluster) (inSync, drifted *appl
 				inSyncIDs = append(inSyncIDs, n+1)
 			}
 		}
-		// Whichever configuration was adopted, node 3 is on the opposite side from nodes 1 and 2.
+		// The cluster may adopt either configuration, so node 3 is either the only node with drift
+		// or the only node without.
 		return slices.Equal(driftedIDs, []uint16{3}) || slices.Equal(inSyncIDs, []uint16{3})
 	})
 	want := []string{"rate_limiting.window", "rate_limiting.plans.basic", "circuit_breaker.failure_threshold", "circuit_breaker.recovery_time"}
@@ -202,8 +206,9 @@ channels:
 	})
 }
 
-// TestConfigurationAlerts triggers the alerts for an invalid file, for a change that needs a
-// restart, and for memory (by setting the thresholds below the process's usage).
+// TestConfigurationAlerts triggers three alerts: for an invalid configuration file, for a change
+// that needs a restart, and for high memory usage. For the last one, it sets the memory thresholds
+// below the process's usage.
 func TestConfigurationAlerts(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		r := newAlertReceiver(t)
@@ -250,7 +255,8 @@ func TestMissingMessagesAlert(t *testing.T) {
 		wantMissing(0)
 		must(t, "stop", n.Stop())
 		c := n.StartupConfig()
-		// Otherwise the WAL would restore the deleted message.
+		// Empty the WAL, because the node would otherwise use it to restore the row that is deleted
+		// below.
 		_, err := recovery.Restore(t.Context(), c, recovery.RestoreOptions{Component: "wal", Empty: true})
 		must(t, "reset the WAL", err)
 		n = appliancetest.StartWithConfig(t, c)

@@ -13,8 +13,8 @@ import (
 )
 
 // TestSlowAttachmentsDoNotDelayOtherAccounts has ten accounts send emails whose attachments come
-// from a server that does not respond. The emails of another account, with and without attachments,
-// wait for at most one delivery slot.
+// from a server that does not respond. Another account's emails, with and without attachments, are
+// delayed only until one of those emails releases its delivery slot.
 func TestSlowAttachmentsDoNotDelayOtherAccounts(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		done, slowRequests := make(chan struct{}), new(atomic.Int32)
@@ -59,8 +59,8 @@ func TestSlowAttachmentsDoNotDelayOtherAccounts(t *testing.T) {
 			}
 		}
 		appliancetest.Eventually(t, 10*time.Second, "ten attachment downloads have started", func() bool { return slowRequests.Load() >= 10 })
-		// An email keeps its delivery slot for 300 ms while it waits for its attachments. The test
-		// polls every millisecond.
+		// Allow 301 ms of extra latency: an email keeps its delivery slot for 300 ms while it waits
+		// for its attachments, and the test polls every millisecond.
 		if after := maxLatency(); after > before+301*time.Millisecond {
 			t.Errorf("maximum latency is %v with slow attachments, and %v without", after, before)
 		}

@@ -16,10 +16,10 @@ import (
 	"forebay/appliance/testenv/sim"
 )
 
-// TestCoreOutlivesAuxiliaryComponents closes the status page's listener on a running node and
+// TestDeliveryContinuesWhenAuxiliaryComponentsFail closes the status page's listener on a running node and
 // breaks its configuration file, while the alert receiver never responds. Messages are still
 // accepted, stored and delivered.
-func TestCoreOutlivesAuxiliaryComponents(t *testing.T) {
+func TestDeliveryContinuesWhenAuxiliaryComponentsFail(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		var alerted atomic.Bool
 		pager := sim.NewServer(t, http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {

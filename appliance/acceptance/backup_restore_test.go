@@ -53,7 +53,7 @@ func TestBackupUnderLoad(t *testing.T) {
 			w.pg.Resume()
 		}
 		key := first.APIKey
-		must(t, "stop", first.Stop()) // the node has kept running after the backup, as it would in production
+		must(t, "stop", first.Stop()) // stopped only now, because a production node also keeps running after a backup
 
 		c := appliancetest.DefaultConfig(filepath.Join(t.TempDir(), "data"))
 		for _, o := range options {
@@ -146,8 +146,8 @@ func TestRestoreKeepsExistingData(t *testing.T) {
 }
 
 // TestRestoreInACluster follows the manual's restore procedure on one of three machines, and then
-// on all of them at once. Changes made after a backup survive as long as one node has them, and the
-// nodes form a single cluster.
+// on all of them at once. A change made after a backup must survive as long as one node still has
+// it. The restored nodes must form a single cluster.
 func TestRestoreInACluster(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		nodes := appliancetest.StartCluster(t, 3)
@@ -237,9 +237,9 @@ func TestRestoreRejectsInvalidBackups(t *testing.T) {
 	})
 }
 
-// TestRestoredStorePausesDelivery restores an embedded store, which cannot know what was sent after
-// its backup. No message, old or new, is sent until an operator releases the messages, not even
-// after another restart. After the release, all are delivered.
+// TestRestoredStorePausesDelivery restores an embedded store from a backup. The store has no record
+// of what was sent after the backup, so delivery is paused for old and new messages, even across
+// another restart. Once an operator releases the messages, all are delivered.
 func TestRestoredStorePausesDelivery(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		r := appliancetest.NewWebhookReceiver(t)

@@ -16,9 +16,9 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// TestLockedTableOpensBreaker checks that an insert that waits for a lock counts as failed when its
-// timeout expires, not only when it returns. The breaker is then visibly open, and the waiting
-// message is stored exactly once after the lock is released.
+// TestLockedTableOpensBreaker blocks an insert with a table lock. The insert must count as failed
+// as soon as its timeout expires, even if the call has not returned yet, so that the database's
+// circuit breaker opens. After the lock is released, the message is stored exactly once.
 //
 // This test needs real time: while a COPY waits for the server, pgx holds a mutex, which would stop
 // a virtual clock.

@@ -214,9 +214,9 @@ func TestForcedBreakerBlocksDeliveryAcrossRestarts(t *testing.T) {
 	})
 }
 
-// TestStartingNodeRespectsForcedBreaker checks that a starting node gets the breaker states from
-// the cluster before it sends anything. Without a quorum, it uses the last states that it knew and
-// sends on the channels that are not blocked.
+// TestStartingNodeRespectsForcedBreaker checks that a starting node gets the circuit breaker states
+// from the cluster before it sends anything. Without a quorum, the node uses the states from before
+// it stopped, and sends only on channels whose breaker was not open.
 func TestStartingNodeRespectsForcedBreaker(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		server := newFlakyServer(t)

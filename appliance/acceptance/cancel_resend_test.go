@@ -35,7 +35,8 @@ func TestCancelRacesWithAttempt(t *testing.T) {
 		}
 		waitForStore() // otherwise all messages are canceled while still in the WAL
 		ids, statuses := make([]string, messages), make([]int, messages)
-		// A cancel at the same virtual time as the attempt races with it, and may get either response.
+		// In this table, want is the expected response to the cancel request. 0 allows either 200
+		// or 409, because the cancel races with a delivery attempt at the same virtual time.
 		timings := []struct {
 			sendAfter, cancelAfter time.Duration
 			want                   int
@@ -50,7 +51,8 @@ func TestCancelRacesWithAttempt(t *testing.T) {
 			clients.Go(func() {
 				timing := timings[i%len(timings)]
 				startAfter := time.Second + time.Duration(i)*time.Millisecond
-				if timing.want == http.StatusOK { // these come last, so that the kill follows a cancel immediately
+				// Send the cancels that must succeed last, so that the kill comes right after one.
+				if timing.want == http.StatusOK {
 					startAfter += time.Second
 				}
 				time.Sleep(time.Until(time.Now().Truncate(time.Second).Add(startAfter)))

@@ -68,7 +68,7 @@ func TestEmailThroughExim(t *testing.T) {
 	}
 	unknownRecipient := sendEmail("nobody@example.org", nil) // 550 without an enhanced status code
 	appliancetest.Eventually(t, time.Minute, "the unknown recipient is rejected", func() bool { return len(n.GetMessage(unknownRecipient).Attempts) > 0 })
-	// This success shows that the server is healthy.
+	// A successful email shows the node that the rejection above was not caused by a broken server.
 	ids = append(ids, sendEmail("last@example.org", map[string]any{"html": "<p>Grüße</p>"}))
 	appliancetest.Eventually(t, time.Minute, "the deferred email is retried", func() bool { return len(n.GetMessage(deferred).Attempts) > 2 })
 	server.AcceptDeferredRecipient(t)
@@ -78,7 +78,8 @@ func TestEmailThroughExim(t *testing.T) {
 			t.Errorf("%s has no provider ID: %+v", id, v)
 		}
 	}
-	// The message gets two more attempts, a minute apart, before the failure counts as permanent.
+	// The email to the unknown recipient is still queued, because it gets two more attempts, a
+	// minute apart, before the failure counts as permanent.
 	if v := n.GetMessage(unknownRecipient); v.Status != "queued" || v.Attempts[0].Outcome != "unclassified_failure" || v.Error.Code != "invalid_recipient" || v.Error.ChannelCode != "550" {
 		t.Errorf("unknown recipient: got %+v, want it queued after an unclassified failure", v)
 	}
@@ -101,7 +102,7 @@ func TestEmailThroughExim(t *testing.T) {
 			t.Errorf("%s is on the server %d times, want once", id, found)
 		}
 	}
-	for _, text := range texts { // one email bounces
+	for _, text := range texts { // simulate a bounce of the third email
 		if strings.Contains(text, "Message-ID: <"+ids[2]+"@") {
 			mailbox.Deliver(t, formatBounce(text, "a0@example.org", "5.1.1"))
 		}

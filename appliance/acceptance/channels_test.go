@@ -66,8 +66,8 @@ func TestChannelsDeliver(t *testing.T) {
 			}
 		}
 		lostResponses := emailRules.Hits(sinktest.FaultDropAfterData) + whatsAppRules.Hits(sinktest.FaultDropAfterAccept)
-		// These emails are so short that a connection may be dropped "in the body" after the client
-		// has already sent the end of the data.
+		// A connection that is dropped during the body can also cause an unknown outcome, because
+		// these emails are so short that the client may already have sent the end of the data.
 		if duplicates := relay.TotalAccepted() + whatsApp.TotalAccepted() - len(ids); duplicates > lostResponses || duplicates > unknown || unknown > lostResponses+emailRules.Hits(sinktest.FaultDropInBody) || lostResponses == 0 {
 			t.Errorf("%d duplicates, %d attempts with an unknown outcome, %d lost responses", duplicates, unknown, lostResponses)
 		}
@@ -106,9 +106,9 @@ func TestUnknownOutcomeSettingIsPerChannel(t *testing.T) {
 	})
 }
 
-// TestWebhookSecrets checks that the account's secret, as the admin API shows it, signs webhooks
-// that are sent directly to a URL, and that both the old and the new secret verify after a
-// rotation. Unlike an endpoint, such a URL is never disabled.
+// TestWebhookSecrets covers webhooks that are sent directly to a URL instead of a registered
+// endpoint. They are signed with the account's secret, which the admin API shows. After a rotation,
+// both the old and the new secret verify them. Unlike an endpoint, such a URL is never disabled.
 func TestWebhookSecrets(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)

@@ -14,16 +14,17 @@ import (
 	"forebay/sink/sinktest/freeport"
 )
 
-// TestWallClockStepsDoNotAffectTimers steps the wall clock of a real process forward and backward,
-// with a kill in between, while messages wait for send_at, for a retry and for their expiry. Each
-// message waits as long as it would have without the steps, and accepted_at follows the clock.
+// TestWallClockStepsDoNotAffectTimers makes the wall clock of a real process jump forward and
+// backward, with a kill in between. Meanwhile, messages wait for send_at, for a retry or for their
+// expiry. Each message must wait as long as it would have without the jumps, and accepted_at must
+// show the changed clock.
 func TestWallClockStepsDoNotAffectTimers(t *testing.T) {
 	t.Parallel()
 	forEachStore(t, func(t *testing.T, w storeFixture) {
 		const (
 			delay = 8 * time.Second  // until the scheduled messages are due
-			ttl   = 6 * time.Second  // of the undeliverable messages
-			slack = 40 * time.Second // guards against hangs; shorter than any clock step
+			ttl   = 6 * time.Second  // time to live of the undeliverable messages
+			slack = 40 * time.Second // extra time before the test gives up; shorter than any clock jump
 		)
 		webhooks := appliancetest.NewWebhookReceiver(t)
 		webhooks.FailNext("/later", 4)
@@ -56,8 +57,8 @@ func TestWallClockStepsDoNotAffectTimers(t *testing.T) {
 			submit(i, "expired", ttl, map[string]any{"to": webhooks.URL + "/never", "ttl_seconds": int(ttl / time.Second)})
 			clock.Shift(delta)
 			if i == 2 {
-				// The WAL checks the clock every second, and there is no way to observe that it has
-				// recorded a step.
+				// Give the WAL time to record the clock jump before the kill. It checks the clock
+				// every second, and the test cannot observe when it has done so.
 				time.Sleep(4 * time.Second)
 				p.Kill()
 				p.Start()
@@ -76,8 +77,8 @@ func TestWallClockStepsDoNotAffectTimers(t *testing.T) {
 	})
 }
 
-// TestClockSkewAlerts gives one node a wrong clock. The other nodes alert about that node, and that
-// node alerts about them and about the database.
+// TestClockSkewAlerts gives one node a wrong clock. The other nodes raise a clock skew alert for
+// that node. The node itself raises one for the other nodes and for the database.
 func TestClockSkewAlerts(t *testing.T) {
 	t.Parallel()
 	pg := storeFixture{sinktest.StartPostgres(t)}

@@ -54,7 +54,7 @@ func (s *flakyServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if sent.ID = r.Header.Get("webhook-id"); sent.ID == "" {
 		_ = json.UnmarshalRead(r.Body, &sent)
 	}
-	text, _, _ := strings.Cut(sent.ID, ".") // WhatsApp callback data has a dot and a proof after the ID
+	text, _, _ := strings.Cut(sent.ID, ".") // WhatsApp callback data is the ID, a dot and a signature
 	id, err := message.ParseID(text)
 	if err != nil {
 		w.WriteHeader(http.StatusBadRequest)
@@ -99,7 +99,8 @@ func TestClusterBreaker(t *testing.T) {
 			w := &c.Channels.WhatsApp
 			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile, w.MessagesPerSecond = true, provider.URL, sinktest.WhatsAppNumber, token, 10_000
 			c.CircuitBreaker = breaker.Settings{FailureThreshold: 3, Timeout: 5 * time.Second, RecoveryTime: 2 * time.Second}
-			// However often a message was used as the probe, its next attempt is due soon.
+			// Keep the backoff short, so that a message is retried soon even after it has failed
+			// many times as the breaker's probe.
 			c.Delivery.BaseDelay, c.Delivery.MaxDelay = 20*time.Millisecond, 5*time.Second
 		})
 		sent := map[string]uint16{}

@@ -108,8 +108,8 @@ type clusterFault struct {
 	inject func() // returns when the fault is over
 }
 
-// takeoverDelay is approximately how long after a node's last heartbeat the other nodes take over
-// its queue: 15 s plus the duration of its longest attempt.
+// takeoverDelay is approximately how long the other nodes wait after a node's last heartbeat before
+// they take over its delivery queue: 15 s plus the maximum duration of a delivery attempt.
 const takeoverDelay = 22 * time.Second
 
 func (f *clusterFaults) randomNode() *appliancetest.Process { return f.nodes[f.r.IntN(len(f.nodes))] }
@@ -151,7 +151,8 @@ func (f *clusterFaults) all() []clusterFault {
 			f.pg.ExecSQL("ALTER SYSTEM RESET default_transaction_read_only")
 			f.pg.ExecSQL("SELECT pg_reload_conf()")
 		}},
-		// The following faults last until another node takes over the queue.
+		// The following faults last until another node takes over the affected node's delivery
+		// queue.
 		{"a node is killed and starts again while its queue is taken over", func() {
 			p := f.randomNode()
 			p.Kill()
@@ -178,7 +179,8 @@ func (f *clusterFaults) all() []clusterFault {
 func TestClusterStatusAdvisesOnALostNode(t *testing.T) {
 	t.Parallel()
 	url := sinktest.StartPostgres(t).URL()
-	// The breaker's timeout is part of the time until another node takes over a queue.
+	// Shorten the circuit breaker's timeout, because it adds to the time until another node takes
+	// over the lost node's delivery queue.
 	nodes := startThreeProcessCluster(t, [3]string{url, url, url}, "FOREBAY_CIRCUIT_BREAKER_TIMEOUT=5s")
 	lost, survivor := nodes[0], nodes[1]
 	scheduled := map[string]any{"channel": "webhook", "to": "https://receiver.example/", "body": "b",
@@ -218,10 +220,10 @@ func TestClusterStatusAdvisesOnALostNode(t *testing.T) {
 	})
 }
 
-// TestCommandsAccountForTheReplicaOfALostNode loses a node with its disk while the database is
-// down. A drain must report that a survivor still has the node's messages, and verification must
-// find them.
-func TestCommandsAccountForTheReplicaOfALostNode(t *testing.T) {
+// TestDrainAndVerifyIncludeReplicaOfLostNode destroys a node and its disk while the database is
+// down, so its messages exist only in a WAL replica on another node. `forebay drain` must report
+// that replica, and `forebay verify` must find the messages.
+func TestDrainAndVerifyIncludeReplicaOfLostNode(t *testing.T) {
 	t.Parallel()
 	pg := sinktest.StartPostgres(t)
 	nodes := startThreeProcessCluster(t, [3]string{pg.URL(), pg.URL(), pg.URL()}, "FOREBAY_BUFFER_REPLICAS=2")

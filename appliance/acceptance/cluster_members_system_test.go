@@ -116,7 +116,8 @@ func TestClusterMembersByCommand(t *testing.T) {
 	})
 	first.wantExit("cluster remove 4", 1, "node 4 is not a member")
 
-	// A removal must leave a quorum, even if a node has only just died.
+	// Removing a member is rejected if no quorum would remain, even if another node has only just
+	// died.
 	nodes[2].mustRun("cluster transfer --to 1")
 	first.waitForOutput("cluster status", "leader  1")
 	nodes[3].Kill()
@@ -154,8 +155,9 @@ func exhaustPlan(t *testing.T, nodes []operatorCLI, key string, limit int) {
 	}
 }
 
-// checkLimitsShow checks that every node reports the same usage for an account that has exhausted
-// its plan, and lists the leases of an account that two nodes have served.
+// checkLimitsShow checks the output of `forebay limits show`. For an account that has exhausted its
+// plan, every node must report the same usage. For an account that has sent to two nodes, the
+// output must list the rate limit tokens that those nodes have leased.
 func checkLimitsShow(t *testing.T, nodes []operatorCLI, limit int) {
 	t.Helper()
 	nodes[0].mustRun("account create served --plan test")
@@ -176,7 +178,7 @@ func checkLimitsShow(t *testing.T, nodes []operatorCLI, limit int) {
 		for _, r := range v.Rejected {
 			rejected += r.Count
 		}
-		if rejected < uint64(limit) || len(v.UnreachableNodes) > 0 { // no single node has rejected that many
+		if rejected < uint64(limit) || len(v.UnreachableNodes) > 0 { // only the sum over all nodes reaches limit
 			t.Errorf("rejections are not summed over all nodes: %+v", v.Rejected)
 		}
 		v = limits.UsageView{}
@@ -195,7 +197,8 @@ func checkLimitsShow(t *testing.T, nodes []operatorCLI, limit int) {
 		if text := o.mustRun("limits show served"); !table.MatchString(text) {
 			t.Errorf("the output has no table of leases:\n%s", text)
 		}
-		// A node reports the tokens that it has used with a delay. Until then they count as leased.
+		// Compare sums, because a node reports used rate limit tokens to the cluster with a delay.
+		// Until then they count as leased (Held) instead of Spent.
 		if v.Held != leased || v.Spent > 2*perNode || v.Spent+v.Held < 2*perNode || v.Spent+v.Held+v.Remaining != v.RequestsPerMinute {
 			t.Errorf("the sums are wrong: %+v", v)
 		}
@@ -203,9 +206,9 @@ func checkLimitsShow(t *testing.T, nodes []operatorCLI, limit int) {
 	nodes[0].wantExit("limits show nobody", 1, "there is no account nobody")
 }
 
-// TestClusterOfOneHasNoMembersToChange runs the membership commands on a node without
+// TestMembershipCommandsFailOnStandaloneNode runs the membership commands on a node without
 // cluster.listen.
-func TestClusterOfOneHasNoMembersToChange(t *testing.T) {
+func TestMembershipCommandsFailOnStandaloneNode(t *testing.T) {
 	t.Parallel()
 	o := operatorCLI{t, appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"))}
 	o.wantExit("cluster add 2 127.0.0.1:7000", 1, "set cluster.listen")

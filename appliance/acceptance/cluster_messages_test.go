@@ -97,10 +97,10 @@ func wantAccepted(t *testing.T, n *appliancetest.Node) {
 	}
 }
 
-// TestClusterAnyMessageOnAnyNode looks up messages on the nodes that did not accept them: while
+// TestClusterMessageLookupWorksOnAnyNode looks up messages on the nodes that did not accept them: while
 // they are in the WAL, when they are in the accepting node's embedded store, and when that node is
 // down.
-func TestClusterAnyMessageOnAnyNode(t *testing.T) {
+func TestClusterMessageLookupWorksOnAnyNode(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)
 		ids := map[uint16]string{}

@@ -37,9 +37,9 @@ providers:
     body: '{"to": {{json .To}}}'
 `
 
-// TestPasswordsAppearOnlyInHistoryFile checks that the history file, which keeps the configuration
-// files verbatim, is the only place with their passwords. They appear in no response, command
-// output, log line, other file or backup.
+// TestPasswordsAppearOnlyInHistoryFile checks that passwords from the configuration files are
+// copied only to the configuration history file, which stores those files verbatim. The passwords
+// appear in no response, command output, log line, other file or backup.
 func TestPasswordsAppearOnlyInHistoryFile(t *testing.T) {
 	logs, data := t.TempDir(), filepath.Join(t.TempDir(), "data")
 	t.Setenv("FOREBAYTEST_LOGS", logs)
@@ -70,7 +70,7 @@ func TestPasswordsAppearOnlyInHistoryFile(t *testing.T) {
 		run("config check", "forebay.yaml:")
 	}
 	p.Kill()
-	p.Start() // the file is invalid, so the node starts from the history
+	p.Start() // the file is invalid, so the node uses a version from its configuration history
 	run("config rollback 1", "applied")
 	for _, output := range []string{"", " --output json"} {
 		run("config diff 1 2"+output, "")
@@ -86,7 +86,7 @@ func TestPasswordsAppearOnlyInHistoryFile(t *testing.T) {
 	defer c.Close()
 	for _, route := range append(parameterlessGetRoutes(t), "GET /config/diff?from=1&to=2") {
 		body, err := admin.Call[jsontext.Value](t.Context(), c.Client, route, nil)
-		wantNoPassword(route, fmt.Append(body, err)) // some fail without the database
+		wantNoPassword(route, fmt.Append(body, err)) // some routes fail without the database, so check the error too
 	}
 	for _, path := range []string{"/status.json", "/readyz", "/metrics"} {
 		response, err := http.Get(p.OpsURL + path)

@@ -50,7 +50,7 @@ func TestReloadCommands(t *testing.T) {
 	var out []byte
 	var err error
 	var history admin.List[reload.Version]
-	// A change is applied before it is recorded.
+	// Poll, because a change is applied before it is recorded in the configuration history.
 	appliancetest.EventuallySlow(t, time.Minute, "the history has the change", func() bool {
 		out, err = p.Command("config", "history", "--output", "json").CombinedOutput()
 		must(t, "history: "+string(out), err)
@@ -139,7 +139,8 @@ func TestBodyLimitAboveMemtableSizeNeedsRestart(t *testing.T) {
 	unlock, err := config.Files{Path: file}.Lock() // otherwise the file watcher may reload first
 	must(t, "lock the configuration", err)
 	defer unlock()
-	// The second body limit would fit if the WAL had been opened with the new memory limit.
+	// The second body limit would fit the memtables of a WAL opened with 1 GiB of memory. It still
+	// needs a restart, because this WAL was opened with 192 MiB.
 	for _, step := range []struct {
 		body, batch string
 		applied     int

@@ -18,9 +18,10 @@ import (
 	"forebay/appliance/testenv/sim"
 )
 
-// TestEnvironmentChangeNeedsRestart checks that a change of environment takes effect as a whole at
-// the next start. Until then, the overlay of the running environment applies, together with the
-// other settings in the files.
+// TestEnvironmentChangeNeedsRestart changes the setting "environment", which selects an overlay
+// configuration file. The new value and its overlay take effect together at the next start. Until
+// then, reloads use the overlay of the running environment, together with the other settings in the
+// files.
 func TestEnvironmentChangeNeedsRestart(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		f := appliancetest.NewConfigFile(t, "")
@@ -61,8 +62,8 @@ func TestEnvironmentChangeNeedsRestart(t *testing.T) {
 			t.Errorf("after the restart, body that staging does not allow: got %d and drift %q, want 413 and no drift", got, n.RunningConfig().Drift)
 		}
 
-		// A start would reject this environment, because it has no overlay while other environments
-		// do.
+		// A reload must reject a misspelled environment, as a start would: it has no overlay file
+		// while other environments do.
 		f.WriteWithOverride("environment", "stagign", "")
 		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeRejected || !strings.Contains(r.Rejected[0].Message, "has no overlay") {
 			t.Errorf("misspelled environment: got %+v, want it rejected", r)
@@ -70,10 +71,10 @@ func TestEnvironmentChangeNeedsRestart(t *testing.T) {
 	})
 }
 
-// TestCheckReloadAndStartAgreeOnInvalidConfig compares the three ways in which a configuration is
-// validated. A check and a reload reject an invalid file with the same message and line number. A
-// start either fails or continues without the affected component. All three accept the control
-// case.
+// TestCheckReloadAndStartAgreeOnInvalidConfig passes the same configurations to the configuration
+// check, a reload and a start. The check and the reload reject an invalid file with the same
+// message and line number. A start either fails or continues without the affected component. All
+// three accept a valid file.
 func TestCheckReloadAndStartAgreeOnInvalidConfig(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()

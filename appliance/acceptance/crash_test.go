@@ -173,8 +173,8 @@ func (s *fakeChannelServers) waitAndCheck(t *testing.T, p *appliancetest.Process
 	s.checkDuplicates(t, acked, failed, policy, inFlight)
 }
 
-// checkFinished reports whether a message is delivered or has failed. unknown means that it failed
-// with an unknown outcome, so it may or may not have been delivered.
+// checkFinished reports whether a message is delivered or has failed. The result unknown is true if
+// the message failed with an unknown outcome, so it may or may not have been delivered.
 func (s *fakeChannelServers) checkFinished(t *testing.T, p *appliancetest.Process, id, channel, policy string) (finished, unknown bool) {
 	t.Helper()
 	if policy == "retry" || channel == "webhook" {

@@ -29,7 +29,7 @@ type credential struct {
 	name         string
 	key          string
 	account      string          // sent in the Forebay-Account header
-	rejectStatus int             // status of every route that needs a key; 0 if it depends on the scope
+	rejectStatus int             // HTTP status expected from every route that needs a key; 0 if the scopes decide
 	scopes       map[string]bool // the scopes that the key has
 }
 
@@ -54,7 +54,8 @@ func TestEveryRouteRequiresItsScope(t *testing.T) {
 				denied := status == http.StatusUnauthorized || status == http.StatusForbidden
 				switch {
 				case op.scope == "" || c.rejectStatus == 0 && c.scopes[op.scope]:
-					// Hooks are authenticated by their own secrets.
+					// Routes under /hooks/ may still deny the request, because they are
+					// authenticated by their own secrets instead of API keys.
 					if denied && !strings.HasPrefix(op.path, "/hooks/") {
 						t.Errorf("%s %s with %s: rejected with %d %s", op.method, op.path, c.name, status, text)
 					}
@@ -95,7 +96,7 @@ func createCredentials(t *testing.T, n *appliancetest.Node) []credential {
 	must(t, "create a platform key", err)
 	operator, err := admin.Call[cluster.CreateTokenResponse](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "a", Role: admin.RoleAdmin})
 	must(t, "create a token", err)
-	time.Sleep(time.Second) // the TTL of the key that expires
+	time.Sleep(time.Second) // wait until the key with a TTL has expired
 	return []credential{
 		{name: "no key", rejectStatus: 401},
 		{name: "an unknown key", key: valid.Secret[:len(valid.Secret)-1] + "7", rejectStatus: 401},

@@ -272,7 +272,7 @@ func drawSubmissions(rt *rapid.T, prefix string, minCount, maxCount, maxSize int
 	return rapid.Custom(func(rt *rapid.T) []appliancetest.Submission {
 		seed := rapid.Uint64().Draw(rt, "seed")
 		sizes := rapid.SliceOfN(rapid.OneOf(rapid.IntRange(1, 300), rapid.IntRange(1, maxSize)), minCount, maxCount).Draw(rt, "sizes")
-		// NumPriorities selects a mix of priorities.
+		// makeSubmissions treats NumPriorities as a request for random priorities.
 		priority := rapid.SampledFrom([]int{message.NumPriorities, 0, 1, 2, 3}).Draw(rt, "priority")
 		return makeSubmissions(prefix, seed, sizes, priority)
 	}).Draw(rt, "submissions")

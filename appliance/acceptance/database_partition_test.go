@@ -23,7 +23,7 @@ func TestNodeCutOffFromTheDatabase(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg, webhooks := sinktest.StartPostgres(t), newFlakyServer(t)
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
-			c.CircuitBreaker.Timeout = 5 * time.Second // part of the delay before a queue is taken over
+			c.CircuitBreaker.Timeout = 5 * time.Second // shortens the time until other nodes take over a delivery queue
 		})
 		partitioned, network := c.Nodes[3], sim.NetworkOf(t)
 		partitionFromDatabase := func(n uint16) {
@@ -59,7 +59,7 @@ func TestNodeCutOffFromTheDatabase(t *testing.T) {
 		}
 		send(partitioned, "Prefer", "wait=30")
 		waitForDeliveries("before the partition")
-		for id := range sent { // if the outcome is not recorded yet, the queue's next owner sends it again
+		for id := range sent { // wait until the outcomes are recorded, or the node that takes over would send again
 			partitioned.WaitForStatus(id, "delivered")
 		}
 		later := time.Now().Add(10 * time.Second).UTC().Format(time.RFC3339)
@@ -106,7 +106,8 @@ func TestNodeCutOffFromTheDatabase(t *testing.T) {
 			partitioned.WaitForStatus(id, "delivered")
 		}
 		for _, n := range c.Nodes {
-			// Verification is never forwarded through another node.
+			// Wait for a direct database connection, because verification is never forwarded
+			// through another node.
 			appliancetest.Eventually(t, time.Minute, "the node itself reaches the database", func() bool {
 				s, err := n.Admin.Status(t.Context())
 				return err == nil && s.Store.Up && !s.Store.Partitioned

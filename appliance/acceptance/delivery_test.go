@@ -38,7 +38,7 @@ func TestDelivery(t *testing.T) {
 			t.Errorf("%d deliveries, %+v", len(got), v)
 		}
 
-		// A private address is rejected after acceptance.
+		// A webhook to a private IP address is accepted first, and then gets the status rejected.
 		id = n.MustSubmit(map[string]any{"channel": "webhook", "to": "https://10.1.2.3/x", "body": "x"})
 		if v := n.WaitForStatus(id, "rejected"); v.Error.Code == "" || !v.Final {
 			t.Errorf("rejected without a reason: %+v", v)
@@ -213,7 +213,8 @@ func TestTestKeysSimulateDelivery(t *testing.T) {
 			send("webhook", "https://test.invalid/"+o.name, o.status, o.code, o.name)
 		}
 		send("whatsapp", phoneNumber(1), "delivered", "", "")
-		send("whatsapp", "+4915112345672", "delivered", "", "") // Ends in 2, but is an ordinary number.
+		// Its last digit selects an outcome only after the test prefix +000.
+		send("whatsapp", "+4915112345672", "delivered", "", "")
 		send("email", "somebody@example.org", "delivered", "", "")
 		send("webhook", webhooks.URL+"/real", "delivered", "", "")
 		for _, s := range all {
@@ -234,7 +235,7 @@ func TestTestKeysSimulateDelivery(t *testing.T) {
 		if u, err := n.Admin.Usage(t.Context(), "acme", ""); err != nil || u.Total != 0 {
 			t.Errorf("test messages count toward usage: %+v, %v", u, err)
 		}
-		n.APIKey = liveKey // repeat with the special recipients, and a real receiver as a control
+		n.APIKey = liveKey // with a live key, the special recipients must not simulate anything
 		for channel, to := range map[string]string{"whatsapp": "+00012345671", "email": "delivered@test.invalid", "webhook": webhooks.URL + "/real"} {
 			fields := map[string]any{"channel": channel, "to": to, "body": "b"}
 			if channel == "email" {

@@ -105,7 +105,7 @@ func TestLostQuorumProcedure(t *testing.T) {
 
 	// Recovery must be rejected while the other nodes are reachable.
 	first.mustRun("drain --wait")
-	first.mustRun("wal verify") // the process has released the WAL
+	first.mustRun("wal verify") // works only after the process has released the WAL
 	first.mustFail("cluster recover", "is the leader, so the cluster is not lost")
 	first.Start()
 	first.waitForOutput("cluster status", "leader")
@@ -117,7 +117,7 @@ func TestLostQuorumProcedure(t *testing.T) {
 	}
 	first.waitForOutput("status", "raft_no_leader")
 	first.mustFail("account create new --plan test", "forebay: ")
-	first.mustRun("drain --wait") // systemctl stop
+	first.mustRun("drain --wait") // stands in for systemctl stop
 	first.mustRun("cluster recover")
 	first.Start()
 	first.waitForOutput("cluster status", "leader  1")
@@ -162,8 +162,9 @@ func TestLostQuorumProcedure(t *testing.T) {
 
 // TestDatabaseOutageProcedure follows the manual's procedure for a database outage. Messages are
 // accepted meanwhile, the status and /readyz report the outage, and the drain resumes by itself. If
-// the database comes back with older data, it gets back the messages that are still in the WAL.
-// Verification reports the other lost messages until an operator writes them off.
+// the database comes back with older data, the messages that are still in the WAL are stored again.
+// Verification reports the other lost messages until an operator acknowledges the loss (a
+// write-off).
 func TestDatabaseOutageProcedure(t *testing.T) {
 	t.Parallel()
 	pg := sinktest.StartPostgres(t)
@@ -224,7 +225,7 @@ func TestDatabaseOutageProcedure(t *testing.T) {
 	p.mustRun("drain --wait")
 	p.Start()
 	p.WaitForStore()
-	p.mustRun("verify") // the write-off survives the restart
+	p.mustRun("verify") // the acknowledged loss is not reported again after the restart
 	pg.ExecSQL("DELETE FROM messages WHERE seq = 50")
 	p.mustFail("verify", "1 accepted messages are missing from both the WAL and the store, starting at sequence number 50")
 }

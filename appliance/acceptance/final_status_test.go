@@ -153,7 +153,7 @@ func TestRepeatedReportCausesOneCallback(t *testing.T) {
 		}
 		report := func(status string) {
 			t.Helper()
-			// The callback data has no proof tag, so the message is identified by Meta's message
+			// The callback data is unsigned, so the node identifies the message by Meta's message
 			// ID.
 			body := sinktest.WhatsAppStatusBody(map[string]any{"id": "wamid.1", "status": status, "timestamp": fmt.Sprint(at.Unix()), "biz_opaque_callback_data": r.ID.String()})
 			sum := hmac.New(sha256.New, []byte("app secret"))
@@ -186,9 +186,9 @@ func whatsAppFinalCounts(t *testing.T, nodes map[uint16]*appliancetest.Node) str
 	return fmt.Sprint(sum)
 }
 
-// TestClusterCountsFinalStatusOnce checks that a sent message is counted in the final status metric
-// when its provider reports the result, and only once, regardless of how often, in which order and
-// to which node the reports are sent.
+// TestClusterCountsFinalStatusOnce checks that the final status metric counts a sent message
+// exactly once, when its provider reports the result. Reports may be repeated, arrive in any order
+// and go to any node.
 func TestClusterCountsFinalStatusOnce(t *testing.T) {
 	t.Parallel()
 	simulateEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
@@ -240,8 +240,8 @@ func TestClusterCountsFinalStatusOnce(t *testing.T) {
 	})
 }
 
-// recordsSentAgo returns n messages that the provider accepted the given time ago and has not
-// reported on since.
+// recordsSentAgo returns n messages that have the status sent and no status report from the
+// provider. ago is how long ago they were sent.
 func recordsSentAgo(ago time.Duration, n int) (batch []message.Record) {
 	at := time.Now().Add(-ago)
 	for i := range n {
@@ -252,9 +252,9 @@ func recordsSentAgo(ago time.Duration, n int) (batch []message.Record) {
 	return batch
 }
 
-// TestSentMessageWithoutReportBecomesFinal checks that a running node finalizes messages that were
-// sent 30 days ago and have had no report since, and no newer ones. A report that arrives later
-// changes nothing.
+// TestSentMessageWithoutReportBecomesFinal checks that a sent message becomes final after 30 days
+// without a status report from its provider, and no earlier. A report that arrives later changes
+// nothing.
 func TestSentMessageWithoutReportBecomesFinal(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		whatsApp := newUnlimitedWhatsAppServer(t, 1, nil)

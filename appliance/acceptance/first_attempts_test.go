@@ -79,7 +79,9 @@ func wantRejectionAlert(t *testing.T, n *appliancetest.Node, summary string) {
 	}
 }
 
-// TestCriticalMessagesProbeAnOpenBreakerEarly runs three nodes with the default breaker settings.
+// TestCriticalMessagesProbeAnOpenBreakerEarly checks that critical messages are sent soon after a
+// provider's outage ends, without waiting for the circuit breaker's recovery time. It runs three
+// nodes with the default breaker settings.
 func TestCriticalMessagesProbeAnOpenBreakerEarly(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		provider := newFlakyServer(t)
@@ -126,7 +128,7 @@ func TestCriticalMessagesProbeAnOpenBreakerEarly(t *testing.T) {
 		}
 
 		provider.failNodes()
-		time.Sleep(7 * time.Second) // the recovery time is not over yet
+		time.Sleep(7 * time.Second) // shorter than the breaker's remaining recovery time
 		for i, id := range codes {
 			if v := c.Nodes[nodes[i]].GetMessage(id); v.Status != "sent" {
 				t.Errorf("7 s after the outage, the code on node %d is %+v", nodes[i], v)
@@ -159,7 +161,7 @@ func (r *limitedRelay) Data(mail io.Reader) error {
 	return nil
 }
 
-func TestRelayWithThreeConnections(t *testing.T) {
+func TestEmailAdaptsToRelayConcurrencyLimit(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		relay, listener := &limitedRelay{}, sim.Listen(t)
 		server := smtp.NewServer(smtp.BackendFunc(func(*smtp.Conn) (smtp.Session, error) { return relay, nil }))
@@ -173,7 +175,7 @@ func TestRelayWithThreeConnections(t *testing.T) {
 		for i := range 150 {
 			n.MustSubmit(emailTo(fmt.Sprintf("a%d@example.org", i)))
 		}
-		time.Sleep(11*time.Second - time.Since(start)) // three connections need 10 s
+		time.Sleep(11*time.Second - time.Since(start)) // 150 emails of 200 ms each take 10 s on three connections
 		if accepted, rejected := relay.accepted.Load(), relay.rejected.Load(); accepted != 150 || rejected < 1 || rejected > 8 {
 			t.Errorf("%d of 150 emails in 11 s, with %d rejections; want all, and 1 to 8", accepted, rejected)
 		}

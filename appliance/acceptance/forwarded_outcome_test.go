@@ -11,9 +11,9 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// A node that is cut off from the database forwards the outcomes of its attempts to another node,
-// which records them. If the partition heals before the node's queue is taken over, the node must
-// make the retries itself.
+// A node that is cut off from the database forwards the outcomes of its delivery attempts to
+// another node, which records them. If the partition heals before another node takes over its
+// delivery queue, the first node must make the retries itself.
 func TestRetryAfterAnotherNodeRecordedTheFailure(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
@@ -41,8 +41,8 @@ func TestRetryAfterAnotherNodeRecordedTheFailure(t *testing.T) {
 		})
 
 		sim.NetworkOf(t).Heal()
-		// The timeout is too short for the periodic scan of the queues to be what triggers the
-		// retry.
+		// Use a short timeout, so that the test fails if the retry has to wait for the periodic
+		// scan of the queues.
 		appliancetest.Eventually(t, 5*time.Second, "the retry arrives", func() bool { return attempts.Load() == 2 })
 		node.WaitForStatus(id, "delivered")
 	})

@@ -174,7 +174,7 @@ func TestHungDisk(t *testing.T) {
 	disk := stall()
 	c := p.Admin()
 	defer c.Close()
-	requests.Go(func() { // also hangs, but in the Raft log
+	requests.Go(func() { // creating an account hangs too, on the write to the Raft log
 		_, err := c.CreateAccount(t.Context(), cluster.CreateAccountRequest{ID: "late", Plan: "test"})
 		t.Logf("create an account while the disk hangs: %v", err)
 	})

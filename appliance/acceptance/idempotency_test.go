@@ -68,9 +68,9 @@ func TestIdempotency(t *testing.T) {
 	})
 }
 
-// submitConcurrently sends one message for each of the given number of idempotency keys, several
-// times concurrently, rotating through the targets. It returns the message IDs of the responses by
-// key.
+// submitConcurrently submits duplicate requests concurrently, rotating through the targets. keys is
+// the number of distinct idempotency keys, and times is the number of requests per key. It returns
+// the message IDs of the responses by key.
 func submitConcurrently(ledger *appliancetest.Ledger, prefix string, keys, times int, targets ...appliancetest.Target) map[string][]string {
 	var mu sync.Mutex
 	ids := map[string][]string{}
@@ -95,10 +95,10 @@ func submitConcurrently(ledger *appliancetest.Ledger, prefix string, keys, times
 	return ids
 }
 
-// TestIdempotencyAcrossNodes checks that a request that is repeated on another node gets the
-// original response, with or without Prefer and in a batch, as long as the database responds. While
-// the database hangs, the repeat is accepted after a short delay and later gets the status
-// duplicate.
+// TestIdempotencyAcrossNodes repeats a request with the same idempotency key on another node: with
+// and without a Prefer header, and in a batch. While the database responds, the repeat gets the
+// original response. While the database hangs, the repeat is accepted after a short delay and later
+// gets the status duplicate.
 func TestIdempotencyAcrossNodes(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)

@@ -27,7 +27,8 @@ func TestClusterSurvivesKernelFaults(t *testing.T) {
 	t.Parallel()
 	const window, rate, burst = 10 * time.Second, 100, 20
 	c := startNamespacedCluster(t, "FOREBAY_RATE_LIMITING_WINDOW="+window.String(),
-		"FOREBAY_RATE_LIMITING_WITHOUT_QUORUM=reject", // so that a node without quorum does not add a local share
+		// Otherwise a node without quorum would accept messages beyond the plan's limit.
+		"FOREBAY_RATE_LIMITING_WITHOUT_QUORUM=reject",
 		fmt.Sprintf("FOREBAY_RATE_LIMITING_PLANS={tight: {requests_per_minute: %d, burst: %d, concurrent: 50}}", rate, burst))
 	key := appliancetest.EnsureAccount(t, c.admins[1], "greedy", "tight")
 	accepted := appliancetest.NewAcceptanceLog()

@@ -11,8 +11,8 @@ import (
 	"forebay/appliance/testenv"
 )
 
-// On a disk whose syncs take a known time, the request and WAL durations in the metrics are at
-// least that time, and at most the time that the client waited.
+// Every disk sync is delayed by a known time. The request and WAL durations in the metrics must be
+// at least that delay, and at most the time that the client waited.
 func TestLatencyMetricsAreAccurate(t *testing.T) {
 	testenv.RequireRoot(t)
 	testenv.RequireProgram(t, "strace")

@@ -10,9 +10,9 @@ import (
 	"forebay/wal/message"
 )
 
-// TestResponsesDoNotWaitForDatabase: computing and disk I/O take no virtual time, so clients that send at the
-// same moment wait for nothing but the rate limiter's next exchange with the cluster. In particular,
-// they do not wait for the database, which is down. BenchmarkAccept measures the work itself.
+// TestResponsesDoNotWaitForDatabase sends concurrent requests while the database is down. Computing
+// and disk I/O take no virtual time, so the only permitted delay is the wait for the rate limiter's
+// next request to the cluster. BenchmarkAccept measures the real processing time.
 func TestResponsesDoNotWaitForDatabase(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const clients = 100

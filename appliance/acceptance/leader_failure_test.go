@@ -11,9 +11,9 @@ import (
 	"forebay/raftstate/limiter"
 )
 
-// A node holds a rate limit lease for each account that it has been serving, so an election does
-// not delay those accounts. A request of an account without a lease waits for the new leader and is
-// not rejected.
+// A node holds a lease of rate limit tokens for each account that has recently sent to it, so a
+// Raft election does not delay those accounts. A request from an account without a lease waits for
+// the new leader and is not rejected.
 func TestActiveAccountsDoNotWaitForAnElection(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)

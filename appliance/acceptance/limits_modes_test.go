@@ -45,7 +45,8 @@ func TestClusterRejectsWithoutQuorum(t *testing.T) {
 		if accepted, last := sendUntilRejected(t, n, key, 5); accepted != 5 {
 			t.Fatalf("with quorum: %d of 5 accepted, then %d %s", accepted, last.status, last.Code)
 		}
-		// Without tokens, the node would reject messages whatever the setting is.
+		// Wait until the node has leased rate limit tokens. Without them, it would reject messages
+		// regardless of without_quorum, and the test would prove nothing.
 		appliancetest.Eventually(t, time.Minute, "the node has leased tokens", func() bool {
 			view, err := n.Admin.Limits(t.Context(), "small")
 			must(t, "show the limits", err)
@@ -140,8 +141,8 @@ func TestShadowModeRejectsNothing(t *testing.T) {
 		}
 		v, err := n.Admin.Limits(t.Context(), "small")
 		must(t, "show the limits", err)
-		// If the node could not decide locally, a message is counted shortly afterward, when the
-		// cluster responds.
+		// Every message beyond the plan's limit must be counted with the outcome "shadow", although
+		// it was accepted.
 		want := float64(sent + batchSize - limit)
 		appliancetest.Eventually(t, time.Minute, "the messages over the limit are counted", func() bool { return limiterDecisions(t, n, "shadow") >= want })
 		if overLimit := limiterDecisions(t, n, "shadow"); !v.Shadow || overLimit != want {
@@ -159,8 +160,8 @@ func limiterDecisions(t *testing.T, n *appliancetest.Node, outcome string) float
 	return n.Metric(`forebay_limiter_decisions_total{outcome="` + outcome + `"}`)
 }
 
-// checkAppliedWithinSecond fails the test if change takes more than a second. change must not
-// return before its change is in effect on every node.
+// checkAppliedWithinSecond fails the test if the function change takes more than a second. That
+// function must return only after its effect is visible on every node.
 func checkAppliedWithinSecond(t *testing.T, what string, change func()) {
 	t.Helper()
 	start := time.Now()
@@ -170,10 +171,10 @@ func checkAppliedWithinSecond(t *testing.T, what string, change func()) {
 	}
 }
 
-// When an account moves to another plan, every node enforces the new plan within a second. A lower
-// plan applies to the first message after a node has learned of the change, even if the node has
-// many leased tokens left, and earlier usage still counts. (An empty burst bucket refills at the
-// new plan's rate, here 500/s.)
+// When an account moves to another plan, every node enforces the new plan within a second. After a
+// downgrade, a node applies the lower limits as soon as it learns of the change, even if it has
+// many leased tokens left. Earlier usage still counts. (An empty burst bucket refills at the new
+// plan's rate, here 500/s.)
 func TestPlanChangeReachesAllNodesWithinSecond(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3, withSmallPlan(time.Minute, account.Plan{RequestsPerMinute: 9, Burst: 9, Concurrent: 30}), func(c *config.Config) {

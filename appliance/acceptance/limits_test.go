@@ -189,8 +189,8 @@ func TestConcurrencyLimitSpansAllNodes(t *testing.T) {
 	})
 }
 
-// A request over the plan's concurrency limit is rejected immediately. The node does not first wait
-// for slots, because no other node has any to give up.
+// A request over the plan's concurrency limit is rejected immediately. In a single-node cluster,
+// there is no other node that could hand over unused concurrency slots, so waiting would not help.
 func TestConcurrencyLimitRejectsImmediately(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const concurrent = 3
@@ -264,7 +264,7 @@ func checkDailyQuota(t *testing.T, n *appliancetest.Node, key, zoneName string) 
 		}
 	}
 	now := time.Now().In(zone)
-	// The limiter adds a second.
+	// The limiter adds one second to Retry-After.
 	secondsLeft := int(math.Ceil(time.Date(now.Year(), now.Month(), now.Day()+1, 0, 0, 0, 0, zone).Sub(now).Seconds())) + 1
 	if resp.Code != "rate_limited" || !slices.Equal(resp.ViolatedPolicies, []string{"day"}) || resp.RetryAfter != secondsLeft {
 		t.Errorf("rejected with %+v, want the daily quota to reset in %d s", resp, secondsLeft)
@@ -328,8 +328,9 @@ func TestRateLimitSpansAllNodes(t *testing.T) {
 			clients.Wait()
 		}
 		send(limit)
-		// A node caches a denied lease request for a second, and other nodes return their unused
-		// tokens after a second.
+		// Keep sending, because the last tokens become available with a delay: a node caches a
+		// denied lease request for a second, and other nodes return their unused tokens after a
+		// second.
 		appliancetest.Eventually(t, time.Minute, "all of the plan is used", func() bool { send(1); return responses.Count("202") >= limit })
 		send(limit / 4)
 		if got := responses.Count("202"); got != limit {

@@ -27,7 +27,7 @@ func TestLocalLimitsApplyPerNode(t *testing.T) {
 			func(c *config.Config) { c.RateLimiting.Distributed = false })
 		key := ensureSmallAccount(t, c.Nodes[c.Leader()])
 		c.WaitForKey(key)
-		for nodeID, n := range c.Nodes { // a node briefly uses distributed limits after it starts
+		for nodeID, n := range c.Nodes { // wait, because a node briefly uses distributed limits after it starts
 			appliancetest.Eventually(t, time.Minute, fmt.Sprintf("node %d reports local limits", nodeID), func() bool {
 				s, err := n.Admin.Status(t.Context())
 				return err == nil && s.Limiter.Mode == "local"
@@ -47,8 +47,8 @@ func TestLocalLimitsApplyPerNode(t *testing.T) {
 				}
 			}
 		}
-		// Control: CheckRateLimit, which other tests use to check a shared limit, must detect this
-		// excess.
+		// This also tests the helper: CheckRateLimit, which other tests rely on, must detect that
+		// the nodes together exceeded the limit.
 		if err := responses.CheckRateLimit(time.Hour, limit, 3*limit); err == nil || !strings.Contains(err.Error(), "accepted within") {
 			t.Errorf("CheckRateLimit of three times the limit: got %v, want a violation", err)
 		}
@@ -130,7 +130,8 @@ func TestReloadChangesWindowOfLocalLimits(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const limit = 5
 		text := fmt.Sprintf("rate_limiting: {distributed: false, window: %%s, plans: {small: {requests_per_minute: %d, burst: %[1]d, concurrent: 9}}}\n", limit)
-		// Usage is counted in fractions of the window, which are five seconds long for this window.
+		// With a ten-minute window, the limiter counts usage in five-second buckets, so old usage
+		// may still count for a few seconds after the window is shortened.
 		f := appliancetest.NewConfigFile(t, fmt.Sprintf(text, "10m"))
 		n := appliancetest.StartFromFile(t, f, func(o *appliance.Options) { o.DisableFileWatch = true })
 		key := ensureSmallAccount(t, n)
@@ -152,22 +153,22 @@ func TestReloadChangesWindowOfLocalLimits(t *testing.T) {
 }
 
 // The last surviving node of three never becomes unready and rejects no request for lack of a
-// leader. After ten seconds it enforces its share of each account's plan, even for an account that
-// it has never served. Earlier requests wait until then. After a restart without the other nodes,
-// it still has its accounts and behaves the same way.
+// leader. Requests wait for the first ten seconds. After that, the node enforces one third of each
+// account's plan, even for an account that it has never served. After a restart without the other
+// nodes, it still has its accounts and behaves the same way.
 func TestNodeWithoutQuorumEnforcesItsShareOfPlan(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const planLimit, nodes, window = 30, 3, 20 * time.Second
 		c := appliancetest.StartCluster(t, nodes, withSmallPlan(window, account.Plan{RequestsPerMinute: planLimit, Burst: planLimit, Concurrent: 30}))
 		unusedKey := ensureSmallAccount(t, c.Nodes[c.Leader()])
-		time.Sleep(time.Second) // for the key to replicate; c.WaitForKey would use the account on every node
+		time.Sleep(time.Second) // let the key replicate; c.WaitForKey is avoided because the account must stay unused
 		leader, followers := c.Leader(), c.Followers()
 		survivor := followers[0]
-		c.Stop(followers[1]) // first, so that no other leader can be elected
+		c.Stop(followers[1]) // stopped before the leader, so that no other leader can be elected
 		c.Stop(leader)
 		n := c.Nodes[survivor]
-		// The ten seconds begin when the node detects the loss of the leader, and Raft randomizes
-		// that timeout.
+		// The request waits for ten seconds from when the node detects the loss of the leader. Raft
+		// randomizes the detection timeout, so the test accepts a range.
 		start := time.Now()
 		resp, text := requestWithKey(t, n, unusedKey, "/v1/messages", "application/json", archiveMessageJSON)
 		if waited := time.Since(start); resp.status != http.StatusAccepted || waited < 10*time.Second || waited >= limiter.WaitTimeout {
@@ -176,7 +177,7 @@ func TestNodeWithoutQuorumEnforcesItsShareOfPlan(t *testing.T) {
 		if s, err := n.Admin.Status(t.Context()); err != nil || s.Limiter.Mode != limiter.ModeShare {
 			t.Errorf("limiter mode %q, %v; want %q", s.Limiter.Mode, err, limiter.ModeShare)
 		}
-		const maxAccepted = planLimit/nodes - 1 // the first message is part of the share
+		const maxAccepted = planLimit/nodes - 1 // the message above already used one of this node's share
 		if accepted, last := sendUntilRejected(t, n, unusedKey, planLimit); accepted > maxAccepted || last.status != http.StatusTooManyRequests {
 			t.Errorf("%d accepted, then %d %s, want at most %d of a plan of %d, and 429", accepted, last.status, last.Code, maxAccepted, planLimit)
 		}

@@ -68,7 +68,8 @@ func TestListIncludesJustAcceptedMessage(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, withLongTimeouts)
 		slow, release := startBlockingReceiver(t)
 		defer release()
-		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "archive", "body": "b"}), "stored") // the store is up
+		// Wait until the store is up.
+		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "archive", "body": "b"}), "stored")
 		for range 3 {
 			for _, fields := range []map[string]any{{"channel": "archive", "body": "b"}, {"channel": "webhook", "to": slow, "body": "b"}} {
 				if id := n.MustSubmit(fields); listMessagesByID(t, n, url.Values{"limit": {"100"}})[id] == "" {
@@ -89,7 +90,8 @@ func TestListShowsCurrentStatus(t *testing.T) {
 		n := appliancetest.Start(t, options...)
 		r, template := appliancetest.NewWebhookReceiver(t), map[string]any{"channel": "webhook", "body": "b", "client_ref": "r"}
 		slow, release := startBlockingReceiver(t)
-		slowLater, releaseLater := startBlockingReceiver(t) // a new host gets only one request at a time
+		// A second host, because a new host gets only one request at a time.
+		slowLater, releaseLater := startBlockingReceiver(t)
 		r.FailNext("/due", 1000)
 		r.FailNext("/retry", 1000)
 		submit := func(to string, delay time.Duration) string {

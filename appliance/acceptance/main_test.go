@@ -1,6 +1,6 @@
-// Package acceptance tests the behavior that users and operators see of complete nodes, both
-// in-process and as separate processes, with real databases, disks, networks and services. Each
-// file is named after the behavior that it tests.
+// Package acceptance tests complete nodes as users and operators see them. The nodes run in-process
+// or as separate processes, with real databases, disks, networks and services. Each file is named
+// after the behavior that it tests.
 package acceptance
 
 import (
@@ -81,9 +81,10 @@ func must(t testing.TB, what string, err error) {
 	}
 }
 
-// awaitRaftCatchUp returns once the node has applied all Raft commands committed so far. The node
-// that made a change waits for the other nodes for only half a second. A node always waits for its
-// own commands, so this function submits one that has no effect.
+// awaitRaftCatchUp returns once the node has applied all Raft commands committed so far. Tests need
+// it because a change made on one node waits only half a second for the others to apply it. A node
+// always waits until it has applied its own commands, so this function submits one that has no
+// effect.
 func awaitRaftCatchUp(t *testing.T, n *appliancetest.Node) {
 	t.Helper()
 	_, err := n.Admin.ForceBreaker(t.Context(), "email", "auto")
@@ -91,9 +92,9 @@ func awaitRaftCatchUp(t *testing.T, n *appliancetest.Node) {
 }
 
 func TestMain(m *testing.M) {
-	// Each rapid check needs a running node, so the default of 100 checks would take minutes. Most
-	// tests spend their time waiting for alerts, elections and timeouts, so more tests run in
-	// parallel than there are CPUs.
+	// Run fewer rapid checks, because each needs a running node and the default of 100 would take
+	// minutes. Run more tests in parallel than there are CPUs, because most tests spend their time
+	// waiting for alerts, elections and timeouts.
 	for name, value := range map[string]string{"rapid.checks": strconv.Itoa(testenv.Rounds(2, 20)), "test.parallel": "10"} {
 		if err := flag.Set(name, value); err != nil { // command-line flags are parsed later and take precedence
 			panic(err)

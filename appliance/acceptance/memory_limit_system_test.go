@@ -229,15 +229,15 @@ func withoutKeepAlive(target appliancetest.Target) appliancetest.Target {
 	return target
 }
 
-// A node does not start if its WAL could grow to more tables than vm.max_map_count lets it map,
-// because it could not restart with a WAL of that size.
+// A node refuses to start if its WAL could grow to more Badger table files than vm.max_map_count
+// allows it to map. Otherwise a large backlog would make the next restart fail.
 func TestStartFailsIfWALCouldExceedMaxMapCount(t *testing.T) {
 	t.Parallel()
 	text, err := os.ReadFile("/proc/sys/vm/max_map_count")
 	must(t, "read the limit", err)
 	limit, err := strconv.Atoi(strings.TrimSpace(string(text)))
 	must(t, "read the limit", err)
-	// A table has 2 MiB.
+	// Each Badger table file is 2 MiB, so this WAL size allows as many files as the kernel's limit.
 	p := appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"), fmt.Sprintf("FOREBAY_BUFFER_MAX_DISK_BYTES=%dMiB", 2*limit))
 	p.Spawn()
 	if err := p.Wait(); exitCode(err) != 1 || !strings.Contains(p.LogTail(), "vm.max_map_count") {

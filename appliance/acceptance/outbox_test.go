@@ -47,8 +47,8 @@ func (a *outboxApp) useDatabase(url, schema string) {
 	must(a.t, "parse the URL", err)
 	c.ConnConfig.DialFunc = sim.Dialer(a.t)
 	c.ConnConfig.RuntimeParams["client_encoding"] = "UTF8"
-	// Rows are ordered by clock_timestamp(). Use the real function, because many rows would have
-	// the same virtual time.
+	// Set search_path so that clock_timestamp() is PostgreSQL's own function, not the simulation's
+	// replacement. Rows are ordered by it, and many rows would have the same virtual time.
 	c.ConnConfig.RuntimeParams["search_path"] = "public"
 	a.db, err = pgxpool.NewWithConfig(a.t.Context(), c)
 	must(a.t, "connect", err)
@@ -164,7 +164,7 @@ func TestOutboxWaitsOutsideTransaction(t *testing.T) {
 
 		a.pg.Stop(sinktest.StopFast)
 		a.runPoller(a.node.URL)
-		time.Sleep(time.Second / 2) // the first poll fails
+		time.Sleep(time.Second / 2) // long enough for the first poll to fail
 		a.pg.Start()
 		a.db.Reset()
 		a.awaitNoRows("true")

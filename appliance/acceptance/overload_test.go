@@ -31,7 +31,7 @@ import (
 // pressureBehavior is what clients observe at one pressure level.
 type pressureBehavior struct {
 	Header             string // value of the Forebay-Pressure header
-	AcceptedPriorities string // first letters of the accepted priorities
+	AcceptedPriorities string // first letters of the accepted priorities: critical, high, normal, low
 	RejectionCode      string // problem code with which the other priorities are rejected
 	ListsServed        bool   // whether GET /v1/messages succeeds
 }
@@ -73,7 +73,8 @@ func probePressure(t *testing.T, target appliancetest.Target) (observed pressure
 			t.Errorf("%s: got %d", p, resp.StatusCode)
 		}
 	}
-	if len(observed.AcceptedPriorities) < message.NumPriorities { // low priority is rejected first
+	// To get the rejection code, send at low priority, which is rejected first.
+	if len(observed.AcceptedPriorities) < message.NumPriorities {
 		result := appliancetest.NewLedger().Submit(target, appliancetest.Submission{ClientRef: "rejected", Priority: message.Low, Body: "b"})
 		observed.RejectionCode = result.ProblemCode
 	}
@@ -81,9 +82,9 @@ func probePressure(t *testing.T, target appliancetest.Target) (observed pressure
 	return observed
 }
 
-// awaitPressure waits until clients observe the wanted behavior and signal, if not empty, is the
-// highest pressure signal. It calls the sustain functions before every probe to keep the signal at
-// its value.
+// awaitPressure waits until clients observe the behavior want. If the argument signal is not empty,
+// it must also name the highest pressure signal. The sustain functions are called before every
+// probe, to keep up the pressure.
 func awaitPressure(t *testing.T, target appliancetest.Target, c appliancetest.AdminAPI, want pressureBehavior, signal string, sustain ...func()) {
 	t.Helper()
 	for deadline := time.Now().Add(time.Minute); ; time.Sleep(20 * time.Millisecond) {
@@ -190,9 +191,9 @@ func withMaxConnections(limit int) appliancetest.Option {
 	return func(c *config.Config) { c.HTTP.MaxConnections, c.HTTP.ReadTimeout = limit, 10*time.Minute }
 }
 
-// TestPressureFollowsConnections opens connections with unfinished requests; idle connections do
-// not count. This signal cannot raise the pressure above high, and a level persists until the
-// signal has fallen clearly below its threshold.
+// TestPressureFollowsConnections raises the pressure by opening connections with unfinished
+// requests; idle connections do not count. Connections cannot raise the pressure above the level
+// high. A level persists until the count has fallen clearly below its threshold (hysteresis).
 func TestPressureFollowsConnections(t *testing.T) { simulate(t, testPressureFollowsConnections) }
 
 func testPressureFollowsConnections(t *testing.T) {
@@ -257,8 +258,9 @@ func TestPressureFollowsStoreLatency(t *testing.T) {
 	})
 }
 
-// holdLockRepeatedly holds advisory lock 1 for d at a time, and lets the waiting statements pass in
-// between, until release is called. Unlike pg_sleep, waiting for a lock takes virtual time.
+// holdLockRepeatedly takes PostgreSQL advisory lock 1 in a loop until release is called. It holds
+// the lock for the duration d each time, and lets the waiting statements run in between. Unlike
+// pg_sleep, waiting for a lock takes virtual time.
 func holdLockRepeatedly(t *testing.T, pg *sinktest.Postgres, d time.Duration) (release func()) {
 	t.Helper()
 	conn, err := sinktest.Connect(t.Context(), t, pg.URL())
@@ -286,7 +288,7 @@ func holdLockRepeatedly(t *testing.T, pg *sinktest.Postgres, d time.Duration) (r
 // header.
 func pressureLevel(t *testing.T, target appliancetest.Target) string {
 	t.Helper()
-	// Invalid, so it does not add to the backlog.
+	// The message is invalid on purpose, so that it does not add to the backlog.
 	req, err := http.NewRequest(http.MethodPost, target.URL+"/v1/messages", strings.NewReader(`{}`))
 	must(t, "make a request", err)
 	req.Header.Set("Authorization", "Bearer "+target.APIKey)

@@ -56,7 +56,7 @@ func testPlatformEventFanOut(t *testing.T, options ...appliancetest.Option) {
 
 // testPlatform simulates a multi-tenant platform and its customers' webhook receivers.
 type testPlatform struct {
-	node      *appliancetest.Node // replaced after each kill, so the customers do not use it
+	node      *appliancetest.Node // replaced after each kill, so the customers' goroutines use url instead
 	url       string
 	client    *http.Client
 	t         *testing.T

@@ -150,7 +150,8 @@ func TestProperty20_AllCountsAgree(t *testing.T) {
 			submitted = stored + len(failed)
 			appliancetest.WaitUntilDrained(t, n.Admin)
 			for range rapid.IntRange(1, 3).Draw(rt, "resent") {
-				// May have been resent already, which creates no new message.
+				// The selected message may have been resent already. In that case no new message is
+				// created.
 				id := rapid.SampledFrom(failed).Draw(rt, "which")
 				_, err := n.Admin.Resend(t.Context(), tracking.ResendRequest{IDs: []message.ID{parseID(rt, id)}})
 				must(t, "resend", err)
@@ -215,17 +216,17 @@ func TestProperty21_CriticalFirst(t *testing.T) {
 		ledger, round := appliancetest.NewLedger(), 0
 		rapid.Check(sim.TB(t), func(rt *rapid.T) {
 			round++
-			// The first messages make the drain detect the outage. Messages that it picks up before
-			// then are not ordered relative to later ones.
+			// Send a first set of messages to make the drain detect the outage. Messages that the
+			// drain picks up before then are not ordered by priority relative to later ones.
 			pg.Stop(sinktest.StopFast)
 			blockers := sendAll(ledger, n.Target(), makeSubmissions(fmt.Sprintf("p21-%d-first-", round), 1, slices.Repeat([]int{1}, 40), 0), 1)
 			appliancetest.Eventually(t, time.Minute, "the drain detects the outage", func() bool {
 				s, err := n.Admin.Status(context.Background())
 				return err == nil && s.Store.DownSince != nil
 			})
-			// Before it detects the outage, each drain worker may pick up a batch in order of
-			// acceptance, regardless of the priority of later messages. So the check skips the
-			// first maxMessagesInWorkers messages.
+			// Send maxMessagesInWorkers extra messages, which the order check skips. Before the
+			// drain detects the outage, each of its workers may pick up a batch in order of
+			// acceptance, regardless of the priority of later messages.
 			sizes := slices.Repeat([]int{rapid.IntRange(1, 50).Draw(rt, "size")}, maxMessagesInWorkers+rapid.IntRange(140, 180).Draw(rt, "count"))
 			results := sendAll(ledger, n.Target(), makeSubmissions(fmt.Sprintf("p21-%d-", round), rapid.Uint64().Draw(rt, "seed"), sizes, message.NumPriorities), 1)
 			pg.Start()
@@ -300,7 +301,7 @@ func checkPriorityOrder(rows []appliancetest.Row) error {
 	return nil
 }
 
-// This is the control for checkPriorityOrder: rows of mixed priorities in order of acceptance must
+// This tests the helper checkPriorityOrder: rows of mixed priorities in order of acceptance must
 // fail the check.
 func TestCheckPriorityOrderDetectsWrongOrder(t *testing.T) {
 	t.Parallel()

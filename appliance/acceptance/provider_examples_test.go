@@ -38,7 +38,7 @@ var providerTokens = map[string]string{
 // accepted and rejected requests are taken from each vendor's documentation.
 type fakeProviders struct {
 	mu       sync.Mutex
-	accepted []string // PROVIDER RECIPIENT TEXT
+	accepted []string // each entry is "PROVIDER RECIPIENT TEXT"
 	requests map[string]int
 }
 

@@ -31,9 +31,9 @@ func TestPlannedReplacementLosesNothing(t *testing.T) {
 	})
 }
 
-// A node that is mistakenly configured with another cluster's database keeps accepted messages in
-// its WAL, raises an alert and does not change the database. After an operator makes it adopt the
-// database, the previous owner is locked out in the same way.
+// A node is mistakenly configured with another cluster's database. It must keep accepted messages
+// in its WAL, raise an alert and leave the database unchanged. After an operator runs `forebay
+// database adopt` on that node, the previous owner is locked out in the same way.
 func TestForeignClusterMustAdoptDatabase(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
@@ -57,8 +57,8 @@ func TestForeignClusterMustAdoptDatabase(t *testing.T) {
 		}
 		must(t, "adopt the database", foreign.Admin.AdoptDatabase(t.Context()))
 		foreign.WaitForStatus(id, "stored")
-		// Stop before the next verification, which takes seconds to check the other node's sequence
-		// numbers.
+		// Stop the node before its next automatic verification, which would take seconds to check
+		// the previous owner's sequence numbers.
 		must(t, "stop", foreign.Stop())
 		awaitOwnershipAlert(owner)
 	})

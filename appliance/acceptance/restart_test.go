@@ -64,8 +64,8 @@ func TestProperty08_GracefulStopAtAnyMoment(t *testing.T) {
 		rapid.Check(sim.TB(t), func(rt *rapid.T) {
 			round++
 			connections := rapid.IntRange(1, 40).Draw(rt, "connections")
-			// Requests take no virtual time, so requests are in flight during the stop only if it
-			// happens at an instant when the connections send.
+			// Stop after a multiple of loadPause, which is when the clients send. Requests take no
+			// virtual time, so none would be in flight at any other moment.
 			delay := loadPause * time.Duration(rapid.IntRange(1, 6).Draw(rt, "pauses before the stop"))
 			var stopErr error
 			runLoadDuring(ledger, n.Target(), connections, fmt.Sprintf("s%d-", round), uint64(round), func() {

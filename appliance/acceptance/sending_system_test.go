@@ -25,8 +25,9 @@ import (
 	"forebay/wal/message"
 )
 
-// TestSendingExamples runs the example programs in sending.md unchanged. Each program is rejected
-// twice. All but the shell example also lose one response and receive a forged callback.
+// TestSendingExamples runs the example programs in sending.md unchanged. Each program's request is
+// rejected twice before it is accepted. For all but the shell example, the test also drops one
+// response and posts a forged callback.
 func TestSendingExamples(t *testing.T) {
 	t.Parallel()
 	page, err := os.ReadFile("../../packaging/doc/sending.md")
@@ -120,8 +121,9 @@ const monoJSON = `namespace System.Text.Json
 }
 `
 
-// runExample runs an example program until it has printed that its message was accepted and, unless
-// noCallbacks is set, stored. A program that receives callbacks must then reject a forged one.
+// runExample runs an example program until it prints that its message was accepted. Unless
+// noCallbacks is set, the program must also print that the message was stored, and must then reject
+// a forged callback.
 func runExample(t *testing.T, command []string, file string, noCallbacks bool, environment ...string) {
 	t.Helper()
 	port := strconv.Itoa(freeport.Port(t))

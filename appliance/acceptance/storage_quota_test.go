@@ -61,14 +61,14 @@ func storingRequests(perDay int) map[string]storingRequest {
 	}
 }
 
-// Whichever request an account repeats, the account is rejected before it has stored much more than
-// its plan allows, and the response names the exhausted quota. Another account's messages are still
-// accepted.
+// An account repeats each kind of request that stores data. It must be rejected before it has
+// stored much more than its plan allows, and the response must name the exhausted quota. Another
+// account's messages are still accepted.
 func TestNoAccountCanFillDisk(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		// A configuration file cannot set the quota below 4 MiB, so that any single message fits.
-		// The test normally uses less, because the small requests would have to be repeated
-		// thousands of times.
+		// Except in soak runs, use a daily byte quota below the 4 MiB minimum that configuration
+		// files enforce (so that any single message fits). With 4 MiB, the small requests would
+		// have to be repeated thousands of times.
 		perDay := testenv.Rounds(256<<10, 5<<20)
 		n := appliancetest.Start(t, withSmallPlan(time.Minute, account.Plan{
 			RequestsPerMinute: 1_000_000, Burst: 100_000, Concurrent: 1000, BytesPerDay: message.Size(perDay),
@@ -103,7 +103,8 @@ func TestNoAccountCanFillDisk(t *testing.T) {
 			}
 		}
 		appliancetest.WaitUntilDrained(t, c)
-		// Stored data also takes space in the WAL, and in files that are not yet compacted.
+		// Allow three times the quota, because stored data also takes space in the WAL and in files
+		// that are not yet compacted.
 		if grown, maxGrowth := writtenBytes(t, dir)-before, int64(3*perDay*len(storingRequests(perDay))); grown > maxGrowth {
 			t.Errorf("the data directory has grown by %d KiB, want at most %d", grown>>10, maxGrowth>>10)
 		}

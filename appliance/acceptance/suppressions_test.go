@@ -59,9 +59,9 @@ func TestSuppressionListBlocksEmail(t *testing.T) {
 	})
 }
 
-// A user who opts out of marketing messages in WhatsApp is added to the suppression list of the
-// account that wrote to them from that number, and is removed on opting in again. An entry that was
-// added for another reason stays.
+// A WhatsApp user who opts out of marketing messages from a business phone number is added to the
+// suppression list of the account that used that number to message them. Opting in again removes
+// the entry, unless it was created by something other than the opt-out.
 func TestWhatsAppOptOutUpdatesSuppressionList(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		meta := newUnlimitedWhatsAppServer(t, 1, nil)
@@ -91,8 +91,8 @@ func TestWhatsAppOptOutUpdatesSuppressionList(t *testing.T) {
 	})
 }
 
-// bounceForMessage returns a delivery status notification (RFC 3464) for the message with the given
-// ID that the relay has received.
+// bounceForMessage returns a bounce (an RFC 3464 delivery status notification) for an email that
+// the relay has received. id is the email's message ID.
 func bounceForMessage(relay *sinktest.SMTPServer, id, address, status string) string {
 	sent := ""
 	for _, m := range relay.RecentEmails() {

@@ -11,10 +11,10 @@ import (
 	"forebay/wal/message"
 )
 
-// TestVerificationDetectsLostMessages checks that a store that has lost its oldest messages, or all
-// of them, is detected, because the WAL records which sequence numbers must exist. Verification
-// runs automatically after each start of the node and each restart of the database. The database
-// gets back the messages that are still in the WAL.
+// TestVerificationDetectsLostMessages removes the oldest messages, or all messages, from a store.
+// Verification detects the loss, because the WAL records which sequence numbers must exist. It runs
+// automatically after each start of the node and each restart of the database. Messages that are
+// still in the WAL are stored in the database again.
 func TestVerificationDetectsLostMessages(t *testing.T) {
 	t.Parallel()
 	simulateEachBackend(t, func(t *testing.T, w storeFixture, options ...appliancetest.Option) {

@@ -13,10 +13,12 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// TestWALReplicaSurvivesLossOfNode loses a node with its disk while the database is down. With two
-// replicas, the other nodes can look up the messages that it had accepted and later store them, and
-// a replacement machine reuses none of its sequence numbers. With one replica, the messages are
-// lost. The node that has the replica is needed until it is stored, and a drain reports that.
+// TestWALReplicaSurvivesLossOfNode destroys a node and its disk while the database is down. With
+// buffer.replicas set to 1, the node's messages are lost. With 2:
+//
+//   - The other nodes can look up the lost node's messages, and later store them.
+//   - A replacement machine reuses none of the lost node's sequence numbers.
+//   - Draining the node that has the replica reports that its data is still needed.
 func TestWALReplicaSurvivesLossOfNode(t *testing.T) {
 	t.Parallel()
 	for replicas, survives := range map[int]bool{2: true, 1: false} {
@@ -66,7 +68,8 @@ func TestWALReplicaSurvivesLossOfNode(t *testing.T) {
 						return !slices.ContainsFunc(rows, func(r appliancetest.Row) bool { return r.ID == id })
 					})
 				}
-				// A WAL follower stores its replica after the owner has been unreachable this long.
+				// A node drains its replica of another node's WAL to the database after that node
+				// has been unreachable for a minute.
 				time.Sleep(time.Minute)
 				appliancetest.EventuallySlow(t, time.Minute, "the database has the lost node's messages", allStored)
 				c.Start(1)

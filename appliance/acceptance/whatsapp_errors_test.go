@@ -102,7 +102,7 @@ func testPerMessageErrors(t *testing.T) {
 	for _, c := range []graphErrorCase{{131026, "recipient_unreachable"}, {131047, "window_closed"}, {131049, "recipient_unreachable"}, {131050, "opted_out"}} {
 		submitWithFault(c, 99, sinktest.GraphAsyncFailure(c.code), "undelivered", "sent")
 	}
-	// An asynchronous failure that leads to a retry.
+	// WhatsApp accepts this message and reports the failure later, which leads to a retry.
 	submitWithFault(graphErrorCase{132015, "template_error"}, 99, sinktest.FaultHeldForAssessment, "queued", "sent")
 	for i, c := range graphTransientErrors {
 		submitWithFault(c, 2, sinktest.GraphError([]int{400, 500, 503}[i%3], c.code, 0), "sent or later", "temporary_failure temporary_failure sent")
@@ -140,8 +140,9 @@ func testPerMessageErrors(t *testing.T) {
 	}
 }
 
-// testSlowRetryErrors checks that errors which take an operator or WhatsApp a while to fix are
-// retried after minutes. It triggers no other errors, because those would delay these messages too.
+// testSlowRetryErrors covers errors that an operator or WhatsApp needs time to fix. Their messages
+// are retried only after minutes. The test triggers no other errors, because those would delay
+// these messages too.
 func testSlowRetryErrors(t *testing.T) {
 	rules := sinktest.NewFaultRules(t, 1)
 	n := appliancetest.Start(t, withWhatsApp(t, newUnlimitedWhatsAppServer(t, 1, rules)))
@@ -196,7 +197,7 @@ func testUnclassifiedErrors(t *testing.T) {
 			t.Errorf("the status has the rejections %+v", c.Rejections)
 		}
 	}
-	for i := range 10 { // the alert for the account lasts until half of its last 20 first attempts are accepted
+	for i := range 10 { // the alert resolves once 10 of the account's last 20 first attempts have succeeded
 		n.WaitForStatus(n.MustSubmit(whatsAppTo(phoneNumber(300+i))), "sent")
 	}
 	appliancetest.EventuallySlow(t, time.Minute, "the alert resolves", func() bool { return !isAlertFiring(n.Admin, "messages_rejected") })
@@ -230,7 +231,7 @@ func testThrottlingErrors(t *testing.T) {
 			t.Errorf("%s arrived %d times", id, meta.TimesAccepted(id))
 		}
 	}
-	// The pair rate limit delays only the messages to that recipient.
+	// WhatsApp's per-recipient ("pair") rate limit delays only the messages to that recipient.
 	id, _ := submitThrottled(phoneNumber(1), sinktest.GraphErrorWithRetryAfter(429, 131056, retryAfterSeconds), "recipient_rate_limited")
 	other := n.MustSubmit(whatsAppTo(phoneNumber(2)))
 	awaitSentOnce(other)
@@ -240,8 +241,8 @@ func testThrottlingErrors(t *testing.T) {
 	second := n.MustSubmit(whatsAppTo(phoneNumber(1)))
 	awaitSentOnce(id)
 	awaitSentOnce(second)
-	// The phone number's rate limit: while only one message has been throttled, the others
-	// continue.
+	// The sending phone number's rate limit does not delay other messages as long as only one
+	// message has been throttled.
 	id, _ = submitThrottled(phoneNumber(3), sinktest.GraphErrorWithRetryAfter(400, 130429, retryAfterSeconds), "channel_rate_limited")
 	awaitSentOnce(n.MustSubmit(whatsAppTo(phoneNumber(4))))
 	if meta.TimesAccepted(id) != 0 {

@@ -44,9 +44,9 @@ func (g *fakeGraphAPI) lastMessage() (wamid, callback string) {
 	return fmt.Sprint("wamid.", len(g.callbackData)), g.callbackData[len(g.callbackData)-1]
 }
 
-// Two tenants each have their own WhatsApp number and app secret. A report signed by one tenant
-// cannot change the other tenant's messages, whichever number it claims to be for, and even if it
-// arrives before the message is sent. A tenant's own reports do take effect.
+// Two tenants each have their own WhatsApp number and app secret. A status report signed by one
+// tenant cannot change the other tenant's messages. This holds whichever phone number the report
+// names, and even if it arrives before the message is sent. A tenant's own reports do take effect.
 func TestStatusReportsAffectOnlyTheirOwnProvider(t *testing.T) {
 	t.Parallel()
 	simulateEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
@@ -90,7 +90,8 @@ func TestStatusReportsAffectOnlyTheirOwnProvider(t *testing.T) {
 		for _, claimedNumber := range []string{"111", "222", "", "333"} {
 			for _, ref := range [][2]string{{wamid, ""}, {"", id}, {"", callback}, {wamid, callback}, {"222 " + wamid, ""}} {
 				postReport("acme", claimedNumber, failureReport(ref[0], ref[1], 131026))
-				// A payment error, which would stop the provider.
+				// 131042 is a payment error, which would stop bob's provider if the report were
+				// applied.
 				postReport("acme", claimedNumber, failureReport(ref[0], ref[1], 131042))
 			}
 			postReport("acme", claimedNumber, optOut)

@@ -61,7 +61,7 @@ func testStatusReportsInAnyOrder(t *testing.T, options ...appliancetest.Option) 
 	seed := testenv.Seed(t)
 	rules := sinktest.NewFaultRules(t, seed)
 	for i := range messages {
-		if i%10 == 0 { // only once, because each drop causes a 30 s wait for a status report
+		if i%10 == 0 { // drop only the first response, because each drop causes a 30 s wait for a status report
 			rules.FirstForRecipient(phoneNumber(i), 1, sinktest.FaultDropAfterAccept)
 		}
 	}
@@ -189,9 +189,10 @@ func startReportsCluster(t *testing.T, w storeFixture, meta *sinktest.WhatsAppSe
 	return c
 }
 
-// A message whose response was lost is not sent again if any node receives a status report for it
-// in time, even during the attempt. As a control, messages whose reports arrive too late are sent
-// again. In the end, all nodes show each message's reported status.
+// If WhatsApp's response to a message is lost, a status report that reaches any node in time
+// prevents a second send, even if it arrives during the attempt. For comparison, messages whose
+// reports arrive too late are sent again. In the end, all nodes show each message's reported
+// status.
 func TestReportToAnyNodePreventsDuplicateSend(t *testing.T) {
 	t.Parallel()
 	simulateEachBackend(t, func(t *testing.T, w storeFixture, _ ...appliancetest.Option) {
@@ -232,10 +233,10 @@ func TestReportToAnyNodePreventsDuplicateSend(t *testing.T) {
 	})
 }
 
-// A status report that reaches another node while the sending node is down keeps the message from
-// being sent again after the restart. With a shared database, the report is stored there. With
-// embedded stores, the report is rejected so that the provider retries it, and until then the
-// sending node queries the node that received it.
+// A status report reaches node 2 while the node that sent the message is down. After its restart,
+// the sending node must not send the message again. With a shared database, node 2 stores the
+// report there. With embedded stores, node 2 rejects the report so that the provider retries it,
+// and until then the sending node asks node 2 whether a report has arrived.
 func TestReportWhileSendingNodeIsDownPreventsDuplicateSend(t *testing.T) {
 	t.Parallel()
 	simulateEachBackend(t, func(t *testing.T, w storeFixture, _ ...appliancetest.Option) {
@@ -245,7 +246,7 @@ func TestReportWhileSendingNodeIsDownPreventsDuplicateSend(t *testing.T) {
 		meta := newUnlimitedWhatsAppServer(t, seed, rules)
 		meta.PauseUpdates()
 		c := startReportsCluster(t, w, meta, func(c *config.Config) {
-			// The node restarts before the first retry.
+			// Use a long backoff, so that the node restarts before the first retry.
 			c.Delivery.BaseDelay, c.Delivery.MaxDelay = 5*time.Minute, 5*time.Minute
 		})
 		var ids []string
@@ -305,7 +306,8 @@ func TestNodesShareProviderRateLimit(t *testing.T) {
 			}
 		}
 		appliancetest.Eventually(t, time.Minute, "all are sent", func() bool { return meta.TotalAccepted() == 2*perNode })
-		// Each node gets half of the rate. Eventually polls every 50 ms.
+		// Each node gets half of the rate. The tolerance allows for Eventually, which polls every
+		// 50 ms.
 		const want, tolerance = 2 * perNode * time.Second / perSecond, 100 * time.Millisecond
 		if elapsed := time.Since(start); (elapsed - want).Abs() > tolerance {
 			t.Errorf("%d messages took %v, want %v at %d per second", 2*perNode, elapsed, want, perSecond)

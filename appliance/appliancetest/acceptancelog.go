@@ -95,9 +95,9 @@ func (l *AcceptanceLog) Summary() string {
 	return fmt.Sprint(l.outcomes)
 }
 
-// LongestGap returns the longest time between two consecutive 202 responses of one node, from the
-// last response before from to the first response after to. If no response followed, the gap lasts
-// until now.
+// LongestGap returns the longest time between two consecutive 202 responses of one node during the
+// period [from, to]. The gaps that span the two ends of the period are included. If no response
+// followed the period, the last gap lasts until now.
 func (l *AcceptanceLog) LongestGap(node int, from, to time.Time) (longest time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -119,10 +119,10 @@ func (l *AcceptanceLog) LongestGap(node int, from, to time.Time) (longest time.D
 	return longest
 }
 
-// CheckRateLimit checks the accepted messages against a plan that allows rate messages in any
-// sliding window and burst messages at the same instant. The exact time of each acceptance is
-// unknown, so only certain violations are reported: a message counts toward an interval only if
-// both its request and its response lie within that interval.
+// CheckRateLimit checks the accepted messages against a plan's limits. rate is the maximum number
+// of messages in any sliding window, and burst is the maximum at the same instant. The exact time
+// of each acceptance is unknown, so only provable violations are reported: a message counts toward
+// an interval only if both its request and its response lie within that interval.
 func (l *AcceptanceLog) CheckRateLimit(window time.Duration, rate, burst int) error {
 	l.mu.Lock()
 	accepted := slices.Clone(l.accepted)
@@ -139,8 +139,8 @@ func (l *AcceptanceLog) CheckRateLimit(window time.Duration, rate, burst int) er
 			if span <= window && n > rate {
 				return fmt.Errorf("%d accepted within %v, the limit is %d in %v", n, span, rate, window)
 			}
-			// Clock rates differ by at most 0.2%, and cluster time has a resolution of one
-			// millisecond.
+			// Allow for clock rates that differ by up to 0.2%, and for the limiter's time
+			// resolution of one millisecond.
 			refilled := float64(rate) * (span + time.Millisecond).Seconds() / window.Seconds() * 1.002
 			if n > burst+int(refilled) {
 				return fmt.Errorf("%d accepted within %v, the burst is %d and %.1f tokens were "+

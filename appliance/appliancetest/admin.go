@@ -87,7 +87,8 @@ func (c Admin) DeleteAccount(ctx context.Context, id, pendingPolicy string) erro
 	return err
 }
 
-// Keys lists the API keys of the account owner, or the platform keys if owner is empty.
+// Keys lists an account's API keys. owner is the account's ID; if it is empty, Keys lists the
+// platform keys.
 func (c Admin) Keys(ctx context.Context, owner string) ([]account.Key, error) {
 	return adminList[account.Key](ctx, c, keysPath(owner))
 }

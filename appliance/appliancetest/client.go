@@ -116,7 +116,7 @@ func (t Target) Get(path string, v any) (status int, err error) {
 	return status, json.Unmarshal([]byte(text), v)
 }
 
-// AddEndpoint registers an endpoint for the account that receives all events.
+// AddEndpoint registers a webhook endpoint that subscribes to all of the account's events.
 func (t Target) AddEndpoint(url string) error {
 	status, text, err := t.request(http.MethodPost, "/v1/endpoints", `{"url":"`+url+`"}`)
 	if err == nil && status != http.StatusCreated {

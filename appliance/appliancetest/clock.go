@@ -16,9 +16,9 @@ import (
 )
 
 // Clock shifts the wall clock of one process without changing the machine's clock, which all tests
-// share. A process reads the time with code that the kernel maps into it (vdso(7)). Before the
-// process starts to run, Clock replaces that code with code that makes the system call and adds an
-// offset. Monotonic clocks are not affected.
+// share. A process reads the time by calling clock_gettime in its vDSO (see vdso(7)). Before the
+// process starts to run, Clock patches that function to make the system call and add an offset.
+// Monotonic clocks are not affected.
 type Clock struct {
 	tb         testing.TB
 	offset     int64 // seconds
@@ -56,7 +56,7 @@ func (c *Clock) Shift(delta time.Duration) {
 	c.offset += int64(delta / time.Second)
 	if c.pid != 0 {
 		err := writeProcessMemory(c.pid, c.offsetAddr, binary.LittleEndian.AppendUint64(nil, uint64(c.offset)))
-		// An exited process gets the offset on restart.
+		// Ignore ErrNotExist: the process has exited, and gets the new offset when it restarts.
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			c.tb.Fatalf("set the clock: %v", err)
 		}

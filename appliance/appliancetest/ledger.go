@@ -37,7 +37,7 @@ type SubmitResult struct {
 	RetryAfter        string
 	PreferenceApplied string // Preference-Applied
 	Replayed          bool
-	Unreplicated      bool // Forebay-Replicas: 1
+	Unreplicated      bool // the response had the header Forebay-Replicas: 1
 	Truncated         bool // the response body was cut off or is not valid JSON
 	Err               error
 	Latency           time.Duration
@@ -53,7 +53,7 @@ type Ledger struct {
 	rejected   map[string]bool        // client_refs for which every submission was rejected
 	outcomes   map[string]int         // number of responses by HTTP status and problem code
 	maxLatency time.Duration
-	violations []string // responses that violate the API contract by themselves
+	violations []string // API contract violations that are evident from a response alone
 }
 
 type fingerprint struct {
@@ -319,7 +319,7 @@ func (l *Ledger) Compare(rows []Row) error {
 }
 
 // CheckLookups looks up each message in acked by its ID. Each message must be found with the right
-// client_ref and, if want is not empty, with that status.
+// client_ref. If want is not empty, it is the status that each message must have.
 func (l *Ledger) CheckLookups(t Target, acked map[string]string, want string) error {
 	ids := make(chan string)
 	var mu sync.Mutex

@@ -38,7 +38,7 @@ func NewNetwork(tb testing.TB, hosts int) *Network {
 	n := &Network{tb: tb, name: fmt.Sprintf("fb%d-%08x", os.Getpid(), rand.Uint32()), hosts: hosts}
 	tb.Cleanup(func() {
 		for _, namespace := range append([]string{n.hubNamespace()}, n.namespaces()...) {
-			// Fails if the namespace was never created.
+			// Ignore the error, which occurs if the namespace was never created.
 			_ = exec.Command("ip", "netns", "del", namespace).Run()
 		}
 	})
@@ -107,7 +107,7 @@ func (n *Network) Heal() {
 	}
 }
 
-// setARPEntry sets the MAC address that host from uses to reach host to.
+// setARPEntry sets a static ARP entry on one host (from) for the IP address of another (to).
 func (n *Network) setARPEntry(from, to int, mac string) {
 	n.tb.Helper()
 	n.run("ip", "-n", n.Namespace(from), "neigh", "replace", n.Address(to), "lladdr", mac, "dev", "eth0", "nud", "permanent")

@@ -230,7 +230,7 @@ func (p *Process) Output(args ...string) (out []byte, err error) {
 
 const (
 	maxTailLines  = 40
-	maxCrashLines = 60 // after a crash, the first lines matter, not the last
+	maxCrashLines = 60 // lines kept from the start of a crash report, where the cause is
 )
 
 func (p *Process) captureLog(r io.Reader) {

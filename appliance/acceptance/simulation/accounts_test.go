@@ -29,7 +29,8 @@ type modelAccount struct {
 	id, plan string
 	exists   bool
 	keys     map[string]*modelKey // by ID
-	// A change got no response, so the account's state is unknown and it is no longer used.
+	// unknown is set once a change to the account got no response. The account's state is then
+	// unknown, so the model stops using it.
 	unknown bool
 }
 

@@ -9,11 +9,12 @@ import (
 	"forebay/wal/message"
 )
 
-// maxFaultFreeDelay is how long the steady account's webhooks may take from request to arrival
-// while the cluster is healthy, whatever the other accounts do.
+// maxFaultFreeDelay is how long a webhook of the well-behaved account ("steady") may take from
+// request to arrival while the cluster is healthy, whatever the other accounts do.
 const maxFaultFreeDelay = time.Second
 
-// check returns the violations of the four guarantees, at most five for each guarantee.
+// check returns the violations of Forebay's four guarantees (durability, rate limits, delivery and
+// tenant isolation), at most five for each guarantee.
 func (h *history) check() []string {
 	var all []string
 	for _, guarantee := range []struct {
@@ -52,7 +53,7 @@ func (h *history) checkDurability() (v violations) {
 			v.add("row %s: %v", row.ID, err)
 		}
 		number := sequenceNumber{id.Node(), row.Seq}
-		if other := owners[number]; other != "" && row.Seq > 0 { // callbacks and fan-out rows have none
+		if other := owners[number]; other != "" && row.Seq > 0 { // callbacks and fan-out rows have no sequence number
 			v.add("%s and %s have the same sequence number %d", other, row.ID, row.Seq)
 		}
 		owners[number] = row.ID
@@ -74,8 +75,9 @@ func (h *history) checkDurability() (v violations) {
 	return v
 }
 
-// checkLimits checks that the nodes with quorum together accept no more than the greedy account's
-// plan. Each node that is cut off from the majority may add its equal share of the plan.
+// checkLimits checks the rate limit of the account that sends too much ("greedy"). The nodes with
+// quorum together must accept no more than its plan allows. Each node that is cut off from the
+// majority may accept an additional third of the plan.
 func (h *history) checkLimits() (v violations) {
 	var accepted []request
 	rejected := 0
@@ -89,8 +91,8 @@ func (h *history) checkLimits() (v violations) {
 	if rejected == 0 || len(accepted) < greedyBurst {
 		v.add("the limit was not tested: %d accepted, %d rejected", len(accepted), rejected)
 	}
-	// A message counts at some moment between its request and its response. So an interval is only
-	// charged with the messages whose request and response both lie in it.
+	// The limiter counts a message at an unknown moment between its request and its response. A
+	// message is therefore attributed to an interval only if both lie within that interval.
 	slices.SortFunc(accepted, func(a, b request) int { return a.responded.Compare(b.responded) })
 	for _, first := range accepted {
 		count, countWithQuorum, withoutQuorum := 0, 0, map[uint16]bool{}
@@ -156,9 +158,10 @@ func (h *history) checkDelivery() (v violations) {
 	return v
 }
 
-// checkIsolation checks that the other accounts do not affect the steady account. It is never rate
-// limited, and while the cluster is healthy its webhooks are accepted and arrive promptly. A fault
-// on one node must not make the other nodes reject its messages either.
+// checkIsolation checks that the other accounts do not affect the well-behaved account ("steady").
+// That account is never rate limited, and while the cluster is healthy its webhooks are accepted
+// and arrive promptly. A fault on one node must not make the other nodes reject its messages
+// either.
 func (h *history) checkIsolation() (v violations) {
 	if h.failedAttempts == 0 {
 		v.add("isolation was not tested: no receiver failed")

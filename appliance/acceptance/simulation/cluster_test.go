@@ -106,7 +106,8 @@ func (c *testCluster) must(what string, err error) {
 	}
 }
 
-// run injects the faults in random order under load, and returns the complete history.
+// run injects the faults in random order under load, and returns the record of everything that was
+// observed.
 func (c *testCluster) run(faults []fault) *history {
 	stopWorkload := c.startWorkload()
 	c.runWithoutFaults()
@@ -173,8 +174,8 @@ func (c *testCluster) awaitHealthy() {
 	c.t.Helper()
 	c.awaitStatus("all nodes are healthy", allNodes, func(s monitor.Status) bool {
 		drained := s.Store.Up && !s.Store.Partitioned && s.WAL.OldestAgeSeconds < 1
-		// After regaining a leader, a node still enforces its local share of each plan for up to a
-		// second.
+		// Also wait for the limiter to leave ModeShare, its mode without quorum, which lasts for up
+		// to a second after the node has regained a leader.
 		rejoined := allAreVoters(s) && s.Limiter.Mode != limiter.ModeShare
 		return rejoined && s.Health != "unready" && drained && !s.WAL.Unreplicated
 	})
@@ -193,7 +194,7 @@ func (c *testCluster) awaitDeliveries(kinds ...messageKind) {
 			})
 		})
 		if slices.ContainsFunc(pending, func(r request) bool { return r.kind != steadyWhatsApp }) {
-			return false // only a WhatsApp message may fail
+			return false // keep waiting: only WhatsApp messages may fail instead of arriving
 		}
 		if len(pending) == 0 {
 			return true
@@ -237,8 +238,8 @@ func (c *testCluster) awaitStored() {
 	}
 }
 
-// finishHistory adds the final state of the database to the history. Call it after stopping the
-// workload.
+// finishHistory adds the final state of the database to the record of the run, and returns that
+// record. Call it after stopping the workload.
 func (c *testCluster) finishHistory() *history {
 	var missing uint64
 	for _, n := range allNodes {
@@ -257,8 +258,8 @@ func (c *testCluster) finishHistory() *history {
 // this state includes every acknowledged account change.
 func (c *testCluster) checkNodesAgree() {
 	c.t.Helper()
-	// A snapshot begins with the cluster time of its last command. The limiter sends occasional
-	// commands even without load, so retake the snapshots until those times are equal.
+	// A Raft snapshot begins with the timestamp of its last command. The limiter submits occasional
+	// commands even without load, so retake the snapshots until their timestamps are equal.
 	var snapshots [3]string
 	poll(func() bool {
 		for i, n := range allNodes {

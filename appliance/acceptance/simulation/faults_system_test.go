@@ -37,10 +37,10 @@ var rareFaults = []fault{
 	{"bring the old primary back", (*testCluster).bringOldPrimaryBack},
 	{"return after the replica was stored", (*testCluster).returnAfterTakeover},
 	{"isolate a node that has a backlog", (*testCluster).isolateWithBacklog},
-	{"lose the follower and then the node", func(c *testCluster, n uint16) { c.loseTwoInTurn(nextNode(n), n) }},
-	{"lose the node and then its follower", func(c *testCluster, n uint16) { c.loseTwoInTurn(n, nextNode(n)) }},
-	{"lose the follower two minutes after the node", (*testCluster).loseFollowerLater},
-	{"lose a node while its follower is unreachable", (*testCluster).loseWithoutFollower},
+	{"lose the follower and then the node", func(c *testCluster, n uint16) { c.loseTwoMachinesInSequence(nextNode(n), n) }},
+	{"lose the node and then its follower", func(c *testCluster, n uint16) { c.loseTwoMachinesInSequence(n, nextNode(n)) }},
+	{"lose the follower two minutes after the node", (*testCluster).loseNodeThenItsFollower},
+	{"lose a node while its follower is unreachable", (*testCluster).loseNodeWhileFollowerIsIsolated},
 }
 
 func (c *testCluster) oneAtATime(first uint16, action func(n uint16)) {
@@ -54,20 +54,20 @@ func (c *testCluster) killTwo(n uint16) {
 	c.recorder.quorumLost(allNodes...)
 	c.Kill(n)
 	c.Kill(nextNode(n))
-	c.sleepThroughFault()
+	c.sleepForFaultDuration()
 	c.Launch(n)
 	c.Launch(nextNode(n))
 }
 
 func (c *testCluster) replaceMachine(n uint16) {
-	defer c.othersStayAvailable(n)()
+	defer c.expectOtherNodesAvailable(n)()
 	c.Stop(n)
 	c.eraseDisk(n)
 	c.Launch(n)
 }
 
 func (c *testCluster) removeAndAdd(n uint16) {
-	defer c.othersStayAvailable(n)()
+	defer c.expectOtherNodesAvailable(n)()
 	c.recorder.quorumLost(n)
 	admin := c.Nodes[nextNode(n)].Admin
 	_, err := admin.RemoveMember(c.t.Context(), strconv.Itoa(int(n)))
@@ -90,7 +90,7 @@ func (c *testCluster) restore(n uint16, backup []byte) {
 }
 
 func (c *testCluster) backUpAndRestore(n uint16) {
-	defer c.othersStayAvailable(n)()
+	defer c.expectOtherNodesAvailable(n)()
 	backup := c.backUp(n)
 	c.sleepBetween(0, 5*time.Second)
 	c.restore(n, backup)
@@ -98,7 +98,8 @@ func (c *testCluster) backUpAndRestore(n uint16) {
 }
 
 func (c *testCluster) restoreAll(uint16) {
-	// All disks may be erased, so accounts that were changed after the backups would be lost.
+	// Pause account changes. All disks may be erased, so changes made after the backups would be
+	// lost.
 	c.accounts.paused.Store(true)
 	defer c.accounts.paused.Store(false)
 	time.Sleep(changeTimeout)
@@ -118,7 +119,7 @@ func (c *testCluster) restoreAll(uint16) {
 // salvageWAL flips a bit in a node's WAL and then salvages it. The node is stopped gracefully
 // first, so the WAL has no undrained messages.
 func (c *testCluster) salvageWAL(n uint16) {
-	defer c.othersStayAvailable(n)()
+	defer c.expectOtherNodesAvailable(n)()
 	c.Stop(n)
 	dir := filepath.Join(c.configs[n].DataDir, "wal")
 	tables, err := filepath.Glob(filepath.Join(dir, "db", "*.sst"))
@@ -186,7 +187,7 @@ func (c *testCluster) startForeignNode(n uint16) {
 func (c *testCluster) hangDatabase(uint16) {
 	c.postgres.Pause()
 	c.awaitDatabaseDown()
-	c.sleepThroughFault()
+	c.sleepForFaultDuration()
 	c.postgres.Resume()
 }
 
@@ -201,7 +202,8 @@ func (c *testCluster) crashAsynchronousDatabase(n uint16) {
 // failOver promotes a standby that lacks the last few seconds of commits. It returns the old
 // primary, which is stopped.
 func (c *testCluster) failOver() (oldPrimary *sinktest.Postgres) {
-	// Outcomes are committed with a short delay, so the standby may lack slightly older ones.
+	// Start the period of lost commits a second early, because delivery outcomes are committed with
+	// a short delay.
 	start := time.Now().Add(-time.Second)
 	standby := c.postgres.StartStandby()
 	c.postgres.DetachStandby(standby)
@@ -231,8 +233,8 @@ func (c *testCluster) bringOldPrimaryBack(first uint16) {
 	old.Stop(sinktest.StopFast)
 }
 
-// returnAfterTakeover restarts a node with its old WAL after its WAL follower has drained the
-// replica to the database.
+// returnAfterTakeover restarts a node with its old WAL after another node has drained its replica
+// of that WAL to the database.
 func (c *testCluster) returnAfterTakeover(n uint16) {
 	c.postgres.Stop(sinktest.StopFast)
 	c.awaitDatabaseDown()
@@ -242,7 +244,9 @@ func (c *testCluster) returnAfterTakeover(n uint16) {
 	c.Launch(n)
 }
 
-// isolateWithBacklog makes both sides of a partition responsible for the same messages.
+// isolateWithBacklog isolates a node whose WAL has undrained messages. The isolation lasts until
+// another node has drained its replica of that WAL, so both nodes are responsible for the same
+// messages.
 func (c *testCluster) isolateWithBacklog(n uint16) {
 	c.network.Partition(appliancetest.HostName(n), c.postgres.Host())
 	time.Sleep(5 * time.Second)
@@ -255,13 +259,13 @@ func (c *testCluster) isolateWithBacklog(n uint16) {
 
 func (c *testCluster) awaitReplicas() {
 	c.awaitQuorum()
-	// A WAL follower checks every 5 s for replicas that a replaced node lacks, and then forwards
-	// them.
+	// Give a replaced node time to get back the replicas that it lacks. A WAL follower checks for
+	// them every 5 s, and then forwards them.
 	time.Sleep(10 * time.Second)
 	c.awaitStatus("each WAL has a replica", allNodes, func(s monitor.Status) bool { return !s.WAL.Unreplicated })
 }
 
-func (c *testCluster) loseTwoInTurn(first, second uint16) {
+func (c *testCluster) loseTwoMachinesInSequence(first, second uint16) {
 	c.duringDatabaseOutage(second, func() {
 		c.loseMachine(first)
 		c.Launch(first)
@@ -270,9 +274,9 @@ func (c *testCluster) loseTwoInTurn(first, second uint16) {
 	})
 }
 
-// loseFollowerLater loses a node and, two minutes later, its WAL follower. By then the follower
-// must have forwarded its replica to the third node.
-func (c *testCluster) loseFollowerLater(n uint16) {
+// loseNodeThenItsFollower destroys a node and, two minutes later, the node that holds its WAL replica
+// (its WAL follower). By then the follower must have forwarded the replica to the third node.
+func (c *testCluster) loseNodeThenItsFollower(n uint16) {
 	c.duringDatabaseOutage(nextNode(n), func() {
 		c.loseMachine(n)
 		time.Sleep(2 * time.Minute)
@@ -282,7 +286,7 @@ func (c *testCluster) loseFollowerLater(n uint16) {
 	})
 }
 
-func (c *testCluster) loseWithoutFollower(n uint16) {
+func (c *testCluster) loseNodeWhileFollowerIsIsolated(n uint16) {
 	c.duringDatabaseOutage(n, func() {
 		c.recorder.quorumLost(allNodes...)
 		c.network.Isolate(appliancetest.HostName(nextNode(n)))

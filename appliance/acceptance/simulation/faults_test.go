@@ -35,13 +35,13 @@ func (c *testCluster) sleepBetween(low, high time.Duration) {
 	time.Sleep(randomDuration(c.random, low, high))
 }
 
-// sleepThroughFault sleeps for a random time that may or may not exceed 45 s, after which other
+// sleepForFaultDuration sleeps for a random time that may or may not exceed 45 s, after which other
 // nodes take over the delivery queue of an unreachable node.
-func (c *testCluster) sleepThroughFault() { c.sleepBetween(time.Second, time.Minute) }
+func (c *testCluster) sleepForFaultDuration() { c.sleepBetween(time.Second, time.Minute) }
 
-// othersStayAvailable records that the nodes other than n have to accept messages until the
+// expectOtherNodesAvailable records that the nodes other than n have to accept messages until the
 // returned function is called.
-func (c *testCluster) othersStayAvailable(n uint16) (end func()) {
+func (c *testCluster) expectOtherNodesAvailable(n uint16) (end func()) {
 	start := time.Now()
 	return func() {
 		c.recorder.update(func(h *history) {
@@ -53,16 +53,16 @@ func (c *testCluster) othersStayAvailable(n uint16) (end func()) {
 }
 
 func (c *testCluster) restart(n uint16) {
-	defer c.othersStayAvailable(n)()
+	defer c.expectOtherNodesAvailable(n)()
 	c.Stop(n)
 	c.sleepBetween(0, 5*time.Second)
 	c.Launch(n)
 }
 
 func (c *testCluster) killAndRestart(n uint16) {
-	defer c.othersStayAvailable(n)()
+	defer c.expectOtherNodesAvailable(n)()
 	c.Kill(n)
-	c.sleepThroughFault()
+	c.sleepForFaultDuration()
 	c.Launch(n)
 }
 
@@ -74,26 +74,26 @@ func (c *testCluster) awaitNoLeader(n uint16) {
 
 // isolate cuts a node off from everything but its clients.
 func (c *testCluster) isolate(n uint16) {
-	defer c.othersStayAvailable(n)()
+	defer c.expectOtherNodesAvailable(n)()
 	c.recorder.quorumLost(n)
 	c.network.Isolate(appliancetest.HostName(n))
 	c.awaitNoLeader(n)
 	if _, err := c.Nodes[n].Admin.ForceBreaker(c.t.Context(), "email", "auto"); err == nil {
 		c.t.Errorf("seed %d: node %d changed the replicated state without a quorum", c.seed, n)
 	}
-	c.sleepThroughFault()
+	c.sleepForFaultDuration()
 	c.network.Heal()
 }
 
 // partitionFromPeers cuts a node off from the other nodes, but not from its clients, the database
 // or the receivers.
 func (c *testCluster) partitionFromPeers(n uint16) {
-	defer c.othersStayAvailable(n)()
+	defer c.expectOtherNodesAvailable(n)()
 	c.recorder.quorumLost(n)
 	c.network.Partition(appliancetest.HostName(n), appliancetest.HostName(nextNode(n)))
 	c.network.Partition(appliancetest.HostName(n), appliancetest.HostName(nextNode(nextNode(n))))
 	c.awaitNoLeader(n)
-	c.sleepThroughFault()
+	c.sleepForFaultDuration()
 	c.network.Heal()
 }
 
@@ -113,12 +113,12 @@ func (c *testCluster) partitionFollowers(uint16) {
 }
 
 func (c *testCluster) partitionFromDatabase(n uint16) {
-	defer c.othersStayAvailable(n)()
+	defer c.expectOtherNodesAvailable(n)()
 	c.network.Partition(appliancetest.HostName(n), c.postgres.Host())
 	c.awaitStatus("the node cannot reach the database", []uint16{n}, func(s monitor.Status) bool {
 		return !s.Store.Up || s.Store.Partitioned
 	})
-	c.sleepThroughFault()
+	c.sleepForFaultDuration()
 	c.network.Heal()
 }
 
@@ -127,12 +127,12 @@ func (c *testCluster) awaitDatabaseDown() {
 }
 
 func (c *testCluster) stopDatabase(uint16) {
-	for _, n := range allNodes[:2] { // any two calls cover all three nodes
-		defer c.othersStayAvailable(n)()
+	for _, n := range allNodes[:2] { // each call covers the nodes other than n, so two calls cover all three
+		defer c.expectOtherNodesAvailable(n)()
 	}
 	c.postgres.Kill()
 	c.awaitDatabaseDown()
-	c.sleepThroughFault()
+	c.sleepForFaultDuration()
 	c.postgres.Start()
 }
 
@@ -145,8 +145,9 @@ func (c *testCluster) loseMachine(n uint16) {
 	c.eraseDisk(n)
 }
 
-// duringDatabaseOutage calls lose while the WALs have messages that the database lacks. lose must
-// leave node n down. The database and a replacement for n then start in random order.
+// duringDatabaseOutage stops the database, waits until the WALs have a backlog, and calls the
+// function lose, which must leave node n down. The database and a replacement for node n then start
+// in random order.
 func (c *testCluster) duringDatabaseOutage(n uint16, lose func()) {
 	c.postgres.Stop(sinktest.StopFast)
 	c.awaitStatus("the WALs have a backlog", allNodes, func(s monitor.Status) bool {

@@ -19,11 +19,11 @@ type history struct {
 	arrivals       map[string][]time.Time // times at which a receiver accepted each message, by message ID
 	failedAttempts int                    // requests that a receiver failed on purpose
 
-	faultFree     periods              // the cluster was healthy and had no backlog
-	available     map[uint16]periods   // other nodes had faults, but this one had to keep accepting
-	withoutQuorum map[uint16]periods   // the node may have been cut off from the majority
+	faultFree     periods              // when the cluster was healthy and had no backlog
+	available     map[uint16]periods   // by node: when it had to accept messages despite a fault elsewhere
+	withoutQuorum map[uint16]periods   // by node: when it may have been cut off from the majority
 	diskLost      map[uint16]time.Time // when the node last lost its disk without draining its WAL
-	failovers     periods              // the database lost the commits of these periods
+	failovers     periods              // periods whose commits the database lost in a failover
 
 	rows                  map[string]appliancetest.Row // by ID
 	missingByVerification uint64                       // number of missing sequence numbers that the nodes reported
@@ -50,8 +50,9 @@ func (r request) String() string {
 		r.ref, r.id, r.node, r.sent.UTC().Format("15:04:05.000"), r.status, r.code)
 }
 
-// mustSurvive reports whether the message was accepted and is not covered by the one documented
-// exception: a node acknowledged it as unreplicated and then lost its disk.
+// mustSurvive reports whether the message must not be lost. That holds for every accepted message,
+// with one documented exception: a node acknowledged the message as unreplicated and then lost its
+// disk.
 func (h *history) mustSurvive(r request) bool {
 	return r.accepted() && !(r.unreplicated && r.sent.Before(h.diskLost[r.node]))
 }

@@ -89,7 +89,8 @@ func (r *receiver) failWebhooks(ctx context.Context, random *rand.Rand) {
 	}
 }
 
-// failProvider gives the provider outages that open its circuit breaker, until ctx ends.
+// failProvider makes the fake WhatsApp provider fail from time to time, for long enough to open its
+// circuit breaker, until ctx ends.
 func (r *receiver) failProvider(ctx context.Context, random *rand.Rand) {
 	for sleep(ctx, randomDuration(random, 10*time.Second, 3*time.Minute)) {
 		r.provider.Store(int32(serverError))

@@ -4,8 +4,8 @@ package simulation
 
 import "testing"
 
-// TestClusterSimulationOfRareFaults injects each of the rare faults alone, with a fixed seed. It is
-// in the system tier only because of its cost.
+// TestClusterSimulationOfRareFaults injects each of the rare faults alone, with a fixed seed. It
+// has the build tag system only because it is slow.
 func TestClusterSimulationOfRareFaults(t *testing.T) {
 	for seed, f := range rareFaults {
 		t.Run(f.name, func(t *testing.T) {

@@ -28,7 +28,7 @@ import (
 )
 
 // TestClusterSimulation runs fixed seeds, which together inject each of the common faults once. The
-// system tier adds the rare faults, and the soak tier runs all faults with random seeds.
+// build tag system adds the rare faults, and the build tag soak runs all faults with random seeds.
 func TestClusterSimulation(t *testing.T) {
 	const seeds = 3
 	for seed := range uint64(seeds) {
@@ -59,8 +59,8 @@ func simulate(t *testing.T, seed uint64, faults []fault) {
 	})
 }
 
-// TestSimulationDetectsLossWithoutReplica is the control for the whole simulation: with
-// buffer.replicas set to 1, losing a disk during a database outage must lose messages.
+// TestSimulationDetectsLossWithoutReplica shows that the simulation can detect lost messages. With
+// buffer.replicas set to 1, losing a disk during a database outage must be reported as a violation.
 func TestSimulationDetectsLossWithoutReplica(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
@@ -82,8 +82,8 @@ func TestSimulationDetectsLossWithoutReplica(t *testing.T) {
 	})
 }
 
-// checkViolationsAreDetected falsifies a valid history in one way at a time. The checker must
-// report each change as a violation.
+// checkViolationsAreDetected tests the checker. It takes the record of a run without violations and
+// falsifies it in one way at a time. The checker must report each change as a violation.
 func checkViolationsAreDetected(t *testing.T, valid *history) {
 	t.Helper()
 	// first returns the first message of that kind that was accepted in a fault-free period.

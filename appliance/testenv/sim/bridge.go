@@ -7,9 +7,9 @@ import (
 	"time"
 )
 
-// ErrServerBlocked is returned by the Read method of a bridged connection if the real server cannot
-// respond before something else happens in the simulation, for example before another client
-// releases a lock.
+// ErrServerBlocked is returned by the Read method of a connection to a real server (see
+// [Network.Bridge]). It means that the server cannot respond until something else happens in the
+// simulation, for example until another client releases a lock.
 var ErrServerBlocked = errors.New("server is blocked on another client")
 
 // Bridge makes a real server reachable as a host of the network, at the path of a Unix socket.
@@ -25,9 +25,9 @@ func (n *Network) Bridge(host, path string, dial func() (net.Conn, error)) {
 	n.bridges[path] = bridge{host, dial}
 }
 
-// Filler is implemented by a bridged connection whose client sometimes holds a mutex while it
-// reads. Such a read would stop the virtual clock if it blocked, so it receives a no-op protocol
-// message (filler data) instead.
+// Filler may be implemented by a connection to a real server (see [Network.Bridge]) whose client
+// sometimes holds a mutex while it reads. Such a read would stop the virtual clock if it blocked,
+// so it receives a no-op protocol message (filler data) instead.
 type Filler interface {
 	// ObserveWrite is called with the data that the client writes, even during a partition.
 	ObserveWrite(p []byte)
@@ -121,7 +121,8 @@ func (b *bridgedConn) Read(p []byte) (int, error) {
 	}
 }
 
-// hasFillerData reports whether a read can return filler data instead of blocking.
+// hasFillerData reports whether a read can return a no-op protocol message (see [Filler]) instead
+// of blocking.
 func (b *bridgedConn) hasFillerData() bool {
 	if filler, ok := b.server.(Filler); ok && len(b.fillerData) == 0 {
 		b.fillerData = filler.Fill()
@@ -129,8 +130,8 @@ func (b *bridgedConn) hasFillerData() bool {
 	return len(b.fillerData) > 0
 }
 
-// waitForLink blocks while there is a partition between the client and the server, unless there is
-// filler data to read.
+// waitForLink blocks while there is a partition between the client and the server, unless a
+// [Filler] has supplied data to read.
 func (b *bridgedConn) waitForLink() error {
 	b.network.mu.Lock()
 	defer b.network.mu.Unlock()

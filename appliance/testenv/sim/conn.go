@@ -75,8 +75,8 @@ func (c *conn) Write(p []byte) (int, error) {
 	}
 }
 
-// checkUsable returns the error that a read or write must fail with because the connection is
-// closed or reset or the deadline has passed. Otherwise it returns nil.
+// checkUsable returns an error if the connection is closed or reset, or if the deadline d has
+// passed. A read or write must then fail with that error.
 func (c *conn) checkUsable(op string, d *deadline) error {
 	switch {
 	case c.closed:

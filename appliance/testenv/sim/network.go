@@ -36,7 +36,8 @@ func newNetwork(realTimeCalls chan func()) *Network {
 		conns:         map[*conn]struct{}{},
 		isolated:      map[string]bool{},
 		partitions:    map[[2]string]bool{},
-		// Below the kernel's ephemeral ports, which package freeport reserves.
+		// Stay below the kernel's ephemeral port range, so that these ports differ from those that
+		// package freeport reserves.
 		listenPort: 10_000,
 	}
 	n.changed = sync.NewCond(&n.mu)
@@ -112,8 +113,8 @@ func (n *Network) isPartitioned(a, b string) bool {
 	return a != b && a != ClientHost && b != ClientHost && (n.isolated[a] || n.isolated[b])
 }
 
-// Host is one machine's view of a Network. It provides what a node needs in place of the
-// operating system's network.
+// Host is one machine's view of a Network. A node uses it to listen, dial and resolve names instead
+// of the operating system's network.
 type Host struct {
 	network *Network
 	name    string

@@ -93,7 +93,8 @@ func RunOnRealTime(tb testing.TB, f func()) {
 		f()
 		return
 	}
-	// A mutex can be shared with goroutines outside of the bubble; a channel cannot.
+	// Wait on a mutex, because it can be shared with goroutines outside of the synctest bubble; a
+	// channel cannot.
 	var running sync.Mutex
 	returned := false
 	running.Lock()
@@ -109,8 +110,8 @@ func RunOnRealTime(tb testing.TB, f func()) {
 	}
 }
 
-// stallInterval is how much real time may pass without the virtual clock advancing by a second
-// before serveRealTimeCalls prints a diagnosis.
+// stallInterval is the real time after which serveRealTimeCalls considers the virtual clock
+// stalled, if that clock has not advanced by a second. It then prints a diagnosis.
 const stallInterval = 20 * time.Second
 
 // serveRealTimeCalls runs the functions that are passed to RunOnRealTime until the channel is
