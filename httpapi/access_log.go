@@ -53,10 +53,10 @@ const redacted = "…" // replaces sensitive path segments in logs
 // separated by spaces. See RedactPath.
 const loggablePathParams = "id"
 
-// RedactPath returns path in a form that is safe to log. route is an httprouter pattern such as
-// /v1/messages/:id. The value of every parameter that is not in the space-separated list
-// loggableParams is redacted, because it may be a personal address or a secret. ok is false if path
-// does not match route.
+// RedactPath returns path in a form that is safe to log. It redacts the values of path parameters,
+// because they may be personal addresses or secrets. Parameters in the space-separated list
+// loggableParams are left as they are. route is an httprouter pattern such as /v1/messages/:id, and
+// ok is false if path does not match it.
 func RedactPath(route, path, loggableParams string) (text string, ok bool) {
 	routeSegments, pathSegments := strings.Split(route, "/"), strings.Split(path, "/")
 	if len(routeSegments) != len(pathSegments) {

@@ -29,7 +29,7 @@ type limitsView struct {
 	// available again. The value is 0 if none of the quota is used.
 	ResetSeconds map[string]int64 `json:"resets,omitzero"`
 	InFlight     int64            `json:"in_flight"`
-	Rejections   []RateLimitStat  `json:"rejected,omitzero"` // counted on this node only
+	Rejections   []RateLimitStat  `json:"rejected,omitzero"` // recent 429 responses from this node
 }
 
 func (a *API) getLimits(req *apiRequest) error {

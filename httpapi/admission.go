@@ -35,9 +35,9 @@ func newAdmission(cfg *Config) *admission {
 
 func (a *admission) isDraining() bool { return a.drainCtx.Err() != nil }
 
-// authorize authenticates the request, sets req.principal, and checks the key's scope and the
-// Accept header. It also rejects write requests during shutdown and sheddable requests under high
-// pressure.
+// authorize authenticates the request, sets req.principal, and checks the API key's scope and the
+// Accept header. It also rejects write requests during shutdown, and non-essential requests
+// (route.sheddable) when the node is under high load.
 func (a *admission) authorize(req *apiRequest) (err error) {
 	isWrite := req.r.Method != http.MethodGet && req.r.Method != http.MethodHead
 	if isWrite && a.isDraining() {
@@ -65,10 +65,13 @@ func (a *admission) authorize(req *apiRequest) (err error) {
 	return nil
 }
 
-// authenticate returns the principal of a request. The account is the API key's own or, for a
-// platform key, the one in the Forebay-Account header. If assignPlan is true, that account is also
-// moved to the plan in the Forebay-Plan header. For a suspended account, authenticate returns an
-// error and a Principal that holds only the account name.
+// authenticate checks a request's API key and returns the identity that the request acts as. An
+// ordinary key belongs to one account. A platform key can act for many accounts, and the
+// Forebay-Account header selects one. If assignPlan is true, the selected account is also moved to
+// the plan in the Forebay-Plan header.
+//
+// For a suspended account, authenticate returns an error and a Principal that holds only the
+// account name.
 func (a *admission) authenticate(r *http.Request, assignPlan bool) (account.Principal, error) {
 	key := BearerToken(r.Header)
 	accountHeader, plan := r.Header.Get(headerAccount), r.Header.Get(headerPlan)
@@ -124,9 +127,9 @@ func (a *admission) recheckKey(r *http.Request, principal *account.Principal) *p
 	return nil
 }
 
-// rateLimitProblem converts a limiter decision to a problem, or returns nil if the request is
-// allowed. A retry after the problem's RetryAfter succeeds unless another client of the same
-// account uses the quota first.
+// rateLimitProblem converts a rate limiter's decision to an error response, or returns nil if the
+// request is allowed. A client that waits for the returned RetryAfter will succeed, unless another
+// client of the same account uses up the quota first.
 func rateLimitProblem(decision limiter.Decision) *problem.Problem {
 	if decision.Reason == limiter.Allowed { // the common case, which must not allocate
 		return nil
@@ -207,9 +210,10 @@ func (req *apiRequest) acquireTokensAndStorage() error {
 	return nil
 }
 
-// extendRetryAfter returns p with a RetryAfter that is long enough for all wanted tokens to become
-// available. A message with several recipients needs this, because the limiter reports only the
-// time until the next single token.
+// extendRetryAfter returns p with a RetryAfter that is long enough for a message with several
+// recipients. Such a message needs one rate limit token per recipient, but the limiter reports only
+// the time until the next single token. wanted is the number of tokens needed, and got is the
+// number that was available.
 func (req *apiRequest) extendRetryAfter(p *problem.Problem, wanted, got int64) *problem.Problem {
 	if wanted == 1 || p.Code == problem.Unavailable {
 		return p
@@ -218,16 +222,16 @@ func (req *apiRequest) extendRetryAfter(p *problem.Problem, wanted, got int64) *
 	burst := time.Duration(req.principal.Plan.Burst)
 	extended.RetryAfter += time.Duration(wanted-got-1) * q.RefillTime / burst
 	if wanted > q.Remaining {
-		// After a full window, plus 2 % for clock differences, no earlier message counts against
-		// the limit.
+		// The window's quota is too low as well. Wait a full window, so that no earlier message
+		// counts against it, plus 2 % for clock differences between nodes.
 		extended.RetryAfter = max(extended.RetryAfter, q.Window*51/50)
 	}
 	return &extended
 }
 
-// settleTokensAndStorage settles the quota that acquireTokensAndStorage acquired. The quota is
-// refunded if the WAL definitely rejected the message or the request was an idempotent replay, and
-// is charged otherwise.
+// settleTokensAndStorage charges or refunds the quota that acquireTokensAndStorage reserved. The
+// quota is refunded if the WAL definitely rejected the message, or already had it from an earlier
+// request with the same idempotency key. Otherwise it is charged.
 func (req *apiRequest) settleTokensAndStorage() {
 	admitted := req.unsettledTokens
 	req.unsettledTokens = 0
@@ -257,8 +261,8 @@ func isDefiniteRejection(err error) bool {
 }
 
 const (
-	// readsPerMessage is the number of read requests that an account may make for each message that
-	// its plan allows. It is high because clients poll a message until it is delivered.
+	// readsPerMessage is the ratio of an account's rate limit for read requests to its rate limit
+	// for messages. It is high because clients poll each message until it is delivered.
 	readsPerMessage = 20
 	// readAdmissionTimeout limits how long a read request waits for the limiter. After the timeout,
 	// the request is served without rate limiting.

@@ -28,8 +28,8 @@ func (k fixedPlanKeys) Authenticate(key string, name message.AccountName) (Princ
 	return p, err
 }
 
-// Replayed and rejected requests use no quota, and the RateLimit header of the same response
-// already reflects the refund.
+// A request uses no quota if it is rejected or repeats an idempotency key. The RateLimit header of
+// that request's own response must already show the refund.
 func TestRateLimitHeaderReflectsRefunds(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		l := &tokenPool{remaining: 10}
@@ -88,7 +88,7 @@ func TestEachRecipientCostsOneToken(t *testing.T) {
 
 // A client that has exhausted its quota still gets the original result when it retries a request
 // with the same Idempotency-Key.
-func TestRetryIsReplayedAtRateLimit(t *testing.T) {
+func TestIdempotentRetrySucceedsAtRateLimit(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		l := &tokenPool{remaining: 3}
 		f := newFixture(t, func(c *Config) {
@@ -202,7 +202,7 @@ func TestRateLimitResponsesMatchOpenAPI(t *testing.T) {
 	})
 }
 
-// tokenPool is a fake Permit with a fixed number of tokens that all requests share.
+// tokenPool is a fake Permit with a fixed number of rate limit tokens that all requests share.
 type tokenPool struct{ remaining, acquired, inFlight int64 }
 
 func (l *tokenPool) Admit(context.Context, *Principal) (Permit, limiter.Decision) {

@@ -22,9 +22,9 @@ type API struct {
 	rateLimitStats *rateLimitStats
 	server         *wire.Server
 
-	// otherBodies is the memory budget for request bodies that contain no messages. It is separate
-	// from the budget for messages, so that unauthenticated requests to /hooks cannot exhaust that
-	// one.
+	// otherBodies is the memory budget for request bodies other than message submissions. It is a
+	// separate budget so that unauthenticated requests to /hooks cannot use up the memory for
+	// messages.
 	otherBodies body.Budget
 }
 
@@ -66,9 +66,9 @@ func New(cfg Config) (*API, error) {
 func (a *API) Server() *wire.Server { return a.server }
 
 // Drain starts a graceful shutdown: new submissions are rejected with 503 draining. Requests in
-// flight complete, but stop waiting for the store. Open batches are read for another grace period,
-// so that each remaining line gets its own rejection. Drain does not block and may be called more
-// than once.
+// flight complete, but no longer honor Prefer: wait. Open batch requests are still read until grace
+// has passed, so that each remaining line gets its own rejection. Drain does not block and may be
+// called more than once.
 func (a *API) Drain(grace time.Duration) {
 	a.admission.startDrain()
 	time.AfterFunc(grace, a.intake.cancelBatches)
@@ -102,7 +102,8 @@ const (
 	// batchSilenceThreshold is how long a batch client may send nothing before the server assumes
 	// that the client is waiting for results, and starts the response.
 	batchSilenceThreshold = 2 * time.Second
-	// keyRecheckInterval is how often an open stream or batch is authenticated again. It bounds how
-	// long either continues after its key is revoked or its account is suspended.
+	// keyRecheckInterval is how often the API key of a long-running stream or batch request is
+	// checked again. It bounds how long such a request continues after the key is revoked or the
+	// account is suspended.
 	keyRecheckInterval = time.Second
 )

@@ -23,11 +23,11 @@ import (
 // Limits on the lines of one batch request that are waiting to be written to the WAL.
 const (
 	maxQueuedLines = 1024
-	maxQueuedBytes = 2 << 20 // as charged to the body budget; may be exceeded by one line
+	maxQueuedBytes = 2 << 20 // bytes of reserved memory; may be exceeded by one line
 )
 
-// batchEntry is one line of a batch request. Its result is problem if that is set, and receipt
-// otherwise.
+// batchEntry is one line of a batch request, with its result. The problem field is set if the line
+// was rejected. Otherwise the receipt field holds the WAL's receipt.
 type batchEntry struct {
 	index       int64
 	message     message.Message
@@ -109,7 +109,7 @@ func (b *batch) run() error {
 		cancel()
 	}
 	wg.Wait()
-	// pendingBytes is nonzero here only after a panic in decodeLine.
+	// Release any memory that is still reserved. There is some only if decodeLine panicked.
 	leaked := body.Reservation{Bytes: b.pendingBytes.Load(), Owner: b.req.principal.Account}
 	b.intake.bodies.Release(leaked)
 	if b.truncated {
@@ -125,7 +125,8 @@ func (b *batch) Read(p []byte) (int, error) {
 	if !b.lineDeadlineSet {
 		b.lineDeadlineSet = true
 		_ = b.controller.SetReadDeadline(time.Now().Add(b.intake.ioTimeout))
-		if b.readCtx.Err() != nil { // the new deadline may have overwritten that of interruptRead
+		// The batch was canceled, and the line above may have undone interruptRead.
+		if b.readCtx.Err() != nil {
 			b.interruptRead()
 		}
 	}
@@ -192,8 +193,8 @@ func (b *batch) readLines(index *int64) error {
 	}
 }
 
-// applyBackpressure blocks while more than maxQueuedBytes are waiting for the WAL, and then sleeps
-// for the per-line delay of the current pressure level.
+// applyBackpressure slows down the reading of a batch. It blocks while more than maxQueuedBytes are
+// waiting for the WAL. If the node is under high load, it also sleeps before each line.
 func (b *batch) applyBackpressure() {
 	for b.pendingBytes.Load() > maxQueuedBytes {
 		<-b.bytesFreed
@@ -219,9 +220,9 @@ func (b *batch) decodeLine(entry *batchEntry, text []byte) *problem.Problem {
 	b.pendingBytes.Add(reservation.Bytes)
 	meta := b.meta
 	if meta.idempotencyKey != "" {
-		// Derive a separate idempotency key for each line, so that an interrupted batch can be
-		// retried. The separator cannot occur in a header, so the key cannot collide with a
-		// client's own.
+		// Append the line number to the request's idempotency key, so that each line is
+		// deduplicated separately when an interrupted batch is retried. The separator \x1f is not
+		// allowed in a header, so no client can send a key that collides with the result.
 		meta.idempotencyKey += "\x1f" + strconv.FormatInt(entry.index, 10)
 	}
 	if p := in.decodeMessage(text, &entry.message, &meta, time.Now()); p != nil {
@@ -275,9 +276,9 @@ func (b *batch) throttleRejections(entries []*batchEntry) {
 	}
 }
 
-// processLines makes the valid messages in entries durable and buffers a result for every entry. A
-// complete line is processed even if the request body is cut off after it. In that case net/http
-// cancels the request's context, but the client may still read the results.
+// processLines writes the valid messages in entries to the WAL and buffers a result for every
+// entry. It ignores the request's context: net/http cancels that when the request body is cut off,
+// but the complete lines are still valid and the client may still read their results.
 func (b *batch) processLines(entries []*batchEntry) error {
 	var validLines []*batchEntry
 	for _, entry := range entries {
@@ -301,10 +302,10 @@ func (b *batch) appendWithinQuota(lines []*batchEntry) {
 		wanted += entry.message.RecipientCount()
 	}
 	admitted, decision := b.req.permit.AcquireTokens(context.Background(), wanted)
-	// Also runs on panic, in which case the lines are charged.
+	// Deferred so that the quota is settled even after a panic, which charges for the lines.
 	defer func() { b.settleQuota(lines) }()
 	if p := rateLimitProblem(decision); p != nil {
-		n := countLinesWithinTokens(lines, admitted)
+		n := countLinesCoveredByTokens(lines, admitted)
 		b.rejectOrReplay(lines[n:], p)
 		lines = lines[:n]
 	}
@@ -315,9 +316,9 @@ func (b *batch) appendWithinQuota(lines []*batchEntry) {
 	b.writeToWAL(lines)
 }
 
-// countLinesWithinTokens returns the number of leading lines whose recipients are covered by
-// tokens.
-func countLinesWithinTokens(lines []*batchEntry, tokens int64) int {
+// countLinesCoveredByTokens returns how many lines, counted from the first, can be paid for with
+// the given number of rate limit tokens. Each recipient costs one token.
+func countLinesCoveredByTokens(lines []*batchEntry, tokens int64) int {
 	for i, entry := range lines {
 		tokens -= entry.message.RecipientCount()
 		if tokens < 0 {
@@ -327,17 +328,17 @@ func countLinesWithinTokens(lines []*batchEntry, tokens int64) int {
 	return len(lines)
 }
 
-// settleQuota charges the account for the lines that are or may be newly written to the WAL, and
-// refunds the rest of the acquired tokens and storage quota.
+// settleQuota charges the account for each line that was written to the WAL, or whose outcome is
+// unknown. It refunds the tokens and storage quota of rejected and duplicate lines.
 func (b *batch) settleQuota(lines []*batchEntry) {
-	var counted, storedUnits int64
+	var chargedTokens, storedUnits int64
 	for _, entry := range lines {
 		if !entry.receipt.Replayed && !isDefiniteRejection(entry.receipt.Err) {
-			counted += entry.message.RecipientCount()
+			chargedTokens += entry.message.RecipientCount()
 			storedUnits += storageUnits(&entry.message)
 		}
 	}
-	b.req.permit.SettleTokens(counted)
+	b.req.permit.SettleTokens(chargedTokens)
 	b.req.permit.SettleStorage(storedUnits)
 }
 
@@ -361,8 +362,9 @@ func (b *batch) writeToWAL(lines []*batchEntry) {
 	}
 }
 
-// rejectOrReplay rejects lines that exceed a limit with limitProblem. A line whose idempotency key
-// is already in the WAL gets its original result instead.
+// rejectOrReplay sets the result of lines that exceed a rate limit or quota. They are rejected with
+// limitProblem, except that a line whose idempotency key is already in the WAL gets its original
+// result.
 func (b *batch) rejectOrReplay(lines []*batchEntry, limitProblem *problem.Problem) {
 	for _, entry := range lines {
 		key := entry.message.ScopedIdempotencyKey()

@@ -95,7 +95,8 @@ func TestBatchEnforcesLineSizeLimit(t *testing.T) {
 	}
 }
 
-// A batch that is not admitted is rejected immediately, before the client has sent any of the body.
+// A batch that exceeds the account's concurrency limit is rejected immediately, before the client
+// has sent any of the body.
 func TestBatchIsRejectedBeforeBodyArrives(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		addr := newFixture(t, func(c *Config) { c.Limiter = &concurrencyLimiter{limit: 0} }).serve(t)

@@ -15,8 +15,9 @@ import (
 	"forebay/appliance/testenv"
 )
 
-// The batch response starts before the request body ends if the client sends Prefer: respond-async
-// or stops sending. Even then, the client can send the rest of the body without reading.
+// The response to a batch normally starts after the request body has ended. It starts earlier if
+// the client sends Prefer: respond-async or pauses. The client must then still be able to send the
+// rest of the body without reading the response.
 func TestBatchResponseStartsEarlyForWaitingClient(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {

@@ -159,7 +159,7 @@ func TestBatchWithInvalidHeadersIsRejected(t *testing.T) {
 
 // A client that waits for each line's result before it sends the next line gets every result
 // promptly, and the response ends cleanly.
-func TestBatchServesClientInLockstep(t *testing.T) {
+func TestBatchServesClientThatWaitsForEachResult(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		f := newFixture(t)
 		addr := f.serve(t)
@@ -273,8 +273,8 @@ func TestBatchEndsAfterDrainGracePeriod(t *testing.T) {
 	})
 }
 
-// Lines that were sent before or after draining began each get their own result, even under
-// pressure.
+// Once shutdown has begun, each remaining line of an open batch gets its own "draining" error, even
+// if the node is also shedding load.
 func TestBatchRejectsEachLineWhileDraining(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		const before, after = 3000, 20 // more lines than the queue holds
@@ -310,8 +310,8 @@ func TestBatchRejectsEachLineWhileDraining(t *testing.T) {
 	})
 }
 
-// If a client keeps sending during a drain, the response still ends after the grace period, so that
-// shutdown can finish.
+// If a client keeps sending batch lines during shutdown, the response still ends after the grace
+// period, so that shutdown can finish.
 func TestEndlessBatchDoesNotBlockShutdown(t *testing.T) {
 	onNetHTTP(t, func(t *testing.T) {
 		f := newFixture(t)
@@ -395,12 +395,13 @@ func TestBatchDropsIncompleteLineOnDisconnect(t *testing.T) {
 func TestBatchDisconnectsClientThatNeverReads(t *testing.T) {
 	onNetHTTP(t, func(t *testing.T) {
 		f := newFixture(t)
-		// Without respond-async, the results would first fill the disk spill.
+		// Ask for results immediately. Otherwise the server would buffer them on disk and its write
+		// would not block.
 		conn, _ := openBatch(t, f.serve(t), "Prefer: respond-async\r\n")
 		lines := strings.Repeat("{\n", 1000) // short lines with long results
 		var sent int
-		// The responses to these lines fill the connection's buffer. More lines follow within ioTimeout, so only the
-		// blocked write can end the request.
+		// Send enough lines for their results to fill the connection's buffer. The next loop keeps
+		// sending, so that the server's write times out and not its read.
 		for range 25 {
 			_ = sendChunk(conn, lines)
 			sent += 1000
@@ -513,8 +514,8 @@ func TestProperty19_BatchMemoryIsConstant(t *testing.T) {
 			return uint64(peak.Load())
 		}
 		peakLiveHeap(1000, 100) // warms up pools and buffers
-		// The allowance covers two full queues plus unrelated allocations. The long batches are 24
-		// MB or more.
+		// The heap may grow by two full line queues plus unrelated allocations. That is well below
+		// the size of a long batch, which is 24 MB or more.
 		const allowance = 12 << 20
 		for size, lines := range map[int]int{30: 400_000, 2000: 20_000} {
 			short, long := peakLiveHeap(1000, size), peakLiveHeap(lines, size)
@@ -543,9 +544,9 @@ func (countingWAL) LookupIdempotencyKey(message.IdempotencyKey) (message.Receipt
 	return message.Receipt{}, false
 }
 
-func (l countingWAL) AppendBatch(ctx context.Context, messages []*message.Message, bodyReader []message.Receipt) error {
+func (l countingWAL) AppendBatch(ctx context.Context, messages []*message.Message, receipts []message.Receipt) error {
 	for i, m := range messages {
-		bodyReader[i], _ = l.Append(ctx, m)
+		receipts[i], _ = l.Append(ctx, m)
 	}
 	return nil
 }

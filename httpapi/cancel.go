@@ -26,9 +26,9 @@ type CancelResponse struct {
 
 // Limits for one request that cancels messages by client_ref.
 const (
-	maxCancelByRef = 1000 // pending messages that are canceled
-	// Newest stored messages that are checked for an earlier cancellation.
-	maxFinalCheckedByRef = 100
+	maxCancelByRef = 1000 // maximum number of pending messages to cancel
+	// Maximum number of messages to read from the store, to find those that are already canceled.
+	maxStoredMessagesCheckedByRef = 100
 )
 
 // cancelByRef handles POST /v1/messages/cancel?client_ref=…. It cancels every message with that
@@ -48,7 +48,7 @@ func (a *API) cancelByRef(req *apiRequest) error {
 		switch {
 		case err == nil:
 			return req.writeJSON(resp)
-		case found: // the other interpretation of "+" would select different messages
+		case found: // the client_ref exists, so do not try another reading of "+" in the query
 			return err
 		case errors.Is(rejection, message.ErrNotFound):
 			rejection = err
@@ -66,13 +66,14 @@ func (a *API) cancelAll(req *apiRequest, ref string) (resp CancelResponse, found
 	// between the two lookups is not missed.
 	ids, lookupErr := a.cfg.Messages.FindPendingByClientRef(
 		req.r.Context(), req.principal.Account, ref, maxCancelByRef)
-	// HasMore ignores the messages found in the store. They are final and match every time, so a
-	// client that repeats the request while HasMore is set would never finish.
+	// HasMore depends only on the pending messages. Messages in the store keep matching after they
+	// are canceled, so counting them would make a client that repeats the request while HasMore is
+	// set loop forever.
 	resp = CancelResponse{Data: []MessageView{}, HasMore: len(ids) >= maxCancelByRef}
 	latestQuery := message.Query{
 		Account:   req.principal.Account,
 		ClientRef: ref,
-		Limit:     maxFinalCheckedByRef,
+		Limit:     maxStoredMessagesCheckedByRef,
 	}
 	page, err := a.cfg.Messages.List(req.r.Context(), latestQuery)
 	lookupErr = errors.Join(lookupErr, err)

@@ -9,8 +9,9 @@ import (
 )
 
 // clientIP returns the IP address of the client that sent r. Each proxy appends the address of its
-// peer to the forwarding header. The list is therefore read from right to left, and only while the
-// entry was written by a trusted proxy: the client could have forged the entries before that.
+// peer to the X-Forwarded-For or Forwarded header. clientIP reads that list from right to left and
+// stops at the first address that is not a trusted proxy, because the client could have forged any
+// entry further left.
 func (l *Limits) clientIP(r *http.Request) (addr netip.Addr, ok bool) {
 	if addr, ok = parseIP(r.RemoteAddr); !ok {
 		return addr, false

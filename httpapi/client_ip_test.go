@@ -19,7 +19,7 @@ func TestClientIPTrustsOnlyConfiguredProxies(t *testing.T) {
 		{"192.0.2.1:4000", "X-Forwarded-For", "198.51.100.7", "192.0.2.1"}, // the peer is not a trusted proxy
 		{"10.0.0.1:4000", "", "", "10.0.0.1"},
 		{"10.0.0.1:4000", "X-Forwarded-For", "198.51.100.7", "198.51.100.7"},
-		// The client supplied the first entry itself.
+		// The client forged the entry 1.1.1.1, which must be ignored.
 		{"10.0.0.1:4000", "X-Forwarded-For", "1.1.1.1, 198.51.100.7, 10.0.0.2", "198.51.100.7"},
 		{"10.0.0.1:4000", "X-Forwarded-For", "198.51.100.7:5555", "198.51.100.7"},
 		{"10.0.0.1:4000", "X-Forwarded-For", "2001:db8::7", "2001:db8::7"},

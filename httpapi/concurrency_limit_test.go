@@ -15,8 +15,9 @@ import (
 	"forebay/wal/message"
 )
 
-// concurrencyLimiter is a fake Limiter that limits only concurrent requests and grants all tokens.
-// It tracks requests in flight and unsettled tokens.
+// concurrencyLimiter is a fake Limiter that limits only concurrent requests and grants all rate
+// limit tokens. It counts the requests in flight, and the tokens that are not yet charged or
+// refunded.
 type concurrencyLimiter struct {
 	limit int
 
@@ -82,7 +83,8 @@ func (p *concurrencyPermit) Release() {
 	p.limiter.inFlight--
 }
 
-// However a batch ends, its concurrency slot is released exactly once and its tokens are settled.
+// However a batch request ends, it releases its concurrency slot exactly once, and all of its rate
+// limit tokens are charged or refunded.
 func TestBatchAlwaysReleasesConcurrencySlot(t *testing.T) {
 	startBatch := func(t *testing.T, f *fixture, addr string) net.Conn {
 		conn, _ := openBatch(t, addr)
@@ -128,7 +130,7 @@ func TestBatchAlwaysReleasesConcurrencySlot(t *testing.T) {
 				t.Errorf("got %d", resp.StatusCode)
 			}
 		},
-		"complete": func(t *testing.T, _ *fixture, addr string) { // control case
+		"complete": func(t *testing.T, _ *fixture, addr string) {
 			readBatchResults(t, sendBatch(t, addr, strings.NewReader(validMessage)).Body)
 		},
 	} {
@@ -153,7 +155,7 @@ func TestBatchAlwaysReleasesConcurrencySlot(t *testing.T) {
 			})
 		})
 	}
-	t.Run("slot is held while the batch is open", func(t *testing.T) { // the concurrency limit is 1
+	t.Run("slot is held while the batch is open", func(t *testing.T) {
 		onBothPaths(t, func(t *testing.T) {
 			f := newFixture(t, func(c *Config) { c.Limiter = &concurrencyLimiter{limit: 1} })
 			addr := f.serve(t)
@@ -169,8 +171,8 @@ func (f *fixture) concurrencyLimiter() *concurrencyLimiter {
 	return f.cfg.Limiter.(*concurrencyLimiter)
 }
 
-// If the WAL append of a single message panics, its tokens are still settled and its concurrency
-// slot is released.
+// If the WAL append of a single message panics, the request still releases its concurrency slot and
+// leaves no rate limit tokens reserved.
 func TestPanicReleasesConcurrencySlot(t *testing.T) {
 	for name, panics := range map[string]bool{"WAL panics": true, "complete": false} {
 		t.Run(name, func(t *testing.T) {

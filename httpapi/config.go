@@ -31,19 +31,21 @@ type Config struct {
 	Hooks     HookHandler
 	Limiter   Limiter
 
-	// HasProvider reports whether the account may use the provider that the message names or, if
-	// the message names none, whether the account has a provider for the channel.
+	// HasProvider reports whether the message's account may use the provider (SMTP relay, WhatsApp
+	// number or HTTP API) that the message names. If the message names none, it reports whether the
+	// account has any provider for the message's channel.
 	HasProvider func(*message.Message) bool
-	// ResolveRecipient resolves the recipient of a webhook message in place. A URL that belongs to
-	// one of the account's endpoints is replaced with the endpoint's ID, and an event gets the IDs
-	// of the endpoints that will receive it. The result is the validation rule that the recipient
-	// violates, or "" if the recipient is valid.
+	// ResolveRecipient links a webhook message to the account's registered endpoints, modifying the
+	// message in place. A recipient URL that belongs to an endpoint is replaced with the endpoint's
+	// ID. An event (a message with a type but no recipient) gets the IDs of the endpoints that
+	// subscribe to its type. The result describes why the recipient is invalid, or is "" if it is
+	// valid.
 	ResolveRecipient func(*message.Message) (violation string)
 	// Readiness backs GET /readyz. It reports whether the node accepts messages, and returns the
 	// value to send as the JSON response body.
 	Readiness func() (accepting bool, readiness any)
-	// Pressure returns the current pressure level. It is called for every message and must not
-	// block.
+	// Pressure returns the node's current load level, which controls load shedding. It is called
+	// for every message and must not block.
 	Pressure func() Pressure
 
 	Registerer prometheus.Registerer
@@ -54,8 +56,9 @@ type Config struct {
 // of the configuration file. Package config documents the struct tags.
 type Limits struct {
 	wire.Limits // changes apply to new connections and requests only
-	// MaxBodyBytes is the maximum size of one message: the request body, or one line of a batch. A
-	// message above the allowed range would not fit in a WAL transaction.
+	// MaxBodyBytes is the maximum size of one message: the request body, or one line of a batch.
+	// The setting cannot exceed 960 KiB, because a larger message would not fit in a WAL
+	// transaction.
 	MaxBodyBytes message.Size `yaml:"max_body_bytes" default:"auto" range:"1KiB 960KiB" change:"live"`
 	// AccessLogSampleRate is the fraction of requests, from 0 to 1, that are logged at info level.
 	AccessLogSampleRate float64 `yaml:"access_log" default:"0" range:"0 1" change:"live"`
@@ -67,11 +70,12 @@ type Limits struct {
 	// MaxBodyBytes.
 	MaxBufferedBytes int64 `yaml:"-"`
 
-	DefaultTTL        time.Duration      `yaml:"-"` // TTL of messages that do not set one
-	WebhookTTL        time.Duration      `yaml:"-"` // replaces DefaultTTL for webhooks
-	Channels          payload.ChannelSet `yaml:"-"` // channels that accept messages
-	AllowHTTP         bool               `yaml:"-"` // webhooks and callbacks may use http:// URLs
-	ExtraEmailHeaders []string           `yaml:"-"` // allowed in addition to the built-in list
+	DefaultTTL time.Duration      `yaml:"-"` // TTL of messages that do not set one
+	WebhookTTL time.Duration      `yaml:"-"` // replaces DefaultTTL for webhooks
+	Channels   payload.ChannelSet `yaml:"-"` // channels that accept messages
+	AllowHTTP  bool               `yaml:"-"` // webhooks and callbacks may use http:// URLs
+	// Clients may set these besides the built-in safe headers.
+	ExtraEmailHeaders []string `yaml:"-"`
 }
 
 // WAL makes messages durable. It is implemented by wal.Log and, when the store is PostgreSQL, by
@@ -112,9 +116,9 @@ type MessageService interface {
 	// returns the message. Canceling a message twice is not an error. Possible errors are
 	// ErrNotFound (also for another account's message), ErrNotCancelable and ErrUnavailable.
 	Cancel(ctx context.Context, account string, id message.ID) (message.Record, error)
-	// FindPendingByClientRef returns the IDs of up to limit pending messages of the account with
-	// the given client_ref, newest first, whether or not they have reached the store. If the error
-	// is ErrUnavailable, the result lacks the messages of some nodes.
+	// FindPendingByClientRef returns the IDs of the account's pending messages that have the given
+	// client_ref, newest first and at most limit of them. It searches both the WALs and the store.
+	// If the error is ErrUnavailable, some nodes could not be searched and the result is partial.
 	FindPendingByClientRef(
 		ctx context.Context, account, clientRef string, limit int,
 	) ([]message.ID, error)
@@ -125,19 +129,19 @@ type MessageService interface {
 	// error is ErrSuppressionListFull. A maxEntries of 0 means no limit.
 	UpdateSuppressions(ctx context.Context, list []message.Suppression, maxEntries int) error
 	// ListSuppressions returns up to limit entries of an account's suppression list, sorted by
-	// address and starting at the address from.
+	// address. It skips the addresses that sort before the argument from.
 	ListSuppressions(
 		ctx context.Context, account, from string, limit int,
 	) ([]message.Suppression, error)
 }
 
-// KeyService authenticates and manages API keys. An error that is caused by the client's request
-// converts to a problem with problem.FromError, unless the method documents a sentinel error.
+// KeyService authenticates and manages API keys. Its methods report a client's mistake either with
+// a documented sentinel error or with an error that problem.FromError can convert to a response.
 type KeyService interface {
-	// Authenticate returns the principal for an API key. It is called for every request and must
-	// not block. account is the value of the Forebay-Account header, which selects the account for
-	// a platform key. The error is ErrUnknownAPIKey if the key is unknown or revoked, and
-	// ErrUnavailable if the key cannot be checked now.
+	// Authenticate returns the identity and permissions of an API key. It is called for every
+	// request and must not block. account is the value of the Forebay-Account header, with which a
+	// platform key (a key for many accounts) selects one. The error is ErrUnknownAPIKey if the key
+	// is unknown or revoked, and ErrUnavailable if the key cannot be checked now.
 	Authenticate(key string, account message.AccountName) (account.Principal, error)
 	// AssignPlan sets an account's plan. It creates the account if no account has that name.
 	AssignPlan(ctx context.Context, account message.AccountName, plan string) error
@@ -145,8 +149,9 @@ type KeyService interface {
 	// valid for one day. The key keeps its identity, scope and expiration time, and revoking it
 	// invalidates both secrets.
 	RotateKey(ctx context.Context, key string) (newKey string, err error)
-	// SignPortalKey returns a signed key that gives access to the endpoints of one account. The
-	// portal key is not stored. It becomes invalid at expiresAt, when the signing API key becomes
+	// SignPortalKey derives a temporary key from an API key, for use in a link to the customer
+	// portal. The derived key gives access only to one account's webhook endpoints, and is signed
+	// rather than stored. It becomes invalid at expiresAt, when the original API key becomes
 	// invalid, or when the account is suspended.
 	SignPortalKey(key, account string, expiresAt time.Time) (string, error)
 }
@@ -162,13 +167,14 @@ type Limiter interface {
 	Quota(principal *account.Principal) (q limiter.Quota, ok bool)
 }
 
-// Permit is the limiter's handle for one request in flight. The request acquires and settles its
-// quota through the Permit.
+// Permit is the rate limiter's handle for one request in flight. The request uses it to reserve
+// quota, and later to settle the reservation: to charge the part that it used and refund the rest.
 type Permit interface {
 	// AcquireTokens acquires up to n rate limit tokens and returns how many it got. If it got fewer
 	// than n, the decision gives the reason. The caller must call SettleTokens.
 	AcquireTokens(ctx context.Context, n int64) (int64, limiter.Decision)
-	// SettleTokens charges the account for counted of the acquired tokens and refunds the rest.
+	// SettleTokens ends the reservation that AcquireTokens made. counted is the number of tokens to
+	// charge to the account; the rest are refunded.
 	SettleTokens(counted int64)
 	// AcquireStorage acquires storage quota in units of limiter.StorageUnitBytes, either all of the
 	// requested units or none. The caller must call SettleStorage.

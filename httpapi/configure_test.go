@@ -17,11 +17,12 @@ func TestNewTimeoutsApplyToOpenConnection(t *testing.T) {
 
 func testNewTimeoutsApplyToOpenConnection(t *testing.T) {
 	f, timeout := newFixture(t), expiringTimeout(t)
-	conn := f.dial(t, f.serve(t))
+	conn := f.dialKeepAlive(t, f.serve(t))
 	if got := conn.send(t, rawPost(validMessage)); got != http.StatusAccepted {
 		t.Fatalf("got %d, want 202", got)
 	}
-	// The limits change during the second request, so the short timeout cannot expire before it is sent.
+	// Change the limits while the second request is in flight. If they changed earlier, the short
+	// idle timeout could expire before that request is sent.
 	f.wal.beforeAppend = func([]*message.Message) {
 		limits := f.Limits()
 		limits.IdleTimeout, limits.ReadTimeout = 2*timeout, timeout
@@ -31,7 +32,7 @@ func testNewTimeoutsApplyToOpenConnection(t *testing.T) {
 	if got := conn.send(t, rawPost(validMessage)); got != http.StatusAccepted {
 		t.Fatalf("got %d, want 202", got)
 	}
-	if !conn.closed() {
+	if !conn.waitForClose() {
 		t.Error("the idle connection was not closed")
 	}
 	checkElapsed(t, start, 2*timeout)

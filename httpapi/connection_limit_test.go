@@ -26,7 +26,7 @@ type keepAliveConn struct {
 	*bufio.Reader
 }
 
-func (f *fixture) dial(t *testing.T, addr string) keepAliveConn {
+func (f *fixture) dialKeepAlive(t *testing.T, addr string) keepAliveConn {
 	t.Helper()
 	return f.dialFrom(t, "127.0.0.1", addr)
 }
@@ -34,7 +34,7 @@ func (f *fixture) dial(t *testing.T, addr string) keepAliveConn {
 // dialFrom connects to addr from the loopback IP address from.
 func (f *fixture) dialFrom(t *testing.T, from, addr string) keepAliveConn {
 	t.Helper()
-	if onVirtualTime(t) { // all hosts of the in-memory network have the same IP
+	if onVirtualTime(t) { // the in-memory network has only one IP, so the listener fakes the source
 		defer f.listener.pause()()
 		conn := dial(t, addr)
 		f.listener.sourceIPs[conn.LocalAddr().String()] = net.ParseIP(from)
@@ -61,15 +61,16 @@ func (c keepAliveConn) send(t *testing.T, request string) int {
 	return resp.StatusCode
 }
 
-// closed waits for the next byte, and reports whether the server has closed the connection instead.
-func (c keepAliveConn) closed() bool {
+// waitForClose waits for the next byte, and reports whether the server has closed the connection instead.
+func (c keepAliveConn) waitForClose() bool {
 	_, err := c.Peek(1)
 	return errors.Is(err, io.EOF)
 }
 
-// waitForRequests waits until exactly n connections are busy, each with a request that the limiter
-// has admitted. BusyConns alone would also count a connection that is moving from the event loop to
-// net/http. The limiter must be a *concurrencyLimiter.
+// waitForRequests waits until exactly n requests are in flight. It checks both the fixture's
+// limiter, which must be a *concurrencyLimiter, and the server's count of busy connections. The
+// latter alone would also include a connection that is being handed from the event loop to
+// net/http.
 func (f *fixture) waitForRequests(t *testing.T, n int) {
 	t.Helper()
 	eventually(t, fmt.Sprint(n, " requests are in flight"), func() bool {
@@ -79,8 +80,8 @@ func (f *fixture) waitForRequests(t *testing.T, n int) {
 	advanceClock(t)
 }
 
-// At the connection limit, the connection that has been idle longest is evicted for a new one, on
-// either HTTP path. A connection with a request in flight is never evicted.
+// At the connection limit, the server closes the connection that has been idle longest to admit a
+// new one. It never closes a connection with a request in flight.
 func TestLongestIdleConnectionIsEvicted(t *testing.T) {
 	t.Parallel()
 	for name, request := range map[string]string{"fast path": rawPost(validMessage), "not eligible for the fast path": rawPost(validMessage, "Te: trailers\r\n")} {
@@ -106,24 +107,24 @@ func TestLongestIdleConnectionIsEvicted(t *testing.T) {
 				waitForLimit := func() {
 					eventually(t, "closed connections are no longer counted", func() bool { return f.Server().OpenConns() == limit })
 				}
-				busy := f.dial(t, addr) // the oldest connection, with a request in flight
+				busy := f.dialKeepAlive(t, addr) // the oldest connection, with a request in flight
 				startRequest(busy)
-				unused := f.dial(t, addr) // never sends a request
+				unused := f.dialKeepAlive(t, addr) // never sends a request
 				advanceClock(t)
-				usedTwice, usedOnce := f.dial(t, addr), f.dial(t, addr)
+				usedTwice, usedOnce := f.dialKeepAlive(t, addr), f.dialKeepAlive(t, addr)
 				completeRequest(usedTwice)
 				completeRequest(usedOnce)
 				completeRequest(usedTwice)
 				for i, wantEvicted := range []keepAliveConn{unused, usedOnce, usedTwice} {
-					newConn := f.dial(t, addr)
+					newConn := f.dialKeepAlive(t, addr)
 					completeRequest(newConn)
-					if !wantEvicted.closed() {
+					if !wantEvicted.waitForClose() {
 						t.Fatalf("new connection %d: the connection that was idle longest is still open", i)
 					}
 					waitForLimit()
 					startRequest(newConn)
 				}
-				rejected := f.dial(t, addr)
+				rejected := f.dialKeepAlive(t, addr)
 				if got := rejected.send(t, request); got != http.StatusServiceUnavailable {
 					t.Errorf("with a request on every connection: got %d, want 503", got)
 				}
@@ -134,16 +135,17 @@ func TestLongestIdleConnectionIsEvicted(t *testing.T) {
 				}
 				inFlight--
 				f.waitForRequests(t, inFlight)
-				completeRequest(f.dial(t, addr)) // an idle connection can be evicted again
+				completeRequest(f.dialKeepAlive(t, addr)) // an idle connection can be evicted again
 				eventually(t, "four evictions are counted", func() bool { return testutil.ToFloat64(f.responder.metrics.evictedConns) == 4 })
 			})
 		})
 	}
 }
 
-// Incomplete and unauthenticated requests do not make a connection busy. The IP address with the
-// most such connections is evicted first, even in favor of later connections. Trusted proxies are
-// exempt, because their connections carry many clients.
+// At the connection limit, connections with incomplete or unauthenticated requests can be evicted
+// like idle ones. The server evicts from the IP address that has the most connections, even if
+// another address has older ones. A trusted proxy's connections are not counted together, because
+// they carry many clients.
 func TestUnauthenticatedConnectionsAreEvictedFirst(t *testing.T) {
 	t.Parallel()
 	onBothPaths(t, func(t *testing.T) {
@@ -167,12 +169,13 @@ func TestUnauthenticatedConnectionsAreEvictedFirst(t *testing.T) {
 			incomplete := f.dialFrom(t, attackerIP, addr)
 			_, _ = io.WriteString(incomplete.Conn, []string{"GET /healthz HTTP/1.1\r\nHo",
 				"POST /hooks/whatsapp HTTP/1.1\r\nHost: x\r\nX-Hub-Signature-256: sha256=00\r\nContent-Length: 9\r\n\r\nx"}[n%2])
-			// A connection cannot be evicted while it moves from the event loop to net/http, so let each pair arrive there.
+			// A connection cannot be evicted while it is being handed from the event loop to
+			// net/http. Wait for that to finish, which the handler of every second request shows.
 			eventually(t, "the hook's handler runs", func() bool { return handled.Load()-before == int64(n+1)/2 })
 			advanceClock(t)
 		}
 		eventually(t, "incomplete requests do not count as busy", func() bool { return f.Server().BusyConns() == 0 })
-		newConn := f.dial(t, addr)
+		newConn := f.dialKeepAlive(t, addr)
 		if got := newConn.send(t, rawPost(validMessage)); got != 202 {
 			t.Errorf("new connection: got %d, want 202", got)
 		}
@@ -184,14 +187,14 @@ func TestUnauthenticatedConnectionsAreEvictedFirst(t *testing.T) {
 	})
 }
 
-// The client that has the most connections, all of them busy, cannot get another by evicting a
-// different client.
+// At the connection limit, a client that already has the most connections cannot open another by
+// evicting a different client's idle connection.
 func TestBusyClientCannotEvictOthers(t *testing.T) {
 	t.Parallel()
 	onBothPaths(t, func(t *testing.T) {
 		f := newFixture(t, func(c *Config) { c.MaxConnections, c.Limiter = 4, &concurrencyLimiter{limit: 100} })
 		addr := f.serve(t)
-		idle := f.dial(t, addr)
+		idle := f.dialKeepAlive(t, addr)
 		if got := idle.send(t, rawPost(validMessage)); got != 202 {
 			t.Fatalf("got %d, want 202", got)
 		}
@@ -218,7 +221,7 @@ func TestExemptRoutesAreServedAtConnectionLimit(t *testing.T) {
 		f := newFixture(t, func(c *Config) { c.MaxConnections, c.Limiter = 2, &concurrencyLimiter{limit: 100} })
 		addr := f.serve(t)
 		for n := range 2 {
-			c := f.dial(t, addr)
+			c := f.dialKeepAlive(t, addr)
 			_, _ = io.WriteString(c.Conn, rawPost(validMessage)[:len(rawPost(validMessage))-1])
 			f.waitForRequests(t, n+1)
 		}
@@ -228,7 +231,7 @@ func TestExemptRoutesAreServedAtConnectionLimit(t *testing.T) {
 		advanceClock(t)
 		for request, want := range map[string]int{rawPost(validMessage): 503, rawHealthz(""): 200, "GET /readyz HTTP/1.1\r\nHost: x\r\n\r\n": 200,
 			"POST /hooks/whatsapp HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n": 403} {
-			if got := f.dial(t, addr).send(t, request); got != want {
+			if got := f.dialKeepAlive(t, addr).send(t, request); got != want {
 				t.Errorf("%.30q: got %d, want %d", request, got, want)
 			}
 		}
@@ -248,7 +251,7 @@ func TestWaitForMemoryDoesNotCountAgainstReadTimeout(t *testing.T) {
 		}
 		time.AfterFunc(3*readTimeout, func() { f.intake.bodies.Release(reservation) })
 		start := time.Now()
-		c := f.dial(t, addr)
+		c := f.dialKeepAlive(t, addr)
 		if got := c.send(t, rawPost(`{"channel":"archive","body":"`+strings.Repeat("x", 7<<10)+`"}`)); got != 202 {
 			t.Errorf("got %d, want 202", got)
 		}
@@ -313,7 +316,7 @@ func TestPipelinedRequestDoesNotTimeOut(t *testing.T) {
 		const readTimeout = 10 * time.Second
 		f := newFixture(t, func(c *Config) { c.ReadTimeout = readTimeout })
 		f.wal.beforeAppend = func([]*message.Message) { time.Sleep(2 * readTimeout) }
-		c := f.dial(t, f.serve(t))
+		c := f.dialKeepAlive(t, f.serve(t))
 		if _, err := io.WriteString(c.Conn, rawPost(validMessage)); err != nil {
 			t.Fatal(err)
 		}

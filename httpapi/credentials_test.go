@@ -11,21 +11,21 @@ import (
 	"github.com/getkin/kin-openapi/openapi3"
 )
 
-// operation is a route as declared in openapi.yaml.
-type operation struct {
+// documentedOperation is a route as declared in openapi.yaml.
+type documentedOperation struct {
 	method, path string // path parameters are replaced with "x", as in /v1/messages/x
 	needsKey     bool
 }
 
 // documentedOperations returns all operations in openapi.yaml. TestOpenAPIMatchesRoutes ensures
 // that these are all of the routes.
-func documentedOperations(t *testing.T) (all []operation) {
+func documentedOperations(t *testing.T) (all []documentedOperation) {
 	t.Helper()
 	doc := openAPIDoc(t)
 	paths := doc.Paths.Map()
 	for _, path := range slices.Sorted(maps.Keys(paths)) {
 		for method, declared := range paths[path].Operations() {
-			all = append(all, operation{method: method, path: fillPathParams(path), needsKey: needsKey(doc, declared)})
+			all = append(all, documentedOperation{method: method, path: fillPathParams(path), needsKey: needsKey(doc, declared)})
 		}
 	}
 	return all
@@ -59,9 +59,9 @@ func (k recordingKeys) Authenticate(key string, name message.AccountName) (Princ
 	return k.fakeKeys.Authenticate(key, name)
 }
 
-// Every route rejects a Forebay-Account value that is not a valid account name, such as an internal
-// account ID. Such a value never reaches the KeyService, where it might match a platform key's
-// prefix.
+// Every route rejects a Forebay-Account header that is not a valid account name, such as an
+// internal account ID. The value must not reach the KeyService, which might otherwise grant access
+// because the value starts with the name prefix that a platform key is allowed to use.
 func TestInvalidAccountNameIsRejected(t *testing.T) {
 	t.Parallel()
 	onBothPaths(t, func(t *testing.T) {

@@ -17,7 +17,7 @@ import (
 // endpoints that Get and ForAccount return. Changes are Raft commands, and a command that the
 // cluster rejects returns a *rejection.Error.
 type EndpointService interface {
-	// E is nil if there is no such endpoint.
+	// Get returns the endpoint with the given ID, or nil if there is none.
 	Get(id string) (e *endpoint.Endpoint, deleted bool)
 	ForAccount(account message.AccountID) []*endpoint.Endpoint // oldest first
 
@@ -37,8 +37,9 @@ type EndpointService interface {
 type EndpointView struct {
 	Account string `json:"account,omitzero"` // set only in the admin API
 	ID      string `json:"id"`
-	// URL may be the only secret that protects the receiver. It is omitted from listings that span
-	// accounts and from status updates, which show only Host.
+	// URL is the endpoint's full URL, which may contain a secret that protects the receiver. It is
+	// therefore omitted from status updates and from listings of several accounts, which show only
+	// Host.
 	URL         string   `json:"url,omitzero"`
 	Host        string   `json:"host"` // includes the port if the URL has one
 	Description string   `json:"description,omitzero"`
@@ -48,8 +49,8 @@ type EndpointView struct {
 
 	// State is endpoint.Healthy, endpoint.Failing or endpoint.Disabled.
 	State string `json:"state"`
-	// FailingSince is the time of the first failure since the last success. LastResponse is the
-	// receiver's HTTP status, or an error code, from when the failure was recorded.
+	// FailingSince is the time of the first failed delivery since the last successful one.
+	// LastResponse is the HTTP status or error code of the recorded failure.
 	FailingSince   message.Timestamp `json:"since,omitzero"`
 	LastResponse   string            `json:"last_response,omitzero"`
 	DisabledAt     message.Timestamp `json:"disabled_at,omitzero"`
@@ -96,8 +97,8 @@ type CreateEndpointRequest struct {
 	Secret               string `json:"secret,omitzero"` // signing secret; generated if empty
 }
 
-// ToCommand returns the Raft command that applies the patch to endpoint id on behalf of account.
-// account is empty when an operator makes the change.
+// ToCommand returns the Raft command that applies the patch to the endpoint with the given ID.
+// account identifies the account that makes the change, and is empty if an operator makes it.
 func (p PatchEndpointRequest) ToCommand(id string, account message.AccountID) endpoint.Update {
 	return endpoint.Update{
 		ID:          id,

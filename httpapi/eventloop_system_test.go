@@ -4,7 +4,9 @@ package httpapi
 
 import "testing"
 
-// These tests need real time to pass. Without the system tag, they run for net/http only, on virtual time.
+// These tests wait for timeouts on the event loop, which cannot use a virtual clock, so they are
+// slow and need the system tag. The same tests run against net/http on a virtual clock without the
+// tag.
 
 func TestTrickledRequestTimesOutOnEventLoop(t *testing.T) {
 	onEventLoop(t, testTrickledRequestTimesOut)

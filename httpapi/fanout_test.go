@@ -12,8 +12,9 @@ import (
 // platformHeaders select an account whose plan includes webhooks.
 var platformHeaders = []string{"Authorization", "Bearer " + platformKey, "Forebay-Account", "shop", "Forebay-Plan", "premium"}
 
-// An event gets its endpoint IDs whether it is submitted alone or in a batch. The IDs are not part
-// of the fingerprint, so a retry matches even if the endpoints have changed.
+// A webhook event is assigned the IDs of its subscribed endpoints, whether it is submitted alone or
+// in a batch. The IDs are not part of the idempotency fingerprint, so a retry is recognized even if
+// the endpoints have changed.
 func TestEventIsResolvedToEndpoints(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		f := newFixture(t)
@@ -38,7 +39,7 @@ func TestEventIsResolvedToEndpoints(t *testing.T) {
 	})
 }
 
-// The view of an event lists its deliveries.
+// The JSON representation of a webhook event lists its delivery to each endpoint.
 func TestEventViewListsDeliveries(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		f := newFixture(t)

@@ -153,18 +153,20 @@ func TestFastPathRespondsLikeNetHTTP(t *testing.T) {
 	})
 }
 
-// withoutReadDeadlines keeps a handler from setting read deadlines. Otherwise discardTimeout would close the connection
-// of a rejected request whenever the client is not scheduled for a moment.
+// withoutReadDeadlines is middleware that keeps a handler from setting read deadlines. This makes
+// the test deterministic: the server allows only discardTimeout for the body of a rejected request,
+// and would close the connection if the client's goroutine were briefly delayed.
 func withoutReadDeadlines(h http.Handler) http.Handler {
-	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { h.ServeHTTP(ignoresReadDeadline{w}, r) })
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { h.ServeHTTP(noReadDeadlineWriter{w}, r) })
 }
 
-type ignoresReadDeadline struct{ http.ResponseWriter }
+type noReadDeadlineWriter struct{ http.ResponseWriter }
 
-func (ignoresReadDeadline) SetReadDeadline(time.Time) error { return nil }
-func (w ignoresReadDeadline) Unwrap() http.ResponseWriter   { return w.ResponseWriter }
+func (noReadDeadlineWriter) SetReadDeadline(time.Time) error { return nil }
+func (w noReadDeadlineWriter) Unwrap() http.ResponseWriter   { return w.ResponseWriter }
 
-// A request that is pipelined after one that fills the input buffer exactly is still served.
+// If a request fills the server's read buffer exactly, a request that is pipelined behind it is
+// still served.
 func TestPipelinedRequestAfterFullBufferIsServed(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		const inputSize = 16 << 10 // size of the read buffer in package wire

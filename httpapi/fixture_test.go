@@ -30,7 +30,8 @@ func TestMain(m *testing.M) {
 	for _, t := range []string{mediaTypeNDJSON, "application/yaml"} {
 		openapi3filter.RegisterBodyDecoder(t, openapi3filter.PlainBodyDecoder)
 	}
-	// That net/http goroutine lingers for half a second after a connection closes.
+	// net/http sleeps in closeWriteAndWait for half a second after a connection closes, which is
+	// not a leak.
 	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("net/http.(*conn).closeWriteAndWait"))
 }
 
@@ -257,17 +258,17 @@ type fixture struct {
 	listener   *pausableListener // nil until serve is called
 }
 
-// unlimited is a Limiter that enforces no limits.
-type unlimited struct{}
+// unlimitedLimiter is a Limiter that enforces no limits.
+type unlimitedLimiter struct{}
 
-func (unlimited) Admit(context.Context, *Principal) (Permit, limiter.Decision) {
+func (unlimitedLimiter) Admit(context.Context, *Principal) (Permit, limiter.Decision) {
 	return nil, limiter.Decision{}
 }
-func (unlimited) Quota(*Principal) (limiter.Quota, bool) { return limiter.Quota{}, false }
+func (unlimitedLimiter) Quota(*Principal) (limiter.Quota, bool) { return limiter.Quota{}, false }
 
 // testConfig returns a complete Config that uses the given WAL and fakes for everything else.
 func testConfig(wal WAL) Config {
-	return Config{WAL: wal, Messages: &fakeMessages{}, Keys: fakeKeys{map[string]string{}}, Limiter: unlimited{}, Registerer: prometheus.NewRegistry(), Logger: slog.New(slog.DiscardHandler),
+	return Config{WAL: wal, Messages: &fakeMessages{}, Keys: fakeKeys{map[string]string{}}, Limiter: unlimitedLimiter{}, Registerer: prometheus.NewRegistry(), Logger: slog.New(slog.DiscardHandler),
 		Readiness: func() (bool, any) { return true, readinessBody("ready") },
 		Pressure:  func() Pressure { return PressureNormal },
 		Portal:    testPortal(),
@@ -282,7 +283,8 @@ func testConfig(wal WAL) Config {
 			Channels: payload.NewChannelSet(message.Channels...), MaxBodyBytes: 256 << 10, DefaultTTL: 24 * time.Hour, WebhookTTL: 72 * time.Hour}}
 }
 
-// newFixture returns an API for the HTTP path that t runs on. See onBothPaths.
+// newFixture returns an API with fake dependencies. The event loop is disabled if t runs on a
+// virtual clock, and enabled otherwise. See onBothPaths.
 func newFixture(t fatalHelper, options ...func(*Config)) *fixture {
 	t.Helper()
 	f := &fixture{wal: &fakeWAL{indexByKey: map[string]int{}}, registry: prometheus.NewPedanticRegistry(), logOutput: &syncBuffer{}}
@@ -305,7 +307,7 @@ func newFixture(t fatalHelper, options ...func(*Config)) *fixture {
 		t.Fatal(err)
 	}
 	if !virtual {
-		f.intake.silenceThreshold = time.Millisecond // on real time, start batch responses without delay
+		f.intake.silenceThreshold = time.Millisecond // with a real clock, avoid waiting for batch responses
 		f.intake.ioTimeout = time.Hour
 	}
 	return f
@@ -314,7 +316,7 @@ func newFixture(t fatalHelper, options ...func(*Config)) *fixture {
 // Handler returns the API's net/http handler.
 func (a *API) Handler() http.Handler { return a.server.Handler }
 
-// callHandler passes a request to the handler directly, for tests that are not about either HTTP path.
+// callHandler passes a request to the handler directly, without a server or a network connection.
 func (f *fixture) callHandler(method, target, body string, header ...string) *httptest.ResponseRecorder {
 	rec := httptest.NewRecorder()
 	f.Handler().ServeHTTP(rec, newRequest(method, target, body, header...))

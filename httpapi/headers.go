@@ -163,7 +163,8 @@ func checkContentType(h http.Header, want string) *problem.Problem {
 	return nil
 }
 
-// checkAccept rejects a request whose Accept header excludes offer, the media type of the response.
+// checkAccept rejects a request whose Accept header does not allow the response's media type, which
+// is passed as offer.
 func checkAccept(h http.Header, offer string) *problem.Problem {
 	values := h[headerAccept]
 	isCommonValue := len(values) == 1 &&
@@ -177,8 +178,8 @@ func checkAccept(h http.Header, offer string) *problem.Problem {
 	return nil
 }
 
-// acceptsMediaType reports whether the Accept header values allow the media type offer. The most
-// specific matching range takes precedence (RFC 9110 §12.5.1).
+// acceptsMediaType reports whether the Accept header values allow the given media type. The most
+// specific matching media range takes precedence (RFC 9110 §12.5.1).
 func acceptsMediaType(values []string, offer string) bool {
 	ranges := map[string]bool{}
 	for r := range strings.SplitSeq(strings.Join(values, ","), ",") {
@@ -196,8 +197,9 @@ func acceptsMediaType(values []string, offer string) bool {
 	return false
 }
 
-// prefersCSV reports whether the Accept header values allow CSV and either exclude JSON or
-// explicitly list CSV but not JSON.
+// prefersCSV reports whether the Accept header values call for CSV instead of the default, JSON.
+// CSV must be acceptable. If JSON is acceptable too, CSV is chosen only if the header names CSV
+// explicitly and does not name JSON.
 func prefersCSV(accept []string) bool {
 	mentions := func(mediaType string) bool {
 		return strings.Contains(strings.Join(accept, ","), mediaType)

@@ -30,8 +30,8 @@ const (
 	// maxHookBytes is the size limit for a provider's report. Meta sends up to 1,000 updates in one
 	// request, 3 MB at most.
 	maxHookBytes = 4 << 20
-	// hookMemoryDivisor sets the budget of API.otherBodies to an eighth of the budget for messages.
-	// The budget is never less than twice maxHookBytes.
+	// hookMemoryDivisor is the ratio of the memory budget for messages to the budget for all other
+	// request bodies (API.otherBodies). The latter is never less than twice maxHookBytes.
 	hookMemoryDivisor = 8
 )
 

@@ -16,39 +16,42 @@ import (
 	"forebay/appliance/testenv/sim"
 )
 
-// The server has two HTTP paths: the event loop of package wire, and net/http, which serves every
-// TLS connection. The tests of this package are one conformance suite for both.
+// The server has two HTTP implementations, called paths: the event loop of package wire, and
+// net/http, which serves every TLS connection. Most tests of this package run against both, as
+// subtests:
 //
-//   - The subtest "event_loop" uses real sockets and real time, because epoll stops a virtual
-//     clock. Its timeouts are set too long to expire, so tests wait only for events. For this path,
-//     tests in which a timeout expires have the build tag system. As in production, the event loop
-//     hands the requests that it does not serve itself to net/http.
-//   - The subtest "net_http" has the event loop turned off, and runs on virtual time with an
-//     in-memory network.
+//   - "event_loop" uses real sockets and the real clock, because a virtual clock cannot advance
+//     while a goroutine waits in epoll. Timeouts are set too long to expire. Tests that need one to
+//     expire on this path have the build tag system. As in production, the event loop hands the
+//     requests that it does not serve itself to net/http.
+//   - "net_http" has the event loop turned off, and uses a virtual clock and an in-memory network.
 //
 // To run one path: go test -run '/event_loop' (or '//event_loop' for table-driven subtests).
 
-// onBothPaths runs test once for each HTTP path. The test must not call t.Run or t.Parallel.
+// onBothPaths runs test twice: against the event loop and against net/http. The test must not call
+// t.Run or t.Parallel.
 func onBothPaths(t *testing.T, test func(t *testing.T)) {
 	t.Helper()
 	onEventLoop(t, test)
 	onNetHTTP(t, test)
 }
 
-// onEventLoop runs test on real time, where newFixture turns the event loop on.
+// onEventLoop runs test with the real clock, which makes newFixture enable the event loop.
 func onEventLoop(t *testing.T, test func(t *testing.T)) {
 	t.Helper()
 	t.Run("event_loop", test)
 }
 
-// onNetHTTP runs test on virtual time, where newFixture turns the event loop off. It is used on its
-// own for timeouts that exist only on the net/http path, such as those of batches and streams.
+// onNetHTTP runs test with a virtual clock, which makes newFixture disable the event loop. Tests
+// call it directly for timeouts that exist only under net/http, such as those of batches and
+// streams.
 func onNetHTTP(t *testing.T, test func(t *testing.T)) {
 	t.Helper()
 	t.Run("net_http", func(t *testing.T) { sim.Run(t, test) })
 }
 
-// TestSuiteCoversBothPaths checks that the subtests reach the code that they are named after.
+// TestSuiteCoversBothPaths checks that onEventLoop really serves a request on the event loop, and
+// onNetHTTP on net/http.
 func TestSuiteCoversBothPaths(t *testing.T) {
 	for want, run := range []func(*testing.T, func(*testing.T)){onEventLoop, onNetHTTP} {
 		run(t, func(t *testing.T) {
@@ -83,7 +86,8 @@ func expiringTimeout(t *testing.T) time.Duration {
 	return time.Second
 }
 
-// checkElapsed checks the time since start: exactly on virtual time, and as a lower bound on real time.
+// checkElapsed checks that the time since start is want. With a virtual clock it must match
+// exactly; with the real clock it may be longer.
 func checkElapsed(t *testing.T, start time.Time, want time.Duration) {
 	t.Helper()
 	if got := time.Since(start); got < want || got > want && onVirtualTime(t) {
@@ -91,8 +95,8 @@ func checkElapsed(t *testing.T, start time.Time, want time.Duration) {
 	}
 }
 
-// advanceClock waits until the server's goroutines are blocked and advances virtual time, so that
-// later events get later timestamps. It does nothing on real time.
+// advanceClock waits until the server's goroutines are blocked and advances the virtual clock, so
+// that later events get later timestamps. It does nothing if the test uses the real clock.
 func advanceClock(t *testing.T) {
 	if onVirtualTime(t) {
 		time.Sleep(time.Millisecond)
@@ -100,9 +104,9 @@ func advanceClock(t *testing.T) {
 	}
 }
 
-// eventually polls until ok returns true. On real time, its timeout only guards against hangs. On
-// virtual time, its timeout is shorter than the read timeouts, so an expiring read timeout cannot
-// be what makes ok true.
+// eventually polls until ok returns true, and fails the test after a timeout. With a virtual clock,
+// that timeout is shorter than the server's read timeouts, so that a test cannot pass merely
+// because the server timed out a connection.
 func eventually(t testing.TB, condition string, ok func() bool) {
 	t.Helper()
 	timeout := time.Minute
@@ -136,7 +140,7 @@ type halfCloser interface {
 // pausableListener lets a test prepare a connection before the server accepts it.
 type pausableListener struct {
 	net.Listener
-	lock      chan struct{}     // semaphore that Accept waits for; a mutex would stop the virtual clock
+	lock      chan struct{}     // semaphore that Accept waits for; blocking on a mutex would stall synctest
 	sourceIPs map[string]net.IP // maps in-memory client addresses to the IP to report; guarded by lock
 }
 

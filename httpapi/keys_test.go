@@ -8,7 +8,8 @@ import (
 	"forebay/raftstate/endpoint"
 )
 
-// With a platform key, each request acts for the account in its Forebay-Account header.
+// A platform key can act for many accounts. Each request acts for the one that its Forebay-Account
+// header names.
 func TestPlatformKeyActsForNamedAccount(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		f := newFixture(t)
@@ -48,8 +49,9 @@ func TestPlatformKeyActsForNamedAccount(t *testing.T) {
 	})
 }
 
-// A scoped key can use only the routes of its scope. Keys with the send or read scope can also read
-// their limits and rotate themselves.
+// An API key that is restricted to a scope (send, read or endpoints) can use only that scope's
+// routes. Keys with the send or read scope can also get the account's limits and rotate their own
+// secret.
 func TestKeyScopesRestrictRoutes(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		f := newFixture(t, func(c *Config) { c.Endpoints = fakeEndpoints{endpoint.NewState()} })
@@ -59,7 +61,8 @@ func TestKeyScopesRestrictRoutes(t *testing.T) {
 			send, read, endpoints int
 		}{
 			{"POST", "/v1/messages", validMessage, 202, 403, 403},
-			// 503 because this fixture does not implement Cancel.
+			// The send key is authorized, but gets 503 because this fixture does not implement
+			// Cancel.
 			{"POST", "/v1/messages/" + id + "/cancel", "", 503, 403, 403},
 			{"GET", "/v1/messages/" + id, "", 403, 200, 403},
 			{"GET", "/v1/messages", "", 403, 200, 403},

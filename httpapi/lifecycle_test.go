@@ -206,8 +206,8 @@ func TestUsageIsServedAsJSONOrCSV(t *testing.T) {
 	})
 }
 
-// fakeHooks is a HookHandler for which the valid signature of a WhatsApp report is the length of
-// its body.
+// fakeHooks is a fake HookHandler. Instead of an HMAC, it expects the length of the body as the
+// signature of a WhatsApp report.
 type fakeHooks struct {
 	processed []string
 	err       error
@@ -259,7 +259,7 @@ func TestHookRoutesVerifyAndProcessRequests(t *testing.T) {
 			{"POST", path, strings.Repeat("x", 3<<20), "sha256=3145728", nil, 200, "ok"},
 			{"POST", "/hooks/email", "{}", "", nil, 403, "forbidden"},
 			{"POST", "/hooks/email", "{}", "sha256=2", nil, 403, "forbidden"},
-			// Email scanners send this GET.
+			// GET only shows a confirmation button, because email security scanners follow links.
 			{"GET", "/unsubscribe/token", "", "", nil, 200, "<button>Unsubscribe</button>"},
 			{"POST", "/unsubscribe/other", "List-Unsubscribe=One-Click", "", nil, 404, "not_found"},
 		} {
@@ -284,7 +284,7 @@ func TestHookRoutesVerifyAndProcessRequests(t *testing.T) {
 
 // An accepted_before value at or before the Unix epoch still acts as a filter. It must not become
 // the zero time, which means no filter.
-func TestAcceptedBeforeEpochStillFilters(t *testing.T) {
+func TestAcceptedBeforeFilterIsClampedToUnixEpoch(t *testing.T) {
 	for _, before := range []string{"0001-01-01T00:00:00Z", "0000-01-01T00:00:00Z", "1970-01-01T00:00:00Z"} {
 		q, p := ParseQuery("accepted_before=" + before)
 		if p != nil || !q.AcceptedBefore.Equal(time.UnixMilli(0)) {

@@ -9,8 +9,8 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// localLimiter is a per-account rate limiter that is local to this node. It guarantees that no
-// sliding window contains more uses than the limit.
+// localLimiter is a per-account rate limiter that does not coordinate with other nodes. It never
+// grants more tokens than the limit within any sliding window.
 type localLimiter struct {
 	mu sync.Mutex // guards the fields below
 	// buckets holds one token bucket per account. A missing bucket is equivalent to a full one, so
@@ -19,14 +19,16 @@ type localLimiter struct {
 	lastSweep time.Time
 }
 
-// burstDivisor makes a tenth of a limit available as a burst. The rest refills evenly over the
-// window.
+// burstDivisor is the ratio of a rate limit to its burst size: a tenth of the limit can be used at
+// once. The other nine tenths become available at an even rate over the window.
 const burstDivisor = 10
 
-// take acquires n tokens from the account's bucket, which allows limit tokens per window, and
-// returns the remaining burst. If too few tokens are available, wait is the time until there are
-// enough. In that case the tokens are consumed only if willWait is true, which means that the
-// caller will sleep for that time.
+// take takes n tokens from the account's token bucket and returns how many are left. The bucket
+// allows at most limit tokens per window.
+//
+// If too few tokens are available, wait is the time until there will be enough. A caller that will
+// sleep for that time sets willWait, and the tokens are then taken in advance. Otherwise none are
+// taken.
 func (l *localLimiter) take(
 	account string, n, limit int, window time.Duration, willWait bool,
 ) (remaining int64, wait time.Duration) {
@@ -51,9 +53,9 @@ func (l *localLimiter) take(
 	return int64(max(0, bucket.TokensAt(now))), wait
 }
 
-// bucketLocked returns the account's token bucket, creating it if necessary. The bucket's burst
-// plus its refill during one window equals limit. If the limit has changed, the new bucket starts
-// with the same fraction of its burst used as the old one.
+// bucketLocked returns the account's token bucket, creating it if necessary. The bucket is sized so
+// that its burst and one window's refill add up to limit. If the limit has changed, the old bucket
+// is replaced by one that is proportionally as full.
 func (l *localLimiter) bucketLocked(
 	account string, limit int, window time.Duration, now time.Time,
 ) *rate.Limiter {

@@ -43,19 +43,19 @@ func TestLocalLimiterNeverExceedsLimitInAnyWindow(t *testing.T) {
 	})
 }
 
-func TestWaitingCallerMayExceedBurst(t *testing.T) {
+func TestLocalLimiterDelaysRequestLargerThanBurst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var r localLimiter // a burst of 10, refilled at 90 a second
+		var r localLimiter // the calls below give it a burst of 10 and a refill of 90 per second
 		if _, wait := r.take("a", 100, 100, time.Second, true); wait != time.Second {
 			t.Errorf("got a wait of %v, want 1s", wait)
 		}
 	})
 }
 
-func TestChangedLimitKeepsUsedFraction(t *testing.T) {
+func TestLocalLimiterScalesRemainingTokensToNewLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var r localLimiter
-		r.take("a", 5, 100, time.Minute, false) // half of the burst
+		r.take("a", 5, 100, time.Minute, false) // uses half of the burst of 10
 		if remaining, _ := r.take("a", 1, 1000, time.Minute, false); remaining != 49 {
 			t.Errorf("%d uses are left, want 49", remaining)
 		}

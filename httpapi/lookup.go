@@ -46,9 +46,9 @@ func (req *apiRequest) messageView(r *message.Record) MessageView {
 	}
 }
 
-// deliveryView returns the view of a message for a key that may list deliveries to endpoints. A
-// portal key belongs to the platform's customer, so the platform's client_ref, metadata and hold
-// details are hidden from it.
+// deliveryView returns a message as it is shown in lists and in an endpoint's deliveries. If the
+// request comes from a portal link, the viewer is a customer of the account and not the account
+// itself. The account's client_ref, metadata and rate limit details (Hold) are then omitted.
 func (req *apiRequest) deliveryView(r *message.Record) MessageView {
 	v := NewMessageView(r)
 	if req.principal.ViaLink {
@@ -91,12 +91,13 @@ func (a *API) listMessages(req *apiRequest) error {
 			return message.Page{}, forbiddenProblem(detail)
 		}
 		if req.principal.ViaLink {
-			// Ignore the client_ref filter, or a portal key could probe for values that are hidden
-			// from it.
+			// Portal users must not see client_ref. Ignore that filter, because they could use it
+			// to test guesses.
 			q.Channel, q.ClientRef = message.ChannelWebhook, ""
 		}
-		// Callbacks and event deliveries are so numerous that they would bury all other messages.
-		// They are listed only if the query filters by the webhook channel or by an endpoint.
+		// Hide the messages that Forebay generates itself (status callbacks and event deliveries),
+		// because they would bury the ones that the account submitted. They are listed only if the
+		// query filters by the webhook channel or by an endpoint.
 		q.Submitted = q.Channel != message.ChannelWebhook && !endpoint.IsID(q.To)
 		return a.cfg.Messages.List(req.r.Context(), q)
 	})

@@ -287,9 +287,9 @@ func testTrickledRequestTimesOut(t *testing.T) {
 	}
 }
 
-// A malformed request that is pipelined after a request in flight is not mistaken for a disconnect.
-// Both requests get their responses.
-func TestMalformedPipelinedRequestDoesNotCancelPrevious(t *testing.T) {
+// If a malformed request is pipelined behind one that is in flight, the server must not treat it as
+// a disconnect and cancel the first request. Both requests get their responses.
+func TestMalformedPipelinedRequestDoesNotCancelEarlierRequest(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		f := newFixture(t)
 		entered, release := make(chan struct{}), make(chan struct{})
@@ -345,7 +345,7 @@ func TestClientDisconnectCancelsWait(t *testing.T) {
 					}
 					return
 				}
-				// Pipelined while the first request is in flight.
+				// Pipeline a second request while the first is still waiting.
 				fmt.Fprint(conn, "GET /nowhere HTTP/1.1\r\nHost: x\r\n\r\n")
 				advanceClock(t)
 				close(release)
@@ -367,7 +367,7 @@ func TestClientDisconnectCancelsWait(t *testing.T) {
 
 // A request that package wire rejects before routing gets a complete problem document, including a
 // request ID.
-func TestRejectionBeforeRoutingHasCompleteProblem(t *testing.T) {
+func TestRejectionBeforeRoutingHasFullProblemDetails(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		addr := newFixture(t).serve(t)
 		for name, test := range map[string]struct {

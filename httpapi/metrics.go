@@ -23,7 +23,8 @@ type metrics struct {
 
 	evictedConns prometheus.Counter
 	duration     *prometheus.HistogramVec
-	// Latency of single submissions; not registered, see IngestTotals.
+	// acceptLatency is the latency of requests that submit one message. It is not exported to
+	// Prometheus, and is read only through IngestTotals.
 	acceptLatency prometheus.Histogram
 }
 
@@ -59,8 +60,8 @@ func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 		acceptLatency: prometheus.NewHistogram(prometheus.HistogramOpts{Buckets: durationBuckets}),
 	}
 	register(m.duration)
-	// Initialize every series to zero. Otherwise Prometheus would not see the first rejection with
-	// a code as an increase.
+	// Create the counter for every problem code with the value zero. Prometheus does not see an
+	// increase in a series that first appears with the value 1.
 	for _, code := range problem.PublicCodes() {
 		m.rejected.WithLabelValues(string(code))
 	}

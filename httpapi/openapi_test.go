@@ -98,7 +98,8 @@ func TestOpenAPIMatchesStatusTransitions(t *testing.T) {
 			}
 		}
 		for to := range next {
-			// WhatsApp can return a sent message to the queue.
+			// The table has one transition that CanReach lacks: a sent message is queued again if
+			// WhatsApp reports a temporary failure.
 			returnedToQueue := from == message.Sent && (to == message.Queued || message.Queued.CanReach(to))
 			if got, want := described[to], from.CanReach(to) || returnedToQueue; got != want && from != to {
 				t.Errorf("%v can reach %v: the table says %v, want %v", from, to, got, want)

@@ -14,8 +14,8 @@ import (
 	"forebay/wal/message"
 )
 
-// PortalConfig holds what the portal needs in addition to the endpoint routes. The portal is the
-// web page on which a platform's customers manage their webhook endpoints.
+// PortalConfig configures the portal, the web page on which an account's own customers manage their
+// webhook endpoints.
 type PortalConfig struct {
 	Page       http.Handler       // serves everything under /portal/
 	PublicURL  func() string      // base URL at which customers reach Forebay; "" if unknown
@@ -40,8 +40,8 @@ const (
 	maxPortalLinkSeconds     = 24 * 3600
 )
 
-// createPortalLink handles POST /v1/portal. The portal key is placed in the URL fragment, which
-// browsers do not send to any server.
+// createPortalLink handles POST /v1/portal, which returns a temporary link to the customer portal.
+// The link's access key is placed in the URL fragment, which browsers do not send to any server.
 func (a *API) createPortalLink(req *apiRequest) error {
 	if req.principal.ViaLink {
 		return problem.New(problem.Forbidden, "A portal key cannot create another link.")

@@ -67,8 +67,8 @@ func TestPortalRoutes(t *testing.T) {
 	})
 }
 
-// An endpoint URL that was set with a portal key is restricted to public hosts, until the
-// platform's own key sets a different URL.
+// If a portal user sets an endpoint's URL, the endpoint may connect only to public hosts. The
+// restriction is lifted when the account's own API key sets a different URL.
 func TestURLSetByPortalKeyIsPublicOnly(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		endpoints := newFakeEndpoints(t)

@@ -7,8 +7,8 @@ import (
 	"forebay/wal/message"
 )
 
-// Pressure is the load level of the node, which controls load shedding. Each level includes the
-// measures of the lower levels.
+// Pressure is the load level of the node, which controls load shedding. Each level also applies the
+// restrictions of the lower levels.
 type Pressure uint8
 
 // The pressure levels, in increasing order of severity.
@@ -32,7 +32,8 @@ func (p Pressure) String() string { return pressurePolicies[p].name }
 var pressurePolicies = [...]struct {
 	name       string
 	retryAfter time.Duration // Retry-After for rejected requests
-	// lineDelay is the pause before each batch line is read. TCP then slows the client down.
+	// lineDelay is the pause before each line of a batch request is read. Reading slowly makes TCP
+	// flow control throttle the client.
 	lineDelay time.Duration
 }{
 	PressureNormal:   {name: "normal"},

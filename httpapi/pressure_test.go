@@ -15,8 +15,8 @@ import (
 	"forebay/wal/message"
 )
 
-// TestLoadSheddingByPressureLevel checks, for each pressure level, which priorities are accepted,
-// the problem code for the others, and the Forebay-Pressure header.
+// TestLoadSheddingByPressureLevel checks each load level: which message priorities are accepted,
+// which error the other priorities get, and the value of the Forebay-Pressure header.
 func TestLoadSheddingByPressureLevel(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		var level atomic.Uint32
@@ -87,10 +87,10 @@ func TestLoadSheddingByPressureLevel(t *testing.T) {
 	})
 }
 
-// forbiddenBody is a request body that fails the test when it is read.
-type forbiddenBody struct{ t *testing.T }
+// mustNotReadBody is a request body that fails the test when it is read.
+type mustNotReadBody struct{ t *testing.T }
 
-func (b forbiddenBody) Read([]byte) (int, error) {
+func (b mustNotReadBody) Read([]byte) (int, error) {
 	b.t.Error("the body was read")
 	return 0, http.ErrBodyReadAfterClose
 }
@@ -99,7 +99,7 @@ func (b forbiddenBody) Read([]byte) (int, error) {
 func TestPressureFullRejectsWithoutReadingBody(t *testing.T) {
 	f := newFixture(t, func(c *Config) { c.Pressure = func() Pressure { return PressureFull } })
 	r := newRequest(http.MethodPost, "/v1/messages", "")
-	r.Body = io.NopCloser(forbiddenBody{t})
+	r.Body = io.NopCloser(mustNotReadBody{t})
 	rec := httptest.NewRecorder()
 	f.Handler().ServeHTTP(rec, r)
 	if rec.Code != http.StatusServiceUnavailable || rec.Header().Get("Connection") != "close" {
@@ -107,9 +107,9 @@ func TestPressureFullRejectsWithoutReadingBody(t *testing.T) {
 	}
 }
 
-// A small body still fits in the memory budget after this account and others have reserved all that
-// they can.
-func TestSmallBodyFitsInCrowdedMemoryBudget(t *testing.T) {
+// A small request is still accepted after large bodies, of its own account and of another, have
+// reserved as much of the memory budget as they are allowed to.
+func TestSmallBodyIsAcceptedWhenMemoryBudgetIsNearlyFull(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		const budget = 2 << 20
 		f := newFixture(t, func(c *Config) { c.MaxBodyBytes, c.MaxBufferedBytes = 256<<10, budget })
@@ -130,8 +130,8 @@ func TestSmallBodyFitsInCrowdedMemoryBudget(t *testing.T) {
 	})
 }
 
-// High pressure closes open streams and rejects new ones. A client that resumes afterward receives
-// the updates that it missed.
+// High load closes open status streams and rejects new ones. A client that resumes afterward
+// receives the updates that it missed.
 func TestHighPressureShedsStreams(t *testing.T) {
 	onNetHTTP(t, func(t *testing.T) {
 		var level atomic.Uint32

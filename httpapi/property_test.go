@@ -35,8 +35,8 @@ func (blockedMessages) WaitUntilStored(ctx context.Context, _ message.ID) (messa
 	return message.State{}, ctx.Err()
 }
 
-// This is the HTTP part of the property: for any submission, the response is sent as soon as the
-// WAL returns its receipt. With Prefer: wait, the response is delayed no longer than the client
+// For any submission, the HTTP response is sent as soon as the WAL returns its receipt, even if the
+// database is unresponsive. With Prefer: wait, the response is delayed no longer than the client
 // asked.
 func TestProperty16_ResponseWaitsOnlyForWAL(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {

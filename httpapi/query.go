@@ -49,10 +49,10 @@ func ListByQuery(
 	return page, nil
 }
 
-// queryInterpretations returns the possible readings of a query string, in the order in which to
-// try them. A plus sign is ambiguous. In a handwritten URL it is a literal plus (RFC 3986 §3.4), as
-// in a phone number, whereas HTML forms and most libraries use it for a space. Callers use the
-// first reading that matches any message.
+// queryInterpretations returns the possible meanings of a query string, in the order in which to
+// try them. There are two if it contains a plus sign. In a handwritten URL that is a literal plus
+// (RFC 3986 §3.4), as in a phone number, but HTML forms and most libraries use it for a space.
+// Callers use the first meaning that matches any message.
 func queryInterpretations(rawQuery string) []string {
 	if !strings.Contains(rawQuery, "+") {
 		return []string{rawQuery}
@@ -168,7 +168,8 @@ func applyParameter(q *message.Query, name, value string) (violation string) {
 	case "accepted_before":
 		q.AcceptedBefore, ok = payload.ParseTime(value)
 		if epoch := time.UnixMilli(0); ok && q.AcceptedBefore.Before(epoch) {
-			// Matches nothing, whereas the zero time would disable the filter.
+			// Clamp the time, because the zero time.Time would mean "no filter". The Unix epoch
+			// correctly matches no message.
 			q.AcceptedBefore = epoch
 		}
 	case "cursor": // the ID of the last message on the previous page
@@ -196,8 +197,8 @@ const (
 	timeRule = "must be an RFC 3339 timestamp, such as 2026-11-23T13:20:00Z"
 )
 
-// isValidFilterText reports whether s is non-empty UTF-8 without NUL bytes. No message contains
-// other text, and the database would reject it as a query argument.
+// isValidFilterText reports whether s is non-empty UTF-8 without NUL bytes. Any other value cannot
+// match a message, and the database would reject it as a query argument.
 func isValidFilterText(s string) bool {
 	return s != "" && strings.ToValidUTF8(s, "") == s && !strings.Contains(s, "\x00")
 }

@@ -44,8 +44,8 @@ func (req *apiRequest) setRateLimitHeaders(plan *account.Plan, q limiter.Quota) 
 	}
 	policyLen := len(buf)
 
-	// The RateLimit header reports only the policy with the smallest fraction of its quota
-	// remaining.
+	// Of the plan's limits, the RateLimit header reports only the one that is closest to being
+	// exhausted.
 	name, remaining, reset := problem.PolicyMinute, q.Remaining, q.ResetAfter
 	minFraction := float64(remaining) / float64(plan.RequestsPerMinute)
 	if fraction := float64(q.BurstRemaining) / float64(plan.Burst); fraction < minFraction {

@@ -13,7 +13,7 @@ import (
 
 // RateLimitStat counts the 429 rejections of one account for one reason.
 type RateLimitStat struct {
-	Policy  string            `json:"limit"`  // exceeded limit, as named in violated-policies
+	Policy  string            `json:"limit"`  // name of the exceeded limit, such as "burst"
 	Count   uint64            `json:"count"`  // rejected requests and batch lines since FirstAt
 	FirstAt message.Timestamp `json:"first"`  // reset with Count after an hour without rejections
 	LastAt  message.Timestamp `json:"last"`   // the stat expires 24 hours after this time

@@ -34,14 +34,14 @@ type apiRequest struct {
 	headerValues    []string     // backing array for the response header values; see setHeader
 	headerValuesBuf [8]string    // initial storage for headerValues, which avoids an allocation
 
-	// State of a message submission. intake.releaseResources must release the permit, the memory
-	// reservation and the tokens.
+	// The following fields are the state of a message submission. intake.releaseResources must be
+	// called to release permit, reservation and unsettledTokens.
 	message         message.Message
 	permit          Permit // nil if the account has no limits
 	reservation     body.Reservation
-	unsettledTokens int64 // acquired, but not yet charged or refunded
+	unsettledTokens int64 // rate limit tokens that are reserved but not yet charged or refunded
 	receipt         message.Receipt
-	replayed        bool // receipt is from an earlier request, so the append is skipped
+	replayed        bool // an earlier request had the same idempotency key; receipt is its result
 }
 
 // handler handles a request. If it returns an error, it must not have written a response.
@@ -70,13 +70,13 @@ const (
 )
 
 // discardBody consumes a request body that the handler did not read, so that the connection can be
-// reused. If the body is too long or too slow, the connection is closed after the response instead.
-// Otherwise net/http would delay the response until the whole body has arrived.
+// reused. If the body is too long or too slow, it arranges to close the connection after the
+// response. Leaving the body to net/http would delay the response until all of it has arrived.
 func (req *apiRequest) discardBody() {
 	if req.bodyRead || req.r.ContentLength == 0 {
 		return
 	}
-	// With Expect: 100-continue, the client has not sent the body.
+	// A client that sent Expect: 100-continue has not sent its body, so do not wait for one.
 	if req.r.Header["Expect"] == nil {
 		controller := http.NewResponseController(req.w)
 		// Setting a deadline fails harmlessly on the fast path, where the whole body has already
@@ -101,8 +101,9 @@ func (req *apiRequest) init(
 	req.setHeader(problem.HeaderRequestID, req.requestID)
 }
 
-// withBody reads the body of a request that submits no message, within the memory budget bodies,
-// and passes it to read. data is valid only during that call.
+// withBody reads the request body, charging its memory to the given budget, and calls read with the
+// content. The content is valid only during that call. Message submissions use intake.readMessage
+// instead.
 func (req *apiRequest) withBody(bodies *body.Budget, read func(data []byte) error) error {
 	buf, p := bodies.Read(req.r, req.principal.Account)
 	req.bodyRead = true

@@ -17,7 +17,8 @@ import (
 
 // ResendRequest is the optional body of POST /v1/messages/{id}/resend.
 type ResendRequest struct {
-	// Endpoint, if set, is the ID of the only endpoint that the event is resent to.
+	// Endpoint is the optional ID of a webhook endpoint. If it is set, the message must be an
+	// event, and is resent only to that endpoint.
 	Endpoint string `json:"endpoint"`
 }
 
@@ -120,8 +121,8 @@ type BulkResendResponse struct {
 const (
 	// resendPageSize is how many messages a bulk resend lists at a time.
 	resendPageSize = 100
-	// maxResentPerRequest is the number of resent messages after which a bulk resend starts no
-	// further page. It bounds the request's duration, since each message costs an fsync.
+	// maxResentPerRequest bounds the duration of a bulk resend, in which each message costs an
+	// fsync. Once that many messages are resent, the request ends after the current page.
 	maxResentPerRequest = 200
 )
 
@@ -185,12 +186,12 @@ func (r *BulkResendRequest) applyToQuery(q *message.Query) *problem.Problem {
 	return problem.New(problem.Invalid, detail, fieldErrors...)
 }
 
-// failureStatuses are the statuses that a bulk resend selects, unless the request has the status
-// "all".
+// failureStatuses are the message statuses that a bulk resend selects by default.
 var failureStatuses = []message.Status{message.Failed, message.Expired, message.Rejected}
 
-// resendMatching resends the messages that match q: the failed ones or, if anyStatus is true, all
-// originals as well. On error, resp still describes the progress made so far.
+// resendMatching resends the failed messages that match q. If anyStatus is true, it also resends
+// the other matching messages, except those that are themselves resends. On error, resp still
+// describes the progress made so far.
 func (in *intake) resendMatching(
 	req *apiRequest, q message.Query, anyStatus bool, meta *submissionMeta,
 ) (resp BulkResendResponse, _ error) {
@@ -201,7 +202,7 @@ func (in *intake) resendMatching(
 			r := &page.Records[i]
 			failed := slices.Contains(failureStatuses, r.Status)
 			var sent bool
-			// An earlier resend is resent again only if it failed.
+			// A message that is itself a resend is resent again only if it failed.
 			if failed || anyStatus && r.ResendOf.IsZero() {
 				sent, err = in.resendOne(req, r.ID, meta)
 			}

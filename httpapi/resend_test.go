@@ -9,7 +9,8 @@ import (
 	"forebay/wal/message"
 )
 
-// Resending accepts a copy of the message that keeps the original's ID as its webhook ID.
+// Resending a message submits a copy under a new ID. The copy's webhook ID, by which receivers
+// detect duplicates, stays the ID of the original.
 func TestResendAcceptsCopyOfMessage(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		f, lifecycle := newLifecycleFixture(t)
@@ -97,7 +98,7 @@ func TestBulkResendResendsEachMessageOnce(t *testing.T) {
 		resend("ep_one", `{"since":"2020-01-01T00:00:00Z","status":"all"}`, 200, `{"resent":2,"has_more":false}`)
 		resend("ep_one", `{"since":"2020-01-01T00:00:00Z","status":"all"}`, 200, `{"resent":0,"has_more":false}`)
 		resend("ep_one", `{"since":"soon","status":"odd","cursor":"x"}`, 422, `#/cursor`)
-		// Another account's endpoint.
+		// ep_other belongs to another account.
 		resend("ep_other", `{"since":"2020-01-01T00:00:00Z","status":"all"}`, 404, "not_found")
 		all := f.wal.allRecords()
 		if last := all[len(all)-1]; len(all) != 5 || last.ResendOf != first || last.Priority != message.Low || last.To != "ep_one" {

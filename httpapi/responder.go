@@ -21,8 +21,8 @@ type responder struct {
 	logger         *slog.Logger
 	rateLimitStats *rateLimitStats
 
-	lastCauseLoggedAt atomic.Int64 // when recordRejection last logged a cause, in Unix ns
-	suppressedCauses  atomic.Int64 // causes that were not logged since lastCauseLoggedAt
+	lastCauseLoggedAt atomic.Int64 // when recordRejection last logged an error, in Unix ns
+	suppressedCauses  atomic.Int64 // number of errors not logged since lastCauseLoggedAt
 }
 
 // finishRequest writes the problem response if err is not nil, and records the request in the

@@ -19,7 +19,7 @@ func TestAllowHeaderListsSupportedMethods(t *testing.T) {
 		methods := []string{http.MethodGet, http.MethodHead, http.MethodPost, http.MethodPut, http.MethodPatch, http.MethodDelete, "PURGE"}
 		for path, want := range map[string]string{
 			"/v1/messages":                   "GET, HEAD, OPTIONS, POST",
-			"/v1/messages/" + id:             "GET, HEAD, OPTIONS", // IDs and static names share this path segment
+			"/v1/messages/" + id:             "GET, HEAD, OPTIONS", // same path position as "batch" and "cancel"
 			"/v1/messages/batch":             "OPTIONS, POST",
 			"/v1/messages/cancel":            "OPTIONS, POST",
 			"/v1/messages/" + id + "/cancel": "OPTIONS, POST",

@@ -198,7 +198,7 @@ func TestSubmissionAlwaysReleasesResources(t *testing.T) {
 					test.injectFault(c, c.WAL.(*fakeWAL))
 				}
 			})
-			if !onVirtualTime(t) { // Prefer: wait must not take a real second
+			if !onVirtualTime(t) { // with the real clock, make Prefer: wait time out immediately
 				f.messages.waitUntilStored = func(context.Context, message.ID) (message.State, error) {
 					return message.State{}, context.DeadlineExceeded
 				}

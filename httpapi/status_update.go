@@ -6,8 +6,9 @@ import (
 	"forebay/wal/message"
 )
 
-// StatusUpdate is the JSON payload that is sent on the stream and in callbacks. It reports a change
-// in a message's status, or one of the Update types below.
+// StatusUpdate is the JSON payload of a notification to an account, sent on GET /v1/stream or to a
+// callback URL. It reports a change in a message's status, a failing or disabled endpoint, or a
+// quota that is running out.
 type StatusUpdate struct {
 	Type      string            `json:"type"`
 	Timestamp message.Timestamp `json:"timestamp"`

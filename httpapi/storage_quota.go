@@ -16,9 +16,8 @@ func bytesToStorageUnits(bytes int64) int64 {
 	return (bytes + limiter.StorageUnitBytes - 1) / limiter.StorageUnitBytes
 }
 
-// acquireStorageQuota acquires the storage quota for lines. If the quota does not cover all of
-// them, it acquires as much as covers the first n lines, and returns n and the problem for the
-// rest.
+// acquireStorageQuota reserves storage quota for as many of the lines as fit, in order, and returns
+// their number. If not all lines fit, p is the error for the remaining ones.
 func (b *batch) acquireStorageQuota(lines []*batchEntry) (n int, p *problem.Problem) {
 	totalUnits := int64(0)
 	for _, entry := range lines {
@@ -38,9 +37,10 @@ func (b *batch) acquireStorageQuota(lines []*batchEntry) (n int, p *problem.Prob
 	return n, nil
 }
 
-// withStorageQuota calls store after acquiring the given number of bytes from the account's storage
-// quota. It is for requests that submit no message. The bytes are refunded if store fails with a
-// client error (4xx), and are charged if the data was or may have been stored.
+// withStorageQuota charges the account's storage quota for data other than messages, such as an
+// endpoint. It reserves the given number of bytes and then calls the store function. The bytes are
+// refunded if that function fails with a client error (4xx). Otherwise the data may have been
+// stored, so they are charged.
 func (a *admission) withStorageQuota(req *apiRequest, bytes int, store func() error) (err error) {
 	// admitNonSubmission admits a request without a permit if the limiter is slow or unavailable. A
 	// request that stores data must not bypass the quota, so ask the limiter again.

@@ -17,13 +17,13 @@ import (
 	"forebay/wal/message"
 )
 
-// StreamHub serves GET /v1/stream with server-sent events. It buffers the latest status updates of
-// all accounts that have readers. Each reader tracks its own position in the buffer, so publishing
-// never waits for a reader. A reader that falls behind is disconnected and can resume with
-// Last-Event-ID.
+// StreamHub serves GET /v1/stream, which sends status updates as server-sent events. One buffer
+// holds the latest updates of all accounts that have readers (connected clients). Each reader
+// tracks its own position in the buffer, so publishing never waits for a reader. A reader that
+// falls behind is disconnected and can resume with Last-Event-ID.
 type StreamHub struct {
 	admission   *admission
-	epoch       string         // random per process; invalidates event IDs from before a restart
+	epoch       string         // random prefix of event IDs, to recognize IDs from before a restart
 	readerSlots fairshare.Pool // limits concurrent readers and shares the limit among accounts
 
 	mu            sync.Mutex // guards the fields below; never held during JSON encoding or I/O
@@ -33,7 +33,8 @@ type StreamHub struct {
 	accounts      map[string]*accountStream
 }
 
-// Limits for the streams of one node. Unlike callbacks, streams may lose status updates.
+// Limits for the status update streams of one node. Updates beyond the buffer limits are dropped,
+// which is acceptable because only callbacks are guaranteed to be delivered.
 const (
 	maxStreams             = 1024    // concurrent readers, shared fairly among accounts
 	maxBufferedUpdates     = 4096    // how far a reader may fall behind
@@ -94,8 +95,8 @@ const gapNotice = "event: gap\n" +
 const mediaTypeEventStream = "text/event-stream"
 
 // Publish sends the new status of each message to the streams of its account. It never waits for a
-// reader. It skips the status "sending", as well as callbacks and event deliveries, which the
-// account did not submit itself.
+// reader. The status "sending" is not published. Neither are messages that Forebay generated itself
+// (status callbacks and event deliveries).
 func (h *StreamHub) Publish(records []message.Record) {
 	now := time.Now()
 	for i := range records {
@@ -107,7 +108,7 @@ func (h *StreamHub) Publish(records []message.Record) {
 }
 
 // serveStream handles GET /v1/stream. It returns when the client disconnects or falls behind, the
-// key becomes invalid, the pressure is high, or the node drains.
+// API key becomes invalid, or the node is under high load or shutting down.
 func (h *StreamHub) serveStream(req *apiRequest) error {
 	if h.admission.isDraining() {
 		return message.ErrClosed
@@ -138,8 +139,9 @@ func (h *StreamHub) serveStream(req *apiRequest) error {
 	return nil
 }
 
-// streamUpdates writes frames and then each status update as it is published, for as long as the
-// API key stays valid. Each write has its own deadline.
+// streamUpdates writes the initial data in frames to the client, followed by each status update as
+// it is published. It periodically checks that the API key is still valid. Each write has its own
+// deadline.
 func (h *StreamHub) streamUpdates(req *apiRequest, reader *streamReader, frames []byte) {
 	controller := http.NewResponseController(req.w)
 	recheck := time.NewTicker(keyRecheckInterval)
@@ -219,9 +221,9 @@ func (h *StreamHub) evictOldestLocked() {
 	h.updates = h.updates[1:]
 }
 
-// nextUpdates returns the reader's next frames and a channel that is closed when more are
-// available. The channel is nil if the reader has fallen behind and updates for its account have
-// been evicted.
+// nextUpdates returns the reader's next updates as server-sent events, and a channel that is closed
+// when more are available. The channel is nil if the reader has fallen so far behind that some of
+// its updates were dropped from the buffer.
 func (h *StreamHub) nextUpdates(r *streamReader) (frames []byte, notify <-chan struct{}) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -250,12 +252,13 @@ func (h *StreamHub) subscribe(account, lastEventID string) (r *streamReader, noG
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	// Remove inactive accounts. Their latest updates were not buffered, so their state is stale.
+	// Forget the accounts that have had no reader for streamRetention. Their updates have not been
+	// buffered since, so their clients cannot resume without a gap.
 	now := time.Now()
 	maps.DeleteFunc(h.accounts, func(_ string, a *accountStream) bool { return !a.isActive(now) })
 	a := h.accounts[account]
-	// Add an empty placeholder for the updates that were not buffered while the account was
-	// inactive, so that a client that resumes from an older ID sees a gap.
+	// The account's updates were not buffered until now. Use up one sequence number and mark it as
+	// evicted, so that a client that resumes from an older event ID is notified of the gap.
 	if a == nil {
 		h.lastSeq++
 		h.updates = append(h.updates, encodedUpdate{account: account})

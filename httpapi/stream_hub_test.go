@@ -66,7 +66,8 @@ func TestStreamDeliversAndResumesStatusUpdates(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		f := newFixture(t)
 		address := f.serve(t)
-		f.Streams.Publish([]message.Record{recordWithStatus(testAccount, 1, message.Queued)}) // no reader is connected yet
+		// No reader is connected yet.
+		f.Streams.Publish([]message.Record{recordWithStatus(testAccount, 1, message.Queued)})
 		next, disconnect := openStream(t, address, "")
 		callback := recordWithStatus(testAccount, 6, message.Delivered)
 		callback.IsCallback = true
@@ -105,8 +106,9 @@ func TestStreamDeliversAndResumesStatusUpdates(t *testing.T) {
 	})
 }
 
-// The number of readers and the size of the buffer are bounded. A reader that falls behind is
-// disconnected, but the eviction of other accounts' updates does not affect a reader.
+// The number of stream readers and the size of the update buffer are bounded. A reader is
+// disconnected if its own unread updates are dropped from the buffer, but not if another account's
+// are.
 func TestStreamHubIsBounded(t *testing.T) {
 	t.Parallel()
 	hub := newStreamHub(nil)
@@ -145,8 +147,9 @@ func TestStreamHubIsBounded(t *testing.T) {
 	}
 }
 
-// A client that resumes after its account was inactive is notified of the gap, even if another
-// client of the account reconnected first.
+// An account's updates are no longer buffered once it has had no reader for streamRetention. A
+// client that resumes after that is notified of the gap, even if another client of the account
+// reconnected first.
 func TestStreamReportsGapAfterInactivity(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		hub := newStreamHub(nil)

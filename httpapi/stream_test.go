@@ -99,8 +99,8 @@ func TestRevokedKeyEndsItsStreams(t *testing.T) {
 	}
 }
 
-// Incomplete bodies on the unauthenticated hook routes cannot block submissions, and are buffered
-// only up to their own memory budget.
+// Unauthenticated clients that send incomplete bodies to /hooks cannot block message submissions,
+// because those bodies have their own memory budget.
 func TestHookBodiesUseSeparateMemoryBudget(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		f := newFixture(t, func(c *Config) { c.Hooks = &fakeHooks{} })
@@ -148,9 +148,8 @@ func TestHookBodiesUseSeparateMemoryBudget(t *testing.T) {
 	})
 }
 
-// When canceling by client_ref, has_more is true while more pending messages may remain and false
-// once all are final. A client that repeats the request therefore terminates, however many matches
-// are in the store.
+// A client that cancels by client_ref repeats the request while has_more is true. has_more must
+// become false once no matching message is pending, however many finished ones are in the store.
 func TestRepeatedCancelByClientRefTerminates(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		f, lifecycle := newLifecycleFixture(t)

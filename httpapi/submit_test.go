@@ -72,8 +72,8 @@ func TestDefaultsAreAppliedButNotFingerprinted(t *testing.T) {
 		if m := records[1]; m.TTL != 0 || m.TraceParent != "" || m.Fingerprint != (message.Fingerprint{}) {
 			t.Errorf("got %+v", m)
 		}
-		// Defaults are not part of the fingerprint, so a retry still matches after a default has
-		// changed.
+		// Defaults are not part of the idempotency fingerprint, so a retry is still recognized
+		// after a default has changed.
 		f.cfg.DefaultTTL = 2 * time.Hour
 		rec := f.do("POST", "/v1/messages", `{"channel":"email","to":"a@b.example","subject":"s","body":"b","send_at":"2020-01-01T00:00:00Z"}`, "Idempotency-Key", `"k"`)
 		if rec.Code != 202 || rec.Header().Get("Idempotent-Replayed") != "true" || !strings.Contains(rec.Body.String(), records[0].ID.String()) {
@@ -309,8 +309,9 @@ func TestGetAndListReturnAcceptedMessages(t *testing.T) {
 	})
 }
 
-// Callbacks are listed only with channel=webhook, so they do not bury the account's own messages.
-// An unescaped plus sign still matches a plus, and empty parameters are ignored.
+// Status callbacks are listed only with channel=webhook, so that they do not bury the account's own
+// messages. The test also checks that an unescaped "+" in a filter matches a literal plus sign, and
+// that empty parameters are ignored.
 func TestListHidesCallbacksByDefault(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		f := newFixture(t)

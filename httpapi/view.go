@@ -42,7 +42,8 @@ type MessageView struct {
 	Node    uint16 `json:"node,omitzero"`
 	Seq     uint64 `json:"seq,omitzero"`
 	Test    bool   `json:"test,omitzero"`
-	// A callback about the message whose ID is in ClientRef.
+	// Callback marks a status callback. ClientRef then holds the ID of the message that it reports
+	// on.
 	Callback bool `json:"callback,omitzero"`
 	// Human-readable explanation of why the message waits.
 	HoldCause string `json:"hold_cause,omitzero"`
@@ -145,7 +146,7 @@ func NewMessageView(r *message.Record) MessageView {
 // the previous one. Providers report times in whole seconds and by their own clocks.
 func (v *MessageView) orderTimestamps() {
 	steps := []*message.Timestamp{&v.SentAt, &v.DeliveredAt, &v.ReadAt}
-	// A failure before delivery is not the last step.
+	// Treat a failure as the last step only if the message was never delivered or read.
 	if v.DeliveredAt.IsZero() && v.ReadAt.IsZero() {
 		steps = append(steps, &v.FailedAt)
 	}
@@ -161,10 +162,10 @@ func (v *MessageView) orderTimestamps() {
 	}
 }
 
-// newAttemptViews converts attempts to views and numbers them consecutively. The stored numbers can
-// repeat: a throttled attempt does not count toward the retry schedule and is stored with the
-// number of the previous attempt. Only the most recent attempts are stored, so the first number may
-// be greater than 1.
+// newAttemptViews converts delivery attempts to their JSON form and numbers them consecutively. The
+// stored numbers cannot be used as they are, because an attempt that the provider throttled does
+// not count as a retry and so repeats the previous number. The first number may be greater than 1,
+// because only the most recent attempts are stored.
 func newAttemptViews(attempts []message.Attempt) (views []AttemptView) {
 	for i, a := range attempts {
 		views = append(views, AttemptView{

@@ -9,7 +9,8 @@ import (
 	"forebay/wal/message"
 )
 
-// A throttled attempt is stored with the previous attempt's number but is shown with its own.
+// A delivery attempt that the provider throttled is stored with the previous attempt's number. The
+// API still shows consecutive numbers.
 func TestAttemptsAreNumberedConsecutively(t *testing.T) {
 	for name, test := range map[string]struct{ stored, want []int }{
 		"none":                    {nil, nil},
@@ -31,8 +32,8 @@ func TestAttemptsAreNumberedConsecutively(t *testing.T) {
 	}
 }
 
-// A timestamp that a provider reports in whole seconds is never shown as earlier than the preceding
-// step.
+// Providers report times in whole seconds, so a delivery can appear to precede the sending. The API
+// must still show a message's timestamps in order.
 func TestViewTimestampsAreInOrder(t *testing.T) {
 	accepted := time.Date(2026, 12, 1, 10, 0, 5, 640e6, time.UTC)
 	wholeSecond, sent := accepted.Truncate(time.Second), accepted.Add(70*time.Millisecond)

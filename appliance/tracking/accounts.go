@@ -95,8 +95,9 @@ func (t *Tracker) deleteAccount(req *admin.Request) (any, error) {
 	return nil, access.DeleteAccount(req.Context(), account.DeleteAccount{ID: req.Account, IfVersion: ifVersion})
 }
 
-// checkOrCancelPendingLocal cancels the account's pending messages on this node if the request has
-// waiting=cancel. Otherwise it reports whether this node has any.
+// checkOrCancelPendingLocal is this node's part of deleting an account. If the request has
+// waiting=cancel, it cancels the account's pending messages on this node. Otherwise it reports
+// whether there are any.
 func (t *Tracker) checkOrCancelPendingLocal(ctx context.Context, q admin.NodeRequest) (any, error) {
 	if q.Query.Get("waiting") == WaitingCancel {
 		_, err := t.cancelAllLocal(ctx, string(q.Account))
@@ -120,8 +121,9 @@ func (t *Tracker) pendingInWAL(ctx context.Context, accountID string) ([]message
 
 var errFoundPending = errors.New("found a pending message")
 
-// hasPendingLocal reports whether this node has pending messages of the account. It checks the WAL
-// before the delivery queues, because messages move in that direction and so cannot be missed.
+// hasPendingLocal reports whether this node has pending messages of the account. Messages move from
+// the WAL to the store's delivery queues, so it checks the WAL first. In the opposite order, it
+// could miss a message that moves between the two checks.
 func (t *Tracker) hasPendingLocal(ctx context.Context, accountID string) (bool, error) {
 	ids, err := t.pendingInWAL(ctx, accountID)
 	if err != nil || len(ids) > 0 {
@@ -139,8 +141,9 @@ func (t *Tracker) hasPendingLocal(ctx context.Context, accountID string) (bool, 
 	return false, err
 }
 
-// cancelAllLocal cancels the account's pending messages on this node, in the same order as
-// hasPendingLocal checks them, and returns how many it has canceled.
+// cancelAllLocal cancels the account's pending messages on this node and returns their number. It
+// handles the WAL before the delivery queues, so that it cannot miss a message that moves from one
+// to the other.
 func (t *Tracker) cancelAllLocal(ctx context.Context, accountID string) (int, error) {
 	ids, err := t.pendingInWAL(ctx, accountID)
 	if err != nil {

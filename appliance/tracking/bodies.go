@@ -41,8 +41,8 @@ type DataSubject struct {
 // ErasureResponse is the response of POST /erasures.
 type ErasureResponse struct {
 	Erased int `json:"erased"` // number of messages
-	// Backups lists the times of the backups known to the nodes that were taken after the oldest
-	// erased message was accepted, and so may still contain erased messages.
+	// Backups lists the times of the known backups that may still contain erased messages. These
+	// are the backups taken after the oldest erased message was accepted.
 	Backups   []time.Time `json:"backups"`
 	NextSteps string      `json:"next_step"`
 }
@@ -53,8 +53,8 @@ type ExportedMessage struct {
 	Content MessageContent `json:"content"`
 }
 
-// ResendRequest is the body of POST /messages/resend. Each message is resent only once for as long
-// as idempotency keys are retained.
+// ResendRequest is the body of POST /messages/resend. Repeating the request does not resend a
+// message again, unless the idempotency key of the first resend has expired.
 type ResendRequest struct {
 	IDs      []message.ID `json:"ids"`               // 1 to MaxResendBatch
 	Priority string       `json:"priority,omitzero"` // of the new messages; default low
@@ -63,7 +63,8 @@ type ResendRequest struct {
 
 // ResendResponse is the response of POST /messages/resend.
 type ResendResponse struct {
-	Matched       int               `json:"matched"`        // messages that were not rejected
+	// Number of requested messages that can be resent.
+	Matched       int               `json:"matched"`
 	Resent        int               `json:"resent"`         // resent by this request
 	AlreadyResent int               `json:"already_resent"` // resent by an earlier request
 	Rejected      []ResendRejection `json:"rejected,omitzero"`

@@ -20,8 +20,9 @@ import (
 // include their content, and must fit in one RPC.
 const subjectPageSize = 10
 
-// subjectQueries returns the queries that find all messages of a data subject: the messages of an
-// account, or the messages that have an address as recipient, CC or BCC.
+// subjectQueries returns the queries that find all messages to be exported or erased. For an
+// account, these are the messages that it submitted. For an address, they are the messages that
+// have it as recipient, CC or BCC.
 func subjectQueries(req *admin.Request, subject DataSubject) ([]message.Query, error) {
 	accountID, err := req.ResolveOptionalAccount(subject.Account)
 	if err != nil {
@@ -36,8 +37,8 @@ func subjectQueries(req *admin.Request, subject DataSubject) ([]message.Query, e
 	if to == "" {
 		return []message.Query{q}, nil
 	}
-	// Emails are indexed by the bare address, and other messages by the recipient exactly as it was
-	// submitted.
+	// Search for the address both without and with its display name. Emails are indexed by the bare
+	// address, and other messages by the recipient exactly as it was submitted.
 	var queries []message.Query
 	for _, address := range slices.Compact([]string{message.StripDisplayName(to), to}) {
 		q.To = address
@@ -48,14 +49,16 @@ func subjectQueries(req *admin.Request, subject DataSubject) ([]message.Query, e
 	return queries, nil
 }
 
-// subjectPage is one page of a data subject's messages, as sent between nodes.
+// subjectPage is one page of the messages that a node has exported or erased, as sent between
+// nodes.
 type subjectPage struct {
 	Page    message.Page
-	Backups []time.Time // the node's backups; set on the last page of an erasure
+	Backups []time.Time // times of the node's backups; set on the last page of an erasure
 }
 
-// visitNodeRecords runs the request's node handler on a node for each page of the queries, and
-// calls visit for each returned message. It returns the times of that node's backups.
+// visitNodeRecords pages through the results of the queries on one node, and calls visit for each
+// message. It gets each page by running the HandleOnNode function of req's operation on that node.
+// It returns the times of that node's backups.
 func visitNodeRecords(
 	req *admin.Request, node uint16, queries []message.Query, visit func(*message.Record) error,
 ) (backups []time.Time, err error) {
@@ -77,7 +80,8 @@ func visitNodeRecords(
 	return backups, nil
 }
 
-// exportMessages streams a data subject's messages as NDJSON, one line for each message.
+// exportMessages streams all messages of a recipient or an account as NDJSON, one line for each
+// message.
 func (t *Tracker) exportMessages(req *admin.Request, subject DataSubject) (any, error) {
 	queries, err := subjectQueries(req, subject)
 	if err != nil {
@@ -102,17 +106,18 @@ func (t *Tracker) exportMessages(req *admin.Request, subject DataSubject) (any, 
 func (t *Tracker) exportPageLocal(
 	ctx context.Context, _ admin.NodeRequest, q message.Query,
 ) (any, error) {
-	ids, err := t.findUnstored(ctx, q)
+	ids, err := t.findMatchesInWAL(ctx, q)
 	if err != nil {
 		return nil, err
 	}
-	page, err := t.listOnceStored(ctx, ids, q)
+	page, err := t.waitUntilStoredAndList(ctx, ids, q)
 	return subjectPage{Page: page}, err
 }
 
-// findUnstored returns the messages in the WAL that match the query. Only the first page needs
-// them, so it returns none for later pages, or while the store is down.
-func (t *Tracker) findUnstored(ctx context.Context, q message.Query) ([]message.ID, error) {
+// findMatchesInWAL returns the IDs of the matching messages that are still in the WAL, so that the
+// caller can wait for them to reach the store. That is needed only once, so it returns nothing for
+// pages after the first. It also returns nothing while the store is down.
+func (t *Tracker) findMatchesInWAL(ctx context.Context, q message.Query) ([]message.ID, error) {
 	if !q.Before.IsZero() || !t.cfg.Store.Health().Up {
 		return nil, nil
 	}
@@ -121,9 +126,9 @@ func (t *Tracker) findUnstored(ctx context.Context, q message.Query) ([]message.
 	})
 }
 
-// listOnceStored waits until the store has the messages with the given IDs, and then runs the
+// waitUntilStoredAndList waits until the store has the messages with the given IDs, and then runs the
 // query.
-func (t *Tracker) listOnceStored(
+func (t *Tracker) waitUntilStoredAndList(
 	ctx context.Context, ids []message.ID, q message.Query,
 ) (message.Page, error) {
 	for _, id := range ids {
@@ -138,8 +143,9 @@ const backupsNotice = "These backups, and any backups of the database, still con
 	"messages: delete the backups, or erase the messages again after a restore. The messages " +
 	"disappear from the nodes' WALs and WAL replicas within minutes."
 
-// eraseSubject erases everything about a data subject's messages except their sequence numbers. It
-// cancels pending messages, and removes the address from all suppression lists.
+// eraseSubject erases all messages of a recipient or an account, keeping only their sequence
+// numbers. It cancels pending messages, and removes a recipient's address from all suppression
+// lists.
 func (t *Tracker) eraseSubject(req *admin.Request, subject DataSubject) (any, error) {
 	queries, err := subjectQueries(req, subject)
 	if err != nil {
@@ -169,14 +175,14 @@ func (t *Tracker) erasePageLocal(
 	ctx context.Context, _ admin.NodeRequest, q message.Query,
 ) (any, error) {
 	q.OmitContent = true
-	ids, err := t.findUnstored(ctx, q)
+	ids, err := t.findMatchesInWAL(ctx, q)
 	if err != nil {
 		return nil, err
 	}
 	if _, err := t.cancelInWAL(ctx, ids); err != nil {
 		return nil, err
 	}
-	page, err := t.listOnceStored(ctx, ids, q)
+	page, err := t.waitUntilStoredAndList(ctx, ids, q)
 	if err != nil {
 		return nil, err
 	}
@@ -227,16 +233,17 @@ func (t *Tracker) eraseRecords(ctx context.Context, records []message.Record) er
 			records = append(records, callbacks...)
 		}
 	}
-	// Erase the remote callbacks first: once the messages are erased, a retry of the erasure would
-	// not find them.
+	// Erase the callbacks on other nodes first. They are found through these messages, so a retry
+	// after a failure could not find them once the messages are erased.
 	if err := t.eraseCallbacksRemote(ctx, records); err != nil {
 		return err
 	}
 	return t.cfg.Store.Erase(ctx, ids)
 }
 
-// eraseCallbacksRemote erases the messages' callbacks from the stores of the other nodes. A resent
-// callback is stored on the node that handled the resend request.
+// eraseCallbacksRemote erases the messages' status callbacks from the other nodes' stores. Without
+// a shared store, a callback can be on another node than its message, because a resent callback is
+// stored on the node that handled the resend request.
 func (t *Tracker) eraseCallbacksRemote(ctx context.Context, records []message.Record) (err error) {
 	var ids []message.ID
 	for i := range records {

@@ -13,9 +13,9 @@ import (
 // endpoints.
 const maxEventDeliveries = 1000
 
-// eventDeliveries returns the deliveries of an event. Until the event is stored, they are computed
-// from the event and have the status accepted. Afterward they are read from the store that has the
-// event.
+// eventDeliveries returns the deliveries of a webhook event: one message for each subscribed
+// endpoint. While the event is still in the WAL, they are computed from the event and have the
+// status accepted. Afterward they are read from the store that has the event.
 func (t *Tracker) eventDeliveries(
 	ctx context.Context, accountID string, event *message.Record,
 ) (deliveries []message.Record, err error) {
@@ -24,7 +24,7 @@ func (t *Tracker) eventDeliveries(
 	case event.Status.IsPending():
 		return event.Fanout(), nil
 	case event.Status != message.Stored:
-		return nil, nil // the event was canceled or rejected before its fan-out, or is a duplicate
+		return nil, nil // a canceled, rejected or duplicate event has no deliveries
 	case t.cfg.SharedStore, event.ID.Node() == t.cfg.Node:
 		p, err = t.eventDeliveriesLocal(ctx, accountID, event.ID)
 	default:

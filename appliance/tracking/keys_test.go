@@ -19,8 +19,8 @@ import (
 func openPeerWALs(t *testing.T, connected func() bool) (logs []*wal.Log) {
 	var nodes []*Tracker
 	for id := uint16(1); id <= 3; id++ {
-		// The clients never pause, so this test runs in real time, and commits must not time out on
-		// a slow machine.
+		// Disable the commit timeout, which could expire on a slow machine. A virtual clock would
+		// not help, because the clients retry without sleeping.
 		log, err := wal.Open(wal.Config{Dir: t.TempDir(), Node: id, MemTableSize: 1 << 20, CommitTimeout: time.Hour})
 		if err != nil {
 			t.Fatal(err)
@@ -49,9 +49,9 @@ func yieldRandomly() {
 	}
 }
 
-// Clients send the same key to several nodes at almost the same time, and retry while the key is in
-// progress. In whatever order the lookups and responses arrive, one node accepts the message on the
-// first try, and all clients get its ID.
+// Clients send the same idempotency key to several nodes at almost the same time, and retry while
+// they get "in progress". However the lookups between nodes interleave, one client must succeed on
+// its first try, and all clients must get the same message ID.
 func TestOnlyOneNodeAcceptsAnIdempotencyKey(t *testing.T) {
 	logs := openPeerWALs(t, func() bool { return true })
 	var keys sync.WaitGroup
@@ -94,8 +94,9 @@ func TestOnlyOneNodeAcceptsAnIdempotencyKey(t *testing.T) {
 	keys.Wait()
 }
 
-// Two nodes accept the same key while they cannot reach each other. Afterward each of them replays
-// its own receipt, and the third node replays the earlier of the two.
+// Two nodes accept the same idempotency key while they cannot reach each other. After they
+// reconnect, each responds to a retry with its own message ID. The third node responds with the
+// earlier of the two IDs.
 func TestKeyAcceptedByTwoNodesReplaysConsistently(t *testing.T) {
 	connected := false
 	logs := openPeerWALs(t, func() bool { return connected })

@@ -15,17 +15,19 @@ import (
 )
 
 const (
-	// maxConcurrentQueries limits the store queries that run on behalf of accounts. More would
-	// delay the drain and use too much memory.
+	// maxConcurrentQueries limits the store queries that run on behalf of API clients. More would
+	// slow down the writing of messages from the WAL to the store, and use too much memory.
 	maxConcurrentQueries     = 8
 	maxConcurrentWALSearches = 2 // one account gets at most one
-	// connectionsPerQuerySlot keeps these queries to a quarter of the store's connections.
+	// connectionsPerQuerySlot is the number of database connections for each concurrent client
+	// query. It keeps those queries to a quarter of the connection pool.
 	connectionsPerQuerySlot = 4
-	queryTimeout            = 2 * time.Second // includes the wait for a query slot
+	queryTimeout            = 2 * time.Second // per client query, including the wait for its turn
 	// catchUpTimeout is how long a list request waits for the newest message to be stored.
 	catchUpTimeout = 500 * time.Millisecond
 	cancelTimeout  = 5 * time.Second // how long a cancellation may take
-	// maxCatchUpBacklog is the WAL backlog, in messages, at which list requests stop waiting.
+	// maxCatchUpBacklog is the WAL backlog, in messages, at which list requests no longer wait for
+	// the newest message to be stored.
 	maxCatchUpBacklog = 1000
 )
 
@@ -55,13 +57,13 @@ func withQuerySlot[T any](
 }
 
 // getLocal looks up a message in this node's WAL, and then in the store. In this order it cannot
-// miss a message that is being drained.
+// miss a message that is moving from the WAL to the store.
 func (t *Tracker) getLocal(
 	ctx context.Context, accountID string, id message.ID,
 ) (r message.Record, err error) {
 	walRecord, inWAL := t.getFromWAL(id)
 	stored := false
-	if !inWAL || t.cfg.Store.Health().Up { // a hung database would keep the client waiting
+	if !inWAL || t.cfg.Store.Health().Up { // skip a store that is down if the WAL has the message
 		r, err = withQuerySlot(ctx, t, accountID, func(ctx context.Context) (message.Record, error) {
 			return t.cfg.Store.Get(ctx, "", id)
 		})
@@ -83,8 +85,8 @@ func (t *Tracker) getLocal(
 	return r, nil
 }
 
-// getFromWAL returns a message, or the replica of a message, that is waiting in the WAL to be
-// drained.
+// getFromWAL returns a message that is in this node's WAL and has not been moved to the store yet.
+// It may be a replica of another node's message.
 func (t *Tracker) getFromWAL(id message.ID) (message.Record, bool) {
 	entry, err := t.cfg.WAL.Lookup(id)
 	if err != nil {
@@ -97,8 +99,8 @@ func (t *Tracker) getFromWAL(id message.ID) (message.Record, bool) {
 	return r, err == nil
 }
 
-// walHoldReason returns the hold reason of a message in the WAL, and a sentence for operators that
-// explains why the store does not have the message yet.
+// walHoldReason explains why a message is still in the WAL and not in the store. reason is the code
+// for the API's hold_reason field, and cause is a sentence for operators.
 func (t *Tracker) walHoldReason(id message.ID) (reason, cause string) {
 	hasID := func(r sink.StuckMessage) bool { return r.ID == id }
 	switch h := t.cfg.Store.Health(); {
@@ -143,8 +145,8 @@ func (t *Tracker) OnStatusChange(records []message.Record) {
 // OnDrained must be called with the entries that were removed from the WAL because they are stored.
 func (t *Tracker) OnDrained(entries []message.Entry) { t.notifier.OnDrained(entries) }
 
-// UpdateSuppressions passes the changes to the store, using a query slot of the first entry's
-// account. list must not be empty.
+// UpdateSuppressions applies changes to an account's suppression list in the store. The call counts
+// against that account's share of concurrent store queries. list must not be empty.
 func (t *Tracker) UpdateSuppressions(ctx context.Context, list []message.Suppression, maxEntries int) error {
 	_, err := withQuerySlot(ctx, t, list[0].Account, func(ctx context.Context) (struct{}, error) {
 		return struct{}{}, t.cfg.Store.UpdateSuppressions(ctx, list, maxEntries)
@@ -152,8 +154,8 @@ func (t *Tracker) UpdateSuppressions(ctx context.Context, list []message.Suppres
 	return err
 }
 
-// ListSuppressions reads a page of an account's suppression list from the store, using one of the
-// account's query slots.
+// ListSuppressions reads a page of an account's suppression list from the store. The call counts
+// against that account's share of concurrent store queries.
 func (t *Tracker) ListSuppressions(
 	ctx context.Context, account, from string, limit int,
 ) ([]message.Suppression, error) {
@@ -174,8 +176,9 @@ func (t *Tracker) waitForNewestStored(ctx context.Context, q *message.Query) {
 	_, _ = t.WaitUntilStored(ctx, newest) // on error, the list may omit the message
 }
 
-// liveState returns the current state of a record from the store, including what only the
-// dispatchers know.
+// liveState returns the current state of a message that was read from the store. It adds what the
+// dispatchers keep only in memory: why the message is waiting, and whether it is being sent.
+// inFlight lists the messages that any node is sending.
 func (t *Tracker) liveState(r *message.Record, inFlight []message.ID) message.State {
 	if !r.Status.IsPending() {
 		return r.State
@@ -188,8 +191,8 @@ func (t *Tracker) liveState(r *message.Record, inFlight []message.ID) message.St
 	return s
 }
 
-// inFlightRecords returns the newest messages that are being sent but that the store lists as
-// queued, at most q.Limit+1 of them.
+// inFlightRecords returns the messages that are being sent although the store still lists them as
+// queued. It returns the newest ones, at most q.Limit+1.
 func (t *Tracker) inFlightRecords(
 	ctx context.Context, q message.Query, inFlight []message.ID,
 ) (records []message.Record, err error) {
@@ -242,9 +245,9 @@ func (t *Tracker) findPendingLocal(
 	return newestIDs(ids, q.Limit), err
 }
 
-// searchWAL returns the messages in the WAL whose payload contains text and for which match returns
-// true. A search may read the whole WAL, so accounts share a few search slots. An empty accountID
-// means an operator.
+// searchWAL returns the IDs of the messages in the WAL that satisfy match. Only messages whose
+// encoded form contains text are considered. A search may read the whole WAL, so only a few run
+// concurrently, and accounts take turns fairly. An empty accountID means an operator.
 func (t *Tracker) searchWAL(
 	ctx context.Context, accountID, text string, match func(*message.Message) bool,
 ) ([]message.ID, error) {
@@ -280,7 +283,7 @@ func (t *Tracker) cancelLocal(
 			return r, err
 		}
 		if !r.Status.IsPending() && (r.Status != message.Canceled || !r.StoredAt.IsZero()) {
-			return cancelResultForFinal(r)
+			return cancelResultForFinalStatus(r)
 		}
 		r, err = t.cfg.Drain.Cancel(ctx, id)
 		if errors.Is(err, sink.ErrNotFound) {
@@ -288,19 +291,19 @@ func (t *Tracker) cancelLocal(
 		}
 		switch {
 		case errors.Is(err, sink.ErrNotFound) && ctx.Err() == nil:
-			continue // the message was drained or reached a final status since getLocal
+			continue // the message has left the WAL or finished since getLocal, so look again
 		case errors.Is(err, dispatch.ErrTooLate):
 			return r, httpapi.ErrNotCancelable
 		case err != nil:
 			return r, err
 		}
-		return cancelResultForFinal(r)
+		return cancelResultForFinalStatus(r)
 	}
 }
 
-// cancelResultForFinal returns the result of canceling a message that is no longer pending: success
+// cancelResultForFinalStatus returns the result of canceling a message that is no longer pending: success
 // if it is canceled, and httpapi.ErrNotCancelable otherwise.
-func cancelResultForFinal(r message.Record) (message.Record, error) {
+func cancelResultForFinalStatus(r message.Record) (message.Record, error) {
 	if r.Status == message.Canceled {
 		return r, nil
 	}

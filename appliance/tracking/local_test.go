@@ -12,8 +12,8 @@ import (
 	"forebay/wal/message"
 )
 
-// One account floods a slow database with queries. Another account gets a slot immediately, an
-// operator needs no slot, and queries that wait too long fail with ErrStoreBusy.
+// One account floods a slow database with queries. Queries from other accounts and from an operator
+// still run immediately, and the flooding account's queries time out with ErrStoreBusy.
 func TestQuerySlotsAreSharedFairly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var tracker Tracker
@@ -57,8 +57,7 @@ func (slowWAL) FindByPayload(context.Context, func([]byte) bool) ([]message.ID, 
 	return nil, nil
 }
 
-// While one account searches the whole WAL repeatedly, another account waits only for its own
-// search.
+// While one account has many slow WAL searches queued, another account's search starts immediately.
 func TestWALSearchSlotsAreSharedFairly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		tracker := Tracker{cfg: Config{WAL: slowWAL{}}}

@@ -61,15 +61,17 @@ func (t *Tracker) listAllNodes(
 		merged.Records = append(merged.Records, page.Records...)
 		merged.UnreachableNodes = append(merged.UnreachableNodes, page.UnreachableNodes...)
 		if page.Next.Compare(merged.Next) > 0 {
-			merged.Next = page.Next // that node may have more messages, older than this cursor
+			// End at the newest cursor: that node's older messages are missing.
+			merged.Next = page.Next
 		}
 	})
 	slices.Sort(merged.UnreachableNodes)
 	return trimPage(merged, q.Limit), errs
 }
 
-// trimPage sorts the records newest first, and cuts the page at the limit or at its cursor,
-// whichever comes first. Older records are left for the next page.
+// trimPage turns the combined results of several queries into one page, sorted newest first. It
+// keeps at most limit records. It also drops the records that are older than the cursor page.Next,
+// because the results are incomplete beyond that point. The next page returns the dropped records.
 func trimPage(page message.Page, limit int) message.Page {
 	slices.SortFunc(page.Records, func(x, y message.Record) int { return y.ID.Compare(x.ID) })
 	if len(page.Records) > limit && page.Records[limit-1].ID.Compare(page.Next) > 0 {

@@ -7,11 +7,12 @@ import (
 	"forebay/wal/message"
 )
 
-// A merged page ends where one of the stores may have more messages, and never exceeds the limit.
+// A page that is merged from several stores never exceeds the limit. It also ends at the cursor,
+// beyond which one store's messages may be missing.
 func TestTrimPageEndsAtLimitOrCursor(t *testing.T) {
 	for _, test := range []struct {
 		name     string
-		ids      []byte // first bytes of IDs, from several stores
+		ids      []byte // first byte of each message ID
 		next     byte
 		limit    int
 		want     []byte

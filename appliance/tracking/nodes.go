@@ -57,8 +57,8 @@ func newNodeRequest(route, accountID string, body any) admin.NodeRequest {
 	return admin.NodeRequest{Route: route, Account: message.AccountID(accountID), Body: body}
 }
 
-// accountNodeHandler adapts handle to admin.Operation.HandleOnNode. handle receives the requesting
-// account and the decoded body.
+// accountNodeHandler adapts a typed function to admin.Operation.HandleOnNode. The function receives
+// the decoded body and the ID of the requesting account, which is empty for an operator.
 func accountNodeHandler[Req, Resp any](
 	handle func(ctx context.Context, accountID string, body Req) (Resp, error),
 ) func(context.Context, admin.NodeRequest) (any, error) {

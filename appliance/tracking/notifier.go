@@ -8,11 +8,12 @@ import (
 	"forebay/wal/message"
 )
 
-// notifier wakes requests that are waiting for their message to be stored (Prefer: wait). It is
-// notified twice for each message: first by the store, with the new state, and then by the drain,
-// when the message has been removed from the WAL. A request that starts to wait between the two is
-// woken by the second notification. A request that starts later finds that the message is no longer
-// in the WAL.
+// notifier wakes requests that are waiting for their message to reach the store (Prefer: wait).
+//
+// It is notified twice for each message: OnStatusChange when the store has written the message, and
+// OnDrained when the message has been removed from the WAL. No wakeup is lost. A request that
+// starts to wait between the two calls is woken by the second. A request that starts later finds
+// that the message is no longer in the WAL, and does not wait.
 type notifier struct {
 	mu      sync.Mutex // guards waiters
 	waiters map[message.ID][]chan message.State
@@ -48,8 +49,9 @@ func (n *notifier) notifyLocked(id message.ID, state message.State) {
 	}
 }
 
-// wait blocks until the message is stored, and returns its state. check must return the state and
-// true if the message is no longer in the WAL.
+// wait blocks until the message is in the store, and returns its state. It calls check at the start
+// and after each OnDrained notification. check must return the message's state and true once the
+// message has left the WAL.
 func (n *notifier) wait(
 	ctx context.Context, id message.ID, check func() (state message.State, stored bool, err error),
 ) (message.State, error) {

@@ -10,7 +10,8 @@ import (
 	"forebay/wal/message"
 )
 
-// A waiter checks for its message once, and again only after a notification that carries no state.
+// A request that waits for its message to be stored does not poll. It looks the message up once,
+// and again only after OnDrained, which does not carry the message's state.
 func TestNotifierWakesWaiterWithoutPolling(t *testing.T) {
 	t.Parallel()
 	id := message.NewID(1, 1, 1, message.Normal, 1)

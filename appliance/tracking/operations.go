@@ -33,7 +33,7 @@ func (t *Tracker) messageOperations() []admin.Operation {
 		Route: routeGet, Summary: "show message :message",
 		MinRole: admin.RoleViewer, Sensitive: true, Polled: true,
 		Command:      "message show ID, message follow ID",
-		Handle:       func(req *admin.Request) (any, error) { return applyAndView(req, t.Get) },
+		Handle:       func(req *admin.Request) (any, error) { return applyToMessageInPath(req, t.Get) },
 		HandleOnNode: accountNodeHandler(t.getLocal),
 	}, {
 		Route: "GET /messages/:message/content", Summary: "read the content of message :message",
@@ -43,7 +43,7 @@ func (t *Tracker) messageOperations() []admin.Operation {
 		Route: routeCancel, Summary: "cancel message :message",
 		MinRole:      admin.RoleOperator,
 		Command:      "message cancel ID",
-		Handle:       func(req *admin.Request) (any, error) { return applyAndView(req, t.Cancel) },
+		Handle:       func(req *admin.Request) (any, error) { return applyToMessageInPath(req, t.Cancel) },
 		HandleOnNode: accountNodeHandler(t.cancelLocal),
 	}, {
 		Route: "POST /messages/resend", Summary: "resend messages",
@@ -79,8 +79,8 @@ func (t *Tracker) storeOperations() []admin.Operation {
 	}}
 }
 
-// operatorView returns a message as operators see it, including the internal causes that are hidden
-// from its account.
+// operatorView returns the JSON representation of a message for operators. It includes internal
+// error details that the message's account cannot see.
 func operatorView(r *message.Record) any {
 	v := httpapi.NewMessageView(r)
 	v.Account = message.AccountID(r.Account).Name().String()
@@ -114,9 +114,9 @@ func contentOf(r *message.Record) MessageContent {
 	return MessageContent{Subject: r.Subject, Body: r.Body, HTML: r.HTML, Parts: r.Parts}
 }
 
-// applyAndView calls action for the message that the request's path names, and returns the
+// applyToMessageInPath calls action for the message that the request's path names, and returns the
 // operator's view of the result.
-func applyAndView(
+func applyToMessageInPath(
 	req *admin.Request, action func(context.Context, string, message.ID) (message.Record, error),
 ) (any, error) {
 	id, err := message.ParseID(req.Param("message"))
@@ -160,8 +160,8 @@ func (t *Tracker) listForOperator(req *admin.Request) (any, error) {
 	return httpapi.NewPage(page, operatorView), nil
 }
 
-// GetResendable implements httpapi.MessageService. For a delivery of an event, the returned record
-// has the event's content.
+// GetResendable implements httpapi.MessageService. The delivery of an event to an endpoint has no
+// content of its own, so the returned record gets the event's content.
 func (t *Tracker) GetResendable(
 	ctx context.Context, accountID string, id message.ID,
 ) (message.Record, error) {
@@ -178,9 +178,9 @@ func (t *Tracker) GetResendable(
 	return r, err
 }
 
-// resend resends one message of a bulk request. An idempotency key ensures that the message is
-// resent only once for as long as keys are retained. A dry run only checks whether the message can
-// be resent.
+// resend resends one message of a bulk request. It derives an idempotency key from the message's
+// ID, so that a repeated request does not resend the message again while the key is retained. A dry
+// run only checks whether the message can be resent.
 func (t *Tracker) resend(
 	ctx context.Context, id message.ID, priority message.Priority, dryRun bool,
 ) (message.Receipt, error) {
@@ -235,8 +235,8 @@ func (t *Tracker) resendBatch(req *admin.Request, body ResendRequest) (any, erro
 	return resp, nil
 }
 
-// monthlyUsage returns an account's message counts for one month. The parameter deleted selects a
-// deleted account of the same name.
+// monthlyUsage returns an account's message counts for one month. Account names can be reused, so
+// the query parameter deleted=N selects the Nth deleted account that had the name.
 func (t *Tracker) monthlyUsage(req *admin.Request) (any, error) {
 	from, to, ok := httpapi.ParseMonth(req.Query("month"), time.Now())
 	if !ok {

@@ -27,7 +27,7 @@ type AuditLog struct {
 	// this node's ID, which is added to every entry
 	Node uint16
 
-	lastRejectionAt atomic.Int64 // Unix seconds of an authenticated caller's last rejection
+	lastRejectionAt atomic.Int64 // when an authenticated caller was last denied, in Unix seconds
 	mu              sync.Mutex   // serializes writes
 
 	seenMu         sync.Mutex                 // guards the two fields below

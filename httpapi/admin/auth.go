@@ -75,7 +75,7 @@ func WithActor(ctx context.Context, actor string) context.Context {
 	return context.WithValue(ctx, actorKey{}, actor)
 }
 
-const headerOnBehalfOf = "Forebay-Person" // carries Client.OnBehalfOf
+const headerOnBehalfOf = "Forebay-Person" // names the user behind sudo; see Client.OnBehalfOf
 
 var loginNamePattern = regexp.MustCompile(`^[\w.@-]{1,64}$`)
 
@@ -136,9 +136,9 @@ func describeRole(role string) string {
 // credentials are a bearer token, a token sent as the Basic auth password, or a session cookie. The
 // Basic auth user name is not verified; it is only appended to the operator's name in parentheses.
 //
-// A request with two Authorization headers is unauthenticated, because a proxy might act on the
-// other header. A session takes precedence over a Basic auth password, because browsers
-// automatically resend the password that was used to open the page.
+// Tokens are ignored if the request has two Authorization headers, because a proxy and this server
+// might act on different ones. A session takes precedence over a Basic auth password, because
+// browsers automatically resend the password that was used to open the page.
 func (h *Handler) identifyCaller(
 	operators []account.Operator, r *http.Request,
 ) (c caller, known bool) {

@@ -16,9 +16,9 @@ import (
 // Host. Such a request must not reveal anything.
 func TestForeignHostHeaderRequiresToken(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		w := newFixture(t)
+		f := newFixture(t)
 		l := sim.Listen(t)
-		serveInBackground(t, func(ctx context.Context) error { return w.ServeOps(ctx, l) })
+		serveInBackground(t, func(ctx context.Context) error { return f.ServeOps(ctx, l) })
 		client := sim.Client(t)
 		get := func(host, path, token string) (int, string) {
 			req, err := http.NewRequestWithContext(t.Context(), "GET", "http://"+l.Addr().String()+path, nil)
@@ -55,7 +55,8 @@ func TestForeignHostHeaderRequiresToken(t *testing.T) {
 					t.Errorf("%s with Host %q: got %d %s, want 401", path, host, code, body)
 				}
 			}
-			// Like Prometheus scraping through a proxy or a service name.
+			// With a token, any Host is allowed, as when Prometheus scrapes through a proxy or a
+			// service name.
 			for _, token := range []string{adminToken, metricsToken} {
 				if code, _ := get(host, "/metrics", token); code != 200 {
 					t.Errorf("Host %q with a token: got %d, want 200", host, code)
@@ -70,11 +71,11 @@ func TestForeignHostHeaderRequiresToken(t *testing.T) {
 
 // If no tokens exist, a request with a foreign Host header is forbidden, except for health checks.
 func TestForeignHostHeaderWhenNoTokensExist(t *testing.T) {
-	w := newFixture(t, func(w *fixture) { w.operators = nil })
+	f := newFixture(t, func(f *fixture) { f.operators = nil })
 	for target, want := range map[string]int{"http://evil.example:9090/status.json": 403, "http://localhost:9090/status.json": 200, "http://evil.example:9090/healthz": 200} {
 		got, r := httptest.NewRecorder(), httptest.NewRequest("GET", target, nil)
 		r.RemoteAddr = "127.0.0.1:4711"
-		w.OpsHandler(true).ServeHTTP(got, r)
+		f.OpsHandler(true).ServeHTTP(got, r)
 		if got.Code != want {
 			t.Errorf("%s: %d %s, want %d", target, got.Code, got.Body, want)
 		}
@@ -84,13 +85,13 @@ func TestForeignHostHeaderWhenNoTokensExist(t *testing.T) {
 // Any request that comes through a proxy on this machine needs a token, even if its Host header is
 // localhost.
 func TestProxiedRequestRequiresToken(t *testing.T) {
-	w := newFixture(t)
+	f := newFixture(t)
 	get := func(loopback bool, modify func(*http.Request)) int {
 		r := httptest.NewRequest("GET", "http://localhost:9090/status.json", nil)
 		r.RemoteAddr = "127.0.0.1:4711"
 		modify(r)
 		got := httptest.NewRecorder()
-		w.OpsHandler(loopback).ServeHTTP(got, r)
+		f.OpsHandler(loopback).ServeHTTP(got, r)
 		return got.Code
 	}
 	if got := get(true, func(*http.Request) {}); got != 200 {
@@ -99,16 +100,16 @@ func TestProxiedRequestRequiresToken(t *testing.T) {
 	if got := get(false, func(*http.Request) {}); got != 401 {
 		t.Errorf("non-loopback listener: got %d, want 401", got)
 	}
-	proxySigns := map[string]func(*http.Request){
+	nonLocalRequests := map[string]func(*http.Request){
 		"HTTP/1.0":    func(r *http.Request) { r.Proto, r.ProtoMinor = "HTTP/1.0", 0 },
 		"remote peer": func(r *http.Request) { r.RemoteAddr = "192.0.2.7:4711" },
 		"no peer":     func(r *http.Request) { r.RemoteAddr = "" },
 	}
 	for _, name := range []string{"Forwarded", "Via", "X-Real-Ip", "X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto",
 		"X-Forwarded-Port", "X-Forwarded-Server"} {
-		proxySigns[name] = func(r *http.Request) { r.Header.Set(name, "127.0.0.1") }
+		nonLocalRequests[name] = func(r *http.Request) { r.Header.Set(name, "127.0.0.1") }
 	}
-	for name, modify := range proxySigns {
+	for name, modify := range nonLocalRequests {
 		if got := get(true, modify); got != 401 {
 			t.Errorf("%s: got %d, want 401", name, got)
 		}

@@ -21,13 +21,13 @@ import (
 
 // Config holds the dependencies of a Handler. All fields are required.
 type Config struct {
-	Operations []Operation // every component's, plus BuiltinOperations
+	Operations []Operation // the operations of all components, plus BuiltinOperations
 	Nodes      *NodeRPC
 	Operators  func() []account.Operator // the operators whose tokens are accepted over TCP
 	// ResolveAccount returns the ID of the account that currently has the given name, or the ID
 	// that a new account with that name would get.
 	ResolveAccount func(message.AccountName) message.AccountID
-	MapError       func(error) error // converts errors that are safe to expose into problems
+	MapError       func(error) error // converts errors that clients may see to *problem.Problem
 	AuditLog       *AuditLog
 
 	// returns the current status document, to be encoded as JSON
@@ -35,7 +35,7 @@ type Config struct {
 	// LatestStatus returns the most recent status as JSON, and a channel that is closed when a
 	// newer status is available. The channel is nil once the node has stopped publishing updates.
 	LatestStatus func() (status []byte, updated <-chan struct{})
-	History      func(since time.Time) any // samples after since, covering at most the last hour
+	History      func(since time.Time) any // returns the status page's chart data, at most one hour
 	Readiness    func() Readiness
 	Gatherer     prometheus.Gatherer // for /metrics
 	StatusPage   http.Handler        // for / and /assets/
@@ -44,11 +44,11 @@ type Config struct {
 	Registerer prometheus.Registerer // for metrics about /metrics itself
 }
 
-// Handler serves the admin API, on the admin socket (ServeSocket) and on the ops listener
-// (ServeOps).
+// Handler serves the admin API on two listeners: a local Unix socket (ServeSocket), and the TCP
+// "ops" listener, which also serves the status page and the metrics (ServeOps).
 type Handler struct {
 	cfg           Config
-	operations    []Operation // cfg.Operations without the node-only operations
+	operations    []Operation // cfg.Operations without those that only other nodes can call
 	paths         []string    // every route's path pattern, for redacting logged URLs
 	sessions      sessionStore
 	auditLogger   *slog.Logger // writes to the audit log
@@ -100,8 +100,8 @@ const statusSummary = "show the status"
 
 func getStatus(req *Request) (any, error) { return req.handler.cfg.Status(), nil }
 
-// publicHandler wraps an endpoint outside /admin/v1. It does not authenticate the caller: any token
-// check is up to the router in front of it or to handle.
+// publicHandler returns the handler for a route outside /admin/v1. It does not authenticate the
+// caller. If the route needs a token, the router or the handle function must check it.
 func (h *Handler) publicHandler(summary string, handle func(*Request) (any, error)) http.Handler {
 	return h.operationHandler(nil, Operation{Summary: summary, Handle: handle})
 }
@@ -124,9 +124,9 @@ func (h *Handler) SocketHandler() http.Handler {
 	return r
 }
 
-// OpsHandler returns the handler for the ops listener. If the listener is bound to a loopback
-// address, local requests (see isLocalRequest) can read the status page and the metrics without a
-// token.
+// OpsHandler returns the handler for the ops listener, which serves the admin API, the status page
+// and the metrics over TCP. If loopback is true, local requests (see isLocalRequest) can read the
+// status page and the metrics without a token.
 func (h *Handler) OpsHandler(loopback bool) http.Handler {
 	allowAll := func(_ Operation, next http.Handler) http.Handler { return next }
 	local, protected := h.newOpsRouter(true, allowAll), h.newOpsRouter(false, h.requireToken)
@@ -139,10 +139,13 @@ func (h *Handler) OpsHandler(loopback bool) http.Handler {
 	})
 }
 
-// newOpsRouter chains three routers, each of which receives the requests that the previous one has
-// no route for. The first (health checks and login) is open to all clients. The routes of the
-// second (/admin/v1) authenticate the caller themselves. All remaining requests pass through
-// protect, which may require a token.
+// newOpsRouter returns a chain of three routers. A request goes to the first that has a route for
+// it:
+//
+//   - Health checks and login, which are open to all clients.
+//   - The /admin/v1 routes, which authenticate the caller themselves.
+//   - The status page and the metrics, wrapped in the protect middleware, which may require a
+//     token.
 func (h *Handler) newOpsRouter(
 	detailed bool, protect func(Operation, http.Handler) http.Handler,
 ) http.Handler {
@@ -182,9 +185,8 @@ func (h *Handler) newRouter(authenticate authenticator) *httprouter.Router {
 const adminPrefix = "/admin/v1"
 
 // addAdminRoutes registers the /admin/v1 routes on r. httprouter does not allow a static segment
-// where another route with the same method has a parameter (/messages/resend and
-// /messages/:message), so the routes for a single message go into a separate router that r falls
-// back to.
+// and a parameter at the same position, as in /messages/resend and /messages/:message. The routes
+// for a single message therefore go into a second router, to which r falls back.
 func (h *Handler) addAdminRoutes(r *httprouter.Router, authenticate authenticator) {
 	messageByID := h.newRouter(nil)
 	messageByID.NotFound = r.NotFound

@@ -184,7 +184,7 @@ func TestHostileRequests(t *testing.T) {
 func TestMetricsTokenCanOnlyReadMonitoringRoutes(t *testing.T) {
 	w := newFixture(t)
 	for request, want := range map[string]int{
-		// The test's StatusPage returns 404.
+		// "GET /" is authorized, but gets 404 because the fixture has no status page.
 		"GET /status.json": 200, "GET /metrics": 200, "GET /": 404, "GET /healthz": 200,
 		"GET /admin/v1/accounts": 403, "GET /admin/v1/status": 403, "GET /admin/v1/backup": 403, "POST /admin/v1/drain": 403, "DELETE /admin/v1/accounts/acme": 403,
 	} {
@@ -224,7 +224,8 @@ func TestAuditLogRecordsChangesAndSensitiveReads(t *testing.T) {
 	}
 }
 
-// Unauthenticated clients must not be able to rotate operators' actions out of the audit log.
+// Unauthenticated clients must not be able to flood the audit log, because log rotation would then
+// delete the entries about operators' actions.
 func TestUnauthenticatedClientsCannotFillAuditLog(t *testing.T) {
 	w := newFixture(t)
 	long := strings.Repeat("X", 10_000)
@@ -260,7 +261,8 @@ func TestAccessWhenNoTokensExist(t *testing.T) {
 	}
 }
 
-// A request with two Authorization headers has no unambiguous caller.
+// A request with two Authorization headers is rejected, because it is unclear which one identifies
+// the caller.
 func TestTwoAuthorizationHeadersAreRejected(t *testing.T) {
 	w := newFixture(t)
 	r := httptest.NewRequest("GET", "/admin/v1/accounts", nil)
@@ -402,7 +404,8 @@ func TestNodesCannotCallOperatorOnlyOperations(t *testing.T) {
 	}
 }
 
-// A node-only operation has no HTTP route, even for root on the admin socket.
+// An operation that is meant for calls between nodes has no HTTP route, even for root on the admin
+// socket.
 func TestOperatorsCannotCallNodeOnlyOperations(t *testing.T) {
 	w := newFixture(t, func(w *fixture) { w.cfg.Nodes = peerNodes{2: newFixture(t)}.newRPC() })
 	nodeReq := NodeRequest{Route: "NODE /echo", Account: "acme", Body: "hello"}

@@ -39,11 +39,11 @@ func serveInBackground(t *testing.T, f func(context.Context) error) {
 
 // serveSocket serves the admin socket until the test ends, and returns its path and a client for
 // it.
-func serveSocket(t *testing.T, w *fixture) (path string, client *Client) {
+func serveSocket(t *testing.T, f *fixture) (path string, client *Client) {
 	t.Helper()
 	path = filepath.Join(t.TempDir(), "admin.sock")
 	l := listenUnix(t, path)
-	serveInBackground(t, func(ctx context.Context) error { return w.ServeSocket(ctx, l) })
+	serveInBackground(t, func(ctx context.Context) error { return f.ServeSocket(ctx, l) })
 	client = NewSocketClient(path)
 	if sim.NetworkOf(t) != nil {
 		client.Dial = sim.Dialer(t)
@@ -52,7 +52,8 @@ func serveSocket(t *testing.T, w *fixture) (path string, client *Client) {
 	return path, client
 }
 
-// listenUnix is ListenSocket, on the in-memory network if t is in a simulation.
+// listenUnix listens on a Unix socket at path. It uses the in-memory network if the test runs under
+// sim.Run, and ListenSocket otherwise.
 func listenUnix(t *testing.T, path string) net.Listener {
 	t.Helper()
 	listen := ListenSocket
@@ -67,8 +68,8 @@ func listenUnix(t *testing.T, path string) net.Listener {
 }
 
 func TestPeerCredentialsAreTheActor(t *testing.T) {
-	w := newFixture(t)
-	path, client := serveSocket(t, w)
+	f := newFixture(t)
+	path, client := serveSocket(t, f)
 	info, err := os.Stat(path)
 	if err != nil || info.Mode().Perm() != socketMode {
 		t.Errorf("got mode %v, %v, want %o", info.Mode(), err, socketMode)
@@ -76,8 +77,8 @@ func TestPeerCredentialsAreTheActor(t *testing.T) {
 	if _, err := Call[any](t.Context(), client, "POST /drain", nil); err != nil {
 		t.Fatal(err)
 	}
-	if want := fmt.Sprintf(`actor="uid=%d(`, os.Getuid()); !strings.Contains(w.logs.String(), want) {
-		t.Errorf("got log %s, want %s", w.logs, want)
+	if want := fmt.Sprintf(`actor="uid=%d(`, os.Getuid()); !strings.Contains(f.logs.String(), want) {
+		t.Errorf("got log %s, want %s", f.logs, want)
 	}
 }
 
@@ -119,8 +120,8 @@ func TestClient(t *testing.T) {
 	})
 	t.Run("tcp", func(t *testing.T) {
 		sim.Run(t, func(t *testing.T) {
-			w, l := newFixture(t), sim.Listen(t)
-			serveInBackground(t, func(ctx context.Context) error { return w.ServeOps(ctx, l) })
+			f, l := newFixture(t), sim.Listen(t)
+			serveInBackground(t, func(ctx context.Context) error { return f.ServeOps(ctx, l) })
 			client, err := NewClient("http://"+l.Addr().String()+"/", adminToken)
 			if err != nil {
 				t.Fatal(err)
@@ -167,8 +168,8 @@ func checkAllCalls(t *testing.T, c *Client) {
 	}
 }
 
-// The connection is accepted but never served, as when systemd holds the socket and Forebay fails
-// to start.
+// QuickCall times out if its connection is accepted but never served. That happens when systemd
+// holds the socket and Forebay fails to start.
 func TestQuickCallTimesOutWithoutResponse(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
@@ -188,12 +189,12 @@ func TestQuickCallTimesOutWithoutResponse(t *testing.T) {
 }
 
 func TestClientDetectsTruncatedBackup(t *testing.T) {
-	w := newFixture(t)
-	w.backup = func(_ context.Context, out io.Writer) error {
+	f := newFixture(t)
+	f.backup = func(_ context.Context, out io.Writer) error {
 		out.Write(bytes.Repeat([]byte("x"), 1<<20))
 		return errWithSecret
 	}
-	_, client := serveSocket(t, w)
+	_, client := serveSocket(t, f)
 	if _, err := client.Stream(t.Context(), "GET /backup", nil, io.Discard); err == nil {
 		t.Error("Stream returned no error for a truncated backup")
 	}
@@ -250,9 +251,9 @@ func TestListenSocketDoesNotRemoveRegularFile(t *testing.T) {
 
 func TestShutdownCancelsBackupAfterGracePeriod(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		w := newFixture(t)
+		f := newFixture(t)
 		started, cause := make(chan struct{}), make(chan error, 1)
-		w.backup = func(ctx context.Context, out io.Writer) error {
+		f.backup = func(ctx context.Context, out io.Writer) error {
 			out.Write([]byte("x"))
 			close(started)
 			<-ctx.Done()
@@ -264,7 +265,7 @@ func TestShutdownCancelsBackupAfterGracePeriod(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		serveErr := make(chan error, 1)
-		go func() { serveErr <- w.ServeSocket(ctx, l) }()
+		go func() { serveErr <- f.ServeSocket(ctx, l) }()
 		client := NewSocketClient(path)
 		client.Dial = sim.Dialer(t)
 		defer client.Close()
@@ -303,16 +304,16 @@ func TestIsLoopback(t *testing.T) {
 // limit with idle connections, incomplete requests and status streams.
 func TestUnauthenticatedClientsCannotExhaustConnections(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		w := newFixture(t)
+		f := newFixture(t)
 		l := sim.Listen(t)
-		serveInBackground(t, func(ctx context.Context) error { return w.ServeOps(ctx, l) })
+		serveInBackground(t, func(ctx context.Context) error { return f.ServeOps(ctx, l) })
 		for n := range maxConnections + 50 {
 			c := sim.Dial(t, l.Addr().String())
 			_, _ = io.WriteString(c, []string{"", "GET /healthz HTTP/1.1\r\nHo", "GET /events HTTP/1.1\r\nHost: localhost\r\n\r\n"}[n%3])
 		}
 		synctest.Wait()
 		client := sim.Client(t)
-		client.Timeout = time.Millisecond // no virtual time may pass
+		client.Timeout = time.Millisecond // the response must not wait for other connections to time out
 		for _, path := range []string{"/healthz", "/readyz", "/metrics", "/status.json"} {
 			r, err := client.Get("http://" + l.Addr().String() + path)
 			if err != nil {

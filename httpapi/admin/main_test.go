@@ -49,34 +49,34 @@ type fixture struct {
 
 func newFixture(t testing.TB, options ...func(*fixture)) *fixture {
 	t.Helper()
-	w := &fixture{logs: &logBuffer{}, ready: Readiness{Status: StatusReady,
+	f := &fixture{logs: &logBuffer{}, ready: Readiness{Status: StatusReady,
 		Checks: map[string]ComponentCheck{"wal": {Status: "ok"}, "store": {Status: "degraded", Detail: "db.internal is unreachable"}}}}
-	w.backup = func(_ context.Context, out io.Writer) error {
+	f.backup = func(_ context.Context, out io.Writer) error {
 		_, err := io.WriteString(out, "backup")
 		return err
 	}
-	w.operators = operatorList{{Name: "token", Role: RoleAdmin, TokenHash: HashToken(adminToken + "\n")}, {Name: "token", Role: RoleMetrics, TokenHash: HashToken(metricsToken)}}
+	f.operators = operatorList{{Name: "token", Role: RoleAdmin, TokenHash: HashToken(adminToken + "\n")}, {Name: "token", Role: RoleMetrics, TokenHash: HashToken(metricsToken)}}
 	reg := prometheus.NewPedanticRegistry()
-	w.cfg = Config{
+	f.cfg = Config{
 		Nodes:          peerNodes{}.newRPC(),
-		Operators:      func() []account.Operator { return w.operators },
+		Operators:      func() []account.Operator { return f.operators },
 		ResolveAccount: func(name message.AccountName) message.AccountID { return name.ID(1) },
 		AuditLog:       &AuditLog{Path: filepath.Join(t.TempDir(), "audit.jsonl"), Node: 7},
 		MapError:       func(err error) error { return err },
 		Status:         func() any { return map[string]any{"node": 7, "version": "1.2.3"} },
-		Readiness:      func() Readiness { return w.ready },
+		Readiness:      func() Readiness { return f.ready },
 		Gatherer:       reg,
 		StatusPage:     http.NotFoundHandler(),
-		Logger:         slog.New(slog.NewTextHandler(w.logs, &slog.HandlerOptions{Level: slog.LevelDebug})),
+		Logger:         slog.New(slog.NewTextHandler(f.logs, &slog.HandlerOptions{Level: slog.LevelDebug})),
 		Registerer:     reg,
 	}
-	w.cfg.Operations = append(w.operations(), BuiltinOperations(w.cfg.AuditLog)...)
+	f.cfg.Operations = append(f.operations(), BuiltinOperations(f.cfg.AuditLog)...)
 	for _, option := range options {
-		option(w)
+		option(f)
 	}
-	w.cfg.Nodes.Operations = w.cfg.Operations
-	w.Handler = New(w.cfg)
-	return w
+	f.cfg.Nodes.Operations = f.cfg.Operations
+	f.Handler = New(f.cfg)
+	return f
 }
 
 // logBuffer collects log output. It is safe for concurrent use.
@@ -104,12 +104,12 @@ var acme = account.Account{ID: "acme", Name: "Acme", Plan: "basic", CreatedAt: c
 
 // operations returns one fake operation of each kind. The real operations are tested in package
 // appliance.
-func (w *fixture) operations() []Operation {
+func (f *fixture) operations() []Operation {
 	findAccount := func(req *Request) (any, error) {
-		if w.err == nil && req.Account.Name().String() != acme.ID {
+		if f.err == nil && req.Account.Name().String() != acme.ID {
 			return nil, problem.New(problem.NotFound, "there is no account "+req.Account.Name().String())
 		}
-		return acme, w.err
+		return acme, f.err
 	}
 	return []Operation{{
 		Route: "GET /accounts", Summary: "list the accounts", MinRole: RoleViewer, AllowBilling: true,
@@ -148,7 +148,7 @@ func (w *fixture) operations() []Operation {
 	}, {
 		Route: "GET /backup", Summary: "make a backup", MinRole: RoleAdmin, Sensitive: true,
 		Handle: func(req *Request) (any, error) {
-			return nil, w.backup(req.Context(), req.StreamWriter("application/octet-stream"))
+			return nil, f.backup(req.Context(), req.StreamWriter("application/octet-stream"))
 		},
 	}, {
 		Route: "NODE /echo", Summary: "echo the calling node, the account and the body",
@@ -158,7 +158,7 @@ func (w *fixture) operations() []Operation {
 	}, {
 		Route: "POST /drain", Summary: "stop the node", MinRole: RoleAdmin,
 		Handle: func(req *Request) (any, error) {
-			w.drained = true
+			f.drained = true
 			req.Status = http.StatusAccepted
 			return nil, nil
 		},

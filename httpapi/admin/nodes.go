@@ -41,8 +41,8 @@ type NodeRPC struct {
 // NodeRequest asks a node to run its part of an operation (Operation.HandleOnNode).
 type NodeRequest struct {
 	Route string `json:"route"`
-	// Account is the account in the path of the operator's request, or the account of the API
-	// client on whose behalf the call is made.
+	// Account is the account that the request is about. It comes from the path of an operator's
+	// request, or from a public API client's key.
 	Account message.AccountID `json:"account,omitzero"`
 	Params  map[string]string `json:"params,omitzero"` // path parameters by name
 	Query   url.Values        `json:"query,omitzero"`
@@ -86,8 +86,8 @@ func (n *NodeRPC) findNodeOperation(route string) (*Operation, error) {
 	return nil, fmt.Errorf("no node-to-node operation has the route %q", route)
 }
 
-// HandleCall runs the request that cluster member from sent through Call, and returns the result as
-// JSON.
+// HandleCall serves a request that another node sent with Call, and returns the result as JSON.
+// from is the ID of the calling node.
 func (n *NodeRPC) HandleCall(ctx context.Context, from uint16, request []byte) ([]byte, error) {
 	// The body stays raw JSON, because only the operation's HandleOnNode knows its type.
 	nodeReq := NodeRequest{From: from, Body: new(jsontext.Value)}
@@ -163,9 +163,9 @@ func CallOtherNodes[T any](
 	calls.Wait()
 }
 
-// CallAllNodes runs the HandleOnNode function of req's operation on every member, and on the local
-// node even if it is no longer a member. T must be the type that HandleOnNode returns. nodeErrs has
-// one error for each node that failed or did not respond.
+// CallAllNodes runs the HandleOnNode function of req's operation on every cluster member. It always
+// includes the local node, even if that has been removed from the cluster. T must be the type that
+// HandleOnNode returns. nodeErrs has one error for each node that failed or did not respond.
 func CallAllNodes[T any](req *Request) (results []T, nodeErrs []error) {
 	collect := func(result T, err error) {
 		if err != nil {

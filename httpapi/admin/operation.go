@@ -9,9 +9,9 @@ import (
 // implements an operation declares it once; the route, role check, audit log entry, CLI command,
 // documentation and node-to-node call are all derived from that declaration.
 type Operation struct {
-	// Route is a method and a path relative to /admin/v1, such as "GET /accounts/:account". If the
-	// method is NODE, only other nodes can call the operation, and only Summary and HandleOnNode
-	// apply.
+	// Route is a method and a path relative to /admin/v1, such as "GET /accounts/:account". The
+	// pseudo-method NODE marks an operation that only other nodes can call. Such an operation uses
+	// only Summary and HandleOnNode.
 	Route string
 	// Summary describes the operation in the audit log and the documentation. It is a lowercase
 	// imperative phrase, such as "delete account :account". A word that starts with a colon is a
@@ -23,9 +23,11 @@ type Operation struct {
 
 	// Command is the CLI command that calls the operation, such as "account show ID", or a
 	// comma-separated list of commands. The command is generated from this declaration: its
-	// arguments fill in the path parameters, and any remaining arguments are sent by name. Several
-	// operations can share a command. In that case a flag selects the operation, as in "verify
-	// --write-off", or else the first operation whose path parameters the arguments fill is used.
+	// arguments fill in the path parameters, and any remaining arguments are sent by name.
+	//
+	// Several operations can share a command. A flag then selects the operation, as in "verify
+	// --write-off". Without such a flag, the command calls the first operation for which it has all
+	// path parameters.
 	Command string
 
 	// LoggedFields is a space-separated list of the request body's fields whose values may be
@@ -48,7 +50,8 @@ type Operation struct {
 	// and is nil for other operations. It is the only part of an operation that another node can
 	// call.
 	HandleOnNode func(context.Context, NodeRequest) (any, error)
-	// HandleOnNode may scan many messages, so its timeout is minutes instead of seconds.
+	// LongRunning raises the timeout for calls to other nodes from seconds to minutes. Set it if
+	// HandleOnNode may scan many messages.
 	LongRunning bool
 }
 
@@ -86,7 +89,7 @@ func WithBody[T any](handle func(*Request, T) (any, error)) func(*Request) (any,
 // List is the response body of an operation that returns a collection.
 type List[T any] struct {
 	Data []T `json:"data"`
-	// One error per node whose results are missing.
+	// NodeErrors has one error for each node whose results are missing from Data.
 	NodeErrors []string `json:"unreachable_nodes,omitempty"`
 }
 

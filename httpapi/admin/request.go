@@ -127,8 +127,8 @@ func (req *Request) ResolveOptionalAccount(text string) (message.AccountID, erro
 }
 
 // accountInPath returns the ID of the account in the path, or "" if the route has no account
-// parameter. An empty parameter is rejected, because /accounts//keys would otherwise refer to the
-// platform keys.
+// parameter. An empty parameter is rejected, because /accounts//keys would otherwise select the
+// keys that belong to no single account (platform keys).
 func (req *Request) accountInPath() (message.AccountID, error) {
 	for _, param := range httprouter.ParamsFromContext(req.Context()) {
 		if param.Key == "account" {
@@ -155,7 +155,8 @@ func (req *Request) decodeBody(dst any) error {
 	if err != nil {
 		return problem.New(problem.Malformed, "the body could not be read")
 	}
-	// Clear the read deadline, for the same reason as in operationHandler.
+	// The body has been read, so clear the read deadline. If it expired during a long operation,
+	// net/http would cancel the request.
 	http.NewResponseController(req.w).SetReadDeadline(time.Time{})
 	if err := json.Unmarshal(body, dst, json.RejectUnknownMembers(true)); err != nil {
 		return problem.FromJSONError(err)
@@ -248,8 +249,8 @@ func (req *Request) isWrite() bool {
 	return req.HTTP.Method != http.MethodGet && req.HTTP.Method != http.MethodHead
 }
 
-// checkCrossOrigin rejects cross-origin write requests (CSRF), to which the browser would attach a
-// stored Basic auth password.
+// checkCrossOrigin rejects a cross-origin request, to protect write operations from CSRF. A browser
+// would attach the operator's stored Basic auth password to such a request.
 func checkCrossOrigin(r *http.Request) error {
 	if err := http.NewCrossOriginProtection().Check(r); err != nil {
 		return problem.New(problem.Forbidden, "cross-origin requests are not allowed to make "+
@@ -258,8 +259,9 @@ func checkCrossOrigin(r *http.Request) error {
 	return nil
 }
 
-// toProblem converts err into the problem details for the client. Unrecognized errors and problems
-// with an internal cause become a generic 503, so that internal details appear only in the log.
+// toProblem converts err into the error response for the client. Unrecognized errors, and any
+// Problem whose Cause is set, become a generic 503, so that internal details appear only in the
+// log.
 func toProblem(err error) *problem.Problem {
 	if err == nil {
 		return nil

@@ -23,9 +23,10 @@ const loggablePathParams = "account key plan message breaker node provider endpo
 
 const redacted = "…" // replaces a value that must not be logged
 
-// redactBody returns the fields of a JSON request body for logging, with every value redacted that
-// is not in loggableFields or is a nested object. If freeForm is true, the field names are also
-// chosen by the caller, so those fields are omitted entirely.
+// redactBody returns the fields of a JSON request body for logging. It keeps the values of the
+// fields in loggableFields, unless they are nested objects, and redacts all others. freeForm means
+// that the client chooses the field names, which may then be sensitive too. In that case redacted
+// fields are omitted entirely.
 func redactBody(body []byte, loggableFields []string, freeForm bool) map[string]any {
 	fields := map[string]any{}
 	_ = json.Unmarshal(body, &fields) // decodeBody has already parsed the body
@@ -76,7 +77,8 @@ func truncate(text string, maxRunes int) string {
 
 const (
 	maxLoggedPathLength = 200 // characters
-	// Characters per value in describeAction; the body attribute is complete.
+	// maxLoggedValueLength limits each value in the text of describeAction, in characters. The
+	// separately logged request body is not truncated.
 	maxLoggedValueLength = 80
 	maxLoggedListItems   = 3 // describeAction shows only the length of longer lists
 )

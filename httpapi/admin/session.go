@@ -105,7 +105,7 @@ func (h *Handler) login(req *Request) (any, error) {
 		// Use a relative URL, because a reverse proxy may serve the page under a path prefix.
 		req.w.Header().Set("Location", "./")
 		req.Status = http.StatusSeeOther
-	case c.sessionExpiresAt.IsZero(): // only a token can create a session, not another session
+	case c.sessionExpiresAt.IsZero(): // the caller sent a token; a session must not renew itself
 		req.setSessionCookie(h.sessions.create(c), int(sessionTTL/time.Second))
 	}
 	return nil, nil

@@ -14,9 +14,9 @@ import (
 )
 
 // logIn logs in with token and returns the session cookie as "name=value".
-func logIn(t *testing.T, w *fixture, token string) string {
+func logIn(t *testing.T, f *fixture, token string) string {
 	t.Helper()
-	got := call(w.OpsHandler(false), "POST", "/login", "", "Authorization", "Bearer "+token)
+	got := call(f.OpsHandler(false), "POST", "/login", "", "Authorization", "Bearer "+token)
 	cookies := got.Result().Cookies()
 	if got.Code != 204 || len(cookies) != 1 || !cookies[0].HttpOnly || cookies[0].Path != "" ||
 		cookies[0].SameSite != http.SameSiteStrictMode {
@@ -25,8 +25,8 @@ func logIn(t *testing.T, w *fixture, token string) string {
 	return cookies[0].Name + "=" + cookies[0].Value
 }
 
-// forgeSession returns a session value signed with the token's hash. Such a value must not be
-// accepted, because every backup contains that hash.
+// forgeSession returns a fake session cookie value that is signed with the token's hash. An
+// attacker could make one from any backup, which contains that hash, so the server must reject it.
 func forgeSession(token string) string {
 	hash := HashToken(token)
 	claim := fmt.Sprint(time.Now().Add(time.Hour).Unix(), ".") + base64.RawURLEncoding.EncodeToString([]byte("token"))
@@ -38,14 +38,14 @@ func forgeSession(token string) string {
 // Logging in with a token sets an HttpOnly cookie that authenticates the browser until it logs out
 // or the token changes. Cross-origin requests cannot use the cookie to make changes.
 func TestSessionCookieAuthenticatesUntilLogout(t *testing.T) {
-	w := newFixture(t)
+	f := newFixture(t)
 	send := func(method, target string, header ...string) *httptest.ResponseRecorder {
-		return call(w.OpsHandler(false), method, target, "", header...)
+		return call(f.OpsHandler(false), method, target, "", header...)
 	}
 	if got := send("POST", "/login", "Authorization", "Bearer wrong"); got.Code != 401 || got.Header().Get("Set-Cookie") != "" {
 		t.Errorf("wrong token: got %d, %v, want 401 without a cookie", got.Code, got.Header())
 	}
-	session := logIn(t, w, adminToken)
+	session := logIn(t, f, adminToken)
 	_, value, _ := strings.Cut(session, "=")
 	got := send("GET", "/login?session="+value)
 	if got.Code != 303 || got.Header().Get("Location") != "./" || got.Result().Cookies()[0].Value != value {
@@ -75,24 +75,24 @@ func TestSessionCookieAuthenticatesUntilLogout(t *testing.T) {
 			t.Errorf("%s: got %s, want %s", name, got.Body, test.loggedIn)
 		}
 	}
-	other := logIn(t, w, adminToken)
+	other := logIn(t, f, adminToken)
 	if got := send("DELETE", "/login", "Cookie", session); got.Result().Cookies()[0].MaxAge >= 0 {
 		t.Errorf("logout: %v", got.Header())
 	}
-	for cookie, want := range map[string]int{session: 401, other: 200} { // a saved copy of the cookie must stop working
+	for cookie, want := range map[string]int{session: 401, other: 200} { // only the session that logged out is invalid
 		if got := send("GET", "/admin/v1/status", "Cookie", cookie); got.Code != want {
 			t.Errorf("after logout: got %d, want %d", got.Code, want)
 		}
 	}
-	w.operators = operatorList{{Role: RoleAdmin, TokenHash: HashToken("another")}}
+	f.operators = operatorList{{Role: RoleAdmin, TokenHash: HashToken("another")}}
 	if got := send("GET", "/admin/v1/status", "Cookie", other); got.Code != 401 {
 		t.Errorf("after the token was replaced: got %d, want 401", got.Code)
 	}
-	w.operators = nil
+	f.operators = nil
 	if got := send("GET", "/admin/v1/status", "Cookie", other); got.Code != 403 {
 		t.Errorf("after all tokens were removed: got %d, want 403", got.Code)
 	}
-	if log := w.logs.String(); strings.Contains(log, value) {
+	if log := f.logs.String(); strings.Contains(log, value) {
 		t.Errorf("the log contains the session ID:\n%s", log)
 	}
 }
@@ -100,13 +100,13 @@ func TestSessionCookieAuthenticatesUntilLogout(t *testing.T) {
 // A session expires one day after login, and using it neither extends it nor creates a new one.
 func TestSessionCannotBeExtended(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newFixture(t)
-		session := logIn(t, w, adminToken)
+		f := newFixture(t)
+		session := logIn(t, f, adminToken)
 		_, value, _ := strings.Cut(session, "=")
 		time.Sleep(sessionTTL - time.Second)
 		for _, resp := range []*httptest.ResponseRecorder{
-			call(w.OpsHandler(false), "POST", "/login", "", "Cookie", session),
-			call(w.OpsHandler(false), "GET", "/login?session="+value, ""),
+			call(f.OpsHandler(false), "POST", "/login", "", "Cookie", session),
+			call(f.OpsHandler(false), "GET", "/login?session="+value, ""),
 		} {
 			for _, cookie := range resp.Result().Cookies() {
 				if cookie.Value != value || cookie.MaxAge > 1 {
@@ -115,7 +115,7 @@ func TestSessionCannotBeExtended(t *testing.T) {
 			}
 		}
 		for _, want := range []int{200, 401} {
-			if got := call(w.OpsHandler(false), "GET", "/admin/v1/status", "", "Cookie", session); got.Code != want {
+			if got := call(f.OpsHandler(false), "GET", "/admin/v1/status", "", "Cookie", session); got.Code != want {
 				t.Errorf("got %d, want %d", got.Code, want)
 			}
 			time.Sleep(time.Second)

@@ -36,10 +36,10 @@ const MemoryFactor = 2
 // Only a body's small initial buffer is not counted, because net/http already allocates as much for
 // each connection.
 //
-// If there is no memory for a large body, the body is spilled to disk as it arrives and waits
-// there. Applying TCP backpressure instead would cost more than it saves: the kernel buffers 100
-// KiB for each connection that is not being read, and when it runs low on memory it drops incoming
-// packets, until clients back off to one retransmission per minute.
+// If there is no memory for a large body, the body is written to disk as it arrives and waits
+// there. The alternative, to stop reading from the socket, would be worse. The kernel buffers 100
+// KiB for each connection that is not being read. When it runs low on memory it drops incoming
+// packets, and clients then back off to one retransmission per minute.
 type Budget struct {
 	Spill *Spill // if nil, a body that does not fit in memory is rejected
 
@@ -49,8 +49,9 @@ type Budget struct {
 	largeBuffers sync.Pool      // *[]byte values with a larger capacity
 }
 
-// largeBodySuffix is appended to an account's name to form a separate fair-share owner for its
-// large bodies, so that they cannot starve the same account's small requests.
+// largeBodySuffix is appended to an account's name when memory is reserved for a large body. Large
+// bodies thus get their own share of the budget, and cannot starve the same account's small
+// requests.
 const largeBodySuffix = "\x00"
 
 // Buffer holds a request body. The caller of Budget.Read owns the Buffer until it calls Budget.Put.
@@ -59,7 +60,7 @@ type Buffer struct {
 	// succeeded; until then, the start of the body may be on disk.
 	Bytes []byte
 
-	owner              string // the fair-share owner that the reservations are charged to
+	owner              string // the account or client whose share of the budget is charged
 	reservedForBody    int64
 	reservedForMessage int64           // bytes reserved in advance for the decoded message
 	spilled            spilledBody     // the start of the body, if it did not fit in memory
@@ -114,10 +115,9 @@ func (b *Budget) Read(r *http.Request, owner string) (*Buffer, *problem.Problem)
 	}
 }
 
-// ensureCapacity makes sure that buf has spare capacity for the next read, by growing it or by
-// spilling its contents to disk. If preallocate is true, the buffer never grows: a body that did
-// not get all of its memory up front is spilled. ensureCapacity returns false if neither memory nor
-// disk space is available.
+// ensureCapacity makes room in buf for the next read, by growing it or by moving its contents to
+// disk. If preallocate is true, the body's memory had to be reserved up front, so a full buffer
+// always goes to disk. ensureCapacity returns false if neither memory nor disk space is available.
 func (b *Budget) ensureCapacity(buf *Buffer, limit int64, preallocate bool) bool {
 	if len(buf.Bytes) < cap(buf.Bytes) {
 		return true
@@ -194,11 +194,14 @@ func (b *Budget) spillToDisk(buf *Buffer) bool {
 }
 
 // ReserveMessage reserves memory for the message that will be decoded from buf. The caller must
-// pass the reservation to Release. If memory is exhausted, a large body waits for it on disk. On
-// success, buf.Bytes holds the complete body.
+// pass the reservation to Release. If memory is exhausted, a large body is moved to disk until
+// memory becomes available. On success, buf.Bytes holds the complete body.
 //
-// ok is false if there is no memory for a small body, if a large body cannot be spilled or read
-// back, or if the client disconnects or stopCtx is canceled during the wait.
+// ok is false in these cases:
+//
+//   - The body is small and there is no memory for it.
+//   - The body is large and cannot be written to disk or read back.
+//   - The client disconnects or stopCtx is canceled during the wait.
 func (b *Budget) ReserveMessage(
 	stopCtx context.Context, buf *Buffer,
 ) (reservation Reservation, ok bool) {

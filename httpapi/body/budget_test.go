@@ -14,9 +14,9 @@ import (
 	"pgregory.net/rapid"
 )
 
-// The budget has memory for two bodies at a time. A hundred concurrent bodies are all read without
-// delaying their clients, and none is rejected. A body stops waiting for memory when its client
-// disconnects or the server stops.
+// A hundred large bodies arrive concurrently, but the budget has memory for only two. All are read
+// to disk without delaying their clients, and none is rejected. A body stops waiting for memory
+// when its client disconnects or the server stops.
 func TestLargeBodiesWaitForMemoryOnDisk(t *testing.T) {
 	dir := t.TempDir()
 	synctest.Test(t, func(t *testing.T) {

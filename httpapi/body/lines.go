@@ -20,8 +20,9 @@ type LineReader struct {
 	longLine    []byte // accumulates a line that is longer than source's buffer
 }
 
-// NewLineReader returns a LineReader for source, or a problem if the budget is exhausted. Until
-// Close is called, the reader's memory is charged to the account's share for large bodies.
+// NewLineReader returns a LineReader for source, or an error response if the memory budget is
+// exhausted. Until Close is called, the reader's buffers are charged to the account like a large
+// request body.
 func NewLineReader(source io.Reader, b *Budget, account string) (*LineReader, *problem.Problem) {
 	owner := account + largeBodySuffix
 	if !b.memory.TryAcquire(owner, lineBufferSize) {

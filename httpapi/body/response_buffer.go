@@ -6,20 +6,24 @@ import (
 	"sync"
 )
 
-const maxResponseMemory = 64 << 10 // bytes of results that a batch buffers before spilling
+const maxResponseMemory = 64 << 10 // bytes of results kept in memory; more go to disk
 
 // ResponseBuffer holds the results of a batch request until the client reads them. Most clients
 // send the whole request body before they read the response, and some proxies stop forwarding the
-// body once the response starts. The results are therefore held back until the request body has
-// ended, the client has asked for immediate results, the client has been idle long enough that it
-// appears to be waiting for them, or the buffer is full. From then on, reading the request and
-// sending the response proceed independently.
+// body once the response starts. The results are therefore held back until one of these happens:
 //
-// The newest results are kept in memory, and older ones are spilled to a file. One goroutine calls
+//   - The request body ends.
+//   - The client asks for immediate results.
+//   - The client sends nothing for so long that it appears to be waiting for results.
+//   - The buffer is full.
+//
+// From then on, reading the request and sending the response proceed independently.
+//
+// The newest results are kept in memory, and older ones are moved to a file. One goroutine calls
 // Append and another calls Next.
 type ResponseBuffer struct {
-	// mu guards the fields below. It is also held during file I/O, because any goroutine that waits
-	// for the lock needs the file as well.
+	// mu guards the fields below. It is also held during file I/O. That causes no extra delay,
+	// because a goroutine that waits for mu would have to wait for the file anyway.
 	mu                      sync.Mutex
 	changed                 sync.Cond // uses mu
 	spill                   *Spill
@@ -51,8 +55,9 @@ func (b *ResponseBuffer) SetClientIdle(idle bool) {
 	b.changed.Broadcast()
 }
 
-// Append adds a copy of data. If there is no space in memory or on disk, it stops holding results
-// back and blocks until the client has read some. It returns false once Finish has been called.
+// Append adds a copy of data to the buffered results. If there is no space in memory or on disk, it
+// lets sending start early and blocks until the client has read some results. It returns false once
+// Finish has been called.
 func (b *ResponseBuffer) Append(data []byte) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -120,7 +125,7 @@ func (b *ResponseBuffer) Next(buffer []byte) ([]byte, error) {
 	return chunk, nil
 }
 
-// canSendLocked reports whether there are buffered results that are not being held back.
+// canSendLocked reports whether there are buffered results and they may be sent now.
 func (b *ResponseBuffer) canSendLocked() bool {
 	hasData := len(b.memory) > 0 || b.readOffset < b.writeOffset
 	return hasData && (b.sendingStarted || b.clientIdle)

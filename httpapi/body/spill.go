@@ -10,7 +10,8 @@ import (
 
 const (
 	maxSpillBytes = 4 << 30 // total size of all spill files
-	slotSize      = 1 << 20 // must be larger than the largest allowed body
+	// Space per body in Spill.bodyFile; must exceed the largest allowed body.
+	slotSize = 1 << 20
 )
 
 // Spill manages disk space for data that does not fit in memory: request bodies, and batch results
@@ -73,7 +74,7 @@ func (s *Spill) allocateSlot() (offset int64, err error) {
 
 // spilledBody locates the part of a request body that is on disk.
 type spilledBody struct {
-	offset int64 // of the body's slot in Spill.bodyFile
+	offset int64 // start of the body's slot in Spill.bodyFile
 	size   int64 // 0 until a slot is allocated
 	owner  string
 }

@@ -122,7 +122,7 @@ func TestRecipientValidation(t *testing.T) {
 		valid   bool
 	}{
 		{message.ChannelWhatsApp, "+4915112345678", true},
-		{message.ChannelWhatsApp, "+0000000001", true}, // a test number
+		{message.ChannelWhatsApp, "+0000000001", true}, // numbers that start with +000 are test numbers
 		{message.ChannelWhatsApp, "+0001", true},
 		{message.ChannelWhatsApp, "+000", false},
 		{message.ChannelWhatsApp, "+1234567", true},

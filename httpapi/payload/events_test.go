@@ -7,8 +7,8 @@ import (
 	"forebay/wal/message"
 )
 
-// Any JSON value in payload becomes the body byte for byte. A scalar is marked as JSON, because it
-// would otherwise look like text.
+// Any JSON value in the payload field becomes the message body byte for byte. A JSON scalar also
+// sets BodyIsJSON, because it could not otherwise be told apart from plain text.
 func TestPayloadIsKeptVerbatim(t *testing.T) {
 	for value, wantBodyIsJSON := range map[string]bool{`{ "b":1.50, "a":[ "\u00e4\u0000" ] }`: false, `[]`: false, `12.0`: true, `"x"`: true, `true`: true} {
 		var m message.Message

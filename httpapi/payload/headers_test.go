@@ -48,7 +48,9 @@ func TestOnlyAllowedEmailHeadersCanBeSet(t *testing.T) {
 	}
 }
 
-// In a long thread, References holds one message ID per email and may be folded between the IDs.
+// In a long email thread, the References header holds one message ID per email and may be folded
+// across lines. Such values are unfolded and accepted. Header injection and oversized values are
+// rejected.
 func TestLongHeaderValuesAreUnfoldedAndLimited(t *testing.T) {
 	ids := strings.Fields(strings.Repeat("<0123456789.0123456789.0123456789@mail.helpdesk.example.org> ", 200))
 	for name, test := range map[string]struct{ value, want, problem string }{

@@ -22,7 +22,8 @@ const (
 	maxCaptionLength    = 1024
 	maxFilenameBytes    = 240
 	maxHeaderValueBytes = 16 << 10 // References can list hundreds of message IDs in a long thread
-	// A line is limited to 998 bytes and can only be folded at spaces.
+	// maxHeaderWordBytes limits a run of non-space bytes in an email header. A header line must not
+	// exceed 998 bytes, and can be folded only at spaces.
 	maxHeaderWordBytes = 900
 )
 
@@ -196,7 +197,7 @@ func (v *validator) checkMedia(m *message.Media) {
 }
 
 // normalizeURL rewrites *rawURL in the canonical form in which it will be requested. It returns the
-// violation if the URL is invalid, and "" otherwise.
+// reason why the URL is invalid, or "" if it is valid.
 func (v *validator) normalizeURL(rawURL *string) string {
 	u, violation := message.ParseWebhookURL(message.TrimAddress(*rawURL), v.rules.AllowHTTP)
 	if violation == "" {
@@ -216,7 +217,8 @@ func (v *validator) checkEmail(p *message.Parts) {
 		v.addError(fmt.Sprintf("#/bcc/%d", i), normalizeMailbox(&p.BCC[i], p))
 	}
 	recipientLimit := maxRecipients
-	// An email with more recipients than the burst limit could never be admitted.
+	// Each recipient costs one rate limit token, so an email with more recipients than the plan's
+	// burst size could never be accepted.
 	if burst := v.rules.Plan.Burst; burst > 0 {
 		recipientLimit = min(recipientLimit, burst)
 	}
@@ -243,14 +245,15 @@ func (v *validator) checkEmail(p *message.Parts) {
 }
 
 // normalizeMailbox reduces *text from "Name <address>" to the bare address and stores the display
-// name in p. It returns the violation if the address is invalid, and "" otherwise.
+// name in p. It returns the reason why the address is invalid, or "" if it is valid.
 func normalizeMailbox(text *string, p *message.Parts) string {
 	name, address, violation := message.SplitDisplayName(*text)
 	if violation != "" {
 		return violation
 	}
 	*text = address
-	// Keep the first name: one given in bcc must not replace one given in to or cc.
+	// If an address occurs twice, keep its first display name. A name given in bcc must not replace
+	// one given in to or cc.
 	if name != "" && p.DisplayNames[address] == "" {
 		if p.DisplayNames == nil {
 			p.DisplayNames = map[string]string{}

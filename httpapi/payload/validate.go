@@ -58,8 +58,8 @@ type validator struct {
 	errors []problem.FieldError
 }
 
-// addError records a violation for the field at a JSON pointer. It does nothing if violation is
-// empty.
+// addError records a validation error for the field at a JSON pointer. violation is the error text,
+// such as "is required"; if it is empty, nothing is recorded.
 func (v *validator) addError(pointer, violation string) {
 	if violation != "" {
 		v.errors = append(v.errors, problem.FieldError{Pointer: pointer, Detail: violation})
@@ -70,8 +70,9 @@ func (v *validator) addErrorf(pointer, violation string, args ...any) {
 	v.addError(pointer, fmt.Sprintf(violation, args...))
 }
 
-// validate validates sub and copies its remaining fields into m. The returned problem lists every
-// invalid field, or names what the account's plan does not allow.
+// validate validates the decoded submission and copies into m the fields that Decode has not
+// copied. The returned problem lists every invalid field, or names what the account's plan does not
+// allow.
 func validate(m *message.Message, sub *submission, rules Rules, now time.Time) *problem.Problem {
 	v := validator{rules: rules}
 	v.checkChannel(m, sub)
@@ -261,7 +262,8 @@ func (v *validator) checkMetadata(m *message.Message, sub *submission) {
 		v.addErrorf("#/metadata", "must have at most %d pairs", maxMetadataPairs)
 		return
 	}
-	// Leave empty metadata nil, because the codec does not distinguish empty from nil.
+	// Leave empty metadata nil, because that is how it is decoded when the message is read back
+	// from the WAL.
 	if len(sub.Metadata) > 0 {
 		m.Metadata = sub.Metadata
 	}

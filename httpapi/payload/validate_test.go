@@ -9,7 +9,7 @@ func TestParseTime(t *testing.T) {
 	want := time.Date(2026, 11, 23, 13, 20, 0, 0, time.UTC)
 	for text, ok := range map[string]bool{
 		"2026-11-23T13:20:00Z":              true,
-		"2026-11-23t13:20:00z":              true, // RFC 3339 §5.6, NOTE
+		"2026-11-23t13:20:00z":              true, // RFC 3339 §5.6 allows lowercase t and z
 		"2026-11-23T13:20:00.000000000000Z": true,
 		"2026-11-23T15:20:00+02:00":         true,
 		"2026-11-23T13:20:00-00:00":         true,

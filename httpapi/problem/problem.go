@@ -28,12 +28,13 @@ type Problem struct {
 	Detail string       `json:"detail"` // explains to the client what is wrong with this request
 	Errors []FieldError `json:"errors"` // all fields that failed validation
 
-	// Delay before the client may retry; zero if a retry will not help.
+	// RetryAfter is the delay before the client may retry, or zero if a retry will not help.
 	RetryAfter time.Duration `json:"-"`
-	// The exceeded limit, if it differs from the default for Code.
+	// Policy names the rate limit that was exceeded, such as "day". If it is empty, the name is
+	// derived from Code.
 	Policy    string `json:"-"`
 	CloseConn bool   `json:"-"` // the connection cannot be reused for another request
-	// Internal error; may be logged but is never sent to the client.
+	// Cause is the internal error. It may be logged but is never sent to the client.
 	Cause error `json:"-"`
 }
 

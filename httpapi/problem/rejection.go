@@ -6,7 +6,8 @@ import (
 	"forebay/raftstate/rejection"
 )
 
-// rejectionCodes maps each kind of rejection to the code that clients receive.
+// rejectionCodes maps each reason for which the cluster can reject a Raft command to the problem
+// code that clients receive.
 var rejectionCodes = map[rejection.Kind]Code{
 	rejection.Invalid:             Invalid,
 	rejection.NotFound:            NotFound,

@@ -25,7 +25,8 @@ func TestRejectionBecomesProblem(t *testing.T) {
 	}
 }
 
-// An operator reads the same message whether a rejection was logged or came through the API.
+// A rejection.Error and the Problem converted from it have the same error text, so an operator sees
+// the same message in the log and from the API.
 func TestRejectionAndProblemHaveSameMessage(t *testing.T) {
 	for kind := range rejectionCodes {
 		for _, fields := range [][]rejection.Field{nil, {{Name: "a", Detail: "is empty"}, {Name: "b", Detail: "is too long"}}} {

@@ -12,7 +12,7 @@ import (
 type evictionCandidate struct {
 	conn   *httpConn
 	status idleStatus
-	rank   int // the client's connection count once its older candidates have been evicted
+	rank   int // higher ranks are evicted first; see findEvictionCandidates
 }
 
 // idleConns returns the idle connections, and the total number of connections (idle or busy) of
@@ -30,14 +30,14 @@ func (s *Server) idleConns() (
 	return candidates, maps.Clone(s.connsByClient)
 }
 
-// evictIdleConn closes one idle connection to free a slot for a new connection from clientKey. It
-// picks the longest-idle connection of the client with the most connections. Clients with fewer
-// connections than clientKey are exempt, and evictIdleConn returns false if no other connection is
-// idle.
+// evictIdleConn closes one idle connection to make room for a new connection from the client
+// clientKey, and reports whether it did. It picks the longest-idle connection of the client with
+// the most connections. It never evicts from a client that has fewer connections than the new
+// connection's client.
 //
-// If overLimit is true, only connections accepted above the limit (httpConn.overLimit) are
-// considered; otherwise only the regular ones. Each scan queues several candidates, so that most
-// calls do not need to scan.
+// overLimit selects which connections are considered: those accepted above the connection limit
+// (httpConn.overLimit), or the regular ones. Finding candidates takes a scan of all connections, so
+// several are queued for later calls.
 func (s *Server) evictIdleConn(overLimit bool, clientKey netip.AddrPort) bool {
 	for range 2 { // candidates from an earlier scan may all have become active, so rescan once
 		for len(s.evictionQueues[overLimit]) > 0 {
@@ -63,7 +63,8 @@ func (s *Server) hasFewerConns(clientKey, other netip.AddrPort) bool {
 }
 
 // findEvictionCandidates sorts the connections that evictIdleConn may close into eviction order and
-// returns the first sixteenth of them.
+// returns the first sixteenth of them. Each connection is ranked by the number of connections that
+// its client would still have when that connection's turn comes.
 func (s *Server) findEvictionCandidates(
 	overLimit bool, clientKey netip.AddrPort,
 ) []evictionCandidate {

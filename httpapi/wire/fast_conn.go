@@ -13,8 +13,9 @@ import (
 )
 
 const (
-	// A request that fills the whole read buffer is handed off to net/http, because edge-triggered
-	// epoll would not report any bytes left in the socket after it.
+	// readBufferSize limits the size of a fast path request. A request that fills the buffer
+	// exactly is also handed off to net/http: more bytes may be waiting in the socket, and
+	// edge-triggered epoll would not report them again.
 	readBufferSize = 16 << 10
 	// partialRequestTimeout is how long the fast path waits for the rest of a partially received
 	// request before handing the connection off to net/http.
@@ -97,8 +98,8 @@ func (c *fastConn) serveBufferedRequest() {
 	}
 }
 
-// recoverPanic is deferred by the functions that own the connection, so that a panic closes the
-// connection instead of crashing the process.
+// recoverPanic makes a panic close the connection instead of crashing the process. Only the
+// goroutine that currently owns the socket may defer it.
 func (c *fastConn) recoverPanic() {
 	if v := recover(); v != nil {
 		c.server.logPanic(v)
@@ -130,9 +131,9 @@ func (c *fastConn) sendResponse(abort bool) {
 	}
 }
 
-// sendInBackground uses a goroutine to send the part of a response that did not fit in the socket's
-// send buffer. It also handles the final response on a connection, which needs a lingering close so
-// that the client receives it. A connection that stays open is then handed off to net/http.
+// sendInBackground finishes a response in a new goroutine, for the two cases that may block. Either
+// the response did not fit in the socket's send buffer, or the connection must be closed gracefully
+// afterward (see lingerBeforeClose). A connection that stays open is then handed off to net/http.
 func (c *fastConn) sendInBackground(unsent []byte, closeAfter bool) {
 	c.server.backgroundSends.Go(func() {
 		if detached := c.detachFromReactor(); !detached {
@@ -157,8 +158,8 @@ func (c *fastConn) sendInBackground(unsent []byte, closeAfter bool) {
 	})
 }
 
-// waitForNextRequest parks the connection until the next request arrives. It first releases the
-// previous request and response, so that an idle connection holds no buffers.
+// waitForNextRequest returns the connection to the event loop until the next request arrives. It
+// first releases the previous request and response, so that an idle connection holds no buffers.
 func (c *fastConn) waitForNextRequest() {
 	c.releaseReadBuffer()
 	c.response.reset()

@@ -15,13 +15,14 @@ import (
 const maxFastPathHeaders = 24 // requests with more header fields are rare and go to net/http
 
 // fastRequest is an http.Request parsed on the fast path. It is reused for the next request on the
-// connection, so a handler may retain its strings but nothing else.
+// connection. A handler may keep strings from it, but not the request itself or its maps and
+// slices.
 type fastRequest struct {
 	http.Request
 	conn         *fastConn
 	handle       httprouter.Handle
 	params       httprouter.Params
-	size         int // of the whole request in bytes; 0 until the headers are complete
+	size         int // bytes of headers and body; 0 until the headers are complete
 	url          url.URL
 	headerValues [maxFastPathHeaders]string // backing array for the value slices in Header
 	unreadBody   []byte                     // a slice of conn.readBuf

@@ -25,7 +25,7 @@ type framingScanner struct {
 	// State from the current request's headers:
 	hasContentLength  bool // the value is in remaining
 	chunked           bool // Transfer-Encoding is chunked
-	notHTTP11         bool // another HTTP version, for which net/http ignores Transfer-Encoding
+	notHTTP11         bool // the request is not HTTP/1.1, so Transfer-Encoding is not allowed
 	unsupportedExpect bool // rejected for its Expect header, not for ambiguous framing
 }
 
@@ -54,9 +54,12 @@ func (f *framingScanner) isBeforeBody() bool { return f.state <= inHeader }
 
 func isCROrLF(c byte) bool { return c == '\r' || c == '\n' }
 
-// scan advances the scanner over b and returns how many bytes may be passed to net/http: all of b,
-// or only the bytes before a rejected line. scan must not be called again after a rejection. It
-// also stops early, without rejecting anything, at an empty line that follows a request.
+// scan advances the scanner over b and returns how many bytes may be passed to net/http. That is
+// normally all of b. It is less in two cases:
+//
+//   - A line is rejected. scan must not be called again.
+//   - An empty line follows a complete request. This is not an error, and the caller must skip the
+//     line.
 func (f *framingScanner) scan(b []byte) int {
 	for i := 0; i < len(b); {
 		if f.state == inBody || f.state == inChunk {
@@ -103,7 +106,8 @@ func (f *framingScanner) scanLine(line []byte) bool {
 	switch f.state {
 	case inRequestLine:
 		if bytes.IndexByte(line, '\r') >= 0 {
-			// Net/http skips some such lines and would parse the next one as the request line.
+			// Reject a stray CR. net/http skips some lines that contain one, and would then
+			// disagree with the scanner about which line is the request line.
 			return false
 		}
 		if len(line) > 0 { // net/http either skips or rejects empty lines here

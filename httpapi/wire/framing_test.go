@@ -12,7 +12,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-func TestFraming(t *testing.T) {
+func TestFramingScannerAcceptsOnlyUnambiguousRequests(t *testing.T) {
 	const get = "GET / HTTP/1.1\r\nHost: x\r\n\r\n"
 	tests := []struct {
 		name     string
@@ -105,7 +105,7 @@ func checkAgreesWithNetHTTP(t fataler, in []byte) {
 		if err != nil {
 			return
 		}
-		end := len(in) - r.Buffered() - unreadByBufio(in, r)
+		end := len(in) - r.Buffered() - countBytesNotYetBuffered(in, r)
 		if n := f.scan(in[offset:end]); n < end-offset {
 			return // rejected, so net/http would not see the rest either
 		}
@@ -116,9 +116,9 @@ func checkAgreesWithNetHTTP(t fataler, in []byte) {
 	}
 }
 
-// unreadByBufio returns how many bytes of in have not been read into r's buffer yet. The result is
+// countBytesNotYetBuffered returns how many bytes of in have not been read into r's buffer yet. The result is
 // usually 0, because bufio reads 4 KiB ahead and most inputs are shorter.
-func unreadByBufio(in []byte, r *bufio.Reader) int {
+func countBytesNotYetBuffered(in []byte, r *bufio.Reader) int {
 	if len(in) <= r.Size() {
 		return 0
 	}

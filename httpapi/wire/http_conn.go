@@ -35,7 +35,7 @@ const (
 type httpConn struct {
 	net.Conn
 	server    *Server
-	clientKey netip.AddrPort // see Limits.clientKey
+	clientKey netip.AddrPort // identifies the client for fair eviction; see Limits.clientKey
 	closed    atomic.Bool
 	state     atomic.Int32 // connOpen, connRejected, connLastResponse or connFinished
 	idle      idleTracker
@@ -46,7 +46,8 @@ type httpConn struct {
 
 	// Accessed only by net/http's goroutine for this connection.
 	startedRequests int // requests whose headers net/http has read
-	// A handler is serving a request; if false, writes come from net/http itself.
+	// inHandler is true while a handler serves a request. Any other write is an error response from
+	// net/http itself.
 	inHandler bool
 
 	// Accessed only by the goroutine that is reading; net/http never reads concurrently.
@@ -71,7 +72,8 @@ var (
 
 func (c *httpConn) Read(p []byte) (n int, err error) {
 	defer func() {
-		// Net/http does not recover panics in its background read goroutine.
+		// Recover here, because net/http also calls Read from a background goroutine in which a
+		// panic would crash the process.
 		if v := recover(); v != nil {
 			c.server.logPanic(v)
 			c.state.Store(connFinished) // not the client's error, so no response is sent
@@ -80,7 +82,7 @@ func (c *httpConn) Read(p []byte) (n int, err error) {
 	}()
 	if c.state.Load() != connOpen {
 		if len(p) == 1 && c.state.Load() == connRejected {
-			return 0, nil // net/http's disconnect check; the client is still connected
+			return 0, nil // a one-byte read checks for a disconnect, so do not report EOF
 		}
 		return 0, io.EOF
 	}
@@ -103,8 +105,9 @@ func (c *httpConn) Read(p []byte) (n int, err error) {
 		}
 		n = validLen
 	}
-	// While a handler runs, net/http reads a single byte to detect a disconnect, and interrupts
-	// that read by setting its own deadline. Such a timeout does not mean that the client is slow.
+	// Respond with 408 if the headers timed out. One-byte reads are excluded: net/http uses them to
+	// detect a disconnect while a handler runs, and interrupts them with its own deadline, which
+	// does not mean that the client is slow.
 	if err != nil && len(p) > 1 && c.framing.hasPartialHeaders() &&
 		errors.Is(err, os.ErrDeadlineExceeded) {
 		const detail = "The request headers were not received in time."
@@ -153,7 +156,8 @@ func (c *httpConn) readRaw(p []byte) (n int, err error) {
 			c.buffered = nil
 		}
 	} else {
-		// A one-byte read is net/http's disconnect check, which must not get a deadline.
+		// net/http uses one-byte reads to detect a disconnect while a handler runs. Those must not
+		// get a deadline.
 		if len(p) > 1 && c.framing.isBeforeBody() {
 			_ = c.Conn.SetReadDeadline(c.readDeadline()) // if this fails, so does the read
 		}
@@ -165,10 +169,12 @@ func (c *httpConn) readRaw(p []byte) (n int, err error) {
 	return n, err
 }
 
-// readDeadline returns the deadline for the next request to start or, once it has started, for its
-// headers to be complete. setRequestDeadlines sets the deadline for the body. The timeouts of
-// http.Server are not used because net/http reads them without a lock, so they could not be changed
-// on a configuration reload.
+// readDeadline returns the deadline for reading request headers. Between requests, it is the time
+// by which the next request must start. Once a request has started, it is the time by which the
+// headers must be complete. setRequestDeadlines sets the deadline for the body.
+//
+// The timeouts of http.Server are not used because net/http reads them without a lock, so they
+// could not be changed on a configuration reload.
 func (c *httpConn) readDeadline() time.Time {
 	switch {
 	case c.framing.hasPartialHeaders(), c.onlyEmptyLines:
@@ -342,8 +348,9 @@ func ClearReadDeadline(ctx context.Context) {
 	}
 }
 
-// ResetWriteDeadline restarts the response's write timeout. Handlers call it after the server has
-// made the request wait, so that the delay does not count against the client.
+// ResetWriteDeadline restarts the response's write timeout. Handlers call it after a server-side
+// delay, such as a wait for memory, so that the client still has the full time to read the
+// response.
 func ResetWriteDeadline(ctx context.Context) {
 	if c := connFromContext(ctx); c != nil {
 		writeTimeout := c.server.cfg.MaxHandlerDuration + responseWriteTimeout

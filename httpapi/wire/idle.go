@@ -8,9 +8,10 @@ import (
 	"forebay/httpapi/wire/reactor"
 )
 
-// idleTracker records whether a connection is idle, and can therefore be evicted. A connection is
-// idle while it waits for all or part of a request, and while its request has not been admitted
-// (see MarkAdmitted). The goroutine that serves the connection keeps the status up to date.
+// idleTracker records whether a connection is idle, and can therefore be closed to make room for a
+// new one. A connection is idle while it waits for all or part of a request. It also counts as idle
+// until the handler has authenticated the request and called MarkAdmitted. The goroutine that
+// serves the connection keeps the status up to date.
 type idleTracker struct {
 	socket atomic.Pointer[reactor.Conn] // nil unless the connection is on the fast path
 
@@ -27,9 +28,9 @@ type idleStatus struct {
 type idleState uint8
 
 const (
-	notIdle            idleState = iota // serving an admitted request, or being closed
+	notIdle            idleState = iota // serving an authenticated request, or being closed
 	idleNoData                          // no byte of the next request has arrived
-	idlePartialRequest                  // the request is incomplete or has not been admitted
+	idlePartialRequest                  // the request is incomplete or not yet authenticated
 )
 
 func (t *idleTracker) get() idleStatus {

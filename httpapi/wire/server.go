@@ -32,8 +32,8 @@ const (
 type Config struct {
 	Handler http.Handler
 	// LookupFastPath returns the fast path handler for a method and request target, or nil if there
-	// is none. A request with a handler still goes to net/http if its headers or size require it.
-	// Fast path handlers must produce short responses, and their http.ResponseWriter is a
+	// is none. Even if there is one, net/http serves the request if its headers or size require
+	// that. Fast path handlers must produce short responses, and their http.ResponseWriter is a
 	// *FastResponseWriter.
 	LookupFastPath func(method, target string) (httprouter.Handle, httprouter.Params)
 	NoEventLoop    bool // disables the fast path, so that net/http serves all requests
@@ -66,10 +66,10 @@ type Limits struct {
 	TrustedProxies []netip.Prefix `yaml:"trusted_proxies" change:"live"`
 }
 
-// clientKey returns the key under which a connection is counted for fair eviction. The key is the
-// IP address (the /64 prefix for IPv6), because nothing else is known before the first request. A
-// trusted proxy carries the requests of many clients, so each of its connections gets its own key,
-// which includes the port.
+// clientKey identifies the client behind a connection, so that connections can be counted per
+// client. The key is the IP address (the /64 prefix for IPv6), because nothing else is known before
+// the first request. A trusted proxy carries the requests of many clients, so its keys include the
+// port, which makes each connection count as a separate client.
 func (l *Limits) clientKey(addr net.Addr) netip.AddrPort {
 	tcp, ok := addr.(*net.TCPAddr)
 	if !ok {
@@ -89,15 +89,16 @@ func (l *Limits) IsTrustedProxy(addr netip.Addr) bool {
 	})
 }
 
-// Server is an HTTP/1.1 server that serves eligible requests on the fast path and all others
-// through net/http.
+// Server is an HTTP/1.1 server. It serves small, simple requests on its own event loop (the fast
+// path) and all others through net/http.
 //
 // At most Limits.MaxConnections connections are open at a time. For each new connection above the
-// limit, the server evicts a connection that has no admitted request (see MarkAdmitted). It evicts
-// from the client with the most connections, and never from a client that has fewer than the new
-// connection's client, so no single client can lock the others out. If nothing can be evicted, the
-// new connection is still accepted rather than left in the listen backlog, and its first request
-// gets 503 overloaded unless Config.IsExemptFromLimit allows it.
+// limit, the server evicts (closes) one that is idle or not yet authenticated; see MarkAdmitted. It
+// evicts from the client with the most connections, and never from a client that has fewer than the
+// new connection's client, so no single client can lock the others out.
+//
+// If nothing can be evicted, the new connection is still accepted rather than left in the listen
+// backlog. Its first request gets 503 overloaded unless Config.IsExemptFromLimit allows it.
 type Server struct {
 	Handler http.Handler // initialized from Config.Handler
 
@@ -166,8 +167,8 @@ func (s *Server) OpenConns() int {
 	return len(s.conns)
 }
 
-// BusyConns returns the number of connections that are serving an admitted request. Unauthenticated
-// clients cannot increase this number.
+// BusyConns returns the number of connections that are serving a request and so cannot be evicted
+// (see MarkAdmitted). Unauthenticated clients cannot increase this number.
 func (s *Server) BusyConns() (n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -255,7 +256,7 @@ func (s *Server) serveConn(r *reactor.Reactor, conn net.Conn) {
 		return
 	}
 	limitUnsentBytes(conn)
-	hc.idle.markIdle() // before adding it to s.conns, where it would otherwise count as busy
+	hc.idle.markIdle() // must precede the insert into s.conns, because the zero status means busy
 	s.mu.Lock()
 	s.conns[hc] = struct{}{}
 	s.connsByClient[hc.clientKey]++
@@ -285,7 +286,8 @@ func (s *Server) admitConn(c *httpConn, limits *Limits) bool {
 		return true
 	}
 	if evicted := s.evictIdleConn(false, c.clientKey); evicted {
-		// The limit was lowered. Evict two connections for each new one until it is met.
+		// An excess this large means that MaxConnections was lowered. Evict a second connection, so
+		// that the count gradually falls to the new limit.
 		if excess >= maxOverLimitConns {
 			s.evictIdleConn(false, c.clientKey)
 		}

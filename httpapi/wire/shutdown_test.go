@@ -11,8 +11,8 @@ import (
 	"forebay/appliance/testenv/sim"
 )
 
-// onBothPaths runs test twice: with the event loop in real time, and with only net/http in virtual
-// time.
+// onBothPaths runs test twice: against the event loop with the real clock, and against net/http
+// alone with a virtual clock.
 func onBothPaths(t *testing.T, test func(t *testing.T)) {
 	t.Run("event_loop", test)
 	t.Run("net_http", func(t *testing.T) { sim.Run(t, test) })

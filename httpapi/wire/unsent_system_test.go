@@ -14,7 +14,7 @@ import (
 
 // The kernel buffers only a small part of the response for a client that does not read. By default
 // it would buffer 4 MiB.
-func TestKernelBuffersLittleOfUnreadResponse(t *testing.T) {
+func TestKernelSendBufferIsLimitedForClientThatDoesNotRead(t *testing.T) {
 	t.Parallel()
 	for name, encrypted := range map[string]bool{"plaintext": false, "TLS": true} {
 		t.Run(name, func(t *testing.T) {

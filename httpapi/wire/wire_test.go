@@ -22,7 +22,8 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	// net/http's goroutine sleeps there for half a second after closing a connection.
+	// net/http sleeps in closeWriteAndWait for half a second after closing a connection, which is
+	// not a leak.
 	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("net/http.(*conn).closeWriteAndWait"))
 }
 
@@ -66,8 +67,8 @@ func eventually(t *testing.T, what string, ok func() bool) {
 	}
 }
 
-// FuzzFastPathRequest checks that net/http and framingScanner parse any input that the fast path
-// accepts as the same single request.
+// FuzzFastPathRequest checks that the three HTTP parsers agree. If the fast path accepts an input,
+// net/http and framingScanner must parse it as the same single request.
 func FuzzFastPathRequest(f *testing.F) {
 	for _, s := range []string{
 		"POST /fast HTTP/1.1\r\nHost: x\r\nConnection: keep-alive\r\nX: \xff\t.\r\nContent-Length: 2\r\n\r\nab",

@@ -35,7 +35,8 @@ const (
 	sweepInterval    = 100 * time.Millisecond // the resolution of Park timeouts
 )
 
-// Reactor watches parked connections and runs their callbacks on a pool of workers.
+// Reactor is an epoll event loop. It watches the connections that are waiting for data (see
+// Conn.Park), and runs their callbacks on a pool of workers.
 type Reactor struct {
 	epollFD    int      // the file descriptor of epollFile
 	epollFile  *os.File // watched by Go's netpoller, so that waiting does not block a thread
@@ -46,7 +47,7 @@ type Reactor struct {
 	openConns  sync.WaitGroup // counts the entries of conns
 
 	mu sync.Mutex // guards the fields below
-	// by file descriptor
+	// conns holds all registered connections, keyed by file descriptor.
 	conns   map[int32]*Conn
 	closing bool
 }
@@ -78,9 +79,9 @@ func Open() (*Reactor, error) {
 	return r, nil
 }
 
-// Add takes over the socket of conn, closes conn, and returns a Conn that the caller owns. Whenever
-// the Conn is parked and becomes readable or times out, the reactor calls onReady, which may block.
-// If Add fails, conn remains usable.
+// Add moves the socket of conn into the reactor and closes conn. The caller has exclusive use of
+// the returned Conn until it calls Park. After each Park, the reactor calls onReady once the socket
+// is readable or the timeout has passed. onReady may block. If Add fails, conn remains usable.
 func (r *Reactor) Add(conn net.Conn, onReady func(*Conn)) (*Conn, error) {
 	fd, err := dupSocketFD(conn)
 	if err != nil {
@@ -165,7 +166,8 @@ func (r *Reactor) dispatchEvents(events []unix.EpollEvent) {
 	}
 }
 
-// expireIdleConns dispatches the parked connections whose timeout has passed.
+// expireIdleConns schedules the onReady callback of each waiting connection whose Park timeout has
+// passed.
 func (r *Reactor) expireIdleConns() {
 	now := int64(time.Since(r.startTime))
 	var expired []*Conn
@@ -213,9 +215,9 @@ func (r *Reactor) unregister(c *Conn) {
 // which avoids goroutine switches and new stacks. Callbacks may block, however, and sometimes all
 // workers are blocked. The pool then keeps adding temporary goroutines until the queue is empty.
 //
-// Two alternatives were measured: a new goroutine for each ready connection, and goroutines that
-// stay to wait for another connection when they finish. They use up to a third more CPU per
-// request.
+// Two alternatives were measured, and use up to a third more CPU per request. One starts a new
+// goroutine for each ready connection. The other lets such goroutines wait for another connection
+// when they finish.
 type workerPool struct {
 	queue      chan *Conn
 	goroutines sync.WaitGroup
@@ -227,7 +229,8 @@ type workerPool struct {
 }
 
 const (
-	// When the queue is full, each connection gets its own goroutine.
+	// workerQueueSize is the capacity of workerPool.queue. When the queue is full, each further
+	// connection gets its own goroutine.
 	workerQueueSize = 16 << 10
 	stallThreshold  = time.Millisecond // time without progress after which goroutines are added
 )
@@ -302,8 +305,8 @@ func (w *workerPool) close() {
 	w.goroutines.Wait()
 }
 
-// Conn is a connection managed by a Reactor. Only its owner may call its methods, except for
-// Expire.
+// Conn is a connection managed by a Reactor. At any time it is either parked (watched by the
+// reactor) or owned by one goroutine. Only the owner may call its methods, except for Expire.
 type Conn struct {
 	reactor      *Reactor
 	fd           int
@@ -315,14 +318,14 @@ type Conn struct {
 }
 
 const (
-	// parked and watched by the reactor
+	// no goroutine owns the connection; the reactor waits for data or a timeout
 	stateParked        int32 = iota
 	stateOwned               // owned by a goroutine
 	stateOwnedReadable       // owned, and a read event has arrived in the meantime
 )
 
-// markReadable records a read event. It returns true if the connection was parked, in which case
-// the caller now owns it and must submit it to the workers.
+// markReadable records that epoll reported the connection as readable. It returns true if no
+// goroutine owned the connection. The caller then owns it and must submit it to the workers.
 func (c *Conn) markReadable() bool {
 	for { // retry, because the owner may park the connection concurrently
 		switch {
@@ -335,7 +338,8 @@ func (c *Conn) markReadable() bool {
 	}
 }
 
-// expireIfDue dispatches the connection if it is parked and its timeout has passed.
+// expireIfDue schedules the onReady callback if the connection is still waiting in Park and its
+// timeout has passed.
 func (c *Conn) expireIfDue(now int64) {
 	if !c.state.CompareAndSwap(stateParked, stateOwned) {
 		return
@@ -348,8 +352,8 @@ func (c *Conn) expireIfDue(now int64) {
 	c.reactor.workers.submit(c)
 }
 
-// Expire makes a parked connection time out immediately. Any goroutine may call it. It returns
-// false if the connection is not parked.
+// Expire makes the timeout that was passed to Park expire immediately. Any goroutine may call it.
+// It returns false, and does nothing, if a goroutine currently owns the connection.
 func (c *Conn) Expire() bool {
 	if !c.state.CompareAndSwap(stateParked, stateOwned) {
 		return false
@@ -365,8 +369,9 @@ func (c *Conn) Expired() bool { return c.expired }
 // Read reads from the socket without blocking. It returns 0 and a nil error if no data is
 // available, and io.EOF if the client has closed its side of the connection.
 func (c *Conn) Read(p []byte) (int, error) {
-	// Clear peerClosed and restore it only if data is read. If the read would block, the flag came
-	// from a stale event for an earlier connection with the same descriptor.
+	// peerClosed may have been set by a stale event for an earlier connection with the same file
+	// descriptor. If the read would block, the peer cannot have closed, so clear the flag and
+	// restore it only if data is read.
 	peerClosed := c.peerClosed.Swap(false)
 	switch n, err := syscall.Read(c.fd, p); {
 	case errors.Is(err, unix.EAGAIN):
@@ -400,8 +405,9 @@ func (c *Conn) Write(p []byte) (int, error) {
 // readable or timeout has passed.
 func (c *Conn) Park(timeout time.Duration) {
 	c.expired = false
-	// The FIN may have arrived together with the data that was just read, in which case epoll
-	// sends no further event.
+	// If the client has closed its side, run onReady again now so that it sees EOF. The FIN may
+	// have arrived together with the data that was just read, and epoll would not report it a
+	// second time.
 	if c.peerClosed.Load() {
 		c.state.Store(stateOwned)
 		c.reactor.workers.submit(c)

@@ -42,43 +42,43 @@ func newFixture(t *testing.T) *fixture {
 	return &fixture{t, r, l}
 }
 
-// connect opens a connection that the reactor serves with onReady, parks it with the given timeout,
-// and returns the client's side.
-func (w *fixture) connect(onReady func(*Conn), timeout time.Duration) net.Conn {
-	w.Helper()
-	client, err := net.Dial("tcp", w.listener.Addr().String())
+// connect opens a TCP connection and returns the client's side. It adds the server's side to the
+// reactor with the onReady callback, and calls Park with the given timeout.
+func (f *fixture) connect(onReady func(*Conn), timeout time.Duration) net.Conn {
+	f.Helper()
+	client, err := net.Dial("tcp", f.listener.Addr().String())
 	if err != nil {
-		w.Fatal(err)
+		f.Fatal(err)
 	}
-	w.Cleanup(func() { client.Close() })
-	server, err := w.listener.Accept()
+	f.Cleanup(func() { client.Close() })
+	server, err := f.listener.Accept()
 	if err != nil {
-		w.Fatal(err)
+		f.Fatal(err)
 	}
-	c, err := w.Add(server, onReady)
+	c, err := f.Add(server, onReady)
 	if err != nil {
-		w.Fatal(err)
+		f.Fatal(err)
 	}
 	c.Park(timeout)
 	if err := client.SetDeadline(time.Now().Add(time.Minute)); err != nil {
-		w.Fatal(err)
+		f.Fatal(err)
 	}
 	return client
 }
 
-func (w *fixture) connCount() int {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return len(w.conns)
+func (f *fixture) connCount() int {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return len(f.conns)
 }
 
-func (w *fixture) eventually(what string, ok func() bool) {
-	w.Helper()
+func (f *fixture) eventually(what string, ok func() bool) {
+	f.Helper()
 	tick := time.NewTicker(time.Millisecond)
 	defer tick.Stop()
 	for deadline := time.Now().Add(time.Minute); !ok(); <-tick.C {
 		if time.Now().After(deadline) {
-			w.Fatalf("timed out waiting until %s", what)
+			f.Fatalf("timed out waiting until %s", what)
 		}
 	}
 }
@@ -97,28 +97,28 @@ func echo(c *Conn) {
 	c.Park(longTimeout)
 }
 
-func (w *fixture) checkEcho(client net.Conn, text string) {
-	w.Helper()
+func (f *fixture) checkEcho(client net.Conn, text string) {
+	f.Helper()
 	got := make([]byte, len(text))
 	if _, err := io.WriteString(client, text); err != nil {
-		w.Fatal(err)
+		f.Fatal(err)
 	}
 	if _, err := io.ReadFull(client, got); err != nil || string(got) != text {
-		w.Fatalf("got %q, %v; want %q", got, err, text)
+		f.Fatalf("got %q, %v; want %q", got, err, text)
 	}
 }
 
 func TestServesConcurrentConnections(t *testing.T) {
-	w := newFixture(t)
+	f := newFixture(t)
 	clients := make([]net.Conn, 50)
 	for i := range clients {
-		clients[i] = w.connect(echo, longTimeout)
+		clients[i] = f.connect(echo, longTimeout)
 	}
 	var wg sync.WaitGroup
 	for _, c := range clients {
 		wg.Go(func() {
 			for range 200 {
-				w.checkEcho(c, "hello")
+				f.checkEcho(c, "hello")
 			}
 		})
 	}
@@ -126,19 +126,19 @@ func TestServesConcurrentConnections(t *testing.T) {
 	for _, c := range clients {
 		c.Close()
 	}
-	w.eventually("all connections are unregistered", func() bool { return w.connCount() == 0 })
+	f.eventually("all connections are unregistered", func() bool { return f.connCount() == 0 })
 }
 
 // If a client half-closes right after sending data, epoll reports both in one event. The callback
 // must see both the data and the EOF.
 func TestDataAndEOFInOneEvent(t *testing.T) {
-	w := newFixture(t)
-	client, err := net.Dial("tcp", w.listener.Addr().String())
+	f := newFixture(t)
+	client, err := net.Dial("tcp", f.listener.Addr().String())
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer client.Close()
-	server, err := w.listener.Accept()
+	server, err := f.listener.Accept()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -146,7 +146,7 @@ func TestDataAndEOFInOneEvent(t *testing.T) {
 	if err = errors.Join(err, client.(*net.TCPConn).CloseWrite(), client.SetDeadline(time.Now().Add(time.Minute))); err != nil {
 		t.Fatal(err)
 	}
-	c, err := w.Add(server, echo)
+	c, err := f.Add(server, echo)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -159,30 +159,29 @@ func TestDataAndEOFInOneEvent(t *testing.T) {
 // A hangup event can belong to a closed connection whose descriptor has been reused. The new
 // connection must stay open and must not be dispatched in a busy loop.
 func TestStaleHangupEventIsIgnored(t *testing.T) {
-	w := newFixture(t)
+	f := newFixture(t)
 	var calls atomic.Int32
-	client := w.connect(func(c *Conn) { calls.Add(1); echo(c) }, longTimeout)
-	w.mu.Lock()
-	for _, c := range w.conns {
+	client := f.connect(func(c *Conn) { calls.Add(1); echo(c) }, longTimeout)
+	f.mu.Lock()
+	for _, c := range f.conns {
 		c.peerClosed.Store(true)
 		if c.markReadable() {
-			w.workers.submit(c)
+			f.workers.submit(c)
 		}
 	}
-	w.mu.Unlock()
-	w.checkEcho(client, "hello")
+	f.mu.Unlock()
+	f.checkEcho(client, "hello")
 	if n := calls.Load(); n > 3 { // the real read event may arrive after the data has been read
 		t.Errorf("got %d callbacks for one stale event and one message, want at most 3", n)
 	}
 }
 
-// Data that arrives while a connection is owned triggers a callback once the connection is parked
-// again.
+// If data arrives while the callback is still running, the callback runs again after it calls Park.
 func TestDataReceivedWhileOwnedIsDispatchedAfterPark(t *testing.T) {
-	w := newFixture(t)
+	f := newFixture(t)
 	entered, unblock := make(chan struct{}), make(chan struct{})
 	first := true
-	client := w.connect(func(c *Conn) {
+	client := f.connect(func(c *Conn) {
 		if !first {
 			echo(c)
 			return
@@ -202,10 +201,10 @@ func TestDataReceivedWhileOwnedIsDispatchedAfterPark(t *testing.T) {
 	if _, err := io.WriteString(client, "two"); err != nil {
 		t.Fatal(err)
 	}
-	w.eventually("the read event is recorded", func() bool {
-		w.mu.Lock()
-		defer w.mu.Unlock()
-		for _, c := range w.conns {
+	f.eventually("the read event is recorded", func() bool {
+		f.mu.Lock()
+		defer f.mu.Unlock()
+		for _, c := range f.conns {
 			return c.state.Load() == stateOwnedReadable
 		}
 		return false
@@ -219,12 +218,12 @@ func TestDataReceivedWhileOwnedIsDispatchedAfterPark(t *testing.T) {
 
 // Blocked callbacks do not hold up other connections, even if they far outnumber the workers.
 func TestBlockedCallbacksDoNotStallOtherConnections(t *testing.T) {
-	w := newFixture(t)
+	f := newFixture(t)
 	release := make(chan struct{})
 	var waiting atomic.Int32
 	const blockedConns = 300
 	for range blockedConns {
-		client := w.connect(func(c *Conn) {
+		client := f.connect(func(c *Conn) {
 			waiting.Add(1)
 			<-release
 			c.Close()
@@ -233,15 +232,15 @@ func TestBlockedCallbacksDoNotStallOtherConnections(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	w.eventually("all callbacks are blocked", func() bool { return waiting.Load() == blockedConns })
-	w.checkEcho(w.connect(echo, longTimeout), "hello")
+	f.eventually("all callbacks are blocked", func() bool { return waiting.Load() == blockedConns })
+	f.checkEcho(f.connect(echo, longTimeout), "hello")
 	close(release)
 }
 
 func TestParkTimesOut(t *testing.T) {
-	w := newFixture(t)
+	f := newFixture(t)
 	var expired atomic.Bool
-	client := w.connect(func(c *Conn) {
+	client := f.connect(func(c *Conn) {
 		expired.Store(c.Expired())
 		c.Close()
 	}, time.Millisecond)
@@ -250,11 +249,12 @@ func TestParkTimesOut(t *testing.T) {
 	}
 }
 
-// Expire times out a parked connection, but has no effect on an owned one.
+// Expire times out a connection that is waiting in the reactor, but has no effect while the
+// connection's callback is running.
 func TestExpireAffectsOnlyParkedConnections(t *testing.T) {
-	w := newFixture(t)
+	f := newFixture(t)
 	unblock, busyConns := make(chan struct{}), make(chan *Conn, 9)
-	busy := w.connect(func(c *Conn) {
+	busy := f.connect(func(c *Conn) {
 		busyConns <- c
 		<-unblock
 		echo(c)
@@ -270,7 +270,7 @@ func TestExpireAffectsOnlyParkedConnections(t *testing.T) {
 		t.Error(err)
 	}
 	idleConns := make(chan *Conn, 1)
-	idle := w.connect(func(c *Conn) {
+	idle := f.connect(func(c *Conn) {
 		if c.Expired() {
 			c.Close()
 			return
@@ -278,9 +278,9 @@ func TestExpireAffectsOnlyParkedConnections(t *testing.T) {
 		idleConns <- c
 		echo(c)
 	}, longTimeout)
-	w.checkEcho(idle, "hello")
+	f.checkEcho(idle, "hello")
 	c := <-idleConns
-	w.eventually("the connection is parked and Expire succeeds", c.Expire)
+	f.eventually("the connection is parked and Expire succeeds", c.Expire)
 	if _, err := idle.Read(make([]byte, 1)); !errors.Is(err, io.EOF) {
 		t.Errorf("got %v, want EOF", err)
 	}
@@ -288,9 +288,9 @@ func TestExpireAffectsOnlyParkedConnections(t *testing.T) {
 
 // A detached connection keeps working as a net.Conn and is no longer watched by the reactor.
 func TestDetachedConnectionKeepsWorking(t *testing.T) {
-	w := newFixture(t)
+	f := newFixture(t)
 	detached := make(chan net.Conn, 1)
-	client := w.connect(func(c *Conn) {
+	client := f.connect(func(c *Conn) {
 		conn, err := c.Detach()
 		if err != nil {
 			t.Error(err)
@@ -306,16 +306,16 @@ func TestDetachedConnectionKeepsWorking(t *testing.T) {
 	if _, err := io.ReadFull(conn, got); err != nil || !bytes.Equal(got, []byte("hello")) {
 		t.Errorf("got %q, %v", got, err)
 	}
-	if n := w.connCount(); n != 0 {
+	if n := f.connCount(); n != 0 {
 		t.Errorf("got %d registered connections, want 0", n)
 	}
 }
 
 func TestAddRejectsConnectionWithoutSocket(t *testing.T) {
-	w := newFixture(t)
+	f := newFixture(t)
 	server, other := net.Pipe()
 	defer other.Close()
-	if _, err := w.Add(server, echo); err == nil {
+	if _, err := f.Add(server, echo); err == nil {
 		t.Error("Add accepted a net.Pipe, which has no file descriptor")
 	}
 	server.Close()
@@ -323,12 +323,12 @@ func TestAddRejectsConnectionWithoutSocket(t *testing.T) {
 
 // Close must return even if clients keep their connections open, which the fixture's cleanup
 // checks. It must also work on a reactor without connections.
-func TestClose(t *testing.T) {
-	w := newFixture(t)
+func TestCloseReturnsWithAndWithoutOpenConnections(t *testing.T) {
+	f := newFixture(t)
 	clients := make([]net.Conn, 20)
 	for i := range clients {
-		clients[i] = w.connect(echo, longTimeout)
-		w.checkEcho(clients[i], "hello")
+		clients[i] = f.connect(echo, longTimeout)
+		f.checkEcho(clients[i], "hello")
 	}
 	r, err := Open()
 	if err != nil {
