@@ -12,11 +12,13 @@ import (
 type Effects struct {
 	Hooks      *Hooks
 	Deliveries []*Delivery // newly created deliveries
-	// HasReplayedInserts means that some records had already been inserted by a transaction whose
-	// commit response was lost. Their deliveries were never offered to the dispatcher.
+	// HasReplayedInserts means that some records had already been inserted by an earlier
+	// transaction whose commit response was lost. The dispatcher was therefore never notified of
+	// their deliveries, and must search the store for them.
 	HasReplayedInserts bool
 	Suppressions       []message.Suppression // changes to suppression lists
-	// Change of each usage counter; negative for a message's previous status.
+	// UsageDeltas holds the amount to add to each usage counter. A status change adds 1 to the
+	// counter of the new status and subtracts 1 from the counter of the old one.
 	UsageDeltas   map[UsageKey]int64
 	statusChanged []message.Record
 	finalized     []message.Record
@@ -36,8 +38,8 @@ func UsageKeyOf(r *message.Record, s message.Status) UsageKey {
 	return UsageKey{r.Account, r.ID.Time().Truncate(24 * time.Hour), r.Channel, s}
 }
 
-// RecordChange collects the effects of r's change from the state before to its current state. It
-// returns the messages derived from the change (see Hooks.DerivedRecords).
+// RecordChange collects the side effects of a change to r. before is r's previous state. It returns
+// the new messages that the change creates, such as callbacks (see Hooks.DerivedRecords).
 func (e *Effects) RecordChange(r *message.Record, before *message.State, node uint16) []message.Record {
 	if StatusChanged(before, &r.State) {
 		e.statusChanged = append(e.statusChanged, *r)
@@ -70,8 +72,9 @@ func (e *Effects) AddDelivery(r *message.Record, queue QueueID) {
 	e.Deliveries = append(e.Deliveries, d)
 }
 
-// Publish calls the hooks. The store calls it once the transaction is durable. offer is the
-// function returned by Hooks.BeginOffer, or nil.
+// Publish calls the hooks for the collected changes. The store calls it once the transaction is
+// durable. offer, which may be nil, is the function that Hooks.BeginOffer returned; it hands the
+// new, ready deliveries to the dispatcher.
 func (e *Effects) Publish(offer func([]*Delivery)) {
 	h := e.Hooks
 	if h.OnStatusChange != nil && len(e.statusChanged) > 0 {

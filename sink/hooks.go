@@ -17,14 +17,18 @@ type Hooks struct {
 	// Destination computes a message's Record.Destination. The store needs this hook because it
 	// keeps the destination only until the message is sent.
 	Destination func(*message.Message) string
-	// BeginOffer is called before new deliveries become visible in a queue owned by this process.
-	// The returned function must be called exactly once: with the ready deliveries once they are
-	// durable, or with none. Between the two calls the dispatcher may already find, send and record
-	// those deliveries, because the database's commit response can be delayed.
+	// BeginOffer lets the store hand new deliveries directly to the dispatcher ("offer" them),
+	// which saves a read. The store calls it before the deliveries become visible in a queue that
+	// this process owns. It must then call the returned function exactly once: with the ready
+	// deliveries once they are durable, or with none.
+	//
+	// Between the two calls the dispatcher may already find, send and record those deliveries,
+	// because the database's commit response can be delayed.
 	BeginOffer func() func([]*Delivery)
-	// OnDue tells the dispatcher that an inserted delivery becomes due after delay, which the last
-	// Queue.PromoteDue could not have known. A delay of 0 means that Queue.Ownership has changed,
-	// or that some deliveries may not have been offered because a commit response was lost.
+	// OnDue notifies the dispatcher that a newly inserted delivery becomes due after delay; the
+	// last Queue.PromoteDue call could not have reported that. A delay of 0 asks the dispatcher to
+	// check the store again, either because Queue.Ownership has changed or because a lost commit
+	// response may have kept deliveries from reaching it through BeginOffer.
 	OnDue func(delay time.Duration)
 	// OnStatusChange receives the records whose status has changed. It must not retain the slice.
 	OnStatusChange func([]message.Record)
@@ -33,11 +37,12 @@ type Hooks struct {
 	OnFinal func(*message.Record)
 }
 
-// DerivedRecords returns the messages that result from r's change from the state before. For a
-// newly stored event these are its per-endpoint deliveries; otherwise they are callbacks, with IDs
-// of the given node. The caller stores them in the transaction that makes the change.
+// DerivedRecords returns the new messages that a change to r creates. before is r's previous state.
+// For a newly stored event, the result is one delivery per endpoint. For any other message, it is
+// the status callbacks, whose IDs carry the given node ID. The caller stores them in the
+// transaction that makes the change.
 //
-// A message that skipped the status sent gets a callback for that status too. No callbacks are
+// If a message skips the status "sent", it gets a callback for that status too. No callbacks are
 // created for derived messages, for the start of an attempt, or for an attempt that will be
 // retried.
 func (h *Hooks) DerivedRecords(
@@ -78,12 +83,13 @@ func (h *Hooks) eventDeliveries(event *message.Record) []message.Record {
 	return deliveries
 }
 
-// minRedeliveryDelay is the minimum wait before a message returned by its provider is sent again.
+// minRedeliveryDelay is the minimum wait before a message is sent again after its provider accepted
+// it and later reported a retryable failure.
 const minRedeliveryDelay = 10 * time.Millisecond
 
-// PrepareRedelivery prepares a message that its provider accepted and later returned for another
-// attempt. It sets Destination, SendAt and TTL so that the new delivery is due at NextAttemptAt and
-// keeps the original expiry time.
+// PrepareRedelivery prepares a message for another attempt after its provider accepted it and later
+// reported a retryable failure. It sets Destination, SendAt and TTL so that the new delivery is due
+// at NextAttemptAt and keeps the original expiry time.
 func (h *Hooks) PrepareRedelivery(r message.Record) message.Record {
 	r.Destination, r.Age = h.Destination(&r.Message), time.Since(r.AcceptedAt())
 	remaining, expires := r.RemainingTTL()
@@ -102,8 +108,8 @@ func StatusChanged(before, after *message.State) bool {
 	return before.Status != after.Status || !before.IsFinal() && after.IsFinal()
 }
 
-// snapshotAsSent returns a copy of r as it was in the status sent. ok is false unless r has
-// progressed beyond that status.
+// snapshotAsSent returns a copy of r as it was while its status was message.Sent. ok is false
+// unless r has progressed beyond that status.
 func snapshotAsSent(r *message.Record) (sent message.Record, ok bool) {
 	if !message.Sent.CanReach(r.Status) {
 		return sent, false

@@ -47,9 +47,9 @@ func (o Outcome) String() string { return outcomeNames[o] }
 // classifications, which is also documented in packaging/doc/delivery.md.
 type Classification struct {
 	Outcome Outcome
-	// ProviderWide means that the failure occurred before the request identified a message (on
-	// connecting or logging in, for example), so it applies to all messages. A response to a
-	// specific message is only ever attributed to that message or to messages like it.
+	// ProviderWide means that the failure applies to all messages, because it occurred before the
+	// request identified a message, for example on connecting or logging in. It is false for a
+	// response to a specific message, which is only held against that message and similar ones.
 	ProviderWide bool
 	// BreakerResult is breaker.Failure if the service was unreachable or did not respond.
 	BreakerResult breaker.Outcome
@@ -100,9 +100,9 @@ func (c Classification) WithReason(code, text string) Classification {
 	return c
 }
 
-// ForNoResponse adjusts c for a request made with ctx that failed with err before a response
-// arrived. A timeout gets the code channel_timeout and timeoutText. A canceled request does not
-// count against the circuit breaker.
+// ForNoResponse adjusts the classification of a request that failed before a response arrived. ctx
+// and err are the request's context and error. A timeout gets the code channel_timeout, with
+// timeoutText as its text. A canceled request does not count against the circuit breaker.
 func (c Classification) ForNoResponse(ctx context.Context, err error, timeoutText string) Classification {
 	var netErr net.Error
 	switch {

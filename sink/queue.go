@@ -32,14 +32,14 @@ type Queue interface {
 	// the same pointer until the ownership changes.
 	Ownership() *Ownership
 
-	// ScanFlows returns up to limit flows that sort after the given flow, in the same queue and
-	// priority. Flows are ordered by account, then destination, then first attempts before retries.
-	// If after has neither account nor destination, the scan starts at the first flow. Fewer than
-	// limit results mean that the scan is complete.
+	// ScanFlows lists the flows (groups of ready deliveries) in the queue and priority of after. It
+	// returns up to limit flows that sort behind after, or starts at the first flow if after has
+	// neither account nor destination. Flows are ordered by account, then destination, then first
+	// attempts before retries. Fewer than limit results mean that the scan is complete.
 	ScanFlows(ctx context.Context, after Flow, limit int) ([]Flow, error)
 
-	// ReadFlows reads ready deliveries from each cursor's position. The results are grouped by flow
-	// and ordered by ID within a flow.
+	// ReadFlows reads ready deliveries, starting at each cursor's position. The results are grouped
+	// by cursor, and ordered by ID within each group.
 	ReadFlows(ctx context.Context, cursors []Cursor) ([]*Delivery, error)
 
 	// PromoteDue marks up to limit due deliveries in this process's queues as ready, and returns
@@ -53,9 +53,10 @@ type Queue interface {
 	ListExpired(ctx context.Context, limit int) ([]*Delivery, error)
 
 	// RecordChanges writes changes in one transaction: the new message states, merged with any
-	// delivery reports; the new due times; and the resulting callbacks. A change that the store
-	// rejects is retried on its own, without third-party text. If this process has lost the queue,
-	// the due time set by the new owner is kept. RecordChanges is idempotent.
+	// delivery reports; the new due times; and the resulting callbacks. If the store rejects a
+	// change, that change is retried separately, without the text that came from the provider or
+	// receiver. If another process has taken over the queue, the due time that it set is kept.
+	// RecordChanges is idempotent.
 	RecordChanges(ctx context.Context, changes []Change) error
 
 	// FindDelivery returns a message's delivery and the node that owns its queue. It returns
@@ -95,7 +96,7 @@ type Flow struct {
 	IsRetry     bool
 }
 
-// Cursor is a read position in a flow, with the maximum number of deliveries to read.
+// Cursor says which ready deliveries of one Flow to read: where to start, and how many at most.
 type Cursor struct {
 	Flow
 	After message.ID // exclusive; zero means from the start of the flow
@@ -106,8 +107,8 @@ type Cursor struct {
 // batch has two changes for one delivery, the later change wins.
 type Change struct {
 	// Delivery holds the message state as last read or recorded. A stale state is allowed, but
-	// makes the write more expensive. A non-empty Record.Destination replaces the stored
-	// destination.
+	// makes the write more expensive. If Record.Destination is not empty, it replaces the
+	// destination in the store.
 	*Delivery
 	State message.State // the message's new state
 	// RetryDelay is the time until the delivery is due again, if the new status is pending. 0 means
@@ -134,7 +135,7 @@ func ServiceOf(destination string) string {
 	return service
 }
 
-// StuckMessage describes a message that makes no progress although it has no hold reason.
+// StuckMessage describes a message that makes no progress although nothing is known to block it.
 type StuckMessage struct {
 	Kind  string     `json:"kind"`           // one of the Stuck… constants
 	ID    message.ID `json:"id,omitzero"`    // one example; other messages may be stuck too

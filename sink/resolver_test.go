@@ -46,7 +46,7 @@ func TestResolverCachesRefreshesAndServesStale(t *testing.T) {
 				t.Errorf("got %v after %d lookups, want %v after one", got, lookupCount, firstAddr)
 			}
 		}
-		synctest.Wait() // here and below: let lookups block before changing their input
+		synctest.Wait() // wait until the background lookup is blocked, so that changing addr does not race with it
 		addr = secondAddr
 		for start := time.Now(); lookup() != secondAddr; time.Sleep(time.Second) {
 			if time.Since(start) > 50*time.Second {

@@ -15,7 +15,7 @@ type Settings struct {
 	// Retention is the minimum time that messages are kept. In the embedded store, 0 means forever.
 	Retention time.Duration `yaml:"retention" default:"90d" range:"1h" change:"live"`
 
-	IdempotencyTTL time.Duration `yaml:"-"` // how long an idempotency key stays claimed
+	IdempotencyTTL time.Duration `yaml:"-"` // how long an idempotency key detects duplicates
 	AttemptTimeout time.Duration `yaml:"-"` // maximum duration of a delivery attempt
 
 	// The embedded store rejects inserts while its disk has less than MinFreeBytes free, or while

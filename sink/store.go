@@ -24,9 +24,9 @@ type Store interface {
 	// stored as a duplicate of that message. A claim applies to messages accepted less than
 	// Settings.IdempotencyTTL apart, regardless of when they are inserted.
 	//
-	// A record that the store rejects because of its content is quarantined as failed, without
-	// affecting the rest of the batch. If the store rejects that too, the result is InsertRejected.
-	// All other records get the state that InitialState returns.
+	// If the store rejects a record because of its content, the record is stored as failed instead
+	// (quarantined), without affecting the rest of the batch. If that write is rejected too, the
+	// result is InsertRejected. All other records get the state that InitialState returns.
 	//
 	// A new record that has a Destination and is not final gets a delivery: see Queue. A new event
 	// is stored together with one message per endpoint, each with its own delivery: see
@@ -89,8 +89,9 @@ type Store interface {
 	// were accepted at or after t, or 0 if there are none.
 	FirstSequenceSince(ctx context.Context, node uint16, t time.Time) (uint64, error)
 
-	// RetentionCutoff returns a time such that retention has deleted no message accepted after it,
-	// and will not delete one while a verification runs.
+	// RetentionCutoff returns the time from which on the store is guaranteed to be complete.
+	// Retention has deleted no message that was accepted after that time, and will delete none
+	// during a check for missing sequence numbers (`forebay verify`).
 	RetentionCutoff(ctx context.Context) (time.Time, error)
 
 	// Health reports whether the store is available. It does not block.
@@ -112,8 +113,9 @@ const (
 	UsageRetention = 400 * 24 * time.Hour
 )
 
-// RetentionCutoff implements Store.RetentionCutoff for the given retention period. The result
-// includes a safety margin of up to one hour, the time that a verification may take.
+// RetentionCutoff implements Store.RetentionCutoff for the given retention period. It moves the
+// cutoff later by up to one hour, so that retention does not delete a message while `forebay
+// verify` is still checking it.
 func RetentionCutoff(retention time.Duration) time.Time {
 	return time.Now().Add(min(retention/10, time.Hour) - retention)
 }
@@ -152,13 +154,13 @@ type InsertOutcome string
 
 const (
 	InsertNew InsertOutcome = "new"
-	// Already stored, or stored and since deleted by retention.
+	// The record is already in the store, or was stored earlier and then deleted by retention.
 	InsertExisting InsertOutcome = "already_stored"
-	// Another message has claimed the idempotency key.
+	// The record is a duplicate, because another message has the same idempotency key.
 	InsertDuplicate InsertOutcome = "duplicate"
-	// Stored as failed, because its content was rejected.
+	// The record was stored with the status failed, because the store rejected its content.
 	InsertQuarantined InsertOutcome = "quarantined"
-	// Not stored: rejected even without its content.
+	// The record was not stored, because the store rejected it even without its content.
 	InsertRejected InsertOutcome = "rejected"
 )
 
@@ -168,10 +170,10 @@ type MessageCounts struct{ Stored, Final uint64 }
 // Health is the status that a store reports about itself, and the only source of truth for whether
 // the store is up.
 //
-// A store that is up can still fail inserts, as a database with a full disk does. The drain reports
-// that in its statistics. The circuit breaker named DatabaseBreakerName only decides when the drain
-// tries an insert: it follows the results of inserts and Up, and an operator can force it open or
-// closed.
+// A store that is up can still fail inserts, as a database with a full disk does. Package drain,
+// which moves messages from the WAL to the store, reports such failures in its statistics. The
+// circuit breaker named DatabaseBreakerName only decides when an insert is attempted. Its state
+// follows Up and the results of inserts, and an operator can force it open or closed.
 type Health struct {
 	Up bool
 	// DownSince is when the store was first found to be down. It is zero while Up is true.

@@ -50,8 +50,9 @@ func (s *Service) DisabledChannelBacklog() map[string]int {
 	return counts
 }
 
-// QueuesCreatedBy returns the number of deliveries waiting in the queues that a node created, with
-// one entry for each node that now owns some of those queues.
+// QueuesCreatedBy returns how many deliveries are waiting in the queues that the given node
+// created. Other nodes may have taken those queues over, so the result has one entry per current
+// owner.
 func (s *Service) QueuesCreatedBy(node uint16) (queues []roster.Queue) {
 	for _, backlog := range *s.backlog.Load() {
 		if backlog.CreatorNode != node {
@@ -66,8 +67,8 @@ func (s *Service) QueuesCreatedBy(node uint16) (queues []roster.Queue) {
 	return queues
 }
 
-// ChannelStatuses returns the status of every enabled channel. rate converts a named, monotonically
-// increasing counter into a rate.
+// ChannelStatuses returns the status of every enabled channel. The function rate is called with the
+// name and current value of a counter, and returns how fast that counter is increasing.
 func (s *Service) ChannelStatuses(rate func(name string, count uint64) float64) []dispatch.ChannelStats {
 	worstBreakers := s.cfg.Cluster.Breakers.WorstStatuses()
 	list := s.Stats()

@@ -89,9 +89,9 @@ func (e Endpoints) SendTestEvent(ctx context.Context, target *endpoint.Endpoint,
 }
 
 // ResolveEndpoints binds a webhook message to endpoints when it is accepted (see httpapi.Config).
-// An event gets the IDs of all endpoints that subscribe to its type, and a URL that belongs to a
-// registered endpoint is replaced by the endpoint's ID, so the message follows later URL changes. A
-// non-empty result describes what is wrong with the "to" field.
+// An event gets the IDs of all endpoints that subscribe to its type. If the recipient is the URL of
+// a registered endpoint, it is replaced by the endpoint's ID, so that the message follows later URL
+// changes. A non-empty result describes what is wrong with the "to" field.
 func (s *Service) ResolveEndpoints(m *message.Message) (problem string) {
 	endpoints := s.cfg.Cluster.Endpoints
 	switch id := message.AccountID(m.Account); {
@@ -115,8 +115,8 @@ func (s *Service) ResolveEndpoints(m *message.Message) (problem string) {
 
 // resolveService returns the service, and thus the circuit breaker, for a destination (see
 // dispatch.Config). For an endpoint, the service is the host of its current URL. A disabled
-// endpoint has no host, so that its messages fail immediately. exists is false if the endpoint was
-// deleted.
+// endpoint is not mapped to its host, so that its messages fail immediately instead of waiting for
+// that host's breaker. exists is false if the endpoint was deleted.
 func (s *Service) resolveService(destination string) (service string, exists bool) {
 	id, ok := webhook.EndpointIDOf(strings.TrimPrefix(destination, "test:"))
 	if !ok {
@@ -137,7 +137,7 @@ type accountDestination struct{ account, destination string }
 type destinationSet struct {
 	sync.Mutex
 	pending map[accountDestination]bool
-	wake    chan struct{} // capacity 1
+	wake    chan struct{} // signals that pending has new entries; capacity 1
 }
 
 func (s *destinationSet) add(account, destination string) {
@@ -155,7 +155,7 @@ func (s *destinationSet) takeAll() map[accountDestination]bool {
 	return pending
 }
 
-const endpointChangeRetryDelay = time.Second // after a store error
+const endpointChangeRetryDelay = time.Second // wait before retrying after a store error
 
 // WatchEndpoints reacts to endpoint changes until ctx is canceled: messages waiting for a changed
 // endpoint are sent to its new URL, or canceled if it was deleted. If the process dies before

@@ -38,9 +38,12 @@ func (s *Service) notifyAccount(ctx context.Context, account string, update http
 	body, err := json.Marshal(update, json.Deterministic(true))
 	m := &message.Message{Account: account, Channel: message.ChannelWebhook, Priority: message.High,
 		IsCallback: true, Type: update.Type, To: acct.CallbackURL, Body: string(body), TTL: s.cfg.CurrentConfig().Channels.Webhook.DefaultTTL,
-		// Cannot collide: no client's key starts with a control character.
+		// The prefix avoids collisions with clients' idempotency keys, which never start with a
+		// control character.
 		IdempotencyKey: "\x01" + fmt.Sprint(dedupKey...)}
-	m.Fingerprint[0] = 1 // a constant, because duplicates differ in the timestamp in their body
+	// Use a constant fingerprint instead of a hash of the body. Copies of this notification from
+	// other nodes differ in their timestamp, but must still count as duplicates.
+	m.Fingerprint[0] = 1
 	if err == nil {
 		_, err = s.cfg.AppendToWAL(ctx, m)
 	}

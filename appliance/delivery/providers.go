@@ -43,7 +43,8 @@ func (s *Service) allowedProviders(account string, c message.Channel) []string {
 }
 
 // IsProviderAllowed reports whether a message's account may use the provider that the message
-// names. A message that names none needs a default provider, unless it is a test message.
+// names. If the message names no provider, the account must have a default provider, unless it is a
+// test message.
 func (s *Service) IsProviderAllowed(m *message.Message) bool {
 	if !m.Channel.HasProviders() {
 		return true
@@ -80,7 +81,8 @@ func (s *Service) Destination(m *message.Message) string {
 	case message.ChannelWhatsApp:
 		destination = whatsapp.Destination(s.providerFor(m), m)
 	case message.ChannelHTTP:
-		// There is no known way to partition an HTTP provider's recipients.
+		// Use one destination for the whole provider. Unlike email domains or WhatsApp countries,
+		// its recipients have no known groups that could fail independently.
 		destination = s.providerFor(m)
 	}
 	if m.Test {
@@ -92,7 +94,8 @@ func (s *Service) Destination(m *message.Message) string {
 // ProviderStatus is the response to GET /providers/PROVIDER.
 type ProviderStatus struct {
 	Channel string `json:"channel"`
-	// Email address, phone number ID, or HTTP sender or origin.
+	// From identifies the sender: an email address, a WhatsApp phone number ID, or, for an HTTP
+	// provider, its from setting or else the origin of its URL.
 	From string `json:"from"`
 	// The provider that takes over while this one is down.
 	Fallback string `json:"fallback,omitzero"`

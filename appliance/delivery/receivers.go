@@ -15,7 +15,9 @@ import (
 
 const (
 	maxShownReceivers = 10
-	maxRetriedURLs    = 100 // per host; each retried URL reads all waiting messages of its account
+	// maxRetriedURLs limits how many URLs of one host a manual retry covers, because retrying a URL
+	// reads all waiting messages of its account.
+	maxRetriedURLs = 100
 )
 
 // BlockedWebhooks summarizes this node's webhook messages that are waiting for receivers whose last

@@ -151,13 +151,14 @@ func (h ReportHandler) receiveEmailReport(ctx context.Context, header http.Heade
 	return err
 }
 
-// providerIDWait is well above the time for which the dispatcher batches outcomes before it writes
-// them to the store.
+// providerIDWait is how long a report waits for its provider ID to appear in the store. It is well
+// above the time for which the dispatcher batches outcomes before writing them.
 const providerIDWait = time.Second
 
-// waitForProviderID waits briefly if the reports, which all concern one email, identify it by a
-// provider ID that the store does not have yet. That ID is stored with the outcome of the attempt,
-// and a provider that already knows the address is invalid may report the bounce before then.
+// waitForProviderID waits briefly if the reports identify their email by a provider ID that the
+// store does not have yet. All reports concern the same email. The ID is stored only with the
+// outcome of the attempt, and a bounce can arrive before that if the provider already knows that
+// the address is invalid.
 func (h ReportHandler) waitForProviderID(ctx context.Context, reports []email.Report) {
 	if len(reports) == 0 || len(reports[0].ProviderIDs) == 0 {
 		return
@@ -184,10 +185,10 @@ func (h ReportHandler) findReportedMessage(ctx context.Context, report email.Rep
 	return message.Record{}, cmp.Or(err, message.ErrNotFound)
 }
 
-// applyEmailReport applies a report to its message, provided that isTrustedFor accepts the
-// message's account and that the message was sent to the reported address. A report about a CC or
-// BCC recipient does not change the message's status. A recipient who complains is suppressed even
-// though the email was delivered.
+// applyEmailReport applies a bounce, complaint or delivery report to its message. The report is
+// ignored unless isTrustedFor accepts the message's account and the message was sent to the
+// reported address. A report about a CC or BCC recipient does not change the message's status. A
+// recipient who complains is suppressed even though the email was delivered.
 func (h ReportHandler) applyEmailReport(
 	ctx context.Context, report email.Report, isTrustedFor func(account string) bool,
 ) error {
@@ -198,7 +199,7 @@ func (h ReportHandler) applyEmailReport(
 		err == nil && !isTrustedFor(r.Account):
 		return nil // not an email that this source may report on
 	case err == nil && report.Address != "" && recipientIndex < 0:
-		return nil // the address is a member of an alias or a forwarding target
+		return nil // not a direct recipient, but a member of an alias or a forwarding target
 	case err != nil:
 		return err
 	}
@@ -278,7 +279,7 @@ func (h ReportHandler) Unsubscribe(ctx context.Context, token string, confirmed 
 }
 
 const (
-	// How long to wait for a sent message's delivery report.
+	// reportTimeout is how long to wait for a sent message's delivery report.
 	reportTimeout  = message.MaxReportWindow
 	sweepInterval  = time.Minute
 	sweepBatchSize = 500

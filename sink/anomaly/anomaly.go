@@ -9,14 +9,15 @@ import (
 
 // Names of the checks, as they appear in the metric label and the log attribute "check".
 const (
-	// CheckScan finds ready deliveries that were never offered to the dispatcher (sink/dispatch).
+	// CheckScan finds ready deliveries in the store that the dispatcher was never notified of
+	// (sink/dispatch).
 	CheckScan = "ready_scan"
 	// CheckDue finds deliveries whose due time the dispatcher was not notified of (sink/dispatch).
 	CheckDue = "due_scan"
 	// CheckWatchdog finds deliveries that could be sent but are not being sent (sink/dispatch).
 	CheckWatchdog = "watchdog"
-	// CheckVerification finds messages that the store has lost since the previous verification
-	// (appliance/recovery).
+	// CheckVerification finds messages that the store has lost since the previous check for missing
+	// sequence numbers (appliance/recovery).
 	CheckVerification = "verification"
 	// CheckLeases finds quota leases that a healthy node allowed to expire (appliance/limits).
 	CheckLeases = "leases"

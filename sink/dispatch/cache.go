@@ -22,7 +22,8 @@ type deliveryCache struct {
 	accountWeight func(account string) int
 	scan          flowScan
 
-	// updateFlow registers each flow in whichever of these is responsible for its next step.
+	// Each flow is registered in whichever of the following is responsible for its next step: see
+	// updateFlow.
 	scheduler      scheduler
 	needsRead      flowSet
 	awaitingBudget flowSet
@@ -87,7 +88,8 @@ func (c *deliveryCache) updateFlow(f *flow) {
 	c.pausedFlows.update(f)
 }
 
-// getOrCreateFlow returns the flow for key, creating it with its destination and account if needed.
+// getOrCreateFlow returns the cache's state for the group of deliveries that key identifies. It
+// creates that state, and the state of the destination and the account, if needed.
 func (c *deliveryCache) getOrCreateFlow(key sink.Flow) *flow {
 	if f := c.flows[key]; f != nil {
 		return f
@@ -128,13 +130,14 @@ func (c *deliveryCache) removeFlow(f *flow) {
 	}
 }
 
-// freeFlowCapacity returns how many more flows fit in the cache.
+// freeFlowCapacity returns how many more entries c.flows can take within its half of maxBytes.
 func (c *deliveryCache) freeFlowCapacity() int {
 	return max(c.maxBytes/2/flowOverheadBytes, 1) - len(c.flows)
 }
 
-// evictFlows tries to free capacity for the wanted number of flows by evicting blocked flows, which
-// have no cached deliveries. The next scan finds the evicted flows again.
+// evictFlows tries to make space for wanted more flows. It evicts only flows that are blocked by a
+// circuit breaker or the retry budget, because those have no cached deliveries. The next scan of
+// the store finds them again.
 func (c *deliveryCache) evictFlows(wanted int) {
 	scanBudget := 16 * wanted
 	for _, f := range c.flows { // random map order finds candidates quickly if there are many
@@ -164,11 +167,12 @@ func (c *deliveryCache) admitFlow(key sink.Flow) *flow {
 	return c.getOrCreateFlow(key)
 }
 
-// markBehind records that the store has ready deliveries of a flow that are not in the cache.
+// markBehind records that the store has ready deliveries for key that are not in the cache, so that
+// the storeReader fetches them.
 func (c *deliveryCache) markBehind(key sink.Flow) {
 	f := c.admitFlow(key)
 	if f == nil || f.isUncached() || f.state == flowProbing {
-		return // no capacity, or the flow's state already implies uncached deliveries
+		return // the cache is full, or the flow's deliveries will be read from the store anyway
 	}
 	f.rewind()
 	c.updateFlow(f)
@@ -182,8 +186,8 @@ func (c *deliveryCache) isBelowFairShare(f *flow) bool {
 	return fairshare.Allows(f.cachedBytes, 1, c.freeBytes())
 }
 
-// add caches a ready delivery if there is capacity. fromRead is true if the delivery came from
-// reading its flow, and false if it was offered.
+// add caches a ready delivery if there is capacity. fromRead is true if the delivery was fetched
+// with Queue.ReadFlows, and false if it was handed over unrequested, for example on insert.
 func (c *deliveryCache) add(d *sink.Delivery, fromRead bool) {
 	id := d.Record.ID
 	if c.entries[id] != nil {
@@ -256,8 +260,8 @@ func (c *deliveryCache) pickNext(
 	return c.markPicked(c.scheduler.pickNext(now, spareSlots, admit))
 }
 
-// pickLeastRecentlyFailed replaces pickNext while the service is failing. It picks from the account
-// whose last failure is oldest: see lastFailureByAccount.
+// pickLeastRecentlyFailed is used instead of pickNext while the service is failing. It picks a
+// delivery of the account whose last failure is oldest: see lastFailureByAccount.
 func (c *deliveryCache) pickLeastRecentlyFailed(
 	now time.Time, spareSlots int, admit func(*flow) bool, failures lastFailureByAccount,
 ) *cacheEntry {
@@ -287,8 +291,8 @@ func (c *deliveryCache) markPicked(entry *cacheEntry) *cacheEntry {
 	return entry
 }
 
-// finishRequest releases entry's slot and updates its destination's latency class and concurrency
-// limit.
+// finishRequest releases the slot of entry's request. It also updates whether the destination
+// counts as fast or slow, and its concurrency limit.
 func (c *deliveryCache) finishRequest(entry *cacheEntry, health breaker.Outcome, now time.Time) {
 	c.scheduler.finishRequest(entry, health, now)
 	c.updateFlow(entry.flow)
@@ -339,8 +343,9 @@ func (c *deliveryCache) resumeDueFlows(now time.Time) {
 	}
 }
 
-// planReads returns cursors for the flows that need a read, limited by the free cache capacity. The
-// caller must call channel.finishRead for each cursor.
+// planReads decides which deliveries to fetch from the store next. It returns one cursor for each
+// flow that is running low, limited by the free cache capacity. The caller must call
+// channel.finishRead for each cursor.
 func (c *deliveryCache) planReads(now time.Time) (cursors []sink.Cursor) {
 	// Allow at least one delivery, even though it may be larger than the free capacity.
 	remaining := min(maxReadBatch, c.freeBytes()/max(c.largestEntryBytes, entryOverheadBytes)+1)
@@ -372,8 +377,9 @@ func (c *deliveryCache) planReads(now time.Time) (cursors []sink.Cursor) {
 	return cursors
 }
 
-// nextScanStep returns the next span to scan and the number of flows that fit in the cache. ok is
-// false if no scan is due, or if the free capacity is too small to be worth a query.
+// nextScanStep plans the next query of the scan for flows that are missing from the cache. It
+// returns the range to query and the number of flows that fit in the cache. ok is false if no scan
+// is due, or if the free capacity is too small to be worth a query.
 func (c *deliveryCache) nextScanStep(
 	now time.Time, queues []sink.QueueID,
 ) (next scanSpan, maxFlows int, ok bool) {

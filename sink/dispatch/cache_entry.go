@@ -15,20 +15,21 @@ type cacheEntry struct {
 	size     int   // estimated, in bytes
 	phase    entryPhase
 	cachedAt time.Time
-	// skippedOffer is a copy of the delivery that arrived from the store while this entry was busy,
-	// and so could not be cached. Its flow is read again when this entry is released.
+	// skippedOffer is a newer copy of the delivery that arrived from the store while this entry was
+	// being sent or changed, and so could not be cached. If it is set, the delivery is fetched from
+	// the store again when this entry is released.
 	skippedOffer *sink.Delivery
 
 	// These fields describe the current request.
 	startedAt      time.Time
-	inSlowPool     bool             // the request holds a slot in the slow pool
+	inSlowPool     bool             // the request holds one of the slots for slow destinations
 	chargedSeconds float64          // request time charged to the account so far
 	breakerPermit  *breaker.Request // from the service's circuit breaker
 	deferral       time.Duration    // if not 0, the recipient is rate limited: defer by this long
 	fallback       string           // the channel to hand the message over to; empty for none
 
 	// These fields record events during the attempt, and take effect when its outcome is recorded.
-	pendingRevisions []revisionFunc // bulk changes that this message missed while in flight
+	pendingRevisions []revisionFunc // changes, such as CancelAll, to apply after the attempt
 	deletedFromStore bool           // the store has deleted the delivery
 }
 
@@ -40,9 +41,9 @@ func (e *cacheEntry) isInFlight() bool {
 	return e.phase == phaseSending || e.phase == phaseRecording
 }
 
-// applyNextRevision consumes pending revisions until one applies to the delivery as outcome left
-// it, and returns that revision's change. It returns false if none applies or the message is no
-// longer queued.
+// applyNextRevision returns the next postponed change, such as a cancellation, for a delivery whose
+// attempt ended with outcome. It discards the pending revisions that do not apply. It returns false
+// if none applies or the message is no longer queued.
 func (e *cacheEntry) applyNextRevision(outcome sink.Change) (sink.Change, bool) {
 	for len(e.pendingRevisions) > 0 && outcome.State.Status == message.Queued {
 		revise := e.pendingRevisions[0]

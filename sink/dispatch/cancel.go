@@ -37,7 +37,9 @@ func (d *Dispatcher) Cancel(ctx context.Context, id message.ID) (r message.Recor
 		case err == nil:
 			d.finalStates.add(id, r.State)
 		case !errors.Is(err, sink.ErrNotFound):
-			d.expectUnannouncedLocked() // the next scan will find the message again
+			// The message may still be pending but is no longer cached, so the next scan of the
+			// store must not report it as an anomaly.
+			d.expectUnannouncedLocked()
 		}
 		d.releaseEntryLocked(id)
 	}()
@@ -95,7 +97,9 @@ func (d *Dispatcher) revisePending(
 	ctx context.Context, account string, revise revisionFunc,
 ) (n int, err error) {
 	d.mu.Lock()
-	for _, entry := range d.entries { // the store's list may predate their outcomes
+	// Attach revise to the in-flight messages first, because the list from the store may show their
+	// state from before the attempt.
+	for _, entry := range d.entries {
 		if entry.isInFlight() && entry.Record.Account == account {
 			entry.pendingRevisions = append(entry.pendingRevisions, revise)
 		}
@@ -127,7 +131,9 @@ func (d *Dispatcher) revisePending(
 			for _, c := range batch {
 				d.releaseEntryLocked(c.Record.ID)
 			}
-			d.expectUnannouncedLocked() // the next scan will find the messages again
+			// The messages may still be pending but are no longer cached, so the next scan of the
+			// store must not report them as anomalies.
+			d.expectUnannouncedLocked()
 			return err
 		}
 		n += len(batch)

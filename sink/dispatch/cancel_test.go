@@ -61,9 +61,9 @@ func TestMessageFinalizedDuringAttemptIsNotRetried(t *testing.T) {
 	}
 }
 
-// TestCancelAllReachesPickedMessage suspends an account and cancels its messages, as deleting it
-// does, after one message was picked but before that message is sent.
-func TestCancelAllReachesPickedMessage(t *testing.T) {
+// TestCancelAllCancelsMessageAboutToBeSent checks that CancelAll also cancels a message that the scheduler
+// has picked but not sent yet. The account is suspended first, as it is when an account is deleted.
+func TestCancelAllCancelsMessageAboutToBeSent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		// Longer than cacheStaleAfter, so the second message is looked up in the store before it is
 		// sent.

@@ -17,14 +17,16 @@ type attemptResult struct {
 
 	// channel.classifyResult sets the remaining fields.
 
-	// permanent means that an unclassified rejection fails the message.
+	// permanent means that a rejection of unknown cause is treated as permanent, so the message
+	// fails.
 	permanent bool
 	// outage means that the provider has been rejecting all similar messages. The attempt does not
 	// count toward MaxAttempts, and the message is due again soon, because the retry budget limits
 	// the requests.
 	outage bool
-	// earlyProbe means that the request was an early probe of an open circuit breaker, and failed.
-	// The attempt does not count toward MaxAttempts, and the message is ready for the next probe.
+	// earlyProbe means that the request failed, and was an extra probe of an open circuit breaker
+	// on behalf of a critical message. The attempt does not count toward MaxAttempts, and the
+	// message stays ready for the next probe.
 	earlyProbe bool
 	// rateLimited means that the rate limit already spaces out similar messages, so this message
 	// needs no long backoff of its own.
@@ -34,10 +36,10 @@ type attemptResult struct {
 // fallbackDuration is how long the fallback channel is used after a request got no response.
 const fallbackDuration = 5 * time.Second
 
-// classifyResult feeds an attempt's result to the limiters and the response history, fills in the
-// remaining fields of res, and returns the result for the service's circuit breaker. A
-// provider-wide failure is attributed to the service. A response to a specific message only adjusts
-// rates.
+// classifyResult feeds an attempt's result to the limiters and to c.history, and fills in the
+// remaining fields of res. It returns the result to report to the service's circuit breaker. A
+// provider-wide failure counts against the service, whereas a response to a specific message only
+// adjusts rate limits.
 func (c *channel) classifyResult(
 	entry *cacheEntry, res *attemptResult, now time.Time,
 ) (breakerResult breaker.Outcome) {
@@ -61,9 +63,9 @@ func (c *channel) classifyResult(
 		c.throttle.recordThrottled(err, c.inFlight()-1, now)
 	case err.RecipientOnly: // affects only this message, which has its own backoff
 	case err.Outcome == sink.OutcomeThrottled:
-		// A critical first attempt bypasses its recipient's limit. If the resulting rejections were
-		// charged to the wider scopes, one busy recipient of critical messages would slow down all
-		// other recipients.
+		// The first attempt of a critical message bypasses its recipient's rate limit, so it is
+		// likely to be throttled. Do not charge such a rejection to the account's and provider's
+		// limits, or one busy recipient of critical messages would slow down all other recipients.
 		recipientLimited := c.rateLimit.recipientLimit(r, recipient, now).wait > 0
 		if !isCriticalFirstAttempt(entry.flow.Flow) || !recipientLimited {
 			c.rateLimit.recordRejected(r, recipient, now)

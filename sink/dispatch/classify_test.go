@@ -14,16 +14,16 @@ import (
 	"forebay/wal/message"
 )
 
-// TestAccountsTakeTurnsProbingStoppedProvider covers a provider with little traffic, where nothing
-// shows that a 403 applies to only one message's text, so the 403 stops the channel. Accounts with
-// such messages must not keep the channel stopped, however many they have and whatever their
-// priority. This must also hold after the provider has rejected all accounts for a while.
+// TestAccountsTakeTurnsProbingStoppedProvider checks that accounts whose messages get 403 cannot
+// keep a channel stopped, however many messages they have and whatever their priority. The provider
+// has little traffic, so nothing shows that a 403 concerns only one message, and the first 403
+// stops the channel. The same must hold after the provider has rejected all accounts for a while.
 func TestAccountsTakeTurnsProbingStoppedProvider(t *testing.T) {
 	for _, tc := range []struct {
 		name        string
 		badAccounts int // accounts whose messages get 403
-		rejections  int // of the healthy account's message, before it is accepted
-		maxProbes   int // from the channel's stop until the healthy message is accepted
+		rejections  int // how often the healthy account's message is rejected before it is accepted
+		maxProbes   int // most requests allowed until the healthy account's message is accepted
 	}{
 		{"one account", 1, 0, 1},
 		{"three accounts", 3, 0, 3},

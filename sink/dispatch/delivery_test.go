@@ -60,7 +60,8 @@ func TestDeadEndpointsDoNotDelayHealthyOnes(t *testing.T) {
 	})
 }
 
-// TestPeriodicallyFailingEndpointGetsItsMessages uses an endpoint that fails for half of every 3 s.
+// TestPeriodicallyFailingEndpointGetsItsMessages checks that messages get through to an endpoint
+// that alternately fails for 1.5 s and works for 1.5 s.
 func TestPeriodicallyFailingEndpointGetsItsMessages(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		queue, channel, start := newFakeStore().newProcess(1, 7), &fakeChannel{}, time.Now()
@@ -88,7 +89,7 @@ func TestBacklogLargerThanCacheIsSent(t *testing.T) {
 		settings := webhookSettings(channel)
 		settings.CacheBytes = 1 << 20
 		var all []message.Record
-		for i := range 5000 { // at least 1 KB per message, plus 1 KB per flow
+		for i := range 5000 { // at over 1 KB each, these messages are several times the cache size
 			all = append(all, newWebhook(fmt.Sprint(i%1000), fmt.Sprint(i%2500), i))
 		}
 		queue.insert(false, all...)
@@ -342,7 +343,8 @@ func TestCancelSucceedsUnlessInFlight(t *testing.T) {
 		queue := store.newProcess(1, 7)
 		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)})
 		defer h.stop()
-		queue.insert(true, newWebhooks("a", "x", 2)...) // the second message waits, because the initial concurrency limit is 1
+		// The second message waits, because the initial concurrency limit is 1.
+		queue.insert(true, newWebhooks("a", "x", 2)...)
 		time.Sleep(10 * time.Millisecond)
 		first, second := message.ID{}, message.ID{}
 		for id := range queue.rows {

@@ -20,17 +20,18 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	// Each check simulates minutes of traffic, so run few by default. `make soak` runs more.
-	// A command-line flag, parsed later, overrides this.
+	// Each rapid check simulates minutes of traffic, so run only a few by default; `make soak` runs
+	// more. A -rapid.checks flag on the command line is parsed later and overrides this default.
 	if err := flag.Set("rapid.checks", strconv.Itoa(testenv.Rounds(10, 300))); err != nil {
 		panic(err)
 	}
 	goleak.VerifyTestMain(m)
 }
 
-// TestSendsOfferedAndScannedDeliveriesOnce checks that deliveries are sent once and recorded,
-// whether they are offered, are already in the store at startup, or are never offered.
-func TestSendsOfferedAndScannedDeliveriesOnce(t *testing.T) {
+// TestDeliveriesAreSentOnceWithOrWithoutNotification checks that every delivery is sent once and recorded. It
+// covers deliveries that the store hands to the dispatcher on insert, deliveries that exist at
+// startup, and deliveries that are inserted without any notification.
+func TestDeliveriesAreSentOnceWithOrWithoutNotification(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}
 		queue.insert(false, newWebhooks("early", "a", 5000)...)
@@ -72,9 +73,9 @@ func TestScansResumeAfterStoreOutage(t *testing.T) {
 	})
 }
 
-// TestEveryMessageArrivesExactlyOnce uses random accounts, endpoints, sizes and priorities, with a
-// small cache, slow and temporarily failing endpoints, lost offers, and a store that is sometimes
-// slow or down.
+// TestEveryMessageArrivesExactlyOnce sends messages with random accounts, endpoints, sizes and
+// priorities under adverse conditions. The cache is small, some endpoints are slow or fail
+// temporarily, some inserts do not notify the dispatcher, and the store is sometimes slow or down.
 func TestEveryMessageArrivesExactlyOnce(t *testing.T) {
 	for seed := range uint64(testenv.Rounds(4, 200)) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {

@@ -16,12 +16,13 @@ import (
 
 // fakeStore is an in-memory table of deliveries that several simulated processes share.
 type fakeStore struct {
-	mu          sync.Mutex
-	rows        map[message.ID]*deliveryRow
-	flows       map[sink.Flow][]*deliveryRow // ready rows by ID; a deleted row stays until it reaches the front
+	mu   sync.Mutex
+	rows map[message.ID]*deliveryRow
+	// Ready rows, sorted by ID. A deleted row stays in its slice until it reaches the front.
+	flows       map[sink.Flow][]*deliveryRow
 	states      map[message.ID]message.State
 	owners      map[sink.QueueID]*fakeQueue
-	sortedFlows []sink.Flow // sorted keys of flows; nil if they must be rebuilt
+	sortedFlows []sink.Flow // cached, sorted keys of the map flows; nil if out of date
 	lastSeq     uint64
 	readCount   int        // calls of ReadFlows and ScanFlows
 	rowRemoved  *sync.Cond // signaled when a row is removed
@@ -40,7 +41,7 @@ type fakeQueue struct {
 	node      uint16
 	ownership *sink.Ownership
 	hooks     sink.Hooks
-	anomalies *anomalytest.Watcher // of the dispatcher that uses this queue, if any
+	anomalies *anomalytest.Watcher // watches the log of the dispatcher that uses this queue; may be nil
 
 	down            bool          // every call fails and changes nothing
 	responsesToLose int           // how many RecordChanges calls will commit but return an error
@@ -146,8 +147,9 @@ func (s *fakeStore) copyDelivery(row *deliveryRow) *sink.Delivery {
 	return &d
 }
 
-// insert stores messages like Store.Insert, and offers the ready deliveries. If offer is false, the
-// dispatcher is not notified; a running dispatcher may then report an anomaly from its scan.
+// insert stores messages like Store.Insert. If offer is true, it hands the ready deliveries to the
+// dispatcher. Otherwise the dispatcher must find them by scanning the store, and is allowed to
+// report that as an anomaly.
 func (q *fakeQueue) insert(offer bool, records ...message.Record) {
 	finishOffer := func([]*sink.Delivery) {}
 	if offer && q.hooks.BeginOffer != nil {
@@ -413,7 +415,7 @@ func (s *fakeStore) onlyState() (state message.State) {
 	return state
 }
 
-// retryOrder sorts a flow of first attempts before the corresponding flow of retries.
+// retryOrder returns the sort key that puts first attempts before retries.
 func retryOrder(f sink.Flow) int {
 	if f.IsRetry {
 		return 1

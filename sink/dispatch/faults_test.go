@@ -32,10 +32,10 @@ func (m *killableChannel) Send(ctx context.Context, d *sink.Delivery) (sink.Send
 func (*killableChannel) Validate(*message.Message) *message.Failure { return nil }
 func (*killableChannel) Close() error                               { return nil }
 
-// TestKillsRepeatOnlyUnrecordedMessages kills the sending process repeatedly, and has a new process
+// TestCrashDuplicatesOnlyUnrecordedMessages kills the sending process repeatedly, and has a new process
 // take over its queue each time. Every message must arrive, and only in-flight or unrecorded
 // messages may arrive twice.
-func TestKillsRepeatOnlyUnrecordedMessages(t *testing.T) {
+func TestCrashDuplicatesOnlyUnrecordedMessages(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const messages, kills = 20_000, 8
 		store, channel := newFakeStore(), &fakeChannel{handler: func(context.Context, *sink.Delivery) error {
@@ -51,7 +51,7 @@ func TestKillsRepeatOnlyUnrecordedMessages(t *testing.T) {
 			queue.latency = time.Millisecond
 			killable := &killableChannel{fakeChannel: channel}
 			stops = append(stops, startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(killable)}).stop)
-			// Short enough that messages remain after all kills.
+			// Let each process run only briefly, so that messages remain after all kills.
 			time.Sleep(50*time.Millisecond + randomDuration(50*time.Millisecond))
 			killable.dead.Store(true)
 			queue.setDown(true)
@@ -99,9 +99,10 @@ func TestLostCommitResponsesCauseNoDuplicates(t *testing.T) {
 	}
 }
 
-// TestLateOfferCausesNoDuplicates delays the offer of inserted messages. In the meantime a scan
-// finds them, and they are sent or canceled. The late offer must not send them again.
-func TestLateOfferCausesNoDuplicates(t *testing.T) {
+// TestLateInsertNotificationCausesNoDuplicates delays the store's notification to the dispatcher about inserted
+// messages. In the meantime a scan of the store finds them, and they are sent or canceled. The late
+// notification must not cause them to be sent again.
+func TestLateInsertNotificationCausesNoDuplicates(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}
 		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)})
@@ -251,7 +252,7 @@ func TestNoAttemptWhilePausedOrWithoutLease(t *testing.T) {
 			t.Fatalf("%d arrived before the lease expired and %d a minute later, want the same nonzero number", before, after)
 		}
 		queue.mu.Lock()
-		// Renew without notification.
+		// Renew the lease without notifying the dispatcher, which must notice by polling.
 		queue.ownership = &sink.Ownership{Queues: queue.ownership.Queues, LeaseExpiry: time.Now().Add(time.Hour)}
 		queue.mu.Unlock()
 		time.Sleep(2 * time.Second)
@@ -311,8 +312,8 @@ func TestInterruptedAttemptFailsUnderPolicyFail(t *testing.T) {
 
 // TestFailoverToLaggingStandbyCausesNoDuplicates simulates a failover to a standby that still has
 // the deliveries of recently sent or canceled messages. None may be sent again, and their final
-// states must be recorded again. A message that its provider accepted and then returned must still
-// be sent again.
+// states must be recorded again. However, a message must still be sent again if its provider
+// accepted it and later reported a retryable failure.
 func TestFailoverToLaggingStandbyCausesNoDuplicates(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}

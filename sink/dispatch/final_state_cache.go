@@ -16,13 +16,14 @@ func (c *finalStateCache) add(id message.ID, s message.State) {
 		c.previous = c.current
 		c.current = map[message.ID][]byte{}
 	}
-	s.Attempts = s.Attempts[max(len(s.Attempts)-1, 0):] // keep only the last; all can take 7 KB
+	// Keep only the last attempt, because the full list can take 7 KB.
+	s.Attempts = s.Attempts[max(len(s.Attempts)-1, 0):]
 	c.current[id] = s.AppendEncoded(nil)
 }
 
-// lostByStore returns r's remembered final state, and whether the store has lost that state. A
-// message that its provider has returned for another attempt does not count as lost: the store has
-// all of its attempts, and the message must be sent again.
+// lostByStore returns r's remembered final state, and whether the store has lost that state. If a
+// provider accepted a message and later reported a retryable failure, the state does not count as
+// lost: the store has all of the attempts, and the message must be sent again.
 func (c *finalStateCache) lostByStore(r *message.Record) (finalState message.State, lost bool) {
 	encoded, known := c.current[r.ID]
 	if !known {

@@ -96,7 +96,8 @@ func startDispatcher(t testing.TB, queue *fakeQueue, cfg dispatch.Config) *harne
 	return startDispatcherOn(t, queue, queue, cfg)
 }
 
-// startDispatcherOn is like startDispatcher, but the dispatcher uses wrapper, which wraps queue.
+// startDispatcherOn is like startDispatcher, but the dispatcher accesses queue through wrapper,
+// which lets a test intercept the calls.
 func startDispatcherOn(t testing.TB, queue *fakeQueue, wrapper sink.Queue, cfg dispatch.Config) *harness {
 	t.Helper()
 	anomalies := anomalytest.Watch(t)

@@ -15,16 +15,18 @@ const (
 	outageStreak = 5  // consecutive rejected messages that count as an outage
 	windowSize   = 20 // number of first attempts over which the rejection ratio is computed
 
-	// An unclassified rejection fails a message only if it is at least the message's third, and the
-	// other conditions in responseHistory.isPermanent hold.
+	// A rejection of unknown cause fails a message only if the message has had at least
+	// minRejectionsToFail of them, and the other conditions in responseHistory.isPermanent hold.
 	minRejectionsToFail = 3
 	recoveryGrace       = 5 * time.Minute
 
-	historyTTL = 2 * time.Hour // a scope is dropped this long after its last rejection
-	// Limits destination and domain scopes; accounts are always recorded.
+	historyTTL = 2 * time.Hour // how long a scopeHistory is kept after its last rejection
+	// maxHistoryScopes limits how many destinations and domains are tracked. Accounts are tracked
+	// even beyond the limit.
 	maxHistoryScopes  = 20_000
-	maxReportedScopes = 50               // maximum scopes shown in the status
-	reportTTL         = 15 * time.Minute // a scope is reported this long after its last rejection
+	maxReportedScopes = 50 // maximum RejectionSummary entries in the status
+	// How long rejections stay in the status after the last one.
+	reportTTL = 15 * time.Minute
 
 	// providerHealthyWindow is how long an accepted message counts as proof that the provider
 	// works.
@@ -41,7 +43,7 @@ type responseHistory struct {
 	startedAt   time.Time
 	lastSweepAt time.Time
 
-	lastAccepted [2]acceptance // of two different accounts, most recent first
+	lastAccepted [2]acceptance // latest accepted messages of two different accounts, newest first
 	lastRecovery time.Time     // when a retry was last accepted after an unclassified rejection
 }
 
@@ -50,7 +52,8 @@ type acceptance struct {
 	at      time.Time
 }
 
-// scopeHistory is the history of one scope since its first rejection.
+// scopeHistory records the provider's recent responses for one destination, domain or account, or
+// for the whole provider. It is created at the first rejection.
 type scopeHistory struct {
 	lastAccepted time.Time
 	lastRejected time.Time
@@ -74,7 +77,8 @@ func newResponseHistory() *responseHistory {
 	return &responseHistory{scopes: map[scope]*scopeHistory{}, startedAt: time.Now()}
 }
 
-// scopesOf yields the scopes of a route that have a history.
+// scopesOf yields the recorded responses for r's destination, domain, account and provider,
+// skipping those without a recent rejection.
 func (h *responseHistory) scopesOf(r route) iter.Seq[*scopeHistory] {
 	return func(yield func(*scopeHistory) bool) {
 		if len(h.scopes) == 0 {
@@ -140,8 +144,9 @@ func (h *responseHistory) recordRejected(
 	}
 }
 
-// ensureScope returns the history of a route's scope, creating it if necessary. It returns nil if
-// the route has no scope of that kind, or if maxHistoryScopes is reached.
+// ensureScope returns the recorded responses for r's destination, domain, account or provider, as
+// selected by kind, and creates the record if necessary. It returns nil if kind does not apply to
+// r, or if maxHistoryScopes is reached.
 func (h *responseHistory) ensureScope(r route, kind scopeKind) *scopeHistory {
 	key, ok := r.scopeOf(kind, "")
 	if !ok {
@@ -183,7 +188,9 @@ func (s *scopeHistory) updateMajority(now time.Time) {
 	}
 }
 
-// inOutage reports whether the provider has been rejecting all messages in a scope of the route.
+// inOutage reports whether the provider has been rejecting all messages for r's destination, domain
+// or account, or all messages altogether. A run of rejections that involves only one other account
+// does not count.
 func (h *responseHistory) inOutage(r route) bool {
 	for s := range h.scopesOf(r) {
 		if s.streak >= outageStreak && cmp.Or(s.streakAccount, r.account) == r.account {
@@ -193,12 +200,12 @@ func (h *responseHistory) inOutage(r route) bool {
 	return false
 }
 
-// isPermanent reports whether an unclassified rejection should fail a message that had
-// priorAttempts. The message must have been rejected minRejectionsToFail times, and two conditions
-// must show that waiting will not help:
+// isPermanent reports whether a rejection of unknown cause should fail a message. The message must
+// have been rejected minRejectionsToFail times, counting priorAttempts, and two conditions must
+// show that waiting will not help:
 //
-//   - The provider has accepted another message on the same route since the previous attempt, so
-//     there is no outage.
+//   - Since the previous attempt, the provider has accepted another message from the same account
+//     to the same destination, so there is no outage.
 //   - No rejected message has succeeded on a retry within recoveryGrace, so the provider is not
 //     rejecting at random.
 func (h *responseHistory) isPermanent(
@@ -234,12 +241,13 @@ func (h *responseHistory) acceptedFromOtherAccount(
 	return now.Sub(last.at) <= within
 }
 
-// resetDestination forgets the history of a destination.
+// resetDestination forgets the responses recorded for r's account and destination.
 func (h *responseHistory) resetDestination(r route) {
 	delete(h.scopes, scope{destinationScope, r.account, r.destination})
 }
 
-// sweep drops the scopes without recent rejections, at most once a minute.
+// sweep drops the entries of h.scopes that have had no rejection for historyTTL. It runs at most
+// once a minute.
 func (h *responseHistory) sweep(now time.Time) {
 	if len(h.scopes) == 0 || now.Sub(h.lastSweepAt) < time.Minute {
 		return
@@ -260,8 +268,8 @@ type RejectionSummary struct {
 	// domain, or the last five of all messages.
 	Scope string `json:"scope"`
 	Name  string `json:"name"` // of the account, the domain or the provider
-	// Rejected is how many of the last Attempts first attempts were rejected and not later accepted
-	// on a retry.
+	// Rejected counts the rejections among the most recent first attempts, except those whose retry
+	// was later accepted. Attempts is the number of first attempts considered.
 	Rejected  int       `json:"rejected"`
 	Attempts  int       `json:"attempts"`
 	Since     time.Time `json:"since"`
@@ -269,8 +277,9 @@ type RejectionSummary struct {
 	Temporary bool      `json:"temporary,omitzero"` // the last rejection was a temporary failure
 }
 
-// rejectionSummaries returns up to maxReportedScopes scopes with many rejections, ordered by widest
-// scope and then by oldest start.
+// rejectionSummaries lists the accounts and domains, and the provider itself, if they have many
+// rejections. The provider comes first, then accounts, then domains, each with the longest-running
+// problem first. At most maxReportedScopes entries are returned.
 func (h *responseHistory) rejectionSummaries(
 	provider string, now time.Time,
 ) (summaries []RejectionSummary) {

@@ -10,8 +10,9 @@ import (
 	"forebay/wal/message"
 )
 
-// TestUnclassifiedRejectionFailsOnlyWithEvidence sends one message to a dead address alongside
-// other traffic, and checks under which conditions the message fails.
+// TestUnclassifiedRejectionFailsOnlyWithEvidence checks when a rejection of unknown cause, such as
+// a bare 550, fails a message. Each case sends one message to a dead address alongside different
+// other traffic.
 func TestUnclassifiedRejectionFailsOnlyWithEvidence(t *testing.T) {
 	const duration = 4 * time.Minute
 	dead := stream{Bad: true, Count: 1}
@@ -26,7 +27,7 @@ func TestUnclassifiedRejectionFailsOnlyWithEvidence(t *testing.T) {
 		provider provider
 		outcomes string // expected attempt outcomes; empty if the message must not fail
 	}{
-		{"others to its destination are accepted", []stream{dead, good}, rejectBad(response550), "other messages to its destination are accepted"},
+		{"other messages to its destination are accepted", []stream{dead, good}, rejectBad(response550), "unclassified_failure unclassified_failure permanent_failure"},
 		{"nothing else is sent", []stream{dead}, rejectBad(response550), ""},
 		{"only another account's messages are accepted", []stream{dead, otherAccount}, rejectBad(response550), ""},
 		{"the rejection is temporary", []stream{dead, good}, rejectBad(response451), ""},

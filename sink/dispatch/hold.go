@@ -81,8 +81,9 @@ func (d *Dispatcher) operatorHoldLocked(account, destination string) holdStatus 
 	return holdStatus{}
 }
 
-// flowHoldLocked returns what blocks a flow's messages, apart from the messages ahead of them.
-// recipient is empty if the caller is not asking about a single message.
+// flowHoldLocked returns what blocks the messages in f, such as an open circuit breaker or a rate
+// limit. Waiting behind other messages does not count. recipient is empty if the caller is not
+// asking about a single message.
 func (d *Dispatcher) flowHoldLocked(f sink.Flow, recipient string, now time.Time) holdStatus {
 	c := d.channelForLocked(f.Destination)
 	service, _ := c.resolveService(f.Destination)

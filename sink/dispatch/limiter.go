@@ -6,12 +6,13 @@ import (
 )
 
 // limiter is an adaptive rate limiter for the requests of one channel. It has a token bucket for
-// each scope with recent rejections. The dispatcher's lock guards it.
+// each scope (recipient, destination, account or the whole provider) with recent rejections. The
+// dispatcher's lock guards it.
 //
-// A rejection costs one token in every scope of its message. Accepted requests and elapsed time
-// refill the tokens. A bucket limits nothing while fewer than limitingDebtThreshold tokens are
-// missing. Beyond that, the emptier the bucket is, the lower the rate that it allows, down to its
-// minimum rate. A bucket never blocks requests entirely.
+// A rejection costs one token in every scope that the message belongs to. Accepted requests and
+// elapsed time refill the tokens. A bucket limits nothing while fewer than limitingDebtThreshold
+// tokens are missing. Beyond that, the emptier the bucket is, the lower the rate that it allows,
+// down to its minimum rate. A bucket never blocks requests entirely.
 //
 // The limiter does not guess which scope caused a rejection. A narrower scope has a smaller bucket
 // and a lower minimum rate, so it is exhausted first and protects the wider scopes.
@@ -22,16 +23,17 @@ type limiter struct {
 	lastSweepAt time.Time
 }
 
-// limiterPolicy holds the constants of a limiter. A scope with a capacity of 0 is not used.
+// limiterPolicy holds the constants of a limiter. If an element of scopes has a capacity of 0, the
+// limiter keeps no buckets of that kind.
 type limiterPolicy struct {
 	name   string // as shown in metrics and in the status
 	scopes [numScopeKinds]bucketPolicy
 	// ratePerToken is what one spare token adds to the rate of a nearly empty bucket, in requests
 	// per second.
 	ratePerToken float64
-	// initialRefillFraction is the fraction of bucketPolicy.refillPerSuccess that the first
-	// accepted request after a rejection refills. The fraction grows to 1 over the next
-	// refillRampRequests requests.
+	// initialRefillFraction slows down the refill after a rejection. The first accepted request
+	// refills only this fraction of bucketPolicy.refillPerSuccess. The fraction grows to 1 over the
+	// next refillRampRequests requests.
 	initialRefillFraction float64
 }
 
@@ -65,9 +67,9 @@ var (
 		},
 	}
 
-	// retryBudgetPolicy is charged for retries that are rejected for any other reason, and limits
-	// only retries. Rejected first attempts are free: otherwise a domain that greylists every
-	// message would never get its retries.
+	// retryBudgetPolicy limits only retries. It is charged when a retry is rejected with anything
+	// but a throttling response such as 429. Rejected first attempts are not charged: otherwise a
+	// domain that greylists every message would never get its retries.
 	//
 	// The rate rises steeply, so that retries can use a provider that is up for only a few seconds.
 	retryBudgetPolicy = limiterPolicy{
@@ -87,7 +89,8 @@ const (
 	refillRampRequests    = 20 // see limiterPolicy.initialRefillFraction
 )
 
-// bucket is the token bucket of one scope. It counts the missing tokens, so a new bucket is full.
+// bucket is the token bucket of one recipient, destination, account or provider. It counts the
+// missing tokens (debt), so a new bucket is full.
 type bucket struct {
 	*bucketPolicy
 	ratePerToken    float64
@@ -114,9 +117,9 @@ func (b *bucket) isLimiting(now time.Time) bool { return b.debtAt(now) >= limiti
 // requests at the minimum rate.
 func (b *bucket) spareTokens(now time.Time) float64 { return max(b.capacity-b.debtAt(now)-1, 0) }
 
-// rate returns the requests per second that a limiting bucket allows. The rate rises steeply as the
-// bucket fills, so that there is no discontinuity between limited and unlimited at which a backlog
-// could stall.
+// rate returns the requests per second that the bucket allows while it is limiting. The rate rises
+// steeply as the bucket fills. This avoids a sudden jump from limited to unlimited, just below
+// which a backlog could stall.
 func (b *bucket) rate(now time.Time) float64 {
 	return b.minRate + b.ratePerToken*b.spareTokens(now)*b.capacity/max(b.debtAt(now), 1)
 }
@@ -130,7 +133,8 @@ func newLimiter(p *limiterPolicy) *limiter {
 	return &limiter{limiterPolicy: p, buckets: map[scope]*bucket{}}
 }
 
-// bucketsOf yields the buckets of a route, the narrowest first. The recipient may be empty.
+// bucketsOf yields the existing buckets for a message's recipient, destination, account and
+// provider, in that order. recipient may be empty.
 func (l *limiter) bucketsOf(r route, recipient string) iter.Seq2[scopeKind, *bucket] {
 	return func(yield func(scopeKind, *bucket) bool) {
 		if len(l.buckets) == 0 {
@@ -145,9 +149,9 @@ func (l *limiter) bucketsOf(r route, recipient string) iter.Seq2[scopeKind, *buc
 	}
 }
 
-// bucketApplies reports whether a bucket limits a route now. The provider's bucket applies only to
-// accounts that are being rejected themselves, so that one tenant's rejections do not slow down
-// other tenants.
+// bucketApplies reports whether b currently limits the messages of r's account and destination. The
+// provider's bucket applies only to accounts that are being rejected themselves, so that one
+// tenant's rejections do not slow down other tenants.
 func (l *limiter) bucketApplies(kind scopeKind, b *bucket, r route, now time.Time) bool {
 	if kind == providerScope {
 		accountBucket := l.buckets[scope{kind: accountScope, account: r.account}]
@@ -162,13 +166,14 @@ func (l *limiter) bucketApplies(kind scopeKind, b *bucket, r route, now time.Tim
 // limit is what a limiter imposes on a set of messages. The zero limit imposes nothing.
 type limit struct {
 	applies   bool
-	scope     scopeKind     // of the bucket with the lowest rate
-	rate      float64       // of that bucket, in requests per second
-	wait      time.Duration // until all buckets allow the next request
+	scope     scopeKind     // kind of the bucket with the lowest rate
+	rate      float64       // lowest rate of any bucket, in requests per second
+	wait      time.Duration // time until all buckets allow the next request
 	exhausted bool          // some bucket is at or near its minimum rate
 }
 
-// routeLimit returns the limit for all messages of a route, whatever their recipients.
+// routeLimit returns the limit that applies to all messages of r's account and destination,
+// whatever their recipients.
 func (l *limiter) routeLimit(r route, now time.Time) (result limit) {
 	for kind, b := range l.bucketsOf(r, "") {
 		if l.bucketApplies(kind, b, r, now) {
@@ -198,7 +203,8 @@ func (l *limit) mergeBucket(kind scopeKind, b *bucket, now time.Time) {
 func (l *limiter) recordRequest(r route, recipient string, now time.Time) {
 	for kind, b := range l.bucketsOf(r, recipient) {
 		if l.bucketApplies(kind, b, r, now) {
-			// A timer that fires late must not lower the rate.
+			// Backdate the request by up to timerSlack, so that a timer that fires late does not
+			// lower the rate.
 			late := min(max(now.Sub(b.nextRequestAt(now)), 0), timerSlack)
 			b.lastRequest = now.Add(-late)
 		}
@@ -220,7 +226,8 @@ func (l *limiter) recordAccepted(r route, recipient string, now time.Time) (rais
 	return raised
 }
 
-// recordRejected charges one token to every scope of a message.
+// recordRejected takes one token from the buckets of a rejected message's recipient, destination,
+// account and provider, creating them if needed.
 func (l *limiter) recordRejected(r route, recipient string, now time.Time) {
 	l.sweep(now)
 	l.rejections++

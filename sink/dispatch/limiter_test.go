@@ -18,9 +18,9 @@ import (
 	"forebay/wal/message"
 )
 
-// TestGoodMessagesAreNotDelayed checks that the first stream of each case is sent in time, however
-// the provider responds to the same account's other streams. In the case names, a "code" is a
-// critical message such as a one-time password.
+// TestGoodMessagesAreNotDelayed checks that an account's good messages are sent in time, however
+// the provider responds to the account's other messages. In each case, streams[0] holds the good
+// messages. In the case names, a "code" is a critical message such as a one-time password.
 func TestGoodMessagesAreNotDelayed(t *testing.T) {
 	const s, m = time.Second, time.Minute
 	const email, sms = message.ChannelEmail, message.ChannelHTTP
@@ -39,7 +39,7 @@ func TestGoodMessagesAreNotDelayed(t *testing.T) {
 		streams     []stream
 		provider    provider
 		maxWait     time.Duration
-		maxRejected int // rejected requests in ten minutes
+		maxRejected int // most rejected requests allowed in the ten-minute run
 	}{
 		{"codes behind a bad number every 2 s", sms, []stream{oneTimeCodes, typos}, rejectBad(response550), s, 400},
 		{"codes behind a bad address every 2 s", email, []stream{oneTimeCodes, typos}, rejectBad(response550), s, 400},
@@ -133,9 +133,11 @@ func TestBacklogDrainsAtTheProvidersRate(t *testing.T) {
 	}
 }
 
-// TestEveryMessageGetsItsFirstAttempt searches for a mix of accounts, recipients and responses that
-// breaks the invariant in the package comment, or the bounds on rejected requests. The load stays
-// below what the 32 workers can do, so no message waits long for a slot.
+// TestEveryMessageGetsItsFirstAttempt checks that responses to other messages never delay a
+// message's first attempt, except for 429s to the same account (see the package comment). It also
+// checks that the number of rejected requests is bounded. It tries random mixes of accounts,
+// recipients and responses. The load stays below what the 32 workers can do, so no message waits
+// long for a slot.
 func TestEveryMessageGetsItsFirstAttempt(t *testing.T) {
 	const duration, workers = 4 * time.Minute, 32
 	seconds := func(maximum int) *rapid.Generator[time.Duration] {
@@ -183,8 +185,8 @@ func TestEveryMessageGetsItsFirstAttempt(t *testing.T) {
 				rt.Fatalf("a good message of %+v has failed", *m.stream)
 			}
 		}
-		// Each account may use its bucket's capacity, its minimum rate, and the refills from its
-		// accepted requests.
+		// The token buckets bound the rejections: each account may use up its bucket's capacity,
+		// plus the tokens refilled over time and by accepted requests.
 		minutes := int(duration.Minutes())
 		if bound := len(accounts)*(64+8*minutes) + run.accepted + workers; run.rejectedRetries > bound {
 			rt.Fatalf("%d retries were rejected, want at most %d", run.rejectedRetries, bound)
@@ -206,9 +208,9 @@ func TestEarlyProbesRespectRetryAfter(t *testing.T) {
 	}
 }
 
-// TestLimitsAreVisible checks that a waiting message reports the limit that delays it, and that the
+// TestLimitsAppearInHoldReasonAndMetrics checks that a waiting message reports the limit that delays it, and that the
 // limit appears in the metrics.
-func TestLimitsAreVisible(t *testing.T) {
+func TestLimitsAppearInHoldReasonAndMetrics(t *testing.T) {
 	for _, c := range []struct {
 		reason, limiter, scope string
 		perMinute              int

@@ -23,8 +23,8 @@ func respondAfter(delay time.Duration) func(context.Context, *sink.Delivery) err
 }
 
 // TestSlowRelayGetsEachMessageOnce uses a relay that responds minutes after the end of the message
-// data. Waiting requests must not keep slots from other messages, unless the relay limits its
-// connections.
+// data. While requests wait for those responses, further messages must still be sent, unless
+// MaxConcurrency limits the connections.
 func TestSlowRelayGetsEachMessageOnce(t *testing.T) {
 	for maxConcurrency, want := range map[int]int{0: 12, 2: 2} {
 		synctest.Test(t, func(t *testing.T) {
@@ -71,7 +71,8 @@ func TestLongAttemptIsCanceledAfterLeaseExpiry(t *testing.T) {
 		queue.updateOwnership(func(o *sink.Ownership) { o.LeaseExpiry = start.Add(15 * time.Second) })
 		queue.insert(true, newEmail("a", "x.test", 0))
 		time.Sleep(10 * time.Second)
-		queue.updateOwnership(func(o *sink.Ownership) { o.LeaseExpiry = start.Add(5 * time.Minute) }) // the last renewal
+		// Renew the lease one last time.
+		queue.updateOwnership(func(o *sink.Ownership) { o.LeaseExpiry = start.Add(5 * time.Minute) })
 		time.Sleep(10 * time.Minute)
 		if want := 5*time.Minute + 30*time.Second; endedAfter != want {
 			t.Errorf("the attempt ended after %v, want %v", endedAfter, want)

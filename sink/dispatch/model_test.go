@@ -55,7 +55,8 @@ func embeddedOpener(t *testing.T) storeOpener {
 	}
 }
 
-// postgresOpener gives every process a new store, which takes over the queue of the previous one.
+// postgresOpener gives every simulated process its own postgres.Store on one shared database. Each
+// new process takes over the queue of the previous one.
 func postgresOpener(t *testing.T) storeOpener {
 	url := sinktest.StartPostgres(t).URL()
 	return func(hooks sink.Hooks) sinktest.QueueStore {
@@ -102,10 +103,10 @@ type model struct {
 	store       sinktest.QueueStore
 	stop        func()
 	dispatcher  atomic.Pointer[dispatch.Dispatcher]
-	delayOffers atomic.Bool // delay offers, as if commit responses were slow
+	delayOffers atomic.Bool // notify the dispatcher of inserts late, as if commit responses were slow
 	messages    map[message.ID]*modelMessage
 
-	mu       sync.Mutex // guards calls
+	mu       sync.Mutex // guards requests
 	requests map[message.ID]int
 }
 
@@ -119,7 +120,7 @@ func (m *model) start() {
 		finishOffer := m.dispatcher.Load().BeginOffer()
 		return func(all []*sink.Delivery) {
 			if m.delayOffers.Load() {
-				m.dispatcher.Load().Reevaluate() // the scan finds the deliveries before they are offered
+				m.dispatcher.Load().Reevaluate() // make a scan find the deliveries before the notification arrives
 				time.Sleep(300 * time.Millisecond)
 			}
 			finishOffer(all)
@@ -143,7 +144,7 @@ func (m *model) takeOver() { m.stop(); m.start() }
 func (m *model) Send(_ context.Context, d *sink.Delivery) (sink.SendResult, error) {
 	m.mu.Lock()
 	m.requests[d.Record.ID]++
-	first := m.requests[d.Record.ID] == 1 // d.Attempt stays 1 during an outage
+	first := m.requests[d.Record.ID] == 1 // d.Attempt is no use here, because it stays 1 during an outage
 	m.mu.Unlock()
 	switch behavior := d.Record.ClientRef; {
 	case behavior == "response lost":
@@ -159,7 +160,8 @@ func (m *model) Send(_ context.Context, d *sink.Delivery) (sink.SendResult, erro
 func (*model) Validate(*message.Message) *message.Failure { return nil }
 func (*model) Close() error                               { return nil }
 
-// insert stores n messages that become due after delay. nextBehavior supplies each ClientRef.
+// insert stores n messages that become due after delay. nextBehavior returns the ClientRef of each
+// message, which selects how Send responds to it.
 func (m *model) insert(n int, delay time.Duration, nextBehavior func() string) (ids []message.ID) {
 	now, batch := time.Now(), make([]message.Record, n)
 	for i := range batch {
@@ -190,8 +192,8 @@ func (m *model) insertSome() {
 	m.insert(1+m.rng.IntN(40), time.Duration(m.rng.IntN(2))*50*time.Millisecond, func() string { return kinds[m.rng.IntN(len(kinds))] })
 }
 
-// scheduleCampaign schedules more messages for one instant than fit in one PromoteDue batch, and
-// cancels some of them at that instant.
+// scheduleCampaign schedules many messages for the same instant, more than one PromoteDue call
+// returns. It cancels some of them at that instant.
 func (m *model) scheduleCampaign() {
 	due := time.Now().Add(time.Second)
 	ids := m.insert(testenv.Rounds(1200, 2500), time.Second, func() string { return "" })
@@ -252,7 +254,7 @@ func (msg *modelMessage) isSettled() bool {
 		return s == msg.reported
 	case msg.canceled:
 		return s == message.Canceled
-	case msg.TTL > 0: // possibly before its first attempt, if its destination is paused
+	case msg.TTL > 0: // must expire, possibly without any attempt if its destination is paused
 		return s == message.Expired
 	case msg.ClientRef == "response lost": // the message is waiting for a delivery report
 		return len(msg.lastState.Attempts) > 0
@@ -297,11 +299,12 @@ func (m *model) settle() {
 		if unsettled != previousCount {
 			previousCount, lastProgress = unsettled, time.Now()
 		}
-		// Shorter than the reconciliation scan's interval, which would hide a bug.
+		// Fail after 25 s without progress. A longer wait would let the scan that runs every 30 s
+		// pick up a forgotten message and hide the bug.
 		if time.Since(lastProgress) > 25*time.Second {
 			for _, msg := range m.messages {
 				if msg.isSettled() || msg.TTL > 0 && time.Since(lastProgress) < 45*time.Second {
-					continue // if its endpoint is paused, only the expiry check every 30 s finalizes it
+					continue // allow more time, because the check for expired messages runs only every 30 s
 				}
 				s := m.dispatcher.Load().LiveState(&message.Record{ID: msg.ID, Message: msg.Message, State: msg.lastState, Destination: msg.Destination})
 				m.Fatalf("%d messages are stuck, such as %s (%q) in status %v: %s until %v", unsettled, msg.ID, msg.ClientRef, s.Status, s.HoldReason, s.NextAttemptAt)
@@ -313,7 +316,9 @@ func (m *model) settle() {
 		if recheckBudget--; recheckBudget > 0 {
 			m.refreshState(msg)
 		}
-		allowedRetries := int(time.Since(msg.AcceptedAt()) / (30 * time.Second)) // one retry per elapsed report timeout
+		// A message whose response was lost is retried each time its 30 s wait for a delivery
+		// report ends.
+		allowedRetries := int(time.Since(msg.AcceptedAt()) / (30 * time.Second))
 		maxRequests := map[string]int{"busy": 2, "dead": 1000, "response lost": 1 + allowedRetries}[msg.ClientRef]
 		if n := m.requestCount(id); n > max(maxRequests, 1) || msg.canceled && msg.ClientRef == "" && n > 0 {
 			m.Errorf("%s (%q) was sent %d times; canceled: %v; attempts: %+v",

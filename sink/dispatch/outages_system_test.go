@@ -14,9 +14,9 @@ import (
 	"forebay/wal/message"
 )
 
-// TestOutagesFailNoDeliverableEmail has many accounts send, partly to dead addresses, through a
-// relay that responds with a bare 550 both to dead addresses and during outages. The test is in the
-// system tier because of its CPU time.
+// TestOutagesFailNoDeliverableEmail checks that no email to a good address fails, even though the
+// relay responds with the same bare 550 to dead addresses and during outages. Many accounts send,
+// partly to dead addresses. This is a system test because it needs much CPU time.
 func TestOutagesFailNoDeliverableEmail(t *testing.T) {
 	const m, h = time.Minute, time.Hour
 	isLargestDomain := func(msg *trackedMessage) bool { return msg.domain == 0 }
@@ -47,8 +47,8 @@ func TestOutagesFailNoDeliverableEmail(t *testing.T) {
 			from: 20 * m, until: 30 * m, affected: allMessages, restart: 25 * m},
 		{name: "12 emails per hour, all rejected for 6 h", accounts: 5, perSecond: 1.0 / 300, duration: 12 * h,
 			from: 3 * h, until: 9 * h, affected: allMessages, p99: 20 * m},
-		// It takes hours to reject the five emails that signal an outage. By then the first emails
-		// have a long ordinary backoff.
+		// At this rate, it takes hours until five emails are rejected and the outage is recognized.
+		// By then the first emails have a long backoff, hence the high p99.
 		{name: "1 email per hour, all rejected for 6 h", accounts: 5, perSecond: 1.0 / 3600, duration: 24 * h,
 			from: 3 * h, until: 9 * h, affected: allMessages, p99: 4 * h},
 		{name: "50 accounts, the largest domain rejected for 30 min", accounts: 50, perSecond: 2, dead: 0.02,

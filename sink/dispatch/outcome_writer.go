@@ -13,9 +13,9 @@ import (
 )
 
 const (
-	// recordInterval is how long the next batch of outcomes accumulates after a batch is written.
-	// No receiver waits for this write, and a transaction with a single outcome costs PostgreSQL
-	// twice as much as one with a single new message.
+	// recordInterval is how long outcomes accumulate between two writes. The delay is harmless,
+	// because no receiver waits for this write. Batching is worthwhile, because a transaction with
+	// a single outcome costs PostgreSQL twice as much as one with a single new message.
 	recordInterval = 200 * time.Millisecond
 	// earlyFlushSize is the batch size that is written without waiting for recordInterval. It must
 	// be well below maxUnrecorded, at which no more attempts start.

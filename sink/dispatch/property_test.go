@@ -16,7 +16,7 @@ import (
 // be sent exactly once soon after it finally closes.
 func TestProperty15_MessagesWaitForTheirBreaker(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
-		failure := "" // reported outside the synctest bubble, which runs on another goroutine
+		failure := "" // reported after synctest.Test returns, because rt.Fatal must run on this goroutine
 		synctest.Test(t, func(t *testing.T) {
 			queue, channel, breakers := newFakeStore().newProcess(1, 7), &fakeChannel{}, newBreakers()
 			h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel), Breakers: breakers})

@@ -11,7 +11,7 @@ import (
 
 const (
 	maxPromoteBatch     = 1000
-	promoteInterval     = 30 * time.Second // unless a delivery is known to be due earlier
+	promoteInterval     = 30 * time.Second // longest time between two checks for due deliveries
 	maxExpiredBatch     = 500
 	expiryCheckInterval = 30 * time.Second
 	idlePollInterval    = 5 * time.Second // how long to wait when there was nothing to read
@@ -112,8 +112,9 @@ func (r *storeReader) waitForWork(ctx context.Context) {
 	}
 }
 
-// callStoreLocked runs call with the dispatcher's lock released. The returned view lists the
-// deliveries that changed during the call.
+// callStoreLocked releases the dispatcher's lock, runs call, and acquires the lock again. The
+// result lists the deliveries that changed in the meantime, for which the store's response may be
+// stale.
 func (r *storeReader) callStoreLocked(call func()) *storeView {
 	v := r.dispatcher.openViewLocked()
 	r.dispatcher.mu.Unlock()
@@ -123,7 +124,8 @@ func (r *storeReader) callStoreLocked(call func()) *storeView {
 	return v
 }
 
-// prefetchLocked reads more deliveries for the channel's flows that are running low in the cache.
+// prefetchLocked reads more of a channel's deliveries from the store, for the flows that have few
+// left in the cache.
 func (r *storeReader) prefetchLocked(ctx context.Context, c *channel) (didWork bool, err error) {
 	d := r.dispatcher
 	d.refreshOwnershipLocked()
@@ -162,7 +164,9 @@ func (r *storeReader) promoteDueLocked(ctx context.Context) (didWork bool, err e
 		return false, nil
 	}
 	expectedNothingDue := d.reconciler.nothingDue
-	d.reconciler.nothingDue = true // reset by schedulePromoteLocked, during or after the call
+	// Assume that nothing is due after this call. schedulePromoteLocked clears the flag as soon as
+	// a due time becomes known, which can happen during the call.
+	d.reconciler.nothingDue = true
 	var ready []*sink.Delivery
 	var nextDue time.Duration
 	v := r.callStoreLocked(func() {
@@ -185,8 +189,8 @@ func (r *storeReader) promoteDueLocked(ctx context.Context) (didWork bool, err e
 	return len(ready) > 0, err
 }
 
-// finalizeExpiredLocked finalizes messages that expired before they were picked, such as messages
-// to dead destinations.
+// finalizeExpiredLocked finalizes messages that expired while they were waiting to be sent, such as
+// messages to dead destinations.
 func (r *storeReader) finalizeExpiredLocked(ctx context.Context) (didWork bool, err error) {
 	d := r.dispatcher
 	now := time.Now()
@@ -198,7 +202,7 @@ func (r *storeReader) finalizeExpiredLocked(ctx context.Context) (didWork bool, 
 	var found []*sink.Delivery
 	v := r.callStoreLocked(func() { found, err = d.cfg.Queue.ListExpired(ctx, maxExpiredBatch) })
 	if len(found) >= maxExpiredBatch {
-		r.nextExpiryCheckAt = now // there may be more
+		r.nextExpiryCheckAt = now // the batch is full, so check again immediately
 	}
 	var batch []sink.Change
 	for _, delivery := range found {
@@ -220,7 +224,8 @@ func (r *storeReader) finalizeExpiredLocked(ctx context.Context) (didWork bool, 
 	return true, err
 }
 
-// scanNextLocked runs one step of the channel's scan for flows that are missing from the cache.
+// scanNextLocked runs one query of the channel's scan, which searches the store for ready
+// deliveries that the cache does not know about.
 func (r *storeReader) scanNextLocked(ctx context.Context, c *channel) (didWork bool, err error) {
 	d := r.dispatcher
 	cache := c.cache

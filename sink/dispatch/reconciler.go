@@ -20,11 +20,13 @@ import (
 type reconciler struct {
 	scanReporter, dueReporter *anomaly.Reporter
 	findings                  map[sink.Flow]finding
-	// The store had no deferred deliveries, and none has been announced since.
+	// nothingDue means that no delivery is expected to become due: the store had no deferred
+	// deliveries at the last poll, and has announced none since.
 	nothingDue bool
 }
 
-// finding is a delivery that was found in the store without having been announced.
+// finding is a possible anomaly: a delivery that was found in the store although the store never
+// notified the dispatcher of it.
 type finding struct {
 	reporter *anomaly.Reporter
 	id       message.ID // zero until the flow is read, because a scan returns only flows
@@ -32,8 +34,9 @@ type finding struct {
 }
 
 const (
-	findingGracePeriod = 5 * time.Second // minimum time before a finding is reported
-	// Enough, because a bug that loses thousands of deliveries is still one bug.
+	findingGracePeriod = 5 * time.Second // how long to wait for a late notification
+	// maxFindings limits the findings that are tracked at once. A few are enough, because a bug
+	// that loses thousands of deliveries is still one bug.
 	maxFindings = 16
 )
 
@@ -51,7 +54,8 @@ func (r *reconciler) addFinding(key sink.Flow, f finding) {
 	}
 }
 
-// recordUnknownFlow records that a reconciliation scan found a flow that was not in the cache.
+// recordUnknownFlow records a possible anomaly: a periodic scan found ready deliveries for key,
+// although the cache was believed to know all of them.
 func (r *reconciler) recordUnknownFlow(key sink.Flow) {
 	r.addFinding(key, finding{reporter: r.scanReporter, foundAt: time.Now()})
 }
@@ -62,20 +66,22 @@ func (r *reconciler) recordUnexpectedDue(delivery *sink.Delivery) {
 		finding{reporter: r.dueReporter, id: delivery.Record.ID, foundAt: time.Now()})
 }
 
-// clearFinding drops a flow's finding, because one of its deliveries has been offered normally.
+// clearFinding drops the possible anomaly for key, because the store has since notified the
+// dispatcher of one of its deliveries in the normal way.
 func (r *reconciler) clearFinding(key sink.Flow) { delete(r.findings, key) }
 
-// clearDueFindings drops all findings about due deliveries when the store announces a due time. The
-// announcement may be for a delivery that has already been promoted.
+// clearDueFindings drops the possible anomalies about unexpectedly due deliveries. It is called
+// when the store announces a due time, because that announcement may be a late one for a delivery
+// that has already been found.
 func (r *reconciler) clearDueFindings() {
 	maps.DeleteFunc(r.findings, func(_ sink.Flow, f finding) bool {
 		return f.reporter == r.dueReporter
 	})
 }
 
-// expectUnannouncedLocked records that the store may have unannounced deliveries for a known
-// reason. Current findings, and the results of the next scan and poll, are then not reported as
-// anomalies.
+// expectUnannouncedLocked suppresses false anomaly reports. Call it when, for a known reason, the
+// store may have deliveries that the dispatcher was not notified of. It discards the current
+// findings, and the next scan and poll report nothing.
 func (d *Dispatcher) expectUnannouncedLocked() {
 	clear(d.reconciler.findings)
 	d.reconciler.nothingDue = false
@@ -84,14 +90,15 @@ func (d *Dispatcher) expectUnannouncedLocked() {
 	}
 }
 
-// isUnknownDeliveryLocked reports whether a delivery that the store returned during the view v is
-// neither cached nor was changed during v.
+// isUnknownDeliveryLocked reports whether a delivery that the store operation v returned is new to
+// the dispatcher: it is not cached, and did not change during the operation.
 func (d *Dispatcher) isUnknownDeliveryLocked(v *storeView, delivery *sink.Delivery) bool {
 	return d.entries[delivery.Record.ID] == nil && !v.changedIDs[delivery.Record.ID]
 }
 
-// confirmFindingLocked keeps a scan's finding only if reading the flow returned an unknown
-// delivery. The scan may merely have seen deliveries that were being sent at the time.
+// confirmFindingLocked checks a possible anomaly from a scan against the deliveries that were then
+// read for key. The finding is kept only if one of them is new to the dispatcher, because the scan
+// may merely have seen deliveries that were being sent at the time.
 func (d *Dispatcher) confirmFindingLocked(
 	v *storeView, key sink.Flow, deliveries []*sink.Delivery,
 ) {
@@ -112,7 +119,8 @@ func (d *Dispatcher) confirmFindingLocked(
 	}
 }
 
-// reportAnomalies reports the findings that have remained unexplained for gracePeriod.
+// reportAnomalies reports the deliveries that were found in the store at least gracePeriod ago and
+// that the store has still not announced.
 func (d *Dispatcher) reportAnomalies(gracePeriod time.Duration) {
 	for key, f := range d.takeUnexplainedFindings(gracePeriod) {
 		cause := "a delivery was ready in the store, but was never offered to the dispatcher"
@@ -142,8 +150,8 @@ func (d *Dispatcher) takeUnexplainedFindings(
 	return unexplained
 }
 
-// hasPendingOfferLocked reports whether a write that began at or before startedBy has yet to offer
-// its deliveries.
+// hasPendingOfferLocked reports whether a store operation that began at or before startedBy is
+// still in progress. Such an operation may yet hand its deliveries to the dispatcher.
 func (d *Dispatcher) hasPendingOfferLocked(startedBy time.Time) bool {
 	for v := range d.openViews {
 		if !v.openedAt.After(startedBy) {

@@ -21,9 +21,9 @@ func (q slowCommitQueue) RecordChanges(ctx context.Context, changes []sink.Chang
 	return q.fakeQueue.RecordChanges(ctx, changes)
 }
 
-// TestUnannouncedDeliveryIsSentAndReported checks that a delivery that the store never announces is
-// still sent, and that the check that finds it reports an anomaly. An announcement that is late, or
-// missing for a known reason, is not an anomaly.
+// TestUnannouncedDeliveryIsSentAndReported inserts a delivery without notifying the dispatcher. A
+// periodic check must find it, send it and report an anomaly. If the notification is merely late,
+// or is missing for a known reason, no anomaly may be reported.
 func TestUnannouncedDeliveryIsSentAndReported(t *testing.T) {
 	scheduled := func() message.Record {
 		record := newWebhook("a", "x", 0)
@@ -77,7 +77,7 @@ func TestUnannouncedDeliveryIsSentAndReported(t *testing.T) {
 				queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}
 				h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel)})
 				defer h.stop()
-				time.Sleep(40 * time.Second) // wait until scans no longer expect missing flows from startup
+				time.Sleep(40 * time.Second) // wait out the startup scans, which never report anomalies
 				c.injectFault(h, queue)
 				time.Sleep(2 * time.Minute)
 				if arrived, repeated := channel.arrivalCounts(); arrived != 1 || repeated != 0 {
@@ -97,9 +97,10 @@ func TestUnannouncedDeliveryIsSentAndReported(t *testing.T) {
 	}
 }
 
-// TestRetryPromotedBeforeCommitResponse has the store promote a retry before the RecordChanges call
-// that scheduled it has returned. The retry must not have to wait for a scan.
-func TestRetryPromotedBeforeCommitResponse(t *testing.T) {
+// TestRetryDueBeforeCommitResponseIsSentPromptly checks that a retry is sent promptly even if it becomes due
+// before the RecordChanges call that scheduled it has returned. It must not have to wait for the
+// next periodic scan of the store.
+func TestRetryDueBeforeCommitResponseIsSentPromptly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}
 		channel.setHandler(func(_ context.Context, d *sink.Delivery) error {
@@ -112,7 +113,7 @@ func TestRetryPromotedBeforeCommitResponse(t *testing.T) {
 		defer h.stop()
 		time.Sleep(time.Second)
 		queue.insert(true, newWebhook("a", "x", 0))
-		h.NotifyDue(2 * time.Second) // as if another message were due
+		h.NotifyDue(2 * time.Second) // trigger a poll for due deliveries while RecordChanges is still blocked
 		time.Sleep(10 * time.Second)
 		if arrived, _ := channel.arrivalCounts(); arrived != 1 {
 			t.Error("the message was not retried")
@@ -120,9 +121,9 @@ func TestRetryPromotedBeforeCommitResponse(t *testing.T) {
 	})
 }
 
-// TestProbesRotateThroughMessages checks that the messages of an over-budget flow are probed in
-// turn. A first message that is always rejected must not block the others after their endpoint
-// recovers.
+// TestProbesRotateThroughMessages checks that, while the retry budget is exhausted, each probe uses
+// a different message. Otherwise a first message that is always rejected would block the others
+// after their endpoint recovers.
 func TestProbesRotateThroughMessages(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}

@@ -57,9 +57,9 @@ func newFakeRelay(shouldReject func(*message.Record) bool) *fakeRelay {
 	return relay
 }
 
-// TestCampaignToDeadAddressesDelaysNoOtherEmail checks that a campaign to dead addresses delays
-// neither other accounts nor the same account's good emails, and that its blocked retries stay out
-// of the cache.
+// TestCampaignToDeadAddressesDelaysNoOtherEmail has one account send thousands of emails to dead
+// addresses. That must delay neither other accounts nor the same account's good emails. The retries
+// that wait for the retry budget must stay out of the cache.
 func TestCampaignToDeadAddressesDelaysNoOtherEmail(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		queue := newFakeStore().newProcess(1, 7)
@@ -94,8 +94,9 @@ func TestCampaignToDeadAddressesDelaysNoOtherEmail(t *testing.T) {
 	})
 }
 
-// TestNoMessageFailsWhileRelayRejectsAll checks that no message fails during a long outage with
-// bare 550s, that waiting messages report their limit, and that all are sent soon after the outage.
+// TestNoMessageFailsWhileRelayRejectsAll has the relay reject everything with a bare 550 for a long
+// time. No message may fail, waiting messages must show the retry budget as their hold reason, and
+// all must be sent soon after the relay recovers.
 func TestNoMessageFailsWhileRelayRejectsAll(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		queue := newFakeStore().newProcess(1, 7)
@@ -224,8 +225,8 @@ func TestThrottleBacksOffWhenRelayAllowsNoConnection(t *testing.T) {
 }
 
 // TestManyDomainsDoNotSlowDelivery checks that a newsletter with a different domain for each
-// recipient is sent as fast as one to a single domain, even if the flows do not all fit in the
-// cache.
+// recipient is sent as fast as one to a single domain, even if the cache is too small to track all
+// of the domains.
 func TestManyDomainsDoNotSlowDelivery(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		queue, relay := newFakeStore().newProcess(1, 7), newFakeRelay(func(*message.Record) bool { return false })

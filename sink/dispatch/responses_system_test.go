@@ -34,19 +34,24 @@ var explicitGreylisting = &sink.DeliveryError{Classification: sink.Classificatio
 
 // scenario describes a provider failure, and the bounds that the dispatcher must meet during it.
 type scenario struct {
-	name         string
-	webhook      bool
-	httpProvider bool                                              // send through an HTTP provider, whose messages have no domain
-	affectsAll   bool                                              // the failure also affects the healthy account's messages
-	addressOf    func(i int) (m mailAddress)                       // returns the address of the i-th affected message
-	newResponder func() func(*scenarioMessage) *sink.DeliveryError // creates a run's responder, which handles every request
-	loads        []load                                            // nil means the default loads
-	failureEnd   time.Duration                                     // when the failure ends; 0 means never
-	duration     time.Duration                                     // 0 means 15 minutes; affected messages arrive in the first half
+	name    string
+	webhook bool
+	// Send through an HTTP provider, whose messages have no domain.
+	httpProvider bool
+	// The failure also affects the healthy account's messages.
+	affectsAll bool
+	addressOf  func(i int) (m mailAddress) // returns the address of the i-th affected message
+	// Creates a run's responder, which handles every request.
+	newResponder func() func(*scenarioMessage) *sink.DeliveryError
+	loads        []load        // nil means the default loads
+	failureEnd   time.Duration // when the failure ends; 0 means never
+	// 0 means 15 minutes; affected messages arrive in the first half.
+	duration time.Duration
 
-	minOnTime          float64       // fraction of healthy messages that must be sent within onTimeLimit
-	maxRecoveryDelay   time.Duration // p95 delay of affected messages after the failure ends; 0 means unchecked
-	maxWastedPerMinute int           // rejected requests per minute, after the failure's first minute; 0 means unchecked
+	minOnTime        float64       // fraction of unaffected messages that must be sent within onTimeLimit
+	maxRecoveryDelay time.Duration // p95 delay of affected messages after the failure ends; 0 means unchecked
+	// Rejected requests per minute, after the failure's first minute; 0 means unchecked.
+	maxWastedPerMinute int
 }
 
 // mailAddress identifies a message's account, recipient and recipient domain.
@@ -195,14 +200,16 @@ func (sc *scenario) measure(result *scenarioResult, messages []*scenarioMessage,
 	}
 }
 
-// alwaysReject rejects every affected message with response while the failure lasts.
+// alwaysReject returns a copy of sc in which the provider rejects every affected message with
+// response while the failure lasts.
 func (sc scenario) alwaysReject(response *sink.DeliveryError) scenario {
 	return sc.withResponder(func() func(*scenarioMessage, time.Duration) *sink.DeliveryError {
 		return func(*scenarioMessage, time.Duration) *sink.DeliveryError { return response }
 	})
 }
 
-// withResponder passes affected messages to a responder while the failure lasts. The responder also
+// withResponder returns a copy of sc in which a custom function responds to the affected messages
+// while the failure lasts. newResponder creates that function for each run. The function also
 // receives the time since the start of the run.
 func (sc scenario) withResponder(newResponder func() func(*scenarioMessage, time.Duration) *sink.DeliveryError) scenario {
 	sc.newResponder = func() func(*scenarioMessage) *sink.DeliveryError {
@@ -245,7 +252,8 @@ func (sc scenario) limitAll(perSecond int, response *sink.DeliveryError) scenari
 	return sc
 }
 
-// limitPairRate accepts one affected message every six seconds, like WhatsApp's pair rate limit.
+// limitPairRate accepts one affected message every six seconds, like WhatsApp's rate limit per
+// recipient (its "pair rate limit").
 func (sc scenario) limitPairRate(response *sink.DeliveryError) scenario {
 	return sc.withResponder(func() func(*scenarioMessage, time.Duration) *sink.DeliveryError {
 		last := -time.Minute
@@ -288,11 +296,11 @@ func (sc scenario) greylist(response *sink.DeliveryError) scenario {
 	})
 }
 
-func oneRecipient(int) mailAddress    { return mailAddress{"troubled", 7, 1} }
-func oneDomain(i int) mailAddress     { return mailAddress{"troubled", i, 50} }
-func largestDomain(i int) mailAddress { return mailAddress{"troubled", i, 1} }
-func oneAccount(i int) mailAddress    { return mailAddress{"troubled", i, 1 + i%20} }
-func sixAccounts(i int) mailAddress {
+func addressOfSameRecipient(int) mailAddress   { return mailAddress{"troubled", 7, 1} }
+func addressInSameDomain(i int) mailAddress    { return mailAddress{"troubled", i, 50} }
+func addressInLargestDomain(i int) mailAddress { return mailAddress{"troubled", i, 1} }
+func addressFromSameAccount(i int) mailAddress { return mailAddress{"troubled", i, 1 + i%20} }
+func addressFromSixAccounts(i int) mailAddress {
 	return mailAddress{fmt.Sprint("troubled", i%6), i, 1 + i%20}
 }
 
@@ -300,43 +308,44 @@ const afterFiveMinutes = failureStart + 5*time.Minute
 
 // scenarios are the provider failures that response classification is designed to handle.
 var scenarios = []scenario{
-	scenario{name: "one WhatsApp number, 131000 forever", addressOf: oneRecipient, minOnTime: 0.95}.alwaysReject(response451),
-	scenario{name: "a domain that does not exist, 450 forever", addressOf: oneDomain, minOnTime: 0.95, maxWastedPerMinute: 700}.alwaysReject(response451),
-	scenario{name: "a domain down for 5 min, 451", addressOf: oneDomain, failureEnd: afterFiveMinutes, minOnTime: 0.95, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response451),
-	scenario{name: "a domain that greylists with a generic 451", addressOf: oneDomain, minOnTime: 0.95, maxRecoveryDelay: 12*time.Minute + 30*time.Second}.greylist(response451),
-	scenario{name: "a domain that greylists explicitly", addressOf: oneDomain, minOnTime: 0.95, maxRecoveryDelay: 7 * time.Minute}.greylist(explicitGreylisting),
-	scenario{name: "too many recipients, 452 forever", addressOf: oneAccount, minOnTime: 0.95, maxWastedPerMinute: 60}.alwaysReject(response421),
-	scenario{name: "a domain accepts 2 per second, 421", addressOf: oneDomain, minOnTime: 0.95, maxWastedPerMinute: 60}.limitAffected(2, response421),
-	scenario{name: "an account may send 2 per second, 421", addressOf: oneAccount, minOnTime: 0.95, maxWastedPerMinute: 60}.limitAffected(2, response421),
-	scenario{name: "an account's quota is used up for 5 min, 452", addressOf: oneAccount, failureEnd: afterFiveMinutes, minOnTime: 0.95, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response421),
-	// Every dead address gets its first attempt. That alone is 49 requests per minute, also with
-	// six accounts.
-	scenario{name: "dead addresses, 550 forever", addressOf: oneAccount, minOnTime: 0.95, maxWastedPerMinute: 65}.alwaysReject(response550),
-	scenario{name: "six accounts with too many recipients, 452", addressOf: sixAccounts, minOnTime: 0.95, maxWastedPerMinute: 200}.alwaysReject(response421),
-	scenario{name: "six accounts, 451 forever", addressOf: sixAccounts, minOnTime: 0.95}.alwaysReject(response451),
-	scenario{name: "six accounts with dead addresses, 550", addressOf: sixAccounts, minOnTime: 0.95, maxWastedPerMinute: 120}.alwaysReject(response550),
-	scenario{name: "the largest domain responds 421 for 5 min", addressOf: largestDomain, failureEnd: afterFiveMinutes, minOnTime: 0.95, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response421),
-	scenario{name: "the largest domain responds 451 for 5 min", addressOf: largestDomain, failureEnd: afterFiveMinutes, minOnTime: 0.95, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response451),
-	scenario{name: "all accounts: 452 for 5 min", affectsAll: true, addressOf: oneAccount, failureEnd: afterFiveMinutes, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response421),
-	scenario{name: "all accounts: 451 for 5 min", affectsAll: true, addressOf: oneAccount, failureEnd: afterFiveMinutes, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response451),
-	scenario{name: "all accounts: 550 for 5 min", affectsAll: true, addressOf: oneAccount, failureEnd: afterFiveMinutes, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response550),
-	scenario{name: "all accounts: no connection for 5 min", affectsAll: true, addressOf: oneAccount, failureEnd: afterFiveMinutes, maxRecoveryDelay: 4 * time.Minute}.alwaysReject(connectionFailure),
-	scenario{name: "a number accepts one message per 6 s, 131056", addressOf: oneRecipient, minOnTime: 0.95}.limitPairRate(
+	scenario{name: "one WhatsApp number, 131000 forever", addressOf: addressOfSameRecipient, minOnTime: 0.95}.alwaysReject(response451),
+	scenario{name: "a domain that does not exist, 450 forever", addressOf: addressInSameDomain, minOnTime: 0.95, maxWastedPerMinute: 700}.alwaysReject(response451),
+	scenario{name: "a domain down for 5 min, 451", addressOf: addressInSameDomain, failureEnd: afterFiveMinutes, minOnTime: 0.95, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response451),
+	scenario{name: "a domain that greylists with a generic 451", addressOf: addressInSameDomain, minOnTime: 0.95, maxRecoveryDelay: 12*time.Minute + 30*time.Second}.greylist(response451),
+	scenario{name: "a domain that greylists explicitly", addressOf: addressInSameDomain, minOnTime: 0.95, maxRecoveryDelay: 7 * time.Minute}.greylist(explicitGreylisting),
+	scenario{name: "too many recipients, 452 forever", addressOf: addressFromSameAccount, minOnTime: 0.95, maxWastedPerMinute: 60}.alwaysReject(response421),
+	scenario{name: "a domain accepts 2 per second, 421", addressOf: addressInSameDomain, minOnTime: 0.95, maxWastedPerMinute: 60}.limitAffected(2, response421),
+	scenario{name: "an account may send 2 per second, 421", addressOf: addressFromSameAccount, minOnTime: 0.95, maxWastedPerMinute: 60}.limitAffected(2, response421),
+	scenario{name: "an account's quota is used up for 5 min, 452", addressOf: addressFromSameAccount, failureEnd: afterFiveMinutes, minOnTime: 0.95, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response421),
+	// maxWastedPerMinute must allow for the first attempt to every dead address. Those alone are 49
+	// rejected requests per minute, whether one account sends them or six.
+	scenario{name: "dead addresses, 550 forever", addressOf: addressFromSameAccount, minOnTime: 0.95, maxWastedPerMinute: 65}.alwaysReject(response550),
+	scenario{name: "six accounts with too many recipients, 452", addressOf: addressFromSixAccounts, minOnTime: 0.95, maxWastedPerMinute: 200}.alwaysReject(response421),
+	scenario{name: "six accounts, 451 forever", addressOf: addressFromSixAccounts, minOnTime: 0.95}.alwaysReject(response451),
+	scenario{name: "six accounts with dead addresses, 550", addressOf: addressFromSixAccounts, minOnTime: 0.95, maxWastedPerMinute: 120}.alwaysReject(response550),
+	scenario{name: "the largest domain responds 421 for 5 min", addressOf: addressInLargestDomain, failureEnd: afterFiveMinutes, minOnTime: 0.95, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response421),
+	scenario{name: "the largest domain responds 451 for 5 min", addressOf: addressInLargestDomain, failureEnd: afterFiveMinutes, minOnTime: 0.95, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response451),
+	scenario{name: "all accounts: 452 for 5 min", affectsAll: true, addressOf: addressFromSameAccount, failureEnd: afterFiveMinutes, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response421),
+	scenario{name: "all accounts: 451 for 5 min", affectsAll: true, addressOf: addressFromSameAccount, failureEnd: afterFiveMinutes, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response451),
+	scenario{name: "all accounts: 550 for 5 min", affectsAll: true, addressOf: addressFromSameAccount, failureEnd: afterFiveMinutes, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response550),
+	scenario{name: "all accounts: no connection for 5 min", affectsAll: true, addressOf: addressFromSameAccount, failureEnd: afterFiveMinutes, maxRecoveryDelay: 4 * time.Minute}.alwaysReject(connectionFailure),
+	scenario{name: "a number accepts one message per 6 s, 131056", addressOf: addressOfSameRecipient, minOnTime: 0.95}.limitPairRate(
 		&sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeThrottled, RecipientOnly: true, Code: "code"}, ChannelCode: "131056"}),
-	scenario{name: "the provider's limit is below both accounts' total rate, 421", addressOf: oneAccount, minOnTime: 0.95,
+	scenario{name: "the provider's limit is below both accounts' total rate, 421", addressOf: addressFromSameAccount, minOnTime: 0.95,
 		loads: []load{{1, 6, 2}}}.limitAll(5, response421),
-	scenario{name: "all accounts: one of three servers responds 451", affectsAll: true, addressOf: oneAccount, maxRecoveryDelay: time.Minute}.rejectOneThird(response451),
-	scenario{name: "all accounts: one of three servers responds 421", affectsAll: true, addressOf: oneAccount}.rejectOneThird(response421),
-	scenario{name: "all accounts: the relay greylists with a generic 451", affectsAll: true, addressOf: oneAccount,
+	scenario{name: "all accounts: one of three servers responds 451", affectsAll: true, addressOf: addressFromSameAccount, maxRecoveryDelay: time.Minute}.rejectOneThird(response451),
+	scenario{name: "all accounts: one of three servers responds 421", affectsAll: true, addressOf: addressFromSameAccount}.rejectOneThird(response421),
+	scenario{name: "all accounts: the relay greylists with a generic 451", affectsAll: true, addressOf: addressFromSameAccount,
 		maxRecoveryDelay: 12*time.Minute + 30*time.Second}.greylist(response451),
 	scenario{name: "webhook: 400 to some bodies forever", webhook: true, addressOf: func(i int) mailAddress { return mailAddress{"healthy", i, 1} }, minOnTime: 0.95}.alwaysReject(response451),
-	scenario{name: "webhook: 503 to all for 5 min", webhook: true, addressOf: oneDomain, failureEnd: afterFiveMinutes, minOnTime: 0.95, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response451),
-	scenario{name: "webhook: 429 to all for 5 min", webhook: true, addressOf: oneDomain, failureEnd: afterFiveMinutes, minOnTime: 0.95, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response421),
+	scenario{name: "webhook: 503 to all for 5 min", webhook: true, addressOf: addressInSameDomain, failureEnd: afterFiveMinutes, minOnTime: 0.95, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response451),
+	scenario{name: "webhook: 429 to all for 5 min", webhook: true, addressOf: addressInSameDomain, failureEnd: afterFiveMinutes, minOnTime: 0.95, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response421),
 	scenario{name: "webhook: 429 from many endpoints for 5 min", webhook: true,
 		addressOf: func(i int) mailAddress { return mailAddress{"troubled", i, 50 + i%40} },
-		// The last message is sent after 2m47s, plus up to 16 s of retry jitter.
+		// maxRecoveryDelay allows for the last message, which is sent after 2m47s plus up to 16 s
+		// of retry jitter.
 		failureEnd: afterFiveMinutes, minOnTime: 0.95, maxRecoveryDelay: 200 * time.Second}.alwaysReject(response421),
-	scenario{name: "webhook: accepts 2 per second, 429", webhook: true, addressOf: oneDomain, minOnTime: 0.95, maxWastedPerMinute: 60}.limitAffected(2, response421),
+	scenario{name: "webhook: accepts 2 per second, 429", webhook: true, addressOf: addressInSameDomain, minOnTime: 0.95, maxWastedPerMinute: 60}.limitAffected(2, response421),
 }
 
 // TestRejectionsDoNotDelayHealthyAccount runs every scenario next to a healthy account. With
@@ -375,10 +384,11 @@ func TestRejectionsDoNotDelayHealthyAccount(t *testing.T) {
 	}
 }
 
-// TestNoResponseRuleDelaysHealthyAccount gives one account each response in the tables of the
-// email, WhatsApp and HTTP channels: for one recipient, one domain and all of its messages, in
-// bursts of 1 to 100 messages. A healthy account must be unaffected.
-func TestNoResponseRuleDelaysHealthyAccount(t *testing.T) {
+// TestResponsesToOneAccountDoNotDelayAnother checks that no response to one account's messages delays a
+// healthy account. It tries every row in the response tables of the email, WhatsApp and HTTP
+// channels. Each response is applied to one recipient, to one domain and to the whole account, in
+// bursts of 1 to 100 messages.
+func TestResponsesToOneAccountDoNotDelayAnother(t *testing.T) {
 	checkResponseRules(t, scenario{}, slices.Concat(email.ResponseRules(), whatsapp.ResponseRules()))
 	t.Run("http", func(t *testing.T) { checkResponseRules(t, scenario{httpProvider: true}, gateway.ResponseRules()) })
 }
@@ -392,7 +402,7 @@ func checkResponseRules(t *testing.T, sc scenario, rules []sink.ResponseRule) {
 	// kind.
 	responsesByBehavior := map[behavior]string{}
 	for _, rule := range rules {
-		// A provider-wide failure cannot be specific to one account.
+		// Skip successes, and provider-wide failures, which by definition affect every account.
 		if rule.ProviderWide || rule.Outcome == sink.OutcomeSent {
 			continue
 		}
@@ -411,7 +421,7 @@ func checkResponseRules(t *testing.T, sc scenario, rules []sink.ResponseRule) {
 	}
 	// Control: a provider-wide failure must delay the healthy account, which shows that the test
 	// can detect delays.
-	control := scenario{httpProvider: sc.httpProvider, addressOf: oneAccount, duration: 3 * time.Minute}.alwaysReject(connectionFailure)
+	control := scenario{httpProvider: sc.httpProvider, addressOf: addressFromSameAccount, duration: 3 * time.Minute}.alwaysReject(connectionFailure)
 	if got := control.run(t, load{100, 0, 5}); got.onTime > 0.9 {
 		t.Errorf("%.0f %% of the healthy messages were on time although the provider was unreachable", 100*got.onTime)
 	}
@@ -419,7 +429,7 @@ func checkResponseRules(t *testing.T, sc scenario, rules []sink.ResponseRule) {
 
 func checkHealthyAccountUnaffected(t *testing.T, sc scenario, response *sink.DeliveryError) {
 	t.Parallel()
-	for name, addressOf := range map[string]func(int) mailAddress{"recipient": oneRecipient, "domain": oneDomain, "account": oneAccount} {
+	for name, addressOf := range map[string]func(int) mailAddress{"recipient": addressOfSameRecipient, "domain": addressInSameDomain, "account": addressFromSameAccount} {
 		if sc.httpProvider && name == "domain" {
 			continue
 		}

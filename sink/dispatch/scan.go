@@ -7,24 +7,24 @@ import (
 	"forebay/wal/message"
 )
 
-// flowScan searches the store for flows that are missing from a channel's cache: all flows after a
-// start or a queue takeover, and later the flows that did not fit. Each round covers every owned
-// queue and priority. A round that expects no missing flows is a reconciliation scan: see
-// reconciler.
+// flowScan searches the store for flows (groups of ready deliveries) that are missing from a
+// channel's cache. After a start or a queue takeover, all flows are missing; later, only those that
+// did not fit. The scan runs in rounds, each of which covers every owned queue and priority. A
+// round that expects to find nothing is a reconciliation scan: see reconciler.
 type flowScan struct {
 	spans []scanSpan // the remaining work of this round
 	// Total query time in this round, excluding waits and failed queries.
 	queryTime        time.Duration
-	isReconciliation bool      // no missing flows have been expected since this round began
+	isReconciliation bool      // a missing flow that this round finds is a possible anomaly
 	nextRoundAt      time.Time // latest start of the next round
 	// expectsMissingFlows means that the cache may lack flows for a known reason, so the next round
-	// is not a reconciliation scan.
+	// must not report them as anomalies.
 	expectsMissingFlows bool
 	expedited           bool // start the next round without waiting for nextRoundAt
 }
 
-// scanSpan is a range of flows to scan: those that sort after a given flow in its queue and
-// priority.
+// scanSpan is a range of flows that remains to be scanned. It starts behind the flow in its field
+// after, and stays within that flow's queue and priority.
 type scanSpan struct {
 	after       sink.Flow
 	sameAccount bool // the span ends with the last flow of after.Account
@@ -37,8 +37,8 @@ const (
 	maxDestination = "\U0010FFFF" // sorts after every destination
 )
 
-// expectMissingFlows records that the store may have flows that the cache lacks. The next round
-// finds them without reporting an anomaly.
+// expectMissingFlows records that the store may have deliveries that the cache does not know about.
+// The next round of the scan finds them without reporting an anomaly.
 func (s *flowScan) expectMissingFlows() {
 	s.expectsMissingFlows = true
 	s.isReconciliation = false
@@ -51,10 +51,10 @@ func (s *flowScan) expedite() {
 	s.expedited = true
 }
 
-// isActive reports whether a round is in progress or about to start.
+// isActive reports whether a scan of the store is in progress or about to start.
 func (s *flowScan) isActive() bool { return len(s.spans) > 0 || s.expedited }
 
-// startIfDue starts a round if one is due and none is in progress.
+// startIfDue starts a scan of the given queues if one is due and none is in progress.
 func (s *flowScan) startIfDue(now time.Time, queues []sink.QueueID) {
 	due := s.expedited || !now.Before(s.nextRoundAt)
 	if len(s.spans) > 0 || !due {
@@ -68,16 +68,16 @@ func (s *flowScan) startIfDue(now time.Time, queues []sink.QueueID) {
 	}
 }
 
-// popSpan removes and returns the next span to scan. A round must be in progress.
+// popSpan removes and returns the next range to query. s.spans must not be empty.
 func (s *flowScan) popSpan() scanSpan {
 	first := s.spans[0]
 	s.spans = s.spans[1:]
 	return first
 }
 
-// finishStep records that scanning a span returned flows. If hasMore is true, the rest of the span
-// is queued as two spans: the remaining flows of the last account, and the accounts after it. This
-// way an account with very many destinations cannot starve the other accounts.
+// finishStep records the result of one scan query. If hasMore is true, the rest of the queried
+// range is queued in two parts: the remaining flows of the last account, and the accounts after it.
+// This way an account with very many destinations cannot starve the other accounts.
 func (s *flowScan) finishStep(now time.Time, scanned scanSpan, flows []sink.Flow, hasMore bool) {
 	if hasMore {
 		last := flows[len(flows)-1]

@@ -38,7 +38,8 @@ type slotPool struct {
 
 func (p *slotPool) free() int { return p.size - p.inUse }
 
-// The fast pool has one queue per priority, indexed by priority. The slow pool's two queues mix all
+// Indexes into scheduler.queues. The slots for responsive destinations (the fast pool) have one
+// queue per priority, indexed by priority. The two queues for slow and untried destinations mix all
 // priorities: otherwise an account's high-priority messages to dead destinations would starve its
 // messages to new, healthy destinations.
 const (
@@ -65,17 +66,19 @@ type account struct {
 	name      string
 	weight    float64
 	flowCount int
-	// Fast-pool request time used, divided by weight.
+	// weightedSeconds is the time that the account's requests to responsive destinations have
+	// taken, divided by weight.
 	weightedSeconds float64
-	slowInFlight    int // requests in flight in the slow pool
+	slowInFlight    int // requests in flight to slow or untried destinations
 	// queuedFlows holds each queue's flows in round-robin order. Some may be unable to send now.
 	queuedFlows [numQueues][]*flow
-	// The account's entries in scheduler.queues, where it has queued flows.
+	// waiters holds the account's entry in each of scheduler.queues. An entry is queued while the
+	// account has flows waiting in that queue.
 	waiters [numQueues]fairshare.Entry[*account]
 }
 
-// usageIn returns the usage by which the account is ranked in a queue: requests in flight for the
-// slow pool, and weighted request time for the fast pool.
+// usageIn returns the value by which the account is ranked in a queue, lowest first. For slow and
+// untried destinations that is its requests in flight, and otherwise its weighted request time.
 func (a *account) usageIn(queue int) float64 {
 	if usesSlowPool(queue) {
 		return float64(a.slowInFlight)
@@ -94,8 +97,8 @@ func (a *account) charge(seconds float64) {
 // inFlight returns the number of requests in flight in both pools.
 func (s *scheduler) inFlight() int { return s.fastPool.inUse + s.slowPool.inUse }
 
-// hasFreeFastSlot reports whether a fast-pool request may start. spareSlots is the number of
-// additional fast-pool requests allowed across all channels.
+// hasFreeFastSlot reports whether another request to a responsive destination may start. spareSlots
+// is how many more such requests are allowed across all channels.
 func (s *scheduler) hasFreeFastSlot(spareSlots int) bool {
 	return s.fastPool.inUse < min(s.fastPool.size, spareSlots)
 }
@@ -123,8 +126,9 @@ func (s *scheduler) enqueueFlow(f *flow) {
 	}
 }
 
-// pickNext returns the next delivery to send, with a slot acquired, or nil. admit makes the final
-// decision on each flow. If admit returns false, it must have made the flow's canSend false.
+// pickNext returns the next delivery to send, with a slot acquired, or nil. It calls admit to check
+// whether a candidate flow may send now. If admit returns false, it must also have paused or
+// blocked the flow, so that the flow is not picked again.
 func (s *scheduler) pickNext(now time.Time, spareSlots int, admit func(*flow) bool) *cacheEntry {
 	if s.hasFreeFastSlot(spareSlots) {
 		for _, priority := range priorityOrder(s.fastPool.round) {
@@ -147,8 +151,9 @@ func (s *scheduler) pickNext(now time.Time, spareSlots int, admit func(*flow) bo
 	return nil
 }
 
-// pickFromQueue takes the next destination from a queue and returns its best flow that admit
-// allows, or nil.
+// pickFromQueue returns the flow that should send next from the given queue, or nil. It takes the
+// next destination in line, and chooses that destination's highest-priority flow for which admit
+// returns true.
 func (s *scheduler) pickFromQueue(queue, round int, admit func(*flow) bool) *flow {
 	for {
 		f := s.dequeueFlow(queue)
@@ -188,8 +193,8 @@ func (s *scheduler) dequeueFlow(queue int) *flow {
 	}
 }
 
-// acquireSlot removes the first delivery from f.entries and acquires a slot for it. For a fast
-// slot, it charges the account the expected duration of the request.
+// acquireSlot removes the first delivery from f.entries and acquires a request slot for it. If the
+// slot is in the fast pool, the account is charged the expected duration of the request in advance.
 func (s *scheduler) acquireSlot(f *flow, now time.Time) *cacheEntry {
 	entry := f.entries[0]
 	f.entries[0] = nil
@@ -220,7 +225,8 @@ func (s *scheduler) enqueueDestination(d *destination) {
 	}
 }
 
-// moveToSlowPool moves a long-running request to the slow pool, to free its fast slot.
+// moveToSlowPool moves a long-running request to the slot pool for slow destinations, so that it no
+// longer takes a slot away from responsive ones.
 func (s *scheduler) moveToSlowPool(entry *cacheEntry, now time.Time) {
 	if entry.inSlowPool {
 		return
@@ -234,7 +240,8 @@ func (s *scheduler) moveToSlowPool(entry *cacheEntry, now time.Time) {
 	entry.chargedSeconds = 0
 }
 
-// releaseSlot frees entry's slot. For a fast slot, it corrects the account's charge to costSeconds.
+// releaseSlot frees entry's request slot. If the slot is in the fast pool, the duration that was
+// charged to the account in advance is replaced by costSeconds.
 func (s *scheduler) releaseSlot(entry *cacheEntry, costSeconds float64) {
 	d := entry.flow.destination
 	a := d.account
@@ -248,8 +255,8 @@ func (s *scheduler) releaseSlot(entry *cacheEntry, costSeconds float64) {
 	a.charge(costSeconds - entry.chargedSeconds)
 }
 
-// finishRequest releases entry's slot and updates its destination's latency class and concurrency
-// limit.
+// finishRequest releases the slot of entry's request. It also updates whether the destination
+// counts as fast or slow, and its concurrency limit.
 func (s *scheduler) finishRequest(entry *cacheEntry, health breaker.Outcome, now time.Time) {
 	s.releaseSlot(entry, max(now.Sub(entry.startedAt).Seconds(), minCostSeconds))
 	d := entry.flow.destination

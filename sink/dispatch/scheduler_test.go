@@ -221,7 +221,7 @@ func TestSaturatedAccountsShareTimeByWeight(t *testing.T) {
 		}
 		for _, dest := range all {
 			got := float64(s.requestTimeByAccount[dest.account]-before[dest.account]) / float64(sum)
-			// 0.002 is about one request.
+			// The extra tolerance of 0.002 is about the share of one request.
 			if want := float64(dest.weight) / float64(totalWeight); math.Abs(got-want) > 0.1*want+0.002 {
 				t.Fatalf("account %s got %.3f of the request time, want %.3f", dest.account, got, want)
 			}

@@ -2,8 +2,8 @@ package dispatch
 
 import "strings"
 
-// scopeKind says what the messages of a scope have in common. The kinds are ordered from narrowest
-// to widest.
+// scopeKind is the level at which rejections are counted and rates are limited. The kinds are
+// ordered from narrowest to widest.
 type scopeKind uint8
 
 const (
@@ -20,28 +20,32 @@ func (k scopeKind) String() string {
 	return [...]string{"recipient", "destination", "domain", "account", "provider"}[k]
 }
 
-// scope is a set of messages of one channel. Fields that the kind does not need are empty.
+// scope identifies a set of one channel's messages whose rejections are counted together, such as
+// those of one account. Fields that the kind does not need are empty.
 type scope struct {
 	kind    scopeKind
 	account string
 	name    string // the recipient, the destination or the domain
 }
 
-// route is the account and the destination of a message, which determine its scopes.
+// route is the account and the destination of a message. Together they determine which rate limits
+// apply to it.
 type route struct {
 	account     string
 	destination string // such as email/DOMAIN, whatsapp/COUNTRY/TEMPLATE or webhook:HOST:PORT/…
 }
 
-// isEndpoint reports whether the destination is a webhook endpoint. An endpoint belongs to one
-// account, and its responses say nothing about other endpoints, so it has only a destination scope.
+// isEndpoint reports whether the destination is a webhook endpoint. An endpoint's rejections are
+// not counted toward its account or the whole channel, because they say nothing about other
+// endpoints.
 func (r route) isEndpoint() bool {
 	service, _, _ := strings.Cut(r.destination, "/")
 	return strings.Contains(service, ":")
 }
 
-// scopeOf returns the route's scope of the given kind, or false if the route has none. recipient
-// may be empty if the caller is not concerned with a single message.
+// scopeOf returns the key under which r's rejections are counted at the level kind, or false if
+// that level does not apply to r. recipient may be empty if the caller is not concerned with a
+// single message.
 func (r route) scopeOf(kind scopeKind, recipient string) (scope, bool) {
 	switch {
 	case kind == destinationScope:

@@ -10,7 +10,7 @@ import (
 // Breaker, Deferred and MailboxError for the caller to fill in. The caller also adds the uncached
 // deliveries to Queued.
 type ChannelStats struct {
-	Name string  `json:"name"` // of the channel or provider
+	Name string  `json:"name"` // name of the channel or provider
 	Rate float64 `json:"rate"` // recent messages sent per second
 	// Breaker is closed, half-open or open; for webhook, the worst state of its hosts.
 	Breaker  string `json:"breaker"`

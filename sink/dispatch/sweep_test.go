@@ -8,8 +8,8 @@ import (
 	"forebay/sink"
 )
 
-// TestRejectionsUseBoundedMemory has one account send to a new recipient and domain with every
-// message.
+// TestRejectionsUseBoundedMemory checks that the memory for tracking rejections stays bounded when
+// every rejected message has a new recipient and a new domain.
 func TestRejectionsUseBoundedMemory(t *testing.T) {
 	history, limiter, now := newResponseHistory(), newLimiter(&rateLimitPolicy), time.Now()
 	rejection := &sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeUnclassifiedFailure}}
@@ -19,7 +19,8 @@ func TestRejectionsUseBoundedMemory(t *testing.T) {
 		history.recordRejected(r, nil, rejection, now)
 		limiter.recordRejected(r, fmt.Sprint(i), now)
 	}
-	// The limiter keeps the bucket of a recipient or a destination for at most 70 s.
+	// The limiter keeps the bucket of a recipient or a destination for at most 70 s, so at ten
+	// messages per second it has at most 700 of each.
 	if scopes, buckets := len(history.scopes), len(limiter.buckets); scopes > maxHistoryScopes+2 || buckets > 2*700+2 {
 		t.Errorf("the history has %d scopes, and the limiter %d buckets", scopes, buckets)
 	}

@@ -9,7 +9,7 @@ import (
 	"forebay/sink"
 )
 
-const forever time.Duration = math.MaxInt64 // a wait that only an event can end
+const forever time.Duration = math.MaxInt64 // an indefinite wait, which no timer ends
 
 // providerThrottle limits a channel's request rate to the configured rate and to the rate that the
 // provider accepts.
@@ -25,15 +25,18 @@ const forever time.Duration = math.MaxInt64 // a wait that only an event can end
 // is too many, the channel cools down.
 type providerThrottle struct {
 	configuredRate float64 // requests per second; 0 means no limit
-	// Spaces requests evenly, with a burst of 1; nil acts as a full bucket.
+	// bucket spaces requests evenly, with a burst of 1. While it is nil, the next request is not
+	// delayed.
 	bucket *rate.Limiter
 
-	// Requests per second just after the last reduction; 0 if never reduced.
+	// reducedRate is the requests per second just after the last reduction, or 0 if the rate was
+	// never reduced.
 	reducedRate      float64
 	reducedAt        time.Time // time of the last reduction
 	concurrencyLimit float64   // learned from the provider; 0 means no limit
 
-	// Throttled; waiting for the requests in flight to show the accepted rate.
+	// draining means that a throttling response has arrived and the requests in flight are being
+	// awaited, because their results show what rate the provider accepts.
 	draining      bool
 	cooldownUntil time.Time // no request starts before this time
 	blockedSince  time.Time // when throttling began; zero once a request is accepted after draining
@@ -64,14 +67,15 @@ func (t *providerThrottle) rateAt(now time.Time, nodeCount int) float64 {
 		elapsed := now.Sub(t.reducedAt).Seconds()
 		rate = min(rate, t.reducedRate*math.Exp(min(0.001*elapsed+0.0001*elapsed*elapsed, 100)))
 	}
-	if t.stillBlocked { // single probes are enough to detect the recovery
+	// While the provider accepts nothing, one request per second is enough to detect its recovery.
+	if t.stillBlocked {
 		rate = min(rate, 1)
 	}
 	return rate
 }
 
-// waitTime returns how long the next request must wait. It starts the cooldown once draining has
-// finished.
+// waitTime returns how long the next request must wait. After a throttling response, it also starts
+// the cooldown once the requests in flight have finished.
 func (t *providerThrottle) waitTime(now time.Time, inFlight int) time.Duration {
 	switch {
 	case t.atConcurrencyLimit(inFlight):

@@ -18,7 +18,7 @@ import (
 
 // This file runs the real dispatcher on virtual time, with generated traffic and a scripted provider.
 
-// Responses of a provider.
+// Error responses that the simulated provider can return.
 var (
 	response550       = responseError(sink.OutcomeUnclassifiedFailure, "550")
 	response451       = responseError(sink.OutcomeTemporaryFailure, "451")
@@ -34,12 +34,12 @@ type stream struct {
 	Start      time.Duration
 	Interval   time.Duration // 0 means that all arrive at Start
 	Count      int
-	Recipients int // 0 means a different one for each message
-	Domains    int // 0 means one
+	Recipients int // number of distinct recipients; 0 means a different one for each message
+	Domains    int // number of distinct recipient domains; 0 means one
 	TTL        time.Duration
 }
 
-// trackedMessage is a message of a stream and its progress. Times count from the start of the run.
+// trackedMessage is a generated message and its progress. Times count from the start of the run.
 type trackedMessage struct {
 	*stream
 	recipient      string
@@ -66,12 +66,13 @@ type traffic struct {
 	config  dispatch.Config
 
 	accepted, rejected int
-	rejectedRetries    int                   // excluding throttled requests
+	rejectedRetries    int                   // rejected retries, excluding throttled requests
 	throttled          int                   // throttled requests, excluding critical first attempts
-	firstThrottled     map[int]time.Duration // by account
+	firstThrottled     map[int]time.Duration // time of each account's first throttled request
 }
 
-// messagesOf returns the messages of the streams that arrive at least 10 s before the end of a run.
+// messagesOf generates the messages that streams describe, for a run of the given duration. It
+// omits those that would arrive in the last 10 s.
 func messagesOf(duration time.Duration, streams []stream) (all []*trackedMessage) {
 	for n := range streams {
 		s := &streams[n]
@@ -136,7 +137,7 @@ func (run *traffic) newRecord(m *trackedMessage) message.Record {
 	switch run.channel {
 	case message.ChannelHTTP:
 		r.Destination = "sms"
-	case message.ChannelWhatsApp: // one country, with templates in place of domains
+	case message.ChannelWhatsApp: // a WhatsApp destination ends in a template, so use the domain number as one
 		r.Destination = fmt.Sprint("whatsapp/49/template", m.domain)
 	}
 	if m.Critical {

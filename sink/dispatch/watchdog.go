@@ -29,20 +29,23 @@ func isOverdue(s sink.StuckMessage, now time.Time) bool { return now.Sub(s.Since
 type watchdog struct {
 	reporter     *anomaly.Reporter
 	lastCheckAt  time.Time
-	scannedFlows []sink.Flow                     // flows that scans have found since the last check
-	candidates   map[sink.Flow]sink.StuckMessage // the first message of each unblocked flow
-	// Set while reads from the store fail; otherwise nil.
+	scannedFlows []sink.Flow // flows that scans have found since the last check
+	// Messages that may become overdue: the first message of each flow that nothing blocks.
+	candidates map[sink.Flow]sink.StuckMessage
+	// readFailure describes the error while reads from the store are failing, and is nil otherwise.
 	readFailure *sink.StuckMessage
 }
 
-// addFlow adds a flow that a scan has found to the next check.
+// addFlow adds a flow that a scan of the store has found to the sample for the watchdog's next
+// check.
 func (w *watchdog) addFlow(f sink.Flow) {
 	if len(w.scannedFlows) < maxWatchdogFlows {
 		w.scannedFlows = append(w.scannedFlows, f)
 	}
 }
 
-// OverdueMessages returns a sample of the overdue messages, oldest first.
+// OverdueMessages returns a sample of the messages that have not been sent for overdueAfter
+// although nothing blocks them, oldest first.
 func (d *Dispatcher) OverdueMessages() (overdue []sink.StuckMessage) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -72,8 +75,9 @@ func (d *Dispatcher) runWatchdog(ctx context.Context) {
 	})
 }
 
-// findOverdue rebuilds the watchdog's candidates. A flow whose first message is unchanged keeps its
-// Since time. findOverdue returns the messages that have become overdue since the last check.
+// findOverdue returns the messages that have become overdue since the last check. It reads the
+// first message of each sampled flow, and stores these as the new candidates. A message that was
+// already a candidate keeps its Since time.
 func (d *Dispatcher) findOverdue(
 	ctx context.Context, now time.Time,
 ) (newlyOverdue []sink.StuckMessage) {
@@ -161,8 +165,8 @@ func (d *Dispatcher) isUnblockedLocked(f sink.Flow, now time.Time) bool {
 	return d.flowHoldLocked(f, "", now).reason == ""
 }
 
-// hadSpareCapacityLocked reports whether, since the last check, c was idle at some point, or
-// started no request although it has free slots.
+// hadSpareCapacityLocked reports whether c could have sent more since the watchdog's last check.
+// That is the case if c was idle at some point, or if it has free slots but started no request.
 func (d *Dispatcher) hadSpareCapacityLocked(c *channel) bool {
 	if c.lastIdleAt.After(d.watchdog.lastCheckAt) {
 		return true

@@ -45,7 +45,8 @@ func TestWatchdogReportsOnlyOverdueMessages(t *testing.T) {
 	t.Run("missing from the cache", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			queue := newFakeStore().newProcess(1, 1)
-			queue.insert(false, newWebhook("a", "x", 1)) // inserted before startup, so that the first scan finds its flow
+			// Insert before startup, so that the first scan of the store finds the message.
+			queue.insert(false, newWebhook("a", "x", 1))
 			h := startDispatcherOn(t, queue, emptyReadQueue{queue}, dispatch.Config{Settings: webhookSettings(&fakeChannel{})})
 			defer h.stop()
 			h.anomalies.Expect(anomaly.CheckWatchdog)
@@ -71,8 +72,8 @@ func TestWatchdogReportsOnlyOverdueMessages(t *testing.T) {
 			}
 		})
 	})
-	// Outside soak runs, the backlog and the dispatcher's limits are scaled down by the same
-	// factor.
+	// To keep the test fast, divide both the backlog and the dispatcher's limits by this factor.
+	// Soak runs use the full size.
 	shrink := testenv.Rounds(8, 1)
 	for name, backlog := range map[string]struct {
 		*fakeChannel

@@ -17,8 +17,8 @@ const (
 )
 
 // addAttachment adds an attachment to m. It sets Content-Type and Content-Disposition itself,
-// because the library would put encoded words into their parameters, which RFC 2047 §5 forbids:
-// mail software would then see a file name such as =?UTF-8?q?=C3=9Cbersicht.pdf?=.
+// because go-mail would write a non-ASCII file name as an encoded word, which RFC 2047 §5 forbids
+// in parameters. Mail software would then show a name such as =?UTF-8?q?=C3=9Cbersicht.pdf?=.
 func addAttachment(m *gomail.Msg, a *message.Attachment) {
 	mediaType, parameters := mediaTypeOf(a)
 	withContentType := func(f *gomail.File) {
@@ -61,7 +61,7 @@ func mediaTypeOf(a *message.Attachment) (mediaType string, parameters map[string
 	if parameters == nil {
 		parameters = map[string]string{}
 	}
-	parameters["name"] = a.Filename // for old mail clients
+	parameters["name"] = a.Filename // old mail clients read the file name from Content-Type
 	return mediaType, parameters
 }
 

@@ -182,14 +182,15 @@ func invalidRecipientError(channelCode, text string, cause error) error {
 	return rejected.WithReason("invalid_recipient", text).Err(channelCode, 0, cause)
 }
 
-// sendOnConn sends m on conn and then releases conn. retryOnNewConn reports that MAIL FROM failed
-// in a way that may be specific to this connection, so that nothing was sent and a new connection
-// may succeed.
+// sendOnConn sends m on conn and then releases conn. retryOnNewConn is true if MAIL FROM failed in
+// a way that may be specific to this connection. In that case nothing was sent, and a new
+// connection may succeed.
 func (c *Channel) sendOnConn(
 	ctx context.Context, conn *connection, m *gomail.Msg, to []string, needsSMTPUTF8 bool,
 ) (sent sink.SendResult, err error, retryOnNewConn bool) {
 	if supported, _ := conn.smtp.Extension("SMTPUTF8"); needsSMTPUTF8 && !supported {
-		// The library would send the email anyway, which RFC 6531 §3.2 forbids.
+		// Reject the email here, because the SMTP client would send it anyway, which RFC 6531 §3.2
+		// forbids.
 		c.releaseConn(conn, true)
 		return sent, invalidRecipientError("5.6.7",
 			"The mail relay does not support non-ASCII addresses.", nil), false
@@ -197,7 +198,7 @@ func (c *Channel) sendOnConn(
 	// Request SMTPUTF8 only when needed, or the email would bounce at any later hop that lacks the
 	// extension.
 	conn.smtp.SkipSMTPUTF8(!needsSMTPUTF8)
-	// The SMTP client does not take a context.
+	// The SMTP client does not take a context, so close the connection to abort it.
 	stop := context.AfterFunc(ctx, func() { _ = conn.raw.Close() })
 	response, stage, err := conn.sendMail(m, c.from.Address, to, &c.timeouts)
 	aborted := !stop()
@@ -212,7 +213,8 @@ func (c *Channel) sendOnConn(
 		redacted = append(redacted, strings.Trim(message.SMTPPath(address), "<>"))
 	}
 	sendErr, reusable := classifySendError(ctx, stage, err, redacted...)
-	// Relays limit the number of emails per connection, and close idle connections.
+	// The failure may concern only this connection, because relays limit the number of emails per
+	// connection and close idle connections.
 	connectionSpecific := !ok || reply.Code == 421 || reply.Code/100 == 4 && sink.OutcomeOf(sink.AsDeliveryError(sendErr)) != sink.OutcomeThrottled
 	retryOnNewConn = !aborted && stage == stageMailFrom && connectionSpecific
 	c.releaseConn(conn, reusable && !aborted && conn.reset(&c.timeouts))

@@ -75,7 +75,8 @@ var (
 		"The mail relay is limiting concurrent connections.")
 	mailboxFull = retryRecipientLater.WithReason(codeRecipientUnreachable,
 		"The recipient's mailbox temporarily cannot accept mail.")
-	// Most greylisting servers require a five-minute wait.
+	// greylisted delays the retry by at least a minute. An earlier retry is pointless, because most
+	// greylisting servers require a five-minute wait.
 	greylisted = sink.Classification{Outcome: sink.OutcomeTemporaryFailure, RecipientOnly: true, RetryAfter: time.Minute}.
 			WithReason("recipient_rate_limited",
 			"The mail relay deferred the message and asked for a later retry.")

@@ -19,7 +19,7 @@ func TestThrottlingRepliesAreRecognized(t *testing.T) {
 	}{
 		{stageData, 454, "Throttling failure: Maximum sending rate exceeded.", "rate"}, // Amazon SES
 		{stageData, 454, "Throttling failure: Daily message quota exceeded.", "rate"},
-		// Microsoft 365.
+		// Replies from Microsoft 365.
 		{stageMailFrom, 432, "4.3.2 Concurrent connections limit exceeded. Visit https://aka.ms/concurrent_sending", "connections"},
 		{stageData, 432, "4.3.2 STOREDRV.ClientSubmit; sender thread limit exceeded", "connections"},
 		{stageData, 432, "4.3.2 STOREDRV.Deliver; recipient thread limit exceeded", "rate"},
@@ -28,15 +28,15 @@ func TestThrottlingRepliesAreRecognized(t *testing.T) {
 		{stageMailFrom, 421, "4.4.2 Message submission rate for this client has exceeded the configured limit", "rate"},
 		{stageMailFrom, 451, "4.7.500 Server busy. Please try again later from [192.0.2.1]. (S77714)", "rate"},
 		{stageRcptTo, 451, "4.7.650 The mail server [192.0.2.1] has been temporarily rate limited due to IP reputation.", "rate"},
-		// Google.
+		// Replies from Gmail.
 		{stageData, 421, "4.7.28 Gmail has detected an unusual rate of unsolicited mail originating from your IP address.", "rate"},
 		{stageMailFrom, 421, "4.7.0 Try again later, closing connection. (MAIL)", "rate"},
 		{stageConnect, 454, "4.7.0 Too many login attempts, please try again later.", "connections"},
 		{stageRcptTo, 450, "4.2.1 The user you are trying to contact is receiving mail too quickly.", "temporary_failure"},
 		{stageRcptTo, 452, "4.2.2 The email account that you tried to reach is over quota.", "temporary_failure"},
-		// Yahoo.
+		// A reply from Yahoo.
 		{stageData, 421, "4.7.0 [TSS04] Messages from 192.0.2.1 temporarily deferred due to unexpected volume or user complaints", "rate"},
-		// Postfix.
+		// Replies from Postfix.
 		{stageConnect, 421, "4.7.0 relay.example Error: too many connections from 192.0.2.1", "connections"},
 		{stageMailFrom, 450, "4.7.1 Error: too much mail from 192.0.2.1", "rate"},
 		{stageRcptTo, 450, "4.7.1 Error: too many recipients from 192.0.2.1", "rate"},
@@ -44,9 +44,9 @@ func TestThrottlingRepliesAreRecognized(t *testing.T) {
 		{stageConnect, 421, "Too many concurrent SMTP connections; please try again later.", "connections"}, // Exim
 		{stageRcptTo, 450, "Sender rate overlimit - 31.2 / 1m", "rate"},
 		{stageRcptTo, 451, "Temporary local problem - please try later", "temporary_failure"},
-		// Strato.
+		// A reply from the hosting provider Strato.
 		{stageData, 450, "4.7.0 Transmit rate limit exceeded, try again later", "rate"},
-		// IONOS.
+		// A reply from the hosting provider IONOS.
 		{stageData, 450, "Requested mail action not taken: mailbox unavailable. Mail send limit exceeded.", "rate"},
 		{stageRcptTo, 451, "4.7.1 Greylisting in action, please come back later", "temporary_failure"},
 		{stageRcptTo, 450, "4.7.1 Please try again later", "temporary_failure"}, // probably greylisting too

@@ -86,7 +86,7 @@ func (c *Channel) connect(ctx context.Context, heloName string) (_ *connection, 
 		return nil, fmt.Errorf("connect to the relay: %w", err)
 	}
 	conn := &connection{raw: &deadlineConn{raw, c.timeouts.dataBlock}}
-	// The SMTP client does not take a context.
+	// The SMTP client does not take a context, so close the connection to abort it.
 	stop := context.AfterFunc(ctx, func() { _ = raw.Close() })
 	defer func() {
 		if !stop() && err == nil {
@@ -234,10 +234,10 @@ func (t jsonTransport) RoundTrip(req *http.Request) (*http.Response, error) {
 	return resp, err
 }
 
-// tokenError converts an error response of the token endpoint. A 5xx or 429 status becomes the SMTP
-// reply 454 (temporary authentication failure, RFC 4954 §6), so that the message is retried. The
-// result never wraps the *oauth2.RetrieveError, whose message can quote the whole response body,
-// and with it any secret that the endpoint echoes.
+// tokenError converts an error response of the OAuth token endpoint. A 5xx or 429 status becomes
+// the SMTP reply 454 (temporary authentication failure, RFC 4954 §6), so that the message is
+// retried. The result never wraps the *oauth2.RetrieveError, because its text can quote the whole
+// response body, including any secret that the endpoint echoes.
 func tokenError(err error) error {
 	rejected, ok := errors.AsType[*oauth2.RetrieveError](err)
 	if !ok {

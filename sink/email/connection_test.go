@@ -14,7 +14,7 @@ import (
 // The table lists the SMTP steps of RFC 5321 §4.5.3.2. A relay that is slow at a step but stays
 // within its timeout receives the email once. If the relay times out, drops the connection or sends
 // a malformed reply, the attempt ends right then. The outcome is unknown only after the whole
-// message has been sent. QUIT is covered by the next test.
+// message has been sent. TestQuitFailureIsHarmless covers QUIT.
 func TestEachSMTPStepHasItsOwnTimeout(t *testing.T) {
 	t.Parallel()
 	for _, test := range []struct {
@@ -67,8 +67,9 @@ func TestEachSMTPStepHasItsOwnTimeout(t *testing.T) {
 	})
 }
 
-// sendWithStepFault sends an email through a relay that misbehaves at one step and checks the
-// outcome. It returns the delivery error, if any, and the duration of the attempt.
+// sendWithStepFault sends an email through a relay that delays, drops or garbles its reply at one
+// SMTP step, as stepFault describes. It checks that the outcome is want, and returns the delivery
+// error, if any, and the duration of the attempt.
 func sendWithStepFault(t *testing.T, stepFault step.Fault, want string) (sink.DeliveryError, time.Duration) {
 	t.Helper()
 	plain, login := stepFault.At != "STARTTLS", stepFault.At == "AUTH"

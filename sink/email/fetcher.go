@@ -19,18 +19,21 @@ const (
 	// maxAttachmentBytes limits the total download size for one email. Most relays and mailboxes
 	// accept 10 to 25 MB, a quarter of which is base64 overhead.
 	maxAttachmentBytes = 15 << 20
-	smallMailBytes     = 512 << 10 // an email that downloads more than this needs a large slot
+	smallMailBytes     = 512 << 10 // a larger download counts toward maxLargeFetchJobs
 	maxFetchJobs       = 32        // emails whose attachments are downloading or waiting to be sent
 	maxLargeFetchJobs  = 2         // how many of those jobs may exceed smallMailBytes
 
-	// Timeout for downloading all attachments of an email. It starts over if the email turns out to
-	// need a large slot.
+	// fetchTimeout limits the download of all attachments of an email. It starts over if they turn
+	// out to exceed smallMailBytes and are downloaded again with the higher size limit.
 	fetchTimeout = 20 * time.Second
-	// How long an attempt holds its delivery slot while waiting for attachments.
+	// inlineFetchWait is how long an attempt waits for attachments before it returns, so that the
+	// dispatcher can send other emails.
 	inlineFetchWait = 300 * time.Millisecond
-	// How long a finished download is kept for its email, which is retried every second.
+	// unclaimedJobTTL is how long a finished download is kept until the next attempt of its email
+	// picks it up. Attempts normally come every second.
 	unclaimedJobTTL = 10 * time.Second
-	// gap between the retries of an account's emails that found no free slot
+	// retrySpacing is the gap between the retries of one account's emails when all download slots
+	// are in use.
 	retrySpacing = 50 * time.Millisecond
 )
 
@@ -48,7 +51,8 @@ type attachmentFetcher struct {
 
 	mu   sync.Mutex // guards the following fields
 	jobs map[message.ID]*fetchJob
-	// Next retry time to assign, for accounts that found no free slot.
+	// nextRetryByAccount holds the retry time for each account's next email that finds all download
+	// slots in use.
 	nextRetryByAccount map[string]time.Time
 }
 
@@ -133,9 +137,9 @@ func notReadyError(text string, retryAfter time.Duration) error {
 	return classification.Err("", retryAfter, nil)
 }
 
-// nextRetryDelay returns how long an email that found no free slot should wait before it is
-// retried. The retries of one account are spaced retrySpacing apart; otherwise all of its waiting
-// emails would be retried every second.
+// nextRetryDelay returns how long an email should wait before it is retried, when all download
+// slots are in use. The retries of one account are spaced retrySpacing apart; otherwise all of its
+// waiting emails would be retried every second.
 func (f *attachmentFetcher) nextRetryDelay(account string) time.Duration {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -149,9 +153,9 @@ func (f *attachmentFetcher) nextRetryDelay(account string) time.Duration {
 	return next.Sub(now)
 }
 
-// preemptFor frees a slot for an account that has no job, by canceling the oldest job of the
-// account that has the most. Otherwise the first accounts to arrive could hold every slot for as
-// long as their servers are slow.
+// preemptFor frees a download slot for an account that has no download running. It cancels the
+// oldest download of the account with the most downloads. Otherwise the first accounts to arrive
+// could hold every slot for as long as their servers are slow.
 func (f *attachmentFetcher) preemptFor(account string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -232,8 +236,8 @@ func (f *attachmentFetcher) releaseSlots(j *fetchJob) {
 	f.slots.Release(j.account, 1)
 }
 
-// fetchAll downloads a job's attachments. If they exceed smallMailBytes, it waits for a large slot
-// and downloads them again with the higher limit.
+// fetchAll downloads a job's attachments. If they exceed smallMailBytes, it waits for one of the
+// few slots for large downloads, and starts over with the limit maxAttachmentBytes.
 func (f *attachmentFetcher) fetchAll(jobCtx context.Context, j *fetchJob) error {
 	err := f.fetchUpTo(jobCtx, j, smallMailBytes)
 	if !errors.Is(err, sink.ErrFileTooLarge) {

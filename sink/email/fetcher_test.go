@@ -64,8 +64,8 @@ func (fixture *fetcherFixture) newRecord(account string, seconds, size int) mess
 		Parts: &message.Parts{Attachments: []message.Attachment{{Filename: "a", URL: fmt.Sprintf("https://a.example/%d/%d", seconds, size)}}}}}
 }
 
-// attempt simulates a delivery attempt. It returns the outcome, how long the attempt blocked its
-// delivery slot, and the requested retry delay.
+// attempt simulates a delivery attempt. It returns the outcome, how long the attempt waited for the
+// attachments, and the requested retry delay.
 func (fixture *fetcherFixture) attempt(r message.Record) (outcome sink.Outcome, blockedFor, retryAfter time.Duration) {
 	start := time.Now()
 	got, release, err := fixture.resolveAttachments(fixture.t.Context(), r)
@@ -80,7 +80,7 @@ func (fixture *fetcherFixture) attempt(r message.Record) (outcome sink.Outcome, 
 }
 
 // An email is sent on the first attempt if its attachments download quickly. Otherwise the attempt
-// gives up its delivery slot, and a later attempt picks up the finished download.
+// returns without sending, and a later attempt picks up the finished download.
 func TestSlowAttachmentsDownloadInBackground(t *testing.T) {
 	runWithFetcher(t, func(fixture *fetcherFixture) {
 		for size := range map[int]bool{1: true, smallMailBytes + 1: true, maxAttachmentBytes: true} {
@@ -124,7 +124,7 @@ func TestSlowAttachmentsDownloadInBackground(t *testing.T) {
 }
 
 // While ten accounts download from slow servers, another account's email gets its attachments
-// immediately, and no attempt holds its delivery slot for longer than inlineFetchWait.
+// immediately, and no attempt blocks for longer than inlineFetchWait.
 func TestDownloadSlotsAreSharedFairly(t *testing.T) {
 	for _, size := range []int{1, smallMailBytes + 1} {
 		runWithFetcher(t, func(fixture *fetcherFixture) {
@@ -141,7 +141,7 @@ func TestDownloadSlotsAreSharedFairly(t *testing.T) {
 						_ = retry.Wait(fixture.ctx, max(retryAfter, time.Second))
 					}
 				})
-				synctest.Wait() // lastSeq is not guarded by a lock
+				synctest.Wait() // let each goroutine call newRecord before the next starts, because lastSeq has no lock
 				if n%20 == 19 {
 					time.Sleep(time.Second / 2) // lets the first accounts take most of the slots
 				}

@@ -14,16 +14,17 @@ import (
 )
 
 // Parsing an untrusted email or report must take time linear in its size.
-func TestHostileReports(t *testing.T) {
+func TestReportParsingTakesLinearTime(t *testing.T) {
 	t.Parallel()
 	parseReports := func(b []byte) { ParseReports(bytes.NewReader(b)) }
 	t.Run("ParseReports", func(t *testing.T) { hostile.CheckLinearTime(t, nil, parseReports) })
 	t.Run("ParseSES", func(t *testing.T) {
 		hostile.CheckLinearTime(t, nil, func(b []byte) { _, _ = ParseSES(t.Context(), b, "topic", nil) })
-		// parseSESNotification is reached only after the signature is verified.
+		// Call parseSESNotification directly, because ParseSES reaches it only for a validly signed
+		// message.
 		hostile.CheckLinearTime(t, nil, func(b []byte) { parseSESNotification(b) })
 	})
-	t.Run("Parse", func(t *testing.T) { // MailgunParser.Parse
+	t.Run("Parse", func(t *testing.T) { // the parser for Mailgun's webhooks
 		var parser MailgunParser
 		parse := func(b []byte) { _, _ = parser.Parse(b, "key") }
 		hostile.CheckLinearTime(t, nil, parse)

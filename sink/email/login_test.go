@@ -9,9 +9,9 @@ import (
 	"forebay/wal/message"
 )
 
-// A broken mechanism is skipped, and is not tried again on the next connection. A wrong password is
-// tried once with each challenge-response mechanism but with only one plaintext mechanism, because
-// more attempts could lock the user out.
+// A SASL mechanism that the relay offers but that does not work is skipped, and is not tried again
+// on the next connection. A wrong password is tried once with each challenge-response mechanism but
+// with only one plaintext mechanism, because more attempts could lock the user out.
 func TestAuthMechanismFallback(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {

@@ -18,10 +18,12 @@ import (
 
 const (
 	mailboxPollTimeout = 90 * time.Second // for one ReadMailbox call
-	// No further email is started after this; the next poll continues.
+	// mailboxReadBudget is the time after which a poll stops reading further emails and leaves them
+	// to the next poll.
 	mailboxReadBudget     = mailboxPollTimeout / 2
 	reportHandlingTimeout = mailboxPollTimeout / 4 // for handling all reports in one email
-	// Limit on the bytes received for each email, and for login and search.
+	// maxIMAPResponseBytes limits the data received for each email, and separately the data
+	// received during login and search.
 	maxIMAPResponseBytes = 16 << 20
 )
 
@@ -145,7 +147,7 @@ func processMail(ctx context.Context, client *imapclient.Client, uid imap.UIDSet
 			finalFlag = imap.FlagDeleted
 		}
 	}
-	// Clear the flags so that the next poll retries the email.
+	// If the failure is temporary, clear the flags so that the next poll retries the email.
 	if errors.Is(err, message.ErrUnavailable) || handleCtx.Err() != nil {
 		return errors.Join(err, context.Cause(handleCtx),
 			storeFlags(client, uid, imap.StoreFlagsDel, imap.FlagFlagged, imap.FlagSeen))

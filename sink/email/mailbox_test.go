@@ -45,7 +45,7 @@ func TestReadMailbox(t *testing.T) {
 		}
 		check("empty", 0, 0)
 		mailbox.Deliver(t, "From: a@example.org\nSubject: Re: Hello\n\nThank you!\n")
-		// 1.5 MB.
+		// Pad the bounce to about 1.5 MB, which is more than maxReportBytes.
 		mailbox.Deliver(t, strings.Replace(timeoutBounce, "--RAA14128.773615765/CS.UTK.EDU--", strings.Repeat("a long line of the mail that came back\r\n", 40_000), 1))
 		mailbox.Deliver(t, abuseReport)
 		errStoreDown := fmt.Errorf("the store is down: %w", message.ErrUnavailable)
@@ -66,8 +66,8 @@ func TestReadMailbox(t *testing.T) {
 	})
 }
 
-// An email whose report is permanently rejected is not read again and does not block later emails.
-// An email during which the process crashed is read once more.
+// If the handler rejects a report permanently, its email is not read again and does not block later
+// emails. If the process crashes while handling an email, that email is read once more.
 func TestReadMailboxContinuesAfterErrorOrCrash(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		mailbox := sinktest.NewIMAPServer(t)

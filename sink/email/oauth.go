@@ -49,7 +49,7 @@ func (s *tokenSource) token(ctx context.Context) (string, error) {
 	if err != nil {
 		return "", tokenError(err)
 	}
-	// Without an expiry, the token is used once.
+	// If the response gives no expiry time, the token counts as expired and so is used only once.
 	s.accessToken, s.expiresAt = token.AccessToken, token.Expiry
 	// Some providers replace the refresh token on every use.
 	s.RefreshToken = cmp.Or(message.Secret(token.RefreshToken), s.RefreshToken)
@@ -66,7 +66,8 @@ func (s *tokenSource) fetch(ctx context.Context) (*oauth2.Token, error) {
 		AuthStyle:    oauth2.AuthStyleInParams,
 	}
 	if s.RefreshToken != "" {
-		// oauth2.Config also has this grant, but would leave the scope out of the request.
+		// Request the refresh token grant by overriding these parameters. oauth2.Config supports
+		// that grant directly, but would leave the scope out of the request.
 		config.EndpointParams = url.Values{
 			"grant_type":    {"refresh_token"},
 			"refresh_token": {s.RefreshToken.Reveal()},

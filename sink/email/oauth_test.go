@@ -19,7 +19,7 @@ import (
 type fakeTokenEndpoint struct {
 	mu              sync.Mutex
 	issued          int
-	lifetimeSeconds int // token lifetime
+	lifetimeSeconds int // lifetime of newly issued tokens
 	failStatus      int // if not 0, every request fails with this status
 
 	revoked bool // whether the latest token has been revoked

@@ -18,8 +18,8 @@ import (
 	"forebay/wal/message"
 )
 
-// renderMail builds the MIME message for a record. The last bccCount addresses in to are blind
-// copies and do not appear in any header.
+// renderMail builds the MIME message for a record. The slice to lists all recipients; its last
+// bccCount addresses are blind copies and do not appear in any header.
 func renderMail(r *message.Record, from *mail.Address, to []string, bccCount int) (*gomail.Msg, error) {
 	m := gomail.NewMsg(gomail.WithNoDefaultUserAgent()) // defaults to UTF-8 and quoted-printable
 	senderErr := errors.Join(m.EnvelopeFrom(message.SMTPPath(from.Address)), m.From(from.String()))
@@ -27,7 +27,8 @@ func renderMail(r *message.Record, from *mail.Address, to []string, bccCount int
 		return nil, fmt.Errorf("render mail: %w", senderErr)
 	}
 	parts := cmp.Or(r.Parts, &message.Parts{})
-	// The keys of DisplayNames; the addresses in to have punycode domains.
+	// DisplayNames is keyed by the addresses as the client wrote them, whereas the domains in the
+	// parameter to have been converted to punycode.
 	originalAddrs := append([]string{r.To}, parts.CC...)
 	visibleAddrs := make([]*mail.Address, len(to)-bccCount)
 	for i := range visibleAddrs {
@@ -82,7 +83,8 @@ func encodeSubject(subject string) string {
 	if plainSubjectPattern.MatchString(subject) && !strings.Contains(subject, "=?") {
 		return subject
 	}
-	// Before encoding; "Subject: " plus one encoded word then fits in 76 characters.
+	// maxWordBytes is the most subject text per encoded word. With it, "Subject: " plus one encoded
+	// word fits in 76 characters.
 	const maxWordBytes = 39
 	var words []string
 	for subject != "" {

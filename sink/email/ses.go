@@ -81,7 +81,8 @@ func parseSESNotification(text []byte) (reports []Report) {
 		}
 	}
 	for _, r := range notification.Bounce.BouncedRecipients {
-		// A transient bounce may still be delivered, or is an auto-reply.
+		// Ignore transient bounces: the email may still be delivered, or the bounce is only an
+		// auto-reply.
 		if notification.Bounce.BounceType == "Permanent" {
 			reports = append(reports, Report{Address: normalizeRecipient(r.EmailAddress), Failure: bounceFailure(r.Status, r.DiagnosticCode)})
 		}
@@ -101,9 +102,10 @@ func parseSESNotification(text []byte) (reports []Report) {
 	return reports
 }
 
-// isValidSNSCertificate reports whether c is issued for SNS and currently valid. The chain is not
-// verified: the file contains none, but it is downloaded from Amazon's own host over TLS. In the
-// China regions, the issuer is not Amazon.
+// isValidSNSCertificate reports whether c is issued for SNS and currently valid. The certificate
+// chain is not verified, because the file contains none; instead, the file is trusted because it is
+// downloaded from Amazon's own host over TLS. The issuer must be Amazon, except in the China
+// regions.
 func isValidSNSCertificate(c *x509.Certificate) bool {
 	now := time.Now()
 	names := append(slices.Clone(c.DNSNames), c.Subject.CommonName)

@@ -261,8 +261,8 @@ func TestUnescapedCustomerTextIsRejected(t *testing.T) {
 	}
 }
 
-// The required escape function depends on the Content-Type, in any letter case, even if the example
-// request renders an empty body.
+// The Content-Type, matched case-insensitively, decides which escape function a template must use.
+// This holds even if the example request used for validation renders an empty body.
 func TestEscapingDependsOnContentType(t *testing.T) {
 	for contentType, want := range map[string]string{
 		"":                                  escapeAdvice("json"),
@@ -279,7 +279,8 @@ func TestEscapingDependsOnContentType(t *testing.T) {
 	}
 }
 
-// An injection that escaping does not prevent is rejected before the request is sent.
+// Escaping does not prevent every injection, such as ".." in a path or a newline in a header. Such
+// a message must fail before a request is sent.
 func TestCustomersCannotAlterTheRequest(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		s := Settings{URL: "/users/{{urlquery .To}}/send",

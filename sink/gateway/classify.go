@@ -97,12 +97,13 @@ func (c *Channel) resultOf(r response, m *message.Message, secrets []string) (si
 		// it. No excerpt is kept, because a success response may reveal the operator's account
 		// details and prices.
 		id := sink.Summarize(jsonValueAt(r.body, c.settings.IDPointer), secrets...)
-		// A space has a special meaning; see message.BareProviderID.
+		// Replace spaces, because message.BareProviderID treats a space as the end of a prefix.
 		id = strings.ReplaceAll(id, " ", "_")
 		return sink.SendResult{ProviderID: id, ChannelCode: code}, nil
 	}
-	// The literal secrets are not redacted from the provider ID above, because an ID may
-	// legitimately contain a word from the URL path.
+	// From here on, also redact the words that the operator wrote into the URL and headers. They
+	// are not redacted from the provider ID above, because an ID may legitimately contain a word
+	// from the URL path.
 	secrets = slices.Concat(secrets, c.literalSecrets)
 	body := string(r.body)
 	redacted := slices.Concat(secrets, personalData(m))

@@ -9,8 +9,8 @@ import (
 
 // Backoff is an exponential retry schedule with a cap and jitter. Each delay is chosen at random
 // between half of its ceiling and the full ceiling ("equal jitter" in M. Brooker, "Exponential
-// Backoff And Jitter", AWS Architecture Blog, 2015). Callers that failed together therefore spread
-// out, and after an outage of duration d, a retry comes within 3d of the first failure.
+// Backoff And Jitter", AWS Architecture Blog, 2015), so callers that failed together spread out. If
+// an outage lasts for d, the first retry after it comes at most 3×d after the first failure.
 type Backoff struct {
 	Base time.Duration // ceiling of the first retry's delay; must be > 0
 	Max  time.Duration // ceiling of every delay; must be ≥ Base

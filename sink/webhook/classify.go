@@ -76,8 +76,8 @@ var responseRules = []sink.ResponseRule{
 // ResponseRules returns a copy of the table that maps HTTP responses to attempt outcomes.
 func ResponseRules() []sink.ResponseRule { return slices.Clone(responseRules) }
 
-// lookupClassification returns the classification of the first name that has a row in
-// responseRules, or hostReachable if none has.
+// lookupClassification looks up each of names in responseRules, and returns the classification of
+// the first one found. If none is found, it returns hostReachable.
 func lookupClassification(names ...string) sink.Classification {
 	for _, name := range names {
 		for _, rule := range responseRules {
@@ -132,8 +132,9 @@ func noResponseError(ctx, reqCtx context.Context, err error, usedConn *atomic.Po
 	}
 	classification = classification.ForNoResponse(ctx, err, "The receiver did not respond in time.")
 	if inconclusive {
-		// Neither a failure on a reused connection nor a request whose context ended while it was
-		// waiting for a connection is evidence about the host's health.
+		// Two kinds of failure say nothing about the host's health, so they do not count against
+		// its circuit breaker: a failure on a reused connection, and a request whose context ended
+		// while it was waiting for a connection.
 		classification.BreakerResult = breaker.Neutral
 	}
 	return classification.Err("", 0, stripAddress(err))

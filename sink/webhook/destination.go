@@ -24,7 +24,7 @@ func Destination(to string) string {
 	}
 	u, problem := message.ParseWebhookURL(to, true)
 	if problem != "" {
-		// The delivery attempt rejects the invalid URL.
+		// The URL is invalid, so use the bare channel name. The message fails at its first attempt.
 		return strings.TrimSuffix(destinationPrefix, ":")
 	}
 	return serviceName(u) + "/" + hashURL(u)

@@ -23,7 +23,8 @@ const (
 	// cluster. It is also the delay before a failed publish is retried.
 	publishFailureAfter = 10 * time.Minute
 	publishTimeout      = 5 * time.Second // how long a delivery attempt waits for PublishHealth
-	// Bounds memory: URLs may be single-use, such as one per order.
+	// maxTrackedURLs bounds memory use, because clients may use a new URL for every message, such
+	// as one per order.
 	maxTrackedURLs = 50_000
 	recentWindow   = 2 * time.Minute
 )
@@ -52,7 +53,8 @@ type HealthMonitor struct {
 // failureState is the node-local, unreplicated state of a failing endpoint.
 type failureState struct {
 	endpointVersion uint64 // results for other versions of the endpoint are ignored
-	// First failure since the last success; zero if Endpoint.FailingSince is set.
+	// failingSince is the time of the first failure since the last success. It is zero once that
+	// time has been published as Endpoint.FailingSince.
 	failingSince  time.Time
 	publishing    bool      // a PublishHealth call is in flight
 	nextPublishAt time.Time // earliest time to retry a failed publish
@@ -145,8 +147,8 @@ func (h *HealthMonitor) recordEndpointResult(ctx context.Context, e *endpoint.En
 	defer cancel()
 	updated, err := h.PublishHealth(publishCtx, endpoint.ReportHealth{ID: e.ID, Version: e.Version, Health: next})
 	h.mu.Lock()
-	// A successful publish increments the endpoint's version, which resets this state, so the delay
-	// only applies after a failed publish.
+	// Delay the next publish. The delay only takes effect if this publish failed: a successful one
+	// increments the endpoint's version, and s is then replaced.
 	s.publishing, s.nextPublishAt = false, result.at.Add(publishFailureAfter)
 	h.mu.Unlock()
 	if err == nil && (next.Warned && !e.Warned || next.IsDisabled()) {
@@ -161,7 +163,7 @@ func (h *HealthMonitor) evaluateEndpoint(e *endpoint.Endpoint, result requestRes
 	defer h.mu.Unlock()
 	s = h.failing[e.ID]
 	switch {
-	// The endpoint was modified after the request started.
+	// Ignore the result if the endpoint was modified after the request started.
 	case s != nil && s.endpointVersion > e.Version:
 		return next, s, false
 	case result.ok && e.FailingSince.IsZero():

@@ -98,8 +98,8 @@ func atHour(n int) time.Time {
 	return time.Date(2026, 11, 24, 12, 0, 0, 0, time.UTC).Add(time.Duration(n) * time.Hour)
 }
 
-// The account is warned after a fifth of DisableAfter and the endpoint is disabled after all of it.
-// Each happens exactly once, even if the process restarts in between.
+// A failing endpoint's account is warned after a fifth of DisableAfter, and the endpoint is
+// disabled after DisableAfter. Each happens exactly once, even if the process restarts in between.
 func TestFailingEndpointIsWarnedThenDisabled(t *testing.T) {
 	cluster := newFakeCluster(t, "https://a/")
 	var got []*endpoint.Endpoint
@@ -107,7 +107,8 @@ func TestFailingEndpointIsWarnedThenDisabled(t *testing.T) {
 		fixture := newHealthFixture(cluster) // simulate a restart every hour
 		fixture.recordFailure(t, 0, atHour(hour))
 		if hour < 100 {
-			fixture.recordFailure(t, 0, atHour(hour).Add(15*time.Minute)) // a failure is only published after publishFailureAfter
+			// A failure is only published after publishFailureAfter.
+			fixture.recordFailure(t, 0, atHour(hour).Add(15*time.Minute))
 		}
 		got = append(got, fixture.warnings...)
 	}
@@ -169,7 +170,7 @@ func TestEndpointChangeDiscardsEarlierFailures(t *testing.T) {
 		if r := change(fixture.cluster); r.Err != nil || fixture.state(0) != endpoint.Healthy {
 			t.Fatalf("%s: %+v", name, r)
 		}
-		// A request that started before the change.
+		// Report the failure of a request that started before the endpoint was changed.
 		fixture.recordEndpointResult(t.Context(), beforeChange, requestResult{at: atHour(80)})
 		fixture.recordFailure(t, 0, atHour(90))
 		if fixture.state(0) != endpoint.Healthy {
@@ -228,7 +229,8 @@ func TestSendToEndpoints(t *testing.T) {
 		if h := requests[1].Header; h.Get("Authorization") != "Bearer 4711" || h.Get("User-Agent") != "Forebay" {
 			t.Errorf("headers: %v", h)
 		}
-		// The receiver accepts only the endpoint's secret.
+		// A message to the same URL, given directly, is signed with the account's secret. The
+		// receiver must reject it, because it accepts only the endpoint's secret.
 		if got := send(r.URL() + "/b"); got != "temporary_failure recipient_refused" {
 			t.Errorf("direct URL signed with the account's secret: got %q, want a rejection", got)
 		}

@@ -23,7 +23,7 @@ type ssrfFilter struct {
 	allow         []netip.Prefix
 	deny          []netip.Prefix
 	localNetworks *localNetworkCache
-	// Ports below 1024 must be listed; higher ports are always allowed.
+	// allowedLowPorts lists the allowed ports below 1024. Higher ports are always allowed.
 	allowedLowPorts map[uint16]bool
 }
 
@@ -38,9 +38,9 @@ var cloudInternalNetworks = []netip.Prefix{
 	netip.MustParsePrefix("166.8.0.0/14"),
 }
 
-// newSSRFFilter returns a filter that allows public addresses, except those in deny and those in
-// this machine's local networks. Addresses in allow are always allowed, on any port. Otherwise the
-// only privileged ports allowed are 443 and, with allowHTTP, 80, because other services such as
+// newSSRFFilter returns a filter that allows public addresses, except those in the deny list and in
+// this machine's local networks. Addresses in the allow list are always allowed, on any port. For
+// all others, the only ports below 1024 are 443 and, with allowHTTP, 80, because services such as
 // SMTP might interpret parts of a POST request as commands.
 func newSSRFFilter(allow, deny []netip.Prefix, allowHTTP bool) *ssrfFilter {
 	return &ssrfFilter{

@@ -143,7 +143,7 @@ func TestSSRFFilterAddressesAndPorts(t *testing.T) {
 		"[64:ff9b::5db8:d70e]:443":       {true, true}, // 93.184.215.14, by NAT64
 		"[64:ff9b:1::a01:203]:443":       {false, true},
 		"[2002:7f00:1::]:443":            {false, false}, // 6to4 of 127.0.0.1
-		"[2001:0:7f00:1::]:443":          {false, false}, // Teredo
+		"[2001:0:7f00:1::]:443":          {false, false}, // Teredo address that embeds 127.0.0.1
 		"[fe80::1%eth0]:443":             {false, false},
 		"[fd00:ec2::254]:443":            {false, true},
 		"[fc00::1]:443":                  {false, false},

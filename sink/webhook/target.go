@@ -14,7 +14,8 @@ import (
 // message.
 type target struct {
 	url *url.URL
-	// Nil for a direct URL, which has no custom headers and is never disabled.
+	// endpoint is nil if the message names a URL directly. Such a URL has no custom headers and is
+	// never disabled.
 	endpoint *endpoint.Endpoint
 	secrets  message.WebhookSecret
 
@@ -26,8 +27,8 @@ type target struct {
 func (c *Channel) resolveTarget(m *message.Message) (t target, err error) {
 	rawURL := m.To
 	if endpoint.IsID(m.To) {
-		// The dispatcher cancels messages to deleted endpoints, so a missing endpoint has not been
-		// replicated to this node yet.
+		// If the endpoint is not found, it has not been replicated to this node yet. It cannot have
+		// been deleted, because the dispatcher cancels messages to deleted endpoints.
 		if t.endpoint, _ = c.config.LookupEndpoint(m.To); t.endpoint == nil {
 			return t, notAttemptedError("The endpoint has not been replicated to this node yet.",
 				nil)

@@ -52,19 +52,20 @@ type Config struct {
 	Proof  ProofFunc
 }
 
-// ProofFunc returns an unforgeable tag that binds a message ID to the phone number ID that sent the
-// message. Meta echoes the tag in status updates, so the owner of one number cannot forge updates
-// for messages that were sent from another.
+// ProofFunc returns an unforgeable tag that binds a message ID to the business phone number that
+// sends the message; number is that phone number's ID. Meta echoes the tag in status updates, so
+// the owner of one number cannot forge updates for messages that were sent from another.
 type ProofFunc func(number string, id message.ID) string
 
-// callbackData returns the biz_opaque_callback_data for a message: its ID, a dot, and its proof.
+// callbackData returns the value that Meta echoes in a message's status updates
+// (biz_opaque_callback_data): the message ID, a dot, and the tag from p.
 func (p ProofFunc) callbackData(number string, id message.ID) string {
 	return id.String() + "." + p(number, id)
 }
 
-// qualifiedProviderID returns the provider ID to store for a WhatsApp message ID (wamid). It is
-// prefixed with the phone number ID, so that IDs only match within the same number: see
-// message.BareProviderID.
+// qualifiedProviderID returns the provider ID to store for a WhatsApp message ID (wamid). It
+// prefixes the ID of the sending phone number, so that a status update for one number cannot match
+// a message of another. message.BareProviderID removes the prefix.
 func qualifiedProviderID(number, wamid string) string {
 	if wamid == "" {
 		return ""
@@ -72,8 +73,8 @@ func qualifiedProviderID(number, wamid string) string {
 	return number + " " + wamid
 }
 
-// SentFrom reports whether the message with the given provider ID was sent from the given phone
-// number ID.
+// SentFrom reports whether a message was sent from the business phone number whose ID is number.
+// providerID is the message's stored provider ID, which starts with the ID of its sending number.
 func SentFrom(number, providerID string) bool { return strings.HasPrefix(providerID, number+" ") }
 
 // Channel sends messages from one phone number. It is safe for concurrent use.

@@ -108,7 +108,7 @@ func TestSendTemplate(t *testing.T) {
 			"no parameters":      {message.Template{Name: "hello", Language: "en"}, "sent"},
 			"too few parameters": {message.Template{Name: "order_shipped", Language: "en_US", Parameters: []string{"4711"}}, "permanent_failure"},
 			"unknown language":   {message.Template{Name: "order_shipped", Language: "de"}, "permanent_failure"},
-			// As in Meta's reference for authentication templates.
+			// The components follow Meta's reference for authentication templates.
 			"login code": {message.Template{Name: "login_code", Language: "en", Components: jsontext.Value(`[{"type":"body","parameters":[{"type":"text","text":"J$FpnYnP"}]},
 			{"type":"button","sub_type":"url","index":"0","parameters":[{"type":"text","text":"J$FpnYnP"}]}]`)}, "sent"},
 			"login code without its button": {message.Template{Name: "login_code", Language: "en", Parameters: []string{"J$FpnYnP"}}, "permanent_failure"},
@@ -231,8 +231,9 @@ func TestResponsesWithoutKnownErrorCode(t *testing.T) {
 	}
 }
 
-// The fake server enforces Meta's service window and rate limits, and the channel classifies each
-// resulting rejection.
+// The fake server enforces Meta's rate limits, and its rule that free-form text may only be sent
+// within 24 hours of the recipient's last message. The channel must classify each resulting
+// rejection correctly.
 func TestWindowAndRateLimitRejections(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		rules := sinktest.NewFaultRules(t, 1)

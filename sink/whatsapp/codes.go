@@ -20,7 +20,8 @@ var (
 	providerUnavailable = sink.Classification{Outcome: sink.OutcomeTemporaryFailure, BreakerResult: breaker.Failure}
 	throttled           = sink.Classification{Outcome: sink.OutcomeThrottled}
 	recipientThrottled  = sink.Classification{Outcome: sink.OutcomeThrottled, RecipientOnly: true}
-	// The phone number or token is unusable for any message.
+	// channelStopped means that the sending phone number or the access token is unusable for any
+	// message.
 	channelStopped = sink.Classification{Outcome: sink.OutcomeChannelStopped}
 )
 
@@ -41,8 +42,8 @@ const (
 )
 
 const (
-	// Marks a response that is not a Graph API error, such as a proxy's HTML page. 0 cannot be used
-	// because it is a real code.
+	// graphCodeNone marks a response that is not a Graph API error, such as a proxy's HTML page. It
+	// is not 0, because 0 is a real error code.
 	graphCodeNone             = -1
 	graphCodePairRateLimit    = 131056 // too many messages to one recipient
 	graphSubcodeUnknownNumber = 33     // subcode of error 100 for an invalid phone number ID

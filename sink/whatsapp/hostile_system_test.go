@@ -9,7 +9,7 @@ import (
 )
 
 // Parsing an untrusted webhook body must take time linear in its size.
-func TestHostileReports(t *testing.T) {
+func TestReportParsingTakesLinearTime(t *testing.T) {
 	t.Parallel()
 	hostile.CheckLinearTime(t, nil, func(b []byte) { _, _, _, _ = ParseReports(b, fakeProof) })
 }

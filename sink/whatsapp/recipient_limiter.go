@@ -12,8 +12,8 @@ import (
 	"forebay/wal/message"
 )
 
-// Meta's pair rate limit allows one message to the same recipient every 6 seconds. A burst of up to
-// 45 is allowed, but it is borrowed from the following time.
+// Meta allows one message to the same recipient every 6 seconds (its "pair rate limit"). A burst of
+// up to 45 messages is allowed, but later messages must then wait correspondingly longer.
 const (
 	recipientInterval    = 6 * time.Second
 	recipientBurst       = 45
@@ -29,7 +29,7 @@ type recipientLimiter struct {
 
 type recipientState struct {
 	bucket *rate.Limiter
-	// Per priority, the latest retry time given to a waiting message.
+	// reservedUntil holds, for each priority, the latest retry time given to a waiting message.
 	reservedUntil [message.NumPriorities]time.Time
 }
 
@@ -76,9 +76,9 @@ func (l *recipientLimiter) reserve(to string, priority message.Priority, now tim
 	return 0
 }
 
-// recordThrottled empties a recipient's token bucket after Meta has reported its pair rate limit.
-// The rejected message backs off further with each rejection, while other messages are tried at the
-// normal rate.
+// recordThrottled empties a recipient's token bucket after Meta has rejected a message for
+// exceeding the rate limit per recipient. Other messages to the recipient then go out at the normal
+// rate, while the dispatcher backs off the rejected message further with each rejection.
 func (l *recipientLimiter) recordThrottled(to string, now time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -93,7 +93,8 @@ func (l *recipientLimiter) setLocked(to string, state recipientState) {
 		l.recipients = map[string]recipientState{}
 	}
 	if _, known := l.recipients[to]; known || len(l.recipients) < maxTrackedRecipients {
-		// To is a substring of the payload and would keep it in memory.
+		// Clone the key, because it is a substring of the message's payload and would keep the
+		// whole payload in memory.
 		l.recipients[strings.Clone(to)] = state
 	}
 }

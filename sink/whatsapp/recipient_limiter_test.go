@@ -13,7 +13,7 @@ import (
 func TestRecipientLimiterDoesNotRetainPayload(t *testing.T) {
 	m := message.Message{Account: "a", Channel: message.ChannelWhatsApp, To: "+4915112345678", Body: "hello"}
 	payload := m.AppendEncoded(nil)
-	r, err := message.Entry{Payload: payload}.Record() // as the dispatcher gets it
+	r, err := message.Entry{Payload: payload}.Record() // decoding makes r.To point into payload, as in production
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -38,7 +38,8 @@ const maxResponseBytes = 64 << 10 // limit on how much of a response body is rea
 func readResponse(resp *http.Response, now time.Time) apiResponse {
 	r := apiResponse{status: resp.StatusCode, retryAfter: parseRetryAfter(resp.Header, now)}
 	r.Error.Code = graphCodeNone
-	// The body of a 101 is the raw connection, and reads from it ignore the context.
+	// Do not read the body of a 101: it is the raw connection, and reads from it would ignore the
+	// context's deadline.
 	if r.status != http.StatusSwitchingProtocols {
 		_ = json.UnmarshalRead(io.LimitReader(resp.Body, maxResponseBytes), &r)
 	}

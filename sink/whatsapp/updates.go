@@ -87,7 +87,8 @@ func ParseReports(
 	for _, entry := range payload.Entry {
 		for _, change := range entry.Changes {
 			var v changeValue
-			// A change to another webhook field has a different shape.
+			// Skip changes that do not parse: they are other kinds of notification, with a
+			// different shape.
 			if json.Unmarshal(change.Value, &v, lenientJSON) != nil {
 				continue
 			}
@@ -123,11 +124,12 @@ func (u *statusUpdate) toReport(number string, proof ProofFunc) (message.Report,
 	case "failed":
 		r.Status, r.Failure = message.Undelivered, u.toFailure()
 		switch sink.OutcomeOf(DeliveryErrorOf(&r)) {
-		// Retry the message, just as if the error had come in the response.
+		// These errors are not permanent, so queue the message for a retry, just as if the error
+		// had come in the API response.
 		case sink.OutcomeChannelStopped, sink.OutcomeTemporaryFailure, sink.OutcomeThrottled:
 			r.Status, r.Failure.Retryable = message.Queued, true
 		}
-	default: // "deleted", for example
+	default: // ignore other statuses, such as "deleted"
 		return r, false
 	}
 	text, _, _ := strings.Cut(u.CallbackData, ".")
@@ -171,7 +173,7 @@ func (u *statusUpdate) toFailure() *message.Failure {
 			"WhatsApp could not deliver the message and gave no reason.").Failure()
 	}
 	classification := classifyError(200, code, 0, false)
-	// toReport overrides this if the message should be retried.
+	// Assume a permanent failure. toReport overrides this if the message should be retried.
 	classification.Outcome = sink.OutcomePermanentFailure
 	f := classification.Failure()
 	f.ChannelCode = strconv.Itoa(code)
