@@ -18,14 +18,15 @@ import (
 // operators.
 type Access struct{ state *replicatedState }
 
-// wallClock returns the timestamp that is recorded with a change, in UTC and whole milliseconds. It
-// is the proposing node's clock, not cluster time, and does not affect the order of commands.
+// wallClock returns the current time in UTC and whole milliseconds, for timestamps such as
+// CreatedAt. It uses the clock of the node that proposes the change, not the leader's cluster
+// clock, and does not affect the order of commands.
 func wallClock() time.Time { return time.Now().UTC().Truncate(time.Millisecond) }
 
-// Authenticate returns the principal for an API key or a portal link key. A platform key selects
-// its account by name; with any other key, name must be empty. A suspended account is not an error.
-// The errors are ErrNotReady, message.ErrUnknownAPIKey and message.ErrAccountMismatch. Authenticate
-// does not allocate, except for a portal link key.
+// Authenticate returns the principal for an API key or a portal link key. A platform key can act
+// for many accounts, and name selects one of them. With any other key, name must be empty. A
+// suspended account is not an error. The errors are ErrNotReady, message.ErrUnknownAPIKey and
+// message.ErrAccountMismatch. Authenticate does not allocate, except for a portal link key.
 func (a *Access) Authenticate(apiKey string, name message.AccountName) (account.Principal, error) {
 	if !a.state.ready.Load() {
 		return account.Principal{}, ErrNotReady
@@ -36,8 +37,8 @@ func (a *Access) Authenticate(apiKey string, name message.AccountName) (account.
 	return a.state.visible.Load().authenticate(apiKey, name)
 }
 
-// SignPortalKey returns the key for a link to an account's portal. apiKey is the plaintext of the
-// API key that requests the link, and signs it.
+// SignPortalKey returns the credential for a link to an account's portal. The credential is signed
+// with apiKey, the plaintext of the API key that requested the link.
 func (a *Access) SignPortalKey(apiKey, accountID string, expiresAt time.Time) (string, error) {
 	keyID, _, _, ok := account.ParseKey(apiKey)
 	if !ok {
@@ -57,8 +58,9 @@ func (m *fsm) resumeCountLocked(id string) uint64 {
 	return 0
 }
 
-// authenticateLink authenticates a portal link key. The holder of an API key can sign any claims,
-// so the link grants no more than the signing key is currently allowed to do.
+// authenticateLink authenticates the credential in a portal link. Whoever holds an API key can sign
+// a link with arbitrary claims, so the claims are checked against the current permissions of the
+// API key that signed them.
 func (m *fsm) authenticateLink(token string, requestedAccount message.AccountName) (account.Principal, error) {
 	link, signer, ok := account.ParseLink(token)
 	name := message.AccountID(link.AccountID).Name()
@@ -80,8 +82,8 @@ func (m *fsm) authenticateLink(token string, requestedAccount message.AccountNam
 }
 
 // authenticate authenticates an API key. To avoid timing leaks, it does the same work for every
-// invalid key: one lookup, one hash and constant-time comparisons. It takes only accountsMu, so it
-// does not block while a large lease command is being applied.
+// invalid key: one lookup, one hash and constant-time comparisons. It locks accountsMu but not mu,
+// so that requests do not wait while a large rate limiter command is being applied.
 func (m *fsm) authenticate(apiKey string, name message.AccountName) (account.Principal, error) {
 	id, secret, test, ok := account.ParseKey(apiKey)
 	m.accountsMu.RLock()
@@ -195,8 +197,8 @@ func (a *Access) WebhookSecret(id message.AccountID) (message.WebhookSecret, err
 	return s, nil
 }
 
-// RotateWebhookSecret gives an account a new webhook signing secret. For account.RotationGrace,
-// webhooks are signed with both the old and the new secret.
+// RotateWebhookSecret gives an account a new webhook signing secret. During a grace period
+// (account.RotationGrace), webhooks are signed with both the old and the new secret.
 func (a *Access) RotateWebhookSecret(
 	ctx context.Context, id message.AccountID,
 ) (s message.WebhookSecret, err error) {

@@ -19,8 +19,8 @@ import (
 	"forebay/wal/message"
 )
 
-// noName is the account name to pass to Authenticate for a key that belongs to one account.
-var noName message.AccountName
+// noAccountName is the account name to pass to Authenticate for a key that belongs to one account.
+var noAccountName message.AccountName
 
 func TestAccountAndKeyLifecycle(t *testing.T) {
 	t.Parallel()
@@ -29,7 +29,7 @@ func TestAccountAndKeyLifecycle(t *testing.T) {
 		ctx := t.Context()
 		apiKey := node.populate(t, 2)[1]
 
-		p, err := node.Authenticate(apiKey, noName)
+		p, err := node.Authenticate(apiKey, noAccountName)
 		if err != nil {
 			t.Fatalf("authenticate: %v", err)
 		}
@@ -44,7 +44,7 @@ func TestAccountAndKeyLifecycle(t *testing.T) {
 		if err != nil || updated.ActiveKeys != 1 || updated.Plan != plan {
 			t.Errorf("update: got %+v, %v", updated, err)
 		}
-		if p, err = node.Authenticate(apiKey, noName); err != nil || p.Plan.Name != plan || !p.Suspended || p.CallbackURL != url ||
+		if p, err = node.Authenticate(apiKey, noAccountName); err != nil || p.Plan.Name != plan || !p.Suspended || p.CallbackURL != url ||
 			notifications.Load() != 1 {
 			t.Errorf("after the update: got %+v, %v and %d suspension callbacks, want 1", p, err, notifications.Load())
 		}
@@ -54,7 +54,7 @@ func TestAccountAndKeyLifecycle(t *testing.T) {
 		if err := node.Plans.Configure(ctx, changed, ""); err != nil {
 			t.Errorf("set plans: %v", err)
 		}
-		if p, _ = node.Authenticate(apiKey, noName); p.Plan.Burst != 77 {
+		if p, _ = node.Authenticate(apiKey, noAccountName); p.Plan.Burst != 77 {
 			t.Errorf("after reconfiguring the plans: got burst %d, want 77", p.Plan.Burst)
 		}
 
@@ -65,7 +65,7 @@ func TestAccountAndKeyLifecycle(t *testing.T) {
 		if err != nil || key.IsActive(time.Now()) {
 			t.Errorf("revoke: got %+v, %v", key, err)
 		}
-		if _, err := node.Authenticate(apiKey, noName); !errors.Is(err, message.ErrUnknownAPIKey) {
+		if _, err := node.Authenticate(apiKey, noAccountName); !errors.Is(err, message.ErrUnknownAPIKey) {
 			t.Errorf("authenticate with a revoked key: got %v, want ErrUnknownAPIKey", err)
 		}
 		if keys, err := node.Keys("acct-1"); err != nil || len(keys) != 1 || keys[0].IsActive(time.Now()) {
@@ -82,7 +82,7 @@ func TestDeletedAccountCannotAuthenticate(t *testing.T) {
 		if err := node.DeleteAccount(t.Context(), account.DeleteAccount{ID: "acct-0"}); err != nil {
 			t.Fatalf("delete: %v", err)
 		}
-		if _, err := node.Authenticate(apiKey, noName); !errors.Is(err, message.ErrUnknownAPIKey) {
+		if _, err := node.Authenticate(apiKey, noAccountName); !errors.Is(err, message.ErrUnknownAPIKey) {
 			t.Errorf("got %v, want ErrUnknownAPIKey", err)
 		}
 		// An account that is recreated under the same name is a new account, so the old key stays
@@ -90,7 +90,7 @@ func TestDeletedAccountCannotAuthenticate(t *testing.T) {
 		if _, err := node.CreateAccount(t.Context(), newAccount{ID: "acct-0", Plan: "basic"}); err != nil {
 			t.Fatalf("create again: %v", err)
 		}
-		if _, err := node.Authenticate(apiKey, noName); !errors.Is(err, message.ErrUnknownAPIKey) {
+		if _, err := node.Authenticate(apiKey, noAccountName); !errors.Is(err, message.ErrUnknownAPIKey) {
 			t.Errorf("got %v, want ErrUnknownAPIKey", err)
 		}
 	})
@@ -150,7 +150,7 @@ func TestAuthenticateRejectsInvalidKeys(t *testing.T) {
 			"unknown id":           "fb_live_aaaaaaaaaaaa_" + live[len("fb_live_")+13:],
 			"too long":             strings.Repeat(live, 1000),
 		} {
-			p, err := node.Authenticate(apiKey, noName)
+			p, err := node.Authenticate(apiKey, noAccountName)
 			if !errors.Is(err, message.ErrUnknownAPIKey) || p.Account != "" {
 				t.Errorf("%s: got %+v, %v", name, p, err)
 			}
@@ -168,7 +168,7 @@ func TestKeySecretsAreNeverStoredOrLogged(t *testing.T) {
 		if err := node.Snapshot(t.Context()); err != nil {
 			t.Fatal(err)
 		}
-		_, authErr := node.Authenticate(apiKeys[0]+"x", noName)
+		_, authErr := node.Authenticate(apiKeys[0]+"x", noAccountName)
 		node.stop()
 		contents := map[string]string{"dump": backup, "log": node.logs.String(), "error": authErr.Error()}
 		err := filepath.WalkDir(dir, func(path string, d os.DirEntry, err error) error {
@@ -218,7 +218,7 @@ func TestConcurrentChangesAndReaders(t *testing.T) {
 			case <-done:
 				reading = false
 			default:
-				if _, err := node.Authenticate(apiKey, noName); err != nil {
+				if _, err := node.Authenticate(apiKey, noAccountName); err != nil {
 					t.Fatalf("authenticate: %v", err)
 				}
 				node.Accounts()
@@ -231,8 +231,8 @@ func TestConcurrentChangesAndReaders(t *testing.T) {
 	})
 }
 
-// BenchmarkAuthenticate includes the hash alone as a baseline. The difference is the cost of the
-// lookup.
+// BenchmarkAuthenticate measures authentication with a known and an unknown key. Hashing the secret
+// alone is the baseline, so the difference is the cost of the lookup.
 func BenchmarkAuthenticate(b *testing.B) {
 	node := startNode(b, b.TempDir()).waitUntilReady(b)
 	apiKeys := node.populate(b, 100)
@@ -240,7 +240,7 @@ func BenchmarkAuthenticate(b *testing.B) {
 	b.Run("key=known", func(b *testing.B) {
 		b.ReportAllocs()
 		for i := 0; b.Loop(); i++ {
-			if _, err := node.Authenticate(apiKeys[i%len(apiKeys)], noName); err != nil {
+			if _, err := node.Authenticate(apiKeys[i%len(apiKeys)], noAccountName); err != nil {
 				b.Fatal(err)
 			}
 		}
@@ -249,7 +249,7 @@ func BenchmarkAuthenticate(b *testing.B) {
 		b.ReportAllocs()
 		unknown := "fb_live_aaaaaaaaaaaa_" + secret
 		for b.Loop() {
-			if _, err := node.Authenticate(unknown, noName); err == nil {
+			if _, err := node.Authenticate(unknown, noAccountName); err == nil {
 				b.Fatal("an unknown key was accepted")
 			}
 		}
@@ -267,7 +267,7 @@ func TestAuthenticateDoesNotAllocate(t *testing.T) {
 		node := startNode(t, t.TempDir()).waitUntilReady(t)
 		apiKey := node.populate(t, 1)[0]
 		for _, key := range []string{apiKey, apiKey[:20]} {
-			if got := testing.AllocsPerRun(100, func() { node.Authenticate(key, noName) }); got != 0 {
+			if got := testing.AllocsPerRun(100, func() { node.Authenticate(key, noAccountName) }); got != 0 {
 				t.Errorf("key of %d characters: got %v allocations, want 0", len(key), got)
 			}
 		}

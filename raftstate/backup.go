@@ -23,7 +23,8 @@ func (n *Node) WriteBackup(w io.Writer) error {
 	for node, s := range n.server.servers() {
 		members[node] = string(s.Address)
 	}
-	s, err := n.visible.Load().clone() // not n.fsm, which is nearly empty until there is a leader
+	// Back up the visible state: n.fsm is nearly empty until there is a leader.
+	s, err := n.visible.Load().clone()
 	if err == nil {
 		s.Members = members
 		err = s.encode(w)
@@ -34,8 +35,8 @@ func (n *Node) WriteBackup(w io.Writer) error {
 	return nil
 }
 
-// backupFile is the file in the Raft directory where RestoreBackup stages a backup for an empty
-// node. The backup is used only if no node has Raft state; see shouldBootstrap.
+// backupFile is the file in the Raft directory where RestoreBackup leaves a backup for the node's
+// next start. The backup is used only if no node has Raft state; see shouldBootstrap.
 const backupFile = "from-backup"
 
 // RestoreBackup stages a backup written by Node.WriteBackup in dir, for the node's next start. dir
@@ -63,8 +64,8 @@ func RestoreBackup(node uint16, dir, previousDir string, backup io.Reader) error
 }
 
 // openStorage opens a node's Raft directory and returns the state on disk. For a node that has
-// never been in a cluster, that state is either empty or a staged backup. With a backup, its member
-// addresses are merged into cfg.Cluster.Peers.
+// never been in a cluster, that state is either empty or the backup left by RestoreBackup. The
+// member addresses in such a backup are merged into cfg.Cluster.Peers.
 func openStorage(cfg *Config) (*storage.Storage, *fsm, error) {
 	diskState := newFSM(cfg.Fatal, newMetrics(nil))
 	disk, err := storage.Open(storage.Config{Dir: cfg.Dir, Node: cfg.NodeID, CheckCommand: checkCommand, FSM: diskState})

@@ -19,13 +19,14 @@ import (
 	"forebay/raftstate/storage"
 )
 
-// bootstrapper brings an empty node into a cluster, by either bootstrapping a new cluster or
-// joining an existing one.
+// bootstrapper brings an empty node (one without Raft state) into a cluster, by either
+// bootstrapping a new cluster or joining an existing one.
 type bootstrapper struct {
-	cfg        Config
-	disk       *storage.Storage
-	peers      *peerSet
-	backup     *fsm                   // the staged backup; its Index is 0 if there is none
+	cfg   Config
+	disk  *storage.Storage
+	peers *peerSet
+	// The state left by RestoreBackup; its Index is 0 if there is none.
+	backup     *fsm
 	waitingFor atomic.Pointer[string] // why the node is still waiting, for Status
 }
 
@@ -79,9 +80,9 @@ func (t *logThrottle) shouldLog(text string) bool {
 	return true
 }
 
-// shouldBootstrap reports whether this node should bootstrap the cluster. All initial members must
-// be empty, and this node must have the newest staged backup among them. The lowest node ID breaks
-// a tie.
+// shouldBootstrap reports whether this node should bootstrap the cluster. That requires that no
+// initial member has Raft state, and that none has a newer restored backup than this node. The
+// lowest node ID breaks a tie.
 func (b *bootstrapper) shouldBootstrap(others []uint16) bool {
 	for _, node := range others {
 		backup, empty := b.peers.get(node).backupInfo()
@@ -93,7 +94,8 @@ func (b *bootstrapper) shouldBootstrap(others []uint16) bool {
 	return len(initialPeers) == 0 || initialPeers[b.cfg.NodeID] != ""
 }
 
-// bootstrap creates a new cluster. The other members join it later; see Members.admitEmptyNode.
+// bootstrap creates a new cluster in which this node is the only voter. The other members join
+// later; see Members.admitEmptyNode.
 func (b *bootstrapper) bootstrap() error {
 	s := b.backup.state
 	// Start the Raft index at the current time, so that a cluster that is bootstrapped later has
@@ -102,10 +104,10 @@ func (b *bootstrapper) bootstrap() error {
 	return b.writeInitialSnapshot(s, 1, b.cfg.Cluster.Peers)
 }
 
-// writeInitialSnapshot writes the first snapshot of a new cluster incarnation, with state s and the
-// given member addresses. This node is the only voter. s.Index must be higher than the index of any
-// entry that this node has ever stored. A crash leaves either the previous state or the new
-// cluster.
+// writeInitialSnapshot starts a new cluster, with a new incarnation ID, by writing its first
+// snapshot from state s and the given member addresses. This node is the only voter. s.Index must
+// be higher than the index of any entry that this node has ever stored. A crash leaves either the
+// previous state or the new cluster.
 func (b *bootstrapper) writeInitialSnapshot(s state, term uint64, members map[uint16]string) error {
 	localAddress := raft.ServerAddress(cmp.Or(b.cfg.Cluster.Advertise, fmt.Sprintf("node-%d", b.cfg.NodeID)))
 	servers := []raft.Server{{ID: serverID(b.cfg.NodeID), Address: localAddress}}
@@ -128,7 +130,8 @@ func (b *bootstrapper) writeInitialSnapshot(s state, term uint64, members map[ui
 	return nil
 }
 
-// discardBackup deletes the staged backup once the node is in a cluster.
+// discardBackup deletes the file that RestoreBackup wrote. It is not needed once the node is in a
+// cluster.
 func (b *bootstrapper) discardBackup() error {
 	b.backup = nil
 	return os.RemoveAll(filepath.Join(b.cfg.Dir, backupFile)) // the file may not exist
@@ -150,7 +153,8 @@ func (b *bootstrapper) tryJoin(ctx context.Context, others []uint16) (incarnatio
 		}
 	}
 	slices.SortFunc(withState, func(x, y uint16) int { return cmp.Compare(b.peers.get(y).LastIndex, b.peers.get(x).LastIndex) })
-	// The only node with state can admit this node without a leader; see isOnlyNodeWithState.
+	// If only one peer has Raft state, that peer can admit this node even though there is no
+	// leader; see isOnlyNodeWithState.
 	if len(withState) == 1 && !anyUnreachable && b.backup.Index > 0 {
 		if b.peers.get(withState[0]).LastIndex < b.backup.Index {
 			return "", fmt.Sprintf("on node %d: %s", withState[0], staleStateAdvice)

@@ -66,12 +66,12 @@ func (p *stoppedCluster) populate(t *testing.T) {
 
 // restartScenario is one way in which three stopped nodes can restart.
 type restartScenario struct {
-	kept  []uint16  // nodes that keep their disk; the others start empty
-	order [3]uint16 // start order; the last node starts after the first two have settled
+	nodesWithDisk []uint16  // nodes that keep their disk; the others start empty
+	order         [3]uint16 // start order; the last node starts after the first two have settled
 }
 
 func (scenario restartScenario) String() string {
-	return fmt.Sprintf("kept %v order %v", scenario.kept, scenario.order)
+	return fmt.Sprintf("kept %v order %v", scenario.nodesWithDisk, scenario.order)
 }
 
 func allRestartScenarios() (list []restartScenario) {
@@ -98,7 +98,7 @@ func TestClusterRestartsWithAnyDisksInAnyOrder(t *testing.T) {
 
 func (p stoppedCluster) restart(t *testing.T, scenario restartScenario) {
 	c := newCluster(t, 3)
-	for _, node := range scenario.kept {
+	for _, node := range scenario.nodesWithDisk {
 		if err := os.CopyFS(c.dirs[node], os.DirFS(p.dirs[node])); err != nil {
 			t.Fatal(err)
 		}
@@ -106,22 +106,22 @@ func (p stoppedCluster) restart(t *testing.T, scenario restartScenario) {
 	c.start(scenario.order[0])
 	c.start(scenario.order[1])
 	early := scenario.order[:2]
-	if keptDisk := func(n uint16) bool { return slices.Contains(scenario.kept, n) }; keptDisk(early[0]) && keptDisk(early[1]) {
+	if keptDisk := func(n uint16) bool { return slices.Contains(scenario.nodesWithDisk, n) }; keptDisk(early[0]) && keptDisk(early[1]) {
 		c.nodes[early[0]].waitUntilReady(t)
 		c.nodes[early[1]].waitUntilReady(t)
 	} else {
 		c.wantWaiting(t, fmt.Sprintf("node %d is unreachable", scenario.order[2]), early...)
 	}
 	c.start(scenario.order[2])
-	if len(scenario.kept) == 1 {
-		c.recoverFrom(t, scenario.kept[0])
+	if len(scenario.nodesWithDisk) == 1 {
+		c.recoverFrom(t, scenario.nodesWithDisk[0])
 	}
 	for _, member := range c.nodes {
 		member.waitUntilReady(t)
 	}
 	c.waitForVoters(1, 2, 3)
 	c.waitForSameState()
-	p.checkState(t, c, scenario.kept)
+	p.checkState(t, c, scenario.nodesWithDisk)
 }
 
 // wantWaiting checks that none of the nodes is ready, and that each reports reason in
@@ -131,7 +131,7 @@ func (c *cluster) wantWaiting(t *testing.T, reason string, nodes ...uint16) {
 	for _, n := range nodes {
 		node := c.nodes[n]
 		eventually(t, fmt.Sprintf("node %d reports %q", n, reason), func() bool { return strings.Contains(node.Status().WaitingFor, reason) })
-		if _, err := node.Authenticate("x", noName); !errors.Is(err, ErrNotReady) || node.Leader() != 0 {
+		if _, err := node.Authenticate("x", noAccountName); !errors.Is(err, ErrNotReady) || node.Leader() != 0 {
 			t.Errorf("node %d: got %v and leader %d, want ErrNotReady and no leader", n, err, node.Leader())
 		}
 	}
@@ -175,7 +175,7 @@ func (p stoppedCluster) checkState(t *testing.T, c *cluster, kept []uint16) {
 			t.Errorf("node %d: got accounts %v, want %v", n, got, accounts)
 		}
 		for apiKey, want := range map[string]error{p.revokedKey: wantRevokedErr, p.newerKey: wantNewerErr} {
-			if _, err := node.Authenticate(apiKey, noName); !errors.Is(err, want) {
+			if _, err := node.Authenticate(apiKey, noAccountName); !errors.Is(err, want) {
 				t.Errorf("node %d: authenticate: got %v, want %v", n, err, want)
 			}
 		}
@@ -211,7 +211,8 @@ func TestRestoredNodesFormOneClusterWithNewestState(t *testing.T) {
 	}{
 		{[]uint16{1, 2, 3}, []uint16{1, 2, 3}, 2},
 		{[]uint16{1, 2, 3}, []uint16{3, 2, 1}, 2},
-		{[]uint16{1, 2}, []uint16{1, 2, 3}, 3}, // node 3 needs a vote from a restored node
+		// Node 3 kept its disk, and needs a restored node's vote to become leader.
+		{[]uint16{1, 2}, []uint16{1, 2, 3}, 3},
 		{[]uint16{2, 3}, []uint16{1, 3, 2}, 3},
 		{[]uint16{1}, []uint16{1, 2, 3}, 3},
 	} {
@@ -247,8 +248,8 @@ func TestRestoredNodesFormOneClusterWithNewestState(t *testing.T) {
 	}
 }
 
-// One node is restored from a backup, the other two are permanently lost, and an operator runs
-// Recover.
+// Recover works on a node that has only a restored backup, after the other two nodes are
+// permanently lost.
 func TestRecoverFromRestoredBackup(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
@@ -312,7 +313,7 @@ func TestNodesOfDifferentClustersRejectEachOther(t *testing.T) {
 	})
 }
 
-func TestEmptyNodeMayJoinButNotChangeState(t *testing.T) {
+func TestNodeWithoutStateMayJoinButNotMakeChanges(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 1).startAll(1)
@@ -362,7 +363,7 @@ func TestRemovedNodeCanBeAddedAgain(t *testing.T) {
 				c.start(removed)
 			}
 			eventually(t, "the removed node stops serving", func() bool {
-				_, err := c.nodes[removed].Authenticate("x", noName)
+				_, err := c.nodes[removed].Authenticate("x", noAccountName)
 				return errors.Is(err, ErrNotReady)
 			})
 			if err := leader.AddMember(t.Context(), removed, c.peers[removed]); err != nil {

@@ -116,8 +116,8 @@ func isForcedOpen(node *testNode, service string) bool {
 	return node.Breakers.Status(service).Forced == breaker.ForcedOpen
 }
 
-// When a breaker trips on one node, all nodes must know within half a second. They must still know
-// after a full restart, even before there is a leader.
+// When a circuit breaker trips on one node, all nodes must report that within half a second. The
+// breaker must still be open after all nodes restart, even before there is a leader.
 func TestTrippedBreakerIsReplicatedAndSurvivesRestart(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {

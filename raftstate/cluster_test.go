@@ -31,8 +31,8 @@ type cluster struct {
 
 var addressCount atomic.Int32
 
-// newAddress returns an address that no other simulation has used recently. A node that starts from
-// the files of an earlier simulation therefore finds that all of its peers have moved.
+// newAddress returns an address that no other simulation has used recently. If a node starts from
+// the files of an earlier simulation, the peer addresses stored in those files are therefore stale.
 func newAddress() string { return fmt.Sprint("127.0.0.1:", 20_000+addressCount.Add(1)%40_000) }
 
 // newCluster assigns addresses and directories to nodes 1 to n, but does not start them.
@@ -200,7 +200,7 @@ func TestKeysSurviveFullClusterRestart(t *testing.T) {
 		c.waitForSameState()
 		for n, node := range c.nodes {
 			for _, apiKey := range apiKeys {
-				if _, err := node.Authenticate(apiKey, noName); err != nil {
+				if _, err := node.Authenticate(apiKey, noAccountName); err != nil {
 					t.Errorf("node %d: %v", n, err)
 				}
 			}
@@ -208,7 +208,7 @@ func TestKeysSurviveFullClusterRestart(t *testing.T) {
 	})
 }
 
-// A node stays down until the leader has truncated the Raft log entries that the node is missing.
+// A node that was down while the leader truncated its Raft log must catch up from a snapshot.
 func TestLaggingNodeCatchesUpFromSnapshot(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
@@ -234,8 +234,9 @@ func TestLaggingNodeCatchesUpFromSnapshot(t *testing.T) {
 	})
 }
 
-// Each batch is a round trip to a node that may get little CPU time. With Raft's default of 64
-// entries per batch, a replaced node on a busy machine was still not ready after two minutes.
+// A new node must receive the Raft log in few, large batches, because each batch costs a round
+// trip. With Raft's default of 64 entries per batch, a replaced node on a busy machine was still
+// not ready after two minutes.
 func TestNewNodeCatchesUpInFewBatches(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
@@ -383,7 +384,7 @@ func TestNewKeyWorksOnAllNodesImmediately(t *testing.T) {
 					t.Fatal(err)
 				}
 				for _, member := range c.nodes {
-					if _, err := member.Authenticate(apiKey, noName); err != nil {
+					if _, err := member.Authenticate(apiKey, noAccountName); err != nil {
 						n++
 					}
 				}

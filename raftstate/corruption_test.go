@@ -37,8 +37,8 @@ func openAndClose(dir string, node uint16) error {
 }
 
 // For each way in which a disk can corrupt the Raft directory, Open must return an error that names
-// the file, and must not panic. If bbolt itself would trip over the corruption, the file must also
-// be left unmodified.
+// the file, and must not panic. If the corruption is in bbolt's own page structure, Open must also
+// leave the file unmodified.
 func TestOpenReportsCorruptFile(t *testing.T) {
 	t.Parallel()
 	for name, corrupt := range map[string]func([]byte) []byte{
@@ -85,7 +85,8 @@ func TestOpenReportsCorruptFile(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			for offset := 0; offset < len(intact); offset += 1 + offset/400 { // every byte of the Raft metadata, then a sample
+			// Every byte of the Raft metadata, then a sample.
+			for offset := 0; offset < len(intact); offset += 1 + offset/400 {
 				corrupted := bytes.Clone(intact)
 				corrupted[offset] ^= 1 << (offset % 8)
 				if err := os.WriteFile(path, corrupted, 0o600); err != nil {
@@ -177,7 +178,7 @@ func TestCrashDuringBootstrapLeavesNodeEmpty(t *testing.T) {
 		if err := errors.Join(node.server.disk.WriteIdentity(1, abandonedID), node.Close()); err != nil {
 			t.Fatal(err)
 		}
-		restarted := startNode(t, dir).waitUntilReady(t) // in the abandoned incarnation, this would wait forever
+		restarted := startNode(t, dir).waitUntilReady(t) // This would hang if the node did not bootstrap again.
 		restarted.populate(t, 1)
 		restarted.stop()
 		if restarted = startNode(t, dir).waitUntilReady(t); len(restarted.Accounts()) != 1 || restarted.disk.IncarnationID == abandonedID {

@@ -20,17 +20,17 @@ type Database struct {
 
 const (
 	rpcCheckClaim = "raft/database"
-	codeDiverged  = "stale_database" // the leader rejects the database claim
+	codeDiverged  = "stale_database" // the leader has rejected the caller's copy of the database
 )
 
-// State returns this node's view of the fencing state.
+// State returns this node's view of which database the cluster uses, and at which fencing epoch.
 func (d *Database) State() fence.State {
 	return readState(d.state, func(m *fsm) fence.State { return m.Database })
 }
 
 // Claim asks the cluster whether this node may use a copy of the database. On success, the caller
-// must write the returned epoch to that database. The error is a fence.Rejection if the claim is
-// rejected, and wraps ErrNotReady if there is no leader.
+// must write the returned fencing epoch to that database. The error is a fence.Rejection if the
+// claim is rejected, and wraps ErrNotReady if there is no leader.
 func (d *Database) Claim(ctx context.Context, claim fence.Claim) (epoch uint64, err error) {
 	if d.peers.server.Leader() == 0 {
 		return 0, fmt.Errorf("%w: the cluster has no leader to decide which copy of the database "+
@@ -49,8 +49,8 @@ func (d *Database) Claim(ctx context.Context, claim fence.Claim) (epoch uint64, 
 	return result.(uint64), nil
 }
 
-// checkClaim has the leader evaluate a claim without committing it, so that a database that is
-// rejected for hours does not fill the Raft log.
+// checkClaim asks the leader whether it would accept a database claim, without committing anything.
+// A rejected claim may be retried for hours, and those retries would otherwise fill the Raft log.
 func (d *Database) checkClaim(ctx context.Context, claim fence.Claim) error {
 	body, err := json.Marshal(claim)
 	if err == nil {

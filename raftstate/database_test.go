@@ -10,8 +10,8 @@ import (
 	"forebay/raftstate/fence"
 )
 
-// A database claim by one node applies to all nodes. Rejected claims add nothing to the Raft log,
-// because they may be repeated for hours.
+// When one node claims a copy of the database, all nodes use that copy. Rejected claims must add
+// nothing to the Raft log, because they may be repeated for hours.
 func TestDatabaseClaimAppliesToAllNodes(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
@@ -49,8 +49,8 @@ func TestDatabaseClaimAppliesToAllNodes(t *testing.T) {
 	})
 }
 
-// After a restore, delivery is paused until an operator resumes it, unless the database has kept
-// running.
+// After the Raft state is restored from a backup, delivery is paused until an operator resumes it.
+// Delivery is not paused if the database is known not to come from a backup as well.
 func TestRestoredClusterPausesDelivery(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {

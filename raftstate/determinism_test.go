@@ -141,7 +141,7 @@ func TestFSMIsDeterministic(t *testing.T) {
 		applyAll(withoutWaiters, logs...)
 		applyAll(before, logs[:cut]...)
 		saved := snapshotJSON(t, before)
-		applyAll(resumed, logs...) // state that Restore must discard completely
+		applyAll(resumed, logs...) // fill the FSM with state that Restore must then discard
 		if err := resumed.Restore(io.NopCloser(strings.NewReader(saved))); err != nil {
 			t.Fatalf("restore: %v", err)
 		}

@@ -14,7 +14,7 @@ import (
 // many endpoints.
 type Endpoints struct{ state *replicatedState }
 
-// readEndpoints calls f with the visible endpoint state, under the read lock, and returns its
+// readEndpoints calls f with the current endpoint state, under the read lock, and returns f's
 // result.
 func readEndpoints[T any](s *replicatedState, f func(*endpoint.State) T) T {
 	m := s.visible.Load()
@@ -23,9 +23,9 @@ func readEndpoints[T any](s *replicatedState, f func(*endpoint.State) T) T {
 	return f(m.Endpoints)
 }
 
-// Get returns an endpoint, or nil if it does not exist. In that case, deleted reports whether the
-// endpoint is known to have been deleted. Otherwise it may still be restored from a backup, or its
-// creation may not have been replicated to this node yet.
+// Get returns an endpoint, or nil if it does not exist. With a nil endpoint, deleted reports
+// whether the endpoint is known to have been deleted. If deleted is false, the endpoint may still
+// appear: a backup may be restored, or its creation may not have been replicated to this node yet.
 func (e *Endpoints) Get(id string) (found *endpoint.Endpoint, deleted bool) {
 	found = readEndpoints(e.state, func(s *endpoint.State) *endpoint.Endpoint {
 		_, deleted = s.DeletedAt[id]
@@ -75,8 +75,8 @@ func (e *Endpoints) Count() (total int, unhealthy []*endpoint.Endpoint) {
 // not call this package. f is not called for changes that were made while this node was down.
 func (e *Endpoints) OnRouteChange(f func(*endpoint.Endpoint)) { e.state.fsm.onRouteChange.Store(&f) }
 
-// notifyRouteChangeLocked calls the OnRouteChange callback for each changed endpoint, unless the
-// node is still replaying old commands.
+// notifyRouteChangeLocked calls the OnRouteChange callback for each changed endpoint. It does
+// nothing while the node is still replaying old commands, which is when breakerRegistry is nil.
 func (m *fsm) notifyRouteChangeLocked(changed ...*endpoint.Endpoint) {
 	f := m.onRouteChange.Load()
 	if f == nil || m.breakerRegistry == nil {

@@ -130,7 +130,7 @@ func TestRestoreRejectsInvalidSnapshots(t *testing.T) {
 }
 
 // The state's timestamp stays at its maximum when a command with an earlier timestamp is applied.
-func TestStampsNeverDecrease(t *testing.T) {
+func TestClusterTimeNeverDecreases(t *testing.T) {
 	m := newTestFSM(nil)
 	for i, stamp := range []uint64{70, 90, 80} {
 		m.Apply(commandEntry(uint64(i+1), command{kind: "settings", id: requestID{byte(i)}, stamp: stamp,
@@ -152,7 +152,7 @@ func (s slowStore) StoreLogs(logs []*raft.Log) error {
 	return s.LogStore.StoreLogs(logs)
 }
 
-func TestDeadlineLeavesTheOutcomeUnknown(t *testing.T) {
+func TestTimedOutChangeReturnsErrUnknownOutcome(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		node := startNode(t, t.TempDir()).waitUntilReady(t)

@@ -34,7 +34,7 @@ func TestRotatedSecretsShareScopeExpiryAndRevocation(t *testing.T) {
 			apiKeys = append(apiKeys, apiKey)
 		}
 		for i, apiKey := range apiKeys {
-			if p, err := node.Authenticate(apiKey, noName); err != nil || p.KeyID != created.ID || p.Scope != template.Scope {
+			if p, err := node.Authenticate(apiKey, noAccountName); err != nil || p.KeyID != created.ID || p.Scope != template.Scope {
 				t.Errorf("secret %d: got principal %+v, %v, want the original key's ID and scope", i, p, err)
 			}
 		}
@@ -48,7 +48,7 @@ func TestRotatedSecretsShareScopeExpiryAndRevocation(t *testing.T) {
 			t.Fatal(err)
 		}
 		for i, apiKey := range apiKeys {
-			if _, err := node.Authenticate(apiKey, noName); !errors.Is(err, message.ErrUnknownAPIKey) {
+			if _, err := node.Authenticate(apiKey, noAccountName); !errors.Is(err, message.ErrUnknownAPIKey) {
 				t.Errorf("authenticate with secret %d of a revoked key: got %v, want ErrUnknownAPIKey", i, err)
 			}
 			if _, err := node.RotateKey(t.Context(), apiKey); !errors.Is(err, message.ErrUnknownAPIKey) {
@@ -71,7 +71,7 @@ func TestCreateKeyIsIdempotent(t *testing.T) {
 		if err != nil || errAgain != nil || !reflect.DeepEqual(again, first) || apiKey == "" || replayedKey != "" {
 			t.Errorf("got %+v, %v, then %+v, %q, %v; want the same key, the second time without plaintext", first, err, again, replayedKey, errAgain)
 		}
-		if _, err := node.Authenticate(apiKey, noName); err != nil {
+		if _, err := node.Authenticate(apiKey, noAccountName); err != nil {
 			t.Errorf("authenticate with the first plaintext: %v", err)
 		}
 		template.Label = "y"

@@ -20,7 +20,7 @@ type Limits struct {
 
 const rpcLease = "raft/lease"
 
-// Exchange sends a node's lease request for tokens and concurrency slots to the leader. After an
+// Exchange asks the leader to lease rate limit tokens and concurrency slots to this node. After an
 // error the request may still have been applied, so the caller must retry with the same request.
 func (l *Limits) Exchange(ctx context.Context, req *limiter.Request) (*limiter.Response, error) {
 	body, err := json.Marshal(req)
@@ -34,9 +34,9 @@ func (l *Limits) Exchange(ctx context.Context, req *limiter.Request) (*limiter.R
 	return resp, decodeStrict(body, resp)
 }
 
-// handleLease is the leader's side of Exchange. A node retries a request until it gets a timely
-// response. If the request has already been applied, the response cached in the state is returned
-// without a new Raft command, which on a slow disk would time out again.
+// handleLease is the leader's side of Exchange. A node repeats a request until a response arrives
+// in time, so the request may already have been applied. In that case handleLease returns the
+// cached response. Proposing the command again could time out again on a slow disk.
 func (l *Limits) handleLease(ctx context.Context, from uint16, body []byte) ([]byte, error) {
 	var cmd limiter.Request
 	if err := decodeStrict(body, &cmd); err != nil {
@@ -88,8 +88,8 @@ func (l *Limits) TopAccounts(n int) []limiter.AccountRate {
 	return readState(l.state, func(m *fsm) []limiter.AccountRate { return m.Limiter.TopAccounts(n) })
 }
 
-// ExpiredLeases lists the accounts for which a lease of node has expired later than the cluster
-// time after. now is the cluster time up to which the list is complete. Both times are in ms.
+// ExpiredLeases lists the accounts for which the given node let a rate limit lease expire. It
+// covers the period from the argument after to the result now, both in ms of cluster time.
 func (l *Limits) ExpiredLeases(node uint16, after int64) (accounts []string, now int64) {
 	m, unlock := l.state.lockForRead()
 	defer unlock()

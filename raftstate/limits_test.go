@@ -45,8 +45,8 @@ func TestSlotsOfUnreachableNodeDelayRetryUntilLeaseExpiry(t *testing.T) {
 	})
 }
 
-// A lease request that is retried after a timeout gets the cached response from the state. On a
-// slow disk, a second Raft command would time out again.
+// A lease request that is retried after a timeout must get the cached response instead of causing a
+// second Raft command, which on a slow disk would time out again.
 func TestRetriedLeaseRequestIsAppliedOnce(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {

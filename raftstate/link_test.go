@@ -38,7 +38,7 @@ func TestPortalLinkGrantsNoMoreThanSigningKey(t *testing.T) {
 		}
 		wantAccepted := func(description, link string) account.Principal {
 			t.Helper()
-			p, err := node.Authenticate(link, noName)
+			p, err := node.Authenticate(link, noAccountName)
 			if err != nil || !p.ViaLink || p.Platform || p.Scope != account.ScopeEndpoints || p.Account != "acct-0" {
 				t.Fatalf("link %s: got %+v, %v, want a link principal for acct-0", description, p, err)
 			}
@@ -46,7 +46,7 @@ func TestPortalLinkGrantsNoMoreThanSigningKey(t *testing.T) {
 		}
 		wantRejected := func(description, link string) {
 			t.Helper()
-			if p, err := node.Authenticate(link, noName); !errors.Is(err, message.ErrUnknownAPIKey) {
+			if p, err := node.Authenticate(link, noAccountName); !errors.Is(err, message.ErrUnknownAPIKey) {
 				t.Errorf("link %s: got %+v, %v, want ErrUnknownAPIKey", description, p, err)
 			}
 		}

@@ -38,7 +38,8 @@ const (
 
 // membershipChange is the request in which a node asks the leader to change the membership.
 type membershipChange struct {
-	// Op is add, admit (an empty node that is already a member), remove, or transfer (leadership).
+	// Op is "add", "remove", "transfer" (of leadership) or "admit" (readmit a member that has no
+	// Raft state).
 	Op      string `json:"op"`
 	Node    uint16 `json:"node,omitzero"`
 	Address string `json:"address,omitzero"`
@@ -53,7 +54,7 @@ type Members struct {
 	transfersInFlight atomic.Int32 // leadership transfers in progress
 }
 
-// List returns the members in node ID order, or nil while this node is empty.
+// List returns the members in node ID order, or nil while this node has no Raft state.
 func (m *Members) List() (list []roster.Member) {
 	if !m.started.Load() {
 		return nil
@@ -228,9 +229,9 @@ func (m *Members) removeServer(ctx context.Context, node uint16) error {
 	return m.awaitFuture(ctx, func() error { return m.raft.RemoveServer(server.ID, 0, attemptTimeout).Error() })
 }
 
-// countOtherVoters counts the voters other than node, and how many of them respond to a fresh ping.
-// A recent response is not enough, because the voter may have died since, and a membership change
-// that cannot be committed costs the cluster its leader.
+// countOtherVoters counts the voters other than node, and how many of them are reachable. It pings
+// them again instead of relying on recent responses, because a voter may have died since. If a
+// membership change then could not be committed, the cluster would lose its leader.
 func (m *Members) countOtherVoters(ctx context.Context, node uint16) (voters, reachable int) {
 	// Give the peers the full ping timeout even if the caller has given up. Otherwise they would
 	// all be marked unreachable.
@@ -246,9 +247,9 @@ func (m *Members) countOtherVoters(ctx context.Context, node uint16) (voters, re
 	return voters, reachable
 }
 
-// transferTo transfers leadership, but only to a reachable node. With an unreachable target, Raft
-// would wait for replication that sendWhenReachable is blocking. A second transfer to that target
-// would then wait forever, and Raft would reject all changes in the meantime.
+// transferTo transfers leadership to another voter. It rejects an unreachable target, because Raft
+// would wait to replicate to that target while sendWhenReachable blocks the send. A second transfer
+// to the same target would then wait forever, and Raft would reject all changes in the meantime.
 func (m *Members) transferTo(ctx context.Context, to uint16) error {
 	if len(m.voters()) < 2 {
 		return peernet.NewError(CodeInvalidChange, "there is no other voter to transfer "+
@@ -335,8 +336,8 @@ func (m *Members) reconcile(ctx context.Context) (pending bool) {
 	return pending
 }
 
-// handleJoin handles an empty node's request to join, and responds with the cluster's incarnation
-// ID. Any member accepts the request and forwards it to the leader.
+// handleJoin handles the join request of a node without Raft state, and responds with the cluster's
+// incarnation ID. Any member accepts the request and forwards it to the leader.
 func (m *Members) handleJoin(ctx context.Context, from uint16, body []byte) ([]byte, error) {
 	var p ping
 	if err := json.Unmarshal(body, &p); err != nil {
@@ -353,9 +354,10 @@ func (m *Members) handleJoin(ctx context.Context, from uint16, body []byte) ([]b
 	return []byte(m.disk.IncarnationID), nil
 }
 
-// isOnlyNodeWithState reports whether all other members are empty and have staged backups that are
-// no newer than this node's state. In that case this node needs one of their votes to become
-// leader, but there is no leader to admit them, so handleJoin admits them directly.
+// isOnlyNodeWithState reports whether every other member has no Raft state, only a restored backup
+// that is no newer than this node's state. Such members normally wait for a leader to admit them,
+// but no leader can be elected without their votes. handleJoin breaks the deadlock by admitting
+// them directly.
 func (m *Members) isOnlyNodeWithState() bool {
 	return !slices.ContainsFunc(m.peers.otherNodes(), func(node uint16) bool {
 		backup, empty := m.peers.get(node).backupInfo()
@@ -385,8 +387,8 @@ func (m *Members) admitEmptyNode(ctx context.Context, c membershipChange) error 
 		if server.Suffrage == raft.Voter {
 			return m.raft.DemoteVoter(id, index, attemptTimeout).Error()
 		}
-		// This is a no-op for a non-voter, but committing it proves that this node is still the
-		// leader.
+		// AddNonvoter changes nothing for a node that is already a non-voter, but committing the
+		// entry proves that this node is still the leader.
 		return m.raft.AddNonvoter(id, raft.ServerAddress(c.Address), index, attemptTimeout).Error()
 	})
 }

@@ -49,14 +49,14 @@ func TestAddAndRemoveMembers(t *testing.T) {
 		for node := range uint16(2) {
 			node += 4
 			member := c.startNonMember(node)
-			if _, err := member.Authenticate(apiKeys[0], noName); !errors.Is(err, ErrNotReady) {
+			if _, err := member.Authenticate(apiKeys[0], noAccountName); !errors.Is(err, ErrNotReady) {
 				t.Errorf("node %d before it is added: got %v, want ErrNotReady", node, err)
 			}
 			if err := follower.AddMember(t.Context(), node, member.address); err != nil {
 				t.Fatalf("add node %d: %v", node, err)
 			}
 			member.waitUntilReady(t)
-			if _, err := member.Authenticate(apiKeys[0], noName); err != nil {
+			if _, err := member.Authenticate(apiKeys[0], noAccountName); err != nil {
 				t.Errorf("node %d: %v", node, err)
 			}
 		}
@@ -79,7 +79,7 @@ func TestAddAndRemoveMembers(t *testing.T) {
 					return false
 				}
 			}
-			_, err := c.nodes[removed].Authenticate(apiKeys[0], noName)
+			_, err := c.nodes[removed].Authenticate(apiKeys[0], noAccountName)
 			return errors.Is(err, ErrNotReady) && c.nodes[removed].Status().NotMember
 		})
 		c.stop(removed)
@@ -205,7 +205,7 @@ func TestRecoverRequiresOtherNodesToBeLost(t *testing.T) {
 		}
 		node := c.start(3).waitUntilReady(t)
 		for _, apiKey := range apiKeys {
-			if _, err := node.Authenticate(apiKey, noName); err != nil {
+			if _, err := node.Authenticate(apiKey, noAccountName); err != nil {
 				t.Errorf("after the recovery: %v", err)
 			}
 		}
@@ -260,7 +260,8 @@ func TestConfiguredPeersAreNotAddedAutomatically(t *testing.T) {
 	})
 }
 
-// The certificates are renewed while the cluster is running.
+// A cluster works over mutual TLS, and keeps working when the certificates are renewed while it is
+// running.
 func TestClusterOverTLS(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {

@@ -50,7 +50,7 @@ func Open(cfg Config) (*Node, error) {
 		return nil, err
 	}
 	halted, halt := context.WithCancelCause(context.Background())
-	// Once, with the first cause.
+	// Call cfg.Fatal at most once, with the first error that is passed to halt.
 	context.AfterFunc(halted, func() { cfg.Fatal(context.Cause(halted)) })
 	r := &raftServer{cfg: cfg, disk: disk, watchdog: disk.NewWatchdog(halt)}
 	p := newPeers(cfg, r)
@@ -124,8 +124,8 @@ func (n *Node) startRaft() error {
 	return n.bootstrapper.discardBackup()
 }
 
-// Run runs the node's background work until ctx is done. An empty node first bootstraps or joins a
-// cluster.
+// Run runs the node's background work until ctx is done. A node without Raft state first bootstraps
+// or joins a cluster.
 func (n *Node) Run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	var wg sync.WaitGroup
@@ -146,20 +146,20 @@ func (n *Node) Run(ctx context.Context) error {
 	}
 	wg.Go(func() { n.Access.reportKeyUsage(ctx) })
 
-	var retry <-chan time.Time
+	var retryTimer <-chan time.Time
 	for {
 		select {
 		case <-ctx.Done():
 			n.Members.transferOnShutdown()
 			return nil
 		case isLeader := <-n.server.raft.LeaderCh():
-			retry = nil
+			retryTimer = nil
 			n.fsm.metrics.isLeader.Set(0)
 			if !isLeader {
 				n.cfg.Logger.Warn("raft: lost leadership")
 				continue
 			}
-		case <-retry:
+		case <-retryTimer:
 		}
 		err := n.initLeader(ctx)
 		select {
@@ -171,7 +171,7 @@ func (n *Node) Run(ctx context.Context) error {
 		if err != nil && ctx.Err() == nil {
 			n.cfg.Logger.Error("raft: failed to initialize as leader; retrying",
 				"error", err, "retry_in", leaderInitRetryInterval)
-			retry = time.After(leaderInitRetryInterval)
+			retryTimer = time.After(leaderInitRetryInterval)
 		}
 	}
 }
@@ -182,8 +182,9 @@ func (n *Node) initLeader(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
 	r := n.server
-	// Read the term before the barrier. If the term ends in between, the barrier may complete in a
-	// later term. The clock is then set for a past term, which is harmless because nothing uses it.
+	// Read the term before the barrier. If leadership changes in between, the barrier may complete
+	// in a later term, and the cluster clock is then reset for a term that has ended. That is
+	// harmless, because the clock issues no timestamps for any other term.
 	term := r.raft.CurrentTerm()
 	err := r.awaitFuture(ctx, func() error { return r.raft.Barrier(commandTimeout).Error() })
 	if errors.Is(err, raft.ErrLeadershipTransferInProgress) && n.Members.transfersInFlight.Load() == 0 {
@@ -200,10 +201,9 @@ func (n *Node) initLeader(ctx context.Context) error {
 		return err
 	}
 	r.clock.Reset(stamp, term)
-	// The settings belong to the cluster. A node's startup configuration must not overwrite later
-	// committed settings just because the node becomes leader. A multi-node cluster therefore takes
-	// the settings only from its first leader, while a standalone node proposes them at every
-	// startup.
+	// The settings belong to the cluster, so a node that becomes leader must not overwrite them
+	// with its own, possibly older, configuration. A multi-node cluster therefore takes the
+	// settings only from its first leader. A standalone node proposes them at every startup.
 	standaloneStart := n.cfg.Cluster.isStandalone() && !n.ready.Load()
 	if !n.fsm.publishedSettings.Load().IsSet() || standaloneStart && !n.cfg.KeepSettings {
 		changedBy := fmt.Sprintf("node %d", n.cfg.NodeID)
@@ -220,7 +220,8 @@ func (n *Node) initLeader(ctx context.Context) error {
 // runPingLoop pings the other nodes once per heartbeatTimeout, or faster while a change is pending.
 // After each round it reevaluates readiness and, on the leader, reconciles the membership.
 func (n *Node) runPingLoop(ctx context.Context) {
-	// A normal startup ends before the first warning.
+	// Setting lastLogged delays the first "not ready" warning by a minute, so that a normal startup
+	// logs none.
 	throttle := logThrottle{lastLogged: time.Now()}
 	for {
 		n.peers.pingAll(ctx, n.peers.otherNodes(), pingTimeout)
@@ -293,7 +294,8 @@ func (n *Node) Close() error {
 	}
 	drained := make(chan struct{})
 	go func() { r.pendingFutures.Wait(); close(drained) }() // joined below
-	// Drain first: once Raft is shutting down, it never resolves the future of a committed entry.
+	// Wait for pending Raft futures first: once Raft is shutting down, it never resolves the future
+	// of a committed entry.
 	select {
 	case <-drained:
 	case <-time.After(shutdownDrainTimeout):

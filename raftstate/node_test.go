@@ -166,7 +166,7 @@ func TestNotReadyBeforeRun(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer node.Close()
-		if _, err := node.Access.Authenticate("fb_live_x", noName); !errors.Is(err, ErrNotReady) {
+		if _, err := node.Access.Authenticate("fb_live_x", noAccountName); !errors.Is(err, ErrNotReady) {
 			t.Errorf("authenticate: got %v, want ErrNotReady", err)
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)

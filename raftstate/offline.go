@@ -17,15 +17,16 @@ import (
 )
 
 const (
-	offlinePingTimeout = 5 * time.Second // how long peers have to respond to an offline node
+	offlinePingTimeout = 5 * time.Second // ping timeout when a stopped node queries its peers
 	// How long peers get to elect a leader, in heartbeat timeouts.
 	electionWaitHeartbeats = 5
 
 	rpcMissingAccounts = "raft/missing-accounts" // asks which of the caller's accounts are missing
 )
 
-// offlineNode is a stopped node that is about to discard its Raft state, or to continue without the
-// other nodes. Both can lose data, so it queries its peers first.
+// offlineNode is a stopped node that is about to discard its Raft state (FindStateSource) or to
+// continue without the other nodes (Recover). Both operations can lose data, so the node queries
+// its peers first.
 type offlineNode struct {
 	*peerSet
 	diskState     *fsm // nil if the state is missing or corrupt
@@ -37,9 +38,9 @@ type offlineNode struct {
 	missingOnLeader []string // local accounts that the leader lacks
 }
 
-// queryPeers pings the other nodes. If any of them has state, it waits for them to elect a leader
-// and compares the accounts with that leader. Peers respond whichever cluster they are in, because
-// an offline node sends no incarnation ID.
+// queryPeers pings the other nodes. If any of them has Raft state, it waits for them to elect a
+// leader and compares this node's accounts with the leader's. The requests carry no incarnation ID,
+// so peers respond even if they belong to a different cluster.
 func (o *offlineNode) queryPeers(ctx context.Context) error {
 	for deadline := time.Now().Add(electionWaitHeartbeats * heartbeatTimeout); ; {
 		o.pingAll(ctx, o.otherNodes(), offlinePingTimeout)
@@ -182,7 +183,7 @@ func (o *offlineNode) noSourceError() error {
 // Recover turns this node into the only voter of a new cluster incarnation, based on its local
 // state, after the other nodes have been permanently lost. The node must be stopped; otherwise the
 // error wraps storage.ErrInUse. Recover pings the other nodes first, and fails if any of them is
-// still alive or has newer accounts.
+// still running with Raft state or has a newer backup. Other empty nodes do not prevent recovery.
 //
 // Changes that only the lost nodes had are gone. Every entry in the local Raft log takes effect,
 // even if it was never committed. The cluster gets a new incarnation ID, so a lost node that

@@ -18,8 +18,8 @@ func (c *cluster) offlineConfig(node uint16) Config {
 		Cluster: ClusterConfig{Listen: c.peers[node], Peers: c.peers}}
 }
 
-// wantStateSource checks that FindStateSource allows node to discard its state, and returns the
-// source, which may be 0.
+// wantStateSource checks that FindStateSource allows node to discard its state. It returns the peer
+// that would supply the accounts, or 0 if there are no accounts.
 func (c *cluster) wantStateSource(t *testing.T, node uint16) uint16 {
 	t.Helper()
 	source, err := FindStateSource(t.Context(), c.offlineConfig(node))
@@ -99,8 +99,9 @@ func TestLastCopyOfStateCannotBeDiscarded(t *testing.T) {
 	})
 }
 
-// If a peer has staged a newer backup, this node may discard its state and must not be recovered.
-func TestNewerBackupOnPeerIsStateSource(t *testing.T) {
+// If a backup that is newer than this node's state was restored on a peer, this node may discard
+// its state, and Recover must fail on this node.
+func TestStateMayBeDiscardedIfPeerHasNewerBackup(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)
@@ -136,9 +137,9 @@ func TestNewerBackupOnPeerIsStateSource(t *testing.T) {
 	})
 }
 
-// A node's accounts are compared with those of the cluster that it is about to join, even if that
-// is a different cluster.
-func TestStateSourceMustHaveAllAccountsAndKeys(t *testing.T) {
+// A node may discard its state only if the cluster that it will join has all of its accounts and
+// keys. This holds even if the node used to belong to a different cluster.
+func TestStateMayBeDiscardedOnlyIfClusterHasAllAccountsAndKeys(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 2)
@@ -167,8 +168,8 @@ func TestStateSourceMustHaveAllAccountsAndKeys(t *testing.T) {
 	})
 }
 
-// Nodes with expired or mismatched certificates look lost to each other, but are still running.
-// Recover must not proceed.
+// Recover must fail if a peer is unreachable only because of expired or mismatched certificates,
+// since that peer is still running.
 func TestRecoverFailsOnTLSMismatch(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {

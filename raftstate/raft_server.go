@@ -28,8 +28,8 @@ const (
 // errRaftTimeout means that a Raft operation did not complete in time. It may still complete later.
 var errRaftTimeout = errors.New("raft operation timed out")
 
-// raftServer is the local Raft instance and its storage. Raft is not started while the node is
-// empty.
+// raftServer is the local Raft instance and its storage. Raft is not started until the node has
+// bootstrapped or joined a cluster.
 type raftServer struct {
 	cfg      Config
 	disk     *storage.Storage
@@ -37,7 +37,7 @@ type raftServer struct {
 
 	raft       *raft.Raft
 	started    atomic.Bool   // raft is set and running
-	catchingUp atomic.Bool   // the node joined empty and has not caught up yet
+	catchingUp atomic.Bool   // the node joined without Raft state and has not caught up yet
 	clock      limiter.Clock // timestamps commands while this node is the leader
 
 	pendingFutures sync.WaitGroup // goroutines that are waiting for a Raft future
@@ -49,8 +49,9 @@ type raftServer struct {
 func (r *raftServer) start(machine raft.FSM, t raft.Transport) error {
 	conf := raftConfig(r.cfg)
 	if r.catchingUp.Load() {
-		// The first entries of the Raft log may list this node as the only voter. If it elected
-		// itself based on them, it would roll back everything that the cluster has committed since.
+		// Use a long election timeout while catching up. The first entries of the Raft log may list
+		// this node as the only voter. If the node elected itself based on them, it would roll back
+		// everything that the cluster has committed since.
 		conf.HeartbeatTimeout, conf.ElectionTimeout = catchUpElectionTimeout, catchUpElectionTimeout
 	}
 	err := storage.RecoverCorruption(r.disk.LogPath(), func() (err error) {
@@ -82,8 +83,8 @@ func raftConfig(cfg Config) *raft.Config {
 	conf := raft.DefaultConfig()
 	conf.LocalID = serverID(cfg.NodeID)
 	conf.HeartbeatTimeout, conf.ElectionTimeout, conf.LeaderLeaseTimeout = heartbeatTimeout, heartbeatTimeout, heartbeatTimeout/2
-	// A standalone node has no peers to ask for a pre-vote. With pre-vote enabled, the election
-	// timer would run while the node writes its own vote to a slow disk.
+	// Disable pre-vote on a standalone node, which has no peers to ask. With pre-vote enabled, the
+	// election could time out while the node is still writing its own vote to a slow disk.
 	conf.PreVoteDisabled = cfg.Cluster.isStandalone()
 	// A removed node keeps running and reports that it is not a member, until it is stopped or
 	// added again.
@@ -97,14 +98,15 @@ func raftConfig(cfg Config) *raft.Config {
 	// result.
 	conf.BatchApplyCh = false
 	conf.NoLegacyTelemetry = true
-	// Output goes only to the sink.
+	// Turn off hclog's own output. Raft's log lines reach slog through raftLogSink.
 	log := hclog.NewInterceptLogger(&hclog.LoggerOptions{Level: hclog.Off})
 	log.RegisterSink(raftLogSink{cfg.Logger})
 	conf.Logger = log
 	return conf
 }
 
-// markCaughtUp restores the normal election timeouts on a node that joined empty.
+// markCaughtUp restores the normal election timeouts, which start had lengthened because the node
+// joined without Raft state.
 func (r *raftServer) markCaughtUp() {
 	if r.catchingUp.Swap(false) {
 		defaults, reloadable := raftConfig(r.cfg), r.raft.ReloadableConfig()
@@ -120,8 +122,8 @@ func parseNodeID(id raft.ServerID) uint16 {
 	return uint16(n)
 }
 
-// servers returns this node's view of the Raft configuration, by node ID. The map is empty on a
-// node that is empty or has just joined.
+// servers returns this node's view of the Raft configuration, by node ID. The map is empty if the
+// node has no Raft state or has just joined.
 func (r *raftServer) servers() map[uint16]raft.Server {
 	list := r.disk.Members
 	if r.started.Load() {
@@ -216,8 +218,8 @@ func (r *raftServer) markClosed() (first bool) {
 	return first
 }
 
-// raftLogSink forwards Raft's log output to slog. Levels below error are lowered by one step,
-// because a standalone node always triggers some warnings.
+// raftLogSink forwards Raft's log output to slog. Warnings become info and info becomes debug,
+// because Raft logs some warnings even on a healthy standalone node.
 type raftLogSink struct{ logger *slog.Logger }
 
 // noisyRaftMessages are errors that Raft logs many times per second while a peer is unreachable or

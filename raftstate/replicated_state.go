@@ -17,7 +17,7 @@ import (
 
 const (
 	commandTimeout = 10 * time.Second      // the total time for a change, including retries
-	attemptTimeout = 3 * time.Second       // one attempt; the next may reach a new leader
+	attemptTimeout = 3 * time.Second       // the time for one attempt to reach the leader
 	retryInterval  = 50 * time.Millisecond // the delay between attempts
 
 	rpcPropose     = "raft/propose"
@@ -29,7 +29,7 @@ const (
 // it.
 type replicatedState struct {
 	fsm *fsm // the FSM that Raft applies commands to
-	// Visible is the state that reads use: the state replayed from disk until the node has caught
+	// visible is the state that reads use: the state replayed from disk until the node has caught
 	// up, and fsm from then on.
 	visible    atomic.Pointer[fsm]
 	ready      atomic.Bool   // the node may serve; checked on every request
@@ -42,14 +42,16 @@ type replicatedState struct {
 	halted context.Context // canceled, with the cause, just before Config.Fatal is called
 }
 
-// lockForRead returns the visible state, read-locked until the caller calls unlock.
+// lockForRead read-locks and returns the state that reads currently use. The caller must call
+// unlock.
 func (s *replicatedState) lockForRead() (m *fsm, unlock func()) {
 	m = s.visible.Load()
 	m.mu.RLock()
 	return m, m.mu.RUnlock
 }
 
-// readState calls f with the visible state, under the read lock, and returns its result.
+// readState calls f with the state that reads currently use, under the read lock, and returns f's
+// result.
 func readState[T any](s *replicatedState, f func(*fsm) T) T {
 	m, unlock := s.lockForRead()
 	defer unlock()
@@ -241,8 +243,8 @@ func (s *replicatedState) applyAsLeader(ctx context.Context, c command) error {
 		return fmt.Errorf("%w: this node is not the active leader", errNotApplied)
 	}
 	err := r.awaitFuture(ctx, func() error {
-		// The enqueue timeout is shorter than the attempt, so that Raft can still report that it
-		// did not accept the command.
+		// Give Raft only half of the attempt's time to enqueue the command. If that times out, the
+		// caller still learns that the command was definitely not applied.
 		return r.raft.Apply(c.encode(), attemptTimeout/2).Error()
 	})
 	for _, notApplied := range []error{raft.ErrNotLeader, raft.ErrLeadershipTransferInProgress, raft.ErrEnqueueTimeout,
@@ -255,7 +257,7 @@ func (s *replicatedState) applyAsLeader(ctx context.Context, c command) error {
 }
 
 const (
-	propagationTimeout      = 500 * time.Millisecond // excluding the last round of pings
+	propagationTimeout      = 500 * time.Millisecond // a round of pings in progress may run longer
 	propagationPollInterval = 5 * time.Millisecond   // the delay between rounds of pings
 )
 

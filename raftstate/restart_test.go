@@ -52,7 +52,7 @@ func TestStateSurvivesRestart(t *testing.T) {
 					t.Errorf("state after restart (-before +after):\n%s", diff)
 				}
 				for i, apiKey := range apiKeys {
-					if p, err := restarted.Authenticate(apiKey, noName); err != nil || p.Account != fmt.Sprintf("acct-%d", i) {
+					if p, err := restarted.Authenticate(apiKey, noAccountName); err != nil || p.Account != fmt.Sprintf("acct-%d", i) {
 						t.Errorf("key %d after restart: got %+v, %v", i, p, err)
 					}
 				}
@@ -95,7 +95,7 @@ func TestBackupAndRestore(t *testing.T) {
 		}
 		for range 2 {
 			restarted := startNode(t, dir).waitUntilReady(t)
-			if _, err := restarted.Authenticate(apiKeys[2], noName); err != nil {
+			if _, err := restarted.Authenticate(apiKeys[2], noAccountName); err != nil {
 				t.Errorf("authenticate with a restored key: %v", err)
 			}
 			if got, want := restarted.ClusterID(), node.ClusterID(); got != want || got == "" {
@@ -126,7 +126,7 @@ func TestBackupAndRestore(t *testing.T) {
 		}
 		restarted := startNode(t, dir).waitUntilReady(t)
 		for i, want := range []error{nil, message.ErrUnknownAPIKey, message.ErrUnknownAPIKey} {
-			if _, err := restarted.Authenticate(apiKeys[i], noName); !errors.Is(err, want) {
+			if _, err := restarted.Authenticate(apiKeys[i], noAccountName); !errors.Is(err, want) {
 				t.Errorf("key %d: got %v, want %v", i, err, want)
 			}
 		}
@@ -217,9 +217,9 @@ func TestNewLeaderIsNotActiveBeforeInitialization(t *testing.T) {
 	})
 }
 
-// One of three nodes restarts while the others stay down. It must be able to look up accounts
-// immediately, because callbacks need their URLs. Once it is ready, its backups must contain the
-// state that it serves from.
+// When one of three nodes restarts while the others stay down, it must be able to look up accounts
+// immediately, because status callbacks need the accounts' callback URLs. Once the node is ready, a
+// backup taken on it must contain those accounts.
 func TestRestartWithoutQuorumServesDiskState(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {

@@ -64,7 +64,8 @@ func (c configureCommand) Validate() (err error) {
 func (m *fsm) applyConfigure(c configureCommand) any {
 	before, next := m.Settings.RateLimiting, c.Settings.RateLimiting.Normalized()
 	plans, undeletable := m.Accounts.PlansAfterReload(before.Plans, next.Plans)
-	// Keep plans that are still in use, so that reloading the same files retries their deletion.
+	// A plan that accounts still use could not be deleted. Keep it in the stored settings, so that
+	// the next reload of the same files tries to delete it again.
 	for name := range undeletable {
 		next.Plans[name] = before.Plans[name]
 	}

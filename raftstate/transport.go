@@ -69,7 +69,7 @@ func (t *transport) AppendEntries(
 		t.peers.recordHeartbeat(parseNodeID(id), false)
 		return errDiskStalled
 	}
-	if isHeartbeat(req) { // sent from a separate goroutine, with only a short backoff
+	if isHeartbeat(req) { // heartbeats need not wait: Raft's backoff for them stays short
 		err := t.call(id, req, resp, nil)
 		t.peers.recordHeartbeat(parseNodeID(id), err == nil)
 		return err

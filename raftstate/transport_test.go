@@ -16,8 +16,8 @@ func (node *testNode) failedSends() (entries, heartbeats int) {
 	return strings.Count(text, "failed to appendEntries to"), strings.Count(text, "failed to heartbeat to")
 }
 
-// maxShortBackoffFailures is the number of consecutive failures up to which Raft's backoff, 10 ms ·
-// 2^(n-2), is at most 640 ms.
+// maxShortBackoffFailures is how many consecutive sends may fail before Raft's backoff exceeds 640
+// ms. After n failures, the backoff is 10 ms · 2^(n-2).
 const maxShortBackoffFailures = 8
 
 // Raft doubles its backoff after each failure to send entries, up to ten seconds, and a node that
@@ -33,8 +33,9 @@ func TestLeaderStopsSendingToUnreachableNode(t *testing.T) {
 		t.Logf("%d sends failed during bootstrap", atStart)
 		c.stop(stopped)
 		mustCreateAccount(t, leader, "while-it-is-away")
-		// Raft retries a heartbeat about twice a second, so this many failed heartbeats without a
-		// failed send mean that no entries were sent for over two seconds.
+		// Raft retries a heartbeat about twice a second. If this many heartbeats fail and no
+		// AppendEntries fails in between, the leader has not tried to send entries for over two
+		// seconds.
 		const quietHeartbeats = 10
 		entries, heartbeats := 0, 0
 		eventually(t, "heartbeats keep failing while no entries are sent", func() bool {

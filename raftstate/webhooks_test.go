@@ -7,9 +7,9 @@ import (
 	"forebay/raftstate/account"
 )
 
-// The remaining webhooks of a deleted account must still be signed. An unknown account is an error,
-// so that its webhooks are not dropped: the state may be new, and the account may still be
-// restored.
+// WebhookSecret must return the secret of a deleted account, because its remaining webhooks must
+// still be signed. For an unknown account it must return an error, so that the webhooks are kept:
+// the account may still be restored from a backup.
 func TestWebhookSecretOfDeletedAndUnknownAccounts(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		node := startNode(t, t.TempDir()).waitUntilReady(t)

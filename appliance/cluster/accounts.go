@@ -200,7 +200,7 @@ type CreateKeyRequest struct {
 	Scope      string `json:"scopes,omitzero"`      // send, read or endpoints (default: all)
 	TTLSeconds int64  `json:"ttl_seconds,omitzero"` // default: valid until revoked
 	Platform   bool   `json:"platform,omitzero"`    // must be set for a platform key
-	// Limits a platform key to account names with this prefix.
+	// Prefix restricts a platform key to accounts whose names start with it.
 	Prefix string `json:"prefix,omitzero"`
 }
 

@@ -50,7 +50,7 @@ func (a Admin) memberOperations() []admin.Operation {
 
 // MemberRequest is the body of POST /cluster/members and POST /cluster/transfer.
 type MemberRequest struct {
-	Node    uint16 `json:"node,omitzero"`    // optional for a transfer: the most up-to-date voter
+	Node    uint16 `json:"node,omitzero"`    // for a transfer, 0 picks the most up-to-date voter
 	Address string `json:"address,omitzero"` // host:port of the new member's cluster port
 }
 

@@ -32,7 +32,7 @@ const (
 type wireChange struct {
 	Record          message.Record
 	State           message.State
-	RetryDelayNanos int64 // in nanoseconds
+	RetryDelayNanos int64
 }
 
 // getRequest is the request body of rpcGet.
@@ -65,8 +65,9 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 	return results, nil
 }
 
-// RecordChanges implements sink.Queue. The forwarder does not own the deliveries, so those that
-// need a retry become due only when their owner finds them in the database.
+// RecordChanges implements sink.Queue. When the changes are forwarded, the forwarding target only
+// writes them to the database. A delivery that needs a retry is scheduled later, when the node that
+// owns it reads it from there.
 func (s *Store) RecordChanges(ctx context.Context, changes []sink.Change) error {
 	node := s.Forwarder()
 	if node == 0 {

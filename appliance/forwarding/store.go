@@ -16,11 +16,11 @@ import (
 )
 
 const (
-	checkInterval = 250 * time.Millisecond // how often Run updates the route
+	checkInterval = 250 * time.Millisecond // how often Run checks whether to forward
 
-	// withdrawDelay is how long a node must be cut off from the database before it withdraws: see
-	// Store.IsWithdrawn. If the database is down for all nodes, the other nodes have detected and
-	// reported that by then.
+	// withdrawDelay is how long a node must be cut off from the database before load balancers are
+	// told to avoid it: see Store.IsWithdrawn. The delay gives the other nodes time to report that
+	// the database is down for them too, in which case all nodes stay in rotation.
 	withdrawDelay = 15 * time.Second
 )
 
@@ -46,7 +46,8 @@ type Config struct {
 	OnStored func([]message.Record) // called with messages stored through another node
 
 	// OnReconnect is called when this node stops forwarding, normally because it reaches the
-	// database again. Deliveries whose outcomes other nodes have recorded are ready for a retry.
+	// database again. The caller can then pick up the retries that were recorded through other
+	// nodes in the meantime.
 	OnReconnect func()
 }
 

@@ -27,7 +27,8 @@ type testCluster struct {
 	dropResponses bool // RPCs take effect, but their responses are lost
 }
 
-// testNode implements Net, and Database as seen over the node's own connection.
+// testNode is a simulated node. It implements Net, and also Database, whose behavior depends on the
+// state of this node's database connection.
 type testNode struct {
 	Database // nil; provides the methods that the tests do not call
 	*testCluster
@@ -186,8 +187,8 @@ func newRecord(n uint64) message.Record {
 		State: message.State{Status: message.Accepted}, Destination: "webhook:x.example:443/1", Age: time.Minute}
 }
 
-// When a node is cut off, its insert in flight is aborted. That batch and all later ones are stored
-// through another node, exactly as if the node had stored them itself.
+// When a node loses its database connection, its insert in flight is aborted. That batch and all
+// later ones are stored through another node, exactly as if the node had stored them itself.
 func TestCutOffNodeStoresThroughForwarder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster := newTestCluster(t)
@@ -250,9 +251,9 @@ func TestCutOffNodeStoresThroughForwarder(t *testing.T) {
 	})
 }
 
-// A node that has been cut off for a while withdraws from load balancing, as long as a majority of
-// the cluster reaches the database and accepts messages. No node withdraws during a database
-// outage, even if the nodes detect it one after another.
+// A node that has been cut off from the database for a while withdraws from load balancing, as long
+// as a majority of the cluster reaches the database and accepts messages. No node withdraws when
+// the database is down for all of them, even if they detect the outage one after another.
 func TestCutOffNodeWithdrawsOnlyWithHealthyMajority(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster := newTestCluster(t)

@@ -7,13 +7,14 @@ import (
 	"forebay/sink/anomaly"
 )
 
-// leaseCheckInterval is the time between checks for expired leases. The replicated state retains a
-// lease for at least a minute after it has expired.
+// leaseCheckInterval is the time between checks for expired rate limit leases. No expiry is missed,
+// because the replicated state retains a lease for at least a minute after it has expired.
 const leaseCheckInterval = 15 * time.Second
 
-// leaseMonitor reports an anomaly when one of this node's leases expires although the node was
-// healthy the whole time, and so should have renewed or returned it. Until such a lease expires,
-// the account gets less than its plan allows.
+// leaseMonitor reports an anomaly when one of this node's rate limit leases expires although the
+// node was healthy the whole time. A healthy node renews or returns every lease, so an expiry
+// indicates a bug. An abandoned lease also keeps the account from getting its full plan until it
+// expires.
 //
 // It is normal for the leases of a dead, paused or partitioned node to expire.
 type leaseMonitor struct {
@@ -44,7 +45,8 @@ func (m *leaseMonitor) check() {
 	m.failedRequests = failed
 
 	switch {
-	// An unhealthy node may not have received its latest leases, so they are expected to expire.
+	// While the node was unhealthy, it may have been granted leases without receiving the response.
+	// Those leases will expire, so ignore expiries for one LeaseDuration.
 	case !m.healthy || !wasHealthy:
 		m.ignoreUntil = clusterTime + limiter.LeaseDuration.Milliseconds()
 	case len(accounts) > 0:

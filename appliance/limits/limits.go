@@ -36,16 +36,17 @@ type Limiter struct {
 	client              *limiter.Client
 	leaseMonitor        *leaseMonitor
 	Enabled             atomic.Bool
-	RejectWithoutQuorum atomic.Bool // rate_limiting.without_quorum
+	RejectWithoutQuorum atomic.Bool // set if rate_limiting.without_quorum is "reject"
 
-	// Status caches the top accounts here. It is never called concurrently, so there is no lock.
+	// The Status method caches the busiest accounts here. It is never called concurrently, so there
+	// is no lock.
 	topAccounts   []limiter.AccountRate
 	topAccountsAt time.Time
 }
 
-// New returns a node's Limiter. onQuotaThreshold is called when an account's usage reaches a
-// threshold of one of its quotas. It is not called while the node enforces only its share of each
-// plan, because the node does not know the total usage then.
+// New returns a node's Limiter. onQuotaThreshold is called when an account's usage reaches 80 or
+// 100 percent of a quota. It is not called while the node is without quorum and enforces only its
+// share of each plan, because the node does not know the total usage then.
 func New(node uint16, raft *raftstate.Node, cfg config.RateLimiting,
 	onQuotaThreshold func(quota string, percent int64), logger *slog.Logger, reg prometheus.Registerer,
 ) *Limiter {

@@ -41,7 +41,7 @@
 //
 // Two replicas cost a second sync and one RPC for about every 40 messages. When three nodes and
 // their clients share two processors, 100 connections reach three quarters of the throughput of a
-// single replica (BenchmarkCopies). They reached two thirds before commits were paced to the
+// single replica (BenchmarkReplicas). They reached two thirds before commits were paced to the
 // follower's latency (Replicator.OnCommit). Two optimizations were measured in that setup and
 // rejected: a custom protocol instead of HTTP gains 2 %, and concurrent RPCs gain nothing.
 package replication

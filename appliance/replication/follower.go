@@ -31,7 +31,8 @@ type Follower struct {
 	owners map[uint16]ownerState
 }
 
-// ownerState is the last header received from a WAL's owner, and when it arrived.
+// ownerState is the last header received from a node whose WAL is replicated here, and when the
+// header arrived.
 type ownerState struct {
 	header
 	lastContact time.Time
@@ -65,8 +66,9 @@ func (f *Follower) handleReplicate(ctx context.Context, from uint16, body []byte
 	return make([]byte, min(len(blocks[from]), 1)), err
 }
 
-// Run drains orphaned replicas to the store until ctx is canceled. While the store is down, it has
-// them replicated to another node instead.
+// Run drains orphaned replicas to the store until ctx is canceled. Replicas are orphaned if the
+// node that accepted the messages is lost or no longer has them. While the store is down, Run has
+// the orphans replicated to another node instead.
 func (f *Follower) Run(ctx context.Context) error {
 	var pausedUntil time.Time // applies only while the store is down
 	for retry.Wait(ctx, rescueInterval) == nil {
@@ -106,9 +108,9 @@ func (f *Follower) DrainBeforeStop(ctx context.Context, deadline time.Time) uint
 	return remaining[0].Node()
 }
 
-// rescueOrphans finds the replicated blocks that their owners will not drain, drains them if the
-// store is up, and returns the blocks that remain. isLost reports whether an owner is lost, given
-// the time since its last request.
+// rescueOrphans finds the orphans: replicated WAL blocks that their original node (the owner) will
+// not write to the store. If the store is up, it writes them there. It returns the orphans that are
+// still not stored. isLost reports whether an owner is lost, given the time since its last request.
 func (f *Follower) rescueOrphans(
 	ctx context.Context, storeUp bool, isLost func(uint16, time.Duration) bool,
 ) (remaining []message.ID, err error) {
@@ -119,7 +121,8 @@ func (f *Follower) rescueOrphans(
 		o, known := f.owners[node]
 		f.mu.Unlock()
 		if !known {
-			// Assume that the owner still has its whole WAL.
+			// The owner has not contacted this process yet, so assume that it still has its whole
+			// WAL.
 			o.lastContact, o.LastIssued = f.startedAt, message.ID{0: 0xff}
 		}
 		if isLost(node, time.Since(o.lastContact)) {
@@ -130,9 +133,9 @@ func (f *Follower) rescueOrphans(
 					"node", node, "blocks", len(nodeBlocks))
 			}
 		}
-		// The owner drains the blocks that are in its WAL, so those are not orphans. The owner no
-		// longer has blocks that were stored long ago. If it has lost its WAL or restarted with an
-		// older one, it also lacks the blocks after LastIssued.
+		// Skip the blocks that are still in the owner's WAL, because the owner stores those itself.
+		// The owner lacks the blocks up to StoredBefore, which were stored long ago. If it has lost
+		// its WAL or restarted with an older one, it also lacks the blocks after LastIssued.
 		nodeBlocks = slices.DeleteFunc(nodeBlocks, func(last message.ID) bool {
 			return last.Compare(o.StoredBefore) > 0 && last.Compare(o.LastIssued) <= 0
 		})
@@ -150,8 +153,9 @@ func (f *Follower) rescueOrphans(
 	return remaining, err
 }
 
-// drainBlocks inserts the messages of the blocks into the store, and deletes the blocks. If the
-// insert fails, it bisects the blocks, so that one bad message does not block the others.
+// drainBlocks inserts the messages of the given WAL blocks into the store, and deletes the blocks.
+// If the insert fails, it retries each half of the list separately, so that one bad message does
+// not hold up the others.
 func (f *Follower) drainBlocks(ctx context.Context, blocks []message.ID) error {
 	var entries []message.Entry
 	for _, last := range blocks {

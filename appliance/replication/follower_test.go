@@ -10,8 +10,8 @@ import (
 	"forebay/wal/message"
 )
 
-// While the store is down, a slow scan delays the next one, but by no more than maxRescueInterval,
-// and only until the store is back.
+// While the store is down, a slow scan for orphaned replicas delays the next scan. The delay is at
+// most maxRescueInterval, and ends when the store is back.
 func TestSlowScanDelaysNextScan(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
@@ -36,7 +36,8 @@ func TestSlowScanDelaysNextScan(t *testing.T) {
 				defer cancel()
 				running.Go(func() { _ = NewFollower(replicator).Run(ctx) })
 
-				// Every scan replaces the replicator's list of orphans, here with an empty one.
+				// scansWithin reports whether a scan finishes within d. It plants a dummy entry in
+				// the list of orphans, which every scan replaces with an empty list.
 				scansWithin := func(d time.Duration) bool {
 					replicator.setOrphans(make([]message.ID, 1))
 					time.Sleep(d)

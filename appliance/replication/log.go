@@ -18,10 +18,13 @@ const (
 	maxKeyLookups = 4
 )
 
-// Log wraps the WAL of a node that shares its store with other nodes. It adds waiting for
-// replication, and idempotency across nodes: a retry of a request that another node has accepted
-// gets the original response, if the store has the original message and responds in time. Otherwise
-// the message is accepted, and its insert into the store detects whether it is a duplicate.
+// Log wraps the WAL of a node that shares its store with other nodes. It adds two things:
+// submissions wait for replication, and idempotency keys work across nodes.
+//
+// If a client retries a request that another node has accepted, Log looks the key up in the store
+// and returns the original response. If the store does not have the original message yet, or
+// responds too slowly, the retry is accepted as new. The duplicate is then detected when it is
+// inserted into the store.
 type Log struct {
 	*wal.Log
 	replicator  *Replicator
@@ -36,14 +39,16 @@ func NewLog(replicator *Replicator, store *postgres.Store) *Log {
 	return l
 }
 
-// Submit appends a message, and calls done once it is on as many nodes as buffer.replicas requires.
-// Only the first message of a batch waits for the follower, which receives the whole batch
-// together.
+// Submit appends a message, and calls done once the message is on as many nodes as buffer.replicas
+// requires. Messages that are committed together are replicated in one RPC, so in effect only the
+// first of them waits.
 func (l *Log) Submit(m *message.Message, done func(message.Receipt)) {
 	hasKey := m.IdempotencyKey != ""
 	l.Log.Submit(m, func(r message.Receipt) {
 		if hasKey {
-			l.SkipLinger() // store the key soon: the client may retry on another node
+			// Store the idempotency key without delay, because the client may retry on another
+			// node.
+			l.SkipLinger()
 		}
 		l.waitForReplica(&r)
 		done(r)
@@ -55,7 +60,7 @@ func (l *Log) Submit(m *message.Message, done func(message.Receipt)) {
 func (l *Log) AppendBatch(ctx context.Context, msgs []*message.Message, receipts []message.Receipt) error {
 	err := l.Log.AppendBatch(ctx, msgs, receipts)
 	if slices.ContainsFunc(msgs, func(m *message.Message) bool { return m.IdempotencyKey != "" }) {
-		l.SkipLinger() // as in Submit
+		l.SkipLinger() // store the idempotency keys without delay, as Submit does
 	}
 	for i := range receipts {
 		l.waitForReplica(&receipts[i])
@@ -79,8 +84,10 @@ func (l *Log) waitForReplica(r *message.Receipt) {
 	}
 }
 
-// replayFromStore returns a receipt for each key: a replay or a mismatch error if the store knows
-// the key, and a zero receipt otherwise. It returns no receipts if the lookup fails.
+// replayFromStore looks idempotency keys up in the store, and returns one receipt for each. If a
+// key was used for the same request, the receipt is that of the original message. If it was used
+// for a different request, the receipt has a mismatch error. An unused key gets a zero receipt. If
+// the lookup fails, there are no receipts.
 func (l *Log) replayFromStore(keys []message.IdempotencyKey) []message.Receipt {
 	claims := l.lookupKeys(keys)
 	receipts := make([]message.Receipt, len(claims))
@@ -96,7 +103,8 @@ func (l *Log) replayFromStore(keys []message.IdempotencyKey) []message.Receipt {
 	return receipts
 }
 
-// lookupKeys returns the store's claim for each key, or nil if the lookup fails or times out.
+// lookupKeys returns which message, if any, has used each idempotency key according to the store.
+// It returns nil if the lookup fails or times out.
 func (l *Log) lookupKeys(keys []message.IdempotencyKey) []postgres.IdempotencyClaim {
 	if !l.store.Health().Up {
 		return nil

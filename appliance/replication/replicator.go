@@ -20,22 +20,26 @@ import (
 
 const (
 	checkInterval = 250 * time.Millisecond
-	// In auto mode, replication starts when a message has waited autoStartLag for the store.
+	// With buffer.replicas: auto, replication starts once a message has waited autoStartLag to be
+	// written to the store.
 	autoStartLag = time.Second
-	// In auto mode, replication stops when no message has waited that long for autoStopDelay.
+	// With buffer.replicas: auto, replication stops once autoStopDelay has passed in which no
+	// message waited longer than autoStartLag.
 	autoStopDelay = 10 * time.Second
-	// rpcTimeout limits the wait for a follower's response. It is also the heartbeat interval,
-	// because the follower may have restarted without its data.
+	// rpcTimeout limits the wait for a follower's response. It is also the interval between
+	// heartbeats, which are needed because an idle follower may have restarted without its data.
 	rpcTimeout = time.Second
 	// A node whose RPC has failed is not chosen as follower for failedPeerCooldown.
 	failedPeerCooldown = 10 * time.Second
 	// A follower that was out of contact for longer than followerSilenceTimeout may have considered
-	// this node lost: see sendChanges. The value must be well below ownerTimeout.
+	// this node lost and passed its replicas on to other nodes: see sendChanges. The value must be
+	// well below ownerTimeout.
 	followerSilenceTimeout = 20 * time.Second
 	// A follower whose average latency exceeds slowFollowerLatency is replaced if another node's
 	// latency is less than half as high.
 	slowFollowerLatency = 100 * time.Millisecond
-	// backlogPageBytes is the size at which a page of backlog blocks is sent.
+	// backlogPageBytes is the approximate size of each RPC that sends existing WAL blocks to a new
+	// follower.
 	backlogPageBytes = 256 << 10
 	// maxCommitDelay caps the delay between commits, however slow the follower is.
 	maxCommitDelay = 3 * time.Millisecond
@@ -61,10 +65,11 @@ type Config struct {
 	StoreEntries func(context.Context, []message.Entry) error
 }
 
-// rpcReplicate is the RPC with which an owner sends a header and the changes of its WAL. The
-// response is empty, except that it has one byte if this is the first contact, the owner's WAL is
-// new, and the receiver has replicas of the owner's previous WAL. To find that out, the receiver
-// scans its own WAL.
+// rpcReplicate is the RPC with which a node sends a header and the changes of its WAL to another
+// node. The response is normally empty.
+//
+// If the sender's WAL is new and this is its first contact, the receiver scans its own WAL for
+// replicas of the sender's previous WAL. If it finds any, the response has one byte.
 const rpcReplicate = "wal/follow"
 
 // header starts every rpcReplicate request, and describes the state of the owner's WAL.
@@ -82,7 +87,8 @@ type Replicator struct {
 	wake           chan struct{}
 	unreplicated   atomic.Bool  // see IsUnreplicated
 	syncedFollower atomic.Int32 // see FollowerNode
-	// cleanupRounds counts the cleanups after which no reachable former follower had replicas left.
+	// cleanupRounds counts the calls of cleanUpFormerFollowers that left no replicas on any
+	// reachable former follower.
 	cleanupRounds atomic.Int64
 
 	mu              sync.Mutex    // guards the fields up to orphans
@@ -104,7 +110,8 @@ type Replicator struct {
 	lastResponse map[uint16]time.Time     // when each node with replicas last responded
 	latencies    map[uint16]time.Duration // each node's average latency
 	storedBefore message.ID               // see header.StoredBefore
-	lastLagging  time.Time                // when the drain last lagged, or there were orphans
+	// When the store last lagged behind the WAL, or orphans existed.
+	lastLagging time.Time
 }
 
 // followerState is the Replicator's view of its follower. The zero value means that there is no
@@ -132,10 +139,12 @@ func NewReplicator(replicas int) *Replicator {
 		lastFailure: map[uint16]time.Time{}, lastResponse: map[uint16]time.Time{}, latencies: map[uint16]time.Duration{}}
 }
 
-// OnCommit receives the changes that this node's WAL is about to commit, and returns the minimum
-// delay until the next commit: see wal.Config.Replicate. If responses wait for replication, commits
-// are paced to the follower's average latency. More frequent commits would not be acknowledged
-// sooner, and would cost both nodes CPU time.
+// OnCommit queues the changes that this node's WAL is about to commit, and returns the minimum
+// delay until the next commit: see wal.Config.Replicate.
+//
+// With buffer.replicas: 2, clients wait for replication, and the delay is the follower's average
+// latency. More frequent commits would not be acknowledged sooner, and would cost both nodes CPU
+// time.
 func (r *Replicator) OnCommit(data []byte, upTo message.SeqPosition) (delay time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -165,7 +174,8 @@ func (r *Replicator) WaitReplicated(id message.ID) bool {
 	}
 	r.mu.Lock()
 	batch := r.pending
-	// Wait for the earliest batch that covers id, because a later RPC may still be in flight.
+	// Wait for the earliest batch that includes the message, so as not to wait for a later RPC
+	// unnecessarily.
 	switch {
 	case id.Compare(r.lastFinished.upTo.ID) <= 0:
 		batch = r.lastFinished
@@ -209,8 +219,8 @@ func (r *Replicator) HasReplicasOfPreviousWAL(ctx context.Context) bool {
 	return r.previousWALFound
 }
 
-// setOrphans sets the orphaned blocks of other nodes, which are replicated along with this node's
-// WAL because no other node has them. It replaces the blocks of the previous call.
+// setOrphans sets the orphans: WAL blocks of other nodes that now exist only on this node. They are
+// replicated along with this node's own WAL. Each call replaces the previous list.
 func (r *Replicator) setOrphans(blocks []message.ID) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -221,9 +231,9 @@ func (r *Replicator) setOrphans(blocks []message.ID) {
 // Run replicates the WAL until ctx is canceled. One RPC is in flight at a time; changes that are
 // committed in the meantime are sent with the next RPC.
 func (r *Replicator) Run(ctx context.Context) error {
-	// A client's retry may refer to a message from before the restart. The first RPC covers all
-	// such messages. Otherwise each retry would wait for an RPC of its own until something new is
-	// written.
+	// Make the first RPC cover all messages from before the restart, because a client's idempotent
+	// retry may refer to one of them. Otherwise each such retry would wait for an RPC of its own,
+	// until a new message is written.
 	last := r.Log.LastIssued()
 	r.mu.Lock()
 	if r.pending.upTo.ID.IsZero() {
@@ -251,7 +261,7 @@ func (r *Replicator) Run(ctx context.Context) error {
 		r.mu.Unlock()
 		close(batch.done)
 		if len(r.follower.backlog) > 0 {
-			// After a failure, the follower is soon replaced.
+			// An error needs no handling here: the page is retried, or the follower is replaced.
 			if remaining, err := r.sendPage(ctx, r.follower.node, r.follower.backlog); err == nil {
 				r.follower.backlog = remaining
 			}
@@ -288,7 +298,9 @@ func (r *Replicator) replicateBatch(ctx context.Context, batch *changeBatch) boo
 			return true
 		}
 	}
-	return r.replicas != 2 // with 2 replicas, replication starts only at the first check
+	// Replication is inactive. With 2 replicas that happens only just after startup, before Run's
+	// first tick, and the batch then counts as unreplicated.
+	return r.replicas != 2
 }
 
 // candidates returns the nodes that could replace the current follower, in order of preference.
@@ -335,7 +347,9 @@ func (r *Replicator) sendChanges(ctx context.Context, node uint16, data []byte) 
 		r.Logger.Info("WAL replication to a node failed", "node", node, "err", err)
 		if node == r.follower.node {
 			r.dropFollower()
-		} else if ctx.Err() != nil { // Only a timeout counts as a failure. A node that rejects the RPC may just not know this node yet.
+		} else if ctx.Err() != nil {
+			// Avoid the node only after a timeout. A node that rejects the RPC may simply not know
+			// yet that this node is a member.
 			r.lastFailure[node] = time.Now()
 		}
 		return err
@@ -345,8 +359,9 @@ func (r *Replicator) sendChanges(ctx context.Context, node uint16, data []byte) 
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	// After a long silence, the node may have considered this node lost and replicated its orphans
-	// to any other node.
+	// After a long silence, the receiver may have considered this node lost and passed this node's
+	// replicas on to any other node. Treat every member as a former follower, so that all are
+	// cleaned up.
 	if time.Since(r.lastResponse[node]) > followerSilenceTimeout {
 		for _, m := range r.Members() {
 			r.formerFollowers[m.Node] = true
@@ -362,8 +377,9 @@ func (r *Replicator) sendChanges(ctx context.Context, node uint16, data []byte) 
 	return nil
 }
 
-// sendPage sends one page from the start of blocks, and returns the rest. The follower receives the
-// blocks themselves; any other node is told to delete its replicas of them.
+// sendPage sends one RPC for the first blocks of the list, up to backlogPageBytes, and returns the
+// remaining blocks. The current follower receives the blocks themselves; any other node is told to
+// delete its replicas of them.
 func (r *Replicator) sendPage(
 	ctx context.Context, node uint16, blocks []message.ID,
 ) (remaining []message.ID, err error) {

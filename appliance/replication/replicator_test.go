@@ -159,8 +159,8 @@ func (n *testNode) appendMessages(count int) (ids []message.ID) {
 	return ids
 }
 
-// eventually polls a condition on virtual time. It gives up well before ownerTimeout, so a test
-// that needs an owner to be considered lost has to sleep for that long itself.
+// eventually polls a condition on virtual time. It gives up well before ownerTimeout, so a test in
+// which a silent node must be declared lost has to sleep for ownerTimeout itself.
 func (n *testNetwork) eventually(description string, condition func() bool) {
 	n.t.Helper()
 	const timeout = ownerTimeout / 4
@@ -245,9 +245,9 @@ func TestReplicasSurviveLossOfOwner(t *testing.T) {
 	}
 }
 
-// While the store is down, a follower replicates its orphans to another node, whether a replacement
-// owner has reported that its WAL lacks them or the owner is just silent. The messages then survive
-// the loss of the follower too.
+// When a node is lost while the store is down, its follower copies the replicas to a third node, so
+// that the messages survive the loss of the follower too. This must work both when the lost node
+// stays silent and when it is replaced by a node with an empty WAL.
 func TestOrphansSurviveLossOfFollower(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
@@ -291,8 +291,9 @@ func TestOrphansSurviveLossOfFollower(t *testing.T) {
 	}
 }
 
-// After a long partition, an owner's messages have replicas on two other nodes. A cancellation is
-// confirmed only when each of those nodes has deleted its replica or follows the owner's WAL again.
+// While a node is partitioned for a long time, its follower passes the replicas on to a third node.
+// A later cancellation must not be confirmed while either of the two nodes still has an uncanceled
+// replica.
 func TestCancellationReachesAllReplicasAfterPartition(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -407,8 +408,9 @@ func TestSlowFollowerIsKeptWithoutFasterNode(t *testing.T) {
 	})
 }
 
-// New orphans are replicated even if they replace the same number of earlier orphans.
-func TestChangedOrphansAreReplicated(t *testing.T) {
+// When the list of orphaned blocks changes, the new blocks are replicated even if the length of the
+// list stays the same.
+func TestNewOrphanedBlocksAreReplicated(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		n := newTestNetwork(t)
@@ -501,7 +503,8 @@ func TestSubmitWaitsForFollower(t *testing.T) {
 	})
 }
 
-// Retries of messages from before a restart all wait for the first RPC, not for one RPC each.
+// After a restart, the first replication RPC must cover all earlier messages, so that clients'
+// retries of those messages do not each wait for an RPC of their own.
 func TestFirstRPCCoversMessagesFromBeforeRestart(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -519,8 +522,8 @@ func TestFirstRPCCoversMessagesFromBeforeRestart(t *testing.T) {
 	})
 }
 
-// If WaitReplicated waited for later RPCs, each message of a batch would wait for an RPC of its
-// own.
+// WaitReplicated must return immediately for a message that is already replicated, even while a
+// later RPC is in flight. Otherwise each message of a batch would wait for an RPC of its own.
 func TestWaitReplicatedIgnoresLaterRPCs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // fails if WaitReplicated blocks
 		newBatch := func(ms uint64) *changeBatch {
@@ -536,9 +539,9 @@ func TestWaitReplicatedIgnoresLaterRPCs(t *testing.T) {
 	})
 }
 
-// This test needs the race detector. Until the first changes are sent, Replicator.lastSent and
-// Replicator.pending are the same object, and cleanUpFormerFollowers already sends RPCs to the
-// other nodes.
+// A commit during the very first RPC must not cause a data race; the test needs the race detector.
+// At that point Replicator.lastSent and Replicator.pending are still the same object, which
+// OnCommit writes while cleanUpFormerFollowers reads it.
 func TestCommitDuringFirstRPCIsRaceFree(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

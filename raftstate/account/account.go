@@ -43,9 +43,9 @@ type Account struct {
 
 // Limits on accounts and their API keys.
 const (
-	MaxNameLength  = 200 // of an account's display name, in characters
-	MaxLabelLength = 100 // of a key's label, in characters
-	MaxKeys        = 100 // active keys per account; as many inactive keys are retained
+	MaxNameLength  = 200 // characters in an account's display name
+	MaxLabelLength = 100 // characters in a key's label
+	MaxKeys        = 100 // active keys per account; also the limit on retained inactive keys
 
 	// MaxSecrets is the maximum number of simultaneously valid secrets of one key. Each rotation
 	// adds one.

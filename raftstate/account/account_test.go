@@ -17,7 +17,7 @@ func TestValidateReportsInvalidFields(t *testing.T) {
 	ptr := func(s string) *string { return &s }
 	for name, test := range map[string]struct {
 		cmd  interface{ Validate() error }
-		want []string // fields
+		want []string // the names of the invalid fields
 	}{
 		"account":       {CreateAccount{ID: "a-1._x", Plan: "basic", Name: "Ä b"}, nil},
 		"empty account": {CreateAccount{}, []string{"id", "plan"}},

@@ -15,8 +15,8 @@ import (
 // makes a command conditional on the object's current Version.
 type (
 	// UpdateAccount atomically applies the non-nil fields of Changes to an account. If
-	// WebhookSecret is set, to a value from message.GenerateWebhookSecret, a missing account is
-	// created.
+	// WebhookSecret is set and the account does not exist, the account is created. The secret must
+	// come from message.GenerateWebhookSecret.
 	UpdateAccount struct {
 		ID message.AccountID `json:"id"`
 		Changes
@@ -69,8 +69,8 @@ type (
 	}
 
 	// RotateWebhookSecret gives an account a new signing secret, from
-	// message.GenerateWebhookSecret. For RotationGrace, webhooks are signed with both the old and
-	// the new secret.
+	// message.GenerateWebhookSecret. During a grace period (RotationGrace), webhooks are signed
+	// with both the old and the new secret.
 	RotateWebhookSecret struct {
 		Account message.AccountID `json:"account"`
 		Secret  string            `json:"secret"`

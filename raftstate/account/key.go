@@ -31,7 +31,8 @@ type Key struct {
 	CreatedAt  time.Time `json:"created_at"`
 	LastUsedAt time.Time `json:"last_used_at,omitzero"` // may lag by up to an hour
 	ExpiresAt  time.Time `json:"expires_at,omitzero"`   // zero means never
-	// RevokedAt is non-zero if the key is revoked. It is never compared with a node's clock.
+	// RevokedAt is non-zero if the key is revoked. It is never compared with the current time, so
+	// clock skew cannot delay a revocation.
 	RevokedAt time.Time `json:"revoked_at,omitzero"`
 	Version   `json:"version,omitzero"`
 }
@@ -39,7 +40,7 @@ type Key struct {
 // Secret is the stored form of one of a key's secrets. The plaintext cannot be recovered from it.
 type Secret struct {
 	Hash Hash `json:"hash"`
-	// Verifies portal links signed with this secret.
+	// LinkKey verifies portal links that were signed with this secret.
 	LinkKey   LinkPublicKey `json:"signer,omitzero"`
 	ExpiresAt time.Time     `json:"until,omitzero"` // set when the secret is rotated
 }

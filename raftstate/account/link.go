@@ -22,8 +22,8 @@ import (
 //	fb_link_<base64url of: public key (32 bytes), signature (64 bytes), the claims as text>
 type Link struct {
 	KeyID       string // the signing API key
-	AccountID   string // never reused, even by a later account with the same name
-	ResumeCount uint64 // the account's Record.ResumeCount when the link was signed
+	AccountID   string // the internal ID, which a later account with the same name does not share
+	ResumeCount uint64 // must match Record.ResumeCount, so a suspension invalidates the link
 	ExpiresAt   time.Time
 }
 

@@ -17,8 +17,8 @@ type Operator struct {
 	TokenHash Hash   `json:"token,omitzero"`
 	// CreatedAt is zero for a token from this node's configuration.
 	CreatedAt time.Time `json:"created_at,omitzero"`
-	// CreatedBy is the actor who created the token. When an actor's token is revoked, it shows
-	// which other tokens to review.
+	// CreatedBy is the actor who created the token. When someone's access is revoked, this field
+	// identifies the tokens that they created, which may need to be revoked too.
 	CreatedBy string `json:"created_by,omitzero"`
 }
 

@@ -118,7 +118,7 @@ func (p *Plan) DailyStorageQuota(window time.Duration) int64 {
 	return int64(min(maxBytesPerDay, messages*typicalMessageSize))
 }
 
-// MaxSuppressions returns the maximum size of the suppression list of an account on the plan.
-// Addresses that are added by bounces, complaints or the recipients themselves count toward the
-// limit, but are never rejected.
+// MaxSuppressions returns the maximum size of an account's suppression list on this plan. Entries
+// caused by bounces, complaints or the recipients themselves count toward the limit, but are added
+// even if the list is full.
 func (p *Plan) MaxSuppressions() int { return suppressionsPerRateUnit * p.RequestsPerMinute }

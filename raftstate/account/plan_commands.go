@@ -38,8 +38,8 @@ func (s *State) PutPlan(c PutPlan) Result {
 	return Result{Plan: p}
 }
 
-// withNextVersion returns p, normalized, with the version that it gets when it replaces existing,
-// which may be nil. The version increases only if the plan differs.
+// withNextVersion returns a normalized copy of p that is ready to replace existing, which may be
+// nil. The copy has the version of existing, plus one if the two plans differ.
 func withNextVersion(existing *Plan, p Plan) *Plan {
 	p = p.Normalized()
 	if existing == nil {
@@ -83,10 +83,11 @@ func PlanNotFound(name string) Result {
 		"there is no plan %s; `forebay plan list` lists the plans", name)
 }
 
-// PlansAfterReload returns the plans that result when the configured plans change from before to
-// after, without modifying s. Only plans that differ between the two configurations are created,
-// changed or deleted, so a restart or reload never undoes a change made through the admin API.
-// undeletable maps each plan that could not be deleted to the reason.
+// PlansAfterReload returns the plans that are in effect after a configuration reload, without
+// modifying s. before and after are the plans in the old and the new configuration. Only plans that
+// differ between the two are created, changed or deleted, so a restart or reload never undoes a
+// change made through the admin API. undeletable maps each plan that could not be deleted to the
+// reason.
 func (s *State) PlansAfterReload(before, after map[string]Plan) (
 	plans map[string]*Plan, undeletable map[string]string) {
 	plans, undeletable = maps.Clone(s.Plans), map[string]string{}

@@ -4,7 +4,7 @@ package account
 type Principal struct {
 	Account     string // the account ID; empty if a platform key named no existing account
 	KeyID       string // the ID of the presented API key
-	Platform    bool   // the key is a platform key
+	Platform    bool   // the key can act for several accounts; see Key.Account
 	ViaLink     bool   // the credential is a portal link key signed by KeyID
 	Scope       string // ScopeSend, ScopeRead or ScopeEndpoints; empty means all scopes
 	Plan        Plan   // read-only

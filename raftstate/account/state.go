@@ -41,8 +41,9 @@ type Record struct {
 	Account
 	Keys          map[string]Key        `json:"keys"`
 	WebhookSecret message.WebhookSecret `json:"webhook_secret"`
-	// ResumeCount is how often the account has been resumed after a suspension. A Link that was
-	// signed with an earlier count stays invalid.
+	// ResumeCount is the number of times that the account has been resumed after a suspension.
+	// Portal links include the count, so a link that was signed before a suspension stays invalid
+	// afterward.
 	ResumeCount     uint64 `json:"releases,omitzero"`
 	cloneGeneration uint64 // State.cloneGeneration when the record was last copied
 }
@@ -68,8 +69,8 @@ func NewState() *State {
 }
 
 // Clone returns a read-only copy for a snapshot, which can be encoded while s keeps changing. All
-// commands block during Clone, so it copies only the maps. Each record is copied lazily before its
-// next change; see copyOnWrite.
+// commands block during Clone, so it makes only shallow copies of the maps. Each record is copied
+// lazily before its next change; see copyOnWrite.
 func (s *State) Clone() *State {
 	s.cloneGeneration++
 	return &State{Plans: maps.Clone(s.Plans), Records: maps.Clone(s.Records), Deleted: maps.Clone(s.Deleted),
@@ -242,7 +243,7 @@ func (s *State) ReplaceSecret(c ReplaceSecret) Result {
 		return reject(rejection.NotFound, "there is no key %s", c.ID)
 	}
 	k := r.Keys[c.ID]
-	// A duplicate command.
+	// If the new secret is already there, this command is a retry.
 	if slices.ContainsFunc(k.Secrets, func(s Secret) bool { return s.Hash == c.NewHash }) {
 		return Result{Key: k}
 	}
@@ -315,10 +316,10 @@ func (s *State) MissingAccounts(activeKeys map[message.AccountID][]string) (name
 	return names
 }
 
-// ApplyRevocationsFrom prepares s, a state restored from a backup, to replace the state newer
-// without reviving credentials. It deletes the accounts that were deleted in newer, revokes the
-// keys and operator tokens that were revoked in newer, and copies each key's current secrets from
-// newer.
+// ApplyRevocationsFrom keeps a restore from reviving credentials. s is the state from the backup,
+// and newer is the state that it replaces. Accounts that were deleted in newer are deleted from s,
+// and keys and operator tokens that were revoked in newer are revoked in s. Each key also gets its
+// current secrets from newer.
 func (s *State) ApplyRevocationsFrom(newer *State) {
 	for id := range newer.Deleted {
 		s.DeleteAccount(DeleteAccount{ID: id})

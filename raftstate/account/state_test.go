@@ -144,7 +144,7 @@ func (m *model) apply(cmd any) rejection.Kind {
 		if m.accountIndex(id) < 0 && c.WebhookSecret != "" {
 			if kind := m.apply(CreateAccount{ID: id, Plan: *cmp.Or(c.Plan, new("")), Secret: c.WebhookSecret,
 				At: c.At}); kind == rejection.Exists {
-				return rejection.NotFound // the command names a deleted account, not its successor
+				return rejection.NotFound // c.ID is a deleted account whose name was reused
 			} else if kind != "" {
 				return kind
 			}

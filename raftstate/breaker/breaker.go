@@ -56,7 +56,8 @@ type Breaker struct {
 	generation uint64
 }
 
-// Permit is the permission for one request. Allow issues it, and Record takes it back.
+// Permit is the permission for one request. Allow issues it, and the caller passes it to Record
+// with the request's outcome.
 type Permit struct {
 	startedAt  time.Time
 	generation uint64
@@ -154,8 +155,8 @@ func (b *Breaker) MarkSuspect(now time.Time) {
 	}
 }
 
-// ExpediteProbe ends the backoff, so that the next probe may start at now. It is for callers that
-// have reason to expect a success. It has no effect while a probe is in flight.
+// ExpediteProbe ends the backoff, so that the next probe may start immediately. Call it when there
+// is a sign that the service has recovered. It has no effect while a probe is in flight.
 func (b *Breaker) ExpediteProbe(now time.Time) {
 	if b.Phase != PhaseClosed && !b.Probing && b.BlockedUntil.After(now) {
 		b.BlockedUntil = now

@@ -211,7 +211,7 @@ func TestTripAndRecoveryPropagateToAllNodes(t *testing.T) {
 			t.Errorf("got %+v, want the breaker open on all nodes, with the time of the next probe", s)
 		}
 		commands := c.commands
-		// Backoffs of 1 min, 2 min, then 200 s.
+		// The backoffs are 1 min, 2 min, and from then on the maximum of 200 s.
 		if requests := c.runTraffic(time.Hour, alwaysFails); requests < 17 || requests > 20 {
 			t.Errorf("got %d probes in an hour, want one every 200 s across the cluster", requests)
 		}
@@ -306,8 +306,8 @@ func TestSlowRequestFailsAtItsTimeout(t *testing.T) {
 }
 
 // A rejected login trips the breaker immediately, and so does a provider's asynchronous failure
-// report. After such a report, an accepted message does not close the breaker until there has been
-// time for another report.
+// report. After such a report, a successful request does not close the breaker until
+// ProviderReportDelay has passed without a new report.
 func TestFatalFailureTripsImmediately(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 1)
@@ -332,7 +332,7 @@ func TestFatalFailureTripsImmediately(t *testing.T) {
 	})
 }
 
-// An override survives a restart. An override of a class applies to all hosts of that class.
+// An operator's override survives a restart. Forcing "webhook" open applies to every webhook host.
 func TestOverrideSurvivesRestart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 1)
@@ -381,8 +381,8 @@ func TestPartitionedNodeDecidesLocally(t *testing.T) {
 	})
 }
 
-// An open breaker that no remaining message probes closes eventually, so that it does not alarm
-// operators forever.
+// An open breaker eventually closes if there are no messages left to probe it, so that it does not
+// alarm operators forever.
 func TestIdleOpenBreakerEventuallyCloses(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 1, 2)

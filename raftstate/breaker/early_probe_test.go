@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-const earlyInterval = 5 * time.Second
+const earlyProbeInterval = 5 * time.Second
 
 // withOpenBreaker runs a test on a cluster whose email breaker has just opened on every node, after
 // requests with the given outcome.
@@ -14,14 +14,15 @@ func withOpenBreaker(t *testing.T, nodes []uint16, outcome Outcome, test func(*t
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, nodes...)
 		defer c.close()
-		c.apply(func(*State) { c.settings.CriticalProbeInterval = earlyInterval })
+		c.apply(func(*State) { c.settings.CriticalProbeInterval = earlyProbeInterval })
 		c.probeFor(time.Second, outcome)
 		test(t, c)
 	})
 }
 
-// probeFor makes a request on every node whenever its breaker allows one, and returns the times of
-// the requests. A critical message arrives every 50 ms on each of the nodes in critical.
+// probeFor runs for the duration d, making a request on every node whenever its breaker allows one.
+// It returns the times of the requests. The nodes listed in critical also receive a critical
+// message every 50 ms.
 func (c *cluster) probeFor(d time.Duration, outcome Outcome, critical ...uint16) (probes []time.Time) {
 	for end := time.Now().Add(d); time.Now().Before(end); advanceTime(50 * time.Millisecond) {
 		for _, node := range critical {
@@ -45,7 +46,7 @@ func TestEarlyProbesShareOneIntervalAcrossTheCluster(t *testing.T) {
 				t.Errorf("%d nodes made %d early probes in 55 s, want 10", len(nodes), len(probes))
 			}
 			for i := 1; i < len(probes); i++ {
-				if gap := probes[i].Sub(probes[i-1]); gap < earlyInterval {
+				if gap := probes[i].Sub(probes[i-1]); gap < earlyProbeInterval {
 					t.Errorf("%d nodes: probe %d came %v after the previous one", len(nodes), i, gap)
 				}
 			}
@@ -72,8 +73,8 @@ func TestFailedEarlyProbesKeepTheRegularSchedule(t *testing.T) {
 		if got := reg.Status("email").NextProbe; !got.Equal(want) {
 			t.Errorf("the regular probe has moved by %v", got.Sub(want))
 		}
-		// The requests for early probes end 60 s after the last critical message. The regular
-		// probe after one minute has then doubled the recovery time once.
+		// Early probes stop 60 s after the last critical message. By then the first regular probe
+		// has failed and doubled the backoff, so the next probe is due two minutes after it.
 		c.probeFor(time.Minute, Failure)
 		probes := c.probeFor(2*time.Minute, Failure)
 		if len(probes) != 1 || !probes[0].Equal(want.Add(2*time.Minute)) {
@@ -82,7 +83,7 @@ func TestFailedEarlyProbesKeepTheRegularSchedule(t *testing.T) {
 	})
 }
 
-func TestNoEarlyProbe(t *testing.T) {
+func TestConditionsThatPreventEarlyProbes(t *testing.T) {
 	for name, tc := range map[string]struct {
 		outcome Outcome
 		prepare func(*cluster)
@@ -105,7 +106,7 @@ func TestNoEarlyProbe(t *testing.T) {
 	}
 }
 
-func TestOnlyTheFirstClaimForAVersionIsGranted(t *testing.T) {
+func TestOnlyOneNodeIsGrantedEachEarlyProbe(t *testing.T) {
 	s := NewState()
 	s.Merge(Report{Node: 1, Updates: []Update{{Service: "email", Open: true}}})
 	claim := []Update{{Service: "email", ClaimVersion: s.Open["email"].Version}, {Service: "other", ClaimVersion: 1}}

@@ -47,7 +47,7 @@ type service struct {
 	name              string
 	class             *service    // for "webhook:HOST:PORT", the service "webhook"; otherwise nil
 	replicated        OpenBreaker // the cluster's view; empty Nodes means closed on all nodes
-	reportedUntil     time.Time   // the value of BlockedUntil that the cluster already knows
+	reportedUntil     time.Time   // the value of BlockedUntil that was last replicated
 	confirmedHealthy  bool        // a probe succeeded here although other nodes have tripped
 	trippedByProvider bool        // tripped by an asynchronous provider report: see TripFatal
 	override          Override    // the latest operator override; zero if there was none
@@ -57,8 +57,8 @@ type service struct {
 	countedState      CircuitState // the last state counted in the transitions metric
 }
 
-// New returns a Registry in which all breakers are closed. Request timeouts and replication need
-// Run.
+// New returns a Registry in which all breakers are closed. Request timeouts and replication take
+// effect only while Run is running.
 func New(cfg Config) *Registry {
 	reg := &Registry{cfg: cfg, settings: cfg.Settings, services: map[string]*service{}, healthChecks: map[string]func() bool{},
 		inFlight: map[*Request]struct{}{}, unreported: map[*service]struct{}{}}
@@ -163,8 +163,9 @@ func (reg *Registry) finishRequestLocked(req *Request, outcome Outcome, reason s
 		s.lastLogged = now
 		reg.cfg.Logger.Info("A request to a service failed.", "service", s.name, "reason", reason)
 	}
-	// The provider has accepted the probe's message, but may still report a failure for it, so the
-	// breaker stays open for ProviderReportDelay.
+	// This breaker was tripped by an asynchronous failure report from the provider (TripFatal). The
+	// provider has accepted the probe's message, but may yet report a failure for it too. The
+	// breaker therefore stays open for another ProviderReportDelay.
 	if outcome == Success && s.trippedByProvider && s.Phase == PhaseOpen {
 		s.trippedByProvider, s.Probing, s.BlockedUntil = false, false, now.Add(ProviderReportDelay)
 		return
@@ -172,12 +173,14 @@ func (reg *Registry) finishRequestLocked(req *Request, outcome Outcome, reason s
 	previousPhase, failedProbes := s.Phase, s.FailedProbes
 	transitioned := s.Breaker.Record(req.permit, outcome, reason, reg.policy(), now)
 	if req.IsEarlyProbe() && req.permit.generation == s.generation && outcome != FatalFailure {
-		// A failed early probe neither restarts nor doubles the recovery time. In a cluster, its
-		// report postpones the regular probe by one round of the probe order: see
-		// scheduleProbeLocked.
+		// A failed early probe must neither restart nor double the backoff, so restore the regular
+		// schedule. In a multi-node cluster, reporting the probe still delays this node's regular
+		// probe until the other nodes have had their turn; see scheduleProbeLocked.
 		s.FailedProbes, s.BlockedUntil = failedProbes, req.regularProbeAt
-		if outcome != Neutral { // a request was made, so the interval starts again on all nodes
-			s.earlyProbe.permitUntil, s.reportedUntil = time.Time{}, time.Time{}
+		// The probe reached a result. Use up the grant and force a new report, which restarts
+		// CriticalProbeInterval on all nodes.
+		if outcome != Neutral {
+			s.earlyProbe.grantExpiresAt, s.reportedUntil = time.Time{}, time.Time{}
 		}
 	}
 	if outcome == Success && previousPhase == PhaseSuspect {
@@ -214,11 +217,10 @@ func (reg *Registry) logTransitionLocked(s *service) {
 // that it has accepted.
 const ProviderReportDelay = 30 * time.Second
 
-// TripFatal opens the breaker of a service because an asynchronous report from the provider says
-// that it rejects all of our messages. Such a provider still accepts requests, so the next
-// successful probe does not close the breaker until there has been time for another report
-// (ProviderReportDelay). TripFatal has no effect on a breaker that an operator has forced open or
-// closed.
+// TripFatal opens a service's breaker after the provider has reported, asynchronously, that it
+// rejects all of our messages. Such a provider still accepts requests, so one successful probe
+// proves nothing: the breaker stays open for another ProviderReportDelay, in case a new failure
+// report arrives. TripFatal has no effect on a breaker that an operator has forced open or closed.
 func (reg *Registry) TripFatal(name, reason string) {
 	reg.mu.Lock()
 	defer reg.mu.Unlock()
@@ -292,19 +294,20 @@ func (reg *Registry) ensureServiceLocked(name string, now time.Time) *service {
 	return s
 }
 
-// isForcedOpen reports whether an operator has forced open the breaker of this service or of its
-// class.
+// isForcedOpen reports whether an operator has forced this service's breaker open, either directly
+// or through its class ("webhook" covers all webhook hosts).
 func (s *service) isForcedOpen() bool {
 	return s.override.Mode == ForcedOpen || s.class != nil && s.class.override.Mode == ForcedOpen
 }
 
-// idleResetTimeout is how long a probe may be overdue before the breaker closes automatically.
-// Messages that await a retry cause a request at least once an hour, so after this time no message
-// needs the service any more.
+// idleResetTimeout is how long an open breaker may go unprobed after its backoff has ended before
+// it closes automatically. A message that awaits a retry causes a request at least once an hour, so
+// after this time no message can be waiting for the service.
 const idleResetTimeout = 2 * time.Hour
 
 // pruneLocked closes idle breakers, which would otherwise stay open forever because no request
-// probes them. It also deletes the breakers of idle webhook hosts that hold no state.
+// probes them. It also deletes the breakers of idle webhook hosts that have no failures, override
+// or unreported change.
 func (reg *Registry) pruneLocked(now time.Time) {
 	for name, s := range reg.services {
 		if s.Phase != PhaseClosed && now.Sub(s.BlockedUntil) > idleResetTimeout {

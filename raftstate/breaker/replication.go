@@ -9,9 +9,11 @@ import (
 const (
 	reportInterval = 250 * time.Millisecond // a node proposes at most one report per interval
 	reportTimeout  = 2 * time.Second        // how long to wait for Raft to commit a report
-	// probeStagger is how long a node waits for its predecessor in the probe order to probe.
-	probeStagger        = time.Second
-	recentSuccessWindow = 10 * time.Second // a success this recent prevents PhaseSuspect
+	// probeStagger is how long each node has to start a probe before the next node in the
+	// round-robin order may probe instead.
+	probeStagger = time.Second
+	// After a success, ignore other nodes' trips for this long.
+	recentSuccessWindow = 10 * time.Second
 )
 
 // markChangedLocked updates the transition metrics of a service and queues the service for the next
@@ -163,7 +165,8 @@ func (reg *Registry) syncServiceLocked(name string, replicated OpenBreaker, repo
 		}
 	}
 	reg.metrics.recordTransition(s)
-	if reportedOpen != (s.Phase == PhaseOpen) { // a report was lost, or came late
+	// The replicated state is out of date, so report again.
+	if reportedOpen != (s.Phase == PhaseOpen) {
 		reg.unreported[s] = struct{}{}
 	}
 	if granted || known && s.BlockedFor(now) < blockedBefore {

@@ -9,7 +9,7 @@ import (
 )
 
 const (
-	maxOpenBreakers     = 4096 // in State.Open; further open breakers stay local to their nodes
+	maxOpenBreakers     = 4096 // limits State.Open; further open breakers are not replicated
 	maxUpdatesPerReport = 256
 	maxNameBytes        = 300 // maximum length of a service name
 	maxReasonBytes      = 160 // maximum length of a failure reason
@@ -36,8 +36,9 @@ func (s *State) Clone() *State {
 // come from the clocks of the reporting nodes. They are displayed and tested for equality, but
 // never used for scheduling.
 type OpenBreaker struct {
-	Nodes         []uint16  `json:"nodes"`          // where the breaker is open, ascending
-	LastProber    uint16    `json:"last_prober"`    // its successor probes next
+	Nodes []uint16 `json:"nodes"` // where the breaker is open, ascending
+	// The node that probed last; the next node ID probes next.
+	LastProber    uint16    `json:"last_prober"`
 	OpenedAt      time.Time `json:"since"`          // when the first node tripped
 	LastProbeAt   time.Time `json:"at"`             // when LastProber reported
 	BackoffMillis int64     `json:"wait_ms"`        // from LastProbeAt to the next probe
@@ -45,8 +46,8 @@ type OpenBreaker struct {
 	Reason        string    `json:"reason"`         // why the last request failed
 	Fatal         bool      `json:"fatal,omitzero"` // the last failure was fatal
 
-	// Version counts the reports about this breaker since it opened, from 1. EarlyProber is the
-	// node that this version grants an early probe, or 0. See earlyProbeState.
+	// Version counts the reports about this breaker since it opened, starting at 1. EarlyProber is
+	// the node that may currently probe before the backoff has ended, or 0. See earlyProbeState.
 	Version     uint64 `json:"version"`
 	EarlyProber uint16 `json:"prober,omitzero"`
 }
@@ -68,8 +69,8 @@ type Update struct {
 	Reason        string `json:"reason,omitzero"`
 	Fatal         bool   `json:"fatal,omitzero"`
 
-	// ClaimVersion, if it is not 0, requests an early probe instead of reporting a state. It is the
-	// last OpenBreaker.Version that the node has seen.
+	// A non-zero ClaimVersion makes this update a request to probe before the backoff has ended,
+	// instead of a state report. The value is the last OpenBreaker.Version that the node has seen.
 	ClaimVersion uint64 `json:"claim,omitzero"`
 }
 
@@ -102,12 +103,12 @@ func (s *State) Merge(r Report) {
 			if known || len(s.Open) < maxOpenBreakers {
 				s.Open[update.Service] = current.withUpdate(r, update)
 			}
-		// The reporter's breaker was open and has closed, so the service has recovered for all
-		// nodes.
+		// The breaker was open on the reporting node and has now closed. Treat the service as
+		// recovered on all nodes.
 		case openOnReporter:
 			delete(s.Open, update.Service)
-		// The service works from the reporter, whose breaker never tripped. The problem may be
-		// local to the tripped nodes, so they probe without a backoff.
+		// The service works from the reporting node, whose breaker never tripped. The problem may
+		// be local to the nodes that did trip, so let them probe without a backoff.
 		case known:
 			current.LastProber, current.LastProbeAt, current.BackoffMillis = r.Node, r.At, 0
 			s.Open[update.Service] = current

@@ -48,7 +48,8 @@ func TestMergeIsIdempotentAndBounded(t *testing.T) {
 // converge on the real state of the service. A service that is down for all nodes is probed once
 // every 200 s.
 func TestNodesConvergeAfterFaults(t *testing.T) {
-	// Each check simulates half an hour, so only the soak tests run as many as the flag asks for.
+	// Each check simulates half an hour, so a normal run does only 20. Soak tests do the full
+	// number in -rapid.checks.
 	checks := flag.Lookup("rapid.checks").Value
 	defaultChecks := checks.(flag.Getter).Get().(int)
 	defer checks.Set(fmt.Sprint(defaultChecks))

@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// CircuitState is the state of a breaker as shown to operators. A suspect breaker is shown as
-// closed.
+// CircuitState is the state of a breaker as shown to operators. The internal PhaseSuspect is shown
+// as closed.
 type CircuitState string
 
 const (
@@ -78,7 +78,7 @@ func (reg *Registry) statusOf(s *service, members []uint16) Status {
 }
 
 // Status returns the status of the named service's breaker. A service that has not been used yet is
-// closed, unless its class is forced open.
+// reported as closed, unless an operator has forced its whole class (such as "webhook") open.
 func (reg *Registry) Status(name string) Status {
 	reg.mu.Lock()
 	defer reg.mu.Unlock()

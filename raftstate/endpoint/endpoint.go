@@ -34,15 +34,16 @@ import (
 type Endpoint struct {
 	ID      string `json:"id"`      // from NewID
 	Account string `json:"account"` // the account's ID
-	// Normalized by message.ParseWebhookURL; unique per account.
+	// URL is normalized by message.ParseWebhookURL, and is unique within the account.
 	URL         string   `json:"url"`
 	Description string   `json:"description,omitzero"`
 	EventTypes  []string `json:"types"` // subscribed patterns; see SubscribesTo
 	// Headers are custom headers that are sent with each request. Their values are secrets.
 	Headers map[string]string     `json:"headers,omitempty"`
 	Secret  message.WebhookSecret `json:"secret"` // signs the requests to the endpoint
-	// PublicOnly means that URL was set by a customer, who can read the responses. To prevent SSRF,
-	// requests then go only to public hosts over HTTPS, whatever else the configuration allows.
+	// PublicOnly means that the URL was set by a customer, who can also read the responses. To
+	// prevent SSRF, requests then go only to public hosts over HTTPS, even if the configuration
+	// allows other hosts.
 	PublicOnly bool `json:"public_only,omitzero"`
 
 	CreatedAt time.Time `json:"created_at"` // UTC and whole milliseconds, like all times here
@@ -115,7 +116,8 @@ func NewID() string {
 	return idPrefix + base32.NewEncoding(idAlphabet).EncodeToString(random[:])
 }
 
-// IsID reports whether text has the format of an endpoint ID. No URL has that format.
+// IsID reports whether text has the format of an endpoint ID. A URL never has that format, so
+// callers can tell the two apart.
 func IsID(text string) bool {
 	return len(text) == len(idPrefix)+idLength && strings.HasPrefix(text, idPrefix) &&
 		strings.Trim(text[len(idPrefix):], idAlphabet) == ""

@@ -16,18 +16,19 @@ import (
 type State struct {
 	ByID map[string]*Endpoint `json:"endpoints"`
 
-	// DeletedAt holds tombstones: the deletion times of endpoints by ID, kept for as long as a
-	// message to the endpoint may still be pending. Messages to a deleted endpoint are canceled.
-	// Messages to an endpoint that is in neither ByID nor DeletedAt are kept, because that endpoint
-	// may still be restored from a backup.
+	// DeletedAt maps the IDs of deleted endpoints to their deletion times. Each of these tombstones
+	// is kept for as long as a message to the endpoint may still be pending, so that the message
+	// can be canceled. If an endpoint is in neither ByID nor DeletedAt, its messages are kept,
+	// because the endpoint may still be restored from a backup.
 	DeletedAt map[string]time.Time `json:"deleted"`
 
 	byAccount map[message.AccountID][]*Endpoint // oldest first; the slices are immutable
 	unhealthy map[string]*Endpoint              // failing or disabled endpoints, by ID
 }
 
-// tombstoneRetention is longer than any message can be pending: send_at may be up to 35 days ahead,
-// and ttl_seconds adds up to 30 days.
+// tombstoneRetention is how long State.DeletedAt remembers a deleted endpoint. It is longer than
+// any message can be pending: send_at may be up to 35 days ahead, and ttl_seconds adds up to 30
+// days.
 const tombstoneRetention = 70 * 24 * time.Hour
 
 // Endpoint commands. If Account is set, the endpoint must belong to that account. An empty Account
@@ -39,13 +40,13 @@ type (
 	Update struct {
 		ID      string            `json:"id"`
 		Account message.AccountID `json:"account,omitzero"`
-		// Validated by the proposing node.
+		// URL has already been validated by the node that proposed the command.
 		URL         *string   `json:"url,omitzero"`
 		PublicOnly  bool      `json:"public_only,omitzero"` // applied only if URL changes
 		Description *string   `json:"description,omitzero"`
 		EventTypes  *[]string `json:"types,omitzero"`
-		// Headers are merged individually, because clients cannot read back their values. A nil
-		// value removes a header (RFC 7396).
+		// Headers lists only the headers to change, because clients cannot read the other values
+		// back to resend them. A nil value removes a header (RFC 7396).
 		Headers map[string]*string `json:"headers,omitzero"`
 		At      time.Time          `json:"at"`
 	}
@@ -66,7 +67,7 @@ type (
 		At       time.Time         `json:"at"`
 	}
 
-	// RotateSecret gives an endpoint a new signing secret. For message.RotationGracePeriod,
+	// RotateSecret gives an endpoint a new signing secret. During message.RotationGracePeriod,
 	// requests are signed with both the old and the new secret.
 	RotateSecret struct {
 		ID      string            `json:"id"`
@@ -80,7 +81,7 @@ type (
 	// the new one, and only the first of several concurrent reports takes effect.
 	ReportHealth struct {
 		ID      string `json:"id"`
-		Version uint64 `json:"version"` // the version that the node sent requests to
+		Version uint64 `json:"version"` // the Endpoint.Version that was observed
 		Health  Health `json:"health"`
 	}
 )
@@ -323,9 +324,9 @@ func (s *State) ReportHealth(c ReportHealth) Result {
 	return s.put(e)
 }
 
-// ApplyChangesFrom prepares s, a state restored from a backup, to replace the state newer. Each
-// endpoint in s is updated to match newer, so that the restore does not bring back a deleted
-// endpoint, an old URL or a leaked secret.
+// ApplyChangesFrom keeps a restore from bringing back a deleted endpoint, an old URL or a leaked
+// secret. s is the state from the backup, and newer is the state that it replaces. Each endpoint in
+// s is updated or deleted to match newer.
 func (s *State) ApplyChangesFrom(newer *State) {
 	for id, e := range s.ByID {
 		if latest := newer.ByID[id]; latest != nil {

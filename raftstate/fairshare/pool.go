@@ -43,8 +43,8 @@ func (p *Pool) Used() int64 {
 	return p.used
 }
 
-// TryAcquire acquires n for the tenant if Allows permits it, and reports whether it did. It never
-// blocks. Released capacity goes to waiters first.
+// TryAcquire acquires n units for the tenant if that is within its fair share (see Allows), and
+// reports whether it did. It never blocks. Released capacity goes to blocked Acquire calls first.
 func (p *Pool) TryAcquire(tenant string, n int64) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -115,7 +115,8 @@ func (p *Pool) addUsageLocked(tenant string, delta int64) {
 	}
 }
 
-// grantWaitersLocked serves waiters in queue order, until the next waiter's amount is not allowed.
+// grantWaitersLocked serves waiters in queue order. It stops at the first waiter whose request
+// would exceed its tenant's fair share.
 func (p *Pool) grantWaitersLocked() {
 	for {
 		tenant, ok := p.queue.Peek()

@@ -10,11 +10,11 @@ package fairshare
 
 import "net/netip"
 
-// Allows reports whether a tenant may acquire the requested amount: only if its usage afterward
-// does not exceed the capacity that was free before. (These are the dynamic thresholds of A.
-// Choudhury and E. Hahne, 1998.) A single tenant therefore gets half of the capacity, two tenants
-// get a third each, and some capacity always remains for tenants with lower usage. Only a tenant
-// that holds nothing can get the last slot.
+// Allows reports whether a tenant may acquire the requested amount. The rule is that the tenant's
+// new total usage must not exceed the capacity that is currently free. (These are the dynamic
+// thresholds of A. Choudhury and E. Hahne, 1998.) A single tenant therefore gets half of the
+// capacity, two tenants get a third each, and some capacity always remains for tenants with lower
+// usage. Only a tenant that holds nothing can get the last slot.
 func Allows[N int | int64](usage, requested, free N) bool { return usage+requested <= free }
 
 const ipv6SitePrefixBits = 64 // the IPv6 prefix that identifies a site: see RFC 6177

@@ -6,24 +6,30 @@ import (
 )
 
 const (
-	// RenewInterval is how often a node claims a new epoch while the database is in use.
+	// RenewInterval is how often a node that uses the database asks the cluster for a new fencing
+	// epoch and writes it to the database.
 	RenewInterval = 5 * time.Second
-	// LeaseTimeout is how long after the last claim the current database still counts as in use.
+	// LeaseTimeout is how long the current database still counts as in use after the last accepted
+	// Claim. Until then, the cluster does not switch to another copy automatically.
 	LeaseTimeout = 15 * time.Second
-	// MaxLag is how far a copy may lag and still become current without an operator's decision.
-	// Each WAL retains messages for a minute after they were stored, and drains them again if the
-	// database has lost them. MaxLag is shorter than that minute, because a copy's last epoch may
-	// already be ten seconds old when the copy diverges.
+	// MaxLag is how far a copy of the database, such as a standby, may lag and still become current
+	// without an operator's decision. Such a failover loses no messages, because each WAL retains
+	// messages for a minute after they were stored, and inserts them again if the database lacks
+	// them. MaxLag is shorter than that minute, because a copy's last epoch may already be ten
+	// seconds old when the copy diverges.
 	MaxLag = 45 * time.Second
 )
 
-// State is the replicated fencing state. Times are in ms of cluster time.
+// State records which copy of the database the cluster uses. It is replicated through Raft. Times
+// are in ms of cluster time.
 type State struct {
 	// DatabaseID is the Database.ID of the current database.
 	DatabaseID string `json:"database_id"`
-	// Address is where a node first connected to the current database. It is used in messages.
+	// Address is the address at which a node first connected to the current database. It appears in
+	// error messages.
 	Address string `json:"address"`
-	// Epoch is the latest epoch issued, or 0 if no database has been claimed yet.
+	// Epoch is the latest fencing token that the cluster has issued, or 0 if no database has been
+	// claimed yet.
 	Epoch uint64 `json:"epoch"`
 	// ConfirmedEpoch is the latest epoch that a node has read back from the current database.
 	ConfirmedEpoch uint64 `json:"written_epoch"`
@@ -42,9 +48,9 @@ type Database struct {
 	ID      string `json:"id"` // identifies the server; empty if unavailable
 	Address string `json:"address"`
 	Epoch   uint64 `json:"epoch"` // 0 if the cluster has never used this database
-	// NotFromBackup means that delivery is safe because the database is certainly not a restored
-	// backup: the server has run continuously since the epoch was written. It is also set if the
-	// database has no pending messages.
+	// NotFromBackup means that delivering the database's pending messages cannot send any of them
+	// twice. It is set if the server has run continuously since Epoch was written, which rules out
+	// a restored backup, or if there are no pending messages.
 	NotFromBackup bool `json:"live"`
 }
 
@@ -61,18 +67,19 @@ type Rejection string
 
 func (r Rejection) Error() string { return string(r) }
 
-// ErrEpochUnconfirmed rejects a copy that lacks only the latest epoch, which no node has read back
-// from any copy yet. It does not indicate a second copy, and lasts for at most LeaseTimeout.
+// ErrEpochUnconfirmed rejects a database that lacks only the latest fencing epoch, while no node
+// has yet read that epoch back from any copy. The epoch may simply not have been written, so this
+// error does not imply that a second copy exists. It lasts for at most LeaseTimeout.
 const ErrEpochUnconfirmed Rejection = "the cluster has not yet confirmed that this is its current database"
 
-// MayBeCurrent reports whether db may be the current database, according to s. db does not need to
-// have the latest epoch, whose write may still be in flight.
+// MayBeCurrent reports whether db may be the copy of the database that the cluster uses. db does
+// not need to have the latest fencing epoch, because that write may still be in flight.
 func (s *State) MayBeCurrent(db Database) bool {
 	return !s.Restored && s.Epoch > 0 && db.ID == s.DatabaseID && db.Epoch >= s.ConfirmedEpoch
 }
 
-// isCurrent reports whether db has the latest epoch. Only one copy can have it, because only the
-// node that was issued an epoch writes it.
+// isCurrent reports whether db has the latest fencing epoch. Only one copy of the database can have
+// it, because each epoch is issued to one node, which writes it to one copy.
 func (s *State) isCurrent(db Database) bool { return db.ID == s.DatabaseID && db.Epoch >= s.Epoch }
 
 // Evaluate decides a claim at cluster time now, without changing the state. It returns the reason
@@ -80,7 +87,7 @@ func (s *State) isCurrent(db Database) bool { return db.ID == s.DatabaseID && db
 func (s *State) Evaluate(now uint64, c Claim) (pause bool, rejection Rejection) {
 	lag := time.Duration(s.ConfirmedEpoch-min(c.Epoch, s.ConfirmedEpoch)) * time.Millisecond
 	staleDatabase := c.Epoch > 0 && lag > MaxLag
-	// The cluster's state is older than the database.
+	// If the database's epoch is far ahead, the cluster's own state comes from an older backup.
 	staleCluster := c.Epoch > s.Epoch+millis(MaxLag)
 	switch {
 	case c.Forced, s.Epoch == 0, s.isCurrent(c.Database):
@@ -107,7 +114,9 @@ func (s *State) Apply(now uint64, c Claim) (epoch uint64, rejection Rejection) {
 	if s.Address == "" || !s.isCurrent(c.Database) {
 		s.Address = c.Address
 	}
-	// Epochs advance only while the database is in use, so idle time does not count as lag.
+	// Advance the epoch by the ms since the last claim, so that a difference between epochs
+	// measures lag. The step is capped, so that time in which the database was unused does not
+	// count as lag.
 	elapsed := min(now-min(s.LastUsedAt, now), millis(LeaseTimeout))
 	s.Epoch = max(s.Epoch, c.Epoch) + max(elapsed, 1)
 	s.DatabaseID, s.ConfirmedEpoch, s.LastUsedAt = c.ID, c.Epoch, now

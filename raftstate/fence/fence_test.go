@@ -55,7 +55,8 @@ func (cluster *testCluster) wantRejected(db *Database, substring string) {
 	}
 }
 
-// wantAccepted checks that db can be used for a minute, and whether delivery is paused afterward.
+// wantAccepted checks that claims of db are accepted for a minute, and that State.Paused then
+// equals wantPaused.
 func (cluster *testCluster) wantAccepted(db *Database, wantPaused bool) {
 	cluster.Helper()
 	if rejection := cluster.use(db, time.Minute); rejection != "" || cluster.state.Paused != wantPaused {
@@ -105,8 +106,8 @@ func TestOldPrimaryIsRejectedImmediately(t *testing.T) {
 	cluster.wantRejected(db1, "the cluster uses another copy of the database, on 2")
 }
 
-// A clone that is started next to the original reports the same ID, so only the epoch distinguishes
-// the two.
+// A clone of the database that runs alongside the original must be rejected. It reports the same
+// server ID, so only its older fencing epoch distinguishes it.
 func TestCloneWithSameIDIsRejected(t *testing.T) {
 	cluster, db := newTestCluster(t), &Database{ID: "1", Address: "db", NotFromBackup: true}
 	cluster.wantAccepted(db, false)
@@ -114,8 +115,8 @@ func TestCloneWithSameIDIsRejected(t *testing.T) {
 	cluster.use(db, RenewInterval)
 	cluster.wantRejected(clone, "the cluster uses another copy of the database, on db")
 
-	// A node crashes before it writes its epoch. Nodes that already use the database continue, and
-	// new claims have to wait.
+	// Simulate a node that is issued an epoch but crashes before writing it to the database. Nodes
+	// that already use the database must continue, and new claims have to wait.
 	cluster.state.Apply(millis(cluster.now), Claim{Database: *db})
 	if !cluster.state.MayBeCurrent(*db) {
 		t.Error("MayBeCurrent is false, so nodes that already use the database would stop")
@@ -220,9 +221,9 @@ func TestFirstDatabaseIsAccepted(t *testing.T) {
 	cluster.wantAccepted(empty, false)
 }
 
-// However copies are created and claimed, two copies are never both usable for longer than it takes
-// to write an epoch and read it back. Without a forced claim, a copy that lags by more than MaxLag
-// never becomes current.
+// However copies of the database are created and claimed, at most one is usable, except during the
+// short time that it takes to write an epoch and read it back. Without a forced claim, a copy that
+// lags by more than MaxLag never becomes current.
 func TestAtMostOneCopyIsCurrent(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		cluster := newTestCluster(t)

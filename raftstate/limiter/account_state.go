@@ -8,7 +8,8 @@ import (
 // idleTimeout is how long an account must be without requests before this node returns its lease.
 const idleTimeout = time.Minute
 
-// accountState is a node's limiter state for one account, or for one quota period of an account.
+// accountState is this node's rate limiting state for one account. Each daily or monthly quota of
+// the account has an accountState of its own.
 type accountState struct {
 	mu      sync.Mutex // guards the fields below
 	account string
@@ -17,9 +18,9 @@ type accountState struct {
 
 	lease     localLease      // the tokens and slots that the cluster has granted
 	demand    demandEstimator // how fast the account uses tokens on this node
-	waiters   waiters         // the callers that the next response wakes
+	waiters   waiters         // callers that are waiting for the cluster's next response
 	pending   pendingRequest  // the account's part of the lease request in flight
-	rejection rejection       // what the last response rejected
+	rejection rejection       // cached rejections from the cluster's last response
 	balance   balance         // the plan's remaining allowance, as of the last response
 
 	queued       bool // in the queue for the next lease request
@@ -30,7 +31,7 @@ type accountState struct {
 // pendingRequest is what an account has reported and requested in the lease request in flight.
 type pendingRequest struct {
 	active         bool
-	epoch          uint32 // the lease's epoch; if that has changed since, the response is stale
+	epoch          uint32 // localLease.epoch when sent; a later change makes the grant stale
 	requestedSlots int64
 	// inFlight is the number of slots reported as in use. The cluster counts these slots even if it
 	// grants fewer.
@@ -61,8 +62,8 @@ func (a *accountState) takeSlotLocked(now time.Duration) {
 	a.demand.lastUsed = now
 }
 
-// rejectNoSlotLocked returns the rejection for a request that found no free slot. Slots become
-// available within a second, but RetryAfter is longer if the account is also out of tokens.
+// rejectNoSlotLocked returns the rejection for a request that exceeds the concurrency limit.
+// RetryAfter is one second, or longer if the account must also wait for rate limit tokens.
 func (a *accountState) rejectNoSlotLocked(now time.Duration) Decision {
 	decision := Decision{Reason: ReasonConcurrency, RetryAfter: time.Second}
 	if a.rejection.reason != Allowed && a.lease.tokens.free == 0 {
@@ -78,8 +79,8 @@ func (a *accountState) needsExchangeLocked() bool {
 	return t.free <= t.lowWatermark || t.spent >= reportThreshold
 }
 
-// buildReportLocked builds the account's part of a lease request. The node stops using the tokens
-// and slots that the report returns.
+// buildReportLocked builds the account's part of a lease request. If the report gives tokens or
+// concurrency slots back to the cluster, the node stops using them immediately.
 func (a *accountState) buildReportLocked(now time.Duration) Report {
 	a.lease.expireIfDue(now)
 	a.demand.update(now)
@@ -92,11 +93,11 @@ func (a *accountState) buildReportLocked(now time.Duration) Report {
 		t.dropFree()
 		report.WantedSlots = min(s.limit, s.inFlight)
 	} else {
-		horizon := quorumLossHorizon
+		prefetchTime := quorumLossPrefetchTime
 		if a.balance.grant.Remaining < a.limits.Rate/2 {
-			horizon = electionHorizon
+			prefetchTime = electionPrefetchTime
 		}
-		report.Prefetch = a.demand.prefetchTarget(horizon, a.limits)
+		report.Prefetch = a.demand.prefetchTarget(prefetchTime, a.limits)
 		report.WantedSlots = s.desired(a.waiters.slots, a.limits.Concurrent)
 	}
 	s.limit = min(s.limit, report.WantedSlots)
@@ -117,8 +118,8 @@ func (a *accountState) applyGrantLocked(g *Grant, sentAt, now time.Duration) {
 	pending := a.pending
 	a.pending = pendingRequest{}
 	a.lease.renew(g, pending, sentAt+localLeaseDuration)
-	// A different epoch means that the limits have changed, so the rejection is stale and the
-	// waiters send a new request.
+	// If the epoch differs, the account's limits changed while the request was in flight. Any
+	// rejection in the response is then stale and is not cached; the waiting callers ask again.
 	if pending.epoch == a.lease.epoch {
 		a.rejection.record(g, pending.requestedSlots, now)
 	}
@@ -127,7 +128,8 @@ func (a *accountState) applyGrantLocked(g *Grant, sentAt, now time.Duration) {
 	a.lease.expireIfDue(now)
 }
 
-// resetSessionLocked discards the state that belongs to a session that has ended.
+// resetSessionLocked discards the account's lease, pending request and cached rejection, because
+// the node's session with the lease server has ended.
 func (a *accountState) resetSessionLocked() {
 	a.lease.reset()
 	a.pending, a.rejection = pendingRequest{}, rejection{}
@@ -151,15 +153,15 @@ func (a *accountState) maintainLocked(now time.Duration) (enqueue, evict bool) {
 	return renewalDue && (holdsLease || s.inFlight > 0), false
 }
 
-// These are the maximum times for which a rejection of tokens or slots is repeated locally, without
-// a new request to the cluster.
+// After the cluster has denied a request for tokens or concurrency slots, the node rejects further
+// requests without asking again, for at most these durations.
 const (
 	rejectionCacheTime     = time.Second
 	slotRejectionCacheTime = 100 * time.Millisecond
 )
 
-// rejection caches what the cluster rejected in its last response. The zero value means that
-// nothing was rejected.
+// rejection caches that the cluster granted too few tokens or concurrency slots in its last
+// response. The zero value means that it granted everything.
 type rejection struct {
 	reason       Reason        // why there were too few tokens; Allowed if there were enough
 	cachedUntil  time.Duration // when tokens may be requested again

@@ -63,8 +63,8 @@ func (t *accountTable) removeEvictable() {
 	})
 }
 
-// maintainAccounts maintains all accounts in one pass, so that their reports can share one lease
-// request.
+// maintainAccounts renews or returns leases and evicts idle accounts. It handles all accounts in
+// one pass, so that their reports can share one lease request.
 func (c *Client) maintainAccounts(now time.Duration) {
 	anyEvictable := false
 	c.forEachAccount(func(acct *accountState) (enqueue bool) {

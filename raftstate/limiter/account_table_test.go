@@ -56,9 +56,9 @@ func TestMaintenanceEvictsOnlyIdleAccounts(t *testing.T) {
 	})
 }
 
-// A caller may still hold an accountState when it is evicted, for example to return or revoke its
-// lease. That state must not report an empty lease: the cluster would apply the report to the
-// account's new state, and grant the same tokens twice.
+// An accountState that has been evicted must send no report, even if a caller still holds it and
+// queues it. It would report an empty lease, the cluster would apply that to the account's new
+// accountState, and the same tokens would be granted twice.
 func TestEvictedAccountSendsNoReport(t *testing.T) {
 	l := Limits{Rate: 1000, Burst: 1000, Concurrent: 10}
 	server := NewLocalServer(LocalConfig{Window: fixedWindow(time.Minute), NodeCount: singleNode,

@@ -69,7 +69,7 @@ func BenchmarkDecision(b *testing.B) {
 	}
 }
 
-func TestWarmDecisionAllocatesNothing(t *testing.T) {
+func TestDecisionWithLeaseDoesNotAllocate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		client := startClient(t, generousLimits)
 		submitOneMessage(client, "a")

@@ -61,11 +61,12 @@ type Client struct {
 
 	// The remaining fields are used only by the goroutine that calls Run.
 
-	sessions [2]clientSession // indexed by SourceCluster and SourceLocal
+	sessions [2]clientSession // one session per lease source: SourceCluster, SourceLocal
 	inFlight *outgoingRequest // the request that awaits a response; nil if there is none
 }
 
-// NewClient returns a Client. nonce must differ from one process to the next.
+// NewClient returns a Client. nonce identifies this process to the cluster, and must be different
+// after each restart.
 func NewClient(cfg Config, nonce uint64) *Client {
 	cfg.Now = clockOrDefault(cfg.Now)
 	if cfg.WallClock == nil {
@@ -97,7 +98,8 @@ type Decision struct {
 // Permit.Quota can be called even if the request is rejected.
 func (c *Client) Admit(ctx context.Context, account string, limits Limits) (Permit, Decision) {
 	now := c.cfg.Now()
-	// Prefetch the tokens of all quotas now, so that they arrive with the same lease request.
+	// Request tokens for the daily and monthly quotas now, so that they arrive in the same response
+	// as the concurrency slot instead of needing another round trip.
 	for _, p := range c.Periods(account, limits) {
 		acct := c.accounts.lockOrCreate(p.QuotaKey, p.Limits)
 		c.prefetchLocked(acct, now)
@@ -119,8 +121,8 @@ func (c *Client) Admit(ctx context.Context, account string, limits Limits) (Perm
 	return p, Decision{}
 }
 
-// awaitSlot waits until a slot is free or the request is rejected, and requests slots from the
-// cluster if necessary. acct must be locked; it is unlocked during the wait.
+// awaitSlot waits until the account has a free concurrency slot or the request is rejected. It asks
+// the cluster for slots if necessary. acct must be locked; it is unlocked during the wait.
 func (c *Client) awaitSlot(ctx context.Context, acct *accountState, now time.Duration) Decision {
 	acct.waiters.slots++
 	defer func() { acct.waiters.slots-- }()
@@ -217,8 +219,8 @@ func (c *Client) awaitResponseFor(
 ) (responded bool) {
 	response := acct.waiters.nextResponse()
 	acct.mu.Unlock()
-	// Relock in a defer: a simulation kills a node by panicking in c.wait, and the callers'
-	// deferred calls unlock acct.
+	// Relock in a defer, because the callers' deferred calls unlock acct even after a panic.
+	// Simulation tests kill a node by panicking in c.wait.
 	defer func() {
 		acct.mu.Lock()
 		select {

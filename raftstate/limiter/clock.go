@@ -5,11 +5,12 @@ import (
 	"time"
 )
 
-// Clock provides cluster time, with which the leader timestamps Raft commands. It continues from
-// the last applied timestamp, and never follows the wall clock. It is valid for one Raft term. A
-// node that becomes leader again must call Reset, which skips the time in between: a clock that had
-// kept running could be ahead of the previous leader's clock, and leases would appear to expire
-// early.
+// Clock provides cluster time, with which the leader timestamps Raft commands. Cluster time
+// continues from the last applied timestamp and never follows the wall clock.
+//
+// A Clock is valid for one Raft term, so a node must call Reset each time it becomes leader. If the
+// clock had kept running since the node's previous term, it could be ahead of the last leader's
+// clock, and leases would appear to expire early.
 type Clock struct {
 	Now func() time.Duration // see Config.Now
 

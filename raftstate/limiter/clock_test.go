@@ -21,7 +21,7 @@ func TestClockIsValidForOneTerm(t *testing.T) {
 		time.Sleep(1500 * time.Millisecond)
 		expectStamp(3, 6500, true)
 		expectStamp(4, 0, false) // reelected, but not yet reset
-		c.Reset(6000, 4)         // the leader in between stopped at timestamp 6000
+		c.Reset(6000, 4)         // the leader before term 4 last applied timestamp 6000
 		expectStamp(4, 6000, true)
 		expectStamp(3, 0, false)
 	})

@@ -21,16 +21,17 @@ func (sim *simulation) sendSteadily(nodes []*simNode, gap time.Duration, all *[]
 	sim.schedule(gap*9/10+sim.randomDuration(gap/5), nil, func() { sim.sendSteadily(nodes, gap, all) })
 }
 
-// longestWaitWithoutLeader simulates several elections, and returns the longest wait of a message
-// that arrived while there was no leader, or an hour if such a message was rejected. The account
-// sends at the given fraction of its Rate.
+// longestWaitWithoutLeader simulates several elections while an account sends at the given
+// utilization, a fraction of its Rate. It returns the longest wait of any message that arrived
+// while there was no leader. If such a message was rejected, it returns one hour.
 func longestWaitWithoutLeader(t *testing.T, l Limits, nodes int, utilization float64, electionTime time.Duration) (longest time.Duration) {
 	sim := newSimulation(t, 1, 3, map[string]Limits{"a": l}, fastNetwork, noBug)
 	sim.setWindow(DefaultWindow)
 	var all []sentMessage
 	sim.sendSteadily(sim.nodes[:nodes], time.Duration(float64(sim.window)/float64(l.Rate)/utilization), &all)
 	for range testenv.Rounds(2, 8) {
-		sim.runUntil(sim.now + 2*sim.window + sim.randomDuration(5*time.Second)) // let the effects of the previous election pass
+		// Let the effects of the previous election pass.
+		sim.runUntil(sim.now + 2*sim.window + sim.randomDuration(5*time.Second))
 		first := len(all)
 		sim.leader = nil
 		sim.schedule(electionTime, nil, sim.electLeader)

@@ -59,10 +59,11 @@ func (c *Client) Run(ctx context.Context, grace time.Duration) error {
 	return nil
 }
 
-// exchangeQueued sends a request for the queued accounts, and retries it until it gets a response
-// or ctx is canceled. It reports whether it got a response. If the request is still in flight on
-// cancellation, the next call resends it first, because it reports spent tokens that the cluster
-// would otherwise treat as returned.
+// exchangeQueued sends a lease request for the queued accounts, and retries until it gets a
+// response or ctx is canceled. It reports whether it got a response.
+//
+// If ctx is canceled first, the next call resends the unanswered request before anything else. That
+// request reports spent tokens; without it, the cluster would treat them as returned unused.
 func (c *Client) exchangeQueued(ctx context.Context) bool {
 	for ctx.Err() == nil {
 		source := c.Source()
@@ -86,8 +87,8 @@ func (c *Client) exchangeQueued(ctx context.Context) bool {
 	return false
 }
 
-// ensureSession opens a session with the lease source if there is none, and reports whether a
-// session is open.
+// ensureSession opens a session (see clientSession) with the given lease source if there is none,
+// and reports whether one is open.
 func (c *Client) ensureSession(ctx context.Context, source LeaseSource) bool {
 	session := &c.sessions[source]
 	for session.number == 0 {
@@ -152,8 +153,8 @@ func (c *Client) sendRequest(
 
 var errMismatchedResponse = errors.New("response does not match the request")
 
-// applyResponse applies the response to the request out. If the response names a different session,
-// the current session has ended, and so have all of its leases.
+// applyResponse passes the grants in resp to the accounts of the request out. If resp names a
+// different session, the cluster has ended this process's session, and all leases are dropped.
 func (c *Client) applyResponse(out *outgoingRequest, resp *Response, now time.Duration) {
 	if resp.Session != out.request.Session {
 		c.sessions[c.Source()].invalidate(resp.Session)
@@ -227,9 +228,9 @@ type exchangeQueue struct {
 	accounts []*accountState
 }
 
-// push queues acct, which must be locked, for the next request. An accountState that was evicted
-// while the caller waited for its lock is not queued: it would report an empty lease, and the
-// cluster would apply that report to the lease of the account's new accountState.
+// push queues acct, which must be locked, for the next lease request. It ignores an accountState
+// that has been evicted. That stale state would report an empty lease, and the cluster would apply
+// the report to the lease of the accountState that replaced it.
 func (q *exchangeQueue) push(acct *accountState) {
 	if acct.queued || acct.evictable {
 		return
@@ -254,9 +255,9 @@ func (q *exchangeQueue) popBatch(n int) []*accountState {
 	return list
 }
 
-// Reclaim returns this node's unused tokens and slots for the given accounts, because other nodes
-// need them. A client that another node has rejected was told to retry in a second, and must be
-// admitted then.
+// Reclaim gives this node's unused tokens and slots for the given accounts back to the cluster,
+// because other nodes need them. It does so without delay: another node has just told an API client
+// to retry in a second, and needs the capacity by then.
 func (c *Client) Reclaim(accounts []string) {
 	for _, account := range accounts {
 		acct := c.accounts.lockIfPresent(account)

@@ -60,8 +60,8 @@ func TestUrgentRequestSkipsBatchDelay(t *testing.T) {
 	})
 }
 
-// Far from the limit, a few messages do not justify a request of their own, and are reported when
-// the lease is renewed. Until then, only the node knows that their tokens are spent.
+// When an account is far from its limit, a few messages do not trigger a usage report. They are
+// reported when the lease is renewed, and until then only the node knows about them.
 func TestLightUsageIsReportedOnLeaseRenewal(t *testing.T) {
 	l := Limits{Rate: 1600, Burst: 1600, Concurrent: 4}
 	synctest.Test(t, func(t *testing.T) {
@@ -105,7 +105,7 @@ func (s *flakyServer) Exchange(ctx context.Context, req *Request) (*Response, er
 	return s.LocalServer.Exchange(ctx, req)
 }
 
-// A node that shuts down while its usage report has no response resends that report before it
+// If a node shuts down while a usage report is unanswered, it must resend that report before it
 // returns the rest of its lease.
 func TestShutdownResendsUnacknowledgedReport(t *testing.T) {
 	l := Limits{Rate: 16, Burst: 16, Concurrent: 4} // so low that every message triggers a report

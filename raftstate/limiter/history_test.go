@@ -8,7 +8,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-// step is one event in a generated history.
+// step is one event, such as a request or a crash, in a randomly generated test scenario.
 type step struct {
 	Kind   string
 	Delay  time.Duration
@@ -19,10 +19,10 @@ type step struct {
 
 var limitsGen = rapid.Custom(drawLimits)
 
-// historyGen generates histories of requests, batches, crashes, graceful restarts, paused and
-// partitioned nodes, elections (each of which restores a snapshot), dropped responses and plan
-// changes.
-var historyGen = rapid.SliceOfN(rapid.Custom(func(t *rapid.T) step {
+// eventSequenceGen generates random event sequences. The events are requests, batches,
+// crashes, graceful restarts, node pauses, partitions, elections, dropped responses and plan
+// changes. Each election also restores a snapshot.
+var eventSequenceGen = rapid.SliceOfN(rapid.Custom(func(t *rapid.T) step {
 	return step{
 		Kind: rapid.SampledFrom([]string{"messages", "messages", "messages", "messages", "batch", "batch", "in flight",
 			"crash", "stop", "pause", "partition", "elect", "drop responses", "plan"}).Draw(t, "kind"),
@@ -33,8 +33,9 @@ var historyGen = rapid.SliceOfN(rapid.Custom(func(t *rapid.T) step {
 	}
 }), 1, 25)
 
-// playHistory applies the steps to an account, and then waits until all nodes have recovered.
-func (sim *simulation) playHistory(account string, steps []step) {
+// playEvents runs a sequence of requests and faults for an account, and then waits until all nodes
+// have recovered.
+func (sim *simulation) playEvents(account string, steps []step) {
 	for _, s := range steps {
 		sim.runUntil(sim.now + s.Delay)
 		n := sim.nodes[s.Node]
@@ -67,13 +68,13 @@ func (sim *simulation) playHistory(account string, steps []step) {
 	sim.runUntil(sim.now + 50*time.Second)
 }
 
-// checkAfterRandomHistory plays a random history for an account with a random plan, calls f to
-// inspect the simulation, and then checks that no limit was exceeded.
-func checkAfterRandomHistory(t *testing.T, f func(rt *rapid.T, sim *simulation) error) {
+// checkAfterRandomEvents runs a random sequence of requests and faults for an account with a
+// random plan. It then calls f to inspect the simulation, and checks that no limit was exceeded.
+func checkAfterRandomEvents(t *testing.T, f func(rt *rapid.T, sim *simulation) error) {
 	rapid.Check(t, func(rt *rapid.T) {
 		sim := newSimulation(t, rapid.Uint64Range(0, 1000).Draw(rt, "seed"), 3, map[string]Limits{"a": drawLimits(rt)}, fastNetwork, noBug)
 		defer sim.close()
-		sim.playHistory("a", historyGen.Draw(rt, "history"))
+		sim.playEvents("a", eventSequenceGen.Draw(rt, "history"))
 		err := f(rt, sim)
 		if err == nil {
 			err = sim.checkLimits()
@@ -85,14 +86,14 @@ func checkAfterRandomHistory(t *testing.T, f func(rt *rapid.T, sim *simulation) 
 	})
 }
 
-// TestHistoriesIncludeEveryFault checks historyGen. It uses fixed examples, because a hundred
-// random ones sometimes lack the rarest fault.
-func TestHistoriesIncludeEveryFault(t *testing.T) {
+// The event sequences from eventSequenceGen must include every kind of fault. The test uses fixed seeds,
+// because a hundred random sequences sometimes lack the rarest fault.
+func TestGeneratedEventsIncludeEveryFault(t *testing.T) {
 	seen := map[string]int{}
 	for seed := range 100 {
 		limits := map[string]Limits{"a": rapid.Custom(drawLimits).Example(seed)}
 		sim := newSimulation(t, uint64(seed), 3, limits, fastNetwork, noBug)
-		sim.playHistory("a", historyGen.Example(seed))
+		sim.playEvents("a", eventSequenceGen.Example(seed))
 		for fault, n := range sim.faultCounts {
 			seen[fault] += n
 		}
@@ -110,11 +111,12 @@ func TestHistoriesIncludeEveryFault(t *testing.T) {
 	t.Logf("seen: %v", seen)
 }
 
-// After any history, no node has admitted more than the plan that it knew. Once the history no
-// longer counts, the account gets exactly what its plan allows. (After a plan change, the bucket
-// starts to refill under the new plan with the next request.)
+// After any sequence of requests and faults, no node has exceeded the newest version of the plan
+// that had reached it. Once all earlier usage has expired, the account gets exactly what its plan
+// allows. The test sends one request before waiting, because after a plan change the token bucket
+// refills under the new plan only from the next request on.
 func TestProperty11_LimitMatchesPlanAfterAnyHistory(t *testing.T) {
-	checkAfterRandomHistory(t, func(rt *rapid.T, sim *simulation) error {
+	checkAfterRandomEvents(t, func(rt *rapid.T, sim *simulation) error {
 		sim.awaitRequest(sim.send(sim.randomNode(), "a", 1))
 		l, _ := sim.currentLimits("a")
 		refillTime := time.Duration(float64(l.Burst)/float64(l.Rate)*float64(simWindow)) + time.Second
@@ -129,9 +131,10 @@ func TestProperty11_LimitMatchesPlanAfterAnyHistory(t *testing.T) {
 	})
 }
 
-// After any history, a rejected client that waits for RetryAfter is admitted, on any node.
+// After any sequence of requests and faults, a rejected client that waits for RetryAfter is
+// admitted, on any node.
 func TestProperty12_RetryAfterSufficesAfterAnyHistory(t *testing.T) {
-	checkAfterRandomHistory(t, func(rt *rapid.T, sim *simulation) error {
+	checkAfterRandomEvents(t, func(rt *rapid.T, sim *simulation) error {
 		for i := range 3 {
 			l, _ := sim.currentLimits("a")
 			_, decision := sim.sendUntilRejected(sim.nodes[rapid.IntRange(0, 2).Draw(rt, "rejecting node")], "a")

@@ -5,12 +5,13 @@ import (
 	"time"
 )
 
-// localLease is the node's view of its lease for one account.
+// localLease is the node's view of its lease for one account: the message tokens and concurrency
+// slots that the cluster has granted to this node.
 type localLease struct {
 	tokens    tokenCounts
 	slots     slotCounts
 	expiresAt time.Duration // nothing is admitted with the lease after this time
-	epoch     uint32        // counts revocations; tokens of earlier epochs are not reused
+	epoch     uint32        // incremented by revoke, to recognize tokens from before that
 }
 
 // expireIfDue drops the unused tokens and slots if the lease has expired.
@@ -21,9 +22,10 @@ func (l *localLease) expireIfDue(now time.Duration) {
 	}
 }
 
-// revoke drops the unused tokens and slots, and invalidates any grant in flight. No request is
-// admitted until the next response, even if other requests finish, because the cluster may have
-// more requests in flight than the new limits allow.
+// revoke drops the unused tokens and slots, and invalidates any grant that is still on its way. No
+// request is admitted until the cluster responds again, not even when a running request frees its
+// slot. The account may already have more requests in flight cluster-wide than its new limits
+// allow.
 func (l *localLease) revoke() {
 	l.tokens.dropFree()
 	l.slots.limit = 0
@@ -41,7 +43,8 @@ func (l *localLease) renew(g *Grant, pending pendingRequest, expiresAt time.Dura
 	}
 }
 
-// reset drops the lease of a session that has ended. Messages and requests in flight continue.
+// reset drops the lease after the node's session with the lease server has ended. Messages and
+// requests that are already in flight continue.
 func (l *localLease) reset() {
 	l.revoke()
 	l.tokens.spent = 0
@@ -89,12 +92,13 @@ func (s *slotCounts) desired(waiting, concurrent int64) int64 {
 }
 
 const (
-	// electionHorizon is how long a node's tokens should last at the usual demand. A Raft election
-	// takes less time.
-	electionHorizon = 4 * time.Second
-	// quorumLossHorizon replaces electionHorizon while at least half of the plan's Rate remains.
-	// The tokens then last until a node without a leader would switch to local leases.
-	quorumLossHorizon = 10 * time.Second
+	// electionPrefetchTime is how long a node's prefetched tokens should last at an account's usual
+	// demand. No tokens are granted during a Raft election, which takes less time than this.
+	electionPrefetchTime = 4 * time.Second
+	// quorumLossPrefetchTime is used instead of electionPrefetchTime while at least half of the
+	// plan's Rate remains. The prefetched tokens then last until a leaderless node starts to
+	// enforce limits locally.
+	quorumLossPrefetchTime = 10 * time.Second
 
 	demandAveragingWindow = 10 * time.Second
 )
@@ -116,11 +120,12 @@ func (d *demandEstimator) update(now time.Duration) {
 	d.lastUpdated, d.tokensRequested = now, 0
 }
 
-// prefetchTarget returns how many tokens the node should hold. The target is the demand for twice
-// the horizon, because the node requests more when half of its tokens are left. It is capped at a
-// tenth of Rate and half of Burst, because a single large batch inflates the estimate.
-func (d *demandEstimator) prefetchTarget(horizon time.Duration, l Limits) int64 {
-	target := int64(math.Ceil(2 * d.tokensPerSecond * horizon.Seconds()))
+// prefetchTarget returns how many tokens the node should hold so that they last for at least
+// prefetchTime at the current demand. It aims for twice that amount, because the node requests more
+// only when half are left. The result is capped at a tenth of Rate and half of Burst, because a
+// single large batch inflates the demand estimate.
+func (d *demandEstimator) prefetchTarget(prefetchTime time.Duration, l Limits) int64 {
+	target := int64(math.Ceil(2 * d.tokensPerSecond * prefetchTime.Seconds()))
 	minimum := l.Rate / minPrefetchDivisor
 	if l.WindowMillis > 0 {
 		minimum = min(minimum, max(minQuotaPrefetch, l.Rate/quotaPrefetchDivisor))

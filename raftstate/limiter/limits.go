@@ -51,10 +51,11 @@ const (
 	// LeaseDuration is how long a lease stays valid after the node's last request, in cluster time.
 	LeaseDuration = 2 * time.Minute
 	// localLeaseDuration is how long a node uses a lease, by its own clock. It is shorter than
-	// LeaseDuration because that clock may be slow, and messages need time to reach the disk.
+	// LeaseDuration because the node's clock may run slow, and because admitted messages need time
+	// to reach the disk before the lease expires.
 	localLeaseDuration = LeaseDuration * 9 / 10
-	// slotGracePeriod is the minimum time for which slots still count after their lease has
-	// expired, because the last requests may still be in flight.
+	// slotGracePeriod is the minimum time for which the concurrency slots of an expired lease still
+	// count as taken, because requests may still be running in them.
 	slotGracePeriod = time.Minute
 )
 
@@ -64,14 +65,14 @@ const DefaultWindow = time.Minute
 const (
 	subWindows = 128 // spent tokens are counted in this many parts of the window
 
-	// A node reports its spent tokens when they reach a sixteenth of the remaining tokens: far from
-	// the limit, an exact count is not worth a Raft command. The threshold is never lower than
-	// Rate/256.
+	// A node reports its spent tokens to the cluster when they reach 1/16 of the account's
+	// remaining tokens, or Rate/256 if that is more. Reports are thus rare far from the limit,
+	// where an exact count is not worth a Raft command.
 	reportRemainingDivisor = 16
 	minReportDivisor       = 256
 
 	maxPrefetchDivisor = 10 // a node prefetches at most Rate/10 tokens
-	minPrefetchDivisor = 32 // and at least Rate/32, so that requests are infrequent
+	minPrefetchDivisor = 32 // a node prefetches at least Rate/32, to keep requests rare
 )
 
 // countedDuration returns how long a spent token counts against the limit: the window plus 0.2 %

@@ -40,8 +40,8 @@ func (l *LocalServer) Exchange(_ context.Context, req *Request) (*Response, erro
 	return &resp, nil
 }
 
-// recordSpent counts the spent tokens in the reports, although this LocalServer may not have
-// granted them.
+// recordSpent adds the spent tokens in reports to this node's local usage, even if the cluster
+// granted them. Local enforcement then starts from the true usage if quorum is lost.
 func (l *LocalServer) recordSpent(reports []Report) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -57,9 +57,10 @@ func (l *LocalServer) recordSpent(reports []Report) {
 // prepareLocked returns a LimitsFunc for this node's share of each plan, and initializes the usage
 // of the reported accounts.
 //
-// The whole share is assumed to have been spent in the window before this process started: see the
-// package comment. For a quota, that assumption would block the account until the next day, so each
-// process starts with its full share of every quota.
+// A new process does not know what its predecessor accepted. It therefore assumes that the node's
+// whole share of the rate limit was spent in the window before startup. For a daily or monthly
+// quota, that assumption would block the account until the period ends, so each process starts with
+// its full share of every quota.
 func (l *LocalServer) prepareLocked(reports []Report) LimitsFunc {
 	now, nodes := l.cfg.Now().Milliseconds(), l.cfg.NodeCount()
 	l.state.SetWindow(now, l.cfg.Window().Milliseconds())
@@ -100,8 +101,9 @@ func (s *State) recordSpent(account string, n int64, l Limits) {
 	u.BucketLevel = max(0, u.BucketLevel-n*window)
 }
 
-// assumeSpent initializes the usage of a new account as if all of Rate had been spent evenly over
-// the window that ended at time 0, and all of Burst at the end of that window.
+// assumeSpent gives an account that has no recorded usage the worst-case usage from before this
+// process started (time 0): all of Rate spent evenly over the preceding window, and an empty token
+// bucket.
 func (s *State) assumeSpent(account string, l Limits) {
 	if _, known := s.Usages[account]; known {
 		return
@@ -143,8 +145,8 @@ func (c *Client) switchSource(ctx context.Context) {
 	}
 	c.source.Store(uint32(to))
 	c.failingSince.Store(nil)
-	// All leases from the old source end. The LocalServer continues to count their spent tokens,
-	// and their reserved tokens, which may still be spent.
+	// Drop all leases from the old source. Their spent tokens must still count in the LocalServer,
+	// and so must their reserved tokens, which may yet be spent.
 	var spent []Report
 	c.forEachAccount(func(acct *accountState) (enqueue bool) {
 		if n := acct.lease.tokens.spent + acct.lease.tokens.reserved; n > 0 {

@@ -28,9 +28,9 @@ func (sim *simulation) acceptedBy(n *simNode, since time.Duration) (messages int
 	return messages
 }
 
-// A node without quorum accepts no more than its share of the plan, and hardly less, from the first
-// minute on. Messages that it accepted with the cluster's tokens just before count toward that
-// share.
+// A node without quorum accepts nearly its whole share of the plan (a third, with three nodes), and
+// never more. This holds from the first minute on: messages that the node accepted just before it
+// lost quorum count toward the share.
 func TestNodeWithoutQuorumEnforcesItsShare(t *testing.T) {
 	for _, l := range []Limits{{Rate: 100, Burst: 20, Concurrent: 10}, {Rate: 1000, Burst: 200, Concurrent: 100},
 		{Rate: 2, Burst: 1, Concurrent: 1}} {
@@ -54,8 +54,8 @@ func TestNodeWithoutQuorumEnforcesItsShare(t *testing.T) {
 	}
 }
 
-// The checker must notice if a node forgets what it accepted before it lost quorum. Otherwise the
-// test above proves little.
+// checkLimits must detect a node that forgets what it accepted before it lost quorum. Otherwise
+// TestNodeWithoutQuorumEnforcesItsShare proves little.
 func TestCheckerDetectsForgottenUsageAfterQuorumLoss(t *testing.T) {
 	sim, _ := newPartitionedSimulation(t, Limits{Rate: 1000, Burst: 200, Concurrent: 100}, bugForgetUsageOnQuorumLoss)
 	sim.runUntil(sim.now + sim.window)
@@ -85,9 +85,9 @@ func TestCrashLoopGainsNoTokens(t *testing.T) {
 	}
 }
 
-// A request that needs a lease while there is no leader waits until the node switches to local
-// leases, and is then admitted from the node's share. A node that rejects a request as unavailable
-// must also report IsUnavailable at that moment, because /readyz depends on that.
+// While there is no leader, a request that needs tokens waits until the node starts to enforce its
+// share of the plan locally, and is then admitted. If a node does reject a request with
+// ReasonUnavailable, IsUnavailable must be true at that moment, because /readyz relies on it.
 func TestMissingLeaderAloneCausesNoRejection(t *testing.T) {
 	for name, test := range map[string]struct {
 		localFallback  bool        // the node switches its lease source after losing quorum

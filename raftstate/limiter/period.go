@@ -10,10 +10,10 @@ import (
 // retry delay of the one listed first.
 //
 // A quota limits the messages, or the stored bytes, of a calendar day or month in the account's
-// time zone. The State treats each period as a separate account, whose name contains the date and
-// whose window is longer than the period. Tokens therefore count against a quota until its name is
-// no longer used, and every guarantee for windows also holds for quotas. Only the code that
-// acquires tokens has to know the date.
+// time zone. The State enforces it as the rate limit of a pseudo-account named ACCOUNT/DATE, with a
+// window longer than the period. Spent tokens therefore never expire within the period, and the
+// next period starts fresh under a new name. Every guarantee for rate limits thus also holds for
+// quotas, and only the code that acquires tokens has to know the date.
 var periodKinds = [...]struct {
 	reason       Reason
 	layout       string // of the date in the quota key; each kind has a distinct length
@@ -34,9 +34,9 @@ const (
 	// unlimited is larger than any quota, but small enough that the token bucket arithmetic for a
 	// month's window does not overflow.
 	unlimited = 1_000_000_000
-	// Until a node knows the demand, it prefetches minQuotaPrefetch tokens of a quota, or the quota
-	// divided by quotaPrefetchDivisor if that is more. The amount is small because if the node
-	// crashes, its tokens are lost to the account until the period ends.
+	// Until a node has measured an account's demand, it prefetches only a few tokens of a daily or
+	// monthly quota: minQuotaPrefetch, or the quota divided by quotaPrefetchDivisor if that is
+	// more. If the node crashes, the account loses the prefetched tokens until the period ends.
 	minQuotaPrefetch, quotaPrefetchDivisor = 8, 1024
 )
 
@@ -75,7 +75,7 @@ type Period struct {
 	Length   time.Duration `json:"-"`
 	Unit     int64         `json:"-"` // messages or bytes per token
 	Reason   Reason        `json:"-"` // the rejection reason when the quota is exceeded
-	QuotaKey string        `json:"-"` // the quota's account name in the State
+	QuotaKey string        `json:"-"` // ACCOUNT/DATE, the key of the quota's usage in State
 	Limits   Limits        `json:"-"`
 }
 

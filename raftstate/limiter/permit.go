@@ -24,13 +24,14 @@ func (p *Permit) currentLimits() (Limits, []Period) {
 	return acct.limits, p.client.periodsLocked(acct, acct.limits)
 }
 
-// consumesTokens reports whether the request acquires tokens. A request that was admitted only
-// because of shadow mode does not.
+// consumesTokens reports whether the request's messages need tokens. They do not if the request
+// exceeded the concurrency limit and was admitted only because the plan is in shadow mode, which
+// counts violations without rejecting them.
 func (p *Permit) consumesTokens(l Limits) bool { return p.shadowReason == Allowed || !l.Shadow }
 
 // AcquireTokens reserves tokens for up to n messages, and returns how many it reserved. If that is
-// fewer than n, decision says why. In shadow mode, decision allows all messages, however many
-// tokens were reserved. AcquireTokens waits for the cluster only if this node has too few tokens.
+// fewer than n, decision says why. If the plan is in shadow mode (not enforced), decision always
+// allows all messages. AcquireTokens waits for the cluster only if this node has too few tokens.
 // The caller must call SettleTokens before it calls AcquireTokens again.
 func (p *Permit) AcquireTokens(ctx context.Context, n int64) (acquired int64, decision Decision) {
 	l, periods := p.currentLimits()
@@ -166,7 +167,7 @@ func (p *Permit) Release() {
 type reservation struct {
 	account *accountState
 	tokens  int64
-	epoch   uint32 // the lease's epoch when the tokens were reserved
+	epoch   uint32 // localLease.epoch at reservation, to detect a revoked lease
 }
 
 // acquireLocked reserves up to n tokens. The account must be locked; it is unlocked while waiting
@@ -181,8 +182,8 @@ func (r *reservation) acquireLocked(ctx context.Context, c *Client, n int64) (de
 	return decision
 }
 
-// spend counts n tokens as spent, and returns the rest to the lease. In shadow mode, n may exceed
-// the reserved tokens.
+// spend counts n tokens as spent, and returns the other reserved tokens to the lease. n may exceed
+// the reserved tokens if the plan is in shadow mode, which admits messages over the limit.
 func (r *reservation) spend(c *Client, n int64) {
 	acct := r.account
 	acct.mu.Lock()

@@ -7,11 +7,11 @@ import (
 	"forebay/appliance/testenv"
 )
 
-// A plan is lowered under a load that would exhaust any plan, while one node crashes with its
-// lease, another is partitioned, and some admitted messages are rejected later for other reasons.
-// As soon as a node knows the new limits, it admits nothing beyond them. As a negative control, a
-// node that keeps its old lease must violate the limit.
-func TestScenario09PlanLoweredWhileAllIsLeased(t *testing.T) {
+// Once a node has learned that a plan was lowered, it must admit nothing beyond the new limits. The
+// plan is lowered under heavy load, while one node crashes with its lease, another is partitioned,
+// and some admitted messages fail later. As a negative control, a node that keeps its old lease
+// must violate the limit.
+func TestScenario09LoweredPlanIsEnforcedUnderLoad(t *testing.T) {
 	before, after := Limits{Rate: 400, Burst: 80, Concurrent: 40}, Limits{Rate: 40, Burst: 10, Concurrent: 4}
 	run := func(t *testing.T, seed uint64, b bug) error {
 		sim := newSimulation(t, seed, 3, map[string]Limits{"a": before},
@@ -74,8 +74,9 @@ func TestLoweredPlanRevokesLease(t *testing.T) {
 	}
 }
 
-// A response that arrives after a plan change may have been computed under the old plan.
-func TestGrantFromBeforeLoweringIsIgnored(t *testing.T) {
+// A grant that was requested before the plan was lowered must be ignored, because the cluster may
+// have computed it under the old plan.
+func TestGrantFromBeforePlanDowngradeIsIgnored(t *testing.T) {
 	high, low := Limits{Rate: 100, Burst: 50, Concurrent: 9}, Limits{Rate: 10, Burst: 5, Concurrent: 2}
 	for name, lowered := range map[string]bool{"lowered": true, "unchanged": false} {
 		t.Run(name, func(t *testing.T) {
@@ -99,7 +100,7 @@ func TestGrantFromBeforeLoweringIsIgnored(t *testing.T) {
 
 // A rejection under the old plan that arrives after the plan was raised must not be cached, or it
 // would block the account for rejectionCacheTime.
-func TestRejectionFromBeforeRaiseIsNotCached(t *testing.T) {
+func TestRejectionFromBeforePlanUpgradeIsNotCached(t *testing.T) {
 	low, high := Limits{Rate: 10, Burst: 5, Concurrent: 2}, Limits{Rate: 100, Burst: 50, Concurrent: 9}
 	for name, raised := range map[string]bool{"raised": true, "unchanged": false} {
 		t.Run(name, func(t *testing.T) {

@@ -35,7 +35,7 @@ func acquireUntilRejected(client *Client, account string, l Limits) (n int64, de
 }
 
 // withSingleNode runs f on virtual time, with the Client of a single-node cluster. f runs in
-// another goroutine, so it returns an error, which then fails the property.
+// another goroutine and must not call rt.Fatal, so it reports a failure by returning an error.
 func withSingleNode(t *testing.T, rt *rapid.T, window time.Duration, plans LimitsFunc, f func(client *Client) error) {
 	var err error
 	synctest.Test(t, func(*testing.T) {
@@ -100,8 +100,8 @@ func TestProperty12_RetryAfterSuffices(t *testing.T) {
 	})
 }
 
-// inProcessCluster is a three-node cluster without Raft. The nodes share one State, and every node
-// receives its reclaim requests, as with the replicated state.
+// inProcessCluster is a three-node cluster without Raft. The nodes share one State. When the State
+// asks for unused tokens back, Client.Reclaim is called on every node, as in a real cluster.
 type inProcessCluster struct {
 	plans LimitsFunc
 	start time.Time
@@ -170,8 +170,8 @@ func TestProperty12_RetryAfterSufficesOnAnyNode(t *testing.T) {
 	})
 }
 
-// If all slots are in use on another node, one caller retries in case they have been returned, and
-// the other callers are rejected immediately.
+// When another node uses all of an account's concurrency slots, callers are rejected immediately.
+// At most one caller waits and retries, in case the other node has returned a slot.
 func TestConcurrencyRejectionIsPrompt(t *testing.T) {
 	l := Limits{Rate: 100, Burst: 100, Concurrent: 2}
 	rapid.Check(t, func(rt *rapid.T) {

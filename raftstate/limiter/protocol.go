@@ -12,7 +12,8 @@ type Report struct {
 	InFlight    int64  `json:"in_flight,omitzero"` // admitted requests that have not finished
 }
 
-// Request is a node's lease request to the cluster. A Request with Seq 0 opens a session.
+// Request is a node's lease request to the cluster. Each process numbers its requests (Seq) within
+// a session. A Request with Seq 0 opens a new session.
 type Request struct {
 	Node    uint16   `json:"node"`
 	Session uint64   `json:"session"`
@@ -28,12 +29,13 @@ type Request struct {
 
 // Grant is the cluster's response to one Report.
 type Grant struct {
-	Tokens           int64  `json:"tokens,omitzero"`    // added to the node's tokens
-	Slots            int64  `json:"slots,omitzero"`     // the node's new total
-	Reason           Reason `json:"reason,omitzero"`    // why Tokens < Report.Needed
-	RetryAfterMillis int64  `json:"wait_ms,omitzero"`   // until the next token, if short
-	Remaining        int64  `json:"remaining,omitzero"` // left in the window, cluster-wide
-	BucketLevel      int64  `json:"level,omitzero"`     // left in the bucket, cluster-wide
+	Tokens int64  `json:"tokens,omitzero"` // added to the node's tokens
+	Slots  int64  `json:"slots,omitzero"`  // the node's new total
+	Reason Reason `json:"reason,omitzero"` // why Tokens < Report.Needed
+	// RetryAfterMillis is the time until the next token, if too few were granted.
+	RetryAfterMillis int64 `json:"wait_ms,omitzero"`
+	Remaining        int64 `json:"remaining,omitzero"` // left in the window, cluster-wide
+	BucketLevel      int64 `json:"level,omitzero"`     // left in the bucket, cluster-wide
 	// ResetMillis is the time until the first counted tokens leave the window, or 0 if none are
 	// counted.
 	ResetMillis       int64 `json:"reset,omitzero"`

@@ -6,8 +6,9 @@ import (
 	_ "time/tzdata" // so that all nodes know the same zones
 )
 
-// Quota is an account's remaining allowance, as far as this node knows. The request that asks for
-// the Quota is not counted as in flight, because it ends with its response.
+// Quota is an account's remaining allowance, as far as this node knows. The in-flight counts
+// exclude the API request for which the Quota is computed, because that request has ended by the
+// time the client reads them.
 type Quota struct {
 	Limits              Limits
 	Remaining           int64         // messages left in the window
@@ -67,7 +68,8 @@ func (acct *accountState) quotaLocked(now, window time.Duration, ownSlots int64)
 		Window:              window,
 		RefillTime:          time.Duration(float64(window) / float64(l.Rate) * float64(l.Burst)),
 	}
-	// After a rejection by the cluster, nothing remains of that limit, regardless of the estimate.
+	// The values above are estimates. If the cluster has just rejected tokens because of a limit,
+	// report that limit as exhausted.
 	if localTokens == 0 && now < acct.rejection.retryAt {
 		switch acct.rejection.reason {
 		case ReasonRate:

@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// A dead node holds everything that a limit allows. RetryAfter must then cover the expiry of its
-// lease, not just the time that a live node would need to return the lease.
+// If a dead node's lease holds all of an account's tokens or slots, RetryAfter must last until that
+// lease expires. The short delay in which a live node would return the lease is not enough.
 func TestRetryAfterCoversDeadNodesLease(t *testing.T) {
 	for reason, l := range map[Reason]Limits{ReasonRate: {Rate: 1, Burst: 9, Concurrent: 9}, ReasonBurst: {Rate: 60, Burst: 1, Concurrent: 9},
 		ReasonConcurrency: {Rate: 60, Burst: 60, Concurrent: 1}} {
@@ -47,9 +47,10 @@ func TestScenario22BatchLargerThanTheBurst(t *testing.T) {
 	sim.expectWithinLimits(t, "a")
 }
 
-// Two nodes have used nearly all of a plan whose Burst equals its Rate, and hold some of the
-// remaining tokens. A client that the third node rejects is told to retry within a second, gets
-// those tokens then, and only afterward has to wait for the window.
+// Two nodes have spent most of an account's plan and hold some of the remaining tokens. If the
+// third node rejects a client, it must tell the client to retry within a second, and admit it then
+// with the tokens that the other nodes have returned. Only after that must the client wait for the
+// rate limit window.
 func TestRetryAfterIsShortWhileOtherNodesHoldTokens(t *testing.T) {
 	l := Limits{Rate: 600, Burst: 600, Concurrent: 100}
 	for _, used := range []int64{80, 90, 95, 98} {

@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// This file has the short numbered design scenarios. Each one provokes a specific situation in the
-// simulation, and asserts that the situation occurred.
+// This file has the short scenario tests. Each one provokes a specific situation
+// in the simulation, and also asserts that the situation occurred.
 
 // fastNetwork is a network without faults and with a short delay.
 var fastNetwork = faults{delay: 2 * time.Millisecond}
@@ -81,8 +81,8 @@ func TestScenario01NoDoubleBurstAtWindowBoundary(t *testing.T) {
 	sim.expectWithinLimits(t, "a")
 }
 
-// The next leader returns the same response to the retried request, so the tokens are granted only
-// once.
+// The leader crashes after it has granted tokens but before it responds. The next leader must give
+// the retried request the same response, so that the tokens are granted only once.
 func TestScenario02LeaderKilledBetweenGrantAndResponse(t *testing.T) {
 	sim := newFaultFreeSimulation(t, scenarioLimits)
 	n, granted := sim.followers()[0], int64(0)
@@ -102,7 +102,8 @@ func TestScenario02LeaderKilledBetweenGrantAndResponse(t *testing.T) {
 	sim.expectWithinLimits(t, "a")
 }
 
-// As in scenario 2, tokens are granted only once, but here the same leader receives the retries.
+// When responses are lost and the node retries its lease request, the leader grants the tokens only
+// once.
 func TestScenario03LostResponseIsRetried(t *testing.T) {
 	sim := newFaultFreeSimulation(t, scenarioLimits)
 	n, granted := sim.nodes[0], []int64{}
@@ -149,13 +150,17 @@ func TestScenario04NodeCrashesWithAFullLease(t *testing.T) {
 	}
 }
 
-// A partitioned node without the local fallback continues to spend its lease, and admits nothing
-// beyond it.
-func TestScenario06MinorityKeepsSpending(t *testing.T) { testPartitionedNodeSpendsLease(t, false) }
+// A partitioned node that does not fall back to local enforcement keeps spending the tokens in its
+// lease, and admits nothing beyond them.
+func TestScenario06PartitionedNodeSpendsOnlyItsLease(t *testing.T) {
+	testPartitionedNodeSpendsLease(t, false)
+}
 
-// This is scenario 6 followed by the end of the partition, when the cluster learns what the node
-// has spent.
-func TestScenario21LeaseSpentThenHeal(t *testing.T) { testPartitionedNodeSpendsLease(t, true) }
+// A node spends its lease during a partition. When the partition heals, the cluster must count
+// those tokens as spent.
+func TestScenario21TokensSpentDuringPartitionCountAfterHealing(t *testing.T) {
+	testPartitionedNodeSpendsLease(t, true)
+}
 
 func testPartitionedNodeSpendsLease(t *testing.T, heal bool) {
 	sim := newFaultFreeSimulation(t, scenarioLimits)
@@ -234,9 +239,9 @@ func TestScenario08NewLeaderClockSkewIsIgnored(t *testing.T) {
 	}
 }
 
-// A node reports only after its lease has expired. Its spent tokens count, and the tokens that it
-// returns are not granted twice.
-func TestScenario12ReturnArrivesAfterExpiry(t *testing.T) {
+// A node's usage report arrives only after its lease has expired. The tokens that it spent must
+// still count, and the tokens that it returns must not be granted twice.
+func TestScenario12ReportArrivesAfterLeaseExpiry(t *testing.T) {
 	l := Limits{Rate: 60, Burst: 120, Concurrent: 6} // so that Rate, not Burst, causes the rejection
 	sim := newFaultFreeSimulation(t, l)
 	n, other := sim.followers()[0], sim.followers()[1]
@@ -267,7 +272,7 @@ func TestScenario12ReturnArrivesAfterExpiry(t *testing.T) {
 
 // A duplicate of a report that returns tokens has no effect, whether it arrives right after the
 // original or after later requests.
-func TestScenario13DuplicateReturnHasNoEffect(t *testing.T) {
+func TestScenario13DuplicateReportHasNoEffect(t *testing.T) {
 	sim := newFaultFreeSimulation(t, scenarioLimits)
 	n, returned := sim.nodes[0], []proposal{}
 	sim.onApply = func(batch []proposal, _ []Response) {

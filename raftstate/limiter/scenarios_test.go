@@ -9,8 +9,8 @@ import (
 	"forebay/appliance/testenv"
 )
 
-// This file has the numbered design scenarios that need a longer simulation. The short ones are in
-// scenarios_short_test.go.
+// This file has the scenario tests that need a longer simulation. The short ones
+// are in scenarios_short_test.go.
 
 // reliableNetwork delays messages, and has no other faults.
 var reliableNetwork = faults{delay: 5 * time.Millisecond}
@@ -29,7 +29,7 @@ func (sim *simulation) expectWithinLimits(t *testing.T, accounts ...string) {
 	}
 }
 
-// acceptedBetween counts the messages accepted in the interval [from, to) of true time.
+// acceptedBetween counts the messages accepted in the interval [from, to) of simulation time.
 func (sim *simulation) acceptedBetween(account string, from, to time.Duration) (n int) {
 	for _, a := range sim.accepted[account] {
 		if a.at >= from && a.at < to {
@@ -39,9 +39,9 @@ func (sim *simulation) acceptedBetween(account string, from, to time.Duration) (
 	return n
 }
 
-// An isolated leader keeps appending its own node's requests to its Raft log, while a new leader
-// continues from the earlier state. The old leader's entries are never committed, so their futures
-// do not return and its node gets no response. As a negative control, responding from the
+// A leader that is cut off from the cluster must grant nothing, not even to its own node. It keeps
+// appending lease requests to its Raft log, but they are never committed and get no response, while
+// a new leader continues from the earlier state. As a negative control, responding from the
 // uncommitted entries must violate the limit.
 func TestScenario07IsolatedLeaderGrantsNothing(t *testing.T) {
 	run := func(seed uint64, uncommitted bool) (*simulation, error) {
@@ -175,7 +175,7 @@ func TestScenario20NodeRemovedWhileItHoldsLeases(t *testing.T) {
 				t.Fatalf("seed %d: setup: the node holds no lease", seed)
 			}
 		}
-		removed.terminate() // and never restarts
+		removed.terminate() // the node never restarts
 		sim.nodes = sim.nodes[:2]
 		end := sim.now + LeaseDuration + slotGracePeriod + 2*simWindow
 		sim.runUntil(end + 10*simWindow)
@@ -190,9 +190,10 @@ func TestScenario20NodeRemovedWhileItHoldsLeases(t *testing.T) {
 	}
 }
 
-// A process, or a machine whose clock keeps running, is paused until its tokens have been granted
-// to other nodes. Messages that were being written to disk count from when they acquired their
-// tokens. As a negative control, a node that spends its expired lease must violate the limit.
+// A node is paused, with its clock still running, until its lease has expired and its tokens have
+// gone to other nodes. When it resumes, it must not spend the old lease. Messages that it was
+// writing to disk count from when they acquired their tokens. As a negative control, a node that
+// does spend its expired lease must violate the limit.
 func TestScenario05NodePausedForLongerThanItsLease(t *testing.T) {
 	run := func(seed uint64, b bug) *simulation {
 		sim := newSimulation(t, seed, 3, map[string]Limits{"a": {Rate: 100, Burst: 100, Concurrent: 9}}, reliableNetwork, b)

@@ -77,7 +77,8 @@ func TestScenario27ShadowModeCountsButNeverRejects(t *testing.T) {
 	}
 }
 
-// A batch that started in shadow mode is subject to the limits as soon as shadow mode ends.
+// If a plan switches from shadow mode (limits counted but not enforced) to enforcement during a
+// batch request, the rest of the batch is subject to the limits.
 func TestShadowModeCanEndMidRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := Limits{Rate: 20, Burst: 8, Concurrent: 2, Shadow: true}

@@ -15,12 +15,13 @@ import (
 // This file is a deterministic discrete-event simulation of the whole protocol. All decisions are
 // made by the real Client (including Run), State and Clock. The network, clocks, leaders, API
 // clients and processes around them are simulated, and misbehave. Events run one at a time in the
-// order of true time. All randomness comes from one seed, so the same seed gives the same history.
+// order of the simulation's own exact clock ("true time"); each node's clock may drift from it. All
+// randomness comes from one seed, so the same seed gives the same run.
 
 // faults configures fault injection. A float64 is a probability per message, and a duration is the
 // mean time between faults, unless stated otherwise. 0 means never.
 type faults struct {
-	lost, duplicated float64       // of network messages, in each direction
+	lost, duplicated float64       // probabilities per network message, in each direction
 	delay            time.Duration // the maximum network delay
 	lateDuplicate    float64       // probability that a duplicate is delayed by up to 10 s
 	elections        time.Duration
@@ -31,8 +32,8 @@ type faults struct {
 	partitions       time.Duration
 	planChanges      time.Duration
 	drift            float64 // clocks run at 1 ± drift
-	rejectedLater    float64 // admitted messages that a later stage rejects
-	localFallback    bool    // not a fault: nodes use local leases without quorum
+	rejectedLater    float64 // probability that an admitted message fails afterward
+	localFallback    bool    // not a fault: without quorum, nodes enforce limits locally
 }
 
 const (
@@ -50,7 +51,7 @@ type simulation struct {
 	bug             bug
 	meanRequestTime time.Duration // the mean time that a request is in flight
 
-	now      time.Duration // true time
+	now      time.Duration // the exact simulation time; the nodes' clocks drift from it
 	events   eventQueue
 	eventSeq uint64
 	steps    int

@@ -22,8 +22,9 @@ const (
 	bugForgetUsageOnQuorumLoss bug = "a node without quorum forgets what it accepted before"
 )
 
-// randomlyDetectableBugs are the bugs that a simulation with allFaults exposes. The other bugs are
-// the negative controls of scenario 5, scenario 8 and the test of a node without quorum.
+// randomlyDetectableBugs are the bugs that a simulation with allFaults exposes. Each of the other
+// bugs needs a specific situation, and serves as the negative control in the test of that
+// situation.
 var randomlyDetectableBugs = []bug{bugClockAhead, bugGrantAppliedTwice, bugUnderreport, bugForgetCrashedLease, bugShortWindow, bugExtraSlot,
 	bugRefillWhileLeased,
 	bugLateRequest, bugLeaseSurvivesLowering, bugUndividedPlan}

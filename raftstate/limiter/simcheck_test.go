@@ -8,13 +8,13 @@ import (
 	"time"
 )
 
-// acceptance records when a message was accepted, in true time, and which limits apply to it.
+// acceptance records when a message was accepted, in simulation time, and which limits apply to it.
 type acceptance struct {
 	at            time.Duration
 	acquiredAt    time.Duration // when the message acquired its token
 	limits        Limits
 	process       process
-	withoutQuorum bool // admitted with a local lease, without quorum
+	withoutQuorum bool // admitted by the node's LocalServer instead of the cluster
 }
 
 // process identifies one run of a node, from its start to its crash or shutdown.
@@ -23,10 +23,11 @@ type process struct {
 	incarnation int
 }
 
-// applicableLimits returns the limits that apply to a node that has seen the given version of an
-// account's plan: the maximum of that version and all later ones. A node that knows of a lowered
-// plan must enforce it, but a node that cannot know yet may spend its earlier lease. Deleting an
-// account blocks new requests, and does not affect requests in flight.
+// applicableLimits returns the limits to check a node against, given the newest version of the
+// account's plan that the node has seen. These are the highest limits of that version and all later
+// ones: a node must enforce a lowered plan once it has seen it, but may spend its earlier lease
+// until then. Versions that delete the account are skipped, because a deletion does not affect
+// requests in flight.
 func (sim *simulation) applicableLimits(account string, planVersion int) Limits {
 	plans := sim.plans[account]
 	for planVersion > 0 && plans[planVersion] == (Limits{}) {
@@ -43,9 +44,9 @@ func maxLimits(a, b Limits) Limits {
 	return Limits{Rate: max(a.Rate, b.Rate), Burst: max(a.Burst, b.Burst), Concurrent: max(a.Concurrent, b.Concurrent)}
 }
 
-// checkLimits verifies the limits exactly, in true time. It slides a window over every start point,
-// replays the token bucket, and counts the requests in flight at every moment. It returns the first
-// violation.
+// checkLimits returns the first violation of any limit in the simulation so far. Using exact
+// simulation time, it checks the sliding window at every start point, replays the token bucket, and
+// counts the requests in flight at every moment.
 //
 // Messages admitted with the cluster's leases must stay within the plan, and messages that a node
 // admitted without quorum must stay within the node's share. So no window has more than the plan,
@@ -73,11 +74,13 @@ func (sim *simulation) checkLimits() error {
 	return nil
 }
 
-// checkLocalShares verifies that a process that admits a message without quorum has admitted no
-// more than its share in the window, including the messages admitted with the cluster's leases
-// before. (It compares admission times, because a message may reach the disk after the node has
-// regained quorum.) Across restarts, a node may exceed its share by its share of the burst: see the
-// package comment.
+// checkLocalShares verifies that a node without quorum stays within its share of the plan. Whenever
+// a process admits a message without quorum, all of its messages in the window count, including
+// those admitted earlier with the cluster's leases. Across restarts, a node may exceed its share of
+// Rate by its share of Burst.
+//
+// The check uses admission times, because a message may reach the disk after the node has regained
+// quorum.
 func (sim *simulation) checkLocalShares(account string, accepted []acceptance) error {
 	shareCount := int64(len(sim.nodes))
 	processes, nodes := map[process][]acceptance{}, map[uint16][]acceptance{}
@@ -112,7 +115,8 @@ func (sim *simulation) checkLocalShares(account string, accepted []acceptance) e
 	return nil
 }
 
-// checkWindow slides a window over every start point.
+// checkWindow verifies that no sliding window contains more than Rate of the accepted messages,
+// which must be sorted by time.
 func (sim *simulation) checkWindow(account string, accepted []acceptance) error {
 	from := 0
 	for i, a := range accepted {
@@ -126,9 +130,10 @@ func (sim *simulation) checkWindow(account string, accepted []acceptance) error 
 	return nil
 }
 
-// checkBucket replays the token bucket, with a tolerance of 0.2 % for clock drift. A bucket whose
-// capacity is reduced keeps the tokens that fit. Between two messages, the bucket may have refilled
-// at the rate of an intermediate plan.
+// checkBucket verifies the Burst limit by replaying the accepted messages against a token bucket,
+// with a tolerance of 0.2 % for clock drift. If the plan changed between two messages, the bucket
+// refills at the highest rate in effect during that time. If Burst was lowered, the bucket keeps
+// the tokens that still fit.
 func (sim *simulation) checkBucket(account string, accepted []acceptance) error {
 	if len(accepted) == 0 {
 		return nil
@@ -152,9 +157,9 @@ func (sim *simulation) checkBucket(account string, accepted []acceptance) error 
 	return nil
 }
 
-// checkConcurrency verifies that a slot was free for each request when it was admitted. A request
-// counts for at most LeaseDuration: if its process was paused for longer, its client has had no
-// response for that long, and the cluster has given the slot to another node.
+// checkConcurrency verifies that no request was admitted beyond the concurrency limit. A request
+// counts as in flight for at most LeaseDuration. It lasts longer only if its process was paused,
+// and by then the cluster has given its slot to another node.
 func (sim *simulation) checkConcurrency(account string, requests []*request) error {
 	type edge struct {
 		at    time.Duration

@@ -11,7 +11,7 @@ import (
 type simNode struct {
 	sim       *simulation
 	id        uint16
-	clockRate float64       // the clock's speed relative to true time
+	clockRate float64       // the speed of the node's clock; 1 means no drift
 	skew      time.Duration // the offset of the clock that the node uses as leader
 
 	incarnation int // identifies the current process
@@ -21,7 +21,7 @@ type simNode struct {
 	client      *Client
 	cancelRun   context.CancelFunc // cancels Client.Run
 
-	noLeader         bool // true since leaderLostAt, which is by the node's clock
+	noLeader         bool // the node has had no leader since leaderLostAt
 	leaderLostAt     time.Duration
 	pausedUntil      time.Duration
 	partitionedUntil time.Duration
@@ -31,8 +31,8 @@ type simNode struct {
 	// activePlan is the plan version that the node uses, by account. Just after a restart, it may
 	// be older than newestPlan.
 	activePlan map[string]int
-	// uncommittedState is an injected bug: the state from which an isolated leader responds without
-	// quorum.
+	// uncommittedState, if set, injects a bug: while partitioned, the node grants leases to itself
+	// from this state, without quorum.
 	uncommittedState *State
 
 	tasks          []*task
@@ -61,7 +61,7 @@ func (n *simNode) start() {
 	n.client = client
 	ctx, cancel := context.WithCancel(context.Background())
 	n.cancelRun = cancel
-	for _, a := range n.sim.changedAccounts { // the node's snapshot may be older than what it had applied
+	for _, a := range n.sim.changedAccounts { // a restart may take the node back to an older plan version
 		n.activePlan[a] = max(0, n.newestPlan[a]-n.sim.rng.IntN(3))
 		n.replicatePlan(a)
 	}
@@ -375,8 +375,9 @@ func (n *simNode) finishRequest(r *request) {
 	}
 }
 
-// recordAccepted records messages as accepted when they reach the disk. If their process was paused
-// before that, they count from when they acquired their tokens.
+// recordAccepted records messages as accepted now, when they reach the disk. If the process was
+// paused for a long time after they acquired their tokens, they count from that earlier time
+// instead.
 func (n *simNode) recordAccepted(r *request, messages int64) {
 	at := n.sim.now
 	if at-r.acquiredAt > LeaseDuration-localLeaseDuration {

@@ -121,8 +121,8 @@ func (w *waitCondition) isSignaled() (reason wakeReason, signaled bool) {
 	return wokenByTimeout, w.ctx.Err() != nil
 }
 
-// wakeSignaledTasks resumes signaled tasks until none is left. Only the main task, which runs
-// Client.Run, signals the listeners.
+// wakeSignaledTasks resumes tasks whose channels have been signaled, until none is left. It checks
+// the listeners only after the main task (Client.Run) has run, because only that task signals them.
 func (n *simNode) wakeSignaledTasks() {
 	for n.main != nil {
 		if reason, signaled := n.main.waitingFor.isSignaled(); signaled {

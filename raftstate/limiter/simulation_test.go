@@ -70,7 +70,7 @@ func TestProperty13_SlidingWindowUnderFaults(t *testing.T) {
 }
 
 // The simulation must be deterministic, or its failures could not be reproduced.
-func TestSameSeedGivesSameHistory(t *testing.T) {
+func TestSimulationIsDeterministic(t *testing.T) {
 	history := func(seed uint64) string {
 		sim, err := simulate(t, seed, allFaults, noBug, 2*time.Minute)
 		return fmt.Sprint(err, sim.steps, sim.commands, sim.accepted, sim.faultCounts) + string(encodeState(sim.state))
@@ -84,7 +84,8 @@ func TestSameSeedGivesSameHistory(t *testing.T) {
 	}
 }
 
-// The checker detects each injected bug, and finds no violation with the same seed and no bug.
+// checkLimits must report a violation for each injected bug, and none for the same seed without the
+// bug.
 func TestCheckerDetectsInjectedBugs(t *testing.T) {
 	const length = 3 * time.Minute
 	controlled := map[uint64]bool{} // seeds that have run without a bug

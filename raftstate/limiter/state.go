@@ -25,7 +25,8 @@ type State struct {
 	cloneGeneration uint64   // the number of calls of Clone
 }
 
-// session is the session of a node's most recent process.
+// session identifies a node's most recent process, so that the State can recognize retried requests
+// and requests from earlier processes.
 type session struct {
 	Number       uint64   `json:"id"`
 	Nonce        uint64   `json:"nonce"`
@@ -91,9 +92,11 @@ func (s *State) SetWindow(stamp, window int64) {
 // windowFor returns the window that applies to l, in milliseconds.
 func (s *State) windowFor(l Limits) int64 { return cmp.Or(l.WindowMillis, s.WindowMillis) }
 
-// Apply applies a lease request. stamp is the leader's cluster time in milliseconds. reclaim lists,
-// in ascending order, the accounts for which the node was denied tokens or slots that other nodes
-// hold. Those nodes should return what they do not use: see Client.Reclaim.
+// Apply applies a lease request. stamp is the leader's cluster time in milliseconds.
+//
+// reclaim is the sorted list of accounts for which the requesting node got too few tokens or slots
+// because other nodes hold them. Those nodes should return what they do not use: see
+// Client.Reclaim.
 func (s *State) Apply(
 	stamp int64, req *Request, limitsOf LimitsFunc,
 ) (resp Response, reclaim []string) {
@@ -160,8 +163,8 @@ func (s *State) openSession(sess *session, req *Request) {
 	*sess = session{Number: req.Session, Nonce: req.Nonce}
 	for account, u := range s.Usages {
 		u = s.copyOnWrite(account, u)
-		// Refill the bucket up to now first. The capacity that the released lease frees is
-		// available only from now on.
+		// Refill the token bucket before releasing the lease. Otherwise the room that the lease's
+		// tokens took up in the bucket would be refilled retroactively.
 		u.advance(s.Now, s.windowFor(u.Limits), u.Limits)
 		u.releaseLease(req.Node, s.Now, s.windowFor(u.Limits))
 	}
@@ -181,7 +184,8 @@ func (s *State) applyReport(
 	lease := &u.Leases[i]
 	u.settleReport(lease, report, s.Now, window, l)
 	if mayGrant {
-		// If the lease expired while tokens were reserved, those tokens move to the renewed lease.
+		// Renew the lease. Even if it had expired, it keeps the tokens that the node has reserved
+		// for messages in progress.
 		lease.ExpiresAt = s.Now + LeaseDuration.Milliseconds()
 		contended = s.extendLease(u, lease, report, l, &g)
 	}
@@ -201,9 +205,10 @@ func (s *State) applyReport(
 	return g, contended
 }
 
-// extendLease adds to a node's lease: first slots, then the tokens that callers are waiting for,
-// then prefetched tokens, limited to the node's fair share of those available. contended reports
-// whether the node was denied slots or tokens that other nodes hold.
+// extendLease grants a node what its report asks for, as far as the limits allow. It grants
+// concurrency slots first, then tokens for waiting callers, and then tokens to prefetch.
+// Prefetching is limited to an equal share of the available tokens for each reachable node.
+// contended reports whether the node got too little because other nodes hold the rest.
 func (s *State) extendLease(
 	u *accountUsage, lease *Lease, report *Report, l Limits, g *Grant,
 ) (contended bool) {
@@ -216,7 +221,8 @@ func (s *State) extendLease(
 	free := max(0, min(l.Rate-u.countedTokens(s.Now, window), u.BucketLevel/window))
 	immediate := min(report.Needed, free)
 	contended = contended || immediate < report.Needed && u.outstandingTokens(s.Now) > lease.Tokens
-	// A node without a slot cannot use tokens, and another node may need them.
+	// Grant tokens only if the node can run a request. Without a concurrency slot it could not use
+	// them, and another node may need them.
 	if l.Shadow || report.InFlight > 0 || min(lease.Slots, availableSlots) > 0 {
 		unreserved := lease.Tokens - min(report.Reserved, lease.Tokens)
 		prefetch := max(0, report.Prefetch-unreserved)
@@ -253,9 +259,9 @@ func (s *State) sweepIdle() {
 	}
 }
 
-// ExpiredLeases lists, in ascending order, the accounts for which the node's lease expired later
-// than the cluster time after, without having been returned. A healthy node that can reach the
-// cluster renews or returns every lease before it expires.
+// ExpiredLeases lists, in ascending order, the accounts for which the given node let a lease
+// expire. It ignores leases that expired at or before the cluster time in the argument after. A
+// healthy node that can reach the cluster renews or returns every lease before it expires.
 func (s *State) ExpiredLeases(node uint16, after int64) (accounts []string) {
 	for account, u := range s.Usages {
 		i, found := u.findLease(node)

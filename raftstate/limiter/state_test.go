@@ -9,20 +9,20 @@ import (
 	"testing"
 )
 
-// The same commands must produce the same state in every build that writes this command version. If
-// the checksum changes, nodes with different builds would diverge during a rolling upgrade, so a
-// change of the state machine's behavior requires a new raftstate.maxCommandVersion.
+// The same commands must produce the same state in every build, or nodes would diverge during a
+// rolling upgrade. If this checksum changes, the state machine's behavior has changed, which
+// requires a new raftstate.maxCommandVersion.
 func TestStateMachineBehaviorIsUnchanged(t *testing.T) {
 	t.Parallel()
 	const want = "8980787bfeea0c62"
-	if got := checksumAfterFixedHistory(t); got != want {
+	if got := checksumAfterFixedCommands(t); got != want {
 		t.Errorf("got state checksum %s, want %s", got, want)
 	}
 }
 
-// checksumAfterFixedHistory returns the checksum of the state after three nodes have requested
+// checksumAfterFixedCommands returns the checksum of the state after three nodes have requested
 // leases for five accounts whose plans change in the meantime.
-func checksumAfterFixedHistory(t *testing.T) string {
+func checksumAfterFixedCommands(t *testing.T) string {
 	t.Helper()
 	const accounts, steps = 5, 5000
 	rng := rand.New(rand.NewPCG(1, 2))

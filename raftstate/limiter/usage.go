@@ -10,8 +10,8 @@ type accountUsage struct {
 	Spent      []subWindow `json:"spent,omitempty"` // sorted by End
 	TotalSpent int64       `json:"total,omitzero"`  // the sum of Spent
 
-	// BucketLevel is the content of the token bucket, in fractions of a token. One token is as many
-	// fractions as the window has milliseconds, so the bucket gains Rate fractions per millisecond.
+	// BucketLevel is the content of the token bucket, multiplied by the window length in ms. That
+	// scale keeps the arithmetic in integers: the level grows by exactly Rate per millisecond.
 	// Leased tokens and the tokens in the bucket never add up to more than Burst.
 	BucketLevel int64  `json:"level"`
 	RefilledAt  int64  `json:"refilled_at"` // when the bucket was last refilled
@@ -60,9 +60,9 @@ func (u *accountUsage) advance(now, window int64, l Limits) {
 	})
 }
 
-// refillBucket refills the bucket up to now, using the lower of the old and the new limits. The
-// bucket's capacity grows whenever a lease expires, so the refill proceeds from one expiry to the
-// next.
+// refillBucket refills the token bucket up to now. If the limits have changed, it uses the lower of
+// the old and the new values. Leased tokens take up room in the bucket until their lease expires,
+// so the refill is computed in steps, from one expiry to the next.
 func (u *accountUsage) refillBucket(now, window int64, l Limits) {
 	rate, burst := min(u.Limits.Rate, l.Rate), min(u.Limits.Burst, l.Burst)
 	for u.RefilledAt < now {
@@ -129,13 +129,14 @@ func (u *accountUsage) spend(n, at, window int64) {
 		return
 	}
 	step := max(1, window/subWindows)
-	// A quota is not replenished gradually, so it needs no sub-windows.
+	// A daily or monthly quota resets all at once, so it needs no sub-windows.
 	if u.Limits.WindowMillis > 0 {
 		step = window
 	}
 	end := (at + step - 1) / step * step
 	u.TotalSpent += n
-	// The last sub-window can end later than this one if the window has been shortened.
+	// Add to the last sub-window if it covers this time. It may even end after this one would, if
+	// the rate limit window has been shortened.
 	if last := len(u.Spent) - 1; last >= 0 && u.Spent[last].End >= end {
 		u.Spent[last].Count += n
 		return
@@ -200,9 +201,9 @@ func (u *accountUsage) isIdle(now, window int64) bool {
 // reclaimDelayMillis is how long nodes take to return their unused tokens: see Client.Reclaim.
 const reclaimDelayMillis = 900
 
-// retryAfter returns the limit that blocks the node, and the milliseconds until the node can get a
-// token if no other message is accepted in the meantime. It assumes that reachable nodes return
-// their unused tokens, and that the leases of unreachable nodes have to expire.
+// retryAfter returns which limit keeps the node from getting a token, and how many milliseconds the
+// node must wait if no other message is accepted in the meantime. It assumes that reachable nodes
+// return their unused tokens, and that the leases of unreachable nodes have to expire.
 func (u *accountUsage) retryAfter(
 	node uint16, now, window int64, l Limits, reachable []uint16,
 ) (Reason, int64) {

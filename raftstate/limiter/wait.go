@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// waiters tracks how many tokens and slots callers on this node are waiting for. The next response
-// for the account wakes the callers.
+// waiters counts the tokens and concurrency slots that callers on this node are waiting for, for
+// one account. The cluster's next response for the account wakes the callers.
 type waiters struct {
 	tokens    int64
 	slots     int64
@@ -33,7 +33,7 @@ func (w *waiters) wakeAll() {
 type wakeReason uint8 // wakeReason says why waitForSignal returned.
 
 const (
-	wokenByTimeout wakeReason = iota // or the context was canceled
+	wokenByTimeout wakeReason = iota // also used when the context is canceled
 	wokenByFirst
 	wokenBySecond
 )

@@ -103,7 +103,7 @@ func GenerateCertificates(caDir, dir string, nodes []uint16) (written []string, 
 }
 
 func newCertTemplate(name string, days int) *x509.Certificate {
-	// Crypto/rand does not fail.
+	// rand.Int cannot fail with crypto/rand's Reader.
 	serial, _ := rand.Int(rand.Reader, new(big.Int).Lsh(big.NewInt(1), 127))
 	return &x509.Certificate{SerialNumber: serial, Subject: pkix.Name{CommonName: name},
 		NotBefore: time.Now().Add(-clockSkew), NotAfter: time.Now().AddDate(0, 0, days)}
@@ -157,7 +157,7 @@ func (f TLSFiles) Check() error {
 		return fmt.Errorf("read %s: %w", f.CertFile, err)
 	}
 	err = verifyChain(chain, c.RootCAs)
-	// The other nodes would reject the certificate.
+	// Report only an unknown authority, which would make the other nodes reject the certificate.
 	if errors.As(err, new(x509.UnknownAuthorityError)) {
 		return fmt.Errorf("%s is not signed by a certificate authority in %s: run `forebay "+
 			"cluster certs` on the machine that has the authority's key", f.CertFile, f.CAFile)

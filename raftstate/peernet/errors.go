@@ -9,8 +9,8 @@ type Error struct {
 	Backup BackupInfo `json:"backup,omitzero"` // the node's Config.Backup, only with CodeNoState
 }
 
-// BackupInfo describes the backup that is staged on an empty node. The zero value means that there
-// is no backup.
+// BackupInfo describes the backup that was restored on a node that has no Raft state yet. The zero
+// value means that there is no backup.
 type BackupInfo struct {
 	Index     uint64 `json:"index"`      // the last Raft index; a newer state has a higher index
 	ClusterID string `json:"cluster_id"` // the cluster that the backup was taken from

@@ -18,7 +18,7 @@ import (
 )
 
 // startNet starts a node with an "echo" handler, and registers its address in the shared map
-// addresses. An empty incarnationID makes it an empty node.
+// addresses. An empty incarnationID simulates a node without Raft state.
 func startNet(t *testing.T, node uint16, incarnationID string, files TLSFiles, addresses map[uint16]string, options ...func(*Config)) *Net {
 	t.Helper()
 	cfg := Config{Node: node, Listen: "127.0.0.1:0", TLS: files, Logger: slog.New(slog.DiscardHandler),
@@ -73,7 +73,7 @@ func TestOnlyAuthenticatedClusterMembersAreAccepted(t *testing.T) {
 		if err := files(dir, 1).Check(); err != nil {
 			t.Errorf("valid files: %v", err)
 		}
-		if err := untrusted.Check(); err == nil { // as after a renewal in a directory that lacks the CA
+		if err := untrusted.Check(); err == nil { // signed by another CA, as after renewing without the original CA
 			t.Error("Check accepted a certificate that the other nodes would reject")
 		}
 		addresses := map[uint16]string{}

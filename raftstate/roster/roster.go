@@ -57,14 +57,15 @@ type Summary struct {
 	ReplicaNode   uint16  `json:"replicated_to,omitzero"` // the WAL follower; 0 if there is none
 	Unsent        uint64  `json:"unsent"`                 // pending deliveries, due now or later
 	Alerts        int     `json:"alerts"`                 // active alerts above notice level
-	// PostgreSQL or the embedded store is working.
+	// StoreHealthy reports whether the node can use its store, which is PostgreSQL or the embedded
+	// store.
 	StoreHealthy bool `json:"store_up"`
 }
 
 // Queue describes one of a member's delivery queues.
 type Queue struct {
 	Owner uint16 `json:"owner"` // the node that delivers the queue; another node after a takeover
-	// the number of pending messages
+	// Waiting is the number of pending messages.
 	Waiting uint64 `json:"waiting"`
 }
 

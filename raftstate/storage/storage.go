@@ -36,8 +36,8 @@ const (
 	NodeFile     = "node" // written before the first Raft log entry
 	SnapshotFile = "snapshot"
 
-	// lockTimeout is how long Open waits for the lock on raft.db. Another process that has the lock
-	// holds it until it exits.
+	// lockTimeout is how long Open waits for the lock on raft.db. Waiting longer would not help,
+	// because another process that has the lock holds it until it exits.
 	lockTimeout = time.Second
 )
 
@@ -152,9 +152,10 @@ func (s *Storage) openLog(readOnly bool, openFile func(string, int, os.FileMode)
 	return nil
 }
 
-// readLock explicitly releases the flock that bbolt takes on a file that it opens read-only. bbolt
-// itself only closes such a file. A child process that was forked in the meantime would then hold
-// the lock until it calls exec, and the Raft log could not be reopened for writing.
+// readLock makes it possible to release the flock that bbolt takes on a file that it opens
+// read-only. bbolt itself never unlocks such a file, but only closes it. A child process that was
+// forked in the meantime would then hold the lock until it calls exec, and the Raft log could not
+// be reopened for writing.
 type readLock struct {
 	dup *os.File // a duplicate of bbolt's descriptor, sharing its lock; set by openFile
 }
@@ -330,9 +331,9 @@ func (s *Storage) Close() error {
 	return nil
 }
 
-// RecoverCorruption calls f and converts a panic into a *CorruptError for path. That includes the
-// memory fault from reading past the end of a memory-mapped file. bbolt reacts to a corrupt file in
-// both of these ways.
+// RecoverCorruption calls f and converts a panic into a *CorruptError for path. It also catches the
+// memory fault from reading past the end of a memory-mapped file. A corrupt file can cause either
+// of the two in bbolt.
 func RecoverCorruption(path string, f func() error) (err error) {
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
 	defer func() {

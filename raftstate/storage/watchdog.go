@@ -87,9 +87,9 @@ func (w *Watchdog) Set(key, val []byte) error {
 
 const termKey = "CurrentTerm" // Raft's stable store key for the current term
 
-// SetUint64 implements raft.StableStore. If Raft cannot persist its term, it panics without a
-// useful message. In that case SetUint64 reports the cause through fatal and exits the calling
-// goroutine instead of returning.
+// SetUint64 implements raft.StableStore. Raft would panic without a useful message if writing its
+// term returned an error. On such a failure, SetUint64 therefore does not return: it reports the
+// cause through w.fatal and exits the calling goroutine.
 func (w *Watchdog) SetUint64(key []byte, val uint64) error {
 	err := w.checkedWrite(func() error { return w.StableStore.SetUint64(key, val) })
 	if err != nil && string(key) == termKey && w.Running.Load() {
