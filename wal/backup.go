@@ -29,10 +29,10 @@ func (l *Log) Backup(ctx context.Context, w io.Writer) error {
 	return nil
 }
 
-// Restore creates a WAL from a backup in dir, which must be empty or not exist. NextBatch will
-// return the messages that were completed after the backup was taken; this is harmless, because the
-// store deduplicates them. The caller must use AdvanceTo to skip the sequence numbers and IDs that
-// the node has issued since the backup.
+// Restore creates a WAL in dir from the backup in r. dir must be empty or not exist. Messages that
+// were drained to the store after the backup was taken will be drained again, which is harmless
+// because the store deduplicates them. The caller must use AdvanceTo to skip the sequence numbers
+// and IDs that the node has issued since the backup.
 func Restore(r io.Reader, dir string) (s Summary, err error) {
 	err = badgerfile.CreateDirAtomically(dir, func(tmpDir string) error {
 		node, err := ReadBackupNode(r)

@@ -16,8 +16,8 @@ import (
 )
 
 // backupUnderLoad creates a WAL with n messages (n > 300) and backs it up during concurrent
-// appends. It returns the backup, the messages that it must contain, and the ID of the message that
-// has a state.
+// appends. It returns the backup, the messages that the backup must contain, and the ID of the one
+// message for which it called UpdateState.
 func backupUnderLoad(t *testing.T, n int) (backup []byte, before expectedMessages, updatedID message.ID) {
 	t.Helper()
 	l := mustOpen(t, testConfig(t))
@@ -25,7 +25,7 @@ func backupUnderLoad(t *testing.T, n int) (backup []byte, before expectedMessage
 	for i := range n {
 		m := bigMessage(i, 500)
 		if i%100 == 0 {
-			m = keyedMessage(i)
+			m = messageWithKey(i)
 		}
 		before[mustAppend(t, l, m).ID] = m.AppendEncoded(nil)
 	}
@@ -94,10 +94,10 @@ func TestBackupWhileRunningAndRestore(t *testing.T) {
 				restored[e.ID] = e.Payload
 			}
 		}
-		if err := before.check(entriesOf(restored)); err != nil {
+		if err := before.check(entriesFromExpected(restored)); err != nil {
 			t.Fatal(err)
 		}
-		if r := mustAppend(t, l, keyedMessage(300)); !r.Replayed {
+		if r := mustAppend(t, l, messageWithKey(300)); !r.Replayed {
 			t.Fatal("the idempotency keys are not in the backup")
 		}
 		if r := mustAppend(t, l, testMessage(0)); r.Seq != s.LastSeq+1 || r.Seq <= last {
@@ -112,7 +112,7 @@ func TestBackupWhileRunningAndRestore(t *testing.T) {
 	})
 }
 
-func entriesOf(h expectedMessages) (all []message.Entry) {
+func entriesFromExpected(h expectedMessages) (all []message.Entry) {
 	for id, payload := range h {
 		all = append(all, message.Entry{ID: id, Payload: payload})
 	}
@@ -195,9 +195,10 @@ func TestFailedBackupLeavesWALUsable(t *testing.T) {
 	})
 }
 
-// TestAdvanceToSkipsSequenceNumbers advances a restored WAL by small and large amounts, to and
-// around the boundaries of completion chunks. No sequence number may be reused, pending messages
-// must remain, and the completion set must stay consistent across restarts.
+// TestAdvanceToSkipsSequenceNumbers advances a restored WAL by small and large amounts, including
+// to multiples of seqsPerChunk, where a new completion bitmap starts. No sequence number may be
+// reused, pending messages must remain, and the WAL must pass its integrity check after each
+// restart.
 func TestAdvanceToSkipsSequenceNumbers(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -218,7 +219,7 @@ func TestAdvanceToSkipsSequenceNumbers(t *testing.T) {
 			want := max(last, to)
 			for round := range uint64(3) {
 				l := mustOpen(t, cfg)
-				if round < 2 { // the second call must be a no-op
+				if round < 2 { // in round 1, repeating AdvanceTo must change nothing
 					if err := l.AdvanceTo(t.Context(), message.SeqPosition{Seq: to, ID: later}); err != nil {
 						t.Fatal(err)
 					}

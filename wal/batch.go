@@ -16,12 +16,14 @@ type batch struct {
 	ops            []*op
 	bytes          int64
 	entryCount     int64
-	dirtyChunks    map[uint64]bool // completion chunks changed by this batch
-	appendCount    int             // number of new messages
-	checkpoint     checkpoint
-	blocks         []*blockBuilder
-	openBlocks     [message.NumPriorities]*blockBuilder // the block being filled for each priority
-	replicaChanges []byte                               // passed to Config.Replicate
+	// The completion bitmaps (by chunk number) that this batch must write.
+	dirtyChunks map[uint64]bool
+	appendCount int // number of new messages
+	checkpoint  checkpoint
+	blocks      []*blockBuilder
+	openBlocks  [message.NumPriorities]*blockBuilder // the block being filled for each priority
+	// Encoded changes for WAL followers; see Config.Replicate.
+	replicaChanges []byte
 	// The first error; if set, the batch must not be committed.
 	err error
 }
@@ -34,8 +36,9 @@ type blockBuilder struct {
 	ops     []*op
 }
 
-// addMessage adds a message to the open block for its priority. It starts a new block if that block
-// is full or belongs to another time bucket.
+// addMessage adds a message to the block being filled for its priority. It starts a new block if
+// that block is full, or if the message's timestamp falls into a later time bucket (the 4,096 ms
+// interval in a block's key).
 func (b *batch) addMessage(o *op, getBuffer func() []byte) {
 	blk := b.openBlocks[o.priority]
 	if blk == nil || len(blk.records)+len(o.payload) > maxBlockBytes ||
@@ -47,7 +50,7 @@ func (b *batch) addMessage(o *op, getBuffer func() []byte) {
 	blk.records = appendRecord(blk.records, o.entry())
 	blk.ops = append(blk.ops, o)
 	blk.lastID = o.id
-	blk.incomplete++
+	blk.incompleteCount++
 }
 
 // has reports whether key exists, taking this transaction's uncommitted changes into account.

@@ -41,9 +41,10 @@ const (
 // block is the in-memory metadata of a block, kept while any of its messages are in memory.
 type block struct {
 	lastID message.ID // ID of the last message, which determines the block's key
-	// Incomplete messages; owned by the writer once NextBatch has returned any.
-	incomplete int
-	size       int // size of the stored value in bytes
+	// incompleteCount counts the block's messages that are not yet in the store. Once NextBatch has
+	// returned one of the messages, only the writer goroutine may access this field.
+	incompleteCount int
+	size            int // size of the stored value in bytes
 }
 
 func blockKey(lastID message.ID) []byte {
@@ -134,7 +135,8 @@ func encodeBlock(dst, key, records []byte) []byte {
 // decodeBlock verifies and decompresses a block's value and returns its records. The records use
 // dst's memory if it is large enough, and never alias value.
 func decodeBlock(dst, key, value []byte) (records []record, err error) {
-	if isReplicaKey(key) { // a replica's checksum covers the key used by the originating node
+	// A replica is stored under a modified key, but its checksum covers the original key.
+	if isReplicaKey(key) {
 		key = blockKey(message.ID(key[priorityOffset+1:]))
 	}
 	lastID, err := parseBlockKey(key)

@@ -10,8 +10,8 @@ import (
 	"forebay/wal/message"
 )
 
-// TestPriorityIteratorSkipsOtherPriorities includes time buckets that have no block of the
-// iterator's priority.
+// TestPriorityIteratorSkipsOtherPriorities checks that the iterator returns exactly the blocks of
+// its own priority, even if some time buckets contain only blocks of other priorities.
 func TestPriorityIteratorSkipsOtherPriorities(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -60,7 +60,8 @@ func TestPriorityIteratorSkipsOtherPriorities(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		// Remove the fake blocks, which the completion set does not cover.
+		// Remove the fake blocks, which were written directly to Badger and are not valid WAL
+		// contents.
 		err = l.db.Update(func(txn *badger.Txn) error {
 			return forEachKey(txn, prefixBlock, func(key, _ []byte) error { return txn.Delete(bytes.Clone(key)) })
 		})

@@ -27,7 +27,7 @@ const (
 	eventAccepted     = 'a' // Append succeeded; carries the message number and ID
 	eventCompleting   = 'c' // about to complete; carries the ID
 	eventCompleted    = 'd' // Complete succeeded; carries the ID
-	eventStateUpdated = 'm' // UpdateState succeeded; carries the ID, which is also the state
+	eventStateUpdated = 'm' // UpdateState succeeded; carries the ID, whose bytes serve as the state
 	eventReady        = 'r'
 	eventFailed       = 'f'
 	eventRejected     = 'x' // Append returned ErrWALFull
@@ -51,9 +51,9 @@ func childConfig() Config {
 	return cfg
 }
 
-// childWrite appends, dequeues, updates and completes messages until the process is killed or its
+// runWriterChild appends, dequeues, updates and completes messages until the process is killed or its
 // WAL fails.
-func childWrite() error {
+func runWriterChild() error {
 	cfg := childConfig()
 	failed := make(chan struct{})
 	cfg.OnFatal = func(error) { close(failed) }
@@ -88,7 +88,7 @@ func childWrite() error {
 		})
 	}
 	if os.Getenv("KEEP") == "" {
-		wg.Go(func() { childConsume(l, out) })
+		wg.Go(func() { consumeInChild(l, out) })
 	}
 	<-failed
 	out.report(eventFailed, 0, message.ID{})
@@ -96,7 +96,7 @@ func childWrite() error {
 	return nil
 }
 
-func childConsume(l *Log, out eventWriter) {
+func consumeInChild(l *Log, out eventWriter) {
 	rnd := rand.New(rand.NewPCG(uint64(os.Getpid()), 0))
 	for {
 		got, err := l.NextBatch(background(), 1+rnd.IntN(300), time.Millisecond)
@@ -131,8 +131,8 @@ func numberedMessage(n uint64) *message.Message {
 	return m
 }
 
-// childHistory is the parent's record of the events reported by its child processes.
-type childHistory struct {
+// childEventLog is the parent's record of the events reported by its child processes.
+type childEventLog struct {
 	submitted    map[uint64]bool
 	accepted     map[message.ID]uint64
 	completed    map[message.ID]bool // false means that completion was started but not confirmed
@@ -144,13 +144,13 @@ type childHistory struct {
 	acceptedCount, rejectedCount atomic.Int64
 }
 
-func newChildHistory() *childHistory {
-	return &childHistory{submitted: map[uint64]bool{}, accepted: map[message.ID]uint64{}, completed: map[message.ID]bool{}, stateUpdated: map[message.ID]bool{}}
+func newChildEventLog() *childEventLog {
+	return &childEventLog{submitted: map[uint64]bool{}, accepted: map[message.ID]uint64{}, completed: map[message.ID]bool{}, stateUpdated: map[message.ID]bool{}}
 }
 
 // readEvents records a child's events until r is closed. It closes reached once the child has
 // opened its WAL and accepted the given number of messages.
-func (h *childHistory) readEvents(r io.Reader, messages int, reached chan<- struct{}) {
+func (h *childEventLog) readEvents(r io.Reader, messages int, reached chan<- struct{}) {
 	in := bufio.NewReaderSize(r, 1<<20)
 	var b [eventSize]byte
 	for {
@@ -186,17 +186,18 @@ func (h *childHistory) readEvents(r io.Reader, messages int, reached chan<- stru
 }
 
 // nextNumber returns the first message number that no child has used.
-func (h *childHistory) nextNumber() (n uint64) {
+func (h *childEventLog) nextNumber() (n uint64) {
 	for used := range h.submitted {
 		n = max(n, used+1)
 	}
 	return n
 }
 
-// check compares the WAL with the history. Every accepted message must be present unless its
-// completion was started. No message may be present that was completed or never submitted, and none
-// twice. If reset is true, check then calls completeAndReset.
-func (h *childHistory) check(t testing.TB, l *Log, reset bool) {
+// check compares the WAL with the events that the child processes reported. Every accepted message
+// must be present, unless a child had started to complete it. Completed messages, messages that
+// were never submitted, and duplicates must not be present. If reset is true, check then calls
+// completeAndReset.
+func (h *childEventLog) check(t testing.TB, l *Log, reset bool) {
 	t.Helper()
 	present := map[message.ID]bool{}
 	numbers := map[uint64]bool{}
@@ -259,8 +260,8 @@ func (h *childHistory) check(t testing.TB, l *Log, reset bool) {
 	}
 }
 
-// completeAndReset completes all queued messages and removes them from the history.
-func (h *childHistory) completeAndReset(t testing.TB, l *Log) {
+// completeAndReset completes all queued messages and forgets the events recorded for them.
+func (h *childEventLog) completeAndReset(t testing.TB, l *Log) {
 	t.Helper()
 	for l.QueuedCount() > 0 {
 		got, err := l.NextBatch(t.Context(), 1000, 0)

@@ -16,10 +16,10 @@ import (
 	"forebay/wal/message"
 )
 
-// TestCloseUnderLoadOfEveryMethod checks that every call in progress returns when the WAL is
-// closed, and that none reads memory that Badger has unmapped. The callers never block durably, so
-// the test runs on real time.
-func TestCloseUnderLoadOfEveryMethod(t *testing.T) {
+// TestCloseDuringConcurrentCallsOfAllMethods checks that every call in progress returns when the WAL is
+// closed, and that no call reads memory that Badger has unmapped. The test runs on real time,
+// because synctest's clock would never advance while the callers loop.
+func TestCloseDuringConcurrentCallsOfAllMethods(t *testing.T) {
 	t.Parallel()
 	for range testenv.Rounds(2, 30) {
 		cfg := realTimeConfig(tempDir(t), 1<<20)
@@ -27,7 +27,7 @@ func TestCloseUnderLoadOfEveryMethod(t *testing.T) {
 		registry := prometheus.NewPedanticRegistry()
 		cfg.Registerer = registry
 		l := mustOpen(t, cfg)
-		first := mustAppend(t, l, keyedMessage(1))
+		first := mustAppend(t, l, messageWithKey(1))
 		var callers sync.WaitGroup
 		started := make(chan struct{}, 100)
 		loop := func(name string, step func(i int) error) {
@@ -57,7 +57,7 @@ func TestCloseUnderLoadOfEveryMethod(t *testing.T) {
 			}
 			return err
 		})
-		loop("keyed", func(i int) error { _, err := l.Append(ctx, keyedMessage(i%50)); return err })
+		loop("keyed", func(i int) error { _, err := l.Append(ctx, messageWithKey(i%50)); return err })
 		loop("batch", func(i int) error {
 			msgs := []*message.Message{testMessage(i), testMessage(i + 1)}
 			return l.AppendBatch(ctx, msgs, make([]message.Receipt, 2))
@@ -107,7 +107,7 @@ func TestClosedWALReturnsErrClosed(t *testing.T) {
 		mustClose(t, l)
 		ctx := t.Context()
 		_, appendErr := l.Append(ctx, testMessage(0))
-		_, keyedErr := l.Append(ctx, keyedMessage(0))
+		_, keyedErr := l.Append(ctx, messageWithKey(0))
 		_, nextErr := l.NextBatch(ctx, 1, time.Second)
 		_, lookupErr := l.Lookup(r.ID)
 		for name, err := range map[string]error{
@@ -174,7 +174,7 @@ func TestNextBatchLingersAndHonorsContext(t *testing.T) {
 	})
 }
 
-func TestWALInUseOrOfOtherNodeIsRejected(t *testing.T) {
+func TestOpenRejectsWALInUseOrFromAnotherNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
 		l := mustOpen(t, cfg)
@@ -245,8 +245,8 @@ func TestAppendBatchLargerThanOneTransaction(t *testing.T) {
 		if err := l.UpdateState(t.Context(), got[20].ID, []byte("late")); !errors.Is(err, message.ErrNotFound) {
 			t.Fatalf("UpdateState on a complete message: got %v, want ErrNotFound", err)
 		}
-		if l.writer.completions.completed != 1000 || l.contents.totalBlockBytes() != 0 || l.QueuedCount() != 0 {
-			t.Fatalf("got %d complete, %d block bytes, %d queued; want 1000, 0, 0", l.writer.completions.completed, l.contents.totalBlockBytes(), l.QueuedCount())
+		if l.writer.completions.completedCount != 1000 || l.contents.totalBlockBytes() != 0 || l.QueuedCount() != 0 {
+			t.Fatalf("got %d complete, %d block bytes, %d queued; want 1000, 0, 0", l.writer.completions.completedCount, l.contents.totalBlockBytes(), l.QueuedCount())
 		}
 		mustClose(t, l)
 	})

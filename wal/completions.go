@@ -22,18 +22,18 @@ func (b *bitmap) count() (n int) {
 	return n
 }
 
-// completionSet records, for every sequence number ever issued, whether its message is complete.
-// Sequence numbers have no gaps, so a message that is neither complete nor in the WAL has been
-// lost. This is how Open detects data loss.
+// completionSet records, for every sequence number ever issued, whether its message is complete
+// (drained to the store). Sequence numbers have no gaps, so a message that is neither complete nor
+// in the WAL has been lost. This is how Open detects data loss.
 //
 // Each chunk of 8,192 sequence numbers has a 1 KiB bitmap, in memory and on disk, which is deleted
-// once the whole chunk is complete. If a bitmap is lost instead of deleted, the total no longer
-// matches the count of complete messages in the checkpoint.
+// once the whole chunk is complete. A lost bitmap thus looks like a complete chunk. The loss is
+// detected because the checkpoint stores its own count of complete messages, which then differs.
 //
-// Only the writer goroutine modifies the set, so it may read the set without locking.
+// Only the writer goroutine modifies the set, so that goroutine may read the set without locking.
 type completionSet struct {
-	lastSeq   uint64 // last sequence number issued; the first is 1
-	completed uint64 // number of complete messages
+	lastSeq        uint64 // last sequence number issued; the first is 1
+	completedCount uint64 // number of complete messages
 
 	mu         sync.Mutex         // guards openChunks
 	openChunks map[uint64]*bitmap // the chunks that are not entirely complete
@@ -51,11 +51,11 @@ func loadCompletionSet(
 ) (c *completionSet, chunkLost bool) {
 	c = &completionSet{lastSeq: cp.Seq, openChunks: chunks}
 	totalChunks := (cp.Seq + seqsPerChunk - 1) / seqsPerChunk
-	c.completed = (totalChunks - min(totalChunks, uint64(len(c.openChunks)))) * seqsPerChunk
+	c.completedCount = (totalChunks - min(totalChunks, uint64(len(c.openChunks)))) * seqsPerChunk
 	for _, b := range c.openChunks {
-		c.completed += uint64(b.count())
+		c.completedCount += uint64(b.count())
 	}
-	return c, c.completed != cp.Completed
+	return c, c.completedCount != cp.Completed
 }
 
 func (c *completionSet) issueSeq() uint64 {
@@ -86,19 +86,19 @@ func (c *completionSet) markComplete(seq uint64) (chunk uint64, changed bool) {
 	c.mu.Lock()
 	c.openChunks[chunk].set(bit)
 	c.mu.Unlock()
-	c.completed++
+	c.completedCount++
 	return chunk, true
 }
 
-// skipTo issues all sequence numbers up to and including to, and marks the newly issued ones as
-// complete.
+// skipTo advances lastSeq to the given sequence number, and marks every number that it skips,
+// including the last, as complete.
 func (c *completionSet) skipTo(to uint64) {
 	for c.lastSeq < to {
 		if _, bit := locateSeq(c.lastSeq + 1); bit == 0 && to-c.lastSeq >= seqsPerChunk {
 			// Complete chunks need no bitmap.
 			skipped := (to - c.lastSeq) / seqsPerChunk * seqsPerChunk
 			c.lastSeq += skipped
-			c.completed += skipped
+			c.completedCount += skipped
 			continue
 		}
 		chunk, _ := c.markComplete(c.issueSeq())

@@ -39,11 +39,11 @@ type Config struct {
 
 	// Replicate, if set, is called before each commit with the changes that a WAL follower must
 	// apply (see Log.ApplyReplicaChanges) and the commit's last sequence number and ID. It must not
-	// block. The writer waits for the returned pause before the next commit, so that more messages
-	// share that commit.
+	// block. It returns how long the writer should pause before the next commit; a pause lets more
+	// messages share that commit.
 	Replicate func(changes []byte, to message.SeqPosition) (pause time.Duration)
-	// RetainCompleted keeps blocks on disk after all their messages are complete, until they are
-	// passed to Log.DeleteBlocks. See Log.TakeCompletedBlocks.
+	// RetainCompleted keeps a block of messages on disk even after all of them have been drained to
+	// the store, until the block is passed to Log.DeleteBlocks. See Log.TakeCompletedBlocks.
 	RetainCompleted bool
 
 	// Hooks for tests.
@@ -61,8 +61,8 @@ type Limits struct {
 	Capacity int `yaml:"capacity" default:"auto" range:"1 10000000" change:"live"`
 	// MaxDiskBytes is the WAL's size on disk at which appends are rejected.
 	MaxDiskBytes message.Size `yaml:"max_disk_bytes" default:"10GiB" range:"128MiB" change:"live"`
-	// MinFreeDiskBytes is the free space on the file system below which appends are rejected. It is
-	// raised to the reserve that Badger needs, if that is larger.
+	// MinFreeDiskBytes is the free space on the file system below which appends are rejected. If
+	// Badger needs more than this for flushes and compactions, the larger amount applies.
 	MinFreeDiskBytes message.Size `yaml:"min_free_disk_bytes" default:"1GiB" change:"live"`
 	// IdempotencyTTL is how long idempotency keys are remembered. A change affects only new keys.
 	IdempotencyTTL time.Duration `yaml:"idempotency_ttl" default:"24h" range:"1s 30d" change:"live"`
@@ -123,7 +123,8 @@ func badgerOptions(dir string, memTableSize int64) badger.Options {
 	// Badger builds up to eight tables in memory at once and never frees that memory, so keep
 	// tables small on all levels.
 	opts.TableSizeMultiplier = 1
-	// With the threshold at the transaction size limit, no value ever goes to the value log.
+	// Badger moves values above this threshold to its value log. No value can exceed the
+	// transaction size limit, so using that limit keeps the value log empty.
 	return opts.WithValueThreshold(min(badgerfile.MaxTransactionSize(memTableSize), 1<<20))
 }
 

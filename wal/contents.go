@@ -12,17 +12,18 @@ import (
 	"forebay/wal/message"
 )
 
-// contents tracks what the WAL holds and its last durable position. Only the writer modifies it,
-// apart from the initial scan and storePosition.
+// contents holds summary data about the WAL: which messages are complete, how much space the blocks
+// use, and the last checkpoint. Only the writer goroutine modifies it, apart from scanBlockSizes,
+// SetStorePosition and TakeCompletedBlocks.
 type contents struct {
 	completions   *completionSet
-	stateCount    atomic.Int64  // number of stored states; if 0, state lookups are skipped
+	stateCount    atomic.Int64  // number of states stored by UpdateState; if 0, reads skip them
 	storePosition atomic.Uint64 // see SetStorePosition
 
 	initialScanDone chan struct{} // closed once the sizes below include the blocks found at startup
-	liveBytes       atomic.Int64  // total size of all blocks; see totalBlockBytes
-	retainedBytes   atomic.Int64  // the part of liveBytes in retained blocks
-	replicaBytes    atomic.Int64  // the part of liveBytes in replicas of other nodes' blocks
+	blockBytes      atomic.Int64  // total size of all blocks; see totalBlockBytes
+	retainedBytes   atomic.Int64  // the part of blockBytes kept by Config.RetainCompleted
+	replicaBytes    atomic.Int64  // the part of blockBytes in replicas of other nodes' blocks
 
 	mu              sync.Mutex       // guards the fields below
 	lastCheckpoint  checkpoint       // written by the last commit
@@ -46,9 +47,10 @@ func newContents(l *Log, insp *inspection) *contents {
 	return c
 }
 
-// scanBlockSizes adds the sizes of the existing blocks to the byte counters. It closes started once
-// it has a snapshot, and runs in the background so that Open need not wait. The sizes cannot come
-// from inspect, which reads the raw files and so also sees deleted blocks.
+// scanBlockSizes adds the sizes of the blocks already on disk to the byte counters. It runs in the
+// background so that Open need not wait, and closes the channel started once it has a database
+// snapshot. The sizes cannot come from Open's integrity check, because that check reads the raw
+// files and so also sees deleted blocks.
 func (c *contents) scanBlockSizes(
 	ctx context.Context, db *badgerfile.DB, completedBlocks []message.ID, started chan<- struct{},
 ) {
@@ -62,7 +64,7 @@ func (c *contents) scanBlockSizes(
 		defer it.Close()
 		for it.Rewind(); it.Valid() && ctx.Err() == nil; it.Next() {
 			size, key := it.Item().ValueSize(), it.Item().Key()
-			c.liveBytes.Add(size)
+			c.blockBytes.Add(size)
 			switch {
 			case isReplicaKey(key):
 				c.replicaBytes.Add(size)
@@ -77,13 +79,13 @@ func (c *contents) scanBlockSizes(
 
 func (c *contents) totalBlockBytes() int64 {
 	<-c.initialScanDone
-	return c.liveBytes.Load()
+	return c.blockBytes.Load()
 }
 
 // DiskUsage is an approximate breakdown of the WAL's size on disk, in bytes.
 type DiskUsage struct {
 	Pending     int64 `json:"waiting"`  // blocks with messages that are not yet in the store
-	Retained    int64 `json:"retained"` // completed blocks, kept in case the store loses them
+	Retained    int64 `json:"retained"` // drained messages, kept in case the store loses them
 	Replicas    int64 `json:"replicas"` // replicas of other nodes' blocks
 	Reclaimable int64 `json:"deleted"`  // the rest, mostly deleted data awaiting compaction
 }
@@ -95,14 +97,15 @@ func (c *contents) diskUsage(onDisk int64) (u DiskUsage) {
 	case <-c.initialScanDone:
 		u.Retained = max(c.retainedBytes.Load(), 0)
 		u.Replicas = max(c.replicaBytes.Load(), 0)
-		u.Pending = max(c.liveBytes.Load()-u.Retained-u.Replicas, 0)
+		u.Pending = max(c.blockBytes.Load()-u.Retained-u.Replicas, 0)
 		u.Reclaimable = max(onDisk-u.Pending-u.Retained-u.Replicas, 0)
 	default:
 	}
 	return u
 }
 
-// retainBlock records that a block is complete but stays on disk; see TakeCompletedBlocks.
+// retainBlock records that all messages of blk have been drained to the store, but that the block
+// stays on disk because of Config.RetainCompleted; see TakeCompletedBlocks.
 func (c *contents) retainBlock(blk *block) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -129,8 +132,8 @@ func (l *Log) LastIssued() message.SeqPosition {
 	return message.SeqPosition{Seq: cp.Seq, ID: cp.ID}
 }
 
-// StorePosition returns the last value from SetStorePosition that has been committed. An embedded
-// store that is behind this position has lost data.
+// StorePosition returns the embedded store's change counter, as passed to SetStorePosition and
+// saved by the last commit. If the embedded store's own counter is lower, it has lost data.
 func (l *Log) StorePosition() uint64 { return l.contents.durableCheckpoint().StorePosition }
 
 // LastID returns the ID of the most recently accepted message, or zero if there has been none.
@@ -151,7 +154,8 @@ type timeIndexEntry struct {
 
 const (
 	timeIndexInterval = 10 * time.Minute
-	// When full, every second entry is dropped, so old entries get sparser.
+	// When the time index reaches this size, every second entry is dropped, so old entries get
+	// sparser.
 	maxTimeIndexEntries = 256
 )
 
@@ -174,10 +178,10 @@ func (c *contents) addTimeIndexEntry(entry timeIndexEntry) bool {
 	return true
 }
 
-// FirstSequenceSince returns the first sequence number issued at or after t, or a somewhat later
-// number, because the time index is sparse. If there is none, it returns the next number to be
-// issued. Verification uses it to determine, independently of the store, which messages the store
-// must contain.
+// FirstSequenceSince returns the first sequence number issued at or after t. The result may be
+// somewhat higher, because only an occasional sequence number is recorded with its time. If none
+// was recorded since t, the result is the next number to be issued. `forebay verify` uses this to
+// determine, independently of the store, which messages the store must contain.
 func (l *Log) FirstSequenceSince(t time.Time) uint64 {
 	c := l.contents
 	c.mu.Lock()

@@ -31,7 +31,7 @@ type openResult struct {
 
 const fixtureKeyCount = 20 // number of idempotency keys in newCrashedWAL
 
-func childOpen() error {
+func runOpenChild() error {
 	var o openResult
 	l, err := Open(realTimeConfig(os.Getenv("DIR"), tinyMemTable))
 	if err != nil {
@@ -50,7 +50,7 @@ func childOpen() error {
 		}
 	}
 	for i := range fixtureKeyCount {
-		r, err := l.Append(background(), keyedMessage(i))
+		r, err := l.Append(background(), messageWithKey(i))
 		if err != nil {
 			return fmt.Errorf("append key %d: %w", i, err)
 		}
@@ -70,7 +70,7 @@ func sha256Hex(b []byte) string {
 	return hex.EncodeToString(sum[:])
 }
 
-func keyedMessage(i int) *message.Message {
+func messageWithKey(i int) *message.Message {
 	m := testMessage(i)
 	m.IdempotencyKey = fmt.Sprint("key ", i)
 	m.Fingerprint = m.PayloadFingerprint()
@@ -97,16 +97,16 @@ func openInChild(t *testing.T, dir string) openResult {
 
 // newCrashedWAL builds a WAL with tables, a .mem file, completions and idempotency keys. It returns
 // a copy of the WAL as a kill would leave it, the expected result of opening that copy, and the ID
-// for each sequence number. The high-water mark, which normally lags by up to a second, is brought
-// up to date.
+// for each sequence number. The copy's HIGHWATER file, which normally lags by up to a second, has
+// the last sequence number.
 func newCrashedWAL(t *testing.T) (dir string, intact openResult, issued map[uint64]message.ID) {
 	t.Helper()
-	cfg := realTimeConfig(tempDir(t), tinyMemTable) // the child shares the clock that expires keys
+	cfg := realTimeConfig(tempDir(t), tinyMemTable) // real time, or the child process would see the keys as expired
 	l := mustOpen(t, cfg)
 	issued = map[uint64]message.ID{}
 	issue := func(r message.Receipt) { issued[r.Seq] = r.ID }
 	for i := range fixtureKeyCount {
-		issue(mustAppend(t, l, keyedMessage(i)))
+		issue(mustAppend(t, l, messageWithKey(i)))
 	}
 	var msgs []*message.Message
 	for i := range 1400 {
@@ -138,7 +138,7 @@ func newCrashedWAL(t *testing.T) (dir string, intact openResult, issued map[uint
 	}
 	eventually(t, "all full memtables are flushed", func() bool { return len(activeMemFiles(cfg.Dir)) == 1 })
 	dir = crashCopy(t, cfg.Dir)
-	raiseHighWater(t, dir, uint64(len(issued)))
+	setHighWaterMark(t, dir, uint64(len(issued)))
 	mustClose(t, l)
 	probe := crashCopy(t, dir)
 	if intact = openInChild(t, probe); intact.Err != "" || len(intact.Pending) != 1460+fixtureKeyCount-300 {
@@ -191,7 +191,7 @@ func TestBitFlipInAnyFileIsDetectedOrHarmless(t *testing.T) {
 	for _, name := range names {
 		kind := filepath.Ext(name)
 		if kinds[kind]++; kind != "" && kinds[kind] > 1 {
-			continue // one of each kind is enough
+			continue // one file per extension is enough
 		}
 		for _, offset := range offsetsToCorrupt(t, rnd, filepath.Join(dbDir(dir), name)) {
 			bit := rnd.IntN(8)
@@ -221,7 +221,7 @@ func checkDetectedOrHarmless(t *testing.T, corruptDir, name string, intact openR
 	if !strings.Contains(got.Err, name) && !strings.Contains(got.Err, "number") && !strings.Contains(got.Err, " id ") && !strings.Contains(got.Err, "key") {
 		t.Errorf("the error names neither the file nor a key: %s", got.Err)
 	}
-	before := fileSums(t, corruptDir)
+	before := fileChecksums(t, corruptDir)
 	s, err := Verify(corruptDir)
 	if err != nil {
 		t.Fatalf("verify: %v (open: %s)", err, got.Err)
@@ -229,7 +229,7 @@ func checkDetectedOrHarmless(t *testing.T, corruptDir, name string, intact openR
 	if len(s.Findings) == 0 {
 		t.Fatalf("Open failed with %q, but Verify has no findings", got.Err)
 	}
-	if diff := cmp.Diff(before, fileSums(t, corruptDir)); diff != "" {
+	if diff := cmp.Diff(before, fileChecksums(t, corruptDir)); diff != "" {
 		t.Fatalf("Verify modified the WAL:\n%s", diff)
 	}
 	checkSalvage(t, corruptDir, before, intact, issued)
@@ -254,7 +254,7 @@ func checkSalvage(t *testing.T, corruptDir string, before map[string]string, int
 	if err != nil {
 		t.Fatalf("salvage: %v", err)
 	}
-	if diff := cmp.Diff(before, fileSums(t, s.CorruptDir)); diff != "" {
+	if diff := cmp.Diff(before, fileChecksums(t, s.CorruptDir)); diff != "" {
 		t.Fatalf("CorruptDir differs from the corrupt WAL:\n%s", diff)
 	}
 	l := mustOpen(t, realTimeConfig(corruptDir, tinyMemTable))

@@ -89,11 +89,11 @@ func runCommand(t *testing.T, name string, args ...string) {
 
 // writeUntilPowerFailure lets a child write the given number of messages to d, simulates a power
 // failure, kills the child, and remounts d.
-func writeUntilPowerFailure(t *testing.T, d *loopDisk, history *childHistory, messages int, env ...string) Config {
+func writeUntilPowerFailure(t *testing.T, d *loopDisk, events *childEventLog, messages int, env ...string) Config {
 	t.Helper()
 	cfg := realTimeConfig(filepath.Join(d.mountPoint, "wal"), 1<<20)
-	cmd := childCommand(t, "write", append(env, "DIR="+cfg.Dir, fmt.Sprint("FROM=", history.nextNumber()))...)
-	history.runChildUntil(t, cmd, messages, func() {
+	cmd := childCommand(t, "write", append(env, "DIR="+cfg.Dir, fmt.Sprint("FROM=", events.nextNumber()))...)
+	events.runChildUntil(t, cmd, messages, func() {
 		// The child keeps running during the shutdown, so it may still report successful syncs.
 		d.simulatePowerFailure(t)
 		_ = cmd.Process.Kill()
@@ -107,25 +107,26 @@ func TestPowerCutLosesNothing(t *testing.T) {
 	t.Parallel()
 	d := newLoopDisk(t, 192)
 	rnd := rand.New(rand.NewPCG(testenv.Seed(t), 0))
-	history := newChildHistory()
+	events := newChildEventLog()
 	for range testenv.Rounds(5, 20) {
-		cfg := writeUntilPowerFailure(t, d, history, 100+rnd.IntN(3000))
+		cfg := writeUntilPowerFailure(t, d, events, 100+rnd.IntN(3000))
 		l := mustOpen(t, cfg)
-		history.check(t, l, true)
+		events.check(t, l, true)
 		mustClose(t, l)
 	}
-	t.Logf("%d messages", history.nextNumber())
+	t.Logf("%d messages", events.nextNumber())
 }
 
 // TestPowerCutWithoutSyncLosesMessages is the control for TestPowerCutLosesNothing. With syncs
-// disabled, the same power failure must lose messages; otherwise that test proves nothing. If the
-// high-water mark has advanced, Open detects the loss and fails.
+// disabled, the same power failure must lose messages; otherwise that test proves nothing. The loss
+// shows either as missing messages or, if the HIGHWATER file was updated in time, as an error from
+// Open.
 func TestPowerCutWithoutSyncLosesMessages(t *testing.T) {
 	t.Parallel()
 	d := newLoopDisk(t, 192)
 	for range 5 {
-		history := newChildHistory()
-		cfg := writeUntilPowerFailure(t, d, history, 3000, "UNSAFE=1", "KEEP=1")
+		events := newChildEventLog()
+		cfg := writeUntilPowerFailure(t, d, events, 3000, "UNSAFE=1", "KEEP=1")
 		l, err := Open(cfg)
 		lost := 0
 		if err == nil {
@@ -133,16 +134,16 @@ func TestPowerCutWithoutSyncLosesMessages(t *testing.T) {
 			for _, e := range dequeueAll(t, l) {
 				present[e.ID.String()] = true
 			}
-			for id := range history.accepted {
+			for id := range events.accepted {
 				if !present[id.String()] {
 					lost++
 				}
 			}
 			mustClose(t, l)
 		} else {
-			lost = len(history.accepted) // Open detected the loss
+			lost = len(events.accepted) // Open detected the loss
 		}
-		t.Logf("%d accepted, %d lost, %v", len(history.accepted), lost, err)
+		t.Logf("%d accepted, %d lost, %v", len(events.accepted), lost, err)
 		if lost > 0 {
 			return
 		}
@@ -160,21 +161,21 @@ func TestNothingIsAcknowledgedAfterFailedSync(t *testing.T) {
 	strace := testenv.RequireProgram(t, "strace")
 	for _, n := range []int{5, 12, 25, 60} {
 		cfg := realTimeConfig(filepath.Join(t.TempDir(), "wal"), 1<<20) // not tmpfs, so that syncs are real
-		history := newChildHistory()
+		events := newChildEventLog()
 		self := childCommand(t, "write", "DIR="+cfg.Dir, "FROM=0", "KEEP=1")
 		cmd := exec.Command(strace, "-f", "-qq", "-e", "trace=fdatasync", "-e", fmt.Sprintf("inject=fdatasync:error=EIO:when=%d+", n), "-o", "/dev/null", self.Path)
 		cmd.Env = self.Env
 		cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
-		history.runChildUntil(t, cmd, 100_000, func() {
+		events.runChildUntil(t, cmd, 100_000, func() {
 			_ = syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL)
 			t.Errorf("n = %d: the child accepted 100,000 messages without failing", n)
 		})
-		if !history.failed {
+		if !events.failed {
 			t.Fatalf("n = %d: the WAL did not fail", n)
 		}
-		t.Logf("n = %d: %d messages accepted before the failure", n, len(history.accepted))
+		t.Logf("n = %d: %d messages accepted before the failure", n, len(events.accepted))
 		l := mustOpen(t, cfg)
-		history.check(t, l, false)
+		events.check(t, l, false)
 		mustClose(t, l)
 	}
 }

@@ -13,9 +13,10 @@ import (
 	"forebay/appliance/testenv"
 )
 
-// runChildUntil starts a writer child and calls stop once it has accepted the given number of
-// messages. It returns when the child has exited and all its events are recorded.
-func (h *childHistory) runChildUntil(t *testing.T, cmd *exec.Cmd, messages int, stop func()) {
+// runChildUntil starts cmd, a child process that writes to a WAL, and calls stop once the child has
+// accepted the given number of messages. It returns when the child has exited and all its events
+// are recorded.
+func (h *childEventLog) runChildUntil(t *testing.T, cmd *exec.Cmd, messages int, stop func()) {
 	t.Helper()
 	stdout, err := cmd.StdoutPipe()
 	if err != nil {
@@ -56,14 +57,14 @@ func TestKillAtAnyMomentLosesNothing(t *testing.T) {
 	t.Parallel()
 	rnd := rand.New(rand.NewPCG(testenv.Seed(t), 0))
 	cfg := realTimeConfig(filepath.Join(tempDir(t), "wal"), 1<<20)
-	history := newChildHistory()
+	events := newChildEventLog()
 	total := 0
 	for round := range testenv.Rounds(5, 200) {
-		cmd := childCommand(t, "write", "DIR="+cfg.Dir, fmt.Sprint("FROM=", history.nextNumber()))
-		history.runChildUntil(t, cmd, rnd.IntN(3000), func() { _ = cmd.Process.Kill() })
-		total += len(history.accepted)
+		cmd := childCommand(t, "write", "DIR="+cfg.Dir, fmt.Sprint("FROM=", events.nextNumber()))
+		events.runChildUntil(t, cmd, rnd.IntN(3000), func() { _ = cmd.Process.Kill() })
+		total += len(events.accepted)
 		l := mustOpen(t, cfg)
-		history.check(t, l, rnd.IntN(3) == 0)
+		events.check(t, l, rnd.IntN(3) == 0)
 		if rnd.IntN(2) == 0 {
 			mustClose(t, l)
 			continue
@@ -80,5 +81,5 @@ func TestKillAtAnyMomentLosesNothing(t *testing.T) {
 	if total == 0 {
 		t.Fatal("the children accepted nothing")
 	}
-	t.Logf("%d messages", history.nextNumber())
+	t.Logf("%d messages", events.nextNumber())
 }

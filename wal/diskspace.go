@@ -13,16 +13,18 @@ import (
 
 // Badger's disk space requirements, in multiples of the memtable size.
 const (
-	// levelZeroTables is the number of level 0 tables that triggers a compaction. A higher value
-	// lets more messages complete before they would be rewritten, but each compaction then needs
-	// more temporary space.
+	// levelZeroTables is the number of level 0 tables that triggers a compaction. With a higher
+	// value, more messages are drained and deleted before a compaction would have to rewrite them,
+	// but each compaction needs more temporary space.
 	levelZeroTables       = 10
 	concurrentFlushTables = 4 // tables that may be flushed while a compaction starts
 
-	// reservedMemTables is how much Badger may write before it can delete anything. It is the sum
-	// of 5 for one table and the log files of two memtables (each twice the memtable size);
-	// 2*levelZeroTables for the output of a level 0 compaction, because Badger stalls writes at
-	// that many tables; and the rest for the part of the next level that the compaction rewrites.
+	// reservedMemTables is the free space that Badger needs, because it writes new files before it
+	// deletes old ones. It is the sum of:
+	//   - 5 for one table and the log files of two memtables (each twice the memtable size);
+	//   - 2*levelZeroTables for the output of a level 0 compaction, because Badger stalls writes at
+	//     that many tables;
+	//   - the rest for the part of the next level that the compaction rewrites.
 	reservedMemTables = 5 + 2*levelZeroTables + levelZeroTables - concurrentFlushTables
 
 	memTablesToOpen = 5 // needed to open the WAL: two log files and one table
@@ -30,9 +32,9 @@ const (
 
 func (c Config) reservedBytes() int64 { return reservedMemTables * c.MemTableSize }
 
-// allocatedBytes returns the disk space allocated to the files under dir. It counts blocks, because
-// Badger's files are sparse and their lengths are meaningless. Zero-length files, which only
-// reserve space, are not counted.
+// allocatedBytes returns the disk space allocated to the files under dir. It counts file system
+// blocks, because Badger's files are sparse and their lengths are meaningless. Zero-length files,
+// which only reserve space, are not counted.
 func allocatedBytes(dir string) (total int64, err error) {
 	err = filepath.WalkDir(dir, func(_ string, d fs.DirEntry, err error) error {
 		if err == nil && !d.IsDir() {

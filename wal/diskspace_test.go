@@ -25,8 +25,9 @@ func TestDiskLimitHasHysteresis(t *testing.T) {
 	}
 }
 
-// TestDiskUsageIsBoundedUnderSteadyLoad passes several times the space bound through the WAL with a
-// small backlog, and checks that disk usage stays within the bound.
+// TestDiskUsageIsBoundedUnderSteadyLoad keeps appending and completing messages, so that the
+// backlog stays small. Disk usage must stay within a fixed bound, no matter how much has been
+// written in total.
 func TestDiskUsageIsBoundedUnderSteadyLoad(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -58,8 +59,8 @@ func TestDiskUsageIsBoundedUnderSteadyLoad(t *testing.T) {
 	})
 }
 
-// reclaimTime covers two reclaim rounds (one to flush, one to compact) and the following disk
-// measurement.
+// reclaimTime is how long the WAL needs to free the space of deleted messages: two runs of
+// reclaimSpace (one to flush, one to compact) and the next measurement of disk usage.
 const reclaimTime = 2*defaultReclaimInterval + maintenanceInterval + idleMaintenanceInterval
 
 // TestDrainedBacklogFreesDiskSpace checks that space is reclaimed without any further append.
@@ -103,8 +104,9 @@ func TestDrainedBacklogFreesDiskSpace(t *testing.T) {
 	})
 }
 
-// TestFullWALResumesOnceDrained checks recovery when no further write would flush the tombstones.
-// The messages are large, so there are too few tombstones to fill a memtable.
+// TestFullWALResumesOnceDrained checks that a full WAL accepts appends again after all its messages
+// are completed. The messages are large, so their few tombstones do not fill a memtable, and the
+// WAL has to force the flush itself.
 func TestFullWALResumesOnceDrained(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -115,7 +117,7 @@ func TestFullWALResumesOnceDrained(t *testing.T) {
 			if _, err := l.Append(t.Context(), bigMessage(i, 50_000)); err != nil && !errors.Is(err, message.ErrWALFull) {
 				t.Fatal(err)
 			}
-			if l.IsFull() { // only an estimate so far; wait for a measurement to confirm it
+			if l.IsFull() { // IsFull is based on an estimate so far; wait for the next real measurement
 				time.Sleep(maintenanceInterval)
 				synctest.Wait()
 			}
@@ -124,11 +126,12 @@ func TestFullWALResumesOnceDrained(t *testing.T) {
 			t.Fatal(err)
 		}
 		// In such a small WAL, all tables are on level 0, which Badger compacts only once it has
-		// levelZeroTables tables. Every second reclaim round adds one table.
+		// levelZeroTables tables. Wait until there are that many: every second run of reclaimSpace
+		// adds one.
 		time.Sleep(2 * levelZeroTables * defaultReclaimInterval)
 		mustAppend(t, l, testMessage(0))
 		mustClose(t, l)
-		l = mustOpen(t, cfg) // padding keys must not be reported as corruption
+		l = mustOpen(t, cfg) // the padding written to force flushes must not count as corruption
 		if l.QueuedCount() != 1 {
 			t.Fatalf("got %d queued messages, want 1", l.QueuedCount())
 		}
@@ -136,8 +139,9 @@ func TestFullWALResumesOnceDrained(t *testing.T) {
 	})
 }
 
-// TestCompletionsBetweenFlushAndCompactionAreReclaimed checks that blocks completed after the
-// memtable flush, which survive the following compaction, are reclaimed by a later compaction.
+// TestCompletionsBetweenFlushAndCompactionAreReclaimed completes messages between the two steps of
+// reclaimSpace, the memtable flush and the compaction. That compaction cannot free their space, so
+// a later one must.
 func TestCompletionsBetweenFlushAndCompactionAreReclaimed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -15,10 +15,10 @@ import (
 	"forebay/wal/message"
 )
 
-// TestEveryCommitFailsInTurn makes the n-th commit fail, for n = 1, 2, 3 and so on, until the
+// TestNoAcknowledgedMessageIsLostWhenAnyCommitFails makes the n-th commit fail, for n = 1, 2, 3 and so on, until the
 // workload finishes in fewer than n commits. It injects three kinds of failure: the commit writes
 // nothing, the commit writes everything, or Badger only logs a failed sync.
-func TestEveryCommitFailsInTurn(t *testing.T) {
+func TestNoAcknowledgedMessageIsLostWhenAnyCommitFails(t *testing.T) {
 	t.Parallel()
 	for _, mode := range []string{"nothing written", "all written", "only logged"} {
 		t.Run(mode, func(t *testing.T) {
@@ -110,7 +110,7 @@ func runWithFailingCommit(t *testing.T, mode string, n int64) (reached bool) {
 func runMixedWorkload(l *Log) (map[message.ID]bool, error) {
 	acked := map[message.ID]bool{}
 	for i := range testenv.Rounds(2, 4) {
-		r, err := l.Append(background(), keyedMessage(i))
+		r, err := l.Append(background(), messageWithKey(i))
 		if err != nil {
 			return acked, err
 		}
@@ -157,7 +157,7 @@ func TestFailedCommitFailsAllWaiters(t *testing.T) {
 		for w := range 50 {
 			wg.Go(func() {
 				for i := 0; ; i++ {
-					r, err := l.Append(background(), keyedMessage(w*1000+i))
+					r, err := l.Append(background(), messageWithKey(w*1000+i))
 					if err != nil {
 						if !errors.Is(err, ErrFailed) {
 							t.Error(err)

@@ -119,11 +119,11 @@ func getValue(txn *badger.Txn, key []byte) (value []byte, err error) {
 	return value, err
 }
 
-// checkpoint is the WAL's position as of a commit. Every transaction rewrites it.
+// checkpoint records the WAL's counters and clock as of one commit. Every transaction rewrites it.
 type checkpoint struct {
 	Seq           uint64     // last sequence number issued
 	Completed     uint64     // number of complete messages
 	ID            message.ID // last ID issued
 	Time          message.ClockReading
-	StorePosition uint64 // the embedded store's position, which covers every complete message
+	StorePosition uint64 // see Log.SetStorePosition; covers the insert of every complete message
 }

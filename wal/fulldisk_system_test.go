@@ -81,25 +81,25 @@ func TestProcessSurvivesFullDisk(t *testing.T) {
 	t.Parallel()
 	d := newLoopDisk(t, 128)
 	cfg := fullDiskConfig(d)
-	history := newChildHistory()
+	events := newChildEventLog()
 	for range testenv.Rounds(1, 20) {
-		cmd := childCommand(t, "write", "DIR="+cfg.Dir, fmt.Sprint("FROM=", history.nextNumber()))
-		history.runChildUntil(t, cmd, 0, func() {
+		cmd := childCommand(t, "write", "DIR="+cfg.Dir, fmt.Sprint("FROM=", events.nextNumber()))
+		events.runChildUntil(t, cmd, 0, func() {
 			for range 3 {
-				accepted, rejected := history.acceptedCount.Load(), history.rejectedCount.Load()
-				// More than one memtable.
-				eventually(t, "messages are accepted", func() bool { return history.acceptedCount.Load() > accepted+1500 })
+				accepted, rejected := events.acceptedCount.Load(), events.rejectedCount.Load()
+				// Wait until the child has written more than one memtable's worth of messages.
+				eventually(t, "messages are accepted", func() bool { return events.acceptedCount.Load() > accepted+1500 })
 				filler := startDiskFiller(t, d.mountPoint)
-				eventually(t, "messages are rejected for lack of space", func() bool { return history.rejectedCount.Load() > rejected+1500 })
+				eventually(t, "messages are rejected for lack of space", func() bool { return events.rejectedCount.Load() > rejected+1500 })
 				filler.release(t)
 			}
 			_ = cmd.Process.Kill()
 		})
 		l := mustOpen(t, cfg)
-		history.check(t, l, true)
+		events.check(t, l, true)
 		mustClose(t, l)
 	}
-	t.Logf("%d accepted, %d rejected", history.acceptedCount.Load(), history.rejectedCount.Load())
+	t.Logf("%d accepted, %d rejected", events.acceptedCount.Load(), events.rejectedCount.Load())
 }
 
 // TestFullDiskCausesSIGBUSWithoutFallocate is the control for TestProcessSurvivesFullDisk. On a
@@ -120,13 +120,13 @@ func TestFullDiskCausesSIGBUSWithoutFallocate(t *testing.T) {
 	}
 	defer func() { _ = cmd.Process.Kill() }()
 	exited := make(chan struct{})
-	history := newChildHistory()
-	go func() { defer close(exited); history.readEvents(stdout, 0, make(chan struct{})) }()
+	events := newChildEventLog()
+	go func() { defer close(exited); events.readEvents(stdout, 0, make(chan struct{})) }()
 	for round := 0; round < 30 && !isClosed(exited); round++ {
-		accepted, rejected := history.acceptedCount.Load(), history.rejectedCount.Load()
-		eventually(t, "messages are accepted", func() bool { return isClosed(exited) || history.acceptedCount.Load() > accepted+100 })
+		accepted, rejected := events.acceptedCount.Load(), events.rejectedCount.Load()
+		eventually(t, "messages are accepted", func() bool { return isClosed(exited) || events.acceptedCount.Load() > accepted+100 })
 		filler := startDiskFiller(t, d.mountPoint)
-		eventually(t, "the child dies or rejects messages", func() bool { return isClosed(exited) || history.rejectedCount.Load() > rejected+1500 })
+		eventually(t, "the child dies or rejects messages", func() bool { return isClosed(exited) || events.rejectedCount.Load() > rejected+1500 })
 		filler.release(t)
 	}
 	_ = cmd.Process.Kill()
@@ -209,7 +209,7 @@ func TestAppendsAreRejectedBeforeDiskIsFull(t *testing.T) {
 		return err != nil || free >= cfg.withDefaults().reservedBytes()/2
 	})
 	t.Logf("full at %d messages, %d MiB free", len(want), free>>20)
-	if err != nil || len(want) < 300 { // rejection may start early, based on an estimate
+	if err != nil || len(want) < 300 { // a low minimum, because the WAL overestimates its size and rejects early
 		t.Fatalf("full at %d messages, %d MiB free, %v", len(want), free>>20, err)
 	}
 	// Draining must keep working even if another program takes more space.
@@ -242,7 +242,8 @@ func TestAppendsAreRejectedBeforeDiskIsFull(t *testing.T) {
 			return err == nil
 		})
 	}
-	// Close the WAL, which leaves the ballast file, and then fill the disk completely.
+	// Close the WAL, which leaves a ballast file that reserves space for the next Open. Then fill
+	// the disk completely.
 	mustClose(t, l)
 	release = fillDisk(t, d.mountPoint, 0)
 	if free, err = badgerfile.FreeBytes(d.mountPoint); err != nil || free > 1<<20 {
@@ -264,8 +265,8 @@ func TestAppendsAreRejectedBeforeDiskIsFull(t *testing.T) {
 	mustClose(t, l)
 }
 
-// TestOpenReportsFullDisk covers a full disk without a ballast file, as if there had been no space
-// for it when the WAL was closed.
+// TestOpenReportsFullDisk checks that Open returns a clear error on a full disk. The test deletes
+// the ballast file, in which Close normally reserves space for the next Open.
 func TestOpenReportsFullDisk(t *testing.T) {
 	d := newLoopDisk(t, 64)
 	cfg := fullDiskConfig(d)

@@ -35,7 +35,7 @@ import (
 const childEnv = "FOREBAY_WAL_CHILD"
 
 func TestMain(m *testing.M) {
-	roles := map[string]func() error{"write": childWrite, "open": childOpen}
+	roles := map[string]func() error{"write": runWriterChild, "open": runOpenChild}
 	if run := roles[os.Getenv(childEnv)]; run != nil {
 		if err := run(); err != nil {
 			fmt.Fprintln(os.Stderr, err)
@@ -43,8 +43,9 @@ func TestMain(m *testing.M) {
 		}
 		os.Exit(0)
 	}
-	// Each rapid check opens WALs, so the default of 100 checks would take minutes.
-	// A command-line flag, parsed later, overrides this.
+	// Run fewer than rapid's default of 100 checks unless the test run is a long one, because each
+	// check opens WALs and 100 would take minutes. The -rapid.checks flag, parsed later, overrides
+	// this.
 	if err := flag.Set("rapid.checks", strconv.Itoa(testenv.Rounds(10, 200))); err != nil {
 		panic(err)
 	}
@@ -192,7 +193,7 @@ func copyTree(t testing.TB, from, to string) {
 		if err := os.RemoveAll(to); err != nil {
 			t.Fatal(err)
 		}
-		err := copyOnce(from, to)
+		err := copyTreeOnce(from, to)
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			t.Fatal(err)
 		}
@@ -217,7 +218,7 @@ func listFiles(dir string) string {
 	return b.String()
 }
 
-func copyOnce(from, to string) error {
+func copyTreeOnce(from, to string) error {
 	return filepath.WalkDir(from, func(path string, d fs.DirEntry, err error) error {
 		if err != nil {
 			return err
@@ -243,8 +244,8 @@ func copyOnce(from, to string) error {
 	})
 }
 
-// fileSums returns the SHA-256 of every file under dir, by relative path.
-func fileSums(t testing.TB, dir string) map[string]string {
+// fileChecksums returns the SHA-256 of every file under dir, by relative path.
+func fileChecksums(t testing.TB, dir string) map[string]string {
 	t.Helper()
 	sums := map[string]string{}
 	err := filepath.WalkDir(dir, func(path string, d fs.DirEntry, err error) error {

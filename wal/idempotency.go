@@ -17,9 +17,10 @@ import (
 type keyReservations struct {
 	reserved sync.Map // database key → *reservation
 
-	// See SetRemoteKeyLookup; may be nil.
+	// remoteLookup queries other nodes for keys; see SetRemoteKeyLookup. It may be nil.
 	remoteLookup func([]message.IdempotencyKey) []message.Receipt
-	// Semaphore that limits the batches between remote lookup and commit.
+	// lookupSlots is a semaphore. A batch holds a slot from the start of its remote lookup until
+	// its commit has finished.
 	lookupSlots chan struct{}
 }
 
@@ -34,12 +35,12 @@ type reservation struct {
 const (
 	reservationPending int32 = iota
 	reservationWriting       // the writer has taken the message, but may not have synced it yet
-	reservationYielded       // another message has precedence; see reserve and CheckKeyConflicts
+	reservationYielded       // a concurrent append with the same key takes precedence
 )
 
-// reserve reserves key for the append o. If another append already holds the key, o yields and will
-// not be written. It still gets the original receipt if the key turns out to be stored already,
-// because the other append may be a retry too.
+// reserve reserves an idempotency key for the append o. If another append already holds the key, o
+// is marked as yielded and will not be written. o is not rejected right away, because both appends
+// may be retries of a message that is already stored; o then gets that message's receipt.
 func (k *keyReservations) reserve(o *op, key message.IdempotencyKey) error {
 	dbKey := idempotencyRecordKey(key)
 	if len(dbKey) > maxIdempotencyKeyBytes {
@@ -114,17 +115,18 @@ func (k *keyReservations) lookupRemote(ops []op) (err error) {
 	return nil
 }
 
-// CheckKeyConflicts serves another node's remote key lookup and returns one receipt per key. If
-// this WAL has a message with the key, the receipt is the same as from LookupIdempotencyKey. If
-// such a message is still being appended, the receipt's error is ErrIdempotencyInProgress. A zero
-// receipt means that the other node may write its message.
+// CheckKeyConflicts tells another node whether the given idempotency keys are in use on this node.
+// It returns one receipt per key. If this WAL has a message with the key, the receipt is the same
+// as from LookupIdempotencyKey. If such a message is still being appended, the receipt's error is
+// ErrIdempotencyInProgress. A zero receipt means that the other node may write its message.
 //
-// If yield is true, a local append that has not yet reached the writer loses the conflict instead:
-// it fails with ErrIdempotencyInProgress, and the other node gets a zero receipt.
+// If yield is true, the other node takes precedence over a local append that has not yet reached
+// the writer. The local append fails with ErrIdempotencyInProgress, and the other node gets a zero
+// receipt.
 func (l *Log) CheckKeyConflicts(keys []message.IdempotencyKey, yield bool) []message.Receipt {
 	receipts := make([]message.Receipt, len(keys))
-	// Check the reservations before the database. A key is stored before its reservation is
-	// released, so this order cannot miss it.
+	// Check the reservations first and the database second. An append stores its key before it
+	// releases its reservation, so a concurrent append is always seen in one of the two.
 	for i, key := range keys {
 		r := l.queue.keys.find(key)
 		if r == nil {
@@ -137,7 +139,8 @@ func (l *Log) CheckKeyConflicts(keys []message.IdempotencyKey, yield bool) []mes
 			receipts[i].Err = message.ErrIdempotencyInProgress
 		}
 	}
-	// If the disk hangs, report no stored keys, which has the same effect as an unreachable node.
+	// The error is ignored: if the disk hangs, no stored keys are reported. For the other node,
+	// that is the same as if this node were unreachable.
 	_ = l.db.Read(l.stall.stalled(), func(txn *badger.Txn) error {
 		for i, key := range keys {
 			if r, found := l.lookupKeyInTxn(txn, key); found {
@@ -170,7 +173,7 @@ func (l *Log) lookupKeyInTxn(
 		return r, false
 	}
 	// The record is visible as soon as it is committed, but its message is durable only after the
-	// sync.
+	// sync. Until then the key is still reserved, and no receipt may be returned.
 	reserved := l.queue.keys.find(key)
 	switch {
 	case reserved != nil && reserved.state.Load() == reservationWriting:

@@ -22,23 +22,23 @@ func TestIdempotencyKeyLifeCycle(t *testing.T) {
 		cfg := testConfig(t)
 		clock := newFakeClock(&cfg)
 		l := mustOpen(t, cfg)
-		first := mustAppend(t, l, keyedMessage(1))
-		replay := mustAppend(t, l, keyedMessage(1))
+		first := mustAppend(t, l, messageWithKey(1))
+		replay := mustAppend(t, l, messageWithKey(1))
 		if !replay.Replayed || replay.ID != first.ID {
 			t.Fatalf("replay: %+v, want %s", replay, first.ID)
 		}
-		other := keyedMessage(1)
+		other := messageWithKey(1)
 		other.Fingerprint[3]++
 		if _, err := l.Append(t.Context(), other); !errors.Is(err, message.ErrIdempotencyMismatch) {
 			t.Fatalf("different payload: got %v, want ErrIdempotencyMismatch", err)
 		}
-		otherAccount := keyedMessage(1)
+		otherAccount := messageWithKey(1)
 		otherAccount.Account = "another"
 		for _, test := range []struct {
 			m     *message.Message
 			found bool
 			err   error
-		}{{keyedMessage(1), true, nil}, {other, true, message.ErrIdempotencyMismatch}, {keyedMessage(2), false, nil}, {otherAccount, false, nil}, {&message.Message{Account: "a"}, false, nil}} {
+		}{{messageWithKey(1), true, nil}, {other, true, message.ErrIdempotencyMismatch}, {messageWithKey(2), false, nil}, {otherAccount, false, nil}, {&message.Message{Account: "a"}, false, nil}} {
 			r, found := l.LookupIdempotencyKey(test.m.ScopedIdempotencyKey())
 			err := r.Err
 			if found != test.found || !errors.Is(err, test.err) || r.Replayed != (found && err == nil) || r.Replayed && r.ID != first.ID {
@@ -48,24 +48,25 @@ func TestIdempotencyKeyLifeCycle(t *testing.T) {
 		if r := mustAppend(t, l, otherAccount); r.Replayed {
 			t.Fatal("an idempotency key matched across accounts")
 		}
-		if err := l.Complete(t.Context(), dequeueAll(t, l)); err != nil { // the key outlives its message
+		// The key must stay valid after its message is completed.
+		if err := l.Complete(t.Context(), dequeueAll(t, l)); err != nil {
 			t.Fatal(err)
 		}
 		mustClose(t, l)
 		l = mustOpen(t, cfg)
-		if r := mustAppend(t, l, keyedMessage(1)); !r.Replayed || r.ID != first.ID {
+		if r := mustAppend(t, l, messageWithKey(1)); !r.Replayed || r.ID != first.ID {
 			t.Fatalf("replay after restart: %+v, want %s", r, first.ID)
 		}
 		clock.advance(24*time.Hour - time.Second)
-		if r := mustAppend(t, l, keyedMessage(1)); !r.Replayed {
+		if r := mustAppend(t, l, messageWithKey(1)); !r.Replayed {
 			t.Fatal("the key expired too early")
 		}
 		clock.advance(2 * time.Second)
-		second := mustAppend(t, l, keyedMessage(1))
+		second := mustAppend(t, l, messageWithKey(1))
 		if second.Replayed {
 			t.Fatal("the key did not expire")
 		}
-		if r := mustAppend(t, l, keyedMessage(1)); !r.Replayed || r.ID != second.ID {
+		if r := mustAppend(t, l, messageWithKey(1)); !r.Replayed || r.ID != second.ID {
 			t.Fatalf("replay of the second message: %+v, want %s", r, second.ID)
 		}
 		mustClose(t, l)
@@ -84,14 +85,14 @@ func countIdempotencyKeys(t *testing.T, l *Log) (n int) {
 	return n
 }
 
-// TestIdempotencyKeysHaveBadgerTTL checks that a key's Badger TTL ends some time after the key
-// expires.
+// TestIdempotencyKeysHaveBadgerTTL checks that Badger deletes an idempotency key by itself, but
+// only defaultIdempotencySlack after the key has expired.
 func TestIdempotencyKeysHaveBadgerTTL(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := mustOpen(t, testConfig(t))
-		mustAppend(t, l, keyedMessage(1))
+		mustAppend(t, l, messageWithKey(1))
 		err := l.db.View(func(txn *badger.Txn) error {
-			item, err := txn.Get(idempotencyRecordKey(keyedMessage(1).ScopedIdempotencyKey()))
+			item, err := txn.Get(idempotencyRecordKey(messageWithKey(1).ScopedIdempotencyKey()))
 			if err == nil {
 				if ttl := time.Until(time.Unix(int64(item.ExpiresAt()), 0)); ttl != 24*time.Hour+defaultIdempotencySlack {
 					t.Errorf("got a Badger TTL of %v", ttl)
@@ -114,7 +115,7 @@ func TestConcurrentAppendsWithSameKeyGetSameID(t *testing.T) {
 		for range 200 {
 			wg.Go(func() {
 				for {
-					r, err := l.Append(context.Background(), keyedMessage(1))
+					r, err := l.Append(context.Background(), messageWithKey(1))
 					if err == nil {
 						ids.Store(r.ID, true)
 						return
@@ -152,7 +153,7 @@ func TestCanceledAppendKeepsKeyReserved(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		firstErr := make(chan error, 1)
 		go func() {
-			_, err := l.Append(ctx, keyedMessage(1))
+			_, err := l.Append(ctx, messageWithKey(1))
 			firstErr <- err
 		}()
 		<-entered
@@ -160,16 +161,16 @@ func TestCanceledAppendKeepsKeyReserved(t *testing.T) {
 		if err := <-firstErr; !errors.Is(err, context.Canceled) {
 			t.Fatal(err)
 		}
-		if _, err := l.Append(t.Context(), keyedMessage(1)); !errors.Is(err, message.ErrIdempotencyInProgress) {
+		if _, err := l.Append(t.Context(), messageWithKey(1)); !errors.Is(err, message.ErrIdempotencyInProgress) {
 			t.Fatalf("while the first is being written: %v", err)
 		}
 		out := make([]message.Receipt, 2)
-		if err := l.AppendBatch(t.Context(), []*message.Message{keyedMessage(1), keyedMessage(1)}, out); err != nil || !errors.Is(out[0].Err, message.ErrIdempotencyInProgress) || !errors.Is(out[1].Err, message.ErrIdempotencyInProgress) {
+		if err := l.AppendBatch(t.Context(), []*message.Message{messageWithKey(1), messageWithKey(1)}, out); err != nil || !errors.Is(out[0].Err, message.ErrIdempotencyInProgress) || !errors.Is(out[1].Err, message.ErrIdempotencyInProgress) {
 			t.Fatalf("in a batch: %v, %+v", err, out)
 		}
 		close(unblock)
 		synctest.Wait()
-		r := mustAppend(t, l, keyedMessage(1))
+		r := mustAppend(t, l, messageWithKey(1))
 		if !r.Replayed || l.Stats().LastSeq != 1 {
 			t.Fatalf("%+v, %d messages", r, l.Stats().LastSeq)
 		}
@@ -184,9 +185,9 @@ func TestKeyAndMessageAreWrittenTogether(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := tinyConfig(t)
 		l := mustOpen(t, cfg)
-		synctest.Wait() // the high-water mark stays at zero until time passes
+		synctest.Wait() // HIGHWATER stays at 0 until time passes, so Open will accept a truncated WAL
 		for i := range 3 {
-			mustAppend(t, l, keyedMessage(i))
+			mustAppend(t, l, messageWithKey(i))
 		}
 		dir := crashCopy(t, cfg.Dir)
 		mustClose(t, l)
@@ -241,7 +242,7 @@ func TestExpiredKeysFreeDiskSpace(t *testing.T) {
 		defer mustClose(t, l)
 		compactAndMeasure := func() (used int64) {
 			r := newTestMaintainer(l)
-			r.roundsSinceCompaction = expiredKeyCompactionRounds
+			r.runsSinceCompaction = expiredKeyCompactionRuns
 			for range 2 { // the first round flushes the memtable, the second compacts
 				_, err := l.space.measure(false)
 				if err == nil {
@@ -262,7 +263,7 @@ func TestExpiredKeysFreeDiskSpace(t *testing.T) {
 		for i := 0; i < 8000; {
 			batch, out := make([]*message.Message, 500), make([]message.Receipt, 500)
 			for j := range batch {
-				batch[j] = keyedMessage(i + j)
+				batch[j] = messageWithKey(i + j)
 				batch[j].IdempotencyKey += long
 			}
 			_ = l.AppendBatch(t.Context(), batch, out)
@@ -274,7 +275,7 @@ func TestExpiredKeysFreeDiskSpace(t *testing.T) {
 			} else if !errors.Is(out[0].Err, message.ErrWALFull) || time.Since(first) > cfg.IdempotencyTTL {
 				t.Fatal(out[0].Err)
 			} else {
-				compactAndMeasure() // free the space of the completed messages, which are as large as the keys
+				compactAndMeasure() // the WAL is full; free the space of the completed messages and retry
 			}
 		}
 		if used := compactAndMeasure(); used < 10<<20 {

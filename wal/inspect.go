@@ -59,8 +59,8 @@ func (e *CorruptError) Error() string {
 		e.Dir, len(e.Findings), strings.Join(first, "; "))
 }
 
-// highWaterMark is a position that the WAL is known to have reached. It is stored in a separate
-// file, so that Open can detect that the tail of the WAL is missing.
+// highWaterMark is the highest sequence number and ID that the WAL is known to have synced. It is
+// stored in a file outside the database, so that Open can detect that the newest data is missing.
 type highWaterMark struct {
 	Format int        `json:"format"`
 	Node   uint16     `json:"node"`
@@ -86,7 +86,7 @@ type inspection struct {
 
 	present         seqSet // incomplete messages found on disk
 	queues          [message.NumPriorities]priorityQueue
-	incomplete      uint64       // number of incomplete messages found on disk
+	incompleteCount uint64       // number of incomplete messages found on disk
 	completedBlocks []message.ID // last message IDs of the blocks that are entirely complete
 	largestRecord   int          // size in bytes of the largest incomplete record
 	stateCount      int64        // number of messages with a stored state
@@ -94,13 +94,13 @@ type inspection struct {
 
 	// Used only when salvaging.
 	salvage  bool
-	readable []message.SeqPosition // readable messages, ascending; used to date the lost ones
+	readable []message.SeqPosition // in ascending order; see describeLost
 }
 
 // inspect checks the integrity of a WAL that no process has open, without modifying it. Every
-// incomplete message must be present, at least up to the high-water mark. Problems are returned as
-// findings, not as an error. If salvage is true, inspect continues past corrupt files to determine
-// what can be recovered.
+// message that has not been drained to the store must be present, and the WAL must reach at least
+// the sequence number in the HIGHWATER file. Problems are returned as findings, not as an error. If
+// salvage is true, inspect continues past corrupt files to determine what can be recovered.
 func inspect(dir string, salvage bool) (*inspection, error) {
 	insp := &inspection{
 		completions: &completionSet{},
@@ -148,8 +148,8 @@ func (insp *inspection) addFinding(location, format string, args ...any) {
 	insp.findings = append(insp.findings, finding)
 }
 
-// scanDatabase reads the database files in two passes: first the checkpoint, completion bitmaps and
-// states, then the blocks.
+// scanDatabase reads the database files in two passes. The first loads the checkpoint, the
+// completion bitmaps and the message states. The second loads the blocks of messages.
 func (insp *inspection) scanDatabase(dir string) error {
 	latest := map[string]badgerfile.Entry{} // the latest version of each key
 	err := badgerfile.ScanFiles(dir, []byte{prefixState}, insp.salvage, func(e badgerfile.Entry) {
@@ -173,7 +173,7 @@ func (insp *inspection) scanDatabase(dir string) error {
 	if chunkLost {
 		insp.addFinding("", "the checkpoint counts %d complete messages, but the completion "+
 			"bitmaps count %d: some bitmaps are missing",
-			insp.checkpoint.Completed, insp.completions.completed)
+			insp.checkpoint.Completed, insp.completions.completedCount)
 	}
 	err = badgerfile.ScanFiles(dir, nil, insp.salvage, func(e badgerfile.Entry) {
 		if e.Key[0] == prefixBlock && !e.Deleted {
@@ -255,7 +255,7 @@ func (insp *inspection) loadBlock(key, value []byte, chunkLost bool) {
 
 // countIncomplete adds an incomplete message to the totals and to its priority's queue.
 func (insp *inspection) countIncomplete(rec record) {
-	insp.incomplete++
+	insp.incompleteCount++
 	insp.largestRecord = max(insp.largestRecord, len(rec))
 	queue, acceptedAt := &insp.queues[rec.id().Priority()], rec.acceptedAt()
 	if queue.diskOnlyCount == 0 || acceptedAt.Node < queue.oldestOnDisk {
@@ -267,8 +267,9 @@ func (insp *inspection) countIncomplete(rec record) {
 	}
 }
 
-// describeLost completes a finding about lost messages with a description and the nearest readable
-// messages, which bound the time of acceptance.
+// describeLost fills in a finding about lost messages. It adds a description and the nearest
+// readable messages before and after the gap, whose timestamps show when the lost messages were
+// accepted.
 func (insp *inspection) describeLost(f Finding) Finding {
 	f.Description = "accepted, but neither drained to the store nor found in the WAL"
 	bySeq := func(pos message.SeqPosition, seq uint64) int { return cmp.Compare(pos.Seq, seq) }

@@ -70,8 +70,8 @@ func (l *Log) start(insp *inspection) {
 	l.goroutines.Go(func() { m.reclaimLoop(ctx) })
 }
 
-// fail puts the WAL into the failed state, in which it rejects all writes. It must be called before
-// any result that err may have invalidated is returned to a caller.
+// fail puts the WAL into the failed state, in which it rejects all writes. Call it before reporting
+// the result of any operation that err may have affected.
 func (l *Log) fail(err error) {
 	if !l.failure.CompareAndSwap(nil, &err) {
 		return
@@ -100,8 +100,8 @@ func (l *Log) Now() message.ClockReading { return l.timeline.now() }
 // Limits returns the limits currently in effect.
 func (l *Log) Limits() Limits { return *l.limits.Load() }
 
-// MemTableSize returns the memtable size in use. It exceeds the configured size if crash recovery
-// or a pending large message required that.
+// MemTableSize returns the memtable size in use. It exceeds the configured size if Open needed
+// larger memtables to recover from a crash or to hold a large message that is still in the WAL.
 func (l *Log) MemTableSize() int64 { return l.cfg.MemTableSize }
 
 // Configure changes the limits at run time. If Capacity shrinks, messages already in memory stay
@@ -142,9 +142,9 @@ func (l *Log) close() error {
 
 func dbDir(dir string) string { return filepath.Join(dir, "db") }
 
-// Open opens the WAL in cfg.Dir, creating it if necessary. It first verifies that every incomplete
-// message is present and intact; if not, it returns a *CorruptError and leaves the WAL unchanged.
-// Only one process can have the WAL open at a time.
+// Open opens the WAL in cfg.Dir, creating it if necessary. It first verifies that every message not
+// yet drained to the store is present and intact; if not, it returns a *CorruptError and leaves the
+// WAL unchanged. Only one process can have the WAL open at a time.
 func Open(cfg Config) (*Log, error) {
 	cfg = cfg.withDefaults()
 	if err := os.MkdirAll(dbDir(cfg.Dir), 0o700); err != nil {

@@ -13,7 +13,7 @@ import (
 	"forebay/wal/message"
 )
 
-func TestAppendNextCompleteReopen(t *testing.T) {
+func TestOnlyIncompleteMessagesRemainAfterReopen(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx := context.Background()
 		cfg := testConfig(t)
@@ -108,7 +108,8 @@ func BenchmarkAppend(b *testing.B) {
 	}
 }
 
-// TestRecoveryOfManyMessages also logs how long crash recovery takes.
+// TestRecoveryOfManyMessages checks that a large backlog survives a crash, and logs how long the
+// recovery takes.
 func TestRecoveryOfManyMessages(t *testing.T) {
 	t.Parallel()
 	cfg := realTimeConfig(tempDir(t), 4<<20)

@@ -14,27 +14,28 @@ import (
 type maintainer struct {
 	log *Log
 
-	highWaterSeq uint64 // sequence number last written to the high-water mark
+	highWaterSeq uint64 // sequence number last written to the HIGHWATER file
 
 	// State of reclaimSpace.
-	roundsSinceCompaction int
-	deletesFlushed        bool // the memtable was flushed, so the next round can compact
+	runsSinceCompaction int
+	deletesFlushed      bool // tombstones were flushed to a table, so the next call can compact
 }
 
 const (
 	defaultReclaimInterval = 10 * time.Second
-	// After this many rounds without a compaction, and if space is low, the tables are compacted
-	// just to purge expired idempotency keys.
-	expiredKeyCompactionRounds = 360
+	// If disk space is low and reclaimSpace has run this many times without compacting, it compacts
+	// anyway, to purge expired idempotency keys.
+	expiredKeyCompactionRuns = 360
 
-	// Normally the tables are compacted when their size reaches reclaimFactor times the live data
-	// plus Badger's reserve. The margin is needed because a busy WAL always contains some recently
-	// completed messages.
+	// While there is enough disk space, the tables are compacted when their size reaches
+	// reclaimFactor times the live data, plus Config.reservedBytes. The margin is needed because
+	// the tables of a busy WAL always contain some recently deleted messages.
 	reclaimFactor = 4
-	// When space is low, a compaction runs if it frees at least a fifth of the tables and at least
-	// two memtables' worth. The low-space threshold is well below the limit at which appends are
-	// rejected; otherwise an empty WAL could keep rejecting them.
-	lowSpaceRatio            = 0.6 // threshold for used/MaxDiskBytes and MinFreeDiskBytes/free
+	// When disk space is low, a compaction runs if it would free at least a fifth of the tables'
+	// size and at least twice the memtable size. Space counts as low well before appends are
+	// rejected. Otherwise deleted data alone could keep an empty WAL over its limit.
+	// Space is low if used/MaxDiskBytes or MinFreeDiskBytes/free reaches this.
+	lowSpaceRatio            = 0.6
 	lowSpaceGainDivisor      = 5
 	lowSpaceMinGainMemTables = 2
 )
@@ -74,9 +75,9 @@ func (m *maintainer) reclaimSpace(ctx context.Context) error {
 		return err
 	}
 	defer l.db.Release()
-	m.roundsSinceCompaction++
+	m.runsSinceCompaction++
 	lowSpace := l.space.isLow()
-	purgeExpiredKeys := lowSpace && m.roundsSinceCompaction >= expiredKeyCompactionRounds
+	purgeExpiredKeys := lowSpace && m.runsSinceCompaction >= expiredKeyCompactionRuns
 	if !purgeExpiredKeys &&
 		!shouldCompact(l.cfg, messageTableBytes(l.db), l.contents.totalBlockBytes(), lowSpace) {
 		return nil
@@ -86,7 +87,7 @@ func (m *maintainer) reclaimSpace(ctx context.Context) error {
 		return m.fillMemtable(ctx)
 	}
 	m.deletesFlushed = false
-	m.roundsSinceCompaction = 0
+	m.runsSinceCompaction = 0
 	if err := l.db.Flatten(); err != nil {
 		return fmt.Errorf("compact WAL: %w", err)
 	}
@@ -122,8 +123,8 @@ const (
 	idleMaintenanceInterval = 10 * time.Second // while it is idle; a commit wakes the maintainer
 )
 
-// run periodically measures disk usage, updates the high-water mark and checks for wall clock
-// steps, until ctx is done. full is the result of the initial measurement.
+// run periodically measures disk usage, updates the HIGHWATER file and checks for wall clock steps,
+// until ctx is done. full says whether the WAL was at its disk limit when it was opened.
 func (m *maintainer) run(ctx context.Context, full bool) {
 	l := m.log
 	for {
@@ -179,9 +180,9 @@ func sleepOrWake(ctx context.Context, d time.Duration, wake <-chan struct{}) {
 	}
 }
 
-// refreshCheckpoint commits a new checkpoint if the store position has changed or the wall clock
-// was stepped since the last commit. Without a new checkpoint, the next Open would mistake the
-// clock step for elapsed time.
+// refreshCheckpoint commits a new checkpoint if, since the last commit, SetStorePosition has set a
+// new value or the wall clock was stepped. Open computes the downtime from the checkpoint's wall
+// clock reading, so it would mistake an unrecorded step for elapsed time.
 func (m *maintainer) refreshCheckpoint(ctx context.Context) error {
 	const minClockStep = time.Second // smaller steps are not worth a commit
 	now, last := m.log.Now(), m.log.contents.durableCheckpoint()

@@ -5,9 +5,9 @@ import (
 	"testing/synctest"
 )
 
-// TestMemTableShrinksOnlyWhenSafe configures smaller memtables. After a crash, the WAL keeps its
-// previous size until it is closed cleanly. After a clean close it shrinks immediately, but only as
-// far as its pending messages allow.
+// TestMemTableShrinksOnlyWhenSafe reopens a WAL with a smaller MemTableSize. After a crash, the WAL
+// must keep the previous size until it is closed cleanly. After a clean close, the memtables shrink
+// immediately, but must stay large enough for the largest pending message.
 func TestMemTableShrinksOnlyWhenSafe(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -182,7 +182,8 @@ func (m *model) expectedBatch(n int) (batch []message.ID) {
 	return batch
 }
 
-// Sleep advances time, so that priorities starve and the WAL's periodic tasks run.
+// Sleep advances time, so that queued messages reach starvationAge and the WAL's periodic tasks
+// run.
 func (m *model) Sleep(t *rapid.T) {
 	time.Sleep(rapid.SampledFrom([]time.Duration{31 * time.Second, 30 * time.Second, time.Second}).Draw(t, "duration"))
 }

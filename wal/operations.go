@@ -16,7 +16,8 @@ const (
 	opUpdateState                   // writes a message's state
 	opAdvance                       // skips sequence numbers and IDs; see AdvanceTo
 	opPad                           // writes padding; see fillMemtable
-	// Writes or deletes a replicated or retained value; see applyPut.
+	// opPut writes or deletes a replica of another node's data, or deletes a block kept by
+	// Config.RetainCompleted; see applyPut.
 	opPut
 )
 
@@ -26,7 +27,7 @@ type op struct {
 	priority   message.Priority
 	id         message.ID // opAppend: set by the writer
 	seq        uint64
-	payload    []byte // encoded message, state or value; empty makes opPut delete
+	payload    []byte // encoded message, state or value; for opPut, empty means delete
 	block      *block // opComplete: the message's block; nil if already complete
 	acceptedAt message.ClockReading
 	key        []byte // database key: opAppend's idempotency record, or opPut's value
@@ -118,7 +119,7 @@ func (l *Log) Submit(m *message.Message, done func(message.Receipt)) {
 }
 
 // maxIdempotencyKeyBytes limits the combined length of an account ID and an idempotency key.
-// MaxRecordSize leaves space for them in the transaction.
+// MaxRecordSize is low enough that a key of this length fits into its message's transaction.
 const maxIdempotencyKeyBytes = 2048
 
 // prepareAppend encodes m into o and reserves its idempotency key.
@@ -172,8 +173,8 @@ func (l *Log) UpdateState(ctx context.Context, id message.ID, state []byte) erro
 }
 
 // SelfCheck is a liveness check for the watchdog. It makes the writer commit and sync a
-// transaction, and returns an error if that fails or does not finish before ctx is done. On a full
-// disk, any response from the writer counts as success.
+// transaction, and returns an error if that fails or does not finish before ctx is done. ErrWALFull
+// counts as success, because it shows that the writer is still running.
 func (l *Log) SelfCheck(ctx context.Context) error {
 	if err := l.queue.commitOps(ctx); err != nil && !errors.Is(err, message.ErrWALFull) {
 		return fmt.Errorf("write self-check: %w", err)
@@ -189,10 +190,10 @@ func (l *Log) SetStorePosition(position uint64) {
 	l.wakeMaintainer()
 }
 
-// AdvanceTo ensures that the next message gets a sequence number and ID greater than those in to.
-// The skipped sequence numbers count as complete. A WAL restored from an older backup must not
-// reuse the sequence numbers of messages in the store, or verification could not detect that one of
-// those messages is missing.
+// AdvanceTo ensures that the next message gets a sequence number above to.Seq and an ID above
+// to.ID. The skipped sequence numbers count as complete. It is needed after a restore from an older
+// backup: if the WAL reused the sequence number of a message in the store, `forebay verify` could
+// no longer detect the loss of either message.
 func (l *Log) AdvanceTo(ctx context.Context, to message.SeqPosition) error {
 	return l.queue.commitOps(ctx, op{kind: opAdvance, seq: to.Seq, id: to.ID})
 }

@@ -19,7 +19,7 @@ const (
 	// seek would dominate the cost.
 	minLoadCount = 2048
 
-	batchBytesDivisor = 4 // NextBatch returns at most about a quarter of PrefetchBytes
+	batchBytesDivisor = 4 // one NextBatch result holds at most about PrefetchBytes/4 bytes
 )
 
 // prefetchBuffer holds the messages that NextBatch will return. New messages stay in memory while
@@ -135,8 +135,9 @@ func (b *prefetchBuffer) onCommit(committed *batch) {
 	signal(b.wake)
 }
 
-// addBlock queues the messages of a new block. They stay in memory only if they fit and no earlier
-// message of the same priority is disk-only.
+// addBlock queues the messages of a new block. They stay in memory only if the buffer has capacity
+// for them and all earlier queued messages of their priority are in memory too. Otherwise they are
+// read back from disk later.
 func (b *prefetchBuffer) addBlock(blk *blockBuilder) {
 	first, size := blk.ops[0], int64(0)
 	for _, o := range blk.ops {
@@ -188,13 +189,14 @@ func (b *prefetchBuffer) backlog() (counts [message.NumPriorities]int, oldest me
 	return counts, oldest
 }
 
-// NextBatch returns up to max messages to drain to the store. For the first linger after the call,
-// it waits for a full batch; after that, it returns as soon as there is any message. A message that
-// arrives after an idle period is therefore returned immediately.
+// NextBatch returns up to max messages to drain to the store. It waits up to the linger duration
+// for max messages to be queued. After that, it returns as soon as there is any message, so a
+// message that arrives after an idle period is returned immediately.
 //
-// Messages are returned by priority, and within a priority in order of acceptance, except that a
-// priority whose oldest message has waited more than 30 s gets a tenth of each batch. A batch of
-// large messages may have fewer than max. No message is returned twice until the WAL is reopened.
+// Messages are returned by priority, and within a priority in order of acceptance. To prevent
+// starvation, a priority whose oldest message has waited more than 30 s gets a tenth of each batch.
+// A batch of large messages may have fewer than max. No message is returned twice until the WAL is
+// reopened.
 //
 // The error is the cause of ctx, ErrClosed, or a read error.
 func (l *Log) NextBatch(
@@ -249,16 +251,19 @@ func (b *prefetchBuffer) collectBatch(max int) (out []message.Entry, err error) 
 	if err == nil {
 		err = b.log.loadStates(out)
 	}
-	if err != nil && len(out) > 0 { // return the dequeued messages, or they would never be drained
+	// Return the messages despite the error. They are already dequeued, so no later call would
+	// return them.
+	if err != nil && len(out) > 0 {
 		b.log.cfg.Logger.Error("cannot read messages back from the WAL", "err", err)
 		return out, nil
 	}
 	return out, err
 }
 
-// allocateBatch divides a batch of max messages among the priorities: each starving priority first
-// gets a tenth, and the rest is assigned in priority order. total is the sum of counts, and bytes
-// is the batch's approximate size limit.
+// allocateBatch decides how many messages of each priority go into a batch of at most max messages.
+// Each priority whose oldest message has waited longer than starvationAge first gets a tenth, and
+// the rest is assigned in priority order. total is the sum of counts, and bytes is the batch's
+// approximate size limit.
 func (b *prefetchBuffer) allocateBatch(
 	max int, now message.Instant,
 ) (counts [message.NumPriorities]int, total int, bytes int64) {
@@ -281,7 +286,8 @@ func (b *prefetchBuffer) allocateBatch(
 }
 
 // takeFromQueue appends up to n messages of priority p to out, loading them from disk if necessary.
-// It stops once the budget of bytes is exceeded, so it takes at least one message if there is any.
+// It stops only after their total size has exceeded the limit given in bytes, so it takes at least
+// one message if there is any.
 func (b *prefetchBuffer) takeFromQueue(
 	p message.Priority, n int, bytes int64, out []message.Entry,
 ) ([]message.Entry, error) {
@@ -319,9 +325,9 @@ func (b *prefetchBuffer) takeFromMemory(
 	return out, bytes
 }
 
-// loadFromDisk reads disk-only messages of priority p into memory, at least n if they exist and
-// fit, and returns how many it loaded. It holds no lock during the read, so the writer is not
-// blocked.
+// loadFromDisk reads queued messages of priority p from disk into memory and returns how many it
+// loaded. It loads at least n, if that many exist and fit into the buffer. It holds no lock during
+// the read, so the writer is not blocked.
 func (b *prefetchBuffer) loadFromDisk(p message.Priority, n int) (int, error) {
 	b.mu.Lock()
 	q, freeBytes := b.queues[p], b.maxBytes-b.bytes
@@ -340,9 +346,10 @@ func (b *prefetchBuffer) loadFromDisk(p message.Priority, n int) (int, error) {
 	return len(found), err
 }
 
-// addLoaded queues the messages that loadFromDisk has read. If the read covered all disk-only
-// messages (it reached the end of its range, to, and no block was added since), addLoaded returns
-// the number of expected messages that were not found. Otherwise it returns 0.
+// addLoaded queues the messages that loadFromDisk has read, and returns how many expected messages
+// were missing on disk. That number is known only if the read covered the whole queue: it reached
+// the last ID of its range (the parameter to), and no block has been added since. Otherwise
+// addLoaded returns 0.
 func (b *prefetchBuffer) addLoaded(
 	p message.Priority, found []queuedEntry, reachedEnd bool, to message.ID,
 ) int {

@@ -29,10 +29,11 @@ func TestPrefetchCountersReturnToZero(t *testing.T) {
 	})
 }
 
-// TestFewLargeMessagesAreOneBatch checks that a batch's byte budget is divided by the number of
-// queued messages, not by the requested batch size. Otherwise a few large messages would be drained
-// one at a time and delay the messages behind them.
-func TestFewLargeMessagesAreOneBatch(t *testing.T) {
+// TestFewLargeMessagesShareOneBatch checks that NextBatch returns a few large messages together, even
+// if the caller asks for far more. Each priority's share of the batch's byte limit must depend on
+// the number of messages queued, not the number requested. Otherwise large messages would be
+// drained one at a time and delay the messages behind them.
+func TestFewLargeMessagesShareOneBatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const messages, size = 10, 10 << 10
 		cfg := testConfig(t)

@@ -8,14 +8,14 @@ import (
 	"forebay/wal/message"
 )
 
-// request is a list of operations for the writer with a single result. It comes from one caller, or
-// holds a batch of messages from Submit. A request without ops writes only the checkpoint; see
-// SelfCheck.
+// request is a list of operations that the writer goroutine executes and reports on as a unit. It
+// either comes from one caller, or collects the messages of many Submit calls. A request without
+// ops writes only the checkpoint; see SelfCheck.
 type request struct {
-	ops          []op
-	committedOps int // number of ops already added to a transaction
-	err          error
-	done         chan struct{} // closed when the request has finished
+	ops      []op
+	addedOps int // number of ops already added to a transaction
+	err      error
+	done     chan struct{} // closed when the request has finished
 
 	needsKeyLookup bool // look up the idempotency keys on other nodes before queuing
 	critical       bool // the messages have critical priority; see promoteCritical
@@ -53,8 +53,9 @@ var requestPool = sync.Pool{New: func() any { return new(request) }}
 
 // requestQueue holds the requests that are waiting for the writer.
 //
-// Messages from Submit are collected into batches. A batch accepts more messages only while it has
-// to wait anyway, either for the writer or for a remote key lookup slot.
+// Messages from Submit are collected into batches. Batching adds no delay: a batch accepts more
+// messages only while it is waiting for the writer, or for its turn to look up idempotency keys on
+// other nodes.
 type requestQueue struct {
 	keys      keyReservations
 	wake      chan struct{}  // capacity 1
@@ -75,7 +76,8 @@ func (q *requestQueue) submit(ctx context.Context, r *request, stalled <-chan st
 	return r.wait(ctx, stalled)
 }
 
-// enqueue performs the remote key lookup for r, if one is needed, and then queues r for the writer.
+// enqueue looks up r's idempotency keys on other nodes, if necessary, and then queues r for the
+// writer.
 func (q *requestQueue) enqueue(r *request, stalled <-chan struct{}) error {
 	if r.needsKeyLookup {
 		if err := q.keys.lookupRemote(r.ops); err != nil {
@@ -185,9 +187,9 @@ func (q *requestQueue) closeBatch(req *request) {
 	q.openBatches = slices.DeleteFunc(q.openBatches, func(r *request) bool { return r == req })
 }
 
-// takeAll appends all queued requests to waiting, the writer's leftover requests, and returns them
-// in write order. The batches among them stop accepting messages. closed reports whether the queue
-// has been closed.
+// takeAll empties the queue. It appends the queued requests to waiting, which holds the requests
+// that did not fit into the writer's previous commit, and returns the combined list in write order.
+// Batches in that list accept no more messages. closed reports whether the queue has been closed.
 func (q *requestQueue) takeAll(waiting []*request) (all []*request, closed bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -201,9 +203,9 @@ func (q *requestQueue) takeAll(waiting []*request) (all []*request, closed bool)
 	return all, q.closed
 }
 
-// promoteCritical moves the first critical request to second position, unless it is already first.
-// When the backlog exceeds one commit, critical and other requests therefore alternate, and neither
-// kind starves.
+// promoteCritical moves the first request with critical priority to the second position, unless it
+// is already first. It runs before every commit, so during a backlog critical and other requests
+// alternate, and neither kind starves.
 func promoteCritical(reqs []*request) {
 	i := slices.IndexFunc(reqs, func(r *request) bool { return r.critical })
 	if i > 1 {

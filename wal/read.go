@@ -11,9 +11,9 @@ import (
 	"forebay/wal/message"
 )
 
-// readRange returns the incomplete messages of priority p with IDs in the range (from, to]. It
-// reads whole blocks until it has n messages or about maxBytes; more reports that it stopped before
-// the end of the range. A corrupt block puts the WAL into the failed state.
+// readRange reads from disk the incomplete messages of priority p with IDs in the range (from, to].
+// It reads whole blocks until it has n messages or about maxBytes. The result more is true if it
+// stopped before the end of the range. A corrupt block puts the WAL into the failed state.
 func (l *Log) readRange(
 	p message.Priority, from, to message.ID, n int, maxBytes int64,
 ) (found []queuedEntry, more bool, err error) {
@@ -41,7 +41,7 @@ func (l *Log) readRange(
 			for _, rec := range recs {
 				if !l.contents.completions.isComplete(rec.seq()) {
 					found = append(found, queuedEntry{rec.entry(), blk})
-					blk.incomplete++
+					blk.incompleteCount++
 					maxBytes -= int64(len(rec))
 				}
 			}

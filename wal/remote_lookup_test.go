@@ -26,8 +26,9 @@ func blockRemoteLookups(t *testing.T, l *Log) (lookups <-chan []message.Idempote
 	return calls, release
 }
 
-// TestBatchSharesOneRemoteLookup checks that messages that arrive while all lookup slots are busy
-// share a single lookup, and that messages without a key do not wait for it.
+// TestBatchSharesOneRemoteLookup saturates the limit on concurrent idempotency key lookups on other
+// nodes. The messages that arrive in the meantime must share a single lookup, and messages without
+// a key must not wait for that lookup.
 func TestBatchSharesOneRemoteLookup(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -35,7 +36,7 @@ func TestBatchSharesOneRemoteLookup(t *testing.T) {
 		lookups, release := blockRemoteLookups(t, l)
 		var receipts []<-chan message.Receipt
 		submitKeyed := func() {
-			m := keyedMessage(len(receipts))
+			m := messageWithKey(len(receipts))
 			m.Priority = message.Normal
 			receipts = append(receipts, submit(l, m))
 		}
@@ -73,36 +74,36 @@ func TestRemoteLookupResults(t *testing.T) {
 		results := []message.Receipt{known, {}, rejected}
 		l.SetRemoteKeyLookup(func(keys []message.IdempotencyKey) []message.Receipt { return results[:len(keys)] })
 		out := make([]message.Receipt, 4)
-		_ = l.AppendBatch(t.Context(), []*message.Message{testMessage(0), keyedMessage(1), keyedMessage(2), keyedMessage(3)}, out)
+		_ = l.AppendBatch(t.Context(), []*message.Message{testMessage(0), messageWithKey(1), messageWithKey(2), messageWithKey(3)}, out)
 		if out[0].Seq != 1 || out[1] != known || out[2].Seq != 2 || out[3] != rejected || l.QueuedCount() != 2 {
 			t.Errorf("got %+v, and %d queued messages", out, l.QueuedCount())
 		}
 		results = nil
-		if r := <-submit(l, keyedMessage(1)); r.Err == nil {
+		if r := <-submit(l, messageWithKey(1)); r.Err == nil {
 			t.Errorf("after a panic: got %+v", r)
 		}
 		results = []message.Receipt{{}}
-		if r := <-submit(l, keyedMessage(1)); r.Err != nil || r.Seq != 3 {
+		if r := <-submit(l, messageWithKey(1)); r.Err != nil || r.Seq != 3 {
 			t.Errorf("the same key again: got %+v, want sequence number 3", r)
 		}
 	})
 }
 
-// TestCheckKeyConflicts checks that a pending append blocks another node's use of its key, unless
-// the other node asks it to yield.
+// TestCheckKeyConflicts checks that an append in progress prevents another node from using the same
+// idempotency key. If the other node passes yield, the local append must fail instead.
 func TestCheckKeyConflicts(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := mustOpen(t, testConfig(t))
 		lookups, release := blockRemoteLookups(t, l)
-		winner := submit(l, keyedMessage(1))
+		winner := submit(l, messageWithKey(1))
 		<-lookups
-		loser := submit(l, keyedMessage(2))
+		loser := submit(l, messageWithKey(2))
 		<-lookups
-		if r := l.CheckKeyConflicts([]message.IdempotencyKey{keyedMessage(1).ScopedIdempotencyKey()}, false)[0]; !errors.Is(r.Err, message.ErrIdempotencyInProgress) {
+		if r := l.CheckKeyConflicts([]message.IdempotencyKey{messageWithKey(1).ScopedIdempotencyKey()}, false)[0]; !errors.Is(r.Err, message.ErrIdempotencyInProgress) {
 			t.Errorf("without yield: got %+v, want ErrIdempotencyInProgress", r)
 		}
-		if r := l.CheckKeyConflicts([]message.IdempotencyKey{keyedMessage(2).ScopedIdempotencyKey()}, true)[0]; r != (message.Receipt{}) {
+		if r := l.CheckKeyConflicts([]message.IdempotencyKey{messageWithKey(2).ScopedIdempotencyKey()}, true)[0]; r != (message.Receipt{}) {
 			t.Errorf("with yield: got %+v, want a zero receipt", r)
 		}
 		release()
@@ -110,23 +111,23 @@ func TestCheckKeyConflicts(t *testing.T) {
 		if r := <-loser; !errors.Is(r.Err, message.ErrIdempotencyInProgress) || l.QueuedCount() != 1 {
 			t.Errorf("the append that yielded: got %+v, and %d queued messages", r, l.QueuedCount())
 		}
-		if r := l.CheckKeyConflicts([]message.IdempotencyKey{keyedMessage(1).ScopedIdempotencyKey()}, true)[0]; !r.Replayed || r.ID != first.ID {
+		if r := l.CheckKeyConflicts([]message.IdempotencyKey{messageWithKey(1).ScopedIdempotencyKey()}, true)[0]; !r.Replayed || r.ID != first.ID {
 			t.Errorf("after the commit: got %+v, want a replay of %+v", r, first)
 		}
 	})
 }
 
-// TestConcurrentRetriesAreBothReplayed checks that a retry in flight does not make a second retry
-// of the same stored message fail with ErrIdempotencyInProgress.
+// TestConcurrentRetriesAreBothReplayed sends two concurrent retries of a stored message. Both must
+// get the original receipt, not ErrIdempotencyInProgress.
 func TestConcurrentRetriesAreBothReplayed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := mustOpen(t, testConfig(t))
-		first := <-submit(l, keyedMessage(1))
+		first := <-submit(l, messageWithKey(1))
 		lookups, release := blockRemoteLookups(t, l)
-		retry1 := submit(l, keyedMessage(1))
+		retry1 := submit(l, messageWithKey(1))
 		<-lookups
-		retry2 := submit(l, keyedMessage(1))
+		retry2 := submit(l, messageWithKey(1))
 		release()
 		for _, r := range []message.Receipt{<-retry1, <-retry2} {
 			if !r.Replayed || r.ID != first.ID {
@@ -140,14 +141,14 @@ func TestConcurrentRetriesAreBothReplayed(t *testing.T) {
 }
 
 // TestNoReplayBeforeSync covers the window between commit and sync, when the idempotency record is
-// readable but a power failure would lose its message. The message's ID must not be revealed then,
-// and the append can no longer yield.
+// readable but a power failure would lose its message. In that window, lookups must not reveal the
+// message's ID, and another node must not be able to take over the key.
 func TestNoReplayBeforeSync(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
 		committed, unblock := make(chan struct{}), make(chan struct{})
-		key := keyedMessage(1).ScopedIdempotencyKey()
+		key := messageWithKey(1).ScopedIdempotencyKey()
 		blockOnce := sync.OnceFunc(func() {
 			close(committed)
 			<-unblock
@@ -159,7 +160,7 @@ func TestNoReplayBeforeSync(t *testing.T) {
 			return txn.Commit()
 		}
 		l := mustOpen(t, cfg)
-		first := submit(l, keyedMessage(1))
+		first := submit(l, messageWithKey(1))
 		<-committed
 		if r, found := l.LookupIdempotencyKey(key); !found || !errors.Is(r.Err, message.ErrIdempotencyInProgress) {
 			t.Errorf("LookupIdempotencyKey: got %+v, %v; want ErrIdempotencyInProgress", r, found)

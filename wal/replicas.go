@@ -13,8 +13,9 @@ import (
 	"forebay/wal/message"
 )
 
-// replicaPriorityOffset is added to the priority in the key of a replica block. This hides the
-// block's messages from NextBatch; package replication decides what happens to them.
+// replicaPriorityOffset is added to the priority byte in the key of a block that was replicated
+// from another node. NextBatch reads only the regular priorities, so it never returns replicas;
+// package replication decides what happens to them.
 const replicaPriorityOffset = message.NumPriorities
 
 func isReplicaKey(key []byte) bool {
@@ -63,8 +64,8 @@ func AppendBlockDeletion(dst []byte, lastID message.ID) []byte {
 }
 
 // ApplyReplicaChanges applies changes replicated from another node and returns once they are
-// synced. clockOffset is this node's timeline minus the other node's. If the disk is full, only the
-// deletions are applied, and the error is ErrWALFull.
+// synced. clockOffset is this node's monotonic time (see Log.Now) minus the other node's. If the
+// disk is full, only the deletions are applied, and the error is ErrWALFull.
 func (l *Log) ApplyReplicaChanges(
 	ctx context.Context, node uint16, clockOffset time.Duration, changes []byte,
 ) error {
@@ -90,9 +91,9 @@ func (l *Log) ApplyReplicaChanges(
 	return cmp.Or(l.queue.commitOps(ctx, ops...), errFull)
 }
 
-// changeToOp validates a replicated change and converts its timestamps to this WAL's timeline. A
-// value that is too large for this WAL's LSM tree is rejected, because Badger would write it to its
-// value log, which is never synced.
+// changeToOp validates a replicated change and converts it to an op, shifting its messages'
+// monotonic timestamps by clockOffset. It rejects a value that is too large for this WAL's LSM
+// tree, because Badger would write such a value to its value log, which is never synced.
 func (l *Log) changeToOp(clockOffset time.Duration, key, value []byte) (o op, err error) {
 	isBlock := len(key) == blockKeySize && key[0] == prefixBlock
 	isState := len(key) == 1+idSize && key[0] == prefixState
@@ -133,15 +134,17 @@ func (w *writer) applyPut(b *batch, o *op) {
 	b.recordError(err)
 	if o.key[0] == prefixBlock {
 		sizeDelta := int64(len(o.payload) - len(old))
-		w.contents.liveBytes.Add(sizeDelta)
+		w.contents.blockBytes.Add(sizeDelta)
 		if isReplicaKey(o.key) {
 			w.contents.replicaBytes.Add(sizeDelta)
 		} else {
-			w.contents.retainedBytes.Add(sizeDelta) // a local block, from DeleteBlocks
+			// Not a replica, so DeleteBlocks is deleting a retained block.
+			w.contents.retainedBytes.Add(sizeDelta)
 		}
 	}
 	switch {
-	case bytes.Equal(o.payload, old): // unchanged; the same replica may be received more than once
+	// Nothing to write. This happens because two nodes may send each other the same replicas.
+	case bytes.Equal(o.payload, old):
 	case len(o.payload) > 0:
 		b.set(o.key, o.payload)
 		if o.key[0] == prefixState && old == nil {
@@ -202,9 +205,9 @@ func (l *Log) ReadBlock(lastID message.ID) (entries []message.Entry, changes []b
 	return entries, changes, err
 }
 
-// TakeCompletedBlocks returns the retained blocks that have become complete since the previous
-// call. They stay on disk until they are passed to DeleteBlocks. Without Config.RetainCompleted,
-// the result is always empty.
+// TakeCompletedBlocks returns the blocks whose last remaining message was drained to the store
+// since the previous call. Config.RetainCompleted keeps these blocks on disk until they are passed
+// to DeleteBlocks. Without that setting, the result is always empty.
 func (l *Log) TakeCompletedBlocks() (blocks []message.ID) {
 	c := l.contents
 	c.mu.Lock()
@@ -213,7 +216,8 @@ func (l *Log) TakeCompletedBlocks() (blocks []message.ID) {
 	return blocks
 }
 
-// DeleteBlocks deletes retained or replica blocks, each identified by the ID of its last message.
+// DeleteBlocks deletes blocks that came from TakeCompletedBlocks or are replicas of another node's
+// blocks. Each block is identified by the ID of its last message.
 func (l *Log) DeleteBlocks(ctx context.Context, blocks []message.ID) error {
 	if len(blocks) == 0 {
 		return nil

@@ -12,10 +12,11 @@ import (
 	"forebay/wal/message"
 )
 
-// followerClockOffset is how far the follower's timeline is ahead of the owner's.
+// followerClockOffset is how far the follower's monotonic clock is ahead of the clock of the owner,
+// the WAL that accepted the messages.
 const followerClockOffset = 4 * 24 * time.Hour
 
-// replicatedPair is two WALs, where follower holds the replicas of owner's messages.
+// replicatedPair is two WALs: owner accepts messages, and follower holds their replicas.
 type replicatedPair struct {
 	t               testing.TB
 	owner, follower *Log
@@ -68,10 +69,10 @@ func (c *replicatedPair) replicas() (all []message.Entry) {
 	return all
 }
 
-// TestFollowerMirrorsOwner checks that a follower stores the owner's messages and states, never
-// returns them from NextBatch, keeps them across a salvage and a restart, and deletes them when the
-// owner completes them.
-func TestFollowerMirrorsOwner(t *testing.T) {
+// TestFollowerStoresAndDeletesReplicas checks that a WAL follower stores replicas of another WAL's messages and
+// states. The follower must never return the replicas from NextBatch, must keep them across a
+// salvage and a restart, and must delete them when the other WAL completes the messages.
+func TestFollowerStoresAndDeletesReplicas(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := newReplicatedPair(t)
@@ -121,8 +122,8 @@ func TestFollowerMirrorsOwner(t *testing.T) {
 	})
 }
 
-// checkDiskUsage checks that exactly the kinds listed in want are nonzero in the WAL's DiskUsage,
-// ignoring Reclaimable, and that they add up to the total block size.
+// checkDiskUsage checks which fields of the WAL's DiskUsage are nonzero, ignoring Reclaimable. want
+// lists their JSON names, separated by spaces. The fields must add up to the total block size.
 func checkDiskUsage(t *testing.T, l *Log, want string) {
 	t.Helper()
 	all := l.contents.totalBlockBytes()
@@ -141,8 +142,9 @@ func checkDiskUsage(t *testing.T, l *Log, want string) {
 	}
 }
 
-// TestRetainedBlocksStayUntilDeleted checks that completed blocks survive a restart until
-// DeleteBlocks is called, and that NextBatch does not return their messages.
+// TestRetainedBlocksStayUntilDeleted checks that, with Config.RetainCompleted, blocks of completed
+// messages stay on disk across a restart until DeleteBlocks is called. NextBatch must not return
+// their messages.
 func TestRetainedBlocksStayUntilDeleted(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -33,7 +33,7 @@ func (insp *inspection) summary() Summary {
 	return Summary{
 		Node:     insp.highWater.Node,
 		LastSeq:  max(insp.checkpoint.Seq, insp.highWater.Seq),
-		Pending:  insp.incomplete,
+		Pending:  insp.incompleteCount,
 		Complete: insp.checkpoint.Completed,
 		Findings: insp.findings,
 	}
@@ -100,10 +100,10 @@ func Salvage(dir string) (s Summary, err error) {
 	return s, z.SyncDir(filepath.Dir(siblingDir))
 }
 
-// rebuild copies the readable contents of the WAL in the directory from to a new WAL in the
-// directory to. Unreadable messages are marked as complete there.
-func (insp *inspection) rebuild(from, to string) error {
-	if err := os.MkdirAll(dbDir(to), 0o700); err != nil {
+// rebuild copies the readable contents of the WAL in srcDir to a new WAL in dstDir. The new WAL
+// marks unreadable messages as complete, so that Open does not report them as missing.
+func (insp *inspection) rebuild(srcDir, dstDir string) error {
+	if err := os.MkdirAll(dbDir(dstDir), 0o700); err != nil {
 		return err
 	}
 	addMeta := func(set func(key, value []byte)) {
@@ -114,9 +114,9 @@ func (insp *inspection) rebuild(from, to string) error {
 		set(timeIndexKey, encodeValue(timeIndexKey, insp.timeIndex))
 		set(checkpointKey, encodeValue(checkpointKey, insp.checkpoint))
 	}
-	options := badgerOptions(dbDir(to), defaultMemTableSize)
-	err := badgerfile.Rebuild(options, dbDir(from), insp.shouldKeep, addMeta)
-	return errors.Join(err, writeHighWaterMark(to, insp.highWater.Node, insp.checkpoint))
+	options := badgerOptions(dbDir(dstDir), defaultMemTableSize)
+	err := badgerfile.Rebuild(options, dbDir(srcDir), insp.shouldKeep, addMeta)
+	return errors.Join(err, writeHighWaterMark(dstDir, insp.highWater.Node, insp.checkpoint))
 }
 
 // shouldKeep reports whether a Badger entry is copied to the salvaged WAL.
@@ -133,8 +133,9 @@ func (insp *inspection) shouldKeep(e badgerfile.Entry) bool {
 	return false
 }
 
-// markMissingComplete advances the checkpoint to the highest sequence number known to have been
-// issued, and marks every message up to there that is not present as complete.
+// markMissingComplete makes the metadata consistent with the messages that could be recovered. It
+// advances the checkpoint to the highest sequence number known to have been issued, and marks every
+// missing message up to that number as complete.
 func (insp *inspection) markMissingComplete() {
 	cp := &insp.checkpoint
 	advance := func(pos message.SeqPosition) {
@@ -147,10 +148,10 @@ func (insp *inspection) markMissingComplete() {
 	if n := len(insp.readable); n > 0 {
 		advance(insp.readable[n-1])
 	}
-	if insp.highWater.Node == 0 { // the high-water mark was lost
+	if insp.highWater.Node == 0 { // the HIGHWATER file was lost, and with it the node number
 		insp.highWater.Node = cp.ID.Node()
 	}
-	cp.Completed = cp.Seq - insp.incomplete
+	cp.Completed = cp.Seq - insp.incompleteCount
 	if chunk, bit := locateSeq(cp.Seq + 1); bit != 0 && insp.present[chunk] == nil {
 		insp.present[chunk] = new(bitmap)
 	}

@@ -33,9 +33,9 @@ func removeAll(t *testing.T, dir, pattern string) {
 	}
 }
 
-// TestMissingAndTruncatedFilesAreReported checks that a WAL that has lost data fails to open with
-// an error that identifies the loss, and that it opens after Salvage, which must report the loss
-// too.
+// TestMissingAndTruncatedFilesAreReported removes or truncates a WAL's files. If data was lost,
+// Open must fail with an error that identifies the loss. Salvage must report the loss too, and
+// afterward Open must succeed.
 func TestMissingAndTruncatedFilesAreReported(t *testing.T) {
 	t.Parallel()
 	dir, intact, issued := newCrashedWAL(t)
@@ -69,7 +69,7 @@ func TestMissingAndTruncatedFilesAreReported(t *testing.T) {
 		{"high-water mark truncated", truncate(highWaterFileName, half), highWaterFileName},
 		{"high-water mark empty", truncate(highWaterFileName, func(int64) int64 { return 0 }), highWaterFileName},
 		{"high-water mark ahead", func(t *testing.T, dir string) {
-			raiseHighWater(t, dir, 5000)
+			setHighWaterMark(t, dir, 5000)
 		}, "high-water mark is 5000"},
 		{"database removed", func(t *testing.T, dir string) {
 			removeAll(t, dir, "db")
@@ -104,8 +104,8 @@ func liveTable(t *testing.T, dir string) string {
 	return table.IDToFilename(slices.Min(slices.Collect(maps.Keys(m.Tables))))
 }
 
-// raiseHighWater sets the high-water mark to seq.
-func raiseHighWater(t *testing.T, dir string, seq uint64) {
+// setHighWaterMark writes seq to the HIGHWATER file as the highest durable sequence number.
+func setHighWaterMark(t *testing.T, dir string, seq uint64) {
 	t.Helper()
 	if err := writeHighWaterMark(dir, 7, checkpoint{Seq: seq}); err != nil {
 		t.Fatal(err)
@@ -156,9 +156,9 @@ func TestInvalidBlocksAreReported(t *testing.T) {
 	}
 }
 
-// TestResurrectedBlockIsIgnored checks that a complete message stays complete if its deleted block
+// TestReappearingDeletedBlockIsIgnored checks that a complete message stays complete if its deleted block
 // reappears on disk.
-func TestResurrectedBlockIsIgnored(t *testing.T) {
+func TestReappearingDeletedBlockIsIgnored(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
 		l := mustOpen(t, cfg)
@@ -192,8 +192,9 @@ func TestResurrectedBlockIsIgnored(t *testing.T) {
 	})
 }
 
-// TestOpenWithSmallerMemtablesAfterCrash covers a case in which Badger would terminate the process
-// if it were given the configured memtable size.
+// TestOpenWithSmallerMemtablesAfterCrash reopens a crashed WAL with a MemTableSize that is too
+// small to replay its log file. Open must use larger memtables, or Badger would terminate the
+// process.
 func TestOpenWithSmallerMemtablesAfterCrash(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -210,7 +211,7 @@ func TestOpenWithSmallerMemtablesAfterCrash(t *testing.T) {
 			mustClose(t, l)
 			small := cfg
 			small.Dir, small.MemTableSize = dir, tinyMemTable
-			if !highWater { // Verify and Salvage must survive this case too
+			if !highWater { // without the HIGHWATER file, Verify and Salvage run first and must not crash either
 				removeAll(t, dir, highWaterFileName)
 				s, err := Verify(dir)
 				if err != nil || len(s.Findings) != 1 {
@@ -238,7 +239,7 @@ func TestSalvageLeavesIntactWALUnchanged(t *testing.T) {
 		}
 		dir := crashCopy(t, cfg.Dir)
 		mustClose(t, l)
-		before := fileSums(t, dir)
+		before := fileChecksums(t, dir)
 		if _, err := Salvage(dir); !errors.Is(err, ErrNothingToSalvage) {
 			t.Fatal(err)
 		}
@@ -246,7 +247,7 @@ func TestSalvageLeavesIntactWALUnchanged(t *testing.T) {
 		if err != nil || len(s.Findings) != 0 || s.Pending != 100 || s.LastSeq != 100 || s.Node != 7 {
 			t.Fatalf("%+v, %v", s, err)
 		}
-		if after := fileSums(t, dir); fmt.Sprint(before) != fmt.Sprint(after) {
+		if after := fileChecksums(t, dir); fmt.Sprint(before) != fmt.Sprint(after) {
 			t.Fatal("the WAL was modified")
 		}
 		if _, err := Verify(filepath.Join(dir, "nowhere")); err == nil {
@@ -255,9 +256,9 @@ func TestSalvageLeavesIntactWALUnchanged(t *testing.T) {
 	})
 }
 
-// TestCompletionSetStaysSmallWithLongHistory uses billions of sequence numbers, of which only two
-// are incomplete.
-func TestCompletionSetStaysSmallWithLongHistory(t *testing.T) {
+// TestCompletionSetStaysSmallAfterBillionsOfMessages checks that a completionSet with billions of sequence
+// numbers, of which only two are incomplete, needs only two bitmaps.
+func TestCompletionSetStaysSmallAfterBillionsOfMessages(t *testing.T) {
 	const last = 40_000_000_005
 	present, old := seqSet{}, new(bitmap)
 	present.add(7)
@@ -292,13 +293,13 @@ func TestCompletionSetStaysSmallWithLongHistory(t *testing.T) {
 	if n := set.issueSeq(); n != last+1 || set.isComplete(n) {
 		t.Fatal(n)
 	}
-	if _, changed := set.markComplete(last); !changed || set.completed != last-1 {
-		t.Fatal(set.completed)
+	if _, changed := set.markComplete(last); !changed || set.completedCount != last-1 {
+		t.Fatal(set.completedCount)
 	}
 }
 
-// TestSalvageOfCorruptBlock checks that the block's incomplete messages are reported as lost and
-// that the messages in other blocks are recovered.
+// TestSalvageOfCorruptBlock corrupts one block of messages. Salvage must report that block's
+// incomplete messages as lost, and recover the messages in the other blocks.
 func TestSalvageOfCorruptBlock(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -11,9 +11,9 @@ import (
 	"github.com/dgraph-io/badger/v4"
 )
 
-// TestSelfCheckLeavesNoTrace checks that a self-check adds no message, uses no sequence number, and
+// TestSelfCheckDoesNotChangeWAL checks that a self-check adds no message, uses no sequence number, and
 // leaves a WAL that reopens cleanly.
-func TestSelfCheckLeavesNoTrace(t *testing.T) {
+func TestSelfCheckDoesNotChangeWAL(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
 		for round := range 2 {
@@ -33,7 +33,8 @@ func TestSelfCheckLeavesNoTrace(t *testing.T) {
 	})
 }
 
-// TestSelfCheckDetectsStuckWriter checks the condition that the watchdog relies on.
+// TestSelfCheckDetectsStuckWriter checks that SelfCheck fails while a commit hangs. The watchdog
+// relies on this to detect a stuck process.
 func TestSelfCheckDetectsStuckWriter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		unblock, blocked := make(chan struct{}), make(chan struct{})

@@ -12,10 +12,10 @@ import (
 	"forebay/wal/message"
 )
 
-// TestHungDisk blocks a commit. Its callers must get ErrCommitTimeout, and new appends must be
+// TestHungDiskTimesOutAndRejectsAppends blocks a commit. Its callers must get ErrCommitTimeout, and new appends must be
 // rejected without side effects. When the disk recovers, the WAL must resume with exactly the
 // messages that were committed.
-func TestHungDisk(t *testing.T) {
+func TestHungDiskTimesOutAndRejectsAppends(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
@@ -41,7 +41,7 @@ func TestHungDisk(t *testing.T) {
 			start := time.Now()
 			var err error
 			if mode == "Append" {
-				_, err = l.Append(ctx, keyedMessage(1))
+				_, err = l.Append(ctx, messageWithKey(1))
 			} else {
 				out := make([]message.Receipt, 2)
 				err = l.AppendBatch(ctx, []*message.Message{testMessage(2), testMessage(3)}, out)
@@ -68,7 +68,7 @@ func TestHungDisk(t *testing.T) {
 				t.Fatalf("%s: the WAL is still stalled after the commit finished", mode)
 			}
 		}
-		replay, err := l.Append(ctx, keyedMessage(1))
+		replay, err := l.Append(ctx, messageWithKey(1))
 		if err != nil || !replay.Replayed {
 			t.Errorf("retry: got %+v, %v; want a replay of the append that timed out", replay, err)
 		}

@@ -113,17 +113,17 @@ func TestBlockedCallbackDoesNotBlockWriter(t *testing.T) {
 		if !returned.Load() {
 			t.Error("Close returned before the callback")
 		}
-		for range 2 { // the first rejection must release its key reservation
-			if r := <-submit(l, keyedMessage(1)); !errors.Is(r.Err, message.ErrClosed) {
+		for range 2 { // twice, to check that the first rejection releases the idempotency key
+			if r := <-submit(l, messageWithKey(1)); !errors.Is(r.Err, message.ErrClosed) {
 				t.Errorf("after Close: got %v, want ErrClosed", r.Err)
 			}
 		}
 	})
 }
 
-// TestCriticalMessagesOvertake checks that critical messages are written ahead of a backlog, and
+// TestCriticalMessagesAreWrittenAheadOfBacklog checks that critical messages are written ahead of a backlog, and
 // that a flood of them does not starve other messages.
-func TestCriticalMessagesOvertake(t *testing.T) {
+func TestCriticalMessagesAreWrittenAheadOfBacklog(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)

@@ -8,8 +8,9 @@ import (
 
 // timeline is a monotonic clock that survives restarts. It measures message delays and TTLs
 // independently of wall clock steps. While the WAL is open, it follows the system's monotonic
-// clock, and each commit records both the timeline and the wall clock. The next Open resumes from
-// that record and adds the downtime according to the wall clock, the only clock that kept running.
+// clock, and each commit saves a reading of both the timeline and the wall clock. The next Open
+// resumes from the saved timeline value. It adds the downtime as measured by the wall clock, the
+// only clock that kept running.
 type timeline struct {
 	clock func() (wall time.Time, elapsed time.Duration)
 	start message.Instant // the timeline's value when elapsed is 0

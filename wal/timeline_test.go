@@ -45,7 +45,7 @@ func (c *fakeClock) stepWall(by time.Duration) {
 }
 
 // TestTimelineMeasuresElapsedTime mixes elapsed time, arbitrary wall clock steps and restarts. The
-// timeline must advance by exactly the elapsed time.
+// WAL's monotonic clock (timeline) must advance by exactly the elapsed time.
 func TestTimelineMeasuresElapsedTime(t *testing.T) {
 	rapid.Check(t, func(r *rapid.T) {
 		c := &fakeClock{wall: time.UnixMilli(rapid.Int64Range(1<<40, 1<<42).Draw(r, "wall"))}
@@ -63,7 +63,7 @@ func TestTimelineMeasuresElapsedTime(t *testing.T) {
 				last := tl.now()
 				c.advance(d)
 				passed += d
-				// A new process has a new monotonic origin.
+				// The system's monotonic clock starts from an arbitrary value in a new process.
 				c.elapsed = time.Duration(rapid.Int64Range(0, 1e9).Draw(r, "elapsed")) * time.Millisecond
 				tl = resumeTimeline(c.read, last)
 			case "restart with the clock set back":
@@ -118,9 +118,9 @@ func TestFirstSequenceSince(t *testing.T) {
 	})
 }
 
-// TestStorePositionSurvivesRestart also covers commits made before SetStorePosition is called
-// again. If those reset the position, a later start could not detect that the store has lost its
-// newest file.
+// TestStorePositionSurvivesRestart checks that the value from SetStorePosition survives restarts,
+// and that commits after a restart do not reset it. If they did, a later start could not detect
+// that the embedded store has lost its newest file.
 func TestStorePositionSurvivesRestart(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -9,8 +9,9 @@ import (
 	"forebay/wal/message"
 )
 
-// TestFullWALRejectsStateUpdates checks that the space reserve is kept for completions. Repeated
-// state updates of the pending messages could otherwise exhaust it.
+// TestFullWALRejectsStateUpdates checks that a full WAL rejects UpdateState but still allows
+// Complete. Repeated state updates could otherwise use up the remaining disk space, which Complete
+// needs.
 func TestFullWALRejectsStateUpdates(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)

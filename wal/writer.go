@@ -60,13 +60,13 @@ func (w *writer) run() {
 // spacePollInterval is how often the writer retries while the disk is full.
 const spacePollInterval = 50 * time.Millisecond
 
-// handleDiskFull fails new appends and empty requests with ErrWALFull, and returns the remaining
-// requests. Those are retried after a pause, because they generally free more space than they use.
-// If the WAL is closing, all requests fail.
+// handleDiskFull fails appends that have not started, and requests without ops, with ErrWALFull. It
+// pauses and then returns the other requests, such as completions, for a retry, because they
+// generally free more space than they use. If the WAL is closing, all requests fail.
 func (w *writer) handleDiskFull(reqs []*request, closed bool) []*request {
 	reqs = slices.DeleteFunc(reqs, func(r *request) bool {
 		isAppend := len(r.ops) > 0 && r.ops[0].kind == opAppend
-		started := r.committedOps > 0
+		started := r.addedOps > 0
 		rejected := closed || len(r.ops) == 0 || isAppend && !started
 		if rejected {
 			w.log.queue.finish(r, message.ErrWALFull)
@@ -123,11 +123,11 @@ func (w *writer) writeTransaction(reqs []*request) (finished int, err error) {
 // have all been added.
 func (w *writer) fillBatch(b *batch, reqs []*request) (finished int) {
 	for _, r := range reqs {
-		for r.committedOps < len(r.ops) {
-			if added := w.addOp(b, &r.ops[r.committedOps]); !added {
+		for r.addedOps < len(r.ops) {
+			if added := w.addOp(b, &r.ops[r.addedOps]); !added {
 				return finished
 			}
-			r.committedOps++
+			r.addedOps++
 		}
 		finished++
 	}
@@ -137,8 +137,8 @@ func (w *writer) fillBatch(b *batch, reqs []*request) (finished int) {
 const (
 	entryOverhead = 64 // upper bound in bytes for a key, its version and Badger's metadata
 	chunkBytes    = seqsPerChunk / 8
-	// reservedTxnBytes is the space in each transaction that is reserved for the checkpoint and for
-	// completion bitmaps started by appends.
+	// reservedTxnBytes is the space in each transaction that is reserved for the checkpoint, and
+	// for the new completion bitmap that is created after every 8,192 appends.
 	reservedTxnBytes = 2 * (chunkBytes + entryOverhead)
 )
 
@@ -213,7 +213,7 @@ func (w *writer) claimIdempotencyKey(b *batch, o *op) bool {
 		o.err = message.ErrIdempotencyMismatch
 	case o.reservation.state.CompareAndSwap(reservationPending, reservationWriting):
 		return true
-	default: // the reservation has yielded to another message
+	default: // a concurrent append with the same key has taken precedence
 		o.err = message.ErrIdempotencyInProgress
 	}
 	return false
@@ -259,8 +259,8 @@ func (w *writer) applyComplete(b *batch, o *op) {
 		return
 	}
 	b.dirtyChunks[chunk] = true
-	o.block.incomplete--
-	if o.block.incomplete == 0 {
+	o.block.incompleteCount--
+	if o.block.incompleteCount == 0 {
 		w.completeBlock(b, o.block)
 	}
 	if !w.log.cfg.RetainCompleted {
@@ -277,7 +277,7 @@ func (w *writer) completeBlock(b *batch, blk *block) {
 		return
 	}
 	b.delete(blockKey(blk.lastID))
-	w.contents.liveBytes.Add(-int64(blk.size))
+	w.contents.blockBytes.Add(-int64(blk.size))
 }
 
 // deleteState deletes the state that UpdateState stored for a message, if there is one.
@@ -319,8 +319,8 @@ func (w *writer) applyAdvance(b *batch, o *op) {
 		return
 	}
 	w.completions.skipTo(o.seq)
-	// Only the first and last chunk need writing. The chunks in between are entirely complete and
-	// so have no bitmap.
+	// Only the bitmaps for the first and last skipped sequence number need writing. The chunks in
+	// between are entirely complete and so have no bitmap.
 	for _, seq := range []uint64{first, o.seq} {
 		chunk, _ := locateSeq(seq)
 		b.dirtyChunks[chunk] = true
@@ -349,18 +349,18 @@ func (w *writer) finalizeAndCommit(b *batch) error {
 		key := blockKey(blk.lastID)
 		blk.value = encodeBlock(w.getBuffer(), key, blk.records)
 		blk.size = len(blk.value)
-		w.contents.liveBytes.Add(int64(blk.size))
+		w.contents.blockBytes.Add(int64(blk.size))
 		b.set(key, blk.value)
 		if w.log.cfg.Replicate != nil {
 			b.replicaChanges = appendChange(b.replicaChanges, key, blk.value)
 		}
 	}
 	for chunk := range b.dirtyChunks {
-		blk := chunkKey(chunk)
-		if bits := w.completions.dropChunkIfComplete(chunk); bits != nil {
-			b.set(blk, encodeValue(blk, bits[:]))
+		key := chunkKey(chunk)
+		if chunkBitmap := w.completions.dropChunkIfComplete(chunk); chunkBitmap != nil {
+			b.set(key, encodeValue(key, chunkBitmap[:]))
 		} else {
-			b.delete(blk)
+			b.delete(key)
 		}
 	}
 	w.writeCheckpoint(b)
@@ -387,7 +387,7 @@ func (w *writer) finalizeAndCommit(b *batch) error {
 func (w *writer) writeCheckpoint(b *batch) {
 	b.checkpoint = checkpoint{
 		Seq:           w.completions.lastSeq,
-		Completed:     w.completions.completed,
+		Completed:     w.completions.completedCount,
 		ID:            w.lastID,
 		Time:          b.now,
 		StorePosition: w.contents.storePosition.Load(),
@@ -402,7 +402,8 @@ func (w *writer) writeCheckpoint(b *batch) {
 	}
 }
 
-// publishCommit makes a committed batch visible to the WAL's other components.
+// publishCommit passes a committed batch to the checkpoint cache, the prefetch buffer and the disk
+// space monitor, and recycles the batch's buffers.
 func (w *writer) publishCommit(b *batch) {
 	w.contents.setCheckpoint(b.checkpoint)
 	w.log.prefetch.onCommit(b)

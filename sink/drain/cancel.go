@@ -48,7 +48,7 @@ func (d *Drain) Cancel(ctx context.Context, id message.ID) (message.Record, erro
 			d.mu.Unlock()
 			return message.Record{}, err
 		}
-		if d.cfg.IsUnreplicated == nil || d.cfg.IsUnreplicated(id) {
+		if d.cfg.IsCancelFinal == nil || d.cfg.IsCancelFinal(id) {
 			return r, nil
 		}
 		e.EncodedState = r.State.AppendEncoded(nil)
@@ -71,8 +71,8 @@ func cancelResult(stored message.Record, err error) (message.Record, error) {
 }
 
 // tryMarkCanceled arranges for a message to be inserted with the status Canceled. It returns false
-// if the message is in an in-flight batch, because the store may then already have the uncanceled
-// message.
+// if the message's insert is in flight or has an unknown outcome, because the store may then
+// already have the uncanceled message.
 func (d *Drain) tryMarkCanceled(id message.ID) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()

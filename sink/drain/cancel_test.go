@@ -13,10 +13,10 @@ import (
 	"forebay/wal/message"
 )
 
-// If another node may have a replica of a message, the store decides whether it is canceled. Cancel
-// must report that decision even while the message is still in the WAL. It may return ErrNotFound
-// only for a message that the dispatcher can cancel; otherwise the caller would retry in a busy
-// loop.
+// If another node may have a replica of a message, that node may already have inserted it. Cancel
+// must then report the status in the store, even while the message is still in the local WAL. It
+// may return ErrNotFound only if the stored message is pending, so that the dispatcher can cancel
+// it; otherwise the caller would retry in a busy loop.
 func TestCancelOfReplicatedMessageReportsStoredStatus(t *testing.T) {
 	for _, test := range []struct {
 		name    string
@@ -42,7 +42,7 @@ func TestCancelOfReplicatedMessageReportsStoredStatus(t *testing.T) {
 				}
 				f.accept(webhookMessage("a"), 1)
 				p := f.start(drain.Config{
-					Workers: 1, Settings: drain.Settings{BatchSize: 1}, IsUnreplicated: func(message.ID) bool { return false },
+					Workers: 1, Settings: drain.Settings{BatchSize: 1}, IsCancelFinal: func(message.ID) bool { return false },
 				})
 				defer p.stop()
 				defer close(release)
@@ -61,13 +61,13 @@ func TestCancelOfReplicatedMessageReportsStoredStatus(t *testing.T) {
 	}
 }
 
-// The insert made by Cancel may be the only one that notices an outage, and it gives up when its
-// request times out. The workers must not wait for that insert to succeed.
+// Cancel inserts a replicated message itself, and gives up when its request times out. If only that
+// insert has detected a store outage, the workers must not wait forever for it to succeed.
 func TestDrainResumesAfterCancelTimesOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t)
 		f.store.SetDown("connection refused")
-		p := f.start(drain.Config{Workers: 1, IsUnreplicated: func(message.ID) bool { return false }})
+		p := f.start(drain.Config{Workers: 1, IsCancelFinal: func(message.ID) bool { return false }})
 		defer p.stop()
 		ids := f.accept(webhookMessage("a"), 2)
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)

@@ -19,9 +19,9 @@ import (
 	"forebay/wal/message"
 )
 
-// TestAnyInsertMayFail checks that, whichever insert fails and in whichever way, every message is
+// TestMessagesAreStoredWhicheverInsertFails checks that, whichever insert fails and in whichever way, every message is
 // eventually stored once and is removed from the WAL only after that.
-func TestAnyInsertMayFail(t *testing.T) {
+func TestMessagesAreStoredWhicheverInsertFails(t *testing.T) {
 	faults := map[string]error{
 		"down":     &sink.UnavailableError{Err: errors.New("connection refused")},
 		"rejected": errors.New("relation does not exist"),
@@ -52,8 +52,8 @@ func TestAnyInsertMayFail(t *testing.T) {
 }
 
 // TestInsertsBackOffDuringOutage checks that the drain retries only the batches that it already
-// holds, with backoff. It must not read more from the WAL during the outage, because messages with
-// a higher priority may still arrive.
+// holds, with backoff. It must not read more from the WAL during the outage, so that
+// higher-priority messages that arrive later can be inserted first.
 func TestInsertsBackOffDuringOutage(t *testing.T) {
 	for name, healthReportsDown := range map[string]bool{"reported by Health": true, "detected by insert": false} {
 		t.Run(name, func(t *testing.T) {
@@ -154,10 +154,10 @@ func TestBatchSizeAdaptsToLatency(t *testing.T) {
 	}
 }
 
-// TestBatchesFollowTheLoad checks, for various message rates and store latencies, that a message
+// TestInsertIntervalAdaptsToLoad checks, for various message rates and store latencies, that a message
 // waits for its batch no longer than is useful, and that the store never gets a rapid series of
 // tiny batches.
-func TestBatchesFollowTheLoad(t *testing.T) {
+func TestInsertIntervalAdaptsToLoad(t *testing.T) {
 	const ms = time.Millisecond
 	for _, c := range []struct {
 		name              string
@@ -197,8 +197,8 @@ func TestBatchesFollowTheLoad(t *testing.T) {
 	}
 }
 
-// TestSlowInsertDoesNotDelayNextBatch checks that a single slow insert does not increase the linger
-// time.
+// TestSlowInsertDoesNotDelayNextBatch checks that a single slow insert does not increase the time
+// that the drain waits for the next batch to fill.
 func TestSlowInsertDoesNotDelayNextBatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t)
@@ -221,7 +221,8 @@ func TestSlowInsertDoesNotDelayNextBatch(t *testing.T) {
 	})
 }
 
-// TestUndecodableEntryStaysInWAL also checks that the entry does not block other messages.
+// TestUndecodableEntryStaysInWAL checks that an entry that cannot be decoded stays in the WAL and
+// does not block other messages.
 func TestUndecodableEntryStaysInWAL(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t)
@@ -239,8 +240,8 @@ func TestUndecodableEntryStaysInWAL(t *testing.T) {
 	})
 }
 
-// TestUnknownChannelStaysInWAL checks that a message for a channel of a newer version can be
-// decoded, and stays in the WAL for that version.
+// TestUnknownChannelStaysInWAL checks that a message whose channel was added by a newer version of
+// Forebay can be decoded, but stays in the WAL until that version runs.
 func TestUnknownChannelStaysInWAL(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t)
@@ -263,9 +264,9 @@ func TestUnknownChannelStaysInWAL(t *testing.T) {
 	})
 }
 
-// TestBatchRejectedAfterOutageBlocksNoOthers covers a batch that first fails because the store is
-// down, and is then rejected once the store is up.
-func TestBatchRejectedAfterOutageBlocksNoOthers(t *testing.T) {
+// TestBatchRejectedAfterOutageDoesNotBlockOtherBatches makes a batch fail first with an outage and then with
+// a rejection. The drain must recognize that the store is up again and insert other batches.
+func TestBatchRejectedAfterOutageDoesNotBlockOtherBatches(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t)
 		var calls atomic.Int32
@@ -284,7 +285,8 @@ func TestBatchRejectedAfterOutageBlocksNoOthers(t *testing.T) {
 	})
 }
 
-// TestEntryRejectedByStoreStaysInWAL also checks that the entry does not block other messages.
+// TestEntryRejectedByStoreStaysInWAL checks that an entry that the store rejects stays in the WAL
+// and does not block other messages.
 func TestEntryRejectedByStoreStaysInWAL(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t)
@@ -425,9 +427,9 @@ func TestRunReturnsWALError(t *testing.T) {
 	})
 }
 
-// TestCancel checks that a message can be canceled while it is in the WAL, and also in a batch that
-// the store definitely does not have. While the store may have the batch, Cancel must wait for the
-// outcome of the insert.
+// TestCancel checks that a message can be canceled while it is queued in the WAL, and also after
+// its insert has definitely failed. While an insert is in flight or its outcome is unknown, Cancel
+// must wait.
 func TestCancel(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t)
@@ -468,7 +470,8 @@ func TestCancel(t *testing.T) {
 		insertResults <- &sink.UnavailableError{Err: errors.New("connection reset"), OutcomeUnknown: true}
 		ambiguousCancel := cancel(p, ids[1])
 		time.Sleep(time.Second)
-		insertResults <- &sink.UnavailableError{Err: errors.New("connection refused")} // the previous outcome is still unknown
+		// This failure does not reveal whether the previous attempt was committed.
+		insertResults <- &sink.UnavailableError{Err: errors.New("connection refused")}
 		time.Sleep(time.Second)
 		select {
 		case err := <-ambiguousCancel:
@@ -494,7 +497,8 @@ func TestCancel(t *testing.T) {
 // TestCancelFailsIfWALIsFull checks that a message is still sent if its cancellation could not be
 // written to the WAL.
 func TestCancelFailsIfWALIsFull(t *testing.T) {
-	for _, batchSize := range []int{1, 2} { // the second message is either queued in the WAL or in a batch
+	// With size 1, the message to cancel is still queued; with 2, it is in the batch.
+	for _, batchSize := range []int{1, 2} {
 		synctest.Test(t, func(t *testing.T) {
 			f := newFixture(t)
 			f.full = true

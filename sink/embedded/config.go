@@ -25,23 +25,24 @@ type Config struct {
 	// largest record must fit into a transaction. The default is 16 MiB.
 	MemTableSize int64
 
-	// Node is the node number. 0 is for tools, which do not call Run, so Open then waits until all
-	// files are checked.
+	// Node is the node number. It is 0 in command-line tools. They never call Run, which would
+	// finish checking the files in the background, so for them Open waits until the check is done.
 	Node  uint16
 	Hooks sink.Hooks
 	// OnCommit is called with Checkpoint.Position when a transaction is durable. It must return
 	// quickly.
 	OnCommit func(position uint64)
-	// Now reads the node's clocks. Due times and expiry times of deliveries use the node clock,
-	// which must continue from its previous value when the store is reopened. The default is the
-	// wall clock.
+	// Now reads the node's wall clock and monotonic clock. The times at which queued messages are
+	// due or expire use the monotonic clock, which must continue from its previous value when the
+	// store is reopened. By default, the wall clock serves as both.
 	Now func() message.ClockReading
 
 	Logger     *slog.Logger          // nil discards log output
 	Registerer prometheus.Registerer // nil means that the metrics are not registered
 
 	freeBytes func(dir string) (int64, error) // returns the free space on the disk of dir
-	// openCheckTimeout is how long Open may check files before it leaves the check to Run.
+	// openCheckTimeout is how long Open may spend checking files for corruption. After that, Open
+	// returns, and Run does the check in the background.
 	openCheckTimeout time.Duration
 	searchTimeout    time.Duration // how long List may search for one page
 }
@@ -54,7 +55,8 @@ func (c Config) withDefaults() Config {
 	if c.Node == 0 {
 		c.openCheckTimeout = cmp.Or(c.openCheckTimeout, 24*time.Hour)
 	}
-	// Startup time must not grow with the size of the store.
+	// Limit the integrity check in Open, so that startup time does not grow with the size of the
+	// store.
 	c.openCheckTimeout = cmp.Or(c.openCheckTimeout, time.Second)
 	if c.Now == nil {
 		c.Now = func() message.ClockReading {

@@ -24,7 +24,7 @@ func TestCorruptMessageDoesNotBlockOthers(t *testing.T) {
 			batch[i] = f.newRecord(message.Message{Account: "a", To: "+4915112345678", Body: "x"})
 			batch[i].Channel = message.ChannelWhatsApp
 		}
-		for i := range batch { // each message in its own block
+		for i := range batch { // insert separately, so that each message gets its own block
 			batch[i] = f.insert(batch[i])[0]
 		}
 		at := time.Now().UTC().Truncate(time.Millisecond)
@@ -66,7 +66,8 @@ func TestCorruptMessageDoesNotBlockOthers(t *testing.T) {
 func (f *fixture) insertSentBlock(n int) []message.Record {
 	batch := make([]message.Record, n)
 	for i := range batch {
-		f.lastAcceptedAt = f.lastAcceptedAt.Add(-time.Second) // cancels the second that newRecord adds
+		// Undo newRecord's 1 s step, so that all messages share a block.
+		f.lastAcceptedAt = f.lastAcceptedAt.Add(-time.Second)
 		batch[i] = f.newRecord(message.Message{Account: "a", To: "+4915112345678", Body: "x"})
 		batch[i].Channel = message.ChannelWhatsApp
 	}
@@ -83,9 +84,9 @@ func (f *fixture) corruptState(id message.ID) {
 	f.editRaw(func(txn *badger.Txn) error { return txn.Set(stateKey(id), []byte("rubbish")) })
 }
 
-// TestReinsertAfterCorruptionKeepsNeighbors checks that reinserting corrupt messages from the WAL
+// TestReinsertAfterCorruptionKeepsOtherMessagesInBlock checks that reinserting corrupt messages from the WAL
 // loses no other message of their block, and stores each message once.
-func TestReinsertAfterCorruptionKeepsNeighbors(t *testing.T) {
+func TestReinsertAfterCorruptionKeepsOtherMessagesInBlock(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		for name, corrupt := range map[string]func(*fixture, []message.Record) [][]message.Record{
@@ -212,9 +213,9 @@ func TestListSkipsCorruptMessage(t *testing.T) {
 	})
 }
 
-// TestCorruptClaimsAndCountsAreSkipped checks that a corrupt idempotency claim or usage count
+// TestCorruptIdempotencyKeysAndUsageCountsAreSkipped checks that a corrupt idempotency key entry or usage count
 // blocks neither inserts nor retention.
-func TestCorruptClaimsAndCountsAreSkipped(t *testing.T) {
+func TestCorruptIdempotencyKeysAndUsageCountsAreSkipped(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t, func(c *Config) { c.Retention, c.IdempotencyTTL = 24*time.Hour, time.Hour })

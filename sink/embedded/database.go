@@ -28,15 +28,16 @@ type database struct {
 	logger   *slog.Logger
 	metrics  *sink.QueryMetrics
 
-	db         atomic.Pointer[badgerfile.DB] // nil until Badger is open
-	fullReason atomic.Pointer[string]        // why the last capacity check failed; nil if it passed
+	db atomic.Pointer[badgerfile.DB] // nil until Badger is open
+	// Why inserts are rejected (see checkCapacity); nil if not.
+	fullReason atomic.Pointer[string]
 
 	// failed is canceled, with the cause, when Badger fails. Nothing is written after that.
 	failed context.Context
 	fail   context.CancelCauseFunc
 
-	// tablesVerified means that a missing message has already triggered a check of all tables;
-	// see handleIndexedReadError.
+	// tablesVerified is set once an index entry without its message has triggered a check of all
+	// tables for corruption, so that the check is not repeated; see handleIndexedReadError.
 	tablesVerified atomic.Bool
 
 	// writeLock is held by the single writer, and guards checkpoint and highestID.
@@ -98,7 +99,7 @@ func badgerOptions(dir string, memTableSize int64) badger.Options {
 		// size of 4 KiB, building a table of larger messages took three times the table's size in
 		// memory.
 		WithBlockSize(64 << 10).
-		// Without verification, corrupt bytes may be read as keys.
+		// Without checksum verification, corrupt bytes may be read as keys.
 		WithChecksumVerificationMode(options.OnBlockRead).
 		WithMetricsEnabled(false)
 	// Badger builds several tables concurrently and keeps their buffers, so the table size must not
@@ -210,7 +211,7 @@ func (d *database) checkTables(ctx context.Context) error {
 		sameTable := func(info badger.TableInfo) bool { return info.ID == file.ID }
 		switch {
 		case err == nil:
-		// A compaction has since replaced the table.
+		// Ignore the error if a compaction has deleted the table in the meantime.
 		case !slices.ContainsFunc(db.Tables(), sameTable):
 		case errors.Is(err, badgerfile.ErrCorrupt):
 			d.fail(fmt.Errorf("%s: %w", path, err))
@@ -253,7 +254,8 @@ func (d *database) Configure(settings sink.Settings) error {
 }
 
 func (d *database) applySettings(settings sink.Settings) {
-	if settings.Retention > 0 { // a message must be kept as long as it holds its idempotency key
+	// Keep messages at least as long as their idempotency keys are valid.
+	if settings.Retention > 0 {
 		settings.Retention = max(settings.Retention, settings.IdempotencyTTL)
 	}
 	d.settings.Store(&settings)

@@ -42,7 +42,8 @@
 //	x "head"                        → the Checkpoint
 //	x "held"                        → empty; present while delivery is paused after a restore
 //
-// A flow is encoded as: priority · account · 0 · destination · 0 · retry flag (1 byte).
+// A delivery is the queue entry of a message that still has to be sent. A flow is a queue of
+// deliveries, encoded as: priority · account · 0 · destination · 0 · retry flag (1 byte).
 //
 // An ID is 16 bytes and sorts by time; last and first are the IDs that bound a block. In c, a, u
 // and s keys, the account is prefixed with its length. due and expires are message.Instant values,

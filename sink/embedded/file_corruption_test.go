@@ -17,7 +17,7 @@ import (
 )
 
 // newCrashedStore fills a store with the given number of messages, in tables and a memtable file.
-// It returns the running store and a crash image of its directory.
+// It returns the running store and a copy of its directory as a crash would leave it.
 func newCrashedStore(t *testing.T, messages int) (f *fixture, dir string) {
 	f = newFixture(t, nil)
 	f.cfg.MemTableSize = 1 << 20
@@ -29,7 +29,7 @@ func newCrashedStore(t *testing.T, messages int) (f *fixture, dir string) {
 		}
 		f.insert(batch...)
 	}
-	for { // retry until the image has no partly written table, so that tests corrupt a live table
+	for { // copy again until no table is half written, so that tests corrupt a table in use
 		dir = f.crashImage()
 		if tables, _ := filepath.Glob(filepath.Join(dir, "*.sst")); len(tables) == f.tableCount() {
 			return f, dir
@@ -111,7 +111,9 @@ func TestFlippedBitPreventsOpen(t *testing.T) {
 			if after, err := os.ReadFile(corruptPath); err != nil || string(after) != string(corruptData) {
 				t.Errorf("%s was changed (%v)", corruptPath, err)
 			}
-			if pattern == "*.mem" { // only here, because a corrupt table may make Badger crash the process
+			// Control: open the files with plain Badger. This is done only for the .mem file,
+			// because a corrupt table may make Badger crash the process.
+			if pattern == "*.mem" {
 				if err := badgerfile.RemoveEmptyLogFiles(cfg.Dir); err != nil {
 					t.Fatal(err)
 				}
@@ -129,8 +131,9 @@ func TestFlippedBitPreventsOpen(t *testing.T) {
 	})
 }
 
-// TestPartlyWrittenTableIsNotCorruption checks that a table that a crash left incomplete does not
-// prevent opening. The manifest does not list the table, and its data is still in the source files.
+// TestPartlyWrittenTableIsNotCorruption checks that the store opens even if a crash left a table
+// half written. The manifest does not list such a table, and its data is still in the files that it
+// was being built from.
 func TestPartlyWrittenTableIsNotCorruption(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -205,7 +208,8 @@ func TestZeroedSectorFailsStore(t *testing.T) {
 }
 
 // TestCorruptTableFailsList checks that List returns an error, rather than a truncated result, if a
-// table becomes corrupt while the store is open. The resulting table check must fail the store.
+// table becomes corrupt while the store is open. The store must then detect the corrupt table, and
+// Run must return ErrFailed.
 func TestCorruptTableFailsList(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

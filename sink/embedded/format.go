@@ -19,7 +19,7 @@ import (
 
 // The first byte of a key identifies its kind. The package comment gives the layout of each kind.
 const (
-	prefixMessage        = 'm' // the values of the first four kinds are blocks
+	prefixMessage        = 'm' // this and the next three prefixes have blocks as values
 	prefixAccount        = 'a'
 	prefixStatus         = 'f'
 	prefixClientRef      = 'r'
@@ -148,30 +148,33 @@ func timeIndexKey(kind byte, at message.Instant, id message.ID) []byte {
 
 func idFromKey(key []byte) message.ID { return message.ID(key[len(key)-idLen:]) }
 
-// hasStatusIndex reports whether messages with status s are in the status index. Duplicates are
-// excluded, because they may arrive by the thousand.
+// hasStatusIndex reports whether messages with status s are in the status index, which covers only
+// failures. Duplicates are left out, because thousands may arrive at once and each would need its
+// own key.
 func hasStatusIndex(s message.Status) bool {
 	return sink.IsFinalFailure(s) && s != message.Duplicate
 }
 
-// usageKey returns the key that counts an account's messages with one day of acceptance, channel
-// and status. The count is updated on insert and on every status change, and outlives the messages.
+// usageKey returns the key of a usage counter: the number of an account's messages for one
+// combination of acceptance day, channel and status. The counter is updated on insert and on every
+// status change, and is kept after the messages are deleted.
 func usageKey(u sink.UsageKey) []byte {
 	days := uint32(u.Day.Unix() / secondsPerDay)
 	key := binary.BigEndian.AppendUint32(accountPrefix(prefixUsage, u.Account), days)
 	return append(key, byte(u.Channel), byte(u.Status))
 }
 
-// record is a message together with the schedule of its delivery.
+// record is a message together with its scheduling data in the delivery queue.
 type record struct {
 	message.Record
-	dueAt          message.Instant // when the delivery is due; 0 if it is ready
-	expiresAt      message.Instant // when the delivery expires
+	dueAt          message.Instant // when the next attempt is due; 0 if it can be made now
+	expiresAt      message.Instant // when the message expires if it is still unsent
 	newDestination string          // if not empty, replaces Destination at the next setState
 }
 
-// hasDelivery reports whether the message still has to be sent, and so has a delivery.
-func (r *record) hasDelivery() bool { return r.Destination != "" && r.Status.IsPending() }
+// needsDelivery reports whether the message still has to be sent, and so has an entry in the
+// delivery queue.
+func (r *record) needsDelivery() bool { return r.Destination != "" && r.Status.IsPending() }
 
 // appendRecord appends the encoding of a message as it is stored in a block, without its ID.
 func appendRecord(dst []byte, r *record) []byte {
@@ -179,7 +182,7 @@ func appendRecord(dst []byte, r *record) []byte {
 	dst = binary.AppendVarint(dst, int64(r.ID.UnixMilli())-r.AcceptedAt().UnixMilli())
 	dst = appendBytes(dst, appendMutableState(make([]byte, 0, 96), r))
 	m := r.WithoutEventContent()
-	m.EndpointIDs = nil // each endpoint has its own delivery message
+	m.EndpointIDs = nil // not stored, because each endpoint gets its own delivery message
 	return m.AppendEncoded(dst)
 }
 
@@ -187,11 +190,11 @@ func appendBytes[T string | []byte](dst []byte, b T) []byte {
 	return append(binary.AppendVarint(dst, int64(len(b))), b...)
 }
 
-// appendMutableState appends the mutable part of a message: its state, and its delivery if it has
-// one.
+// appendMutableState appends the mutable part of a message: its state and, if it still has to be
+// sent, its destination, due time and expiry time.
 func appendMutableState(dst []byte, r *record) []byte {
 	dst = appendBytes(dst, r.State.AppendEncoded(make([]byte, 0, 64)))
-	if !r.hasDelivery() {
+	if !r.needsDelivery() {
 		return dst
 	}
 	dst = appendBytes(dst, r.Destination)
@@ -204,7 +207,8 @@ func decodeRecord(id message.ID, data []byte) (r record, err error) {
 	dec := decoder{rest: data}
 	r.ID, r.Seq = id, uint64(dec.readVarint())
 	if clockOffset := dec.readVarint(); clockOffset != 0 {
-		// The wall clock had been set back, but IDs must keep increasing, so the two times differ.
+		// The acceptance time differs from the ID's timestamp. This happens after the wall clock
+		// was set back, because IDs must keep increasing.
 		r.Accepted.Wall = int64(id.UnixMilli()) - clockOffset
 	}
 	err = decodeMutableState(&r, dec.readBytes())
@@ -265,9 +269,9 @@ func (d *decoder) readBytes() []byte {
 //	item: ID (16 bytes) · length (4 bytes) · data
 //
 // The ID ranges of blocks may overlap, because messages that were accepted at the same time can be
-// inserted at different times. However, no block spans two time buckets. A lookup therefore needs
-// to examine only the blocks in the message's time bucket whose last ID is not less than the
-// message's ID.
+// inserted at different times. However, all IDs in a block fall into the same time bucket of about
+// one second. A lookup therefore starts at the first block whose last ID is at least the wanted ID,
+// and can stop at the end of that ID's time bucket.
 const (
 	// maxBlockBytes limits the size of a block, because every lookup decodes a whole block. A
 	// larger message gets its own block.
@@ -332,12 +336,13 @@ func decodeBlock(key, data []byte) ([]blockItem, error) {
 	return items, nil
 }
 
-// summaryDerivedFlag is the bit in a summary's channel byte that marks a derived message.
+// summaryDerivedFlag is set in the channel byte of an index entry (see indexSummary) if Forebay
+// generated the message itself; see message.Message.IsDerived.
 const summaryDerivedFlag = 0x80
 
-// indexSummary returns the data of an index entry, which lets a query skip most non-matching
-// messages without reading them: hashes of the account, the lowercase recipient and the client_ref,
-// followed by the channel.
+// indexSummary returns the data of a message's index entry: hashes of the account, the lowercase
+// recipient and the client_ref, followed by the channel. With this summary, a query can skip most
+// non-matching messages without reading them.
 func indexSummary(r *message.Record) []byte {
 	s := make([]byte, 3*4+1)
 	for i, text := range [...]string{r.Account, strings.ToLower(r.To), r.ClientRef} {
@@ -350,8 +355,8 @@ func indexSummary(r *message.Record) []byte {
 	return s
 }
 
-// summaryMatcher returns a function that reports whether a message with a given summary may match
-// q.
+// summaryMatcher returns a filter for index entries (see indexSummary). The filter returns false if
+// the entry's message cannot match q. It compares hashes, so it may have false positives.
 func summaryMatcher(q *message.Query) func(s []byte) bool {
 	want := indexSummary(&message.Record{Message: message.Message{
 		Account: q.Account, To: q.To, ClientRef: q.ClientRef, Channel: q.Channel}})

@@ -31,7 +31,7 @@ func indexKeys(r *record) (keys []indexKey) {
 	if r.AwaitsReport() {
 		add(timeIndexKey(prefixAwaitingReport, message.Instant(r.SentAt.UnixMilli()), r.ID), nil)
 	}
-	if !r.hasDelivery() {
+	if !r.needsDelivery() {
 		if !r.ContentExpiresAt.IsZero() {
 			expiresAt := message.Instant(r.ContentExpiresAt.UnixMilli())
 			add(timeIndexKey(prefixContentExpiry, expiresAt, r.ID), nil)
@@ -58,7 +58,8 @@ func indexKeys(r *record) (keys []indexKey) {
 	return keys
 }
 
-// flowPrefix returns the key prefix of a flow's ready deliveries. NUL is a safe separator, because
+// flowPrefix returns the key prefix of the messages that are ready to send in the queue f, which is
+// identified by priority, account, destination and retry flag. NUL is a safe separator, because
 // neither accounts nor destinations contain it.
 func flowPrefix(f sink.Flow) []byte {
 	key := accountFlowsPrefix(f.Priority, f.Account, len(f.Destination)+2+idLen+1)
@@ -69,8 +70,8 @@ func flowPrefix(f sink.Flow) []byte {
 	return append(key, 0)
 }
 
-// accountFlowsPrefix returns the key prefix of all flows of one account and priority. The slice has
-// extraCap bytes of spare capacity.
+// accountFlowsPrefix returns the key prefix of an account's ready-to-send messages of one priority,
+// for all destinations. The slice has extraCap bytes of spare capacity.
 func accountFlowsPrefix(priority message.Priority, account string, extraCap int) []byte {
 	key := append(make([]byte, 0, 3+len(account)+extraCap), prefixReady, byte(priority))
 	return append(append(key, account...), 0)

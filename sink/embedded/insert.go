@@ -46,7 +46,7 @@ func (s *Store) insertOne(
 	if !keyOwner.IsZero() {
 		outcome = sink.InsertDuplicate
 		original, err := w.readMessage(keyOwner)
-		// An unreadable original counts as the same payload.
+		// If the original message cannot be read, assume that the payloads are the same.
 		samePayload := err != nil || original.Fingerprint == r.Fingerprint
 		r.MarkDuplicate(keyOwner, samePayload)
 	}
@@ -66,8 +66,9 @@ func (s *Store) insertOne(
 	}
 	w.addMessage(encoded)
 	if isCorrupt(lookupErr) {
-		// Write the replacement in its own block. A block shared with other messages could get the
-		// same key as an existing block with more messages, and overwrite that block.
+		// The stored message is corrupt, and this copy from the WAL replaces it. Write the copy in
+		// its own block: a block shared with other messages could get the same key (ID range) as an
+		// existing, larger block and overwrite it.
 		w.unwritten = w.unwritten[:len(w.unwritten)-1]
 		w.set(stateKey(r.ID), appendMutableState(nil, encoded.record))
 		if existing.ID != r.ID { // the block is corrupt, not just the state
@@ -81,10 +82,10 @@ func (s *Store) insertOne(
 	return sink.InsertResult{Outcome: outcome, State: encoded.State}, err
 }
 
-// findExisting returns the stored message with the given ID, or sink.ErrNotFound. The WAL drains
-// each priority in ID order, so an ID above the highest ID of its priority is new and needs no
-// lookup. If only the message's state is corrupt, the returned record has its ID set despite the
-// error.
+// findExisting returns the stored message with the given ID, or sink.ErrNotFound. An ID above the
+// highest ID inserted so far with its priority needs no lookup. That is the usual case, because the
+// WAL drains each priority in ID order. If only the message's state is corrupt, the returned record
+// has its ID set despite the error.
 func (s *Store) findExisting(w *writer, id message.ID) (record, error) {
 	if highest := &s.highestID[id.Priority()]; id.Compare(*highest) > 0 {
 		*highest = id
@@ -98,11 +99,13 @@ func (s *Store) findExisting(w *writer, id message.ID) (record, error) {
 	return r, err
 }
 
-// resolveIdempotencyKey returns the ID of the message of which r is a duplicate, or zero if r may
-// be sent. A claim applies to messages whose ID timestamps are less than IdempotencyTTL apart. The
-// current time does not matter, so a backlog that drains late has the same outcomes. takesKey
-// reports whether r gets the claim; a message that arrives very late does not take the claim from a
-// newer message.
+// resolveIdempotencyKey checks whether r is a duplicate of an earlier message with the same
+// idempotency key. It returns that message's ID, or zero if r may be sent. Two messages are
+// duplicates if they were accepted less than IdempotencyTTL apart. The current time does not
+// matter, so a backlog that drains late has the same outcomes.
+//
+// takesKey reports whether the key should point to r from now on. It is false if a newer message
+// already holds the key.
 func (s *Store) resolveIdempotencyKey(
 	w *writer, r *message.Record,
 ) (keyOwner message.ID, takesKey bool, err error) {

@@ -26,8 +26,9 @@ func (s *Store) setOwnership(paused bool) {
 	s.ownership.Store(&sink.Ownership{Queues: []sink.QueueID{localQueue}, Paused: paused})
 }
 
-// PauseDelivery durably pauses delivery until ResumeDelivery is called, as a restore does. It is
-// meant for a store that has turned out to be an older copy.
+// PauseDelivery durably pauses delivery until ResumeDelivery is called, as a restore does. Call it
+// if the store has turned out to be outdated, because its pending messages may have been sent
+// already.
 func (s *Store) PauseDelivery(ctx context.Context) error {
 	err := s.update(ctx, "pause_delivery", func(w *writer) error {
 		w.set(pausedKey, []byte{})
@@ -52,8 +53,8 @@ func (s *Store) ResumeDelivery(ctx context.Context) error {
 	return err
 }
 
-// ScanFlows implements sink.Queue. It skips the remaining deliveries of each flow with a single
-// seek.
+// ScanFlows implements sink.Queue. It reads only the first key of each flow (the ready messages of
+// one priority, account and destination) and skips the others with a single seek.
 func (s *Store) ScanFlows(
 	ctx context.Context, after sink.Flow, limit int,
 ) (found []sink.Flow, err error) {
@@ -79,7 +80,8 @@ func (s *Store) ScanFlows(
 	return found, err
 }
 
-// keyAfterFlow returns a key that sorts after all keys of a flow.
+// keyAfterFlow returns a key that sorts after all keys that consist of the prefix flow and a
+// message ID.
 func keyAfterFlow(flow []byte) []byte {
 	return append(flow, bytes.Repeat([]byte{0xff}, idLen+1)...)
 }
@@ -120,8 +122,8 @@ func (s *Store) ReadFlows(
 	return found, err
 }
 
-// withEventContent wraps read so that the delivery of an event is returned with the event's
-// content.
+// withEventContent wraps a function that reads a message. If the message delivers an event to an
+// endpoint, the wrapper also reads the event and copies its content into the result.
 func withEventContent(read func(message.ID) (record, error)) func(message.ID) (record, error) {
 	return func(id message.ID) (record, error) {
 		r, err := read(id)
@@ -134,7 +136,8 @@ func withEventContent(read func(message.ID) (record, error)) func(message.ID) (r
 	}
 }
 
-// newDelivery returns the delivery of a message. now is the current time on the node clock.
+// newDelivery converts a pending message to a sink.Delivery. now is the current time on the node's
+// monotonic clock.
 func newDelivery(r *record, now message.Instant) *sink.Delivery {
 	d := &sink.Delivery{Record: r.Record, Queue: localQueue}
 	if r.expiresAt != message.Never {
@@ -186,7 +189,8 @@ func (s *Store) ListExpired(ctx context.Context, limit int) (found []*sink.Deliv
 	return found, err
 }
 
-// VisitPending implements sink.Queue. It scans the keys of the deferred deliveries of all accounts.
+// VisitPending implements sink.Queue. Messages that are not yet due are indexed only by time, so it
+// has to scan those of all accounts.
 func (s *Store) VisitPending(
 	ctx context.Context, account string, visit func([]*sink.Delivery) error,
 ) error {
@@ -211,7 +215,7 @@ func (s *Store) VisitPending(
 		err = s.view(ctx, "list_pending", func(snap *snapshot) error {
 			read := withEventContent(snap.readMessage)
 			return s.forEachIndexed(ctx, chunk, read, func(r *record) error {
-				if r.hasDelivery() {
+				if r.needsDelivery() {
 					found = append(found, newDelivery(r, s.cfg.Now().Node))
 				}
 				return nil
@@ -245,7 +249,7 @@ func (s *Store) RecordChanges(ctx context.Context, changes []sink.Change) error 
 			if state.Status.IsPending() && !merged.Status.IsPending() {
 				due = w.requeue(&r, state)
 			}
-			if r.hasDelivery() {
+			if r.needsDelivery() {
 				r.newDestination = c.Record.Destination
 			}
 			moved := r.newDestination != "" && r.newDestination != r.Destination
@@ -267,7 +271,7 @@ func (s *Store) FindDelivery(
 ) (d *sink.Delivery, node uint16, err error) {
 	err = s.view(ctx, "find_delivery", func(snap *snapshot) error {
 		r, err := withEventContent(snap.readMessage)(id)
-		if err == nil && !r.hasDelivery() {
+		if err == nil && !r.needsDelivery() {
 			err = sink.ErrNotFound
 		}
 		if err == nil {
@@ -278,7 +282,7 @@ func (s *Store) FindDelivery(
 	return d, s.cfg.Node, err
 }
 
-// Backlog implements sink.Queue. It scans the keys of all deliveries.
+// Backlog implements sink.Queue. It scans the queue keys of all pending messages.
 func (s *Store) Backlog(ctx context.Context) (list []sink.Backlog, err error) {
 	counts := map[string]*sink.Backlog{}
 	backlogFor := func(flow []byte) *sink.Backlog {

@@ -17,8 +17,8 @@ import (
 	"forebay/wal/message"
 )
 
-// view runs read on one snapshot. It returns an error if ctx is done, because a scan may then have
-// stopped early.
+// view calls read with a consistent snapshot of the store. If ctx is done, view returns an error
+// even if read does not, because a scan may have stopped early.
 func (d *database) view(ctx context.Context, op string, read func(*snapshot) error) error {
 	defer d.metrics.Observe(op, time.Now(), d.Settings().SlowQuery)
 	db, err := d.acquire(ctx)
@@ -75,7 +75,8 @@ func (snap *snapshot) findItem(id message.ID) (blockItem, error) {
 			continue
 		}
 		block, err := readBlock(snap.blockIter.Item())
-		// The message may also be in another block, if it was reinserted from the WAL.
+		// If the block is corrupt, keep looking: the message may have been reinserted from the WAL
+		// into another block.
 		if err != nil {
 			notFoundErr = err
 			continue
@@ -148,8 +149,9 @@ func (d *database) skipCorrupt(err error) error {
 
 // handleIndexedReadError handles the error from reading a message that an index refers to. A
 // message and its index entries are written together, so a missing message suggests that Badger has
-// silently skipped a corrupt block. The first such case triggers a check of all tables. If the
-// tables are intact, the message was lost earlier, and verification will report it.
+// silently skipped a corrupt block. The first missing message therefore triggers a check of all
+// tables. If the tables are intact, the message was lost earlier, and `forebay verify` will report
+// it.
 func (d *database) handleIndexedReadError(ctx context.Context, err error) error {
 	if errors.Is(err, sink.ErrNotFound) && !d.tablesVerified.Load() {
 		if err := d.checkTables(ctx); err != nil {
@@ -185,7 +187,7 @@ func (d *database) forEachIndexed(
 // from is nil. It stops early if ctx is done.
 func scanPrefix(ctx context.Context, txn *badger.Txn, prefix, from []byte) iter.Seq[*badger.Item] {
 	return func(yield func(*badger.Item) bool) {
-		// Prefetching would cost a goroutine for each value.
+		// PrefetchValues stays off, because Badger would start a goroutine for each value.
 		it := txn.NewIterator(badger.IteratorOptions{Prefix: prefix})
 		defer it.Close()
 		for it.Seek(from); it.Valid() && ctx.Err() == nil; it.Next() {
@@ -203,7 +205,8 @@ type block struct {
 	err   error
 }
 
-// scanBlocks iterates over the message blocks whose last ID is at least from, ordered by last ID.
+// scanBlocks iterates over the message blocks in order of their last ID. It skips blocks that
+// contain only IDs less than the parameter from.
 func scanBlocks(ctx context.Context, txn *badger.Txn, from message.ID) iter.Seq[block] {
 	return func(yield func(block) bool) {
 		first := append([]byte{prefixMessage}, from[:]...)
@@ -240,9 +243,9 @@ func idsWithPrefix(ctx context.Context, txn *badger.Txn, prefix []byte) (ids []m
 	return ids
 }
 
-// dueIDs scans a time index from the key from, and returns up to limit IDs whose time is not after
-// now. next is the delay until the time of the following entry, or negative if there is no such
-// entry.
+// dueIDs scans an index that is ordered by time, starting at the key from. It returns up to limit
+// message IDs whose time is at or before now. next is the delay until the following entry is due,
+// or negative if there is no such entry.
 func dueIDs(ctx context.Context, txn *badger.Txn, from []byte, now message.Instant, limit int) (
 	ids []message.ID, next time.Duration) {
 	for item := range scanPrefix(ctx, txn, from[:1], from) {
@@ -282,10 +285,11 @@ func (d *database) scanNewestFirst(
 		it := snap.txn.NewIterator(badger.IteratorOptions{Prefix: prefix, Reverse: true})
 		defer it.Close()
 		from := bytes.Repeat([]byte{0xff}, idRangeLen)
-		// Start at the end of the time bucket that contains end, because blocks are keyed by their
-		// last ID, and a block that extends beyond end may still hold earlier IDs.
+		// Start at the last block in the time bucket of the upper bound. Blocks are keyed by their
+		// last ID, so a block whose key is above the bound may still hold IDs below it.
 		binary.BigEndian.PutUint64(from, (timeBucketOf(end)+1)<<(timeBucketBits+16)-1)
-		var buffered []blockItem // newest first; held back because the next blocks may overlap
+		// Newest first; not yet yielded, because the next block may have newer IDs.
+		var buffered []blockItem
 		for it.Seek(append(bytes.Clone(prefix), from...)); ctx.Err() == nil; it.Next() {
 			var ids idRange
 			if it.Valid() {
@@ -318,9 +322,9 @@ func (d *database) scanNewestFirst(
 	}
 }
 
-// List implements sink.Store. It scans the client_ref index, the status index, the account index,
-// or all messages. Other filters are applied to every entry in the query's time range, until the
-// page is full or the search timeout expires.
+// List implements sink.Store. Depending on the query, it scans the client_ref index, the status
+// index, the account index, or all messages. It applies the remaining filters to each entry in the
+// query's time range, until the page is full or the search timeout expires.
 func (d *database) List(ctx context.Context, q message.Query) (page message.Page, err error) {
 	if q.Limit < 1 || q.Limit > 1000 {
 		return page, fmt.Errorf("list: limit %d, want 1 to 1000", q.Limit)
@@ -333,7 +337,7 @@ func (d *database) List(ctx context.Context, q message.Query) (page message.Page
 		prefix = []byte{prefixStatus, byte(q.Status)}
 	case q.Account != "":
 		prefix = accountPrefix(prefixAccount, q.Account)
-	default: // message blocks have no summaries
+	default: // no index is used, so there are no hashes to filter by
 		mayMatch = func([]byte) bool { return true }
 	}
 	first, end := q.IDRange()

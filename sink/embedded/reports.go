@@ -82,7 +82,8 @@ func (s *Store) FindByProviderID(
 	return list, err
 }
 
-// saveEarlyReport stores a report until RecordChanges records its provider ID. A report without a
+// saveEarlyReport stores a delivery report that arrived before its message was recorded as sent.
+// RecordChanges applies the report when it records the matching provider ID. A report without a
 // provider ID is dropped: messages are stored before they are sent, so an unknown message ID cannot
 // belong to this store.
 func (s *Store) saveEarlyReport(ctx context.Context, w *writer, r *message.Report) error {
@@ -99,8 +100,9 @@ func (s *Store) saveEarlyReport(ctx context.Context, w *writer, r *message.Repor
 	return nil
 }
 
-// mergeEarlyReports merges the stored early reports of a message into state, in time order. It
-// returns their keys, which the caller must delete in the same transaction as the state change.
+// mergeEarlyReports merges into state, in time order, the delivery reports that arrived before the
+// message was recorded as sent; see saveEarlyReport. It returns their keys, which the caller must
+// delete in the same transaction as the state change.
 func (s *Store) mergeEarlyReports(
 	ctx context.Context, w *writer, r *message.Record, state message.State,
 ) (_ message.State, reportKeys [][]byte) {

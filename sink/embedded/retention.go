@@ -13,7 +13,7 @@ import (
 )
 
 // retentionBatchSize is the approximate number of messages that are deleted or rewritten per
-// acquisition of the write lock. Inserts have to wait for that long.
+// acquisition of the write lock. It is small because inserts wait while the lock is held.
 const retentionBatchSize = 500
 
 // monotonicNow returns the time at which the store was opened plus the monotonic time since then,
@@ -71,7 +71,7 @@ func (s *Store) deleteBlock(ctx context.Context, w *writer, b block) error {
 	keys := [][]byte{append([]byte{prefixMessage}, b.idRange[:]...)}
 	for _, item := range b.items {
 		r, err := decodeItem(w.snapshot.txn, item)
-		if err != nil || r.hasDelivery() || s.hasPendingDeliveries(ctx, w.snapshot, &r) {
+		if err != nil || r.needsDelivery() || s.hasPendingDeliveries(ctx, w.snapshot, &r) {
 			return err
 		}
 		messageKeys, err := s.messageKeys(w, b.idRange, &r)
@@ -87,7 +87,8 @@ func (s *Store) deleteBlock(ctx context.Context, w *writer, b block) error {
 	return nil
 }
 
-// hasPendingDeliveries reports whether any delivery of an event still has to be sent.
+// hasPendingDeliveries reports whether a message is an event that still has to be sent to at least
+// one of its endpoints.
 func (s *Store) hasPendingDeliveries(ctx context.Context, snap *snapshot, event *record) bool {
 	if !event.IsEvent() {
 		return false
@@ -96,7 +97,7 @@ func (s *Store) hasPendingDeliveries(ctx context.Context, snap *snapshot, event 
 	first, end := q.IDRange()
 	for item := range s.scanNewestFirst(ctx, snap, []byte{prefixMessage}, first, end) {
 		r, err := decodeItem(snap.txn, item)
-		if err == nil && r.hasDelivery() {
+		if err == nil && r.needsDelivery() {
 			return true
 		}
 	}
@@ -114,7 +115,8 @@ func (s *Store) messageKeys(w *writer, ids idRange, r *record) ([][]byte, error)
 	}
 	key := idempotencyKey(r.Account, r.IdempotencyKey)
 	keyOwner, err := w.idempotencyKeyOwner(key)
-	if keyOwner == r.ID || keyOwner.IsZero() { // zero means that the claim is corrupt or missing
+	// Zero means that the idempotency key's entry is corrupt or missing.
+	if keyOwner == r.ID || keyOwner.IsZero() {
 		keys = append(keys, key)
 	}
 	return keys, err
@@ -142,7 +144,7 @@ func (s *Store) eraseExpiredContent(ctx context.Context) error {
 		return err
 	}
 	return s.rewriteMessages(ctx, "expire_texts", ids, func(r *record) {
-		if !r.hasDelivery() { // a delivery report may have requeued the message since the scan
+		if !r.needsDelivery() { // a delivery report may have requeued the message since the scan
 			r.Message, r.State = r.WithoutContent(), r.WithoutResponses()
 			r.ContentExpiresAt = time.Time{}
 		}
@@ -180,8 +182,8 @@ func (s *Store) rewriteMessages(
 	return corruptErr
 }
 
-// rewriteBlock applies edit to those messages in the block of id that are listed in remaining, and
-// removes them from remaining.
+// rewriteBlock rewrites the block that contains the message id. It applies edit to each of the
+// block's messages that is in the set remaining, and removes those messages from the set.
 func (s *Store) rewriteBlock(
 	ctx context.Context, w *writer, id message.ID, remaining map[message.ID]bool,
 	edit func(*record),
@@ -217,7 +219,8 @@ func (s *Store) rewriteBlock(
 			continue
 		}
 		edit(&r)
-		if r.IdempotencyKey != "" { // the message keeps its idempotency claim
+		// The edit kept the idempotency key, so do not delete the key's entry.
+		if r.IdempotencyKey != "" {
 			isClaim := func(key []byte) bool { return key[0] == prefixIdempotency }
 			keys = slices.DeleteFunc(keys, isClaim)
 		}

@@ -104,7 +104,8 @@ func (f *fixture) recentUsage(now time.Time) (all []message.UsageCount) {
 	return all
 }
 
-// deleteAll empties the store for the next property run, whose sequence numbers restart at 1.
+// deleteAll empties the store for the next iteration of a property test, whose sequence numbers
+// restart at 1.
 func (f *fixture) deleteAll() {
 	f.verifyCursor.Store(&message.SeqPosition{})
 	f.editRaw(func(txn *badger.Txn) error {
@@ -189,9 +190,10 @@ func TestRetentionKeepsCorruptMessage(t *testing.T) {
 	})
 }
 
-// TestDeletedMessagesAreNotMissing checks that retention keeps an expired message that is still
-// pending, and that verification does not report the deleted messages after it as missing.
-func TestDeletedMessagesAreNotMissing(t *testing.T) {
+// TestRetentionGapsAreNotReportedAsMissing checks that retention keeps an old message that is still
+// pending. The newer messages that retention does delete leave a gap in the sequence numbers, which
+// must not be reported as missing.
+func TestRetentionGapsAreNotReportedAsMissing(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t, func(c *Config) { c.Retention, c.IdempotencyTTL, c.Node = 24*time.Hour, time.Hour, 1 })
@@ -214,7 +216,8 @@ func TestDeletedMessagesAreNotMissing(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		// The cutoff must still cover the earlier deletes.
+		// After the retention period is extended, RetentionCutoff must still reflect the messages
+		// that were already deleted.
 		f.applySettings(sink.Settings{Retention: 90 * 24 * time.Hour})
 		if laterCutoff, err := f.RetentionCutoff(t.Context()); err != nil || time.Since(laterCutoff) > 25*time.Hour {
 			t.Errorf("after extending the retention, RetentionCutoff() = %v, %v, want about a day ago", laterCutoff, err)
@@ -288,7 +291,7 @@ func TestVerificationFindsLostMessages(t *testing.T) {
 		if want := (sink.MessageCounts{Stored: 2994, Final: 2994}); f.countMessages() != want {
 			t.Errorf("counts = %+v, want %+v", f.countMessages(), want)
 		}
-		for from := uint64(1); from <= 3000; from += 500 { // range by range, as verification does
+		for from := uint64(1); from <= 3000; from += 500 { // query consecutive ranges, as `forebay verify` does
 			counts, err := f.CountInRange(context.Background(), 1, from, from+499)
 			missing, missingErr := f.MissingSequences(context.Background(), 1, from, from+499, 500)
 			if err != nil || missingErr != nil || counts.Stored+uint64(len(missing)) != 500 {
@@ -298,8 +301,8 @@ func TestVerificationFindsLostMessages(t *testing.T) {
 	})
 }
 
-// TestInsertReplacesCorruptMessage checks that a corrupt claim or message does not fail a batch,
-// and that the copy from the WAL replaces the corrupt message.
+// TestInsertReplacesCorruptMessage checks that a corrupt idempotency key entry or message does not
+// fail a batch, and that the copy from the WAL replaces the corrupt message.
 func TestInsertReplacesCorruptMessage(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -325,8 +328,8 @@ func TestInsertReplacesCorruptMessage(t *testing.T) {
 
 func contains(s fmt.Stringer, substr string) bool { return strings.Contains(s.String(), substr) }
 
-// TestUsageCountsAndEarlyReportsExpire checks that usage counts and unmatched reports are written
-// with the right Badger TTL, and that message blocks have no TTL.
+// TestUsageCountsAndEarlyReportsExpire checks the Badger TTLs of usage counts and of delivery
+// reports that match no message yet. Message blocks must have no TTL.
 func TestUsageCountsAndEarlyReportsExpire(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

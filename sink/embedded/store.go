@@ -30,7 +30,7 @@ type Store struct {
 	// earliestDue is a message.Instant before which no delivery is due. PromoteDue starts its scan
 	// there, to avoid the tombstones of earlier deliveries.
 	earliestDue  atomic.Int64
-	verifyCursor atomic.Pointer[message.SeqPosition] // where the last verification range started
+	verifyCursor atomic.Pointer[message.SeqPosition] // lets visitSequenceRange resume its scan
 }
 
 // Open opens the store in cfg.Dir. If the disk has too little free space, or checking the files
@@ -62,11 +62,11 @@ func newStore(cfg Config) *Store {
 	return &Store{database: d, openedAt: time.Now()}
 }
 
-// open opens Badger if the disk has enough free space and the files are intact. Open makes the
-// first call, and only Run makes later calls.
+// open opens Badger if the disk has enough free space and the files are intact. It is called once
+// by Open and then, until it succeeds, only by Run.
 func (s *Store) open(ctx context.Context) error {
 	if !s.checkCapacity() {
-		return nil // Run retries
+		return nil // too little disk space; Run will try again
 	}
 	db, err := s.checkAndOpen(ctx)
 	if err != nil {

@@ -26,9 +26,8 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	// Each property check writes to disk hundreds of times, so the default is few checks. `make
-	// soak` runs more.
-	// The command line is parsed later and overrides this value.
+	// Run only a few rapid checks by default, because each writes to disk hundreds of times. `make
+	// soak` runs more. The -rapid.checks flag, parsed later, overrides this value.
 	if err := flag.Set("rapid.checks", strconv.Itoa(testenv.Rounds(10, 300))); err != nil {
 		panic(err)
 	}
@@ -58,7 +57,7 @@ func TestQueueConformance(t *testing.T) {
 }
 
 // TestInsertsAreDurable checks that inserted messages, with their index entries and idempotency
-// claims, survive both a clean restart and a crash.
+// keys, survive both a clean restart and a crash.
 func TestInsertsAreDurable(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -244,8 +243,8 @@ func TestTooManyTablesRejectsInserts(t *testing.T) {
 	})
 }
 
-// TestOpenOnFullDisk checks that a store that cannot be opened safely is down, and opens once space
-// is free.
+// TestOpenOnFullDisk checks that, on a full disk, Open returns a store that reports itself as down.
+// The store must come up once space is free.
 func TestOpenOnFullDisk(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -35,7 +35,8 @@ func (w *writer) checkSuppressions(r *message.Record) error {
 }
 
 // updateSuppression adds an entry to an account's suppression list, or removes the entry if its
-// reason is empty. The key without an address holds the number of entries.
+// reason is empty. It also updates the list's entry count, which is stored under the account's key
+// prefix.
 func (w *writer) updateSuppression(entry message.Suppression, maxEntries int) error {
 	countKey := accountPrefix(prefixSuppression, entry.Account)
 	key := append(bytes.Clone(countKey), entry.Address...)
@@ -86,7 +87,8 @@ func (w *writer) applySuppressions(
 			return w.setState(ctx, r, next.State, 0)
 		})
 		if err == nil {
-			err = w.ensureCapacity(ctx, 0) // for the next entry
+			// Make sure that the next entry fits into the transaction.
+			err = w.ensureCapacity(ctx, 0)
 		}
 		if err != nil {
 			return err

@@ -11,13 +11,14 @@ import (
 	"forebay/wal/message"
 )
 
-// sequencedItems iterates over a node's messages and their sequence numbers, starting at the ID
-// from. It skips derived messages, which have no sequence number. A node's IDs and sequence numbers
-// increase together, but the items are ordered only by time bucket, not within a bucket.
+// itemsWithSequenceNumbers iterates over a node's messages and their sequence numbers, starting at
+// the ID given as from. It skips status callbacks and event deliveries, which have no sequence
+// number. A node's IDs and sequence numbers increase together, but the items are only roughly
+// ordered: within a time bucket of about one second, their order is arbitrary.
 //
-// It reads the message blocks rather than an index, so that verification also detects messages that
-// Badger has lost silently.
-func (s *Store) sequencedItems(
+// It reads the message blocks rather than an index, so that `forebay verify` also detects messages
+// that Badger has lost silently.
+func (s *Store) itemsWithSequenceNumbers(
 	ctx context.Context, snap *snapshot, node uint16, from message.ID,
 ) iter.Seq2[uint64, blockItem] {
 	return func(yield func(uint64, blockItem) bool) {
@@ -40,7 +41,7 @@ func (s *Store) sequencedItems(
 func (s *Store) FirstSequenceSince(ctx context.Context, node uint16, t time.Time) (uint64, error) {
 	first := message.SeqPosition{}
 	err := s.view(ctx, "first_seq_since", func(snap *snapshot) error {
-		for seq, item := range s.sequencedItems(ctx, snap, node, message.MinIDAt(t)) {
+		for seq, item := range s.itemsWithSequenceNumbers(ctx, snap, node, message.MinIDAt(t)) {
 			if first.Seq != 0 && timeBucketOf(item.id) > timeBucketOf(first.ID) {
 				break
 			}
@@ -73,21 +74,21 @@ func (s *Store) RetentionCutoff(ctx context.Context) (cutoff time.Time, err erro
 }
 
 // visitSequenceRange calls visit for each of a node's messages with a sequence number in [from,
-// to]. Verification requests consecutive ranges, so the scan starts where the previous range
-// started, if possible.
+// to]. `forebay verify` requests ranges in ascending order. To avoid scanning from the beginning
+// each time, the scan starts at the first message of the previous range, if possible.
 func (s *Store) visitSequenceRange(
 	ctx context.Context, op string, node uint16, from, to uint64,
 	visit func(*snapshot, uint64, blockItem),
 ) error {
 	begin := *s.verifyCursor.Load()
 	first := message.SeqPosition{} // the lowest position found in the range
-	// The last time bucket that can hold a message of the range.
+	// lastBucket is the last time bucket (see timeBucketOf) that can hold a message of the range.
 	lastBucket := uint64(math.MaxUint64)
 	if begin.ID.Node() != node || begin.Seq > from {
 		begin = message.SeqPosition{}
 	}
 	err := s.view(ctx, op, func(snap *snapshot) error {
-		for seq, item := range s.sequencedItems(ctx, snap, node, begin.ID) {
+		for seq, item := range s.itemsWithSequenceNumbers(ctx, snap, node, begin.ID) {
 			switch {
 			case timeBucketOf(item.id) > lastBucket:
 				return nil
@@ -108,7 +109,8 @@ func (s *Store) visitSequenceRange(
 	return err
 }
 
-// CountInRange implements sink.Store. A corrupt message does not count as final.
+// CountInRange implements sink.Store. A corrupt message counts as stored, but not as having a final
+// status.
 func (s *Store) CountInRange(
 	ctx context.Context, node uint16, from, to uint64,
 ) (counts sink.MessageCounts, err error) {

@@ -11,7 +11,7 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// process is one run of a node's store.
+// process simulates one Forebay process: a store that runs from start until stop.
 type process struct {
 	*fixture
 	stop func() // stops the store without releasing its queues, like a crash
@@ -84,7 +84,7 @@ func testDatabaseBelongsToOneCluster(t *testing.T, pg *sinktest.Postgres) {
 	if n := a.queryInt(t, "SELECT count(*) FROM queues WHERE queue = $1 AND owner = $2 AND timeout_ms > 0", int32(queue), a.queueOwner.processID); n != 1 || len(otherCluster.Ownership().Queues) > 0 {
 		t.Errorf("the other cluster's node has queues %v, want none; the owner has %d queues, want 1", otherCluster.Ownership().Queues, n)
 	}
-	startProcess(t, pg, url, "c").wantRejected(t) // also after the owner has crashed
+	startProcess(t, pg, url, "c").wantRejected(t) // a new cluster is rejected even after the owner has crashed
 
 	a = startProcess(t, pg, url, "a")
 	a.waitUntilUp(t)
@@ -104,7 +104,7 @@ func testDatabaseBelongsToOneCluster(t *testing.T, pg *sinktest.Postgres) {
 		t.Fatal(err)
 	}
 	a.stop()
-	wantClaimRejected() // still rejected, because this could be a mere restart of the owner
+	wantClaimRejected() // a process that was rejected once stays rejected, as the owner may just be restarting
 	successor := startProcess(t, pg, url, "d")
 	successor.waitUntilUp(t)
 

@@ -33,8 +33,8 @@ type throttledError struct{ error }
 
 func (e throttledError) Unwrap() error { return e.error }
 
-// configureQueryPool installs the fencing check and the dial throttle in the configuration of the
-// pool that serves store operations.
+// configureQueryPool adds two hooks to the pool that serves store operations: the dialThrottle, and
+// a check that each new connection reaches the current copy of the database.
 func (db *database) configureQueryPool(p *pgxpool.Config) {
 	addConnectCheck(&p.ConnConfig.Config, db.checkIsCurrent)
 	beforeConnect, afterConnect := p.BeforeConnect, p.AfterConnect
@@ -53,8 +53,9 @@ func (db *database) configureQueryPool(p *pgxpool.Config) {
 	}
 }
 
-// allow returns nil if the caller may dial, and the last dial error otherwise. After a failure, an
-// allowed attempt excludes other attempts for up to dialBackoff.Max.
+// allow returns nil if the caller may dial, and the last dial error otherwise. If the previous dial
+// failed, allow admits one caller and then blocks the others until that dial's result is recorded,
+// or for at most dialBackoff.Max.
 func (t *dialThrottle) allow(now time.Time) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -48,7 +48,7 @@ func TestDialsAreThrottledDuringOutage(t *testing.T) {
 			const seconds = 5
 			time.Sleep(time.Second) // let the dials that were already in flight finish
 			dialsAtDetection := network.dials.Load()
-			time.Sleep(seconds * time.Second) // the measurement window
+			time.Sleep(seconds * time.Second) // count the dials during this time
 			dials := network.dials.Load() - dialsAtDetection
 			outage.end()
 			restartedAt := time.Now()

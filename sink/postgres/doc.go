@@ -39,8 +39,9 @@
 // effect either completely or not at all. The caller retries the operation and gets the same
 // result.
 //
-// Transactions lock messages before deliveries. A message has a delivery exactly as long as the
-// message is pending: accepted, scheduled, queued or sending. The two rows always change together.
+// A delivery is a message's row in the table deliveries, the send queue. It exists exactly as long
+// as the message is pending: accepted, scheduled, queued or sending. The two rows always change
+// together, and transactions lock messages before deliveries.
 //
 // # Transaction cost
 //
@@ -98,9 +99,10 @@
 //
 // A transaction that inserts or reschedules deliveries locks the queue's row FOR KEY SHARE and
 // checks the owner, and a takeover locks the row FOR UPDATE. The previous owner therefore cannot
-// change a queue after the takeover. A process that has lost its queue detects the loss at its next
-// heartbeat or write, and creates a new queue. Outcomes that it records late still update the
-// messages, but do not reschedule the new owner's deliveries.
+// insert or reschedule deliveries after the takeover. A process that has lost its queue detects the
+// loss at its next heartbeat or write, and creates a new queue. Outcomes that it records late still
+// update the messages, and a final outcome still deletes the delivery, but the remaining deliveries
+// keep the schedule that the new owner has for them.
 //
 // # Expiry
 //

@@ -19,7 +19,7 @@ import (
 var errOwnedByOtherCluster = errors.New("the database belongs to another cluster")
 
 // isFencedOff reports whether err means that this node must not use the database: another cluster
-// owns it, or it is not the cluster's current copy.
+// owns it, or it is an outdated copy, such as an old primary or a clone.
 func isFencedOff(err error) bool {
 	return errors.Is(err, errOwnedByOtherCluster) || errors.As(err, new(fence.Rejection))
 }
@@ -209,8 +209,9 @@ func describeConnectError(err error) string {
 	return "cannot connect: " + strings.Join(lines, "; ")
 }
 
-// isQueueLost reports whether an insert of deliveries failed because another process has taken over
-// the queue. See sideEffectsSQL.
+// isQueueLost reports whether an insert into the deliveries table failed because another process
+// has taken over this node's queue. The procedure in sideEffectsSQL then writes NULL as the queue,
+// which violates a NOT NULL constraint.
 func isQueueLost(err error) bool {
 	var pgErr *pgconn.PgError
 	return errors.As(err, &pgErr) && pgErr.Code == "23502" && pgErr.TableName == "deliveries" && pgErr.ColumnName == "queue"

@@ -18,10 +18,10 @@ func TestClassify(t *testing.T) {
 	for code, want := range map[string]errorClass{
 		"08000": classTransient, "08006": classTransient, "08P01": classNeedsOperator,
 		"0A000": classTransient,
-		"21000": classNeedsOperator, // a bug in one of Forebay's statements
+		"21000": classNeedsOperator, // cardinality_violation, which would be a bug in Forebay's SQL
 		"22P05": classRowRejected, "22P02": classRowRejected, "22003": classRowRejected, "22021": classRowRejected, "22001": classRowRejected,
 		"23502": classRowRejected, "23503": classRowRejected, "23505": classRowRejected, "23P01": classRowRejected,
-		"23514": classNoPartition, // without a constraint name
+		"23514": classNoPartition, // check_violation without a constraint name
 		"25006": classTransient, "25P02": classNeedsOperator, "25P03": classTransient,
 		"26000": classTransient,
 		"28000": classNeedsOperator, "28P01": classNeedsOperator,

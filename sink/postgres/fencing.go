@@ -13,14 +13,16 @@ import (
 	"forebay/sink/retry"
 )
 
-// Fencer gives access to the cluster's replicated record of which copy of the database is current.
-// See package fence.
+// Fencer keeps nodes from using an outdated copy of the database, such as an old primary after a
+// failover. It gives access to the cluster's replicated record of which copy is current. See
+// package fence.
 type Fencer interface {
 	// State returns this node's view of the fencing state. It does not block.
 	State() fence.State
-	// Claim asks the cluster whether a copy of the database may be used. On success, the caller
-	// must write the returned epoch to that copy. The error is a fence.Rejection if the copy must
-	// not be used. After any other error, the outcome of the claim is unknown.
+	// Claim asks the cluster whether a copy of the database may be used. On success, it returns an
+	// epoch, an increasing number that the caller must write to that copy to mark it as current.
+	// The error is a fence.Rejection if the copy must not be used. After any other error, the
+	// outcome of the claim is unknown.
 	Claim(ctx context.Context, c fence.Claim) (epoch uint64, err error)
 }
 
@@ -38,7 +40,8 @@ func addConnectCheck(c *pgconn.Config, check pgconn.ValidateConnectFunc) {
 	}
 }
 
-// databaseInfo describes the copy of the database that a connection reaches.
+// databaseInfo describes the database behind a connection, so that the current database can be told
+// apart from clones, restored backups and old primaries.
 type databaseInfo struct {
 	fence.Database
 	standby        bool   // the server is in recovery, and therefore read-only
@@ -46,8 +49,9 @@ type databaseInfo struct {
 	released       bool   // the owning cluster shut down cleanly; see claimOwnership
 }
 
-// ownerInfoSQL reads the owner and the epoch of the database. The third column is true if the
-// server has been neither restarted nor restored since the epoch was written.
+// ownerInfoSQL reads which cluster owns the database, and the database's fencing epoch (see
+// Fencer.Claim). The third column is true if the server has been neither restarted nor restored
+// since the epoch was written.
 const ownerInfoSQL = "/* read_owner */ SELECT cluster_id, epoch, epoch_written_by = " + incarnationSQL + ", released FROM cluster_owner"
 
 // incarnationSQL combines the server's start time with the OID of the messages table. The value
@@ -56,8 +60,8 @@ const incarnationSQL = `concat(pg_postmaster_start_time(), ' ', to_regclass('mes
 
 // databaseIDSQL identifies a copy of the database by system identifier, timeline and database OID.
 // Promoting a standby changes the timeline, and restoring a dump creates a new database. Some
-// managed services deny access to these functions, in which case only the epochs distinguish
-// copies. On a standby, the query returns no row.
+// managed services deny access to these functions; copies can then be told apart only by the
+// fencing epoch written to them. On a standby, the query returns no row.
 const databaseIDSQL = `/* identify_database */ SELECT concat_ws('/', system_identifier,
 		left(pg_walfile_name(pg_current_wal_lsn()), 8),
 		(SELECT oid FROM pg_database WHERE datname = current_database()))
@@ -77,7 +81,7 @@ func (db *database) inspectDatabase(ctx context.Context, conn *pgconn.PgConn) (i
 		isTrue := func(column int) bool { return string(result.Rows[0][column]) == "t" }
 		info.ownerClusterID, info.NotFromBackup, info.released = string(result.Rows[0][0]), isTrue(2), isTrue(3)
 		if info.ownerClusterID == db.clusterID {
-			// The epoch is never negative.
+			// Parsing cannot fail, because the column is an integer that is never negative.
 			info.Epoch, _ = strconv.ParseUint(string(result.Rows[0][1]), 10, 64)
 		}
 	}
@@ -99,8 +103,9 @@ func isTemporaryCode(code string) bool {
 	return strings.HasPrefix(code, "53") || strings.HasPrefix(code, "57")
 }
 
-// checkIsCurrent rejects a connection to any copy of the database other than the cluster's current
-// copy. It uses only this node's view of the fencing state.
+// checkIsCurrent rejects a connection to an outdated copy of the database, such as a clone or an
+// old primary. It consults only this node's view of the fencing state, and does not contact the
+// cluster.
 func (db *database) checkIsCurrent(ctx context.Context, conn *pgconn.PgConn) error {
 	if db.cfg.Fencer == nil {
 		return nil
@@ -114,7 +119,8 @@ func (db *database) checkIsCurrent(ctx context.Context, conn *pgconn.PgConn) err
 }
 
 // epochTracker ensures that this process uses only the cluster's current copy of the database. It
-// obtains epochs from the Fencer and writes them to that copy.
+// regularly obtains a new epoch (an increasing number) from the Fencer and writes it to the
+// database, so that outdated copies can be recognized by their lower epoch.
 type epochTracker struct {
 	*queueOwner
 	epoch          uint64    // the last epoch that the cluster issued to this process, or 0
@@ -133,7 +139,7 @@ const (
 // the database. Nodes that start concurrently on a new database wait here until the first node has
 // written its epoch.
 func (t *epochTracker) checkNewConn(ctx context.Context, conn *pgconn.PgConn) error {
-	t.epoch = 0 // the old epoch is valid only for the copy that the last connection reached
+	t.epoch = 0 // the new connection may reach a different copy, which must not get this epoch
 	for deadline := time.Now().Add(epochWaitTimeout); ; {
 		err := t.checkEpoch(ctx, conn, true)
 		done := !errors.Is(err, fence.ErrEpochUnconfirmed) || time.Now().After(deadline)
@@ -143,8 +149,9 @@ func (t *epochTracker) checkNewConn(ctx context.Context, conn *pgconn.PgConn) er
 	}
 }
 
-// isSameServer reports whether the copy has the same ID and address as the cluster's current copy.
-// Just after a failover, epochs alone cannot distinguish the old primary from the new primary.
+// isSameServer reports whether the connected database has the ID and address that the cluster has
+// recorded for its current database. This is needed just after a failover, when the old and the new
+// primary still have the same epoch.
 func (info *databaseInfo) isSameServer(state fence.State) bool {
 	return info.ID != "" && info.ID == state.DatabaseID && info.Address == state.Address
 }
@@ -156,10 +163,12 @@ func (t *epochTracker) recheckConn(ctx context.Context, conn *pgconn.PgConn) err
 }
 
 // checkEpoch verifies that conn reaches the cluster's current copy of the database, and writes any
-// new epoch to it. It submits a claim for every new connection, and otherwise every
-// fence.RenewInterval unless another node has just done so. If the cluster has no leader, the node
-// keeps using the copy that it knows to be current. It also keeps using a copy that lacks only the
-// latest epoch, because another node may be about to write that epoch.
+// newly issued epoch to that copy. It calls Fencer.Claim for every new connection. For an existing
+// connection, it does so every fence.RenewInterval, unless another node has just done so.
+//
+// If the claim fails because the cluster has no leader, the node keeps using the copy that it knows
+// to be current. It also keeps using a copy that lacks only the latest epoch, because another node
+// may be about to write that epoch.
 func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNewConn bool) error {
 	if t.cfg.Fencer == nil {
 		return nil
@@ -185,11 +194,13 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 		case !mayBeCurrent:
 			return err
 		case errors.Is(err, fence.ErrEpochUnconfirmed) && info.NotFromBackup && info.Epoch > 0 && info.isSameServer(state):
-			// The latest epoch may never be written. This is the cluster's current server, and it
-			// has not restarted since the previous epoch was written, so it is not a clone or a
-			// backup.
+			// The database lacks the latest epoch, which may never be written. Use it anyway: this
+			// is the cluster's current server, and it has not restarted since the previous epoch
+			// was written, so it is not a clone or a backup.
 		case isNewConn && errors.As(err, new(fence.Rejection)):
-			return fence.ErrEpochUnconfirmed // the local state says that this copy is current
+			// Report the rejection as temporary, because this node's own view of the fencing state
+			// says that the copy may be current.
+			return fence.ErrEpochUnconfirmed
 		}
 	}
 	if forced && !otherCluster {

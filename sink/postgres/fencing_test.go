@@ -43,7 +43,8 @@ func (cluster *fakeCluster) Claim(_ context.Context, c fence.Claim) (uint64, err
 	return epoch, nil
 }
 
-// loseNextEpoch returns once the cluster has issued an epoch that no node will write.
+// loseNextEpoch makes the cluster drop its response to the next successful Claim, and waits until
+// that has happened. The epoch issued by that Claim is thus never written to the database.
 func (cluster *fakeCluster) loseNextEpoch() {
 	cluster.mu.Lock()
 	defer cluster.mu.Unlock()
@@ -79,9 +80,9 @@ func (p process) insertWhenUp(t *testing.T) {
 	}
 }
 
-// TestCloneBesideOriginalIsRejected starts a backup of the database alongside the original, and
-// checks that a node that is pointed at the clone does not use it.
-func TestCloneBesideOriginalIsRejected(t *testing.T) {
+// TestCloneIsRejectedWhileOriginalRuns starts a second server from a backup while the original
+// database keeps running. A node that is configured with the clone's URL must not use it.
+func TestCloneIsRejectedWhileOriginalRuns(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		db := sinktest.StartPostgres(t)
@@ -117,7 +118,8 @@ func TestCloneBesideOriginalIsRejected(t *testing.T) {
 
 // TestOldPrimaryIsFencedAfterFailover promotes a standby and then restarts the old primary as a
 // primary. The old primary must not be used by a restarted node, by new connections, or by a node
-// that knows no other host. Once an operator adopts the old primary, all nodes must use it.
+// whose URL lists no other host. After Adopt is called on the old primary, all nodes must switch to
+// it.
 func TestOldPrimaryIsFencedAfterFailover(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
@@ -211,9 +213,9 @@ func TestOldPrimaryIsFencedAfterFailover(t *testing.T) {
 	})
 }
 
-// wantNoCopyReported fails the test if the store's log or health mentions a second copy of the
+// wantNoDatabaseCopyWarning fails the test if the store's log or health mentions a second copy of the
 // database.
-func (p process) wantNoCopyReported(t *testing.T) {
+func (p process) wantNoDatabaseCopyWarning(t *testing.T) {
 	t.Helper()
 	for _, text := range []string{"another copy", "shut that server down", "database adopt"} {
 		if strings.Contains(p.log.String()+p.Health().Detail, text) {
@@ -222,10 +224,10 @@ func (p process) wantNoCopyReported(t *testing.T) {
 	}
 }
 
-// TestNodeStartsAfterLostEpoch covers an epoch that is issued during a leader change and never
-// written. The server that has been running since the previous epoch is still the current copy, so
-// a starting node uses it immediately. A clone has the same ID and the same epoch, but must not be
-// used.
+// TestNodeStartsAfterLostEpoch simulates a Raft leader change during which a fencing epoch is
+// issued but never written to the database. The server has not restarted since the previous epoch,
+// so a starting node must use it immediately. A clone has the same ID and the same epoch, but must
+// not be used.
 func TestNodeStartsAfterLostEpoch(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
@@ -247,14 +249,15 @@ func TestNodeStartsAfterLostEpoch(t *testing.T) {
 				t.Fatal("a node uses the clone")
 			}
 		}
-		starting.wantNoCopyReported(t)
-		running.wantNoCopyReported(t)
+		starting.wantNoDatabaseCopyWarning(t)
+		running.wantNoDatabaseCopyWarning(t)
 	})
 }
 
-// TestNodesWaitAfterFirstEpochIsLost checks that nodes wait for the lease of the lost first epoch
-// to expire, because nothing distinguishes an empty database from its clones. The health detail
-// must explain the wait, and must not advise shutting down the server.
+// TestNodesWaitAfterFirstEpochIsLost issues the first fencing epoch but never writes it to the
+// database. Nodes must then wait for fence.LeaseTimeout, because a database without any epoch
+// cannot be told apart from its clones. The health detail must explain the wait, and must not
+// advise shutting down the server.
 func TestNodesWaitAfterFirstEpochIsLost(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
@@ -269,6 +272,6 @@ func TestNodesWaitAfterFirstEpochIsLost(t *testing.T) {
 		if h := p.Health(); !h.Up {
 			t.Errorf("health after the lease expired = %+v, want up", h)
 		}
-		p.wantNoCopyReported(t)
+		p.wantNoDatabaseCopyWarning(t)
 	})
 }

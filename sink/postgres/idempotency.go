@@ -25,8 +25,9 @@ const lookupClaimsSQL = `/* find_claims */ SELECT id, fingerprint
 	FROM unnest($1::text[], $2::text[]) WITH ORDINALITY AS wanted (account, key, n)
 	LEFT JOIN claims c ON c.account = wanted.account AND c.key = wanted.key AND accepted_at > $3 ORDER BY n`
 
-// LookupIdempotencyKeys returns the unexpired claim for each pair (accounts[i], keys[i]), in order.
-// It finds the messages that other nodes accepted, too.
+// LookupIdempotencyKeys returns, for each pair (accounts[i], keys[i]), the message that holds that
+// idempotency key, or a zero claim if the key is unused or has expired. It also finds messages that
+// other nodes accepted.
 func (s *Store) LookupIdempotencyKeys(ctx context.Context, accounts, keys []string) ([]IdempotencyClaim, error) {
 	return queryInTx(ctx, s.database, "find_claims", func(row pgx.CollectableRow) (c IdempotencyClaim, err error) {
 		err = row.Scan(c.scanTargets()...)
@@ -34,10 +35,11 @@ func (s *Store) LookupIdempotencyKeys(ctx context.Context, accounts, keys []stri
 	}, lookupClaimsSQL, accounts, keys, time.Now().Add(-s.Settings().IdempotencyTTL))
 }
 
-// claimKeysSQL claims idempotency keys and returns the resulting holder of each key. An existing
-// claim is replaced if the new message was accepted at least one TTL after the holder. Otherwise
-// the row is rewritten unchanged, so that it is returned and stays locked until the transaction
-// ends. The keys are sorted so that concurrent transactions lock them in the same order.
+// claimKeysSQL records idempotency keys in the claims table, and returns the message that holds
+// each key afterward. A new message takes a key over if it was accepted at least one TTL after the
+// current holder. Otherwise the existing row is rewritten unchanged, so that it is returned and
+// stays locked until the transaction ends. The keys are sorted so that concurrent transactions lock
+// them in the same order.
 const claimKeysSQL = `/* claim_keys */ INSERT INTO claims AS existing (account, key, id, fingerprint, accepted_at, expires_at)
 	SELECT account, key, id, fingerprint, accepted_at, greatest(accepted_at, now()) + $6::interval FROM (
 		SELECT unnest($1::text[]) AS account, unnest($2::text[]) AS key, unnest($3::uuid[]) AS id,
@@ -57,7 +59,8 @@ type claimKey struct{ account, key string }
 // another message is marked as a duplicate of that message.
 func (s *Store) claimIdempotencyKeys(ctx context.Context, conn *pgx.Conn, entries []*insertEntry) error {
 	ttl := s.Settings().IdempotencyTTL
-	for len(entries) > 0 { // entries that share a key are handled in successive rounds
+	// One upsert cannot touch a key twice, so repeated keys wait for the next pass.
+	for len(entries) > 0 {
 		round := make(map[claimKey]*insertEntry)
 		var claims []messageRow
 		var deferred []*insertEntry
@@ -75,7 +78,7 @@ func (s *Store) claimIdempotencyKeys(ctx context.Context, conn *pgx.Conn, entrie
 		if len(claims) == 0 {
 			return nil
 		}
-		// ForEachRow returns the error.
+		// A Query error is returned by ForEachRow below.
 		rows, _ := conn.Query(ctx, claimKeysSQL, append(columnArrays(claimColumns, claims), ttl)...)
 		var k claimKey
 		var claim IdempotencyClaim

@@ -22,7 +22,9 @@ type insertEntry struct {
 	outcome      sink.InsertOutcome
 }
 
-// Insert implements sink.Store. The package comment describes how rejected rows are handled.
+// Insert implements sink.Store. If the database rejects a row, that message is stored as failed,
+// without its content, and the rest of the batch is stored normally. The package comment has the
+// details.
 func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
 	if len(batch) == 0 {
 		return nil, nil
@@ -36,7 +38,7 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 			entries = append(entries, byID[r.ID])
 		}
 	}
-	entries, err := s.withoutDropped(ctx, entries)
+	entries, err := s.withoutDeletedByRetention(ctx, entries)
 	if err != nil {
 		return nil, err
 	}
@@ -46,7 +48,8 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 		if rejection, rejected := errors.AsType[*rowRejectedError](err); rejected {
 			return s.rejectEntry(ctx, e, describeError(rejection.err))
 		}
-		// Any other outcome means that the message was already stored.
+		// Log only if the row was really inserted. The message may also turn out to be stored
+		// already.
 		if err == nil && e.outcome == sink.InsertQuarantined {
 			s.logger.Error("message quarantined: the database rejects its content",
 				"id", e.ID, "reason", describeError(reason))
@@ -68,18 +71,20 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 	return results, nil
 }
 
-// findDroppedSQL selects the given messages whose sequence numbers belong to dropped partitions.
+// findDroppedSQL selects those of the given messages that were stored before and then deleted when
+// retention dropped their partition. It recognizes them by node and sequence number.
 const findDroppedSQL = `/* find_dropped */ SELECT id FROM
 	(SELECT unnest($1::uuid[]) AS id, unnest($2::int4[]) AS node, unnest($3::int8[]) AS seq) wanted
 	WHERE seq <= (SELECT last_seq FROM dropped_seq_ranges d WHERE d.node = wanted.node AND id_upper_bound > id AND first_seq <= seq
 		ORDER BY id_upper_bound, first_seq DESC LIMIT 1)`
 
-// withoutDropped removes the entries whose messages retention has already deleted. Such messages
+// withoutDeletedByRetention removes the entries whose messages retention has already deleted. Such messages
 // reappear if a WAL, a WAL replica or a WAL backup comes back after the retention period.
-func (s *Store) withoutDropped(ctx context.Context, entries []*insertEntry) ([]*insertEntry, error) {
+func (s *Store) withoutDeletedByRetention(ctx context.Context, entries []*insertEntry) ([]*insertEntry, error) {
 	var old []messageRow
 	for _, e := range entries {
-		// The minimum retention is one hour.
+		// Check only messages that may have been deleted: those from other nodes, and those whose
+		// timestamp is more than an hour (the minimum retention) away from now.
 		if e.ID.Node() != s.cfg.Node || time.Since(e.ID.Time()).Abs() > time.Hour {
 			old = append(old, e.messageRow)
 		}
@@ -89,16 +94,17 @@ func (s *Store) withoutDropped(ctx context.Context, entries []*insertEntry) ([]*
 	}
 	dropped, err := queryInTx(ctx, s.database, "find_dropped", pgx.RowTo[message.ID], findDroppedSQL, columnArrays(columnsByName("id", "node", "seq"), old)...)
 	return slices.DeleteFunc(entries, func(e *insertEntry) bool {
-		// The result for the entries that are removed.
+		// Report deleted messages as already stored. For the other entries, insertEntries
+		// overwrites these fields.
 		e.State, e.outcome = e.initialState, sink.InsertExisting
 		return slices.Contains(dropped, e.ID)
 	}), err
 }
 
-// probeInsertSQL tests whether the table accepts rows by inserting a copy of an existing message
-// under the ID $2. It picks one of the newest messages with an ID below $1, preferably from an
-// account other than $3. It returns the number of messages picked and the number of copies
-// inserted, each 0 or 1.
+// probeInsertSQL tests whether the messages table accepts any rows, by inserting a copy of an
+// existing message under the ID $2. The message to copy is one of the newest with an ID below $1,
+// preferably from an account other than $3. The query returns two counts, each 0 or 1: messages
+// found, and copies inserted.
 var probeInsertSQL = func() string {
 	otherColumns := strings.TrimPrefix(recordColumns, "id, ")
 	return "/* probe_insert */ WITH old AS (SELECT " + otherColumns + " FROM (SELECT * FROM messages WHERE id < $1 ORDER BY id DESC " +
@@ -107,14 +113,17 @@ var probeInsertSQL = func() string {
 		"SELECT (SELECT count(*) FROM old), (SELECT count(*) FROM new)"
 }()
 
-// rejectEntry handles a message that the database rejects even without its content. It marks the
-// entry as sink.InsertRejected, so that the entry does not block other messages. However, if the
-// table rejects every message, rejectEntry returns an error, so that the batch is retried until an
-// operator fixes the table. To distinguish the two cases, it inserts and rolls back copies of
-// stored messages, starting with a recent message and going exponentially further back. A
-// constraint that rejects all of those copies is not specific to this message.
+// rejectEntry handles a message that the database rejects even without its content. Normally it
+// marks the entry as sink.InsertRejected, so that the entry does not block other messages. However,
+// if the table rejects every message, rejectEntry returns an error, so that the batch is retried
+// until an operator fixes the table.
+//
+// To tell the two cases apart, it inserts copies of stored messages and rolls them back, starting
+// with a recent message and going exponentially further back in time. If every copy is rejected
+// too, the problem is not specific to this message.
 func (s *Store) rejectEntry(ctx context.Context, e *insertEntry, reason string) error {
-	for n, sampled := 0, 1; n < 20 && sampled > 0; n++ { // goes back up to 8 years
+	// Each step samples 4 times further back, up to 8 years.
+	for n, sampled := 0, 1; n < 20 && sampled > 0; n++ {
 		now, inserted := time.Now(), 0
 		err := s.runTx(ctx, "probe_insert", func(ctx context.Context, conn *pgx.Conn) error {
 			before, id := message.MinIDAt(now.Add(-time.Millisecond<<(2*n))), message.RandomID(now, e.ID.Node(), message.Normal)
@@ -126,7 +135,8 @@ func (s *Store) rejectEntry(ctx context.Context, e *insertEntry, reason string) 
 		if _, rejected := errors.AsType[*rowRejectedError](err); err != nil && !rejected {
 			return err
 		}
-		// An empty table gives no evidence of a general failure.
+		// Blame this message if the table accepted a copy of another one, or if the table is empty
+		// and so nothing shows that it rejects all rows.
 		if err == nil && (inserted > 0 || sampled == 0 && n == 0) {
 			e.outcome = sink.InsertRejected
 			s.logger.Error("the database rejects a message even without its content",
@@ -259,7 +269,8 @@ func copyRows(ctx context.Context, tx *transaction, entries []*insertEntry) erro
 	})
 	n, err := tx.CopyFrom(ctx, pgx.Identifier{"messages"}, names, rows)
 	if err == nil && n != int64(len(entries)) {
-		// The INSERT fallback identifies the rows.
+		// A trigger has discarded some rows. This error makes insertEntries retry with INSERT,
+		// which reports which rows were kept.
 		err = &rowRejectedError{errors.New("the table kept only some of the copied rows")}
 	}
 	if err != nil {
@@ -286,9 +297,9 @@ func insertRows(ctx context.Context, tx *transaction, entries []*insertEntry) er
 	return err
 }
 
-// loadExistingStates reads the stored states of the entries that were already in the table. It
-// locks the rows to make this a writing transaction, because only such a transaction waits for
-// synchronous standbys, and the original insert may not have finished waiting.
+// loadExistingStates reads the stored states of the entries that were already in the table. Their
+// original insert may not have reached the synchronous standbys yet. The query therefore locks the
+// rows: that counts as a write, so the commit waits for the standbys.
 func (s *Store) loadExistingStates(ctx context.Context, entries []*insertEntry) error {
 	existing := make(map[message.ID]*insertEntry)
 	for _, e := range entries {

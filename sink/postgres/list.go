@@ -38,12 +38,14 @@ const (
 	defaultSearchTimeout = 60 * time.Millisecond // no new step starts after this time
 )
 
-// listSQL examines up to $10 messages of the index whose condition replaces %s. It returns the
-// messages that match the query, plus the last message examined if more may follow. The server
-// plans the statement on every execution, drops the conditions that the arguments make trivially
-// true, and uses an index-only scan if the index covers the remaining columns. A scheduled message
-// whose time has come counts as queued, even though its row still says scheduled (see
-// message.State.StatusAt).
+// listSQL examines up to $10 messages, newest first. %s is replaced with a condition that selects
+// the index to scan; see indexCondition. The query returns the matching messages, plus the last
+// message examined if more may follow.
+//
+// The server plans the statement on every execution. It drops the conditions that the arguments
+// make trivially true, and uses an index-only scan if the index covers the remaining columns. A
+// scheduled message whose time has come counts as queued, even though its row still says scheduled
+// (see message.State.StatusAt).
 const listSQL = `/* list */ SELECT id, selected, is_last FROM (SELECT id, row_number() OVER () = $10 AS is_last,
 		coalesce((cardinality($2::text[]) = 0 OR status = ANY($2)
 				AND CASE WHEN status = 'scheduled' AND scheduled_at <= $3 THEN 'queued' ELSE status END = $2[1])

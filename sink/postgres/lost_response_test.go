@@ -66,7 +66,7 @@ func (c *faultyConn) Read(p []byte) (int, error) {
 // OutcomeUnknown set, and its retry must not apply anything twice.
 func testLostCommitResponses(t *testing.T, pg *sinktest.Postgres) {
 	network := &faultyNetwork{Network: sinktest.Network(t)}
-	var rescans atomic.Int32 // the number of requests to rescan the queues
+	var rescans atomic.Int32 // how often the store has asked the dispatcher to rescan the queues
 	f := newUnstartedFixture(t, pg, pg.NewDatabase(), func(c *Config) {
 		c.Node, c.MaxPoolSize, c.Network = 7, 1, network
 		c.Hooks.OnDue = func(delay time.Duration) {

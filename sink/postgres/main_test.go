@@ -22,9 +22,8 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	// Each property check runs hundreds of queries, so the default is few checks. `make soak` runs
-	// more.
-	// The command line is parsed later and overrides this value.
+	// Run only a few rapid checks by default, because each runs hundreds of queries. `make soak`
+	// runs more. The -rapid.checks flag, parsed later, overrides this value.
 	if err := flag.Set("rapid.checks", strconv.Itoa(testenv.Rounds(5, 100))); err != nil {
 		panic(err)
 	}
@@ -211,8 +210,9 @@ func (f *fixture) exec(t *testing.T, sql string, args ...any) {
 	}
 }
 
-// reloadConfig makes the server read its configuration, and returns once it has signaled every
-// backend to do the same. The postmaster does that before it accepts another connection.
+// reloadConfig makes the server reload its configuration, and returns once every backend has been
+// signaled. The second statement ensures that: it opens a new connection, which the postmaster
+// accepts only after it has sent the signals.
 func reloadConfig(pg *sinktest.Postgres) {
 	pg.ExecSQL("SELECT pg_reload_conf()")
 	pg.ExecSQL("SELECT")
@@ -247,7 +247,8 @@ func eventually(t *testing.T, what string, check func() error) {
 	}
 }
 
-// healthIs returns a check for eventually that passes when Health().Up equals up.
+// healthIs returns a condition, for use with the helper eventually, that holds when Health().Up has
+// the given value.
 func (f *fixture) healthIs(up bool) func() error {
 	return func() error {
 		if h := f.Health(); h.Up != up {

@@ -34,7 +34,7 @@ var migrationFiles embed.FS
 type migration struct{ name, sql, checksum string }
 
 func readMigrations(files fs.FS) (migrations []migration) {
-	names, _ := fs.Glob(files, "migrations/*.sql") // sorted
+	names, _ := fs.Glob(files, "migrations/*.sql") // Glob returns the names in sorted order
 	for _, name := range names {
 		text, _ := fs.ReadFile(files, name) // embedded files cannot fail to read
 		migrations = append(migrations, migration{path.Base(name), string(text), fmt.Sprintf("%x", sha256.Sum256(text))})
@@ -59,7 +59,7 @@ func migrate(ctx context.Context, conn *pgx.Conn, migrations []migration) (appli
 		if err != nil {
 			return err
 		}
-		// CollectRows returns the error.
+		// A Query error is returned by CollectRows below.
 		rows, _ := tx.Query(ctx, "SELECT checksum FROM schema_version ORDER BY version")
 		appliedChecksums, err := pgx.CollectRows(rows, pgx.RowTo[string])
 		if err != nil {

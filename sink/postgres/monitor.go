@@ -30,8 +30,8 @@ const diskFullWindow = time.Minute
 // connectBackoff is the delay between attempts to connect and set up the database.
 var connectBackoff = retry.Backoff{Base: 100 * time.Millisecond, Max: 5 * time.Second}
 
-// healthMonitor sets up the database, checks its health every second, and sends the queue owner's
-// heartbeats.
+// healthMonitor sets up the database and checks its health every second. It also sends the
+// heartbeats that keep this process the owner of its delivery queues.
 type healthMonitor struct {
 	*database
 	owner  *queueOwner
@@ -40,7 +40,8 @@ type healthMonitor struct {
 	monitorPool    *pgxpool.Pool
 	wasDiskFull    bool // the server's disk was full when the outage began
 	contraryChecks int  // consecutive checks that contradicted the current health status
-	// waitDetail says what this application's longest-running slow statement is waiting for.
+	// waitDetail describes what Forebay's longest-running slow statement is waiting for, such as a
+	// lock. It is empty if no statement is slow.
 	waitDetail string
 }
 
@@ -100,8 +101,8 @@ func (m *healthMonitor) setUpWithRetry(ctx context.Context) error {
 	}
 }
 
-// setUpDatabase migrates the schema, claims the database for this cluster, creates the upcoming
-// partitions, and gives this process a queue.
+// setUpDatabase migrates the schema, records this cluster as the database's owner, creates the
+// partitions for the next days, and gives this process a delivery queue.
 func (m *healthMonitor) setUpDatabase(ctx context.Context, conn *pgx.Conn) error {
 	migrations := readMigrations(migrationFiles)
 	applied, err := migrate(ctx, conn, migrations)
@@ -125,7 +126,7 @@ func (m *healthMonitor) setUpDatabase(ctx context.Context, conn *pgx.Conn) error
 		err = conn.QueryRow(ctx, `/* connection_limit */ SELECT ((current_setting('max_connections')::int
 			- current_setting('superuser_reserved_connections')::int) * 3 / 4
 			/ greatest(count(DISTINCT node), 1))::int FROM queues`).Scan(&fairShare)
-		m.maxConns.Store(max(fairShare-1, 1)) // one is for the monitor
+		m.maxConns.Store(max(fairShare-1, 1)) // subtract the health monitor's own connection
 	}
 	if err == nil && m.cfg.Node != 0 {
 		err = m.owner.reclaimQueues(ctx, conn)
@@ -133,9 +134,9 @@ func (m *healthMonitor) setUpDatabase(ctx context.Context, conn *pgx.Conn) error
 	return err
 }
 
-// setDown marks the database as down because of err. If the disk was full when the outage began,
-// setDown reports that as the cause, because such a server often exits and then only refuses
-// connections.
+// setDown marks the database as down because of err. If the server's disk was full when the outage
+// began, setDown reports the full disk as the cause. Such a server often exits, after which err
+// would only say "connection refused".
 func (m *healthMonitor) setDown(err error) {
 	text := describeWithRemedy(err)
 	if m.wasDiskFull && sqlState(err) != codeDiskFull {
@@ -214,8 +215,9 @@ var (
 	errNoInsertPrivilege     = &pgconn.PgError{Severity: "ERROR", Code: "42501", Message: "permission denied for table messages"}
 )
 
-// checkOnce checks that the database accepts messages, and sends the queue owner's heartbeat if it
-// is due. If the database was dropped and recreated, checkOnce sets it up again.
+// checkOnce checks that the database accepts messages, and sends the heartbeat for this process's
+// delivery queues if it is due. If the database was dropped and recreated, checkOnce sets it up
+// again.
 func (m *healthMonitor) checkOnce(ctx context.Context) error {
 	acquireCtx, cancel := context.WithTimeout(ctx, healthCheckAcquireTimeout)
 	defer cancel()
@@ -277,7 +279,8 @@ func (m *healthMonitor) queryHealth(ctx context.Context, conn *pgx.Conn) error {
 	h.ClockSkew = message.ClockSkew(serverTime, queriedAt, time.Now())
 	m.health.Store(&h)
 	if previousServer != "" && h.ServerID != previousServer {
-		// A lagging server may still have deliveries that were already completed.
+		// After a restart or failover, the server may be missing recent changes and so still list
+		// deliveries that were completed. Make the dispatcher rescan the queues.
 		m.owner.notifyDispatcher()
 	}
 	return nil

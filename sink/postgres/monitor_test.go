@@ -40,10 +40,10 @@ func TestHealthHasHysteresis(t *testing.T) {
 	}
 }
 
-// TestUnavailableErrorHasOneRemedy checks that an operation that is not attempted, because the
-// database is known to be down, reports the monitor's cause and remedy without adding a second
-// remedy.
-func TestUnavailableErrorHasOneRemedy(t *testing.T) {
+// TestUnavailableErrorDoesNotRepeatRemedy runs an operation while the database is known to be down. The
+// error must repeat the health monitor's cause and advice for operators, without appending the
+// advice a second time.
+func TestUnavailableErrorDoesNotRepeatRemedy(t *testing.T) {
 	s := newStore(t, "postgres://u@h/d", &logBuffer{}, nil)
 	s.setHealth(true, "")
 	if err := s.openPool(); err != nil {
@@ -109,7 +109,8 @@ func testMetrics(t *testing.T, pg *sinktest.Postgres) {
 	f := newFixtureOn(t, pg, func(c *Config) { c.Registerer = registry })
 	batch := f.gen.records(10)
 	batch[0].IdempotencyKey, batch[0].Body = "a key that is private", "a body that is private"
-	// Only a wait for a lock makes a query slow on virtual time.
+	// Make the insert slow by holding a table lock. On the test's virtual clock, a query takes no
+	// time unless it waits for a lock.
 	f.exec(t, "BEGIN; LOCK TABLE messages")
 	var unlock sync.WaitGroup
 	defer unlock.Wait()

@@ -30,7 +30,8 @@ func TestInsertsSurviveOutages(t *testing.T) {
 		defer wg.Wait()
 		defer cancel()
 		var stopped atomic.Bool
-		// The writers and the faults wake up at the same instants, so that faults hit inserts in flight.
+		// The writers and the code that injects outages wake up at the same instants, so that
+		// outages interrupt inserts in flight.
 		nextRound := func() {
 			const interval = 200 * time.Millisecond
 			time.Sleep(time.Until(time.Now().Truncate(interval).Add(interval)))
@@ -128,7 +129,7 @@ func TestProperty09_OperationsWaitForAConnection(t *testing.T) {
 					conn.Release()
 				}
 			})
-			defer release() // also after a failure, or the next check would hang
+			defer release() // also on failure, or rapid's next iteration would get no connection
 			for range size {
 				conn, err := s.pool.Load().Acquire(ctx)
 				if err != nil {
@@ -191,11 +192,13 @@ func openOtherClients(t *testing.T, url string, n int) (conns []*pgx.Conn) {
 	return conns
 }
 
-// awaitBackends waits until the server has at most n client connections, not counting the
-// connection that polls. A backend releases its slot some real time after its client disconnects.
+// awaitBackends waits until the server has at most n client connections, not counting its own. It
+// has to poll, because a backend exits shortly after its client disconnects, independently of the
+// test's virtual clock.
 func (f *fixture) awaitBackends(t *testing.T, n int) {
 	t.Helper()
-	// The simulation has a connection of its own to the database "postgres".
+	// Count only this database, because the test harness keeps its own connection to the database
+	// "postgres".
 	const sql = `SELECT count(*) FROM pg_stat_activity
 		WHERE backend_type = 'client backend' AND datname = current_database() AND pid <> pg_backend_pid()`
 	conn := connect(t, f.pg.AdminURL())
@@ -264,7 +267,9 @@ func TestStoreStartsOnceServerHasFreeConnections(t *testing.T) {
 		ctx := context.Background()
 		f := newUnstartedFixture(t, pg, pg.URL(), nil)
 		f.awaitBackends(t, 0)
-		otherConns := openOtherClients(t, pg.AdminURL(), slots) // superusers, who can connect despite the simulation's own connection
+		// Connect as a superuser, who may also use the reserved connections. They are needed
+		// because the test harness holds a connection of its own.
+		otherConns := openOtherClients(t, pg.AdminURL(), slots)
 		runInBackground(t, f.Store)
 		eventually(t, "health", func() error {
 			if h := f.Health(); h.Up || !strings.Contains(h.Detail, "53300") {

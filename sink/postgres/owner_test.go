@@ -17,7 +17,7 @@ import (
 	"forebay/wal/message"
 )
 
-// startNode starts a store that has a node number, and therefore a queue.
+// startNode starts a store that has a node number, and therefore its own delivery queue.
 func startNode(t *testing.T, pg *sinktest.Postgres, url string, number uint16) *fixture {
 	t.Helper()
 	f := newUnstartedFixture(t, pg, url, func(c *Config) { c.Node, c.AttemptTimeout = number, 10*time.Second })
@@ -33,7 +33,7 @@ func (f *fixture) setHeartbeatsStopped(stopped bool) {
 	f.queueOwner.released = stopped
 }
 
-// webhooks returns messages that need a delivery.
+// webhooks returns webhook messages, which the store queues for delivery.
 func (g *recordGenerator) webhooks(count int) []message.Record {
 	batch := g.records(count)
 	for i := range batch {
@@ -70,9 +70,10 @@ func (f *fixture) markDelivered(t *testing.T, deliveries []*sink.Delivery) {
 	}
 }
 
-// testQueueTakeover checks that another node takes over the queue of a node that stops sending
-// heartbeats, but not before the frozen node's last attempt must have finished. When the frozen
-// node resumes, it continues with a new queue, and its late outcomes do not disturb the new owner.
+// testQueueTakeover freezes a node so that it stops sending heartbeats. Another node must take over
+// its delivery queue, but only after any attempt by the frozen node must have timed out. When the
+// frozen node resumes, it must continue with a new queue. The outcomes that it records late must
+// not reschedule deliveries in the old queue.
 func testQueueTakeover(t *testing.T, pg *sinktest.Postgres) {
 	url := pg.NewDatabase()
 	a, b := startNode(t, pg, url, 1), startNode(t, pg, url, 2)
@@ -192,7 +193,7 @@ func testInsertDuringTakeover(t *testing.T, pg *sinktest.Postgres) {
 				}
 			})
 		}
-		<-inserted // the node has a queue again, and the other inserts are in flight
+		<-inserted // after one insert, node a owns a queue again, and the other inserts are in flight
 		queue := a.Ownership().Queues[0]
 		tag, err := conn.Exec(t.Context(), takeOverQueuesSQL+"queue = $5 AND owner = $6 FOR UPDATE)", append(b.queueOwner.queueArgs(), int32(queue), a.queueOwner.processID)...)
 		if err != nil || tag.RowsAffected() != 1 {
@@ -231,8 +232,8 @@ func testQueueLostRepeatedly(t *testing.T, pg *sinktest.Postgres) {
 	f.insert(t, batch...)
 }
 
-// testHeartbeatPublishesAttemptTimeout checks that a heartbeat writes the current attempt timeout,
-// which determines when other nodes may take over.
+// testHeartbeatPublishesAttemptTimeout checks that a heartbeat writes Settings.AttemptTimeout to
+// the queues table. Other nodes use that value to decide when they may take over the queue.
 func testHeartbeatPublishesAttemptTimeout(t *testing.T, pg *sinktest.Postgres) {
 	f := newFixtureOn(t, pg, func(c *Config) { c.Node = 7 })
 	settings := f.Store.Settings()
@@ -248,9 +249,9 @@ func testHeartbeatPublishesAttemptTimeout(t *testing.T, pg *sinktest.Postgres) {
 	}
 }
 
-// TestTakeoverCountsOnlyObservedTime checks that a long gap between two observations of another
-// node's heartbeat does not count toward the takeover.
-func TestTakeoverCountsOnlyObservedTime(t *testing.T) {
+// TestTakeoverIgnoresGapsBetweenHeartbeatReads checks that a node does not take over another node's queue
+// just because it did not read that node's heartbeat for a long time itself.
+func TestTakeoverIgnoresGapsBetweenHeartbeatReads(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		f := newFixture(t, func(c *Config) { c.Node = 1 })
 		f.queueOwner.heartbeatMu.Lock() // blocks the store's own queue maintenance
@@ -283,8 +284,8 @@ func TestTakeoverCountsOnlyObservedTime(t *testing.T) {
 	})
 }
 
-// testStoreWithoutQueue checks that a tool's store, which has no node number, rejects deliveries
-// and creates no queue.
+// testStoreWithoutQueue opens a store without a node number, as command-line tools do. The store
+// must create no delivery queue, and must reject messages that need to be sent.
 func testStoreWithoutQueue(t *testing.T, pg *sinktest.Postgres) {
 	f := newFixtureOn(t, pg, nil)
 	var unavailable *sink.UnavailableError

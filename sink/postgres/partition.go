@@ -58,8 +58,8 @@ func newPartition(d, days day, existing []partition) (p partition, ok bool) {
 	return p, ok
 }
 
-// createUpcomingPartitions creates the partitions from yesterday to three days ahead, which is
-// enough for an unattended weekend.
+// createUpcomingPartitions creates the partitions from yesterday to three days ahead. If creating
+// partitions starts to fail, that margin lasts through a weekend.
 func (db *database) createUpcomingPartitions(ctx context.Context, conn *pgx.Conn) (err error) {
 	today := dayAt(time.Now())
 	for d := today - 1; d <= today+3 && err == nil; d++ {

@@ -24,7 +24,7 @@ import (
 )
 
 // finishedCount is the number of messages with a final status in TestQueryPlansAtScale. The test
-// adds one fifth as many pending messages and unmatched reports.
+// also inserts pending messages and unmatched delivery reports, each a fifth of this number.
 var finishedCount = flag.Int("finished", 50_000, "")
 
 // populate inserts messages of two accounts that span almost 60 days. The span ends on a partition
@@ -114,8 +114,8 @@ func TestQueryPlansAtScale(t *testing.T) {
 			sinktest.WithSetting("shared_buffers", "256MB"), sinktest.WithSetting("max_wal_size", "8GB")}
 		f := newFixture(t, func(op *Config) { op.Node, op.MaxPoolSize = 7, 1 }, options...)
 		operations := f.commonOperations(t)
-		// On empty tables, where repeated executions would make the server cache the plan of a
-		// prepared statement.
+		// First run each operation six times on empty tables. If statements were prepared, the
+		// server would now cache plans that are bad for large tables.
 		for range 6 {
 			for _, op := range operations {
 				if err := op.run(); err != nil {
@@ -192,7 +192,7 @@ func (f *fixture) commonOperations(t *testing.T) []operation {
 			return err
 		}}
 	}
-	deliver := func() error { // covers a direct update, a merge and delivery reports
+	deliver := func() error { // exercises a direct state update, a state merge and delivery reports
 		batch := f.gen.webhooks(10)
 		results, err := f.Insert(ctx, batch)
 		if err != nil {

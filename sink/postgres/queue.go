@@ -14,8 +14,9 @@ import (
 
 const deliveryColumns = "id, queue, destination, expires_at - now()" // see collectDeliveries
 
-// scanFlowsSQL lists the flows that sort after a given flow. It is a loose index scan, which jumps
-// from one flow to the next without reading the deliveries in between.
+// scanFlowsSQL lists the flows that sort after a given flow. A flow is the set of ready deliveries
+// that share a queue, priority, account, destination and retry flag. The query is a loose index
+// scan, which jumps from one flow to the next without reading the deliveries in between.
 const scanFlowsSQL = `/* scan_queue */ WITH RECURSIVE flow AS (
 		(SELECT account, destination, attempted, 1 AS n FROM deliveries
 			WHERE queue = $1 AND priority = $2 AND due_at = '-infinity' AND (account, destination, attempted) > ($3, $4, $5)
@@ -37,9 +38,10 @@ func (s *Store) ScanFlows(ctx context.Context, after sink.Flow, limit int) ([]si
 	}, scanFlowsSQL, after.Queue, int16(after.Priority), after.Account, after.Destination, after.IsRetry, limit)
 }
 
-// readFlowsSQL reads the next deliveries of many flows. For each flow it scans the index from the
-// cursor position, and afterwards filters out the rows of subsequent flows. With an equality
-// condition on the flow instead, the planner might scan the IDs of all flows.
+// readFlowsSQL reads the next ready deliveries for many cursors (see sink.Cursor). For each cursor,
+// it scans the index from the cursor's position, and afterward filters out the rows that belong to
+// another account, destination or retry flag. With equality conditions on those columns instead,
+// the planner might scan all deliveries in ID order.
 const readFlowsSQL = `/* read_queue */ SELECT ` + deliveryColumns + ` FROM (SELECT unnest($1::int4[]) AS q, unnest($2::int4[]) AS p,
 			unnest($3::text[]) AS account, unnest($4::text[]) AS destination, unnest($5::bool[]) AS attempted,
 			unnest($6::uuid[]) AS after, unnest($7::int4[]) AS n, generate_subscripts($1::int4[], 1) AS ordinal) flow
@@ -115,7 +117,8 @@ func (s *Store) readDeliveries(
 }
 
 // collectDeliveries runs sql, which must return deliveryColumns, and loads the message of each
-// delivery. A delivery whose message cannot be read is quarantined.
+// delivery. If a message cannot be read, its delivery is omitted and taken out of the queue; see
+// quarantineDeliveries.
 func (s *Store) collectDeliveries(
 	ctx context.Context, conn *pgx.Conn, sql string, args ...any,
 ) ([]*sink.Delivery, error) {
@@ -156,8 +159,8 @@ func (s *Store) collectDeliveries(
 	return found, err
 }
 
-// readMessages returns messages with their content. The delivery of an event gets the content of
-// the event. Unreadable messages are omitted.
+// readMessages returns messages with their content. If a message delivers an event to an endpoint,
+// the content is copied from the event's row. Unreadable messages are omitted.
 func (s *Store) readMessages(
 	ctx context.Context, conn *pgx.Conn, ids []message.ID,
 ) (map[message.ID]*message.Record, error) {
@@ -225,9 +228,10 @@ const queueScheduledSQL = `/* queue_scheduled */ UPDATE messages SET status = 'q
 var promoteDueSQL = `/* mark_ready */ UPDATE deliveries d SET due_at = '-infinity' WHERE id = ANY($1) AND due_at > '-infinity' AND due_at <= now()
 	AND ` + ownedQueueCondition("$2") + " RETURNING " + deliveryColumns
 
-// PromoteDue implements sink.Queue. A single query finds both the deliveries that are due and the
-// next due time. That time comes from the first listed delivery that was not promoted: it is not
-// yet due, it exceeds the limit, or another transaction changed it.
+// PromoteDue implements sink.Queue. A single query lists the deliveries in order of due time, which
+// yields both those to mark as ready and the result next. next is the time until the first listed
+// delivery that was not marked, whether because it is not yet due, because the limit was reached,
+// or because another transaction changed it.
 func (s *Store) PromoteDue(
 	ctx context.Context, limit int,
 ) (ready []*sink.Delivery, next time.Duration, err error) {

@@ -43,7 +43,7 @@ func testPendingDeliveryBlocksRetention(t *testing.T, pg *sinktest.Postgres) {
 }
 
 // testLookupIdempotencyKeys checks that any node can find the message that holds an idempotency
-// key, until the claim expires.
+// key, until the key expires.
 func testLookupIdempotencyKeys(t *testing.T, pg *sinktest.Postgres) {
 	f := newFixtureOn(t, pg, func(c *Config) { c.IdempotencyTTL = time.Hour })
 	old, r := f.gen.record("old"), f.gen.record("body")
@@ -78,8 +78,9 @@ func testQuarantinedMessageGetsCallback(t *testing.T, pg *sinktest.Postgres) {
 	}
 }
 
-// testCallbackAfterQueueLoss records an outcome after the node has lost its queue. The outcome must
-// be recorded in full, and its callback must go into a new queue.
+// testCallbackAfterQueueLoss records a delivery outcome after another node has taken over this
+// node's queue. The outcome must be recorded in full, and its status callback must go into a new
+// queue.
 func testCallbackAfterQueueLoss(t *testing.T, pg *sinktest.Postgres) {
 	f := newFixtureOn(t, pg, func(c *Config) {
 		c.Node = 7
@@ -87,7 +88,9 @@ func testCallbackAfterQueueLoss(t *testing.T, pg *sinktest.Postgres) {
 			return &message.Record{Message: message.Message{Account: "callbacks", Channel: message.ChannelWebhook, Body: r.Status.String()}, Destination: "webhook:c"}
 		}
 	})
-	for _, expectedStatus := range []message.Status{message.Queued, message.Sending} { // a direct update, then a merge
+	// Queued is the stored status, so the state is overwritten. Sending is not, so the state is
+	// merged.
+	for _, expectedStatus := range []message.Status{message.Queued, message.Sending} {
 		r := f.gen.webhooks(1)[0]
 		r.State = f.insert(t, r)[0].State
 		f.exec(t, "UPDATE queues SET owner = $1, node = 9", [16]byte{9})

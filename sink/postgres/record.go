@@ -10,17 +10,18 @@ import (
 	"forebay/wal/message"
 )
 
-// asMerge returns a variant of c that is merged into the message's current state instead of
-// overwriting it. It forces a conflict by expecting a status that no message has.
+// asMerge returns a variant of c that is merged into the message's stored state instead of
+// overwriting it. The variant expects the invalid status 0, so the direct update never matches, and
+// recordChangesTx falls back to merging.
 func asMerge(c sink.Change) sink.Change {
 	unknown := c.Record
 	unknown.Status = 0
 	return newChange(unknown, c.State, c.RetryDelay)
 }
 
-// recordWithFallback records changes. If the database rejects a change, for example because a
-// constraint forbids text from the provider's response, the change is retried without that text. If
-// that fails too, the delivery is quarantined.
+// recordWithFallback writes state changes. The database may reject a change, for example because a
+// constraint forbids some text in the provider's response. The change is then retried without that
+// text. If that fails too, the message is taken out of the queue; see quarantineDeliveries.
 func (s *Store) recordWithFallback(ctx context.Context, changes []sink.Change) error {
 	recordAll := func(subset []sink.Change) error { return s.recordChangesTx(ctx, subset) }
 	return bisectOnRejection(changes, recordAll, func(c sink.Change, reason error) error {

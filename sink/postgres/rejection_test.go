@@ -16,7 +16,8 @@ import (
 )
 
 // testRejectedRowsAreQuarantined adds constraints and triggers that reject some rows. Only those
-// rows may be quarantined, with the cause in the log and a generic error for the client.
+// messages may be quarantined (stored as failed, without their content). The log must give the
+// cause, whereas the client gets a generic error.
 func testRejectedRowsAreQuarantined(t *testing.T, pg *sinktest.Postgres) {
 	f := newFixtureOn(t, pg, nil)
 	for name, rule := range map[string]struct{ create, drop string }{
@@ -133,8 +134,9 @@ func testRejectedOutcomeLosesProviderText(t *testing.T, pg *sinktest.Postgres) {
 }
 
 // testBadRowsAreQuarantined covers pending messages whose rows were deleted, made unreadable, or
-// protected against updates. Each such delivery must be quarantined and logged without blocking the
-// others. Messages that are fixed must be sent after the next start.
+// protected against updates. Each such message must be logged and taken out of the delivery queue,
+// without blocking the others. Messages whose rows are repaired must be queued again after the next
+// start.
 func testBadRowsAreQuarantined(t *testing.T, pg *sinktest.Postgres) {
 	f := newFixtureOn(t, pg, func(c *Config) { c.Node = 7 })
 	corruptRows := func(batch []message.Record) {
@@ -256,8 +258,9 @@ func testUnstorableRowsAreRejected(t *testing.T, pg *sinktest.Postgres) {
 	}
 }
 
-// testRejectedAccountDoesNotBlockOthers makes the database reject the account that has sent nearly
-// all messages. The messages of other accounts must still be stored.
+// testRejectedAccountDoesNotBlockOthers adds a constraint that rejects the account that has sent
+// nearly all messages. The store must not conclude that the table rejects every row, and must still
+// store the messages of other accounts.
 func testRejectedAccountDoesNotBlockOthers(t *testing.T, pg *sinktest.Postgres) {
 	f := newFixtureOn(t, pg, nil)
 	before, now := f.gen.records(20), uint64(time.Now().UnixMilli())

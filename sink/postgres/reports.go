@@ -15,9 +15,9 @@ import (
 
 // ApplyReports implements sink.Store.
 //
-// A delivery report can arrive while its message is being recorded as sent. To handle that race,
-// each side first commits its own row and then looks for the other row. Whichever side commits last
-// finds both, and merges the report into the message.
+// A delivery report can arrive while RecordChanges is recording its message as sent. To handle that
+// race, each of the two methods first commits its own row (the report or the message) and then
+// looks for the other. Whichever commits last finds both, and merges the report into the message.
 func (s *Store) ApplyReports(ctx context.Context, reports []message.Report) error {
 	var valid []storedReport
 	for _, r := range reports {
@@ -48,8 +48,9 @@ func (s *Store) dropReport(r storedReport, reason error) error {
 	return nil
 }
 
-// mergeEarlyReports merges the reports that arrived before the provider IDs of the sent messages
-// were recorded.
+// mergeEarlyReports applies the delivery reports that arrived too early for the messages in sent.
+// Those reports could not be matched before, because the messages' provider IDs had not been
+// recorded yet.
 func (s *Store) mergeEarlyReports(ctx context.Context, sent []sink.Change) error {
 	var lookups []storedReport
 	for _, c := range sent {
@@ -76,14 +77,14 @@ func (r *storedReport) columnValues() []any {
 		enumText[message.Status]{&r.Status, message.ParseStatus}, (*zeronull.Timestamptz)(&r.At), &r.Failure}
 }
 
-// isAbout reports whether r refers to m. A Forebay message ID in r takes precedence over the
+// refersTo reports whether r refers to m. A Forebay message ID in r takes precedence over the
 // provider ID.
-func (r *storedReport) isAbout(m *message.Record) bool {
+func (r *storedReport) refersTo(m *message.Record) bool {
 	return r.Channel == m.Channel && (r.ID == m.ID || r.ID.IsZero() && r.ProviderID == m.ProviderID)
 }
 
-// mergeReports merges the stored reports that share a message ID or provider ID with lookups into
-// their messages.
+// mergeReports applies stored delivery reports to their messages. It selects the reports that have
+// the same message ID or provider ID as an element of lookups.
 func (s *Store) mergeReports(ctx context.Context, lookups []storedReport) error {
 	return bisectOnRejection(lookups, func(subset []storedReport) error { return s.mergeReportsTx(ctx, subset) }, s.dropReport)
 }
@@ -107,7 +108,7 @@ func (s *Store) mergeReportsTx(ctx context.Context, lookups []storedReport) erro
 		for _, m := range records {
 			next := m
 			for _, r := range stored { // earliest first
-				if r.isAbout(&m) && !r.IsPremature(next.State) {
+				if r.refersTo(&m) && !r.IsPremature(next.State) {
 					next.State = next.MergeReport(r.State(), time.Now())
 					mergedRowIDs = append(mergedRowIDs, r.rowID)
 				}
@@ -137,9 +138,9 @@ func reportIDs(reports []storedReport) (ids []message.ID, providerIDs []string) 
 	return ids, providerIDs
 }
 
-// findReports returns the stored reports that share a message ID or provider ID with lookups,
-// earliest first. The subqueries are wrapped in ARRAY(), so that the server looks up each ID in an
-// index no matter how many reports are stored.
+// findReports returns, earliest first, the stored delivery reports that have the same message ID or
+// provider ID as an element of lookups. The subqueries are wrapped in ARRAY(), so that the server
+// looks up each ID in an index no matter how many reports are stored.
 func (s *Store) findReports(
 	ctx context.Context, conn *pgx.Conn, lookups []storedReport,
 ) ([]storedReport, error) {
@@ -190,7 +191,7 @@ func (s *Store) FinalizeUnreported(
 	changes := make([]sink.Change, len(finalized))
 	for i, r := range finalized {
 		finalized[i].State = r.WithReportTimeout()
-		// A report may arrive concurrently.
+		// Merge instead of overwriting, because a delivery report may arrive concurrently.
 		changes[i] = asMerge(newChange(r, finalized[i].State, 0))
 	}
 	return finalized, s.recordWithFallback(ctx, changes)

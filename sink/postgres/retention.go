@@ -70,8 +70,9 @@ func (db *database) dropExpiredPartitions(ctx context.Context, now time.Time) er
 	return err
 }
 
-// recordDroppedSeqsSQL records the next chunk of a partition's sequence numbers as contiguous
-// ranges in dropped_seq_ranges, and returns the last position that it recorded.
+// recordDroppedSeqsSQL saves the sequence numbers of a partition that is about to be dropped, as
+// contiguous ranges in dropped_seq_ranges. It handles up to 250,000 rows after the position ($1,
+// $2), and returns the last position that it saved.
 const recordDroppedSeqsSQL = `/* record_dropped_ranges */ WITH chunk AS (SELECT node, seq FROM %s
 		WHERE seq > 0 AND (node, seq) > ($1, $2) ORDER BY node, seq LIMIT 250000),
 	ranges AS (INSERT INTO dropped_seq_ranges AS d SELECT node, '%s', min(seq), max(seq) FROM (
@@ -85,9 +86,9 @@ type seqCursor struct { // a position in (node, seq) order
 }
 
 // dropPartition drops a partition, unless the partition holds a pending message or a row that was
-// stored after cutoff. Such late rows get the full retention period. Before the drop, the
-// partition's sequence numbers are recorded, one chunk per call, starting after the cursor. A
-// non-nil result is the cursor with which dropPartition must be called again.
+// stored after cutoff. Rows that were stored late thus get the full retention period. Before the
+// drop, the partition's sequence numbers are saved in dropped_seq_ranges, which can take several
+// calls. A non-nil result means that dropPartition must be called again, with that result as after.
 //
 // The lock on the partition prevents inserts into it until the transaction ends. The lock timeout
 // is short, because inserts would queue behind the waiting lock request. Only the final statements
@@ -134,7 +135,7 @@ var eraseExpiredContentSQL = "/* expire_texts */ UPDATE messages SET text_expire
 				WHERE d.id BETWEEN (left(m.id::text, 32) || '0000')::uuid AND (left(m.id::text, 32) || 'ffff')::uuid))
 		ORDER BY text_expires_at LIMIT 1000))`
 
-// eraseSQL is the SQL equivalent of message.Record.Erased. It keeps the NOT NULL columns and the
+// eraseSQL is the SQL equivalent of message.Record.Tombstone. It keeps the NOT NULL columns and the
 // event ID, and sets all other columns to NULL.
 var eraseSQL = func() string {
 	const needed = " id seq accepted_at stored_at node test derived event account channel priority status "

@@ -88,8 +88,8 @@ func testRetentionUsesEarlierClock(t *testing.T, pg *sinktest.Postgres) {
 	}
 }
 
-// testRetention checks that a partition is dropped only if both its days and the stored_at times of
-// all its rows are past the retention period.
+// testRetention checks that a partition is dropped only if it is entirely past the retention
+// period: both its date range and the stored_at time of each row.
 func testRetention(t *testing.T, pg *sinktest.Postgres) {
 	f := newFixtureOn(t, pg, func(c *Config) { c.Retention = 10 * oneDay })
 	now := time.Now()
@@ -116,8 +116,8 @@ func testRetention(t *testing.T, pg *sinktest.Postgres) {
 			t.Errorf("message of %d days ago: error %v", age, err)
 		}
 	}
-	// Dropped messages are not inserted again. A message that arrives for the first time is
-	// inserted, even if its day was dropped.
+	// A message that retention has deleted is not inserted again. A message that arrives for the
+	// first time is inserted, even if the partition for its day was dropped.
 	f.gen.baseTime = now.Add(-13 * oneDay)
 	late := f.gen.record("body")
 	for _, want := range []sink.InsertOutcome{sink.InsertNew, sink.InsertExisting} {
@@ -158,10 +158,10 @@ func testRetention(t *testing.T, pg *sinktest.Postgres) {
 	f.dropExpired(t, now)
 }
 
-// testDroppedMessagesAreNotMissing keeps an old partition because of a pending message, and drops
-// later partitions. Verification must start after the dropped partitions, even if the retention
-// period has been extended since.
-func testDroppedMessagesAreNotMissing(t *testing.T, pg *sinktest.Postgres) {
+// testDroppedMessagesAreNotReportedAsMissing keeps an old partition because of a pending message, and drops
+// later partitions. The check for missing sequence numbers must start after the dropped partitions,
+// even if the retention period has been extended since.
+func testDroppedMessagesAreNotReportedAsMissing(t *testing.T, pg *sinktest.Postgres) {
 	f := newFixtureOn(t, pg, func(c *Config) { c.Node, c.Retention = 7, 10*oneDay })
 	now := time.Now()
 	setAgeInDays := func(age int) { f.gen.baseTime = now.Add(-time.Duration(age) * oneDay) }
@@ -211,7 +211,7 @@ func testUsageRollUp(t *testing.T, pg *sinktest.Postgres) {
 		}
 		return list
 	}
-	other, err := connect(t, f.url).Begin(t.Context()) // counts the same usage key and never commits
+	other, err := connect(t, f.url).Begin(t.Context()) // an open transaction that changes the same usage count
 	if err == nil {
 		_, err = other.Exec(t.Context(), "INSERT INTO usage_changes (account, day, channel, status, count) VALUES ('account', $1, 'webhook', 'queued', 1)", f.gen.baseTime)
 	}
@@ -243,8 +243,8 @@ func testUsageRollUp(t *testing.T, pg *sinktest.Postgres) {
 	}
 }
 
-// testExpiredClaimsAreDeleted checks that expired claims are deleted, in as many batches as
-// necessary, and that unexpired claims are kept.
+// testExpiredClaimsAreDeleted checks that expired idempotency keys are deleted from the claims
+// table, in as many batches as necessary, and that unexpired keys are kept.
 func testExpiredClaimsAreDeleted(t *testing.T, pg *sinktest.Postgres) {
 	f := newFixtureOn(t, pg, func(c *Config) { c.IdempotencyTTL = time.Hour })
 	batch := f.gen.records(2500)
@@ -266,9 +266,9 @@ func testExpiredClaimsAreDeleted(t *testing.T, pg *sinktest.Postgres) {
 	}
 }
 
-// TestDayBoundsContainItsIDs checks that every ID lies within the ID range and the time range of
+// TestEveryIDIsWithinBoundsOfItsDay checks that every ID lies within the ID range and the time range of
 // its day.
-func TestDayBoundsContainItsIDs(t *testing.T) {
+func TestEveryIDIsWithinBoundsOfItsDay(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		id := message.NewID(rapid.Uint64Range(0, 253402300799999).Draw(t, "ms"), uint16(rapid.IntRange(0, 4095).Draw(t, "counter")),
 			uint16(rapid.IntRange(1, 65535).Draw(t, "node")), message.Low, rapid.Uint64().Draw(t, "random"))

@@ -11,8 +11,8 @@ import (
 	"forebay/sink/retry"
 )
 
-// Store implements sink.Store and sink.Queue on PostgreSQL. It combines the owner of this process's
-// delivery queues with a health monitor.
+// Store implements sink.Store and sink.Queue on PostgreSQL. It consists of a queueOwner, which runs
+// transactions and holds this process's delivery queues, and a healthMonitor.
 type Store struct {
 	*queueOwner
 	monitor       *healthMonitor

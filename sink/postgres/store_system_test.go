@@ -63,8 +63,9 @@ func TestBehindPgbouncer(t *testing.T) {
 func TestServerAbortsTransactionOfFrozenNode(t *testing.T) {
 	f := newFixture(t, nil)
 	frozen := connect(t, f.url)
-	// One request, so that the session is not idle before it has the lock. The lock itself may take
-	// as long as it needs: the test is about idle_in_transaction_session_timeout.
+	// Send BEGIN and LOCK in one request, so that the session is not idle before it has the lock.
+	// statement_timeout is disabled, so that only idle_in_transaction_session_timeout can abort the
+	// transaction.
 	sql := fmt.Sprintf(beginSQL, pgx.ReadCommitted, 2000) + "; SET LOCAL statement_timeout = 0; LOCK TABLE messages"
 	if _, err := frozen.Exec(t.Context(), sql); err != nil {
 		t.Fatal(err)

@@ -52,7 +52,7 @@ func TestStore(t *testing.T) {
 		{"retention", testRetention},
 		{"content expires before row", testContentExpiresBeforeRow},
 		{"event content outlives deliveries", testEventContentOutlivesDeliveries},
-		{"dropped messages are not missing", testDroppedMessagesAreNotMissing},
+		{"dropped messages are not missing", testDroppedMessagesAreNotReportedAsMissing},
 		{"retention uses earlier clock", testRetentionUsesEarlierClock},
 		{"heartbeat publishes attempt timeout", testHeartbeatPublishesAttemptTimeout},
 		{"expired claims are deleted", testExpiredClaimsAreDeleted},
@@ -101,7 +101,8 @@ func TestBulkInsert(t *testing.T) {
 	})
 }
 
-// statementCounter is a pgx tracer that counts the statements that write messages and claims.
+// statementCounter is a pgx tracer that counts the statements that write messages and idempotency
+// keys.
 type statementCounter struct{ atomic.Int64 }
 
 func (n *statementCounter) TraceQueryStart(ctx context.Context, _ *pgx.Conn, q pgx.TraceQueryStartData) context.Context {
@@ -146,7 +147,7 @@ func testRecreatedDatabaseIsMigrated(t *testing.T, pg *sinktest.Postgres) {
 		t.Fatal(err)
 	}
 	pg.ExecSQL("DROP DATABASE " + config.Database + " WITH (FORCE)")
-	// Runs on the real clock, on which nothing below depends.
+	// This statement takes real time, but the rest of the test does not depend on how long.
 	pg.ExecSQL("CREATE DATABASE " + config.Database + " OWNER " + config.User)
 	later := f.gen.webhooks(1)
 	eventually(t, "the store accepts messages again", func() error {
@@ -202,7 +203,7 @@ func testInsertWaitsForSynchronousStandby(t *testing.T, pg *sinktest.Postgres) {
 	defer setStandbyNames("")
 	setStandbyNames("gone")
 	batch := f.gen.records(3)
-	for insert(batch) == nil { // commits only wait once the checkpointer has read the setting
+	for insert(batch) == nil { // repeat until the new setting takes effect and commits wait for the standby
 		if f.gen.seq > 3000 {
 			t.Fatal("messages count as stored without the standby")
 		}

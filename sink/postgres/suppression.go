@@ -33,7 +33,7 @@ func checkSuppressions(ctx context.Context, conn *pgx.Conn, n int, recordAt func
 	if len(indexes) == 0 {
 		return nil
 	}
-	// ForEachRow returns the error.
+	// A Query error is returned by ForEachRow below.
 	rows, _ := conn.Query(ctx, checkSuppressionsSQL, indexes, accounts, addresses)
 	var index int32
 	var entry message.Suppression
@@ -65,9 +65,10 @@ const pendingByRecipientSQL = `/* find_pending_by_recipient */ SELECT id FROM (S
 		WHERE recipient IS NOT NULL AND lower(left(recipient, 200)) = ANY($2) OFFSET 0) found
 	WHERE account = ANY($1) AND status IN ('accepted', 'scheduled', 'queued', 'sending')`
 
-// applySuppressions writes the transaction's changes to the suppression lists, and suppresses the
-// pending messages to the listed addresses. Inserts check the lists just before they write. A
-// message that is being sent or inserted concurrently may therefore still be delivered.
+// applySuppressions writes the transaction's changes to the suppression lists, and marks the
+// pending messages to the listed addresses as suppressed. A message that is being sent or inserted
+// concurrently may still be delivered, because an insert checks the lists only once, just before it
+// writes.
 func (tx *transaction) applySuppressions(ctx context.Context) error {
 	var accounts, addresses, reasons []string
 	var times []time.Time

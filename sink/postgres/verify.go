@@ -11,8 +11,8 @@ import (
 	"forebay/wal/message"
 )
 
-// seqRange clamps a range of sequence numbers to the range of bigint. It excludes 0, which is the
-// sequence number of derived messages.
+// seqRange clamps a range of sequence numbers to the range of bigint. It excludes 0, which status
+// callbacks and event deliveries have in place of a sequence number.
 func seqRange(from, to uint64) (int64, int64) {
 	return int64(max(1, min(from, math.MaxInt64))), int64(min(to, math.MaxInt64))
 }
@@ -35,9 +35,10 @@ const missingSequencesSQL = `/* find_missing */ SELECT generate_series(seq + 1, 
 			UNION ALL SELECT seq FROM messages WHERE node = $1 AND seq > 0 AND seq BETWEEN $2 AND $3) present) gaps
 	WHERE gap_end > seq ORDER BY missing LIMIT $4`
 
-// firstSequenceSinceSQL relies on a node's IDs and sequence numbers increasing together. It first
-// checks the node's oldest and newest message, because if the node joined after the given time or
-// stopped before it, a scan by ID would read everything that the other nodes have stored.
+// firstSequenceSinceSQL finds a node's first sequence number at or after the ID $2, relying on a
+// node's IDs and sequence numbers increasing together. It first checks the node's oldest and newest
+// message. Without that, if the node joined after the given time or stopped before it, a scan by ID
+// would read everything that the other nodes have stored.
 const firstSequenceSinceSQL = `/* first_seq_since */
 	SELECT seq FROM (SELECT seq, id FROM messages WHERE node = $1 AND seq > 0 ORDER BY seq LIMIT 1) oldest WHERE id >= $2
 	UNION ALL (SELECT seq FROM messages WHERE node = $1 AND seq > 0 AND id >= $2

@@ -63,7 +63,7 @@ func createDB(
 // until EOF, so that a reader that verifies a trailing checksum can report a mismatch.
 func LoadBackup(opts badger.Options, r io.Reader, afterLoad func(*badger.DB) error) error {
 	return createDB(opts, badger.Open, func(db *badger.DB) error {
-		const maxPendingWrites = 16 // batches
+		const maxPendingWrites = 16 // maximum number of write batches in flight
 		err := db.Load(r, maxPendingWrites)
 		if err == nil {
 			_, err = io.Copy(io.Discard, r)
@@ -76,8 +76,8 @@ func LoadBackup(opts badger.Options, r io.Reader, afterLoad func(*badger.DB) err
 }
 
 // Rebuild creates a new database from the corrupt database in corruptDir. It copies every readable
-// entry for which keep returns true, and then calls add, which can set further entries that
-// supersede the copied ones.
+// entry for which the callback keep returns true. It then calls the callback add, which can write
+// further entries; these take precedence over the copied ones.
 func Rebuild(
 	opts badger.Options, corruptDir string, keep func(Entry) bool,
 	add func(set func(key, value []byte)),

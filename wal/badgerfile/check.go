@@ -21,9 +21,9 @@ import (
 // corrupt file. It must run before Badger opens the database, because Badger silently drops the
 // data after a corrupt entry and deletes every table that is missing from the manifest.
 //
-// The normal remains of a crash are not reported: a log file or manifest that ends with a partial
-// write, and tables that are not yet in the manifest but whose entries still exist in their source
-// files.
+// The normal remains of a crash are not reported. These are a partial write at the end of a log
+// file or the manifest, and a new table that is not yet in the manifest, whose entries still exist
+// in the files that it was built from.
 func CheckDir(ctx context.Context, dir string, report func(path string, problem error)) error {
 	manifest := filepath.Join(dir, badger.ManifestFilename)
 	tables, err := readManifestTables(dir)
@@ -153,13 +153,13 @@ func readManifestTables(dir string) (map[uint64]bool, error) {
 	return ids, nil
 }
 
-// findOrphanedTable returns the name of a table that is unlisted because the manifest was
-// truncated, or "" if there is none.
+// findOrphanedTable returns the name of a table that is missing from the manifest because the
+// manifest was truncated, or "" if there is none.
 //
-// A crash also leaves unlisted tables, but their entries exist elsewhere too: a table that was
-// being written duplicates a log file or other tables, and a table that was about to be deleted has
-// been merged into newer tables. A table is therefore an orphan only if its newest version of
-// CheckpointKey appears in no log file or listed table.
+// A crash also leaves tables that the manifest does not list, but their entries exist elsewhere
+// too. A table that was being written duplicates a log file or other tables, and a table that was
+// about to be deleted has been merged into newer tables. A table therefore counts as orphaned only
+// if its newest version of CheckpointKey appears in no log file or listed table.
 func findOrphanedTable(dir string, inManifest map[uint64]bool) (name string, err error) {
 	maxTableID := slices.Max(append(slices.Collect(maps.Keys(inManifest)), 0))
 	names, err := filepath.Glob(filepath.Join(dir, "*.sst"))
@@ -182,7 +182,7 @@ func findOrphanedTable(dir string, inManifest map[uint64]bool) (name string, err
 		}
 		tableVersion := slices.Max(slices.Collect(maps.Keys(checkpointVersions)))
 		clear(checkpointVersions)
-		// CheckDir reports read errors.
+		// A read error is not returned here, because CheckDir finds and reports it later.
 		readErr := ScanFiles(dir, []byte(CheckpointKey), false, recordVersion)
 		if readErr == nil && !checkpointVersions[tableVersion] {
 			name = filepath.Base(path)
@@ -191,9 +191,9 @@ func findOrphanedTable(dir string, inManifest map[uint64]bool) (name string, err
 	return name, err
 }
 
-// containsValidChange reports whether tail, which Badger treats as a partially written last change
-// of the manifest, contains another complete change. If so, the manifest is corrupt instead of
-// torn. Each change starts with this header:
+// containsValidChange distinguishes a corrupt manifest from a torn last write. tail is the end of
+// the manifest, which Badger could not parse and would discard. If tail contains an intact change
+// record, the manifest is corrupt. Each change record starts with this header:
 //
 //	4 bytes  length of the body
 //	4 bytes  CRC-32C of the body

@@ -13,7 +13,8 @@ import (
 	"forebay/wal/message"
 )
 
-// DB is an open Badger database with the safeguards described in the package comment.
+// DB is an open Badger database with added safeguards against silent data loss, a full disk, and
+// reads concurrent with Close. The package comment has the details.
 type DB struct {
 	*badger.DB
 	unlock  func() // releases the directory lock, once Badger has closed
@@ -208,7 +209,8 @@ func (d *DB) PauseCompactorsIfIdle() (paused bool) {
 			return false
 		}
 	}
-	stopCompactions(d.DB) // waits for a running compaction; unlocked so that commits can proceed
+	// This waits for a running compaction, so compactorMu is not held: it would block commits.
+	stopCompactions(d.DB)
 	d.compactorMu.Lock()
 	defer d.compactorMu.Unlock()
 	d.compactorsPaused = d.lastCommit == lastCommit // false if a commit started in the meantime

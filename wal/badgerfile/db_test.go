@@ -49,8 +49,8 @@ func (l *pauseCountingLogger) Debugf(format string, args ...any) {
 	}
 }
 
-// TestCompactionPausesAfterEachTable guards the match on Badger's debug message in logger.Debugf,
-// whose wording may change in another version of Badger.
+// TestCompactionPausesAfterEachTable checks that logger.Debugf recognizes the message that Badger
+// logs after writing a table. The wording may change in another version of Badger.
 func TestCompactionPausesAfterEachTable(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -82,8 +82,8 @@ func TestCompactionPausesAfterEachTable(t *testing.T) {
 	})
 }
 
-// TestSyncFailsIfGuardCheckFails checks that a commit that succeeded in Badger is not reported as
-// durable if the sync guard cannot confirm that the file system is healthy.
+// TestSyncFailsIfGuardCheckFails checks that Sync returns an error if disk.SyncGuard cannot confirm
+// that the file system is healthy, even though Badger's commit succeeded.
 func TestSyncFailsIfGuardCheckFails(t *testing.T) {
 	t.Parallel()
 	db, err := Open(badger.DefaultOptions(t.TempDir()).WithMemTableSize(1<<20).WithValueThreshold(64<<10).WithValueLogFileSize(1<<20), slog.New(slog.DiscardHandler), func(error) {})

@@ -97,13 +97,13 @@ const (
 	ballastFileName = "999999999.mem" // Badger's file numbers never get this high
 
 	// Preallocated sizes, as multiples of the memtable size.
-	ballastMemTables  = 5 // together with the next log file, enough for Badger to open
+	ballastMemTables  = 5 // together with the next log file, enough space to reopen Badger
 	nextFileMemTables = 2 // Badger maps a log file at twice the memtable size
 )
 
-// ReserveBallast reserves disk space for the next start after the database has been closed. The
-// amount equals that of the preallocated files that a killed process leaves behind. Errors are
-// ignored.
+// ReserveBallast creates a file that reserves disk space, so that the database can be opened again
+// even if other programs fill the disk. Call it after closing the database. It reserves as much as
+// the preallocated files that a killed process leaves behind. Errors are ignored.
 func ReserveBallast(dir string, memTableSize int64) {
 	unlock, err := LockDir(dir)
 	if err != nil {
@@ -113,7 +113,8 @@ func ReserveBallast(dir string, memTableSize int64) {
 	createBallast(dir, (ballastMemTables+nextFileMemTables)*memTableSize)
 }
 
-// createBallast creates the ballast file, unless it exists or the disk has too little space.
+// createBallast creates the ballast, an empty file with size bytes preallocated to reserve disk
+// space. It does nothing if the file exists or the disk has too little space.
 func createBallast(dir string, size int64) {
 	path := filepath.Join(dir, ballastFileName)
 	f, err := os.OpenFile(path, os.O_CREATE|os.O_EXCL|os.O_RDWR, 0o600)

@@ -7,10 +7,11 @@ import (
 	"sync"
 )
 
-// MinProcs is the minimum value for GOMAXPROCS. A compaction occupies one P for up to 20 ms and the
-// garbage collector may occupy another, so with only two Ps no requests are served. With four Ps on
-// two processors, p99 acceptance latency fell from 21 ms to 11 ms, and from 27 ms to 19 ms with a
-// backlog of a million messages (measured on 21 December 2026).
+// MinProcs is the minimum value for GOMAXPROCS. A compaction occupies one P (a Go scheduler
+// processor) for up to 20 ms, and the garbage collector may occupy another. With only two Ps, no
+// requests are served during that time. Using four Ps on two CPUs reduced the p99 latency of
+// accepting a message from 21 ms to 11 ms, and from 27 ms to 19 ms with a backlog of a million
+// messages (measured on 21 December 2026).
 const MinProcs = 4
 
 const (

@@ -11,9 +11,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// logger implements badger.Logger. Badger reports some failed syncs, unreadable values and lost
-// tables only to its logger, before the commit returns, so logger records the first error. It also
-// serves as a hook for throttling compactions; see Debugf.
+// logger implements badger.Logger and records the first error that Badger logs. This is necessary
+// because Badger reports some failed syncs, unreadable values and lost tables only by logging them,
+// before the commit returns. logger also serves as a hook for throttling compactions; see Debugf.
 type logger struct {
 	log      *slog.Logger
 	dir      string
@@ -59,9 +59,10 @@ func (l *logger) Infof(string, ...any) {}
 // goroutines that write.
 const compactionPause = 20 * time.Millisecond
 
-// Debugf throttles compactions. A compaction calls it after writing each table, which is the only
-// point where it can be delayed. Debugf also waits for free space: creating the next table may need
-// a block for its directory entry, and if that fails, the compaction continues without the table.
+// Debugf throttles compactions. Badger logs a debug message after writing each table, and that is
+// the only point where a compaction can be delayed. Debugf also waits until the disk has free
+// space, because Badger silently drops the next table if it cannot create the file's directory
+// entry.
 func (l *logger) Debugf(format string, _ ...any) {
 	if !strings.Contains(format, "LOG Compact. Added") {
 		return

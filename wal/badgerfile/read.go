@@ -29,10 +29,11 @@ type Entry struct {
 	Deleted   bool
 }
 
-// ScanFiles reads the files of a database that no process has open, and calls fn for every version
-// of every key at or after from that Badger would see. If salvage is true, it calls fn for
-// everything that is still readable, including entries in corrupt files, in tables missing from the
-// manifest, and in incomplete transactions. An Entry's slices are valid only during the call to fn.
+// ScanFiles reads the files of a database that no process has open. It calls fn for every entry
+// that Badger would see, including old versions, but skips keys that sort before the key from. If
+// salvage is true, it calls fn for everything that is still readable, including entries in corrupt
+// files, in tables missing from the manifest, and in incomplete transactions. An Entry's slices are
+// valid only during the call to fn.
 func ScanFiles(dir string, from []byte, salvage bool, fn func(Entry)) error {
 	tables, err := readManifestTables(dir)
 	if err != nil && !salvage && !errors.Is(err, fs.ErrNotExist) {
@@ -122,8 +123,8 @@ func checkTable(data []byte) error {
 	return err
 }
 
-// readTable calls fn for a table's entries, starting with the block that contains the key from. It
-// skips unreadable blocks and returns their errors.
+// readTable calls fn for a table's entries. It skips the blocks whose keys all sort before the key
+// from. It also skips unreadable blocks, and returns their errors.
 func readTable(data, from []byte, fn func(Entry)) error {
 	t, err := openTable(data)
 	if err != nil {
@@ -191,7 +192,8 @@ const (
 // for which readMemFile returns ErrCorrupt. Badger would treat that as a torn write too, and drop
 // the transaction and everything after it.
 func readMemFile(data []byte, salvage bool, fn func(Entry)) (err error) {
-	// A checksum may end in zeros.
+	// Ignore the unused zeros at the end of the file, but keep four of them, because the last
+	// entry's checksum may end in zero bytes.
 	data = data[:min(len(data), len(TrimTrailingZeros(data))+crc32.Size)]
 	var txn []Entry
 	var version uint64     // version of the current transaction; 0 between transactions

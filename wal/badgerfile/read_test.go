@@ -78,8 +78,8 @@ func TestTornWriteIsDistinguishedFromCorruption(t *testing.T) {
 	}
 }
 
-// TestSalvageLosesOnlyTheCorruptEntry checks that reading resumes at the next entry, regardless of
-// that entry's user meta byte.
+// TestSalvageLosesOnlyTheCorruptEntry checks that, in salvage mode, readMemFile resumes at the
+// entry right after a corrupt one, even if that entry has a nonzero Badger UserMeta byte.
 func TestSalvageLosesOnlyTheCorruptEntry(t *testing.T) {
 	data := buildMemFile(3)
 	data[memFileHeaderSize+10] ^= 0xff // in the key of the first entry

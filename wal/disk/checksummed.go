@@ -29,7 +29,8 @@ func ReadChecksummedJSON(path string, v any) error {
 	}
 	err = json.Unmarshal(data[:checksumOffset], v, json.RejectUnknownMembers(true))
 	if err != nil {
-		return fmt.Errorf("read %s: %w", path, err) // written by a newer version
+		// The checksum matches, so a newer version probably wrote the file.
+		return fmt.Errorf("read %s: %w", path, err)
 	}
 	return nil
 }

@@ -33,7 +33,7 @@ func ReplaceFile(path string, perm Permissions, write func(io.Writer) error) err
 	defer dir.Close()
 
 	prefix := "." + filepath.Base(path) + ".forebay-"
-	names, _ := dir.Readdirnames(0) // a leftover file only wastes space
+	names, _ := dir.Readdirnames(0) // ignore errors: a missed temporary file only wastes space
 	for _, name := range names {
 		if strings.HasPrefix(name, prefix) {
 			_ = os.Remove(filepath.Join(dir.Name(), name))

@@ -24,12 +24,12 @@ const (
 // syncResult is the result of one call to syncUntilError.
 type syncResult struct {
 	synced  int   // records that msync reported as durable
-	checked int   // records that the guard also confirmed
+	checked int   // records for which SyncGuard.Check also succeeded
 	err     error // the error that stopped the loop
 }
 
 // syncUntilError writes and syncs one record after another through a memory mapping, as Badger
-// does. It closes reached once threshold records are synced.
+// does. It closes the channel reached once the number of synced records equals threshold.
 func syncUntilError(m []byte, guard *disk.SyncGuard, threshold int, reached chan<- struct{}) (r syncResult) {
 	for i := 1; i*recordSize < len(m); i++ {
 		binary.LittleEndian.PutUint64(m[(i-1)*recordSize:], uint64(i))
@@ -48,8 +48,8 @@ func syncUntilError(m []byte, guard *disk.SyncGuard, threshold int, reached chan
 	return r
 }
 
-// countSurvivors returns the number of consecutive intact records in the file.
-func countSurvivors(t *testing.T, path string) (n int) {
+// countIntactRecords returns the number of consecutive intact records in the file.
+func countIntactRecords(t *testing.T, path string) (n int) {
 	t.Helper()
 	data, err := os.ReadFile(path)
 	if err != nil {
@@ -103,16 +103,17 @@ func runFailureRound(t *testing.T, device *appliancetest.Disk, injectFailure fun
 		t.Fatal(err)
 	}
 	device.Remount()
-	survivors = countSurvivors(t, path)
+	survivors = countIntactRecords(t, path)
 	if err := os.Remove(path); err != nil {
 		t.Fatal(err)
 	}
 	return r, survivors
 }
 
-// TestSyncGuardNeverConfirmsLostData checks that every record confirmed by the guard survives each
-// kind of file system failure. As a control, it logs how often msync alone reported success for
-// data that was lost; on a kernel without that bug the count is 0.
+// TestSyncGuardNeverConfirmsLostData injects each kind of file system failure. Every record for
+// which both msync and SyncGuard.Check succeeded must survive. As a control, the test logs how
+// often msync alone reported success for data that was lost; on a kernel without that bug the count
+// is 0.
 func TestSyncGuardNeverConfirmsLostData(t *testing.T) {
 	t.Parallel()
 	testenv.RequireRoot(t)

@@ -13,7 +13,8 @@ func Allocate(int, int64, int64) error { return unix.EOPNOTSUPP }
 // PunchHole does nothing on macOS.
 func PunchHole(*os.File, int64, int64) {}
 
-// SmallPages does nothing on macOS.
+// SmallPages does nothing on macOS. On Linux, it keeps the kernel from caching a memory-mapped file
+// in large folios.
 func SmallPages(uintptr, uintptr) {}
 
 // SyncData syncs the file's data and metadata.

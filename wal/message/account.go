@@ -25,8 +25,8 @@ func ValidName(name string) bool {
 type AccountName struct{ name string }
 
 // ParseAccountName validates an account name from external input. All such input must go through
-// this function, so that text that is not a valid name, such as an AccountID with a generation
-// suffix, cannot refer to an account.
+// this function. Otherwise a client could address an account by other text, such as the internal
+// AccountID "acme~2".
 func ParseAccountName(text string) (name AccountName, ok bool) {
 	if !ValidName(text) {
 		return AccountName{}, false

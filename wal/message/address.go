@@ -39,8 +39,9 @@ func isInvisible(r rune) bool {
 		unicode.Other_Default_Ignorable_Code_Point, unicode.Variation_Selector)
 }
 
-// checkNoInvisibleChars returns a problem if text contains an invisible character. The problem
-// gives the character's position and code point, because the address looks correct to a human.
+// checkNoInvisibleChars returns an error message for the client if text contains an invisible
+// character, and "" otherwise. The message gives the character's position and code point, because
+// the address looks correct to a human.
 func checkNoInvisibleChars(text string) (problem string) {
 	i := strings.IndexFunc(text, isInvisible)
 	if i < 0 {
@@ -176,8 +177,8 @@ func SplitDisplayName(text string) (name, address, problem string) {
 	}
 	rawName := text[:bracket]
 	address = TrimAddress(text[bracket+1 : len(text)-1])
-	// Parse the name with a dummy address, because ParseEmail accepts some addresses that net/mail
-	// rejects.
+	// Only the name is parsed here. The real address is replaced with a dummy, because net/mail
+	// rejects some addresses that ParseEmail accepts.
 	parsed, err := ParseMailbox(rawName + "<a@example.org>")
 	quoted := strings.HasPrefix(rawName, `"`)
 	isList := !quoted && strings.Contains(rawName, "@") && strings.ContainsAny(rawName, ",;")

@@ -9,8 +9,8 @@ import (
 	"pgregory.net/rapid"
 )
 
-// invisibles are invisible characters that are often copied along with an address.
-var invisibles = []string{" ", "\t", "\r\n", "\u00a0", "\u00ad", "\u061c", "\u180e", "\u2000", "\u200b", "\u200c", "\u200d", "\u200e", "\u200f",
+// invisibleChars are invisible characters that are often copied along with an address.
+var invisibleChars = []string{" ", "\t", "\r\n", "\u00a0", "\u00ad", "\u061c", "\u180e", "\u2000", "\u200b", "\u200c", "\u200d", "\u200e", "\u200f",
 	"\u2028", "\u202a", "\u202c", "\u202f", "\u2060", "\u2066", "\u2069", "\u3000", "\u3164", "\ufe0f", "\ufeff"}
 
 // TestInvisibleCharsAreTrimmedOrRejected checks, for every kind of address, that invisible
@@ -29,7 +29,7 @@ func TestInvisibleCharsAreTrimmedOrRejected(t *testing.T) {
 		{"https://example.org/a?b=", "c", func(s string) string { _, p := ParseWebhookURL(s, false); return p }},
 	}
 	for _, kind := range kinds {
-		for _, c := range invisibles {
+		for _, c := range invisibleChars {
 			whole := kind.left + kind.right
 			if got := TrimAddress(c + c + whole + c); got != whole || kind.problem(got) != "" {
 				t.Errorf("%+q around %s: got %+q, %q", c, whole, got, kind.problem(got))

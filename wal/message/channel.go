@@ -7,7 +7,7 @@ import (
 
 // Channel is the way a message is delivered, such as email or webhook.
 //
-// To add a channel, give it a constant and a row in traitsByChannel. TestChannelsAreNamedEverywhere
+// To add a channel, give it a constant and a row in traitsByChannel. TestChannelListsAreComplete
 // in package appliance lists the places that cannot be derived from that table and checks them
 // against it. The channel also needs a package that implements sink.Channel (sink/gateway is the
 // smallest example), and a case wherever behavior differs by channel:
@@ -31,9 +31,9 @@ const (
 	ChannelWebhook  Channel = 4
 	ChannelHTTP     Channel = 5 // any HTTP API that the operator has configured
 
-	// ChannelUnknown represents a channel added by a newer version, when only its name was stored.
-	// It is the highest possible channel number, because the embedded store uses the top bit of the
-	// byte as a flag.
+	// ChannelUnknown stands for a stored channel name that this version does not recognize, because
+	// a newer version added it. 127 is the highest possible channel number, because the embedded
+	// store uses the top bit of the byte as a flag.
 	ChannelUnknown Channel = 127
 )
 
@@ -46,7 +46,8 @@ type channelTraits struct {
 	hasConfigSection   bool // see HasConfigSection
 	hasProviders       bool // see HasProviders
 	hasDeliveryReports bool // see HasDeliveryReports
-	// How long after the last attempt a report may change the status.
+	// reportWindow is how long after the last delivery attempt the provider's delivery report may
+	// still change the message's status.
 	reportWindow        time.Duration
 	usesSuppressionList bool // see UsesSuppressionList
 }
@@ -124,8 +125,8 @@ func (c Channel) traits() channelTraits {
 
 func (c Channel) String() string { return c.traits().name }
 
-// HasConfigSection reports whether the channel is configured under channels.NAME. Such a channel is
-// also a delivery service with the same name, whose circuit breaker and metrics always exist.
+// HasConfigSection reports whether the configuration file has a section channels.NAME for the
+// channel. Such a channel always has a circuit breaker and metrics under its own name.
 func (c Channel) HasConfigSection() bool { return c.traits().hasConfigSection }
 
 // HasProviders reports whether the channel sends through providers that the operator configures.

@@ -5,9 +5,10 @@ import (
 	"time"
 )
 
-// Instant is a point on a node's timeline, in milliseconds. The timeline is a monotonic clock that
-// is tied to the data directory and unaffected by changes to the wall clock, so it is used to
-// measure durations. Instants from different nodes are not comparable.
+// Instant is a reading of a node's monotonic clock, in milliseconds. That clock (the node's
+// "timeline") is saved in the data directory, so it continues across restarts. Changes to the wall
+// clock do not affect it, so it is used to measure durations. Instants from different nodes are not
+// comparable.
 type Instant int64
 
 // Never is later than every other Instant.
@@ -34,9 +35,10 @@ type ClockReading struct {
 // Time returns the wall clock reading in UTC.
 func (r ClockReading) Time() time.Time { return time.UnixMilli(r.Wall).UTC() }
 
-// ClockSkew returns a lower bound on how far another machine's clock is ahead of the local clock,
-// or a negative value if it is behind. remote is the time reported in the other machine's response;
-// sentAt and receivedAt are the local times of the request and the response.
+// ClockSkew estimates how far another machine's clock is ahead of the local clock; a negative
+// result means that it is behind. The result is the smallest skew that is consistent with the round
+// trip. remote is the time in the other machine's response. sentAt and receivedAt are the local
+// times of the request and the response.
 func ClockSkew(remote, sentAt, receivedAt time.Time) time.Duration {
 	switch {
 	case remote.After(receivedAt):

@@ -21,7 +21,7 @@ func TestClockSkew(t *testing.T) {
 // time, the delay and the TTL, not from the time in the ID or the current wall clock.
 func TestExpiryIsRelativeToAcceptanceTime(t *testing.T) {
 	wall := time.UnixMilli(1_800_000_000_000).UTC()
-	// The clock was set back by a day.
+	// The ID's timestamp is a day ahead of the acceptance time, as if the clock had been set back.
 	r := Record{ID: NewID(uint64(wall.Add(24*time.Hour).UnixMilli()), 7, 1, Normal, 0),
 		Accepted: ClockReading{Wall: wall.UnixMilli(), Node: 5000}}
 	check := func(name string, expires time.Time) {

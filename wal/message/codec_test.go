@@ -228,8 +228,9 @@ func TestStatusTransitions(t *testing.T) {
 	}
 }
 
-// TestRecordAliasesPayloadExceptAccount checks that decoding does not copy the message body, but
-// does copy the account, so that retaining the account does not keep the payload in memory.
+// TestRecordAliasesPayloadExceptAccount checks that Entry.Record does not copy the message body out
+// of the encoded payload. It must copy the account ID, because a long-lived reference to that
+// string would keep the whole payload in memory.
 func TestRecordAliasesPayloadExceptAccount(t *testing.T) {
 	m := Message{Account: "acme", Channel: ChannelEmail, To: "a@b.example", Body: strings.Repeat("x", 1000)}
 	e := Entry{Payload: m.AppendEncoded(nil)}

@@ -19,9 +19,9 @@ import (
 // deliveries are.
 func (m *Message) IsEvent() bool { return m.Type != "" && m.To == "" && !m.IsDerived() }
 
-// IsDerived reports whether Forebay generated the message from another message, either as a status
-// callback or as the delivery of an event. Derived messages produce no status updates of their own
-// and do not count as usage.
+// IsDerived reports whether Forebay generated the message from another message: either as a status
+// callback, or to deliver an event to one endpoint. Derived messages produce no status updates of
+// their own and do not count as usage.
 func (m *Message) IsDerived() bool { return m.IsCallback || !m.EventID.IsZero() }
 
 // WebhookID returns the ID that receivers see and use to deduplicate webhooks. It is the same for
@@ -29,8 +29,9 @@ func (m *Message) IsDerived() bool { return m.IsCallback || !m.EventID.IsZero() 
 func (r *Record) WebhookID() ID { return cmp.Or(r.ResendOf, r.EventID, r.ID) }
 
 // NewResend returns a new message with the same content and recipient as r, to be sent immediately.
-// It is accepted, stored and delivered like any other message. Resending an event yields a new
-// event, whose EndpointIDs the caller must set. Resending a delivery yields a standalone webhook.
+// It is accepted, stored and delivered like any other message. If r is an event, the result is a
+// new event, whose EndpointIDs the caller must set. If r is an event's delivery to one endpoint,
+// the result is a standalone webhook.
 func (r *Record) NewResend(now time.Time) Message {
 	m := r.Message
 	m.ResendOf = r.WebhookID()
@@ -68,22 +69,24 @@ func (r *Record) Fanout() []Record {
 	return deliveries
 }
 
-// SetResendIdempotencyKey sets an idempotency key derived from id, the message being resent. If a
-// bulk resend is repeated, the WAL then accepts the resent message only once, for as long as it
-// remembers the key. The key starts with a control character, so it cannot collide with clients'
-// keys, which are printable.
+// SetResendIdempotencyKey sets an idempotency key derived from id, the ID of the message being
+// resent. Repeating a bulk resend therefore creates no second copy, as long as the key has not
+// expired. The key starts with a control character, so it cannot collide with clients' keys, which
+// are printable.
 func (m *Message) SetResendIdempotencyKey(id ID) {
 	m.IdempotencyKey, m.Fingerprint = "\x01again "+id.String(), Fingerprint(id)
 }
 
-// CopyEventContent copies the fields that a delivery shares with its event into m.
+// CopyEventContent copies an event's body and related fields into m, the event's delivery to one
+// endpoint.
 func (m *Message) CopyEventContent(event *Message) {
 	m.Body, m.Parts, m.ResendOf = event.Body, event.Parts, event.ResendOf
 	m.TraceParent, m.RequestID = event.TraceParent, event.RequestID
 }
 
-// WithoutEventContent returns the message as the stores save it: for a delivery, the fields shared
-// with its event are cleared. Other messages are returned unchanged.
+// WithoutEventContent returns the message as the stores save it. If m delivers an event to an
+// endpoint, the content is cleared, because it is saved only once, with the event. Other messages
+// are returned unchanged.
 func (m Message) WithoutEventContent() Message {
 	if !m.EventID.IsZero() {
 		m.CopyEventContent(&Message{})

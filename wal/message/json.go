@@ -7,8 +7,7 @@ import (
 )
 
 // wireRecord is the JSON form of a Record in requests between nodes: the WAL entry plus the fields
-// that the binary encoding omits. Clients and operators see a different form; see
-// httpapi.MessageView.
+// that the binary encoding omits. The API uses a different form; see httpapi.MessageView.
 type wireRecord struct {
 	Entry       Entry
 	Destination string `json:",omitzero"`

@@ -9,8 +9,8 @@ import (
 )
 
 // TestEstimatedStoreSizeCountsAllStrings uses reflection to check that every string field counts
-// toward the estimate, including fields added later. Fields that callbacks repeat count once per
-// callback.
+// toward the estimate, including fields added later. Fields that are copied into status callbacks,
+// such as metadata, must count again for each callback.
 func TestEstimatedStoreSizeCountsAllStrings(t *testing.T) {
 	const n = 10_000
 	m := Message{Channel: ChannelEmail}

@@ -11,7 +11,7 @@ import (
 type Query struct {
 	Account        string // empty means every account (operators only)
 	Status         Status
-	At             time.Time // the time at which Status is evaluated; see State.StatusAt
+	At             time.Time // scheduled messages due by this time count as queued; see StatusAt
 	Channel        Channel
 	To             string // case-insensitive
 	MatchCCAndBCC  bool   // match To against CC and BCC instead of the main recipient
@@ -19,8 +19,8 @@ type Query struct {
 	Contains       string    // case-insensitive substring of ClientRef or To; not indexed
 	NoCallbacks    bool      // exclude status callbacks
 	Submitted      bool      // only messages submitted by clients; see Message.IsDerived
-	Event          ID        // only deliveries of this event
-	AcceptedAfter  time.Time // inclusive; compared with the time in the ID, the sort key
+	Event          ID        // only the per-endpoint deliveries of the event with this ID
+	AcceptedAfter  time.Time // inclusive; compared with the timestamp in the message ID
 	AcceptedBefore time.Time // exclusive
 	Before         ID        // keyset cursor: only messages older than this one
 	Limit          int       // 1–1000

@@ -12,23 +12,25 @@ type Record struct {
 	ID  ID
 	Seq uint64 // sequence number on the accepting node; starts at 1 and has no gaps
 
-	// Accepted is the time of acceptance. If Accepted.Wall is 0, the time in the ID applies. The
-	// two differ only after the wall clock was set back, because IDs never decrease. Accepted.Node
-	// is available only for records read from the WAL.
+	// Accepted is the time of acceptance. If Accepted.Wall is 0, the timestamp in the ID is used
+	// instead. The two differ only after the wall clock was set back, because the timestamps in IDs
+	// never decrease. Accepted.Node is available only for records read from the WAL.
 	Accepted ClockReading
 
 	Message
 	State
 
-	// Destination identifies the delivery target that can be slow or down independently of others.
-	// It has the form SERVICE or SERVICE/ENDPOINT and is at most 500 bytes long. Empty means that
-	// the message is not delivered or that the destination is not yet known.
+	// Destination names where the message is sent, such as a provider or a webhook receiver. Each
+	// destination can be slow or down independently of the others. It has the form SERVICE or
+	// SERVICE/ENDPOINT and is at most 500 bytes long. Empty means that the message is only stored,
+	// or that the destination is not yet known.
 	Destination string
 	// Age is the age of the message when it was handed to the store, measured on its node's
 	// monotonic timeline. The remaining delay and TTL are computed from it.
 	Age time.Duration
-	// Deliveries holds an event's deliveries. It is filled in only when the event is looked up
-	// individually; the stores save deliveries as separate records.
+	// Deliveries holds, for an event, the messages that deliver it to each endpoint. It is filled
+	// in only when the event is looked up individually; the stores save deliveries as separate
+	// records.
 	Deliveries []Record
 }
 
@@ -71,32 +73,35 @@ func (r *Record) RemainingTTL() (remaining time.Duration, ok bool) {
 	return r.scheduledDelay() + r.TTL - r.Age, true
 }
 
-// IsFinal is like State.IsFinal, but is also true for a sent message on a channel where
-// Channel.SentIsFinal holds.
-func (r *Record) IsFinal() bool { return r.State.IsFinal() || r.isFinalAsSent() }
+// IsFinal reports whether Forebay has finished processing the message. Unlike State.IsFinal, it is
+// also true for a sent message on a channel that may never send a delivery report; see
+// Channel.SentIsFinal.
+func (r *Record) IsFinal() bool { return r.State.IsFinal() || r.sentIsFinalStatus() }
 
-// isFinalAsSent reports whether "sent" is the message's final status. That never holds for a test
-// message, which goes on to "delivered".
-func (r *Record) isFinalAsSent() bool {
+// sentIsFinalStatus reports whether "sent" is the message's final status. That is never true for a
+// message submitted with a test API key, whose simulated status goes on to "delivered".
+func (r *Record) sentIsFinalStatus() bool {
 	return r.Status == Sent && r.Channel.SentIsFinal() && !r.Test
 }
 
-// AwaitsReport is like State.AwaitsReport, but is true only on channels that always send delivery
-// reports.
+// AwaitsReport reports whether the message was sent and is waiting for a delivery report. Unlike
+// State.AwaitsReport, it is true only on channels that always send such reports.
 func (r *Record) AwaitsReport() bool {
 	return r.State.AwaitsReport() && r.Channel.HasDeliveryReports()
 }
 
-// IsImmutable reports whether the message's status can never change again. If the provider accepted
-// the message, or may have, that is the case only once no further report is possible or the
-// channel's report window has passed. The statuses are documented in httpapi/openapi.yaml.
+// IsImmutable reports whether the message's status can never change again. A late delivery report
+// can change the status of a message that the provider accepted, or may have accepted. Such a
+// message becomes immutable only when no further report is possible, or when the channel's time
+// limit for reports has passed. The statuses are documented in httpapi/openapi.yaml.
 func (r *Record) IsImmutable(now time.Time) bool {
 	reportWindow := r.Channel.traits().reportWindow
 	switch {
 	case r.Status.IsPending():
 		return false
 	case r.Test, reportWindow == 0:
-		return r.Status != Sent || r.isFinalAsSent() // any other sent message goes on to delivered
+		// No delivery report will arrive. Only "sent" can still change, to "delivered".
+		return r.Status != Sent || r.sentIsFinalStatus()
 	case len(reachableFrom[r.Status]) == 0,
 		r.Status == Delivered && !r.Channel.HasDeliveryReports():
 		return true
@@ -125,8 +130,9 @@ func (r *Record) MergeReport(report State, now time.Time) State {
 	return s
 }
 
-// Tombstone returns the placeholder that replaces an erased record. It keeps the sequence number,
-// so that verification finds no gap, and belongs to no account.
+// Tombstone returns the placeholder that replaces an erased record. The placeholder belongs to no
+// account. It keeps the sequence number, so that `forebay verify` does not report the message as
+// lost.
 func (r *Record) Tombstone() Record {
 	return Record{
 		ID:       r.ID,

@@ -14,14 +14,15 @@ type Report struct {
 	PhoneNumberID string   `json:"-"` // ID of the sending WhatsApp number; not stored
 }
 
-// IsPremature reports whether the report cannot be merged into s yet. A report that requests a
-// retry (status Queued) applies only after the message has been recorded as sent.
+// IsPremature reports whether the report has arrived too early to be merged into the message state
+// s. This affects only a report that requests a retry (status Queued), which must wait until the
+// message has been recorded as sent.
 func (r *Report) IsPremature(s State) bool {
 	return r.Status == Queued && (s.Status.IsPending() || !s.lastAttemptSent())
 }
 
-// Valid reports whether the report has a reportable status and a known channel, and identifies a
-// message.
+// Valid reports whether the report has a status that a provider can report, a known channel, and at
+// least one of the two message IDs.
 func (r *Report) Valid() bool {
 	switch r.Status {
 	case Queued, Sent, Delivered, Read, Undelivered:

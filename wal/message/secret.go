@@ -48,8 +48,9 @@ func (s Secret) IsPlaceholder() bool {
 	return s == redacted || strings.HasSuffix(string(s), redactedPath)
 }
 
-// ResolvePlaceholder returns current if s is a placeholder, whether for current or for some other
-// secret. Otherwise it returns s.
+// ResolvePlaceholder returns s, unless s is a redacted placeholder (see String) instead of a real
+// secret. In that case it returns current, the existing secret, even if the placeholder was printed
+// for a different secret.
 func (s Secret) ResolvePlaceholder(current Secret) Secret {
 	if s.IsPlaceholder() || string(s) == current.String() {
 		return current

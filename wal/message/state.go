@@ -61,10 +61,11 @@ type Failure struct {
 	Message     string `json:"message,omitempty"`
 }
 
-// Hold describes the rate limit or the retry budget that a message is waiting for.
+// Hold describes why a queued message is delayed: the rate limit, or the limit on retries, that it
+// is waiting for.
 type Hold struct {
 	Scope     string `json:"scope"`      // "recipient", "destination", "account" or "provider"
-	PerMinute int    `json:"per_minute"` // the requests that the limit allows at present
+	PerMinute int    `json:"per_minute"` // requests per minute currently allowed
 }
 
 // CodeNoReport is the Failure code of a message that was sent but never got a delivery report.
@@ -112,7 +113,7 @@ func (s *State) sentExactlyOnce() bool {
 			handoffs++
 		}
 		if a.Outcome == "unknown" {
-			return false // another attempt may be in flight
+			return false // the attempt may or may not have reached the provider
 		}
 	}
 	return handoffs == 1
@@ -161,9 +162,10 @@ func (s State) WithoutResponses() State {
 // status back, but still fills in missing fields, such as a timestamp or the provider's ID. Merge
 // is idempotent.
 //
-// A message can pass through the pending statuses more than once. Between two pending states, the
-// state with more attempts is newer, and update wins a tie. Updates with a pending status must
-// therefore come from a single source, in order. Delivery reports may arrive in any order.
+// With retries, a message passes through the pending statuses (see Status.IsPending) more than
+// once. If s and update are both pending, the one with more attempts counts as newer, and update
+// wins a tie. Updates with a pending status must therefore come from a single source, in order.
+// Delivery reports may arrive in any order.
 func (s State) Merge(update State) State {
 	if !update.Status.Valid() {
 		return s
@@ -208,10 +210,10 @@ func (s State) lastAttemptSent() bool {
 	return n > 0 && s.Attempts[n-1].Outcome == "sent"
 }
 
-// requeuedByProvider returns the state of a message that the provider accepted but then failed to
-// deliver for a transient reason. The message is retried with exponential backoff. Merge recognizes
-// such a report by its ProviderID, which distinguishes it from Forebay's own updates and from
-// reports about earlier attempts.
+// requeuedByProvider returns the state of a message that the provider accepted but then reported as
+// failed for a transient reason. The message is queued for a retry with exponential backoff. Merge
+// recognizes such a report by its matching ProviderID: Forebay's own updates to Queued have none,
+// and reports about earlier attempts have a different one.
 func (s State) requeuedByProvider(report State) State {
 	s.Status, s.Error, s.HoldReason = Queued, report.Error, "retry"
 	s.NextAttemptAt = report.FailedAt.Add(time.Minute << min(len(s.Attempts), 8))

@@ -69,7 +69,7 @@ func drawUpdate(t *rapid.T) State {
 	}
 	s := drawState(t)
 	if s.Status == Queued {
-		s.ProviderID = "" // only a provider's retry request has one; see State.requeuedByProvider
+		s.ProviderID = "" // with a ProviderID, Merge would take this for a provider's retry request
 	}
 	return s
 }
@@ -166,8 +166,8 @@ func TestMergeHandlesRetriesAndStaleUpdates(t *testing.T) {
 	}
 }
 
-// TestMergeKeepsTheLatestAttempts covers two attempt lists of equal length, which occur because
-// only the latest attempts are kept.
+// TestMergeKeepsTheLatestAttempts checks that Merge picks the newer of two attempt lists of equal
+// length. Such lists occur because only a fixed number of recent attempts is kept.
 func TestMergeKeepsTheLatestAttempts(t *testing.T) {
 	attempts := func(from int) (all []Attempt) {
 		for n := from; n < from+20; n++ {

@@ -16,9 +16,11 @@ type Suppression struct {
 
 // Reasons for suppressing an address. Some are also used as Failure codes.
 const (
-	ReasonBounce      = "bounce"
-	ReasonComplaint   = "complaint"
-	ReasonUnsubscribe = "unsubscribe" // ignored by critical messages; never replaces another reason
+	ReasonBounce    = "bounce"
+	ReasonComplaint = "complaint"
+	// ReasonUnsubscribe does not block messages with critical priority, and never overwrites an
+	// entry with another reason.
+	ReasonUnsubscribe = "unsubscribe"
 	ReasonManual      = "manual"
 )
 
@@ -67,8 +69,8 @@ func (r *Record) Suppress(entry Suppression) {
 	}
 }
 
-// suppressionReasonByCode maps the Failure codes that add a recipient to the account's suppression
-// list to the reason that is recorded.
+// suppressionReasonByCode lists the Failure codes that add a recipient to the account's suppression
+// list. Each value is the reason for the new entry.
 var suppressionReasonByCode = map[string]string{
 	ReasonBounce:        ReasonBounce,
 	"invalid_recipient": ReasonBounce,
