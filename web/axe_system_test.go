@@ -17,10 +17,10 @@ import (
 
 const axeVersion = "4.14.1"
 
-// axe is the source of axe-core, which finds what makes a page hard to use with a screen
-// reader, a keyboard or little sight. npm fetches it once into the user's cache. The test skips
-// if npm or tar is missing, and fails if the download does.
-func axe(t *testing.T) string {
+// loadAxeSource returns the source code of the accessibility checker axe-core. It downloads the
+// package with npm once, and keeps it in the user's cache directory. It skips the test if npm or
+// tar is missing, and fails the test if the download fails.
+func loadAxeSource(t *testing.T) string {
 	t.Helper()
 	cache, err := os.UserCacheDir()
 	if err != nil {
@@ -44,45 +44,46 @@ func axe(t *testing.T) string {
 		t.Fatal(err)
 	}
 	if err := os.MkdirAll(dir, 0o755); err == nil {
-		_ = os.WriteFile(file, source, 0o644) // else it is fetched again
+		_ = os.WriteFile(file, source, 0o644) // on failure, the next run downloads it again
 	}
 	return string(source)
 }
 
-// TestAxe: axe-core finds nothing serious in either view, and finds a breach that is made for it.
-func TestAxe(t *testing.T) {
-	s, ctx := newStage(t), browser(t)
-	source := axe(t)
+// TestAxeFindsNoSeriousViolations runs axe-core on the status view, the message list and a single
+// message. It then introduces two violations to verify that axe-core detects them.
+func TestAxeFindsNoSeriousViolations(t *testing.T) {
+	s, ctx := newFakeNode(t), newBrowserTab(t)
+	source := loadAxeSource(t)
 	s.mu.Lock()
-	s.messages = story()
+	s.messages = sampleMessages()
 	s.mu.Unlock()
-	s.play(memberAway(), true)
-	found := func() []string {
+	s.setStatus(memberUnreachableStatus(), true)
+	runAxe := func() []string {
 		t.Helper()
-		value[bool](t, ctx, source+"\n;true")
-		value[bool](t, ctx, `(window.axeFound = null, axe.run(document, { resultTypes: ["violations"] }).then((r) => { window.axeFound = r.violations.filter((v) => ["serious", "critical"].includes(v.impact)).map((v) => v.id + ": " + v.help + ": " + v.nodes.slice(0, 3).map((n) => n.target.join(" ")).join(", ")); }), true)`)
-		await(t, ctx, `window.axeFound !== null`)
-		return value[[]string](t, ctx, `window.axeFound`)
+		evaluate[bool](t, ctx, source+"\n;true")
+		evaluate[bool](t, ctx, `(window.axeViolations = null, axe.run(document, { resultTypes: ["violations"] }).then((r) => { window.axeViolations = r.violations.filter((v) => ["serious", "critical"].includes(v.impact)).map((v) => v.id + ": " + v.help + ": " + v.nodes.slice(0, 3).map((n) => n.target.join(" ")).join(", ")); }), true)`)
+		waitFor(t, ctx, `window.axeViolations !== null`)
+		return evaluate[[]string](t, ctx, `window.axeViolations`)
 	}
 	check := func(ctx context.Context, view string) {
 		t.Helper()
-		for _, f := range found() {
-			t.Errorf("%s: %s", view, f)
+		for _, violation := range runAxe() {
+			t.Errorf("%s: %s", view, violation)
 		}
 	}
-	run(t, ctx, look(1280, 900, "dark"), chromedp.Navigate(s.URL+"/"))
-	await(t, ctx, `document.querySelector(".plot")?.childElementCount > 3`)
-	run(t, ctx, chromedp.Click("#login"), chromedp.SendKeys("#token", s.token+kb.Enter))
-	await(t, ctx, `document.getElementById("login").textContent === "Log out"`)
-	check(ctx, "the status")
-	run(t, ctx, chromedp.Click(`nav a[href="messages"]`))
-	await(t, ctx, `document.querySelectorAll("#found tr").length === 25`)
-	check(ctx, "the list of messages")
-	run(t, ctx, look(390, 844, "light"), chromedp.Click("#found a"))
-	await(t, ctx, `!document.getElementById("message").hidden`)
-	check(ctx, "a message")
-	value[bool](t, ctx, `(document.getElementById("message-back").textContent = "", document.documentElement.removeAttribute("lang"), true)`)
-	if breaches := found(); len(breaches) < 2 {
-		t.Errorf("axe-core is blind: it finds %v", breaches)
+	runActions(t, ctx, emulateScreen(1280, 900, "dark"), chromedp.Navigate(s.URL+"/"))
+	waitFor(t, ctx, `document.querySelector(".plot")?.childElementCount > 3`)
+	runActions(t, ctx, chromedp.Click("#login"), chromedp.SendKeys("#token", s.token+kb.Enter))
+	waitFor(t, ctx, `document.getElementById("login").textContent === "Log out"`)
+	check(ctx, "status view")
+	runActions(t, ctx, chromedp.Click(`nav a[href="messages"]`))
+	waitFor(t, ctx, `document.querySelectorAll("#results tr").length === 25`)
+	check(ctx, "message list")
+	runActions(t, ctx, emulateScreen(390, 844, "light"), chromedp.Click("#results a"))
+	waitFor(t, ctx, `!document.getElementById("message").hidden`)
+	check(ctx, "message details")
+	evaluate[bool](t, ctx, `(document.getElementById("message-back").textContent = "", document.documentElement.removeAttribute("lang"), true)`)
+	if violations := runAxe(); len(violations) < 2 {
+		t.Errorf("axe-core found %v, want at least the 2 injected violations", violations)
 	}
 }

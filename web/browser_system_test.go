@@ -22,35 +22,35 @@ import (
 	"forebay/appliance/testenv"
 )
 
-// chromium is the one that all tests share, each with a page of its own: to start
-// one takes longer than most tests.
+// chromium is the browser process that all tests share, because starting a browser takes longer
+// than most tests. Each test opens its own tab.
 var chromium struct {
 	ctx   context.Context
 	close func()
-	err   error // why Chromium did not start
+	err   error // the error from starting Chromium, if any
 }
 
-// browser opens an empty page in a Chromium that reaches nothing but what the
-// tests tell it to, and closes it with the test.
-func browser(t *testing.T) context.Context {
+// newBrowserTab opens an empty tab that is closed when the test ends. The browser can connect only
+// to 127.0.0.1.
+func newBrowserTab(t *testing.T) context.Context {
 	t.Helper()
 	path := testenv.RequireProgram(t, "chromium")
 	if chromium.ctx == nil {
 		chromium.err = startChromium(path)
 	}
-	// Every test must stop here: closing a page of a browser that never started blocks forever.
+	// Fail every test here, because closing a tab of a browser that never started blocks forever.
 	if chromium.err != nil {
 		t.Fatalf("start chromium: %v", chromium.err)
 	}
-	ctx, closePage := chromedp.NewContext(chromium.ctx)
+	ctx, closeTab := chromedp.NewContext(chromium.ctx)
 	t.Cleanup(func() {
 		if err := chromedp.Cancel(ctx); err != nil {
-			t.Logf("close the page: %v", err)
+			t.Logf("close tab: %v", err)
 		}
-		closePage()
+		closeTab()
 	})
 	if err := chromedp.Do(ctx); err != nil {
-		t.Fatalf("open a page: %v", err)
+		t.Fatalf("open tab: %v", err)
 	}
 	return ctx
 }
@@ -58,7 +58,7 @@ func browser(t *testing.T) context.Context {
 func startChromium(path string) error {
 	options := append(chromedp.DefaultExecAllocatorOptions[:],
 		chromedp.ExecPath(path),
-		chromedp.NoSandbox, // it refuses to run as root with one
+		chromedp.NoSandbox, // Chromium's sandbox does not work as root
 		chromedp.Flag("disable-background-networking", true),
 		chromedp.Flag("disable-component-update", true),
 		chromedp.Flag("disable-domain-reliability", true),
@@ -72,101 +72,103 @@ func startChromium(path string) error {
 		return err
 	}
 	chromium.close = func() {
-		_ = chromedp.Cancel(ctx) // it waits for the process and removes its files
+		_ = chromedp.Cancel(ctx) // waits for the process to exit and removes its files
 		cancel()
 	}
 	return nil
 }
 
-// witness notes what a page does that it must not: errors on the console, and
-// requests to anywhere but its own appliance.
-type witness struct {
-	mu        sync.Mutex // guards what follows
-	errors    []string
-	elsewhere []string
-	requests  int
+// pageMonitor records what a page must never do: log errors to the console, throw exceptions, or
+// send requests to another origin.
+type pageMonitor struct {
+	mu           sync.Mutex // guards the fields below
+	errors       []string
+	externalURLs []string
+	requestCount int
 }
 
-func watchPage(t *testing.T, ctx context.Context, own string) *witness {
+// monitorPage starts recording the tab's errors, and its requests to URLs outside baseURL.
+func monitorPage(t *testing.T, ctx context.Context, baseURL string) *pageMonitor {
 	t.Helper()
-	w := &witness{}
+	m := &pageMonitor{}
 	err := chromedp.Listen(ctx, func(event any) {
-		w.mu.Lock()
-		defer w.mu.Unlock()
+		m.mu.Lock()
+		defer m.mu.Unlock()
 		switch e := event.(type) {
 		case *runtime.EventExceptionThrown:
-			w.errors = append(w.errors, fmt.Sprintf("%+v", e.ExceptionDetails))
+			m.errors = append(m.errors, fmt.Sprintf("%+v", e.ExceptionDetails))
 		case *runtime.EventConsoleAPICalled:
 			if e.Type == "error" || e.Type == "warning" {
-				w.errors = append(w.errors, fmt.Sprint("console: ", e.Args))
+				m.errors = append(m.errors, fmt.Sprint("console: ", e.Args))
 			}
 		case *log.EventEntryAdded:
 			if e.Entry.Level == "error" {
-				w.errors = append(w.errors, e.Entry.Text+" "+e.Entry.URL)
+				m.errors = append(m.errors, e.Entry.Text+" "+e.Entry.URL)
 			}
 		case *network.EventRequestWillBeSent:
-			w.requests++
-			if !strings.HasPrefix(e.Request.URL, own+"/") && !strings.HasPrefix(e.Request.URL, "data:") { // the browser's own pictures
-				w.elsewhere = append(w.elsewhere, e.Request.URL)
+			m.requestCount++
+			// Chromium loads its built-in icons from data: URLs.
+			if !strings.HasPrefix(e.Request.URL, baseURL+"/") && !strings.HasPrefix(e.Request.URL, "data:") {
+				m.externalURLs = append(m.externalURLs, e.Request.URL)
 			}
 		}
 	})
 	if err != nil {
-		t.Fatalf("listen to the browser: %v", err)
+		t.Fatalf("listen for browser events: %v", err)
 	}
-	return w
+	return m
 }
 
-// check fails the test for what the page did wrong so far, and forgets it.
-func (w *witness) check(t *testing.T) {
+// check fails the test for each recorded error and external request, and then clears them.
+func (m *pageMonitor) check(t *testing.T) {
 	t.Helper()
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	for _, e := range w.errors {
-		t.Errorf("the page complains: %s", e)
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, e := range m.errors {
+		t.Errorf("page error: %s", e)
 	}
-	for _, url := range w.elsewhere {
-		t.Errorf("the page asks elsewhere: %s", url)
+	for _, url := range m.externalURLs {
+		t.Errorf("request to another origin: %s", url)
 	}
-	if w.requests == 0 {
-		t.Error("no request of the page was seen at all: the witness is blind")
+	if m.requestCount == 0 {
+		t.Error("no requests were recorded: the page monitor is not working")
 	}
-	w.errors, w.elsewhere = nil, nil
+	m.errors, m.externalURLs = nil, nil
 }
 
-// forgive forgets what a test has provoked, as the console's line for an
-// appliance that is gone.
-func (w *witness) forgive() {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.errors = nil
+// discardErrors clears the errors that a test has caused on purpose, such as the console message
+// for a failed connection to a stopped node.
+func (m *pageMonitor) discardErrors() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.errors = nil
 }
 
-type step = chromedp.Action[chromedp.Void]
+type browserAction = chromedp.Action[chromedp.Void]
 
-func run(t *testing.T, ctx context.Context, steps ...step) {
+func runActions(t *testing.T, ctx context.Context, actions ...browserAction) {
 	t.Helper()
-	limit, cancel := context.WithTimeout(ctx, 60*time.Second)
+	timeoutCtx, cancel := context.WithTimeout(ctx, 60*time.Second)
 	defer cancel()
-	if err := chromedp.Do(limit, steps...); err != nil {
-		t.Fatalf("in the browser: %v", err)
+	if err := chromedp.Do(timeoutCtx, actions...); err != nil {
+		t.Fatalf("run browser actions: %v", err)
 	}
 }
 
-// value is what the JavaScript expression says now.
-func value[T any](t *testing.T, ctx context.Context, expression string) T {
+// evaluate returns the value of a JavaScript expression in the tab.
+func evaluate[T any](t *testing.T, ctx context.Context, expression string) T {
 	t.Helper()
-	limit, cancel := context.WithTimeout(ctx, 30*time.Second)
+	timeoutCtx, cancel := context.WithTimeout(ctx, 30*time.Second)
 	defer cancel()
-	v, err := chromedp.Run(limit, chromedp.Evaluate[T](expression))
+	v, err := chromedp.Run(timeoutCtx, chromedp.Evaluate[T](expression))
 	if err != nil {
-		t.Fatalf("in the browser: %s: %v", expression, err)
+		t.Fatalf("evaluate %s: %v", expression, err)
 	}
 	return v
 }
 
-// look sets size and scheme of the window.
-func look(width, height int64, scheme string) step {
+// emulateScreen sets the viewport size and the preferred color scheme, and turns off animations.
+func emulateScreen(width, height int64, scheme string) browserAction {
 	return chromedp.Steps(chromedp.EmulateViewport(width, height), chromedp.Func(func(ctx context.Context, target *chromedp.Target) error {
 		_, err := cdp.Call(ctx, target, emulation.SetEmulatedMedia, emulation.SetEmulatedMediaParams{Features: []*emulation.MediaFeature{
 			{Name: "prefers-color-scheme", Value: scheme}, {Name: "prefers-reduced-motion", Value: "reduce"}}})
@@ -174,44 +176,82 @@ func look(width, height int64, scheme string) step {
 	}))
 }
 
-// await waits until the JavaScript expression is true, and says what the page
-// shows when it does not become so.
-func await(t *testing.T, ctx context.Context, expression string) {
+// waitFor polls until a JavaScript expression is true. On timeout, it fails the test and reports
+// the text of the page.
+func waitFor(t *testing.T, ctx context.Context, expression string) {
 	t.Helper()
 	deadline := time.Now().Add(45 * time.Second)
-	for !value[bool](t, ctx, expression) {
+	for !evaluate[bool](t, ctx, expression) {
 		if time.Now().After(deadline) {
-			t.Fatalf("not in time: %s\nthe page says: %s", expression, value[string](t, ctx, `document.body.innerText.slice(0, 600)`))
+			t.Fatalf("timed out waiting for %s\npage text: %s", expression, evaluate[string](t, ctx, `document.body.innerText.slice(0, 600)`))
 		}
 		time.Sleep(30 * time.Millisecond)
 	}
 }
 
-// shoot checks that there is something to see. With FOREBAY_TEST_SCREENSHOTS it
-// keeps a picture of the whole page there, which takes four times as long.
-func shoot(t *testing.T, ctx context.Context, name string) {
+// checkScreenshot fails the test if a screenshot of the viewport is blank. If
+// FOREBAY_TEST_SCREENSHOTS names a directory, it captures the whole page instead, which takes four
+// times as long, and saves the image there.
+func checkScreenshot(t *testing.T, ctx context.Context, name string) {
 	t.Helper()
-	limit, cancel := context.WithTimeout(ctx, 30*time.Second)
+	capture := chromedp.CaptureScreenshot()
+	if os.Getenv("FOREBAY_TEST_SCREENSHOTS") != "" {
+		capture = chromedp.FullScreenshot(100)
+	}
+	saveScreenshot(t, ctx, capture, name)
+}
+
+// saveScreenshot runs capture and fails the test if the image is blank. If FOREBAY_TEST_SCREENSHOTS
+// names a directory, it writes the image there as name.png.
+func saveScreenshot(t *testing.T, ctx context.Context, capture chromedp.Action[[]byte], name string) {
+	t.Helper()
+	timeoutCtx, cancel := context.WithTimeout(ctx, 30*time.Second)
 	defer cancel()
-	dir := os.Getenv("FOREBAY_TEST_SCREENSHOTS")
-	shot := chromedp.CaptureScreenshot()
-	if dir != "" {
-		shot = chromedp.FullScreenshot(100)
-	}
-	picture, err := chromedp.Run(limit, shot)
+	image, err := chromedp.Run(timeoutCtx, capture)
 	if err != nil {
-		t.Fatalf("take the picture %s: %v", name, err)
+		t.Fatalf("take screenshot %s: %v", name, err)
 	}
-	if len(picture) < 10_000 {
-		t.Errorf("the picture %s is empty: %d bytes", name, len(picture))
+	if len(image) < 10_000 {
+		t.Errorf("screenshot %s is blank: only %d bytes", name, len(image))
 	}
+	dir := os.Getenv("FOREBAY_TEST_SCREENSHOTS")
 	if dir == "" {
 		return
 	}
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		t.Fatal(err)
 	}
-	if err := os.WriteFile(filepath.Join(dir, name+".png"), picture, 0o644); err != nil {
+	if err := os.WriteFile(filepath.Join(dir, name+".png"), image, 0o644); err != nil {
 		t.Fatal(err)
+	}
+}
+
+// waitForText waits until an element is visible and contains all of the texts.
+func waitForText(t *testing.T, ctx context.Context, selector string, texts ...string) {
+	t.Helper()
+	for _, text := range texts {
+		const containsText = `(e => Boolean(e?.checkVisibility() && e.innerText.includes(%q)))(document.querySelector(%q))`
+		waitFor(t, ctx, fmt.Sprintf(containsText, text, selector))
+	}
+}
+
+// checkDesktopAndPhone takes screenshots at desktop and phone size, and checks that nothing
+// overflows on the phone.
+func checkDesktopAndPhone(t *testing.T, ctx context.Context, name string) {
+	t.Helper()
+	evaluate[bool](t, ctx, `document.getElementById("toast").hidden = true`)
+	checkScreenshot(t, ctx, name+"-wide-light")
+	runActions(t, ctx, emulateScreen(390, 844, "dark"))
+	waitFor(t, ctx, `innerWidth === 390`)
+	checkNoOverflow(t, ctx)
+	checkScreenshot(t, ctx, name+"-phone-dark")
+	runActions(t, ctx, emulateScreen(1280, 900, "light"))
+}
+
+// checkNoOverflow fails the test if any element is wider than the viewport or scrolls horizontally.
+func checkNoOverflow(t *testing.T, ctx context.Context) {
+	t.Helper()
+	if overflowing := evaluate[string](t, ctx, `[...document.querySelectorAll("main *")].filter((e) => e.checkVisibility() && !e.closest("svg, .sr-only")).filter((e) => e.getBoundingClientRect().right > innerWidth || e.matches(".scroll") && e.scrollWidth > e.clientWidth).map((e) => e.id || e.className || e.tagName).join()`); overflowing != "" {
+		t.Errorf("elements overflow horizontally: %s", overflowing)
 	}
 }

@@ -6,34 +6,36 @@ import (
 	"math"
 )
 
-// color is red, green and blue, each from 0 to 255.
+// color is an sRGB color: red, green and blue, each from 0 to 255.
 type color [3]uint8
 
 var (
 	black, white = color{}, color{255, 255, 255}
-	// The grounds in portal.css on which the platform's colour is hardest to read.
+	// The backgrounds in portal.css (--inset) that give the brand color the least contrast.
 	lightBackground, darkBackground = color{0xf1, 0xf2, 0xf5}, color{0x22, 0x25, 0x2c}
 )
 
 const (
-	defaultBrandColor = "#3b5bdb" // of a platform that names none
-	minContrastRatio  = 4.5       // the contrast that WCAG 2.2 asks of text (1.4.3)
+	defaultBrandColor = "#3b5bdb" // used if portal.color is not set
+	minContrastRatio  = 4.5       // required for text by WCAG 2.2, criterion 1.4.3
 )
 
-// themeCSS returns the style sheet with a platform's colour. Whatever that is, all can be read: as
-// text it is made as much darker or lighter as needed, and buttons have black or white on it.
+// themeCSS returns the portal's style sheet for a brand color of the form #rrggbb. Any color stays
+// readable: for text it is darkened or lightened until it has enough contrast, and button labels
+// are black or white.
 func themeCSS(brandHex string) string {
 	var brand color
 	_, _ = fmt.Sscanf(cmp.Or(brandHex, defaultBrandColor), "#%02x%02x%02x", &brand[0], &brand[1], &brand[2])
-	dark, light := brand.readableOn(lightBackground), brand.readableOn(darkBackground)
-	const rule = ":root { --accent: %v; --brand: %v; --brand-ink: %v; }"
+	onLight, onDark := brand.readableOn(lightBackground), brand.readableOn(darkBackground)
+	const rule = ":root { --accent: %v; --brand: %v; --brand-text: %v; }"
 	return fmt.Sprintf(rule+"\n@media (prefers-color-scheme: dark) { "+rule+" }\n",
-		dark, brand, brand.textColor(), light, light, light.textColor())
+		onLight, brand, brand.textColor(), onDark, onDark, onDark.textColor())
 }
 
 func (c color) String() string { return fmt.Sprintf("#%02x%02x%02x", c[0], c[1], c[2]) }
 
-// textColor returns black or white, whichever is better to read on c.
+// textColor returns white if white text is readable on a background of color c, and otherwise
+// black.
 func (c color) textColor() color {
 	if contrastRatio(c, white) >= minContrastRatio {
 		return white
@@ -41,7 +43,8 @@ func (c color) textColor() color {
 	return black
 }
 
-// readableOn mixes c with the ink for a ground until it can be read there.
+// readableOn blends c toward black or white until it has enough contrast with background. It
+// returns c unchanged if c already has enough contrast.
 func (c color) readableOn(background color) color {
 	mixed, target := c, background.textColor()
 	for percent := 1; percent <= 100 && contrastRatio(mixed, background) < minContrastRatio; percent++ {
@@ -52,12 +55,13 @@ func (c color) readableOn(background color) color {
 	return mixed
 }
 
+// contrastRatio returns the contrast ratio of two colors as defined by WCAG 2.2, from 1 to 21.
 func contrastRatio(a, b color) float64 {
 	x, y := a.luminance()+0.05, b.luminance()+0.05
 	return max(x, y) / min(x, y)
 }
 
-// luminance is as WCAG 2.2 defines it.
+// luminance returns the relative luminance of c as defined by WCAG 2.2, from 0 to 1.
 func (c color) luminance() (sum float64) {
 	for i, weight := range []float64{0.2126, 0.7152, 0.0722} {
 		v := float64(c[i]) / 255

@@ -1,24 +1,3 @@
-// Package web is the status page and the page for customers: static files, with no build step and
-// nothing fetched from other sites.
-//
-// The status page (static/) has two views: the status at /, and messages at /messages, where ?id=
-// names one of them. It uses only routes of the same listener: /events for the live status,
-// /history.json for the last hour, /login, and /admin/v1 for what an operator does after that. All
-// of its addresses are relative, so a proxy may serve it below a path.
-//
-// The page for a platform's customers (portal/) is at /portal/ on the public listener. It uses only
-// /v1, with the key from its link, and borrows some files of the status page.
-//
-// Where a change of that page belongs:
-//
-//	what the platform can set, how it is served   settings.go, colour.go, portal.go
-//	the link's key, requests                      portal/api.js
-//	which view is shown, and asking again         portal/app.js
-//	how an endpoint or a delivery is doing        portal/state.js
-//	the list of endpoints, one endpoint           portal/overview.js, endpoint.js
-//	adding and changing one                       portal/form.js
-//	deliveries, sending them again                portal/deliveries.js, resend.js
-//	the secret, and the code that checks it       portal/signing.js
 package web
 
 import (
@@ -36,22 +15,24 @@ import (
 )
 
 //go:embed static
-var static embed.FS
+var staticFiles embed.FS
 
 const cspNone = "'none'"
 
-// contentSecurityPolicy lets a page use its own files and routes, and nothing else. Only these sites may
-// show it in a frame.
+// contentSecurityPolicy returns a policy that allows a page to load resources only from its own
+// origin. frameAncestors is the source list of the sites that may embed the page, or cspNone.
 func contentSecurityPolicy(frameAncestors string) string {
 	return "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; " +
 		"connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors " + frameAncestors +
 		"; require-trusted-types-for 'script'"
 }
 
-// emailPreviewCSP is for the frame that shows a mail's HTML: it may style itself, and load nothing.
+// emailPreviewCSP is the policy of the iframe that previews an email's HTML. It allows inline
+// styles and data: images, but no scripts and no network requests.
 const emailPreviewCSP = "sandbox allow-same-origin; default-src 'none'; style-src 'unsafe-inline'; " +
 	"img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'self'"
 
+// asset is an in-memory file that is served with its own Content-Security-Policy.
 type asset struct {
 	body        []byte
 	contentType string
@@ -67,36 +48,35 @@ func newAsset(contentType string, body []byte) asset {
 func mustLoadAsset(files embed.FS, name string) asset {
 	body, err := files.ReadFile(name)
 	if err != nil {
-		panic(err) // it is part of the binary
+		panic(err) // the file is embedded in the binary
 	}
 	return newAsset(mime.TypeByExtension(path.Ext(name)), body)
 }
 
-// Handler serves the page at / and /messages, and its files under /assets/. A browser asks
-// each time whether a file has changed, so that a page never meets the files of
-// another version.
+// Handler serves the status page at / and /messages, and its files under /assets/. Browsers must
+// revalidate every file on each use, so that a page never mixes files from different versions.
 func Handler() http.Handler {
-	names, err := fs.Glob(static, "static/*")
+	names, err := fs.Glob(staticFiles, "static/*")
 	if err != nil {
 		panic(err) // the pattern is a constant
 	}
 	router := &httprouter.Router{}
-	serve := func(path string, f asset) {
-		router.Handler(http.MethodGet, path, f)
-		router.Handler(http.MethodHead, path, f)
+	serve := func(path string, file asset) {
+		router.Handler(http.MethodGet, path, file)
+		router.Handler(http.MethodHead, path, file)
 	}
 	for _, name := range names {
-		f := mustLoadAsset(static, name)
-		if name == "static/mail.html" {
-			f.csp = emailPreviewCSP
+		file := mustLoadAsset(staticFiles, name)
+		if name == "static/email-preview.html" {
+			file.csp = emailPreviewCSP
 		}
 		if name == "static/index.html" {
-			f.csp += "; frame-src 'self'"
-			serve("/", f)
-			serve("/messages", f) // its code looks at the address
+			file.csp += "; frame-src 'self'"
+			serve("/", file)
+			serve("/messages", file) // router.js selects the view from the URL
 			continue
 		}
-		serve("/assets/"+path.Base(name), f)
+		serve("/assets/"+path.Base(name), file)
 	}
 	return router
 }

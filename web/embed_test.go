@@ -9,29 +9,30 @@ import (
 	"forebay/web"
 )
 
-// TestHeaders: what is served says that it may be nothing else.
-func TestHeaders(t *testing.T) {
+// TestAssetsHaveSecurityAndCacheHeaders checks each file's content type, Content-Security-Policy
+// and ETag, and that no other paths are served.
+func TestAssetsHaveSecurityAndCacheHeaders(t *testing.T) {
 	s := httptest.NewServer(web.Handler())
 	defer s.Close()
-	for path, kind := range map[string]string{"/": "text/html; charset=utf-8", "/assets/app.js": "text/javascript; charset=utf-8", "/assets/page.css": "text/css; charset=utf-8", "/assets/icon-ok.svg": "image/svg+xml"} {
+	for path, contentType := range map[string]string{"/": "text/html; charset=utf-8", "/assets/app.js": "text/javascript; charset=utf-8", "/assets/page.css": "text/css; charset=utf-8", "/assets/icon-ok.svg": "image/svg+xml"} {
 		resp, err := s.Client().Get(s.URL + path)
 		if err != nil {
 			t.Fatal(err)
 		}
 		resp.Body.Close()
 		policy := resp.Header.Get("Content-Security-Policy")
-		if resp.StatusCode != http.StatusOK || resp.Header.Get("Content-Type") != kind || resp.Header.Get("ETag") == "" ||
+		if resp.StatusCode != http.StatusOK || resp.Header.Get("Content-Type") != contentType || resp.Header.Get("ETag") == "" ||
 			!strings.HasPrefix(policy, "default-src 'none'; script-src 'self'") || strings.Contains(policy, "unsafe") {
-			t.Errorf("%s: %d %v", path, resp.StatusCode, resp.Header)
+			t.Errorf("GET %s: got status %d and headers %v, want 200 with the right content type, an ETag and a strict CSP", path, resp.StatusCode, resp.Header)
 		}
-		again, _ := http.NewRequest(http.MethodGet, s.URL+path, nil)
-		again.Header.Set("If-None-Match", resp.Header.Get("ETag"))
-		if resp, err = s.Client().Do(again); err != nil {
+		conditionalReq, _ := http.NewRequest(http.MethodGet, s.URL+path, nil)
+		conditionalReq.Header.Set("If-None-Match", resp.Header.Get("ETag"))
+		if resp, err = s.Client().Do(conditionalReq); err != nil {
 			t.Fatal(err)
 		}
 		resp.Body.Close()
 		if resp.StatusCode != http.StatusNotModified {
-			t.Errorf("%s again: %d", path, resp.StatusCode)
+			t.Errorf("conditional GET %s: got status %d, want 304", path, resp.StatusCode)
 		}
 	}
 	for _, path := range []string{"/index.html", "/assets/index.html", "/assets/../embed.go", "/assets/"} {
@@ -41,7 +42,7 @@ func TestHeaders(t *testing.T) {
 		}
 		resp.Body.Close()
 		if resp.StatusCode != http.StatusNotFound {
-			t.Errorf("%s: %d", path, resp.StatusCode)
+			t.Errorf("GET %s: got status %d, want 404", path, resp.StatusCode)
 		}
 	}
 }

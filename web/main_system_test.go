@@ -8,12 +8,12 @@ import (
 	"go.uber.org/goleak"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(closing{m}) }
+func TestMain(m *testing.M) { goleak.VerifyTestMain(browserTestMain{m}) }
 
-// closing ends the Chromium of the tests when the last one has run.
-type closing struct{ *testing.M }
+// browserTestMain stops the shared Chromium after the last test, before goleak checks for leaks.
+type browserTestMain struct{ *testing.M }
 
-func (c closing) Run() int {
+func (c browserTestMain) Run() int {
 	code := c.M.Run()
 	if chromium.close != nil {
 		chromium.close()

@@ -3,9 +3,16 @@
 package web_test
 
 import (
+	"bytes"
 	"fmt"
+	"image"
+	"image/png"
+	"net"
+	"net/http"
+	"net/http/httptest"
 	"net/url"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -13,112 +20,117 @@ import (
 	"github.com/chromedp/chromedp/kb"
 )
 
-func id(n int) string { return fmt.Sprintf("019ab3c4-5d6e-7f80-8001-%012x", 1000-n) }
+// messageID returns the ID of the nth newest sample message.
+func messageID(n int) string { return fmt.Sprintf("019ab3c4-5d6e-7f80-8001-%012x", 1000-n) }
 
-// story is a message that failed after three attempts, with one callback, among others.
-func story() []object {
+// sampleMessages returns, newest first: an email that failed after three attempts, its callback, a
+// queued webhook, and 40 archived messages.
+func sampleMessages() []object {
 	at := func(d time.Duration) time.Time { return ago(2*time.Hour - d) }
-	all := []object{{
-		"id": id(0), "account": "acme", "node": 2, "seq": 41, "channel": "email", "to": "mia+orders@example.com", "status": "failed", "final": true, "priority": "high", "client_ref": "order-4711",
+	messages := []object{{
+		"id": messageID(0), "account": "acme", "node": 2, "seq": 41, "channel": "email", "to": "mia+orders@example.com", "status": "failed", "final": true, "priority": "high", "client_ref": "order-4711",
 		"metadata": object{"tenant": "north"}, "accepted_at": at(0), "stored_at": at(40 * time.Millisecond), "failed_at": at(22 * time.Minute), "expires_at": at(24 * time.Hour),
 		"error": object{"code": "invalid_recipient", "category": "recipient", "retryable": false, "channel_code": "550 5.1.1", "message": "The mailbox does not exist."},
 		"attempts": []object{{"n": 1, "at": at(time.Second), "outcome": "temporary_failure", "channel_code": "450 4.2.0", "duration_ms": 112, "cause": "450 4.2.0 greylisted, try again in 300 seconds"},
 			{"n": 2, "at": at(6 * time.Minute), "outcome": "temporary_failure", "channel_code": "450 4.2.0", "duration_ms": 96}, {"n": 3, "at": at(22 * time.Minute), "outcome": "permanent_failure", "channel_code": "550 5.1.1", "duration_ms": 210}},
 	}, {
-		"id": id(1), "account": "acme", "node": 2, "callback": true, "channel": "webhook", "to": "https://acme.example.com/forebay", "status": "delivered", "final": true, "priority": "high", "client_ref": id(0),
+		"id": messageID(1), "account": "acme", "node": 2, "callback": true, "channel": "webhook", "to": "https://acme.example.com/forebay", "status": "delivered", "final": true, "priority": "high", "client_ref": messageID(0),
 		"accepted_at": at(22*time.Minute + time.Second), "attempts": []object{{"n": 1, "at": at(22*time.Minute + 2*time.Second), "outcome": "sent", "channel_code": "200", "duration_ms": 31}},
 	}, {
-		"id": id(2), "account": "northwind", "node": 1, "channel": "webhook", "to": "https://hooks.example.com/in", "status": "queued", "final": false, "priority": "normal",
+		"id": messageID(2), "account": "northwind", "node": 1, "channel": "webhook", "to": "https://hooks.example.com/in", "status": "queued", "final": false, "priority": "normal",
 		"accepted_at": at(time.Minute), "hold_reason": "breaker_open", "next_attempt_at": time.Now().Add(20 * time.Second).UTC(),
 	}}
 	for n := range 40 {
-		all = append(all, object{"id": id(3 + n), "account": "initech", "node": 1, "channel": "archive", "status": "stored", "final": true, "priority": "normal", "accepted_at": at(-time.Duration(n) * time.Second)})
+		messages = append(messages, object{"id": messageID(3 + n), "account": "initech", "node": 1, "channel": "archive", "status": "stored", "final": true, "priority": "normal", "accepted_at": at(-time.Duration(n) * time.Second)})
 	}
-	return all
+	return messages
 }
 
-// TestMessages follows the way of somebody who is asked what became of a message: log in,
-// search as one types, open it, read its story and its text, and send a colleague there.
-func TestMessages(t *testing.T) {
-	s, ctx := newStage(t), browser(t)
-	w := watchPage(t, ctx, s.URL)
+// TestOperatorFindsAndResendsMessage follows an operator who investigates a message: log in,
+// search, read the timeline and the content, resend the message, and open a message from a shared
+// link.
+func TestOperatorFindsAndResendsMessage(t *testing.T) {
+	s, ctx := newFakeNode(t), newBrowserTab(t)
+	monitor := monitorPage(t, ctx, s.URL)
 	s.mu.Lock()
-	s.messages = story()
+	s.messages = sampleMessages()
 	s.mu.Unlock()
-	run(t, ctx, look(1280, 900, "light"), chromedp.Navigate(s.URL+"/messages"))
-	await(t, ctx, `!document.getElementById("messages-closed").hidden && document.getElementById("search-section").hidden`)
-	run(t, ctx, chromedp.Click("#login-messages"), chromedp.SendKeys("#token", s.token+kb.Enter))
-	await(t, ctx, `document.querySelectorAll("#found tr").length === 25`)
-	shoot(t, ctx, "messages-wide-light")
-	run(t, ctx, chromedp.Click("#found-more"))
-	await(t, ctx, `document.querySelectorAll("#found tr").length === 42 && document.getElementById("found-more").hidden`)
-	reads(t, ctx, "#found-note", "The list stands still")
+	runActions(t, ctx, emulateScreen(1280, 900, "light"), chromedp.Navigate(s.URL+"/messages"))
+	waitFor(t, ctx, `!document.getElementById("messages-login-hint").hidden && document.getElementById("search-section").hidden`)
+	runActions(t, ctx, chromedp.Click("#login-messages"), chromedp.SendKeys("#token", s.token+kb.Enter))
+	waitFor(t, ctx, `document.querySelectorAll("#results tr").length === 25`)
+	checkScreenshot(t, ctx, "messages-wide-light")
+	runActions(t, ctx, chromedp.Click("#results-more"))
+	waitFor(t, ctx, `document.querySelectorAll("#results tr").length === 42 && document.getElementById("results-more").hidden`)
+	waitForText(t, ctx, "#results-note", "Automatic refresh is off")
 
-	const refs = `[...document.querySelectorAll("#found tr")].map((r) => r.dataset.id).join()`
-	run(t, ctx, chromedp.SendKeys("#find-text", "mia+orders@example.com"))
-	await(t, ctx, `location.search === "?to=`+url.QueryEscape("mia+orders@example.com")+`"`) // a part of it finds the same
-	await(t, ctx, refs+` === "`+id(0)+`"`)
-	// By keyboard: from the search over five more fields to the table, and to its first message.
-	for range 30 { // a time has a field for each of its parts
-		run(t, ctx, chromedp.KeyEvent(kb.Tab))
-		if value[bool](t, ctx, `document.activeElement.matches("#found a")`) {
+	const listedIDs = `[...document.querySelectorAll("#results tr")].map((r) => r.dataset.id).join()`
+	runActions(t, ctx, chromedp.SendKeys("#filter-text", "mia+orders@example.com"))
+	// A prefix of the address matches the same message, so wait until the whole address is in the
+	// URL.
+	waitFor(t, ctx, `location.search === "?to=`+url.QueryEscape("mia+orders@example.com")+`"`)
+	waitFor(t, ctx, listedIDs+` === "`+messageID(0)+`"`)
+	// Tab from the search field through the other filters to the first result.
+	for range 30 { // a datetime field has one tab stop per component
+		runActions(t, ctx, chromedp.KeyEvent(kb.Tab))
+		if evaluate[bool](t, ctx, `document.activeElement.matches("#results a")`) {
 			break
 		}
 	}
-	run(t, ctx, chromedp.KeyEvent(kb.Enter))
-	await(t, ctx, `!document.getElementById("message").hidden && document.title.startsWith("Message ")`)
-	want := []string{"Accepted, and safe on disk", "Stored", "Attempt 1: to be tried again", "Attempt 2: to be tried again", "Attempt 3: refused for good", "Failed", "Callback to https://acme.example.com/forebay"}
-	if got := value[[]string](t, ctx, `[...document.querySelectorAll("#timeline li > span")].map((e) => (e.querySelector("a") ?? e.firstChild).textContent)`); fmt.Sprint(got) != fmt.Sprint(want) {
-		t.Errorf("the story is %q, want %q", got, want)
+	runActions(t, ctx, chromedp.KeyEvent(kb.Enter))
+	waitFor(t, ctx, `!document.getElementById("message").hidden && document.title.startsWith("Message ")`)
+	want := []string{"Accepted and written to disk", "Stored", "Attempt 1: temporary failure", "Attempt 2: temporary failure", "Attempt 3: permanent failure", "Failed", "Callback to https://acme.example.com/forebay"}
+	if got := evaluate[[]string](t, ctx, `[...document.querySelectorAll("#timeline li > span")].map((e) => (e.querySelector("a") ?? e.firstChild).textContent)`); fmt.Sprint(got) != fmt.Sprint(want) {
+		t.Errorf("timeline = %q, want %q", got, want)
 	}
-	if text := value[string](t, ctx, `document.getElementById("message").innerText`); !strings.Contains(text, "The mailbox does not exist. (550 5.1.1)") || !strings.Contains(text, "greylisted, try again") || strings.Contains(text, "on its way") {
-		t.Errorf("the message says %q", text)
+	if text := evaluate[string](t, ctx, `document.getElementById("message").innerText`); !strings.Contains(text, "The mailbox does not exist. (550 5.1.1)") || !strings.Contains(text, "greylisted, try again") || strings.Contains(text, "on its way") {
+		t.Errorf("message details = %q, want the error and the attempt's cause, but not the content", text)
 	}
-	shoot(t, ctx, "message-wide-light")
-	for _, breach := range value[[]string](t, ctx, audit) {
-		if !strings.HasPrefix(breach, "only ") { // this page has fewer texts
-			t.Error(breach)
+	checkScreenshot(t, ctx, "message-wide-light")
+	for _, violation := range evaluate[[]string](t, ctx, accessibilityChecks) {
+		if !strings.HasPrefix(violation, "only ") { // this view has little text
+			t.Error(violation)
 		}
 	}
-	if calls := s.changes(); len(calls) != 0 {
-		t.Errorf("the text was read before it was asked for: %v", calls)
+	if requests := s.recordedRequests(); len(requests) != 0 {
+		t.Errorf("the content was fetched before the operator asked for it: %v", requests)
 	}
-	run(t, ctx, chromedp.Click("#message-text"))
-	await(t, ctx, `document.getElementById("message-content").innerText.includes("It's on its way.")`)
-	run(t, ctx, chromedp.Click("#message-requeue"))
-	await(t, ctx, `document.getElementById("sure-dialog").open`)
-	run(t, ctx, chromedp.Click("#sure-yes"))
-	await(t, ctx, `document.getElementById("toast").textContent.startsWith("It is in the queue again")`)
-	if calls := s.changes(); len(calls) != 2 || calls[1] != `POST /messages/resend {"ids":["`+id(0)+`"]}` {
-		t.Errorf("calls: %v", calls)
+	runActions(t, ctx, chromedp.Click("#content-toggle"))
+	waitFor(t, ctx, `document.getElementById("message-content").innerText.includes("It's on its way.")`)
+	runActions(t, ctx, chromedp.Click("#message-resend"))
+	waitFor(t, ctx, `document.getElementById("confirm-dialog").open`)
+	runActions(t, ctx, chromedp.Click("#confirm-yes"))
+	waitFor(t, ctx, `document.getElementById("toast").textContent.startsWith("Resent as a new message")`)
+	if requests := s.recordedRequests(); len(requests) != 2 || requests[1] != `POST /messages/resend {"ids":["`+messageID(0)+`"]}` {
+		t.Errorf("got admin requests %v, want one for the content and one resend", requests)
 	}
-	run(t, ctx, look(390, 844, "dark"))
-	await(t, ctx, `innerWidth === 390`)
-	notWider(t, ctx)
-	shoot(t, ctx, "message-phone-dark")
+	runActions(t, ctx, emulateScreen(390, 844, "dark"))
+	waitFor(t, ctx, `innerWidth === 390`)
+	checkNoOverflow(t, ctx)
+	checkScreenshot(t, ctx, "message-phone-dark")
 
-	// The login holds in what is opened next. An id in the search leads to its message, too.
-	run(t, ctx, look(1280, 900, "dark"), chromedp.Navigate(s.URL+"/messages?id="+id(2)))
-	await(t, ctx, `document.getElementById("message-now").textContent.startsWith("queued It waits for its service to be reached again")`)
-	w.check(t)
-	s.vanish() // the appliance restarts meanwhile
-	await(t, ctx, `document.getElementById("message-note").textContent.startsWith("It could not be read")`)
-	s.appear()
-	await(t, ctx, `document.getElementById("message-note").textContent === "" && document.getElementById("message-now").textContent.startsWith("queued")`)
-	w.forgive()
-	run(t, ctx, chromedp.Click("#message-back"), chromedp.SendKeys("#find-text", id(0)))
-	await(t, ctx, `location.search === "?id=`+id(0)+`" && document.getElementById("message-now").textContent.startsWith("failed")`)
-	run(t, ctx, chromedp.Click(`nav a[href="./"]`))
-	await(t, ctx, verdict+` === "All is well." && document.getElementById("messages-view").hidden && document.title.startsWith("All is well")`)
-	w.check(t)
+	// The session survives a page load. Typing an ID into the search field also opens that message.
+	runActions(t, ctx, emulateScreen(1280, 900, "dark"), chromedp.Navigate(s.URL+"/messages?id="+messageID(2)))
+	waitFor(t, ctx, `document.getElementById("message-status").textContent.startsWith("queued Waiting for the circuit breaker to close")`)
+	monitor.check(t)
+	s.goDown() // simulate a restart of the node
+	waitFor(t, ctx, `document.getElementById("message-note").textContent.startsWith("Could not load the message")`)
+	s.comeUp()
+	waitFor(t, ctx, `document.getElementById("message-note").textContent === "" && document.getElementById("message-status").textContent.startsWith("queued")`)
+	monitor.discardErrors()
+	runActions(t, ctx, chromedp.Click("#message-back"), chromedp.SendKeys("#filter-text", messageID(0)))
+	waitFor(t, ctx, `location.search === "?id=`+messageID(0)+`" && document.getElementById("message-status").textContent.startsWith("failed")`)
+	runActions(t, ctx, chromedp.Click(`nav a[href="./"]`))
+	waitFor(t, ctx, headline+` === "Forebay is healthy." && document.getElementById("messages-view").hidden && document.title.startsWith("Forebay is healthy")`)
+	monitor.check(t)
 }
 
-// TestOthersAddresses: 200 dead endpoints of 5,000 are a line and a list, and no
-// reason to look up for whoever runs the appliance.
-func TestOthersAddresses(t *testing.T) {
-	s, ctx := newStage(t), browser(t)
-	w := watchPage(t, ctx, s.URL)
-	status := healthy()
+// TestFailingEndpointsDoNotAffectHealth checks that 200 failing customer endpoints out of 5,000
+// appear only as a summary and a list, and do not make the node look unhealthy.
+func TestFailingEndpointsDoNotAffectHealth(t *testing.T) {
+	s, ctx := newFakeNode(t), newBrowserTab(t)
+	monitor := monitorPage(t, ctx, s.URL)
+	status := healthyStatus()
 	status["webhooks"] = object{"endpoints": 5000, "failing": 188, "disabled": 12, "newly_failing": 7, "attempted_urls": 900, "successful_urls": 880}
 	status["channels"].([]object)[1]["breaker"] = "open"
 	breakers := []object{{"name": "webhook", "state": "closed"}}
@@ -129,53 +141,55 @@ func TestOthersAddresses(t *testing.T) {
 			"last_response": "503"})
 	}
 	status["breakers"] = breakers
-	s.play(status, true)
-	run(t, ctx, look(1280, 900, "light"), chromedp.Navigate(s.URL+"/"))
-	await(t, ctx, verdict+` === "All is well." && document.getElementById("endpoints-line").textContent === "200 of 5,000 endpoints fail, 12 of them switched off; 7 since yesterday. Their accounts are told."`)
-	if said := value[string](t, ctx, `document.getElementById("alerts-section").hidden + document.getElementById("out-note").textContent + document.querySelectorAll("#breakers li").length`); said != "trueemail, webhook, whatsapp1" {
-		t.Errorf("the page makes more of it: %s", said)
+	s.setStatus(status, true)
+	runActions(t, ctx, emulateScreen(1280, 900, "light"), chromedp.Navigate(s.URL+"/"))
+	waitFor(t, ctx, headline+` === "Forebay is healthy." && document.getElementById("endpoints-summary").textContent === "200 of 5,000 endpoints are failing (12 disabled, 7 new in the last 24 hours). The affected accounts are notified."`)
+	if got := evaluate[string](t, ctx, `document.getElementById("alerts-section").hidden + document.getElementById("delivery-note").textContent + document.querySelectorAll("#breakers li").length`); got != "trueemail, webhook, whatsapp1" {
+		t.Errorf("got %s, want no alerts, no blocked channel and one circuit breaker", got)
 	}
-	run(t, ctx, chromedp.Click("#login"), chromedp.SendKeys("#token", s.token+kb.Enter))
-	await(t, ctx, `document.getElementById("login").textContent === "Log out"`)
-	run(t, ctx, chromedp.Click("#endpoints-more summary"))
-	await(t, ctx, `document.querySelectorAll("#endpoints li").length === 200 && /^h0.example.invalid:443customer-0.*down or too busy.*503/.test(document.querySelector("#endpoints li").textContent)`)
-	await(t, ctx, `document.querySelector("#endpoints a").search === "?endpoint=ep_0000000000000000"`)
-	sayYes(t, ctx, s, "#endpoints li:first-child button", "POST /receivers/webhook:ep_0000000000000000/retry null")
-	w.check(t)
+	runActions(t, ctx, chromedp.Click("#login"), chromedp.SendKeys("#token", s.token+kb.Enter))
+	waitFor(t, ctx, `document.getElementById("login").textContent === "Log out"`)
+	runActions(t, ctx, chromedp.Click("#endpoints-details summary"))
+	waitFor(t, ctx, `document.querySelectorAll("#endpoints li").length === 200 && /^h0.example.invalid:443customer-0.*down or overloaded.*503/.test(document.querySelector("#endpoints li").textContent)`)
+	waitFor(t, ctx, `document.querySelector("#endpoints a").search === "?endpoint=ep_0000000000000000"`)
+	clickAndConfirm(t, ctx, s, "#endpoints li:first-child button", "POST /receivers/webhook:ep_0000000000000000/retry null")
+	monitor.check(t)
 }
 
-// TestFirstMessage: an empty appliance shows how to send a message, and then that it has come.
-func TestFirstMessage(t *testing.T) {
-	s, ctx := newStage(t), browser(t)
-	w := watchPage(t, ctx, s.URL)
-	s.play(empty(), false)
-	run(t, ctx, look(1280, 900, "light"), chromedp.Navigate(s.URL+"/"))
-	await(t, ctx, `document.getElementById("first-title").textContent === "Send the first message"`)
-	await(t, ctx, `document.getElementById("first-code").textContent !== ""`)
+// TestQuickstartTracksFirstMessage checks that a new node shows a command to send a message, and
+// then confirms that the message was stored.
+func TestQuickstartTracksFirstMessage(t *testing.T) {
+	s, ctx := newFakeNode(t), newBrowserTab(t)
+	monitor := monitorPage(t, ctx, s.URL)
+	s.setStatus(newNodeStatus(), false)
+	runActions(t, ctx, emulateScreen(1280, 900, "light"), chromedp.Navigate(s.URL+"/"))
+	waitFor(t, ctx, `document.getElementById("quickstart-title").textContent === "Send your first message"`)
+	waitFor(t, ctx, `document.getElementById("quickstart-code").textContent !== ""`)
 	want := `curl -sS -w '\n' http://127.0.0.1:8080/v1/messages -H "Authorization: Bearer fb_live_dev" -H 'Content-Type: application/json' -d '{"channel":"archive","body":"Hello, Forebay"}'`
-	if got := value[string](t, ctx, `document.getElementById("first-code").textContent`); got != want {
-		t.Errorf("the command is %s", got)
+	if got := evaluate[string](t, ctx, `document.getElementById("quickstart-code").textContent`); got != want {
+		t.Errorf("command = %s, want %s", got, want)
 	}
-	run(t, ctx, chromedp.Click("#first-copy"))
-	await(t, ctx, `document.getElementById("toast").textContent === "The command is copied."`)
-	status := empty()
+	runActions(t, ctx, chromedp.Click("#quickstart-copy"))
+	waitFor(t, ctx, `document.getElementById("toast").textContent === "Command copied to clipboard."`)
+	status := newNodeStatus()
 	status["intake"].(object)["accepted_total"], status["intake"].(object)["latency"] = 1, object{"p50": .001, "p90": .001, "p99": .0012}
 	status["wal"].(object)["last_seq"] = 1
-	s.play(status, false)
-	await(t, ctx, `document.getElementById("first-title").textContent === "It has arrived" && document.querySelectorAll("#first-steps .done").length === 2`)
-	shoot(t, ctx, "first-message-wide-light")
-	// One that has had messages is not new because it was restarted.
-	status = empty()
+	s.setStatus(status, false)
+	waitFor(t, ctx, `document.getElementById("quickstart-title").textContent === "Your message was stored" && document.querySelectorAll("#quickstart-steps .done").length === 2`)
+	checkScreenshot(t, ctx, "first-message-wide-light")
+	// A restarted node that has accepted messages before does not show the quickstart.
+	status = newNodeStatus()
 	status["wal"].(object)["last_seq"] = 4711
-	s.play(status, false)
-	await(t, ctx, verdict+` === "All is well." && document.getElementById("first-section").hidden`)
-	w.check(t)
+	s.setStatus(status, false)
+	waitFor(t, ctx, headline+` === "Forebay is healthy." && document.getElementById("quickstart-section").hidden`)
+	monitor.check(t)
 }
 
-// TestStoryOfAnEvent: it says what became of the event at each endpoint, and it can be canceled while a delivery waits.
-func TestStoryOfAnEvent(t *testing.T) {
-	s, ctx := newStage(t), browser(t)
-	w := watchPage(t, ctx, s.URL)
+// TestEventTimelineListsDeliveries checks that an event's timeline shows its delivery to each
+// endpoint, and that the event can be canceled while a delivery is queued.
+func TestEventTimelineListsDeliveries(t *testing.T) {
+	s, ctx := newFakeNode(t), newBrowserTab(t)
+	monitor := monitorPage(t, ctx, s.URL)
 	at := time.Now().Add(-time.Minute).UTC()
 	s.mu.Lock()
 	s.messages = []object{{"id": "01a2a21c-3802-7000-8000-6048d919f8eb", "account": "acme", "node": 1, "channel": "webhook", "type": "invoice.paid",
@@ -183,16 +197,91 @@ func TestStoryOfAnEvent(t *testing.T) {
 			{"id": "01a2a21c-3802-7000-8000-6048d919f8ec", "endpoint": "ep_one", "status": "delivered", "final": true},
 			{"id": "01a2a21c-3802-7000-8000-6048d919f8ed", "endpoint": "ep_two", "status": "queued", "final": false}}}}
 	s.mu.Unlock()
-	run(t, ctx, look(1280, 900, "light"), chromedp.Navigate(s.URL+"/messages"))
-	run(t, ctx, chromedp.Click("#login-messages"), chromedp.SendKeys("#token", s.token+kb.Enter))
-	await(t, ctx, `document.querySelectorAll("#found tr").length === 1`)
-	run(t, ctx, chromedp.Click("#found a"))
-	await(t, ctx, `!document.getElementById("message").hidden && !document.getElementById("message-cancel").hidden`)
-	text := value[string](t, ctx, `document.getElementById("message").innerText`)
+	runActions(t, ctx, emulateScreen(1280, 900, "light"), chromedp.Navigate(s.URL+"/messages"))
+	runActions(t, ctx, chromedp.Click("#login-messages"), chromedp.SendKeys("#token", s.token+kb.Enter))
+	waitFor(t, ctx, `document.querySelectorAll("#results tr").length === 1`)
+	runActions(t, ctx, chromedp.Click("#results a"))
+	waitFor(t, ctx, `!document.getElementById("message").hidden && !document.getElementById("message-cancel").hidden`)
+	text := evaluate[string](t, ctx, `document.getElementById("message").innerText`)
 	for _, want := range []string{"Delivery to ep_one", "Delivery to ep_two", "queued", "invoice.paid"} {
 		if !strings.Contains(text, want) {
-			t.Errorf("the page does not say %q: %s", want, text)
+			t.Errorf("message details do not contain %q: %s", want, text)
 		}
 	}
-	w.check(t)
+	monitor.check(t)
+}
+
+// resultIDs is a JavaScript expression for the comma-separated message IDs in the search results.
+const resultIDs = `[...document.querySelectorAll("#results tr")].map((r) => r.dataset.id).join()`
+
+// TestMessageListFiltersAndRefreshes checks that the list includes callbacks only on request,
+// refreshes without losing the focus, and finds a message by part of its reference.
+func TestMessageListFiltersAndRefreshes(t *testing.T) {
+	s, ctx := newFakeNode(t), newBrowserTab(t)
+	monitor := monitorPage(t, ctx, s.URL)
+	messages := sampleMessages()
+	s.setMessages(messages[1:3])
+	openAndLogIn(t, ctx, s, "/messages")
+	waitFor(t, ctx, resultIDs+` === "`+messageID(2)+`"`)
+	runActions(t, ctx, chromedp.Click("#filter-callbacks"))
+	waitFor(t, ctx, resultIDs+` === "`+messageID(1)+","+messageID(2)+`"`)
+
+	evaluate[bool](t, ctx, `(document.querySelector("#results a").focus(), true)`)
+	s.setMessages(messages[:3])
+	status := healthyStatus()
+	status["store"].(object)["stored"] = 1
+	s.setStatus(status, true)
+	waitFor(t, ctx, resultIDs+` === "`+messageID(0)+","+messageID(1)+","+messageID(2)+`"`)
+	waitFor(t, ctx, `document.activeElement.closest("tr").dataset.id === "`+messageID(1)+`"`)
+	checkDesktopAndPhone(t, ctx, "list")
+
+	runActions(t, ctx, chromedp.SendKeys("#filter-text", "4711"))
+	waitForText(t, ctx, "#results-note", "1 shown with “4711” in the reference or recipient")
+	waitFor(t, ctx, resultIDs+` === "`+messageID(0)+`"`)
+	monitor.check(t)
+}
+
+// TestEmailPreviewIsSandboxed checks that an email's HTML is shown with its styles and inline
+// images, but runs no scripts and makes no network connections. Attachments must be download links.
+func TestEmailPreviewIsSandboxed(t *testing.T) {
+	var connEvents atomic.Int32
+	externalServer := httptest.NewUnstartedServer(http.NotFoundHandler())
+	externalServer.Config.ConnState = func(net.Conn, http.ConnState) { connEvents.Add(1) }
+	externalServer.Start()
+	defer externalServer.Close()
+	var logo bytes.Buffer
+	if err := png.Encode(&logo, image.NewGray(image.Rect(0, 0, 48, 24))); err != nil {
+		t.Fatal(err)
+	}
+	s, ctx := newFakeNode(t), newBrowserTab(t)
+	s.content = object{"subject": "Your invoice", "names": object{"mia+orders@example.com": "Mia Example"},
+		"html": strings.ReplaceAll(`<link rel="preconnect" href="SPY"><meta http-equiv="refresh" content="0;SPY">
+			<style>@import "SPY/css"; body { font-family: sans-serif; background: url(SPY/paper) }</style>
+			<script>parent.document.title = "owned"</script><iframe src="SPY/frame"></iframe>
+			<img src="cid:logo" id="logo" onload="parent.document.title = 'owned'">
+			<h1 style="color: rgb(200, 60, 0)">Thank you, Mia</h1><img src="SPY/pixel" alt="Our shop">
+			<p>Your invoice is attached. <a href="SPY/pay">Pay now</a></p>`, "SPY", externalServer.URL),
+		"attachments": []object{
+			{"filename": "invoice.pdf", "content_type": "application/pdf", "content": []byte("%PDF-1.7")},
+			{"filename": "logo.png", "content": logo.Bytes(), "content_id": "logo"},
+			{"filename": "terms.pdf", "url": "https://files.example.org/terms.pdf"}}}
+	s.setMessages(sampleMessages())
+	openAndLogIn(t, ctx, s, "/messages?id="+messageID(0))
+	waitForText(t, ctx, "#timeline", "defers unknown senders", "450 4.2.0 greylisted")
+	runActions(t, ctx, chromedp.Click("#content-toggle"))
+	waitForText(t, ctx, "#message-content", "Mia Example", "invoice.pdf\napplication/pdf · 8 B", "Fetched from https://files")
+	const previewDocument = `document.querySelector("iframe").contentDocument`
+	waitFor(t, ctx, previewDocument+`?.getElementById("logo")?.naturalWidth === 48`)
+	waitFor(t, ctx, `getComputedStyle(`+previewDocument+`.querySelector("h1")).color === "rgb(200, 60, 0)"`)
+	evaluate[bool](t, ctx, `(`+previewDocument+`.querySelector("a").click(), true)`)
+	checkDesktopAndPhone(t, ctx, "email-preview")
+	waitFor(t, ctx, previewDocument+`.body.innerText.includes("Thank you, Mia") && !document.title.includes("owned")`)
+	if n := connEvents.Load(); n != 0 {
+		t.Errorf("the preview caused %d connection events on the external server, want 0", n)
+	}
+	file := evaluate[string](t, ctx, `(a => a.download + " " + a.href)(document.querySelector("a[download]"))`)
+	if file != "invoice.pdf data:application/octet-stream;base64,JVBERi0xLjc=" {
+		t.Errorf("first attachment link = %s, want invoice.pdf as application/octet-stream", file)
+	}
+	waitFor(t, ctx, `!document.getElementById("message-content").textContent.includes("JVBER")`)
 }

@@ -12,21 +12,22 @@ import (
 //go:embed portal
 var portalFiles embed.FS
 
-// sharedAssets are the files of the status page that the page for customers uses, too.
-var sharedAssets = []string{"static/dom.js", "static/words.js", "static/story.js", "static/parts.css"}
+// sharedAssets are the status page's files that the portal also uses.
+var sharedAssets = []string{"static/dom.js", "static/format.js", "static/timeline.js", "static/shared.css"}
 
-// logoCSP keeps a logo with a script in it harmless for whoever opens it by itself.
+// logoCSP prevents scripts in an SVG logo from running if the logo's URL is opened directly.
 const logoCSP = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; sandbox"
 
-// portalHandler is the page for customers.
+// portalHandler serves the portal's page, theme, logo and assets.
 type portalHandler struct {
 	settings      func() PortalSettings
-	assets        map[string]asset // by their paths
-	indexTemplate string           // with places for what the settings say
+	assets        map[string]asset // by URL path
+	indexTemplate string           // index.html, with the placeholders {name}, {logo} and {icon}
 }
 
-// PortalHandler serves the page for a platform's customers at /portal/, as the settings are at that
-// moment. The files have the same folders below /portal/assets/ as here.
+// PortalHandler serves the customer portal at /portal/. It calls settings for every request, so
+// configuration changes apply immediately. The directories static and portal of this package appear
+// under /portal/assets/.
 func PortalHandler(settings func() PortalSettings) http.Handler {
 	p := &portalHandler{settings: settings, assets: map[string]asset{}}
 	names, err := fs.Glob(portalFiles, "portal/*")
@@ -34,41 +35,41 @@ func PortalHandler(settings func() PortalSettings) http.Handler {
 		panic(err) // the pattern is a constant
 	}
 	for _, name := range names {
-		if f := mustLoadAsset(portalFiles, name); name == "portal/index.html" {
-			p.indexTemplate = string(f.body)
+		if file := mustLoadAsset(portalFiles, name); name == "portal/index.html" {
+			p.indexTemplate = string(file.body)
 		} else {
-			p.assets["/portal/assets/"+name] = f
+			p.assets["/portal/assets/"+name] = file
 		}
 	}
 	for _, name := range sharedAssets {
-		p.assets["/portal/assets/"+name] = mustLoadAsset(static, name)
+		p.assets["/portal/assets/"+name] = mustLoadAsset(staticFiles, name)
 	}
 	return p
 }
 
 func (p *portalHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	s := p.settings()
-	f := p.assets[r.URL.Path]
+	file := p.assets[r.URL.Path]
 	switch r.URL.Path {
 	case "/portal/":
-		f = newAsset("text/html; charset=utf-8", []byte(p.renderIndex(&s)))
-		f.csp = contentSecurityPolicy(cmp.Or(strings.Join(s.FrameAncestors, " "), cspNone))
+		file = newAsset("text/html; charset=utf-8", []byte(p.renderIndex(&s)))
+		file.csp = contentSecurityPolicy(cmp.Or(strings.Join(s.FrameAncestors, " "), cspNone))
 	case "/portal/theme.css":
-		f = newAsset("text/css; charset=utf-8", []byte(themeCSS(s.Color)))
+		file = newAsset("text/css; charset=utf-8", []byte(themeCSS(s.Color)))
 	case "/portal/logo":
-		logo, _ := s.ReadLogo() // the configuration's check has told the operator
-		f = newAsset(s.logoContentType(), logo)
-		f.csp = logoCSP
+		logo, _ := s.ReadLogo() // configuration validation reports this error to the operator
+		file = newAsset(s.logoContentType(), logo)
+		file.csp = logoCSP
 	}
-	if len(f.body) == 0 {
+	if len(file.body) == 0 {
 		http.NotFound(w, r)
 		return
 	}
-	f.ServeHTTP(w, r)
+	file.ServeHTTP(w, r)
 }
 
-// renderIndex returns the page with the platform's name and logo, so that they are there before any
-// script has run, and also if the link has expired.
+// renderIndex returns index.html with the platform's name and logo filled in. Rendering them on the
+// server makes them visible before any script runs, and even if the portal link has expired.
 func (p *portalHandler) renderIndex(s *PortalSettings) string {
 	logo, icon := "", "assets/portal/icon.svg"
 	if s.LogoFile != "" {

@@ -25,321 +25,330 @@ import (
 	"forebay/raftstate/account"
 )
 
-// TestCustomer does all that the page is for, on both sizes of screen.
-func TestCustomer(t *testing.T) {
-	for _, size := range []string{"desktop", "phone"} {
-		t.Run(size, func(t *testing.T) {
-			c := newCustomer(t, size)
-			witness := watchPage(t, c.ctx, c.node.URL)
-			c.do(chromedp.Navigate(c.link("")))
-			c.sees("#none", "Receive your first event")
-			c.holds(`location.hash === "" && document.title === "Endpoints · Webhooks · Northwind" && document.querySelector(".bar img").naturalWidth > 0`)
-			c.picture("01-empty")
-			witness.check(t)
-			c.addsAnEndpoint()
-			witness.forgive() // the addresses that were refused
-			c.testsAndVerifies()
-			c.mendsAndResends()
-			c.switchesOffAndOn()
-			witness.check(t) // not later: the page may ask for the endpoint just as it is deleted
+// TestPortalEndpointLifecycle adds, tests, repairs, disables and deletes an endpoint, on a desktop
+// and on a phone.
+func TestPortalEndpointLifecycle(t *testing.T) {
+	for _, viewport := range []string{"desktop", "phone"} {
+		t.Run(viewport, func(t *testing.T) {
+			c := newPortalFixture(t, viewport)
+			monitor := monitorPage(t, c.ctx, c.node.URL)
+			c.runActions(chromedp.Navigate(c.createLink("")))
+			c.waitForText("#empty-state", "Receive your first event")
+			c.waitFor(`location.hash === "" && document.title === "Endpoints · Webhooks · Northwind" && document.querySelector(".top-bar img").naturalWidth > 0`)
+			c.checkLayout("01-empty")
+			monitor.check(t)
+			c.addEndpoint()
+			monitor.discardErrors() // the browser logs the responses that rejected the invalid URLs
+			c.sendTestEventAndRotateSecret()
+			c.failThenResend()
+			c.disableThenEnable()
+			monitor.check(t) // Check before deleting, because a poll that races with the deletion gets a 404.
 			c.click("#delete")
-			c.click("#sure-yes")
-			c.sees("#none")
+			c.click("#confirm-yes")
+			c.waitForText("#empty-state")
 		})
 	}
 }
 
-func (c *customer) types(selector, text string) {
+func (c *portalFixture) fillField(selector, text string) {
 	c.t.Helper()
-	value[bool](c.t, c.ctx, fmt.Sprintf(`(document.querySelector(%q).value = "", true)`, selector))
-	c.do(chromedp.SendKeys(chromedp.CSS(selector), text))
+	evaluate[bool](c.t, c.ctx, fmt.Sprintf(`(document.querySelector(%q).value = "", true)`, selector))
+	c.runActions(chromedp.SendKeys(chromedp.CSS(selector), text))
 }
 
-func (c *customer) addsAnEndpoint() {
+func (c *portalFixture) addEndpoint() {
 	c.click("#add-first")
-	c.sees("#form-dialog")
-	// The platform itself may use both of these.
-	c.types("#url", "http://api.example.com"+kb.Enter)
-	c.sees("#url-wrong", "must begin with https://")
-	c.types("#url", "https://127.0.0.1/"+kb.Enter)
-	c.sees("#url-wrong", "cannot be reached from the internet")
-	c.picture("02-refused")
-	c.types("#url", "https://api.example.com/webhooks")
-	c.types("#about", "Bookkeeping")
-	c.click("#some")
+	c.waitForText("#form-dialog")
+	// The node's configuration allows both of these URLs for the platform, but not for its
+	// customers.
+	c.fillField("#url", "http://api.example.com"+kb.Enter)
+	c.waitForText("#url-error", "must start with https://")
+	c.fillField("#url", "https://127.0.0.1/"+kb.Enter)
+	c.waitForText("#url-error", "is not reachable from the internet")
+	c.checkLayout("02-rejected")
+	c.fillField("#url", "https://api.example.com/webhooks")
+	c.fillField("#description-input", "Bookkeeping")
+	c.click("#selected-events")
 	c.click("#save")
-	c.sees("#form-wrong", "Choose at least one event")
+	c.waitForText("#form-error", "Select at least one event type")
 	c.click(`[value="invoice.*"]`)
 	c.click(`[value="customer.created"]`)
-	c.picture("03-form")
+	c.checkLayout("03-form")
 	c.click("#save")
-	c.sees("#endpoint", "https://api.example.com/webhooks", "Bookkeeping", "Active", "No events yet")
-	c.holds(`document.getElementById("types").innerText === "invoice.*\ncustomer.created" && document.activeElement.id === "address"`)
-	c.picture("04-new")
+	c.waitForText("#endpoint", "https://api.example.com/webhooks", "Bookkeeping", "Active", "No events yet")
+	c.waitFor(`document.getElementById("types").innerText === "invoice.*\ncustomer.created" && document.activeElement.id === "endpoint-url"`)
+	c.checkLayout("04-new")
 }
 
-func (c *customer) testsAndVerifies() {
+func (c *portalFixture) sendTestEventAndRotateSecret() {
 	c.click("#test")
-	c.sees("#test-dialog")
-	c.do(chromedp.SendKeys("#test-type", kb.ArrowDown))
-	c.sees("#test-example", "in_4711")
+	c.waitForText("#test-dialog")
+	c.runActions(chromedp.SendKeys("#test-type", kb.ArrowDown))
+	c.waitForText("#test-example", "in_4711")
 	c.click("#test-send")
-	c.sees("#test-result", "Your server has received it", "200 OK", `{"received":true}`)
-	c.picture("05-tested")
-	c.do(chromedp.KeyEvent(kb.Escape))
-	c.holds(`document.activeElement.id === "test" && !/whsec_\w/.test(document.body.textContent)`)
+	c.waitForText("#test-result", "Test event delivered", "200 OK", `{"received":true}`)
+	c.checkLayout("05-tested")
+	c.runActions(chromedp.KeyEvent(kb.Escape))
+	c.waitFor(`document.activeElement.id === "test" && !/whsec_\w/.test(document.body.textContent)`)
 
-	value[bool](c.t, c.ctx, `(navigator.clipboard.writeText = async (text) => { window.copied = text; }, true)`)
+	evaluate[bool](c.t, c.ctx, `(navigator.clipboard.writeText = async (text) => { window.copied = text; }, true)`)
 	c.click("#secret-copy")
-	c.holds(`window.copied?.startsWith("whsec_") === true`)
-	secret, test := value[string](c.t, c.ctx, `copied`), c.received(1)
-	hook, err := standardwebhooks.NewWebhook(secret)
-	if err != nil || hook.Verify([]byte(test.body), test.head) != nil || test.body != catalogue[1].Example {
-		c.t.Errorf("the test event is %+v, and must be the example, signed with the secret from the page (%v)", test, err)
+	c.waitFor(`window.copied?.startsWith("whsec_") === true`)
+	secret, testEvent := evaluate[string](c.t, c.ctx, `copied`), c.waitForRequests(1)
+	verifier, err := standardwebhooks.NewWebhook(secret)
+	if err != nil || verifier.Verify([]byte(testEvent.body), testEvent.header) != nil || testEvent.body != eventCatalog[1].Example {
+		c.t.Errorf("got test event %+v, want the catalog's example signed with the copied secret (error: %v)", testEvent, err)
 	}
 	c.click("#secret-show")
-	c.sees("#secret", secret)
+	c.waitForText("#secret", secret)
 	c.click("#secret-rotate")
-	c.sees("#sure-dialog", "24 hours")
-	c.picture("06-question")
-	c.click("#sure-yes")
-	c.sees("#secret-note", "The old secret works, too")
-	c.holds(fmt.Sprintf(`!document.body.textContent.includes(%q)`, secret))
+	c.waitForText("#confirm-dialog", "24 hours")
+	c.checkLayout("06-confirm")
+	c.click("#confirm-yes")
+	c.waitForText("#secret-note", "The previous secret remains valid")
+	c.waitFor(fmt.Sprintf(`!document.body.textContent.includes(%q)`, secret))
 	for language, install := range map[string]string{"Node.js": "npm install", "Python": "pip install", "Go": "go get", "Ruby": "gem install"} {
 		c.click(`[value="` + language + `"]`)
 		c.click("#code-copy")
-		c.holds(`copied.includes("` + install + `") && copied === document.getElementById("code").textContent`)
+		c.waitFor(`copied.includes("` + install + `") && copied === document.getElementById("code").textContent`)
 	}
 }
 
-func (c *customer) mendsAndResends() {
-	c.event("customer.deleted") // which was not chosen
-	c.event("customer.created")
-	c.received(2)
-	c.answer(http.StatusServiceUnavailable)
-	waits := c.event("invoice.paid")
+func (c *portalFixture) failThenResend() {
+	c.submitEvent("customer.deleted") // the endpoint does not subscribe to this type
+	c.submitEvent("customer.created")
+	c.waitForRequests(2)
+	c.setResponseStatus(http.StatusServiceUnavailable)
+	pendingID := c.submitEvent("invoice.paid")
 	c.click(".back")
-	c.sees("#endpoints", "Failing", "Since ", "503 Service Unavailable") // by itself, if the attempt is not over yet
-	c.picture("07-list-failing")
+	// Appears at the next poll if the attempt is still in flight.
+	c.waitForText("#endpoints", "Failing", "Since ", "503 Service Unavailable")
+	c.checkLayout("07-list-failing")
 	c.click("#endpoints a")
-	c.sees("#problem", "have been failing since", "503 Service Unavailable", "no healthy upstream")
-	c.sees("#deliveries tr", "invoice.paid", "Retrying", "Next try in")
-	c.picture("08-failing")
+	c.waitForText("#problem", "have been failing since", "503 Service Unavailable", "no healthy upstream")
+	c.waitForText("#deliveries tr", "invoice.paid", "Retrying", "Next attempt in")
+	c.checkLayout("08-failing")
 	c.click("#deliveries button")
-	c.sees("#delivery-dialog", "503 Service Unavailable", "Next try", "webhook-id: "+waits, `"total": 12.50`, "<b>Tea</b>, green")
-	c.picture("09-delivery")
+	c.waitForText("#delivery-dialog", "503 Service Unavailable", "Next attempt", "webhook-id: "+pendingID, `"total": 12.50`, "<b>Tea</b>, green")
+	c.checkLayout("09-delivery")
 	c.click("#delivery-dialog [data-close]")
 	c.click("#test")
 	c.click("#test-send")
-	c.sees("#test-result", "The test has failed", "503")
-	c.picture("10-test-failed")
+	c.waitForText("#test-result", "Test event failed", "503")
+	c.checkLayout("10-test-failed")
 	c.click("#test-dialog [data-close]")
 
-	c.answer(http.StatusOK)
+	c.setResponseStatus(http.StatusOK)
 	c.click("#problem-resend")
-	c.click("#resend-go")
-	if id := c.received(3).head.Get("webhook-id"); id != waits {
-		c.t.Errorf("the server got %s, want %s, which has waited", id, waits)
+	c.click("#resend-submit")
+	if id := c.waitForRequests(3).header.Get("webhook-id"); id != pendingID {
+		c.t.Errorf("got webhook-id %s, want the pending event %s", id, pendingID)
 	}
-	c.comesBack()
-	c.sees("#deliveries tr", "Delivered", "2 attempts")
-	c.sees("#state", "Active")
+	c.triggerRefresh()
+	c.waitForText("#deliveries tr", "Delivered", "2 attempts")
+	c.waitForText("#state", "Active")
 	c.click("#deliveries button")
 	c.click("#delivery-resend")
-	if id := c.received(4).head.Get("webhook-id"); id != waits {
-		c.t.Errorf("the server got %s, want %s once more", id, waits)
+	if id := c.waitForRequests(4).header.Get("webhook-id"); id != pendingID {
+		c.t.Errorf("got webhook-id %s, want the resent event %s", id, pendingID)
 	}
 }
 
-func (c *customer) switchesOffAndOn() {
-	c.click("#switch")
-	c.click("#sure-yes")
-	c.sees("#problem", "switched off")
-	missed := c.event("invoice.overdue")
-	c.comesBack()
-	c.sees("#deliveries tr", "invoice.overdue", "Missed")
-	c.picture("11-off")
+func (c *portalFixture) disableThenEnable() {
+	c.click("#toggle")
+	c.click("#confirm-yes")
+	c.waitForText("#problem", "is disabled")
+	missedID := c.submitEvent("invoice.overdue")
+	c.triggerRefresh()
+	c.waitForText("#deliveries tr", "invoice.overdue", "Missed")
+	c.checkLayout("11-disabled")
 	c.click("#edit")
-	c.sees("#form-dialog")
-	c.types("#url", "https://new.example.com/in"+kb.Enter)
-	c.sees("#address", "https://new.example.com/in")
+	c.waitForText("#form-dialog")
+	c.fillField("#url", "https://new.example.com/in"+kb.Enter)
+	c.waitForText("#endpoint-url", "https://new.example.com/in")
 	c.click("#problem-resend")
-	c.sees("#resend-dialog")
-	c.picture("12-resend")
-	c.click("#resend-go")
-	c.sees("#toast", "1 event is sent again")
-	if id := c.received(5).head.Get("webhook-id"); id != missed {
-		c.t.Errorf("the server got %s, want %s, which it has missed", id, missed)
+	c.waitForText("#resend-dialog")
+	c.checkLayout("12-resend")
+	c.click("#resend-submit")
+	c.waitForText("#toast", "1 event resent")
+	if id := c.waitForRequests(5).header.Get("webhook-id"); id != missedID {
+		c.t.Errorf("got webhook-id %s, want the missed event %s", id, missedID)
 	}
-	c.do(chromedp.Reload()) // the key is still there
-	c.sees("#deliveries tr", "invoice.overdue", "resent", "Delivered")
-	c.sees("#types", "invoice.*", "customer.created")
-	c.picture("13-mended")
+	c.runActions(chromedp.Reload()) // the API key must survive a reload
+	c.waitForText("#deliveries tr", "invoice.overdue", "resent", "Delivered")
+	c.waitForText("#types", "invoice.*", "customer.created")
+	c.checkLayout("13-recovered")
 }
 
-// TestCustomerWithMuch has long texts and thousands of deliveries, a colour that can't be read on
-// white, no catalogue, and no mouse.
-func TestCustomerWithMuch(t *testing.T) {
-	c := newCustomer(t, "desktop", func(cfg *config.Config) {
+// TestPortalHandlesLargeDataByKeyboard uses the portal with long texts, thousands of deliveries, a
+// brand color that is unreadable on white, and no catalog of event types. Most steps use only the
+// keyboard.
+func TestPortalHandlesLargeDataByKeyboard(t *testing.T) {
+	c := newPortalFixture(t, "desktop", func(cfg *config.Config) {
 		cfg.Portal.Color, cfg.Portal.EventTypes = "#ffd60a", nil
 		cfg.RateLimiting.Window = account.Duration(time.Second)
 	})
-	add := func(fields map[string]any) string {
-		// The page lists endpoints by age, and those of the same millisecond in random order.
+	addEndpoint := func(fields map[string]any) string {
+		// Endpoints are listed by creation time, and their order within one millisecond is random.
 		defer time.Sleep(time.Millisecond)
 		return appliancetest.EndpointRequest[httpapi.EndpointView](c.node, "POST", "", fields).ID
 	}
-	long := add(map[string]any{"url": "https://integrations-gateway-eu-central.example.com/v2/tenants/" + strings.Repeat("8f14e45fceea167a", 9) + "?token=abc",
+	longEndpointID := addEndpoint(map[string]any{"url": "https://integrations-gateway-eu-central.example.com/v2/tenants/" + strings.Repeat("8f14e45fceea167a", 9) + "?token=abc",
 		"description": strings.Repeat("Feeds the warehouse. ", 9), "types": []string{"order.*", "a." + strings.Repeat("very_long", 9), "b.c", "d.e", "f.g"}})
-	add(map[string]any{"url": "https://crm.example.com/hooks", "description": "Sales", "types": []string{"customer.created", "customer.deleted"}})
-	appliancetest.EndpointRequest[any](c.node, "POST", "/"+long+"/disable", nil)
-	c.event("customer.created")
+	addEndpoint(map[string]any{"url": "https://crm.example.com/hooks", "description": "Sales", "types": []string{"customer.created", "customer.deleted"}})
+	appliancetest.EndpointRequest[any](c.node, "POST", "/"+longEndpointID+"/disable", nil)
+	c.submitEvent("customer.created")
 	var batch strings.Builder
 	for i := range 5000 {
 		fmt.Fprintf(&batch, `{"channel":"webhook","type":"order.n%d","payload":{}}`+"\n", i)
 	}
 	if status, text := c.node.Request("POST", "/v1/messages/batch", batch.String(), "Content-Type", "application/x-ndjson", "Accept", "*/*"); status >= 300 {
-		t.Fatalf("send the events: %d %s", status, text)
+		t.Fatalf("submit events: %d %s", status, text)
 	}
 	appliancetest.WaitUntilDrained(t, c.node.Admin)
-	c.received(1)
-	both := func(name string) {
-		for _, c.size = range []string{"phone", "desktop"} {
-			c.picture(name)
+	c.waitForRequests(1)
+	checkBothViewports := func(name string) {
+		for _, c.viewport = range []string{"phone", "desktop"} {
+			c.checkLayout(name)
 		}
 	}
-	keys := func(focused string, keys ...string) {
+	keys := func(wantFocus string, keys ...string) {
 		t.Helper()
 		for _, key := range keys {
-			c.do(chromedp.KeyEvent(key))
+			c.runActions(chromedp.KeyEvent(key))
 		}
-		c.holds(`document.activeElement.matches("` + focused + `")`)
+		c.waitFor(`document.activeElement.matches("` + wantFocus + `")`)
 	}
-	source := axe(t)
-	audited := func(view string) {
+	source := loadAxeSource(t)
+	runAxe := func(view string) {
 		t.Helper()
-		value[bool](t, c.ctx, source+"\n;window.found = null; axe.run().then((r) => { found = r.violations.map((v) => v.id + ': ' + v.nodes[0].target); }); true")
-		c.holds(`found !== null`)
-		for _, breach := range value[[]string](t, c.ctx, `found`) {
-			t.Errorf("%s: axe-core finds %s", view, breach)
+		evaluate[bool](t, c.ctx, source+"\n;window.violations = null; axe.run().then((r) => { violations = r.violations.map((v) => v.id + ': ' + v.nodes[0].target); }); true")
+		c.waitFor(`violations !== null`)
+		for _, violation := range evaluate[[]string](t, c.ctx, `violations`) {
+			t.Errorf("%s: axe-core violation: %s", view, violation)
 		}
 	}
 
-	c.do(chromedp.Navigate(c.link("")))
-	c.sees("#endpoints", "Switched off", "2 more", "Last delivery")
-	both("14-list-long")
-	audited("the list")
+	c.runActions(chromedp.Navigate(c.createLink("")))
+	c.waitForText("#endpoints", "Disabled", "2 more", "Last delivery")
+	checkBothViewports("14-list-long")
+	runAxe("endpoint list")
 	keys("#url", kb.Tab, kb.Enter)
-	audited("the form")
-	keys("#typed", "https://inside.example.com/", kb.Tab, kb.Tab, kb.ArrowRight, kb.Tab)
-	keys("#address", "order.n1, refund.*", kb.Enter)
-	c.sees("#types", "order.n1", "refund.*")
+	runAxe("endpoint form")
+	keys("#types-input", "https://inside.example.com/", kb.Tab, kb.Tab, kb.ArrowRight, kb.Tab)
+	keys("#endpoint-url", "order.n1, refund.*", kb.Enter)
+	c.waitForText("#types", "order.n1", "refund.*")
 	keys("#test-type", kb.Tab, kb.Tab, kb.Enter)
 	keys("#test-send", kb.Tab, kb.Tab, kb.Enter)
-	c.sees("#test-result", "Not a public address") // the name leads to where only the platform's own addresses may
+	// The host name resolves to a loopback address, which only the platform's own URLs may use.
+	c.waitForText("#test-result", "Not a public address")
 	keys("#test", kb.Escape)
-	value[bool](t, c.ctx, `(history.back(), true)`)
-	c.holds(`document.activeElement.id === "overview-title"`)
-	keys("#address", kb.Tab, kb.Tab, kb.Enter)
-	c.sees("#deliveries tr", "order.n4999")
+	evaluate[bool](t, c.ctx, `(history.back(), true)`)
+	c.waitFor(`document.activeElement.id === "overview-title"`)
+	keys("#endpoint-url", kb.Tab, kb.Tab, kb.Enter)
+	c.waitForText("#deliveries tr", "order.n4999")
 	c.click("#older")
-	c.sees("#deliveries tr", "order.n4984")
-	c.sees("#page", "Page 2")
-	both("15-thousands")
-	audited("an endpoint")
+	c.waitForText("#deliveries tr", "order.n4984")
+	c.waitForText("#page-number", "Page 2")
+	checkBothViewports("15-thousands")
+	runAxe("endpoint view")
 	c.click("#newer")
-	c.sees("#deliveries tr", "order.n4999")
-	value[bool](t, c.ctx, `(document.getElementById("resend").focus(), true)`)
+	c.waitForText("#deliveries tr", "order.n4999")
+	evaluate[bool](t, c.ctx, `(document.getElementById("resend").focus(), true)`)
 	keys("#delivery-dialog *", kb.Tab, kb.Enter)
-	c.sees("#request-head", "order.n4999")
-	audited("a delivery")
+	c.waitForText("#request-headers", "order.n4999")
+	runAxe("delivery details")
 
-	// This plan lets 20 go at once: the page waits, and goes on until it is stopped.
+	// The basic plan allows a burst of 20, so the bulk resend must wait for the rate limit and
+	// continue until it is stopped.
 	if _, err := c.node.Admin.PatchAccount(t.Context(), "acme", account.Changes{Plan: new("basic")}); err != nil {
 		t.Fatal(err)
 	}
 	keys("#deliveries button", kb.Escape)
 	c.click("#resend")
-	c.click("#resend-go")
-	c.holds(`parseInt(document.getElementById("resend-progress").textContent) > 25`)
+	c.click("#resend-submit")
+	c.waitFor(`parseInt(document.getElementById("resend-progress").textContent) > 25`)
 	c.click("#resend-dialog [data-close]")
-	c.sees("#toast", "Stopped.", "events are sent again")
+	c.waitForText("#toast", "Stopped.", "events resent")
 }
 
-// TestCustomerOnABadLine: the page says when it waits, when it has no connection, and when its link
-// has ended. It is below a path of a proxy here.
-func TestCustomerOnABadLine(t *testing.T) {
-	c := newCustomer(t, "phone")
+// TestPortalReportsConnectionAndSessionProblems checks the portal's messages for a slow API, a lost
+// connection, an expired link and a suspended account. The portal is served through a proxy with a
+// path prefix.
+func TestPortalReportsConnectionAndSessionProblems(t *testing.T) {
+	c := newPortalFixture(t, "phone")
 	c.node.AddEndpoint("https://api.example.com/webhooks")
-	var slow sync.RWMutex // while it is locked, the API does not answer
-	var cut atomic.Bool
+	var apiStall sync.RWMutex // API requests block while the write lock is held
+	var disconnected atomic.Bool
 	target, _ := url.Parse(c.node.URL)
-	forward := httputil.NewSingleHostReverseProxy(target)
-	forward.Transport = c.node.Client.Transport
-	line := httptest.NewServer(http.StripPrefix("/below", http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	reverseProxy := httputil.NewSingleHostReverseProxy(target)
+	reverseProxy.Transport = c.node.Client.Transport
+	proxy := httptest.NewServer(http.StripPrefix("/below", http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if strings.HasPrefix(r.URL.Path, "/v1/") {
-			slow.RLock()
-			defer slow.RUnlock()
+			apiStall.RLock()
+			defer apiStall.RUnlock()
 		}
-		if cut.Load() {
+		if disconnected.Load() {
 			panic(http.ErrAbortHandler)
 		}
-		forward.ServeHTTP(w, r)
+		reverseProxy.ServeHTTP(w, r)
 	})))
-	t.Cleanup(line.Close)
-	open := func(order string) {
-		value[bool](t, c.ctx, fmt.Sprintf(`(location.href = %q, true)`, strings.Replace(c.link(order), c.node.URL, line.URL+"/below", 1)))
+	t.Cleanup(proxy.Close)
+	openNewLink := func(body string) {
+		evaluate[bool](t, c.ctx, fmt.Sprintf(`(location.href = %q, true)`, strings.Replace(c.createLink(body), c.node.URL, proxy.URL+"/below", 1)))
 	}
-	c.do(chromedp.Navigate(line.URL + "/below/portal/"))
-	c.sees("#ended", "This page needs a link", "Northwind")
+	c.runActions(chromedp.Navigate(proxy.URL + "/below/portal/"))
+	c.waitForText("#session-ended", "An access link is required", "Northwind")
 	func() {
-		slow.Lock()
-		defer slow.Unlock()
-		c.do(chromedp.Navigate("about:blank"), chromedp.Navigate(strings.Replace(c.link(""), c.node.URL, line.URL+"/below", 1)))
-		c.sees("#loading")
-		c.picture("16-slow")
+		apiStall.Lock()
+		defer apiStall.Unlock()
+		c.runActions(chromedp.Navigate("about:blank"), chromedp.Navigate(strings.Replace(c.createLink(""), c.node.URL, proxy.URL+"/below", 1)))
+		c.waitForText("#loading")
+		c.checkLayout("16-slow")
 	}()
-	c.sees("#endpoints", "No events yet")
-	cut.Store(true)
-	c.comesBack()
-	c.sees("#trouble", "keeps trying")
-	c.picture("17-cut")
-	cut.Store(false)
-	c.holds(`document.getElementById("trouble").hidden`)
+	c.waitForText("#endpoints", "No events yet")
+	disconnected.Store(true)
+	c.triggerRefresh()
+	c.waitForText("#refresh-error", "Retrying automatically")
+	c.checkLayout("17-disconnected")
+	disconnected.Store(false)
+	c.waitFor(`document.getElementById("refresh-error").hidden`)
 
-	// Only what stands behind # changes, as when a platform gives its frame a new link.
-	open(`{"ttl_seconds":1}`)
-	appliancetest.Eventually(t, time.Minute, "the page says that its link has expired", func() bool {
-		text, _ := chromedp.Run(c.ctx, chromedp.Evaluate[string](`document.body.innerText`)) // it fails while the page loads
+	// Change only the URL fragment, as when a platform points its iframe at a new link.
+	openNewLink(`{"ttl_seconds":1}`)
+	appliancetest.Eventually(t, time.Minute, "the portal reports that the link has expired", func() bool {
+		// Fails while the page reloads.
+		text, _ := chromedp.Run(c.ctx, chromedp.Evaluate[string](`document.body.innerText`))
 		return strings.Contains(text, "This link has expired")
 	})
-	c.picture("18-expired")
-	c.do(chromedp.Navigate("about:blank"), chromedp.Navigate(c.link("")))
-	c.sees("#endpoints")
+	c.checkLayout("18-expired")
+	c.runActions(chromedp.Navigate("about:blank"), chromedp.Navigate(c.createLink("")))
+	c.waitForText("#endpoints")
 	if _, err := c.node.Admin.PatchAccount(t.Context(), "acme", account.Changes{Suspended: new(true)}); err != nil {
 		t.Fatal(err)
 	}
-	c.comesBack()
-	c.sees("#ended", "Your account is suspended")
+	c.triggerRefresh()
+	c.waitForText("#session-ended", "Your account is suspended")
 }
 
-// TestPortalInAFrame: the browser shows the page within the sites that the settings name, and no other.
-func TestPortalInAFrame(t *testing.T) {
-	site := func() string {
+// TestOnlyAllowedSitesCanEmbedPortal checks that browsers load the portal in an iframe only on the
+// sites in portal.frame_ancestors.
+func TestOnlyAllowedSitesCanEmbedPortal(t *testing.T) {
+	startEmbeddingSite := func() string {
 		s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			io.WriteString(w, `<!doctype html><iframe onload="document.title = 'loaded'" src="`+r.URL.Query().Get("link")+`"></iframe>`)
 		}))
 		t.Cleanup(s.Close)
 		return s.URL
 	}
-	named, other := site(), site()
-	c := newCustomer(t, "desktop", func(cfg *config.Config) { cfg.Portal.FrameAncestors = []string{named} })
-	const asked = `forebay_http_requests_total{code="200",route="GET /v1/endpoints"}`
-	c.do(chromedp.Navigate(other + "?link=" + url.QueryEscape(c.link(""))))
-	c.holds(`document.title === "loaded"`)
+	allowedSite, otherSite := startEmbeddingSite(), startEmbeddingSite()
+	c := newPortalFixture(t, "desktop", func(cfg *config.Config) { cfg.Portal.FrameAncestors = []string{allowedSite} })
+	const listRequestsMetric = `forebay_http_requests_total{code="200",route="GET /v1/endpoints"}`
+	c.runActions(chromedp.Navigate(otherSite + "?link=" + url.QueryEscape(c.createLink(""))))
+	c.waitFor(`document.title === "loaded"`)
 	if c.node.Metric(`forebay_http_requests_total{code="200",route="GET /portal/{file}"}`) > 1 {
-		t.Error("the page has loaded its files within a site that is not named")
+		t.Error("the portal loaded its assets in a site that is not in portal.frame_ancestors")
 	}
-	c.do(chromedp.Navigate(named + "?link=" + url.QueryEscape(c.link(""))))
-	appliancetest.Eventually(t, time.Minute, "the page asks for the endpoints", func() bool { return c.node.Metric(asked) > 0 })
+	c.runActions(chromedp.Navigate(allowedSite + "?link=" + url.QueryEscape(c.createLink(""))))
+	appliancetest.Eventually(t, time.Minute, "the portal requests the endpoints", func() bool { return c.node.Metric(listRequestsMetric) > 0 })
 }

@@ -12,48 +12,60 @@ import (
 	"forebay/raftstate/endpoint"
 )
 
-// PortalSettings make the page for customers the platform's own.
+// PortalSettings is the portal section of the configuration. It brands the portal for the platform,
+// which is the product that uses Forebay to send webhooks to its customers.
 type PortalSettings struct {
-	Name           string      `yaml:"name" change:"live"`
-	Color          string      `yaml:"color" change:"live"`
-	LogoFile       string      `yaml:"logo_file" change:"live"`
-	FrameAncestors []string    `yaml:"frame_ancestors" change:"live"`
-	EventTypes     []EventType `yaml:"event_types" change:"live"`
+	// Name is the platform's name, shown in the header and the page title.
+	Name string `yaml:"name" change:"live"`
+	// Color is the brand color in the form #rrggbb. If empty, a default blue is used.
+	Color string `yaml:"color" change:"live"`
+	// LogoFile is the path of an SVG, PNG, JPEG or WebP image of at most 256 KiB, or empty.
+	LogoFile string `yaml:"logo_file" change:"live"`
+	// FrameAncestors lists the sites that may embed the portal in an iframe, as host sources of the
+	// Content-Security-Policy directive frame-ancestors. If empty, no site may embed the portal.
+	FrameAncestors []string `yaml:"frame_ancestors" change:"live"`
+	// EventTypes is the catalog from which customers select the events for an endpoint.
+	EventTypes []EventType `yaml:"event_types" change:"live"`
 }
 
-// EventType is a type of events that customers can choose.
+// EventType is an entry in the catalog of events that customers can subscribe to.
 type EventType struct {
+	// Name is a dot-separated name such as invoice.paid.
 	Name        string `yaml:"name"`
 	Description string `yaml:"description"`
-	Example     string `yaml:"example" form:"json"`
+	// Example is a JSON payload for test events. It may be empty.
+	Example string `yaml:"example" form:"json"`
 }
 
 var (
 	colorPattern = regexp.MustCompile(`^(#[0-9a-fA-F]{6})?$`)
-	// These go into a header, where a space or a semicolon would begin another rule.
+	// Frame ancestors are copied into the Content-Security-Policy header, where a space or a
+	// semicolon would inject another source or directive.
 	frameAncestorPattern = regexp.MustCompile(`^(https?://)?(\*\.)?[a-z0-9-]+(\.[a-z0-9-]+)*(:(\d+|\*))?$`)
 
 	logoContentTypes = map[string]string{".svg": "image/svg+xml", ".png": "image/png",
 		".jpg": "image/jpeg", ".jpeg": "image/jpeg", ".webp": "image/webp"}
 )
 
-const maxLogoBytes = 256 << 10 // bytes
+const maxLogoBytes = 256 << 10
 
-// Validate calls require for each rule, with the key that it is about and what to do if it is broken.
+// Validate calls require once for each validation rule. It passes whether the rule holds, the
+// configuration key, and the error message to report if it does not.
 func (s *PortalSettings) Validate(require func(ok bool, key, format string, args ...any)) {
 	require(colorPattern.MatchString(s.Color), "portal.color",
-		`%.40q is not a colour; write it in quotes, for example "#635bff"`, s.Color)
+		`%.40q is not a hex color; write it in quotes, for example "#635bff"`, s.Color)
 	require(s.LogoFile == "" || s.logoContentType() != "", "portal.logo_file",
-		"is not a picture; name a file that ends in .svg, .png, .jpg or .webp")
+		"is not a supported image; use a file that ends in .svg, .png, .jpg or .webp")
 	for _, site := range s.FrameAncestors {
 		require(frameAncestorPattern.MatchString(site), "portal.frame_ancestors",
-			"%.40q is not a site; write it without a path, such as https://app.example.org", site)
+			"%.40q is not a valid origin; write it without a path, such as "+
+				"https://app.example.org", site)
 	}
 	seen := map[string]bool{}
 	for _, t := range s.EventTypes {
 		require(endpoint.ValidEventType(t.Name), "portal.event_types",
 			"%.40q %s", t.Name, endpoint.EventTypeRule)
-		require(!seen[t.Name], "portal.event_types", "%.40q is there twice; keep one", t.Name)
+		require(!seen[t.Name], "portal.event_types", "%.40q is listed twice; remove the duplicate", t.Name)
 		seen[t.Name] = true
 	}
 }
@@ -62,19 +74,20 @@ func (s *PortalSettings) logoContentType() string {
 	return logoContentTypes[strings.ToLower(filepath.Ext(s.LogoFile))]
 }
 
-// ReadLogo returns the logo, or nil if there is none.
+// ReadLogo returns the contents of LogoFile, or nil if no logo is configured. It returns an error
+// if the file cannot be read or is larger than 256 KiB.
 func (s *PortalSettings) ReadLogo() ([]byte, error) {
 	if s.LogoFile == "" {
 		return nil, nil
 	}
 	f, err := os.Open(s.LogoFile)
 	if err != nil {
-		return nil, fmt.Errorf("%w; until it can be read, the page has no logo", err)
+		return nil, fmt.Errorf("%w; the portal has no logo until the file is readable", err)
 	}
 	defer f.Close()
 	logo, err := io.ReadAll(io.LimitReader(f, maxLogoBytes+1))
 	if len(logo) > maxLogoBytes {
-		return nil, errors.New("the picture is too large; use one of at most 256KiB")
+		return nil, errors.New("the image is too large; the maximum size is 256KiB")
 	}
 	return logo, err
 }

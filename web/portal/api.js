@@ -1,78 +1,95 @@
-// The link's key, and the requests that are made with it.
+// The portal's client for the public API. It authenticates with the API key from the portal link.
 
-const v1 = new URL("../../../v1", import.meta.url).href;
-const patience = 45_000; // ms; a test event waits for the customer's server
+const apiBaseURL = new URL("../../../v1", import.meta.url).href;
+const requestTimeoutMs = 45_000; // long, because sending a test event waits for the customer's server
 
 /**
- * currentKey takes the key out of the address, where it could be seen or bookmarked. The tab's
- * history keeps it, so it survives a reload, and other tabs and frames never get it.
+ * readAPIKey returns the portal link's API key, or "". It moves the key from the URL fragment, where
+ * it could be seen or bookmarked, into history.state. There the key survives a reload, but is not
+ * available to other tabs or frames.
  */
-export function currentKey() {
+export function readAPIKey() {
   if (location.hash.length > 1) {
     history.replaceState({ key: location.hash.slice(1) }, "", location.pathname);
   }
   return history.state?.key ?? "";
 }
 
-export const key = currentKey();
+export const apiKey = readAPIKey();
 
-/** news has the events "ended", when the key opens nothing any more, and "changed". */
-export const news = new EventTarget();
-export const changed = (detail) => news.dispatchEvent(new CustomEvent("changed", { detail }));
+/**
+ * appEvents dispatches "sessionended" when the API key stops working, with the problem code as its
+ * detail, and "changed" when the current view is out of date.
+ */
+export const appEvents = new EventTarget();
 
-/** Refusal is a request that has failed. Its message is for the customer. */
-export class Refusal extends Error {
+/** notifyChanged makes the portal refresh the current view or, if url is given, navigate to it. */
+export const notifyChanged = (url) =>
+  appEvents.dispatchEvent(new CustomEvent("changed", { detail: url }));
+
+/**
+ * APIError is a failed request, with a message that is suitable for customers. status is 0 if there
+ * was no response, and retryAfter is in seconds.
+ */
+export class APIError extends Error {
   constructor(status, problem = {}, retryAfter = 0) {
-    super(wordsFor(status, problem));
-    Object.assign(this, { status, code: problem.code, fields: problem.errors ?? [], retryAfter });
+    super(errorMessageFor(status, problem));
+    Object.assign(this, {
+      status,
+      code: problem.code,
+      fieldErrors: problem.errors ?? [],
+      retryAfter,
+    });
   }
 }
 
-function wordsFor(status, problem) {
-  if (status === 0) return "There is no connection. Check your network, and try again.";
-  if (status === 429) return "Your account has reached a limit. Try again later.";
+function errorMessageFor(status, problem) {
+  if (status === 0) return "Could not connect. Check your network and try again.";
+  if (status === 429) return "Your account has reached a usage limit. Try again later.";
   if (status >= 500) return "Something went wrong on our side. Try again in a moment.";
-  if (problem.code === "not_resendable") return "It is still on its way, or is too old to be sent.";
-  return problem.detail ?? `The request was refused (${status}).`;
+  if (problem.code === "not_resendable")
+    return "This event cannot be resent because it is still pending or is too old.";
+  return problem.detail ?? `The request failed with status ${status}.`;
 }
 
-/** ask sends one request and returns its JSON, or throws a Refusal. */
-export async function ask(method, path, body) {
-  let answer, text;
+/** request sends a request to a path below /v1 and returns the parsed response, or throws APIError. */
+export async function request(method, path, body) {
+  let response, text;
   try {
-    answer = await fetch(v1 + path, {
+    response = await fetch(apiBaseURL + path, {
       method,
       cache: "no-store",
       redirect: "error",
-      signal: AbortSignal.timeout(patience),
-      headers: { Authorization: "Bearer " + key, "Content-Type": "application/json" },
+      signal: AbortSignal.timeout(requestTimeoutMs),
+      headers: { Authorization: "Bearer " + apiKey, "Content-Type": "application/json" },
       body: method === "GET" ? undefined : JSON.stringify(body ?? {}),
     });
-    text = await answer.text();
+    text = await response.text();
   } catch {
-    throw new Refusal(0);
+    throw new APIError(0);
   }
-  if (answer.ok) return text ? JSON.parse(text) : {};
+  if (response.ok) return text ? JSON.parse(text) : {};
   let problem;
   try {
     problem = JSON.parse(text);
   } catch {
-    /* it is a proxy's page */
+    // The body is not JSON, for example because it is a proxy's error page.
   }
-  const refusal = new Refusal(answer.status, problem, Number(answer.headers.get("Retry-After")));
-  if (answer.status === 401 || refusal.code === "suspended") {
-    news.dispatchEvent(new CustomEvent("ended", { detail: refusal.code }));
+  const error = new APIError(response.status, problem, Number(response.headers.get("Retry-After")));
+  if (response.status === 401 || error.code === "suspended") {
+    appEvents.dispatchEvent(new CustomEvent("sessionended", { detail: error.code }));
   }
-  throw refusal;
+  throw error;
 }
 
-/** deliveriesOf returns a page of an endpoint's deliveries, the newest first. */
-export const deliveriesOf = (id, limit, cursor = "") =>
-  ask("GET", "/messages?" + new URLSearchParams({ endpoint: id, limit, cursor }));
+/** fetchDeliveries returns one page of an endpoint's deliveries, newest first. */
+export const fetchDeliveries = (endpointID, limit, cursor = "") =>
+  request("GET", "/messages?" + new URLSearchParams({ endpoint: endpointID, limit, cursor }));
 
-let types;
-/** catalogue returns the types of events that the platform offers. */
-export async function catalogue() {
-  types ??= (await ask("GET", "/event-types")).data;
-  return types;
+let cachedEventTypes;
+
+/** fetchEventTypes returns the catalog of event types that customers can subscribe to. */
+export async function fetchEventTypes() {
+  cachedEventTypes ??= (await request("GET", "/event-types")).data;
+  return cachedEventTypes;
 }

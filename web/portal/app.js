@@ -1,23 +1,24 @@
-// The page for customers: it shows the view that the address names, and keeps it up to date.
-import { $, say, show } from "../static/dom.js";
-import { Refusal, currentKey, key, news } from "./api.js";
-import * as endpoint from "./endpoint.js";
-import * as overview from "./overview.js";
-import { platform } from "./parts.js";
+// Entry point of the portal. It shows the view that the URL selects and refreshes it periodically.
+import { $, setText, setVisible } from "../static/dom.js";
+import { APIError, readAPIKey, apiKey, appEvents } from "./api.js";
+import * as endpointView from "./endpoint.js";
+import * as overviewView from "./overview.js";
+import { platformName } from "./components.js";
 
-// It asks and opens no feed, as feeds would use up the places that the account's plan has.
-const every = 5000; // ms
+// The portal polls instead of streaming, because open streams count against the account's plan.
+const pollIntervalMs = 5000;
 
-let asked = 0; // counts the refreshes; only the latest one draws
-let shown; // the query of the view that is drawn
-let timer;
-let moved = false; // the customer has gone from one view to another
-let ended = false;
+let latestRefreshID = 0; // only the latest refresh may render its results
+let renderedQuery; // the query string of the view that is on screen
+let pollTimer;
+let hasNavigated = false; // whether the customer has switched views since the page loaded
+let sessionEnded = false;
 
-function turnTo(section, title) {
-  for (const id of ["loading", "ended", "overview", "endpoint"]) show(id, id === section);
-  show("foot", section === "overview" || section === "endpoint");
-  document.title = [title, "Webhooks", platform].filter(Boolean).join(" · ");
+function showSection(sectionID, title) {
+  for (const id of ["loading", "session-ended", "overview", "endpoint"])
+    setVisible(id, id === sectionID);
+  setVisible("footer", sectionID === "overview" || sectionID === "endpoint");
+  document.title = [title, "Webhooks", platformName].filter(Boolean).join(" · ");
 }
 
 function closeDialogs() {
@@ -25,96 +26,106 @@ function closeDialogs() {
 }
 
 /**
- * refresh has the view load and draw itself. It gets {isNew, current, show}: whether it was not
- * shown before, whether its answers still count, and how to appear once it has something to show.
+ * refresh loads and renders the current view, and schedules the next refresh. It passes the view's
+ * load function an object with these members:
+ *
+ * - isNew is true if the view is not on screen yet.
+ * - isCurrent() turns false when this refresh is superseded and must not render anymore.
+ * - show(sectionID, headingID, title) reveals the view once it has content.
  */
 async function refresh() {
-  clearTimeout(timer);
-  if (ended) return;
-  const mine = ++asked,
+  clearTimeout(pollTimer);
+  if (sessionEnded) return;
+  const refreshID = ++latestRefreshID,
     query = location.search,
-    id = new URLSearchParams(query).get("endpoint");
+    endpointID = new URLSearchParams(query).get("endpoint");
   const view = {
-    isNew: shown !== query,
-    current: () => mine === asked,
-    show(section, heading, title) {
-      turnTo(section, title);
-      // A page that has just been loaded takes the focus from nobody: it may be in a frame.
-      if (view.isNew && moved) $(heading).focus({ preventScroll: true });
-      shown = query;
+    isNew: renderedQuery !== query,
+    isCurrent: () => refreshID === latestRefreshID,
+    show(sectionID, headingID, title) {
+      showSection(sectionID, title);
+      // Do not take the focus on the initial load: the portal may be embedded in another page.
+      if (view.isNew && hasNavigated) $(headingID).focus({ preventScroll: true });
+      renderedQuery = query;
     },
   };
-  let trouble = "";
+  let errorMessage = "";
   try {
-    await (id ? endpoint.load(view, id) : overview.load(view));
-  } catch (e) {
-    if (!(e instanceof Refusal)) throw e;
-    if (e.status === 404 && view.isNew && view.current()) return go("./", "replaceState");
-    trouble =
-      e.status === 404
-        ? "This no longer exists."
-        : "This page cannot be updated right now. It keeps trying.";
+    await (endpointID ? endpointView.load(view, endpointID) : overviewView.load(view));
+  } catch (error) {
+    if (!(error instanceof APIError)) throw error;
+    if (error.status === 404 && view.isNew && view.isCurrent())
+      return navigate("./", "replaceState");
+    errorMessage =
+      error.status === 404
+        ? "This item no longer exists."
+        : "This page could not be updated. Retrying automatically.";
   }
-  if (!view.current()) return;
-  say($("trouble"), trouble);
-  show("trouble", trouble);
-  timer = setTimeout(() => document.hidden || refresh(), every);
+  if (!view.isCurrent()) return;
+  setText($("refresh-error"), errorMessage);
+  setVisible("refresh-error", errorMessage);
+  pollTimer = setTimeout(() => document.hidden || refresh(), pollIntervalMs);
 }
 
-function go(address, how = "pushState") {
-  history[how]({ key }, "", address);
-  arrive();
+function navigate(url, historyMethod = "pushState") {
+  history[historyMethod]({ key: apiKey }, "", url);
+  handleNavigation();
 }
 
-function arrive() {
-  if (currentKey() !== key) return location.reload(); // the platform has given its frame a new link
-  if (ended) return undefined;
+function handleNavigation() {
+  // The key changes when an embedding page points its iframe at a new portal link.
+  if (readAPIKey() !== apiKey) return location.reload();
+  if (sessionEnded) return undefined;
   closeDialogs();
-  turnTo("loading");
-  shown = undefined;
-  moved = true;
+  showSection("loading");
+  renderedQuery = undefined;
+  hasNavigated = true;
   scrollTo(0, 0);
   return refresh();
 }
 
-function end(title, text) {
-  ended = true;
-  asked++;
+/** endSession stops refreshing, clears the signing secret and replaces the view with a message. */
+function endSession(title, text) {
+  sessionEnded = true;
+  latestRefreshID++;
   closeDialogs();
-  say($("secret"), "");
-  say($("ended-title"), title);
-  say($("ended-text"), text);
-  show("trouble", false);
-  turnTo("ended", title);
-  if (document.hasFocus()) $("ended-title").focus();
+  setText($("secret"), "");
+  setText($("session-ended-title"), title);
+  setText($("session-ended-text"), text);
+  setVisible("refresh-error", false);
+  showSection("session-ended", title);
+  if (document.hasFocus()) $("session-ended-title").focus();
 }
 
-const home = platform || "the site that you came from";
+const siteName = platformName || "the site you came from";
 
-news.addEventListener("changed", (e) => (e.detail ? go(e.detail) : refresh()));
-news.addEventListener("ended", (e) =>
-  e.detail === "suspended"
-    ? end(
+appEvents.addEventListener("changed", (event) =>
+  event.detail ? navigate(event.detail) : refresh(),
+);
+appEvents.addEventListener("sessionended", (event) =>
+  event.detail === "suspended"
+    ? endSession(
         "Your account is suspended",
-        "No events are sent for now. Contact our support to find out more.",
+        "No events are being sent. Contact support for more information.",
       )
-    : end(
+    : endSession(
         "This link has expired",
-        `Links to this page last only a short while. Open it again from ${home}. Your endpoints are not affected.`,
+        `Links to this page are valid for a limited time. Open the page again from ${siteName}. Your endpoints are not affected.`,
       ),
 );
 
-addEventListener("popstate", arrive);
+addEventListener("popstate", handleNavigation);
 document.addEventListener("visibilitychange", () => document.hidden || refresh());
-document.addEventListener("click", (e) => {
-  e.target.closest("[data-close]")?.closest("dialog").close();
-  if (e.target.matches(".sheet")) e.target.close(); // its backdrop
-  const link = e.target.closest("a[data-view]");
+document.addEventListener("click", (event) => {
+  event.target.closest("[data-close]")?.closest("dialog").close();
+  if (event.target.matches(".sheet")) event.target.close(); // a click on the side sheet's backdrop
+  const link = event.target.closest("a[data-view]");
   if (!link) return;
-  e.preventDefault(); // also for a new tab, which would not have the key
-  go(link.href);
+  event.preventDefault(); // even for Ctrl+click, because a new tab would not have the API key
+  navigate(link.href);
 });
 
-say($("zone"), Intl.DateTimeFormat().resolvedOptions().timeZone.replaceAll("_", " "));
-if (key) refresh();
-else end("This page needs a link", `Open it from ${home}, where you are signed in.`);
+setText($("time-zone"), Intl.DateTimeFormat().resolvedOptions().timeZone.replaceAll("_", " "));
+if (apiKey) refresh();
+else
+  endSession("An access link is required", `Sign in to ${siteName} and open this page from there.`);

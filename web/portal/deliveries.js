@@ -1,183 +1,201 @@
-// The deliveries of an endpoint, a page at a time, and one of them with its request and answers.
-import { $, el, list, mark, say, show, toast } from "../static/dom.js";
-import { tell } from "../static/story.js";
-import { count, took } from "../static/words.js";
-import { ask, changed, deliveriesOf } from "./api.js";
-import { coloured, drawTag, indented, onClick, redraw } from "./parts.js";
-import { answerTo, callsOf, second, standingOf } from "./state.js";
+// The paginated table of an endpoint's deliveries, and the dialog with one delivery's details.
+import { $, el, syncList, setAttr, setText, setVisible, showToast } from "../static/dom.js";
+import { renderTimeline } from "../static/timeline.js";
+import { formatCount, formatDuration } from "../static/format.js";
+import { request, notifyChanged, fetchDeliveries } from "./api.js";
+import { highlightSyntax, renderTag, indentJSON, onClick, renderIfChanged } from "./components.js";
+import { describeAttempt, actualAttempts, formatToSecond, deliveryStatus } from "./status.js";
 
 const pageSize = 15;
 
 let endpointID;
-let cursors = []; // of the pages after the first, up to the one that is wanted
-let drawn; // the page in the table: {cursors, deliveries, next}
-let off; // the endpoint is switched off
-let opened; // the id of the delivery in the dialog
+let cursors = []; // the cursors of pages 2, 3, … up to the requested page; empty for page 1
+let renderedPage; // {cursors, deliveries, nextCursor}
+let endpointDisabled;
+let dialogDeliveryID;
 
-/** begin empties the table for another endpoint. */
-export function begin(id) {
-  [endpointID, cursors, drawn] = [id, [], undefined];
+/** reset clears the table and switches it to another endpoint. */
+export function reset(id) {
+  [endpointID, cursors, renderedPage] = [id, [], undefined];
   $("deliveries").replaceChildren();
-  say($("no-deliveries"), "Loading…");
-  show("no-deliveries", true);
-  show("deliveries-table", false);
-  show("pages", false);
+  setText($("no-deliveries"), "Loading…");
+  setVisible("no-deliveries", true);
+  setVisible("deliveries-table", false);
+  setVisible("pagination", false);
 }
 
-/** load draws the page that is wanted, and returns the newest deliveries. */
+/** load renders the requested page. It always returns the deliveries of the first page. */
 export async function load(view, endpoint) {
-  off = endpoint.state === "disabled";
-  const wanted = cursors;
-  const first = await pageAt("", view);
-  const page = wanted.length ? await pageAt(wanted.at(-1), view) : first;
-  if (!view.current()) return [];
-  drawn = { cursors: wanted, deliveries: page.data, next: page.next_cursor };
-  drawPage();
-  if ($("delivery-dialog").open) await loadOne();
-  return first.data;
+  endpointDisabled = endpoint.state === "disabled";
+  const requestedCursors = cursors;
+  const firstPage = await fetchPage("", view);
+  const page = requestedCursors.length ? await fetchPage(requestedCursors.at(-1), view) : firstPage;
+  if (!view.isCurrent()) return [];
+  renderedPage = { cursors: requestedCursors, deliveries: page.data, nextCursor: page.next_cursor };
+  renderPage();
+  if ($("delivery-dialog").open) await loadDeliveryDetails();
+  return firstPage.data;
 }
 
-/** pageAt goes on while pages are empty: each covers only what could be searched in a moment. */
-async function pageAt(cursor, view) {
-  let page = await deliveriesOf(endpointID, pageSize, cursor);
-  while (page.has_more && page.data.length === 0 && view.current()) {
-    page = await deliveriesOf(endpointID, pageSize, page.next_cursor);
+/**
+ * fetchPage follows the cursor past empty pages. A page can be empty although older deliveries
+ * exist, because the server limits how long one request may search.
+ */
+async function fetchPage(cursor, view) {
+  let page = await fetchDeliveries(endpointID, pageSize, cursor);
+  while (page.has_more && page.data.length === 0 && view.isCurrent()) {
+    page = await fetchDeliveries(endpointID, pageSize, page.next_cursor);
   }
   return page;
 }
 
-function drawPage() {
-  const { deliveries, next } = drawn,
-    before = drawn.cursors.length;
-  say(
+function renderPage() {
+  const { deliveries, nextCursor } = renderedPage,
+    pageIndex = renderedPage.cursors.length;
+  setText(
     $("no-deliveries"),
-    before
+    pageIndex
       ? "There are no older deliveries."
-      : "No events yet. Each one appears here, with your server’s answer.",
+      : "No events yet. Each event will appear here with your server’s response.",
   );
-  show("no-deliveries", deliveries.length === 0);
-  show("deliveries-table", deliveries.length > 0);
-  show("pages", before > 0 || next);
-  say($("page"), "Page " + count(before + 1));
-  mark($("newer"), "aria-disabled", String(before === 0));
-  mark($("older"), "aria-disabled", String(!next));
-  mark($("deliveries-table"), "aria-busy", false);
-  const resent = new Set(deliveries.map((d) => d.resend_of));
-  list(
+  setVisible("no-deliveries", deliveries.length === 0);
+  setVisible("deliveries-table", deliveries.length > 0);
+  setVisible("pagination", pageIndex > 0 || nextCursor);
+  setText($("page-number"), "Page " + formatCount(pageIndex + 1));
+  setAttr($("newer"), "aria-disabled", String(pageIndex === 0));
+  setAttr($("older"), "aria-disabled", String(!nextCursor));
+  setAttr($("deliveries-table"), "aria-busy", false);
+  const resentIDs = new Set(deliveries.map((delivery) => delivery.resend_of));
+  syncList(
     $("deliveries"),
     deliveries,
-    (d) => d.id,
-    row,
-    (tr, d) => {
-      const standing = standingOf(d);
-      const again = standing.kind !== "ok" && resent.has(d.event ?? d.id) ? "sent again since" : "";
-      drawTag(tr.querySelector(".tag"), standing);
-      say(tr.querySelector(".answer"), standing.answer);
-      say(
-        tr.querySelector(".more"),
-        [standing.more, again].filter(Boolean).join(", ").replace(/^s/, "S"),
+    (delivery) => delivery.id,
+    createRow,
+    (row, delivery) => {
+      const status = deliveryStatus(delivery);
+      const resentNote =
+        status.kind !== "ok" && resentIDs.has(delivery.event ?? delivery.id) ? "resent later" : "";
+      renderTag(row.querySelector(".tag"), status);
+      setText(row.querySelector(".response"), status.response);
+      // Capitalize resentNote if it comes first.
+      setText(
+        row.querySelector(".delivery-detail"),
+        [status.detail, resentNote].filter(Boolean).join(", ").replace(/^r/, "R"),
       );
     },
   );
 }
 
-const nameOf = (d) => d.type ?? "Webhook";
+const eventName = (delivery) => delivery.type ?? "Webhook";
 
-const row = (d) =>
+const createRow = (delivery) =>
   el(
     "tr",
-    { onclick: () => open(d.id) },
+    { onclick: () => openDeliveryDialog(delivery.id) },
     el(
       "td",
       {},
-      el("button", { class: "event", "aria-haspopup": "dialog" }, nameOf(d)),
-      d.resend_of ? el("small", {}, "resent") : null,
+      el("button", { class: "event", "aria-haspopup": "dialog" }, eventName(delivery)),
+      delivery.resend_of ? el("small", {}, "resent") : null,
     ),
     el("td", {}, el("span", { class: "tag" })),
-    el("td", {}, el("span", { class: "answer" }), el("small", { class: "more" })),
-    el("td", {}, el("time", { datetime: d.accepted_at }, second(d.accepted_at))),
+    el("td", {}, el("span", { class: "response" }), el("small", { class: "delivery-detail" })),
+    el(
+      "td",
+      {},
+      el("time", { datetime: delivery.accepted_at }, formatToSecond(delivery.accepted_at)),
+    ),
   );
 
-function turnTo(wanted) {
-  cursors = wanted;
-  mark($("deliveries-table"), "aria-busy", "true");
-  changed();
+function goToPage(pageCursors) {
+  cursors = pageCursors;
+  setAttr($("deliveries-table"), "aria-busy", "true");
+  notifyChanged();
 }
-$("older").addEventListener("click", () => drawn.next && turnTo([...drawn.cursors, drawn.next]));
+$("older").addEventListener(
+  "click",
+  () => renderedPage.nextCursor && goToPage([...renderedPage.cursors, renderedPage.nextCursor]),
+);
 $("newer").addEventListener(
   "click",
-  () => drawn.cursors.length && turnTo(drawn.cursors.slice(0, -1)),
+  () => renderedPage.cursors.length && goToPage(renderedPage.cursors.slice(0, -1)),
 );
 
-/** showNewest turns to the first page, where what was sent again appears. */
-export const showNewest = () => turnTo([]);
+/** goToFirstPage shows the newest deliveries, which include any that were just resent. */
+export const goToFirstPage = () => goToPage([]);
 
-function open(id) {
-  opened = id;
-  drawOne(drawn.deliveries.find((d) => d.id === id));
-  say($("delivery-wrong"), "");
-  show("request-head", false);
-  redraw($("request-body"), "", () => ["Loading…"]);
+function openDeliveryDialog(id) {
+  dialogDeliveryID = id;
+  renderDeliveryDetails(renderedPage.deliveries.find((delivery) => delivery.id === id));
+  setText($("delivery-error"), "");
+  setVisible("request-headers", false);
+  renderIfChanged($("request-body"), "", () => ["Loading…"]);
   $("delivery-dialog").showModal();
-  loadOne().catch((e) => say($("delivery-wrong"), e.message));
+  loadDeliveryDetails().catch((error) => setText($("delivery-error"), error.message));
 }
 
-async function loadOne() {
-  const id = opened;
+async function loadDeliveryDetails() {
+  const id = dialogDeliveryID;
   const {
-    message: d,
+    message: delivery,
     webhook_id: webhookID,
     body,
-  } = await ask("GET", `/endpoints/${endpointID}/deliveries/${id}`);
-  if (id !== opened) return;
-  drawOne(d);
-  say(
-    $("request-head"),
-    "webhook-id: " + webhookID + (d.type ? "\nforebay-event-type: " + d.type : ""),
+  } = await request("GET", `/endpoints/${endpointID}/deliveries/${id}`);
+  if (id !== dialogDeliveryID) return;
+  renderDeliveryDetails(delivery);
+  setText(
+    $("request-headers"),
+    "webhook-id: " + webhookID + (delivery.type ? "\nforebay-event-type: " + delivery.type : ""),
   );
-  show("request-head", true);
-  redraw($("request-body"), id, () =>
-    body ? coloured(indented(body)) : ["Its content is no longer kept."],
+  setVisible("request-headers", true);
+  renderIfChanged($("request-body"), id, () =>
+    body ? highlightSyntax(indentJSON(body)) : ["The request body is no longer available."],
   );
 }
 
-function drawOne(d) {
-  const standing = standingOf(d);
-  say($("delivery-title"), nameOf(d));
-  drawTag($("delivery-state"), standing);
-  say(
-    $("delivery-now"),
-    standing.sentence + (d.final && off ? " To send it again, switch the endpoint on." : ""),
+function renderDeliveryDetails(delivery) {
+  const status = deliveryStatus(delivery);
+  setText($("delivery-title"), eventName(delivery));
+  renderTag($("delivery-state"), status);
+  setText(
+    $("delivery-summary"),
+    status.summary +
+      (delivery.final && endpointDisabled ? " To resend it, enable the endpoint." : ""),
   );
-  show("delivery-resend", d.final && !off);
-  tell($("timeline"), storyOf(d, standing), second);
+  setVisible("delivery-resend", delivery.final && !endpointDisabled);
+  renderTimeline($("timeline"), timelineEntries(delivery, status), formatToSecond);
 }
 
-function storyOf(d, standing) {
-  const events = [{ at: d.accepted_at, what: d.resend_of ? "Sent again" : "Event created" }];
-  for (const a of callsOf(d)) {
-    events.push({
-      at: a.at,
-      what: answerTo(a, d.error),
-      quote: a.response,
-      kind: a.outcome === "sent" ? "ok" : "bad",
-      more: `Attempt ${a.n}, ${took(a.duration_ms / 1000)}`,
+function timelineEntries(delivery, status) {
+  const entries = [
+    { at: delivery.accepted_at, title: delivery.resend_of ? "Resend requested" : "Event created" },
+  ];
+  for (const attempt of actualAttempts(delivery)) {
+    entries.push({
+      at: attempt.at,
+      title: describeAttempt(attempt, delivery.error),
+      quote: attempt.response,
+      kind: attempt.outcome === "sent" ? "ok" : "bad",
+      detail: `Attempt ${attempt.n}, ${formatDuration(attempt.duration_ms / 1000)}`,
     });
   }
-  if (d.failed_at)
-    events.push({ at: d.failed_at, what: standing.label === "Missed" ? "Not sent" : "Given up" });
-  if (!d.final && d.next_attempt_at)
-    events.push({ at: d.next_attempt_at, what: "Next try", kind: "later" });
-  return events;
+  if (delivery.failed_at)
+    entries.push({
+      at: delivery.failed_at,
+      title: status.label === "Missed" ? "Not sent" : "No more retries",
+    });
+  if (!delivery.final && delivery.next_attempt_at)
+    entries.push({ at: delivery.next_attempt_at, title: "Next attempt", kind: "upcoming" });
+  return entries;
 }
 
 onClick(
   "delivery-resend",
   async () => {
-    await ask("POST", `/messages/${opened}/resend`);
+    await request("POST", `/messages/${dialogDeliveryID}/resend`);
     $("delivery-dialog").close();
-    toast("The event is sent again, as a new delivery.");
-    showNewest();
+    showToast("The event is being resent as a new delivery.");
+    goToFirstPage();
   },
-  "delivery-wrong",
+  "delivery-error",
 );

@@ -1,116 +1,128 @@
-// One endpoint: how it is doing, a test event, switching it off and deleting it.
-import { $, el, mark, say, show, sure, toast } from "../static/dom.js";
-import { took } from "../static/words.js";
-import { ask, catalogue, changed } from "./api.js";
+// The view of one endpoint: its health, and the actions to test, enable, disable and delete it.
+import { $, el, setAttr, setText, setVisible, confirmAction, showToast } from "../static/dom.js";
+import { formatDuration } from "../static/format.js";
+import { request, fetchEventTypes, notifyChanged } from "./api.js";
 import * as deliveries from "./deliveries.js";
-import { openForm, wants } from "./form.js";
-import { coloured, drawAddress, drawTag, drawTypes, onClick, onSubmit } from "./parts.js";
-import { openResend } from "./resend.js";
-import { showSecretOf } from "./signing.js";
-import { adviceFor, answerTo, codeOf, healthOf } from "./state.js";
+import { openEndpointForm, matchesEventType } from "./form.js";
+import {
+  highlightSyntax,
+  renderURL,
+  renderTag,
+  renderEventTypes,
+  onClick,
+  onSubmit,
+} from "./components.js";
+import { openResendDialog } from "./resend.js";
+import { resetSecret } from "./signing.js";
+import { troubleshootingHint, describeAttempt, attemptCode, endpointHealth } from "./status.js";
 
-let endpoint; // that is shown
-const path = () => "/endpoints/" + endpoint.id;
+let endpoint; // the endpoint on screen
+const endpointPath = () => "/endpoints/" + endpoint.id;
 
-/** load draws an endpoint with its deliveries. view is as in app.js. */
+/** load fetches and renders an endpoint and its deliveries. For view, see refresh in app.js. */
 export async function load(view, id) {
-  const e = await ask("GET", "/endpoints/" + encodeURIComponent(id));
-  if (!view.current()) return;
-  endpoint = e;
+  const fetched = await request("GET", "/endpoints/" + encodeURIComponent(id));
+  if (!view.isCurrent()) return;
+  endpoint = fetched;
   if (view.isNew) {
-    // what is known is shown at once, as the deliveries may take a while
-    showSecretOf(e.id);
-    deliveries.begin(e.id);
-    draw(healthOf(e));
-    view.show("endpoint", "address", e.host);
+    // Show the endpoint immediately, because its deliveries can take a while to load.
+    resetSecret(fetched.id);
+    deliveries.reset(fetched.id);
+    render(endpointHealth(fetched));
+    view.show("endpoint", "endpoint-url", fetched.host);
   }
-  const latest = await deliveries.load(view, e);
-  if (!view.current()) return;
-  draw(healthOf(e, latest));
-  show("resend", latest.length > 0);
+  const recentDeliveries = await deliveries.load(view, fetched);
+  if (!view.isCurrent()) return;
+  render(endpointHealth(fetched, recentDeliveries));
+  setVisible("resend", recentDeliveries.length > 0);
 }
 
-function draw(health) {
-  const off = endpoint.state === "disabled",
-    locked = endpoint.reason === "operator";
-  drawAddress($("address"), endpoint.url);
-  mark($("address"), "data-long", endpoint.url.length > 70);
-  drawTag($("state"), health);
-  say($("description"), endpoint.description);
-  drawTypes($("types"), endpoint.types);
+function render(health) {
+  const disabled = endpoint.state === "disabled",
+    disabledByOperator = endpoint.reason === "operator";
+  renderURL($("endpoint-url"), endpoint.url);
+  setAttr($("endpoint-url"), "data-long", endpoint.url.length > 70);
+  renderTag($("state"), health);
+  setText($("description"), endpoint.description);
+  renderEventTypes($("types"), endpoint.types);
 
-  show("problem", health.problem);
-  mark($("problem"), "class", "banner " + health.kind);
-  say($("problem-title"), health.problem?.title);
-  say($("problem-text"), health.problem?.text);
-  say($("problem-answer"), health.problem?.said);
-  say($("problem-advice"), health.problem?.advice);
-  say($("problem-resend"), off ? "Switch on and resend" : "It is fixed: resend now");
-  show("problem-actions", !locked);
-  show("problem-edit", health.kind === "bad");
-  mark($("resend"), "disabled", locked);
+  setVisible("problem", health.problem);
+  setAttr($("problem"), "class", "banner " + health.kind);
+  setText($("problem-title"), health.problem?.title);
+  setText($("problem-text"), health.problem?.text);
+  setText($("problem-response"), health.problem?.responseBody);
+  setText($("problem-advice"), health.problem?.advice);
+  setText($("problem-resend"), disabled ? "Enable and resend" : "Resend now");
+  setVisible("problem-actions", !disabledByOperator);
+  setVisible("problem-edit", health.kind === "bad");
+  setAttr($("resend"), "disabled", disabledByOperator);
 
-  say($("switch-title"), off ? "Switch this endpoint on" : "Switch this endpoint off");
-  say(
-    $("switch-text"),
-    off
-      ? "New events are sent to it again."
-      : "Events are kept meanwhile, and you can resend them later.",
+  setText($("toggle-title"), disabled ? "Enable this endpoint" : "Disable this endpoint");
+  setText(
+    $("toggle-text"),
+    disabled
+      ? "Start sending new events to this endpoint again."
+      : "Events are saved while the endpoint is disabled, and you can resend them later.",
   );
-  say($("switch"), off ? "Switch on" : "Switch off");
-  mark($("switch"), "disabled", locked);
+  setText($("toggle"), disabled ? "Enable" : "Disable");
+  setAttr($("toggle"), "disabled", disabledByOperator);
 }
 
-for (const id of ["edit", "problem-edit"]) onClick(id, () => openForm(endpoint));
-for (const id of ["resend", "problem-resend"]) onClick(id, () => openResend(endpoint));
+for (const id of ["edit", "problem-edit"]) onClick(id, () => openEndpointForm(endpoint));
+for (const id of ["resend", "problem-resend"]) onClick(id, () => openResendDialog(endpoint));
 
-onClick("switch", async () => {
-  const off = endpoint.state !== "disabled";
+onClick("toggle", async () => {
+  const disabling = endpoint.state !== "disabled";
   const text =
-    "Nothing is sent to it until you switch it on again. You can then resend what it has missed.";
-  if (off && !(await sure("Switch this endpoint off?", text, "Switch off"))) return;
-  await ask("POST", path() + (off ? "/disable" : "/enable"));
-  toast(off ? "The endpoint is switched off." : "The endpoint is switched on.");
-  changed();
+    "No events will be sent to this endpoint until you enable it again. You can then resend the events it missed.";
+  if (disabling && !(await confirmAction("Disable this endpoint?", text, "Disable"))) return;
+  await request("POST", endpointPath() + (disabling ? "/disable" : "/enable"));
+  showToast(disabling ? "Endpoint disabled." : "Endpoint enabled.");
+  notifyChanged();
 });
 
 onClick("delete", async () => {
-  const text = `Nothing more is sent to ${endpoint.host}, not even the events that wait. This cannot be undone.`;
-  if (!(await sure("Delete this endpoint?", text, "Delete"))) return;
-  await ask("DELETE", path());
-  toast("The endpoint is deleted.");
-  changed("./");
+  const text = `This endpoint at ${endpoint.host} will receive no more events, including pending ones. This cannot be undone.`;
+  if (!(await confirmAction("Delete this endpoint?", text, "Delete"))) return;
+  await request("DELETE", endpointPath());
+  showToast("Endpoint deleted.");
+  notifyChanged("./");
 });
 
-let examples = new Map(); // by type
+let examplesByType = new Map();
 
 onClick("test", async () => {
-  const wanted = (await catalogue()).filter((t) => wants(endpoint.types, t.name));
-  examples = new Map(wanted.map((t) => [t.name, t.example]));
-  const names = wanted.length ? [...examples.keys()] : ["test"];
+  const subscribed = (await fetchEventTypes()).filter((type) =>
+    matchesEventType(endpoint.types, type.name),
+  );
+  examplesByType = new Map(subscribed.map((type) => [type.name, type.example]));
+  const names = subscribed.length ? [...examplesByType.keys()] : ["test"];
   $("test-type").replaceChildren(...names.map((name) => el("option", {}, name)));
-  chooseTest();
+  renderTestExample();
   $("test-dialog").showModal();
 });
 
-$("test-type").addEventListener("change", chooseTest);
+$("test-type").addEventListener("change", renderTestExample);
 
-function chooseTest() {
-  const example = examples.get($("test-type").value);
-  $("test-example").replaceChildren(...coloured(JSON.stringify(example, null, 2) ?? ""));
-  show("test-example", example !== undefined);
-  show("test-result", false);
-  say($("test-wrong"), "");
+function renderTestExample() {
+  const example = examplesByType.get($("test-type").value);
+  $("test-example").replaceChildren(...highlightSyntax(JSON.stringify(example, null, 2) ?? ""));
+  setVisible("test-example", example !== undefined);
+  setVisible("test-result", false);
+  setText($("test-error"), "");
 }
 
-onSubmit("test-form", "test-send", "test-wrong", async () => {
-  show("test-result", false);
-  const test = await ask("POST", path() + "/test", { type: $("test-type").value });
-  const arrived = test.outcome === "sent";
-  const answer = `${answerTo(test, test.error)}, after ${took(test.duration_ms / 1000)}.`;
-  mark($("test-result"), "class", "result " + (arrived ? "ok" : "bad"));
-  say($("test-verdict"), arrived ? "Your server has received it" : "The test has failed");
-  say($("test-text"), arrived ? answer : answer + " " + adviceFor(codeOf(test, test.error)));
-  say($("test-answer"), test.response);
-  show("test-result", true);
+onSubmit("test-form", "test-send", "test-error", async () => {
+  setVisible("test-result", false);
+  const attempt = await request("POST", endpointPath() + "/test", { type: $("test-type").value });
+  const delivered = attempt.outcome === "sent";
+  const summary = `${describeAttempt(attempt, attempt.error)} (${formatDuration(attempt.duration_ms / 1000)}).`;
+  setAttr($("test-result"), "class", "result " + (delivered ? "ok" : "bad"));
+  setText($("test-outcome"), delivered ? "Test event delivered" : "Test event failed");
+  setText(
+    $("test-text"),
+    delivered ? summary : summary + " " + troubleshootingHint(attemptCode(attempt, attempt.error)),
+  );
+  setText($("test-response"), attempt.response);
+  setVisible("test-result", true);
 });

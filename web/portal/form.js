@@ -1,123 +1,144 @@
-// Adding an endpoint, and changing one.
-import { $, el, mark, say, show, toast } from "../static/dom.js";
-import { ask, catalogue, changed } from "./api.js";
-import { onSubmit } from "./parts.js";
+// The form for adding or editing an endpoint.
+import { $, el, setAttr, setText, setVisible, showToast } from "../static/dom.js";
+import { request, fetchEventTypes, notifyChanged } from "./api.js";
+import { onSubmit } from "./components.js";
 
-let editing; // the endpoint; undefined for a new one
+let editedEndpoint; // undefined when adding an endpoint
 
-/** wants reports whether an endpoint with these patterns gets events of a type. */
-export const wants = (patterns, type) =>
+/** matchesEventType reports whether any pattern, such as "*" or "invoice.*", matches the type. */
+export const matchesEventType = (patterns, type) =>
   patterns.some((p) => p === type || (p.endsWith("*") && type.startsWith(p.slice(0, -1))));
 
-export async function openForm(endpoint) {
-  const offered = await catalogue(),
+/** openEndpointForm opens the form to edit endpoint or, if it is undefined, to add an endpoint. */
+export async function openEndpointForm(endpoint) {
+  const catalog = await fetchEventTypes(),
     types = endpoint?.types ?? ["*"];
-  const chosen = types.filter((type) => type !== "*");
-  editing = endpoint;
-  say($("form-title"), endpoint ? "Edit endpoint" : "Add an endpoint");
-  say($("save"), endpoint ? "Save changes" : "Add endpoint");
+  const selected = types.filter((type) => type !== "*");
+  editedEndpoint = endpoint;
+  setText($("form-title"), endpoint ? "Edit endpoint" : "Add an endpoint");
+  setText($("save"), endpoint ? "Save changes" : "Add endpoint");
   $("url").value = endpoint?.url ?? "";
-  $("about").value = endpoint?.description ?? "";
-  $(types.includes("*") ? "all" : "some").checked = true;
-  $("typed").value = chosen.join(", ");
-  $("catalogue").replaceChildren(...(offered.length ? groupsOf(offered, chosen) : []));
-  refuseAddress("");
-  drawChoice();
+  $("description-input").value = endpoint?.description ?? "";
+  $(types.includes("*") ? "all-events" : "selected-events").checked = true;
+  $("types-input").value = selected.join(", ");
+  $("catalog").replaceChildren(...(catalog.length ? createCheckboxGroups(catalog, selected) : []));
+  setURLError("");
+  updateEventSelection();
   $("form-dialog").showModal();
 }
 
-/** groupsOf lays out the catalogue. What is chosen and not in there is offered, too: it must stay. */
-function groupsOf(offered, chosen) {
-  const box = (name, about, kind = "") =>
+/**
+ * createCheckboxGroups returns checkboxes for the catalog's event types, grouped by prefix. Selected
+ * types that are not in the catalog get a checkbox too, so that saving the form does not drop them.
+ */
+function createCheckboxGroups(catalog, selected) {
+  const checkbox = (name, description, className = "") =>
     el(
       "label",
-      { class: "type " + kind },
-      el("input", { type: "checkbox", value: name, checked: chosen.includes(name) }),
-      el("span", {}, el("code", {}, name), about ? el("small", {}, about) : null),
+      { class: "type " + className },
+      el("input", { type: "checkbox", value: name, checked: selected.includes(name) }),
+      el("span", {}, el("code", {}, name), description ? el("small", {}, description) : null),
     );
-  const groups = new Map();
-  for (const t of offered) {
-    const group = t.name.includes(".") ? t.name.split(".")[0] : "";
-    groups.set(group, [...(groups.get(group) ?? []), box(t.name, t.description)]);
+  const checkboxesByPrefix = new Map();
+  for (const type of catalog) {
+    const prefix = type.name.includes(".") ? type.name.split(".")[0] : "";
+    checkboxesByPrefix.set(prefix, [
+      ...(checkboxesByPrefix.get(prefix) ?? []),
+      checkbox(type.name, type.description),
+    ]);
   }
-  const whole = (group) =>
-    group ? [box(group + ".*", `All ${group} events, also those added later`, "whole")] : [];
-  const all = [...groups].map(([group, boxes]) => el("div", {}, ...whole(group), ...boxes));
-  const known = all.flatMap((div) =>
-    [...div.querySelectorAll("input")].map((input) => input.value),
+  const wildcardCheckbox = (prefix) =>
+    prefix
+      ? [checkbox(prefix + ".*", `All ${prefix} events, including types added later`, "wildcard")]
+      : [];
+  const groups = [...checkboxesByPrefix].map(([prefix, checkboxes]) =>
+    el("div", {}, ...wildcardCheckbox(prefix), ...checkboxes),
   );
-  const others = chosen.filter((name) => !known.includes(name)).map((name) => box(name));
-  return others.length ? [...all, el("div", {}, ...others)] : all;
+  const listedTypes = groups.flatMap((group) =>
+    [...group.querySelectorAll("input")].map((input) => input.value),
+  );
+  const extraCheckboxes = selected
+    .filter((name) => !listedTypes.includes(name))
+    .map((name) => checkbox(name));
+  return extraCheckboxes.length ? [...groups, el("div", {}, ...extraCheckboxes)] : groups;
 }
 
-const hasCatalogue = () => $("catalogue").childElementCount > 0;
+const hasCatalog = () => $("catalog").childElementCount > 0;
 
-function drawChoice() {
-  say($("form-wrong"), "");
-  show("catalogue", $("some").checked && hasCatalogue());
-  show("typed-field", $("some").checked && !hasCatalogue());
-  for (const whole of $("catalogue").querySelectorAll(".whole input")) {
-    for (const one of whole.closest("div").querySelectorAll(".type:not(.whole) input")) {
-      if (whole.checked || one.disabled) one.checked = whole.checked;
-      one.disabled = whole.checked;
+/**
+ * updateEventSelection shows the catalog, or a text field if there is no catalog. A checked wildcard
+ * such as "invoice.*" checks and disables the event types that it covers.
+ */
+function updateEventSelection() {
+  setText($("form-error"), "");
+  setVisible("catalog", $("selected-events").checked && hasCatalog());
+  setVisible("types-field", $("selected-events").checked && !hasCatalog());
+  for (const wildcard of $("catalog").querySelectorAll(".wildcard input")) {
+    for (const checkbox of wildcard.closest("div").querySelectorAll(".type:not(.wildcard) input")) {
+      if (wildcard.checked || checkbox.disabled) checkbox.checked = wildcard.checked;
+      checkbox.disabled = wildcard.checked;
     }
   }
 }
-$("form").addEventListener("change", drawChoice);
-$("url").addEventListener("input", () => refuseAddress(""));
+$("form").addEventListener("change", updateEventSelection);
+$("url").addEventListener("input", () => setURLError(""));
 
-function chosenTypes() {
-  if ($("all").checked) return ["*"];
-  if (!hasCatalogue())
-    return $("typed")
+function selectedEventTypes() {
+  if ($("all-events").checked) return ["*"];
+  if (!hasCatalog())
+    return $("types-input")
       .value.split(/[\s,]+/)
       .filter(Boolean);
-  return [...$("catalogue").querySelectorAll("input:checked:enabled")].map((input) => input.value);
+  return [...$("catalog").querySelectorAll("input:checked:enabled")].map((input) => input.value);
 }
 
-function refuseAddress(why) {
-  say($("url-wrong"), why);
-  show("url-hint", !why);
-  mark($("url"), "aria-invalid", why ? "true" : false);
-  if (why) $("url").focus();
+/** setURLError shows a validation error below the URL field. An empty message clears the error. */
+function setURLError(message) {
+  setText($("url-error"), message);
+  setVisible("url-hint", !message);
+  setAttr($("url"), "aria-invalid", message ? "true" : false);
+  if (message) $("url").focus();
 }
 
-/** sentenceOf turns the rule that an address breaks into a sentence. */
-function sentenceOf(rule) {
-  if (rule.startsWith("is the address of endpoint"))
-    return "You have an endpoint with this address already.";
-  if (rule.includes("https URL")) return "The address must begin with https://.";
-  if (rule.includes("public host"))
-    return "This address cannot be reached from the internet. To try your own computer, use a tunnel.";
-  return `The address ${rule}.`;
+/**
+ * describeURLError turns the API's validation error for the URL into a sentence for customers. It
+ * matches wording from the Go packages raftstate/endpoint, wal/message and sink/webhook.
+ */
+function describeURLError(detail) {
+  if (detail.startsWith("is already used by endpoint"))
+    return "You already have an endpoint with this URL.";
+  if (detail.includes("https URL")) return "The URL must start with https://.";
+  if (detail.includes("public host"))
+    return "This URL is not reachable from the internet. To test with your own computer, use a tunneling service.";
+  return `The URL ${detail}.`;
 }
 
-onSubmit("form", "save", "form-wrong", async () => {
+onSubmit("form", "save", "form-error", async () => {
   const url = $("url").value.trim(),
-    types = chosenTypes();
-  if (!url) return refuseAddress("Enter the address that events are sent to.");
-  if (types.length === 0) throw new Error("Choose at least one event.");
-  // An address that stays is not sent: the platform may have set one that a customer cannot.
+    types = selectedEventTypes();
+  if (!url) return setURLError("Enter the URL that should receive events.");
+  if (types.length === 0) throw new Error("Select at least one event type.");
+  // Omit an unchanged URL: the platform may have set a URL that customers are not allowed to set.
   const body = {
-    url: url === editing?.url ? undefined : url,
-    description: $("about").value.trim(),
+    url: url === editedEndpoint?.url ? undefined : url,
+    description: $("description-input").value.trim(),
     types,
   };
   let saved;
   try {
-    saved = await (editing
-      ? ask("PATCH", "/endpoints/" + editing.id, body)
-      : ask("POST", "/endpoints", body));
-  } catch (e) {
-    const [field] = e.fields;
-    if (field?.pointer === "#/url") return refuseAddress(sentenceOf(field.detail));
-    if (field)
-      e.message = `${field.pointer === "#/description" ? "The description" : "The events"} ${field.detail}.`;
-    throw e;
+    saved = await (editedEndpoint
+      ? request("PATCH", "/endpoints/" + editedEndpoint.id, body)
+      : request("POST", "/endpoints", body));
+  } catch (error) {
+    const [fieldError] = error.fieldErrors;
+    if (fieldError?.pointer === "#/url") return setURLError(describeURLError(fieldError.detail));
+    if (fieldError)
+      error.message = `${fieldError.pointer === "#/description" ? "The description" : "The event types"} ${fieldError.detail}.`;
+    throw error;
   }
   $("form-dialog").close();
-  toast(
-    editing ? "Your changes are saved." : "The endpoint is added. Send a test event to try it.",
+  showToast(
+    editedEndpoint ? "Changes saved." : "Endpoint added. Send a test event to check that it works.",
   );
-  return changed(editing ? undefined : "?endpoint=" + saved.id);
+  return notifyChanged(editedEndpoint ? undefined : "?endpoint=" + saved.id);
 });

@@ -1,63 +1,80 @@
-// The list of endpoints.
-import { $, el, list, mark, say, show } from "../static/dom.js";
-import { ask, deliveriesOf } from "./api.js";
-import { openForm } from "./form.js";
-import { drawAddress, drawTag, drawTypes, onClick, platform } from "./parts.js";
-import { healthOf } from "./state.js";
+// The overview: a list of the account's endpoints and their health.
+import { $, el, syncList, setAttr, setText, setVisible } from "../static/dom.js";
+import { request, fetchDeliveries } from "./api.js";
+import { openEndpointForm } from "./form.js";
+import { renderURL, renderTag, renderEventTypes, onClick, platformName } from "./components.js";
+import { endpointHealth } from "./status.js";
 
-// The page's requests count against the account's plan, so it looks at a few endpoints at a time.
-const looksAtOnce = 5;
-const latest = new Map(); // by endpoint: {at, deliveries}
+// The portal's requests count against the account's rate limit, so each refresh fetches deliveries
+// for only a few endpoints, starting with the least recently fetched.
+const maxEndpointsPerRefresh = 5;
+const deliveryCache = new Map(); // endpoint ID → {fetchedAt, deliveries}
 
-say($("overview-lead"), `Hear in your own systems what happens in ${platform || "your account"}.`);
-for (const id of ["add", "add-first"]) onClick(id, () => openForm());
+setText(
+  $("overview-lead"),
+  `Notify your own systems when something happens in ${platformName || "your account"}.`,
+);
+for (const id of ["add", "add-first"]) onClick(id, () => openEndpointForm());
 
-/** load draws the list, and then what the latest deliveries say. view is as in app.js. */
+/**
+ * load renders the list of endpoints, and then updates their health from their recent deliveries.
+ * For view, see refresh in app.js.
+ */
 export async function load(view) {
-  const all = (await ask("GET", "/endpoints")).data;
-  if (!view.current()) return;
-  draw(all);
+  const endpoints = (await request("GET", "/endpoints")).data;
+  if (!view.isCurrent()) return;
+  render(endpoints);
   view.show("overview", "overview-title", "Endpoints");
-  const lookedAt = (e) => latest.get(e.id)?.at ?? 0;
-  for (const e of all.toSorted((a, b) => lookedAt(a) - lookedAt(b)).slice(0, looksAtOnce)) {
-    latest.set(e.id, { at: Date.now(), deliveries: (await deliveriesOf(e.id, 25)).data });
-    if (!view.current()) return;
-    draw(all);
+  const fetchedAt = (endpoint) => deliveryCache.get(endpoint.id)?.fetchedAt ?? 0;
+  for (const endpoint of endpoints
+    .toSorted((a, b) => fetchedAt(a) - fetchedAt(b))
+    .slice(0, maxEndpointsPerRefresh)) {
+    deliveryCache.set(endpoint.id, {
+      fetchedAt: Date.now(),
+      deliveries: (await fetchDeliveries(endpoint.id, 25)).data,
+    });
+    if (!view.isCurrent()) return;
+    render(endpoints);
   }
 }
 
-function draw(all) {
-  show("none", all.length === 0);
-  show("endpoints", all.length > 0);
-  show("add", all.length > 0);
-  list(
+function render(endpoints) {
+  setVisible("empty-state", endpoints.length === 0);
+  setVisible("endpoints", endpoints.length > 0);
+  setVisible("add", endpoints.length > 0);
+  syncList(
     $("endpoints"),
-    all,
-    (e) => e.id,
-    row,
-    (li, e) => {
-      const health = healthOf(e, latest.get(e.id)?.deliveries),
-        part = (name) => li.querySelector(name);
-      drawAddress(part("a"), e.url);
-      mark(part("a"), "title", e.url);
-      say(part(".about"), e.description);
-      drawTypes(part(".chips"), e.types, 3);
-      drawTag(part(".tag"), health);
-      say(part(".line"), health.line);
+    endpoints,
+    (endpoint) => endpoint.id,
+    createRow,
+    (row, endpoint) => {
+      const health = endpointHealth(endpoint, deliveryCache.get(endpoint.id)?.deliveries),
+        find = (selector) => row.querySelector(selector);
+      renderURL(find("a"), endpoint.url);
+      setAttr(find("a"), "title", endpoint.url);
+      setText(find(".description"), endpoint.description);
+      renderEventTypes(find(".chips"), endpoint.types, 3);
+      renderTag(find(".tag"), health);
+      setText(find(".health-summary"), health.summary);
     },
   );
 }
 
-const row = (e) =>
+const createRow = (endpoint) =>
   el(
     "li",
     {},
     el(
       "div",
       {},
-      el("a", { class: "address", href: "?endpoint=" + e.id, "data-view": true }),
-      el("p", { class: "about" }),
+      el("a", { class: "url", href: "?endpoint=" + endpoint.id, "data-view": true }),
+      el("p", { class: "description" }),
       el("ul", { class: "chips", "aria-label": "Events" }),
     ),
-    el("div", { class: "health" }, el("span", { class: "tag" }), el("p", { class: "line" })),
+    el(
+      "div",
+      { class: "health" },
+      el("span", { class: "tag" }),
+      el("p", { class: "health-summary" }),
+    ),
   );

@@ -1,82 +1,97 @@
-// Sending again all that an endpoint has missed.
-import { $, mark, say, show, toast } from "../static/dom.js";
-import { count, plural } from "../static/words.js";
-import { ask } from "./api.js";
-import { showNewest } from "./deliveries.js";
-import { onSubmit } from "./parts.js";
+// The dialog that resends all failed and missed events to an endpoint.
+import { $, setAttr, setText, setVisible, showToast } from "../static/dom.js";
+import { formatCount, pluralize } from "../static/format.js";
+import { request } from "./api.js";
+import { goToFirstPage } from "./deliveries.js";
+import { onSubmit } from "./components.js";
 
-const longestPause = 90; // seconds; a longer one is that of a quota, for which nobody waits here
+// A longer Retry-After means that a quota is exhausted, which is reported instead of waited out.
+const maxRetryAfterSeconds = 90;
 
 let endpoint;
-let opening = new AbortController(); // ends when the dialog is closed
+let abortController = new AbortController(); // aborted when the dialog closes
 
-export function openResend(e) {
-  endpoint = e;
-  opening = new AbortController();
-  say(
+export function openResendDialog(target) {
+  endpoint = target;
+  abortController = new AbortController();
+  setText(
     $("resend-text"),
-    (e.state === "disabled" ? "This switches the endpoint on. " : "") +
-      "Events that have failed or were missed are sent again, and those that wait are tried at once. " +
-      "Each keeps its webhook-id, so your server can tell if it has had one before.",
+    (target.state === "disabled" ? "This also enables the endpoint. " : "") +
+      "Failed and missed events are resent, and pending events are retried immediately. " +
+      "Each event keeps its webhook-id header, so your server can detect duplicates.",
   );
-  say($("resend-progress"), "");
-  say($("resend-wrong"), "");
-  drawSpan();
+  setText($("resend-progress"), "");
+  setText($("resend-error"), "");
+  updateStartTimeField();
   $("resend-dialog").showModal();
 }
 
-function drawSpan() {
-  const chosen = $("resend-span").value === "";
-  show("resend-moment", chosen);
-  mark($("resend-since"), "required", chosen);
+function updateStartTimeField() {
+  const isCustom = $("resend-period").value === "";
+  setVisible("resend-since-field", isCustom);
+  setAttr($("resend-since"), "required", isCustom);
 }
-$("resend-span").addEventListener("change", drawSpan);
-$("resend-dialog").addEventListener("close", () => $("resend-dialog").open || opening.abort());
+$("resend-period").addEventListener("change", updateStartTimeField);
+$("resend-dialog").addEventListener(
+  "close",
+  () => $("resend-dialog").open || abortController.abort(),
+);
 
-onSubmit("resend-form", "resend-go", "resend-wrong", async () => {
-  const hours = $("resend-span").value,
+onSubmit("resend-form", "resend-submit", "resend-error", async () => {
+  const hours = $("resend-period").value,
     path = "/endpoints/" + endpoint.id,
-    { signal } = opening;
+    { signal } = abortController;
   const since = new Date(
     hours ? Date.now() - hours * 3600_000 : $("resend-since").value,
   ).toISOString();
-  await ask("POST", path + "/enable"); // which also has all tried that waits
+  await request("POST", path + "/enable"); // also retries all pending deliveries immediately
   let resent = 0;
-  say($("resend-progress"), "Looking for missed events…");
+  setText($("resend-progress"), "Looking for missed events…");
   try {
-    for (let part = { has_more: true }; part.has_more && !signal.aborted;) {
-      part = await resendPart(path, { since, status: "failed", cursor: part.next_cursor }, signal);
-      resent += part.resent;
-      say(
+    for (let batch = { has_more: true }; batch.has_more && !signal.aborted;) {
+      batch = await resendBatch(
+        path,
+        { since, status: "failed", cursor: batch.next_cursor },
+        signal,
+      );
+      resent += batch.resent;
+      setText(
         $("resend-progress"),
-        `${count(resent)} sent again so far, as fast as your plan allows. Keep this page open.`,
+        `${formatCount(resent)} resent so far, at the maximum rate your plan allows. Keep this page open.`,
       );
     }
-  } catch (e) {
-    say(
+  } catch (error) {
+    setText(
       $("resend-progress"),
-      resent ? `${count(resent)} were sent again. They are left out if you repeat this today.` : "",
+      resent
+        ? `${formatCount(resent)} resent before the error. If you try again today, those events are skipped.`
+        : "",
     );
-    throw e;
+    throw error;
   } finally {
-    showNewest();
+    goToFirstPage();
   }
-  const sent = plural(resent, "event is", "events are") + " sent again.";
-  if (signal.aborted) return toast("Stopped. " + sent);
+  const summary = pluralize(resent, "event", "events") + " resent.";
+  if (signal.aborted) return showToast("Stopped. " + summary);
   $("resend-dialog").close();
-  return toast(resent ? sent : "Events that wait are tried now. There were no others to resend.");
+  return showToast(
+    resent ? summary : "Pending events are being retried. There were no other events to resend.",
+  );
 });
 
-/** resendPart sends as many as the account's plan allows now. If that is none, it waits. */
-async function resendPart(path, order, signal) {
+/**
+ * resendBatch resends as many events as the account's rate limit currently allows. If the request
+ * is rate limited, it waits for Retry-After and returns an empty batch with the same cursor.
+ */
+async function resendBatch(path, body, signal) {
   try {
-    return await ask("POST", path + "/resend", order);
-  } catch (e) {
-    if (!e.retryAfter || e.retryAfter > longestPause) throw e;
-    await new Promise((resume) => {
-      setTimeout(resume, e.retryAfter * 1000);
-      signal.addEventListener("abort", resume);
+    return await request("POST", path + "/resend", body);
+  } catch (error) {
+    if (!error.retryAfter || error.retryAfter > maxRetryAfterSeconds) throw error;
+    await new Promise((resolve) => {
+      setTimeout(resolve, error.retryAfter * 1000);
+      signal.addEventListener("abort", resolve);
     });
-    return { resent: 0, has_more: true, next_cursor: order.cursor };
+    return { resent: 0, has_more: true, next_cursor: body.cursor };
   }
 }

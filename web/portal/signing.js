@@ -1,55 +1,69 @@
-// An endpoint's secret, and servers that verify signatures with the libraries of Standard Webhooks.
-import { $, copy, el, mark, say, sure, toast } from "../static/dom.js";
-import { ask } from "./api.js";
-import { coloured, onClick } from "./parts.js";
-import { minute } from "./state.js";
+// An endpoint's signing secret, and sample code that verifies signatures with the Standard Webhooks
+// libraries.
+import {
+  $,
+  copyToClipboard,
+  el,
+  setAttr,
+  setText,
+  confirmAction,
+  showToast,
+} from "../static/dom.js";
+import { request } from "./api.js";
+import { highlightSyntax, onClick } from "./components.js";
+import { formatToMinute } from "./status.js";
 
-let path; // of the secret
-let shown; // the secret, while the customer wants to see it
+let secretPath; // the API path of the current endpoint's secret
+let revealedSecret; // undefined while the secret is masked
 
-/** showSecretOf turns to an endpoint. Its secret is fetched only when somebody asks for it. */
-export function showSecretOf(id) {
-  path = `/endpoints/${id}/secret`;
-  draw(undefined);
+/** resetSecret switches to another endpoint and masks the secret, which is fetched only on demand. */
+export function resetSecret(endpointID) {
+  secretPath = `/endpoints/${endpointID}/secret`;
+  renderSecret(undefined);
 }
 
-function draw(secret) {
-  shown = secret;
-  say($("secret"), secret?.secret ?? "whsec_" + "•".repeat(20));
-  mark($("secret"), "aria-hidden", secret ? false : "true");
-  say($("secret-show"), secret ? "Hide" : "Show");
-  mark($("secret-show"), "aria-label", secret ? "Hide the secret" : "Show the secret");
-  const both = new Date(secret?.previous_until) > Date.now();
-  say(
+function renderSecret(secret) {
+  revealedSecret = secret;
+  setText($("secret"), secret?.secret ?? "whsec_" + "•".repeat(20));
+  setAttr($("secret"), "aria-hidden", secret ? false : "true");
+  setText($("secret-show"), secret ? "Hide" : "Show");
+  setAttr($("secret-show"), "aria-label", secret ? "Hide the secret" : "Show the secret");
+  const previousStillValid = new Date(secret?.previous_until) > Date.now();
+  setText(
     $("secret-note"),
-    both
-      ? `The old secret works, too, until ${minute(secret.previous_until)}.`
-      : "Keep it on your server only.",
+    previousStillValid
+      ? `The previous secret remains valid until ${formatToMinute(secret.previous_until)}.`
+      : "Keep this secret private, and store it only on your server.",
   );
 }
 
-/** reveal shows the secret that a request returns, unless another endpoint is shown by then. */
-async function reveal(method, more = "") {
-  const asked = path,
-    secret = await ask(method, asked + more);
-  if (asked === path) draw(secret);
+/**
+ * revealSecret sends a request and shows the secret in the response, unless the customer has opened
+ * another endpoint in the meantime.
+ */
+async function revealSecret(method, pathSuffix = "") {
+  const requestedPath = secretPath,
+    secret = await request(method, requestedPath + pathSuffix);
+  if (requestedPath === secretPath) renderSecret(secret);
 }
 
-onClick("secret-show", () => (shown ? draw(undefined) : reveal("GET")));
-onClick("secret-copy", async () => copy((shown ?? (await ask("GET", path))).secret, "The secret"));
+onClick("secret-show", () => (revealedSecret ? renderSecret(undefined) : revealSecret("GET")));
+onClick("secret-copy", async () =>
+  copyToClipboard((revealedSecret ?? (await request("GET", secretPath))).secret, "Secret"),
+);
 onClick("secret-rotate", async () => {
   const text =
-    "For 24 hours, events are signed with both the old secret and the new one. Put the new one on your server within that time.";
-  if (!(await sure("Replace the signing secret?", text, "Replace secret"))) return;
-  await reveal("POST", "/rotate");
-  toast("The secret is replaced.");
+    "For the next 24 hours, events are signed with both the old and the new secret. Update your server to use the new secret within that time.";
+  if (!(await confirmAction("Rotate the signing secret?", text, "Rotate secret"))) return;
+  await revealSecret("POST", "/rotate");
+  showToast("Signing secret rotated.");
 });
-onClick("to-verify", () => {
+onClick("verify-link", () => {
   $("verify-title").scrollIntoView();
   $("verify-title").focus();
 });
 
-const servers = {
+const codeSamples = {
   "Node.js": `// npm install standardwebhooks express
 import express from "express";
 import { Webhook } from "standardwebhooks";
@@ -57,11 +71,11 @@ import { Webhook } from "standardwebhooks";
 const webhook = new Webhook(process.env.WEBHOOK_SECRET);
 const app = express();
 
-// The signature covers the body exactly as it arrives, so keep it raw.
+// Verify the signature against the raw request body, before parsing it.
 app.post("/webhooks", express.raw({ type: "*/*", limit: "1mb" }), (req, res) => {
   try {
     const event = webhook.verify(req.body, req.headers);
-    console.log(req.get("webhook-id"), event); // a repeated event has the same id
+    console.log(req.get("webhook-id"), event); // use the ID to detect duplicates
   } catch {
     return res.sendStatus(401);
   }
@@ -81,11 +95,11 @@ app = Flask(__name__)
 @app.post("/webhooks")
 def receive():
     try:
-        # The signature covers the body exactly as it arrives.
+        # Verify the signature against the raw request body.
         event = webhook.verify(request.get_data(), dict(request.headers))
     except WebhookVerificationError:
         return "", 401
-    print(request.headers["webhook-id"], event)  # a repeated event has the same id
+    print(request.headers["webhook-id"], event)  # use the ID to detect duplicates
     return "", 204
 
 app.run(port=3000)
@@ -108,13 +122,13 @@ func main() {
 		log.Fatal(err)
 	}
 	http.HandleFunc("POST /webhooks", func(w http.ResponseWriter, r *http.Request) {
-		// The signature covers the body exactly as it arrives.
+		// Verify the signature against the raw request body.
 		event, err := io.ReadAll(http.MaxBytesReader(w, r.Body, 1<<20))
 		if err != nil || webhook.Verify(event, r.Header) != nil {
 			w.WriteHeader(http.StatusUnauthorized)
 			return
 		}
-		log.Printf("%s %s", r.Header.Get("webhook-id"), event) // a repeated event has the same id
+		log.Printf("%s %s", r.Header.Get("webhook-id"), event) // use the ID to detect duplicates
 		w.WriteHeader(http.StatusNoContent)
 	})
 	log.Fatal(http.ListenAndServe(":3000", nil))
@@ -131,9 +145,9 @@ post "/webhooks" do
   signed = %w[id timestamp signature].to_h do |name|
     ["webhook-#{name}", request.env["HTTP_WEBHOOK_#{name.upcase}"]]
   end
-  # The signature covers the body exactly as it arrives.
+  # Verify the signature against the raw request body.
   event = webhook.verify(request.body.read, signed)
-  puts signed["webhook-id"], event # a repeated event has the same id
+  puts signed["webhook-id"], event # use the ID to detect duplicates
   204
 rescue StandardWebhooks::WebhookVerificationError
   401
@@ -141,24 +155,24 @@ end
 `,
 };
 
-const chosen = () => servers[$("languages").querySelector(":checked").value];
-const drawCode = () => $("code").replaceChildren(...coloured(chosen()));
+const selectedSample = () => codeSamples[$("languages").querySelector(":checked").value];
+const renderSample = () => $("code").replaceChildren(...highlightSyntax(selectedSample()));
 
 $("languages").append(
-  ...Object.keys(servers).map((name, i) =>
+  ...Object.keys(codeSamples).map((language, i) =>
     el(
       "label",
       {},
       el("input", {
         type: "radio",
         name: "language",
-        value: name,
+        value: language,
         checked: i === 0,
-        onchange: drawCode,
+        onchange: renderSample,
       }),
-      name,
+      language,
     ),
   ),
 );
-drawCode();
-onClick("code-copy", () => copy(chosen(), "The code"));
+renderSample();
+onClick("code-copy", () => copyToClipboard(selectedSample(), "Code"));

@@ -1,113 +1,192 @@
-// What an operator does from the page. Whoever has shown a token has a session, which the browser
-// keeps where no script can read it. Operations are named by their routes in the appliance's table,
-// which also says which of them the operator's role may use.
-import { $, mark, root, say, sure, toast } from "./dom.js";
+// The status page's client for the admin API. Logging in exchanges a token for an HttpOnly session
+// cookie, which scripts cannot read. Operations are identified by their routes in the server's table
+// of operations, and GET /operations lists the routes that the operator's role may use.
+import { $, setAttr, basePath, setText, confirmAction, showToast } from "./dom.js";
 
-/** authorization shows the token; with a name beside it, so that the history says who it was and not only "token". */
-function authorization(token, name) {
+/**
+ * authorizationHeader returns the Authorization header for a token. If the operator entered a name,
+ * it uses Basic authentication, so that the audit log records the name instead of only "token".
+ */
+function authorizationHeader(token, name) {
   if (!name) return "Bearer " + token;
   return "Basic " + btoa(String.fromCharCode(...new TextEncoder().encode(name + ":" + token)));
 }
 
-/** call sends one request and returns its JSON, or throws an Error with the refusal's words. */
-async function call(method, path, body, shown) {
-  let answer;
+/**
+ * fetchJSON sends a request and returns the parsed response. On failure it throws an Error with a
+ * message for the operator and, if there was a response, the HTTP status in error.status.
+ */
+async function fetchJSON(method, path, body, authorization) {
+  let response;
   try {
-    answer = await fetch(root + path, {
-      method, cache: "no-store", redirect: "error",
-      headers: { ...(shown ? { Authorization: shown } : {}), ...(body ? { "Content-Type": "application/json" } : {}) },
+    response = await fetch(basePath + path, {
+      method,
+      cache: "no-store",
+      redirect: "error",
+      headers: {
+        ...(authorization ? { Authorization: authorization } : {}),
+        ...(body ? { "Content-Type": "application/json" } : {}),
+      },
       body: body ? JSON.stringify(body) : undefined,
     });
   } catch {
-    throw new Error("The appliance does not answer.");
+    throw new Error("The node is not responding.");
   }
-  const text = await answer.text();
-  let value;
-  try { value = text ? JSON.parse(text) : {}; } catch { value = {}; }
-  if (answer.ok) return value;
-  const refused = new Error(value.detail || reasons(value.rejected) || value.title || `The appliance answers ${answer.status}.`);
-  refused.status = answer.status;
-  throw refused;
+  const text = await response.text();
+  let result;
+  try {
+    result = text ? JSON.parse(text) : {};
+  } catch {
+    result = {};
+  }
+  if (response.ok) return result;
+  const error = new Error(
+    result.detail ||
+      describeConfigProblems(result.rejected) ||
+      result.title ||
+      `The server responded with status ${response.status}.`,
+  );
+  error.status = response.status;
+  throw error;
 }
 
-/** reasons says what is wrong with a configuration, the first three things of it. */
-function reasons(rejected) {
-  const said = (rejected ?? []).slice(0, 3).map((p) => [p.key, p.reason].filter(Boolean).join(" "));
-  return said.join("; ") + (rejected?.length > 3 ? `; and ${rejected.length - 3} more` : "");
+/** describeConfigProblems lists the first three reasons why a configuration was rejected. */
+function describeConfigProblems(problems) {
+  const descriptions = (problems ?? [])
+    .slice(0, 3)
+    .map((problem) => [problem.key, problem.reason].filter(Boolean).join(" "));
+  return (
+    descriptions.join("; ") + (problems?.length > 3 ? `; and ${problems.length - 3} more` : "")
+  );
 }
 
-/** cameOf says what a rollback to a version has done: also what it could not do yet. */
-function cameOf(version, answer) {
-  const waits = (answer.needs_restart ?? []).map((k) => k.key).join(", ");
+/** describeRollback summarizes the result of a rollback, including keys that need a restart. */
+function describeRollback(version, result) {
+  const restartKeys = (result.needs_restart ?? []).map((change) => change.key).join(", ");
   return [
-    answer.outcome === "unchanged" ? `Nothing to change: the running configuration is the same as version ${version}.` : `Configuration ${version} is running again, as version ${answer.version}.`,
-    waits ? `These need a restart: ${waits}.` : "",
-    answer.detail ? answer.detail[0].toUpperCase() + answer.detail.slice(1) + "." : "",
-  ].filter(Boolean).join(" ");
+    result.outcome === "unchanged"
+      ? `Nothing changed: the running configuration is the same as version ${version}.`
+      : `Rolled back to version ${version}, which is now running as version ${result.version}.`,
+    restartKeys ? `These keys need a restart: ${restartKeys}.` : "",
+    result.detail ? result.detail[0].toUpperCase() + result.detail.slice(1) + "." : "",
+  ]
+    .filter(Boolean)
+    .join(" ");
 }
 
-/** forcing has the route, and the words of the question, for each position of a breaker. */
-const forcing = {
-  open: ["POST /breakers/:breaker/open", (name) => [`Pause ${name}?`, "Nothing is sent to it until you set it back to automatic. Its messages wait.", "Pause"]],
-  close: ["POST /breakers/:breaker/close", (name) => [`Never pause ${name}?`, "Every message is sent, even if the service keeps failing, until you set it back to automatic.", "Never pause"]],
-  auto: ["POST /breakers/:breaker/auto", (name) => [`Send to ${name} now?`, "What waits is sent at once. After repeated failures it is paused automatically.", "Send at once"]],
+/**
+ * breakerActions maps each circuit breaker action to its route and to a function that returns the
+ * title, text and button label of the confirmation dialog.
+ */
+const breakerActions = {
+  open: [
+    "POST /breakers/:breaker/open",
+    (name) => [
+      `Block requests to ${name}?`,
+      "This forces the circuit breaker open. Messages stay queued until you set the breaker back to automatic.",
+      "Block",
+    ],
+  ],
+  close: [
+    "POST /breakers/:breaker/close",
+    (name) => [
+      `Never block requests to ${name}?`,
+      "This forces the circuit breaker closed. Messages are sent even if requests keep failing, until you set the breaker back to automatic.",
+      "Never block",
+    ],
+  ],
+  auto: [
+    "POST /breakers/:breaker/auto",
+    (name) => [
+      `Send to ${name} now?`,
+      "Queued messages are sent immediately. The circuit breaker opens automatically after repeated failures.",
+      "Send now",
+    ],
+  ],
 };
 
-export class Admin {
-  constructor(onChange) {
-    this.onChange = onChange;
-    for (const id of ["login", "login-messages"]) $(id).addEventListener("click", () => (this.loggedIn ? this.logOut() : this.ask()));
+/** AdminClient manages the operator's session and calls onSessionChange on login and logout. */
+export class AdminClient {
+  constructor(onSessionChange) {
+    this.onSessionChange = onSessionChange;
+    for (const id of ["login", "login-messages"])
+      $(id).addEventListener("click", () =>
+        this.loggedIn ? this.logOut() : this.openLoginDialog(),
+      );
     $("login-cancel").addEventListener("click", () => $("login-dialog").close());
-    $("login-form").addEventListener("submit", (e) => { e.preventDefault(); this.logIn($("token").value.trim(), $("name").value.replaceAll(":", " ").trim()); });
-    $("login-dialog").addEventListener("close", () => { $("token").value = ""; });
+    $("login-form").addEventListener("submit", (event) => {
+      event.preventDefault();
+      this.logIn($("token").value.trim(), $("name").value.replaceAll(":", " ").trim());
+    });
+    $("login-dialog").addEventListener("close", () => {
+      $("token").value = "";
+    });
   }
 
-  allowed = new Set(); // the routes that the operator may use; none while nobody is logged in
+  allowedRoutes = new Set(); // empty while logged out
 
-  get loggedIn() { return this.allowed.size > 0; }
-
-  may(route) { return this.allowed.has(route); }
-
-  /** offers says whether to show a button that asks for the login if there is none yet. */
-  offers(route) { return !this.loggedIn || this.may(route); }
-
-  mayForce() { return Object.values(forcing).some(([route]) => this.may(route)); }
-
-  /** resume finds out whether this browser has a session. */
-  async resume() {
-    const answer = await call("GET", "login").catch(() => ({}));
-    if (answer.admin) await this.enter().catch(() => {}); // the operator can log in anew
+  get loggedIn() {
+    return this.allowedRoutes.size > 0;
   }
 
-  /** enter finds out what the operator may do who has a session. */
-  async enter() {
-    this.changed((await this.call("GET /operations")).data);
+  isAllowed(route) {
+    return this.allowedRoutes.has(route);
   }
 
-  /** call asks for an operation; path has the values for its route. Who is not known any more is logged out. */
-  async call(route, { path = [], query, body } = {}) {
-    const [method, pattern] = route.split(" "), values = [...path];
-    const filled = pattern.replace(/[:*]\w+/g, () => encodeURIComponent(values.shift()));
+  /**
+   * shouldShowButton reports whether to show the button for a route. The button is also shown while
+   * logged out, and then opens the login dialog.
+   */
+  shouldShowButton(route) {
+    return !this.loggedIn || this.isAllowed(route);
+  }
+
+  canForceBreakers() {
+    return Object.values(breakerActions).some(([route]) => this.isAllowed(route));
+  }
+
+  /** restoreSession logs the operator in if the browser already has a valid session cookie. */
+  async restoreSession() {
+    const session = await fetchJSON("GET", "login").catch(() => ({}));
+    if (session.admin) await this.loadAllowedRoutes().catch(() => {}); // the operator can log in again
+  }
+
+  async loadAllowedRoutes() {
+    this.setAllowedRoutes((await this.request("GET /operations")).data);
+  }
+
+  /**
+   * request calls an admin operation. path holds the values of the route's parameters, in order.
+   * A 401 response logs the operator out.
+   */
+  async request(route, { path = [], query, body } = {}) {
+    const [method, pattern] = route.split(" "),
+      params = [...path];
+    const expandedPath = pattern.replace(/[:*]\w+/g, () => encodeURIComponent(params.shift()));
     try {
-      return await call(method, "admin/v1" + filled + (query ? "?" + new URLSearchParams(query) : ""), body);
-    } catch (e) {
-      if (e.status === 401) this.changed([]);
-      throw e;
+      return await fetchJSON(
+        method,
+        "admin/v1" + expandedPath + (query ? "?" + new URLSearchParams(query) : ""),
+        body,
+      );
+    } catch (error) {
+      if (error.status === 401) this.setAllowedRoutes([]);
+      throw error;
     }
   }
 
-  ask() {
-    say($("login-wrong"), "");
+  openLoginDialog() {
+    setText($("login-error"), "");
     $("login-dialog").showModal();
     $("token").focus();
   }
 
-  async logIn(text, who) {
+  async logIn(token, name) {
     try {
-      await call("POST", "login", undefined, authorization(text, who));
-      await this.enter();
-    } catch (e) {
-      say($("login-wrong"), e.status === 401 ? "That is not a token." : e.message);
+      await fetchJSON("POST", "login", undefined, authorizationHeader(token, name));
+      await this.loadAllowedRoutes();
+    } catch (error) {
+      setText($("login-error"), error.status === 401 ? "Invalid token." : error.message);
       $("token").select();
       return;
     }
@@ -115,51 +194,82 @@ export class Admin {
   }
 
   async logOut() {
-    await call("DELETE", "login").catch(() => {});
-    this.changed([]);
+    await fetchJSON("DELETE", "login").catch(() => {});
+    this.setAllowedRoutes([]);
   }
 
-  changed(routes) {
-    this.allowed = new Set(routes);
-    say($("login"), this.loggedIn ? "Log out" : "Log in");
-    this.onChange();
+  setAllowedRoutes(routes) {
+    this.allowedRoutes = new Set(routes);
+    setText($("login"), this.loggedIn ? "Log out" : "Log in");
+    this.onSessionChange();
   }
 
-  /** act does one change, after the operator has said yes, and says what came of it. */
-  async act(title, text, verb, route, given, done) {
-    if (!this.loggedIn) { this.ask(); return false; }
-    if (!(await sure(title, text, verb))) return false;
+  /**
+   * confirmAndRequest asks for confirmation, calls an admin operation and shows the result in a
+   * toast. successMessage is a string or a function of the response. It returns true on success.
+   */
+  async confirmAndRequest(title, text, buttonLabel, route, options, successMessage) {
+    if (!this.loggedIn) {
+      this.openLoginDialog();
+      return false;
+    }
+    if (!(await confirmAction(title, text, buttonLabel))) return false;
     try {
-      const answer = await this.call(route, given);
-      toast(typeof done === "function" ? done(answer) : done);
+      const result = await this.request(route, options);
+      showToast(typeof successMessage === "function" ? successMessage(result) : successMessage);
       return true;
-    } catch (e) {
-      toast("Not done: " + e.message);
+    } catch (error) {
+      showToast("Failed: " + error.message);
       return false;
     }
   }
 
-  force(name, verb) {
-    const [route, question] = forcing[verb];
-    return this.act(...question(name), route, { path: [name] }, "Done; all nodes follow.");
+  /** setBreaker applies an action from breakerActions to the named circuit breaker. */
+  setBreaker(name, action) {
+    const [route, dialogTexts] = breakerActions[action];
+    return this.confirmAndRequest(
+      ...dialogTexts(name),
+      route,
+      { path: [name] },
+      "Circuit breaker updated. The change applies to all nodes.",
+    );
   }
 
-  tryNow(receiver) {
-    return this.act(`Try ${receiver.host} now?`, "What waits for it is sent at once. If it still fails, the messages wait again.", "Try now",
-      "POST /receivers/:receiver/retry", { path: [receiver.name] },
-      (answer) => (answer.unreachable_nodes ? "It is being tried, but not by all nodes: " + answer.unreachable_nodes.join("; ") : "It is being tried."));
+  retryReceiver(receiver) {
+    return this.confirmAndRequest(
+      `Retry ${receiver.host} now?`,
+      "Its queued messages are sent immediately. If the receiver is still failing, they stay queued.",
+      "Retry now",
+      "POST /receivers/:receiver/retry",
+      { path: [receiver.name] },
+      (result) =>
+        result.unreachable_nodes
+          ? "Retry started, but some nodes are unreachable: " + result.unreachable_nodes.join("; ")
+          : "Retry started.",
+    );
   }
 
-  /** offer makes a button do what an alert asks for, or hides it if this page cannot do that. */
-  offer(button, alert) {
-    const text = { breaker_open: "Try now", channel_stopped: "Try now", breaker_forced: "Set to automatic" }[alert?.name];
-    mark(button, "hidden", !text || !this.offers(forcing.auto[0]));
-    say(button, text);
-    mark(button, "aria-label", text && `${text}: ${alert.subject}`);
-    button.onclick = () => this.force(alert.subject, "auto");
+  /** bindAlertButton makes a button run an alert's remediation, or hides it if the page cannot. */
+  bindAlertButton(button, alert) {
+    const label = {
+      breaker_open: "Retry now",
+      channel_stopped: "Retry now",
+      breaker_forced: "Set to automatic",
+    }[alert?.name];
+    setAttr(button, "hidden", !label || !this.shouldShowButton(breakerActions.auto[0]));
+    setText(button, label);
+    setAttr(button, "aria-label", label && `${label}: ${alert.subject}`);
+    button.onclick = () => this.setBreaker(alert.subject, "auto");
   }
 
-  rollback(version) {
-    return this.act(`Go back to configuration ${version}?`, "It is validated, then applied as a new version. You will be told which keys need a restart.", "Go back", "POST /config/rollback", { body: { version } }, (answer) => cameOf(version, answer));
+  rollBackConfig(version) {
+    return this.confirmAndRequest(
+      `Roll back to configuration version ${version}?`,
+      "The configuration is validated and then applied as a new version. The result lists any keys that need a restart.",
+      "Roll back",
+      "POST /config/rollback",
+      { body: { version } },
+      (result) => describeRollback(version, result),
+    );
   }
 }

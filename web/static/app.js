@@ -1,126 +1,216 @@
-// The page: it gets a picture each second, keeps the last hour, and draws.
-import { $, mark, root, say, withCode } from "./dom.js";
+// Entry point of the status page. It renders each status from the live feed, and keeps the last
+// hour of data points for the charts.
+import { $, setAttr, basePath, setText, setTextWithCode } from "./dom.js";
 import { Feed } from "./feed.js";
 import { Chart } from "./chart.js";
-import { Admin } from "./admin.js";
-import { signOf, verdictOf } from "./verdict.js";
-import { brief, percent, took } from "./words.js";
-import { Endpoints } from "./endpoints.js";
-import { first } from "./first.js";
-import { Messages } from "./messages.js";
-import { Views } from "./views.js";
+import { AdminClient } from "./admin.js";
+import { iconPathsFor, summarizeHealth } from "./health.js";
+import { formatCompact, formatPercent, formatDuration } from "./format.js";
+import { EndpointsPanel } from "./endpoints.js";
+import { renderQuickstart } from "./quickstart.js";
+import { MessagesView } from "./messages.js";
+import { Router } from "./router.js";
 import * as sections from "./sections.js";
 
-const hour = 3600;
-let picture;          // the last status
-let points = [];      // of the last hour: {t, v: {column: value}}
-let columns = [];
-let link = "late", age, spoken;
+const historySeconds = 3600;
+let latestStatus;
+let points = []; // oldest first; each is {time: Unix seconds, values: {column: value}}
+let columns = []; // names of the values in a row of /history.json
+let connectionState = "delayed",
+  statusAge,
+  announcedTitle;
 
-const admin = new Admin(() => { draw(); endpoints.load(); messages.show(); mark($("record-more"), "hidden", !admin.may("GET /audit-log")); });
-sections.record(admin);
-const endpoints = new Endpoints(admin);
-const views = new Views(() => { messages.show(); drawTitle(); });
-const messages = new Messages(admin, views);
-const perSecond = (v, axis) => brief(v) + (axis ? "" : "/s");
+const admin = new AdminClient(() => {
+  render();
+  endpointsPanel.loadFailingEndpoints();
+  messagesView.show();
+  setAttr($("audit-log-details"), "hidden", !admin.isAllowed("GET /audit-log"));
+});
+sections.initAuditLog(admin);
+const endpointsPanel = new EndpointsPanel(admin);
+const router = new Router(() => {
+  messagesView.show();
+  updateDocumentTitle();
+});
+const messagesView = new MessagesView(admin, router);
+const formatPerSecond = (value, isAxisLabel) => formatCompact(value) + (isAxisLabel ? "" : "/s");
 const charts = [
-  new Chart({ title: "Messages", format: perSecond, series: [{ column: "accepted_rate", name: "accepted", colour: "water", area: true }, { column: "stored_rate", name: "stored", colour: "normal" }, { column: "rejected_rate", name: "refused", colour: "bad" }] }),
-  new Chart({ title: "Time to a durable answer", format: (v) => (v === 0 ? "0" : took(v)), floor: 0.004, series: [{ column: "p50", name: "p50", colour: "water", area: true }, { column: "p99", name: "p99", colour: "critical" }] }),
-  new Chart({ title: "Waiting in the log", format: (v) => brief(v), stacked: true, series: ["critical", "high", "normal", "low"].map((l) => ({ column: "backlog_" + l, name: l, colour: l, area: true })) }),
-  new Chart({ title: "Pressure and memory", format: (v) => percent(v), floor: 0.2, series: [{ column: "pressure", name: "highest signal", colour: "water", area: true }, { column: "memory", name: "memory", colour: "normal" }] }),
+  new Chart({
+    title: "Messages",
+    format: formatPerSecond,
+    series: [
+      { column: "accepted_rate", name: "accepted", color: "primary", area: true },
+      { column: "stored_rate", name: "stored", color: "normal" },
+      { column: "rejected_rate", name: "rejected", color: "bad" },
+    ],
+  }),
+  new Chart({
+    title: "Acceptance latency",
+    format: (value) => (value === 0 ? "0" : formatDuration(value)),
+    minYRange: 0.004,
+    series: [
+      { column: "p50", name: "p50", color: "primary", area: true },
+      { column: "p99", name: "p99", color: "critical" },
+    ],
+  }),
+  new Chart({
+    title: "WAL backlog",
+    format: (value) => formatCompact(value),
+    stacked: true,
+    series: ["critical", "high", "normal", "low"].map((priority) => ({
+      column: "backlog_" + priority,
+      name: priority,
+      color: priority,
+      area: true,
+    })),
+  }),
+  new Chart({
+    title: "Resource pressure",
+    format: (value) => formatPercent(value),
+    minYRange: 0.2,
+    series: [
+      { column: "pressure", name: "highest signal", color: "primary", area: true },
+      { column: "memory", name: "memory", color: "normal" },
+    ],
+  }),
 ];
-$("charts").append(...charts.map((c) => c.node));
+$("charts").append(...charts.map((chart) => chart.element));
 
 function addPoint(row) {
-  const p = { t: row[0], v: Object.fromEntries(columns.map((name, i) => [name, row[i + 1]])) };
-  // Later ones are from before the clock was set back. The array is new, as the charts keep the one that they drew.
-  points = [...points.filter((q) => q.t < p.t && q.t >= p.t - hour), p];
+  const point = {
+    time: row[0],
+    values: Object.fromEntries(columns.map((name, i) => [name, row[i + 1]])),
+  };
+  // Points newer than this point were recorded before the clock was set back, so drop them too.
+  // Build a new array, because each chart keeps a reference to the array that it last rendered.
+  points = [
+    ...points.filter((p) => p.time < point.time && p.time >= point.time - historySeconds),
+    point,
+  ];
 }
 
-/** fetchHistory gets what the charts do not have yet: all of it at first, later what a gap hid. */
-let fetching = false;
+let fetchingHistory = false;
+
+/** fetchHistory loads missing points: the whole hour at first, and later any gap in the feed. */
 async function fetchHistory() {
-  if (fetching) return;
-  fetching = true;
+  if (fetchingHistory) return;
+  fetchingHistory = true;
   try {
-    const since = points.length ? Math.floor(points.at(-1).t) : 0;
-    const answer = await fetch(root + "history.json?since=" + since, { cache: "no-store" });
-    if (!answer.ok) return;
-    const h = await answer.json();
-    columns = h.columns;
-    h.points.forEach(addPoint);
-    drawCharts();
-  } catch { /* it is gone; the feed says so */ } finally { fetching = false; }
+    const since = points.length ? Math.floor(points.at(-1).time) : 0;
+    const response = await fetch(basePath + "history.json?since=" + since, { cache: "no-store" });
+    if (!response.ok) return;
+    const body = await response.json();
+    columns = body.columns;
+    body.points.forEach(addPoint);
+    renderCharts();
+  } catch {
+    /* The node is unreachable, which the feed already reports. */
+  } finally {
+    fetchingHistory = false;
+  }
 }
 
-function drawCharts() {
-  const now = points.length ? Math.max(points.at(-1).t, picture ? Date.parse(picture.at) / 1000 : 0) : Date.now() / 1000;
-  for (const c of charts) c.show(points, now);
+function renderCharts() {
+  const now = points.length
+    ? Math.max(points.at(-1).time, latestStatus ? Date.parse(latestStatus.at) / 1000 : 0)
+    : Date.now() / 1000;
+  for (const chart of charts) chart.update(points, now);
 }
 
-function drawVerdict() {
-  const v = verdictOf(picture, link);
-  mark(document.documentElement, "data-state", v.state);
-  mark(document.documentElement, "data-link", link);
-  const [shape, sign] = signOf(v.state);
-  mark($("sign-shape"), "d", shape);
-  mark($("sign-mark"), "d", sign);
-  say($("verdict"), v.title);
-  withCode($("verdict-more"), v.more);
-  say($("verdict-technical"), v.technical);
-  withCode($("verdict-do-text"), v.todo);
-  admin.offer($("verdict-act"), v.alert);
-  say($("verdict-do-title"), v.label ?? "What to do");
-  mark($("verdict-do"), "hidden", !v.todo);
-  // A screen reader is told when the sentence changes, not each second with every figure.
-  if (v.title !== spoken) { spoken = v.title; say($("spoken"), v.title + (v.todo ? " What to do: " + v.todo.replaceAll("`", "") : "")); }
-  drawTitle(v.title);
-  mark($("icon"), "href", `${root}assets/icon-${v.state}.svg`);
-  say($("link-text"), { live: "Live", late: picture ? "Waiting for news" : "Connecting", gone: picture ? `No answer for ${took(Math.max(1, age))}` : "No answer" }[link]);
+function renderHealth() {
+  const health = summarizeHealth(latestStatus, connectionState);
+  setAttr(document.documentElement, "data-state", health.state);
+  setAttr(document.documentElement, "data-connection", connectionState);
+  const [shape, symbol] = iconPathsFor(health.state);
+  setAttr($("health-icon-shape"), "d", shape);
+  setAttr($("health-icon-symbol"), "d", symbol);
+  setText($("health-title"), health.title);
+  setTextWithCode($("health-detail"), health.detail);
+  setText($("health-technical"), health.technical);
+  setTextWithCode($("remediation-text"), health.remediation);
+  admin.bindAlertButton($("remediation-action"), health.alert);
+  setText($("remediation-title"), health.remediationTitle ?? "What to do");
+  setAttr($("remediation"), "hidden", !health.remediation);
+  // Notify screen readers only when the headline changes, not every second when the numbers do.
+  if (health.title !== announcedTitle) {
+    announcedTitle = health.title;
+    setText(
+      $("announcement"),
+      health.title +
+        (health.remediation ? " What to do: " + health.remediation.replaceAll("`", "") : ""),
+    );
+  }
+  updateDocumentTitle(health.title);
+  setAttr($("favicon"), "href", `${basePath}assets/icon-${health.state}.svg`);
+  setText(
+    $("connection-text"),
+    {
+      live: "Live",
+      delayed: latestStatus ? "Waiting for updates" : "Connecting",
+      lost: latestStatus
+        ? `No response for ${formatDuration(Math.max(1, statusAge))}`
+        : "No response",
+    }[connectionState],
+  );
 }
 
-/** drawTitle says in the tab how the appliance is, or which message is open. */
-let said = "";
-function drawTitle(verdict = said) {
-  said = verdict;
-  const title = (views.isStatus ? verdict.replace(/\.$/, "") : $("messages-title").textContent) + " · Forebay" + (picture ? " " + picture.node : "");
+let lastHeadline = "";
+
+/** updateDocumentTitle puts the health headline, or the messages view's heading, in the tab title. */
+function updateDocumentTitle(headline = lastHeadline) {
+  lastHeadline = headline;
+  const title =
+    (router.isStatusView ? headline.replace(/\.$/, "") : $("messages-title").textContent) +
+    " · Forebay" +
+    (latestStatus ? " " + latestStatus.node : "");
   if (document.title !== title) document.title = title;
 }
 
-function draw() {
-  drawVerdict();
-  if (!picture) return;
-  const s = picture;
-  say($("who-node"), `Node ${s.node}, version ${s.version}, up ${took(s.uptime_seconds)}, ${s.health}`);
-  admin.api = (s.api_url ?? "").replace("://:", `://${location.hostname}:`);
-  first(s, admin.api);
-  sections.alerts(s, admin);
-  sections.way(s);
-  sections.lanesPart(s);
-  sections.pressure(s);
-  sections.store(s);
-  sections.intake(s);
-  sections.channels(s);
-  sections.breakers(s, admin);
-  sections.limiter(s);
-  sections.nodes(s);
-  endpoints.draw(s);
-  sections.config(s, admin);
+function render() {
+  renderHealth();
+  if (!latestStatus) return;
+  const status = latestStatus;
+  setText(
+    $("node-info"),
+    `Node ${status.node}, version ${status.version}, up ${formatDuration(status.uptime_seconds)}, ${status.health}`,
+  );
+  // api_url has no host if the API listens on all addresses.
+  admin.publicAPIURL = (status.api_url ?? "").replace("://:", `://${location.hostname}:`);
+  renderQuickstart(status, admin.publicAPIURL);
+  sections.renderAlerts(status, admin);
+  sections.renderPipeline(status);
+  sections.renderBacklog(status);
+  sections.renderPressure(status);
+  sections.renderStore(status);
+  sections.renderIntake(status);
+  sections.renderChannels(status);
+  sections.renderBreakers(status, admin);
+  sections.renderLimiter(status);
+  sections.renderNodes(status);
+  endpointsPanel.render(status);
+  sections.renderConfig(status, admin);
 }
 
 const feed = new Feed({
   onOpen: fetchHistory,
-  onLink: (now, seconds) => { link = now; age = seconds; drawVerdict(); },
+  onConnectionState: (state, ageSeconds) => {
+    connectionState = state;
+    statusAge = ageSeconds;
+    renderHealth();
+  },
   onStatus: (status) => {
-    picture = status;
+    latestStatus = status;
     if (status.point && columns.length) addPoint(status.point);
-    if (points.length && Date.parse(status.at) / 1000 - points.at(-1).t > 15) fetchHistory();
-    draw();
-    drawCharts();
-    messages.hear(status);
+    if (points.length && Date.parse(status.at) / 1000 - points.at(-1).time > 15) fetchHistory();
+    render();
+    renderCharts();
+    messagesView.refreshIfChanged(status);
   },
 });
-views.show();
-admin.resume();
+router.showCurrentView();
+admin.restoreSession();
 addEventListener("pagehide", () => feed.source?.close());
-addEventListener("pageshow", (e) => { if (e.persisted) feed.connect(); }); // by the Back button
+// Reconnect when the browser restores the page from its back/forward cache.
+addEventListener("pageshow", (event) => {
+  if (event.persisted) feed.connect();
+});

@@ -1,62 +1,138 @@
-// What a message says: its text, a picture of its HTML, and its attachments as files.
-import { el, root } from "./dom.js";
-import { bytes } from "./words.js";
+// Renders the content of a message: its text fields, a sandboxed HTML preview, and its attachments.
+import { el, basePath } from "./dom.js";
+import { formatBytes } from "./format.js";
 
-/** named returns an address with the name that the message has for it. */
-export const named = (content, address) => (content.names?.[address] ? `${JSON.stringify(content.names[address])} <${address}>` : address);
+/** formatAddress returns `"Name" <address>` if the content has a display name for the address. */
+export const formatAddress = (content, address) =>
+  content.names?.[address] ? `${JSON.stringify(content.names[address])} <${address}>` : address;
 
-/** contentOf returns the elements that show the content of a message to an address. */
-export function contentOf(c, to) {
-  const text = (value) => value && el("pre", { tabindex: "0" }, typeof value === "string" ? value : JSON.stringify(value, null, 2));
-  const people = (all) => text(all?.map((address) => named(c, address)).join(", "));
+/** renderContent returns a heading and an element for each non-empty field of a message's content. */
+export function renderContent(content, recipient) {
+  const textBlock = (value) =>
+    value &&
+    el(
+      "pre",
+      { tabindex: "0" },
+      typeof value === "string" ? value : JSON.stringify(value, null, 2),
+    );
+  const addressBlock = (addresses) =>
+    textBlock(addresses?.map((address) => formatAddress(content, address)).join(", "));
   return [
-    ["To", c.names?.[to] && people([to])], ["Copy to", people(c.cc)], ["Blind copy to", people(c.bcc)],
-    ["Replies to", c.reply_to && people([c.reply_to])], ["Subject", text(c.subject)], ["Text", text(c.body)],
-    ["As a mail program shows it", c.html && pictureOf(c)],
-    ["Attachments", c.attachments && el("ul", { class: "rows" }, ...c.attachments.map(fileOf))],
-    ["Template", text(c.template)], ["Media", text(c.media)], ["Headers", text(c.headers)],
-  ].filter(([, shown]) => shown).flatMap(([name, shown]) => [el("h2", {}, name), shown]);
+    ["To", content.names?.[recipient] && addressBlock([recipient])],
+    ["Cc", addressBlock(content.cc)],
+    ["Bcc", addressBlock(content.bcc)],
+    ["Reply-To", content.reply_to && addressBlock([content.reply_to])],
+    ["Subject", textBlock(content.subject)],
+    ["Text", textBlock(content.body)],
+    ["HTML preview", content.html && renderEmailPreview(content)],
+    [
+      "Attachments",
+      content.attachments &&
+        el("ul", { class: "rows" }, ...content.attachments.map(renderAttachment)),
+    ],
+    ["Template", textBlock(content.template)],
+    ["Media", textBlock(content.media)],
+    ["Headers", textBlock(content.headers)],
+  ]
+    .filter(([, element]) => element)
+    .flatMap(([heading, element]) => [el("h2", {}, heading), element]);
 }
 
-function fileOf(a) {
-  if (a.url) return el("li", {}, el("span", { class: "grow" }, a.filename, el("small", {}, "Fetched from " + a.url)));
-  // Whatever type the sender names, the browser must save the file and never open it on this site.
-  const link = el("a", { href: "data:application/octet-stream;base64," + a.content, download: a.filename }, a.filename);
-  return el("li", {}, el("span", { class: "grow" }, link, el("small", {}, [a.content_type, bytes(atob(a.content).length)].filter(Boolean).join(" · "))));
+function renderAttachment(attachment) {
+  if (attachment.url)
+    return el(
+      "li",
+      {},
+      el(
+        "span",
+        { class: "grow" },
+        attachment.filename,
+        el("small", {}, "Fetched from " + attachment.url),
+      ),
+    );
+  // Ignore the declared content type: the browser must download the file, never open it in this
+  // page's origin.
+  const link = el(
+    "a",
+    {
+      href: "data:application/octet-stream;base64," + attachment.content,
+      download: attachment.filename,
+    },
+    attachment.filename,
+  );
+  return el(
+    "li",
+    {},
+    el(
+      "span",
+      { class: "grow" },
+      link,
+      el(
+        "small",
+        {},
+        [attachment.content_type, formatBytes(atob(attachment.content).length)]
+          .filter(Boolean)
+          .join(" · "),
+      ),
+    ),
+  );
 }
 
 /**
- * pictureOf shows HTML that a customer has written. The sandbox lets it run no script and send no
- * form, and the policy of mail.html lets it load nothing. The frame keeps this page's origin only
- * so that this page can write into it.
+ * renderEmailPreview shows an email's untrusted HTML in an iframe. The sandbox blocks scripts and
+ * forms, and the Content-Security-Policy of email-preview.html blocks all network requests.
+ * allow-same-origin is set only so that this page can write into the frame.
  */
-function pictureOf(c) {
-  const frame = el("iframe", { sandbox: "allow-same-origin", src: root + "assets/mail.html", title: "The mail", class: "mail" });
-  frame.addEventListener("load", () => {
-    const mail = new frame.contentWindow.DOMParser().parseFromString(c.html, "text/html");
-    disarm(mail, c.attachments ?? []);
-    frame.contentDocument.documentElement.replaceWith(mail.documentElement);
-    const fit = () => { frame.style.height = frame.contentDocument.documentElement.scrollHeight + "px"; };
-    fit();
-    frame.contentDocument.addEventListener("load", fit, true); // of its pictures
-  }, { once: true });
-  return el("div", {}, frame, el("p", { class: "hint" }, "Pictures from other sites are not loaded, and links lead nowhere."),
-    el("details", {}, el("summary", {}, "Its HTML"), el("pre", { tabindex: "0" }, c.html)));
+function renderEmailPreview(content) {
+  const frame = el("iframe", {
+    sandbox: "allow-same-origin",
+    src: basePath + "assets/email-preview.html",
+    title: "Email preview",
+    class: "email-preview",
+  });
+  frame.addEventListener(
+    "load",
+    () => {
+      const email = new frame.contentWindow.DOMParser().parseFromString(content.html, "text/html");
+      sanitizeEmail(email, content.attachments ?? []);
+      frame.contentDocument.documentElement.replaceWith(email.documentElement);
+      const fitHeight = () => {
+        frame.style.height = frame.contentDocument.documentElement.scrollHeight + "px";
+      };
+      fitHeight();
+      frame.contentDocument.addEventListener("load", fitHeight, true); // after each image loads
+    },
+    { once: true },
+  );
+  return el(
+    "div",
+    {},
+    frame,
+    el("p", { class: "hint" }, "Remote images are not loaded, and links are disabled."),
+    el("details", {}, el("summary", {}, "HTML source"), el("pre", { tabindex: "0" }, content.html)),
+  );
 }
 
-/** disarm takes out what no policy stops, such as connecting in advance, and puts in attached pictures. */
-function disarm(mail, attachments) {
-  for (const e of mail.querySelectorAll("script, link, meta, base, iframe, frame, object, embed, source, animate, set")) e.remove();
-  for (const link of mail.querySelectorAll("[*|href]")) {
+/**
+ * sanitizeEmail removes what a Content-Security-Policy cannot block, such as <link rel=preconnect>.
+ * It also disables links and replaces cid: image references with the attached images.
+ */
+function sanitizeEmail(email, attachments) {
+  for (const element of email.querySelectorAll(
+    "script, link, meta, base, iframe, frame, object, embed, source, animate, set",
+  ))
+    element.remove();
+  for (const link of email.querySelectorAll("[*|href]")) {
     link.setAttribute("title", link.getAttribute("href") ?? "");
     link.removeAttribute("xlink:href");
-    link.setAttribute("href", "#"); // it still looks like a link
+    link.setAttribute("href", "#"); // keeps the link styling
   }
-  for (const image of mail.querySelectorAll("img")) {
+  for (const image of email.querySelectorAll("img")) {
     const source = image.getAttribute("src") ?? "";
-    const file = attachments.find((a) => a.content && source === "cid:" + a.content_id);
+    const attachment = attachments.find((a) => a.content && source === "cid:" + a.content_id);
     image.removeAttribute("srcset");
-    if (file) image.src = `data:${file.content_type ?? "image/png"};base64,${file.content}`;
+    if (attachment)
+      image.src = `data:${attachment.content_type ?? "image/png"};base64,${attachment.content}`;
     else if (!source.startsWith("data:")) image.removeAttribute("src");
   }
 }

@@ -1,122 +1,151 @@
-// Small tools for the document. Nothing here takes markup as text: what comes
-// from outside (a host, a recipient) can only ever become text.
+// DOM helpers shared by the status page and the portal. No function here parses a string as HTML,
+// so untrusted values such as host names and recipients can only ever become text nodes.
 
-/** root is the path below which the page is served: a proxy may have it elsewhere than at /. */
-export const root = new URL("..", import.meta.url).pathname;
+/** basePath is the URL path of the status page. It is "/" unless a proxy adds a path prefix. */
+export const basePath = new URL("..", import.meta.url).pathname;
 
 export const $ = (id) => document.getElementById(id);
 
-/** el makes an element; children are elements or text. */
-export function el(name, attributes = {}, ...children) {
-  const e = document.createElement(name);
-  for (const [key, value] of Object.entries(attributes)) {
-    if (key === "class") e.className = value;
-    else if (key.startsWith("on")) e.addEventListener(key.slice(2), value);
-    else if (value !== false && value !== undefined) e.setAttribute(key, value === true ? "" : value);
+/**
+ * el creates an HTML element. Attributes whose names start with "on" become event listeners, and
+ * attributes that are false or undefined are omitted. Children are elements or strings.
+ */
+export function el(tag, attributes = {}, ...children) {
+  const element = document.createElement(tag);
+  for (const [name, value] of Object.entries(attributes)) {
+    if (name === "class") element.className = value;
+    else if (name.startsWith("on")) element.addEventListener(name.slice(2), value);
+    else if (value !== false && value !== undefined)
+      element.setAttribute(name, value === true ? "" : value);
   }
-  e.append(...children.filter((c) => c !== null && c !== undefined));
-  return e;
+  element.append(...children.filter((child) => child !== null && child !== undefined));
+  return element;
 }
 
-const space = "http://www.w3.org/2000/svg";
-export function svg(name, attributes = {}, ...children) {
-  const e = document.createElementNS(space, name);
-  for (const [key, value] of Object.entries(attributes)) e.setAttribute(key, value);
-  e.append(...children);
-  return e;
+const svgNamespace = "http://www.w3.org/2000/svg";
+
+/** svg creates an SVG element. */
+export function svg(tag, attributes = {}, ...children) {
+  const element = document.createElementNS(svgNamespace, tag);
+  for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
+  element.append(...children);
+  return element;
 }
 
-/** say changes a text only where it differs, so that a screen reader is not told again. */
-export function say(e, text) {
+/** setText sets an element's text only if it differs, so screen readers do not announce it again. */
+export function setText(element, text) {
   text = String(text ?? "");
-  if (e.textContent !== text) e.textContent = text;
+  if (element.textContent !== text) element.textContent = text;
 }
 
-/** mark sets or takes away an attribute, only where it differs. */
-export function mark(e, name, value) {
-  if (value === null || value === undefined || value === false) { if (e.hasAttribute(name)) e.removeAttribute(name); return; }
+/** setAttr sets an attribute only if it differs. null, undefined and false remove the attribute. */
+export function setAttr(element, name, value) {
+  if (value === null || value === undefined || value === false) {
+    if (element.hasAttribute(name)) element.removeAttribute(name);
+    return;
+  }
   const text = value === true ? "" : String(value);
-  if (e.getAttribute(name) !== text) e.setAttribute(name, text);
+  if (element.getAttribute(name) !== text) element.setAttribute(name, text);
 }
 
-export const show = (id, shown) => mark($(id), "hidden", !shown);
+export const setVisible = (id, visible) => setAttr($(id), "hidden", !visible);
 
 /**
- * list keeps the children of parent in step with items: each is made once, by its
- * key, and then changed, so that the focus and the reading position stay.
+ * syncList makes the children of parent match items. It calls create once for each new key and
+ * update for every item. Reusing elements preserves the focus and a screen reader's position.
  */
-export function list(parent, items, key, make, change) {
-  const old = new Map([...parent.children].map((c) => [c.dataset.key, c]));
-  let at = parent.firstElementChild;
+export function syncList(parent, items, keyOf, create, update) {
+  const unused = new Map([...parent.children].map((child) => [child.dataset.key, child]));
+  let next = parent.firstElementChild;
   for (const item of items) {
-    const k = String(key(item));
-    let e = old.get(k);
-    if (e) old.delete(k);
-    else { e = make(item); e.dataset.key = k; }
-    change?.(e, item);
-    if (e === at) at = at.nextElementSibling;
-    else parent.insertBefore(e, at);
+    const key = String(keyOf(item));
+    let element = unused.get(key);
+    if (element) unused.delete(key);
+    else {
+      element = create(item);
+      element.dataset.key = key;
+    }
+    update?.(element, item);
+    if (element === next) next = next.nextElementSibling;
+    else parent.insertBefore(element, next);
   }
-  for (const e of old.values()) e.remove();
+  for (const element of unused.values()) element.remove();
 }
 
-/** facts fills a description list with [term, value] pairs; a pair without a value is left out. */
-export function facts(dl, pairs) {
-  const wanted = pairs.filter(([, value]) => value !== undefined && value !== null && value !== "");
-  if (dl.children.length !== wanted.length * 2 || wanted.some(([term], i) => dl.children[2 * i].textContent !== term)) {
-    dl.replaceChildren(...wanted.flatMap(([term]) => [el("dt", {}, term), el("dd")]));
+/** syncDescriptionList fills a <dl> with [term, value] pairs, omitting pairs with an empty value. */
+export function syncDescriptionList(dl, pairs) {
+  const rows = pairs.filter(([, value]) => value !== undefined && value !== null && value !== "");
+  if (
+    dl.children.length !== rows.length * 2 ||
+    rows.some(([term], i) => dl.children[2 * i].textContent !== term)
+  ) {
+    dl.replaceChildren(...rows.flatMap(([term]) => [el("dt", {}, term), el("dd")]));
   }
-  wanted.forEach(([, value], i) => say(dl.children[2 * i + 1], value));
+  rows.forEach(([, value], i) => setText(dl.children[2 * i + 1], value));
 }
 
-// A line of code breaks between words, never behind the hyphen of an option.
-const code = (line) => el("code", {}, ...line.split(/( )/).map((word) => (word === " " ? word : el("span", { class: "word" }, word))));
+// Each word gets its own span, so that a command wraps at spaces and never after a flag's hyphen.
+const createCode = (command) =>
+  el(
+    "code",
+    {},
+    ...command
+      .split(/( )/)
+      .map((word) => (word === " " ? word : el("span", { class: "code-word" }, word))),
+  );
 
-/** withCode turns `text in backticks` into code elements. */
-export function withCode(e, text) {
-  if (e.dataset.text === text) return;
-  e.dataset.text = text;
-  e.replaceChildren(...text.split("`").map((part, i) => (i % 2 ? code(part) : part)));
+/** setTextWithCode sets an element's text, rendering `text in backticks` as <code> elements. */
+export function setTextWithCode(element, text) {
+  if (element.dataset.text === text) return;
+  element.dataset.text = text;
+  element.replaceChildren(...text.split("`").map((part, i) => (i % 2 ? createCode(part) : part)));
 }
 
-let hide;
-/** toast says something for as long as it takes to read. */
-export function toast(text) {
-  say($("toast"), text);
-  mark($("toast"), "hidden", false);
-  clearTimeout(hide);
-  hide = setTimeout(() => mark($("toast"), "hidden", true), 5000 + 70 * text.length); // long enough to be read
+let toastTimer;
+
+/** showToast shows a notification for 5 seconds plus 70 ms of reading time per character. */
+export function showToast(text) {
+  setText($("toast"), text);
+  setAttr($("toast"), "hidden", false);
+  clearTimeout(toastTimer);
+  toastTimer = setTimeout(() => setAttr($("toast"), "hidden", true), 5000 + 70 * text.length);
 }
 
-/** copy puts a text on the clipboard; browsers give the new way only to pages that are safe from listeners. */
-export async function copy(text, what) {
+/**
+ * copyToClipboard copies text and confirms it in a toast that starts with label. The Clipboard API
+ * exists only in secure contexts, so pages served over plain HTTP fall back to execCommand.
+ */
+export async function copyToClipboard(text, label) {
   try {
     await navigator.clipboard.writeText(text);
   } catch {
-    const field = el("textarea", { class: "sr", "aria-hidden": "true" });
-    field.value = text;
-    document.body.append(field);
-    field.select();
-    const done = document.execCommand("copy");
-    field.remove();
-    if (!done) return toast("Your browser does not let this page copy.");
+    const textarea = el("textarea", { class: "sr-only", "aria-hidden": "true" });
+    textarea.value = text;
+    document.body.append(textarea);
+    textarea.select();
+    const copied = document.execCommand("copy");
+    textarea.remove();
+    if (!copied) return showToast("Your browser blocked access to the clipboard.");
   }
-  return toast(what + " is copied.");
+  return showToast(label + " copied to clipboard.");
 }
 
-let questions = 0;
-/** sure asks a question in the dialog of that name, and says whether the answer was yes. */
-export function sure(title, text, verb) {
-  const mine = ++questions;
-  const dialog = $("sure-dialog");
-  say($("sure-title"), title); say($("sure-text"), text); say($("sure-yes"), verb);
+let latestConfirmationID = 0;
+
+/** confirmAction opens the confirmation dialog and resolves to true if the user confirms. */
+export function confirmAction(title, text, buttonLabel) {
+  const id = ++latestConfirmationID;
+  const dialog = $("confirm-dialog");
+  setText($("confirm-title"), title);
+  setText($("confirm-text"), text);
+  setText($("confirm-yes"), buttonLabel);
   dialog.returnValue = "";
   dialog.showModal();
   return new Promise((resolve) => {
-    dialog.addEventListener("close", function closed() {
-      if (dialog.open) return; // told late, of the question before this one
-      dialog.removeEventListener("close", closed);
-      resolve(mine === questions && dialog.returnValue === "yes");
+    dialog.addEventListener("close", function onClose() {
+      if (dialog.open) return; // a late close event from the previous confirmation
+      dialog.removeEventListener("close", onClose);
+      resolve(id === latestConfirmationID && dialog.returnValue === "yes");
     });
   });
 }

@@ -1,85 +1,165 @@
-// Receivers of webhooks that fail. Those for which messages wait stand below the verdict. Endpoints
-// that have failed for long are one line, as some always do, and behind it which ones.
-import { explain } from "./causes.js";
-import { $, el, list, mark, say } from "./dom.js";
-import { count, moment, plural } from "./words.js";
+// Failing webhook receivers. Receivers with queued messages are listed directly below the health
+// headline. Endpoints that have been failing for a long time get only a one-line summary with an
+// expandable list, because a few customer endpoints are always failing.
+import { explainCause } from "./causes.js";
+import { $, el, syncList, setAttr, setText } from "./dom.js";
+import { formatCount, formatDateTime, pluralize } from "./format.js";
 
-const shownAtMost = 200;
+const maxListedEndpoints = 200;
 
-export class Endpoints {
+/** EndpointsPanel renders the webhook endpoints panel and the list of failing receivers. */
+export class EndpointsPanel {
   constructor(admin) {
     this.admin = admin;
-    $("endpoints-more").addEventListener("toggle", () => this.load());
+    $("endpoints-details").addEventListener("toggle", () => this.loadFailingEndpoints());
   }
 
-  draw(s) {
-    const w = s.webhooks ?? {}, bad = (w.failing ?? 0) + (w.disabled ?? 0);
-    mark($("part-endpoints"), "hidden", !s.channels?.some((c) => c.name === "webhook"));
-    say($("endpoints-line"), lineOf(w));
-    mark($("endpoints-more"), "hidden", bad === 0);
-    const most = w.backlog?.top_receivers ?? [], others = (w.backlog?.receivers ?? 0) - most.length;
-    mark($("held-section"), "hidden", most.length === 0);
-    this.fill($("held"), most);
-    say($("held-more"), others > 0 ? `And ${count(others)} more, for which fewer messages wait.` : "");
+  render(status) {
+    const webhooks = status.webhooks ?? {},
+      unhealthyCount = (webhooks.failing ?? 0) + (webhooks.disabled ?? 0);
+    setAttr(
+      $("panel-endpoints"),
+      "hidden",
+      !status.channels?.some((channel) => channel.name === "webhook"),
+    );
+    setText($("endpoints-summary"), summarizeEndpoints(webhooks));
+    setAttr($("endpoints-details"), "hidden", unhealthyCount === 0);
+    const topReceivers = webhooks.backlog?.top_receivers ?? [],
+      unlistedCount = (webhooks.backlog?.receivers ?? 0) - topReceivers.length;
+    setAttr($("failing-receivers-section"), "hidden", topReceivers.length === 0);
+    this.renderReceivers($("failing-receivers"), topReceivers);
+    setText(
+      $("failing-receivers-more"),
+      unlistedCount > 0 ? `And ${formatCount(unlistedCount)} more with fewer queued messages.` : "",
+    );
   }
 
-  async load() {
-    if (!$("endpoints-more").open) return;
+  /** loadFailingEndpoints fills the expandable list. It does nothing while the list is collapsed. */
+  async loadFailingEndpoints() {
+    if (!$("endpoints-details").open) return;
     if (!this.admin.loggedIn) {
-      this.fill($("endpoints"), []);
-      say($("endpoints-note"), "Log in to see them.");
+      this.renderReceivers($("endpoints"), []);
+      setText($("endpoints-note"), "Log in to view the endpoints.");
       return;
     }
     try {
-      const all = (await this.admin.call("GET /endpoints")).data ?? [], shown = all.slice(0, shownAtMost);
-      this.fill($("endpoints"), shown.map(asReceiver));
-      say($("endpoints-note"), all.length > shown.length ? `The first ${shownAtMost} of ${count(all.length)}; forebay endpoint list has all.` : shown.length === 0 ? "None fails any more." : "");
-    } catch (e) {
-      say($("endpoints-note"), "They could not be read: " + e.message);
+      const endpoints = (await this.admin.request("GET /endpoints")).data ?? [],
+        listed = endpoints.slice(0, maxListedEndpoints);
+      this.renderReceivers($("endpoints"), listed.map(endpointToReceiver));
+      setText(
+        $("endpoints-note"),
+        endpoints.length > listed.length
+          ? `Showing the first ${maxListedEndpoints} of ${formatCount(endpoints.length)}. Run forebay endpoint list to see them all.`
+          : listed.length === 0
+            ? "No endpoints are failing now."
+            : "",
+      );
+    } catch (error) {
+      setText($("endpoints-note"), "Could not load the endpoints: " + error.message);
     }
   }
 
-  /** fill shows receivers, each with its last answer, the way to its messages, and "Try now". */
-  fill(rows, receivers) {
-    list(rows, receivers, (r) => r.name, (r) => el("li", {},
-      el("span", { class: "grow" }, el("b"), el("small")),
-      el("span", { class: "grow" }, el("span"), el("small", { class: "technical" })),
-      el("span", { class: "buttons" },
-        el("a", { href: "messages?" + messagesOf(r), "data-view": true }),
-        el("button", { class: "button", type: "button", onclick: () => this.admin.tryNow(r) }, "Try now"))),
-    (row, r) => {
-      const [[host, state], [plain, technical], [link, button]] = [...row.children].map((e) => e.children);
-      const cause = explain(r.cause);
-      say(host, r.host);
-      say(state, [r.account, r.since && "fails since " + moment(r.since), r.off].filter(Boolean).join(" · "));
-      say(plain, cause.plain);
-      say(technical, cause.technical);
-      say(link, r.messages ? plural(r.messages, "message waits", "messages wait") : "Its messages");
-      mark(button, "aria-label", "Try now: " + r.host);
-      mark(button, "hidden", Boolean(r.off) || !this.admin.offers("POST /receivers/:receiver/retry")); // nothing waits for one that is switched off
-    });
+  /** renderReceivers shows each receiver's last error, a link to its messages and a retry button. */
+  renderReceivers(list, receivers) {
+    syncList(
+      list,
+      receivers,
+      (receiver) => receiver.name,
+      (receiver) =>
+        el(
+          "li",
+          {},
+          el("span", { class: "grow" }, el("b"), el("small")),
+          el("span", { class: "grow" }, el("span"), el("small", { class: "technical" })),
+          el(
+            "span",
+            { class: "buttons" },
+            el("a", { href: "messages?" + messageQueryFor(receiver), "data-view": true }),
+            el(
+              "button",
+              {
+                class: "button",
+                type: "button",
+                onclick: () => this.admin.retryReceiver(receiver),
+              },
+              "Retry now",
+            ),
+          ),
+        ),
+      (row, receiver) => {
+        const [[host, state], [plain, technical], [link, button]] = [...row.children].map(
+          (column) => column.children,
+        );
+        const cause = explainCause(receiver.cause);
+        setText(host, receiver.host);
+        setText(
+          state,
+          [
+            receiver.account,
+            receiver.since && "failing since " + formatDateTime(receiver.since),
+            receiver.disabledNote,
+          ]
+            .filter(Boolean)
+            .join(" · "),
+        );
+        setText(plain, cause.plain);
+        setText(technical, cause.technical);
+        setText(
+          link,
+          receiver.messages
+            ? pluralize(receiver.messages, "queued message", "queued messages")
+            : "View messages",
+        );
+        setAttr(button, "aria-label", "Retry now: " + receiver.host);
+        // A disabled endpoint has no queued messages to retry.
+        setAttr(
+          button,
+          "hidden",
+          Boolean(receiver.disabledNote) ||
+            !this.admin.shouldShowButton("POST /receivers/:receiver/retry"),
+        );
+      },
+    );
   }
 }
 
-const messagesOf = (r) => new URLSearchParams(r.endpoint ? { endpoint: r.endpoint }
-  : { contains: "//" + r.host, channel: "webhook", status: "queued", callbacks: true });
+const messageQueryFor = (receiver) =>
+  new URLSearchParams(
+    receiver.endpoint
+      ? { endpoint: receiver.endpoint }
+      : { contains: "//" + receiver.host, channel: "webhook", status: "queued", callbacks: true },
+  );
 
-/** asReceiver returns an endpoint in the form that the status has for receivers. */
-function asReceiver(e) {
-  const why = { gone: ": it is gone", account: " by its account", operator: " by an operator" }[e.reason] ?? "";
-  const answer = e.last_response ?? "";
+/** endpointToReceiver converts an endpoint to the shape of webhooks.backlog.top_receivers. */
+function endpointToReceiver(endpoint) {
+  const reason =
+    { gone: " after 410 Gone", account: " by its account", operator: " by an operator" }[
+      endpoint.reason
+    ] ?? "";
+  const lastResponse = endpoint.last_response ?? "";
   return {
-    name: "webhook:" + e.id, endpoint: e.id, account: e.account, host: e.host, since: e.since,
-    cause: /^\d/.test(answer) ? "the receiver answered " + answer : answer,
-    off: e.disabled_at ? "switched off " + moment(e.disabled_at) + why : "",
+    name: "webhook:" + endpoint.id,
+    endpoint: endpoint.id,
+    account: endpoint.account,
+    host: endpoint.host,
+    since: endpoint.since,
+    // Word a status code like the webhook channel's error, so that explainCause recognizes it.
+    cause: /^\d/.test(lastResponse) ? "the receiver responded with " + lastResponse : lastResponse,
+    disabledNote: endpoint.disabled_at
+      ? "disabled " + formatDateTime(endpoint.disabled_at) + reason
+      : "",
   };
 }
 
-function lineOf(w) {
-  const bad = (w.failing ?? 0) + (w.disabled ?? 0);
-  if (!w.endpoints) return "There are none yet.";
-  if (!bad && w.backlog?.top_receivers.some((r) => r.endpoint)) return "Some fail, but none for long: see the top of this page.";
-  if (!bad) return w.endpoints === 1 ? "It works." : `All ${count(w.endpoints)} work.`;
-  const off = w.disabled ? `, ${count(w.disabled)} of them switched off` : "";
-  return `${count(bad)} of ${plural(w.endpoints, "endpoint", "endpoints")} fail${bad === 1 ? "s" : ""}${off}; ${count(w.newly_failing ?? 0)} since yesterday. Their accounts are told.`;
+function summarizeEndpoints(webhooks) {
+  const unhealthyCount = (webhooks.failing ?? 0) + (webhooks.disabled ?? 0);
+  if (!webhooks.endpoints) return "No endpoints are registered yet.";
+  if (!unhealthyCount && webhooks.backlog?.top_receivers.some((receiver) => receiver.endpoint))
+    return "Some endpoints have just started failing. They are listed at the top of this page.";
+  if (!unhealthyCount)
+    return webhooks.endpoints === 1
+      ? "The endpoint is healthy."
+      : `All ${formatCount(webhooks.endpoints)} endpoints are healthy.`;
+  const disabled = webhooks.disabled ? `${formatCount(webhooks.disabled)} disabled, ` : "";
+  return `${formatCount(unhealthyCount)} of ${pluralize(webhooks.endpoints, "endpoint", "endpoints")} ${unhealthyCount === 1 ? "is" : "are"} failing (${disabled}${formatCount(webhooks.newly_failing ?? 0)} new in the last 24 hours). The affected accounts are notified.`;
 }

@@ -1,55 +1,84 @@
-// The live picture: one status a second over server-sent events. The browser
-// connects again by itself after a cut; what it does not notice (a machine that
-// is simply gone) the clock here does.
+// The live feed: the node sends its status once per second as server-sent events. EventSource
+// reconnects automatically when a connection closes. It does not notice a host that disappears
+// without closing the connection, so a timer also checks the age of the last status.
 
-import { root } from "./dom.js";
+import { basePath } from "./dom.js";
 
-const lateAfter = 3500;  // ms without a picture: it may just be slow
-const goneAfter = 8000;  // ms without a picture: nobody answers; the slow feed under pressure comes each 5 s
-const renewAfter = 15000;
-const againAfter = 2000; // ms after an answer that was no stream, as a proxy gives while the appliance restarts
+// How long the feed may be silent before the connection counts as delayed, counts as lost, and is
+// replaced. Under resource pressure, the node sends a status only every 5 seconds.
+const delayedAfterMs = 3500;
+const lostAfterMs = 8000;
+const reconnectAfterMs = 15000;
+// The wait after a response that is not an event stream, such as a proxy's 502 during a restart.
+const retryDelayMs = 2000;
 
-/** Feed calls onStatus with each picture and onLink with "live", "late" or "gone". */
+/**
+ * Feed calls onOpen when it connects, onStatus with each status, and onConnectionState with "live",
+ * "delayed" or "lost" and the age of the last status in seconds.
+ */
 export class Feed {
-  constructor({ onStatus, onLink, onOpen }) {
-    Object.assign(this, { onStatus, onLink, onOpen, link: "", last: 0, opened: Date.now() });
+  constructor({ onStatus, onConnectionState, onOpen }) {
+    Object.assign(this, {
+      onStatus,
+      onConnectionState,
+      onOpen,
+      connectionState: "",
+      lastStatusAt: 0,
+      openedAt: Date.now(),
+    });
     this.connect();
-    this.timer = setInterval(() => this.look(), 500);
+    this.timer = setInterval(() => this.checkConnection(), 500);
     addEventListener("online", () => this.connect());
-    document.addEventListener("visibilitychange", () => { if (!document.hidden) this.look(); });
+    document.addEventListener("visibilitychange", () => {
+      if (!document.hidden) this.checkConnection();
+    });
   }
 
   connect() {
     this.source?.close();
-    this.opened = Date.now();
-    this.again = Infinity;
-    this.source = new EventSource(root + "events");
+    this.openedAt = Date.now();
+    this.retryAt = Infinity;
+    this.source = new EventSource(basePath + "events");
     this.source.addEventListener("open", () => this.onOpen());
     this.source.addEventListener("error", () => {
-      // A refused connection is not the same as a slow one: nobody is there.
-      this.tell("gone");
-      // Closed for good (an answer that was no stream): the browser would not try again.
-      if (this.source.readyState === EventSource.CLOSED) this.again = Date.now() + againAfter;
+      // Unlike silence, an error shows that the node is unreachable, so there is no need to wait.
+      this.setConnectionState("lost");
+      // EventSource gives up permanently after a response that is not an event stream.
+      if (this.source.readyState === EventSource.CLOSED) this.retryAt = Date.now() + retryDelayMs;
     });
     this.source.addEventListener("message", (event) => {
       let status;
-      try { status = JSON.parse(event.data); } catch { return; }
-      this.last = Date.now();
-      this.tell("live");
+      try {
+        status = JSON.parse(event.data);
+      } catch {
+        return;
+      }
+      this.lastStatusAt = Date.now();
+      this.setConnectionState("live");
       this.onStatus(status);
     });
   }
 
-  /** age of the picture in seconds; undefined before the first one. */
-  get age() { return this.last ? (Date.now() - this.last) / 1000 : undefined; }
-
-  look() {
-    const silent = Date.now() - (this.last || this.opened);
-    if (silent > goneAfter) this.tell("gone");
-    else if (silent > lateAfter && this.link === "live") this.tell("late");
-    else this.tell(this.link || "late");
-    if (Date.now() > this.again || (silent > renewAfter && Date.now() - this.opened > renewAfter)) this.connect();
+  /** statusAge is the age of the last status in seconds, or undefined before the first status. */
+  get statusAge() {
+    return this.lastStatusAt ? (Date.now() - this.lastStatusAt) / 1000 : undefined;
   }
 
-  tell(link) { this.link = link; this.onLink(link, this.age); }
+  checkConnection() {
+    const silenceMs = Date.now() - (this.lastStatusAt || this.openedAt);
+    if (silenceMs > lostAfterMs) this.setConnectionState("lost");
+    else if (silenceMs > delayedAfterMs && this.connectionState === "live")
+      this.setConnectionState("delayed");
+    else this.setConnectionState(this.connectionState || "delayed");
+    if (
+      Date.now() > this.retryAt ||
+      (silenceMs > reconnectAfterMs && Date.now() - this.openedAt > reconnectAfterMs)
+    )
+      this.connect();
+  }
+
+  setConnectionState(state) {
+    this.connectionState = state;
+    this.onConnectionState(state, this.statusAge);
+  }
 }

@@ -1,314 +1,681 @@
-// What happened to a message: search, and one message with its timeline.
-import { explain, explainEnd } from "./causes.js";
-import { contentOf, named } from "./content.js";
-import { $, copy, el, facts, list, mark, say } from "./dom.js";
-import { tell } from "./story.js";
-import { count, moment, plural, took } from "./words.js";
+// The messages view: message search, and the details and timeline of a single message.
+import { explainCause, explainTrailingCause } from "./causes.js";
+import { renderContent, formatAddress } from "./content.js";
+import { $, copyToClipboard, el, syncDescriptionList, syncList, setAttr, setText } from "./dom.js";
+import { renderTimeline } from "./timeline.js";
+import { formatCount, formatDateTime, pluralize, formatDuration } from "./format.js";
 
-const idPattern = /^[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}$/i;
-const again = new Set(["failed", "undelivered", "rejected", "suppressed", "expired"]); // did not arrive
-const open = new Set(["accepted", "scheduled", "queued"]);               // can be canceled
-const addressOf = (id) => "messages?id=" + id;
-const statusTag = (status) => el("span", { class: "tag " + (again.has(status) ? "bad" : ["sent", "delivered", "read", "stored"].includes(status) ? "ok" : "") }, status);
-const waitsFor = {
-  breaker_open: "its service to be reached again", throttled: "a rate limit", scheduled: "its time", retry: "the next attempt",
-  channel_stopped: "its channel, which has stopped", channel_disabled: "its channel, which is switched off", suspended: "its account, which is suspended",
-  retry_budget: "its turn in the retry budget", store_down: "the database",
-  backlog: "its turn, as others come first", node_unreachable: "its node, which does not respond",
+const messageIDPattern = /^[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}$/i;
+const unsuccessfulStatuses = new Set([
+  "failed",
+  "undelivered",
+  "rejected",
+  "suppressed",
+  "expired",
+]);
+const cancelableStatuses = new Set(["accepted", "scheduled", "queued"]);
+const messageURL = (id) => "messages?id=" + id;
+const statusTag = (status) =>
+  el(
+    "span",
+    {
+      class:
+        "tag " +
+        (unsuccessfulStatuses.has(status)
+          ? "bad"
+          : ["sent", "delivered", "read", "stored"].includes(status)
+            ? "ok"
+            : ""),
+    },
+    status,
+  );
+
+// For each hold_reason, the words that complete "Waiting for …".
+const holdReasonLabels = {
+  breaker_open: "the circuit breaker to close",
+  throttled: "a rate limit",
+  scheduled: "its scheduled time",
+  retry: "the next retry",
+  channel_stopped: "its stopped channel to resume",
+  channel_disabled: "its channel to be enabled",
+  suspended: "its suspended account to be resumed",
+  retry_budget: "the retry budget",
+  store_down: "the database",
+  backlog: "the messages ahead of it in the queue",
+  node_unreachable: "its node, which is unreachable",
 };
 
-// What an attempt came to.
-const outcomes = {
-  sent: "taken", permanent_failure: "refused for good", unclassified_failure: "refused", temporary_failure: "to be tried again", throttled: "asked to wait", channel_stopped: "the channel stopped", unknown: "no answer",
+const outcomeLabels = {
+  sent: "sent",
+  permanent_failure: "permanent failure",
+  unclassified_failure: "unclassified failure",
+  temporary_failure: "temporary failure",
+  throttled: "throttled",
+  channel_stopped: "channel stopped",
+  unknown: "no response",
 };
 
-/** queryOf turns the text of the search into the filter that it means. */
-function queryOf(text) {
+/** filterForText infers the query parameter of GET /messages from the form of the search text. */
+function filterForText(text) {
   if (!text) return {};
-  if (text.startsWith("ep_") && text.length === "ep_abcdefgh23456777".length) return { endpoint: text };
-  if (text.startsWith("//")) return { contains: text }; // a host, as the link of a receiver has it
+  if (text.startsWith("ep_") && text.length === "ep_abcdefgh23456777".length)
+    return { endpoint: text };
+  if (text.startsWith("//")) return { contains: text }; // "//host", from a failing receiver's link
   return /^\+|@|^https?:/.test(text) ? { to: text } : { client_ref: text };
 }
 
-/** widened returns a search for a whole reference or recipient as one for a part, or else null. */
-function widened(query) {
-  const text = query.get("client_ref") ?? query.get("to"), wider = new URLSearchParams(query);
+/**
+ * toSubstringQuery converts an exact search by reference or recipient into a substring search. It
+ * returns null if the query has neither filter.
+ */
+function toSubstringQuery(query) {
+  const text = query.get("client_ref") ?? query.get("to"),
+    substringQuery = new URLSearchParams(query);
   if (!text) return null;
-  wider.delete("client_ref");
-  wider.delete("to");
-  wider.set("contains", text);
-  return wider;
+  substringQuery.delete("client_ref");
+  substringQuery.delete("to");
+  substringQuery.set("contains", text);
+  return substringQuery;
 }
 
 const pageSize = 25;
-const mostRounds = 5;    // of a search that finds nothing; after that, it goes on only when asked
-const calmFor = 2000;    // ms for which a list stays as it is
+const maxEmptyPages = 5; // after this many, a search continues only when the operator asks for more
+const minRefreshIntervalMs = 2000;
 
-const fields = { account: "find-account", status: "find-status", channel: "find-channel" };
-const times = { accepted_after: "find-after", accepted_before: "find-before" };
+// The ID of the form field for each query parameter.
+const filterFieldIDs = {
+  account: "filter-account",
+  status: "filter-status",
+  channel: "filter-channel",
+};
+const timeFieldIDs = { accepted_after: "filter-after", accepted_before: "filter-before" };
 
-export class Messages {
-  constructor(admin, views) {
-    Object.assign(this, { admin, views, cursor: "", asked: 0, answered: 0, listed: { at: 0 }, requeued: new Set() });
-    $("search").addEventListener("submit", (e) => { e.preventDefault(); this.searchAnew(); });
-    $("search").addEventListener("input", () => { clearTimeout(this.typing); this.typing = setTimeout(() => this.searchAnew(), 250); });
-    $("found-more").addEventListener("click", () => this.searchOn());
-    $("found-requeue").addEventListener("click", () => this.requeueShown());
-    $("message-requeue").addEventListener("click", () => this.requeue());
-    $("message-cancel").addEventListener("click", () => this.cancel());
-    $("message-unlist").addEventListener("click", () => this.unlist());
-    $("message-link").addEventListener("click", () => copy(new URL(addressOf(this.message.id), location).href, "The link"));
-    $("message-curl").addEventListener("click", () => this.copyCurl());
-    $("message-text").addEventListener("click", () => this.showText());
+/**
+ * MessagesView searches for messages and shows one at a time. Each load takes the next
+ * latestRequestID, and discards its response if a newer load has started in the meantime.
+ */
+export class MessagesView {
+  constructor(admin, router) {
+    Object.assign(this, {
+      admin,
+      router,
+      cursor: "",
+      latestRequestID: 0,
+      completedRequestID: 0,
+      lastSearch: { at: 0 },
+      resentIDs: new Set(),
+    });
+    $("search").addEventListener("submit", (event) => {
+      event.preventDefault();
+      this.submitSearch();
+    });
+    $("search").addEventListener("input", () => {
+      clearTimeout(this.debounceTimer);
+      this.debounceTimer = setTimeout(() => this.submitSearch(), 250);
+    });
+    $("results-more").addEventListener("click", () => this.loadMoreResults());
+    $("results-resend").addEventListener("click", () => this.resendListedMessages());
+    $("message-resend").addEventListener("click", () => this.resendMessage());
+    $("message-cancel").addEventListener("click", () => this.cancelMessage());
+    $("message-unsuppress").addEventListener("click", () => this.removeSuppression());
+    $("message-link").addEventListener("click", () =>
+      copyToClipboard(new URL(messageURL(this.message.id), location).href, "Link"),
+    );
+    $("message-curl").addEventListener("click", () => this.copyCurlCommand());
+    $("content-toggle").addEventListener("click", () => this.toggleContent());
   }
 
-  /** show draws what the address names, for who is logged in. */
+  /** show renders the search or the message that the URL selects, or a login hint if logged out. */
   show() {
-    this.asked++; // what is still on its way is for what was shown before
-    clearTimeout(this.follow);
-    clearTimeout(this.typing); // the search has been left
-    if (this.views.isStatus) return;
-    const id = new URLSearchParams(location.search).get("id"), inside = this.admin.loggedIn;
-    mark($("messages-closed"), "hidden", inside);
-    mark($("search-section"), "hidden", !inside || Boolean(id));
-    mark($("message-section"), "hidden", !inside || !id);
-    say($("messages-title"), id ? "Message" : "Messages");
-    if (!inside) { $("found").replaceChildren(); mark($("message"), "hidden", true); return; }
-    if (id) { mark($("message"), "hidden", this.message?.id !== id); this.load(id); return; }
-    this.fillForm(new URLSearchParams(location.search));
+    this.latestRequestID++; // discard responses that are still in flight for the previous URL
+    clearTimeout(this.pollTimer);
+    clearTimeout(this.debounceTimer);
+    if (this.router.isStatusView) return;
+    const id = new URLSearchParams(location.search).get("id"),
+      loggedIn = this.admin.loggedIn;
+    setAttr($("messages-login-hint"), "hidden", loggedIn);
+    setAttr($("search-section"), "hidden", !loggedIn || Boolean(id));
+    setAttr($("message-section"), "hidden", !loggedIn || !id);
+    setText($("messages-title"), id ? "Message" : "Messages");
+    if (!loggedIn) {
+      $("results").replaceChildren();
+      setAttr($("message"), "hidden", true);
+      return;
+    }
+    if (id) {
+      setAttr($("message"), "hidden", this.message?.id !== id);
+      this.loadMessage(id);
+      return;
+    }
+    this.fillSearchForm(new URLSearchParams(location.search));
     this.search();
   }
 
-  /** hear lists anew if the status says that messages have come or moved on. */
-  hear(s) {
-    this.news = JSON.stringify([s.store.stored, s.channels?.map((c) => [c.sent, c.failed, c.queued, c.deferred]),
-      s.raft.members?.map((m) => m.node !== s.node && [m.summary?.rate, m.summary?.unsent])]);
-    const looked = !document.hidden && $("search-section").checkVisibility() && !this.listed.older;
-    const busy = this.asked !== this.answered || (s.pressure?.level ?? "normal") !== "normal";
-    const due = this.news !== this.listed.news && Date.now() - this.listed.at > calmFor;
-    if (looked && due && !busy) this.search();
+  /**
+   * refreshIfChanged repeats the search if the counters in status show that messages have arrived
+   * or changed. It does not add load while a request is in flight or the node is under pressure.
+   */
+  refreshIfChanged(status) {
+    this.counters = JSON.stringify([
+      status.store.stored,
+      status.channels?.map((channel) => [
+        channel.sent,
+        channel.failed,
+        channel.queued,
+        channel.deferred,
+      ]),
+      status.raft.members?.map(
+        (member) => member.node !== status.node && [member.summary?.rate, member.summary?.unsent],
+      ),
+    ]);
+    const showingNewest =
+      !document.hidden && $("search-section").checkVisibility() && !this.lastSearch.hasOlderPages;
+    const busy =
+      this.latestRequestID !== this.completedRequestID ||
+      (status.pressure?.level ?? "normal") !== "normal";
+    const stale =
+      this.counters !== this.lastSearch.counters &&
+      Date.now() - this.lastSearch.at > minRefreshIntervalMs;
+    if (showingNewest && stale && !busy) this.search();
   }
 
-  fillForm(query) {
-    $("find-text").value = query.get("to") ?? query.get("client_ref") ?? query.get("endpoint") ?? query.get("contains") ?? "";
-    $("find-callbacks").checked = query.get("callbacks") === "true";
-    for (const [name, id] of Object.entries(fields)) $(id).value = query.get(name) ?? "";
-    for (const [name, id] of Object.entries(times)) $(id).value = query.get(name) ? localTime(new Date(query.get(name))) : "";
+  fillSearchForm(query) {
+    $("filter-text").value =
+      query.get("to") ??
+      query.get("client_ref") ??
+      query.get("endpoint") ??
+      query.get("contains") ??
+      "";
+    $("filter-callbacks").checked = query.get("callbacks") === "true";
+    for (const [name, id] of Object.entries(filterFieldIDs)) $(id).value = query.get(name) ?? "";
+    for (const [name, id] of Object.entries(timeFieldIDs))
+      $(id).value = query.get(name) ? toDatetimeLocal(new Date(query.get(name))) : "";
   }
 
-  /** searchAnew puts the search into the address, so that it can be sent to somebody. */
-  searchAnew() {
-    clearTimeout(this.typing);
-    const text = $("find-text").value.trim();
-    if (idPattern.test(text)) return this.views.go(addressOf(text.toLowerCase()));
-    const query = new URLSearchParams(queryOf(text));
-    for (const [name, id] of Object.entries(fields)) if ($(id).value.trim()) query.set(name, $(id).value.trim());
-    for (const [name, id] of Object.entries(times)) if ($(id).value) query.set(name, new Date($(id).value).toISOString());
-    if ($("find-callbacks").checked) query.set("callbacks", "true");
+  /** submitSearch writes the form's filters to the URL, so that it can be shared, and searches. */
+  submitSearch() {
+    clearTimeout(this.debounceTimer);
+    const text = $("filter-text").value.trim();
+    if (messageIDPattern.test(text)) return this.router.navigate(messageURL(text.toLowerCase()));
+    const query = new URLSearchParams(filterForText(text));
+    for (const [name, id] of Object.entries(filterFieldIDs))
+      if ($(id).value.trim()) query.set(name, $(id).value.trim());
+    for (const [name, id] of Object.entries(timeFieldIDs))
+      if ($(id).value) query.set(name, new Date($(id).value).toISOString());
+    if ($("filter-callbacks").checked) query.set("callbacks", "true");
     history.replaceState(null, "", "messages" + (query.size ? "?" + query : ""));
     return this.search();
   }
 
-  /** search lists what the address names: by a whole reference or recipient, or else by a part. */
+  /**
+   * search lists the messages that match the URL's filters. If no reference or recipient matches
+   * exactly, it falls back to a substring search.
+   */
   search() {
-    this.listed = { news: this.news, at: Date.now() };
-    return this.list([], async (mine) => {
+    this.lastSearch = { counters: this.counters, at: Date.now() };
+    return this.loadResults([], async (requestID) => {
       const query = new URLSearchParams(location.search);
       if (!query.has("callbacks")) query.set("callbacks", "false");
       query.set("limit", pageSize);
-      const page = await this.page(query, mine), wider = widened(query);
-      return page.data.length === 0 && !page.has_more && wider ? this.page(wider, mine) : page;
+      const page = await this.fetchPage(query, requestID),
+        substringQuery = toSubstringQuery(query);
+      return page.data.length === 0 && !page.has_more && substringQuery
+        ? this.fetchPage(substringQuery, requestID)
+        : page;
     });
   }
 
-  /** searchOn adds older messages. The list then stands still, or they would be gone again at once. */
-  searchOn() {
-    this.listed.older = true;
+  /**
+   * loadMoreResults appends the next page of older messages. It also turns off automatic refresh,
+   * which would reset the list to its first page.
+   */
+  loadMoreResults() {
+    this.lastSearch.hasOlderPages = true;
     const query = new URLSearchParams(this.query);
     query.set("limit", pageSize);
     query.set("cursor", this.cursor);
-    return this.list(this.found, (mine) => this.page(query, mine));
+    return this.loadResults(this.results, (requestID) => this.fetchPage(query, requestID));
   }
 
-  /** page asks until there is something to show: an answer covers what could be searched in a moment. */
-  async page(query, mine) {
-    for (let round = 1; ; round++) {
-      const page = await this.admin.call("GET /messages", { query });
-      if (page.data.length || !page.has_more || round === mostRounds || mine !== this.asked) return { ...page, query };
+  /**
+   * fetchPage follows the cursor past empty pages, up to maxEmptyPages. A page can be empty although
+   * older messages match, because the server limits how long one request may search.
+   */
+  async fetchPage(query, requestID) {
+    for (let pageCount = 1; ; pageCount++) {
+      const page = await this.admin.request("GET /messages", { query });
+      if (
+        page.data.length ||
+        !page.has_more ||
+        pageCount === maxEmptyPages ||
+        requestID !== this.latestRequestID
+      )
+        return { ...page, query };
       query.set("cursor", page.next_cursor);
     }
   }
 
-  /** list shows the messages that it is given, and behind them the page that ask returns. */
-  async list(before, ask) {
-    const mine = ++this.asked;
-    const page = await ask(mine).catch((failed) => ({ failed }));
-    if (mine !== this.asked) return; // something else has been typed since
-    this.answered = mine;
-    if (page.failed) { say($("found-note"), "The search failed: " + page.failed.message); return; }
-    Object.assign(this, { found: [...before, ...page.data], query: page.query, cursor: page.next_cursor });
-    // A row stays for as long as it says the same, and with it the focus.
-    list($("found"), this.found, (m) => [m.id, m.status, m.hold_reason], (m) => this.row(m),
-      (row, m) => mark(row, "data-again", again.has(m.status) && !this.requeued.has(m.id)));
-    mark($("found-more"), "hidden", !page.has_more);
-    mark($("found-table"), "hidden", this.found.length === 0);
-    this.offerRequeue();
-    say($("found-note"), noteOf(this.found.length, page) + (this.listed.older ? " The list stands still until you search again." : ""));
+  /** loadResults shows previousResults, followed by the page that loadPage returns. */
+  async loadResults(previousResults, loadPage) {
+    const requestID = ++this.latestRequestID;
+    const page = await loadPage(requestID).catch((error) => ({ error }));
+    if (requestID !== this.latestRequestID) return; // superseded by a newer search
+    this.completedRequestID = requestID;
+    if (page.error) {
+      setText($("results-note"), "The search failed: " + page.error.message);
+      return;
+    }
+    Object.assign(this, {
+      results: [...previousResults, ...page.data],
+      query: page.query,
+      cursor: page.next_cursor,
+    });
+    // A row is reused, and so keeps the focus, until its message's status or hold reason changes.
+    syncList(
+      $("results"),
+      this.results,
+      (message) => [message.id, message.status, message.hold_reason],
+      (message) => this.createRow(message),
+      (row, message) =>
+        setAttr(
+          row,
+          "data-resendable",
+          unsuccessfulStatuses.has(message.status) && !this.resentIDs.has(message.id),
+        ),
+    );
+    setAttr($("results-more"), "hidden", !page.has_more);
+    setAttr($("results-table"), "hidden", this.results.length === 0);
+    this.updateResendButton();
+    setText(
+      $("results-note"),
+      describeResults(this.results.length, page) +
+        (this.lastSearch.hasOlderPages ? " Automatic refresh is off until you search again." : ""),
+    );
   }
 
-  row(m) {
-    const why = m.error ? m.error.message || m.error.code : m.hold_reason ? "Waits for " + (waitsFor[m.hold_reason] ?? m.hold_reason) : "";
-    return el("tr", { "data-id": m.id },
-      el("td", {}, el("a", { href: addressOf(m.id), "data-view": true }, moment(m.accepted_at)), el("code", { class: "id" }, m.id)), el("td", {}, statusTag(m.status)),
-      el("td", {}, el("div", { class: "name" }, m.account)), el("td", {}, m.channel + (m.callback ? ", callback" : m.event ? ", delivery" : "")),
-      el("td", {}, m.to ?? m.type ?? "", m.client_ref ? el("small", {}, "Reference " + m.client_ref) : null, why ? el("small", {}, why) : null));
+  createRow(message) {
+    const reason = message.error
+      ? message.error.message || message.error.code
+      : message.hold_reason
+        ? "Waiting for " + (holdReasonLabels[message.hold_reason] ?? message.hold_reason)
+        : "";
+    return el(
+      "tr",
+      { "data-id": message.id },
+      el(
+        "td",
+        {},
+        el(
+          "a",
+          { href: messageURL(message.id), "data-view": true },
+          formatDateTime(message.accepted_at),
+        ),
+        el("code", { class: "id" }, message.id),
+      ),
+      el("td", {}, statusTag(message.status)),
+      el("td", {}, el("div", { class: "account-name" }, message.account)),
+      el(
+        "td",
+        {},
+        message.channel + (message.callback ? ", callback" : message.event ? ", delivery" : ""),
+      ),
+      el(
+        "td",
+        {},
+        message.to ?? message.type ?? "",
+        message.client_ref ? el("small", {}, "Reference " + message.client_ref) : null,
+        reason ? el("small", {}, reason) : null,
+      ),
+    );
   }
 
-  failedShown() { return [...$("found").querySelectorAll("[data-again]")].slice(0, 1000); } // as many as one order may name
-
-  offerRequeue() {
-    const n = this.failedShown().length;
-    mark($("found-requeue"), "hidden", n === 0 || !this.admin.may("POST /messages/resend"));
-    say($("found-requeue"), n === 1 ? "Requeue the one that did not arrive" : `Requeue the ${n} that did not arrive`);
+  /** resendableRows returns at most 1000 rows, the limit of one POST /messages/resend request. */
+  resendableRows() {
+    return [...$("results").querySelectorAll("[data-resendable]")].slice(0, 1000);
   }
 
-  async requeueShown() {
-    const rows = this.failedShown(), n = plural(rows.length, "message", "messages");
-    const done = await this.admin.act(`Send ${n} again?`, "They are submitted again, as new messages with low priority.", "Requeue " + n, "POST /messages/resend", { body: { ids: rows.map((r) => r.dataset.id) } }, (answer) =>
-      [`${plural(answer.resent, "message is", "messages are")} in the queue again.`, answer.already_resent ? `${count(answer.already_resent)} had been requeued before.` : "", answer.rejected?.length ? `${count(answer.rejected.length)} were skipped: they are on their way, or their texts were deleted.` : ""].filter(Boolean).join(" "));
-    if (!done) return;
-    for (const r of rows) this.requeued.add(r.dataset.id);
-    for (const r of this.failedShown()) mark(r, "data-again", !this.requeued.has(r.dataset.id));
-    this.offerRequeue();
+  updateResendButton() {
+    const count = this.resendableRows().length;
+    setAttr(
+      $("results-resend"),
+      "hidden",
+      count === 0 || !this.admin.isAllowed("POST /messages/resend"),
+    );
+    setText(
+      $("results-resend"),
+      count === 1 ? "Resend 1 unsuccessful message" : `Resend ${count} unsuccessful messages`,
+    );
   }
 
-  /** load gets one message, and again every two seconds while it is on its way. */
-  async load(id) {
-    const mine = ++this.asked;
-    let m, callbacks;
+  async resendListedMessages() {
+    const rows = this.resendableRows(),
+      countText = pluralize(rows.length, "message", "messages");
+    const succeeded = await this.admin.confirmAndRequest(
+      `Resend ${countText}?`,
+      "Each message is submitted again as a new message with low priority.",
+      "Resend " + countText,
+      "POST /messages/resend",
+      { body: { ids: rows.map((row) => row.dataset.id) } },
+      (result) =>
+        [
+          `Resent ${pluralize(result.resent, "message", "messages")}.`,
+          result.already_resent
+            ? `${formatCount(result.already_resent)} had already been resent.`
+            : "",
+          result.rejected?.length
+            ? `Skipped ${formatCount(result.rejected.length)}: still pending, or the content was deleted.`
+            : "",
+        ]
+          .filter(Boolean)
+          .join(" "),
+    );
+    if (!succeeded) return;
+    for (const row of rows) this.resentIDs.add(row.dataset.id);
+    for (const row of this.resendableRows())
+      setAttr(row, "data-resendable", !this.resentIDs.has(row.dataset.id));
+    this.updateResendButton();
+  }
+
+  /**
+   * loadMessage shows a message, and polls every two seconds until the message, its callbacks and
+   * its deliveries all have a final status.
+   */
+  async loadMessage(id) {
+    const requestID = ++this.latestRequestID;
+    let message, callbacks;
     try {
-      m = await this.admin.call("GET /messages/:message", { path: [id] });
-      const query = { channel: "webhook", limit: 20, account: m.account, client_ref: m.id };
-      callbacks = m.callback ? [] : ((await this.admin.call("GET /messages", { query })).data ?? []).filter((c) => c.callback);
-    } catch (e) {
-      if (mine !== this.asked) return;
-      mark($("message"), "hidden", true);
-      if (e.status === 404) return say($("message-note"), "There is no message with this id. It may be older than database.retention.");
-      say($("message-note"), `It could not be read: ${e.message}. This page tries again by itself.`);
-      this.follow = setTimeout(() => this.load(id), 2000);
+      message = await this.admin.request("GET /messages/:message", { path: [id] });
+      const query = {
+        channel: "webhook",
+        limit: 20,
+        account: message.account,
+        client_ref: message.id,
+      };
+      callbacks = message.callback
+        ? []
+        : ((await this.admin.request("GET /messages", { query })).data ?? []).filter(
+            (m) => m.callback,
+          );
+    } catch (error) {
+      if (requestID !== this.latestRequestID) return;
+      setAttr($("message"), "hidden", true);
+      if (error.status === 404)
+        return setText(
+          $("message-note"),
+          "No message has this ID. It may be older than database.retention.",
+        );
+      setText(
+        $("message-note"),
+        `Could not load the message: ${error.message}. This page retries automatically.`,
+      );
+      this.pollTimer = setTimeout(() => this.loadMessage(id), 2000);
       return undefined;
     }
-    if (mine !== this.asked) return undefined;
-    if (this.message?.id !== m.id) this.hideText();
-    this.message = m;
-    say($("message-note"), "");
-    this.draw(m, callbacks);
-    if (!m.final || [...callbacks, ...(m.deliveries ?? [])].some((c) => !c.final)) this.follow = setTimeout(() => this.load(id), 2000);
+    if (requestID !== this.latestRequestID) return undefined;
+    if (this.message?.id !== message.id) this.hideContent();
+    this.message = message;
+    setText($("message-note"), "");
+    this.renderMessage(message, callbacks);
+    if (!message.final || [...callbacks, ...(message.deliveries ?? [])].some((m) => !m.final))
+      this.pollTimer = setTimeout(() => this.loadMessage(id), 2000);
   }
 
-  draw(m, callbacks) {
-    mark($("message"), "hidden", false);
-    const offer = (id, route, fits) => mark($(id), "hidden", !fits || !this.admin.may(route));
-    offer("message-requeue", "POST /messages/resend", !open.has(m.status) && m.status !== "sending");
-    offer("message-cancel", "POST /messages/:message/cancel", open.has(m.status) || m.deliveries?.some((d) => open.has(d.status)));
-    offer("message-unlist", "DELETE /accounts/:account/suppressions/*address", m.status === "suppressed");
-    const cause = explainEnd(m.hold_cause ?? "");
-    $("message-now").replaceChildren(statusTag(m.status), " " + nowOf(m, cause.plain));
-    say($("message-technical"), cause.technical);
-    tell($("timeline"), eventsOf(m, callbacks));
-    facts($("message-facts"), [["Id", m.id], ["Account", m.account + (m.test ? " (test key)" : "")], ["Channel", m.channel + (m.callback ? ", callback" : m.event ? ", delivery" : "")], ["Type", m.type], ["To", m.to], ["Event", m.event], ["Priority", m.priority], ["Reference", m.client_ref],
-      ["Accepted by", "node " + m.node], ["Expires", m.expires_at ? moment(m.expires_at) : "never"], ["Provider's id", m.provider_id], ["Sent again from", m.resend_of], ["Duplicate of", m.duplicate_of],
-      ...Object.entries(m.metadata ?? {})]);
+  renderMessage(message, callbacks) {
+    setAttr($("message"), "hidden", false);
+    const showButton = (id, route, applicable) =>
+      setAttr($(id), "hidden", !applicable || !this.admin.isAllowed(route));
+    showButton(
+      "message-resend",
+      "POST /messages/resend",
+      !cancelableStatuses.has(message.status) && message.status !== "sending",
+    );
+    showButton(
+      "message-cancel",
+      "POST /messages/:message/cancel",
+      cancelableStatuses.has(message.status) ||
+        message.deliveries?.some((delivery) => cancelableStatuses.has(delivery.status)),
+    );
+    showButton(
+      "message-unsuppress",
+      "DELETE /accounts/:account/suppressions/*address",
+      message.status === "suppressed",
+    );
+    const cause = explainTrailingCause(message.hold_cause ?? "");
+    $("message-status").replaceChildren(
+      statusTag(message.status),
+      " " + describeStatus(message, cause.plain),
+    );
+    setText($("message-technical"), cause.technical);
+    renderTimeline($("timeline"), timelineEntries(message, callbacks));
+    syncDescriptionList($("message-details"), [
+      ["ID", message.id],
+      ["Account", message.account + (message.test ? " (test key)" : "")],
+      [
+        "Channel",
+        message.channel + (message.callback ? ", callback" : message.event ? ", delivery" : ""),
+      ],
+      ["Type", message.type],
+      ["To", message.to],
+      ["Event", message.event],
+      ["Priority", message.priority],
+      ["Reference", message.client_ref],
+      ["Accepted by", "node " + message.node],
+      ["Expires", message.expires_at ? formatDateTime(message.expires_at) : "never"],
+      ["Provider message ID", message.provider_id],
+      ["Resend of", message.resend_of],
+      ["Duplicate of", message.duplicate_of],
+      ...Object.entries(message.metadata ?? {}),
+    ]);
   }
 
-  async requeue() {
-    await this.admin.act("Send this message again?", "It is submitted again as a new message with low priority.", "Requeue", "POST /messages/resend", { body: { ids: [this.message.id] } }, (answer) =>
-      answer.rejected?.length ? "Not done: it is on its way, or its text was deleted." : answer.already_resent ? "It was requeued before." : "It is in the queue again, as a new message.");
+  async resendMessage() {
+    await this.admin.confirmAndRequest(
+      "Resend this message?",
+      "The message is submitted again as a new message with low priority.",
+      "Resend",
+      "POST /messages/resend",
+      { body: { ids: [this.message.id] } },
+      (result) =>
+        result.rejected?.length
+          ? "Not resent: the message is still pending, or its content was deleted."
+          : result.already_resent
+            ? "This message has already been resent."
+            : "Resent as a new message.",
+    );
   }
 
-  async cancel() {
-    if (await this.admin.act("Cancel this message?", "It will never be sent.", "Cancel it", "POST /messages/:message/cancel", { path: [this.message.id] }, "It is canceled.")) this.load(this.message.id);
+  async cancelMessage() {
+    if (
+      await this.admin.confirmAndRequest(
+        "Cancel this message?",
+        "The message will not be sent.",
+        "Cancel message",
+        "POST /messages/:message/cancel",
+        { path: [this.message.id] },
+        "Message canceled.",
+      )
+    )
+      this.loadMessage(this.message.id);
   }
 
-  async unlist() {
-    const m = this.message, [address] = m.error.message.split(" ");
-    await this.admin.act(`Send to ${address} again?`, `The address is taken off the suppression list of ${m.account}. This message is not sent by that: requeue it.`, "Take off the list",
-      "DELETE /accounts/:account/suppressions/*address", { path: [m.account, address] }, "It is off the list.");
+  async removeSuppression() {
+    // The error of a suppressed message starts with the suppressed address.
+    const message = this.message,
+      [address] = message.error.message.split(" ");
+    await this.admin.confirmAndRequest(
+      `Allow messages to ${address} again?`,
+      `The address is removed from the suppression list of account ${message.account}. To send this message, resend it afterward.`,
+      "Remove from list",
+      "DELETE /accounts/:account/suppressions/*address",
+      { path: [message.account, address] },
+      "Address removed from the suppression list.",
+    );
   }
 
-  async content() {
+  async fetchContent() {
     try {
-      return await this.admin.call("GET /messages/:message/content", { path: [this.message.id] });
-    } catch (e) {
-      say($("message-note"), "Its text could not be read: " + e.message);
+      return await this.admin.request("GET /messages/:message/content", {
+        path: [this.message.id],
+      });
+    } catch (error) {
+      setText($("message-note"), "Could not load the content: " + error.message);
       return undefined;
     }
   }
 
-  async showText() {
-    if (!$("message-content").hidden) return this.hideText();
-    const c = await this.content();
-    if (!c) return undefined;
-    $("message-content").replaceChildren(...contentOf(c, this.message.to));
-    mark($("message-content"), "hidden", false);
+  async toggleContent() {
+    if (!$("message-content").hidden) return this.hideContent();
+    const content = await this.fetchContent();
+    if (!content) return undefined;
+    $("message-content").replaceChildren(...renderContent(content, this.message.to));
+    setAttr($("message-content"), "hidden", false);
     $("message-content").scrollIntoView({ block: "nearest" });
-    return say($("message-text"), "Hide its text");
+    return setText($("content-toggle"), "Hide content");
   }
 
-  hideText() {
+  hideContent() {
     $("message-content").replaceChildren();
-    mark($("message-content"), "hidden", true);
-    say($("message-text"), "Show its text");
+    setAttr($("message-content"), "hidden", true);
+    setText($("content-toggle"), "Show content");
   }
 
-  /** copyCurl copies the request that submits the same message again. */
-  async copyCurl() {
-    const m = this.message, c = await this.content();
-    if (!c) return;
-    const name = (address) => named(c, address);
-    const people = { to: name(m.to), reply_to: name(c.reply_to), cc: c.cc?.map(name), bcc: c.bcc?.map(name), names: undefined };
-    const body = { channel: m.channel, type: m.type, ...c, ...people, priority: m.priority, client_ref: m.client_ref, metadata: m.metadata };
-    await copy(curl(this.admin.api, body), "The command");
+  /** copyCurlCommand copies a curl command that submits the current message again. */
+  async copyCurlCommand() {
+    const message = this.message,
+      content = await this.fetchContent();
+    if (!content) return;
+    const withName = (address) => formatAddress(content, address);
+    const addresses = {
+      to: withName(message.to),
+      reply_to: withName(content.reply_to),
+      cc: content.cc?.map(withName),
+      bcc: content.bcc?.map(withName),
+      names: undefined,
+    };
+    const body = {
+      channel: message.channel,
+      type: message.type,
+      ...content,
+      ...addresses,
+      priority: message.priority,
+      client_ref: message.client_ref,
+      metadata: message.metadata,
+    };
+    await copyToClipboard(curlCommand(this.admin.publicAPIURL, body), "Command");
   }
 }
 
-/** curl is the command that submits a message; the shell's FOREBAY_KEY has the key. */
-export function curl(api, body, key = "$FOREBAY_KEY") {
-  return `curl -sS -w '\\n' ${api}/v1/messages -H "Authorization: Bearer ${key}" -H 'Content-Type: application/json' -d '${JSON.stringify(body).replaceAll("'", "'\\''")}'`;
+/** curlCommand returns a shell command that submits body as a message. */
+export function curlCommand(apiURL, body, apiKey = "$FOREBAY_KEY") {
+  return `curl -sS -w '\\n' ${apiURL}/v1/messages -H "Authorization: Bearer ${apiKey}" -H 'Content-Type: application/json' -d '${JSON.stringify(body).replaceAll("'", "'\\''")}'`;
 }
 
-const localTime = (t) => new Date(t - t.getTimezoneOffset() * 60_000).toISOString().slice(0, 16);
+/** toDatetimeLocal formats a Date as the value of an <input type="datetime-local">. */
+const toDatetimeLocal = (date) =>
+  new Date(date - date.getTimezoneOffset() * 60_000).toISOString().slice(0, 16);
 
-/** noteOf says what a list shows. */
-function noteOf(shown, page) {
-  const part = page.query.has("contains") ? ` with “${page.query.get("contains")}” in reference or recipient` : "";
-  const missing = page.unreachable_nodes ? ` Those of node ${page.unreachable_nodes.join(", ")} are missing, as it does not answer.` : "";
-  if (shown > 0) return `${shown} shown${part}, newest first${page.has_more ? "; there are more" : ""}.${missing}`;
-  if (page.has_more) return "None of the newest messages matches. “Show more” searches older ones." + missing;
-  return (location.search ? "No message matches." : "There are no messages yet.") + missing;
+/** describeResults returns the summary line above the search results. */
+function describeResults(count, page) {
+  const substringNote = page.query.has("contains")
+    ? ` with “${page.query.get("contains")}” in the reference or recipient`
+    : "";
+  const unreachableNote = page.unreachable_nodes
+    ? ` Messages from unreachable nodes are not included (node ${page.unreachable_nodes.join(", ")}).`
+    : "";
+  if (count > 0)
+    return `${count} shown${substringNote}, newest first${page.has_more ? "; more are available" : ""}.${unreachableNote}`;
+  if (page.has_more)
+    return (
+      "No recent messages match. Click “Show more” to search older messages." + unreachableNote
+    );
+  return (location.search ? "No messages match." : "There are no messages yet.") + unreachableNote;
 }
 
-/** nowOf says in a sentence how the message stands. */
-function nowOf(m, cause) {
-  if (m.status === "sent" && !m.final) return "The provider has taken it; it may still report what became of it.";
-  if (!open.has(m.status) && m.status !== "sending") return m.error ? [m.error.message || m.error.code, m.error.channel_code ? `(${m.error.channel_code})` : ""].join(" ") : "";
-  const next = m.next_attempt_at ? ` Next attempt: ${moment(m.next_attempt_at)}.` : "";
-  return m.hold_reason ? `It waits for ${waitsFor[m.hold_reason] ?? m.hold_reason}.${cause ? ` ${cause.replace(/\.$/, "")}.` : ""}${next}` : "It is on its way.";
+/** describeStatus returns a sentence that explains a message's current status, or "". */
+function describeStatus(message, holdCause) {
+  if (message.status === "sent" && !message.final)
+    return "The provider has accepted the message and may still report its delivery status.";
+  if (!cancelableStatuses.has(message.status) && message.status !== "sending")
+    return message.error
+      ? [
+          message.error.message || message.error.code,
+          message.error.channel_code ? `(${message.error.channel_code})` : "",
+        ].join(" ")
+      : "";
+  const nextAttempt = message.next_attempt_at
+    ? ` Next attempt: ${formatDateTime(message.next_attempt_at)}.`
+    : "";
+  return message.hold_reason
+    ? `Waiting for ${holdReasonLabels[message.hold_reason] ?? message.hold_reason}.${holdCause ? ` ${holdCause.replace(/\.$/, "")}.` : ""}${nextAttempt}`
+    : "The message is being processed.";
 }
 
-/** eventsOf returns everything that is known to have happened to a message. */
-function eventsOf(m, callbacks) {
-  const reached = (kind, steps) => steps.filter(([name]) => m[name]).map(([name, what]) => ({ at: m[name], what, kind }));
-  const events = reached("", [["accepted_at", "Accepted, and safe on disk"], ["stored_at", "Stored"]]);
-  for (const a of m.attempts ?? []) {
-    events.push({ at: a.at, what: `Attempt ${a.n}: ${outcomes[a.outcome] ?? a.outcome.replaceAll("_", " ")}`, more: [explain(a.cause ?? a.channel_code).plain, `It took ${took(a.duration_ms / 1000)}.`].filter(Boolean).join(" "),
-      quote: [a.cause ?? a.channel_code, a.response].filter(Boolean).join("\n"), kind: a.outcome === "sent" ? "ok" : "warn" });
+/** timelineEntries returns the past and upcoming steps of a message, for renderTimeline. */
+function timelineEntries(message, callbacks) {
+  const timestampEntries = (kind, fields) =>
+    fields
+      .filter(([field]) => message[field])
+      .map(([field, title]) => ({ at: message[field], title, kind }));
+  const entries = timestampEntries("", [
+    ["accepted_at", "Accepted and written to disk"],
+    ["stored_at", "Stored"],
+  ]);
+  for (const attempt of message.attempts ?? []) {
+    entries.push({
+      at: attempt.at,
+      title: `Attempt ${attempt.n}: ${outcomeLabels[attempt.outcome] ?? attempt.outcome.replaceAll("_", " ")}`,
+      detail: [
+        explainCause(attempt.cause ?? attempt.channel_code).plain,
+        `Took ${formatDuration(attempt.duration_ms / 1000)}.`,
+      ]
+        .filter(Boolean)
+        .join(" "),
+      quote: [attempt.cause ?? attempt.channel_code, attempt.response].filter(Boolean).join("\n"),
+      kind: attempt.outcome === "sent" ? "ok" : "warn",
+    });
   }
-  events.push(...reached("ok", [["sent_at", "Sent"], ["delivered_at", "Delivered"], ["read_at", "Read"]]));
-  if (m.failed_at) events.push({ at: m.failed_at, what: m.status[0].toUpperCase() + m.status.slice(1), more: m.error?.message, quote: m.error?.code, kind: "bad" });
-  for (const c of callbacks) events.push({ at: c.accepted_at, what: "Callback to " + c.to, more: c.status + (c.attempts?.length ? `, ${plural(c.attempts.length, "attempt", "attempts")}` : ""), link: addressOf(c.id) });
-  for (const d of m.deliveries ?? []) events.push({ at: d.attempts?.at(-1)?.at ?? m.stored_at ?? m.accepted_at, what: "Delivery to " + d.endpoint, more: [d.status, d.attempts && plural(d.attempts.length, "attempt", "attempts"), d.error?.message].filter(Boolean).join(", "), link: addressOf(d.id) });
-  if (!m.final && m.scheduled_at && new Date(m.scheduled_at) > Date.now()) events.push({ at: m.scheduled_at, what: "Will be sent", kind: "later" });
-  if (!m.final && m.next_attempt_at && m.next_attempt_at !== m.scheduled_at) events.push({ at: m.next_attempt_at, what: "Next attempt", kind: "later" });
-  return events;
+  entries.push(
+    ...timestampEntries("ok", [
+      ["sent_at", "Sent"],
+      ["delivered_at", "Delivered"],
+      ["read_at", "Read"],
+    ]),
+  );
+  if (message.failed_at)
+    entries.push({
+      at: message.failed_at,
+      title: message.status[0].toUpperCase() + message.status.slice(1),
+      detail: message.error?.message,
+      quote: message.error?.code,
+      kind: "bad",
+    });
+  for (const callback of callbacks)
+    entries.push({
+      at: callback.accepted_at,
+      title: "Callback to " + callback.to,
+      detail:
+        callback.status +
+        (callback.attempts?.length
+          ? `, ${pluralize(callback.attempts.length, "attempt", "attempts")}`
+          : ""),
+      link: messageURL(callback.id),
+    });
+  for (const delivery of message.deliveries ?? [])
+    entries.push({
+      at: delivery.attempts?.at(-1)?.at ?? message.stored_at ?? message.accepted_at,
+      title: "Delivery to " + delivery.endpoint,
+      detail: [
+        delivery.status,
+        delivery.attempts && pluralize(delivery.attempts.length, "attempt", "attempts"),
+        delivery.error?.message,
+      ]
+        .filter(Boolean)
+        .join(", "),
+      link: messageURL(delivery.id),
+    });
+  if (!message.final && message.scheduled_at && new Date(message.scheduled_at) > Date.now())
+    entries.push({ at: message.scheduled_at, title: "Scheduled to be sent", kind: "upcoming" });
+  if (!message.final && message.next_attempt_at && message.next_attempt_at !== message.scheduled_at)
+    entries.push({ at: message.next_attempt_at, title: "Next attempt", kind: "upcoming" });
+  return entries;
 }

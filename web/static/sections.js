@@ -1,227 +1,701 @@
-// What each part of the page shows of a picture.
-import { explain, explainEnd } from "./causes.js";
-import { $, el, facts, list, mark, say, show, withCode } from "./dom.js";
-import { bytes, brief, count, moment, past, percent, plural, rate, sum, took } from "./words.js";
-import { alertTitle, headOf } from "./verdict.js";
+// Renders the sections and panels of the status view. The status parameter is the node's status, as
+// in /status.json (monitor.Status in the Go code).
+import { explainCause, explainTrailingCause } from "./causes.js";
+import {
+  $,
+  el,
+  syncDescriptionList,
+  syncList,
+  setAttr,
+  setText,
+  setVisible,
+  setTextWithCode,
+} from "./dom.js";
+import {
+  formatBytes,
+  formatCompact,
+  formatCount,
+  formatDateTime,
+  formatElapsed,
+  formatPercent,
+  pluralize,
+  formatRate,
+  sumValues,
+  formatDuration,
+} from "./format.js";
+import { alertTitle, headlineAlert } from "./health.js";
 
-const lanes = ["critical", "high", "normal", "low"];
+const priorities = ["critical", "high", "normal", "low"];
 const severityClass = { critical: "bad", warning: "warn", notice: "" };
 
-/** alerts lists those beside the one that the sentence at the top is about; those of one kind are one. */
-export function alerts(s, admin) {
-  const kinds = Map.groupBy((s.alerts ?? []).filter((a) => a !== headOf(s)), (a) => a.name);
-  show("alerts-section", kinds.size > 0);
-  list($("alerts"), [...kinds.values()], ([a]) => a.name, () =>
-    el("li", { class: "alert new" }, el("span", { class: "tag" }), el("span", { class: "alert-name" }), el("span", { class: "alert-since" }), el("div")),
-  (e, all) => {
-    const [tag, name, since, texts] = e.children, [a] = all; // the worst first
-    tag.className = "tag " + (severityClass[a.severity] ?? "");
-    say(tag, a.severity);
-    say(name, alertTitle(s, a) + (all.length > 1 ? `, and ${all.length - 1} more` : ""));
-    say(since, "for " + past(all.map((x) => x.since).sort()[0], s.at));
-    list(texts, all, (x) => x.subject ?? "", () => el("div", {}, el("p"), el("p", { class: "technical" }),
-      el("p", { class: "do" }, el("span"), " ", el("button", { class: "button", type: "button" }))), (part, x) => {
-      const [plain, technical, todo] = part.children, summary = explainEnd(x.summary);
-      say(plain, summary.plain);
-      say(technical, summary.technical);
-      withCode(todo.firstElementChild, x.remediation);
-      admin.offer(todo.lastElementChild, x);
-    });
-  });
+/** renderAlerts lists all alerts except the headline alert, grouped by alert name. */
+export function renderAlerts(status, admin) {
+  const alertsByName = Map.groupBy(
+    (status.alerts ?? []).filter((alert) => alert !== headlineAlert(status)),
+    (alert) => alert.name,
+  );
+  setVisible("alerts-section", alertsByName.size > 0);
+  syncList(
+    $("alerts"),
+    [...alertsByName.values()],
+    ([alert]) => alert.name,
+    () =>
+      el(
+        "li",
+        { class: "alert new" },
+        el("span", { class: "tag" }),
+        el("span", { class: "alert-name" }),
+        el("span", { class: "alert-since" }),
+        el("div"),
+      ),
+    (item, alerts) => {
+      const [tag, name, since, body] = item.children,
+        [mostSevere] = alerts;
+      tag.className = "tag " + (severityClass[mostSevere.severity] ?? "");
+      setText(tag, mostSevere.severity);
+      setText(
+        name,
+        alertTitle(status, mostSevere) +
+          (alerts.length > 1 ? `, and ${alerts.length - 1} more` : ""),
+      );
+      setText(
+        since,
+        "for " + formatElapsed(alerts.map((alert) => alert.since).sort()[0], status.at),
+      );
+      syncList(
+        body,
+        alerts,
+        (alert) => alert.subject ?? "",
+        () =>
+          el(
+            "div",
+            {},
+            el("p"),
+            el("p", { class: "technical" }),
+            el(
+              "p",
+              { class: "alert-remediation" },
+              el("span"),
+              " ",
+              el("button", { class: "button", type: "button" }),
+            ),
+          ),
+        (entry, alert) => {
+          const [plain, technical, remediation] = entry.children,
+            summary = explainTrailingCause(alert.summary);
+          setText(plain, summary.plain);
+          setText(technical, summary.technical);
+          setTextWithCode(remediation.firstElementChild, alert.remediation);
+          admin.bindAlertButton(remediation.lastElementChild, alert);
+        },
+      );
+    },
+  );
 }
 
-export function way(s) {
-  const waiting = sum(s.wal.backlog), refused = s.intake.rejected_rate;
-  say($("in-rate"), rate(s.intake.rate));
-  say($("in-note"), refused >= 0.05 ? `${rate(refused)}/s refused` : s.intake.latency.p99 > 0 ? `99 % safe on disk within ${took(s.intake.latency.p99)}` : `${count(s.intake.accepted_total)} since the start`);
-  $("stop-in").classList.toggle("tense", refused >= 0.05);
-  say($("log-waiting"), brief(waiting));
-  say($("log-note"), waiting === 0 ? "none waiting" : `oldest: ${took(s.wal.oldest_age_seconds)}${s.wal.backpressure ? "; backpressure is on" : ""}`);
-  // The basin is full at buffer.capacity; a root makes small amounts visible.
-  const fill = s.wal.capacity ? Math.min(1, Math.sqrt(waiting / s.wal.capacity)) : 0;
-  $("water-level").style.transform = `translateY(${(98 - 88 * fill).toFixed(1)}px)`;
-  say($("store-rate"), rate(s.store.rate));
-  say($("store-note"), s.store.up && s.store.batch_size === 0 ? "nothing yet" : s.store.up ? `a batch of ${count(s.store.batch_size)}` + (s.store.latency.p50 > 0 ? ` in ${took(s.store.latency.p50)}` : "") : "the database is down" + (s.store.down_since ? " for " + past(s.store.down_since, s.at) : ""));
-  $("stop-store").classList.toggle("down", !s.store.up);
-  const channels = s.channels ?? [];
-  say($("out-rate"), rate(channels.reduce((n, c) => n + c.rate, 0)));
-  const closed = channels.filter((c) => breakerOf(s, c) !== "closed"), held = closed.reduce((n, c) => n + c.queued, 0);
-  const failing = s.webhooks?.backlog?.messages;
-  say($("out-note"), failing && !closed.length ? plural(failing, "webhook waits", "webhooks wait") : channels.length === 0 ? "no channel is enabled" : closed.length ? (held ? plural(held, "waits", "wait") : "waiting") + " for " + closed.map((c) => c.name).join(", ") : channels.map((c) => c.name).join(", "));
-  $("stop-out").classList.toggle("tense", closed.length > 0 || failing > 0);
+/** renderPipeline shows a headline metric for each stage: intake, WAL, store and delivery. */
+export function renderPipeline(status) {
+  const backlog = sumValues(status.wal.backlog),
+    rejectedRate = status.intake.rejected_rate;
+  setText($("intake-rate"), formatRate(status.intake.rate));
+  setText(
+    $("intake-note"),
+    rejectedRate >= 0.05
+      ? `${formatRate(rejectedRate)}/s rejected`
+      : status.intake.latency.p99 > 0
+        ? `p99 latency: ${formatDuration(status.intake.latency.p99)}`
+        : `${formatCount(status.intake.accepted_total)} since startup`,
+  );
+  $("stage-intake").classList.toggle("warning", rejectedRate >= 0.05);
+  setText($("wal-backlog"), formatCompact(backlog));
+  setText(
+    $("wal-note"),
+    backlog === 0
+      ? "empty"
+      : `oldest: ${formatDuration(status.wal.oldest_age_seconds)}${status.wal.backpressure ? "; backpressure is active" : ""}`,
+  );
+  // The gauge is full at buffer.capacity. The square root makes a small backlog visible.
+  const fillRatio = status.wal.capacity ? Math.min(1, Math.sqrt(backlog / status.wal.capacity)) : 0;
+  $("water-level").style.transform = `translateY(${(98 - 88 * fillRatio).toFixed(1)}px)`;
+  setText($("store-rate"), formatRate(status.store.rate));
+  setText(
+    $("store-note"),
+    status.store.up && status.store.batch_size === 0
+      ? "nothing stored yet"
+      : status.store.up
+        ? `batch of ${formatCount(status.store.batch_size)}` +
+          (status.store.latency.p50 > 0 ? ` in ${formatDuration(status.store.latency.p50)}` : "")
+        : "database down" +
+          (status.store.down_since
+            ? " for " + formatElapsed(status.store.down_since, status.at)
+            : ""),
+  );
+  $("stage-store").classList.toggle("down", !status.store.up);
+  const channels = status.channels ?? [];
+  setText($("delivery-rate"), formatRate(channels.reduce((sum, channel) => sum + channel.rate, 0)));
+  const blockedChannels = channels.filter(
+      (channel) => channelBreakerState(status, channel) !== "closed",
+    ),
+    blockedMessages = blockedChannels.reduce((sum, channel) => sum + channel.queued, 0);
+  const delayedWebhooks = status.webhooks?.backlog?.messages;
+  setText(
+    $("delivery-note"),
+    delayedWebhooks && !blockedChannels.length
+      ? pluralize(delayedWebhooks, "webhook delayed", "webhooks delayed")
+      : channels.length === 0
+        ? "no channels enabled"
+        : blockedChannels.length
+          ? (blockedMessages
+              ? pluralize(blockedMessages, "message waiting", "messages waiting")
+              : "waiting") +
+            " for " +
+            blockedChannels.map((channel) => channel.name).join(", ")
+          : channels.map((channel) => channel.name).join(", "),
+  );
+  $("stage-delivery").classList.toggle(
+    "warning",
+    blockedChannels.length > 0 || delayedWebhooks > 0,
+  );
 }
 
-/** breakerOf is the state of a channel's own breaker. The status has the worst of all webhook hosts, which are other people's. */
-const breakerOf = (s, c) => s.breakers?.find((b) => b.name === c.name)?.state ?? (c.breaker || "closed");
+/**
+ * channelBreakerState returns the state of a channel's own circuit breaker. channel.breaker is only
+ * a fallback: for webhooks it is the worst state of any customer's host.
+ */
+const channelBreakerState = (status, channel) =>
+  status.breakers?.find((breaker) => breaker.name === channel.name)?.state ??
+  (channel.breaker || "closed");
 
-export function lanesPart(s) {
-  const all = sum(s.wal.backlog);
-  list($("lanes"), lanes, (l) => l, (l) =>
-    el("tr", {}, el("td", {}, l), el("td", {}, el("span", { class: "track" }, el("span", { class: "c-" + l }))), el("td", { class: "n" })),
-  (e, l) => {
-    const n = s.wal.backlog[l] ?? 0;
-    e.children[1].firstElementChild.firstElementChild.style.transform = `scaleX(${all ? n / all : 0})`;
-    say(e.children[2], count(n));
-  });
-  facts($("lanes-more"), [
-    ["Oldest waiting for", all ? took(s.wal.oldest_age_seconds) : "–"],
-    ["On disk", s.wal.disk_limit_bytes ? `${bytes(s.wal.disk_bytes)} of ${bytes(s.wal.disk_limit_bytes)}` : bytes(s.wal.disk_bytes)],
-    ["Of that, waiting", s.wal.disk_usage ? bytes(s.wal.disk_usage.waiting) : ""], ["Kept after the store has it", s.wal.disk_usage?.retained ? bytes(s.wal.disk_usage.retained) : ""],
-    ["Copies of other nodes", s.wal.disk_usage?.replicas ? bytes(s.wal.disk_usage.replicas) : ""], ["Deleted, freed later", s.wal.disk_usage ? bytes(s.wal.disk_usage.deleted) : ""],
-    ["Disk free", s.wal.free_bytes ? bytes(s.wal.free_bytes) : ""], ["Last good audit", s.wal.verified_at ? moment(s.wal.verified_at) : ""], ["Append, p99", s.wal.append_latency.p99 > 0 ? took(s.wal.append_latency.p99) : "–"],
+export function renderBacklog(status) {
+  const total = sumValues(status.wal.backlog);
+  syncList(
+    $("priorities"),
+    priorities,
+    (priority) => priority,
+    (priority) =>
+      el(
+        "tr",
+        {},
+        el("td", {}, priority),
+        el("td", {}, el("span", { class: "meter" }, el("span", { class: "c-" + priority }))),
+        el("td", { class: "numeric" }),
+      ),
+    (row, priority) => {
+      const count = status.wal.backlog[priority] ?? 0;
+      row.children[1].firstElementChild.firstElementChild.style.transform = `scaleX(${total ? count / total : 0})`;
+      setText(row.children[2], formatCount(count));
+    },
+  );
+  syncDescriptionList($("wal-details"), [
+    ["Age of oldest message", total ? formatDuration(status.wal.oldest_age_seconds) : "–"],
+    [
+      "WAL size",
+      status.wal.disk_limit_bytes
+        ? `${formatBytes(status.wal.disk_bytes)} of ${formatBytes(status.wal.disk_limit_bytes)}`
+        : formatBytes(status.wal.disk_bytes),
+    ],
+    [
+      "Waiting to be stored",
+      status.wal.disk_usage ? formatBytes(status.wal.disk_usage.waiting) : "",
+    ],
+    [
+      "Stored but retained",
+      status.wal.disk_usage?.retained ? formatBytes(status.wal.disk_usage.retained) : "",
+    ],
+    [
+      "Replicas of other nodes",
+      status.wal.disk_usage?.replicas ? formatBytes(status.wal.disk_usage.replicas) : "",
+    ],
+    [
+      "Deleted, not yet reclaimed",
+      status.wal.disk_usage ? formatBytes(status.wal.disk_usage.deleted) : "",
+    ],
+    ["Free disk space", status.wal.free_bytes ? formatBytes(status.wal.free_bytes) : ""],
+    ["Last verified", status.wal.verified_at ? formatDateTime(status.wal.verified_at) : ""],
+    [
+      "Append latency, p99",
+      status.wal.append_latency.p99 > 0 ? formatDuration(status.wal.append_latency.p99) : "–",
+    ],
   ]);
 }
 
-const levels = [["normal", ""], ["elevated", ""], ["high", "warn"], ["critical", "bad"]];
-export function pressure(s) {
-  show("part-pressure", s.pressure || s.memory);
-  const level = s.pressure ? levels.findIndex(([name]) => name === s.pressure.level) : -1;
-  show("ladder", s.pressure);
-  list($("ladder"), levels, ([name]) => name, ([name]) => el("li", {}, name), (e, [name]) => {
-    const at = levels.findIndex(([n]) => n === name);
-    e.className = at <= level ? "on " + levels[level][1] : "";
-    mark(e, "aria-current", at === level ? "step" : false);
-  });
-  const signals = s.pressure?.signals?.length ? s.pressure.signals : s.memory?.limit_bytes ? [{ name: "memory", value: s.memory.used_bytes / s.memory.limit_bytes }] : [];
-  list($("signals"), signals, (g) => g.name, (g) => el("div", { class: "signal" }, el("span", {}, g.name), el("span", { class: "track" }, el("span")), el("b")), (e, g) => {
-    // In the colour of the level that it asks for: a long backlog stands on a lower one.
-    const bar = e.children[1].firstElementChild;
-    bar.className = "c-" + (levels.find(([name]) => name === g.level)?.[1] || "water");
-    bar.style.transform = `scaleX(${Math.min(1, Math.max(0, g.value))})`;
-    say(e.children[2], g.value < 9.995 ? percent(g.value) : brief(Math.round(g.value)) + " ×");
-    mark(e, "title", g.detail);
-  });
+// The pressure levels in ascending order, as [name, CSS class].
+const pressureLevels = [
+  ["normal", ""],
+  ["elevated", ""],
+  ["high", "warn"],
+  ["critical", "bad"],
+];
+
+export function renderPressure(status) {
+  setVisible("panel-pressure", status.pressure || status.memory);
+  const currentIndex = status.pressure
+    ? pressureLevels.findIndex(([name]) => name === status.pressure.level)
+    : -1;
+  setVisible("pressure-levels", status.pressure);
+  syncList(
+    $("pressure-levels"),
+    pressureLevels,
+    ([name]) => name,
+    ([name]) => el("li", {}, name),
+    (item, [name]) => {
+      const index = pressureLevels.findIndex(([level]) => level === name);
+      item.className = index <= currentIndex ? "reached " + pressureLevels[currentIndex][1] : "";
+      setAttr(item, "aria-current", index === currentIndex ? "step" : false);
+    },
+  );
+  const signals = status.pressure?.signals?.length
+    ? status.pressure.signals
+    : status.memory?.limit_bytes
+      ? [{ name: "memory", value: status.memory.used_bytes / status.memory.limit_bytes }]
+      : [];
+  syncList(
+    $("signals"),
+    signals,
+    (signal) => signal.name,
+    (signal) =>
+      el(
+        "div",
+        { class: "signal" },
+        el("span", {}, signal.name),
+        el("span", { class: "meter" }, el("span")),
+        el("b"),
+      ),
+    (row, signal) => {
+      // Color the bar by the signal's level, not its value: a backlog far above 100% can still be at
+      // a low level.
+      const bar = row.children[1].firstElementChild;
+      bar.className =
+        "c-" + (pressureLevels.find(([name]) => name === signal.level)?.[1] || "primary");
+      bar.style.transform = `scaleX(${Math.min(1, Math.max(0, signal.value))})`;
+      setText(
+        row.children[2],
+        signal.value < 9.995
+          ? formatPercent(signal.value)
+          : formatCompact(Math.round(signal.value)) + " ×",
+      );
+      setAttr(row, "title", signal.detail);
+    },
+  );
 }
 
-export function store(s) {
-  const p = s.store.pool, why = explain(s.store.down_since ? s.store.detail : "");
-  facts($("store"), [
-    ["Kind", s.store.kind === "postgres" ? "PostgreSQL" : "embedded"], ["State", s.store.up ? "up" : "down"],
-    ["Down for", s.store.down_since ? past(s.store.down_since, s.at) : ""], ["Why", why.plain || why.technical],
-    ["Rows", rate(s.store.rate) + "/s"], ["Last batch", count(s.store.batch_size)], ["Time for a batch, p99", s.store.latency.p99 > 0 ? took(s.store.latency.p99) : "–"],
-    ["Connections", p?.max ? `${p.acquired} busy, ${p.idle} idle, of ${p.max}` : ""],
+export function renderStore(status) {
+  const pool = status.store.pool,
+    cause = explainCause(status.store.down_since ? status.store.detail : "");
+  syncDescriptionList($("store"), [
+    ["Type", status.store.kind === "postgres" ? "PostgreSQL" : "embedded"],
+    ["State", status.store.up ? "up" : "down"],
+    ["Down for", status.store.down_since ? formatElapsed(status.store.down_since, status.at) : ""],
+    ["Cause", cause.plain || cause.technical],
+    ["Rows inserted", formatRate(status.store.rate) + "/s"],
+    ["Last batch size", formatCount(status.store.batch_size)],
+    [
+      "Batch latency, p99",
+      status.store.latency.p99 > 0 ? formatDuration(status.store.latency.p99) : "–",
+    ],
+    ["Connections", pool?.max ? `${pool.acquired} busy, ${pool.idle} idle, ${pool.max} max` : ""],
   ]);
-  say($("store-technical"), why.plain && why.technical);
-  $("store").classList.toggle("down", !s.store.up);
+  setText($("store-technical"), cause.plain && cause.technical);
+  $("store").classList.toggle("down", !status.store.up);
 }
 
-export function intake(s) {
-  const refused = Object.entries(s.intake.rejected ?? {}).sort((a, b) => b[1] - a[1]);
-  facts($("intake"), [
-    ["Accepted since the start", count(s.intake.accepted_total)], ...["p50", "p90", "p99"].map((q) => ["Time to answer, " + q, s.intake.latency[q] > 0 ? took(s.intake.latency[q]) : "–"]),
-    ["Recent server errors", percent(s.intake.error_rate)],
-    ...refused.slice(0, 6).map(([code, n]) => ["Refused: " + code, count(n)]),
+export function renderIntake(status) {
+  const rejections = Object.entries(status.intake.rejected ?? {}).sort((a, b) => b[1] - a[1]);
+  syncDescriptionList($("intake"), [
+    ["Accepted since startup", formatCount(status.intake.accepted_total)],
+    ...["p50", "p90", "p99"].map((quantile) => [
+      "Latency, " + quantile,
+      status.intake.latency[quantile] > 0 ? formatDuration(status.intake.latency[quantile]) : "–",
+    ]),
+    ["Recent 5xx error rate", formatPercent(status.intake.error_rate)],
+    ...rejections.slice(0, 6).map(([code, count]) => ["Rejected: " + code, formatCount(count)]),
   ]);
 }
 
-const stateTag = { closed: ["ok", "working"], "half-open": ["warn", "being tried"], open: ["bad", "paused"], stopped: ["bad", "stopped"] };
-function breakerTag(e, state) {
-  const [kind, text] = stateTag[state] ?? ["", state || "–"];
-  e.className = "tag " + kind;
-  say(e, text);
+// The [CSS class, label] for each circuit breaker state. The labels name the effect, because "open"
+// and "closed" are easily read the wrong way around.
+const breakerTags = {
+  closed: ["ok", "healthy"],
+  "half-open": ["warn", "probing"],
+  open: ["bad", "blocking"],
+  stopped: ["bad", "stopped"],
+};
+
+function renderBreakerTag(tag, state) {
+  const [kind, label] = breakerTags[state] ?? ["", state || "–"];
+  tag.className = "tag " + kind;
+  setText(tag, label);
 }
 
-export function channels(s) {
-  show("part-channels", s.channels?.length);
-  list($("channels"), s.channels ?? [], (c) => c.name, (c) => el("tr", {}, el("th", { scope: "row" }, c.name, " ", el("span"), el("small")), ...["", "queued", "", "failed"].map((status) => el("td", { class: "n" }, el("a", { "data-view": true, "data-status": status })))), (e, c) => {
-    say(e.firstElementChild.lastElementChild, c.stop_reason || (c.throttled_until ? "throttled until " + moment(c.throttled_until) : ""));
-    [rate(c.rate), count(c.queued + c.in_flight), count(c.deferred), count(c.failed)].forEach((text, i) => {
-      const a = e.children[i + 1].firstElementChild, status = a.dataset.status;
-      say(a, text);
-      mark(a, "href", status && text !== "0" ? `messages?channel=${c.name}&status=${status}${c.name === "webhook" ? "&callbacks=true" : ""}` : false);
-    });
-    breakerTag(e.firstElementChild.firstElementChild, c.stop_reason ? "stopped" : breakerOf(s, c));
-  });
+export function renderChannels(status) {
+  setVisible("panel-channels", status.channels?.length);
+  syncList(
+    $("channels"),
+    status.channels ?? [],
+    (channel) => channel.name,
+    (channel) =>
+      el(
+        "tr",
+        {},
+        el("th", { scope: "row" }, channel.name, " ", el("span"), el("small")),
+        ...["", "queued", "", "failed"].map((messageStatus) =>
+          el(
+            "td",
+            { class: "numeric" },
+            el("a", { "data-view": true, "data-status": messageStatus }),
+          ),
+        ),
+      ),
+    (row, channel) => {
+      setText(
+        row.firstElementChild.lastElementChild,
+        channel.stop_reason ||
+          (channel.throttled_until
+            ? "throttled until " + formatDateTime(channel.throttled_until)
+            : ""),
+      );
+      [
+        formatRate(channel.rate),
+        formatCount(channel.queued + channel.in_flight),
+        formatCount(channel.deferred),
+        formatCount(channel.failed),
+      ].forEach((text, i) => {
+        const link = row.children[i + 1].firstElementChild,
+          messageStatus = link.dataset.status;
+        setText(link, text);
+        setAttr(
+          link,
+          "href",
+          messageStatus && text !== "0"
+            ? `messages?channel=${channel.name}&status=${messageStatus}${channel.name === "webhook" ? "&callbacks=true" : ""}`
+            : false,
+        );
+      });
+      renderBreakerTag(
+        row.firstElementChild.firstElementChild,
+        channel.stop_reason ? "stopped" : channelBreakerState(status, channel),
+      );
+    },
+  );
 }
 
-/** breakers lists those of services, and hosts whose breaker is held; those that are not closed first, and with buttons for an admin. */
-export function breakers(s, admin) {
-  const all = (s.breakers ?? []).filter((b) => !b.name.includes(":") || b.forced).sort((a, b) => (a.state === "closed") - (b.state === "closed") || a.name.localeCompare(b.name)).slice(0, 40);
-  show("part-breakers", s.breakers);
-  show("breakers-empty", all.length === 0);
-  list($("breakers"), all, (b) => b.name, (b) => {
-    const force = (verb, text) => el("button", { class: "button", type: "button", "data-verb": verb, onclick: () => admin.force(b.name, verb) }, text);
-    return el("li", {}, el("span", { class: "tag" }), el("span", { class: "grow" }, b.name, el("small"), el("small", { class: "technical" })), el("span", { class: "buttons" }, force("open", "Pause"), force("close", "Never pause"), force("auto", "Automatic")));
-  }, (e, b) => {
-    breakerTag(e.children[0], b.state);
-    const [state, technical] = e.children[1].children, why = explain(b.reason);
-    say(technical, why.technical);
-    say(state, [
-      b.forced ? `${b.forced === "open" ? "paused" : "kept going"}${b.forced_by ? " by " + b.forced_by : ""} since ${moment(b.forced_at)}` : "", b.open_on?.length ? "on node " + b.open_on.join(", ") : "", b.state !== "closed" && b.since ? "for " + past(b.since, s.at) : "",
-      b.next_probe ? "tries again " + moment(b.next_probe) : "", why.plain,
-    ].filter(Boolean).join(" · "));
-    mark(e.children[2], "hidden", !admin.mayForce());
-    for (const button of e.children[2].children) {
-      const verb = button.dataset.verb;
-      if (verb === "open") say(button, b.state === "closed" ? "Pause" : "Keep paused");
-      if (verb === "auto") say(button, b.forced || b.state === "closed" ? "Automatic" : "Try now");
-      mark(button, "aria-label", button.textContent + ": the breaker of " + b.name);
-      button.disabled = verb === "auto" ? !b.forced && b.state === "closed" : (b.forced === "open" && verb === "open") || (b.forced === "closed" && verb === "close");
-    }
-  });
+/**
+ * renderBreakers lists the circuit breakers, with closed breakers last. The breaker of a single
+ * webhook receiver (named "webhook:…") is listed only if an operator has forced it. The buttons are
+ * shown only to operators whose role may force a breaker.
+ */
+export function renderBreakers(status, admin) {
+  const breakers = (status.breakers ?? [])
+    .filter((breaker) => !breaker.name.includes(":") || breaker.forced)
+    .sort((a, b) => (a.state === "closed") - (b.state === "closed") || a.name.localeCompare(b.name))
+    .slice(0, 40);
+  setVisible("panel-breakers", status.breakers);
+  setVisible("breakers-empty", breakers.length === 0);
+  syncList(
+    $("breakers"),
+    breakers,
+    (breaker) => breaker.name,
+    (breaker) => {
+      const actionButton = (action, label) =>
+        el(
+          "button",
+          {
+            class: "button",
+            type: "button",
+            "data-action": action,
+            onclick: () => admin.setBreaker(breaker.name, action),
+          },
+          label,
+        );
+      return el(
+        "li",
+        {},
+        el("span", { class: "tag" }),
+        el(
+          "span",
+          { class: "grow" },
+          breaker.name,
+          el("small"),
+          el("small", { class: "technical" }),
+        ),
+        el(
+          "span",
+          { class: "buttons" },
+          actionButton("open", "Block"),
+          actionButton("close", "Never block"),
+          actionButton("auto", "Automatic"),
+        ),
+      );
+    },
+    (row, breaker) => {
+      renderBreakerTag(row.children[0], breaker.state);
+      const [detail, technical] = row.children[1].children,
+        cause = explainCause(breaker.reason);
+      setText(technical, cause.technical);
+      setText(
+        detail,
+        [
+          breaker.forced
+            ? `${breaker.forced === "open" ? "set to block" : "set to never block"}${breaker.forced_by ? " by " + breaker.forced_by : ""} on ${formatDateTime(breaker.forced_at)}`
+            : "",
+          breaker.open_on?.length ? "on node " + breaker.open_on.join(", ") : "",
+          breaker.state !== "closed" && breaker.since
+            ? "for " + formatElapsed(breaker.since, status.at)
+            : "",
+          breaker.next_probe ? "next probe " + formatDateTime(breaker.next_probe) : "",
+          cause.plain,
+        ]
+          .filter(Boolean)
+          .join(" · "),
+      );
+      setAttr(row.children[2], "hidden", !admin.canForceBreakers());
+      for (const button of row.children[2].children) {
+        const action = button.dataset.action;
+        if (action === "open")
+          setText(button, breaker.state === "closed" ? "Block" : "Keep blocking");
+        if (action === "auto")
+          setText(button, breaker.forced || breaker.state === "closed" ? "Automatic" : "Retry now");
+        setAttr(button, "aria-label", button.textContent + ": circuit breaker for " + breaker.name);
+        button.disabled =
+          action === "auto"
+            ? !breaker.forced && breaker.state === "closed"
+            : (breaker.forced === "open" && action === "open") ||
+              (breaker.forced === "closed" && action === "close");
+      }
+    },
+  );
 }
 
-export function limiter(s) {
-  show("part-limiter", s.limiter);
-  if (!s.limiter) return;
-  facts($("limiter"), [["Mode", { share: "equal share: no quorum", reject: "refuses: no quorum" }[s.limiter.mode] ?? s.limiter.mode], ["Leases held", count(s.limiter.leases)], ["Raft commands", rate(s.limiter.commands_per_second) + "/s"], ["Refused since the start", count(s.limiter.limited)]]);
-  const top = s.limiter.top_accounts ?? [];
-  show("top-table", top.length);
-  list($("top"), top, (a) => a.account, (a) => el("tr", {}, el("td"), el("td", { class: "n" }), el("td", { class: "n" })), (e, a) => {
-    say(e.children[0], a.account + " (" + a.plan + ")"); say(e.children[1], count(a.rate)); say(e.children[2], count(a.limit));
-  });
+export function renderLimiter(status) {
+  setVisible("panel-limiter", status.limiter);
+  if (!status.limiter) return;
+  syncDescriptionList($("limiter"), [
+    [
+      "Mode",
+      { share: "equal share (no quorum)", reject: "rejecting (no quorum)" }[status.limiter.mode] ??
+        status.limiter.mode,
+    ],
+    ["Active leases", formatCount(status.limiter.leases)],
+    ["Raft commands", formatRate(status.limiter.commands_per_second) + "/s"],
+    ["Rejected since startup", formatCount(status.limiter.limited)],
+  ]);
+  const topAccounts = status.limiter.top_accounts ?? [];
+  setVisible("top-accounts-table", topAccounts.length);
+  syncList(
+    $("top-accounts"),
+    topAccounts,
+    (usage) => usage.account,
+    () => el("tr", {}, el("td"), el("td", { class: "numeric" }), el("td", { class: "numeric" })),
+    (row, usage) => {
+      setText(row.children[0], usage.account + " (" + usage.plan + ")");
+      setText(row.children[1], formatCount(usage.rate));
+      setText(row.children[2], formatCount(usage.limit));
+    },
+  );
 }
 
-/** nodes shows how each node of a cluster is doing, by what it last said of itself. */
-export function nodes(s) {
-  const all = s.raft.members ?? [], own = all.find((m) => m.node === s.node);
-  show("nodes-section", all.length > 1);
-  say($("way-whose"), all.length > 1 ? `These figures, charts and parts are node ${s.node}'s.` : "");
-  if (all.length <= 1) return;
-  list($("nodes"), all, (m) => m.node, (m) => el("tr", {}, el("th", { scope: "row" }, `Node ${m.node}` + (m === own ? ", this one" : ""), el("small")), el("td", {}, el("span")), ...Array.from({ length: 3 }, () => el("td", { class: "n" })), el("td", {}, el("span"), el("small"))), (e, m) => {
-    const away = m.reachable === false, n = m.summary ?? {}, [name, state, ...cells] = e.children;
-    mark(e, "class", away ? "away" : false);
-    say(name.lastElementChild, m.address);
-    const [kind, text] = away ? ["bad", "no response"] : n.health === "unready" ? ["bad", "refuses"] : n.alerts > 0 ? ["warn", plural(n.alerts, "alert", "alerts")] : [m.role === "leader" ? "ok" : "", m.role];
-    state.firstElementChild.className = "tag " + kind;
-    say(state.firstElementChild, text);
-    const [accepted, log, unsent, version] = cells;
-    say(accepted, away || !m.summary ? "–" : rate(n.rate));
-    say(log, m.summary ? count(n.backlog) : "–");
-    say(unsent, unsentOf(m));
-    say(version.firstElementChild, n.version ?? "–");
-    say(version.lastElementChild, away || !m.summary ? "" : "up " + took(n.uptime_seconds));
-  });
-  const there = all.filter((m) => m.summary && m.reachable !== false).map((m) => m.summary), total = (key) => there.reduce((sum, n) => sum + n[key], 0);
-  list($("nodes-all"), [0], () => "all", () => el("tr", {}, el("th", { scope: "row" }, "Together"), el("td"), ...Array.from({ length: 3 }, () => el("td", { class: "n" })), el("td")), (e) =>
-    [rate(total("rate")), count(total("backlog")), count(total("unsent"))].forEach((text, i) => say(e.children[i + 2], text)));
-  say($("nodes-more"), s.raft.leader === 0 ? "They have no leader." : `Node ${s.raft.leader} leads, term ${s.raft.term}.`);
+/** renderNodes shows the latest summary that each member of the cluster has reported. */
+export function renderNodes(status) {
+  const members = status.raft.members ?? [],
+    localMember = members.find((member) => member.node === status.node);
+  setVisible("nodes-section", members.length > 1);
+  setText(
+    $("pipeline-scope"),
+    members.length > 1
+      ? `These metrics, the charts and the components below are for node ${status.node} only.`
+      : "",
+  );
+  if (members.length <= 1) return;
+  syncList(
+    $("nodes"),
+    members,
+    (member) => member.node,
+    (member) =>
+      el(
+        "tr",
+        {},
+        el(
+          "th",
+          { scope: "row" },
+          `Node ${member.node}` + (member === localMember ? " (local)" : ""),
+          el("small"),
+        ),
+        el("td", {}, el("span")),
+        ...Array.from({ length: 3 }, () => el("td", { class: "numeric" })),
+        el("td", {}, el("span"), el("small")),
+      ),
+    (row, member) => {
+      const unreachable = member.reachable === false,
+        summary = member.summary ?? {},
+        [nameCell, stateCell, ...cells] = row.children;
+      setAttr(row, "class", unreachable ? "unreachable" : false);
+      setText(nameCell.lastElementChild, member.address);
+      const [kind, label] = unreachable
+        ? ["bad", "no response"]
+        : summary.health === "unready"
+          ? ["bad", "unready"]
+          : summary.alerts > 0
+            ? ["warn", pluralize(summary.alerts, "alert", "alerts")]
+            : [member.role === "leader" ? "ok" : "", member.role];
+      stateCell.firstElementChild.className = "tag " + kind;
+      setText(stateCell.firstElementChild, label);
+      const [rateCell, backlogCell, unsentCell, versionCell] = cells;
+      setText(rateCell, unreachable || !member.summary ? "–" : formatRate(summary.rate));
+      setText(backlogCell, member.summary ? formatCount(summary.backlog) : "–");
+      setText(unsentCell, describeUnsent(member));
+      setText(versionCell.firstElementChild, summary.version ?? "–");
+      setText(
+        versionCell.lastElementChild,
+        unreachable || !member.summary ? "" : "up " + formatDuration(summary.uptime_seconds),
+      );
+    },
+  );
+  const reachableSummaries = members
+      .filter((member) => member.summary && member.reachable !== false)
+      .map((member) => member.summary),
+    total = (field) => reachableSummaries.reduce((sum, summary) => sum + summary[field], 0);
+  syncList(
+    $("nodes-total"),
+    [0],
+    () => "total",
+    () =>
+      el(
+        "tr",
+        {},
+        el("th", { scope: "row" }, "Total"),
+        el("td"),
+        ...Array.from({ length: 3 }, () => el("td", { class: "numeric" })),
+        el("td"),
+      ),
+    (row) =>
+      [
+        formatRate(total("rate")),
+        formatCount(total("backlog")),
+        formatCount(total("unsent")),
+      ].forEach((text, i) => setText(row.children[i + 2], text)),
+  );
+  setText(
+    $("nodes-leader"),
+    status.raft.leader === 0
+      ? "The cluster has no leader."
+      : `Node ${status.raft.leader} is the leader (term ${status.raft.term}).`,
+  );
 }
 
-/** unsentOf says how much a node still has to send, and who does it for one that is away. */
-function unsentOf(m) {
-  if (m.reachable !== false && m.summary) return count(m.summary.unsent);
-  return (m.queues ?? []).map((q) => count(q.waiting) + (q.owner === m.node ? "" : `, by node ${q.owner} now`)).join("; ") || "–";
+/**
+ * describeUnsent returns a member's number of unsent messages. For an unreachable member, it also
+ * names the node that has taken over each of the member's delivery queues.
+ */
+function describeUnsent(member) {
+  if (member.reachable !== false && member.summary) return formatCount(member.summary.unsent);
+  return (
+    (member.queues ?? [])
+      .map(
+        (queue) =>
+          formatCount(queue.waiting) +
+          (queue.owner === member.node ? "" : `, now on node ${queue.owner}`),
+      )
+      .join("; ") || "–"
+  );
 }
 
-export function config(s, admin) {
-  facts($("config"), [["Version", String(s.config.version)], ["Loaded", moment(s.config.loaded_at)], ["Drift", s.config.drift?.join(", ")], ["Last reload", s.config.last_error ? "failed: " + s.config.last_error : ""]]);
-  list($("versions"), (s.config.history ?? []).slice(0, 6), (v) => v.version + v.outcome, (v) =>
-    el("li", {}, el("span", { class: "grow" }, "Version " + v.version, el("small", {}, [moment(v.at), v.actor, v.changed?.join(", "), v.outcome.replaceAll("_", " ")].filter(Boolean).join(" · "))),
-      el("button", { class: "button", type: "button", "aria-label": "Go back to it: version " + v.version, onclick: () => admin.rollback(v.version) }, "Go back to it")),
-  (e, v) => mark(e.lastElementChild, "hidden", !admin.may("POST /config/rollback") || v.version === s.config.version));
+export function renderConfig(status, admin) {
+  syncDescriptionList($("config"), [
+    ["Version", String(status.config.version)],
+    ["Loaded", formatDateTime(status.config.loaded_at)],
+    ["Drift", status.config.drift?.join(", ")],
+    ["Last reload", status.config.last_error ? "failed: " + status.config.last_error : ""],
+  ]);
+  syncList(
+    $("versions"),
+    (status.config.history ?? []).slice(0, 6),
+    (entry) => entry.version + entry.outcome,
+    (entry) =>
+      el(
+        "li",
+        {},
+        el(
+          "span",
+          { class: "grow" },
+          "Version " + entry.version,
+          el(
+            "small",
+            {},
+            [
+              formatDateTime(entry.at),
+              entry.actor,
+              entry.changed?.join(", "),
+              entry.outcome.replaceAll("_", " "),
+            ]
+              .filter(Boolean)
+              .join(" · "),
+          ),
+        ),
+        el(
+          "button",
+          {
+            class: "button",
+            type: "button",
+            "aria-label": "Roll back to version " + entry.version,
+            onclick: () => admin.rollBackConfig(entry.version),
+          },
+          "Roll back",
+        ),
+      ),
+    (row, entry) =>
+      setAttr(
+        row.lastElementChild,
+        "hidden",
+        !admin.isAllowed("POST /config/rollback") || entry.version === status.config.version,
+      ),
+  );
 }
 
-/** record shows who has changed, read or tried what, once that is asked for. */
-export function record(admin) {
-  const more = $("record-more");
-  more.addEventListener("toggle", async () => {
-    if (!more.open) return;
-    const answer = await admin.call("GET /audit-log").catch((e) => ({ failed: e.message }));
-    say($("record-note"), answer.failed ?? (answer.unreachable_nodes ? "Not complete, as some nodes do not answer: " + answer.unreachable_nodes.join("; ") : ""));
-    $("record").replaceChildren(...(answer.data ?? []).slice(0, 100).map((r) =>
-      el("li", {}, el("span", { class: "grow" }, el("b", {}, r.actor || "Somebody"), ": " + r.action,
-        el("small", {}, [moment(r.time), "node " + r.node, r.remote && "from " + r.remote].filter(Boolean).join(" · "))),
-      r.code ? el("span", { class: "tag bad" }, "refused: " + r.code.replaceAll("_", " ")) : null)));
+/** initAuditLog makes the page load the audit log each time the operator expands it. */
+export function initAuditLog(admin) {
+  const details = $("audit-log-details");
+  details.addEventListener("toggle", async () => {
+    if (!details.open) return;
+    const result = await admin
+      .request("GET /audit-log")
+      .catch((error) => ({ errorMessage: error.message }));
+    setText(
+      $("audit-log-note"),
+      result.errorMessage ??
+        (result.unreachable_nodes
+          ? "The list is incomplete because some nodes are unreachable: " +
+            result.unreachable_nodes.join("; ")
+          : ""),
+    );
+    $("audit-log").replaceChildren(
+      ...(result.data ?? [])
+        .slice(0, 100)
+        .map((entry) =>
+          el(
+            "li",
+            {},
+            el(
+              "span",
+              { class: "grow" },
+              el("b", {}, entry.actor || "Unknown"),
+              ": " + entry.action,
+              el(
+                "small",
+                {},
+                [
+                  formatDateTime(entry.time),
+                  "node " + entry.node,
+                  entry.remote && "from " + entry.remote,
+                ]
+                  .filter(Boolean)
+                  .join(" · "),
+              ),
+            ),
+            entry.code
+              ? el("span", { class: "tag bad" }, "rejected: " + entry.code.replaceAll("_", " "))
+              : null,
+          ),
+        ),
+    );
   });
 }

@@ -1,0 +1,45 @@
+// Package web serves Forebay's two web pages: the status page for operators, and the portal in which
+// a platform's customers manage their webhook endpoints. Both are embedded static files. They have
+// no build step and load nothing from other sites.
+//
+// # Status page
+//
+// The status page has two views: the node's status at /, and message search at /messages, where
+// ?id= selects a message. It uses only routes of the listener that serves it: /events for the live
+// status, /history.json for the last hour, /login, and /admin/v1 for the actions of a logged-in
+// operator. All of its URLs are relative, so a proxy may serve it under a path prefix.
+//
+//	embed.go              Handler, caching and security headers
+//	static/app.js         entry point; chart history
+//	static/router.js      switching between the two views
+//	static/feed.js        live status over server-sent events
+//	static/admin.js       login and admin API client
+//	static/health.js      health headline and alert titles
+//	static/sections.js    alerts, pipeline, cluster nodes and component panels
+//	static/chart.js       time series charts
+//	static/endpoints.js   failing webhook receivers and endpoints
+//	static/quickstart.js  instructions for the first message
+//	static/messages.js    message search and details
+//	static/content.js     message content and email preview
+//	static/causes.js      plain explanations of error messages
+//
+// # Portal
+//
+// The portal is served at /portal/ on the public listener. It uses only /v1, and authenticates with
+// the API key from its link. It shares dom.js, format.js, timeline.js and shared.css with the status
+// page.
+//
+//	portal.go             PortalHandler
+//	settings.go           configuration and its validation
+//	color.go              theme from the brand color
+//	portal/app.js         entry point; routing and polling
+//	portal/api.js         API key and API client
+//	portal/components.js  shared UI components
+//	portal/status.js      status texts for endpoints and deliveries
+//	portal/overview.js    list of endpoints
+//	portal/endpoint.js    view of one endpoint
+//	portal/form.js        adding and editing an endpoint
+//	portal/deliveries.js  list and details of deliveries
+//	portal/resend.js      resending missed events
+//	portal/signing.js     signing secret and sample verification code
+package web

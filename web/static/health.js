@@ -1,0 +1,215 @@
+// The health summary at the top of the status page: a headline, details, and what to do.
+import { explainTrailingCause } from "./causes.js";
+import {
+  formatCount,
+  formatDateTime,
+  formatElapsed,
+  pluralize,
+  formatRate,
+  sumValues,
+  formatDuration,
+} from "./format.js";
+
+// The SVG paths of the health icon for each state: [background shape, symbol].
+const iconPaths = {
+  ok: ["M32 2a30 30 0 1 0 0 60 30 30 0 0 0 0-60z", "M19 33l9 9 17-19"],
+  warn: [
+    "M32 4a5 5 0 0 1 4.4 2.6l25 46A5 5 0 0 1 57 60H7a5 5 0 0 1-4.4-7.4l25-46A5 5 0 0 1 32 4z",
+    "M32 22v17M32 49v.5",
+  ],
+  bad: [
+    "M20.5 2h23a3 3 0 0 1 2.1.9l15.5 15.5a3 3 0 0 1 .9 2.1v23a3 3 0 0 1-.9 2.1L45.6 61.1a3 3 0 0 1-2.1.9h-23a3 3 0 0 1-2.1-.9L2.9 45.6a3 3 0 0 1-.9-2.1v-23a3 3 0 0 1 .9-2.1L18.4 2.9A3 3 0 0 1 20.5 2z",
+    "M22 22l20 20M42 22L22 42",
+  ],
+  wait: ["M32 2a30 30 0 1 0 0 60 30 30 0 0 0 0-60z", "M18 32h28"],
+};
+export const iconPathsFor = (state) => iconPaths[state];
+
+const loadSheddingHeadline = (status, alert) =>
+  alert.severity === "critical"
+    ? "Only critical messages are being accepted."
+    : "Low-priority messages are being rejected.";
+
+// The headline for each alert name in appliance/monitor/alerts.txt.
+const headlines = {
+  acceptance_latency: () => "Submissions are slow.",
+  error_rate: () => "Submissions are failing.",
+  backlog: () => "The WAL backlog is large.",
+  backlog_age: () => "Messages are waiting too long.",
+  database_down: (status) =>
+    status.store.kind === "embedded"
+      ? "The store is rejecting writes."
+      : status.store.up
+        ? "The database is rejecting writes."
+        : "The database is down.",
+  database_unreachable: () => "This node cannot reach the database.",
+  database_slow: () => "The database is slow.",
+  database_unsafe: () => "The database's settings risk data loss.",
+  delivery_paused: () => "Delivery is paused.",
+  breaker_open: (status, alert) =>
+    (({ email: "The SMTP relay", whatsapp: "WhatsApp", database: "The database" })[alert.subject] ??
+      alert.subject) + " is unreachable.",
+  breaker_forced: (status, alert) =>
+    `The ${alert.subject} circuit breaker is forced ${status.breakers?.find((breaker) => breaker.name === alert.subject)?.forced === "closed" ? "closed" : "open"}.`,
+  channel_stopped: (status, alert) => "Channel " + alert.subject + " has stopped.",
+  channel_disabled: (status, alert) =>
+    "Messages are queued for " + alert.subject + ", which is not configured.",
+  mailbox_unreadable: (status, alert) =>
+    "The bounce mailbox of " + alert.subject + " is unreadable.",
+  messages_rejected: (status, alert) => "A provider is rejecting messages (" + alert.subject + ").",
+  webhooks_failing: () => "Most webhook deliveries are failing.",
+  disk: (status) => (status.wal.full ? "The disk is full." : "Disk space is low."),
+  memory: loadSheddingHeadline,
+  connections: loadSheddingHeadline,
+  raft_no_leader: (status) =>
+    status.raft.not_member ? "This node is not in the cluster." : "The cluster has no leader.",
+  raft_member_unreachable: (status, alert) => alert.subject.replace(/^n/, "N") + " is unreachable.",
+  config_drift: () => "The configuration has drifted.",
+  config_reload_failed: () => "The configuration reload failed.",
+  component_unavailable: (status, alert) => "A component is unavailable: " + alert.subject + ".",
+  certificate_expiring: () => "A certificate is about to expire.",
+  clock_skew: (status, alert) =>
+    "The clock of " +
+    (alert.subject === "database" ? "the database" : alert.subject) +
+    " differs from this node's.",
+  messages_missing: () => "Messages are missing.",
+  database_lost_messages: () => "The database has lost messages.",
+  messages_stuck: () => "Messages are stuck.",
+  wal_unreplicated: () => "The WAL is not being replicated.",
+};
+
+/** alertTitle returns an alert's headline without the final period. */
+export const alertTitle = (status, alert) =>
+  (headlines[alert.name]?.(status, alert) ?? alert.name.replaceAll("_", " ")).replace(/\.$/, "");
+
+/**
+ * headlineAlert returns the alert that the headline describes, or undefined. That is the most severe
+ * alert, unless it is only a notice. An unready node's headline shows status.reason instead.
+ */
+export const headlineAlert = (status) =>
+  (status.health === "unready" ? [] : (status.alerts ?? []))
+    .slice(0, 1)
+    .find((alert) => alert.severity !== "notice");
+
+/**
+ * summarizeHealth returns {state, title, detail, technical, remediationTitle, remediation, alert}.
+ * state is "ok", "warn", "bad" or "wait". status is undefined until the first status arrives.
+ */
+export function summarizeHealth(status, connectionState) {
+  if (!status) {
+    return connectionState === "lost"
+      ? {
+          state: "bad",
+          title: "Forebay is not responding.",
+          detail: "This page reconnects automatically.",
+          remediation:
+            "On the server, run `systemctl status forebay`, then `journalctl -u forebay -n 50`.",
+        }
+      : { state: "wait", title: "Loading…", detail: "", remediation: "" };
+  }
+  if (connectionState === "lost") {
+    const staleNote = `The data below is from ${formatDateTime(status.at)}. This page reconnects automatically.`;
+    return status.draining
+      ? {
+          state: "warn",
+          title: "Forebay has stopped.",
+          detail: "It shut down gracefully, and no accepted messages were lost. " + staleNote,
+          remediation: "If it does not restart automatically, run `systemctl start forebay`.",
+        }
+      : {
+          state: "bad",
+          title: "Forebay is unreachable.",
+          detail: staleNote + " Accepted messages are safe on the node's disk.",
+          remediation:
+            "On the server, run `systemctl status forebay`, then `journalctl -u forebay -n 50`.",
+        };
+  }
+  if (status.draining) {
+    return {
+      state: "warn",
+      title: "Shutting down gracefully.",
+      detail: "New messages are being rejected. Accepted messages are safe.",
+      remediation: "",
+    };
+  }
+  const alert = headlineAlert(status);
+  if (alert) {
+    const otherAlertCount = status.alerts.length - 1,
+      summary = explainTrailingCause(alert.summary);
+    return {
+      state: status.alerts.some((a) => a.severity === "critical") ? "bad" : "warn",
+      title: headlines[alert.name]?.(status, alert) ?? alertTitle(status, alert) + ".",
+      detail: [
+        stripRepeatedTitle(alertTitle(status, alert), summary.plain),
+        alert.name === "database_down" ? describeBufferedMessages(status) : "",
+        otherAlertCount > 0
+          ? pluralize(otherAlertCount, "more alert", "more alerts") + " below."
+          : "",
+      ]
+        .filter(Boolean)
+        .join(" "),
+      remediationTitle: "What to do (started " + formatElapsed(alert.since, status.at) + " ago)",
+      remediation: alert.remediation,
+      technical: summary.technical,
+      alert,
+    };
+  }
+  if (status.health !== "ready") {
+    const unready = status.health === "unready";
+    return {
+      state: unready ? "bad" : "warn",
+      title: unready ? "Submissions are being rejected." : "Forebay is degraded.",
+      detail: status.reason[0].toUpperCase() + status.reason.slice(1) + ".",
+      remediation: status.alerts?.length
+        ? "Follow the instructions in the alerts below."
+        : "If this persists, run `forebay status`, then `journalctl -u forebay -n 50`.",
+    };
+  }
+  if (status.wal.last_seq === 0) {
+    return { state: "ok", title: "Ready for the first message.", detail: "", remediation: "" };
+  }
+  // Some receivers are always failing, and only their owners can fix them, so the state stays "ok".
+  const webhookBacklog = status.webhooks?.backlog;
+  if (webhookBacklog) {
+    const detail = `${pluralize(webhookBacklog.messages, "webhook is", "webhooks are")} queued for ${pluralize(webhookBacklog.receivers, "failing receiver", "failing receivers")}. Queued webhooks are retried until they expire.`;
+    return {
+      state: "ok",
+      title: "Forebay is healthy, but some webhooks are delayed.",
+      detail,
+      remediation: "",
+    };
+  }
+  return {
+    state: "ok",
+    title: "Forebay is healthy.",
+    detail: describeTraffic(status),
+    remediation: "",
+  };
+}
+
+/** stripRepeatedTitle shortens a summary of the form "TITLE, so REST" to the capitalized REST. */
+function stripRepeatedTitle(title, summary) {
+  const prefix = title + ", so ";
+  if (!summary.startsWith(prefix)) return summary;
+  return summary[prefix.length].toUpperCase() + summary.slice(prefix.length + 1);
+}
+
+const walBacklog = (status) => sumValues(status.wal.backlog);
+const describeBufferedMessages = (status) =>
+  `${pluralize(walBacklog(status), "message is", "messages are")} safely buffered in the WAL.`;
+
+function describeTraffic(status) {
+  const channelTotal = (field) => sumValues(status.channels?.map((channel) => channel[field]));
+  const pending =
+    [
+      [walBacklog(status), "waiting to be stored"],
+      [channelTotal("queued"), "queued for delivery"],
+      [channelTotal("deferred"), "deferred"],
+    ]
+      .filter(([n]) => n > 0)
+      .map(([n, stage]) => `${pluralize(n, "is", "are")} ${stage}`)
+      .join(", ") || "none are pending";
+  if (status.intake.rate < 0.05)
+    return `No messages are arriving; ${pending}. ${formatCount(status.intake.accepted_total)} accepted since startup.`;
+  return `Accepting ${formatRate(status.intake.rate)} messages per second${status.intake.latency.p50 > 0 ? ` with a median latency of ${formatDuration(status.intake.latency.p50)}` : ""}; ${pending}.`;
+}

@@ -1,0 +1,63 @@
+// The quickstart box of a new node: it shows how to send a first message, and then its progress.
+import { $, copyToClipboard, el, syncList, setAttr, setText } from "./dom.js";
+import { curlCommand } from "./messages.js";
+import { sumValues, formatDuration } from "./format.js";
+
+const hideAfterMessages = 10;
+
+let commands = "";
+$("quickstart-copy").addEventListener("click", () => copyToClipboard(commands, "Command"));
+
+export function renderQuickstart(status, apiURL) {
+  const noMessages = status.wal.last_seq === 0;
+  const visible =
+    status.wal.last_seq < hideAfterMessages && status.health !== "unready" && !status.draining;
+  setAttr($("quickstart-section"), "hidden", !visible);
+  if (!visible) return;
+  const sendCommand = curlCommand(
+    apiURL,
+    { channel: "archive", body: "Hello, Forebay" },
+    status.dev_key,
+  );
+  commands = status.dev_key
+    ? sendCommand
+    : "forebay account create acme --plan premium\nFOREBAY_KEY=$(forebay key create acme)\n" +
+      sendCommand;
+  setText(
+    $("quickstart-text"),
+    status.dev_key
+      ? "A development account is ready. Run this command on the server:"
+      : "Run these commands on the server to create an account and an API key, and to send a message:",
+  );
+  setText($("quickstart-code"), commands);
+  const stored = !noMessages && sumValues(status.wal.backlog) === 0 && status.store.up;
+  syncList(
+    $("quickstart-steps"),
+    [
+      [
+        "accepted",
+        !noMessages,
+        "Accepted" +
+          (noMessages || !status.intake.latency.p99
+            ? ""
+            : ` and written to disk in ${formatDuration(status.intake.latency.p99)}`),
+      ],
+      ["stored", stored, stored ? "Saved in the store" : "Stored"],
+    ],
+    ([key]) => key,
+    () => el("li"),
+    (item, [, done, text]) => {
+      item.className = done ? "done" : "";
+      setText(item, text);
+    },
+  );
+  setAttr($("quickstart-link"), "hidden", !stored);
+  setText(
+    $("quickstart-title"),
+    noMessages
+      ? "Send your first message"
+      : stored
+        ? "Your message was stored"
+        : "Your message was accepted",
+  );
+}

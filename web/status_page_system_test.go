@@ -1,0 +1,314 @@
+//go:build system
+
+package web_test
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/chromedp/chromedp"
+	"github.com/chromedp/chromedp/kb"
+
+	"forebay/httpapi/admin"
+)
+
+// TestEveryStateRendersCleanly renders each node state at three widths and in both color schemes.
+// There must be no overflow, no console errors and no requests to other origins.
+func TestEveryStateRendersCleanly(t *testing.T) {
+	s, ctx := newFakeNode(t), newBrowserTab(t)
+	monitor := monitorPage(t, ctx, s.URL)
+	for _, tc := range []struct {
+		name        string
+		status      object
+		withHistory bool
+		title       string
+		state       string
+	}{
+		{"healthy", healthyStatus(), true, "Forebay is healthy.", "ok"},
+		{"empty", newNodeStatus(), false, "Ready for the first message.", "ok"},
+		{"database-down", databaseDownStatus(), true, "The database is down.", "bad"},
+		{"backlog-growing", backlogGrowingStatus(), true, "Low-priority messages are being rejected.", "bad"},
+		{"member-unreachable", memberUnreachableStatus(), true, "Node 2 is unreachable.", "warn"},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			s.setStatus(tc.status, tc.withHistory)
+			runActions(t, ctx, chromedp.Navigate(s.URL+"/"))
+			for _, size := range []struct {
+				name          string
+				width, height int64
+			}{{"phone", 390, 844}, {"tablet", 820, 1180}, {"wide", 1440, 900}} {
+				for _, scheme := range []string{"light", "dark"} {
+					if tc.name != "healthy" && (size.name == "wide") != (scheme == "light") {
+						continue // testing every combination would take a minute and add no coverage
+					}
+					runActions(t, ctx, emulateScreen(size.width, size.height, scheme))
+					waitFor(t, ctx, `innerWidth === `+fmt.Sprint(size.width)+` && document.getElementById("health-title").textContent === "`+tc.title+`" && document.querySelectorAll(".plot").length === 4 && document.querySelector(".plot").childElementCount > 3`)
+					state := evaluate[string](t, ctx, `document.documentElement.dataset.state`)
+					overflow := evaluate[bool](t, ctx, `document.documentElement.scrollWidth > innerWidth || [...document.querySelectorAll("#status-view .scroll")].some((e) => e.scrollWidth > e.clientWidth)`)
+					wrongScheme := evaluate[bool](t, ctx, `(getComputedStyle(document.documentElement).backgroundColor === "rgb(11, 20, 19)") !== `+fmt.Sprint(scheme == "dark"))
+					if state != tc.state || overflow || wrongScheme {
+						t.Errorf("%s %s: state = %q, want %q; overflow = %v; wrong color scheme = %v", size.name, scheme, state, tc.state, overflow, wrongScheme)
+					}
+					checkScreenshot(t, ctx, tc.name+"-"+size.name+"-"+scheme)
+				}
+			}
+			monitor.check(t)
+		})
+	}
+}
+
+// TestChannelsShowWhyTheyAreNotSending checks that a stopped channel and a throttled channel each
+// show the reason, and that their rows still fit on a phone.
+func TestChannelsShowWhyTheyAreNotSending(t *testing.T) {
+	s, ctx := newFakeNode(t), newBrowserTab(t)
+	monitor := monitorPage(t, ctx, s.URL)
+	status := healthyStatus()
+	channels := status["channels"].([]object)
+	channels[0]["stop_reason"] = "channel_auth"
+	channels[2]["throttled_until"] = time.Now().Add(20 * time.Minute).UTC()
+	status["breakers"].([]object)[1]["state"] = "open"
+	status["alerts"] = []object{alert("breaker_open", "email", "warning", "The SMTP relay is unreachable, so its circuit breaker is open and its messages stay queued: connection refused.", "Check it.", time.Minute)}
+	s.setStatus(status, true)
+	runActions(t, ctx, emulateScreen(390, 844, "light"), chromedp.Navigate(s.URL+"/"))
+	waitFor(t, ctx, `/^email stopped channel_auth,webhook healthy,whatsapp healthy throttled until .*\d\d:\d\d/.test([...document.querySelectorAll("#channels tr")].map((row) => row.firstElementChild.innerText.replace(/\s+/g, " ").trim()).join())`)
+	// The details do not repeat the headline, counts link to their messages, and the breaker can be
+	// retried.
+	waitFor(t, ctx, `document.getElementById("health-detail").textContent === "Its circuit breaker is open and its messages stay queued. Nothing is listening at that address." && document.getElementById("delivery-note").textContent === "3 messages waiting for email"
+		&& document.querySelector('#channels a[href="messages?channel=email&status=failed"]').textContent === "112" && document.querySelectorAll("#channels a[href]").length === 6 && !document.querySelector('#breakers [aria-label="Retry now: circuit breaker for email"]').disabled`)
+	// Screen readers need a space between the words.
+	for _, words := range []string{"email stopped", "webhook healthy"} {
+		if row := evaluate[string](t, ctx, `document.getElementById("channels").textContent`); !strings.Contains(row, words) {
+			t.Errorf("%q not found in %q", words, row)
+		}
+	}
+	if evaluate[bool](t, ctx, `document.documentElement.scrollWidth > innerWidth || document.querySelector("#panel-channels .scroll").scrollWidth > document.querySelector("#panel-channels .scroll").clientWidth`) {
+		t.Error("the page or the channels table overflows horizontally")
+	}
+	checkScreenshot(t, ctx, "channel-throttled-phone-light")
+	monitor.check(t)
+}
+
+// headline is a JavaScript expression for the status page's health headline.
+const headline = `document.getElementById("health-title").textContent`
+
+// TestLive checks that status changes appear without a reload. When the node stops, the page must
+// report it as unreachable and keep its last status, grayed out and with its age. When the node
+// returns, the page must reconnect automatically.
+func TestLive(t *testing.T) {
+	s, ctx := newFakeNode(t), newBrowserTab(t)
+	monitor := monitorPage(t, ctx, s.URL)
+	runActions(t, ctx, emulateScreen(1440, 900, "light"), chromedp.Navigate(s.URL+"/"))
+	waitFor(t, ctx, headline+` === "Forebay is healthy." && document.getElementById("connection-text").textContent === "Live"`)
+	s.setStatus(databaseDownStatus(), true)
+	waitFor(t, ctx, headline+` === "The database is down." && document.title.startsWith("The database is down")`)
+	s.setStatus(healthyStatus(), true)
+	waitFor(t, ctx, headline+` === "Forebay is healthy."`)
+	monitor.check(t)
+	s.goDown()
+	waitFor(t, ctx, headline+` === "Forebay is unreachable." && document.getElementById("connection-text").textContent.startsWith("No response for")`)
+	waitFor(t, ctx, `getComputedStyle(document.querySelector(".pipeline").parentElement).filter === "grayscale(1)" && document.getElementById("intake-rate").textContent === "1,285"`)
+	if announcement := evaluate[string](t, ctx, `document.getElementById("announcement").textContent`); !strings.HasPrefix(announcement, "Forebay is unreachable. What to do: On the server, run systemctl status forebay") {
+		t.Errorf("screen reader announcement = %q, want the headline and the remediation", announcement)
+	}
+	checkScreenshot(t, ctx, "unreachable-wide-light")
+	runActions(t, ctx, emulateScreen(390, 844, "dark"))
+	checkScreenshot(t, ctx, "unreachable-phone-dark")
+	monitor.discardErrors() // the browser logs each failed connection to the console
+	s.comeUp()
+	waitFor(t, ctx, headline+` === "Forebay is healthy." && document.getElementById("connection-text").textContent === "Live"`)
+	monitor.discardErrors()
+	waitFor(t, ctx, `document.querySelectorAll(".trace").length > 3`)
+	monitor.check(t)
+}
+
+// TestStatusPageWorksByKeyboard uses only the keyboard to reach the skip link, step through a
+// chart, log in, and force a circuit breaker open.
+func TestStatusPageWorksByKeyboard(t *testing.T) {
+	s, ctx := newFakeNode(t), newBrowserTab(t)
+	monitor := monitorPage(t, ctx, s.URL)
+	runActions(t, ctx, emulateScreen(1440, 900, "light"), chromedp.Navigate(s.URL+"/"))
+	waitFor(t, ctx, headline+` === "Forebay is healthy."`)
+	checkFocus := func(want string) {
+		t.Helper()
+		if got := evaluate[string](t, ctx, `document.activeElement.id || document.activeElement.className.baseVal || document.activeElement.className`); got != want {
+			t.Fatalf("focused element = %q, want %q", got, want)
+		}
+	}
+	waitFor(t, ctx, `document.querySelectorAll(".trace").length > 3`)
+	runActions(t, ctx, chromedp.KeyEvent(kb.Tab))
+	checkFocus("skip-link")
+	if outline := evaluate[string](t, ctx, `getComputedStyle(document.activeElement).outlineStyle`); outline != "solid" {
+		t.Errorf("focus outline style = %s, want solid", outline)
+	}
+	// Past the two navigation links.
+	runActions(t, ctx, chromedp.KeyEvent(kb.Tab), chromedp.KeyEvent(kb.Tab), chromedp.KeyEvent(kb.Tab))
+	checkFocus("login")
+	runActions(t, ctx, chromedp.KeyEvent(kb.Tab), chromedp.KeyEvent(kb.Tab)) // past the scrollable table of nodes
+	checkFocus("plot")
+	runActions(t, ctx, chromedp.KeyEvent(kb.ArrowLeft), chromedp.KeyEvent(kb.ArrowLeft))
+	if label := evaluate[string](t, ctx, `document.activeElement.getAttribute("aria-label")`); !strings.HasPrefix(label, "Messages, at ") {
+		t.Errorf("chart aria-label = %q, want it to describe the selected point", label)
+	}
+	// Log in, first with a wrong token.
+	runActions(t, ctx, chromedp.KeyEvent(kb.Tab, chromedp.KeyModifiers(chromedp.ModifierShift)), chromedp.KeyEvent(kb.Tab, chromedp.KeyModifiers(chromedp.ModifierShift)))
+	checkFocus("login")
+	runActions(t, ctx, chromedp.KeyEvent(kb.Enter))
+	waitFor(t, ctx, `document.activeElement.id === "token"`)
+	runActions(t, ctx, chromedp.KeyEvent("wrong"), chromedp.KeyEvent(kb.Enter))
+	waitFor(t, ctx, `document.getElementById("login-error").textContent === "Invalid token."`)
+	monitor.discardErrors() // the browser logs the 401 response to the console
+	runActions(t, ctx, chromedp.KeyEvent(s.token), chromedp.KeyEvent(kb.Enter))
+	waitFor(t, ctx, `!document.getElementById("login-dialog").open && document.getElementById("login").textContent === "Log out"`)
+	monitor.check(t)
+	// Press the breaker's button. Cancel the confirmation dialog the first time, and confirm the
+	// second time.
+	waitFor(t, ctx, `(document.querySelector('#breakers [aria-label="Block: circuit breaker for whatsapp"]')?.focus(), document.activeElement.dataset.action === "open")`)
+	runActions(t, ctx, chromedp.KeyEvent(kb.Enter))
+	waitFor(t, ctx, `document.getElementById("confirm-dialog").open`)
+	checkScreenshot(t, ctx, "confirm-wide-light")
+	runActions(t, ctx, chromedp.KeyEvent(kb.Escape))
+	waitFor(t, ctx, `!document.getElementById("confirm-dialog").open`)
+	if requests := s.recordedRequests(); len(requests) != 0 {
+		t.Fatalf("got admin requests %v after pressing Escape, want none", requests)
+	}
+	runActions(t, ctx, chromedp.KeyEvent(kb.Enter))
+	waitFor(t, ctx, `document.getElementById("confirm-dialog").open`)
+	runActions(t, ctx, chromedp.KeyEvent(kb.Tab), chromedp.KeyEvent(kb.Enter))
+	waitFor(t, ctx, `document.getElementById("toast").textContent.startsWith("Circuit breaker updated")`)
+	if requests := s.recordedRequests(); len(requests) != 1 || requests[0] != "POST /breakers/whatsapp/open null" {
+		t.Errorf("got admin requests %v, want one that forces the whatsapp breaker open", requests)
+	}
+	monitor.check(t)
+}
+
+// TestControlsMatchTheRole checks that the page shows only the controls that the token's role may
+// use.
+func TestControlsMatchTheRole(t *testing.T) {
+	s, ctx := newFakeNode(t), newBrowserTab(t)
+	monitor := monitorPage(t, ctx, s.URL)
+	runActions(t, ctx, emulateScreen(1440, 900, "light"), chromedp.Navigate(s.URL+"/"))
+	waitFor(t, ctx, headline+` === "Forebay is healthy."`)
+	const visibleControls = `Object.entries({ breakers: "#breakers .buttons", auditLog: "#audit-log-details" })
+		.filter(([, selector]) => !document.querySelector(selector).hidden).map(([name]) => name).join()`
+	const loginLabel = `document.getElementById("login").textContent`
+	for role, want := range map[string]string{
+		admin.RoleViewer: "", admin.RoleOperator: "breakers", admin.RoleAdmin: "breakers,auditLog",
+	} {
+		s.mu.Lock()
+		s.role = role
+		s.mu.Unlock()
+		runActions(t, ctx, chromedp.Click("#login"), chromedp.SendKeys("#token", s.token+kb.Enter))
+		waitFor(t, ctx, loginLabel+` === "Log out" && !document.getElementById("login-dialog").open`)
+		waitFor(t, ctx, visibleControls+` === "`+want+`"`)
+		runActions(t, ctx, chromedp.Click("#login"))
+		waitFor(t, ctx, loginLabel+` === "Log in"`)
+	}
+	monitor.check(t)
+}
+
+// TestUntrustedValuesAreEscaped checks that HTML in alerts, names and recipients is shown as text.
+func TestUntrustedValuesAreEscaped(t *testing.T) {
+	s, ctx := newFakeNode(t), newBrowserTab(t)
+	monitor := monitorPage(t, ctx, s.URL)
+	const attack = `<img src=x onerror="document.title='owned'"><script>document.title="owned"</script>`
+	status := memberUnreachableStatus()
+	status["alerts"].([]object)[0]["summary"] = attack
+	status["breakers"].([]object)[1]["name"] = attack
+	status["limiter"].(object)["top_accounts"].([]object)[0]["account"] = attack
+	s.setStatus(status, true)
+	s.mu.Lock()
+	s.messages = []object{{"id": "019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f", "account": attack, "channel": "email", "to": attack, "client_ref": attack, "status": "failed", "accepted_at": ago(0), "error": object{"code": "x", "message": attack}}}
+	s.mu.Unlock()
+	runActions(t, ctx, emulateScreen(1440, 900, "dark"), chromedp.Navigate(s.URL+"/"))
+	waitFor(t, ctx, headline+` === "Node 2 is unreachable."`)
+	runActions(t, ctx, chromedp.Click("#login"), chromedp.SendKeys("#token", s.token+kb.Enter))
+	waitFor(t, ctx, `document.getElementById("login").textContent === "Log out"`)
+	checkScreenshot(t, ctx, "logged-in-wide-dark")
+	runActions(t, ctx, chromedp.Click(`nav a[href="messages"]`))
+	waitFor(t, ctx, `document.querySelectorAll("#results tr").length === 1`)
+	if n := evaluate[int](t, ctx, `document.querySelectorAll("img, script:not([src])").length`); n != 0 {
+		t.Errorf("untrusted text created %d elements, want 0", n)
+	}
+	if title := evaluate[string](t, ctx, `document.title`); strings.Contains(title, "owned") {
+		t.Error("an injected script ran")
+	}
+	runActions(t, ctx, emulateScreen(390, 844, "dark"))
+	waitFor(t, ctx, `innerWidth === 390`)
+	checkNoOverflow(t, ctx)
+	runActions(t, ctx, chromedp.Click("#results a"))
+	waitFor(t, ctx, `!document.getElementById("message").hidden`)
+	checkNoOverflow(t, ctx)
+	if n := evaluate[int](t, ctx, `document.querySelectorAll("img, script:not([src])").length`); n != 0 {
+		t.Errorf("untrusted text created %d elements, want 0", n)
+	}
+	monitor.check(t)
+}
+
+// TestDelayedWebhooksAreShownWithTheirReceivers checks that the health summary counts queued and
+// deferred deliveries as well as the WAL backlog, and that each failing receiver is listed with its
+// last error, a link to its messages and a retry button.
+func TestDelayedWebhooksAreShownWithTheirReceivers(t *testing.T) {
+	s, ctx := newFakeNode(t), newBrowserTab(t)
+	monitor := monitorPage(t, ctx, s.URL)
+	s.setMessages(sampleMessages())
+	statusWithEmptyWAL := func() object {
+		status := healthyStatus()
+		status["wal"].(object)["backlog"] = object{}
+		status["channels"] = []object{{"name": "webhook", "rate": 0, "queued": 30, "in_flight": 0, "deferred": 400}}
+		return status
+	}
+	s.setStatus(statusWithEmptyWAL(), true)
+	openAndLogIn(t, ctx, s, "/")
+	waitForText(t, ctx, "#health-detail", "30 are queued for delivery, 400 are deferred.")
+
+	status := statusWithEmptyWAL()
+	status["webhooks"].(object)["backlog"] = object{"messages": 430, "receivers": 2, "top_receivers": []object{
+		{"name": "webhook:ep_abcdefgh23456777", "endpoint": "ep_abcdefgh23456777", "account": "acme",
+			"host": "billing.acme.example", "messages": 400, "since": ago(time.Hour),
+			"cause": "the receiver responded with 503 Service Unavailable"},
+		{"name": "webhook:hooks.example.com:443", "host": "hooks.example.com", "messages": 30,
+			"since": ago(time.Minute), "cause": "connect: connection refused"}}}
+	s.setStatus(status, true)
+	waitForText(t, ctx, "#health-title", "Forebay is healthy, but some webhooks are delayed.")
+	waitForText(t, ctx, "#health-detail", "430 webhooks are queued for 2 failing receivers.")
+	waitForText(t, ctx, "#failing-receivers", "billing.acme.example\nacme", "400 queued messages",
+		"The server is down or overloaded.\nthe receiver responded with 503",
+		"Nothing is listening at that address.\nconnect: connection refused")
+	checkDesktopAndPhone(t, ctx, "webhooks-delayed")
+	clickAndConfirm(t, ctx, s, "#failing-receivers li:last-child button", "POST /receivers/webhook:hooks.example.com:443/retry null")
+	runActions(t, ctx, chromedp.Click(chromedp.CSS("#failing-receivers li:last-child a")))
+	waitFor(t, ctx, resultIDs+` === "`+messageID(2)+`"`)
+	monitor.check(t)
+}
+
+// TestBreakerAlertsOfferRetryButton checks that a circuit breaker alert has a retry button and a
+// plain explanation of its cause, and that the panels label breakers by their effect instead of as
+// open or closed. It also checks the audit log.
+func TestBreakerAlertsOfferRetryButton(t *testing.T) {
+	s, ctx := newFakeNode(t), newBrowserTab(t)
+	monitor := monitorPage(t, ctx, s.URL)
+	status := memberUnreachableStatus()
+	status["alerts"] = status["alerts"].([]object)[1:]
+	status["breakers"].([]object)[1] = object{"name": "email", "state": "open", "since": ago(time.Minute),
+		"reason": "dial tcp 10.0.0.25:587: connect: connection refused"}
+	s.setStatus(status, true)
+	openAndLogIn(t, ctx, s, "/")
+	waitForText(t, ctx, "#health-detail", "its messages stay queued. Nothing is listening at that address.")
+	waitForText(t, ctx, "#health-technical", "dial tcp 10.0.0.25:587: connect: connection refused")
+	waitForText(t, ctx, "#alerts", "The host name was not found in DNS.")
+	waitForText(t, ctx, "#breakers", "blocking", "healthy", "Nothing is listening at that address.\ndial tcp")
+	if text := evaluate[string](t, ctx, `document.querySelector(".panels").innerText`); strings.Contains(text, "closed") ||
+		strings.Contains(text, "open") {
+		t.Errorf("the panels describe a breaker as open or closed: %s", text)
+	}
+	clickAndConfirm(t, ctx, s, "#remediation button", "POST /breakers/email/auto null")
+	clickAndConfirm(t, ctx, s, "#alerts button", "POST /breakers/whatsapp/auto null")
+
+	runActions(t, ctx, chromedp.Click("#audit-log-details summary"))
+	waitForText(t, ctx, "#audit-log", "anna: delete account acme", "rejected: forbidden", "bob: list messages")
+	waitFor(t, ctx, `!document.getElementById("audit-log").textContent.includes("/admin/v1")`)
+	checkDesktopAndPhone(t, ctx, "retry-now")
+	monitor.check(t)
+}
