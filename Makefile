@@ -24,7 +24,7 @@ export GOFLAGS     := $(shell $(GO) env GOFLAGS 2>/dev/null) -trimpath
 
 .DEFAULT_GOAL := help
 .PHONY: help build run test test-system soak fuzz mutants postgres bench compare lint
-.PHONY: package image containers release clean test-tools system-programs
+.PHONY: package image containers release screenshots clean test-tools system-programs
 
 help: ## show this help
 	@echo 'Usage: make TARGET'
@@ -152,6 +152,11 @@ release: build $(SBOM) ## build the archives, packages, images, SBOMs and checks
 			--transform="s,^$$arch,forebay," -C dist -c $$arch | gzip -9n > $(RELEASE)_$$arch.tar.gz; \
 	done
 	@cd dist/release && sha256sum * > SHA256SUMS && ls -sh
+
+# Install the Inter font first (Debian: fonts-inter), or the pages fall back to the system font.
+screenshots: system-programs ## regenerate the README's screenshots in packaging/doc/images
+	@FOREBAY_TEST_SCREENSHOTS=$(CURDIR)/packaging/doc/images \
+		$(GO) test -vet=off -count=1 -tags system -run '^TestReadmeImages$$' ./web
 
 clean: ## remove bin and dist, but not ./data
 	@rm -rf bin dist

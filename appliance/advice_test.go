@@ -60,7 +60,7 @@ var adviceTests = map[string]map[string]string{
 	},
 	"raftstate/account": {"account set % --plan …": "TestReloadOfAPlanInUse",
 		"account set ID": "TestAdminCommands", "token revoke NAME": "TestRoles"},
-	"raftstate/peernet": {"cluster certs": "TestOnlyAuthenticatedClusterMembersAreAccepted", "restore --component raft --empty": "TestStateSourceMustHaveAllAccountsAndKeys"},
+	"raftstate/peernet": {"cluster certs": "TestOnlyAuthenticatedClusterMembersAreAccepted", "restore --component raft --empty": "TestStateMayBeDiscardedOnlyIfClusterHasAllAccountsAndKeys"},
 	"raftstate/roster":  {"cluster remove %": "TestAdviceInACluster"},
 	"raftstate/storage": {"restore FILE --component raft": "TestDataDirLossIsDetectedAndRecoverable"},
 	"sink/dispatch":     {"message release": "TestRestoredStorePausesDelivery"},

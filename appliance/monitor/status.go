@@ -33,8 +33,8 @@ type Status struct {
 	// DisabledChannelBacklog counts, by name, the messages queued for channels and providers that
 	// are disabled or no longer configured.
 	DisabledChannelBacklog map[string]int `json:"disabled_channels,omitempty"`
-	// StuckMessages is a sample of the messages that should be making progress but are not, with a
-	// few of each kind.
+	// StuckMessages is a sample of the messages that should be making progress but are not, with
+	// one of each kind.
 	StuckMessages []sink.StuckMessage `json:"stuck,omitzero"`
 	Breakers      []breaker.Status    `json:"breakers,omitzero"` // sorted by name
 	Webhooks      WebhookStatus       `json:"webhooks"`
