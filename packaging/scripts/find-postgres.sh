@@ -1,3 +1,4 @@
+#!/usr/bin/env bash
 # Provides PostgreSQL for the tests, without root and without installing anything.
 #
 # Usage: find-postgres.sh DIR, from the root of the repository.

@@ -1,3 +1,4 @@
+#!/usr/bin/env bash
 # Lists and then installs the missing Debian packages that the system tests need. Tests start their
 # own servers, so the services of these packages are neither started nor left enabled.
 #
