@@ -166,6 +166,7 @@ linters:
 
     # The extra words ban project jargon in favor of standard terms. A correction must be one word.
     misspell:
+      locale: US
       ignore-rules: [adress] # a test sends this typo on purpose
       extra-words:
         - {typo: breather, correction: cooldown}

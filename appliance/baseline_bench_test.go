@@ -21,10 +21,10 @@ import (
 	"forebay/wal/message"
 )
 
-// baselineVariable makes the test binary run as a baseline: a minimal server to compare Forebay
+// baselineEnvVar makes the test binary run as a baseline: a minimal server to compare Forebay
 // with. Its value is "KIND ADDRESS DATABASE_URL", where KIND is "bare" (stores nothing) or "insert"
 // (one INSERT per request).
-const baselineVariable = "FOREBAY_TEST_BASELINE"
+const baselineEnvVar = "FOREBAY_TEST_BASELINE"
 
 func runBaseline(spec string) {
 	kind, rest, _ := strings.Cut(spec, " ")
@@ -93,7 +93,7 @@ func startBaseline(b *testing.B, kind, url string) (base string, pid int) {
 	addr := l.Addr().String()
 	l.Close()
 	cmd := exec.Command(os.Args[0])
-	cmd.Env = append(os.Environ(), baselineVariable+"="+kind+" "+addr+" "+url)
+	cmd.Env = append(os.Environ(), baselineEnvVar+"="+kind+" "+addr+" "+url)
 	cmd.Stderr = os.Stderr
 	if err := cmd.Start(); err != nil {
 		b.Fatal(err)

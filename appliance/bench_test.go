@@ -36,7 +36,7 @@ import (
 
 func init() {
 	beforeTests = func() {
-		if spec := os.Getenv(baselineVariable); spec != "" {
+		if spec := os.Getenv(baselineEnvVar); spec != "" {
 			runBaseline(spec)
 		}
 	}
@@ -90,17 +90,20 @@ func median(v []float64) float64 {
 	return v[len(v)/2]
 }
 
-const rounds = 3 // Forebay and its baseline alternate for this many rounds; the median is reported
+// Rounds is how many times Forebay and its baseline are each measured, in alternation. The median
+// is reported.
+const rounds = 3
 
-// moderateLoadRate is a load, in messages per second, that does not saturate the machine. Latency is
-// measured at this rate too, because at full load it only mirrors throughput: with 10,000 requests
-// always in flight, the mean latency is 10,000 divided by the throughput.
+// moderateLoadRate is a load, in messages per second, that does not saturate the machine. Latency
+// is measured at this rate as well as at full load. At full load, latency says nothing that
+// throughput does not: with 10,000 requests always in flight, the mean latency is 10,000 divided by
+// the throughput.
 const moderateLoadRate = 10_000
 
 // BenchmarkAccept compares Forebay's durable acceptance of messages with a bare handler that
-// decodes the same JSON, issues an ID and stores nothing. It reports the p99 latency twice: with a
-// request in flight on every connection, and at moderateLoadRate. The case connections=10000 covers
-// criterion 1.3 in packaging/doc/criteria.md.
+// decodes the same JSON, issues an ID and stores nothing. It reports the p99 latency under two
+// loads: with a request always in flight on every connection, and at the request rate
+// moderateLoadRate. The case connections=10000 covers criterion 1.3 in packaging/doc/criteria.md.
 func BenchmarkAccept(b *testing.B) {
 	for _, conns := range []int{1000, 10000} {
 		b.Run(fmt.Sprintf("connections=%d", conns), func(b *testing.B) {
@@ -128,7 +131,8 @@ func BenchmarkAccept(b *testing.B) {
 			name := fmt.Sprintf("accept, %d connections", conns)
 			report(name+": throughput ÷ bare handler", fmt.Sprintf("%.2f (%.0f/s ÷ %.0f/s)", median(ours)/median(bare), median(ours), median(bare)), "≥ 0.85")
 			report(name+": responses other than 202", fmt.Sprint(rejected), "0")
-			// No targets: with few connections, fixed overhead dominates memory use.
+			// Latency and memory have targets only at 10,000 connections. With few connections,
+			// fixed overhead dominates memory use.
 			latencyTarget, memoryTarget := "", ""
 			if conns == 10000 {
 				latencyTarget, memoryTarget = "< 500 ms", "≤ 1.4"
@@ -152,8 +156,8 @@ func requireAllConnections(b *testing.B, r loadtest.Result) {
 	}
 }
 
-// BenchmarkInsertPerRequest compares acceptance with a handler that runs one INSERT per request
-// through a connection pool.
+// BenchmarkInsertPerRequest compares Forebay's acceptance of messages with a plain HTTP handler
+// that runs one INSERT per request through a connection pool.
 func BenchmarkInsertPerRequest(b *testing.B) {
 	pg := sinktest.StartPostgres(b, sinktest.WithFsync())
 	var ours, baseline []float64
@@ -171,9 +175,10 @@ func BenchmarkInsertPerRequest(b *testing.B) {
 }
 
 // BenchmarkClientToRow measures end-to-end throughput from the client to rows in PostgreSQL, with
-// client, node and database on one machine. The clock stops when the last row is stored. It also
-// measures batch requests, which high-volume clients use because they cost little per message. The
-// bare handler, which stores nothing, shows how fast the machine is.
+// client, node and database on one machine. The clock stops when the last row is stored. The
+// benchmark also measures batch requests, which high-volume clients use because they cost little
+// per message. As a baseline for the machine's speed, it measures a bare HTTP handler that stores
+// nothing.
 func BenchmarkClientToRow(b *testing.B) {
 	base, _ := startBaseline(b, "bare", "")
 	bare := runLoad(b, loadtest.Config{URL: base, APIKeys: []string{"none"}, Connections: 256, Duration: 8 * time.Second}).Throughput
@@ -264,8 +269,8 @@ func storedCount(b *testing.B, p *appliancetest.Process) uint64 {
 func fillWAL(b *testing.B, dir string, n int) {
 	b.Helper()
 	mustSucceed(b, os.MkdirAll(dir, 0o700))
-	// Opening the directory writes its inventory file. Without that file, a node that finds only a
-	// WAL would report its Raft state and store as lost.
+	// Opening the data directory writes its inventory file. Without that file, a node that finds
+	// only a WAL in the directory would report that its Raft state and its store are lost.
 	first, err := recovery.Open(config.Config{NodeID: 1, DataDir: dir}, slog.New(slog.DiscardHandler))
 	mustSucceed(b, err)
 	mustSucceed(b, first.Close())
@@ -317,8 +322,9 @@ func processCPUTime(b *testing.B, pid int) time.Duration {
 	return time.Duration(t.Nano())
 }
 
-// BenchmarkBacklog measures whether a large backlog slows down acceptance or startup. The nodes are
-// measured alternately, so that background noise on the machine affects them equally.
+// BenchmarkBacklog measures whether a large backlog slows down acceptance or startup. It alternates
+// between nodes with different backlog sizes, so that background noise on the machine affects all
+// of them equally.
 func BenchmarkBacklog(b *testing.B) {
 	backlogs := []int{0, 1_000_000, 5_000_000}
 	nodes, p99 := make([]*appliancetest.Process, len(backlogs)), make([][]float64, len(backlogs))

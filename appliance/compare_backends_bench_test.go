@@ -25,8 +25,9 @@ type backend struct {
 	kill  func()
 }
 
-// backendContender returns a system to compare Forebay with: the backend that newBackend creates,
-// behind the HTTP front end in the tools directory.
+// backendContender returns a system to compare Forebay with. The system consists of the backend
+// that newBackend creates and an HTTP front end, which is the program "compare" in the directory
+// tools.
 func backendContender(b *testing.B, tools, kind string, newBackend func(b *testing.B, tools string) backend) contender {
 	store := newBackend(b, tools)
 	var servers []*exec.Cmd // the front end and its delivery process
@@ -134,7 +135,7 @@ func startNATS(b *testing.B, tools, address, dir, extraConfig string) *exec.Cmd 
 	return spawnServer(b, address, filepath.Join(tools, "nats-server"), "-c", config, "-l", filepath.Join(dir, "log"))
 }
 
-// clusterBackend is a backend of three servers. It cannot be restarted.
+// clusterBackend returns a backend that consists of three servers. The backend cannot be restarted.
 func clusterBackend(b *testing.B, url string, start func(dirs, clients []string) []*exec.Cmd) backend {
 	var cmds []*exec.Cmd
 	return backend{start: func(bool) (string, []int) {
@@ -214,7 +215,7 @@ server { listen %s; location / { return 202 '{"id":"$request_id","status":"accep
 }
 
 // postgresServer returns a backend that uses one PostgreSQL server for all runs. The server's
-// memory use is not measured, because it is shared between many processes.
+// memory use is not measured, because PostgreSQL runs as many processes that share memory.
 func postgresServer(b *testing.B, _ string) backend {
 	var pg *sinktest.Postgres
 	var killed atomic.Bool

@@ -18,15 +18,16 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// toolsVariable names the directory with the programs that `make compare` builds: NATS, and the
-// HTTP front end for the systems under comparison.
-const toolsVariable = "FOREBAY_COMPARE"
+// toolsEnvVar is the environment variable that holds the directory of the programs built by `make
+// compare`: NATS, and the HTTP front end for the systems under comparison.
+const toolsEnvVar = "FOREBAY_COMPARE"
 
-// contender is a system under comparison, which persists each message before acknowledging it.
+// contender is one of the systems that the benchmark compares. Every contender persists a message
+// before acknowledging it.
 type contender struct {
 	name string
-	// start starts the system with no data. It returns the URL for submissions, the API key, and
-	// the processes whose memory use is measured.
+	// start starts the system with an empty data set. It returns the URL for submissions, the API
+	// key, and the IDs of the processes whose memory use is measured.
 	start func() (url, key string, pids []int)
 	kill  func() // kills all its processes, like kill -9
 	// survivors restarts the system and returns the client_refs of the messages that it still has.
@@ -35,10 +36,11 @@ type contender struct {
 	startDelivery func() // starts delivering messages to their receivers; nil if delivery is automatic
 }
 
-// BenchmarkCompare compares Forebay with common alternatives, measured alternately with the same
-// client on the same machine. All except nginx sync a message to disk before they respond.
+// BenchmarkCompare compares Forebay with common alternatives. The systems are measured in turn,
+// with the same client on the same machine. All of them except nginx sync a message to disk before
+// they respond.
 func BenchmarkCompare(b *testing.B) {
-	tools := os.Getenv(toolsVariable)
+	tools := os.Getenv(toolsEnvVar)
 	if tools == "" {
 		b.Skip("run `make compare`")
 	}
@@ -120,8 +122,8 @@ func measureContenderLatency(b *testing.B, c contender) (p50, p99 float64) {
 	return measureWebhookLatency(b, url, key, deliveryRate, 5*time.Second)
 }
 
-// countLostAfterKill kills the system c under load, and counts the acknowledged messages that are
-// gone after a restart.
+// countLostAfterKill kills the benchmarked system c while it is under load, restarts it, and counts
+// the acknowledged messages that are missing.
 func countLostAfterKill(b *testing.B, c *contender) (lost, acked int) {
 	url, key, _ := c.start()
 	var lines bytes.Buffer
@@ -193,8 +195,8 @@ func lookUpMessages(b *testing.B, p *appliancetest.Process, acked map[string]str
 	return present
 }
 
-// forebayClusterContender is a three-node Forebay cluster with PostgreSQL. Two nodes sync each
-// message before it is acknowledged.
+// forebayClusterContender is a three-node Forebay cluster with PostgreSQL. Each message is synced
+// to disk on two nodes before it is acknowledged.
 func forebayClusterContender(b *testing.B) contender {
 	var nodes []*appliancetest.Process
 	return contender{name: "forebay, two replicas",

@@ -38,8 +38,8 @@ func (a *Appliance) Reload(ctx context.Context, source, actor string) (reload.Re
 	return a.reloader.Reload(ctx, source, actor)
 }
 
-// reloadSteps returns the steps that pass each component its settings. They run on every reload,
-// and when another node changes the cluster-wide settings.
+// reloadSteps returns the steps that pass new settings to the components. The steps run on every
+// reload, and also when another node changes the cluster-wide settings.
 func (a *Appliance) reloadSteps(applyProcessConfig func(config.Config) error) []reload.Step {
 	if applyProcessConfig == nil {
 		applyProcessConfig = func(config.Config) error { return nil }
@@ -59,8 +59,8 @@ func (a *Appliance) reloadSteps(applyProcessConfig func(config.Config) error) []
 			a.wal.Configure(c.Buffer.Limits)
 			a.drain.Configure(c.Buffer.Settings)
 			a.delivery.ApplyConfig(c)
-			// Configure the API after delivery, because delivery determines which channels are
-			// enabled.
+			// Configure the API after the delivery service, because the delivery service determines
+			// which channels are enabled.
 			a.api.Configure(c.HTTP.Limits)
 			a.limits.Configure(c.RateLimiting)
 			a.tracker.SetStoreConnections(c.Database.MaxPoolSize)
@@ -96,8 +96,8 @@ func CheckConfig(c config.Config, s config.Sources) error {
 		addProblem(key, true, postgres.CheckURL(c.Database.URL.Reveal()))
 	}
 	if t := c.Cluster.TLSFiles; t != (peernet.TLSFiles{}) {
-		// A bad cluster certificate prevents startup. Without it this node cannot reach the other
-		// nodes, and could let an account exceed its plan's limits.
+		// A bad cluster certificate prevents startup. Without a valid certificate, this node could
+		// not reach the other nodes, so it might let an account exceed its plan's limits.
 		addProblem("cluster.tls_cert_file", false, t.Check())
 	}
 	_, err := c.Portal.ReadLogo()

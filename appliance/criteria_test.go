@@ -46,7 +46,7 @@ func TestMutantsMatchCurrentSource(t *testing.T) {
 }
 
 // TestPolicyOperations checks that every procedure in packaging/doc/operations.md names an existing
-// test, which shows what the procedure does to messages.
+// test. The named test is meant to show what the procedure does to messages.
 func TestPolicyOperations(t *testing.T) {
 	t.Parallel()
 	if n := len(testsByRow(t, "operations.md", `(?m)^\| ([^|]{20,}?) \|.*\|.*$`)); n < 2 {
@@ -60,9 +60,9 @@ func testsByCriterion(t *testing.T) map[string][]string {
 	return testsByRow(t, "criteria.md", `(?m)^\| (\d+\.\d) \|.*$`)
 }
 
-// testsByRow returns the tests named in each table row of a manual page. The regular expression row
-// matches one table row, and its first group is the key in the result. The test fails if a row
-// names no test or a test that does not exist.
+// testsByRow returns the tests named in each table row of a manual page. The parameter row is a
+// regular expression that matches one table row, and its first capture group becomes the map key.
+// testsByRow fails t if a row names no test or names a test that does not exist.
 func testsByRow(t *testing.T, page, row string) map[string][]string {
 	declared := declaredTests(t)
 	table, err := os.ReadFile("../packaging/doc/" + page)
@@ -93,8 +93,8 @@ var testIndex struct {
 	byName map[string][]testLocation
 }
 
-// declaredTests returns the locations of all tests and benchmarks in the repository, whatever their
-// build tags, by name. The caller must not modify the result.
+// declaredTests maps the name of every test and benchmark in the repository to the places where it
+// is declared. It ignores build tags. The caller must not modify the result.
 func declaredTests(t *testing.T) map[string][]testLocation {
 	testIndex.once.Do(func() {
 		testIndex.byName = map[string][]testLocation{}

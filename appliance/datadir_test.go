@@ -29,9 +29,11 @@ import (
 
 // dataDirs holds the data directories of stopped nodes that use the embedded store.
 type dataDirs struct {
-	current, older, otherNode string // otherNode belongs to node 2
-	backup                    string // path of a backup of node 1, made before both current and older
-	want                      appliance.RecoveredState
+	current, older, otherNode string // the directory otherNode belongs to node 2
+	// Backup is the path of a backup of node 1. The backup predates the directories in the fields
+	// current and older.
+	backup    string
+	wantState appliance.RecoveredState
 }
 
 // makeDataDirs runs a few nodes and returns the data directories that they leave under root.
@@ -69,12 +71,12 @@ func makeDataDirs(t *testing.T, root string) (d dataDirs) {
 	must(t, "stop", other.Stop())
 	d.otherNode = filepath.Join(root, "other")
 	appliancetest.CopyDir(t, other.DataDir(), d.otherNode)
-	d.want = appliance.RecoveredState{Accounts: 2, LastSeq: 12, Found: 12}
+	d.wantState = appliance.RecoveredState{Accounts: 2, LastSeq: 12, Found: 12}
 	return d
 }
 
-// tmpfsDir returns a temporary directory on tmpfs if available. The disk is not under test, and its
-// syncs would take most of the time.
+// tmpfsDir returns a temporary directory, on tmpfs if tmpfs is available. These tests do not test
+// the disk, and on a real disk they would spend most of their time in fsync.
 func tmpfsDir(t *testing.T) string {
 	t.Helper()
 	base := "/dev/shm"
@@ -88,9 +90,9 @@ func tmpfsDir(t *testing.T) string {
 }
 
 // TestDataDirLossIsDetectedAndRecoverable removes, empties or swaps each file and directory in a
-// data directory, one at a time. The next start must either find all data or fail with an error
-// that recommends a command. After that command, the node must start and must not reuse a sequence
-// number.
+// data directory, one at a time. On its next start, the node must either find all its data, or fail
+// with an error that recommends a command. After that command has been run, the node must start and
+// must not reuse a sequence number.
 func TestDataDirLossIsDetectedAndRecoverable(t *testing.T) {
 	t.Parallel()
 	var d dataDirs
@@ -133,8 +135,8 @@ func TestDataDirLossIsDetectedAndRecoverable(t *testing.T) {
 		return nil
 	})
 	must(t, "walk", err)
-	// Badger's files make up most of the cases and behave alike, so test a random sample of four.
-	// The soak run tests all of them.
+	// Most of the cases concern Badger's files and behave alike, so test a random sample of four of
+	// those cases. A soak run tests all of them.
 	order := rand.New(rand.NewPCG(testenv.Seed(t), 0)).Perm(len(badgerCases))
 	for _, i := range order[:testenv.Rounds(4, len(order))] {
 		cases = append(cases, badgerCases[i])
@@ -148,8 +150,9 @@ func TestDataDirLossIsDetectedAndRecoverable(t *testing.T) {
 			c := appliancetest.DefaultConfig(dir)
 			c.Memory.Limit, c.HTTP.MaxBodyBytes = 192*config.MiB, 64*config.KiB // small memtables make startup cheaper
 			sim.Run(t, func(t *testing.T) {
-				// Move the virtual clock past the data's timestamps. Every simulation starts at the
-				// same time, including the one that wrote the data.
+				// Move the virtual clock past the timestamps in the data directory. The data was
+				// written by an earlier simulation, and every simulation starts at the same virtual
+				// time.
 				time.Sleep(time.Hour)
 				d.checkStartOrSuggestedRecovery(t, c)
 			})
@@ -169,10 +172,10 @@ var restoreAdvice = regexp.MustCompile("`forebay restore (FILE )?--component (ra
 
 func (d dataDirs) checkStartOrSuggestedRecovery(t *testing.T, c config.Config) {
 	t.Helper()
-	got, err := d.start(t, c, d.want.Accounts)
+	got, err := d.start(t, c, d.wantState.Accounts)
 	if err == nil {
-		if got != d.want {
-			t.Fatalf("the node started with %+v, want %+v", got, d.want)
+		if got != d.wantState {
+			t.Fatalf("the node started with %+v, want %+v", got, d.wantState)
 		}
 		return
 	}
@@ -203,15 +206,15 @@ func (d dataDirs) checkStartOrSuggestedRecovery(t *testing.T, c config.Config) {
 	}
 }
 
-// checkSequenceContinues starts the node again and checks that its WAL continues after every
-// sequence number issued before.
+// checkSequenceContinues starts the node again and checks that the WAL's last sequence number has
+// not gone backward. The after argument names the preceding step in failure messages.
 func (d dataDirs) checkSequenceContinues(t *testing.T, c config.Config, after string) {
 	t.Helper()
 	got, err := d.start(t, c, 0)
 	if err != nil {
 		t.Errorf("after %s: %v", after, err)
-	} else if got.LastSeq < d.want.LastSeq {
-		t.Errorf("after %s: got last sequence number %d, want at least %d", after, got.LastSeq, d.want.LastSeq)
+	} else if got.LastSeq < d.wantState.LastSeq {
+		t.Errorf("after %s: got last sequence number %d, want at least %d", after, got.LastSeq, d.wantState.LastSeq)
 	}
 }
 

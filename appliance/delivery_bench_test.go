@@ -54,10 +54,10 @@ func (f *deliveryFixture) usePostgres(b *testing.B) {
 	f.option = func(to *config.Config) { channel(to); appliancetest.WithPostgres(url)(to) }
 }
 
-// BenchmarkDelivery compares delivery through a node, including recording every outcome, with a
-// baseline loop that calls the same channel client directly. The fake provider is paused until all
-// messages are accepted and stored. The provider runs on the same CPUs as the sender, so with zero
-// latency the benchmark measures only CPU cost.
+// BenchmarkDelivery compares delivery through a node, which records every outcome, with a baseline
+// loop that calls the same channel client directly. The fake provider is paused until all messages
+// are accepted and stored. The provider runs on the same CPUs as the code that sends to it. If the
+// provider's latency is zero, the benchmark therefore measures only CPU cost.
 func BenchmarkDelivery(b *testing.B) {
 	type setting struct {
 		store, channel string
@@ -95,8 +95,9 @@ func BenchmarkDelivery(b *testing.B) {
 	}
 }
 
-// BenchmarkEvents compares the CPU time for one event that fans out to three endpoints with the CPU
-// time for three webhooks to the same endpoints, from acceptance until all outcomes are recorded.
+// BenchmarkEvents compares the CPU time of two ways to reach three endpoints: one event that fans
+// out to them, and three separate webhook messages. It measures from acceptance until all outcomes
+// are recorded.
 func BenchmarkEvents(b *testing.B) {
 	total := 10_000
 	if testing.Short() {
@@ -204,7 +205,7 @@ func (f deliveryFixture) rateThroughNode(b *testing.B, n int) float64 {
 }
 
 // ratesForOneAndManyAccounts delivers n messages for one account, and then one message for each of
-// n accounts. It returns the deliveries per second for both.
+// n accounts. It returns the deliveries per second of each of the two runs.
 func (f deliveryFixture) ratesForOneAndManyAccounts(b *testing.B, n int) (oneAccount, manyAccounts float64) {
 	b.Helper()
 	node := f.startNode(b)

@@ -19,9 +19,9 @@ import (
 )
 
 // TestFailingEndpointsAreReported checks that a webhook endpoint is disabled when it responds with
-// 410 or has been failing for days. The endpoint's account is notified before and after that
-// happens, through the status stream and the account's callback URL. Operators see the endpoint in
-// the node's status and in the list of endpoints, but no alert fires.
+// 410 or has been failing for days. The endpoint's account is notified before and after the
+// endpoint is disabled, through the status stream and the account's callback URL. Operators see the
+// endpoint in the node's status and in the list of endpoints, but no alert fires.
 func TestFailingEndpointsAreReported(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {

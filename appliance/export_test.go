@@ -21,7 +21,8 @@ import (
 // AdminConfig returns the configuration of the node's admin API.
 func (a *Appliance) AdminConfig() admin.Config { return a.adminConfig() }
 
-// FinalizeUnreported stops waiting for delivery reports for the messages sent before t.
+// FinalizeUnreported stops waiting for the delivery reports of all messages that were sent before
+// t.
 func (a *Appliance) FinalizeUnreported(ctx context.Context, t time.Time) int {
 	return a.delivery.FinalizeUnreported(ctx, t)
 }
@@ -36,9 +37,9 @@ func (a *Appliance) SetEndpointHealth(ctx context.Context, id string, state endp
 	return err
 }
 
-// AppliedValue returns the value of a configuration key that the components are actually using, as
-// opposed to the value in the configuration. If components disagree, it returns all their values
-// joined by " and ". ok is false if no component exposes the key.
+// AppliedValue returns the value that the components are actually using for a configuration key,
+// which may differ from the value in the configuration. If the components disagree, AppliedValue
+// returns all their values joined by " and ". ok is false if no component exposes the key.
 func (a *Appliance) AppliedValue(key string) (text string, ok bool) {
 	values := appliedValues{}
 	a.addBufferValues(values)
@@ -95,8 +96,8 @@ func (a *Appliance) addBufferValues(values appliedValues) {
 }
 
 // addMemoryBudgetMismatches compares each component's actual memory budget with the budget derived
-// from c. It records each mismatch as an extra value of memory.limit, which fails the caller's
-// comparison.
+// from c. It adds each mismatch to values as an extra value for the setting memory.limit. The extra
+// value makes the caller's comparison fail.
 func (a *Appliance) addMemoryBudgetMismatches(values appliedValues, c config.Config) {
 	want, drain := c.MemoryBudget(), a.drain.Settings()
 	for component, sizes := range map[string][2]int64{
@@ -184,9 +185,9 @@ func (a *Appliance) addDeliveryValues(values appliedValues) {
 	}
 }
 
-// RPCCodesDuringStartup returns the error code, by RPC name, with which a partly started node
-// responds to calls from other nodes. It opens only the Raft component, after which other nodes can
-// connect, and then sends each RPC to the node itself.
+// RPCCodesDuringStartup returns, for each RPC name, the error code that a partly started node sends
+// to other nodes. The function opens only the Raft component, which is the point from which other
+// nodes can connect. It then sends each RPC from the node to itself.
 func RPCCodesDuringStartup(ctx context.Context, o Options) (codes map[string]string, err error) {
 	a := newAppliance(o)
 	if err := a.openCluster(); err != nil {
@@ -214,9 +215,9 @@ type RecoveredState struct {
 }
 
 // RecoveredState returns the data that the node found at startup. It waits until the given number
-// of accounts is loaded, because Raft applies its log only once it has a leader. It also calls the
-// store's Run and waits until the store responds, because a slow corruption check makes the store
-// finish opening there.
+// of accounts is loaded, because Raft applies its log only once it has a leader. It also starts the
+// store's Run method and waits until the store responds. This is needed because, if the store's
+// corruption check is slow, the store finishes opening only in Run.
 func (a *Appliance) RecoveredState(ctx context.Context, accounts int) (state RecoveredState, err error) {
 	runCtx, stop := context.WithCancel(ctx)
 	runErr := make(chan error, 1)

@@ -40,8 +40,9 @@ func startReceiverFor(b *testing.B, n *appliancetest.Node, account string, rules
 	return r
 }
 
-// BenchmarkDeadHost delivers webhooks to 100 hosts of ten accounts. It measures the throughput of
-// 99 hosts while the remaining host is dead, relative to their throughput while it is healthy.
+// BenchmarkDeadHost delivers webhooks to 100 hosts of ten accounts. It measures the throughput to
+// 99 of the hosts while the hundredth host is dead, and compares that with their throughput while
+// all hosts are healthy.
 func BenchmarkDeadHost(b *testing.B) {
 	perHost := 200
 	if testing.Short() {
@@ -65,8 +66,8 @@ func BenchmarkDeadHost(b *testing.B) {
 	}
 }
 
-// rateOfHealthyHosts returns the deliveries per second to the 99 healthy hosts. dead says how the
-// remaining host fails; it is empty if that host is healthy too.
+// rateOfHealthyHosts returns the deliveries per second to 99 healthy hosts. The parameter dead says
+// how the 100th host fails, and is empty if that host is healthy too.
 func rateOfHealthyHosts(b *testing.B, perHost int, dead string) float64 {
 	b.Helper()
 	n := appliancetest.Start(b, appliancetest.WithWebhooks, func(c *config.Config) { c.RateLimiting.Enabled = false })
@@ -119,9 +120,9 @@ func rateOfHealthyHosts(b *testing.B, perHost int, dead string) float64 {
 	return rate
 }
 
-// BenchmarkBurst measures the delivery latency of one account's single messages, first on an idle
-// node and then while 100,000 messages of another account are queued on the same channel with the
-// same priority.
+// BenchmarkBurst measures the delivery latency of messages that one account sends one at a time. It
+// measures first on an idle node, and then while 100,000 messages of another account are queued on
+// the same channel with the same priority.
 func BenchmarkBurst(b *testing.B) {
 	burst := 100_000
 	if testing.Short() {

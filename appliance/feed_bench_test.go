@@ -21,12 +21,12 @@ import (
 )
 
 // BenchmarkFeed measures the CPU time spent on twenty viewers of the status page's live feed, as a
-// percentage of all CPUs. Accepting messages is CPU-bound, so its throughput drops by the same
-// percentage. Measuring that drop directly would be too noisy.
+// percentage of all CPUs. Accepting messages is CPU-bound, so the viewers reduce the node's message
+// throughput by the same percentage. Measuring that reduction directly would be too noisy.
 func BenchmarkFeed(b *testing.B) {
 	const viewers, span = 20, 15 * time.Second
 	p := appliancetest.StartProcess(b, filepath.Join(b.TempDir(), "data"), appliancetest.UnreachableDatabase)
-	// Submit some messages first, so that the feed has data to show.
+	// Submit some messages first, so that the status page's live feed has data to show.
 	runLoad(b, loadtest.Config{URL: p.URL, APIKeys: []string{p.APIKey}, Connections: 64, Rate: 500, Duration: 5 * time.Second})
 	measure := func() float64 {
 		before := procStatCPUTime(b, p.PID())

@@ -26,8 +26,8 @@ import (
 )
 
 // BenchmarkLatency measures the time from a request until its webhook reaches the receiver. It also
-// measures PostgreSQL's CPU use, because the two trade off: the sooner a message is stored, the
-// fewer messages share a transaction. The baseline is a minimal outbox server; see
+// measures PostgreSQL's CPU use, because lower latency costs CPU: the sooner a message is stored,
+// the fewer messages share a transaction. The baseline is a minimal outbox server; see
 // startPlainOutbox.
 func BenchmarkLatency(b *testing.B) {
 	pg := sinktest.StartPostgres(b, sinktest.WithFsync())
@@ -35,7 +35,8 @@ func BenchmarkLatency(b *testing.B) {
 		"FOREBAY_DATABASE_URL="+pg.URL(),
 		"FOREBAY_CHANNELS_WEBHOOK_ALLOW_HTTP=true",
 		"FOREBAY_CHANNELS_WEBHOOK_ALLOW_CIDRS=[127.0.0.0/8]")
-	measureWebhookLatency(b, p.URL, p.APIKey, 1, time.Second) // ensures that the tables exist
+	// This short first run ensures that the database tables exist.
+	measureWebhookLatency(b, p.URL, p.APIKey, 1, time.Second)
 	addOldPartitions(b, pg)
 	plain := startPlainOutbox(b, pg)
 	// Reach a steady state in which PostgreSQL recycles its WAL segments instead of creating new

@@ -31,10 +31,12 @@ type lifecycle struct {
 
 	// Run's goroutines, grouped into phases that shutdown stops one after another:
 
-	base       *phase // the store and Raft, which the other phases depend on
-	drain      *phase // the WAL drain, message delivery, and tasks that are safe to interrupt
-	limits     *phase // the rate limiter, which leases parts of each account's limits
-	monitoring *phase // status and admin API, so that operators can watch the shutdown
+	base   *phase // the store and Raft, which the other phases depend on
+	drain  *phase // runs the WAL drain, message delivery, and tasks that are safe to interrupt
+	limits *phase // the rate limiter, which leases parts of each account's limits
+	// The monitoring phase runs the status reporting and the admin API. It keeps running during a
+	// shutdown, so that operators can watch the progress.
+	monitoring *phase
 	goroutines sync.WaitGroup
 	logger     *slog.Logger
 
@@ -58,12 +60,13 @@ func (l *lifecycle) reportFatal(err error) {
 	}
 }
 
-// defaultCloseTimeout is how long Close waits for the components if there was no graceful shutdown
-// before it.
+// defaultCloseTimeout is how long Close waits for the components to stop if Close is called without
+// a preceding graceful shutdown.
 const defaultCloseTimeout = time.Minute
 
-// close runs the release function on its first call, and returns that function's error on every
-// call. It waits for release up to timeout, or only failureGracePeriod if a component has failed.
+// close calls release, but only the first time that close is called. Every call returns the same
+// error. The wait for release is limited to timeout, or to failureGracePeriod if a component has
+// failed.
 func (l *lifecycle) close(release func() error, timeout time.Duration) error {
 	if l.failed.Load() {
 		timeout = 0
@@ -72,7 +75,8 @@ func (l *lifecycle) close(release func() error, timeout time.Duration) error {
 		l.closeOnce.Do(func() { l.closeErr = release() })
 	})
 	if !finished {
-		l.failed.Store(true) // so that another call to close waits only failureGracePeriod
+		// Mark the node as failed, so that another call to close waits only for failureGracePeriod.
+		l.failed.Store(true)
 		return errors.New("timed out closing the node's components; the disk may be unresponsive")
 	}
 	return l.closeErr
@@ -106,8 +110,8 @@ func closeIf(created bool, name string, closeFn func() error) error {
 	return nil
 }
 
-// initPhases creates the phases. Canceling ctx does not cancel them, because the graceful shutdown
-// that follows still needs their goroutines.
+// initPhases creates the phases. Canceling ctx does not cancel the phases, because their goroutines
+// are still needed during the graceful shutdown that follows.
 func (l *lifecycle) initPhases(ctx context.Context, logger *slog.Logger) {
 	l.logger = logger
 	l.base = l.newPhase(context.WithoutCancel(ctx))
@@ -123,8 +127,8 @@ func (l *lifecycle) abort(err error) error {
 	return err
 }
 
-// wait waits for all goroutines to return. err is Run's result; if it is not nil, wait gives up
-// after failureGracePeriod.
+// wait waits for all goroutines to return. err is the error that Appliance.Run returns. If err is
+// not nil, wait gives up after failureGracePeriod.
 func (l *lifecycle) wait(err error) {
 	if err == nil {
 		l.goroutines.Wait()
@@ -139,8 +143,8 @@ type phase struct {
 	lifecycle *lifecycle
 	ctx       context.Context
 	cancel    context.CancelCauseFunc
-	// awaited maps the name of each component that stop waits for to a channel that is closed when
-	// the component's goroutine returns.
+	// awaited holds the components that phase.stop waits for. The key is the component's name. The
+	// value is a channel that is closed when the component's goroutine returns.
 	awaited map[string]<-chan struct{}
 }
 
@@ -149,14 +153,14 @@ func (l *lifecycle) newPhase(parent context.Context) *phase {
 	return &phase{l, ctx, cancel, map[string]<-chan struct{}{}}
 }
 
-// start runs a component in a goroutine. Unlike with startUnawaited, phase.stop waits for that
-// goroutine to return.
+// start runs a component in a goroutine that phase.stop waits for. See also startUnawaited.
 func (p *phase) start(name string, run func(context.Context) error) {
 	p.awaited[name] = p.startUnawaited(name, run)
 }
 
-// startUnawaited runs a component in a goroutine. Stopping the phase cancels the goroutine's
-// context but does not wait for the goroutine. An error from the component is fatal to the node.
+// startUnawaited runs a component in a goroutine. When the phase stops, it cancels the goroutine's
+// context but does not wait for the goroutine to return. An error from the component is fatal to
+// the node.
 func (p *phase) startUnawaited(name string, run func(context.Context) error) (ended <-chan struct{}) {
 	done := make(chan struct{})
 	p.lifecycle.goroutines.Go(func() {
@@ -168,8 +172,8 @@ func (p *phase) startUnawaited(name string, run func(context.Context) error) (en
 	return done
 }
 
-// stop cancels the phase with the given cause. It then waits for the components that were run with
-// phase.start, but no longer than until ctx is done.
+// stop cancels the phase with the given cause. It then waits until the components started by
+// phase.start have returned, or until ctx is done.
 func (p *phase) stop(ctx context.Context, cause error) {
 	p.cancel(cause)
 	for name, done := range p.awaited {

@@ -9,9 +9,9 @@ import (
 	"time"
 )
 
-// TestPhaseStopWaitsOnlyForAwaitedComponents checks that stopping one shutdown phase waits for the
-// components run with start, but not for those run with startUnawaited, and never past the
-// deadline. The other phases must keep running.
+// TestPhaseStopWaitsOnlyForAwaitedComponents checks what stopping one shutdown phase waits for. It
+// must wait for components launched by the start method, but not for those launched by
+// startUnawaited. It must never wait past the deadline. The other phases must keep running.
 func TestPhaseStopWaitsOnlyForAwaitedComponents(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())

@@ -28,15 +28,15 @@ import (
 // The benchmarks in this file call a node's limiter client directly. Going through HTTP and the WAL
 // would cost so much more that the limiter's cost could not be measured.
 
-// member is a node of a real Raft cluster, with its limiter client.
-type member struct {
+// limiterNode is a node of a real Raft cluster, with its limiter client.
+type limiterNode struct {
 	*raftstate.Node
 	client   *limiter.Client
 	registry *prometheus.Registry
 }
 
-// startMembers starts a three-node Raft cluster on the loopback interface.
-func startMembers(b *testing.B) (members []*member) {
+// startLimiterNodes starts a three-node Raft cluster on the loopback interface.
+func startLimiterNodes(b *testing.B) (members []*limiterNode) {
 	peers := map[uint16]string{}
 	for n := range uint16(3) {
 		peers[n+1] = freeport.Address(b)
@@ -51,7 +51,7 @@ func startMembers(b *testing.B) (members []*member) {
 		}
 	})
 	for node, address := range peers {
-		m := &member{registry: prometheus.NewRegistry()}
+		m := &limiterNode{registry: prometheus.NewRegistry()}
 		var err error
 		m.Node, err = raftstate.Open(raftstate.Config{NodeID: node, Dir: b.TempDir(), Registerer: m.registry,
 			Settings: raftstate.Settings{CircuitBreaker: breaker.DefaultSettings(), RateLimiting: raftstate.RateLimiting{
@@ -109,7 +109,7 @@ func forEachConcurrently(b *testing.B, names []string, f func(i int, name string
 }
 
 // leaseCommandCount returns how many lease commands the node has applied.
-func (m *member) leaseCommandCount(b *testing.B) (n float64) {
+func (m *limiterNode) leaseCommandCount(b *testing.B) (n float64) {
 	b.Helper()
 	families, err := m.registry.Gather()
 	mustSucceed(b, err)
@@ -141,9 +141,10 @@ func admitOne(client *limiter.Client, name string, l limiter.Limits) error {
 	return nil
 }
 
-// runDecisionLoad makes rate admission decisions per second for random accounts, spread evenly over
-// the nodes. It returns the rate that it reached and the number of rejections.
-func runDecisionLoad(members []*member, names []string, l limiter.Limits, rate float64, span time.Duration) (reached float64, rejected int64) {
+// runDecisionLoad makes admission decisions for random accounts, spread evenly over the nodes. The
+// parameter rate is the target number of decisions per second. It returns the rate actually reached
+// and the number of rejections.
+func runDecisionLoad(members []*limiterNode, names []string, l limiter.Limits, rate float64, span time.Duration) (reached float64, rejected int64) {
 	const workers = 256
 	var decided, rejections atomic.Int64
 	start, due := time.Now(), make(chan int, 1024)
@@ -172,12 +173,12 @@ func runDecisionLoad(members []*member, names []string, l limiter.Limits, rate f
 
 // BenchmarkLimitCommands measures how many Raft commands the limiter issues for 10,000 accounts
 // while three nodes admit 20,000 messages per second. It measures a cold phase, in which the nodes
-// see each account for the first time, and a warm phase. Raft is real, including disk and network.
-// HTTP and the WAL are left out, because two CPUs that also generate the load could not sustain
-// that rate with them.
+// see each account for the first time, and then a warm phase. The benchmark uses real Raft,
+// including disk and network. It leaves out HTTP and the WAL: with those included, two CPUs could
+// not both generate the load and sustain that message rate.
 func BenchmarkLimitCommands(b *testing.B) {
 	const rate = 20_000
-	members := startMembers(b)
+	members := startLimiterNodes(b)
 	names := accountNames(limitedAccounts)
 	forEachConcurrently(b, names, func(_ int, name string) error {
 		_, err := members[0].Access.UpdateAccount(context.Background(), account.UpdateAccount{ID: message.AccountID(name), Changes: account.Changes{Plan: new("premium")}, WebhookSecret: message.GenerateWebhookSecret()})

@@ -35,8 +35,8 @@ type limitedCluster struct {
 func startLimitedCluster(b *testing.B, accounts int) *limitedCluster {
 	c := &limitedCluster{B: b, configFile: filepath.Join(b.TempDir(), "forebay.yaml")}
 	c.writeConfig(true)
-	// The database only supplies the initial sequence numbers. Nothing is stored in it, because
-	// createAccounts forces its circuit breaker open.
+	// The nodes need the database only to get their initial sequence numbers. No messages are
+	// stored there, because createAccounts forces the database's circuit breaker open.
 	pg := sinktest.StartPostgres(b)
 	addresses, peers := []string{}, "{"
 	for n := range 3 {
@@ -82,8 +82,8 @@ func (c *limitedCluster) createAccounts(accounts int) {
 }
 
 // restart restarts all nodes with rate limiting enabled or disabled. It also empties their WALs,
-// which nothing drains in this benchmark. A growing WAL is compacted at unpredictable times, and
-// that would distort the result by more than rate limiting costs.
+// which are never drained in this benchmark. A growing WAL is compacted at unpredictable times, and
+// those compactions would affect the result more than rate limiting does.
 func (c *limitedCluster) restart(on bool) {
 	c.Helper()
 	for _, p := range c.nodes {
@@ -151,7 +151,9 @@ func BenchmarkLimits(b *testing.B) {
 	for i := range pairs {
 		var first, rate [2]float64
 		var cost [2]time.Duration
-		for j := range 2 { // alternate the order within the pairs
+		// Run once with limits and once without. The order alternates from one pair of runs to the
+		// next.
+		for j := range 2 {
 			on := (i + j) % 2
 			c.restart(on == 1)
 			first[on], _ = c.runLoad(coldSpan)
@@ -176,10 +178,10 @@ func (c *limitedCluster) target(node, account int) appliancetest.Target {
 	return t
 }
 
-// BenchmarkLimitUtilization measures what fraction of its plan's rate an account gets if it always
-// tries to exceed the plan, on one node and across three. It times how long the account needs to
-// get the allowance of two rate-limit windows accepted, and divides the length of two windows by
-// that time.
+// BenchmarkLimitUtilization measures what fraction of its plan's rate an account gets if the
+// account always tries to exceed that rate, on one node and across three nodes. The benchmark
+// measures the time needed to get as many messages accepted as the plan allows in two rate limit
+// windows. The result is the length of two windows divided by the measured time.
 func BenchmarkLimitUtilization(b *testing.B) {
 	c := startLimitedCluster(b, 2)
 	var oneNode, threeNodes float64
@@ -194,9 +196,10 @@ func BenchmarkLimitUtilization(b *testing.B) {
 	b.ReportMetric(threeNodes, "three-nodes")
 }
 
-// measureUtilization returns the fraction of its plan's rate that the account reaches. It submits
-// to the given nodes faster than the plan "premium" allows, until more messages are accepted than
-// two rate-limit windows permit. The benchmark fails if the account exceeds its plan in any window.
+// measureUtilization returns the rate that an account achieves, as a fraction of the rate that its
+// plan ("premium") allows. It submits to the given nodes faster than the plan allows, and stops
+// once more than two rate-limit windows' worth of messages have been accepted. The benchmark fails
+// if the account exceeds its plan in any window.
 func (c *limitedCluster) measureUtilization(account int, nodes ...int) float64 {
 	c.Helper()
 	const rate, burst, windows = 1000, 200, 2

@@ -54,7 +54,8 @@ func TestAPIPortStaysClosedUntilServing(t *testing.T) {
 }
 
 // TestAdminListenerFailuresAreNotFatal checks that the public API's listener opens even if the ops
-// listener and the admin socket cannot, and that the admin socket opens once its problem is fixed.
+// listener and the admin socket fail to open. The admin socket must open later, once the cause of
+// its failure is fixed.
 func TestAdminListenerFailuresAreNotFatal(t *testing.T) {
 	t.Parallel()
 	_, port, _ := net.SplitHostPort(freeport.Address(t))

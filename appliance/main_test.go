@@ -15,11 +15,12 @@ import (
 	"forebay/raftstate/peernet"
 )
 
-// The benchmarks, which have their own build tag, replace these hooks.
+// beforeTests and afterTests do nothing by default. The benchmarks, which have their own build tag,
+// replace them.
 var beforeTests, afterTests = func() {}, func() {}
 
-// This package holds the benchmarks and the tests that need access to its internals. Black-box
-// tests are in package acceptance.
+// This package holds the benchmarks, and those tests that need unexported parts of package
+// appliance. Black-box tests are in package acceptance.
 func TestMain(m *testing.M) {
 	beforeTests()
 	// Each rapid check needs a running node, so the default of 100 checks would take minutes.
@@ -32,8 +33,8 @@ func TestMain(m *testing.M) {
 		afterTests()
 		os.Exit(code)
 	}),
-		// Badger leaks these two goroutines when it fails to open a corrupt directory. In
-		// production the process exits then.
+		// Badger leaks these two goroutines when it fails to open a corrupt directory. The leak is
+		// harmless in production, where the process exits after such a failure.
 		goleak.IgnoreAnyFunction("github.com/dgraph-io/badger/v4.(*DB).monitorCache"),
 		goleak.IgnoreAnyFunction("github.com/dgraph-io/ristretto/v2/z.(*AllocatorPool).freeupAllocators"))
 }
@@ -45,9 +46,9 @@ func must(t testing.TB, action string, err error) {
 	}
 }
 
-// TestNodeRPCIsUnknownUntilHandlersExist checks that a starting node responds with CodeUnknownRPC.
-// Other nodes can call it as soon as Raft is open, which is before the components that handle the
-// calls exist.
+// TestNodeRPCIsUnknownUntilHandlersExist checks that a starting node responds to RPCs with
+// CodeUnknownRPC. Other nodes can send RPCs as soon as the node has opened Raft, but the components
+// that handle those RPCs are created later.
 func TestNodeRPCIsUnknownUntilHandlersExist(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {

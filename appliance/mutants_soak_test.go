@@ -31,8 +31,9 @@ func TestMutants(t *testing.T) {
 		}
 		tests = slices.DeleteFunc(tests, func(name string) bool { return strings.HasPrefix(name, "Benchmark") })
 		t.Run(criterion, func(t *testing.T) {
-			// Run in parallel only if no test needs a build tag. Tagged tests use the real clock,
-			// so they could fail from load alone and appear to have detected the mutant.
+			// Run in parallel only if no test needs a build tag. Tests with a build tag use the
+			// real clock, so a busy machine could make them fail, which would look as if they had
+			// detected the mutant.
 			if !slices.ContainsFunc(splitTestsByPackage(tests, declared), testSet.needsBuildTags) {
 				t.Parallel()
 			}
@@ -49,8 +50,8 @@ func checkMutants(t *testing.T, mutants []mutant, tests []string, declared map[s
 		env := mutantEnv(t, m)
 		var failed []string
 		for _, set := range splitTestsByPackage(tests, declared) {
-			// A test has already detected this mutant, so run only the tests that have detected
-			// none yet.
+			// A test has already detected this mutant, so run only the tests that have not detected
+			// any mutant yet.
 			if len(failed) > 0 {
 				set.names = slices.DeleteFunc(set.names, func(name string) bool { return !slices.Contains(neverFailed, name) })
 			}
@@ -70,9 +71,9 @@ func checkMutants(t *testing.T, mutants []mutant, tests []string, declared map[s
 	}
 }
 
-// mutantEnv returns an environment in which the go command compiles the mutated source. It passes
-// -overlay in GOFLAGS, so no source file changes and a forebay binary that a test builds is mutated
-// too.
+// mutantEnv returns an environment in which the go command compiles the mutated source. The
+// environment has -overlay in GOFLAGS. As a result, no source file changes on disk, and any forebay
+// binary that a test builds is mutated too.
 func mutantEnv(t *testing.T, m mutant) []string {
 	text, err := m.apply()
 	must(t, "apply the mutant", err)
@@ -132,7 +133,8 @@ func (s testSet) run(t *testing.T, m mutant, env []string) (failed []string) {
 	if output, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("%s: compile %s: %v\n%s", m.description, s.dir, err, output)
 	}
-	// A panicking test ends the process, so tests without a result are run again in a new process.
+	// A panicking test ends the test process. The tests that have no result yet are then run in a
+	// new process.
 	for pending := slices.Clone(s.names); len(pending) > 0; {
 		cmd := exec.Command(binary, "-test.v", "-test.timeout=3m", "-test.run=^("+strings.Join(pending, "|")+")$")
 		cmd.Dir, cmd.Env = dir, env

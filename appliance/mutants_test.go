@@ -14,8 +14,9 @@ import (
 // fail.
 type mutant struct{ criterion, description, file, old, new string }
 
-// mutants has at least one injected bug for each criterion in packaging/doc/criteria.md. Keep the
-// text to be replaced short, so that it still matches after unrelated changes to the code.
+// mutants has at least one injected bug for each criterion in packaging/doc/criteria.md. Each
+// mutant replaces a piece of source text. Keep that piece short, so that it still matches after
+// unrelated changes to the code.
 var mutants = []mutant{
 	{"1.1", "a node serves only 200 connections", "httpapi/wire/server.go",
 		`default:"20000" range:"1 1000000"`,

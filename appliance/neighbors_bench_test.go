@@ -11,8 +11,8 @@ import (
 )
 
 // BenchmarkNeighbors measures tenant isolation. A noisy neighbor account uses a shared resource as
-// heavily as its plan allows. The benchmark reports a well-behaved account's p99 delivery latency
-// with that neighbor, relative to its p99 without.
+// heavily as its plan allows. The benchmark measures a well-behaved account's p99 delivery latency
+// with and without the noisy neighbor, and reports the ratio.
 func BenchmarkNeighbors(b *testing.B) {
 	const n = 100
 	p99 := func(latencies []time.Duration) time.Duration { return latencies[n*99/100-1] }

@@ -11,12 +11,13 @@ import (
 	"forebay/wal/message"
 )
 
-// This file transports admin.NodeRPC calls between nodes over the cluster port.
+// rpcOperation names the RPC that carries admin.NodeRPC calls between nodes over the cluster port.
 
 const rpcOperation = "operation"
 
 // sentinelErrorsByCode lists the errors that errors.Is still recognizes after an RPC between nodes.
-// On the wire, each is represented by the problem code that an API client would get for it.
+// In the RPC response, each error is encoded as the problem code that an API client would get for
+// that error.
 var sentinelErrorsByCode = map[problem.Code]error{
 	problem.NotFound:      message.ErrNotFound,
 	problem.NotCancelable: httpapi.ErrNotCancelable,

@@ -20,7 +20,7 @@ func (a *Appliance) buildAdmin() error {
 	c := a.adminConfig()
 	a.admin = admin.New(c)
 	a.nodeRPC.Operations = c.Operations
-	// Register the RPC handler last, because it needs the operations that were just assigned.
+	// Register the RPC handler last, because it uses a.nodeRPC.Operations.
 	a.cluster.Net.Handle(rpcOperation, a.handleNodeCall)
 	return nil
 }
@@ -30,8 +30,8 @@ func (a *Appliance) buildAdmin() error {
 func Operations() []admin.Operation { return new(Appliance).operations() }
 
 // operations assembles the table of admin operations. To add an operation, declare it in the
-// component that implements it. The components may be nil here, so they must not be dereferenced
-// until Handle or HandleOnNode is called.
+// component that implements it. The components may be nil when this method runs, so an operation
+// may dereference its component only inside Handle or HandleOnNode.
 func (a *Appliance) operations() []admin.Operation {
 	return slices.Concat(
 		a.clusterAPI().Operations(),

@@ -79,9 +79,9 @@ func TestOperationsLogOnlyDeclaredFields(t *testing.T) {
 
 func uniqueMarker(name string) string { return "text-of-" + name + "-" }
 
-// findAcceptedBody returns a request body that the route can decode. It starts with all the given
-// field names and resends the request, each time changing the type of the rejected field or
-// removing that field.
+// findAcceptedBody returns a request body that the route can decode. It first sends a body with all
+// the given field names. Whenever a field is rejected, it changes that field's type or removes the
+// field, and sends the request again.
 func findAcceptedBody(t *testing.T, handler http.Handler, request string, names []string) map[string]any {
 	t.Helper()
 	candidates := func(name string) []any {

@@ -107,7 +107,7 @@ func TestOperationResponsesAndAuditEntries(t *testing.T) {
 		const newB = `{"id":"b","plan":"basic","name":"B"}`
 		for _, step := range []struct {
 			request, body string
-			header        string // name: value
+			header        string // a request header, written as "name: value"
 			status        int
 			want          string // substring of the response body
 			wantAction    string // prefix of the audit log's action; empty if nothing is recorded
@@ -247,14 +247,15 @@ func TestOperationsRejectInvalidAccountNames(t *testing.T) {
 		}
 		for _, name := range []string{"acme~1", "acme~2", "~", "ACME", ""} {
 			for _, op := range operatorOperations() {
-				// An empty name would give a different route, such as /accounts/.
+				// Skip the empty name if it would end the path, because a path such as /accounts/
+				// is a different route.
 				noPath := name == "" && strings.HasSuffix(op.Route, ":account")
 				if strings.Contains(op.Route, ":account") && !noPath {
 					rejected(fillRoute(op.Route, name), "")
 				}
 			}
 			rejected("POST /accounts", `{"id":"`+name+`","plan":"basic"}`)
-			if name == "" { // the requests below allow the account to be omitted
+			if name == "" { // the account is optional in the requests below, so "" is valid
 				continue
 			}
 			rejected("GET /messages?account="+name, "")

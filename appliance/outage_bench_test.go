@@ -13,8 +13,8 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// BenchmarkShedding measures the rejections and latency of critical messages at twice the node's
-// maximum throughput, during a database outage.
+// BenchmarkShedding measures how many critical messages are rejected, and their latency, during a
+// database outage. The load is twice the node's maximum throughput.
 func BenchmarkShedding(b *testing.B) {
 	for _, o := range outages {
 		b.Run("database="+o.name, func(b *testing.B) {

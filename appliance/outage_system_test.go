@@ -28,16 +28,17 @@ var outages = []outage{
 	{"is shut down", func(pg *sinktest.Postgres) { pg.Stop(sinktest.StopFast) }, (*sinktest.Postgres).Start},
 }
 
-// sheddingResult is the result of a load test during an outage.
+// sheddingResult is the result of a load test that runs while the database is down.
 type sheddingResult struct {
 	bulk, critical loadtest.Result
 	peak           int64 // peak anonymous memory of the process, in bytes
 	backlog        uint64
 }
 
-// runUnderLoad stops the database and sends the bulk load, which has every priority except
-// critical. Concurrently it sends critical messages at a steady rate on separate connections. It
-// then restarts the database and checks that every accepted message is stored.
+// runUnderLoad stops the database and sends the bulk load, whose messages have every priority
+// except critical. At the same time, runUnderLoad sends critical messages at a steady rate on
+// separate connections. It then restarts the database and checks that every accepted message is
+// stored.
 func (o outage) runUnderLoad(tb testing.TB, p *appliancetest.Process, pg *sinktest.Postgres, bulk loadtest.Config) (s sheddingResult) {
 	tb.Helper()
 	c := p.Admin()
@@ -52,8 +53,9 @@ func (o outage) runUnderLoad(tb testing.TB, p *appliancetest.Process, pg *sinkte
 	memory := p.WatchMemory()
 	bulk.URL, bulk.APIKeys, bulk.Timeout = p.URL, []string{p.APIKey}, time.Minute
 	bulk.Priorities = []message.Priority{message.High, message.Normal, message.Normal, message.Low, message.Normal, message.High, message.Normal, message.Normal, message.Low}
-	// idle limits the number of connections below, so that none waits longer than this between
-	// requests. The node closes a connection that sends no request for 10 s.
+	// idle is the longest time that a connection may wait between requests. The number of
+	// connections below is chosen to ensure this, because the node closes a connection that sends
+	// no request for 10 s.
 	const idle = 5 * time.Second
 	critical := loadtest.Config{URL: p.URL, APIKeys: bulk.APIKeys, Timeout: time.Minute, Connections: 50 * int(min(bulk.Duration, idle)/time.Second), Rate: 50, Count: uint64(50 * bulk.Duration.Seconds()),
 		Priorities: []message.Priority{message.Critical}}

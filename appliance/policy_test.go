@@ -15,8 +15,8 @@ import (
 	"testing"
 )
 
-// The tests in this file compare documents and lists with the code. Rules about the source itself
-// are in .golangci.yml.
+// The tests in this file check that documents and lists agree with the code. Rules for the source
+// code itself are in .golangci.yml.
 
 // goPackage is the part of the output of `go list -json` that these tests need.
 type goPackage struct {
@@ -142,7 +142,7 @@ func TestPolicyArchitectureFiles(t *testing.T) {
 	named, dir := regexp.MustCompile("`([a-z_/]+\\.go)`").FindAllStringSubmatch(string(text), -1), ""
 	for _, m := range named {
 		if d := filepath.Dir(m[1]); d != "." {
-			dir = d // a bare file name is in the directory of the previous file
+			dir = d // a file name without a directory refers to the directory of the previously named file
 		}
 		if _, err := os.Stat(filepath.Join("..", dir, filepath.Base(m[1]))); err != nil {
 			t.Error(err)

@@ -49,7 +49,7 @@ func (a *Appliance) readiness() admin.Readiness {
 			"memory is low, so lower-priority messages are rejected: see memory.limit"},
 		{a.forwarder != nil && a.forwarder.IsWithdrawn(), "store", checkFailed,
 			"only this node cannot reach the database; its clients should use the other nodes. " + store.Detail},
-		// Only degraded, because the WAL still accepts messages.
+		// A store outage counts only as degraded, because the WAL still accepts messages.
 		{!store.Up, "store", checkDegraded, store.Detail},
 		{!drainStats.FailingSince.IsZero(), "store", checkDegraded, drainStats.DownReason},
 		{raft.NotMember, "raft", checkFailed, "this node is not a member of the cluster: " +

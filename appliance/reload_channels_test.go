@@ -183,14 +183,14 @@ func (r *fakeRelay) acceptEmail() {
 	r.mu.Unlock()
 }
 
-// channelsHarness is a node with fake providers, whose configuration file is rewritten for each
-// test case.
+// channelsHarness is a node with fake providers. The node's configuration file is rewritten for
+// each test case.
 type channelsHarness struct {
 	*appliancetest.Node
 	t              *testing.T
 	file           *appliancetest.ConfigFile
-	base           map[string]string // the base configuration; keys omit the prefix "channels."
-	graph          [2]*fakeGraphAPI
+	baseConfig     map[string]string // the base configuration; keys omit the prefix "channels."
+	graphAPIs      [2]*fakeGraphAPI
 	relay          *fakeRelay
 	otherPortRelay *fakeRelay // a second relay on a different port
 	otherHostRelay *fakeRelay // a third relay on a different address, with the same port as relay
@@ -198,11 +198,11 @@ type channelsHarness struct {
 }
 
 func newChannelsHarness(t *testing.T) *channelsHarness {
-	w := &channelsHarness{t: t, graph: [2]*fakeGraphAPI{newFakeGraphAPI(t), newFakeGraphAPI(t)}, relay: newFakeRelay(t, "127.0.0.1:0"), otherPortRelay: newFakeRelay(t, "127.0.0.1:0")}
+	w := &channelsHarness{t: t, graphAPIs: [2]*fakeGraphAPI{newFakeGraphAPI(t), newFakeGraphAPI(t)}, relay: newFakeRelay(t, "127.0.0.1:0"), otherPortRelay: newFakeRelay(t, "127.0.0.1:0")}
 	w.otherHostRelay = newFakeRelay(t, net.JoinHostPort("127.0.0.25", strconv.Itoa(w.relay.port())))
 	w.Node, w.file = appliancetest.StartWithoutFileWatch(t, "")
-	w.base = map[string]string{
-		"webhook.enabled": "true", "whatsapp.enabled": "true", "whatsapp.base_url": w.graph[0].URL, "whatsapp.phone_number_id": `"111"`, "whatsapp.messages_per_second": "10000",
+	w.baseConfig = map[string]string{
+		"webhook.enabled": "true", "whatsapp.enabled": "true", "whatsapp.base_url": w.graphAPIs[0].URL, "whatsapp.phone_number_id": `"111"`, "whatsapp.messages_per_second": "10000",
 		"whatsapp.access_token_file": w.secretFile("token"), "whatsapp.app_secret_file": w.secretFile("app"), "whatsapp.verify_token_file": w.secretFile("verify"),
 		"email.enabled": "true", "email.host": "127.0.0.1", "email.port": strconv.Itoa(w.relay.port()), "email.tls": "none", "email.from": "first@example.org",
 		"email.username": "first", "email.password_file": w.secretFile("password"),
@@ -220,7 +220,7 @@ func (w *channelsHarness) secretFile(name string) string {
 // reloadWith reloads the base configuration with one key changed, or unchanged if key is empty.
 func (w *channelsHarness) reloadWith(key, value string) reload.Result {
 	w.t.Helper()
-	all := maps.Clone(w.base)
+	all := maps.Clone(w.baseConfig)
 	if key != "" {
 		all[key] = value
 	}
@@ -353,10 +353,10 @@ func TestReloadChannels(t *testing.T) {
 		cases := map[string]change{
 			"webhook.enabled":              {"false", nil, w.rejectsAsDisabled(`{"channel":"webhook","to":"https://example.org/","body":"b"}`)},
 			"whatsapp.enabled":             {"false", nil, w.rejectsAsDisabled(`{"channel":"whatsapp","to":"+4915112345678","body":"b"}`)},
-			"whatsapp.base_url":            {w.graph[1].URL, w.submitWhatsApp, w.graph[1].received("/111/messages")},
-			"whatsapp.api_version":         {"v99.0", w.submitWhatsApp, w.graph[0].received("/v99.0/")},
-			"whatsapp.phone_number_id":     {`"222"`, w.submitWhatsApp, w.graph[0].received("/222/messages")},
-			"whatsapp.access_token_file":   {w.secretFile("another-token"), w.submitWhatsApp, w.graph[0].received("Bearer another-token")},
+			"whatsapp.base_url":            {w.graphAPIs[1].URL, w.submitWhatsApp, w.graphAPIs[1].received("/111/messages")},
+			"whatsapp.api_version":         {"v99.0", w.submitWhatsApp, w.graphAPIs[0].received("/v99.0/")},
+			"whatsapp.phone_number_id":     {`"222"`, w.submitWhatsApp, w.graphAPIs[0].received("/222/messages")},
+			"whatsapp.access_token_file":   {w.secretFile("another-token"), w.submitWhatsApp, w.graphAPIs[0].received("Bearer another-token")},
 			"whatsapp.app_secret_file":     {w.secretFile("another-app"), nil, w.acceptsWhatsAppReports("another-app")},
 			"whatsapp.verify_token_file":   {w.secretFile("another-verify"), nil, w.acceptsVerifyToken("another-verify")},
 			"whatsapp.messages_per_second": {"77", nil, isApplied("whatsapp.messages_per_second", "77")},
@@ -394,8 +394,8 @@ func TestReloadChannels(t *testing.T) {
 				c.act()
 				time.Sleep(time.Second) // wait until the message is sent
 			}
-			// As a control, the effect must not be visible before the change. The control for
-			// email.connections is at the end of the test.
+			// The effect must not be visible before the setting is changed, or the test would prove
+			// nothing. For email.connections, the equivalent check is at the end of the test.
 			if key != "email.connections" && c.tookEffect() {
 				t.Errorf("%s: the expected effect is already visible before the change", l.Key)
 			}
@@ -411,22 +411,22 @@ func TestReloadChannels(t *testing.T) {
 				t.Errorf("%s: the change to %s has no effect", l.Key, c.value)
 			}
 		}
-		w.reloadWith("email.connections", "3") // control: usesOneConnection must be able to return false
+		w.reloadWith("email.connections", "3") // Check that usesOneConnection can also return false.
 		if w.usesOneConnection() {
 			t.Error("three connections are allowed, but the emails used only one")
 		}
 	})
 }
 
-// TestReloadRestartsStoppedChannel checks that queued emails are sent as soon as bad SMTP
-// credentials, which stop the email channel, are corrected. The credentials are corrected once by a
-// reload that finds a new password in the same file, and once by a rollback.
+// TestReloadRestartsStoppedChannel stops the email channel with bad SMTP credentials, and checks
+// that queued emails are sent as soon as the credentials are corrected. It corrects them in two
+// ways: by a reload after the password file's contents have changed, and by a rollback.
 func TestReloadRestartsStoppedChannel(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		w := newChannelsHarness(t)
 		writePassword := func(text string) {
-			must(t, "write the password", os.WriteFile(w.base["email.password_file"], []byte(text), 0o600))
+			must(t, "write the password", os.WriteFile(w.baseConfig["email.password_file"], []byte(text), 0o600))
 		}
 		checkSent := func(n int) {
 			t.Helper()
@@ -434,7 +434,8 @@ func TestReloadRestartsStoppedChannel(t *testing.T) {
 			if emails, _ := w.relay.emailsAndPeakConns(); emails != n {
 				t.Fatalf("got %d emails at the relay immediately after the change, want %d", emails, n)
 			}
-			w.WaitForStatus(w.sent[n-1], "sent") // the status shows the channel as stopped until an email is sent
+			// The node's status shows the channel as stopped until an email is sent.
+			w.WaitForStatus(w.sent[n-1], "sent")
 		}
 		writePassword(badCredential)
 		w.reloadWith("", "")

@@ -66,8 +66,9 @@ func reloadTestFor(key string) string {
 	return ""
 }
 
-// TestPolicyReloadTests checks that all tests and configuration keys in reloadTestsByKey exist.
-func TestPolicyReloadTests(t *testing.T) {
+// TestPolicyReloadTableNamesExistingTestsAndKeys checks that all tests and configuration keys in
+// reloadTestsByKey exist.
+func TestPolicyReloadTableNamesExistingTestsAndKeys(t *testing.T) {
 	t.Parallel()
 	declared, leaves := declaredTests(t), config.Config{}.Leaves()
 	for key, test := range reloadTestsByKey {
@@ -80,7 +81,8 @@ func TestPolicyReloadTests(t *testing.T) {
 	}
 }
 
-// alternativeValue returns a valid value for a key that differs from its current value.
+// alternativeValue returns a valid value for the configuration key l. The value differs from l's
+// current value.
 func alternativeValue(l config.Leaf) string {
 	text := l.Text()
 	if v, ok := alternativeValues[l.Key]; ok {
@@ -122,10 +124,10 @@ func nestedYAML(key, value string) string {
 	return strings.Join(parts, ": {") + ": " + value + strings.Repeat("}", len(parts)-1) + "\n"
 }
 
-// TestReloadEveryKey changes each key in the schema, one at a time, on a running node with each
-// store. A key tagged "live" or "cluster" must take effect in the components that it configures, or
-// have its own test. A key tagged "restart" must be reported as needing a restart and keep its
-// running value.
+// TestReloadEveryKey changes each configuration key, one at a time, on a running node. It does so
+// once for each kind of store. A key tagged "live" or "cluster" must take effect in the components
+// that it configures, or must have its own test. A key tagged "restart" must be reported as needing
+// a restart, and the node must keep using the old value.
 func TestReloadEveryKey(t *testing.T) {
 	t.Parallel()
 	t.Run("store=embedded", func(t *testing.T) {
@@ -153,8 +155,9 @@ func reloadEveryKey(t *testing.T, pg *sinktest.Postgres) {
 			t.Errorf("%s [%s]: nothing checks that a change takes effect: add the key to AppliedValue or to reloadTestsByKey", l.Key, l.ChangeMode)
 		}
 		if slices.Contains(interdependentKeys, l.Key) || strings.HasSuffix(l.Key, ".providers") || strings.HasPrefix(l.Key, "rate_limiting.plans.development.") || slices.Contains([]string{"http.listen", "http.ops_listen", "http.shutdown_delay", "buffer.min_free_disk_bytes"}, l.Key) {
-			// Skip the keys that cannot be changed alone in the file. For example, environment
-			// variables override the four keys listed last.
+			// Skip the keys that cannot be changed by editing just that one key in the file. For
+			// example, the four keys at the end of the condition above are overridden by
+			// environment variables.
 			continue
 		}
 		if section, _, _ := strings.Cut(l.Key, "."); pg != nil && section != "database" && section != "buffer" && section != "memory" {
@@ -365,8 +368,8 @@ func reloadUnderLoad(t *testing.T, reloads int) {
 	appliancetest.CheckNoneMissing(t, n.Admin)
 }
 
-// trySubmit submits a message and returns any error instead of failing the test, so that other
-// goroutines can call it.
+// trySubmit submits a message. It returns any error instead of failing the test, so it can be
+// called from goroutines other than the test's own.
 func trySubmit(n *appliancetest.Node, body string) (status int, err error) {
 	req, err := http.NewRequest("POST", n.URL+"/v1/messages", strings.NewReader(body))
 	if err != nil {

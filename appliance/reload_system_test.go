@@ -4,8 +4,8 @@ package appliance_test
 
 import "testing"
 
-// TestReloadUnderLoadOnFastPath is TestReloadUnderLoad on real sockets, which the event loop needs
-// in order to serve the requests.
+// TestReloadUnderLoadOnFastPath is like TestReloadUnderLoad, but uses real sockets, because the
+// fast path serves requests only on real sockets.
 func TestReloadUnderLoadOnFastPath(t *testing.T) {
 	t.Parallel()
 	reloadUnderLoad(t, 100)

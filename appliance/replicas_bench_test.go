@@ -19,12 +19,13 @@ import (
 )
 
 // BenchmarkReplicas measures how much WAL replication slows clients down, relative to no
-// replication (buffer.replicas: 1). It measures two settings: buffer.replicas: 2 with the database
-// down, where both replicas are synced before the response, and buffer.replicas: auto with the
-// database up.
+// replication (buffer.replicas set to 1). It measures two configurations:
 //
-// All nodes and the load generator share the CPUs, so the follower's work affects the result. In
-// the "pinned" case the node that receives the messages has CPUs of its own, as if it ran on a
+//   - buffer.replicas is 2 and the database is down. Both replicas are synced before the response.
+//   - buffer.replicas is auto and the database is up.
+//
+// All nodes and the load generator share the CPUs, so the WAL follower's work affects the result.
+// In the "pinned" case, the node that receives the messages has CPUs of its own, as if it ran on a
 // separate machine.
 func BenchmarkReplicas(b *testing.B) {
 	for name, pinned := range map[string]bool{"two": false, "pinned": true} {
@@ -51,8 +52,8 @@ func BenchmarkReplicas(b *testing.B) {
 	})
 }
 
-// samplePair holds the samples for one setting of buffer.replicas and for the baseline of one
-// replica.
+// samplePair holds two sets of benchmark samples: those for the tested value of buffer.replicas,
+// and those for the baseline, in which buffer.replicas is 1.
 type samplePair struct{ replicated, baseline []float64 }
 
 func (p samplePair) ratio() float64 { return median(p.replicated) / median(p.baseline) }

@@ -11,9 +11,9 @@ import (
 	"forebay/sink/retry"
 )
 
-// retryListener is an optional listener, used for the ops port and the admin socket. If it cannot
-// be opened at startup, for example because the port is in use, or if it fails later, the node
-// keeps running without it and retries until it can be opened.
+// retryListener is an optional listener, used for the ops port and the admin socket. The listener
+// may fail to open at startup, for example because the port is in use, or it may fail later. In
+// both cases the node keeps running, and keeps trying to open the listener.
 type retryListener struct {
 	configKey string // the configuration key that sets the address
 	open      func() (net.Listener, error)
@@ -46,8 +46,9 @@ func (l *retryListener) tryOpen() bool {
 	return l.listener != nil
 }
 
-// serve passes the open listener to the given function. If that function fails, the listener is
-// reopened and the function is called again, until ctx is canceled or the function returns nil.
+// serve calls its function argument with the open listener. If the function returns an error, the
+// listener is reopened and the function is called again. This repeats until ctx is canceled or the
+// function returns nil.
 func (l *retryListener) serve(
 	ctx context.Context, serve func(context.Context, net.Listener) error,
 ) error {

@@ -13,26 +13,26 @@ import (
 
 var errStopping = errors.New("the node is shutting down")
 
-// closeBudgetDivisor reserves a fifth of the shutdown timeout for the steps that follow draining
-// the WAL.
+// closeBudgetDivisor reserves a fifth of the shutdown timeout for the shutdown steps that run after
+// the WAL has been drained.
 const closeBudgetDivisor = 5
 
-// shutdown gracefully stops everything that Run started. The order matters; each step explains its
-// position.
+// shutdown gracefully stops everything that Run started. The order of the steps matters, and the
+// comments below give the reasons.
 func (a *Appliance) shutdown(server *wire.Server) error {
 	lc := a.lifecycle
 	start, timeout := time.Now(), a.currentConfig().HTTP.ShutdownTimeout
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	sdNotify(daemon.SdNotifyStopping)
-	// Ask systemd for enough time, because the unit's stop timeout only covers the default shutdown
-	// timeout.
+	// Ask systemd to extend its stop timeout. The value in the unit file is only long enough for
+	// Forebay's default shutdown timeout, and the configured shutdown timeout may be longer.
 	sdNotify(extendTimeoutState(timeout + failureGracePeriod))
 	a.logger.Info("stopping", "in_flight_connections", a.api.Server().OpenConns(), "waiting", a.wal.QueuedCount())
 
-	// Step 1: Fail /readyz, but keep accepting messages until load balancers have noticed. Then let
-	// each connection finish one last request, so that clients move to other nodes or to the next
-	// process.
+	// Step 1: Make /readyz fail, but keep accepting messages until load balancers have noticed.
+	// Then let each connection finish one last request, so that clients move to other nodes or to
+	// the process that replaces this one.
 	a.lifecycle.draining.Store(true)
 	a.listeners.waitForLoadBalancers(ctx, a.currentConfig().HTTP)
 	a.listeners.drainConnections(ctx, a.currentConfig().HTTP, server)
@@ -63,11 +63,12 @@ func (a *Appliance) shutdown(server *wire.Server) error {
 	// of each account's limits to the cluster for the other nodes to use.
 	lc.limits.stop(ctx, nil)
 
-	// Step 5: Stop the status and the admin API, which let operators watch the steps above.
+	// Step 5: Stop the status monitor and the admin API. They have kept running until now so that
+	// operators can watch the steps above.
 	lc.monitoring.stop(ctx, nil)
 
-	// Step 6: Stop the store and Raft, which now have no users.
-	// With a timeout, because the disk may be hung.
+	// Step 6: Stop the store and Raft, which now have no users. RecordPositions runs with a
+	// timeout, because the disk may be hung.
 	runWithTimeout(failureGracePeriod, a.dataDir.RecordPositions)
 	lc.base.stop(ctx, errStopping)
 
@@ -85,20 +86,22 @@ func (a *Appliance) shutdown(server *wire.Server) error {
 // DrainReport describes the data that exists only on this machine after a shutdown. It is the
 // response body of POST /drain?wait=true.
 type DrainReport struct {
-	// Accepted messages that are not in the store.
+	// InWAL is the number of accepted messages that are not in the store yet.
 	InWAL int `json:"wal"`
-	// Delivery attempts whose outcome was not recorded; they will be repeated.
+	// UnrecordedOutcomes counts the delivery attempts whose outcome was not written to the store.
+	// Those attempts will be repeated.
 	UnrecordedOutcomes int  `json:"unrecorded_outcomes"`
-	EmbeddedStore      bool `json:"embedded"` // the store itself is on this machine
+	EmbeddedStore      bool `json:"embedded"` // the node uses the embedded store, not PostgreSQL
 	// Messages in the embedded store that have not been sent yet.
 	Unsent int `json:"unsent"`
-	// ReplicasOfNode is the ID of an unreachable node whose WAL this node has replicated. The
-	// replicas may be the only remaining copy of that node's messages. It is 0 if there is no such
-	// node.
+	// ReplicasOfNode is the ID of an unreachable node for which this node holds WAL replicas, or 0
+	// if there is no such node. The replicas may be the only remaining copy of the unreachable
+	// node's messages.
 	ReplicasOfNode uint16 `json:"replicas_of,omitzero"`
 }
 
-// waitForDrainReport waits until the shutdown has drained all it can, and returns what is left.
+// waitForDrainReport waits until the shutdown has drained as much as it can, and returns a report
+// of what remains on this node.
 func (l *lifecycle) waitForDrainReport(ctx context.Context) (DrainReport, error) {
 	select {
 	case <-l.drainDone:
@@ -108,9 +111,10 @@ func (l *lifecycle) waitForDrainReport(ctx context.Context) (DrainReport, error)
 	}
 }
 
-// finishDrain returns a report of the data that exists only on this machine. It is called after the
-// WAL drain and delivery have stopped. If this node holds replicas of other nodes' messages, it
-// first tries until drainDeadline to write those messages to the store.
+// finishDrain returns a report of the data that exists only on this machine. It is called after
+// both the WAL drain and message delivery have stopped. If this node holds replicas of other nodes'
+// messages, finishDrain first tries to write those messages to the store, and gives up at
+// drainDeadline.
 func (a *Appliance) finishDrain(ctx context.Context, drainDeadline time.Time) DrainReport {
 	report := DrainReport{UnrecordedOutcomes: a.delivery.UnrecordedCount(), EmbeddedStore: a.cfg.UsesEmbeddedStore()}
 	for _, n := range a.wal.Stats().Backlog {

@@ -25,7 +25,7 @@ func TestOnlyUnsafeConfigErrorsAreFatal(t *testing.T) {
 		file, variable string // contents of the file, and an environment variable
 		firstStart     bool   // no configuration has been applied yet
 		dropIn         bool   // create an unreadable file in conf.d
-		before         string // the previously applied file; empty means the constant good
+		before         string // the previously applied configuration; if empty, the constant "good" is used
 		wantErr        string // substring of the error; empty if startup succeeds
 	}{
 		"nothing is wrong":      {file: good},
@@ -45,8 +45,9 @@ func TestOnlyUnsafeConfigErrorsAreFatal(t *testing.T) {
 		"the cluster's certificate is gone": {firstStart: true, wantErr: "cluster.tls_cert_file",
 			file: good + "cluster: {listen: '10.0.0.1:7000', tls_cert_file: /none, tls_key_file: /none, tls_ca_file: /none}\n"},
 
-		// With invalid files, a node may fall back to its last applied configuration only if the
-		// files still identify the node. In these cases they do not.
+		// If the configuration files are invalid, a node may fall back to its last applied
+		// configuration, but only if the files still identify the same node. In the following cases
+		// they do not.
 		"a drop-in that may set the node ID":   {file: strings.Replace(good, "node: 2\n", "", 1), dropIn: true, wantErr: "10.yaml"},
 		"a typo, and another node's directory": {file: strings.Replace(good, "node: 2", "node: 3", 1) + "bufer: {}\n", wantErr: "bufer"},
 		"a typo, and another environment":      {file: good + "bufer: {}\n", variable: "FOREBAY_ENVIRONMENT=test", wantErr: "bufer"},

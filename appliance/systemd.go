@@ -10,9 +10,9 @@ import (
 	"forebay/sink/retry"
 )
 
-// notifyReady notifies the service manager once the node is ready, and then runs the watchdog. It
-// keeps extending the startup timeout, because electing a leader can take hours if most nodes are
-// down.
+// notifyReady notifies systemd once the node is ready, and then runs the systemd watchdog. Until
+// the node is ready, notifyReady keeps extending systemd's startup timeout, because electing a
+// leader can take hours if most nodes are down.
 func (a *Appliance) notifyReady(ctx context.Context) error {
 	for {
 		waitCtx, cancel := context.WithTimeout(ctx, time.Minute)
@@ -51,8 +51,8 @@ func (a *Appliance) notifyReady(ctx context.Context) error {
 	return a.runWatchdog(ctx)
 }
 
-// watchdogPingsPerInterval is more than one, so that a single failed self-check does not make
-// systemd kill the process.
+// watchdogPingsPerInterval is how often the node pings systemd's watchdog in each watchdog
+// interval. With several pings, a single failed self-check does not make systemd kill the process.
 const watchdogPingsPerInterval = 3
 
 // runWatchdog pings the systemd watchdog as long as the WAL's self-check succeeds.

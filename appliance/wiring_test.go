@@ -27,8 +27,8 @@ func TestScheduledMessageIsSentOnTime(t *testing.T) {
 				arrivals := make(chan time.Time, 1)
 				receiver := sim.NewServer(t, http.HandlerFunc(func(http.ResponseWriter, *http.Request) { arrivals <- time.Now() }))
 
-				// Schedule two messages in turn. A periodic poll could find the first one on time
-				// by chance, but not both.
+				// Schedule two messages, one after the other. If scheduled messages were found only
+				// by periodic polling, one message could be on time by chance, but not both.
 				for range 2 {
 					// Begin at a whole second, because PostgreSQL rounds times to microseconds.
 					time.Sleep(time.Until(time.Now().Truncate(time.Second).Add(time.Second)))

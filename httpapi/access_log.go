@@ -49,8 +49,8 @@ func (rs *responder) logAccess(req *apiRequest, duration time.Duration) {
 
 const redacted = "…" // replaces sensitive path segments in logs
 
-// loggablePathParams lists the path parameters of the public API whose values may be logged,
-// separated by spaces. See RedactPath.
+// loggablePathParams is a space-separated list of the public API's path parameters whose values may
+// be logged. See RedactPath.
 const loggablePathParams = "id"
 
 // RedactPath returns path in a form that is safe to log. It redacts the values of path parameters,

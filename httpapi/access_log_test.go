@@ -20,7 +20,7 @@ func TestOnlyAllowlistedValuesAreLogged(t *testing.T) {
 	allowlisted := []string{"path-id", "head-X-Request-Id", "head-User-Agent"}
 	for path, item := range openAPIDoc(t).Paths.Map() {
 		for method, operation := range item.Operations() {
-			for _, key := range []string{goodKey, "secret-key"} {
+			for _, key := range []string{validKey, "secret-key"} {
 				f := newFixture(t, func(c *Config) {
 					c.AccessLogSampleRate, c.Messages.(*fakeMessages).fakeLifecycle, c.Endpoints, c.Hooks = 1, &fakeLifecycle{}, fakeEndpoints{endpoint.NewState()}, &fakeHooks{}
 				})
@@ -67,8 +67,8 @@ func TestOnlyAllowlistedValuesAreLogged(t *testing.T) {
 	}
 }
 
-// valueWithMarkers returns a value for the schema in which every string names its own position in the
-// document.
+// valueWithMarkers returns a value that matches the schema s. Every string in the value names that
+// string's position in the document.
 func valueWithMarkers(s *openapi3.Schema, name string, depth int) any {
 	switch {
 	case s.Enum != nil:

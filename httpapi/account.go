@@ -24,9 +24,10 @@ type limitsView struct {
 		PerMonth          int   `json:"per_month,omitzero"`
 		BytesPerDay       int64 `json:"bytes_per_day,omitzero"`
 	} `json:"limits"`
-	Remaining map[string]int64 `json:"remaining,omitzero"` // keyed by rate limit policy name
-	// ResetSeconds maps each policy name to the seconds until part of the used quota becomes
-	// available again. The value is 0 if none of the quota is used.
+	// Remaining allowance, by rate limit policy name.
+	Remaining map[string]int64 `json:"remaining,omitzero"`
+	// ResetSeconds maps the name of each rate limit or quota to the number of seconds until part of
+	// the used amount becomes available again. The value is 0 if nothing is used.
 	ResetSeconds map[string]int64 `json:"resets,omitzero"`
 	InFlight     int64            `json:"in_flight"`
 	Rejections   []RateLimitStat  `json:"rejected,omitzero"` // recent 429 responses from this node
@@ -74,7 +75,7 @@ func (a *API) getLimits(req *apiRequest) error {
 }
 
 // keyStorageBytes is a generous estimate of the storage that an API key or a webhook secret takes.
-// Rotating either is charged this amount against the account's storage quota.
+// Each rotation of a key or secret uses this much of the account's storage quota.
 const keyStorageBytes = 1 << 10
 
 func (a *API) rotateKey(req *apiRequest) error {

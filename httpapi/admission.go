@@ -21,8 +21,8 @@ type admission struct {
 	cfg         *Config
 	readLimiter localLimiter // rate-limits requests that submit no message
 
-	// drainCtx is canceled when API.Drain is called. Cancellation interrupts waits inside requests
-	// but does not abort the requests themselves.
+	// drainCtx is canceled when API.Drain is called. A request that is waiting for something then
+	// stops waiting, but the request itself is not aborted.
 	drainCtx   context.Context
 	startDrain context.CancelFunc
 }
@@ -165,8 +165,8 @@ func rateLimitProblem(decision limiter.Decision) *problem.Problem {
 
 var errLimitsUnavailable = errors.New("account's remaining quota is unavailable from the cluster")
 
-// acquireConcurrencySlot counts the request against the account's concurrency limit, or returns a
-// problem if the limiter rejects it. The caller must call req.releaseConcurrencySlot.
+// acquireConcurrencySlot counts the request against the account's concurrency limit. It returns a
+// problem if the limiter rejects the request. The caller must call req.releaseConcurrencySlot.
 func (a *admission) acquireConcurrencySlot(req *apiRequest) error {
 	permit, decision := a.cfg.Limiter.Admit(req.r.Context(), &req.principal)
 	if p := rateLimitProblem(decision); p != nil {
@@ -222,16 +222,17 @@ func (req *apiRequest) extendRetryAfter(p *problem.Problem, wanted, got int64) *
 	burst := time.Duration(req.principal.Plan.Burst)
 	extended.RetryAfter += time.Duration(wanted-got-1) * q.RefillTime / burst
 	if wanted > q.Remaining {
-		// The window's quota is too low as well. Wait a full window, so that no earlier message
-		// counts against it, plus 2 % for clock differences between nodes.
+		// The rate limit window also has too few tokens left. The client must wait a full window,
+		// so that none of its earlier messages still count, plus 2 % for clock differences between
+		// nodes.
 		extended.RetryAfter = max(extended.RetryAfter, q.Window*51/50)
 	}
 	return &extended
 }
 
 // settleTokensAndStorage charges or refunds the quota that acquireTokensAndStorage reserved. The
-// quota is refunded if the WAL definitely rejected the message, or already had it from an earlier
-// request with the same idempotency key. Otherwise it is charged.
+// quota is refunded if the WAL definitely rejected the message, or already had the message from an
+// earlier request with the same idempotency key. Otherwise the quota is charged.
 func (req *apiRequest) settleTokensAndStorage() {
 	admitted := req.unsettledTokens
 	req.unsettledTokens = 0
@@ -261,9 +262,9 @@ func isDefiniteRejection(err error) bool {
 }
 
 const (
-	// readsPerMessage is the ratio of an account's rate limit for read requests to its rate limit
-	// for messages. It is high because clients poll each message until it is delivered.
-	readsPerMessage = 20
+	// readRateMultiplier is the ratio of an account's rate limit for read requests to its rate
+	// limit for messages. It is high because clients poll each message until it is delivered.
+	readRateMultiplier = 20
 	// readAdmissionTimeout limits how long a read request waits for the limiter. After the timeout,
 	// the request is served without rate limiting.
 	readAdmissionTimeout = 500 * time.Millisecond
@@ -296,7 +297,7 @@ func (a *admission) admitNonSubmission(req *apiRequest) error {
 	}
 	req.permit = permit
 	plan, q := req.principal.Plan, permit.Quota()
-	plan.RequestsPerMinute *= readsPerMessage
+	plan.RequestsPerMinute *= readRateMultiplier
 	plan.Burst = plan.RequestsPerMinute / burstDivisor
 	remaining, retryAfter := a.readLimiter.take(
 		req.principal.Account, 1, plan.RequestsPerMinute, q.Window, false)

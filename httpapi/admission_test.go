@@ -28,8 +28,8 @@ func (k fixedPlanKeys) Authenticate(key string, name message.AccountName) (Princ
 	return p, err
 }
 
-// A request uses no quota if it is rejected or repeats an idempotency key. The RateLimit header of
-// that request's own response must already show the refund.
+// A request uses no quota if it is rejected or repeats an idempotency key. The RateLimit header in
+// the response to that same request must already reflect the refunded tokens.
 func TestRateLimitHeaderReflectsRefunds(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		l := &tokenPool{remaining: 10}
@@ -55,8 +55,8 @@ func TestRateLimitHeaderReflectsRefunds(t *testing.T) {
 	})
 }
 
-// An email with cc recipients costs one token per recipient, both alone and in a batch. A rejected
-// message costs nothing.
+// An email with cc recipients costs one rate limit token per recipient, whether it is submitted
+// alone or in a batch. A rejected message costs nothing.
 func TestEachRecipientCostsOneToken(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		l := &tokenPool{remaining: 5}
@@ -101,7 +101,7 @@ func TestIdempotentRetrySucceedsAtRateLimit(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			req.Header = http.Header{"Authorization": {"Bearer " + goodKey}, "Content-Type": {mediaTypeJSON}}
+			req.Header = http.Header{"Authorization": {"Bearer " + validKey}, "Content-Type": {mediaTypeJSON}}
 			if key != "" {
 				req.Header.Set("Idempotency-Key", key)
 			}
@@ -231,8 +231,8 @@ func (l *tokenPool) Quota() limiter.Quota {
 }
 func (l *tokenPool) accountQuota(*Principal) (limiter.Quota, bool) { return l.Quota(), true }
 
-// tokenLimiter adapts a tokenPool to the Limiter interface, whose Quota method has a different
-// signature than that of Permit.
+// tokenLimiter adapts a tokenPool to the Limiter interface. The adapter is needed because
+// Limiter.Quota and Permit.Quota have different signatures.
 type tokenLimiter struct{ *tokenPool }
 
 func (l tokenLimiter) Quota(principal *Principal) (limiter.Quota, bool) {

@@ -8,8 +8,8 @@ import (
 	"forebay/httpapi/wire"
 )
 
-// API implements the public HTTP API. To serve it, pass a listener to the wire.Server that Server
-// returns.
+// API implements the public HTTP API. To serve the API, get its wire.Server from the Server method
+// and give that server a listener.
 type API struct {
 	// Streams delivers status updates to the clients of GET /v1/stream.
 	Streams *StreamHub
@@ -22,10 +22,10 @@ type API struct {
 	rateLimitStats *rateLimitStats
 	server         *wire.Server
 
-	// otherBodies is the memory budget for request bodies other than message submissions. It is a
-	// separate budget so that unauthenticated requests to /hooks cannot use up the memory for
-	// messages.
-	otherBodies body.Budget
+	// nonMessageBodyBudget is the memory budget for request bodies other than message submissions.
+	// It is a separate budget so that unauthenticated requests to /hooks cannot use up the memory
+	// for messages.
+	nonMessageBodyBudget body.Budget
 }
 
 // New returns an API and registers its metrics with cfg.Registerer. It fails only if the
@@ -65,10 +65,10 @@ func New(cfg Config) (*API, error) {
 // Server returns the HTTP server for the API. The caller starts it and shuts it down.
 func (a *API) Server() *wire.Server { return a.server }
 
-// Drain starts a graceful shutdown: new submissions are rejected with 503 draining. Requests in
-// flight complete, but no longer honor Prefer: wait. Open batch requests are still read until grace
-// has passed, so that each remaining line gets its own rejection. Drain does not block and may be
-// called more than once.
+// Drain starts a graceful shutdown. New submissions are rejected with status 503 and the problem
+// code "draining". Requests in flight complete, but their "Prefer: wait" header is no longer
+// honored. Open batch requests are still read for the duration grace, so that each remaining line
+// gets its own rejection. Drain does not block and may be called more than once.
 func (a *API) Drain(grace time.Duration) {
 	a.admission.startDrain()
 	time.AfterFunc(grace, a.intake.cancelBatches)
@@ -82,7 +82,7 @@ func (a *API) Configure(limits Limits) {
 	a.limits.Store(&limits)
 	a.intake.bodies.SetLimits(int64(limits.MaxBodyBytes), limits.MaxBufferedBytes)
 	otherBudget := max(limits.MaxBufferedBytes/hookMemoryDivisor, 2*maxHookBytes)
-	a.otherBodies.SetLimits(maxHookBytes, otherBudget)
+	a.nonMessageBodyBudget.SetLimits(maxHookBytes, otherBudget)
 	a.server.SetLimits(limits.Limits)
 }
 

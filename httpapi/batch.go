@@ -20,10 +20,12 @@ import (
 	"forebay/wal/message"
 )
 
-// Limits on the lines of one batch request that are waiting to be written to the WAL.
+// Limits on how many lines and bytes of one batch request may be waiting to be written to the WAL.
 const (
 	maxQueuedLines = 1024
-	maxQueuedBytes = 2 << 20 // bytes of reserved memory; may be exceeded by one line
+	// maxQueuedBytes limits the memory reserved for those lines. The line that was read last may
+	// take the total above the limit.
+	maxQueuedBytes = 2 << 20
 )
 
 // batchEntry is one line of a batch request, with its result. The problem field is set if the line
@@ -57,7 +59,7 @@ type batch struct {
 	truncated       bool      // reading stopped before the end of the body
 	keyCheckedAt    time.Time // when the API key was last checked
 
-	responseBuf []byte // owned by appendLoop
+	responseBuf []byte // used only by the appendLoop goroutine
 }
 
 // submitBatch handles POST /v1/messages/batch. The body is NDJSON with any number of messages, one
@@ -109,7 +111,8 @@ func (b *batch) run() error {
 		cancel()
 	}
 	wg.Wait()
-	// Release any memory that is still reserved. There is some only if decodeLine panicked.
+	// Release any memory that is still reserved for lines. Such memory remains only if decodeLine
+	// panicked.
 	leaked := body.Reservation{Bytes: b.pendingBytes.Load(), Owner: b.req.principal.Account}
 	b.intake.bodies.Release(leaked)
 	if b.truncated {
@@ -118,14 +121,15 @@ func (b *batch) run() error {
 	return err
 }
 
-// Read implements io.Reader for lineReader by reading the request body. The read deadline is set
-// once per line, so each line gets the full ioTimeout. Errors from SetReadDeadline are ignored:
-// they mean that the connection is closed, so the read fails too.
+// Read reads from the request body; it is the io.Reader behind lineReader. The read deadline is set
+// once per line, so each line gets the full ioTimeout. An error from SetReadDeadline is ignored,
+// because it means that the connection is closed and the read will fail too.
 func (b *batch) Read(p []byte) (int, error) {
 	if !b.lineDeadlineSet {
 		b.lineDeadlineSet = true
 		_ = b.controller.SetReadDeadline(time.Now().Add(b.intake.ioTimeout))
-		// The batch was canceled, and the line above may have undone interruptRead.
+		// If the batch has been canceled, SetReadDeadline above may have undone the effect of
+		// interruptRead, so call interruptRead again.
 		if b.readCtx.Err() != nil {
 			b.interruptRead()
 		}
@@ -193,8 +197,9 @@ func (b *batch) readLines(index *int64) error {
 	}
 }
 
-// applyBackpressure slows down the reading of a batch. It blocks while more than maxQueuedBytes are
-// waiting for the WAL. If the node is under high load, it also sleeps before each line.
+// applyBackpressure slows down the reading of a batch. It blocks while the lines that are waiting
+// for the WAL use more than maxQueuedBytes. If the node is under high load, applyBackpressure also
+// sleeps before each line.
 func (b *batch) applyBackpressure() {
 	for b.pendingBytes.Load() > maxQueuedBytes {
 		<-b.bytesFreed
@@ -222,7 +227,7 @@ func (b *batch) decodeLine(entry *batchEntry, text []byte) *problem.Problem {
 	if meta.idempotencyKey != "" {
 		// Append the line number to the request's idempotency key, so that each line is
 		// deduplicated separately when an interrupted batch is retried. The separator \x1f is not
-		// allowed in a header, so no client can send a key that collides with the result.
+		// allowed in a header, so no client can send a key that collides with these per-line keys.
 		meta.idempotencyKey += "\x1f" + strconv.FormatInt(entry.index, 10)
 	}
 	if p := in.decodeMessage(text, &entry.message, &meta, time.Now()); p != nil {
@@ -231,8 +236,9 @@ func (b *batch) decodeLine(entry *batchEntry, text []byte) *problem.Problem {
 	return shedByPriority(in.cfg.Pressure(), entry.message.Priority)
 }
 
-// appendLoop repeatedly takes all queued lines, appends their messages to the WAL and buffers their
-// results, until the queue is closed. After an error it only discards queued lines.
+// appendLoop runs until the queue is closed. In each iteration it takes all queued lines, appends
+// their messages to the WAL and buffers their results. After an error, it discards all further
+// lines.
 func (b *batch) appendLoop() {
 	var err error
 	var entries []*batchEntry
@@ -277,8 +283,9 @@ func (b *batch) throttleRejections(entries []*batchEntry) {
 }
 
 // processLines writes the valid messages in entries to the WAL and buffers a result for every
-// entry. It ignores the request's context: net/http cancels that when the request body is cut off,
-// but the complete lines are still valid and the client may still read their results.
+// entry. It ignores the request's context, because net/http cancels the context when the request
+// body is cut off. The lines that arrived in full are still valid then, and the client may still
+// read their results.
 func (b *batch) processLines(entries []*batchEntry) error {
 	var validLines []*batchEntry
 	for _, entry := range entries {
@@ -302,7 +309,8 @@ func (b *batch) appendWithinQuota(lines []*batchEntry) {
 		wanted += entry.message.RecipientCount()
 	}
 	admitted, decision := b.req.permit.AcquireTokens(context.Background(), wanted)
-	// Deferred so that the quota is settled even after a panic, which charges for the lines.
+	// The call is deferred so that the quota is settled even after a panic. After a panic, the
+	// account is charged for the lines.
 	defer func() { b.settleQuota(lines) }()
 	if p := rateLimitProblem(decision); p != nil {
 		n := countLinesCoveredByTokens(lines, admitted)
@@ -328,8 +336,8 @@ func countLinesCoveredByTokens(lines []*batchEntry, tokens int64) int {
 	return len(lines)
 }
 
-// settleQuota charges the account for each line that was written to the WAL, or whose outcome is
-// unknown. It refunds the tokens and storage quota of rejected and duplicate lines.
+// settleQuota charges the account for each line that was, or may have been, written to the WAL. For
+// rejected and duplicate lines, it refunds the rate limit tokens and the storage quota.
 func (b *batch) settleQuota(lines []*batchEntry) {
 	var chargedTokens, storedUnits int64
 	for _, entry := range lines {

@@ -14,8 +14,8 @@ import (
 	"forebay/wal/message"
 )
 
-// A complete line is accepted even if the body is cut off after it, although net/http then treats
-// the client as disconnected.
+// A complete line must be accepted even if the request body is cut off right after that line. This
+// holds although net/http treats the client of a truncated body as disconnected.
 func TestBatchAcceptsCompleteLineBeforeTruncation(t *testing.T) {
 	for name, truncate := range map[string]func(net.Conn){
 		"client half-closes": func(c net.Conn) { _ = c.(halfCloser).CloseWrite() },

@@ -15,9 +15,10 @@ import (
 	"forebay/appliance/testenv"
 )
 
-// The response to a batch normally starts after the request body has ended. It starts earlier if
-// the client sends Prefer: respond-async or pauses. The client must then still be able to send the
-// rest of the body without reading the response.
+// The response to a batch normally starts after the request body has ended. The response starts
+// earlier if the client sends the header "Prefer: respond-async", or if the client pauses in the
+// middle of the body. The client must then still be able to send the rest of the body without
+// reading the response.
 func TestBatchResponseStartsEarlyForWaitingClient(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
@@ -54,7 +55,7 @@ func TestBatchResponseStartsEarlyForWaitingClient(t *testing.T) {
 					t.Fatalf("got %q, %v", lines.Text(), lines.Err())
 				}
 				const linesPerRound = 2000
-				rounds := testenv.Rounds(15, 40) // 15 rounds of results overflow the connection's buffer
+				rounds := testenv.Rounds(15, 40) // the results of 15 rounds overflow the connection's buffer
 				for range rounds {
 					if err := sendChunk(conn, strings.Repeat("{\n", linesPerRound)); err != nil {
 						t.Fatal(err)

@@ -42,7 +42,7 @@ func sendBatch(t testing.TB, addr string, body io.Reader, header ...string) *htt
 	if err != nil {
 		t.Fatal(err)
 	}
-	req.Header.Set("Authorization", "Bearer "+goodKey)
+	req.Header.Set("Authorization", "Bearer "+validKey)
 	req.Header.Set("Content-Type", mediaTypeNDJSON)
 	for i := 0; i < len(header); i += 2 {
 		req.Header.Set(header[i], header[i+1])
@@ -191,7 +191,7 @@ func TestBatchKeepsConnectionAlive(t *testing.T) {
 		r := bufio.NewReader(conn)
 		for range 3 {
 			fmt.Fprintf(conn, "POST /v1/messages/batch HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: %s\r\nContent-Length: %d\r\n\r\n%s",
-				goodKey, mediaTypeNDJSON, len(validMessage), validMessage)
+				validKey, mediaTypeNDJSON, len(validMessage), validMessage)
 			resp, err := http.ReadResponse(r, nil)
 			if err != nil {
 				t.Fatal(err)
@@ -209,7 +209,7 @@ func TestBatchSendsContinueWhenExpected(t *testing.T) {
 		f := newFixture(t)
 		conn := dial(t, f.serve(t))
 		fmt.Fprintf(conn, "POST /v1/messages/batch HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: %s\r\nContent-Length: %d\r\nExpect: 100-continue\r\n\r\n",
-			goodKey, mediaTypeNDJSON, len(validMessage))
+			validKey, mediaTypeNDJSON, len(validMessage))
 		r := bufio.NewReader(conn)
 		if line, err := r.ReadString('\n'); err != nil || line != "HTTP/1.1 100 Continue\r\n" {
 			t.Fatalf("got %q, %v", line, err)
@@ -231,7 +231,7 @@ func TestBatchSendsContinueWhenExpected(t *testing.T) {
 func openBatch(t *testing.T, addr string, header ...string) (net.Conn, *bufio.Reader) {
 	t.Helper()
 	conn := dial(t, addr)
-	fmt.Fprintf(conn, "POST /v1/messages/batch HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: %s\r\nTransfer-Encoding: chunked\r\n%s\r\n", goodKey, mediaTypeNDJSON, strings.Join(header, ""))
+	fmt.Fprintf(conn, "POST /v1/messages/batch HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: %s\r\nTransfer-Encoding: chunked\r\n%s\r\n", validKey, mediaTypeNDJSON, strings.Join(header, ""))
 	return conn, bufio.NewReader(conn)
 }
 
@@ -262,7 +262,7 @@ func TestBatchEndsAfterDrainGracePeriod(t *testing.T) {
 			firstLines += line
 		}
 		f.Drain(0)
-		// The response ends although the request body has not.
+		// The response ends although the request body is still open.
 		lines := readBatchResults(t, io.MultiReader(strings.NewReader(firstLines), body))
 		if len(lines) != 3 || lines[0].Status != "accepted" || lines[1].Error.Code != "draining" || lines[2].Error.Code != "draining" {
 			t.Errorf("got %+v", lines)
@@ -273,8 +273,8 @@ func TestBatchEndsAfterDrainGracePeriod(t *testing.T) {
 	})
 }
 
-// Once shutdown has begun, each remaining line of an open batch gets its own "draining" error, even
-// if the node is also shedding load.
+// Once shutdown has begun, each remaining line of a batch request in progress gets its own
+// "draining" error, even if the node is also shedding load.
 func TestBatchRejectsEachLineWhileDraining(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		const before, after = 3000, 20 // more lines than the queue holds
@@ -317,7 +317,7 @@ func TestEndlessBatchDoesNotBlockShutdown(t *testing.T) {
 		f := newFixture(t)
 		server, connect := f.startServer(t)
 		conn := connect()
-		fmt.Fprintf(conn, "POST /v1/messages/batch HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: %s\r\nTransfer-Encoding: chunked\r\n\r\n", goodKey, mediaTypeNDJSON)
+		fmt.Fprintf(conn, "POST /v1/messages/batch HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: %s\r\nTransfer-Encoding: chunked\r\n\r\n", validKey, mediaTypeNDJSON)
 		var sender sync.WaitGroup
 		sender.Go(func() {
 			for sendChunk(conn, validMessage+"\n") == nil {
@@ -395,13 +395,14 @@ func TestBatchDropsIncompleteLineOnDisconnect(t *testing.T) {
 func TestBatchDisconnectsClientThatNeverReads(t *testing.T) {
 	onNetHTTP(t, func(t *testing.T) {
 		f := newFixture(t)
-		// Ask for results immediately. Otherwise the server would buffer them on disk and its write
-		// would not block.
+		// Ask the server to send each result immediately. Otherwise the server would buffer the
+		// results on disk, and its writes to the connection would not block.
 		conn, _ := openBatch(t, f.serve(t), "Prefer: respond-async\r\n")
-		lines := strings.Repeat("{\n", 1000) // short lines with long results
+		lines := strings.Repeat("{\n", 1000) // each short, invalid line causes a long result line
 		var sent int
-		// Send enough lines for their results to fill the connection's buffer. The next loop keeps
-		// sending, so that the server's write times out and not its read.
+		// Send enough lines for their results to fill the connection's buffer. The loop after this
+		// one keeps sending, so that the server hits its write timeout rather than its read
+		// timeout.
 		for range 25 {
 			_ = sendChunk(conn, lines)
 			sent += 1000
@@ -422,7 +423,8 @@ func TestBatchDisconnectsClientThatNeverReads(t *testing.T) {
 	})
 }
 
-// panickingBody panics in a batch's read goroutine, where net/http cannot recover the panic.
+// panickingBody is a request body that panics in the goroutine that reads a batch. net/http cannot
+// recover a panic in that goroutine.
 type panickingBody struct{ io.ReadCloser }
 
 func (b panickingBody) Read(p []byte) (int, error) {
@@ -494,7 +496,9 @@ func TestProperty19_BatchMemoryIsConstant(t *testing.T) {
 						return
 					}
 					if i == lines/2 || i == lines { // measure halfway and at the end
-						synctest.Wait() // garbage that the server makes during a collection would count as live
+						// Wait until the server is idle. Garbage that it created during a garbage
+						// collection would count as live memory.
+						synctest.Wait()
 						runtime.GC()
 						var m runtime.MemStats
 						runtime.ReadMemStats(&m)

@@ -26,13 +26,14 @@ type CancelResponse struct {
 
 // Limits for one request that cancels messages by client_ref.
 const (
-	maxCancelByRef = 1000 // maximum number of pending messages to cancel
-	// Maximum number of messages to read from the store, to find those that are already canceled.
+	maxMessagesCanceledByRef = 1000 // maximum number of pending messages to cancel
+	// Maximum number of the client_ref's messages to read from the store when looking for messages
+	// that are already canceled.
 	maxStoredMessagesCheckedByRef = 100
 )
 
 // cancelByRef handles POST /v1/messages/cancel?client_ref=…. It cancels every message with that
-// client_ref that can still be canceled, and fails only if no message was canceled.
+// client_ref that can still be canceled. The request fails only if no message was canceled.
 func (a *API) cancelByRef(req *apiRequest) error {
 	rejection := message.ErrNotFound
 	for _, rawQuery := range queryInterpretations(req.r.URL.RawQuery) {
@@ -48,7 +49,9 @@ func (a *API) cancelByRef(req *apiRequest) error {
 		switch {
 		case err == nil:
 			return req.writeJSON(resp)
-		case found: // the client_ref exists, so do not try another reading of "+" in the query
+		// The client_ref matched messages, so do not retry with "+" in the query string decoded
+		// differently.
+		case found:
 			return err
 		case errors.Is(rejection, message.ErrNotFound):
 			rejection = err
@@ -58,18 +61,18 @@ func (a *API) cancelByRef(req *apiRequest) error {
 }
 
 // cancelAll cancels the pending messages with the given client_ref, which it finds in the WALs of
-// all nodes. It also checks the newest matching messages in the store, because these may have been
-// canceled earlier and then belong in the response. found reports whether any message has the
+// all nodes. It also checks the newest matching messages in the store, because the response must
+// include messages that were canceled earlier. The result found reports whether any message has the
 // client_ref.
 func (a *API) cancelAll(req *apiRequest, ref string) (resp CancelResponse, found bool, err error) {
 	// Search the WALs before the store, so that a message that moves from a WAL to the store
 	// between the two lookups is not missed.
 	ids, lookupErr := a.cfg.Messages.FindPendingByClientRef(
-		req.r.Context(), req.principal.Account, ref, maxCancelByRef)
-	// HasMore depends only on the pending messages. Messages in the store keep matching after they
-	// are canceled, so counting them would make a client that repeats the request while HasMore is
-	// set loop forever.
-	resp = CancelResponse{Data: []MessageView{}, HasMore: len(ids) >= maxCancelByRef}
+		req.r.Context(), req.principal.Account, ref, maxMessagesCanceledByRef)
+	// HasMore depends only on the number of pending messages. Canceled messages in the store still
+	// match the client_ref. If they counted too, a client that repeats the request while HasMore is
+	// set would loop forever.
+	resp = CancelResponse{Data: []MessageView{}, HasMore: len(ids) >= maxMessagesCanceledByRef}
 	latestQuery := message.Query{
 		Account:   req.principal.Account,
 		ClientRef: ref,

@@ -21,7 +21,7 @@ func (l *Limits) clientIP(r *http.Request) (addr netip.Addr, ok bool) {
 			break
 		}
 		previousHop, ok := parseIP(text)
-		if !ok { // "unknown" or an obfuscated identifier
+		if !ok { // The entry is not an IP address, but "unknown" or an obfuscated identifier.
 			break
 		}
 		addr = previousHop

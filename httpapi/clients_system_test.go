@@ -69,16 +69,17 @@ func startNginx(t *testing.T, addr string) (buffered, streamed string) {
 	return ports[0], ports[1]
 }
 
-// Clients and proxies that send a whole batch before they read get every result, however many lines
-// the batch has.
+// Some clients and proxies send a whole batch before they read the response. They must get every
+// result, however many lines the batch has.
 func TestLargeBatchWorksWithRealClientsAndProxies(t *testing.T) {
 	t.Parallel()
 	testenv.RequireProgram(t, "curl")
 	if exec.Command(testenv.RequireProgram(t, "python3"), "-c", "import requests").Run() != nil {
 		t.Skip("python3-requests is not installed")
 	}
-	// Rejected lines have long results. These overflow the socket buffers of a client that is not
-	// reading, while the client still has more to send than the buffers hold.
+	// Every line is rejected, and the result for a rejected line is long. If a client does not read
+	// while it is sending, the results fill the socket buffers. At that point, the rest of the
+	// request is still too large to fit in the buffers.
 	const lines = 80_000
 	line := `{"channel":"archive","body":"` + strings.Repeat("x", 100) + `","unknown":1}` + "\n"
 	var appended atomic.Int64
@@ -99,10 +100,10 @@ sys.stdout.buffer.write(r.content)`
 		addr    string
 		command []string
 	}{
-		"requests":              {addr, []string{"python3", "-c", pythonScript, "URL", file, goodKey}},
-		"requests behind nginx": {buffered, []string{"python3", "-c", pythonScript, "URL", file, goodKey}},
+		"requests":              {addr, []string{"python3", "-c", pythonScript, "URL", file, validKey}},
+		"requests behind nginx": {buffered, []string{"python3", "-c", pythonScript, "URL", file, validKey}},
 		"curl behind nginx without buffering": {streamed, []string{"curl", "-sS", "--fail", "-T", file, "-X", "POST",
-			"-H", "Authorization: Bearer " + goodKey, "-H", "Content-Type: application/x-ndjson", "URL"}},
+			"-H", "Authorization: Bearer " + validKey, "-H", "Content-Type: application/x-ndjson", "URL"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)

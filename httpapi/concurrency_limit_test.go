@@ -47,7 +47,7 @@ func (l *concurrencyLimiter) counts() (inFlight, admitted int, unsettled int64) 
 	return l.inFlight, l.admitted, l.unsettledTokens
 }
 
-// concurrencyPermit is the Permit of a concurrencyLimiter.
+// concurrencyPermit is the Permit that a concurrencyLimiter gives to an admitted request.
 type concurrencyPermit struct {
 	limiter  *concurrencyLimiter
 	acquired int64
@@ -83,8 +83,8 @@ func (p *concurrencyPermit) Release() {
 	p.limiter.inFlight--
 }
 
-// However a batch request ends, it releases its concurrency slot exactly once, and all of its rate
-// limit tokens are charged or refunded.
+// No matter how a batch request ends, the request releases its concurrency slot exactly once, and
+// each of its rate limit tokens is either charged or refunded.
 func TestBatchAlwaysReleasesConcurrencySlot(t *testing.T) {
 	startBatch := func(t *testing.T, f *fixture, addr string) net.Conn {
 		conn, _ := openBatch(t, addr)

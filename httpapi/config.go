@@ -74,23 +74,26 @@ type Limits struct {
 	WebhookTTL time.Duration      `yaml:"-"` // replaces DefaultTTL for webhooks
 	Channels   payload.ChannelSet `yaml:"-"` // channels that accept messages
 	AllowHTTP  bool               `yaml:"-"` // webhooks and callbacks may use http:// URLs
-	// Clients may set these besides the built-in safe headers.
+	// ExtraEmailHeaders lists the email headers that clients may set in addition to the built-in
+	// list of safe headers.
 	ExtraEmailHeaders []string `yaml:"-"`
 }
 
 // WAL makes messages durable. It is implemented by wal.Log and, when the store is PostgreSQL, by
-// replication.Log. The methods are safe for concurrent use, do not retain a message after
-// delivering its receipt, and return the errors of package message where those apply.
+// replication.Log. The methods are safe for concurrent use. They keep no reference to a message
+// after delivering its receipt. Where package message defines an error for a failure, they return
+// that error.
 type WAL interface {
 	// Submit appends a message asynchronously. It calls done exactly once with the receipt,
 	// possibly before Submit returns. done must not block, because it delays the receipts of other
 	// messages.
 	Submit(m *message.Message, done func(message.Receipt))
 	// AppendBatch appends messages as one batch and returns when the whole batch is durable.
-	// receipts must be as long as messages. receipts[i].Err is set if messages[i] was not accepted
-	// or its outcome is unknown. A message with an idempotency key may take up to 50 ms longer, or
-	// up to one second if the nodes share no store, because the key is also looked up on other
-	// nodes.
+	// receipts must have the same length as messages. receipts[i].Err is set if messages[i] was not
+	// accepted or its outcome is unknown.
+	//
+	// Idempotency keys are also looked up on the other nodes. This lookup can delay a message that
+	// has a key by up to 50 ms, or by up to one second if the nodes do not share a store.
 	AppendBatch(ctx context.Context, messages []*message.Message, receipts []message.Receipt) error
 	// LookupIdempotencyKey returns the receipt of the account's earlier message with the same
 	// idempotency key, if there is one. It writes nothing.
@@ -117,8 +120,9 @@ type MessageService interface {
 	// ErrNotFound (also for another account's message), ErrNotCancelable and ErrUnavailable.
 	Cancel(ctx context.Context, account string, id message.ID) (message.Record, error)
 	// FindPendingByClientRef returns the IDs of the account's pending messages that have the given
-	// client_ref, newest first and at most limit of them. It searches both the WALs and the store.
-	// If the error is ErrUnavailable, some nodes could not be searched and the result is partial.
+	// client_ref. It returns at most limit IDs, newest first. It searches both the WALs and the
+	// store. If the error is ErrUnavailable, some nodes could not be searched and the result is
+	// partial.
 	FindPendingByClientRef(
 		ctx context.Context, account, clientRef string, limit int,
 	) ([]message.ID, error)
@@ -129,7 +133,8 @@ type MessageService interface {
 	// error is ErrSuppressionListFull. A maxEntries of 0 means no limit.
 	UpdateSuppressions(ctx context.Context, list []message.Suppression, maxEntries int) error
 	// ListSuppressions returns up to limit entries of an account's suppression list, sorted by
-	// address. It skips the addresses that sort before the argument from.
+	// address. The list starts at the address given in "from", or at the next address in sort
+	// order.
 	ListSuppressions(
 		ctx context.Context, account, from string, limit int,
 	) ([]message.Suppression, error)
@@ -139,20 +144,21 @@ type MessageService interface {
 // a documented sentinel error or with an error that problem.FromError can convert to a response.
 type KeyService interface {
 	// Authenticate returns the identity and permissions of an API key. It is called for every
-	// request and must not block. account is the value of the Forebay-Account header, with which a
-	// platform key (a key for many accounts) selects one. The error is ErrUnknownAPIKey if the key
-	// is unknown or revoked, and ErrUnavailable if the key cannot be checked now.
+	// request and must not block. account is the value of the Forebay-Account header. A platform
+	// key can act for many accounts, and this header names the account to act for. The error is
+	// ErrUnknownAPIKey if the key is unknown or revoked, and ErrUnavailable if the key cannot be
+	// checked now.
 	Authenticate(key string, account message.AccountName) (account.Principal, error)
 	// AssignPlan sets an account's plan. It creates the account if no account has that name.
 	AssignPlan(ctx context.Context, account message.AccountName, plan string) error
 	// RotateKey replaces the secret of an API key and returns the new secret. The old secret stays
-	// valid for one day. The key keeps its identity, scope and expiration time, and revoking it
-	// invalidates both secrets.
+	// valid for one day. The key keeps its identity, scope and expiration time. Revoking the key
+	// invalidates both the old and the new secret.
 	RotateKey(ctx context.Context, key string) (newKey string, err error)
 	// SignPortalKey derives a temporary key from an API key, for use in a link to the customer
-	// portal. The derived key gives access only to one account's webhook endpoints, and is signed
-	// rather than stored. It becomes invalid at expiresAt, when the original API key becomes
-	// invalid, or when the account is suspended.
+	// portal. The derived key gives access only to one account's webhook endpoints. It is not
+	// stored; its signature proves that it is genuine. The derived key becomes invalid at
+	// expiresAt, or earlier if the original API key becomes invalid or the account is suspended.
 	SignPortalKey(key, account string, expiresAt time.Time) (string, error)
 }
 
@@ -167,20 +173,22 @@ type Limiter interface {
 	Quota(principal *account.Principal) (q limiter.Quota, ok bool)
 }
 
-// Permit is the rate limiter's handle for one request in flight. The request uses it to reserve
-// quota, and later to settle the reservation: to charge the part that it used and refund the rest.
+// Permit is the rate limiter's handle for one request in flight. The request first uses the Permit
+// to reserve quota. Later it settles the reservation, which charges the used quota to the account
+// and refunds the rest.
 type Permit interface {
-	// AcquireTokens acquires up to n rate limit tokens and returns how many it got. If it got fewer
-	// than n, the decision gives the reason. The caller must call SettleTokens.
+	// AcquireTokens acquires up to n rate limit tokens and returns the number acquired. If that
+	// number is below n, the Decision gives the reason. The caller must call SettleTokens
+	// afterward.
 	AcquireTokens(ctx context.Context, n int64) (int64, limiter.Decision)
 	// SettleTokens ends the reservation that AcquireTokens made. counted is the number of tokens to
 	// charge to the account; the rest are refunded.
 	SettleTokens(counted int64)
-	// AcquireStorage acquires storage quota in units of limiter.StorageUnitBytes, either all of the
-	// requested units or none. The caller must call SettleStorage.
+	// AcquireStorage acquires storage quota in units of limiter.StorageUnitBytes. It acquires
+	// either all of the requested units or none. The caller must call SettleStorage afterwards.
 	AcquireStorage(ctx context.Context, units int64) limiter.Decision
-	// SettleStorage charges the account for the given number of acquired units and refunds the
-	// rest.
+	// SettleStorage ends the reservation that AcquireStorage made. It charges the account for the
+	// given number of storage units and refunds the rest.
 	SettleStorage(units int64)
 	// Quota returns the account's remaining quota.
 	Quota() limiter.Quota
@@ -188,13 +196,13 @@ type Permit interface {
 	Release()
 }
 
-// Errors that a MessageService can return in addition to those of package message. errorProblems
-// maps each to its own response. Errors without a mapping are logged and reported as 503
-// unavailable.
+// Errors that a MessageService can return in addition to the errors of package message. The table
+// errorProblems maps each of these errors to its own response. An error that is not in that table
+// is logged, and the client gets 503 unavailable.
 var (
 	ErrNotCancelable = errors.New("message can no longer be canceled")
 	ErrNotResendable = errors.New("message is still pending or its content was deleted")
-	// ErrNodeUnreachable means that only another node has the message, and that node is
-	// unreachable. It wraps message.ErrUnavailable.
+	// ErrNodeUnreachable means that the requested message exists only on another node, and that
+	// node is unreachable. The error wraps message.ErrUnavailable.
 	ErrNodeUnreachable = fmt.Errorf("message's node is unreachable: %w", message.ErrUnavailable)
 )

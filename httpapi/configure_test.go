@@ -9,8 +9,9 @@ import (
 	"forebay/wal/message"
 )
 
-// After Configure, an open connection uses the new idle timeout from its next request on, and
-// incomplete request headers time out after the new read timeout.
+// Timeouts changed by Configure apply to a connection that is already open. The new idle timeout
+// applies from the connection's next request on, and incomplete request headers time out after the
+// new read timeout.
 func TestNewTimeoutsApplyToOpenConnection(t *testing.T) {
 	onNetHTTP(t, testNewTimeoutsApplyToOpenConnection)
 }

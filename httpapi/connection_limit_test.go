@@ -31,10 +31,11 @@ func (f *fixture) dialKeepAlive(t *testing.T, addr string) keepAliveConn {
 	return f.dialFrom(t, "127.0.0.1", addr)
 }
 
-// dialFrom connects to addr from the loopback IP address from.
+// dialFrom connects to addr. The argument "from" is the loopback IP address to use as the source
+// address.
 func (f *fixture) dialFrom(t *testing.T, from, addr string) keepAliveConn {
 	t.Helper()
-	if onVirtualTime(t) { // the in-memory network has only one IP, so the listener fakes the source
+	if onVirtualTime(t) { // The in-memory network has only one IP address, so the listener fakes the client's address.
 		defer f.listener.pause()()
 		conn := dial(t, addr)
 		f.listener.sourceIPs[conn.LocalAddr().String()] = net.ParseIP(from)
@@ -61,7 +62,8 @@ func (c keepAliveConn) send(t *testing.T, request string) int {
 	return resp.StatusCode
 }
 
-// waitForClose waits for the next byte, and reports whether the server has closed the connection instead.
+// waitForClose waits until a byte arrives or the connection ends. It reports whether the server
+// closed the connection.
 func (c keepAliveConn) waitForClose() bool {
 	_, err := c.Peek(1)
 	return errors.Is(err, io.EOF)
@@ -69,8 +71,8 @@ func (c keepAliveConn) waitForClose() bool {
 
 // waitForRequests waits until exactly n requests are in flight. It checks both the fixture's
 // limiter, which must be a *concurrencyLimiter, and the server's count of busy connections. The
-// latter alone would also include a connection that is being handed from the event loop to
-// net/http.
+// server's count alone is not enough, because it includes connections that are being handed from
+// the event loop to net/http.
 func (f *fixture) waitForRequests(t *testing.T, n int) {
 	t.Helper()
 	eventually(t, fmt.Sprint(n, " requests are in flight"), func() bool {
@@ -143,9 +145,9 @@ func TestLongestIdleConnectionIsEvicted(t *testing.T) {
 }
 
 // At the connection limit, connections with incomplete or unauthenticated requests can be evicted
-// like idle ones. The server evicts from the IP address that has the most connections, even if
-// another address has older ones. A trusted proxy's connections are not counted together, because
-// they carry many clients.
+// like idle connections. The server evicts a connection of the IP address that has the most
+// connections, even if another address has older connections. The connections of a trusted proxy do
+// not count as those of one address, because they carry requests from many clients.
 func TestUnauthenticatedConnectionsAreEvictedFirst(t *testing.T) {
 	t.Parallel()
 	onBothPaths(t, func(t *testing.T) {
@@ -169,8 +171,9 @@ func TestUnauthenticatedConnectionsAreEvictedFirst(t *testing.T) {
 			incomplete := f.dialFrom(t, attackerIP, addr)
 			_, _ = io.WriteString(incomplete.Conn, []string{"GET /healthz HTTP/1.1\r\nHo",
 				"POST /hooks/whatsapp HTTP/1.1\r\nHost: x\r\nX-Hub-Signature-256: sha256=00\r\nContent-Length: 9\r\n\r\nx"}[n%2])
-			// A connection cannot be evicted while it is being handed from the event loop to
-			// net/http. Wait for that to finish, which the handler of every second request shows.
+			// A connection cannot be evicted while the event loop is handing it to net/http. Every
+			// second request is a POST to the WhatsApp hook, and its handoff is complete once the
+			// hook's handler has been called.
 			eventually(t, "the hook's handler runs", func() bool { return handled.Load()-before == int64(n+1)/2 })
 			advanceClock(t)
 		}
@@ -189,7 +192,7 @@ func TestUnauthenticatedConnectionsAreEvictedFirst(t *testing.T) {
 
 // At the connection limit, a client that already has the most connections cannot open another by
 // evicting a different client's idle connection.
-func TestBusyClientCannotEvictOthers(t *testing.T) {
+func TestClientWithMostConnectionsCannotEvictOthers(t *testing.T) {
 	t.Parallel()
 	onBothPaths(t, func(t *testing.T) {
 		f := newFixture(t, func(c *Config) { c.MaxConnections, c.Limiter = 4, &concurrencyLimiter{limit: 100} })
@@ -308,8 +311,8 @@ func testEmptyLinesDoNotExtendReadTimeout(t *testing.T) {
 	checkElapsed(t, start, timeout)
 }
 
-// A pipelined request does not time out while the previous request takes longer than the read
-// timeout.
+// A pipelined request does not time out while it waits behind a previous request, even if the
+// previous request takes longer than the read timeout.
 func TestPipelinedRequestDoesNotTimeOut(t *testing.T) {
 	t.Parallel()
 	onNetHTTP(t, func(t *testing.T) {

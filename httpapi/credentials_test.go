@@ -59,9 +59,10 @@ func (k recordingKeys) Authenticate(key string, name message.AccountName) (Princ
 	return k.fakeKeys.Authenticate(key, name)
 }
 
-// Every route rejects a Forebay-Account header that is not a valid account name, such as an
-// internal account ID. The value must not reach the KeyService, which might otherwise grant access
-// because the value starts with the name prefix that a platform key is allowed to use.
+// Every route rejects a Forebay-Account header that is not a valid account name, for example an
+// internal account ID. Such a value must not reach the KeyService. A platform key may use any
+// account name with a certain prefix, so the KeyService might grant access if the value has that
+// prefix.
 func TestInvalidAccountNameIsRejected(t *testing.T) {
 	t.Parallel()
 	onBothPaths(t, func(t *testing.T) {

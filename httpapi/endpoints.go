@@ -37,14 +37,14 @@ type EndpointService interface {
 type EndpointView struct {
 	Account string `json:"account,omitzero"` // set only in the admin API
 	ID      string `json:"id"`
-	// URL is the endpoint's full URL, which may contain a secret that protects the receiver. It is
-	// therefore omitted from status updates and from listings of several accounts, which show only
-	// Host.
+	// URL is the endpoint's full URL, which may contain a secret that protects the receiver. Status
+	// updates and listings that span several accounts therefore omit URL and show only Host.
 	URL         string   `json:"url,omitzero"`
 	Host        string   `json:"host"` // includes the port if the URL has one
 	Description string   `json:"description,omitzero"`
 	Types       []string `json:"types"`
-	// Custom header names; the values are never returned.
+	// Headers lists the names of the endpoint's custom headers. The header values are never
+	// returned.
 	Headers []string `json:"headers,omitzero"`
 
 	// State is endpoint.Healthy, endpoint.Failing or endpoint.Disabled.
@@ -154,7 +154,7 @@ var errForbiddenForPortalKey = forbiddenProblem("A portal key cannot set headers
 
 func (a *API) createEndpoint(req *apiRequest) error {
 	var body CreateEndpointRequest
-	size, err := req.readJSON(&a.otherBodies, &body)
+	size, err := req.readJSON(&a.nonMessageBodyBudget, &body)
 	if err != nil {
 		return err
 	}
@@ -193,8 +193,8 @@ func (a *API) createEndpoint(req *apiRequest) error {
 	return req.writeJSONStatus(http.StatusCreated, NewEndpointView(e))
 }
 
-// storeEndpoint calls change, which creates or updates an endpoint through Raft, and charges size
-// bytes to the account's storage quota.
+// storeEndpoint calls the function change, which must create or update an endpoint through Raft.
+// storeEndpoint also charges size bytes to the account's storage quota.
 func (a *API) storeEndpoint(
 	req *apiRequest, size int, change func() (*endpoint.Endpoint, error),
 ) (e *endpoint.Endpoint, err error) {
@@ -210,7 +210,7 @@ func (a *API) storeEndpoint(
 
 func (a *API) updateEndpoint(req *apiRequest, e *endpoint.Endpoint) (any, error) {
 	var body PatchEndpointRequest
-	size, err := req.readJSON(&a.otherBodies, &body)
+	size, err := req.readJSON(&a.nonMessageBodyBudget, &body)
 	if err != nil {
 		return nil, err
 	}
@@ -268,12 +268,14 @@ func (a *API) rotateSecret(req *apiRequest, e *endpoint.Endpoint) (any, error) {
 	return e.Secret, nil
 }
 
-// EndpointDeliveryView is the response to GET /v1/endpoints/{id}/deliveries/{message}: a message to
-// an endpoint, with the webhook ID and body that the receiver gets.
+// EndpointDeliveryView is the response to GET /v1/endpoints/{id}/deliveries/{message}. It describes
+// one message that is addressed to the endpoint, and includes the webhook ID and the body that the
+// receiver gets.
 type EndpointDeliveryView struct {
 	Message   MessageView `json:"message"`
 	WebhookID message.ID  `json:"webhook_id"`
-	Body      string      `json:"body,omitzero"` // omitted if the content was deleted
+	// Omitted if the message's content has been deleted.
+	Body string `json:"body,omitzero"`
 }
 
 func (a *API) getDelivery(req *apiRequest, e *endpoint.Endpoint) (any, error) {
@@ -302,7 +304,7 @@ func (a *API) testEndpoint(req *apiRequest, e *endpoint.Endpoint) (any, error) {
 	var body struct {
 		Type string `json:"type"`
 	}
-	if err := req.readOptionalJSON(&a.otherBodies, &body); err != nil {
+	if err := req.readOptionalJSON(&a.nonMessageBodyBudget, &body); err != nil {
 		return nil, err
 	}
 	if body.Type != "" && !endpoint.ValidEventType(body.Type) {

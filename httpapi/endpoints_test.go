@@ -71,8 +71,9 @@ func unpackResult(r endpoint.Result) (*endpoint.Endpoint, error) {
 
 func fixedNow() time.Time { return time.Date(2026, 11, 23, 13, 20, 0, 0, time.UTC) }
 
-// An account can use every endpoint route on its own endpoint, and none on another account's.
-// Custom header values are never returned, and only the secret routes return the signing secret.
+// An account can use every endpoint route on its own endpoints, but no route on another account's
+// endpoints. Custom header values are never returned. The signing secret is returned only by the
+// routes that manage that secret.
 func TestAccountManagesOnlyItsOwnEndpoints(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		doc := openAPIDoc(t)

@@ -4,9 +4,9 @@ package httpapi
 
 import "testing"
 
-// These tests wait for timeouts on the event loop, which cannot use a virtual clock, so they are
-// slow and need the system tag. The same tests run against net/http on a virtual clock without the
-// tag.
+// The tests in this file wait for timeouts on the event loop. The event loop cannot use a virtual
+// clock, so the tests are slow and need the build tag "system". Their net/http variants use a
+// virtual clock and need no build tag.
 
 func TestTrickledRequestTimesOutOnEventLoop(t *testing.T) {
 	onEventLoop(t, testTrickledRequestTimesOut)

@@ -15,7 +15,7 @@ var platformHeaders = []string{"Authorization", "Bearer " + platformKey, "Foreba
 // A webhook event is assigned the IDs of its subscribed endpoints, whether it is submitted alone or
 // in a batch. The IDs are not part of the idempotency fingerprint, so a retry is recognized even if
 // the endpoints have changed.
-func TestEventIsResolvedToEndpoints(t *testing.T) {
+func TestEventGetsIDsOfSubscribedEndpoints(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		f := newFixture(t)
 		const event = `{"channel":"webhook","type":"invoice.paid","payload":{"a":1}}`

@@ -121,7 +121,7 @@ func TestFastPathRespondsLikeNetHTTP(t *testing.T) {
 		var cuts []int
 		for range requests {
 			content := body.Draw(t, "body")
-			fmt.Fprintf(&text, "%s\r\n%sAuthorization: Bearer %s\r\n%s", line.Draw(t, "line"), host.Draw(t, "host"), goodKey,
+			fmt.Fprintf(&text, "%s\r\n%sAuthorization: Bearer %s\r\n%s", line.Draw(t, "line"), host.Draw(t, "host"), validKey,
 				strings.Join(rapid.SliceOfN(header, 0, 2).Draw(t, "headers"), ""))
 			if rapid.IntRange(0, 9).Draw(t, "typed") > 0 {
 				text.WriteString("Content-Type: application/json\r\n")
@@ -182,8 +182,9 @@ func TestPipelinedRequestAfterFullBufferIsServed(t *testing.T) {
 	})
 }
 
-// A client that half-closes the connection after its request, as netcat does, gets its response and
-// then EOF on either HTTP path. net/http treats such a client as disconnected.
+// A client may half-close the connection after its request, as netcat does. On both HTTP paths, the
+// client must get its response and then EOF, even though net/http treats such a client as
+// disconnected.
 func TestHalfClosedClientGetsResponse(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		f := newFixture(t)
@@ -296,7 +297,7 @@ func TestProperty18_ConcurrentClientsShareNoBuffers(t *testing.T) {
 					for j, length := range messages {
 						text := strings.Repeat(string(rune('a'+i)), length) + fmt.Sprint(i, " ", j)
 						r, _ := http.NewRequest("POST", url, strings.NewReader(fmt.Sprintf(`{"channel":"archive","body":%q}`, text)))
-						r.Header.Set("Authorization", "Bearer "+goodKey)
+						r.Header.Set("Authorization", "Bearer "+validKey)
 						r.Header.Set("Content-Type", mediaTypeJSON)
 						var accepted struct{ ID string }
 						resp, err := transport.RoundTrip(r)

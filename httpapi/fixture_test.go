@@ -37,15 +37,15 @@ func TestMain(m *testing.M) {
 
 // The API keys that fakeKeys recognizes.
 const (
-	goodKey      = "fb_good"
-	testKey      = "fb_test"
-	sendKey      = "fb_send"
-	readKey      = "fb_read"
-	endpointsKey = "fb_endpoints"
-	portalKey    = "fb_link_" + testAccount
-	platformKey  = "fb_platform"
-	suspendedKey = "fb_suspended"
-	brokenKey    = "fb_broken" // authentication fails with an internal error
+	validKey         = "fb_good"
+	testKey          = "fb_test"
+	sendKey          = "fb_send"
+	readKey          = "fb_read"
+	endpointsKey     = "fb_endpoints"
+	portalKey        = "fb_link_" + testAccount
+	platformKey      = "fb_platform"
+	suspendedKey     = "fb_suspended"
+	internalErrorKey = "fb_broken" // authentication fails with an internal error
 )
 
 const testAccount = "acme"
@@ -198,8 +198,8 @@ type (
 	Principal = account.Principal
 )
 
-// fakeKeys is a KeyService with a fixed set of keys. For the platform key, an account exists once
-// AssignPlan has been called for it.
+// fakeKeys is a KeyService with a fixed set of keys. The platform key can act for an account only
+// after AssignPlan has been called for that account.
 type fakeKeys struct{ plans map[string]string }
 
 func (k fakeKeys) AssignPlan(_ context.Context, name message.AccountName, plan string) error {
@@ -221,7 +221,7 @@ func (fakeKeys) SignPortalKey(_, account string, _ time.Time) (string, error) {
 func (k fakeKeys) Authenticate(key string, name message.AccountName) (Principal, error) {
 	plan := Plan{Channels: []string{"archive", "email", "whatsapp"}}
 	switch key {
-	case goodKey:
+	case validKey:
 		return Principal{Account: testAccount, Plan: Plan{Channels: plan.Channels, TextRetention: account.Duration(time.Hour)}, CallbackURL: "https://acme.example/status"}, nil
 	case sendKey:
 		return Principal{Account: testAccount, Plan: plan, Scope: account.ScopeSend}, nil
@@ -240,7 +240,7 @@ func (k fakeKeys) Authenticate(key string, name message.AccountName) (Principal,
 		return Principal{Account: testAccount, Plan: plan, Test: true}, nil
 	case suspendedKey:
 		return Principal{Account: "bad", Plan: plan, Suspended: true}, nil
-	case brokenKey:
+	case internalErrorKey:
 		return Principal{}, io.ErrClosedPipe
 	}
 	return Principal{}, message.ErrUnknownAPIKey
@@ -307,7 +307,9 @@ func newFixture(t fatalHelper, options ...func(*Config)) *fixture {
 		t.Fatal(err)
 	}
 	if !virtual {
-		f.intake.silenceThreshold = time.Millisecond // with a real clock, avoid waiting for batch responses
+		// With a real clock, shorten the time for which batch responses are held back, so that
+		// tests do not wait for them.
+		f.intake.silenceThreshold = time.Millisecond
 		f.intake.ioTimeout = time.Hour
 	}
 	return f
@@ -323,14 +325,14 @@ func (f *fixture) callHandler(method, target, body string, header ...string) *ht
 	return rec
 }
 
-// newRequest returns a request that is authenticated with goodKey. header holds name and value
-// pairs; an empty value removes the header.
+// newRequest returns a request that is authenticated with a valid API key. The header arguments are
+// alternating header names and values. An empty value removes the named header.
 func newRequest(method, target, body string, header ...string) *http.Request {
 	r := httptest.NewRequest(method, target, strings.NewReader(body))
 	if method == http.MethodPost {
 		r.Header.Set("Content-Type", mediaTypeJSON)
 	}
-	r.Header.Set("Authorization", "Bearer "+goodKey)
+	r.Header.Set("Authorization", "Bearer "+validKey)
 	for i := 0; i+1 < len(header); i += 2 {
 		if header[i+1] == "" {
 			r.Header.Del(header[i])

@@ -82,7 +82,8 @@ func ParseIdempotencyKey(h http.Header) (string, *problem.Problem) {
 	key, ok := values[0], true
 	if strings.HasPrefix(key, `"`) {
 		var err error
-		key, err = strconv.Unquote(key) // harmlessly accepts more escapes than RFC 8941
+		// Unquote accepts more escape sequences than RFC 8941 allows, which is harmless.
+		key, err = strconv.Unquote(key)
 		ok = err == nil
 	}
 	unprintable := func(c rune) bool { return c < ' ' || c >= 0x7f }
@@ -163,8 +164,8 @@ func checkContentType(h http.Header, want string) *problem.Problem {
 	return nil
 }
 
-// checkAccept rejects a request whose Accept header does not allow the response's media type, which
-// is passed as offer.
+// checkAccept rejects a request whose Accept header does not allow offer, the media type that the
+// response will have.
 func checkAccept(h http.Header, offer string) *problem.Problem {
 	values := h[headerAccept]
 	isCommonValue := len(values) == 1 &&

@@ -30,8 +30,9 @@ const (
 	// maxHookBytes is the size limit for a provider's report. Meta sends up to 1,000 updates in one
 	// request, 3 MB at most.
 	maxHookBytes = 4 << 20
-	// hookMemoryDivisor is the ratio of the memory budget for messages to the budget for all other
-	// request bodies (API.otherBodies). The latter is never less than twice maxHookBytes.
+	// hookMemoryDivisor sizes API.nonMessageBodyBudget, the budget for request bodies that are not
+	// messages. That budget is the budget for messages divided by hookMemoryDivisor, but at least
+	// twice maxHookBytes.
 	hookMemoryDivisor = 8
 )
 
@@ -49,9 +50,9 @@ func (a *API) verifyWhatsAppHook(req *apiRequest) error {
 // reportHandler returns the handler for a provider's delivery reports on a channel. The handler
 // responds with 200 once the report is durable; the provider retries after any other status.
 //
-// The signature can be checked only after the whole body has been read, so unauthenticated clients
-// can make the server buffer a body. These bodies therefore use a separate memory budget, which is
-// shared fairly among client IP addresses.
+// The report's signature can be checked only after the whole body has been read, so unauthenticated
+// clients can make the server buffer a body. Report bodies therefore have their own memory budget,
+// which is shared fairly among client IP addresses.
 func (a *API) reportHandler(channel message.Channel) handler {
 	return func(req *apiRequest) error { return a.receiveReport(req, channel) }
 }
@@ -66,11 +67,11 @@ func (a *API) receiveReport(req *apiRequest, channel message.Channel) error {
 		return p
 	}
 	clientIP, _ := a.limits.Load().clientIP(req.r)
-	buf, p := a.otherBodies.Read(req.r, fairshare.SiteAddr(clientIP).String())
+	buf, p := a.nonMessageBodyBudget.Read(req.r, fairshare.SiteAddr(clientIP).String())
 	if p != nil {
 		return p
 	}
-	defer a.otherBodies.Put(buf)
+	defer a.nonMessageBodyBudget.Put(buf)
 	err := a.cfg.Hooks.ReceiveReport(req.r.Context(), channel.String(), h, buf.Bytes)
 	if err != nil {
 		return fmt.Errorf("receive delivery report: %w", err)

@@ -36,15 +36,16 @@ func onBothPaths(t *testing.T, test func(t *testing.T)) {
 	onNetHTTP(t, test)
 }
 
-// onEventLoop runs test with the real clock, which makes newFixture enable the event loop.
+// onEventLoop runs the function test with the real clock instead of virtual time. With the real
+// clock, newFixture enables the event loop.
 func onEventLoop(t *testing.T, test func(t *testing.T)) {
 	t.Helper()
 	t.Run("event_loop", test)
 }
 
-// onNetHTTP runs test with a virtual clock, which makes newFixture disable the event loop. Tests
-// call it directly for timeouts that exist only under net/http, such as those of batches and
-// streams.
+// onNetHTTP runs test with a virtual clock, which makes newFixture disable the event loop, so
+// net/http serves all requests. Tests use onNetHTTP instead of onBothPaths for timeouts that exist
+// only under net/http, such as those of batches and streams.
 func onNetHTTP(t *testing.T, test func(t *testing.T)) {
 	t.Helper()
 	t.Run("net_http", func(t *testing.T) { sim.Run(t, test) })
@@ -140,7 +141,9 @@ type halfCloser interface {
 // pausableListener lets a test prepare a connection before the server accepts it.
 type pausableListener struct {
 	net.Listener
-	lock      chan struct{}     // semaphore that Accept waits for; blocking on a mutex would stall synctest
+	// Lock is a semaphore that Accept waits for. It is a channel because a goroutine that is
+	// blocked on a mutex would stop the synctest clock.
+	lock      chan struct{}
 	sourceIPs map[string]net.IP // maps in-memory client addresses to the IP to report; guarded by lock
 }
 
@@ -189,14 +192,14 @@ func (f *fixture) serve(t testing.TB) string {
 		if err := <-done; err != http.ErrServerClosed {
 			t.Errorf("serve: %v", err)
 		}
-		_ = f.listener.Close() // Serve leaves it open if Close came first
+		_ = f.listener.Close() // Serve leaves the listener open if the server was closed before Serve started.
 		eventually(t, "every connection is closed", func() bool { return server.OpenConns() == 0 })
 	})
 	return f.listener.Addr().String()
 }
 
-// dialAndSend opens a connection and writes text before the server accepts it. A short read timeout
-// therefore cannot expire before the text is sent, however slow the machine is.
+// dialAndSend opens a connection and writes text before the server accepts the connection. A short
+// read timeout therefore cannot expire before the text is sent, however slow the machine is.
 func (f *fixture) dialAndSend(t *testing.T, text string) net.Conn {
 	t.Helper()
 	addr := f.serve(t)
@@ -244,7 +247,7 @@ func (f *fixture) roundTrip(rec *httptest.ResponseRecorder, r *http.Request) {
 	for name, values := range resp.Header {
 		rec.Header()[name] = values
 	}
-	if resp.Close { // ReadResponse removes this header
+	if resp.Close { // ReadResponse replaces the Connection: close header with this flag
 		rec.Header().Set("Connection", "close")
 	}
 	rec.WriteHeader(resp.StatusCode)

@@ -206,8 +206,8 @@ func TestUsageIsServedAsJSONOrCSV(t *testing.T) {
 	})
 }
 
-// fakeHooks is a fake HookHandler. Instead of an HMAC, it expects the length of the body as the
-// signature of a WhatsApp report.
+// fakeHooks is a fake HookHandler. It accepts a WhatsApp report if the signature is the length of
+// the body, where the real handler expects an HMAC.
 type fakeHooks struct {
 	processed []string
 	err       error
@@ -276,7 +276,7 @@ func TestHookRoutesVerifyAndProcessRequests(t *testing.T) {
 		if len(hook.processed) != 2 || hook.processed[0] != "{}" {
 			t.Errorf("processed %d bodies, want the two that got status 200", len(hook.processed))
 		}
-		if used := f.otherBodies.InUse(); used != 0 {
+		if used := f.nonMessageBodyBudget.InUse(); used != 0 {
 			t.Errorf("%d bytes are still reserved, want 0", used)
 		}
 	})
@@ -293,8 +293,8 @@ func TestAcceptedBeforeFilterIsClampedToUnixEpoch(t *testing.T) {
 	}
 }
 
-// If a node is unreachable, a cancellation by client_ref is reported as incomplete. If it canceled
-// nothing, it fails with 503 rather than 404 or 409.
+// If a node is unreachable, a cancellation by client_ref is reported as incomplete. If the request
+// canceled no message, it fails with 503 rather than 404 or 409.
 func TestCancelByClientRefReportsUnreachableNode(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		f, lifecycle := newLifecycleFixture(t)

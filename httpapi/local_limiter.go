@@ -26,9 +26,9 @@ const burstDivisor = 10
 // take takes n tokens from the account's token bucket and returns how many are left. The bucket
 // allows at most limit tokens per window.
 //
-// If too few tokens are available, wait is the time until there will be enough. A caller that will
-// sleep for that time sets willWait, and the tokens are then taken in advance. Otherwise none are
-// taken.
+// If too few tokens are available, the result wait is the time until there will be enough. If
+// willWait is true, the caller promises to sleep for that time, and the tokens are taken in
+// advance. If willWait is false, no tokens are taken.
 func (l *localLimiter) take(
 	account string, n, limit int, window time.Duration, willWait bool,
 ) (remaining int64, wait time.Duration) {
@@ -53,9 +53,9 @@ func (l *localLimiter) take(
 	return int64(max(0, bucket.TokensAt(now))), wait
 }
 
-// bucketLocked returns the account's token bucket, creating it if necessary. The bucket is sized so
-// that its burst and one window's refill add up to limit. If the limit has changed, the old bucket
-// is replaced by one that is proportionally as full.
+// bucketLocked returns the account's token bucket, creating it if necessary. The bucket's burst
+// size plus the tokens refilled during one window add up to limit. If limit has changed, the old
+// bucket is replaced by a new bucket that is filled to the same fraction.
 func (l *localLimiter) bucketLocked(
 	account string, limit int, window time.Duration, now time.Time,
 ) *rate.Limiter {

@@ -12,8 +12,9 @@ import (
 	"forebay/raftstate/endpoint"
 )
 
-// For any request pattern, no window admits more than the limit, a tenth of the limit is available
-// as a burst, and a retry after the returned wait succeeds.
+// Three properties hold for any request pattern: no time window admits more requests than the
+// limit, a tenth of the limit is available as a burst, and a rejected request succeeds if it is
+// retried after the delay that the limiter returned.
 func TestLocalLimiterNeverExceedsLimitInAnyWindow(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		limit := rapid.IntRange(burstDivisor, 100).Draw(rt, "limit")
@@ -45,7 +46,9 @@ func TestLocalLimiterNeverExceedsLimitInAnyWindow(t *testing.T) {
 
 func TestLocalLimiterDelaysRequestLargerThanBurst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var r localLimiter // the calls below give it a burst of 10 and a refill of 90 per second
+		// With the limits passed below, the burst is 10 tokens and the refill is 90 tokens per
+		// second.
+		var r localLimiter
 		if _, wait := r.take("a", 100, 100, time.Second, true); wait != time.Second {
 			t.Errorf("got a wait of %v, want 1s", wait)
 		}
@@ -90,7 +93,7 @@ func TestPlanLimitsApplyToNonSubmissionRoutes(t *testing.T) {
 		permit.Release()
 		rec = f.do(http.MethodGet, "/v1/usage", "")
 		// Loop until a request is rejected, since the bucket keeps refilling.
-		for n := 1; n < readsPerMessage && rec.Code == http.StatusOK; n++ {
+		for n := 1; n < readRateMultiplier && rec.Code == http.StatusOK; n++ {
 			rec = f.do(http.MethodGet, "/v1/usage", "")
 		}
 		checkProblem(t, rec, string(problem.RateLimited))

@@ -91,13 +91,13 @@ func (a *API) listMessages(req *apiRequest) error {
 			return message.Page{}, forbiddenProblem(detail)
 		}
 		if req.principal.ViaLink {
-			// Portal users must not see client_ref. Ignore that filter, because they could use it
-			// to test guesses.
+			// Portal users must not see client_ref. Ignore a client_ref filter too, because portal
+			// users could use the filter to confirm a guessed value.
 			q.Channel, q.ClientRef = message.ChannelWebhook, ""
 		}
 		// Hide the messages that Forebay generates itself (status callbacks and event deliveries),
-		// because they would bury the ones that the account submitted. They are listed only if the
-		// query filters by the webhook channel or by an endpoint.
+		// because they would bury the messages that the account submitted. The generated messages
+		// are listed only if the query filters by the webhook channel or by an endpoint.
 		q.Submitted = q.Channel != message.ChannelWebhook && !endpoint.IsID(q.To)
 		return a.cfg.Messages.List(req.r.Context(), q)
 	})

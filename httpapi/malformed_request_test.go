@@ -26,7 +26,7 @@ func sendRaw(t *testing.T, addr string, parts ...string) (responses []*http.Resp
 	defer conn.Close()
 	for _, p := range parts {
 		if _, err := io.WriteString(conn, p); err != nil {
-			break // the server may have closed already
+			break // the server may already have closed the connection
 		}
 	}
 	return readResponses(t, conn)
@@ -54,7 +54,7 @@ func readResponses(t *testing.T, conn net.Conn) (responses []*http.Response, bod
 }
 
 func rawPost(body string, headers ...string) string {
-	return "POST /v1/messages HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer " + goodKey + "\r\nContent-Type: application/json\r\n" +
+	return "POST /v1/messages HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer " + validKey + "\r\nContent-Type: application/json\r\n" +
 		strings.Join(append(headers, fmt.Sprintf("Content-Length: %d\r\n\r\n", len(body))), "") + body
 }
 
@@ -67,7 +67,7 @@ func rawHealthz(headers string) string {
 func TestMalformedAndHostileRequests(t *testing.T) {
 	smuggled := rawPost(`{"channel":"archive","body":"smuggled"}`, connectionClose)
 	chunkedMessage := fmt.Sprintf("%x\r\n%s\r\n0\r\n\r\n", len(validMessage), validMessage)
-	headers := "POST /v1/messages HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer " + goodKey + "\r\nContent-Type: application/json\r\n"
+	headers := "POST /v1/messages HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer " + validKey + "\r\nContent-Type: application/json\r\n"
 	tests := []struct {
 		name   string
 		send   []string
@@ -90,7 +90,7 @@ func TestMalformedAndHostileRequests(t *testing.T) {
 		{"two hosts", []string{"GET /healthz HTTP/1.1\r\nHost: x\r\nHost: y\r\n\r\n"}, []int{400}},
 		{"two hosts, the first empty", []string{strings.Replace(rawPost(validMessage), "Host: x", "Host:\r\nHost: x", 1)}, []int{400}},
 		{"NUL in a header", []string{"GET /healthz HTTP/1.1\r\nHost: x\r\nX: a\x00\r\n\r\n"}, []int{400}},
-		{"NUL in the path", []string{"GET /v1/messages/%00 HTTP/1.1\r\nHost: x\r\nConnection: close\r\nAuthorization: Bearer " + goodKey + "\r\n\r\n"}, []int{404}},
+		{"NUL in the path", []string{"GET /v1/messages/%00 HTTP/1.1\r\nHost: x\r\nConnection: close\r\nAuthorization: Bearer " + validKey + "\r\n\r\n"}, []int{404}},
 		{"raw NUL in the path", []string{"GET /\x00 HTTP/1.1\r\nHost: x\r\n\r\n"}, []int{400}},
 		{"dots in the path", []string{"GET /v1/../healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"}, []int{404}},
 		{"absolute form", []string{"GET http://evil.example/healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"}, []int{200}},
@@ -155,8 +155,8 @@ func TestMalformedAndHostileRequests(t *testing.T) {
 	}
 }
 
-// The server closes a connection whose request is still incomplete after ReadTimeout. It responds
-// with 408 first if part of a request has arrived.
+// The server closes a connection whose request is still incomplete after ReadTimeout. If part of a
+// request has arrived, the server responds with 408 before closing.
 func TestSlowRequestsTimeOut(t *testing.T) { testSlowRequestsTimeOut(t, onNetHTTP) }
 
 func testSlowRequestsTimeOut(t *testing.T, runOnPath func(*testing.T, func(*testing.T))) {
@@ -192,8 +192,8 @@ func testSlowRequestsTimeOut(t *testing.T, runOnPath func(*testing.T, func(*test
 	}
 }
 
-// A rejection that does not depend on the body is sent without waiting for the body. Body bytes
-// that arrive later are never parsed as a new request.
+// If a request is rejected for a reason that does not depend on its body, the response is sent
+// without waiting for the body. Body bytes that arrive later are never parsed as a new request.
 func TestRejectionDoesNotWaitForBody(t *testing.T) {
 	for path, want := range map[string]string{"/v1/messages": "401", "/v1/messages/batch": "401", "/healthz": "405", "/v1/messages/cancel": "401"} {
 		for name, framing := range map[string]string{"length": "Content-Length: 500\r\n\r\n", "chunked": "Transfer-Encoding: chunked\r\n\r\n1f4\r\n"} {
@@ -219,7 +219,8 @@ func TestRejectionDoesNotWaitForBody(t *testing.T) {
 	}
 }
 
-// Most clients send the whole body before they read. They must still receive an early rejection.
+// Most clients send the whole request body before they read the response. Such a client must
+// receive its rejection even if the server rejects the request before reading the body.
 func TestRejectionReachesClientThatSendsWholeBody(t *testing.T) {
 	onNetHTTP(t, testRejectionReachesClientThatSendsWholeBody)
 }
@@ -229,7 +230,7 @@ func testRejectionReachesClientThatSendsWholeBody(t *testing.T) {
 	for path, want := range map[string]int{"/v1/messages": 413, "/v1/messages/batch": 415} {
 		const size = 20 << 20 // more than the kernel's socket buffers hold
 		conn := dial(t, addr)
-		fmt.Fprintf(conn, "POST %s HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n", path, goodKey, size)
+		fmt.Fprintf(conn, "POST %s HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer %s\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n", path, validKey, size)
 		if _, err := conn.Write(make([]byte, size)); err != nil {
 			t.Errorf("%s: write body: %v", path, err)
 		}
@@ -297,7 +298,7 @@ func TestMalformedPipelinedRequestDoesNotCancelEarlierRequest(t *testing.T) {
 		f.wal.beforeAppend = nil
 		addr := f.serve(t)
 		conn := dial(t, addr)
-		f.messages.waitUntilStored = blockingWait(entered, release)
+		f.messages.waitUntilStored = blockingWaitUntilStored(entered, release)
 		fmt.Fprint(conn, rawPost(validMessage, "Prefer: wait=30\r\n")+"GET / HTTP/1.1\nbad\n\n")
 		<-entered
 		close(release)
@@ -315,8 +316,8 @@ func TestMalformedPipelinedRequestDoesNotCancelEarlierRequest(t *testing.T) {
 	})
 }
 
-// A client disconnect cancels the wait of Prefer: wait. If the client stays connected and pipelines
-// a second request instead, that request is served.
+// A request with the header "Prefer: wait" stops waiting when the client disconnects. If the client
+// instead stays connected and pipelines a second request, the second request is served.
 func TestClientDisconnectCancelsWait(t *testing.T) {
 	for _, staysConnected := range []bool{false, true} {
 		t.Run(fmt.Sprint("stays=", staysConnected), func(t *testing.T) {

@@ -12,8 +12,8 @@ import (
 	"forebay/wal/message"
 )
 
-// durationBuckets are histogram buckets in seconds. They are dense around the latency target of 500
-// ms.
+// durationBuckets are histogram buckets in seconds. They are closely spaced around 500 ms, which is
+// the latency target.
 var durationBuckets = []float64{
 	.0005, .001, .0025, .005, .01, .025, .05, .1, .2, .35, .5, .75, 1, 2.5, 5, 10, 30,
 }
@@ -92,9 +92,12 @@ func (m *metrics) countRejected(code problem.Code) {
 	}
 }
 
-// IngestTotals returns the totals since the process started: the number of accepted messages, the
-// number of rejected messages for each problem code that has occurred, and a histogram of the
-// latency of single submissions. The histogram excludes requests with Prefer: wait.
+// IngestTotals returns three totals since the process started:
+//
+//   - accepted is the number of accepted messages.
+//   - rejected is the number of rejected messages for each problem code that has occurred.
+//   - latency is a histogram of the latency of single-message submissions. It excludes requests
+//     with the header Prefer: wait.
 func (a *API) IngestTotals() (
 	accepted uint64, rejected map[string]uint64, latency prometheus.Metric,
 ) {

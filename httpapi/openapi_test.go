@@ -98,8 +98,8 @@ func TestOpenAPIMatchesStatusTransitions(t *testing.T) {
 			}
 		}
 		for to := range next {
-			// The table has one transition that CanReach lacks: a sent message is queued again if
-			// WhatsApp reports a temporary failure.
+			// The table in openapi.yaml has one transition that CanReach lacks: a sent message is
+			// queued again if WhatsApp reports a temporary failure.
 			returnedToQueue := from == message.Sent && (to == message.Queued || message.Queued.CanReach(to))
 			if got, want := described[to], from.CanReach(to) || returnedToQueue; got != want && from != to {
 				t.Errorf("%v can reach %v: the table says %v, want %v", from, to, got, want)
@@ -109,7 +109,7 @@ func TestOpenAPIMatchesStatusTransitions(t *testing.T) {
 }
 
 // checkMatchesOpenAPI validates a recorded request and its response against openapi.yaml. The
-// request is validated only if it succeeded; the response always is.
+// response is always validated. The request is validated only if it succeeded.
 func checkMatchesOpenAPI(t *testing.T, doc *openapi3.T, api *API, r *http.Request, body string, rec *httptest.ResponseRecorder) {
 	t.Helper()
 	mux := newRouter(api.routes(), api.routeHandler)
@@ -163,7 +163,8 @@ func canonicalHeaders(rec *httptest.ResponseRecorder) http.Header {
 	return h
 }
 
-// The status updates that callbacks post conform to the webhooks section of openapi.yaml.
+// The status updates that Forebay posts as callbacks conform to the webhooks section of
+// openapi.yaml.
 func TestStatusUpdatesMatchOpenAPI(t *testing.T) {
 	doc, at := openAPIDoc(t), time.Now()
 	r := message.Record{ID: message.NewID(1, 2, 3, message.High, 4), Message: message.Message{Account: "acme",

@@ -41,7 +41,8 @@ const (
 )
 
 // createPortalLink handles POST /v1/portal, which returns a temporary link to the customer portal.
-// The link's access key is placed in the URL fragment, which browsers do not send to any server.
+// The link's access key is placed in the URL fragment, because browsers never send the fragment to
+// a server.
 func (a *API) createPortalLink(req *apiRequest) error {
 	if req.principal.ViaLink {
 		return problem.New(problem.Forbidden, "A portal key cannot create another link.")
@@ -49,7 +50,7 @@ func (a *API) createPortalLink(req *apiRequest) error {
 	params := struct {
 		TTL int64 `json:"ttl_seconds"`
 	}{defaultPortalLinkSeconds}
-	if err := req.readOptionalJSON(&a.otherBodies, &params); err != nil {
+	if err := req.readOptionalJSON(&a.nonMessageBodyBudget, &params); err != nil {
 		return err
 	}
 	if params.TTL < 1 || params.TTL > maxPortalLinkSeconds {

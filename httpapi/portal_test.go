@@ -39,9 +39,9 @@ func TestPortalRoutes(t *testing.T) {
 			body                           string // expected substring of the response
 		}{
 			{endpointsKey, "POST", "/v1/portal", "", 200, `{"url":"http://example.com/portal/#fb_link_acme","expires_at":`},
-			{goodKey, "POST", "/v1/portal", `{"ttl_seconds":86400}`, 200, "fb_link_acme"},
-			{goodKey, "POST", "/v1/portal", `{"ttl_seconds":86401}`, 422, "#/ttl_seconds"},
-			{goodKey, "POST", "/v1/portal", `{"ttl_seconds":0}`, 422, "#/ttl_seconds"},
+			{validKey, "POST", "/v1/portal", `{"ttl_seconds":86400}`, 200, "fb_link_acme"},
+			{validKey, "POST", "/v1/portal", `{"ttl_seconds":86401}`, 422, "#/ttl_seconds"},
+			{validKey, "POST", "/v1/portal", `{"ttl_seconds":0}`, 422, "#/ttl_seconds"},
 			{sendKey, "POST", "/v1/portal", "", 403, ""},
 			{portalKey, "POST", "/v1/portal", "", 403, "another link"},
 			{portalKey, "GET", "/v1/event-types", "", 200, `[{"name":"a.b","example":{"total":12.50}},{"name":"c"}]`},
@@ -78,8 +78,8 @@ func TestURLSetByPortalKeyIsPublicOnly(t *testing.T) {
 			wantPublicOnly               bool
 		}{
 			{portalKey, "POST", "", `{"url":"https://a.example/"}`, true},
-			{goodKey, "PATCH", "/ep_new", `{"url":"https://a.example/","description":"written back"}`, true},
-			{goodKey, "PATCH", "/ep_new", `{"url":"https://b.example/"}`, false},
+			{validKey, "PATCH", "/ep_new", `{"url":"https://a.example/","description":"written back"}`, true},
+			{validKey, "PATCH", "/ep_new", `{"url":"https://b.example/"}`, false},
 			{portalKey, "PATCH", "/ep_new", `{"description":"mine"}`, false},
 			{portalKey, "PATCH", "/ep_new", `{"url":"https://b.example/?other"}`, true},
 		} {

@@ -15,10 +15,12 @@ type Pressure uint8
 const (
 	PressureNormal   Pressure = iota
 	PressureElevated          // all requests are accepted; responses carry Forebay-Pressure
-	PressureHigh              // low-priority messages and lists are rejected; batches are throttled
-	PressureCritical          // only messages with priority critical are accepted
-	PressureFull              // memory limit reached: submissions are rejected with the body unread
-	PressureStorage           // disk limit reached: same effect as PressureFull
+	// Low-priority messages and list requests are rejected; batch requests are throttled.
+	PressureHigh
+	PressureCritical // only messages with priority critical are accepted
+	// Memory limit reached: submissions are rejected without reading their body.
+	PressureFull
+	PressureStorage // disk limit reached: submissions are rejected as at PressureFull
 )
 
 // headerPressure is the response header that warns clients to slow down before their requests are
@@ -32,8 +34,8 @@ func (p Pressure) String() string { return pressurePolicies[p].name }
 var pressurePolicies = [...]struct {
 	name       string
 	retryAfter time.Duration // Retry-After for rejected requests
-	// lineDelay is the pause before each line of a batch request is read. Reading slowly makes TCP
-	// flow control throttle the client.
+	// lineDelay is how long to pause before reading each line of a batch request. When the server
+	// reads slowly, TCP flow control throttles the client.
 	lineDelay time.Duration
 }{
 	PressureNormal:   {name: "normal"},

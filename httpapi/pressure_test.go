@@ -69,7 +69,7 @@ func TestLoadSheddingByPressureLevel(t *testing.T) {
 				t.Errorf("level %d: got %d for a list, want success: %v", c.level, rec.Code, c.listAllowed)
 			}
 			if c.level >= PressureFull {
-				continue // the batch is rejected as a whole
+				continue // skip the per-line check: at this level, a batch is rejected as a whole
 			}
 			resp := sendBatch(t, address, strings.NewReader(batch.String()))
 			var got strings.Builder
@@ -95,7 +95,8 @@ func (b mustNotReadBody) Read([]byte) (int, error) {
 	return 0, http.ErrBodyReadAfterClose
 }
 
-// At PressureFull, a submission is rejected without reading its body, so that it uses no memory.
+// At PressureFull, the server rejects a submission without reading the request body, so that the
+// body takes up no memory.
 func TestPressureFullRejectsWithoutReadingBody(t *testing.T) {
 	f := newFixture(t, func(c *Config) { c.Pressure = func() Pressure { return PressureFull } })
 	r := newRequest(http.MethodPost, "/v1/messages", "")
@@ -107,8 +108,8 @@ func TestPressureFullRejectsWithoutReadingBody(t *testing.T) {
 	}
 }
 
-// A small request is still accepted after large bodies, of its own account and of another, have
-// reserved as much of the memory budget as they are allowed to.
+// Large request bodies from two accounts reserve as much of the memory budget as they are allowed
+// to. A small request from one of those accounts must still be accepted.
 func TestSmallBodyIsAcceptedWhenMemoryBudgetIsNearlyFull(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		const budget = 2 << 20

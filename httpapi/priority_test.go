@@ -9,7 +9,8 @@ import (
 	"forebay/wal/message"
 )
 
-// A priority above the plan's maximum is rejected with a problem that names the maximum.
+// A message whose priority exceeds the plan's highest priority is rejected, and the error response
+// names that highest priority.
 func TestPriorityAbovePlanMaximumIsRejected(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		for maxPriority, want := range map[message.Priority]map[string]int{

@@ -50,9 +50,9 @@ func ListByQuery(
 }
 
 // queryInterpretations returns the possible meanings of a query string, in the order in which to
-// try them. There are two if it contains a plus sign. In a handwritten URL that is a literal plus
-// (RFC 3986 §3.4), as in a phone number, but HTML forms and most libraries use it for a space.
-// Callers use the first meaning that matches any message.
+// try them. A query string with a plus sign has two meanings. In a handwritten URL, "+" is a
+// literal plus (RFC 3986 §3.4), as in a phone number. HTML forms and most libraries use "+" for a
+// space. Callers use the first meaning that matches any message.
 func queryInterpretations(rawQuery string) []string {
 	if !strings.Contains(rawQuery, "+") {
 		return []string{rawQuery}
@@ -94,8 +94,9 @@ func parseParameters(rawQuery string, names ...string) (url.Values, *problem.Pro
 	return values, nil
 }
 
-// InvalidParameter returns a 422 problem for the query parameter name. violation completes a
-// sentence that starts with the name, such as "must be json or csv".
+// InvalidParameter returns a 422 problem for the query parameter with the given name. The argument
+// violation is the rest of a sentence that starts with that name, for example "must be json or
+// csv".
 func InvalidParameter(name, violation string) *problem.Problem {
 	field := problem.FieldError{Parameter: name, Detail: violation}
 	return problem.New(problem.Invalid, "A query parameter is not valid.", field)
@@ -168,8 +169,9 @@ func applyParameter(q *message.Query, name, value string) (violation string) {
 	case "accepted_before":
 		q.AcceptedBefore, ok = payload.ParseTime(value)
 		if epoch := time.UnixMilli(0); ok && q.AcceptedBefore.Before(epoch) {
-			// Clamp the time, because the zero time.Time would mean "no filter". The Unix epoch
-			// correctly matches no message.
+			// Raise earlier times to the Unix epoch, because the zero time.Time would mean "no
+			// filter". No message was accepted before the epoch, so the filter still matches
+			// nothing.
 			q.AcceptedBefore = epoch
 		}
 	case "cursor": // the ID of the last message on the previous page

@@ -9,8 +9,8 @@ import (
 	"forebay/raftstate/limiter"
 )
 
-// These header names are spelled as in draft-ietf-httpapi-ratelimit-headers, which differs from the
-// canonical form of net/http.
+// These header names are spelled as in draft-ietf-httpapi-ratelimit-headers. net/http's canonical
+// form would capitalize them differently.
 const (
 	headerRateLimit       = "RateLimit"
 	headerRateLimitPolicy = "RateLimit-Policy"
@@ -28,7 +28,8 @@ func (req *apiRequest) setQuotaHeaders(permit Permit) {
 // draft-ietf-httpapi-ratelimit-headers.
 func (req *apiRequest) setRateLimitHeaders(plan *account.Plan, q limiter.Quota) {
 	perMinute := int64(plan.RequestsPerMinute)
-	buf := make([]byte, 0, 320) // large enough for both headers, so it stays on the stack
+	// The capacity fits both headers, so buf never grows and stays on the stack.
+	buf := make([]byte, 0, 320)
 	buf = appendRateLimitItem(buf, problem.PolicyMinute, ";q=", perMinute, ";w=", q.Window)
 	buf = append(buf, ',')
 	buf = appendRateLimitItem(buf, problem.PolicyBurst,

@@ -13,9 +13,11 @@ import (
 
 // RateLimitStat counts the 429 rejections of one account for one reason.
 type RateLimitStat struct {
-	Policy  string            `json:"limit"`  // name of the exceeded limit, such as "burst"
-	Count   uint64            `json:"count"`  // rejected requests and batch lines since FirstAt
-	FirstAt message.Timestamp `json:"first"`  // reset with Count after an hour without rejections
+	Policy string `json:"limit"` // name of the exceeded limit, such as "burst"
+	Count  uint64 `json:"count"` // rejected requests and batch lines since FirstAt
+	// FirstAt is the time of the first counted rejection. FirstAt and Count are reset after an hour
+	// without rejections.
+	FirstAt message.Timestamp `json:"first"`
 	LastAt  message.Timestamp `json:"last"`   // the stat expires 24 hours after this time
 	Detail  string            `json:"detail"` // problem detail that was sent to the client
 }
@@ -63,8 +65,9 @@ func (s *rateLimitStats) record(account string, p *problem.Problem) {
 	stat.Count++
 }
 
-// evictLocked frees capacity for a new account. It removes all accounts without a rejection in the
-// last hour or, if there are none, an arbitrary account.
+// evictLocked frees capacity for a new account. It removes all accounts that have had no rejection
+// in the last hour. If every account has had a rejection in that hour, it removes one arbitrary
+// account.
 func (s *rateLimitStats) evictLocked() {
 	recent := func(stat RateLimitStat) bool {
 		return time.Since(stat.LastAt.Time) < rateLimitStatResetGap
@@ -80,8 +83,8 @@ func (s *rateLimitStats) evictLocked() {
 	}
 }
 
-// RateLimitStats returns this node's 429 rejections of an account in the last 24 hours, grouped by
-// reason, most recent first.
+// RateLimitStats returns statistics on the 429 responses that this node has sent to an account in
+// the last 24 hours. They are grouped by reason, most recent first.
 func (a *API) RateLimitStats(account string) []RateLimitStat {
 	return a.rateLimitStats.forAccount(account)
 }

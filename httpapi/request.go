@@ -27,12 +27,15 @@ type apiRequest struct {
 	principal account.Principal // set by admission.authorize
 	start     time.Time
 
-	status          int          // response status; 0 until the response starts
-	problemCode     problem.Code // set if the response is a problem
-	longRunning     bool         // the client asked to wait, so the duration is not server latency
-	bodyRead        bool         // the handler has consumed the request body
-	headerValues    []string     // backing array for the response header values; see setHeader
-	headerValuesBuf [8]string    // initial storage for headerValues, which avoids an allocation
+	status int // response status; 0 until the response starts
+	// problemCode is set if the response is an error with a problem details body.
+	problemCode problem.Code
+	// longRunning means that the client asked the server to wait, so the request's duration does
+	// not count as server latency.
+	longRunning     bool
+	bodyRead        bool      // the handler has consumed the request body
+	headerValues    []string  // backing array for the response header values; see setHeader
+	headerValuesBuf [8]string // initial storage for headerValues, which avoids an allocation
 
 	// The following fields are the state of a message submission. intake.releaseResources must be
 	// called to release permit, reservation and unsettledTokens.
@@ -41,7 +44,9 @@ type apiRequest struct {
 	reservation     body.Reservation
 	unsettledTokens int64 // rate limit tokens that are reserved but not yet charged or refunded
 	receipt         message.Receipt
-	replayed        bool // an earlier request had the same idempotency key; receipt is its result
+	// Replayed is set if an earlier request had the same idempotency key. The field receipt then
+	// holds the earlier request's result.
+	replayed bool
 }
 
 // handler handles a request. If it returns an error, it must not have written a response.
@@ -70,8 +75,9 @@ const (
 )
 
 // discardBody consumes a request body that the handler did not read, so that the connection can be
-// reused. If the body is too long or too slow, it arranges to close the connection after the
-// response. Leaving the body to net/http would delay the response until all of it has arrived.
+// reused. If the body is too long or arrives too slowly, the connection is closed after the
+// response instead. net/http would discard the body too, but would delay the response until the
+// whole body had arrived.
 func (req *apiRequest) discardBody() {
 	if req.bodyRead || req.r.ContentLength == 0 {
 		return

@@ -75,7 +75,9 @@ func (in *intake) buildResend(
 			const detail = "Only an event can be resent to a single endpoint."
 			return invalidFieldProblem(detail, "#/endpoint", "is allowed only for events")
 		}
-		if !endpoint.IsID(params.Endpoint) { // a URL here would bypass the validation of endpoints
+		// Accept only an endpoint ID. Accepting a URL would bypass the validation that endpoints
+		// get.
+		if !endpoint.IsID(params.Endpoint) {
 			return problem.New(problem.Invalid, "The message cannot be resent.",
 				problem.FieldError{Pointer: "#/endpoint", Detail: "must be an endpoint ID"})
 		}
@@ -122,13 +124,14 @@ const (
 	// resendPageSize is how many messages a bulk resend lists at a time.
 	resendPageSize = 100
 	// maxResentPerRequest bounds the duration of a bulk resend, in which each message costs an
-	// fsync. Once that many messages are resent, the request ends after the current page.
+	// fsync. Once a request has resent this many messages, it finishes the current page of messages
+	// and then stops.
 	maxResentPerRequest = 200
 )
 
-// bulkResend handles POST /v1/endpoints/{id}/resend. It resends an endpoint's messages with low
-// priority, newest first. If it stops early, for example at a limit of the account's plan, the
-// response has a cursor from which to continue.
+// bulkResend handles POST /v1/endpoints/{id}/resend. It resends an endpoint's messages, newest
+// first, and gives the resent messages low priority. If it stops early, for example because the
+// account has reached a limit of its plan, the response has a cursor from which to continue.
 func (in *intake) bulkResend(req *apiRequest) error {
 	defer in.releaseResources(req)
 	meta, err := in.admitRequest(req)
@@ -190,8 +193,8 @@ func (r *BulkResendRequest) applyToQuery(q *message.Query) *problem.Problem {
 var failureStatuses = []message.Status{message.Failed, message.Expired, message.Rejected}
 
 // resendMatching resends the failed messages that match q. If anyStatus is true, it also resends
-// the other matching messages, except those that are themselves resends. On error, resp still
-// describes the progress made so far.
+// matching messages that have not failed, unless they are themselves resends. If there is an error,
+// resp still describes the progress made so far.
 func (in *intake) resendMatching(
 	req *apiRequest, q message.Query, anyStatus bool, meta *submissionMeta,
 ) (resp BulkResendResponse, _ error) {

@@ -9,8 +9,8 @@ import (
 	"forebay/wal/message"
 )
 
-// Resending a message submits a copy under a new ID. The copy's webhook ID, by which receivers
-// detect duplicates, stays the ID of the original.
+// Resending a message submits a copy under a new message ID. The copy still uses the original's ID
+// as its webhook ID, because receivers use the webhook ID to detect duplicates.
 func TestResendAcceptsCopyOfMessage(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		f, lifecycle := newLifecycleFixture(t)
@@ -76,8 +76,8 @@ func TestResendAcceptsCopyOfMessage(t *testing.T) {
 	})
 }
 
-// A bulk resend resends each of an endpoint's messages with low priority, and only once even if the
-// request is repeated.
+// A bulk resend resends each of an endpoint's messages with low priority. Repeating the request
+// does not resend any message a second time.
 func TestBulkResendResendsEachMessageOnce(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		f, _ := newLifecycleFixture(t, func(c *Config) {

@@ -21,8 +21,8 @@ type responder struct {
 	logger         *slog.Logger
 	rateLimitStats *rateLimitStats
 
-	lastCauseLoggedAt atomic.Int64 // when recordRejection last logged an error, in Unix ns
-	suppressedCauses  atomic.Int64 // number of errors not logged since lastCauseLoggedAt
+	lastErrorLoggedAt  atomic.Int64 // when recordRejection last logged an error, in Unix ns
+	unloggedErrorCount atomic.Int64 // number of errors not logged since lastErrorLoggedAt
 }
 
 // finishRequest writes the problem response if err is not nil, and records the request in the
@@ -57,7 +57,7 @@ func (rs *responder) writeProblem(req *apiRequest, err error) (abort bool) {
 	}
 	if p.CloseConn {
 		req.setHeader("Connection", "close")
-		req.bodyRead = true // keeps discardBody from reading the rest
+		req.bodyRead = true // Keep discardBody from reading the rest of the request body.
 		wire.CloseAfterResponse(req.r.Context())
 	}
 	req.discardBody()
@@ -65,9 +65,10 @@ func (rs *responder) writeProblem(req *apiRequest, err error) (abort bool) {
 	return false
 }
 
-// recordRejection counts a rejected request or batch line. For 503 unavailable it also logs the
-// cause, which the client does not see. When a component fails, every request fails for the same
-// reason, so logging is limited to one record per second, with a count of the suppressed records.
+// recordRejection counts a rejected request or batch line. For a 503 with the code "unavailable",
+// it also logs the cause, which the client does not see. When a component fails, every request
+// fails for the same reason, so at most one line is logged per second. That line says how many
+// lines were suppressed.
 func (rs *responder) recordRejection(req *apiRequest, p *problem.Problem) {
 	if req.route.submitsMessages {
 		rs.metrics.countRejected(p.Code)
@@ -77,9 +78,9 @@ func (rs *responder) recordRejection(req *apiRequest, p *problem.Problem) {
 		return
 	}
 	now := time.Now().UnixNano()
-	last := rs.lastCauseLoggedAt.Load()
-	if now-last < int64(time.Second) || !rs.lastCauseLoggedAt.CompareAndSwap(last, now) {
-		rs.suppressedCauses.Add(1)
+	last := rs.lastErrorLoggedAt.Load()
+	if now-last < int64(time.Second) || !rs.lastErrorLoggedAt.CompareAndSwap(last, now) {
+		rs.unloggedErrorCount.Add(1)
 		return
 	}
 	rs.logger.LogAttrs(req.r.Context(), slog.LevelError, "request rejected",
@@ -88,7 +89,7 @@ func (rs *responder) recordRejection(req *apiRequest, p *problem.Problem) {
 		slog.String("request_id", req.requestID),
 		slog.String("account", req.principal.Account),
 		slog.String("cause", p.Cause.Error()),
-		slog.Int64("suppressed", rs.suppressedCauses.Swap(0)))
+		slog.Int64("suppressed", rs.unloggedErrorCount.Swap(0)))
 }
 
 // observeRequest records a completed request in the metrics and the access log.

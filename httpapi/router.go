@@ -13,8 +13,8 @@ import (
 
 // router dispatches requests to the handlers in the route table. httprouter does not allow a static
 // segment and a parameter at the same position, as in /v1/messages/batch and /v1/messages/:id. The
-// routes under /v1/messages/:id are therefore in a second router, messageByID, which receives the
-// requests that primary does not match.
+// routes under /v1/messages/:id are therefore in a second router, messageByID. It receives the
+// requests that the primary router does not match.
 type router struct {
 	primary, messageByID httprouter.Router
 	fastPath             httprouter.Router // routes that have a fast path handler
@@ -93,7 +93,7 @@ func (mux *router) isExemptFromConnLimit(r *http.Request) bool {
 
 // openAPIPath converts an httprouter pattern such as /v1/messages/:id to the OpenAPI form
 // /v1/messages/{id}. It also converts catch-all parameters (*name), whose values start with a slash
-// and may contain more.
+// and may contain further slashes.
 func openAPIPath(path string) string {
 	return regexp.MustCompile(`[:*](\w+)`).ReplaceAllString(path, "{$1}")
 }

@@ -18,8 +18,9 @@ func TestAllowHeaderListsSupportedMethods(t *testing.T) {
 		const id = "01a22756-6129-7000-8000-68e15f35627a"
 		methods := []string{http.MethodGet, http.MethodHead, http.MethodPost, http.MethodPut, http.MethodPatch, http.MethodDelete, "PURGE"}
 		for path, want := range map[string]string{
-			"/v1/messages":                   "GET, HEAD, OPTIONS, POST",
-			"/v1/messages/" + id:             "GET, HEAD, OPTIONS", // same path position as "batch" and "cancel"
+			"/v1/messages": "GET, HEAD, OPTIONS, POST",
+			// The ID takes the place of "batch" or "cancel" in the path.
+			"/v1/messages/" + id:             "GET, HEAD, OPTIONS",
 			"/v1/messages/batch":             "OPTIONS, POST",
 			"/v1/messages/cancel":            "OPTIONS, POST",
 			"/v1/messages/" + id + "/cancel": "OPTIONS, POST",

@@ -16,9 +16,9 @@ import (
 	"forebay/wal/message"
 )
 
-// blockingWait returns a fake WaitUntilStored that closes entered and then blocks until release is
+// blockingWaitUntilStored returns a fake WaitUntilStored that closes entered and then blocks until release is
 // closed or the context ends.
-func blockingWait(entered, release chan struct{}) func(context.Context, message.ID) (message.State, error) {
+func blockingWaitUntilStored(entered, release chan struct{}) func(context.Context, message.ID) (message.State, error) {
 	return func(ctx context.Context, _ message.ID) (message.State, error) {
 		close(entered)
 		select {

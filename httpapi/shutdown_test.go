@@ -15,8 +15,8 @@ import (
 	"forebay/wal/message"
 )
 
-// startServer serves the API until the test ends or stops the server. The returned function opens a
-// connection and waits until the server has accepted it.
+// startServer serves the API until the test stops the server or the test ends. The returned
+// function opens a connection and waits until the server has accepted that connection.
 func (f *fixture) startServer(t *testing.T) (*wire.Server, func() net.Conn) {
 	t.Helper()
 	addr, server := f.serve(t), f.Server()
@@ -67,7 +67,7 @@ func TestClientThatDoesNotReadCannotBlockShutdown(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if _, err := io.WriteString(conn, "GET /v1/messages/"+id.String()+" HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer "+goodKey+"\r\n\r\n"); err != nil {
+		if _, err := io.WriteString(conn, "GET /v1/messages/"+id.String()+" HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer "+validKey+"\r\n\r\n"); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := io.ReadFull(conn, make([]byte, 100)); err != nil {
@@ -86,7 +86,8 @@ func TestClientThatDoesNotReadCannotBlockShutdown(t *testing.T) {
 	})
 }
 
-// Close cancels handlers that are waiting for an unresponsive database instead of waiting for them.
+// If handlers are blocked on an unresponsive database, Close cancels them and does not wait for the
+// database.
 func TestCloseCancelsHandlers(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		f := newFixture(t)
@@ -102,7 +103,7 @@ func TestCloseCancelsHandlers(t *testing.T) {
 		}
 		server, connect := f.startServer(t)
 		conn := connect()
-		if _, err := io.WriteString(conn, "GET /v1/messages/019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer "+goodKey+"\r\n\r\n"); err != nil {
+		if _, err := io.WriteString(conn, "GET /v1/messages/019ab3c4-5d6e-7f80-8001-2a3b4c5d6e7f HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer "+validKey+"\r\n\r\n"); err != nil {
 			t.Fatal(err)
 		}
 		<-getCalled
@@ -198,7 +199,9 @@ func TestSubmissionAlwaysReleasesResources(t *testing.T) {
 					test.injectFault(c, c.WAL.(*fakeWAL))
 				}
 			})
-			if !onVirtualTime(t) { // with the real clock, make Prefer: wait time out immediately
+			// On the real clock, avoid the delay: make the wait that "Prefer: wait" asks for time
+			// out immediately.
+			if !onVirtualTime(t) {
 				f.messages.waitUntilStored = func(context.Context, message.ID) (message.State, error) {
 					return message.State{}, context.DeadlineExceeded
 				}

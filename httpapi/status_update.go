@@ -16,8 +16,8 @@ type StatusUpdate struct {
 	Data      any               `json:"data"`    // for example a MessageView or an EndpointView
 }
 
-// NewStatusUpdate returns a status update of the given type. account is an account ID, which the
-// update shows as the account's name.
+// NewStatusUpdate returns a status update of the given type. The account argument is an account ID.
+// The update contains the account's name instead of that ID.
 func NewStatusUpdate(updateType, account string, at time.Time, data any) StatusUpdate {
 	name := message.AccountID(account).Name().String()
 	return StatusUpdate{
@@ -37,7 +37,7 @@ const (
 )
 
 // MessageStatusUpdate returns the status update that announces a message's current status. The
-// responses of providers and receivers are omitted from its attempts.
+// update lists the message's attempts without the responses of providers and receivers.
 func MessageStatusUpdate(r *message.Record, at time.Time) StatusUpdate {
 	v := NewMessageView(r)
 	for i := range v.Attempts {

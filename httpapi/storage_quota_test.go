@@ -141,7 +141,7 @@ func sendWithClient(t *testing.T, f *fixture, method, target, contentType, body 
 	if err != nil {
 		t.Fatal(err)
 	}
-	r.Header.Set("Authorization", "Bearer "+goodKey)
+	r.Header.Set("Authorization", "Bearer "+validKey)
 	r.Header.Set("Content-Type", contentType)
 	r.Close = true
 	resp, err := sim.Client(t).Do(r)

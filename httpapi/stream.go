@@ -24,7 +24,7 @@ import (
 type StreamHub struct {
 	admission   *admission
 	epoch       string         // random prefix of event IDs, to recognize IDs from before a restart
-	readerSlots fairshare.Pool // limits concurrent readers and shares the limit among accounts
+	readerSlots fairshare.Pool // limits the number of concurrent readers, fairly among accounts
 
 	mu            sync.Mutex // guards the fields below; never held during JSON encoding or I/O
 	updates       []encodedUpdate
@@ -33,11 +33,14 @@ type StreamHub struct {
 	accounts      map[string]*accountStream
 }
 
-// Limits for the status update streams of one node. Updates beyond the buffer limits are dropped,
-// which is acceptable because only callbacks are guaranteed to be delivered.
+// Limits for the status update streams of one node. Updates that exceed the buffer limits are
+// dropped. That is acceptable because Forebay guarantees the delivery of callbacks, but not of
+// stream updates.
 const (
-	maxStreams             = 1024    // concurrent readers, shared fairly among accounts
-	maxBufferedUpdates     = 4096    // how far a reader may fall behind
+	// maxStreams limits the number of concurrent stream readers. The accounts share this limit
+	// fairly.
+	maxStreams             = 1024
+	maxBufferedUpdates     = 4096    // how many updates a reader may fall behind
 	maxBufferedUpdateBytes = 8 << 20 // total size of the buffered updates
 	// streamRetention is how long an account's updates are buffered after its last reader leaves.
 	streamRetention        = 5 * time.Minute
@@ -52,8 +55,9 @@ type encodedUpdate struct {
 
 // accountStream is the stream state of an account that has readers or recently had one.
 type accountStream struct {
-	readers        int
-	retainUntil    time.Time     // without readers, updates are still buffered until this time
+	readers int
+	// If the account has no readers, its updates are buffered until this time.
+	retainUntil    time.Time
 	lastEvictedSeq uint64        // sequence number of the account's newest evicted update
 	notify         chan struct{} // closed and replaced when an update is published
 }
@@ -179,7 +183,8 @@ func (h *StreamHub) streamUpdates(req *apiRequest, reader *streamReader, frames 
 // baseSeqLocked returns the sequence number that precedes the oldest buffered update.
 func (h *StreamHub) baseSeqLocked() uint64 { return h.lastSeq - uint64(len(h.updates)) }
 
-// isAccountActive reports whether the account has readers or had one within streamRetention.
+// isAccountActive reports whether a client is reading the account's stream, or was reading it
+// within the last streamRetention.
 func (h *StreamHub) isAccountActive(account string, now time.Time) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -191,7 +196,8 @@ func (h *StreamHub) isAccountActive(account string, now time.Time) bool {
 func (h *StreamHub) PublishUpdate(account string, update StatusUpdate) {
 	data, err := json.Marshal(update, json.Deterministic(true))
 	if err != nil {
-		return // unreachable: invalid UTF-8 is rejected on submission
+		// Marshal cannot fail, because invalid UTF-8 is rejected when a message is submitted.
+		return
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -252,13 +258,14 @@ func (h *StreamHub) subscribe(account, lastEventID string) (r *streamReader, noG
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	// Forget the accounts that have had no reader for streamRetention. Their updates have not been
-	// buffered since, so their clients cannot resume without a gap.
+	// Forget the accounts that have had no reader for streamRetention. Updates are no longer
+	// buffered for those accounts, so their clients could not resume without a gap anyway.
 	now := time.Now()
 	maps.DeleteFunc(h.accounts, func(_ string, a *accountStream) bool { return !a.isActive(now) })
 	a := h.accounts[account]
-	// The account's updates were not buffered until now. Use up one sequence number and mark it as
-	// evicted, so that a client that resumes from an older event ID is notified of the gap.
+	// If a is nil, the account's updates were not being buffered. Use up one sequence number and
+	// mark it as evicted, so that a client that resumes from an older event ID is notified of the
+	// gap.
 	if a == nil {
 		h.lastSeq++
 		h.updates = append(h.updates, encodedUpdate{account: account})

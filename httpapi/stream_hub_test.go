@@ -30,7 +30,7 @@ func openStream(t *testing.T, address, lastEventID string) (next func() (id, eve
 	if err != nil {
 		t.Fatal(err)
 	}
-	r.Header.Set("Authorization", "Bearer "+goodKey)
+	r.Header.Set("Authorization", "Bearer "+validKey)
 	r.Header.Set("Accept", "text/event-stream")
 	if lastEventID != "" {
 		r.Header.Set("Last-Event-ID", lastEventID)
@@ -107,8 +107,8 @@ func TestStreamDeliversAndResumesStatusUpdates(t *testing.T) {
 }
 
 // The number of stream readers and the size of the update buffer are bounded. A reader is
-// disconnected if its own unread updates are dropped from the buffer, but not if another account's
-// are.
+// disconnected if updates that it has not read yet are dropped from the buffer. Dropping another
+// account's updates does not disconnect the reader.
 func TestStreamHubIsBounded(t *testing.T) {
 	t.Parallel()
 	hub := newStreamHub(nil)
@@ -147,9 +147,9 @@ func TestStreamHubIsBounded(t *testing.T) {
 	}
 }
 
-// An account's updates are no longer buffered once it has had no reader for streamRetention. A
-// client that resumes after that is notified of the gap, even if another client of the account
-// reconnected first.
+// Once an account has had no stream reader for streamRetention, its status updates are no longer
+// buffered. A client that resumes the stream later is told that it has missed updates, even if
+// another client of the account reconnected first.
 func TestStreamReportsGapAfterInactivity(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		hub := newStreamHub(nil)

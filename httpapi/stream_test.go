@@ -40,8 +40,8 @@ func (k *revocableKeys) Authenticate(key string, name message.AccountName) (Prin
 	return principal, err
 }
 
-// An open batch and an open stream both end when their key is revoked or their account is
-// suspended. They continue while the key merely cannot be checked.
+// A running batch request and an open status stream both end when their API key is revoked or their
+// account is suspended. Both continue if the key is only temporarily impossible to check.
 func TestRevokedKeyEndsItsStreams(t *testing.T) {
 	for name, test := range map[string]struct {
 		state int32
@@ -117,8 +117,8 @@ func TestHookBodiesUseSeparateMemoryBudget(t *testing.T) {
 		}
 		eventually(t, "the requests without a body are connected", func() bool { return f.Server().OpenConns() >= 50 })
 		rejected := 0
-		for range 3 { // these requests send all but the last byte
-			reservedBefore := f.otherBodies.InUse()
+		for range 3 { // each of these requests sends its body except for the last byte
+			reservedBefore := f.nonMessageBodyBudget.InUse()
 			conn := send()
 			go io.WriteString(conn, body)
 			statusLine := make(chan string, 1)
@@ -135,15 +135,15 @@ func TestHookBodiesUseSeparateMemoryBudget(t *testing.T) {
 					rejected++
 					return true
 				default:
-					return f.otherBodies.InUse() >= reservedBefore+sent
+					return f.nonMessageBodyBudget.InUse() >= reservedBefore+sent
 				}
 			})
 			if rec := f.do("POST", "/v1/messages", validMessage); rec.Code != 202 {
 				t.Errorf("concurrent submission: got %d %s, want 202", rec.Code, rec.Body)
 			}
 		}
-		if budget := int64(2 * maxHookBytes); rejected == 0 || f.otherBodies.InUse() > budget {
-			t.Errorf("got %d of 3 rejected and %d bytes reserved; want a rejection and at most %d bytes", rejected, f.otherBodies.InUse(), budget)
+		if budget := int64(2 * maxHookBytes); rejected == 0 || f.nonMessageBodyBudget.InUse() > budget {
+			t.Errorf("got %d of 3 rejected and %d bytes reserved; want a rejection and at most %d bytes", rejected, f.nonMessageBodyBudget.InUse(), budget)
 		}
 	})
 }
@@ -153,7 +153,7 @@ func TestHookBodiesUseSeparateMemoryBudget(t *testing.T) {
 func TestRepeatedCancelByClientRefTerminates(t *testing.T) {
 	onBothPaths(t, func(t *testing.T) {
 		f, lifecycle := newLifecycleFixture(t)
-		for range maxCancelByRef + 1 {
+		for range maxMessagesCanceledByRef + 1 {
 			receipt, err := f.wal.Append(t.Context(), &message.Message{Account: testAccount, Channel: message.ChannelArchive, Body: "x", ClientRef: "r"})
 			if err != nil {
 				t.Fatal(err)

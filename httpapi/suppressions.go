@@ -63,7 +63,8 @@ func (a *API) listSuppressions(req *apiRequest) error {
 			req.status = http.StatusOK
 			text = []byte("address,reason,created_at\n")
 		}
-		for _, entry := range list { // addresses contain no commas or quotes, so need no escaping
+		// Addresses contain no commas or quotes, so they need no CSV escaping.
+		for _, entry := range list {
 			createdAt := entry.CreatedAt.Format(time.RFC3339)
 			text = fmt.Appendf(text, "%s,%s,%s\n", entry.Address, entry.Reason, createdAt)
 		}
@@ -72,8 +73,8 @@ func (a *API) listSuppressions(req *apiRequest) error {
 	return nil
 }
 
-// suppressionOverheadBytes is the estimated storage of a suppression list entry in addition to its
-// address. It includes the account and the index entry.
+// suppressionOverheadBytes estimates how much storage a suppression list entry needs, not counting
+// the suppressed address. The estimate includes the account and the index entry.
 const suppressionOverheadBytes = 100
 
 // updateSuppressions handles PUT and DELETE /v1/suppressions/{address}, and PUT /v1/suppressions
@@ -86,7 +87,7 @@ func (a *API) updateSuppressions(req *apiRequest) error {
 		{Account: req.principal.Account, Address: message.NormalizeAddress(address)},
 	}
 	if req.r.Method == http.MethodPut {
-		err := req.withBody(&a.otherBodies, func(text []byte) (err error) {
+		err := req.withBody(&a.nonMessageBodyBudget, func(text []byte) (err error) {
 			list, err = parseSuppressions(req, address, text)
 			return err
 		})

@@ -42,8 +42,8 @@ type MessageView struct {
 	Node    uint16 `json:"node,omitzero"`
 	Seq     uint64 `json:"seq,omitzero"`
 	Test    bool   `json:"test,omitzero"`
-	// Callback marks a status callback. ClientRef then holds the ID of the message that it reports
-	// on.
+	// Callback is true if this message is a status callback. ClientRef then holds the ID of the
+	// message whose status the callback reports.
 	Callback bool `json:"callback,omitzero"`
 	// Human-readable explanation of why the message waits.
 	HoldCause string `json:"hold_cause,omitzero"`
@@ -128,8 +128,9 @@ func NewMessageView(r *message.Record) MessageView {
 		Deliveries:  newDeliveryViews(r),
 	}
 	if r.Status == message.Delivered || r.Status == message.Read {
-		// Hide the failure time of a delivered message. A provider may report a failure late, or
-		// for another of the recipient's devices.
+		// Hide the failure time of a delivered message. A delivered message can have a failure time
+		// because the provider reported a failure late, or reported it for another of the
+		// recipient's devices.
 		v.FailedAt = message.Timestamp{}
 	}
 	v.orderTimestamps()
@@ -142,11 +143,12 @@ func NewMessageView(r *message.Record) MessageView {
 	return v
 }
 
-// orderTimestamps moves timestamps forward where necessary, so that each step is no earlier than
-// the previous one. Providers report times in whole seconds and by their own clocks.
+// orderTimestamps moves the message's timestamps forward where necessary, so that no stage (such as
+// delivered) is earlier than the stage before it (such as sent). The timestamps can be out of order
+// because providers report them in whole seconds and by their own clocks.
 func (v *MessageView) orderTimestamps() {
 	steps := []*message.Timestamp{&v.SentAt, &v.DeliveredAt, &v.ReadAt}
-	// Treat a failure as the last step only if the message was never delivered or read.
+	// Include FailedAt as the last step only if the message was never delivered or read.
 	if v.DeliveredAt.IsZero() && v.ReadAt.IsZero() {
 		steps = append(steps, &v.FailedAt)
 	}
@@ -163,8 +165,8 @@ func (v *MessageView) orderTimestamps() {
 }
 
 // newAttemptViews converts delivery attempts to their JSON form and numbers them consecutively. The
-// stored numbers cannot be used as they are, because an attempt that the provider throttled does
-// not count as a retry and so repeats the previous number. The first number may be greater than 1,
+// stored attempt numbers can contain duplicates: an attempt that the provider throttled does not
+// count as a retry, so it repeats the previous number. The first number may be greater than 1,
 // because only the most recent attempts are stored.
 func newAttemptViews(attempts []message.Attempt) (views []AttemptView) {
 	for i, a := range attempts {

@@ -32,8 +32,8 @@ func TestAttemptsAreNumberedConsecutively(t *testing.T) {
 	}
 }
 
-// Providers report times in whole seconds, so a delivery can appear to precede the sending. The API
-// must still show a message's timestamps in order.
+// Providers report times in whole seconds, so a message can appear to have been delivered before it
+// was sent. The API must still show the message's timestamps in order.
 func TestViewTimestampsAreInOrder(t *testing.T) {
 	accepted := time.Date(2026, 12, 1, 10, 0, 5, 640e6, time.UTC)
 	wholeSecond, sent := accepted.Truncate(time.Second), accepted.Add(70*time.Millisecond)

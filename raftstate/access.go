@@ -24,9 +24,10 @@ type Access struct{ state *replicatedState }
 func wallClock() time.Time { return time.Now().UTC().Truncate(time.Millisecond) }
 
 // Authenticate returns the principal for an API key or a portal link key. A platform key can act
-// for many accounts, and name selects one of them. With any other key, name must be empty. A
-// suspended account is not an error. The errors are ErrNotReady, message.ErrUnknownAPIKey and
-// message.ErrAccountMismatch. Authenticate does not allocate, except for a portal link key.
+// for many accounts, and name selects the account. With any other key, name must be empty.
+// Authentication succeeds even if the account is suspended. The errors are ErrNotReady,
+// message.ErrUnknownAPIKey and message.ErrAccountMismatch. Authenticate allocates memory only for a
+// portal link key.
 func (a *Access) Authenticate(apiKey string, name message.AccountName) (account.Principal, error) {
 	if !a.state.ready.Load() {
 		return account.Principal{}, ErrNotReady
@@ -37,8 +38,8 @@ func (a *Access) Authenticate(apiKey string, name message.AccountName) (account.
 	return a.state.visible.Load().authenticate(apiKey, name)
 }
 
-// SignPortalKey returns the credential for a link to an account's portal. The credential is signed
-// with apiKey, the plaintext of the API key that requested the link.
+// SignPortalKey returns the credential for a link to an account's portal. apiKey is the plaintext
+// of the API key with which the client requested the link. It is used to sign the credential.
 func (a *Access) SignPortalKey(apiKey, accountID string, expiresAt time.Time) (string, error) {
 	keyID, _, _, ok := account.ParseKey(apiKey)
 	if !ok {
@@ -82,8 +83,8 @@ func (m *fsm) authenticateLink(token string, requestedAccount message.AccountNam
 }
 
 // authenticate authenticates an API key. To avoid timing leaks, it does the same work for every
-// invalid key: one lookup, one hash and constant-time comparisons. It locks accountsMu but not mu,
-// so that requests do not wait while a large rate limiter command is being applied.
+// invalid key: one lookup, one hash and constant-time comparisons. It locks m.accountsMu but not
+// m.mu, so that requests do not wait while a large rate limiter command is being applied.
 func (m *fsm) authenticate(apiKey string, name message.AccountName) (account.Principal, error) {
 	id, secret, test, ok := account.ParseKey(apiKey)
 	m.accountsMu.RLock()
@@ -126,9 +127,11 @@ func (a *Access) DeleteAccount(ctx context.Context, cmd account.DeleteAccount) e
 	return a.state.execute(ctx, "delete_account", cmd)
 }
 
-// CreateKey creates an API key from template, with a new secret and new timestamps. A non-empty
-// template.ID is an idempotency key: repeating the request does not create a second key. apiKey is
-// the plaintext to hand to the owner. It is never stored, and is empty if the key already existed.
+// CreateKey creates an API key from template, with a new secret and new timestamps. If template.ID
+// is not empty, the call is idempotent: repeating it does not create a second key.
+//
+// The result apiKey is the plaintext key to give to its owner. The plaintext is never stored, so
+// apiKey is empty if the key already existed.
 func (a *Access) CreateKey(
 	ctx context.Context, template account.Key,
 ) (key account.Key, apiKey string, err error) {
@@ -142,9 +145,9 @@ func (a *Access) CreateKey(
 	return result.Key.ForDisplay(template.CreatedAt), apiKey, err
 }
 
-// RotateKey replaces the secret of the plaintext key oldKey and returns the new plaintext. oldKey
-// stays valid for account.RotationGrace. All other properties of the key, including its expiry, are
-// unchanged.
+// RotateKey gives an API key a new secret. Both oldKey and the returned newKey are API keys in
+// plaintext. oldKey stays valid for account.RotationGrace. All other properties of the key,
+// including its expiry, are unchanged.
 func (a *Access) RotateKey(ctx context.Context, oldKey string) (newKey string, err error) {
 	id, secret, test, ok := account.ParseKey(oldKey)
 	if !ok {
@@ -182,8 +185,8 @@ func (a *Access) Keys(accountID message.AccountID) ([]account.Key, error) {
 }
 
 // WebhookSecret returns an account's webhook signing secrets, even if the account was deleted. It
-// returns an error for an account that this node has never seen. Callers must not drop that
-// account's webhooks, because the account may still be restored from a backup.
+// returns an error for an account that this node has never seen. After that error, callers must not
+// drop the account's webhooks, because the account may still be restored from a backup.
 func (a *Access) WebhookSecret(id message.AccountID) (message.WebhookSecret, error) {
 	m, unlock := a.state.lockForRead()
 	defer unlock()
@@ -217,9 +220,8 @@ type usedKeySet struct {
 	ids map[string]bool
 }
 
-// reportKeyUsage proposes the IDs of recently used API keys once a second, to update their
-// LastUsedAt. A failed proposal is not retried; the keys are reported again when they are next
-// used.
+// reportKeyUsage proposes a Raft command once a second that updates LastUsedAt of the recently used
+// API keys. A failed proposal is not retried; the keys are reported again when they are next used.
 func (a *Access) reportKeyUsage(ctx context.Context) {
 	ticker := time.NewTicker(time.Second)
 	defer ticker.Stop()
@@ -264,8 +266,8 @@ func (a *Access) CurrentAccountID(name message.AccountName) message.AccountID {
 	return readState(a.state, func(m *fsm) message.AccountID { return m.Accounts.CurrentID(name) })
 }
 
-// AccountAndPlan returns an account and its plan in constant time. The plan must not be modified,
-// and is nil if the account does not exist.
+// AccountAndPlan returns an account and its plan in constant time. The caller must not modify the
+// plan. The plan is nil if the account does not exist.
 func (a *Access) AccountAndPlan(id string) (account.Account, *account.Plan) {
 	return a.state.visible.Load().accountAndPlan(id)
 }

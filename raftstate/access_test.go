@@ -96,7 +96,7 @@ func TestDeletedAccountCannotAuthenticate(t *testing.T) {
 	})
 }
 
-func TestRejectedCommandsReturnTheirKind(t *testing.T) {
+func TestRejectedCommandsReturnMatchingRejectionKind(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		node := startNode(t, t.TempDir()).waitUntilReady(t)

@@ -14,7 +14,8 @@ import (
 )
 
 // WriteBackup writes the replicated state and the members' addresses to w. The backup contains only
-// hashes of API keys, never their plaintext. The error is ErrNotReady if this node is not ready.
+// hashes of API keys, never their plaintext. WriteBackup returns ErrNotReady if this node is not
+// ready.
 func (n *Node) WriteBackup(w io.Writer) error {
 	if !n.ready.Load() {
 		return ErrNotReady
@@ -23,7 +24,8 @@ func (n *Node) WriteBackup(w io.Writer) error {
 	for node, s := range n.server.servers() {
 		members[node] = string(s.Address)
 	}
-	// Back up the visible state: n.fsm is nearly empty until there is a leader.
+	// Back up n.visible, the state that reads use. After a restart, n.fsm is nearly empty until the
+	// cluster has a leader.
 	s, err := n.visible.Load().clone()
 	if err == nil {
 		s.Members = members
@@ -39,9 +41,11 @@ func (n *Node) WriteBackup(w io.Writer) error {
 // next start. The backup is used only if no node has Raft state; see shouldBootstrap.
 const backupFile = "from-backup"
 
-// RestoreBackup stages a backup written by Node.WriteBackup in dir, for the node's next start. dir
-// must be empty or missing. previousDir is the directory to which the node's previous state was
-// moved, or "" if there was none. Keys that were revoked in the previous state stay revoked.
+// RestoreBackup places a backup that Node.WriteBackup wrote into dir, where the node loads it at
+// its next start. dir must be empty or missing.
+//
+// previousDir is the directory to which the node's previous Raft state was moved, or "" if the node
+// had no Raft state. API keys that were revoked in the previous state stay revoked.
 func RestoreBackup(node uint16, dir, previousDir string, backup io.Reader) error {
 	s, err := decodeSnapshot(backup)
 	if err == nil {
@@ -63,9 +67,9 @@ func RestoreBackup(node uint16, dir, previousDir string, backup io.Reader) error
 	return nil
 }
 
-// openStorage opens a node's Raft directory and returns the state on disk. For a node that has
-// never been in a cluster, that state is either empty or the backup left by RestoreBackup. The
-// member addresses in such a backup are merged into cfg.Cluster.Peers.
+// openStorage opens a node's Raft directory and returns the state on disk. If the node has never
+// been in a cluster, that state is either empty or comes from the backup that RestoreBackup left.
+// The member addresses in such a backup are merged into cfg.Cluster.Peers.
 func openStorage(cfg *Config) (*storage.Storage, *fsm, error) {
 	diskState := newFSM(cfg.Fatal, newMetrics(nil))
 	disk, err := storage.Open(storage.Config{Dir: cfg.Dir, Node: cfg.NodeID, CheckCommand: checkCommand, FSM: diskState})
@@ -94,7 +98,8 @@ func (m *fsm) readBackup(cfg *Config) error {
 		return &storage.CorruptError{Path: path, Err: err}
 	}
 	if !cfg.Cluster.isStandalone() {
-		maps.Copy(m.Members, cfg.Cluster.Peers) // configured addresses win, as they may be newer
+		// Configured addresses override those in the backup, because they may be newer.
+		maps.Copy(m.Members, cfg.Cluster.Peers)
 		cfg.Cluster.Peers = m.Members
 	}
 	m.Members = nil
@@ -107,9 +112,9 @@ func HasState(node uint16, dir string) bool {
 	return diskState != nil
 }
 
-// loadOfflineState reads the state in a Raft directory that no process has open. It also returns
-// the Storage, already closed, for its metadata. Both results are nil if the state is missing or
-// corrupt.
+// loadOfflineState reads the replicated state from a Raft directory that no process has open. It
+// also returns the Storage, which is closed but still provides its metadata. Both results are nil
+// if the state is missing or corrupt.
 func loadOfflineState(node uint16, dir string) (*fsm, *storage.Storage) {
 	if _, err := os.Stat(filepath.Join(dir, storage.NodeFile)); err != nil {
 		return nil, nil

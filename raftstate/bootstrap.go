@@ -80,9 +80,9 @@ func (t *logThrottle) shouldLog(text string) bool {
 	return true
 }
 
-// shouldBootstrap reports whether this node should bootstrap the cluster. That requires that no
-// initial member has Raft state, and that none has a newer restored backup than this node. The
-// lowest node ID breaks a tie.
+// shouldBootstrap reports whether this node should bootstrap the cluster. It should if no initial
+// member has Raft state and none was restored from a newer backup than this node. If several nodes
+// qualify, the one with the lowest node ID bootstraps.
 func (b *bootstrapper) shouldBootstrap(others []uint16) bool {
 	for _, node := range others {
 		backup, empty := b.peers.get(node).backupInfo()
@@ -98,16 +98,17 @@ func (b *bootstrapper) shouldBootstrap(others []uint16) bool {
 // later; see Members.admitEmptyNode.
 func (b *bootstrapper) bootstrap() error {
 	s := b.backup.state
-	// Start the Raft index at the current time, so that a cluster that is bootstrapped later has
-	// higher indexes. Nodes rely on this to decide which of two states is newer.
+	// Start the Raft index at the current Unix time in milliseconds, so that a cluster that is
+	// bootstrapped later has higher indexes. Nodes rely on this order to decide which of two Raft
+	// states is newer.
 	s.Index = max(s.Index+1, uint64(time.Now().UnixMilli()))
 	return b.writeInitialSnapshot(s, 1, b.cfg.Cluster.Peers)
 }
 
-// writeInitialSnapshot starts a new cluster, with a new incarnation ID, by writing its first
-// snapshot from state s and the given member addresses. This node is the only voter. s.Index must
-// be higher than the index of any entry that this node has ever stored. A crash leaves either the
-// previous state or the new cluster.
+// writeInitialSnapshot starts a new cluster with a new incarnation ID. It writes the cluster's
+// first Raft snapshot from state s and the given member addresses, with this node as the only
+// voter. s.Index must be higher than the index of any Raft log entry that this node has ever
+// stored. After a crash, the disk holds either the previous Raft state or the new cluster's state.
 func (b *bootstrapper) writeInitialSnapshot(s state, term uint64, members map[uint16]string) error {
 	localAddress := raft.ServerAddress(cmp.Or(b.cfg.Cluster.Advertise, fmt.Sprintf("node-%d", b.cfg.NodeID)))
 	servers := []raft.Server{{ID: serverID(b.cfg.NodeID), Address: localAddress}}
@@ -130,17 +131,19 @@ func (b *bootstrapper) writeInitialSnapshot(s state, term uint64, members map[ui
 	return nil
 }
 
-// discardBackup deletes the file that RestoreBackup wrote. It is not needed once the node is in a
-// cluster.
+// discardBackup deletes the file that RestoreBackup wrote. The file is not needed once the node is
+// a member of a cluster.
 func (b *bootstrapper) discardBackup() error {
 	b.backup = nil
 	return os.RemoveAll(filepath.Join(b.cfg.Dir, backupFile)) // the file may not exist
 }
 
-// tryJoin asks a peer that knows a leader to admit this node to the cluster. It returns either the
-// cluster's incarnation ID or the reason why the node has to keep waiting.
+// tryJoin finds a peer that knows the leader, and asks that peer to admit this node to the cluster.
+// It returns either the cluster's incarnation ID or the reason why this node has to keep waiting.
 func (b *bootstrapper) tryJoin(ctx context.Context, others []uint16) (incarnationID string, waitingFor string) {
-	var withState []uint16  // peers with state but no leader, sorted newest first below
+	// withState lists the peers that have Raft state but know of no leader. It is sorted below, by
+	// descending Raft log index.
+	var withState []uint16
 	anyUnreachable := false // some peer does not respond at all
 	for _, node := range others {
 		switch p := b.peers.get(node); {
@@ -153,8 +156,8 @@ func (b *bootstrapper) tryJoin(ctx context.Context, others []uint16) (incarnatio
 		}
 	}
 	slices.SortFunc(withState, func(x, y uint16) int { return cmp.Compare(b.peers.get(y).LastIndex, b.peers.get(x).LastIndex) })
-	// If only one peer has Raft state, that peer can admit this node even though there is no
-	// leader; see isOnlyNodeWithState.
+	// If only one peer has Raft state, that peer can let this node join even though the cluster has
+	// no leader; see isOnlyNodeWithState.
 	if len(withState) == 1 && !anyUnreachable && b.backup.Index > 0 {
 		if b.peers.get(withState[0]).LastIndex < b.backup.Index {
 			return "", fmt.Sprintf("on node %d: %s", withState[0], staleStateAdvice)

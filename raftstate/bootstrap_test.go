@@ -27,7 +27,8 @@ type stoppedCluster struct {
 	revokedKey, newerKey string // plaintext API keys
 }
 
-// newStoppedCluster builds the state in a separate simulation. The directories last until t ends.
+// newStoppedCluster creates a stoppedCluster by running its nodes in a separate simulation. The
+// nodes' directories exist until the test t ends.
 func newStoppedCluster(t *testing.T) stoppedCluster {
 	p := stoppedCluster{dirs: map[uint16]string{1: t.TempDir(), 2: t.TempDir(), 3: t.TempDir()}}
 	sim.Run(t, p.populate)
@@ -38,7 +39,9 @@ func (p *stoppedCluster) populate(t *testing.T) {
 	c := newCluster(t, 3)
 	c.dirs = p.dirs
 	c.startAll(1, 2, 3)
-	if l := c.leader(); l == 3 { // do not depend on the leadership transfer at shutdown
+	// Move leadership away from node 3 explicitly, so that the test does not depend on the
+	// automatic transfer at shutdown.
+	if l := c.leader(); l == 3 {
 		if err := c.nodes[3].TransferLeadership(t.Context(), 1); err != nil {
 			t.Fatal(err)
 		}
@@ -137,8 +140,8 @@ func (c *cluster) wantWaiting(t *testing.T, reason string, nodes ...uint16) {
 	}
 }
 
-// recoverFrom does what an operator does when two of three disks are lost: it runs Recover on the
-// survivor.
+// recoverFrom does what an operator does when two of three nodes have lost their disks: it runs
+// Recover on the surviving node.
 func (c *cluster) recoverFrom(t *testing.T, survivor uint16) {
 	for n := range c.nodes {
 		if n != survivor {
@@ -155,13 +158,14 @@ func (c *cluster) recoverFrom(t *testing.T, survivor uint16) {
 	c.start(survivor)
 }
 
-// checkState checks that all nodes have the accounts and keys of the nodes that kept their disks.
+// checkState checks that every node has the accounts and API keys that survived on disk. kept lists
+// the nodes that did not lose their disks.
 func (p stoppedCluster) checkState(t *testing.T, c *cluster, kept []uint16) {
 	var accounts []string
 	wantRevokedErr, wantNewerErr := message.ErrUnknownAPIKey, message.ErrUnknownAPIKey
 	switch {
 	case len(kept) == 0:
-	case len(kept) == 1 && kept[0] == 3: // both up-to-date nodes are lost
+	case len(kept) == 1 && kept[0] == 3: // only node 3 kept its disk, and its state is out of date
 		accounts, wantRevokedErr = []string{"older"}, nil
 	default:
 		accounts, wantNewerErr = []string{"newer", "older"}, nil
@@ -211,7 +215,8 @@ func TestRestoredNodesFormOneClusterWithNewestState(t *testing.T) {
 	}{
 		{[]uint16{1, 2, 3}, []uint16{1, 2, 3}, 2},
 		{[]uint16{1, 2, 3}, []uint16{3, 2, 1}, 2},
-		// Node 3 kept its disk, and needs a restored node's vote to become leader.
+		// Node 3 was not restored and still has its Raft state. It needs a restored node's vote to
+		// become leader.
 		{[]uint16{1, 2}, []uint16{1, 2, 3}, 3},
 		{[]uint16{2, 3}, []uint16{1, 3, 2}, 3},
 		{[]uint16{1}, []uint16{1, 2, 3}, 3},
@@ -231,7 +236,9 @@ func TestRestoredNodesFormOneClusterWithNewestState(t *testing.T) {
 				}
 				for i, n := range tc.order {
 					c.start(n)
-					if i == 1 && len(tc.restored) > 1 { // the first node must wait, and name the missing node
+					// With two of the three nodes started, the first node must keep waiting and
+					// must report the third as unreachable.
+					if i == 1 && len(tc.restored) > 1 {
 						c.wantWaiting(t, fmt.Sprintf("node %d is unreachable", tc.order[2]), tc.order[0])
 					}
 				}
@@ -279,8 +286,8 @@ func TestRecoverFromRestoredBackup(t *testing.T) {
 	})
 }
 
-// Two separately bootstrapped nodes must reject each other's RPCs even though their addresses and
-// node IDs match, and both must log why.
+// Two separately bootstrapped nodes must reject each other's RPCs, even though each has the address
+// and node ID that the other expects. Both nodes must log the reason.
 func TestNodesOfDifferentClustersRejectEachOther(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
@@ -334,8 +341,8 @@ func TestNodeWithoutStateMayJoinButNotMakeChanges(t *testing.T) {
 	})
 }
 
-// A removed node can be added again, either with its old state or with an empty disk. In between,
-// the members reject its RPCs.
+// A removed node can be added again, either with its old state or with an empty disk. Until it is
+// added again, the members reject its RPCs.
 func TestRemovedNodeCanBeAddedAgain(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
@@ -381,8 +388,8 @@ func TestRemovedNodeCanBeAddedAgain(t *testing.T) {
 	})
 }
 
-// A message is logged when its text changes and then once a minute, so that the end of the log
-// always shows why a node is waiting.
+// logThrottle lets a log message through whenever its text changes, and repeats an unchanged
+// message once a minute. The latest log output therefore always shows why a node is waiting.
 func TestLogThrottleLogsChangesAndRepeatsEachMinute(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var throttle logThrottle
@@ -399,9 +406,9 @@ func TestLogThrottleLogsChangesAndRepeatsEachMinute(t *testing.T) {
 	})
 }
 
-// A node that bootstrapped the cluster and then lost its disk first receives the initial
-// configuration, in which it was the only voter. It must not elect itself based on that
-// configuration.
+// A node bootstraps the cluster and then loses its disk. When the node rejoins, it first receives
+// the initial Raft configuration, in which it was the only voter. The node must not elect itself
+// based on that configuration.
 func TestReplacedBootstrapNodeDoesNotElectItself(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {

@@ -42,7 +42,8 @@ func TestForcedBreakerStaysOpenDuringReplay(t *testing.T) {
 
 				restarted := startNode(t, dir)
 				eventually(t, "the node is ready", func() bool {
-					// Replaying the Raft log takes no virtual time, so check many times before the clock advances.
+					// Replaying the Raft log takes no virtual time. To observe the breaker during
+					// the replay, check it many times without letting the clock advance.
 					for range 1000 {
 						ready := restarted.ready.Load()
 						if phase := restarted.Breakers.Status("email").State; phase != breaker.StateOpen {
@@ -116,8 +117,8 @@ func isForcedOpen(node *testNode, service string) bool {
 	return node.Breakers.Status(service).Forced == breaker.ForcedOpen
 }
 
-// When a circuit breaker trips on one node, all nodes must report that within half a second. The
-// breaker must still be open after all nodes restart, even before there is a leader.
+// When a circuit breaker trips on one node, all nodes must report the breaker as open within half a
+// second. The breaker must still be open after all nodes restart, even before there is a leader.
 func TestTrippedBreakerIsReplicatedAndSurvivesRestart(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {

@@ -234,8 +234,8 @@ func TestLaggingNodeCatchesUpFromSnapshot(t *testing.T) {
 	})
 }
 
-// A new node must receive the Raft log in few, large batches, because each batch costs a round
-// trip. With Raft's default of 64 entries per batch, a replaced node on a busy machine was still
+// A new node must receive the Raft log in a few large batches, because each batch costs a round
+// trip. With Raft's default of 64 entries per batch, a replacement node on a busy machine was still
 // not ready after two minutes.
 func TestNewNodeCatchesUpInFewBatches(t *testing.T) {
 	t.Parallel()

@@ -85,7 +85,7 @@ func TestOpenReportsCorruptFile(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			// Every byte of the Raft metadata, then a sample.
+			// Corrupt each of the first 400 bytes in turn, and then bytes at growing intervals.
 			for offset := 0; offset < len(intact); offset += 1 + offset/400 {
 				corrupted := bytes.Clone(intact)
 				corrupted[offset] ^= 1 << (offset % 8)
@@ -117,8 +117,9 @@ func TestOpenReportsCorruptFile(t *testing.T) {
 	})
 }
 
-// wantCorruptError rewrites a file through corrupt, and checks that Open fails with a CorruptError.
-// If wantUnmodified is set, Open must also leave the file as it was.
+// wantCorruptError replaces a file's contents with the result of the function corrupt, and checks
+// that Open then fails with a CorruptError. If wantUnmodified is set, Open must not modify the
+// corrupted file.
 func wantCorruptError(t *testing.T, dir, file string, wantUnmodified bool, corrupt func([]byte) []byte) {
 	t.Helper()
 	path := filepath.Join(dir, file)
@@ -164,8 +165,8 @@ func TestOpenRejectsDirectoryOfAnotherNode(t *testing.T) {
 	})
 }
 
-// A crash between writing the node identity and writing the first snapshot must leave the node
-// empty, so that it bootstraps again.
+// If a node crashes between writing its identity and writing its first snapshot, it must restart
+// without Raft state, so that it bootstraps again.
 func TestCrashDuringBootstrapLeavesNodeEmpty(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {

@@ -50,7 +50,8 @@ func TestDatabaseClaimAppliesToAllNodes(t *testing.T) {
 }
 
 // After the Raft state is restored from a backup, delivery is paused until an operator resumes it.
-// Delivery is not paused if the database is known not to come from a backup as well.
+// The exception is a database that is known not to have been restored from a backup: with such a
+// database, delivery is not paused.
 func TestRestoredClusterPausesDelivery(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {

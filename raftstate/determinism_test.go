@@ -28,8 +28,8 @@ func newFSMWithBreakers(t interface{ Fatalf(string, ...any) }) *fsm {
 	return m
 }
 
-// leaseSessions holds each node's last generated lease request, so that most new requests continue
-// an open session.
+// leaseSessions holds the last lease request that the test generated for each node. The test uses
+// it to make most new requests continue an open session.
 type leaseSessions map[uint16]*limiter.Request
 
 // drawCommand draws the kind and body of a random account, lease, settings or breaker command.
@@ -95,9 +95,9 @@ func drawLeaseRequest(t *rapid.T, node uint16, id string, sessions leaseSessions
 	return *req
 }
 
-// randomLogs generates Raft logs that mix commands of all components, duplicate commands and
+// randomRaftLogs generates Raft logs that mix commands of all components, duplicate commands and
 // membership changes.
-func randomLogs() *rapid.Generator[[]*raft.Log] {
+func randomRaftLogs() *rapid.Generator[[]*raft.Log] {
 	return rapid.Custom(func(t *rapid.T) []*raft.Log {
 		var logs []*raft.Log
 		sessions, stamp := leaseSessions{}, uint64(0)
@@ -129,12 +129,12 @@ func randomLogs() *rapid.Generator[[]*raft.Log] {
 }
 
 // Replication depends on the FSM being deterministic. The same Raft log must produce byte-identical
-// state whether it is applied in full or resumed from any snapshot, and whether or not callers wait
-// for the results.
+// state, whether a node applies the whole log or starts from any snapshot and applies the rest.
+// Whether callers wait for the results of commands must not matter either.
 func TestFSMIsDeterministic(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(t *rapid.T) {
-		logs := randomLogs().Draw(t, "log")
+		logs := randomRaftLogs().Draw(t, "log")
 		cut := rapid.IntRange(0, len(logs)).Draw(t, "cut")
 		withWaiters, withoutWaiters, before, resumed := newFSMWithBreakers(t), newFSMWithBreakers(t), newFSMWithBreakers(t), newFSMWithBreakers(t)
 		applyWithWaiters(withWaiters, logs, func(any) {})
@@ -172,14 +172,14 @@ func applyWithWaiters(m *fsm, logs []*raft.Log, onResult func(any)) {
 	}
 }
 
-// This test checks that randomLogs reaches the interesting states of every component. It uses fixed
+// This test checks that randomRaftLogs reaches the interesting states of every component. It uses fixed
 // seeds, so that it cannot fail by chance.
-func TestRandomLogsCoverEveryComponent(t *testing.T) {
+func TestRandomRaftLogsCoverEveryComponent(t *testing.T) {
 	t.Parallel()
 	seen := map[string]int{}
 	for seed := range 100 {
 		m := newFSMWithBreakers(t)
-		applyWithWaiters(m, randomLogs().Example(seed), func(result any) { countOutcomes(seen, result, m) })
+		applyWithWaiters(m, randomRaftLogs().Example(seed), func(result any) { countOutcomes(seen, result, m) })
 	}
 	for _, outcome := range []string{"tokens", "rejections", "forced breakers", "open breakers", "accounts"} {
 		if seen[outcome] == 0 {

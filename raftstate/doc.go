@@ -25,7 +25,7 @@
 // Raft log is still being replayed after startup, it returns ErrNotReady rather than "unknown key":
 // clients must not be told that their keys are invalid just because the node has restarted.
 //
-// After a crash, the Raft log's file has either its old or its new root page, so an acknowledged
+// After a crash, the Raft log's bbolt file has its old or its new root page, so an acknowledged
 // command is never lost. Each command also has its own checksum (see command.go).
 //
 // # Code layout

@@ -23,9 +23,10 @@ func readEndpoints[T any](s *replicatedState, f func(*endpoint.State) T) T {
 	return f(m.Endpoints)
 }
 
-// Get returns an endpoint, or nil if it does not exist. With a nil endpoint, deleted reports
-// whether the endpoint is known to have been deleted. If deleted is false, the endpoint may still
-// appear: a backup may be restored, or its creation may not have been replicated to this node yet.
+// Get returns the endpoint with the given ID, or nil if it does not exist. If found is nil, deleted
+// reports whether the endpoint is known to have been deleted. If deleted is false, the endpoint may
+// still appear later: a backup that contains it may be restored, or its creation may not have been
+// replicated to this node yet.
 func (e *Endpoints) Get(id string) (found *endpoint.Endpoint, deleted bool) {
 	found = readEndpoints(e.state, func(s *endpoint.State) *endpoint.Endpoint {
 		_, deleted = s.DeletedAt[id]
@@ -63,8 +64,8 @@ func (e *Endpoints) ByURL(accountID message.AccountID, url string) *endpoint.End
 	return nil
 }
 
-// Count returns the number of endpoints across all accounts, and the endpoints that are failing or
-// disabled.
+// Count returns the number of endpoints across all accounts. It also returns a list of the
+// endpoints that are failing or disabled.
 func (e *Endpoints) Count() (total int, unhealthy []*endpoint.Endpoint) {
 	unhealthy = readEndpoints(e.state, func(s *endpoint.State) []*endpoint.Endpoint { total = len(s.ByID); return s.Unhealthy() })
 	return total, unhealthy
@@ -76,7 +77,8 @@ func (e *Endpoints) Count() (total int, unhealthy []*endpoint.Endpoint) {
 func (e *Endpoints) OnRouteChange(f func(*endpoint.Endpoint)) { e.state.fsm.onRouteChange.Store(&f) }
 
 // notifyRouteChangeLocked calls the OnRouteChange callback for each changed endpoint. It does
-// nothing while the node is still replaying old commands, which is when breakerRegistry is nil.
+// nothing while the node is still replaying old Raft commands. A nil breakerRegistry indicates that
+// the replay is in progress.
 func (m *fsm) notifyRouteChangeLocked(changed ...*endpoint.Endpoint) {
 	f := m.onRouteChange.Load()
 	if f == nil || m.breakerRegistry == nil {

@@ -50,7 +50,7 @@ func applyAll(m *fsm, logs ...*raft.Log) {
 }
 
 // A command that cannot be decoded or executed is skipped, and later commands are still applied.
-// The leader's validation rejects such commands before they are proposed.
+// Normally, the leader rejects such a command before proposing it.
 func TestInvalidCommandIsSkipped(t *testing.T) {
 	entries := map[string]command{
 		"unknown kind":   {kind: "later", body: []byte("{}")},
@@ -86,7 +86,8 @@ func TestInvalidCommandIsSkipped(t *testing.T) {
 	}
 }
 
-// A corrupt entry must not be skipped, because the other nodes have it intact and apply it.
+// A node must not skip a corrupt Raft log entry, because the other nodes have an intact copy of the
+// entry and apply it.
 func TestCorruptEntryIsFatal(t *testing.T) {
 	flipped := command{kind: "settings", body: []byte(`{"plans":[]}`)}.encode()
 	flipped[len(flipped)/2] ^= 4
@@ -129,7 +130,7 @@ func TestRestoreRejectsInvalidSnapshots(t *testing.T) {
 	}
 }
 
-// The state's timestamp stays at its maximum when a command with an earlier timestamp is applied.
+// The state's timestamp does not move backward when a command with an earlier timestamp is applied.
 func TestClusterTimeNeverDecreases(t *testing.T) {
 	m := newTestFSM(nil)
 	for i, stamp := range []uint64{70, 90, 80} {
@@ -167,7 +168,8 @@ func TestTimedOutChangeReturnsErrUnknownOutcome(t *testing.T) {
 	})
 }
 
-// A command with an unsupported version is an error. Unlike an invalid command, it is not skipped.
+// A command with an unsupported version must cause an error. It must not be skipped the way an
+// invalid command is.
 func TestUnsupportedCommandVersionIsRejected(t *testing.T) {
 	for _, version := range []byte{minCommandVersion - 1, maxCommandVersion + 1} {
 		err := checkCommand(withCommandVersion(newCommand("settings", []byte("{}")).encode(), version))

@@ -13,8 +13,9 @@ import (
 	"forebay/wal/message"
 )
 
-// However often a key is rotated, and from whichever of its secrets, all resulting secrets have the
-// key's scope and expiry, and are revoked together with the key.
+// Rotating an API key creates a new secret. Every such secret has the key's scope and expiry, and
+// is revoked together with the key. This holds however often the key is rotated, and whichever
+// secret each rotation starts from.
 func TestRotatedSecretsShareScopeExpiryAndRevocation(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
@@ -58,8 +59,8 @@ func TestRotatedSecretsShareScopeExpiryAndRevocation(t *testing.T) {
 	})
 }
 
-// Repeating CreateKey with the same idempotency key returns the same key without its plaintext.
-// Reusing the idempotency key with other parameters is rejected.
+// Repeating CreateKey with the same idempotency key returns the same API key, but without the API
+// key's plaintext. Reusing the idempotency key with other parameters is rejected.
 func TestCreateKeyIsIdempotent(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {

@@ -34,9 +34,9 @@ func (l *Limits) Exchange(ctx context.Context, req *limiter.Request) (*limiter.R
 	return resp, decodeStrict(body, resp)
 }
 
-// handleLease is the leader's side of Exchange. A node repeats a request until a response arrives
-// in time, so the request may already have been applied. In that case handleLease returns the
-// cached response. Proposing the command again could time out again on a slow disk.
+// handleLease is the leader's side of Exchange. A node repeats a lease request after a timeout, so
+// the request may already have been applied. In that case handleLease returns the cached response,
+// because on a slow disk a second Raft proposal could time out too.
 func (l *Limits) handleLease(ctx context.Context, from uint16, body []byte) ([]byte, error) {
 	var cmd limiter.Request
 	if err := decodeStrict(body, &cmd); err != nil {
@@ -83,13 +83,14 @@ func (l *Limits) Usage(id string, limits limiter.Limits) limiter.Usage {
 	return readState(l.state, func(m *fsm) limiter.Usage { return m.Limiter.Usage(id, limits) })
 }
 
-// TopAccounts lists the n accounts with the most messages in the window.
+// TopAccounts lists the n accounts with the most messages in the current rate limit window.
 func (l *Limits) TopAccounts(n int) []limiter.AccountRate {
 	return readState(l.state, func(m *fsm) []limiter.AccountRate { return m.Limiter.TopAccounts(n) })
 }
 
-// ExpiredLeases lists the accounts for which the given node let a rate limit lease expire. It
-// covers the period from the argument after to the result now, both in ms of cluster time.
+// ExpiredLeases lists the accounts for which the given node let a rate limit lease expire since the
+// time given by the argument after. It also returns the current time. Both times are in ms of
+// cluster time.
 func (l *Limits) ExpiredLeases(node uint16, after int64) (accounts []string, now int64) {
 	m, unlock := l.state.lockForRead()
 	defer unlock()

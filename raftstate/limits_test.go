@@ -45,8 +45,8 @@ func TestSlotsOfUnreachableNodeDelayRetryUntilLeaseExpiry(t *testing.T) {
 	})
 }
 
-// A lease request that is retried after a timeout must get the cached response instead of causing a
-// second Raft command, which on a slow disk would time out again.
+// A lease request that is retried after a timeout must get the cached response. The retry must not
+// cause a second Raft command, because on a slow disk that command would time out too.
 func TestRetriedLeaseRequestIsAppliedOnce(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {

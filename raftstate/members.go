@@ -20,7 +20,8 @@ import (
 )
 
 const (
-	maxVoters       = 5  // additional members stay non-voters
+	// maxVoters is the maximum number of voters. Any further members stay non-voters.
+	maxVoters       = 5
 	maxPromotionLag = 64 // how many entries a non-voter may lag and still be promoted
 
 	transferTimeoutHeartbeats = 10 // how long to wait for a new leader, in heartbeat timeouts
@@ -100,12 +101,12 @@ func (m *Members) RemoveMember(ctx context.Context, node uint16) error {
 	return m.requestChange(ctx, membershipChange{Op: "remove", Node: node})
 }
 
-// TransferLeadership transfers leadership to another voter, or to the most up-to-date voter if to
-// is 0. It returns once another node is the leader.
+// TransferLeadership transfers leadership to the voter with the ID to. If that ID is 0, the most
+// up-to-date voter is chosen. TransferLeadership returns once another node is the leader.
 //
-// It is meant for an operator who is about to stop the leader. After a failed transfer, Raft may
-// reject all changes until the process is restarted (hashicorp/raft issue 696). Node.initLeader
-// detects that condition and terminates the process.
+// The method is meant for an operator who is about to stop the leader. After a failed transfer,
+// Raft may reject all changes until the process is restarted (hashicorp/raft issue 696).
+// Node.initLeader detects that condition and terminates the process.
 func (m *Members) TransferLeadership(ctx context.Context, to uint16) error {
 	oldLeader := m.Leader()
 	if oldLeader != 0 && oldLeader == to {
@@ -208,7 +209,8 @@ func (m *Members) addServer(ctx context.Context, c membershipChange) error {
 		}
 	}
 	defer m.peers.pingNow()
-	return m.awaitFuture(ctx, func() error { // for an existing voter, this only updates the address
+	// If the node is already a voter, this call only updates the node's address.
+	return m.awaitFuture(ctx, func() error {
 		return m.raft.AddNonvoter(serverID(c.Node), raft.ServerAddress(c.Address), 0, attemptTimeout).Error()
 	})
 }
@@ -229,27 +231,30 @@ func (m *Members) removeServer(ctx context.Context, node uint16) error {
 	return m.awaitFuture(ctx, func() error { return m.raft.RemoveServer(server.ID, 0, attemptTimeout).Error() })
 }
 
-// countOtherVoters counts the voters other than node, and how many of them are reachable. It pings
-// them again instead of relying on recent responses, because a voter may have died since. If a
-// membership change then could not be committed, the cluster would lose its leader.
+// countOtherVoters counts the voters other than node, and how many of those voters are reachable.
+// It pings them again, because a voter may have died since its last response. Counting a dead voter
+// could allow a membership change that cannot be committed, which would leave the cluster without a
+// leader.
 func (m *Members) countOtherVoters(ctx context.Context, node uint16) (voters, reachable int) {
-	// Give the peers the full ping timeout even if the caller has given up. Otherwise they would
-	// all be marked unreachable.
+	// Give the peers the full ping timeout even if ctx is canceled. Otherwise a cancellation would
+	// mark all peers as unreachable.
 	m.peers.pingAll(context.WithoutCancel(ctx), m.peers.otherNodes(), pingTimeout)
 	for _, n := range m.voters() {
 		if n != node {
 			voters++
 		}
-		if n != node && !m.peers.get(n).pingFailed() { // the local node always counts as reachable
+		// The local node always counts as reachable, unless it is the excluded node.
+		if n != node && !m.peers.get(n).pingFailed() {
 			reachable++
 		}
 	}
 	return voters, reachable
 }
 
-// transferTo transfers leadership to another voter. It rejects an unreachable target, because Raft
-// would wait to replicate to that target while sendWhenReachable blocks the send. A second transfer
-// to the same target would then wait forever, and Raft would reject all changes in the meantime.
+// transferTo transfers leadership to another voter. It rejects an unreachable target for the
+// following reason. Raft would wait until it has replicated to the target, but sendWhenReachable
+// blocks that replication. A second transfer to the same target would then wait forever, and Raft
+// would reject all changes in the meantime.
 func (m *Members) transferTo(ctx context.Context, to uint16) error {
 	if len(m.voters()) < 2 {
 		return peernet.NewError(CodeInvalidChange, "there is no other voter to transfer "+
@@ -285,9 +290,9 @@ func (m *Members) mostUpToDateVoter() (node uint16) {
 	return node
 }
 
-// transferOnShutdown transfers leadership to another node. It must be the last thing that this node
-// does: if the transfer fails, Raft may reject all commands until the process exits (hashicorp/raft
-// issue 696).
+// transferOnShutdown transfers leadership to another node. The transfer must be this node's last
+// action, because after a failed transfer Raft may reject all commands until the process exits
+// (hashicorp/raft issue 696).
 func (m *Members) transferOnShutdown() {
 	if !m.isLeader() || m.mostUpToDateVoter() == 0 {
 		return
@@ -301,8 +306,8 @@ func (m *Members) transferOnShutdown() {
 }
 
 // reconcile runs on the leader and makes at most one membership change: it updates the address of a
-// node that has moved, or promotes a non-voter that has caught up. pending reports that another
-// change may be due soon.
+// node that has moved, or promotes a non-voter that has caught up. It returns true if another
+// change may be needed soon.
 func (m *Members) reconcile(ctx context.Context) (pending bool) {
 	ctx, cancel := context.WithTimeout(ctx, attemptTimeout)
 	defer cancel()
@@ -354,10 +359,10 @@ func (m *Members) handleJoin(ctx context.Context, from uint16, body []byte) ([]b
 	return []byte(m.disk.IncarnationID), nil
 }
 
-// isOnlyNodeWithState reports whether every other member has no Raft state, only a restored backup
-// that is no newer than this node's state. Such members normally wait for a leader to admit them,
-// but no leader can be elected without their votes. handleJoin breaks the deadlock by admitting
-// them directly.
+// isOnlyNodeWithState reports whether this node is the only member with Raft state, and every other
+// member has only a restored backup that is no newer than that state. Members without Raft state
+// normally wait for a leader to admit them, but here no leader can be elected without their votes.
+// handleJoin breaks the deadlock by admitting them without a leader.
 func (m *Members) isOnlyNodeWithState() bool {
 	return !slices.ContainsFunc(m.peers.otherNodes(), func(node uint16) bool {
 		backup, empty := m.peers.get(node).backupInfo()
@@ -366,9 +371,9 @@ func (m *Members) isOnlyNodeWithState() bool {
 }
 
 // admitEmptyNode runs on the leader and admits a member that has no Raft state. The member has lost
-// its record of past votes, so it is a non-voter until it has caught up. The change is conditional
-// on the configuration index: a delayed request must not demote a node that has since regained its
-// state.
+// its record of past votes, so it is a non-voter until it has caught up. The demotion applies only
+// if the index of the Raft configuration is unchanged, so that a delayed request cannot demote a
+// node that has since regained its state.
 func (m *Members) admitEmptyNode(ctx context.Context, c membershipChange) error {
 	configuration := m.raft.GetConfiguration()
 	if err := configuration.Error(); err != nil {

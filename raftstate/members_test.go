@@ -159,7 +159,9 @@ func TestRemoveMemberPreservesQuorum(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)
 		stopped := c.follower()
 		c.stop(stopped)
-		leader := c.nodes[c.leader()] // the leader may still have a recent response from the stopped node
+		// The leader may still have a recent response from the stopped node. That response must not
+		// make the node count as reachable.
+		leader := c.nodes[c.leader()]
 		other := c.follower()
 		if err := leader.RemoveMember(t.Context(), other); !hasCode(err, CodeUnavailable) {
 			t.Errorf("remove node %d: got %v, want %s", other, err, CodeUnavailable)
@@ -230,8 +232,8 @@ func TestCandidateReportsNoLeader(t *testing.T) {
 	}
 }
 
-// Configuring peers does not change the membership. A standalone node keeps its accounts, and the
-// peers join only after they have been added.
+// Listing peers in the configuration does not change the cluster's membership. A standalone node
+// keeps its accounts, and the peers join only after they have been added as members.
 func TestConfiguredPeersAreNotAddedAutomatically(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
@@ -251,7 +253,7 @@ func TestConfiguredPeersAreNotAddedAutomatically(t *testing.T) {
 		if got := len(second.Accounts()); got != 20 {
 			t.Errorf("node 2 has %d accounts, want 20", got)
 		}
-		// The state of a multi-node cluster cannot be opened without a cluster port.
+		// A node whose Raft state lists several members cannot start without a cluster port.
 		c.stop(2)
 		c.stop(1)
 		if err := openAndClose(dir, 1); err == nil || !strings.Contains(err.Error(), "cluster.listen is empty") {

@@ -8,7 +8,7 @@ import (
 )
 
 // metrics holds this package's Prometheus metrics. The metrics of hashicorp/raft are disabled,
-// because they would go through a process-wide sink.
+// because that library reports them to a collector that is global to the process.
 type metrics struct {
 	commands      *prometheus.CounterVec // by kind
 	applyDuration prometheus.Histogram
@@ -28,7 +28,8 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		isLeader: factory.NewGauge(prometheus.GaugeOpts{Name: "forebay_raft_leader",
 			Help: "1 if this node is the Raft leader, otherwise 0."}),
 	}
-	for kind := range commandKinds { // export every series before its first command
+	// Create every series now, so that it is exported before the first command of its kind.
+	for kind := range commandKinds {
 		m.commands.WithLabelValues(kind)
 	}
 	return m

@@ -163,7 +163,7 @@ func (n *Node) Run(ctx context.Context) error {
 		}
 		err := n.initLeader(ctx)
 		select {
-		case <-n.halted.Done(): // a retry would fail for the same reason
+		case <-n.halted.Done(): // The node has halted, so retrying initLeader would fail again.
 			<-ctx.Done()
 			return nil
 		default:
@@ -177,14 +177,16 @@ func (n *Node) Run(ctx context.Context) error {
 }
 
 // initLeader prepares a newly elected leader for serving. It waits until the entire Raft log is
-// applied, resumes the cluster clock from the last timestamp, and proposes the initial settings.
+// applied, resumes the cluster clock from the last applied timestamp, and proposes the initial
+// cluster-wide settings.
 func (n *Node) initLeader(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
 	r := n.server
-	// Read the term before the barrier. If leadership changes in between, the barrier may complete
-	// in a later term, and the cluster clock is then reset for a term that has ended. That is
-	// harmless, because the clock issues no timestamps for any other term.
+	// Read the term before the barrier. If leadership changes after the read, the barrier may
+	// complete in a later term. The cluster clock is then reset for the earlier term, which has
+	// ended. That is harmless, because the clock issues timestamps only for the term that it was
+	// reset for.
 	term := r.raft.CurrentTerm()
 	err := r.awaitFuture(ctx, func() error { return r.raft.Barrier(commandTimeout).Error() })
 	if errors.Is(err, raft.ErrLeadershipTransferInProgress) && n.Members.transfersInFlight.Load() == 0 {
@@ -281,8 +283,9 @@ func (n *Node) ForceBreaker(
 	return n.execute(ctx, "breaker_force", breaker.Override{Service: service, Mode: mode, Operator: operator, At: wallClock()})
 }
 
-// LastIndexAtOpen returns the last Raft index that was on disk when the node was opened. If it is
-// lower than an AppliedIndex that Status has reported earlier, the directory is a stale copy.
+// LastIndexAtOpen returns the last Raft index that was on disk when the node was opened. If this
+// index is lower than an AppliedIndex that Status reported earlier, the Raft directory has been
+// replaced with an older copy.
 func (n *Node) LastIndexAtOpen() uint64 { return n.server.disk.LastIndex }
 
 // Close stops Raft and closes the Raft log. Call it after Run has returned. It blocks for as long
@@ -293,9 +296,9 @@ func (n *Node) Close() error {
 		return nil
 	}
 	drained := make(chan struct{})
-	go func() { r.pendingFutures.Wait(); close(drained) }() // joined below
-	// Wait for pending Raft futures first: once Raft is shutting down, it never resolves the future
-	// of a committed entry.
+	go func() { r.pendingFutures.Wait(); close(drained) }() // Close waits for this goroutine below
+	// Wait for pending Raft futures before shutting Raft down. During shutdown, Raft never resolves
+	// the future of a committed entry.
 	select {
 	case <-drained:
 	case <-time.After(shutdownDrainTimeout):

@@ -18,29 +18,31 @@ import (
 
 const (
 	offlinePingTimeout = 5 * time.Second // ping timeout when a stopped node queries its peers
-	// How long peers get to elect a leader, in heartbeat timeouts.
+	// electionWaitHeartbeats is how long queryPeers waits for the other nodes to elect a leader, as
+	// a multiple of heartbeatTimeout.
 	electionWaitHeartbeats = 5
 
-	rpcMissingAccounts = "raft/missing-accounts" // asks which of the caller's accounts are missing
+	// rpcMissingAccounts asks a peer which of the calling node's accounts the peer lacks.
+	rpcMissingAccounts = "raft/missing-accounts"
 )
 
-// offlineNode is a stopped node that is about to discard its Raft state (FindStateSource) or to
-// continue without the other nodes (Recover). Both operations can lose data, so the node queries
-// its peers first.
+// offlineNode is a stopped node that is about to discard its Raft state (see FindStateSource) or to
+// continue without the other nodes (see Recover). Both operations can lose data, so the node
+// queries its peers first.
 type offlineNode struct {
 	*peerSet
 	diskState     *fsm // nil if the state is missing or corrupt
 	incarnationID string
 	lastIndex     uint64                         // the last Raft index on disk
-	activeKeys    map[message.AccountID][]string // see account.State.ActiveKeyIDs
-	// The leader's ping response; Node is 0 if there is none.
+	activeKeys    map[message.AccountID][]string // the IDs of each account's active API keys
+	// leader is the leader's response to a ping. leader.Node is 0 if no leader responded.
 	leader          pong
-	missingOnLeader []string // local accounts that the leader lacks
+	missingOnLeader []string // accounts in this node's state that the leader's state lacks
 }
 
-// queryPeers pings the other nodes. If any of them has Raft state, it waits for them to elect a
-// leader and compares this node's accounts with the leader's. The requests carry no incarnation ID,
-// so peers respond even if they belong to a different cluster.
+// queryPeers pings the other nodes. If any of them has Raft state, queryPeers waits for them to
+// elect a leader and compares this node's accounts with the leader's accounts. The requests carry
+// no incarnation ID, so peers respond even if they belong to a different cluster.
 func (o *offlineNode) queryPeers(ctx context.Context) error {
 	for deadline := time.Now().Add(electionWaitHeartbeats * heartbeatTimeout); ; {
 		o.pingAll(ctx, o.otherNodes(), offlinePingTimeout)
@@ -57,7 +59,7 @@ func (o *offlineNode) queryPeers(ctx context.Context) error {
 			if peernet.CodeOf(err) != codeNotLeader {
 				return err
 			}
-			o.leader = pong{} // the leader has just lost its quorum
+			o.leader = pong{} // The node that claimed to be the leader has just lost its quorum.
 		}
 		if !anyReachable || time.Now().After(deadline) {
 			return nil
@@ -68,8 +70,8 @@ func (o *offlineNode) queryPeers(ctx context.Context) error {
 	}
 }
 
-// openOfflineNode returns a node that can send RPCs but does not listen on the cluster port. disk
-// may already be closed.
+// openOfflineNode returns a node that can send RPCs but does not listen on the cluster port. The
+// caller may pass a Storage that is already closed.
 func openOfflineNode(cfg Config, disk *storage.Storage, diskState *fsm) (*offlineNode, error) {
 	cfg.Cluster.Listen = ""
 	o := &offlineNode{peerSet: newPeers(cfg, &raftServer{cfg: cfg, disk: disk}), diskState: diskState, incarnationID: disk.IncarnationID, lastIndex: disk.LastIndex,
@@ -80,9 +82,10 @@ func openOfflineNode(cfg Config, disk *storage.Storage, diskState *fsm) (*offlin
 	return o, o.openNet(peernet.BackupInfo{})
 }
 
-// FindStateSource checks whether it is safe to discard this node's Raft state, and returns the node
-// that would supply the accounts afterward. The node must be stopped. A source of 0 means that
-// there are no accounts to lose. The error says what would be lost and what to do instead.
+// FindStateSource checks whether it is safe to discard this node's Raft state. This node must be
+// stopped. source is the node from which this node would get the accounts afterward, or 0 if there
+// are no accounts to lose. If discarding is unsafe, the error says what would be lost and what to
+// do instead.
 func FindStateSource(ctx context.Context, cfg Config) (source uint16, err error) {
 	cfg = cfg.withDefaults()
 	diskState, disk := loadOfflineState(cfg.NodeID, cfg.Dir)
@@ -116,8 +119,8 @@ func FindStateSource(ctx context.Context, cfg Config) (source uint16, err error)
 	return 0, o.noSourceError()
 }
 
-// compareWithLeader asks the leader which of this node's accounts it lacks, and stores the result
-// in missingOnLeader.
+// compareWithLeader asks the leader which of this node's accounts are missing on the leader, and
+// stores the response in o.missingOnLeader.
 func (o *offlineNode) compareWithLeader(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
@@ -183,12 +186,12 @@ func (o *offlineNode) noSourceError() error {
 // Recover turns this node into the only voter of a new cluster incarnation, based on its local
 // state, after the other nodes have been permanently lost. The node must be stopped; otherwise the
 // error wraps storage.ErrInUse. Recover pings the other nodes first, and fails if any of them is
-// still running with Raft state or has a newer backup. Other empty nodes do not prevent recovery.
+// still running with Raft state or has a newer backup. A running node that is empty is allowed.
 //
 // Changes that only the lost nodes had are gone. Every entry in the local Raft log takes effect,
 // even if it was never committed. The cluster gets a new incarnation ID, so a lost node that
 // returns with its old state is rejected. A lost node that returns empty is still a member and
-// joins as a non-voter. lost lists the other members.
+// joins as a non-voter. The result, lost, holds the IDs of all members other than this node.
 func Recover(ctx context.Context, cfg Config) (lost []uint16, err error) {
 	cfg = cfg.withDefaults()
 	cfg.Registerer = nil // an offline operation exports no metrics
@@ -254,7 +257,7 @@ func (o *offlineNode) checkRecoverable() error {
 			return fmt.Errorf("cannot recover: node %d has newer accounts from a backup. Recover "+
 				"that node instead, and discard this node's state with `forebay restore "+
 				"--component raft --empty`", node)
-		case info.pingFailed(): // unreachable or empty
+		case info.pingFailed(): // the peer is unreachable or has no Raft state
 		case info.LastIndex > o.lastIndex:
 			return fmt.Errorf("cannot recover: node %d is still reachable and has newer "+
 				"accounts. Start this node so that they can elect a leader. If too many other "+

@@ -18,8 +18,9 @@ func (c *cluster) offlineConfig(node uint16) Config {
 		Cluster: ClusterConfig{Listen: c.peers[node], Peers: c.peers}}
 }
 
-// wantStateSource checks that FindStateSource allows node to discard its state. It returns the peer
-// that would supply the accounts, or 0 if there are no accounts.
+// wantStateSource checks that FindStateSource allows the given node to discard its Raft state. It
+// returns the ID of the peer from which the node would get the accounts back, or 0 if there are no
+// accounts.
 func (c *cluster) wantStateSource(t *testing.T, node uint16) uint16 {
 	t.Helper()
 	source, err := FindStateSource(t.Context(), c.offlineConfig(node))
@@ -81,7 +82,7 @@ func TestLastCopyOfStateCannotBeDiscarded(t *testing.T) {
 		c.start(3)
 		c.wantNoStateSource(t, 1, "node 2 is empty, node 3 is empty", "`forebay cluster recover` here")
 
-		// A peer with an older backup does not justify discarding newer state.
+		// A node must not discard its state if the only other copy is a peer's older backup.
 		c.stop(2)
 		if err := RestoreBackup(2, c.dirs[2], "", strings.NewReader(backup)); err != nil {
 			t.Fatal(err)
@@ -99,8 +100,8 @@ func TestLastCopyOfStateCannotBeDiscarded(t *testing.T) {
 	})
 }
 
-// If a backup that is newer than this node's state was restored on a peer, this node may discard
-// its state, and Recover must fail on this node.
+// Suppose that a backup has been restored on a peer, and that the backup is newer than this node's
+// state. This node may then discard its state, and Recover must fail on this node.
 func TestStateMayBeDiscardedIfPeerHasNewerBackup(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
@@ -137,8 +138,9 @@ func TestStateMayBeDiscardedIfPeerHasNewerBackup(t *testing.T) {
 	})
 }
 
-// A node may discard its state only if the cluster that it will join has all of its accounts and
-// keys. This holds even if the node used to belong to a different cluster.
+// A node may discard its Raft state only if the cluster that the node will join has all the
+// accounts and keys in that state. This holds even if the node used to belong to a different
+// cluster.
 func TestStateMayBeDiscardedOnlyIfClusterHasAllAccountsAndKeys(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {

@@ -20,9 +20,10 @@ import (
 )
 
 const (
-	snapshotCheckInterval  = 30 * time.Second // how often Raft checks whether a snapshot is due
-	maxAppendEntries       = 256              // the batch size for a lagging follower
-	catchUpElectionTimeout = time.Minute      // the election timeout until a node has caught up
+	snapshotCheckInterval = 30 * time.Second // how often Raft checks whether a snapshot is due
+	// How many Raft log entries are sent to a lagging follower at once.
+	maxAppendEntries       = 256
+	catchUpElectionTimeout = time.Minute // the election timeout until a node has caught up
 )
 
 // errRaftTimeout means that a Raft operation did not complete in time. It may still complete later.
@@ -36,7 +37,7 @@ type raftServer struct {
 	watchdog *storage.Watchdog // wraps all of Raft's disk writes
 
 	raft       *raft.Raft
-	started    atomic.Bool   // raft is set and running
+	started    atomic.Bool   // whether the field raft is set and Raft is running
 	catchingUp atomic.Bool   // the node joined without Raft state and has not caught up yet
 	clock      limiter.Clock // timestamps commands while this node is the leader
 
@@ -49,9 +50,10 @@ type raftServer struct {
 func (r *raftServer) start(machine raft.FSM, t raft.Transport) error {
 	conf := raftConfig(r.cfg)
 	if r.catchingUp.Load() {
-		// Use a long election timeout while catching up. The first entries of the Raft log may list
-		// this node as the only voter. If the node elected itself based on them, it would roll back
-		// everything that the cluster has committed since.
+		// Use a long election timeout while this node catches up with the Raft log. The first
+		// entries of the Raft log may list this node as the only voter. If the node elected itself
+		// based on those entries, it would roll back everything that the cluster committed after
+		// them.
 		conf.HeartbeatTimeout, conf.ElectionTimeout = catchUpElectionTimeout, catchUpElectionTimeout
 	}
 	err := storage.RecoverCorruption(r.disk.LogPath(), func() (err error) {
@@ -86,8 +88,8 @@ func raftConfig(cfg Config) *raft.Config {
 	// Disable pre-vote on a standalone node, which has no peers to ask. With pre-vote enabled, the
 	// election could time out while the node is still writing its own vote to a slow disk.
 	conf.PreVoteDisabled = cfg.Cluster.isStandalone()
-	// A removed node keeps running and reports that it is not a member, until it is stopped or
-	// added again.
+	// A node that is removed from the cluster keeps running. It reports that it is not a member
+	// until an operator stops the node or adds it to the cluster again.
 	conf.ShutdownOnRemove = false
 	// A replaced node receives the latest snapshot and then all later entries in batches. Each
 	// batch can take a large fraction of a second on a busy machine, so keep the number of batches
@@ -105,8 +107,8 @@ func raftConfig(cfg Config) *raft.Config {
 	return conf
 }
 
-// markCaughtUp restores the normal election timeouts, which start had lengthened because the node
-// joined without Raft state.
+// markCaughtUp restores the normal election timeouts. raftServer.start lengthens them for a node
+// that joins without Raft state.
 func (r *raftServer) markCaughtUp() {
 	if r.catchingUp.Swap(false) {
 		defaults, reloadable := raftConfig(r.cfg), r.raft.ReloadableConfig()
@@ -159,10 +161,10 @@ func (r *raftServer) Leader() uint16 {
 	return effectiveLeader(r.raft.State(), id)
 }
 
-// effectiveLeader returns the leader that Raft reports, or 0 if this node is a candidate. During a
-// leadership transfer, the old leader's last heartbeat may arrive after its TimeoutNow request.
-// Raft then keeps reporting the old leader for as long as the node is a candidate, which may be
-// forever.
+// effectiveLeader returns the leader that Raft reports, or 0 if this node is a candidate. A
+// candidate's report is ignored because it can be stale. During a leadership transfer, the old
+// leader's last heartbeat may arrive after the old leader's TimeoutNow request. Raft then keeps
+// reporting the old leader for as long as this node is a candidate, which may be forever.
 func effectiveLeader(state raft.RaftState, id raft.ServerID) uint16 {
 	if state == raft.Candidate {
 		return 0
@@ -218,8 +220,9 @@ func (r *raftServer) markClosed() (first bool) {
 	return first
 }
 
-// raftLogSink forwards Raft's log output to slog. Warnings become info and info becomes debug,
-// because Raft logs some warnings even on a healthy standalone node.
+// raftLogSink forwards the Raft library's log output to slog. It logs warnings at info level and
+// info messages at debug level, because the library logs some warnings even on a healthy standalone
+// node.
 type raftLogSink struct{ logger *slog.Logger }
 
 // noisyRaftMessages are errors that Raft logs many times per second while a peer is unreachable or

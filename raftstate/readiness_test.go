@@ -8,8 +8,8 @@ import (
 	"github.com/go-json-experiment/json"
 )
 
-// A restarted node is ready once it reaches the index that the leader had at their first contact,
-// however much has been committed since.
+// A restarted node is ready once it reaches the Raft index that the leader had when the two nodes
+// first made contact. Entries that are committed after that contact must not delay readiness.
 func TestNodeBecomesReadyUnderContinuousLoad(t *testing.T) {
 	t.Parallel()
 	s := &replicatedState{fsm: newTestFSM(nil), firstReady: make(chan struct{})}
@@ -22,7 +22,8 @@ func TestNodeBecomesReadyUnderContinuousLoad(t *testing.T) {
 		want                    bool
 	}{
 		{true, 100, 40, false}, {true, 200, 99, false}, {true, 300, 100, true}, {true, 400, 250, true},
-		{false, 500, 300, false}, {true, 500, 300, false}, {true, 600, 500, true}, // removed, then added again
+		// The node is removed from the cluster, and then added again.
+		{false, 500, 300, false}, {true, 500, 300, false}, {true, 600, 500, true},
 	} {
 		r.peers.byNode[2] = peerInfo{pong: pong{IsActiveLeader: true, SenderIsMember: step.member, CommandIndex: step.leaderIndex}, lastResponse: time.Now()}
 		s.fsm.publishedIndex.Store(step.localIndex)

@@ -16,7 +16,7 @@ import (
 )
 
 const (
-	commandTimeout = 10 * time.Second      // the total time for a change, including retries
+	commandTimeout = 10 * time.Second      // time limit for one Raft command, including retries
 	attemptTimeout = 3 * time.Second       // the time for one attempt to reach the leader
 	retryInterval  = 50 * time.Millisecond // the delay between attempts
 
@@ -29,8 +29,8 @@ const (
 // it.
 type replicatedState struct {
 	fsm *fsm // the FSM that Raft applies commands to
-	// visible is the state that reads use: the state replayed from disk until the node has caught
-	// up, and fsm from then on.
+	// visible is the state that reads use. Until the node has caught up, it is the state that was
+	// replayed from disk. After that, it is the same as the fsm field.
 	visible    atomic.Pointer[fsm]
 	ready      atomic.Bool   // the node may serve; checked on every request
 	quorumLost atomic.Bool   // see WithoutQuorum
@@ -50,7 +50,7 @@ func (s *replicatedState) lockForRead() (m *fsm, unlock func()) {
 	return m, m.mu.RUnlock
 }
 
-// readState calls f with the state that reads currently use, under the read lock, and returns f's
+// readState takes the read lock, calls f with the FSM that currently serves reads, and returns f's
 // result.
 func readState[T any](s *replicatedState, f func(*fsm) T) T {
 	m, unlock := s.lockForRead()
@@ -78,8 +78,8 @@ func (s *replicatedState) WaitReady(ctx context.Context) error {
 	}
 }
 
-// WithoutQuorum reports whether this node has had no reachable leader for ten seconds. The node
-// then serves from its local state: the accounts and keys in its snapshot and Raft log.
+// WithoutQuorum reports whether this node has had no reachable leader for ten seconds. Such a node
+// serves requests using the accounts and keys from its own snapshot and Raft log.
 func (s *replicatedState) WithoutQuorum() bool { return s.quorumLost.Load() }
 
 // ClusterID returns the cluster ID, which survives a restore or a recovery. It is empty until this
@@ -197,12 +197,13 @@ func (s *replicatedState) sendToLeader(ctx context.Context, c command) error {
 	return err
 }
 
-// handlePropose is the leader's side of sendToLeader. It never forwards the command to another
-// node.
+// handlePropose runs on the leader and handles a command that was sent with sendToLeader. It never
+// forwards the command to another node.
 func (s *replicatedState) handlePropose(ctx context.Context, from uint16, body []byte) ([]byte, error) {
 	c, err := decodeCommand(body)
 	if err == nil && c.kind == "lease" && from != s.server.cfg.NodeID {
-		// handleLease checks that a node requests leases only for itself.
+		// Lease commands must go through handleLease, which checks that a node requests leases only
+		// for itself.
 		err = errors.New("lease commands must use the lease RPC")
 	}
 	if err == nil {
@@ -233,8 +234,8 @@ func (s *replicatedState) checkVersionSupported(version byte) error {
 	return nil
 }
 
-// applyAsLeader stamps a command with cluster time, which only the leader may do, and submits it to
-// Raft.
+// applyAsLeader stamps a command with the cluster time and submits the command to Raft. Only the
+// leader may stamp commands.
 func (s *replicatedState) applyAsLeader(ctx context.Context, c command) error {
 	r := s.server
 	term := r.raft.CurrentTerm()
@@ -243,8 +244,8 @@ func (s *replicatedState) applyAsLeader(ctx context.Context, c command) error {
 		return fmt.Errorf("%w: this node is not the active leader", errNotApplied)
 	}
 	err := r.awaitFuture(ctx, func() error {
-		// Give Raft only half of the attempt's time to enqueue the command. If that times out, the
-		// caller still learns that the command was definitely not applied.
+		// Give Raft only half of attemptTimeout to enqueue the command. If enqueuing times out,
+		// there is then still time to tell the caller that the command was definitely not applied.
 		return r.raft.Apply(c.encode(), attemptTimeout/2).Error()
 	})
 	for _, notApplied := range []error{raft.ErrNotLeader, raft.ErrLeadershipTransferInProgress, raft.ErrEnqueueTimeout,
@@ -257,8 +258,11 @@ func (s *replicatedState) applyAsLeader(ctx context.Context, c command) error {
 }
 
 const (
-	propagationTimeout      = 500 * time.Millisecond // a round of pings in progress may run longer
-	propagationPollInterval = 5 * time.Millisecond   // the delay between rounds of pings
+	// propagationTimeout limits waitForPropagation. A round of pings that has already started may
+	// run past the limit.
+	propagationTimeout = 500 * time.Millisecond
+	// propagationPollInterval is the delay between two rounds of pings.
+	propagationPollInterval = 5 * time.Millisecond
 )
 
 // waitForPropagation waits until all reachable peers have applied everything that this node has

@@ -133,8 +133,9 @@ func TestBackupAndRestore(t *testing.T) {
 	})
 }
 
-// A command with a newer version is not proposed until all members support it. An older binary does
-// not store such a command, and does not start on a Raft log that contains one.
+// A Raft command in a newer format version is not proposed until all members support that version.
+// An older binary does not store such a command, and does not start if its Raft log contains such a
+// command.
 func TestNewerCommandVersionIsNotProposedOrStored(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
@@ -200,8 +201,8 @@ func TestSnapshotOfAnotherVersionIsNotReportedAsCorrupt(t *testing.T) {
 }
 
 // A new leader must not report itself as active until it has applied the previously committed
-// entries. Raft does not persist the commit index, so a lagging follower would compare itself with
-// a stale index and become ready too early.
+// entries. Raft does not persist the commit index, so until then the leader's index is stale. A
+// lagging follower that compared its progress with that index would become ready too early.
 func TestNewLeaderIsNotActiveBeforeInitialization(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
@@ -219,7 +220,7 @@ func TestNewLeaderIsNotActiveBeforeInitialization(t *testing.T) {
 
 // When one of three nodes restarts while the others stay down, it must be able to look up accounts
 // immediately, because status callbacks need the accounts' callback URLs. Once the node is ready, a
-// backup taken on it must contain those accounts.
+// backup of that node must contain the accounts.
 func TestRestartWithoutQuorumServesDiskState(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {

@@ -18,14 +18,15 @@ type Settings struct {
 	CircuitBreaker breaker.Settings `json:"circuit_breaker"` // zero until the first leader sets it
 }
 
-// RateLimiting holds the cluster-wide keys of the rate_limiting configuration section. Package
-// config documents the struct tags.
+// RateLimiting holds the cluster-wide keys of the rate_limiting configuration section. The struct
+// tags are explained in the documentation of package config.
 type RateLimiting struct {
 	// If Distributed is false, each node counts only the messages that it accepts itself.
 	Distributed bool             `json:"distributed" default:"true" change:"cluster"`
 	Window      account.Duration `json:"window" default:"1m" range:"1s 1h" change:"cluster"`
 	// Plans are the plans defined in the configuration files. The admin API can also change plans,
-	// so use Plans.All to get the effective plans.
+	// so this field may differ from the plans in effect. The method All of type Plans returns the
+	// plans in effect.
 	Plans map[string]account.Plan `json:"plans" change:"cluster"`
 }
 
@@ -64,8 +65,9 @@ func (c configureCommand) Validate() (err error) {
 func (m *fsm) applyConfigure(c configureCommand) any {
 	before, next := m.Settings.RateLimiting, c.Settings.RateLimiting.Normalized()
 	plans, undeletable := m.Accounts.PlansAfterReload(before.Plans, next.Plans)
-	// A plan that accounts still use could not be deleted. Keep it in the stored settings, so that
-	// the next reload of the same files tries to delete it again.
+	// The plans in undeletable could not be deleted, because accounts still use them. Keep them in
+	// the stored settings, so that the next reload of the same configuration files tries again to
+	// delete them.
 	for name := range undeletable {
 		next.Plans[name] = before.Plans[name]
 	}
@@ -81,7 +83,8 @@ func (m *fsm) applyConfigure(c configureCommand) any {
 	return nil
 }
 
-// Plans manages the plans, which define what accounts may do, and the other cluster-wide settings.
+// Plans manages the cluster-wide settings. These include the plans, which define what accounts may
+// do.
 type Plans struct{ state *replicatedState }
 
 // Configure replaces the cluster-wide settings. See account.State.PlansAfterReload for the effect
@@ -110,8 +113,8 @@ func (p *Plans) All() map[string]account.Plan {
 	return copyPlans(m.Accounts.Plans)
 }
 
-// Preview returns the plans that would be in effect after Configure with s. undeletable maps each
-// plan that could not be deleted to the reason.
+// Preview returns the plans that would be in effect after a call of Configure with s. undeletable
+// maps the name of each plan that s removes, but that cannot be deleted, to the reason.
 func (p *Plans) Preview(s Settings) (result map[string]account.Plan, undeletable map[string]string) {
 	m, unlock := p.state.lockForRead()
 	defer unlock()

@@ -75,9 +75,9 @@ func TestSnapshotIsIsolatedFromLaterChanges(t *testing.T) {
 	}
 }
 
-// Raft applies no commands while a snapshot is being taken, so taking one must not include encoding
-// the state. The test compares allocations, which do not depend on the machine. BenchmarkSnapshot
-// measures the times.
+// Raft applies no commands while a snapshot is being taken, so the state must be encoded later, not
+// while the snapshot is taken. The test compares allocations instead of durations, because
+// allocations do not depend on the machine. BenchmarkSnapshot measures the durations.
 func TestCommandsDoNotWaitForSnapshots(t *testing.T) {
 	m := newPopulatedFSM(t, 3000)
 	var before, after runtime.MemStats

@@ -69,7 +69,9 @@ func (t *transport) AppendEntries(
 		t.peers.recordHeartbeat(parseNodeID(id), false)
 		return errDiskStalled
 	}
-	if isHeartbeat(req) { // heartbeats need not wait: Raft's backoff for them stays short
+	// Send a heartbeat without waiting for the peer to become reachable, because Raft's backoff
+	// after failed heartbeats stays short.
+	if isHeartbeat(req) {
 		err := t.call(id, req, resp, nil)
 		t.peers.recordHeartbeat(parseNodeID(id), err == nil)
 		return err
@@ -93,14 +95,16 @@ func (t *transport) InstallSnapshot(
 // rpcPath returns the peernet path for a Raft request type, such as "raft/AppendEntriesRequest".
 func rpcPath(req any) string { return "raft/" + strings.TrimPrefix(fmt.Sprintf("%T", req), "*raft.") }
 
-// rpcTimeoutHeartbeats is the timeout of a Raft RPC, in heartbeat timeouts. It is short because the
-// next RPC to the same node has to wait.
+// rpcTimeoutHeartbeats is the timeout of a Raft RPC, as a multiple of the heartbeat timeout. The
+// timeout is short because an unfinished RPC delays the next RPC to the same node.
 const rpcTimeoutHeartbeats = 3
 
-// call sends a Raft RPC to another node and decodes the response into resp. The body is the JSON
-// request, a newline, and then content, which is the snapshot data of an InstallSnapshot request.
+// call sends a Raft RPC to another node and decodes the response into resp. The HTTP request body
+// consists of req as JSON, a newline, and the argument content. Only an InstallSnapshot request has
+// content: the snapshot data.
 func (t *transport) call(id raft.ServerID, req, resp any, content []byte) error {
-	const bytesPerTimeout = 256 << 10 // each 256 KiB of content adds one base timeout
+	// The timeout grows by one base timeout per 256 KiB of content.
+	const bytesPerTimeout = 256 << 10
 	timeout := rpcTimeoutHeartbeats * heartbeatTimeout * time.Duration(1+len(content)/bytesPerTimeout)
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
@@ -153,18 +157,19 @@ func isHeartbeat(req *raft.AppendEntriesRequest) bool {
 const reachabilityPollInterval = 25 * time.Millisecond
 
 var (
-	// errDiskStalled makes a leader with a stalled disk lose its leadership: it stops sending
-	// heartbeats, so the other nodes elect a new leader. The node rejoins as a follower when its
-	// disk recovers.
+	// errDiskStalled fails all AppendEntries calls while the leader's disk is stalled. The
+	// other nodes then receive no heartbeats and elect a new leader. The old leader rejoins as a
+	// follower when its disk recovers.
 	errDiskStalled = errors.New("local disk is stalled: letting another node become the " +
 		"leader")
 	errReplicationAbandoned = errors.New("peer is unreachable, and this node is no longer its " +
 		"leader")
 )
 
-// sendWhenReachable waits until a node is reachable and then calls send. It gives up if the node is
-// removed from the cluster or this node is no longer the leader of term. A failed send triggers an
-// immediate ping, so that the node is marked unreachable before Raft's backoff grows long.
+// sendWhenReachable waits until the target node is reachable and then calls send. It gives up if
+// the target is removed from the cluster, or if this node is no longer the leader for the given
+// term. A failed send triggers an immediate ping, so that the target is marked unreachable before
+// Raft's backoff grows long.
 func (t *transport) sendWhenReachable(node uint16, term uint64, send func() error) error {
 	r, ticker := t.peers.server, time.NewTicker(reachabilityPollInterval)
 	defer ticker.Stop()

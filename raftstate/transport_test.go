@@ -20,9 +20,9 @@ func (node *testNode) failedSends() (entries, heartbeats int) {
 // ms. After n failures, the backoff is 10 ms · 2^(n-2).
 const maxShortBackoffFailures = 8
 
-// Raft doubles its backoff after each failure to send entries, up to ten seconds, and a node that
-// comes back receives nothing until the backoff ends. The leader must therefore stop retrying while
-// the node is unreachable.
+// Raft doubles its backoff after each failure to send entries, up to a maximum of ten seconds. A
+// node that becomes reachable again receives nothing until the backoff ends. To keep the backoff
+// short, the leader must stop retrying while the node is unreachable.
 func TestLeaderStopsSendingToUnreachableNode(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
@@ -33,9 +33,9 @@ func TestLeaderStopsSendingToUnreachableNode(t *testing.T) {
 		t.Logf("%d sends failed during bootstrap", atStart)
 		c.stop(stopped)
 		mustCreateAccount(t, leader, "while-it-is-away")
-		// Raft retries a heartbeat about twice a second. If this many heartbeats fail and no
-		// AppendEntries fails in between, the leader has not tried to send entries for over two
-		// seconds.
+		// Raft retries a heartbeat about twice a second. If quietHeartbeats heartbeats fail and no
+		// AppendEntries call fails in between, the leader has not tried to send entries for over
+		// two seconds.
 		const quietHeartbeats = 10
 		entries, heartbeats := 0, 0
 		eventually(t, "heartbeats keep failing while no entries are sent", func() bool {
@@ -58,9 +58,9 @@ func TestLeaderStopsSendingToUnreachableNode(t *testing.T) {
 	})
 }
 
-// A blocked send ends when the node is reachable again, when the term is over, or when the node is
-// removed.
-func TestSendWhenReachableStopsWaiting(t *testing.T) {
+// A send that is waiting for an unreachable node stops waiting when that node is reachable again,
+// when the Raft term ends, or when that node is removed from the cluster.
+func TestBlockedSendEndsOnReconnectNewTermOrRemoval(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)
@@ -98,7 +98,7 @@ func TestSendWhenReachableStopsWaiting(t *testing.T) {
 	})
 }
 
-// A node that is too busy to respond to pings still gets entries, however slowly, as long as it
+// A node that is too busy to respond to pings is still sent Raft log entries, as long as it
 // responds to Raft's heartbeats.
 func TestNodeThatRespondsToHeartbeatsIsReachable(t *testing.T) {
 	p := &peerSet{byNode: map[uint16]peerInfo{}}

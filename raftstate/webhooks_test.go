@@ -7,9 +7,9 @@ import (
 	"forebay/raftstate/account"
 )
 
-// WebhookSecret must return the secret of a deleted account, because its remaining webhooks must
-// still be signed. For an unknown account it must return an error, so that the webhooks are kept:
-// the account may still be restored from a backup.
+// WebhookSecret must return the secret of a deleted account, because the account's remaining
+// webhooks must still be signed. For an unknown account, WebhookSecret must return an error, so
+// that the account's webhooks are kept in case the account is restored from a backup.
 func TestWebhookSecretOfDeletedAndUnknownAccounts(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		node := startNode(t, t.TempDir()).waitUntilReady(t)

@@ -62,9 +62,9 @@ func (n deadAddressNetwork) DialContext(ctx context.Context, network, address st
 	return n.Network.DialContext(ctx, network, address)
 }
 
-// TestProxyReceivesOnlyAllowedAddresses checks that the CONNECT request names the checked IP
-// address, or the host name if all addresses are allowed. A forbidden address never reaches the
-// proxy.
+// TestProxyReceivesOnlyAllowedAddresses checks that the CONNECT request names the IP address that
+// the dialer has validated. If all addresses are allowed, the request names the host instead. A
+// forbidden address is never sent to the proxy.
 func TestProxyReceivesOnlyAllowedAddresses(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		l := sim.Listen(t)

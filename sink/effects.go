@@ -52,7 +52,8 @@ func (e *Effects) RecordChange(r *message.Record, before *message.State, node ui
 			e.UsageDeltas = map[UsageKey]int64{}
 		}
 		e.UsageDeltas[UsageKeyOf(r, r.Status)]++
-		if before.Status != message.Accepted { // the status accepted has no usage counter
+		// Messages with the status "accepted" are not counted in usage.
+		if before.Status != message.Accepted {
 			e.UsageDeltas[UsageKeyOf(r, before.Status)]--
 		}
 	}
@@ -72,9 +73,9 @@ func (e *Effects) AddDelivery(r *message.Record, queue QueueID) {
 	e.Deliveries = append(e.Deliveries, d)
 }
 
-// Publish calls the hooks for the collected changes. The store calls it once the transaction is
-// durable. offer, which may be nil, is the function that Hooks.BeginOffer returned; it hands the
-// new, ready deliveries to the dispatcher.
+// Publish calls the hooks for the collected changes. The store calls Publish once the transaction
+// is durable. The parameter offer is the function that Hooks.BeginOffer returned, and may be nil.
+// Publish uses offer to pass the new, ready deliveries to the dispatcher.
 func (e *Effects) Publish(offer func([]*Delivery)) {
 	h := e.Hooks
 	if h.OnStatusChange != nil && len(e.statusChanged) > 0 {

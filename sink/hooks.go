@@ -10,39 +10,42 @@ import (
 // must return quickly.
 type Hooks struct {
 	// NewCallback returns the callback message (account, destination and payload) that reports r's
-	// status, or nil if no callback is requested. It runs inside the transaction that changes the
-	// status, possibly more than once, and must not call the store. The On… hooks run only after
-	// the change is durable.
+	// status, or nil if no callback is requested. NewCallback runs inside the transaction that
+	// changes the status, possibly more than once, and must not call the store. In contrast, the
+	// hooks whose names start with "On" run only after the change is durable.
 	NewCallback func(r *message.Record) *message.Record
-	// Destination computes a message's Record.Destination. The store needs this hook because it
-	// keeps the destination only until the message is sent.
+	// Destination computes a message's Record.Destination. The store needs this hook to recompute
+	// the destination, which is stored only until the message is sent.
 	Destination func(*message.Message) string
-	// BeginOffer lets the store hand new deliveries directly to the dispatcher ("offer" them),
-	// which saves a read. The store calls it before the deliveries become visible in a queue that
-	// this process owns. It must then call the returned function exactly once: with the ready
-	// deliveries once they are durable, or with none.
+	// BeginOffer lets the store hand new deliveries directly to the dispatcher ("offer" them), so
+	// that the dispatcher does not have to read them. The store calls BeginOffer before the
+	// deliveries become visible in a queue that this process owns. The store must then call the
+	// returned function exactly once: either with the ready deliveries, once they are durable, or
+	// with no deliveries.
 	//
-	// Between the two calls the dispatcher may already find, send and record those deliveries,
-	// because the database's commit response can be delayed.
+	// Between the two calls, the dispatcher may already find those deliveries in the store, send
+	// them and record their outcomes, because the database's response to the commit can be delayed.
 	BeginOffer func() func([]*Delivery)
-	// OnDue notifies the dispatcher that a newly inserted delivery becomes due after delay; the
-	// last Queue.PromoteDue call could not have reported that. A delay of 0 asks the dispatcher to
-	// check the store again, either because Queue.Ownership has changed or because a lost commit
-	// response may have kept deliveries from reaching it through BeginOffer.
+	// OnDue notifies the dispatcher that a newly inserted delivery becomes due after delay. The
+	// last Queue.PromoteDue call could not have reported that due time.
+	//
+	// A delay of 0 asks the dispatcher to check the store again, for one of two reasons. Either
+	// Queue.Ownership has changed, or a commit response was lost, so that some deliveries may not
+	// have reached the dispatcher through BeginOffer.
 	OnDue func(delay time.Duration)
 	// OnStatusChange receives the records whose status has changed. It must not retain the slice.
 	OnStatusChange func([]message.Record)
-	// OnFinal is called once for each message when it becomes final: it has a final status, or no
-	// further delivery report is expected.
+	// OnFinal is called once for each message, when the message gets a final status or no further
+	// delivery report is expected for it.
 	OnFinal func(*message.Record)
 }
 
 // DerivedRecords returns the new messages that a change to r creates. before is r's previous state.
-// For a newly stored event, the result is one delivery per endpoint. For any other message, it is
-// the status callbacks, whose IDs carry the given node ID. The caller stores them in the
-// transaction that makes the change.
+// If r is a newly stored event, the new messages are its deliveries, one per endpoint. Otherwise
+// they are r's status callbacks, whose IDs carry the given node ID. The caller stores the new
+// messages in the transaction that changes r.
 //
-// If a message skips the status "sent", it gets a callback for that status too. No callbacks are
+// If a message skips the status "sent", a callback for "sent" is still created. No callbacks are
 // created for derived messages, for the start of an attempt, or for an attempt that will be
 // retried.
 func (h *Hooks) DerivedRecords(
@@ -102,8 +105,9 @@ func (h *Hooks) PrepareRedelivery(r message.Record) message.Record {
 	return r
 }
 
-// StatusChanged reports whether the status differs between before and after, or whether the message
-// became final with an unchanged status because no delivery report is expected any more.
+// StatusChanged reports whether the status differs between before and after. It also returns true
+// if the status is the same but the message has become final, which happens when Forebay stops
+// waiting for a delivery report.
 func StatusChanged(before, after *message.State) bool {
 	return before.Status != after.Status || !before.IsFinal() && after.IsFinal()
 }

@@ -48,12 +48,13 @@ func NewQueryMetrics(reg prometheus.Registerer, logger *slog.Logger, poolStats f
 }
 
 // Observe records a finished query that began at start. A query that took slowThreshold or longer
-// is also counted as slow and logged, by name only, without client-supplied parameters. A
-// slowThreshold of 0 disables this.
+// is also counted as slow and logged. The log line has the query's name, but no client-supplied
+// parameters. If slowThreshold is 0, no query is considered slow.
 func (m *QueryMetrics) Observe(name string, start time.Time, slowThreshold time.Duration) {
 	elapsed := time.Since(start)
 	m.duration.WithLabelValues(name).Observe(elapsed.Seconds())
-	// Create the series on the first query, so that the first slow query shows as an increase.
+	// Create the counter on the first query even if that query is fast, so that Prometheus sees the
+	// first slow query as an increase from 0.
 	slow := m.Slow.WithLabelValues(name)
 	if slowThreshold == 0 || elapsed < slowThreshold {
 		return

@@ -11,7 +11,7 @@ import (
 )
 
 // Outcome is the result of one delivery attempt. Its String form appears in metrics, in a message's
-// attempts and in the manual.
+// list of attempts and in the manual.
 type Outcome uint8
 
 const (
@@ -20,15 +20,15 @@ const (
 	// OutcomePermanentFailure means that the recipient or the content was rejected. The message
 	// fails.
 	OutcomePermanentFailure
-	// OutcomeUnclassifiedFailure is a rejection of unknown cause, such as a bare 550. The message
-	// is retried, and may fail later.
+	// OutcomeUnclassifiedFailure is a rejection of unknown cause, such as an SMTP 550 reply with no
+	// further detail. The message is retried, and may fail later.
 	OutcomeUnclassifiedFailure
 	// OutcomeTemporaryFailure is a transient failure. The message is retried until it expires.
 	OutcomeTemporaryFailure
 	// OutcomeThrottled means that the service applied a rate limit. The request does not count
 	// toward the message's maximum number of attempts.
 	OutcomeThrottled
-	// OutcomeChannelStopped means that the service rejects all requests, for example because of
+	// OutcomeChannelStopped means that the provider rejects all requests, for example because of
 	// invalid credentials. The channel's messages wait until an operator fixes the cause.
 	OutcomeChannelStopped
 	// OutcomeUnknown means that the request was sent but no response arrived. The setting
@@ -48,8 +48,9 @@ func (o Outcome) String() string { return outcomeNames[o] }
 type Classification struct {
 	Outcome Outcome
 	// ProviderWide means that the failure applies to all messages, because it occurred before the
-	// request identified a message, for example on connecting or logging in. It is false for a
-	// response to a specific message, which is only held against that message and similar ones.
+	// request identified any message, for example while connecting or logging in. ProviderWide is
+	// false for a response to a specific message. Such a response counts only against that message
+	// and similar messages.
 	ProviderWide bool
 	// BreakerResult is breaker.Failure if the service was unreachable or did not respond.
 	BreakerResult breaker.Outcome
@@ -115,7 +116,8 @@ func (c Classification) ForNoResponse(ctx context.Context, err error, timeoutTex
 }
 
 // Err returns a *DeliveryError with this classification, or nil if the outcome is OutcomeSent.
-// channelCode is the service's own status code. The longer of retryAfter and c.RetryAfter applies.
+// channelCode is the status code that the provider or webhook receiver returned. The error's retry
+// delay is the longer of retryAfter and c.RetryAfter.
 func (c Classification) Err(channelCode string, retryAfter time.Duration, cause error) error {
 	if c.Outcome == OutcomeSent {
 		return nil
@@ -131,8 +133,8 @@ type DeliveryError struct {
 	// Cause is the underlying error from the service or the operating system, for operators. It
 	// contains no secrets and no recipient addresses (see Summarize), and may be nil.
 	Cause error
-	// ResponseExcerpt is the start of the response, from Excerpt, and is shown to the message's
-	// account. It may be empty.
+	// ResponseExcerpt is the start of the response, as returned by Excerpt. It is shown to the
+	// account that submitted the message, and may be empty.
 	ResponseExcerpt string
 }
 
@@ -176,7 +178,8 @@ func (e *DeliveryError) Error() string {
 
 func (e *DeliveryError) Unwrap() error { return e.Cause }
 
-// Failure returns the error that is shown to the client, including the service's status code.
+// Failure converts e to the message.Failure that API clients see. The result includes the status
+// code with which the provider or receiver responded.
 func (e *DeliveryError) Failure() *message.Failure {
 	failure := e.Classification.Failure()
 	failure.ChannelCode = e.ChannelCode

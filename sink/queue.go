@@ -32,10 +32,13 @@ type Queue interface {
 	// the same pointer until the ownership changes.
 	Ownership() *Ownership
 
-	// ScanFlows lists the flows (groups of ready deliveries) in the queue and priority of after. It
-	// returns up to limit flows that sort behind after, or starts at the first flow if after has
-	// neither account nor destination. Flows are ordered by account, then destination, then first
-	// attempts before retries. Fewer than limit results mean that the scan is complete.
+	// ScanFlows lists flows, which are groups of ready deliveries. The argument after is a cursor
+	// that also selects the queue and the priority. ScanFlows returns up to limit flows that sort
+	// later than the cursor. If the cursor has neither an account nor a destination, the list
+	// starts at the first flow.
+	//
+	// Flows are ordered by account, then by destination, then with first attempts before retries.
+	// If there are fewer than limit results, the scan is complete.
 	ScanFlows(ctx context.Context, after Flow, limit int) ([]Flow, error)
 
 	// ReadFlows reads ready deliveries, starting at each cursor's position. The results are grouped
@@ -43,32 +46,37 @@ type Queue interface {
 	ReadFlows(ctx context.Context, cursors []Cursor) ([]*Delivery, error)
 
 	// PromoteDue marks up to limit due deliveries in this process's queues as ready, and returns
-	// them. Scheduled messages change to the status queued. nextDue is the time until the next
-	// deferred delivery is due: 0 if one is due already, negative if there is none.
+	// them. The status of a promoted message changes from "scheduled" to "queued". nextDue is the
+	// time until the next deferred delivery is due. It is 0 if another delivery is already due, and
+	// negative if no delivery is deferred.
 	PromoteDue(ctx context.Context, limit int) (ready []*Delivery, nextDue time.Duration, err error)
 
-	// ListExpired returns up to limit deliveries, ready or deferred, in this process's queues whose
-	// messages have expired. It changes nothing: only the dispatcher knows whether an attempt is in
-	// flight, so the dispatcher records the expiry.
+	// ListExpired returns up to limit deliveries whose messages have expired. It considers both
+	// ready and deferred deliveries in this process's queues. ListExpired changes nothing. The
+	// dispatcher records the expiry, because only the dispatcher knows whether an attempt is in
+	// flight.
 	ListExpired(ctx context.Context, limit int) ([]*Delivery, error)
 
-	// RecordChanges writes changes in one transaction: the new message states, merged with any
-	// delivery reports; the new due times; and the resulting callbacks. If the store rejects a
-	// change, that change is retried separately, without the text that came from the provider or
-	// receiver. If another process has taken over the queue, the due time that it set is kept.
+	// RecordChanges writes changes in one transaction. It writes the new message states (merged
+	// with any delivery reports), the new due times, and the callbacks that the changes cause.
 	// RecordChanges is idempotent.
+	//
+	// If the store rejects a change, that change is retried separately, without any text that came
+	// from the provider or receiver. If another process has taken over the queue, the due time set
+	// by that process is kept.
 	RecordChanges(ctx context.Context, changes []Change) error
 
 	// FindDelivery returns a message's delivery and the node that owns its queue. It returns
 	// ErrNotFound if the message has no pending delivery.
 	FindDelivery(ctx context.Context, id message.ID) (d *Delivery, node uint16, err error)
 
-	// VisitPending calls visit with all of an account's deliveries, ready or deferred, in this
-	// process's queues, a few hundred at a time. visit may call RecordChanges.
+	// VisitPending passes to visit all deliveries of an account that are in this process's queues,
+	// whether ready or deferred. Each call to visit gets a few hundred deliveries. visit may call
+	// RecordChanges.
 	VisitPending(ctx context.Context, account string, visit func([]*Delivery) error) error
 
-	// Backlog counts the deliveries by queue and service. Above about 90,000 deliveries, the counts
-	// may be estimates.
+	// Backlog counts the deliveries for each queue and service. If there are more than about 90,000
+	// deliveries, the counts may be estimates.
 	Backlog(ctx context.Context) ([]Backlog, error)
 }
 
@@ -77,7 +85,9 @@ type QueueID int32
 
 // Ownership says which queues a process may send from, and until when.
 type Ownership struct {
-	Queues []QueueID // new deliveries go to the first queue; the others were taken over
+	// Queues lists the owned delivery queues. New deliveries go to the first queue. The other
+	// queues were taken over.
+	Queues []QueueID
 	// LeaseExpiry is the latest time at which an attempt may start, on this process's monotonic
 	// clock. After it, another process may have taken over the queues. Zero means no limit.
 	LeaseExpiry time.Time
@@ -87,7 +97,8 @@ type Ownership struct {
 }
 
 // Flow identifies the ready deliveries that share a queue, priority, account and destination.
-// Retries form a separate flow, because they may have to wait while first attempts proceed.
+// Retries and first attempts are in separate flows, because retries may have to wait while first
+// attempts proceed.
 type Flow struct {
 	Queue       QueueID
 	Priority    message.Priority
@@ -96,7 +107,8 @@ type Flow struct {
 	IsRetry     bool
 }
 
-// Cursor says which ready deliveries of one Flow to read: where to start, and how many at most.
+// Cursor says which ready deliveries of one Flow to read. It gives the starting position and the
+// maximum number of deliveries.
 type Cursor struct {
 	Flow
 	After message.ID // exclusive; zero means from the start of the flow
@@ -106,9 +118,9 @@ type Cursor struct {
 // Change describes the outcome of a delivery, or records that an attempt is about to start. If a
 // batch has two changes for one delivery, the later change wins.
 type Change struct {
-	// Delivery holds the message state as last read or recorded. A stale state is allowed, but
-	// makes the write more expensive. If Record.Destination is not empty, it replaces the
-	// destination in the store.
+	// Delivery holds the message's state as it was last read from or written to the store. That
+	// state may be stale, but a stale state makes the write more expensive. If Record.Destination
+	// is not empty, it replaces the destination in the store.
 	*Delivery
 	State message.State // the message's new state
 	// RetryDelay is the time until the delivery is due again, if the new status is pending. 0 means
@@ -116,7 +128,7 @@ type Change struct {
 	RetryDelay time.Duration
 }
 
-// Backlog counts the pending deliveries to one service in one queue.
+// Backlog counts one queue's pending deliveries to one service (see ServiceOf).
 type Backlog struct {
 	Queue       QueueID
 	OwnerNode   uint16 // the node that owns the queue
@@ -161,7 +173,8 @@ const (
 	HoldChannelDisabled = "channel_disabled"
 	HoldSuspended       = "suspended"
 	HoldRetryBudget     = "retry_budget" // many retries of similar messages were rejected
-	// Nothing blocks the message, but others are ahead of it.
+	// HoldInQueue means that nothing blocks the message, but other messages are ahead of it in the
+	// queue.
 	HoldInQueue         = "backlog"
 	HoldNodeUnreachable = "node_unreachable" // the node that has the message does not respond
 )

@@ -22,8 +22,9 @@ import (
 	"forebay/sink/sinktest/freeport"
 )
 
-// TestClientAllowsTLSRenegotiation has OpenSSL request a renegotiation, as IIS does after reading a
-// request. Go's own TLS server cannot renegotiate.
+// TestClientAllowsTLSRenegotiation makes an OpenSSL server ask for a TLS renegotiation, as
+// Microsoft IIS does after reading a request. The test needs OpenSSL because Go's TLS server cannot
+// renegotiate.
 func TestClientAllowsTLSRenegotiation(t *testing.T) {
 	server := httptest.NewTLSServer(nil) // used only for its certificate
 	defer server.Close()

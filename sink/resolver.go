@@ -13,13 +13,13 @@ import (
 	"golang.org/x/net/publicsuffix"
 )
 
-// Resolver is a caching DNS resolver. Its zero value is ready to use. A lookup continues in the
-// background if it outlasts the request that started it (for example while a name server is down),
-// so that the next request finds the result in the cache.
+// Resolver is a caching DNS resolver. Its zero value is ready to use. If a lookup outlasts the
+// request that started it (for example while a name server is down), the lookup continues in the
+// background. The next request then finds the result in the cache.
 //
-// A result is cached for dnsCacheTTL, and served stale for longer if it cannot be refreshed. The
-// record's own TTL is ignored: Go's resolver does not expose it, and a changed address must be
-// picked up within a minute anyway.
+// A result is cached for dnsCacheTTL. If it cannot be refreshed after that time, the stale result
+// is still used. The DNS record's own TTL is ignored, because Go's resolver does not expose the
+// TTL, and because a changed address must be picked up within a minute anyway.
 type Resolver struct {
 	// Network resolves the names, and a Dialer connects to the resulting addresses through it. If
 	// it is nil, the operating system's network is used.
@@ -93,8 +93,8 @@ func (r *Resolver) Lookup(ctx context.Context, host string) ([]netip.Addr, error
 	return entry.addrs, nil
 }
 
-// refreshEntry resolves host and updates entry. Unless the result is definitive (addresses, or "no
-// such host"), the stale addresses are kept for another dnsCacheTTL.
+// refreshEntry resolves host and updates entry. If the lookup returns neither addresses nor "no
+// such host", the entry keeps its old addresses for another dnsCacheTTL.
 func (r *Resolver) refreshEntry(host string, entry *cacheEntry) {
 	ctx, cancel := context.WithTimeout(context.Background(), lookupTimeout)
 	defer cancel()
@@ -117,11 +117,11 @@ func (r *Resolver) refreshEntry(host string, entry *cacheEntry) {
 	entry.lookupDone = nil
 }
 
-// lookupAbsoluteFirst resolves a name that contains a dot as a fully qualified name. By default, Go
-// also tries the search domains in resolv.conf, and in Kubernetes it tries them first. A wildcard
-// record in a search domain would then receive traffic meant for a customer's host. Search domains
-// are therefore used only if the fully qualified name does not exist and cannot be public, such as
-// SERVICE.NAMESPACE in Kubernetes.
+// lookupAbsoluteFirst resolves a host name that contains a dot as a fully qualified name. By
+// default, Go also tries the search domains in resolv.conf, and in Kubernetes it tries them first.
+// A wildcard record in a search domain would then receive traffic meant for a customer's host. The
+// search domains are therefore used only if the fully qualified name does not exist and cannot be a
+// public name. An example is the Kubernetes name SERVICE.NAMESPACE.
 func (r *Resolver) lookupAbsoluteFirst(ctx context.Context, host string) ([]netip.Addr, error) {
 	resolve := r.network().LookupNetIP
 	tld := host[strings.LastIndexByte(host, '.')+1:]

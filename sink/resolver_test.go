@@ -13,16 +13,16 @@ import (
 
 var firstAddr, secondAddr = netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("192.0.2.2")
 
-// TestResolverCachesRefreshesAndServesStale checks that a lookup that outlasts its request is
-// cached for the next request, that a changed address is picked up within a minute, and that the
-// stale result is used while the name servers fail.
+// TestResolverCachesRefreshesAndServesStale checks three things. A DNS lookup that finishes after
+// its caller has given up is cached for the next caller. A changed address is picked up within a
+// minute. The stale result is used while the name servers fail.
 func TestResolverCachesRefreshesAndServesStale(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		addr, lookupErr, lookupCount := firstAddr, error(nil), 0
 		resolver := newStubbedResolver(func(context.Context, string, string) ([]netip.Addr, error) {
 			lookupCount++
 			addrs, err := []netip.Addr{addr}, lookupErr
-			time.Sleep(5 * time.Second) // the first name server is down
+			time.Sleep(5 * time.Second) // simulate a slow lookup, as when the first name server is down
 			if err != nil {
 				addrs = nil
 			}
@@ -130,8 +130,8 @@ func TestDialerChecksIPv4AddressBehindNAT64(t *testing.T) {
 	})
 }
 
-// newStubbedResolver returns a Resolver that uses the real network for connections and lookup for
-// DNS.
+// newStubbedResolver returns a Resolver that makes real network connections, but resolves host
+// names with the function lookup.
 func newStubbedResolver(lookup lookupFunc) *Resolver {
 	return &Resolver{Network: stubResolver{new(Resolver).network(), lookup}}
 }

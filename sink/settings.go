@@ -3,14 +3,15 @@ package sink
 import "time"
 
 // Settings holds the keys of the configuration section "database" that can be reloaded while a
-// store runs. Package config documents the struct tags.
+// store runs. The struct tags are explained in the documentation of package config.
 type Settings struct {
 	// These fields configure the PostgreSQL connection pool. The pool stays below MaxPoolSize if
 	// the server allows only few connections.
 	MaxPoolSize       int           `yaml:"max_pool_size" default:"200" range:"1 10000" change:"live"`
 	MinPoolSize       int           `yaml:"min_pool_size" default:"10" range:"0" change:"live"`
 	ConnectionTimeout time.Duration `yaml:"connection_timeout" default:"30s" range:"100ms 10m" change:"live"`
-	// SlowQuery is the duration above which a query is counted as slow and logged. 0 disables this.
+	// SlowQuery is the duration above which a query is logged and counted as slow. With 0, no query
+	// counts as slow.
 	SlowQuery time.Duration `yaml:"slow_query" default:"200ms" range:"1ms 10m" change:"live"`
 	// Retention is the minimum time that messages are kept. In the embedded store, 0 means forever.
 	Retention time.Duration `yaml:"retention" default:"90d" range:"1h" change:"live"`

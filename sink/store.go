@@ -39,22 +39,22 @@ type Store interface {
 	// Invalid reports are ignored.
 	ApplyReports(ctx context.Context, reports []message.Report) error
 
-	// FinalizeUnreported stops waiting for delivery reports on up to limit messages sent before t,
-	// and returns those messages. They keep the status sent, get the error message.CodeNoReport,
-	// and become final.
+	// FinalizeUnreported stops waiting for the delivery reports of up to limit messages that were
+	// sent before t, and returns those messages. Each message keeps the status "sent", which
+	// becomes final, and gets the error code message.CodeNoReport.
 	FinalizeUnreported(ctx context.Context, t time.Time, limit int) ([]message.Record, error)
 
-	// UpdateSuppressions changes accounts' suppression lists and, in the same transaction,
-	// finalizes pending messages to the suppressed addresses. A message's final status can also add
-	// an entry (see message.Record.ImpliedSuppression), and Insert checks new messages against the
-	// lists.
+	// UpdateSuppressions changes accounts' suppression lists. In the same transaction, pending
+	// messages to the suppressed addresses get a final status. The lists are also used elsewhere: a
+	// message's final status can add an entry (see message.Record.ImpliedSuppression), and Insert
+	// checks new messages against the lists.
 	//
-	// If a list would exceed maxEntries, the error is message.ErrSuppressionListFull; 0 means no
-	// limit. If maxEntries is set, all entries must belong to one account.
+	// If a list would exceed maxEntries, the error is message.ErrSuppressionListFull. A maxEntries
+	// of 0 means no limit. With any other value, all entries must belong to one account.
 	UpdateSuppressions(ctx context.Context, entries []message.Suppression, maxEntries int) error
 
 	// ListSuppressions returns up to limit entries of an account's suppression list, ordered by
-	// address and starting at the address from.
+	// address. The parameter from is the address at which the listing starts.
 	ListSuppressions(ctx context.Context, account, from string, limit int) ([]message.Suppression, error)
 
 	// Usage counts an account's messages, grouped and ordered by day, channel and status. Messages
@@ -65,9 +65,9 @@ type Store interface {
 	// their sequence numbers but no content. The messages must be final.
 	Erase(ctx context.Context, ids []message.ID) error
 
-	// Get returns a message, or ErrNotFound if it does not exist or belongs to another account. An
-	// empty account matches every account. Get and List return an event's per-endpoint delivery
-	// without the event's body.
+	// Get returns a message. It returns ErrNotFound if the message does not exist or belongs to
+	// another account. An empty account matches every account. If the message is the delivery of an
+	// event to one endpoint, both Get and List return it without the event's body.
 	Get(ctx context.Context, account string, id message.ID) (message.Record, error)
 
 	// FindByProviderID returns the messages of channel c that have one of the given provider IDs.
@@ -89,8 +89,8 @@ type Store interface {
 	// were accepted at or after t, or 0 if there are none.
 	FirstSequenceSince(ctx context.Context, node uint16, t time.Time) (uint64, error)
 
-	// RetentionCutoff returns the time from which on the store is guaranteed to be complete.
-	// Retention has deleted no message that was accepted after that time, and will delete none
+	// RetentionCutoff returns a time after which the store is guaranteed to be complete. Retention
+	// has deleted no message that was accepted after that time. Nor will it delete such a message
 	// during a check for missing sequence numbers (`forebay verify`).
 	RetentionCutoff(ctx context.Context) (time.Time, error)
 
@@ -113,9 +113,9 @@ const (
 	UsageRetention = 400 * 24 * time.Hour
 )
 
-// RetentionCutoff implements Store.RetentionCutoff for the given retention period. It moves the
-// cutoff later by up to one hour, so that retention does not delete a message while `forebay
-// verify` is still checking it.
+// RetentionCutoff implements Store.RetentionCutoff for the given retention period. The result is
+// later than the real cutoff by a tenth of the period, but by at most one hour. This margin keeps
+// retention from deleting a message while `forebay verify` is still checking that message.
 func RetentionCutoff(retention time.Duration) time.Time {
 	return time.Now().Add(min(retention/10, time.Hour) - retention)
 }
@@ -126,8 +126,8 @@ type InsertResult struct {
 	State   message.State // the message's current state in the store
 }
 
-// InitialState returns the state that r gets when it is first stored. A record in the status
-// accepted becomes stored, scheduled or queued; any other status is kept.
+// InitialState returns the state that r gets when it is first stored. The status "accepted" becomes
+// "stored", "scheduled" or "queued". Any other status is kept.
 func InitialState(r *message.Record, now time.Time) message.State {
 	s := r.State
 	s.StoredAt = now
@@ -143,8 +143,8 @@ func InitialState(r *message.Record, now time.Time) message.State {
 	return s
 }
 
-// IsFinalFailure reports whether s is a final status of a message that was not delivered. Users
-// often search for such messages, so the stores index them.
+// IsFinalFailure reports whether s is a final status that means that the message was not delivered.
+// Users often search for such messages, so both stores keep an index of them.
 func IsFinalFailure(s message.Status) bool {
 	return s.Valid() && s.IsFinal() && s != message.Delivered && s != message.Read && s != message.Stored
 }
@@ -160,20 +160,24 @@ const (
 	InsertDuplicate InsertOutcome = "duplicate"
 	// The record was stored with the status failed, because the store rejected its content.
 	InsertQuarantined InsertOutcome = "quarantined"
-	// The record was not stored, because the store rejected it even without its content.
+	// The record was not stored: the store rejected it, and also rejected it with the message
+	// content removed.
 	InsertRejected InsertOutcome = "rejected"
 )
 
-// MessageCounts is the number of stored messages in a range, and how many of them are final.
+// MessageCounts holds the number of stored messages in a range, and how many of them have a final
+// status.
 type MessageCounts struct{ Stored, Final uint64 }
 
-// Health is the status that a store reports about itself, and the only source of truth for whether
-// the store is up.
+// Health is the status that a store reports about itself. It is the only source of truth for
+// whether the store is up.
 //
-// A store that is up can still fail inserts, as a database with a full disk does. Package drain,
-// which moves messages from the WAL to the store, reports such failures in its statistics. The
-// circuit breaker named DatabaseBreakerName only decides when an insert is attempted. Its state
-// follows Up and the results of inserts, and an operator can force it open or closed.
+// A store that is up can still fail inserts, for example if the database's disk is full. Package
+// drain, which moves messages from the WAL to the store, reports such failures in its statistics.
+//
+// The circuit breaker named DatabaseBreakerName does not say whether the store is up; it only
+// decides when an insert is attempted. The breaker's state follows the Up field and the results of
+// inserts, and an operator can force the breaker open or closed.
 type Health struct {
 	Up bool
 	// DownSince is when the store was first found to be down. It is zero while Up is true.

@@ -40,17 +40,19 @@ const rootCARefreshInterval = time.Minute
 
 var systemRootCAs rootCACache
 
-// rootCACache caches the system's trusted root CAs. On use, it checks the certificate files for
-// changes at most once per rootCARefreshInterval.
+// rootCACache caches the system's trusted root CAs. When the cache is read, it checks the
+// certificate files for changes, but at most once per rootCARefreshInterval.
 type rootCACache struct {
-	mu          sync.Mutex // guards the fields below
-	pool        *x509.CertPool
-	checkedAt   time.Time // when the files were last checked for changes
-	fingerprint string    // names, sizes and mtimes of the files; reading them all takes over 10 ms
+	mu        sync.Mutex // guards the fields below
+	pool      *x509.CertPool
+	checkedAt time.Time // when the files were last checked for changes
+	// Fingerprint holds the names, sizes and modification times of the CA files. It detects changes
+	// without reading the files, which would take over 10 ms.
+	fingerprint string
 }
 
 // currentPool returns the root CAs, reloading them if their files have changed. It returns nil if
-// there are none, so that crypto/tls does its own lookup and reports a suitable error.
+// there are no root CAs, so that crypto/tls does its own lookup and reports a suitable error.
 func (c *rootCACache) currentPool(now time.Time) *x509.CertPool {
 	c.mu.Lock()
 	defer c.mu.Unlock()

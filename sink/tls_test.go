@@ -13,8 +13,8 @@ import (
 )
 
 // TestRootCAsAreReloadedWithoutRestart checks that a CA added to the system's trust store takes
-// effect without a restart, and that the previous CAs stay trusted while the file is being
-// replaced.
+// effect without a restart. The previous CAs must stay trusted while the trust store's file is
+// being replaced.
 func TestRootCAsAreReloadedWithoutRestart(t *testing.T) {
 	server := httptest.NewUnstartedServer(nil)
 	server.Config.ErrorLog = log.New(io.Discard, "", 0)

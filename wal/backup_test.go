@@ -119,8 +119,9 @@ func entriesFromExpected(h expectedMessages) (all []message.Entry) {
 	return all
 }
 
-// TestRestoreRejectsTruncatedBackup checks the WAL's own validation. In production, the checksum of
-// the enclosing backup file would detect truncation first.
+// TestRestoreRejectsTruncatedBackup checks that the WAL itself detects a truncated backup. In
+// production, the WAL's backup is part of a larger backup file, whose checksum would reveal the
+// truncation first.
 func TestRestoreRejectsTruncatedBackup(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -219,7 +220,7 @@ func TestAdvanceToSkipsSequenceNumbers(t *testing.T) {
 			want := max(last, to)
 			for round := range uint64(3) {
 				l := mustOpen(t, cfg)
-				if round < 2 { // in round 1, repeating AdvanceTo must change nothing
+				if round < 2 { // Round 0 calls AdvanceTo, and round 1 repeats the call, which must change nothing.
 					if err := l.AdvanceTo(t.Context(), message.SeqPosition{Seq: to, ID: later}); err != nil {
 						t.Fatal(err)
 					}

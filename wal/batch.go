@@ -36,9 +36,9 @@ type blockBuilder struct {
 	ops     []*op
 }
 
-// addMessage adds a message to the block being filled for its priority. It starts a new block if
-// that block is full, or if the message's timestamp falls into a later time bucket (the 4,096 ms
-// interval in a block's key).
+// addMessage adds a message to the open block for the message's priority. It starts a new block if
+// the open block is full, or if the message's timestamp falls into a later time bucket than the
+// open block's. A time bucket is an interval of 4,096 ms, and is part of each block's key.
 func (b *batch) addMessage(o *op, getBuffer func() []byte) {
 	blk := b.openBlocks[o.priority]
 	if blk == nil || len(blk.records)+len(o.payload) > maxBlockBytes ||

@@ -120,9 +120,10 @@ func (r record) entry() message.Entry {
 	}
 }
 
-// encodeBlock builds a block's value from its records, reusing dst if it is large enough. The
-// records are compressed with S2: messages accepted together tend to be similar, and compressing is
-// cheaper than having Badger write each byte up to three times.
+// encodeBlock builds a block's value from the block's records, reusing dst if dst is large enough.
+// The records are compressed with S2. Messages accepted together tend to be similar, so they
+// compress well. Compression also costs less than the disk writes that it saves, because Badger
+// writes each byte up to three times.
 func encodeBlock(dst, key, records []byte) []byte {
 	size := valueHeaderSize + s2.MaxEncodedLen(len(records))
 	value := slices.Grow(dst[:0], size)[:size]
@@ -132,8 +133,8 @@ func encodeBlock(dst, key, records []byte) []byte {
 	return value
 }
 
-// decodeBlock verifies and decompresses a block's value and returns its records. The records use
-// dst's memory if it is large enough, and never alias value.
+// decodeBlock verifies and decompresses a block's value and returns the block's records. The
+// records use dst's memory if dst is large enough. They never share memory with value.
 func decodeBlock(dst, key, value []byte) (records []record, err error) {
 	// A replica is stored under a modified key, but its checksum covers the original key.
 	if isReplicaKey(key) {
@@ -194,7 +195,8 @@ func newPriorityIterator(txn *badger.Txn, p message.Priority) *priorityIterator 
 	return &priorityIterator{Iterator: newBlockIterator(txn), priority: p}
 }
 
-// seek moves to the block that would contain id, or to the next block after that position.
+// seek moves the iterator to the block that would contain id. If there is no such block, it moves
+// to the next block of the iterator's priority.
 func (it *priorityIterator) seek(id message.ID) {
 	it.key = append(priorityPrefix(it.key[:0], timeBucketOf(id), it.priority), id[:]...)
 	it.Seek(it.key)

@@ -19,15 +19,16 @@ import (
 	"forebay/wal/message"
 )
 
-// Events that a writer child process reports to the parent. Each event is a single write, so a kill
-// never leaves a partial event. Submissions and completions are also reported before the call, so
-// the parent knows of every operation that may have taken effect.
+// The events that a child process reports to its parent while it writes to the WAL. The child sends
+// each event in a single write, so killing the child never leaves a partial event. The child
+// reports each append and each completion before it calls the WAL as well as afterward. The parent
+// therefore knows of every operation that may have taken effect.
 const (
 	eventSubmitting   = 's' // about to append; carries the message number
 	eventAccepted     = 'a' // Append succeeded; carries the message number and ID
-	eventCompleting   = 'c' // about to complete; carries the ID
+	eventCompleting   = 'c' // the child is about to complete a message; carries the message ID
 	eventCompleted    = 'd' // Complete succeeded; carries the ID
-	eventStateUpdated = 'm' // UpdateState succeeded; carries the ID, whose bytes serve as the state
+	eventStateUpdated = 'm' // UpdateState succeeded; carries the message ID, which was also written as the state
 	eventReady        = 'r'
 	eventFailed       = 'f'
 	eventRejected     = 'x' // Append returned ErrWALFull
@@ -194,9 +195,9 @@ func (h *childEventLog) nextNumber() (n uint64) {
 }
 
 // check compares the WAL with the events that the child processes reported. Every accepted message
-// must be present, unless a child had started to complete it. Completed messages, messages that
-// were never submitted, and duplicates must not be present. If reset is true, check then calls
-// completeAndReset.
+// must be in the WAL, unless a child had started to complete that message. The WAL must not contain
+// completed messages, messages that were never submitted, or duplicates. If reset is true,
+// completeAndReset is called afterward.
 func (h *childEventLog) check(t testing.TB, l *Log, reset bool) {
 	t.Helper()
 	present := map[message.ID]bool{}

@@ -26,9 +26,10 @@ func (b *bitmap) count() (n int) {
 // (drained to the store). Sequence numbers have no gaps, so a message that is neither complete nor
 // in the WAL has been lost. This is how Open detects data loss.
 //
-// Each chunk of 8,192 sequence numbers has a 1 KiB bitmap, in memory and on disk, which is deleted
-// once the whole chunk is complete. A lost bitmap thus looks like a complete chunk. The loss is
-// detected because the checkpoint stores its own count of complete messages, which then differs.
+// Each chunk of 8,192 sequence numbers has a 1 KiB bitmap, in memory and on disk. The bitmap is
+// deleted once the whole chunk is complete, so a lost bitmap looks like a complete chunk. Such a
+// loss is still detected: the checkpoint stores its own count of complete messages, and that count
+// no longer matches the bitmaps.
 //
 // Only the writer goroutine modifies the set, so that goroutine may read the set without locking.
 type completionSet struct {
@@ -36,16 +37,16 @@ type completionSet struct {
 	completedCount uint64 // number of complete messages
 
 	mu         sync.Mutex         // guards openChunks
-	openChunks map[uint64]*bitmap // the chunks that are not entirely complete
+	openChunks map[uint64]*bitmap // the chunks that still contain an incomplete sequence number
 }
 
 func locateSeq(seq uint64) (chunk, bit uint64) {
 	return (seq - 1) / seqsPerChunk, (seq - 1) % seqsPerChunk
 }
 
-// loadCompletionSet rebuilds the set from the checkpoint and the bitmaps found on disk. A chunk
-// without a bitmap counts as complete. chunkLost reports that the resulting total differs from the
-// checkpoint's, which means that a bitmap was lost.
+// loadCompletionSet rebuilds the set from the checkpoint and the bitmaps found on disk. If a chunk
+// has no bitmap, all its messages count as complete. chunkLost is true if the resulting total
+// differs from the total in the checkpoint, which means that a bitmap was lost.
 func loadCompletionSet(
 	cp checkpoint, chunks map[uint64]*bitmap,
 ) (c *completionSet, chunkLost bool) {
@@ -95,7 +96,8 @@ func (c *completionSet) markComplete(seq uint64) (chunk uint64, changed bool) {
 func (c *completionSet) skipTo(to uint64) {
 	for c.lastSeq < to {
 		if _, bit := locateSeq(c.lastSeq + 1); bit == 0 && to-c.lastSeq >= seqsPerChunk {
-			// Complete chunks need no bitmap.
+			// Skip whole chunks at once. A chunk in which every sequence number is complete needs
+			// no bitmap.
 			skipped := (to - c.lastSeq) / seqsPerChunk * seqsPerChunk
 			c.lastSeq += skipped
 			c.completedCount += skipped
@@ -106,8 +108,8 @@ func (c *completionSet) skipTo(to uint64) {
 	}
 }
 
-// dropChunkIfComplete returns a chunk's bitmap. If the whole chunk is complete, it removes the
-// bitmap from the set and returns nil.
+// dropChunkIfComplete returns the bitmap of a chunk of sequence numbers. If all messages in the
+// chunk are complete, it instead removes the bitmap from the set and returns nil.
 func (c *completionSet) dropChunkIfComplete(chunk uint64) *bitmap {
 	b := c.openChunks[chunk]
 	if b != nil && b.count() == seqsPerChunk {
@@ -119,10 +121,11 @@ func (c *completionSet) dropChunkIfComplete(chunk uint64) *bitmap {
 	return b
 }
 
-// seqSet is a set of sequence numbers, stored as one bitmap per chunk.
+// seqSet is a set of sequence numbers. It has one bitmap for each chunk of consecutive sequence
+// numbers.
 type seqSet map[uint64]*bitmap
 
-// add inserts seq and reports whether it was not already in the set.
+// add adds seq to the set and reports whether seq is new.
 func (s seqSet) add(seq uint64) bool {
 	chunk, bit := locateSeq(seq)
 	b := s[chunk]
@@ -142,8 +145,9 @@ func (s seqSet) has(seq uint64) bool {
 	return s[chunk] != nil && s[chunk].get(bit)
 }
 
-// findMissing returns the sequence numbers up to lastSeq that are neither complete nor present.
-// Each consecutive range becomes one Finding without a description, in ascending order.
+// findMissing finds the sequence numbers up to lastSeq that are neither marked complete nor in the
+// set present. It returns one Finding for each consecutive range of such numbers, in ascending
+// order. The Findings have no Description.
 func (c *completionSet) findMissing(lastSeq uint64, present seqSet) (findings []Finding) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

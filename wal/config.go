@@ -23,8 +23,8 @@ type Config struct {
 
 	Limits
 
-	// MemTableSize is the size of one memtable in bytes. The default is 8 MiB. It limits messages
-	// to about a seventh of this size; see MaxRecordSize.
+	// MemTableSize is the size of one memtable in bytes. The default is 8 MiB. A message can be at
+	// most about a seventh of MemTableSize; see MaxRecordSize.
 	MemTableSize int64
 	// CommitTimeout is how long a commit may take before its callers get message.ErrCommitTimeout.
 	// The default is 10 s.
@@ -47,15 +47,18 @@ type Config struct {
 	RetainCompleted bool
 
 	// Hooks for tests.
-	commit           func(*badger.Txn) error
-	clock            func() (wall time.Time, elapsed time.Duration)
-	reclaimInterval  time.Duration // default: defaultReclaimInterval
-	idempotencySlack time.Duration // see defaultIdempotencySlack
-	noSync           bool          // skip syncs, to prove that the power failure test detects loss
+	commit          func(*badger.Txn) error
+	clock           func() (wall time.Time, elapsed time.Duration)
+	reclaimInterval time.Duration // default: defaultReclaimInterval
+	// How long expired idempotency keys stay on disk; see defaultIdempotencySlack.
+	idempotencySlack time.Duration
+	// noSync skips disk syncs. A test sets it to prove that the power failure test can detect lost
+	// data.
+	noSync bool
 }
 
-// Limits are the WAL's reloadable settings in the configuration section "buffer". Package config
-// documents the struct tags.
+// Limits are the WAL's reloadable settings, which are in the configuration section "buffer". The
+// struct tags are explained in package config.
 type Limits struct {
 	// Capacity is the maximum number of messages kept in memory for NextBatch.
 	Capacity int `yaml:"capacity" default:"auto" range:"1 10000000" change:"live"`
@@ -101,8 +104,8 @@ func MaxRecordSize(memTableSize int64) int {
 // MaxStateSize is the size in bytes of the largest encoded state that UpdateState accepts.
 const MaxStateSize = 4 << 10
 
-// badgerOptions configures Badger to use little memory and to keep all values in the LSM tree,
-// because its value log does not report errors.
+// badgerOptions configures Badger to use little memory. It also keeps all values in the LSM tree,
+// because Badger's value log does not report errors.
 func badgerOptions(dir string, memTableSize int64) badger.Options {
 	opts := badger.DefaultOptions(dir).
 		WithDetectConflicts(false). // there is only one writer

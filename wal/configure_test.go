@@ -5,8 +5,8 @@ import (
 	"testing/synctest"
 )
 
-// TestConfigurePrefetchBytes checks that a new PrefetchBytes limit takes effect at run time, and
-// that the messages that stay only on disk are not lost.
+// TestConfigurePrefetchBytes checks that a new PrefetchBytes limit takes effect at run time.
+// Messages that do not fit within the limit stay on disk and must not be lost.
 func TestConfigurePrefetchBytes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const messages, size, messagesInMemory = 40, 10_000, 4

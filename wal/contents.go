@@ -16,8 +16,10 @@ import (
 // use, and the last checkpoint. Only the writer goroutine modifies it, apart from scanBlockSizes,
 // SetStorePosition and TakeCompletedBlocks.
 type contents struct {
-	completions   *completionSet
-	stateCount    atomic.Int64  // number of states stored by UpdateState; if 0, reads skip them
+	completions *completionSet
+	// stateCount is the number of message states that UpdateState has stored. While it is 0, reads
+	// do not look for stored states.
+	stateCount    atomic.Int64
 	storePosition atomic.Uint64 // see SetStorePosition
 
 	initialScanDone chan struct{} // closed once the sizes below include the blocks found at startup
@@ -48,9 +50,9 @@ func newContents(l *Log, insp *inspection) *contents {
 }
 
 // scanBlockSizes adds the sizes of the blocks already on disk to the byte counters. It runs in the
-// background so that Open need not wait, and closes the channel started once it has a database
-// snapshot. The sizes cannot come from Open's integrity check, because that check reads the raw
-// files and so also sees deleted blocks.
+// background so that Open need not wait. Once it has a Badger snapshot, it signals this by closing
+// its channel argument. Open's integrity check cannot supply the sizes, because that check reads
+// the raw files and so also sees deleted blocks.
 func (c *contents) scanBlockSizes(
 	ctx context.Context, db *badgerfile.DB, completedBlocks []message.ID, started chan<- struct{},
 ) {
@@ -84,14 +86,15 @@ func (c *contents) totalBlockBytes() int64 {
 
 // DiskUsage is an approximate breakdown of the WAL's size on disk, in bytes.
 type DiskUsage struct {
-	Pending     int64 `json:"waiting"`  // blocks with messages that are not yet in the store
-	Retained    int64 `json:"retained"` // drained messages, kept in case the store loses them
-	Replicas    int64 `json:"replicas"` // replicas of other nodes' blocks
-	Reclaimable int64 `json:"deleted"`  // the rest, mostly deleted data awaiting compaction
+	Pending  int64 `json:"waiting"`  // blocks with messages that are not yet in the store
+	Retained int64 `json:"retained"` // drained messages, kept in case the store loses them
+	Replicas int64 `json:"replicas"` // replicas of other nodes' blocks
+	// All other bytes, mostly deleted data that awaits compaction.
+	Reclaimable int64 `json:"deleted"`
 }
 
-// diskUsage breaks down the WAL's total size, onDisk. It returns the zero value until the initial
-// scan has finished.
+// diskUsage splits onDisk, the WAL's total size in bytes, into the categories of DiskUsage. It
+// returns the zero value until the initial scan of block sizes has finished.
 func (c *contents) diskUsage(onDisk int64) (u DiskUsage) {
 	select {
 	case <-c.initialScanDone:
@@ -179,9 +182,9 @@ func (c *contents) addTimeIndexEntry(entry timeIndexEntry) bool {
 }
 
 // FirstSequenceSince returns the first sequence number issued at or after t. The result may be
-// somewhat higher, because only an occasional sequence number is recorded with its time. If none
-// was recorded since t, the result is the next number to be issued. `forebay verify` uses this to
-// determine, independently of the store, which messages the store must contain.
+// somewhat too high, because the WAL records the time of only some sequence numbers. If no time was
+// recorded since t, the result is the next sequence number to be issued. `forebay verify` uses the
+// result to determine, without relying on the store, which messages the store must contain.
 func (l *Log) FirstSequenceSince(t time.Time) uint64 {
 	c := l.contents
 	c.mu.Lock()

@@ -20,8 +20,8 @@ import (
 	"forebay/wal/message"
 )
 
-// openResult is what a child process found when it opened a WAL. A separate process is used because
-// Badger may terminate it.
+// openResult is what a child process found when it opened a WAL. The WAL is opened in a child
+// process because Badger may terminate the process.
 type openResult struct {
 	Err     string
 	Corrupt bool              // the error is a *CorruptError
@@ -96,12 +96,14 @@ func openInChild(t *testing.T, dir string) openResult {
 }
 
 // newCrashedWAL builds a WAL with tables, a .mem file, completions and idempotency keys. It returns
-// a copy of the WAL as a kill would leave it, the expected result of opening that copy, and the ID
-// for each sequence number. The copy's HIGHWATER file, which normally lags by up to a second, has
-// the last sequence number.
+// a copy of the WAL as a killed process would leave it, the expected result of opening that copy,
+// and the message ID for each sequence number. The copy's HIGHWATER file holds the last sequence
+// number, although in a real WAL that file lags by up to a second.
 func newCrashedWAL(t *testing.T) (dir string, intact openResult, issued map[uint64]message.ID) {
 	t.Helper()
-	cfg := realTimeConfig(tempDir(t), tinyMemTable) // real time, or the child process would see the keys as expired
+	// Use real time. With virtual time, the child process would consider the idempotency keys
+	// expired.
+	cfg := realTimeConfig(tempDir(t), tinyMemTable)
 	l := mustOpen(t, cfg)
 	issued = map[uint64]message.ID{}
 	issue := func(r message.Receipt) { issued[r.Seq] = r.ID }
@@ -205,10 +207,10 @@ func TestBitFlipInAnyFileIsDetectedOrHarmless(t *testing.T) {
 	}
 }
 
-// checkDetectedOrHarmless opens a copy of a corrupted WAL. If Open succeeds, the contents must be
-// unchanged. If Open fails, Verify must report findings without modifying the WAL, and Salvage must
-// recover every message that it does not report as lost. It returns the text of Open's error, if
-// any.
+// checkDetectedOrHarmless opens a copy of a corrupted WAL. If Open succeeds, the contents must
+// equal those of the intact WAL. If Open fails, Verify must report the corruption without modifying
+// the WAL, and Salvage must recover every message that it does not report as lost.
+// checkDetectedOrHarmless returns the text of Open's error, if any.
 func checkDetectedOrHarmless(t *testing.T, corruptDir, name string, intact openResult, issued map[uint64]message.ID) string {
 	t.Helper()
 	got := openInChild(t, crashCopy(t, corruptDir))
@@ -236,7 +238,8 @@ func checkDetectedOrHarmless(t *testing.T, corruptDir, name string, intact openR
 	return got.Err
 }
 
-// checkSalvage salvages a WAL and checks that the findings account for every lost message.
+// checkSalvage salvages a WAL and checks that the findings reported by the salvage cover every lost
+// message.
 func checkSalvage(t *testing.T, corruptDir string, before map[string]string, intact openResult, issued map[uint64]message.ID) {
 	t.Helper()
 	lost := 0

@@ -58,7 +58,7 @@ func (d *loopDisk) mount(t *testing.T) {
 
 func (d *loopDisk) unmount(t *testing.T) {
 	t.Helper()
-	if d.mounted { // retry, because a forked child may hold files open until it calls exec
+	if d.mounted { // Unmounting is retried, because a forked child may hold files open until it calls exec.
 		eventually(t, "the disk is unmounted", func() bool { return exec.Command("umount", d.mountPoint).Run() == nil })
 		d.mounted = false
 	}
@@ -87,14 +87,15 @@ func runCommand(t *testing.T, name string, args ...string) {
 	}
 }
 
-// writeUntilPowerFailure lets a child write the given number of messages to d, simulates a power
-// failure, kills the child, and remounts d.
+// writeUntilPowerFailure lets a child process write the given number of messages to the disk d. It
+// then simulates a power failure, kills the child, and remounts d.
 func writeUntilPowerFailure(t *testing.T, d *loopDisk, events *childEventLog, messages int, env ...string) Config {
 	t.Helper()
 	cfg := realTimeConfig(filepath.Join(d.mountPoint, "wal"), 1<<20)
 	cmd := childCommand(t, "write", append(env, "DIR="+cfg.Dir, fmt.Sprint("FROM=", events.nextNumber()))...)
 	events.runChildUntil(t, cmd, messages, func() {
-		// The child keeps running during the shutdown, so it may still report successful syncs.
+		// The child process keeps running during the simulated power failure, so it may still
+		// report successful syncs.
 		d.simulatePowerFailure(t)
 		_ = cmd.Process.Kill()
 	})
@@ -117,10 +118,10 @@ func TestPowerCutLosesNothing(t *testing.T) {
 	t.Logf("%d messages", events.nextNumber())
 }
 
-// TestPowerCutWithoutSyncLosesMessages is the control for TestPowerCutLosesNothing. With syncs
-// disabled, the same power failure must lose messages; otherwise that test proves nothing. The loss
-// shows either as missing messages or, if the HIGHWATER file was updated in time, as an error from
-// Open.
+// TestPowerCutWithoutSyncLosesMessages is the control for TestPowerCutLosesNothing, which proves
+// nothing unless the same power failure loses messages when syncs are disabled. The loss shows
+// either as missing messages or, if the HIGHWATER file was updated before the power failure, as an
+// error from Open.
 func TestPowerCutWithoutSyncLosesMessages(t *testing.T) {
 	t.Parallel()
 	d := newLoopDisk(t, 192)
@@ -141,7 +142,7 @@ func TestPowerCutWithoutSyncLosesMessages(t *testing.T) {
 			}
 			mustClose(t, l)
 		} else {
-			lost = len(events.accepted) // Open detected the loss
+			lost = len(events.accepted) // Open failed, so count every accepted message as lost
 		}
 		t.Logf("%d accepted, %d lost, %v", len(events.accepted), lost, err)
 		if lost > 0 {
@@ -154,8 +155,8 @@ func TestPowerCutWithoutSyncLosesMessages(t *testing.T) {
 	t.Fatal("no message was lost in 5 power failures without syncs, so the harness cannot detect loss")
 }
 
-// TestNothingIsAcknowledgedAfterFailedSync uses strace to make a child's fdatasync calls fail with
-// EIO from the n-th call on.
+// TestNothingIsAcknowledgedAfterFailedSync uses strace to make a child process's fdatasync calls
+// fail with EIO, after the first few calls have succeeded.
 func TestNothingIsAcknowledgedAfterFailedSync(t *testing.T) {
 	t.Parallel()
 	strace := testenv.RequireProgram(t, "strace")

@@ -19,15 +19,20 @@ const (
 	levelZeroTables       = 10
 	concurrentFlushTables = 4 // tables that may be flushed while a compaction starts
 
-	// reservedMemTables is the free space that Badger needs, because it writes new files before it
-	// deletes old ones. It is the sum of:
-	//   - 5 for one table and the log files of two memtables (each twice the memtable size);
-	//   - 2*levelZeroTables for the output of a level 0 compaction, because Badger stalls writes at
-	//     that many tables;
-	//   - the rest for the part of the next level that the compaction rewrites.
+	// reservedMemTables is the free disk space that Badger needs, in multiples of the memtable
+	// size. Badger needs the space because it writes new files before it deletes old ones. The
+	// value is the sum of:
+	//   - 5 for one table and the log files of two memtables (each log file is twice the memtable
+	//     size);
+	//   - 2*levelZeroTables for the output of a level 0 compaction, because Badger stalls writes
+	//     once level 0 has that many tables;
+	//   - levelZeroTables - concurrentFlushTables for the part of the next level that the
+	//     compaction rewrites.
 	reservedMemTables = 5 + 2*levelZeroTables + levelZeroTables - concurrentFlushTables
 
-	memTablesToOpen = 5 // needed to open the WAL: two log files and one table
+	// memTablesToOpen is the disk space needed to open the WAL, in multiples of the memtable size.
+	// It covers one table and the log files of two memtables.
+	memTablesToOpen = 5
 )
 
 func (c Config) reservedBytes() int64 { return reservedMemTables * c.MemTableSize }
@@ -51,8 +56,9 @@ func allocatedBytes(dir string) (total int64, err error) {
 	return total, err
 }
 
-// isFull reports whether appends must be rejected. If they were being rejected (wasFull), they
-// resume only once there is 5% headroom on both limits, which prevents flapping.
+// isFull reports whether appends must be rejected. If appends were already being rejected
+// (wasFull), they resume only once both the used space and the free space are 5% clear of their
+// limits. This prevents flapping.
 func (l *Limits) isFull(wasFull bool, used, free int64) bool {
 	const hysteresisDivisor = 20
 	maxUsed, minFree := int64(l.MaxDiskBytes), int64(l.MinFreeDiskBytes)

@@ -63,7 +63,8 @@ func TestDiskUsageIsBoundedUnderSteadyLoad(t *testing.T) {
 // reclaimSpace (one to flush, one to compact) and the next measurement of disk usage.
 const reclaimTime = 2*defaultReclaimInterval + maintenanceInterval + idleMaintenanceInterval
 
-// TestDrainedBacklogFreesDiskSpace checks that space is reclaimed without any further append.
+// TestDrainedBacklogFreesDiskSpace checks that the disk space of a drained backlog is reclaimed
+// even if nothing more is appended to the WAL.
 func TestDrainedBacklogFreesDiskSpace(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -79,7 +80,7 @@ func TestDrainedBacklogFreesDiskSpace(t *testing.T) {
 			}
 		}
 		// Up to reservedBytes of garbage may remain, because that is too little to trigger a
-		// compaction. The memtables' log files come on top of that.
+		// compaction. The bound also allows for the memtables' log files.
 		bound := cfg.withDefaults().reservedBytes() + 4*cfg.MemTableSize
 		full, err := allocatedBytes(cfg.Dir)
 		if err != nil || full < 2*bound {
@@ -105,8 +106,8 @@ func TestDrainedBacklogFreesDiskSpace(t *testing.T) {
 }
 
 // TestFullWALResumesOnceDrained checks that a full WAL accepts appends again after all its messages
-// are completed. The messages are large, so their few tombstones do not fill a memtable, and the
-// WAL has to force the flush itself.
+// are completed. The messages are large and therefore few, so their tombstones do not fill a
+// memtable. The WAL must force Badger to flush the memtable.
 func TestFullWALResumesOnceDrained(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -117,7 +118,7 @@ func TestFullWALResumesOnceDrained(t *testing.T) {
 			if _, err := l.Append(t.Context(), bigMessage(i, 50_000)); err != nil && !errors.Is(err, message.ErrWALFull) {
 				t.Fatal(err)
 			}
-			if l.IsFull() { // IsFull is based on an estimate so far; wait for the next real measurement
+			if l.IsFull() { // So far, IsFull reflects only an estimate. Wait until the disk usage is measured.
 				time.Sleep(maintenanceInterval)
 				synctest.Wait()
 			}
@@ -125,9 +126,9 @@ func TestFullWALResumesOnceDrained(t *testing.T) {
 		if err := l.Complete(t.Context(), dequeueAll(t, l)); err != nil {
 			t.Fatal(err)
 		}
-		// In such a small WAL, all tables are on level 0, which Badger compacts only once it has
-		// levelZeroTables tables. Wait until there are that many: every second run of reclaimSpace
-		// adds one.
+		// In such a small WAL, all tables are on level 0. Badger compacts level 0 only once it has
+		// levelZeroTables tables, so wait until there are that many. reclaimSpace adds one table on
+		// every other run.
 		time.Sleep(2 * levelZeroTables * defaultReclaimInterval)
 		mustAppend(t, l, testMessage(0))
 		mustClose(t, l)
@@ -139,9 +140,9 @@ func TestFullWALResumesOnceDrained(t *testing.T) {
 	})
 }
 
-// TestCompletionsBetweenFlushAndCompactionAreReclaimed completes messages between the two steps of
-// reclaimSpace, the memtable flush and the compaction. That compaction cannot free their space, so
-// a later one must.
+// TestCompletionsBetweenFlushAndCompactionAreReclaimed completes messages after reclaimSpace has
+// flushed the memtable but before reclaimSpace runs its compaction. That compaction cannot free the
+// space of those messages, so a later compaction must free it.
 func TestCompletionsBetweenFlushAndCompactionAreReclaimed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -211,8 +212,9 @@ func TestShouldCompact(t *testing.T) {
 	}
 }
 
-// TestMemoryIsBoundedAtAnyBacklog queues 80 MB of messages with only a few in memory. Most of the
-// heap is Badger's memtables and table builders, about 100 MiB regardless of the backlog.
+// TestMemoryIsBoundedAtAnyBacklog queues 80 MB of messages, of which the WAL keeps only a few in
+// memory. Badger's memtables and table builders make up most of the heap: about 100 MiB, regardless
+// of the backlog.
 func TestMemoryIsBoundedAtAnyBacklog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)

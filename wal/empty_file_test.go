@@ -10,8 +10,8 @@ import (
 	"forebay/wal/message"
 )
 
-// TestEmptyBadgerFilesAreTolerated checks that a zero-length file, which a kill during file
-// creation can leave behind, prevents neither Open nor Verify.
+// TestEmptyBadgerFilesAreTolerated checks that Open and Verify succeed despite a zero-length Badger
+// file. A process that is killed while creating a file can leave such a file behind.
 func TestEmptyBadgerFilesAreTolerated(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)

@@ -11,8 +11,9 @@ import (
 	"forebay/wal/disk"
 )
 
-// TestOtherFormatVersionIsLeftUnchanged checks that Open and Salvage reject a WAL with another
-// format version without modifying it, so that the version that wrote it can still use it.
+// TestOtherFormatVersionIsLeftUnchanged checks that Open and Salvage reject a WAL that has another
+// format version. They must not modify the WAL, so that the Forebay release that wrote the WAL can
+// still open it.
 func TestOtherFormatVersionIsLeftUnchanged(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

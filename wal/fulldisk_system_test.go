@@ -69,14 +69,16 @@ func (filler *diskFiller) release(t *testing.T) {
 	}
 }
 
-// fullDiskConfig returns the configuration that a writer child uses for its WAL on d.
+// fullDiskConfig returns the configuration that the writing child process uses for its WAL on the
+// disk d.
 func fullDiskConfig(d *loopDisk) Config {
 	return realTimeConfig(filepath.Join(d.mountPoint, "wal"), 1<<20)
 }
 
-// TestProcessSurvivesFullDisk checks that a process under load survives while another program takes
-// every free block, rejects messages during that time, and resumes when space is freed. After the
-// process is killed, no accepted message may be missing.
+// TestProcessSurvivesFullDisk lets another program take every free disk block while a process is
+// writing to the WAL. The process must keep running, reject messages while the disk is full, and
+// accept them again when space is freed. After the process is killed, no accepted message may be
+// missing.
 func TestProcessSurvivesFullDisk(t *testing.T) {
 	t.Parallel()
 	d := newLoopDisk(t, 128)
@@ -102,9 +104,9 @@ func TestProcessSurvivesFullDisk(t *testing.T) {
 	t.Logf("%d accepted, %d rejected", events.acceptedCount.Load(), events.rejectedCount.Load())
 }
 
-// TestFullDiskCausesSIGBUSWithoutFallocate is the control for TestProcessSurvivesFullDisk. On a
-// file system without fallocate, the same load must kill the process; otherwise that test proves
-// nothing.
+// TestFullDiskCausesSIGBUSWithoutFallocate is the negative control for TestProcessSurvivesFullDisk.
+// On a file system without fallocate, the same load must kill the process. Otherwise
+// TestProcessSurvivesFullDisk proves nothing.
 func TestFullDiskCausesSIGBUSWithoutFallocate(t *testing.T) {
 	t.Parallel()
 	d := newLoopDisk(t, 64, "-O", "^extent,^64bit")
@@ -136,7 +138,8 @@ func TestFullDiskCausesSIGBUSWithoutFallocate(t *testing.T) {
 	}
 }
 
-// fillDisk fills the file system, as another program might, until only leave bytes are free.
+// fillDisk fills the file system, as another program might. The argument leave is the number of
+// bytes that stay free.
 func fillDisk(t *testing.T, dir string, leave int64) (free func()) {
 	t.Helper()
 	path := filepath.Join(dir, "hog")
@@ -150,7 +153,9 @@ func fillDisk(t *testing.T, dir string, leave int64) (free func()) {
 	}
 	defer f.Close()
 	allocated := int64(0)
-	for step := avail; step >= 4096; { // halve on failure, because the extent tree needs blocks too
+	// Halve step whenever fallocate fails. Not all free space can be allocated at once, because the
+	// file's extent tree needs blocks too.
+	for step := avail; step >= 4096; {
 		if step = min(step, avail-leave-allocated); step <= 0 || unix.Fallocate(int(f.Fd()), 0, allocated, step) != nil {
 			step /= 2
 			continue
@@ -209,7 +214,9 @@ func TestAppendsAreRejectedBeforeDiskIsFull(t *testing.T) {
 		return err != nil || free >= cfg.withDefaults().reservedBytes()/2
 	})
 	t.Logf("full at %d messages, %d MiB free", len(want), free>>20)
-	if err != nil || len(want) < 300 { // a low minimum, because the WAL overestimates its size and rejects early
+	// Require only 300 messages, because the WAL overestimates its own size and so starts rejecting
+	// appends early.
+	if err != nil || len(want) < 300 {
 		t.Fatalf("full at %d messages, %d MiB free, %v", len(want), free>>20, err)
 	}
 	// Draining must keep working even if another program takes more space.
@@ -265,8 +272,8 @@ func TestAppendsAreRejectedBeforeDiskIsFull(t *testing.T) {
 	mustClose(t, l)
 }
 
-// TestOpenReportsFullDisk checks that Open returns a clear error on a full disk. The test deletes
-// the ballast file, in which Close normally reserves space for the next Open.
+// TestOpenReportsFullDisk checks that Open returns a clear error on a full disk. Close normally
+// reserves disk space for the next Open in a ballast file, so the test deletes that file.
 func TestOpenReportsFullDisk(t *testing.T) {
 	d := newLoopDisk(t, 64)
 	cfg := fullDiskConfig(d)

@@ -31,7 +31,8 @@ import (
 )
 
 // childEnv is the environment variable that selects the role of this test binary when it runs as a
-// child process. Tests use a child when the process must be killed or Badger may terminate it.
+// child process. A test uses a child process if the test has to kill the process, or if Badger may
+// terminate the process.
 const childEnv = "FOREBAY_WAL_CHILD"
 
 func TestMain(m *testing.M) {
@@ -94,8 +95,8 @@ func testConfig(t testing.TB) Config {
 	return Config{Dir: filepath.Join(tempDir(t), "wal"), Node: 7, MemTableSize: 1 << 20}
 }
 
-// tinyMemTable is the memtable size for tests that open many WALs. Open and Close preallocate 16
-// memtables' worth of disk space, which dominates their cost.
+// tinyMemTable is the memtable size for tests that open many WALs. Open and Close spend most of
+// their time preallocating disk space for 16 memtables.
 const tinyMemTable = 256 << 10
 
 func tinyConfig(t testing.TB) Config {
@@ -174,9 +175,9 @@ func mustAppend(t testing.TB, l *Log, m *message.Message) message.Receipt {
 	return r
 }
 
-// crashCopy copies a WAL directory as a kill would leave it, including data that is only in the
-// page cache. The caller must not append during the copy, but Badger's background goroutines may be
-// running.
+// crashCopy copies a WAL directory in the state in which killing the process would leave it. The
+// copy includes data that is only in the page cache. The caller must not append during the copy,
+// but Badger's background goroutines may be running.
 func crashCopy(t testing.TB, dir string) string {
 	t.Helper()
 	to := filepath.Join(tempDir(t), "wal")

@@ -12,10 +12,11 @@ import (
 	"forebay/wal/message"
 )
 
-// keyReservations tracks the idempotency keys of messages that are not yet durable, and looks them
-// up on other nodes. Once a message is written, its key is an idempotencyRecord in the database.
+// keyReservations tracks the idempotency keys of messages that are not yet durable, and looks those
+// keys up on other nodes. Once a message is written, its key is saved as an idempotencyRecord in
+// the WAL's Badger database.
 type keyReservations struct {
-	reserved sync.Map // database key → *reservation
+	reserved sync.Map // maps an idempotency key's Badger key to its *reservation
 
 	// remoteLookup queries other nodes for keys; see SetRemoteKeyLookup. It may be nil.
 	remoteLookup func([]message.IdempotencyKey) []message.Receipt
@@ -31,16 +32,17 @@ type reservation struct {
 	state atomic.Int32
 }
 
-// The states of a reservation. It changes at most once, from pending to one of the other two.
+// The states of a reservation. A reservation starts as pending and changes state at most once.
 const (
 	reservationPending int32 = iota
 	reservationWriting       // the writer has taken the message, but may not have synced it yet
 	reservationYielded       // a concurrent append with the same key takes precedence
 )
 
-// reserve reserves an idempotency key for the append o. If another append already holds the key, o
-// is marked as yielded and will not be written. o is not rejected right away, because both appends
-// may be retries of a message that is already stored; o then gets that message's receipt.
+// reserve reserves an idempotency key for the append operation o. If another append already holds
+// the key, o is marked as yielded, which means that o will not be written. o is not rejected right
+// away, because both appends may be retries of a message that is already stored. In that case o
+// gets the stored message's receipt.
 func (k *keyReservations) reserve(o *op, key message.IdempotencyKey) error {
 	dbKey := idempotencyRecordKey(key)
 	if len(dbKey) > maxIdempotencyKeyBytes {
@@ -78,7 +80,9 @@ func (k *keyReservations) find(key message.IdempotencyKey) *reservation {
 // responded. If a receipt has Replayed or Err set, it becomes the result of the append, and the
 // message is not written.
 func (l *Log) SetRemoteKeyLookup(lookup func([]message.IdempotencyKey) []message.Receipt) {
-	maxConcurrent := runtime.GOMAXPROCS(0) + 2 // extra slots cover waits for the network or disk
+	// Allow two more lookups than there are CPUs, because some lookups are waiting for the network
+	// or the disk.
+	maxConcurrent := runtime.GOMAXPROCS(0) + 2
 	l.queue.keys.remoteLookup = lookup
 	l.queue.keys.lookupSlots = make(chan struct{}, maxConcurrent)
 }
@@ -89,8 +93,8 @@ func (k *keyReservations) needsRemoteLookup(o *op) bool {
 	return k.remoteLookup != nil && o.reservation != nil
 }
 
-// lookupRemote looks up the idempotency keys of ops on other nodes, and sets the result of each op
-// whose key is already in use there.
+// lookupRemote asks the other nodes about the idempotency keys of ops. If another node already has
+// an op's key, lookupRemote sets that op's result.
 func (k *keyReservations) lookupRemote(ops []op) (err error) {
 	defer func() { // a panic fails only these messages, not the process
 		if v := recover(); v != nil {
@@ -125,8 +129,9 @@ func (k *keyReservations) lookupRemote(ops []op) (err error) {
 // receipt.
 func (l *Log) CheckKeyConflicts(keys []message.IdempotencyKey, yield bool) []message.Receipt {
 	receipts := make([]message.Receipt, len(keys))
-	// Check the reservations first and the database second. An append stores its key before it
-	// releases its reservation, so a concurrent append is always seen in one of the two.
+	// Check the in-memory key reservations first and the database second. An append writes its key
+	// to the database before releasing its reservation, so one of the two checks always finds the
+	// key of a concurrent append.
 	for i, key := range keys {
 		r := l.queue.keys.find(key)
 		if r == nil {
@@ -139,8 +144,8 @@ func (l *Log) CheckKeyConflicts(keys []message.IdempotencyKey, yield bool) []mes
 			receipts[i].Err = message.ErrIdempotencyInProgress
 		}
 	}
-	// The error is ignored: if the disk hangs, no stored keys are reported. For the other node,
-	// that is the same as if this node were unreachable.
+	// The error is ignored. If the disk hangs, this node reports none of its stored keys. The node
+	// that asked then proceeds as it would if this node were unreachable.
 	_ = l.db.Read(l.stall.stalled(), func(txn *badger.Txn) error {
 		for i, key := range keys {
 			if r, found := l.lookupKeyInTxn(txn, key); found {
@@ -152,8 +157,9 @@ func (l *Log) CheckKeyConflicts(keys []message.IdempotencyKey, yield bool) []mes
 	return receipts
 }
 
-// LookupIdempotencyKey returns the receipt that Append would return if an earlier message has the
-// key. It neither contacts other nodes nor writes anything. If the disk hangs, found is false.
+// LookupIdempotencyKey looks for an earlier message with the given key. If there is one, it returns
+// the receipt that Append would return for a repeat of that message. It neither contacts other
+// nodes nor writes anything. If the disk hangs, found is false.
 func (l *Log) LookupIdempotencyKey(key message.IdempotencyKey) (r message.Receipt, found bool) {
 	if key.Value == "" {
 		return r, false
@@ -172,8 +178,9 @@ func (l *Log) lookupKeyInTxn(
 	if err != nil || rec.ExpiresAt <= l.Now().Node {
 		return r, false
 	}
-	// The record is visible as soon as it is committed, but its message is durable only after the
-	// sync. Until then the key is still reserved, and no receipt may be returned.
+	// The idempotency key's record is visible as soon as it is committed, but the message is
+	// durable only after the sync. Until the sync, the key is still reserved, and no receipt may be
+	// returned.
 	reserved := l.queue.keys.find(key)
 	switch {
 	case reserved != nil && reserved.state.Load() == reservationWriting:

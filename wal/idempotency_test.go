@@ -185,7 +185,9 @@ func TestKeyAndMessageAreWrittenTogether(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := tinyConfig(t)
 		l := mustOpen(t, cfg)
-		synctest.Wait() // HIGHWATER stays at 0 until time passes, so Open will accept a truncated WAL
+		// The HIGHWATER file is not updated from 0 until time passes, so Open will not notice that
+		// this test truncates the WAL.
+		synctest.Wait()
 		for i := range 3 {
 			mustAppend(t, l, messageWithKey(i))
 		}

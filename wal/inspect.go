@@ -23,8 +23,8 @@ type Finding struct {
 	// FirstSeq and LastSeq are the inclusive range of affected sequence numbers, if known.
 	FirstSeq uint64 `json:"first_seq,omitzero"`
 	LastSeq  uint64 `json:"last_seq,omitzero"`
-	// AfterID and BeforeID are the IDs of the nearest readable messages before and after that
-	// range, if there are any.
+	// AfterID is the ID of the nearest readable message before FirstSeq. BeforeID is the ID of the
+	// nearest readable message after LastSeq. Each is zero if there is no such message.
 	AfterID     message.ID `json:"after_id,omitzero"`
 	BeforeID    message.ID `json:"before_id,omitzero"`
 	Description string     `json:"text"`
@@ -60,7 +60,8 @@ func (e *CorruptError) Error() string {
 }
 
 // highWaterMark is the highest sequence number and ID that the WAL is known to have synced. It is
-// stored in a file outside the database, so that Open can detect that the newest data is missing.
+// stored in a file outside the Badger database, so that Open can detect if the database has lost
+// its newest data.
 type highWaterMark struct {
 	Format int        `json:"format"`
 	Node   uint16     `json:"node"`
@@ -84,17 +85,20 @@ type inspection struct {
 	timeIndex   []timeIndexEntry
 	completions *completionSet
 
-	present         seqSet // incomplete messages found on disk
+	present         seqSet // messages found on disk that are not yet complete
 	queues          [message.NumPriorities]priorityQueue
-	incompleteCount uint64       // number of incomplete messages found on disk
-	completedBlocks []message.ID // last message IDs of the blocks that are entirely complete
-	largestRecord   int          // size in bytes of the largest incomplete record
-	stateCount      int64        // number of messages with a stored state
-	blockBuf        []byte       // scratch buffer for decoding blocks
+	incompleteCount uint64 // number of incomplete messages found on disk
+	// completedBlocks identifies the blocks in which every message is complete. It holds the ID of
+	// each such block's last message.
+	completedBlocks []message.ID
+	largestRecord   int    // size in bytes of the largest record not yet drained
+	stateCount      int64  // number of messages with a stored state
+	blockBuf        []byte // scratch buffer for decoding blocks
 
 	// Used only when salvaging.
-	salvage  bool
-	readable []message.SeqPosition // in ascending order; see describeLost
+	salvage bool
+	// Positions of the readable messages, ascending; see describeLost.
+	readable []message.SeqPosition
 }
 
 // inspect checks the integrity of a WAL that no process has open, without modifying it. Every
@@ -213,9 +217,10 @@ func (insp *inspection) loadMetadata(key, value []byte, chunks map[uint64]*bitma
 	}
 }
 
-// loadBlock verifies a block and records its incomplete messages. The same block may be seen twice,
-// because a log file and the table flushed from it can both exist. If chunkLost is true, a
-// completion bitmap is missing, so messages in chunks without a bitmap are treated as incomplete.
+// loadBlock verifies a block and records those of its messages that are not marked complete. The
+// same block may be loaded twice, because a memtable's log file and the table flushed from that
+// memtable can both exist. chunkLost means that the completion bitmap of some chunk of sequence
+// numbers is missing. The messages of every chunk without a bitmap are then treated as incomplete.
 func (insp *inspection) loadBlock(key, value []byte, chunkLost bool) {
 	recs, err := decodeBlock(insp.blockBuf, key, value)
 	if err != nil {
@@ -262,14 +267,15 @@ func (insp *inspection) countIncomplete(rec record) {
 		queue.oldestOnDisk = acceptedAt.Node
 	}
 	queue.diskOnlyCount++
-	if acceptedAt.Node > insp.checkpoint.Time.Node { // possible only if the checkpoint was lost
+	// A message can be newer than the checkpoint only if the latest checkpoint was lost.
+	if acceptedAt.Node > insp.checkpoint.Time.Node {
 		insp.checkpoint.Time = acceptedAt
 	}
 }
 
-// describeLost fills in a finding about lost messages. It adds a description and the nearest
-// readable messages before and after the gap, whose timestamps show when the lost messages were
-// accepted.
+// describeLost completes a Finding about lost messages. It adds a description, and the nearest
+// readable messages before and after the lost ones. The timestamps of these neighbors show when the
+// lost messages were accepted.
 func (insp *inspection) describeLost(f Finding) Finding {
 	f.Description = "accepted, but neither drained to the store nor found in the WAL"
 	bySeq := func(pos message.SeqPosition, seq uint64) int { return cmp.Compare(pos.Seq, seq) }

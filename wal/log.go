@@ -14,8 +14,8 @@ import (
 	"forebay/wal/message"
 )
 
-// ErrFailed is wrapped by the error of every write method once a write or sync has failed. The
-// other errors are defined in package message.
+// ErrFailed means that a write or sync has failed. From then on, every write method returns an
+// error that wraps ErrFailed. The WAL's other errors are defined in package message.
 var ErrFailed = errors.New("WAL has failed and accepts no more writes")
 
 // Log is the write-ahead log that durably buffers accepted messages. All methods are safe for
@@ -63,15 +63,17 @@ func (l *Log) start(insp *inspection) {
 	l.goroutines.Go(func() {
 		l.contents.scanBlockSizes(ctx, l.db, insp.completedBlocks, scanStarted)
 	})
-	<-scanStarted // take the scan's snapshot before the writer runs, to avoid double counting
+	// Start the writer only after the scan has taken its snapshot of the database. Otherwise both
+	// the scan and the writer could count the same new block.
+	<-scanStarted
 	l.goroutines.Go(l.writer.run)
 	m := &maintainer{log: l}
 	l.goroutines.Go(func() { m.run(ctx, full) })
 	l.goroutines.Go(func() { m.reclaimLoop(ctx) })
 }
 
-// fail puts the WAL into the failed state, in which it rejects all writes. Call it before reporting
-// the result of any operation that err may have affected.
+// fail puts the WAL into the failed state, in which the WAL rejects all writes. Call fail before
+// reporting the result of any operation that err may have affected.
 func (l *Log) fail(err error) {
 	if !l.failure.CompareAndSwap(nil, &err) {
 		return
@@ -128,9 +130,9 @@ func (l *Log) close() error {
 	highWaterErr := writeHighWaterMark(l.cfg.Dir, l.cfg.Node, l.contents.durableCheckpoint())
 	err := errors.Join(l.db.Close(), l.db.Err())
 	if failure := l.Err(); failure != nil {
-		// Badger flushes its memtables on close. Report the failure even if that flush succeeded,
-		// because the effect of the failed write is unknown until the next Open has checked the
-		// files.
+		// An earlier write has failed. Return that failure even if Badger has just flushed its
+		// memtables successfully on close. The effect of the failed write is unknown until the next
+		// Open has checked the files.
 		return errors.Join(failure, highWaterErr)
 	}
 	if err != nil {

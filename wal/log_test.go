@@ -108,9 +108,9 @@ func BenchmarkAppend(b *testing.B) {
 	}
 }
 
-// TestRecoveryOfManyMessages checks that a large backlog survives a crash, and logs how long the
+// TestLargeBacklogIsRecoveredAfterCrash reopens a crashed WAL, and logs how long the
 // recovery takes.
-func TestRecoveryOfManyMessages(t *testing.T) {
+func TestLargeBacklogIsRecoveredAfterCrash(t *testing.T) {
 	t.Parallel()
 	cfg := realTimeConfig(tempDir(t), 4<<20)
 	l := mustOpen(t, cfg)

@@ -18,23 +18,27 @@ type maintainer struct {
 
 	// State of reclaimSpace.
 	runsSinceCompaction int
-	deletesFlushed      bool // tombstones were flushed to a table, so the next call can compact
+	// deletesFlushed means that Badger's tombstones have been flushed to a table, so the next call
+	// to reclaimSpace can compact.
+	deletesFlushed bool
 }
 
 const (
 	defaultReclaimInterval = 10 * time.Second
-	// If disk space is low and reclaimSpace has run this many times without compacting, it compacts
-	// anyway, to purge expired idempotency keys.
+	// expiredKeyCompactionRuns is how many times reclaimSpace may run without compacting while disk
+	// space is low. After that many runs it forces a compaction, to purge expired idempotency keys.
 	expiredKeyCompactionRuns = 360
 
-	// While there is enough disk space, the tables are compacted when their size reaches
-	// reclaimFactor times the live data, plus Config.reservedBytes. The margin is needed because
-	// the tables of a busy WAL always contain some recently deleted messages.
+	// As long as disk space is not scarce, Badger's tables are compacted when their size reaches
+	// reclaimFactor * (live data) + Config.reservedBytes. The margin above the live data is needed
+	// because the tables of a busy WAL always contain some recently deleted messages.
 	reclaimFactor = 4
-	// When disk space is low, a compaction runs if it would free at least a fifth of the tables'
-	// size and at least twice the memtable size. Space counts as low well before appends are
-	// rejected. Otherwise deleted data alone could keep an empty WAL over its limit.
-	// Space is low if used/MaxDiskBytes or MinFreeDiskBytes/free reaches this.
+	// Disk space counts as low once either of two ratios reaches lowSpaceRatio: used bytes /
+	// MaxDiskBytes, or MinFreeDiskBytes / free bytes. This happens well before appends are
+	// rejected, because otherwise deleted data alone could keep an empty WAL over its limit.
+	//
+	// While space is low, a compaction runs if it would free at least a fifth of the tables' size
+	// and at least twice the memtable size.
 	lowSpaceRatio            = 0.6
 	lowSpaceGainDivisor      = 5
 	lowSpaceMinGainMemTables = 2
@@ -65,10 +69,11 @@ func shouldCompact(cfg Config, tableBytes, liveBytes int64, lowSpace bool) bool 
 	return deadBytes >= (reclaimFactor-1)*liveBytes+cfg.reservedBytes()
 }
 
-// reclaimSpace runs a full compaction when most of the tables' data has been deleted, because
-// Badger rarely compacts the levels that hold that data. A compaction only applies the tombstones
-// that are already in tables, and the latest tombstones are still in the memtable. Reclaiming
-// therefore takes two calls: the first forces a memtable flush, and the second compacts.
+// reclaimSpace runs a full compaction when most of the data in Badger's tables has been deleted.
+// Badger itself rarely compacts the levels that hold the deleted data. A compaction applies only
+// the tombstones that are already in tables, and the latest tombstones are still in the memtable.
+// Freeing the space therefore takes two calls of reclaimSpace: the first call forces a memtable
+// flush, and the second call compacts.
 func (m *maintainer) reclaimSpace(ctx context.Context) error {
 	l := m.log
 	if err := l.db.Acquire(); err != nil {
@@ -94,10 +99,10 @@ func (m *maintainer) reclaimSpace(ctx context.Context) error {
 	return nil
 }
 
-// fillMemtable forces a flush by filling the memtable with padding, because Badger's own flush
-// function blocks all writes. The first padding key sorts before all idempotency keys, so that the
-// new table's key range covers them. Otherwise the compaction would skip the tables that hold
-// expired idempotency keys.
+// fillMemtable forces a flush by filling the memtable with padding entries. Badger's own flush
+// function is not used, because it blocks all writes. The first padding key sorts before all
+// idempotency keys, so that the key range of the flushed table covers the idempotency keys.
+// Otherwise the following compaction would skip the tables that hold expired idempotency keys.
 func (m *maintainer) fillMemtable(ctx context.Context) error {
 	pad := make([]byte, min(256<<10, badgerfile.MaxTransactionSize(m.log.cfg.MemTableSize)/2))
 	ops := make([]op, m.log.cfg.MemTableSize/int64(len(pad))+1)
@@ -119,8 +124,9 @@ func messageTableBytes(db *badgerfile.DB) (n int64) {
 }
 
 const (
-	maintenanceInterval     = time.Second      // while the WAL is being written to
-	idleMaintenanceInterval = 10 * time.Second // while it is idle; a commit wakes the maintainer
+	maintenanceInterval = time.Second // applies while the WAL is being written to
+	// idleMaintenanceInterval applies while the WAL is idle. A commit ends the wait early.
+	idleMaintenanceInterval = 10 * time.Second
 )
 
 // run periodically measures disk usage, updates the HIGHWATER file and checks for wall clock steps,
@@ -180,11 +186,11 @@ func sleepOrWake(ctx context.Context, d time.Duration, wake <-chan struct{}) {
 	}
 }
 
-// refreshCheckpoint commits a new checkpoint if, since the last commit, SetStorePosition has set a
-// new value or the wall clock was stepped. Open computes the downtime from the checkpoint's wall
-// clock reading, so it would mistake an unrecorded step for elapsed time.
+// refreshCheckpoint commits a new checkpoint if SetStorePosition has set a new value since the last
+// commit, or if the wall clock has jumped since then. Open computes the downtime from the wall
+// clock time in the checkpoint, so Open would mistake an unrecorded jump for elapsed time.
 func (m *maintainer) refreshCheckpoint(ctx context.Context) error {
-	const minClockStep = time.Second // smaller steps are not worth a commit
+	const minClockStep = time.Second // a smaller advance of the clock is not worth a commit
 	now, last := m.log.Now(), m.log.contents.durableCheckpoint()
 	wallElapsed := time.Duration(now.Wall-last.Time.Wall) * time.Millisecond
 	step := wallElapsed - now.Node.Sub(last.Time.Node)

@@ -68,7 +68,7 @@ func (l *Log) AppendDuration() prometheus.Metric { return l.writer.metrics.commi
 // Stats is a snapshot of the WAL's backlog and disk usage.
 type Stats struct {
 	Backlog   [message.NumPriorities]int // messages not yet in the store, per priority
-	OldestAge time.Duration              // age of the oldest such message, or 0
+	OldestAge time.Duration              // age of the oldest message in the backlog, or 0
 	DiskBytes int64                      // disk space allocated to the WAL
 	DiskUsage DiskUsage                  // breakdown of DiskBytes
 	FreeBytes int64                      // free space on the file system

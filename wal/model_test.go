@@ -20,20 +20,20 @@ import (
 // model pairs a Log with a reference model of its expected contents. Its exported methods are the
 // actions of a rapid state machine, and Check compares the two after each action.
 type model struct {
-	t          testing.TB
-	cfg        Config
-	log        *Log
-	generated  int // number of messages generated so far
-	seq        uint64
-	last       message.ID
-	queued     [message.NumPriorities][]message.ID // in the order that NextBatch must return them
-	inFlight   map[message.ID]message.Entry
-	completed  []message.ID
-	payload    expectedMessages
-	state      map[message.ID]string // as set by UpdateState
-	acceptedAt map[message.ID]time.Time
-	keys       map[string]message.ID
-	crashes    int
+	t            testing.TB
+	cfg          Config
+	log          *Log
+	messageCount int // number of messages generated so far
+	lastSeq      uint64
+	lastID       message.ID
+	queued       [message.NumPriorities][]message.ID // in the order that NextBatch must return them
+	inFlight     map[message.ID]message.Entry
+	completed    []message.ID
+	payload      expectedMessages
+	state        map[message.ID]string // as set by UpdateState
+	acceptedAt   map[message.ID]time.Time
+	keys         map[string]message.ID
+	crashes      int
 }
 
 func newModel(t testing.TB, cfg Config) *model {
@@ -64,24 +64,24 @@ func (m *model) open(t fataler) {
 }
 
 func (m *model) drawMessage(t *rapid.T) *message.Message {
-	m.generated++
-	msg := bigMessage(m.generated, rapid.SampledFrom([]int{0, 10, 300, 20_000}).Draw(t, "size"))
+	m.messageCount++
+	msg := bigMessage(m.messageCount, rapid.SampledFrom([]int{0, 10, 300, 20_000}).Draw(t, "size"))
 	msg.Priority = message.Priority(rapid.IntRange(0, message.NumPriorities-1).Draw(t, "priority"))
 	if rapid.IntRange(0, 9).Draw(t, "webhook") == 0 {
 		msg.Channel = message.ChannelWebhook
 	}
 	if rapid.IntRange(0, 3).Draw(t, "keyed") == 0 {
-		msg.IdempotencyKey = fmt.Sprint("k", m.generated)
+		msg.IdempotencyKey = fmt.Sprint("k", m.messageCount)
 		msg.Fingerprint = msg.PayloadFingerprint()
 	}
 	return msg
 }
 
 func (m *model) recordAccepted(t fataler, msg *message.Message, r message.Receipt) {
-	if r.Seq != m.seq+1 || r.ID.Compare(m.last) <= 0 || !r.ID.Valid() || r.ID.Priority() != msg.Priority || r.ID.Node() != m.cfg.Node {
-		m.fail(t, "got receipt %+v after sequence number %d, ID %s", r, m.seq, m.last)
+	if r.Seq != m.lastSeq+1 || r.ID.Compare(m.lastID) <= 0 || !r.ID.Valid() || r.ID.Priority() != msg.Priority || r.ID.Node() != m.cfg.Node {
+		m.fail(t, "got receipt %+v after sequence number %d, ID %s", r, m.lastSeq, m.lastID)
 	}
-	m.seq, m.last = r.Seq, r.ID
+	m.lastSeq, m.lastID = r.Seq, r.ID
 	m.queued[msg.Priority] = append(m.queued[msg.Priority], r.ID)
 	m.payload[r.ID], m.acceptedAt[r.ID] = msg.AppendEncoded(nil), r.AcceptedAt
 	if msg.IdempotencyKey != "" {
@@ -115,7 +115,8 @@ func (m *model) AppendBatch(t *rapid.T) {
 	}
 }
 
-// Replay reuses an idempotency key, with a different payload and with the original payload.
+// Replay reuses an idempotency key twice: once with a different payload and once with the original
+// payload.
 func (m *model) Replay(t *rapid.T) {
 	if len(m.keys) == 0 {
 		t.Skip("no keys")
@@ -162,9 +163,9 @@ func (m *model) Next(t *rapid.T) {
 	}
 }
 
-// expectedBatch returns the IDs that a batch of at most n messages must contain. A priority whose
-// oldest message has waited more than 30 s gets a tenth of the batch, and the rest is filled in
-// priority order.
+// expectedBatch returns the IDs that a batch of at most n messages must contain. Each priority
+// whose oldest message has waited more than 30 s gets a tenth of the batch. The rest of the batch
+// is filled in priority order.
 func (m *model) expectedBatch(n int) (batch []message.ID) {
 	var reserved [message.NumPriorities]int
 	free := n
@@ -188,8 +189,8 @@ func (m *model) Sleep(t *rapid.T) {
 	time.Sleep(rapid.SampledFrom([]time.Duration{31 * time.Second, 30 * time.Second, time.Second}).Draw(t, "duration"))
 }
 
-// markInFlight checks the content of e, which is at the head of its priority's queue, and moves it
-// to the in-flight set.
+// markInFlight checks the content of e, which must be first in the queue for its priority. It then
+// moves e to the in-flight set.
 func (m *model) markInFlight(t *rapid.T, e message.Entry) {
 	priority := e.ID.Priority()
 	m.queued[priority] = m.queued[priority][1:]
@@ -253,7 +254,8 @@ func (m *model) Reopen(t *rapid.T) {
 	m.open(t)
 }
 
-// Crash switches to a copy of the WAL directory as a kill would leave it now.
+// Crash simulates killing the process. It copies the WAL directory in its current state and
+// continues with the copy.
 func (m *model) Crash(t *rapid.T) {
 	m.crashes++
 	to := filepath.Join(filepath.Dir(m.cfg.Dir), fmt.Sprint("crash", m.crashes))
@@ -290,8 +292,8 @@ func (m *model) Check(t *rapid.T) {
 		}
 	}
 	last, inFlight, waiting := m.log.Stats().LastSeq, len(m.log.prefetch.inFlight), m.log.QueuedCount()
-	if last != m.seq || inFlight != len(m.inFlight) || waiting+inFlight != len(m.payload) {
-		t.Fatalf("got last sequence number %d, %d in flight, %d queued; want %d, %d, and %d in total", last, inFlight, waiting, m.seq, len(m.inFlight), len(m.payload))
+	if last != m.lastSeq || inFlight != len(m.inFlight) || waiting+inFlight != len(m.payload) {
+		t.Fatalf("got last sequence number %d, %d in flight, %d queued; want %d, %d, and %d in total", last, inFlight, waiting, m.lastSeq, len(m.inFlight), len(m.payload))
 	}
 	if n := m.log.prefetch.queuedCount; n > m.cfg.Capacity+minLoadCount {
 		t.Fatalf("%d records in memory", n)

@@ -11,9 +11,10 @@ import (
 	"forebay/wal/message"
 )
 
-// TestProperty07_BatchesAreFullOrTimedOut checks that, under any load, NextBatch returns either a
-// full batch immediately or all queued messages when the linger time ends. The drain chooses the
-// linger time based on the store's speed, which is tested in sink/drain.
+// TestProperty07_BatchesAreFullOrTimedOut checks that, under any load, NextBatch either returns a
+// full batch immediately, or returns all queued messages when the linger time (the wait for more
+// messages) ends. The tests in sink/drain cover how the drain derives the linger time from the
+// store's speed.
 func TestProperty07_BatchesAreFullOrTimedOut(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

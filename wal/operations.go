@@ -16,8 +16,8 @@ const (
 	opUpdateState                   // writes a message's state
 	opAdvance                       // skips sequence numbers and IDs; see AdvanceTo
 	opPad                           // writes padding; see fillMemtable
-	// opPut writes or deletes a replica of another node's data, or deletes a block kept by
-	// Config.RetainCompleted; see applyPut.
+	// opPut has two uses (see applyPut): it writes or deletes a replica of another node's data, and
+	// it deletes a block that was retained because of Config.RetainCompleted.
 	opPut
 )
 
@@ -25,18 +25,22 @@ const (
 type op struct {
 	kind       opKind
 	priority   message.Priority
-	id         message.ID // opAppend: set by the writer
+	id         message.ID // for opAppend, the writer assigns the ID
 	seq        uint64
 	payload    []byte // encoded message, state or value; for opPut, empty means delete
 	block      *block // opComplete: the message's block; nil if already complete
 	acceptedAt message.ClockReading
-	key        []byte // database key: opAppend's idempotency record, or opPut's value
+	// Key is a Badger key. For opAppend, it is the key of the idempotency record. For opPut, it is
+	// the key under which payload is stored.
+	key []byte
 
 	reservation *reservation          // opAppend: set if there is an idempotency key
 	callback    func(message.Receipt) // opAppend: set if the op came from Submit
 
 	// Results, set by the writer or by the remote key lookup.
-	replayed bool  // id and acceptedAt belong to an earlier message with the same idempotency key
+	// Replayed means that an earlier message has the same idempotency key. The fields id and
+	// acceptedAt then describe that earlier message.
+	replayed bool
 	err      error // why the op was not written
 }
 
@@ -69,9 +73,9 @@ func (l *Log) Append(ctx context.Context, m *message.Message) (message.Receipt, 
 	return out[0], out[0].Err
 }
 
-// AppendBatch appends msgs in order and stores each result in receipts, which must have the same
-// length. Some messages may be accepted while others are rejected. An error that affects the whole
-// batch is also returned.
+// AppendBatch appends msgs in order and stores the result for msgs[i] in receipts[i]. The two
+// slices must have the same length. Some messages may be accepted while others are rejected. If an
+// error affects the whole batch, AppendBatch also returns that error.
 func (l *Log) AppendBatch(
 	ctx context.Context, msgs []*message.Message, receipts []message.Receipt,
 ) error {
@@ -119,7 +123,8 @@ func (l *Log) Submit(m *message.Message, done func(message.Receipt)) {
 }
 
 // maxIdempotencyKeyBytes limits the combined length of an account ID and an idempotency key.
-// MaxRecordSize is low enough that a key of this length fits into its message's transaction.
+// MaxRecordSize leaves enough room for a message and a key of this length to fit into one
+// transaction.
 const maxIdempotencyKeyBytes = 2048
 
 // prepareAppend encodes m into o and reserves its idempotency key.
@@ -153,9 +158,10 @@ func (l *Log) Complete(ctx context.Context, entries []message.Entry) error {
 	return l.queue.commitOps(ctx, l.prefetch.completionOps(entries)...)
 }
 
-// UpdateState stores a new encoded state for a message, for example to cancel it. NextBatch and
-// Lookup return the state with the message. The error is ErrNotFound if the message is complete or
-// unknown, ErrWALFull, or ErrTooLarge (see MaxStateSize).
+// UpdateState stores a new encoded state for a message, for example to cancel the message.
+// NextBatch and Lookup return the state with the message. UpdateState returns ErrNotFound if the
+// message is completed or unknown, ErrWALFull if the WAL is full, and ErrTooLarge if state exceeds
+// MaxStateSize.
 func (l *Log) UpdateState(ctx context.Context, id message.ID, state []byte) error {
 	if len(state) > MaxStateSize {
 		size := len(state)
@@ -183,8 +189,8 @@ func (l *Log) SelfCheck(ctx context.Context) error {
 }
 
 // SetStorePosition records the embedded store's position, a counter that increases with every
-// change to that store. The position is persisted by the next commit, which happens shortly; see
-// StorePosition.
+// change to that store. The WAL's next commit, which follows shortly, saves the position to disk.
+// See StorePosition.
 func (l *Log) SetStorePosition(position uint64) {
 	l.contents.storePosition.Store(position)
 	l.wakeMaintainer()

@@ -15,19 +15,20 @@ const (
 	starvationAge     = 30 * time.Second
 	starvationDivisor = 10
 
-	// minLoadCount is the minimum number of messages read back from disk at once. With fewer, the
-	// seek would dominate the cost.
+	// minLoadCount is the minimum number of messages to read back from disk at once. If fewer were
+	// read, seeking to the first message would take most of the time.
 	minLoadCount = 2048
 
 	batchBytesDivisor = 4 // one NextBatch result holds at most about PrefetchBytes/4 bytes
 )
 
 // prefetchBuffer holds the messages that NextBatch will return. New messages stay in memory while
-// the buffer has capacity. Once it is full, they exist only on disk and are read back in order
-// later.
+// the buffer has capacity. Once the buffer is full, new messages exist only on disk and are read
+// back in order later.
 //
 // Invariants: within each priority, all messages up to lastLoadedID are in memory or have been
-// returned by NextBatch, and all later messages are only on disk. Blocks are loaded whole.
+// returned by NextBatch, and all later messages are only on disk. A block is never loaded
+// partially.
 type prefetchBuffer struct {
 	log *Log
 
@@ -41,7 +42,7 @@ type prefetchBuffer struct {
 	maxBytes int64
 	queues   [message.NumPriorities]priorityQueue
 	inFlight map[message.ID]inFlightEntry // returned by NextBatch but not yet complete
-	// Messages in memory that NextBatch has not yet returned.
+	// queuedCount is the number of messages in memory that NextBatch has not yet returned.
 	queuedCount int
 	bytes       int64 // payload size of the queued and in-flight messages
 }
@@ -60,11 +61,12 @@ type inFlightEntry struct {
 
 // priorityQueue is the FIFO queue of the messages of one priority.
 type priorityQueue struct {
-	inMemory      []queuedEntry   // in ascending ID order
-	lastLoadedID  message.ID      // last message loaded into memory; see prefetchBuffer
-	lastDurableID message.ID      // last message on disk
-	diskOnlyCount int             // messages after lastLoadedID, up to lastDurableID
-	oldestOnDisk  message.Instant // lower bound on the acceptance time of disk-only messages
+	inMemory      []queuedEntry // in ascending ID order
+	lastLoadedID  message.ID    // last message loaded into memory; see prefetchBuffer
+	lastDurableID message.ID    // last message on disk
+	diskOnlyCount int           // number of messages after lastLoadedID, up to lastDurableID
+	// No message that is only on disk was accepted before oldestOnDisk.
+	oldestOnDisk message.Instant
 }
 
 func (q *priorityQueue) len() int { return len(q.inMemory) + q.diskOnlyCount }
@@ -118,8 +120,8 @@ func (b *prefetchBuffer) completionOps(entries []message.Entry) []op {
 	return ops
 }
 
-// onCommit adds a committed batch's new messages to the buffer and releases its completed messages.
-// Only the writer calls it.
+// onCommit adds a committed batch's new messages to the buffer, and removes the messages that the
+// batch marked complete. Only the WAL's writer calls it.
 func (b *prefetchBuffer) onCommit(committed *batch) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -128,16 +130,16 @@ func (b *prefetchBuffer) onCommit(committed *batch) {
 	}
 	for _, o := range committed.ops {
 		if o.kind == opComplete {
-			b.bytes -= b.inFlight[o.id].size // 0 if the message was already complete
+			b.bytes -= b.inFlight[o.id].size // the size is 0 if the message was already complete
 			delete(b.inFlight, o.id)
 		}
 	}
 	signal(b.wake)
 }
 
-// addBlock queues the messages of a new block. They stay in memory only if the buffer has capacity
-// for them and all earlier queued messages of their priority are in memory too. Otherwise they are
-// read back from disk later.
+// addBlock queues the messages of a new block. The messages stay in memory only if the buffer has
+// capacity for them and no earlier queued message of the same priority is only on disk. Otherwise
+// the new messages are read back from disk later.
 func (b *prefetchBuffer) addBlock(blk *blockBuilder) {
 	first, size := blk.ops[0], int64(0)
 	for _, o := range blk.ops {
@@ -172,8 +174,8 @@ func (l *Log) QueuedCount() (n int) {
 	return n
 }
 
-// backlog returns the number of incomplete messages per priority and the acceptance time of the
-// oldest, which is message.Never if there is none.
+// backlog returns the number of incomplete messages per priority, and the time when the oldest
+// incomplete message was accepted. That time is message.Never if all messages are complete.
 func (b *prefetchBuffer) backlog() (counts [message.NumPriorities]int, oldest message.Instant) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -251,8 +253,8 @@ func (b *prefetchBuffer) collectBatch(max int) (out []message.Entry, err error) 
 	if err == nil {
 		err = b.log.loadStates(out)
 	}
-	// Return the messages despite the error. They are already dequeued, so no later call would
-	// return them.
+	// Return the messages in out despite the error. They are already dequeued, so no later call
+	// would return them.
 	if err != nil && len(out) > 0 {
 		b.log.cfg.Logger.Error("cannot read messages back from the WAL", "err", err)
 		return out, nil
@@ -261,9 +263,9 @@ func (b *prefetchBuffer) collectBatch(max int) (out []message.Entry, err error) 
 }
 
 // allocateBatch decides how many messages of each priority go into a batch of at most max messages.
-// Each priority whose oldest message has waited longer than starvationAge first gets a tenth, and
-// the rest is assigned in priority order. total is the sum of counts, and bytes is the batch's
-// approximate size limit.
+// First, each priority whose oldest message has waited longer than starvationAge gets a tenth of
+// the batch. The rest of the batch is assigned in priority order. Of the results, total is the sum
+// of counts, and bytes is the batch's approximate size limit.
 func (b *prefetchBuffer) allocateBatch(
 	max int, now message.Instant,
 ) (counts [message.NumPriorities]int, total int, bytes int64) {
@@ -286,8 +288,8 @@ func (b *prefetchBuffer) allocateBatch(
 }
 
 // takeFromQueue appends up to n messages of priority p to out, loading them from disk if necessary.
-// It stops only after their total size has exceeded the limit given in bytes, so it takes at least
-// one message if there is any.
+// The bytes argument is a soft limit: takeFromQueue stops only after the total size of the messages
+// has exceeded it. At least one message is therefore taken if any is queued.
 func (b *prefetchBuffer) takeFromQueue(
 	p message.Priority, n int, bytes int64, out []message.Entry,
 ) ([]message.Entry, error) {
@@ -306,7 +308,7 @@ func (b *prefetchBuffer) takeFromQueue(
 }
 
 // takeFromMemory moves up to n in-memory messages of priority p to out and marks them as in flight.
-// It also returns the remaining byte budget.
+// It returns the extended slice and what is left of the byte budget given in bytes.
 func (b *prefetchBuffer) takeFromMemory(
 	p message.Priority, n int, bytes int64, out []message.Entry,
 ) ([]message.Entry, int64) {
@@ -326,8 +328,8 @@ func (b *prefetchBuffer) takeFromMemory(
 }
 
 // loadFromDisk reads queued messages of priority p from disk into memory and returns how many it
-// loaded. It loads at least n, if that many exist and fit into the buffer. It holds no lock during
-// the read, so the writer is not blocked.
+// loaded. It loads at least n messages, provided that n exist and fit into the buffer. It holds no
+// lock while it reads the disk, so the WAL's writer is not blocked.
 func (b *prefetchBuffer) loadFromDisk(p message.Priority, n int) (int, error) {
 	b.mu.Lock()
 	q, freeBytes := b.queues[p], b.maxBytes-b.bytes
@@ -347,9 +349,9 @@ func (b *prefetchBuffer) loadFromDisk(p message.Priority, n int) (int, error) {
 }
 
 // addLoaded queues the messages that loadFromDisk has read, and returns how many expected messages
-// were missing on disk. That number is known only if the read covered the whole queue: it reached
-// the last ID of its range (the parameter to), and no block has been added since. Otherwise
-// addLoaded returns 0.
+// were missing on disk. That number is known only if the read covered the whole queue, which
+// requires that reachedEnd is true and that the parameter to is still the queue's last durable ID.
+// Otherwise addLoaded returns 0.
 func (b *prefetchBuffer) addLoaded(
 	p message.Priority, found []queuedEntry, reachedEnd bool, to message.ID,
 ) int {

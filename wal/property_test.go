@@ -75,7 +75,9 @@ func TestProperty06_FullMeansOnDiskOrRejected(t *testing.T) {
 		rapid.Check(sim.TB(t), func(r *rapid.T) {
 			cfg := tinyConfig(t)
 			cfg.Capacity = rapid.IntRange(1, 50).Draw(r, "capacity")
-			const emptyLog = 3<<20 + 2*tinyMemTable // the size of the files that Badger maps
+			// emptyLog is the disk usage of an empty WAL: the size of the files that Badger
+			// memory-maps.
+			const emptyLog = 3<<20 + 2*tinyMemTable
 			cfg.MaxDiskBytes = emptyLog + message.Size(rapid.Int64Range(64<<10, 1<<20).Draw(r, "free bytes"))
 			size := rapid.IntRange(100, 25_000).Draw(r, "size")
 			l := mustOpen(t, cfg)
@@ -88,7 +90,8 @@ func TestProperty06_FullMeansOnDiskOrRejected(t *testing.T) {
 					want[receipt.ID] = m.AppendEncoded(nil)
 				case errors.Is(err, message.ErrWALFull):
 					rejected++
-					time.Sleep(maintenanceInterval) // the disk is measured again, which may end the rejections
+					// The WAL measures free disk space again, and may then stop rejecting messages.
+					time.Sleep(maintenanceInterval)
 					synctest.Wait()
 				default:
 					r.Fatal(err)
@@ -289,7 +292,7 @@ func TestProperty21_StarvingPriorityGetsATenth(t *testing.T) {
 			clock.stepWall(time.Duration(rapid.Int64Range(-1e15, 1e15).Draw(r, "step")))
 			starved := age > starvationAge
 			fill(400, 0)
-			fill(1, low) // a new message must not reset the priority's age
+			fill(1, low) // a new message must not reset the waiting time of its priority
 			n := rapid.IntRange(10, 300).Draw(r, "max")
 			got, err := l.NextBatch(background(), n, 0)
 			if err != nil || len(got) != n {

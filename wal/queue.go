@@ -24,8 +24,9 @@ type request struct {
 
 func newRequest(ops []op) *request { return &request{ops: ops, done: make(chan struct{})} }
 
-// wait blocks until the writer has finished the request, and returns its error. If ctx is done or
-// stalled is closed first, the outcome is unknown and the writer may still modify the ops.
+// wait blocks until the writer has finished the request, and returns the request's error. If ctx is
+// done or stalled is closed first, the outcome is unknown and the writer may still modify the
+// request's ops.
 func (r *request) wait(ctx context.Context, stalled <-chan struct{}) error {
 	select {
 	case <-r.done:
@@ -37,8 +38,8 @@ func (r *request) wait(ctx context.Context, stalled <-chan struct{}) error {
 	}
 }
 
-// Limits for a batch of messages from Submit. A single goroutine runs all callbacks of a batch, so
-// these limits bound how long the last callback waits for the others.
+// Limits on the size of a batch of messages from Submit. A single goroutine runs all callbacks of a
+// batch in turn, so these limits bound how long the last callback has to wait.
 const (
 	maxBatchMessages = 512
 	maxBatchBytes    = 1 << 20
@@ -53,17 +54,19 @@ var requestPool = sync.Pool{New: func() any { return new(request) }}
 
 // requestQueue holds the requests that are waiting for the writer.
 //
-// Messages from Submit are collected into batches. Batching adds no delay: a batch accepts more
-// messages only while it is waiting for the writer, or for its turn to look up idempotency keys on
-// other nodes.
+// Messages from Submit are collected into batches. Batching adds no delay, because a batch takes
+// more messages only while it has to wait anyway: either for the writer, or for its turn to look up
+// idempotency keys on other nodes.
 type requestQueue struct {
 	keys      keyReservations
 	wake      chan struct{}  // capacity 1
 	callbacks sync.WaitGroup // the goroutines that run each batch's callbacks
 
-	mu          sync.Mutex // guards the fields below and the contents of open batches
-	requests    []*request // ready for the writer
-	openBatches []*request // still accepting messages; one per needsKeyLookup/critical pair
+	mu       sync.Mutex // guards the fields below and the contents of open batches
+	requests []*request // ready for the writer
+	// openBatches holds the batches that still accept messages. There is at most one for each
+	// combination of needsKeyLookup and critical.
+	openBatches []*request
 	closed      bool
 }
 
@@ -112,9 +115,9 @@ func (q *requestQueue) commitOps(ctx context.Context, ops ...op) error {
 	return err
 }
 
-// addToBatch adds an append to the matching open batch, opening a new batch if necessary. Unless it
-// returns an error, o's callback is called exactly once: when the writer has finished the batch, or
-// when stalled is closed.
+// addToBatch adds the append operation o to the matching open batch, and opens a new batch if
+// necessary. If addToBatch returns nil, o's callback is called exactly once: when the writer has
+// finished the batch, or when stalled is closed.
 func (q *requestQueue) addToBatch(o *op, stalled <-chan struct{}) error {
 	needsKeyLookup, critical := q.keys.needsRemoteLookup(o), o.priority == message.Critical
 	q.mu.Lock()
@@ -154,16 +157,17 @@ func (q *requestQueue) openBatchLocked(needsKeyLookup, critical bool, stalled <-
 	q.callbacks.Go(func() { q.runCallbacks(req, stalled) })
 }
 
-// runCallbacks waits until a batch is written and then calls each message's callback with its
-// receipt. It runs in its own goroutine, so that the writer never waits for a callback or a remote
-// key lookup.
+// runCallbacks waits until the batch req is written, and then passes each message's receipt to that
+// message's callback. Each batch's runCallbacks runs in its own goroutine, so that the writer never
+// waits for a callback or for an idempotency key lookup on another node.
 func (q *requestQueue) runCallbacks(req *request, stalled <-chan struct{}) {
 	var err error
 	if req.needsKeyLookup {
 		q.keys.lookupSlots <- struct{}{}
 		q.closeBatch(req)
 		err = q.submit(context.Background(), req, stalled)
-		<-q.keys.lookupSlots // held through the commit, so that lookups do not outpace the disk
+		// The slot was held until the commit ended, so that key lookups do not outpace the disk.
+		<-q.keys.lookupSlots
 	} else {
 		err = req.wait(context.Background(), stalled)
 		q.closeBatch(req) // if the disk hangs, the writer may not have closed the batch yet
@@ -187,9 +191,10 @@ func (q *requestQueue) closeBatch(req *request) {
 	q.openBatches = slices.DeleteFunc(q.openBatches, func(r *request) bool { return r == req })
 }
 
-// takeAll empties the queue. It appends the queued requests to waiting, which holds the requests
-// that did not fit into the writer's previous commit, and returns the combined list in write order.
-// Batches in that list accept no more messages. closed reports whether the queue has been closed.
+// takeAll empties the queue and returns all unwritten requests in write order. The result combines
+// the queued requests with waiting, the requests that did not fit into the writer's previous
+// commit. No more messages can be added to the returned batches. closed reports whether the queue
+// has been closed.
 func (q *requestQueue) takeAll(waiting []*request) (all []*request, closed bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -203,9 +208,9 @@ func (q *requestQueue) takeAll(waiting []*request) (all []*request, closed bool)
 	return all, q.closed
 }
 
-// promoteCritical moves the first request with critical priority to the second position, unless it
-// is already first. It runs before every commit, so during a backlog critical and other requests
-// alternate, and neither kind starves.
+// promoteCritical moves the first critical request in reqs to the second position, unless that
+// request is already first. promoteCritical runs before every commit. During a backlog, critical
+// and other requests therefore alternate, and neither kind starves.
 func promoteCritical(reqs []*request) {
 	i := slices.IndexFunc(reqs, func(r *request) bool { return r.critical })
 	if i > 1 {

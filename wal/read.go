@@ -11,9 +11,10 @@ import (
 	"forebay/wal/message"
 )
 
-// readRange reads from disk the incomplete messages of priority p with IDs in the range (from, to].
-// It reads whole blocks until it has n messages or about maxBytes. The result more is true if it
-// stopped before the end of the range. A corrupt block puts the WAL into the failed state.
+// readRange reads from disk the messages of priority p that have not been completed and whose IDs
+// are in the range (from, to]. It reads whole blocks until it has n messages or about maxBytes. It
+// returns more as true if it stopped before the end of the range. A corrupt block puts the WAL into
+// the failed state.
 func (l *Log) readRange(
 	p message.Priority, from, to message.ID, n int, maxBytes int64,
 ) (found []queuedEntry, more bool, err error) {

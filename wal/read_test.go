@@ -11,9 +11,9 @@ import (
 	"forebay/wal/message"
 )
 
-// TestFindByPayload checks that the search finds every matching message, whether queued or in
-// flight, and no complete message.
-func TestFindByPayload(t *testing.T) {
+// TestFindByPayloadReturnsOnlyIncompleteMatches checks that the search finds every matching
+// message, whether queued or in flight, and no complete message.
+func TestFindByPayloadReturnsOnlyIncompleteMatches(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := mustOpen(t, testConfig(t))

@@ -62,9 +62,9 @@ func TestBatchSharesOneRemoteLookup(t *testing.T) {
 	})
 }
 
-// TestRemoteLookupResults checks that a message whose key is in use on another node is not written,
-// and that a panic in the lookup fails only its own batch.
-func TestRemoteLookupResults(t *testing.T) {
+// TestRemoteConflictOrPanicPreventsWrite checks that a message whose key is in use on another node
+// is not written, and that a panic in the lookup fails only its own batch.
+func TestRemoteConflictOrPanicPreventsWrite(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := mustOpen(t, testConfig(t))
@@ -90,7 +90,8 @@ func TestRemoteLookupResults(t *testing.T) {
 }
 
 // TestCheckKeyConflicts checks that an append in progress prevents another node from using the same
-// idempotency key. If the other node passes yield, the local append must fail instead.
+// idempotency key. If CheckKeyConflicts is called with yield set to true, the other node wins and
+// the local append must fail.
 func TestCheckKeyConflicts(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -140,9 +141,9 @@ func TestConcurrentRetriesAreBothReplayed(t *testing.T) {
 	})
 }
 
-// TestNoReplayBeforeSync covers the window between commit and sync, when the idempotency record is
-// readable but a power failure would lose its message. In that window, lookups must not reveal the
-// message's ID, and another node must not be able to take over the key.
+// TestNoReplayBeforeSync covers the window between a commit and its sync. In that window, the
+// idempotency record is readable, but a power failure would lose the message. Lookups must not yet
+// reveal the message's ID, and another node must not be able to take over the idempotency key.
 func TestNoReplayBeforeSync(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -23,8 +23,8 @@ func isReplicaKey(key []byte) bool {
 		key[priorityOffset] >= replicaPriorityOffset
 }
 
-// localBlockKey returns the key under which this WAL stores a block, which is a replica key if the
-// block comes from another node.
+// localBlockKey returns the key under which this WAL stores a block. For a block from another node,
+// that is the key of the block's replica.
 func (l *Log) localBlockKey(lastID message.ID) []byte {
 	key := blockKey(lastID)
 	if lastID.Node() != l.cfg.Node {
@@ -91,9 +91,10 @@ func (l *Log) ApplyReplicaChanges(
 	return cmp.Or(l.queue.commitOps(ctx, ops...), errFull)
 }
 
-// changeToOp validates a replicated change and converts it to an op, shifting its messages'
-// monotonic timestamps by clockOffset. It rejects a value that is too large for this WAL's LSM
-// tree, because Badger would write such a value to its value log, which is never synced.
+// changeToOp validates a replicated change and converts the change to an op. The monotonic
+// timestamps of the change's messages are shifted by clockOffset. A value that is too large for
+// this WAL's LSM tree is rejected, because Badger would write such a value to the value log, which
+// is never synced.
 func (l *Log) changeToOp(clockOffset time.Duration, key, value []byte) (o op, err error) {
 	isBlock := len(key) == blockKeySize && key[0] == prefixBlock
 	isState := len(key) == 1+idSize && key[0] == prefixState
@@ -113,7 +114,8 @@ func (l *Log) changeToOp(clockOffset time.Duration, key, value []byte) (o op, er
 	if _, err := verifyValue(value, key); err != nil {
 		return o, err
 	}
-	if !isBlock || clockOffset.Abs() < time.Second { // too small an offset to affect TTLs
+	// A clock offset of less than a second is too small to affect TTLs.
+	if !isBlock || clockOffset.Abs() < time.Second {
 		return o, nil
 	}
 	recs, err := decodeBlock(nil, key, value)
@@ -127,8 +129,8 @@ func (l *Log) changeToOp(clockOffset time.Duration, key, value []byte) (o op, er
 	return o, err
 }
 
-// applyPut writes or deletes a block or a state. Deleting a block also deletes the states of its
-// messages.
+// applyPut writes or deletes one key, which holds either a block or the state of a message.
+// Deleting a block also deletes the states of the block's messages.
 func (w *writer) applyPut(b *batch, o *op) {
 	old, err := getValue(b.txn, o.key)
 	b.recordError(err)
@@ -138,12 +140,14 @@ func (w *writer) applyPut(b *batch, o *op) {
 		if isReplicaKey(o.key) {
 			w.contents.replicaBytes.Add(sizeDelta)
 		} else {
-			// Not a replica, so DeleteBlocks is deleting a retained block.
+			// The block is not a replica, so this op comes from DeleteBlocks and deletes a retained
+			// block.
 			w.contents.retainedBytes.Add(sizeDelta)
 		}
 	}
 	switch {
-	// Nothing to write. This happens because two nodes may send each other the same replicas.
+	// The stored value is already identical. This happens because two nodes may send each other the
+	// same replicas.
 	case bytes.Equal(o.payload, old):
 	case len(o.payload) > 0:
 		b.set(o.key, o.payload)
@@ -179,9 +183,9 @@ func (l *Log) ListBlocks() (byNode map[uint16][]message.ID, err error) {
 	return byNode, err
 }
 
-// ReadBlock returns all messages of a block, including complete ones, and the replication changes
-// that recreate the block and its states on a WAL follower. Both are empty if the block does not
-// exist.
+// ReadBlock returns all messages of a block, including those already marked complete. It also
+// returns the replication changes from which a WAL follower can recreate the block and the states
+// of its messages. Both results are empty if the block does not exist.
 func (l *Log) ReadBlock(lastID message.ID) (entries []message.Entry, changes []byte, err error) {
 	err = l.db.Read(nil, func(txn *badger.Txn) error {
 		value, err := getValue(txn, l.localBlockKey(lastID))
@@ -206,8 +210,8 @@ func (l *Log) ReadBlock(lastID message.ID) (entries []message.Entry, changes []b
 }
 
 // TakeCompletedBlocks returns the blocks whose last remaining message was drained to the store
-// since the previous call. Config.RetainCompleted keeps these blocks on disk until they are passed
-// to DeleteBlocks. Without that setting, the result is always empty.
+// since the previous call. If Config.RetainCompleted is set, these blocks stay on disk until they
+// are passed to DeleteBlocks. If it is not set, the result is always empty.
 func (l *Log) TakeCompletedBlocks() (blocks []message.ID) {
 	c := l.contents
 	c.mu.Lock()
@@ -216,8 +220,8 @@ func (l *Log) TakeCompletedBlocks() (blocks []message.ID) {
 	return blocks
 }
 
-// DeleteBlocks deletes blocks that came from TakeCompletedBlocks or are replicas of another node's
-// blocks. Each block is identified by the ID of its last message.
+// DeleteBlocks deletes the given blocks. Each must be a block that TakeCompletedBlocks returned, or
+// a replica of another node's block. A block is identified by the ID of its last message.
 func (l *Log) DeleteBlocks(ctx context.Context, blocks []message.ID) error {
 	if len(blocks) == 0 {
 		return nil

@@ -12,8 +12,8 @@ import (
 	"forebay/wal/message"
 )
 
-// followerClockOffset is how far the follower's monotonic clock is ahead of the clock of the owner,
-// the WAL that accepted the messages.
+// followerClockOffset is how far the WAL follower's monotonic clock is ahead of the owner's clock.
+// The owner is the WAL that accepted the messages.
 const followerClockOffset = 4 * 24 * time.Hour
 
 // replicatedPair is two WALs: owner accepts messages, and follower holds their replicas.
@@ -69,9 +69,10 @@ func (c *replicatedPair) replicas() (all []message.Entry) {
 	return all
 }
 
-// TestFollowerStoresAndDeletesReplicas checks that a WAL follower stores replicas of another WAL's messages and
-// states. The follower must never return the replicas from NextBatch, must keep them across a
-// salvage and a restart, and must delete them when the other WAL completes the messages.
+// TestFollowerStoresAndDeletesReplicas checks that a WAL follower stores replicas of another WAL's
+// messages and states. The follower's NextBatch must never return the replicas. The follower must
+// keep the replicas across a salvage and a restart, and must delete them when the other WAL
+// completes the messages.
 func TestFollowerStoresAndDeletesReplicas(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -186,9 +187,9 @@ func TestRetainedBlocksStayUntilDeleted(t *testing.T) {
 	})
 }
 
-// TestPauseBetweenCommits checks that all messages that arrive during the pause returned by
-// Config.Replicate share one commit.
-func TestPauseBetweenCommits(t *testing.T) {
+// TestMessagesArrivingDuringPauseShareOneCommit checks that all messages that arrive during the
+// pause returned by Config.Replicate share one commit.
+func TestMessagesArrivingDuringPauseShareOneCommit(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var commits atomic.Int32

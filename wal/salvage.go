@@ -19,7 +19,7 @@ import (
 type Summary struct {
 	Node     uint16 `json:"node"`
 	LastSeq  uint64 `json:"last_seq"` // highest sequence number issued
-	Pending  uint64 `json:"waiting"`  // readable messages that are not yet complete
+	Pending  uint64 `json:"waiting"`  // readable messages that have not been marked as completed
 	Complete uint64 `json:"complete"`
 
 	// Set only by Salvage.
@@ -58,11 +58,11 @@ func Verify(dir string) (s Summary, err error) {
 var ErrNothingToSalvage = errors.New("the WAL is intact: there is nothing to salvage")
 
 // Salvage recovers a corrupt WAL. It copies every readable message to a new WAL in dir and moves
-// the corrupt WAL to a sibling directory. The returned findings are the only record of the accepted
-// messages that could not be recovered, because the new WAL marks them as complete. Salvage needs
-// about 30 bytes of memory per message.
+// the corrupt WAL to a sibling directory. The new WAL marks unrecoverable messages as complete, so
+// the returned Summary.Findings are the only record of their loss. Salvage needs about 30 bytes of
+// memory per message.
 //
-// If the WAL has no findings, it is left unchanged and the error is ErrNothingToSalvage.
+// If Verify finds no corruption, the WAL is left unchanged and the error is ErrNothingToSalvage.
 func Salvage(dir string) (s Summary, err error) {
 	if s, err = Verify(dir); err == nil && len(s.Findings) == 0 {
 		err = ErrNothingToSalvage
@@ -85,8 +85,9 @@ func Salvage(dir string) (s Summary, err error) {
 			lost += f.LastSeq - f.FirstSeq + 1
 		}
 	}
-	// Build the new WAL next to the corrupt one and then swap the two atomically. dir must never be
-	// missing, because a node that started at that moment would create an empty WAL.
+	// Build the new WAL next to the corrupt one and then swap the two atomically. The directory dir
+	// must exist at all times, because a node that found it missing at startup would create an
+	// empty WAL.
 	timestamp := time.Now().UTC().Format("20060102T150405.000Z")
 	siblingDir := filepath.Clean(dir) + ".corrupt-" + timestamp
 	if err = insp.rebuild(dir, siblingDir); err == nil {
@@ -148,7 +149,8 @@ func (insp *inspection) markMissingComplete() {
 	if n := len(insp.readable); n > 0 {
 		advance(insp.readable[n-1])
 	}
-	if insp.highWater.Node == 0 { // the HIGHWATER file was lost, and with it the node number
+	// The node ID is unknown, because the HIGHWATER file that held it was lost.
+	if insp.highWater.Node == 0 {
 		insp.highWater.Node = cp.ID.Node()
 	}
 	cp.Completed = cp.Seq - insp.incompleteCount

@@ -117,7 +117,7 @@ func TestInvalidBlocksAreReported(t *testing.T) {
 	id := message.NewID(1<<41, 0, 7, 1, 5)
 	for name, block := range map[string]struct {
 		key []byte
-		seq uint64 // 0 means an empty value
+		seq uint64 // the sequence number in the block; 0 means that the block's value is empty
 	}{
 		"short key":                    {[]byte("a\x01short"), 0},
 		"wrong priority":               {append(priorityPrefix(nil, timeBucketOf(id), 2), id[:]...), 1},
@@ -156,8 +156,8 @@ func TestInvalidBlocksAreReported(t *testing.T) {
 	}
 }
 
-// TestReappearingDeletedBlockIsIgnored checks that a complete message stays complete if its deleted block
-// reappears on disk.
+// TestReappearingDeletedBlockIsIgnored checks that a message that the WAL has marked as complete
+// stays complete, even if the message's deleted block reappears on disk.
 func TestReappearingDeletedBlockIsIgnored(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)
@@ -298,9 +298,9 @@ func TestCompletionSetStaysSmallAfterBillionsOfMessages(t *testing.T) {
 	}
 }
 
-// TestSalvageOfCorruptBlock corrupts one block of messages. Salvage must report that block's
-// incomplete messages as lost, and recover the messages in the other blocks.
-func TestSalvageOfCorruptBlock(t *testing.T) {
+// TestSalvageLosesOnlyTheCorruptBlock corrupts one block of messages. Salvage must report that
+// block's incomplete messages as lost, and recover the messages in the other blocks.
+func TestSalvageLosesOnlyTheCorruptBlock(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)

@@ -7,14 +7,15 @@ import (
 )
 
 // stallDetector detects a hung disk, on which a commit neither succeeds nor fails. The commit
-// itself keeps waiting, but after Config.CommitTimeout its callers get ErrCommitTimeout, and new
-// requests are rejected until the commit finishes.
+// itself cannot be interrupted. After Config.CommitTimeout, the callers that wait for the commit
+// get ErrCommitTimeout, and new requests are rejected until the commit finishes.
 type stallDetector struct {
 	timeout time.Duration
 	logger  *slog.Logger
 	timer   *time.Timer // runs during each commit
 
-	// stalledCh is closed when a commit times out, and replaced when that commit finishes.
+	// stalledCh is closed when a commit times out. When that commit finally finishes, stalledCh is
+	// replaced with a new channel.
 	stalledCh atomic.Pointer[chan struct{}]
 }
 
@@ -45,7 +46,9 @@ func (s *stallDetector) endCommit() {
 	if s.timer.Stop() {
 		return
 	}
-	<-s.stalled() // wait for the timer's function, which may still be running
+	// The timer has fired. Wait until its function, which may still be running, has signaled the
+	// stall.
+	<-s.stalled()
 	s.reset()
 	s.logger.Warn("WAL disk is responding again; accepting messages")
 }

@@ -79,8 +79,8 @@ func TestHungDiskTimesOutAndRejectsAppends(t *testing.T) {
 	})
 }
 
-// TestSlowDiskIsNotStalled checks that the timeout applies to each commit separately, and that a
-// stall ends when the slow commit finishes.
+// TestSlowDiskIsNotStalled checks that Config.CommitTimeout applies to each commit separately, and
+// that a stall ends when the slow commit finishes.
 func TestSlowDiskIsNotStalled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		detector := newStallDetector(Config{CommitTimeout: time.Second}.withDefaults())
@@ -95,7 +95,7 @@ func TestSlowDiskIsNotStalled(t *testing.T) {
 			if isClosed(detector.stalled()) {
 				t.Error("still stalled after endCommit")
 			}
-			time.Sleep(time.Minute) // idle time between commits must not count
+			time.Sleep(time.Minute) // idle time between commits must not count as a stall
 		}
 	})
 }

@@ -121,8 +121,8 @@ func TestBlockedCallbackDoesNotBlockWriter(t *testing.T) {
 	})
 }
 
-// TestCriticalMessagesAreWrittenAheadOfBacklog checks that critical messages are written ahead of a backlog, and
-// that a flood of them does not starve other messages.
+// TestCriticalMessagesAreWrittenAheadOfBacklog checks that critical messages are written before
+// other waiting messages, and that a flood of critical messages does not starve the others.
 func TestCriticalMessagesAreWrittenAheadOfBacklog(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -154,9 +154,10 @@ func TestCriticalMessagesAreWrittenAheadOfBacklog(t *testing.T) {
 	})
 }
 
-// TestSubmitToHungDisk checks that the messages in the blocked commit and those queued behind it
-// get ErrCommitTimeout, and that their callbacks are not called again when the disk recovers.
-func TestSubmitToHungDisk(t *testing.T) {
+// TestSubmitToHungDiskTimesOutExactlyOnce blocks a commit. The messages in that commit and the
+// messages queued behind it must get ErrCommitTimeout. Their callbacks must not be called again
+// when the disk recovers.
+func TestSubmitToHungDiskTimesOutExactlyOnce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cfg := testConfig(t)

@@ -7,10 +7,10 @@ import (
 )
 
 // timeline is a monotonic clock that survives restarts. It measures message delays and TTLs
-// independently of wall clock steps. While the WAL is open, it follows the system's monotonic
-// clock, and each commit saves a reading of both the timeline and the wall clock. The next Open
-// resumes from the saved timeline value. It adds the downtime as measured by the wall clock, the
-// only clock that kept running.
+// independently of jumps in the wall clock. While the WAL is open, the timeline follows the
+// system's monotonic clock, and each commit saves a reading of both the timeline and the wall
+// clock. The next Open resumes from the saved timeline value plus the downtime. The downtime is
+// measured by the wall clock, the only clock that kept running.
 type timeline struct {
 	clock func() (wall time.Time, elapsed time.Duration)
 	start message.Instant // the timeline's value when elapsed is 0
@@ -26,8 +26,9 @@ func systemClock() func() (time.Time, time.Duration) {
 	}
 }
 
-// resumeTimeline continues the timeline from the last reading on disk, or starts a new timeline if
-// last is zero. If the wall clock is now earlier than that reading, the downtime counts as zero.
+// resumeTimeline continues the timeline from last, the latest clock reading saved on disk. If last
+// is zero, it starts a new timeline. If the wall clock is now earlier than the saved reading, the
+// downtime counts as zero.
 func resumeTimeline(clock func() (time.Time, time.Duration), last message.ClockReading) timeline {
 	wall, elapsed := clock()
 	instant := message.Instant(wall.UnixMilli())

@@ -36,8 +36,9 @@ func TestFullWALRejectsStateUpdates(t *testing.T) {
 	})
 }
 
-// TestCompletingManyMessagesWithStateFitsTransactions covers the worst case for transaction size:
-// each message is alone in its block and has a state, so completing it deletes two keys.
+// TestCompletingManyMessagesWithStateFitsTransactions covers the worst case for transaction size.
+// Each message is alone in its block and has a stored state, so completing the message deletes two
+// keys.
 func TestCompletingManyMessagesWithStateFitsTransactions(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -9,7 +9,7 @@ import (
 	"forebay/wal/message"
 )
 
-// writer holds the state of the single goroutine that writes to the database.
+// writer holds the state of the single goroutine that writes to the WAL's Badger database.
 type writer struct {
 	log         *Log
 	contents    *contents      // shortcut for log.contents
@@ -60,9 +60,10 @@ func (w *writer) run() {
 // spacePollInterval is how often the writer retries while the disk is full.
 const spacePollInterval = 50 * time.Millisecond
 
-// handleDiskFull fails appends that have not started, and requests without ops, with ErrWALFull. It
-// pauses and then returns the other requests, such as completions, for a retry, because they
-// generally free more space than they use. If the WAL is closing, all requests fail.
+// handleDiskFull decides what happens to reqs when the disk is full. Two kinds of request fail with
+// ErrWALFull: appends of which nothing has been written yet, and requests without ops. The other
+// requests, such as completions, generally free more space than they use, so handleDiskFull sleeps
+// briefly and returns them for a retry. If the WAL is closing, all requests fail.
 func (w *writer) handleDiskFull(reqs []*request, closed bool) []*request {
 	reqs = slices.DeleteFunc(reqs, func(r *request) bool {
 		isAppend := len(r.ops) > 0 && r.ops[0].kind == opAppend
@@ -119,8 +120,8 @@ func (w *writer) writeTransaction(reqs []*request) (finished int, err error) {
 	return finished, nil
 }
 
-// fillBatch adds ops to the batch until it is full, and returns the number of requests whose ops
-// have all been added.
+// fillBatch adds the requests' ops to the batch until the batch is full. It returns the number of
+// requests for which every op has been added.
 func (w *writer) fillBatch(b *batch, reqs []*request) (finished int) {
 	for _, r := range reqs {
 		for r.addedOps < len(r.ops) {
@@ -151,10 +152,11 @@ func (w *writer) opCost(b *batch, o *op) (size, count int64) {
 	}
 	hasStates := w.contents.stateCount.Load() > 0
 	switch {
-	case hasStates && o.kind == opComplete: // may delete a state as well as a block
+	case hasStates && o.kind == opComplete: // may delete the message's state as well as its block
 		size += entryOverhead
 		count++
-	case hasStates && o.kind == opPut && len(o.payload) == 0: // may delete all of a block's states
+	// This op deletes a block, and may also delete the state of every message in the block.
+	case hasStates && o.kind == opPut && len(o.payload) == 0:
 		size += maxBlockBytes
 		count += int64(maxBlockBytes / recordHeaderSize)
 	}
@@ -196,9 +198,10 @@ func (w *writer) addOp(b *batch, o *op) bool {
 // margin is needed because Badger's TTL uses the wall clock, which may be stepped forward.
 const defaultIdempotencySlack = time.Hour
 
-// claimIdempotencyKey tries to claim o's idempotency key and reports whether the message should be
-// written. If not, o already holds its result: a replayed receipt or an error, from this node or
-// from the remote key lookup.
+// claimIdempotencyKey tries to claim o's idempotency key and reports whether o's message should be
+// written. If it returns false, o already has its result, which is either an error or the receipt
+// of an earlier message with the same key. That result comes from this node or from the key lookup
+// on other nodes.
 func (w *writer) claimIdempotencyKey(b *batch, o *op) bool {
 	if o.replayed || o.err != nil {
 		return false
@@ -228,7 +231,8 @@ func (w *writer) applyAppend(b *batch, o *op) {
 	o.id = w.nextID(uint64(b.now.Wall), o.priority)
 	o.acceptedAt = b.now
 	if chunk, bit := locateSeq(o.seq); bit == 0 {
-		b.dirtyChunks[chunk] = true // a new bitmap must be committed with its first message
+		// A new completion bitmap must be committed together with the first message that it covers.
+		b.dirtyChunks[chunk] = true
 	}
 	b.addMessage(o, w.getBuffer)
 	if o.key != nil {
@@ -309,7 +313,8 @@ func (w *writer) applyUpdateState(b *batch, o *op) {
 	}
 }
 
-// applyAdvance moves the last sequence number and ID forward to those of o; see AdvanceTo.
+// applyAdvance raises the WAL's last sequence number to o.seq and its last ID to o.id; see
+// AdvanceTo.
 func (w *writer) applyAdvance(b *batch, o *op) {
 	if o.id.Compare(w.lastID) > 0 {
 		w.lastID = o.id
@@ -319,8 +324,9 @@ func (w *writer) applyAdvance(b *batch, o *op) {
 		return
 	}
 	w.completions.skipTo(o.seq)
-	// Only the bitmaps for the first and last skipped sequence number need writing. The chunks in
-	// between are entirely complete and so have no bitmap.
+	// Write only the bitmaps of the two chunks that contain the first and the last skipped sequence
+	// number. In the chunks between them, every sequence number is complete, and such chunks have
+	// no bitmap.
 	for _, seq := range []uint64{first, o.seq} {
 		chunk, _ := locateSeq(seq)
 		b.dirtyChunks[chunk] = true
@@ -336,7 +342,8 @@ func (w *writer) nextID(now uint64, priority message.Priority) message.ID {
 		ms, counter = w.lastID.UnixMilli(), w.lastID.Counter()+1
 	}
 	if counter > maxCounter {
-		ms, counter = ms+1, 0 // borrow from the next millisecond; the clock will catch up
+		// Use the next millisecond in the ID, although the clock has not reached it yet.
+		ms, counter = ms+1, 0
 	}
 	w.lastID = message.NewID(ms, counter, w.log.cfg.Node, priority, rand.Uint64())
 	return w.lastID
@@ -382,8 +389,8 @@ func (w *writer) finalizeAndCommit(b *batch) error {
 	return w.log.db.Sync()
 }
 
-// writeCheckpoint adds the new checkpoint to the batch, and also the time index if a new entry is
-// due.
+// writeCheckpoint adds the new checkpoint to the batch. It also adds the time index, if that index
+// is due for a new entry.
 func (w *writer) writeCheckpoint(b *batch) {
 	b.checkpoint = checkpoint{
 		Seq:           w.completions.lastSeq,

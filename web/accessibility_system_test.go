@@ -60,7 +60,7 @@ func TestStatusPageIsAccessible(t *testing.T) {
 	for name, status := range map[string]object{"healthy": healthyStatus(), "database down": databaseDownStatus(), "member unreachable": memberUnreachableStatus(), "backlog growing": backlogGrowingStatus(), "empty": newNodeStatus()} {
 		for _, scheme := range []string{"light", "dark"} {
 			if (name == "empty" || name == "healthy") && scheme == "light" {
-				continue // the other states cover the same elements
+				continue // The other node states show the same elements in the light scheme.
 			}
 			s.setStatus(status, name != "empty")
 			runActions(t, ctx, emulateScreen(1280, 900, scheme), chromedp.Navigate(s.URL+"/"))

@@ -38,7 +38,8 @@ func newBrowserTab(t *testing.T) context.Context {
 	if chromium.ctx == nil {
 		chromium.err = startChromium(path)
 	}
-	// Fail every test here, because closing a tab of a browser that never started blocks forever.
+	// If Chromium did not start, fail each test before it opens a tab. Closing a tab of a browser
+	// that never started blocks forever.
 	if chromium.err != nil {
 		t.Fatalf("start chromium: %v", chromium.err)
 	}
@@ -87,7 +88,8 @@ type pageMonitor struct {
 	requestCount int
 }
 
-// monitorPage starts recording the tab's errors, and its requests to URLs outside baseURL.
+// monitorPage starts recording the browser tab's errors and any requests that the tab makes to URLs
+// outside baseURL.
 func monitorPage(t *testing.T, ctx context.Context, baseURL string) *pageMonitor {
 	t.Helper()
 	m := &pageMonitor{}
@@ -190,8 +192,8 @@ func waitFor(t *testing.T, ctx context.Context, expression string) {
 }
 
 // checkScreenshot fails the test if a screenshot of the viewport is blank. If
-// FOREBAY_TEST_SCREENSHOTS names a directory, it captures the whole page instead, which takes four
-// times as long, and saves the image there.
+// FOREBAY_TEST_SCREENSHOTS names a directory, the screenshot covers the whole page and is saved in
+// that directory. A whole-page screenshot takes four times as long.
 func checkScreenshot(t *testing.T, ctx context.Context, name string) {
 	t.Helper()
 	capture := chromedp.CaptureScreenshot()

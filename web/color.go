@@ -11,7 +11,8 @@ type color [3]uint8
 
 var (
 	black, white = color{}, color{255, 255, 255}
-	// The backgrounds in portal.css (--inset) that give the brand color the least contrast.
+	// For the light and the dark theme, the background in portal.css (--inset) against which the
+	// brand color has the least contrast.
 	lightBackground, darkBackground = color{0xf1, 0xf2, 0xf5}, color{0x22, 0x25, 0x2c}
 )
 
@@ -20,9 +21,9 @@ const (
 	minContrastRatio  = 4.5       // required for text by WCAG 2.2, criterion 1.4.3
 )
 
-// themeCSS returns the portal's style sheet for a brand color of the form #rrggbb. Any color stays
-// readable: for text it is darkened or lightened until it has enough contrast, and button labels
-// are black or white.
+// themeCSS returns the portal's style sheet for a brand color of the form #rrggbb. The portal stays
+// readable with any brand color. Where the color is used for text, it is darkened or lightened
+// until it has enough contrast. Button labels are black or white.
 func themeCSS(brandHex string) string {
 	var brand color
 	_, _ = fmt.Sscanf(cmp.Or(brandHex, defaultBrandColor), "#%02x%02x%02x", &brand[0], &brand[1], &brand[2])

@@ -1,6 +1,6 @@
-// Package web serves Forebay's two web pages: the status page for operators, and the portal in which
-// a platform's customers manage their webhook endpoints. Both are embedded static files. They have
-// no build step and load nothing from other sites.
+// Package web serves Forebay's two web pages: the status page for operators, and the portal in
+// which a platform's customers manage their webhook endpoints. Both are embedded static files. They
+// have no build step and load nothing from other sites.
 //
 // # Status page
 //
@@ -26,8 +26,8 @@
 // # Portal
 //
 // The portal is served at /portal/ on the public listener. It uses only /v1, and authenticates with
-// the API key from its link. It shares dom.js, format.js, timeline.js and shared.css with the status
-// page.
+// the API key from its link. It shares dom.js, format.js, timeline.js and shared.css with the
+// status page.
 //
 //	portal.go             PortalHandler
 //	settings.go           configuration and its validation

@@ -48,7 +48,7 @@ func newAsset(contentType string, body []byte) asset {
 func mustLoadAsset(files embed.FS, name string) asset {
 	body, err := files.ReadFile(name)
 	if err != nil {
-		panic(err) // the file is embedded in the binary
+		panic(err) // cannot happen, because the file is embedded in the binary
 	}
 	return newAsset(mime.TypeByExtension(path.Ext(name)), body)
 }
@@ -58,7 +58,7 @@ func mustLoadAsset(files embed.FS, name string) asset {
 func Handler() http.Handler {
 	names, err := fs.Glob(staticFiles, "static/*")
 	if err != nil {
-		panic(err) // the pattern is a constant
+		panic(err) // cannot happen: Glob fails only if the pattern is malformed
 	}
 	router := &httprouter.Router{}
 	serve := func(path string, file asset) {

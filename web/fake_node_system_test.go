@@ -37,11 +37,11 @@ type fakeNode struct {
 	mu     sync.Mutex // guards the fields below
 	role   string     // the role of token
 	status object
-	// rows of /history.json
+	// history holds the rows that /history.json returns.
 	history  []([]float64)
 	down     bool
 	requests []string // admin requests that change something or read a message's content
-	// closed to disconnect all feeds
+	// Closing disconnect ends all open status feeds.
 	disconnect    chan struct{}
 	statusChanged chan struct{} // closed when the status changes
 	messages      []object

@@ -20,7 +20,7 @@ import (
 	"github.com/chromedp/chromedp/kb"
 )
 
-// messageID returns the ID of the nth newest sample message.
+// messageID returns the ID of sample message n. A larger n gives an older message.
 func messageID(n int) string { return fmt.Sprintf("019ab3c4-5d6e-7f80-8001-%012x", 1000-n) }
 
 // sampleMessages returns, newest first: an email that failed after three attempts, its callback, a
@@ -66,12 +66,12 @@ func TestOperatorFindsAndResendsMessage(t *testing.T) {
 
 	const listedIDs = `[...document.querySelectorAll("#results tr")].map((r) => r.dataset.id).join()`
 	runActions(t, ctx, chromedp.SendKeys("#filter-text", "mia+orders@example.com"))
-	// A prefix of the address matches the same message, so wait until the whole address is in the
-	// URL.
+	// A partly typed email address already matches the same message, so wait until the page's URL
+	// contains the whole address.
 	waitFor(t, ctx, `location.search === "?to=`+url.QueryEscape("mia+orders@example.com")+`"`)
 	waitFor(t, ctx, listedIDs+` === "`+messageID(0)+`"`)
 	// Tab from the search field through the other filters to the first result.
-	for range 30 { // a datetime field has one tab stop per component
+	for range 30 { // Many key presses are needed, because each part of a datetime field is a separate tab stop.
 		runActions(t, ctx, chromedp.KeyEvent(kb.Tab))
 		if evaluate[bool](t, ctx, `document.activeElement.matches("#results a")`) {
 			break
@@ -88,7 +88,9 @@ func TestOperatorFindsAndResendsMessage(t *testing.T) {
 	}
 	checkScreenshot(t, ctx, "message-wide-light")
 	for _, violation := range evaluate[[]string](t, ctx, accessibilityChecks) {
-		if !strings.HasPrefix(violation, "only ") { // this view has little text
+		// Ignore the violation that starts with "only", because this view has little text by
+		// design.
+		if !strings.HasPrefix(violation, "only ") {
 			t.Error(violation)
 		}
 	}
@@ -214,8 +216,9 @@ func TestEventTimelineListsDeliveries(t *testing.T) {
 // resultIDs is a JavaScript expression for the comma-separated message IDs in the search results.
 const resultIDs = `[...document.querySelectorAll("#results tr")].map((r) => r.dataset.id).join()`
 
-// TestMessageListFiltersAndRefreshes checks that the list includes callbacks only on request,
-// refreshes without losing the focus, and finds a message by part of its reference.
+// TestMessageListFiltersAndRefreshes checks that the message list shows callbacks only if the user
+// asks for them, refreshes without losing the keyboard focus, and finds a message by part of its
+// client reference.
 func TestMessageListFiltersAndRefreshes(t *testing.T) {
 	s, ctx := newFakeNode(t), newBrowserTab(t)
 	monitor := monitorPage(t, ctx, s.URL)

@@ -32,7 +32,7 @@ func PortalHandler(settings func() PortalSettings) http.Handler {
 	p := &portalHandler{settings: settings, assets: map[string]asset{}}
 	names, err := fs.Glob(portalFiles, "portal/*")
 	if err != nil {
-		panic(err) // the pattern is a constant
+		panic(err) // cannot happen, because the pattern is a constant
 	}
 	for _, name := range names {
 		if file := mustLoadAsset(portalFiles, name); name == "portal/index.html" {
@@ -57,7 +57,9 @@ func (p *portalHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case "/portal/theme.css":
 		file = newAsset("text/css; charset=utf-8", []byte(themeCSS(s.Color)))
 	case "/portal/logo":
-		logo, _ := s.ReadLogo() // configuration validation reports this error to the operator
+		// An error is ignored here, because configuration validation reports an unreadable logo to
+		// the operator.
+		logo, _ := s.ReadLogo()
 		file = newAsset(s.logoContentType(), logo)
 		file.csp = logoCSP
 	}

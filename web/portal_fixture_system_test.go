@@ -111,7 +111,8 @@ func (c *portalFixture) setResponseStatus(status int) {
 	c.responseStatus = status
 }
 
-// waitForRequests waits until the receiver has accepted exactly n requests, and returns the last.
+// waitForRequests waits until the receiver has accepted exactly n requests, and returns the last
+// request.
 func (c *portalFixture) waitForRequests(n int) (last receivedRequest) {
 	c.t.Helper()
 	appliancetest.Eventually(c.t, time.Minute, fmt.Sprintf("the receiver has accepted %d requests", n), func() bool {
@@ -166,7 +167,8 @@ func dialFakeDNS(context.Context, string, string) (net.Conn, error) {
 	return client, nil
 }
 
-// createLink creates a portal link as a platform would. body is the JSON request body, or empty.
+// createLink creates a portal link, as a platform built on Forebay would. body is the JSON request
+// body, and may be empty.
 func (c *portalFixture) createLink(body string) string {
 	c.t.Helper()
 	var link httpapi.PortalLink
@@ -229,14 +231,16 @@ func (c *portalFixture) triggerRefresh() {
 // schemes. If FOREBAY_TEST_SCREENSHOTS is set, it also saves screenshots under name.
 func (c *portalFixture) checkLayout(name string) {
 	c.t.Helper()
-	// So that an open dialog appears at the top of a full-page screenshot.
+	// Scroll to the top, so that an open dialog appears at the top of a full-page screenshot.
 	evaluate[bool](c.t, c.ctx, `(scrollTo(0, 0), true)`)
 	for _, scheme := range []string{"dark", "light"} {
 		c.setColorScheme(scheme)
 		violations := evaluate[[]string](c.t, c.ctx, accessibilityChecks+`.concat([document.documentElement, ...document.querySelectorAll("dialog[open], dialog[open] div, .card")]
 			.filter((e) => e.scrollWidth > e.clientWidth + 1).map((e) => e.tagName + "." + e.className + " overflows horizontally"))`)
 		for _, violation := range violations {
-			if !strings.HasPrefix(violation, "only ") { // some views have little text
+			// Ignore the violation that reports too little text, because some views have little
+			// text.
+			if !strings.HasPrefix(violation, "only ") {
 				c.t.Errorf("%s, %s: %s", name, scheme, violation)
 			}
 		}

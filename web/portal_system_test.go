@@ -59,8 +59,8 @@ func (c *portalFixture) fillField(selector, text string) {
 func (c *portalFixture) addEndpoint() {
 	c.click("#add-first")
 	c.waitForText("#form-dialog")
-	// The node's configuration allows both of these URLs for the platform, but not for its
-	// customers.
+	// The node's configuration allows the next two URLs when the platform sets them, but not when a
+	// customer enters them in the portal.
 	c.fillField("#url", "http://api.example.com"+kb.Enter)
 	c.waitForText("#url-error", "must start with https://")
 	c.fillField("#url", "https://127.0.0.1/"+kb.Enter)
@@ -121,7 +121,7 @@ func (c *portalFixture) failThenResend() {
 	c.setResponseStatus(http.StatusServiceUnavailable)
 	pendingID := c.submitEvent("invoice.paid")
 	c.click(".back")
-	// Appears at the next poll if the attempt is still in flight.
+	// If the attempt is still in flight, the failure appears after the page's next poll.
 	c.waitForText("#endpoints", "Failing", "Since ", "503 Service Unavailable")
 	c.checkLayout("07-list-failing")
 	c.click("#endpoints a")
@@ -272,9 +272,9 @@ func TestPortalHandlesLargeDataByKeyboard(t *testing.T) {
 	c.waitForText("#toast", "Stopped.", "events resent")
 }
 
-// TestPortalReportsConnectionAndSessionProblems checks the portal's messages for a slow API, a lost
-// connection, an expired link and a suspended account. The portal is served through a proxy with a
-// path prefix.
+// TestPortalReportsConnectionAndSessionProblems checks what the portal tells the user about a slow
+// API, a lost connection, an expired link and a suspended account. The portal is served through a
+// proxy with a path prefix.
 func TestPortalReportsConnectionAndSessionProblems(t *testing.T) {
 	c := newPortalFixture(t, "phone")
 	c.node.AddEndpoint("https://api.example.com/webhooks")
@@ -314,10 +314,11 @@ func TestPortalReportsConnectionAndSessionProblems(t *testing.T) {
 	disconnected.Store(false)
 	c.waitFor(`document.getElementById("refresh-error").hidden`)
 
-	// Change only the URL fragment, as when a platform points its iframe at a new link.
+	// Change only the URL fragment. This is what happens when a site that embeds the portal points
+	// its iframe at a new portal link.
 	openNewLink(`{"ttl_seconds":1}`)
 	appliancetest.Eventually(t, time.Minute, "the portal reports that the link has expired", func() bool {
-		// Fails while the page reloads.
+		// The error is ignored, because the evaluation fails while the page reloads.
 		text, _ := chromedp.Run(c.ctx, chromedp.Evaluate[string](`document.body.innerText`))
 		return strings.Contains(text, "This link has expired")
 	})

@@ -16,8 +16,9 @@ import (
 
 const readmeImageWidth = 1280 // pixels
 
-// TestReadmeImages stages both pages with realistic data. `make screenshots` runs this test with
-// FOREBAY_TEST_SCREENSHOTS set, which saves the images that the README shows.
+// TestReadmeImages renders the status page and the portal with realistic data. If
+// FOREBAY_TEST_SCREENSHOTS is set, as it is by `make screenshots`, the test saves the images that
+// the README shows.
 func TestReadmeImages(t *testing.T) {
 	t.Run("status page", func(t *testing.T) {
 		node, ctx := newFakeNode(t), newBrowserTab(t)

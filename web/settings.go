@@ -12,8 +12,8 @@ import (
 	"forebay/raftstate/endpoint"
 )
 
-// PortalSettings is the portal section of the configuration. It brands the portal for the platform,
-// which is the product that uses Forebay to send webhooks to its customers.
+// PortalSettings is the portal section of the configuration. It gives the portal the branding of
+// the platform. The platform is the product that uses Forebay to send webhooks to its customers.
 type PortalSettings struct {
 	// Name is the platform's name, shown in the header and the page title.
 	Name string `yaml:"name" change:"live"`
@@ -49,8 +49,8 @@ var (
 
 const maxLogoBytes = 256 << 10
 
-// Validate calls require once for each validation rule. It passes whether the rule holds, the
-// configuration key, and the error message to report if it does not.
+// Validate calls require once for each validation rule. The arguments are whether the rule holds,
+// the configuration key, and the error message to report if the rule is violated.
 func (s *PortalSettings) Validate(require func(ok bool, key, format string, args ...any)) {
 	require(colorPattern.MatchString(s.Color), "portal.color",
 		`%.40q is not a hex color; write it in quotes, for example "#635bff"`, s.Color)

@@ -73,8 +73,8 @@ func TestChannelsShowWhyTheyAreNotSending(t *testing.T) {
 	s.setStatus(status, true)
 	runActions(t, ctx, emulateScreen(390, 844, "light"), chromedp.Navigate(s.URL+"/"))
 	waitFor(t, ctx, `/^email stopped channel_auth,webhook healthy,whatsapp healthy throttled until .*\d\d:\d\d/.test([...document.querySelectorAll("#channels tr")].map((row) => row.firstElementChild.innerText.replace(/\s+/g, " ").trim()).join())`)
-	// The details do not repeat the headline, counts link to their messages, and the breaker can be
-	// retried.
+	// The detail text does not repeat the headline, each message count links to a list of those
+	// messages, and the operator can retry the open circuit breaker.
 	waitFor(t, ctx, `document.getElementById("health-detail").textContent === "Its circuit breaker is open and its messages stay queued. Nothing is listening at that address." && document.getElementById("delivery-note").textContent === "3 messages waiting for email"
 		&& document.querySelector('#channels a[href="messages?channel=email&status=failed"]').textContent === "112" && document.querySelectorAll("#channels a[href]").length === 6 && !document.querySelector('#breakers [aria-label="Retry now: circuit breaker for email"]').disabled`)
 	// Screen readers need a space between the words.
@@ -93,10 +93,11 @@ func TestChannelsShowWhyTheyAreNotSending(t *testing.T) {
 // headline is a JavaScript expression for the status page's health headline.
 const headline = `document.getElementById("health-title").textContent`
 
-// TestLive checks that status changes appear without a reload. When the node stops, the page must
-// report it as unreachable and keep its last status, grayed out and with its age. When the node
-// returns, the page must reconnect automatically.
-func TestLive(t *testing.T) {
+// TestStatusPageUpdatesLiveAndReconnects checks that status changes appear without reloading the
+// page. When the node stops, the page must report the node as unreachable. The page must keep
+// showing the last status, grayed out and labeled with its age. When the node returns, the page
+// must reconnect automatically.
+func TestStatusPageUpdatesLiveAndReconnects(t *testing.T) {
 	s, ctx := newFakeNode(t), newBrowserTab(t)
 	monitor := monitorPage(t, ctx, s.URL)
 	runActions(t, ctx, emulateScreen(1440, 900, "light"), chromedp.Navigate(s.URL+"/"))
@@ -142,10 +143,11 @@ func TestStatusPageWorksByKeyboard(t *testing.T) {
 	if outline := evaluate[string](t, ctx, `getComputedStyle(document.activeElement).outlineStyle`); outline != "solid" {
 		t.Errorf("focus outline style = %s, want solid", outline)
 	}
-	// Past the two navigation links.
+	// Press Tab three times to move the focus past the two navigation links.
 	runActions(t, ctx, chromedp.KeyEvent(kb.Tab), chromedp.KeyEvent(kb.Tab), chromedp.KeyEvent(kb.Tab))
 	checkFocus("login")
-	runActions(t, ctx, chromedp.KeyEvent(kb.Tab), chromedp.KeyEvent(kb.Tab)) // past the scrollable table of nodes
+	// Move the focus past the scrollable table of nodes.
+	runActions(t, ctx, chromedp.KeyEvent(kb.Tab), chromedp.KeyEvent(kb.Tab))
 	checkFocus("plot")
 	runActions(t, ctx, chromedp.KeyEvent(kb.ArrowLeft), chromedp.KeyEvent(kb.ArrowLeft))
 	if label := evaluate[string](t, ctx, `document.activeElement.getAttribute("aria-label")`); !strings.HasPrefix(label, "Messages, at ") {
@@ -283,9 +285,9 @@ func TestDelayedWebhooksAreShownWithTheirReceivers(t *testing.T) {
 	monitor.check(t)
 }
 
-// TestBreakerAlertsOfferRetryButton checks that a circuit breaker alert has a retry button and a
-// plain explanation of its cause, and that the panels label breakers by their effect instead of as
-// open or closed. It also checks the audit log.
+// TestBreakerAlertsOfferRetryButton checks that a circuit breaker alert has a retry button and
+// explains its cause in plain words. The status page's panels must describe what a breaker does to
+// messages, instead of calling the breaker open or closed. The test also checks the audit log.
 func TestBreakerAlertsOfferRetryButton(t *testing.T) {
 	s, ctx := newFakeNode(t), newBrowserTab(t)
 	monitor := monitorPage(t, ctx, s.URL)

@@ -30,8 +30,8 @@ import (
 
 // TestAccountSuspensionCancellationAndDeletion follows an account through its lifecycle:
 //
-//   - The pending messages of a suspended account show that hold reason, and are delivered once the
-//     account is resumed.
+//   - While the account is suspended, its pending messages show the suspension as their hold
+//     reason. They are delivered once the account is resumed.
 //   - One command cancels the pending messages on all nodes.
 //   - An account with pending messages cannot be deleted unless the operator says what to do with
 //     them.
@@ -108,8 +108,8 @@ func TestAccountSuspensionCancellationAndDeletion(t *testing.T) {
 			must(t, "get usage", err)
 			return u.Total
 		}
-		// The new account has two messages: the one with the idempotency key, and the one on node
-		// 2.
+		// The new account has two messages: the message with the idempotency key, and the message
+		// submitted to node 2.
 		if deletedUsage, newUsage := totalUsage("?deleted=1"), totalUsage(""); deletedUsage == 0 || newUsage != 2 {
 			t.Errorf("got usage %d for the deleted account and %d for the new one, want more than 0 and 2", deletedUsage, newUsage)
 		}
@@ -118,7 +118,7 @@ func TestAccountSuspensionCancellationAndDeletion(t *testing.T) {
 }
 
 // checkBillingToken changes plans and accounts on node 1, using a token that was created on node 3.
-// Node 3 must apply the plan change and show it in its configuration history.
+// Node 3 must apply the plan change, and node 3's configuration history must show the change.
 func checkBillingToken(t *testing.T, c *appliancetest.Cluster) {
 	t.Helper()
 	ctx, node3Admin := t.Context(), c.Nodes[3].Admin

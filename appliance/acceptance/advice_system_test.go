@@ -38,8 +38,8 @@ func (o operatorCLI) waitForAdvice(line, want string) (command string) {
 	return command
 }
 
-// runAdvice runs a suggested command and returns its output. placeholders holds pairs of a
-// placeholder in the command and the value to substitute.
+// runAdvice runs a command that Forebay has suggested, and returns the command's output.
+// placeholders alternates between a placeholder in the command and the value that replaces it.
 func (o operatorCLI) runAdvice(command string, placeholders ...string) string {
 	o.t.Helper()
 	return strings.TrimSpace(o.mustRun(strings.NewReplacer(placeholders...).Replace(command)))
@@ -64,9 +64,10 @@ func (o operatorCLI) waitForAlertResolved(alert string) {
 	appliancetest.EventuallySlow(o.t, time.Minute, alert+" is resolved", func() bool { return !strings.Contains(o.mustRun("status"), alert) })
 }
 
-// TestAdviceInACluster replaces machines, brings one back with an old disk, and removes others
-// permanently. After each step it runs the commands that the nodes suggest. The cluster must end up
-// with all accounts and all messages, even if only one node still had them.
+// TestAdviceInACluster replaces machines, brings one machine back with an old disk, and removes
+// other machines permanently. After each step, the test runs the commands that the nodes suggest.
+// The cluster must end up with every account and every message, including those that had survived
+// on only one node.
 func TestAdviceInACluster(t *testing.T) {
 	t.Parallel()
 	var nodes [4]operatorCLI
@@ -141,8 +142,8 @@ func TestAdviceInACluster(t *testing.T) {
 	second.Start()
 	wantHealthy(second)
 
-	// A machine is removed from the cluster and then comes back, first with its disk and then
-	// without.
+	// A node is removed from the cluster and then comes back twice: first with its old data, and
+	// then with an empty disk.
 	third.Kill()
 	first.runAdvice(first.waitForAdvice("status", "cluster remove 3"))
 	first.waitForAlertResolved("raft_member_unreachable")
@@ -184,7 +185,9 @@ func TestAdviceResolvesRejectedCommands(t *testing.T) {
 	for _, test := range []struct {
 		line, advice string
 		placeholders []string
-		followUp     string // must succeed after the suggested command; if empty, the original command must
+		// followUp is a command that must succeed after the suggested command has run. If followUp
+		// is empty, the originally rejected command must succeed.
+		followUp string
 	}{
 		{"account create taken --plan test", "account set", []string{"ID", "taken --name Taken"}, "account show taken"},
 		{"token create anna", "token revoke", []string{"NAME", "anna"}, ""},
@@ -200,10 +203,10 @@ func TestAdviceResolvesRejectedCommands(t *testing.T) {
 		p.mustRun(test.followUp)
 	}
 
-	// A plan that is in use is removed from the configuration.
+	// Remove a plan from the configuration while accounts still use it.
 	p.SetEnv("FOREBAY_RATE_LIMITING_PLANS={other: {requests_per_minute: 100, burst: 10, concurrent: 10}}")
 	p.Start()
-	for range 2 { // two accounts use the plan, and each suggested command covers only one
+	for range 2 { // Two accounts use the plan, and each suggested command fixes only one account.
 		p.runAdvice(p.waitForAdvice("config reload", "account set"), "…", "other")
 	}
 	p.mustRun("config reload")

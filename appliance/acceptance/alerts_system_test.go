@@ -56,9 +56,10 @@ func TestHealthIsConsistentEverywhere(t *testing.T) {
 			pageText, err := chromedp.Run(p.ctx, chromedp.Evaluate[string](`["node-info", "health-title", "health-detail", "health-technical"].map((id) => document.getElementById(id).textContent).join(" ")`))
 			must(t, "read the page", err)
 			lastSeen = append(lastSeen, pageText)
-			_, detail, _ := strings.Cut(r.Reason, ", so ") // the page shows the text before ", so " in its title
-			// The page may show the cause (the text after ": ") on a separate line, so check the
-			// two parts separately.
+			// Skip the part of the reason before ", so ", which the status page shows in its title.
+			_, detail, _ := strings.Cut(r.Reason, ", so ")
+			// The page may show the cause (the text after ": ") on a separate line, so look for the
+			// sentence and its cause separately.
 			sentence, cause, _ := strings.Cut(strings.TrimSuffix(cmp.Or(detail, r.Reason), "."), ": ")
 			hasReason := strings.Contains(pageText, sentence) && strings.Contains(pageText, cause)
 			if !strings.Contains(pageText, ", "+health+" ") || !hasReason || (health == admin.StatusReady) != strings.Contains(pageText, "Forebay is healthy") {

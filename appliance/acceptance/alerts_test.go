@@ -24,9 +24,10 @@ import (
 	"forebay/wal/message"
 )
 
-// The tests in this file trigger each alert through its real cause on real nodes, and check that it
-// resolves by itself. The outage and certificate alerts are tested together with the live status.
-// TestEachConditionRaisesExactlyOneAlert in package monitor checks that no alert is left out.
+// The tests in this file trigger each alert by creating its real cause on real nodes, and check
+// that the alert later resolves by itself. The outage and certificate alerts are instead covered by
+// the tests of the live status. TestEachConditionRaisesExactlyOneAlert in package monitor checks
+// that no alert is left out.
 
 // wantNotFiring checks that none of the named alerts is firing.
 func wantNotFiring(t *testing.T, c appliancetest.AdminAPI, names ...string) {
@@ -56,8 +57,8 @@ func reissueExpiringCertificate(t *testing.T, dir string, node uint16) {
 // TestClusterAlerts triggers three alerts in a three-node cluster:
 //
 //   - Certificate expiry: the certificate of node 2 is about to expire, and is then renewed.
-//   - Configuration drift: node 3 is configured differently, so either node 3 or the other two
-//     nodes alert and name the settings that differ.
+//   - Configuration drift: node 3 is configured differently. The alert fires either on node 3 or on
+//     the other two nodes, and names the settings that differ.
 //   - Quorum loss: two of the three nodes stop.
 func TestClusterAlerts(t *testing.T) {
 	simulate(t, func(t *testing.T) {
@@ -82,7 +83,7 @@ func TestClusterAlerts(t *testing.T) {
 		awaitAlertFiring(t, drifted.Admin, r, "config_drift")
 		awaitAlertFiring(t, c.Nodes[2].Admin, r, "certificate_expiring")
 		wantNotFiring(t, c.Nodes[1].Admin, "certificate_expiring")
-		// No reload is needed: nodes pick up the new file by themselves.
+		// No reload is needed: nodes pick up the new certificate file by themselves.
 		_, err = peernet.GenerateCertificates(certs, certs, []uint16{2})
 		must(t, "renew a certificate", err)
 		awaitAlertResolved(t, c.Nodes[2].Admin, r, "certificate_expiring")
@@ -91,9 +92,10 @@ func TestClusterAlerts(t *testing.T) {
 	})
 }
 
-// waitForDrift waits for reports of configuration drift, and checks the settings that they name.
-// Node 3 is configured differently, so the reports come either from node 3 or from the other two
-// nodes. It returns one node that agrees with the cluster's configuration and one that does not.
+// waitForDrift waits for reports of configuration drift, and checks which settings the reports
+// name. Node 3 is configured differently from the other two nodes, so the reports come either from
+// node 3 or from the other two. waitForDrift returns one node that agrees with the cluster's
+// configuration and one that does not.
 func waitForDrift(t *testing.T, c *appliancetest.Cluster) (inSync, drifted *appliancetest.Node) {
 	t.Helper()
 	var driftedIDs, inSyncIDs []uint16
@@ -106,8 +108,8 @@ func waitForDrift(t *testing.T, c *appliancetest.Cluster) (inSync, drifted *appl
 				inSyncIDs = append(inSyncIDs, n+1)
 			}
 		}
-		// The cluster may adopt either configuration, so node 3 is either the only node with drift
-		// or the only node without.
+		// The cluster may adopt node 3's configuration or that of the other nodes. Node 3 is
+		// therefore either the only node with configuration drift or the only node without drift.
 		return slices.Equal(driftedIDs, []uint16{3}) || slices.Equal(inSyncIDs, []uint16{3})
 	})
 	want := []string{"rate_limiting.window", "rate_limiting.plans.basic", "circuit_breaker.failure_threshold", "circuit_breaker.recovery_time"}
@@ -138,7 +140,7 @@ func checkQuorumLossAlerts(t *testing.T, c *appliancetest.Cluster, survivor *app
 	awaitAlertFiring(t, survivor.Admin, r, "raft_member_unreachable")
 	c.Stop(stopped[1])
 	awaitAlertFiring(t, survivor.Admin, r, "raft_no_leader")
-	for _, n := range stopped { // all nodes now have the same configuration
+	for _, n := range stopped { // Give the stopped nodes the surviving node's rate limit and circuit breaker settings.
 		c.Configure(n, func(c *config.Config) {
 			c.RateLimiting, c.CircuitBreaker = survivor.StartupConfig().RateLimiting, survivor.StartupConfig().CircuitBreaker
 		})
@@ -166,9 +168,9 @@ func driftKeys(t *testing.T, n *appliancetest.Node) []string {
 	return s.Config.Drift
 }
 
-// TestDeliveryAlerts checks that a rejected access token stops its channel and raises an alert
-// until the token is fixed. A webhook host that is down is the account's problem, so it raises no
-// alert although its breaker opens.
+// TestDeliveryAlerts checks that, when a provider rejects an access token, the channel stops and an
+// alert fires until the token is fixed. A webhook host that is down is the account's problem, not
+// the operator's. The host's breaker opens, but no alert fires.
 func TestDeliveryAlerts(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		r := newAlertReceiver(t)
@@ -207,8 +209,8 @@ channels:
 }
 
 // TestConfigurationAlerts triggers three alerts: for an invalid configuration file, for a change
-// that needs a restart, and for high memory usage. For the last one, it sets the memory thresholds
-// below the process's usage.
+// that needs a restart, and for high memory usage. To trigger the memory alert, the test sets the
+// memory thresholds below the process's actual usage.
 func TestConfigurationAlerts(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		r := newAlertReceiver(t)
@@ -255,8 +257,8 @@ func TestMissingMessagesAlert(t *testing.T) {
 		wantMissing(0)
 		must(t, "stop", n.Stop())
 		c := n.StartupConfig()
-		// Empty the WAL, because the node would otherwise use it to restore the row that is deleted
-		// below.
+		// Empty the WAL. Otherwise the node would restore the row that the test deletes below from
+		// the WAL.
 		_, err := recovery.Restore(t.Context(), c, recovery.RestoreOptions{Component: "wal", Empty: true})
 		must(t, "reset the WAL", err)
 		n = appliancetest.StartWithConfig(t, c)

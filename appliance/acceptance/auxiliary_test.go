@@ -16,9 +16,9 @@ import (
 	"forebay/appliance/testenv/sim"
 )
 
-// TestDeliveryContinuesWhenAuxiliaryComponentsFail closes the status page's listener on a running node and
-// breaks its configuration file, while the alert receiver never responds. Messages are still
-// accepted, stored and delivered.
+// TestDeliveryContinuesWhenAuxiliaryComponentsFail causes three failures on a running node: the
+// status page's listener is closed, the node's configuration file is invalid, and the alert
+// receiver never responds. Messages must still be accepted, stored and delivered.
 func TestDeliveryContinuesWhenAuxiliaryComponentsFail(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		var alerted atomic.Bool

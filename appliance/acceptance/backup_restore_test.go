@@ -53,7 +53,7 @@ func TestBackupUnderLoad(t *testing.T) {
 			w.pg.Resume()
 		}
 		key := first.APIKey
-		must(t, "stop", first.Stop()) // stopped only now, because a production node also keeps running after a backup
+		must(t, "stop", first.Stop()) // The node kept running after the backup until now, as a production node would.
 
 		c := appliancetest.DefaultConfig(filepath.Join(t.TempDir(), "data"))
 		for _, o := range options {
@@ -146,8 +146,8 @@ func TestRestoreKeepsExistingData(t *testing.T) {
 }
 
 // TestRestoreInACluster follows the manual's restore procedure on one of three machines, and then
-// on all of them at once. A change made after a backup must survive as long as one node still has
-// it. The restored nodes must form a single cluster.
+// on all three at once. A change made after a backup must survive as long as one node still has
+// that change. The restored nodes must form a single cluster.
 func TestRestoreInACluster(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		nodes := appliancetest.StartCluster(t, 3)
@@ -282,8 +282,8 @@ func TestRestoredStorePausesDelivery(t *testing.T) {
 	})
 }
 
-// TestSwitchToDatabaseRequiresNoPendingMessages checks that a node that is given a database does
-// not start while its embedded store still has messages to send.
+// TestSwitchToDatabaseRequiresNoPendingMessages switches a node's configuration from the embedded
+// store to PostgreSQL. The node must not start while its embedded store still has messages to send.
 func TestSwitchToDatabaseRequiresNoPendingMessages(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)

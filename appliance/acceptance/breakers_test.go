@@ -32,9 +32,9 @@ func mustBreakerStatus(t *testing.T, n *appliancetest.Node, name string) breaker
 	return breaker.Status{}
 }
 
-// TestDatabaseBreaker checks that an outage opens the database's breaker, that /readyz shows it,
-// and that messages are still accepted. When the database is back, the breaker closes immediately
-// instead of after the recovery time.
+// TestDatabaseBreaker checks that a database outage opens the database's breaker, that /readyz
+// shows the open breaker, and that messages are still accepted. When the database is back, the
+// breaker closes immediately instead of after its recovery time.
 func TestDatabaseBreaker(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
@@ -75,8 +75,9 @@ func TestDatabaseBreaker(t *testing.T) {
 
 // TestSwitchFromDatabaseToEmbeddedStore checks that a node does not start if database.url was
 // removed from its configuration, because the messages in the database would never be sent. The
-// operator has to confirm the switch by creating an empty store. The Raft state still has the
-// database's breaker as open, but that no longer causes a warning.
+// operator has to confirm the switch by creating an empty embedded store. After the switch, the
+// Raft state still records the database's circuit breaker as open, but the open breaker no longer
+// causes a warning.
 func TestSwitchFromDatabaseToEmbeddedStore(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithPostgres("postgres://127.0.0.1:1/none"), func(c *config.Config) { c.CircuitBreaker.FailureThreshold = 1 })
@@ -158,8 +159,8 @@ func wantRequestCount(t *testing.T, when string, server *flakyServer, want int) 
 	}
 }
 
-// waitForMessageView waits until the message satisfies condition. It uses the admin API, which,
-// unlike the public API, responds on a node that has no leader.
+// waitForMessageView waits until the message satisfies condition. It polls the admin API, because
+// the public API does not respond on a node that has no leader.
 func waitForMessageView(t *testing.T, n *appliancetest.Node, id, description string, condition func(appliancetest.MessageView) bool) {
 	t.Helper()
 	var v appliancetest.MessageView
@@ -215,8 +216,8 @@ func TestForcedBreakerBlocksDeliveryAcrossRestarts(t *testing.T) {
 }
 
 // TestStartingNodeRespectsForcedBreaker checks that a starting node gets the circuit breaker states
-// from the cluster before it sends anything. Without a quorum, the node uses the states from before
-// it stopped, and sends only on channels whose breaker was not open.
+// from the cluster before it sends anything. If the cluster has no quorum, the node uses the states
+// that it knew when it stopped, and sends only on channels whose breaker was not open then.
 func TestStartingNodeRespectsForcedBreaker(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		server := newFlakyServer(t)

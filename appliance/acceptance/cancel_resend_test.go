@@ -17,10 +17,10 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// TestCancelRacesWithAttempt cancels messages just as they are about to be sent. The race has
-// exactly one winner: after a 200 response the message is never delivered and stays canceled, even
-// after a kill, and after a 409 response it is delivered once. Repeating the cancel request gives
-// the same response.
+// TestCancelRacesWithAttempt cancels messages just as they are about to be sent. Either the
+// cancellation or the attempt wins, never both. If the cancel request gets a 200, the message is
+// never delivered and stays canceled, even after the node is killed. If the request gets a 409, the
+// message is delivered once. Repeating the cancel request gives the same response.
 func TestCancelRacesWithAttempt(t *testing.T) {
 	t.Parallel()
 	simulateEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
@@ -51,7 +51,8 @@ func TestCancelRacesWithAttempt(t *testing.T) {
 			clients.Go(func() {
 				timing := timings[i%len(timings)]
 				startAfter := time.Second + time.Duration(i)*time.Millisecond
-				// Send the cancels that must succeed last, so that the kill comes right after one.
+				// The cancel requests that must succeed are sent last, so that the node is killed
+				// right after a successful cancel.
 				if timing.want == http.StatusOK {
 					startAfter += time.Second
 				}
@@ -93,9 +94,9 @@ func TestCancelRacesWithAttempt(t *testing.T) {
 	})
 }
 
-// TestSendAtAndTTL checks that no attempt is made before send_at, or at or after the end of
-// ttl_seconds, which counts from send_at. A waiting message shows its hold reason and the time of
-// its next attempt. Usage counts the final statuses, in JSON and in CSV.
+// TestSendAtAndTTL checks that attempts are made only from send_at until just before the message
+// expires, which is ttl_seconds after send_at. A waiting message shows its hold reason and the time
+// of its next attempt. The usage report counts the messages' final statuses, in both JSON and CSV.
 func TestSendAtAndTTL(t *testing.T) {
 	t.Parallel()
 	simulateEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
@@ -196,8 +197,9 @@ func wantWebhookUsage(t *testing.T, n *appliancetest.Node, want map[string]int) 
 	}
 }
 
-// TestCancelByReferenceWhileDatabaseIsDown checks that messages in the WAL are canceled permanently
-// while the database is down. Messages in the database can be canceled once it is back.
+// TestCancelByReferenceWhileDatabaseIsDown checks that messages that are still in the WAL can be
+// canceled while the database is down, and that they stay canceled. Messages that are already in
+// the database can be canceled once the database is back.
 func TestCancelByReferenceWhileDatabaseIsDown(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
@@ -239,8 +241,8 @@ func TestCancelByReferenceWhileDatabaseIsDown(t *testing.T) {
 	})
 }
 
-// TestClusterCancelByReference checks that a request to any node cancels the matching messages of
-// all nodes, each of which has its own store. If a node is down, the response is marked incomplete.
+// TestClusterCancelByReference checks that a request to any node cancels the matching messages on
+// all nodes. Each node has its own store. If a node is down, the response is marked incomplete.
 func TestClusterCancelByReference(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks)

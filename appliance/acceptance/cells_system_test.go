@@ -41,7 +41,7 @@ func TestAccountMovesToAnotherCell(t *testing.T) {
 		status, err := appliancetest.Target{URL: url, APIKey: cells[1].APIKey, Client: http.DefaultClient}.Get("/v1/limits", &limits)
 		return err == nil && status == http.StatusOK
 	})
-	cellByID := map[string]*appliancetest.Node{} // by message ID
+	cellByID := map[string]*appliancetest.Node{} // maps a message ID to its cell
 	for i := range 40 {
 		cell := cells[0]
 		if i >= 20 && i%2 == 0 || i >= 30 { // the clients switch to the new key one by one

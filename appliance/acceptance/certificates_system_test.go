@@ -13,7 +13,8 @@ import (
 	"forebay/appliance/appliancetest"
 )
 
-// TestAccessLogOnTheFastPath is TestAccessLog on real sockets, which the event loop needs.
+// TestAccessLogOnTheFastPath repeats TestAccessLog on real sockets, because the event loop that
+// serves the fast path needs them.
 func TestAccessLogOnTheFastPath(t *testing.T) {
 	t.Parallel()
 	testAccessLog(t)

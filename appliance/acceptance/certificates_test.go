@@ -28,7 +28,7 @@ import (
 // tlsClients holds two HTTPS clients of the public API: fresh opens a new connection for each
 // request, and keepAlive reuses its connection.
 type tlsClients struct {
-	url, key         string
+	url, apiKey      string
 	fresh, keepAlive *http.Client
 }
 
@@ -54,7 +54,7 @@ func (c *tlsClients) submit(client *http.Client) (status int, presented []byte, 
 	if err != nil {
 		return 0, nil, err
 	}
-	req.Header.Set("Authorization", "Bearer "+c.key)
+	req.Header.Set("Authorization", "Bearer "+c.apiKey)
 	req.Header.Set("Content-Type", "application/json")
 	resp, err := client.Do(req)
 	if err != nil {
@@ -102,7 +102,7 @@ func TestReloadCertificate(t *testing.T) {
 		var clients sync.WaitGroup
 		var mu sync.Mutex // guards failed and sent
 		var failed []string
-		sent := map[string]int{} // by certificate
+		sent := map[string]int{} // number of requests, by the certificate that the server presented
 		for range 4 {
 			clients.Go(func() {
 				for ; ctx.Err() == nil; time.Sleep(20 * time.Millisecond) {
@@ -149,8 +149,8 @@ func TestReloadCertificate(t *testing.T) {
 	})
 }
 
-// TestReloadAdminToken checks that the admin token changes with its file and that the old token is
-// rejected afterward. An empty file changes nothing.
+// TestReloadAdminToken checks that the admin token changes when the token file changes, and that
+// the old token is rejected afterward. An empty file leaves the token unchanged.
 func TestReloadAdminToken(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		token := filepath.Join(t.TempDir(), "token")

@@ -57,7 +57,8 @@ func TestEmailThroughExim(t *testing.T) {
 	p.WaitUntilReady(time.Minute)
 	n.WaitForStatus(first, "sent")
 
-	deferred := sendEmail("later@example.org", nil) // 450 4.2.1 until AcceptDeferredRecipient is called
+	// Exim replies 450 4.2.1 to this recipient until AcceptDeferredRecipient is called.
+	deferred := sendEmail("later@example.org", nil)
 	ids := []string{first, deferred}
 	for i := range 18 {
 		extra := map[string]any{"html": "<p>Grüße</p>"}
@@ -68,7 +69,8 @@ func TestEmailThroughExim(t *testing.T) {
 	}
 	unknownRecipient := sendEmail("nobody@example.org", nil) // 550 without an enhanced status code
 	appliancetest.Eventually(t, time.Minute, "the unknown recipient is rejected", func() bool { return len(n.GetMessage(unknownRecipient).Attempts) > 0 })
-	// A successful email shows the node that the rejection above was not caused by a broken server.
+	// Send an email that succeeds. It shows the node that the mail server works, so the rejection
+	// above concerned only that recipient.
 	ids = append(ids, sendEmail("last@example.org", map[string]any{"html": "<p>Grüße</p>"}))
 	appliancetest.Eventually(t, time.Minute, "the deferred email is retried", func() bool { return len(n.GetMessage(deferred).Attempts) > 2 })
 	server.AcceptDeferredRecipient(t)

@@ -78,9 +78,9 @@ func TestChannelsDeliver(t *testing.T) {
 	})
 }
 
-// TestUnknownOutcomeSettingIsPerChannel loses a response on two channels with different
-// unknown_outcome settings. The channel set to fail never sends twice, and the channel set to retry
-// sends again.
+// TestUnknownOutcomeSettingIsPerChannel drops the response to an attempt on each of two channels.
+// The channel whose unknown_outcome setting is "fail" must not send its message again. The channel
+// whose setting is "retry" must send its message again.
 func TestUnknownOutcomeSettingIsPerChannel(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		relay := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, sinktest.NewFaultRules(t, 1).First(1, sinktest.FaultDropAfterData), nil)
@@ -106,9 +106,10 @@ func TestUnknownOutcomeSettingIsPerChannel(t *testing.T) {
 	})
 }
 
-// TestWebhookSecrets covers webhooks that are sent directly to a URL instead of a registered
-// endpoint. They are signed with the account's secret, which the admin API shows. After a rotation,
-// both the old and the new secret verify them. Unlike an endpoint, such a URL is never disabled.
+// TestWebhookSecrets covers webhooks that are sent directly to a URL instead of to a registered
+// endpoint. These webhooks are signed with the account's secret, which the admin API shows. After
+// the secret is rotated, a receiver can verify the webhooks with either the old or the new secret.
+// Unlike an endpoint, a directly addressed URL is never disabled.
 func TestWebhookSecrets(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)

@@ -15,9 +15,9 @@ import (
 )
 
 // TestWallClockStepsDoNotAffectTimers makes the wall clock of a real process jump forward and
-// backward, with a kill in between. Meanwhile, messages wait for send_at, for a retry or for their
-// expiry. Each message must wait as long as it would have without the jumps, and accepted_at must
-// show the changed clock.
+// backward, and kills the process between the jumps. Meanwhile, messages wait for their send_at
+// time, for a retry or for their expiry. Each message must wait as long as it would have without
+// the jumps. accepted_at, however, must follow the changed clock.
 func TestWallClockStepsDoNotAffectTimers(t *testing.T) {
 	t.Parallel()
 	forEachStore(t, func(t *testing.T, w storeFixture) {
@@ -57,8 +57,8 @@ func TestWallClockStepsDoNotAffectTimers(t *testing.T) {
 			submit(i, "expired", ttl, map[string]any{"to": webhooks.URL + "/never", "ttl_seconds": int(ttl / time.Second)})
 			clock.Shift(delta)
 			if i == 2 {
-				// Give the WAL time to record the clock jump before the kill. It checks the clock
-				// every second, and the test cannot observe when it has done so.
+				// Give the WAL time to record the clock jump before the process is killed. The WAL
+				// checks the clock every second, and the test cannot observe that check.
 				time.Sleep(4 * time.Second)
 				p.Kill()
 				p.Start()
@@ -77,8 +77,9 @@ func TestWallClockStepsDoNotAffectTimers(t *testing.T) {
 	})
 }
 
-// TestClockSkewAlerts gives one node a wrong clock. The other nodes raise a clock skew alert for
-// that node. The node itself raises one for the other nodes and for the database.
+// TestClockSkewAlerts gives one node a wrong clock. The other nodes raise a clock skew alert about
+// that node. The node with the wrong clock raises a clock skew alert about the other nodes and the
+// database.
 func TestClockSkewAlerts(t *testing.T) {
 	t.Parallel()
 	pg := storeFixture{sinktest.StartPostgres(t)}

@@ -30,7 +30,7 @@ type flakyServer struct {
 	mu           sync.Mutex // guards the fields below
 	failingNodes map[uint16]bool
 	requests     int
-	accepted     map[string]int // by message ID
+	accepted     map[string]int // number of accepted requests for each message ID
 }
 
 func newFlakyServer(t *testing.T) *flakyServer { return newFlakyServerOn(t, nil) }
@@ -71,7 +71,7 @@ func (s *flakyServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// failNodes makes the requests of exactly these nodes fail.
+// failNodes makes the server fail requests from the given nodes, and from no others.
 func (s *flakyServer) failNodes(nodes ...uint16) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -87,9 +87,9 @@ func (s *flakyServer) requestCount() (count int) {
 	return s.requests
 }
 
-// TestClusterBreaker runs three nodes against one provider, which first fails for one node, then
-// for all nodes, and then recovers. A node that restarts meanwhile gets the breaker's current
-// state.
+// TestClusterBreaker runs three nodes against one provider. The provider first fails for one node,
+// then fails for all nodes, and then recovers. A node that restarts during the test must learn the
+// circuit breaker's current state.
 func TestClusterBreaker(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		provider := newFlakyServer(t)
@@ -99,8 +99,8 @@ func TestClusterBreaker(t *testing.T) {
 			w := &c.Channels.WhatsApp
 			w.Enabled, w.BaseURL, w.PhoneNumberID, w.AccessTokenFile, w.MessagesPerSecond = true, provider.URL, sinktest.WhatsAppNumber, token, 10_000
 			c.CircuitBreaker = breaker.Settings{FailureThreshold: 3, Timeout: 5 * time.Second, RecoveryTime: 2 * time.Second}
-			// Keep the backoff short, so that a message is retried soon even after it has failed
-			// many times as the breaker's probe.
+			// Keep the retry backoff short. A message that serves as the breaker's probe may fail
+			// many times, and must still be retried soon.
 			c.Delivery.BaseDelay, c.Delivery.MaxDelay = 20*time.Millisecond, 5*time.Second
 		})
 		sent := map[string]uint16{}
@@ -139,11 +139,11 @@ func TestClusterBreaker(t *testing.T) {
 			return ""
 		}
 
-		// Requests fail for one node while they succeed for the others.
+		// The provider fails node 3's requests, but accepts those of the other nodes.
 		provider.failNodes(3)
 		send(1, 2, 3)
 		waitUntil("the breaker is open only on node 3, all nodes report that, and the alert names the node", func() bool {
-			send(1, 2) // the healthy nodes must report a success within the recovery time
+			send(1, 2) // Keep sending through the healthy nodes, so that they have a recent success to report.
 			return strings.HasPrefix(states(), "1:closed[3] 2:closed[3] 3:") && !strings.Contains(states(), "3:closed") &&
 				strings.Contains(alertSummary(3), "from node 3") && alertSummary(1) == "" && alertSummary(2) == ""
 		})
@@ -151,7 +151,7 @@ func TestClusterBreaker(t *testing.T) {
 			t.Errorf("got reason %q and alert %q; want both to mention 503", b.Reason, alertSummary(3))
 		}
 
-		// Requests fail for all nodes.
+		// Make the provider fail the requests of all nodes.
 		provider.failNodes(1, 2, 3)
 		waitUntil("the breaker is open on all nodes", func() bool {
 			send(1, 2)
@@ -185,8 +185,8 @@ func TestClusterBreaker(t *testing.T) {
 }
 
 // TestClusterBreakerStaysOpenAfterRestart checks that a breaker that is open for the whole cluster
-// is still open after all nodes have restarted. The provider then gets a probe, not a request for
-// every message on every node.
+// is still open after all nodes have restarted. After the restart, the provider must receive a
+// probe, instead of every node's waiting messages.
 func TestClusterBreakerStaysOpenAfterRestart(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		provider := newFlakyServer(t)
@@ -231,8 +231,8 @@ func TestClusterBreakerStaysOpenAfterRestart(t *testing.T) {
 	})
 }
 
-// isOpenClusterWide reports whether the breaker is open or half-open on every node, and not just
-// for individual nodes.
+// isOpenClusterWide reports whether the given states show a breaker that is open or half-open on
+// every node. A breaker that is open only for individual nodes does not count.
 func isOpenClusterWide(states string) bool {
 	for _, s := range strings.Fields(states) {
 		if !strings.HasSuffix(s, ":open[]") && !strings.HasSuffix(s, ":half-open[]") {
@@ -242,8 +242,8 @@ func isOpenClusterWide(states string) bool {
 	return true
 }
 
-// breakerStatus returns the status of the named breaker on a node. A breaker that the node does not
-// list is closed.
+// breakerStatus returns the status of the named breaker on a node. If the node does not list the
+// breaker, the breaker counts as closed.
 func breakerStatus(t *testing.T, n *appliancetest.Node, name string) breaker.Status {
 	t.Helper()
 	list, err := n.Admin.Breakers(t.Context())
@@ -256,8 +256,9 @@ func breakerStatus(t *testing.T, n *appliancetest.Node, name string) breaker.Sta
 	return breaker.Status{Name: name, State: "closed"}
 }
 
-// TestClusterForcedBreaker checks that forcing a breaker on one node applies to all nodes, records
-// the actor, and survives a restart of all nodes.
+// TestClusterForcedBreaker checks that a circuit breaker state that is forced on one node applies
+// to all nodes and survives a restart of all nodes. It also checks that the cluster records who
+// forced the state.
 func TestClusterForcedBreaker(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)

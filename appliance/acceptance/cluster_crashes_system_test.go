@@ -23,9 +23,10 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// TestCrashesInACluster injects every fault into three nodes and their database, one at a time, in
-// random order and under load. Each accepted message is delivered or fails with an unknown outcome.
-// Only webhooks whose outcome was not recorded are delivered twice.
+// TestCrashesInACluster puts three nodes and their database under load and injects every kind of
+// fault, one at a time and in random order. Each accepted message must be delivered or fail with an
+// unknown outcome. A message may be delivered twice only if it is a webhook whose outcome was not
+// recorded.
 func TestCrashesInACluster(t *testing.T) {
 	t.Parallel()
 	const workers, policy = 8, "fail"
@@ -45,7 +46,7 @@ func TestCrashesInACluster(t *testing.T) {
 	}
 	f.nodes = startThreeProcessCluster(t, urls, append(s.settings(t, workers, policy), "FOREBAY_CIRCUIT_BREAKER_TIMEOUT=5s")...)
 
-	l := &slowLoad{acked: map[string]string{}}
+	l := &slowLoad{channelByAcceptedID: map[string]string{}}
 	stop := make(chan struct{})
 	var load sync.WaitGroup
 	for client := range 6 {
@@ -63,7 +64,7 @@ func TestCrashesInACluster(t *testing.T) {
 	}
 	close(stop)
 	load.Wait()
-	s.waitAndCheck(t, f.nodes[0], l.acked, policy, passes*len(faults)*maxUnrecordedAttempts)
+	s.waitAndCheck(t, f.nodes[0], l.channelByAcceptedID, policy, passes*len(faults)*maxUnrecordedAttempts)
 	for _, p := range f.nodes {
 		appliancetest.WaitUntilDrained(t, p.Admin())
 		runVerifyCommand(t, p)
@@ -72,8 +73,8 @@ func TestCrashesInACluster(t *testing.T) {
 
 // slowLoad sends messages at a low rate and records the accepted ones.
 type slowLoad struct {
-	mu    sync.Mutex
-	acked map[string]string // message ID to channel
+	mu                  sync.Mutex
+	channelByAcceptedID map[string]string // message ID to channel
 }
 
 // run sends ten messages a second until stop is closed.
@@ -89,7 +90,7 @@ func (l *slowLoad) run(p *appliancetest.Process, s *fakeChannelServers, client i
 		fields := s.nthMessage(i)
 		if id := p.Target().TrySubmit(fields); id != "" {
 			l.mu.Lock()
-			l.acked[id] = fields["channel"].(string)
+			l.channelByAcceptedID[id] = fields["channel"].(string)
 			l.mu.Unlock()
 		}
 	}
@@ -185,7 +186,7 @@ func TestClusterStatusAdvisesOnALostNode(t *testing.T) {
 	lost, survivor := nodes[0], nodes[1]
 	scheduled := map[string]any{"channel": "webhook", "to": "https://receiver.example/", "body": "b",
 		"send_at": time.Now().Add(time.Hour).Format(time.RFC3339)}
-	if lost.Target().TrySubmitStored(scheduled) == "" {
+	if lost.Target().TrySubmitAndWaitUntilStored(scheduled) == "" {
 		t.Fatal("the scheduled message was not stored")
 	}
 	lost.Kill()
@@ -238,7 +239,8 @@ func TestDrainAndVerifyIncludeReplicaOfLostNode(t *testing.T) {
 
 	var output []byte
 	for _, p := range survivors {
-		out, _ := p.Command("drain", "--wait").CombinedOutput() // fails on the node that has the replica
+		// The error is ignored, because the command fails on the node that has the replica.
+		out, _ := p.Command("drain", "--wait").CombinedOutput()
 		output = append(output, out...)
 		must(t, "stop", p.Wait())
 		p.Spawn()

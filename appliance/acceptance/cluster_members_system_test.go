@@ -97,8 +97,8 @@ func TestClusterMembersByCommand(t *testing.T) {
 	// The new node accepts changes and messages, and shares the rate limit with the others.
 	fourth.mustRun("account create small --plan small")
 	key := strings.TrimSpace(fourth.mustRun("key create small"))
-	exhaustPlan(t, nodes[1:], key, limit)
-	checkLimitsShow(t, nodes[1:], limit)
+	exhaustRateLimit(t, nodes[1:], key, limit)
+	checkLimitsShowCommandCommand(t, nodes[1:], limit)
 
 	appliancetest.EventuallySlow(t, time.Minute, "node 4 is a voter", func() bool {
 		return !strings.Contains(first.mustRun("cluster status"), "nonvoter")
@@ -116,8 +116,8 @@ func TestClusterMembersByCommand(t *testing.T) {
 	})
 	first.wantExit("cluster remove 4", 1, "node 4 is not a member")
 
-	// Removing a member is rejected if no quorum would remain, even if another node has only just
-	// died.
+	// Removing a member is rejected if the remaining members would have no quorum. This holds even
+	// if one of the remaining members died only a moment ago.
 	nodes[2].mustRun("cluster transfer --to 1")
 	first.waitForOutput("cluster status", "leader  1")
 	nodes[3].Kill()
@@ -126,9 +126,9 @@ func TestClusterMembersByCommand(t *testing.T) {
 	first.mustRun("account create after --plan test")
 }
 
-// exhaustPlan sends messages to all nodes in turn until the plan's limit is reached. Exactly limit
-// messages must be accepted.
-func exhaustPlan(t *testing.T, nodes []operatorCLI, key string, limit int) {
+// exhaustRateLimit sends messages to all nodes in turn until the plan's rate limit is reached. The
+// number of accepted messages must equal the argument limit.
+func exhaustRateLimit(t *testing.T, nodes []operatorCLI, key string, limit int) {
 	t.Helper()
 	acceptances := appliancetest.NewAcceptanceLog()
 	send := func(o operatorCLI) int {
@@ -155,10 +155,11 @@ func exhaustPlan(t *testing.T, nodes []operatorCLI, key string, limit int) {
 	}
 }
 
-// checkLimitsShow checks the output of `forebay limits show`. For an account that has exhausted its
-// plan, every node must report the same usage. For an account that has sent to two nodes, the
-// output must list the rate limit tokens that those nodes have leased.
-func checkLimitsShow(t *testing.T, nodes []operatorCLI, limit int) {
+// checkLimitsShowCommand checks the output of `forebay limits show`. For an account that has reached its
+// plan's rate limit, every node must report the same usage. For an account that has submitted
+// messages to two nodes, the output must list the rate limit tokens that those two nodes have
+// leased.
+func checkLimitsShowCommandCommand(t *testing.T, nodes []operatorCLI, limit int) {
 	t.Helper()
 	nodes[0].mustRun("account create served --plan test")
 	key := strings.TrimSpace(nodes[0].mustRun("key create served"))
@@ -178,7 +179,9 @@ func checkLimitsShow(t *testing.T, nodes []operatorCLI, limit int) {
 		for _, r := range v.Rejected {
 			rejected += r.Count
 		}
-		if rejected < uint64(limit) || len(v.UnreachableNodes) > 0 { // only the sum over all nodes reaches limit
+		// No single node has as many rejections as limit, so only the sum over all nodes passes
+		// this check.
+		if rejected < uint64(limit) || len(v.UnreachableNodes) > 0 {
 			t.Errorf("rejections are not summed over all nodes: %+v", v.Rejected)
 		}
 		v = limits.UsageView{}
@@ -197,8 +200,9 @@ func checkLimitsShow(t *testing.T, nodes []operatorCLI, limit int) {
 		if text := o.mustRun("limits show served"); !table.MatchString(text) {
 			t.Errorf("the output has no table of leases:\n%s", text)
 		}
-		// Compare sums, because a node reports used rate limit tokens to the cluster with a delay.
-		// Until then they count as leased (Held) instead of Spent.
+		// Compare the sum of Spent and Held, because a node reports its used rate limit tokens to
+		// the cluster with a delay. Until they are reported, the tokens count as leased (Held)
+		// instead of Spent.
 		if v.Held != leased || v.Spent > 2*perNode || v.Spent+v.Held < 2*perNode || v.Spent+v.Held+v.Remaining != v.RequestsPerMinute {
 			t.Errorf("the sums are wrong: %+v", v)
 		}

@@ -10,8 +10,8 @@ import (
 	"forebay/appliance/appliancetest"
 )
 
-// TestDrainWithoutQuorum checks that a node that has not seen a leader since it started reports
-// which nodes it is waiting for, and can still be drained.
+// TestDrainWithoutQuorum starts a node that never sees a leader. The node must report which other
+// nodes it is waiting for, and draining the node must still work.
 func TestDrainWithoutQuorum(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.NewCluster(t, 3).Launch(1)

@@ -51,8 +51,9 @@ func TestAPIKeysWorkOnAllNodes(t *testing.T) {
 	})
 }
 
-// checkPlatformKey uses a platform key to send for an account that does not exist yet, and then
-// uses the account on the second node. A plan change on the second node must apply on the first.
+// checkPlatformKey uses a platform key on the first node to send a message for an account that does
+// not exist yet. The new account must then be usable on the second node. A plan change made on the
+// second node must take effect on the first node.
 func checkPlatformKey(t *testing.T, first, second *appliancetest.Node) {
 	t.Helper()
 	key, err := first.Admin.CreateKey(t.Context(), "", cluster.CreateKeyRequest{Platform: true, Prefix: "user-"})
@@ -97,9 +98,9 @@ func wantAccepted(t *testing.T, n *appliancetest.Node) {
 	}
 }
 
-// TestClusterMessageLookupWorksOnAnyNode looks up messages on the nodes that did not accept them: while
-// they are in the WAL, when they are in the accepting node's embedded store, and when that node is
-// down.
+// TestClusterMessageLookupWorksOnAnyNode looks up messages on the nodes that did not accept them.
+// It covers three cases: the messages are in the accepting node's WAL, the messages are in that
+// node's embedded store, and that node is down.
 func TestClusterMessageLookupWorksOnAnyNode(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)
@@ -211,8 +212,8 @@ func TestClusterStatus(t *testing.T) {
 	})
 }
 
-// TestClusterCancelOnAnyNode checks that the node that owns a message decides on its cancellation,
-// whichever node receives the request, and that all nodes report the same result afterward.
+// TestClusterCancelOnAnyNode checks that a cancellation is decided by the node that owns the
+// message, whichever node receives the request. All nodes must report the same result afterward.
 func TestClusterCancelOnAnyNode(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)

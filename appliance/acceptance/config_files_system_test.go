@@ -19,10 +19,10 @@ import (
 )
 
 // TestRollbackOfReadOnlyConfigFiles gives the server a read-only view of its configuration files,
-// as the package's systemd unit does, so the rollback command must write them itself. If the
-// command has write access, the rollback succeeds, records the user behind sudo as the actor, and
-// survives a crash. Without write access, as in Kubernetes, the command explains why it failed and
-// changes nothing.
+// as the package's systemd unit does. The rollback command, not the server, must therefore write
+// the files. If the command has write access, the rollback succeeds, records the user who ran sudo
+// as the actor, and survives a crash. Without write access, as in Kubernetes, the command explains
+// why it failed and changes nothing.
 func TestRollbackOfReadOnlyConfigFiles(t *testing.T) {
 	t.Parallel()
 	testenv.RequireRoot(t)
@@ -82,9 +82,9 @@ func TestRollbackOfReadOnlyConfigFiles(t *testing.T) {
 	}
 }
 
-// TestPlansCanBeChangedByCommandAndByFile checks that commands can change and delete plans that the
-// configuration file defines, and that the file can change plans that commands created. A restart
-// does not undo these changes, not even with an invalid file.
+// TestPlansCanBeChangedByCommandAndByFile checks that CLI commands can change and delete plans that
+// the configuration file defines, and that the file can change plans that CLI commands created. A
+// restart does not undo these changes, even if the file is invalid at that time.
 func TestPlansCanBeChangedByCommandAndByFile(t *testing.T) {
 	t.Parallel()
 	const limits = "{requests_per_minute: 5, burst: 5, concurrent: 5}"

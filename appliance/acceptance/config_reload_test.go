@@ -68,7 +68,8 @@ func TestReloadReportsAppliedAndRejectedChanges(t *testing.T) {
 			t.Errorf("after a rejected change: version %d, last error %q", c.Version, c.LastError)
 		}
 
-		// Roll back to the first version, whose file replaces the invalid file.
+		// Roll back to the first version of the configuration. The rollback overwrites the invalid
+		// file.
 		r, err := n.Admin.RollbackConfig(t.Context(), first)
 		must(t, "roll back", err)
 		if r.Outcome != reload.OutcomeApplied || r.Version != first+2 {
@@ -121,9 +122,9 @@ func TestExplicitReloadReappliesClusterSettings(t *testing.T) {
 	})
 }
 
-// TestReloadOfAPlanInUse removes a plan that accounts use from the file. The plan is kept, an alert
-// names it, and the reload result names the accounts and what to do. The rest of the file is
-// applied.
+// TestReloadOfAPlanInUse removes a plan from the configuration file while accounts still use the
+// plan. The plan must be kept, and an alert must name it. The reload result must name the accounts
+// and tell the operator what to do. The rest of the file must be applied.
 func TestReloadOfAPlanInUse(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const gold = "rate_limiting: {plans: {gold: {requests_per_minute: 5, burst: 5, concurrent: 5}}}\n"
@@ -170,8 +171,8 @@ func TestReloadOfAPlanInUse(t *testing.T) {
 	})
 }
 
-// If one step of a reload fails, the previous configuration stays in effect completely and is
-// reported as the running one.
+// If one step of a reload fails, the entire previous configuration stays in effect, and the node
+// reports it as the running configuration.
 func TestFailedReloadStepIsRolledBack(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		f := appliancetest.NewConfigFile(t, "log: {level: info}\nhttp: {max_body_bytes: 2KiB}\n")
@@ -216,9 +217,10 @@ func TestFailedReloadStepIsRolledBack(t *testing.T) {
 	})
 }
 
-// TestHarmfulReloadRaisesAlertWithRollbackCommand applies a change under load that makes the node
-// reject messages. The change is not reverted automatically, because only an operator knows whether
-// it is intended. An alert names the command that rolls it back.
+// TestHarmfulReloadRaisesAlertWithRollbackCommand puts a node under load and applies a
+// configuration change that makes the node reject messages. The change is not reverted
+// automatically, because only an operator knows whether the change is intended. An alert names the
+// command that rolls the change back.
 func TestHarmfulReloadRaisesAlertWithRollbackCommand(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		f := appliancetest.NewConfigFile(t, "")

@@ -38,8 +38,8 @@ providers:
 `
 
 // TestPasswordsAppearOnlyInHistoryFile checks that passwords from the configuration files are
-// copied only to the configuration history file, which stores those files verbatim. The passwords
-// appear in no response, command output, log line, other file or backup.
+// copied only to the configuration history file, which stores the configuration files verbatim. The
+// passwords must not appear in any response, command output, log line, other file or backup.
 func TestPasswordsAppearOnlyInHistoryFile(t *testing.T) {
 	logs, data := t.TempDir(), filepath.Join(t.TempDir(), "data")
 	t.Setenv("FOREBAYTEST_LOGS", logs)
@@ -128,7 +128,7 @@ func TestPasswordsAppearOnlyInHistoryFile(t *testing.T) {
 }
 
 // parameterlessGetRoutes returns the admin API's GET routes that have no path parameter, as the
-// manual lists them. TestOperations ensures that the manual's list is complete.
+// manual lists them. TestOperationsMatchAllInterfaces ensures that the list is complete.
 func parameterlessGetRoutes(t *testing.T) (routes []string) {
 	manual, err := os.ReadFile("../../packaging/doc/admin.md")
 	must(t, "read the manual", err)
@@ -141,8 +141,8 @@ func parameterlessGetRoutes(t *testing.T) (routes []string) {
 	return routes
 }
 
-// readAndClose reads the first 8 MiB of r and closes it. The WAL's files are sparse and have data
-// only at their beginning.
+// readAndClose reads the first 8 MiB of r and closes r. Reading more is unnecessary, because the
+// WAL's files are sparse and have data only at their beginning.
 func readAndClose(t *testing.T, r io.ReadCloser) []byte {
 	defer r.Close()
 	text, err := io.ReadAll(io.LimitReader(r, 8<<20))

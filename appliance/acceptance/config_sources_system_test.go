@@ -19,8 +19,8 @@ import (
 	"forebay/httpapi/admin"
 )
 
-// TestReloadCommands triggers a reload of a real process in every way: by saving the file, with
-// SIGHUP, and with the commands, whose exit codes it checks.
+// TestReloadCommands makes a real process reload its configuration in every possible way: by saving
+// the file, by SIGHUP, and by CLI commands. It also checks the commands' exit codes.
 func TestReloadCommands(t *testing.T) {
 	t.Parallel()
 	file := filepath.Join(t.TempDir(), "forebay.yaml")
@@ -126,8 +126,8 @@ func TestReloadLogLevelAndFormat(t *testing.T) {
 }
 
 // TestBodyLimitAboveMemtableSizeNeedsRestart raises http.max_body_bytes beyond what the WAL's
-// memtables can hold. That setting takes effect only after a restart, which creates larger
-// memtables. The rest of the change is applied.
+// memtables can hold. The new limit takes effect only after a restart, which creates larger
+// memtables. Other settings changed at the same time take effect without a restart.
 func TestBodyLimitAboveMemtableSizeNeedsRestart(t *testing.T) {
 	t.Parallel()
 	file := filepath.Join(t.TempDir(), "forebay.yaml")
@@ -139,8 +139,9 @@ func TestBodyLimitAboveMemtableSizeNeedsRestart(t *testing.T) {
 	unlock, err := config.Files{Path: file}.Lock() // otherwise the file watcher may reload first
 	must(t, "lock the configuration", err)
 	defer unlock()
-	// The second body limit would fit the memtables of a WAL opened with 1 GiB of memory. It still
-	// needs a restart, because this WAL was opened with 192 MiB.
+	// The second step's body limit would fit the memtables of a WAL that was opened with 1 GiB of
+	// memory. The change still needs a restart, because the running node opened its WAL with 192
+	// MiB of memory.
 	for _, step := range []struct {
 		body, batch string
 		applied     int

@@ -19,9 +19,9 @@ import (
 )
 
 // TestEnvironmentChangeNeedsRestart changes the setting "environment", which selects an overlay
-// configuration file. The new value and its overlay take effect together at the next start. Until
-// then, reloads use the overlay of the running environment, together with the other settings in the
-// files.
+// configuration file. The new environment and its overlay take effect together at the next start.
+// Until then, a reload still applies changes to other settings, but uses the overlay of the
+// environment that the node started with.
 func TestEnvironmentChangeNeedsRestart(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		f := appliancetest.NewConfigFile(t, "")
@@ -62,8 +62,8 @@ func TestEnvironmentChangeNeedsRestart(t *testing.T) {
 			t.Errorf("after the restart, body that staging does not allow: got %d and drift %q, want 413 and no drift", got, n.RunningConfig().Drift)
 		}
 
-		// A reload must reject a misspelled environment, as a start would: it has no overlay file
-		// while other environments do.
+		// A reload must reject a misspelled environment name, as startup would. The misspelling is
+		// detected because other environments have an overlay file and this one has none.
 		f.WriteWithOverride("environment", "stagign", "")
 		if r := n.ReloadConfig(); r.Outcome != reload.OutcomeRejected || !strings.Contains(r.Rejected[0].Message, "has no overlay") {
 			t.Errorf("misspelled environment: got %+v, want it rejected", r)
@@ -71,10 +71,11 @@ func TestEnvironmentChangeNeedsRestart(t *testing.T) {
 	})
 }
 
-// TestCheckReloadAndStartAgreeOnInvalidConfig passes the same configurations to the configuration
-// check, a reload and a start. The check and the reload reject an invalid file with the same
-// message and line number. A start either fails or continues without the affected component. All
-// three accept a valid file.
+// TestCheckReloadAndStartAgreeOnInvalidConfig uses the same configuration files in three ways: it
+// checks them, reloads a node with them, and starts a node with them. For an invalid file, the
+// check and the reload must report the same error message and line number. The node must either
+// fail to start, or start without the affected component. A valid file must be accepted in all
+// three ways.
 func TestCheckReloadAndStartAgreeOnInvalidConfig(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
@@ -107,7 +108,7 @@ func TestCheckReloadAndStartAgreeOnInvalidConfig(t *testing.T) {
 				if !isConfigError(err, test.want) {
 					t.Errorf("check: %v, want %q", err, test.want)
 				}
-				if loaded && err != nil { // a start tolerates errors only in optional components
+				if loaded && err != nil { // Startup tolerates configuration errors only in optional components.
 					a, startErr := appliance.New(appliance.Options{Config: c, Network: sim.NetworkOf(t).Host(appliancetest.HostName(1))})
 					if startErr == nil {
 						must(t, "close", a.Close())

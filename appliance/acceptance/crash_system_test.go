@@ -13,11 +13,12 @@ import (
 	"forebay/appliance/testenv"
 )
 
-// TestKillDuringDelivery sends SIGKILL to a real process while it delivers on all channels, to
-// providers that sometimes accept a message without responding. Every acknowledged message reaches
-// its recipient. Duplicates are limited to the attempts that may have been in flight at a kill or
-// whose response was lost. If delivery.unknown_outcome is fail, only webhooks are sent twice, and
-// other messages with an unknown outcome fail for that reason.
+// TestKillDuringDelivery sends SIGKILL to a real process while the process delivers on all
+// channels. The providers sometimes accept a message without responding. Every acknowledged message
+// must reach its recipient. A message may arrive twice only if an attempt may have been in flight
+// at a kill, or if the response to an attempt was lost. If delivery.unknown_outcome is "fail", only
+// webhooks may be sent twice, and any other message fails when the outcome of its attempt is
+// unknown.
 func TestKillDuringDelivery(t *testing.T) {
 	t.Parallel()
 	for _, policy := range []string{"retry", "fail"} {

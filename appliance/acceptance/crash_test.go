@@ -39,7 +39,7 @@ func TestCrashLosesNothing(t *testing.T) {
 				}
 			})
 			p.Spawn()
-			// Kill it during startup, possibly several times.
+			// In every third round, kill the process during startup, possibly several times.
 			for killAgain := round%3 == 1; killAgain; killAgain = r.IntN(2) == 0 {
 				starts++
 				waitForStartupStep(t, p, r.IntN(20))
@@ -68,7 +68,8 @@ func TestCrashLosesNothing(t *testing.T) {
 	})
 }
 
-// crashUnderLoad starts a load, calls before, and kills the process while the load is running.
+// crashUnderLoad starts submitting messages, calls the function before, and then kills the process
+// while the submissions continue.
 func crashUnderLoad(p *appliancetest.Process, ledger *appliancetest.Ledger, prefix string, seed uint64, before func()) {
 	ctx, cancel := context.WithCancel(context.Background())
 	loadDone := make(chan struct{})
@@ -89,8 +90,8 @@ func waitForMoreRequests(t *testing.T, count func() int, n int) {
 }
 
 // waitForStartupStep waits until a starting process has the given number of open files, or is
-// ready. The number of files measures the progress of a start independently of the speed of the
-// machine.
+// ready. The number of open files shows how far startup has progressed, regardless of the machine's
+// speed.
 func waitForStartupStep(t *testing.T, p *appliancetest.Process, files int) {
 	t.Helper()
 	appliancetest.Eventually(t, 2*time.Minute, fmt.Sprintf("the process has %d open files, or is ready", files), func() bool {
@@ -152,12 +153,13 @@ func (s *fakeChannelServers) lostResponses() int {
 	return s.emailRules.Hits(sinktest.FaultDropAfterData) + s.whatsAppRules.Hits(sinktest.FaultDropAfterAccept)
 }
 
-// waitAndCheck waits until every acknowledged message is delivered or has failed, according to the
-// process p and the fake servers, and then calls checkDuplicates.
+// waitAndCheck waits until every acknowledged message is delivered or has failed, according to both
+// the Forebay process p and the fake servers. It then calls checkDuplicates.
 func (s *fakeChannelServers) waitAndCheck(t *testing.T, p *appliancetest.Process, acked map[string]string, policy string, inFlight int) {
 	t.Helper()
 	failed := 0
-	// The timeout is for each message, because looking up thousands of them takes time, too.
+	// Each message gets its own two-minute timeout, because merely looking up thousands of messages
+	// takes a long time.
 	for id, channel := range acked {
 		finished, unknown := s.checkFinished(t, p, id, channel, policy)
 		for start := time.Now(); !finished; finished, unknown = s.checkFinished(t, p, id, channel, policy) {
@@ -173,8 +175,9 @@ func (s *fakeChannelServers) waitAndCheck(t *testing.T, p *appliancetest.Process
 	s.checkDuplicates(t, acked, failed, policy, inFlight)
 }
 
-// checkFinished reports whether a message is delivered or has failed. The result unknown is true if
-// the message failed with an unknown outcome, so it may or may not have been delivered.
+// checkFinished reports whether a message has been delivered or has failed. The return value named
+// unknown is true if the message failed with an unknown outcome, which means that it may or may not
+// have been delivered.
 func (s *fakeChannelServers) checkFinished(t *testing.T, p *appliancetest.Process, id, channel, policy string) (finished, unknown bool) {
 	t.Helper()
 	if policy == "retry" || channel == "webhook" {
@@ -188,8 +191,8 @@ func (s *fakeChannelServers) checkFinished(t *testing.T, p *appliancetest.Proces
 		}
 		return true, false
 	case "failed":
-		// outcome_unknown means that a kill interrupted the attempt, which is then not in the list
-		// of attempts.
+		// The error code outcome_unknown means that the process was killed during the attempt. Such
+		// an attempt is missing from v.Attempts.
 		if n := len(v.Attempts); v.Error.Code != "outcome_unknown" && (n == 0 || v.Attempts[n-1].Outcome != "unknown") {
 			t.Fatalf("%s failed for a reason other than an unknown outcome: %+v", id, v)
 		}
@@ -199,7 +202,8 @@ func (s *fakeChannelServers) checkFinished(t *testing.T, p *appliancetest.Proces
 }
 
 // checkDuplicates compares what the fake servers received with the acknowledged messages. inFlight
-// is the maximum number of attempts per channel that the kills may have interrupted.
+// is the maximum number of attempts per channel that may have been interrupted by killing the
+// process.
 func (s *fakeChannelServers) checkDuplicates(t *testing.T, acked map[string]string, failed int, policy string, inFlight int) {
 	t.Helper()
 	duplicates := map[string]int{}

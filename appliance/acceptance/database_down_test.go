@@ -77,7 +77,7 @@ func TestAlertReportsFullDatabaseDisk(t *testing.T) {
 func TestDatabaseFaults(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
-		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withCapacity(200))
+		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withBufferCapacity(200))
 		ledger := appliancetest.NewLedger()
 		storeStatusIs := func(status string) func() bool {
 			return func() bool {
@@ -106,7 +106,7 @@ func TestDatabaseFaults(t *testing.T) {
 				appliancetest.Eventually(t, time.Minute, "/readyz is 200, and degraded by the store", storeStatusIs("degraded"))
 				before := ledger.Count("202")
 				appliancetest.Eventually(t, time.Minute, "messages are accepted meanwhile", func() bool { return ledger.Count("202") > before+50 })
-				must(t, "look up while the database is down", ledger.CheckLookups(n.Target(), submitWhileDown(t, n, ledger, i), ""))
+				must(t, "look up while the database is down", ledger.CheckLookups(n.Target(), submitWhileDatabaseIsDown(t, n, ledger, i), ""))
 				fault.heal()
 				appliancetest.Eventually(t, time.Minute, "the store is up again", storeStatusIs("ok"))
 			})
@@ -127,20 +127,20 @@ func exhaustConnections(pg *sinktest.Postgres) {
 	pg.ExecSQL("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'forebay'")
 }
 
-// setReadOnly runs ALTER SYSTEM with setting to make the server read-only, as after a failover, or
-// writable again.
+// setReadOnly runs ALTER SYSTEM with the given setting. Depending on the setting, PostgreSQL
+// becomes either read-only, as after a failover, or writable again.
 func setReadOnly(pg *sinktest.Postgres, setting string) {
 	pg.ExecSQL("ALTER SYSTEM " + setting)
 	pg.ExecSQL("SELECT pg_reload_conf()")
 }
 
-func withCapacity(n int) appliancetest.Option {
+func withBufferCapacity(n int) appliancetest.Option {
 	return func(c *config.Config) { c.Buffer.Capacity, c.Buffer.BackpressureThreshold = n, n*8/10 }
 }
 
-// submitWhileDown sends new messages and returns their client_refs by ID. Since nothing is drained
+// submitWhileDatabaseIsDown sends new messages and returns their client_refs by ID. Since nothing is drained
 // while the database is down, these messages are certain to be in the WAL.
-func submitWhileDown(t *testing.T, n *appliancetest.Node, ledger *appliancetest.Ledger, round int) map[string]string {
+func submitWhileDatabaseIsDown(t *testing.T, n *appliancetest.Node, ledger *appliancetest.Ledger, round int) map[string]string {
 	t.Helper()
 	acked := map[string]string{}
 	for i := range 20 {
@@ -154,8 +154,8 @@ func submitWhileDown(t *testing.T, n *appliancetest.Node, ledger *appliancetest.
 	return acked
 }
 
-// TestRejectedRowIsQuarantined checks that a row that the database rejects because of its content
-// is quarantined without affecting other rows, and that the client sees why.
+// TestRejectedRowIsQuarantined has the database reject one row because of the row's content. That
+// row must be quarantined without affecting other rows, and the client must see the reason.
 func TestRejectedRowIsQuarantined(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
@@ -200,8 +200,9 @@ func TestRejectedRowIsQuarantined(t *testing.T) {
 	})
 }
 
-// TestProperty09_AllConnectionsInUse checks that, for any pool size and any larger number of
-// concurrent clients, requests wait for a connection and none fails.
+// TestProperty09_AllConnectionsInUse runs more concurrent clients than the database pool has
+// connections. For any pool size, requests must wait for a free connection, and no request may
+// fail.
 func TestProperty09_AllConnectionsInUse(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
@@ -236,12 +237,12 @@ func TestProperty09_AllConnectionsInUse(t *testing.T) {
 	})
 }
 
-// TestProperty16_ResponseDoesNotWaitForTheDatabase checks that messages that are sent while the
-// database is unresponsive are acknowledged before it responds again.
+// TestProperty16_ResponseDoesNotWaitForTheDatabase submits messages while the database is
+// unresponsive. The node must acknowledge them before the database recovers.
 func TestProperty16_ResponseDoesNotWaitForTheDatabase(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
-		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withCapacity(100))
+		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withBufferCapacity(100))
 		if status, a := n.Submit(`{"channel":"archive","body":"first"}`, "Prefer", "wait=30"); status != http.StatusCreated {
 			t.Fatalf("%d %+v", status, a)
 		}

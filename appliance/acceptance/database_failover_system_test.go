@@ -24,7 +24,7 @@ func TestDatabaseFailsOver(t *testing.T) {
 	standby := primary.StartStandby()
 	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), append(s.settings(t, workers, policy), "FOREBAY_DATABASE_URL="+primary.MultiHostURL(standby))...)
 	var mu sync.Mutex
-	acked := map[string]string{} // id → channel
+	acked := map[string]string{} // the channel of each acknowledged message, by message ID
 	count := func() int {
 		mu.Lock()
 		defer mu.Unlock()

@@ -15,10 +15,10 @@ import (
 )
 
 // TestNodeCutOffFromTheDatabase silently partitions one of three nodes from the database. The
-// messages that it accepts are still delivered, by forwarding through the other nodes, which also
-// take over its pending messages. The node reports itself unready to load balancers, but clients
-// that reach it get the same responses as on other nodes. When no node can reach the database, all
-// nodes report ready.
+// messages that the partitioned node accepts are still delivered, because it forwards them through
+// the other nodes. Those nodes also take over its pending messages. The partitioned node reports
+// itself unready to load balancers, but clients that reach it get the same responses as on other
+// nodes. When no node can reach the database, all nodes report ready.
 func TestNodeCutOffFromTheDatabase(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg, webhooks := sinktest.StartPostgres(t), newFlakyServer(t)
@@ -59,7 +59,9 @@ func TestNodeCutOffFromTheDatabase(t *testing.T) {
 		}
 		send(partitioned, "Prefer", "wait=30")
 		waitForDeliveries("before the partition")
-		for id := range sent { // wait until the outcomes are recorded, or the node that takes over would send again
+		// Wait until the deliveries are recorded. Otherwise the node that takes over the delivery
+		// queue would send the messages again.
+		for id := range sent {
 			partitioned.WaitForStatus(id, "delivered")
 		}
 		later := time.Now().Add(10 * time.Second).UTC().Format(time.RFC3339)

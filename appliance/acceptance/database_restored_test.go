@@ -11,8 +11,9 @@ import (
 )
 
 // TestRestoredDatabasePausesDelivery restores both a node and its database from backups. The
-// restored database has pending messages that were in fact sent after the backup, and they are not
-// sent again until an operator releases them. If only the node is restored, delivery is not paused.
+// restored database shows some messages as pending that were in fact sent after the backup. Those
+// messages must not be sent again until an operator resumes delivery. If only the node is restored,
+// delivery is not paused.
 func TestRestoredDatabasePausesDelivery(t *testing.T) {
 	t.Parallel()
 	for name, restoreDatabase := range map[string]bool{"node and database": true, "node only": false} {
@@ -79,7 +80,9 @@ func TestRestoredDatabasePausesDelivery(t *testing.T) {
 					n.WaitForStatus(id, "delivered")
 				}
 				want := 4
-				if restoreDatabase { // the two messages that were not canceled are sent again
+				// After a database restore, the two messages that were not canceled are sent a
+				// second time.
+				if restoreDatabase {
 					want = 6
 				}
 				if deliveries := r.Bodies("/hook"); len(deliveries) != want {

@@ -30,7 +30,7 @@ func TestDelivery(t *testing.T) {
 		n := appliancetest.Start(t, options...)
 		r := appliancetest.NewWebhookReceiver(t)
 
-		// Two failed attempts are retried.
+		// The first two attempts fail, and the message is retried after each.
 		r.FailNext("/a", 2)
 		id := n.MustSubmit(map[string]any{"channel": "webhook", "to": r.URL + "/a", "body": `{"x":1}`, "callback_url": "https://127.0.0.1:1/never"})
 		v := n.WaitForStatus(id, "delivered")
@@ -111,10 +111,10 @@ func wantOrderedUpdates(t *testing.T, stream *appliancetest.StatusStream, id, fi
 	}
 }
 
-// TestEveryStatusChangeIsReported checks that the account's stream has each status change of a
-// message in order, including the change from scheduled to queued, but no attempts. The callback
-// URL receives every status that the message reached. Callbacks have the configured default TTL of
-// webhooks.
+// TestEveryStatusChangeIsReported checks that the account's stream reports each status change of a
+// message in order, including the change from scheduled to queued. The stream does not report
+// attempts. The callback URL receives every status that the message reached. Each callback has the
+// default TTL that is configured for webhooks.
 func TestEveryStatusChangeIsReported(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) { c.Channels.Webhook.DefaultTTL = 2 * time.Hour })
@@ -213,7 +213,8 @@ func TestTestKeysSimulateDelivery(t *testing.T) {
 			send("webhook", "https://test.invalid/"+o.name, o.status, o.code, o.name)
 		}
 		send("whatsapp", phoneNumber(1), "delivered", "", "")
-		// Its last digit selects an outcome only after the test prefix +000.
+		// The last digit of a phone number selects an outcome only if the number starts with the
+		// test prefix +000.
 		send("whatsapp", "+4915112345672", "delivered", "", "")
 		send("email", "somebody@example.org", "delivered", "", "")
 		send("webhook", webhooks.URL+"/real", "delivered", "", "")
@@ -250,8 +251,9 @@ func TestTestKeysSimulateDelivery(t *testing.T) {
 	})
 }
 
-// TestStatusCountsDeferredMessages checks that the status counts the deferred messages of each
-// channel, including those from before a restart and excluding canceled ones.
+// TestStatusCountsDeferredMessages checks that the node's status counts the deferred messages of
+// each channel. The count includes messages deferred before a restart, and excludes canceled
+// messages.
 func TestStatusCountsDeferredMessages(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
@@ -277,7 +279,8 @@ func TestStatusCountsDeferredMessages(t *testing.T) {
 }
 
 // TestHoldReasonOfDisabledChannel checks that a message's hold reason changes from breaker_open to
-// channel_disabled while its channel is disabled, and back afterward.
+// channel_disabled when its channel is disabled, and changes back when the channel is enabled
+// again.
 func TestHoldReasonOfDisabledChannel(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n, f := appliancetest.StartWithoutFileWatch(t, "")

@@ -105,7 +105,7 @@ func TestLostQuorumProcedure(t *testing.T) {
 
 	// Recovery must be rejected while the other nodes are reachable.
 	first.mustRun("drain --wait")
-	first.mustRun("wal verify") // works only after the process has released the WAL
+	first.mustRun("wal verify") // This command succeeds only after the drained process has released the WAL.
 	first.mustFail("cluster recover", "is the leader, so the cluster is not lost")
 	first.Start()
 	first.waitForOutput("cluster status", "leader")
@@ -113,6 +113,7 @@ func TestLostQuorumProcedure(t *testing.T) {
 
 	for _, p := range []operatorCLI{second, third} { // two nodes are lost permanently
 		p.Kill()
+		// has the role of `systemctl stop` in this test
 		must(t, "erase the disk", os.RemoveAll(p.DataDir))
 	}
 	first.waitForOutput("status", "raft_no_leader")
@@ -160,11 +161,11 @@ func TestLostQuorumProcedure(t *testing.T) {
 	}
 }
 
-// TestDatabaseOutageProcedure follows the manual's procedure for a database outage. Messages are
-// accepted meanwhile, the status and /readyz report the outage, and the drain resumes by itself. If
-// the database comes back with older data, the messages that are still in the WAL are stored again.
-// Verification reports the other lost messages until an operator acknowledges the loss (a
-// write-off).
+// TestDatabaseOutageProcedure follows the manual's procedure for a database outage. During the
+// outage, messages are still accepted, and the node's status and /readyz report the outage.
+// Afterward, the drain resumes by itself. If the database comes back with older data, the lost
+// messages that are still in the WAL are stored again. Verification reports the remaining lost
+// messages until an operator acknowledges the loss (a write-off).
 func TestDatabaseOutageProcedure(t *testing.T) {
 	t.Parallel()
 	pg := sinktest.StartPostgres(t)
@@ -225,7 +226,7 @@ func TestDatabaseOutageProcedure(t *testing.T) {
 	p.mustRun("drain --wait")
 	p.Start()
 	p.WaitForStore()
-	p.mustRun("verify") // the acknowledged loss is not reported again after the restart
+	p.mustRun("verify") // a loss that the operator has acknowledged is not reported again after the restart
 	pg.ExecSQL("DELETE FROM messages WHERE seq = 50")
 	p.mustFail("verify", "1 accepted messages are missing from both the WAL and the store, starting at sequence number 50")
 }
@@ -258,7 +259,7 @@ func TestEmergencyProcedures(t *testing.T) {
 		appliancetest.Eventually(t, time.Minute, description, func() bool { return submit(key) == status })
 	}
 
-	// A client sends far too much.
+	// Emergency: a client sends far too many messages.
 	waitForStatus("the client is served", p.APIKey, http.StatusAccepted)
 	forebay("account suspend acme")
 	waitForStatus("a suspended client is rejected", p.APIKey, http.StatusForbidden)
@@ -287,7 +288,7 @@ func TestEmergencyProcedures(t *testing.T) {
 		t.Errorf("the webhook secret was not rotated: %v", rotated == old)
 	}
 
-	// A provider must not be called for now.
+	// Emergency: all requests to a provider must stop until further notice.
 	forebay("breaker open whatsapp")
 	if out := forebay("breaker list"); !strings.Contains(strings.Join(strings.Fields(out), " "), " open uid=") {
 		t.Errorf("breaker list:\n%s", out)
@@ -305,10 +306,10 @@ func TestEmergencyProcedures(t *testing.T) {
 	}
 }
 
-// TestCorruptWALProcedure follows the manual's procedure for a corrupt WAL on a real process whose
-// database is down. After two bits of a pending message are flipped, the start fails and suggests a
-// command, `wal verify` fails without changing anything, and `wal salvage` rebuilds the WAL. After
-// the next start, all messages except the corrupt one exist.
+// TestCorruptWALProcedure follows the manual's procedure for a corrupt WAL, on a real process whose
+// database is down. The test flips two bits of a pending message. The node then fails to start and
+// suggests a command. `wal verify` fails without changing anything, and `wal salvage` rebuilds the
+// WAL. After the next start, all messages except the corrupt one exist.
 func TestCorruptWALProcedure(t *testing.T) {
 	t.Parallel()
 	const messages = 30

@@ -15,9 +15,10 @@ import (
 	"forebay/wal/message"
 )
 
-// TestEndpoints checks that each endpoint has its own secret and headers, whether a message
-// addresses it by URL or by ID, and that its secret differs from those of other endpoints and of
-// the account. An endpoint that has responded with 410 stays disabled across a restart.
+// TestEndpoints checks that webhooks use their endpoint's signing secret and headers, whether the
+// message names the endpoint by URL or by ID. An endpoint's secret must differ from the secrets of
+// the other endpoints and of the account. An endpoint that has responded with 410 must stay
+// disabled across a restart.
 func TestEndpoints(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
@@ -88,9 +89,11 @@ func TestEndpoints(t *testing.T) {
 	})
 }
 
-// TestEndpointURLChangeAndDeletion checks that the pending messages of an endpoint with a dead URL
-// are delivered promptly when the URL changes, although their next retry is hours away. Deleting an
-// endpoint cancels its pending messages. Both hold after a restart.
+// TestEndpointURLChangeAndDeletion checks two things, both also after a restart:
+//
+//   - If an endpoint's dead URL is replaced, the endpoint's pending messages are delivered
+//     promptly, although their next retry was hours away.
+//   - Deleting an endpoint cancels its pending messages.
 func TestEndpointURLChangeAndDeletion(t *testing.T) {
 	t.Parallel()
 	simulateEachStore(t, func(t *testing.T, options ...appliancetest.Option) {

@@ -15,9 +15,9 @@ import (
 	"forebay/appliance/config"
 )
 
-// TestStatusPageShowsFailingReceivers has webhooks wait for an endpoint and for a plain URL, with
-// their next attempts hours away. The status page of a real node reports them, links to them, and
-// can retry them immediately.
+// TestStatusPageShowsFailingReceivers creates webhooks whose next attempts are hours away. Some go
+// to a registered endpoint and some to a plain URL. The status page of a real node must report
+// these webhooks, link to them, and let the operator retry them immediately.
 func TestStatusPageShowsFailingReceivers(t *testing.T) {
 	t.Parallel()
 	webhooks := appliancetest.NewWebhookReceiver(t)

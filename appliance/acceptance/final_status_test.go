@@ -74,7 +74,8 @@ func TestResendReportsAndUsage(t *testing.T) {
 				t.Errorf("resend, dry run %v: %+v", dryRun, a)
 			}
 		}
-		// The resent messages have the same client_ref, and must be stored before the cancel below.
+		// The resent messages have the same client_ref as the originals. They must reach the store
+		// before the cancel request further below.
 		appliancetest.WaitUntilDrained(t, n.Admin)
 		if status, text := n.Request("GET", "/v1/messages?client_ref=again", ""); status != 200 || !strings.Contains(text, `"resend_of":"`+batch[0].ID.String()) ||
 			!strings.Contains(text, `"priority":"low"`) {
@@ -153,8 +154,8 @@ func TestRepeatedReportCausesOneCallback(t *testing.T) {
 		}
 		report := func(status string) {
 			t.Helper()
-			// The callback data is unsigned, so the node identifies the message by Meta's message
-			// ID.
+			// The value of biz_opaque_callback_data is unsigned here, so the node identifies the
+			// message by Meta's message ID instead.
 			body := sinktest.WhatsAppStatusBody(map[string]any{"id": "wamid.1", "status": status, "timestamp": fmt.Sprint(at.Unix()), "biz_opaque_callback_data": r.ID.String()})
 			sum := hmac.New(sha256.New, []byte("app secret"))
 			sum.Write(body)

@@ -54,8 +54,9 @@ func TestInvalidNumbersDoNotDelayLoginCodes(t *testing.T) {
 	})
 }
 
-// TestAlertWhenTheOnlyRecipientIsRejected models a provider that posts to a single chat and whose
-// token has been revoked.
+// TestAlertWhenTheOnlyRecipientIsRejected checks that an alert fires when a provider's only
+// recipient is rejected. It models a provider that posts to a single chat with a token that has
+// been revoked.
 func TestAlertWhenTheOnlyRecipientIsRejected(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		rules := sinktest.NewFaultRules(t, 1).ForRecipient(phoneNumber(0), sinktest.GraphError(400, 100, 0))

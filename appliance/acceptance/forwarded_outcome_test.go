@@ -12,8 +12,8 @@ import (
 )
 
 // A node that is cut off from the database forwards the outcomes of its delivery attempts to
-// another node, which records them. If the partition heals before another node takes over its
-// delivery queue, the first node must make the retries itself.
+// another node, which records them. Here the partition heals before the cut-off node loses its
+// delivery queue to a takeover. That node must then retry the failed attempts itself.
 func TestRetryAfterAnotherNodeRecordedTheFailure(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)

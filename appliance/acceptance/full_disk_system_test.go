@@ -18,7 +18,8 @@ import (
 )
 
 // TestPowerCut simulates a power failure on the disk of a running process. Every message that was
-// acknowledged before is on the disk, and none is acknowledged afterward.
+// acknowledged before the failure must be on the disk, and no message may be acknowledged after the
+// failure.
 func TestPowerCut(t *testing.T) {
 	t.Parallel()
 	disk := appliancetest.NewDisk(t, 2048)
@@ -85,7 +86,7 @@ func TestFullDisk(t *testing.T) {
 	runLoadDuring(ledger, p.Target(), 8, "full-", 1, func() {
 		appliancetest.Eventually(t, time.Minute, "messages are accepted", func() bool { return ledger.Count("202") > 300 })
 		appliancetest.Eventually(t, time.Minute, "messages are rejected with 503 storage_full", func() bool {
-			disk.Fill(0) // repeatedly, like a runaway process that takes every freed block
+			disk.Fill(0) // Fill the disk again and again, like a runaway process that takes every freed block.
 			return ledger.Count("503 storage_full") > 100
 		})
 		appliancetest.Eventually(t, time.Minute, "/readyz is unready for the disk", unready)

@@ -68,9 +68,9 @@ func TestIdempotency(t *testing.T) {
 	})
 }
 
-// submitConcurrently submits duplicate requests concurrently, rotating through the targets. keys is
-// the number of distinct idempotency keys, and times is the number of requests per key. It returns
-// the message IDs of the responses by key.
+// submitConcurrently submits duplicate requests concurrently, rotating through the targets. The
+// argument keys is the number of distinct idempotency keys, and the argument times is the number of
+// requests per key. The result maps each key to the message IDs in the responses for that key.
 func submitConcurrently(ledger *appliancetest.Ledger, prefix string, keys, times int, targets ...appliancetest.Target) map[string][]string {
 	var mu sync.Mutex
 	ids := map[string][]string{}
@@ -95,10 +95,10 @@ func submitConcurrently(ledger *appliancetest.Ledger, prefix string, keys, times
 	return ids
 }
 
-// TestIdempotencyAcrossNodes repeats a request with the same idempotency key on another node: with
-// and without a Prefer header, and in a batch. While the database responds, the repeat gets the
-// original response. While the database hangs, the repeat is accepted after a short delay and later
-// gets the status duplicate.
+// TestIdempotencyAcrossNodes repeats a request with the same idempotency key on another node. It
+// does so with and without a Prefer header, and in a batch. While the database responds, the
+// repeated request gets the original response. While the database hangs, the repeated request is
+// accepted after a short delay, and its message later gets the status "duplicate".
 func TestIdempotencyAcrossNodes(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
@@ -153,8 +153,9 @@ func TestIdempotencyAcrossNodes(t *testing.T) {
 	})
 }
 
-// TestPreferWait checks that the response is 201 with the message's final status while the database
-// is up. While it is down, the response is 202 after the requested time.
+// TestPreferWait checks requests with the header "Prefer: wait". While the database is up, the
+// response is 201 with the message's final status. While the database is down, the response is 202
+// after the requested wait.
 func TestPreferWait(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)

@@ -19,15 +19,16 @@ import (
 	"forebay/raftstate/peernet"
 )
 
-// TestClusterSurvivesKernelFaults injects the faults that the cluster simulation cannot: a frozen
-// process, a link that works in one direction only, packet loss and a stalled disk. The cluster
-// must keep accepting Raft writes, lose none of them, and enforce the plan of an account that
-// exceeds it.
+// TestClusterSurvivesKernelFaults injects the faults that the cluster simulation cannot model: a
+// frozen process, a link that works in one direction only, packet loss and a stalled disk. The
+// cluster must keep accepting Raft writes and lose none of them. It must also keep rate limiting an
+// account that sends more than its plan allows.
 func TestClusterSurvivesKernelFaults(t *testing.T) {
 	t.Parallel()
 	const window, rate, burst = 10 * time.Second, 100, 20
 	c := startNamespacedCluster(t, "FOREBAY_RATE_LIMITING_WINDOW="+window.String(),
-		// Otherwise a node without quorum would accept messages beyond the plan's limit.
+		// Without this setting, a node that has lost quorum would accept messages beyond the plan's
+		// limit.
 		"FOREBAY_RATE_LIMITING_WITHOUT_QUORUM=reject",
 		fmt.Sprintf("FOREBAY_RATE_LIMITING_PLANS={tight: {requests_per_minute: %d, burst: %d, concurrent: 50}}", rate, burst))
 	key := appliancetest.EnsureAccount(t, c.admins[1], "greedy", "tight")
@@ -95,7 +96,7 @@ type namespacedCluster struct {
 	nodes   map[int]*appliancetest.Process
 	admins  map[int]appliancetest.Admin
 
-	attempts int      // number of attempts to create an account
+	attempts int      // number of attempts so far to create an account
 	created  []string // IDs of the accounts whose creation was acknowledged
 }
 
@@ -148,7 +149,9 @@ func (c *namespacedCluster) awaitWriteAccepted(nodes ...int) {
 	appliancetest.Eventually(c.t, time.Minute, "the cluster accepts a write", func() bool {
 		ctx, cancel := context.WithTimeout(c.t.Context(), 5*time.Second)
 		defer cancel()
-		c.attempts++ // an attempt without a response may have succeeded, so each has its own ID
+		// Use a new account ID for each attempt, because an attempt that got no response may still
+		// have created its account.
+		c.attempts++
 		id := fmt.Sprint("account-", c.attempts)
 		_, err := c.admins[nodes[c.attempts%len(nodes)]].CreateAccount(ctx, cluster.CreateAccountRequest{ID: id, Plan: "tight"})
 		if err == nil {
@@ -158,8 +161,8 @@ func (c *namespacedCluster) awaitWriteAccepted(nodes ...int) {
 	})
 }
 
-// awaitConvergence creates another account and waits until every node has all acknowledged
-// accounts.
+// awaitConvergence creates another account, and then waits until every node knows every account
+// whose creation was acknowledged.
 func (c *namespacedCluster) awaitConvergence() {
 	c.t.Helper()
 	c.awaitWriteAccepted(1, 2, 3)

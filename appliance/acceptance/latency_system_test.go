@@ -11,8 +11,8 @@ import (
 	"forebay/appliance/testenv"
 )
 
-// Every disk sync is delayed by a known time. The request and WAL durations in the metrics must be
-// at least that delay, and at most the time that the client waited.
+// The test delays every disk sync by a known time. The request and WAL durations in the metrics
+// must be at least that delay, and at most the time that the client waited.
 func TestLatencyMetricsAreAccurate(t *testing.T) {
 	testenv.RequireRoot(t)
 	testenv.RequireProgram(t, "strace")

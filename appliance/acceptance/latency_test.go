@@ -10,9 +10,9 @@ import (
 	"forebay/wal/message"
 )
 
-// TestResponsesDoNotWaitForDatabase sends concurrent requests while the database is down. Computing
-// and disk I/O take no virtual time, so the only permitted delay is the wait for the rate limiter's
-// next request to the cluster. BenchmarkAccept measures the real processing time.
+// TestResponsesDoNotWaitForDatabase sends concurrent requests while the database is down.
+// Computation and disk I/O take no virtual time, so a response may be delayed only until the rate
+// limiter next contacts the cluster. BenchmarkAccept measures the real processing time.
 func TestResponsesDoNotWaitForDatabase(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const clients = 100

@@ -11,9 +11,9 @@ import (
 	"forebay/raftstate/limiter"
 )
 
-// A node holds a lease of rate limit tokens for each account that has recently sent to it, so a
-// Raft election does not delay those accounts. A request from an account without a lease waits for
-// the new leader and is not rejected.
+// A node holds a lease of rate limit tokens for each account that has recently submitted messages
+// to that node. A Raft election therefore does not delay those accounts. A request from an account
+// without a lease waits for the new leader and is not rejected.
 func TestActiveAccountsDoNotWaitForAnElection(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)
@@ -29,7 +29,7 @@ func TestActiveAccountsDoNotWaitForAnElection(t *testing.T) {
 			}
 			return time.Since(start)
 		}
-		const interval = 200 * time.Millisecond // 300 per minute; the plan allows 1,000
+		const interval = 200 * time.Millisecond // 300 messages per minute; the plan allows 1,000
 		var baseline time.Duration
 		for range 50 {
 			baseline = responseTime(active)

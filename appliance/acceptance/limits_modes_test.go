@@ -45,8 +45,8 @@ func TestClusterRejectsWithoutQuorum(t *testing.T) {
 		if accepted, last := sendUntilRejected(t, n, key, 5); accepted != 5 {
 			t.Fatalf("with quorum: %d of 5 accepted, then %d %s", accepted, last.status, last.Code)
 		}
-		// Wait until the node has leased rate limit tokens. Without them, it would reject messages
-		// regardless of without_quorum, and the test would prove nothing.
+		// Wait until the node has leased rate limit tokens. A node without tokens would reject
+		// messages regardless of the without_quorum setting, and the test would prove nothing.
 		appliancetest.Eventually(t, time.Minute, "the node has leased tokens", func() bool {
 			view, err := n.Admin.Limits(t.Context(), "small")
 			must(t, "show the limits", err)
@@ -160,8 +160,8 @@ func limiterDecisions(t *testing.T, n *appliancetest.Node, outcome string) float
 	return n.Metric(`forebay_limiter_decisions_total{outcome="` + outcome + `"}`)
 }
 
-// checkAppliedWithinSecond fails the test if the function change takes more than a second. That
-// function must return only after its effect is visible on every node.
+// checkAppliedWithinSecond calls change and fails the test if the call takes more than a second.
+// change must not return until its effect is visible on every node.
 func checkAppliedWithinSecond(t *testing.T, what string, change func()) {
 	t.Helper()
 	start := time.Now()
@@ -173,8 +173,8 @@ func checkAppliedWithinSecond(t *testing.T, what string, change func()) {
 
 // When an account moves to another plan, every node enforces the new plan within a second. After a
 // downgrade, a node applies the lower limits as soon as it learns of the change, even if it has
-// many leased tokens left. Earlier usage still counts. (An empty burst bucket refills at the new
-// plan's rate, here 500/s.)
+// many leased tokens left. Usage under the old plan counts against the new limits. If the token
+// bucket is empty, it refills at the new plan's rate, which is 500 tokens per second in this test.
 func TestPlanChangeReachesAllNodesWithinSecond(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3, withSmallPlan(time.Minute, account.Plan{RequestsPerMinute: 9, Burst: 9, Concurrent: 30}), func(c *config.Config) {
@@ -222,16 +222,16 @@ func TestPlanChangeReachesAllNodesWithinSecond(t *testing.T) {
 	})
 }
 
-// The load in TestReloadedLimitReachesAllNodesUnderLoad: the number of clients per node, and each
-// client's pause between messages.
+// These constants set the load in TestReloadedLimitReachesAllNodesUnderLoad: the number of clients
+// per node, and each client's pause between messages.
 const (
 	reloadClients = 4
 	reloadPause   = 50 * time.Millisecond
 )
 
-// TestReloadedLimitReachesAllNodesUnderLoad changes a limit in the configuration files of a cluster
-// under load and reloads one node. All three nodes must enforce the new limit within a second, and
-// no request of the load may fail.
+// TestReloadedLimitReachesAllNodesUnderLoad changes a limit in a cluster's configuration files and
+// reloads one node, while clients keep sending requests. All three nodes must enforce the new limit
+// within a second, and none of the clients' requests may fail.
 func TestReloadedLimitReachesAllNodesUnderLoad(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		configWithLimit := func(limit int) string {
@@ -268,7 +268,8 @@ func TestReloadedLimitReachesAllNodesUnderLoad(t *testing.T) {
 			})
 			if limit == 4000 {
 				for _, n := range c.Nodes {
-					sendUntilRejected(t, n, key, 20) // use more than the next limit of 6
+					// Use up more than 6 messages, which is the limit that the next reload sets.
+					sendUntilRejected(t, n, key, 20)
 				}
 			}
 		}

@@ -222,8 +222,9 @@ func TestConcurrencyLimitRejectsImmediately(t *testing.T) {
 	})
 }
 
-// A plan can restrict an account to some of the enabled channels. Its daily quota follows the
-// account's time zone, and the account gets callbacks at 80 % and 100 % of the quota.
+// A plan can restrict an account to some of the enabled channels. The plan's daily quota resets
+// according to the account's time zone. The account gets callbacks when it has used 80 % and 100 %
+// of the quota.
 func TestPlanRestrictsChannelsAndDailyQuota(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, withSmallPlan(time.Hour,
@@ -246,8 +247,8 @@ func TestPlanRestrictsChannelsAndDailyQuota(t *testing.T) {
 	})
 }
 
-// checkDailyQuota uses the last four messages of a daily quota of five, and checks how the
-// exhausted quota is reported.
+// checkDailyQuota exhausts a daily quota of five messages by sending the remaining four. It then
+// checks how the node reports the exhausted quota.
 func checkDailyQuota(t *testing.T, n *appliancetest.Node, key, zoneName string) {
 	t.Helper()
 	zone, err := time.LoadLocation(zoneName)
@@ -305,8 +306,8 @@ func TestLimitsChargeEachBatchLine(t *testing.T) {
 	})
 }
 
-// An account that sends to three nodes can use all of its plan, and no more. Nodes without quorum
-// are tested in limits_without_quorum_test.go.
+// An account that spreads its messages over three nodes can use its plan's full rate limit, but no
+// more. Nodes without quorum are tested in limits_without_quorum_test.go.
 func TestRateLimitSpansAllNodes(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const limit = 60
@@ -328,9 +329,9 @@ func TestRateLimitSpansAllNodes(t *testing.T) {
 			clients.Wait()
 		}
 		send(limit)
-		// Keep sending, because the last tokens become available with a delay: a node caches a
-		// denied lease request for a second, and other nodes return their unused tokens after a
-		// second.
+		// Keep sending, because the last tokens become available with a delay. A node caches the
+		// denial of a lease request for a second, and the other nodes return their unused tokens
+		// only after a second.
 		appliancetest.Eventually(t, time.Minute, "all of the plan is used", func() bool { send(1); return responses.Count("202") >= limit })
 		send(limit / 4)
 		if got := responses.Count("202"); got != limit {

@@ -27,7 +27,9 @@ func TestLocalLimitsApplyPerNode(t *testing.T) {
 			func(c *config.Config) { c.RateLimiting.Distributed = false })
 		key := ensureSmallAccount(t, c.Nodes[c.Leader()])
 		c.WaitForKey(key)
-		for nodeID, n := range c.Nodes { // wait, because a node briefly uses distributed limits after it starts
+		// Wait for each node to switch to local limits. A node briefly uses distributed limits
+		// after it starts.
+		for nodeID, n := range c.Nodes {
 			appliancetest.Eventually(t, time.Minute, fmt.Sprintf("node %d reports local limits", nodeID), func() bool {
 				s, err := n.Admin.Status(t.Context())
 				return err == nil && s.Limiter.Mode == "local"
@@ -55,9 +57,9 @@ func TestLocalLimitsApplyPerNode(t *testing.T) {
 	})
 }
 
-// Reloading one node under load switches rate_limiting.distributed for all nodes. With local
-// limits, the nodes together accept more than the plan. After switching back, they accept no more
-// than the plan.
+// Changing rate_limiting.distributed and reloading one node changes the setting on all nodes, even
+// under load. With local limits, the nodes together accept more than the plan allows. After the
+// switch back to distributed limits, they accept no more than the plan allows.
 func TestReloadSwitchesBetweenLocalAndDistributedLimits(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const limit, window = 20, 2 * time.Second
@@ -124,8 +126,9 @@ func TestReloadSwitchesBetweenLocalAndDistributedLimits(t *testing.T) {
 	})
 }
 
-// rate_limiting.window also applies to local limits, and a reload changes it. After a ten-minute
-// window is shortened, an account that was over its limit is accepted again within seconds.
+// The setting rate_limiting.window also applies when a node enforces limits locally, and a reload
+// can change the setting. After a ten-minute window is shortened, an account that was over its
+// limit can submit again within seconds.
 func TestReloadChangesWindowOfLocalLimits(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const limit = 5
@@ -152,10 +155,10 @@ func TestReloadChangesWindowOfLocalLimits(t *testing.T) {
 	})
 }
 
-// The last surviving node of three never becomes unready and rejects no request for lack of a
-// leader. Requests wait for the first ten seconds. After that, the node enforces one third of each
-// account's plan, even for an account that it has never served. After a restart without the other
-// nodes, it still has its accounts and behaves the same way.
+// When two of three nodes are down, the surviving node stays ready and rejects no request for lack
+// of a leader. During the first ten seconds, requests wait. After that, the node enforces one third
+// of each account's plan, even for an account that it has never served. If the node restarts while
+// the others are still down, it still has its accounts and behaves the same way.
 func TestNodeWithoutQuorumEnforcesItsShareOfPlan(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const planLimit, nodes, window = 30, 3, 20 * time.Second
@@ -167,8 +170,8 @@ func TestNodeWithoutQuorumEnforcesItsShareOfPlan(t *testing.T) {
 		c.Stop(followers[1]) // stopped before the leader, so that no other leader can be elected
 		c.Stop(leader)
 		n := c.Nodes[survivor]
-		// The request waits for ten seconds from when the node detects the loss of the leader. Raft
-		// randomizes the detection timeout, so the test accepts a range.
+		// The request waits until ten seconds after the node has detected the loss of the leader.
+		// Raft randomizes the detection timeout, so the test accepts a range of durations.
 		start := time.Now()
 		resp, text := requestWithKey(t, n, unusedKey, "/v1/messages", "application/json", archiveMessageJSON)
 		if waited := time.Since(start); resp.status != http.StatusAccepted || waited < 10*time.Second || waited >= limiter.WaitTimeout {
@@ -177,7 +180,7 @@ func TestNodeWithoutQuorumEnforcesItsShareOfPlan(t *testing.T) {
 		if s, err := n.Admin.Status(t.Context()); err != nil || s.Limiter.Mode != limiter.ModeShare {
 			t.Errorf("limiter mode %q, %v; want %q", s.Limiter.Mode, err, limiter.ModeShare)
 		}
-		const maxAccepted = planLimit/nodes - 1 // the message above already used one of this node's share
+		const maxAccepted = planLimit/nodes - 1 // the message above already used one token of this node's share
 		if accepted, last := sendUntilRejected(t, n, unusedKey, planLimit); accepted > maxAccepted || last.status != http.StatusTooManyRequests {
 			t.Errorf("%d accepted, then %d %s, want at most %d of a plan of %d, and 429", accepted, last.status, last.Code, maxAccepted, planLimit)
 		}

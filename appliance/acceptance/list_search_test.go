@@ -80,9 +80,10 @@ func TestListIncludesJustAcceptedMessage(t *testing.T) {
 	})
 }
 
-// A message's entry in the list, and the status filter that finds it, agree with GET
-// /v1/messages/{id}. This also holds when the store has an older status: for a scheduled message
-// that has become due, a message that is being sent, and a message that waits for a retry.
+// A message's status in the message list must agree with GET /v1/messages/{id}, and filtering the
+// list by that status must find the message. This also holds in three cases in which the store has
+// an older status: a scheduled message that has become due, a message that is being sent, and a
+// message that waits for a retry.
 func TestListShowsCurrentStatus(t *testing.T) {
 	t.Parallel()
 	simulateEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
@@ -90,7 +91,8 @@ func TestListShowsCurrentStatus(t *testing.T) {
 		n := appliancetest.Start(t, options...)
 		r, template := appliancetest.NewWebhookReceiver(t), map[string]any{"channel": "webhook", "body": "b", "client_ref": "r"}
 		slow, release := startBlockingReceiver(t)
-		// A second host, because a new host gets only one request at a time.
+		// Use a second receiver host, because Forebay sends only one request at a time to a new
+		// host.
 		slowLater, releaseLater := startBlockingReceiver(t)
 		r.FailNext("/due", 1000)
 		r.FailNext("/retry", 1000)
@@ -178,10 +180,12 @@ func TestClusterListShowsCurrentStatus(t *testing.T) {
 			}
 		}
 
-		// Nodes must not include message bodies when they query each other's statuses. These bodies
-		// together would exceed the size limit of a response between nodes.
+		// When a node asks another node for the status of messages, the response must not include
+		// the message bodies. The bodies submitted below would together exceed the size limit of
+		// such a response.
 		_, err := c.Nodes[1].Admin.ForceBreaker(t.Context(), "webhook:"+strings.TrimPrefix(r.URL, "http://"), "open")
-		must(t, "force the receiver's breaker open", err) // so that no node is busy with sending
+		// The open breaker keeps the nodes from spending time on sending these messages.
+		must(t, "force the receiver's breaker open", err)
 		large := strings.Repeat("x", 200<<10)
 		for range 90 {
 			c.Nodes[1].MustSubmit(map[string]any{"channel": "webhook", "to": r.URL + "/x", "body": large, "client_ref": "large"})

@@ -198,8 +198,8 @@ func TestStatusFeedAndHistoryAreReadable(t *testing.T) {
 	})
 }
 
-// On a non-loopback address, the operations listener serves nothing without the token, and rejects
-// cross-site requests that would change state.
+// On a non-loopback address, the operations listener serves nothing to a client without a token. It
+// also rejects cross-site requests that would change state.
 func TestStatusPageRejectsUnauthenticatedAndCrossSiteRequests(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t, func(c *config.Config) { c.HTTP.OpsListen, c.HTTP.AdminToken = "0.0.0.0:0", "correct-horse" })

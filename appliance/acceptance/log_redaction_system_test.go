@@ -50,7 +50,7 @@ func TestNothingSecretIsLogged(t *testing.T) {
 		{"GET", "/problems/hush", ""},
 		{"GET", "/hush/hush", ""},
 	} {
-		code, text := requestProcess(t, p, p.APIKey, r.method, r.path, "application/json", r.body)
+		code, text := sendRequestToProcess(t, p, p.APIKey, r.method, r.path, "application/json", r.body)
 		if code >= http.StatusInternalServerError {
 			t.Errorf("%s %s: %d %s", r.method, r.path, code, text)
 		}
@@ -71,7 +71,7 @@ func TestNothingSecretIsLogged(t *testing.T) {
 		t.Logf("%s: %v", request, err) // some of these requests are meant to fail, so that failures are logged too
 	}
 	appliancetest.Eventually(t, time.Minute, "a delivery fails", func() bool {
-		_, text := requestProcess(t, p, p.APIKey, "GET", "/v1/messages?channel=webhook", "", "")
+		_, text := sendRequestToProcess(t, p, p.APIKey, "GET", "/v1/messages?channel=webhook", "", "")
 		return strings.Contains(text, `"outcome":`) || strings.Contains(text, `"hold_reason"`)
 	})
 	resp, err := p.Client.Get(p.OpsURL + "/metrics")
@@ -99,9 +99,9 @@ func TestNothingSecretIsLogged(t *testing.T) {
 	}
 }
 
-// requestProcess sends a request with the API key to the process, and returns the response's status
+// sendRequestToProcess sends a request with the API key to the process, and returns the response's status
 // code and body.
-func requestProcess(t *testing.T, p *appliancetest.Process, key, method, path, contentType, body string) (code int, text string) {
+func sendRequestToProcess(t *testing.T, p *appliancetest.Process, key, method, path, contentType, body string) (code int, text string) {
 	t.Helper()
 	r, err := http.NewRequestWithContext(t.Context(), method, p.URL+path, strings.NewReader(body))
 	must(t, "make a request", err)

@@ -43,7 +43,8 @@ func forEachStore(t *testing.T, test func(t *testing.T, w storeFixture)) {
 	})
 }
 
-// processEnv returns env plus the environment variables that make a process use this store.
+// processEnv returns env plus the environment variables that make a forebay process use the
+// fixture's store.
 func (w storeFixture) processEnv(env ...string) []string {
 	if w.pg != nil {
 		env = append(env, "FOREBAY_DATABASE_URL="+w.pg.URL(), "FOREBAY_DATABASE_MIN_POOL_SIZE=1", "FOREBAY_DATABASE_MAX_POOL_SIZE=8")
@@ -81,10 +82,10 @@ func must(t testing.TB, what string, err error) {
 	}
 }
 
-// awaitRaftCatchUp returns once the node has applied all Raft commands committed so far. Tests need
-// it because a change made on one node waits only half a second for the others to apply it. A node
-// always waits until it has applied its own commands, so this function submits one that has no
-// effect.
+// awaitRaftCatchUp returns once n has applied all Raft commands committed so far. Tests need this
+// helper because a node that makes a change waits only half a second for the other nodes to apply
+// the change. A node always waits until it has applied its own commands, so the helper makes n
+// submit a command that has no effect.
 func awaitRaftCatchUp(t *testing.T, n *appliancetest.Node) {
 	t.Helper()
 	_, err := n.Admin.ForceBreaker(t.Context(), "email", "auto")
@@ -151,7 +152,8 @@ func TestMessageReachesTheStore(t *testing.T) {
 		}
 		n = n.Restart()
 		for _, id := range []string{resp.ID, waited.ID} {
-			// The node becomes ready before its store does, and responds with 503 until then.
+			// The node becomes ready before its store does. Until the store is ready, lookups get
+			// 503.
 			appliancetest.Eventually(t, time.Minute, id+" is found after a restart", func() bool {
 				status, v := n.Get("/v1/messages/" + id)
 				return status == 200 && v.Status == "stored"

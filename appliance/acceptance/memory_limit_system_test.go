@@ -26,9 +26,10 @@ import (
 	"forebay/wal/message"
 )
 
-// A process with a small memory limit receives more large bodies concurrently than it can hold,
-// with random sizes and priorities. It must reject some of them, stay within its limit, accept
-// every short critical message, and still have all accepted messages after being killed.
+// A process with a small memory limit receives more large request bodies at once than fit in its
+// memory. Their sizes and priorities are random. The process must reject some of the requests, stay
+// within the memory limit and accept every short critical message. After it is killed and
+// restarted, it must still have all accepted messages.
 func TestProperty04_MemoryLimit(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
@@ -67,7 +68,8 @@ func testMemoryLimit(t *testing.T, limit, maxBodySize message.Size, settings []s
 					Priority: message.Priority(1 + r.IntN(message.NumPriorities-1)), Body: body})
 				sent.Add(int64(len(body)))
 				if result.StatusCode != http.StatusAccepted {
-					time.Sleep(100 * time.Millisecond) // otherwise most requests would be rejected
+					// Pause after a rejection. Without the pause, most requests would be rejected.
+					time.Sleep(100 * time.Millisecond)
 				}
 			}
 		})
@@ -125,7 +127,7 @@ func TestManySlowClientsStayWithinMemoryLimit(t *testing.T) {
 	halfBody := strings.Repeat("x", 120_000)
 	for i := range 1500 {
 		switch {
-		case i%7 == 0: // half of a large body; these 215 together exceed the memory budget
+		case i%7 == 0: // send half of a large body; these 215 clients together exceed the memory budget
 			c, err := net.Dial("tcp", address)
 			must(t, "connect", err)
 			conns = append(conns, c)
@@ -136,7 +138,7 @@ func TestManySlowClientsStayWithinMemoryLimit(t *testing.T) {
 			lines := `{"channel":"archive","body":"a line of a batch"}` + "\n" + `{"channel":"archive",`
 			sendPartialRequest("POST /v1/messages/batch HTTP/1.1\r\nHost: f\r\nAuthorization: Bearer "+p.APIKey+"\r\nContent-Type: application/x-ndjson\r\nTransfer-Encoding: chunked\r\n\r\n",
 				fmt.Sprintf("%x\r\n%s\r\n", len(lines), lines))
-		default: // incomplete headers
+		default: // the client sends incomplete headers
 			sendPartialRequest("POST /v1/messages HTTP/1.1\r\nHost: f\r\n", "")
 		}
 	}
@@ -164,7 +166,8 @@ func TestManySlowClientsStayWithinMemoryLimit(t *testing.T) {
 // soon after the load ends.
 func TestMemoryPressureShedsLoadBeforeOOMKill(t *testing.T) {
 	t.Parallel()
-	cgroup := appliancetest.NewCgroup(t, 128<<20) // memory.limit is not set, so the node must detect this limit
+	// Forebay's setting memory.limit is unset, so the node must detect the cgroup's limit.
+	cgroup := appliancetest.NewCgroup(t, 128<<20)
 	p := appliancetest.NewProcess(t, appliancetest.TempDirOnDisk(t), appliancetest.UnreachableDatabase, "GOGC=200", "GOMEMLIMIT=117MiB")
 	p.SetCgroup(cgroup)
 	p.StartWithAccount()
@@ -229,15 +232,17 @@ func withoutKeepAlive(target appliancetest.Target) appliancetest.Target {
 	return target
 }
 
-// A node refuses to start if its WAL could grow to more Badger table files than vm.max_map_count
-// allows it to map. Otherwise a large backlog would make the next restart fail.
+// A node refuses to start if its WAL could grow to more Badger table files than the kernel setting
+// vm.max_map_count allows a process to map. Without this check, a large backlog would make the next
+// restart fail.
 func TestStartFailsIfWALCouldExceedMaxMapCount(t *testing.T) {
 	t.Parallel()
 	text, err := os.ReadFile("/proc/sys/vm/max_map_count")
 	must(t, "read the limit", err)
 	limit, err := strconv.Atoi(strings.TrimSpace(string(text)))
 	must(t, "read the limit", err)
-	// Each Badger table file is 2 MiB, so this WAL size allows as many files as the kernel's limit.
+	// Each Badger table file is 2 MiB, so a WAL of this size could have as many files as the kernel
+	// allows memory mappings (vm.max_map_count).
 	p := appliancetest.NewProcess(t, filepath.Join(t.TempDir(), "data"), fmt.Sprintf("FOREBAY_BUFFER_MAX_DISK_BYTES=%dMiB", 2*limit))
 	p.Spawn()
 	if err := p.Wait(); exitCode(err) != 1 || !strings.Contains(p.LogTail(), "vm.max_map_count") {
@@ -258,9 +263,11 @@ func TestOpenFileLimitIsNeverReached(t *testing.T) {
 		t.Fatalf("with 256 files: %v\n%s", err, tooLow.LogTail())
 	}
 
-	const spareClients = 60 // roughly how many client connections the limit leaves room for
+	const spareClients = 60 // roughly how many client connections fit within the open file limit
 	p := appliancetest.NewProcess(t, dir, "FOREBAY_BUFFER_MAX_DISK_BYTES=512MiB", "FOREBAY_DATABASE_MAX_POOL_SIZE=10", "FOREBAY_MEMORY_LIMIT=1GiB")
-	p.LimitFiles(1024 + 10 + 512/2 + 1024 + spareClients) // a WAL file has 2 MiB; the last 1024 files are for the store
+	// 512/2 is the number of WAL files: 512 MiB at 2 MiB per file. The second 1024 is for the
+	// store's files.
+	p.LimitFiles(1024 + 10 + 512/2 + 1024 + spareClients)
 	p.StartWithAccount()
 	ledger := appliancetest.NewLedger()
 	for round := range 3 {
@@ -281,8 +288,9 @@ func TestOpenFileLimitIsNeverReached(t *testing.T) {
 	t.Log(ledger.Summary())
 }
 
-// TestSlowClientsTimeOutOnEventLoop is TestSlowClientsTimeOut on real sockets. A simulation has no
-// epoll, so net/http serves all of its connections.
+// TestSlowClientsTimeOutOnEventLoop repeats TestSlowClientsTimeOut on real sockets in order to
+// cover the event loop. Simulated sockets do not support epoll, so in a simulation net/http serves
+// every connection.
 func TestSlowClientsTimeOutOnEventLoop(t *testing.T) {
 	t.Parallel()
 	n := appliancetest.Start(t, func(c *config.Config) { c.HTTP.ReadTimeout = 2 * time.Second })

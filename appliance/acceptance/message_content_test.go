@@ -87,9 +87,9 @@ func TestRecipientsWithDisplayNames(t *testing.T) {
 	})
 }
 
-// TestAttachmentSizes checks that an invoice of typical size fits into the request. A larger one is
-// rejected with advice to attach it by URL, which then works.
-func TestAttachmentSizes(t *testing.T) {
+// An invoice of typical size can be attached inline in a request. A
+// larger file is rejected with the advice to attach it by URL, and attaching it by URL works.
+func TestOversizedAttachmentNeedsURL(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		large := make([]byte, 2<<20)
 		_, _ = rand.NewChaCha8([32]byte{}).Read(large)
@@ -126,8 +126,8 @@ func TestAttachmentSizes(t *testing.T) {
 	})
 }
 
-// TestNumericBodyIsSentAsText checks that a body of digits, such as a login code, is not sent as
-// JSON, which a receiver would parse as a number.
+// TestNumericBodyIsSentAsText checks that a body of digits, such as a login code, is sent as text.
+// If it were sent as JSON, the receiver would parse it as a number.
 func TestNumericBodyIsSentAsText(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		received := make(chan string, 1)

@@ -20,8 +20,8 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// metricsContract maps each metric that operators can rely on, without the forebay_ prefix, to its
-// sorted label names.
+// metricsContract lists the metrics that operators can rely on. Each key is a metric name without
+// the forebay_ prefix, and each value is the metric's sorted label names.
 var metricsContract = map[string]string{
 	"http_requests_total": "code,route", "http_request_duration_seconds": "route", "messages_accepted_total": "channel,priority",
 	"submissions_rejected_total": "code", "messages_final_total": "channel,status",
@@ -62,8 +62,9 @@ func parseMetricLabels(text string) map[string]string {
 	return found
 }
 
-// TestMetricsMatchContract compares /metrics with the promised names and labels, for both stores,
-// after the node has accepted one message and rejected another.
+// TestMetricsMatchContract compares /metrics with the names and labels in metricsContract, after
+// the node has accepted one message and rejected another. It runs with PostgreSQL and with the
+// embedded store.
 func TestMetricsMatchContract(t *testing.T) {
 	t.Parallel()
 	simulateEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
@@ -93,7 +94,7 @@ func TestMetricsMatchContract(t *testing.T) {
 
 var metricNamePattern = regexp.MustCompile(`\b(forebay_[a-z0-9_]+)`)
 
-// Every metric that the Prometheus rules or the Grafana dashboard query must exist.
+// The Prometheus rules and the Grafana dashboard must query only metrics that exist.
 func TestPackagedQueriesUseExistingMetrics(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
@@ -173,7 +174,7 @@ func TestEveryRuleIsTested(t *testing.T) {
 	for _, group := range rules.Groups {
 		for _, rule := range group.Rules {
 			if rule.Alert == "" {
-				continue // a recording rule
+				continue // recording rules need no test
 			}
 			count++
 			if alerts[rule.Alert] != (coverage{true, true}) {
@@ -199,8 +200,8 @@ var statusContract = strings.Fields(`
 	config.version config.loaded_at config.drift
 	alerts[].name alerts[].severity alerts[].since alerts[].remediation`)
 
-// readyContract lists the JSON paths that /readyz must contain.
-var readyContract = strings.Fields(`status checks.wal.status checks.store.status checks.raft.status checks.memory.status checks.disk.status checks.breakers.webhook.state`)
+// requiredReadyzPaths lists the JSON paths that /readyz must contain.
+var requiredReadyzPaths = strings.Fields(`status checks.wal.status checks.store.status checks.raft.status checks.memory.status checks.disk.status checks.breakers.webhook.state`)
 
 // hasJSONPath reports whether the decoded JSON value v has a non-null value at path.
 func hasJSONPath(v any, path string) bool {
@@ -242,8 +243,9 @@ func missingJSONPaths(body []byte, paths []string) (missing []string) {
 	return missing
 }
 
-// TestStatusMatchesContract reads the status of a leader whose database is down. Like a script, it
-// does not use the Go types that produced the JSON. The live feed sends the same document.
+// TestStatusMatchesContract checks the status JSON of a Raft leader whose database is down against
+// statusContract. The test reads the JSON as a script would, without the Go types that produced it.
+// The status page's live feed sends the same JSON document.
 func TestStatusMatchesContract(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
@@ -277,7 +279,7 @@ func TestStatusMatchesContract(t *testing.T) {
 			}
 			time.Sleep(100 * time.Millisecond)
 		}
-		if missing := missingJSONPaths(read(n.URL+"/readyz"), readyContract); len(missing) > 0 {
+		if missing := missingJSONPaths(read(n.URL+"/readyz"), requiredReadyzPaths); len(missing) > 0 {
 			t.Errorf("/readyz lacks %q", missing)
 		}
 	})

@@ -18,8 +18,8 @@ import (
 	"forebay/wal/message"
 )
 
-// validatingReceiver validates the callbacks and alerts that a node posts against /openapi.yaml,
-// and counts them by type.
+// validatingReceiver receives the callbacks and alerts that a node posts. It validates them against
+// /openapi.yaml and counts them by type.
 type validatingReceiver struct {
 	t   *testing.T
 	doc *openapi3.T

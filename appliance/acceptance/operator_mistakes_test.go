@@ -28,8 +28,9 @@ import (
 
 // These tests cover mistakes that operators make, often in a hurry.
 
-// An operator who finds a leaked API key can revoke it by its secret instead of its ID. Neither
-// that secret nor a token secret used in the same way is written to the data directory.
+// An operator who finds a leaked API key can revoke it by passing its secret in place of its ID.
+// That secret must not be written to the data directory. The same holds for the secret of an
+// operator token that is passed in place of an ID.
 func TestSecretPassedAsIDIsNeverStored(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)
@@ -113,8 +114,9 @@ func TestAlertFiresWhileMessagesWaitForRemovedProvider(t *testing.T) {
 	})
 }
 
-// Without a shared database, a resent callback is in the store of the node that resent it, which
-// may differ from the node of the original message. Erasure must find that callback too.
+// Without a shared database, a resent callback is stored on the node that resent it. That node may
+// differ from the node that stores the original message. Erasing the message must find the resent
+// callback too.
 func TestErasureFindsResentCallback(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const ann = "ann@example.org"
@@ -159,9 +161,9 @@ func TestErasureFindsResentCallback(t *testing.T) {
 	})
 }
 
-// Erasure fails while a node is unreachable, because that node may have a callback with the
-// person's data. The person's pending messages are canceled anyway, and a second attempt still
-// finds them.
+// Erasing a person's data fails while a node is unreachable, because that node may hold a callback
+// that contains the data. The person's pending messages are canceled anyway, and a second erasure
+// request still finds those messages.
 func TestErasureFailsWhileNodeIsUnreachable(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3, appliancetest.WithWebhooks)

@@ -27,8 +27,9 @@ import (
 	"forebay/appliance/testenv"
 )
 
-// newOutboxCommandApp prepares an application for `forebay outbox`, which reads the database URL
-// and the API key from files. The outbox table is created from the schema that the command prints.
+// newOutboxCommandApp sets up a test application whose outbox table `forebay outbox` can poll. The
+// command reads the database URL and the API key from files. The table is created from the output
+// of `forebay outbox --print-schema`.
 func newOutboxCommandApp(t *testing.T) *outboxCommandApp {
 	schema, err := exec.Command(appliancetest.Binary(t), "outbox", "--print-schema").Output()
 	must(t, "print the schema", err)
@@ -76,8 +77,8 @@ func (a *outboxCommandApp) newProxy() *httputil.ReverseProxy {
 	return proxy
 }
 
-// A message is sent if its transaction commits, however late, and is not sent if the transaction
-// rolls back. The SQL statements come from the manual.
+// A message in the outbox is sent if the transaction that inserted it commits, however late. The
+// message is not sent if that transaction rolls back. The SQL statements come from the manual.
 func TestOutboxSendsOnlyCommittedRows(t *testing.T) {
 	t.Parallel()
 	a := newOutboxCommandApp(t)
@@ -124,11 +125,12 @@ func TestOutboxSendsOnlyCommittedRows(t *testing.T) {
 	}
 }
 
-// Three pollers share an outbox and are killed at random requests, before or after the node has
-// received the request. In the end, each row of the orders table must have exactly one message.
+// Three pollers share an outbox. They are killed during randomly chosen requests, either before or
+// after the node has received the request. In the end, each row of the orders table must have
+// exactly one message.
 func TestOutboxSendsExactlyOnceDespiteKills(t *testing.T) {
 	t.Parallel()
-	const pollers, kills, orders = 3, 4, 100 // kills and orders are per poller
+	const pollers, kills, orders = 3, 4, 100 // the numbers of kills and orders are per poller
 	seed := testenv.Seed(t)
 	a := newOutboxCommandApp(t)
 	a.exec("CREATE TABLE orders AS SELECT id FROM forebay_outbox")
@@ -165,7 +167,8 @@ func TestOutboxSendsExactlyOnceDespiteKills(t *testing.T) {
 		defer cmd.Wait()
 		defer cmd.Process.Kill()
 		for timeout := time.After(2 * time.Minute); ; {
-			// Keep inserting orders, because the other pollers may claim all existing ones.
+			// Keep inserting orders, so that this poller finds work even if the other pollers claim
+			// all existing rows.
 			_, err := a.db.Exec(t.Context(), `WITH placed AS (INSERT INTO orders
 					SELECT gen_random_uuid() FROM generate_series(1, $1::int) RETURNING id)
 				INSERT INTO forebay_outbox (id, message) SELECT id,

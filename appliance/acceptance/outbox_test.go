@@ -30,7 +30,7 @@ type outboxApp struct {
 	pg   *sinktest.Postgres
 	db   *pgxpool.Pool
 
-	databaseURL, key string // the pollers' settings
+	databaseURL, key string // the database URL and API key that the outbox pollers use
 }
 
 func newOutboxApp(t *testing.T, schema string, options ...appliancetest.Option) *outboxApp {
@@ -41,14 +41,15 @@ func newOutboxApp(t *testing.T, schema string, options ...appliancetest.Option) 
 	return a
 }
 
-// useDatabase connects the application to a database, and creates the outbox there.
+// useDatabase connects the test application to a database, and creates the outbox table there.
 func (a *outboxApp) useDatabase(url, schema string) {
 	c, err := pgxpool.ParseConfig(url)
 	must(a.t, "parse the URL", err)
 	c.ConnConfig.DialFunc = sim.Dialer(a.t)
 	c.ConnConfig.RuntimeParams["client_encoding"] = "UTF8"
 	// Set search_path so that clock_timestamp() is PostgreSQL's own function, not the simulation's
-	// replacement. Rows are ordered by it, and many rows would have the same virtual time.
+	// replacement. Outbox rows are ordered by that timestamp, and in virtual time many rows would
+	// have the same timestamp.
 	c.ConnConfig.RuntimeParams["search_path"] = "public"
 	a.db, err = pgxpool.NewWithConfig(a.t.Context(), c)
 	must(a.t, "connect", err)
@@ -93,8 +94,8 @@ func (a *outboxApp) countRows(from string) (n int) {
 	return n
 }
 
-// insertMessages adds n outbox rows for an account. Each row's ID, which is also its client_ref, is
-// prefix followed by a number.
+// insertMessages adds n outbox rows for an account. Each row's ID consists of prefix and a number,
+// and also serves as the row's client_ref.
 func (a *outboxApp) insertMessages(account, prefix string, n int) {
 	a.t.Helper()
 	a.exec(`INSERT INTO forebay_outbox (id, account, message)
@@ -120,8 +121,8 @@ func (a *outboxApp) stopAndReadMessages() []appliancetest.Row {
 	return rows
 }
 
-// While the node is overloaded or another server responds in its place, the outbox rows stay
-// unchanged, and the poller keeps no transaction open between requests.
+// The outbox rows must stay unchanged while the node is overloaded, and while a different server
+// responds at the node's URL. The poller must not keep a transaction open between its requests.
 func TestOutboxWaitsOutsideTransaction(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		a := newOutboxApp(t, outbox.Schema)
@@ -150,8 +151,8 @@ func TestOutboxWaitsOutsideTransaction(t *testing.T) {
 		appliancetest.Eventually(t, time.Minute, "each response has been sent", func() bool {
 			return int(requests.Load()) >= len(responses)
 		})
-		// The last response had a Retry-After of one minute. Inspect the connections between two
-		// polls.
+		// The last response had a Retry-After of one minute, so the poller is now waiting. Inspect
+		// the poller's database connections at a moment between two of its polls.
 		time.Sleep(time.Until(lastResponse.Load().Add(5*time.Second + 50*time.Millisecond)))
 		const pollerSessions = "pg_stat_activity WHERE application_name = 'forebay outbox'"
 		if all, busy := a.countRows(pollerSessions), a.countRows(pollerSessions+" AND state <> 'idle'"); all == 0 || busy > 0 {
@@ -196,7 +197,8 @@ func TestOutboxIsNotBlockedByInvalidOrThrottledRows(t *testing.T) {
 		for _, row := range bad {
 			a.exec("INSERT INTO forebay_outbox VALUES ($1, $2, $3)", row.id, row.account, row.message)
 		}
-		a.insertMessages("a-small", "small-", 2000) // twenty minutes' worth at its plan's rate
+		// The account's plan needs twenty minutes to admit this many messages.
+		a.insertMessages("a-small", "small-", 2000)
 		a.insertMessages("acme", "acme-", 120)
 		a.runPoller(a.node.URL)
 		a.awaitNoRows("problem IS NULL AND account <> 'a-small'")

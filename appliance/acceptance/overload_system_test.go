@@ -9,8 +9,9 @@ import (
 	"forebay/appliance/appliancetest"
 )
 
-// TestPressureFollowsDiskUsage fills a real file system through each pressure level and then frees
-// it. A level persists until the signal has fallen clearly below its threshold (hysteresis).
+// TestPressureFollowsDiskUsage gradually fills a real file system so that the node reaches each
+// pressure level, and then frees the space again. A level persists until disk usage has fallen
+// clearly below that level's threshold (hysteresis).
 func TestPressureFollowsDiskUsage(t *testing.T) {
 	t.Parallel()
 	const mib, minFree = 1 << 20, 256.0 // minFree is buffer.min_free_disk_bytes in MiB
@@ -25,16 +26,18 @@ func TestPressureFollowsDiskUsage(t *testing.T) {
 		want  pressureBehavior
 	}{
 		{0.77, elevatedPressure}, {0.90, highPressure}, {0.975, criticalPressure}, {1.05, storageFull},
-		{0.92, criticalPressure}, // below the threshold, but within the hysteresis
+		{0.92, criticalPressure}, // below the critical threshold, but hysteresis keeps the level critical
 		{0.83, highPressure}, {0.68, elevatedPressure}, {0.5, normalPressure},
 	} {
-		// Refill repeatedly, because the node allocates and frees space in the meantime.
+		// Adjust the free disk space repeatedly, because the node allocates and frees space in the
+		// meantime.
 		awaitPressure(t, p.Target(), c, step.want, "disk", func() { disk.Fill(int64(minFree / step.value * mib)) })
 	}
 }
 
-// TestPressureFollowsConnectionsOnEventLoop is TestPressureFollowsConnections on real sockets. A
-// simulation has no epoll, so net/http serves all of its connections.
+// TestPressureFollowsConnectionsOnEventLoop repeats TestPressureFollowsConnections on real sockets,
+// in order to cover the event loop. A simulation has no epoll, so there net/http serves all
+// connections.
 func TestPressureFollowsConnectionsOnEventLoop(t *testing.T) {
 	t.Parallel()
 	testPressureFollowsConnections(t)

@@ -32,11 +32,12 @@ import (
 type pressureBehavior struct {
 	Header             string // value of the Forebay-Pressure header
 	AcceptedPriorities string // first letters of the accepted priorities: critical, high, normal, low
-	RejectionCode      string // problem code with which the other priorities are rejected
-	ListsServed        bool   // whether GET /v1/messages succeeds
+	// RejectionCode is the problem code for messages whose priority is not in AcceptedPriorities.
+	RejectionCode string
+	ListsServed   bool // whether GET /v1/messages succeeds
 }
 
-// The expected behavior at each level of package pressure.
+// The behavior that clients should observe at each pressure level.
 var (
 	normalPressure   = pressureBehavior{"", "chnl", "", true}
 	elevatedPressure = pressureBehavior{"elevated", "chnl", "", true}
@@ -45,8 +46,8 @@ var (
 	storageFull      = pressureBehavior{"critical", "", "storage_full", false}
 )
 
-// probePressure submits a message of each priority and requests a list, and returns how the node
-// responded.
+// probePressure submits a message of each priority and requests the message list. It returns how
+// the node responded.
 func probePressure(t *testing.T, target appliancetest.Target) (observed pressureBehavior) {
 	t.Helper()
 	request := func(method, path, body string) *http.Response {
@@ -73,7 +74,8 @@ func probePressure(t *testing.T, target appliancetest.Target) (observed pressure
 			t.Errorf("%s: got %d", p, resp.StatusCode)
 		}
 	}
-	// To get the rejection code, send at low priority, which is rejected first.
+	// To learn the error code of a rejection, submit a low-priority message, because that priority
+	// is the first to be rejected.
 	if len(observed.AcceptedPriorities) < message.NumPriorities {
 		result := appliancetest.NewLedger().Submit(target, appliancetest.Submission{ClientRef: "rejected", Priority: message.Low, Body: "b"})
 		observed.RejectionCode = result.ProblemCode
@@ -82,9 +84,9 @@ func probePressure(t *testing.T, target appliancetest.Target) (observed pressure
 	return observed
 }
 
-// awaitPressure waits until clients observe the behavior want. If the argument signal is not empty,
-// it must also name the highest pressure signal. The sustain functions are called before every
-// probe, to keep up the pressure.
+// awaitPressure probes the node until clients observe the behavior described by want. If signal is
+// not empty, awaitPressure also waits until the highest pressure signal has that name. The sustain
+// functions are called before every probe, to keep up the pressure.
 func awaitPressure(t *testing.T, target appliancetest.Target, c appliancetest.AdminAPI, want pressureBehavior, signal string, sustain ...func()) {
 	t.Helper()
 	for deadline := time.Now().Add(time.Minute); ; time.Sleep(20 * time.Millisecond) {
@@ -159,8 +161,8 @@ func TestPressureFollowsWALUsage(t *testing.T) {
 	})
 }
 
-// TestPressureFollowsMemoryUsage reloads the memory thresholds with values below and above the
-// process's memory use.
+// TestPressureFollowsMemoryUsage uses configuration reloads to set the memory thresholds below and
+// above the process's actual memory use.
 func TestPressureFollowsMemoryUsage(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		// The test process uses more than 16 MiB and less than 4 GiB.
@@ -192,8 +194,9 @@ func withMaxConnections(limit int) appliancetest.Option {
 }
 
 // TestPressureFollowsConnections raises the pressure by opening connections with unfinished
-// requests; idle connections do not count. Connections cannot raise the pressure above the level
-// high. A level persists until the count has fallen clearly below its threshold (hysteresis).
+// requests; idle connections do not count. Connections alone cannot raise the pressure level above
+// "high". A level persists until the number of connections has fallen clearly below that level's
+// threshold (hysteresis).
 func TestPressureFollowsConnections(t *testing.T) { simulate(t, testPressureFollowsConnections) }
 
 func testPressureFollowsConnections(t *testing.T) {
@@ -259,8 +262,8 @@ func TestPressureFollowsStoreLatency(t *testing.T) {
 }
 
 // holdLockRepeatedly takes PostgreSQL advisory lock 1 in a loop until release is called. It holds
-// the lock for the duration d each time, and lets the waiting statements run in between. Unlike
-// pg_sleep, waiting for a lock takes virtual time.
+// the lock for the duration d each time, and lets the waiting statements run in between. A lock is
+// used instead of pg_sleep because a lock can delay statements in the simulation's virtual time.
 func holdLockRepeatedly(t *testing.T, pg *sinktest.Postgres, d time.Duration) (release func()) {
 	t.Helper()
 	conn, err := sinktest.Connect(t.Context(), t, pg.URL())
@@ -302,16 +305,16 @@ func pressureLevel(t *testing.T, target appliancetest.Target) string {
 	return "normal"
 }
 
-// TestProperty05_BackpressureIsVisible fills the backlog to below, at and above 80 % of its
-// capacity while the database breaker is forced open. From 80 % on, backpressure must show in the
-// response header, the pressure level and the WAL's status. It must end once the backlog has
-// drained.
+// TestProperty05_BackpressureIsVisible forces the database breaker open and fills the backlog to
+// three levels: below, at and above 80 % of its capacity. From 80 % on, backpressure must show in
+// the response header, the pressure level and the WAL's status. Backpressure must end once the
+// backlog has drained.
 func TestProperty05_BackpressureIsVisible(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		seed := testenv.Seed(t)
 		r := rand.New(rand.NewPCG(seed, 5))
 		pg := sinktest.StartPostgres(t)
-		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withCapacity(100))
+		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withBufferCapacity(100))
 		ledger := appliancetest.NewLedger()
 		sent := 0
 		for round, fill := range []int{80 + r.IntN(60), 1 + r.IntN(60), 80, 79} {
@@ -344,8 +347,8 @@ func TestProperty05_BackpressureIsVisible(t *testing.T) {
 	})
 }
 
-// All seven pressure signals appear in the status. The metrics include the pressure and the circuit
-// breakers.
+// All seven pressure signals appear in the node's status. The metrics report the pressure and the
+// state of the circuit breakers.
 func TestAllPressureSignalsAreReported(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)

@@ -12,8 +12,8 @@ import (
 	"forebay/httpapi/admin"
 )
 
-// For every hold reason, the admin API explains in words why the message is waiting, and since
-// when.
+// For every hold reason, the admin API explains in words why a message is waiting, and reports when
+// the wait began.
 func TestWaitingMessagesExplainTheirHoldReason(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)

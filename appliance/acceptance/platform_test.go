@@ -78,7 +78,7 @@ func newTestPlatform(t *testing.T, options ...appliancetest.Option) *testPlatfor
 	s.receivers = sim.NewServer(t, s)
 	s.outage.Store(true)
 	s.node = appliancetest.Start(t, append(options, appliancetest.WithWebhooks, func(c *config.Config) {
-		c.HTTP.Listen = "127.0.0.1:8080" // the same after a restart
+		c.HTTP.Listen = "127.0.0.1:8080" // a fixed port, so that the address survives a restart
 		c.RateLimiting.Enabled, c.Delivery.MaxDelay = false, time.Second
 	})...)
 	s.url, s.client = s.node.URL, sim.Client(t)
@@ -88,15 +88,17 @@ func newTestPlatform(t *testing.T, options ...appliancetest.Option) *testPlatfor
 	return s
 }
 
-// ServeHTTP acts as the receiver that the path names: /CUSTOMER/NUMBER/…. The request's signature
-// must be valid for that receiver's secret and invalid for another receiver's.
+// ServeHTTP acts as the webhook receiver that the URL path /CUSTOMER/NUMBER/… identifies. The
+// request's signature must be valid for that receiver's secret, and invalid for another receiver's
+// secret.
 func (s *testPlatform) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	body, err := io.ReadAll(r.Body)
 	path := strings.SplitN(r.URL.Path, "/", 4)
 	name := path[1] + "/" + path[2]
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for other, secret := range s.secrets { // check against one arbitrary other secret
+	// Check that another secret does not verify the webhook. One arbitrary other secret is enough.
+	for other, secret := range s.secrets {
 		if other != name {
 			if hook, secretErr := standardwebhooks.NewWebhook(secret); secretErr != nil || hook.Verify(body, r.Header) == nil {
 				s.t.Errorf("the secret of %s verifies a webhook for %s (%v)", other, name, secretErr)
@@ -123,9 +125,10 @@ func (s *testPlatform) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 }
 
 // requestWithRetry sends a request on behalf of a customer and returns the status code. It retries
-// until there is a definite response, so it outlasts a restart of the node.
+// until there is a definite response, so the caller does not notice a restart of the node.
 func (s *testPlatform) requestWithRetry(customer, method, path, idempotencyKey, body string, into any) int {
-	const pause = 20 * time.Millisecond // before each request, so that the kills fall between a customer's steps
+	// Pause before each request, so that nodes get killed between one customer's requests.
+	const pause = 20 * time.Millisecond
 	for deadline := time.Now().Add(2 * time.Minute); time.Now().Before(deadline); {
 		time.Sleep(pause)
 		req, err := http.NewRequest(method, s.url+path, strings.NewReader(body))
@@ -163,7 +166,7 @@ type customerEndpoint struct {
 }
 
 // addEndpoint creates an endpoint exactly once. If the response is lost and the retry is rejected
-// as a duplicate, it looks up the endpoint by URL.
+// as a duplicate, addEndpoint looks up the existing endpoint by its URL.
 func (s *testPlatform) addEndpoint(customer string, number int) customerEndpoint {
 	eventTypes := []string{"*", "invoice.*", "user.created", "invoice.paid"}
 	e := customerEndpoint{receiverName: fmt.Sprint(customer, "/", number), subscribed: eventTypes[number%4] != "user.created"}
@@ -214,9 +217,9 @@ func (s *testPlatform) runCustomer(i int) {
 	send("unsubscribed")
 }
 
-// checkDeliveries waits until all deliveries are final, and compares each event's list of
-// deliveries with what the receivers got. At most maxDuplicates deliveries may be repeated, because
-// a kill repeats only those whose outcome was not recorded yet.
+// checkDeliveries waits until all deliveries have a final status, and compares each event's list of
+// deliveries with what the receivers got. At most maxDuplicates deliveries may arrive more than
+// once, because killing a node repeats only the deliveries whose outcome was not recorded yet.
 func (s *testPlatform) checkDeliveries(maxDuplicates int) {
 	duplicates := 0
 	for id, want := range s.expected {

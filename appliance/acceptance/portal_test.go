@@ -24,8 +24,8 @@ import (
 	"forebay/raftstate/account"
 )
 
-// createPortalLink creates a portal link, and returns it with the name and value of an
-// Authorization header for the link's key.
+// createPortalLink creates and returns a portal link. The result header holds the name and value of
+// an Authorization header that carries the link's key.
 func createPortalLink(t *testing.T, n *appliancetest.Node) (link httpapi.PortalLink, header []string) {
 	t.Helper()
 	status, text := n.Request(http.MethodPost, "/v1/portal", "")
@@ -37,16 +37,17 @@ func createPortalLink(t *testing.T, n *appliancetest.Node) (link httpapi.PortalL
 	return link, []string{"Authorization", "Bearer " + key}
 }
 
-// portalRoutes are the routes that the portal uses. It also uses GET /v1/messages, but only with an
-// endpoint filter.
+// portalRoutes are the routes that the portal uses. The portal also uses GET /v1/messages, which is
+// not listed because the portal uses that route only with an endpoint filter.
 var portalRoutes = []string{"GET /v1/event-types", "GET /v1/endpoints", "POST /v1/endpoints", "GET /v1/endpoints/{id}",
 	"PATCH /v1/endpoints/{id}", "DELETE /v1/endpoints/{id}", "GET /v1/endpoints/{id}/secret", "POST /v1/endpoints/{id}/secret/rotate",
 	"POST /v1/endpoints/{id}/enable", "POST /v1/endpoints/{id}/disable", "POST /v1/endpoints/{id}/test",
 	"POST /v1/endpoints/{id}/resend", "GET /v1/endpoints/{id}/deliveries/{message}"}
 
-// TestPortalKeyIsRejectedOnOtherRoutes calls every route of the public and admin APIs with the key
-// of a portal link. A new route must reject that key or be added to portalRoutes. The message in
-// the requests belongs to the link's account, but was not sent to an endpoint.
+// TestPortalKeyIsRejectedOnOtherRoutes calls every route of the public and admin APIs with the API
+// key of a portal link. A new route must reject that key or be added to portalRoutes. Routes that
+// take a message ID get a message that belongs to the portal link's account, but was not sent to an
+// endpoint.
 func TestPortalKeyIsRejectedOnOtherRoutes(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		n := appliancetest.Start(t)

@@ -15,8 +15,8 @@ import (
 	"forebay/sink/sinktest/freeport"
 )
 
-// startThreeProcessCluster starts a cluster of three processes that share one database. Node i+1
-// connects to it with urls[i].
+// startThreeProcessCluster starts a cluster of three processes that share one database. urls[i] is
+// the database URL for node i+1.
 func startThreeProcessCluster(t *testing.T, urls [3]string, settings ...string) (nodes []*appliancetest.Process) {
 	t.Helper()
 	var addresses, peers []string
@@ -42,8 +42,8 @@ func startThreeProcessCluster(t *testing.T, urls [3]string, settings ...string) 
 	return nodes
 }
 
-// awaitAllVoters waits until every node reports all nodes as Raft voters. Nodes become ready before
-// that.
+// awaitAllVoters waits until every node reports all nodes as Raft voters. Waiting for readiness is
+// not enough, because nodes become ready before they are all voters.
 func awaitAllVoters(t *testing.T, nodes ...*appliancetest.Process) {
 	t.Helper()
 	isNonvoter := func(m roster.Member) bool { return m.Role != "voter" && m.Role != "leader" }

@@ -13,8 +13,9 @@ import (
 	"forebay/appliance/testenv"
 )
 
-// Up to 10,000 clients that submit at the same moment each get a 202 with an ID before they time
-// out. BenchmarkAccept measures the latency against a bare HTTP handler.
+// Up to 10,000 clients submit a message at the same moment. Each client must get a 202 with a
+// message ID before its request times out. Latency is not checked here; BenchmarkAccept compares it
+// with that of a bare HTTP handler.
 func TestProperty01_ConcurrentRequestsAreAccepted(t *testing.T) {
 	// Not parallel: this many clients need the processors to themselves.
 	p := appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), appliancetest.UnreachableDatabase,

@@ -22,13 +22,14 @@ import (
 	"forebay/wal/message"
 )
 
-// The load exceeds a tiny buffer capacity while the database is unavailable. Every message must be
-// either persisted or rejected. Once the database is back, it must have all accepted messages
-// unchanged, and none of the rejected (here, oversized) messages.
+// The test submits more messages than a tiny buffer.capacity allows, while the database is
+// unavailable. Every message must be either persisted or rejected. Once the database is back, it
+// must contain all accepted messages unchanged, and none of the rejected messages. The rejected
+// messages in this test are the oversized ones.
 func TestProperty02_OverCapacity(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
-		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withCapacity(100), func(c *config.Config) { c.HTTP.MaxBodyBytes = 8 * config.KiB })
+		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withBufferCapacity(100), func(c *config.Config) { c.HTTP.MaxBodyBytes = 8 * config.KiB })
 		if status, resp := n.Submit(`{"channel":"archive","body":"first","client_ref":"first"}`, "Prefer", "wait=30"); status != http.StatusCreated {
 			t.Fatalf("%d %+v", status, resp)
 		}
@@ -107,8 +108,9 @@ func TestProperty20_MetricsAgreeWithWhatWasSent(t *testing.T) {
 			if got := n.Metric(`forebay_store_rows_total{outcome="new"}`); got != want {
 				rt.Fatalf("stored: counted %v, sent %v", got, want)
 			}
-			// Each request appears once in its route's histogram, and each message belongs to
-			// exactly one batch, so both totals must equal the number sent.
+			// Each request is observed once in its route's histogram, and each message belongs to
+			// exactly one batch. The histogram's count and the sum of the batch sizes must
+			// therefore both match what the test sent.
 			accepted := n.Metric(`forebay_http_requests_total{code="202",route="POST /v1/messages"}`)
 			counted := accepted + n.Metric(`forebay_http_requests_total{code="422",route="POST /v1/messages"}`)
 			timed := n.Metric(`forebay_http_request_duration_seconds_count{route="POST /v1/messages"}`)
@@ -209,24 +211,25 @@ func TestMetricsPassPromlint(t *testing.T) {
 func TestProperty21_CriticalFirst(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
-		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withCapacity(100), func(c *config.Config) { c.Buffer.BatchSize = smallBatchSize })
+		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), withBufferCapacity(100), func(c *config.Config) { c.Buffer.BatchSize = smallBatchSize })
 		if status, result := n.Submit(`{"channel":"archive","body":"first"}`, "Prefer", "wait=30"); status != http.StatusCreated {
 			t.Fatalf("%d %+v", status, result)
 		}
 		ledger, round := appliancetest.NewLedger(), 0
 		rapid.Check(sim.TB(t), func(rt *rapid.T) {
 			round++
-			// Send a first set of messages to make the drain detect the outage. Messages that the
-			// drain picks up before then are not ordered by priority relative to later ones.
+			// Send a first set of messages so that the drain detects the database outage. Messages
+			// that the drain picks up before it detects the outage are not ordered by priority
+			// relative to later messages.
 			pg.Stop(sinktest.StopFast)
 			blockers := sendAll(ledger, n.Target(), makeSubmissions(fmt.Sprintf("p21-%d-first-", round), 1, slices.Repeat([]int{1}, 40), 0), 1)
 			appliancetest.Eventually(t, time.Minute, "the drain detects the outage", func() bool {
 				s, err := n.Admin.Status(context.Background())
 				return err == nil && s.Store.DownSince != nil
 			})
-			// Send maxMessagesInWorkers extra messages, which the order check skips. Before the
-			// drain detects the outage, each of its workers may pick up a batch in order of
-			// acceptance, regardless of the priority of later messages.
+			// Send maxMessagesInWorkers extra messages, which are exempt from the check of priority
+			// order. Before the drain detects the database outage, each drain worker may already
+			// have taken a batch of the earliest messages, whatever the priority of later messages.
 			sizes := slices.Repeat([]int{rapid.IntRange(1, 50).Draw(rt, "size")}, maxMessagesInWorkers+rapid.IntRange(140, 180).Draw(rt, "count"))
 			results := sendAll(ledger, n.Target(), makeSubmissions(fmt.Sprintf("p21-%d-", round), rapid.Uint64().Draw(rt, "seed"), sizes, message.NumPriorities), 1)
 			pg.Start()
@@ -256,8 +259,9 @@ func TestProperty21_CriticalFirst(t *testing.T) {
 	})
 }
 
-// insertingTransactions returns the ID of the transaction that wrote each message. These IDs give
-// the order of the inserts; stored_at does not, because inserts take no virtual time.
+// insertingTransactions returns the ID of the transaction that wrote each message. The transaction
+// IDs give the order of the inserts. The column stored_at does not give that order, because inserts
+// take no virtual time.
 func insertingTransactions(t *testing.T, pg *sinktest.Postgres) map[string]int64 {
 	t.Helper()
 	conn, err := sinktest.Connect(t.Context(), t, pg.URL())
@@ -276,11 +280,13 @@ const (
 	maxMessagesInWorkers = 4 * 5 * smallBatchSize
 )
 
-// checkPriorityOrder checks that higher-priority messages were stored first. Concurrent batches can
-// commit in any order, so a message may be stored before a limited number of higher-priority
-// messages.
+// checkPriorityOrder checks that higher-priority messages were stored first. It tolerates a message
+// that was stored ahead of a limited number of higher-priority messages, because concurrent batches
+// can commit in any order.
 func checkPriorityOrder(rows []appliancetest.Row) error {
-	const maxOvertaken = maxMessagesInWorkers * 3 / 4 // the batches of the other three workers
+	// A message can be stored ahead of the batches that the other three of the four workers are
+	// inserting.
+	const maxOvertaken = maxMessagesInWorkers * 3 / 4
 	rows = slices.Clone(rows)
 	slices.SortStableFunc(rows, func(a, b appliancetest.Row) int { return cmp.Compare(a.StoredAt, b.StoredAt) })
 	var remaining [message.NumPriorities]int // number of rows not yet visited, by priority
@@ -301,8 +307,8 @@ func checkPriorityOrder(rows []appliancetest.Row) error {
 	return nil
 }
 
-// This tests the helper checkPriorityOrder: rows of mixed priorities in order of acceptance must
-// fail the check.
+// This tests the helper checkPriorityOrder. The helper must report an error for rows of mixed
+// priorities that were stored in the order in which they were accepted.
 func TestCheckPriorityOrderDetectsWrongOrder(t *testing.T) {
 	t.Parallel()
 	var rows []appliancetest.Row

@@ -25,8 +25,8 @@ import (
 
 const twilioAccount = "AC0123456789abcdef0123456789abcdef"
 
-// providerTokens are the tokens that the fake providers expect. The keys are the suffixes of the
-// secret file names in the manual.
+// providerTokens holds the tokens that the fake providers expect. Each map key is the suffix of the
+// name that the manual gives to the provider's secret file.
 var providerTokens = map[string]string{
 	"twilio":   "hunter2f00d",
 	"telegram": "110201543:hunter2-AAH_dq",
@@ -101,7 +101,7 @@ func (p *fakeProviders) serveTwilio(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// serveTelegram follows https://core.telegram.org/bots/api#sendmessage.
+// serveTelegram is a fake of https://core.telegram.org/bots/api#sendmessage.
 func (p *fakeProviders) serveTelegram(w http.ResponseWriter, r *http.Request) {
 	var body struct {
 		Chat json.Number `json:"chat_id"`
@@ -121,7 +121,8 @@ func (p *fakeProviders) serveTelegram(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// serveSlack follows https://api.slack.com/methods/chat.postMessage.
+// serveSlack imitates the Slack API as documented at
+// https://api.slack.com/methods/chat.postMessage.
 func (p *fakeProviders) serveSlack(w http.ResponseWriter, r *http.Request) {
 	var body struct{ Channel, Text string }
 	switch {
@@ -229,7 +230,8 @@ func TestProviderExamplesInManual(t *testing.T) {
 			account.Changes{Providers: new("sms,telegram,slack,push,closed")})
 		must(t, "give the account the providers", err)
 
-		// Each example arrives once and unchanged, and its message records the provider's ID.
+		// Each example must arrive once and unchanged, and the message must record the ID that the
+		// provider assigned.
 		var got []string
 		for _, m := range examples {
 			v := n.WaitForStatus(n.MustSubmit(m), "sent")
@@ -251,7 +253,7 @@ func TestProviderExamplesInManual(t *testing.T) {
 			t.Errorf("test a provider whose URL is only a placeholder: %v", err)
 		}
 
-		// The providers throttle or reject messages.
+		// Check the outcomes when a provider throttles or rejects a message.
 		if v := n.WaitForStatus(post("sms", throttledNumber), "sent"); v.Attempts[0].Outcome != "throttled" {
 			t.Errorf("after a 429: %+v", v)
 		}
@@ -288,7 +290,8 @@ func TestProviderExamplesInManual(t *testing.T) {
 		n.WaitForStatus(chat, "sent")
 		n.WaitForStatus(suppressed, "suppressed")
 
-		// Only a provider whose allow_cidrs lists a private network can reach that network.
+		// Requests to a provider can reach a private network only if the provider's allow_cidrs
+		// lists that network.
 		await(post("closed", "x"), "a provider without allow_cidrs stops", stopped)
 		hook := n.MustSubmit(map[string]any{"channel": "webhook", "to": server.URL + "/push", "body": "{}"})
 		await(hook, "the webhook is blocked",

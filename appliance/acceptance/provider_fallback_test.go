@@ -14,9 +14,9 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// The first provider rejects the login, so its emails are sent through its fallback, each exactly
-// once. Another account's provider is down, and that account's emails wait for it. No account can
-// use a provider that is not assigned to it.
+// The first provider rejects the login, so its emails are sent through its fallback provider, each
+// exactly once. Another account's provider is down, and that account's emails wait until the
+// provider is back. An account can use only the providers that are assigned to the account.
 func TestProviderFallbackAndAccess(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		first := sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true}, nil, nil)

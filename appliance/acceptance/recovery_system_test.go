@@ -23,7 +23,8 @@ import (
 
 const serviceUser = 65534 // UID and GID that own the data directory
 
-// serviceFixture runs Forebay as an unprivileged service, on copies of one data directory.
+// serviceFixture runs Forebay as an unprivileged service. The service runs on copies of one
+// original data directory.
 type serviceFixture struct {
 	t       *testing.T
 	dir     string // readable by all users
@@ -79,9 +80,10 @@ func (s serviceFixture) copyDataDir(from, name string) string {
 	return to
 }
 
-// TestSuggestedCommandsRepairCorruptDataDir corrupts a data directory in ways that disks and
-// operators do. The next start must fail without deleting any table of the store. Each command that
-// the error suggests must let the node start again, whether root or the service user runs it.
+// TestSuggestedCommandsRepairCorruptDataDir corrupts a data directory in the ways that failing
+// disks and operator mistakes do. The next start must fail without deleting any table of the store.
+// Each command that the error suggests must let the node start again, whether root or the service
+// user runs the command.
 func TestSuggestedCommandsRepairCorruptDataDir(t *testing.T) {
 	testenv.RequireRoot(t)
 	t.Parallel()

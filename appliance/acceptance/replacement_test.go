@@ -31,9 +31,10 @@ func TestPlannedReplacementLosesNothing(t *testing.T) {
 	})
 }
 
-// A node is mistakenly configured with another cluster's database. It must keep accepted messages
-// in its WAL, raise an alert and leave the database unchanged. After an operator runs `forebay
-// database adopt` on that node, the previous owner is locked out in the same way.
+// A node is mistakenly configured with another cluster's database. The node must keep accepted
+// messages in its WAL, raise an alert and leave the database unchanged. After an operator runs
+// `forebay database adopt` on that node, the database's previous owner is locked out in the same
+// way.
 func TestForeignClusterMustAdoptDatabase(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t)

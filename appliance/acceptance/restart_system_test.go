@@ -82,11 +82,12 @@ func TestSecondNodeOnSameDataDirFailsToStart(t *testing.T) {
 	}
 }
 
-// TestRestartOnInheritedSocketDropsNoRequests restarts a node several times on the same listening
-// socket, as with systemd socket activation, under load on keep-alive connections.
+// TestRestartOnInheritedSocketDropsNoRequests restarts a node several times while clients send
+// requests over keep-alive connections. Each new process inherits the same listening socket, as
+// with systemd socket activation.
 func TestRestartOnInheritedSocketDropsNoRequests(t *testing.T) {
 	t.Parallel()
-	n := appliancetest.Start(t) // creates the account
+	n := appliancetest.Start(t) // this first run only creates the test account
 	must(t, "stop", n.Stop())
 	c := appliancetest.DefaultConfig(n.DataDir())
 
@@ -203,7 +204,7 @@ func TestRestartBehindLoadBalancerDropsNoRequests(t *testing.T) {
 	}
 	during()
 	for _, n := range c.Nodes {
-		n.Drain() // start all shutdowns now, so that their delays overlap
+		n.Drain() // start shutting down all nodes now, so that their shutdown delays overlap
 	}
 	t.Log(ledger.Summary())
 	must(t, "check the responses", checkOutcomes(ledger, "202"))
@@ -221,7 +222,7 @@ func exitCode(err error) int {
 }
 
 // configFromManual returns the first code block in the given language on a page of the manual.
-// replace lists pairs of old and new strings.
+// replace lists the substitutions to make in the block, as pairs of old and new strings.
 func configFromManual(t *testing.T, page, language string, replace ...string) string {
 	t.Helper()
 	all, err := os.ReadFile("../../packaging/doc/" + page)
@@ -234,8 +235,8 @@ func configFromManual(t *testing.T, page, language string, replace ...string) st
 	return strings.NewReplacer(replace...).Replace(text)
 }
 
-// startProxy runs a proxy with the configuration text until the test ends. It returns the proxy's
-// URL once the proxy reaches a ready node.
+// startProxy runs a proxy until the test ends. text is the proxy's configuration. startProxy waits
+// until a ready node can be reached through the proxy, and returns the proxy's URL.
 func startProxy(t *testing.T, address, text string, command ...string) string {
 	t.Helper()
 	file := filepath.Join(t.TempDir(), "proxy.conf")
@@ -257,8 +258,8 @@ func startProxy(t *testing.T, address, text string, command ...string) string {
 	return url
 }
 
-// nginxConfig wraps a snippet for /etc/nginx/conf.d in a complete nginx configuration that writes
-// only to dir.
+// nginxConfig wraps text, a snippet meant for /etc/nginx/conf.d, in a complete nginx configuration.
+// That configuration makes nginx write files only in dir.
 func nginxConfig(dir, text string) string {
 	paths := ""
 	for _, name := range []string{"client_body", "proxy", "fastcgi", "uwsgi", "scgi"} {

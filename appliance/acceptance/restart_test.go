@@ -37,7 +37,8 @@ func checkOutcomes(ledger *appliancetest.Ledger, allowed ...string) error {
 }
 
 // loadPause is the time between two messages on one connection. Without a pause, the load would
-// keep virtual time from advancing, or in real time would take the CPU from other tests.
+// keep a virtual clock from advancing. In tests that use the real clock, the load would take the
+// CPU from other tests.
 const loadPause = 40 * time.Millisecond
 
 // runLoadDuring submits messages while action runs, and returns after the last response.
@@ -53,8 +54,9 @@ func runLoadDuring(ledger *appliancetest.Ledger, target appliancetest.Target, co
 	<-done
 }
 
-// When a node is stopped at any moment under any load, each request gets either a complete response
-// or a closed connection, and every acknowledged message exists after the next start.
+// A node may be stopped gracefully at any moment and under any load. Each request then gets either
+// a complete response or a closed connection, and every acknowledged message exists after the next
+// start.
 func TestProperty08_GracefulStopAtAnyMoment(t *testing.T) {
 	t.Parallel()
 	simulateEachBackend(t, func(t *testing.T, w storeFixture, options ...appliancetest.Option) {
@@ -64,8 +66,8 @@ func TestProperty08_GracefulStopAtAnyMoment(t *testing.T) {
 		rapid.Check(sim.TB(t), func(rt *rapid.T) {
 			round++
 			connections := rapid.IntRange(1, 40).Draw(rt, "connections")
-			// Stop after a multiple of loadPause, which is when the clients send. Requests take no
-			// virtual time, so none would be in flight at any other moment.
+			// The clients send once every loadPause, so stop the node at a multiple of loadPause.
+			// Requests take no virtual time, so no request would be in flight at any other moment.
 			delay := loadPause * time.Duration(rapid.IntRange(1, 6).Draw(rt, "pauses before the stop"))
 			var stopErr error
 			runLoadDuring(ledger, n.Target(), connections, fmt.Sprintf("s%d-", round), uint64(round), func() {

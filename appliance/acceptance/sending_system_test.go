@@ -26,8 +26,8 @@ import (
 )
 
 // TestSendingExamples runs the example programs in sending.md unchanged. Each program's request is
-// rejected twice before it is accepted. For all but the shell example, the test also drops one
-// response and posts a forged callback.
+// rejected twice before it is accepted. For every example except the shell script, the test also
+// drops one response and posts a forged callback.
 func TestSendingExamples(t *testing.T) {
 	t.Parallel()
 	page, err := os.ReadFile("../../packaging/doc/sending.md")
@@ -61,14 +61,16 @@ func TestSendingExamples(t *testing.T) {
 			}
 			file := filepath.Join(t.TempDir(), "example."+map[string]string{"typescript": "mjs", "go": "go"}[language])
 			must(t, "write the example", os.WriteFile(file, []byte(program), 0o600))
-			must(t, "write the JSON shim for Mono", os.WriteFile(filepath.Join(filepath.Dir(file), "json.cs"), []byte(monoJSON), 0o600))
+			must(t, "write the JSON shim for Mono", os.WriteFile(filepath.Join(filepath.Dir(file), "json.cs"), []byte(monoJSONShim), 0o600))
 
 			key := appliancetest.EnsureAccount(t, n.Admin, language, "development")
 			secret, err := admin.Call[message.WebhookSecret](t.Context(), n.Admin.Client, "GET /accounts/"+language+"/secret", nil)
 			must(t, "get the secret", err)
 			keys := make(chan string, 10) // the Idempotency-Key of each request
 			var mu sync.Mutex
-			dropResponse := language != "bash" // drop the first 202; curl would not retry after that
+			// Drop the first 202 response, to force a retry. The bash example is exempt, because
+			// curl does not retry after a dropped response.
+			dropResponse := language != "bash"
 			rejections := []int{http.StatusTooManyRequests, http.StatusServiceUnavailable}
 			proxy := httputil.NewSingleHostReverseProxy(node)
 			front := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -97,9 +99,9 @@ func TestSendingExamples(t *testing.T) {
 	}
 }
 
-// monoJSON implements the parts of System.Text.Json that the C# example uses, because Mono lacks
+// monoJSONShim implements the parts of System.Text.Json that the C# example uses, because Mono lacks
 // that library.
-const monoJSON = `namespace System.Text.Json
+const monoJSONShim = `namespace System.Text.Json
 {
     using System.Collections.Generic;
     using System.Web.Script.Serialization;
@@ -121,9 +123,9 @@ const monoJSON = `namespace System.Text.Json
 }
 `
 
-// runExample runs an example program until it prints that its message was accepted. Unless
-// noCallbacks is set, the program must also print that the message was stored, and must then reject
-// a forged callback.
+// runExample runs an example program and waits for the program to print that its message was
+// accepted. Unless noCallbacks is set, the program must also print that the message was stored, and
+// must then reject a forged callback.
 func runExample(t *testing.T, command []string, file string, noCallbacks bool, environment ...string) {
 	t.Helper()
 	port := strconv.Itoa(freeport.Port(t))

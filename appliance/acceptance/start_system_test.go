@@ -24,17 +24,19 @@ import (
 type brokenDependency struct {
 	configText string // %[1]s is the directory with the files secret, cert.pem and key.pem
 
-	// Exactly one of the next three fields is set, and says what breaks.
+	// Exactly one of the next three fields is set. That field selects how the test breaks the
+	// dependency.
 	missingFile   string // name of the file that is removed
 	portInUse     bool   // another program listens on the status page's port
-	invalidConfig string // replaces configText
+	invalidConfig string // an invalid configuration that is used instead of configText
 
 	alert, wantSummary string // the alert that must fire, and a substring of its summary
-	blockedMessage     string // optional JSON of a message that cannot be sent before the repair
+	blockedMessage     string // optional: the JSON of a message that cannot be sent until the dependency is repaired
 }
 
-// With a broken optional dependency, a node still starts, accepts and stores messages, and reports
-// which setting is affected. Once the cause is fixed, the component recovers without a restart.
+// If an optional dependency is broken, a node still starts, and still accepts and stores messages.
+// The node reports which setting is affected. Once the dependency is fixed, the component that uses
+// it recovers without a restart.
 func TestNodeStartsDegradedWithoutOptionalComponents(t *testing.T) {
 	t.Parallel()
 	meta := sinktest.NewWhatsAppServer(t, 5, sinktest.NewFaultRules(t, 5))

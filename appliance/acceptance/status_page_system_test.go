@@ -56,7 +56,7 @@ func openPage(t *testing.T, url string) *browserPage {
 		case *runtime.EventExceptionThrown:
 			p.problems = append(p.problems, fmt.Sprintf("%+v", e.ExceptionDetails))
 		case *network.EventRequestWillBeSent:
-			// data: URLs are the browser's built-in images
+			// Allow data: URLs, which the browser uses for its built-in images.
 			if !strings.HasPrefix(e.Request.URL, url+"/") && !strings.HasPrefix(e.Request.URL, "data:") {
 				p.problems = append(p.problems, "request to another origin: "+e.Request.URL)
 			}
@@ -349,8 +349,8 @@ func checkRollbackFromPage(t *testing.T, p *browserPage, n *appliancetest.Node, 
 	n.ReloadConfig()
 }
 
-// openPartialRequests opens count connections to the node, and starts a request on each that never
-// completes.
+// openPartialRequests opens count connections to the node. On each connection it starts a request
+// and never finishes it.
 func openPartialRequests(t *testing.T, n *appliancetest.Node, count int) (conns []net.Conn) {
 	t.Helper()
 	for range count {

@@ -33,8 +33,8 @@ func randomLowercase(n int) string {
 	return string(text)
 }
 
-// storingRequests returns every kind of request that stores data. The largest bodies are a fraction
-// of perDay bytes.
+// storingRequests returns every kind of request that stores data. perDay is the daily quota in
+// bytes; the largest request bodies are a fraction of that quota.
 func storingRequests(perDay int) map[string]storingRequest {
 	const json = "application/json"
 	message := func(int) string { return fmt.Sprintf(`{"channel":"archive","body":%q}`, randomLowercase(perDay/25)) }
@@ -61,14 +61,14 @@ func storingRequests(perDay int) map[string]storingRequest {
 	}
 }
 
-// An account repeats each kind of request that stores data. It must be rejected before it has
-// stored much more than its plan allows, and the response must name the exhausted quota. Another
-// account's messages are still accepted.
+// An account keeps sending each kind of request that stores data. Its requests must be rejected
+// before it has stored much more than its plan allows, and the response must name the exhausted
+// quota. Another account's messages must still be accepted.
 func TestNoAccountCanFillDisk(t *testing.T) {
 	simulate(t, func(t *testing.T) {
-		// Except in soak runs, use a daily byte quota below the 4 MiB minimum that configuration
-		// files enforce (so that any single message fits). With 4 MiB, the small requests would
-		// have to be repeated thousands of times.
+		// Configuration files require a daily byte quota of at least 4 MiB, so that any single
+		// message fits. With such a quota, this test would have to repeat its small requests
+		// thousands of times. It therefore uses a smaller quota, except in soak runs.
 		perDay := testenv.Rounds(256<<10, 5<<20)
 		n := appliancetest.Start(t, withSmallPlan(time.Minute, account.Plan{
 			RequestsPerMinute: 1_000_000, Burst: 100_000, Concurrent: 1000, BytesPerDay: message.Size(perDay),
@@ -112,7 +112,7 @@ func TestNoAccountCanFillDisk(t *testing.T) {
 }
 
 // writtenBytes returns how many bytes have been written to the files in dir. It does not count
-// blocks of zeros, because Badger preallocates its log files however little is stored.
+// blocks of zeros, because Badger preallocates its log files even when they hold little data.
 func writtenBytes(t *testing.T, dir string) (size int64) {
 	t.Helper()
 	buffer, zeros := make([]byte, 64<<10), make([]byte, 64<<10)

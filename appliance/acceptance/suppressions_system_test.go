@@ -20,8 +20,9 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// TestDeliveryExamples submits each example message in delivery.md and runs its commands, in the
-// order of the page. TestProviderFallbackAndAccess covers the page's configuration examples.
+// TestDeliveryExamples submits the example messages and runs the example commands in delivery.md,
+// in the order in which they appear there. TestProviderFallbackAndAccess covers the configuration
+// examples in that file.
 func TestDeliveryExamples(t *testing.T) {
 	testenv.RequireProgram(t, "curl")
 	t.Parallel()

@@ -59,9 +59,9 @@ func TestSuppressionListBlocksEmail(t *testing.T) {
 	})
 }
 
-// A WhatsApp user who opts out of marketing messages from a business phone number is added to the
-// suppression list of the account that used that number to message them. Opting in again removes
-// the entry, unless it was created by something other than the opt-out.
+// A WhatsApp user can opt out of marketing messages from a business phone number. The user is then
+// added to the suppression list of the account that messaged the user from that number. Opting in
+// again removes the list entry, but only if the opt-out created it.
 func TestWhatsAppOptOutUpdatesSuppressionList(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		meta := newUnlimitedWhatsAppServer(t, 1, nil)
@@ -166,7 +166,7 @@ func TestBouncesAndUnsubscribesSuppressRecipient(t *testing.T) {
 		}
 		n.WaitForStatus(n.MustSubmit(emailTo("ann@example.org")), "suppressed")
 
-		// A bounce for one member of an alias must not suppress the alias.
+		// When an email to a group alias bounces for one member, the alias must not be suppressed.
 		team := n.MustSubmit(emailTo("team@example.org"))
 		n.WaitForStatus(team, "sent")
 		postBounce(bounceForMessage(relay, team, "dora@example.org", "5.1.1"), "bounce secret", 200)
@@ -198,7 +198,7 @@ func TestBouncesAndUnsubscribesSuppressRecipient(t *testing.T) {
 		}
 		n.WaitForStatus(n.MustSubmit(emailTo("carl@example.org")), "suppressed")
 
-		// Mailgun reports the delivery before the spam complaint.
+		// Mailgun first reports the email as delivered, and then reports a spam complaint.
 		id = n.MustSubmit(emailTo("dora@example.org"))
 		n.WaitForStatus(id, "sent")
 		for _, event := range []string{"delivered", "complained"} {

@@ -14,7 +14,7 @@ import (
 )
 
 // TestWALReplicaSurvivesLossOfNode destroys a node and its disk while the database is down. With
-// buffer.replicas set to 1, the node's messages are lost. With 2:
+// buffer.replicas set to 1, the node's messages are lost. With buffer.replicas set to 2:
 //
 //   - The other nodes can look up the lost node's messages, and later store them.
 //   - A replacement machine reuses none of the lost node's sequence numbers.
@@ -68,8 +68,8 @@ func TestWALReplicaSurvivesLossOfNode(t *testing.T) {
 						return !slices.ContainsFunc(rows, func(r appliancetest.Row) bool { return r.ID == id })
 					})
 				}
-				// A node drains its replica of another node's WAL to the database after that node
-				// has been unreachable for a minute.
+				// Once a node has been unreachable for a minute, the node that holds its WAL
+				// replica drains the replica to the database.
 				time.Sleep(time.Minute)
 				appliancetest.EventuallySlow(t, time.Minute, "the database has the lost node's messages", allStored)
 				c.Start(1)
@@ -88,15 +88,15 @@ func TestWALReplicaSurvivesLossOfNode(t *testing.T) {
 	}
 }
 
-// TestWALRestoresMessagesLostInFailover promotes a standby that lags behind. The messages that it
-// lacks are stored again from the WAL.
+// TestWALRestoresMessagesLostInFailover promotes a PostgreSQL standby that lags behind. The
+// messages that the standby lacks must be stored again from the WAL.
 func TestWALRestoresMessagesLostInFailover(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		primary := sinktest.StartPostgres(t)
 		standby := primary.StartStandby()
 		n := appliancetest.Start(t, appliancetest.WithPostgres(primary.MultiHostURL(standby)))
 		send := func() string {
-			id := n.Target().TrySubmitStored(map[string]any{"channel": "archive", "body": "b"})
+			id := n.Target().TrySubmitAndWaitUntilStored(map[string]any{"channel": "archive", "body": "b"})
 			if id == "" {
 				t.Fatal("the message was not stored")
 			}

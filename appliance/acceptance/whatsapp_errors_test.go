@@ -41,9 +41,10 @@ var (
 
 // TestEveryWhatsAppErrorCodeIsHandled triggers each of Meta's error codes end to end, with the HTTP
 // statuses that Meta is known to use. A permanent error fails the message immediately with a
-// reason. A transient error is retried. Throttling of the number, recipient or account does not
-// count against the attempt limit. A fatal error stops the channel until an operator fixes it.
-// Other messages keep flowing unless the channel is stopped, and none is lost.
+// reason. A transient error is retried. Throttling of the sending phone number, the recipient or
+// the account does not count against the attempt limit. A fatal error stops the channel until an
+// operator fixes the cause. Other messages are still sent unless the channel is stopped, and no
+// message is lost.
 func TestEveryWhatsAppErrorCodeIsHandled(t *testing.T) {
 	t.Parallel()
 	checkAllErrorCodesCovered(t)
@@ -76,7 +77,8 @@ func checkAllErrorCodesCovered(t *testing.T) {
 	}
 }
 
-// testPerMessageErrors triggers all errors that affect a single message concurrently.
+// testPerMessageErrors covers the errors that affect only a single message. It triggers all of them
+// concurrently.
 func testPerMessageErrors(t *testing.T) {
 	rules := sinktest.NewFaultRules(t, 1)
 	meta := newUnlimitedWhatsAppServer(t, 1, rules)
@@ -140,9 +142,9 @@ func testPerMessageErrors(t *testing.T) {
 	}
 }
 
-// testSlowRetryErrors covers errors that an operator or WhatsApp needs time to fix. Their messages
-// are retried only after minutes. The test triggers no other errors, because those would delay
-// these messages too.
+// testSlowRetryErrors covers errors that an operator or WhatsApp needs time to fix. A message that
+// gets such an error is retried only after minutes. The test triggers no other kinds of error,
+// because they could add to the delay being tested.
 func testSlowRetryErrors(t *testing.T) {
 	rules := sinktest.NewFaultRules(t, 1)
 	n := appliancetest.Start(t, withWhatsApp(t, newUnlimitedWhatsAppServer(t, 1, rules)))
@@ -203,7 +205,8 @@ func testUnclassifiedErrors(t *testing.T) {
 	appliancetest.EventuallySlow(t, time.Minute, "the alert resolves", func() bool { return !isAlertFiring(n.Admin, "messages_rejected") })
 }
 
-// testThrottlingErrors covers the rate limits per phone number, recipient and account.
+// testThrottlingErrors covers WhatsApp's rate limits per phone number, per recipient and per
+// account.
 func testThrottlingErrors(t *testing.T) {
 	rules := sinktest.NewFaultRules(t, 1)
 	meta := newUnlimitedWhatsAppServer(t, 1, rules)
@@ -241,8 +244,8 @@ func testThrottlingErrors(t *testing.T) {
 	second := n.MustSubmit(whatsAppTo(phoneNumber(1)))
 	awaitSentOnce(id)
 	awaitSentOnce(second)
-	// The sending phone number's rate limit does not delay other messages as long as only one
-	// message has been throttled.
+	// Error 130429 reports the rate limit of the sending phone number. If only one message gets
+	// this error, other messages are not delayed.
 	id, _ = submitThrottled(phoneNumber(3), sinktest.GraphErrorWithRetryAfter(400, 130429, retryAfterSeconds), "channel_rate_limited")
 	awaitSentOnce(n.MustSubmit(whatsAppTo(phoneNumber(4))))
 	if meta.TimesAccepted(id) != 0 {

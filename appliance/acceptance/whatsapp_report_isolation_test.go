@@ -20,8 +20,8 @@ import (
 	"forebay/sink/whatsapp"
 )
 
-// fakeGraphAPI is a WhatsApp Cloud API that accepts every message and records the callback data
-// that status reports would echo.
+// fakeGraphAPI is a fake WhatsApp Cloud API that accepts every message. It records each message's
+// callback data, which the real API would echo in its status reports.
 type fakeGraphAPI struct {
 	mu           sync.Mutex // guards callbackData
 	callbackData []string
@@ -46,7 +46,8 @@ func (g *fakeGraphAPI) lastMessage() (wamid, callback string) {
 
 // Two tenants each have their own WhatsApp number and app secret. A status report signed by one
 // tenant cannot change the other tenant's messages. This holds whichever phone number the report
-// names, and even if it arrives before the message is sent. A tenant's own reports do take effect.
+// names, and even if the report arrives before the message is sent. A tenant's reports about its
+// own messages do take effect.
 func TestStatusReportsAffectOnlyTheirOwnProvider(t *testing.T) {
 	t.Parallel()
 	simulateEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
@@ -80,7 +81,7 @@ func TestStatusReportsAffectOnlyTheirOwnProvider(t *testing.T) {
 				wamid, callback, strconv.FormatInt(time.Now().Unix(), 10), code)
 		}
 		optOut := fmt.Sprintf(`"user_preferences":[{"wa_id":%q,"value":"stop"}]`, phoneNumber(1)[1:])
-		// Reports for a message that has not been sent yet.
+		// Post reports about a message that has not been sent yet.
 		for _, claimedNumber := range []string{"111", "222", "", "333"} {
 			postReport("acme", claimedNumber, failureReport("wamid.1", "", 131026))
 		}
@@ -104,7 +105,8 @@ func TestStatusReportsAffectOnlyTheirOwnProvider(t *testing.T) {
 
 		postReport("bob", "222", optOut)
 		bob.WaitForStatus(bob.MustSubmit(whatsAppTo(phoneNumber(1))), "suppressed")
-		// Identify the message by Meta's ID or by Forebay's callback data.
+		// A status report can identify its message by Meta's message ID or by Forebay's callback
+		// data. Test both ways.
 		for i, byProviderID := range []bool{true, false} {
 			to := phoneNumber(2 + i)
 			id := bob.MustSubmit(whatsAppTo(to))

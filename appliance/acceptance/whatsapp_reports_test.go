@@ -61,7 +61,9 @@ func testStatusReportsInAnyOrder(t *testing.T, options ...appliancetest.Option) 
 	seed := testenv.Seed(t)
 	rules := sinktest.NewFaultRules(t, seed)
 	for i := range messages {
-		if i%10 == 0 { // drop only the first response, because each drop causes a 30 s wait for a status report
+		// Drop only the first response for every tenth recipient, because each dropped response
+		// causes a 30 s wait for a status report.
+		if i%10 == 0 {
 			rules.FirstForRecipient(phoneNumber(i), 1, sinktest.FaultDropAfterAccept)
 		}
 	}
@@ -122,8 +124,8 @@ func testStatusReportsInAnyOrder(t *testing.T, options ...appliancetest.Option) 
 	}
 }
 
-// hasReportedStatus reports whether a message has the final status that the provider reported. A
-// message that was sent twice may have the status of either copy.
+// hasReportedStatus reports whether a message has the final status that the provider reported. If
+// the message was sent twice, the status reported for either send is accepted.
 func hasReportedStatus(t *testing.T, n *appliancetest.Node, meta *sinktest.WhatsAppServer, id string) bool {
 	status := n.GetMessage(id).Status
 	for _, reported := range meta.FinalStatuses(id) {
@@ -189,10 +191,10 @@ func startReportsCluster(t *testing.T, w storeFixture, meta *sinktest.WhatsAppSe
 	return c
 }
 
-// If WhatsApp's response to a message is lost, a status report that reaches any node in time
-// prevents a second send, even if it arrives during the attempt. For comparison, messages whose
-// reports arrive too late are sent again. In the end, all nodes show each message's reported
-// status.
+// In this test, WhatsApp's responses to send requests are lost. A status report that reaches any
+// node in time must prevent a second send, even if the report arrives during the attempt. As a
+// control, messages whose reports arrive too late are sent again. In the end, all nodes show each
+// message's reported status.
 func TestReportToAnyNodePreventsDuplicateSend(t *testing.T) {
 	t.Parallel()
 	simulateEachBackend(t, func(t *testing.T, w storeFixture, _ ...appliancetest.Option) {
@@ -235,8 +237,9 @@ func TestReportToAnyNodePreventsDuplicateSend(t *testing.T) {
 
 // A status report reaches node 2 while the node that sent the message is down. After its restart,
 // the sending node must not send the message again. With a shared database, node 2 stores the
-// report there. With embedded stores, node 2 rejects the report so that the provider retries it,
-// and until then the sending node asks node 2 whether a report has arrived.
+// report in that database. With embedded stores, node 2 rejects the report, so that the provider
+// posts it again. Until the provider does so, the sending node asks node 2 whether a report has
+// arrived.
 func TestReportWhileSendingNodeIsDownPreventsDuplicateSend(t *testing.T) {
 	t.Parallel()
 	simulateEachBackend(t, func(t *testing.T, w storeFixture, _ ...appliancetest.Option) {
@@ -290,7 +293,7 @@ func TestNodesShareProviderRateLimit(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		const perSecond, perNode = 40, 80
 		meta := newUnlimitedWhatsAppServer(t, 1, nil)
-		meta.SetRate(time.Second/perSecond, perSecond) // a burst of one second's worth, like Meta's
+		meta.SetRate(time.Second/perSecond, perSecond) // like Meta, allow a burst of one second's worth of requests
 		c := appliancetest.StartCluster(t, 2, withWhatsApp(t, meta), func(c *config.Config) { c.Channels.WhatsApp.MessagesPerSecond = perSecond })
 		for _, n := range c.Nodes {
 			appliancetest.Eventually(t, time.Minute, "the nodes reach each other", func() bool {

@@ -12,9 +12,10 @@ import (
 	"forebay/appliance/appliancetest"
 )
 
-// Each of three nodes has its own embedded store. A request or batch that is repeated on another
-// node gets the original response, and the same key with a different payload is rejected. Of
-// concurrent requests with one key on all nodes, only one is accepted. So no message is sent twice.
+// Each of three nodes has its own embedded store, and no message may be sent twice. A request or
+// batch that is repeated on another node gets the original response. Reusing an idempotency key
+// with a different payload is rejected. If all nodes receive requests with the same key
+// concurrently, only one request is accepted.
 func TestIdempotencyKeysSpanNodesWithoutDatabase(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		hooks := appliancetest.NewWebhookReceiver(t)
@@ -69,9 +70,9 @@ func TestIdempotencyKeysSpanNodesWithoutDatabase(t *testing.T) {
 	})
 }
 
-// Each of three nodes with embedded stores lists the messages of all nodes, with pagination and
-// filters, and counts them in the usage. While a node is down, the others report that it is
-// unreachable.
+// Three nodes use embedded stores. Each node lists the messages of all three, with pagination and
+// filters, and includes all those messages in its usage counts. While one node is down, the other
+// two report that node as unreachable.
 func TestListAndUsageSpanNodesWithoutDatabase(t *testing.T) {
 	simulate(t, func(t *testing.T) {
 		c := appliancetest.StartCluster(t, 3)

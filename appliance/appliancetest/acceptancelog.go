@@ -96,8 +96,8 @@ func (l *AcceptanceLog) Summary() string {
 }
 
 // LongestGap returns the longest time between two consecutive 202 responses of one node during the
-// period [from, to]. The gaps that span the two ends of the period are included. If no response
-// followed the period, the last gap lasts until now.
+// period [from, to]. A gap that starts before the period or ends after it also counts. If no
+// response followed the period, the last gap lasts until now.
 func (l *AcceptanceLog) LongestGap(node int, from, to time.Time) (longest time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -120,9 +120,9 @@ func (l *AcceptanceLog) LongestGap(node int, from, to time.Time) (longest time.D
 }
 
 // CheckRateLimit checks the accepted messages against a plan's limits. rate is the maximum number
-// of messages in any sliding window, and burst is the maximum at the same instant. The exact time
-// of each acceptance is unknown, so only provable violations are reported: a message counts toward
-// an interval only if both its request and its response lie within that interval.
+// of messages in any sliding window, and burst is the maximum number accepted at one instant. The
+// exact time of each acceptance is unknown, so only provable violations are reported: a message
+// counts toward an interval only if both its request and its response lie within that interval.
 func (l *AcceptanceLog) CheckRateLimit(window time.Duration, rate, burst int) error {
 	l.mu.Lock()
 	accepted := slices.Clone(l.accepted)

@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// CheckRateLimit detects a single excess message if the request and response times prove it, and
-// reports nothing if they leave room for doubt.
+// CheckRateLimit detects even one message over the limit, provided that the request and response
+// times prove the violation. It reports nothing if the times leave room for doubt.
 func TestCheckRateLimitReportsOnlyCertainViolations(t *testing.T) {
 	start := time.Now()
 	at := func(ms int) time.Time { return start.Add(time.Duration(ms) * time.Millisecond) }

@@ -192,8 +192,8 @@ func (c Admin) Breakers(ctx context.Context) ([]breaker.Status, error) {
 	return adminList[breaker.Status](ctx, c, "/breakers")
 }
 
-// ForceBreaker overrides a circuit breaker on all nodes. action is "open", "close" or "auto", which
-// removes the override.
+// ForceBreaker overrides a circuit breaker on all nodes. action is "open", "close" or "auto". The
+// action "auto" removes the override.
 func (c Admin) ForceBreaker(ctx context.Context, name, action string) (breaker.Status, error) {
 	return adminPost[breaker.Status](ctx, c, joinPath("/breakers", name, action), nil)
 }

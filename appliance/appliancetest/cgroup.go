@@ -22,9 +22,9 @@ type Cgroup struct {
 	oomEventsFile string // name of the file that has the oom_kill counter
 }
 
-// NewCgroup creates a control group (cgroup v1 or v2) with memoryLimit in bytes, and removes it
-// when the test ends. Call it before creating the group's processes, so that their cleanup runs
-// first. It requires root.
+// NewCgroup creates a control group (cgroup v1 or v2) with memoryLimit in bytes, and removes the
+// group when the test ends. Call NewCgroup before creating the group's processes, so that the
+// test's cleanup stops the processes before it removes the group. NewCgroup requires root.
 func NewCgroup(tb testing.TB, memoryLimit int64) *Cgroup {
 	tb.Helper()
 	testenv.RequireRoot(tb)

@@ -28,7 +28,8 @@ type Target struct {
 // responseTimeout is much longer than any response should take.
 const responseTimeout = 60 * time.Second
 
-// ResponseBody holds the main fields of a response, which is either a message or problem details.
+// ResponseBody holds the main fields of an API response body. The body is either a message or
+// problem details.
 type ResponseBody struct {
 	ID     string `json:"id"`
 	Status any    `json:"status"` // a string in a message, a number in problem details
@@ -240,9 +241,10 @@ func (t Target) TrySubmit(fields map[string]any) (id string) {
 	return t.trySubmit(http.StatusAccepted, fields)
 }
 
-// TrySubmitStored sends a message, waits until it is in the store, and returns its ID. It returns
-// "" if the node did not confirm that, in which case the message may or may not be stored.
-func (t Target) TrySubmitStored(fields map[string]any) (id string) {
+// TrySubmitAndWaitUntilStored sends a message, waits until the message is in the store, and returns
+// its ID. It returns "" if the node did not confirm that the message is stored. In that case, the
+// message may or may not be in the store.
+func (t Target) TrySubmitAndWaitUntilStored(fields map[string]any) (id string) {
 	return t.trySubmit(http.StatusCreated, fields, "Prefer", "wait=30")
 }
 

@@ -22,7 +22,7 @@ import (
 type Clock struct {
 	tb         testing.TB
 	offset     int64 // seconds
-	offsetAddr int64 // address of the offset in the process's memory
+	offsetAddr int64 // address of the clock offset in the process's memory
 	pid        int
 }
 

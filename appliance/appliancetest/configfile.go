@@ -15,7 +15,7 @@ import (
 type ConfigFile struct {
 	Path    string
 	base    string
-	environ []string // added to the environment variables that Files sets
+	environ []string // extra environment variables for the result of the Files method
 	tb      testing.TB
 }
 

@@ -115,7 +115,8 @@ func (d *Disk) AbortJournal() {
 	d.run("mount", "-o", "remount,abort", d.Path)
 }
 
-// Remount makes the disk usable again after CutPower or AbortJournal. No process may be using it.
+// Remount makes the disk usable again after CutPower or AbortJournal. No process may be using the
+// disk during the call.
 func (d *Disk) Remount() {
 	d.tb.Helper()
 	d.unmount()

@@ -33,7 +33,7 @@ type SubmitResult struct {
 	StatusCode        int    // 0 means that there was no response; see Err
 	ID                string // ID of the message, if it was accepted
 	MessageStatus     string // status of the message, if it was accepted
-	ProblemCode       string // problem code, if the message was rejected
+	ProblemCode       string
 	RetryAfter        string
 	PreferenceApplied string // Preference-Applied
 	Replayed          bool
@@ -137,7 +137,7 @@ func postSubmission(t Target, s Submission) (result SubmitResult) {
 	return t.Send("", map[string]any{"channel": "archive", "priority": s.Priority.String(), "client_ref": s.ClientRef, "body": s.Body}, header)
 }
 
-// Send posts fields as JSON to /v1/messages, followed by path.
+// Send posts fields as JSON to the URL path "/v1/messages" + path.
 func (t Target) Send(path string, fields map[string]any, header http.Header) (result SubmitResult) {
 	ctx, cancel := context.WithTimeout(context.Background(), responseTimeout)
 	defer cancel()
@@ -175,7 +175,8 @@ func (t Target) Send(path string, fields map[string]any, header http.Header) (re
 
 // RunLoad sends messages on the given number of concurrent connections until ctx is done, and then
 // waits for the requests in flight. Each connection sends one message at a time and pauses between
-// messages. next builds message number n, using random numbers that depend only on seed.
+// messages. The function next builds the nth message, using random numbers that depend only on
+// seed.
 func (l *Ledger) RunLoad(
 	ctx context.Context, t Target, connections int, pause time.Duration, seed uint64,
 	next func(n int, r *rand.Rand) Submission,
@@ -344,12 +345,12 @@ func (l *Ledger) CheckLookups(t Target, acked map[string]string, want string) er
 	return violations.err()
 }
 
-// checkLookup looks up one message and describes what is wrong with it, or returns "". It retries
-// while the store is still unavailable after a start.
+// checkLookup looks up one message and returns a description of what is wrong with the result, or
+// "" if nothing is. It retries while the store of a newly started node is still unavailable.
 func checkLookup(t Target, id, ref, want string) (violation string) {
 	var v struct {
 		ID        string
-		Status    any    // a string in a message, a number in problem details
+		Status    any    // a string if the response is a message, a number if it is an error
 		ClientRef string `json:"client_ref"`
 	}
 	deadline := time.Now().Add(responseTimeout)

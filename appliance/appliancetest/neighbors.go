@@ -23,7 +23,7 @@ import (
 // resource needs an entry in NoisyNeighbors.
 type NoisyNeighbor struct {
 	SharedResource string
-	UsesEmail      bool // the victim's messages are emails instead of webhooks
+	UsesEmail      bool // the victim account sends emails instead of webhooks
 	// startAbuse starts the abuse and returns once it is running. The abuse continues until ctx is
 	// done. Its goroutines are tracked by h.workers.
 	startAbuse func(h *IsolationHarness, ctx context.Context)
@@ -97,7 +97,7 @@ type IsolationHarness struct {
 	workers                   sync.WaitGroup
 }
 
-// NewIsolationHarness starts the node, an SMTP server and the webhook receivers.
+// NewIsolationHarness starts a node, an SMTP server and the webhook receivers.
 func NewIsolationHarness(tb testing.TB) *IsolationHarness {
 	tb.Helper()
 	rules := sinktest.NewFaultRules(tb, 1)
@@ -119,9 +119,9 @@ func NewIsolationHarness(tb testing.TB) *IsolationHarness {
 	return h
 }
 
-// MeasureLatency sends n critical and n normal messages as the victim while the neighbor abuses its
-// resource. A nil neighbor measures the baseline. It returns the sorted latencies from submission
-// to delivery.
+// MeasureLatency sends n critical and n normal messages as the victim tenant, while the noisy
+// neighbor overloads a shared resource. If neighbor is nil, MeasureLatency measures the baseline.
+// It returns the sorted latencies from submission to delivery.
 func (h *IsolationHarness) MeasureLatency(
 	neighbor *NoisyNeighbor, useEmail bool, n int,
 ) (critical, normal []time.Duration) {
@@ -143,8 +143,9 @@ func (h *IsolationHarness) MeasureLatency(
 	return critical, normal
 }
 
-// submitAsVictim sends a message as the victim. The returned function waits until the message is
-// delivered and returns the time since its submission.
+// submitAsVictim submits a message from the victim account, which the noisy neighbor must not
+// disturb. The returned function waits until the message is delivered and returns the time since
+// its submission.
 func (h *IsolationHarness) submitAsVictim(priority string, useEmail bool) (waitForDelivery func() time.Duration) {
 	h.tb.Helper()
 	m, deliveryCount := map[string]any{"channel": "webhook", "to": h.receiver.URL() + "/x", "body": "x", "priority": priority}, h.receiver.TimesAccepted

@@ -28,8 +28,8 @@ type Network struct {
 	lossy bool
 }
 
-// NewNetwork creates a network with the given number of hosts, numbered from 1. It is removed when
-// the test ends.
+// NewNetwork creates a network with the given number of hosts, which are numbered from 1. The
+// network is removed when the test ends.
 func NewNetwork(tb testing.TB, hosts int) *Network {
 	tb.Helper()
 	testenv.RequireRoot(tb)

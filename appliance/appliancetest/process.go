@@ -27,7 +27,7 @@ type Process struct {
 	URL       string
 	OpsURL    string
 	APIKey    string
-	DataDir   string // data_dir
+	DataDir   string // the value of the setting data_dir
 
 	Client    *http.Client
 	Anomalies *anomalytest.Watcher // fails the test on any anomaly that the test does not expect
@@ -43,9 +43,9 @@ type Process struct {
 	done      chan error
 }
 
-// binaryEnvVar is the environment variable with the path of the forebay binary that tests run. If
-// it is unset, Binary builds the binary. The name avoids the prefix FOREBAY_, because forebay would
-// treat it as a setting.
+// binaryEnvVar names the environment variable that holds the path of the forebay binary for tests.
+// If the variable is unset, the function Binary builds forebay. The name avoids the prefix
+// FOREBAY_, because forebay treats variables with that prefix as settings.
 const binaryEnvVar = "FOREBAYTEST_BINARY"
 
 var binaryBuild struct {
@@ -135,7 +135,7 @@ func (p *Process) LimitFiles(n uint64) { p.fileLimit = n }
 // SetCgroup makes the process run in the control group g, beginning with its next start.
 func (p *Process) SetCgroup(g *Cgroup) { p.cgroup = g }
 
-// SetEnv changes settings for the next start.
+// SetEnv adds environment variables, which take effect at the next start of the process.
 func (p *Process) SetEnv(settings ...string) { p.env = append(p.env, settings...) }
 
 // SetNamespace makes both the process and its HTTP client use the named network namespace.
@@ -202,8 +202,8 @@ func (p *Process) Spawn() {
 	}(p.cmd, p.done)
 }
 
-// Command returns a forebay command that has the environment of this process, and therefore the
-// same configuration, data directory and admin socket.
+// Command returns a forebay command with the same environment as p. The command therefore uses p's
+// configuration, data directory and admin socket.
 func (p *Process) Command(args ...string) *exec.Cmd {
 	p.tb.Helper()
 	cmd := exec.Command(Binary(p.tb), args...)
@@ -229,8 +229,9 @@ func (p *Process) Output(args ...string) (out []byte, err error) {
 }
 
 const (
-	maxTailLines  = 40
-	maxCrashLines = 60 // lines kept from the start of a crash report, where the cause is
+	maxTailLines = 40
+	// How many lines to keep from the start of a crash report, which names the cause.
+	maxCrashLines = 60
 )
 
 func (p *Process) captureLog(r io.Reader) {
@@ -267,7 +268,8 @@ func (p *Process) LogTail() string {
 	return strings.Join(p.logTail, "\n")
 }
 
-// WaitForStore waits until the store is up. A node reports ready before that.
+// WaitForStore waits until the node's store is up. A node reports that it is ready without waiting
+// for its store.
 func (p *Process) WaitForStore() {
 	p.tb.Helper()
 	c := p.Admin()
@@ -336,9 +338,9 @@ func (p *Process) Wait() error {
 	return err
 }
 
-// IsExiting reports whether the process has exited or is exiting, even if some of its threads,
-// including the main thread, are still blocked in the kernel. In that case no thread is in state R
-// or S (see stat in proc(5)).
+// IsExiting reports whether the process has exited or is exiting, which it detects by the absence
+// of threads in state R or S (see stat in proc(5)). The result is true even if some threads,
+// including the main thread, are still blocked in the kernel.
 func (p *Process) IsExiting() bool {
 	threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/stat", p.PID()))
 	return !slices.ContainsFunc(threads, func(path string) bool {

@@ -87,8 +87,8 @@ func WithWebhooks(c *config.Config) {
 	c.Delivery.BaseDelay, c.Delivery.MaxDelay = 20*time.Millisecond, 200*time.Millisecond
 }
 
-// EndpointRequest sends a request to /v1/endpoints, followed by path, as the account "acme". The
-// request must succeed. It returns the decoded response.
+// EndpointRequest sends a request to "/v1/endpoints" + path as the account "acme", and returns the
+// decoded response. The test fails unless the request succeeds.
 func EndpointRequest[T any](n *Node, method, path string, fields map[string]any) (response T) {
 	n.tb.Helper()
 	body := ""

@@ -120,9 +120,9 @@ func (a Admin) keyOperations() []admin.Operation {
 	}}
 }
 
-// checkMaySetCallbackURL allows only admins to set an account's callback URL. Callbacks contain
-// recipients, so a billing token that could redirect them would gain access to data that requires
-// the viewer role.
+// checkMaySetCallbackURL allows only admins to set an account's callback URL. Callbacks reveal the
+// recipients of messages, which only the viewer role and above may read. A billing token that could
+// redirect callbacks would bypass that restriction.
 func checkMaySetCallbackURL(req *admin.Request) error {
 	if req.Role() == admin.RoleAdmin {
 		return nil

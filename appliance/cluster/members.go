@@ -50,7 +50,8 @@ func (a Admin) memberOperations() []admin.Operation {
 
 // MemberRequest is the body of POST /cluster/members and POST /cluster/transfer.
 type MemberRequest struct {
-	Node    uint16 `json:"node,omitzero"`    // for a transfer, 0 picks the most up-to-date voter
+	// In a leadership transfer, 0 selects the most up-to-date voter.
+	Node    uint16 `json:"node,omitzero"`
 	Address string `json:"address,omitzero"` // host:port of the new member's cluster port
 }
 
@@ -63,8 +64,9 @@ func (a Admin) addMember(req *admin.Request, body MemberRequest) (any, error) {
 	return a.Status(), nil
 }
 
-// RemoveMemberResponse is the response to DELETE /cluster/members/NODE. It lists the operators for
-// review, because the removed node could have created tokens that are still valid.
+// RemoveMemberResponse is the response to DELETE /cluster/members/NODE. It lists all operators so
+// that the caller can review them: the removed node could have created operator tokens that are
+// still valid.
 type RemoveMemberResponse struct {
 	roster.Status `json:",embed"`
 	Operators     []account.Operator `json:"operators"`

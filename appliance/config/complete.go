@@ -5,9 +5,9 @@ import (
 	"forebay/wal/message"
 )
 
-// Complete returns a copy of c with the derived fields filled in: each component's budget of memory
-// and open files, and the values that one component needs from another component's section. c must
-// be valid.
+// Complete returns a copy of c with the derived fields filled in. Those fields are each component's
+// budget of memory and open files, and the values that one component needs from another component's
+// configuration section. The configuration c must be valid.
 func (c Config) Complete() Config {
 	budget := c.MemoryBudget()
 	// The error can be ignored, because a configuration for which FileBudget fails is never

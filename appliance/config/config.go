@@ -77,15 +77,16 @@ type HTTP struct {
 	ShutdownDelay    time.Duration `yaml:"shutdown_delay" default:"auto" range:"0s" change:"live"`
 	httpapi.Limits
 
-	// ReadSecrets loads these fields from the corresponding files. Each certificate field holds
-	// both the certificate and its private key.
+	// ReadSecrets loads the following fields from the files that the configuration names. Each
+	// certificate field holds both the certificate and its private key.
 	AdminToken   message.Secret `yaml:"-"`
 	MetricsToken message.Secret `yaml:"-"`
 	TLSCert      message.Secret `yaml:"-"`
 	OpsTLSCert   message.Secret `yaml:"-"`
 }
 
-// Buffer is the buffer section: the WAL and how it is drained into the store.
+// Buffer is the "buffer" section of the configuration. It configures the WAL and how the WAL is
+// drained into the store.
 type Buffer struct {
 	wal.Limits
 	drain.Settings
@@ -93,7 +94,7 @@ type Buffer struct {
 	Replicas              int `yaml:"replicas" default:"auto" range:"1 2" change:"restart"`
 }
 
-// Memory is the memory section.
+// Memory holds the settings in the configuration section "memory".
 type Memory struct {
 	// Limit is divided among the components by Config.MemoryBudget.
 	Limit message.Size `yaml:"limit" default:"auto" range:"128MiB" change:"live"`
@@ -107,7 +108,8 @@ type Thresholds struct {
 	Critical float64 `yaml:"critical" default:"0.95" range:"0.0001 1" change:"live"`
 }
 
-// RateLimiting is the rate_limiting section. The embedded settings are replicated to all nodes.
+// RateLimiting is the rate_limiting section of the configuration. The settings in
+// raftstate.RateLimiting are replicated to all nodes.
 type RateLimiting struct {
 	Enabled       bool   `yaml:"enabled" default:"true" change:"live"`
 	WithoutQuorum string `yaml:"without_quorum" default:"share" oneof:"share reject" change:"live"`
@@ -122,7 +124,7 @@ type Database struct {
 	sink.Settings
 }
 
-// Delivery is the delivery section.
+// Delivery is the "delivery" section of the configuration.
 type Delivery struct {
 	dispatch.Settings
 	DefaultTTL time.Duration `yaml:"default_ttl" default:"24h" range:"1s 30d" change:"live"`

@@ -118,8 +118,8 @@ func TestAutoValuesFollowAvailableMemory(t *testing.T) {
 	}
 }
 
-// The default maximum body size grows with memory.limit, but never so far that it enlarges the
-// memtables.
+// The default of http.max_body_bytes grows with the setting memory.limit, but never so much that
+// Badger would need larger memtables.
 func TestAutoBodySizeFollowsMemoryLimit(t *testing.T) {
 	for limit, want := range map[string]message.Size{
 		"192MiB": 256 * KiB, "256MiB": 319 * KiB, "410MiB": 512 * KiB, "64GiB": 512 * KiB,
@@ -266,8 +266,8 @@ func TestNonStringKeysRejectText(t *testing.T) {
 	}
 }
 
-// Scalars that a YAML parser would normally convert to numbers, Booleans or dates are kept verbatim
-// in string keys.
+// If a setting has the type string, its value is kept verbatim, even if a YAML parser would
+// normally convert it to a number, a Boolean or a date.
 func TestScalarsAreKeptAsWritten(t *testing.T) {
 	for _, s := range []string{"+4915112345678", "007", "1.10", "0x1F", "1_000", "1e3", "yes", "2026-11-23"} {
 		c, _, err := loadText(t, "channels: {whatsapp: {phone_number_id: "+s+"}}")

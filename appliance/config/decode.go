@@ -28,7 +28,8 @@ func (d *decoder) addProblem(n *yaml.Node, path, format string, args ...any) {
 
 func isNull(n *yaml.Node) bool { return n.Kind == yaml.ScalarNode && n.Tag == "!!null" }
 
-// decodeValue decodes n into v. Keys that n does not mention keep their values from earlier layers.
+// decodeValue decodes n into v. A setting that n does not mention keeps the value that an earlier
+// configuration source gave it.
 func (d *decoder) decodeValue(n *yaml.Node, v reflect.Value, path string, allowAuto bool) {
 	if n.Kind == yaml.AliasNode {
 		n = n.Alias
@@ -51,7 +52,8 @@ func (d *decoder) decodeValue(n *yaml.Node, v reflect.Value, path string, allowA
 var keyPattern = regexp.MustCompile(`^[\w.-]{1,64}$`)
 
 // forEachPair calls visit for each key of a YAML mapping, and reports malformed and duplicate keys
-// as problems. If n is not a mapping, it reports a problem that includes the text in expected.
+// as problems. If n is not a mapping, it reports a problem whose text includes the argument
+// expected.
 func (d *decoder) forEachPair(
 	n *yaml.Node, path, expected string, visit func(key string, keyNode, value *yaml.Node),
 ) {
@@ -106,11 +108,12 @@ func (d *decoder) decodeSection(n *yaml.Node, v reflect.Value, path string) {
 		})
 }
 
-// decodeProviderChannel decodes a provider's channel before its other keys, because the channel
-// determines which keys are valid. It reports whether decoding can continue.
+// decodeProviderChannel decodes a provider's "channel" key. That key is decoded first because it
+// determines which other keys the provider may have. The result reports whether decoding can
+// continue.
 func (d *decoder) decodeProviderChannel(n *yaml.Node, provider *Provider, path string) bool {
 	if n.Kind != yaml.MappingNode {
-		return true // decodeSection reports the wrong node kind
+		return true // decodeSection will report that n is not a mapping
 	}
 	keyNode := n
 	for i := 0; i+1 < len(n.Content); i += 2 {
@@ -146,8 +149,9 @@ func (d *decoder) recordLineLocations(n *yaml.Node, key string) {
 
 func lineKey(key string, line int) string { return fmt.Sprint(key, ":", line) }
 
-// decodeMap decodes a map. Plans and providers are merged with earlier layers, key by key. Any
-// other map, such as cluster.peers, is replaced entirely.
+// decodeMap decodes a YAML map into v. The maps of plans and providers are merged, key by key, with
+// the configuration that was loaded earlier. Any other map, such as cluster.peers, replaces the
+// earlier value entirely.
 func (d *decoder) decodeMap(n *yaml.Node, v reflect.Value, path string) {
 	merged, hasSections := reflect.MakeMap(v.Type()), isSectionMap(v.Type())
 	// Build a new map, because copies of a Config share the existing one.
@@ -194,8 +198,8 @@ func (d *decoder) decodeList(n *yaml.Node, v reflect.Value, path string) {
 	v.Set(list)
 }
 
-// decodeScalar decodes a single value. Quoting the value in a problem cannot leak a secret, because
-// secrets are strings and a string never fails to parse.
+// decodeScalar decodes a single value. If the value fails to parse, the reported problem quotes it.
+// That cannot leak a secret, because secrets are strings and a string never fails to parse.
 func (d *decoder) decodeScalar(n *yaml.Node, v reflect.Value, path string, allowAuto bool) {
 	if n.Kind == yaml.AliasNode {
 		n = n.Alias

@@ -7,15 +7,16 @@ import (
 
 // Change is one key's old and new value. Secrets are redacted.
 type Change struct {
-	Key    string `json:"key"`
-	Old    string `json:"old"`
-	New    string `json:"new"`
-	Reason string `json:"reason,omitzero"` // why the change was not applied, if it was not
+	Key string `json:"key"`
+	Old string `json:"old"`
+	New string `json:"new"`
+	// Why the change was not applied; empty if it was applied.
+	Reason string `json:"reason,omitzero"`
 }
 
-// Diff lists the keys whose values differ, with secrets redacted. For the keys of a plan or
-// provider that was added or removed, Old or New is empty. A key that names a file also differs if
-// the file's content has changed.
+// Diff lists the keys whose values differ between from and to, with secrets redacted. Change.Old is
+// empty for the keys of an added plan or provider, and Change.New is empty for the keys of a
+// removed one. A key whose value is a file name is also listed if the file's content has changed.
 func Diff(from, to Config) (changes []Change) {
 	// Return early in the usual case of no changes, because collecting the node's status calls Diff
 	// every second.
@@ -27,10 +28,11 @@ func Diff(from, to Config) (changes []Change) {
 		oldLeaf, inBefore := before[l.Key]
 		newLeaf, inAfter := after[l.Key]
 		switch {
-		// Skip keys that are already listed or have not changed.
+		// Skip a key that was already visited as a key of the old configuration, and a key whose
+		// value has not changed.
 		case i >= len(before) && inBefore, inBefore && inAfter && oldLeaf.equal(newLeaf):
-		// Skip database.url if it was loaded from database.url_file, because the change is reported
-		// for that key instead.
+		// Skip database.url if either configuration loads it from database.url_file. The change is
+		// then reported under database.url_file.
 		case l.Key == "database.url" && from.Database.URLFile+to.Database.URLFile != "":
 		default:
 			c := Change{Key: l.Key}

@@ -40,10 +40,13 @@ func TestParseRestoresConfigFromRedactedYAML(t *testing.T) {
 	}
 }
 
-// Parse takes the proxy URL from the YAML stored in the configuration history. It uses the running
-// configuration's URL only if the stored URL was redacted because it contained a password.
+// Parse normally takes the proxy URL from the YAML in the configuration history. If that URL was
+// redacted because it contained a password, Parse uses the proxy URL of the running configuration
+// instead.
 func TestParseTakesOnlyProxySecretFromRunningConfig(t *testing.T) {
-	for _, test := range [][3]message.Secret{ // proxy URLs: in the history, in the running configuration, expected
+	// Each case holds three proxy URLs: the one in the configuration history, the one in the
+	// running configuration, and the expected result.
+	for _, test := range [][3]message.Secret{
 		{"", "http://wrong:1", ""},
 		{"http://proxy:1", "http://wrong:1", "http://proxy:1"},
 		{"http://u:hunter2@proxy:1", "http://u:hunter3@proxy:1", "http://u:hunter3@proxy:1"},
@@ -84,7 +87,7 @@ func TestDiffAndWithRunningValues(t *testing.T) {
 	if !NeedsRestart("node") || NeedsRestart("buffer.batch_size") || NeedsRestart("rate_limiting.plans.gold.mode") {
 		t.Error("of these keys, only node needs a restart")
 	}
-	// Only the content of a file has changed.
+	// Simulate a rotated secret: the token file keeps its path but has new content.
 	rotated := to
 	rotated.HTTP.AdminToken = "hunter3"
 	if d := Diff(to, rotated); len(d) != 1 || d[0].Key != "http.admin_token_file" || !strings.Contains(d[0].New, "(new content)") {

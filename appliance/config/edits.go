@@ -74,7 +74,7 @@ func (f Files) WriteEdits() error {
 }
 
 // checkWritable returns an error if the process lacks permission to write or create the file at
-// path or, if remove is true, to remove it.
+// path. If remove is true, it checks for permission to remove the file instead.
 func checkWritable(path string, remove bool) error {
 	target := path
 	if remove {

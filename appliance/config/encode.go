@@ -33,7 +33,8 @@ func (c Config) AnnotatedYAML(s Sources) string {
 		openSections = sections
 		value := l.Text()
 		if l.value.Kind() == reflect.String {
-			// Go's escapes are a subset of those of YAML's double quotes.
+			// Every escape sequence that strconv.Quote produces is also valid in a double-quoted
+			// YAML string.
 			value = strconv.Quote(value)
 		}
 		fmt.Fprintf(&b, "%s%s: %s", strings.Repeat("  ", len(sections)), key, value)

@@ -52,7 +52,8 @@ func (l *loader) applyEnvVars(environ []string) {
 			vars[name] = value
 		}
 	}
-	// Sorting applies FOREBAY_RATE_LIMITING_PLANS before the variables for individual plan keys.
+	// Apply the variables in sorted order, so that FOREBAY_RATE_LIMITING_PLANS is applied before
+	// the variables that set a single key of a plan.
 	for _, name := range slices.Sorted(maps.Keys(vars)) {
 		if vars[name] != "" {
 			l.applyEnvVar(name, vars[name])

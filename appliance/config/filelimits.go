@@ -14,16 +14,17 @@ import (
 // process's descriptor limit, because Badger can silently lose tables when no descriptor is free.
 const (
 	reservedFiles = 1024 // for listeners, Raft, pipes and libraries
-	// minTables is the number of table files reserved for the embedded store. The store may also
-	// use any file descriptors that are left over.
-	minTables        = 1024
+	// minTableFiles is the number of table files reserved for the embedded store. The store may
+	// also use any file descriptors that are left over.
+	minTableFiles    = 1024
 	minConnections   = 16
-	reservedMappings = 2048 // for the runtime's heap and threads
+	reservedMappings = 2048 // memory mappings for the Go runtime's heap and threads
 )
 
-// FileBudget divides the process's limits on open files and memory mappings between client
-// connections and the embedded store's tables. Connections are also capped by memory.limit. It
-// returns an error if the limits are too low for a full WAL and a few clients.
+// FileBudget returns how many client connections and how many embedded store tables fit within the
+// process's limits on open files and memory mappings. The setting memory.limit also caps the
+// connections. FileBudget returns an error if the process's limits are too low for a full WAL and a
+// few clients.
 func (c Config) FileBudget() (connections, tables int, err error) {
 	var rlimit unix.Rlimit
 	if err := unix.Getrlimit(unix.RLIMIT_NOFILE, &rlimit); err != nil {
@@ -35,7 +36,7 @@ func (c Config) FileBudget() (connections, tables int, err error) {
 	// Allow an eighth more WAL tables, because not every table is full.
 	neededMappings := reservedMappings + walTables + walTables/8
 	if c.UsesEmbeddedStore() {
-		neededFiles, neededMappings = neededFiles+minTables, neededMappings+minTables
+		neededFiles, neededMappings = neededFiles+minTableFiles, neededMappings+minTableFiles
 	}
 	if badgerfile.MaxMapCount() < neededMappings {
 		return 0, 0, fmt.Errorf("the process is limited to %d memory mappings but needs %d: "+
@@ -48,8 +49,8 @@ func (c Config) FileBudget() (connections, tables int, err error) {
 			fileLimit, neededFiles+minConnections)
 	}
 	connections = min(fileLimit-neededFiles, c.MemoryBudget().MaxConnections)
-	tables = minTables + min(fileLimit-neededFiles-min(connections, c.HTTP.MaxConnections), badgerfile.MaxMapCount()-neededMappings)
+	tables = minTableFiles + min(fileLimit-neededFiles-min(connections, c.HTTP.MaxConnections), badgerfile.MaxMapCount()-neededMappings)
 	// Leave headroom, because a compaction creates new tables before it deletes the old ones.
-	tables = max(tables-tables/8, minTables)
+	tables = max(tables-tables/8, minTableFiles)
 	return connections, tables, nil
 }

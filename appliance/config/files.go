@@ -19,12 +19,14 @@ import (
 type Files struct {
 	Path    string   // the main file; if empty, the configuration cannot be reloaded
 	Environ []string // in the format of os.Environ
-	// Environment selects the overlay file, forebay.ENV.yaml. If it is empty, the environment is
-	// taken from Environ or from the files. A running node sets it to the environment in which it
-	// started. Otherwise a reload could switch to the test environment's channels while keeping the
-	// production database, and send production messages through the test channels.
+	// Environment selects the overlay file, forebay.ENV.yaml. If Environment is empty, the
+	// environment's name is taken from Environ or from the files.
+	//
+	// A running node sets Environment to the environment in which the node started. Without that, a
+	// reload could switch to the test environment's channels while keeping the production database,
+	// and send production messages through the test channels.
 	Environment string
-	Edits       Edits // unsaved changes; Load reads the files as if these were written
+	Edits       Edits // unsaved changes; Load behaves as if they were already in the files
 
 	historyFile string // during a rollback, the file that Edits came from; see WithRestoreEdits
 }
@@ -77,9 +79,9 @@ func (f Files) RelativeName(path string) string {
 	return name
 }
 
-// PathOf is the inverse of RelativeName. It rejects any name that is not the main file, a drop-in
-// or an overlay. This is a security check: a rollback runs as root and writes to names that come
-// from the unprivileged service.
+// PathOf is the inverse of RelativeName. It rejects any name that is not the main configuration
+// file, a drop-in file or an overlay file. This is a security check: a configuration rollback runs
+// as root, but the file names that it writes to come from the unprivileged Forebay service.
 func (f Files) PathOf(name string) (string, error) {
 	dir, base := filepath.Split(name)
 	isMainOrOverlay := dir == "" && (base == filepath.Base(f.Path) || overlayNamePattern.MatchString(base))
@@ -126,16 +128,17 @@ func (f Files) listFiles(dir string, pattern *regexp.Regexp) ([]string, error) {
 	return paths, nil
 }
 
-// Lock takes an advisory lock that signals that a CLI command is changing the files. The lock is
-// held until unlock is called or the process exits. Meanwhile the server does not reload
-// automatically: the command requests the reload, so that the change is attributed to its user.
+// Lock takes an advisory lock that signals that a CLI command is changing the configuration files.
+// The lock is held until unlock is called or the process exits. While it is held, the server does
+// not reload automatically. The command requests the reload instead, so that the change is
+// attributed to the user who ran the command.
 func (f Files) Lock() (unlock func(), err error) {
 	dir, err := os.Open(filepath.Dir(f.Path))
 	if err != nil {
 		return nil, fmt.Errorf("lock configuration: %w", err)
 	}
-	// Ignore a failure to lock. At worst, the server reloads the change on its own and records it
-	// without the user's name.
+	// Ignore a failure to lock. At worst, the server reloads the changed files automatically and
+	// records the change without the user's name.
 	_ = unix.Flock(int(dir.Fd()), unix.LOCK_EX)
 	return func() { _ = dir.Close() }, nil
 }

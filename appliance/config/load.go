@@ -22,7 +22,8 @@ import (
 type Sources struct {
 	Files      []string // the files that were read, in order
 	EmptyFiles []string // the subset of Files that are zero bytes long
-	// Contents maps relative file names (see Edits) to file contents, which may include secrets.
+	// Contents maps the relative name of each configuration file (see Edits) to the file's text,
+	// which may include secrets.
 	Contents       map[string]string
 	keyLocations   map[string]string
 	missingOverlay string // path of the environment's forebay.ENV.yaml, if that file does not exist
@@ -93,8 +94,9 @@ func (l *loader) finish(availableMemory message.Size) (Config, Sources, error) {
 	l.clampDefaultMinimums()
 	l.cfg = l.cfg.resolveAuto(availableMemory)
 	var problems Problems
-	// Check that database.url and database.url_file are not both set. Validate cannot do that,
-	// because it also runs after ReadSecrets has copied the file's content into URL.
+	// Check that database.url and database.url_file are not both set. Validate cannot make this
+	// check, because Validate also runs after ReadSecrets has copied the content of url_file into
+	// the URL field.
 	if d := l.cfg.Database; d.URL != "" && d.URLFile != "" {
 		problems.add("", databaseURLFileKey, "cannot be set together with database.url; remove "+
 			"one of them")
@@ -170,12 +172,14 @@ func (l *loader) reportSyntaxError(name string, err error) {
 	l.problems.add(fmt.Sprintf("%s:%d", name, line), "", "invalid YAML: %s; check indentation and quotes", text)
 }
 
-// loadDropInsAndOverlay applies the drop-ins and then the environment's overlay, if there is one.
+// loadDropInsAndOverlay applies the drop-in files and then the overlay file for the environment, if
+// there is one.
 //
 // A missing overlay may mean that the environment name is misspelled, in which case a test machine
-// could start with the production database. It is therefore an error if the directory contains
-// other overlays. Otherwise it is only a warning (see Warnings), because the name may be just a
-// label. The default environment needs no overlay, because the main file holds its settings.
+// could start with the production database. A missing overlay is therefore an error if the
+// directory contains overlays for other environments. Otherwise it is only a warning (see
+// Warnings), because the environment name may be just a label. The default environment needs no
+// overlay, because the main file holds its settings.
 func (l *loader) loadDropInsAndOverlay() error {
 	names, err := l.listFiles(l.DropInDir(), dropInNamePattern)
 	if err != nil {
@@ -188,7 +192,8 @@ func (l *loader) loadDropInsAndOverlay() error {
 	}
 	environment := l.Files.environmentName(l.cfg)
 	if !isValidEnvironmentName(environment) {
-		return nil // Validate reports the invalid name, which must not be used in a path
+		// An invalid environment name must not be used in a path. Validate reports the name later.
+		return nil
 	}
 	overlayPath := l.overlayPath(environment)
 	err = l.loadFile(overlayPath)
@@ -214,10 +219,11 @@ func (l *loader) loadDropInsAndOverlay() error {
 }
 
 // Parse applies text, which is the output of Config.YAML, on top of the defaults and validates the
-// result. name identifies the text in problem locations.
+// result. name takes the place of a file name in the locations of reported problems.
 //
-// Redacted secrets are taken from the running configuration: the alert webhook URL, the proxy URL,
-// the URLs and headers of HTTP providers, and the database URL unless it comes from a file.
+// Secrets are redacted in text, so Parse copies them from the running configuration. They are the
+// alert webhook URL, the proxy URL, the URLs and headers of HTTP providers, and the database URL.
+// If the database URL is configured through a file, it is read from that file instead.
 func Parse(text, name string, running Config) (Config, Sources, error) {
 	l := newLoader(defaults(), Files{})
 	clear(l.cfg.RateLimiting.Plans) // the text lists all plans, so drop the built-in ones

@@ -45,8 +45,9 @@ func TestLaterLayersOverrideEarlierOnes(t *testing.T) {
 	}
 }
 
-// If the environment's overlay file, forebay.ENV.yaml, is missing, that is an error if overlays for
-// other environments exist, and a warning otherwise. The default environment needs no overlay.
+// A missing overlay file (forebay.ENV.yaml) for the selected environment is an error if other
+// environments have overlay files. Otherwise it is only a warning. The default environment needs no
+// overlay file.
 func TestMissingOverlay(t *testing.T) {
 	for name, tc := range map[string]struct {
 		name                     string // main file's name; empty means forebay.yaml
@@ -105,7 +106,8 @@ func TestResolvePath(t *testing.T) {
 	}
 }
 
-// Setting only a small maximum must not cause an error about the default minimum being too high.
+// If the configuration sets a small maximum and leaves the matching minimum at its default, the
+// default minimum must not be reported as too high.
 func TestDefaultMinimumsAreClampedToMaximums(t *testing.T) {
 	c, _, err := loadText(t, "database: {max_pool_size: 5}\nbuffer: {capacity: 1, idempotency_ttl: 1s}\n", "FOREBAY_DELIVERY_MAX_DELAY=200ms")
 	if err != nil {
@@ -133,8 +135,8 @@ func TestEnvironmentVariables(t *testing.T) {
 	}
 }
 
-// The service link variables that Kubernetes sets must neither cause errors nor be applied as
-// settings, whatever the Service is called.
+// Kubernetes sets environment variables for each Service ("service links"). Whatever the Service is
+// called, these variables must neither cause errors nor be applied as settings.
 func TestKubernetesServiceVariablesAreIgnored(t *testing.T) {
 	t.Parallel()
 	for _, service := range []string{"FOREBAY", "FOREBAY_HTTP", "FOREBAY_CLUSTER", "FOREBAY_DATABASE", "FOREBAY_CHANNELS_EMAIL", "FOREBAY_NODE", "FOREBAY_API", "FOREBAY_RATE_LIMITING_PLANS", "FOREBAY_HTTP_LISTEN"} {
@@ -152,7 +154,7 @@ func TestKubernetesServiceVariablesAreIgnored(t *testing.T) {
 	}
 }
 
-// Every problem gives its location and says how to fix it.
+// Every configuration problem must say where it occurs and how to fix it.
 func TestProblemsGiveLocationAndFix(t *testing.T) {
 	for name, tc := range map[string]struct {
 		text, variable string

@@ -8,13 +8,13 @@ import (
 )
 
 const (
-	// maxBodySize is the upper bound of http.max_body_bytes. A larger message would not fit in one
-	// WAL transaction, or would go to Badger's value log.
+	// maxBodySize is the highest allowed value of the setting http.max_body_bytes. A larger message
+	// would not fit in one WAL transaction, or would go to Badger's value log.
 	maxBodySize    = 960 * KiB
 	minMemoryLimit = 128 * MiB
-	// minMemoryEmbedded is higher than minMemoryLimit because the embedded store is a second Badger
-	// database, whose compactions build large tables in memory.
-	minMemoryEmbedded = 192 * MiB
+	// minMemoryForEmbeddedStore is higher than minMemoryLimit because the embedded store is a
+	// second Badger database, whose compactions build large tables in memory.
+	minMemoryForEmbeddedStore = 192 * MiB
 
 	maxAutoBodySize = 512 * KiB // fits an email with a 300 KiB attachment in base64
 	minAutoBodySize = 256 * KiB
@@ -43,15 +43,17 @@ func (c Config) resolveAuto(availableMemory message.Size) Config {
 	return c
 }
 
-// MemoryBudget divides memory.limit among the node's components, so that the process stays below
-// the limit even when all of them are busy. Each component rejects work beyond its budget. About a
-// third of the limit is left for the Go runtime and for everything that has no budget.
+// MemoryBudget divides the memory.limit setting among the node's components, so that the process
+// stays below the limit even when all components are busy. Each component rejects work beyond its
+// budget. About a third of the limit is left for the Go runtime and for everything that has no
+// budget.
 type MemoryBudget struct {
 	RequestBodies message.Size // all in-flight request bodies together
 	Prefetch      message.Size // messages read ahead from the WAL for the drain
-	// One batch written to the store; up to four are written concurrently.
+	// InsertBatch is the size of one batch that is written to the store. Up to four batches are
+	// written concurrently.
 	InsertBatch    message.Size
-	ChannelQueue   message.Size // the cached messages of one channel's queue
+	ChannelQueue   message.Size // for the cached messages of one channel's queue
 	MemTable       message.Size // each memtable of the WAL and of the embedded store
 	MaxConnections int          // maximum number of client connections
 }
@@ -62,7 +64,8 @@ const (
 	memoryPerConnection = 40 * KiB
 )
 
-// MemoryBudget returns the budgets that follow from memory.limit and http.max_body_bytes.
+// MemoryBudget returns the memory budgets, which are derived from the settings memory.limit and
+// http.max_body_bytes.
 func (c Config) MemoryBudget() MemoryBudget {
 	limit, maxBody := c.Memory.Limit, c.HTTP.MaxBodyBytes
 	return MemoryBudget{
@@ -89,7 +92,7 @@ func minMemoryForBodySize(bodySize message.Size) message.Size {
 func (c Config) minMemory() message.Size {
 	minimum := minMemoryForBodySize(c.HTTP.MaxBodyBytes)
 	if c.UsesEmbeddedStore() {
-		minimum = max(minimum, minMemoryEmbedded)
+		minimum = max(minimum, minMemoryForEmbeddedStore)
 	}
 	return minimum
 }
@@ -99,11 +102,11 @@ func (c Config) UsesEmbeddedStore() bool {
 	return c.Database.URL.Reveal() == "" && c.Database.URLFile == ""
 }
 
-// AvailableMemory returns the machine's total memory or, if lower, the lowest memory limit of this
-// process's cgroup and its ancestors (cgroup v1 or v2).
+// AvailableMemory returns the machine's total memory. If this process's cgroup or one of its
+// ancestors (cgroup v1 or v2) has a lower memory limit, it returns the lowest such limit instead.
 //
-// It imports only package memlimit, because importing the parent package automemlimit would set
-// GOMEMLIMIT as a side effect.
+// This file imports only the subpackage memlimit, because importing its parent package automemlimit
+// would set GOMEMLIMIT as a side effect.
 func AvailableMemory() message.Size {
 	availableMemory := GiB // fallback if the total is unknown
 	if total, err := memlimit.FromSystem(); err == nil {

@@ -21,8 +21,9 @@ type Problem struct {
 	Line int `json:"-"`
 	// UnreadableCredential marks a failure to read a systemd credential. See IsCredentialError.
 	UnreadableCredential bool `json:"-"`
-	Independent          bool `json:"-"` // the problem cannot be caused by an error in another key
-	DisablesComponent    bool `json:"-"` // the node can start, but with one component disabled
+	// Independent means that the problem cannot be a side effect of an error in another key.
+	Independent       bool `json:"-"`
+	DisablesComponent bool `json:"-"` // the node can start, but with one component disabled
 }
 
 // String formats the problem as "location: key: message", omitting empty parts.
@@ -49,8 +50,8 @@ func (p Problems) Error() string {
 }
 
 // JoinProblems appends the Problems in newErr to those in err. It omits a new problem that may just
-// be a consequence of an existing problem in the same configuration section. If either error is not
-// of type Problems, it returns the first non-nil error.
+// be a consequence of an existing problem in the same configuration section. If err or newErr is
+// not of type Problems, JoinProblems returns err, or newErr if err is nil.
 func JoinProblems(err, newErr error) error {
 	var existing, added Problems
 	if err != nil && !errors.As(err, &existing) || !errors.As(newErr, &added) {
@@ -105,7 +106,7 @@ func (p Problems) withLocations(s Sources) Problems {
 		key := p[i].Key
 		p[i].Location = cmp.Or(p[i].Location, s.keyLocations[lineKey(key, p[i].Line)], s.keyLocations[key])
 		if rest, isProviderKey := strings.CutPrefix(key, providersKey+"."); isProviderKey {
-			// If the key is not in any file, point to the provider's first line.
+			// If no file sets the key, use the location where the provider's section begins.
 			name, _, _ := strings.Cut(rest, ".")
 			p[i].Location = cmp.Or(p[i].Location, s.keyLocations[joinKey(providersKey, name)])
 		}

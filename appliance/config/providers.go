@@ -14,7 +14,8 @@ import (
 	"forebay/wal/message"
 )
 
-// Channels is the channels section. Each channel's package declares its own keys.
+// Channels is the channels section of the configuration. The settings of each channel are declared
+// in the Go package that implements the channel.
 type Channels struct {
 	// ProxyURL is the HTTP proxy for alert webhooks and for all deliveries except SMTP.
 	ProxyURL message.Secret `yaml:"proxy_url" change:"live"`
@@ -41,9 +42,10 @@ func (c *Channels) Proxy() *url.URL {
 
 // Provider is a named SMTP relay, WhatsApp number or HTTP API.
 //
-// Only one of the fields Email, WhatsApp and HTTP applies: the one whose channel tag matches
-// Channel. In YAML, its keys appear directly under the provider. Keys tagged provider:"-" are
-// omitted, because they exist only in the channels section.
+// Only one of the fields Email, WhatsApp and HTTP applies: the field whose "channel" struct tag
+// equals Channel. In YAML, that field's keys appear directly under the provider's name. Keys tagged
+// provider:"-" are not available there; they exist only in the channels section of the
+// configuration.
 type Provider struct {
 	Channel string `yaml:"channel" change:"live"` // validated by validator.checkProvider
 
@@ -192,7 +194,7 @@ func (v *validator) checkProvider(provider *Provider) {
 		}
 	default:
 		// Reject unknown channels, so that no provider escapes validation. A new channel needs its
-		// own case; TestEveryChannelValidatesItsProviders checks that.
+		// own case in this switch, which TestEveryChannelValidatesItsProviders enforces.
 		v.problems.add("", section+"channel", "%s is not a channel that has providers; %s",
 			quoteExcerpt(provider.Channel), channelHint)
 	}

@@ -11,7 +11,8 @@ import (
 	"forebay/wal/message"
 )
 
-// loadProvider loads a file that defines a single provider named "a", whose keys start on line 3.
+// loadProvider loads a configuration file that defines a single provider named "a". The provider's
+// keys start on line 3 of the file.
 func loadProvider(t *testing.T, keys string) (Config, Sources, error) {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "f.yaml")
@@ -22,9 +23,9 @@ func loadProvider(t *testing.T, keys string) (Config, Sources, error) {
 	return Load(path, nil)
 }
 
-// A provider that sets only its channel must fail validation for missing channel-specific keys. If
-// this test fails for a new channel, add the channel's settings to Provider and a case to
-// validator.checkProvider.
+// A provider that sets only its channel must fail validation, because the keys that the channel
+// requires are missing. If this test fails for a new channel, add the channel's settings to
+// Provider, and add a case to validator.checkProvider.
 func TestEveryChannelValidatesItsProviders(t *testing.T) {
 	for _, channel := range message.ChannelNames(message.Channel.HasProviders) {
 		_, _, err := loadProvider(t, "channel: "+channel)
@@ -79,8 +80,8 @@ func TestProviderProblemsAreReportedOnce(t *testing.T) {
 	}
 }
 
-// The output for a provider lists only the keys of its channel, and redacts secrets that were
-// pasted into the URL or headers.
+// When a provider's configuration is printed, only the keys that apply to the provider's channel
+// are listed. Secrets that were pasted into the URL or headers are redacted.
 func TestProviderShowsOnlyKeysOfItsChannel(t *testing.T) {
 	const common = " per_second unknown_outcome fallback"
 	for keys, want := range map[string]string{
@@ -116,9 +117,9 @@ func TestProviderShowsOnlyKeysOfItsChannel(t *testing.T) {
 	}
 }
 
-// An error in the files must not prevent a node from starting with its last valid configuration
-// from the history. The history has the provider's URL and headers redacted, so they are taken from
-// the current files if possible.
+// An error in the configuration files must not prevent a node from starting with the last valid
+// configuration in its configuration history. A provider's URL and headers are redacted in the
+// history, so the node takes them from the current files if possible.
 func TestStoredProviderTakesSecretsFromCurrentFiles(t *testing.T) {
 	const keys = "channel: http\nurl: https://a.example/hunter2\nheaders: {X-Key: k}\nbody: '{}'"
 	stored, _, err := loadProvider(t, keys)
@@ -145,8 +146,8 @@ func TestStoredProviderTakesSecretsFromCurrentFiles(t *testing.T) {
 	}
 }
 
-// All keys of a removed provider have an empty new value, including the keys whose old value was
-// also empty.
+// In the diff, every configuration key of a removed provider has an empty new value. That includes
+// the keys whose old value was also empty.
 func TestDiffOfRemovedProviderHasNoNewValues(t *testing.T) {
 	with, _, err := loadProvider(t, "channel: http\nurl: https://example.org/\nbody: '{}'")
 	if err != nil {

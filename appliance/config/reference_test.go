@@ -38,7 +38,7 @@ func TestReference(t *testing.T) {
 }
 
 // renderReference returns the manual's configuration reference as Markdown, with the keys in the
-// same order as in the sample.
+// same order as in the sample configuration file.
 func renderReference(sample string) string {
 	leaves := map[string]Leaf{}
 	for _, l := range referenceLeaves() {
@@ -53,8 +53,8 @@ func renderReference(sample string) string {
 		switch plan, key, isPlanKey := strings.Cut(strings.TrimPrefix(rest, "plans."), "."); {
 		case !nested && isLeaf:
 			name = "top level"
-		// Skip the plans other than basic, because the sample file documents the plan keys only
-		// there.
+		// Skip every plan except "basic", because the sample file documents the keys of a plan only
+		// under "basic".
 		case strings.HasPrefix(rest, "plans.") && plan != "basic":
 			continue
 		case strings.HasPrefix(rest, "plans.") && isPlanKey:

@@ -9,8 +9,9 @@ import (
 	"go.yaml.in/yaml/v4"
 )
 
-// This file handles invalid configuration files. It recovers the keys that can still be parsed, and
-// decides whether those are enough to identify the node to which the files belong.
+// This file handles invalid configuration files. Its code recovers the keys that can still be
+// parsed, and decides whether these keys are enough to identify the node that the configuration
+// belongs to.
 
 var (
 	// topLevelLinePattern matches the start of an unindented line that is not a comment.
@@ -18,9 +19,9 @@ var (
 	leadingKeyPattern   = regexp.MustCompile(`^[\w-]*`)
 )
 
-// salvage parses each top-level key of a file with invalid YAML separately, and applies the keys
-// that parse. It does not report further problems, because they may be caused by the syntax error
-// that was already reported.
+// salvage handles a file with invalid YAML. It parses each top-level key separately, and applies
+// the keys that parse. It does not report further problems, because they may be caused by the
+// syntax error that was already reported.
 func (l *loader) salvage(name string, content []byte) {
 	problemCount := len(l.problems)
 	starts := topLevelLinePattern.FindAllIndex(content, -1)
@@ -50,8 +51,8 @@ func (l *loader) salvage(name string, content []byte) {
 var identityKeys = []string{"node", "environment", "data_dir"}
 
 // IdentifiesSameNode reports whether c and other have the same node ID, environment and data
-// directory. c must have been loaded from s, whose files may contain errors. The result is false if
-// such an error could have kept one of those three keys from being read.
+// directory. c must have been loaded from s. The files of s may contain errors; if an error could
+// have prevented one of those three settings from being read, the result is false.
 func (s Sources) IdentifiesSameNode(c, other Config) bool {
 	for _, key := range identityKeys {
 		mayHideKey := func(name string) bool { return name == "" || closestMatch(name, []string{key}) != "" }

@@ -19,11 +19,13 @@ const Auto = -1 // Auto is the numeric value of "auto", which lets Forebay choos
 
 // field describes one key of a section, as declared by the tags of its struct field.
 type field struct {
-	name    string
-	key     string
-	index   []int
-	tag     reflect.StructTag
-	channel string // in a Provider, the channel to which the key belongs; empty for common keys
+	name  string
+	key   string
+	index []int
+	tag   reflect.StructTag
+	// Channel is set for a key of a Provider that applies to only one channel, and names that
+	// channel. It is empty for keys that apply to all channels.
+	channel string
 }
 
 // schemaFields returns all keys that a section of type t can have.
@@ -48,7 +50,8 @@ func schemaFields(t reflect.Type) []field {
 // schema dozens of times.
 var fieldCache sync.Map
 
-// channelFields returns the keys that a Provider inherits from one channel's settings struct.
+// channelFields returns the fields of one channel's settings struct that are also configuration
+// keys of a Provider. These are all fields without the tag provider:"-".
 func channelFields(settings reflect.StructField) (fields []field) {
 	for _, f := range schemaFields(settings.Type) {
 		if f.tag.Get("provider") != "-" {
@@ -81,16 +84,16 @@ type Leaf struct {
 	ChangeMode string // how a change takes effect: live, cluster or restart
 	value      reflect.Value
 	tag        reflect.StructTag
-	// fileContent is nil unless the key names a secret file. It then points to the struct field
-	// that receives the file's content, such as AdminToken for AdminTokenFile.
+	// fileContent is nil unless the key names a secret file. For such a key, fileContent points to
+	// the struct field that receives the file's content, such as AdminToken for AdminTokenFile.
 	fileContent *message.Secret
 }
 
 func (l Leaf) isFilePath() bool { return strings.HasSuffix(l.Key, "_file") }
 
 // leaves returns every key of c with its value, in schema order. A list or a map of scalars counts
-// as one value. Setting a returned value modifies c, except for the keys of plans, whose values are
-// copies.
+// as one value. Setting a returned value modifies c. The exception is the values inside plans,
+// which are copies.
 func leaves(c *Config) []Leaf { return appendLeaves(nil, "", reflect.ValueOf(c).Elem()) }
 
 func appendLeaves(dst []Leaf, path string, v reflect.Value) []Leaf {

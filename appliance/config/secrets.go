@@ -16,9 +16,9 @@ const maxSecretBytes = 64 << 10 // maximum size of a secret file
 
 const databaseURLFileKey = "database.url_file"
 
-// ReadSecrets loads the files named by the keys that end in _file, and checks that each certificate
-// matches its private key. It returns all failures as Problems. Files of disabled channels may be
-// missing.
+// ReadSecrets loads the files named by the configuration keys that end in _file, and checks that
+// each certificate matches its private key. It returns all failures in one error of type Problems.
+// The files of disabled channels are allowed to be missing.
 func (c *Config) ReadSecrets(s Sources) error { return c.readSecretFiles(s, "") }
 
 // ReadDatabaseURL is like ReadSecrets, but loads only database.url_file.
@@ -70,7 +70,8 @@ func readSecret(path string) (string, error) {
 	case IsCredentialError(err):
 		return "", fmt.Errorf("%w; systemd provides this credential only to the service, by "+
 			"copying it from /etc/forebay/credentials when the service starts", err)
-	// Do not quote the path: a common mistake is to put the secret itself in this key.
+	// Keep the path out of the error message. A common mistake is to configure the secret itself
+	// instead of the path of its file.
 	case err != nil && !filepath.IsAbs(path):
 		return "", errors.New("is not the path of a readable file; put the secret in a file and " +
 			"set this key to the file's path")

@@ -13,20 +13,21 @@ type Status struct {
 	LastError string `json:"last_error,omitzero"`
 
 	// DisabledComponents lists the configuration problems that keep a component disabled. Like
-	// History, it is set only in the node's status, not in GET /config.
+	// History, this field is set only when the struct is part of the node's overall status, not in
+	// the response to GET /config.
 	DisabledComponents Problems `json:"component_errors,omitzero"`
 	// History lists the most recent configuration versions, newest first.
 	History []VersionSummary `json:"history,omitzero"`
 
-	// These fields are set only in GET /config, because not every role that can read the status may
-	// read configuration values.
+	// These fields are set only in the response to GET /config. They are left out of the node's
+	// status, because some roles may read the status but not configuration values.
 	File   string         `json:"file,omitzero"`
 	Values map[string]any `json:"values,omitzero"` // secrets are redacted
 	YAML   string         `json:"yaml,omitzero"`   // Values as YAML text
 }
 
-// VersionSummary describes a configuration version in the node's status. It lists the changed keys
-// but not their values.
+// VersionSummary describes a configuration version, as shown in the node's status. It lists the
+// changed keys but not their values.
 type VersionSummary struct {
 	Version     uint64    `json:"version"`
 	CreatedAt   time.Time `json:"at"`

@@ -123,8 +123,9 @@ func TestMisplacedSecretIsNotQuoted(t *testing.T) {
 	}
 }
 
-// A connection string that the driver would misparse is rejected, with a hint on how to escape it.
-func TestDatabaseURL(t *testing.T) {
+// A connection string that the driver would misparse is rejected, with a hint on how to escape its
+// special characters.
+func TestMisparsedDatabaseURLIsRejected(t *testing.T) {
 	for text, want := range map[string]string{
 		"postgres://u@h/d": "",
 		"postgresql://u:p%23%40%2F%25@h:5432/d?sslmode=require": "",

@@ -24,8 +24,8 @@ func isValidEnvironmentName(s string) bool { return namePattern.MatchString(s) }
 
 const maxSocketPathLen = 107 // bytes; the limit of sockaddr_un
 
-// Validate checks all values, including those of disabled components, and returns every failure as
-// Problems. It does not read any files.
+// Validate checks all values, including those of disabled components. It returns all failures in
+// one error of type Problems. It does not read any files.
 func (c *Config) Validate() error {
 	v := &validator{}
 	for _, l := range leaves(c) {
@@ -162,12 +162,12 @@ func (v *validator) checkMemory(c *Config) {
 	v.require(m.High > m.Elevated, "memory.high", "%v is not greater than memory.elevated, which is %v", m.High, m.Elevated)
 	v.require(m.Critical > m.High, "memory.critical", "%v is not greater than memory.high, which is %v", m.Critical, m.High)
 	if m.Limit < minMemoryLimit || c.HTTP.MaxBodyBytes > maxBodySize {
-		return // Validate has already reported these values
+		return // Validate has already reported that one of these two values is out of range
 	}
 	required := minMemoryForBodySize(c.HTTP.MaxBodyBytes)
-	v.require(!c.UsesEmbeddedStore() || m.Limit >= minMemoryEmbedded, "memory.limit",
+	v.require(!c.UsesEmbeddedStore() || m.Limit >= minMemoryForEmbeddedStore, "memory.limit",
 		"%v is too small for the embedded store; use at least %v, or set database.url_file",
-		m.Limit, message.Size(minMemoryEmbedded))
+		m.Limit, message.Size(minMemoryForEmbeddedStore))
 	v.require(m.Limit >= required, "http.max_body_bytes",
 		"%v is too large for memory.limit, which is %v; lower it, or raise the limit to %v",
 		c.HTTP.MaxBodyBytes, m.Limit, required)
@@ -203,8 +203,9 @@ func (v *validator) checkCluster(c *raftstate.ClusterConfig, node uint16) {
 		v.require(peer > 0, key, "0 is not a node number; use 1 to 65535")
 		v.checkReachable(key, addr, c.Peers)
 	}
-	// Require one, three or five peers only when bootstrapping a cluster. If the peers do not
-	// include this node, they are members of an existing cluster that this node joins.
+	// Require one, three or five peers only when bootstrapping a cluster. If cluster.peers does not
+	// include this node, this node is not bootstrapping: it joins the existing cluster of those
+	// peers.
 	if n := len(c.Peers); c.Peers[node] != "" {
 		v.require(n == 1 || n == 3 || n == 5, "cluster.peers", "has %d nodes; a new cluster must "+
 			"have one, three or five", n)

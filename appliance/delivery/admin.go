@@ -90,8 +90,8 @@ func (s *Service) breakerOperations() []admin.Operation {
 }
 
 // listEndpoints lists the endpoints of one account. If the request names no account, it lists the
-// failing and disabled endpoints of all accounts, disabled first and then by how long they have
-// been failing.
+// failing and disabled endpoints of all accounts. In that list, disabled endpoints come first, and
+// endpoints are otherwise sorted by how long they have been failing.
 func (s *Service) listEndpoints(req *admin.Request) (any, error) {
 	id, err := req.ResolveOptionalAccount(req.Query("account"))
 	if err != nil {
@@ -163,8 +163,9 @@ func (s *Service) normalizeCallbackURL(rawURL string) (string, error) {
 	return rawURL, nil
 }
 
-// ValidateAccountChanges validates the account changes that depend on this node's configuration:
-// the callback URL, which it also normalizes in place, and the provider names.
+// ValidateAccountChanges validates the two kinds of account change whose validity depends on this
+// node's configuration: the callback URL and the provider names. It also normalizes the callback
+// URL in c.
 func (s *Service) ValidateAccountChanges(c *account.Changes) error {
 	if c.CallbackURL != nil {
 		callbackURL, err := s.normalizeCallbackURL(*c.CallbackURL)

@@ -14,8 +14,9 @@ import (
 	"forebay/wal/message"
 )
 
-// A message uses the provider that it names, otherwise the account's, otherwise the plan's, and
-// otherwise the channel's default. An account may only name a provider that is assigned to it.
+// A message uses the first provider that is set, in this order: the message's, the account's, the
+// plan's, the channel's default. A message may only name a provider that is assigned to its
+// account.
 func TestProviderSelectionAndMailboxTrust(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -66,8 +67,9 @@ func TestProviderSelectionAndMailboxTrust(t *testing.T) {
 				t.Errorf("account %s requesting provider %q: got provider %s, allowed = %v", c.account, c.requested, provider, service.IsProviderAllowed(m))
 			}
 		}
-		// The bounce mailbox of a provider assigned to an account is trusted only for that account.
-		// All other mailboxes belong to the operator and are trusted for every account.
+		// If a provider is assigned to one account, reports in that provider's bounce mailbox are
+		// trusted only for that account. All other bounce mailboxes belong to the operator and are
+		// trusted for every account.
 		for _, c := range []struct {
 			provider, account string
 			trusted           bool

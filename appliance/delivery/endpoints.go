@@ -113,10 +113,11 @@ func (s *Service) ResolveEndpoints(m *message.Message) (problem string) {
 	return ""
 }
 
-// resolveService returns the service, and thus the circuit breaker, for a destination (see
-// dispatch.Config). For an endpoint, the service is the host of its current URL. A disabled
-// endpoint is not mapped to its host, so that its messages fail immediately instead of waiting for
-// that host's breaker. exists is false if the endpoint was deleted.
+// resolveService returns the service for a destination (see dispatch.Config). The service
+// determines which circuit breaker applies. For an endpoint, the service is the host of the
+// endpoint's current URL. A disabled endpoint is not mapped to its host, so that its messages fail
+// immediately instead of waiting for that host's breaker. exists is false if the endpoint was
+// deleted.
 func (s *Service) resolveService(destination string) (service string, exists bool) {
 	id, ok := webhook.EndpointIDOf(strings.TrimPrefix(destination, "test:"))
 	if !ok {
@@ -157,9 +158,10 @@ func (s *destinationSet) takeAll() map[accountDestination]bool {
 
 const endpointChangeRetryDelay = time.Second // wait before retrying after a store error
 
-// WatchEndpoints reacts to endpoint changes until ctx is canceled: messages waiting for a changed
-// endpoint are sent to its new URL, or canceled if it was deleted. If the process dies before
-// handling a change, each message picks the change up when its next attempt is due.
+// WatchEndpoints reacts to endpoint changes until ctx is canceled. Messages that are waiting for a
+// changed endpoint are sent to its new URL. Messages that are waiting for a deleted endpoint are
+// canceled. If the process dies before handling a change, the change is applied to each message
+// when that message's next attempt is due.
 func (s *Service) WatchEndpoints(ctx context.Context) error {
 	s.cfg.Cluster.Endpoints.OnRouteChange(func(e *endpoint.Endpoint) {
 		s.changedDestinations.add(e.Account, webhook.Destination(e.ID))

@@ -41,8 +41,8 @@ func (s *Service) notifyAccount(ctx context.Context, account string, update http
 		// The prefix avoids collisions with clients' idempotency keys, which never start with a
 		// control character.
 		IdempotencyKey: "\x01" + fmt.Sprint(dedupKey...)}
-	// Use a constant fingerprint instead of a hash of the body. Copies of this notification from
-	// other nodes differ in their timestamp, but must still count as duplicates.
+	// Use a constant fingerprint instead of a hash of the body. Other nodes may send the same
+	// notification with a different timestamp, and those messages must still count as duplicates.
 	m.Fingerprint[0] = 1
 	if err == nil {
 		_, err = s.cfg.AppendToWAL(ctx, m)
@@ -53,8 +53,9 @@ func (s *Service) notifyAccount(ctx context.Context, account string, update http
 	}
 }
 
-// NotifyQuotaReached notifies an account that it has used the given percentage of a quota. quota
-// has the form "ACCOUNT/PERIOD" or "ACCOUNT/PERIOD UNIT". It does not block.
+// NotifyQuotaReached notifies an account that the account has used the given percentage of a quota.
+// The quota argument has the form "ACCOUNT/PERIOD" or "ACCOUNT/PERIOD UNIT". NotifyQuotaReached
+// does not block.
 func (s *Service) NotifyQuotaReached(quota string, percent int64) {
 	account, period, _ := strings.Cut(quota, "/")
 	period, resource, hasResource := strings.Cut(period, " ")

@@ -17,10 +17,10 @@ import (
 	"forebay/wal/message"
 )
 
-// allowedProviders returns the providers that an account may use for a channel, with the default
-// first. These are the account's own providers if it has any for the channel, otherwise those of
-// its plan, and otherwise the channel's default provider. The dispatcher treats each provider as a
-// separate channel.
+// allowedProviders returns the providers that an account may use for a channel, with the account's
+// default provider first. If the account has its own providers for the channel, those are returned.
+// Otherwise the providers of the account's plan are returned or, if there are none, the channel's
+// default provider. The dispatcher treats each provider as a separate channel.
 func (s *Service) allowedProviders(account string, c message.Channel) []string {
 	current := s.ActiveChannels.Load()
 	acct, plan := s.cfg.Cluster.Access.AccountAndPlan(account)
@@ -43,8 +43,8 @@ func (s *Service) allowedProviders(account string, c message.Channel) []string {
 }
 
 // IsProviderAllowed reports whether a message's account may use the provider that the message
-// names. If the message names no provider, the account must have a default provider, unless it is a
-// test message.
+// names. A message that names no provider is allowed if the account has a default provider or if
+// the message is a test message.
 func (s *Service) IsProviderAllowed(m *message.Message) bool {
 	if !m.Channel.HasProviders() {
 		return true
@@ -56,8 +56,8 @@ func (s *Service) IsProviderAllowed(m *message.Message) bool {
 	return slices.Contains(providers, m.Parts.Provider)
 }
 
-// providerFor returns the name of the provider that sends a message, or the name of the message's
-// channel if there is no provider.
+// providerFor returns the name of the provider that sends m. If m has no provider, providerFor
+// returns the name of m's channel.
 func (s *Service) providerFor(m *message.Message) string {
 	if m.Parts != nil && m.Parts.Provider != "" {
 		return m.Parts.Provider
@@ -81,8 +81,9 @@ func (s *Service) Destination(m *message.Message) string {
 	case message.ChannelWhatsApp:
 		destination = whatsapp.Destination(s.providerFor(m), m)
 	case message.ChannelHTTP:
-		// Use one destination for the whole provider. Unlike email domains or WhatsApp countries,
-		// its recipients have no known groups that could fail independently.
+		// Use one destination for the whole provider. Email recipients are grouped by domain and
+		// WhatsApp recipients by country, but this provider's recipients have no known groups that
+		// could fail independently.
 		destination = s.providerFor(m)
 	}
 	if m.Test {
@@ -94,8 +95,9 @@ func (s *Service) Destination(m *message.Message) string {
 // ProviderStatus is the response to GET /providers/PROVIDER.
 type ProviderStatus struct {
 	Channel string `json:"channel"`
-	// From identifies the sender: an email address, a WhatsApp phone number ID, or, for an HTTP
-	// provider, its from setting or else the origin of its URL.
+	// From identifies the sender. It is an email address or a WhatsApp phone number ID. For an HTTP
+	// provider, it is the provider's "from" setting or, if that setting is empty, the origin of the
+	// provider's URL.
 	From string `json:"from"`
 	// The provider that takes over while this one is down.
 	Fallback string `json:"fallback,omitzero"`

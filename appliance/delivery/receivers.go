@@ -15,8 +15,8 @@ import (
 
 const (
 	maxShownReceivers = 10
-	// maxRetriedURLs limits how many URLs of one host a manual retry covers, because retrying a URL
-	// reads all waiting messages of its account.
+	// maxRetriedURLs limits how many URLs of one host a manual retry covers. The limit is needed
+	// because, for each URL, the retry reads all waiting messages of the account that uses the URL.
 	maxRetriedURLs = 100
 )
 
@@ -76,7 +76,8 @@ func (s *Service) receiverOperations() []admin.Operation {
 
 // RetryReceiverResponse is the response to POST /receivers/RECEIVER/retry.
 type RetryReceiverResponse struct {
-	// NodeErrors lists the nodes that did not retry their messages, with the reason for each.
+	// NodeErrors lists the nodes that failed to retry their messages to the receiver, with the
+	// reason for each node.
 	NodeErrors []string `json:"unreachable_nodes,omitempty"`
 }
 

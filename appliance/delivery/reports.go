@@ -98,9 +98,10 @@ func (h ReportHandler) ReceiveReport(ctx context.Context, channel string, header
 	return errors.Join(err, h.Messages.ApplyReports(ctx, reports))
 }
 
-// applyMarketingPreference applies a WhatsApp user's opt-out or opt-in. It adds the user to, or
-// removes the user from, the suppression list of every account that has messaged the user from that
-// phone number. Suppressions with any other reason are left unchanged.
+// applyMarketingPreference applies a WhatsApp user's opt-out or opt-in. The preference applies to
+// every account that has messaged the user from the business phone number that the preference
+// refers to. An opt-out adds the user to these accounts' suppression lists, and an opt-in removes
+// the user. Entries that were added for another reason are left unchanged.
 func (h ReportHandler) applyMarketingPreference(ctx context.Context, pref whatsapp.MarketingPreference) error {
 	sent, err := h.cfg.Store.List(ctx, message.Query{To: pref.To, Channel: message.ChannelWhatsApp, Limit: 100})
 	accounts := map[string]bool{}
@@ -110,7 +111,7 @@ func (h ReportHandler) applyMarketingPreference(ctx context.Context, pref whatsa
 		}
 	}
 	var changes []message.Suppression
-	reason := "" // an empty reason removes the suppression (for "resume")
+	reason := "" // For the preference "resume", reason stays empty, which removes the suppression.
 	if pref.Value == "stop" {
 		reason = message.ReasonUnsubscribe
 	}
@@ -144,21 +145,23 @@ func (h ReportHandler) receiveEmailReport(ctx context.Context, header http.Heade
 		return problem.New(problem.Forbidden, "The report could not be authenticated.")
 	}
 	h.waitForProviderID(ctx, reports)
-	// The operator configured this source, so it is trusted for all accounts.
+	// The operator configured the source of these reports, so they may affect the messages of any
+	// account.
 	for _, report := range reports {
 		err = errors.Join(err, h.applyEmailReport(ctx, report, func(string) bool { return true }))
 	}
 	return err
 }
 
-// providerIDWait is how long a report waits for its provider ID to appear in the store. It is well
-// above the time for which the dispatcher batches outcomes before writing them.
+// providerIDWait is how long a delivery report waits for the provider's message ID to appear in the
+// store. The value is well above the time for which the dispatcher collects attempt outcomes before
+// writing them to the store.
 const providerIDWait = time.Second
 
 // waitForProviderID waits briefly if the reports identify their email by a provider ID that the
-// store does not have yet. All reports concern the same email. The ID is stored only with the
-// outcome of the attempt, and a bounce can arrive before that if the provider already knows that
-// the address is invalid.
+// store does not have yet. All reports concern the same email. The provider ID is stored only when
+// the attempt's outcome is recorded. A bounce can arrive earlier than that if the provider already
+// knows that the address is invalid.
 func (h ReportHandler) waitForProviderID(ctx context.Context, reports []email.Report) {
 	if len(reports) == 0 || len(reports[0].ProviderIDs) == 0 {
 		return
@@ -170,8 +173,9 @@ func (h ReportHandler) waitForProviderID(ctx context.Context, reports []email.Re
 	}
 }
 
-// findReportedMessage returns the message that a report refers to. Relays reuse queue IDs, so a
-// match by provider ID only counts if the message was sent to the address in the report.
+// findReportedMessage returns the message that a delivery report refers to. The provider ID of an
+// email is the SMTP relay's queue ID, which relays reuse. A match by provider ID therefore counts
+// only if the message was sent to the address in the report.
 func (h ReportHandler) findReportedMessage(ctx context.Context, report email.Report) (message.Record, error) {
 	if len(report.ProviderIDs) == 0 {
 		return h.Messages.Get(ctx, "", report.ID)
@@ -199,7 +203,9 @@ func (h ReportHandler) applyEmailReport(
 		err == nil && !isTrustedFor(r.Account):
 		return nil // not an email that this source may report on
 	case err == nil && report.Address != "" && recipientIndex < 0:
-		return nil // not a direct recipient, but a member of an alias or a forwarding target
+		// The reported address is not one of the email's recipients. It belongs to a member of an
+		// alias, or to a forwarding target.
+		return nil
 	case err != nil:
 		return err
 	}
@@ -219,9 +225,11 @@ func (h ReportHandler) applyEmailReport(
 	return err
 }
 
-// mailboxTrustFunc returns a function that reports whether reports in a provider's bounce mailbox
-// are trusted for an account. If the provider is assigned directly to some accounts, their users
-// may be able to put emails into the mailbox, so it is trusted only for those accounts. Any other
+// mailboxTrustFunc returns a function that decides whether the bounce reports in a provider's
+// mailbox are trusted for a given account.
+//
+// If the provider is assigned directly to some accounts, the users of those accounts may be able to
+// put emails into the mailbox. The mailbox is then trusted only for those accounts. Any other
 // mailbox belongs to the operator and is trusted for all accounts.
 func (h ReportHandler) mailboxTrustFunc(provider string) func(account string) bool {
 	// Computed lazily, when a report arrives, because there may be many accounts.
@@ -247,8 +255,8 @@ func (h ReportHandler) PollMailboxes(ctx context.Context) error {
 			if !isEmail || h.cfg.Cluster.Members.Leader() != h.cfg.Node {
 				h.mailboxErrors.Delete(name)
 			} else if lastErr, _ := h.mailboxErrors.Load(name); lastErr == nil || rand.N(15) == 0 {
-				// After an error, only about one poll in 15 gets here, because frequent failed logins
-				// could get the mailbox locked.
+				// After an error, only about one poll in 15 gets here, because frequent failed
+				// logins could get the mailbox locked.
 				isTrustedFor := h.mailboxTrustFunc(name)
 				wg.Go(func() {
 					h.mailboxErrors.Store(name, emailChannel.ReadMailbox(ctx, func(ctx context.Context, report email.Report) error {
@@ -285,8 +293,9 @@ const (
 	sweepBatchSize = 500
 )
 
-// SweepUnreported periodically finalizes sent messages that have had no delivery report within
-// reportTimeout, until ctx is canceled. If the nodes share a database, only the Raft leader sweeps.
+// SweepUnreported runs until ctx is canceled. It periodically finalizes sent messages that have had
+// no delivery report within reportTimeout. If the nodes share a database, only the Raft leader does
+// this work.
 func (s *Service) SweepUnreported(ctx context.Context) error {
 	return retry.Repeat(ctx, 0, sweepInterval, func() {
 		if !s.cfg.CurrentConfig().UsesEmbeddedStore() && s.cfg.Cluster.Members.Leader() != s.cfg.Node {

@@ -13,8 +13,9 @@ import (
 	"forebay/wal/message"
 )
 
-// delayedIDStore is a fake store with one email, whose provider ID can only be found from
-// availableAt on. It records the reports and suppressions that it receives.
+// delayedIDStore is a fake store that holds one email. Before the time availableAt, the email
+// cannot be found by its provider ID. The store records the reports and suppressions that it
+// receives.
 type delayedIDStore struct {
 	storeAndQueue
 	availableAt time.Time
@@ -62,8 +63,9 @@ Message-ID: <0100018c@provider.example>
 --b--
 `
 
-// A provider that already knows an address is invalid reports the bounce immediately, using its own
-// ID for the email. The bounce must be applied even if the store does not have that ID yet.
+// If a provider already knows that an address is invalid, it reports the bounce immediately. The
+// report identifies the email by the provider's own ID. The bounce must be applied even if the
+// store has not recorded that provider ID yet.
 func TestBounceBeforeOutcomeIsStillApplied(t *testing.T) {
 	for name, c := range map[string]struct {
 		storedAfter, wantElapsed time.Duration

@@ -65,9 +65,9 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 	return results, nil
 }
 
-// RecordChanges implements sink.Queue. When the changes are forwarded, the forwarding target only
-// writes them to the database. A delivery that needs a retry is scheduled later, when the node that
-// owns it reads it from there.
+// RecordChanges implements sink.Queue. A node that receives forwarded changes only writes them to
+// the database and schedules no retries. A retry is scheduled later, when the node that owns the
+// delivery reads the delivery from the database.
 func (s *Store) RecordChanges(ctx context.Context, changes []sink.Change) error {
 	node := s.Forwarder()
 	if node == 0 {

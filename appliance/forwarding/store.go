@@ -19,8 +19,8 @@ const (
 	checkInterval = 250 * time.Millisecond // how often Run checks whether to forward
 
 	// withdrawDelay is how long a node must be cut off from the database before load balancers are
-	// told to avoid it: see Store.IsWithdrawn. The delay gives the other nodes time to report that
-	// the database is down for them too, in which case all nodes stay in rotation.
+	// told to avoid the node: see Store.IsWithdrawn. The delay gives the other nodes time to report
+	// that the database is down for them too. In that case, no node withdraws.
 	withdrawDelay = 15 * time.Second
 )
 
@@ -40,14 +40,14 @@ type Net interface {
 // Config configures a Store. All fields are required.
 type Config struct {
 	Node     uint16
-	Database Database // this node's direct connection
+	Database Database // this node's direct connection to the database
 	Net      Net
 	Members  func() []roster.Member // the cluster's members
 	OnStored func([]message.Record) // called with messages stored through another node
 
-	// OnReconnect is called when this node stops forwarding, normally because it reaches the
-	// database again. The caller can then pick up the retries that were recorded through other
-	// nodes in the meantime.
+	// OnReconnect is called when this node stops forwarding, normally because the node can reach
+	// the database again. The callback can then pick up the retries that this node recorded through
+	// other nodes while it was forwarding.
 	OnReconnect func()
 }
 
@@ -58,11 +58,11 @@ type Store struct {
 	cfg Config
 
 	mu sync.Mutex // guards the fields below
-	// cutOffSince is when this node lost the database while other nodes could still reach it. It is
-	// zero while the node is not cut off.
+	// cutOffSince is when this node lost its connection to the database while other nodes could
+	// still reach the database. It is zero while this node is not cut off in that way.
 	cutOffSince time.Time
-	// directCtx is canceled when the node is cut off. That aborts direct writes in flight, which
-	// would otherwise hang on a network that drops packets silently.
+	// directCtx is canceled when this node is cut off from the database. The cancellation aborts
+	// direct writes in flight, which would otherwise hang on a network that drops packets silently.
 	directCtx    context.Context
 	cancelDirect context.CancelCauseFunc
 }
@@ -114,8 +114,9 @@ func (s *Store) canForward(m *roster.Member) bool {
 	return m.Node != s.cfg.Node && m.Reachable && m.Summary != nil && m.Summary.StoreHealthy
 }
 
-// Forwarder returns a random node to forward to, or 0 if this node is not cut off or no other node
-// can reach the database.
+// Forwarder returns the ID of a random node through which this node can reach the database. It
+// returns 0 if this node is not cut off from the database, or if no other node can reach the
+// database.
 func (s *Store) Forwarder() uint16 {
 	if s.cutOffDuration() == 0 {
 		return 0
@@ -127,8 +128,8 @@ func (s *Store) Forwarder() uint16 {
 	return nodes[rand.N(len(nodes))]
 }
 
-// cutOffDuration returns how long only other nodes have been able to reach the database. It returns
-// 0 if this node can reach the database, or if no node can.
+// cutOffDuration returns how long this node has been unable to reach the database while other nodes
+// could reach it. It returns 0 if this node can reach the database, or if no node can.
 func (s *Store) cutOffDuration() time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -138,9 +139,9 @@ func (s *Store) cutOffDuration() time.Duration {
 	return max(time.Since(s.cutOffSince), 1)
 }
 
-// IsWithdrawn reports whether load balancers should send this node's clients to other nodes. That
-// is the case if the node has been cut off from the database for withdrawDelay, and a majority of
-// the cluster can reach the database and accepts messages.
+// IsWithdrawn reports whether load balancers should send this node's clients to other nodes. Two
+// conditions must hold: this node has been cut off from the database for withdrawDelay, and a
+// majority of the cluster's nodes can reach the database and accept messages.
 func (s *Store) IsWithdrawn() bool {
 	if s.cutOffDuration() < withdrawDelay {
 		return false

@@ -37,7 +37,8 @@ type testNode struct {
 	link           linkState
 	handlers       map[string]peernet.Handler
 	storedByOthers []message.Record // the records passed to Config.OnStored
-	unready        bool             // the node rejects submissions for an unrelated reason
+	// Unready makes the node reject submissions for a reason other than its database connection.
+	unready bool
 }
 
 type linkState string // linkState is the state of a node's connection to the database.
@@ -251,9 +252,9 @@ func TestCutOffNodeStoresThroughForwarder(t *testing.T) {
 	})
 }
 
-// A node that has been cut off from the database for a while withdraws from load balancing, as long
-// as a majority of the cluster reaches the database and accepts messages. No node withdraws when
-// the database is down for all of them, even if they detect the outage one after another.
+// A node that has been cut off from the database for a while withdraws from load balancing, but
+// only if a majority of the nodes can reach the database and accept messages. If the database is
+// down for all nodes, no node withdraws, even if the nodes detect the outage one after another.
 func TestCutOffNodeWithdrawsOnlyWithHealthyMajority(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster := newTestCluster(t)

@@ -13,30 +13,30 @@ const leaseCheckInterval = 15 * time.Second
 
 // leaseMonitor reports an anomaly when one of this node's rate limit leases expires although the
 // node was healthy the whole time. A healthy node renews or returns every lease, so an expiry
-// indicates a bug. An abandoned lease also keeps the account from getting its full plan until it
-// expires.
+// indicates a bug. Until an abandoned lease expires, it also keeps the account from using its full
+// rate limit.
 //
 // It is normal for the leases of a dead, paused or partitioned node to expire.
 type leaseMonitor struct {
 	anomalies *anomaly.Reporter
-	// expiredLeases is raftstate.Limits.ExpiredLeases for this node.
+	// expiredLeases calls raftstate.Limits.ExpiredLeases with this node's ID.
 	expiredLeases func(after int64) (accounts []string, now int64)
-	// clusterStatus returns whether the node obtains its leases from the cluster, and how many
-	// lease requests have failed.
+	// clusterStatus reports whether the node obtains its rate limit leases from the cluster, and
+	// how many lease requests have failed.
 	clusterStatus func() (usesCluster bool, failed uint64)
 
 	lastCheck      time.Time
-	failedRequests uint64 // the number of failed lease requests at lastCheck
+	failedRequests uint64 // the count of failed lease requests, as of lastCheck
 	healthy        bool   // whether the node was healthy at lastCheck
-	// Leases that expire up to the cluster time ignoreUntil are not reported, because their expiry
-	// is expected or has been reported already.
+	// ignoreUntil is a cluster time. A lease that expires at or before that time is not reported,
+	// because its expiry is expected or has already been reported.
 	ignoreUntil int64
 }
 
 func (m *leaseMonitor) check() {
 	accounts, clusterTime := m.expiredLeases(m.ignoreUntil)
-	// Read the status after the leases, so that a failure that explains an expired lease is not
-	// missed.
+	// Call clusterStatus after expiredLeases. In the opposite order, a lease request that failed
+	// between the two calls would be missed, although it could explain an expired lease.
 	usesCluster, failed := m.clusterStatus()
 	frozen := time.Since(m.lastCheck) > 2*leaseCheckInterval
 	wasHealthy := m.healthy
@@ -46,7 +46,7 @@ func (m *leaseMonitor) check() {
 
 	switch {
 	// While the node was unhealthy, it may have been granted leases without receiving the response.
-	// Those leases will expire, so ignore expiries for one LeaseDuration.
+	// Those leases will expire, so ignore all expired leases for one LeaseDuration.
 	case !m.healthy || !wasHealthy:
 		m.ignoreUntil = clusterTime + limiter.LeaseDuration.Milliseconds()
 	case len(accounts) > 0:

@@ -1,7 +1,7 @@
-// Package limits enforces the rate limits and quotas of accounts on this node, by connecting
-// package limiter to the Raft node and the API. The node spends the leases that the cluster has
-// granted it, or counts locally if there is no quorum or it is configured to: see
-// Limiter.leaseSource.
+// Package limits enforces the rate limits and quotas of accounts on this node. It connects package
+// limiter to the Raft node and the API. Normally the node spends the leases that the cluster has
+// granted to it. The node counts usage locally instead if there is no quorum, or if the
+// configuration says so: see Limiter.leaseSource.
 package limits
 
 import (
@@ -45,8 +45,8 @@ type Limiter struct {
 }
 
 // New returns a node's Limiter. onQuotaThreshold is called when an account's usage reaches 80 or
-// 100 percent of a quota. It is not called while the node is without quorum and enforces only its
-// share of each plan, because the node does not know the total usage then.
+// 100 percent of a quota. A node without quorum enforces only its share of each plan and does not
+// know the total usage, so it does not call onQuotaThreshold.
 func New(node uint16, raft *raftstate.Node, cfg config.RateLimiting,
 	onQuotaThreshold func(quota string, percent int64), logger *slog.Logger, reg prometheus.Registerer,
 ) *Limiter {
@@ -72,7 +72,8 @@ func New(node uint16, raft *raftstate.Node, cfg config.RateLimiting,
 	return lim
 }
 
-// Run maintains the node's leases until ctx is canceled, and then returns them to the cluster.
+// Run maintains the node's rate limit leases until ctx is canceled, and then gives the leases back
+// to the cluster.
 func (lim *Limiter) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	defer wg.Wait()
@@ -80,8 +81,8 @@ func (lim *Limiter) Run(ctx context.Context) error {
 	return lim.client.Run(ctx, leaseReleaseTimeout)
 }
 
-// leaseSource returns what currently enforces the limits: the cluster, this node on its own, or
-// nothing, in which case messages are rejected.
+// leaseSource returns what currently enforces the limits: either the cluster, or this node on its
+// own. If neither can enforce the limits, there is no lease source and messages are rejected.
 func (lim *Limiter) leaseSource() limiter.LeaseSource {
 	switch {
 	case lim.raft.Limits.IsLocalOnly():
@@ -94,7 +95,8 @@ func (lim *Limiter) leaseSource() limiter.LeaseSource {
 	return limiter.SourceLocal
 }
 
-// nodeCount returns the number by which limits are divided when this node enforces them locally.
+// nodeCount returns the number of nodes among which a plan's limits are divided when each node
+// enforces its share locally.
 func (lim *Limiter) nodeCount() int64 {
 	if lim.raft.Limits.IsLocalOnly() {
 		return 1
@@ -163,8 +165,8 @@ func (lim *Limiter) periods(account string, planLimits limiter.Limits) []limiter
 	return list
 }
 
-// accountUsage returns an account's limits and its usage of them. While this node enforces limits
-// locally, the returned limits are the node's share of planLimits.
+// accountUsage returns an account's limits and how much of them the account has used. While this
+// node enforces limits locally, the returned limits are the node's share of planLimits.
 func (lim *Limiter) accountUsage(id string, planLimits limiter.Limits) (limiter.Limits, limiter.Usage) {
 	usageOf := lim.raft.Limits.Usage
 	if lim.client.Source() == limiter.SourceLocal {
@@ -192,8 +194,9 @@ func (lim *Limiter) mode() string {
 
 const maxTopAccounts = 10
 
-// Status returns the limiter's status for operators. It must not be called concurrently. rate
-// converts a named, growing counter into a rate per second.
+// Status returns the limiter's status for operators. Calls to Status must not overlap. The rate
+// function is given the name and current value of a counter, and returns the counter's increase per
+// second.
 func (lim *Limiter) Status(rate func(name string, count uint64) float64) *limiter.Status {
 	status := new(lim.client.Status())
 	succeeded, _ := lim.client.RequestCounts()
@@ -207,7 +210,8 @@ func (lim *Limiter) Status(rate func(name string, count uint64) float64) *limite
 	}
 	for _, top := range lim.topAccounts {
 		limits, _ := lim.raft.Limits.ForAccount(top.Account)
-		// acct is zero if the account was deleted, but its messages still count.
+		// If the account was deleted, acct is the zero value. The account is listed anyway, because
+		// its messages still count.
 		acct, _ := lim.raft.Access.AccountAndPlan(top.Account)
 		top.Account = message.AccountID(top.Account).Name().String()
 		top.Plan, top.Limit = acct.Plan, limits.Rate
@@ -216,8 +220,8 @@ func (lim *Limiter) Status(rate func(name string, count uint64) float64) *limite
 	return status
 }
 
-// topAccountsRefreshInterval is how long the list of top accounts is cached, because computing it
-// blocks commands to the replicated state.
+// topAccountsRefreshInterval is how long the list of the busiest accounts is cached. The list is
+// cached because no Raft command can be applied while it is being computed.
 const topAccountsRefreshInterval = 5 * time.Second
 
 // AccountUsage returns an account's limits, usage and leases. It does not set Rejected or

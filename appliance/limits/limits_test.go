@@ -58,7 +58,7 @@ func TestLimiterEnforcesPlanUntilDisabled(t *testing.T) {
 			for range 5 {
 				permit, admitDecision := limits.Admit(ctx, principal)
 				if permit == nil {
-					n++ // rate limiting is disabled
+					n++ // a nil permit means that rate limiting is disabled
 					continue
 				}
 				got, tokenDecision := permit.AcquireTokens(ctx, 1)

@@ -9,8 +9,8 @@ import (
 	"forebay/raftstate/limiter"
 )
 
-// Operations returns the admin operations for rate limits. rejections returns the reasons for which
-// this node has recently rejected an account's requests.
+// Operations returns the admin operations for rate limits. The argument rejections is a function
+// that reports why this node has recently rejected an account's requests.
 func (lim *Limiter) Operations(rejections func(account string) []httpapi.RateLimitStat) []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /limits/:account", Summary: "show the limits of account :account",
@@ -33,13 +33,14 @@ type UsageView struct {
 	Concurrent        int64   `json:"concurrent"`
 	Shadow            bool    `json:"shadow,omitzero"`
 	WindowSeconds     float64 `json:"window_seconds"`
-	Spent             int64   `json:"used"` // messages within the window
-	// Held counts leased tokens: messages that nodes may accept, or have accepted but not yet
-	// reported.
-	Held           int64       `json:"leased"`
-	Remaining      int64       `json:"remaining"`       // neither spent nor leased
-	BurstRemaining int64       `json:"burst_remaining"` // excluding leased tokens
-	Slots          int64       `json:"slots"`           // leased concurrency slots
+	Spent             int64   `json:"used"` // messages counted in the current rate limit window
+	// Held counts the tokens leased to nodes. Each token stands for a message that a node may
+	// accept, or has accepted but not yet reported.
+	Held      int64 `json:"leased"`
+	Remaining int64 `json:"remaining"` // neither spent nor leased
+	// Does not include the tokens that are leased to nodes.
+	BurstRemaining int64       `json:"burst_remaining"`
+	Slots          int64       `json:"slots"` // leased concurrency slots
 	Leases         []LeaseView `json:"leases"`
 
 	Quotas []limiter.Period `json:"quotas,omitempty"`

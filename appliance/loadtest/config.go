@@ -34,7 +34,8 @@ type Config struct {
 	Priorities  []message.Priority // used round-robin
 	BodySizes   []int              // message body sizes in bytes, used round-robin
 
-	// If set, receives a line with the id and client_ref of each acknowledged message.
+	// AckLog, if set, receives one line for each acknowledged message, with the message's id and
+	// client_ref.
 	AckLog   io.Writer
 	Progress func(sent, ok uint64) // if set, called every second
 
@@ -42,8 +43,9 @@ type Config struct {
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 }
 
-// spareFiles is the number of file descriptors reserved for uses other than connections.
-const spareFiles = 100
+// reservedFileDescriptors is the number of file descriptors reserved for uses other than
+// connections.
+const reservedFileDescriptors = 100
 
 func (c Config) withDefaults() Config {
 	c.URL = cmp.Or(c.URL, "http://127.0.0.1:8080")
@@ -80,12 +82,13 @@ func (c Config) Validate() error {
 	case min(c.Rate, float64(c.Connections), float64(slices.Min(c.BodySizes)), float64(c.Duration), float64(c.Timeout)) < 0:
 		return errors.New("rate, connections, size, duration and timeout cannot be negative")
 	}
-	// Without this check, a low limit would only show up as failures of some connections.
+	// Check the limit on open files now. Otherwise a limit that is too low would show up only as
+	// failures of some connections.
 	var limit syscall.Rlimit
 	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit); err != nil {
 		return fmt.Errorf("read file limit: %w", err)
 	}
-	if required := uint64(c.Connections) + spareFiles; required > limit.Cur {
+	if required := uint64(c.Connections) + reservedFileDescriptors; required > limit.Cur {
 		return fmt.Errorf("%d connections need %d open files; raise the limit with `ulimit -n %[2]d`", c.Connections, required)
 	}
 	return nil

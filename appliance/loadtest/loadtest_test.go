@@ -279,7 +279,7 @@ func TestRejectionsAndReconnectsAreCounted(t *testing.T) {
 	}
 }
 
-func TestTLS(t *testing.T) {
+func TestRunWorksOverTLS(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		server := sim.NewUnstartedServer(t, &fakeAPI{})
 		server.Config.ErrorLog = log.New(io.Discard, "", 0)
@@ -297,7 +297,7 @@ func TestTLS(t *testing.T) {
 	})
 }
 
-func TestValidate(t *testing.T) {
+func TestValidateRejectsInvalidConfig(t *testing.T) {
 	good := Config{APIKeys: []string{"k"}}
 	if err := good.Validate(); err != nil {
 		t.Fatal(err)

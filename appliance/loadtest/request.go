@@ -13,8 +13,10 @@ import (
 type requestTemplates struct {
 	refPrefix string   // the start of every client_ref, before the message number
 	headers   []string // one for each API key
-	prefixes  []string // the text between headers and message number, for each size and priority
-	suffixes  []string // the text after the message number, indexed like prefixes
+	// Prefixes holds the text between the headers and the message number. There is one prefix for
+	// each combination of body size and priority.
+	prefixes []string
+	suffixes []string // the text after the message number, indexed like prefixes
 }
 
 // Message numbers are zero-padded to this width, so that Content-Length can be precomputed.

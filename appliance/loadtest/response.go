@@ -12,8 +12,9 @@ const readBufferSize = 1024 // bytes; fits a typical response, and must fit each
 var errMalformedResponse = errors.New("malformed response")
 
 type response struct {
-	statusCode      int
-	id              string // ID of the accepted message, if requested
+	statusCode int
+	// ID of the accepted message; set only if readResponse is called with wantID.
+	id              string
 	problemCode     string // the problem code of an error response
 	connectionClose bool   // the server closes the connection after this response
 }

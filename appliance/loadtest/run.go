@@ -139,7 +139,8 @@ type connection struct {
 	reader   *bufio.Reader
 	request  []byte
 	timer    *time.Timer
-	// Unregisters the context.AfterFunc that interrupts I/O on cancellation.
+	// stopAfterFunc unregisters the context.AfterFunc that interrupts I/O when the context is
+	// canceled.
 	stopAfterFunc func() bool
 }
 
@@ -204,8 +205,9 @@ func (r *runner) runWorker(ctx context.Context, workerIndex int) {
 func (r *runner) send(ctx context.Context, c *connection, i uint64, due time.Time) {
 	_ = c.SetDeadline(time.Now().Add(r.cfg.Timeout)) // if this fails, the write fails, too
 	if ctx.Err() != nil {
-		// Return instead of blocking: cancellation interrupts I/O by setting a deadline in the
-		// past, and SetDeadline above may have overwritten that deadline.
+		// The run was canceled. Cancellation interrupts I/O by setting a deadline in the past, but
+		// SetDeadline above may have overwritten that deadline. Return now, because I/O could
+		// block.
 		return
 	}
 	_, err := c.Write(c.request)

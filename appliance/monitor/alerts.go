@@ -71,9 +71,9 @@ func (t *alertTracker) update(now time.Time, problems []Alert) (changes []Notifi
 	return changes
 }
 
-// firingAlerts returns the firing alerts, most severe first. As an exception, the error_rate alert
-// gives up first place to a memory, connections or critical disk alert, so that the cause is listed
-// before the symptom.
+// firingAlerts returns the firing alerts, most severe first. There is one exception, which lists a
+// cause before its symptom. If error_rate would come first, it swaps places with the first memory,
+// connections or critical disk alert.
 func (t *alertTracker) firingAlerts() []Alert {
 	list := make([]Alert, 0, len(t.byKey))
 	for _, a := range t.byKey {

@@ -55,8 +55,8 @@ func TestAlertLifecycle(t *testing.T) {
 	}
 }
 
-// For any sequence of problems, the notifications of an alert alternate between firing and
-// resolved, no alert fires before firingDelay has elapsed, and firingAlerts agrees with the
+// For any sequence of problems, three properties hold. An alert's notifications alternate between
+// firing and resolved. No alert fires before firingDelay has elapsed. firingAlerts agrees with the
 // notifications.
 func TestNotificationsAlternateBetweenFiringAndResolved(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {

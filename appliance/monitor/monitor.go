@@ -178,10 +178,10 @@ func newStatusEvent(encode func() []byte) *statusEvent {
 	return &statusEvent{sync.OnceValue(encode), make(chan struct{})}
 }
 
-// Latest implements admin.Config.LatestStatus. It returns the most recent status as JSON, and a
-// channel that is closed when a newer status is available. Every five seconds the JSON also
-// includes the new history point. The status is nil before the first tick. After Run has returned,
-// both results are nil.
+// Latest implements admin.Config.LatestStatus. It returns the node's most recent status as JSON,
+// and a channel that is closed when a newer status is available. Every five seconds, the JSON also
+// includes the newest point of the Monitor's History. status is nil until the Monitor has collected
+// the first status. After Run has returned, both results are nil.
 func (m *Monitor) Latest() (status []byte, superseded <-chan struct{}) {
 	e := m.latestEvent.Load()
 	return e.encode(), e.superseded

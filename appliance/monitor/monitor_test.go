@@ -212,9 +212,9 @@ func TestWebhookNotificationsArriveInOrder(t *testing.T) {
 	})
 }
 
-// A notification receiver that is unreachable for hours must not block the monitor, and the failure
-// is logged once, without the URL. When the receiver recovers, it gets only the latest
-// notifications of each alert, regardless of how often the alert fired and resolved.
+// A notification receiver that is unreachable for hours must not block the monitor. The failure is
+// logged once, without the URL. When the receiver recovers, it gets only the latest notifications
+// of each alert, regardless of how often the alert fired and resolved.
 func TestNotificationsAreCoalescedWhileReceiverIsDown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var node fakeNode
@@ -252,7 +252,7 @@ func TestRejectedNotificationDoesNotBlockQueue(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var node fakeNode
 		m := node.newMonitorWithWebhook(t, "http://receiver.invalid/hook")
-		// Unreachable for the first ten minutes.
+		// The webhook receiver is unreachable for the first ten minutes.
 		transport := &rejectingTransport{downUntil: time.Now().Add(10 * time.Minute)}
 		m.webhookNotifier.client.Transport = transport
 		ctx, cancel := context.WithCancel(t.Context())

@@ -32,7 +32,7 @@ const (
 // hangs blocks neither the Monitor nor other notifiers.
 type notifier struct {
 	client *http.Client
-	format func() string // returns alerts.format
+	format func() string // returns the value of the setting alerts.format
 	logger *slog.Logger
 	target func() string // returns the URL or email address; empty disables sending
 	send   func(ctx context.Context, target string, n Notification) error
@@ -54,8 +54,8 @@ func newNotifier(logger *slog.Logger, transport http.RoundTripper, target, forma
 	return nf
 }
 
-// enqueue queues a notification. A firing notification replaces any queued notifications for the
-// same alert.
+// enqueue queues a notification. A notification that an alert is firing replaces any queued
+// notifications for the same alert.
 func (nf *notifier) enqueue(n Notification) {
 	if nf.target() == "" {
 		return
@@ -102,9 +102,10 @@ func (nf *notifier) run(ctx context.Context) {
 // others.
 var errRejected = errors.New("rejected by the receiver")
 
-// deliver retries with backoff until the receiver accepts the notification. There is no attempt
-// limit, because the alert may be about the same outage that makes the receiver unreachable. A
-// notification that the receiver rejects is dropped once the backoff nears its maximum.
+// deliver sends a notification, and retries with backoff while the receiver is unreachable. There
+// is no attempt limit, because the alert may be about the same outage that makes the receiver
+// unreachable. If the receiver rejects the notification, deliver gives up once the backoff has
+// reached half of maxSendBackoff.
 func (nf *notifier) deliver(ctx context.Context, n Notification) {
 	for delay := initialSendBackoff; ; delay = min(2*delay, maxSendBackoff) {
 		target := nf.target()

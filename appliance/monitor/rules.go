@@ -22,8 +22,9 @@ import (
 //go:embed alerts.txt
 var alertTexts string
 
-// alertTemplates holds the sections of alerts.txt by ID (NAME or NAME/VARIANT), and AlertNames
-// lists the name of every alert. Alert names must not change, because receivers route on them.
+// alertTemplates holds the sections of alerts.txt by ID (NAME or NAME/VARIANT). AlertNames lists
+// the name of every alert. Alert names must not change, because the systems that receive alerts
+// route them by name.
 var alertTemplates, AlertNames = func() (all map[string]Alert, names []string) {
 	all = map[string]Alert{}
 	for section := range strings.SplitSeq(strings.TrimSpace(alertTexts), "\n\n") {
@@ -136,9 +137,9 @@ func (e *evaluator) rollbackHint() string {
 var alertNameBySignal = map[string]string{"memory": "memory", "wal": "disk", "disk": "disk", "store": "database_slow", "backlog": "backlog",
 	"connections": "connections"}
 
-// checkResources raises an alert for each resource that is running out, stating which requests are
-// being shed as a result. The backlog, disk and database_slow alerts fire early, before any request
-// is rejected.
+// checkResources raises an alert for each resource that is running out. The alert states which
+// requests are being shed as a result. The alerts named backlog, disk and database_slow fire
+// earlier, before any request is rejected.
 func (e *evaluator) checkResources() {
 	if e.Pressure == nil {
 		return
@@ -184,7 +185,8 @@ func sentenceSuffix(detail string) string {
 	return ": " + detail + "."
 }
 
-// formatSeconds formats a duration for people, in the unit that needs at most three digits.
+// formatSeconds formats s seconds for people to read. It picks a unit, from milliseconds to days,
+// that keeps the number short.
 func formatSeconds(s float64) string {
 	for _, u := range []struct {
 		below, unit float64
@@ -211,7 +213,7 @@ func (e *evaluator) checkDatabase() {
 	switch {
 	case e.Store.Partitioned:
 		e.raise("database_unreachable", "detail", sentenceSuffix(e.Store.Detail))
-	// A breaker that is forced open raises breaker_forced instead.
+	// A breaker that is forced open raises the alert breaker_forced instead of this alert.
 	case !e.Store.Up || e.Store.DownSince != nil && !e.isForcedOpen("database"):
 		e.raise(id,
 			"detail", sentenceSuffix(e.Store.Detail), "time_until_full", describeTimeUntilFull(e.Status))
@@ -245,8 +247,8 @@ const (
 	certExpiryWarning  = 21 * 24 * time.Hour
 	certExpiryCritical = 3 * 24 * time.Hour
 
-	// The CA certificate raises its alert earlier than a node certificate, because all node
-	// certificates become invalid with it.
+	// The expiry alert fires earlier for the CA certificate than for a node certificate, because
+	// all node certificates become invalid when the CA certificate expires.
 	caExpiryWarning  = 90 * 24 * time.Hour
 	caExpiryCritical = 21 * 24 * time.Hour
 )
@@ -288,8 +290,8 @@ func (e *evaluator) checkBreakers() {
 		// A failing webhook host is a problem for the accounts that use it, not for operators.
 		isWebhookHost := strings.HasPrefix(b.Name, "webhook:")
 		switch {
-		// Skip a host's breaker if the whole webhook channel is forced open, which has its own
-		// alert.
+		// Raise no alert for a webhook host's breaker if the whole webhook channel is forced open,
+		// because the channel has its own alert.
 		case b.Forced == "open" && isWebhookHost && e.isForcedOpen("webhook"):
 		case b.Forced != "":
 			e.raise(variantID("breaker_forced", b.Forced == "open", "open"),
@@ -297,7 +299,8 @@ func (e *evaluator) checkBreakers() {
 		// Skip webhook hosts, closed breakers, and breakers opened by a fatal failure such as bad
 		// credentials. A fatal failure raises channel_stopped instead.
 		case isWebhookHost, b.State == "closed", b.Fatal:
-		// Skip the database's breaker during an outage, which checkDatabase reports.
+		// Skip the database's breaker during a database outage, because checkDatabase already
+		// reports the outage.
 		case b.Name == "database" && (!e.Store.Up || e.Store.DownSince != nil):
 		default:
 			fromNodes := ""
@@ -322,7 +325,7 @@ func (e *evaluator) checkChannels() {
 		}
 	}
 	if len(e.Config.DisabledComponents) > 0 {
-		return // component_unavailable already explains why a channel is disabled
+		return // the alert component_unavailable already explains why a channel is disabled
 	}
 	for _, name := range slices.Sorted(maps.Keys(e.DisabledChannelBacklog)) {
 		e.raise("channel_disabled", "subject", name, "count", fmt.Sprint(e.DisabledChannelBacklog[name]))
@@ -337,8 +340,8 @@ const (
 )
 
 // checkRejections raises an alert if a provider rejects most of one account's messages on their
-// first attempt, or all messages to one domain. A provider that rejects everything raises a single
-// alert, which lists the affected accounts.
+// first attempt, or rejects all messages to one domain. If a provider rejects everything, only one
+// alert is raised, and that alert lists the affected accounts.
 func (e *evaluator) checkRejections() {
 	for _, c := range e.Channels {
 		for _, r := range c.Rejections { // the provider-wide entry comes first
@@ -364,8 +367,8 @@ func (e *evaluator) checkRejections() {
 	}
 }
 
-// rejectedAccounts returns a sentence that lists up to five affected accounts, or "" if there are
-// none.
+// rejectedAccounts returns a sentence that names up to five of the accounts whose messages are
+// being rejected. It returns "" if no summary in all is about an account.
 func rejectedAccounts(all []dispatch.RejectionSummary) string {
 	var names []string
 	for _, r := range all {
@@ -382,12 +385,12 @@ func rejectedAccounts(all []dispatch.RejectionSummary) string {
 	return " Accounts affected: " + strings.Join(names, ", ") + "."
 }
 
-// minWebhookSampleSize is how many distinct webhook URLs must have been attempted before a high
-// failure rate is taken as a problem on this node.
+// minWebhookSampleSize is the minimum number of distinct webhook URLs that this node must have sent
+// to before a high failure rate is attributed to the node itself.
 const minWebhookSampleSize = 10
 
-// checkWebhooks raises an alert if most webhook URLs are failing. Some failures are normal and
-// concern only the accounts that own those URLs.
+// checkWebhooks raises an alert if most webhook URLs are failing. It is normal for a few URLs to
+// fail, and that is a problem only for the accounts that own them.
 func (e *evaluator) checkWebhooks() {
 	if w := e.Webhooks; w.Attempted >= minWebhookSampleSize && 2*w.Succeeded < w.Attempted {
 		e.raise("webhooks_failing",

@@ -33,8 +33,8 @@ type Status struct {
 	// DisabledChannelBacklog counts, by name, the messages queued for channels and providers that
 	// are disabled or no longer configured.
 	DisabledChannelBacklog map[string]int `json:"disabled_channels,omitempty"`
-	// StuckMessages is a sample of the messages that should be making progress but are not, with
-	// one of each kind.
+	// StuckMessages is a sample of the messages that should be making progress but are not. The
+	// sample has one message for each kind of problem.
 	StuckMessages []sink.StuckMessage `json:"stuck,omitzero"`
 	Breakers      []breaker.Status    `json:"breakers,omitzero"` // sorted by name
 	Webhooks      WebhookStatus       `json:"webhooks"`
@@ -94,9 +94,9 @@ type WALStatus struct {
 	DiskLimitBytes uint64 `json:"disk_limit_bytes,omitzero"` // buffer.max_disk_bytes
 	// FreeBytes is the free space on the WAL's file system.
 	FreeBytes uint64 `json:"free_bytes,omitzero"`
-	// MinFreeBytes is buffer.min_free_disk_bytes.
+	// MinFreeBytes is the value of the setting buffer.min_free_disk_bytes.
 	MinFreeBytes uint64 `json:"min_free_bytes,omitzero"`
-	Capacity     uint64 `json:"capacity,omitzero"` // buffer.capacity
+	Capacity     uint64 `json:"capacity,omitzero"` // the setting buffer.capacity
 	Backpressure bool   `json:"backpressure"`
 	// DiskUsage breaks DiskBytes down by kind of data.
 	DiskUsage wal.DiskUsage `json:"disk_usage,omitzero"`
@@ -129,17 +129,17 @@ type StoreStatus struct {
 	Pool      sink.PoolStats `json:"pool"`            // zero for the embedded store
 	DownSince *time.Time     `json:"down_since"`      // nil while the store is healthy
 	Detail    string         `json:"detail,omitzero"` // the reason why the store is down
-	// DeliveryPaused reports that the store was restored, so nothing is sent until an operator runs
-	// `forebay message release`.
+	// DeliveryPaused reports that delivery is paused because the store was restored from a backup.
+	// Nothing is sent until an operator runs `forebay message release`.
 	DeliveryPaused bool `json:"delivery_paused,omitzero"`
-	// ClockAheadSeconds is a lower bound on the skew between the database's clock and this node's.
-	// It is positive if the database is ahead and negative if it is behind.
+	// ClockAheadSeconds is how far the database's clock is ahead of this node's clock; it is
+	// negative if the database's clock is behind. The real difference is at least this large.
 	ClockAheadSeconds float64 `json:"clock_ahead_seconds,omitzero"`
 	// UnsafeSettings lists PostgreSQL settings, such as "fsync = off", under which a crash of the
 	// database server can lose messages.
 	UnsafeSettings string `json:"unsafe_settings,omitzero"`
-	// Partitioned reports that this node cannot reach the database but other nodes can. Its
-	// messages are forwarded through those nodes.
+	// Partitioned reports that this node cannot reach the database but other nodes can. This node's
+	// messages are then forwarded to the database through those nodes.
 	Partitioned bool `json:"forwarding,omitzero"`
 }
 
@@ -160,20 +160,21 @@ type WebhookStatus struct {
 	Paused webhook.BlockedBacklog `json:"backlog,omitzero"`
 }
 
-// MemoryStatus compares the process's memory usage with memory.limit.
+// MemoryStatus compares the process's memory usage with the setting memory.limit.
 type MemoryStatus struct {
-	UsedBytes  uint64 `json:"used_bytes"` // memory that the Go runtime counts against the limit
+	// UsedBytes is the memory that the Go runtime counts against its memory limit.
+	UsedBytes  uint64 `json:"used_bytes"`
 	LimitBytes uint64 `json:"limit_bytes"`
 }
 
 // Alert is a problem that needs an operator's attention. Its texts come from alerts.txt.
 type Alert struct {
 	Name string `json:"name"` // stable identifier, such as database_down; see AlertNames
-	// Subject distinguishes alerts with the same name, for example by breaker or node. It is empty
-	// for alerts that can occur only once.
+	// Subject distinguishes alerts with the same name. It names, for example, the affected breaker
+	// or node. Subject is empty if the alert cannot have several instances at a time.
 	Subject     string    `json:"subject,omitzero"`
 	Severity    string    `json:"severity"`    // critical, warning or notice
-	Since       time.Time `json:"since"`       // when the condition became true
+	Since       time.Time `json:"since"`       // when the alert's condition was first met
 	Summary     string    `json:"summary"`     // what is wrong and what the impact is
 	Remediation string    `json:"remediation"` // what to do, including the commands to run
 }

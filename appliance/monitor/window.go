@@ -24,9 +24,9 @@ type sample struct {
 	counters map[string][]uint64
 }
 
-// startSample begins a new sample and adds the previous one to the window. The window keeps at most
-// one sample per second, regardless of how often the status is requested. Samples may be 10 %
-// closer than that, because a busy machine can delay a tick.
+// startSample begins a new sample and adds the previous sample to the window. The window keeps at
+// most one sample per second, regardless of how often the node's status is requested. Two samples
+// may be as little as 0.9 seconds apart, because a busy machine can delay a tick.
 func (w *Window) startSample(now time.Time) {
 	if n := len(w.samples); w.current.counters != nil && (n == 0 || w.current.takenAt.Sub(w.samples[n-1].takenAt) >= tickInterval*9/10) {
 		w.samples = append(w.samples[max(0, n+1-windowSeconds):], w.current)
@@ -34,9 +34,9 @@ func (w *Window) startSample(now time.Time) {
 	w.current = sample{now, map[string][]uint64{}}
 }
 
-// increase records the current values of the cumulative counters with the given name. It returns
-// how much each has grown during the window, and the window's length in seconds. If the window has
-// no earlier values yet, it returns counts and 0.
+// increase records counts as the current values of the named cumulative counters. It returns how
+// much each counter has grown during the window, and the window's length in seconds. If the window
+// has no earlier values yet, it returns counts unchanged and a length of 0.
 func (w *Window) increase(name string, counts []uint64) (delta []uint64, seconds float64) {
 	w.current.counters[name] = counts
 	if len(w.samples) == 0 || w.samples[0].counters[name] == nil {

@@ -37,7 +37,8 @@ func openPool(url string, dial pgconn.DialFunc) (*pgxpool.Pool, error) {
 	// Do not use prepared statements: behind pgbouncer, each transaction may run on a different
 	// server connection.
 	c.ConnConfig.DefaultQueryExecMode = pgx.QueryExecModeExec
-	c.ConnConfig.RuntimeParams["client_encoding"] = "UTF8" // the default is the database's encoding
+	// By default, the client encoding would be the database's encoding.
+	c.ConnConfig.RuntimeParams["client_encoding"] = "UTF8"
 	if c.ConnConfig.RuntimeParams["application_name"] == "" {
 		c.ConnConfig.RuntimeParams["application_name"] = "forebay outbox"
 	}
@@ -97,8 +98,8 @@ func toPrintableASCII(problem string) string {
 	}, problem)
 }
 
-// asConfigError returns err with advice for the operator if it is a database error that retrying
-// cannot fix, and nil for any other error.
+// asConfigError checks whether err is a database error that retrying cannot fix. If so, it returns
+// err with advice for the operator added. Otherwise it returns nil.
 func asConfigError(err error) error {
 	pgErr, ok := errors.AsType[*pgconn.PgError](err)
 	switch {

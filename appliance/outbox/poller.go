@@ -26,7 +26,7 @@ const (
 	maxConcurrentBatches = 8 // each batch uses one database connection
 	maxBatchRows         = 50
 
-	batchTimeBudget = time.Second // a batch sends no more requests after this time
+	batchTimeBudget = time.Second // a batch stops sending requests after running this long
 	requestTimeout  = 10 * time.Second
 	batchTimeout    = 30 * time.Second
 
@@ -52,10 +52,12 @@ type Config struct {
 
 // Poller moves messages from an outbox table to Forebay. Any number of pollers may share one table.
 type Poller struct {
-	cfg         Config
-	pool        *pgxpool.Pool
-	client      *http.Client
-	pausedUntil map[string]time.Time // by account; used only by Run's goroutine
+	cfg    Config
+	pool   *pgxpool.Pool
+	client *http.Client
+	// pausedUntil maps each paused account to the end of its pause. Only Run's goroutine uses the
+	// map.
+	pausedUntil map[string]time.Time
 }
 
 // New validates the URLs and returns a Poller. No connection is opened until Run.
@@ -192,8 +194,9 @@ func (p *Poller) processBatch(ctx context.Context, batch *accountBatch) error {
 	return postErr
 }
 
-// postRows posts rows until a request fails or is temporarily rejected, or batchTimeBudget is used
-// up. It queues the resulting DELETE and UPDATE statements in changes.
+// postRows submits outbox rows to Forebay. It stops when a request fails or is temporarily
+// rejected, or when batchTimeBudget is used up. It adds the resulting DELETE and UPDATE statements
+// to the changes batch.
 func (p *Poller) postRows(ctx context.Context, batch *accountBatch, rows []row, changes *pgx.Batch) error {
 	start := time.Now()
 	for _, pending := range rows {

@@ -18,17 +18,17 @@ import (
 )
 
 const (
-	// expectContinueThreshold is the body size above which a request is sent with Expect:
-	// 100-continue. Otherwise, if Forebay closed the connection while an oversized body was being
-	// written, its error response could be lost.
+	// expectContinueThreshold is the body size above which a request has the header "Expect:
+	// 100-continue". Without that header, Forebay could close the connection while the poller is
+	// still writing an oversized body, and the poller could miss Forebay's error response.
 	expectContinueThreshold = 16 << 10
 	maxResponseBytes        = 1 << 20
 
-	// defaultRetryAfter is how long an account is paused after a temporary rejection without a
-	// Retry-After header, such as for a suspended account.
+	// defaultRetryAfter is how long the poller pauses an account after a temporary rejection that
+	// has no Retry-After header. The rejection of a suspended account is an example.
 	defaultRetryAfter = 5 * time.Second
-	// maxRetryAfter caps the pause that Retry-After requests. An exhausted monthly quota may ask
-	// for weeks, but the account may be upgraded at any time.
+	// maxRetryAfter caps the pause that a Retry-After header asks for. When a monthly quota is
+	// exhausted, the header may ask for weeks, but the account's plan may be upgraded at any time.
 	maxRetryAfter = time.Minute
 )
 
@@ -46,11 +46,13 @@ func isPermanentRejection(rejection *problem.Problem) bool {
 	return slices.Contains(permanentRejectionCodes, rejection.Code)
 }
 
-// postRow submits a row. It returns nil, nil if Forebay accepted the message, and the problem if
-// Forebay rejected it. After an error, it is unknown whether the message was accepted.
+// postRow submits an outbox row to Forebay. It returns (nil, nil) if Forebay accepted the message,
+// and a Problem if Forebay rejected it. If the error is not nil, it is unknown whether the message
+// was accepted.
 func (p *Poller) postRow(ctx context.Context, account string, pending row) (*problem.Problem, error) {
 	if _, valid := message.ParseAccountName(account); !valid && account != "" {
-		// Reject the row locally: an invalid name may not even be a valid header value.
+		// Reject the row without sending a request, because an invalid account name may not even be
+		// a valid HTTP header value.
 		return problem.New(problem.Invalid, "The account "+message.NameRule+"."), nil
 	}
 	body := strings.NewReader(pending.Message)
@@ -76,9 +78,9 @@ func (p *Poller) postRow(ctx context.Context, account string, pending row) (*pro
 	return readResponse(response)
 }
 
-// readResponse interprets a response, and trusts it only if its body is in Forebay's format. Rows
-// must not be deleted because some other server at the URL responds with 202, or marked as rejected
-// because a proxy responds with 403.
+// readResponse interprets a response, but trusts it only if its body is in Forebay's format.
+// Otherwise a 202 from some other server at the URL would delete outbox rows, and a 403 from a
+// proxy would mark them as rejected.
 func readResponse(response *http.Response) (*problem.Problem, error) {
 	body, err := io.ReadAll(io.LimitReader(response.Body, maxResponseBytes))
 	if err != nil {

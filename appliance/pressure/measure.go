@@ -15,8 +15,8 @@ import (
 const (
 	// The backlog age signal reaches 100 % at this multiple of alerts.backlog_age.
 	backlogAgeLimitFactor = 10
-	// slowBatchThreshold is the time to store one batch at which the store signal reaches 100 %.
-	// The drain makes its batches smaller long before they take this long.
+	// slowBatchThreshold scales the store's pressure signal: the signal reaches 100 % when storing
+	// one batch takes this long. The drain shrinks its batches long before that point.
 	slowBatchThreshold = 3 * time.Second
 )
 
@@ -40,7 +40,8 @@ func Measure(
 	r[SignalBacklog].Thresholds.Elevated = float64(buffer.BackpressureThreshold) / float64(buffer.Capacity)
 	setReading(SignalWAL, float64(stats.DiskBytes), float64(buffer.MaxDiskBytes),
 		"%s of %s (buffer.max_disk_bytes)", truncateToMiB(stats.DiskBytes), buffer.MaxDiskBytes)
-	// The WAL's effective minimum, which may exceed the configured one.
+	// Use the minimum free disk space that the WAL enforces, which may exceed the configured
+	// minimum.
 	minFree := int64(l.Limits().MinFreeDiskBytes)
 	setReading(SignalDisk, float64(minFree), float64(max(stats.FreeBytes, minFree)),
 		"%s free, %s reserved (buffer.min_free_disk_bytes)",

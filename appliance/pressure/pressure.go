@@ -44,12 +44,12 @@ const (
 // Signal identifies one of the measurements that determine the pressure level.
 type Signal uint8
 
-// The signals.
+// The signals that are measured to determine the pressure level.
 const (
 	SignalBacklog    Signal = iota // messages waiting in the WAL, relative to buffer.capacity
 	SignalWAL                      // size of the WAL, relative to buffer.max_disk_bytes
-	SignalDisk                     // buffer.min_free_disk_bytes, relative to the free disk space
-	SignalMemory                   // process memory, relative to memory.limit
+	SignalDisk                     // buffer.min_free_disk_bytes divided by the free disk space
+	SignalMemory                   // process memory, relative to the setting memory.limit
 	SignalBacklogAge               // age of the oldest waiting message
 	SignalStore                    // duration of the last batch written to the store
 	// Connections with a request in flight, relative to http.max_connections.
@@ -57,19 +57,19 @@ const (
 	numSignals
 )
 
-// String returns the signal's name as used in metrics and in the status.
+// String returns the signal's name as used in metrics and in the node's status report.
 func (s Signal) String() string {
 	return [numSignals]string{"backlog", "wal", "disk", "memory", "age", "store", "connections"}[s]
 }
 
-// maxLevels holds the highest level that each signal's thresholds can cause; see the package
-// comment.
+// maxLevels holds, for each signal, the highest pressure level that the signal can cause by
+// crossing its thresholds. See the package comment.
 var maxLevels = [numSignals]httpapi.Pressure{
 	SignalBacklog: Elevated, SignalWAL: Critical, SignalDisk: Critical, SignalMemory: Critical, SignalBacklogAge: Elevated, SignalStore: Elevated, SignalConnections: High}
 
-// A signal drops to a lower pressure level only when it is this fraction below the current level's
-// threshold, so that the level does not flap. The backlog gets a wider margin, because it rises and
-// falls with every batch.
+// A signal drops to a lower pressure level only when its value is below the current level's
+// threshold by the fraction hysteresis, so that the level does not flap. The backlog signal gets a
+// wider margin, because the backlog rises and falls with every batch.
 const (
 	hysteresis        = 1.0 / 16
 	backlogHysteresis = 1.0 / 8
@@ -78,15 +78,16 @@ const (
 // defaultThresholds applies to signals that have no configured thresholds.
 var defaultThresholds = config.Thresholds{Elevated: 0.70, High: 0.85, Critical: 0.95}
 
-// Reading is one measurement of a signal.
+// Reading is one measurement of a pressure signal, such as memory or disk usage.
 type Reading struct {
 	Value float64 // fraction of the signal's limit
-	// The memory limit is reached, so no message may be accepted; memory signal only.
+	// Full means that the memory limit has been reached, so no message may be accepted. Only the
+	// memory signal sets Full.
 	Full       bool
 	Detail     string            // human-readable description of the underlying values
 	Thresholds config.Thresholds // the zero value means defaultThresholds
 
-	// Set by the Gauge:
+	// The Gauge sets Signal and Level.
 
 	Signal Signal
 	Level  httpapi.Pressure // the level that this signal would cause on its own
@@ -230,9 +231,9 @@ func (g *Gauge) Status() (readings []Reading, since time.Time) {
 
 const reclaimInterval = 5 * time.Second
 
-// ReclaimMemory periodically forces a garbage collection while memory pressure is above Normal,
-// until ctx is canceled. The collector otherwise runs only as more memory is allocated, so garbage
-// could keep the node rejecting messages.
+// ReclaimMemory periodically forces a garbage collection while memory pressure is above Normal. It
+// runs until ctx is canceled. On its own, the collector runs only as more memory is allocated, so
+// uncollected garbage could make the node go on rejecting messages.
 func (g *Gauge) ReclaimMemory(ctx context.Context) error {
 	return retry.Repeat(ctx, reclaimInterval, reclaimInterval, func() {
 		if g.SignalLevel(SignalMemory) > Normal {

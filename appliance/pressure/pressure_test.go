@@ -23,8 +23,9 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// TestEachSignalReachesItsMaxLevel checks that each signal reaches its maximum level and no higher,
-// and leaves a level only after falling clearly below the threshold.
+// TestEachSignalReachesItsMaxLevel checks that each signal can raise the pressure to that signal's
+// maximum level, and no higher. The level must drop only after the signal has fallen clearly below
+// the level's threshold.
 func TestEachSignalReachesItsMaxLevel(t *testing.T) {
 	for signal := range numSignals {
 		var s Readings
@@ -77,10 +78,11 @@ func TestProperty05_WindowBackpressure(t *testing.T) {
 	})
 }
 
-// TestProperty04_MemoryShedsFirst checks that load shedding keeps memory use within its limit:
-// non-critical messages are rejected before the limit is reached, and all messages at the limit.
-// The model assumes that the messages accepted between two samples use a bounded fraction of the
-// memory. As a control, a steady full load must exceed the limit without load shedding.
+// TestProperty04_MemoryShedsFirst checks that load shedding keeps memory use within its limit.
+// Non-critical messages are rejected before the limit is reached, and all messages are rejected at
+// the limit. The test's model assumes that the messages accepted between two memory samples use a
+// bounded fraction of the memory. As a control, the test checks that a steady full load does exceed
+// the limit when there is no load shedding.
 func TestProperty04_MemoryShedsFirst(t *testing.T) {
 	// simulate returns the fraction of the memory limit that the load would use without load
 	// shedding.

@@ -44,20 +44,21 @@ const (
 	hugePageHeapBytes = 640 << 20
 )
 
-// SetSoftMemoryLimit sets the runtime's soft memory limit just below the Elevated threshold, so
-// that garbage is collected before it causes pressure. GOMEMLIMIT takes precedence.
+// SetSoftMemoryLimit sets the Go runtime's soft memory limit just below the memory use at which
+// pressure becomes Elevated, so that uncollected garbage does not raise the pressure level. It does
+// nothing if the environment variable GOMEMLIMIT is set.
 func SetSoftMemoryLimit(cfg config.Config, getenv func(string) string) {
 	if getenv("GOMEMLIMIT") == "" {
 		debug.SetMemoryLimit(int64(0.9 * cfg.Memory.Elevated * float64(cfg.Memory.Limit)))
 	}
 }
 
-// TuneRuntime tunes the Go runtime for a process that runs a single node. GOMEMLIMIT, GOGC and
-// GOMAXPROCS take precedence.
+// TuneRuntime tunes the Go runtime for a process that runs a single node. The environment variables
+// GOMEMLIMIT, GOGC and GOMAXPROCS take precedence.
 //
 // The garbage collector runs somewhat more often than by default, which saves a fifth of the memory
-// for about 2% of CPU time. Running it less often more than doubled memory use and saved no time,
-// because touching fresh memory costs as much as collecting.
+// and costs about 2% of CPU time. In measurements, running the collector less often more than
+// doubled memory use and saved no time, because touching fresh memory costs as much as collecting.
 func TuneRuntime(cfg config.Config, getenv func(string) string) {
 	SetSoftMemoryLimit(cfg, getenv)
 	if getenv("GOGC") == "" {
@@ -67,19 +68,22 @@ func TuneRuntime(cfg config.Config, getenv func(string) string) {
 		runtime.GOMAXPROCS(badgerfile.MinProcs)
 	}
 	// Request transparent huge pages for the heap, because the kernel may provide them only after
-	// madvise. The code below allocates a large range, marks it and frees it; the heap grows from
-	// its lowest address, so it will reuse that range. Skip this if the memory limit is small,
-	// because huge pages would waste too much of it.
+	// madvise. The code below allocates a large address range, marks the range with madvise, and
+	// frees it. The heap grows upward from its lowest address, so the heap will reuse that range.
+	// Skip all this if the memory limit is small, because huge pages would then waste too much
+	// memory.
 	if cfg.Memory.Limit < 4*hugePageHeapBytes {
 		return
 	}
-	// Unlike make, Grow does not zero the memory, which would make all of it resident.
+	// Allocate with Grow, because Grow does not zero the memory. The built-in make would zero it,
+	// and so make the whole range resident.
 	var heap strings.Builder
 	heap.Grow(hugePageHeapBytes)
 	heap.WriteByte(0)
 	adviseHugePages(unsafe.Slice(unsafe.StringData(heap.String()), hugePageHeapBytes))
 	runtime.KeepAlive(&heap)
-	// Collect now to reset the GC's target. A collection during the allocation above would have
-	// counted that memory as live, and delayed the next collection for too long.
+	// Run a collection now to reset the GC's target heap size. If a collection ran during the
+	// allocation above, it counted the allocated range as live. The next collection would then
+	// start far too late.
 	runtime.GC()
 }

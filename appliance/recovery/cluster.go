@@ -9,8 +9,9 @@ import (
 )
 
 // RecoverCluster turns this node into a single-voter cluster after the other nodes have been
-// permanently lost; see raftstate.Recover. The node must be stopped. The next start skips the check
-// for stale Raft state, because the state on disk may be older than the last recorded position.
+// permanently lost; see raftstate.Recover. The node must be stopped. On its next start, the node
+// skips the check for stale Raft state, because the state on disk may be older than the Raft index
+// recorded in the inventory file.
 func RecoverCluster(ctx context.Context, c config.Config) (lostNodes []uint16, err error) {
 	i, err := openInventory(c)
 	if err != nil {
@@ -18,7 +19,8 @@ func RecoverCluster(ctx context.Context, c config.Config) (lostNodes []uint16, e
 	}
 	defer i.Close()
 	raftConfig := c.RaftConfig()
-	raftConfig.Fatal = func(error) {} // no background task that could fail is running
+	// Does nothing, because no background task runs that could call Fatal.
+	raftConfig.Fatal = func(error) {}
 	if lostNodes, err = raftstate.Recover(ctx, raftConfig); err == nil {
 		err = i.skipChecksAtNextStart(ctx, componentRaft)
 	}
@@ -26,8 +28,8 @@ func RecoverCluster(ctx context.Context, c config.Config) (lostNodes []uint16, e
 }
 
 // checkAccountsExistElsewhere returns an error if discarding this node's Raft state would lose
-// accounts. source tells the operator where the node will get the accounts from; it is empty if
-// there are no accounts to lose.
+// accounts. The result source is text for the operator, such as "from node 2", that says where this
+// node will get the accounts back from. It is empty if there are no accounts to lose.
 func (i *inventory) checkAccountsExistElsewhere(ctx context.Context) (source string, err error) {
 	node, err := raftstate.FindStateSource(ctx, i.cfg.RaftConfig())
 	switch {
@@ -40,7 +42,7 @@ func (i *inventory) checkAccountsExistElsewhere(ctx context.Context) (source str
 	return source, nil
 }
 
-// hasPeers reports whether c lists other nodes, which also hold the accounts.
+// hasPeers reports whether c lists other nodes. Such nodes have their own copies of the accounts.
 func hasPeers(c config.Config) bool {
 	for node := range c.Cluster.Peers {
 		if node != c.NodeID {

@@ -15,13 +15,13 @@ import (
 	"forebay/wal/message"
 )
 
-// DataDir is a locked data directory. It stops the node from starting if data that was present at
-// the last start is missing or stale.
+// DataDir is a locked data directory. It prevents the node from starting if data that was present
+// at the previous start is now missing or out of date.
 type DataDir struct {
 	*inventory
 	logger *slog.Logger
 
-	// Set by CheckNotStale:
+	// CheckNotStale sets the following fields.
 	wal     *wal.Log
 	cluster *raftstate.Node
 	// formerStoreLastSeq is the last sequence number in the embedded store if the node has switched
@@ -29,9 +29,10 @@ type DataDir struct {
 	formerStoreLastSeq uint64
 }
 
-// Open locks the data directory and returns an error if one of its components is missing. It must
-// be called before the components are opened, because each would silently initialize an empty
-// directory. If the returned DataDir is not nil, the caller must close it, even after an error.
+// Open locks the data directory and returns an error if one of the directory's components is
+// missing. Open must be called before the components are opened, because a missing component would
+// silently start over with an empty directory. If the returned DataDir is not nil, the caller must
+// close it, even after an error.
 func Open(c config.Config, logger *slog.Logger) (*DataDir, error) {
 	i, err := openInventory(c)
 	if err != nil {
@@ -44,17 +45,19 @@ func Open(c config.Config, logger *slog.Logger) (*DataDir, error) {
 	return &DataDir{inventory: i, logger: logger}, err
 }
 
-// CheckNotStale returns an error if the WAL, the Raft state or the embedded store is older than it
-// was at the last run. That means that it was replaced by an older copy or has lost its newest
-// file. The embedded store's last position is recorded in the WAL, and the other two in the
-// inventory file. The store must not be open yet.
+// CheckNotStale returns an error if the WAL, the Raft state or the embedded store is behind the
+// position that it had reached in the last run. Such a component was replaced by an older copy or
+// has lost its newest file. The embedded store's last position is recorded in the WAL. The last
+// positions of the WAL and the Raft state are recorded in the inventory file. The store must not be
+// open yet.
 func (d *DataDir) CheckNotStale(log *wal.Log, cluster *raftstate.Node) (err error) {
 	d.wal, d.cluster = log, cluster
 	if d.formerStoreLastSeq, err = checkFormerStore(d.cfg); err != nil {
 		return err
 	}
-	// A new or restored WAL continues after the recorded sequence number. This write also happens
-	// on the first start, so a WAL that has been opened is never empty.
+	// A new or restored WAL continues after the sequence number recorded in d.watermarks. AdvanceTo
+	// also writes to the WAL on the node's first start, so a WAL that has been opened is never
+	// empty.
 	if recorded := d.watermarks[componentWAL]; recorded.Any {
 		if err := log.AdvanceTo(context.Background(), recorded.SeqPosition); err != nil {
 			return err
@@ -89,8 +92,9 @@ func (d *DataDir) CheckNotStale(log *wal.Log, cluster *raftstate.Node) (err erro
 	return d.advanceSequencePast(context.Background(), lastIssuedInCheckpoint(checkpoint, d.cfg.NodeID))
 }
 
-// MarkOpened records in the inventory file that the WAL, the Raft state and the store now exist,
-// and their current positions. The next start then fails if one of them is missing or older.
+// MarkOpened records in the inventory file that the WAL, the Raft state and the store now exist. It
+// also records the current position of each. The next start then fails if one of the three is
+// missing or is behind its recorded position.
 func (d *DataDir) MarkOpened() error {
 	err := d.savePositions()
 	// A failed write, for example on a full disk, does not prevent startup if the existing
@@ -109,15 +113,16 @@ func (d *DataDir) savePositions() error {
 		databaseMarker: {Any: !d.cfg.UsesEmbeddedStore()},
 	}
 	if d.cfg.UsesEmbeddedStore() {
-		// Do not require the store at the next start if it has no data yet, which can happen on a
-		// full disk.
+		// If the store has no data yet, which can happen on a full disk, the next start must not
+		// require the store to be present.
 		watermarks[componentStore] = watermark{Any: !hasData(d.cfg, componentStore)}
 	}
 	return d.saveWatermarks(watermarks)
 }
 
 // RecordPositions writes the WAL's last sequence number and the applied Raft index to the inventory
-// file, so that the next start rejects an older copy of either. Errors are logged.
+// file, so that the next start rejects an older copy of the WAL or of the Raft state. Errors are
+// logged.
 func (d *DataDir) RecordPositions() {
 	if err := d.savePositions(); err != nil {
 		d.warnInventoryNotSaved(err)

@@ -10,9 +10,9 @@ import (
 	"forebay/appliance/config"
 )
 
-// TestStartSucceedsAfterCrashDuringFirstStart simulates a crash during the first start, after the
-// Raft state was created but before the WAL. The next start must succeed. If the inventory file is
-// deleted, the same directory looks like data loss and must be rejected.
+// TestStartSucceedsAfterCrashDuringFirstStart simulates a crash during a node's first start, after
+// the Raft state was created but before the WAL was created. The next start must succeed. Without
+// its inventory file, the same data directory appears to have lost data and must be rejected.
 func TestStartSucceedsAfterCrashDuringFirstStart(t *testing.T) {
 	c := config.Config{NodeID: 1, DataDir: t.TempDir()}
 	start := func() error {

@@ -18,7 +18,8 @@ const staleCopyReason = "is an older copy or belongs to another node: it is behi
 // start but has none configured now. The messages in that database would never be delivered.
 func (i *inventory) databaseUnconfiguredError() error {
 	flag := "--empty"
-	// An embedded store remains from before the switch to the database.
+	// If the data directory still has an embedded store from before the node switched to
+	// PostgreSQL, suggest continuing with that store.
 	if hasData(i.cfg, componentStore) {
 		flag = "--as-is"
 	}
@@ -28,13 +29,13 @@ func (i *inventory) databaseUnconfiguredError() error {
 		"in the database: `forebay restore --component store %s`", flag)
 }
 
-// componentError returns a startup error that says what is wrong with a component and lists the
-// remedies, least destructive first. stale means that the component is usable, but is an older copy
-// or belongs to another node.
+// componentError returns a startup error that says what is wrong with a component's data and lists
+// the remedies, least destructive first. stale means that the data is readable, but is outdated or
+// belongs to another node.
 func componentError(c config.Config, component string, stale bool, reason string) error {
 	asIsAdvice := ""
-	// Do not suggest keeping stale Raft state in a cluster, because the node could have forgotten a
-	// vote.
+	// In a cluster, do not suggest continuing with stale Raft state. That state could lack a vote
+	// that the node has already cast.
 	if stale && !(component == componentRaft && hasPeers(c)) {
 		asIsAdvice = fmt.Sprintf("To continue with the existing data: `forebay restore "+
 			"--component %s --as-is`. ", component)
@@ -70,8 +71,8 @@ func describeDataLoss(component string) string {
 }
 
 // ExplainStartupError adds recovery advice to a startup error in two cases: the Raft state is
-// corrupt, or the process has no permission to read its data. Without advice on the permissions, an
-// operator might assume corruption and reinitialize intact data. Other errors are returned
+// corrupt, or the process has no permission to read its data. In the second case, an operator
+// without advice might assume corruption and reinitialize intact data. Other errors are returned
 // unchanged.
 func ExplainStartupError(c config.Config, err error) error {
 	if errors.As(err, new(*storage.CorruptError)) {

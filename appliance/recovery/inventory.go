@@ -25,8 +25,8 @@ const (
 	componentWAL   = "wal"   // the write-ahead log
 	componentStore = "store" // the embedded store, if used
 
-	// databaseMarker is not a component but an extra key in the inventory file. Its watermark has
-	// Any set if messages are stored in PostgreSQL.
+	// databaseMarker is an extra key in the inventory file that does not name a component. In the
+	// watermark under this key, the field Any is true if messages are stored in PostgreSQL.
 	databaseMarker = "database"
 )
 
@@ -59,16 +59,18 @@ func hasData(c config.Config, component string) bool {
 	return badgerfile.HasDataFiles(dir)
 }
 
-// An inventory records, in the file INVENTORY, which components a data directory has. Each
-// component silently initializes an empty directory, so without the inventory the loss of a whole
-// component would go unnoticed.
+// An inventory records, in the file INVENTORY, which components a data directory has. A component
+// that finds its directory empty silently starts afresh, so without the inventory the loss of a
+// whole component would go unnoticed.
 //
-// The file is written before the first component is created. Data without an inventory therefore
-// means that the inventory was lost; in that case all components must be present, and the file is
-// rewritten. An inventory is not safe for concurrent use.
+// The file is written before the first component is created. If a data directory has data but no
+// INVENTORY file, the file must therefore have been lost. In that case all components must be
+// present, and the file is rewritten.
+//
+// An inventory is not safe for concurrent use.
 type inventory struct {
 	cfg        config.Config
-	dirID      string               // see resolveDirID
+	dirID      string               // identifies the data directory; see resolveDirID
 	watermarks map[string]watermark // last recorded position of each component in use, by name
 	unlock     func()
 }
@@ -78,8 +80,9 @@ type inventory struct {
 // watermark is an older copy.
 type watermark struct {
 	message.SeqPosition
-	// Any disables the startup checks for the component: the next start accepts any data, or none.
-	// It is set if the component is new, or if an operator has restored or reinitialized it.
+	// Any disables the startup checks for the component: the next start accepts whatever data the
+	// component has, even no data. Any is set if the component is new, or if an operator has
+	// restored or reinitialized the component.
 	Any bool
 }
 
@@ -111,8 +114,8 @@ func openInventory(c config.Config) (*inventory, error) {
 	case err != nil && !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, disk.ErrCorrupt):
 		unlock()
 		return nil, err
-	// There is data but no usable inventory file, so the file was lost. Require every component to
-	// be present.
+	// The directory has data but no usable inventory file, so the inventory file must have been
+	// lost. Require every component to be present.
 	case slices.ContainsFunc(components, func(component string) bool { return hasData(c, component) }):
 		for _, component := range components {
 			i.watermarks[component] = watermark{}
@@ -126,8 +129,9 @@ func openInventory(c config.Config) (*inventory, error) {
 	return i, nil
 }
 
-// resolveDirID returns the ID of a data directory. It keeps recordedID unless the directory is a
-// copy, which is detected by its different inode number and gets a new ID.
+// resolveDirID returns the ID of a data directory. That is recordedID, unless the directory is a
+// copy of the original, in which case it gets a new ID. A copy is recognized by its different inode
+// number.
 func resolveDirID(dir, recordedID string) string {
 	var stat syscall.Stat_t
 	_ = syscall.Stat(dir, &stat) // cannot fail: the directory is open
@@ -174,7 +178,8 @@ func (i *inventory) requiresAllComponents() bool {
 	return !slices.ContainsFunc(activeComponents(i.cfg), func(component string) bool { return i.watermarks[component].Any })
 }
 
-// saveWatermarks updates the watermarks of the given components and writes the inventory file.
+// saveWatermarks updates the watermarks (last recorded positions) of the given data directory
+// components, and writes the inventory file.
 func (i *inventory) saveWatermarks(watermarks map[string]watermark) error {
 	next := maps.Clone(i.watermarks)
 	maps.Copy(next, watermarks)

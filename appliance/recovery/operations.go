@@ -69,10 +69,10 @@ func (v *Verifier) verifyLocally(ctx context.Context, req admin.NodeRequest) (an
 	return v.VerifyNode(ctx, node, since)
 }
 
-// handleVerify asks the requested node to verify its own messages. If that node is unreachable or
-// was removed, its messages are in the shared store and in WAL replicas on other nodes. In that
-// case every node runs the verification, and the result with the fewest missing messages is
-// returned.
+// handleVerify asks the node named in the request to verify its own messages. If that node is
+// unreachable or was removed, its messages are in the shared store and in WAL replicas on other
+// nodes. In that case all reachable nodes verify those messages, and handleVerify returns the
+// result with the fewest missing messages.
 func (v *Verifier) handleVerify(req *admin.Request, sharedStore bool) (any, error) {
 	node, since, err := v.parseQuery(req.HTTP.URL.Query())
 	if err != nil {
@@ -105,8 +105,8 @@ func (v *Verifier) handleVerify(req *admin.Request, sharedStore bool) (any, erro
 }
 
 // bestVerification returns the result with the fewest missing messages. Ties go to the result that
-// covers the most messages. Otherwise a node without WAL replicas could win, because it knows of no
-// messages and so reports none missing.
+// covers the most messages. Without this tie-break, a node that has no WAL replicas could win: it
+// knows of no messages, so it reports none missing.
 func bestVerification(results []Verification) Verification {
 	return slices.MinFunc(results, func(a, b Verification) int {
 		return cmp.Or(cmp.Compare(a.Missing, b.Missing), cmp.Compare(b.Accepted, a.Accepted))

@@ -5,8 +5,8 @@ import (
 )
 
 // TestBestVerificationPrefersNodeWithReplicas checks which result is chosen when all nodes verify
-// the messages of a lost node. The node that holds the lost node's WAL replicas must win, whether
-// it responds first or last.
+// the messages of a lost node. The chosen result must come from the node that holds the lost node's
+// WAL replicas, whether that node responds first or last.
 func TestBestVerificationPrefersNodeWithReplicas(t *testing.T) {
 	follower := Verification{Accepted: 50, Pending: 50}
 	for name, other := range map[string]Verification{

@@ -23,7 +23,7 @@ import (
 const restoreTimeout = time.Minute
 
 // restoreOrder lists the components in the order in which they are restored. The WAL comes after
-// the store, because its sequence numbers continue after the store's highest.
+// the store, because the WAL must continue from the highest sequence number in the store.
 var restoreOrder = []string{componentStore, componentRaft, componentWAL}
 
 // RestoreOptions selects what Restore replaces, and with what.
@@ -31,7 +31,8 @@ type RestoreOptions struct {
 	Component  string // "raft", "wal" or "store"; empty means all components in the backup
 	BackupFile string // the backup to restore from
 	Empty      bool   // reinitialize the component instead of restoring it
-	AsIs       bool   // accept the existing data instead, even if it is stale or partly corrupt
+	// Instead of restoring, accept the existing data, even if it is stale or partly corrupt.
+	AsIs bool
 
 	// LoseAccounts allows the Raft state to be reinitialized even if no other node has the
 	// accounts.
@@ -50,12 +51,13 @@ type RestoreResult struct {
 	DataLoss string `json:"data_loss,omitzero"`
 }
 
-// Restore replaces the data directory of a stopped node, or one component of it, and moves the old
-// data aside. A backup is verified before anything is changed. A restored WAL continues after the
-// highest sequence number in the store, so a configured database must be reachable.
+// Restore replaces the data directory of a stopped node, or one component of that directory, and
+// moves the old data aside. A backup is verified before anything is changed. A restored WAL
+// continues its sequence numbers after the highest one in the store. If a database is configured,
+// it must therefore be reachable.
 //
-// In a cluster, a node keeps its existing accounts: they are newer than those in the backup, and
-// the other nodes have them too.
+// In a cluster, the node keeps its existing accounts, because they are newer than the accounts in
+// the backup and the other nodes have them too.
 func Restore(ctx context.Context, cfg config.Config, opts RestoreOptions) (result RestoreResult, err error) {
 	components, b := restoreOrder, &backupFile{}
 	if opts.BackupFile != "" {
@@ -84,8 +86,8 @@ func Restore(ctx context.Context, cfg config.Config, opts RestoreOptions) (resul
 		result.AccountsSource = "from another node or, if all nodes were restored, from the " +
 			"newest backup once all nodes have started"
 	}
-	// A restored WAL needs the store's last sequence number, so check that it can be read before
-	// changing anything.
+	// A restored WAL continues after the store's last sequence number. Before changing anything,
+	// check that this number can be read from the store.
 	if slices.Contains(components, componentWAL) && !opts.AsIs && (opts.Component != "" || !cfg.UsesEmbeddedStore()) {
 		if _, err := lastIssuedOffline(ctx, cfg); err != nil {
 			return result, err
@@ -150,8 +152,8 @@ func (i *inventory) replaceComponents(
 	return err
 }
 
-// restoreComponent restores one component into its directory, which must be empty. The summary is
-// meaningful only for the WAL.
+// restoreComponent restores one component into its directory, which must be empty. The returned
+// summary is meaningful only if the component is the WAL.
 func (b *backupFile) restoreComponent(
 	ctx context.Context, inv *inventory, component string,
 ) (s wal.Summary, err error) {
@@ -173,8 +175,8 @@ func (b *backupFile) restoreComponent(
 	return s, err
 }
 
-// acceptAsIs lets the next start use the readable data of a component. If the component was corrupt
-// and had to be salvaged, movedTo is where the original was moved.
+// acceptAsIs allows the node to start with whatever data of the component is still readable. If the
+// data was corrupt and had to be salvaged, movedTo is the new location of the corrupt original.
 func (i *inventory) acceptAsIs(ctx context.Context, component string) (movedTo string, err error) {
 	dir := componentDir(i.cfg, component)
 	if !hasData(i.cfg, component) {
@@ -188,7 +190,7 @@ func (i *inventory) acceptAsIs(ctx context.Context, component string) (movedTo s
 		}
 		movedTo = s.CorruptDir
 	// An old copy of the store does not record which messages were sent after the copy was made. To
-	// avoid duplicates, pause delivery until an operator releases it.
+	// avoid sending them twice, pause delivery until an operator releases the messages.
 	case componentStore:
 		var store *embedded.Store
 		if store, err = openEmbeddedStore(i.cfg); err == nil {
@@ -203,8 +205,8 @@ func (i *inventory) acceptAsIs(ctx context.Context, component string) (movedTo s
 	return movedTo, i.skipChecksAtNextStart(ctx, component)
 }
 
-// salvageStore builds a new embedded store from the readable data of a corrupt one, which is kept
-// in movedTo.
+// salvageStore builds a new embedded store from the readable data of the corrupt store. The corrupt
+// store is kept in the directory movedTo.
 func (i *inventory) salvageStore(ctx context.Context) (movedTo string, err error) {
 	movedTo, err = i.moveAside([]string{componentStore}, i.watermarks)
 	if err != nil {
@@ -217,8 +219,9 @@ func (i *inventory) salvageStore(ctx context.Context) (movedTo string, err error
 	return movedTo, nil
 }
 
-// skipChecksAtNextStart disables the next start's checks for missing or stale data in the component. For
-// the WAL, it also records the last issued sequence number, so that numbering continues after it.
+// skipChecksAtNextStart makes the node skip its checks for missing or stale data in the component
+// the next time it starts. If the component is the WAL, the last issued sequence number is recorded
+// too, so that new sequence numbers continue after that number.
 func (i *inventory) skipChecksAtNextStart(ctx context.Context, component string) error {
 	m := watermark{Any: true}
 	if component == componentWAL {
@@ -239,8 +242,9 @@ func (i *inventory) skipChecksAtNextStart(ctx context.Context, component string)
 	return i.saveWatermarks(watermarks)
 }
 
-// moveAside moves components into a new pre-restore directory, from which an operator can move them
-// back. movedTo is empty if none of the components exists.
+// moveAside moves the given components of the data directory into a new pre-restore directory, from
+// which an operator can move them back. movedTo is that directory, or empty if none of the
+// components exists.
 func (i *inventory) moveAside(components []string, watermarks map[string]watermark) (movedTo string, err error) {
 	existing := slices.DeleteFunc(slices.Clone(components), func(component string) bool {
 		_, err := os.Stat(componentDir(i.cfg, component))
@@ -267,9 +271,9 @@ func (i *inventory) moveAside(components []string, watermarks map[string]waterma
 	return movedTo, nil
 }
 
-// PreserveOwner runs the write function and then repairs file ownership. If the process runs as
-// root, all files in dir and extraDirs are given to the owner of dir, so that the service user can
-// still read them.
+// PreserveOwner calls write and then repairs file ownership. If the process runs as root, the owner
+// of dir becomes the owner of all files in dir and extraDirs, so that the service user can still
+// read them.
 func PreserveOwner(dir string, write func() error, extraDirs ...string) error {
 	info, err := os.Stat(dir)
 	if err != nil || os.Geteuid() != 0 {

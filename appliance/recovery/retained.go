@@ -12,18 +12,20 @@ import (
 // failover loses the most recent messages, they can then be stored again from the WAL.
 const blockRetention = time.Minute
 
-// retainedBlocks deletes old WAL blocks (batches of messages). The WAL keeps a block for a while
-// after all its messages are stored, in case a database failover loses them.
+// retainedBlocks deletes old WAL blocks (batches of messages). The WAL retains a block for a while
+// after all the block's messages are stored, in case a database failover loses those messages.
 type retainedBlocks struct {
 	wal        *wal.Log
 	candidates []message.ID // the blocks to delete next
-	listedAt   time.Time    // when candidates was collected
+	listedAt   time.Time    // when the list in candidates was made
 }
 
-// deleteIfSafeOrLowOnDisk deletes the blocks in b.candidates if that is safe or necessary, and then collects the
-// next candidates. It is safe once blockRetention has passed and sameDatabase is true, which means
-// that the database is up and has not failed over since a verification found nothing to recover
-// from the WAL. It is necessary if disk space is low.
+// deleteIfSafeOrLowOnDisk deletes the blocks in b.candidates and then collects the next candidates.
+// It does so only if disk space is low or deletion is safe.
+//
+// Deletion is safe if the candidates were collected more than blockRetention ago and sameDatabase
+// is true. sameDatabase means that a verification found nothing to recover from the WAL, that the
+// database has not failed over since then, and that the database is up.
 func (b *retainedBlocks) deleteIfSafeOrLowOnDisk(ctx context.Context, sameDatabase bool) {
 	stats := b.wal.Stats()
 	lowOnDisk := stats.Full || stats.DiskBytes > int64(b.wal.Limits().MaxDiskBytes)/2

@@ -18,10 +18,10 @@ const initSequenceTimeout = 5 * time.Second // how long a node with a new WAL wa
 // InitSequence chooses the first sequence number of a new WAL. It must be called before messages
 // are accepted.
 //
-// The database may hold messages that this node accepted with a previous WAL; numbering then
-// continues after them. If the database is down, or other nodes hold replicas of such messages, the
-// last number is unknown. Numbering then starts at the Unix time in nanoseconds, which is higher
-// than any earlier sequence number.
+// The database may hold messages that this node accepted with a previous WAL. Numbering then
+// continues after the sequence numbers of those messages. If the database is down, or other nodes
+// hold replicas of such messages, the last used sequence number is unknown. Numbering then starts
+// at the current Unix time in nanoseconds, which is higher than any earlier sequence number.
 func (d *DataDir) InitSequence(
 	ctx context.Context, store sink.Store, peersHaveReplicas func(context.Context) bool,
 ) error {
@@ -35,8 +35,8 @@ func (d *DataDir) InitSequence(
 	if err == nil {
 		stored, err = queryLastIssued(queryCtx, store, d.cfg.NodeID)
 	}
-	// Call peersHaveReplicas first, so that its wait for the other nodes happens even if the
-	// database query failed.
+	// peersHaveReplicas also waits for the other nodes. It comes first in the condition, so that
+	// this wait happens even if the database query failed.
 	if peersHaveReplicas(ctx) || err != nil {
 		stored.Seq = uint64(time.Now().UnixNano())
 	}
@@ -46,7 +46,7 @@ func (d *DataDir) InitSequence(
 // SyncSequenceWithDatabase waits for the database and then advances the WAL's sequence number past
 // the highest one that the database has for this node. It logs errors and always returns nil.
 func (d *DataDir) SyncSequenceWithDatabase(ctx context.Context, store sink.Store) error {
-	// Skip a new WAL, for which InitSequence chooses the first sequence number.
+	// A new WAL needs no synchronization, because InitSequence chooses its first sequence number.
 	if d.cfg.UsesEmbeddedStore() || sink.WaitUntilUp(ctx, store) != nil || d.wal.LastIssued().Seq == 0 {
 		return nil
 	}
@@ -54,7 +54,8 @@ func (d *DataDir) SyncSequenceWithDatabase(ctx context.Context, store sink.Store
 	if err == nil {
 		err = d.advanceSequencePast(ctx, stored)
 	}
-	// Only log the error; if the WAL itself failed, it stops the process.
+	// Logging the error is enough. If the cause is a WAL failure, that failure stops the process
+	// anyway.
 	if err != nil && ctx.Err() == nil {
 		d.logger.Warn("cannot check whether the database has newer messages from this node than "+
 			"the WAL", "err", err)
@@ -62,12 +63,14 @@ func (d *DataDir) SyncSequenceWithDatabase(ctx context.Context, store sink.Store
 	return nil
 }
 
-// advanceSequencePast makes the WAL continue numbering after the given position, which is this
-// node's highest in the store, so that no sequence number is used twice. The store can be ahead of
-// the WAL if the whole data directory is an older copy.
+// advanceSequencePast makes the WAL continue its sequence numbers after the position stored, so
+// that no sequence number is used twice. stored is the highest position that the store has for this
+// node. The store can be ahead of the WAL if the whole data directory was replaced with an older
+// copy.
 func (d *DataDir) advanceSequencePast(ctx context.Context, stored message.SeqPosition) error {
-	// Read the WAL's position after the store's. Every message passes through the WAL first, so in
-	// this order an up-to-date WAL never appears to be behind.
+	// Read the WAL's last sequence number only after the store's has been read. Every message
+	// passes through the WAL before it reaches the store, so with this order an up-to-date WAL
+	// never appears to be behind the store.
 	walSeq := d.wal.LastIssued().Seq
 	if stored.Seq <= walSeq {
 		return nil
@@ -78,13 +81,13 @@ func (d *DataDir) advanceSequencePast(ctx context.Context, stored message.SeqPos
 	return d.wal.AdvanceTo(ctx, stored)
 }
 
-// queryLastIssued returns the position of a node's last message in PostgreSQL.
+// queryLastIssued returns the sequence number and ID of a node's last message in PostgreSQL.
 func queryLastIssued(ctx context.Context, store sink.Store, node uint16) (message.SeqPosition, error) {
 	return store.(*postgres.Store).LastIssued(ctx, node)
 }
 
-// lastIssuedOffline returns the position of this node's last message in the store while the node is
-// stopped.
+// lastIssuedOffline returns the sequence number and ID of this node's last message in the store. It
+// is for use while the node is stopped.
 func lastIssuedOffline(ctx context.Context, cfg config.Config) (last message.SeqPosition, err error) {
 	if !cfg.UsesEmbeddedStore() {
 		if last, err = lastIssuedInDatabase(ctx, cfg); err != nil {

@@ -45,15 +45,17 @@ type Verification struct {
 	Accepted uint64 `json:"accepted"`
 	Stored   uint64 `json:"stored"`
 	Final    uint64 `json:"final"`
-	Pending  uint64 `json:"waiting"` // in the WAL and not yet in the store
+	Pending  uint64 `json:"waiting"` // messages that are in the WAL but not yet in the store
 	// RecoverableFromWAL counts messages that the store has lost but the WAL still retains. They
 	// will be stored again.
 	RecoverableFromWAL uint64 `json:"in_wal,omitzero"`
 	// WrittenOff counts the lost messages whose loss an operator has acknowledged with `forebay
 	// verify --write-off`.
-	WrittenOff  uint64   `json:"written_off,omitzero"`
-	Missing     uint64   `json:"missing"`               // in neither the WAL nor the store
-	MissingSeqs []uint64 `json:"missing_seqs,omitzero"` // at most maxListedMissing
+	WrittenOff uint64 `json:"written_off,omitzero"`
+	// Missing counts the messages that are in neither the WAL nor the store.
+	Missing uint64 `json:"missing"`
+	// MissingSeqs lists the sequence numbers of up to maxListedMissing missing messages.
+	MissingSeqs []uint64 `json:"missing_seqs,omitzero"`
 
 	missingRanges []seqRange // all missing sequence numbers
 }
@@ -65,40 +67,42 @@ type Verifier struct {
 	wal  *wal.Log
 	// inWAL reports whether a sequence number is in the local WAL or, when verifying another node,
 	// in the local replica of that node's WAL.
-	inWAL              func(seq uint64) bool
-	store              sink.Store
-	drain              *drain.Drain // stores messages again after the store has lost them
-	formerStoreLastSeq uint64       // see DataDir; only higher sequence numbers are verified
+	inWAL func(seq uint64) bool
+	store sink.Store
+	drain *drain.Drain // reinserts messages that the store has lost
+	// formerStoreLastSeq is copied from DataDir.formerStoreLastSeq. Only higher sequence numbers
+	// are verified.
+	formerStoreLastSeq uint64
 	logger             *slog.Logger
 	lossDetector       lossDetector
 
-	// repairEnabled makes the running verification copy lost messages from the WAL to the store
-	// again. Run sets it if the previous verification found such messages.
+	// repairEnabled makes the current verification reinsert messages that the store has lost but
+	// the WAL still has. Run sets the flag if the previous verification found such messages.
 	repairEnabled atomic.Bool
-	missing       atomic.Uint64 // see Missing
+	missing       atomic.Uint64 // number of messages that the last full verification found missing
 	recoverable   atomic.Uint64 // see RecoverableFromWAL
 	lastSuccess   atomic.Int64  // see LastSuccess; Unix seconds
 	writeOffs     writeOffList
 }
 
 // lossDetector reports an anomaly (a sign of a bug) when a periodic verification finds missing
-// messages without a known cause. The known causes are a crash and a database failover, so losses
-// are not reported on the first verification after a restart or a change of database server.
+// messages without a known cause. The known causes are a crash and a database failover. The first
+// verification after a restart, or after a change of database server, therefore reports no anomaly.
 type lossDetector struct {
-	anomalies    *anomaly.Reporter
-	lastServerID string // the database server at the last verification
-	lastComplete bool   // the last verification found every message
+	anomalies            *anomaly.Reporter
+	lastServerID         string // identifies the database server that the last verification used
+	lastFoundAllMessages bool   // the last verification found every message
 }
 
 func (d *lossDetector) observe(result *Verification, serverID string) {
 	complete := result.Missing+result.RecoverableFromWAL == 0
-	if !complete && d.lastComplete && serverID == d.lastServerID {
+	if !complete && d.lastFoundAllMessages && serverID == d.lastServerID {
 		d.anomalies.Report("the store has lost messages since the last verification, without a "+
 			"restart or failover",
 			"missing", result.Missing, "in_wal", result.RecoverableFromWAL)
 	}
 	d.lastServerID = serverID
-	d.lastComplete = complete
+	d.lastFoundAllMessages = complete
 }
 
 // NewVerifier returns a Verifier for this node's messages and registers its metrics. It must be
@@ -123,8 +127,9 @@ func (d *DataDir) NewVerifier(store sink.Store, drainer *drain.Drain, registerer
 // Missing returns how many messages the last full verification found missing.
 func (v *Verifier) Missing() uint64 { return v.missing.Load() }
 
-// RecoverableFromWAL returns how many messages the last full verification found missing from the
-// store but retained in the WAL. The next periodic verification stores them again.
+// RecoverableFromWAL returns how many messages the last full verification found to be missing from
+// the store but still retained in the WAL. The next periodic verification reinserts those messages
+// into the store.
 func (v *Verifier) RecoverableFromWAL() uint64 { return v.recoverable.Load() }
 
 // LastSuccess returns when a full verification last found every message, or the zero time if none
@@ -145,10 +150,11 @@ func (v *Verifier) Run(ctx context.Context) error {
 	var (
 		serverID string
 		nextRun  time.Time
-		// Delay after a verification that failed or found messages missing.
+		// backoff is the delay after a verification that failed or that found missing messages.
 		backoff     time.Duration
-		needsRepair bool // the store lacks messages that the WAL retains
-		complete    bool // the last verification found nothing to recover from the WAL
+		needsRepair bool // the store lacks messages that the WAL still has
+		// The last verification succeeded and found nothing to recover from the WAL.
+		complete bool
 	)
 	retained := retainedBlocks{wal: v.wal}
 	return retry.Repeat(ctx, verifyPollInterval, verifyPollInterval, func() {
@@ -163,8 +169,9 @@ func (v *Verifier) Run(ctx context.Context) error {
 		needsRepair = result.RecoverableFromWAL > 0
 		complete = err == nil && !needsRepair
 		serverID, nextRun = health.ServerID, time.Now().Add(verifyInterval)
-		// Verify again soon after a problem, because it may be temporary. For example, another node
-		// may still be storing the missing messages.
+		// If the verification was incomplete or found messages missing, repeat it soon, because the
+		// cause may be temporary. For example, another node may still be storing the missing
+		// messages.
 		if !complete || result.Missing > 0 {
 			backoff = min(max(minVerifyBackoff, 2*backoff), time.Hour)
 			nextRun = time.Now().Add(backoff)
@@ -191,9 +198,10 @@ func (v *Verifier) Run(ctx context.Context) error {
 	})
 }
 
-// Verify looks up every sequence number that this node has issued since the given time in the WAL
-// and in the store. The zero time requests a full verification, which also updates the metrics. A
-// message that is in neither place is missing, unless retention has deleted it.
+// Verify checks that every sequence number that this node has issued since the given time belongs
+// to a message in the WAL or in the store. The zero time requests a full verification, which also
+// updates the metrics. A message that is in neither place is missing, unless retention has deleted
+// it.
 //
 // The range of issued numbers comes from the WAL, because the store may have lost messages. Numbers
 // issued by a previous WAL of this node are known only to the store.
@@ -210,8 +218,8 @@ func (v *Verifier) Verify(ctx context.Context, since time.Time) (Verification, e
 }
 
 // WriteOff runs a full verification and records the missing messages as written off, so that later
-// verifications do not count them as missing. The result lists their sequence numbers one last
-// time.
+// verifications do not count them as missing. The result of this call still lists the sequence
+// numbers of those messages.
 func (v *Verifier) WriteOff(ctx context.Context) (Verification, error) {
 	result, err := v.scan(ctx, time.Time{})
 	if err == nil && len(result.missingRanges) > 0 {
@@ -240,8 +248,8 @@ func (v *Verifier) scan(ctx context.Context, since time.Time) (Verification, err
 		return Verification{}, fmt.Errorf("find first stored message: %w", err)
 	}
 	result := Verification{Node: v.node, To: last}
-	// If the store has numbers from before this WAL's first, an earlier WAL of this node issued
-	// them. Verify that range separately.
+	// If the store has sequence numbers below this WAL's first sequence number, an earlier WAL of
+	// this node issued them. Verify that range separately.
 	if firstInWAL := v.wal.FirstSequenceSince(time.Time{}); firstStored > 0 && firstStored < firstInWAL {
 		err = v.scanPreviousWAL(ctx, max(firstStored, v.formerStoreLastSeq+1), firstInWAL-1, &result)
 	} else if firstStored > 0 {
@@ -255,10 +263,10 @@ func (v *Verifier) scan(ctx context.Context, since time.Time) (Verification, err
 	return result, err
 }
 
-// recoverFromWAL looks for the missing messages in the part of the WAL that is kept for a while
-// after storing. It returns the sequence numbers that are not there as lost. If repairEnabled is
-// set, it writes the messages that it finds to the store again; otherwise it only counts them as
-// recoverable.
+// recoverFromWAL looks for the missing messages in the retained WAL blocks, which stay for a while
+// after the store has their messages. The sequence numbers that it does not find are returned as
+// lost. If repairEnabled is set, the messages that it finds are written to the store again.
+// Otherwise they are only counted as recoverable.
 func (v *Verifier) recoverFromWAL(
 	ctx context.Context, missing []uint64,
 ) (lost []uint64, recoverable uint64, err error) {
@@ -290,9 +298,9 @@ func (v *Verifier) recoverFromWAL(
 	return lost, 0, err
 }
 
-// scanPreviousWAL verifies the sequence numbers in [from, last] that were issued by a WAL that no
-// longer exists. The last number that this WAL issued is unknown, so the scan stops at the first
-// chunk of verifyChunkSize numbers that contains no message.
+// scanPreviousWAL verifies the sequence numbers in [from, last] that were issued by a previous WAL,
+// which no longer exists. The last number that the previous WAL issued is unknown, so the scan
+// stops at the first chunk of verifyChunkSize numbers that contains no message.
 func (v *Verifier) scanPreviousWAL(ctx context.Context, from, last uint64, result *Verification) error {
 	result.From = from
 	for more := true; more && from <= last; from += verifyChunkSize {

@@ -19,8 +19,8 @@ import (
 	"forebay/wal/message"
 )
 
-// testWALConfig configures a small WAL. The WAL uses the real clock, so its commit timeout is long
-// enough not to fire on a stalled machine.
+// testWALConfig configures a small WAL. The WAL uses the real clock, so the commit timeout is set
+// high enough that it does not expire even if the machine stalls.
 func testWALConfig(t *testing.T) wal.Config {
 	return wal.Config{Dir: t.TempDir(), Node: 1, MemTableSize: 1 << 20, CommitTimeout: time.Hour}
 }
@@ -51,9 +51,9 @@ func (s *countingStore) FirstSequenceSince(context.Context, uint16, time.Time) (
 	return 0, nil
 }
 
-// TestVerificationSchedule checks that verification runs soon after startup, after a database
+// TestVerificationRunsAtStartupAfterFailoverAndDaily checks that verification runs soon after startup, after a database
 // failover and once a day, and that a failed verification is retried.
-func TestVerificationSchedule(t *testing.T) {
+func TestVerificationRunsAtStartupAfterFailoverAndDaily(t *testing.T) {
 	log, err := wal.Open(testWALConfig(t))
 	if err != nil {
 		t.Fatal(err)
@@ -120,9 +120,9 @@ func (s *fixedSeqStore) CountInRange(_ context.Context, _ uint16, from, to uint6
 	return counts, nil
 }
 
-// TestUnexplainedLossIsReportedAsAnomaly checks that messages lost while the database server stays
-// the same are reported as an anomaly, once. Messages found missing after startup or after a
-// failover are not an anomaly.
+// TestUnexplainedLossIsReportedAsAnomaly checks that exactly one anomaly is reported if messages
+// disappear although the database server has not changed. Messages that are found missing right
+// after startup or after a failover are not an anomaly.
 func TestUnexplainedLossIsReportedAsAnomaly(t *testing.T) {
 	watcher := anomalytest.Watch(t)
 	watcher.Expect(anomaly.CheckVerification)
@@ -149,9 +149,9 @@ func TestUnexplainedLossIsReportedAsAnomaly(t *testing.T) {
 }
 
 // TestVerificationCoversPreviousWAL simulates a machine that was replaced while the database was
-// down. The new WAL cannot learn the last sequence number, so it starts numbering at the Unix time
-// in nanoseconds. Verification must cover the old and the new WAL's numbers but not the gap between
-// them, even if the gap is only 30 seconds' worth.
+// down. The new WAL cannot learn the old WAL's last sequence number, so it starts numbering at the
+// Unix time in nanoseconds. Verification must cover the sequence numbers of both WALs, but not the
+// gap between the two ranges. That holds even if the gap corresponds to only 30 seconds.
 func TestVerificationCoversPreviousWAL(t *testing.T) {
 	const newWALStart = 1_700_000_000_000_000_000
 	for _, oldWALStart := range []uint64{0, newWALStart - uint64(30*time.Second)} {

@@ -16,8 +16,8 @@ type seqRange struct {
 	Last  uint64 `json:"last"`
 }
 
-// appendToRanges appends seqs to ranges, merging consecutive numbers. Both must be ascending, and
-// seqs must start after the last range.
+// appendToRanges appends seqs to ranges, merging consecutive numbers. seqs and ranges must each be
+// in ascending order, and seqs must start after the last range.
 func appendToRanges(ranges []seqRange, seqs []uint64) []seqRange {
 	for _, n := range seqs {
 		if last := len(ranges) - 1; last >= 0 && ranges[last].Last+1 == n {
@@ -32,8 +32,8 @@ func appendToRanges(ranges []seqRange, seqs []uint64) []seqRange {
 const writtenOffFile = "WRITTEN-OFF"
 
 // writeOffList holds the sequence numbers of this node's messages that an operator has acknowledged
-// as lost. The zero value is an empty list. Sequence numbers are never reused, so the file stays
-// valid after any restore.
+// as lost. The zero value is an empty list. The list is saved in a file, which stays valid after
+// any restore because sequence numbers are never reused.
 type writeOffList struct {
 	path string
 
@@ -60,7 +60,8 @@ func (w *writeOffList) add(lost []seqRange) error {
 	return nil
 }
 
-// exclude removes the written-off sequence numbers from missing and returns how many it removed.
+// exclude removes the written-off sequence numbers from missing. It returns the remaining sequence
+// numbers and how many were removed.
 func (w *writeOffList) exclude(missing []uint64) (remaining []uint64, excluded uint64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

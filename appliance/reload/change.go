@@ -47,9 +47,9 @@ func (r *Reloader) applyChange(fileConfig config.Config, v Version) Result {
 	from := r.effectiveConfig(s.running)
 	pendingRestart := r.changesNeedingRestart(from, fileConfig)
 	to := fileConfig.WithRunningValues(from, pendingRestart)
-	// Propose the files' cluster-wide settings to the cluster only if they changed in the files or
-	// an operator requested the reload. Otherwise a node with outdated files would overwrite newer
-	// settings from other nodes.
+	// The configuration files also contain cluster-wide settings. Propose those settings to the
+	// cluster only if they changed in the files or an operator requested the reload. Otherwise a
+	// node with outdated files would overwrite newer settings from other nodes.
 	explicit := v.Source == SourceAdmin || v.Source == SourceSignal
 	propose := (explicit || clusterSettingsDiffer(s.fileConfig, fileConfig)) && clusterSettingsDiffer(r.withClusterSettings(from), fileConfig)
 	withPlans, plansInUse := r.withResultingPlans(to)
@@ -64,9 +64,9 @@ func (r *Reloader) applyChange(fileConfig config.Config, v Version) Result {
 	}
 	result := Result{Version: s.version, Applied: config.Diff(from, to),
 		NeedsRestart: pendingRestart, Rejected: plansInUse}
-	// Run the steps even if no key changed, so that a reload restarts channels that an error has
-	// stopped. The Raft proposal comes last, because this node cannot undo a change that the
-	// cluster has committed.
+	// Run the steps even if no configuration key changed, so that a reload restarts channels that
+	// were stopped by an error. The Raft proposal is the last step, because this node cannot undo a
+	// change that the cluster has committed.
 	var finalSteps []Step
 	if propose {
 		finalSteps = append(finalSteps, r.proposalStep(fileConfig, v.Actor))
@@ -108,7 +108,8 @@ func (r *Reloader) changesNeedingRestart(from, next config.Config) (changes []co
 		// A request body must fit into a WAL memtable, whose size is fixed at startup.
 		tooLarge := c.Key == "http.max_body_bytes" &&
 			!r.cfg.StartupConfig.SupportsBodySize(next.HTTP.MaxBodyBytes)
-		// A disabled component has not started yet, so its keys can change without a restart.
+		// A disabled component has not started yet, so its configuration keys can change without a
+		// restart.
 		if config.NeedsRestart(c.Key) && !r.isDisabled(c.Key) || tooLarge {
 			c.Reason = "cannot change without a restart"
 			changes = append(changes, c)
@@ -129,7 +130,8 @@ func markReverted(result *Result, reason string) {
 }
 
 // applySteps applies the new configuration by running r.cfg.Steps and then finalSteps. If any step
-// fails, it undoes those of r.cfg.Steps that have run. finalSteps cannot be undone.
+// fails, applySteps undoes the steps in r.cfg.Steps that have already run. The steps in finalSteps
+// cannot be undone.
 func (r *Reloader) applySteps(from, to config.Config, finalSteps ...Step) error {
 	to = to.Complete()
 	for i, s := range slices.Concat(r.cfg.Steps, finalSteps) {
@@ -142,7 +144,8 @@ func (r *Reloader) applySteps(from, to config.Config, finalSteps ...Step) error 
 	return nil
 }
 
-// undoSteps applies the old configuration to the started steps in reverse order.
+// undoSteps undoes the reload steps in started, last step first, by applying the old configuration
+// to each.
 func (r *Reloader) undoSteps(started []Step, old config.Config) (err error) {
 	old = old.Complete()
 	for _, s := range slices.Backward(started) {

@@ -51,9 +51,9 @@ func clusterSettingsDiffer(a, b config.Config) bool {
 	return !reflect.DeepEqual(a.ClusterSettings(), b.ClusterSettings())
 }
 
-// initialConfig returns the configuration in effect after the node starts with c. The cluster-wide
-// settings already in the Raft state take precedence over those in c if the node belongs to a
-// multi-node cluster or its files are invalid. See raftstate.Config.
+// initialConfig returns the configuration in effect after the node starts with c. If the node
+// belongs to a multi-node cluster, or if its configuration files are invalid, the cluster-wide
+// settings in the Raft state take precedence over those in c. See raftstate.Config.
 func (r *Reloader) initialConfig(c config.Config) config.Config {
 	keepsClusterSettings := c.Cluster.Listen != "" || r.cfg.FilesErr != nil
 	if s, _ := r.cfg.Cluster.Settings(); keepsClusterSettings && s.IsSet() {
@@ -65,8 +65,9 @@ func (r *Reloader) initialConfig(c config.Config) config.Config {
 
 const planKeyPrefix = "rate_limiting.plans."
 
-// withResultingPlans returns c with the plans that the cluster would have after applying c. The
-// problems name the plans that cannot be deleted because accounts still use them.
+// withResultingPlans returns a copy of c whose plans are those that the cluster would have after
+// applying c. The returned problems name the plans that cannot be deleted because accounts still
+// use them.
 func (r *Reloader) withResultingPlans(c config.Config) (_ config.Config, problems config.Problems) {
 	plans, plansInUse := r.cfg.Cluster.Preview(c.ClusterSettings())
 	for _, name := range slices.Sorted(maps.Keys(plansInUse)) {
@@ -88,8 +89,8 @@ func (r *Reloader) proposalStep(fileConfig config.Config, actor string) Step {
 	}}
 }
 
-// driftedKeys returns the keys whose values in this node's files differ from the values in effect,
-// including the cluster-wide settings.
+// driftedKeys returns the keys whose values in this node's configuration files differ from the
+// values in effect. The comparison includes the cluster-wide settings.
 func (r *Reloader) driftedKeys(s *state) []string {
 	return collapsePlanKeys(config.Diff(r.withClusterSettings(s.running), s.fileConfig))
 }

@@ -21,7 +21,7 @@ type Version struct {
 	CreatedAt time.Time `json:"at"`
 	Actor     string    `json:"actor"`
 	Source    string    `json:"source"`
-	// The version that a rollback restored.
+	// RollbackTarget is the version that was restored, if this version is a rollback.
 	RollbackTarget uint64          `json:"rollback_of,omitzero"`
 	Outcome        string          `json:"outcome"`
 	Reason         string          `json:"reason,omitzero"`
@@ -48,8 +48,8 @@ func ReadHistory(dataDir string) (history []Version, err error) {
 }
 
 // loadOrResetHistory reads the configuration history, newest version first. An unreadable file is
-// renamed to NAME.corrupt, and the history starts empty. If the rename fails, writing the new
-// history will fail too, so the old file is not overwritten.
+// renamed to NAME.corrupt, and the history starts empty. A failed rename does not put the
+// unreadable file at risk of being overwritten, because writing the new history would fail as well.
 func loadOrResetHistory(file string, logger *slog.Logger) (history []Version) {
 	err := disk.ReadChecksummedJSON(file, &history)
 	if err == nil || errors.Is(err, fs.ErrNotExist) {
@@ -69,8 +69,9 @@ func (r *Reloader) recordApplied(s *state, changes []config.Change, v Version) {
 
 const maxHistoryVersions = 100
 
-// appendHistory adds v to the history and saves the history. A write error is only logged: the disk
-// may be full, and the configuration change may be the fix for that.
+// appendHistory adds v to the history and saves the history. If saving fails, the error is only
+// logged, because the disk may be full and this configuration change may be what fixes the full
+// disk.
 func (r *Reloader) appendHistory(s *state, c config.Config, changes []config.Change,
 	v *Version) {
 	v.Version, v.CreatedAt, v.YAML, v.Changes = 1, time.Now().UTC(), c.YAML(), changes
@@ -133,8 +134,8 @@ func (r *Reloader) diffVersions(from, to uint64) (Diff, error) {
 }
 
 // parseVersion parses the YAML of a history entry, for comparison with other entries. The YAML
-// omits secrets such as database.url, so they are filled in from the startup configuration. Secrets
-// therefore never show up as differences.
+// omits secrets such as database.url, so parseVersion takes the secrets from the startup
+// configuration. Secrets therefore never show up as differences.
 func (r *Reloader) parseVersion(text string) (config.Config, error) {
 	c, _, err := config.Parse(text, "history", r.cfg.StartupConfig)
 	return c, err
@@ -150,7 +151,9 @@ func (r *Reloader) changesSinceLastApplied(s *state) []config.Change {
 	before, err := r.parseVersion(last.YAML)
 	current, currentErr := r.parseVersion(s.running.YAML())
 	if err != nil || currentErr != nil {
-		return nil // cannot compare: a Forebay release with different keys wrote the last version
+		// The last version cannot be compared, because it was written by a Forebay release with
+		// different configuration keys.
+		return nil
 	}
 	return config.Diff(before, current)
 }

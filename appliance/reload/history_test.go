@@ -11,9 +11,9 @@ import (
 	"forebay/raftstate/account"
 )
 
-// TestChangedFileContentsCreateNewVersion checks that an edit creates a version even if no running
-// value changes. Rolling back one version therefore undoes exactly one edit, and no accepted file
-// contents are lost.
+// TestChangedFileContentsCreateNewVersion checks that editing a configuration file creates a
+// version in the history, even if no setting in effect changes. Rolling back one version therefore
+// undoes exactly one edit, and the history has the contents of every accepted edit.
 func TestChangedFileContentsCreateNewVersion(t *testing.T) {
 	reload := func(t *testing.T, w *watchedFile) {
 		_, err := w.reloader.Reload(t.Context(), SourceAdmin, "anna")
@@ -55,7 +55,8 @@ func TestChangedFileContentsCreateNewVersion(t *testing.T) {
 }
 
 // TestRollbackRecreatesFileWithPrivateMode checks that a deleted file is not world-readable when a
-// rollback recreates it. Its original mode is not recorded, and it may contain a secret.
+// rollback recreates it. The history does not record the file's original mode, and the file may
+// contain a secret.
 func TestRollbackRecreatesFileWithPrivateMode(t *testing.T) {
 	w := newWatchedFile(t, func(dir string) {
 		mustSucceed(t, os.Mkdir(filepath.Join(dir, "conf.d"), 0o755))
@@ -77,8 +78,9 @@ func TestRollbackRecreatesFileWithPrivateMode(t *testing.T) {
 	}
 }
 
-// TestClusterChangeGetsItsOwnVersion checks that a change to the cluster-wide settings is recorded
-// separately, even if a reload happens before this node has noticed the change.
+// TestClusterChangeGetsItsOwnVersion checks that a change to the cluster-wide settings gets its own
+// version in the configuration history, even if this node reloads its files before it has noticed
+// that change.
 func TestClusterChangeGetsItsOwnVersion(t *testing.T) {
 	w := newWatchedFile(t, nil)
 	c := w.reloader.cfg
@@ -109,7 +111,7 @@ func (planInUseCluster) Preview(s raftstate.Settings) (map[string]account.Plan, 
 
 // TestRejectedEditIsNotRecordedInHistory checks that rejected file contents never enter the
 // configuration history, not even when a cluster-wide change creates the next version. Otherwise a
-// rollback would bring them back.
+// rollback could restore the rejected contents.
 func TestRejectedEditIsNotRecordedInHistory(t *testing.T) {
 	w := newWatchedFile(t, nil)
 	c := w.reloader.cfg

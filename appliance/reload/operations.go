@@ -72,8 +72,8 @@ func (r *Reloader) Operations() []admin.Operation {
 	}}
 }
 
-// respondWithResult sets the HTTP status for a rejected (422) or failed (409) change. It returns
-// result, which is the response body for every outcome.
+// respondWithResult sets the HTTP status to 422 if the configuration change was rejected, and to
+// 409 if it failed. Whatever the outcome, it returns result as the response body.
 func respondWithResult(req *admin.Request, result Result) any {
 	req.AddLogAttr("outcome", result.Outcome)
 	req.AddLogAttr("version", result.Version)

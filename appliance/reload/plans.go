@@ -14,8 +14,8 @@ import (
 	"forebay/raftstate/account"
 )
 
-// This file implements the admin API's operations on plans. SyncClusterSettings records each change
-// in the configuration history.
+// This file implements the admin API's operations on plans. Changes to plans are recorded in the
+// configuration history by SyncClusterSettings.
 
 func (r *Reloader) listPlans() []account.Plan {
 	byName := func(a, b account.Plan) int { return strings.Compare(a.Name, b.Name) }

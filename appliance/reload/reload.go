@@ -27,15 +27,18 @@ const (
 	SourceSignal   = "sighup"   // the process received SIGHUP
 	SourceAdmin    = "admin"    // an operator requested a reload
 	SourceRollback = "rollback" // an operator rolled back to an earlier version
-	SourceCluster  = "cluster"  // cluster-wide settings changed through the API or on another node
+	// SourceCluster marks a change of cluster-wide settings that was made through the API or on
+	// another node.
+	SourceCluster = "cluster"
 )
 
 // Config holds the parameters of Open. Fields are required unless noted otherwise.
 type Config struct {
-	Files              config.Files
-	StartupConfig      config.Config   // the configuration that the node started with
-	FilesErr           error           // see Startup
-	DisabledComponents config.Problems // see Startup
+	Files         config.Files
+	StartupConfig config.Config // the configuration that the node started with
+	// Why the configuration files were rejected; see Startup.FilesErr.
+	FilesErr           error
+	DisabledComponents config.Problems // why optional components are disabled
 	HistoryFile        string          // path of the configuration history file
 	Steps              []Step
 	Cluster            Cluster
@@ -80,13 +83,15 @@ type state struct {
 	version  uint64
 	loadedAt time.Time
 	running  config.Config
-	// fileConfig is the configuration in the files at the last successful reload. Unlike running,
-	// it includes the changes that are waiting for a restart.
-	fileConfig         config.Config
-	contents           map[string]string // contents of the files behind fileConfig, by name
-	lastError          string            // the error from the last change; empty if it succeeded
-	disabledComponents config.Problems   // why components have been disabled since startup
-	history            []Version         // newest first
+	// fileConfig is the configuration that the files contained at the last successful reload.
+	// Unlike the field running, it includes changes that take effect only after a restart.
+	fileConfig config.Config
+	// Contents of the files that fileConfig was loaded from, by file name.
+	contents map[string]string
+	// Why the last configuration change failed; empty if it succeeded.
+	lastError          string
+	disabledComponents config.Problems // why components have been disabled since startup
+	history            []Version       // newest first
 }
 
 // Open loads the configuration history and returns a Reloader. If the startup configuration differs
@@ -101,7 +106,8 @@ func Open(c Config) *Reloader {
 	s := state{loadedAt: time.Now(), running: r.initialConfig(c.StartupConfig), fileConfig: c.StartupConfig, history: history,
 		disabledComponents: c.DisabledComponents}
 	if c.FilesErr == nil {
-		// If the files have changed since they were read at startup, Run applies them immediately.
+		// The files may have changed since they were read at startup. If so, Run applies the
+		// changes as soon as it starts.
 		_, sources, _ := c.Files.Load()
 		s.contents, r.emptyFiles = sources.Contents, sources.EmptyFiles
 		r.lastRead = filesSnapshot{Config: c.StartupConfig, contents: s.contents, disabledComponents: c.DisabledComponents.Error()}
@@ -109,9 +115,9 @@ func Open(c Config) *Reloader {
 		s.contents, s.lastError = lastAppliedVersion(history).Files, oneLine(c.FilesErr)
 		r.lastRead = filesSnapshot{rejectReason: c.FilesErr.Error()}
 		if clusterSettings, _ := c.Cluster.Settings(); clusterSettings.IsSet() {
-			// The files are invalid, so the startup configuration came from the history and
-			// includes plans created through the API. Use the cluster's settings, so that those
-			// plans do not appear to come from the files.
+			// The files are invalid, so the startup configuration came from the configuration
+			// history, and includes plans created through the API. Overlay the cluster's settings,
+			// so that those plans do not appear to come from the files.
 			s.fileConfig = s.fileConfig.WithClusterSettings(clusterSettings)
 		}
 	}
@@ -134,8 +140,8 @@ func Open(c Config) *Reloader {
 func (r *Reloader) lock()   { r.changeLock <- struct{}{} }
 func (r *Reloader) unlock() { <-r.changeLock }
 
-// LastError returns why the last change failed or why the files were not used at startup. It
-// returns "" if there is no such error.
+// LastError returns why the last configuration change failed, or why the configuration files were
+// not used at startup. It returns "" if there is no such error.
 func (r *Reloader) LastError() string { return r.state.Load().lastError }
 
 // DisabledComponents returns the problems that have kept optional components disabled since
@@ -186,12 +192,14 @@ func (r *Reloader) Reload(_ context.Context, source, actor string) (Result, erro
 
 // reloadLocked is Reload for a caller that holds changeLock.
 func (r *Reloader) reloadLocked(v Version) Result {
-	r.syncClusterSettingsLocked() // record pending cluster-wide changes as a separate version first
+	// First apply any pending changes to the cluster-wide settings, so that the configuration
+	// history records them as a separate version.
+	r.syncClusterSettingsLocked()
 	s := r.state.Load()
 	next, sources, disabled, err := r.loadFiles(r.cfg.Files)
 	// Reject a file that has just become empty, unless an operator requested the reload. A file
-	// that is rewritten in place is briefly empty, and applying it would reset every key to its
-	// default.
+	// that is rewritten in place is briefly empty, and applying the empty file would reset every
+	// key to its default.
 	for _, name := range sources.EmptyFiles {
 		if err == nil && v.Source == SourceFile && !slices.Contains(r.emptyFiles, name) {
 			const text = "is empty, possibly because it is being written; if it is meant to be " +
@@ -203,8 +211,8 @@ func (r *Reloader) reloadLocked(v Version) Result {
 	if err != nil {
 		snapshot = filesSnapshot{rejectReason: err.Error()}
 	}
-	// Ignore a file event if the files are the same as at the last read, for example because
-	// another reload has already picked up the change.
+	// Ignore a file system event if the configuration files have not changed since they were last
+	// read. That happens, for example, if another reload has already picked up the change.
 	if v.Source == SourceFile && snapshot.equal(r.lastRead) {
 		return Result{Outcome: OutcomeUnchanged, Version: s.version}
 	}
@@ -231,8 +239,9 @@ func (a filesSnapshot) equal(b filesSnapshot) bool {
 		len(config.Diff(a.Config, b.Config)) == 0
 }
 
-// loadFiles reads and validates files. It returns the configuration, its sources, the problems that
-// keep components disabled, and an error if the configuration must be rejected.
+// loadFiles reads and validates the configuration files. It returns the configuration, its sources,
+// and any problems that keep a component disabled. The error is non-nil if the whole configuration
+// must be rejected.
 func (r *Reloader) loadFiles(files config.Files) (config.Config, config.Sources, config.Problems, error) {
 	c, sources, loadErr := files.Load()
 	disabled, err := r.checkConfig(c, sources, loadErr)
@@ -245,7 +254,8 @@ func (r *Reloader) loadFiles(files config.Files) (config.Config, config.Sources,
 	return c, sources, disabled, err
 }
 
-// warnings returns likely mistakes in the configuration that the next start will read.
+// warnings describes likely mistakes in the configuration that the node would load at its next
+// start.
 func (r *Reloader) warnings(c config.Config, sources config.Sources) []string {
 	if files := r.cfg.Files; c.Environment != files.Environment {
 		files.Environment = ""

@@ -75,9 +75,9 @@ func TestSyncWaitsForSlowReload(t *testing.T) {
 	})
 }
 
-// TestRollbackLeavesClusterSettingsUnchanged uses a node whose files disagree with the cluster's
-// settings. Rolling back an unrelated key must not push the files' cluster-wide settings to the
-// cluster.
+// TestRollbackLeavesClusterSettingsUnchanged uses a node whose configuration files contain
+// cluster-wide settings that differ from the cluster's. Rolling back an unrelated key must not
+// apply those settings to the cluster.
 func TestRollbackLeavesClusterSettingsUnchanged(t *testing.T) {
 	files := config.Files{Path: filepath.Join(t.TempDir(), "forebay.yaml")}
 	writeFile(t, files.Path, batchSizeYAML(1))
@@ -101,7 +101,8 @@ func TestRollbackLeavesClusterSettingsUnchanged(t *testing.T) {
 	if len(result.Applied) != 1 || result.Applied[0].Key != "buffer.batch_size" || result.Outcome != OutcomeApplied {
 		t.Errorf("got %+v, want only buffer.batch_size applied", result)
 	}
-	// A rollback must also leave the cluster-wide settings alone after a restart with edited files.
+	// Simulate a restart with edited configuration files. A rollback must still leave the
+	// cluster-wide settings unchanged.
 	writeFile(t, files.Path, batchSizeYAML(3))
 	startupConfig.Buffer.BatchSize = 3
 	r = open()
@@ -184,8 +185,9 @@ func TestRollbackRestoresAllFiles(t *testing.T) {
 	}
 }
 
-// TestOnlyConfigurationFilesAreWritten checks that a rollback run as root cannot be tricked into
-// writing arbitrary paths by a history file that the service user controls.
+// TestOnlyConfigurationFilesAreWritten checks that WriteEdits rejects any path that is not a
+// configuration file. The service user controls the history file, and could otherwise use it to
+// make a rollback that runs as root write to arbitrary paths.
 func TestOnlyConfigurationFilesAreWritten(t *testing.T) {
 	dir, text := t.TempDir(), "x"
 	for _, name := range []string{"../forebay.yaml", "conf.d/../../a.yaml", dir + "/a.yaml", "credentials/token", "a.yaml"} {

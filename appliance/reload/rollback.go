@@ -62,7 +62,7 @@ func (r *Reloader) unrestoredKeys(old Version) []string {
 	target, targetErr := r.parseVersion(old.YAML)
 	current, currentErr := r.parseVersion(r.Current().YAML())
 	if targetErr != nil || currentErr != nil {
-		return nil // the version was written by a release with different keys
+		return nil // probably written by a release with different configuration keys
 	}
 	return collapsePlanKeys(config.Diff(target, current))
 }

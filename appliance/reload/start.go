@@ -12,8 +12,8 @@ import (
 type Startup struct {
 	Config  config.Config
 	Sources config.Sources
-	// FilesErr is nil if Config comes from the configuration files. Otherwise it says why the files
-	// were rejected, and Config is the last applied version from the history.
+	// FilesErr is nil if Config comes from the configuration files. Otherwise FilesErr says why the
+	// files were rejected, and Config is the last applied version from the configuration history.
 	FilesErr           error
 	DisabledComponents config.Problems // why optional components are disabled
 }
@@ -39,11 +39,11 @@ func LoadStartup(load func() (config.Config, config.Sources, error),
 	if err == nil {
 		return Startup{Config: c, Sources: sources, DisabledComponents: disabled}, nil
 	}
-	// Add the problems that only disable a component to the error, so that the operator can fix
-	// everything at once.
+	// The error should also list the non-fatal problems, which only disable a component. The
+	// operator can then fix everything at once.
 	err = config.JoinProblems(err, disabled)
-	// Do not fall back to the history if no file could be read, because the data directory might
-	// belong to another node.
+	// If no configuration file could be read, do not fall back to the last applied configuration.
+	// That configuration is kept in the data directory, which might belong to another node.
 	if len(sources.Files) == 0 {
 		return Startup{}, err
 	}
@@ -58,8 +58,9 @@ func LoadStartup(load func() (config.Config, config.Sources, error),
 	return Startup{Config: last, Sources: lastSources, FilesErr: err, DisabledComponents: disabled}, nil
 }
 
-// classifyProblems splits a configuration's problems into those that only disable a component and
-// all others. loadErr holds the problems found while loading.
+// classifyProblems splits a configuration's problems in two. Problems that only disable a component
+// are returned in disabled, and all other problems in err. loadErr holds the problems that were
+// found while the configuration was loaded.
 func classifyProblems(c config.Config, s config.Sources, loadErr error,
 	check func(config.Config, config.Sources) error) (disabled config.Problems, err error) {
 	disablesComponent := func(p config.Problem) bool { return p.DisablesComponent }
@@ -71,8 +72,8 @@ func classifyProblems(c config.Config, s config.Sources, loadErr error,
 
 var errNoVersion = errors.New("no configuration has been applied yet")
 
-// lastAppliedConfig returns the last applied configuration from the history in c.DataDir. The
-// history omits secrets, so they are copied from c.
+// lastAppliedConfig returns the last applied configuration from the configuration history in
+// c.DataDir. The history omits secrets, so the secrets are copied from c.
 func lastAppliedConfig(c config.Config) (config.Config, config.Sources, error) {
 	history, err := ReadHistory(c.DataDir)
 	if err != nil {
@@ -85,8 +86,9 @@ func lastAppliedConfig(c config.Config) (config.Config, config.Sources, error) {
 	return config.Parse(last.YAML, fmt.Sprintf("version %d", last.Version), c)
 }
 
-// checkConfig returns the problems that would keep components disabled under c, and an error if c
-// cannot be applied. A reload that would disable a running component is an error.
+// checkConfig returns the problems for which components would stay disabled if c were applied. It
+// also returns an error if c cannot be applied, which includes the case that c would disable a
+// running component.
 func (r *Reloader) checkConfig(c config.Config, s config.Sources, loadErr error) (config.Problems, error) {
 	disabled, err := classifyProblems(c, s, loadErr, r.cfg.Check)
 	newlyDisabled, _ := config.SplitProblems(disabled, func(p config.Problem) bool { return !r.isDisabled(p.Key) })
@@ -96,7 +98,8 @@ func (r *Reloader) checkConfig(c config.Config, s config.Sources, loadErr error)
 	return disabled, err
 }
 
-// isDisabled reports whether the component that uses key has been disabled since startup.
+// isDisabled reports whether the component that uses the configuration key was disabled at startup
+// and is still disabled.
 func (r *Reloader) isDisabled(key string) bool {
 	return hasProblemForKey(r.state.Load().disabledComponents, key)
 }
@@ -117,7 +120,8 @@ func (r *Reloader) updateDisabledComponents(disabled config.Problems) {
 	r.publishState(s)
 }
 
-// logStartupProblems logs the configuration problems that the node started with.
+// logStartupProblems logs the configuration problems that were found at startup but did not prevent
+// the node from starting.
 func (c *Config) logStartupProblems() {
 	if c.FilesErr != nil {
 		c.Logger.Error("configuration: the files are invalid; using the last applied configuration",

@@ -17,8 +17,9 @@ import (
 )
 
 // TestDisabledComponentsRecoverAutomatically checks that each disabled component is enabled once
-// its own problem is fixed, whether by writing a file or by a change that produces no event, such
-// as new permissions. A running component is not disabled when its file disappears.
+// the problem that disabled it is fixed. The fix may be a write to a file, or a change that the
+// file watcher does not report, such as new permissions. A running component stays enabled when a
+// file that it needs disappears.
 func TestDisabledComponentsRecoverAutomatically(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		dir := t.TempDir()

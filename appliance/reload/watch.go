@@ -30,8 +30,8 @@ const (
 // immediately. File systems such as NFS send no events, so Run also polls every pollInterval. A
 // change found by polling is reported as an anomaly in a log message and a metric.
 func (r *Reloader) Run(ctx context.Context) error {
-	// Start with no fingerprints, which forces one reload, because the files may have changed since
-	// they were read at startup.
+	// The files may have changed since they were read at startup. Start with no fingerprints, which
+	// forces one reload.
 	var applied fingerprints
 	for r.cfg.Files.Path != "" && ctx.Err() == nil {
 		applied = r.reloadOrWait(ctx, applied)
@@ -41,7 +41,8 @@ func (r *Reloader) Run(ctx context.Context) error {
 
 // reloadOrWait reloads the configuration if the files' fingerprints (size, modification time and
 // inode) have changed since the last reload. Otherwise it waits until the files may have changed.
-// It takes the fingerprints from the last reload and returns the updated ones.
+// applied holds the fingerprints from the last reload. The result is the value of applied for the
+// next call.
 func (r *Reloader) reloadOrWait(ctx context.Context, applied fingerprints) fingerprints {
 	// Start watching before checking the files, so that no change is missed in between. The watcher
 	// is recreated every time, because the configuration may now refer to different files, and a
@@ -93,7 +94,7 @@ func (r *Reloader) waitForChange(ctx context.Context, w *watcher, watched *state
 			// A reload has run in the meantime, so the list of files to watch may be outdated.
 			return
 		}
-		// Give a late event time to arrive before reporting it as missed.
+		// Wait briefly for a late file system event before reporting that the event was missed.
 		if !w.wait(ctx, debounceDelay) {
 			r.missedEvents.Report("a configuration file changed without a file system event",
 				"files", changed, "poll_interval", pollInterval, "err", cmp.Or(w.err, errNoEvents))
@@ -102,9 +103,9 @@ func (r *Reloader) waitForChange(ctx context.Context, w *watcher, watched *state
 	}
 }
 
-// retryDisabledComponents reloads the configuration if any component is disabled. The cause may
-// have been fixed in a way that polling cannot detect, for example by correcting a file's
-// permissions.
+// retryDisabledComponents reloads the configuration if any component is disabled. The problem that
+// disabled the component may have been fixed in a way that polling cannot detect, for example by
+// correcting a file's permissions.
 func (r *Reloader) retryDisabledComponents(ctx context.Context) {
 	if len(r.state.Load().disabledComponents) == 0 {
 		return
@@ -130,8 +131,8 @@ func (r *Reloader) statFiles() fingerprints {
 	return current
 }
 
-// changedFiles returns the paths of the files that were written, replaced, created or removed
-// between f and current.
+// changedFiles compares the earlier fingerprints f with current, and returns the paths of the files
+// that were written, replaced, created or removed in between.
 func (f fingerprints) changedFiles(current fingerprints) (names []string) {
 	all := maps.Clone(current)
 	maps.Copy(all, f)
@@ -144,9 +145,9 @@ func (f fingerprints) changedFiles(current fingerprints) (names []string) {
 	return names
 }
 
-// describeLastModifiedFile returns the name and owner of the most recently modified file, for use
-// as the actor of a change. The real actor is known only if a command such as `config edit` made
-// the change.
+// describeLastModifiedFile returns the name and owner of the most recently modified file. The
+// result stands in for the author of a configuration change. The real author is known only if a
+// command such as `config edit` made the change.
 func (r *Reloader) describeLastModifiedFile() string {
 	var newest os.FileInfo
 	for _, name := range r.inputPaths() {

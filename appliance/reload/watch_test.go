@@ -73,7 +73,8 @@ type eventRelay struct {
 	fakeWatcher *watcher   // the fake watcher that Run waits on
 }
 
-// runWithEvents runs r.Run until the test ends, with its events supplied by the returned relay.
+// runWithEvents runs r.Run until the test ends. r receives its events through the returned
+// eventRelay.
 func runWithEvents(t *testing.T, r *Reloader) *eventRelay {
 	e := &eventRelay{}
 	r.newWatcher = func(paths []string) *watcher {
@@ -357,7 +358,7 @@ func TestExistingEmptyDropInDoesNotBlockReload(t *testing.T) {
 		})
 		w.events.applyChange(t, func() { writeFile(t, w.path, batchSizeYAML(2)) })
 		w.checkBatchSize(t, 2)
-		writeFile(t, w.path, "") // the main file is now being rewritten
+		writeFile(t, w.path, "") // simulates a rewrite in progress: the file is briefly empty
 		if _, err := w.reloader.Reload(t.Context(), SourceFile, "me"); err != nil || w.reloader.Current().Buffer.BatchSize != 2 {
 			t.Errorf("the empty file was applied, or Reload failed: %v", err)
 		}
@@ -372,8 +373,9 @@ func writeFile(t *testing.T, path, content string) {
 	mustSucceed(t, os.Chtimes(path, time.Time{}, time.Now()))
 }
 
-// TestHistorySurvivesRestart checks that the newest versions are kept, that version numbers
-// continue, and that a corrupt history file does not prevent startup.
+// TestHistorySurvivesRestart checks that the newest configuration versions survive a restart, that
+// version numbering continues where it left off, and that a corrupt history file does not prevent
+// startup.
 func TestHistorySurvivesRestart(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "history")
 	open := func(size int) []Version {

@@ -20,17 +20,17 @@ import (
 // caller must check the files.
 type watcher struct {
 	notify    chan struct{} // holds a value if there was an event since the last call to wait
-	err       error         // why events may be missed, if known
+	err       error         // if not nil, the reason why file system events may be missed
 	fsWatcher *fsnotify.Watcher
 	readers   sync.WaitGroup
 }
 
 // newWatcher watches paths, which need not exist. The caller must call close.
 //
-// It watches each file and every directory and symlink on the path to it, because any of them may
-// be replaced: editors write a new file with the same name, and Kubernetes swaps a symlink to a
-// directory. The file itself is watched for containers: if a single file is bind-mounted, writing
-// to it produces no event on its directory.
+// The watcher covers every directory and symlink on the path to each file, because any part of the
+// path may be replaced: editors write a new file with the same name, and Kubernetes swaps a symlink
+// to a directory. The watcher also covers the file itself, because a container may bind-mount a
+// single file, and writing to such a file produces no event on its directory.
 func newWatcher(paths []string) *watcher {
 	w := &watcher{notify: make(chan struct{}, 1)}
 	if w.fsWatcher, w.err = fsnotify.NewWatcher(); w.err != nil {
@@ -44,12 +44,12 @@ func newWatcher(paths []string) *watcher {
 		names[filepath.Base(path)] = true
 	}
 	// Start reading the Events and Errors channels before calling Add. While fsnotify waits to send
-	// an error, it holds a lock that Add needs.
+	// an error, fsnotify holds a lock that Add needs.
 	w.readers.Go(func() {
 		for event := range w.fsWatcher.Events {
-			// Ignore unrelated files in the watched directories, which may change constantly.
-			// Compare only the base name, because fsnotify uses just one path for a directory that
-			// symlinks make reachable under several. Accept any .yaml file, because it may be a new
+			// Ignore unrelated files in the watched directories, because they may change
+			// constantly. Compare only the base name: symlinks can give a directory several paths,
+			// and fsnotify reports only one of them. Accept any .yaml file, because it may be a new
 			// file in conf.d.
 			name := filepath.Base(event.Name)
 			if names[name] || strings.HasSuffix(name, ".yaml") {
@@ -65,7 +65,8 @@ func newWatcher(paths []string) *watcher {
 	})
 	for path := range watched {
 		err := w.fsWatcher.Add(path)
-		// A missing path is fine: creating it produces an event on its directory.
+		// A missing path is fine: when the path is created, the watch on its parent directory
+		// reports an event.
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			w.err = errors.Join(w.err, fmt.Errorf("watch %s: %w", path, err))
 		}
@@ -95,8 +96,8 @@ func (w *watcher) close() {
 	w.readers.Wait()
 }
 
-// pathSet holds the paths that lead to a file: the file's own path, its ancestor directories, and,
-// recursively, the same for the targets of symlinks.
+// pathSet holds the paths that lead to a file: the file's own path and its ancestor directories.
+// For each symlink among them, the set also holds the paths that lead to the symlink's target.
 type pathSet map[string]bool
 
 func (s pathSet) addWithAncestors(path string) {
@@ -111,7 +112,7 @@ func (s pathSet) addWithAncestors(path string) {
 		return // not a symlink
 	}
 	if !filepath.IsAbs(target) {
-		// Cannot fail: a symlink in this directory was just read.
+		// EvalSymlinks cannot fail, because Readlink has just succeeded in this directory.
 		directory, _ = filepath.EvalSymlinks(directory)
 		target = filepath.Join(directory, target)
 	}

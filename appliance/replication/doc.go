@@ -4,8 +4,8 @@
 // # Guarantees
 //
 // With buffer.replicas: 2, a message is synced to disk on two nodes before its 202 response, unless
-// the response has the header Forebay-Replicas: 1. With auto, responses do not wait for
-// replication, and messages that have not reached the store within a second are replicated then.
+// the response has the header Forebay-Replicas: 1. With "auto", responses do not wait for
+// replication, and a message is replicated only if it has not reached the store within a second.
 // Once two nodes have a message, it reaches the store even if either node is lost permanently.
 //
 // # Design
@@ -14,7 +14,7 @@
 // deletions, to one other node, its WAL follower (unrelated to Raft followers). The follower writes
 // the replicas to its own WAL, next to its own messages: see wal.Log.ApplyReplicaChanges.
 //
-// Replicas are orphaned if their owner has been silent for a minute, or has come back without them.
+// Replicas are orphaned if their owner has not responded for a minute, or has lost its own copies.
 // A Follower drains orphaned replicas to the store. The store identifies each message by its ID and
 // ignores duplicates, so two nodes may insert the same message, and need not agree on which of them
 // does. While the store is down, the follower also replicates orphans to its own follower, so that

@@ -15,13 +15,17 @@ import (
 )
 
 const (
-	ownerTimeout      = time.Minute      // an owner that is silent for longer is considered lost
-	rescueInterval    = 5 * time.Second  // between scans for orphaned replicas
-	maxRescueInterval = 30 * time.Second // caps the pause after a slow scan while the store is down
+	// ownerTimeout is how long a node whose WAL is replicated here may be silent before it is
+	// considered lost.
+	ownerTimeout   = time.Minute
+	rescueInterval = 5 * time.Second // between scans for orphaned replicas
+	// maxRescueInterval is the longest pause after a slow scan for orphaned replicas. The pause
+	// applies only while the store is down.
+	maxRescueInterval = 30 * time.Second
 )
 
-// Follower keeps replicas of other nodes' WALs in this node's WAL, and drains them to the store if
-// their owner cannot.
+// Follower keeps replicas of other nodes' messages in this node's WAL. It drains those replicas to
+// the store if the node that owns the messages cannot drain them.
 type Follower struct {
 	Config
 	replicator *Replicator // this node's own Replicator
@@ -31,8 +35,8 @@ type Follower struct {
 	owners map[uint16]ownerState
 }
 
-// ownerState is the last header received from a node whose WAL is replicated here, and when the
-// header arrived.
+// ownerState describes a node whose WAL is replicated to this node. It holds the last replication
+// header received from that node, and the time at which the header arrived.
 type ownerState struct {
 	header
 	lastContact time.Time
@@ -66,11 +70,11 @@ func (f *Follower) handleReplicate(ctx context.Context, from uint16, body []byte
 	return make([]byte, min(len(blocks[from]), 1)), err
 }
 
-// Run drains orphaned replicas to the store until ctx is canceled. Replicas are orphaned if the
-// node that accepted the messages is lost or no longer has them. While the store is down, Run has
-// the orphans replicated to another node instead.
+// Run drains orphaned replicas to the store until ctx is canceled. A replica is orphaned if the
+// node that accepted its messages is lost or no longer has those messages. While the store is down,
+// Run arranges for the orphaned replicas to be replicated to another node instead.
 func (f *Follower) Run(ctx context.Context) error {
-	var pausedUntil time.Time // applies only while the store is down
+	var pausedUntil time.Time // while the store is down, Run skips its work until this time
 	for retry.Wait(ctx, rescueInterval) == nil {
 		start, storeUp := time.Now(), f.IsStoreUp()
 		if !storeUp && start.Before(pausedUntil) {
@@ -83,7 +87,9 @@ func (f *Follower) Run(ctx context.Context) error {
 				"err", err)
 		}
 		f.replicator.setOrphans(remaining)
-		if !storeUp { // back off, because the WAL grows during an outage and scans get slower
+		// Back off while the store is down, because the WAL grows during an outage and each scan of
+		// the WAL takes longer.
+		if !storeUp {
 			pausedUntil = time.Now().Add(min(20*time.Since(start), maxRescueInterval))
 		}
 	}
@@ -108,9 +114,12 @@ func (f *Follower) DrainBeforeStop(ctx context.Context, deadline time.Time) uint
 	return remaining[0].Node()
 }
 
-// rescueOrphans finds the orphans: replicated WAL blocks that their original node (the owner) will
-// not write to the store. If the store is up, it writes them there. It returns the orphans that are
-// still not stored. isLost reports whether an owner is lost, given the time since its last request.
+// rescueOrphans finds the orphans among the replicated WAL blocks. An orphan is a block that its
+// owner, the node that accepted its messages, will not write to the store. If the store is up,
+// rescueOrphans writes the orphans to the store. It returns the orphans that are still not stored.
+//
+// isLost reports whether an owner counts as lost, given the time since that owner last contacted
+// this node.
 func (f *Follower) rescueOrphans(
 	ctx context.Context, storeUp bool, isLost func(uint16, time.Duration) bool,
 ) (remaining []message.ID, err error) {
@@ -121,8 +130,8 @@ func (f *Follower) rescueOrphans(
 		o, known := f.owners[node]
 		f.mu.Unlock()
 		if !known {
-			// The owner has not contacted this process yet, so assume that it still has its whole
-			// WAL.
+			// The node that owns these blocks has not contacted this process yet, so assume that
+			// the owner still has its whole WAL.
 			o.lastContact, o.LastIssued = f.startedAt, message.ID{0: 0xff}
 		}
 		if isLost(node, time.Since(o.lastContact)) {
@@ -133,9 +142,11 @@ func (f *Follower) rescueOrphans(
 					"node", node, "blocks", len(nodeBlocks))
 			}
 		}
-		// Skip the blocks that are still in the owner's WAL, because the owner stores those itself.
-		// The owner lacks the blocks up to StoredBefore, which were stored long ago. If it has lost
-		// its WAL or restarted with an older one, it also lacks the blocks after LastIssued.
+		// The owner is the node that accepted the messages in these blocks. Skip the blocks that
+		// are still in the owner's WAL, because the owner writes those to the store itself. The
+		// owner no longer has the blocks up to StoredBefore, which were stored long ago. If the
+		// owner has lost its WAL or restarted with an older WAL, it also lacks the blocks after
+		// LastIssued.
 		nodeBlocks = slices.DeleteFunc(nodeBlocks, func(last message.ID) bool {
 			return last.Compare(o.StoredBefore) > 0 && last.Compare(o.LastIssued) <= 0
 		})

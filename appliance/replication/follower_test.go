@@ -10,9 +10,9 @@ import (
 	"forebay/wal/message"
 )
 
-// While the store is down, a slow scan for orphaned replicas delays the next scan. The delay is at
-// most maxRescueInterval, and ends when the store is back.
-func TestSlowScanDelaysNextScan(t *testing.T) {
+// While the store is down, a slow scan for orphaned replicas postpones the next scan, by at most
+// maxRescueInterval. The next scan is no longer postponed once the store is back.
+func TestSlowOrphanScanDelaysNextScan(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {
 		stall, want  time.Duration

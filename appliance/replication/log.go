@@ -14,7 +14,8 @@ import (
 const (
 	// keyLookupTimeout is how long a submission waits for the store to look up its idempotency key.
 	keyLookupTimeout = 50 * time.Millisecond
-	// maxKeyLookups limits concurrent lookups, which can outlast keyLookupTimeout.
+	// maxKeyLookups limits the number of concurrent idempotency key lookups in the store. A lookup
+	// can keep running after keyLookupTimeout has passed.
 	maxKeyLookups = 4
 )
 
@@ -32,16 +33,16 @@ type Log struct {
 	lookupSlots chan struct{} // a semaphore with one element for each lookup in flight
 }
 
-// NewLog wraps the replicator's WAL. It must be called before that WAL receives its first message.
+// NewLog wraps the replicator's WAL. Call NewLog before that WAL receives its first message.
 func NewLog(replicator *Replicator, store *postgres.Store) *Log {
 	l := &Log{Log: replicator.Log, replicator: replicator, store: store, lookupSlots: make(chan struct{}, maxKeyLookups)}
 	l.SetRemoteKeyLookup(l.replayFromStore)
 	return l
 }
 
-// Submit appends a message, and calls done once the message is on as many nodes as buffer.replicas
-// requires. Messages that are committed together are replicated in one RPC, so in effect only the
-// first of them waits.
+// Submit appends a message, and calls done once the message is on as many nodes as the setting
+// buffer.replicas requires. Messages that are committed together are replicated in one RPC, so they
+// share a single wait for replication.
 func (l *Log) Submit(m *message.Message, done func(message.Receipt)) {
 	hasKey := m.IdempotencyKey != ""
 	l.Log.Submit(m, func(r message.Receipt) {
@@ -76,18 +77,19 @@ func (l *Log) LookupIdempotencyKey(key message.IdempotencyKey) (r message.Receip
 	return r, found
 }
 
-// waitForReplica waits until the follower has the receipt's message, if this node accepted the
-// message. It sets r.Unreplicated if there is no follower.
+// waitForReplica waits until the WAL follower has the message that the receipt r refers to. It sets
+// r.Unreplicated if there is no follower. It does nothing unless this node accepted the message.
 func (l *Log) waitForReplica(r *message.Receipt) {
 	if r.Err == nil && r.ID.Node() == l.replicator.Node {
 		r.Unreplicated = !l.replicator.WaitReplicated(r.ID)
 	}
 }
 
-// replayFromStore looks idempotency keys up in the store, and returns one receipt for each. If a
-// key was used for the same request, the receipt is that of the original message. If it was used
-// for a different request, the receipt has a mismatch error. An unused key gets a zero receipt. If
-// the lookup fails, there are no receipts.
+// replayFromStore looks up idempotency keys in the store, and returns one receipt per key. If the
+// lookup fails, it returns no receipts. Each receipt depends on how the key was used before:
+//   - for the same request: the receipt of the original message;
+//   - for a different request: a receipt with a mismatch error;
+//   - not at all: a zero receipt.
 func (l *Log) replayFromStore(keys []message.IdempotencyKey) []message.Receipt {
 	claims := l.lookupKeys(keys)
 	receipts := make([]message.Receipt, len(claims))
@@ -103,8 +105,8 @@ func (l *Log) replayFromStore(keys []message.IdempotencyKey) []message.Receipt {
 	return receipts
 }
 
-// lookupKeys returns which message, if any, has used each idempotency key according to the store.
-// It returns nil if the lookup fails or times out.
+// lookupKeys asks the store which message, if any, has used each idempotency key. It returns nil if
+// the lookup fails or times out.
 func (l *Log) lookupKeys(keys []message.IdempotencyKey) []postgres.IdempotencyClaim {
 	if !l.store.Health().Up {
 		return nil
@@ -117,8 +119,8 @@ func (l *Log) lookupKeys(keys []message.IdempotencyKey) []postgres.IdempotencyCl
 		return nil
 	}
 	result := make(chan []postgres.IdempotencyClaim, 1)
-	// This goroutine may outlast ctx by a second, because a canceled query does not abandon its
-	// connection immediately. The store's Close waits for the query.
+	// This goroutine may keep running for a second after ctx is done, because a canceled query does
+	// not give up its connection immediately. Closing the store waits until the query has ended.
 	go func() {
 		defer func() { <-l.lookupSlots }()
 		var accounts, keyTexts []string

@@ -20,28 +20,31 @@ import (
 
 const (
 	checkInterval = 250 * time.Millisecond
-	// With buffer.replicas: auto, replication starts once a message has waited autoStartLag to be
-	// written to the store.
+	// If the setting buffer.replicas is "auto", replication starts once a message has been waiting
+	// for autoStartLag to be written to the store.
 	autoStartLag = time.Second
-	// With buffer.replicas: auto, replication stops once autoStopDelay has passed in which no
-	// message waited longer than autoStartLag.
+	// If buffer.replicas is "auto", replication stops after a period of autoStopDelay in which no
+	// message waited longer than autoStartLag to be written to the store.
 	autoStopDelay = 10 * time.Second
-	// rpcTimeout limits the wait for a follower's response. It is also the interval between
-	// heartbeats, which are needed because an idle follower may have restarted without its data.
+	// rpcTimeout limits the wait for a WAL follower's response. It is also the interval between
+	// heartbeats. Without heartbeats, an idle node would not notice that its follower has restarted
+	// and lost the replicas.
 	rpcTimeout = time.Second
-	// A node whose RPC has failed is not chosen as follower for failedPeerCooldown.
+	// failedPeerCooldown is how long a peer is not chosen as WAL follower after an RPC to it has
+	// failed.
 	failedPeerCooldown = 10 * time.Second
-	// A follower that was out of contact for longer than followerSilenceTimeout may have considered
-	// this node lost and passed its replicas on to other nodes: see sendChanges. The value must be
-	// well below ownerTimeout.
+	// followerSilenceTimeout is how long a WAL follower can be out of contact with this node before
+	// its replicas are in doubt. After a longer silence, the follower may have considered this node
+	// lost and passed the replicas on to other nodes: see sendChanges. The value must be well below
+	// ownerTimeout.
 	followerSilenceTimeout = 20 * time.Second
-	// A follower whose average latency exceeds slowFollowerLatency is replaced if another node's
-	// latency is less than half as high.
+	// The WAL follower is replaced if its average latency exceeds slowFollowerLatency and another
+	// node has less than half of that follower's latency.
 	slowFollowerLatency = 100 * time.Millisecond
 	// backlogPageBytes is the approximate size of each RPC that sends existing WAL blocks to a new
 	// follower.
 	backlogPageBytes = 256 << 10
-	// maxCommitDelay caps the delay between commits, however slow the follower is.
+	// maxCommitDelay caps the delay between WAL commits, no matter how slow the WAL follower is.
 	maxCommitDelay = 3 * time.Millisecond
 )
 
@@ -72,67 +75,72 @@ type Config struct {
 // replicas of the sender's previous WAL. If it finds any, the response has one byte.
 const rpcReplicate = "wal/follow"
 
-// header starts every rpcReplicate request, and describes the state of the owner's WAL.
+// header starts every rpcReplicate request. It describes the WAL of the sending node (the owner).
 type header struct {
 	LastIssued   message.ID      // the WAL's newest message ID; zero if the WAL is new
 	StoredBefore message.ID      // the store has all messages with lower IDs
-	Now          message.Instant // the current time on the clock of the owner's WAL
-	FirstContact bool            // the receiver has not yet responded to this process
+	Now          message.Instant // the current time according to the sending node's WAL clock
+	// The node receiving this request has not yet responded to the sending process.
+	FirstContact bool
 }
 
 // Replicator replicates this node's WAL to one other node, the WAL follower.
 type Replicator struct {
 	Config
-	replicas       int // buffer.replicas; less than 1 means auto
+	replicas       int // the setting buffer.replicas; less than 1 means "auto"
 	wake           chan struct{}
 	unreplicated   atomic.Bool  // see IsUnreplicated
 	syncedFollower atomic.Int32 // see FollowerNode
-	// cleanupRounds counts the calls of cleanUpFormerFollowers that left no replicas on any
-	// reachable former follower.
+	// cleanupRounds counts the calls to cleanUpFormerFollowers after which no reachable former
+	// follower still had replicas.
 	cleanupRounds atomic.Int64
 
-	mu              sync.Mutex    // guards the fields up to orphans
+	mu              sync.Mutex    // guards the fields below, up to the field orphans
 	followerLatency time.Duration // the follower's average latency
 	active          bool          // whether the WAL should currently be replicated
 	pending         *changeBatch  // the changes for the next RPC
 	lastSent        *changeBatch  // the changes of the most recently started RPC
 	lastFinished    *changeBatch  // the changes of the most recently finished RPC
-	reachablePeers  []uint16      // in order of preference as follower
-	// formerFollowers are the nodes other than the follower that may still have replicas. It is nil
-	// until the cluster's members are known.
+	reachablePeers  []uint16      // the candidates for WAL follower, most preferred first
+	// formerFollowers holds the nodes, other than the current WAL follower, that may still have
+	// replicas of this node's WAL. The map is nil until the cluster's members are known.
 	formerFollowers  map[uint16]bool
-	previousWALFound bool         // another node has replicas of this node's previous WAL
-	orphans          []message.ID // see setOrphans
+	previousWALFound bool // another node has replicas of this node's previous WAL
+	// Other nodes' WAL blocks that now exist only on this node; see setOrphans.
+	orphans []message.ID
 
 	// The remaining fields are used only by the goroutine that calls Run.
 	follower     followerState
 	lastFailure  map[uint16]time.Time     // when an RPC to each node last failed
 	lastResponse map[uint16]time.Time     // when each node with replicas last responded
-	latencies    map[uint16]time.Duration // each node's average latency
-	storedBefore message.ID               // see header.StoredBefore
-	// When the store last lagged behind the WAL, or orphans existed.
+	latencies    map[uint16]time.Duration // average RPC latency to each node
+	storedBefore message.ID               // the store has all messages with lower IDs
+	// lastLagging is the last time that the store lagged behind the WAL by more than autoStartLag,
+	// or that this node had orphans (see Follower.rescueOrphans).
 	lastLagging time.Time
 }
 
 // followerState is the Replicator's view of its follower. The zero value means that there is no
 // follower.
 type followerState struct {
-	node         uint16
-	backlog      []message.ID // blocks that the follower does not have yet
-	orphans      []message.ID // the Replicator.orphans that were last added to backlog
+	node    uint16
+	backlog []message.ID // blocks that the follower does not have yet
+	// Orphans is the value that Replicator.orphans had when the orphans were last added to backlog.
+	orphans      []message.ID
 	lastResponse time.Time
 }
 
 // changeBatch holds the WAL changes that are sent in one RPC.
 type changeBatch struct {
-	data         []byte
-	upTo         message.SeqPosition
-	done         chan struct{} // closed when the follower has the changes, or there is no follower
-	unreplicated bool          // there was no follower; set before done is closed
+	data []byte
+	upTo message.SeqPosition
+	// Closed once the follower has the changes, or once there is no follower.
+	done         chan struct{}
+	unreplicated bool // there was no follower; set before done is closed
 }
 
-// NewReplicator returns a Replicator whose OnCommit can be used as wal.Config.Replicate
-// immediately. The caller must set Config before it uses the other methods.
+// NewReplicator returns a Replicator. Its OnCommit method can be used as wal.Config.Replicate
+// immediately. The caller must set the Replicator's Config before calling any other method.
 func NewReplicator(replicas int) *Replicator {
 	first := &changeBatch{done: make(chan struct{})}
 	return &Replicator{replicas: replicas, wake: make(chan struct{}, 1), pending: first, lastSent: first, lastFinished: first,
@@ -142,9 +150,9 @@ func NewReplicator(replicas int) *Replicator {
 // OnCommit queues the changes that this node's WAL is about to commit, and returns the minimum
 // delay until the next commit: see wal.Config.Replicate.
 //
-// With buffer.replicas: 2, clients wait for replication, and the delay is the follower's average
-// latency. More frequent commits would not be acknowledged sooner, and would cost both nodes CPU
-// time.
+// If buffer.replicas is 2, clients wait for replication, and the delay is the WAL follower's
+// average latency. More frequent commits would not be acknowledged sooner, and would cost both
+// nodes CPU time.
 func (r *Replicator) OnCommit(data []byte, upTo message.SeqPosition) (delay time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -166,16 +174,16 @@ func (r *Replicator) wakeUp() {
 	}
 }
 
-// WaitReplicated blocks until the follower has the WAL up to the message id, and returns false if
-// there is no follower. Unless buffer.replicas is 2, it returns true immediately.
+// WaitReplicated blocks until the follower has all messages up to and including id. It returns
+// false if there is no follower. If buffer.replicas is not 2, it returns true immediately.
 func (r *Replicator) WaitReplicated(id message.ID) bool {
 	if r.replicas != 2 {
 		return true
 	}
 	r.mu.Lock()
 	batch := r.pending
-	// Wait for the earliest batch that includes the message, so as not to wait for a later RPC
-	// unnecessarily.
+	// Wait for the earliest batch that includes the message. Waiting for a later batch would cost
+	// the time of an unnecessary RPC.
 	switch {
 	case id.Compare(r.lastFinished.upTo.ID) <= 0:
 		batch = r.lastFinished
@@ -187,8 +195,8 @@ func (r *Replicator) WaitReplicated(id message.ID) bool {
 	return !batch.unreplicated
 }
 
-// ConfirmChanges blocks until the follower has all changes so far. It returns false if a former
-// follower may still have replicas without those changes.
+// ConfirmChanges blocks until the WAL follower has received all changes made so far. It returns
+// false if a former follower may still hold replicas that lack those changes.
 func (r *Replicator) ConfirmChanges() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -204,12 +212,12 @@ func (r *Replicator) ConfirmChanges() bool {
 // IsUnreplicated reports whether messages that should be replicated exist only on this node.
 func (r *Replicator) IsUnreplicated() bool { return r.unreplicated.Load() }
 
-// FollowerNode returns the node that has a replica of the whole WAL, or 0 if no node does or
-// replication is inactive.
+// FollowerNode returns the ID of the node that has a complete replica of this node's WAL. It
+// returns 0 if there is no such node or if replication is inactive.
 func (r *Replicator) FollowerNode() uint16 { return uint16(r.syncedFollower.Load()) }
 
-// HasReplicasOfPreviousWAL reports whether other nodes have replicas of a previous WAL of this
-// node. It waits up to five seconds for their responses.
+// HasReplicasOfPreviousWAL reports whether other nodes hold replicas of a WAL that this node had
+// before its current WAL. It waits up to five seconds for those nodes to respond.
 func (r *Replicator) HasReplicasOfPreviousWAL(ctx context.Context) bool {
 	for attempts, targetRound := 0, r.cleanupRounds.Load()+2; attempts < 20 && r.replicas != 1 && r.cleanupRounds.Load() < targetRound; attempts++ {
 		_ = retry.Wait(ctx, checkInterval)
@@ -219,8 +227,9 @@ func (r *Replicator) HasReplicasOfPreviousWAL(ctx context.Context) bool {
 	return r.previousWALFound
 }
 
-// setOrphans sets the orphans: WAL blocks of other nodes that now exist only on this node. They are
-// replicated along with this node's own WAL. Each call replaces the previous list.
+// setOrphans sets the list of orphans. An orphan is another node's WAL block whose only remaining
+// copy is on this node. Orphans are replicated along with this node's own WAL. Each call replaces
+// the previous list.
 func (r *Replicator) setOrphans(blocks []message.ID) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -231,9 +240,10 @@ func (r *Replicator) setOrphans(blocks []message.ID) {
 // Run replicates the WAL until ctx is canceled. One RPC is in flight at a time; changes that are
 // committed in the meantime are sent with the next RPC.
 func (r *Replicator) Run(ctx context.Context) error {
-	// Make the first RPC cover all messages from before the restart, because a client's idempotent
-	// retry may refer to one of them. Otherwise each such retry would wait for an RPC of its own,
-	// until a new message is written.
+	// Make the first replication RPC cover all messages from before the restart. A client may
+	// repeat the request for one of those messages with the same idempotency key. Unless the first
+	// RPC covers them, each such request waits for an RPC of its own until a new message is
+	// written.
 	last := r.Log.LastIssued()
 	r.mu.Lock()
 	if r.pending.upTo.ID.IsZero() {
@@ -261,7 +271,8 @@ func (r *Replicator) Run(ctx context.Context) error {
 		r.mu.Unlock()
 		close(batch.done)
 		if len(r.follower.backlog) > 0 {
-			// An error needs no handling here: the page is retried, or the follower is replaced.
+			// An error needs no handling here: either this page of the backlog is sent again later,
+			// or another node becomes the follower.
 			if remaining, err := r.sendPage(ctx, r.follower.node, r.follower.backlog); err == nil {
 				r.follower.backlog = remaining
 			}
@@ -279,13 +290,14 @@ func (r *Replicator) Run(ctx context.Context) error {
 	return nil
 }
 
-// replicateBatch sends a batch to the follower, and fails over to another node if the RPC fails. It
-// returns false if the batch should be replicated but no node can be the follower.
+// replicateBatch sends a batch to the WAL follower, and fails over to another node if the RPC
+// fails. It returns false if the batch needs a replica but no node is available as a follower.
 func (r *Replicator) replicateBatch(ctx context.Context, batch *changeBatch) bool {
 	for r.active {
 		if candidates := r.candidates(); r.follower.node == 0 && len(candidates) > 0 {
 			r.follower = followerState{node: candidates[0], backlog: r.ownBlocks(ctx)}
-			if !r.formerFollowers[candidates[0]] { // the node has no replicas yet
+			// The new follower has no replicas of this WAL yet.
+			if !r.formerFollowers[candidates[0]] {
 				r.lastResponse[candidates[0]] = time.Now()
 			}
 			r.Logger.Info("replicating the WAL to a new follower",
@@ -298,8 +310,8 @@ func (r *Replicator) replicateBatch(ctx context.Context, batch *changeBatch) boo
 			return true
 		}
 	}
-	// Replication is inactive. With 2 replicas that happens only just after startup, before Run's
-	// first tick, and the batch then counts as unreplicated.
+	// Replication is inactive. If buffer.replicas is 2, that happens only just after startup,
+	// before Run's first tick, and the batch counts as unreplicated.
 	return r.replicas != 2
 }
 
@@ -329,14 +341,16 @@ func (r *Replicator) dropFollower() {
 	r.follower, r.followerLatency = followerState{}, 0
 }
 
-// sendChanges sends WAL changes to a node. If the node is the follower and the RPC fails, it stops
-// being the follower.
+// sendChanges sends WAL changes to a node. If that node is the current WAL follower and the RPC
+// fails, the node stops being the follower.
 func (r *Replicator) sendChanges(ctx context.Context, node uint16, data []byte) error {
 	ctx, cancel := context.WithTimeout(ctx, rpcTimeout)
 	defer cancel()
 	start := time.Now()
 	r.mu.Lock()
-	lastSent := r.lastSent.upTo.ID // needs the lock: until the first RPC, this is the pending batch
+	// Read lastSent under the lock, because until the first RPC it is the same batch as the pending
+	// one.
+	lastSent := r.lastSent.upTo.ID
 	r.mu.Unlock()
 	last := slices.MaxFunc([]message.ID{lastSent, r.Log.LastIssued().ID}, message.ID.Compare)
 	body, err := binary.Append(nil, binary.BigEndian, header{last, r.storedBefore, r.Log.Now().Node, r.lastResponse[node].IsZero()})
@@ -348,8 +362,8 @@ func (r *Replicator) sendChanges(ctx context.Context, node uint16, data []byte) 
 		if node == r.follower.node {
 			r.dropFollower()
 		} else if ctx.Err() != nil {
-			// Avoid the node only after a timeout. A node that rejects the RPC may simply not know
-			// yet that this node is a member.
+			// Only a timeout is a reason to avoid the other node. If the other node rejects the
+			// RPC, it may simply not know yet that this node is a cluster member.
 			r.lastFailure[node] = time.Now()
 		}
 		return err
@@ -359,9 +373,9 @@ func (r *Replicator) sendChanges(ctx context.Context, node uint16, data []byte) 
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	// After a long silence, the receiver may have considered this node lost and passed this node's
-	// replicas on to any other node. Treat every member as a former follower, so that all are
-	// cleaned up.
+	// If the peer has not responded for a long time, it may have considered this node lost and
+	// passed the replicas of this node's WAL on to any other member. Treat every member as a former
+	// follower, so that those replicas are deleted wherever they are.
 	if time.Since(r.lastResponse[node]) > followerSilenceTimeout {
 		for _, m := range r.Members() {
 			r.formerFollowers[m.Node] = true
@@ -377,9 +391,9 @@ func (r *Replicator) sendChanges(ctx context.Context, node uint16, data []byte) 
 	return nil
 }
 
-// sendPage sends one RPC for the first blocks of the list, up to backlogPageBytes, and returns the
-// remaining blocks. The current follower receives the blocks themselves; any other node is told to
-// delete its replicas of them.
+// sendPage sends one RPC that covers the first blocks of the list, up to backlogPageBytes, and
+// returns the remaining blocks. If node is the current WAL follower, the RPC carries the blocks
+// themselves. Otherwise the RPC tells node to delete its replicas of those blocks.
 func (r *Replicator) sendPage(
 	ctx context.Context, node uint16, blocks []message.ID,
 ) (remaining []message.ID, err error) {
@@ -393,7 +407,8 @@ func (r *Replicator) sendPage(
 		if err != nil {
 			return blocks, err
 		}
-		needed := blocks[0].Node() != node // a node accepts no replicas of its own lost WAL
+		// Do not send a node its own blocks: it would reject them, even if it has lost its WAL.
+		needed := blocks[0].Node() != node
 		if blocks[0].Node() == r.Node {
 			needed = slices.ContainsFunc(entries, func(e message.Entry) bool { return r.Log.ContainsSequence(e.Seq) })
 		}
@@ -404,8 +419,8 @@ func (r *Replicator) sendPage(
 	return blocks, r.sendChanges(ctx, node, page)
 }
 
-// cleanUpFormerFollowers makes former followers delete their replicas, once the current follower or
-// the store has all messages.
+// cleanUpFormerFollowers tells this node's former WAL followers to delete their replicas. It does
+// so only once the current WAL follower or the store has all messages.
 func (r *Replicator) cleanUpFormerFollowers(ctx context.Context) {
 	candidates := r.candidates()
 	if r.active && (r.follower.node == 0 && len(candidates) > 0 || len(r.follower.backlog) > 0) {
@@ -430,8 +445,9 @@ func (r *Replicator) cleanUpFormerFollowers(ctx context.Context) {
 	}
 }
 
-// updateFollowerChoice determines which nodes could be the follower and whether replication should
-// be active. It drops a follower that is not needed or is too slow.
+// updateFollowerChoice determines which nodes could be this node's WAL follower, and whether
+// replication should be active. It stops using the current follower if that follower is not needed
+// or is too slow.
 func (r *Replicator) updateFollowerChoice() {
 	if r.replicas == 1 {
 		return
@@ -458,7 +474,8 @@ func (r *Replicator) updateFollowerChoice() {
 	}
 	r.reachablePeers = append(higher, lower...)
 	if r.formerFollowers == nil && len(members) > 0 {
-		r.formerFollowers = others // any node may have replicas from a previous process
+		// Any other node may still hold replicas from before this node restarted.
+		r.formerFollowers = others
 	} else if len(members) > 0 {
 		maps.DeleteFunc(r.formerFollowers, func(n uint16, _ bool) bool { return !others[n] })
 	}

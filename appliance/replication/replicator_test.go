@@ -82,7 +82,10 @@ type testNode struct {
 }
 
 func newTestNetwork(t testing.TB) *testNetwork {
-	t.TempDir() // registers the removal of all temp dirs first, so that it runs after the nodes stop
+	// The first call of TempDir registers the cleanup that removes all temporary directories.
+	// Cleanups run in reverse order, so calling it now removes the directories after the nodes have
+	// stopped.
+	t.TempDir()
 	n := &testNetwork{t: t, nodes: map[uint16]*testNode{}, partitioned: map[uint16]bool{}, responseDelay: map[uint16]time.Duration{}, minFreeDiskBytes: map[uint16]int64{}, store: &fakeStore{states: map[message.ID]string{}, idsBySeq: map[uint64]message.ID{}}}
 	t.Cleanup(func() {
 		for _, node := range n.nodes {
@@ -106,7 +109,7 @@ func (n *testNode) members() (list []roster.Member) {
 func (n *testNode) Call(ctx context.Context, to uint16, _ string, body []byte) ([]byte, error) {
 	n.mu.Lock()
 	other := n.nodes[to]
-	stopped := n.nodes[n.id] != n // the caller's goroutines may still be stopping
+	stopped := n.nodes[n.id] != n // A stopped node can still make calls until its goroutines have exited.
 	unreachable, delay := stopped || other == nil || n.partitioned[to] || n.partitioned[n.id], n.responseDelay[to]
 	n.mu.Unlock()
 	if unreachable || retry.Wait(ctx, delay) != nil {
@@ -159,8 +162,8 @@ func (n *testNode) appendMessages(count int) (ids []message.ID) {
 	return ids
 }
 
-// eventually polls a condition on virtual time. It gives up well before ownerTimeout, so a test in
-// which a silent node must be declared lost has to sleep for ownerTimeout itself.
+// eventually polls a condition on virtual time, and gives up well before ownerTimeout. A test that
+// needs a silent node to be declared lost must therefore sleep for ownerTimeout first.
 func (n *testNetwork) eventually(description string, condition func() bool) {
 	n.t.Helper()
 	const timeout = ownerTimeout / 4
@@ -181,8 +184,9 @@ func (n *testNetwork) storeHasAll(ids []message.ID) func() bool {
 
 func (n *testNetwork) newWALDir() string { return filepath.Join(n.t.TempDir(), "wal") }
 
-// Replicated messages survive the loss of either node, and a replacement node with the same ID does
-// not reuse their sequence numbers. As a control, the messages are lost with a single replica.
+// Replicated messages survive the loss of either of the two nodes that have them, and a replacement
+// node with the same ID does not reuse their sequence numbers. As a control, the test checks that
+// the messages are lost if only one node has them.
 func TestReplicasSurviveLossOfOwner(t *testing.T) {
 	t.Parallel()
 	for replicas, mode := range map[int]string{1: "control", 2: "two", -1: "auto"} {
@@ -245,9 +249,9 @@ func TestReplicasSurviveLossOfOwner(t *testing.T) {
 	}
 }
 
-// When a node is lost while the store is down, its follower copies the replicas to a third node, so
-// that the messages survive the loss of the follower too. This must work both when the lost node
-// stays silent and when it is replaced by a node with an empty WAL.
+// When a node is lost while the store is down, its WAL follower copies the replicas to a third
+// node, so that the messages also survive the loss of the follower. This must work both when the
+// lost node never responds again and when it is replaced by a node with an empty WAL.
 func TestOrphansSurviveLossOfFollower(t *testing.T) {
 	t.Parallel()
 	for _, tc := range []struct {
@@ -291,9 +295,9 @@ func TestOrphansSurviveLossOfFollower(t *testing.T) {
 	}
 }
 
-// While a node is partitioned for a long time, its follower passes the replicas on to a third node.
-// A later cancellation must not be confirmed while either of the two nodes still has an uncanceled
-// replica.
+// While a node is partitioned for a long time, its WAL follower passes the replicas on to a third
+// node. A later cancellation must not be confirmed while the follower or the third node still has
+// an uncanceled replica.
 func TestCancellationReachesAllReplicasAfterPartition(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -315,7 +319,7 @@ func TestCancellationReachesAllReplicasAfterPartition(t *testing.T) {
 		}
 		n.eventually("node 2 has a replica", func() bool { return state(second) == "" })
 		setPartitioned(true)
-		time.Sleep(ownerTimeout) // longer than followerSilenceTimeout and failedPeerCooldown, too
+		time.Sleep(ownerTimeout) // This sleep also outlasts followerSilenceTimeout and failedPeerCooldown.
 		n.eventually("node 3 has a replica too", func() bool { return state(third) == "" })
 		setPartitioned(false)
 		if err := owner.log.UpdateState(t.Context(), id, []byte("canceled")); err != nil {
@@ -330,8 +334,9 @@ func TestCancellationReachesAllReplicasAfterPartition(t *testing.T) {
 	})
 }
 
-// A partitioned former follower may still drain outdated replicas to the store. Changes are
-// therefore not confirmed until it has responded and deleted its replicas.
+// A former follower that is cut off by a partition may still drain its outdated replicas to the
+// store. WAL changes are therefore not confirmed as replicated until the former follower has
+// responded and deleted its replicas.
 func TestFormerFollowerBlocksConfirmation(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -385,8 +390,8 @@ func TestFaultyFollowerIsReplaced(t *testing.T) {
 	}
 }
 
-// A slow follower is kept unless another node is much faster, because a new follower has to receive
-// the whole backlog.
+// The replicator keeps a slow WAL follower unless another node is much faster, because a new
+// follower would have to receive the whole backlog.
 func TestSlowFollowerIsKeptWithoutFasterNode(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -427,8 +432,9 @@ func TestNewOrphanedBlocksAreReplicated(t *testing.T) {
 	})
 }
 
-// A follower that shuts down drains the replicas of an unreachable owner immediately. If the store
-// is down, DrainBeforeStop reports the owner whose messages remain.
+// If a follower shuts down while it has replicas of an unreachable owner, it drains them to the
+// store immediately. If the store is down, DrainBeforeStop reports the owner whose messages were
+// not drained.
 func TestFollowerDrainsOrphansBeforeShutdown(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -454,8 +460,9 @@ func TestFollowerDrainsOrphansBeforeShutdown(t *testing.T) {
 	})
 }
 
-// A node whose clock is days ahead is lost, and replaced by a node with the correct time. Although
-// the IDs of its messages are in the future, their replicas are drained immediately.
+// A node whose clock is days ahead is lost, and is replaced by a node with the correct time. The
+// lost node's message IDs contain timestamps in the future. The replicas of those messages must
+// still be drained to the store immediately.
 func TestOrphansWithFutureIDsAreDrained(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -503,8 +510,9 @@ func TestSubmitWaitsForFollower(t *testing.T) {
 	})
 }
 
-// After a restart, the first replication RPC must cover all earlier messages, so that clients'
-// retries of those messages do not each wait for an RPC of their own.
+// After a restart, the first replication RPC must cover all messages from before the restart.
+// Otherwise, each time a client retried one of those messages, the retry would wait for an RPC of
+// its own.
 func TestFirstRPCCoversMessagesFromBeforeRestart(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -539,9 +547,9 @@ func TestWaitReplicatedIgnoresLaterRPCs(t *testing.T) {
 	})
 }
 
-// A commit during the very first RPC must not cause a data race; the test needs the race detector.
-// At that point Replicator.lastSent and Replicator.pending are still the same object, which
-// OnCommit writes while cleanUpFormerFollowers reads it.
+// A commit during the very first RPC must not cause a data race. During that RPC,
+// Replicator.lastSent and Replicator.pending are still the same object. OnCommit writes that object
+// while cleanUpFormerFollowers reads it. The test needs the race detector.
 func TestCommitDuringFirstRPCIsRaceFree(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -549,7 +557,8 @@ func TestCommitDuringFirstRPCIsRaceFree(t *testing.T) {
 		n.responseDelay[2] = rpcTimeout / 2
 		n.startNode(2, n.newWALDir(), 1)
 		replicator := n.startNode(1, n.newWALDir(), -1).replicator
-		// A real commit would synchronize with the replicator through the WAL and hide the race.
+		// Call OnCommit directly. A real commit would synchronize with the replicator through the
+		// WAL, which would hide the data race.
 		time.Sleep(checkInterval + rpcTimeout/4)
 		replicator.OnCommit(nil, message.SeqPosition{ID: message.MinIDAt(time.Now())})
 		replicator.mu.Lock()

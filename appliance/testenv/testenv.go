@@ -49,8 +49,8 @@ func Seed(tb testing.TB) uint64 {
 	return seed
 }
 
-// Rounds returns the number of times that a randomized test repeats: the argument many if the tests
-// were built with the soak tag, and the argument few otherwise.
+// Rounds returns how many times a randomized test repeats. It returns `many` if the tests were
+// built with the soak tag, and `few` otherwise.
 func Rounds(few, many int) int {
 	if soakBuild {
 		return many

@@ -12,8 +12,8 @@ import (
 	"forebay/wal/message"
 )
 
-// accountOperations returns the operations on all messages of an account, or all messages to one
-// recipient. Each of them runs on every node.
+// accountOperations returns the admin operations that act on all messages of an account, or on all
+// messages to one recipient. Each of these operations runs on every node.
 func (t *Tracker) accountOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route:   "POST /accounts/:account/cancel",
@@ -65,7 +65,7 @@ var errMessagesPending = problem.New(problem.MessagesWaiting,
 		"deliver them (`forebay account delete ID --waiting cancel`)")
 
 // deleteAccount deletes an account. If the account has pending messages, the request must say
-// whether to cancel or deliver them. To cancel them, deleteAccount first suspends the account, so
+// whether to cancel or deliver them. Before canceling them, deleteAccount suspends the account, so
 // that no new messages arrive.
 func (t *Tracker) deleteAccount(req *admin.Request) (any, error) {
 	access, pendingAction, ifVersion := t.cfg.Cluster.Access, req.Query("waiting"), req.IfMatch()
@@ -141,9 +141,9 @@ func (t *Tracker) hasPendingLocal(ctx context.Context, accountID string) (bool, 
 	return false, err
 }
 
-// cancelAllLocal cancels the account's pending messages on this node and returns their number. It
-// handles the WAL before the delivery queues, so that it cannot miss a message that moves from one
-// to the other.
+// cancelAllLocal cancels the account's pending messages on this node and returns how many it
+// canceled. It handles the WAL before the delivery queues, so that it cannot miss a message that
+// moves from the WAL to a queue in the meantime.
 func (t *Tracker) cancelAllLocal(ctx context.Context, accountID string) (int, error) {
 	ids, err := t.pendingInWAL(ctx, accountID)
 	if err != nil {

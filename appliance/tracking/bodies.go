@@ -13,8 +13,8 @@ type CancelAccountResponse struct {
 	Canceled int `json:"canceled"` // number of messages
 }
 
-// The values of the waiting parameter of DELETE /accounts/ID, which says whether to cancel or
-// deliver the account's pending messages.
+// These are the values of the parameter "waiting" of DELETE /accounts/ID. The parameter says
+// whether to cancel or deliver the account's pending messages.
 const (
 	WaitingCancel = "cancel"
 	WaitingSend   = "send"
@@ -56,17 +56,19 @@ type ExportedMessage struct {
 // ResendRequest is the body of POST /messages/resend. Repeating the request does not resend a
 // message again, unless the idempotency key of the first resend has expired.
 type ResendRequest struct {
-	IDs      []message.ID `json:"ids"`               // 1 to MaxResendBatch
+	IDs      []message.ID `json:"ids"`               // at least 1 and at most MaxResendBatch IDs
 	Priority string       `json:"priority,omitzero"` // of the new messages; default low
-	DryRun   bool         `json:"dry_run,omitzero"`  // only check which can be resent
+	// DryRun checks which messages can be resent, without resending any.
+	DryRun bool `json:"dry_run,omitzero"`
 }
 
 // ResendResponse is the response of POST /messages/resend.
 type ResendResponse struct {
 	// Number of requested messages that can be resent.
-	Matched       int               `json:"matched"`
-	Resent        int               `json:"resent"`         // resent by this request
-	AlreadyResent int               `json:"already_resent"` // resent by an earlier request
+	Matched int `json:"matched"`
+	Resent  int `json:"resent"` // Resent is the number of messages that this request has resent.
+	// AlreadyResent counts the messages that an earlier request has resent.
+	AlreadyResent int               `json:"already_resent"`
 	Rejected      []ResendRejection `json:"rejected,omitzero"`
 }
 

@@ -16,13 +16,13 @@ import (
 	"forebay/wal/message"
 )
 
-// subjectPageSize is the number of messages in a subjectPage. It is small because the messages
-// include their content, and must fit in one RPC.
+// subjectPageSize is the number of messages in a subjectPage. The number is small because each
+// message includes its content, and the whole page must fit in one RPC.
 const subjectPageSize = 10
 
-// subjectQueries returns the queries that find all messages to be exported or erased. For an
-// account, these are the messages that it submitted. For an address, they are the messages that
-// have it as recipient, CC or BCC.
+// subjectQueries returns the queries that find all messages to be exported or erased. If the
+// subject is an account, the queries find the messages that the account submitted. If the subject
+// is an address, they find the messages with that address as recipient, CC or BCC.
 func subjectQueries(req *admin.Request, subject DataSubject) ([]message.Query, error) {
 	accountID, err := req.ResolveOptionalAccount(subject.Account)
 	if err != nil {
@@ -49,11 +49,12 @@ func subjectQueries(req *admin.Request, subject DataSubject) ([]message.Query, e
 	return queries, nil
 }
 
-// subjectPage is one page of the messages that a node has exported or erased, as sent between
-// nodes.
+// subjectPage is one page of the messages that a node has exported or erased. Nodes send these
+// pages to each other.
 type subjectPage struct {
-	Page    message.Page
-	Backups []time.Time // times of the node's backups; set on the last page of an erasure
+	Page message.Page
+	// When the node's backups were taken; set only on the last page of an erasure.
+	Backups []time.Time
 }
 
 // visitNodeRecords pages through the results of the queries on one node, and calls visit for each
@@ -114,9 +115,10 @@ func (t *Tracker) exportPageLocal(
 	return subjectPage{Page: page}, err
 }
 
-// findMatchesInWAL returns the IDs of the matching messages that are still in the WAL, so that the
-// caller can wait for them to reach the store. That is needed only once, so it returns nothing for
-// pages after the first. It also returns nothing while the store is down.
+// findMatchesInWAL returns the IDs of the messages that match q and are still in the WAL, so that
+// the caller can wait for them to reach the store. The caller needs to wait only before the first
+// page of results, so no IDs are returned for later pages. No IDs are returned while the store is
+// down either.
 func (t *Tracker) findMatchesInWAL(ctx context.Context, q message.Query) ([]message.ID, error) {
 	if !q.Before.IsZero() || !t.cfg.Store.Health().Up {
 		return nil, nil
@@ -126,8 +128,8 @@ func (t *Tracker) findMatchesInWAL(ctx context.Context, q message.Query) ([]mess
 	})
 }
 
-// waitUntilStoredAndList waits until the store has the messages with the given IDs, and then runs the
-// query.
+// waitUntilStoredAndList waits until the store has the messages with the given IDs, and then runs
+// the query.
 func (t *Tracker) waitUntilStoredAndList(
 	ctx context.Context, ids []message.ID, q message.Query,
 ) (message.Page, error) {
@@ -208,8 +210,8 @@ func (t *Tracker) unsuppressForAllAccounts(ctx context.Context, address string) 
 	return t.cfg.Store.UpdateSuppressions(ctx, removals, 0)
 }
 
-// eraseRecords erases messages and the messages derived from them: the deliveries of events, and
-// callbacks.
+// eraseRecords erases the given messages and all messages derived from them. Derived messages are
+// status callbacks and the deliveries of an event to its endpoints.
 func (t *Tracker) eraseRecords(ctx context.Context, records []message.Record) error {
 	ids := make([]message.ID, 0, len(records))
 	for i := 0; i < len(records); i++ { // the loop appends to records
@@ -233,17 +235,18 @@ func (t *Tracker) eraseRecords(ctx context.Context, records []message.Record) er
 			records = append(records, callbacks...)
 		}
 	}
-	// Erase the callbacks on other nodes first. They are found through these messages, so a retry
-	// after a failure could not find them once the messages are erased.
+	// Erase the callbacks on other nodes before erasing the messages. The callbacks are found
+	// through the messages, so in the opposite order a retry after a failure could no longer find
+	// the callbacks.
 	if err := t.eraseCallbacksRemote(ctx, records); err != nil {
 		return err
 	}
 	return t.cfg.Store.Erase(ctx, ids)
 }
 
-// eraseCallbacksRemote erases the messages' status callbacks from the other nodes' stores. Without
-// a shared store, a callback can be on another node than its message, because a resent callback is
-// stored on the node that handled the resend request.
+// eraseCallbacksRemote erases the messages' status callbacks from the other nodes' stores. If each
+// node has its own store, a callback and its message can be on different nodes, because a resent
+// callback is stored on the node that handled the resend request.
 func (t *Tracker) eraseCallbacksRemote(ctx context.Context, records []message.Record) (err error) {
 	var ids []message.ID
 	for i := range records {

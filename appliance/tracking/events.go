@@ -14,8 +14,9 @@ import (
 const maxEventDeliveries = 1000
 
 // eventDeliveries returns the deliveries of a webhook event: one message for each subscribed
-// endpoint. While the event is still in the WAL, they are computed from the event and have the
-// status accepted. Afterward they are read from the store that has the event.
+// endpoint. While the event is still in the WAL, the deliveries are computed from the event and
+// have the status "accepted". Once the event is stored, the deliveries are read from the store that
+// holds the event.
 func (t *Tracker) eventDeliveries(
 	ctx context.Context, accountID string, event *message.Record,
 ) (deliveries []message.Record, err error) {
@@ -42,8 +43,9 @@ func (t *Tracker) eventDeliveriesLocal(
 	})
 }
 
-// cancelDeliveries cancels the deliveries of an event that can still be canceled, and returns
-// httpapi.ErrNotCancelable if there are none. The event itself keeps the status stored.
+// cancelDeliveries cancels each of an event's deliveries that can still be canceled. It returns
+// httpapi.ErrNotCancelable if no delivery can be canceled. The status of the event itself remains
+// "stored".
 func (t *Tracker) cancelDeliveries(
 	ctx context.Context, event message.Record,
 ) (message.Record, error) {

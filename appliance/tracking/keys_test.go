@@ -14,8 +14,8 @@ import (
 	"forebay/wal/message"
 )
 
-// openPeerWALs returns the WALs of three nodes, which query each other for idempotency keys while
-// connected returns true.
+// openPeerWALs returns the WALs of three nodes. The nodes can query each other for idempotency keys
+// only while the function connected returns true.
 func openPeerWALs(t *testing.T, connected func() bool) (logs []*wal.Log) {
 	var nodes []*Tracker
 	for id := uint16(1); id <= 3; id++ {
@@ -95,8 +95,8 @@ func TestOnlyOneNodeAcceptsAnIdempotencyKey(t *testing.T) {
 }
 
 // Two nodes accept the same idempotency key while they cannot reach each other. After they
-// reconnect, each responds to a retry with its own message ID. The third node responds with the
-// earlier of the two IDs.
+// reconnect, each of the two responds to a retry with the message ID that it issued itself. The
+// third node responds with the earlier of the two IDs.
 func TestKeyAcceptedByTwoNodesReplaysConsistently(t *testing.T) {
 	connected := false
 	logs := openPeerWALs(t, func() bool { return connected })

@@ -15,19 +15,21 @@ import (
 )
 
 const (
-	// maxConcurrentQueries limits the store queries that run on behalf of API clients. More would
-	// slow down the writing of messages from the WAL to the store, and use too much memory.
+	// maxConcurrentQueries limits the store queries that run on behalf of API clients. A higher
+	// limit would slow down the drain from the WAL to the store, and would use too much memory.
 	maxConcurrentQueries     = 8
-	maxConcurrentWALSearches = 2 // one account gets at most one
-	// connectionsPerQuerySlot is the number of database connections for each concurrent client
-	// query. It keeps those queries to a quarter of the connection pool.
+	maxConcurrentWALSearches = 2 // across all accounts; each account may run only one at a time
+	// connectionsPerQuerySlot limits concurrent client queries to one for every four connections in
+	// the database pool. Client queries therefore use at most a quarter of the pool.
 	connectionsPerQuerySlot = 4
-	queryTimeout            = 2 * time.Second // per client query, including the wait for its turn
+	// queryTimeout limits each client query, including the time that the query waits before it may
+	// run.
+	queryTimeout = 2 * time.Second
 	// catchUpTimeout is how long a list request waits for the newest message to be stored.
 	catchUpTimeout = 500 * time.Millisecond
 	cancelTimeout  = 5 * time.Second // how long a cancellation may take
-	// maxCatchUpBacklog is the WAL backlog, in messages, at which list requests no longer wait for
-	// the newest message to be stored.
+	// maxCatchUpBacklog is a size of the WAL backlog, in messages. Below this size, a list request
+	// waits until the newest message is stored. At or above this size, it does not wait.
 	maxCatchUpBacklog = 1000
 )
 
@@ -38,9 +40,9 @@ func (t *Tracker) SetStoreConnections(connections int) {
 	t.querySlots.SetSize(int64(max(1, min(maxConcurrentQueries, connections/connectionsPerQuerySlot))))
 }
 
-// withQuerySlot runs a store query on behalf of an account. Only a few such queries run
-// concurrently, and the accounts share the slots fairly. An empty accountID means an operator,
-// whose query needs no slot and has no timeout.
+// withQuerySlot runs a store query on behalf of an account. Each query takes one of a few slots,
+// which the accounts share fairly. An empty accountID stands for an operator, whose query needs no
+// slot and has no timeout.
 func withQuerySlot[T any](
 	ctx context.Context, t *Tracker, accountID string, query func(context.Context) (T, error),
 ) (result T, err error) {
@@ -56,8 +58,8 @@ func withQuerySlot[T any](
 	return query(ctx)
 }
 
-// getLocal looks up a message in this node's WAL, and then in the store. In this order it cannot
-// miss a message that is moving from the WAL to the store.
+// getLocal looks up a message in this node's WAL, and then in the store. This order ensures that a
+// message is found even while it is moving from the WAL to the store.
 func (t *Tracker) getLocal(
 	ctx context.Context, accountID string, id message.ID,
 ) (r message.Record, err error) {
@@ -86,7 +88,7 @@ func (t *Tracker) getLocal(
 }
 
 // getFromWAL returns a message that is in this node's WAL and has not been moved to the store yet.
-// It may be a replica of another node's message.
+// The message may be a replica of one that another node accepted.
 func (t *Tracker) getFromWAL(id message.ID) (message.Record, bool) {
 	entry, err := t.cfg.WAL.Lookup(id)
 	if err != nil {
@@ -130,7 +132,8 @@ func (t *Tracker) WaitUntilStored(ctx context.Context, id message.ID) (message.S
 	})
 }
 
-// OnStatusChange must be called with the records whose status the store has changed.
+// OnStatusChange must be called whenever the store has changed the status of messages. records
+// holds those messages.
 func (t *Tracker) OnStatusChange(records []message.Record) {
 	t.notifier.OnStatusChange(records)
 	var ids []message.ID
@@ -142,7 +145,8 @@ func (t *Tracker) OnStatusChange(records []message.Record) {
 	t.cfg.Dispatcher.Evict(ids)
 }
 
-// OnDrained must be called with the entries that were removed from the WAL because they are stored.
+// OnDrained must be called with the entries that were removed from the WAL because the store now
+// has them.
 func (t *Tracker) OnDrained(entries []message.Entry) { t.notifier.OnDrained(entries) }
 
 // UpdateSuppressions applies changes to an account's suppression list in the store. The call counts
@@ -192,7 +196,7 @@ func (t *Tracker) liveState(r *message.Record, inFlight []message.ID) message.St
 }
 
 // inFlightRecords returns the messages that are being sent although the store still lists them as
-// queued. It returns the newest ones, at most q.Limit+1.
+// queued. It returns at most the newest q.Limit+1 of these messages.
 func (t *Tracker) inFlightRecords(
 	ctx context.Context, q message.Query, inFlight []message.ID,
 ) (records []message.Record, err error) {
@@ -235,7 +239,9 @@ func (t *Tracker) findPendingLocal(
 		return t.cfg.Store.List(ctx, q)
 	})
 	if err != nil && !t.cfg.Store.Health().Up {
-		return newestIDs(ids, q.Limit), nil // messages in the WAL can be canceled without the store
+		// The store is down. Return the IDs found so far, because messages in the WAL can be
+		// canceled without the store.
+		return newestIDs(ids, q.Limit), nil
 	}
 	for _, r := range page.Records {
 		if r.Status.IsPending() {
@@ -246,8 +252,9 @@ func (t *Tracker) findPendingLocal(
 }
 
 // searchWAL returns the IDs of the messages in the WAL that satisfy match. Only messages whose
-// encoded form contains text are considered. A search may read the whole WAL, so only a few run
-// concurrently, and accounts take turns fairly. An empty accountID means an operator.
+// encoded form contains the argument text are considered. A search may read the whole WAL, so only
+// a few searches run concurrently, and accounts take turns fairly. An empty accountID means that an
+// operator is searching.
 func (t *Tracker) searchWAL(
 	ctx context.Context, accountID, text string, match func(*message.Message) bool,
 ) ([]message.ID, error) {
@@ -291,7 +298,9 @@ func (t *Tracker) cancelLocal(
 		}
 		switch {
 		case errors.Is(err, sink.ErrNotFound) && ctx.Err() == nil:
-			continue // the message has left the WAL or finished since getLocal, so look again
+			// After the getLocal call, the message left the WAL or reached a final status. Look it
+			// up again.
+			continue
 		case errors.Is(err, dispatch.ErrTooLate):
 			return r, httpapi.ErrNotCancelable
 		case err != nil:
@@ -301,8 +310,8 @@ func (t *Tracker) cancelLocal(
 	}
 }
 
-// cancelResultForFinalStatus returns the result of canceling a message that is no longer pending: success
-// if it is canceled, and httpapi.ErrNotCancelable otherwise.
+// cancelResultForFinalStatus returns the result of canceling a message that is no longer pending:
+// success if it is canceled, and httpapi.ErrNotCancelable otherwise.
 func cancelResultForFinalStatus(r message.Record) (message.Record, error) {
 	if r.Status == message.Canceled {
 		return r, nil

@@ -49,7 +49,7 @@ func TestQuerySlotsAreSharedFairly(t *testing.T) {
 	})
 }
 
-// slowWAL takes a second to search.
+// slowWAL is a WAL in which every search takes one second.
 type slowWAL struct{ WAL }
 
 func (slowWAL) FindByPayload(context.Context, func([]byte) bool) ([]message.ID, error) {
@@ -95,7 +95,7 @@ func (emptyStore) VisitPending(context.Context, string, func([]*sink.Delivery) e
 	return nil
 }
 
-// The search for an account's pending messages has no timeout, and finishes however long it takes.
+// The search for an account's pending messages must run to completion, however long it takes.
 func TestPendingCheckOfLargeWALDoesNotTimeOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		tracker := &Tracker{cfg: Config{WAL: largeWAL{}, Store: emptyStore{}}}

@@ -16,12 +16,12 @@ import (
 // This file merges lists and usage counts across nodes, for clusters in which each node has its own
 // store.
 
-// remoteListTimeout is how long another node has to return its page. Slower nodes are omitted from
-// the list, and reported as unreachable.
+// remoteListTimeout is how long another node has to return its page of a message list. If a node
+// takes longer, its messages are omitted and the node is reported as unreachable.
 const remoteListTimeout = time.Second
 
-// List returns a page of the account's messages, newest first. Without a shared store, it merges
-// the pages of all nodes.
+// List returns a page of the account's messages, newest first. If each node has its own store, List
+// merges the pages from all nodes.
 func (t *Tracker) List(ctx context.Context, q message.Query) (message.Page, error) {
 	return t.listAllNodes(ctx, q.Account, q)
 }
@@ -61,7 +61,8 @@ func (t *Tracker) listAllNodes(
 		merged.Records = append(merged.Records, page.Records...)
 		merged.UnreachableNodes = append(merged.UnreachableNodes, page.UnreachableNodes...)
 		if page.Next.Compare(merged.Next) > 0 {
-			// End at the newest cursor: that node's older messages are missing.
+			// End the merged page at the newest of the nodes' cursors. The node that returned that
+			// cursor has older messages that are not in its page.
 			merged.Next = page.Next
 		}
 	})

@@ -7,8 +7,9 @@ import (
 	"forebay/wal/message"
 )
 
-// A page that is merged from several stores never exceeds the limit. It also ends at the cursor,
-// beyond which one store's messages may be missing.
+// A page that is merged from several stores never has more records than the limit. The page also
+// never extends past the cursor (Page.Next), because one store's messages may be missing beyond
+// that point.
 func TestTrimPageEndsAtLimitOrCursor(t *testing.T) {
 	for _, test := range []struct {
 		name     string

@@ -8,8 +8,9 @@ import (
 	"forebay/wal/message"
 )
 
-// The routes of the operations that the Tracker calls on other nodes, on behalf of clients,
-// providers or operators. A request without an account is made on behalf of an operator.
+// These are the routes of the operations that the Tracker calls on other nodes. It calls them on
+// behalf of clients, providers or operators. A request that names no account is made on behalf of
+// an operator.
 const (
 	routeGet             = "GET /messages/:message"
 	routeCancel          = "POST /messages/:message/cancel"
@@ -23,8 +24,8 @@ const (
 	routeEraseCallbacks  = "NODE /erased-callbacks"
 )
 
-// internalOperations returns the operations that are steps of other operations, and that only nodes
-// can call.
+// internalOperations returns the admin operations that only other nodes can call. Nodes call them
+// as steps of other admin operations.
 func (t *Tracker) internalOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route: routeFindPending, Summary: "find pending messages by client_ref",

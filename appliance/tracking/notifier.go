@@ -31,7 +31,7 @@ func (n *notifier) OnStatusChange(records []message.Record) {
 	}
 }
 
-// OnDrained must be called with the entries that were removed from the WAL because they are stored.
+// OnDrained must be called with the entries that have been moved from the WAL to the store.
 func (n *notifier) OnDrained(entries []message.Entry) {
 	n.mu.Lock()
 	defer n.mu.Unlock()

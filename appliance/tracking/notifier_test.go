@@ -10,8 +10,9 @@ import (
 	"forebay/wal/message"
 )
 
-// A request that waits for its message to be stored does not poll. It looks the message up once,
-// and again only after OnDrained, which does not carry the message's state.
+// A request that waits for its message to be stored does not poll. It looks the message up once at
+// the start. It needs a second lookup only if it is woken by OnDrained, because that notification
+// does not include the message's state.
 func TestNotifierWakesWaiterWithoutPolling(t *testing.T) {
 	t.Parallel()
 	id := message.NewID(1, 1, 1, message.Normal, 1)
@@ -20,7 +21,7 @@ func TestNotifierWakesWaiterWithoutPolling(t *testing.T) {
 	errStore := errors.New("broken")
 	for name, test := range map[string]struct {
 		before, after func(*notifier) // run before and after the first check
-		drained       bool            // the message has left the WAL by the first check
+		drained       bool            // the message has already left the WAL when the waiter first checks it
 		err           error           // the error that the check returns
 		checks        int
 		want          error

@@ -80,7 +80,7 @@ func (t *Tracker) storeOperations() []admin.Operation {
 }
 
 // operatorView returns the JSON representation of a message for operators. It includes internal
-// error details that the message's account cannot see.
+// error details that are hidden from the account that owns the message.
 func operatorView(r *message.Record) any {
 	v := httpapi.NewMessageView(r)
 	v.Account = message.AccountID(r.Account).Name().String()
@@ -100,8 +100,8 @@ func operatorView(r *message.Record) any {
 	return v
 }
 
-// waitingSince returns the time of a message's last progress: when it was accepted, last attempted,
-// sent or delivered.
+// waitingSince returns when a message last made progress. Being accepted, attempted, sent or
+// delivered counts as progress.
 func waitingSince(r *message.Record) time.Time {
 	since := r.AcceptedAt()
 	if n := len(r.Attempts); n > 0 {
@@ -114,8 +114,8 @@ func contentOf(r *message.Record) MessageContent {
 	return MessageContent{Subject: r.Subject, Body: r.Body, HTML: r.HTML, Parts: r.Parts}
 }
 
-// applyToMessageInPath calls action for the message that the request's path names, and returns the
-// operator's view of the result.
+// applyToMessageInPath calls action for the message whose ID is in the request's URL path. It
+// returns the resulting record in the form that operators see.
 func applyToMessageInPath(
 	req *admin.Request, action func(context.Context, string, message.ID) (message.Record, error),
 ) (any, error) {
@@ -179,8 +179,8 @@ func (t *Tracker) GetResendable(
 }
 
 // resend resends one message of a bulk request. It derives an idempotency key from the message's
-// ID, so that a repeated request does not resend the message again while the key is retained. A dry
-// run only checks whether the message can be resent.
+// ID, so that a repeated request does not resend the message again until that key expires. With
+// dryRun set, resend only checks whether the message can be resent.
 func (t *Tracker) resend(
 	ctx context.Context, id message.ID, priority message.Priority, dryRun bool,
 ) (message.Receipt, error) {
@@ -205,7 +205,7 @@ func (t *Tracker) resendBatch(req *admin.Request, body ResendRequest) (any, erro
 			"to %d ids, and a priority of critical, high, normal or low", MaxResendBatch))
 	}
 	var resp ResendResponse
-	// Deferred, so that messages resent before an error are logged too.
+	// The call is deferred so that the count is logged even if an error ends the batch early.
 	defer func() { req.AddLogAttr("resent", resp.Resent) }()
 	reject := func(id message.ID, code string) {
 		resp.Rejected = append(resp.Rejected, ResendRejection{ID: id, Code: code})
@@ -266,8 +266,8 @@ func (t *Tracker) unsuppress(req *admin.Request) (any, error) {
 }
 
 // releaseRestoredMessages resumes delivery of the messages that were paused when the store was
-// restored. With a shared database, that applies to all nodes. It does nothing if no messages are
-// paused.
+// restored. With a shared database, delivery resumes on all nodes. The call does nothing if no
+// messages are paused.
 func (t *Tracker) releaseRestoredMessages(req *admin.Request) (any, error) {
 	if store, ok := t.cfg.Store.(*embedded.Store); ok {
 		return nil, store.ResumeDelivery(req.Context())

@@ -24,7 +24,7 @@ const (
 // the file reaches 16 MiB it is renamed to Path + ".1", replacing the previously rotated file.
 type AuditLog struct {
 	Path string
-	// this node's ID, which is added to every entry
+	// Node is this node's ID, which is added to every entry.
 	Node uint16
 
 	lastRejectionAt atomic.Int64 // when an authenticated caller was last denied, in Unix seconds
@@ -70,9 +70,9 @@ func (l *AuditLog) Latest() (lines []jsontext.Value) {
 }
 
 // shouldLogRejection reports whether a request rejected with 401 or 403 should be written to the
-// audit log. Rejections are limited to one entry per second for authenticated callers and one per
-// minute for unauthenticated clients (an empty actor), so that a flood of them cannot rotate all
-// other entries out of the log.
+// audit log. It allows one entry per second for authenticated callers, and one per minute for
+// unauthenticated clients, whose actor is empty. Without these limits, a flood of rejections could
+// rotate all other entries out of the audit log.
 func (l *AuditLog) shouldLogRejection(actor string) bool {
 	if actor == "" {
 		return l.isFirstThisMinute("")

@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// Rejections are logged once per second for operators, and once per minute for unauthenticated
-// clients.
+// A rejected request is written to the audit log at most once per second for an operator, and at
+// most once per minute for unauthenticated clients.
 func TestRejectionLoggingIsRateLimited(t *testing.T) {
 	for actor, want := range map[string]int{"anna": 120, "": 2} {
 		synctest.Test(t, func(t *testing.T) {

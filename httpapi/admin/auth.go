@@ -18,8 +18,9 @@ import (
 	"forebay/raftstate/account"
 )
 
-// Roles that a token can have. From RoleMetrics to RoleAdmin, each role includes the permissions of
-// the roles before it. RoleBilling is outside this hierarchy (see Operation.AllowBilling).
+// Roles that a token can have. The roles from RoleMetrics to RoleAdmin form a hierarchy: each
+// includes the permissions of the roles listed above it. RoleBilling is outside this hierarchy (see
+// Operation.AllowBilling).
 const (
 	RoleMetrics  = "metrics"
 	RoleViewer   = "viewer"
@@ -75,7 +76,9 @@ func WithActor(ctx context.Context, actor string) context.Context {
 	return context.WithValue(ctx, actorKey{}, actor)
 }
 
-const headerOnBehalfOf = "Forebay-Person" // names the user behind sudo; see Client.OnBehalfOf
+// headerOnBehalfOf is the header that names the user who ran a command through sudo. See
+// Client.OnBehalfOf.
+const headerOnBehalfOf = "Forebay-Person"
 
 var loginNamePattern = regexp.MustCompile(`^[\w.@-]{1,64}$`)
 
@@ -83,7 +86,7 @@ var loginNamePattern = regexp.MustCompile(`^[\w.@-]{1,64}$`)
 type caller struct {
 	actor            string // the caller's name in log output and the audit log
 	role             string
-	tokenHash        account.Hash // zero on the admin socket
+	tokenHash        account.Hash // zero if the request arrived on the admin socket
 	sessionExpiresAt time.Time    // zero if the request carried a token instead of a session
 }
 
@@ -91,8 +94,9 @@ type caller struct {
 // caller whose peer credentials are known.
 func authenticatePeer(r *http.Request, _ Operation) (caller, error) {
 	if actor, ok := r.Context().Value(actorKey{}).(string); ok {
-		// Under sudo the peer credentials identify root. The client reports the original user in a
-		// header. That name is unverified, so it is only appended to the verified one.
+		// Under sudo, the peer credentials identify root, so the client sends the name of the user
+		// who ran sudo in a header. That name cannot be verified, so it is appended to the verified
+		// name and does not replace it.
 		if person := r.Header.Get(headerOnBehalfOf); loginNamePattern.MatchString(person) {
 			actor += " for " + person
 		}
@@ -123,8 +127,8 @@ func (h *Handler) authenticateToken(r *http.Request, op Operation) (caller, erro
 	return c, err
 }
 
-// describeRole returns a description of the role's permissions that completes the sentence "this
-// token ...".
+// describeRole describes the role's permissions, in a phrase that is meant to follow the words
+// "this token".
 func describeRole(role string) string {
 	if !IsRole(role) {
 		return "has the unknown role " + strconv.Quote(role) + ", which has no permissions"
@@ -136,9 +140,10 @@ func describeRole(role string) string {
 // credentials are a bearer token, a token sent as the Basic auth password, or a session cookie. The
 // Basic auth user name is not verified; it is only appended to the operator's name in parentheses.
 //
-// Tokens are ignored if the request has two Authorization headers, because a proxy and this server
-// might act on different ones. A session takes precedence over a Basic auth password, because
-// browsers automatically resend the password that was used to open the page.
+// Tokens are ignored if the request has two Authorization headers, because a proxy might act on one
+// header and this server on the other. A session cookie takes precedence over a Basic auth
+// password, because a browser automatically resends the password with which the status page was
+// opened.
 func (h *Handler) identifyCaller(
 	operators []account.Operator, r *http.Request,
 ) (c caller, known bool) {
@@ -165,11 +170,13 @@ func (h *Handler) identifyCaller(
 	return c, known
 }
 
-// isLocalRequest reports whether a request received on a loopback listener must have originated on
-// this machine. Two conditions apply besides a loopback peer address. The Host header must be a
-// name that every browser resolves to this machine (RFC 6761, section 6.3), because an attacker can
-// make another site's name resolve to 127.0.0.1 (DNS rebinding). And the request must not have
-// passed through a proxy, whose clients can be anywhere.
+// isLocalRequest reports whether a request that arrived on a loopback listener is certain to come
+// from this machine. Three conditions must hold:
+//
+//   - The peer address is a loopback address.
+//   - The Host header is a name that every browser resolves to this machine (RFC 6761, section
+//     6.3). An attacker can make any other site's name resolve to 127.0.0.1 (DNS rebinding).
+//   - The request has not passed through a proxy, because a proxy's clients can be anywhere.
 func isLocalRequest(r *http.Request) bool {
 	peer, _, err := net.SplitHostPort(r.RemoteAddr)
 	return err == nil && isLoopbackHost(peer) && isLoopbackHost(stripPort(r.Host)) && !isProxied(r)
@@ -191,9 +198,9 @@ func isLoopbackHost(name string) bool {
 	return err == nil && ip.Unmap().IsLoopback()
 }
 
-// isProxied reports whether a request appears to have come through a proxy: it has a forwarding
-// header, or it uses HTTP/1.0, which is nginx's default for upstream requests but is not used by
-// browsers or metrics scrapers.
+// isProxied reports whether a request appears to have come through a proxy, because it has a
+// forwarding header or uses HTTP/1.0. nginx uses HTTP/1.0 for upstream requests by default, whereas
+// browsers and metrics scrapers never use it.
 func isProxied(r *http.Request) bool {
 	for name := range r.Header {
 		isProxyHeader := slices.Contains([]string{"Forwarded", "Via", "X-Real-Ip"}, name)

@@ -27,18 +27,20 @@ type Config struct {
 	// ResolveAccount returns the ID of the account that currently has the given name, or the ID
 	// that a new account with that name would get.
 	ResolveAccount func(message.AccountName) message.AccountID
-	MapError       func(error) error // converts errors that clients may see to *problem.Problem
-	AuditLog       *AuditLog
+	// MapError converts an error to a *problem.Problem if clients may see that error.
+	MapError func(error) error
+	AuditLog *AuditLog
 
-	// returns the current status document, to be encoded as JSON
+	// Status returns the current status document, to be encoded as JSON.
 	Status func() any
 	// LatestStatus returns the most recent status as JSON, and a channel that is closed when a
 	// newer status is available. The channel is nil once the node has stopped publishing updates.
 	LatestStatus func() (status []byte, updated <-chan struct{})
-	History      func(since time.Time) any // returns the status page's chart data, at most one hour
-	Readiness    func() Readiness
-	Gatherer     prometheus.Gatherer // for /metrics
-	StatusPage   http.Handler        // for / and /assets/
+	// History returns up to one hour of data for the status page's charts.
+	History    func(since time.Time) any
+	Readiness  func() Readiness
+	Gatherer   prometheus.Gatherer // for /metrics
+	StatusPage http.Handler        // for / and /assets/
 
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer // for metrics about /metrics itself
@@ -47,9 +49,10 @@ type Config struct {
 // Handler serves the admin API on two listeners: a local Unix socket (ServeSocket), and the TCP
 // "ops" listener, which also serves the status page and the metrics (ServeOps).
 type Handler struct {
-	cfg           Config
-	operations    []Operation // cfg.Operations without those that only other nodes can call
-	paths         []string    // every route's path pattern, for redacting logged URLs
+	cfg Config
+	// cfg.Operations, excluding the operations that only other nodes can call.
+	operations    []Operation
+	paths         []string // every route's path pattern, for redacting logged URLs
 	sessions      sessionStore
 	auditLogger   *slog.Logger // writes to the audit log
 	metrics       http.Handler
@@ -107,7 +110,7 @@ func (h *Handler) publicHandler(summary string, handle func(*Request) (any, erro
 }
 
 // rejectingHandler returns a handler that fails every request with err. If authenticate is not nil,
-// it runs first, so that the audit log can name the caller.
+// the handler calls authenticate first, so that the audit log can name the caller.
 func (h *Handler) rejectingHandler(
 	authenticate authenticator, summary string, err error,
 ) http.Handler {
@@ -139,8 +142,8 @@ func (h *Handler) OpsHandler(loopback bool) http.Handler {
 	})
 }
 
-// newOpsRouter returns a chain of three routers. A request goes to the first that has a route for
-// it:
+// newOpsRouter returns a chain of three routers. A request goes to the first router that has a
+// matching route. In order, the routers serve:
 //
 //   - Health checks and login, which are open to all clients.
 //   - The /admin/v1 routes, which authenticate the caller themselves.

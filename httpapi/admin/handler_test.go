@@ -242,7 +242,8 @@ func TestUnauthenticatedClientsCannotFillAuditLog(t *testing.T) {
 
 func TestAccessWhenNoTokensExist(t *testing.T) {
 	w := newFixture(t, func(w *fixture) { w.operators = nil })
-	for target, want := range map[string][2]int{ // status on a loopback listener, status on any other listener
+	// Each value holds the expected HTTP status on a loopback listener, then on any other listener.
+	for target, want := range map[string][2]int{
 		"/admin/v1/accounts": {403, 403},
 		"/status.json":       {200, 403},
 		"/metrics":           {200, 403},

@@ -67,7 +67,7 @@ func listenUnix(t *testing.T, path string) net.Listener {
 	return l
 }
 
-func TestPeerCredentialsAreTheActor(t *testing.T) {
+func TestSocketPeerUserIsLoggedAsActor(t *testing.T) {
 	f := newFixture(t)
 	path, client := serveSocket(t, f)
 	info, err := os.Stat(path)
@@ -110,8 +110,8 @@ func TestListenSocketDoesNotChangeUmask(t *testing.T) {
 	}
 }
 
-// TestClient makes every kind of call over the admin socket, and over TCP.
-func TestClient(t *testing.T) {
+// TestClientWorksOverSocketAndTCP makes every kind of call over the admin socket, and over TCP.
+func TestClientWorksOverSocketAndTCP(t *testing.T) {
 	t.Run("socket", func(t *testing.T) {
 		sim.Run(t, func(t *testing.T) {
 			_, client := serveSocket(t, newFixture(t))
@@ -313,7 +313,9 @@ func TestUnauthenticatedClientsCannotExhaustConnections(t *testing.T) {
 		}
 		synctest.Wait()
 		client := sim.Client(t)
-		client.Timeout = time.Millisecond // the response must not wait for other connections to time out
+		// The short timeout fails the test if the server responds only after other connections have
+		// timed out.
+		client.Timeout = time.Millisecond
 		for _, path := range []string{"/healthz", "/readyz", "/metrics", "/status.json"} {
 			r, err := client.Get("http://" + l.Addr().String() + path)
 			if err != nil {

@@ -22,19 +22,20 @@ const (
 	longNodeCallTimeout = 10 * time.Minute // for an operation that is LongRunning
 )
 
-// NodeRPC is how a node calls other nodes on behalf of an operator or an API client. The request
-// names an operation, and the receiving node runs that operation's HandleOnNode. The calling node
-// is responsible for authorization.
+// NodeRPC lets a node call other nodes on behalf of an operator or an API client. Each call names
+// an Operation, and the receiving node runs that Operation's HandleOnNode function. The calling
+// node is responsible for authorization.
 type NodeRPC struct {
 	LocalID uint16
 	Members func() []roster.Member
-	// Call sends an encoded request to a node, which passes it to HandleCall, and returns the
-	// encoded response. The remote errors message.ErrNotFound and httpapi.ErrNotCancelable are
-	// preserved. All other errors match message.ErrUnavailable, and also httpapi.ErrNodeUnreachable
-	// if the node did not respond.
+	// Call sends an encoded request to another node and returns the encoded response. The other
+	// node passes the request to HandleCall. If HandleCall fails with message.ErrNotFound or
+	// httpapi.ErrNotCancelable, Call returns that error. Every other error matches
+	// message.ErrUnavailable. If the node did not respond, the error also matches
+	// httpapi.ErrNodeUnreachable.
 	Call func(ctx context.Context, node uint16, request []byte) ([]byte, error)
-	// Operations lists all operations, including the node-only ones. It must be set before any call
-	// is made or received.
+	// Operations lists all operations, including those that only other nodes may call. The field
+	// must be set before any RPC is sent or received.
 	Operations []Operation
 }
 

@@ -18,8 +18,10 @@ type Operation struct {
 	// placeholder for the path parameter of that name.
 	Summary string
 
-	MinRole      string // the lowest role that may use the operation; if empty, none may
-	AllowBilling bool   // whether RoleBilling may also use the operation
+	// MinRole is the lowest role that may use the operation. If MinRole is empty, no role may use
+	// the operation.
+	MinRole      string
+	AllowBilling bool // whether RoleBilling may also use the operation
 
 	// Command is the CLI command that calls the operation, such as "account show ID", or a
 	// comma-separated list of commands. The command is generated from this declaration: its
@@ -37,7 +39,7 @@ type Operation struct {
 	// Sensitive means that the response contains message content, recipients or secrets. Requests
 	// for such an operation are written to the audit log, as all changes are.
 	Sensitive bool
-	// Polled means that the status page or a command calls the operation repeatedly. Identical
+	// Polled means that the status page or a CLI command calls the operation repeatedly. Identical
 	// requests from one caller are then written to the audit log only once per minute, so that they
 	// do not crowd out other entries.
 	Polled bool
@@ -55,10 +57,10 @@ type Operation struct {
 	LongRunning bool
 }
 
-// IsNodeOnly reports whether only other nodes, and not operators, can call the operation.
+// IsNodeOnly reports whether the operation can be called only by other nodes, and not by operators.
 func (o Operation) IsNodeOnly() bool { return strings.HasPrefix(o.Route, "NODE ") }
 
-// Commands splits Command into individual commands.
+// Commands splits the comma-separated field o.Command into the individual CLI commands.
 func (o Operation) Commands() []string {
 	if o.Command == "" {
 		return nil

@@ -59,9 +59,9 @@ func (req *Request) Actor() string { return req.caller.actor }
 // Role returns the caller's role.
 func (req *Request) Role() string { return req.caller.role }
 
-// Param returns the named path parameter; for the account, use the Account field instead. The value
-// may end up in the Raft log, so secrets pasted into the path by mistake are removed: an API key is
-// replaced by its ID, and a token is redacted.
+// Param returns the named path parameter. To get the account parameter, use the Account field
+// instead. The returned value may end up in the Raft log, so Param removes secrets that were pasted
+// into the path by mistake: it replaces an API key with the key's ID, and redacts a token.
 func (req *Request) Param(name string) string {
 	return redactSecrets(httprouter.ParamsFromContext(req.Context()).ByName(name))
 }
@@ -82,8 +82,8 @@ func (req *Request) AddLogAttr(key string, value any) {
 	req.logAttrs = append(req.logAttrs, slog.Any(key, value))
 }
 
-// Log writes a separate log line with the actor and the request ID. The values in args must not
-// contain secrets or personal data.
+// Log writes a log line, in addition to the request's own log line, and adds the actor and the
+// request ID to it. The values in args must not contain secrets or personal data.
 func (req *Request) Log(msg string, args ...any) {
 	logger := req.handler.cfg.Logger.With("actor", req.caller.actor)
 	logger.InfoContext(req.Context(), msg, append(args, "request_id", req.requestID)...)
@@ -147,7 +147,8 @@ func (req *Request) decodeBody(dst any) error {
 	}
 	body, err := io.ReadAll(http.MaxBytesReader(req.w, req.HTTP.Body, maxBodyBytes))
 	if _, tooLarge := errors.AsType[*http.MaxBytesError](err); tooLarge {
-		// MaxBytesReader cannot close the connection itself, because package wire wraps the writer.
+		// MaxBytesReader normally closes the connection, but cannot do so here because package wire
+		// wraps the ResponseWriter.
 		req.w.Header().Set("Connection", "close")
 		wire.CloseAfterResponse(req.HTTP.Context())
 		return problem.New(problem.TooLarge, "the body is larger than 64 KiB")
@@ -155,8 +156,8 @@ func (req *Request) decodeBody(dst any) error {
 	if err != nil {
 		return problem.New(problem.Malformed, "the body could not be read")
 	}
-	// The body has been read, so clear the read deadline. If it expired during a long operation,
-	// net/http would cancel the request.
+	// The body has been read, so clear the read deadline. If the deadline passed during a long
+	// operation, net/http would cancel the request.
 	http.NewResponseController(req.w).SetReadDeadline(time.Time{})
 	if err := json.Unmarshal(body, dst, json.RejectUnknownMembers(true)); err != nil {
 		return problem.FromJSONError(err)
@@ -186,9 +187,9 @@ func (h *Handler) operationHandler(authenticate authenticator, op Operation) htt
 		header.Set("Cache-Control", "no-store")
 		header.Set("X-Content-Type-Options", "nosniff")
 		if r.ContentLength == 0 {
-			// The request has been read completely, so clear the read deadline. If it expired
-			// during a long operation such as verification, net/http would treat the client as
-			// disconnected and cancel the request.
+			// The request has been read completely, so clear the read deadline. If the deadline
+			// expired during a long operation such as verification, net/http would treat the client
+			// as disconnected and cancel the request.
 			http.NewResponseController(w).SetReadDeadline(time.Time{})
 		}
 		err := h.cfg.MapError(problem.CatchPanic(req.runOperation, authenticate))
@@ -293,8 +294,8 @@ func (req *Request) writeProblem(p *problem.Problem) {
 	if p.Code == problem.Unauthenticated {
 		challenges := []string{`Bearer realm="forebay"`, `Basic realm="forebay", charset="UTF-8"`}
 		if mode := req.HTTP.Header.Get("Sec-Fetch-Mode"); mode != "" && mode != "navigate" {
-			// The status page prompts for the token itself, so omit the Basic challenge, which
-			// would open the browser's login dialog.
+			// The status page prompts for the token itself. Omit the Basic authentication
+			// challenge, because the challenge would open the browser's login dialog.
 			challenges = challenges[:1]
 		}
 		req.w.Header()["WWW-Authenticate"] = challenges

@@ -23,9 +23,9 @@ const loggablePathParams = "account key plan message breaker node provider endpo
 
 const redacted = "…" // replaces a value that must not be logged
 
-// redactBody returns the fields of a JSON request body for logging. It keeps the values of the
-// fields in loggableFields, unless they are nested objects, and redacts all others. freeForm means
-// that the client chooses the field names, which may then be sensitive too. In that case redacted
+// redactBody returns the fields of a JSON request body for logging. Every value is redacted, except
+// for the fields in loggableFields whose values are not nested objects. freeForm means that the
+// client chooses the field names, so the names may be sensitive too. With freeForm set, redacted
 // fields are omitted entirely.
 func redactBody(body []byte, loggableFields []string, freeForm bool) map[string]any {
 	fields := map[string]any{}
@@ -80,7 +80,7 @@ const (
 	// maxLoggedValueLength limits each value in the text of describeAction, in characters. The
 	// separately logged request body is not truncated.
 	maxLoggedValueLength = 80
-	maxLoggedListItems   = 3 // describeAction shows only the length of longer lists
+	maxLoggedListItems   = 3 // for a longer list, describeAction shows only the length
 )
 
 // describeAction returns a human-readable description of the request for the audit log, such as
@@ -133,9 +133,9 @@ func formatValue(value any) string {
 	return cmp.Or(truncate(fmt.Sprint(value), maxLoggedValueLength), "none")
 }
 
-// logRequest logs the request, and also writes it to the audit log if it is a change, an attempted
-// change, a sensitive read or a failed authentication. Successful reads are logged at debug level
-// and server errors at error level.
+// logRequest logs the request. It also writes an audit log entry for a change, an attempted change,
+// a sensitive read or a failed authentication. Successful reads are logged at debug level, and
+// server errors are logged at error level.
 func (h *Handler) logRequest(req *Request, p *problem.Problem, err error) {
 	attrs := []slog.Attr{
 		slog.String("request", h.redactedRequestLine(req.HTTP)),
@@ -174,8 +174,8 @@ func (h *Handler) logRequest(req *Request, p *problem.Problem, err error) {
 		auditLogger.LogAttrs(req.Context(), slog.LevelInfo, msg, attrs...)
 	}
 	if level == slog.LevelError {
-		// The error may contain sensitive details, so it is left out of the audit log, which is
-		// retained longer than log output.
+		// The error may contain sensitive details. Keep it out of the audit log, because the audit
+		// log is retained longer than ordinary log output.
 		attrs = append(attrs, slog.Any("error", err))
 	}
 	h.cfg.Logger.LogAttrs(req.Context(), level, msg, attrs...)

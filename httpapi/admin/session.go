@@ -19,7 +19,7 @@ const (
 )
 
 // sessionStore holds this node's browser sessions. Sessions exist only in memory, so nothing that
-// is stored, backed up or logged can be used to forge one. Users have to log in again after a
+// is stored, backed up or logged can be used to forge a session. Users have to log in again after a
 // restart.
 type sessionStore struct {
 	mu sync.Mutex // guards byHash
@@ -28,7 +28,7 @@ type sessionStore struct {
 	byHash map[[sha256.Size]byte]caller
 }
 
-// create starts a session for c and returns the session ID. The store keeps only the ID's hash.
+// create starts a session for c and returns the session ID. Only a hash of the ID is kept in s.
 func (s *sessionStore) create(c caller) string {
 	now, sessionID := time.Now(), rand.Text()
 	c.sessionExpiresAt = now.Add(sessionTTL)
@@ -105,7 +105,9 @@ func (h *Handler) login(req *Request) (any, error) {
 		// Use a relative URL, because a reverse proxy may serve the page under a path prefix.
 		req.w.Header().Set("Location", "./")
 		req.Status = http.StatusSeeOther
-	case c.sessionExpiresAt.IsZero(): // the caller sent a token; a session must not renew itself
+	// The caller authenticated with a token. A caller that used a session cookie gets no new
+	// session, because a session must not renew itself.
+	case c.sessionExpiresAt.IsZero():
 		req.setSessionCookie(h.sessions.create(c), int(sessionTTL/time.Second))
 	}
 	return nil, nil

@@ -97,7 +97,8 @@ func TestSessionCookieAuthenticatesUntilLogout(t *testing.T) {
 	}
 }
 
-// A session expires one day after login, and using it neither extends it nor creates a new one.
+// A session expires one day after login. Using a session does not extend its lifetime and does not
+// create a new session.
 func TestSessionCannotBeExtended(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t)

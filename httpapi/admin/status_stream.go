@@ -28,9 +28,10 @@ func (h *Handler) serveHistory(req *Request) (any, error) {
 	return h.cfg.History(since), nil
 }
 
-// streamStatus streams the status as server-sent events (WHATWG HTML, section 9.2). Each event is a
-// complete status, so a client that reconnects does not need the events that it missed, and
-// Last-Event-ID is ignored. The status page fills gaps in its charts from /history.json.
+// streamStatus streams the node's status as server-sent events (WHATWG HTML, section 9.2). Each
+// event holds the complete status. A client that reconnects therefore does not need the events that
+// it missed, and Last-Event-ID is ignored. The status page fills gaps in its charts from
+// /history.json.
 func (h *Handler) streamStatus(req *Request) (any, error) {
 	req.beginResponse("text/event-stream")
 	req.w.Header().Set("X-Accel-Buffering", "no") // stop nginx from buffering the events

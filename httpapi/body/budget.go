@@ -23,7 +23,7 @@ const (
 	initialBufferSize   = 4 << 10  // large enough for most bodies
 	maxPooledBufferSize = 64 << 10 // larger buffers are rare and have their own pool
 
-	// how long Budget.Reserve waits for memory
+	// reserveTimeout is how long Budget.Reserve waits for memory.
 	reserveTimeout = 10 * time.Second
 )
 
@@ -46,7 +46,7 @@ type Budget struct {
 	maxBodySize  atomic.Int64   // in bytes
 	memory       fairshare.Pool // in bytes
 	smallBuffers sync.Pool      // *Buffer values with a capacity of at most maxPooledBufferSize
-	largeBuffers sync.Pool      // *[]byte values with a larger capacity
+	largeBuffers sync.Pool      // pooled *[]byte buffers for large bodies
 }
 
 // largeBodySuffix is appended to an account's name when memory is reserved for a large body. Large
@@ -67,7 +67,8 @@ type Buffer struct {
 	clientCtx          context.Context // canceled when the client disconnects
 }
 
-// Reservation is an amount of memory that is charged to Owner until it is passed to Budget.Release.
+// Reservation is an amount of memory that is charged to Owner. Pass the Reservation to
+// Budget.Release to end the charge.
 type Reservation struct {
 	Bytes int64
 	Owner string
@@ -90,7 +91,8 @@ func (b *Budget) InUse() int64 { return b.memory.Used() }
 func (b *Budget) Read(r *http.Request, owner string) (*Buffer, *problem.Problem) {
 	limit := b.maxBodySize.Load()
 	if r.ContentLength > limit {
-		return nil, withCloseConn(tooLargeProblem(limit)) // close instead of draining the body
+		// Close the connection instead of reading the rest of the oversized body.
+		return nil, withCloseConn(tooLargeProblem(limit))
 	}
 	preallocate := b.Spill != nil && r.ContentLength > initialBufferSize
 	buf := b.newBuffer(r.ContentLength, owner, preallocate)
@@ -115,9 +117,10 @@ func (b *Budget) Read(r *http.Request, owner string) (*Buffer, *problem.Problem)
 	}
 }
 
-// ensureCapacity makes room in buf for the next read, by growing it or by moving its contents to
-// disk. If preallocate is true, the body's memory had to be reserved up front, so a full buffer
-// always goes to disk. ensureCapacity returns false if neither memory nor disk space is available.
+// ensureCapacity makes room in buf for the next read, by growing buf or by moving its contents to
+// disk. If preallocate is true, memory could be reserved only when buf was created, so a full
+// buffer is never grown and always goes to disk. ensureCapacity returns false if neither memory nor
+// disk space is available.
 func (b *Budget) ensureCapacity(buf *Buffer, limit int64, preallocate bool) bool {
 	if len(buf.Bytes) < cap(buf.Bytes) {
 		return true
@@ -130,9 +133,9 @@ func (b *Budget) ensureCapacity(buf *Buffer, limit int64, preallocate bool) bool
 	return b.spillToDisk(buf)
 }
 
-// newBuffer returns a Buffer for a body of the given size, which is negative if unknown. If
-// preallocate is true and the budget allows it, memory for the whole body and its decoded message
-// is reserved up front.
+// newBuffer returns a Buffer for a body of the given size. A negative size means that the size is
+// unknown. If preallocate is true and the budget allows it, newBuffer immediately reserves memory
+// for the whole body and for the message decoded from it.
 func (b *Budget) newBuffer(size int64, owner string, preallocate bool) *Buffer {
 	if size < 0 || size > initialBufferSize {
 		owner += largeBodySuffix
@@ -269,8 +272,9 @@ func OverloadedProblem() *problem.Problem {
 	return withCloseConn(problem.New(problem.Overloaded, detail).WithRetryAfter(time.Second))
 }
 
-// ReadErrorProblem returns the response for an error while reading a request body: request_timeout
-// if the read deadline passed, and malformed otherwise. It closes the connection.
+// ReadErrorProblem returns the response for an error that occurred while reading a request body.
+// The problem code is request_timeout if the read deadline passed, and malformed otherwise. The
+// connection is closed after this response.
 func ReadErrorProblem(err error) *problem.Problem {
 	p := problem.New(problem.Malformed, "The request body is incomplete.")
 	if errors.Is(err, os.ErrDeadlineExceeded) {

@@ -14,9 +14,9 @@ import (
 	"pgregory.net/rapid"
 )
 
-// A hundred large bodies arrive concurrently, but the budget has memory for only two. All are read
-// to disk without delaying their clients, and none is rejected. A body stops waiting for memory
-// when its client disconnects or the server stops.
+// A hundred large bodies arrive concurrently, but the budget has memory for only two. Every body
+// must be spilled to disk without delaying its client, and none may be rejected. A body that is
+// waiting for memory stops waiting when its client disconnects or the server stops.
 func TestLargeBodiesWaitForMemoryOnDisk(t *testing.T) {
 	dir := t.TempDir()
 	synctest.Test(t, func(t *testing.T) {
@@ -59,7 +59,9 @@ func TestLargeBodiesWaitForMemoryOnDisk(t *testing.T) {
 		}
 		b.memory.TryAcquire("others", 6*size)
 		time.AfterFunc(2*time.Hour, stop)
-		// The first client disconnects after an hour. The server stops an hour into the second client's wait.
+		// Two clients wait for memory, one after the other. The first wait ends after an hour
+		// because the client disconnects. The second wait ends after an hour because the server
+		// stops.
 		for _, clientTimeout := range []time.Duration{time.Hour, 3 * time.Hour} {
 			start := time.Now()
 			clientCtx, disconnect := context.WithTimeout(t.Context(), clientTimeout)

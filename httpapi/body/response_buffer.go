@@ -32,14 +32,15 @@ type ResponseBuffer struct {
 	fileSize                int64    // bytes of disk space reserved for file
 	readOffset, writeOffset int64    // the range of file that Next has not returned yet
 	memory                  []byte   // the results that come after those in file
-	sendingStarted          bool     // results are no longer held back
+	sendingStarted          bool     // the buffer has begun to release results to the client
 	clientIdle              bool     // the client appears to be waiting, so results may be sent
 	finished                bool     // Finish has been called
 	err                     error    // the error passed to Finish
 }
 
-// NewResponseBuffer returns a buffer for the results of a batch, whose disk usage is charged to
-// account. If sendImmediately is true, results are not held back.
+// NewResponseBuffer returns a buffer for the results of a batch. The buffer's disk usage is charged
+// to account. If sendImmediately is true, the buffer releases results to the client from the start,
+// instead of holding them back as described at ResponseBuffer.
 func NewResponseBuffer(s *Spill, account string, sendImmediately bool) *ResponseBuffer {
 	b := &ResponseBuffer{spill: s, account: account, sendingStarted: sendImmediately}
 	b.changed.L = &b.mu
@@ -55,9 +56,9 @@ func (b *ResponseBuffer) SetClientIdle(idle bool) {
 	b.changed.Broadcast()
 }
 
-// Append adds a copy of data to the buffered results. If there is no space in memory or on disk, it
-// lets sending start early and blocks until the client has read some results. It returns false once
-// Finish has been called.
+// Append adds a copy of data to the buffered results. If there is no space in memory or on disk,
+// Append allows Next to return results early, and blocks until the client has read some of them.
+// Append returns false once Finish has been called.
 func (b *ResponseBuffer) Append(data []byte) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -98,9 +99,11 @@ func (b *ResponseBuffer) spillLocked() bool {
 	return true
 }
 
-// Next blocks until results may be sent and returns the next chunk of them. It takes ownership of
-// buffer, typically the previous chunk, and reuses its memory. An empty chunk means that there are
-// no more results; the error is then the one passed to Finish, or an error from reading the file.
+// Next blocks until results may be sent to the client, and returns the next chunk of results. Next
+// takes ownership of buffer, which is typically the previous chunk, and reuses that memory.
+//
+// An empty chunk means that there are no more results. The returned error is then the error that
+// was passed to Finish, or an error from reading the results that were buffered on disk.
 func (b *ResponseBuffer) Next(buffer []byte) ([]byte, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -131,8 +134,8 @@ func (b *ResponseBuffer) canSendLocked() bool {
 	return hasData && (b.sendingStarted || b.clientIdle)
 }
 
-// Finish signals that no more results will be appended or, if err is not nil, that they can no
-// longer be sent. Only the first call has an effect.
+// Finish signals that no more results will be appended. A non-nil err means that results can no
+// longer be sent to the client. Only the first call has an effect.
 func (b *ResponseBuffer) Finish(err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()

@@ -10,7 +10,8 @@ import (
 
 const (
 	maxSpillBytes = 4 << 30 // total size of all spill files
-	// Space per body in Spill.bodyFile; must exceed the largest allowed body.
+	// slotSize is the space for each request body in Spill.bodyFile. It must exceed the size of the
+	// largest allowed body.
 	slotSize = 1 << 20
 )
 
@@ -75,7 +76,7 @@ func (s *Spill) allocateSlot() (offset int64, err error) {
 // spilledBody locates the part of a request body that is on disk.
 type spilledBody struct {
 	offset int64 // start of the body's slot in Spill.bodyFile
-	size   int64 // 0 until a slot is allocated
+	size   int64 // bytes on disk; 0 until the body has a slot in Spill.bodyFile
 	owner  string
 }
 

@@ -7,8 +7,8 @@ import (
 	"forebay/wal/message"
 )
 
-// Any JSON value in the payload field becomes the message body byte for byte. A JSON scalar also
-// sets BodyIsJSON, because it could not otherwise be told apart from plain text.
+// Any JSON value in the payload field becomes the message body byte for byte. For a JSON scalar,
+// BodyIsJSON is also set, because a scalar could not otherwise be told apart from plain text.
 func TestPayloadIsKeptVerbatim(t *testing.T) {
 	for value, wantBodyIsJSON := range map[string]bool{`{ "b":1.50, "a":[ "\u00e4\u0000" ] }`: false, `[]`: false, `12.0`: true, `"x"`: true, `true`: true} {
 		var m message.Message
@@ -22,8 +22,8 @@ func TestPayloadIsKeptVerbatim(t *testing.T) {
 	}
 }
 
-// The table lists valid and invalid combinations of to, type, body and payload, with the field that
-// the error must point to.
+// The table lists valid and invalid combinations of the fields "to", "type", "body" and "payload".
+// For an invalid combination, it gives the field that the error must point to.
 func TestWebhookFieldCombinations(t *testing.T) {
 	for body, pointer := range map[string]string{
 		`{"channel":"webhook","type":"a.b","body":"x"}`:                              "",

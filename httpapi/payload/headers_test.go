@@ -18,8 +18,9 @@ var dangerousHeaders = strings.Fields(`X-SMTPAPI X-MSYS-API X-MC-BccAddress X-MC
 	X-Mailin-Tag X-Envelope-To X-Original-To X-Anything IsTransactional Apparently-To Resent-To Return-Receipt-To
 	Disposition-Notification-To To Cc Bcc From Sender Reply-To Subject Message-ID Return-Path Content-Type`)
 
-// A client can set only the safe headers and those that the operator has added, in any letter case.
-// The error names the rejected header and the setting that would allow it.
+// A client can set only the email headers that are known to be safe and those that the operator has
+// allowed. Header names are case-insensitive. The error names the rejected header and the setting
+// that would allow it.
 func TestOnlyAllowedEmailHeadersCanBeSet(t *testing.T) {
 	decodeWithHeader := func(name string, allowed ...string) string {
 		var m message.Message

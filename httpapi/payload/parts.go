@@ -17,11 +17,13 @@ import (
 )
 
 const (
-	maxRecipients       = 50 // per email; Amazon SES has the same limit
-	maxAttachments      = 20
-	maxCaptionLength    = 1024
-	maxFilenameBytes    = 240
-	maxHeaderValueBytes = 16 << 10 // References can list hundreds of message IDs in a long thread
+	maxRecipients    = 50 // per email; Amazon SES has the same limit
+	maxAttachments   = 20
+	maxCaptionLength = 1024
+	maxFilenameBytes = 240
+	// maxHeaderValueBytes is large because the References header of an email in a long thread can
+	// list hundreds of message IDs.
+	maxHeaderValueBytes = 16 << 10
 	// maxHeaderWordBytes limits a run of non-space bytes in an email header. A header line must not
 	// exceed 998 bytes, and can be folded only at spaces.
 	maxHeaderWordBytes = 900

@@ -10,8 +10,8 @@ import (
 	"forebay/wal/message"
 )
 
-// The table maps submissions with channel-specific fields to the JSON pointers of the expected
-// errors.
+// Each test case is a submission with channel-specific fields, and the JSON pointers of the fields
+// that must fail validation.
 func TestChannelSpecificFieldValidation(t *testing.T) {
 	whatsapp := func(fields string) string { return `{"channel":"whatsapp","to":"+4915112345678",` + fields + `}` }
 	mail := func(fields string) string {

@@ -24,10 +24,11 @@ const (
 	maxMetadataPairs       = 16
 	maxMetadataKeyLength   = 64
 	maxMetadataValueLength = 512
-	maxToBytes             = 1024 // limited in bytes because the store indexes this field
-	maxSubjectBytes        = 2000
-	maxScheduleAhead       = 35 * 24 * time.Hour
-	MaxTTL                 = 2_592_000 * time.Second // the maximum ttl_seconds: 30 days
+	// The recipient is limited in bytes, not characters, because the store indexes it.
+	maxToBytes       = 1024
+	maxSubjectBytes  = 2000
+	maxScheduleAhead = 35 * 24 * time.Hour
+	MaxTTL           = 2_592_000 * time.Second // the maximum ttl_seconds: 30 days
 )
 
 // ChannelSet is a bit set of channels.
@@ -70,9 +71,9 @@ func (v *validator) addErrorf(pointer, violation string, args ...any) {
 	v.addError(pointer, fmt.Sprintf(violation, args...))
 }
 
-// validate validates the decoded submission and copies into m the fields that Decode has not
-// copied. The returned problem lists every invalid field, or names what the account's plan does not
-// allow.
+// validate checks the decoded submission sub, and copies into m the fields that Decode has not
+// copied. The returned problem either lists every invalid field, or names the feature that the
+// account's plan does not allow.
 func validate(m *message.Message, sub *submission, rules Rules, now time.Time) *problem.Problem {
 	v := validator{rules: rules}
 	v.checkChannel(m, sub)
@@ -262,8 +263,8 @@ func (v *validator) checkMetadata(m *message.Message, sub *submission) {
 		v.addErrorf("#/metadata", "must have at most %d pairs", maxMetadataPairs)
 		return
 	}
-	// Leave empty metadata nil, because that is how it is decoded when the message is read back
-	// from the WAL.
+	// Leave m.Metadata nil if there is no metadata, because empty metadata is also decoded as nil
+	// when the message is read back from the WAL.
 	if len(sub.Metadata) > 0 {
 		m.Metadata = sub.Metadata
 	}

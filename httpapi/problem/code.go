@@ -70,7 +70,8 @@ var catalog = func() (infos []codeInfo) {
 	for section := range strings.SplitSeq(strings.TrimSpace(catalogText), "\n\n") {
 		var info codeInfo
 		firstLine, text, _ := strings.Cut(section, "\n")
-		// Ignore the error, which Sscan returns for a line without the optional POLICY.
+		// Sscan returns an error if the line lacks the POLICY field. That field is optional, so
+		// ignore the error.
 		_, _ = fmt.Sscan(firstLine, &info.status, &info.code, &info.policy)
 		info.title, info.advice, _ = strings.Cut(text, "\n")
 		infos = append(infos, info)

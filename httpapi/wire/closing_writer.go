@@ -14,7 +14,8 @@ type closingWriter struct {
 	server *Server
 }
 
-// closeIfShuttingDown has no effect on a response whose headers are already written.
+// closeIfShuttingDown marks the response as the last one on its connection if the server is
+// shutting down. It has no effect once the response's headers have been written.
 func (w *closingWriter) closeIfShuttingDown() {
 	if w.server.shutdownCtx.Err() != nil {
 		w.Header()["Connection"] = []string{"close"}
@@ -31,7 +32,8 @@ func (w *closingWriter) Write(p []byte) (int, error) {
 	return w.ResponseWriter.Write(p)
 }
 
-// FlushError implements http.ResponseController.Flush, which may write the headers.
+// FlushError is called by http.ResponseController.Flush. A flush may write the response headers, so
+// FlushError must set the Connection header first, as Write does.
 func (w *closingWriter) FlushError() error {
 	w.closeIfShuttingDown()
 	return http.NewResponseController(w.ResponseWriter).Flush()

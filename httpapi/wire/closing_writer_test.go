@@ -9,8 +9,8 @@ import (
 	"forebay/appliance/testenv/sim"
 )
 
-// If shutdown begins while a handler is running, the response has "Connection: close", no matter
-// which call writes its headers.
+// If shutdown begins while a handler is running, the response has the header "Connection: close".
+// This holds whichever ResponseWriter method causes the headers to be written.
 func TestResponseDuringShutdownClosesConnection(t *testing.T) {
 	for name, respond := range map[string]func(http.ResponseWriter){
 		"WriteHeader": func(w http.ResponseWriter) { w.WriteHeader(http.StatusOK) },

@@ -31,15 +31,17 @@ func (s *Server) idleConns() (
 }
 
 // evictIdleConn closes one idle connection to make room for a new connection from the client
-// clientKey, and reports whether it did. It picks the longest-idle connection of the client with
-// the most connections. It never evicts from a client that has fewer connections than the new
-// connection's client.
+// identified by clientKey, and reports whether it closed one. It picks the longest-idle connection
+// of the client with the most connections. It never evicts from a client that has fewer connections
+// than the client identified by clientKey.
 //
-// overLimit selects which connections are considered: those accepted above the connection limit
-// (httpConn.overLimit), or the regular ones. Finding candidates takes a scan of all connections, so
-// several are queued for later calls.
+// If overLimit is true, only connections accepted above the connection limit (httpConn.overLimit)
+// are candidates; otherwise only regular connections are. Finding candidates requires a scan of all
+// connections, so each scan saves several candidates for later calls.
 func (s *Server) evictIdleConn(overLimit bool, clientKey netip.AddrPort) bool {
-	for range 2 { // candidates from an earlier scan may all have become active, so rescan once
+	// The eviction candidates found by an earlier scan may all have become active since, so allow
+	// one rescan.
+	for range 2 {
 		for len(s.evictionQueues[overLimit]) > 0 {
 			candidate := s.evictionQueues[overLimit][0]
 			s.evictionQueues[overLimit] = s.evictionQueues[overLimit][1:]
@@ -62,9 +64,9 @@ func (s *Server) hasFewerConns(clientKey, other netip.AddrPort) bool {
 	return s.connsByClient[clientKey] < s.connsByClient[other]
 }
 
-// findEvictionCandidates sorts the connections that evictIdleConn may close into eviction order and
-// returns the first sixteenth of them. Each connection is ranked by the number of connections that
-// its client would still have when that connection's turn comes.
+// findEvictionCandidates sorts the connections that evictIdleConn may close into eviction order,
+// and returns the first 1/16 of them. A connection's rank is the number of connections that its
+// client would have left once the client's longer-idle connections were closed.
 func (s *Server) findEvictionCandidates(
 	overLimit bool, clientKey netip.AddrPort,
 ) []evictionCandidate {

@@ -65,7 +65,8 @@ func (c *fastConn) onReady(socket *reactor.Conn) {
 		c.handOffToNetHTTP()
 	case err != nil, expired && !hasData, expired && !wasIdle:
 		c.close()
-	case expired: // a partial request: the net/http path handles slow clients
+	// The request is still incomplete after the timeout. Leave such slow clients to net/http.
+	case expired:
 		c.handOffToNetHTTP()
 	case !hasData:
 		c.waitForNextRequest() // spurious wakeup for bytes that were already read
@@ -99,7 +100,7 @@ func (c *fastConn) serveBufferedRequest() {
 }
 
 // recoverPanic makes a panic close the connection instead of crashing the process. Only the
-// goroutine that currently owns the socket may defer it.
+// goroutine that currently owns the socket may defer recoverPanic.
 func (c *fastConn) recoverPanic() {
 	if v := recover(); v != nil {
 		c.server.logPanic(v)
@@ -131,9 +132,10 @@ func (c *fastConn) sendResponse(abort bool) {
 	}
 }
 
-// sendInBackground finishes a response in a new goroutine, for the two cases that may block. Either
-// the response did not fit in the socket's send buffer, or the connection must be closed gracefully
-// afterward (see lingerBeforeClose). A connection that stays open is then handed off to net/http.
+// sendInBackground finishes a response in a new goroutine, because finishing it may block. That is
+// the case if the response did not fit in the socket's send buffer, or if the connection must be
+// closed gracefully after the response (see lingerBeforeClose). If the connection stays open, it is
+// then handed off to net/http.
 func (c *fastConn) sendInBackground(unsent []byte, closeAfter bool) {
 	c.server.backgroundSends.Go(func() {
 		if detached := c.detachFromReactor(); !detached {

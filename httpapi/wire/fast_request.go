@@ -25,7 +25,7 @@ type fastRequest struct {
 	size         int // bytes of headers and body; 0 until the headers are complete
 	url          url.URL
 	headerValues [maxFastPathHeaders]string // backing array for the value slices in Header
-	unreadBody   []byte                     // a slice of conn.readBuf
+	unreadBody   []byte                     // the body bytes not yet read; points into conn.readBuf
 }
 
 func (r *fastRequest) init(c *fastConn, remoteAddr string) {
@@ -42,8 +42,8 @@ func (r *fastRequest) init(c *fastConn, remoteAddr string) {
 	r.Request = *request.WithContext(c.server.abortCtx)
 }
 
-// reset clears the request's strings, so that the header text that they point into can be garbage
-// collected.
+// reset clears the request's strings. They point into the raw header text and would otherwise keep
+// that text from being garbage collected.
 func (r *fastRequest) reset() {
 	clear(r.Header)
 	clear(r.headerValues[:])

@@ -22,11 +22,12 @@ type framingScanner struct {
 	partialLine       []byte // a line whose terminator has not arrived; net/http limits its length
 	completedRequests int    // requests that have been scanned to their end
 
-	// State from the current request's headers:
-	hasContentLength  bool // the value is in remaining
-	chunked           bool // Transfer-Encoding is chunked
-	notHTTP11         bool // the request is not HTTP/1.1, so Transfer-Encoding is not allowed
-	unsupportedExpect bool // rejected for its Expect header, not for ambiguous framing
+	// The following fields come from the current request's headers.
+	hasContentLength bool // Content-Length is present; the field remaining holds its value
+	chunked          bool // Transfer-Encoding is chunked
+	notHTTP11        bool // the request is not HTTP/1.1, so Transfer-Encoding is not allowed
+	// The request was rejected because of its Expect header, not because of ambiguous framing.
+	unsupportedExpect bool
 }
 
 type framingState uint8
@@ -54,12 +55,12 @@ func (f *framingScanner) isBeforeBody() bool { return f.state <= inHeader }
 
 func isCROrLF(c byte) bool { return c == '\r' || c == '\n' }
 
-// scan advances the scanner over b and returns how many bytes may be passed to net/http. That is
-// normally all of b. It is less in two cases:
+// scan advances the scanner over b and returns how many bytes of b may be passed to net/http. That
+// is normally all of b. It is less in two cases:
 //
-//   - A line is rejected. scan must not be called again.
+//   - The scanner rejects a line. The caller must not call scan again.
 //   - An empty line follows a complete request. This is not an error, and the caller must skip the
-//     line.
+//     empty line.
 func (f *framingScanner) scan(b []byte) int {
 	for i := 0; i < len(b); {
 		if f.state == inBody || f.state == inChunk {
@@ -110,7 +111,8 @@ func (f *framingScanner) scanLine(line []byte) bool {
 			// disagree with the scanner about which line is the request line.
 			return false
 		}
-		if len(line) > 0 { // net/http either skips or rejects empty lines here
+		// An empty line does not start a request: net/http either skips it or rejects it.
+		if len(line) > 0 {
 			f.state = inHeader
 			f.hasContentLength, f.chunked = false, false
 			f.notHTTP11 = !bytes.HasSuffix(line, []byte("HTTP/1.1"))

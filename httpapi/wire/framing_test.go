@@ -72,8 +72,8 @@ func TestFramingScannerAcceptsOnlyUnambiguousRequests(t *testing.T) {
 	}
 }
 
-// FuzzFraming checks that framingScanner and net/http end every request at the same byte, for any
-// input that the scanner accepts.
+// FuzzFraming checks that framingScanner and net/http agree on the byte at which each request ends,
+// for any input that the scanner accepts.
 func FuzzFraming(f *testing.F) {
 	for _, s := range []string{
 		"GET / HTTP/1.1\r\nHost: x\r\n\r\nGET / HTTP/1.1\r\nHost: x\r\n\r\n",
@@ -107,7 +107,7 @@ func checkAgreesWithNetHTTP(t fataler, in []byte) {
 		}
 		end := len(in) - r.Buffered() - countBytesNotYetBuffered(in, r)
 		if n := f.scan(in[offset:end]); n < end-offset {
-			return // rejected, so net/http would not see the rest either
+			return // The scanner rejected the input, so the remaining bytes would never reach net/http.
 		}
 		if f.state != inRequestLine || f.partialLine != nil {
 			t.Fatalf("net/http ends a request at byte %d of %q, but the scanner is in state %d", end, in, f.state)

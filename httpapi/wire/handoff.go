@@ -13,7 +13,7 @@ func (h *handoffListener) enqueue(c *httpConn) {
 	select {
 	case h.conns <- c:
 	case <-h.closed:
-		_ = c.Close() // best effort
+		_ = c.Close()
 	}
 }
 

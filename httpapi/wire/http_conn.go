@@ -17,19 +17,20 @@ import (
 	"forebay/httpapi/problem"
 )
 
-// Limits for a lingering close, during which the server keeps reading from a connection that it is
-// closing. Otherwise a TCP reset could destroy the last response (see lingerBeforeClose).
+// Limits for a lingering close, in which the server keeps reading from a connection for a while
+// before closing it. Closing at once could cause a TCP reset that destroys the last response (see
+// lingerBeforeClose).
 const (
 	lingerIdleTimeout  = time.Second      // maximum time without receiving data
-	lingerTotalTimeout = 10 * time.Second // maximum total time
+	lingerTotalTimeout = 10 * time.Second // maximum duration of the lingering close
 	lingerBufferSize   = 16 << 10
 )
 
 // httpConn wraps the connection that net/http reads from and writes to. It adds three behaviors:
 //
-//   - It rejects ambiguous framing (see framingScanner). net/http sees EOF at the offending line,
-//     so it responds to the earlier requests and closes the connection. Close then sends the
-//     rejection.
+//   - It rejects a request with ambiguous framing (see framingScanner). httpConn returns EOF at the
+//     offending line, so net/http responds to the earlier requests and closes the connection.
+//     httpConn.Close then sends the error response for the ambiguous request.
 //   - It replaces net/http's own plain-text error responses with problem details.
 //   - It responds with 408 if the request headers do not arrive in time.
 type httpConn struct {
@@ -40,20 +41,24 @@ type httpConn struct {
 	state     atomic.Int32 // connOpen, connRejected, connLastResponse or connFinished
 	idle      idleTracker
 
-	// overLimit means that the connection was accepted above the connection limit. Its first
-	// request is rejected unless Config.IsExemptFromLimit allows it.
+	// overLimit means that the connection was accepted although the connection limit had been
+	// reached. The connection's first request is rejected unless Config.IsExemptFromLimit exempts
+	// that request.
 	overLimit bool
 
 	// Accessed only by net/http's goroutine for this connection.
 	startedRequests int // requests whose headers net/http has read
-	// inHandler is true while a handler serves a request. Any other write is an error response from
-	// net/http itself.
+	// inHandler is true while a handler serves a request. Anything written while inHandler is false
+	// is an error response from net/http itself.
 	inHandler bool
 
-	// Accessed only by the goroutine that is reading; net/http never reads concurrently.
-	buffered       []byte    // bytes read from the socket but not yet passed to net/http
-	requestStart   time.Time // when the current request, or an empty line before it, started
-	onlyEmptyLines bool      // only empty lines have arrived since the previous request
+	// The following fields are accessed only by the goroutine that is reading from the connection.
+	// net/http never reads from two goroutines at once.
+	buffered []byte // bytes read from the socket but not yet passed to net/http
+	// requestStart is when the current request started to arrive. An empty line before the request
+	// counts as its start.
+	requestStart   time.Time
+	onlyEmptyLines bool // only empty lines have arrived since the previous request
 	framing        framingScanner
 }
 
@@ -76,13 +81,16 @@ func (c *httpConn) Read(p []byte) (n int, err error) {
 		// panic would crash the process.
 		if v := recover(); v != nil {
 			c.server.logPanic(v)
-			c.state.Store(connFinished) // not the client's error, so no response is sent
+			// The panic is not the client's fault, so send no error response.
+			c.state.Store(connFinished)
 			n, err = 0, errReadPanicked
 		}
 	}()
 	if c.state.Load() != connOpen {
 		if len(p) == 1 && c.state.Load() == connRejected {
-			return 0, nil // a one-byte read checks for a disconnect, so do not report EOF
+			// Net/http reads one byte to check whether the client has disconnected, so do not
+			// report EOF.
+			return 0, nil
 		}
 		return 0, io.EOF
 	}
@@ -95,7 +103,8 @@ func (c *httpConn) Read(p []byte) (n int, err error) {
 	if validLen := c.framing.scan(p[:n]); validLen < n {
 		switch {
 		case validLen > 0 && c.framing.isBetweenRequests() && isCROrLF(p[validLen]):
-			// An empty line follows the request. Keep the remaining bytes for the next read.
+			// An empty line follows the request. Keep the bytes after the request for the next call
+			// to Read.
 			c.buffered = append(bytes.Clone(p[validLen:n]), c.buffered...)
 		case c.framing.isBeforeBody():
 			c.state.Store(connRejected)
@@ -105,9 +114,9 @@ func (c *httpConn) Read(p []byte) (n int, err error) {
 		}
 		n = validLen
 	}
-	// Respond with 408 if the headers timed out. One-byte reads are excluded: net/http uses them to
-	// detect a disconnect while a handler runs, and interrupts them with its own deadline, which
-	// does not mean that the client is slow.
+	// Respond with 408 if reading the headers timed out. Ignore timeouts of one-byte reads, which
+	// do not indicate a slow client: net/http uses such reads to detect a disconnect while a
+	// handler runs, and interrupts them by setting a deadline itself.
 	if err != nil && len(p) > 1 && c.framing.hasPartialHeaders() &&
 		errors.Is(err, os.ErrDeadlineExceeded) {
 		const detail = "The request headers were not received in time."
@@ -130,9 +139,9 @@ func (c *httpConn) rejectPlaintext(err error) {
 	_, _ = recordErr.Conn.Write(c.server.renderProblem(p))
 }
 
-// skipEmptyLines strips empty lines before a request from the result of a read, and reads again if
-// nothing else is left. Such lines should be ignored (RFC 9112 §2.2), but net/http skips them only
-// after a POST.
+// skipEmptyLines takes the result of a Read into p and removes the empty lines that precede a
+// request. If no bytes remain, it reads again. Servers should ignore such lines (RFC 9112 §2.2),
+// but net/http skips them only after a POST.
 func (c *httpConn) skipEmptyLines(p []byte, n int, err error) (int, error) {
 	for c.framing.isBetweenRequests() && n > 0 && isCROrLF(p[0]) {
 		n = copy(p, bytes.TrimLeft(p[:n], "\r\n"))
@@ -156,8 +165,8 @@ func (c *httpConn) readRaw(p []byte) (n int, err error) {
 			c.buffered = nil
 		}
 	} else {
-		// net/http uses one-byte reads to detect a disconnect while a handler runs. Those must not
-		// get a deadline.
+		// While a handler runs, net/http uses one-byte reads to detect that the client has
+		// disconnected. Those reads must not get a deadline.
 		if len(p) > 1 && c.framing.isBeforeBody() {
 			_ = c.Conn.SetReadDeadline(c.readDeadline()) // if this fails, so does the read
 		}
@@ -185,9 +194,9 @@ func (c *httpConn) readDeadline() time.Time {
 	return time.Now().Add(c.server.limits.Load().IdleTimeout)
 }
 
-// Write passes a handler's response through to the socket. Outside a handler, net/http writes only
-// to reject a request before closing the connection. Write replaces that plain-text response with
-// problem details.
+// Write passes a handler's response through to the socket. When no handler is running, net/http
+// writes only to reject a request with a plain-text error before it closes the connection. Write
+// replaces that plain-text error with a JSON problem details response.
 func (c *httpConn) Write(p []byte) (int, error) {
 	if c.inHandler {
 		return c.Conn.Write(p)
@@ -204,8 +213,8 @@ func (c *httpConn) Write(p []byte) (int, error) {
 func (c *httpConn) finishRequest() {
 	c.inHandler = false
 	c.onlyEmptyLines = false
-	// Restart the read timeout, because a pipelined request may have been waiting for this response
-	// for a long time.
+	// Restart the read timeout. The next pipelined request may have waited a long time for the
+	// response that just finished, and that wait must not count against it.
 	c.requestStart = time.Now()
 	if c.framing.completedRequests < c.startedRequests {
 		c.state.CompareAndSwap(connOpen, connLastResponse)
@@ -269,7 +278,8 @@ func (c *httpConn) Close() error {
 	return c.Conn.Close()
 }
 
-// CloseWrite half-closes the connection, which net/http does to flush its response before closing.
+// CloseWrite half-closes the connection. net/http calls it to flush a response before closing the
+// connection.
 func (c *httpConn) CloseWrite() error { return closeWrite(c.Conn) }
 
 func closeWrite(c net.Conn) error {
@@ -279,9 +289,10 @@ func closeWrite(c net.Conn) error {
 	return nil
 }
 
-// lingerBeforeClose half-closes the connection and discards incoming data until the client closes
-// its side, pauses for lingerIdleTimeout, or lingerTotalTimeout has passed. Closing a socket with
-// unread data sends a TCP reset, which the client may see instead of the response.
+// lingerBeforeClose half-closes the connection and discards incoming data. It stops when the client
+// closes its side, when the client sends nothing for lingerIdleTimeout, or when lingerTotalTimeout
+// has passed. This is needed because closing a socket with unread data sends a TCP reset, which the
+// client may see instead of the response.
 func lingerBeforeClose(c net.Conn) {
 	if closeWrite(c) != nil {
 		return
@@ -309,7 +320,7 @@ func contextWithConn(ctx context.Context, conn net.Conn) context.Context {
 }
 
 // connFromContext returns the httpConn of a request served by net/http. It returns nil for a fast
-// path request: a fastConn also has an httpConn, but does not store it in the context.
+// path request, because a fastConn does not store its httpConn in the context.
 func connFromContext(ctx context.Context) *httpConn {
 	c, _ := ctx.Value(connContextKey{}).(*httpConn)
 	return c
@@ -320,8 +331,8 @@ func connFromContext(ctx context.Context) *httpConn {
 func RequestConn(ctx context.Context) net.Conn { return connFromContext(ctx).Conn }
 
 // MarkAdmitted protects the request's connection from eviction until the response is sent. Handlers
-// call it once they have authenticated the request. Until then, the connection may be closed to
-// free a slot for a new one.
+// call MarkAdmitted once they have authenticated the request. Before that call, the server may
+// close the connection to make room for a new connection.
 func MarkAdmitted(ctx context.Context) {
 	if c := connFromContext(ctx); c != nil {
 		c.idle.markBusy()

@@ -8,10 +8,10 @@ import (
 	"forebay/httpapi/wire/reactor"
 )
 
-// idleTracker records whether a connection is idle, and can therefore be closed to make room for a
-// new one. A connection is idle while it waits for all or part of a request. It also counts as idle
-// until the handler has authenticated the request and called MarkAdmitted. The goroutine that
-// serves the connection keeps the status up to date.
+// idleTracker records whether a connection is idle. An idle connection may be closed to make room
+// for a new one. A connection is idle while the server waits for all or part of a request. The
+// connection stays idle until the handler has authenticated the request and called MarkAdmitted.
+// The goroutine that serves the connection keeps the tracker up to date.
 type idleTracker struct {
 	socket atomic.Pointer[reactor.Conn] // nil unless the connection is on the fast path
 
@@ -30,7 +30,7 @@ type idleState uint8
 const (
 	notIdle            idleState = iota // serving an authenticated request, or being closed
 	idleNoData                          // no byte of the next request has arrived
-	idlePartialRequest                  // the request is incomplete or not yet authenticated
+	idlePartialRequest                  // a request has begun, but is incomplete or unauthenticated
 )
 
 func (t *idleTracker) get() idleStatus {

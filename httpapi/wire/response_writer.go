@@ -9,9 +9,9 @@ import (
 	"time"
 )
 
-// FastResponseWriter is the http.ResponseWriter of a fast path request. Unlike with net/http, the
-// handler may return before the response is ready. Once it is ready, Send must be called exactly
-// once.
+// FastResponseWriter is the http.ResponseWriter of a request on the fast path. Unlike with
+// net/http, the handler may return before the response is ready. Once the response is ready, Send
+// must be called exactly once.
 type FastResponseWriter struct {
 	server     *Server
 	conn       *fastConn
@@ -23,8 +23,8 @@ type FastResponseWriter struct {
 
 const maxPooledResponseSize = 16 << 10 // in bytes; larger buffers are not returned to the pool
 
-// responseBufferPool holds response buffers. A request takes one only when it writes its response,
-// and so holds none while it waits for the WAL.
+// responseBufferPool holds response buffers. A request takes a buffer only when it writes its
+// response, so requests that are waiting for the WAL hold no buffers.
 var responseBufferPool = sync.Pool{New: func() any { return new(make([]byte, 0, 1<<10)) }}
 
 func (w *FastResponseWriter) reset() {

@@ -23,7 +23,8 @@ import (
 )
 
 const (
-	maxHeaderBytes       = 16 << 10         // net/http allows 4 KiB more than this
+	// Net/http accepts headers up to 4 KiB larger than this limit.
+	maxHeaderBytes       = 16 << 10
 	responseWriteTimeout = 15 * time.Second // how long a client has to read a response
 )
 
@@ -32,9 +33,9 @@ const (
 type Config struct {
 	Handler http.Handler
 	// LookupFastPath returns the fast path handler for a method and request target, or nil if there
-	// is none. Even if there is one, net/http serves the request if its headers or size require
-	// that. Fast path handlers must produce short responses, and their http.ResponseWriter is a
-	// *FastResponseWriter.
+	// is none. Even if a handler exists, net/http serves the request if the fast path cannot handle
+	// the request's headers or size. Fast path handlers must produce short responses. The
+	// http.ResponseWriter that they receive is a *FastResponseWriter.
 	LookupFastPath func(method, target string) (httprouter.Handle, httprouter.Params)
 	NoEventLoop    bool // disables the fast path, so that net/http serves all requests
 	// IsExemptFromLimit reports whether a request is served even above the connection limit.
@@ -43,8 +44,8 @@ type Config struct {
 	// ShutdownIdleGrace is how long idle connections stay open during shutdown, because a request
 	// may already be in transit.
 	ShutdownIdleGrace time.Duration
-	// MaxHandlerDuration is the longest time that a handler is expected to run. It extends the
-	// write deadline, unless the handler sets its own.
+	// MaxHandlerDuration is the longest time that a handler is expected to run. It is added to the
+	// write deadline, unless the handler sets its own deadline.
 	MaxHandlerDuration time.Duration
 
 	OnReject func(problem.Code) // called for each request rejected before it reaches a handler
@@ -68,8 +69,8 @@ type Limits struct {
 
 // clientKey identifies the client behind a connection, so that connections can be counted per
 // client. The key is the IP address (the /64 prefix for IPv6), because nothing else is known before
-// the first request. A trusted proxy carries the requests of many clients, so its keys include the
-// port, which makes each connection count as a separate client.
+// the first request. A trusted proxy carries the requests of many clients. For connections from
+// such a proxy, the key includes the port, so each connection counts as a separate client.
 func (l *Limits) clientKey(addr net.Addr) netip.AddrPort {
 	tcp, ok := addr.(*net.TCPAddr)
 	if !ok {
@@ -118,14 +119,14 @@ type Server struct {
 
 	mu            sync.Mutex // guards the fields below
 	conns         map[*httpConn]struct{}
-	connsByClient map[netip.AddrPort]int // number of open connections per client key
+	connsByClient map[netip.AddrPort]int // number of open connections, by clientKey
 	listener      net.Listener           // the listener passed to Serve
-	// Watches the fast path connections; nil if the event loop is not running.
+	// reactor watches the fast path connections. It is nil if the event loop is not running.
 	reactor *reactor.Reactor
 }
 
-// maxOverLimitConns is how many connections may be open above the limit in order to receive a 503
-// response. Beyond that, connections are closed without a response.
+// maxOverLimitConns is how many connections beyond Limits.MaxConnections may be open in order to
+// receive a 503 response. Any further connections are closed without a response.
 const maxOverLimitConns = 64
 
 // New returns a Server. SetLimits must be called before Serve.
@@ -168,7 +169,7 @@ func (s *Server) OpenConns() int {
 }
 
 // BusyConns returns the number of connections that are serving a request and so cannot be evicted
-// (see MarkAdmitted). Unauthenticated clients cannot increase this number.
+// (see MarkAdmitted). Connections of unauthenticated clients never count as busy.
 func (s *Server) BusyConns() (n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -241,7 +242,7 @@ func (s *Server) start(l net.Listener) (r *reactor.Reactor, err error) {
 	}
 	s.reactor = r
 	s.acceptLoopWG.Add(1)
-	// Runs until Shutdown or Close, which wait for it.
+	// This goroutine runs until Shutdown or Close is called. Both methods wait for it.
 	go func() { _ = s.httpServer.Serve(&s.handoff) }()
 	return r, nil
 }
@@ -256,7 +257,9 @@ func (s *Server) serveConn(r *reactor.Reactor, conn net.Conn) {
 		return
 	}
 	limitUnsentBytes(conn)
-	hc.idle.markIdle() // must precede the insert into s.conns, because the zero status means busy
+	// Mark the connection as idle before adding it to s.conns, because a new connection's zero
+	// status means busy.
+	hc.idle.markIdle()
 	s.mu.Lock()
 	s.conns[hc] = struct{}{}
 	s.connsByClient[hc.clientKey]++
@@ -278,16 +281,16 @@ func (s *Server) serveConn(r *reactor.Reactor, conn net.Conn) {
 }
 
 // admitConn enforces the connection limit for the new connection c by evicting an idle connection
-// if necessary. If none can be evicted, it sets c.overLimit. It returns false if c must be closed
-// because too many connections are already over the limit.
+// if necessary. If no connection can be evicted, admitConn sets c.overLimit. It returns false if c
+// must be closed because too many connections are already over the limit.
 func (s *Server) admitConn(c *httpConn, limits *Limits) bool {
 	excess := s.OpenConns() - limits.MaxConnections
 	if excess < 0 {
 		return true
 	}
 	if evicted := s.evictIdleConn(false, c.clientKey); evicted {
-		// An excess this large means that MaxConnections was lowered. Evict a second connection, so
-		// that the count gradually falls to the new limit.
+		// The server can be this far over its limit only if MaxConnections was lowered. Evict a
+		// second connection, so that the number of connections gradually falls to the new limit.
 		if excess >= maxOverLimitConns {
 			s.evictIdleConn(false, c.clientKey)
 		}
@@ -320,8 +323,8 @@ func (s *Server) logPanic(v any) {
 	}
 }
 
-// renderProblem serializes p as a complete HTTP/1.1 response with a new request ID, and reports it
-// to Config.OnReject.
+// renderProblem serializes p as a complete HTTP/1.1 response with a new request ID. It also passes
+// p's code to Config.OnReject.
 func (s *Server) renderProblem(p *problem.Problem) []byte {
 	s.cfg.OnReject(p.Code)
 	id := problem.NewRequestID()
@@ -335,7 +338,7 @@ const shutdownPollInterval = 10 * time.Millisecond
 
 // DrainConns stops accepting connections and waits until every open connection has closed after its
 // last response, or until ctx is canceled. If another process also holds the listening socket, new
-// connections wait in its backlog for that process.
+// connections wait in the socket's backlog until that process accepts them.
 func (s *Server) DrainConns(ctx context.Context) {
 	s.stopAccepting()
 	for s.OpenConns() > 0 && ctx.Err() == nil {

@@ -12,8 +12,8 @@ import (
 	"time"
 )
 
-// The kernel buffers only a small part of the response for a client that does not read. By default
-// it would buffer 4 MiB.
+// If a client does not read, the kernel must buffer only a small part of the response. With the
+// default socket settings, the kernel would buffer 4 MiB.
 func TestKernelSendBufferIsLimitedForClientThatDoesNotRead(t *testing.T) {
 	t.Parallel()
 	for name, encrypted := range map[string]bool{"plaintext": false, "TLS": true} {

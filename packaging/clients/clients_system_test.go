@@ -176,7 +176,7 @@ func main() {
 	}
 }
 `)
-	// Reuse this module's files, which already list the client's dependencies.
+	// Reuse this module's go.mod and go.sum, which already list the client's dependencies.
 	for _, name := range []string{"go.mod", "go.sum"} {
 		text, err := os.ReadFile("../" + name)
 		if err != nil {

@@ -101,7 +101,7 @@ func openRedis(address string) (storeFunc, error) {
 // natsStreamCount returns the number of JetStream streams to use for a comma-separated list of
 // server URLs. Each stream processes one batch at a time.
 func natsStreamCount(urls string) int {
-	if strings.Contains(urls, ",") { // a cluster
+	if strings.Contains(urls, ",") { // several URLs mean a NATS cluster
 		return 1
 	}
 	return 4
@@ -139,7 +139,7 @@ func openNATS(urls string) (storeFunc, error) {
 			return err
 		})
 	}
-	return newGroupCommitter(1000, writers...), nil // the server's maximum batch size
+	return newGroupCommitter(1000, writers...), nil // 1000 is the NATS server's maximum batch size
 }
 
 // rabbitQueueCount is the number of RabbitMQ queues, each of which has its own connection.

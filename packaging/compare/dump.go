@@ -20,8 +20,8 @@ import (
 // one per line. The benchmark uses the output to check which messages survived a crash.
 var dumpFuncs = map[string]func(target string, out *bufio.Writer) error{"file": dumpFile, "redis": dumpRedis, "nats": dumpNATS, "copy": dumpPostgres}
 
-// parseClientRef returns the client_ref of a message in the JSON encoding of the file and NATS
-// backends.
+// parseClientRef returns the client_ref of a JSON-encoded message, as stored by the file backend
+// and the NATS backend.
 func parseClientRef(line []byte) (string, error) {
 	var id string
 	var m submission

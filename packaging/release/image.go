@@ -51,7 +51,7 @@ func writeImage(binary, arch, filesDir, version, outPath string) error {
 		Labels:     map[string]string{"org.opencontainers.image.title": "forebay", "org.opencontainers.image.version": version},
 		StopSignal: "SIGTERM",
 		// The health check uses the admin socket, so clients cannot make the container unhealthy by
-		// exhausting the connections of its TCP ports.
+		// using up all TCP connections.
 		Healthcheck: &v1.HealthConfig{Test: []string{"CMD", "/forebay", "status"}, Interval: 5 * time.Second},
 	}
 	if image, err = mutate.ConfigFile(image, config); err != nil {

@@ -188,7 +188,7 @@ func TestImageRunsAsConfigured(t *testing.T) {
 	run("account", "create", "acme", "--plan", "basic")
 	run("cluster", "certs", "--dir", "/data/certs", "1", "2", "3")
 	must(t, "write secrets", errors.Join(os.Mkdir(root+"/secrets", 0o755), os.Symlink("/data/certs", root+"/certs"), os.Symlink("/data/certs", root+"/certificates"),
-		// The file names that kubernetes.yaml mounts.
+		// Provide the certificate and key under the file names that kubernetes.yaml mounts.
 		os.Symlink("node-1.pem", root+"/data/certs/node.pem"), os.Symlink("node-1-key.pem", root+"/data/certs/node-key.pem"),
 		os.WriteFile(root+"/secrets/admin-token", []byte(strings.Repeat("t0", 20)), 0o644), os.WriteFile(root+"/secrets/database-url", []byte("postgres://u:p@db/x?sslmode=disable"), 0o644)))
 	for _, containerEnv := range readContainerEnvs(t) {

@@ -22,7 +22,8 @@ import (
 	"time"
 )
 
-// machine is a Debian container. Its init process is systemd, or dockerd in the Docker test.
+// machine is a Debian container. Its init process is systemd, except in the Docker test, where it
+// is dockerd.
 type machine struct {
 	t           *testing.T
 	root        string // host path of the root directory
@@ -76,7 +77,9 @@ func startRootFSBuild(t *testing.T, packages, suite string, sources ...string) (
 	t.Cleanup(func() { // stops the build if the test fails before waiting for it
 		build.Process.Signal(syscall.SIGTERM)
 		wait()
-		os.RemoveAll(buildDir) // also needed on success, if another test run cached its file system first
+		// buildDir can remain even after a successful build, if another test run was first to put
+		// its root file system in the cache.
+		os.RemoveAll(buildDir)
 	})
 	return func() string {
 		if err := wait(); err != nil {
@@ -138,16 +141,17 @@ func bootMachine(t *testing.T, rootFS string) *machine {
 }
 
 // onlyChildPID returns the PID of the only child of a process, or 0 if the process has no child or
-// several. systemd-nspawn starts a short-lived child before the child that becomes init.
+// several. systemd-nspawn can briefly have several, because it starts a short-lived child before
+// the child that becomes init.
 func onlyChildPID(parent int) int {
 	children, _ := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", parent))
 	pid, _ := strconv.Atoi(strings.TrimSpace(string(children)))
 	return pid
 }
 
-// enterControlGroup moves this process into a new cgroup, so that systemd-nspawn inherits that
-// cgroup and can create its own cgroups next to it. The returned function moves the process back.
-// On a host that runs systemd, enterControlGroup does nothing, because systemd manages the cgroups.
+// enterControlGroup moves this process into a new cgroup. systemd-nspawn inherits that cgroup and
+// can then create its own cgroups as siblings. The returned function moves this process back. On a
+// host that runs systemd, enterControlGroup does nothing, because systemd manages the cgroups.
 func enterControlGroup(t *testing.T) (leave func()) {
 	const hierarchy = "/sys/fs/cgroup/systemd"
 	if _, err := os.Stat("/run/systemd/system"); err == nil {

@@ -12,13 +12,15 @@ import (
 
 // manual contains the commands and configuration files that appear in the README and the manual.
 type manual struct {
-	blocks         []*codeBlock
-	inlineCommands map[string]string // inline command, without its arguments → the page that mentions it
+	blocks []*codeBlock
+	// inlineCommands maps each command that the manual mentions inline, without its arguments, to
+	// the page that mentions the command.
+	inlineCommands map[string]string
 }
 
-// codeBlock is a fenced code block. An sh block contains commands. A yaml or ini block contains a
-// file, with the file's path in a comment on the first line. Blocks in json or without a language
-// show requests and output, and are not collected.
+// codeBlock is a fenced code block in the manual. An sh block contains commands. A yaml or ini
+// block contains a file, with the file's path in a comment on the first line. json blocks and
+// blocks without a language only show requests and output, so the tests skip them.
 type codeBlock struct {
 	page, section, language, text string
 	followed                      bool // set once a test has run the block's commands or written its file
@@ -122,9 +124,10 @@ func (b *codeBlock) commands() (lines []string) {
 	return lines
 }
 
-// follow carries out a section of the manual: in order, it runs each sh block and writes each file
-// block. replacements are old and new pairs, as for strings.NewReplacer, that fill in placeholders.
-// follow returns the output of the commands.
+// follow carries out a section of the manual and returns the output of its commands. It goes
+// through the section's code blocks in order, running each sh block and writing each file block to
+// its file. replacements fills in placeholders. It holds pairs of old and new strings, as for
+// strings.NewReplacer.
 func (m *machine) follow(page, section string, replacements ...string) string {
 	m.t.Helper()
 	var outputs []string
@@ -168,8 +171,9 @@ func (m *manual) findUntested(history string) (untested []string) {
 		case b.page == "containers": // covered by TestContainerInstructionsWork
 		case b.page == "contributing": // style examples and development commands
 		case b.language == "haproxy", b.language == "nginx":
-			// Tests in appliance/acceptance run real proxies with these files, for example
-			// TestRestartBehindLoadBalancerDropsNoRequests.
+			// These blocks are configuration files for HAProxy and nginx. Tests in
+			// appliance/acceptance, such as TestRestartBehindLoadBalancerDropsNoRequests, run real
+			// proxies with these files.
 		case b.language != "sh":
 			untested = append(untested, b.page+", "+b.section+": file "+strings.SplitN(b.text, "\n", 2)[0])
 		default:

@@ -148,7 +148,8 @@ func checkReload(m *machine) {
 		m.t.Errorf("after the reload, forebay config show lacks the new value 1002:\n%s", config)
 	}
 	m.mustRun(`sed -i 's/1002/many/' /etc/forebay/conf.d/50-test.yaml`)
-	m.mustFail("systemctl reload forebay.service") // the reload waits for the node, which rejects the value
+	// Systemctl waits for the result of the reload, and fails because the node rejects the value.
+	m.mustFail("systemctl reload forebay.service")
 	m.mustRun("systemctl is-active forebay.service")
 	m.mustRun(`sed -i 's/many/1001/' /etc/forebay/conf.d/50-test.yaml`)
 	m.mustRun("systemctl reload forebay.service")
@@ -187,9 +188,9 @@ func checkFailedStarts(m *machine) {
 	m.waitForReady()
 }
 
-// checkOpsPortInUse starts the service while another program listens on the ops port, as Prometheus
-// does by default. The service must start, report the problem, and listen on the port once it is
-// free.
+// checkOpsPortInUse starts the service while another program listens on the ops port. (Prometheus
+// uses the same port by default.) The service must start, report the conflict, and listen on the
+// port once the port is free.
 func checkOpsPortInUse(m *machine) {
 	m.mustRun("systemctl stop 'forebay*'")
 	m.mustRun("systemd-run --unit taker systemd-socket-activate --listen 127.0.0.1:9090 /bin/cat")

@@ -49,7 +49,7 @@ func checkRoutineOperations(m *machine) {
 	if out := m.follow("emergency", "Roll back a configuration", "diff 3 4", fmt.Sprint("diff ", version-1, " ", version), "rollback 3", fmt.Sprint("rollback ", version-1)); !strings.Contains(out, "1003") {
 		m.t.Errorf("the configuration diff lacks the new value 1003:\n%s", out)
 	}
-	// The rollback restored the file.
+	// Check that the rollback has restored the configuration file.
 	m.mustRun("grep -q 1001 /etc/forebay/conf.d/50-test.yaml && systemctl reload forebay")
 	m.follow("deployment", "Listen addresses")
 	if sockets := m.mustRun("cat /proc/net/tcp"); !strings.Contains(sockets, "0500000A:1F90") { // 10.0.0.5:8080
@@ -71,7 +71,7 @@ func checkReleaseRollback(m *machine) {
 	}
 	m.waitForVerification(true)
 	m.mustRun("forebay message show " + m.scheduledID)
-	m.mustFail("forebay message show " + afterBackupID) // accepted after the backup
+	m.mustFail("forebay message show " + afterBackupID) // this message was accepted after the backup
 
 	m.mustRun("apt install -y /root/forebay_VERSION_amd64.deb && systemctl stop 'forebay*' && cd /var/lib/forebay && rm -r raft wal store INVENTORY && mv pre-restore-*/* . && rmdir pre-restore-* && systemctl start forebay")
 	m.waitForReady()
@@ -84,7 +84,8 @@ func checkReleaseRollback(m *machine) {
 // follows the manual's procedure to salvage the WAL.
 func checkWALSalvage(m *machine) {
 	const marker = "QZXJ9K8WVY7H4B3U0G2P" // a string without repetition, so that it can be found in the compressed WAL
-	// The node has an unreachable database from its first start, so all messages stay in the WAL.
+	// The database is unreachable from the moment the node first starts, so all messages stay in
+	// the WAL.
 	m.mustRun(`systemctl stop 'forebay*' && rm -r /var/lib/forebay && printf 'database: {url: "postgres://127.0.0.1:1/gone"}\n' > /etc/forebay/conf.d/60-gone.yaml && systemctl start forebay`)
 	m.waitForReady()
 	m.mustRun("forebay account create first --plan premium && forebay key create first > /root/first.key")
@@ -94,7 +95,8 @@ func checkWALSalvage(m *machine) {
 	m.mustFail("systemctl start forebay")
 	// `forebay wal verify` fails because it finds the corruption.
 	out := m.follow("emergency", "The WAL is corrupt", "wal verify", "wal verify || true",
-		"forebay verify", "forebay verify || true") // fails if the WAL had the only copy of the message
+		// `forebay verify` fails if the WAL had the only copy of the message.
+		"forebay verify", "forebay verify || true")
 	for _, want := range []string{"corrupt (1 findings)", "/var/lib/forebay/wal.corrupt-"} {
 		if !strings.Contains(out, want) {
 			m.t.Errorf("salvage output lacks %q, want the corruption and the path of the old WAL:\n%s", want, out)
@@ -121,8 +123,8 @@ func checkBackupRestore(m *machine) {
 	m.mustRun("forebay account create first --plan premium && forebay key create first > /root/first.key")
 	m.runUnderLoad(func() {})
 	m.follow("deployment", "Restoring a backup", "sudo systemctl stop", m.sendAfterBackupCommand()+"sudo systemctl stop",
-		// Wait for the database connection, because a script runs the next command sooner than a
-		// person would.
+		// Add a wait for the database connection after the start. The manual needs no such step,
+		// because a person types the next command later than this script runs it.
 		"systemctl start forebay", "systemctl start forebay\nuntil forebay status | grep 'postgres, up'; do sleep 0.1; done")
 	m.follow("deployment", "Resuming delivery after a restore")
 	m.waitForReady()
@@ -131,8 +133,9 @@ func checkBackupRestore(m *machine) {
 	m.follow("emergency", "Messages are missing")
 }
 
-// sendAfterBackupCommand returns a shell command that sends a message and waits until it is stored.
-// If the command runs after the backup, only the database has that message after the restore.
+// sendAfterBackupCommand returns a shell command that sends a message and waits until the message
+// is stored. Run the command after taking a backup, to create a message that is in the database but
+// not in the backup.
 func (m *machine) sendAfterBackupCommand() string {
 	return "forebay send --key-file /root/first.key --wait 10 later\n"
 }
@@ -145,10 +148,11 @@ func checkRemoveAndPurge(m *machine) {
 	m.mustRun("test -d /var/lib/forebay/wal -a -f /etc/forebay/forebay.yaml")
 	reinstall := func() { m.mustRun("apt install -y /root/forebay_VERSION_amd64.deb"); m.waitForReady() }
 	reinstall()
-	m.verifyNoneMissing() // uses the database in the preserved configuration
+	m.verifyNoneMissing() // The configuration survived the removal, so this check uses the same database as before.
 	m.purgeInteractively("no")
 	m.mustRun("test -d /var/lib/forebay/wal -a ! -e /etc/forebay")
-	// The purge deleted database.url, but the data directory still belongs to that database.
+	// Purging the package deleted database.url, but the data directory still belongs to the
+	// database that the URL pointed to.
 	if out := m.mustRun("apt install -y /root/forebay_VERSION_amd64.deb; journalctl --no-pager -u forebay.service | tail -n 20"); !strings.Contains(out, "Set database.url") {
 		m.t.Errorf("the journal does not ask for database.url:\n%s", out)
 	}

@@ -58,10 +58,10 @@ func (m *machine) acceptedTotal() uint64 {
 // verifyNoneMissing waits until `forebay verify` reports that all accepted messages are stored.
 func (m *machine) verifyNoneMissing() { m.t.Helper(); m.waitForVerification(false) }
 
-// waitForVerification waits until `forebay verify` reports that no message is waiting. If
-// wantMissing is true, the command must fail and report missing messages, as it does after a
-// restore has discarded the messages accepted since the backup. Otherwise no message may be
-// missing.
+// waitForVerification waits until `forebay verify` reports that no message is waiting to be stored.
+// If wantMissing is true, the command must fail and report missing messages; this happens after a
+// restore has discarded the messages accepted since the backup. If wantMissing is false, no message
+// may be missing.
 func (m *machine) waitForVerification(wantMissing bool) {
 	m.t.Helper()
 	eventually(m.t, time.Minute, "forebay verify reports no waiting messages, and missing messages only after a restore", func() bool {

@@ -36,7 +36,8 @@ type Account struct {
 	Providers string    `json:"providers,omitzero"`
 	Suspended bool      `json:"suspended"`
 	CreatedAt time.Time `json:"created_at"` // UTC, whole milliseconds
-	// ActiveKeys is the number of keys that are neither revoked nor expired. It is computed on read.
+	// ActiveKeys is the number of keys that are neither revoked nor expired. It is computed on
+	// read.
 	ActiveKeys int `json:"keys"`
 	Version    `json:"version,omitzero"`
 }
@@ -45,10 +46,12 @@ type Account struct {
 const (
 	MaxNameLength  = 200 // characters in an account's display name
 	MaxLabelLength = 100 // characters in a key's label
-	MaxKeys        = 100 // active keys per account; also the limit on retained inactive keys
+	// MaxKeys is the maximum number of active keys per account. It is also the maximum number of
+	// inactive keys that an account retains.
+	MaxKeys = 100
 
-	// MaxSecrets is the maximum number of simultaneously valid secrets of one key. Each rotation
-	// adds one.
+	// MaxSecrets is the maximum number of secrets that can be valid for one key at the same time.
+	// Each rotation of the key adds a secret.
 	MaxSecrets = 100
 
 	maxTTLSeconds = 100 * 365 * 24 * 3600 // 100 years

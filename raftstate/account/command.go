@@ -11,8 +11,9 @@ import (
 // Account commands. Their fields are stored in the Raft log, so adding a field to a released
 // command requires a new command kind; see commandKinds in package raftstate.
 //
-// At is always the proposing node's clock, in UTC and whole milliseconds. A non-empty IfVersion
-// makes a command conditional on the object's current Version.
+// In every command, the field At is the time on the proposing node's clock, in UTC and whole
+// milliseconds. If the field IfVersion is not empty, the command is applied only if IfVersion
+// matches the object's current Version.
 type (
 	// UpdateAccount atomically applies the non-nil fields of Changes to an account. If
 	// WebhookSecret is set and the account does not exist, the account is created. The secret must
@@ -56,7 +57,8 @@ type (
 		NewHash Hash      `json:"new"`
 		At      time.Time `json:"at"`
 
-		LinkKey LinkPublicKey `json:"signer,omitzero"` // derived from the new secret
+		// LinkKey verifies portal links. It is derived from the API key's new secret.
+		LinkKey LinkPublicKey `json:"signer,omitzero"`
 	}
 
 	// RevokeKey revokes a key immediately and permanently, regardless of clock skew between nodes.

@@ -13,8 +13,9 @@ import (
 	"forebay/wal/message"
 )
 
-// Key is the stored form of an API key. Clients can rotate its secret, but every resulting secret
-// belongs to the same Key: it has the same scope, and expires or is revoked together with the key.
+// Key is the stored form of an API key. Clients can rotate the key's secret. The old and new
+// secrets belong to the same Key, so they have the same scope, and they all stop working when the
+// key expires or is revoked.
 type Key struct {
 	ID string `json:"id"`
 	// Account is the ID of the owning account. It is empty for a platform key, which can act for
@@ -41,8 +42,9 @@ type Key struct {
 type Secret struct {
 	Hash Hash `json:"hash"`
 	// LinkKey verifies portal links that were signed with this secret.
-	LinkKey   LinkPublicKey `json:"signer,omitzero"`
-	ExpiresAt time.Time     `json:"until,omitzero"` // set when the secret is rotated
+	LinkKey LinkPublicKey `json:"signer,omitzero"`
+	// Zero until this secret is replaced by a key rotation.
+	ExpiresAt time.Time `json:"until,omitzero"`
 }
 
 func (s *Secret) isActive(now time.Time) bool { return s.ExpiresAt.IsZero() || now.Before(s.ExpiresAt) }
@@ -125,9 +127,9 @@ var keyEncoding = base32.NewEncoding("abcdefghijklmnopqrstuvwxyz234567").WithPad
 // Hash is the SHA-256 hash of an API key's secret or of an operator's token.
 type Hash [sha256.Size]byte
 
-// GenerateKey generates the ID, secret hash and plaintext for a new key based on the template k. If
-// k.ID is set, it is an idempotency key, from which the new ID is derived deterministically. The
-// caller must show the plaintext once and not store it.
+// GenerateKey generates the ID, secret hash and plaintext for a new API key based on the template
+// k. If k.ID is set, it serves as an idempotency key: the new ID is derived from k.ID
+// deterministically. The caller must show the plaintext once and not store it.
 func GenerateKey(k Key) (id string, hash Hash, text string) {
 	var random [8]byte // the ID uses 60 of these bits
 	rand.Read(random[:])

@@ -21,9 +21,13 @@ import (
 //
 //	fb_link_<base64url of: public key (32 bytes), signature (64 bytes), the claims as text>
 type Link struct {
-	KeyID       string // the signing API key
-	AccountID   string // the internal ID, which a later account with the same name does not share
-	ResumeCount uint64 // must match Record.ResumeCount, so a suspension invalidates the link
+	KeyID string // ID of the API key that signed the link
+	// AccountID is the account's internal ID. A later account with the same name gets a different
+	// ID.
+	AccountID string
+	// ResumeCount must match the account's Record.ResumeCount, so suspending the account
+	// invalidates the link.
+	ResumeCount uint64
 	ExpiresAt   time.Time
 }
 
@@ -61,9 +65,10 @@ func (l Link) Sign(apiKey string) string {
 // IsLink reports whether text has the prefix of a portal link key. It does not verify the key.
 func IsLink(text string) bool { return strings.HasPrefix(text, linkPrefix) }
 
-// ParseLink returns the claims of a portal link key and the public key that signed them. ok is
-// false if text is malformed or its signature is invalid. Anyone can sign claims with a key of
-// their own, so the caller must also check signer with Key.HasLinkKey.
+// ParseLink parses the API key of a portal link. It returns the claims in that API key and the
+// public key that signed them. ok is false if text is malformed or its signature is invalid. Anyone
+// can sign claims with a private key of their own, so the caller must also check signer with
+// Key.HasLinkKey.
 func ParseLink(text string) (l Link, signer LinkPublicKey, ok bool) {
 	const headerSize = ed25519.PublicKeySize + ed25519.SignatureSize
 	if !IsLink(text) || len(text) > maxLinkLength {
@@ -81,8 +86,8 @@ func ParseLink(text string) (l Link, signer LinkPublicKey, ok bool) {
 	return l, signer, err == nil && ed25519.Verify(signer[:], payload, signature)
 }
 
-// HasLinkKey reports whether signer belongs to one of the key's valid secrets and the key is
-// active. The zero public key never matches, because anyone can forge signatures for it.
+// HasLinkKey reports whether k is active and signer is the public link key of one of k's valid
+// secrets. The zero public key never matches, because anyone can forge signatures for it.
 func (k *Key) HasLinkKey(signer LinkPublicKey, now time.Time) bool {
 	matches := func(s Secret) bool { return s.LinkKey == signer && s.isActive(now) }
 	return signer != LinkPublicKey{} && slices.ContainsFunc(k.Secrets, matches) && k.IsActive(now)

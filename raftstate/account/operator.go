@@ -9,16 +9,17 @@ import (
 	"forebay/raftstate/rejection"
 )
 
-// Operator is a person or program with a token for the admin API over TCP. Role determines its
-// permissions. Clients of the admin socket need no token, because the kernel identifies them.
+// Operator is a person or program that has a token for using the admin API over TCP. Role
+// determines the operator's permissions. Clients of the admin Unix socket need no token, because
+// the kernel identifies them.
 type Operator struct {
 	Name      string `json:"name"`
-	Role      string `json:"role"` // validated by the proposing node
+	Role      string `json:"role"` // validated by the node that proposes the Raft command
 	TokenHash Hash   `json:"token,omitzero"`
-	// CreatedAt is zero for a token from this node's configuration.
+	// CreatedAt is zero if the operator's token is defined in this node's configuration.
 	CreatedAt time.Time `json:"created_at,omitzero"`
-	// CreatedBy is the actor who created the token. When someone's access is revoked, this field
-	// identifies the tokens that they created, which may need to be revoked too.
+	// CreatedBy is the actor who created this operator's token. When a person's access is revoked,
+	// this field identifies the tokens that the person created, which may need to be revoked too.
 	CreatedBy string `json:"created_by,omitzero"`
 }
 

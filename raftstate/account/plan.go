@@ -9,12 +9,14 @@ import (
 	"forebay/wal/message"
 )
 
-// Plan defines an account's limits and permissions. A plan has the same keys in the configuration
-// as in JSON. The other struct tags are validation rules for package config.
+// Plan defines an account's limits and permissions. Its fields have the same names in the
+// configuration file as in JSON. Struct tags other than json and yaml are validation rules for
+// package config.
 type Plan struct {
 	Name string `json:"name" yaml:"-"`
-	// RequestsPerMinute limits the messages in any sliding window, Burst the messages sent in one
-	// burst, and Concurrent the requests in flight.
+	// RequestsPerMinute is the maximum number of messages in any sliding rate limit window. Burst
+	// is the maximum number of messages in one burst. Concurrent is the maximum number of requests
+	// in flight.
 	RequestsPerMinute int `json:"requests_per_minute" range:"1 1000000000" change:"cluster"`
 	Burst             int `json:"burst" range:"1 1000000000" change:"cluster"`
 	Concurrent        int `json:"concurrent" range:"1 1000000000" change:"cluster"`
@@ -37,8 +39,8 @@ type Plan struct {
 	Channels []string `json:"channels,omitzero" oneof:"archive whatsapp email webhook http" change:"cluster"`
 	// TextRetention is how long message text is kept. 0 means as long as the message itself.
 	TextRetention Duration `json:"text_retention,omitzero" default:"0s" range:"0s" change:"cluster"`
-	// Providers applies to accounts that have no provider list of their own. Empty means the
-	// channels' default providers.
+	// Providers lists the providers for accounts that have no provider list of their own. If
+	// Providers is empty, those accounts use each channel's default provider.
 	Providers []string `json:"providers,omitzero" change:"cluster"`
 
 	// Version increases with each change. It is 0 for a plan that was read from the configuration.
@@ -119,6 +121,6 @@ func (p *Plan) DailyStorageQuota(window time.Duration) int64 {
 }
 
 // MaxSuppressions returns the maximum size of an account's suppression list on this plan. Entries
-// caused by bounces, complaints or the recipients themselves count toward the limit, but are added
+// that come from bounces, complaints or recipients' opt-outs count toward the limit, but are added
 // even if the list is full.
 func (p *Plan) MaxSuppressions() int { return suppressionsPerRateUnit * p.RequestsPerMinute }

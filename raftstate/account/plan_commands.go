@@ -10,13 +10,15 @@ import (
 	"forebay/wal/message"
 )
 
-// Neither the admin API nor the configuration owns a plan. Both can create, change and delete any
-// plan, and the last write wins. Neither can delete a plan that an account is on.
+// Plans can be changed through the admin API and through the configuration, and neither source
+// takes precedence. Both can create, change and delete any plan, and the last write wins. A plan
+// that an account uses cannot be deleted.
 
 // PutPlan is the command that creates or replaces a plan.
 type PutPlan struct {
 	Plan
-	IfVersion string `json:"if,omitzero"` // the version to replace; empty means any
+	// The version that the existing plan must have; empty means any.
+	IfVersion string `json:"if,omitzero"`
 	ChangedBy string `json:"by"`
 }
 
@@ -38,8 +40,9 @@ func (s *State) PutPlan(c PutPlan) Result {
 	return Result{Plan: p}
 }
 
-// withNextVersion returns a normalized copy of p that is ready to replace existing, which may be
-// nil. The copy has the version of existing, plus one if the two plans differ.
+// withNextVersion returns a normalized copy of p that is ready to replace the plan existing, which
+// may be nil. If the two plans are equal, the copy keeps the existing plan's version. Otherwise the
+// version is one higher.
 func withNextVersion(existing *Plan, p Plan) *Plan {
 	p = p.Normalized()
 	if existing == nil {
@@ -84,10 +87,10 @@ func PlanNotFound(name string) Result {
 }
 
 // PlansAfterReload returns the plans that are in effect after a configuration reload, without
-// modifying s. before and after are the plans in the old and the new configuration. Only plans that
-// differ between the two are created, changed or deleted, so a restart or reload never undoes a
-// change made through the admin API. undeletable maps each plan that could not be deleted to the
-// reason.
+// modifying s. The parameters before and after are the plans in the old and the new configuration.
+// Only plans that differ between the two configurations are created, changed or deleted, so a
+// restart or reload never undoes a change made through the admin API. For each plan that could not
+// be deleted, the result undeletable gives the reason.
 func (s *State) PlansAfterReload(before, after map[string]Plan) (
 	plans map[string]*Plan, undeletable map[string]string) {
 	plans, undeletable = maps.Clone(s.Plans), map[string]string{}

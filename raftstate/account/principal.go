@@ -2,12 +2,14 @@ package account
 
 // Principal is the authenticated identity of a public API request, and its permissions.
 type Principal struct {
-	Account     string // the account ID; empty if a platform key named no existing account
+	// Account is the account ID. It is empty if the request uses a platform key and names no
+	// existing account.
+	Account     string
 	KeyID       string // the ID of the presented API key
 	Platform    bool   // the key can act for several accounts; see Key.Account
 	ViaLink     bool   // the credential is a portal link key signed by KeyID
 	Scope       string // ScopeSend, ScopeRead or ScopeEndpoints; empty means all scopes
-	Plan        Plan   // read-only
+	Plan        Plan   // must not be modified
 	Test        bool   // the key is a test key, whose messages never reach a provider
 	Suspended   bool   // the account is suspended
 	CallbackURL string // the default for messages without a callback URL
@@ -19,10 +21,12 @@ type Principal struct {
 const (
 	ScopeSend = "send" // requests that change something
 	ScopeRead = "read"
-	// ScopeEndpoints covers the account's endpoints and their deliveries. It is separate from the
-	// other two scopes because it exposes the endpoints' signing secrets.
+	// ScopeEndpoints covers the account's endpoints and their deliveries. It is separate from
+	// ScopeSend and ScopeRead because it exposes the endpoints' signing secrets.
 	ScopeEndpoints = "endpoints"
-	ScopeAny       = "any" // for routes only: any key except one restricted to ScopeEndpoints
+	// ScopeAny is never granted to a key. A route that requires it accepts every key, except a key
+	// whose only scope is ScopeEndpoints.
+	ScopeAny = "any"
 )
 
 // HasScope reports whether the principal has the scope that a route requires. A key with an unknown

@@ -77,8 +77,8 @@ func (s *State) Clone() *State {
 		Operators: maps.Clone(s.Operators), ChangedBy: s.ChangedBy}
 }
 
-// copyOnWrite returns a version of r that is safe to modify, and stores it in Records. It copies r
-// if a clone may share it.
+// copyOnWrite returns a version of r that is safe to modify, and stores that version in Records.
+// The version is a copy if r may be shared with a State returned by Clone, and otherwise r itself.
 func (s *State) copyOnWrite(r *Record) *Record {
 	if r.cloneGeneration != s.cloneGeneration {
 		r = new(*r)
@@ -172,7 +172,7 @@ func setIfNotNil[T any](field *T, value *T) {
 	}
 }
 
-// DeleteAccount deletes an account and its keys. The account's webhook secret is kept in Deleted.
+// DeleteAccount deletes an account and its keys. The account's webhook secret is kept in s.Deleted.
 func (s *State) DeleteAccount(c DeleteAccount) Result {
 	r := s.Records[c.ID]
 	if r == nil {
@@ -197,7 +197,8 @@ func (s *State) CreateKey(cmd Key) Result {
 	if r == nil {
 		return AccountNotFound(id)
 	}
-	if owner := s.recordByKeyID(cmd.ID); owner != nil { // a repeated request
+	// The key already exists, so this request is a retry.
+	if owner := s.recordByKeyID(cmd.ID); owner != nil {
 		k := owner.Keys[cmd.ID]
 		if k.Account != cmd.Account || k.AccountPrefix != cmd.AccountPrefix || k.Label != cmd.Label || k.Test != cmd.Test || k.Scope != cmd.Scope ||
 			k.TTLSeconds != cmd.TTLSeconds {
@@ -235,15 +236,15 @@ func (s *State) MarkKeysUsed(c MarkKeysUsed) (none Result) {
 	return none
 }
 
-// ReplaceSecret rotates a key's secret. It rejects the command if the old secret does not belong to
-// the key or has expired, or if the key is inactive.
+// ReplaceSecret rotates an API key's secret. It rejects the command if the key is inactive, if the
+// old secret does not belong to the key, or if the old secret has expired.
 func (s *State) ReplaceSecret(c ReplaceSecret) Result {
 	r := s.recordByKeyID(c.ID)
 	if r == nil {
 		return reject(rejection.NotFound, "there is no key %s", c.ID)
 	}
 	k := r.Keys[c.ID]
-	// If the new secret is already there, this command is a retry.
+	// If the key already has the new secret, this command is a retry.
 	if slices.ContainsFunc(k.Secrets, func(s Secret) bool { return s.Hash == c.NewHash }) {
 		return Result{Key: k}
 	}
@@ -301,9 +302,9 @@ func (s *State) ActiveKeyIDs(now time.Time) map[message.AccountID][]string {
 	return byAccount
 }
 
-// MissingAccounts compares s with another state's ActiveKeyIDs. It returns the names of the
-// accounts that s lacks, or for which s lacks a key. An account that was deleted in s does not
-// count as missing.
+// MissingAccounts compares s with activeKeys, which is the result of ActiveKeyIDs on another State.
+// It returns the names of the accounts in activeKeys that s lacks, or for which s lacks an API key.
+// An account that was deleted in s does not count as missing.
 func (s *State) MissingAccounts(activeKeys map[message.AccountID][]string) (names []string) {
 	for _, id := range slices.Sorted(maps.Keys(activeKeys)) {
 		_, deleted := s.Deleted[id]
@@ -317,9 +318,9 @@ func (s *State) MissingAccounts(activeKeys map[message.AccountID][]string) (name
 }
 
 // ApplyRevocationsFrom keeps a restore from reviving credentials. s is the state from the backup,
-// and newer is the state that it replaces. Accounts that were deleted in newer are deleted from s,
-// and keys and operator tokens that were revoked in newer are revoked in s. Each key also gets its
-// current secrets from newer.
+// and newer is the state that the backup replaces. Accounts that were deleted in newer are deleted
+// from s. Keys and operator tokens that were revoked in newer are revoked in s. Each key in s also
+// gets its current secrets from newer.
 func (s *State) ApplyRevocationsFrom(newer *State) {
 	for id := range newer.Deleted {
 		s.DeleteAccount(DeleteAccount{ID: id})
@@ -340,8 +341,8 @@ func (s *State) ApplyRevocationsFrom(newer *State) {
 	}
 }
 
-// pruneRevokedKeys drops the key that became inactive first, if the account has more than MaxKeys
-// revoked or expired keys.
+// pruneRevokedKeys drops one key if the account has more than MaxKeys inactive (revoked or expired)
+// keys. It drops the key that has been inactive the longest.
 func (s *State) pruneRevokedKeys(r *Record, now time.Time) {
 	if len(r.Keys)-r.forDisplay(now).ActiveKeys <= MaxKeys {
 		return
@@ -376,18 +377,22 @@ func (s *State) Account(id message.AccountID, now time.Time) (Account, error) {
 	return Account{}, AccountNotFound(id).Err
 }
 
-// Accounts lists all accounts in ID order, with ActiveKeys counted at now.
+// Accounts lists all accounts in ID order. Each account's ActiveKeys counts the keys that are
+// active at the time now.
 func (s *State) Accounts(now time.Time) []Account {
 	list := make([]Account, 0, len(s.Records))
-	for _, id := range slices.Sorted(maps.Keys(s.Records))[1:] { // skip "", the platform keys
+	// Skip the empty ID, which sorts first. Its record holds the platform keys and is not an
+	// account.
+	for _, id := range slices.Sorted(maps.Keys(s.Records))[1:] {
 		list = append(list, s.Records[id].forDisplay(now))
 	}
 	return list
 }
 
-// LookupKey returns a key, its account and the account's plan, which must not be modified. For a
-// platform key, the account is the one with the given name. Anything that does not exist is
-// returned as its zero value.
+// LookupKey returns the API key with the given ID, the key's account and the account's plan. The
+// caller must not modify them. A platform key has no account of its own, so for such a key the name
+// argument selects the account. A key, account or plan that does not exist is returned as its zero
+// value.
 func (s *State) LookupKey(id string, name message.AccountName) (k Key, a Account, plan *Plan) {
 	r := s.recordByKeyID(id)
 	if r != nil {

@@ -125,7 +125,7 @@ func (m *model) apply(cmd any) rejection.Kind {
 			return rejection.InUse
 		}
 		m.plans = slices.DeleteFunc(m.plans, func(p Plan) bool { return p.Name == c.Name })
-		m.plans = append([]Plan(nil), m.plans...) // nil if there are none
+		m.plans = append([]Plan(nil), m.plans...) // turns an empty slice into nil
 	case CreateAccount:
 		for n := 2; slices.Contains(m.deletedIDs, c.ID); n++ {
 			c.ID = fmt.Sprintf("%s~%d", strings.Split(c.ID, "~")[0], n)
@@ -324,7 +324,8 @@ func checkMatchesModel(t *rapid.T, s *State, m *model) {
 	for i := range got.plans {
 		got.plans[i].Version = 0 // covered by TestLastPlanChangeWins
 	}
-	for _, id := range slices.Sorted(maps.Keys(s.Records))[1:] { // skip "", the platform keys
+	// Skip the record with the empty ID, which holds the platform keys.
+	for _, id := range slices.Sorted(maps.Keys(s.Records))[1:] {
 		a := s.Records[id].Account
 		a.Version = 0
 		got.accounts = append(got.accounts, a)
@@ -442,8 +443,9 @@ func TestPlanInUseCannotBeDeleted(t *testing.T) {
 	}
 }
 
-// The last change to a plan wins, whether it comes from the configuration or from the admin API.
-// Reloading an unchanged plan has no effect, and neither does a change with a stale version.
+// The last change to a plan wins, whether the change comes from the configuration or from the admin
+// API. Reloading a configuration in which the plan is unchanged has no effect. A change that is
+// based on an outdated version of the plan has no effect either.
 func TestLastPlanChangeWins(t *testing.T) {
 	s := newStateWithPlans("basic", "gold")
 	put := func(name string, rate int, ifVersion string) Result {
@@ -471,7 +473,8 @@ func TestLastPlanChangeWins(t *testing.T) {
 	}
 }
 
-// A change with a stale IfVersion is rejected. Marking a key as used also increases its version.
+// A change with a stale IfVersion is rejected. Marking a key as used also increases the key's
+// version.
 func TestIfVersionRejectsStaleChanges(t *testing.T) {
 	s := newStateWithPlans("basic")
 	s.CreateAccount(CreateAccount{ID: "a", Plan: "basic"})
@@ -516,7 +519,8 @@ func TestDeletedAccountIDsAreNotReused(t *testing.T) {
 	}
 	if got := s.DeleteAccount(DeleteAccount{ID: "a~2"}).Err; got == nil ||
 		!strings.HasPrefix(got.Detail, "there is no account a;") {
-		t.Errorf("deleted account: got %v, want an error that names a", got) // not the internal ID a~2
+		// The error must use the account's name "a", not its internal ID "a~2".
+		t.Errorf("deleted account: got %v, want an error that names a", got)
 	}
 }
 
@@ -570,8 +574,8 @@ func TestRotatedSecretExpiresAfterGracePeriod(t *testing.T) {
 	}
 }
 
-// Restoring a backup must neither revive a secret that has since been rotated nor invalidate its
-// replacement.
+// If a secret was rotated after a backup was taken, restoring the backup must neither revive the
+// old secret nor invalidate the new secret.
 func TestRestoreKeepsCurrentSecrets(t *testing.T) {
 	s := NewState()
 	s.CreateKey(Key{ID: keyID(1), Secrets: []Secret{{Hash: HashSecret("old")}}})

@@ -6,8 +6,8 @@ import "forebay/wal/message"
 // clients time to switch to the new one.
 const RotationGrace = message.RotationGracePeriod
 
-// RotateWebhookSecret replaces an account's webhook signing secret. Repeating the command has no
-// effect.
+// RotateWebhookSecret replaces an account's webhook signing secret. Applying the same command a
+// second time changes nothing.
 func (s *State) RotateWebhookSecret(c RotateWebhookSecret) Result {
 	r := s.Records[c.Account]
 	if r == nil {

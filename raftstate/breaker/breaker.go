@@ -18,12 +18,14 @@ type Phase uint8
 
 // The phases of a Breaker.
 const (
-	PhaseClosed  Phase = iota // healthy: all requests are allowed
-	PhaseSuspect              // another node has tripped; one probe decides whether to trip here
-	PhaseOpen                 // tripped: requests are blocked, except for probes
+	PhaseClosed Phase = iota // healthy: all requests are allowed
+	// The breaker tripped on another node; one probe decides whether this one trips too.
+	PhaseSuspect
+	PhaseOpen // tripped: requests are blocked, except for probes
 )
 
-// Outcome is what the result of a request says about the health of the service.
+// Outcome classifies the result of a request by what it reveals about the health of the service
+// that received the request.
 type Outcome uint8
 
 const (
@@ -73,7 +75,8 @@ func (b *Breaker) BlockedFor(now time.Time) time.Duration {
 }
 
 // Allow issues a permit for one request, or returns false if the breaker blocks requests. If the
-// breaker is not closed, the request is a probe, and blocks other requests for at most timeout.
+// breaker is open or suspect, the permitted request is a probe. The breaker then blocks other
+// requests until the probe ends or timeout has passed.
 func (b *Breaker) Allow(now time.Time, timeout time.Duration) (permit Permit, ok bool) {
 	if b.BlockedFor(now) > 0 {
 		return permit, false

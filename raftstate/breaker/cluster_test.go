@@ -28,7 +28,7 @@ type cluster struct {
 	registries  map[uint16]*Registry
 	stop        map[uint16]func()
 
-	requestInterval time.Duration // between two requests of a node in runTraffic
+	requestInterval time.Duration // how long each node waits between its requests in runTraffic
 	settings        Settings
 	commands        int // reports applied, from all nodes
 }
@@ -183,9 +183,9 @@ func (c *cluster) runTraffic(d time.Duration, succeeds func(node uint16) bool) (
 func alwaysFails(uint16) bool    { return false }
 func alwaysSucceeds(uint16) bool { return true }
 
-// When one node trips, all nodes know within half a second. Each of the others probes once and
-// trips, and then the nodes probe in round-robin order. The first successful probe closes the
-// breaker on all nodes.
+// When a breaker trips on one node, all nodes know within half a second. Each of the other nodes
+// probes the service once and trips its own breaker. The nodes then probe in round-robin order. The
+// first successful probe closes the breaker on all nodes.
 func TestTripAndRecoveryPropagateToAllNodes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 1, 2, 3)
@@ -245,8 +245,8 @@ func TestBreakerStaysOpenAfterRestart(t *testing.T) {
 	})
 }
 
-// If requests fail on one node only, only that node's breaker opens. All nodes report where it is
-// open, and the healthy nodes keep sending.
+// If requests fail on one node only, only that node's breaker opens. Every node's status shows on
+// which node the breaker is open, and the healthy nodes keep sending.
 func TestFaultyNodeTripsOnlyItsOwnBreaker(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 1, 2, 3)
@@ -270,8 +270,9 @@ func TestFaultyNodeTripsOnlyItsOwnBreaker(t *testing.T) {
 	})
 }
 
-// A slow request counts as failed when it times out, not when it returns. The timeout is ignored if
-// another request has succeeded in the meantime.
+// A slow request counts as failed as soon as its timeout expires, without waiting for the request
+// to return. The timeout does not count as a failure if another request has succeeded in the
+// meantime.
 func TestSlowRequestFailsAtItsTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 1)
@@ -306,8 +307,8 @@ func TestSlowRequestFailsAtItsTimeout(t *testing.T) {
 }
 
 // A rejected login trips the breaker immediately, and so does a provider's asynchronous failure
-// report. After such a report, a successful request does not close the breaker until
-// ProviderReportDelay has passed without a new report.
+// report. After a failure report, successful requests cannot close the breaker until
+// ProviderReportDelay has passed without another failure report.
 func TestFatalFailureTripsImmediately(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 1)
@@ -359,8 +360,8 @@ func TestOverrideSurvivesRestart(t *testing.T) {
 	})
 }
 
-// A partitioned node trips and closes its breaker locally, and reports its state when the partition
-// heals.
+// A node that is cut off by a network partition trips and closes its breaker on its own. When the
+// partition heals, the node reports the breaker's state to the cluster.
 func TestPartitionedNodeDecidesLocally(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 1, 2)

@@ -35,7 +35,7 @@
 //   - If a breaker is open on several nodes, they probe in round-robin order. One node probes on
 //     behalf of all, and if the probe fails, all of them back off. If that node starts no probe
 //     within a second, because it is unreachable or has nothing to send, the next node may probe.
-//   - A new critical message can have an open breaker probed before its recovery time is over. The
+//   - A new critical message can trigger a probe before an open breaker's backoff has elapsed. The
 //     cluster grants these early probes one at a time: see earlyProbeState.
 //
 // A request counts as failed as soon as it has taken Settings.Timeout, even if it is still in

@@ -2,29 +2,34 @@ package breaker
 
 import "time"
 
-// earlyProbeGrantLifetime is how long a node has to start an early probe (see earlyProbeState) after the
-// cluster has granted it. The time is short so that two nodes never hold a grant at once.
+// earlyProbeGrantLifetime is how long a node has to start an early probe (see earlyProbeState)
+// after the cluster has given the node permission. The lifetime is short so that two nodes never
+// have permission at once.
 const earlyProbeGrantLifetime = time.Second
 
 // earlyProbeState tracks the early probes of one open circuit breaker on this node. An early probe
 // is a probe that starts before the recovery time is over, because a critical message is waiting.
 //
-// The cluster allows one early probe for each Settings.CriticalProbeInterval, without comparing the
-// clocks of its nodes. Each report about a breaker increments OpenBreaker.Version. If a node sees
-// no new version for a whole interval, it sends a claim for the next probe, which includes the last
-// version that it saw. State.Merge grants only the first claim for a version. A node without quorum
-// is granted nothing, and waits for the recovery time.
+// The cluster allows one early probe per Settings.CriticalProbeInterval, and enforces this without
+// comparing the clocks of its nodes. Each report about a breaker increments OpenBreaker.Version. If
+// a node sees no new version for a whole interval, it sends a claim for the next probe. The claim
+// includes the last version that the node saw, and State.Merge grants only the first claim for each
+// version. A node without quorum cannot have a claim granted, so it waits until the recovery time
+// is over.
 type earlyProbeState struct {
-	wantedUntil    time.Time // a critical message wants early probes until this time
-	versionSeenAt  time.Time // when this node saw OpenBreaker.Version last change
-	claimedVersion uint64    // the OpenBreaker.Version in this node's last claim; 0 if none
+	// wantedUntil is the time until which early probes are requested on behalf of a critical
+	// message.
+	wantedUntil   time.Time
+	versionSeenAt time.Time // when this node last saw OpenBreaker.Version change
+	// The OpenBreaker.Version for which this node last claimed an early probe; 0 if it never has.
+	claimedVersion uint64
 	grantExpiresAt time.Time // a granted probe may start until this time
 }
 
 // RequestEarlyProbes asks for a service's open breaker to be probed before its recovery time is
-// over, because a new critical message is waiting. The request lasts for Settings.RecoveryTime,
-// during which the breaker is probed every Settings.CriticalProbeInterval. The Subscribe callback
-// is called when a probe may start.
+// over, because a new critical message is waiting. For the next Settings.RecoveryTime, the breaker
+// then allows a probe every Settings.CriticalProbeInterval. The callback passed to Subscribe is
+// called when a probe may start.
 //
 // A service that has rejected Forebay's credentials gets no early probes, because repeated failed
 // logins can lock the provider account.
@@ -40,8 +45,8 @@ func (reg *Registry) RequestEarlyProbes(name string) {
 	}
 }
 
-// IsEarlyProbe reports whether the request is a probe that started before the recovery time was
-// over.
+// IsEarlyProbe reports whether the request is a probe that started before the open breaker's next
+// regular probe was due.
 func (req *Request) IsEarlyProbe() bool { return req != nil && !req.regularProbeAt.IsZero() }
 
 // isAwaitingRecovery reports whether the breaker is open and merely waiting for its backoff to end:
@@ -57,8 +62,8 @@ func (s *service) mayProbeEarly(now time.Time) bool {
 	return now.Before(s.earlyProbe.grantExpiresAt) && s.isAwaitingRecovery(now)
 }
 
-// claimEarlyProbesLocked asks the cluster for permission to probe early: it adds a claim to report
-// for each breaker whose early probe is due.
+// claimEarlyProbesLocked asks the cluster for permission to probe early. For each breaker whose
+// early probe is due, it adds a claim to the given report.
 func (reg *Registry) claimEarlyProbesLocked(report *Report, now time.Time) {
 	interval := reg.settings.CriticalProbeInterval
 	if interval == 0 {
@@ -75,7 +80,8 @@ func (reg *Registry) claimEarlyProbesLocked(report *Report, now time.Time) {
 }
 
 // observeVersion records that the breaker's replicated state has a new Version. It reports whether
-// the new state grants the early probe that this node asked for.
+// the new state grants this node's request for an early probe, which is a probe before the backoff
+// has ended.
 func (e *earlyProbeState) observeVersion(replicated OpenBreaker, node uint16, now time.Time) (granted bool) {
 	granted = e.claimedVersion > 0 && replicated.Version == e.claimedVersion+1 && replicated.EarlyProber == node
 	e.versionSeenAt = now

@@ -20,9 +20,9 @@ func withOpenBreaker(t *testing.T, nodes []uint16, outcome Outcome, test func(*t
 	})
 }
 
-// probeFor runs for the duration d, making a request on every node whenever its breaker allows one.
-// It returns the times of the requests. The nodes listed in critical also receive a critical
-// message every 50 ms.
+// probeFor advances the clock by d. During that time, every node makes a request whenever its
+// breaker allows one. probeFor returns the times of the requests. The nodes listed in the argument
+// critical also receive a critical message every 50 ms.
 func (c *cluster) probeFor(d time.Duration, outcome Outcome, critical ...uint16) (probes []time.Time) {
 	for end := time.Now().Add(d); time.Now().Before(end); advanceTime(50 * time.Millisecond) {
 		for _, node := range critical {
@@ -74,7 +74,8 @@ func TestFailedEarlyProbesKeepTheRegularSchedule(t *testing.T) {
 			t.Errorf("the regular probe has moved by %v", got.Sub(want))
 		}
 		// Early probes stop 60 s after the last critical message. By then the first regular probe
-		// has failed and doubled the backoff, so the next probe is due two minutes after it.
+		// has failed and doubled the backoff, so the second regular probe is due two minutes after
+		// the first.
 		c.probeFor(time.Minute, Failure)
 		probes := c.probeFor(2*time.Minute, Failure)
 		if len(probes) != 1 || !probes[0].Equal(want.Add(2*time.Minute)) {

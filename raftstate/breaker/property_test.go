@@ -12,10 +12,10 @@ import (
 
 // step either starts a request after a delay, or finishes an in-flight request with an outcome.
 type step struct {
-	Starts       bool
-	Delay        time.Duration
-	RequestIndex int
-	Outcome      Outcome
+	StartsRequest bool
+	Delay         time.Duration
+	RequestIndex  int
+	Outcome       Outcome
 }
 
 func stepGenerator() *rapid.Generator[[]step] {
@@ -46,8 +46,9 @@ func TestProperty14_Transitions(t *testing.T) {
 	}
 }
 
-// compareWithModel runs the steps against both a breaker and a model of its documented behavior,
-// and returns an error at the first difference. It counts the states reached in seen.
+// compareWithModel runs the steps against both a breaker and a model of the breaker's documented
+// behavior, and returns an error at the first difference. It updates seen with how often each state
+// was reached.
 func compareWithModel(settings Settings, steps []step, seen map[CircuitState]int) error {
 	reg := newSingleNodeRegistry(settings)
 	type modelRequest struct {
@@ -60,14 +61,14 @@ func compareWithModel(settings Settings, steps []step, seen map[CircuitState]int
 	state, generation, failures, backoffFactor, nextProbe := StateClosed, 0, 0, time.Duration(1), time.Now()
 	var lastSuccess time.Time
 	for i, s := range steps {
-		if s.Starts || len(inFlight) == 0 {
+		if s.StartsRequest || len(inFlight) == 0 {
 			time.Sleep(s.Delay)
 			probe := state != StateClosed && !time.Now().Before(nextProbe)
 			req, ok := reg.Allow("email")
 			if ok != (state == StateClosed || probe) {
 				return fmt.Errorf("step %d, state %v: got allowed = %v, want the opposite", i, state, ok)
 			}
-			if probe { // a probe blocks other requests, but at most until its timeout
+			if probe { // a probe blocks other requests until the probe finishes or times out
 				state, nextProbe = StateHalfOpen, time.Now().Add(settings.Timeout)
 			}
 			if ok {
@@ -80,13 +81,14 @@ func compareWithModel(settings Settings, steps []step, seen map[CircuitState]int
 			req.Done(s.Outcome, "")
 			switch {
 			case req.generation != generation: // the request started before the breaker last opened or closed
-			case s.Outcome == Failure && req.startedAt.Before(lastSuccess): // another request has succeeded since
+			// Ignore the failure, because another request has succeeded since this request started.
+			case s.Outcome == Failure && req.startedAt.Before(lastSuccess):
 			case req.probe && s.Outcome == Success:
 				state, failures, backoffFactor, generation, lastSuccess = StateClosed, 0, 1, generation+1, time.Now()
 			case req.probe && s.Outcome == Failure:
 				backoffFactor = min(2*backoffFactor, 10)
 				state, nextProbe = StateOpen, time.Now().Add(backoffFactor*settings.RecoveryTime)
-			case req.probe: // inconclusive, so the next request may be the probe
+			case req.probe: // the probe was inconclusive, so the next request may probe again
 				state, nextProbe = StateOpen, time.Now()
 			case s.Outcome == Success:
 				failures, lastSuccess = 0, time.Now()

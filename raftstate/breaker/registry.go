@@ -31,7 +31,7 @@ type Registry struct {
 	notifications sync.WaitGroup // running calls of the subscriber callback
 
 	mu           sync.Mutex           // guards the fields below, and every service
-	subscriber   func(service string) // nil if there is none
+	subscriber   func(service string) // nil if nobody has subscribed
 	settings     Settings
 	services     map[string]*service
 	healthChecks map[string]func() bool // see AddHealthCheck
@@ -41,16 +41,21 @@ type Registry struct {
 
 const maxServices = 4096 // limits the number of breakers on a node
 
-// service is the circuit breaker of one named service on this node, with its replication state.
+// service holds this node's circuit breaker for one named service, and the state needed to
+// replicate that breaker to the other nodes.
 type service struct {
 	Breaker
-	name              string
-	class             *service    // for "webhook:HOST:PORT", the service "webhook"; otherwise nil
-	replicated        OpenBreaker // the cluster's view; empty Nodes means closed on all nodes
-	reportedUntil     time.Time   // the value of BlockedUntil that was last replicated
-	confirmedHealthy  bool        // a probe succeeded here although other nodes have tripped
-	trippedByProvider bool        // tripped by an asynchronous provider report: see TripFatal
-	override          Override    // the latest operator override; zero if there was none
+	name string
+	// Class is the parent service: "webhook" if this service is "webhook:HOST:PORT", and otherwise
+	// nil.
+	class *service
+	// Replicated is the breaker's state in Raft. If its Nodes field is empty, the breaker is closed
+	// on all nodes.
+	replicated        OpenBreaker
+	reportedUntil     time.Time // the value of BlockedUntil that was last replicated
+	confirmedHealthy  bool      // a probe succeeded here although other nodes have tripped
+	trippedByProvider bool      // tripped by an asynchronous provider report: see TripFatal
+	override          Override  // the latest operator override; zero if there was none
 	earlyProbe        earlyProbeState
 	lastUsed          time.Time
 	lastLogged        time.Time    // when the reason for a failure was last logged
@@ -83,7 +88,8 @@ type Request struct {
 	permit   Permit
 	timedOut bool // the request exceeded Settings.Timeout and was counted as failed
 
-	// regularProbeAt is when the next regular probe is due, if this request is an early probe.
+	// regularProbeAt is set only if this request is an early probe. It is when the next regular
+	// probe is due.
 	regularProbeAt time.Time
 }
 
@@ -120,16 +126,19 @@ func (reg *Registry) Allow(name string) (req *Request, ok bool) {
 		return nil, false
 	}
 	if permit.isProbe {
-		reg.markChangedLocked(s) // if the probe is slow, the other nodes learn that it is in flight
+		// Report the probe, so that the other nodes know that it is in flight if it takes long.
+		reg.markChangedLocked(s)
 	}
 	req = &Request{registry: reg, service: s, permit: permit, regularProbeAt: regularProbeAt}
 	reg.inFlight[req] = struct{}{}
 	return req, true
 }
 
-// Done records the outcome of the request. reason describes a failure and must not contain secrets.
-// Calls of Done after the first are ignored. A request that has timed out was already counted as
-// failed, but its late success still closes the breaker, unless the last failure was fatal.
+// Done records the outcome of the request. The parameter reason describes a failure and must not
+// contain secrets. Only the first call has an effect.
+//
+// A request that has timed out was already counted as failed. If that request succeeds after all,
+// it still closes the breaker, unless the breaker's last failure was fatal.
 func (req *Request) Done(outcome Outcome, reason string) {
 	if req == nil {
 		return
@@ -163,9 +172,9 @@ func (reg *Registry) finishRequestLocked(req *Request, outcome Outcome, reason s
 		s.lastLogged = now
 		reg.cfg.Logger.Info("A request to a service failed.", "service", s.name, "reason", reason)
 	}
-	// This breaker was tripped by an asynchronous failure report from the provider (TripFatal). The
-	// provider has accepted the probe's message, but may yet report a failure for it too. The
-	// breaker therefore stays open for another ProviderReportDelay.
+	// This breaker was tripped by an asynchronous failure report from the provider (see TripFatal).
+	// The provider has now accepted the probe's message, but may still report later that this
+	// message failed too. The breaker therefore stays open for another ProviderReportDelay.
 	if outcome == Success && s.trippedByProvider && s.Phase == PhaseOpen {
 		s.trippedByProvider, s.Probing, s.BlockedUntil = false, false, now.Add(ProviderReportDelay)
 		return
@@ -173,12 +182,14 @@ func (reg *Registry) finishRequestLocked(req *Request, outcome Outcome, reason s
 	previousPhase, failedProbes := s.Phase, s.FailedProbes
 	transitioned := s.Breaker.Record(req.permit, outcome, reason, reg.policy(), now)
 	if req.IsEarlyProbe() && req.permit.generation == s.generation && outcome != FatalFailure {
-		// A failed early probe must neither restart nor double the backoff, so restore the regular
-		// schedule. In a multi-node cluster, reporting the probe still delays this node's regular
-		// probe until the other nodes have had their turn; see scheduleProbeLocked.
+		// An early probe is sent ahead of schedule because a critical message is waiting. Its
+		// failure must neither restart nor double the backoff, so restore the regular schedule. In
+		// a multi-node cluster, reporting the early probe still delays this node's regular probe
+		// until the other nodes have had their turn; see scheduleProbeLocked.
 		s.FailedProbes, s.BlockedUntil = failedProbes, req.regularProbeAt
-		// The probe reached a result. Use up the grant and force a new report, which restarts
-		// CriticalProbeInterval on all nodes.
+		// Unless the outcome is Neutral, the early probe has used up this node's permission to send
+		// one. Also force a new report to the cluster, which restarts CriticalProbeInterval on all
+		// nodes.
 		if outcome != Neutral {
 			s.earlyProbe.grantExpiresAt, s.reportedUntil = time.Time{}, time.Time{}
 		}
@@ -219,8 +230,9 @@ const ProviderReportDelay = 30 * time.Second
 
 // TripFatal opens a service's breaker after the provider has reported, asynchronously, that it
 // rejects all of our messages. Such a provider still accepts requests, so one successful probe
-// proves nothing: the breaker stays open for another ProviderReportDelay, in case a new failure
-// report arrives. TripFatal has no effect on a breaker that an operator has forced open or closed.
+// proves nothing. After a successful probe, the breaker therefore stays open for another
+// ProviderReportDelay, in case a new failure report arrives. TripFatal has no effect on a breaker
+// that an operator has forced open or closed.
 func (reg *Registry) TripFatal(name, reason string) {
 	reg.mu.Lock()
 	defer reg.mu.Unlock()
@@ -241,8 +253,8 @@ func (reg *Registry) TripFatal(name, reason string) {
 }
 
 // RetryFatal ends the backoff of breakers that tripped on a fatal failure, because an operator may
-// have fixed the cause. The next request becomes a probe. name is a service, or a class of services
-// such as "webhook".
+// have fixed the cause. The next request through each of these breakers becomes a probe. The
+// argument name selects either one service or a class of services, such as "webhook".
 func (reg *Registry) RetryFatal(name string) {
 	if reg == nil {
 		return
@@ -265,7 +277,8 @@ func (reg *Registry) AddHealthCheck(name string, isHealthy func() bool) {
 	reg.healthChecks[name] = isHealthy
 }
 
-// Register creates the breaker of a service before its first request.
+// Register creates a service's circuit breaker without waiting for the first request to that
+// service.
 func (reg *Registry) Register(name string) {
 	reg.mu.Lock()
 	defer reg.mu.Unlock()
@@ -295,19 +308,20 @@ func (reg *Registry) ensureServiceLocked(name string, now time.Time) *service {
 }
 
 // isForcedOpen reports whether an operator has forced this service's breaker open, either directly
-// or through its class ("webhook" covers all webhook hosts).
+// or through the parent service. For example, "webhook" is the parent of all webhook hosts.
 func (s *service) isForcedOpen() bool {
 	return s.override.Mode == ForcedOpen || s.class != nil && s.class.override.Mode == ForcedOpen
 }
 
-// idleResetTimeout is how long an open breaker may go unprobed after its backoff has ended before
-// it closes automatically. A message that awaits a retry causes a request at least once an hour, so
-// after this time no message can be waiting for the service.
+// idleResetTimeout is how long an open breaker waits for a probe after its backoff has ended. If no
+// probe is sent in that time, the breaker closes automatically. A message that awaits a retry
+// causes a request at least once an hour, so after idleResetTimeout no message can be waiting for
+// the service.
 const idleResetTimeout = 2 * time.Hour
 
 // pruneLocked closes idle breakers, which would otherwise stay open forever because no request
-// probes them. It also deletes the breakers of idle webhook hosts that have no failures, override
-// or unreported change.
+// probes them. It also deletes the breaker of an idle webhook host, unless that breaker has
+// failures, an operator override or a change not yet reported to the cluster.
 func (reg *Registry) pruneLocked(now time.Time) {
 	for name, s := range reg.services {
 		if s.Phase != PhaseClosed && now.Sub(s.BlockedUntil) > idleResetTimeout {
@@ -323,7 +337,8 @@ func (reg *Registry) pruneLocked(now time.Time) {
 }
 
 const (
-	timeoutCheckInterval = 250 * time.Millisecond // how often in-flight requests are checked
+	// How often in-flight requests are checked for a timeout.
+	timeoutCheckInterval = 250 * time.Millisecond
 	pruneInterval        = time.Minute
 )
 
@@ -411,8 +426,9 @@ func (reg *Registry) setSubscriber(f func(service string)) {
 	reg.subscriber = f
 }
 
-// notifyLocked notifies the subscriber that requests to a service may be allowed. The callback runs
-// in its own goroutine, without the lock, because it may call back into the Registry.
+// notifyLocked tells the subscriber that requests to a service may now be allowed. The subscriber
+// runs in its own goroutine and without the Registry's lock, because it may call back into the
+// Registry.
 func (reg *Registry) notifyLocked(s *service) {
 	if f := reg.subscriber; f != nil {
 		reg.notifications.Go(func() { f(s.name) })

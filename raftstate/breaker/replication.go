@@ -9,10 +9,11 @@ import (
 const (
 	reportInterval = 250 * time.Millisecond // a node proposes at most one report per interval
 	reportTimeout  = 2 * time.Second        // how long to wait for Raft to commit a report
-	// probeStagger is how long each node has to start a probe before the next node in the
-	// round-robin order may probe instead.
+	// probeStagger is the time that each node gets to start a probe. After that time, the next node
+	// in the round-robin order may probe instead.
 	probeStagger = time.Second
-	// After a success, ignore other nodes' trips for this long.
+	// recentSuccessWindow is how long after a successful request a node ignores that the same
+	// breaker has tripped on other nodes.
 	recentSuccessWindow = 10 * time.Second
 )
 
@@ -46,7 +47,8 @@ func (reg *Registry) sendReport(ctx context.Context, propose func(context.Contex
 	}
 }
 
-// buildReport returns the next report for the cluster, and the services whose state it reports.
+// buildReport returns the next report to send to the cluster, and the services that the report
+// covers.
 func (reg *Registry) buildReport() (report Report, services []*service) {
 	reg.mu.Lock()
 	defer reg.mu.Unlock()
@@ -75,8 +77,8 @@ func (reg *Registry) buildReport() (report Report, services []*service) {
 	return report, services
 }
 
-// ObserveReport updates the local breakers that a report mentions. The report must already have
-// been merged into state.
+// ObserveReport updates this node's breakers for the services that the report mentions. The caller
+// must already have merged the report into the argument state.
 func (reg *Registry) ObserveReport(state *State, report Report) {
 	reg.mu.Lock()
 	defer reg.mu.Unlock()
@@ -107,8 +109,8 @@ func (reg *Registry) Sync(state *State, settings Settings) {
 	}
 }
 
-// applySettingsLocked applies the cluster's settings. A shorter recovery time also applies to
-// breakers that are already open.
+// applySettingsLocked applies the cluster-wide breaker settings. If the recovery time has been
+// shortened, the new value also applies to breakers that are already open.
 func (reg *Registry) applySettingsLocked(settings Settings, now time.Time) {
 	if settings == (Settings{}) || settings == reg.settings {
 		return
@@ -118,7 +120,7 @@ func (reg *Registry) applySettingsLocked(settings Settings, now time.Time) {
 	for _, s := range reg.services {
 		if probeAt := now.Add(policy.backoff(s.FailedProbes)); s.Phase == PhaseOpen && !s.Probing && probeAt.Before(s.BlockedUntil) {
 			s.BlockedUntil = probeAt
-			reg.notifyLocked(s) // the subscriber is waiting for the old probe time
+			reg.notifyLocked(s) // tell the Subscribe callback that the next probe is due earlier
 		}
 	}
 }
@@ -135,8 +137,8 @@ func (reg *Registry) applyOverrideLocked(s *service, override Override, now time
 	reg.notifyLocked(s)
 }
 
-// syncServiceLocked updates a local breaker from its replicated state. reporter is the node whose
-// report changed that state, or 0 if it is unknown.
+// syncServiceLocked updates a service's local breaker from the replicated state. reporter is the
+// node whose report changed that state, or 0 if that node is unknown.
 func (reg *Registry) syncServiceLocked(name string, replicated OpenBreaker, reporter uint16, now time.Time) {
 	_, known := reg.services[name]
 	s := reg.ensureServiceLocked(name, now)
@@ -153,8 +155,8 @@ func (reg *Registry) syncServiceLocked(name string, replicated OpenBreaker, repo
 		reg.restoreOpenLocked(s, now)
 	case s.Phase == PhaseOpen && len(replicated.Nodes) == 0:
 		if reporter != self && slices.Contains(previous.Nodes, self) {
-			// Another node's probe succeeded. If the service still fails from this node, the
-			// breaker soon trips again.
+			// Another node's probe succeeded. If this node's requests to the service still fail,
+			// the breaker will soon trip again.
 			s.Reset(now)
 		}
 	case s.Phase == PhaseOpen && !s.Probing:
@@ -165,7 +167,8 @@ func (reg *Registry) syncServiceLocked(name string, replicated OpenBreaker, repo
 		}
 	}
 	reg.metrics.recordTransition(s)
-	// The replicated state is out of date, so report again.
+	// If the replicated state and the local breaker disagree about whether the breaker is open on
+	// this node, report the local state again.
 	if reportedOpen != (s.Phase == PhaseOpen) {
 		reg.unreported[s] = struct{}{}
 	}
@@ -183,16 +186,17 @@ func (reg *Registry) restoreOpenLocked(s *service, now time.Time) {
 	s.reportedUntil = s.BlockedUntil
 }
 
-// scheduleProbeLocked reschedules the next probe of an open breaker after this node or another node
-// has reported a probe, so that the nodes probe in round-robin order.
+// scheduleProbeLocked reschedules the next probe of an open breaker after any node has reported a
+// probe. The schedule makes the nodes probe in round-robin order.
 func (reg *Registry) scheduleProbeLocked(s *service, previous OpenBreaker, reporter uint16, now time.Time) {
 	current, self := s.replicated, reg.cfg.Node
 	switch {
 	case current.LastProber != self && !current.LastProbeAt.Equal(previous.LastProbeAt):
 		s.FailedProbes = max(s.FailedProbes, current.FailedProbes)
 		s.BlockedUntil = now.Add(time.Duration(current.BackoffMillis)*time.Millisecond + reg.probeDelay(current.LastProber))
-	// A claim for an early probe leaves LastProbeAt unchanged, and does not delay the regular
-	// probe.
+	// This node has reported a regular probe, so the other nodes probe next. A request for
+	// permission to probe early does not match this case, because it leaves LastProbeAt unchanged.
+	// Such a request therefore does not delay the regular probe.
 	case reporter == self && len(current.Nodes) > 1 && !current.LastProbeAt.Equal(previous.LastProbeAt):
 		s.BlockedUntil = s.BlockedUntil.Add(reg.probeDelay(self))
 	default:
@@ -201,8 +205,9 @@ func (reg *Registry) scheduleProbeLocked(s *service, previous OpenBreaker, repor
 	s.reportedUntil = s.BlockedUntil
 }
 
-// probeDelay returns how long this node waits for other nodes to start the next probe: probeStagger
-// for each node between lastProber and this node in the round-robin order.
+// probeDelay returns how long this node waits, to give other nodes the chance to start the next
+// probe. The delay is one probeStagger for each node that comes after lastProber and before this
+// node in the round-robin order.
 func (reg *Registry) probeDelay(lastProber uint16) time.Duration {
 	members := reg.cfg.Members()
 	slices.Sort(members)

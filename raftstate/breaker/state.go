@@ -9,7 +9,9 @@ import (
 )
 
 const (
-	maxOpenBreakers     = 4096 // limits State.Open; further open breakers are not replicated
+	// maxOpenBreakers limits the size of State.Open. Breakers that open beyond this limit are not
+	// replicated.
+	maxOpenBreakers     = 4096
 	maxUpdatesPerReport = 256
 	maxNameBytes        = 300 // maximum length of a service name
 	maxReasonBytes      = 160 // maximum length of a failure reason
@@ -32,22 +34,26 @@ func (s *State) Clone() *State {
 	return &State{Overrides: maps.Clone(s.Overrides), Open: maps.Clone(s.Open)}
 }
 
-// OpenBreaker is the replicated state of a breaker that is open on at least one node. Its times
-// come from the clocks of the reporting nodes. They are displayed and tested for equality, but
-// never used for scheduling.
+// OpenBreaker is the replicated state of a breaker that is open on at least one node. Its
+// timestamps come from the clocks of the reporting nodes. The timestamps are displayed and compared
+// for equality, but never used for scheduling.
 type OpenBreaker struct {
-	Nodes []uint16 `json:"nodes"` // where the breaker is open, ascending
-	// The node that probed last; the next node ID probes next.
+	// Nodes lists the IDs of the nodes on which the breaker is open, in ascending order.
+	Nodes []uint16 `json:"nodes"`
+	// LastProber is the node that sent the last probe. Nodes take turns probing, in the order of
+	// their IDs.
 	LastProber    uint16    `json:"last_prober"`
-	OpenedAt      time.Time `json:"since"`          // when the first node tripped
-	LastProbeAt   time.Time `json:"at"`             // when LastProber reported
-	BackoffMillis int64     `json:"wait_ms"`        // from LastProbeAt to the next probe
-	FailedProbes  int       `json:"failures"`       // since the breaker tripped
-	Reason        string    `json:"reason"`         // why the last request failed
-	Fatal         bool      `json:"fatal,omitzero"` // the last failure was fatal
+	OpenedAt      time.Time `json:"since"`   // when the breaker first tripped on any node
+	LastProbeAt   time.Time `json:"at"`      // when LastProber reported its probe
+	BackoffMillis int64     `json:"wait_ms"` // from LastProbeAt to the next probe
+	// Probes that have failed since the breaker tripped.
+	FailedProbes int    `json:"failures"`
+	Reason       string `json:"reason"`         // why the last request failed
+	Fatal        bool   `json:"fatal,omitzero"` // the last failure was fatal
 
-	// Version counts the reports about this breaker since it opened, starting at 1. EarlyProber is
-	// the node that may currently probe before the backoff has ended, or 0. See earlyProbeState.
+	// Version counts the nodes' reports about this breaker since it opened, starting at 1.
+	// EarlyProber is the node that is currently allowed to send a probe before the backoff has
+	// ended, or 0 if there is none. See earlyProbeState.
 	Version     uint64 `json:"version"`
 	EarlyProber uint16 `json:"prober,omitzero"`
 }
@@ -69,8 +75,9 @@ type Update struct {
 	Reason        string `json:"reason,omitzero"`
 	Fatal         bool   `json:"fatal,omitzero"`
 
-	// A non-zero ClaimVersion makes this update a request to probe before the backoff has ended,
-	// instead of a state report. The value is the last OpenBreaker.Version that the node has seen.
+	// A non-zero ClaimVersion means that this update does not report the breaker's state. Instead,
+	// the node asks for permission to probe before the backoff has ended. The value is the last
+	// OpenBreaker.Version that the node has seen.
 	ClaimVersion uint64 `json:"claim,omitzero"`
 }
 
@@ -88,7 +95,8 @@ func (r Report) Validate() error {
 	return nil
 }
 
-// Merge applies a report. A duplicate of the previous report has no further effect.
+// Merge applies a node's report to the state. Applying the same report twice in a row has the same
+// effect as applying it once.
 func (s *State) Merge(r Report) {
 	for _, update := range r.Updates {
 		current, known := s.Open[update.Service]
@@ -107,8 +115,9 @@ func (s *State) Merge(r Report) {
 		// recovered on all nodes.
 		case openOnReporter:
 			delete(s.Open, update.Service)
-		// The service works from the reporting node, whose breaker never tripped. The problem may
-		// be local to the nodes that did trip, so let them probe without a backoff.
+		// The reporting node can reach the service, and its breaker never tripped. The problem may
+		// be local to the nodes whose breakers did trip, so let those nodes probe without a
+		// backoff.
 		case known:
 			current.LastProber, current.LastProbeAt, current.BackoffMillis = r.Node, r.At, 0
 			s.Open[update.Service] = current
@@ -151,7 +160,7 @@ func (s *State) RetainMembers(members []uint16) (changed []string) {
 	return changed
 }
 
-// Mode is the state into which an operator forces a breaker.
+// Mode is an operator's setting for a breaker: forced open, forced closed or automatic.
 type Mode string
 
 const (
@@ -180,8 +189,8 @@ func (o Override) Validate() error {
 	return nil
 }
 
-// SetOverride applies an override. Every mode, including Auto, also discards what the nodes have
-// reported about the service.
+// SetOverride applies an operator's override to a service's breaker. Whatever the override's mode,
+// even Auto, SetOverride also discards what the nodes have reported about the service.
 func (s *State) SetOverride(o Override) {
 	delete(s.Open, o.Service)
 	if o.Mode == Auto {

@@ -13,7 +13,8 @@ import (
 	"pgregory.net/rapid"
 )
 
-// A duplicate report has no further effect, the state stays bounded, and it can be encoded as JSON.
+// Merging the same report twice has no further effect. The merged State stays bounded in size and
+// can be encoded as JSON.
 func TestMergeIsIdempotentAndBounded(t *testing.T) {
 	at := time.Date(2026, 12, 23, 0, 0, 0, 0, time.UTC)
 	rapid.Check(t, func(t *rapid.T) {
@@ -48,8 +49,8 @@ func TestMergeIsIdempotentAndBounded(t *testing.T) {
 // converge on the real state of the service. A service that is down for all nodes is probed once
 // every 200 s.
 func TestNodesConvergeAfterFaults(t *testing.T) {
-	// Each check simulates half an hour, so a normal run does only 20. Soak tests do the full
-	// number in -rapid.checks.
+	// Each property check simulates half an hour, so a normal run does only 20 checks. A soak run
+	// does as many as the flag -rapid.checks specifies.
 	checks := flag.Lookup("rapid.checks").Value
 	defaultChecks := checks.(flag.Getter).Get().(int)
 	defer checks.Set(fmt.Sprint(defaultChecks))

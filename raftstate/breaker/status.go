@@ -34,17 +34,19 @@ func (s *service) circuitState() CircuitState {
 
 // Status is a breaker as operators see it.
 type Status struct {
-	Name        string       `json:"name"`               // such as email or webhook:HOST:PORT
-	State       CircuitState `json:"state"`              // closed, half-open or open
-	Forced      Mode         `json:"forced,omitzero"`    // open or closed, during an override
-	ForcedBy    string       `json:"forced_by,omitzero"` // the operator who last set the mode
-	ForcedAt    time.Time    `json:"forced_at,omitzero"`
-	OpenOnNodes []uint16     `json:"open_on,omitzero"` // omitted if open on all nodes or none
-	Since       time.Time    `json:"since,omitzero"`   // when the breaker entered this state
-	Failures    uint64       `json:"failures"`         // consecutive failures
+	Name  string       `json:"name"`  // such as email or webhook:HOST:PORT
+	State CircuitState `json:"state"` // closed, half-open or open
+	// Open or closed if an operator has forced the breaker.
+	Forced      Mode      `json:"forced,omitzero"`
+	ForcedBy    string    `json:"forced_by,omitzero"` // the operator who last changed Forced
+	ForcedAt    time.Time `json:"forced_at,omitzero"`
+	OpenOnNodes []uint16  `json:"open_on,omitzero"` // omitted if open on all nodes or none
+	Since       time.Time `json:"since,omitzero"`   // when the breaker entered this state
+	Failures    uint64    `json:"failures"`         // consecutive failures
 	// Reason is why the last request failed. A success clears it.
-	Reason    string    `json:"reason,omitzero"`
-	Fatal     bool      `json:"fatal,omitzero"`      // a fatal failure needs an operator
+	Reason string `json:"reason,omitzero"`
+	// The failure is fatal, so an operator must fix it.
+	Fatal     bool      `json:"fatal,omitzero"`
 	NextProbe time.Time `json:"next_probe,omitzero"` // when an open breaker allows a probe
 }
 
@@ -89,8 +91,9 @@ func (reg *Registry) Status(name string) Status {
 	return reg.statusOf(s, reg.cfg.Members())
 }
 
-// OpenUntil reports whether the named service's breaker is open and blocking requests, and until
-// when. until is zero if the end is unknown, as it is for a breaker that is forced open.
+// OpenUntil reports whether the named service's breaker is open and blocking requests, and when the
+// blocking ends. The result until is zero if the end is unknown, as it is for a breaker that is
+// forced open.
 func (reg *Registry) OpenUntil(name string) (until time.Time, open bool) {
 	if reg == nil {
 		return until, false
@@ -134,13 +137,13 @@ func (reg *Registry) Statuses() []Status {
 }
 
 // BuiltinNames are the breaker names that always appear in metrics and health responses, in
-// addition to the names of configured providers. Clients choose webhook hosts, so the breakers of
-// all hosts are aggregated under "webhook", which shows the worst state.
+// addition to the names of configured providers. Clients can choose any webhook host, so the hosts
+// are not listed individually. The name "webhook" shows the worst state of any host's breaker.
 var BuiltinNames = []string{"database", "email", "webhook", "whatsapp"}
 
-// WorstStatuses returns one status for each of BuiltinNames and each provider. For "webhook", that
-// is the status of the host whose breaker is in the worst state (open, then half-open, then
-// closed).
+// WorstStatuses returns one status for each name in BuiltinNames and for each provider. Webhooks
+// have one breaker per host, so the entry "webhook" reports the host in the worst state. Open is
+// worse than half-open, which is worse than closed.
 func (reg *Registry) WorstStatuses() map[string]Status {
 	worst := make(map[string]Status, len(BuiltinNames))
 	for _, name := range BuiltinNames {

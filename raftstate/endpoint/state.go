@@ -11,8 +11,8 @@ import (
 	"forebay/wal/message"
 )
 
-// State holds the endpoints of all accounts. It is not safe for concurrent use. Snapshots contain
-// it as JSON; call Reindex after decoding.
+// State holds the endpoints of all accounts. It is not safe for concurrent use. Raft snapshots
+// store the State as JSON. Call Reindex after decoding a State.
 type State struct {
 	ByID map[string]*Endpoint `json:"endpoints"`
 
@@ -31,9 +31,9 @@ type State struct {
 // days.
 const tombstoneRetention = 70 * 24 * time.Hour
 
-// Endpoint commands. If Account is set, the endpoint must belong to that account. An empty Account
-// means that an operator issued the command, which may then affect any endpoint. At is the
-// proposing node's clock.
+// The Raft commands for endpoints. If a command's Account field is set, the endpoint must belong to
+// that account. An empty Account means that an operator issued the command, which may then affect
+// any endpoint. The At field is the time on the node that proposed the command.
 type (
 
 	// Update applies its non-nil fields to an endpoint.
@@ -41,12 +41,13 @@ type (
 		ID      string            `json:"id"`
 		Account message.AccountID `json:"account,omitzero"`
 		// URL has already been validated by the node that proposed the command.
-		URL         *string   `json:"url,omitzero"`
-		PublicOnly  bool      `json:"public_only,omitzero"` // applied only if URL changes
+		URL *string `json:"url,omitzero"`
+		// Takes effect only if this command changes the URL.
+		PublicOnly  bool      `json:"public_only,omitzero"`
 		Description *string   `json:"description,omitzero"`
 		EventTypes  *[]string `json:"types,omitzero"`
-		// Headers lists only the headers to change, because clients cannot read the other values
-		// back to resend them. A nil value removes a header (RFC 7396).
+		// Headers lists only the headers to change. Clients cannot send the full set, because the
+		// API never reveals the current header values. A nil value removes a header (RFC 7396).
 		Headers map[string]*string `json:"headers,omitzero"`
 		At      time.Time          `json:"at"`
 	}
@@ -76,12 +77,13 @@ type (
 		At      time.Time         `json:"at"`
 	}
 
-	// ReportHealth records an endpoint's health as observed by one node. It is applied only if the
-	// endpoint is still at Version. Failures of a previous URL are therefore never attributed to
-	// the new one, and only the first of several concurrent reports takes effect.
+	// ReportHealth records an endpoint's health as observed by one node. The command takes effect
+	// only if the endpoint's version still equals Version. Failures of a previous URL are therefore
+	// never attributed to the new URL, and only the first of several concurrent reports takes
+	// effect.
 	ReportHealth struct {
 		ID      string `json:"id"`
-		Version uint64 `json:"version"` // the Endpoint.Version that was observed
+		Version uint64 `json:"version"` // the Endpoint.Version at the time Health was observed
 		Health  Health `json:"health"`
 	}
 )
@@ -160,8 +162,9 @@ func reject(kind rejection.Kind, format string, args ...any) Result {
 	return Result{Err: rejection.New(kind, fmt.Sprintf(format, args...))}
 }
 
-// copyForUpdate returns a copy of an endpoint with the next version, for a command to modify. If
-// the endpoint does not exist or belongs to another account, it returns nil and a rejection.
+// copyForUpdate returns a copy of an endpoint for a command to modify. The copy's version is
+// already incremented. If the endpoint does not exist or belongs to another account, copyForUpdate
+// returns nil and a rejection.
 func (s *State) copyForUpdate(id string, account message.AccountID, at time.Time) (*Endpoint, Result) {
 	existing := s.ByID[id]
 	if existing == nil || account != "" && existing.Account != string(account) {
@@ -188,8 +191,8 @@ func (s *State) checkDuplicateURL(e *Endpoint) Result {
 	return Result{}
 }
 
-// Create adds the endpoint e, unless its account already has maxEndpoints endpoints or one with the
-// same URL. e.CreatedAt is the proposing node's clock.
+// Create adds the endpoint e. It fails if the account already has maxEndpoints endpoints, or has an
+// endpoint with the same URL. e.CreatedAt is the time on the node that proposed the command.
 func (s *State) Create(e Endpoint, maxEndpoints int) Result {
 	if existing := s.ByID[e.ID]; existing != nil { // a duplicate command
 		return Result{Endpoint: existing}
@@ -273,7 +276,8 @@ func (s *State) removeWithTombstone(e *Endpoint, at time.Time) {
 	s.DeletedAt[e.ID] = at
 }
 
-// pruneTombstones drops the tombstones that are older than any pending message can be.
+// pruneTombstones forgets the endpoints that were deleted so long ago that no message to them can
+// still be pending.
 func (s *State) pruneTombstones(now time.Time) {
 	maps.DeleteFunc(s.DeletedAt, func(_ string, deletedAt time.Time) bool { return now.Sub(deletedAt) > tombstoneRetention })
 }
@@ -325,8 +329,8 @@ func (s *State) ReportHealth(c ReportHealth) Result {
 }
 
 // ApplyChangesFrom keeps a restore from bringing back a deleted endpoint, an old URL or a leaked
-// secret. s is the state from the backup, and newer is the state that it replaces. Each endpoint in
-// s is updated or deleted to match newer.
+// secret. s is the state from the backup, and newer is the state from just before the restore. Each
+// endpoint in s is updated or deleted to match newer.
 func (s *State) ApplyChangesFrom(newer *State) {
 	for id, e := range s.ByID {
 		if latest := newer.ByID[id]; latest != nil {

@@ -101,7 +101,8 @@ func TestCreateEnforcesLimitAndUniqueURL(t *testing.T) {
 	}
 }
 
-// Update replaces the endpoint instead of modifying it, and merges headers individually.
+// Update stores a changed copy of the endpoint and leaves the original value unmodified. Headers
+// are merged one by one, not replaced as a whole.
 func TestUpdateCopiesEndpointAndMergesHeaders(t *testing.T) {
 	s := newStateWithEndpoint(t)
 	before := s.ForAccount("a")[0]
@@ -123,7 +124,8 @@ func TestUpdateCopiesEndpointAndMergesHeaders(t *testing.T) {
 	}
 }
 
-// A health report is applied at most once, and never to a URL other than the one that was observed.
+// A report on an endpoint's health is applied at most once, and only if the endpoint still has the
+// URL that the report is about.
 func TestStaleHealthReportIsRejected(t *testing.T) {
 	s := newStateWithEndpoint(t)
 	failing := Health{FailingSince: testTime(1), LastResponse: "503"}
@@ -143,7 +145,7 @@ func TestStaleHealthReportIsRejected(t *testing.T) {
 	}
 }
 
-func TestSetDisabled(t *testing.T) {
+func TestAccountCannotEnableEndpointDisabledByOperator(t *testing.T) {
 	enable, disable := SetDisabled{ID: "one", Account: "a"}, SetDisabled{ID: "one", Account: "a", Disabled: true, At: testTime(1)}
 	byOperator := SetDisabled{ID: "one", Disabled: true, At: testTime(2)}
 	for _, c := range []struct {
@@ -198,7 +200,7 @@ func TestStateSurvivesSnapshotRoundTrip(t *testing.T) {
 	}
 }
 
-// After a restore, each endpoint matches its latest state, not the backup.
+// After a restore, each endpoint is as it was just before the restore, not as it was in the backup.
 func TestApplyChangesFromNewerState(t *testing.T) {
 	backup, newer := newStateWithEndpoint(t), newStateWithEndpoint(t)
 	for _, s := range []*State{backup, newer} {

@@ -83,7 +83,7 @@ func (p *Pool) Acquire(ctx context.Context, tenant string, n int64) error {
 	return context.Cause(ctx)
 }
 
-// Release returns n to the pool, which may be all or part of what the tenant has acquired.
+// Release returns n units to the pool. n may be all or part of what the tenant has acquired.
 func (p *Pool) Release(tenant string, n int64) {
 	if n == 0 {
 		return

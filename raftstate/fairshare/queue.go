@@ -36,8 +36,8 @@ func (q *Queue[T]) Peek() (tenant T, ok bool) {
 // IsQueued reports whether the entry is in a queue.
 func (e *Entry[T]) IsQueued() bool { return e.queue != nil }
 
-// SetUsage updates the tenant's usage, and so its position. It does nothing if the entry is not
-// queued.
+// SetUsage updates the tenant's usage, which determines the entry's position in the queue. It does
+// nothing if the entry is not queued.
 func (e *Entry[T]) SetUsage(usage float64) {
 	if e.IsQueued() && usage != e.usage {
 		e.usage = usage

@@ -1,7 +1,7 @@
 // Package fairshare divides a scarce resource, such as slots or bytes, fairly among tenants. A
 // tenant is an account or, until the account is known, a client address. There are two rules:
 //
-//   - Allows: a tenant may not hold more than is currently free.
+//   - Allows: a tenant may not hold more of the resource than the amount that remains free.
 //   - Queue: among waiting tenants, the one with the lowest usage is served next.
 //
 // A Pool applies both rules. Code that has its own lock and counters, such as the dispatcher, uses
@@ -11,9 +11,9 @@ package fairshare
 import "net/netip"
 
 // Allows reports whether a tenant may acquire the requested amount. The rule is that the tenant's
-// new total usage must not exceed the capacity that is currently free. (These are the dynamic
-// thresholds of A. Choudhury and E. Hahne, 1998.) A single tenant therefore gets half of the
-// capacity, two tenants get a third each, and some capacity always remains for tenants with lower
+// new total usage must not exceed the capacity that is currently free. (This is the "dynamic
+// threshold" scheme of A. Choudhury and E. Hahne, 1998.) A single tenant can therefore get half of
+// the capacity, and two tenants a third each. Some capacity always remains for tenants with lower
 // usage. Only a tenant that holds nothing can get the last slot.
 func Allows[N int | int64](usage, requested, free N) bool { return usage+requested <= free }
 

@@ -15,8 +15,9 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// For any sequence of operations, the pool never grants more than its size, and rejects a tenant
-// that holds nothing only if too little is free. A single tenant gets half of the pool.
+// For any sequence of operations, the pool never grants more than its size. A tenant that holds
+// nothing is rejected only if the pool has less free capacity than the tenant requests. If there is
+// only one tenant, that tenant gets half of the pool.
 func TestPoolEnforcesFairShares(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(t *rapid.T) {
@@ -84,7 +85,7 @@ func TestPoolServesLowestUsageFirst(t *testing.T) {
 			t.Fatal("could not acquire half of the pool")
 		}
 		startWaiter("busy", 1, time.Second)
-		startWaiter("busy", 1, 2*time.Second) // queued behind the large request
+		startWaiter("busy", 1, 2*time.Second) // this request must wait until tenant "large" has been served
 		startWaiter("large", 9, time.Second)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()

@@ -10,13 +10,16 @@ const (
 	// epoch and writes it to the database.
 	RenewInterval = 5 * time.Second
 	// LeaseTimeout is how long the current database still counts as in use after the last accepted
-	// Claim. Until then, the cluster does not switch to another copy automatically.
+	// Claim. During that time, the cluster does not switch automatically to another copy of the
+	// database.
 	LeaseTimeout = 15 * time.Second
-	// MaxLag is how far a copy of the database, such as a standby, may lag and still become current
-	// without an operator's decision. Such a failover loses no messages, because each WAL retains
-	// messages for a minute after they were stored, and inserts them again if the database lacks
-	// them. MaxLag is shorter than that minute, because a copy's last epoch may already be ten
-	// seconds old when the copy diverges.
+	// MaxLag is how far a copy of the database, such as a standby, may lag and still become the
+	// current database without an operator's decision.
+	//
+	// Such a failover loses no messages. Each WAL retains messages for one minute after they were
+	// stored, and they are inserted again if the database lacks them. MaxLag is shorter than one
+	// minute because the last epoch in a copy may already be ten seconds old when the copy
+	// diverges.
 	MaxLag = 45 * time.Second
 )
 
@@ -49,16 +52,20 @@ type Database struct {
 	Address string `json:"address"`
 	Epoch   uint64 `json:"epoch"` // 0 if the cluster has never used this database
 	// NotFromBackup means that delivering the database's pending messages cannot send any of them
-	// twice. It is set if the server has run continuously since Epoch was written, which rules out
-	// a restored backup, or if there are no pending messages.
+	// twice. It is set in two cases:
+	//
+	//   - The database server has run continuously since Epoch was written, which rules out a
+	//     restored backup.
+	//   - The database has no pending messages.
 	NotFromBackup bool `json:"live"`
 }
 
-// Claim is a node's request to use a copy of the database.
+// Claim is a node's request to use a particular copy of the database, such as the primary, a
+// promoted standby or a restored backup.
 type Claim struct {
 	Database
 	FromOtherCluster bool `json:"foreign"` // the database belonged to another cluster until now
-	Forced           bool `json:"adopt"`   // an operator has adopted this copy
+	Forced           bool `json:"adopt"`   // an operator has adopted this copy of the database
 }
 
 // Rejection is an error that explains to operators why a claim was rejected. The empty Rejection
@@ -67,27 +74,32 @@ type Rejection string
 
 func (r Rejection) Error() string { return string(r) }
 
-// ErrEpochUnconfirmed rejects a database that lacks only the latest fencing epoch, while no node
-// has yet read that epoch back from any copy. The epoch may simply not have been written, so this
-// error does not imply that a second copy exists. It lasts for at most LeaseTimeout.
+// ErrEpochUnconfirmed rejects a database that lacks only the latest fencing epoch, as long as no
+// node has seen that epoch in any copy of the database. The epoch may simply not have been written
+// yet, so this error does not imply that a second copy exists. The rejection lasts for at most
+// LeaseTimeout.
 const ErrEpochUnconfirmed Rejection = "the cluster has not yet confirmed that this is its current database"
 
-// MayBeCurrent reports whether db may be the copy of the database that the cluster uses. db does
-// not need to have the latest fencing epoch, because that write may still be in flight.
+// MayBeCurrent reports whether db may be the database that the cluster currently uses, as opposed
+// to a stale copy. db does not need to have the latest fencing epoch, because the write of that
+// epoch to db may still be in flight.
 func (s *State) MayBeCurrent(db Database) bool {
 	return !s.Restored && s.Epoch > 0 && db.ID == s.DatabaseID && db.Epoch >= s.ConfirmedEpoch
 }
 
 // isCurrent reports whether db has the latest fencing epoch. Only one copy of the database can have
-// it, because each epoch is issued to one node, which writes it to one copy.
+// that epoch, because each epoch is issued to a single node, and that node writes the epoch to a
+// single copy.
 func (s *State) isCurrent(db Database) bool { return db.ID == s.DatabaseID && db.Epoch >= s.Epoch }
 
-// Evaluate decides a claim at cluster time now, without changing the state. It returns the reason
-// if the claim is rejected. Otherwise pause reports whether delivery must be paused.
+// Evaluate decides whether a claim on a database would be accepted at the cluster time now, without
+// changing the state. If the claim is rejected, rejection gives the reason. Otherwise pause reports
+// whether delivery must be paused.
 func (s *State) Evaluate(now uint64, c Claim) (pause bool, rejection Rejection) {
 	lag := time.Duration(s.ConfirmedEpoch-min(c.Epoch, s.ConfirmedEpoch)) * time.Millisecond
 	staleDatabase := c.Epoch > 0 && lag > MaxLag
-	// If the database's epoch is far ahead, the cluster's own state comes from an older backup.
+	// If the database's epoch is far ahead of the cluster's epoch, the cluster's state was restored
+	// from an older backup.
 	staleCluster := c.Epoch > s.Epoch+millis(MaxLag)
 	switch {
 	case c.Forced, s.Epoch == 0, s.isCurrent(c.Database):
@@ -104,8 +116,9 @@ func (s *State) Evaluate(now uint64, c Claim) (pause bool, rejection Rejection) 
 	return staleDatabase || !c.NotFromBackup && (s.Restored || staleCluster || c.FromOtherCluster), ""
 }
 
-// Apply applies a claim at cluster time now. Unless the claim is rejected, its database becomes
-// current and Apply issues a new epoch, which the claiming node must write to the database.
+// Apply applies the claim c at the cluster time given by now. Unless the claim is rejected, the
+// claimed database becomes the cluster's current database, and Apply issues a new epoch. The
+// claiming node must write that epoch to the database.
 func (s *State) Apply(now uint64, c Claim) (epoch uint64, rejection Rejection) {
 	pause, rejection := s.Evaluate(now, c)
 	if rejection != "" {
@@ -114,9 +127,9 @@ func (s *State) Apply(now uint64, c Claim) (epoch uint64, rejection Rejection) {
 	if s.Address == "" || !s.isCurrent(c.Database) {
 		s.Address = c.Address
 	}
-	// Advance the epoch by the ms since the last claim, so that a difference between epochs
-	// measures lag. The step is capped, so that time in which the database was unused does not
-	// count as lag.
+	// Advance the epoch by the milliseconds since the last claim, so that the difference between
+	// two epochs measures how far a copy of the database lags. The step is capped at LeaseTimeout,
+	// so that time in which the database was unused does not count as lag.
 	elapsed := min(now-min(s.LastUsedAt, now), millis(LeaseTimeout))
 	s.Epoch = max(s.Epoch, c.Epoch) + max(elapsed, 1)
 	s.DatabaseID, s.ConfirmedEpoch, s.LastUsedAt = c.ID, c.Epoch, now

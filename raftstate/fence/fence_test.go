@@ -18,8 +18,8 @@ type testCluster struct {
 
 func newTestCluster(t testing.TB) *testCluster { return &testCluster{TB: t, now: time.Hour} }
 
-// use claims db once per RenewInterval for the duration d, and writes each new epoch to db. It
-// returns the first rejection, or "".
+// use simulates normal use of db for the duration d: it claims db once per RenewInterval and writes
+// each new fencing epoch to db. It returns the first rejection of a claim, or "" if there was none.
 func (cluster *testCluster) use(db *Database, d time.Duration) Rejection {
 	return cluster.claim(db, d, Claim{})
 }
@@ -42,8 +42,8 @@ func (cluster *testCluster) claim(db *Database, d time.Duration, claim Claim) Re
 	}
 }
 
-// wantRejected checks that a claim of db is rejected with a message that contains substring, and
-// leaves the state unchanged.
+// wantRejected checks that an attempt to claim db is rejected with an error message that contains
+// substring. The attempt must leave the fencing state unchanged.
 func (cluster *testCluster) wantRejected(db *Database, substring string) {
 	cluster.Helper()
 	before := cluster.state
@@ -55,8 +55,8 @@ func (cluster *testCluster) wantRejected(db *Database, substring string) {
 	}
 }
 
-// wantAccepted checks that claims of db are accepted for a minute, and that State.Paused then
-// equals wantPaused.
+// wantAccepted claims db repeatedly for a minute. It checks that every claim is accepted, and that
+// State.Paused then equals wantPaused.
 func (cluster *testCluster) wantAccepted(db *Database, wantPaused bool) {
 	cluster.Helper()
 	if rejection := cluster.use(db, time.Minute); rejection != "" || cluster.state.Paused != wantPaused {
@@ -64,21 +64,22 @@ func (cluster *testCluster) wantAccepted(db *Database, wantPaused bool) {
 	}
 }
 
-// copyOf returns a copy of db at its current epoch. The copy runs on a freshly started server, so
-// NotFromBackup is false.
+// copyOf returns a copy of db that has db's current fencing epoch. The copy's NotFromBackup field
+// is false, as for a database on a freshly started server.
 func copyOf(db *Database, id string) *Database {
 	return &Database{ID: id, Address: id, Epoch: db.Epoch}
 }
 
-// A standby can take over even if it lags slightly, and the old primary is rejected when it comes
-// back. This also holds for servers without an ID.
-func TestFailoverToStandby(t *testing.T) {
+// A standby database can take over even if it lags slightly, and the old primary is rejected when
+// it comes back. Both also hold if the database servers have no server ID.
+func TestLaggingStandbyTakesOverAndOldPrimaryIsRejected(t *testing.T) {
 	for _, ids := range [][3]string{{"db1", "db2", "db3"}, {}} {
 		t.Run(strings.Join(ids[:], ""), func(t *testing.T) {
 			cluster, db1 := newTestCluster(t), &Database{ID: ids[0], Address: "db1", NotFromBackup: true}
 			cluster.wantAccepted(db1, false)
 			db2 := copyOf(db1, ids[1])
-			cluster.use(db1, MaxLag-LeaseTimeout) // db2 misses these epochs
+			// db2 does not receive the epochs that are written to db1 during this time.
+			cluster.use(db1, MaxLag-LeaseTimeout)
 			cluster.wantRejected(db2, "on db1; this copy is behind by ")
 			cluster.now += LeaseTimeout
 			cluster.wantAccepted(db2, false)
@@ -93,8 +94,8 @@ func TestFailoverToStandby(t *testing.T) {
 	}
 }
 
-// The old primary is rejected as soon as the cluster has switched to the new one, even though it
-// does not lag yet.
+// The old PostgreSQL primary is rejected as soon as the cluster has switched to the new primary,
+// even though the old primary has not fallen behind yet.
 func TestOldPrimaryIsRejectedImmediately(t *testing.T) {
 	cluster, db1 := newTestCluster(t), &Database{ID: "1", Address: "db1"}
 	cluster.wantAccepted(db1, false)
@@ -106,8 +107,8 @@ func TestOldPrimaryIsRejectedImmediately(t *testing.T) {
 	cluster.wantRejected(db1, "the cluster uses another copy of the database, on 2")
 }
 
-// A clone of the database that runs alongside the original must be rejected. It reports the same
-// server ID, so only its older fencing epoch distinguishes it.
+// A clone of the database that runs alongside the original must be rejected. The clone reports the
+// same server ID as the original, so it can be recognized only by its older fencing epoch.
 func TestCloneWithSameIDIsRejected(t *testing.T) {
 	cluster, db := newTestCluster(t), &Database{ID: "1", Address: "db", NotFromBackup: true}
 	cluster.wantAccepted(db, false)
@@ -115,8 +116,9 @@ func TestCloneWithSameIDIsRejected(t *testing.T) {
 	cluster.use(db, RenewInterval)
 	cluster.wantRejected(clone, "the cluster uses another copy of the database, on db")
 
-	// Simulate a node that is issued an epoch but crashes before writing it to the database. Nodes
-	// that already use the database must continue, and new claims have to wait.
+	// Simulate a node that is issued an epoch but crashes before writing the epoch to the database.
+	// Nodes that already use the database must be able to go on using it, while new claims on the
+	// database have to wait.
 	cluster.state.Apply(millis(cluster.now), Claim{Database: *db})
 	if !cluster.state.MayBeCurrent(*db) {
 		t.Error("MayBeCurrent is false, so nodes that already use the database would stop")
@@ -127,8 +129,8 @@ func TestCloneWithSameIDIsRejected(t *testing.T) {
 	cluster.wantRejected(clone, "this copy is behind by ")
 }
 
-// An operator can force the whole cluster to adopt a stale copy. Delivery then stays paused until
-// the operator resumes it.
+// An operator can force the whole cluster to adopt a stale copy of the database. Delivery then
+// stays paused until the operator resumes it.
 func TestAdoptingStaleCopyPausesDelivery(t *testing.T) {
 	cluster, db := newTestCluster(t), &Database{ID: "1", Address: "db"}
 	cluster.wantAccepted(db, false)
@@ -144,7 +146,8 @@ func TestAdoptingStaleCopyPausesDelivery(t *testing.T) {
 	cluster.wantAccepted(backup, false)
 }
 
-// After all nodes are restored, delivery is paused unless the database has certainly kept running.
+// After all nodes have been restored from backups, delivery is paused unless it is certain that the
+// database kept running.
 func TestRestoredClusterPausesUnlessDatabaseKeptRunning(t *testing.T) {
 	const hour = time.Hour
 	for _, test := range []struct {
@@ -201,8 +204,8 @@ func TestRestoredClusterPausesUnlessDatabaseKeptRunning(t *testing.T) {
 	}
 }
 
-// A cluster accepts its first database, even one that belonged to another cluster. Delivery is
-// paused if that database may be a backup.
+// A cluster accepts the first database that it connects to, even if that database belonged to
+// another cluster. Delivery is paused if the database may have been restored from a backup.
 func TestFirstDatabaseIsAccepted(t *testing.T) {
 	live := Database{NotFromBackup: true}
 	for _, c := range []Claim{
@@ -221,9 +224,9 @@ func TestFirstDatabaseIsAccepted(t *testing.T) {
 	cluster.wantAccepted(empty, false)
 }
 
-// However copies of the database are created and claimed, at most one is usable, except during the
-// short time that it takes to write an epoch and read it back. Without a forced claim, a copy that
-// lags by more than MaxLag never becomes current.
+// No matter how copies of the database are created and claimed, at most one copy is usable at a
+// time. The only exception is the short time that it takes to write an epoch and read it back. A
+// copy that lags by more than MaxLag never becomes the current copy, unless the claim is forced.
 func TestAtMostOneCopyIsCurrent(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		cluster := newTestCluster(t)

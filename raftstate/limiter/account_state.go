@@ -5,7 +5,8 @@ import (
 	"time"
 )
 
-// idleTimeout is how long an account must be without requests before this node returns its lease.
+// idleTimeout is how long an account must be without requests before this node gives the account's
+// lease back to the cluster.
 const idleTimeout = time.Minute
 
 // accountState is this node's rate limiting state for one account. Each daily or monthly quota of
@@ -21,20 +22,23 @@ type accountState struct {
 	waiters   waiters         // callers that are waiting for the cluster's next response
 	pending   pendingRequest  // the account's part of the lease request in flight
 	rejection rejection       // cached rejections from the cluster's last response
-	balance   balance         // the plan's remaining allowance, as of the last response
+	balance   balance         // the plan's remaining allowance in the cluster's last response
 
-	queued       bool // in the queue for the next lease request
+	queued       bool // the account is queued for the next lease request
 	returnUnused bool // the next lease request returns all unused tokens and slots
 	evictable    bool // idle, and about to be evicted unless it is looked up first
 }
 
-// pendingRequest is what an account has reported and requested in the lease request in flight.
+// pendingRequest records what the node has reported and requested for one account in the lease
+// request that is in flight.
 type pendingRequest struct {
-	active         bool
-	epoch          uint32 // localLease.epoch when sent; a later change makes the grant stale
+	active bool
+	// Epoch is the value of localLease.epoch when the request was sent. If localLease.epoch has
+	// changed since, the grant in the response is stale.
+	epoch          uint32
 	requestedSlots int64
-	// inFlight is the number of slots reported as in use. The cluster counts these slots even if it
-	// grants fewer.
+	// inFlight is the number of concurrency slots that the request reports as in use. The cluster
+	// counts all of these slots, even if it grants the node fewer slots.
 	inFlight int64
 }
 
@@ -112,8 +116,8 @@ func (a *accountState) buildReportLocked(now time.Duration) Report {
 	return report
 }
 
-// applyGrantLocked applies the cluster's response to the report from buildReportLocked. sentAt is
-// when the request was first sent.
+// applyGrantLocked applies the cluster's response to the report that buildReportLocked built.
+// sentAt is when the lease request with that report was first sent.
 func (a *accountState) applyGrantLocked(g *Grant, sentAt, now time.Duration) {
 	pending := a.pending
 	a.pending = pendingRequest{}
@@ -133,16 +137,17 @@ func (a *accountState) applyGrantLocked(g *Grant, sentAt, now time.Duration) {
 func (a *accountState) resetSessionLocked() {
 	a.lease.reset()
 	a.pending, a.rejection = pendingRequest{}, rejection{}
-	a.waiters.wakeAll() // the waiters send a new request
+	a.waiters.wakeAll() // the waiters wake up and send a new lease request
 }
 
-// maintainLocked performs the account's periodic maintenance. It reports whether the account should
-// be included in the next lease request, to renew or return its lease, and whether the account can
-// be evicted.
+// maintainLocked performs the account's periodic maintenance. enqueue reports whether the next
+// lease request should include the account, in order to renew or return the account's lease. evict
+// reports whether the account can be evicted.
 func (a *accountState) maintainLocked(now time.Duration) (enqueue, evict bool) {
 	a.lease.expireIfDue(now)
 	s := &a.lease.slots
-	s.peak = max(s.inFlight, s.peak-max(1, s.peak/2)) // the peak decays over time
+	// Decay the recorded peak of in-flight requests, but not below the current number.
+	s.peak = max(s.inFlight, s.peak-max(1, s.peak/2))
 	holdsLease := a.lease.holdsAnything()
 	unused := a.lease.tokens.reserved == 0 && s.inFlight == 0 && a.waiters.isEmpty()
 	if unused && now-a.demand.lastUsed >= idleTimeout {
@@ -153,23 +158,27 @@ func (a *accountState) maintainLocked(now time.Duration) (enqueue, evict bool) {
 	return renewalDue && (holdsLease || s.inFlight > 0), false
 }
 
-// After the cluster has denied a request for tokens or concurrency slots, the node rejects further
-// requests without asking again, for at most these durations.
+// After the cluster has denied this node an account's tokens or concurrency slots, the node rejects
+// the account's requests for a while without asking the cluster again. These constants limit that
+// time for tokens and for slots, respectively.
 const (
 	rejectionCacheTime     = time.Second
 	slotRejectionCacheTime = 100 * time.Millisecond
 )
 
-// rejection caches that the cluster granted too few tokens or concurrency slots in its last
-// response. The zero value means that it granted everything.
+// rejection remembers that the cluster's last response granted too few tokens or concurrency slots.
+// The zero value means that the cluster granted everything that the node needed.
 type rejection struct {
-	reason       Reason        // why there were too few tokens; Allowed if there were enough
-	cachedUntil  time.Duration // when tokens may be requested again
-	retryAt      time.Duration // when a token will be available
-	noSlotsUntil time.Duration // when slots may be requested again; 0 if there were enough
+	reason      Reason        // why too few tokens were granted; Allowed if enough were granted
+	cachedUntil time.Duration // when tokens may be requested again
+	retryAt     time.Duration // when a token will be available
+	// noSlotsUntil is when the node may ask the cluster for slots again. It is 0 if the cluster
+	// granted enough slots.
+	noSlotsUntil time.Duration
 }
 
-// record caches the rejections in g, which is the response to a request for requestedSlots slots.
+// record caches whether the cluster granted too few tokens or slots in g. requestedSlots is the
+// number of slots that the node had asked for.
 func (r *rejection) record(g *Grant, requestedSlots int64, now time.Duration) {
 	r.reason = g.Reason
 	if g.Reason != Allowed {
@@ -179,13 +188,13 @@ func (r *rejection) record(g *Grant, requestedSlots int64, now time.Duration) {
 		r.cachedUntil = now + min(wait, rejectionCacheTime)
 	}
 	r.noSlotsUntil = 0
-	if g.Slots < requestedSlots { // the account has no more slots in the cluster
+	if g.Slots < requestedSlots { // the cluster has no more slots for this account
 		r.noSlotsUntil = now + slotRejectionCacheTime
 	}
 }
 
-// isCached reports whether messages are still rejected locally, without a new request to the
-// cluster.
+// isCached reports whether this rejection still applies at now. While it applies, the node rejects
+// messages without asking the cluster again.
 func (r *rejection) isCached(now time.Duration) bool {
 	return r.reason != Allowed && now < r.cachedUntil
 }

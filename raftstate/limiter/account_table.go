@@ -9,8 +9,8 @@ import (
 // maintenanceInterval is how often a node scans its accounts for expiring leases and idle accounts.
 const maintenanceInterval = time.Second
 
-// accountTable holds the accounts that a node serves. Lookups lock the account while they still
-// hold mu, so that the account cannot be evicted in between.
+// accountTable holds the accounts that a node serves. A lookup locks the account before it releases
+// mu, so that the account cannot be evicted between being found and being locked.
 type accountTable struct {
 	mu     sync.RWMutex // guards the fields below
 	byName map[string]*accountState
@@ -63,8 +63,9 @@ func (t *accountTable) removeEvictable() {
 	})
 }
 
-// maintainAccounts renews or returns leases and evicts idle accounts. It handles all accounts in
-// one pass, so that their reports can share one lease request.
+// maintainAccounts renews leases or gives them back to the cluster, and evicts idle accounts. It
+// handles all accounts in one pass, so that the Reports for all of them can go in one lease
+// request.
 func (c *Client) maintainAccounts(now time.Duration) {
 	anyEvictable := false
 	c.forEachAccount(func(acct *accountState) (enqueue bool) {

@@ -56,9 +56,9 @@ func TestMaintenanceEvictsOnlyIdleAccounts(t *testing.T) {
 	})
 }
 
-// An accountState that has been evicted must send no report, even if a caller still holds it and
-// queues it. It would report an empty lease, the cluster would apply that to the account's new
-// accountState, and the same tokens would be granted twice.
+// An evicted accountState must not send a lease report, even if a caller still holds a pointer to
+// it and enqueues it. Such a report would describe an empty lease. The cluster would take it for
+// the lease of the account's new accountState, and would grant the same tokens twice.
 func TestEvictedAccountSendsNoReport(t *testing.T) {
 	l := Limits{Rate: 1000, Burst: 1000, Concurrent: 10}
 	server := NewLocalServer(LocalConfig{Window: fixedWindow(time.Minute), NodeCount: singleNode,
@@ -87,7 +87,7 @@ func TestEvictedAccountSendsNoReport(t *testing.T) {
 }
 
 // An account with a lease request in flight is not evicted, because the response has to be applied
-// to its state.
+// to the account's state.
 func TestAccountWithPendingRequestIsNotEvicted(t *testing.T) {
 	client := NewClient(Config{Node: 1, Cluster: unusedServer{}}, 1)
 	acct := touchAccount(client, "a", generousLimits, -idleTimeout)

@@ -39,9 +39,9 @@ func submitOneMessage(client *Client, account string) Decision {
 	return decision
 }
 
-// BenchmarkDecision measures a complete decision for an account that has a lease: Admit,
-// AcquireTokens, SettleTokens and Release. The baseline is one clock read, which both Admit and
-// AcquireTokens need.
+// BenchmarkDecision measures a complete rate limit decision for an account that has a lease: Admit,
+// AcquireTokens, SettleTokens and Release. The baseline sub-benchmark measures one clock read,
+// because Admit and AcquireTokens each read the clock.
 func BenchmarkDecision(b *testing.B) {
 	b.Run("of=baseline", func(b *testing.B) {
 		start := time.Now()

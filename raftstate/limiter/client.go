@@ -28,15 +28,15 @@ type Config struct {
 	// time.Now.
 	WallClock func() time.Time
 
-	// OnQuotaThreshold is called, on one node of the cluster, when the usage of a quota reaches a
-	// threshold of 80 or 100 percent. quota is a Period.QuotaKey. The function must not block, and
-	// is required if any plan has a quota.
+	// OnQuotaThreshold is called when the usage of a quota reaches 80 or 100 percent. It is called
+	// on only one node of the cluster. The argument quota is a Period.QuotaKey. The function must
+	// not block, and must be set if any plan has a quota.
 	OnQuotaThreshold func(quota string, percent int64)
 }
 
-// WaitTimeout is how long callers wait for an unresponsive cluster before they are rejected.
-// Config.Source detects a missing leader sooner than that and switches the node to local leases, so
-// a missing leader alone causes no rejections.
+// WaitTimeout is how long a request waits for an unresponsive cluster before the request is
+// rejected. A missing leader alone causes no rejections, because Config.Source detects it before
+// this timeout and switches the node to local leases.
 const WaitTimeout = 15 * time.Second
 
 // unavailableRetryAfter is the Decision.RetryAfter of a rejection with ReasonUnavailable.
@@ -47,7 +47,7 @@ const unavailableRetryAfter = 3 * time.Second
 // only while Run is running.
 type Client struct {
 	cfg Config
-	// wait is waitForSignal, except in simulations.
+	// wait is normally the function waitForSignal. Simulation tests replace it.
 	wait func(ctx context.Context, d time.Duration, first, second <-chan struct{}) wakeReason
 
 	accounts accountTable
@@ -55,8 +55,8 @@ type Client struct {
 	stats    stats
 
 	source atomic.Uint32 // the LeaseSource that Run last read from Config.Source
-	// failingSince is when lease requests began to fail, by Config.Now. It is nil while they
-	// succeed.
+	// failingSince is when lease requests began to fail, as measured by Config.Now. It is nil while
+	// lease requests succeed.
 	failingSince atomic.Pointer[time.Duration]
 
 	// The remaining fields are used only by the goroutine that calls Run.
@@ -139,8 +139,8 @@ func (c *Client) awaitSlot(ctx context.Context, acct *accountState, now time.Dur
 		case allSlotsInUse, rejected && !mayRetry:
 			return acct.rejectNoSlotLocked(now)
 		case rejected:
-			// Other nodes have just been asked to return their unused slots, so a retry may
-			// succeed. Only one caller at a time retries.
+			// The other nodes have just been asked to return their unused concurrency slots, so a
+			// retry may succeed. Only one caller at a time retries.
 			retried = true
 			c.awaitResponseFor(ctx, acct, acct.rejection.noSlotsUntil-now)
 		default:
@@ -153,7 +153,8 @@ func (c *Client) awaitSlot(ctx context.Context, acct *accountState, now time.Dur
 	}
 }
 
-// prefetchLocked queues a lease request for the account before its tokens run out.
+// prefetchLocked queues a lease request for the account, so that more tokens arrive before the
+// current ones run out.
 func (c *Client) prefetchLocked(acct *accountState, now time.Duration) {
 	mayRequest := now >= acct.rejection.cachedUntil || acct.lease.tokens.free > 0
 	if acct.needsExchangeLocked() && mayRequest {
@@ -161,8 +162,8 @@ func (c *Client) prefetchLocked(acct *accountState, now time.Duration) {
 	}
 }
 
-// awaitTokens reserves up to n tokens, and requests them from the cluster if necessary. acct must
-// be locked; it is unlocked during the wait.
+// awaitTokens reserves up to n tokens, and requests tokens from the cluster if necessary. The
+// caller must hold acct's lock. awaitTokens releases the lock while it waits.
 func (c *Client) awaitTokens(
 	ctx context.Context, acct *accountState, n int64, now time.Duration,
 ) (acquired int64, decision Decision) {
@@ -197,8 +198,9 @@ func (c *Client) IsUnavailable() bool {
 		failingSince != nil && c.cfg.Now()-*failingSince >= WaitTimeout
 }
 
-// awaitResponse waits for the next response for the account, or until the cluster is unavailable or
-// ctx is canceled. acct must be locked; it is unlocked during the wait.
+// awaitResponse waits for the next response to a lease request for acct. It returns early if the
+// cluster becomes unavailable or ctx is canceled. The caller must hold acct's lock, which is
+// released during the wait.
 func (c *Client) awaitResponse(ctx context.Context, acct *accountState) Decision {
 	for !c.IsUnavailable() {
 		trySignal(c.queue.urgent)
@@ -212,15 +214,15 @@ func (c *Client) awaitResponse(ctx context.Context, acct *accountState) Decision
 	return Decision{Reason: ReasonUnavailable, RetryAfter: unavailableRetryAfter}
 }
 
-// awaitResponseFor waits at most d for the next response for the account. A response that arrives
-// just as the wait times out still counts.
+// awaitResponseFor waits at most d for the lease server's next response for the account. A response
+// that arrives just as the wait times out is treated as having arrived in time.
 func (c *Client) awaitResponseFor(
 	ctx context.Context, acct *accountState, d time.Duration,
 ) (responded bool) {
 	response := acct.waiters.nextResponse()
 	acct.mu.Unlock()
-	// Relock in a defer, because the callers' deferred calls unlock acct even after a panic.
-	// Simulation tests kill a node by panicking in c.wait.
+	// Relock acct.mu in a deferred function, because the callers' deferred calls unlock acct.mu
+	// even after a panic. Simulation tests kill a node by panicking in c.wait.
 	defer func() {
 		acct.mu.Lock()
 		select {

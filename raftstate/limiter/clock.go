@@ -9,7 +9,7 @@ import (
 // continues from the last applied timestamp and never follows the wall clock.
 //
 // A Clock is valid for one Raft term, so a node must call Reset each time it becomes leader. If the
-// clock had kept running since the node's previous term, it could be ahead of the last leader's
+// Clock kept running from the node's earlier term, it could be ahead of the preceding leader's
 // clock, and leases would appear to expire early.
 type Clock struct {
 	Now func() time.Duration // see Config.Now
@@ -19,7 +19,8 @@ type Clock struct {
 	offset time.Duration
 }
 
-// Reset makes the clock continue from stamp, in milliseconds, and makes it valid for term.
+// Reset sets the clock to stamp, a cluster time in milliseconds, from which the clock keeps
+// running. The clock is then valid for the given Raft term.
 func (c *Clock) Reset(stamp, term uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -28,8 +29,8 @@ func (c *Clock) Reset(stamp, term uint64) {
 	c.term = term
 }
 
-// Stamp returns the current cluster time in milliseconds, or false if the clock was not reset for
-// term.
+// Stamp returns the current cluster time in milliseconds. ok is false unless the last call to Reset
+// was for the given Raft term.
 func (c *Clock) Stamp(term uint64) (stamp uint64, ok bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -48,10 +48,10 @@
 // from the timestamp of the report, which is later than the spending. The lease of a node that
 // never reports again counts until LeaseDuration after its last request, plus the window.
 //
-// A node requests at least Rate/32 tokens, so that few messages cause a request.
+// A node requests at least Rate/32 tokens at a time, so that most messages need no lease request.
 //
 // No leases are granted while there is no leader. A node therefore requests more tokens while it
-// still holds four seconds of the account's usual demand on that node, which is longer than an
+// still holds four seconds of the account's usual demand on that node. That is longer than an
 // election takes. An API client that has been active and stays within its plan does not notice an
 // election, with two exceptions: accounts that use more than 85 % of Rate, because only the
 // remainder can be prefetched; and accounts for which four seconds are too large a part of the

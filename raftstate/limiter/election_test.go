@@ -14,16 +14,16 @@ type sentMessage struct {
 	at time.Duration
 }
 
-// sendSteadily sends single messages to the nodes in round-robin order, at a nearly constant rate,
-// and appends them to all.
+// sendSteadily sends single messages to the nodes in round-robin order, about one message per gap.
+// It appends each message to *all.
 func (sim *simulation) sendSteadily(nodes []*simNode, gap time.Duration, all *[]sentMessage) {
 	*all = append(*all, sentMessage{sim.send(nodes[len(*all)%len(nodes)], "a", 1), sim.now})
 	sim.schedule(gap*9/10+sim.randomDuration(gap/5), nil, func() { sim.sendSteadily(nodes, gap, all) })
 }
 
-// longestWaitWithoutLeader simulates several elections while an account sends at the given
-// utilization, a fraction of its Rate. It returns the longest wait of any message that arrived
-// while there was no leader. If such a message was rejected, it returns one hour.
+// longestWaitWithoutLeader simulates several elections while an account sends messages. utilization
+// is the fraction of l.Rate at which the account sends. The result is the longest wait of any
+// message that arrived while there was no leader, or one hour if such a message was rejected.
 func longestWaitWithoutLeader(t *testing.T, l Limits, nodes int, utilization float64, electionTime time.Duration) (longest time.Duration) {
 	sim := newSimulation(t, 1, 3, map[string]Limits{"a": l}, fastNetwork, noBug)
 	sim.setWindow(DefaultWindow)
@@ -52,9 +52,10 @@ func longestWaitWithoutLeader(t *testing.T, l Limits, nodes int, utilization flo
 	return longest
 }
 
-// An active account that stays within its plan never waits for an election, whether it uses one
-// node or all, because the nodes have prefetched enough tokens. That does not hold for an account
-// that uses nearly all of its plan, which leaves too little to prefetch.
+// An active account that stays within its plan never waits for a Raft election, because the nodes
+// have prefetched enough tokens. This holds whether the account sends to one node or to all nodes.
+// It does not hold for an account that uses nearly all of its plan, because too few tokens are left
+// to prefetch.
 func TestPrefetchedTokensCoverAnElection(t *testing.T) {
 	basic, premium := Limits{Rate: 100, Burst: 20, Concurrent: 10}, Limits{Rate: 1000, Burst: 200, Concurrent: 100}
 	for _, l := range []Limits{basic, premium, {Rate: 10_000, Burst: 2000, Concurrent: 1000}} {

@@ -10,14 +10,18 @@ import (
 )
 
 const (
-	// minExchangeInterval is the pause between a response and the next request. It limits disk
-	// writes, because every request is appended to the Raft log of every node.
+	// minExchangeInterval is the pause between the cluster's response and this node's next lease
+	// request. The pause limits disk writes, because every lease request is appended to the Raft
+	// log of every node.
 	minExchangeInterval = 20 * time.Millisecond
-	// batchDelay is how long accounts are collected for a request when no caller is waiting.
+	// batchDelay is how long the client waits to combine several accounts into one lease request,
+	// if no caller is waiting for the response.
 	batchDelay = 100 * time.Millisecond
 
-	retryInterval        = 50 * time.Millisecond
-	exchangeTimeout      = time.Second // per attempt, because a dead leader sends no error
+	retryInterval = 50 * time.Millisecond
+	// exchangeTimeout limits each attempt to send a lease request. It is needed because a dead
+	// leader never responds, not even with an error.
+	exchangeTimeout      = time.Second
 	maxReportsPerRequest = 8192
 )
 
@@ -26,7 +30,7 @@ const (
 type outgoingRequest struct {
 	request  Request
 	accounts []*accountState
-	sentAt   time.Duration // read just before the first attempt
+	sentAt   time.Duration // the time just before the first attempt to send the request
 }
 
 // Run sends lease requests until ctx is canceled. It then returns all of the node's leases, and
@@ -38,8 +42,8 @@ func (c *Client) Run(ctx context.Context, grace time.Duration) error {
 		if now >= nextMaintenance {
 			c.switchSource(ctx)
 			if source := c.Source(); source != SourceNone {
-				// Open a session even if no lease is needed, because that frees the leases of the
-				// node's previous process.
+				// Open a session even if no lease is needed, because opening a session frees the
+				// leases that this node held before its process restarted.
 				c.ensureSession(ctx, source)
 			}
 			c.maintainAccounts(now)
@@ -59,11 +63,12 @@ func (c *Client) Run(ctx context.Context, grace time.Duration) error {
 	return nil
 }
 
-// exchangeQueued sends a lease request for the queued accounts, and retries until it gets a
-// response or ctx is canceled. It reports whether it got a response.
+// exchangeQueued sends a lease request for the queued accounts, and retries until a response
+// arrives or ctx is canceled. It reports whether a response arrived.
 //
-// If ctx is canceled first, the next call resends the unanswered request before anything else. That
-// request reports spent tokens; without it, the cluster would treat them as returned unused.
+// If ctx is canceled first, the next call resends the unanswered request before anything else. The
+// request must not be lost, because it reports the tokens that this node has spent. The cluster
+// would otherwise treat those tokens as returned unused.
 func (c *Client) exchangeQueued(ctx context.Context) bool {
 	for ctx.Err() == nil {
 		source := c.Source()
@@ -87,8 +92,8 @@ func (c *Client) exchangeQueued(ctx context.Context) bool {
 	return false
 }
 
-// ensureSession opens a session (see clientSession) with the given lease source if there is none,
-// and reports whether one is open.
+// ensureSession opens a session (see clientSession) with the given lease source, unless one is
+// already open. It reports whether a session is open afterward.
 func (c *Client) ensureSession(ctx context.Context, source LeaseSource) bool {
 	session := &c.sessions[source]
 	for session.number == 0 {
@@ -118,8 +123,8 @@ func (c *Client) buildRequest(now time.Duration) *outgoingRequest {
 		out.request.Reports[i] = acct.buildReportLocked(now)
 		acct.mu.Unlock()
 	}
-	// The LocalServer counts every message that this node accepts, so that it can take over after a
-	// loss of quorum.
+	// Tell the LocalServer about every message that this node accepts, so that the LocalServer can
+	// take over rate limiting if the cluster loses its quorum.
 	if c.Source() == SourceCluster && c.cfg.Local != nil {
 		c.cfg.Local.recordSpent(out.request.Reports)
 	}
@@ -153,8 +158,9 @@ func (c *Client) sendRequest(
 
 var errMismatchedResponse = errors.New("response does not match the request")
 
-// applyResponse passes the grants in resp to the accounts of the request out. If resp names a
-// different session, the cluster has ended this process's session, and all leases are dropped.
+// applyResponse passes the grants in resp to the accounts that were part of out, the request that
+// resp answers. If resp names a different session than the request, the cluster has ended this
+// process's session, and all leases are dropped.
 func (c *Client) applyResponse(out *outgoingRequest, resp *Response, now time.Duration) {
 	if resp.Session != out.request.Session {
 		c.sessions[c.Source()].invalidate(resp.Session)
@@ -197,12 +203,13 @@ type clientSession struct {
 	node      uint16
 	nonce     uint64 // distinguishes processes that try to open the same session
 	number    uint64 // 0 if no session is open
-	lastKnown uint64 // the node's last known session number, while no session is open
+	lastKnown uint64 // while no session is open, the number of the node's last known session
 	seq       uint64 // the sequence number of the last request
 }
 
 // handleOpenResponse processes the response to a request that opens a session. If the response
-// names another process's session, the next attempt uses the following session number.
+// shows that another process of this node owns the session, no session is opened. The next attempt
+// then asks for the session number after the one in the response.
 func (s *clientSession) handleOpenResponse(resp *Response) {
 	if resp.Session == s.lastKnown+1 && resp.Seq == s.nonce {
 		s.number, s.seq = resp.Session, 0
@@ -228,9 +235,9 @@ type exchangeQueue struct {
 	accounts []*accountState
 }
 
-// push queues acct, which must be locked, for the next lease request. It ignores an accountState
-// that has been evicted. That stale state would report an empty lease, and the cluster would apply
-// the report to the lease of the accountState that replaced it.
+// push queues acct for the next lease request. acct must be locked. push ignores an evicted
+// accountState, which would report an empty lease. The cluster would wrongly apply that report to
+// the lease of the account's new accountState.
 func (q *exchangeQueue) push(acct *accountState) {
 	if acct.queued || acct.evictable {
 		return
@@ -255,9 +262,9 @@ func (q *exchangeQueue) popBatch(n int) []*accountState {
 	return list
 }
 
-// Reclaim gives this node's unused tokens and slots for the given accounts back to the cluster,
-// because other nodes need them. It does so without delay: another node has just told an API client
-// to retry in a second, and needs the capacity by then.
+// Reclaim immediately returns this node's unused tokens and slots for the given accounts to the
+// cluster. It is urgent because another node has just told an API client to retry in a second, and
+// needs the tokens and slots by then.
 func (c *Client) Reclaim(accounts []string) {
 	for _, account := range accounts {
 		acct := c.accounts.lockIfPresent(account)

@@ -10,10 +10,12 @@ import (
 	"time"
 )
 
-func singleNode() int64 { return 1 } // singleNode is the LocalConfig.NodeCount of a node that enforces undivided plans.
+// singleNode is a LocalConfig.NodeCount function. With one node, a plan's limits are not divided
+// among nodes.
+func singleNode() int64 { return 1 }
 
-// startSingleNodeClient runs the Client of a single-node cluster in which every account has the
-// limits l, and the window is an hour.
+// startSingleNodeClient runs the Client of a single-node cluster. Every account has the limits l,
+// and the rate limit window is one hour.
 func startSingleNodeClient(t *testing.T, l Limits) (client *Client, stop func()) {
 	t.Helper()
 	return startClientWithServer(t, NewLocalServer(LocalConfig{Window: fixedWindow(time.Hour), NodeCount: singleNode,
@@ -32,7 +34,8 @@ func startClientWithServer(t *testing.T, server LeaseServer) (client *Client, st
 // A lease request that a caller is waiting for is sent immediately. A request that only reports
 // usage waits for batchDelay.
 func TestUrgentRequestSkipsBatchDelay(t *testing.T) {
-	l := Limits{Rate: 16, Burst: 16, Concurrent: 4} // so low that every message triggers a report
+	// These limits are so low that every message triggers a usage report.
+	l := Limits{Rate: 16, Burst: 16, Concurrent: 4}
 	synctest.Test(t, func(t *testing.T) {
 		client, stop := startSingleNodeClient(t, l)
 		defer stop()
@@ -60,8 +63,9 @@ func TestUrgentRequestSkipsBatchDelay(t *testing.T) {
 	})
 }
 
-// When an account is far from its limit, a few messages do not trigger a usage report. They are
-// reported when the lease is renewed, and until then only the node knows about them.
+// When an account is far from its limit, a few messages do not trigger a usage report. The messages
+// are reported when the lease is renewed. Until then, only the node that accepted them knows about
+// them.
 func TestLightUsageIsReportedOnLeaseRenewal(t *testing.T) {
 	l := Limits{Rate: 1600, Burst: 1600, Concurrent: 4}
 	synctest.Test(t, func(t *testing.T) {
@@ -105,10 +109,10 @@ func (s *flakyServer) Exchange(ctx context.Context, req *Request) (*Response, er
 	return s.LocalServer.Exchange(ctx, req)
 }
 
-// If a node shuts down while a usage report is unanswered, it must resend that report before it
-// returns the rest of its lease.
+// If a node shuts down while a usage report is unacknowledged, the node must resend that report
+// before giving the rest of its lease back to the cluster.
 func TestShutdownResendsUnacknowledgedReport(t *testing.T) {
-	l := Limits{Rate: 16, Burst: 16, Concurrent: 4} // so low that every message triggers a report
+	l := Limits{Rate: 16, Burst: 16, Concurrent: 4} // limits so low that the node reports its usage after every message
 	synctest.Test(t, func(t *testing.T) {
 		server := &flakyServer{LocalServer: NewLocalServer(LocalConfig{Window: fixedWindow(time.Hour), NodeCount: singleNode,
 			Limits: func(string) (Limits, bool) { return l, true }})}

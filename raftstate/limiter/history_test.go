@@ -82,7 +82,7 @@ func checkAfterRandomEvents(t *testing.T, f func(rt *rapid.T, sim *simulation) e
 		if err != nil {
 			rt.Fatal(err)
 		}
-		sim.restoreSnapshot() // also checks that the snapshot equals the replayed Raft log
+		sim.restoreSnapshot() // also checks that the snapshot gives the same state as replaying the Raft log
 	})
 }
 
@@ -111,10 +111,10 @@ func TestGeneratedEventsIncludeEveryFault(t *testing.T) {
 	t.Logf("seen: %v", seen)
 }
 
-// After any sequence of requests and faults, no node has exceeded the newest version of the plan
-// that had reached it. Once all earlier usage has expired, the account gets exactly what its plan
-// allows. The test sends one request before waiting, because after a plan change the token bucket
-// refills under the new plan only from the next request on.
+// After any sequence of requests and faults, no node has exceeded the newest plan version that the
+// node had received. Once all earlier usage has expired, the account can send exactly what its plan
+// allows. The test sends one request before it waits for the usage to expire, because the token
+// bucket starts refilling under a changed plan only at the next request.
 func TestProperty11_LimitMatchesPlanAfterAnyHistory(t *testing.T) {
 	checkAfterRandomEvents(t, func(rt *rapid.T, sim *simulation) error {
 		sim.awaitRequest(sim.send(sim.randomNode(), "a", 1))

@@ -10,8 +10,9 @@ import (
 type localLease struct {
 	tokens    tokenCounts
 	slots     slotCounts
-	expiresAt time.Duration // nothing is admitted with the lease after this time
-	epoch     uint32        // incremented by revoke, to recognize tokens from before that
+	expiresAt time.Duration // the lease admits no requests after this time
+	// Epoch is incremented by revoke, so that tokens from before a revocation can be recognized.
+	epoch uint32
 }
 
 // expireIfDue drops the unused tokens and slots if the lease has expired.
@@ -24,8 +25,8 @@ func (l *localLease) expireIfDue(now time.Duration) {
 
 // revoke drops the unused tokens and slots, and invalidates any grant that is still on its way. No
 // request is admitted until the cluster responds again, not even when a running request frees its
-// slot. The account may already have more requests in flight cluster-wide than its new limits
-// allow.
+// slot, because the account may already have more requests in flight cluster-wide than its new
+// limits allow.
 func (l *localLease) revoke() {
 	l.tokens.dropFree()
 	l.slots.limit = 0
@@ -57,13 +58,13 @@ func (l *localLease) holdsAnything() bool {
 	return l.tokens.free > 0 || l.tokens.spent > 0 || l.slots.leased > 0
 }
 
-// tokenCounts tracks a node's tokens for one account. Each message needs one token. The token is
-// reserved while its message is being accepted. It is then spent, or freed if the message was
-// rejected.
+// tokenCounts tracks a node's tokens for one account. Each message needs one token, which is
+// reserved while the node processes the message. The token is spent if the message is accepted, and
+// freed if the message is rejected.
 type tokenCounts struct {
 	free         int64
 	reserved     int64
-	spent        int64 // since the last report to the cluster
+	spent        int64 // tokens spent since the last report to the cluster
 	lowWatermark int64 // more tokens are requested when free falls to this level
 }
 
@@ -81,23 +82,25 @@ type slotCounts struct {
 	limit    int64 // how many requests may be in flight
 	inFlight int64
 	peak     int64 // the recent peak of inFlight, which decays over time
-	leased   int64 // the slots that the cluster attributes to this node; at least limit
+	leased   int64 // the slots that the cluster attributes to this node; leased >= limit
 }
 
-// desired returns how many slots to request: enough for the in-flight and waiting requests or for
-// the recent peak, whichever is more, plus a quarter of that peak as headroom.
+// desired returns how many concurrency slots to request from the cluster. The base is the number of
+// in-flight and waiting requests or the recent peak, whichever is larger. A quarter of the recent
+// peak is added as headroom.
 func (s *slotCounts) desired(waiting, concurrent int64) int64 {
 	n := max(s.inFlight+waiting, s.peak) + max(1, s.peak/4)
 	return min(n, max(concurrent, s.inFlight))
 }
 
 const (
-	// electionPrefetchTime is how long a node's prefetched tokens should last at an account's usual
-	// demand. No tokens are granted during a Raft election, which takes less time than this.
+	// electionPrefetchTime is how long the tokens that a node prefetches for an account should last
+	// at the account's usual demand. It is longer than a Raft election, during which no tokens are
+	// granted.
 	electionPrefetchTime = 4 * time.Second
-	// quorumLossPrefetchTime is used instead of electionPrefetchTime while at least half of the
-	// plan's Rate remains. The prefetched tokens then last until a leaderless node starts to
-	// enforce limits locally.
+	// quorumLossPrefetchTime replaces electionPrefetchTime while at least half of the plan's Rate
+	// is unused. If the cluster then loses its leader, the prefetched tokens last until the node
+	// starts to enforce limits locally.
 	quorumLossPrefetchTime = 10 * time.Second
 
 	demandAveragingWindow = 10 * time.Second
@@ -106,13 +109,13 @@ const (
 // demandEstimator measures how fast an account uses tokens on this node.
 type demandEstimator struct {
 	lastUsed        time.Duration // when the last request or message arrived
-	lastUpdated     time.Duration // when the last report was built
+	lastUpdated     time.Duration // when the last Report to the cluster was built
 	tokensRequested int64         // tokens that messages have needed since lastUpdated
 	tokensPerSecond float64       // averaged over demandAveragingWindow
 }
 
-// update folds the tokens requested since the last call into the moving average. It is called for
-// every report to the cluster.
+// update adds the tokens that were requested since the last update to the moving average of the
+// demand. It is called each time that the node builds a Report for the cluster.
 func (d *demandEstimator) update(now time.Duration) {
 	elapsed := max(now-d.lastUpdated, 10*time.Millisecond)
 	tokens := d.tokensPerSecond*demandAveragingWindow.Seconds() + float64(d.tokensRequested)
@@ -121,9 +124,9 @@ func (d *demandEstimator) update(now time.Duration) {
 }
 
 // prefetchTarget returns how many tokens the node should hold so that they last for at least
-// prefetchTime at the current demand. It aims for twice that amount, because the node requests more
-// only when half are left. The result is capped at a tenth of Rate and half of Burst, because a
-// single large batch inflates the demand estimate.
+// prefetchTime at the current demand. The target is twice the demand during prefetchTime, because
+// the node requests more tokens only when half are left. The result is capped at a tenth of l.Rate
+// and at half of l.Burst, because a single large batch inflates the demand estimate.
 func (d *demandEstimator) prefetchTarget(prefetchTime time.Duration, l Limits) int64 {
 	target := int64(math.Ceil(2 * d.tokensPerSecond * prefetchTime.Seconds()))
 	minimum := l.Rate / minPrefetchDivisor

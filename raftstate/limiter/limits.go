@@ -2,21 +2,26 @@ package limiter
 
 import "time"
 
-// Limits are the limits of an account's plan, or of one of its daily or monthly quotas.
+// Limits describes either the limits of an account's plan, or a single daily or monthly quota of
+// the account.
 type Limits struct {
-	Rate         int64 `json:"rate"`            // messages in any window, ≥ 1
-	Burst        int64 `json:"burst"`           // token bucket capacity, ≥ 1
-	Concurrent   int64 `json:"concurrent"`      // requests in flight, ≥ 1
-	Shadow       bool  `json:"shadow,omitzero"` // count excess, but reject nothing
-	WindowMillis int64 `json:"window,omitzero"` // for quotas; 0 means State.WindowMillis
+	Rate       int64 `json:"rate"`       // maximum messages in any rate limit window, ≥ 1
+	Burst      int64 `json:"burst"`      // token bucket capacity, ≥ 1
+	Concurrent int64 `json:"concurrent"` // maximum requests in flight; at least 1
+	// Shadow makes the limiter count the requests that exceed the limits, without rejecting them.
+	Shadow bool `json:"shadow,omitzero"`
+	// WindowMillis is set for quotas, which have their own window. 0 means State.WindowMillis.
+	WindowMillis int64 `json:"window,omitzero"`
 
-	// Quotas holds the limits for messages per month, messages per day, and storage units (of
-	// StorageUnitBytes) per day, in that order. 0 means unlimited.
-	Quotas   [len(periodKinds)]int64 `json:"-"`
-	TimeZone string                  `json:"-"` // of the quota periods; empty means UTC
+	// Quotas holds three limits, in this order: messages per month, messages per day, and storage
+	// units per day. A storage unit is StorageUnitBytes bytes. A limit of 0 means unlimited.
+	Quotas [len(periodKinds)]int64 `json:"-"`
+	// The time zone of the quota periods; empty means UTC.
+	TimeZone string `json:"-"`
 }
 
-// Divide returns one of n equal shares of Rate, Burst and Concurrent. Each limit stays at least 1.
+// Divide returns l with Rate, Burst and Concurrent each divided by n. Each of the three stays at
+// least 1.
 func (l Limits) Divide(n int64) Limits {
 	l.Rate = max(1, l.Rate/n)
 	l.Burst = max(1, l.Burst/n)
@@ -27,12 +32,12 @@ func (l Limits) Divide(n int64) Limits {
 // Reason says which limit caused a rejection, or is Allowed.
 type Reason uint8
 
-// The reasons, in the order in which the limits are checked.
+// Values of Reason, listed in the order in which the corresponding limits are checked.
 const (
 	Allowed            Reason = iota
 	ReasonConcurrency         // too many requests in flight
 	ReasonBurst               // the token bucket is empty
-	ReasonRate                // too many messages in the window
+	ReasonRate                // too many messages in the rate limit window
 	ReasonDailyQuota          // over the daily message quota
 	ReasonMonthlyQuota        // over the monthly message quota
 	ReasonStorageQuota        // over the daily storage quota
@@ -50,9 +55,9 @@ func (r Reason) String() string { return reasonNames[r] }
 const (
 	// LeaseDuration is how long a lease stays valid after the node's last request, in cluster time.
 	LeaseDuration = 2 * time.Minute
-	// localLeaseDuration is how long a node uses a lease, by its own clock. It is shorter than
-	// LeaseDuration because the node's clock may run slow, and because admitted messages need time
-	// to reach the disk before the lease expires.
+	// localLeaseDuration is how long a node uses a lease, measured by the node's own clock. The
+	// duration is shorter than LeaseDuration because the node's clock may run slow, and because
+	// admitted messages need time to reach the disk before the lease expires.
 	localLeaseDuration = LeaseDuration * 9 / 10
 	// slotGracePeriod is the minimum time for which the concurrency slots of an expired lease still
 	// count as taken, because requests may still be running in them.
@@ -63,18 +68,20 @@ const (
 const DefaultWindow = time.Minute
 
 const (
-	subWindows = 128 // spent tokens are counted in this many parts of the window
+	// The rate limit window is divided into this many parts for counting spent tokens.
+	subWindows = 128
 
-	// A node reports its spent tokens to the cluster when they reach 1/16 of the account's
-	// remaining tokens, or Rate/256 if that is more. Reports are thus rare far from the limit,
-	// where an exact count is not worth a Raft command.
+	// A node reports its spent tokens to the cluster once their number reaches the larger of two
+	// values: 1/16 of the account's remaining tokens, and Rate/256. Reports are therefore rare
+	// while the account is far from its limit, when an exact count is not worth a Raft command.
 	reportRemainingDivisor = 16
 	minReportDivisor       = 256
 
 	maxPrefetchDivisor = 10 // a node prefetches at most Rate/10 tokens
-	minPrefetchDivisor = 32 // a node prefetches at least Rate/32, to keep requests rare
+	// A node prefetches at least Rate/32 tokens, to keep lease requests rare.
+	minPrefetchDivisor = 32
 )
 
 // countedDuration returns how long a spent token counts against the limit: the window plus 0.2 %
-// for clock drift. Both are in milliseconds. See the package comment.
+// for clock drift. The window and the result are in milliseconds. See the package comment.
 func countedDuration(window int64) int64 { return window + window/500 + 1 }

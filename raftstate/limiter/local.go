@@ -40,8 +40,9 @@ func (l *LocalServer) Exchange(_ context.Context, req *Request) (*Response, erro
 	return &resp, nil
 }
 
-// recordSpent adds the spent tokens in reports to this node's local usage, even if the cluster
-// granted them. Local enforcement then starts from the true usage if quorum is lost.
+// recordSpent adds the tokens that reports list as spent to the LocalServer's usage counts. This
+// includes tokens that were granted by the cluster and not by the LocalServer. If quorum is lost,
+// the LocalServer then starts from this node's true usage.
 func (l *LocalServer) recordSpent(reports []Report) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -54,13 +55,13 @@ func (l *LocalServer) recordSpent(reports []Report) {
 	l.state.sweepIdle()
 }
 
-// prepareLocked returns a LimitsFunc for this node's share of each plan, and initializes the usage
-// of the reported accounts.
+// prepareLocked returns a LimitsFunc that gives this node's share of each plan, and initializes the
+// usage of the accounts in reports.
 //
-// A new process does not know what its predecessor accepted. It therefore assumes that the node's
-// whole share of the rate limit was spent in the window before startup. For a daily or monthly
-// quota, that assumption would block the account until the period ends, so each process starts with
-// its full share of every quota.
+// A newly started process does not know how many messages the node accepted before the restart. It
+// therefore assumes that the node's whole share of the rate limit was spent in the window before
+// startup. For a daily or monthly quota, that assumption would block the account until the period
+// ends, so each process starts with its full share of every quota.
 func (l *LocalServer) prepareLocked(reports []Report) LimitsFunc {
 	now, nodes := l.cfg.Now().Milliseconds(), l.cfg.NodeCount()
 	l.state.SetWindow(now, l.cfg.Window().Milliseconds())
@@ -79,7 +80,8 @@ func (l *LocalServer) prepareLocked(reports []Report) LimitsFunc {
 	return limitsOf
 }
 
-// Usage returns the account's usage of this node's share of its plan.
+// Usage returns the account's usage, measured against the share of the plan's limits that this node
+// enforces.
 func (l *LocalServer) Usage(account string, limits Limits) Usage {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -93,7 +95,7 @@ func (l *LocalServer) TopAccounts(n int) []AccountRate {
 	return l.state.TopAccounts(n)
 }
 
-// recordSpent counts n messages that were accepted with tokens from another State.
+// recordSpent counts n tokens as spent in s, although they were leased from another State.
 func (s *State) recordSpent(account string, n int64, l Limits) {
 	u, window := s.usageForUpdate(account, l), s.windowFor(l)
 	u.advance(s.Now, window, l)
@@ -101,9 +103,9 @@ func (s *State) recordSpent(account string, n int64, l Limits) {
 	u.BucketLevel = max(0, u.BucketLevel-n*window)
 }
 
-// assumeSpent gives an account that has no recorded usage the worst-case usage from before this
-// process started (time 0): all of Rate spent evenly over the preceding window, and an empty token
-// bucket.
+// assumeSpent handles an account that has no recorded usage. It assumes the worst about what the
+// account used before this process started (time 0): the account spent all of Rate, evenly over the
+// preceding window, and emptied its token bucket.
 func (s *State) assumeSpent(account string, l Limits) {
 	if _, known := s.Usages[account]; known {
 		return
@@ -117,20 +119,20 @@ func (s *State) assumeSpent(account string, l Limits) {
 	s.Usages[account] = u
 }
 
-// LeaseSource says where a Client obtains its leases, and so what enforces the limits.
+// LeaseSource says where a Client obtains its leases. That source is what enforces the limits.
 type LeaseSource uint32
 
 const (
 	SourceCluster LeaseSource = iota // the replicated State, through Config.Cluster
-	SourceLocal                      // this node's own State, through Config.Local
+	SourceLocal                      // leases come from this node's own State, through Config.Local
 	SourceNone                       // no quorum and no local fallback: nothing is admitted
 )
 
 // Source returns the lease source that the Client is using.
 func (c *Client) Source() LeaseSource { return LeaseSource(c.source.Load()) }
 
-// switchSource follows changes of Config.Source. The node switches from local leases back to the
-// cluster only after the cluster has responded.
+// switchSource switches the Client to the lease source that Config.Source currently returns. The
+// Client switches from local leases back to the cluster only after the cluster has responded.
 func (c *Client) switchSource(ctx context.Context) {
 	from, to := c.Source(), c.cfg.Source()
 	if from == to {
@@ -145,8 +147,8 @@ func (c *Client) switchSource(ctx context.Context) {
 	}
 	c.source.Store(uint32(to))
 	c.failingSince.Store(nil)
-	// Drop all leases from the old source. Their spent tokens must still count in the LocalServer,
-	// and so must their reserved tokens, which may yet be spent.
+	// Drop all leases from the old lease source. The LocalServer must still count the spent tokens
+	// of those leases. It must also count their reserved tokens, which may yet be spent.
 	var spent []Report
 	c.forEachAccount(func(acct *accountState) (enqueue bool) {
 		if n := acct.lease.tokens.spent + acct.lease.tokens.reserved; n > 0 {

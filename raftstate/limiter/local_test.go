@@ -6,8 +6,9 @@ import (
 	"time"
 )
 
-// newPartitionedSimulation returns a simulation with the default window, and a node that has just
-// been partitioned from the others. A client sends that node more than the account's whole plan.
+// newPartitionedSimulation returns a simulation with the default rate limit window, and a node that
+// has just been partitioned from the others. A client sends messages to that node at twice the rate
+// of the account's plan.
 func newPartitionedSimulation(t *testing.T, l Limits, b bug) (sim *simulation, n *simNode) {
 	sim = newSimulation(t, 1, 3, map[string]Limits{"a": l}, faults{delay: time.Millisecond, localFallback: true}, b)
 	sim.setWindow(DefaultWindow)
@@ -18,7 +19,8 @@ func newPartitionedSimulation(t *testing.T, l Limits, b bug) (sim *simulation, n
 	return sim, n
 }
 
-// acceptedBy counts the messages that a node has accepted since the given time.
+// acceptedBy counts the messages of account "a" that node n has accepted since the given simulation
+// time.
 func (sim *simulation) acceptedBy(n *simNode, since time.Duration) (messages int64) {
 	for _, a := range sim.accepted["a"] {
 		if a.process.node == n.id && a.at >= since {
@@ -28,14 +30,16 @@ func (sim *simulation) acceptedBy(n *simNode, since time.Duration) (messages int
 	return messages
 }
 
-// A node without quorum accepts nearly its whole share of the plan (a third, with three nodes), and
-// never more. This holds from the first minute on: messages that the node accepted just before it
-// lost quorum count toward the share.
+// A node without quorum accepts nearly its whole share of the plan's limits (a third, with three
+// nodes), and never more. This holds even in the first minute without quorum, because messages that
+// the node accepted just before losing quorum count toward its share.
 func TestNodeWithoutQuorumEnforcesItsShare(t *testing.T) {
 	for _, l := range []Limits{{Rate: 100, Burst: 20, Concurrent: 10}, {Rate: 1000, Burst: 200, Concurrent: 100},
 		{Rate: 2, Burst: 1, Concurrent: 1}} {
 		sim, n := newPartitionedSimulation(t, l, noBug)
-		sim.runUntil(sim.now + 2*sim.window) // wait until the cluster's leases and their messages no longer count
+		// Wait until the leases granted by the cluster, and the messages accepted under those
+		// leases, no longer count against the limit.
+		sim.runUntil(sim.now + 2*sim.window)
 		since, share := sim.now, l.Divide(3).Rate
 		sim.runUntil(sim.now + 5*sim.window)
 		if got := sim.acceptedBy(n, since); got < 5*share*9/10-1 || got > 5*share+l.Divide(3).Burst {
@@ -54,8 +58,9 @@ func TestNodeWithoutQuorumEnforcesItsShare(t *testing.T) {
 	}
 }
 
-// checkLimits must detect a node that forgets what it accepted before it lost quorum. Otherwise
-// TestNodeWithoutQuorumEnforcesItsShare proves little.
+// checkLimits must detect a node that, on losing quorum, forgets the messages that it has already
+// accepted. If checkLimits missed that bug, TestNodeWithoutQuorumEnforcesItsShare would prove
+// little.
 func TestCheckerDetectsForgottenUsageAfterQuorumLoss(t *testing.T) {
 	sim, _ := newPartitionedSimulation(t, Limits{Rate: 1000, Burst: 200, Concurrent: 100}, bugForgetUsageOnQuorumLoss)
 	sim.runUntil(sim.now + sim.window)
@@ -64,8 +69,8 @@ func TestCheckerDetectsForgottenUsageAfterQuorumLoss(t *testing.T) {
 	}
 }
 
-// A node without quorum that restarts repeatedly accepts no more than a node that keeps running,
-// except for one additional burst in the minute of a crash.
+// A node that has no quorum and restarts repeatedly must not accept more messages than a node that
+// keeps running. The only exception is one additional burst in the minute of a crash.
 func TestCrashLoopGainsNoTokens(t *testing.T) {
 	l := Limits{Rate: 1000, Burst: 200, Concurrent: 100}
 	for _, uptime := range []time.Duration{20 * time.Second, 45 * time.Second} {
@@ -85,9 +90,10 @@ func TestCrashLoopGainsNoTokens(t *testing.T) {
 	}
 }
 
-// While there is no leader, a request that needs tokens waits until the node starts to enforce its
-// share of the plan locally, and is then admitted. If a node does reject a request with
-// ReasonUnavailable, IsUnavailable must be true at that moment, because /readyz relies on it.
+// While the cluster has no leader, a request that needs tokens waits until the node starts to
+// enforce its share of the plan locally. The request is then admitted. If a node does reject a
+// request with ReasonUnavailable, IsUnavailable must be true at that moment, because /readyz relies
+// on IsUnavailable.
 func TestMissingLeaderAloneCausesNoRejection(t *testing.T) {
 	for name, test := range map[string]struct {
 		localFallback  bool        // the node switches its lease source after losing quorum

@@ -7,7 +7,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promauto"
 )
 
-// stats counts a Client's decisions, by reason, and its lease requests.
+// stats counts a Client's admission decisions for each Reason. It also counts the Client's lease
+// requests.
 type stats struct {
 	decisions [reasonShadow + 1]atomic.Uint64
 	succeeded atomic.Uint64

@@ -6,17 +6,19 @@ import (
 	"time"
 )
 
-// periodKinds lists the kinds of quota. A client that has exceeded both message quotas gets the
-// retry delay of the one listed first.
+// periodKinds lists the kinds of quota. A client that has exceeded both the daily and the monthly
+// message quota gets the retry delay of the quota that is listed first.
 //
-// A quota limits the messages, or the stored bytes, of a calendar day or month in the account's
-// time zone. The State enforces it as the rate limit of a pseudo-account named ACCOUNT/DATE, with a
-// window longer than the period. Spent tokens therefore never expire within the period, and the
-// next period starts fresh under a new name. Every guarantee for rate limits thus also holds for
-// quotas, and only the code that acquires tokens has to know the date.
+// A quota limits the number of messages, or of stored bytes, in one period: a calendar day or month
+// in the account's time zone. State enforces a quota as the rate limit of a pseudo-account named
+// ACCOUNT/DATE, with a window that is longer than the period. Spent tokens therefore never expire
+// within the period, and the next period starts fresh under a new name. As a result, every
+// guarantee for rate limits also holds for quotas, and only the code that acquires tokens has to
+// know the date.
 var periodKinds = [...]struct {
-	reason       Reason
-	layout       string // of the date in the quota key; each kind has a distinct length
+	reason Reason
+	// Time layout of the date in the quota key; its length identifies the kind of period.
+	layout       string
 	months, days int
 	window       time.Duration
 	unit         int64 // messages or bytes per token
@@ -27,7 +29,8 @@ var periodKinds = [...]struct {
 }
 
 // StorageUnitBytes is the number of bytes that one token from Permit.AcquireStorage covers. Sizes
-// are rounded up, because each stored message or entry has overhead in addition to its text.
+// are rounded up to whole units, because everything that is stored has some overhead in addition to
+// its text.
 const StorageUnitBytes = 1 << 10
 
 const (
@@ -40,7 +43,8 @@ const (
 	minQuotaPrefetch, quotaPrefetchDivisor = 8, 1024
 )
 
-// resolve returns the limits for name, which is an account or a Period.QuotaKey.
+// resolve returns the limits that apply to name. name is either an account or the result of
+// Period.QuotaKey.
 func (f LimitsFunc) resolve(name string) (Limits, bool) {
 	account, date, _ := strings.Cut(name, "/")
 	l, ok := f(account)
@@ -69,11 +73,11 @@ func (l Limits) quotaLimits(i int) Limits {
 type Period struct {
 	Name      string    `json:"period"`
 	Limit     int64     `json:"limit"`
-	Remaining int64     `json:"remaining"` // set by the caller of Client.Periods
+	Remaining int64     `json:"remaining"` // Client.Periods leaves this field for its caller to set
 	EndsAt    time.Time `json:"ends_at"`
 
 	Length   time.Duration `json:"-"`
-	Unit     int64         `json:"-"` // messages or bytes per token
+	Unit     int64         `json:"-"` // how many messages or bytes one token stands for
 	Reason   Reason        `json:"-"` // the rejection reason when the quota is exceeded
 	QuotaKey string        `json:"-"` // ACCOUNT/DATE, the key of the quota's usage in State
 	Limits   Limits        `json:"-"`
@@ -99,7 +103,9 @@ func (c *Client) periodsLocked(acct *accountState, l Limits) []Period {
 		return acct.periods
 	}
 	zone, err := time.LoadLocation(l.TimeZone)
-	if err != nil { // unlikely: the node that accepted the time zone could load it
+	// This error is unlikely, because some node loaded the time zone successfully when the zone was
+	// set.
+	if err != nil {
 		zone = time.UTC
 	}
 	acct.periods = nil

@@ -30,9 +30,9 @@ func (sim *simulation) acceptedByDay(account string) map[string]int64 {
 	return days
 }
 
-// Under any node and network faults, no day exceeds its message quota, and neither an election nor
-// a restart restores used quota. As a negative control, a cluster that forgets a crashed node's
-// lease must exceed the quota.
+// Whatever node and network faults occur, the messages accepted in one day never exceed the daily
+// quota. Neither an election nor a restart gives back quota that was already used. As a negative
+// control, a cluster that forgets a crashed node's lease must exceed the quota.
 func TestDailyQuotaHoldsUnderFaults(t *testing.T) {
 	const quota = 120
 	l := Limits{Rate: 400, Burst: 400, Concurrent: 40, Quotas: [3]int64{0, quota}, TimeZone: "Europe/Berlin"}
@@ -68,9 +68,10 @@ func TestDailyQuotaHoldsUnderFaults(t *testing.T) {
 	t.Error("bugForgetCrashedLease was not detected in 10 seeds")
 }
 
-// The whole message quota can be used, on any node. A request over the quota is told to retry when
-// the period ends in the account's time zone, and is admitted then. Rejected messages do not count
-// against the rate limit window. The account is notified at 80 and 100 %.
+// The whole message quota can be used, on any node. A request that exceeds the quota is told to
+// retry when the quota period ends in the account's time zone, and is admitted at that time.
+// Rejected messages do not count against the rate limit window. The account is notified when it has
+// used 80 % and 100 % of the quota.
 func TestMessageQuotaCanBeFullyUsed(t *testing.T) {
 	for name, quotas := range map[string][3]int64{"day": {0, 50}, "month": {50, 0}, "both": {50, 50}, "month smaller than day": {50, 70}} {
 		t.Run(name, func(t *testing.T) {
@@ -81,7 +82,9 @@ func TestMessageQuotaCanBeFullyUsed(t *testing.T) {
 				n.client.cfg.OnQuotaThreshold = func(_ string, percent int64) { thresholds = append(thresholds, percent) }
 			}
 			total, last := int64(0), Decision{}
-			for i := range 9 { // a node's unused tokens are available to other nodes a second later
+			// Pause after each node, because its unused tokens become available to the other nodes
+			// only a second later.
+			for i := range 9 {
 				n, decision := sim.sendUntilRejected(sim.nodes[i%3], "a")
 				total, last = total+n, decision
 				sim.runUntil(sim.now + time.Second)

@@ -5,13 +5,14 @@ import (
 	"time"
 )
 
-// Permit represents an admitted request in flight. The caller must call Release.
+// Permit represents a request that the limiter has admitted and that is still in flight. The caller
+// must call Release.
 type Permit struct {
 	client       *Client
 	inFlight     bool          // true from admission until Release
 	window       reservation   // tokens of the rate limit window
-	quotas       []reservation // message quota tokens, since the last AcquireTokens
-	storage      []reservation // storage quota tokens, since the last SettleStorage
+	quotas       []reservation // message quota tokens reserved since the last AcquireTokens
+	storage      []reservation // storage quota tokens reserved since the last SettleStorage call
 	shadowReason Reason        // why the request would have been rejected without shadow mode
 }
 
@@ -50,8 +51,8 @@ func (p *Permit) AcquireTokens(ctx context.Context, n int64) (acquired int64, de
 	return acquired, decision
 }
 
-// reserveAll reserves the same number of tokens from the window and from each message quota: n, or
-// as many as the most exhausted limit allows.
+// reserveAll reserves the same number of tokens from the rate limit window and from each message
+// quota. That number is n, unless one of these limits has fewer tokens left.
 func (p *Permit) reserveAll(
 	ctx context.Context, periods []Period, n int64,
 ) (acquired int64, decision Decision) {
@@ -59,7 +60,7 @@ func (p *Permit) reserveAll(
 	acquired = n
 	for _, period := range periods {
 		if period.Reason == ReasonStorageQuota {
-			continue // see AcquireStorage
+			continue // The storage quota is reserved separately, by AcquireStorage.
 		}
 		res, rejected := c.reserveQuota(ctx, &period, acquired)
 		if res.tokens < acquired {
@@ -77,8 +78,8 @@ func (p *Permit) reserveAll(
 	return acquired, decision
 }
 
-// reserveWindow reserves up to n tokens of the account's rate limit window. If it gets fewer, the
-// Decision says why.
+// reserveWindow reserves up to n tokens in the account's rate limit window. If fewer than n tokens
+// could be reserved, the returned Decision says why.
 func (p *Permit) reserveWindow(ctx context.Context, n int64) Decision {
 	acct := p.window.account
 	acct.mu.Lock()
@@ -112,8 +113,9 @@ func (p *Permit) SettleTokens(accepted int64) {
 }
 
 // AcquireStorage reserves storage quota for data that the request is about to store, in units of
-// StorageUnitBytes. It reserves either all units, or none and returns the reason. One call of
-// SettleStorage must follow, and covers all preceding calls of AcquireStorage.
+// StorageUnitBytes. It reserves all of the units or none. If it reserves none, decision gives the
+// reason. The caller must then call SettleStorage once, which settles all preceding calls of
+// AcquireStorage.
 func (p *Permit) AcquireStorage(ctx context.Context, units int64) (decision Decision) {
 	c := p.client
 	l, periods := p.currentLimits()
@@ -162,16 +164,18 @@ func (p *Permit) Release() {
 	acct.lease.slots.inFlight--
 }
 
-// reservation holds a request's tokens for one limit. The tokens stay reserved until the request
-// spends or returns them.
+// reservation holds the tokens that a request has reserved against one limit. The tokens stay
+// reserved until the request spends or returns them.
 type reservation struct {
 	account *accountState
 	tokens  int64
-	epoch   uint32 // localLease.epoch at reservation, to detect a revoked lease
+	// Epoch is the value of localLease.epoch when the tokens were reserved. A different value later
+	// means that the lease was revoked.
+	epoch uint32
 }
 
-// acquireLocked reserves up to n tokens. The account must be locked; it is unlocked while waiting
-// for the cluster.
+// acquireLocked reserves up to n tokens. The caller must hold the account's lock. acquireLocked
+// releases that lock while it waits for the cluster.
 func (r *reservation) acquireLocked(ctx context.Context, c *Client, n int64) (decision Decision) {
 	acct, now := r.account, c.cfg.Now()
 	r.epoch = acct.lease.epoch
@@ -182,8 +186,9 @@ func (r *reservation) acquireLocked(ctx context.Context, c *Client, n int64) (de
 	return decision
 }
 
-// spend counts n tokens as spent, and returns the other reserved tokens to the lease. n may exceed
-// the reserved tokens if the plan is in shadow mode, which admits messages over the limit.
+// spend counts n tokens as spent, and returns the remaining reserved tokens to the lease. n may
+// exceed the number of reserved tokens if the plan is in shadow mode, which admits messages over
+// the limit.
 func (r *reservation) spend(c *Client, n int64) {
 	acct := r.account
 	acct.mu.Lock()
@@ -198,7 +203,7 @@ func (r *reservation) spend(c *Client, n int64) {
 // cancel returns all tokens to the lease.
 func (r *reservation) cancel(c *Client) { r.shrinkTo(c, 0) }
 
-// shrinkTo returns all but n tokens to the lease.
+// shrinkTo keeps n tokens reserved and gives the rest back to this node's lease for the account.
 func (r *reservation) shrinkTo(c *Client, n int64) {
 	r.account.mu.Lock()
 	defer r.account.mu.Unlock()
@@ -210,8 +215,8 @@ func (r *reservation) shrinkToLocked(c *Client, n int64) {
 	returned := r.tokens - n
 	r.tokens = n
 	t.reserved -= returned
-	// If the lease was revoked in the meantime, its tokens are not reused on this node. The next
-	// report returns them to the cluster.
+	// If the lease was revoked after the tokens were reserved, this node does not reuse them. The
+	// node's next report returns them to the cluster.
 	if returned > 0 && r.epoch == acct.lease.epoch {
 		t.free += returned
 		acct.lease.expireIfDue(c.cfg.Now())

@@ -7,15 +7,15 @@ import (
 	"forebay/appliance/testenv"
 )
 
-// Once a node has learned that a plan was lowered, it must admit nothing beyond the new limits. The
-// plan is lowered under heavy load, while one node crashes with its lease, another is partitioned,
-// and some admitted messages fail later. As a negative control, a node that keeps its old lease
-// must violate the limit.
+// Once a node has learned that a plan's limits were lowered, it must admit nothing beyond the new
+// limits. The test lowers the limits under heavy load. Meanwhile one node crashes while holding a
+// lease, another node is partitioned, and some messages fail after admission. As a negative
+// control, a node that keeps its old lease must be seen to violate the limits.
 func TestScenario09LoweredPlanIsEnforcedUnderLoad(t *testing.T) {
 	before, after := Limits{Rate: 400, Burst: 80, Concurrent: 40}, Limits{Rate: 40, Burst: 10, Concurrent: 4}
 	run := func(t *testing.T, seed uint64, b bug) error {
 		sim := newSimulation(t, seed, 3, map[string]Limits{"a": before},
-			faults{delay: 5 * time.Millisecond, lost: 0.02, duplicated: 0.1, rejectedLater: 0.2}, b)
+			faults{delay: 5 * time.Millisecond, lost: 0.02, duplicated: 0.1, rejectedAfterAdmission: 0.2}, b)
 		defer sim.close()
 		sim.meanRequestTime = 300 * time.Millisecond // how long requests stay in flight
 		sim.generateLoad("a", sim.randomNode, 2*time.Millisecond)
@@ -48,8 +48,8 @@ func TestScenario09LoweredPlanIsEnforcedUnderLoad(t *testing.T) {
 	t.Error("bugLeaseSurvivesLowering was not detected in 10 seeds")
 }
 
-// After a plan is lowered, and until the cluster grants a new lease, a finished request frees no
-// slot, and tokens from the old lease are not reused on the node.
+// Lowering a plan's limits revokes the node's lease. Until the cluster grants a new lease, the node
+// must not reuse the concurrency slot of a finished request or any tokens left from the old lease.
 func TestLoweredPlanRevokesLease(t *testing.T) {
 	high, low := Limits{Rate: 100, Burst: 50, Concurrent: 9}, Limits{Rate: 90, Burst: 50, Concurrent: 9}
 	for name, l := range map[string]Limits{"lowered": low, "unchanged": high} {
@@ -98,8 +98,8 @@ func TestGrantFromBeforePlanDowngradeIsIgnored(t *testing.T) {
 	}
 }
 
-// A rejection under the old plan that arrives after the plan was raised must not be cached, or it
-// would block the account for rejectionCacheTime.
+// A rejection that was decided under the old plan may arrive after the plan's limits were raised.
+// That rejection must not be cached, or it would block the account for rejectionCacheTime.
 func TestRejectionFromBeforePlanUpgradeIsNotCached(t *testing.T) {
 	low, high := Limits{Rate: 10, Burst: 5, Concurrent: 2}, Limits{Rate: 100, Burst: 50, Concurrent: 9}
 	for name, raised := range map[string]bool{"raised": true, "unchanged": false} {
@@ -125,15 +125,16 @@ func TestRejectionFromBeforePlanUpgradeIsNotCached(t *testing.T) {
 	}
 }
 
-// After its plan is raised, a client that has just been rejected is admitted up to the new limits.
-func TestScenario10PlanRaised(t *testing.T) {
+// If an account has just hit its rate limit and its plan's limits are then raised, the account's
+// messages are admitted up to the new limits.
+func TestScenario10RaisedPlanAdmitsRejectedClient(t *testing.T) {
 	sim := newFaultFreeSimulation(t, scenarioLimits)
 	sim.expectAccepted(t, sim.nodes[0], scenarioLimits.Rate, ReasonRate)
 	raised := Limits{Rate: 3 * scenarioLimits.Rate, Burst: 3 * scenarioLimits.Burst, Concurrent: scenarioLimits.Concurrent}
 	sim.changePlan("a", raised)
 	sim.runUntil(sim.now + time.Second)
 	got := int64(0)
-	// The larger bucket fills gradually while it is being used.
+	// The new plan's larger token bucket fills gradually, even while the account spends tokens.
 	for until := sim.now + simWindow/2; sim.now < until; sim.runUntil(sim.now + time.Second/10) {
 		n, _ := sim.sendUntilRejected(sim.nodes[1], "a")
 		got += n

@@ -60,7 +60,8 @@ func TestProperty11_LimitMatchesPlan(t *testing.T) {
 				if want := min(l.Rate, l.Burst); n != want {
 					return fmt.Errorf("%s: got a burst of %d, want %d with limits %+v", account, n, want, l)
 				}
-				// If both limits are exhausted, the rate limit blocks for longer.
+				// If the burst limit and the rate limit are both exhausted, the reason must be the
+				// rate limit, because that limit blocks for longer.
 				want := ReasonBurst
 				if l.Rate <= l.Burst {
 					want = ReasonRate
@@ -114,7 +115,7 @@ type inProcessCluster struct {
 // Exchange implements LeaseServer.
 func (c *inProcessCluster) Exchange(_ context.Context, req *Request) (*Response, error) {
 	c.mu.Lock()
-	resp, reclaim := c.state.Apply(time.Since(c.start).Milliseconds(), withAllReachable(*req), c.plans)
+	resp, reclaim := c.state.Apply(time.Since(c.start).Milliseconds(), withAllNodesReachable(*req), c.plans)
 	c.mu.Unlock()
 	for _, client := range c.nodes {
 		client.Reclaim(reclaim)
@@ -144,9 +145,9 @@ func withThreeNodes(t *testing.T, rt *rapid.T, plans LimitsFunc, f func(nodes []
 	}
 }
 
-// A client moves from node to node and exhausts its allowance on each. Whichever node rejects it,
-// any node admits it after RetryAfter, even if the remaining tokens are leased to another node at
-// that time.
+// A client moves from node to node and sends until each node rejects it. Once the client has waited
+// for the RetryAfter of a rejection, any node must admit the client, even if the remaining tokens
+// are leased to another node at that time.
 func TestProperty12_RetryAfterSufficesOnAnyNode(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		l := drawLimits(rt)
@@ -171,7 +172,8 @@ func TestProperty12_RetryAfterSufficesOnAnyNode(t *testing.T) {
 }
 
 // When another node uses all of an account's concurrency slots, callers are rejected immediately.
-// At most one caller waits and retries, in case the other node has returned a slot.
+// The exception is at most one caller, which waits and retries in case the other node has returned
+// a slot.
 func TestConcurrencyRejectionIsPrompt(t *testing.T) {
 	l := Limits{Rate: 100, Burst: 100, Concurrent: 2}
 	rapid.Check(t, func(rt *rapid.T) {

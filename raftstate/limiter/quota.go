@@ -3,32 +3,39 @@ package limiter
 import (
 	"slices"
 	"time"
-	_ "time/tzdata" // so that all nodes know the same zones
+	_ "time/tzdata" // embedded so that all nodes know the same time zones
 )
 
-// Quota is an account's remaining allowance, as far as this node knows. The in-flight counts
-// exclude the API request for which the Quota is computed, because that request has ended by the
-// time the client reads them.
+// Quota is an account's remaining allowance, as far as this node knows. Its counts of in-flight
+// requests exclude the API request for which the Quota is computed, because that request has ended
+// by the time the client reads the counts.
 type Quota struct {
-	Limits              Limits
-	Remaining           int64         // messages left in the window
-	BurstRemaining      int64         // messages that may be sent in one burst
-	ConcurrentRemaining int64         // additional requests that may be in flight
-	InFlight            int64         // requests in flight on this node
-	LocalTokens         int64         // the part of the remaining messages leased to this node
-	Window              time.Duration // the window of Limits.Rate
-	ResetAfter          time.Duration // until tokens start to leave the window; 0 if none are used
-	RefillTime          time.Duration // how long an empty bucket takes to fill
-	Periods             []Period      // daily and monthly quotas; set only by Permit.Quota
+	Limits Limits
+	// Remaining is the number of messages that the account may still submit in the rate limit
+	// window.
+	Remaining           int64
+	BurstRemaining      int64 // messages that may be sent in one burst
+	ConcurrentRemaining int64 // how many more requests may be in flight at once
+	InFlight            int64 // requests in flight on this node
+	// LocalTokens is how many of the Remaining messages are covered by tokens leased to this node.
+	LocalTokens int64
+	Window      time.Duration // the window of Limits.Rate
+	// ResetAfter is the time until used tokens start to leave the sliding window. It is 0 if no
+	// tokens are used.
+	ResetAfter time.Duration
+	RefillTime time.Duration // how long an empty bucket takes to fill
+	Periods    []Period      // daily and monthly quotas; set only by Permit.Quota
 }
 
-// balance is an account's remaining cluster-wide allowance, as of the last response.
+// balance is an account's remaining cluster-wide allowance, as of the last response to a lease
+// request.
 type balance struct {
 	grant      Grant
 	receivedAt time.Duration
 }
 
-// Quota returns the remaining allowance of the request's account, including its quota periods.
+// Quota returns how much the request's account may still use. The result also covers the account's
+// daily and monthly quotas (Quota.Periods).
 func (p *Permit) Quota(window time.Duration) Quota {
 	c, acct := p.client, p.window.account
 	var ownSlots int64
@@ -47,7 +54,8 @@ func (p *Permit) Quota(window time.Duration) Quota {
 	return quota
 }
 
-// Quota returns the remaining allowance of an account, without quota periods.
+// Quota returns how much of an account's rate and concurrency limits remains. The result does not
+// cover the account's daily and monthly quotas.
 func (c *Client) Quota(account string, l Limits, window time.Duration) Quota {
 	acct := c.accounts.lockOrCreate(account, l)
 	defer acct.mu.Unlock()
@@ -68,8 +76,8 @@ func (acct *accountState) quotaLocked(now, window time.Duration, ownSlots int64)
 		Window:              window,
 		RefillTime:          time.Duration(float64(window) / float64(l.Rate) * float64(l.Burst)),
 	}
-	// The values above are estimates. If the cluster has just rejected tokens because of a limit,
-	// report that limit as exhausted.
+	// The values above are estimates. If the cluster has just rejected a request for tokens because
+	// of a limit, report that limit as exhausted.
 	if localTokens == 0 && now < acct.rejection.retryAt {
 		switch acct.rejection.reason {
 		case ReasonRate:

@@ -6,7 +6,8 @@ import (
 )
 
 // If a dead node's lease holds all of an account's tokens or slots, RetryAfter must last until that
-// lease expires. The short delay in which a live node would return the lease is not enough.
+// lease expires. The short RetryAfter that gives a live node time to return its lease is not
+// enough.
 func TestRetryAfterCoversDeadNodesLease(t *testing.T) {
 	for reason, l := range map[Reason]Limits{ReasonRate: {Rate: 1, Burst: 9, Concurrent: 9}, ReasonBurst: {Rate: 60, Burst: 1, Concurrent: 9},
 		ReasonConcurrency: {Rate: 60, Burst: 60, Concurrent: 1}} {
@@ -27,8 +28,8 @@ func TestRetryAfterCoversDeadNodesLease(t *testing.T) {
 	}
 }
 
-// The part of a batch that fits in the burst is accepted. The rest is rejected and consumes
-// nothing.
+// If a batch is larger than the burst limit, the messages that fit within the limit are accepted.
+// The remaining messages are rejected and consume no tokens.
 func TestScenario22BatchLargerThanTheBurst(t *testing.T) {
 	l := Limits{Rate: 50, Burst: 10, Concurrent: 2}
 	sim := newFaultFreeSimulation(t, l)
@@ -47,10 +48,10 @@ func TestScenario22BatchLargerThanTheBurst(t *testing.T) {
 	sim.expectWithinLimits(t, "a")
 }
 
-// Two nodes have spent most of an account's plan and hold some of the remaining tokens. If the
-// third node rejects a client, it must tell the client to retry within a second, and admit it then
-// with the tokens that the other nodes have returned. Only after that must the client wait for the
-// rate limit window.
+// Two nodes have spent most of an account's tokens and hold some of the rest. If the third node
+// rejects a client, it must tell the client to retry within a second. It must then admit the retry,
+// using the tokens that the other two nodes have returned. Only when those tokens are spent must
+// the client wait for the rate limit window.
 func TestRetryAfterIsShortWhileOtherNodesHoldTokens(t *testing.T) {
 	l := Limits{Rate: 600, Burst: 600, Concurrent: 100}
 	for _, used := range []int64{80, 90, 95, 98} {

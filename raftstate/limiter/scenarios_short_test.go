@@ -51,8 +51,8 @@ func (sim *simulation) replicatedLease(n *simNode) Lease {
 	return Lease{}
 }
 
-// localTokens returns the node's own count of its leased tokens for account "a": free, reserved,
-// and spent but not yet reported.
+// localTokens returns how many leased tokens the node believes it has for account "a". The count
+// includes free tokens, reserved tokens, and tokens that are spent but not yet reported.
 func (n *simNode) localTokens() int64 {
 	acct := n.client.accounts.byName["a"]
 	if acct == nil {
@@ -81,8 +81,9 @@ func TestScenario01NoDoubleBurstAtWindowBoundary(t *testing.T) {
 	sim.expectWithinLimits(t, "a")
 }
 
-// The leader crashes after it has granted tokens but before it responds. The next leader must give
-// the retried request the same response, so that the tokens are granted only once.
+// The leader crashes after it has granted tokens but before it responds. When the node retries its
+// request, the next leader must return the response that the old leader would have sent, so that
+// the tokens are granted only once.
 func TestScenario02LeaderKilledBetweenGrantAndResponse(t *testing.T) {
 	sim := newFaultFreeSimulation(t, scenarioLimits)
 	n, granted := sim.followers()[0], int64(0)
@@ -123,8 +124,9 @@ func TestScenario03LostResponseIsRetried(t *testing.T) {
 	sim.expectWithinLimits(t, "a")
 }
 
-// No other node gets a crashed node's tokens until its lease has expired. If the node restarts
-// first, its tokens count as spent from then on.
+// No other node gets a crashed node's tokens until the crashed node's lease has expired. If the
+// crashed node restarts before the lease expires, the tokens count as spent from the time of the
+// restart.
 func TestScenario04NodeCrashesWithAFullLease(t *testing.T) {
 	for name, restarts := range map[string]bool{"stays down": false, "restarts": true} {
 		t.Run(name, func(t *testing.T) {
@@ -197,8 +199,9 @@ func testPartitionedNodeSpendsLease(t *testing.T, heal bool) {
 	sim.expectWithinLimits(t, "a")
 }
 
-// The next leader's clock is an hour ahead or behind, but cluster time continues from the last
-// timestamp. As a negative control, a leader that uses its own clock must violate the limit.
+// The new leader's clock is an hour ahead or behind, but cluster time continues from the previous
+// leader's last timestamp. To show that the test can fail, it also runs with an injected bug: a
+// leader that uses its own clock must violate the rate limit.
 func TestScenario08NewLeaderClockSkewIsIgnored(t *testing.T) {
 	run := func(t *testing.T, skew time.Duration, b bug) error {
 		sim := newSimulation(t, 1, 3, map[string]Limits{"a": scenarioLimits}, fastNetwork, b)
@@ -239,10 +242,11 @@ func TestScenario08NewLeaderClockSkewIsIgnored(t *testing.T) {
 	}
 }
 
-// A node's usage report arrives only after its lease has expired. The tokens that it spent must
-// still count, and the tokens that it returns must not be granted twice.
+// A node's usage report arrives only after the node's lease has expired. The tokens that the node
+// spent must still count, and the unused tokens that the node gives back must not be granted twice.
 func TestScenario12ReportArrivesAfterLeaseExpiry(t *testing.T) {
-	l := Limits{Rate: 60, Burst: 120, Concurrent: 6} // so that Rate, not Burst, causes the rejection
+	// Burst is larger than Rate, so that Rate is the limit that causes the rejection.
+	l := Limits{Rate: 60, Burst: 120, Concurrent: 6}
 	sim := newFaultFreeSimulation(t, l)
 	n, other := sim.followers()[0], sim.followers()[1]
 	sim.awaitRequest(sim.send(n, "a", 12))
@@ -321,7 +325,8 @@ func TestScenario15HotAccountOnThreeNodes(t *testing.T) {
 	sim.expectWithinLimits(t, "a")
 }
 
-// A client that moves from node to node can use the rest of its plan on each node, and no more.
+// When a client moves from node to node, each node lets it use what remains of its plan's limit,
+// and no more.
 func TestScenario16ClientMovesFromNodeToNode(t *testing.T) {
 	sim := newFaultFreeSimulation(t, scenarioLimits)
 	sent := int64(0)
@@ -344,7 +349,8 @@ func TestScenario16ClientMovesFromNodeToNode(t *testing.T) {
 	sim.expectWithinLimits(t, "a")
 }
 
-// A crashed node's slots are freed when the node restarts, or when its requests must have ended.
+// A crashed node's concurrency slots are freed when the node restarts, or once so much time has
+// passed that its requests have certainly ended.
 func TestScenario17ConcurrencySlotHolderCrashes(t *testing.T) {
 	for name, restarts := range map[string]bool{"stays down": false, "restarts": true} {
 		t.Run(name, func(t *testing.T) {
@@ -373,9 +379,10 @@ func TestScenario17ConcurrencySlotHolderCrashes(t *testing.T) {
 	}
 }
 
-// Leases granted before a snapshot still count after it is restored, and the nodes continue to use
-// them. restoreSnapshot also compares the snapshot with a state that replayed the Raft log.
-func TestScenario18SnapshotAndRestoreAmidLeases(t *testing.T) {
+// Leases granted before a snapshot still count against the limits after the snapshot is restored,
+// and the nodes continue to use those leases. restoreSnapshot also compares the snapshot with a
+// state built by replaying the Raft log.
+func TestScenario18LeasesSurviveSnapshotAndRestore(t *testing.T) {
 	sim := newFaultFreeSimulation(t, scenarioLimits)
 	n := sim.nodes[0]
 	sim.awaitRequest(sim.send(n, "a", 10))

@@ -39,10 +39,11 @@ func (sim *simulation) acceptedBetween(account string, from, to time.Duration) (
 	return n
 }
 
-// A leader that is cut off from the cluster must grant nothing, not even to its own node. It keeps
-// appending lease requests to its Raft log, but they are never committed and get no response, while
-// a new leader continues from the earlier state. As a negative control, responding from the
-// uncommitted entries must violate the limit.
+// A leader that is cut off from the cluster must grant nothing, not even to its own node. The
+// isolated leader keeps appending lease requests to its Raft log, but they are never committed and
+// get no response. Meanwhile, a new leader continues from the earlier state. As a negative control,
+// the test also lets the isolated leader respond from its uncommitted entries, which must violate
+// the rate limit.
 func TestScenario07IsolatedLeaderGrantsNothing(t *testing.T) {
 	run := func(seed uint64, uncommitted bool) (*simulation, error) {
 		sim := newSimulation(t, seed, 3, map[string]Limits{"a": {Rate: 60, Burst: 60, Concurrent: 60}}, reliableNetwork, noBug)
@@ -50,7 +51,8 @@ func TestScenario07IsolatedLeaderGrantsNothing(t *testing.T) {
 		sim.runUntil(2 * time.Second)
 		isolated := sim.leader
 		if uncommitted {
-			// The old leader responds to its own node from uncommitted state.
+			// The isolated old leader answers the lease requests of its own node from uncommitted
+			// state.
 			isolated.uncommittedState = decodeState(encodeState(sim.state))
 		}
 		isolated.partition(20 * time.Second)
@@ -97,9 +99,9 @@ func TestScenario11AccountDeletedAndRecreated(t *testing.T) {
 	}
 }
 
-// All accounts send their first request within one second, on three nodes. Each is admitted once,
-// the lease requests are batched into few commands, and no state remains after the usage has
-// expired. Only the soak tests use the full number of accounts.
+// Many accounts send their first request within one second, on three nodes. Each request must be
+// admitted once, the lease requests must be batched into few Raft commands, and no state may remain
+// after the usage has expired. Only the soak tests use all 100,000 accounts.
 func TestScenario14HundredThousandColdAccounts(t *testing.T) {
 	accounts := testenv.Rounds(20_000, 100_000)
 	plans := make(map[string]Limits, accounts)
@@ -134,7 +136,8 @@ func TestScenario14HundredThousandColdAccounts(t *testing.T) {
 	}
 }
 
-// All nodes crash simultaneously and repeatedly, while all tokens are leased.
+// All nodes crash at the same moment, while all rate limit tokens are leased to them. This happens
+// repeatedly.
 func TestScenario19AllNodesRestart(t *testing.T) {
 	for seed := range uint64(5) {
 		sim := newSimulation(t, seed, 3, maps.Clone(simPlans), reliableNetwork, noBug)
@@ -155,8 +158,8 @@ func TestScenario19AllNodesRestart(t *testing.T) {
 	}
 }
 
-// A node that holds leases disappears permanently. Its leases count until they have certainly
-// expired, and then the other nodes get the whole plan.
+// A node that holds leases disappears permanently. Its leases count against the plan's limits until
+// they have certainly expired. After that, the other nodes can use the full limits.
 func TestScenario20NodeRemovedWhileItHoldsLeases(t *testing.T) {
 	for seed := range uint64(testenv.Rounds(2, 5)) {
 		l := Limits{Rate: 120, Burst: 120, Concurrent: 9}
@@ -190,10 +193,11 @@ func TestScenario20NodeRemovedWhileItHoldsLeases(t *testing.T) {
 	}
 }
 
-// A node is paused, with its clock still running, until its lease has expired and its tokens have
-// gone to other nodes. When it resumes, it must not spend the old lease. Messages that it was
-// writing to disk count from when they acquired their tokens. As a negative control, a node that
-// does spend its expired lease must violate the limit.
+// A node is paused until its lease has expired and its tokens have gone to other nodes. The node's
+// clock keeps running. After resuming, the node must not spend the expired lease. Messages that
+// were being written to disk during the pause count toward the limit from the time when they
+// acquired their tokens. As a negative control, a node that does spend its expired lease must
+// violate the limit.
 func TestScenario05NodePausedForLongerThanItsLease(t *testing.T) {
 	run := func(seed uint64, b bug) *simulation {
 		sim := newSimulation(t, seed, 3, map[string]Limits{"a": {Rate: 100, Burst: 100, Concurrent: 9}}, reliableNetwork, b)

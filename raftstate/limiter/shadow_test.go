@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// A client exceeds each limit of a plan in shadow mode. Nothing is rejected, and each message that
-// an enforced plan would have rejected is counted once.
+// A client exceeds each limit of a plan that is in shadow mode. No message is rejected. Each
+// message that would have been rejected outside shadow mode is counted exactly once.
 func TestScenario27ShadowModeCountsButNeverRejects(t *testing.T) {
 	l := Limits{Rate: 20, Burst: 8, Concurrent: 2, Shadow: true}
 	submit := func(client *Client, n int64) Permit {
@@ -45,7 +45,7 @@ func TestScenario27ShadowModeCountsButNeverRejects(t *testing.T) {
 				}
 				time.Sleep(25 * time.Minute)
 			}
-			p := submit(client, 1) // the first eight have left the window
+			p := submit(client, 1) // the first eight messages have left the rate limit window
 			p.Release()
 		}, 4},
 		"concurrent": {func(t *testing.T, client *Client) {
@@ -53,7 +53,7 @@ func TestScenario27ShadowModeCountsButNeverRejects(t *testing.T) {
 			for range 4 {
 				p := submit(client, 1)
 				permits = append(permits, p)
-				time.Sleep(time.Second) // let the node obtain its slots
+				time.Sleep(time.Second) // let the node lease its concurrency slots
 			}
 			for _, p := range permits {
 				p.Release()

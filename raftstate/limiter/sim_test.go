@@ -18,29 +18,33 @@ import (
 // order of the simulation's own exact clock ("true time"); each node's clock may drift from it. All
 // randomness comes from one seed, so the same seed gives the same run.
 
-// faults configures fault injection. A float64 is a probability per message, and a duration is the
-// mean time between faults, unless stated otherwise. 0 means never.
+// faults configures fault injection. Unless a field says otherwise, a float64 field is a
+// probability per network message, and a time.Duration field is the mean time between faults. A
+// zero value disables the fault.
 type faults struct {
-	lost, duplicated float64       // probabilities per network message, in each direction
-	delay            time.Duration // the maximum network delay
-	lateDuplicate    float64       // probability that a duplicate is delayed by up to 10 s
-	elections        time.Duration
-	crashes          time.Duration
-	shutdowns        time.Duration // graceful shutdowns
-	diskLosses       time.Duration // each disk loss also crashes the node
-	pauses           time.Duration
-	partitions       time.Duration
-	planChanges      time.Duration
-	drift            float64 // clocks run at 1 ± drift
-	rejectedLater    float64 // probability that an admitted message fails afterward
-	localFallback    bool    // not a fault: without quorum, nodes enforce limits locally
+	lost, duplicated       float64       // probabilities per network message, in each direction
+	delay                  time.Duration // the maximum network delay
+	lateDuplicate          float64       // probability that a duplicate is delayed by up to 10 s
+	elections              time.Duration
+	crashes                time.Duration
+	shutdowns              time.Duration // mean time between graceful shutdowns
+	diskLosses             time.Duration // each disk loss also crashes the node
+	pauses                 time.Duration
+	partitions             time.Duration
+	planChanges            time.Duration
+	drift                  float64 // clocks run at 1 ± drift
+	rejectedAfterAdmission float64 // probability that a message is rejected after the limiter has admitted it
+	// localFallback makes the nodes enforce limits locally while there is no quorum. It is a
+	// setting rather than a fault.
+	localFallback bool
 }
 
 const (
-	simWindow         = 10 * time.Second
-	maxElectionTime   = 3 * time.Second
-	maxReplicationLag = 60 * time.Millisecond // until a node has applied a committed command
-	quorumLossTimeout = 10 * time.Second      // how long a node waits for a leader
+	simWindow       = 10 * time.Second
+	maxElectionTime = 3 * time.Second
+	// maxReplicationLag is the longest time that a node takes to apply a committed command.
+	maxReplicationLag = 60 * time.Millisecond
+	quorumLossTimeout = 10 * time.Second // how long a node waits for a leader
 )
 
 // simulation is a simulated cluster with its network and clients, and a record of what it has
@@ -56,10 +60,13 @@ type simulation struct {
 	eventSeq uint64
 	steps    int
 
-	window          time.Duration // the rate limit window of all plans
-	state           *State
-	replayedState   *State                  // the state of a node that has never restored a snapshot
-	plans           map[string][]Limits     // every version, oldest first; zero Limits means deleted
+	window time.Duration // the rate limit window of all plans
+	state  *State
+	// replayedState is the state of a node that has applied every command itself and never restored
+	// a snapshot.
+	replayedState *State
+	// All versions of each plan, oldest first; a zero Limits means that the plan was deleted.
+	plans           map[string][]Limits
 	changedAccounts []string                // accounts with more than one plan version
 	planChanges     map[string][]planChange // when each version took effect
 	leader          *simNode                // nil if there is no leader
@@ -75,7 +82,9 @@ type simulation struct {
 	stored      map[string]int64 // storage units of accepted requests, by date in Berlin
 	faultCounts map[string]int   // how often each fault has had an effect
 
-	dropNext map[string]int // how many of the next "request" and "response" messages to drop
+	// dropNext maps "request" and "response" to the number of upcoming network messages of that
+	// kind to drop.
+	dropNext map[string]int
 	// onApply, if it is not nil, is called after each batch of commands has been applied.
 	onApply func(batch []proposal, responses []Response)
 }
@@ -145,7 +154,7 @@ func (sim *simulation) setWindow(window time.Duration) {
 	sim.replayedState.SetWindow(0, window.Milliseconds())
 }
 
-// addNode adds a node and starts its process.
+// addNode adds a node to the simulation and starts the node's simulated process.
 func (sim *simulation) addNode(id uint16) *simNode {
 	n := &simNode{sim: sim, id: id, clockRate: 1 + sim.faults.drift*(2*sim.rng.Float64()-1), newestPlan: map[string]int{}, activePlan: map[string]int{}}
 	sim.nodes = append(sim.nodes, n)
@@ -234,8 +243,8 @@ func (sim *simulation) deposeLeader() {
 	}
 }
 
-// electLeader elects a new leader, which restores the state from a snapshot and continues cluster
-// time from the last timestamp.
+// electLeader elects a new leader. The new leader restores the state from a snapshot, and its
+// cluster clock resumes from the last timestamp.
 func (sim *simulation) electLeader() {
 	var candidates []*simNode
 	for _, n := range sim.nodes {
@@ -256,8 +265,9 @@ func (sim *simulation) electLeader() {
 	sim.leader.clock.Reset(stamp, sim.term)
 }
 
-// restoreSnapshot replaces the state with a snapshot of itself. It panics unless the snapshot
-// equals the state of a node that has applied the whole Raft log.
+// restoreSnapshot saves the simulation's state as a snapshot and restores the state from that
+// snapshot. It panics unless the snapshot equals the state of a node that has applied the whole
+// Raft log.
 func (sim *simulation) restoreSnapshot() {
 	saved := encodeState(sim.state)
 	if replayed := encodeState(sim.replayedState); sim.bug == noBug && !bytes.Equal(saved, replayed) {
@@ -311,8 +321,8 @@ func (sim *simulation) changePlan(account string, l Limits) {
 	}
 }
 
-// generateLoad sends an endless stream of requests for an account, each to the node that pick
-// returns, with a mean interval of gap.
+// generateLoad sends an endless stream of requests for an account. Each request goes to the node
+// that pick returns. The mean interval between requests is gap.
 func (sim *simulation) generateLoad(account string, pick func() *simNode, gap time.Duration) {
 	sim.schedule(time.Duration(sim.rng.ExpFloat64()*float64(gap)), nil, func() {
 		n := pick()
@@ -321,7 +331,7 @@ func (sim *simulation) generateLoad(account string, pick func() *simNode, gap ti
 	})
 }
 
-// send sends a node one request with the given number of messages.
+// send sends one request to node n. The request contains the given number of messages.
 func (sim *simulation) send(n *simNode, account string, messages int64) *request {
 	r := &request{account: account, size: messages, duration: time.Millisecond}
 	sim.schedule(0, n, func() { n.serve(r) })
@@ -365,8 +375,8 @@ func (sim *simulation) submitToLeader(p proposal) {
 	}
 }
 
-// propose makes the leader timestamp the queued requests and the cluster commit them. If the leader
-// is lost before it responds, the requests may or may not have been applied.
+// propose simulates the leader timestamping the queued requests and the cluster committing them. If
+// the leader is lost before it responds, the requests may or may not have been applied.
 func (sim *simulation) propose(term uint64) {
 	if sim.leader == nil || sim.term != term {
 		return

@@ -22,9 +22,9 @@ const (
 	bugForgetUsageOnQuorumLoss bug = "a node without quorum forgets what it accepted before"
 )
 
-// randomlyDetectableBugs are the bugs that a simulation with allFaults exposes. Each of the other
-// bugs needs a specific situation, and serves as the negative control in the test of that
-// situation.
+// randomlyDetectableBugs are the deliberate bugs that a random simulation with allFaults exposes.
+// Every other bug shows only in a specific situation, and serves as the negative control in the
+// test for that situation.
 var randomlyDetectableBugs = []bug{bugClockAhead, bugGrantAppliedTwice, bugUnderreport, bugForgetCrashedLease, bugShortWindow, bugExtraSlot,
 	bugRefillWhileLeased,
 	bugLateRequest, bugLeaseSurvivesLowering, bugUndividedPlan}
@@ -46,13 +46,14 @@ func (sim *simulation) injectRequestBug(req *Request) {
 		if s := sim.state.Sessions[req.Node]; s != nil && s.Number == req.Session && req.Seq > 0 && req.Seq < s.LastResponse.Seq {
 			newest := s.LastResponse.Seq
 			s.LastResponse.Seq = req.Seq - 1
-			sim.state.Apply(sim.state.Now, withAllReachable(*req), sim.currentLimits)
+			sim.state.Apply(sim.state.Now, withAllNodesReachable(*req), sim.currentLimits)
 			s.LastResponse.Seq = newest
 		}
 	}
 }
 
-// injectStateBug injects bugs into the state that a command leaves behind.
+// injectStateBug modifies the replicated state after req has been applied, if the simulation
+// injects bugRefillWhileLeased.
 func (sim *simulation) injectStateBug(req *Request) {
 	if sim.bug != bugRefillWhileLeased {
 		return
@@ -88,7 +89,8 @@ func (n *simNode) injectResponseBug(req *Request, resp *Response) {
 	}
 }
 
-// shareCount returns the number of shares into which the node divides plans without quorum.
+// shareCount returns the number of shares into which the node divides each plan's limits while the
+// cluster has no quorum.
 func (n *simNode) shareCount() int64 {
 	if n.sim.bug == bugUndividedPlan {
 		return 1
@@ -99,7 +101,7 @@ func (n *simNode) shareCount() int64 {
 // updatePlan passes an account's new limits to the node's Client.
 func (n *simNode) updatePlan(account string, l Limits) {
 	if acct := n.client.accounts.byName[account]; acct != nil && n.sim.bug == bugLeaseSurvivesLowering {
-		acct.limits = l // hide the change from UpdatePlans
+		acct.limits = l // Inject the bug: set the limits early, so that UpdatePlans sees no change.
 	}
 	n.client.UpdatePlans(func(a string) (Limits, bool) { return l, a == account })
 }

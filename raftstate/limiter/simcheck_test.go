@@ -23,11 +23,11 @@ type process struct {
 	incarnation int
 }
 
-// applicableLimits returns the limits to check a node against, given the newest version of the
-// account's plan that the node has seen. These are the highest limits of that version and all later
-// ones: a node must enforce a lowered plan once it has seen it, but may spend its earlier lease
-// until then. Versions that delete the account are skipped, because a deletion does not affect
-// requests in flight.
+// applicableLimits returns the limits that a node must obey. planVersion is the newest version of
+// the account's plan that the node has seen. The result holds the highest limits among that version
+// and all later versions. A node must enforce a lowered plan once it has seen that plan, but until
+// then it may spend its earlier lease. Versions that delete the account are skipped, because a
+// deletion does not affect requests in flight.
 func (sim *simulation) applicableLimits(account string, planVersion int) Limits {
 	plans := sim.plans[account]
 	for planVersion > 0 && plans[planVersion] == (Limits{}) {
@@ -44,13 +44,13 @@ func maxLimits(a, b Limits) Limits {
 	return Limits{Rate: max(a.Rate, b.Rate), Burst: max(a.Burst, b.Burst), Concurrent: max(a.Concurrent, b.Concurrent)}
 }
 
-// checkLimits returns the first violation of any limit in the simulation so far. Using exact
-// simulation time, it checks the sliding window at every start point, replays the token bucket, and
-// counts the requests in flight at every moment.
+// checkLimits returns the first violation of any limit in the simulation so far. It uses the
+// simulation's exact clock. It checks the sliding window at every start point, replays the token
+// bucket, and counts the requests in flight at every moment.
 //
-// Messages admitted with the cluster's leases must stay within the plan, and messages that a node
-// admitted without quorum must stay within the node's share. So no window has more than the plan,
-// plus one share for each node that was without quorum.
+// The messages admitted with the cluster's leases must stay within the plan's limit. The messages
+// that a node admitted without a quorum must stay within that node's share of the limit. A window
+// may therefore contain at most the plan's limit, plus one share for each node that had no quorum.
 func (sim *simulation) checkLimits() error {
 	for account, accepted := range sim.accepted {
 		slices.SortStableFunc(accepted, func(a, b acceptance) int { return cmp.Compare(a.at, b.at) })
@@ -74,10 +74,10 @@ func (sim *simulation) checkLimits() error {
 	return nil
 }
 
-// checkLocalShares verifies that a node without quorum stays within its share of the plan. Whenever
-// a process admits a message without quorum, all of its messages in the window count, including
-// those admitted earlier with the cluster's leases. Across restarts, a node may exceed its share of
-// Rate by its share of Burst.
+// checkLocalShares verifies that a node without quorum stays within its share of the plan. The
+// check runs for each message that a process admits without quorum. It counts all messages that the
+// process admitted in the rate window, including those admitted earlier under a lease from the
+// cluster. Across restarts, a node may admit its share of Rate plus its share of Burst.
 //
 // The check uses admission times, because a message may reach the disk after the node has regained
 // quorum.
@@ -91,7 +91,8 @@ func (sim *simulation) checkLocalShares(account string, accepted []acceptance) e
 			a.limits.Rate += share.Burst
 			nodes[a.process.node] = append(nodes[a.process.node], a)
 		} else {
-			a.limits.Rate = math.MaxInt64 // admitted by the cluster, so checked separately
+			// The cluster granted the tokens for this message, so the rate is checked elsewhere.
+			a.limits.Rate = math.MaxInt64
 			processes[a.process] = append(processes[a.process], a)
 		}
 	}
@@ -158,8 +159,8 @@ func (sim *simulation) checkBucket(account string, accepted []acceptance) error 
 }
 
 // checkConcurrency verifies that no request was admitted beyond the concurrency limit. A request
-// counts as in flight for at most LeaseDuration. It lasts longer only if its process was paused,
-// and by then the cluster has given its slot to another node.
+// counts as in flight for at most LeaseDuration. A request can take longer only if its process was
+// paused, and by then the cluster has given the request's slot to another node.
 func (sim *simulation) checkConcurrency(account string, requests []*request) error {
 	type edge struct {
 		at    time.Duration

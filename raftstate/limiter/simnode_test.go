@@ -12,9 +12,9 @@ type simNode struct {
 	sim       *simulation
 	id        uint16
 	clockRate float64       // the speed of the node's clock; 1 means no drift
-	skew      time.Duration // the offset of the clock that the node uses as leader
+	skew      time.Duration // offset of the clock that the node uses while it is the leader
 
-	incarnation int // identifies the current process
+	incarnation int // identifies the node's current simulated process
 	up          bool
 	startedAt   time.Duration
 	clock       *Clock
@@ -38,7 +38,7 @@ type simNode struct {
 	tasks          []*task
 	main           *task // runs Client.Run
 	running        *task
-	mainHasRun     bool // the main task has run since the listeners were last checked
+	mainTaskHasRun bool // the main task has run since the listeners were last checked
 	listeners      []listener
 	spareListeners []listener
 	inFlight       []*request
@@ -71,8 +71,8 @@ func (n *simNode) start() {
 	})
 }
 
-// leaseSource implements Config.Source. It switches to local leases when the node has had no leader
-// for quorumLossTimeout.
+// leaseSource implements Config.Source. It switches to local leases once the node has been unable
+// to reach a leader for quorumLossTimeout.
 func (n *simNode) leaseSource() LeaseSource {
 	switch missing := n.sim.leader == nil || n.partitionedUntil > n.sim.now; {
 	case !missing || !n.sim.faults.localFallback:
@@ -93,14 +93,15 @@ func (n *simNode) leaseSource() LeaseSource {
 	return SourceLocal
 }
 
-// currentLimits is the LimitsFunc for the plan versions that the node uses.
+// currentLimits is the node's LimitsFunc. It returns the limits from the version of the account's
+// plan that is active on this node.
 func (n *simNode) currentLimits(account string) (Limits, bool) {
 	l := n.sim.plans[account][n.activePlan[account]]
 	return l, l != Limits{}
 }
 
-// crash kills the process and schedules a restart. Messages that were being written may have
-// reached the disk.
+// crash kills the simulated process and schedules a restart. Messages that were being written at
+// that moment may or may not have reached the disk.
 func (n *simNode) crash() {
 	if !n.up {
 		return
@@ -139,8 +140,8 @@ func (n *simNode) terminate() {
 	}
 }
 
-// shutDown restarts the process gracefully: requests get a second to finish, and then Run gets a
-// second to return the node's leases.
+// shutDown simulates a graceful restart of the node's process. Requests get one second to finish,
+// and then Run gets one second to return the node's leases.
 func (n *simNode) shutDown() {
 	if !n.up {
 		return
@@ -222,9 +223,9 @@ func (n *simNode) Exchange(_ context.Context, req *Request) (*Response, error) {
 	return resp, nil
 }
 
-// transmit carries a request to the leader and the response back, subject to network faults. If a
-// message is lost, the node may notice a broken connection, in which case onResponse is called with
-// nil.
+// transmit carries a request to the leader and the response back, subject to network faults. If the
+// request or the response is lost, the node may see a broken connection. onResponse is then called
+// with nil.
 func (n *simNode) transmit(req *Request, onResponse func(*Response)) {
 	sim, incarnation := n.sim, n.incarnation
 	drop := func(kind string) {
@@ -248,7 +249,7 @@ func (n *simNode) transmit(req *Request, onResponse func(*Response)) {
 		}
 		if n.partitionedUntil > sim.now {
 			if n.uncommittedState != nil {
-				resp, _ := n.uncommittedState.Apply(sim.now.Milliseconds(), withAllReachable(*req), sim.currentLimits)
+				resp, _ := n.uncommittedState.Apply(sim.now.Milliseconds(), withAllNodesReachable(*req), sim.currentLimits)
 				sim.schedule(delay, n, func() { onResponse(&resp) })
 			}
 			continue
@@ -294,7 +295,8 @@ type request struct {
 	done                bool
 }
 
-// decision returns the last Decision for the request.
+// decision returns the Decision of Admit if Admit rejected the request, and otherwise the Decision
+// of AcquireTokens.
 func (r *request) decision() Decision {
 	if r.admitDecision.Reason != Allowed {
 		return r.admitDecision
@@ -337,7 +339,9 @@ func (n *simNode) serve(r *request) {
 				r.acquired, r.tokenDecision = 0, decision
 			}
 		}
-		if r.size == 1 { // a batch may have acquired some tokens under the earlier plan
+		// Update the plan version only for a single message. A batch may have acquired some of its
+		// tokens under the earlier plan.
+		if r.size == 1 {
 			r.planVersion = n.newestPlan[r.account]
 		}
 		r.reserved, r.acquiredAt, r.incarnation, r.acquiredLocally = r.acquired, sim.now, n.incarnation, n.client.Source() == SourceLocal
@@ -351,7 +355,7 @@ func (n *simNode) serve(r *request) {
 		r.reserved = 0
 		if r.acquired > 0 {
 			counted := r.acquired
-			if sim.chance(sim.faults.rejectedLater) {
+			if sim.chance(sim.faults.rejectedAfterAdmission) {
 				counted = sim.rng.Int64N(r.acquired)
 			}
 			n.recordAccepted(r, counted)
@@ -375,9 +379,9 @@ func (n *simNode) finishRequest(r *request) {
 	}
 }
 
-// recordAccepted records messages as accepted now, when they reach the disk. If the process was
-// paused for a long time after they acquired their tokens, they count from that earlier time
-// instead.
+// recordAccepted records the acceptance of the given number of messages from r. The time of
+// acceptance is normally now, when the messages reach the disk. If the process was paused for a
+// long time after r acquired its tokens, the time of acceptance is r.acquiredAt instead.
 func (n *simNode) recordAccepted(r *request, messages int64) {
 	at := n.sim.now
 	if at-r.acquiredAt > LeaseDuration-localLeaseDuration {

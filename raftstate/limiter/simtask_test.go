@@ -6,9 +6,9 @@ import (
 	"time"
 )
 
-// task is a goroutine of a simulated process, implemented as a coroutine. It runs real code, and
-// nothing else in the simulation runs until it waits. The simulation resumes the task when its
-// timeout or its signal arrives.
+// task is a goroutine of a simulated process, implemented as a coroutine. A task runs production
+// code. While a task runs, the rest of the simulation is suspended. Once the task waits, the
+// simulation continues, and resumes the task when the awaited timeout or signal arrives.
 type task struct {
 	node       *simNode
 	run        func()
@@ -17,14 +17,14 @@ type task struct {
 	stop       func()
 	yield      func(waitCondition) bool
 	waitingFor waitCondition
-	waitSeq    int // numbers the task's waits, so that a stale wakeup is ignored
+	waitSeq    int // waitSeq identifies the task's current wait, so that a wakeup meant for an earlier wait is ignored.
 	wokenBy    wakeReason
 }
 
 // waitCondition is what a task waits for.
 type waitCondition struct {
 	ctx           context.Context
-	timeout       time.Duration // by the node's clock
+	timeout       time.Duration // measured on the simulated node's clock
 	first, second <-chan struct{}
 }
 
@@ -65,7 +65,8 @@ func (n *simNode) newTask(run func()) *task {
 	return t
 }
 
-// wait replaces Client.wait in a simulated process.
+// wait is the simulation's substitute for Client.wait. It suspends the node's running task until
+// the task is woken, and returns the reason.
 func (n *simNode) wait(ctx context.Context, d time.Duration, first, second <-chan struct{}) wakeReason {
 	t := n.running
 	if !t.yield(waitCondition{ctx, d, first, second}) {
@@ -84,7 +85,7 @@ func (n *simNode) resumeTask(t *task, reason wakeReason) {
 	n.running = t
 	t.waitingFor, _ = t.resume()
 	n.running = nil
-	n.mainHasRun = n.mainHasRun || t == n.main
+	n.mainTaskHasRun = n.mainTaskHasRun || t == n.main
 	if t.waitingFor.ctx == nil { // the task has finished
 		last := n.tasks[len(n.tasks)-1]
 		n.tasks[t.index], last.index = last, t.index
@@ -121,17 +122,18 @@ func (w *waitCondition) isSignaled() (reason wakeReason, signaled bool) {
 	return wokenByTimeout, w.ctx.Err() != nil
 }
 
-// wakeSignaledTasks resumes tasks whose channels have been signaled, until none is left. It checks
-// the listeners only after the main task (Client.Run) has run, because only that task signals them.
+// wakeSignaledTasks resumes tasks whose channels have been signaled, until no such task is left.
+// The tasks in n.listeners are checked only after the main task (Client.Run) has run, because only
+// the main task signals their channels.
 func (n *simNode) wakeSignaledTasks() {
 	for n.main != nil {
 		if reason, signaled := n.main.waitingFor.isSignaled(); signaled {
 			n.resumeTask(n.main, reason)
 		}
-		if !n.mainHasRun {
+		if !n.mainTaskHasRun {
 			return
 		}
-		n.mainHasRun = false
+		n.mainTaskHasRun = false
 		waiting := n.listeners
 		n.listeners = n.spareListeners[:0]
 		for _, l := range waiting {

@@ -14,7 +14,7 @@ import (
 var allFaults = faults{lost: 0.02, duplicated: 0.1, delay: 20 * time.Millisecond, lateDuplicate: 0.3, elections: 40 * time.Second,
 	crashes:   50 * time.Second,
 	shutdowns: 100 * time.Second, diskLosses: 150 * time.Second, pauses: 60 * time.Second, partitions: 90 * time.Second,
-	planChanges: 30 * time.Second, drift: 0.001, rejectedLater: 0.05, localFallback: true}
+	planChanges: 30 * time.Second, drift: 0.001, rejectedAfterAdmission: 0.05, localFallback: true}
 
 var simPlans = map[string]Limits{
 	"hot":      {Rate: 200, Burst: 40, Concurrent: 20},
@@ -88,7 +88,7 @@ func TestSimulationIsDeterministic(t *testing.T) {
 // bug.
 func TestCheckerDetectsInjectedBugs(t *testing.T) {
 	const length = 3 * time.Minute
-	controlled := map[uint64]bool{} // seeds that have run without a bug
+	controlled := map[uint64]bool{} // seeds for which the control run, with no injected bug, has been done
 	for _, b := range randomlyDetectableBugs {
 		t.Run(string(b), func(t *testing.T) {
 			for seed := range uint64(20) {
@@ -111,7 +111,8 @@ func TestCheckerDetectsInjectedBugs(t *testing.T) {
 	}
 }
 
-// A client that sends more than its plan allows gets nearly all of the plan.
+// If a client sends more than its plan allows, nearly as many messages as the plan allows are still
+// accepted.
 func TestOverloadingClientGetsNearlyItsWholePlan(t *testing.T) {
 	for name, test := range map[string]struct {
 		pick func(sim *simulation) *simNode

@@ -15,7 +15,7 @@ type LimitsFunc func(account string) (Limits, bool)
 // writer.
 type State struct {
 	Now          int64 `json:"now"`    // cluster time of the last command, ms; never decreases
-	WindowMillis int64 `json:"window"` // see SetWindow
+	WindowMillis int64 `json:"window"` // length of the rate limit window; see SetWindow
 
 	Usages    map[string]*accountUsage `json:"usages"` // by account
 	Sessions  map[uint16]*session      `json:"sessions"`
@@ -42,8 +42,9 @@ func NewState() *State {
 	}
 }
 
-// Clone returns a copy for a snapshot, which can be encoded while s changes. Clone blocks all
-// commands, so it does not copy the usages; copyOnWrite copies each usage before its next change.
+// Clone returns a copy of s for a snapshot. The copy can be encoded while s changes. No Raft
+// command is applied while Clone runs, so to stay fast it shares the accountUsage values with s.
+// copyOnWrite copies each of those values before the value is next changed.
 func (s *State) Clone() *State {
 	s.cloneGeneration++
 	c := *s
@@ -56,8 +57,8 @@ func (s *State) Clone() *State {
 	return &c
 }
 
-// copyOnWrite returns the account's usage for modification. If a clone shares u, it first replaces
-// u with a copy.
+// copyOnWrite returns a version of u, the account's usage, that the caller may modify. If u is
+// shared with a clone of s, copyOnWrite first replaces u in s with a copy.
 func (s *State) copyOnWrite(account string, u *accountUsage) *accountUsage {
 	if u.cloneGeneration != s.cloneGeneration {
 		u = new(*u)
@@ -69,9 +70,9 @@ func (s *State) copyOnWrite(account string, u *accountUsage) *accountUsage {
 	return u
 }
 
-// SetWindow changes the rate limit window, which is in milliseconds and must be at least 1. Tokens
-// spent earlier count toward the new window. Lengthening the window does not bring back tokens that
-// have already left the shorter window.
+// SetWindow changes the length of the rate limit window. The length is in milliseconds and must be
+// at least 1. Tokens that were spent earlier count toward the new window. However, tokens that have
+// already aged out of the old window do not count again if the new window is longer.
 func (s *State) SetWindow(stamp, window int64) {
 	s.Now = max(s.Now, stamp)
 	if window == s.WindowMillis {
@@ -94,9 +95,9 @@ func (s *State) windowFor(l Limits) int64 { return cmp.Or(l.WindowMillis, s.Wind
 
 // Apply applies a lease request. stamp is the leader's cluster time in milliseconds.
 //
-// reclaim is the sorted list of accounts for which the requesting node got too few tokens or slots
-// because other nodes hold them. Those nodes should return what they do not use: see
-// Client.Reclaim.
+// The result reclaim is the sorted list of accounts for which the requesting node got too few
+// tokens or slots because they are leased to other nodes. Those other nodes should give back the
+// tokens and slots that they are not using. See Client.Reclaim.
 func (s *State) Apply(
 	stamp int64, req *Request, limitsOf LimitsFunc,
 ) (resp Response, reclaim []string) {
@@ -154,8 +155,8 @@ func (s *State) applyRequest(req *Request, limitsOf LimitsFunc) (resp Response, 
 	return resp, reclaim
 }
 
-// openSession starts a node's next session. The process of the previous session is assumed dead,
-// and its leased tokens count as spent.
+// openSession starts a node's next session. The process that had the previous session is assumed to
+// be dead, and the tokens leased to that process count as spent.
 func (s *State) openSession(sess *session, req *Request) {
 	if req.Session != sess.Number+1 {
 		return
@@ -163,8 +164,9 @@ func (s *State) openSession(sess *session, req *Request) {
 	*sess = session{Number: req.Session, Nonce: req.Nonce}
 	for account, u := range s.Usages {
 		u = s.copyOnWrite(account, u)
-		// Refill the token bucket before releasing the lease. Otherwise the room that the lease's
-		// tokens took up in the bucket would be refilled retroactively.
+		// Refill the token bucket before releasing the lease. Leased tokens count against the
+		// bucket's capacity, so in the opposite order the bucket would be refilled as if the lease
+		// had never existed.
 		u.advance(s.Now, s.windowFor(u.Limits), u.Limits)
 		u.releaseLease(req.Node, s.Now, s.windowFor(u.Limits))
 	}
@@ -206,9 +208,9 @@ func (s *State) applyReport(
 }
 
 // extendLease grants a node what its report asks for, as far as the limits allow. It grants
-// concurrency slots first, then tokens for waiting callers, and then tokens to prefetch.
-// Prefetching is limited to an equal share of the available tokens for each reachable node.
-// contended reports whether the node got too little because other nodes hold the rest.
+// concurrency slots first, then tokens for waiting callers, and then tokens to prefetch. A node may
+// prefetch at most the available tokens divided by the number of reachable nodes. contended reports
+// whether the node got less than it needs because other nodes hold the rest.
 func (s *State) extendLease(
 	u *accountUsage, lease *Lease, report *Report, l Limits, g *Grant,
 ) (contended bool) {
@@ -221,8 +223,8 @@ func (s *State) extendLease(
 	free := max(0, min(l.Rate-u.countedTokens(s.Now, window), u.BucketLevel/window))
 	immediate := min(report.Needed, free)
 	contended = contended || immediate < report.Needed && u.outstandingTokens(s.Now) > lease.Tokens
-	// Grant tokens only if the node can run a request. Without a concurrency slot it could not use
-	// them, and another node may need them.
+	// Grant tokens only if the node can run a request. A node without a concurrency slot could not
+	// use the tokens, and another node may need them.
 	if l.Shadow || report.InFlight > 0 || min(lease.Slots, availableSlots) > 0 {
 		unreserved := lease.Tokens - min(report.Reserved, lease.Tokens)
 		prefetch := max(0, report.Prefetch-unreserved)
@@ -249,7 +251,8 @@ func (s *State) usageForUpdate(account string, l Limits) *accountUsage {
 // sweepIntervalMillis is the minimum cluster time between sweeps for idle accounts.
 const sweepIntervalMillis = 10_000
 
-// sweepIdle deletes the usage of accounts that have no counted tokens, no leases and a full bucket.
+// sweepIdle deletes the usage records of idle accounts. An account is idle if no spent tokens still
+// count against its limit, it has no leases, and its token bucket is full.
 func (s *State) sweepIdle() {
 	if s.Now-s.LastSweep >= sweepIntervalMillis {
 		s.LastSweep = s.Now
@@ -260,8 +263,9 @@ func (s *State) sweepIdle() {
 }
 
 // ExpiredLeases lists, in ascending order, the accounts for which the given node let a lease
-// expire. It ignores leases that expired at or before the cluster time in the argument after. A
-// healthy node that can reach the cluster renews or returns every lease before it expires.
+// expire. The argument after is a cluster time; leases that expired at or before that time are
+// ignored. A healthy node that can reach the cluster renews or returns every lease before it
+// expires.
 func (s *State) ExpiredLeases(node uint16, after int64) (accounts []string) {
 	for account, u := range s.Usages {
 		i, found := u.findLease(node)

@@ -40,7 +40,7 @@ func checksumAfterFixedCommands(t *testing.T) string {
 		sessions[node]++
 		held[node] = [accounts]int64{}
 		req := Request{Node: uint16(node), Session: sessions[node]}
-		s.Apply(now, withAllReachable(req), plans)
+		s.Apply(now, withAllNodesReachable(req), plans)
 	}
 	for node := 1; node <= 3; node++ {
 		start(node)
@@ -58,7 +58,7 @@ func checksumAfterFixedCommands(t *testing.T) string {
 			InFlight: rng.Int64N(3)}
 		report.WantedSlots = report.InFlight + rng.Int64N(3)
 		req := Request{Node: uint16(node), Session: sessions[node], Seq: uint64(step + 1), Reports: []Report{report}}
-		resp, _ := s.Apply(now, withAllReachable(req), plans)
+		resp, _ := s.Apply(now, withAllNodesReachable(req), plans)
 		*h += resp.Grants[0].Tokens
 	}
 	for _, n := range s.Sessions {
@@ -72,8 +72,8 @@ func checksumAfterFixedCommands(t *testing.T) string {
 	return hex.EncodeToString(sum[:8])
 }
 
-// withAllReachable returns req as the leader of three reachable nodes would propose it.
-func withAllReachable(req Request) *Request {
+// withAllNodesReachable returns req as the leader of three reachable nodes would propose it.
+func withAllNodesReachable(req Request) *Request {
 	req.ReachableNodes = []uint16{1, 2, 3}
 	return &req
 }

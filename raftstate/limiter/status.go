@@ -7,11 +7,11 @@ import (
 
 // Usage summarizes an account's usage and the leases of each node.
 type Usage struct {
-	Spent       int64 // tokens reported as spent in the window
+	Spent       int64 // tokens that nodes have reported as spent in the rate limit window
 	Held        int64 // leased tokens, including those spent but not yet reported
 	BucketLevel int64 // tokens in the bucket
-	Slots       int64 // leased slots
-	Now         int64 // cluster time of the last command, ms
+	Slots       int64 // concurrency slots leased to nodes
+	Now         int64 // cluster time of the last Raft command, in milliseconds
 	Leases      []Lease
 }
 
@@ -65,7 +65,7 @@ const (
 // Status is the state of a node's limiter, as shown to operators.
 type Status struct {
 	Mode              string        `json:"mode"`
-	Leases            uint64        `json:"leases"` // accounts tracked on this node
+	Leases            uint64        `json:"leases"` // number of accounts that this node tracks
 	CommandsPerSecond float64       `json:"commands_per_second"`
 	Rejected          uint64        `json:"limited"`      // rejections since the node started
 	TopAccounts       []AccountRate `json:"top_accounts"` // busiest first
@@ -82,8 +82,8 @@ func (c *Client) Status() (status Status) {
 	return status
 }
 
-// AccountRate is the traffic of a busy account. TopAccounts leaves Plan and Limit for the caller to
-// fill in.
+// AccountRate describes the traffic of one account in the result of TopAccounts. TopAccounts does
+// not set Plan and Limit; its caller fills them in.
 type AccountRate struct {
 	Account  string `json:"account"`
 	Plan     string `json:"plan"`
@@ -97,7 +97,7 @@ func (s *State) TopAccounts(n int) []AccountRate {
 	for account, u := range s.Usages {
 		if u.Limits.WindowMillis > 0 ||
 			len(top) == n && (n == 0 || u.TotalSpent < top[n-1].Messages) {
-			continue // this cheap check skips nearly all accounts
+			continue // This cheap check skips nearly all accounts, which avoids the work below.
 		}
 		candidate := AccountRate{Account: account, Messages: u.TotalSpent}
 		i, _ := slices.BinarySearchFunc(top, candidate, func(x, y AccountRate) int {

@@ -10,40 +10,43 @@ type accountUsage struct {
 	Spent      []subWindow `json:"spent,omitempty"` // sorted by End
 	TotalSpent int64       `json:"total,omitzero"`  // the sum of Spent
 
-	// BucketLevel is the content of the token bucket, multiplied by the window length in ms. That
-	// scale keeps the arithmetic in integers: the level grows by exactly Rate per millisecond.
-	// Leased tokens and the tokens in the bucket never add up to more than Burst.
+	// BucketLevel is the number of tokens in the token bucket, multiplied by the window length in
+	// ms. That scale keeps the arithmetic in integers: the level grows by exactly Rate per
+	// millisecond. Leased tokens and the tokens in the bucket never add up to more than Burst.
 	BucketLevel int64  `json:"level"`
 	RefilledAt  int64  `json:"refilled_at"` // when the bucket was last refilled
 	Limits      Limits `json:"limits"`      // the limits in effect at RefilledAt
 
-	// ThresholdsCrossed is how many of quotaThresholds the usage has reached.
+	// ThresholdsCrossed is the number of entries in quotaThresholds that the account's usage has
+	// reached.
 	ThresholdsCrossed int `json:"thresholds_reached,omitzero"`
 
 	Leases []Lease `json:"leases,omitempty"` // sorted by node
 
-	cloneGeneration uint64 // State.cloneGeneration when this usage was last copied
+	cloneGeneration uint64 // the value of State.cloneGeneration when this struct was last copied
 }
 
-// subWindow counts the tokens spent in the part of the window that ends at End.
+// subWindow counts the tokens spent in one segment of the rate limit window. The segment ends at
+// End.
 type subWindow struct {
 	End   int64 `json:"end"`
 	Count int64 `json:"n"`
 }
 
-// Lease is the tokens and slots that one node holds for one account.
+// Lease records the rate limit tokens and concurrency slots that one node holds for one account.
 type Lease struct {
-	Node      uint16 `json:"node"`
-	Tokens    int64  `json:"tokens,omitzero"`
-	Slots     int64  `json:"slots,omitzero"`
-	ExpiresAt int64  `json:"expires_at"` // cluster time in ms; the node stops spending earlier
+	Node   uint16 `json:"node"`
+	Tokens int64  `json:"tokens,omitzero"`
+	Slots  int64  `json:"slots,omitzero"`
+	// ExpiresAt is a cluster time in ms. The node stops using the lease before this time.
+	ExpiresAt int64 `json:"expires_at"`
 }
 
-// isActive reports whether the node may still use the lease.
+// isActive reports whether the node that holds the lease may still use it.
 func (lease *Lease) isActive(now int64) bool { return lease.ExpiresAt > now }
 
-// advance brings the usage up to now: it refills the bucket, and drops the spent tokens and expired
-// leases that no longer count.
+// advance updates the usage to the time now. It refills the token bucket, and drops the spent
+// tokens and expired leases that no longer count against the limit.
 func (u *accountUsage) advance(now, window int64, l Limits) {
 	u.refillBucket(now, window, l)
 	countedFor := countedDuration(window)
@@ -53,16 +56,17 @@ func (u *accountUsage) advance(now, window int64, l Limits) {
 		n++
 	}
 	u.Spent = slices.Delete(u.Spent, 0, n)
-	// How long a lease counts after it has expired.
+	// retention is how long an expired lease still counts against the account's limits.
 	retention := max(countedFor, slotGracePeriod.Milliseconds())
 	u.Leases = slices.DeleteFunc(u.Leases, func(lease Lease) bool {
 		return lease.ExpiresAt+retention <= now
 	})
 }
 
-// refillBucket refills the token bucket up to now. If the limits have changed, it uses the lower of
-// the old and the new values. Leased tokens take up room in the bucket until their lease expires,
-// so the refill is computed in steps, from one expiry to the next.
+// refillBucket refills the token bucket up to now. If the rate or the burst limit has changed, the
+// refill uses the lower of the old and the new value. Leased tokens count against the bucket's
+// capacity until their lease expires, so the refill is computed in steps, from one lease expiry to
+// the next.
 func (u *accountUsage) refillBucket(now, window int64, l Limits) {
 	rate, burst := min(u.Limits.Rate, l.Rate), min(u.Limits.Burst, l.Burst)
 	for u.RefilledAt < now {
@@ -86,8 +90,8 @@ func (u *accountUsage) refillBucket(now, window int64, l Limits) {
 	u.clampBucket(now, window, l)
 }
 
-// clampBucket lowers the bucket's level so that it and the outstanding tokens add up to at most
-// Burst.
+// clampBucket lowers the token bucket's level so that the level plus the outstanding tokens is at
+// most l.Burst.
 func (u *accountUsage) clampBucket(now, window int64, l Limits) {
 	u.BucketLevel = max(0, min(u.BucketLevel, (l.Burst-u.outstandingTokens(now))*window))
 }
@@ -135,8 +139,8 @@ func (u *accountUsage) spend(n, at, window int64) {
 	}
 	end := (at + step - 1) / step * step
 	u.TotalSpent += n
-	// Add to the last sub-window if it covers this time. It may even end after this one would, if
-	// the rate limit window has been shortened.
+	// Add the tokens to the last sub-window if that sub-window covers the time at. Its End can be
+	// later than the end computed above if the rate limit window has been shortened.
 	if last := len(u.Spent) - 1; last >= 0 && u.Spent[last].End >= end {
 		u.Spent[last].Count += n
 		return
@@ -147,7 +151,8 @@ func (u *accountUsage) spend(n, at, window int64) {
 // quotaThresholds are the usage levels of a quota, in percent, at which the account is notified.
 var quotaThresholds = [...]int64{80, 100}
 
-// crossThresholds returns the thresholds that the quota's usage has reached since the last call.
+// crossThresholds returns the quotaThresholds that the account's usage has newly reached since the
+// last call. It remembers them, so that the next call does not return them again.
 func (u *accountUsage) crossThresholds(l Limits) (crossed []int64) {
 	n := 0
 	for n < len(quotaThresholds) && u.TotalSpent*100 >= l.Rate*quotaThresholds[n] {
@@ -175,13 +180,16 @@ func (u *accountUsage) settleReport(lease *Lease, report *Report, now, window in
 		u.BucketLevel += returned * window
 	}
 	lease.Slots = min(lease.Slots, max(report.WantedSlots, report.InFlight))
-	if !lease.isActive(now) { // the lease has expired, so only reserved tokens may still be spent
+	// After the lease has expired, the node may still spend only the tokens that it had already
+	// reserved.
+	if !lease.isActive(now) {
 		lease.Tokens = min(report.Reserved, lease.Tokens)
 	}
 	u.clampBucket(now, window, l)
 }
 
-// releaseLease ends the lease of a dead process. The lease's tokens count as spent.
+// releaseLease ends a node's lease after the process that held the lease has died. The lease's
+// tokens count as spent.
 func (u *accountUsage) releaseLease(node uint16, now, window int64) {
 	i, found := u.findLease(node)
 	if !found {
@@ -191,8 +199,8 @@ func (u *accountUsage) releaseLease(node uint16, now, window int64) {
 	u.Leases = slices.Delete(u.Leases, i, i+1)
 }
 
-// isIdle advances the usage to now, and reports whether it has no spent tokens, no leases and a
-// full bucket.
+// isIdle advances the usage to now, and reports whether the account has no spent tokens, no leases
+// and a full token bucket.
 func (u *accountUsage) isIdle(now, window int64) bool {
 	u.advance(now, window, u.Limits)
 	return len(u.Spent) == 0 && len(u.Leases) == 0 && u.BucketLevel >= u.Limits.Burst*window
@@ -207,7 +215,9 @@ const reclaimDelayMillis = 900
 func (u *accountUsage) retryAfter(
 	node uint16, now, window int64, l Limits, reachable []uint16,
 ) (Reason, int64) {
-	var tokens, slots, lastExpiry int64 // of the leases of unreachable nodes
+	// Sum the tokens and slots leased to unreachable nodes, and find when the last of those leases
+	// expires.
+	var tokens, slots, lastExpiry int64
 	for i := range u.Leases {
 		lease := &u.Leases[i]
 		if slices.Contains(reachable, lease.Node) {
@@ -242,7 +252,8 @@ func (u *accountUsage) retryAfter(
 	return reason, longest
 }
 
-// rateRetryAfter returns the milliseconds until Rate allows the node one more message.
+// rateRetryAfter returns how many milliseconds the node must wait until l.Rate allows it to accept
+// another message.
 func (u *accountUsage) rateRetryAfter(
 	node uint16, now, window int64, l Limits, reachable []uint16,
 ) int64 {
@@ -253,8 +264,9 @@ func (u *accountUsage) rateRetryAfter(
 	expirations := slices.Clone(u.Spent)
 	for i := range u.Leases {
 		switch lease := &u.Leases[i]; {
-		case lease.ExpiresAt+countedDuration(window) <= now: // the lease no longer counts
-		case lease.Node == node: // the node is spending these tokens
+		// The lease expired so long ago that its tokens no longer count toward the rate.
+		case lease.ExpiresAt+countedDuration(window) <= now:
+		case lease.Node == node: // the lease's own node is asking, so treat its tokens as spent now
 			expirations = append(expirations, subWindow{End: now, Count: lease.Tokens})
 		case slices.Contains(reachable, lease.Node):
 			excess -= lease.Tokens
@@ -274,11 +286,12 @@ func (u *accountUsage) rateRetryAfter(
 			return s.End + countedDuration(window) - now
 		}
 	}
-	return countedDuration(window) // unreachable: expirations covers all counted tokens
+	// Never reached, because expirations includes every counted token.
+	return countedDuration(window)
 }
 
-// resetAfter returns the milliseconds until the first counted tokens leave the window, or 0 if no
-// tokens are counted.
+// resetAfter returns the milliseconds until the oldest tokens that count toward the rate limit
+// leave the sliding window. It returns 0 if no tokens count toward the limit.
 func (u *accountUsage) resetAfter(now, window int64) int64 {
 	if len(u.Spent) == 0 {
 		if u.countedTokens(now, window) == 0 {

@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// waiters counts the tokens and concurrency slots that callers on this node are waiting for, for
-// one account. The cluster's next response for the account wakes the callers.
+// waiters counts how many of one account's tokens and concurrency slots the callers on this node
+// are waiting for. The cluster's next response for the account wakes the callers.
 type waiters struct {
 	tokens    int64
 	slots     int64

@@ -37,7 +37,7 @@ func NodeFiles(node uint16) (cert, key string) {
 }
 
 // GenerateCertificates writes a certificate and a private key for each of the nodes to dir, signed
-// by the CA in caDir. It creates the CA first if caDir has none. Existing node certificates are
+// by the CA in caDir. If caDir has no CA, one is created first. Existing node certificates are
 // overwritten, and running nodes pick up the new ones automatically. Private keys get mode 0600.
 // written lists the paths of the new files.
 //
@@ -157,7 +157,8 @@ func (f TLSFiles) Check() error {
 		return fmt.Errorf("read %s: %w", f.CertFile, err)
 	}
 	err = verifyChain(chain, c.RootCAs)
-	// Report only an unknown authority, which would make the other nodes reject the certificate.
+	// Ignore all verification errors except an unknown certificate authority, which would make the
+	// other nodes reject the certificate.
 	if errors.As(err, new(x509.UnknownAuthorityError)) {
 		return fmt.Errorf("%s is not signed by a certificate authority in %s: run `forebay "+
 			"cluster certs` on the machine that has the authority's key", f.CertFile, f.CAFile)
@@ -177,8 +178,9 @@ func verifyChain(chain []*x509.Certificate, roots *x509.CertPool) error {
 	return err
 }
 
-// expiry returns when the node's certificate and the CA that signed it expire. If several CAs in
-// the file match, the latest expiry is used. A time is zero if its file cannot be read.
+// expiry returns the expiry times of the node's certificate and of the CA that signed it. If
+// several CAs in CAFile match the certificate, caExpiry is the latest of their expiry times. A
+// result is zero if the corresponding file cannot be read.
 func (f TLSFiles) expiry() (certExpiry, caExpiry time.Time) {
 	pair, err := tls.LoadX509KeyPair(f.CertFile, f.KeyFile)
 	if err != nil {
@@ -215,7 +217,8 @@ func (f TLSFiles) tlsConfig() (*tls.Config, error) {
 	return &tls.Config{
 		MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{pair}, RootCAs: roots,
 		ClientAuth: tls.RequireAndVerifyClientCert, ClientCAs: roots,
-		SessionTicketsDisabled: true, // a resumed session would bypass a changed CA file
+		// A resumed TLS session would skip verification against a CA file that has since changed.
+		SessionTicketsDisabled: true,
 	}, nil
 }
 
@@ -238,9 +241,9 @@ func (f TLSFiles) loadCAPool() (*x509.CertPool, error) {
 type verifiedCert struct{ certDER, caPEM string }
 
 // verifyPeer returns an error if the connection's client certificate does not belong to node or is
-// not signed by a trusted CA. The CA file is read again for every request, because it may have
-// changed since the handshake. A successful verification is cached, because it takes longer than
-// the RPC itself.
+// not signed by a trusted CA. The CA file is read again for every request, because the file may
+// have changed since the handshake. A successful result is cached, because verifying a certificate
+// takes longer than serving the RPC.
 func (n *Net) verifyPeer(conn *tls.ConnectionState, node uint16) error {
 	chain := conn.PeerCertificates
 	if len(chain) == 0 || chain[0].VerifyHostname(NodeName(node)) != nil {

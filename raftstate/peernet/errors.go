@@ -4,9 +4,10 @@ import "errors"
 
 // Error is an error response from a node.
 type Error struct {
-	Code   string     `json:"code"` // stable, for callers to match on
-	Detail string     `json:"detail"`
-	Backup BackupInfo `json:"backup,omitzero"` // the node's Config.Backup, only with CodeNoState
+	Code   string `json:"code"` // stable, for callers to match on
+	Detail string `json:"detail"`
+	// Backup is the responding node's Config.Backup. It is set only if Code is CodeNoState.
+	Backup BackupInfo `json:"backup,omitzero"`
 }
 
 // BackupInfo describes the backup that was restored on a node that has no Raft state yet. The zero
@@ -43,7 +44,7 @@ const (
 // handler. If the response was lost, the request may still have been executed.
 var ErrUnreachable = errors.New("node is unreachable")
 
-// ErrTLSMismatch is wrapped together with ErrUnreachable if the node's address accepts connections,
-// but one side rejects the other's certificate or only one side uses TLS. The node may therefore
-// still be running.
+// ErrTLSMismatch means that a node's address accepts connections, but one side rejects the other's
+// certificate or only one side uses TLS. An error that wraps ErrTLSMismatch also wraps
+// ErrUnreachable, although the node may still be running.
 var ErrTLSMismatch = errors.New("the address accepts connections, but the TLS handshake failed")

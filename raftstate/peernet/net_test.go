@@ -54,7 +54,8 @@ func callEcho(t *testing.T, from *Net, to uint16) error {
 	return err
 }
 
-// Only a node of the same cluster whose certificate matches its node ID is accepted.
+// A peer is accepted only if it belongs to the same cluster and its certificate matches its node
+// ID.
 func TestOnlyAuthenticatedClusterMembersAreAccepted(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
@@ -73,7 +74,9 @@ func TestOnlyAuthenticatedClusterMembersAreAccepted(t *testing.T) {
 		if err := files(dir, 1).Check(); err != nil {
 			t.Errorf("valid files: %v", err)
 		}
-		if err := untrusted.Check(); err == nil { // signed by another CA, as after renewing without the original CA
+		// The certificate is signed by another CA, as happens if it is renewed without the original
+		// CA.
+		if err := untrusted.Check(); err == nil {
 			t.Error("Check accepted a certificate that the other nodes would reject")
 		}
 		addresses := map[uint16]string{}
@@ -103,7 +106,7 @@ func TestOnlyAuthenticatedClusterMembersAreAccepted(t *testing.T) {
 }
 
 // Requests on an established connection are rejected once the caller is removed from the cluster,
-// or once its CA is no longer trusted.
+// or once the CA of the caller's certificate is no longer trusted.
 func TestRevocationAppliesToOpenConnections(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
@@ -165,7 +168,8 @@ func TestRevocationAppliesToOpenConnections(t *testing.T) {
 	})
 }
 
-// The next connection after a renewal uses the new certificate, without a restart.
+// After a certificate is renewed, the next connection uses the new certificate. No restart is
+// needed.
 func TestCertificatesAreReloaded(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
@@ -222,8 +226,8 @@ func TestErrorCodeExplainsPeerRejection(t *testing.T) {
 	})
 }
 
-// With a separate CA directory, a node's directory has everything that the node needs, but not the
-// CA's private key.
+// If the CA has a directory of its own, a node's directory contains everything that the node needs,
+// but not the CA's private key.
 func TestNodeDirectoryDoesNotContainCAKey(t *testing.T) {
 	ca, one, two := t.TempDir(), t.TempDir(), t.TempDir()
 	for node, dir := range map[uint16]string{1: one, 2: two} {

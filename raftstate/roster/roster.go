@@ -21,7 +21,8 @@ type Status struct {
 	Members      []Member `json:"members"`
 	// WaitingFor explains why this node has not joined a cluster or has no reachable leader.
 	WaitingFor string `json:"waiting_for,omitzero"`
-	// NotMember means that this node was removed or has not been added yet. It rejects submissions.
+	// NotMember means that this node was removed from the cluster or has not been added yet. Such a
+	// node rejects submissions.
 	NotMember bool `json:"not_member,omitzero"`
 	// CertExpiresAt is when this node's cluster certificate expires.
 	CertExpiresAt time.Time `json:"certificate_expires_at,omitzero"`
@@ -38,8 +39,8 @@ type Member struct {
 	// Lag is how many Raft log entries the member has yet to apply. It is nil if the member is
 	// unreachable.
 	Lag *uint64 `json:"lag,omitzero"`
-	// ClockAheadSeconds is a lower bound on how far the member's clock is ahead of this node's. A
-	// negative value means that it is behind.
+	// ClockAheadSeconds is a lower bound on how far the member's clock is ahead of this node's
+	// clock. A negative value means that the member's clock is behind.
 	ClockAheadSeconds float64 `json:"clock_ahead_seconds,omitzero"`
 	// Summary is the status that the member last reported.
 	Summary *Summary `json:"summary,omitzero"`
@@ -64,13 +65,15 @@ type Summary struct {
 
 // Queue describes one of a member's delivery queues.
 type Queue struct {
-	Owner uint16 `json:"owner"` // the node that delivers the queue; another node after a takeover
+	// Owner is the node that sends the queue's deliveries. After a takeover, it is not the node
+	// that created the queue.
+	Owner uint16 `json:"owner"`
 	// Waiting is the number of pending messages.
 	Waiting uint64 `json:"waiting"`
 }
 
-// DescribeQueues returns the number of pending messages in each of the member's queues, and which
-// node has taken a queue over, as text for operators.
+// DescribeQueues returns text for operators about the member's delivery queues. For each queue, the
+// text gives the number of pending messages and the node that has taken the queue over, if any.
 func (m *Member) DescribeQueues() string {
 	var parts []string
 	for _, q := range m.Queues {

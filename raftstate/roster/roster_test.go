@@ -2,8 +2,8 @@ package roster
 
 import "testing"
 
-// Before removing a lost node, an operator must be able to see which node sends its pending
-// messages, and which messages exist only on its disk.
+// Before removing a lost node, an operator must be able to see which node will send the lost node's
+// pending messages, and which messages exist only on the lost node's disk.
 func TestDescribePendingMessages(t *testing.T) {
 	for _, test := range []struct {
 		member Member

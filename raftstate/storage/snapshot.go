@@ -13,9 +13,9 @@ import (
 	"forebay/wal/disk"
 )
 
-// SnapshotStore implements raft.SnapshotStore and keeps only the newest snapshot. The state and
-// Raft's metadata share one checksummed file, because the metadata lists the members and needs the
-// same protection against corruption.
+// SnapshotStore implements raft.SnapshotStore and keeps only the newest snapshot. The FSM state and
+// Raft's snapshot metadata share one checksummed file, because the metadata lists the cluster
+// members and so also needs protection against corruption.
 type SnapshotStore struct {
 	path string
 

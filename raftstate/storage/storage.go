@@ -37,7 +37,7 @@ const (
 	SnapshotFile = "snapshot"
 
 	// lockTimeout is how long Open waits for the lock on raft.db. Waiting longer would not help,
-	// because another process that has the lock holds it until it exits.
+	// because a process that has the lock keeps it for as long as the process runs.
 	lockTimeout = time.Second
 )
 
@@ -152,15 +152,16 @@ func (s *Storage) openLog(readOnly bool, openFile func(string, int, os.FileMode)
 	return nil
 }
 
-// readLock makes it possible to release the flock that bbolt takes on a file that it opens
-// read-only. bbolt itself never unlocks such a file, but only closes it. A child process that was
-// forked in the meantime would then hold the lock until it calls exec, and the Raft log could not
-// be reopened for writing.
+// readLock makes it possible to release the flock that bbolt takes when it opens a file read-only.
+// bbolt never unlocks such a file explicitly; it only closes its descriptor. A child process that
+// was forked while the file was open would keep holding the lock until the child calls exec. Until
+// then, the Raft log could not be reopened for writing.
 type readLock struct {
 	dup *os.File // a duplicate of bbolt's descriptor, sharing its lock; set by openFile
 }
 
-// openFile is a bbolt.Options.OpenFile hook that keeps a duplicate of the file descriptor.
+// openFile implements the hook bbolt.Options.OpenFile. It opens the file and saves a duplicate of
+// the file descriptor in l.dup.
 func (l *readLock) openFile(name string, flag int, mode os.FileMode) (*os.File, error) {
 	f, err := os.OpenFile(name, flag, mode)
 	if err != nil {
@@ -192,7 +193,7 @@ func classifyOpenError(path string, err error) error {
 	case errors.Is(err, bolterrors.ErrTimeout):
 		return fmt.Errorf("open %s: %w", path, ErrInUse)
 	case errors.As(err, new(*fs.PathError)):
-		return fmt.Errorf("open raft log: %w", err) // permission denied, disk full, device missing
+		return fmt.Errorf("open raft log: %w", err) // for example, permission denied or disk full
 	case errors.As(err, new(*CorruptError)):
 		return err
 	case errors.As(err, new(syscall.Errno)):
@@ -207,9 +208,10 @@ type identity struct {
 	IncarnationID string `json:"raft_cluster_id"`
 }
 
-// readIncarnationID returns the incarnation ID from the node file, or "" if there is no such file
-// yet. It rejects a directory that belongs to another node. It also rejects a directory whose Raft
-// log is missing, because Raft would treat it as new and start without any accounts.
+// readIncarnationID returns the incarnation ID from the node file, or "" if there is no node file
+// yet. It returns an error if the directory belongs to another node. It also returns an error if
+// the Raft log is missing, because Raft would then treat the node as new and start without any
+// accounts.
 func readIncarnationID(dir, logPath string, node uint16) (string, error) {
 	var id identity
 	err := disk.ReadChecksummedJSON(filepath.Join(dir, NodeFile), &id)
@@ -243,8 +245,8 @@ func (s *Storage) WriteIdentity(node uint16, incarnationID string) error {
 
 // verifyAndReplay opens the snapshot and the Raft log read-only, verifies them, and replays them
 // into cfg.FSM. Every entry after the snapshot must be present and intact. Earlier entries may be
-// missing, because a cluster starts from a snapshot that has no log entry. Corruption in other
-// pages of the file is detected when bbolt opens it for writing.
+// missing, because a cluster starts from a snapshot that has no log entry. Corruption elsewhere in
+// the Raft log file is detected later, when bbolt opens the file for writing.
 func (s *Storage) verifyAndReplay(cfg Config) error {
 	snapshotIndex, err := s.restoreSnapshot(cfg)
 	if err != nil {
@@ -285,8 +287,9 @@ func (s *Storage) verifyAndReplay(cfg Config) error {
 	return err
 }
 
-// restoreSnapshot restores the snapshot into cfg.FSM and returns its last index, or 0 if there is
-// no snapshot. This node must be a member in the snapshot's configuration.
+// restoreSnapshot restores the stored Raft snapshot into cfg.FSM. It returns the index of the last
+// Raft log entry that the snapshot covers, or 0 if there is no snapshot. The snapshot must list
+// this node as a cluster member.
 func (s *Storage) restoreSnapshot(cfg Config) (snapshotIndex uint64, err error) {
 	meta, content, err := s.Snapshots.Open("")
 	if errors.Is(err, fs.ErrNotExist) {
@@ -323,7 +326,7 @@ func (s *Storage) readEntry(index uint64, entry *raft.Log, check func(command []
 // Close closes the Raft log and releases its lock.
 func (s *Storage) Close() error {
 	if s.syncChecker != nil {
-		_ = s.syncChecker.Close() // never written to, so no data can be lost
+		_ = s.syncChecker.Close() // nothing is written to syncChecker, so no data can be lost
 	}
 	if err := s.Log.Close(); err != nil {
 		return fmt.Errorf("close raft log: %w", err)
@@ -332,8 +335,8 @@ func (s *Storage) Close() error {
 }
 
 // RecoverCorruption calls f and converts a panic into a *CorruptError for path. It also catches the
-// memory fault from reading past the end of a memory-mapped file. A corrupt file can cause either
-// of the two in bbolt.
+// memory fault from reading past the end of a memory-mapped file. In bbolt, a corrupt file can
+// cause both panics and memory faults.
 func RecoverCorruption(path string, f func() error) (err error) {
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
 	defer func() {

@@ -31,7 +31,7 @@ type forkingFSM struct {
 	raft.FSM
 	t         *testing.T
 	path      string
-	inherited int // the number of duplicated descriptors of path
+	inherited int // how many open file descriptors for the file at path have been duplicated
 }
 
 func (f *forkingFSM) Apply(*raft.Log) any {
@@ -49,7 +49,7 @@ func (f *forkingFSM) Apply(*raft.Log) any {
 }
 
 func TestForkDuringVerificationDoesNotKeepTheLock(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) { // virtual time, because bbolt waits for the lock
+	synctest.Test(t, func(t *testing.T) { // Use virtual time, because bbolt waits for the file lock.
 		dir, err := filepath.EvalSymlinks(t.TempDir())
 		if err != nil {
 			t.Fatal(err)

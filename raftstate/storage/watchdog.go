@@ -17,7 +17,8 @@ type Watchdog struct {
 	raft.LogStore
 	raft.StableStore
 
-	checkSync    func() error               // fails if a successful write may still have been lost
+	// checkSync returns an error if data may have been lost although its write reported success.
+	checkSync    func() error
 	checkCommand func(command []byte) error // fails if this binary cannot decode the command
 	fatal        func(error)                // terminates the process
 

@@ -52,8 +52,8 @@ func newTestWatchdog(log interface {
 	return &Watchdog{LogStore: log, StableStore: log, checkSync: checkSync, checkCommand: func([]byte) error { return nil }, fatal: fatal}
 }
 
-// A write that the store reports as successful must still fail if the sync check finds that the
-// file system has failed.
+// A write that the underlying Raft log store reports as successful must still fail if the
+// Watchdog's sync check finds that the file system has failed.
 func TestWriteFailsIfSyncCheckFails(t *testing.T) {
 	var syncErr error
 	log := raft.NewInmemStore()
@@ -86,8 +86,8 @@ func (s fullDiskStore) SetUint64(key []byte, val uint64) error {
 	return s.StableStore.SetUint64(key, val)
 }
 
-// If the term cannot be written, the process must end through the fatal callback, which gives the
-// cause, and not through Raft's panic.
+// If the Raft term cannot be written, the process must exit through the fatal callback, which
+// reports the cause. It must not exit through a panic in the Raft library.
 func TestFailedTermWriteIsFatal(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -100,7 +100,7 @@ func TestFailedTermWriteIsFatal(t *testing.T) {
 		if err := raft.BootstrapCluster(conf, store, store, raft.NewDiscardSnapshotStore(), transport, servers); err != nil {
 			t.Fatal(err)
 		}
-		w.StableStore = fullDiskStore{store, 2} // the term of the first election
+		w.StableStore = fullDiskStore{store, 2} // Fail the write of term 2, which is the term of the first election.
 		w.Running.Store(true)
 		r, err := raft.NewRaft(conf, &raft.MockFSM{}, store, w, raft.NewDiscardSnapshotStore(), transport)
 		if err != nil {

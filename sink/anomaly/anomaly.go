@@ -12,16 +12,18 @@ const (
 	// CheckScan finds ready deliveries in the store that the dispatcher was never notified of
 	// (sink/dispatch).
 	CheckScan = "ready_scan"
-	// CheckDue finds deliveries whose due time the dispatcher was not notified of (sink/dispatch).
+	// CheckDue finds deliveries that became due although the dispatcher was never told their due
+	// time. Package dispatch runs this check.
 	CheckDue = "due_scan"
 	// CheckWatchdog finds deliveries that could be sent but are not being sent (sink/dispatch).
 	CheckWatchdog = "watchdog"
-	// CheckVerification finds messages that the store has lost since the previous check for missing
-	// sequence numbers (appliance/recovery).
+	// CheckVerification is the periodic check for missing sequence numbers in appliance/recovery.
+	// It finds the messages that the store has lost since the check last ran.
 	CheckVerification = "verification"
 	// CheckLeases finds quota leases that a healthy node allowed to expire (appliance/limits).
 	CheckLeases = "leases"
-	// CheckFiles finds files that changed without a file system event (appliance/reload).
+	// CheckFiles names the check in appliance/reload that finds files that changed without a file
+	// system event.
 	CheckFiles = "files"
 )
 

@@ -26,8 +26,9 @@ func (r *recordingTB) Errorf(format string, args ...any) {
 	r.failures = append(r.failures, fmt.Sprintf(format, args...))
 }
 
-// TestAnomalyIsCountedLoggedAndFailsTest checks that an anomaly is counted per check, is logged
-// with its cause, and fails a test that does not expect it, with both text and JSON logs.
+// TestAnomalyIsCountedLoggedAndFailsTest checks that an anomaly is counted under the check that
+// found it, is logged with its cause, and fails a test that does not expect it. It covers both the
+// text and the JSON log format.
 func TestAnomalyIsCountedLoggedAndFailsTest(t *testing.T) {
 	tb := &recordingTB{TB: t}
 	w := anomalytest.Watch(tb)

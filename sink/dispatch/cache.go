@@ -22,15 +22,15 @@ type deliveryCache struct {
 	accountWeight func(account string) int
 	scan          flowScan
 
-	// Each flow is registered in whichever of the following is responsible for its next step: see
-	// updateFlow.
+	// A flow is a group of deliveries (see sink.Flow). updateFlow registers each flow in the field
+	// below that is responsible for the flow's next step.
 	scheduler      scheduler
 	needsRead      flowSet
 	awaitingBudget flowSet
 	pausedFlows    pauseHeap
 	pauseCount     uint64 // number of pauses so far; orders pauses that end at the same time
 
-	maxBytes          int // half for deliveries and half for flows
+	maxBytes          int // memory limit; half is for deliveries and half for flow structs
 	usedBytes         int // estimated size of the cached deliveries
 	largestEntryBytes int // size of the largest recent delivery; decays over time
 }
@@ -94,7 +94,8 @@ func (c *deliveryCache) getOrCreateFlow(key sink.Flow) *flow {
 	if f := c.flows[key]; f != nil {
 		return f
 	}
-	// Clone the strings, which may point into a message's buffer and would keep it alive.
+	// Clone the strings. They may point into a message's buffer, and would then keep that buffer
+	// from being garbage collected.
 	key.Account = strings.Clone(key.Account)
 	key.Destination = strings.Clone(key.Destination)
 	a := c.accounts[key.Account]
@@ -115,8 +116,8 @@ func (c *deliveryCache) getOrCreateFlow(key sink.Flow) *flow {
 	return f
 }
 
-// removeFlow deletes f, along with its destination and account if f was their last flow. Only
-// updateFlow calls it.
+// removeFlow deletes f from the cache. It also deletes f's destination and f's account if they have
+// no other flow. Only updateFlow calls removeFlow.
 func (c *deliveryCache) removeFlow(f *flow) {
 	delete(c.flows, f.Flow)
 	d := f.destination
@@ -130,17 +131,19 @@ func (c *deliveryCache) removeFlow(f *flow) {
 	}
 }
 
-// freeFlowCapacity returns how many more entries c.flows can take within its half of maxBytes.
+// freeFlowCapacity returns how many more flows fit into c.flows, which may use half of c.maxBytes.
 func (c *deliveryCache) freeFlowCapacity() int {
 	return max(c.maxBytes/2/flowOverheadBytes, 1) - len(c.flows)
 }
 
-// evictFlows tries to make space for wanted more flows. It evicts only flows that are blocked by a
-// circuit breaker or the retry budget, because those have no cached deliveries. The next scan of
-// the store finds them again.
+// evictFlows tries to make space for the given number of additional flows. It evicts only flows
+// that are blocked by a circuit breaker or the retry budget, because such flows have no cached
+// deliveries. The next scan of the store finds the evicted flows again.
 func (c *deliveryCache) evictFlows(wanted int) {
 	scanBudget := 16 * wanted
-	for _, f := range c.flows { // random map order finds candidates quickly if there are many
+	// Map iteration order is random, so this loop quickly finds evictable flows if there are many
+	// of them.
+	for _, f := range c.flows {
 		noBlockedFlows := len(c.awaitingBudget)+len(c.pausedFlows) == 0
 		if c.freeFlowCapacity() >= wanted || scanBudget == 0 || noBlockedFlows {
 			return
@@ -167,12 +170,12 @@ func (c *deliveryCache) admitFlow(key sink.Flow) *flow {
 	return c.getOrCreateFlow(key)
 }
 
-// markBehind records that the store has ready deliveries for key that are not in the cache, so that
-// the storeReader fetches them.
+// markBehind records that the cache lacks some of the ready deliveries that the store has for the
+// sink.Flow key. The storeReader then fetches those deliveries.
 func (c *deliveryCache) markBehind(key sink.Flow) {
 	f := c.admitFlow(key)
 	if f == nil || f.isUncached() || f.state == flowProbing {
-		return // the cache is full, or the flow's deliveries will be read from the store anyway
+		return // the cache is full, or these deliveries will be read from the store anyway
 	}
 	f.rewind()
 	c.updateFlow(f)
@@ -180,14 +183,16 @@ func (c *deliveryCache) markBehind(key sink.Flow) {
 
 func (c *deliveryCache) freeBytes() int { return c.maxBytes/2 - c.usedBytes }
 
-// isBelowFairShare reports whether f uses less than its fair share of the cache. The next delivery
-// may take f above its share; otherwise a large delivery could never be cached.
+// isBelowFairShare reports whether f uses less than its fair share of the cache. It ignores the
+// size of the next delivery, which may therefore take f above its share. Otherwise a large delivery
+// could never be cached.
 func (c *deliveryCache) isBelowFairShare(f *flow) bool {
 	return fairshare.Allows(f.cachedBytes, 1, c.freeBytes())
 }
 
-// add caches a ready delivery if there is capacity. fromRead is true if the delivery was fetched
-// with Queue.ReadFlows, and false if it was handed over unrequested, for example on insert.
+// add caches a ready delivery if there is capacity. fromRead is true if the dispatcher fetched the
+// delivery with Queue.ReadFlows. It is false if the store passed the delivery to the dispatcher
+// without being asked, for example after an insert.
 func (c *deliveryCache) add(d *sink.Delivery, fromRead bool) {
 	id := d.Record.ID
 	if c.entries[id] != nil {
@@ -246,22 +251,24 @@ func (c *deliveryCache) evictEntries(f *flow) {
 	f.entries = nil
 }
 
-// evictFlow drops f's waiting entries. The flow itself is removed once its requests have finished.
+// evictFlow removes f's waiting deliveries from the cache. f itself is removed once its in-flight
+// requests have finished.
 func (c *deliveryCache) evictFlow(f *flow) {
 	c.evictEntries(f)
 	f.state = flowComplete
 	c.updateFlow(f)
 }
 
-// pickNext returns the next delivery to send, or nil: see scheduler.pickNext.
+// pickNext returns the next delivery to send, or nil if none can be sent now. See
+// scheduler.pickNext for how the delivery is chosen.
 func (c *deliveryCache) pickNext(
 	now time.Time, spareSlots int, admit func(*flow) bool,
 ) *cacheEntry {
 	return c.markPicked(c.scheduler.pickNext(now, spareSlots, admit))
 }
 
-// pickLeastRecentlyFailed is used instead of pickNext while the service is failing. It picks a
-// delivery of the account whose last failure is oldest: see lastFailureByAccount.
+// pickLeastRecentlyFailed replaces pickNext while requests to the service are failing. It picks a
+// delivery of the account that has gone the longest without a failure; see lastFailureByAccount.
 func (c *deliveryCache) pickLeastRecentlyFailed(
 	now time.Time, spareSlots int, admit func(*flow) bool, failures lastFailureByAccount,
 ) *cacheEntry {
@@ -277,7 +284,8 @@ func (c *deliveryCache) pickLeastRecentlyFailed(
 	return nil
 }
 
-// markPicked updates the flow that entry was picked from, and returns entry, which may be nil.
+// markPicked updates the state of entry's flow after the scheduler has chosen entry to be sent. It
+// returns entry unchanged. A nil entry is ignored.
 func (c *deliveryCache) markPicked(entry *cacheEntry) *cacheEntry {
 	if entry == nil {
 		return nil
@@ -285,20 +293,20 @@ func (c *deliveryCache) markPicked(entry *cacheEntry) *cacheEntry {
 	f := entry.flow
 	if f.state == flowProbing {
 		f.state = flowOverBudget
-		f.readAfter = entry.Record.ID // the next probe uses the following message
+		f.readAfter = entry.Record.ID // the flow's next probe sends the message after this one
 	}
 	c.updateFlow(f)
 	return entry
 }
 
-// finishRequest releases the slot of entry's request. It also updates whether the destination
-// counts as fast or slow, and its concurrency limit.
+// finishRequest releases the slot of entry's request. It also updates the destination's concurrency
+// limit, and the destination's classification as fast or slow.
 func (c *deliveryCache) finishRequest(entry *cacheEntry, health breaker.Outcome, now time.Time) {
 	c.scheduler.finishRequest(entry, health, now)
 	c.updateFlow(entry.flow)
 }
 
-// pauseFlow prevents f from starting requests before until.
+// pauseFlow pauses f, so that it starts no requests until the given time.
 func (c *deliveryCache) pauseFlow(f *flow, until time.Time) {
 	c.pauseCount++
 	f.pauseNumber = c.pauseCount
@@ -312,7 +320,8 @@ func (c *deliveryCache) pauseForBreaker(f *flow, until time.Time) {
 	c.pauseFlow(f, until)
 }
 
-// awaitBudget blocks f while its retry budget is exhausted, and evicts its cached deliveries.
+// awaitBudget marks f as blocked because its retry budget is exhausted, and evicts f's cached
+// deliveries.
 func (c *deliveryCache) awaitBudget(f *flow) {
 	if !f.awaitsBudget() {
 		f.readAfter = message.ID{}
@@ -322,7 +331,8 @@ func (c *deliveryCache) awaitBudget(f *flow) {
 	c.updateFlow(f)
 }
 
-// unblockFlow ends f's pause and its wait for a circuit breaker or retry budget.
+// unblockFlow ends the pause of the flow f, and stops f from waiting for a circuit breaker or a
+// retry budget.
 func (c *deliveryCache) unblockFlow(f *flow) {
 	if f.state == flowBreakerOpen || f.awaitsBudget() {
 		f.rewind()
@@ -344,10 +354,11 @@ func (c *deliveryCache) resumeDueFlows(now time.Time) {
 }
 
 // planReads decides which deliveries to fetch from the store next. It returns one cursor for each
-// flow that is running low, limited by the free cache capacity. The caller must call
-// channel.finishRead for each cursor.
+// flow that has few cached deliveries left, as far as the cache has free capacity. The caller must
+// call channel.finishRead for each cursor.
 func (c *deliveryCache) planReads(now time.Time) (cursors []sink.Cursor) {
-	// Allow at least one delivery, even though it may be larger than the free capacity.
+	// The +1 allows reading one delivery even if that delivery may not fit in the cache's free
+	// capacity.
 	remaining := min(maxReadBatch, c.freeBytes()/max(c.largestEntryBytes, entryOverheadBytes)+1)
 	for f := range c.needsRead {
 		if remaining <= 0 || c.freeBytes() <= 0 {
@@ -370,16 +381,18 @@ func (c *deliveryCache) planReads(now time.Time) (cursors []sink.Cursor) {
 			c.updateFlow(f)
 		}
 	}
-	slices.SortFunc(cursors, func(a, b sink.Cursor) int { // the store reads adjacent flows faster
+	// Sort the cursors, because the store reads flows faster if they are adjacent.
+	slices.SortFunc(cursors, func(a, b sink.Cursor) int {
 		byAccount := strings.Compare(a.Account, b.Account)
 		return cmp.Or(byAccount, strings.Compare(a.Destination, b.Destination))
 	})
 	return cursors
 }
 
-// nextScanStep plans the next query of the scan for flows that are missing from the cache. It
-// returns the range to query and the number of flows that fit in the cache. ok is false if no scan
-// is due, or if the free capacity is too small to be worth a query.
+// nextScanStep plans the next query of the flow scan, which searches the store for flows that are
+// missing from the cache. It returns the range to query and the number of additional flows that fit
+// in the cache. ok is false if no scan is due, or if the cache has too little free capacity to
+// justify a query.
 func (c *deliveryCache) nextScanStep(
 	now time.Time, queues []sink.QueueID,
 ) (next scanSpan, maxFlows int, ok bool) {

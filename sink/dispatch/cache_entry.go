@@ -11,24 +11,29 @@ import (
 // cacheEntry is a cached delivery and the state of its current attempt.
 type cacheEntry struct {
 	*sink.Delivery
-	flow     *flow // nil for a placeholder that only blocks caching: see reserveEntryLocked
-	size     int   // estimated, in bytes
+	// Flow is nil if the entry is only a placeholder, which keeps the message's delivery from being
+	// cached: see reserveEntryLocked.
+	flow     *flow
+	size     int // estimated, in bytes
 	phase    entryPhase
 	cachedAt time.Time
-	// skippedOffer is a newer copy of the delivery that arrived from the store while this entry was
-	// being sent or changed, and so could not be cached. If it is set, the delivery is fetched from
-	// the store again when this entry is released.
+	// skippedOffer is a newer copy of the delivery that the store passed to the dispatcher while
+	// this entry was being sent or changed. The copy could not be cached at that time. If
+	// skippedOffer is set, the delivery is fetched from the store again when this entry is
+	// released.
 	skippedOffer *sink.Delivery
 
 	// These fields describe the current request.
 	startedAt      time.Time
 	inSlowPool     bool             // the request holds one of the slots for slow destinations
 	chargedSeconds float64          // request time charged to the account so far
-	breakerPermit  *breaker.Request // from the service's circuit breaker
-	deferral       time.Duration    // if not 0, the recipient is rate limited: defer by this long
-	fallback       string           // the channel to hand the message over to; empty for none
+	breakerPermit  *breaker.Request // the permit issued by the service's circuit breaker
+	// Deferral is how long to defer the message because its recipient is rate limited, or 0.
+	deferral time.Duration
+	fallback string // the channel to hand the message over to; empty for none
 
-	// These fields record events during the attempt, and take effect when its outcome is recorded.
+	// These fields record what happened to the delivery during an attempt. They take effect when
+	// the attempt's outcome is recorded.
 	pendingRevisions []revisionFunc // changes, such as CancelAll, to apply after the attempt
 	deletedFromStore bool           // the store has deleted the delivery
 }
@@ -41,9 +46,10 @@ func (e *cacheEntry) isInFlight() bool {
 	return e.phase == phaseSending || e.phase == phaseRecording
 }
 
-// applyNextRevision returns the next postponed change, such as a cancellation, for a delivery whose
-// attempt ended with outcome. It discards the pending revisions that do not apply. It returns false
-// if none applies or the message is no longer queued.
+// applyNextRevision returns the next change, such as a cancellation, that was postponed until the
+// delivery's attempt ended. outcome is the result of that attempt. Postponed changes that no longer
+// apply are discarded. The bool result is false if no change applies or the message is no longer
+// queued.
 func (e *cacheEntry) applyNextRevision(outcome sink.Change) (sink.Change, bool) {
 	for len(e.pendingRevisions) > 0 && outcome.State.Status == message.Queued {
 		revise := e.pendingRevisions[0]

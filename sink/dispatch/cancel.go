@@ -37,8 +37,8 @@ func (d *Dispatcher) Cancel(ctx context.Context, id message.ID) (r message.Recor
 		case err == nil:
 			d.finalStates.add(id, r.State)
 		case !errors.Is(err, sink.ErrNotFound):
-			// The message may still be pending but is no longer cached, so the next scan of the
-			// store must not report it as an anomaly.
+			// The message is no longer cached, but may still be pending in the store. If the next
+			// scan of the store finds the message, that is not an anomaly.
 			d.expectUnannouncedLocked()
 		}
 		d.releaseEntryLocked(id)
@@ -49,7 +49,7 @@ func (d *Dispatcher) Cancel(ctx context.Context, id message.ID) (r message.Recor
 		return r, err
 	case !slices.Contains(d.cfg.Queue.Ownership().Queues, delivery.Queue):
 		return r, ErrNotOwner
-	case delivery.Record.Status == message.Sending: // set before this process took over the queue
+	case delivery.Record.Status == message.Sending: // the queue's previous owner set this status
 		return r, ErrTooLate
 	}
 	r = delivery.Record
@@ -57,18 +57,19 @@ func (d *Dispatcher) Cancel(ctx context.Context, id message.ID) (r message.Recor
 	return r, d.cfg.Queue.RecordChanges(ctx, []sink.Change{{Delivery: delivery, State: r.State}})
 }
 
-// CancelAll cancels an account's pending messages in this process's queues, and returns their
-// number. Callbacks are not canceled, because they also report the cancellations.
+// CancelAll cancels an account's pending messages in the queues that this process owns, and returns
+// how many it canceled. Callbacks are not canceled, because callbacks are also how the
+// cancellations get reported.
 func (d *Dispatcher) CancelAll(ctx context.Context, account string) (n int, err error) {
 	return d.revisePending(ctx, account, func(delivery *sink.Delivery) (sink.Change, bool) {
 		return canceledChange(delivery), !delivery.Record.IsCallback
 	})
 }
 
-// DestinationChanged re-evaluates an account's pending messages to a destination whose
-// configuration has changed. If the destination was deleted, the messages are canceled. Otherwise
-// they all become ready immediately, regardless of earlier responses. Without this call, each
-// message would see the change only at its next attempt.
+// DestinationChanged must be called when a destination's configuration has changed. It re-evaluates
+// the account's pending messages to that destination. If the destination was deleted, the messages
+// are canceled. Otherwise they all become ready immediately, regardless of earlier responses.
+// Without this call, each message would see the change only at its next attempt.
 func (d *Dispatcher) DestinationChanged(ctx context.Context, account, destination string) error {
 	_, exists := d.cfg.ResolveService(destination)
 	d.mu.Lock()
@@ -90,15 +91,15 @@ func (d *Dispatcher) DestinationChanged(ctx context.Context, account, destinatio
 	return err
 }
 
-// revisePending applies revise to each of an account's pending messages in this process's queues,
-// records the changes, and returns their number. A message that is in flight is revised after its
-// attempt, if it is queued again.
+// revisePending applies revise to each of an account's pending messages in the queues that this
+// process owns. It records the changes and returns the number of changes. An in-flight message is
+// revised after its attempt, but only if the attempt leaves the message queued.
 func (d *Dispatcher) revisePending(
 	ctx context.Context, account string, revise revisionFunc,
 ) (n int, err error) {
 	d.mu.Lock()
-	// Attach revise to the in-flight messages first, because the list from the store may show their
-	// state from before the attempt.
+	// Attach revise to the in-flight messages before listing the store's pending messages. The list
+	// may show an in-flight message with its state from before the attempt.
 	for _, entry := range d.entries {
 		if entry.isInFlight() && entry.Record.Account == account {
 			entry.pendingRevisions = append(entry.pendingRevisions, revise)
@@ -131,8 +132,8 @@ func (d *Dispatcher) revisePending(
 			for _, c := range batch {
 				d.releaseEntryLocked(c.Record.ID)
 			}
-			// The messages may still be pending but are no longer cached, so the next scan of the
-			// store must not report them as anomalies.
+			// The messages may still be pending in the store, but they are no longer cached. The
+			// next scan of the store will find them, and must not report them as anomalies.
 			d.expectUnannouncedLocked()
 			return err
 		}

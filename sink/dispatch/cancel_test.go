@@ -12,7 +12,8 @@ import (
 	"forebay/wal/message"
 )
 
-// suppress finalizes a message in the store, as a suppression list does.
+// suppress gives a message a final status directly in the store, as happens when its recipient is
+// on a suppression list.
 func suppress(t *testing.T, queue *fakeQueue, id message.ID) {
 	t.Helper()
 	d, _, err := queue.FindDelivery(t.Context(), id)
@@ -25,8 +26,9 @@ func suppress(t *testing.T, queue *fakeQueue, id message.ID) {
 	}
 }
 
-// TestMessageFinalizedDuringAttemptIsNotRetried cancels or suppresses a message during its attempt.
-// The attempt continues, but must not be retried when it fails.
+// TestMessageFinalizedDuringAttemptIsNotRetried cancels or suppresses a message while an attempt to
+// send it is in flight. The attempt continues. When the attempt fails, the message must not be
+// retried.
 func TestMessageFinalizedDuringAttemptIsNotRetried(t *testing.T) {
 	for _, want := range []message.Status{message.Canceled, message.Suppressed} {
 		for _, response := range []*sink.DeliveryError{responseError(sink.OutcomeTemporaryFailure, "451"), responseError(sink.OutcomeChannelStopped, "401")} {
@@ -65,8 +67,8 @@ func TestMessageFinalizedDuringAttemptIsNotRetried(t *testing.T) {
 // has picked but not sent yet. The account is suspended first, as it is when an account is deleted.
 func TestCancelAllCancelsMessageAboutToBeSent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		// Longer than cacheStaleAfter, so the second message is looked up in the store before it is
-		// sent.
+		// The first request takes longer than cacheStaleAfter, so the dispatcher looks up the
+		// second message in the store again before sending it.
 		const requestDuration = 10 * time.Second
 		channel := &fakeChannel{handler: func(context.Context, *sink.Delivery) error {
 			time.Sleep(requestDuration)
@@ -103,8 +105,8 @@ func TestCancelAllCancelsMessageAboutToBeSent(t *testing.T) {
 	})
 }
 
-// TestMessageSuppressedByAnotherNodeIsNotSent checks that a message that has waited in the cache is
-// not sent after another node suppresses it without notifying this node.
+// TestMessageSuppressedByAnotherNodeIsNotSent lets another node suppress a message that is waiting
+// in this node's cache. This node is not notified, but must still not send the message.
 func TestMessageSuppressedByAnotherNodeIsNotSent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var requests atomic.Int32

@@ -10,36 +10,37 @@ import (
 
 // attemptResult is the result of one call to Channel.Send.
 type attemptResult struct {
-	startedAt  time.Time // in the precision that is stored: see storedNow
+	startedAt  time.Time // rounded to the precision of stored timestamps; see nowInStorePrecision
 	duration   time.Duration
 	sendResult sink.SendResult
 	err        *sink.DeliveryError // nil means that the message was sent
 
 	// channel.classifyResult sets the remaining fields.
 
-	// permanent means that a rejection of unknown cause is treated as permanent, so the message
-	// fails.
+	// permanent is true if a rejection of unknown cause is to be treated as permanent, which makes
+	// the message fail.
 	permanent bool
 	// outage means that the provider has been rejecting all similar messages. The attempt does not
-	// count toward MaxAttempts, and the message is due again soon, because the retry budget limits
-	// the requests.
+	// count toward MaxAttempts. The message is retried after only a short delay, because the retry
+	// budget already limits the request rate.
 	outage bool
-	// earlyProbe means that the request failed, and was an extra probe of an open circuit breaker
-	// on behalf of a critical message. The attempt does not count toward MaxAttempts, and the
-	// message stays ready for the next probe.
+	// earlyProbe means that the request was an early probe and failed. An early probe tests an open
+	// circuit breaker ahead of schedule because a critical message is waiting. The attempt does not
+	// count toward MaxAttempts, and the message stays ready for the next probe.
 	earlyProbe bool
-	// rateLimited means that the rate limit already spaces out similar messages, so this message
-	// needs no long backoff of its own.
+	// rateLimited means that a rate limit already slows down messages on this message's route, so
+	// this message needs no long backoff of its own.
 	rateLimited bool
 }
 
-// fallbackDuration is how long the fallback channel is used after a request got no response.
+// fallbackDuration is how long a channel hands its messages to its fallback channel after one of
+// its requests got no response.
 const fallbackDuration = 5 * time.Second
 
-// classifyResult feeds an attempt's result to the limiters and to c.history, and fills in the
-// remaining fields of res. It returns the result to report to the service's circuit breaker. A
-// provider-wide failure counts against the service, whereas a response to a specific message only
-// adjusts rate limits.
+// classifyResult reports an attempt's result to the channel's limiters and to c.history, and fills
+// in the remaining fields of res. It returns the value to report to the service's circuit breaker.
+// A provider-wide failure counts as a failure for the breaker. A response that concerns only one
+// message does not, and only adjusts rate limits.
 func (c *channel) classifyResult(
 	entry *cacheEntry, res *attemptResult, now time.Time,
 ) (breakerResult breaker.Outcome) {
@@ -61,11 +62,13 @@ func (c *channel) classifyResult(
 		}
 	case err.Outcome == sink.OutcomeThrottled && err.ProviderWide:
 		c.throttle.recordThrottled(err, c.inFlight()-1, now)
-	case err.RecipientOnly: // affects only this message, which has its own backoff
+	// The error affects only this message, which is retried with its own backoff.
+	case err.RecipientOnly:
 	case err.Outcome == sink.OutcomeThrottled:
-		// The first attempt of a critical message bypasses its recipient's rate limit, so it is
-		// likely to be throttled. Do not charge such a rejection to the account's and provider's
-		// limits, or one busy recipient of critical messages would slow down all other recipients.
+		// The first attempt of a critical message bypasses the recipient's rate limit, so the
+		// provider is likely to throttle that attempt. Do not count such a rejection toward the
+		// rate limits of the account and the provider. Otherwise one recipient of many critical
+		// messages would slow down delivery to all other recipients.
 		recipientLimited := c.rateLimit.recipientLimit(r, recipient, now).wait > 0
 		if !isCriticalFirstAttempt(entry.flow.Flow) || !recipientLimited {
 			c.rateLimit.recordRejected(r, recipient, now)
@@ -88,7 +91,7 @@ func (c *channel) classifyResult(
 		sink.OutcomeOf(err) == sink.OutcomeTemporaryFailure && err.BreakerResult == breaker.Failure
 	noResponse := err != nil && err.BreakerResult == breaker.Failure && err.ChannelCode == ""
 	if noResponse && c.settings.Fallback != "" {
-		// Fail over without waiting for the breaker to trip.
+		// Switch to the fallback without waiting for the circuit breaker to trip.
 		c.useFallbackUntil = now.Add(fallbackDuration)
 	}
 	breakerResult = breakerResultOf(err)
@@ -102,16 +105,17 @@ func (c *channel) classifyResult(
 }
 
 // lastFailureByAccount records when each account last got a response that looks like a failure of
-// the whole service. It is cleared as soon as the service handles a request.
+// the whole service. The map is cleared as soon as the service handles a request.
 //
-// The account's own messages may be the cause: for example, a firewall responds 403 to one
-// particular text, and no other account is sending successfully to show that the service works. If
-// the few probes of an open circuit breaker were chosen by priority, that account could get them
-// all and keep the breaker open for everyone. Accounts therefore take turns.
+// The real cause may be the account's own messages. For example, a firewall may respond 403 to one
+// particular text while no other account is sending, so nothing shows that the service works. An
+// open circuit breaker allows only a few probes. If the probes were chosen by priority, that
+// account could get all of them and keep the breaker open for everyone. Accounts therefore take
+// turns sending the probes.
 type lastFailureByAccount map[string]time.Time
 
-// nextProbeFlow returns a flow that can send, from the account that has never failed or failed
-// least recently. It returns nil if no flow can send.
+// nextProbeFlow returns a flow that can send, or nil if there is none. It prefers an account that
+// has never had a failure, and otherwise the account whose last failure is the oldest.
 func (m lastFailureByAccount) nextProbeFlow(flows map[sink.Flow]*flow) (best *flow) {
 	for _, f := range flows {
 		if f.canSend() && (best == nil || m.compareFlows(f, best) < 0) {
@@ -125,20 +129,22 @@ func (m lastFailureByAccount) compareFlows(a, b *flow) int {
 	return cmp.Or(
 		m[a.Account].Compare(m[b.Account]),
 		cmp.Compare(a.Priority, b.Priority),
-		// A message that has already failed may be the cause, so prefer fewer attempts.
+		// A message that has already failed may itself be the cause of the failures, so prefer the
+		// message with fewer attempts.
 		cmp.Compare(len(a.entries[0].Record.Attempts), len(b.entries[0].Record.Attempts)),
 		a.entries[0].Record.ID.Compare(b.entries[0].Record.ID))
 }
 
-// looksLikeServiceFailure reports whether the response to one message, such as a 403 or a 503,
-// may be about the whole service.
+// looksLikeServiceFailure reports whether the error response to one message, such as a 403 or a
+// 503, may indicate that the whole service is failing.
 func looksLikeServiceFailure(err *sink.DeliveryError) bool {
 	return err != nil && !err.ProviderWide &&
 		(err.BreakerResult == breaker.Failure || err.Outcome == sink.OutcomeChannelStopped)
 }
 
-// asMessageSpecific reclassifies an apparent service failure as a failure of that one message. It
-// applies when the service is accepting other accounts' messages.
+// asMessageSpecific reclassifies an error that looks like a failure of the whole service as a
+// failure of only the message that was being sent. It is used when the service is accepting other
+// accounts' messages.
 func asMessageSpecific(err *sink.DeliveryError) *sink.DeliveryError {
 	specific := *err
 	specific.BreakerResult = breaker.Neutral
@@ -149,8 +155,9 @@ func asMessageSpecific(err *sink.DeliveryError) *sink.DeliveryError {
 	return &specific
 }
 
-// breakerResultOf returns the result of a request for the service's circuit breaker. A rejection
-// with a status code normally counts as a success, because it shows that the service is up.
+// breakerResultOf returns the outcome that the service's circuit breaker should record for a
+// request. A rejection with a status code normally counts as a success, because it shows that the
+// service is up.
 func breakerResultOf(err *sink.DeliveryError) breaker.Outcome {
 	switch {
 	case err == nil:

@@ -15,9 +15,10 @@ import (
 )
 
 // TestAccountsTakeTurnsProbingStoppedProvider checks that accounts whose messages get 403 cannot
-// keep a channel stopped, however many messages they have and whatever their priority. The provider
-// has little traffic, so nothing shows that a 403 concerns only one message, and the first 403
-// stops the channel. The same must hold after the provider has rejected all accounts for a while.
+// keep a channel stopped, regardless of the number and priority of their messages. In this test the
+// provider has little traffic, so the dispatcher cannot tell that a 403 concerns only one message,
+// and the first 403 stops the channel. The channel must also recover after the provider has
+// rejected the messages of all accounts for a while.
 func TestAccountsTakeTurnsProbingStoppedProvider(t *testing.T) {
 	for _, tc := range []struct {
 		name        string

@@ -18,8 +18,9 @@ import (
 	"forebay/wal/message"
 )
 
-// TestDeadEndpointsDoNotDelayHealthyOnes checks that messages to hundreds of one account's dead
-// endpoints delay neither its healthy endpoint nor another account's.
+// TestDeadEndpointsDoNotDelayHealthyOnes gives one account hundreds of dead endpoints. Messages to
+// those endpoints must not delay the same account's healthy endpoint, or the healthy endpoint of
+// another account.
 func TestDeadEndpointsDoNotDelayHealthyOnes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}
@@ -332,8 +333,9 @@ func TestSuspendedAccountSendsNothing(t *testing.T) {
 	})
 }
 
-// TestCancelSucceedsUnlessInFlight checks that a pending message can be canceled, cached or not,
-// except during an attempt or if another node owns it.
+// TestCancelSucceedsUnlessInFlight checks that a pending message can be canceled whether or not it
+// is cached. Canceling must fail while an attempt is in flight, and if another node owns the
+// message.
 func TestCancelSucceedsUnlessInFlight(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store, channel := newFakeStore(), &fakeChannel{handler: func(context.Context, *sink.Delivery) error {
@@ -381,7 +383,8 @@ func TestCancelSucceedsUnlessInFlight(t *testing.T) {
 }
 
 // TestEvictedMessagesAreNotSent checks that cached messages are not sent after the store deletes
-// their deliveries, as it does when a delivery report shows that they were sent.
+// their deliveries. The store deletes a delivery when a delivery report shows that the message was
+// already sent.
 func TestEvictedMessagesAreNotSent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{handler: func(context.Context, *sink.Delivery) error {
@@ -407,9 +410,9 @@ func TestEvictedMessagesAreNotSent(t *testing.T) {
 	})
 }
 
-// TestTestMessagesBypassRealChannels checks that the recipient of a test message selects its
+// TestMessagesInTestModeBypassRealChannels checks that the recipient of a test message selects its
 // outcome, and that no real channel or circuit breaker is used.
-func TestTestMessagesBypassRealChannels(t *testing.T) {
+func TestMessagesInTestModeBypassRealChannels(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		queue, channel, breakers := newFakeStore().newProcess(1, 7), &fakeChannel{}, newBreakers()
 		settings := webhookSettings(channel)

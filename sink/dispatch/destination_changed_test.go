@@ -39,7 +39,7 @@ func messagesToEndpoint(n int) []message.Record {
 // TestDestinationChangedReleasesOrCancelsMessages starts with an endpoint whose host is unreachable
 // or rejects everything. When the endpoint's URL changes, all pending messages must arrive
 // immediately, although the old host's breaker is open and some retries are hours away. When the
-// endpoint is deleted, they must all be canceled.
+// endpoint is deleted instead, all pending messages must be canceled.
 func TestDestinationChangedReleasesOrCancelsMessages(t *testing.T) {
 	rejectionError := func() error {
 		return sink.Classification{Outcome: sink.OutcomeTemporaryFailure, Code: "code"}.Err("503", 0, nil)
@@ -85,8 +85,9 @@ func TestDestinationChangedReleasesOrCancelsMessages(t *testing.T) {
 	}
 }
 
-// TestDestinationChangedDuringAttempt changes the endpoint during a request, or while its outcome
-// is being recorded. The old URL's Retry-After must not delay the message.
+// TestDestinationChangedDuringAttempt changes an endpoint either during a request or while the
+// request's outcome is being recorded. A Retry-After header from the old URL must not delay the
+// message.
 func TestDestinationChangedDuringAttempt(t *testing.T) {
 	const requestDuration, storeLatency = time.Second, 400 * time.Millisecond
 	for want, newService := range map[message.Status]*string{

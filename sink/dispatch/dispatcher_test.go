@@ -52,9 +52,9 @@ func TestDeliveriesAreSentOnceWithOrWithoutNotification(t *testing.T) {
 	})
 }
 
-// TestScansResumeAfterStoreOutage checks that a store outage during a scan does not count as scan
-// time. The pause between scans grows with their duration, so otherwise nothing would be found for
-// thirty times the length of the outage.
+// TestScansResumeAfterStoreOutage checks that a store outage during a scan does not count toward
+// the scan's duration. The pause before the next scan grows with that duration. If the outage
+// counted, no scan would run for thirty times the length of the outage.
 func TestScansResumeAfterStoreOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}

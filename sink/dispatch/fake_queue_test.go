@@ -18,7 +18,8 @@ import (
 type fakeStore struct {
 	mu   sync.Mutex
 	rows map[message.ID]*deliveryRow
-	// Ready rows, sorted by ID. A deleted row stays in its slice until it reaches the front.
+	// flows holds the ready rows of each flow, sorted by ID. A deleted row is removed from its
+	// slice only when it becomes the first element.
 	flows       map[sink.Flow][]*deliveryRow
 	states      map[message.ID]message.State
 	owners      map[sink.QueueID]*fakeQueue
@@ -147,9 +148,9 @@ func (s *fakeStore) copyDelivery(row *deliveryRow) *sink.Delivery {
 	return &d
 }
 
-// insert stores messages like Store.Insert. If offer is true, it hands the ready deliveries to the
-// dispatcher. Otherwise the dispatcher must find them by scanning the store, and is allowed to
-// report that as an anomaly.
+// insert stores messages like Store.Insert. If offer is true, insert hands the ready deliveries
+// directly to the dispatcher. Otherwise the dispatcher must find them by scanning the store, and
+// may report them as an anomaly.
 func (q *fakeQueue) insert(offer bool, records ...message.Record) {
 	finishOffer := func([]*sink.Delivery) {}
 	if offer && q.hooks.BeginOffer != nil {

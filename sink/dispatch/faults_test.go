@@ -14,8 +14,8 @@ import (
 	"forebay/wal/message"
 )
 
-// killableChannel simulates the channel of a process that can be killed. Once dead is set, no
-// request leaves it.
+// killableChannel simulates the channel of a process that can be killed. Once the dead field is
+// set, the channel sends no more requests.
 type killableChannel struct {
 	*fakeChannel
 	dead atomic.Bool
@@ -32,9 +32,10 @@ func (m *killableChannel) Send(ctx context.Context, d *sink.Delivery) (sink.Send
 func (*killableChannel) Validate(*message.Message) *message.Failure { return nil }
 func (*killableChannel) Close() error                               { return nil }
 
-// TestCrashDuplicatesOnlyUnrecordedMessages kills the sending process repeatedly, and has a new process
-// take over its queue each time. Every message must arrive, and only in-flight or unrecorded
-// messages may arrive twice.
+// TestCrashDuplicatesOnlyUnrecordedMessages kills the sending process repeatedly, and has a new
+// process take over the delivery queue each time. Every message must arrive. A message may arrive
+// twice only if, at the time of a kill, its attempt was in flight or its outcome was not yet
+// recorded.
 func TestCrashDuplicatesOnlyUnrecordedMessages(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const messages, kills = 20_000, 8
@@ -51,7 +52,8 @@ func TestCrashDuplicatesOnlyUnrecordedMessages(t *testing.T) {
 			queue.latency = time.Millisecond
 			killable := &killableChannel{fakeChannel: channel}
 			stops = append(stops, startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(killable)}).stop)
-			// Let each process run only briefly, so that messages remain after all kills.
+			// Let each process run only briefly, so that some messages are still unsent after the
+			// last kill.
 			time.Sleep(50*time.Millisecond + randomDuration(50*time.Millisecond))
 			killable.dead.Store(true)
 			queue.setDown(true)
@@ -74,8 +76,8 @@ func TestCrashDuplicatesOnlyUnrecordedMessages(t *testing.T) {
 	})
 }
 
-// TestLostCommitResponsesCauseNoDuplicates has the store commit changes but lose the response. The
-// dispatcher must record the changes again, and send every message once.
+// In TestLostCommitResponsesCauseNoDuplicates, the store commits changes but its response is lost.
+// The dispatcher must record the changes again, and send every message only once.
 func TestLostCommitResponsesCauseNoDuplicates(t *testing.T) {
 	for _, policy := range []dispatch.UnknownOutcomePolicy{dispatch.PolicyRetry, dispatch.PolicyFail} {
 		synctest.Test(t, func(t *testing.T) {
@@ -99,9 +101,9 @@ func TestLostCommitResponsesCauseNoDuplicates(t *testing.T) {
 	}
 }
 
-// TestLateInsertNotificationCausesNoDuplicates delays the store's notification to the dispatcher about inserted
-// messages. In the meantime a scan of the store finds them, and they are sent or canceled. The late
-// notification must not cause them to be sent again.
+// TestLateInsertNotificationCausesNoDuplicates delays the notification with which the store tells
+// the dispatcher about inserted messages. In the meantime, a scan of the store finds the messages,
+// and they are sent or canceled. The late notification must not cause them to be sent again.
 func TestLateInsertNotificationCausesNoDuplicates(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}
@@ -195,8 +197,9 @@ func TestStoreOutageLimitsUnrecordedAttempts(t *testing.T) {
 	})
 }
 
-// TestQueueTakeoverRepeatsOnlyInFlightMessages has two sending processes repeatedly take a queue
-// from each other. Only messages in flight during a takeover may arrive twice.
+// TestQueueTakeoverRepeatsOnlyInFlightMessages runs two sending processes that repeatedly take over
+// the same queue from each other. Only messages that are in flight during a takeover may arrive
+// twice.
 func TestQueueTakeoverRepeatsOnlyInFlightMessages(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const messages, takeovers = 20_000, 10
@@ -276,7 +279,8 @@ func TestNoAttemptWhilePausedOrWithoutLease(t *testing.T) {
 }
 
 // TestInterruptedAttemptFailsUnderPolicyFail checks that, with PolicyFail, a message whose attempt
-// was interrupted by a crash is not sent again. It fails unless a delivery report arrives in time.
+// was interrupted by a crash is not sent again. The message fails unless a delivery report arrives
+// in time.
 func TestInterruptedAttemptFailsUnderPolicyFail(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store, channel := newFakeStore(), &fakeChannel{}
@@ -310,10 +314,10 @@ func TestInterruptedAttemptFailsUnderPolicyFail(t *testing.T) {
 	})
 }
 
-// TestFailoverToLaggingStandbyCausesNoDuplicates simulates a failover to a standby that still has
-// the deliveries of recently sent or canceled messages. None may be sent again, and their final
-// states must be recorded again. However, a message must still be sent again if its provider
-// accepted it and later reported a retryable failure.
+// TestFailoverToLaggingStandbyCausesNoDuplicates simulates a database failover to a lagging
+// standby, in which recently sent or canceled messages are still queued. These messages must not be
+// sent again, and their final states must be recorded again. The exception is a message that its
+// provider accepted and later reported as a retryable failure: that message must be sent again.
 func TestFailoverToLaggingStandbyCausesNoDuplicates(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}
@@ -340,7 +344,7 @@ func TestFailoverToLaggingStandbyCausesNoDuplicates(t *testing.T) {
 		}
 		close(release)
 		queue.waitForPending(0)
-		queue.insert(false, messages...) // the standby's stale copies
+		queue.insert(false, messages...) // Insert the outdated rows that the lagging standby has for these messages.
 		queue.waitForPending(0)
 		if arrived, repeated := channel.arrivalCounts(); arrived != 2 || repeated != 0 {
 			t.Errorf("%d arrived, %d more than once, want 2 and 0", arrived, repeated)

@@ -3,12 +3,13 @@ package dispatch
 import "forebay/wal/message"
 
 // finalStateCache remembers the final states of recently finished messages. After a failover to a
-// lagging standby, the database may have lost those states and contain the deliveries again. The
-// dispatcher then records the remembered state again instead of sending the message twice.
+// lagging standby, the database may have lost those states, so that the messages appear to be
+// unsent. The dispatcher then writes the remembered state to the database instead of sending the
+// message a second time.
 type finalStateCache struct{ current, previous map[message.ID][]byte }
 
-// finalStatesPerGeneration is the capacity of each of the two maps. An entry takes about 200 bytes,
-// or up to 600 with a long error.
+// finalStatesPerGeneration is the capacity of each of finalStateCache's two maps. An entry takes
+// about 200 bytes, or up to 600 bytes with a long error.
 const finalStatesPerGeneration = 10_000
 
 func (c *finalStateCache) add(id message.ID, s message.State) {
@@ -21,10 +22,15 @@ func (c *finalStateCache) add(id message.ID, s message.State) {
 	c.current[id] = s.AppendEncoded(nil)
 }
 
-// lostByStore returns r's remembered final state, and whether the store has lost that state. If a
-// provider accepted a message and later reported a retryable failure, the state does not count as
-// lost: the store has all of the attempts, and the message must be sent again.
-func (c *finalStateCache) lostByStore(r *message.Record) (finalState message.State, lost bool) {
+// finalStateLostByStore returns the cached final state of the message r, and reports whether the
+// store has lost that state.
+//
+// The state does not count as lost if a provider accepted the message and later reported a
+// retryable failure. In that case the store has recorded all attempts, and the message must be sent
+// again.
+func (c *finalStateCache) finalStateLostByStore(
+	r *message.Record,
+) (finalState message.State, lost bool) {
 	encoded, known := c.current[r.ID]
 	if !known {
 		encoded, known = c.previous[r.ID]

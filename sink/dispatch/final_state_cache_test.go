@@ -22,7 +22,7 @@ func TestFinalStateCacheEntriesAreSmall(t *testing.T) {
 	if n := len(cache.current[r.ID]); n > 600 {
 		t.Errorf("a final state takes %d bytes, want at most 600", n)
 	}
-	if finalState, lost := cache.lostByStore(&r); !lost || finalState.Status != message.Delivered || len(s.Attempts) != maxStoredAttempts {
+	if finalState, lost := cache.finalStateLostByStore(&r); !lost || finalState.Status != message.Delivered || len(s.Attempts) != maxStoredAttempts {
 		t.Errorf("lostByStore = %v, %v; want delivered, true", finalState.Status, lost)
 	}
 }

@@ -81,8 +81,8 @@ func (c *fakeChannel) arrivalCounts() (arrived, repeated int) {
 	return arrived, repeated
 }
 
-// harness is a running dispatcher on a fakeQueue. An anomaly fails the test unless the test expects
-// it.
+// harness is a running dispatcher on a fakeQueue. Any anomaly that the test has not declared as
+// expected fails the test.
 type harness struct {
 	*dispatch.Dispatcher
 	queue     *fakeQueue

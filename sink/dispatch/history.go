@@ -15,36 +15,44 @@ const (
 	outageStreak = 5  // consecutive rejected messages that count as an outage
 	windowSize   = 20 // number of first attempts over which the rejection ratio is computed
 
-	// A rejection of unknown cause fails a message only if the message has had at least
-	// minRejectionsToFail of them, and the other conditions in responseHistory.isPermanent hold.
+	// A rejection of unknown cause fails a message permanently only if the message has had at least
+	// minRejectionsToFail such rejections. The other conditions in responseHistory.isPermanent must
+	// hold too.
 	minRejectionsToFail = 3
 	recoveryGrace       = 5 * time.Minute
 
 	historyTTL = 2 * time.Hour // how long a scopeHistory is kept after its last rejection
-	// maxHistoryScopes limits how many destinations and domains are tracked. Accounts are tracked
-	// even beyond the limit.
+	// maxHistoryScopes limits how many destinations and domains a responseHistory tracks. The limit
+	// does not prevent accounts from being tracked.
 	maxHistoryScopes  = 20_000
-	maxReportedScopes = 50 // maximum RejectionSummary entries in the status
-	// How long rejections stay in the status after the last one.
-	reportTTL = 15 * time.Minute
+	maxReportedScopes = 50 // maximum number of entries that rejectionSummaries returns
+	// rejectionSummaryTTL is how long rejectionSummaries keeps listing a destination, domain,
+	// account or provider after its last rejection.
+	rejectionSummaryTTL = 15 * time.Minute
 
-	// providerHealthyWindow is how long an accepted message counts as proof that the provider
-	// works.
+	// providerHealthyWindow is how long the provider is assumed to be working after it has accepted
+	// a message.
 	providerHealthyWindow = 10 * time.Second
 )
 
 // responseHistory records which of a channel's recent messages the provider has accepted and
-// rejected. It never delays a message. It decides three things: whether a rejection is part of
-// an outage, whether an unclassified rejection is permanent, and what operators are alerted to.
+// rejected. The history never delays a message. It is used to decide whether a rejection is part of
+// an outage, whether an unclassified rejection is permanent, and which rejections raise an alert
+// for operators.
 //
-// Each process has its own history, and starts with an empty one. The dispatcher's lock guards it.
+// Each process has its own history, which is empty at startup. The dispatcher's lock guards the
+// history.
 type responseHistory struct {
-	scopes      map[scope]*scopeHistory // destinations, domains, accounts and the provider
+	// Scopes holds one history for each destination, domain and account, and one for the provider
+	// as a whole.
+	scopes      map[scope]*scopeHistory
 	startedAt   time.Time
 	lastSweepAt time.Time
 
-	lastAccepted [2]acceptance // latest accepted messages of two different accounts, newest first
-	lastRecovery time.Time     // when a retry was last accepted after an unclassified rejection
+	// lastAccepted holds the two accounts for which a message was most recently accepted, each with
+	// the time of that acceptance. The newer entry comes first.
+	lastAccepted [2]acceptance
+	lastRecovery time.Time // when a retry was last accepted after an unclassified rejection
 }
 
 type acceptance struct {
@@ -52,33 +60,36 @@ type acceptance struct {
 	at      time.Time
 }
 
-// scopeHistory records the provider's recent responses for one destination, domain or account, or
-// for the whole provider. It is created at the first rejection.
+// scopeHistory records the provider's recent responses within one scope. A scope is a destination,
+// a domain, an account or the whole provider. The history is created at the first rejection in its
+// scope.
 type scopeHistory struct {
 	lastAccepted time.Time
 	lastRejected time.Time
-	lastResponse string // the last rejection, for operators
+	lastResponse string // text of the last rejection, shown to operators
 	temporary    bool   // the last rejection was a temporary failure
 
-	// streak counts the messages rejected since lastAccepted, excluding permanent rejections. If
-	// they all belong to one account, streakAccount names it; otherwise streakAccount is empty.
-	streak        int
-	streakStart   time.Time
-	streakAccount string
+	// rejectionStreak counts the messages rejected since lastAccepted, excluding permanent
+	// rejections. If all counted messages belong to one account, streakAccount names that account;
+	// otherwise streakAccount is empty.
+	rejectionStreak int
+	streakStart     time.Time
+	streakAccount   string
 
 	// window has one bit for each of the last windowSize first attempts, with the newest in the
 	// lowest bit. A set bit means that the attempt was rejected.
-	window        uint32
-	attempts      int       // number of first attempts in the window
-	majoritySince time.Time // when rejections became the window's majority; zero if they are not
+	window   uint32
+	attempts int // how many bits of window are in use
+	// Since when most attempts in window have been rejections; otherwise zero.
+	mostlyRejectedSince time.Time
 }
 
 func newResponseHistory() *responseHistory {
 	return &responseHistory{scopes: map[scope]*scopeHistory{}, startedAt: time.Now()}
 }
 
-// scopesOf yields the recorded responses for r's destination, domain, account and provider,
-// skipping those without a recent rejection.
+// scopesOf yields the response history of each scope that the route r belongs to: its destination,
+// domain, account and provider. It skips scopes that have had no recent rejection.
 func (h *responseHistory) scopesOf(r route) iter.Seq[*scopeHistory] {
 	return func(yield func(*scopeHistory) bool) {
 		if len(h.scopes) == 0 {
@@ -104,11 +115,12 @@ func (h *responseHistory) recordAccepted(r route, priorAttempts []message.Attemp
 		h.lastRecovery = now
 	}
 	for s := range h.scopesOf(r) {
-		s.lastAccepted, s.streak = now, 0
+		s.lastAccepted, s.rejectionStreak = now, 0
 		if len(priorAttempts) == 0 {
 			s.addFirstAttempt(false)
 		} else {
-			// An accepted retry cancels one rejection, so that greylisting raises no alert.
+			// An accepted retry removes one rejection from the window. Greylisting, which rejects a
+			// first attempt and accepts the retry, therefore raises no alert.
 			s.window &= s.window - 1
 		}
 		s.updateMajority(now)
@@ -122,7 +134,8 @@ func (h *responseHistory) recordRejected(
 	r route, priorAttempts []message.Attempt, err *sink.DeliveryError, now time.Time,
 ) {
 	h.sweep(now)
-	// A message is counted once, so that a few bad messages do not look like an outage.
+	// Count each message only once, however often it is rejected, so that a few bad messages do not
+	// look like an outage.
 	isNew := len(priorAttempts) == 0 || priorAttempts[len(priorAttempts)-1].At.Before(h.startedAt)
 	for kind := range numScopeKinds {
 		s := h.ensureScope(r, kind)
@@ -144,9 +157,9 @@ func (h *responseHistory) recordRejected(
 	}
 }
 
-// ensureScope returns the recorded responses for r's destination, domain, account or provider, as
-// selected by kind, and creates the record if necessary. It returns nil if kind does not apply to
-// r, or if maxHistoryScopes is reached.
+// ensureScope returns the history of responses for one scope, and creates that history if
+// necessary. kind selects the scope: r's destination, domain, account or provider. ensureScope
+// returns nil if kind does not apply to r, or if maxHistoryScopes is reached.
 func (h *responseHistory) ensureScope(r route, kind scopeKind) *scopeHistory {
 	key, ok := r.scopeOf(kind, "")
 	if !ok {
@@ -161,12 +174,12 @@ func (h *responseHistory) ensureScope(r route, kind scopeKind) *scopeHistory {
 }
 
 func (s *scopeHistory) extendStreak(account string, now time.Time) {
-	if s.streak == 0 {
+	if s.rejectionStreak == 0 {
 		s.streakStart, s.streakAccount = now, account
 	} else if s.streakAccount != account {
 		s.streakAccount = ""
 	}
-	s.streak++
+	s.rejectionStreak++
 }
 
 func (s *scopeHistory) addFirstAttempt(rejected bool) {
@@ -182,18 +195,18 @@ func (s *scopeHistory) rejectedCount() int { return bits.OnesCount32(s.window) }
 func (s *scopeHistory) updateMajority(now time.Time) {
 	switch {
 	case s.rejectedCount() < outageStreak || 2*s.rejectedCount() <= s.attempts:
-		s.majoritySince = time.Time{}
-	case s.majoritySince.IsZero():
-		s.majoritySince = now
+		s.mostlyRejectedSince = time.Time{}
+	case s.mostlyRejectedSince.IsZero():
+		s.mostlyRejectedSince = now
 	}
 }
 
-// inOutage reports whether the provider has been rejecting all messages for r's destination, domain
-// or account, or all messages altogether. A run of rejections that involves only one other account
-// does not count.
+// inOutage reports whether the provider has been rejecting all messages, or all messages for r's
+// destination, domain or account. A streak of rejections does not count if all of them belong to a
+// single account other than r's.
 func (h *responseHistory) inOutage(r route) bool {
 	for s := range h.scopesOf(r) {
-		if s.streak >= outageStreak && cmp.Or(s.streakAccount, r.account) == r.account {
+		if s.rejectionStreak >= outageStreak && cmp.Or(s.streakAccount, r.account) == r.account {
 			return true
 		}
 	}
@@ -263,42 +276,47 @@ func (h *responseHistory) sweep(now time.Time) {
 // RejectionSummary describes a set of messages for which a provider rejects most first attempts.
 // Webhook endpoints are not included.
 type RejectionSummary struct {
-	// Scope is "account" if the provider rejects most first attempts of one account. It is "domain"
-	// or "provider" if the provider has rejected at least the last five messages to a recipient
-	// domain, or the last five of all messages.
+	// Scope says which messages the provider rejects:
+	//
+	//   - "account": most first attempts of one account
+	//   - "domain": at least the last five messages to one recipient domain
+	//   - "provider": at least the last five messages overall
 	Scope string `json:"scope"`
-	Name  string `json:"name"` // of the account, the domain or the provider
-	// Rejected counts the rejections among the most recent first attempts, except those whose retry
-	// was later accepted. Attempts is the number of first attempts considered.
-	Rejected  int       `json:"rejected"`
-	Attempts  int       `json:"attempts"`
-	Since     time.Time `json:"since"`
-	Response  string    `json:"response"`           // the last rejection, without its recipient
-	Temporary bool      `json:"temporary,omitzero"` // the last rejection was a temporary failure
+	Name  string `json:"name"` // the name of the account, the domain or the provider
+	// Attempts is the number of recent first attempts that were considered. Rejected is how many of
+	// them were rejected. A rejection does not count if a retry of the message was later accepted.
+	Rejected int       `json:"rejected"`
+	Attempts int       `json:"attempts"`
+	Since    time.Time `json:"since"`
+	// Text of the last rejection, with the recipient removed.
+	Response  string `json:"response"`
+	Temporary bool   `json:"temporary,omitzero"` // the last rejection was a temporary failure
 }
 
-// rejectionSummaries lists the accounts and domains, and the provider itself, if they have many
-// rejections. The provider comes first, then accounts, then domains, each with the longest-running
-// problem first. At most maxReportedScopes entries are returned.
+// rejectionSummaries returns a summary for each account and each domain that has many rejections,
+// and one for the provider if the provider as a whole has many. The provider comes first, then
+// accounts, then domains. Within each kind, the longest-running problem comes first. At most
+// maxReportedScopes summaries are returned.
 func (h *responseHistory) rejectionSummaries(
 	provider string, now time.Time,
 ) (summaries []RejectionSummary) {
 	for key, s := range h.scopes {
-		if now.Sub(s.lastRejected) > reportTTL {
+		if now.Sub(s.lastRejected) > rejectionSummaryTTL {
 			continue
 		}
 		summary := RejectionSummary{
 			Scope: key.kind.String(), Rejected: s.rejectedCount(), Attempts: s.attempts,
 			Response: s.lastResponse, Temporary: s.temporary,
 		}
-		// An outage seen by only one account is attributed to that account, unless no other
-		// account's messages have been accepted recently.
+		// If all messages in the rejection streak belong to one account, the streak normally counts
+		// as that account's problem. It still counts as a shared outage if no other account has had
+		// a message accepted within historyTTL.
 		shared := s.streakAccount == "" ||
 			!h.acceptedFromOtherAccount(s.streakAccount, historyTTL, now)
-		switch outage := s.streak >= outageStreak && shared; {
-		case key.kind == accountScope && !s.majoritySince.IsZero():
+		switch outage := s.rejectionStreak >= outageStreak && shared; {
+		case key.kind == accountScope && !s.mostlyRejectedSince.IsZero():
 			summary.Name = message.AccountID(key.account).Name().String()
-			summary.Since = s.majoritySince.UTC()
+			summary.Since = s.mostlyRejectedSince.UTC()
 		case key.kind == domainScope && outage:
 			summary.Name, summary.Since = key.name, s.streakStart.UTC()
 		case key.kind == providerScope && outage:

@@ -10,9 +10,9 @@ import (
 	"forebay/wal/message"
 )
 
-// TestUnclassifiedRejectionFailsOnlyWithEvidence checks when a rejection of unknown cause, such as
-// a bare 550, fails a message. Each case sends one message to a dead address alongside different
-// other traffic.
+// TestUnclassifiedRejectionFailsOnlyWithEvidence checks under which conditions a rejection of
+// unknown cause, such as a bare 550, makes a message fail. Each case sends one message to a dead
+// address. The cases differ in the other traffic that is sent at the same time.
 func TestUnclassifiedRejectionFailsOnlyWithEvidence(t *testing.T) {
 	const duration = 4 * time.Minute
 	dead := stream{Bad: true, Count: 1}

@@ -20,9 +20,9 @@ type holdStatus struct {
 	limit  *message.Hold
 }
 
-// LiveState returns the current state of a pending message: either it is being sent, or HoldReason
-// says what it is waiting for. The store only has the state from the last time the message was
-// recorded.
+// LiveState returns the current state of a pending message. The result either shows that the
+// message is being sent, or has a HoldReason that says what the message is waiting for. The store
+// may be out of date, because it has only the last recorded state.
 func (d *Dispatcher) LiveState(r *message.Record) message.State {
 	now := time.Now()
 	s := r.State.AsOf(now)
@@ -81,14 +81,15 @@ func (d *Dispatcher) operatorHoldLocked(account, destination string) holdStatus 
 	return holdStatus{}
 }
 
-// flowHoldLocked returns what blocks the messages in f, such as an open circuit breaker or a rate
-// limit. Waiting behind other messages does not count. recipient is empty if the caller is not
-// asking about a single message.
+// flowHoldLocked returns what blocks the messages in the flow f, such as an open circuit breaker or
+// a rate limit. A message that only waits behind other messages does not count as blocked. To ask
+// about a single message, pass its recipient; to ask about the whole flow, pass "".
 func (d *Dispatcher) flowHoldLocked(f sink.Flow, recipient string, now time.Time) holdStatus {
 	c := d.channelForLocked(f.Destination)
 	service, _ := c.resolveService(f.Destination)
 	until, breakerOpen := c.breakers.OpenUntil(service)
-	breakerOpen = breakerOpen || c.breakers.BlockedFor(service) > 0 // half-open: probe in flight
+	// Treat a half-open breaker as open too. It blocks requests while its probe is in flight.
+	breakerOpen = breakerOpen || c.breakers.BlockedFor(service) > 0
 	switch {
 	case d.ownership.Paused:
 		cause := "Delivery is paused because the store was restored from a backup, and some " +
@@ -115,7 +116,8 @@ func (d *Dispatcher) flowHoldLocked(f sink.Flow, recipient string, now time.Time
 	return c.limiterHold(f, recipient, now)
 }
 
-// limiterHold returns the limit with the lowest rate among those that apply to a flow's messages.
+// limiterHold returns the hold status caused by the strictest rate limit or retry budget that
+// applies to the messages of f. The strictest is the one with the lowest rate.
 func (c *channel) limiterHold(f sink.Flow, recipient string, now time.Time) holdStatus {
 	if isCriticalFirstAttempt(f) {
 		return holdStatus{}

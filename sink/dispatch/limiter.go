@@ -19,42 +19,45 @@ import (
 type limiter struct {
 	*limiterPolicy
 	buckets     map[scope]*bucket
-	rejections  uint64 // since the start of the process
+	rejections  uint64 // number of rejections since the process started
 	lastSweepAt time.Time
 }
 
-// limiterPolicy holds the constants of a limiter. If an element of scopes has a capacity of 0, the
-// limiter keeps no buckets of that kind.
+// limiterPolicy holds the constants of a limiter. scopes has one element for each kind of token
+// bucket. If an element has a capacity of 0, the limiter keeps no buckets of that kind.
 type limiterPolicy struct {
-	name   string // as shown in metrics and in the status
+	name   string // the limiter's name in metrics and in the node's status
 	scopes [numScopeKinds]bucketPolicy
-	// ratePerToken is what one spare token adds to the rate of a nearly empty bucket, in requests
-	// per second.
+	// ratePerToken applies when a bucket is nearly empty. Each spare token (see bucket.spareTokens)
+	// then raises the allowed rate by this many requests per second.
 	ratePerToken float64
-	// initialRefillFraction slows down the refill after a rejection. The first accepted request
-	// refills only this fraction of bucketPolicy.refillPerSuccess. The fraction grows to 1 over the
-	// next refillRampRequests requests.
+	// initialRefillFraction slows down the refill of a token bucket after a rejection. The first
+	// request that is accepted afterward refills only this fraction of
+	// bucketPolicy.refillPerSuccess. The fraction grows to 1 over the next refillRampRequests
+	// requests.
 	initialRefillFraction float64
 }
 
 type bucketPolicy struct {
 	capacity         float64 // tokens
 	minRate          float64 // requests per second; also the tokens refilled per second
-	refillPerSuccess float64 // maximum tokens refilled by an accepted request
+	refillPerSuccess float64 // the most tokens that one accepted request adds to the bucket
 }
 
-// TestRejectionsDoNotDelayHealthyAccount and TestGoodMessagesAreNotDelayed are sensitive to these
-// constants.
+// The limiter policies. Changing their values can break TestRejectionsDoNotDelayHealthyAccount and
+// TestGoodMessagesAreNotDelayed.
 var (
-	// rateLimitPolicy is charged for responses such as 429. It limits all requests except the first
-	// attempts of critical messages.
+	// rateLimitPolicy applies to throttling responses such as 429, each of which takes a token from
+	// the policy's buckets. The policy limits all requests except the first attempts of critical
+	// messages.
 	//
-	// The provider's bucket refills more slowly than an account's. If the real limit is
-	// provider-wide, the provider's bucket therefore becomes the bottleneck, and the scheduler
-	// shares its rate fairly among the accounts.
+	// The provider's bucket refills more slowly than an account's bucket. If the provider's real
+	// limit is shared by all accounts, the provider's bucket therefore becomes the bottleneck. The
+	// scheduler then divides that bucket's rate fairly among the accounts.
 	//
-	// The refill per success starts low after each rejection. A backlog then stays just below the
-	// provider's limit for longer, and still recovers quickly when the limit is lifted.
+	// After each rejection, accepted requests refill the buckets only slowly at first. The sending
+	// rate of a backlog then stays just below the provider's limit for longer, and still rises
+	// quickly when the provider lifts the limit.
 	rateLimitPolicy = limiterPolicy{
 		name:                  "rate_limit",
 		ratePerToken:          0.5,
@@ -67,11 +70,12 @@ var (
 		},
 	}
 
-	// retryBudgetPolicy limits only retries. It is charged when a retry is rejected with anything
-	// but a throttling response such as 429. Rejected first attempts are not charged: otherwise a
-	// domain that greylists every message would never get its retries.
+	// retryBudgetPolicy limits only retries. Its bucket loses tokens when a retry is rejected,
+	// unless the rejection is a throttling response such as 429. Rejected first attempts cost no
+	// tokens: otherwise, messages to a domain that greylists every message would never be retried.
 	//
-	// The rate rises steeply, so that retries can use a provider that is up for only a few seconds.
+	// The allowed rate rises steeply, so that retries can use a provider that is up for only a few
+	// seconds.
 	retryBudgetPolicy = limiterPolicy{
 		name:                  "retry_budget",
 		ratePerToken:          8,
@@ -85,21 +89,27 @@ var (
 )
 
 const (
-	limitingDebtThreshold = 5  // missing tokens at which a bucket starts to limit
-	refillRampRequests    = 20 // see limiterPolicy.initialRefillFraction
+	// limitingDebtThreshold is the number of tokens that must be missing from a bucket before the
+	// bucket starts to limit the request rate.
+	limitingDebtThreshold = 5
+	// refillRampRequests is the number of accepted requests after a rejection over which a bucket
+	// returns to its full refill. See limiterPolicy.initialRefillFraction.
+	refillRampRequests = 20
 )
 
-// bucket is the token bucket of one recipient, destination, account or provider. It counts the
-// missing tokens (debt), so a new bucket is full.
+// bucket is the token bucket of one recipient, destination, account or provider. It stores the
+// number of missing tokens (its debt) rather than the number of available tokens, so a new bucket
+// is full.
 type bucket struct {
 	*bucketPolicy
-	ratePerToken    float64
-	debt            float64   // tokens missing as of updatedAt
-	updatedAt       time.Time // when debt last changed
-	lastRequest     time.Time // start of the last request that the bucket limited
-	lastLimited     time.Time // time of the last rejection after which the bucket was limiting
-	rejectionStreak int       // rejections since the last accepted request
-	acceptedStreak  int       // accepted requests since the last rejection
+	ratePerToken float64
+	debt         float64   // how many tokens the bucket was short of full at updatedAt
+	updatedAt    time.Time // when debt last changed
+	lastRequest  time.Time // start of the last request that the bucket limited
+	// lastLimited is when a rejection last left the bucket so low that it limits requests.
+	lastLimited     time.Time
+	rejectionStreak int // rejections since the last accepted request
+	acceptedStreak  int // accepted requests since the last rejection
 }
 
 func (b *bucket) debtAt(now time.Time) float64 {
@@ -113,18 +123,19 @@ func (b *bucket) addDebt(tokens float64, now time.Time) {
 
 func (b *bucket) isLimiting(now time.Time) bool { return b.debtAt(now) >= limitingDebtThreshold }
 
-// spareTokens returns the bucket's tokens, excluding the one token that is refilled between two
-// requests at the minimum rate.
+// spareTokens returns the number of tokens in the bucket, minus one. The subtracted token is the
+// one that the bucket regains between two requests that are sent at the minimum rate.
 func (b *bucket) spareTokens(now time.Time) float64 { return max(b.capacity-b.debtAt(now)-1, 0) }
 
 // rate returns the requests per second that the bucket allows while it is limiting. The rate rises
-// steeply as the bucket fills. This avoids a sudden jump from limited to unlimited, just below
-// which a backlog could stall.
+// steeply as the bucket fills, so that there is no sudden jump when the bucket stops limiting. With
+// such a jump, a backlog could stall at a low rate just before the limit is lifted.
 func (b *bucket) rate(now time.Time) float64 {
 	return b.minRate + b.ratePerToken*b.spareTokens(now)*b.capacity/max(b.debtAt(now), 1)
 }
 
-// nextRequestAt returns when a limiting bucket allows the next request.
+// nextRequestAt returns when the bucket allows the next request. The result applies only while
+// isLimiting is true.
 func (b *bucket) nextRequestAt(now time.Time) time.Time {
 	return b.lastRequest.Add(time.Duration(float64(time.Second) / b.rate(now)))
 }
@@ -150,7 +161,7 @@ func (l *limiter) bucketsOf(r route, recipient string) iter.Seq2[scopeKind, *buc
 }
 
 // bucketApplies reports whether b currently limits the messages of r's account and destination. The
-// provider's bucket applies only to accounts that are being rejected themselves, so that one
+// provider-wide bucket applies only to accounts whose own messages are being rejected, so that one
 // tenant's rejections do not slow down other tenants.
 func (l *limiter) bucketApplies(kind scopeKind, b *bucket, r route, now time.Time) bool {
 	if kind == providerScope {
@@ -183,7 +194,8 @@ func (l *limiter) routeLimit(r route, now time.Time) (result limit) {
 	return result
 }
 
-// recipientLimit returns the limit of one recipient's own bucket.
+// recipientLimit returns the limit that the recipient's token bucket imposes, ignoring all other
+// buckets.
 func (l *limiter) recipientLimit(r route, recipient string, now time.Time) (result limit) {
 	if b := l.buckets[scope{recipientScope, r.account, recipient}]; b != nil && b.isLimiting(now) {
 		result.mergeBucket(recipientScope, b, now)
@@ -211,8 +223,8 @@ func (l *limiter) recordRequest(r route, recipient string, now time.Time) {
 	}
 }
 
-// recordAccepted refills tokens for an accepted request. It reports whether a limit was raised as a
-// result.
+// recordAccepted refills the token buckets of a request that the receiver accepted. It reports
+// whether the refill raised a rate limit.
 func (l *limiter) recordAccepted(r route, recipient string, now time.Time) (raised bool) {
 	for _, b := range l.bucketsOf(r, recipient) {
 		raised = raised || b.rejectionStreak >= limitingDebtThreshold || b.isLimiting(now)
@@ -251,7 +263,7 @@ func (l *limiter) recordRejected(r route, recipient string, now time.Time) {
 	}
 }
 
-// accountDebt returns how many whole tokens are missing in an account's bucket.
+// accountDebt returns how many whole tokens an account's bucket is short of being full.
 func (l *limiter) accountDebt(account string, now time.Time) int {
 	if b := l.buckets[scope{kind: accountScope, account: account}]; b != nil {
 		return int(b.debtAt(now))
@@ -259,13 +271,14 @@ func (l *limiter) accountDebt(account string, now time.Time) int {
 	return 0
 }
 
-// resetDestination refills the bucket of a destination.
+// resetDestination refills a destination's token bucket by deleting it. A new bucket starts full.
 func (l *limiter) resetDestination(r route) {
 	delete(l.buckets, scope{destinationScope, r.account, r.destination})
 }
 
-// sweep drops full buckets, at most once a minute. An account's bucket stays for an hour after its
-// last change, because its rejectionStreak decides whether the provider's bucket applies.
+// sweep deletes token buckets that are full. It runs at most once a minute. An account's bucket is
+// kept for an hour after it last changed, because the bucket's rejectionStreak decides whether the
+// provider's bucket also limits that account.
 func (l *limiter) sweep(now time.Time) {
 	if len(l.buckets) == 0 || now.Sub(l.lastSweepAt) < time.Minute {
 		return

@@ -34,12 +34,14 @@ func TestGoodMessagesAreNotDelayed(t *testing.T) {
 	unavailable.BreakerResult = breaker.Failure
 	firstRequest := func(m *trackedMessage) bool { return m.requests == 1 }
 	for _, c := range []struct {
-		name        string
-		channel     message.Channel
-		streams     []stream
-		provider    provider
-		maxWait     time.Duration
-		maxRejected int // most rejected requests allowed in the ten-minute run
+		name     string
+		channel  message.Channel
+		streams  []stream
+		provider provider
+		maxWait  time.Duration
+		// maxRejected is the maximum number of requests that the provider may reject during the
+		// ten-minute run.
+		maxRejected int
 	}{
 		{"codes behind a bad number every 2 s", sms, []stream{oneTimeCodes, typos}, rejectBad(response550), s, 400},
 		{"codes behind a bad address every 2 s", email, []stream{oneTimeCodes, typos}, rejectBad(response550), s, 400},
@@ -108,9 +110,10 @@ func TestGoodMessagesAreNotDelayed(t *testing.T) {
 // TestBacklogDrainsAtTheProvidersRate sends 5,000 messages to a provider that accepts 100 per
 // second, which takes at least 50 s.
 //
-// The last message has its own bound. In about one run out of 15, a single message gets so many
-// consecutive 429s that its recipient's bucket starts to limit. Such a message is deferred by up to
-// 10 s plus a random time of up to half its age (see channel.startRequest).
+// The last message has a separate deadline. In about one run out of 15, a single message gets so
+// many consecutive 429s that the token bucket of its recipient starts to delay it. Such a message
+// is deferred by up to 10 s, plus a random time of up to half the message's age (see
+// channel.startRequest).
 func TestBacklogDrainsAtTheProvidersRate(t *testing.T) {
 	t.Parallel()
 	const duration, drained = 10 * time.Minute, 55 * time.Second
@@ -134,10 +137,10 @@ func TestBacklogDrainsAtTheProvidersRate(t *testing.T) {
 }
 
 // TestEveryMessageGetsItsFirstAttempt checks that responses to other messages never delay a
-// message's first attempt, except for 429s to the same account (see the package comment). It also
-// checks that the number of rejected requests is bounded. It tries random mixes of accounts,
-// recipients and responses. The load stays below what the 32 workers can do, so no message waits
-// long for a slot.
+// message's first attempt, except for 429 responses to messages of the same account (see the
+// package comment). The test also checks that the number of rejected requests is bounded. It tries
+// random mixes of accounts, recipients and responses. The load stays below the capacity of the 32
+// workers, so no message waits long for a slot.
 func TestEveryMessageGetsItsFirstAttempt(t *testing.T) {
 	const duration, workers = 4 * time.Minute, 32
 	seconds := func(maximum int) *rapid.Generator[time.Duration] {
@@ -185,8 +188,8 @@ func TestEveryMessageGetsItsFirstAttempt(t *testing.T) {
 				rt.Fatalf("a good message of %+v has failed", *m.stream)
 			}
 		}
-		// The token buckets bound the rejections: each account may use up its bucket's capacity,
-		// plus the tokens refilled over time and by accepted requests.
+		// The token buckets bound the number of rejections. Each account may use up its bucket's
+		// capacity, plus the tokens that elapsed time and accepted requests add to the bucket.
 		minutes := int(duration.Minutes())
 		if bound := len(accounts)*(64+8*minutes) + run.accepted + workers; run.rejectedRetries > bound {
 			rt.Fatalf("%d retries were rejected, want at most %d", run.rejectedRetries, bound)
@@ -208,8 +211,8 @@ func TestEarlyProbesRespectRetryAfter(t *testing.T) {
 	}
 }
 
-// TestLimitsAppearInHoldReasonAndMetrics checks that a waiting message reports the limit that delays it, and that the
-// limit appears in the metrics.
+// TestLimitsAppearInHoldReasonAndMetrics checks that a waiting message's hold reason names the
+// limit that delays the message, and that the same limit appears in the metrics.
 func TestLimitsAppearInHoldReasonAndMetrics(t *testing.T) {
 	for _, c := range []struct {
 		reason, limiter, scope string

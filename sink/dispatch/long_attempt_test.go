@@ -12,7 +12,8 @@ import (
 	"forebay/sink/retry"
 )
 
-// respondAfter simulates an SMTP relay that responds delay after receiving the whole message.
+// respondAfter simulates an SMTP relay that receives the whole message, waits for the given delay,
+// and then responds.
 func respondAfter(delay time.Duration) func(context.Context, *sink.Delivery) error {
 	return func(ctx context.Context, _ *sink.Delivery) error {
 		if retry.Wait(ctx, delay) == nil {
@@ -53,8 +54,9 @@ func TestSlowRelayGetsEachMessageOnce(t *testing.T) {
 	}
 }
 
-// TestLongAttemptIsCanceledAfterLeaseExpiry checks that no attempt is still in flight once the
-// lease has been expired for AttemptTimeout, because another node may then take over the queue.
+// TestLongAttemptIsCanceledAfterLeaseExpiry checks that all attempts end within AttemptTimeout
+// after the node's lease on its queue expires. After that time, another node may take over the
+// queue.
 func TestLongAttemptIsCanceledAfterLeaseExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		start, endedAfter := time.Now(), time.Duration(0)

@@ -29,7 +29,8 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 	}
 }
 
-// initChannel creates a channel's time series, so that they are exported before its first attempt.
+// initChannel creates a channel's time series, so that they are exported even before the channel's
+// first delivery attempt.
 func (m *metrics) initChannel(channel string) {
 	m.duration.WithLabelValues(channel)
 	for outcome := sink.OutcomeSent; outcome < sink.OutcomeNotAttempted; outcome++ {
@@ -52,7 +53,8 @@ var (
 )
 
 // limiterCollector exports the state of every channel's limiters. The names of recipients,
-// destinations and accounts are not used as labels, because tenants control their cardinality.
+// destinations and accounts are not used as labels, because tenants could then create any number of
+// time series.
 type limiterCollector struct{ dispatcher *Dispatcher }
 
 func (limiterCollector) Describe(descs chan<- *prometheus.Desc) {

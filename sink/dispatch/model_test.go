@@ -40,7 +40,7 @@ func TestRandomOperationsPreserveInvariants(t *testing.T) {
 // storeOpener returns a running store for a newly started process.
 type storeOpener func(sink.Hooks) sinktest.QueueStore
 
-// embeddedOpener gives every process the same store.
+// embeddedOpener returns a storeOpener that gives every simulated process the same embedded store.
 func embeddedOpener(t *testing.T) storeOpener {
 	var store *embedded.Store
 	return func(hooks sink.Hooks) sinktest.QueueStore {
@@ -98,13 +98,13 @@ type modelMessage struct {
 
 type model struct {
 	*testing.T
-	rng         *rand.Rand
-	openStore   storeOpener
-	store       sinktest.QueueStore
-	stop        func()
-	dispatcher  atomic.Pointer[dispatch.Dispatcher]
-	delayOffers atomic.Bool // notify the dispatcher of inserts late, as if commit responses were slow
-	messages    map[message.ID]*modelMessage
+	rng                      *rand.Rand
+	openStore                storeOpener
+	store                    sinktest.QueueStore
+	stop                     func()
+	dispatcher               atomic.Pointer[dispatch.Dispatcher]
+	delayInsertNotifications atomic.Bool // notify the dispatcher of inserts late, as if commit responses were slow
+	messages                 map[message.ID]*modelMessage
 
 	mu       sync.Mutex // guards requests
 	requests map[message.ID]int
@@ -119,8 +119,10 @@ func (m *model) start() {
 	}, BeginOffer: func() func([]*sink.Delivery) {
 		finishOffer := m.dispatcher.Load().BeginOffer()
 		return func(all []*sink.Delivery) {
-			if m.delayOffers.Load() {
-				m.dispatcher.Load().Reevaluate() // make a scan find the deliveries before the notification arrives
+			if m.delayInsertNotifications.Load() {
+				// Trigger a scan of the store, so that the dispatcher finds the deliveries before
+				// the store's delayed notification arrives.
+				m.dispatcher.Load().Reevaluate()
 				time.Sleep(300 * time.Millisecond)
 			}
 			finishOffer(all)
@@ -144,7 +146,8 @@ func (m *model) takeOver() { m.stop(); m.start() }
 func (m *model) Send(_ context.Context, d *sink.Delivery) (sink.SendResult, error) {
 	m.mu.Lock()
 	m.requests[d.Record.ID]++
-	first := m.requests[d.Record.ID] == 1 // d.Attempt is no use here, because it stays 1 during an outage
+	// Count the requests instead of using d.Attempt, which stays 1 during an outage.
+	first := m.requests[d.Record.ID] == 1
 	m.mu.Unlock()
 	switch behavior := d.Record.ClientRef; {
 	case behavior == "response lost":
@@ -160,8 +163,8 @@ func (m *model) Send(_ context.Context, d *sink.Delivery) (sink.SendResult, erro
 func (*model) Validate(*message.Message) *message.Failure { return nil }
 func (*model) Close() error                               { return nil }
 
-// insert stores n messages that become due after delay. nextBehavior returns the ClientRef of each
-// message, which selects how Send responds to it.
+// insert stores n messages that become due after delay. It calls nextBehavior to get each message's
+// ClientRef. The ClientRef selects how Send responds to that message.
 func (m *model) insert(n int, delay time.Duration, nextBehavior func() string) (ids []message.ID) {
 	now, batch := time.Now(), make([]message.Record, n)
 	for i := range batch {
@@ -186,14 +189,14 @@ func (m *model) insert(n int, delay time.Duration, nextBehavior func() string) (
 }
 
 func (m *model) insertSome() {
-	m.delayOffers.Store(m.rng.IntN(4) > 0)
-	defer m.delayOffers.Store(false)
+	m.delayInsertNotifications.Store(m.rng.IntN(4) > 0)
+	defer m.delayInsertNotifications.Store(false)
 	kinds := []string{"", "", "busy", "rejected", "response lost", "dead"}
 	m.insert(1+m.rng.IntN(40), time.Duration(m.rng.IntN(2))*50*time.Millisecond, func() string { return kinds[m.rng.IntN(len(kinds))] })
 }
 
-// scheduleCampaign schedules many messages for the same instant, more than one PromoteDue call
-// returns. It cancels some of them at that instant.
+// scheduleCampaign schedules more messages for the same instant than a single PromoteDue call can
+// return. At that instant, it cancels some of the messages.
 func (m *model) scheduleCampaign() {
 	due := time.Now().Add(time.Second)
 	ids := m.insert(testenv.Rounds(1200, 2500), time.Second, func() string { return "" })
@@ -254,7 +257,9 @@ func (msg *modelMessage) isSettled() bool {
 		return s == msg.reported
 	case msg.canceled:
 		return s == message.Canceled
-	case msg.TTL > 0: // must expire, possibly without any attempt if its destination is paused
+	// A message with a TTL must expire. If its destination is paused, it may expire without any
+	// attempt.
+	case msg.TTL > 0:
 		return s == message.Expired
 	case msg.ClientRef == "response lost": // the message is waiting for a delivery report
 		return len(msg.lastState.Attempts) > 0
@@ -280,7 +285,8 @@ func (m *model) refreshState(msg *modelMessage) {
 	msg.lastState = r.State
 }
 
-// settle waits while messages make progress, and then checks the invariants.
+// settle waits until all messages have settled or have stopped making progress, and then checks the
+// invariants.
 func (m *model) settle() {
 	m.Helper()
 	for previousCount, lastProgress := -1, time.Now(); previousCount != 0; {
@@ -299,8 +305,9 @@ func (m *model) settle() {
 		if unsettled != previousCount {
 			previousCount, lastProgress = unsettled, time.Now()
 		}
-		// Fail after 25 s without progress. A longer wait would let the scan that runs every 30 s
-		// pick up a forgotten message and hide the bug.
+		// Fail after 25 s without progress. The dispatcher scans the store every 30 s. With a
+		// longer wait, that scan would find a message that the dispatcher had forgotten, and hide
+		// the bug.
 		if time.Since(lastProgress) > 25*time.Second {
 			for _, msg := range m.messages {
 				if msg.isSettled() || msg.TTL > 0 && time.Since(lastProgress) < 45*time.Second {
@@ -316,8 +323,8 @@ func (m *model) settle() {
 		if recheckBudget--; recheckBudget > 0 {
 			m.refreshState(msg)
 		}
-		// A message whose response was lost is retried each time its 30 s wait for a delivery
-		// report ends.
+		// If the provider's response was lost, the dispatcher waits 30 s for a delivery report and
+		// then retries the message. Allow one retry for every 30 s.
 		allowedRetries := int(time.Since(msg.AcceptedAt()) / (30 * time.Second))
 		maxRequests := map[string]int{"busy": 2, "dead": 1000, "response lost": 1 + allowedRetries}[msg.ClientRef]
 		if n := m.requestCount(id); n > max(maxRequests, 1) || msg.canceled && msg.ClientRef == "" && n > 0 {

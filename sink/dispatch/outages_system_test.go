@@ -14,9 +14,10 @@ import (
 	"forebay/wal/message"
 )
 
-// TestOutagesFailNoDeliverableEmail checks that no email to a good address fails, even though the
-// relay responds with the same bare 550 to dead addresses and during outages. Many accounts send,
-// partly to dead addresses. This is a system test because it needs much CPU time.
+// TestOutagesFailNoDeliverableEmail checks that no email to a valid address fails. The relay makes
+// this hard: it responds with the same bare 550 both for a dead address and during an outage. Many
+// accounts send emails, some of them to dead addresses. This is a system test because it needs a
+// lot of CPU time.
 func TestOutagesFailNoDeliverableEmail(t *testing.T) {
 	const m, h = time.Minute, time.Hour
 	isLargestDomain := func(msg *trackedMessage) bool { return msg.domain == 0 }
@@ -24,14 +25,16 @@ func TestOutagesFailNoDeliverableEmail(t *testing.T) {
 		name            string
 		accounts        int
 		perSecond, dead float64
-		campaigns       int // accounts that send to 300 dead addresses at the same time
+		campaigns       int // number of accounts that each send to 300 dead addresses at once
 		duration        time.Duration
 		from, until     time.Duration              // the period of the outage
 		affected        func(*trackedMessage) bool // selects the messages that the outage affects
 		randomRejection float64
 		restart         time.Duration
 		whatsApp        bool
-		p99             time.Duration // bound on the good emails' delay, excluding the outage; 0 means 30 s
+		// p99 is the limit on the 99th percentile of the deliverable emails' delay, not counting
+		// the outage itself. 0 means 30 s.
+		p99 time.Duration
 	}{
 		{name: "1 account, 30 % dead", accounts: 1, perSecond: 1, dead: 0.3},
 		{name: "1 account, a campaign to dead addresses", accounts: 1, perSecond: 0.05, dead: 0.01, campaigns: 1},
@@ -47,8 +50,9 @@ func TestOutagesFailNoDeliverableEmail(t *testing.T) {
 			from: 20 * m, until: 30 * m, affected: allMessages, restart: 25 * m},
 		{name: "12 emails per hour, all rejected for 6 h", accounts: 5, perSecond: 1.0 / 300, duration: 12 * h,
 			from: 3 * h, until: 9 * h, affected: allMessages, p99: 20 * m},
-		// At this rate, it takes hours until five emails are rejected and the outage is recognized.
-		// By then the first emails have a long backoff, hence the high p99.
+		// At one email per hour, it takes hours until five emails are rejected and the dispatcher
+		// recognizes the outage. By then the first emails have a long backoff, so this case allows
+		// a high p99 delay.
 		{name: "1 email per hour, all rejected for 6 h", accounts: 5, perSecond: 1.0 / 3600, duration: 24 * h,
 			from: 3 * h, until: 9 * h, affected: allMessages, p99: 4 * h},
 		{name: "50 accounts, the largest domain rejected for 30 min", accounts: 50, perSecond: 2, dead: 0.02,

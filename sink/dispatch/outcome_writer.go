@@ -13,12 +13,14 @@ import (
 )
 
 const (
-	// recordInterval is how long outcomes accumulate between two writes. The delay is harmless,
-	// because no receiver waits for this write. Batching is worthwhile, because a transaction with
-	// a single outcome costs PostgreSQL twice as much as one with a single new message.
+	// recordInterval is how long attempt outcomes accumulate before they are written to the store
+	// together. The delay is harmless, because no receiver waits for this write. Batching is
+	// worthwhile: for PostgreSQL, a transaction that records one outcome costs twice as much as a
+	// transaction that inserts one message.
 	recordInterval = 200 * time.Millisecond
-	// earlyFlushSize is the batch size that is written without waiting for recordInterval. It must
-	// be well below maxUnrecorded, at which no more attempts start.
+	// earlyFlushSize is the number of outcomes at which a batch is written without waiting for
+	// recordInterval. It must be well below maxUnrecorded, because no attempt starts while
+	// maxUnrecorded outcomes are unwritten.
 	earlyFlushSize = maxUnrecorded / 4
 	maxRecordBatch = 500 // maximum outcomes per transaction
 )
@@ -41,7 +43,7 @@ func newOutcomeWriter(store sink.Queue, logger *slog.Logger) *outcomeWriter {
 
 // run writes the changes from w.pending until that channel is closed. It writes one batch at a
 // time, because a transaction costs about the same regardless of its size. onRecorded is called
-// with each written batch, and returns follow-up changes to write immediately.
+// with each written batch, and returns follow-up changes that run then writes immediately.
 func (w *outcomeWriter) run(ctx context.Context, onRecorded func([]sink.Change) []sink.Change) {
 	flushTimer := time.NewTimer(0)
 	defer flushTimer.Stop()
@@ -54,9 +56,10 @@ func (w *outcomeWriter) run(ctx context.Context, onRecorded func([]sink.Change) 
 	}
 }
 
-// canWaitForBatch reports whether an outcome may be delayed to fill a batch. If a crash loses an
-// ordinary outcome, the message is merely sent again. But a message stored with the status sending
-// could then be marked as failed although it was delivered, so its outcome must not wait.
+// canWaitForBatch reports whether the write of an outcome may be delayed to fill a batch. If a
+// crash loses an ordinary outcome, the message is merely sent again. But if the message is stored
+// with the status "sending", losing its outcome could get the message marked as failed although it
+// was delivered. Such an outcome must not be delayed.
 func canWaitForBatch(c sink.Change) bool { return c.Record.State.Status != message.Sending }
 
 // collectBatch returns a batch that starts with first. It collects outcomes until flushTimer fires,
@@ -81,8 +84,9 @@ func (w *outcomeWriter) collectBatch(first sink.Change, flushTimer <-chan time.T
 	return batch
 }
 
-// writeBatch records a batch, retrying for as long as the store is down. It returns false if ctx is
-// done first; the messages are then sent again after the next start.
+// writeBatch writes a batch of outcomes to the store, retrying for as long as the store is down. It
+// returns false if ctx is done before the write succeeds. In that case, the batch's messages are
+// sent again after the node restarts.
 func (w *outcomeWriter) writeBatch(ctx context.Context, batch []sink.Change) bool {
 	for attempt := 1; ; attempt++ {
 		err := w.store.RecordChanges(ctx, batch)

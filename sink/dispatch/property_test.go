@@ -12,8 +12,8 @@ import (
 )
 
 // TestProperty15_MessagesWaitForTheirBreaker opens and closes a service's circuit breaker while
-// messages arrive at random times. No message may be sent while the breaker is open, and each must
-// be sent exactly once soon after it finally closes.
+// messages arrive at random times. No message may be sent while the breaker is open. Soon after the
+// breaker closes for the last time, every message must have been sent exactly once.
 func TestProperty15_MessagesWaitForTheirBreaker(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		failure := "" // reported after synctest.Test returns, because rt.Fatal must run on this goroutine

@@ -22,7 +22,7 @@ const (
 type storeReader struct {
 	dispatcher        *Dispatcher
 	nextExpiryCheckAt time.Time // when to call Queue.ListExpired next
-	failures          int       // consecutive failed steps
+	failures          int       // number of the reader's steps that have failed in a row
 	didWork           bool      // some step in the current round did work
 }
 
@@ -49,8 +49,8 @@ func (r *storeReader) run(ctx context.Context) {
 	r.dispatcher.reportAnomalies(0)
 }
 
-// runStep runs step with the dispatcher's lock held. It starts attempts if the step did work, and
-// backs off if the step failed.
+// runStep calls the function step with the dispatcher's lock held. If step did work, runStep starts
+// delivery attempts. If step failed, runStep backs off.
 func (r *storeReader) runStep(ctx context.Context, step func() (didWork bool, err error)) {
 	if ctx.Err() != nil {
 		return
@@ -74,7 +74,9 @@ func (r *storeReader) recordFailure(ctx context.Context, err error) {
 	r.failures++
 	first := r.failures == 1 && ctx.Err() == nil
 	r.dispatcher.mu.Lock()
-	r.dispatcher.expectUnannouncedLocked() // the operation may have succeeded despite the error
+	// The failed store operation may have taken effect anyway, so the store may hold deliveries
+	// that the dispatcher was not notified of.
+	r.dispatcher.expectUnannouncedLocked()
 	if first {
 		r.dispatcher.watchdog.readFailure = &sink.StuckMessage{
 			Kind:  sink.StuckUnreadable,
@@ -113,8 +115,8 @@ func (r *storeReader) waitForWork(ctx context.Context) {
 }
 
 // callStoreLocked releases the dispatcher's lock, runs call, and acquires the lock again. The
-// result lists the deliveries that changed in the meantime, for which the store's response may be
-// stale.
+// returned view lists the deliveries that changed while call was running. What the store returned
+// for those deliveries may be stale.
 func (r *storeReader) callStoreLocked(call func()) *storeView {
 	v := r.dispatcher.openViewLocked()
 	r.dispatcher.mu.Unlock()
@@ -159,13 +161,15 @@ func (r *storeReader) promoteDueLocked(ctx context.Context) (didWork bool, err e
 	if now.Before(d.nextPromoteAt) {
 		return false, nil
 	}
-	d.nextPromoteAt = now.Add(promoteInterval) // schedulePromoteLocked may lower it during the call
+	// schedulePromoteLocked may move nextPromoteAt earlier while this function is still running.
+	d.nextPromoteAt = now.Add(promoteInterval)
 	if len(d.refreshOwnershipLocked().Queues) == 0 {
 		return false, nil
 	}
 	expectedNothingDue := d.reconciler.nothingDue
-	// Assume that nothing is due after this call. schedulePromoteLocked clears the flag as soon as
-	// a due time becomes known, which can happen during the call.
+	// Assume that no delivery will be due after the PromoteDue call below. schedulePromoteLocked
+	// clears nothingDue as soon as a due time becomes known, which can happen while PromoteDue
+	// runs.
 	d.reconciler.nothingDue = true
 	var ready []*sink.Delivery
 	var nextDue time.Duration
@@ -224,7 +228,7 @@ func (r *storeReader) finalizeExpiredLocked(ctx context.Context) (didWork bool, 
 	return true, err
 }
 
-// scanNextLocked runs one query of the channel's scan, which searches the store for ready
+// scanNextLocked runs the next query of the channel's scan. A scan searches the store for ready
 // deliveries that the cache does not know about.
 func (r *storeReader) scanNextLocked(ctx context.Context, c *channel) (didWork bool, err error) {
 	d := r.dispatcher

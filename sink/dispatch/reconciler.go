@@ -9,19 +9,19 @@ import (
 	"forebay/wal/message"
 )
 
-// reconciler reports deliveries that the storeReader finds although the store never announced them
-// through sink.Hooks. The reader scans the store and polls for due deliveries every 30 seconds,
-// even when it expects to find nothing.
+// reconciler reports an anomaly when the storeReader finds a delivery that the store never
+// announced through sink.Hooks. To find such deliveries, the storeReader scans the store and polls
+// for due deliveries every 30 seconds, even when it expects to find nothing.
 //
-// A finding is not yet an anomaly. The announcement may still be on its way, because the store
-// calls the hooks after the commit. Or the announcement may be missing for a known reason, such as
-// a lost commit response. A finding is therefore reported only if no explanation arrives within a
-// grace period. Ambiguous cases are not reported.
+// An unannounced delivery is at first only a finding, not an anomaly. The announcement may still be
+// on its way, because the store calls the hooks after the commit. Or the announcement may be
+// missing for a known reason, such as a lost commit response. A finding is therefore reported only
+// if no explanation arrives within a grace period. Ambiguous cases are not reported.
 type reconciler struct {
 	scanReporter, dueReporter *anomaly.Reporter
 	findings                  map[sink.Flow]finding
-	// nothingDue means that no delivery is expected to become due: the store had no deferred
-	// deliveries at the last poll, and has announced none since.
+	// nothingDue means that no delivery is expected to become due. The store had no deferred
+	// deliveries at the last poll, and has not notified the dispatcher of any since then.
 	nothingDue bool
 }
 
@@ -29,12 +29,16 @@ type reconciler struct {
 // notified the dispatcher of it.
 type finding struct {
 	reporter *anomaly.Reporter
-	id       message.ID // zero until the flow is read, because a scan returns only flows
-	foundAt  time.Time
+	// Id is zero until the flow's deliveries have been read, because a reconciliation scan returns
+	// flows, not message IDs.
+	id      message.ID
+	foundAt time.Time
 }
 
 const (
-	findingGracePeriod = 5 * time.Second // how long to wait for a late notification
+	// findingGracePeriod is how long to wait for a late notification from the store before a
+	// finding counts as an anomaly.
+	findingGracePeriod = 5 * time.Second
 	// maxFindings limits the findings that are tracked at once. A few are enough, because a bug
 	// that loses thousands of deliveries is still one bug.
 	maxFindings = 16
@@ -54,8 +58,8 @@ func (r *reconciler) addFinding(key sink.Flow, f finding) {
 	}
 }
 
-// recordUnknownFlow records a possible anomaly: a periodic scan found ready deliveries for key,
-// although the cache was believed to know all of them.
+// recordUnknownFlow records a possible anomaly: a periodic scan of the store found ready deliveries
+// for key that the cache lacks, although the cache was believed to be complete.
 func (r *reconciler) recordUnknownFlow(key sink.Flow) {
 	r.addFinding(key, finding{reporter: r.scanReporter, foundAt: time.Now()})
 }
@@ -66,13 +70,13 @@ func (r *reconciler) recordUnexpectedDue(delivery *sink.Delivery) {
 		finding{reporter: r.dueReporter, id: delivery.Record.ID, foundAt: time.Now()})
 }
 
-// clearFinding drops the possible anomaly for key, because the store has since notified the
-// dispatcher of one of its deliveries in the normal way.
+// clearFinding drops the suspected anomaly for the flow key. It is called when the store has
+// notified the dispatcher of one of that flow's deliveries in the normal way.
 func (r *reconciler) clearFinding(key sink.Flow) { delete(r.findings, key) }
 
-// clearDueFindings drops the possible anomalies about unexpectedly due deliveries. It is called
-// when the store announces a due time, because that announcement may be a late one for a delivery
-// that has already been found.
+// clearDueFindings discards the suspected anomalies about deliveries that were found to be due
+// without a notification from the store. It is called when the store notifies the dispatcher of a
+// due time. That notification may simply have arrived late for one of those deliveries.
 func (r *reconciler) clearDueFindings() {
 	maps.DeleteFunc(r.findings, func(_ sink.Flow, f finding) bool {
 		return f.reporter == r.dueReporter
@@ -80,8 +84,9 @@ func (r *reconciler) clearDueFindings() {
 }
 
 // expectUnannouncedLocked suppresses false anomaly reports. Call it when, for a known reason, the
-// store may have deliveries that the dispatcher was not notified of. It discards the current
-// findings, and the next scan and poll report nothing.
+// store may have deliveries that the dispatcher was not notified of. It discards the reconciler's
+// current findings. The next reconciliation scan and the next poll for due deliveries then report
+// no anomalies.
 func (d *Dispatcher) expectUnannouncedLocked() {
 	clear(d.reconciler.findings)
 	d.reconciler.nothingDue = false
@@ -90,15 +95,16 @@ func (d *Dispatcher) expectUnannouncedLocked() {
 	}
 }
 
-// isUnknownDeliveryLocked reports whether a delivery that the store operation v returned is new to
-// the dispatcher: it is not cached, and did not change during the operation.
+// isUnknownDeliveryLocked reports whether a delivery from the store is new to the dispatcher. A
+// delivery is new if it is not cached and did not change during the store operation that v tracks.
 func (d *Dispatcher) isUnknownDeliveryLocked(v *storeView, delivery *sink.Delivery) bool {
 	return d.entries[delivery.Record.ID] == nil && !v.changedIDs[delivery.Record.ID]
 }
 
-// confirmFindingLocked checks a possible anomaly from a scan against the deliveries that were then
-// read for key. The finding is kept only if one of them is new to the dispatcher, because the scan
-// may merely have seen deliveries that were being sent at the time.
+// confirmFindingLocked rechecks a possible anomaly that a scan found in the flow key. The parameter
+// deliveries holds what was read from that flow after the scan. The finding is kept only if one of
+// these deliveries is unknown to the dispatcher. Otherwise the scan may merely have seen deliveries
+// that were being sent at the time.
 func (d *Dispatcher) confirmFindingLocked(
 	v *storeView, key sink.Flow, deliveries []*sink.Delivery,
 ) {
@@ -119,8 +125,8 @@ func (d *Dispatcher) confirmFindingLocked(
 	}
 }
 
-// reportAnomalies reports the deliveries that were found in the store at least gracePeriod ago and
-// that the store has still not announced.
+// reportAnomalies reports the deliveries that were found in the store at least gracePeriod ago, but
+// that the store has still not announced to the dispatcher through its hooks.
 func (d *Dispatcher) reportAnomalies(gracePeriod time.Duration) {
 	for key, f := range d.takeUnexplainedFindings(gracePeriod) {
 		cause := "a delivery was ready in the store, but was never offered to the dispatcher"

@@ -22,8 +22,8 @@ func (q slowCommitQueue) RecordChanges(ctx context.Context, changes []sink.Chang
 }
 
 // TestUnannouncedDeliveryIsSentAndReported inserts a delivery without notifying the dispatcher. A
-// periodic check must find it, send it and report an anomaly. If the notification is merely late,
-// or is missing for a known reason, no anomaly may be reported.
+// periodic check must find the delivery, send it and report an anomaly. No anomaly must be reported
+// if the notification is merely late, or is missing for a known reason.
 func TestUnannouncedDeliveryIsSentAndReported(t *testing.T) {
 	scheduled := func() message.Record {
 		record := newWebhook("a", "x", 0)
@@ -122,8 +122,8 @@ func TestRetryDueBeforeCommitResponseIsSentPromptly(t *testing.T) {
 }
 
 // TestProbesRotateThroughMessages checks that, while the retry budget is exhausted, each probe uses
-// a different message. Otherwise a first message that is always rejected would block the others
-// after their endpoint recovers.
+// a different message. If every probe used the first message and that message were always rejected,
+// the other messages would stay blocked even after their endpoint recovered.
 func TestProbesRotateThroughMessages(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		queue, channel := newFakeStore().newProcess(1, 7), &fakeChannel{}

@@ -25,9 +25,9 @@ func emailSettings(c sink.Channel) dispatch.Settings {
 	return dispatch.Settings{Channels: map[string]dispatch.ChannelSettings{"email": {Channel: c}}}
 }
 
-// bare550 returns an SMTP rejection that does not say whether the recipient or the relay is the
+// unclassified550 returns an SMTP rejection that does not say whether the recipient or the relay is the
 // cause.
-func bare550() *sink.DeliveryError {
+func unclassified550() *sink.DeliveryError {
 	return &sink.DeliveryError{Classification: sink.Classification{Outcome: sink.OutcomeUnclassifiedFailure, Code: "code", Text: "text"}, ChannelCode: "550", Cause: fmt.Errorf("550 go away")}
 }
 
@@ -49,7 +49,7 @@ func newFakeRelay(shouldReject func(*message.Record) bool) *fakeRelay {
 		defer mu.Unlock()
 		if relay.shouldReject(&d.Record) {
 			relay.rejected++
-			return bare550()
+			return unclassified550()
 		}
 		relay.maxDelay[d.Record.Account] = max(relay.maxDelay[d.Record.Account], time.Since(d.Record.ID.Time()))
 		return nil
@@ -57,9 +57,10 @@ func newFakeRelay(shouldReject func(*message.Record) bool) *fakeRelay {
 	return relay
 }
 
-// TestCampaignToDeadAddressesDelaysNoOtherEmail has one account send thousands of emails to dead
-// addresses. That must delay neither other accounts nor the same account's good emails. The retries
-// that wait for the retry budget must stay out of the cache.
+// TestCampaignToDeadAddressesDelaysNoOtherEmail has one account send thousands of emails to
+// undeliverable addresses. Those emails must not delay other accounts, nor the same account's
+// emails to valid addresses. Retries that are waiting for the retry budget must stay out of the
+// dispatcher's cache.
 func TestCampaignToDeadAddressesDelaysNoOtherEmail(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		queue := newFakeStore().newProcess(1, 7)
@@ -94,9 +95,9 @@ func TestCampaignToDeadAddressesDelaysNoOtherEmail(t *testing.T) {
 	})
 }
 
-// TestNoMessageFailsWhileRelayRejectsAll has the relay reject everything with a bare 550 for a long
-// time. No message may fail, waiting messages must show the retry budget as their hold reason, and
-// all must be sent soon after the relay recovers.
+// In TestNoMessageFailsWhileRelayRejectsAll, the relay rejects every message with a bare 550 for a
+// long time. No message may fail, and waiting messages must show the retry budget as their hold
+// reason. All messages must be sent soon after the relay recovers.
 func TestNoMessageFailsWhileRelayRejectsAll(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		queue := newFakeStore().newProcess(1, 7)
@@ -131,8 +132,9 @@ func TestNoMessageFailsWhileRelayRejectsAll(t *testing.T) {
 }
 
 // TestThrottleAdaptsToRelayLimit checks that throttling is not treated as a failure, and that a
-// backlog drains in about the time that the relay's limit allows. This must hold for limits per
-// second, per minute and on connections, however often the configuration is reloaded.
+// backlog is sent about as fast as the relay's limit allows. This must hold whether the relay
+// limits messages per second, messages per minute or connections, and however often the
+// configuration is reloaded.
 func TestThrottleAdaptsToRelayLimit(t *testing.T) {
 	for name, c := range map[string]struct {
 		window                       time.Duration
@@ -243,7 +245,8 @@ func TestManyDomainsDoNotSlowDelivery(t *testing.T) {
 		}
 		start := time.Now()
 		queue.waitForPending(0)
-		if elapsed := time.Since(start); elapsed > 25*time.Second { // 16 s is the minimum, with all slots in use
+		// Even with all slots in use, sending these emails takes 16 s.
+		if elapsed := time.Since(start); elapsed > 25*time.Second {
 			t.Errorf("10,000 emails took %v, want at most 25 s", elapsed)
 		}
 	})

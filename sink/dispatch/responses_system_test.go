@@ -36,21 +36,26 @@ var explicitGreylisting = &sink.DeliveryError{Classification: sink.Classificatio
 type scenario struct {
 	name    string
 	webhook bool
-	// Send through an HTTP provider, whose messages have no domain.
+	// httpProvider makes the scenario use an HTTP provider, whose recipients have no email domain.
 	httpProvider bool
-	// The failure also affects the healthy account's messages.
+	// affectsAll means that the simulated failure also affects the healthy account's messages.
 	affectsAll bool
 	addressOf  func(i int) (m mailAddress) // returns the address of the i-th affected message
-	// Creates a run's responder, which handles every request.
+	// newResponder is called for each run of the scenario. The function that it returns produces
+	// the provider's response to every request.
 	newResponder func() func(*scenarioMessage) *sink.DeliveryError
 	loads        []load        // nil means the default loads
 	failureEnd   time.Duration // when the failure ends; 0 means never
-	// 0 means 15 minutes; affected messages arrive in the first half.
+	// duration is the length of the scenario; 0 means 15 minutes. The messages that the simulated
+	// failure affects are submitted during the first half.
 	duration time.Duration
 
-	minOnTime        float64       // fraction of unaffected messages that must be sent within onTimeLimit
-	maxRecoveryDelay time.Duration // p95 delay of affected messages after the failure ends; 0 means unchecked
-	// Rejected requests per minute, after the failure's first minute; 0 means unchecked.
+	minOnTime float64 // fraction of unaffected messages that must be sent within onTimeLimit
+	// maxRecoveryDelay is the limit for the p95 delay of the affected messages after the failure
+	// ends. If it is 0, the delay is not checked.
+	maxRecoveryDelay time.Duration
+	// maxWastedPerMinute limits the rejected requests per minute, not counting the first minute of
+	// the failure. 0 disables the check.
 	maxWastedPerMinute int
 }
 
@@ -61,7 +66,8 @@ type mailAddress struct {
 	domain    int
 }
 
-// scenarioMessage is a simulated message and its progress. Times count from the start of the run.
+// scenarioMessage is a simulated message and its delivery progress. Its times are measured from the
+// start of the scenario's run.
 type scenarioMessage struct {
 	mailAddress
 	affected  bool
@@ -70,8 +76,9 @@ type scenarioMessage struct {
 	sentAt    time.Duration // 0 if not sent yet
 }
 
-// load is the traffic of a run: an initial burst of affected messages, and the arrival rates per
-// second of further affected messages and of healthy messages.
+// load is the traffic of one test run. It starts with a burst of messages that the scenario
+// affects. After that, more affected messages and healthy messages arrive at the given rates per
+// second.
 type load struct {
 	burst                     int
 	affectedRate, healthyRate float64
@@ -200,17 +207,17 @@ func (sc *scenario) measure(result *scenarioResult, messages []*scenarioMessage,
 	}
 }
 
-// alwaysReject returns a copy of sc in which the provider rejects every affected message with
-// response while the failure lasts.
+// alwaysReject returns a copy of sc in which the provider rejects every affected message for as
+// long as the scenario's failure lasts. Each rejection is the given response.
 func (sc scenario) alwaysReject(response *sink.DeliveryError) scenario {
 	return sc.withResponder(func() func(*scenarioMessage, time.Duration) *sink.DeliveryError {
 		return func(*scenarioMessage, time.Duration) *sink.DeliveryError { return response }
 	})
 }
 
-// withResponder returns a copy of sc in which a custom function responds to the affected messages
-// while the failure lasts. newResponder creates that function for each run. The function also
-// receives the time since the start of the run.
+// withResponder returns a copy of sc with a custom responder: a function that responds to the
+// affected messages while the failure lasts. newResponder creates the responder for each run. The
+// responder receives the message and the time since the start of the run.
 func (sc scenario) withResponder(newResponder func() func(*scenarioMessage, time.Duration) *sink.DeliveryError) scenario {
 	sc.newResponder = func() func(*scenarioMessage) *sink.DeliveryError {
 		start, respond := time.Now(), newResponder()
@@ -225,7 +232,8 @@ func (sc scenario) withResponder(newResponder func() func(*scenarioMessage, time
 	return sc
 }
 
-// limitAffected accepts at most perSecond affected messages in any one-second window.
+// limitAffected makes the provider accept at most perSecond of the messages that the simulated
+// failure affects in any one-second window.
 func (sc scenario) limitAffected(perSecond int, response *sink.DeliveryError) scenario {
 	return sc.withResponder(func() func(*scenarioMessage, time.Duration) *sink.DeliveryError {
 		var acceptedAt []time.Duration
@@ -240,7 +248,8 @@ func (sc scenario) limitAffected(perSecond int, response *sink.DeliveryError) sc
 	})
 }
 
-// limitAll accepts at most perSecond messages in any one-second window, across all accounts.
+// limitAll returns a copy of sc whose provider accepts at most perSecond messages in any one-second
+// window, across all accounts.
 func (sc scenario) limitAll(perSecond int, response *sink.DeliveryError) scenario {
 	limited := sc.limitAffected(perSecond, response)
 	sc.newResponder = func() func(*scenarioMessage) *sink.DeliveryError {
@@ -252,8 +261,8 @@ func (sc scenario) limitAll(perSecond int, response *sink.DeliveryError) scenari
 	return sc
 }
 
-// limitPairRate accepts one affected message every six seconds, like WhatsApp's rate limit per
-// recipient (its "pair rate limit").
+// limitPairRate makes the provider accept one affected message every six seconds, like WhatsApp's
+// rate limit per recipient (which Meta calls the "pair rate limit").
 func (sc scenario) limitPairRate(response *sink.DeliveryError) scenario {
 	return sc.withResponder(func() func(*scenarioMessage, time.Duration) *sink.DeliveryError {
 		last := -time.Minute
@@ -317,8 +326,9 @@ var scenarios = []scenario{
 	scenario{name: "a domain accepts 2 per second, 421", addressOf: addressInSameDomain, minOnTime: 0.95, maxWastedPerMinute: 60}.limitAffected(2, response421),
 	scenario{name: "an account may send 2 per second, 421", addressOf: addressFromSameAccount, minOnTime: 0.95, maxWastedPerMinute: 60}.limitAffected(2, response421),
 	scenario{name: "an account's quota is used up for 5 min, 452", addressOf: addressFromSameAccount, failureEnd: afterFiveMinutes, minOnTime: 0.95, maxRecoveryDelay: 2 * time.Minute}.alwaysReject(response421),
-	// maxWastedPerMinute must allow for the first attempt to every dead address. Those alone are 49
-	// rejected requests per minute, whether one account sends them or six.
+	// maxWastedPerMinute must allow for the first attempt to every dead address. These first
+	// attempts alone cause 49 rejected requests per minute, whether they come from one account or
+	// from six.
 	scenario{name: "dead addresses, 550 forever", addressOf: addressFromSameAccount, minOnTime: 0.95, maxWastedPerMinute: 65}.alwaysReject(response550),
 	scenario{name: "six accounts with too many recipients, 452", addressOf: addressFromSixAccounts, minOnTime: 0.95, maxWastedPerMinute: 200}.alwaysReject(response421),
 	scenario{name: "six accounts, 451 forever", addressOf: addressFromSixAccounts, minOnTime: 0.95}.alwaysReject(response451),
@@ -348,9 +358,9 @@ var scenarios = []scenario{
 	scenario{name: "webhook: accepts 2 per second, 429", webhook: true, addressOf: addressInSameDomain, minOnTime: 0.95, maxWastedPerMinute: 60}.limitAffected(2, response421),
 }
 
-// TestRejectionsDoNotDelayHealthyAccount runs every scenario next to a healthy account. With
-// LOADS=all in the environment, each scenario runs under seven different loads and logs the results
-// of each.
+// TestRejectionsDoNotDelayHealthyAccount runs every scenario while a healthy account is also
+// sending. If the environment variable LOADS is "all", each scenario runs under seven different
+// loads, and the test logs the result for each load.
 func TestRejectionsDoNotDelayHealthyAccount(t *testing.T) {
 	loads := []load{{20, 2, 2}}
 	if os.Getenv("LOADS") == "all" {
@@ -384,10 +394,10 @@ func TestRejectionsDoNotDelayHealthyAccount(t *testing.T) {
 	}
 }
 
-// TestResponsesToOneAccountDoNotDelayAnother checks that no response to one account's messages delays a
-// healthy account. It tries every row in the response tables of the email, WhatsApp and HTTP
-// channels. Each response is applied to one recipient, to one domain and to the whole account, in
-// bursts of 1 to 100 messages.
+// TestResponsesToOneAccountDoNotDelayAnother checks that a healthy account is not delayed, however
+// a provider responds to another account's messages. It tries every row in the response tables of
+// the email, WhatsApp and HTTP channels. Each response is applied to one recipient, to one domain
+// and to the whole account, in bursts of 1 to 100 messages.
 func TestResponsesToOneAccountDoNotDelayAnother(t *testing.T) {
 	checkResponseRules(t, scenario{}, slices.Concat(email.ResponseRules(), whatsapp.ResponseRules()))
 	t.Run("http", func(t *testing.T) { checkResponseRules(t, scenario{httpProvider: true}, gateway.ResponseRules()) })
@@ -398,11 +408,12 @@ func checkResponseRules(t *testing.T, sc scenario, rules []sink.ResponseRule) {
 		sink.Classification
 		hasStatusCode bool
 	}
-	// The dispatcher treats responses that differ only in code and text alike, so test one of each
-	// kind.
+	// Responses that differ only in their code and text have the same effect on the dispatcher, so
+	// test only one response for each distinct behavior.
 	responsesByBehavior := map[behavior]string{}
 	for _, rule := range rules {
-		// Skip successes, and provider-wide failures, which by definition affect every account.
+		// Skip rules for successful responses. Also skip rules for provider-wide failures, because
+		// such failures affect every account by definition.
 		if rule.ProviderWide || rule.Outcome == sink.OutcomeSent {
 			continue
 		}
@@ -419,8 +430,8 @@ func checkResponseRules(t *testing.T, sc scenario, rules []sink.ResponseRule) {
 	for _, responses := range responsesByBehavior {
 		t.Log("equivalent responses: ", responses)
 	}
-	// Control: a provider-wide failure must delay the healthy account, which shows that the test
-	// can detect delays.
+	// As a control, check that the test can detect delays: a provider-wide failure must delay the
+	// healthy account.
 	control := scenario{httpProvider: sc.httpProvider, addressOf: addressFromSameAccount, duration: 3 * time.Minute}.alwaysReject(connectionFailure)
 	if got := control.run(t, load{100, 0, 5}); got.onTime > 0.9 {
 		t.Errorf("%.0f %% of the healthy messages were on time although the provider was unreachable", 100*got.onTime)

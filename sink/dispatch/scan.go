@@ -8,37 +8,43 @@ import (
 )
 
 // flowScan searches the store for flows (groups of ready deliveries) that are missing from a
-// channel's cache. After a start or a queue takeover, all flows are missing; later, only those that
-// did not fit. The scan runs in rounds, each of which covers every owned queue and priority. A
-// round that expects to find nothing is a reconciliation scan: see reconciler.
+// channel's cache. After startup or a queue takeover, all flows are missing. Later, only the flows
+// that did not fit into the cache are missing. The scan runs in rounds. Each round covers every
+// priority of every queue that this process owns. A round that expects to find nothing is a
+// reconciliation scan: see reconciler.
 type flowScan struct {
 	spans []scanSpan // the remaining work of this round
-	// Total query time in this round, excluding waits and failed queries.
-	queryTime        time.Duration
-	isReconciliation bool      // a missing flow that this round finds is a possible anomaly
-	nextRoundAt      time.Time // latest start of the next round
-	// expectsMissingFlows means that the cache may lack flows for a known reason, so the next round
-	// must not report them as anomalies.
+	// queryTime is the total duration of this round's successful queries. Time spent waiting does
+	// not count.
+	queryTime time.Duration
+	// isReconciliation means that this round expects the cache to be complete. Deliveries that the
+	// round finds only in the store are then a possible anomaly.
+	isReconciliation bool
+	nextRoundAt      time.Time // the next round starts no later than this time
+	// expectsMissingFlows means that, for a known reason, the store may have flows that the cache
+	// lacks. The next round of the scan must not report those flows as anomalies.
 	expectsMissingFlows bool
 	expedited           bool // start the next round without waiting for nextRoundAt
 }
 
-// scanSpan is a range of flows that remains to be scanned. It starts behind the flow in its field
-// after, and stays within that flow's queue and priority.
+// scanSpan is a range of flows that remains to be scanned. The range starts with the first flow
+// that follows scanSpan.after, and covers only flows of the same queue and priority.
 type scanSpan struct {
 	after       sink.Flow
-	sameAccount bool // the span ends with the last flow of after.Account
+	sameAccount bool // sameAccount limits the span to the flows of the account after.Account.
 }
 
 const (
-	scanBatchSize  = 256 // maximum flows per query
-	scanInterval   = 30 * time.Second
-	scanIdleFactor = 30           // unless expedited, scans use at most 1/30 of the time
-	maxDestination = "\U0010FFFF" // sorts after every destination
+	scanBatchSize = 256 // maximum flows per query
+	scanInterval  = 30 * time.Second
+	// scanIdleFactor limits scanning to 1/30 of the elapsed time. The limit does not apply after
+	// flowScan.expedite.
+	scanIdleFactor        = 30
+	destinationUpperBound = "\U0010FFFF" // sorts after every destination
 )
 
 // expectMissingFlows records that the store may have deliveries that the cache does not know about.
-// The next round of the scan finds them without reporting an anomaly.
+// The next scan round then does not report an anomaly when it finds such deliveries.
 func (s *flowScan) expectMissingFlows() {
 	s.expectsMissingFlows = true
 	s.isReconciliation = false
@@ -75,9 +81,10 @@ func (s *flowScan) popSpan() scanSpan {
 	return first
 }
 
-// finishStep records the result of one scan query. If hasMore is true, the rest of the queried
-// range is queued in two parts: the remaining flows of the last account, and the accounts after it.
-// This way an account with very many destinations cannot starve the other accounts.
+// finishStep records the result of one scan query, which lists flows (groups of deliveries; see
+// sink.Flow). If hasMore is true, the rest of the queried range is queued in two parts: the
+// remaining flows of the last account returned, and all later accounts. This way an account with
+// very many destinations cannot starve the other accounts.
 func (s *flowScan) finishStep(now time.Time, scanned scanSpan, flows []sink.Flow, hasMore bool) {
 	if hasMore {
 		last := flows[len(flows)-1]
@@ -85,7 +92,7 @@ func (s *flowScan) finishStep(now time.Time, scanned scanSpan, flows []sink.Flow
 			s.spans = append(s.spans, scanSpan{after: last, sameAccount: true})
 		}
 		if !scanned.sameAccount {
-			last.Destination = maxDestination
+			last.Destination = destinationUpperBound
 			s.spans = append(s.spans, scanSpan{after: last})
 		}
 	}
@@ -94,7 +101,8 @@ func (s *flowScan) finishStep(now time.Time, scanned scanSpan, flows []sink.Flow
 	}
 }
 
-// contains reports whether f, which must sort after s.after, lies within the span.
+// contains reports whether the flow f lies within the span. The caller must ensure that f sorts
+// after s.after.
 func (s scanSpan) contains(f sink.Flow) bool {
 	return !s.sameAccount || f.Account == s.after.Account
 }

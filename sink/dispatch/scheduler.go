@@ -24,8 +24,9 @@ import (
 type scheduler struct {
 	fastPool, slowPool slotPool
 	queues             [numQueues]fairshare.Queue[*account] // accounts that have something to send
-	// virtualTime is the weightedSeconds of the account that last acquired a fast slot. An account
-	// that was idle resumes from this value, so that it cannot save up credit.
+	// virtualTime is the weightedSeconds value of the account that last acquired a slot in
+	// fastPool. When an idle account becomes active, its weightedSeconds resumes from virtualTime,
+	// so that an account cannot save up credit by being idle.
 	virtualTime float64
 }
 
@@ -38,10 +39,11 @@ type slotPool struct {
 
 func (p *slotPool) free() int { return p.size - p.inUse }
 
-// Indexes into scheduler.queues. The slots for responsive destinations (the fast pool) have one
-// queue per priority, indexed by priority. The two queues for slow and untried destinations mix all
-// priorities: otherwise an account's high-priority messages to dead destinations would starve its
-// messages to new, healthy destinations.
+// Indexes into scheduler.queues. The fast pool, which holds the slots for responsive destinations,
+// has one queue per priority, and the priority is that queue's index. There are two more queues,
+// one for slow and one for untried destinations. Each of these two mixes all priorities: otherwise
+// an account's high-priority messages to dead destinations would starve its messages to new,
+// healthy destinations.
 const (
 	slowQueue    = message.NumPriorities
 	untriedQueue = message.NumPriorities + 1
@@ -66,19 +68,21 @@ type account struct {
 	name      string
 	weight    float64
 	flowCount int
-	// weightedSeconds is the time that the account's requests to responsive destinations have
-	// taken, divided by weight.
+	// weightedSeconds is the total duration of the account's requests to responsive destinations,
+	// divided by the account's weight.
 	weightedSeconds float64
 	slowInFlight    int // requests in flight to slow or untried destinations
-	// queuedFlows holds each queue's flows in round-robin order. Some may be unable to send now.
+	// queuedFlows holds the account's flows in each scheduler queue, in round-robin order. Some of
+	// these flows may be unable to send at the moment.
 	queuedFlows [numQueues][]*flow
-	// waiters holds the account's entry in each of scheduler.queues. An entry is queued while the
-	// account has flows waiting in that queue.
+	// waiters holds the account's entry for each of scheduler.queues. An entry is in its queue
+	// while the account has deliveries waiting to be scheduled from that queue.
 	waiters [numQueues]fairshare.Entry[*account]
 }
 
-// usageIn returns the value by which the account is ranked in a queue, lowest first. For slow and
-// untried destinations that is its requests in flight, and otherwise its weighted request time.
+// usageIn returns the value that ranks the account in the given queue; the lowest value goes first.
+// In the queues for slow and untried destinations, the value is the account's number of requests in
+// flight to such destinations. In the other queues, it is the account's weighted request time.
 func (a *account) usageIn(queue int) float64 {
 	if usesSlowPool(queue) {
 		return float64(a.slowInFlight)
@@ -94,7 +98,7 @@ func (a *account) charge(seconds float64) {
 	}
 }
 
-// inFlight returns the number of requests in flight in both pools.
+// inFlight returns the total number of requests in flight in the fast pool and the slow pool.
 func (s *scheduler) inFlight() int { return s.fastPool.inUse + s.slowPool.inUse }
 
 // hasFreeFastSlot reports whether another request to a responsive destination may start. spareSlots
@@ -126,9 +130,9 @@ func (s *scheduler) enqueueFlow(f *flow) {
 	}
 }
 
-// pickNext returns the next delivery to send, with a slot acquired, or nil. It calls admit to check
-// whether a candidate flow may send now. If admit returns false, it must also have paused or
-// blocked the flow, so that the flow is not picked again.
+// pickNext picks the next delivery to send and acquires a request slot for it. It returns nil if
+// there is none. It calls admit to check whether a candidate flow may send now. Before admit
+// returns false, admit must pause or block the flow, so that the flow is not picked again.
 func (s *scheduler) pickNext(now time.Time, spareSlots int, admit func(*flow) bool) *cacheEntry {
 	if s.hasFreeFastSlot(spareSlots) {
 		for _, priority := range priorityOrder(s.fastPool.round) {
@@ -151,9 +155,9 @@ func (s *scheduler) pickNext(now time.Time, spareSlots int, admit func(*flow) bo
 	return nil
 }
 
-// pickFromQueue returns the flow that should send next from the given queue, or nil. It takes the
-// next destination in line, and chooses that destination's highest-priority flow for which admit
-// returns true.
+// pickFromQueue returns the flow that should send next from the given queue, or nil if there is
+// none. It takes the destinations in queue order and selects each destination's next flow with
+// nextFlow. The first selected flow for which admit returns true is the result.
 func (s *scheduler) pickFromQueue(queue, round int, admit func(*flow) bool) *flow {
 	for {
 		f := s.dequeueFlow(queue)
@@ -176,7 +180,9 @@ func (s *scheduler) dequeueFlow(queue int) *flow {
 			return nil
 		}
 		if usesSlowPool(queue) && !fairshare.Allows(a.slowInFlight, 1, s.slowPool.free()) {
-			return nil // the accounts behind this one have at least as many requests in flight
+			// Accounts further back in the queue have at least as many requests in flight, so they
+			// cannot send either.
+			return nil
 		}
 		for len(a.queuedFlows[queue]) > 0 {
 			f := a.queuedFlows[queue][0]
@@ -240,8 +246,8 @@ func (s *scheduler) moveToSlowPool(entry *cacheEntry, now time.Time) {
 	entry.chargedSeconds = 0
 }
 
-// releaseSlot frees entry's request slot. If the slot is in the fast pool, the duration that was
-// charged to the account in advance is replaced by costSeconds.
+// releaseSlot frees entry's request slot. For a slot in the fast pool, the account was charged an
+// estimated duration in advance. releaseSlot replaces that estimate with costSeconds.
 func (s *scheduler) releaseSlot(entry *cacheEntry, costSeconds float64) {
 	d := entry.flow.destination
 	a := d.account
@@ -255,8 +261,8 @@ func (s *scheduler) releaseSlot(entry *cacheEntry, costSeconds float64) {
 	a.charge(costSeconds - entry.chargedSeconds)
 }
 
-// finishRequest releases the slot of entry's request. It also updates whether the destination
-// counts as fast or slow, and its concurrency limit.
+// finishRequest releases the slot of entry's request. It also updates the destination's concurrency
+// limit, and the destination's classification as fast or slow.
 func (s *scheduler) finishRequest(entry *cacheEntry, health breaker.Outcome, now time.Time) {
 	s.releaseSlot(entry, max(now.Sub(entry.startedAt).Seconds(), minCostSeconds))
 	d := entry.flow.destination

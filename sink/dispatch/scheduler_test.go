@@ -34,7 +34,7 @@ func (s *simDestination) isHealthy() bool { return !s.dead && s.latency < slowRe
 type simEvent struct {
 	at          time.Duration
 	destination *simDestination
-	request     *cacheEntry // nil for an arrival
+	request     *cacheEntry // the request that ends; nil if a message arrives
 }
 
 type eventHeap []simEvent
@@ -163,10 +163,10 @@ func randomDestinations(rng *rand.Rand) (healthy, all []*simDestination) {
 	return healthy, all
 }
 
-// TestSlowDestinationsDoNotDelayHealthyOnes checks that traffic to slow and dead destinations
-// barely delays other accounts' messages. The same holds for the account's own messages to healthy
-// destinations, except while the scheduler is still discovering which of its many new destinations
-// respond.
+// TestSlowDestinationsDoNotDelayHealthyOnes checks that one account's traffic to slow and dead
+// destinations barely delays other accounts' messages. That traffic also barely delays the same
+// account's messages to healthy destinations. The exception is when the account has many new
+// destinations and the scheduler is still discovering which of them respond.
 func TestSlowDestinationsDoNotDelayHealthyOnes(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		healthy, all := randomDestinations(rand.New(rand.NewPCG(rapid.Uint64().Draw(t, "seed"), 0)))
@@ -178,7 +178,7 @@ func TestSlowDestinationsDoNotDelayHealthyOnes(t *testing.T) {
 			accountHasSlow[s.account] = accountHasSlow[s.account] || !s.isHealthy()
 		}
 		for _, c := range []struct {
-			hasSlow   bool // select the accounts that have slow destinations themselves
+			hasSlow   bool // true selects the accounts that have slow destinations; false selects the rest
 			quantile  float64
 			tolerance time.Duration
 		}{{false, 1, 100 * time.Millisecond}, {true, 0.5, 100 * time.Millisecond}, {true, 0.9, time.Second}, {true, 1, 10 * time.Second}} {
@@ -221,7 +221,8 @@ func TestSaturatedAccountsShareTimeByWeight(t *testing.T) {
 		}
 		for _, dest := range all {
 			got := float64(s.requestTimeByAccount[dest.account]-before[dest.account]) / float64(sum)
-			// The extra tolerance of 0.002 is about the share of one request.
+			// The extra tolerance of 0.002 is roughly one request's share of the total request
+			// time.
 			if want := float64(dest.weight) / float64(totalWeight); math.Abs(got-want) > 0.1*want+0.002 {
 				t.Fatalf("account %s got %.3f of the request time, want %.3f", dest.account, got, want)
 			}

@@ -2,16 +2,17 @@ package dispatch
 
 import "strings"
 
-// scopeKind is the level at which rejections are counted and rates are limited. The kinds are
-// ordered from narrowest to widest.
+// scopeKind is the level, such as one recipient or the whole provider, at which rejections are
+// counted and rates are limited. The kinds are ordered from narrowest to widest.
 type scopeKind uint8
 
 const (
 	recipientScope   scopeKind = iota // one account's messages to one recipient
 	destinationScope                  // one account's messages to a domain, template or endpoint
-	domainScope                       // all accounts' messages to a domain (WhatsApp: a country)
-	accountScope                      // all messages of an account
-	providerScope                     // all messages of the channel
+	// All accounts' messages to one domain or, on WhatsApp, to one country.
+	domainScope
+	accountScope  // all messages of an account
+	providerScope // all messages of the channel
 	numScopeKinds
 )
 
@@ -20,12 +21,13 @@ func (k scopeKind) String() string {
 	return [...]string{"recipient", "destination", "domain", "account", "provider"}[k]
 }
 
-// scope identifies a set of one channel's messages whose rejections are counted together, such as
-// those of one account. Fields that the kind does not need are empty.
+// scope identifies a set of messages on one channel whose rejections are counted together, such as
+// all messages of one account. Fields that do not apply to the scope's kind are empty.
 type scope struct {
 	kind    scopeKind
 	account string
 	name    string // the recipient, the destination or the domain
+	// String returns the kind's name as it appears in metrics, in the node's status and in the API.
 }
 
 // route is the account and the destination of a message. Together they determine which rate limits
@@ -35,17 +37,17 @@ type route struct {
 	destination string // such as email/DOMAIN, whatsapp/COUNTRY/TEMPLATE or webhook:HOST:PORT/…
 }
 
-// isEndpoint reports whether the destination is a webhook endpoint. An endpoint's rejections are
-// not counted toward its account or the whole channel, because they say nothing about other
-// endpoints.
+// isEndpoint reports whether the destination is a webhook endpoint. When an endpoint rejects
+// messages, the rejections are not counted toward the account or the whole channel, because they
+// say nothing about other endpoints.
 func (r route) isEndpoint() bool {
 	service, _, _ := strings.Cut(r.destination, "/")
 	return strings.Contains(service, ":")
 }
 
-// scopeOf returns the key under which r's rejections are counted at the level kind, or false if
-// that level does not apply to r. recipient may be empty if the caller is not concerned with a
-// single message.
+// scopeOf returns the key under which r's rejections are counted for the given kind of scope. It
+// returns false if that kind does not apply to r. recipient may be empty if the caller is not
+// asking about a particular message.
 func (r route) scopeOf(kind scopeKind, recipient string) (scope, bool) {
 	switch {
 	case kind == destinationScope:

@@ -7,8 +7,8 @@ import (
 	"forebay/sink"
 )
 
-// Settings holds the dispatcher's reloadable keys of the configuration section "delivery". Package
-// config documents the struct tags.
+// Settings holds the dispatcher's reloadable settings, which come from the configuration section
+// "delivery". Package config documents the struct tags.
 type Settings struct {
 	// MaxAttempts limits the attempts per message; 0 means that a message is retried until it
 	// expires.
@@ -17,25 +17,27 @@ type Settings struct {
 	// service asks for a longer one.
 	BaseDelay time.Duration `yaml:"base_delay" default:"1s" range:"1ms 7d" change:"live"`
 	MaxDelay  time.Duration `yaml:"max_delay" default:"4h" range:"1ms 7d" change:"live"`
-	// Workers is the number of concurrent requests per channel to destinations that respond
-	// quickly. SlowSlots is the number for all other destinations.
+	// Workers is the maximum number of concurrent requests per channel to destinations that respond
+	// quickly. SlowSlots is the corresponding maximum for all other destinations.
 	Workers   int `yaml:"workers_per_channel" default:"32" range:"1 10000" change:"live"`
 	SlowSlots int `yaml:"slow_workers_per_channel" default:"1000" range:"1 100000" change:"live"`
 
 	UnknownOutcome UnknownOutcomePolicy `yaml:"unknown_outcome" default:"retry" oneof:"retry fail" change:"live"`
 
-	// AttemptTimeout limits one attempt, unless the channel sets ChannelSettings.Timeout. It is
-	// also how long attempts may continue after the queue lease has expired; after that, another
-	// node takes over the queue.
+	// AttemptTimeout limits the duration of one attempt, unless the channel sets
+	// ChannelSettings.Timeout. Attempts may also continue for AttemptTimeout after this process's
+	// lease on the delivery queue has expired. When that time is over, another node takes over the
+	// queue.
 	AttemptTimeout time.Duration `yaml:"-"`
-	// CacheBytes is the approximate cache size per channel. Each channel gets less if operators
-	// have configured additional providers.
+	// CacheBytes is the approximate size of each built-in channel's delivery cache. If operators
+	// configure additional providers, the same total is divided among more caches, so each cache is
+	// smaller.
 	CacheBytes int `yaml:"-"`
 	// ShutdownGrace is how long attempts in flight may continue after shutdown begins. Recording
-	// their outcomes may take as long again.
+	// their outcomes may then take up to another ShutdownGrace.
 	ShutdownGrace time.Duration `yaml:"-"`
-	// Channels holds the enabled channels, keyed by the prefix of their destinations. Messages for
-	// any other channel wait.
+	// Channels holds the enabled channels. Each key is the prefix with which that channel's
+	// destinations start. A message whose channel is not in the map waits.
 	Channels map[string]ChannelSettings `yaml:"-"`
 }
 
@@ -43,8 +45,8 @@ type Settings struct {
 type ChannelSettings struct {
 	// Channel makes the attempts. nil means that the channel is disabled.
 	Channel sink.Channel
-	// Timeout limits one attempt, for protocols that require a longer timeout than the circuit
-	// breaker's. 0 means Settings.AttemptTimeout.
+	// Timeout limits the duration of one attempt. It is for protocols that need more time than the
+	// circuit breaker's timeout allows. If Timeout is 0, Settings.AttemptTimeout applies.
 	Timeout time.Duration
 	// MaxPerSecond limits the total attempt rate of all nodes; 0 means no limit.
 	MaxPerSecond float64
@@ -52,8 +54,8 @@ type ChannelSettings struct {
 	// Settings.Workers; 0 means no limit.
 	MaxConcurrency int
 	UnknownOutcome UnknownOutcomePolicy // overrides Settings.UnknownOutcome, unless empty
-	// Fallback names the channel that sends this channel's messages while it is unavailable. If
-	// Fallback is empty, the messages wait.
+	// Fallback names another channel, which sends this channel's messages while this channel is
+	// unavailable. If Fallback is empty, the messages wait.
 	Fallback string
 	// HasDeliveryReports means that the provider sends asynchronous delivery reports. A message
 	// with an unknown outcome then waits for a report before it is retried or failed.

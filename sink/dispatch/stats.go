@@ -6,26 +6,29 @@ import (
 	"forebay/wal/message"
 )
 
-// ChannelStats holds a channel's statistics for the status report. The dispatcher leaves Rate,
-// Breaker, Deferred and MailboxError for the caller to fill in. The caller also adds the uncached
-// deliveries to Queued.
+// ChannelStats holds a channel's statistics for the node's status. The dispatcher leaves Rate,
+// Breaker, Deferred and MailboxError for the caller to fill in. The dispatcher counts only cached
+// deliveries in Queued, so the caller adds the deliveries that are only in the store.
 type ChannelStats struct {
 	Name string  `json:"name"` // name of the channel or provider
 	Rate float64 `json:"rate"` // recent messages sent per second
-	// Breaker is closed, half-open or open; for webhook, the worst state of its hosts.
+	// Breaker is the circuit breaker's state: closed, half-open or open. The webhook channel has
+	// one breaker per host and reports the worst of their states.
 	Breaker  string `json:"breaker"`
 	Queued   int    `json:"queued"` // ready to be sent now
 	InFlight int    `json:"in_flight"`
 	Deferred int    `json:"deferred"` // scheduled, or waiting for a retry
-	Sent     uint64 `json:"sent"`     // since the process started
-	Failed   uint64 `json:"failed"`   // since the process started; excludes retried messages
+	Sent     uint64 `json:"sent"`     // messages sent since the process started
+	// Failed counts the messages that have failed since the process started. A failed attempt that
+	// is retried does not count.
+	Failed uint64 `json:"failed"`
 	// StopReason is the service's response that stopped the channel, such as a rejected login.
 	StopReason string `json:"stop_reason,omitzero"`
 	// MailboxError says why the mailbox that receives bounces cannot be read.
 	MailboxError string `json:"mailbox_error,omitzero"`
 	// ThrottledUntil is when the provider's cooldown ends; zero if there is no cooldown.
 	ThrottledUntil time.Time `json:"throttled_until,omitzero"`
-	// Rejections lists up to 50 accounts and domains whose messages the provider mostly rejects.
+	// Rejections lists up to 50 accounts and domains for which the provider rejects most messages.
 	Rejections []RejectionSummary `json:"rejections,omitzero"`
 }
 

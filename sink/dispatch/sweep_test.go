@@ -19,8 +19,9 @@ func TestRejectionsUseBoundedMemory(t *testing.T) {
 		history.recordRejected(r, nil, rejection, now)
 		limiter.recordRejected(r, fmt.Sprint(i), now)
 	}
-	// The limiter keeps the bucket of a recipient or a destination for at most 70 s, so at ten
-	// messages per second it has at most 700 of each.
+	// The limiter keeps the bucket of a recipient or a destination for at most 70 s. At ten
+	// messages per second, it therefore has at most 700 recipient buckets and 700 destination
+	// buckets.
 	if scopes, buckets := len(history.scopes), len(limiter.buckets); scopes > maxHistoryScopes+2 || buckets > 2*700+2 {
 		t.Errorf("the history has %d scopes, and the limiter %d buckets", scopes, buckets)
 	}
@@ -30,7 +31,7 @@ func TestRejectionsUseBoundedMemory(t *testing.T) {
 	if report := history.rejectionSummaries("email", now); len(report) < 3 || report[2].Name != "b" {
 		t.Errorf("a full history does not report another account: %+v", report)
 	}
-	if report := history.rejectionSummaries("email", now.Add(reportTTL+time.Second)); len(report) > 0 {
+	if report := history.rejectionSummaries("email", now.Add(rejectionSummaryTTL+time.Second)); len(report) > 0 {
 		t.Errorf("rejections that have ended are still reported: %+v", report)
 	}
 	now = now.Add(historyTTL + time.Minute)

@@ -14,12 +14,13 @@ const forever time.Duration = math.MaxInt64 // an indefinite wait, which no time
 // providerThrottle limits a channel's request rate to the configured rate and to the rate that the
 // provider accepts.
 //
-// A provider-wide throttling response is not a failure. After one, the throttle lets the requests
-// in flight finish. It then cools down for a second, because most providers count requests per
-// second, and resumes slightly below the rate that was accepted. From there the rate rises, slowly
-// at first, until the next throttling response. If the provider accepts nothing after the cooldown,
-// it counts per minute or longer. The rate is then left unchanged, and the cooldown grows with the
-// time since the provider began throttling.
+// A provider-wide throttling response is not a failure. After such a response, the throttle lets
+// the requests in flight finish. It then cools down for a second, because most providers count
+// requests per second, and resumes slightly below the rate that the provider accepted. From there
+// the rate rises, slowly at first, until the next throttling response. If the provider accepts
+// nothing after the cooldown, the provider presumably counts requests per minute or over a longer
+// period. The rate is then left unchanged, and the cooldown grows with the time since the provider
+// began throttling.
 //
 // A "too many connections" response limits concurrency in the same way. If even a single connection
 // is too many, the channel cools down.
@@ -32,15 +33,19 @@ type providerThrottle struct {
 	// reducedRate is the requests per second just after the last reduction, or 0 if the rate was
 	// never reduced.
 	reducedRate      float64
-	reducedAt        time.Time // time of the last reduction
+	reducedAt        time.Time // when the send rate was last reduced
 	concurrencyLimit float64   // learned from the provider; 0 means no limit
 
-	// draining means that a throttling response has arrived and the requests in flight are being
-	// awaited, because their results show what rate the provider accepts.
+	// draining means that a throttling response has arrived, and the throttle is waiting for the
+	// requests in flight to finish. Their results show what rate the provider accepts.
 	draining      bool
 	cooldownUntil time.Time // no request starts before this time
-	blockedSince  time.Time // when throttling began; zero once a request is accepted after draining
-	stillBlocked  bool      // throttled again, with nothing accepted since blockedSince
+	// blockedSince is when the provider began throttling. It is reset to zero when the provider
+	// accepts a request after draining has ended.
+	blockedSince time.Time
+	// stillBlocked means that the provider has throttled again, and has accepted no request since
+	// blockedSince.
+	stillBlocked bool
 
 	thisSecond, lastSecond acceptedWindow // counts of accepted requests
 }
@@ -51,9 +56,10 @@ type acceptedWindow struct {
 }
 
 const (
-	timerSlack       = 20 * time.Millisecond // tolerance for timers that fire late
-	minCooldown      = time.Second           // shortest wait after a throttling response
-	maxCooldown      = time.Minute           // longest wait, unless Retry-After asks for more
+	timerSlack  = 20 * time.Millisecond // tolerance for timers that fire late
+	minCooldown = time.Second           // shortest wait after a throttling response
+	// The longest cooldown, unless Retry-After asks for a longer one.
+	maxCooldown      = time.Minute
 	minThrottledRate = 0.1
 )
 
@@ -74,12 +80,12 @@ func (t *providerThrottle) rateAt(now time.Time, nodeCount int) float64 {
 	return rate
 }
 
-// waitTime returns how long the next request must wait. After a throttling response, it also starts
-// the cooldown once the requests in flight have finished.
+// waitTime returns how long the next request must wait. It has a side effect: if the provider has
+// throttled a request and all requests in flight have finished, waitTime starts the cooldown.
 func (t *providerThrottle) waitTime(now time.Time, inFlight int) time.Duration {
 	switch {
 	case t.atConcurrencyLimit(inFlight):
-		return forever // until a request finishes
+		return forever // wait until a request in flight finishes
 	case t.draining && inFlight > 0 && now.Sub(t.blockedSince) < minCooldown:
 		return minCooldown - now.Sub(t.blockedSince)
 	case t.draining:
@@ -136,7 +142,8 @@ func (t *providerThrottle) recordAccepted(now time.Time) {
 		t.bucket = nil
 	}
 	if t.concurrencyLimit > 0 {
-		// Additive increase: one more connection after 100 successes per connection.
+		// Additive increase: with a concurrency limit of n, the limit grows by one after about
+		// 100*n successes.
 		t.concurrencyLimit += 0.01 / t.concurrencyLimit
 	}
 }
@@ -157,9 +164,10 @@ func (t *providerThrottle) recordThrottled(err *sink.DeliveryError, inFlight int
 	}
 }
 
-// startDraining stops new requests until those in flight have finished. It reports whether this is
-// the first throttling response since a request was accepted; only the first one says something new
-// about the provider's rate.
+// startDraining blocks new requests until the requests in flight have finished. It is called for a
+// throttling response, and reports whether that response is the first since the provider last
+// accepted a request. Only the first such response gives new information about the provider's rate
+// limit.
 func (t *providerThrottle) startDraining(now time.Time) (isFirst bool) {
 	if t.draining {
 		return false
@@ -181,8 +189,8 @@ func (t *providerThrottle) acceptedLastSecond(now time.Time) float64 {
 	return accepted
 }
 
-// reduceRate lowers the rate to slightly below accepted, the number of requests accepted in a
-// second.
+// reduceRate lowers the request rate to slightly below what the provider has been accepting. The
+// argument accepted is the number of requests that the provider accepted in one second.
 func (t *providerThrottle) reduceRate(now time.Time, accepted float64) {
 	rate := min(t.rateAt(now, 1), max(accepted, 1))
 	if t.reducedRate > 0 {

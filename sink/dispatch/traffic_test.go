@@ -32,7 +32,7 @@ type stream struct {
 	Critical   bool
 	Bad        bool // rejectBad rejects these messages
 	Start      time.Duration
-	Interval   time.Duration // 0 means that all arrive at Start
+	Interval   time.Duration // time between messages; 0 means that all arrive at Start
 	Count      int
 	Recipients int // number of distinct recipients; 0 means a different one for each message
 	Domains    int // number of distinct recipient domains; 0 means one
@@ -51,12 +51,13 @@ type trackedMessage struct {
 	state          message.State
 }
 
-// provider returns the response to a request, or nil to accept the message.
+// provider simulates a provider. It returns the error with which the provider rejects the message,
+// or nil if the provider accepts the message.
 type provider func(m *trackedMessage, now time.Duration) *sink.DeliveryError
 
 // traffic describes a simulated run, and holds its results afterward.
 type traffic struct {
-	channel   message.Channel // email has domains; an HTTP provider has none
+	channel   message.Channel // only the email channel's recipients have domains
 	duration  time.Duration
 	messages  []*trackedMessage
 	provider  provider
@@ -67,7 +68,7 @@ type traffic struct {
 
 	accepted, rejected int
 	rejectedRetries    int                   // rejected retries, excluding throttled requests
-	throttled          int                   // throttled requests, excluding critical first attempts
+	throttled          int                   // throttled requests, not counting first attempts of critical messages
 	firstThrottled     map[int]time.Duration // time of each account's first throttled request
 }
 
@@ -137,7 +138,7 @@ func (run *traffic) newRecord(m *trackedMessage) message.Record {
 	switch run.channel {
 	case message.ChannelHTTP:
 		r.Destination = "sms"
-	case message.ChannelWhatsApp: // a WhatsApp destination ends in a template, so use the domain number as one
+	case message.ChannelWhatsApp: // A WhatsApp destination ends in a template name. Derive that name from m.domain.
 		r.Destination = fmt.Sprint("whatsapp/49/template", m.domain)
 	}
 	if m.Critical {
@@ -182,8 +183,8 @@ func startBreakers() (breakers *breaker.Registry, stop func()) {
 	return breakers, func() { cancel(); running.Wait() }
 }
 
-// rejectDuring returns a provider that rejects the selected messages with response during [from,
-// until).
+// rejectDuring returns a fake provider that rejects the selected messages with the given response.
+// It does so only in the time interval [from, until).
 func rejectDuring(from, until time.Duration, selected func(*trackedMessage) bool, response *sink.DeliveryError) provider {
 	return func(m *trackedMessage, now time.Duration) *sink.DeliveryError {
 		if now >= from && now < until && selected(m) {
@@ -219,8 +220,8 @@ func byDomain(m *trackedMessage) string    { return fmt.Sprint(m.domain) }
 func byAccount(m *trackedMessage) string   { return fmt.Sprint(m.Account) }
 func byProvider(*trackedMessage) string    { return "" }
 
-// firstRejection combines providers, and responds with the first rejection that any of them
-// returns.
+// firstRejection combines several providers into one, which responds with the first rejection that
+// any of them returns.
 func firstRejection(providers ...provider) provider {
 	return func(m *trackedMessage, now time.Duration) *sink.DeliveryError {
 		for _, p := range providers {

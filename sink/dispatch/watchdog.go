@@ -22,22 +22,23 @@ func isOverdue(s sink.StuckMessage, now time.Time) bool { return now.Sub(s.Since
 // and nothing is ahead of them. An overdue message indicates a bug in this process or a problem in
 // the store.
 //
-// The watchdog must catch bugs in the cache and scheduler, so it does not rely on them. It samples
-// the flows that a scan found to have ready deliveries, and some of the cached flows, and reads the
-// first message of each from the store. While a channel is saturated, none of its messages counts
-// as overdue.
+// The watchdog must catch bugs in the cache and the scheduler, so it relies on neither. It takes a
+// sample of flows (see sink.Flow) and reads the first message of each from the store. The sample is
+// drawn from the flows in which a scan found ready deliveries, and from the cached flows. While a
+// channel is saturated, none of its messages counts as overdue.
 type watchdog struct {
 	reporter     *anomaly.Reporter
 	lastCheckAt  time.Time
 	scannedFlows []sink.Flow // flows that scans have found since the last check
-	// Messages that may become overdue: the first message of each flow that nothing blocks.
+	// candidates holds the messages that may become overdue: the first message of each unblocked
+	// flow.
 	candidates map[sink.Flow]sink.StuckMessage
-	// readFailure describes the error while reads from the store are failing, and is nil otherwise.
+	// readFailure describes why reads from the store are failing. It is nil while reads succeed.
 	readFailure *sink.StuckMessage
 }
 
-// addFlow adds a flow that a scan of the store has found to the sample for the watchdog's next
-// check.
+// addFlow adds f, which a scan of the store has found, to the sample of flows that the watchdog
+// checks next.
 func (w *watchdog) addFlow(f sink.Flow) {
 	if len(w.scannedFlows) < maxWatchdogFlows {
 		w.scannedFlows = append(w.scannedFlows, f)
@@ -76,8 +77,8 @@ func (d *Dispatcher) runWatchdog(ctx context.Context) {
 }
 
 // findOverdue returns the messages that have become overdue since the last check. It reads the
-// first message of each sampled flow, and stores these as the new candidates. A message that was
-// already a candidate keeps its Since time.
+// first message of each sampled sink.Flow, and saves those messages in d.watchdog.candidates for
+// the next check. A message that was already a candidate keeps its Since time.
 func (d *Dispatcher) findOverdue(
 	ctx context.Context, now time.Time,
 ) (newlyOverdue []sink.StuckMessage) {
@@ -115,8 +116,9 @@ func (d *Dispatcher) findOverdue(
 	return newlyOverdue
 }
 
-// watchdogCursorsLocked returns cursors for the first message of each flow that should be making
-// progress. The previous candidates come first, then scanned flows, then a sample of cached flows.
+// watchdogCursorsLocked returns a cursor for the first message of each flow that should be making
+// progress, up to maxWatchdogFlows cursors. It takes the flows from watchdog.candidates first, then
+// from watchdog.scannedFlows, and then from a random sample of each channel's cache.
 func (d *Dispatcher) watchdogCursorsLocked(now time.Time) (cursors []sink.Cursor) {
 	hadCapacity := map[*channel]bool{}
 	for _, c := range d.channels {
@@ -141,7 +143,7 @@ func (d *Dispatcher) watchdogCursorsLocked(now time.Time) (cursors []sink.Cursor
 	d.watchdog.scannedFlows = nil
 	for _, c := range d.channels {
 		checked := 0
-		for f := range c.cache.flows { // in random order
+		for f := range c.cache.flows { // map iteration visits the flows in random order
 			if checked == maxWatchdogFlows || !hadCapacity[c] {
 				break
 			}

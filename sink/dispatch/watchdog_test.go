@@ -27,8 +27,9 @@ func (q emptyReadQueue) ReadFlows(ctx context.Context, cursors []sink.Cursor) ([
 	return q.fakeQueue.ReadFlows(ctx, cursors)
 }
 
-// TestWatchdogReportsOnlyOverdueMessages checks that the watchdog finds a message that could be
-// sent but is not, and ignores messages in a legitimate backlog.
+// TestWatchdogReportsOnlyOverdueMessages checks that the watchdog reports a message that remains
+// unsent although nothing blocks it. The watchdog must ignore messages that are only waiting their
+// turn in a backlog.
 func TestWatchdogReportsOnlyOverdueMessages(t *testing.T) {
 	awaitOverdue := func(t *testing.T, h *harness, timeout time.Duration) (overdue []sink.StuckMessage) {
 		for range int(timeout / time.Second) {

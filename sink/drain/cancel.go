@@ -15,10 +15,10 @@ import (
 // cancelPollInterval is how often Cancel checks whether an in-flight insert has finished.
 const cancelPollInterval = 10 * time.Millisecond
 
-// Cancel cancels a message that is still in the WAL and returns its resulting record. If it is too
-// late to cancel, the record has a status other than Canceled. The error is sink.ErrNotFound if the
-// store already has the message, in which case the dispatcher must cancel it. After any other
-// error, the outcome is unknown.
+// Cancel cancels a message that is still in the WAL and returns the message's resulting record. If
+// it is too late to cancel, the record has a status other than Canceled. The error is
+// sink.ErrNotFound if the message has already moved from the WAL to the store, in which case the
+// dispatcher must cancel it. After any other error, it is unknown whether the message was canceled.
 func (d *Drain) Cancel(ctx context.Context, id message.ID) (message.Record, error) {
 	for {
 		e, err := d.cfg.Log.Lookup(id)

@@ -13,14 +13,15 @@ import (
 	"forebay/wal/message"
 )
 
-// If another node may have a replica of a message, that node may already have inserted it. Cancel
-// must then report the status in the store, even while the message is still in the local WAL. It
-// may return ErrNotFound only if the stored message is pending, so that the dispatcher can cancel
-// it; otherwise the caller would retry in a busy loop.
+// If another node may have a replica of a message, that node may already have inserted the message
+// into the store. Cancel must then report the stored status, even while the message is still in the
+// local WAL. Cancel may return ErrNotFound only if the stored message is pending, in which case the
+// dispatcher can cancel the message. For any other status, ErrNotFound would make the caller retry
+// in a busy loop.
 func TestCancelOfReplicatedMessageReportsStoredStatus(t *testing.T) {
 	for _, test := range []struct {
 		name    string
-		stored  message.Status // as inserted by the other node; 0 means not inserted
+		stored  message.Status // the status with which the other node stored the message; 0 if not stored
 		want    message.Status
 		wantErr error
 	}{
@@ -61,8 +62,9 @@ func TestCancelOfReplicatedMessageReportsStoredStatus(t *testing.T) {
 	}
 }
 
-// Cancel inserts a replicated message itself, and gives up when its request times out. If only that
-// insert has detected a store outage, the workers must not wait forever for it to succeed.
+// To cancel a replicated message, Cancel inserts the message into the store itself, and gives up
+// when its context times out. If that insert was the only one to detect a store outage, the drain
+// workers must not wait forever for the abandoned insert to succeed.
 func TestDrainResumesAfterCancelTimesOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t)

@@ -19,8 +19,8 @@ import (
 	"forebay/wal/message"
 )
 
-// TestMessagesAreStoredWhicheverInsertFails checks that, whichever insert fails and in whichever way, every message is
-// eventually stored once and is removed from the WAL only after that.
+// TestMessagesAreStoredWhicheverInsertFails makes each insert fail in turn, in several ways. Every
+// message must eventually be stored once, and must not be removed from the WAL before it is stored.
 func TestMessagesAreStoredWhicheverInsertFails(t *testing.T) {
 	faults := map[string]error{
 		"down":     &sink.UnavailableError{Err: errors.New("connection refused")},
@@ -51,9 +51,9 @@ func TestMessagesAreStoredWhicheverInsertFails(t *testing.T) {
 	}
 }
 
-// TestInsertsBackOffDuringOutage checks that the drain retries only the batches that it already
-// holds, with backoff. It must not read more from the WAL during the outage, so that
-// higher-priority messages that arrive later can be inserted first.
+// TestInsertsBackOffDuringOutage checks that, during a store outage, the drain retries only the
+// batches that it has already read, with backoff. The drain must not read more from the WAL during
+// the outage, so that higher-priority messages that arrive later can be inserted first.
 func TestInsertsBackOffDuringOutage(t *testing.T) {
 	for name, healthReportsDown := range map[string]bool{"reported by Health": true, "detected by insert": false} {
 		t.Run(name, func(t *testing.T) {
@@ -99,8 +99,9 @@ func TestInsertsBackOffDuringOutage(t *testing.T) {
 	}
 }
 
-// TestSlowInsertIsVisibleWhileInFlight checks that a slow insert shows up in Stats.Latency and
-// opens the circuit breaker before it finishes, and that both recover afterward.
+// TestSlowInsertIsVisibleWhileInFlight checks that a slow insert raises Stats.Latency and opens the
+// circuit breaker while the insert is still running. Afterward, the latency must drop and the
+// breaker must close.
 func TestSlowInsertIsVisibleWhileInFlight(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		breakers := breaker.New(breaker.Config{Node: 1, Members: func() []uint16 { return []uint16{1} }, Logger: slog.New(slog.DiscardHandler),
@@ -134,8 +135,8 @@ func TestSlowInsertIsVisibleWhileInFlight(t *testing.T) {
 	})
 }
 
-// TestBatchSizeAdaptsToLatency checks that a backlog is drained in batches of five times BatchSize,
-// or a tenth of BatchSize if the store is slow.
+// TestBatchSizeAdaptsToLatency checks the batch size with which a backlog is drained. It must be
+// five times BatchSize if the store is fast, and a tenth of BatchSize if the store is slow.
 func TestBatchSizeAdaptsToLatency(t *testing.T) {
 	for latency, want := range map[time.Duration]int{10 * time.Millisecond: 500, 3 * time.Second: 10} {
 		synctest.Test(t, func(t *testing.T) {
@@ -154,14 +155,15 @@ func TestBatchSizeAdaptsToLatency(t *testing.T) {
 	}
 }
 
-// TestInsertIntervalAdaptsToLoad checks, for various message rates and store latencies, that a message
-// waits for its batch no longer than is useful, and that the store never gets a rapid series of
+// TestInsertIntervalAdaptsToLoad checks two things for various message rates and store latencies:
+// messages do not wait needlessly for a batch to fill, and the store never gets a rapid series of
 // tiny batches.
 func TestInsertIntervalAdaptsToLoad(t *testing.T) {
 	const ms = time.Millisecond
 	for _, c := range []struct {
-		name              string
-		interval, latency time.Duration // time between messages; duration of an insert
+		name string
+		// Interval is the time between messages, and latency is the duration of an insert.
+		interval, latency time.Duration
 		timeout           time.Duration
 		gap               time.Duration // expected time between inserts
 	}{
@@ -240,8 +242,9 @@ func TestUndecodableEntryStaysInWAL(t *testing.T) {
 	})
 }
 
-// TestUnknownChannelStaysInWAL checks that a message whose channel was added by a newer version of
-// Forebay can be decoded, but stays in the WAL until that version runs.
+// TestUnknownChannelStaysInWAL uses a message whose channel exists only in a newer version of
+// Forebay. This version must be able to decode the message, but must leave it in the WAL for the
+// newer version.
 func TestUnknownChannelStaysInWAL(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t)
@@ -264,8 +267,9 @@ func TestUnknownChannelStaysInWAL(t *testing.T) {
 	})
 }
 
-// TestBatchRejectedAfterOutageDoesNotBlockOtherBatches makes a batch fail first with an outage and then with
-// a rejection. The drain must recognize that the store is up again and insert other batches.
+// TestBatchRejectedAfterOutageDoesNotBlockOtherBatches makes the insert of one batch fail twice:
+// first because the store is down, and then because the store rejects the batch. The drain must
+// recognize that the store is up again and insert other batches.
 func TestBatchRejectedAfterOutageDoesNotBlockOtherBatches(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t)
@@ -362,12 +366,13 @@ func TestShutdownWaitsForInsertWithinGracePeriod(t *testing.T) {
 }
 
 // TestShutdownEmptiesWAL checks that all queued messages are stored before Run returns, even if one
-// insert fails. If the store is down or rejects the batches, Run must return promptly instead.
+// insert fails. If the store is down or rejects the batches, Run must return promptly and leave the
+// messages in the WAL.
 func TestShutdownEmptiesWAL(t *testing.T) {
 	down, rejected := &sink.UnavailableError{Err: errors.New("connection refused")}, errors.New("relation does not exist")
 	for name, tc := range map[string]struct {
 		fault       error
-		from, to    int32 // inclusive range of the inserts that fail
+		from, to    int32 // the inserts numbered from through to (inclusive) fail
 		down        string
 		stored      int
 		maxDuration time.Duration
@@ -470,7 +475,8 @@ func TestCancel(t *testing.T) {
 		insertResults <- &sink.UnavailableError{Err: errors.New("connection reset"), OutcomeUnknown: true}
 		ambiguousCancel := cancel(p, ids[1])
 		time.Sleep(time.Second)
-		// This failure does not reveal whether the previous attempt was committed.
+		// The retry definitely fails, but it is still unknown whether the previous insert was
+		// committed.
 		insertResults <- &sink.UnavailableError{Err: errors.New("connection refused")}
 		time.Sleep(time.Second)
 		select {
@@ -497,11 +503,12 @@ func TestCancel(t *testing.T) {
 // TestCancelFailsIfWALIsFull checks that a message is still sent if its cancellation could not be
 // written to the WAL.
 func TestCancelFailsIfWALIsFull(t *testing.T) {
-	// With size 1, the message to cancel is still queued; with 2, it is in the batch.
+	// With batch size 1, the message to cancel is still queued in the WAL. With batch size 2, the
+	// message is part of the batch being inserted.
 	for _, batchSize := range []int{1, 2} {
 		synctest.Test(t, func(t *testing.T) {
 			f := newFixture(t)
-			f.full = true
+			f.walFull = true
 			insertResults := make(chan error)
 			f.store.Intercept = func(context.Context) error { return <-insertResults }
 			ids := f.accept(webhookMessage("a"), batchSize)
@@ -525,7 +532,8 @@ func TestCancelFailsIfWALIsFull(t *testing.T) {
 }
 
 // TestNothingIsLost mixes store outages, lost responses, cancellations, restarts and kills at
-// random. Every message must be stored, with the status Canceled if Cancel reported that status.
+// random. Every message must reach the store. If Cancel reported a message as canceled, its stored
+// status must be Canceled.
 func TestNothingIsLost(t *testing.T) {
 	for seed := range uint64(testenv.Rounds(20, 1000)) {
 		synctest.Test(t, func(t *testing.T) { testNothingIsLost(t, rand.New(rand.NewPCG(seed, 1))) })

@@ -27,13 +27,13 @@ type fixture struct {
 
 	mu       sync.Mutex // guards the fields below
 	seq      uint64
-	newest   message.ID
+	newestID message.ID
 	queued   []message.Entry // in order of acceptance
 	inFlight map[message.ID]message.Entry
 	states   map[message.ID][]byte
 	wake     chan struct{} // closed and replaced when an entry is added
 	inserts  []insertCall  // every Insert call since the last takeInserts
-	full     bool          // makes UpdateState fail
+	walFull  bool          // makes UpdateState fail
 }
 
 type insertCall struct {
@@ -64,7 +64,7 @@ func (f *fixture) appendPayload(priority message.Priority, payload []byte) messa
 	now := time.Now().UnixMilli()
 	e := message.Entry{ID: message.NewID(uint64(now)+f.seq/4096, uint16(f.seq%4096), 1, priority, f.seq), Seq: f.seq, Payload: payload,
 		Accepted: message.ClockReading{Wall: now, Node: message.Instant(now)}}
-	f.queued, f.newest = append(f.queued, e), e.ID
+	f.queued, f.newestID = append(f.queued, e), e.ID
 	close(f.wake)
 	f.wake = make(chan struct{})
 	return e.ID
@@ -94,7 +94,7 @@ func (f *fixture) start(cfg drain.Config) *process {
 		f.queued = append(f.queued, e)
 	}
 	clear(f.inFlight)
-	cfg.LastIDAtStartup = f.newest
+	cfg.LastIDAtStartup = f.newestID
 	slices.SortFunc(f.queued, func(a, b message.Entry) int { return a.ID.Compare(b.ID) })
 	f.mu.Unlock()
 	p := &process{fixture: f}
@@ -166,7 +166,7 @@ func (p *process) NextBatch(ctx context.Context, maxCount int, linger time.Durat
 	}
 }
 
-// Complete implements drain.Log. It fails the test if the store does not have one of the entries.
+// Complete implements drain.Log. It fails the test if any of the entries is missing from the store.
 func (p *process) Complete(_ context.Context, done []message.Entry) error {
 	for _, e := range done {
 		if p.store.status(e.ID) == 0 {
@@ -211,7 +211,7 @@ func (p *process) UpdateState(_ context.Context, id message.ID, state []byte) er
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.full {
+	if p.walFull {
 		return errors.New("the WAL is full")
 	}
 	p.states[id] = bytes.Clone(state)

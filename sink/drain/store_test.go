@@ -11,8 +11,10 @@ import (
 
 // fakeStore is an in-memory store with fault injection.
 type fakeStore struct {
-	Intercept    func(context.Context) error // called before each insert; an error fails the insert
-	LoseResponse func() bool                 // reports whether to lose an insert's response; nil means never
+	Intercept func(context.Context) error // called before each insert; an error fails the insert
+	// LoseResponse decides whether the response to an insert is lost. If it is nil, no response is
+	// lost.
+	LoseResponse func() bool
 
 	mu      sync.Mutex // guards the fields below
 	down    string     // reason for the outage; empty means up

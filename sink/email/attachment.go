@@ -37,17 +37,19 @@ func addAttachment(m *gomail.Msg, a *message.Attachment) {
 	var encoding gomail.FileOption // nil selects the default, base64
 	if strings.HasPrefix(mediaType, "message/") {
 		encoding = gomail.WithFileEncoding(gomail.NoEncoding)
-		// A multipart entity must not declare a narrower encoding than any of its parts.
+		// If any part contains 8-bit data, the enclosing multipart email must declare the 8bit
+		// transfer encoding too.
 		m.SetGenHeader("Content-Transfer-Encoding", string(gomail.NoEncoding))
 	}
 	m.AttachReadSeeker(a.Filename, content, withContentType, withDisposition("attachment"), encoding)
 }
 
-// mediaTypeOf returns an attachment's media type and its parameters. If the client gave no content
-// type, it is derived from the file extension using this machine's MIME table.
+// mediaTypeOf returns an attachment's media type and the type's parameters. If the client gave no
+// content type, the media type is derived from the file extension using this machine's MIME table.
 //
-// An attached email (message/*) must not be base64-encoded (RFC 2046 §5.2.1), or mail clients show
-// it as an empty file. If it cannot be sent unencoded, it is sent as application/octet-stream.
+// An attached email (message/*) must not be base64-encoded (RFC 2046 §5.2.1), because mail clients
+// would show it as an empty file. An attached email that cannot be sent unencoded therefore gets
+// the type application/octet-stream.
 func mediaTypeOf(a *message.Attachment) (mediaType string, parameters map[string]string) {
 	contentType := a.ContentType
 	if contentType == "" {

@@ -96,8 +96,8 @@ func TestFileNamesUseRFC2231(t *testing.T) {
 	}
 }
 
-// An attached email is sent unencoded as message/rfc822, so that mail clients display it. If that
-// is not possible, it is sent as a binary file.
+// An attachment that is itself an email is sent unencoded as message/rfc822, so that mail clients
+// display it. If the attachment cannot be sent unencoded, it is sent as a binary file.
 func TestAttachedEmailEncoding(t *testing.T) {
 	const mail = "From: ann@example.org\r\nSubject: =3D Complaint\r\n\r\nThe parcel was empty.\r\n.\r\n"
 	const asMail, asFile = "Content-Type: message/rfc822; name=complaint.eml", "Content-Type: application/octet-stream; name=complaint.eml"

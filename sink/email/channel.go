@@ -36,8 +36,8 @@ type Config struct {
 	TLSConfig      *tls.Config       // nil means the defaults
 	Resolver       *sink.Resolver    // if nil, the channel creates its own resolver
 	TokenTransport http.RoundTripper // for OAuth token requests; nil means http.DefaultTransport
-	// Fetch downloads an attachment of at most maxBytes. An error that it returns becomes the
-	// outcome of the attempt.
+	// Fetch downloads an attachment of at most maxBytes. If Fetch fails, its error becomes the
+	// outcome of the delivery attempt.
 	Fetch func(ctx context.Context, url string, maxBytes int64) ([]byte, error)
 }
 
@@ -93,7 +93,8 @@ func (c *Channel) closeIdle() {
 	idle := c.idleConns
 	c.idleConns = nil
 	c.mu.Unlock()
-	var wg sync.WaitGroup // close concurrently: a hanging relay delays each QUIT by quitTimeout
+	// Close the connections concurrently, because a hung relay delays each QUIT by quitTimeout.
+	var wg sync.WaitGroup
 	for _, conn := range idle {
 		wg.Go(func() { conn.close(true) })
 	}
@@ -124,8 +125,8 @@ func (c *Channel) releaseConn(conn *connection, reusable bool) {
 	}
 }
 
-// Send makes one delivery attempt, on an idle connection if there is one. While the message's
-// attachments are still being downloaded, it returns an error with sink.OutcomeNotAttempted.
+// Send makes one delivery attempt, reusing an idle connection if there is one. If the message's
+// attachments are still being downloaded, Send returns an error with sink.OutcomeNotAttempted.
 func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, error) {
 	to, needsSMTPUTF8, problem := parseRecipients(&d.Record.Message)
 	if problem != "" {
@@ -189,14 +190,14 @@ func (c *Channel) sendOnConn(
 	ctx context.Context, conn *connection, m *gomail.Msg, to []string, needsSMTPUTF8 bool,
 ) (sent sink.SendResult, err error, retryOnNewConn bool) {
 	if supported, _ := conn.smtp.Extension("SMTPUTF8"); needsSMTPUTF8 && !supported {
-		// Reject the email here, because the SMTP client would send it anyway, which RFC 6531 §3.2
-		// forbids.
+		// Reject the email here. The SMTP client would not reject it, although RFC 6531 §3.2
+		// forbids sending it.
 		c.releaseConn(conn, true)
 		return sent, invalidRecipientError("5.6.7",
 			"The mail relay does not support non-ASCII addresses.", nil), false
 	}
-	// Request SMTPUTF8 only when needed, or the email would bounce at any later hop that lacks the
-	// extension.
+	// Request SMTPUTF8 only if the email needs it. An email sent with SMTPUTF8 bounces at any later
+	// mail server that lacks the extension.
 	conn.smtp.SkipSMTPUTF8(!needsSMTPUTF8)
 	// The SMTP client does not take a context, so close the connection to abort it.
 	stop := context.AfterFunc(ctx, func() { _ = conn.raw.Close() })
@@ -209,25 +210,26 @@ func (c *Channel) sendOnConn(
 	reply, ok := errors.AsType[*textproto.Error](err)
 	redacted := slices.Clone(to)
 	for _, address := range to {
-		// Also redact the address in its SMTP form, which is how the relay echoes it.
+		// Also redact the address as it is written in SMTP commands, because the relay repeats that
+		// form in its replies.
 		redacted = append(redacted, strings.Trim(message.SMTPPath(address), "<>"))
 	}
 	sendErr, reusable := classifySendError(ctx, stage, err, redacted...)
-	// The failure may concern only this connection, because relays limit the number of emails per
-	// connection and close idle connections.
+	// A new connection may succeed where this one failed, because relays limit the number of emails
+	// per connection and close idle connections.
 	connectionSpecific := !ok || reply.Code == 421 || reply.Code/100 == 4 && sink.OutcomeOf(sink.AsDeliveryError(sendErr)) != sink.OutcomeThrottled
 	retryOnNewConn = !aborted && stage == stageMailFrom && connectionSpecific
 	c.releaseConn(conn, reusable && !aborted && conn.reset(&c.timeouts))
 	return sent, sendErr, retryOnNewConn
 }
 
-// bareQueueIDPattern matches a final reply that consists only of "OK" and a queue ID. The ID must
-// have at least 16 characters, so that an ordinary word is not mistaken for one.
+// bareQueueIDPattern matches a final SMTP reply that consists only of "OK" and a queue ID. The ID
+// must have at least 16 characters, so that an ordinary word is not mistaken for an ID.
 var bareQueueIDPattern = regexp.MustCompile(`(?i)^(?:2\.\d+\.\d+ )?ok:? +<?([\w.@+/-]{16,})>?$`)
 
-// parseQueueID extracts the relay's queue ID from its final reply, such as "queued as X", "id=X" or
-// "Ok X", and returns "" if there is none. Delivery reports may identify the email by this ID: see
-// providerIDCandidates.
+// parseQueueID extracts the relay's queue ID from the relay's final reply, such as "queued as X",
+// "id=X" or "Ok X". It returns "" if the reply has no queue ID. Delivery reports may identify the
+// email by this ID; see providerIDCandidates.
 func parseQueueID(response string) string {
 	if match := bareQueueIDPattern.FindStringSubmatch(response); match != nil {
 		response = "id=" + match[1]

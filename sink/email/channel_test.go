@@ -26,8 +26,8 @@ func outcomeOf(t *testing.T, err error) (string, sink.DeliveryError) {
 	return deliveryErr.Outcome.String(), *deliveryErr
 }
 
-// Each row injects one relay behavior and gives the expected outcome, error code and circuit
-// breaker effect, and how often the relay accepts the email.
+// Each test case makes the SMTP relay behave in one way. It lists the expected outcome, error code
+// and effect on the circuit breaker, and how many times the relay is expected to accept the email.
 func TestRelayReplyClassification(t *testing.T) {
 	const to = "someone@example.org"
 	for _, test := range []struct {
@@ -35,7 +35,9 @@ func TestRelayReplyClassification(t *testing.T) {
 		want, code       string
 		neutral          bool
 		wantAccepted     int
-		wantConnections  int // total after a second email: 1 if the first connection was reused
+		// wantConnections is the number of connections opened in total after a second email is
+		// sent. It is 1 if the second email reuses the first connection.
+		wantConnections int
 	}{
 		{"", "", "sent", "", false, 1, 1},
 		{"", "rcpt 550 5.1.1", "permanent_failure", "invalid_recipient", true, 0, 1},
@@ -94,7 +96,7 @@ func TestRelayReplyClassification(t *testing.T) {
 				c := newTestChannel(t, configFor(s))
 				d := newDelivery(1, to)
 				if test.mail == sinktest.FaultDropInBody {
-					d.Record.Body = strings.Repeat("much text ", 1_600_000) // larger than the socket buffers
+					d.Record.Body = strings.Repeat("much text ", 1_600_000) // larger than the socket buffers can hold
 				}
 				const timeout = time.Minute
 				start := time.Now()

@@ -40,7 +40,8 @@ type replyRule struct {
 // matched against the reply text after addresses have been removed (see normalizeReply).
 type keywordList []string
 
-// Keywords used by the large email providers and by common SMTP servers.
+// Keywords for classifying SMTP replies. They come from the replies of the large email providers
+// and of common SMTP servers.
 var (
 	recipientKeywords = keywordList{"greylist", "graylist", "grey-list", "receiving mail", "mailbox full", "mailbox is full",
 		"mailbox size", "over quota", "too many errors", "invalid recipients"}
@@ -75,8 +76,8 @@ var (
 		"The mail relay is limiting concurrent connections.")
 	mailboxFull = retryRecipientLater.WithReason(codeRecipientUnreachable,
 		"The recipient's mailbox temporarily cannot accept mail.")
-	// greylisted delays the retry by at least a minute. An earlier retry is pointless, because most
-	// greylisting servers require a five-minute wait.
+	// greylisted delays the retry by at least a minute. Most greylisting servers reject retries for
+	// five minutes, so retrying within the first minute is pointless.
 	greylisted = sink.Classification{Outcome: sink.OutcomeTemporaryFailure, RecipientOnly: true, RetryAfter: time.Minute}.
 			WithReason("recipient_rate_limited",
 			"The mail relay deferred the message and asked for a later retry.")
@@ -186,13 +187,13 @@ func (r *replyRule) matches(stage, code, enhanced, text string) bool {
 	return false
 }
 
-// addressPattern matches anything in a reply that may be an email address or a domain: text in
-// angle brackets, words that contain @, and words with a dot followed by letters. Clients choose
-// these, so they must not be matched against keywords.
+// addressPattern matches anything in an SMTP reply that may be an email address or a domain: text
+// in angle brackets, words that contain @, and words with a dot followed by letters. Forebay's
+// clients choose the addresses, so this text must be ignored when a reply is searched for keywords.
 var addressPattern = regexp.MustCompile(`<[^>]*>|"[^"]*"@\S*|\S*@\S*|\S*\w\.[a-z-]{2,}\S*`)
 
-// normalizeReply returns a reply's text in lowercase, with the recipients in to and anything else
-// that looks like an address removed.
+// normalizeReply returns a reply's text in lowercase. It removes the recipient addresses listed in
+// the argument to, and anything else that looks like an email address.
 func normalizeReply(text string, to []string) string {
 	text = strings.ToLower(text)
 	for _, name := range to {
@@ -224,8 +225,9 @@ func replyError(stage string, reply *textproto.Error, to ...string) error {
 }
 
 // classification returns the rule's classification with ProviderWide filled in. A failure while
-// connecting applies to the whole relay, because no message has been named yet. So does a
-// connection limit, at whichever stage the relay reports it.
+// connecting applies to the whole relay, because the relay has not been told about any message yet.
+// A reply about a connection limit also applies to the whole relay, at any stage of the SMTP
+// session.
 func (r *replyRule) classification() sink.Classification {
 	c := r.Classification
 	c.ProviderWide = r.stage == stageConnect || c.LimitsConcurrency
@@ -256,8 +258,8 @@ func isTransientNetworkError(err error) bool {
 		errors.Is(err, io.ErrUnexpectedEOF) || errors.Is(err, net.ErrClosed)
 }
 
-// noReplyError returns the delivery error for a failure without an SMTP reply. The addresses in to
-// are redacted from its cause.
+// noReplyError returns the delivery error for a failure without an SMTP reply. The recipient
+// addresses (the argument to) are redacted from the text of the underlying error.
 func noReplyError(ctx context.Context, rule replyRule, err error, to ...string) error {
 	cause := errors.New(sink.Summarize(err.Error(), to...))
 	return rule.classification().ForNoResponse(ctx, err, "The mail relay did not respond in time.").Err("", 0, cause)

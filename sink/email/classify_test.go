@@ -63,8 +63,8 @@ func TestThrottlingRepliesAreRecognized(t *testing.T) {
 	}
 }
 
-// Clients choose addresses and domains, so a keyword inside one must not affect how a reply is
-// classified.
+// Clients choose the email addresses and domains that an SMTP reply may quote. A keyword inside an
+// address or domain must therefore not affect how the reply is classified.
 func TestKeywordsInAddressesAreIgnored(t *testing.T) {
 	for _, c := range []struct {
 		code int

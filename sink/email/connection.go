@@ -33,14 +33,15 @@ const (
 )
 
 // smtpTimeouts holds the timeout for each SMTP step (RFC 5321 §4.5.3.2). The timeouts are
-// deliberately long: many relays scan a message before they reply, and a client that disconnects
-// during the scan retries a message that is delivered anyway.
+// deliberately long, because many relays scan a message before they reply. If the client
+// disconnects during the scan, the relay delivers the message anyway, and the client's retry
+// creates a duplicate.
 type smtpTimeouts struct {
 	greeting        time.Duration
 	command         time.Duration // EHLO, STARTTLS, each AUTH exchange, MAIL and each RCPT
 	dataInitiation  time.Duration // the reply to DATA
 	dataBlock       time.Duration // each write to the connection
-	dataTermination time.Duration // the reply to the final dot
+	dataTermination time.Duration // the reply to the dot that ends the message data
 }
 
 var defaultTimeouts = smtpTimeouts{greeting: 5 * time.Minute, command: 5 * time.Minute, dataInitiation: 2 * time.Minute, dataBlock: 3 * time.Minute,
@@ -72,7 +73,8 @@ func (c *deadlineConn) Write(p []byte) (int, error) {
 
 // setReadTimeout sets the deadline for the reply to the next SMTP step.
 func (c *deadlineConn) setReadTimeout(timeout time.Duration) {
-	_ = c.SetReadDeadline(time.Now().Add(timeout)) // on a closed connection, the read fails anyway
+	// This fails only on a closed connection, where the read fails too.
+	_ = c.SetReadDeadline(time.Now().Add(timeout))
 }
 
 // connect dials the relay, sends EHLO with heloName, and sets up TLS. It does not authenticate.
@@ -122,8 +124,8 @@ func (c *Channel) newDialer() *sink.Dialer {
 }
 
 // sendMail runs one SMTP transaction and returns the relay's final reply and the stage that was
-// reached. If any recipient is rejected, the transaction is abandoned for all of them, so that a
-// retry cannot deliver a duplicate to the others.
+// reached. If the relay rejects any recipient, the transaction is abandoned for all recipients.
+// Otherwise a retry would deliver a duplicate to the accepted recipients.
 func (c *connection) sendMail(
 	m *gomail.Msg, from string, to []string, timeouts *smtpTimeouts,
 ) (response, stage string, err error) {
@@ -162,7 +164,8 @@ func (c *connection) reset(timeouts *smtpTimeouts) bool {
 var errPlaintextToPublicHost = errors.New("channels.email.tls is none, which is only allowed for " +
 	"a relay on this machine or a private network: set it to starttls or implicit")
 
-// requirePrivateAddr rejects public IP addresses, so that email is never sent to them in plaintext.
+// requirePrivateAddr rejects public IP addresses, so that email is never sent to a public address
+// in plaintext.
 func requirePrivateAddr(to netip.AddrPort, _ netip.Addr) error {
 	if ssrf.New(ssrf.WithAnyPort()).SafeAddr(to.Addr().Unmap().WithZone("")) == nil {
 		return errPlaintextToPublicHost
@@ -187,8 +190,8 @@ func (c *connection) close(sendQuit bool) {
 }
 
 // heloName returns the host name to send in EHLO. Relays reject a name that is not fully qualified.
-// Unless one is configured, the machine's FQDN is looked up in /etc/hosts or DNS. If there is none,
-// as in many containers, the sender's domain is appended to the host name.
+// Unless a name is configured, the machine's FQDN is looked up in /etc/hosts or DNS. If the machine
+// has no FQDN, as in many containers, the sender's domain is appended to the host name.
 func (c *Channel) heloName(ctx context.Context) (string, error) {
 	if c.config.HeloName != "" {
 		return c.config.HeloName, nil
@@ -222,8 +225,9 @@ func isFQDN(host string) bool {
 		!strings.HasPrefix(host, "localhost.") && !strings.HasSuffix(host, ".localdomain")
 }
 
-// jsonTransport labels every response as JSON, which is what RFC 6749 §5.1 requires of a token
-// endpoint. Package oauth2 would parse JSON that is labeled text/plain as a form.
+// jsonTransport sets the Content-Type of every response to JSON, as RFC 6749 §5.1 requires of a
+// token endpoint. If an endpoint labeled its JSON as text/plain, package oauth2 would parse the
+// body as form data.
 type jsonTransport struct{ base http.RoundTripper }
 
 func (t jsonTransport) RoundTrip(req *http.Request) (*http.Response, error) {
@@ -234,9 +238,11 @@ func (t jsonTransport) RoundTrip(req *http.Request) (*http.Response, error) {
 	return resp, err
 }
 
-// tokenError converts an error response of the OAuth token endpoint. A 5xx or 429 status becomes
-// the SMTP reply 454 (temporary authentication failure, RFC 4954 §6), so that the message is
-// retried. The result never wraps the *oauth2.RetrieveError, because its text can quote the whole
+// tokenError converts an error response from the OAuth token endpoint. An HTTP status of 5xx or 429
+// becomes the SMTP reply 454 (temporary authentication failure, RFC 4954 §6), so that the message
+// is retried.
+//
+// The result never wraps the *oauth2.RetrieveError. The text of a RetrieveError can quote the whole
 // response body, including any secret that the endpoint echoes.
 func tokenError(err error) error {
 	rejected, ok := errors.AsType[*oauth2.RetrieveError](err)
@@ -251,7 +257,7 @@ func tokenError(err error) error {
 		Error       jsontext.Value `json:"error"` // a string or, from some providers, an object
 		Description string         `json:"error_description"`
 	}
-	// Ignore the error, because both fields are optional.
+	// Ignore a decoding error, because body.Error and body.Description are both optional.
 	_ = json.Unmarshal(rejected.Body, &body, jsontext.AllowDuplicateNames(true))
 	return fmt.Errorf("the token endpoint responded with %s: %s %s", resp.Status, body.Error, body.Description)
 }

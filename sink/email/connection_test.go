@@ -11,10 +11,10 @@ import (
 	"forebay/sink/sinktest/step"
 )
 
-// The table lists the SMTP steps of RFC 5321 §4.5.3.2. A relay that is slow at a step but stays
-// within its timeout receives the email once. If the relay times out, drops the connection or sends
-// a malformed reply, the attempt ends right then. The outcome is unknown only after the whole
-// message has been sent. TestQuitFailureIsHarmless covers QUIT.
+// The table lists the SMTP steps of RFC 5321 §4.5.3.2. A relay that is slow at a step, but stays
+// within that step's timeout, receives the email once. If the relay times out, drops the connection
+// or sends a malformed reply, the attempt ends immediately. Such a failure has an unknown outcome
+// only if the whole message had already been sent. TestQuitFailureIsHarmless covers QUIT.
 func TestEachSMTPStepHasItsOwnTimeout(t *testing.T) {
 	t.Parallel()
 	for _, test := range []struct {
@@ -23,7 +23,8 @@ func TestEachSMTPStepHasItsOwnTimeout(t *testing.T) {
 		wantOnTimeout, wantOnDrop, wantOnMalformed string
 	}{
 		{step.Greeting, 5 * time.Minute, "temporary_failure", "temporary_failure", "channel_stopped"},
-		// After a malformed reply, the client falls back to HELO.
+		// After a malformed reply to EHLO, the client falls back to HELO, so the email is still
+		// sent.
 		{"EHLO", 5 * time.Minute, "temporary_failure", "temporary_failure", "sent"},
 		{"STARTTLS", 5 * time.Minute, "temporary_failure", "temporary_failure", "channel_stopped"},
 		{"AUTH", 5 * time.Minute, "temporary_failure", "temporary_failure", "channel_stopped"},
@@ -55,7 +56,7 @@ func TestEachSMTPStepHasItsOwnTimeout(t *testing.T) {
 			})
 		}
 	}
-	t.Run("all are slow", func(t *testing.T) { // the total exceeds the timeout of any single step
+	t.Run("all are slow", func(t *testing.T) { // The steps together take longer than the timeout of any single step.
 		t.Parallel()
 		sim.Run(t, func(t *testing.T) {
 			const delay = 2*time.Minute - time.Second
@@ -68,8 +69,8 @@ func TestEachSMTPStepHasItsOwnTimeout(t *testing.T) {
 }
 
 // sendWithStepFault sends an email through a relay that delays, drops or garbles its reply at one
-// SMTP step, as stepFault describes. It checks that the outcome is want, and returns the delivery
-// error, if any, and the duration of the attempt.
+// SMTP step, as stepFault describes. It checks that the attempt's outcome equals want. It returns
+// the delivery error, if any, and the duration of the attempt.
 func sendWithStepFault(t *testing.T, stepFault step.Fault, want string) (sink.DeliveryError, time.Duration) {
 	t.Helper()
 	plain, login := stepFault.At != "STARTTLS", stepFault.At == "AUTH"
@@ -95,8 +96,8 @@ func sendWithStepFault(t *testing.T, stepFault step.Fault, want string) (sink.De
 	return deliveryErr, time.Since(start)
 }
 
-// Sent emails are unaffected by how the relay handles QUIT, and Close waits for all hanging
-// connections concurrently.
+// An email that has been sent stays sent, however the relay handles QUIT. If several connections
+// hang at QUIT, Close waits for them concurrently.
 func TestQuitFailureIsHarmless(t *testing.T) {
 	t.Parallel()
 	for name, stepFault := range map[string]step.Fault{

@@ -17,23 +17,24 @@ import (
 // memory.
 const (
 	// maxAttachmentBytes limits the total download size for one email. Most relays and mailboxes
-	// accept 10 to 25 MB, a quarter of which is base64 overhead.
+	// accept emails of 10 to 25 MB, and base64 overhead takes up a quarter of that size.
 	maxAttachmentBytes = 15 << 20
 	smallMailBytes     = 512 << 10 // a larger download counts toward maxLargeFetchJobs
 	maxFetchJobs       = 32        // emails whose attachments are downloading or waiting to be sent
-	maxLargeFetchJobs  = 2         // how many of those jobs may exceed smallMailBytes
+	maxLargeFetchJobs  = 2         // how many fetch jobs may exceed smallMailBytes
 
-	// fetchTimeout limits the download of all attachments of an email. It starts over if they turn
-	// out to exceed smallMailBytes and are downloaded again with the higher size limit.
+	// fetchTimeout limits the time to download all attachments of an email. If the attachments turn
+	// out to exceed smallMailBytes, they are downloaded again with a higher size limit, and the
+	// timeout starts over.
 	fetchTimeout = 20 * time.Second
-	// inlineFetchWait is how long an attempt waits for attachments before it returns, so that the
-	// dispatcher can send other emails.
+	// inlineFetchWait is how long a delivery attempt waits for an email's attachments to download.
+	// After that the attempt returns, so that the dispatcher can send other emails.
 	inlineFetchWait = 300 * time.Millisecond
-	// unclaimedJobTTL is how long a finished download is kept until the next attempt of its email
-	// picks it up. Attempts normally come every second.
+	// unclaimedJobTTL is how long a finished download waits to be picked up by its email's next
+	// delivery attempt. Such attempts normally happen every second.
 	unclaimedJobTTL = 10 * time.Second
-	// retrySpacing is the gap between the retries of one account's emails when all download slots
-	// are in use.
+	// retrySpacing is the time between the retries of one account's emails that found all
+	// attachment download slots in use.
 	retrySpacing = 50 * time.Millisecond
 )
 
@@ -51,8 +52,8 @@ type attachmentFetcher struct {
 
 	mu   sync.Mutex // guards the following fields
 	jobs map[message.ID]*fetchJob
-	// nextRetryByAccount holds the retry time for each account's next email that finds all download
-	// slots in use.
+	// nextRetryByAccount holds, for each account, the retry time to assign to the next email that
+	// cannot get a download slot.
 	nextRetryByAccount map[string]time.Time
 }
 
@@ -76,8 +77,8 @@ func newAttachmentFetcher(fetch func(context.Context, string, int64) ([]byte, er
 	return f
 }
 
-// close cancels all downloads and waits for their goroutines. An attempt that is still in flight
-// cannot start a new download.
+// close cancels all downloads and waits for their goroutines. Afterwards no new download can start,
+// even for a delivery attempt that is still in flight.
 func (f *attachmentFetcher) close() {
 	f.mu.Lock()
 	f.cancel()
@@ -85,9 +86,10 @@ func (f *attachmentFetcher) close() {
 	f.wg.Wait()
 }
 
-// resolveAttachments returns a copy of r with the content of its URL attachments filled in. The
-// caller must call release after the attempt, even on error. The error is the outcome of the
-// attempt; it has OutcomeNotAttempted while the download is still in progress.
+// resolveAttachments returns a copy of r in which the attachments given by URL have their
+// downloaded content. The caller must call release after the delivery attempt, even if err is not
+// nil. A non-nil err is the result of that attempt. While the download is still in progress, err
+// has the outcome OutcomeNotAttempted.
 func (f *attachmentFetcher) resolveAttachments(ctx context.Context, r message.Record) (
 	_ message.Record, release func(), err error) {
 	release = func() {}
@@ -137,9 +139,9 @@ func notReadyError(text string, retryAfter time.Duration) error {
 	return classification.Err("", retryAfter, nil)
 }
 
-// nextRetryDelay returns how long an email should wait before it is retried, when all download
-// slots are in use. The retries of one account are spaced retrySpacing apart; otherwise all of its
-// waiting emails would be retried every second.
+// nextRetryDelay returns how long an email should wait for its retry after it found all download
+// slots in use. The retries of one account's emails are spaced retrySpacing apart. Without the
+// spacing, all waiting emails of the account would be retried every second.
 func (f *attachmentFetcher) nextRetryDelay(account string) time.Duration {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -154,8 +156,8 @@ func (f *attachmentFetcher) nextRetryDelay(account string) time.Duration {
 }
 
 // preemptFor frees a download slot for an account that has no download running. It cancels the
-// oldest download of the account with the most downloads. Otherwise the first accounts to arrive
-// could hold every slot for as long as their servers are slow.
+// oldest download of the account with the most downloads. Without preemption, the first accounts to
+// arrive could hold every slot with downloads from slow servers.
 func (f *attachmentFetcher) preemptFor(account string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -184,8 +186,8 @@ func (f *attachmentFetcher) jobOf(id message.ID) *fetchJob {
 }
 
 // startJob starts downloading a message's attachments in the background. The caller must have
-// acquired a slot for the message's account, which startJob takes over. After close, no new job is
-// started and the result may be nil.
+// acquired a download slot for the message's account, and startJob takes ownership of that slot.
+// Once the fetcher is closed, no new job is started and the result may be nil.
 func (f *attachmentFetcher) startJob(r *message.Record) *fetchJob {
 	jobCtx, cancel := context.WithCancel(f.ctx)
 	id, j := r.ID, &fetchJob{account: r.Account, startedAt: time.Now(), cancel: cancel,
@@ -209,15 +211,15 @@ func (f *attachmentFetcher) startJob(r *message.Record) *fetchJob {
 		case <-jobCtx.Done(): // the fetcher was closed or the job was preempted
 		case <-time.After(unclaimedJobTTL):
 		}
-		if f.claimJob(id, j) { // no attempt claimed the result
+		if f.claimJob(id, j) { // no delivery attempt has claimed the download
 			f.releaseSlots(j)
 		}
 	})
 	return j
 }
 
-// claimJob removes a job from the map and makes the caller responsible for its result and slots. It
-// returns false if another caller has already claimed the job.
+// claimJob removes j from f.jobs and makes the caller responsible for the job's result and for the
+// slots that the job holds. It returns false if another caller has already claimed the job.
 func (f *attachmentFetcher) claimJob(id message.ID, j *fetchJob) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -236,8 +238,9 @@ func (f *attachmentFetcher) releaseSlots(j *fetchJob) {
 	f.slots.Release(j.account, 1)
 }
 
-// fetchAll downloads a job's attachments. If they exceed smallMailBytes, it waits for one of the
-// few slots for large downloads, and starts over with the limit maxAttachmentBytes.
+// fetchAll downloads a job's attachments. If their total size exceeds smallMailBytes, fetchAll
+// waits for one of the few slots for large downloads. It then downloads the attachments again, this
+// time up to maxAttachmentBytes.
 func (f *attachmentFetcher) fetchAll(jobCtx context.Context, j *fetchJob) error {
 	err := f.fetchUpTo(jobCtx, j, smallMailBytes)
 	if !errors.Is(err, sink.ErrFileTooLarge) {

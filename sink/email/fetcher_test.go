@@ -56,8 +56,8 @@ func runWithFetcher(t *testing.T, test func(fixture *fetcherFixture)) {
 	})
 }
 
-// newRecord returns a new email with one URL attachment of size bytes, whose download takes the
-// given number of seconds.
+// newRecord returns a new email with one attachment that is given by URL. The attachment has size
+// bytes, and downloading it takes the given number of seconds.
 func (fixture *fetcherFixture) newRecord(account string, seconds, size int) message.Record {
 	fixture.lastSeq++
 	return message.Record{ID: message.NewID(1, 1, 1, message.Normal, fixture.lastSeq), Message: message.Message{Account: account,
@@ -123,8 +123,9 @@ func TestSlowAttachmentsDownloadInBackground(t *testing.T) {
 	})
 }
 
-// While ten accounts download from slow servers, another account's email gets its attachments
-// immediately, and no attempt blocks for longer than inlineFetchWait.
+// While the attachments of ten accounts are downloading from slow servers, the attachments of
+// another account must download immediately. No delivery attempt may block for longer than
+// inlineFetchWait.
 func TestDownloadSlotsAreSharedFairly(t *testing.T) {
 	for _, size := range []int{1, smallMailBytes + 1} {
 		runWithFetcher(t, func(fixture *fetcherFixture) {
@@ -156,8 +157,8 @@ func TestDownloadSlotsAreSharedFairly(t *testing.T) {
 	}
 }
 
-// The retries of an account with many waiting emails are spread out instead of all happening every
-// second.
+// If many emails of one account are waiting for a download slot, their retries are spread over
+// time. The emails do not all retry every second.
 func TestRetriesWithoutSlotAreSpreadOut(t *testing.T) {
 	runWithFetcher(t, func(fixture *fetcherFixture) {
 		const mails = 1000

@@ -36,8 +36,8 @@ var authMechanisms = []authMechanism{
 	{mechanismXOAUTH2, true, func(c *Config, token string) smtp.Auth { return smtp.XOAuth2Auth(c.Username, token) }},
 }
 
-// usableMechanisms returns the offered mechanisms that the channel can use, in the order in which
-// to try them. The mechanism that last succeeded comes first.
+// usableMechanisms returns the authentication mechanisms that the relay offers and the channel can
+// use, in the order in which to try them. The mechanism that last succeeded comes first.
 func (c *Channel) usableMechanisms(offered string) []authMechanism {
 	names := strings.Fields(strings.ToUpper(offered))
 	usable := slices.DeleteFunc(slices.Clone(authMechanisms), func(m authMechanism) bool {
@@ -59,10 +59,11 @@ func (c *Channel) usableMechanisms(offered string) []authMechanism {
 
 // dialAndAuthenticate connects to the relay and authenticates.
 //
-// Relays advertise mechanisms that cannot work, such as CRAM-MD5 when passwords are stored as
-// hashes. After a rejection, the next mechanism is therefore tried, on a new connection because the
-// library closes the failed one. A 535 reply to a plaintext mechanism is final: the relay has
-// checked the password itself, and more attempts would only get the user locked out sooner.
+// Some relays advertise mechanisms that cannot work, such as CRAM-MD5 when passwords are stored as
+// hashes. If one mechanism is rejected, the next is therefore tried. That takes a new connection,
+// because the SMTP library closes the connection after a failed login. A 535 reply to a plaintext
+// mechanism ends the attempts: the relay has checked the actual password, and more attempts would
+// only get the user locked out sooner.
 func (c *Channel) dialAndAuthenticate(ctx context.Context) (*connection, error) {
 	heloName, err := c.heloName(ctx)
 	if err != nil {

@@ -9,9 +9,10 @@ import (
 	"forebay/wal/message"
 )
 
-// A SASL mechanism that the relay offers but that does not work is skipped, and is not tried again
-// on the next connection. A wrong password is tried once with each challenge-response mechanism but
-// with only one plaintext mechanism, because more attempts could lock the user out.
+// If the relay offers a SASL mechanism that does not work, the channel skips that mechanism and
+// does not try it on the next connection. A wrong password is tried once with each
+// challenge-response mechanism, but with only one of the plaintext mechanisms. More attempts could
+// lock the user out.
 func TestAuthMechanismFallback(t *testing.T) {
 	t.Parallel()
 	for name, test := range map[string]struct {

@@ -22,13 +22,13 @@ const (
 	// to the next poll.
 	mailboxReadBudget     = mailboxPollTimeout / 2
 	reportHandlingTimeout = mailboxPollTimeout / 4 // for handling all reports in one email
-	// maxIMAPResponseBytes limits the data received for each email, and separately the data
-	// received during login and search.
+	// maxIMAPResponseBytes limits the data received for each email. The same limit applies
+	// separately to the data received during login and search.
 	maxIMAPResponseBytes = 16 << 20
 )
 
-// limitedConn limits how many bytes can be read from an IMAP server, which may not be under the
-// operator's control.
+// limitedConn limits how many bytes can be read from an IMAP server. The limit is needed because
+// the operator may not control that server.
 type limitedConn struct {
 	net.Conn
 	remaining atomic.Int64 // bytes
@@ -46,10 +46,10 @@ func (c *limitedConn) Read(p []byte) (int, error) {
 // ReadMailbox reads the unread emails in the sender's IMAP mailbox and calls handle for every
 // bounce or complaint report in them. It does nothing if no IMAP address is configured.
 //
-// An email with a report about a Message-ID that Forebay generated is then deleted; any other email
-// is marked as read. If handle returns message.ErrUnavailable, ReadMailbox stops, and the next call
-// reads the same email again. After any other error, the email stays in the mailbox, marked as
-// read, and processing continues with the next one.
+// A processed email is deleted if it reports on a Message-ID that Forebay generated. Any other
+// email is marked as read. If handle returns message.ErrUnavailable, ReadMailbox stops, and the
+// next call reads the same email again. If handle returns any other error, the email is marked as
+// read and stays in the mailbox, and ReadMailbox continues with the next email.
 func (c *Channel) ReadMailbox(
 	ctx context.Context, handle func(context.Context, Report) error,
 ) error {
@@ -120,9 +120,10 @@ func (x xoauth2Client) Next([]byte) ([]byte, error) { return []byte{}, nil }
 
 // processMail handles the reports in one email, and then marks the email as read or deleted.
 //
-// The email is marked \Flagged before it is parsed. If it already has that flag, the process died
-// while handling it, so this time it is marked as read before parsing. As a result, a single crash
-// loses no report, and no email can crash the process more than twice.
+// The email is marked \Flagged before it is parsed. An email that is already flagged was being
+// handled when the process died, so processMail marks such an email as read before parsing it
+// again. As a result, a single crash loses no report, and no email can crash the process more than
+// twice.
 func processMail(ctx context.Context, client *imapclient.Client, uid imap.UIDSet,
 	handle func(context.Context, Report) error) error {
 	part := &imap.FetchItemBodySection{Peek: true, Partial: &imap.SectionPartial{Size: maxReportBytes}}
@@ -153,7 +154,9 @@ func processMail(ctx context.Context, client *imapclient.Client, uid imap.UIDSet
 			storeFlags(client, uid, imap.StoreFlagsDel, imap.FlagFlagged, imap.FlagSeen))
 	}
 	if err != nil {
-		finalFlag = imap.FlagSeen // a retry would fail again, but keep the email for inspection
+		// Processing the email again would fail again, so mark it as seen. It stays in the mailbox
+		// for inspection.
+		finalFlag = imap.FlagSeen
 	}
 	return errors.Join(err, storeFlags(client, uid, imap.StoreFlagsAdd, finalFlag),
 		storeFlags(client, uid, imap.StoreFlagsDel, imap.FlagFlagged))

@@ -18,8 +18,8 @@ import (
 	"forebay/wal/message"
 )
 
-// Reports about Forebay's emails are handled once and deleted. Ordinary emails stay in the mailbox,
-// and so does a report that could not be handled yet.
+// A report about one of Forebay's emails is handled once and then deleted from the mailbox.
+// Ordinary emails stay in the mailbox, and so does a report that could not be handled yet.
 func TestReadMailbox(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		mailbox := sinktest.NewIMAPServer(t)
@@ -66,8 +66,9 @@ func TestReadMailbox(t *testing.T) {
 	})
 }
 
-// If the handler rejects a report permanently, its email is not read again and does not block later
-// emails. If the process crashes while handling an email, that email is read once more.
+// If the handler rejects a report permanently, the email that contained the report is not read
+// again and does not block later emails. If the process crashes while handling an email, that email
+// is read once more.
 func TestReadMailboxContinuesAfterErrorOrCrash(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		mailbox := sinktest.NewIMAPServer(t)

@@ -24,11 +24,11 @@ type MailgunParser struct {
 
 const (
 	mailgunMaxAge    = 12 * time.Hour // Mailgun retries a webhook for 8 hours
-	maxMailgunTokens = 50_000         // per generation
+	maxMailgunTokens = 50_000         // capacity of each of the two maps of used tokens
 )
 
-// claimToken binds a token to a report. It returns false if the token is already bound to a
-// different report.
+// claimToken records that the token in a Mailgun signature was used for the given report. It
+// returns false if the token was already used for a different report.
 func (p *MailgunParser) claimToken(token string, report []byte) bool {
 	sum := sha256.Sum256(report)
 	p.mu.Lock()
@@ -45,9 +45,10 @@ func (p *MailgunParser) claimToken(token string, report []byte) bool {
 	return true
 }
 
-// Parse verifies a webhook body with the Mailgun signing key and returns its report. It returns no
-// report for events other than deliveries, complaints and permanent failures, and
-// ErrUnauthenticatedReport if the body is malformed, wrongly signed, too old, or reuses a token.
+// Parse verifies the body of a Mailgun webhook with the signing key, and returns the report in the
+// body. Only deliveries, complaints and permanent failures yield a report. The error is
+// ErrUnauthenticatedReport if the body is malformed, wrongly signed or too old, or if it reuses a
+// token.
 func (p *MailgunParser) Parse(body []byte, key string) ([]Report, error) {
 	var payload struct {
 		Signature struct{ Timestamp, Token, Signature string }

@@ -46,15 +46,16 @@ func (p *fakeTokenEndpoint) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	default:
 		p.issued++
 		format := `{"access_token":"token-%d","token_type":"Bearer","expires_in":%d,"refresh_token":"refresh-%[1]d"}`
-		if p.issued%2 == 0 { // expires_in as a string, like Microsoft's older endpoints
+		if p.issued%2 == 0 { // send expires_in as a string, as Microsoft's older token endpoints do
 			format = strings.Replace(format, ":%d,", `:"%d",`, 1)
 		}
 		fmt.Fprintf(w, format, p.issued, p.lifetimeSeconds)
 	}
 }
 
-// The channel reuses an access token while it is valid and replaces it before it expires. A
-// rejection by the token endpoint stops the channel; a 5xx response is a temporary failure.
+// The channel reuses a valid access token, and replaces the token before it expires. If the OAuth
+// token endpoint rejects the request, the channel stops. A 5xx response from that endpoint is a
+// temporary failure.
 func TestOAuthTokenIsCachedAndRefreshed(t *testing.T) {
 	for name, o := range map[string]OAuth{"refresh token": {RefreshToken: "refresh-0"}, "client": {Scope: "https://outlook.office365.com/.default"}} {
 		t.Run(name, func(t *testing.T) {

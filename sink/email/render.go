@@ -18,8 +18,8 @@ import (
 	"forebay/wal/message"
 )
 
-// renderMail builds the MIME message for a record. The slice to lists all recipients; its last
-// bccCount addresses are blind copies and do not appear in any header.
+// renderMail builds the MIME message for a record. The parameter "to" lists all recipients. The
+// last bccCount of them receive blind copies and do not appear in any header.
 func renderMail(r *message.Record, from *mail.Address, to []string, bccCount int) (*gomail.Msg, error) {
 	m := gomail.NewMsg(gomail.WithNoDefaultUserAgent()) // defaults to UTF-8 and quoted-printable
 	senderErr := errors.Join(m.EnvelopeFrom(message.SMTPPath(from.Address)), m.From(from.String()))
@@ -27,8 +27,8 @@ func renderMail(r *message.Record, from *mail.Address, to []string, bccCount int
 		return nil, fmt.Errorf("render mail: %w", senderErr)
 	}
 	parts := cmp.Or(r.Parts, &message.Parts{})
-	// DisplayNames is keyed by the addresses as the client wrote them, whereas the domains in the
-	// parameter to have been converted to punycode.
+	// DisplayNames is keyed by the addresses as the client wrote them. The addresses in the
+	// parameter "to" cannot serve as keys, because their domains have been converted to punycode.
 	originalAddrs := append([]string{r.To}, parts.CC...)
 	visibleAddrs := make([]*mail.Address, len(to)-bccCount)
 	for i := range visibleAddrs {
@@ -76,15 +76,16 @@ func addParts(m *gomail.Msg, p *message.Parts) {
 // short enough for the header to be folded between them.
 var plainSubjectPattern = regexp.MustCompile(`^[!-~]{1,60}( [!-~]{1,60})*$`)
 
-// encodeSubject encodes a subject, if necessary, as RFC 2047 encoded words, so that the header can
-// be folded into short lines and mail clients display the subject unchanged.
+// encodeSubject encodes a subject as RFC 2047 encoded words, unless the subject can be sent as it
+// is. The encoding allows the header to be folded into short lines, and makes mail clients display
+// the subject unchanged.
 func encodeSubject(subject string) string {
 	// "=?" would be mistaken for the start of an encoded word.
 	if plainSubjectPattern.MatchString(subject) && !strings.Contains(subject, "=?") {
 		return subject
 	}
-	// maxWordBytes is the most subject text per encoded word. With it, "Subject: " plus one encoded
-	// word fits in 76 characters.
+	// maxWordBytes is the maximum number of subject bytes in one MIME encoded word. This limit
+	// makes "Subject: " plus one encoded word fit in 76 characters.
 	const maxWordBytes = 39
 	var words []string
 	for subject != "" {

@@ -156,8 +156,8 @@ func summarizeReport(r Report) string {
 	return r.Address + " " + r.Failure.Code + " " + r.Failure.ChannelCode
 }
 
-// The events are shortened versions of Mailgun's published examples. The signature covers only the
-// timestamp and the token.
+// The test events are shortened versions of Mailgun's published examples. Mailgun's signature
+// covers only the timestamp and the token, not the event.
 func TestParseMailgun(t *testing.T) {
 	const key = "webhook signing key"
 	event := func(event, extraFields string) string {
@@ -210,7 +210,7 @@ func TestParseMailgun(t *testing.T) {
 	}
 }
 
-// The number of remembered tokens is bounded, and the most recent ones are kept.
+// MailgunParser remembers only a bounded number of tokens, and keeps the most recent ones.
 func TestMailgunTokenCacheIsBounded(t *testing.T) {
 	var parser MailgunParser
 	for i := range 3 * maxMailgunTokens {

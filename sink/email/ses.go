@@ -16,8 +16,8 @@ import (
 )
 
 // Patterns for the certificate and subscription URLs of Amazon Simple Notification Service (SNS).
-// The label between "sns" and "amazonaws.com" must look like a region, because anyone could own
-// sns.s3.amazonaws.com, which is an S3 bucket.
+// The DNS label between "sns" and "amazonaws.com" must look like an AWS region. Otherwise the
+// patterns would match sns.s3.amazonaws.com, an S3 bucket that anyone could own.
 var (
 	snsURLPrefix           = `^https://sns\.[a-z]{2,4}(-[a-z]+){1,2}-[0-9]{1,2}\.amazonaws\.com(\.cn)?`
 	snsCertURLPattern      = regexp.MustCompile(snsURLPrefix + `/SimpleNotificationService-[0-9A-Za-z]+\.pem$`)
@@ -81,8 +81,8 @@ func parseSESNotification(text []byte) (reports []Report) {
 		}
 	}
 	for _, r := range notification.Bounce.BouncedRecipients {
-		// Ignore transient bounces: the email may still be delivered, or the bounce is only an
-		// auto-reply.
+		// Ignore transient bounces. Such a bounce means either that the email may still be
+		// delivered, or that the recipient only sent an auto-reply.
 		if notification.Bounce.BounceType == "Permanent" {
 			reports = append(reports, Report{Address: normalizeRecipient(r.EmailAddress), Failure: bounceFailure(r.Status, r.DiagnosticCode)})
 		}
@@ -95,17 +95,17 @@ func parseSESNotification(text []byte) (reports []Report) {
 	}
 	for i := range reports {
 		reports[i].ID = id
-		if id.IsZero() { // the notification may be configured to omit the original headers
+		if id.IsZero() { // SES may be configured to omit the original headers, which carry the ID
 			reports[i].ProviderIDs = providerIDCandidates(notification.Mail.MessageID)
 		}
 	}
 	return reports
 }
 
-// isValidSNSCertificate reports whether c is issued for SNS and currently valid. The certificate
-// chain is not verified, because the file contains none; instead, the file is trusted because it is
-// downloaded from Amazon's own host over TLS. The issuer must be Amazon, except in the China
-// regions.
+// isValidSNSCertificate reports whether c is issued for Amazon SNS and is currently valid. The
+// issuer must be Amazon, except in the China regions. The certificate chain is not verified,
+// because the certificate file contains no chain. The file is trusted because it is downloaded from
+// Amazon's own host over TLS.
 func isValidSNSCertificate(c *x509.Certificate) bool {
 	now := time.Now()
 	names := append(slices.Clone(c.DNSNames), c.Subject.CommonName)

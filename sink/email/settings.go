@@ -15,12 +15,12 @@ type Settings struct {
 	Password     message.Secret `yaml:"-"`     // the content of PasswordFile
 	OAuth        OAuth          `yaml:"oauth"` // used instead of a password if it has a TokenURL
 
-	// From is the sender address, with or without a display name. ReplyTo has the same form and is
-	// the default for messages that do not set their own.
+	// From is the sender address, with or without a display name. ReplyTo has the same form. It is
+	// used for messages that have no reply-to address of their own.
 	From    string `yaml:"from" change:"live"`
 	ReplyTo string `yaml:"reply_to" change:"live"`
-	// IMAPAddress is the host:port of the mailbox that receives bounces. It uses the same
-	// credentials as the relay.
+	// IMAPAddress is the host:port of the mailbox that receives bounces. Forebay logs in to the
+	// mailbox with the SMTP relay's credentials.
 	IMAPAddress string `yaml:"imap_address" change:"live"`
 	// HeloName is the host name sent in EHLO. Empty means the machine's fully qualified name.
 	HeloName    string `yaml:"helo_name" change:"live"`

@@ -54,7 +54,7 @@ func BenchmarkInsert(b *testing.B) {
 				for i := range b.N {
 					b.StopTimer()
 					batch := slices.Clone(all[i%len(all)])
-					for j := range batch { // use later IDs in each pass over the batches
+					for j := range batch { // The batches are reused, so give their messages later IDs each time.
 						id := batch[j].ID
 						batch[j].ID = message.NewID(id.UnixMilli()+uint64(i/len(all))*100_000, id.Counter(), 1, message.Normal, uint64(j))
 						batch[j].Seq += uint64(i/len(all)) * 50_000

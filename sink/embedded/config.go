@@ -20,29 +20,31 @@ const MaxRecordBytes = 1<<20 - 1<<10
 type Config struct {
 	Dir string // used only by this store; created if missing
 	sink.Settings
-	// MemTableSize is the size of a memtable in bytes. Badger keeps three memtables, and the block
-	// cache is twice the size of one. A transaction is limited to 15 % of MemTableSize, and the
-	// largest record must fit into a transaction. The default is 16 MiB.
+	// MemTableSize is the size of a memtable in bytes. The default is 16 MiB. Badger keeps three
+	// memtables, and the size of the block cache is twice MemTableSize. A transaction is limited to
+	// 15 % of MemTableSize, and the largest record must fit into one transaction.
 	MemTableSize int64
 
-	// Node is the node number. It is 0 in command-line tools. They never call Run, which would
-	// finish checking the files in the background, so for them Open waits until the check is done.
+	// Node is the node ID, or 0 in command-line tools. Run normally finishes checking the store's
+	// files in the background. Command-line tools never call Run, so if Node is 0, Open waits until
+	// the check is done.
 	Node  uint16
 	Hooks sink.Hooks
-	// OnCommit is called with Checkpoint.Position when a transaction is durable. It must return
-	// quickly.
+	// OnCommit is called when a transaction has become durable. The argument is the transaction
+	// counter Checkpoint.Position. OnCommit must return quickly.
 	OnCommit func(position uint64)
-	// Now reads the node's wall clock and monotonic clock. The times at which queued messages are
-	// due or expire use the monotonic clock, which must continue from its previous value when the
-	// store is reopened. By default, the wall clock serves as both.
+	// Now reads the node's wall clock and monotonic clock. The due times and expiry times of queued
+	// messages are measured on the monotonic clock, so that clock must continue from its previous
+	// value when the store is reopened. By default, the wall clock is also used as the monotonic
+	// clock.
 	Now func() message.ClockReading
 
 	Logger     *slog.Logger          // nil discards log output
 	Registerer prometheus.Registerer // nil means that the metrics are not registered
 
 	freeBytes func(dir string) (int64, error) // returns the free space on the disk of dir
-	// openCheckTimeout is how long Open may spend checking files for corruption. After that, Open
-	// returns, and Run does the check in the background.
+	// openCheckTimeout is how long Open may spend checking files for corruption. If the check takes
+	// longer, Open returns without finishing it, and Run performs the check in the background.
 	openCheckTimeout time.Duration
 	searchTimeout    time.Duration // how long List may search for one page
 }

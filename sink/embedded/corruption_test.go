@@ -53,7 +53,7 @@ func TestCorruptMessageDoesNotBlockOthers(t *testing.T) {
 			t.Error("the log does not name the corrupt message")
 		}
 		replayed := batch[0]
-		replayed.State = message.State{Status: message.Queued} // the state in the WAL
+		replayed.State = message.State{Status: message.Queued} // the state that the WAL has for the message
 		f.insert(replayed)
 		f.recordStates(batch[0])
 		if r, err := f.Get(context.Background(), "a", batch[0].ID); err != nil || r.Status != message.Sent || r.Body != "x" {
@@ -84,8 +84,9 @@ func (f *fixture) corruptState(id message.ID) {
 	f.editRaw(func(txn *badger.Txn) error { return txn.Set(stateKey(id), []byte("rubbish")) })
 }
 
-// TestReinsertAfterCorruptionKeepsOtherMessagesInBlock checks that reinserting corrupt messages from the WAL
-// loses no other message of their block, and stores each message once.
+// TestReinsertAfterCorruptionKeepsOtherMessagesInBlock reinserts messages from the WAL after their
+// stored copies were corrupted. The other messages in the same block must not be lost, and each
+// message must be stored once.
 func TestReinsertAfterCorruptionKeepsOtherMessagesInBlock(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -29,15 +29,18 @@ type database struct {
 	metrics  *sink.QueryMetrics
 
 	db atomic.Pointer[badgerfile.DB] // nil until Badger is open
-	// Why inserts are rejected (see checkCapacity); nil if not.
+	// fullReason says why inserts are currently rejected (see checkCapacity). It is nil while
+	// inserts are accepted.
 	fullReason atomic.Pointer[string]
 
-	// failed is canceled, with the cause, when Badger fails. Nothing is written after that.
+	// failed is canceled when Badger fails, with Badger's error as the cause. Nothing is written
+	// after that.
 	failed context.Context
 	fail   context.CancelCauseFunc
 
-	// tablesVerified is set once an index entry without its message has triggered a check of all
-	// tables for corruption, so that the check is not repeated; see handleIndexedReadError.
+	// tablesVerified is set once all Badger tables have been checked for corruption, so that the
+	// check is not repeated. The check is triggered by an index entry whose message is missing; see
+	// handleIndexedReadError.
 	tablesVerified atomic.Bool
 
 	// writeLock is held by the single writer, and guards checkpoint and highestID.
@@ -90,20 +93,21 @@ func badgerOptions(dir string, memTableSize int64) badger.Options {
 		WithMemTableSize(memTableSize).
 		WithNumMemtables(2).
 		WithNumCompactors(2).
-		// Every record is below this threshold; see MaxRecordBytes.
+		// Every record is smaller than this threshold, so Badger puts no record in its value log;
+		// see MaxRecordBytes.
 		WithValueThreshold(min(1<<20, badgerfile.MaxTransactionSize(memTableSize))).
 		WithValueLogFileSize(1 << 20).
 		WithCompression(options.None).        // message blocks are already compressed
 		WithBlockCacheSize(2 * memTableSize). // reads for many accounts access blocks randomly
 		// Badger doubles its block buffer whenever a record does not fit. With the default block
-		// size of 4 KiB, building a table of larger messages took three times the table's size in
-		// memory.
+		// size of 4 KiB and messages larger than that, building a table used three times as much
+		// memory as the table's size.
 		WithBlockSize(64 << 10).
 		// Without checksum verification, corrupt bytes may be read as keys.
 		WithChecksumVerificationMode(options.OnBlockRead).
 		WithMetricsEnabled(false)
-	// Badger builds several tables concurrently and keeps their buffers, so the table size must not
-	// grow with the level.
+	// Badger builds several tables concurrently and keeps their buffers in memory, so the table
+	// size must be the same on every level of the LSM tree.
 	opts.TableSizeMultiplier = 1
 	return opts
 }
@@ -178,8 +182,8 @@ func (d *database) unavailableError() error {
 	return &sink.UnavailableError{Err: errors.New(d.unhealthyReason(false))}
 }
 
-// Health implements sink.Store. The store is down until it is open, while it lacks capacity, and
-// after Badger has failed.
+// Health implements sink.Store. The store is reported as down in three cases: it is not open yet,
+// it lacks capacity, or Badger has failed.
 func (d *database) Health() sink.Health {
 	detail := d.unhealthyReason(d.db.Load() != nil)
 	if detail == "" {

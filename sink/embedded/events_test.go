@@ -16,7 +16,8 @@ import (
 )
 
 // TestEventContentOutlivesDeliveries checks that the content of an event is stored once for all
-// endpoints, and is kept until the last delivery has finished, regardless of its age.
+// endpoints. The content must be kept until the last delivery has finished, no matter how old the
+// event is.
 func TestEventContentOutlivesDeliveries(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

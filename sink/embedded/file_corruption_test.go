@@ -16,8 +16,9 @@ import (
 	"forebay/wal/message"
 )
 
-// newCrashedStore fills a store with the given number of messages, in tables and a memtable file.
-// It returns the running store and a copy of its directory as a crash would leave it.
+// newCrashedStore fills a store with the given number of messages, some in Badger tables and some
+// in a memtable file. It returns the running store, and a copy of the store's directory in the
+// state that a crash would leave.
 func newCrashedStore(t *testing.T, messages int) (f *fixture, dir string) {
 	f = newFixture(t, nil)
 	f.cfg.MemTableSize = 1 << 20
@@ -29,7 +30,9 @@ func newCrashedStore(t *testing.T, messages int) (f *fixture, dir string) {
 		}
 		f.insert(batch...)
 	}
-	for { // copy again until no table is half written, so that tests corrupt a table in use
+	// Repeat until the crash image contains no half-written table file. The tests must corrupt a
+	// table that Badger uses.
+	for {
 		dir = f.crashImage()
 		if tables, _ := filepath.Glob(filepath.Join(dir, "*.sst")); len(tables) == f.tableCount() {
 			return f, dir
@@ -111,8 +114,9 @@ func TestFlippedBitPreventsOpen(t *testing.T) {
 			if after, err := os.ReadFile(corruptPath); err != nil || string(after) != string(corruptData) {
 				t.Errorf("%s was changed (%v)", corruptPath, err)
 			}
-			// Control: open the files with plain Badger. This is done only for the .mem file,
-			// because a corrupt table may make Badger crash the process.
+			// As a control, open the corrupt database directly with Badger, without the store's
+			// checks. Do so only when the corrupt file is a .mem file, because a corrupt table may
+			// make Badger crash the process.
 			if pattern == "*.mem" {
 				if err := badgerfile.RemoveEmptyLogFiles(cfg.Dir); err != nil {
 					t.Fatal(err)
@@ -131,9 +135,9 @@ func TestFlippedBitPreventsOpen(t *testing.T) {
 	})
 }
 
-// TestPartlyWrittenTableIsNotCorruption checks that the store opens even if a crash left a table
-// half written. The manifest does not list such a table, and its data is still in the files that it
-// was being built from.
+// TestPartlyWrittenTableIsNotCorruption checks that the store opens even if a crash left a Badger
+// table half written. Badger's manifest does not list such a table, and the table's data is still
+// in the files from which the table was being built.
 func TestPartlyWrittenTableIsNotCorruption(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -156,9 +160,10 @@ func TestPartlyWrittenTableIsNotCorruption(t *testing.T) {
 	})
 }
 
-// TestZeroedSectorFailsStore zeroes a sector of a table, which would make every scan and compaction
-// skip the rest of the table. The store must fail to open and name the file. A running store must
-// fail when it checks its tables, and accept no more writes.
+// TestZeroedSectorFailsStore zeroes a sector of a Badger table file. If undetected, this would make
+// every scan and compaction skip the rest of the table. Opening the store must fail with an error
+// that names the file. A store that is already running must fail when it checks its tables, and
+// accept no more writes.
 func TestZeroedSectorFailsStore(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -282,9 +287,9 @@ func TestMissingManifestPreventsOpen(t *testing.T) {
 }
 
 // TestTruncatedManifestPreventsOpen checks that the store does not open with a truncated manifest,
-// because Badger would delete the tables that the manifest no longer lists. A crash can leave
-// similar unlisted tables, one that was being created or one that was about to be deleted, and
-// those must not prevent opening.
+// because Badger would delete the tables that the manifest no longer lists. A crash can also leave
+// a table that the manifest does not list: a table that was being created or was about to be
+// deleted. Such a table must not prevent the store from opening.
 func TestTruncatedManifestPreventsOpen(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

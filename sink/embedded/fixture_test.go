@@ -96,7 +96,8 @@ func (f *fixture) setFreeBytes(n int64) {
 	f.freeBytes = n
 }
 
-// newRecord returns the next record, accepted one second after the previous record.
+// newRecord returns a record for m with the next sequence number. Its acceptance time is one second
+// after that of the previous record.
 func (f *fixture) newRecord(m message.Message) message.Record {
 	f.seq++
 	f.lastAcceptedAt = f.lastAcceptedAt.Add(time.Second)
@@ -122,7 +123,7 @@ func (f *fixture) insert(batch ...message.Record) []message.Record {
 	return batch
 }
 
-// recordStates records the current states of the given messages as changes.
+// recordStates writes the current State of each given message to the store.
 func (f *fixture) recordStates(batch ...message.Record) {
 	f.t.Helper()
 	changes := make([]sink.Change, len(batch))
@@ -164,13 +165,15 @@ func countKeysIn(t testing.TB, db *badger.DB) map[byte]int {
 	return n
 }
 
-// corruptBlock overwrites the block under prefix that contains id with garbage.
+// corruptBlock overwrites a block with garbage. It picks the block that contains id among those
+// whose keys start with prefix.
 func (f *fixture) corruptBlock(prefix []byte, id message.ID) {
 	f.t.Helper()
 	f.editBlock(prefix, id, func(txn *badger.Txn, key []byte) error { return txn.Set(key, []byte("rubbish")) })
 }
 
-// editBlock calls change with the key of the block under prefix that contains id.
+// editBlock finds the block that contains message id among the keys with the given prefix, and
+// calls change with that block's key.
 func (f *fixture) editBlock(prefix []byte, id message.ID, change func(txn *badger.Txn, key []byte) error) {
 	f.t.Helper()
 	f.editRaw(func(txn *badger.Txn) error {
@@ -227,8 +230,8 @@ func (f *fixture) crashImage() string {
 		}
 		switch {
 		case errors.Is(err, fs.ErrNotExist) || err == nil && !(slices.Equal(f.fileNames(), before) && bytes.Equal(f.readManifest(), manifest)):
-			// Badger flushed a memtable during the copy. No crash could leave this mix of files, so
-			// retry.
+			// Badger flushed a memtable while the files were being copied. No crash could leave
+			// this mix of files, so copy them again.
 		case err != nil:
 			f.t.Fatal(err)
 		default:

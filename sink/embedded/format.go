@@ -19,7 +19,7 @@ import (
 
 // The first byte of a key identifies its kind. The package comment gives the layout of each kind.
 const (
-	prefixMessage        = 'm' // this and the next three prefixes have blocks as values
+	prefixMessage        = 'm' // the values under the prefixes 'm', 'a', 'f' and 'r' are blocks
 	prefixAccount        = 'a'
 	prefixStatus         = 'f'
 	prefixClientRef      = 'r'
@@ -53,7 +53,8 @@ var (
 
 func isCorrupt(err error) bool { return errors.Is(err, badgerfile.ErrCorrupt) }
 
-// corruptValueError returns an error that wraps badgerfile.ErrCorrupt and names the data under key.
+// corruptValueError returns an error that wraps badgerfile.ErrCorrupt and says which data is stored
+// under key.
 func corruptValueError(key []byte, err error) error {
 	subject := fmt.Sprintf("value of %q", key)
 	switch key[0] {
@@ -97,7 +98,8 @@ func verifyChecksum(key, value []byte) ([]byte, error) {
 	return data, nil
 }
 
-// getValue returns the verified data of a key, or sink.ErrNotFound.
+// getValue returns the value stored under key, after verifying its integrity. It returns
+// sink.ErrNotFound if the key does not exist.
 func getValue(txn *badger.Txn, key []byte) ([]byte, error) {
 	item, err := txn.Get(key)
 	if errors.Is(err, badger.ErrKeyNotFound) {
@@ -148,9 +150,9 @@ func timeIndexKey(kind byte, at message.Instant, id message.ID) []byte {
 
 func idFromKey(key []byte) message.ID { return message.ID(key[len(key)-idLen:]) }
 
-// hasStatusIndex reports whether messages with status s are in the status index, which covers only
-// failures. Duplicates are left out, because thousands may arrive at once and each would need its
-// own key.
+// hasStatusIndex reports whether messages with status s are in the status index. The index covers
+// only final failures. It omits the status Duplicate, because thousands of duplicates may arrive at
+// once and each would need its own index key.
 func hasStatusIndex(s message.Status) bool {
 	return sink.IsFinalFailure(s) && s != message.Duplicate
 }
@@ -190,8 +192,9 @@ func appendBytes[T string | []byte](dst []byte, b T) []byte {
 	return append(binary.AppendVarint(dst, int64(len(b))), b...)
 }
 
-// appendMutableState appends the mutable part of a message: its state and, if it still has to be
-// sent, its destination, due time and expiry time.
+// appendMutableState appends the mutable part of a message to dst. That part is the message's
+// state. For a message that still has to be sent, it also includes the destination, due time and
+// expiry time.
 func appendMutableState(dst []byte, r *record) []byte {
 	dst = appendBytes(dst, r.State.AppendEncoded(make([]byte, 0, 64)))
 	if !r.needsDelivery() {
@@ -274,7 +277,7 @@ func (d *decoder) readBytes() []byte {
 // and can stop at the end of that ID's time bucket.
 const (
 	// maxBlockBytes limits the size of a block, because every lookup decodes a whole block. A
-	// larger message gets its own block.
+	// message larger than this limit gets its own block.
 	maxBlockBytes  = 32 << 10
 	maxBlockItems  = 256
 	timeBucketBits = 10 // a time bucket spans 2^10 ms, about 1 s
@@ -375,9 +378,9 @@ func summaryMatcher(q *message.Query) func(s []byte) bool {
 	}
 }
 
-// Checkpoint records the progress of a store. Every transaction writes it, so the newest checkpoint
-// shows which changes a directory contains. If the WAL has recorded a later Position, the store has
-// lost changes.
+// Checkpoint records the progress of a store. Every transaction writes a checkpoint, so the newest
+// one shows which changes the store's directory contains. If the WAL has recorded a higher Position
+// than the newest checkpoint has, the store has lost changes.
 type Checkpoint struct {
 	Position        uint64     // incremented by every transaction
 	Seq             uint64     // the highest sequence number stored

@@ -66,12 +66,13 @@ func (s *Store) insertOne(
 	}
 	w.addMessage(encoded)
 	if isCorrupt(lookupErr) {
-		// The stored message is corrupt, and this copy from the WAL replaces it. Write the copy in
-		// its own block: a block shared with other messages could get the same key (ID range) as an
-		// existing, larger block and overwrite it.
+		// The stored message is corrupt, so this copy from the WAL replaces it. Write the copy in a
+		// block of its own. A block's key is its ID range, so a block shared with other messages
+		// could get the same key as an existing, larger block and overwrite that block.
 		w.unwritten = w.unwritten[:len(w.unwritten)-1]
 		w.set(stateKey(r.ID), appendMutableState(nil, encoded.record))
-		if existing.ID != r.ID { // the block is corrupt, not just the state
+		// The block that holds the message is corrupt, not just the message's state.
+		if existing.ID != r.ID {
 			w.writeBlock([]encodedRecord{encoded})
 		}
 	}
@@ -82,10 +83,10 @@ func (s *Store) insertOne(
 	return sink.InsertResult{Outcome: outcome, State: encoded.State}, err
 }
 
-// findExisting returns the stored message with the given ID, or sink.ErrNotFound. An ID above the
-// highest ID inserted so far with its priority needs no lookup. That is the usual case, because the
-// WAL drains each priority in ID order. If only the message's state is corrupt, the returned record
-// has its ID set despite the error.
+// findExisting returns the stored message with the given ID, or sink.ErrNotFound. The lookup is
+// skipped if id is higher than every ID of the same priority that was inserted so far. That is the
+// usual case, because each priority is drained from the WAL in ID order. If only the message's
+// state is corrupt, the returned record has its ID set despite the error.
 func (s *Store) findExisting(w *writer, id message.ID) (record, error) {
 	if highest := &s.highestID[id.Priority()]; id.Compare(*highest) > 0 {
 		*highest = id
@@ -124,8 +125,8 @@ func (s *Store) resolveIdempotencyKey(
 }
 
 // failOversized turns a record that is too large for the store into a failed record without
-// content. The configured size limits reject such messages, but the limits may have changed since
-// this message was accepted.
+// content. The configured size limits normally reject such a message on submission, but the limits
+// may have changed since this message was accepted.
 func failOversized(r *message.Record) {
 	const text = "the message exceeds the store's limit of %d bytes"
 	r.Status = message.Failed

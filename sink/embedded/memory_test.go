@@ -6,9 +6,10 @@ import (
 	"testing/synctest"
 )
 
-// TestBuildingTableUsesBoundedMemory checks that building a table allocates only a small multiple
-// of its size, even for messages larger than Badger's default block size. Badger builds several
-// tables concurrently and keeps their buffers, which count against memory.limit.
+// TestBuildingTableUsesBoundedMemory checks that building a Badger table allocates only a small
+// multiple of the table's size, even for messages larger than Badger's default block size. Badger
+// builds several tables concurrently and keeps their buffers, which count against the memory.limit
+// setting.
 func TestBuildingTableUsesBoundedMemory(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const messages, size = 480, 16 << 10 // slightly less than one memtable

@@ -26,9 +26,9 @@ func (s *Store) setOwnership(paused bool) {
 	s.ownership.Store(&sink.Ownership{Queues: []sink.QueueID{localQueue}, Paused: paused})
 }
 
-// PauseDelivery durably pauses delivery until ResumeDelivery is called, as a restore does. Call it
-// if the store has turned out to be outdated, because its pending messages may have been sent
-// already.
+// PauseDelivery durably pauses delivery until ResumeDelivery is called. Restoring a backup pauses
+// delivery in the same way. Call PauseDelivery if the store has turned out to be outdated, because
+// messages that the store lists as pending may have been sent already.
 func (s *Store) PauseDelivery(ctx context.Context) error {
 	err := s.update(ctx, "pause_delivery", func(w *writer) error {
 		w.set(pausedKey, []byte{})
@@ -80,8 +80,8 @@ func (s *Store) ScanFlows(
 	return found, err
 }
 
-// keyAfterFlow returns a key that sorts after all keys that consist of the prefix flow and a
-// message ID.
+// keyAfterFlow takes the key prefix of a flow and returns a key that sorts after all of that flow's
+// keys. Each of those keys is the prefix followed by a message ID.
 func keyAfterFlow(flow []byte) []byte {
 	return append(flow, bytes.Repeat([]byte{0xff}, idLen+1)...)
 }
@@ -122,8 +122,9 @@ func (s *Store) ReadFlows(
 	return found, err
 }
 
-// withEventContent wraps a function that reads a message. If the message delivers an event to an
-// endpoint, the wrapper also reads the event and copies its content into the result.
+// withEventContent wraps a function that reads a message. If the message is the delivery of an
+// event to an endpoint, the wrapper also reads the event and copies the event's content into the
+// returned record.
 func withEventContent(read func(message.ID) (record, error)) func(message.ID) (record, error) {
 	return func(id message.ID) (record, error) {
 		r, err := read(id)
@@ -189,8 +190,8 @@ func (s *Store) ListExpired(ctx context.Context, limit int) (found []*sink.Deliv
 	return found, err
 }
 
-// VisitPending implements sink.Queue. Messages that are not yet due are indexed only by time, so it
-// has to scan those of all accounts.
+// VisitPending implements sink.Queue. Messages that are not yet due are indexed only by time, not
+// by account, so VisitPending has to scan the not-yet-due messages of all accounts.
 func (s *Store) VisitPending(
 	ctx context.Context, account string, visit func([]*sink.Delivery) error,
 ) error {

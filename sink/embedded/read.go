@@ -18,7 +18,7 @@ import (
 )
 
 // view calls read with a consistent snapshot of the store. If ctx is done, view returns an error
-// even if read does not, because a scan may have stopped early.
+// even if read returned nil, because a scan inside read may have stopped early.
 func (d *database) view(ctx context.Context, op string, read func(*snapshot) error) error {
 	defer d.metrics.Observe(op, time.Now(), d.Settings().SlowQuery)
 	db, err := d.acquire(ctx)
@@ -118,7 +118,8 @@ func decodeItem(txn *badger.Txn, item blockItem) (record, error) {
 	return withCurrentState(txn, r)
 }
 
-// withCurrentState replaces the state that r was inserted with by its current state.
+// withCurrentState returns r with the message's current state, in place of the state that the
+// message had when it was inserted.
 func withCurrentState(txn *badger.Txn, r record) (record, error) {
 	if r.Status == message.Stored { // this status never changes
 		return r, nil
@@ -136,9 +137,9 @@ func withCurrentState(txn *badger.Txn, r record) (record, error) {
 	return r, err
 }
 
-// skipCorrupt logs a corruption error and converts it to sink.ErrNotFound, so that it does not
-// block operations on other messages. If the WAL still has the message, the message is inserted
-// again. Other errors are returned unchanged.
+// skipCorrupt logs a corruption error and converts it to sink.ErrNotFound, so that one corrupt
+// message does not block operations on other messages. If the WAL still has the corrupt message,
+// the message is inserted again. Other errors are returned unchanged.
 func (d *database) skipCorrupt(err error) error {
 	if !isCorrupt(err) {
 		return err
@@ -150,8 +151,8 @@ func (d *database) skipCorrupt(err error) error {
 // handleIndexedReadError handles the error from reading a message that an index refers to. A
 // message and its index entries are written together, so a missing message suggests that Badger has
 // silently skipped a corrupt block. The first missing message therefore triggers a check of all
-// tables. If the tables are intact, the message was lost earlier, and `forebay verify` will report
-// it.
+// Badger tables. If the tables are intact, the message was lost earlier, and `forebay verify` will
+// report the loss.
 func (d *database) handleIndexedReadError(ctx context.Context, err error) error {
 	if errors.Is(err, sink.ErrNotFound) && !d.tablesVerified.Load() {
 		if err := d.checkTables(ctx); err != nil {
@@ -162,8 +163,8 @@ func (d *database) handleIndexedReadError(ctx context.Context, err error) error 
 	return d.skipCorrupt(err)
 }
 
-// forEachIndexed reads the messages with IDs taken from an index, and calls visit for each. It
-// skips missing and corrupt messages.
+// forEachIndexed reads the messages with the given ids, which the caller has taken from an index.
+// It calls visit for each message, and skips missing and corrupt messages.
 func (d *database) forEachIndexed(
 	ctx context.Context, ids []message.ID, read func(message.ID) (record, error),
 	visit func(*record) error,
@@ -205,8 +206,8 @@ type block struct {
 	err   error
 }
 
-// scanBlocks iterates over the message blocks in order of their last ID. It skips blocks that
-// contain only IDs less than the parameter from.
+// scanBlocks iterates over the message blocks, ordered by the last message ID in each block. It
+// skips a block if all of the block's IDs are less than the ID given in from.
 func scanBlocks(ctx context.Context, txn *badger.Txn, from message.ID) iter.Seq[block] {
 	return func(yield func(block) bool) {
 		first := append([]byte{prefixMessage}, from[:]...)
@@ -235,7 +236,8 @@ func (d *database) scanValues(
 	}
 }
 
-// idsWithPrefix returns the message IDs at the end of the keys under prefix.
+// idsWithPrefix scans the keys that start with prefix, and returns the message ID with which each
+// key ends.
 func idsWithPrefix(ctx context.Context, txn *badger.Txn, prefix []byte) (ids []message.ID) {
 	for item := range scanPrefix(ctx, txn, prefix, nil) {
 		ids = append(ids, idFromKey(item.Key()))
@@ -243,9 +245,9 @@ func idsWithPrefix(ctx context.Context, txn *badger.Txn, prefix []byte) (ids []m
 	return ids
 }
 
-// dueIDs scans an index that is ordered by time, starting at the key from. It returns up to limit
-// message IDs whose time is at or before now. next is the delay until the following entry is due,
-// or negative if there is no such entry.
+// dueIDs scans an index that is ordered by time, starting at the key given in from. It returns the
+// IDs of up to limit messages that are due at or before now. next is the time until the first
+// remaining index entry is due. It is negative if no entry remains.
 func dueIDs(ctx context.Context, txn *badger.Txn, from []byte, now message.Instant, limit int) (
 	ids []message.ID, next time.Duration) {
 	for item := range scanPrefix(ctx, txn, from[:1], from) {
@@ -285,10 +287,12 @@ func (d *database) scanNewestFirst(
 		it := snap.txn.NewIterator(badger.IteratorOptions{Prefix: prefix, Reverse: true})
 		defer it.Close()
 		from := bytes.Repeat([]byte{0xff}, idRangeLen)
-		// Start at the last block in the time bucket of the upper bound. Blocks are keyed by their
-		// last ID, so a block whose key is above the bound may still hold IDs below it.
+		// Start at the last block of the time bucket that contains the upper bound. A block is
+		// keyed by its last ID, so a block whose key is above the bound may still hold IDs below
+		// the bound.
 		binary.BigEndian.PutUint64(from, (timeBucketOf(end)+1)<<(timeBucketBits+16)-1)
-		// Newest first; not yet yielded, because the next block may have newer IDs.
+		// buffered holds the items that have been read but not yet yielded, newest first. They are
+		// held back because the next block may contain newer IDs.
 		var buffered []blockItem
 		for it.Seek(append(bytes.Clone(prefix), from...)); ctx.Err() == nil; it.Next() {
 			var ids idRange
@@ -337,7 +341,7 @@ func (d *database) List(ctx context.Context, q message.Query) (page message.Page
 		prefix = []byte{prefixStatus, byte(q.Status)}
 	case q.Account != "":
 		prefix = accountPrefix(prefixAccount, q.Account)
-	default: // no index is used, so there are no hashes to filter by
+	default: // List scans the message blocks, which have no index hashes to filter by.
 		mayMatch = func([]byte) bool { return true }
 	}
 	first, end := q.IDRange()
@@ -377,7 +381,8 @@ func (d *database) List(ctx context.Context, q message.Query) (page message.Page
 	return page, nil
 }
 
-// Usage implements sink.Store. The key order already gives the required result order.
+// Usage implements sink.Store. It needs no sorting, because Badger's key order is the order that
+// the results must have.
 func (d *database) Usage(
 	ctx context.Context, q message.UsageQuery,
 ) (list []message.UsageCount, err error) {

@@ -12,8 +12,8 @@ import (
 	"forebay/wal/message"
 )
 
-// ApplyReports implements sink.Store. It holds the write lock, so a report cannot race with the
-// transaction that records its message as sent.
+// ApplyReports implements sink.Store. It holds the write lock, so that a delivery report cannot
+// race with the transaction that marks the reported message as sent.
 func (s *Store) ApplyReports(ctx context.Context, reports []message.Report) error {
 	return s.update(ctx, "report", func(w *writer) error {
 		for i := range reports {
@@ -40,8 +40,9 @@ func (s *Store) ApplyReports(ctx context.Context, reports []message.Report) erro
 	})
 }
 
-// findReportTarget returns the message that a report refers to, or sink.ErrNotFound. A Forebay
-// message ID takes precedence over the provider ID, and the channel must match.
+// findReportTarget returns the message that a delivery report refers to, or sink.ErrNotFound. If
+// the report has both a Forebay message ID and a provider ID, the Forebay ID takes precedence. The
+// message must be on the same channel as the report.
 func (s *Store) findReportTarget(
 	ctx context.Context, w *writer, report *message.Report,
 ) (record, error) {
@@ -71,8 +72,8 @@ func (s *Store) FindByProviderID(
 			ids = append(ids, idsWithPrefix(ctx, snap.txn, prefix)...)
 		}
 		return s.forEachIndexed(ctx, ids, snap.readMessage, func(r *record) error {
-			// The index holds only hashes, and may be out of date, so compare the actual provider
-			// ID.
+			// The index holds only hashes of provider IDs, and may be out of date. Check the
+			// provider ID in the record itself.
 			if r.Channel == c && slices.Contains(providerIDs, r.ProviderID) {
 				list = append(list, r.Record)
 			}
@@ -91,7 +92,7 @@ func (s *Store) saveEarlyReport(ctx context.Context, w *writer, r *message.Repor
 	if err != nil || r.ProviderID == "" {
 		return err
 	}
-	// A repeated report gets the same key, so it is stored only once.
+	// A repeated report produces the same Badger key, so the report is stored only once.
 	key := hashedNamePrefix(prefixEarlyReport, r.Channel, r.ProviderID)
 	key = binary.BigEndian.AppendUint64(key, uint64(r.At.UnixMilli()))
 	key = append(key, byte(r.Status))
@@ -100,9 +101,10 @@ func (s *Store) saveEarlyReport(ctx context.Context, w *writer, r *message.Repor
 	return nil
 }
 
-// mergeEarlyReports merges into state, in time order, the delivery reports that arrived before the
-// message was recorded as sent; see saveEarlyReport. It returns their keys, which the caller must
-// delete in the same transaction as the state change.
+// mergeEarlyReports merges a message's early delivery reports into state, in time order. A report
+// is early if it arrived before the message was recorded as sent; see saveEarlyReport.
+// mergeEarlyReports returns the keys of those reports, which the caller must delete in the same
+// transaction that changes the state.
 func (s *Store) mergeEarlyReports(
 	ctx context.Context, w *writer, r *message.Record, state message.State,
 ) (_ message.State, reportKeys [][]byte) {

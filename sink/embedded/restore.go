@@ -30,8 +30,8 @@ func Restore(r io.Reader, dir string) error {
 }
 
 // Salvage creates a store in dir from the readable parts of the store in corruptDir. dir must not
-// hold a store. The record that a message was sent may have been lost, so delivery is paused until
-// ResumeDelivery is called.
+// already hold a store. A message that was already sent may look unsent in the salvaged data, so
+// delivery is paused until ResumeDelivery is called.
 func Salvage(ctx context.Context, corruptDir, dir string) error {
 	return badgerfile.CreateDirAtomically(dir, func(tmpDir string) error {
 		primaryPrefixes := []byte{ // all other keys are derived from these

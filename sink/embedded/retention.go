@@ -12,12 +12,12 @@ import (
 	"forebay/wal/message"
 )
 
-// retentionBatchSize is the approximate number of messages that are deleted or rewritten per
-// acquisition of the write lock. It is small because inserts wait while the lock is held.
+// retentionBatchSize is the approximate number of messages that are deleted or rewritten each time
+// the write lock is taken. The number is small because inserts wait while the lock is held.
 const retentionBatchSize = 500
 
-// monotonicNow returns the time at which the store was opened plus the monotonic time since then,
-// so that a jump of the wall clock cannot make messages expire.
+// monotonicNow returns the time at which the store was opened, plus the time elapsed since then on
+// the monotonic clock. A jump of the wall clock therefore cannot make messages expire.
 func (s *Store) monotonicNow() time.Time { return s.openedAt.Add(time.Since(s.openedAt)) }
 
 // deleteExpiredMessages deletes the messages that are past the retention period. Badger frees their
@@ -28,7 +28,8 @@ func (s *Store) deleteExpiredMessages(ctx context.Context) error {
 		return nil
 	}
 	end := timeBucketOf(message.MinIDAt(s.monotonicNow().Add(-retention)))
-	// Each batch resumes after the previous batch, to avoid scanning its tombstones.
+	// Each batch starts where the previous batch ended, so that it does not scan the tombstones
+	// that earlier batches left.
 	var from message.ID
 	for more := true; more; {
 		more = false
@@ -65,8 +66,9 @@ func (s *Store) deleteExpiredMessages(ctx context.Context) error {
 	return nil
 }
 
-// deleteBlock deletes a block and all keys of its messages. It keeps the block if any message is
-// unreadable, still has to be sent, or is an event with pending deliveries.
+// deleteBlock deletes a block and all Badger keys that belong to the block's messages. It keeps the
+// block if any of those messages is unreadable, still has to be sent, or is an event with pending
+// deliveries.
 func (s *Store) deleteBlock(ctx context.Context, w *writer, b block) error {
 	keys := [][]byte{append([]byte{prefixMessage}, b.idRange[:]...)}
 	for _, item := range b.items {
@@ -104,7 +106,8 @@ func (s *Store) hasPendingDeliveries(ctx context.Context, snap *snapshot, event 
 	return false
 }
 
-// messageKeys returns all keys of a message except the key of its block.
+// messageKeys returns all Badger keys that belong to a message, except the key of the block that
+// contains the message.
 func (s *Store) messageKeys(w *writer, ids idRange, r *record) ([][]byte, error) {
 	keys := [][]byte{append(accountPrefix(prefixAccount, r.Account), ids[:]...), stateKey(r.ID)}
 	for _, k := range indexKeys(r) {
@@ -115,7 +118,7 @@ func (s *Store) messageKeys(w *writer, ids idRange, r *record) ([][]byte, error)
 	}
 	key := idempotencyKey(r.Account, r.IdempotencyKey)
 	keyOwner, err := w.idempotencyKeyOwner(key)
-	// Zero means that the idempotency key's entry is corrupt or missing.
+	// A zero keyOwner means that the idempotency key's entry is corrupt or missing.
 	if keyOwner == r.ID || keyOwner.IsZero() {
 		keys = append(keys, key)
 	}
@@ -127,8 +130,8 @@ func (s *Store) Erase(ctx context.Context, ids []message.ID) error {
 	return s.rewriteMessages(ctx, "erase", ids, func(r *record) { r.Record = r.Tombstone() })
 }
 
-// eraseExpiredContent erases expired message content, for plans that retain content for less time
-// than the rest of the message.
+// eraseExpiredContent erases message content whose retention period has ended. This applies to
+// plans that keep a message's content for a shorter time than the rest of the message.
 func (s *Store) eraseExpiredContent(ctx context.Context) error {
 	var ids []message.ID
 	err := s.view(ctx, "find_expired_texts", func(snap *snapshot) error {
@@ -151,9 +154,9 @@ func (s *Store) eraseExpiredContent(ctx context.Context) error {
 	})
 }
 
-// rewriteMessages applies edit to messages that have a final status, and rewrites their blocks. The
-// old content leaves the disk when Badger compacts the tables. Corrupt messages are left unchanged,
-// and the last corruption error is returned.
+// rewriteMessages applies edit to those of the given messages that have a final status, and
+// rewrites their blocks. The old content stays on disk until Badger compacts the tables. Corrupt
+// messages are left unchanged, and the last corruption error is returned.
 func (s *Store) rewriteMessages(
 	ctx context.Context, op string, ids []message.ID, edit func(*record),
 ) (corruptErr error) {
@@ -182,8 +185,8 @@ func (s *Store) rewriteMessages(
 	return corruptErr
 }
 
-// rewriteBlock rewrites the block that contains the message id. It applies edit to each of the
-// block's messages that is in the set remaining, and removes those messages from the set.
+// rewriteBlock rewrites the block that contains the message with the given ID. For each message of
+// the block whose ID is in the map remaining, it calls edit and deletes the ID from the map.
 func (s *Store) rewriteBlock(
 	ctx context.Context, w *writer, id message.ID, remaining map[message.ID]bool,
 	edit func(*record),
@@ -219,7 +222,7 @@ func (s *Store) rewriteBlock(
 			continue
 		}
 		edit(&r)
-		// The edit kept the idempotency key, so do not delete the key's entry.
+		// If the edited record still has its idempotency key, keep the entry for that key.
 		if r.IdempotencyKey != "" {
 			isClaim := func(key []byte) bool { return key[0] == prefixIdempotency }
 			keys = slices.DeleteFunc(keys, isClaim)

@@ -151,8 +151,8 @@ func TestRetentionFreesDiskSpace(t *testing.T) {
 			t.Fatalf("%d messages are left", n)
 		}
 		deadline := time.Now().Add(time.Minute) // compaction lags behind the deletes
-		// Disk usage varies between 22 and 41 MiB for any number of rounds. Without deletes it
-		// would be 117 MiB.
+		// With retention, disk usage stays between 22 and 41 MiB, however many rounds run. If
+		// nothing were deleted, it would be 117 MiB.
 		for diskBytes(f.cfg.Dir) > 60<<20 {
 			time.Sleep(50 * time.Millisecond)
 			if time.Now().After(deadline) {
@@ -191,8 +191,8 @@ func TestRetentionKeepsCorruptMessage(t *testing.T) {
 }
 
 // TestRetentionGapsAreNotReportedAsMissing checks that retention keeps an old message that is still
-// pending. The newer messages that retention does delete leave a gap in the sequence numbers, which
-// must not be reported as missing.
+// pending. Retention does delete newer messages, which leaves a gap in the sequence numbers. The
+// messages in that gap must not be reported as missing.
 func TestRetentionGapsAreNotReportedAsMissing(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -263,8 +263,8 @@ func TestZeroRetentionKeepsMessages(t *testing.T) {
 	})
 }
 
-// TestVerificationFindsLostMessages checks that messages that Badger has lost silently, and the
-// messages of a corrupt block, are reported as missing.
+// TestVerificationFindsLostMessages checks that verification reports two kinds of messages as
+// missing: those that Badger has lost silently, and those in a corrupt block.
 func TestVerificationFindsLostMessages(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -274,7 +274,8 @@ func TestVerificationFindsLostMessages(t *testing.T) {
 			batch = append(batch, f.newRecord(message.Message{Body: "hello"}))
 		}
 		for i, end := range []int{1, 2, 1022, 1023, 1024, 1499, 1500, 2999, 3000} {
-			// Each message that will be lost gets its own block.
+			// Insert separately each message that the test will remove, so that it gets its own
+			// block.
 			f.insert(batch[[]int{0, 1, 2, 1022, 1023, 1024, 1499, 1500, 2999}[i]:end]...)
 		}
 		if got := f.missingSeqs(); len(got) > 0 {
@@ -301,8 +302,9 @@ func TestVerificationFindsLostMessages(t *testing.T) {
 	})
 }
 
-// TestInsertReplacesCorruptMessage checks that a corrupt idempotency key entry or message does not
-// fail a batch, and that the copy from the WAL replaces the corrupt message.
+// TestInsertReplacesCorruptMessage checks that inserting a batch succeeds even if the store holds a
+// corrupt idempotency key entry or a corrupt message. The intact copy from the WAL must replace the
+// corrupt message.
 func TestInsertReplacesCorruptMessage(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -328,8 +330,8 @@ func TestInsertReplacesCorruptMessage(t *testing.T) {
 
 func contains(s fmt.Stringer, substr string) bool { return strings.Contains(s.String(), substr) }
 
-// TestUsageCountsAndEarlyReportsExpire checks the Badger TTLs of usage counts and of delivery
-// reports that match no message yet. Message blocks must have no TTL.
+// TestUsageCountsAndEarlyReportsExpire checks the Badger TTLs of usage counts and of early reports
+// (delivery reports that match no message yet). Message blocks must have no TTL.
 func TestUsageCountsAndEarlyReportsExpire(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

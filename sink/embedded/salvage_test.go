@@ -12,9 +12,9 @@ import (
 	"forebay/wal/message"
 )
 
-// TestSalvageRecoversMostMessages flips one bit in any kind of file, and checks that Salvage
-// recovers most messages with their states. Each recovered message must be indexed, and pending
-// messages must be in the queue, with delivery paused.
+// TestSalvageRecoversMostMessages flips one bit in a file of the store, and checks that Salvage
+// recovers most messages with their states, whichever kind of file is hit. Each recovered message
+// must be indexed. Pending messages must be in the delivery queue, and delivery must be paused.
 func TestSalvageRecoversMostMessages(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

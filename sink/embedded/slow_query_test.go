@@ -14,10 +14,10 @@ import (
 	"forebay/wal/message"
 )
 
-// TestSlowQueries checks that operations slower than SlowQuery are counted by name and logged at a
+// TestSlowQueriesAreCountedAndLogged checks that operations slower than SlowQuery are counted by name and logged at a
 // limited rate, without their arguments, and that the threshold can be changed. The test runs on
 // real time, because a query takes no virtual time.
-func TestSlowQueries(t *testing.T) {
+func TestSlowQueriesAreCountedAndLogged(t *testing.T) {
 	var log bytes.Buffer
 	s, err := Open(Config{Dir: t.TempDir(), Settings: sink.Settings{SlowQuery: time.Nanosecond}, openCheckTimeout: time.Hour,
 		Logger: slog.New(slog.NewTextHandler(&log, nil)), Registerer: prometheus.NewPedanticRegistry()})

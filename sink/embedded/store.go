@@ -28,14 +28,15 @@ type Store struct {
 
 	ownership atomic.Pointer[sink.Ownership]
 	// earliestDue is a message.Instant before which no delivery is due. PromoteDue starts its scan
-	// there, to avoid the tombstones of earlier deliveries.
+	// at that instant, so that the scan skips the Badger tombstones of earlier deliveries.
 	earliestDue  atomic.Int64
 	verifyCursor atomic.Pointer[message.SeqPosition] // lets visitSequenceRange resume its scan
 }
 
 // Open opens the store in cfg.Dir. If the disk has too little free space, or checking the files
-// takes more than a second, Open returns a store that is down until Run opens it. Open returns an
-// error if the directory is in use, is corrupt, or has another format version.
+// takes more than a second, the returned store reports itself as down until Run has finished
+// opening it. Open returns an error if the directory is in use, is corrupt, or has another format
+// version.
 func Open(cfg Config) (*Store, error) {
 	cfg = cfg.withDefaults()
 	if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {
@@ -62,8 +63,8 @@ func newStore(cfg Config) *Store {
 	return &Store{database: d, openedAt: time.Now()}
 }
 
-// open opens Badger if the disk has enough free space and the files are intact. It is called once
-// by Open and then, until it succeeds, only by Run.
+// open opens Badger if the disk has enough free space and the files are intact. Open makes the
+// first call. If that call fails, only Run calls open again, until a call succeeds.
 func (s *Store) open(ctx context.Context) error {
 	if !s.checkCapacity() {
 		return nil // too little disk space; Run will try again
@@ -86,8 +87,9 @@ func (s *Store) open(ctx context.Context) error {
 	return nil
 }
 
-// Run implements sink.Store. It opens the store if Open could not, monitors free space, applies
-// retention and checks the tables for corruption. If Badger fails, the error wraps ErrFailed.
+// Run implements sink.Store. It opens the store if Open could not, monitors free disk space,
+// deletes messages whose retention has ended, and checks Badger's tables for corruption. If Badger
+// fails, the returned error wraps ErrFailed.
 func (s *Store) Run(ctx context.Context) error {
 	ticker := time.NewTicker(time.Second)
 	defer ticker.Stop()
@@ -120,8 +122,8 @@ func (s *Store) enforceRetention(ctx context.Context) error {
 	return errors.Join(s.deleteExpiredMessages(ctx), s.eraseExpiredContent(ctx))
 }
 
-// runIfDue runs task if at least interval has passed since lastRun. It logs the task's error,
-// unless the store is down or ctx is done.
+// runIfDue runs task if at least interval has passed since lastRun. If the task fails, the error is
+// logged, unless the store is down or ctx is done.
 func (s *Store) runIfDue(
 	ctx context.Context, lastRun *time.Time, interval time.Duration, taskName string,
 	task func(context.Context) error,

@@ -160,7 +160,8 @@ func TestLargeBatchIsStoredCompletely(t *testing.T) {
 			batch = append(batch, f.newRecord(message.Message{Account: fmt.Sprint(i % 7), ClientRef: "r", IdempotencyKey: fmt.Sprint(i)}))
 		}
 		f.insert(batch...)
-		usage := map[string]bool{} // one count per account and day; the batch may span midnight
+		// The store keeps one usage key per account and day, and the batch may span midnight.
+		usage := map[string]bool{}
 		for _, r := range batch {
 			usage[r.Account+r.AcceptedAt().UTC().Format(time.DateOnly)] = true
 		}
@@ -224,8 +225,8 @@ func TestLowDiskSpaceRejectsInserts(t *testing.T) {
 	})
 }
 
-// TestTooManyTablesRejectsInserts checks that inserts are rejected before the process reaches its
-// limit on open or mapped files.
+// TestTooManyTablesRejectsInserts checks that the store starts rejecting inserts before Badger's
+// tables exhaust the process's limit on open or memory-mapped files.
 func TestTooManyTablesRejectsInserts(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -243,9 +244,9 @@ func TestTooManyTablesRejectsInserts(t *testing.T) {
 	})
 }
 
-// TestOpenOnFullDisk checks that, on a full disk, Open returns a store that reports itself as down.
-// The store must come up once space is free.
-func TestOpenOnFullDisk(t *testing.T) {
+// TestStoreOpenedOnFullDiskIsDownUntilSpaceIsFree checks that, on a full disk, Open returns a store
+// that reports itself as down. The store must come up once space is free.
+func TestStoreOpenedOnFullDiskIsDownUntilSpaceIsFree(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t, nil)
@@ -267,8 +268,8 @@ func TestOpenOnFullDisk(t *testing.T) {
 	})
 }
 
-// TestBadgerErrorStopsWrites checks that the first error that Badger logs fails all inserts and
-// makes Run return, while stored messages stay readable.
+// TestBadgerErrorStopsWrites checks that once Badger has logged an error, all inserts fail and Run
+// returns. Stored messages must stay readable.
 func TestBadgerErrorStopsWrites(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

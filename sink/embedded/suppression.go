@@ -69,8 +69,9 @@ func (w *writer) updateSuppression(entry message.Suppression, maxEntries int) er
 	return nil
 }
 
-// applySuppressions updates the suppression lists, and suppresses the pending messages to the
-// listed addresses. It returns message.ErrSuppressionListFull if a list would exceed maxEntries.
+// applySuppressions updates the suppression lists. Pending messages that are addressed to a
+// suppressed address are suppressed too. It returns message.ErrSuppressionListFull if a list would
+// exceed maxEntries.
 func (w *writer) applySuppressions(
 	ctx context.Context, list []message.Suppression, maxEntries int,
 ) error {
@@ -115,7 +116,7 @@ func (s *Store) ListSuppressions(
 		first := append(bytes.Clone(prefix), from...)
 		for key, data := range s.scanValues(ctx, snap.txn, prefix, first) {
 			if len(key) == len(prefix) {
-				continue // this key holds the number of entries
+				continue // this key holds the count of suppressions, not a suppression
 			}
 			if len(list) == limit {
 				break

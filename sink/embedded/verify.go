@@ -12,12 +12,12 @@ import (
 )
 
 // itemsWithSequenceNumbers iterates over a node's messages and their sequence numbers, starting at
-// the ID given as from. It skips status callbacks and event deliveries, which have no sequence
-// number. A node's IDs and sequence numbers increase together, but the items are only roughly
-// ordered: within a time bucket of about one second, their order is arbitrary.
+// the message ID from. It skips status callbacks and event deliveries, which have no sequence
+// number. A node's IDs and sequence numbers increase together, but the iteration is only roughly in
+// that order: within a time bucket of about one second, the order is arbitrary.
 //
-// It reads the message blocks rather than an index, so that `forebay verify` also detects messages
-// that Badger has lost silently.
+// The method reads the message blocks rather than an index, so that `forebay verify` also detects
+// messages that Badger has lost silently.
 func (s *Store) itemsWithSequenceNumbers(
 	ctx context.Context, snap *snapshot, node uint16, from message.ID,
 ) iter.Seq2[uint64, blockItem] {
@@ -73,15 +73,17 @@ func (s *Store) RetentionCutoff(ctx context.Context) (cutoff time.Time, err erro
 	return cutoff, err
 }
 
-// visitSequenceRange calls visit for each of a node's messages with a sequence number in [from,
-// to]. `forebay verify` requests ranges in ascending order. To avoid scanning from the beginning
-// each time, the scan starts at the first message of the previous range, if possible.
+// visitSequenceRange calls visit for each of a node's messages whose sequence number is between
+// from and to, inclusive. `forebay verify` requests ranges in ascending order. Where possible, the
+// scan therefore starts at the first message of the previous call's range instead of at the
+// beginning of the store.
 func (s *Store) visitSequenceRange(
 	ctx context.Context, op string, node uint16, from, to uint64,
 	visit func(*snapshot, uint64, blockItem),
 ) error {
 	begin := *s.verifyCursor.Load()
-	first := message.SeqPosition{} // the lowest position found in the range
+	// The lowest sequence number found in the range, with its message ID.
+	first := message.SeqPosition{}
 	// lastBucket is the last time bucket (see timeBucketOf) that can hold a message of the range.
 	lastBucket := uint64(math.MaxUint64)
 	if begin.ID.Node() != node || begin.Seq > from {

@@ -157,8 +157,8 @@ func TestOutcomeWithoutCompleteResponse(t *testing.T) {
 	})
 }
 
-// The provider echoes the whole request in every kind of response. No secret may appear in the
-// result.
+// The fake provider echoes the whole request in every kind of response. No secret may appear in
+// what Send returns.
 func TestEchoedSecretsAreRedacted(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		basic := base64.StdEncoding.EncodeToString([]byte("user:" + token))
@@ -208,8 +208,8 @@ func TestEchoedSecretsAreRedacted(t *testing.T) {
 	})
 }
 
-// A key written literally in the URL or a header is redacted even if the provider echoes only that
-// key.
+// An API key that is written literally in the URL or a header must be redacted, even if the
+// provider echoes the key without the surrounding text.
 func TestEchoedLiteralKeyIsRedacted(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		const errorPrefix = "no such channel, message or key: "

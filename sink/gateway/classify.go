@@ -93,24 +93,27 @@ func (s *Settings) classify(r response) sink.Classification {
 func (c *Channel) resultOf(r response, m *message.Message, secrets []string) (sink.SendResult, error) {
 	code, classification := strconv.Itoa(r.status), c.settings.classify(r)
 	if classification.Outcome == sink.OutcomeSent {
-		// The message counts as sent even without a provider ID, because a retry would duplicate
-		// it. No excerpt is kept, because a success response may reveal the operator's account
-		// details and prices.
+		// The message counts as sent even if the response has no provider ID, because a retry would
+		// duplicate the message. No excerpt of the response is stored, because a success response
+		// may reveal the operator's prices and details of the operator's account with the provider.
 		id := sink.Summarize(jsonValueAt(r.body, c.settings.IDPointer), secrets...)
-		// Replace spaces, because message.BareProviderID treats a space as the end of a prefix.
+		// Replace spaces in the ID, because message.BareProviderID discards everything up to the
+		// last space.
 		id = strings.ReplaceAll(id, " ", "_")
 		return sink.SendResult{ProviderID: id, ChannelCode: code}, nil
 	}
-	// From here on, also redact the words that the operator wrote into the URL and headers. They
-	// are not redacted from the provider ID above, because an ID may legitimately contain a word
-	// from the URL path.
+	// From here on, also redact the literal words of the configured URL and headers, which may be
+	// secrets. The provider ID above is exempt, because an ID may legitimately contain a word from
+	// the URL path.
 	secrets = slices.Concat(secrets, c.literalSecrets)
 	body := string(r.body)
 	redacted := slices.Concat(secrets, personalData(m))
 	cause := sink.Summarize("the provider responded with "+code+" "+body, redacted...)
 	err := classification.Err(code, r.retryAfter, errors.New(cause))
 	if classification.Outcome == sink.OutcomeChannelStopped {
-		return sink.SendResult{}, err // no excerpt: the response concerns the operator's account
+		// Attach no response excerpt, because the response is about the operator's account with the
+		// provider.
+		return sink.SendResult{}, err
 	}
 	return sink.SendResult{}, sink.WithResponseExcerpt(err, sink.Excerpt(body, secrets...))
 }

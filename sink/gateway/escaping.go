@@ -9,8 +9,9 @@ import (
 	"text/template/parse"
 )
 
-// This file finds places where a template emits customer text without escaping it. It analyzes the
-// template's parse tree, because executing an example would only cover some branches.
+// This file finds places where a template emits customer text without escaping it. The check
+// analyzes the template's parse tree, because executing the template on an example would cover only
+// some branches.
 
 // escapeFuncFor returns the name of the template function that escapes a value in a body of the
 // given content type, or "" if the format needs no escaping.
@@ -71,10 +72,12 @@ func escapeAdvice(escape string) string {
 	return text
 }
 
-// escapeContext is the state of the analysis at one position in a template.
+// escapeContext is what the search for unescaped text (findUnescapedAction) knows at one position
+// in a template.
 type escapeContext struct {
 	escapeFunc string
-	dotIsRoot  bool // dot is the top-level fields value, not rebound by with or range
+	// The template's "." is still the top-level fields value; no with or range has rebound it.
+	dotIsRoot bool
 }
 
 // findUnescapedAction returns the first action in list that may emit unescaped customer text, or
@@ -115,7 +118,8 @@ func (c escapeContext) mayBeTainted(value parse.Node) bool {
 	case *parse.FieldNode:
 		return !c.dotIsRoot || !slices.Contains(trustedFields, v.String())
 	case *parse.PipeNode:
-		tainted := false // each command receives the result of the previous one
+		// In a template pipeline, each command receives the result of the previous command.
+		tainted := false
 		for _, command := range v.Cmds {
 			function := command.Args[0].String()
 			escapes := function == c.escapeFunc || slices.Contains(safeFuncs, function)

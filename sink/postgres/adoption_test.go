@@ -11,7 +11,8 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// process simulates one Forebay process: a store that runs from start until stop.
+// process simulates one Forebay process. It consists of a Store that runs between the calls to
+// start and stop.
 type process struct {
 	*fixture
 	stop func() // stops the store without releasing its queues, like a crash
@@ -26,7 +27,7 @@ func startProcess(t *testing.T, pg *sinktest.Postgres, url, clusterID string) pr
 	return f.start(t)
 }
 
-// start runs the store until the process is stopped or the test ends.
+// start runs the store until the returned simulated process is stopped or the test ends.
 func (f *fixture) start(t *testing.T) process {
 	ctx, cancel := context.WithCancel(context.Background())
 	runErr := make(chan error, 1)
@@ -70,8 +71,9 @@ func (p process) wantRejected(t *testing.T) {
 }
 
 // testDatabaseBelongsToOneCluster checks that a node of another cluster does not modify the
-// database, even if it has the same node number. The exceptions are an explicit Adopt, and a clean
-// shutdown of the owning cluster before the other node starts.
+// database, even if that node has the same node number as one of the owner's nodes. There are two
+// exceptions: Adopt is called, or the owning cluster shuts down cleanly before the other node
+// starts.
 func testDatabaseBelongsToOneCluster(t *testing.T, pg *sinktest.Postgres) {
 	url := pg.NewDatabase()
 	a := startProcess(t, pg, url, "a")
@@ -104,7 +106,9 @@ func testDatabaseBelongsToOneCluster(t *testing.T, pg *sinktest.Postgres) {
 		t.Fatal(err)
 	}
 	a.stop()
-	wantClaimRejected() // a process that was rejected once stays rejected, as the owner may just be restarting
+	// A process that was rejected once stays rejected, because the cluster that owns the database
+	// may only be restarting.
+	wantClaimRejected()
 	successor := startProcess(t, pg, url, "d")
 	successor.waitUntilUp(t)
 

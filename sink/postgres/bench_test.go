@@ -20,8 +20,8 @@ import (
 )
 
 // BenchmarkInsert compares Insert with a plain COPY of the same rows into the same table, with
-// fsync enabled as in production. The two modes alternate, so that noise affects both equally; the
-// ratio is the meaningful result.
+// fsync enabled as in production. Insert and COPY alternate, so that noise affects both equally.
+// Only the ratio between the two is meaningful.
 func BenchmarkInsert(b *testing.B) {
 	pg := sinktest.StartPostgres(b, sinktest.WithFsync(), sinktest.WithSetting("shared_buffers", "256MB"), sinktest.WithSetting("max_wal_size", "8GB"))
 	for _, keyed := range []bool{false, true} {

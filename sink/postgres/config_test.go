@@ -63,9 +63,9 @@ func TestNewValidatesURL(t *testing.T) {
 	}
 }
 
-// TestPlaintextPasswordNeedsTLSOrOptOut checks that the password is sent to a remote host in
-// plaintext only over TLS, or if the URL explicitly allows it. Otherwise an impostor server could
-// request the password.
+// TestPlaintextPasswordNeedsTLSOrOptOut checks that the unhashed password is sent to a remote host
+// only over TLS, unless the URL explicitly allows otherwise. Without this rule, an impostor server
+// could ask for the password.
 func TestPlaintextPasswordNeedsTLSOrOptOut(t *testing.T) {
 	for url, want := range map[string]string{
 		"postgres://u:p@db.example/d":                            "!password",

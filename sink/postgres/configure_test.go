@@ -10,9 +10,9 @@ import (
 	"forebay/appliance/testenv/sim"
 )
 
-// TestConfigureUnderLoad replaces the pool many times during concurrent inserts. No insert may
+// TestConfigureUnderLoadFailsNoInsert replaces the pool many times during concurrent inserts. No insert may
 // fail, and the last settings must be in effect at the end.
-func TestConfigureUnderLoad(t *testing.T) {
+func TestConfigureUnderLoadFailsNoInsert(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		f := newFixture(t, nil)
 		ctx, stop := context.WithCancel(t.Context())

@@ -33,8 +33,9 @@ type throttledError struct{ error }
 
 func (e throttledError) Unwrap() error { return e.error }
 
-// configureQueryPool adds two hooks to the pool that serves store operations: the dialThrottle, and
-// a check that each new connection reaches the current copy of the database.
+// configureQueryPool adds two hooks to the pool that serves store operations. One is the
+// dialThrottle. The other checks that each new connection reaches the cluster's current database
+// and not a stale copy of that database.
 func (db *database) configureQueryPool(p *pgxpool.Config) {
 	addConnectCheck(&p.ConnConfig.Config, db.checkIsCurrent)
 	beforeConnect, afterConnect := p.BeforeConnect, p.AfterConnect
@@ -53,9 +54,9 @@ func (db *database) configureQueryPool(p *pgxpool.Config) {
 	}
 }
 
-// allow returns nil if the caller may dial, and the last dial error otherwise. If the previous dial
-// failed, allow admits one caller and then blocks the others until that dial's result is recorded,
-// or for at most dialBackoff.Max.
+// allow returns nil if the caller may dial, and the last dial error otherwise. After a failed dial,
+// allow lets only one caller dial again. Other callers get the error until the result of that new
+// dial is recorded, or for at most dialBackoff.Max.
 func (t *dialThrottle) allow(now time.Time) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()

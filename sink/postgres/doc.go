@@ -39,13 +39,13 @@
 // effect either completely or not at all. The caller retries the operation and gets the same
 // result.
 //
-// A delivery is a message's row in the table deliveries, the send queue. It exists exactly as long
+// A delivery is a message's row in the deliveries table (the send queue). It exists exactly as long
 // as the message is pending: accepted, scheduled, queued or sending. The two rows always change
 // together, and transactions lock messages before deliveries.
 //
 // # Transaction cost
 //
-// In a transaction with few rows, the server spends little of its time on the rows. For a single
+// In a transaction with few rows, most of the server's time is fixed overhead. For a single
 // webhook, parsing and planning took nearly half of the time; most of the rest goes to opening the
 // indexes of a partition and to the commit. The inserts whose query plans never change are
 // therefore in a stored procedure, for which the server caches the plans. Statements on the

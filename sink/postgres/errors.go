@@ -31,10 +31,13 @@ const diskFullRemedy = "the disk of the database server is full: free up space o
 type errorClass uint8 // the kind of a database error, which determines how it is handled
 
 const (
-	classTransient     errorClass = iota + 1 // resolves by itself: retry soon
-	classRowRejected                         // caused by a row, which will be rejected again
-	classNeedsOperator                       // an operator must act: log and retry slowly
-	classNoPartition                         // an ID has no partition: create it and retry
+	classTransient errorClass = iota + 1 // resolves by itself: retry soon
+	// Caused by a row's data, so a retry of that row fails too.
+	classRowRejected
+	classNeedsOperator // an operator must act: log and retry slowly
+	// classNoPartition means that no partition exists for a message ID. The remedy is to create the
+	// partition and retry.
+	classNoPartition
 )
 
 // sqlStates maps SQLSTATE codes (appendix A of the PostgreSQL manual) to an error class and a
@@ -47,7 +50,7 @@ var sqlStates = map[string]struct {
 	"08": {classTransient, "check that the server is running and can be reached"},
 	"08P01": {classNeedsOperator, "if you use a connection pooler, check which databases, " +
 		"users and startup parameters it accepts"},
-	"0A000": {classTransient, ""}, // a schema change invalidated a cached plan
+	"0A000": {classTransient, ""}, // a schema change invalidated a cached query plan
 	"22":    {classRowRejected, ""},
 	"22023": {classRowRejected, "the server rejects the value of a parameter in " +
 		"database.url: change the value"},
@@ -89,7 +92,8 @@ var sqlStates = map[string]struct {
 	codeDiskFull: {classTransient, diskFullRemedy},
 	"53300": {classTransient, "raise max_connections on the server, or lower " +
 		"database.max_pool_size"},
-	"54":    {classRowRejected, ""}, // program limit exceeded: too large for an index
+	// Program limit exceeded, such as a value too large for an index.
+	"54":    {classRowRejected, ""},
 	"55":    {classTransient, ""},
 	"57":    {classTransient, ""}, // shutting down, starting up, or query canceled
 	"57P03": {classTransient, "wait until the server has started"},
@@ -125,7 +129,9 @@ func classify(err error) errorClass {
 	case !errors.As(err, &pgErr), isQueueLost(err):
 		return classTransient
 	case pgErr.Code == "23514" && pgErr.ConstraintName == "":
-		return classNoPartition // a partition constraint has no name, unlike a CHECK constraint
+		// Code 23514 is check_violation. A violated CHECK constraint has a name, so an unnamed
+		// constraint means that no partition accepts the row.
+		return classNoPartition
 	}
 	class, _ := lookupSQLState(pgErr.Code)
 	return class
@@ -199,7 +205,7 @@ func describeConnectError(err error) string {
 	for line := range strings.Lines(connectErr.Unwrap().Error()) {
 		line = strings.TrimSpace(line)
 		if _, cause, ok := strings.Cut(line, "dial error: "); ok {
-			line = cause // the cause already includes the address
+			line = cause // Drop the prefix with the address, because cause repeats the address.
 		}
 		line = strings.Replace(line, "ValidateConnect failed: ", "", 1)
 		if !slices.Contains(lines, line) {

@@ -103,9 +103,9 @@ func isTemporaryCode(code string) bool {
 	return strings.HasPrefix(code, "53") || strings.HasPrefix(code, "57")
 }
 
-// checkIsCurrent rejects a connection to an outdated copy of the database, such as a clone or an
-// old primary. It consults only this node's view of the fencing state, and does not contact the
-// cluster.
+// checkIsCurrent returns an error if conn reaches a stale database, such as a clone or a former
+// primary. The check uses only this node's view of the fencing state, and does not contact other
+// nodes.
 func (db *database) checkIsCurrent(ctx context.Context, conn *pgconn.PgConn) error {
 	if db.cfg.Fencer == nil {
 		return nil
@@ -118,15 +118,16 @@ func (db *database) checkIsCurrent(ctx context.Context, conn *pgconn.PgConn) err
 	return fence.Rejection("the cluster uses another copy of the database, on " + state.Address)
 }
 
-// epochTracker ensures that this process uses only the cluster's current copy of the database. It
-// regularly obtains a new epoch (an increasing number) from the Fencer and writes it to the
-// database, so that outdated copies can be recognized by their lower epoch.
+// epochTracker ensures that this process uses only the cluster's current database, and never a
+// stale copy of it. The tracker regularly obtains a new epoch (an increasing number) from the
+// Fencer and writes the epoch to the database. A stale copy can then be recognized by its lower
+// epoch.
 type epochTracker struct {
 	*queueOwner
 	epoch          uint64    // the last epoch that the cluster issued to this process, or 0
-	lastUsedAt     uint64    // the last observed fence.State.LastUsedAt
-	lastUsedSeenAt time.Time // when that value was first observed
-	databaseID     string    // the ID of the cluster's current copy
+	lastUsedAt     uint64    // the value of fence.State.LastUsedAt that this process last saw
+	lastUsedSeenAt time.Time // when the current value of lastUsedAt was first observed
+	databaseID     string    // the ID of the cluster's current database
 }
 
 const (
@@ -135,11 +136,13 @@ const (
 	epochWaitTimeout = 2 * time.Second
 )
 
-// checkNewConn returns an error if a new connection does not reach the cluster's current copy of
-// the database. Nodes that start concurrently on a new database wait here until the first node has
-// written its epoch.
+// checkNewConn returns an error if a new connection reaches a copy of the database other than the
+// one that the cluster currently uses, such as a clone. If several nodes start at the same time on
+// a new database, they wait here until the first of them has written its fencing epoch.
 func (t *epochTracker) checkNewConn(ctx context.Context, conn *pgconn.PgConn) error {
-	t.epoch = 0 // the new connection may reach a different copy, which must not get this epoch
+	// Forget the epoch. The new connection may reach a different copy of the database, and the
+	// epoch must not be written to that copy.
+	t.epoch = 0
 	for deadline := time.Now().Add(epochWaitTimeout); ; {
 		err := t.checkEpoch(ctx, conn, true)
 		done := !errors.Is(err, fence.ErrEpochUnconfirmed) || time.Now().After(deadline)
@@ -150,25 +153,26 @@ func (t *epochTracker) checkNewConn(ctx context.Context, conn *pgconn.PgConn) er
 }
 
 // isSameServer reports whether the connected database has the ID and address that the cluster has
-// recorded for its current database. This is needed just after a failover, when the old and the new
-// primary still have the same epoch.
+// recorded for its current database. Just after a failover, the old and the new primary have the
+// same epoch, so the epoch cannot tell them apart.
 func (info *databaseInfo) isSameServer(state fence.State) bool {
 	return info.ID != "" && info.ID == state.DatabaseID && info.Address == state.Address
 }
 
-// recheckConn returns an error if an existing connection no longer reaches the cluster's current
-// copy of the database.
+// recheckConn returns an error if the database behind an existing connection is no longer the
+// cluster's current database.
 func (t *epochTracker) recheckConn(ctx context.Context, conn *pgconn.PgConn) error {
 	return t.checkEpoch(ctx, conn, false)
 }
 
-// checkEpoch verifies that conn reaches the cluster's current copy of the database, and writes any
-// newly issued epoch to that copy. It calls Fencer.Claim for every new connection. For an existing
-// connection, it does so every fence.RenewInterval, unless another node has just done so.
+// checkEpoch verifies that conn reaches the cluster's current database, rather than a clone, a
+// restored backup or an old primary. It also writes any newly issued epoch to the database. It
+// calls Fencer.Claim for every new connection. For an existing connection, it calls Claim every
+// fence.RenewInterval, unless another node has just made a claim.
 //
-// If the claim fails because the cluster has no leader, the node keeps using the copy that it knows
-// to be current. It also keeps using a copy that lacks only the latest epoch, because another node
-// may be about to write that epoch.
+// If Claim fails because the cluster has no leader, the node keeps using the database that it knows
+// to be current. The node also keeps using a database that lacks only the latest epoch, because
+// another node may be about to write that epoch.
 func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNewConn bool) error {
 	if t.cfg.Fencer == nil {
 		return nil
@@ -198,8 +202,9 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 			// is the cluster's current server, and it has not restarted since the previous epoch
 			// was written, so it is not a clone or a backup.
 		case isNewConn && errors.As(err, new(fence.Rejection)):
-			// Report the rejection as temporary, because this node's own view of the fencing state
-			// says that the copy may be current.
+			// The cluster rejected the claim, but this node's view of the fencing state says that
+			// the connected database may be the current one. Return a temporary error instead of
+			// the rejection.
 			return fence.ErrEpochUnconfirmed
 		}
 	}
@@ -208,7 +213,9 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 	}
 	t.setPaused(state.Paused)
 	if pool := t.pool.Load(); pool != nil && state.DatabaseID != t.databaseID {
-		pool.Reset() // pooled connections may still reach the previous copy
+		// The cluster has switched databases, and pooled connections may still go to the previous
+		// one.
+		pool.Reset()
 	}
 	t.databaseID = state.DatabaseID
 	if info.ownerClusterID != t.clusterID || info.Epoch >= t.epoch {
@@ -217,7 +224,8 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 	return t.writeEpoch(ctx, conn)
 }
 
-// writeEpoch writes the epoch that the cluster issued to this process, if there is one.
+// writeEpoch writes to the database the fencing epoch that the cluster issued to this process. It
+// does nothing if no epoch has been issued.
 func (t *epochTracker) writeEpoch(ctx context.Context, conn *pgconn.PgConn) error {
 	if t.epoch == 0 {
 		return nil

@@ -116,10 +116,10 @@ func TestCloneIsRejectedWhileOriginalRuns(t *testing.T) {
 	})
 }
 
-// TestOldPrimaryIsFencedAfterFailover promotes a standby and then restarts the old primary as a
-// primary. The old primary must not be used by a restarted node, by new connections, or by a node
-// whose URL lists no other host. After Adopt is called on the old primary, all nodes must switch to
-// it.
+// TestOldPrimaryIsFencedAfterFailover promotes a standby and then restarts the old primary, so that
+// both servers run as primaries. The old primary must not be used by a restarted node, by new
+// connections, or by a node whose URL lists no other host. Once Adopt is called for the old
+// primary, all nodes must switch back to the old primary.
 func TestOldPrimaryIsFencedAfterFailover(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
@@ -225,9 +225,9 @@ func (p process) wantNoDatabaseCopyWarning(t *testing.T) {
 }
 
 // TestNodeStartsAfterLostEpoch simulates a Raft leader change during which a fencing epoch is
-// issued but never written to the database. The server has not restarted since the previous epoch,
-// so a starting node must use it immediately. A clone has the same ID and the same epoch, but must
-// not be used.
+// issued but never written to the database. The PostgreSQL server has not restarted since the
+// previous epoch was written, so a starting node must use that server immediately. A clone of the
+// database has the same ID and the same epoch, but a node must not use the clone.
 func TestNodeStartsAfterLostEpoch(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
@@ -254,10 +254,10 @@ func TestNodeStartsAfterLostEpoch(t *testing.T) {
 	})
 }
 
-// TestNodesWaitAfterFirstEpochIsLost issues the first fencing epoch but never writes it to the
-// database. Nodes must then wait for fence.LeaseTimeout, because a database without any epoch
-// cannot be told apart from its clones. The health detail must explain the wait, and must not
-// advise shutting down the server.
+// TestNodesWaitAfterFirstEpochIsLost issues the first fencing epoch but never writes the epoch to
+// the database. Nodes must then wait for fence.LeaseTimeout, because a database without any epoch
+// cannot be told apart from its clones. The store's health report must explain the wait, and must
+// not advise shutting down the PostgreSQL server.
 func TestNodesWaitAfterFirstEpochIsLost(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {

@@ -59,7 +59,8 @@ type claimKey struct{ account, key string }
 // another message is marked as a duplicate of that message.
 func (s *Store) claimIdempotencyKeys(ctx context.Context, conn *pgx.Conn, entries []*insertEntry) error {
 	ttl := s.Settings().IdempotencyTTL
-	// One upsert cannot touch a key twice, so repeated keys wait for the next pass.
+	// One upsert statement cannot change the same row twice, so an entry that repeats an
+	// idempotency key waits for the next iteration.
 	for len(entries) > 0 {
 		round := make(map[claimKey]*insertEntry)
 		var claims []messageRow

@@ -17,14 +17,14 @@ import (
 
 // insertEntry tracks one message of a batch through Insert.
 type insertEntry struct {
-	messageRow                 // the row to store, or the row as stored
+	messageRow                 // initially the row to insert; later the row as it is stored
 	initialState message.State // the state before the idempotency and suppression checks
 	outcome      sink.InsertOutcome
 }
 
-// Insert implements sink.Store. If the database rejects a row, that message is stored as failed,
-// without its content, and the rest of the batch is stored normally. The package comment has the
-// details.
+// Insert implements sink.Store. If the database rejects a message's row, the message is stored with
+// the status failed and without its content. The rest of the batch is stored normally. The package
+// comment has the details.
 func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
 	if len(batch) == 0 {
 		return nil, nil
@@ -48,8 +48,8 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 		if rejection, rejected := errors.AsType[*rowRejectedError](err); rejected {
 			return s.rejectEntry(ctx, e, describeError(rejection.err))
 		}
-		// Log only if the row was really inserted. The message may also turn out to be stored
-		// already.
+		// Log only if this call inserted the quarantined row. The insert may instead have found
+		// that the message was already stored.
 		if err == nil && e.outcome == sink.InsertQuarantined {
 			s.logger.Error("message quarantined: the database rejects its content",
 				"id", e.ID, "reason", describeError(reason))
@@ -78,13 +78,15 @@ const findDroppedSQL = `/* find_dropped */ SELECT id FROM
 	WHERE seq <= (SELECT last_seq FROM dropped_seq_ranges d WHERE d.node = wanted.node AND id_upper_bound > id AND first_seq <= seq
 		ORDER BY id_upper_bound, first_seq DESC LIMIT 1)`
 
-// withoutDeletedByRetention removes the entries whose messages retention has already deleted. Such messages
-// reappear if a WAL, a WAL replica or a WAL backup comes back after the retention period.
+// withoutDeletedByRetention filters out the entries for messages that were stored before and
+// deleted when their retention period ended. Such entries appear if an old WAL, WAL replica or WAL
+// backup is drained after the retention period.
 func (s *Store) withoutDeletedByRetention(ctx context.Context, entries []*insertEntry) ([]*insertEntry, error) {
 	var old []messageRow
 	for _, e := range entries {
-		// Check only messages that may have been deleted: those from other nodes, and those whose
-		// timestamp is more than an hour (the minimum retention) away from now.
+		// Check only the messages that retention may have deleted: messages from other nodes, and
+		// messages whose timestamp differs from the current time by more than an hour. One hour is
+		// the minimum retention period.
 		if e.ID.Node() != s.cfg.Node || time.Since(e.ID.Time()).Abs() > time.Hour {
 			old = append(old, e.messageRow)
 		}
@@ -94,17 +96,17 @@ func (s *Store) withoutDeletedByRetention(ctx context.Context, entries []*insert
 	}
 	dropped, err := queryInTx(ctx, s.database, "find_dropped", pgx.RowTo[message.ID], findDroppedSQL, columnArrays(columnsByName("id", "node", "seq"), old)...)
 	return slices.DeleteFunc(entries, func(e *insertEntry) bool {
-		// Report deleted messages as already stored. For the other entries, insertEntries
-		// overwrites these fields.
+		// Report messages that retention has deleted as already stored. These fields are set for
+		// every entry, but insertEntries overwrites them for the messages that were not deleted.
 		e.State, e.outcome = e.initialState, sink.InsertExisting
 		return slices.Contains(dropped, e.ID)
 	}), err
 }
 
-// probeInsertSQL tests whether the messages table accepts any rows, by inserting a copy of an
-// existing message under the ID $2. The message to copy is one of the newest with an ID below $1,
-// preferably from an account other than $3. The query returns two counts, each 0 or 1: messages
-// found, and copies inserted.
+// probeInsertSQL tests whether the messages table accepts inserts at all. It inserts a copy of an
+// existing message under the new ID $2. It copies one of the newest messages whose ID is below $1,
+// and prefers a message that does not belong to the account $3. The query returns two counts, each
+// 0 or 1: the messages found to copy, and the copies inserted.
 var probeInsertSQL = func() string {
 	otherColumns := strings.TrimPrefix(recordColumns, "id, ")
 	return "/* probe_insert */ WITH old AS (SELECT " + otherColumns + " FROM (SELECT * FROM messages WHERE id < $1 ORDER BY id DESC " +
@@ -113,30 +115,32 @@ var probeInsertSQL = func() string {
 		"SELECT (SELECT count(*) FROM old), (SELECT count(*) FROM new)"
 }()
 
-// rejectEntry handles a message that the database rejects even without its content. Normally it
-// marks the entry as sink.InsertRejected, so that the entry does not block other messages. However,
-// if the table rejects every message, rejectEntry returns an error, so that the batch is retried
-// until an operator fixes the table.
+// rejectEntry handles a message that the database rejects even with the message's content removed.
+// Normally rejectEntry marks the entry as sink.InsertRejected, so that the entry does not block
+// other messages. However, if the table rejects every message, rejectEntry returns an error, so
+// that the batch is retried until an operator fixes the table.
 //
-// To tell the two cases apart, it inserts copies of stored messages and rolls them back, starting
-// with a recent message and going exponentially further back in time. If every copy is rejected
-// too, the problem is not specific to this message.
+// To tell the two cases apart, rejectEntry inserts copies of stored messages and rolls the inserts
+// back. It starts with a recent message and goes exponentially further back in time. If every copy
+// is rejected too, the problem is not specific to e's message.
 func (s *Store) rejectEntry(ctx context.Context, e *insertEntry, reason string) error {
-	// Each step samples 4 times further back, up to 8 years.
+	// Each iteration copies a stored message from four times further in the past, going back at
+	// most 8 years.
 	for n, sampled := 0, 1; n < 20 && sampled > 0; n++ {
 		now, inserted := time.Now(), 0
 		err := s.runTx(ctx, "probe_insert", func(ctx context.Context, conn *pgx.Conn) error {
 			before, id := message.MinIDAt(now.Add(-time.Millisecond<<(2*n))), message.RandomID(now, e.ID.Node(), message.Normal)
 			err := conn.QueryRow(ctx, probeInsertSQL, before, id, sanitizeText(e.Account)).Scan(&sampled, &inserted)
-			// Deferred constraints would otherwise be checked only by a commit.
+			// PostgreSQL normally checks deferred constraints at commit. This transaction is rolled
+			// back, so force the check now.
 			_, rollbackErr := conn.Exec(ctx, "SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK")
 			return cmp.Or(err, rollbackErr)
 		})
 		if _, rejected := errors.AsType[*rowRejectedError](err); err != nil && !rejected {
 			return err
 		}
-		// Blame this message if the table accepted a copy of another one, or if the table is empty
-		// and so nothing shows that it rejects all rows.
+		// Blame e's message if the table accepted a copy of another message. Also blame it if the
+		// table is empty, because then there is no evidence that the table rejects all rows.
 		if err == nil && (inserted > 0 || sampled == 0 && n == 0) {
 			e.outcome = sink.InsertRejected
 			s.logger.Error("the database rejects a message even without its content",
@@ -148,8 +152,8 @@ func (s *Store) rejectEntry(ctx context.Context, e *insertEntry, reason string) 
 }
 
 // failWithoutContent turns a message that the database rejected into a failed message with empty
-// content columns. The original message is kept in rejectedPayload as bytes, which constraints are
-// unlikely to inspect.
+// content columns. The original message is kept in rejectedPayload as raw bytes, because a database
+// constraint is unlikely to inspect raw bytes.
 func (e *insertEntry) failWithoutContent(reason error) {
 	failure := &message.Failure{Code: "store_refused", Category: "store", ChannelCode: sqlState(reason),
 		Message: "a database constraint or trigger rejected this message"}
@@ -171,7 +175,7 @@ func (s *Store) insertEntries(ctx context.Context, entries []*insertEntry) (err 
 	for range 3 {
 		err = s.updateMessages(ctx, "insert", func(ctx context.Context, tx *transaction) error {
 			for _, e := range entries {
-				// Assume that the row exists until the write shows that it is new.
+				// Assume that the row already exists, unless the insert shows that the row is new.
 				e.State, e.outcome = e.initialState, sink.InsertExisting
 			}
 			if err := s.claimIdempotencyKeys(ctx, tx.Conn, entries); err != nil {
@@ -250,8 +254,8 @@ func (e *insertEntry) markInserted() {
 
 // copyRows inserts entries with COPY. It fails if any of the rows already exists.
 func copyRows(ctx context.Context, tx *transaction, entries []*insertEntry) error {
-	// Omit the columns that are NULL in every row. Most columns are, and even a NULL costs time on
-	// both the client and the server.
+	// Omit the columns that are NULL in every row, which is true of most columns. Even a NULL value
+	// costs time on both the client and the server.
 	var columns []column
 	var names []string
 	for _, c := range messageColumns {
@@ -297,9 +301,10 @@ func insertRows(ctx context.Context, tx *transaction, entries []*insertEntry) er
 	return err
 }
 
-// loadExistingStates reads the stored states of the entries that were already in the table. Their
-// original insert may not have reached the synchronous standbys yet. The query therefore locks the
-// rows: that counts as a write, so the commit waits for the standbys.
+// loadExistingStates reads the stored states of the entries that were already in the table. The
+// transaction that first inserted those rows may not have reached the synchronous standbys yet. The
+// query therefore locks the rows. PostgreSQL treats a row lock as a write, so the commit waits for
+// the standbys.
 func (s *Store) loadExistingStates(ctx context.Context, entries []*insertEntry) error {
 	existing := make(map[message.ID]*insertEntry)
 	for _, e := range entries {

@@ -30,17 +30,19 @@ func (s *Store) Get(
 	return found, nil
 }
 
-// List scans one index from the newest message backward, in steps that double in size, until it has
-// filled a page or its time is up. The cost therefore does not depend on planner statistics. A
-// search for a rare match among millions of messages returns several pages, which may be short.
+// List scans one index from the newest message backward, until it has filled a page or its time is
+// up. Each step of the scan examines twice as many messages as the step before. The cost therefore
+// does not depend on planner statistics. A search for a rare match among millions of messages
+// returns several pages, and these pages may not be full.
 const (
-	initialScanLimit     = 4000                  // messages examined in the first step
-	defaultSearchTimeout = 60 * time.Millisecond // no new step starts after this time
+	initialScanLimit = 4000 // messages examined in the first step
+	// A search starts no new step after running this long.
+	defaultSearchTimeout = 60 * time.Millisecond
 )
 
 // listSQL examines up to $10 messages, newest first. %s is replaced with a condition that selects
 // the index to scan; see indexCondition. The query returns the matching messages, plus the last
-// message examined if more may follow.
+// message examined if more messages may follow it.
 //
 // The server plans the statement on every execution. It drops the conditions that the arguments
 // make trivially true, and uses an index-only scan if the index covers the remaining columns. A
@@ -61,8 +63,8 @@ const listSQL = `/* list */ SELECT id, selected, is_last FROM (SELECT id, row_nu
 		WHERE ($1 = '' OR account = $1) AND id >= $8 AND id < $9 AND %s ORDER BY id DESC LIMIT $10) newest) examined
 	WHERE selected OR is_last LIMIT $11`
 
-// indexCondition returns the SQL condition that selects the smallest index that contains every
-// message matching q.
+// indexCondition returns an SQL condition that lets the query use an index. It chooses the smallest
+// index that contains every message matching q.
 func indexCondition(q *message.Query) string {
 	switch {
 	case q.MatchCCAndBCC:

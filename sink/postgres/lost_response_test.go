@@ -15,8 +15,8 @@ import (
 	"forebay/wal/message"
 )
 
-// faultyNetwork injects faults between a store and the server. It can drop the response to one
-// request and close the connection, after the server has executed the request.
+// faultyNetwork injects faults between a Store and the PostgreSQL server. It can let the server
+// execute a request, and then drop the response and close the connection.
 type faultyNetwork struct {
 	sink.Network
 	dropResponseTo atomic.Pointer[string] // a substring of the request whose response is dropped; nil for none
@@ -28,7 +28,7 @@ func (n *faultyNetwork) DialContext(ctx context.Context, network, address string
 	n.dials.Add(1)
 	if n.hang.Load() {
 		client, server := net.Pipe()
-		go func() { _, _ = io.Copy(io.Discard, server) }() // ends when the client is closed
+		go func() { _, _ = io.Copy(io.Discard, server) }() // ends when the pipe's client end is closed
 		return client, nil
 	}
 	conn, err := n.Network.DialContext(ctx, network, address)
@@ -38,8 +38,8 @@ func (n *faultyNetwork) DialContext(ctx context.Context, network, address string
 	return &faultyConn{Conn: conn, network: n}, nil
 }
 
-// faultyConn drops the response to the request that matches faultyNetwork.dropResponseTo, and then
-// closes.
+// faultyConn is a connection that drops the response to a request that matches
+// faultyNetwork.dropResponseTo. The connection then closes itself.
 type faultyConn struct {
 	net.Conn
 	network      *faultyNetwork
@@ -116,7 +116,8 @@ func testLostCommitResponses(t *testing.T, pg *sinktest.Postgres) {
 		t.Fatalf("record: %v", err)
 	}
 	changes = changes[5:]
-	network.dropResponseTo.Store(ptr("/* insert_usage_and_deliveries */")) // sent together with the COMMIT
+	// This statement is sent together with the COMMIT.
+	network.dropResponseTo.Store(ptr("/* insert_usage_and_deliveries */"))
 	rescansBefore = rescans.Load()
 	if err := record(); !errors.As(err, &unavailable) || !unavailable.OutcomeUnknown {
 		t.Errorf("record with a lost response: got error %v, want OutcomeUnknown", err)

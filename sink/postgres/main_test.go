@@ -199,7 +199,7 @@ func (f *fixture) queryInt(t *testing.T, sql string, args ...any) (n int) {
 	return n
 }
 
-// exec runs a statement on a connection that bypasses the store.
+// exec runs an SQL statement directly on the database, without going through the Store.
 func (f *fixture) exec(t *testing.T, sql string, args ...any) {
 	t.Helper()
 	if f.conn == nil {
@@ -210,9 +210,9 @@ func (f *fixture) exec(t *testing.T, sql string, args ...any) {
 	}
 }
 
-// reloadConfig makes the server reload its configuration, and returns once every backend has been
-// signaled. The second statement ensures that: it opens a new connection, which the postmaster
-// accepts only after it has sent the signals.
+// reloadConfig makes PostgreSQL reload its configuration, and returns once every backend has been
+// signaled. The second SQL statement does the waiting: it opens a new connection, which the
+// postmaster accepts only after signaling the backends.
 func reloadConfig(pg *sinktest.Postgres) {
 	pg.ExecSQL("SELECT pg_reload_conf()")
 	pg.ExecSQL("SELECT")

@@ -97,9 +97,9 @@ func testIncompatibleDatabaseStopsRun(t *testing.T, pg *sinktest.Postgres) {
 	}
 }
 
-// TestWrongPassword checks that the store reports an authentication failure without revealing the
-// password, and comes up once the server accepts the password.
-func TestWrongPassword(t *testing.T) {
+// TestWrongPasswordIsReportedButNotRevealed checks that the store reports an authentication failure
+// without revealing the password, and comes up once the server accepts the password.
+func TestWrongPasswordIsReportedButNotRevealed(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		pg := sinktest.StartPostgres(t, sinktest.WithTCP())
 		const password = "hunter2-hunter2"

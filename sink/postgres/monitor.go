@@ -24,7 +24,8 @@ const (
 	healthCheckDialTimeout    = 10 * time.Second // for opening the monitor's connection
 )
 
-// diskFullWindow is how long after a disk-full error an outage is attributed to the full disk.
+// diskFullWindow is how long a disk-full error is remembered. An outage that begins within this
+// time is attributed to the full disk.
 const diskFullWindow = time.Minute
 
 // connectBackoff is the delay between attempts to connect and set up the database.
@@ -45,7 +46,8 @@ type healthMonitor struct {
 	waitDetail string
 }
 
-// run connects to the database and sets it up, then monitors and maintains it until ctx is done.
+// run connects to the database and sets it up. It then monitors and maintains the database until
+// ctx is done.
 func (m *healthMonitor) run(ctx context.Context) error {
 	if m.cfg.WaitForURL != nil {
 		m.setHealth(false, "the database URL is not available")
@@ -83,8 +85,8 @@ func (m *healthMonitor) run(ctx context.Context) error {
 	return nil
 }
 
-// setUpWithRetry connects and runs setUpDatabase. It retries until it succeeds, the database turns
-// out to be incompatible, or ctx is done.
+// setUpWithRetry connects to the database and runs setUpDatabase. It retries until the setup
+// succeeds, the database turns out to be incompatible, or ctx is done.
 func (m *healthMonitor) setUpWithRetry(ctx context.Context) error {
 	for n := 1; ; n++ {
 		err := m.monitorPool.AcquireFunc(ctx, func(conn *pgxpool.Conn) error { return m.setUpDatabase(ctx, conn.Conn()) })
@@ -121,7 +123,7 @@ func (m *healthMonitor) setUpDatabase(ctx context.Context, conn *pgx.Conn) error
 	if err == nil {
 		err = inTransaction(ctx, conn, pgx.ReadCommitted, txTimeout, m.createUpcomingPartitions)
 	}
-	if err == nil { // the nodes share 3/4 of the server's connections equally
+	if err == nil { // divide 3/4 of the server's connections equally among the nodes
 		var fairShare int32
 		err = conn.QueryRow(ctx, `/* connection_limit */ SELECT ((current_setting('max_connections')::int
 			- current_setting('superuser_reserved_connections')::int) * 3 / 4
@@ -135,8 +137,8 @@ func (m *healthMonitor) setUpDatabase(ctx context.Context, conn *pgx.Conn) error
 }
 
 // setDown marks the database as down because of err. If the server's disk was full when the outage
-// began, setDown reports the full disk as the cause. Such a server often exits, after which err
-// would only say "connection refused".
+// began, setDown reports the full disk as the cause. A server with a full disk often exits, and err
+// then says only "connection refused".
 func (m *healthMonitor) setDown(err error) {
 	text := describeWithRemedy(err)
 	if m.wasDiskFull && sqlState(err) != codeDiskFull {
@@ -180,8 +182,8 @@ func (m *healthMonitor) runHealthChecks(ctx context.Context) {
 	}
 }
 
-// updateHealth applies the result of a health check. The status switches between up and down only
-// after two consecutive checks contradict it.
+// updateHealth applies the result of a health check. The database is marked as down only after two
+// consecutive failed checks, and as up only after two consecutive successful ones.
 func (m *healthMonitor) updateHealth(err error) {
 	up := m.Health().Up
 	m.contraryChecks++
@@ -191,7 +193,7 @@ func (m *healthMonitor) updateHealth(err error) {
 	switch {
 	case m.contraryChecks < 2:
 		if !up && err != nil {
-			m.setDown(err) // the reason may have changed
+			m.setDown(err) // record err, because the cause of the outage may have changed
 		} else if up && err == nil {
 			m.setHealth(true, m.waitDetail)
 		}
@@ -215,9 +217,9 @@ var (
 	errNoInsertPrivilege     = &pgconn.PgError{Severity: "ERROR", Code: "42501", Message: "permission denied for table messages"}
 )
 
-// checkOnce checks that the database accepts messages, and sends the heartbeat for this process's
-// delivery queues if it is due. If the database was dropped and recreated, checkOnce sets it up
-// again.
+// checkOnce checks that the database accepts messages. If a heartbeat for this process's delivery
+// queues is due, checkOnce sends it. If the database was dropped and recreated, checkOnce sets up
+// the new database.
 func (m *healthMonitor) checkOnce(ctx context.Context) error {
 	acquireCtx, cancel := context.WithTimeout(ctx, healthCheckAcquireTimeout)
 	defer cancel()
@@ -255,9 +257,9 @@ func (m *healthMonitor) checkFencing(ctx context.Context, conn *pgx.Conn) error 
 	return m.epochs.recheckConn(ctx, conn.PgConn())
 }
 
-// queryHealth updates the health details from the server. It returns an error if the database
-// cannot accept messages: it is read-only, the messages table or the INSERT privilege is missing,
-// or another cluster now owns the database.
+// queryHealth queries the server and updates the health details. It returns an error if the
+// database cannot accept messages for one of these reasons: the database is read-only, the messages
+// table or the INSERT privilege is missing, or another cluster now owns the database.
 func (m *healthMonitor) queryHealth(ctx context.Context, conn *pgx.Conn) error {
 	ctx, cancel := context.WithTimeout(ctx, healthCheckTimeout)
 	defer cancel()
@@ -279,8 +281,8 @@ func (m *healthMonitor) queryHealth(ctx context.Context, conn *pgx.Conn) error {
 	h.ClockSkew = message.ClockSkew(serverTime, queriedAt, time.Now())
 	m.health.Store(&h)
 	if previousServer != "" && h.ServerID != previousServer {
-		// After a restart or failover, the server may be missing recent changes and so still list
-		// deliveries that were completed. Make the dispatcher rescan the queues.
+		// After a restart or failover, the PostgreSQL server may have lost recent changes, so
+		// completed deliveries may be pending again. Make the dispatcher rescan the queues.
 		m.owner.notifyDispatcher()
 	}
 	return nil

@@ -40,9 +40,9 @@ func TestHealthHasHysteresis(t *testing.T) {
 	}
 }
 
-// TestUnavailableErrorDoesNotRepeatRemedy runs an operation while the database is known to be down. The
-// error must repeat the health monitor's cause and advice for operators, without appending the
-// advice a second time.
+// TestUnavailableErrorDoesNotRepeatRemedy runs an operation while the database is known to be down.
+// The operation's error must include the cause and the advice for operators that the health monitor
+// reported. The advice must appear only once.
 func TestUnavailableErrorDoesNotRepeatRemedy(t *testing.T) {
 	s := newStore(t, "postgres://u@h/d", &logBuffer{}, nil)
 	s.setHealth(true, "")
@@ -58,8 +58,9 @@ func TestUnavailableErrorDoesNotRepeatRemedy(t *testing.T) {
 	}
 }
 
-// TestOperationsFailWithoutServer checks that every operation returns an UnavailableError before,
-// during and after Run if there is no server, and that Run returns when it is canceled.
+// TestOperationsFailWithoutServer uses a store that has no PostgreSQL server. Every operation must
+// return an UnavailableError before, during and after Run. Run must return when its context is
+// canceled.
 func TestOperationsFailWithoutServer(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		s := newStore(t, "postgres://u:hunter2@127.0.0.1:1/d", &logBuffer{}, nil)

@@ -83,7 +83,7 @@ func TestInsertsSurviveOutages(t *testing.T) {
 			eventually(t, "health after "+outage.name, f.healthIs(true))
 			waitForInserts(outage.name)
 		}
-		f.pg.Stop(sinktest.StopImmediate) // too short for the periodic health check to detect
+		f.pg.Stop(sinktest.StopImmediate) // this outage is too short for the periodic health check to detect
 		f.pg.Start()
 		waitForInserts("short outage")
 		f.pg.Pause()
@@ -129,7 +129,7 @@ func TestProperty09_OperationsWaitForAConnection(t *testing.T) {
 					conn.Release()
 				}
 			})
-			defer release() // also on failure, or rapid's next iteration would get no connection
+			defer release() // release even if the test fails, or rapid's next iteration would get no connection
 			for range size {
 				conn, err := s.pool.Load().Acquire(ctx)
 				if err != nil {
@@ -140,10 +140,11 @@ func TestProperty09_OperationsWaitForAConnection(t *testing.T) {
 			done := make(chan error, len(kinds))
 			for _, kind := range kinds {
 				batch := n.records(3)
-				go func() { done <- runOperation(ctx, s, kind, batch) }() // joined by reading done
+				// The test waits for this goroutine by reading from done.
+				go func() { done <- runOperation(ctx, s, kind, batch) }()
 			}
-			// No connection is available. An operation with a deadline must wait until the
-			// deadline, and no other operation may have returned.
+			// No connection is available. A new operation with a deadline must wait until that
+			// deadline. The operations started earlier must still be waiting.
 			short, cancel := context.WithTimeout(ctx, 5*time.Millisecond)
 			err := runOperation(short, s, kinds[0], n.records(3))
 			cancel()
@@ -192,9 +193,9 @@ func openOtherClients(t *testing.T, url string, n int) (conns []*pgx.Conn) {
 	return conns
 }
 
-// awaitBackends waits until the server has at most n client connections, not counting its own. It
-// has to poll, because a backend exits shortly after its client disconnects, independently of the
-// test's virtual clock.
+// awaitBackends waits until the server has at most n client connections, not counting the
+// connection that runs the check. Polling is necessary because a PostgreSQL backend process exits
+// shortly after its client disconnects, in real time rather than on the test's virtual clock.
 func (f *fixture) awaitBackends(t *testing.T, n int) {
 	t.Helper()
 	// Count only this database, because the test harness keeps its own connection to the database
@@ -233,8 +234,9 @@ func TestPoolLeavesConnectionsForOtherClients(t *testing.T) {
 	})
 }
 
-// TestOperationsWaitWhenServerIsFull checks that if other clients keep the pool from growing,
-// operations wait for the pool's existing connections.
+// TestOperationsWaitWhenServerIsFull checks that operations wait for the pool's existing
+// connections if the pool cannot grow because other clients use all of the server's remaining
+// connections.
 func TestOperationsWaitWhenServerIsFull(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		f := newFixture(t, func(c *Config) { c.MaxPoolSize, c.MinPoolSize = 40, 0 }, sinktest.WithMaxConnections(8))
@@ -267,8 +269,8 @@ func TestStoreStartsOnceServerHasFreeConnections(t *testing.T) {
 		ctx := context.Background()
 		f := newUnstartedFixture(t, pg, pg.URL(), nil)
 		f.awaitBackends(t, 0)
-		// Connect as a superuser, who may also use the reserved connections. They are needed
-		// because the test harness holds a connection of its own.
+		// Connect as a superuser, who may also use PostgreSQL's reserved connection slots. The
+		// reserved slots are needed because the test harness already occupies one slot.
 		otherConns := openOtherClients(t, pg.AdminURL(), slots)
 		runInBackground(t, f.Store)
 		eventually(t, "health", func() error {
@@ -339,9 +341,9 @@ func TestStoreIsDownWhileServerIsReadOnly(t *testing.T) {
 	})
 }
 
-// testLockedTable inserts while another session holds a lock on the table. The insert must time
+// testInsertIntoLockedTableTimesOut inserts while another session holds a lock on the table. The insert must time
 // out, nothing may be quarantined, and the same batch must succeed after the lock is released.
-func testLockedTable(t *testing.T, pg *sinktest.Postgres) {
+func testInsertIntoLockedTableTimesOut(t *testing.T, pg *sinktest.Postgres) {
 	f := newFixtureOn(t, pg, nil)
 	ctx := context.Background()
 	tx, err := connect(t, f.url).Begin(ctx)

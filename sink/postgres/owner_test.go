@@ -71,9 +71,9 @@ func (f *fixture) markDelivered(t *testing.T, deliveries []*sink.Delivery) {
 }
 
 // testQueueTakeover freezes a node so that it stops sending heartbeats. Another node must take over
-// its delivery queue, but only after any attempt by the frozen node must have timed out. When the
-// frozen node resumes, it must continue with a new queue. The outcomes that it records late must
-// not reschedule deliveries in the old queue.
+// the frozen node's delivery queue, but not before all of the frozen node's attempts have certainly
+// timed out. When the frozen node resumes, it must continue with a new queue. The outcomes that it
+// records late must not reschedule deliveries in the old queue.
 func testQueueTakeover(t *testing.T, pg *sinktest.Postgres) {
 	url := pg.NewDatabase()
 	a, b := startNode(t, pg, url, 1), startNode(t, pg, url, 2)
@@ -94,7 +94,8 @@ func testQueueTakeover(t *testing.T, pg *sinktest.Postgres) {
 		}
 		return nil
 	})
-	// The other node needs up to one heartbeat interval to observe the last heartbeat.
+	// The takeover may be late, because node b needs up to one heartbeat interval to see node a's
+	// last heartbeat.
 	if delay := time.Since(leaseExpiry.Add(a.cfg.AttemptTimeout)); delay < 0 || delay > heartbeatInterval+healthCheckInterval {
 		t.Errorf("taken over %v after the deadline of the last attempt, want within one heartbeat interval", delay)
 	}
@@ -161,7 +162,8 @@ func testRestartReclaimsQueue(t *testing.T, pg *sinktest.Postgres) {
 		p.stop()
 	}
 	last := startNode(t, pg, url, 1)
-	time.Sleep(heartbeatInterval + healthCheckInterval) // the earlier processes detect the loss at their next heartbeat
+	// The earlier processes notice at their next heartbeat that they have lost their queue.
+	time.Sleep(heartbeatInterval + healthCheckInterval)
 	synctest.Wait()
 	if n := len(first.Ownership().Queues) + len(restarted.Ownership().Queues); n != 2 || slices.Equal(first.Ownership().Queues, restarted.Ownership().Queues) {
 		t.Errorf("the processes that lost their queue have queues %v and %v, want a new queue each", first.Ownership().Queues, restarted.Ownership().Queues)
@@ -193,7 +195,9 @@ func testInsertDuringTakeover(t *testing.T, pg *sinktest.Postgres) {
 				}
 			})
 		}
-		<-inserted // after one insert, node a owns a queue again, and the other inserts are in flight
+		// Wait for the first insert. Node a then owns a delivery queue again, and the other inserts
+		// are still in flight.
+		<-inserted
 		queue := a.Ownership().Queues[0]
 		tag, err := conn.Exec(t.Context(), takeOverQueuesSQL+"queue = $5 AND owner = $6 FOR UPDATE)", append(b.queueOwner.queueArgs(), int32(queue), a.queueOwner.processID)...)
 		if err != nil || tag.RowsAffected() != 1 {
@@ -218,8 +222,9 @@ func testInsertDuringTakeover(t *testing.T, pg *sinktest.Postgres) {
 	}
 }
 
-// testQueueLostRepeatedly simulates a node that loses every new queue immediately. Its inserts must
-// fail as unavailable for as long as that continues.
+// testQueueLostRepeatedly simulates a node that loses ownership of each new delivery queue
+// immediately. For as long as that continues, the node's inserts must fail with an error that says
+// the store is unavailable.
 func testQueueLostRepeatedly(t *testing.T, pg *sinktest.Postgres) {
 	f := newFixtureOn(t, pg, func(c *Config) { c.Node = 7 })
 	f.exec(t, `CREATE FUNCTION lose() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN NEW.queue := NULL; RETURN NEW; END $$;
@@ -249,8 +254,8 @@ func testHeartbeatPublishesAttemptTimeout(t *testing.T, pg *sinktest.Postgres) {
 	}
 }
 
-// TestTakeoverIgnoresGapsBetweenHeartbeatReads checks that a node does not take over another node's queue
-// just because it did not read that node's heartbeat for a long time itself.
+// TestTakeoverIgnoresGapsBetweenHeartbeatReads covers a node that has not read the other nodes'
+// heartbeats for a long time. That gap alone must not make the node take over another node's queue.
 func TestTakeoverIgnoresGapsBetweenHeartbeatReads(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		f := newFixture(t, func(c *Config) { c.Node = 1 })
@@ -285,7 +290,7 @@ func TestTakeoverIgnoresGapsBetweenHeartbeatReads(t *testing.T) {
 }
 
 // testStoreWithoutQueue opens a store without a node number, as command-line tools do. The store
-// must create no delivery queue, and must reject messages that need to be sent.
+// must create no delivery queue, and must refuse to insert messages that need delivery.
 func testStoreWithoutQueue(t *testing.T, pg *sinktest.Postgres) {
 	f := newFixtureOn(t, pg, nil)
 	var unavailable *sink.UnavailableError

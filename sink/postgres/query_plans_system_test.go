@@ -24,11 +24,13 @@ import (
 )
 
 // finishedCount is the number of messages with a final status in TestQueryPlansAtScale. The test
-// also inserts pending messages and unmatched delivery reports, each a fifth of this number.
+// also inserts finishedCount/5 pending messages and finishedCount/5 delivery reports that match no
+// message.
 var finishedCount = flag.Int("finished", 50_000, "")
 
-// populate inserts messages of two accounts that span almost 60 days. The span ends on a partition
-// boundary, because the planner scans a nearly empty partition completely, whatever its indexes.
+// populate inserts messages for two accounts, spread over almost 60 days. That period ends on a
+// partition boundary, so that the last partition is not nearly empty. PostgreSQL's planner would
+// scan a nearly empty partition completely instead of using an index.
 func (f *fixture) populate(t *testing.T) {
 	t.Helper()
 	begin := time.Now().Add(-60 * oneDay)
@@ -175,7 +177,7 @@ func readAll(log *os.File) (string, error) {
 	return text.String(), err
 }
 
-// operation is a store operation and the maximum number of rows that it may read.
+// operation pairs a store operation with the maximum number of rows that the operation may read.
 type operation struct {
 	name    string
 	maxRows int

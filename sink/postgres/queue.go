@@ -12,7 +12,8 @@ import (
 	"forebay/wal/message"
 )
 
-const deliveryColumns = "id, queue, destination, expires_at - now()" // see collectDeliveries
+// deliveryColumns lists the columns that collectDeliveries expects.
+const deliveryColumns = "id, queue, destination, expires_at - now()"
 
 // scanFlowsSQL lists the flows that sort after a given flow. A flow is the set of ready deliveries
 // that share a queue, priority, account, destination and retry flag. The query is a loose index
@@ -208,8 +209,8 @@ func (s *Store) Backlog(ctx context.Context) ([]sink.Backlog, error) {
 	return queryInTx(ctx, s.database, "count_backlog", pgx.RowToStructByPos[sink.Backlog], backlogSQL)
 }
 
-// nextDueSQL finds the deliveries of this process that are due next, with one index scan for each
-// priority of each queue.
+// nextDueSQL finds the next deliveries to become due in the queues that this process owns. It uses
+// one index scan for each priority of each queue.
 const nextDueSQL = `/* list_due */ SELECT id, due_at - now() FROM queues q CROSS JOIN generate_series(0, 3) p CROSS JOIN LATERAL (
 		SELECT id, due_at FROM deliveries WHERE queue = q.queue AND priority = p AND due_at > '-infinity' ORDER BY due_at LIMIT $2) d
 	WHERE owner = $1 ORDER BY due_at LIMIT $2`
@@ -228,10 +229,10 @@ const queueScheduledSQL = `/* queue_scheduled */ UPDATE messages SET status = 'q
 var promoteDueSQL = `/* mark_ready */ UPDATE deliveries d SET due_at = '-infinity' WHERE id = ANY($1) AND due_at > '-infinity' AND due_at <= now()
 	AND ` + ownedQueueCondition("$2") + " RETURNING " + deliveryColumns
 
-// PromoteDue implements sink.Queue. A single query lists the deliveries in order of due time, which
-// yields both those to mark as ready and the result next. next is the time until the first listed
-// delivery that was not marked, whether because it is not yet due, because the limit was reached,
-// or because another transaction changed it.
+// PromoteDue implements sink.Queue. A single query lists the deliveries in order of due time. That
+// list determines both which deliveries to mark as ready and the returned duration, which is the
+// time until the first delivery that was left unmarked is due. A delivery is left unmarked if it is
+// not yet due, if limit was reached, or if another transaction changed it.
 func (s *Store) PromoteDue(
 	ctx context.Context, limit int,
 ) (ready []*sink.Delivery, next time.Duration, err error) {

@@ -57,8 +57,8 @@ func testLookupIdempotencyKeys(t *testing.T, pg *sinktest.Postgres) {
 	}
 }
 
-// testQuarantinedMessageGetsCallback checks that a message whose content the database rejects gets
-// a callback for the status failed.
+// testQuarantinedMessageGetsCallback checks that if the database rejects a message's content, a
+// callback reports the status "failed" for that message.
 func testQuarantinedMessageGetsCallback(t *testing.T, pg *sinktest.Postgres) {
 	f := newFixtureOn(t, pg, func(c *Config) {
 		c.Node = 7
@@ -88,8 +88,8 @@ func testCallbackAfterQueueLoss(t *testing.T, pg *sinktest.Postgres) {
 			return &message.Record{Message: message.Message{Account: "callbacks", Channel: message.ChannelWebhook, Body: r.Status.String()}, Destination: "webhook:c"}
 		}
 	})
-	// Queued is the stored status, so the state is overwritten. Sending is not, so the state is
-	// merged.
+	// If the expected status is Queued, it matches the stored status, so RecordChanges overwrites
+	// the state. Sending does not match, so RecordChanges merges the new state into the stored one.
 	for _, expectedStatus := range []message.Status{message.Queued, message.Sending} {
 		r := f.gen.webhooks(1)[0]
 		r.State = f.insert(t, r)[0].State

@@ -11,8 +11,8 @@ import (
 )
 
 // asMerge returns a variant of c that is merged into the message's stored state instead of
-// overwriting it. The variant expects the invalid status 0, so the direct update never matches, and
-// recordChangesTx falls back to merging.
+// overwriting that state. The variant claims that the stored status is 0, which is invalid. The
+// direct update therefore matches no row, and recordChangesTx falls back to merging.
 func asMerge(c sink.Change) sink.Change {
 	unknown := c.Record
 	unknown.Status = 0
@@ -20,8 +20,9 @@ func asMerge(c sink.Change) sink.Change {
 }
 
 // recordWithFallback writes state changes. The database may reject a change, for example because a
-// constraint forbids some text in the provider's response. The change is then retried without that
-// text. If that fails too, the message is taken out of the queue; see quarantineDeliveries.
+// constraint forbids some text in the provider's response. The change is then retried without the
+// provider's text. If the retry fails too, the message is removed from the delivery queue; see
+// quarantineDeliveries.
 func (s *Store) recordWithFallback(ctx context.Context, changes []sink.Change) error {
 	recordAll := func(subset []sink.Change) error { return s.recordChangesTx(ctx, subset) }
 	return bisectOnRejection(changes, recordAll, func(c sink.Change, reason error) error {
@@ -50,8 +51,9 @@ func withoutProviderText(s message.State) message.State {
 	return s
 }
 
-// recordChangesTx writes changes in one transaction. If a message does not have the expected
-// status, its row is locked and read, and the change is merged into the stored state.
+// recordChangesTx writes changes in one transaction. If a stored message does not have the status
+// that its change expects, the message's row is locked and read, and the change is merged into the
+// stored state.
 func (s *Store) recordChangesTx(ctx context.Context, changes []sink.Change) error {
 	return s.updateMessages(ctx, "record_outcomes", func(ctx context.Context, tx *transaction) error {
 		conflicts, err := tx.applyChanges(ctx, changes)
@@ -83,7 +85,9 @@ func (s *Store) recordChangesTx(ctx context.Context, changes []sink.Change) erro
 func (s *Store) RecordChanges(ctx context.Context, changes []sink.Change) error {
 	latest := make(map[message.ID]sink.Change, len(changes))
 	for _, c := range changes {
-		if !c.Record.Status.IsPending() { // only a pending state may be overwritten
+		// A change may overwrite the stored state only if the message was pending before the
+		// change. Any other change is merged into the stored state.
+		if !c.Record.Status.IsPending() {
 			c = asMerge(c)
 		}
 		latest[c.Record.ID] = c

@@ -228,8 +228,8 @@ func testBadRowsAreQuarantined(t *testing.T, pg *sinktest.Postgres) {
 
 // testUnstorableRowsAreRejected covers a trigger that silently discards rows, a constraint that
 // allows only one account, and a day whose partition cannot be created. The affected messages must
-// be rejected, so that they stay in the WAL, and the others stored. If the table accepts no rows at
-// all, the whole batch must fail.
+// be rejected, so that they stay in the WAL. The other messages must be stored. If the table
+// accepts no rows at all, the whole batch must fail.
 func testUnstorableRowsAreRejected(t *testing.T, pg *sinktest.Postgres) {
 	f := newFixtureOn(t, pg, nil)
 	f.exec(t, `CREATE FUNCTION swallow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RETURN NULL; END $$;

@@ -15,9 +15,10 @@ import (
 
 // ApplyReports implements sink.Store.
 //
-// A delivery report can arrive while RecordChanges is recording its message as sent. To handle that
-// race, each of the two methods first commits its own row (the report or the message) and then
-// looks for the other. Whichever commits last finds both, and merges the report into the message.
+// A delivery report can arrive while RecordChanges is recording the reported message as sent. To
+// handle that race, ApplyReports commits the report and then looks for the message, while
+// RecordChanges commits the message and then looks for the report. Whichever method commits last
+// finds both rows, and merges the report into the message.
 func (s *Store) ApplyReports(ctx context.Context, reports []message.Report) error {
 	var valid []storedReport
 	for _, r := range reports {
@@ -41,16 +42,17 @@ func (s *Store) ApplyReports(ctx context.Context, reports []message.Report) erro
 	return s.mergeReports(ctx, valid)
 }
 
-// dropReport logs and discards a report if the database rejects the report or its side effects.
+// dropReport logs that a delivery report is being discarded, and returns nil. It is called when the
+// database rejects the report or its side effects.
 func (s *Store) dropReport(r storedReport, reason error) error {
 	s.logger.Error("dropping a provider's delivery report: the database rejects it",
 		"id", r.ID, "provider_id", r.ProviderID, "status", r.Status, "reason", describeError(reason))
 	return nil
 }
 
-// mergeEarlyReports applies the delivery reports that arrived too early for the messages in sent.
-// Those reports could not be matched before, because the messages' provider IDs had not been
-// recorded yet.
+// mergeEarlyReports applies early delivery reports to the messages in the argument sent. A report
+// is early if it arrived before its message's provider ID was recorded, so that it could not be
+// matched to the message.
 func (s *Store) mergeEarlyReports(ctx context.Context, sent []sink.Change) error {
 	var lookups []storedReport
 	for _, c := range sent {

@@ -36,8 +36,8 @@ func (db *database) conservativeNow(ctx context.Context, now time.Time) (earlier
 	return earlier, err
 }
 
-// RetentionCutoff implements sink.Store. It also considers the partitions that were already
-// dropped, because the retention period may have been shorter in the past.
+// RetentionCutoff implements sink.Store. The cutoff is never earlier than the end of the newest
+// dropped partition. That matters if the retention period was shorter in the past.
 func (db *database) RetentionCutoff(ctx context.Context) (time.Time, error) {
 	var dropped message.ID
 	err := db.queryRowInTx(ctx, "read_retention_cutoff", `/* read_retention_cutoff */ SELECT id_upper_bound FROM dropped_seq_ranges
@@ -71,8 +71,8 @@ func (db *database) dropExpiredPartitions(ctx context.Context, now time.Time) er
 }
 
 // recordDroppedSeqsSQL saves the sequence numbers of a partition that is about to be dropped, as
-// contiguous ranges in dropped_seq_ranges. It handles up to 250,000 rows after the position ($1,
-// $2), and returns the last position that it saved.
+// contiguous ranges in dropped_seq_ranges. It handles up to 250,000 rows whose (node, seq) is
+// greater than ($1, $2), and returns the last (node, seq) that it saved.
 const recordDroppedSeqsSQL = `/* record_dropped_ranges */ WITH chunk AS (SELECT node, seq FROM %s
 		WHERE seq > 0 AND (node, seq) > ($1, $2) ORDER BY node, seq LIMIT 250000),
 	ranges AS (INSERT INTO dropped_seq_ranges AS d SELECT node, '%s', min(seq), max(seq) FROM (
@@ -80,7 +80,7 @@ const recordDroppedSeqsSQL = `/* record_dropped_ranges */ WITH chunk AS (SELECT 
 		GROUP BY node, range_key ON CONFLICT (node, id_upper_bound, first_seq) DO UPDATE SET last_seq = greatest(d.last_seq, excluded.last_seq))
 	SELECT node, seq FROM chunk ORDER BY node DESC, seq DESC LIMIT 1`
 
-type seqCursor struct { // a position in (node, seq) order
+type seqCursor struct { // a position among messages sorted by node and sequence number
 	Node int32
 	Seq  int64
 }
@@ -88,7 +88,7 @@ type seqCursor struct { // a position in (node, seq) order
 // dropPartition drops a partition, unless the partition holds a pending message or a row that was
 // stored after cutoff. Rows that were stored late thus get the full retention period. Before the
 // drop, the partition's sequence numbers are saved in dropped_seq_ranges, which can take several
-// calls. A non-nil result means that dropPartition must be called again, with that result as after.
+// calls. If the returned cursor is not nil, call dropPartition again and pass the cursor as after.
 //
 // The lock on the partition prevents inserts into it until the transaction ends. The lock timeout
 // is short, because inserts would queue behind the waiting lock request. Only the final statements
@@ -124,9 +124,10 @@ func (db *database) dropPartition(
 	return nil, err
 }
 
-// eraseExpiredContentSQL erases the expired content of messages that are no longer pending, for
-// plans that retain content for less time than the row. The content of an event stays as long as
-// any of its deliveries is pending; see message.Record.Fanout for their IDs.
+// eraseExpiredContentSQL erases the expired content of messages that are no longer pending. It
+// applies to plans that retain a message's content for less time than the message's row. The
+// content of an event stays as long as any of the event's deliveries is pending. The SQL finds
+// those deliveries by the IDs that message.Record.Fanout derives from the event's ID.
 var eraseExpiredContentSQL = "/* expire_texts */ UPDATE messages SET text_expires_at = NULL, " + strings.Join(contentColumns, " = NULL, ") + ` = NULL,
 	attempts = (SELECT json_agg(a::jsonb - 'response' ORDER BY n) FROM json_array_elements(attempts) WITH ORDINALITY AS l(a, n))
 	WHERE id = ANY(ARRAY(SELECT id FROM messages m

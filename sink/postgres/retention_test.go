@@ -36,9 +36,9 @@ func (f *fixture) partitionOf(t *testing.T, id message.ID) string {
 	return all[slices.IndexFunc(all, func(p partition) bool { return p.from <= dayOf(id) && dayOf(id) < p.to })].table
 }
 
-// testPartitionsOnDemand checks that inserts create the partition for any day: for a backlog that
+// testInsertCreatesMissingPartitions checks that inserts create the partition for any day: for a backlog that
 // is weeks old, for a node whose clock is ahead, and after an operator has dropped the partition.
-func testPartitionsOnDemand(t *testing.T, pg *sinktest.Postgres) {
+func testInsertCreatesMissingPartitions(t *testing.T, pg *sinktest.Postgres) {
 	f := newFixtureOn(t, pg, nil)
 	today := dayAt(time.Now())
 	if all := f.partitions(t); all[0].from > today-1 || all[len(all)-1].to <= today+3 || len(all) > 3 {
@@ -88,8 +88,8 @@ func testRetentionUsesEarlierClock(t *testing.T, pg *sinktest.Postgres) {
 	}
 }
 
-// testRetention checks that a partition is dropped only if it is entirely past the retention
-// period: both its date range and the stored_at time of each row.
+// testRetention checks that a partition is dropped only if both its date range and the stored_at
+// time of every row in it are older than the retention period.
 func testRetention(t *testing.T, pg *sinktest.Postgres) {
 	f := newFixtureOn(t, pg, func(c *Config) { c.Retention = 10 * oneDay })
 	now := time.Now()
@@ -101,7 +101,8 @@ func testRetention(t *testing.T, pg *sinktest.Postgres) {
 	}
 	f.insert(t, (&recordGenerator{nodeNumber: 8, baseTime: now.Add(-13 * oneDay), seq: 41}).record("body"))
 	f.dropExpired(t, now)
-	for age, r := range records { // all rows were stored just now, so none is dropped
+	// The messages have old IDs but were stored just now, so retention drops none of them.
+	for age, r := range records {
 		if _, err := f.Get(context.Background(), "", r.ID); err != nil {
 			t.Errorf("message of %d days ago: %v", age, err)
 		}
@@ -125,8 +126,8 @@ func testRetention(t *testing.T, pg *sinktest.Postgres) {
 			t.Errorf("outcomes %+v, want %s for the second and already stored for the others", r, want)
 		}
 	}
-	// After another cluster has adopted the database, a new message may reuse the sequence number
-	// of a dropped message.
+	// After another cluster has adopted the database, a new message may have the same sequence
+	// number as a message that retention has dropped.
 	other := records[13]
 	other.ID = message.RandomID(now, 7, message.Normal)
 	if r := f.insert(t, other); r[0].Outcome != sink.InsertNew {
@@ -136,7 +137,8 @@ func testRetention(t *testing.T, pg *sinktest.Postgres) {
 		t.Errorf("LastIssued(node 8) = %d, %v, want 42", last.Seq, err)
 	}
 
-	// A reader's lock on a partition prevents the drop, but does not block inserts.
+	// A reader's lock on a partition prevents the partition from being dropped, but does not block
+	// inserts.
 	f.exec(t, "UPDATE messages SET stored_at = accepted_at")
 	conn := connect(t, f.url)
 	tx, err := conn.Begin(context.Background())
@@ -158,9 +160,10 @@ func testRetention(t *testing.T, pg *sinktest.Postgres) {
 	f.dropExpired(t, now)
 }
 
-// testDroppedMessagesAreNotReportedAsMissing keeps an old partition because of a pending message, and drops
-// later partitions. The check for missing sequence numbers must start after the dropped partitions,
-// even if the retention period has been extended since.
+// In testDroppedMessagesAreNotReportedAsMissing, a pending message keeps an old partition from
+// being dropped, while later partitions are dropped. The check for missing sequence numbers must
+// start after the dropped partitions, even if the retention period was extended after they were
+// dropped.
 func testDroppedMessagesAreNotReportedAsMissing(t *testing.T, pg *sinktest.Postgres) {
 	f := newFixtureOn(t, pg, func(c *Config) { c.Node, c.Retention = 7, 10*oneDay })
 	now := time.Now()
@@ -266,8 +269,8 @@ func testExpiredClaimsAreDeleted(t *testing.T, pg *sinktest.Postgres) {
 	}
 }
 
-// TestEveryIDIsWithinBoundsOfItsDay checks that every ID lies within the ID range and the time range of
-// its day.
+// TestEveryIDIsWithinBoundsOfItsDay checks that every message ID lies within both the ID range and
+// the time range of the day that the ID belongs to.
 func TestEveryIDIsWithinBoundsOfItsDay(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		id := message.NewID(rapid.Uint64Range(0, 253402300799999).Draw(t, "ms"), uint16(rapid.IntRange(0, 4095).Draw(t, "counter")),
@@ -318,8 +321,8 @@ func (f *fixture) dropExpired(t *testing.T, now time.Time) {
 	}
 }
 
-// testContentExpiresBeforeRow checks that expired content is erased while the row is kept, but not
-// while the message is pending.
+// testContentExpiresBeforeRow checks that a message's expired content is erased while its row is
+// kept. The content of a pending message must not be erased.
 func testContentExpiresBeforeRow(t *testing.T, pg *sinktest.Postgres) {
 	f := newFixtureOn(t, pg, func(c *Config) { c.Node = 7 })
 	now := time.Now().UTC().Truncate(time.Millisecond)

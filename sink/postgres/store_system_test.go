@@ -28,7 +28,7 @@ func TestBehindPgbouncer(t *testing.T) {
 	f := newUnstartedFixture(t, pg, pg.StartPgbouncer()(pg.NewDatabase()), func(c *Config) { c.Node = 7 })
 	sinktest.StartStore(t, f.Store)
 	var wg sync.WaitGroup
-	for range 8 { // more than pgbouncer has server connections
+	for range 8 { // more than pgbouncer's number of server connections
 		webhooks := f.gen.webhooks(60)
 		wg.Go(func() {
 			for batch := range slices.Chunk(webhooks, 3) {

@@ -47,8 +47,8 @@ func TestStore(t *testing.T) {
 		{"unstorable rows are rejected", testUnstorableRowsAreRejected},
 		{"rejected account does not block others", testRejectedAccountDoesNotBlockOthers},
 		{"invalid text is sanitized", testInvalidTextIsSanitized},
-		{"locked table", testLockedTable},
-		{"partitions on demand", testPartitionsOnDemand},
+		{"locked table", testInsertIntoLockedTableTimesOut},
+		{"partitions on demand", testInsertCreatesMissingPartitions},
 		{"retention", testRetention},
 		{"content expires before row", testContentExpiresBeforeRow},
 		{"event content outlives deliveries", testEventContentOutlivesDeliveries},
@@ -147,7 +147,7 @@ func testRecreatedDatabaseIsMigrated(t *testing.T, pg *sinktest.Postgres) {
 		t.Fatal(err)
 	}
 	pg.ExecSQL("DROP DATABASE " + config.Database + " WITH (FORCE)")
-	// This statement takes real time, but the rest of the test does not depend on how long.
+	// CREATE DATABASE takes real time, but the rest of the test does not depend on its duration.
 	pg.ExecSQL("CREATE DATABASE " + config.Database + " OWNER " + config.User)
 	later := f.gen.webhooks(1)
 	eventually(t, "the store accepts messages again", func() error {
@@ -159,8 +159,8 @@ func testRecreatedDatabaseIsMigrated(t *testing.T, pg *sinktest.Postgres) {
 	}
 }
 
-// testDurableCommits checks that transactions override synchronous_commit = off, which could lose
-// commits in a crash, and leave every other value unchanged.
+// testDurableCommits checks that transactions override synchronous_commit if it is off, because a
+// crash could then lose commits. Any other value of synchronous_commit must be left unchanged.
 func testDurableCommits(t *testing.T, pg *sinktest.Postgres) {
 	url := pg.NewDatabase()
 	for setting, want := range map[string]string{"off": "local", "local": "local", "on": "on", "remote_apply": "remote_apply"} {
@@ -182,8 +182,8 @@ func testInsertWaitsForSynchronousStandby(t *testing.T, pg *sinktest.Postgres) {
 		pg.ExecSQL("ALTER SYSTEM SET synchronous_standby_names = '" + names + "'")
 		reloadConfig(pg)
 	}
-	// insert cancels the operation as soon as the commit waits for the standby. A timeout would
-	// never fire, because the virtual clock does not advance during that wait.
+	// The insert helper cancels its context as soon as the commit is waiting for the standby. A
+	// timeout would never fire, because the virtual clock does not advance during that wait.
 	insert := func(batch []message.Record) error {
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()

@@ -17,8 +17,8 @@ const checkSuppressionsSQL = `/* check_suppressions */ SELECT ordinal, suppresse
 	CROSS JOIN LATERAL (SELECT address, reason FROM suppressions
 		WHERE account = wanted.account AND address = wanted.address LIMIT 1) suppressed`
 
-// checkSuppressions marks each of n pending messages as suppressed if its recipient is on the
-// account's suppression list. recordAt returns the message with a given index.
+// checkSuppressions checks n pending messages, and marks a message as suppressed if its recipient
+// is on the account's suppression list. recordAt returns the message with a given index.
 func checkSuppressions(ctx context.Context, conn *pgx.Conn, n int, recordAt func(int) *message.Record) error {
 	var indexes []int32
 	var accounts, addresses []string
@@ -44,9 +44,9 @@ func checkSuppressions(ctx context.Context, conn *pgx.Conn, n int, recordAt func
 	return err
 }
 
-// updateSuppressionsSQL updates the suppression lists and their entry counts, in the same row order
-// in every transaction. An entry with an empty reason is removed. xmax = 0 means that the upsert
-// inserted the row rather than updated it.
+// updateSuppressionsSQL updates the suppression lists and their entry counts. Every transaction
+// updates the rows in the same order. An input entry with an empty reason removes that address from
+// the list. xmax = 0 means that the upsert inserted a new row instead of updating an existing one.
 const updateSuppressionsSQL = `/* suppress */ WITH new AS (SELECT DISTINCT ON (account, address) * FROM (
 			SELECT unnest($1::text[]) AS account, unnest($2::text[]) AS address, unnest($3::text[]) AS reason,
 				unnest($4::timestamptz[]) AS created_at) list ORDER BY account, address, reason = 'unsubscribe'),
@@ -65,10 +65,12 @@ const pendingByRecipientSQL = `/* find_pending_by_recipient */ SELECT id FROM (S
 		WHERE recipient IS NOT NULL AND lower(left(recipient, 200)) = ANY($2) OFFSET 0) found
 	WHERE account = ANY($1) AND status IN ('accepted', 'scheduled', 'queued', 'sending')`
 
-// applySuppressions writes the transaction's changes to the suppression lists, and marks the
-// pending messages to the listed addresses as suppressed. A message that is being sent or inserted
-// concurrently may still be delivered, because an insert checks the lists only once, just before it
-// writes.
+// applySuppressions writes the transaction's changes to the suppression lists. It also marks as
+// suppressed the pending messages whose recipients are being suppressed.
+//
+// A message that is being sent at this moment may still be delivered. So may a message that is
+// being inserted concurrently, because an insert checks the suppression lists only once, just
+// before it writes.
 func (tx *transaction) applySuppressions(ctx context.Context) error {
 	var accounts, addresses, reasons []string
 	var times []time.Time

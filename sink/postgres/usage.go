@@ -30,8 +30,8 @@ func usageArrays(usage map[sink.UsageKey]int64) []any {
 	return []any{accounts, days, channels, statuses, counts}
 }
 
-// rollUpUsage aggregates the rows of usage_changes into the usage table. Several nodes may run it
-// concurrently, because each skips the rows that the others have locked.
+// rollUpUsage aggregates the rows of the usage_changes table into the usage table. Several nodes
+// may run it concurrently, because each node skips the rows that other nodes have locked.
 func (db *database) rollUpUsage(ctx context.Context) (err error) {
 	const batchSize = 10000
 	for n := int64(batchSize); n == batchSize && err == nil; {

@@ -11,15 +11,16 @@ import (
 	"forebay/wal/message"
 )
 
-// seqRange clamps a range of sequence numbers to the range of bigint. It excludes 0, which status
-// callbacks and event deliveries have in place of a sequence number.
+// seqRange clamps a range of sequence numbers to the range of bigint. The result excludes 0,
+// because the rows of status callbacks and event deliveries store 0 to mean "no sequence number".
 func seqRange(from, to uint64) (int64, int64) {
 	return int64(max(1, min(from, math.MaxInt64))), int64(min(to, math.MaxInt64))
 }
 
-// countSQL counts the stored messages with an index-only scan, and reads table rows only for the
-// messages that have no final status. Those are the pending messages and the messages that await a
-// delivery report, and each kind has its own partial index.
+// countSQL returns two counts for a range of one node's sequence numbers: the stored messages, and
+// those of them that have a final status. The first count uses an index-only scan. Table rows are
+// read only for messages without a final status, which are either pending or awaiting a delivery
+// report. Each of those two kinds has its own partial index.
 const countSQL = `/* count */ SELECT stored, stored - pending FROM
 	(SELECT count(DISTINCT seq) AS stored FROM messages WHERE node = $1 AND seq > 0 AND seq BETWEEN $2 AND $3) s,
 	(SELECT count(DISTINCT seq) AS pending FROM (
@@ -35,10 +36,12 @@ const missingSequencesSQL = `/* find_missing */ SELECT generate_series(seq + 1, 
 			UNION ALL SELECT seq FROM messages WHERE node = $1 AND seq > 0 AND seq BETWEEN $2 AND $3) present) gaps
 	WHERE gap_end > seq ORDER BY missing LIMIT $4`
 
-// firstSequenceSinceSQL finds a node's first sequence number at or after the ID $2, relying on a
-// node's IDs and sequence numbers increasing together. It first checks the node's oldest and newest
-// message. Without that, if the node joined after the given time or stopped before it, a scan by ID
-// would read everything that the other nodes have stored.
+// firstSequenceSinceSQL finds the sequence number of a node's first message whose ID is $2 or
+// later. It relies on a node's IDs and sequence numbers increasing together.
+//
+// The query first checks the node's oldest and newest message. These checks handle a node that
+// joined after the time in $2 or stopped before that time. For such a node, a scan by ID would read
+// everything that the other nodes have stored.
 const firstSequenceSinceSQL = `/* first_seq_since */
 	SELECT seq FROM (SELECT seq, id FROM messages WHERE node = $1 AND seq > 0 ORDER BY seq LIMIT 1) oldest WHERE id >= $2
 	UNION ALL (SELECT seq FROM messages WHERE node = $1 AND seq > 0 AND id >= $2
@@ -49,9 +52,10 @@ const lastIssuedSQL = `/* last_seq */ (SELECT seq, id FROM messages WHERE node =
 	UNION ALL (SELECT last_seq, id_upper_bound FROM dropped_seq_ranges WHERE node = $1 ORDER BY id_upper_bound DESC, first_seq DESC LIMIT 1)
 	UNION ALL SELECT 0, '00000000-0000-0000-0000-000000000000' ORDER BY 1 DESC, 2 LIMIT 1`
 
-// LastIssued returns the highest sequence number of a node that the database has ever stored, and
-// the ID of that message. If retention has deleted the message, the ID is an upper bound. The
-// result is zero if the database has never stored a message from the node.
+// LastIssued returns the highest sequence number that the database has ever stored for the given
+// node, and the ID of the message with that sequence number. If retention has deleted that message,
+// the returned ID is only an upper bound of the real ID. The result is zero if the database has
+// never stored a message from the node.
 func (s *Store) LastIssued(ctx context.Context, node uint16) (last message.SeqPosition, err error) {
 	err = s.queryRowInTx(ctx, "last_seq", lastIssuedSQL, []any{int32(node)}, &last.Seq, &last.ID)
 	return last, err

@@ -7,19 +7,23 @@ import (
 	"time"
 )
 
-// Backoff is an exponential retry schedule with a cap and jitter. Each delay is chosen at random
-// between half of its ceiling and the full ceiling ("equal jitter" in M. Brooker, "Exponential
-// Backoff And Jitter", AWS Architecture Blog, 2015), so callers that failed together spread out. If
-// an outage lasts for d, the first retry after it comes at most 3×d after the first failure.
+// Backoff is an exponential retry schedule with a cap and jitter. Each retry has a ceiling, and its
+// delay is chosen at random between half of that ceiling and the full ceiling. Callers that failed
+// together therefore retry at different times. This is "equal jitter" in M. Brooker, "Exponential
+// Backoff And Jitter", AWS Architecture Blog, 2015.
+//
+// If an outage has duration d, the first retry after the outage comes at most 3×d after the first
+// failure.
 type Backoff struct {
-	Base time.Duration // ceiling of the first retry's delay; must be > 0
+	Base time.Duration // upper bound of the delay before the first retry; must be positive
 	Max  time.Duration // ceiling of every delay; must be ≥ Base
 }
 
-// MaxDelay returns the longest delay before the given retry, counted from 1.
+// MaxDelay returns the longest possible delay before a retry. attempt is 1 for the first retry.
 func (b Backoff) MaxDelay(attempt int) time.Duration {
 	doublings := max(attempt-1, 0)
-	if doublings >= 63 || b.Max>>doublings < b.Base { // shifting Base up could overflow
+	// Shift Max right for the comparison, because shifting Base left could overflow.
+	if doublings >= 63 || b.Max>>doublings < b.Base {
 		return b.Max
 	}
 	return b.Base << doublings

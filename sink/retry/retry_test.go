@@ -10,9 +10,10 @@ import (
 	"forebay/sink/retry"
 )
 
-// TestProperty10_RetryDelaysGrowExponentiallyWithJitterAndCap checks that the ceiling doubles from
-// Base up to Max, that each delay lies between half of the ceiling and the ceiling, and that the
-// random bits map monotonically onto that whole range.
+// TestProperty10_RetryDelaysGrowExponentiallyWithJitterAndCap checks three properties. The ceiling
+// (the upper bound of a delay) starts at Base and doubles with each retry, up to Max. Each delay
+// lies between half of the ceiling and the ceiling. The random input maps monotonically onto that
+// whole range.
 func TestProperty10_RetryDelaysGrowExponentiallyWithJitterAndCap(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		b := retry.Backoff{Base: time.Duration(rapid.Int64Range(1, math.MaxInt64).Draw(t, "base"))}
@@ -45,8 +46,8 @@ func TestProperty10_RetryDelaysGrowExponentiallyWithJitterAndCap(t *testing.T) {
 	})
 }
 
-// TestProperty10_JitterIsUniform checks that each decile of the range receives a tenth of the
-// delays, so that callers that failed together spread out.
+// TestProperty10_JitterIsUniform checks that each tenth of the range of possible delays receives a
+// tenth of the delays. Callers that failed at the same time then retry at different times.
 func TestProperty10_JitterIsUniform(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		b := retry.Backoff{Base: time.Millisecond, Max: time.Minute}
@@ -54,7 +55,7 @@ func TestProperty10_JitterIsUniform(t *testing.T) {
 		ceiling := b.MaxDelay(attempt)
 		var deciles [10]int
 		const draws = 1000
-		for i := range uint64(draws) { // evenly spaced random numbers
+		for i := range uint64(draws) { // use evenly spaced values in place of random numbers
 			d := b.Delay(attempt, i*(math.MaxUint64/draws)) - (ceiling - ceiling/2)
 			deciles[min(int(10*d/(ceiling/2+1)), 9)]++
 		}
@@ -66,9 +67,9 @@ func TestProperty10_JitterIsUniform(t *testing.T) {
 	})
 }
 
-// TestProperty10_RetriesComeSoonAfterAnOutage checks that, with the default schedule, the first
-// retry after an outage comes within three times the outage's duration, and at most four hours
-// after its end. A day-long outage uses few attempts.
+// TestProperty10_RetriesComeSoonAfterAnOutage checks the default retry schedule. The first retry
+// after an outage must come within three times the outage's duration, and at most four hours after
+// the outage ends. A day-long outage must use up only a few of a message's attempts.
 func TestProperty10_RetriesComeSoonAfterAnOutage(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		b := retry.Backoff{Base: time.Second, Max: 4 * time.Hour}

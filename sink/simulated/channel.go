@@ -23,7 +23,7 @@ import (
 // Channel is a sink.Channel that simulates attempts without any network access.
 type Channel struct{}
 
-// Send simulates one attempt, with the outcome that the recipient selects.
+// Send simulates one delivery attempt. The message's recipient address determines the outcome.
 func (Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, error) {
 	r := &d.Record
 	classification := sink.Classification{Outcome: sink.OutcomeSent}

@@ -10,8 +10,8 @@ import (
 	"forebay/wal/message"
 )
 
-// TestRecipientSelectsOutcome checks on each channel that a test message gets the outcome that its
-// recipient selects.
+// TestRecipientSelectsOutcome checks, for each channel, that the recipient address of a test
+// message determines the simulated outcome.
 func TestRecipientSelectsOutcome(t *testing.T) {
 	for _, tc := range []struct {
 		channel  message.Channel

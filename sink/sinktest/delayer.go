@@ -34,8 +34,8 @@ func (d *delayer) Pause() (resume func()) {
 	}
 }
 
-// delay blocks while the server is paused and then for the configured latency. It returns early if
-// done is closed.
+// delay waits until the server is not paused, and then sleeps for the configured latency. It
+// returns early if done is closed.
 func (d *delayer) delay(done <-chan struct{}) {
 	d.mu.Lock()
 	resumed, latency := d.resumed, d.latency

@@ -97,8 +97,9 @@ func (q *queueSuite) checkCountedOnce(t testingT, n *fakeNode, account string) {
 	}
 }
 
-// testEventsWithoutDeliveries checks that an event has no deliveries if it is canceled, rejected or
-// a duplicate, or has no subscribed endpoints. A scheduled event has only scheduled deliveries.
+// testEventsWithoutDeliveries checks that an event has no deliveries if the event is canceled,
+// rejected or a duplicate, or if no endpoint subscribes to it. It also checks that all deliveries
+// of a scheduled event are scheduled too.
 func (q *queueSuite) testEventsWithoutDeliveries(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	m := eventMessage(account, "ep_a", "ep_b")
@@ -123,7 +124,8 @@ func (q *queueSuite) testEventsWithoutDeliveries(t *testing.T) {
 			}
 		}
 	}
-	// Expect five offered deliveries: two to endpoints, and three callbacks.
+	// The store must hand five deliveries to the dispatcher through Hooks.BeginOffer: two to
+	// endpoints, and three callbacks.
 	if offered, _, _ := q.hooks.takeRecorded(); len(offered) != 5 {
 		t.Errorf("got %d offered deliveries, want 5", len(offered))
 	}

@@ -59,8 +59,8 @@ func genMessage(account string) *rapid.Generator[message.Message] {
 	})
 }
 
-// genState generates a delivery state for a message that is about to be inserted. A message already
-// has such a state if it was sent before it was moved from the WAL to the store.
+// genState generates a delivery state for a message that is about to be inserted. A message can
+// have a delivery state that early if it was sent while it was still only in the WAL.
 func genState() *rapid.Generator[message.State] {
 	return rapid.Custom(func(t *rapid.T) message.State {
 		s := message.State{
@@ -122,8 +122,8 @@ func eventMessage(account string, endpoints ...string) message.Message {
 		TTL: time.Hour, CallbackURL: "webhook:callback", ClientRef: "ref " + account}
 }
 
-// recentTime is a past time that is recent enough for a message sent then to still receive delivery
-// reports from its provider.
+// recentTime is a time in the recent past. A message that was sent at recentTime can still receive
+// delivery reports from its provider.
 var recentTime = sim.StartTime.Add(-time.Hour)
 
 // timeAt returns the time ms milliseconds after recentTime.

@@ -38,8 +38,9 @@ func (h *HookRecorder) recordFinal(r *message.Record) {
 	}
 }
 
-// Hooks returns the hooks to open the store under test with. They create a callback for each status
-// change of a message that has a callback URL, and use that URL as the callback's destination.
+// Hooks returns the sink.Hooks to pass to the store under test. If a message has a callback URL,
+// the hooks create a callback for each change of the message's status. The callback's destination
+// is that URL.
 func (h *HookRecorder) Hooks() sink.Hooks {
 	return sink.Hooks{
 		Destination: func(m *message.Message) string { return m.Channel.String() },

@@ -73,8 +73,8 @@ func (s *storeSuite) testLongFields(t *testing.T) {
 	checkEqual(t, "page", page, message.Page{Records: []message.Record{input}})
 }
 
-// testInsertKeepsState checks that a record that has progressed beyond the status accepted is
-// inserted with its whole state.
+// testInsertKeepsState inserts a record whose status has already advanced beyond "accepted", and
+// checks that the record's whole state is stored.
 func (s *storeSuite) testInsertKeepsState(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
 	rapid.Check(sim.TB(t), func(t *rapid.T) {
@@ -279,8 +279,8 @@ func (s *storeSuite) testIdempotencyKeys(t *testing.T) {
 		r.State = results[i].State
 		checkEqual(t, "record", s.get(t, r.Account, r.ID), r)
 	}
-	// Reinserting either message changes nothing. A third message with the key is a duplicate of
-	// the first, not of the second.
+	// Reinserting the first message or its duplicate changes nothing. A third message with the same
+	// key is a duplicate of the first message, not of the second.
 	third := n1.accept(keyedMessage(account, "key"))
 	repeats := s.insert(t, duplicate, first, third)
 	checkEqual(t, "reinsert of the duplicate",
@@ -306,8 +306,9 @@ func (s *storeSuite) testIdempotencyKeys(t *testing.T) {
 		s.get(t, account, mismatched.ID).State, state)
 }
 
-// testIdempotencyKeysInOneBatch checks that, within a batch, the first record in batch order owns
-// the key, even if another was accepted earlier.
+// testIdempotencyKeysInOneBatch checks a batch in which several records have the same idempotency
+// key. The record that comes first in the batch owns the key, even if another record has an earlier
+// acceptance time.
 func (s *storeSuite) testIdempotencyKeysInOneBatch(t *testing.T) {
 	n1, n2 := s.newNode(), s.newNode()
 	account := s.newAccount()
@@ -373,10 +374,11 @@ func (s *storeSuite) testIdempotencyKeyRace(t *testing.T) {
 	}
 }
 
-// testIdempotencyKeyExpiry checks that two messages with the same key are duplicates only if they
-// were accepted less than the idempotency TTL apart. The timestamps in the message IDs decide this,
-// not the store's clock. A backlog that drains late therefore gets the same results, and an old
-// message that is inserted late does not take the key from a much newer one.
+// testIdempotencyKeyExpiry checks that two messages with the same key are duplicates only if the
+// time between their acceptances is less than the idempotency TTL. The acceptance times come from
+// the message IDs, not from the store's clock. The result therefore does not depend on when a
+// backlog is drained. In particular, an old message that is inserted late does not take the key
+// from a much newer message.
 func (s *storeSuite) testIdempotencyKeyExpiry(t *testing.T) {
 	if s.idempotencyTTL == 0 {
 		return // WithIdempotencyTTL was not used

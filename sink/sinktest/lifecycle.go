@@ -18,8 +18,8 @@ import (
 )
 
 // updateStates writes the state of each record in batch to the store, without first reading the
-// message's current state. It returns the resulting states, with a zero State for a message that is
-// not in the store.
+// message's current state. It returns the resulting state of each message. A message that is not in
+// the store gets a zero State.
 func (s *storeSuite) updateStates(t testingT, batch ...message.Record) []message.State {
 	t.Helper()
 	changes := make([]sink.Change, len(batch))
@@ -42,8 +42,9 @@ func (s *storeSuite) updateStates(t testingT, batch ...message.Record) []message
 	return states
 }
 
-// testUpdate checks that RecordChanges merges states and leaves the message's content untouched. A
-// change to an unknown message, a repeated change and an outdated state do not overwrite anything.
+// testUpdate checks that RecordChanges merges the new state into the stored state and leaves the
+// message's content untouched. Three kinds of change must overwrite nothing: a change to an unknown
+// message, a repeated change, and a change with an outdated state.
 func (s *storeSuite) testUpdate(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
 	a, b, unknown := n.accept(whatsAppMessage(account)), n.accept(whatsAppMessage(account)), n.accept(whatsAppMessage(account))
@@ -83,8 +84,9 @@ func (s *storeSuite) testUpdate(t *testing.T) {
 	checkEqual(t, "counts", counts, sink.MessageCounts{Stored: 2, Final: 1})
 }
 
-// testErase checks that erasing a message leaves only a tombstone with its sequence number,
-// whichever fields it had. Other messages, usage and verification counts are unaffected.
+// testErase checks that erasing a message leaves only a tombstone with the message's sequence
+// number, no matter which fields the message had. Other messages, usage counts and verification
+// counts must not change.
 func (s *storeSuite) testErase(t *testing.T) {
 	n, account, other := s.newNode(), s.newAccount(), s.newAccount()
 	var records []message.Record
@@ -151,8 +153,8 @@ func (s *storeSuite) testErase(t *testing.T) {
 	}
 }
 
-// testUsage checks that messages are counted by the UTC day on which they were accepted, their
-// channel and their current status.
+// testUsage checks that message counts are grouped by three things: the UTC day of acceptance, the
+// channel and the current status.
 func (s *storeSuite) testUsage(t *testing.T) {
 	n, account, other := s.newNode(), s.newAccount(), s.newAccount()
 	midnight := time.Now().UTC().Truncate(24 * time.Hour)
@@ -328,8 +330,9 @@ func (m *lifecycleModel) mergeState(r message.Record) message.State {
 	return known.State
 }
 
-// applyReport merges a report into its message, or saves the report for later if no message
-// matches. It returns the message if its state changed.
+// applyReport merges a delivery report into the message that the report refers to. If no message
+// matches, the report is saved for later. The result contains the message if the message's state
+// changed.
 func (m *lifecycleModel) applyReport(report message.Report) (changed []message.Record) {
 	r := m.find(func(r *message.Record) bool { return r.Channel == report.Channel && r.ID == report.ID })
 	if r == nil && report.ProviderID != "" {
@@ -346,7 +349,8 @@ func (m *lifecycleModel) applyReport(report message.Report) (changed []message.R
 	return changed
 }
 
-// applyEarlyReports merges the reports that arrived before r's provider ID was recorded.
+// applyEarlyReports merges into r the delivery reports that arrived before r's provider ID was
+// recorded.
 func (m *lifecycleModel) applyEarlyReports(r *message.Record) {
 	providerID := r.ProviderID
 	if providerID == "" {

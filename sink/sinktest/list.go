@@ -13,8 +13,8 @@ import (
 	"forebay/wal/message"
 )
 
-// testGet checks that a message is visible to its own account and to operators (an empty account),
-// but not to other accounts.
+// testGet checks that a message is visible to its own account and to operators, but not to other
+// accounts. An operator's lookup passes "" as the account.
 func (s *storeSuite) testGet(t *testing.T) {
 	n, account, other := s.newNode(), s.newAccount(), s.newAccount()
 	r, unknown := n.accept(archiveMessage(account)), n.accept(archiveMessage(account))
@@ -192,8 +192,8 @@ func (s *storeSuite) testListSparseMatches(t *testing.T) {
 	checkEqual(t, "page", listFullPage(t, s.store, q), message.Page{})
 }
 
-// testListDueScheduled checks that a scheduled message is listed as scheduled until its time, and
-// as queued from then on.
+// testListDueScheduled checks that a scheduled message is listed with the status scheduled until
+// the message is due, and with the status queued from then on.
 func (s *storeSuite) testListDueScheduled(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
 	due := time.UnixMilli(int64(n.clockMillis)).UTC().Add(time.Hour)
@@ -212,7 +212,7 @@ func (s *storeSuite) testListDueScheduled(t *testing.T) {
 	for i, res := range s.insert(t, records...) {
 		records[i].State = res.State
 	}
-	seen := map[int]bool{} // the set of result sizes seen when listing queued messages
+	seen := map[int]bool{} // the distinct counts of queued messages that the queries returned
 	for _, at := range []time.Time{{}, due.Add(-time.Hour), due.Add(-time.Millisecond), due, due.Add(time.Hour)} {
 		for _, q := range []message.Query{{Status: message.Queued}, {Status: message.Scheduled}, {Status: message.Queued, ClientRef: "ref"}, {}} {
 			q.Account, q.At, q.Limit = account, at, 1000
@@ -231,8 +231,8 @@ func (s *storeSuite) testListDueScheduled(t *testing.T) {
 	}
 }
 
-// testListAllAccounts checks that a query without an account, as an operator makes it, covers all
-// accounts.
+// testListAllAccounts checks that a query that names no account returns the messages of all
+// accounts. Operators make such queries.
 func (s *storeSuite) testListAllAccounts(t *testing.T) {
 	n, a, b := s.newNode(), s.newAccount(), s.newAccount()
 	var records []message.Record

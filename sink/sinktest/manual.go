@@ -10,7 +10,8 @@ import (
 	"forebay/sink"
 )
 
-// manualPath is the path of the manual's delivery page, relative to a channel's package.
+// manualPath is the path of the manual's page on delivery. The path is relative to the directory of
+// a channel package, such as sink/email.
 const manualPath = "../../packaging/doc/delivery.md"
 
 // manualTableRow formats a response rule as a Markdown table row for the manual.

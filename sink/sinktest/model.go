@@ -45,8 +45,8 @@ type storeModel struct {
 	keyOwners map[string]message.ID // account and idempotency key → the message that owns the key
 }
 
-// insertBatch inserts a mix of new records, some with shared idempotency keys, and previously
-// accepted records.
+// insertBatch inserts a batch that mixes new records with previously accepted records. Some of the
+// new records share an idempotency key.
 func (m *storeModel) insertBatch(t *rapid.T) {
 	var batch []message.Record
 	for range rapid.IntRange(1, 8).Draw(t, "size") {
@@ -139,7 +139,8 @@ func (m *storeModel) checkList(t *rapid.T) {
 	checkEqual(t, fmt.Sprintf("page of %+v", q), listFullPage(t, m.store, q), expectedPage(m.records, q))
 }
 
-// drawSeqRange draws a node and a range of sequence numbers that may extend past its last one.
+// drawSeqRange draws a node and a range of sequence numbers. The range may extend past the last
+// sequence number that the node has issued.
 func (m *storeModel) drawSeqRange(t *rapid.T) (n *fakeNode, from, to uint64) {
 	n = rapid.SampledFrom(m.nodes).Draw(t, "node")
 	from = rapid.Uint64Range(1, n.seq+1).Draw(t, "from")

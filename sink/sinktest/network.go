@@ -16,5 +16,6 @@ func Network(tb testing.TB) sink.Network {
 	return nil
 }
 
-// Resolver returns a resolver for a channel under test. The channel then connects through [Network].
+// Resolver returns a resolver for a channel under test. The channel then connects through
+// [Network].
 func Resolver(tb testing.TB) *sink.Resolver { return &sink.Resolver{Network: Network(tb)} }

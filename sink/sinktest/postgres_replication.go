@@ -64,13 +64,14 @@ func (p *Postgres) Promote() {
 	p.ExecSQL("SELECT pg_promote()")
 }
 
-// MultiHostURL returns a connection string that connects to whichever of p and standby is the
-// primary.
+// MultiHostURL returns a connection string that lists both servers, p and standby. A client
+// connects to the one that is currently the primary.
 func (p *Postgres) MultiHostURL(standby *Postgres) string {
 	return fmt.Sprintf("postgres://%s@/%s?host=%s,%s&port=%d,%d&target_session_attrs=read-write", pgRole, pgDatabase, p.dir, standby.dir, p.port, standby.port)
 }
 
-// DetachStandby stops replication to standby. From then on, p commits without waiting for it.
+// DetachStandby stops replication to standby. From then on, p commits without waiting for the
+// standby.
 func (p *Postgres) DetachStandby(standby *Postgres) {
 	p.tb.Helper()
 	p.ExecSQL("ALTER SYSTEM RESET synchronous_standby_names")

@@ -75,7 +75,7 @@ func newVirtualClock(p *Postgres) *virtualClock {
 	return &virtualClock{file: file}
 }
 
-// installSQL returns the statements that make the current database use the clock.
+// installSQL returns the SQL statements that make the current database use the virtual clock c.
 func (c *virtualClock) installSQL() string {
 	sql := `DO $$ BEGIN
 		EXECUTE format('ALTER DATABASE %I SET search_path = public, virtual, pg_catalog', current_database());
@@ -100,17 +100,19 @@ func (c *virtualClock) update() error {
 	return err
 }
 
-// backendConn is the real PostgreSQL connection behind a simulated one. It updates the virtual
-// clock before each request, and lets virtual time advance while its backend waits for another
-// client's lock. Otherwise a client that holds a lock across a virtual sleep would never wake up.
+// backendConn is the real PostgreSQL connection behind a simulated connection. It updates the
+// virtual clock before each request. It also lets virtual time advance while its PostgreSQL backend
+// process waits for a lock that another client holds. Otherwise, if that other client were sleeping
+// in virtual time, it would never wake up and release the lock.
 type backendConn struct {
 	*net.UnixConn
 	clock   *virtualClock
 	monitor *lockWaitMonitor
 
-	startupBuf     []byte // unparsed bytes received while pid is still unknown
-	pid            uint32 // of the backend; 0 until the server has sent it
-	waitingForLock bool   // the backend was waiting for a lock at the last Read
+	startupBuf []byte // unparsed bytes received while pid is still unknown
+	// Pid is the process ID of the PostgreSQL backend. It is 0 until the server has sent the ID.
+	pid            uint32
+	waitingForLock bool // the backend was waiting for a lock at the last Read
 
 	copyState atomic.Int32
 }
@@ -123,8 +125,8 @@ const (
 )
 
 // ObserveWrite implements sim.Filler. It tracks the progress of COPY FROM in the client's writes,
-// so that Fill can unblock pgx. During COPY FROM, pgx holds a mutex while it reads in a background
-// goroutine, and it waits for that mutex after sending the data.
+// so that Fill can unblock pgx. During COPY FROM, a background goroutine of pgx holds a mutex while
+// it reads. After sending the data, the goroutine that runs the COPY waits for that mutex.
 func (c *backendConn) ObserveWrite(p []byte) {
 	const headerSize = 5
 	if len(p) < headerSize {
@@ -136,7 +138,7 @@ func (c *backendConn) ObserveWrite(p []byte) {
 		c.copyState.Store(copySending)
 	case messageType == 'c' || messageType == 'f': // CopyDone, CopyFail
 		c.copyState.Store(copySent)
-	case messageType != 'd': // not CopyData
+	case messageType != 'd': // any message other than CopyData ends the COPY
 		c.copyState.Store(copyIdle)
 	}
 }
@@ -158,9 +160,9 @@ func (c *backendConn) Write(p []byte) (int, error) {
 }
 
 func (c *backendConn) Read(p []byte) (int, error) {
-	// pollTimeout is how long to wait, in real time, for data from the backend before checking
-	// whether it is blocked on a lock. It affects only the number of checks, not what the client
-	// sees.
+	// pollTimeout is how long to wait, in real time, for data from the PostgreSQL backend before
+	// checking whether the backend is blocked on a lock. The value affects only the number of
+	// checks, not what the client sees.
 	const pollTimeout = 20 * time.Millisecond
 	timeout := pollTimeout
 	if c.waitingForLock {
@@ -215,7 +217,8 @@ func (c *backendConn) findPID(received []byte) {
 	}
 }
 
-// lockWaitMonitor queries a server to find out which backends are blocked on locks.
+// lockWaitMonitor queries a PostgreSQL server to find out which of its backends are blocked on
+// locks.
 type lockWaitMonitor struct {
 	url string
 

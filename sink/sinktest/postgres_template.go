@@ -42,8 +42,9 @@ func (p *Postgres) ensureTemplate() (string, error) {
 	return path, p.makeTemplate(path)
 }
 
-// makeTemplate builds the template in a scratch directory and renames it to path. The template is
-// therefore either complete or absent, and if two test binaries race, one of them wins.
+// makeTemplate builds the template in a scratch directory and then renames that directory to path.
+// The template is therefore either complete or absent. If two test binaries build it concurrently,
+// only one of their templates is kept.
 func (p *Postgres) makeTemplate(path string) error {
 	workDir, err := os.MkdirTemp("", "pginit")
 	if err != nil {

@@ -25,11 +25,11 @@ type queueSuite struct {
 	poison func(*message.State)
 }
 
-// RunQueueSuite runs the conformance suite for sink.Queue. open must return a new, empty store that
-// uses the given hooks and has not been started. poison, if not nil, must modify a state so that it
-// contains provider-supplied text that the store rejects.
+// RunQueueSuite runs the conformance suite for sink.Queue. The function open must return a new,
+// empty store that uses the given hooks and has not been started. The function poison may be nil.
+// Otherwise it must put text into a state, as a provider might, that the store will reject.
 //
-// The suite runs in a simulation, whose t is passed to open.
+// The suite runs in a simulation, and passes the simulation's *testing.T to open.
 func RunQueueSuite(
 	t *testing.T, open func(*testing.T, sink.Hooks) QueueStore, poison func(*message.State),
 ) {
@@ -52,9 +52,9 @@ func RunQueueSuite(
 			{"record outcomes", q.testRecordOutcomes},
 			{"change destination", q.testChangeDestination},
 			{"recording is idempotent", q.testRecordIsIdempotent},
-			{"outcome with poison text", q.testRecordWithPoisonText},
+			{"outcome with poison text", q.testOutcomeWithPoisonText},
 			{"report completes delivery", q.testReportCompletesDelivery},
-			{"report before outcome", q.testReportBeforeRecord},
+			{"report before outcome", q.testReportArrivesBeforeOutcome},
 			{"report requeues message", q.testReportRequeuesMessage},
 			{"callbacks", q.testCallbacks},
 			{"callbacks have no sequence number", q.testCallbacksHaveNoSequenceNumber},
@@ -69,8 +69,8 @@ func RunQueueSuite(
 	})
 }
 
-// enqueue inserts count copies of m for the destination, and returns the deliveries that the store
-// offered through its hooks.
+// enqueue inserts count copies of m for the destination. It returns the deliveries that the store
+// passed to the node through Hooks.BeginOffer.
 func (q *queueSuite) enqueue(
 	t testingT, n *fakeNode, m message.Message, destination string, count int,
 ) []*sink.Delivery {
@@ -148,7 +148,8 @@ func (q *queueSuite) recordChanges(t testingT, changes ...sink.Change) {
 	}
 }
 
-// checkFind checks whether FindDelivery finds the delivery, and returns the delivery or nil.
+// checkFind fails the test unless FindDelivery finds the delivery exactly when wantFound is true.
+// It returns the delivery, or nil if none was found.
 func (q *queueSuite) checkFind(t testingT, id message.ID, wantFound bool) *sink.Delivery {
 	t.Helper()
 	d, node, err := q.queue.FindDelivery(context.Background(), id)
@@ -189,7 +190,7 @@ func (q *queueSuite) testInsertCreatesDeliveries(t *testing.T) {
 			}
 		}
 	}
-	// Reinserting a message changes nothing, even after it has been sent.
+	// Inserting a message again changes nothing, even if the message has been sent in the meantime.
 	q.recordChanges(t, sink.Change{Delivery: offered[0], State: withAttempt(offered[0].Record.State, message.Delivered, "sent")})
 	repeat := offered[0].Record
 	repeat.State = message.State{Status: message.Accepted}
@@ -248,8 +249,8 @@ func (q *queueSuite) testSchedule(t *testing.T) {
 	if len(due) != 1 || due[0] != 300*time.Millisecond {
 		t.Errorf("due in %v, want 300 ms", due)
 	}
-	// The offered deliveries must include the message that is already due, but not the scheduled
-	// one. The other offered delivery is a callback.
+	// The store must have passed two deliveries to Hooks.BeginOffer: the message that is already
+	// due, and a callback. It must not have passed the scheduled message.
 	if ids := deliveryIDs(offered); !slices.Contains(ids, late.ID) || slices.Contains(ids, r.ID) || len(ids) != 2 {
 		t.Errorf("offered %v", ids)
 	}

@@ -14,8 +14,9 @@ import (
 	"forebay/wal/message"
 )
 
-// testScanFlows checks that ScanFlows pages through the flows ordered by account and destination,
-// whatever characters those contain, and that ReadFlows resumes from a cursor within a flow.
+// testScanFlows checks that ScanFlows pages through the flows in order of account and destination,
+// no matter which characters these names contain. It also checks that ReadFlows resumes from a
+// cursor within a flow.
 func (q *queueSuite) testScanFlows(t *testing.T) {
 	n := q.newNode()
 	var want []message.ID

@@ -126,8 +126,8 @@ func (q *queueSuite) testRecordOutcomes(t *testing.T) {
 	}
 }
 
-// testChangeDestination checks that a change can move a delivery to another destination, and that a
-// later change without a destination leaves it there.
+// testChangeDestination checks that a change can move a delivery to a new destination. A later
+// change that names no destination must keep the new destination.
 func (q *queueSuite) testChangeDestination(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	for _, d := range q.enqueue(t, n, webhookMessage(account, "a"), "first/a", 2) {
@@ -136,7 +136,8 @@ func (q *queueSuite) testChangeDestination(t *testing.T) {
 		q.recordChanges(t, sink.Change{Delivery: &moved, State: d.Record.State})
 		checkEqual(t, "ready at the old destination", slices.Contains(q.readyIDs(t, account, "first/a"), d.Record.ID), false)
 		checkEqual(t, "ready at the new destination", slices.Contains(q.readyIDs(t, account, "second/a"), d.Record.ID), true)
-		noDestination := *d // as from a caller that has only the message, not its delivery
+		// A caller that has only the message does not know the delivery's destination.
+		noDestination := *d
 		noDestination.Record.Destination = ""
 		q.recordChanges(t, sink.Change{Delivery: &noDestination, State: withAttempt(d.Record.State, message.Queued, "temporary_failure")})
 		found, _, err := q.queue.FindDelivery(context.Background(), d.Record.ID)
@@ -177,9 +178,10 @@ func (q *queueSuite) testRecordIsIdempotent(t *testing.T) {
 	q.checkFind(t, d.Record.ID, false)
 }
 
-// testRecordWithPoisonText checks a batch in which one outcome contains provider text that the
-// store rejects. All outcomes must still be recorded; the affected outcome only loses its text.
-func (q *queueSuite) testRecordWithPoisonText(t *testing.T) {
+// testOutcomeWithPoisonText records a batch of outcomes, one of which contains provider text that
+// the store rejects. All outcomes must still be recorded. The affected outcome is recorded without
+// that text.
+func (q *queueSuite) testOutcomeWithPoisonText(t *testing.T) {
 	if q.poison == nil {
 		return // this store accepts any text
 	}
@@ -223,9 +225,9 @@ func (q *queueSuite) testReportCompletesDelivery(t *testing.T) {
 	}
 }
 
-// testReportBeforeRecord checks that the store saves a report with an unknown provider ID, and
-// applies the report once an outcome with that ID is recorded.
-func (q *queueSuite) testReportBeforeRecord(t *testing.T) {
+// testReportArrivesBeforeOutcome checks that the store saves a report with an unknown provider ID,
+// and applies the report once an outcome with that ID is recorded.
+func (q *queueSuite) testReportArrivesBeforeOutcome(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	m := webhookMessage(account, "a")
 	m.Channel = message.ChannelWhatsApp
@@ -240,8 +242,9 @@ func (q *queueSuite) testReportBeforeRecord(t *testing.T) {
 }
 
 // testReportRequeuesMessage checks that a message is queued again when the provider reports a
-// retryable failure, whether the report arrives before or after the outcome "sent" is recorded. A
-// duplicate of that report does not requeue it a second time, and a later delivery report is final.
+// retryable failure. The failure report may arrive before or after the outcome "sent" is recorded.
+// A duplicate failure report must not queue the message again, and a later report of successful
+// delivery is final.
 func (q *queueSuite) testReportRequeuesMessage(t *testing.T) {
 	for _, early := range []bool{false, true} {
 		n, account := q.newNode(), q.newAccount()
@@ -280,8 +283,9 @@ func (q *queueSuite) testReportRequeuesMessage(t *testing.T) {
 	}
 }
 
-// testCallbacks checks that every status change after accepted creates a callback, whichever store
-// method makes the change, and that callbacks do not have callbacks of their own.
+// testCallbacks checks that every status change after the initial status "accepted" creates a
+// callback, whichever store method makes the change. It also checks that callbacks do not have
+// callbacks of their own.
 func (q *queueSuite) testCallbacks(t *testing.T) {
 	n, account := q.newNode(), q.newAccount()
 	m := webhookMessage(account, "a")
@@ -302,7 +306,8 @@ func (q *queueSuite) testCallbacks(t *testing.T) {
 	q.applyReports(t, message.Report{Channel: message.ChannelWhatsApp, ID: d.Record.ID, Status: message.Delivered, At: timeAt(9)})
 	checkEqual(t, "callbacks", q.callbackStatuses(t, account, d.Record.ID), []string{"delivered", "queued", "sent"})
 
-	// A message that never gets a provider report has one more callback when it becomes final.
+	// If the provider never reports on a sent message, FinalizeUnreported makes the message final.
+	// This creates one more callback.
 	other := q.enqueue(t, n, m, "whatsapp", 1)
 	d = other[0]
 	if d.Record.IsCallback {

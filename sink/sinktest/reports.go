@@ -12,8 +12,8 @@ import (
 	"forebay/wal/message"
 )
 
-// This file tests provider reports, which update a message's status after it was sent, and messages
-// that never get one.
+// This file tests provider reports, which update a message's status after the message was sent. It
+// also tests messages for which no report ever arrives.
 
 // applyReports calls ApplyReports and fails the test on an error.
 func (s *storeSuite) applyReports(t testingT, reports ...message.Report) {
@@ -23,8 +23,8 @@ func (s *storeSuite) applyReports(t testingT, reports ...message.Report) {
 	}
 }
 
-// testReports checks that reports are matched by provider ID or message ID, only within their
-// channel, and can arrive in any order.
+// testReports checks that a delivery report is matched to a message by provider ID or message ID,
+// and only to a message of the same channel. Reports can arrive in any order.
 func (s *storeSuite) testReports(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
 	var batch []message.Record
@@ -79,8 +79,8 @@ func (s *storeSuite) testReports(t *testing.T) {
 	s.checkFinalHookCalls(t, 0, batch[2])
 }
 
-// testEarlyReports checks that reports that arrive before a message's provider ID is recorded are
-// merged once it is.
+// testEarlyReports covers reports that arrive before a message's provider ID is recorded. Such
+// reports must be merged into the message's state when the provider ID is recorded.
 func (s *storeSuite) testEarlyReports(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
 	first, second, third := n.accept(whatsAppMessage(account)), n.accept(whatsAppMessage(account)), n.accept(whatsAppMessage(account))
@@ -101,7 +101,8 @@ func (s *storeSuite) testEarlyReports(t *testing.T) {
 	if got[1].Status != message.Delivered {
 		t.Errorf("second message: got %v, want delivered", got[1].Status)
 	}
-	// The early reports are consumed, and do not affect a later message with the same provider ID.
+	// A report that arrived early is applied only once, so it does not affect a later message with
+	// the same provider ID.
 	third.State = sentState(secondID)
 	if got := s.updateStates(t, third)[0]; got.Status != message.Sent {
 		t.Errorf("later message with the same provider ID: got %v, want sent", got.Status)
@@ -110,9 +111,9 @@ func (s *storeSuite) testEarlyReports(t *testing.T) {
 	s.checkFinalHookCalls(t, 0, third)
 }
 
-// testReportsRace checks that a report and the outcome "sent" both take effect if they are recorded
-// concurrently, whichever commits first.
-func (s *storeSuite) testReportsRace(t *testing.T) {
+// testReportRacesWithOutcome checks that a report and the outcome "sent" both take effect if they
+// are recorded concurrently, whichever commits first.
+func (s *storeSuite) testReportRacesWithOutcome(t *testing.T) {
 	n, account := s.newNode(), s.newAccount()
 	const messages = 24
 	var batch []message.Record

@@ -40,7 +40,7 @@ const (
 	FaultHangAfterData Fault = "hang after data" // accepts the email and never replies
 	// Accepts the email, replies, and closes immediately.
 	FaultDropAfterReply Fault = "drop after reply"
-	// never replies to EHLO or HELO
+	// FaultHangAtHelo makes the server never reply to EHLO or HELO.
 	FaultHangAtHelo Fault = "hang at helo"
 )
 
@@ -154,8 +154,8 @@ func (s *SMTPServer) RecentEmails() []Email {
 	return append([]Email(nil), s.recentEmails...)
 }
 
-// smtpListener picks a fault from ConnRules for each new connection, and injects greeting faults
-// itself.
+// smtpListener picks a fault from ConnRules for each new connection. If the fault affects the SMTP
+// greeting, the listener injects the fault itself.
 type smtpListener struct {
 	net.Listener
 	server    *SMTPServer
@@ -181,7 +181,8 @@ func (l *smtpListener) Accept() (net.Conn, error) {
 	}
 }
 
-// smtpConn carries a connection's fault from the listener to the SMTP session.
+// smtpConn is a connection together with the fault to inject into it. The listener chooses the
+// fault, and the SMTP session applies it.
 type smtpConn struct {
 	net.Conn
 	fault Fault
@@ -213,7 +214,7 @@ type smtpSession struct {
 	server        *SMTPServer
 	conn          *smtp.Conn
 	opts          SMTPOptions
-	connFault     Fault // from ConnRules
+	connFault     Fault // the fault that ConnRules selected for this connection
 	authenticated bool
 	emailCount    int
 

@@ -39,8 +39,8 @@ type Option func(*storeSuite)
 // configured with, and must be at most 10 minutes.
 func WithIdempotencyTTL(d time.Duration) Option { return func(s *storeSuite) { s.idempotencyTTL = d } }
 
-// WithPoison enables the test of quarantining. poison must modify a record so that the store
-// rejects it because of its contents.
+// WithPoison enables the test that checks quarantining. The function poison must modify a record so
+// that the store rejects the record because of its contents.
 func WithPoison(poison func(*message.Record)) Option {
 	return func(s *storeSuite) { s.poison = poison }
 }
@@ -62,7 +62,7 @@ func (s *storeSuite) checkFinalHookCalls(t testingT, want int, records ...messag
 // uses the given hooks and has not been started; the suite runs and closes it. All cases share one
 // store, so each case also sees unrelated data, as in production.
 //
-// The suite runs in a simulation, whose t is passed to open.
+// The suite runs in a simulation (sim.Run), and open receives the simulation's *testing.T.
 func RunStoreSuite(t *testing.T, open func(*testing.T, sink.Hooks) QueueStore, opts ...Option) {
 	sim.Run(t, func(t *testing.T) {
 		hooks := &HookRecorder{}
@@ -93,7 +93,7 @@ func RunStoreSuite(t *testing.T, open func(*testing.T, sink.Hooks) QueueStore, o
 			{"update", s.testUpdate},
 			{"reports", s.testReports},
 			{"early reports", s.testEarlyReports},
-			{"report races with outcome", s.testReportsRace},
+			{"report races with outcome", s.testReportRacesWithOutcome},
 			{"unreported messages become final", s.testUnreportedBecomeFinal},
 			{"find by provider ID", s.testFindByProviderID},
 			{"usage", s.testUsage},
@@ -101,7 +101,7 @@ func RunStoreSuite(t *testing.T, open func(*testing.T, sink.Hooks) QueueStore, o
 			{"count", s.testCount},
 			{"missing sequence numbers", s.testMissingSequenceNumbers},
 			{"erase", s.testErase},
-			{"first sequence number since", s.testFirstSince},
+			{"first sequence number since", s.testFirstSequenceSince},
 			{"concurrent inserts", s.testConcurrentInserts},
 			{"canceled context", s.testCanceledContext},
 			{"health", s.testHealth},
@@ -180,10 +180,10 @@ type testingT interface {
 	Fatalf(format string, args ...any)
 }
 
-// newAccount returns an account name that no other case uses.
+// newAccount returns an account name that no other test case uses.
 func (s *storeSuite) newAccount() string { return fmt.Sprintf("account-%d", s.accountCount.Add(1)) }
 
-// newNode returns a fakeNode with an ID that no other case uses.
+// newNode returns a fakeNode with an ID that no other test case uses.
 func (s *storeSuite) newNode() *fakeNode {
 	return &fakeNode{id: uint16(s.nodeCount.Add(1)), clockMillis: uint64(time.Now().Add(-30 * time.Minute).UnixMilli())}
 }
@@ -246,8 +246,8 @@ func checkEqual(t testingT, label string, got, want any) {
 }
 
 // checkStored checks the result of inserting a new record or a duplicate. A new record with the
-// status accepted must become stored or queued, and one that has progressed further must keep its
-// state.
+// status "accepted" must become "stored" or "queued". A new record with a later status must keep
+// its state.
 func checkStored(
 	t testingT, input message.Record, got sink.InsertResult, outcome sink.InsertOutcome, duplicateOf message.ID,
 ) {
@@ -271,8 +271,8 @@ func checkStored(
 
 func checkStoredAt(t testingT, at time.Time) {
 	t.Helper()
-	// The timestamp must be almost current, because virtual time advances during a store call only
-	// while the call waits for a lock.
+	// The timestamp must be close to the current time, because virtual time advances during a store
+	// call only while the call waits for a lock.
 	if age := time.Since(at); age < 0 || age > time.Second {
 		t.Errorf("StoredAt is %v, which is %v ago; want the current time", at, age)
 	}

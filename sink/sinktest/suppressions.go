@@ -79,8 +79,8 @@ func (s *storeSuite) testSuppressions(t *testing.T) {
 	checkEqual(t, "suppression list", reasons(), []string{"ann@example.org manual"})
 
 	// A rejected recipient and a hard bounce add the address to the suppression list, but a full
-	// mailbox does not. rejectedEarlier already has its rejection when it is inserted, as happens
-	// if a message is sent while the store is down.
+	// mailbox does not. The message rejectedEarlier is inserted with a rejection already in its
+	// state, as happens if a message is sent while the store is down.
 	rejected, bounced, mailboxFull := email(account, "c@example.org", message.Normal), email(account, "d@example.org", message.Normal), email(account, "e@example.org", message.Normal)
 	toBouncedAddress, rejectedEarlier := email(account, "d@example.org", message.Normal), email(account, "bob@example.org", message.Normal)
 	rejectedEarlier.State = message.State{Status: message.Failed, FailedAt: timeAt(20), Error: &message.Failure{Code: "invalid_recipient", Category: "recipient"}}

@@ -10,8 +10,8 @@ import (
 	"forebay/wal/message"
 )
 
-// testCount checks that CountInRange counts the stored and the final messages in a range of one
-// node's sequence numbers.
+// testCount checks that CountInRange returns two counts for a range of one node's sequence numbers:
+// the messages that are stored, and those that have a final status.
 func (s *storeSuite) testCount(t *testing.T) {
 	n, emptyNode := s.newNode(), s.newNode()
 	account := s.newAccount()
@@ -19,7 +19,8 @@ func (s *storeSuite) testCount(t *testing.T) {
 	for i := range 100 {
 		m := archiveMessage(account)
 		if i%4 == 0 {
-			m.Channel = message.ChannelEmail // will be queued, which is not final
+			// An email gets the status queued, which is not a final status.
+			m.Channel = message.ChannelEmail
 		}
 		if r := n.accept(m); i%10 != 9 {
 			batch = append(batch, r)
@@ -86,9 +87,10 @@ func (s *storeSuite) testMissingSequenceNumbers(t *testing.T) {
 	}
 }
 
-// testFirstSince checks that FirstSequenceSince returns a node's first stored sequence number at or
-// after a given time, ignoring other nodes' messages.
-func (s *storeSuite) testFirstSince(t *testing.T) {
+// testFirstSequenceSince checks that FirstSequenceSince returns the sequence number of a node's
+// first stored message that was accepted at or after a given time. Other nodes' messages must not
+// affect the result.
+func (s *storeSuite) testFirstSequenceSince(t *testing.T) {
 	store := s.store
 	n, other, emptyNode := s.newNode(), s.newNode(), s.newNode()
 	account := s.newAccount()

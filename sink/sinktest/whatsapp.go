@@ -38,11 +38,12 @@ const (
 	FaultNoID Fault = "no ID"
 	// Posts the status updates before responding.
 	FaultUpdatesBeforeResponse Fault = "updates before response"
-	// Posts the status updates and closes without responding.
+	// Posts the status updates, then closes the connection without responding.
 	FaultUpdatesThenDrop Fault = "updates then drop"
 	// Accepts the message and never posts a status update.
 	FaultNoUpdates Fault = "no updates"
-	// Holds the message for quality assessment, then fails it.
+	// FaultHeldForAssessment makes the server accept the message, hold it for quality assessment,
+	// and then report it as failed.
 	FaultHeldForAssessment Fault = "held for assessment"
 )
 
@@ -57,13 +58,13 @@ func GraphErrorWithRetryAfter(status, code, seconds int) Fault {
 	return Fault(fmt.Sprintf("graph %d %d 0 %d", status, code, seconds))
 }
 
-// GraphAsyncFailure returns a fault that accepts the message and later posts a failed status update
-// with the given error code.
+// GraphAsyncFailure returns a fault that makes the server accept the message and later post a
+// "failed" status update with the given error code.
 func GraphAsyncFailure(code int) Fault { return Fault(fmt.Sprintf("async %d", code)) }
 
 // WhatsAppServer is a fake of the WhatsApp Cloud API. It validates requests strictly, enforces
-// Meta's rate limits, and posts signed status updates, which it shuffles, duplicates and partly
-// omits.
+// Meta's rate limits, and posts signed status updates. It shuffles the updates, duplicates some and
+// omits others.
 type WhatsAppServer struct {
 	DeliveryLog
 	Rules *FaultRules
@@ -86,7 +87,7 @@ type WhatsAppServer struct {
 }
 
 // NewWhatsAppServer starts a WhatsAppServer on a loopback port and stops it when the test ends.
-// seed determines the random choices for status updates.
+// seed determines the random choices that the server makes when it posts status updates.
 func NewWhatsAppServer(t testing.TB, seed uint64, rules *FaultRules) *WhatsAppServer {
 	t.Helper()
 	w := &WhatsAppServer{Rules: rules, done: make(chan struct{}), token: WhatsAppToken, rng: rand.New(rand.NewPCG(seed, 2)), client: sim.Client(t),

@@ -2,8 +2,8 @@ package sinktest
 
 import "time"
 
-// Meta's limits for one business phone number (Cloud API, "Throughput", "Pair rate limits" and
-// "Customer service windows").
+// The limits that Meta applies to one business phone number. See "Throughput", "Pair rate limits"
+// and "Customer service windows" in the Cloud API documentation.
 const (
 	whatsAppMessagesPerSecond = 80
 	whatsAppPairInterval      = 6 * time.Second
@@ -26,7 +26,8 @@ type whatsAppLimits struct {
 	pairFullAt   map[string]time.Time // when each recipient's token bucket is full again
 	// When each recipient last sent a message to the business.
 	lastInboundAt map[string]time.Time
-	// The customer service window is open for every recipient.
+	// allWindowsOpen means that WhatsApp's 24-hour customer service window is open for every
+	// recipient.
 	allWindowsOpen bool
 	// Number of rejected requests per Graph API error code.
 	rejectionsByCode map[int]int
@@ -37,8 +38,8 @@ func newWhatsAppLimits() whatsAppLimits {
 		pairFullAt: map[string]time.Time{}, lastInboundAt: map[string]time.Time{}, rejectionsByCode: map[int]int{}}
 }
 
-// SetRate overrides the business number's throughput limit, which defaults to 80 messages per
-// second with a burst of 80. Tests use it to run the same rules on a scaled clock.
+// SetRate overrides the throughput limit of the sending phone number, which defaults to 80 messages
+// per second with a burst of 80. Tests use SetRate to apply the limit on a different time scale.
 func (w *WhatsAppServer) SetRate(interval time.Duration, burst int) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -68,16 +69,16 @@ func (w *WhatsAppServer) OpenAllServiceWindows() {
 	w.limits.allWindowsOpen = true
 }
 
-// LimitRejections returns how many requests a limit has rejected with the given Graph API error
-// code.
+// LimitRejections returns how many requests the fake server has rejected with the given Graph API
+// error code because they exceeded one of its limits.
 func (w *WhatsAppServer) LimitRejections(code int) int {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.limits.rejectionsByCode[code]
 }
 
-// enforceLimits charges a request against the limits. It returns a code of 0 if the request is
-// allowed.
+// enforceLimits counts a request toward the fake server's rate limits. The result code is 0 if the
+// request is allowed.
 func (w *WhatsAppServer) enforceLimits(msg *whatsAppRequest, now time.Time) (status, code int, reason string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -101,8 +102,9 @@ func (w *WhatsAppServer) enforceLimits(msg *whatsAppRequest, now time.Time) (sta
 	return 0, 0, ""
 }
 
-// take removes one token from a bucket that will be full at fullAt, and returns the new time at
-// which it will be full (GCRA). It returns false if the bucket is empty.
+// take removes one token from a token bucket, using the generic cell rate algorithm (GCRA). The
+// bucket is represented by fullAt, the time at which it will be full again. take returns the new
+// value of fullAt, or false if the bucket is empty.
 func (l rateLimit) take(fullAt, now time.Time) (time.Time, bool) {
 	if fullAt.Before(now) {
 		fullAt = now

@@ -25,7 +25,7 @@ type statusUpdates struct {
 	finalStatuses  map[string][]string
 	callbackData   map[string]string // biz_opaque_callback_data by Forebay message ID
 	unackedCount   int               // number of updates that never got a 200 response
-	unackedBatches [][]any           // those updates, one slice per request
+	unackedBatches [][]any           // the updates counted in unackedCount, one slice per request
 }
 
 // PauseUpdates holds back status updates until PostPendingUpdates is called. Updates caused by
@@ -43,8 +43,8 @@ func (w *WhatsAppServer) SetAsyncFailureRate(probability float64) {
 	w.updates.failureRate = probability
 }
 
-// FinalStatuses returns the status that the message's updates lead to (sent, delivered, read or
-// undelivered), once for each time that the message was accepted.
+// FinalStatuses returns one entry for each time that the server accepted the message. Each entry is
+// the status in which the resulting status updates end: sent, delivered, read or undelivered.
 func (w *WhatsAppServer) FinalStatuses(id string) []string {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -66,7 +66,8 @@ func (w *WhatsAppServer) UnackedUpdates() int {
 }
 
 // scheduleUpdates generates a message's status updates and normally posts them in the background.
-// Some faults make it post them before returning. While updates are paused, it saves them instead.
+// With some faults, the updates are posted before scheduleUpdates returns. While posting is paused,
+// the updates are saved for later.
 func (w *WhatsAppServer) scheduleUpdates(id string, msg *whatsAppRequest, fault Fault) {
 	if fault == FaultNoUpdates {
 		return
@@ -102,7 +103,7 @@ func (w *WhatsAppServer) generateUpdatesLocked(id string, msg *whatsAppRequest, 
 			panic("sinktest: unknown fault: " + string(fault))
 		}
 	}
-	// Meta may skip "delivered".
+	// The real WhatsApp API may skip the status "delivered".
 	names := [][]string{{"sent", "delivered", "read"}, {"sent", "read"}, {"sent", "delivered"}, {"sent"}}[w.rng.IntN(4)]
 	if fails {
 		names = [][]string{{"sent", "failed"}, {"failed"}}[w.rng.IntN(2)]

@@ -7,19 +7,20 @@ import "time"
 type BlockedBacklog struct {
 	Messages  int `json:"messages"`
 	Receivers int `json:"receivers"`
-	// The ten receivers with the most waiting messages.
+	// TopReceivers lists the ten receivers with the most waiting messages.
 	TopReceivers []FailingReceiver `json:"top_receivers"`
 }
 
-// FailingReceiver is a receiver whose last request failed. It is either one registered endpoint, or
-// one host, which then covers all URLs on that host that are not registered as endpoints.
+// FailingReceiver is a webhook receiver to which the last request failed. The receiver is either
+// one registered endpoint or one host. A host stands for all of its URLs that are not registered as
+// endpoints.
 type FailingReceiver struct {
 	Name     string `json:"name"` // webhook:ENDPOINT or webhook:HOST:PORT
 	Host     string `json:"host"`
 	Endpoint string `json:"endpoint,omitzero"`
 	Account  string `json:"account,omitzero"` // the account that owns the endpoint
 	Messages int    `json:"messages"`         // number of messages waiting for the receiver
-	// Since is the time of the first of the consecutive failures that this process has seen.
+	// Since is when the current series of consecutive failures began, as seen by this process.
 	Since time.Time `json:"since"`
 	Cause string    `json:"cause"` // the last response, or the error that prevented one
 }

@@ -169,8 +169,9 @@ func TestResponseClassification(t *testing.T) {
 	}
 }
 
-// A receiver may process a message before it redirects, so a redirected message is retried once
-// instead of for days. Other responses between the two redirects do not reset the count.
+// A redirected message is retried only once, not for days, because the receiver may process the
+// message each time before it redirects. The second redirect fails the message even if other
+// responses came between the two redirects.
 func TestSecondRedirectFailsPermanently(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		rules := sinktest.NewFaultRules(t, 1)
@@ -205,7 +206,8 @@ func TestTeamsErrorInBodyOverridesStatus200(t *testing.T) {
 	})
 }
 
-// Receivers deduplicate by webhook-id, so a resent message must keep the original one.
+// Receivers deduplicate by the webhook-id header, so a resent message must keep its original
+// webhook-id.
 func TestResendKeepsWebhookID(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		ids := make(chan string, 1)
@@ -227,8 +229,8 @@ func TestResendKeepsWebhookID(t *testing.T) {
 	})
 }
 
-// A request for an event carries the event type, uses the event ID (which is the same for all
-// endpoints) as webhook-id, and labels a JSON body as JSON even if it is a bare string.
+// A request for an event carries the event type. Its webhook-id header is the event ID, which is
+// the same for all endpoints. A JSON body is labeled as JSON even if the body is a bare string.
 func TestEventRequestCarriesEventIDAndType(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		r := sinktest.NewWebhookReceiver(t, true, nil, oldSecret)
@@ -247,8 +249,8 @@ func TestEventRequestCarriesEventIDAndType(t *testing.T) {
 	})
 }
 
-// The client may read an excerpt of the receiver's response, but secret header values that the
-// receiver echoes must be redacted.
+// An API client may read an excerpt of the receiver's response. If the receiver echoes secret
+// header values, those values must be redacted from the excerpt.
 func TestResponseExcerptIsRedacted(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		for _, status := range []int{http.StatusOK, http.StatusInternalServerError} {
@@ -314,7 +316,8 @@ func TestLoopbackIsBlocked(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		r := sinktest.NewWebhookReceiver(t, false, nil, oldSecret)
 		c := newTestChannel(t, Config{Settings: Settings{AllowHTTP: true}}, oldSecret)
-		// A host name fails only temporarily, because it may resolve to another address later.
+		// A URL with a host name causes only a temporary failure, because the name may resolve to
+		// another address later.
 		for to, want := range map[string]string{r.URL(): "permanent_failure", "http://localhost" + r.URL()[len("http://127.0.0.1"):]: "temporary_failure"} {
 			_, err := c.Send(t.Context(), newDelivery(to, "{}"))
 			if outcomeName(err) != want || requireDeliveryError(t, err).Code != "invalid_recipient" {

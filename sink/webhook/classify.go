@@ -63,8 +63,8 @@ var responseRules = []sink.ResponseRule{
 		"The receiver rejected the message, possibly temporarily.")),
 	newRule(responseOtherStatus, hostReachable.WithReason("channel_unavailable",
 		"The receiver is unavailable.")),
-	// This failure is temporary because, behind a captive portal, every host name resolves to a
-	// private address.
+	// Treat a host without a public address as a temporary failure, because behind a captive portal
+	// every host name resolves to a private address.
 	newRule(responseNotPublic, sink.Classification{Outcome: sink.OutcomeTemporaryFailure}.WithReason("invalid_recipient",
 		"The URL does not resolve to a public host.")),
 	newRule(responseNoConnection, sink.Classification{Outcome: sink.OutcomeTemporaryFailure, ProviderWide: true, BreakerResult: breaker.Failure}.
@@ -93,8 +93,9 @@ func lookupClassification(names ...string) sink.Classification {
 // it has not accepted the message.
 var teamsErrorPattern = regexp.MustCompile(`returned HTTP error ([45]\d\d)`)
 
-// effectiveStatus returns the status code to classify: the code in a Microsoft Teams error body if
-// there is one, and otherwise status. body is a prefix of the response body.
+// effectiveStatus returns the HTTP status code by which to classify a response. Normally that is
+// the status argument. Microsoft Teams can report an error in the body of a 200 response, in which
+// case the code in the body is returned. body is the beginning of the response body.
 func effectiveStatus(status int, body []byte) int {
 	if match := teamsErrorPattern.FindSubmatch(body); match != nil && status == http.StatusOK {
 		status, _ = strconv.Atoi(string(match[1]))

@@ -59,9 +59,9 @@ func allowLegacyTLS(config *tls.Config) {
 	}
 }
 
-// diagnoseHandshakeError retries a failed handshake with legacy TLS enabled. If that succeeds, it
-// returns err extended with advice for the operator, and otherwise err unchanged. No request is
-// sent on the diagnostic connection.
+// diagnoseHandshakeError retries a failed handshake with legacy TLS enabled. If the retry succeeds,
+// the result is err plus advice for the operator. Otherwise the result is err unchanged. No request
+// is sent on the diagnostic connection.
 func (c *Channel) diagnoseHandshakeError(
 	ctx context.Context, address string, config *tls.Config, err error,
 ) error {
@@ -85,9 +85,10 @@ func (c *Channel) diagnoseHandshakeError(
 		err, tls.VersionName(s.Version), tls.CipherSuiteName(s.CipherSuite), config.ServerName)
 }
 
-// recordingConn records the first bytes of the response to the most recent request. net/http
-// discards a response that is slightly malformed or that arrives before the request is fully
-// written, but the status code of such a response still shows whether the message was accepted.
+// recordingConn records the first bytes of the response to the most recent request. The recording
+// is needed because net/http discards a response that is slightly malformed or that arrives before
+// the request is fully written. The status code of such a response still shows whether the message
+// was accepted.
 type recordingConn struct {
 	net.Conn
 	readDone     chan struct{} // closed when a read fails or the connection is closed
@@ -147,7 +148,8 @@ func (c *recordingConn) requestState() (mayHaveSent, reused bool) {
 	return c.mayHaveSent, c.reused
 }
 
-// statusLinePattern matches the status line of a final response, which excludes 1xx other than 101.
+// statusLinePattern matches the status line of a final HTTP response. Of the 1xx statuses, only 101
+// counts as final.
 var statusLinePattern = regexp.MustCompile(`(?m)^HTTP/1\.\d +([2-9]\d\d|101)\b.*\n`)
 
 // responseStatus returns the status code of the recorded response, or 0 if no status line has been

@@ -52,8 +52,8 @@ func TestMalformed200ResponseCountsAsDelivered(t *testing.T) {
 	}
 }
 
-// The error for a receiver that only supports legacy TLS names the setting to change, and delivery
-// succeeds with that setting.
+// If a receiver supports only legacy TLS, the delivery error names the setting that allows legacy
+// TLS. Delivery succeeds once that setting is changed.
 func TestLegacyTLSIsDiagnosedAndCanBeAllowed(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		r := sim.NewUnstartedServer(t, http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))

@@ -47,10 +47,10 @@ func ServiceOfURL(rawURL string) string {
 	return serviceName(u)
 }
 
-// serviceName returns the service name of a URL's host. HTTP and HTTPS on the same port are
-// separate services, so that a client that uses the wrong scheme cannot trip the circuit breaker
-// for everyone else. The name includes the scheme only if it differs from the default, which is
-// https for port 443 and http for any other port.
+// serviceName returns the name under which a URL's host is tracked as a service. HTTP and HTTPS on
+// the same port are separate services. A client that uses the wrong scheme therefore cannot trip
+// the circuit breaker for everyone else. The name omits the scheme if it is the port's default:
+// https for port 443, and http for any other port.
 func serviceName(u *url.URL) string {
 	host, defaultScheme := HostPort(u), "http"
 	if strings.HasSuffix(host, ":443") {

@@ -12,7 +12,9 @@ import (
 	"forebay/wal/message"
 )
 
-const maxTrackedFailures = 2000 // destinations; when full, an arbitrary entry is evicted
+// maxTrackedFailures is the maximum number of destinations whose failures are tracked. At this
+// limit, an arbitrary destination is evicted.
+const maxTrackedFailures = 2000
 
 // Failure describes a destination for which the last request from this process failed.
 type Failure struct {
@@ -23,16 +25,16 @@ type Failure struct {
 	Cause        string // the response, or the error that prevented one; shown only to operators
 }
 
-// FailureTracker records which destinations are failing, starting with their first failed request.
-// Unlike HealthMonitor, it has no effect on delivery: its data is only shown to operators. The zero
-// value is ready for use.
+// FailureTracker records which destinations are failing. A destination is listed from its first
+// failed request on. Unlike HealthMonitor, the tracker has no effect on delivery: its data is only
+// shown to operators. The zero value is ready for use.
 type FailureTracker struct {
 	mu            sync.Mutex
 	byDestination map[[2]string]Failure // keyed by {account, destination}
 }
 
-// record updates the entry for a record's destination with the result of a request. A nil err
-// removes the entry. Canceled requests are ignored.
+// record updates the tracker's entry for r's destination with the result of a request. If err is
+// nil, the entry is removed. Canceled requests are ignored.
 func (t *FailureTracker) record(ctx context.Context, r *message.Record, err error) {
 	if t == nil || ctx.Err() == context.Canceled {
 		return

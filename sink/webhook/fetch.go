@@ -23,8 +23,8 @@ func (c *Channel) Fetch(ctx context.Context, rawURL string, maxBytes int64) ([]b
 		return nil, fetchError(sink.OutcomePermanentFailure, "the URL is invalid", err)
 	}
 	req.Header.Set("User-Agent", c.config.UserAgent)
-	// Redirects are followed here, because object storage services redirect to a file's location.
-	// The SSRF filter checks the address of every hop.
+	// Fetch follows redirects, because object storage services redirect to a file's actual
+	// location. The SSRF filter checks the address of every hop.
 	client := http.Client{Transport: c.transport, CheckRedirect: func(r *http.Request, via []*http.Request) error {
 		if _, problem := message.ParseWebhookURL(r.URL.String(), c.config.AllowHTTP); problem != "" || len(via) > 5 {
 			return fmt.Errorf("%w: redirected to a URL that %s", errAddressForbidden, problem)

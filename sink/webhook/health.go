@@ -31,8 +31,9 @@ const (
 
 // HealthMonitor tracks the health of endpoints. By default it warns the account when an endpoint
 // has been failing for a day, and disables the endpoint after five days of failures or on a 410
-// Gone response. If a change cannot be published to the cluster, a later request retries it. URLs
-// that are not registered as endpoints are only counted (see RecentCounts).
+// Gone response. If a change in an endpoint's health cannot be published to the cluster, a later
+// delivery attempt publishes the change again. For URLs that are not registered as endpoints, the
+// monitor only keeps counts (see RecentCounts).
 type HealthMonitor struct {
 	// PublishHealth replicates an endpoint's health to all nodes and returns the updated endpoint.
 	// It returns an error if the endpoint's version has changed.
@@ -41,7 +42,7 @@ type HealthMonitor struct {
 	// disabled endpoint fail.
 	DisableAfter time.Duration
 	// WarnAccount is called when an endpoint has been failing for a fifth of DisableAfter, and
-	// again when it is disabled. It may block briefly.
+	// again when the endpoint is disabled. WarnAccount may block briefly.
 	WarnAccount func(context.Context, *endpoint.Endpoint)
 	Logger      *slog.Logger
 
@@ -53,8 +54,8 @@ type HealthMonitor struct {
 // failureState is the node-local, unreplicated state of a failing endpoint.
 type failureState struct {
 	endpointVersion uint64 // results for other versions of the endpoint are ignored
-	// failingSince is the time of the first failure since the last success. It is zero once that
-	// time has been published as Endpoint.FailingSince.
+	// failingSince is the time of the first failure since the last success. The field is reset to
+	// zero once that time has been published as Endpoint.FailingSince.
 	failingSince  time.Time
 	publishing    bool      // a PublishHealth call is in flight
 	nextPublishAt time.Time // earliest time to retry a failed publish
@@ -118,8 +119,9 @@ func evictIfFull[K comparable, V any](m map[K]V, maxSize int) {
 	}
 }
 
-// RecentCounts returns how many distinct URLs this node has sent requests to in the last two
-// minutes, and for how many of them the last request succeeded. At most maxTrackedURLs are counted.
+// RecentCounts counts the distinct URLs that this node has sent requests to in the last two
+// minutes. requested is the number of those URLs, up to maxTrackedURLs. succeeded is the number of
+// those URLs whose last request succeeded.
 func (h *HealthMonitor) RecentCounts() (requested, succeeded int) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -147,8 +149,9 @@ func (h *HealthMonitor) recordEndpointResult(ctx context.Context, e *endpoint.En
 	defer cancel()
 	updated, err := h.PublishHealth(publishCtx, endpoint.ReportHealth{ID: e.ID, Version: e.Version, Health: next})
 	h.mu.Lock()
-	// Delay the next publish. The delay only takes effect if this publish failed: a successful one
-	// increments the endpoint's version, and s is then replaced.
+	// Delay the next attempt to publish the endpoint's health. The delay matters only if this
+	// attempt failed. A successful attempt increments the endpoint's version, which causes s to be
+	// replaced.
 	s.publishing, s.nextPublishAt = false, result.at.Add(publishFailureAfter)
 	h.mu.Unlock()
 	if err == nil && (next.Warned && !e.Warned || next.IsDisabled()) {
@@ -178,7 +181,7 @@ func (h *HealthMonitor) evaluateEndpoint(e *endpoint.Endpoint, result requestRes
 	switch {
 	case result.ok:
 		shouldPublish = true
-	case e.FailingSince.IsZero(): // the failure has not been published yet
+	case e.FailingSince.IsZero(): // the endpoint's replicated state does not show the failure yet
 		s.failingSince = cmp.Or(s.failingSince, result.at)
 		next = h.escalateFailure(e.Health, s.failingSince, result)
 		shouldPublish = result.gone || result.at.Sub(s.failingSince) >= publishFailureAfter
@@ -191,9 +194,9 @@ func (h *HealthMonitor) evaluateEndpoint(e *endpoint.Endpoint, result requestRes
 	return next, s, shouldPublish
 }
 
-// escalateFailure returns the health after another failure in a series that began at failingSince.
-// It advances at most one stage (failing, warned, disabled), so that a rarely used endpoint is not
-// disabled without a warning on its second failure.
+// escalateFailure returns an endpoint's health after another failure in a series that began at
+// failingSince. The health advances by at most one stage (failing, warned, disabled) per failure.
+// Otherwise the second failure of a rarely used endpoint could disable it without a warning.
 func (h *HealthMonitor) escalateFailure(next endpoint.Health, failingSince time.Time, result requestResult) endpoint.Health {
 	next.FailingSince, next.LastResponse = failingSince, result.responseCode
 	switch failingFor := result.at.Sub(failingSince); {
@@ -207,7 +210,8 @@ func (h *HealthMonitor) escalateFailure(next endpoint.Health, failingSince time.
 	return next
 }
 
-// logAndWarn logs that an endpoint is failing or has been disabled, and warns its account.
+// logAndWarn logs that an endpoint is failing or has been disabled, and warns the account that owns
+// the endpoint.
 func (h *HealthMonitor) logAndWarn(ctx context.Context, e *endpoint.Endpoint) {
 	log := h.Logger.With("account", e.Account, "endpoint", e.ID, "failing_since", e.FailingSince)
 	if e.IsDisabled() {

@@ -98,16 +98,18 @@ func atHour(n int) time.Time {
 	return time.Date(2026, 11, 24, 12, 0, 0, 0, time.UTC).Add(time.Duration(n) * time.Hour)
 }
 
-// A failing endpoint's account is warned after a fifth of DisableAfter, and the endpoint is
-// disabled after DisableAfter. Each happens exactly once, even if the process restarts in between.
+// When an endpoint keeps failing, its account is warned after a fifth of DisableAfter, and the
+// endpoint is disabled after DisableAfter. The warning and the disabling each happen exactly once,
+// even if the process restarts in between.
 func TestFailingEndpointIsWarnedThenDisabled(t *testing.T) {
 	cluster := newFakeCluster(t, "https://a/")
 	var got []*endpoint.Endpoint
 	for hour := 0; !cluster.ByID[endpointID(0)].IsDisabled() && hour < 110; hour++ {
-		fixture := newHealthFixture(cluster) // simulate a restart every hour
+		fixture := newHealthFixture(cluster) // a new fixture simulates a restart of the node
 		fixture.recordFailure(t, 0, atHour(hour))
 		if hour < 100 {
-			// A failure is only published after publishFailureAfter.
+			// Fail again 15 minutes later, because an endpoint's failure is published to the
+			// cluster only once it has lasted for publishFailureAfter.
 			fixture.recordFailure(t, 0, atHour(hour).Add(15*time.Minute))
 		}
 		got = append(got, fixture.warnings...)
@@ -120,8 +122,8 @@ func TestFailingEndpointIsWarnedThenDisabled(t *testing.T) {
 	}
 }
 
-// A 410 response disables the endpoint. If the cluster rejects the health report, a later request
-// publishes it again.
+// A 410 response disables the endpoint. If the cluster rejects the report of the endpoint's health,
+// the report is published again after a later request to the endpoint.
 func TestGoneEndpointIsDisabledAfterPublishRetry(t *testing.T) {
 	cluster := newFakeCluster(t, "https://a/", "https://b/")
 	cluster.err = errors.New("no leader")
@@ -229,8 +231,9 @@ func TestSendToEndpoints(t *testing.T) {
 		if h := requests[1].Header; h.Get("Authorization") != "Bearer 4711" || h.Get("User-Agent") != "Forebay" {
 			t.Errorf("headers: %v", h)
 		}
-		// A message to the same URL, given directly, is signed with the account's secret. The
-		// receiver must reject it, because it accepts only the endpoint's secret.
+		// A message that is addressed to the endpoint's URL instead of its ID is signed with the
+		// account's secret. The receiver accepts only the endpoint's secret, so it must reject this
+		// message.
 		if got := send(r.URL() + "/b"); got != "temporary_failure recipient_refused" {
 			t.Errorf("direct URL signed with the account's secret: got %q, want a rejection", got)
 		}

@@ -40,8 +40,9 @@ var cloudInternalNetworks = []netip.Prefix{
 
 // newSSRFFilter returns a filter that allows public addresses, except those in the deny list and in
 // this machine's local networks. Addresses in the allow list are always allowed, on any port. For
-// all others, the only ports below 1024 are 443 and, with allowHTTP, 80, because services such as
-// SMTP might interpret parts of a POST request as commands.
+// all other addresses, ports below 1024 are blocked, because services such as SMTP might interpret
+// parts of a POST request as commands. The exceptions are port 443 and, if allowHTTP is set, port
+// 80.
 func newSSRFFilter(allow, deny []netip.Prefix, allowHTTP bool) *ssrfFilter {
 	return &ssrfFilter{
 		guardian:        ssrf.New(ssrf.WithAnyPort()),
@@ -53,8 +54,8 @@ func newSSRFFilter(allow, deny []netip.Prefix, allowHTTP bool) *ssrfFilter {
 }
 
 // SSRFCheckAllowing returns a sink.Dialer.CheckAddr function for a URL that the operator has
-// configured. The function allows everything that webhooks may reach, plus plain HTTP and
-// extraCIDRs.
+// configured. The function allows every address that webhooks may reach, and the addresses in
+// extraCIDRs. It also allows plain HTTP.
 func (s *Settings) SSRFCheckAllowing(extraCIDRs []netip.Prefix) func(netip.AddrPort, netip.Addr) error {
 	return newSSRFFilter(slices.Concat(s.AllowCIDRs, extraCIDRs), s.DenyCIDRs, true).checkAddr
 }

@@ -77,7 +77,8 @@ func TestSSRFFilterBlocksInternalAddresses(t *testing.T) {
 			t.Errorf("%s is denied", to)
 		}
 	}
-	// The NAT64 prefix may overlap a local network, so the dialed address must be checked too.
+	// With NAT64, a public IPv4 target is dialed through an IPv6 address, which may be in a local
+	// network. The filter must therefore check the dialed address as well as the target.
 	if filter.checkAddr(netip.MustParseAddrPort("8.8.8.8:443"), netip.MustParseAddr("2a00:1450:4001::8")) == nil {
 		t.Error("a public target was allowed although the dialed address is in a local network")
 	}
@@ -177,7 +178,7 @@ func TestURLValidationAndServiceName(t *testing.T) {
 		"https://127.0.0.1/":             {false, "webhook:127.0.0.1:443"},
 		"https://[::ffff:10.0.0.1]/":     {false, "webhook:10.0.0.1:443"},
 		"https://[2606:4700::1111]:444/": {true, "webhook:https:[2606:4700::1111]:444"},
-		// A leading zero does not make it another port.
+		// Port 0443 is the same port as 443.
 		"https://example.org:0443/":        {true, "webhook:example.org:443"},
 		"https://EXAMPLE.org.:/":           {true, "webhook:example.org:443"},
 		"https://bücher.example/":          {true, "webhook:xn--bcher-kva.example:443"},

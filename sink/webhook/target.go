@@ -27,8 +27,8 @@ type target struct {
 func (c *Channel) resolveTarget(m *message.Message) (t target, err error) {
 	rawURL := m.To
 	if endpoint.IsID(m.To) {
-		// If the endpoint is not found, it has not been replicated to this node yet. It cannot have
-		// been deleted, because the dispatcher cancels messages to deleted endpoints.
+		// An endpoint that is not found has not been replicated to this node yet. The endpoint
+		// cannot have been deleted, because the dispatcher cancels messages to deleted endpoints.
 		if t.endpoint, _ = c.config.LookupEndpoint(m.To); t.endpoint == nil {
 			return t, notAttemptedError("The endpoint has not been replicated to this node yet.",
 				nil)
@@ -36,7 +36,7 @@ func (c *Channel) resolveTarget(m *message.Message) (t target, err error) {
 		rawURL, t.secrets, t.publicOnly = t.endpoint.URL, t.endpoint.Secret, t.endpoint.PublicOnly
 	} else if t.secrets, err = c.config.SigningSecret(message.AccountID(m.Account)); err != nil {
 		return t, notAttemptedError("The signing secret is unavailable.",
-			err) // not permanent: the account may be restored from a backup
+			err) // not a permanent failure: the account may be restored from a backup
 	}
 	if f := c.WithPublicOnly(t.publicOnly).ValidateURL(rawURL); f != nil {
 		return t, rejectedError(f.Code, f.Message, nil)
@@ -46,7 +46,7 @@ func (c *Channel) resolveTarget(m *message.Message) (t target, err error) {
 }
 
 // notAttemptedError returns the delivery error for a message whose target this node cannot resolve
-// at the moment. It does not count as an attempt.
+// at the moment. Such a failure does not count as an attempt.
 func notAttemptedError(text string, cause error) error {
 	return sink.Classification{Outcome: sink.OutcomeNotAttempted, Code: "channel_unavailable", Text: text}.Err("", 0, cause)
 }

@@ -21,8 +21,8 @@ import (
 	"forebay/wal/message"
 )
 
-// Settings is the configuration section channels.whatsapp, and also the settings of each additional
-// WhatsApp provider. Package config documents the struct tags.
+// Settings is the configuration section channels.whatsapp. Each additional WhatsApp provider is
+// configured with the same type. Package config documents the struct tags.
 type Settings struct {
 	Enabled       bool   `yaml:"enabled" provider:"-" change:"live"`
 	BaseURL       string `yaml:"base_url" default:"https://graph.facebook.com" change:"live"`
@@ -53,12 +53,14 @@ type Config struct {
 }
 
 // ProofFunc returns an unforgeable tag that binds a message ID to the business phone number that
-// sends the message; number is that phone number's ID. Meta echoes the tag in status updates, so
-// the owner of one number cannot forge updates for messages that were sent from another.
+// sends the message. The parameter number is the ID of that phone number. Meta echoes the tag in
+// status updates, so the owner of one phone number cannot forge updates for messages that were sent
+// from a different phone number.
 type ProofFunc func(number string, id message.ID) string
 
 // callbackData returns the value that Meta echoes in a message's status updates
-// (biz_opaque_callback_data): the message ID, a dot, and the tag from p.
+// (biz_opaque_callback_data). The value consists of the message ID, a dot, and the unforgeable tag
+// that p computes.
 func (p ProofFunc) callbackData(number string, id message.ID) string {
 	return id.String() + "." + p(number, id)
 }
@@ -163,8 +165,8 @@ func (c *Channel) post(ctx context.Context, traceParent string, body []byte) (ap
 	if traceParent != "" {
 		req.Header.Set("Traceparent", traceParent)
 	}
-	// Do not set Idempotency-Key: Meta ignores it, and it would make net/http retry the request
-	// automatically.
+	// Do not set the Idempotency-Key header. Meta ignores the header, and net/http automatically
+	// retries requests that have it.
 	resp, err := c.transport.RoundTrip(req)
 	if err != nil {
 		return apiResponse{}, noResponseError(ctx, err, mayHaveSent.Load())
@@ -199,9 +201,9 @@ func (c *Channel) Validate(m *message.Message) *message.Failure {
 	return nil
 }
 
-// Destination returns the destination (see message.Record) of a message: the provider, the
-// recipient's country code and, if there is one, the template name, separated by slashes. WhatsApp
-// may block each of these independently.
+// Destination returns the destination (see message.Record) of a message. It consists of the
+// provider, the recipient's country code and the template name, if there is one, separated by
+// slashes. WhatsApp may block a provider, a country or a template independently of the others.
 func Destination(provider string, m *message.Message) string {
 	country := ""
 	if number, err := phonenumbers.Parse(m.To, ""); err == nil {

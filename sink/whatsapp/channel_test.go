@@ -271,7 +271,7 @@ func TestWindowAndRateLimitRejections(t *testing.T) {
 				t.Errorf("message %d to the same recipient: got %+v %+v, want %s", n, got, f, want)
 			}
 		}
-		w.server.SetRate(time.Hour, 2) // earlier requests may already have used part of this limit
+		w.server.SetRate(time.Hour, 2) // the requests above may already count toward this limit
 		sent := 0
 		for n := range 4 {
 			got, f := send("+491511234568" + string(rune('0'+n)))

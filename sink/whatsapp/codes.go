@@ -25,7 +25,8 @@ var (
 	channelStopped = sink.Classification{Outcome: sink.OutcomeChannelStopped}
 )
 
-// retryAfter returns a temporary failure for a condition that usually clears after about wait.
+// retryAfter classifies a response as a temporary failure. wait is roughly how long the failure
+// usually lasts.
 func retryAfter(wait time.Duration) sink.Classification {
 	return sink.Classification{Outcome: sink.OutcomeTemporaryFailure, RetryAfter: wait}
 }
@@ -49,13 +50,14 @@ const (
 	graphSubcodeUnknownNumber = 33     // subcode of error 100 for an invalid phone number ID
 )
 
-// newRule returns a row of the response table. response is a Graph API error code or a description
-// in words.
+// newRule returns a row of the table that classifies WhatsApp responses. The argument response is
+// either a Graph API error code or a textual description of the response.
 func newRule(response string, c sink.Classification) sink.ResponseRule {
 	return sink.ResponseRule{Response: response, Classification: c}
 }
 
-// graphCodeRules classifies Meta's error codes (Cloud API, "Error codes"), in ascending order.
+// graphCodeRules classifies Meta's error codes (Cloud API, "Error codes"). The rules are sorted by
+// ascending code.
 var graphCodeRules = []sink.ResponseRule{
 	newRule("0", channelStopped.WithReason(codeAuth, "The WhatsApp account could not be authenticated.")),
 	newRule("1", unclassified.WithReason(codeUnavailable, "WhatsApp could not handle the request.")),
@@ -121,7 +123,8 @@ var classificationByCode = func() map[string]sink.Classification {
 	return m
 }()
 
-// Rules for responses that are not in graphCodeRules. The HTTP status matters only for these.
+// Rules for responses that graphCodeRules does not cover. Only for such responses can the HTTP
+// status affect the classification.
 var (
 	ruleWrongNumberID = newRule("100 with subcode 33", channelStopped.WithReason(codeAuth,
 		"The phone number ID is wrong, or the access token is not authorized for it."))

@@ -13,6 +13,6 @@
 // its message even if the response to the request was lost or has not arrived yet.
 //
 // Customers may bring their own phone numbers and Meta apps. A status update is signed by the app
-// of the phone number that it names, and can only affect messages that were sent from that number:
+// that owns the phone number in the update, and can only affect messages sent from that number:
 // see ProofFunc and qualifiedProviderID.
 package whatsapp

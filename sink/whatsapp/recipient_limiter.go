@@ -15,9 +15,11 @@ import (
 // Meta allows one message to the same recipient every 6 seconds (its "pair rate limit"). A burst of
 // up to 45 messages is allowed, but later messages must then wait correspondingly longer.
 const (
-	recipientInterval    = 6 * time.Second
-	recipientBurst       = 45
-	maxTrackedRecipients = 200_000 // beyond this, only Meta's own rejections throttle a recipient
+	recipientInterval = 6 * time.Second
+	recipientBurst    = 45
+	// maxTrackedRecipients is the most recipients whose rate is tracked. Further recipients are
+	// throttled only when Meta rejects their messages.
+	maxTrackedRecipients = 200_000
 )
 
 // recipientLimiter keeps a token bucket for each recipient.
@@ -33,7 +35,8 @@ type recipientState struct {
 	reservedUntil [message.NumPriorities]time.Time
 }
 
-// lastReservation returns the latest retry time given to a waiting message of priority p or higher.
+// lastReservation returns the furthest retry time that has been reserved for any waiting message of
+// priority p or higher.
 func (state *recipientState) lastReservation(p message.Priority) (last time.Time) {
 	for _, t := range state.reservedUntil[:p+1] {
 		if t.After(last) {
@@ -43,10 +46,12 @@ func (state *recipientState) lastReservation(p message.Priority) (last time.Time
 	return last
 }
 
-// reserve takes a token for a message to a recipient and returns 0, or returns how long the message
-// must wait. Each waiting message gets its own retry time, behind those of the same or higher
-// priority. Otherwise all of them would be retried every 6 seconds and waste the channel's rate
-// limit.
+// reserve takes a token from the recipient's bucket and returns 0. If the message has to wait,
+// reserve returns the length of the wait instead.
+//
+// Each waiting message gets its own retry time, which is later than the retry times of the waiting
+// messages with the same or a higher priority. Otherwise all waiting messages would be retried
+// every 6 seconds and waste the channel's rate limit.
 func (l *recipientLimiter) reserve(to string, priority message.Priority, now time.Time) (wait time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -77,8 +82,9 @@ func (l *recipientLimiter) reserve(to string, priority message.Priority, now tim
 }
 
 // recordThrottled empties a recipient's token bucket after Meta has rejected a message for
-// exceeding the rate limit per recipient. Other messages to the recipient then go out at the normal
-// rate, while the dispatcher backs off the rejected message further with each rejection.
+// exceeding the rate limit per recipient. Other messages to that recipient then go out as the
+// bucket refills. The rejected message itself is delayed by the dispatcher's backoff, which grows
+// with each rejection.
 func (l *recipientLimiter) recordThrottled(to string, now time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -99,9 +105,9 @@ func (l *recipientLimiter) setLocked(to string, state recipientState) {
 	}
 }
 
-// effectivePriority returns the priority with which a message competes for its recipient's rate
-// limit. A message that was throttled on its last attempt counts as critical, so that it does not
-// go to the back of the queue.
+// effectivePriority returns the priority with which a message competes with other messages under
+// the recipient's rate limit. A message that was throttled on its last attempt counts as critical,
+// so that the message does not go to the back of the queue.
 func effectivePriority(r *message.Record) message.Priority {
 	if n := len(r.Attempts); n > 0 && r.Attempts[n-1].Outcome == sink.OutcomeThrottled.String() {
 		return message.Critical

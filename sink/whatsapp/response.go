@@ -38,8 +38,8 @@ const maxResponseBytes = 64 << 10 // limit on how much of a response body is rea
 func readResponse(resp *http.Response, now time.Time) apiResponse {
 	r := apiResponse{status: resp.StatusCode, retryAfter: parseRetryAfter(resp.Header, now)}
 	r.Error.Code = graphCodeNone
-	// Do not read the body of a 101: it is the raw connection, and reads from it would ignore the
-	// context's deadline.
+	// Do not read the body of a 101 Switching Protocols response. That body is the raw connection,
+	// and reads from it would ignore the context's deadline.
 	if r.status != http.StatusSwitchingProtocols {
 		_ = json.UnmarshalRead(io.LimitReader(resp.Body, maxResponseBytes), &r)
 	}
@@ -68,8 +68,9 @@ func parseRetryAfter(h http.Header, now time.Time) time.Duration {
 
 func classifyResponse(r apiResponse, to string) (sink.SendResult, error) {
 	if r.status/100 == 2 && r.Error.Code == graphCodeNone {
-		// The message counts as sent even without a WhatsApp message ID, because a retry would
-		// duplicate it. Its status updates carry the Forebay message ID anyway.
+		// The message counts as sent even if the response has no WhatsApp message ID, because a
+		// retry would send a duplicate. WhatsApp's status updates can still be matched to the
+		// message, because they carry the Forebay message ID.
 		sent := sink.SendResult{ChannelCode: strconv.Itoa(r.status)}
 		if len(r.Messages) > 0 {
 			sent.ProviderID = r.Messages[0].ID

@@ -67,12 +67,14 @@ type statusUpdate struct {
 // lenientJSON accepts the duplicate object names and invalid UTF-8 that occur in Meta's payloads.
 var lenientJSON = json.JoinOptions(jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true))
 
-const maxPreferences = 1000 // per webhook body; Meta batches at most this many updates
+// maxPreferences limits the marketing preferences in one webhook body. Meta batches at most this
+// many updates.
+const maxPreferences = 1000
 
 // ParseReports returns the status updates and marketing preferences in the body of a Meta webhook.
-// The caller must verify the body's signature for every phone number ID that the results name.
-// skipped has an error for each status update that could not be parsed. A non-nil err means that
-// the body is not a valid WhatsApp webhook.
+// The caller must verify the body's signature for every phone number ID that appears in the
+// results. The result skipped holds one error for each status update that could not be parsed. A
+// non-nil err means that the body is not a valid WhatsApp webhook.
 func ParseReports(
 	body []byte, proof ProofFunc,
 ) (reports []message.Report, preferences []MarketingPreference, skipped []error, err error) {
@@ -144,10 +146,10 @@ func (u *statusUpdate) toReport(number string, proof ProofFunc) (message.Report,
 	return r, r.Valid()
 }
 
-// DeliveryErrorOf classifies the failure in a status report, using the same table as for API
-// responses. It returns nil if the report has no failure with a Graph API code. An error that
-// concerns the WhatsApp account stops the channel, because Meta would keep accepting messages only
-// to fail them later.
+// DeliveryErrorOf classifies the failure in a status report, using the same table of error codes as
+// for API responses. It returns nil if the report has no failure with a Graph API code. An error
+// that concerns the whole WhatsApp account stops the channel, because Meta would otherwise keep
+// accepting messages only to fail them later.
 func DeliveryErrorOf(r *message.Report) *sink.DeliveryError {
 	if r.Failure == nil {
 		return nil

@@ -27,7 +27,8 @@ func (d *DB) Backup(ctx context.Context, w io.Writer) error {
 	stream.NumGo = 1 // multiple goroutines would each read a different snapshot
 	out := &contextWriter{ctx: ctx, w: w}
 	_, err := stream.Backup(out, 0)
-	return cmp.Or(out.err, err) // prefer out.err, because Badger hides the context's cause
+	// Prefer out.err, because Badger's error does not say why the context was canceled.
+	return cmp.Or(out.err, err)
 }
 
 // contextWriter is an io.Writer that fails once its context is done.

@@ -18,12 +18,14 @@ import (
 )
 
 // CheckDir checks all files of a database that no process has open, and calls report for each
-// corrupt file. It must run before Badger opens the database, because Badger silently drops the
-// data after a corrupt entry and deletes every table that is missing from the manifest.
+// corrupt file. CheckDir must run before Badger opens the database, because Badger silently drops
+// the data after a corrupt entry and deletes every table that is missing from the manifest.
 //
-// The normal remains of a crash are not reported. These are a partial write at the end of a log
-// file or the manifest, and a new table that is not yet in the manifest, whose entries still exist
-// in the files that it was built from.
+// CheckDir does not report the normal remains of a crash:
+//
+//   - A partial write at the end of a log file or of the manifest.
+//   - A new table that is not yet in the manifest. The table's entries still exist in the files
+//     from which the table was built.
 func CheckDir(ctx context.Context, dir string, report func(path string, problem error)) error {
 	manifest := filepath.Join(dir, badger.ManifestFilename)
 	tables, err := readManifestTables(dir)
@@ -72,10 +74,13 @@ func CheckDir(ctx context.Context, dir string, report func(path string, problem 
 	return nil
 }
 
-// CheckFile checks a single Badger file according to its type. The error either wraps ErrCorrupt or
-// is the error from reading the file.
+// CheckFile checks one Badger file for corruption; the checks depend on the file's type. It returns
+// an error that wraps ErrCorrupt if the file is corrupt, or the read error if the file cannot be
+// read.
 func CheckFile(path string) error {
-	data, err := os.ReadFile(path) // no mmap: a process that has the database open may truncate it
+	// Read the file instead of mapping it, because a process that has the database open may
+	// truncate the file.
+	data, err := os.ReadFile(path)
 	if err != nil {
 		return err
 	}
@@ -87,7 +92,7 @@ func checkFileData(path string, data []byte) error {
 	switch filepath.Ext(path) {
 	case ".sst":
 		return checkTable(data)
-	case ".mem", ".vlog": // Badger cannot open the database if one of these lacks its header
+	case ".mem", ".vlog": // Badger cannot open the database if such a file lacks its header.
 		magic = make([]byte, 8)
 	}
 	if filepath.Base(path) == badger.KeyRegistryFileName {
@@ -159,7 +164,7 @@ func readManifestTables(dir string) (map[uint64]bool, error) {
 // A crash also leaves tables that the manifest does not list, but their entries exist elsewhere
 // too. A table that was being written duplicates a log file or other tables, and a table that was
 // about to be deleted has been merged into newer tables. A table therefore counts as orphaned only
-// if its newest version of CheckpointKey appears in no log file or listed table.
+// if the newest checkpoint (CheckpointKey) in that table is in no log file and no listed table.
 func findOrphanedTable(dir string, inManifest map[uint64]bool) (name string, err error) {
 	maxTableID := slices.Max(append(slices.Collect(maps.Keys(inManifest)), 0))
 	names, err := filepath.Glob(filepath.Join(dir, "*.sst"))

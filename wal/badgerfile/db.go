@@ -48,9 +48,9 @@ func Open(opts badger.Options, log *slog.Logger, onError func(error)) (*DB, erro
 // openWithDirLock takes the directory lock, bypassing Badger's own locking, and opens the database.
 // The caller must call unlock after closing the database.
 //
-// Badger releases its own lock only by closing the file descriptor. A child process forked just
-// before that would hold the lock until it calls exec, and the database could not be reopened in
-// the meantime.
+// Badger's own locking is unsuitable because Badger releases the lock only by closing the file
+// descriptor. A child process that was forked just before the close would hold the lock until the
+// child calls exec, and the database could not be reopened in the meantime.
 func openWithDirLock(
 	opts badger.Options, open func(badger.Options) (*badger.DB, error),
 ) (db *badger.DB, unlock func(), err error) {
@@ -97,8 +97,8 @@ func (d *DB) Acquire() error {
 func (d *DB) Release() { d.refs.Done() }
 
 // Read calls read with a read-only transaction that sees all earlier commits. Badger opens a
-// transaction only after the commit in progress has finished, which can take indefinitely if the
-// disk hangs. If cancel is closed during that wait, Read returns message.ErrDiskStalled.
+// transaction only after the commit in progress has finished, and that commit may never finish if
+// the disk hangs. If cancel is closed during that wait, Read returns message.ErrDiskStalled.
 func (d *DB) Read(cancel <-chan struct{}, read func(*badger.Txn) error) error {
 	if err := d.Acquire(); err != nil {
 		return err
@@ -127,7 +127,7 @@ const closeTimeout = 5 * time.Second
 
 // Close waits until every Acquire has been released and then closes the database. If the final
 // flush fails or the directory is gone, Badger retries forever. In that case Close returns an error
-// after closeTimeout, and the database finishes closing in the background when it can.
+// after closeTimeout, while Badger keeps trying to close the database in the background.
 func (d *DB) Close() error {
 	d.closeMu.Lock()
 	alreadyClosed := d.closed
@@ -157,8 +157,8 @@ func (d *DB) Close() error {
 }
 
 // PrepareCommit reports whether a commit may start; false means that the disk is full. The
-// committing goroutine must call it before each commit, and Sync afterward. A single commit must
-// not fill more than one memtable.
+// committing goroutine must call PrepareCommit before each commit and Sync after each commit. A
+// single commit must not fill more than one memtable.
 func (d *DB) PrepareCommit() bool {
 	d.resumeCompactors()
 	return d.journal.ensureNextFile()
@@ -172,7 +172,8 @@ func (d *DB) Sync() error {
 	return d.journal.sync()
 }
 
-// compactorIdleTimeout is how long after the last commit the compactors may be paused.
+// compactorIdleTimeout is how much time must pass without a commit before Badger's compactors may
+// be paused.
 const compactorIdleTimeout = 2 * time.Second
 
 //go:linkname stopCompactions github.com/dgraph-io/badger/v4.(*DB).stopCompactions
@@ -191,10 +192,13 @@ func (d *DB) resumeCompactors() {
 	}
 }
 
-// PauseCompactorsIfIdle stops the compactors if nothing was committed for compactorIdleTimeout and
-// no level needs compaction. It reports whether they are paused; the next commit resumes them. The
-// compactors poll for work twenty times a second, which accounted for most of an idle node's CPU
-// use. Badger itself uses the same functions to pause them temporarily.
+// PauseCompactorsIfIdle stops Badger's compactors if nothing was committed for compactorIdleTimeout
+// and no level needs compaction. It reports whether the compactors are paused. The next commit
+// resumes them.
+//
+// Running compactors poll for work twenty times a second, which would account for most of an idle
+// node's CPU use. They are stopped and started with the same functions that Badger itself uses to
+// pause them.
 //
 // PauseCompactorsIfIdle must not be called concurrently with itself or with Flatten.
 func (d *DB) PauseCompactorsIfIdle() (paused bool) {
@@ -209,7 +213,8 @@ func (d *DB) PauseCompactorsIfIdle() (paused bool) {
 			return false
 		}
 	}
-	// This waits for a running compaction, so compactorMu is not held: it would block commits.
+	// stopCompactions waits for any running compaction. Holding compactorMu during that wait would
+	// block commits, so lock it only afterward.
 	stopCompactions(d.DB)
 	d.compactorMu.Lock()
 	defer d.compactorMu.Unlock()
@@ -220,9 +225,9 @@ func (d *DB) PauseCompactorsIfIdle() (paused bool) {
 	return d.compactorsPaused
 }
 
-// Flatten compacts all tables into one level. Badger stops the compactors for this and restarts
-// them afterward, so paused compactors are resumed first. Otherwise the next commit would start a
-// second set of compactors, and the first set would leak.
+// Flatten compacts all tables into one level. Badger's Flatten stops the compactors and restarts
+// them afterward, so this method first resumes the compactors if they are paused. Otherwise the
+// next commit would start a second set of compactors, and the first set would leak.
 func (d *DB) Flatten() error {
 	d.resumeCompactors()
 	return d.DB.Flatten(1)

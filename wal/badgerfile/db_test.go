@@ -11,8 +11,9 @@ import (
 	"github.com/dgraph-io/badger/v4"
 )
 
-// TestCloseStopsCompactorsAfterPauseAndFlatten checks that no compactor leaks when both Flatten and
-// a commit resume paused compactors. synctest.Test fails if a goroutine is left running.
+// TestCloseStopsCompactorsAfterPauseAndFlatten pauses Badger's compactors and then resumes them
+// twice: through Flatten, and as a commit would. No compactor goroutine may be left running after
+// Close; synctest.Test fails if one is.
 func TestCloseStopsCompactorsAfterPauseAndFlatten(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const memTable = 1 << 20

@@ -26,12 +26,14 @@ import (
 // open the database even if other programs have filled the disk. After a clean Close,
 // ReserveBallast reserves the same amount.
 type journal struct {
-	dir            string
-	memTableSize   int64
-	current        *os.File // the log file that Badger is writing
-	next           *os.File // the preallocated next log file; nil if not yet created
-	syncGuard      *disk.SyncGuard
-	preallocateErr error // error from creating next, other than a full disk
+	dir          string
+	memTableSize int64
+	current      *os.File // the log file that Badger is writing
+	next         *os.File // the preallocated next log file; nil if not yet created
+	syncGuard    *disk.SyncGuard
+	// preallocateErr is the error from creating the next log file. A full disk is not recorded
+	// here.
+	preallocateErr error
 }
 
 // open initializes the journal. It must be called after Badger has opened the database.
@@ -69,8 +71,9 @@ func (j *journal) ensureNextFile() bool {
 	return !isDiskFull(err)
 }
 
-// preallocateNextFile creates and preallocates the next log file. It also reserves space in the
-// manifest for new tables, because a partially written change would make the manifest unreadable.
+// preallocateNextFile creates and preallocates Badger's next log file. It also reserves space in
+// Badger's manifest for the entries of new tables, because a partially written entry would make the
+// manifest unreadable.
 func (j *journal) preallocateNextFile(path string) error {
 	const manifestReserveBytes = 64 << 10 // enough for a few thousand tables
 	manifest, err := os.OpenFile(filepath.Join(j.dir, badger.ManifestFilename), os.O_WRONLY, 0)
@@ -96,14 +99,16 @@ func (j *journal) preallocateNextFile(path string) error {
 const (
 	ballastFileName = "999999999.mem" // Badger's file numbers never get this high
 
-	// Preallocated sizes, as multiples of the memtable size.
-	ballastMemTables  = 5 // together with the next log file, enough space to reopen Badger
-	nextFileMemTables = 2 // Badger maps a log file at twice the memtable size
+	// The sizes of the preallocated files, as multiples of the memtable size.
+	// The ballast file and the next log file together hold enough space to reopen Badger.
+	ballastMemTables  = 5
+	nextFileMemTables = 2 // Badger maps each log file at twice the memtable size
 )
 
 // ReserveBallast creates a file that reserves disk space, so that the database can be opened again
-// even if other programs fill the disk. Call it after closing the database. It reserves as much as
-// the preallocated files that a killed process leaves behind. Errors are ignored.
+// even if other programs fill the disk. Call it after closing the database. The reserved space
+// equals the size of the preallocated files that a killed process would have left behind. Errors
+// are ignored.
 func ReserveBallast(dir string, memTableSize int64) {
 	unlock, err := LockDir(dir)
 	if err != nil {
@@ -113,8 +118,9 @@ func ReserveBallast(dir string, memTableSize int64) {
 	createBallast(dir, (ballastMemTables+nextFileMemTables)*memTableSize)
 }
 
-// createBallast creates the ballast, an empty file with size bytes preallocated to reserve disk
-// space. It does nothing if the file exists or the disk has too little space.
+// createBallast creates the ballast file, which reserves disk space: the file is empty but has size
+// bytes preallocated. createBallast does nothing if the file exists or the disk has too little
+// space.
 func createBallast(dir string, size int64) {
 	path := filepath.Join(dir, ballastFileName)
 	f, err := os.OpenFile(path, os.O_CREATE|os.O_EXCL|os.O_RDWR, 0o600)
@@ -145,7 +151,7 @@ func (j *journal) sync() error {
 		return fmt.Errorf("create next Badger log file: %w", j.preallocateErr)
 	}
 	if j.nextFileInUse() {
-		_ = j.current.Close() // its contents were synced after earlier commits
+		_ = j.current.Close() // the file was already synced after earlier commits
 		j.current, j.next = j.next, nil
 	}
 	if err := disk.SyncData(j.current); err != nil {
@@ -162,13 +168,14 @@ func (j *journal) nextFileInUse() bool {
 
 // close releases the journal's files. It must be called after the last commit.
 func (j *journal) close() {
-	_ = os.Remove(filepath.Join(j.dir, ballastFileName)) // Badger may need the space to close
+	// Delete the ballast file, because Badger may need its disk space in order to close.
+	_ = os.Remove(filepath.Join(j.dir, ballastFileName))
 	if j.next != nil && !j.nextFileInUse() {
 		_ = os.Remove(j.next.Name())
 	}
 	for _, f := range []*os.File{j.current, j.next} {
 		if f != nil {
-			_ = f.Close() // only used for syncing, so no data can be lost
+			_ = f.Close() // the file was opened only to sync it, so no data can be lost
 		}
 	}
 	_ = j.syncGuard.Close()

@@ -32,19 +32,20 @@ func MemTableSize(memory, recordSize int64) int64 {
 // into one transaction.
 func MinMemTableSize(recordSize int64) int64 { return recordSize * 128 / 15 }
 
-// DefaultMaxRecordSize returns the largest record size, in bytes, that fits the default memtable
-// size for the given process memory.
+// DefaultMaxRecordSize returns the size, in bytes, of the largest record that fits in a memtable of
+// the default size. That default depends on memory, the number of bytes available to the process.
 func DefaultMaxRecordSize(memory int64) int64 { return MemTableSize(memory, 0) * 15 / 128 }
 
 // MinMemory returns the process memory, in bytes, required for records of recordSize bytes.
 func MinMemory(recordSize int64) int64 { return MinMemTableSize(recordSize) * minMemTableDivisor }
 
-// MaxTransactionSize returns Badger's size limit for one transaction, which is 15% of a memtable,
-// minus a margin because Badger only estimates entry sizes.
+// MaxTransactionSize returns the largest safe size for one transaction. Badger's limit is 15% of a
+// memtable. The result is 10% below that limit, because Badger only estimates entry sizes.
 func MaxTransactionSize(memTableSize int64) int64 { return memTableSize * 15 / 100 * 9 / 10 }
 
-// MaxMapCount returns the process's limit on memory mappings (vm.max_map_count). Badger maps every
-// table, and silently loses a table if it cannot get a mapping or a file descriptor for it.
+// MaxMapCount returns the process's limit on memory mappings (vm.max_map_count). Badger memory-maps
+// every table file. If Badger cannot get a mapping or a file descriptor for a table, it silently
+// loses that table.
 var MaxMapCount = sync.OnceValue(func() int {
 	text, err := os.ReadFile("/proc/sys/vm/max_map_count")
 	if n, parseErr := strconv.Atoi(strings.TrimSpace(string(text))); err == nil && parseErr == nil {

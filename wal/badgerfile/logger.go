@@ -12,8 +12,9 @@ import (
 )
 
 // logger implements badger.Logger and records the first error that Badger logs. This is necessary
-// because Badger reports some failed syncs, unreadable values and lost tables only by logging them,
-// before the commit returns. logger also serves as a hook for throttling compactions; see Debugf.
+// because Badger reports some failed syncs, unreadable values and lost tables only in its log
+// output. Badger logs such an error before the commit returns. logger also serves as a hook for
+// throttling compactions; see Debugf.
 type logger struct {
 	log      *slog.Logger
 	dir      string
@@ -32,7 +33,9 @@ func (l *logger) Errorf(format string, args ...any) {
 	text := strings.TrimSpace(fmt.Sprintf(format, args...))
 	noSpace := strings.Contains(text, unix.ENOSPC.Error())
 	if noSpace && strings.Contains(text, "while creating table") {
-		l.Warningf("%s", text) // no space for the directory entry; Badger retries
+		// The disk has no space for the new table's directory entry. This is only a warning,
+		// because Badger retries.
+		l.Warningf("%s", text)
 		return
 	}
 	err := errors.New(text)
@@ -42,8 +45,8 @@ func (l *logger) Errorf(format string, args ...any) {
 	}
 }
 
-// Warningf logs a warning. Badger also reports a failed compaction this way; since that may have
-// lost tables, it is treated as an error.
+// Warningf logs a warning. Badger also reports a failed compaction as a warning. Warningf treats
+// that report as an error, because the compaction may have lost tables.
 func (l *logger) Warningf(format string, args ...any) {
 	if strings.Contains(format, "doCompact") {
 		l.Errorf(format, args...)
@@ -61,8 +64,7 @@ const compactionPause = 20 * time.Millisecond
 
 // Debugf throttles compactions. Badger logs a debug message after writing each table, and that is
 // the only point where a compaction can be delayed. Debugf also waits until the disk has free
-// space, because Badger silently drops the next table if it cannot create the file's directory
-// entry.
+// space, because Badger silently drops the next table if it cannot create that table's file.
 func (l *logger) Debugf(format string, _ ...any) {
 	if !strings.Contains(format, "LOG Compact. Added") {
 		return

@@ -35,7 +35,7 @@ var unixMapper *mapper
 // Badger creates sparse files, maps them and writes to the mapping. If the disk is full at that
 // point, the write kills the process with SIGBUS instead of returning an error. Checking free space
 // beforehand does not help, because another program can use it up in between. The hook therefore
-// allocates the file's blocks before mapping it, and blocks until that succeeds. It must not return
+// allocates the file's space before mapping it, and waits until that succeeds. It must not return
 // an error: a compaction that cannot create a table continues without it (subcompact in Badger's
 // levels.go), and the messages in that table are lost.
 //

@@ -46,7 +46,7 @@ func TestMappedFilesArePreallocated(t *testing.T) {
 		if !db.PrepareCommit() || len(nextFiles) < 4 {
 			t.Errorf("Badger used only %d preallocated log files for 6 MiB", len(nextFiles)-1)
 		}
-		synctest.Wait() // until no table is being created
+		synctest.Wait() // wait until Badger is no longer creating a table
 		names, err := filepath.Glob(filepath.Join(dir, "*.*"))
 		if err != nil || len(names) < 4 {
 			t.Fatal(names, err)

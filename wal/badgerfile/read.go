@@ -16,8 +16,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// CheckpointKey is the key under which every WAL and embedded store transaction records the
-// database's progress.
+// CheckpointKey is the Badger key of the checkpoint, which records how far a database has
+// progressed. Both the WAL and the embedded store write their checkpoint in every transaction.
 const CheckpointKey = "xhead"
 
 // Entry is one version of one key, as stored in a Badger file.
@@ -30,10 +30,10 @@ type Entry struct {
 }
 
 // ScanFiles reads the files of a database that no process has open. It calls fn for every entry
-// that Badger would see, including old versions, but skips keys that sort before the key from. If
-// salvage is true, it calls fn for everything that is still readable, including entries in corrupt
-// files, in tables missing from the manifest, and in incomplete transactions. An Entry's slices are
-// valid only during the call to fn.
+// that Badger would see, including old versions, but skips keys that sort before the argument from.
+// If salvage is true, it calls fn for everything that is still readable, including entries in
+// corrupt files, in tables missing from the manifest, and in incomplete transactions. An Entry's
+// slices are valid only during the call to fn.
 func ScanFiles(dir string, from []byte, salvage bool, fn func(Entry)) error {
 	tables, err := readManifestTables(dir)
 	if err != nil && !salvage && !errors.Is(err, fs.ErrNotExist) {
@@ -123,8 +123,8 @@ func checkTable(data []byte) error {
 	return err
 }
 
-// readTable calls fn for a table's entries. It skips the blocks whose keys all sort before the key
-// from. It also skips unreadable blocks, and returns their errors.
+// readTable calls fn for a table's entries. It skips the blocks whose keys all sort before the
+// argument from. It also skips unreadable blocks, and returns their errors.
 func readTable(data, from []byte, fn func(Entry)) error {
 	t, err := openTable(data)
 	if err != nil {

@@ -47,9 +47,9 @@ func FuzzFileParsers(f *testing.F) {
 	})
 }
 
-// TestTornWriteIsDistinguishedFromCorruption tries every bit flip in a log file and every
-// truncation of its last transaction. Only the last transaction may be treated as torn, and none of
-// its entries are returned in that case.
+// TestTornWriteIsDistinguishedFromCorruption tries every bit flip in a Badger log file and every
+// truncation of the file's last transaction. Only the last transaction may be treated as torn. No
+// entries of a torn transaction may be returned.
 func TestTornWriteIsDistinguishedFromCorruption(t *testing.T) {
 	intact := buildMemFile(3)
 	lastTxnOffset := len(TrimTrailingZeros(buildMemFile(2)))

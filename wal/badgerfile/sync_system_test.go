@@ -31,8 +31,8 @@ func bytesWritten(t *testing.T) (n int64) {
 	return n
 }
 
-// TestSyncWritesOnlyChangedPages checks that a sync does not write the whole large folio in which
-// the kernel may have cached the new data.
+// TestSyncWritesOnlyChangedPages checks that a sync writes only the changed pages. The kernel may
+// cache new data in a large folio (a group of pages), and the sync must not write that whole folio.
 func TestSyncWritesOnlyChangedPages(t *testing.T) {
 	const commits, size = 100, 20 << 10
 	db, err := badgerfile.Open(badger.DefaultOptions(appliancetest.TempDirOnDisk(t)).WithMemTableSize(8<<20), slog.New(slog.DiscardHandler), func(error) {})

@@ -29,7 +29,8 @@ func ReadChecksummedJSON(path string, v any) error {
 	}
 	err = json.Unmarshal(data[:checksumOffset], v, json.RejectUnknownMembers(true))
 	if err != nil {
-		// The checksum matches, so a newer version probably wrote the file.
+		// The checksum matches, so the file is not corrupt. A newer version of Forebay probably
+		// wrote it.
 		return fmt.Errorf("read %s: %w", path, err)
 	}
 	return nil

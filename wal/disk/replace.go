@@ -45,7 +45,9 @@ func ReplaceFile(path string, perm Permissions, write func(io.Writer) error) err
 		return err
 	}
 	err = write(temp)
-	if perm != Private { // CreateTemp already uses 0600, and some file systems reject these calls
+	// A Private file needs no change, because CreateTemp already uses 0600. Skip the calls then,
+	// since some file systems reject changes of mode or owner.
+	if perm != Private {
 		err = errors.Join(err, temp.Chown(perm.UID, perm.GID), temp.Chmod(perm.Mode))
 	}
 	if err = errors.Join(err, temp.Sync(), temp.Close()); err == nil {

@@ -35,8 +35,8 @@ func OpenSyncGuard(path string) (*SyncGuard, error) {
 // journal is blocked.
 func (g *SyncGuard) Check() error {
 	// A zero-length write changes nothing, but fails on a file system that was shut down. Since
-	// Linux 6.14 it also fails after a journal abort; older kernels make the file system read-only
-	// instead.
+	// Linux 6.14, the write also fails after the file system's journal was aborted. On older
+	// kernels, a journal abort makes the file system read-only instead.
 	_, err := unix.Pwrite(int(g.file.Fd()), nil, 0)
 	readOnly := false
 	if err == nil {
@@ -55,9 +55,9 @@ func (g *SyncGuard) Check() error {
 	return nil
 }
 
-// probeJournal starts a file system journal transaction, which is the first operation to fail after
-// a journal abort. It does so by allocating a byte that the file already has, which changes only
-// the file's timestamps.
+// probeJournal starts a transaction in the file system's journal, because that is the first
+// operation to fail after the journal has aborted. To start one, probeJournal allocates a byte that
+// the file already has, which changes only the file's timestamps.
 func (g *SyncGuard) probeJournal() error {
 	err := Allocate(int(g.file.Fd()), 0, 1)
 	if errors.Is(err, unix.EROFS) || errors.Is(err, unix.EIO) {

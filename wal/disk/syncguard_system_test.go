@@ -28,8 +28,9 @@ type syncResult struct {
 	err     error // the error that stopped the loop
 }
 
-// syncUntilError writes and syncs one record after another through a memory mapping, as Badger
-// does. It closes the channel reached once the number of synced records equals threshold.
+// syncUntilError writes and syncs one record after another through the memory mapping m, as Badger
+// does. When the number of synced records equals threshold, it signals this by closing its channel
+// argument.
 func syncUntilError(m []byte, guard *disk.SyncGuard, threshold int, reached chan<- struct{}) (r syncResult) {
 	for i := 1; i*recordSize < len(m); i++ {
 		binary.LittleEndian.PutUint64(m[(i-1)*recordSize:], uint64(i))
@@ -111,9 +112,9 @@ func runFailureRound(t *testing.T, device *appliancetest.Disk, injectFailure fun
 }
 
 // TestSyncGuardNeverConfirmsLostData injects each kind of file system failure. Every record for
-// which both msync and SyncGuard.Check succeeded must survive. As a control, the test logs how
-// often msync alone reported success for data that was lost; on a kernel without that bug the count
-// is 0.
+// which both msync and SyncGuard.Check succeeded must survive. For comparison, the test logs how
+// often msync reported success for data that was lost. That count is 0 on a kernel whose msync
+// reports these failures correctly.
 func TestSyncGuardNeverConfirmsLostData(t *testing.T) {
 	t.Parallel()
 	testenv.RequireRoot(t)

@@ -25,8 +25,8 @@ func ValidName(name string) bool {
 type AccountName struct{ name string }
 
 // ParseAccountName validates an account name from external input. All such input must go through
-// this function. Otherwise a client could address an account by other text, such as the internal
-// AccountID "acme~2".
+// this function. Otherwise a client could refer to an account by something other than its name,
+// such as the internal AccountID "acme~2".
 func ParseAccountName(text string) (name AccountName, ok bool) {
 	if !ValidName(text) {
 		return AccountName{}, false
@@ -37,8 +37,8 @@ func ParseAccountName(text string) (name AccountName, ok bool) {
 func (n AccountName) String() string { return n.name }
 
 // ID returns the ID of the account with this name and the given generation. Generations start at 1
-// and increase each time a deleted account's name is reused. This is the only way to convert a name
-// to an ID.
+// and increase each time a deleted account's name is reused. All conversions from an account name
+// to an account ID must use this method.
 func (n AccountName) ID(generation int) AccountID {
 	if generation <= 1 {
 		return AccountID(n.name)
@@ -47,8 +47,8 @@ func (n AccountName) ID(generation int) AccountID {
 }
 
 // AccountID is the internal identifier by which messages, usage counters and API keys refer to
-// their account. IDs are never reused: the first account with a given name has the ID NAME, and the
-// nth has NAME~n.
+// their account. IDs are never reused, although names can be. The first account named NAME has the
+// ID NAME, and the nth account with that name has the ID NAME~n.
 type AccountID string
 
 // Name returns the account's external name, which is the ID without its generation suffix.

@@ -68,7 +68,8 @@ var traitsByChannel = [...]channelTraits{
 		hasConfigSection:    true,
 		hasProviders:        true,
 		usesSuppressionList: true,
-		// SMTP relays give up after 4 to 5 days (RFC 5321 §4.5.4.1).
+		// A bounce can arrive days late, because SMTP relays retry for 4 to 5 days before they give
+		// up (RFC 5321 §4.5.4.1).
 		reportWindow: 7 * 24 * time.Hour,
 	},
 	ChannelWebhook: {name: "webhook", hasConfigSection: true},
@@ -112,8 +113,9 @@ func ParseStoredChannel(name string) (Channel, bool) {
 	return ChannelUnknown, name != ""
 }
 
-// Valid reports whether this version supports the channel. A message with an unsupported channel is
-// stored and displayed as usual, and stays queued until a version that supports the channel runs.
+// Valid reports whether this version of Forebay supports the channel. A message with an unsupported
+// channel is stored and displayed as usual, and stays queued until Forebay is upgraded to a version
+// that supports the channel.
 func (c Channel) Valid() bool { return c >= ChannelArchive && int(c) < len(traitsByChannel) }
 
 func (c Channel) traits() channelTraits {

@@ -35,10 +35,10 @@ type ClockReading struct {
 // Time returns the wall clock reading in UTC.
 func (r ClockReading) Time() time.Time { return time.UnixMilli(r.Wall).UTC() }
 
-// ClockSkew estimates how far another machine's clock is ahead of the local clock; a negative
-// result means that it is behind. The result is the smallest skew that is consistent with the round
-// trip. remote is the time in the other machine's response. sentAt and receivedAt are the local
-// times of the request and the response.
+// ClockSkew estimates how far another machine's clock is ahead of the local clock. A negative
+// result means that the other clock is behind. remote is the time that the other machine reported
+// in a response. sentAt and receivedAt are the local times at which the request was sent and the
+// response was received. The result is the smallest skew that is consistent with these three times.
 func ClockSkew(remote, sentAt, receivedAt time.Time) time.Duration {
 	switch {
 	case remote.After(receivedAt):

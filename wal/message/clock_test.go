@@ -8,7 +8,8 @@ import (
 func TestClockSkew(t *testing.T) {
 	sentAt := time.Unix(1000, 0)
 	receivedAt := sentAt.Add(2 * time.Second)
-	for _, test := range []struct{ remote, want time.Duration }{ // offsets from sentAt
+	// Remote is the remote clock's reading as an offset from sentAt, and want is the expected skew.
+	for _, test := range []struct{ remote, want time.Duration }{
 		{-3 * time.Second, -3 * time.Second}, {0, 0}, {time.Second, 0}, {2 * time.Second, 0}, {5 * time.Second, 3 * time.Second},
 	} {
 		if got := ClockSkew(sentAt.Add(test.remote), sentAt, receivedAt); got != test.want {

@@ -19,9 +19,9 @@ import (
 // deliveries are.
 func (m *Message) IsEvent() bool { return m.Type != "" && m.To == "" && !m.IsDerived() }
 
-// IsDerived reports whether Forebay generated the message from another message: either as a status
-// callback, or to deliver an event to one endpoint. Derived messages produce no status updates of
-// their own and do not count as usage.
+// IsDerived reports whether Forebay generated the message from another message. A derived message
+// is either a status callback or the delivery of an event to one endpoint. Derived messages produce
+// no status updates of their own and do not count as usage.
 func (m *Message) IsDerived() bool { return m.IsCallback || !m.EventID.IsZero() }
 
 // WebhookID returns the ID that receivers see and use to deduplicate webhooks. It is the same for
@@ -29,8 +29,8 @@ func (m *Message) IsDerived() bool { return m.IsCallback || !m.EventID.IsZero() 
 func (r *Record) WebhookID() ID { return cmp.Or(r.ResendOf, r.EventID, r.ID) }
 
 // NewResend returns a new message with the same content and recipient as r, to be sent immediately.
-// It is accepted, stored and delivered like any other message. If r is an event, the result is a
-// new event, whose EndpointIDs the caller must set. If r is an event's delivery to one endpoint,
+// The new message is accepted, stored and delivered like any other. If r is an event, the result is
+// a new event, whose EndpointIDs the caller must set. If r is an event's delivery to one endpoint,
 // the result is a standalone webhook.
 func (r *Record) NewResend(now time.Time) Message {
 	m := r.Message
@@ -77,16 +77,16 @@ func (m *Message) SetResendIdempotencyKey(id ID) {
 	m.IdempotencyKey, m.Fingerprint = "\x01again "+id.String(), Fingerprint(id)
 }
 
-// CopyEventContent copies an event's body and related fields into m, the event's delivery to one
-// endpoint.
+// CopyEventContent copies the body and related fields from event into m. The message m is the
+// delivery of that event to one endpoint.
 func (m *Message) CopyEventContent(event *Message) {
 	m.Body, m.Parts, m.ResendOf = event.Body, event.Parts, event.ResendOf
 	m.TraceParent, m.RequestID = event.TraceParent, event.RequestID
 }
 
 // WithoutEventContent returns the message as the stores save it. If m delivers an event to an
-// endpoint, the content is cleared, because it is saved only once, with the event. Other messages
-// are returned unchanged.
+// endpoint, m's content is cleared, because the stores save that content only once, in the event
+// itself. Other messages are returned unchanged.
 func (m Message) WithoutEventContent() Message {
 	if !m.EventID.IsZero() {
 		m.CopyEventContent(&Message{})
@@ -94,9 +94,9 @@ func (m Message) WithoutEventContent() Message {
 	return m
 }
 
-// deliveryID returns the ID of an event's nth delivery, for n from 1 to 65,535. It differs from the
-// event's ID only in the last two bytes, so deliveries sort next to their event and have the same
-// retention.
+// deliveryID returns the ID of an event's nth delivery, for n from 1 to 65,535. The result differs
+// from the event's ID only in the last two bytes, so deliveries sort next to their event and are
+// kept as long as the event.
 func (id ID) deliveryID(n int) ID {
 	binary.BigEndian.PutUint16(id[14:], binary.BigEndian.Uint16(id[14:])+uint16(n))
 	return id

@@ -43,8 +43,8 @@ func NewID(ms uint64, counter, node uint16, priority Priority, random uint64) ID
 	return id
 }
 
-// RandomID returns an ID for a message that has no sequence number. Its counter is random, so its
-// order among IDs from the same millisecond is arbitrary.
+// RandomID returns an ID for a message that has no sequence number. The ID's counter bits are
+// random, so the ID sorts arbitrarily among IDs from the same millisecond.
 func RandomID(now time.Time, node uint16, priority Priority) ID {
 	random := rand.Uint64()
 	return NewID(uint64(now.UnixMilli()), uint16(random>>randomBits), node, priority, random)
@@ -104,7 +104,8 @@ func (id ID) next() ID {
 // IsZero reports whether id is the nil UUID, which stands for no ID.
 func (id ID) IsZero() bool { return id == ID{} }
 
-// Valid reports whether id has the UUID version and variant of a Forebay ID and a nonzero node.
+// Valid reports whether id has the UUID version and variant of a Forebay ID, and contains a nonzero
+// node ID.
 func (id ID) Valid() bool { return id[6]>>4 == 7 && id[8]>>6 == 0b10 && id.Node() != 0 }
 
 // AppendText appends the canonical 36-character UUID form to dst.

@@ -11,7 +11,7 @@ import (
 type wireRecord struct {
 	Entry       Entry
 	Destination string `json:",omitzero"`
-	Age         int64  `json:",omitzero"` // ns
+	Age         int64  `json:",omitzero"` // in nanoseconds
 	HoldCause   string `json:",omitzero"`
 }
 

@@ -2,8 +2,8 @@ package message
 
 import "github.com/go-json-experiment/json/jsontext"
 
-// Parts holds the optional, channel-specific fields of a message. The WAL and the stores save it as
-// opaque JSON; only the channels and message validation interpret it.
+// Parts holds the optional, channel-specific fields of a message. The WAL and the stores save these
+// fields as opaque JSON. Only the channels and message validation interpret them.
 type Parts struct {
 	// Provider names the provider to send through; see Channel.HasProviders. Empty means the
 	// account's first provider.
@@ -22,11 +22,12 @@ type Parts struct {
 	Attachments []Attachment      `json:"attachments,omitempty"`
 	Unsubscribe bool              `json:"unsubscribe,omitempty"` // add an unsubscribe link
 	// DisplayNames maps the addresses of the recipients and of ReplyTo to display names. The names
-	// are used only in email headers; everything else identifies a person by address.
+	// are used only in email headers. Everywhere else, Forebay identifies a person by address
+	// alone.
 	DisplayNames map[string]string `json:"names,omitempty"`
 
-	// BodyIsJSON marks a webhook body as JSON even though it looks like plain text, such as a bare
-	// number or a quoted string.
+	// BodyIsJSON marks a webhook body as JSON. It is needed for JSON that looks like plain text,
+	// such as a bare number or a quoted string.
 	BodyIsJSON bool `json:"payload,omitempty"`
 }
 
@@ -83,7 +84,7 @@ func (p *Parts) sizeHint() int {
 		n += 6 + len(name) + len(value)
 	}
 	for address, name := range p.DisplayNames {
-		n += 6 + len(address) + 2*len(name) // each character may need a backslash
+		n += 6 + len(address) + 2*len(name) // escaping can double the length of the name
 	}
 	for _, a := range p.Attachments {
 		n += 100 + len(a.Filename) + len(a.ContentType) + len(a.URL) + len(a.ContentID)

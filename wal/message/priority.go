@@ -5,8 +5,8 @@ import (
 	"slices"
 )
 
-// Priority is the urgency of a message. The WAL has a separate queue for each priority, and lower
-// values are sent first.
+// Priority is the urgency of a message. The WAL has a separate queue for each priority. Messages
+// with a numerically lower Priority are sent first.
 type Priority uint8
 
 // The priorities. The numbers are part of every ID; never renumber them.

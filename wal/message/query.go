@@ -9,11 +9,12 @@ import (
 
 // Query selects messages in the store, newest first. A field with its zero value does not filter.
 type Query struct {
-	Account        string // empty means every account (operators only)
-	Status         Status
-	At             time.Time // scheduled messages due by this time count as queued; see StatusAt
+	Account string // empty means every account (operators only)
+	Status  Status
+	// A scheduled message counts as queued if it is due at or before At; see StatusAt.
+	At             time.Time
 	Channel        Channel
-	To             string // case-insensitive
+	To             string // the recipient; compared case-insensitively
 	MatchCCAndBCC  bool   // match To against CC and BCC instead of the main recipient
 	ClientRef      string
 	Contains       string    // case-insensitive substring of ClientRef or To; not indexed
@@ -23,7 +24,7 @@ type Query struct {
 	AcceptedAfter  time.Time // inclusive; compared with the timestamp in the message ID
 	AcceptedBefore time.Time // exclusive
 	Before         ID        // keyset cursor: only messages older than this one
-	Limit          int       // 1–1000
+	Limit          int       // maximum number of messages per page, from 1 to 1000
 	OmitContent    bool      // omit the content from results; see Message.WithoutContent
 }
 

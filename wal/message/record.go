@@ -13,8 +13,9 @@ type Record struct {
 	Seq uint64 // sequence number on the accepting node; starts at 1 and has no gaps
 
 	// Accepted is the time of acceptance. If Accepted.Wall is 0, the timestamp in the ID is used
-	// instead. The two differ only after the wall clock was set back, because the timestamps in IDs
-	// never decrease. Accepted.Node is available only for records read from the WAL.
+	// instead. Timestamps in IDs never decrease, so the ID's timestamp differs from Accepted.Wall
+	// only after the wall clock was set back. Accepted.Node is available only for records read from
+	// the WAL.
 	Accepted ClockReading
 
 	Message
@@ -25,8 +26,9 @@ type Record struct {
 	// SERVICE/ENDPOINT and is at most 500 bytes long. Empty means that the message is only stored,
 	// or that the destination is not yet known.
 	Destination string
-	// Age is the age of the message when it was handed to the store, measured on its node's
-	// monotonic timeline. The remaining delay and TTL are computed from it.
+	// Age is how old the message was when it was passed to the store, measured on the monotonic
+	// clock of the node that accepted it. The message's remaining delay and remaining TTL are
+	// computed from Age.
 	Age time.Duration
 	// Deliveries holds, for an event, the messages that deliver it to each endpoint. It is filled
 	// in only when the event is looked up individually; the stores save deliveries as separate
@@ -78,8 +80,9 @@ func (r *Record) RemainingTTL() (remaining time.Duration, ok bool) {
 // Channel.SentIsFinal.
 func (r *Record) IsFinal() bool { return r.State.IsFinal() || r.sentIsFinalStatus() }
 
-// sentIsFinalStatus reports whether "sent" is the message's final status. That is never true for a
-// message submitted with a test API key, whose simulated status goes on to "delivered".
+// sentIsFinalStatus reports whether the message has the status "sent" and that status is final. The
+// result is always false for a message submitted with a test API key, because its simulated
+// delivery continues to "delivered".
 func (r *Record) sentIsFinalStatus() bool {
 	return r.Status == Sent && r.Channel.SentIsFinal() && !r.Test
 }
@@ -100,7 +103,8 @@ func (r *Record) IsImmutable(now time.Time) bool {
 	case r.Status.IsPending():
 		return false
 	case r.Test, reportWindow == 0:
-		// No delivery report will arrive. Only "sent" can still change, to "delivered".
+		// No delivery report will arrive. The only status change that is still possible is from
+		// "sent" to "delivered".
 		return r.Status != Sent || r.sentIsFinalStatus()
 	case len(reachableFrom[r.Status]) == 0,
 		r.Status == Delivered && !r.Channel.HasDeliveryReports():
@@ -114,7 +118,9 @@ func (r *Record) IsImmutable(now time.Time) bool {
 			lastHandoff = a.At
 		}
 	}
-	if r.DeliveredAt.After(lastHandoff) { // the report arrived before the attempt was recorded
+	// A delivery report can arrive before its attempt is recorded, so DeliveredAt may be later than
+	// every recorded attempt.
+	if r.DeliveredAt.After(lastHandoff) {
 		lastHandoff = r.DeliveredAt
 	}
 	return now.Sub(lastHandoff) >= reportWindow
@@ -158,10 +164,10 @@ type Entry struct {
 	EncodedState []byte // output of State.AppendEncoded; empty means the status is Accepted
 }
 
-// Record decodes the entry. The message's strings alias e.Payload, because copying them would
-// double the memory used by pending messages. A caller that keeps one of the strings longer than
-// the message must clone it, or the entire payload stays in memory. Account is always cloned,
-// because it is retained in many places.
+// Record decodes the entry. The message's strings share memory with e.Payload, because copying them
+// would double the memory used by pending messages. A caller that keeps one of the strings longer
+// than it keeps the message must clone the string. Otherwise the entire payload stays in memory.
+// Record always clones the Account field, because many places keep that string.
 func (e Entry) Record() (Record, error) {
 	r := Record{ID: e.ID, Seq: e.Seq, Accepted: e.Accepted, State: State{Status: Accepted}}
 	var err error

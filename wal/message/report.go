@@ -5,24 +5,25 @@ import "time"
 // Report is a delivery report from a provider about a previously sent message. Reports can be
 // duplicated, can arrive in any order, and sometimes arrive before the attempt has been recorded.
 type Report struct {
-	Channel       Channel
-	ProviderID    string // the provider's ID for the message
-	ID            ID     // Forebay's ID if the provider echoes it, otherwise zero
-	Status        Status // Sent, Delivered, Read, Undelivered, or Queued to request a retry
+	Channel    Channel
+	ProviderID string // the provider's ID for the message
+	ID         ID     // Forebay's ID if the provider echoes it, otherwise zero
+	// Status is Sent, Delivered, Read, Undelivered or Queued. Queued requests a retry.
+	Status        Status
 	At            time.Time
-	Failure       *Failure // the reason for Undelivered or Queued; otherwise nil
+	Failure       *Failure // why Status is Undelivered or Queued; nil for other statuses
 	PhoneNumberID string   `json:"-"` // ID of the sending WhatsApp number; not stored
 }
 
 // IsPremature reports whether the report has arrived too early to be merged into the message state
-// s. This affects only a report that requests a retry (status Queued), which must wait until the
-// message has been recorded as sent.
+// s. Only a report that requests a retry (status Queued) can be too early: it cannot be merged
+// until the message has been recorded as sent.
 func (r *Report) IsPremature(s State) bool {
 	return r.Status == Queued && (s.Status.IsPending() || !s.lastAttemptSent())
 }
 
 // Valid reports whether the report has a status that a provider can report, a known channel, and at
-// least one of the two message IDs.
+// least one ID for the message: Forebay's or the provider's.
 func (r *Report) Valid() bool {
 	switch r.Status {
 	case Queued, Sent, Delivered, Read, Undelivered:

@@ -18,8 +18,8 @@ type Secret string
 // Reveal returns the secret in plain text.
 func (s Secret) Reveal() string { return string(s) }
 
-// Placeholders that Secret.String substitutes for a whole secret and for the part of a URL after
-// the host.
+// Placeholders that Secret.String prints. One replaces a whole secret, and the other replaces the
+// part of a URL after the host.
 const (
 	redacted     = "(redacted)"
 	redactedPath = "/xxxxx"
@@ -48,9 +48,9 @@ func (s Secret) IsPlaceholder() bool {
 	return s == redacted || strings.HasSuffix(string(s), redactedPath)
 }
 
-// ResolvePlaceholder returns s, unless s is a redacted placeholder (see String) instead of a real
-// secret. In that case it returns current, the existing secret, even if the placeholder was printed
-// for a different secret.
+// ResolvePlaceholder returns current, the existing secret, if s is a redacted placeholder (see
+// String) rather than a real secret. It does so even if the placeholder was printed for a different
+// secret. Otherwise it returns s.
 func (s Secret) ResolvePlaceholder(current Secret) Secret {
 	if s.IsPlaceholder() || string(s) == current.String() {
 		return current
@@ -61,7 +61,7 @@ func (s Secret) ResolvePlaceholder(current Secret) Secret {
 // Format implements fmt.Formatter, so that no formatting verb can print the secret.
 func (s Secret) Format(f fmt.State, _ rune) { fmt.Fprint(f, s.String()) }
 
-// LogValue implements slog.LogValuer by returning the placeholder.
+// LogValue implements slog.LogValuer. It returns the same redacted text as String.
 func (s Secret) LogValue() slog.Value { return slog.StringValue(s.String()) }
 
 // MarshalText implements encoding.TextMarshaler by returning the placeholder.

@@ -37,8 +37,8 @@ type Attempt struct {
 	// Cause is the raw error text from the provider or the operating system. Only operators see it.
 	Cause string `json:"cause,omitempty"`
 	// Response is the beginning of the provider's or receiver's response, and is visible to the
-	// account. It is kept only for the last MaxStoredResponses attempts. It is deleted together
-	// with the message's content, because it may echo that content.
+	// account. Only the last MaxStoredResponses attempts keep their Response. Response is deleted
+	// together with the message's content, because a response may echo that content.
 	Response string `json:"response,omitempty"`
 }
 
@@ -48,7 +48,8 @@ func (a *Attempt) mayHaveReachedProvider() bool {
 	return a.Outcome == "sent" || a.Outcome == "unknown"
 }
 
-// MaxStoredResponses is the number of most recent attempts whose Response is kept.
+// MaxStoredResponses limits how many attempts of a message keep their Response. Only the most
+// recent attempts do.
 const MaxStoredResponses = 5
 
 // Failure describes why a message was not delivered. All of its fields may be shown to clients.
@@ -61,8 +62,7 @@ type Failure struct {
 	Message     string `json:"message,omitempty"`
 }
 
-// Hold describes why a queued message is delayed: the rate limit, or the limit on retries, that it
-// is waiting for.
+// Hold describes the limit that delays a queued message: either a rate limit or a limit on retries.
 type Hold struct {
 	Scope     string `json:"scope"`      // "recipient", "destination", "account" or "provider"
 	PerMinute int    `json:"per_minute"` // requests per minute currently allowed
@@ -76,9 +76,9 @@ const CodeNoReport = "no_report"
 // can never match another provider's message.
 func BareProviderID(id string) string { return id[strings.LastIndexByte(id, ' ')+1:] }
 
-// StatusAt returns the status at time t, which must not be before the state was written. A
-// scheduled message counts as queued once its send time has passed, even if the store has not
-// recorded the change yet. If t is zero, StatusAt returns the stored status.
+// StatusAt returns the status at time t. t must not be earlier than the time at which s was
+// written. A scheduled message counts as queued once its send time has passed, even if the store
+// has not recorded the change yet. If t is zero, StatusAt returns s.Status.
 func (s *State) StatusAt(t time.Time) Status {
 	if s.Status == Scheduled && !t.Before(s.ScheduledAt) {
 		return Queued
@@ -136,9 +136,10 @@ func (s State) AsCanceled() State {
 	return s
 }
 
-// MarkDuplicate marks the message as a duplicate of original, which has the same idempotency key,
-// so that it is never sent. This can happen when two nodes accept the same key concurrently. If the
-// payloads differ, the state also gets an error, so that the client learns of the mismatch.
+// MarkDuplicate marks the message as a duplicate, so that it is never sent. original is the ID of
+// another message with the same idempotency key. Duplicates can arise when two nodes accept the
+// same key concurrently. If the two payloads differ, MarkDuplicate also records an error in s, so
+// that the client learns of the mismatch.
 func (s *State) MarkDuplicate(original ID, samePayload bool) {
 	s.Status, s.DuplicateOf = Duplicate, original
 	if !samePayload {
@@ -176,7 +177,8 @@ func (s State) Merge(update State) State {
 		return s.requeuedByProvider(update)
 	case update.Status == Sent && len(update.Attempts) == 0 && s.Status.IsPending() &&
 		s.lastAttemptSent():
-		return s // a late "sent" report for an attempt that the provider has since asked to retry
+		// Ignore a late "sent" report: the provider has since asked for that attempt to be retried.
+		return s
 	}
 	advances := s.Status.CanReach(update.Status) || !s.Status.Valid()
 	if s.Status.IsPending() && update.Status.IsPending() {
@@ -210,10 +212,13 @@ func (s State) lastAttemptSent() bool {
 	return n > 0 && s.Attempts[n-1].Outcome == "sent"
 }
 
-// requeuedByProvider returns the state of a message that the provider accepted but then reported as
-// failed for a transient reason. The message is queued for a retry with exponential backoff. Merge
-// recognizes such a report by its matching ProviderID: Forebay's own updates to Queued have none,
-// and reports about earlier attempts have a different one.
+// requeuedByProvider returns the new state of a message that the provider accepted but later
+// reported as failed for a transient reason. The message is queued for a retry with exponential
+// backoff.
+//
+// Merge recognizes such a report because its ProviderID matches the message's. Forebay's own
+// updates to the status Queued have no ProviderID, and reports about earlier attempts have a
+// different ProviderID.
 func (s State) requeuedByProvider(report State) State {
 	s.Status, s.Error, s.HoldReason = Queued, report.Error, "retry"
 	s.NextAttemptAt = report.FailedAt.Add(time.Minute << min(len(s.Attempts), 8))
@@ -228,8 +233,8 @@ func (s *State) statusTimes() [6]*time.Time {
 	}
 }
 
-// fillMissing copies from update the timestamps and IDs that are unset in s, and the attempts if
-// they are newer.
+// fillMissing sets each timestamp and ID that is unset in s to its value in update. It also
+// replaces s.Attempts with update.Attempts if update.Attempts is newer.
 func (s *State) fillMissing(update State) {
 	updateTimes := update.statusTimes()
 	for i, known := range s.statusTimes() {
@@ -244,8 +249,8 @@ func (s *State) fillMissing(update State) {
 	}
 }
 
-// hasNewerAttempts reports whether incoming is more recent than known. Only the latest attempts are
-// kept, so the more recent list is not necessarily longer.
+// hasNewerAttempts reports whether the attempt list incoming is more recent than the list known. A
+// list keeps only the latest attempts, so the more recent list is not necessarily the longer one.
 func hasNewerAttempts(incoming, known []Attempt) bool {
 	n := len(incoming)
 	if n != len(known) {
@@ -254,7 +259,7 @@ func hasNewerAttempts(incoming, known []Attempt) bool {
 	return n > 0 && incoming[n-1].At.After(known[n-1].At)
 }
 
-// Equivalent reports whether two states have the same encoding, which compares times with
+// Equivalent reports whether two states have the same encoding. Times are therefore compared with
 // millisecond precision.
 func (s *State) Equivalent(other *State) bool {
 	var a, b [256]byte // large enough to avoid an allocation in most cases

@@ -69,7 +69,9 @@ func drawUpdate(t *rapid.T) State {
 	}
 	s := drawState(t)
 	if s.Status == Queued {
-		s.ProviderID = "" // with a ProviderID, Merge would take this for a provider's retry request
+		// Merge would take a Queued update that has a ProviderID for a provider's request to retry
+		// the message.
+		s.ProviderID = ""
 	}
 	return s
 }
@@ -101,8 +103,9 @@ func TestPropertyMergeMakesOnlyAllowedTransitions(t *testing.T) {
 	})
 }
 
-// TestPropertyReportsInAnyOrder checks that the delivery reports for a message lead to the same
-// state regardless of their order, of duplicates, and of when the attempt itself is recorded.
+// TestPropertyReportsInAnyOrder checks that the delivery reports for a message always lead to the
+// same state. It must not matter in which order the reports arrive, whether some arrive twice, or
+// when the delivery attempt itself is recorded.
 func TestPropertyReportsInAnyOrder(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		at := func(n int64) time.Time { return time.UnixMilli(n).UTC() }
@@ -126,7 +129,8 @@ func TestPropertyReportsInAnyOrder(t *testing.T) {
 		for _, e := range updates {
 			want = want.Merge(e)
 		}
-		// Both the attempt and the "sent" report set SentAt, and the first to arrive wins.
+		// Ignore SentAt, which depends on the order: both the attempt and the "sent" report set it,
+		// and the first to arrive wins.
 		got.SentAt, want.SentAt = time.Time{}, time.Time{}
 		if diff := cmp.Diff(want, got); diff != "" {
 			t.Fatalf("the result depends on the order of the updates (-want +got):\n%s", diff)
@@ -207,8 +211,8 @@ func TestRecordIsFinalDependsOnChannel(t *testing.T) {
 	}
 }
 
-// TestImmutableStatusNeverChanges checks that a message becomes immutable exactly when no report
-// can change its status any more, and that reports are ignored from then on.
+// TestImmutableStatusNeverChanges checks that a message becomes immutable exactly when no delivery
+// report can change its status any more, and that delivery reports are ignored from then on.
 func TestImmutableStatusNeverChanges(t *testing.T) {
 	const day = 24 * time.Hour
 	start := time.UnixMilli(1).UTC()
@@ -218,7 +222,7 @@ func TestImmutableStatusNeverChanges(t *testing.T) {
 		test     bool
 		status   Status
 		attempts []string
-		final    time.Duration // after the last attempt; -1 means never
+		final    time.Duration // how long after the last attempt the message becomes immutable; -1 means never
 	}{
 		{ChannelArchive, false, Stored, nil, 0},
 		{ChannelWebhook, false, Delivered, once, 0},

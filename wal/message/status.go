@@ -73,7 +73,7 @@ var reachableFrom = map[Status][]Status{
 	Sent:      {Delivered, Read, Undelivered},
 	Delivered: {Read},
 	// A message that Forebay gave up on may still have arrived, if the provider's response was lost
-	// or late. A report of successful delivery therefore overrides these statuses.
+	// or late. A report of successful delivery therefore overrides the failure statuses below.
 	Undelivered: {Delivered, Read},
 	Failed:      {Delivered, Read},
 	Canceled:    {Delivered, Read},

@@ -70,7 +70,7 @@ func (r *Record) Suppress(entry Suppression) {
 }
 
 // suppressionReasonByCode lists the Failure codes that add a recipient to the account's suppression
-// list. Each value is the reason for the new entry.
+// list. It maps each code to the reason that is recorded in the suppression entry.
 var suppressionReasonByCode = map[string]string{
 	ReasonBounce:        ReasonBounce,
 	"invalid_recipient": ReasonBounce,

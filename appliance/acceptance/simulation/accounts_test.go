@@ -29,9 +29,9 @@ type modelAccount struct {
 	id, plan string
 	exists   bool
 	keys     map[string]*modelKey // by ID
-	// unknown is set once a change to the account got no response. The account's state is then
-	// unknown, so the model stops using it.
-	unknown bool
+	// unknown is set once a request to change the account got no response. The change may or may
+	// not have been applied, so the model stops using the account.
+	stateUnknown bool
 }
 
 type modelKey struct {
@@ -52,16 +52,16 @@ func (m *accountModel) change(ctx context.Context, admin appliancetest.Admin) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
 	defer cancel()
-	usable := slices.DeleteFunc(slices.Clone(m.accounts), func(a *modelAccount) bool { return a.unknown || !a.exists })
+	usable := slices.DeleteFunc(slices.Clone(m.accounts), func(a *modelAccount) bool { return a.stateUnknown || !a.exists })
 	if len(usable) == 0 || m.random.IntN(5) == 0 {
 		a := &modelAccount{id: fmt.Sprint("model-", len(m.accounts)), plan: "basic", keys: map[string]*modelKey{}}
 		_, err := admin.CreateAccount(ctx, cluster.CreateAccountRequest{ID: a.id, Plan: a.plan})
-		a.exists, a.unknown = true, err != nil
+		a.exists, a.stateUnknown = true, err != nil
 		m.accounts = append(m.accounts, a)
 		return
 	}
 	a := usable[m.random.IntN(len(usable))]
-	a.unknown = m.modify(ctx, admin, a) != nil
+	a.stateUnknown = m.modify(ctx, admin, a) != nil
 }
 
 func (m *accountModel) modify(ctx context.Context, admin appliancetest.Admin, a *modelAccount) error {
@@ -98,7 +98,7 @@ func (m *accountModel) compare(ctx context.Context, node *appliancetest.Node) er
 		plans[a.ID] = a.Plan
 	}
 	for _, a := range m.accounts {
-		if a.unknown {
+		if a.stateUnknown {
 			continue
 		}
 		if plan, exists := plans[a.id]; exists != a.exists || exists && plan != a.plan {

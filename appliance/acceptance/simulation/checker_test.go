@@ -75,9 +75,9 @@ func (h *history) checkDurability() (v violations) {
 	return v
 }
 
-// checkLimits checks the rate limit of the account that sends too much ("greedy"). The nodes with
-// quorum together must accept no more than its plan allows. Each node that is cut off from the
-// majority may accept an additional third of the plan.
+// checkLimits checks the rate limit of the account that sends too much ("greedy"). In total, the
+// nodes that have a quorum must accept no more than that account's plan allows. Each node that is
+// cut off from the majority may accept an additional third of the plan's limit.
 func (h *history) checkLimits() (v violations) {
 	var accepted []request
 	rejected := 0
@@ -124,8 +124,9 @@ func (h *history) checkLimits() (v violations) {
 	return v
 }
 
-// checkDelivery checks that every accepted message arrives. Delivery is at least once, but only a
-// fault may cause a duplicate webhook, and a WhatsApp message must fail rather than be sent twice.
+// checkDelivery checks that every accepted message arrives. Delivery is at least once, but a
+// webhook may arrive twice only because of an injected fault. A WhatsApp message must fail rather
+// than be sent twice.
 func (h *history) checkDelivery() (v violations) {
 	for _, r := range h.requests {
 		if !h.mustSurvive(r) || r.kind == greedyMessage {
@@ -159,9 +160,9 @@ func (h *history) checkDelivery() (v violations) {
 }
 
 // checkIsolation checks that the other accounts do not affect the well-behaved account ("steady").
-// That account is never rate limited, and while the cluster is healthy its webhooks are accepted
-// and arrive promptly. A fault on one node must not make the other nodes reject its messages
-// either.
+// That account must never be rate limited. While the cluster is healthy, its webhooks must be
+// accepted and arrive promptly. During a fault on one node, the other nodes must still accept the
+// account's messages.
 func (h *history) checkIsolation() (v violations) {
 	if h.failedAttempts == 0 {
 		v.add("isolation was not tested: no receiver failed")
@@ -172,7 +173,7 @@ func (h *history) checkIsolation() (v violations) {
 		case r.account != steady:
 		case r.status == http.StatusTooManyRequests:
 			v.add("%v was rate limited within its plan", r)
-		case !r.accepted() && (faultFree || h.available[r.node].contain(r.sent)):
+		case !r.accepted() && (faultFree || h.mustBeAvailable[r.node].contain(r.sent)):
 			v.add("%v was not accepted by a healthy node", r)
 		case !faultFree || r.kind != steadyWebhook && r.kind != steadyEvent:
 		case len(arrivals) > 0 && arrivals[0].Sub(r.sent) > maxFaultFreeDelay:

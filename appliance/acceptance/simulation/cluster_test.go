@@ -28,7 +28,8 @@ import (
 
 var allNodes = []uint16{1, 2, 3}
 
-// nextNode returns the node after n in the ring, which normally holds the replica of n's WAL.
+// nextNode returns the node after n in the cycle 1, 2, 3. That node normally holds the replica of
+// n's WAL.
 func nextNode(n uint16) uint16 { return n%3 + 1 }
 
 const (
@@ -71,7 +72,7 @@ func startCluster(t *testing.T, seed uint64, replicas int) *testCluster {
 	c.must("write the WhatsApp token", os.WriteFile(token, []byte("token"), 0o600))
 
 	c.Cluster = appliancetest.StartCluster(t, 3, func(cfg *config.Config) {
-		cfg.HTTP.Listen = apiAddress(cfg.NodeID) // the same after a restart
+		cfg.HTTP.Listen = apiAddress(cfg.NodeID) // the address must stay the same across restarts
 		cert, key := peernet.NodeFiles(cfg.NodeID)
 		cfg.Cluster.TLSFiles = peernet.TLSFiles{
 			CertFile: filepath.Join(c.certsDir, cert),
@@ -129,7 +130,7 @@ func (c *testCluster) runWithoutFaults() {
 	start := time.Now()
 	time.Sleep(faultFreePeriod)
 	c.recorder.update(func(h *history) { h.faultFree = append(h.faultFree, period{start, time.Now()}) })
-	time.Sleep(maxFaultFreeDelay) // so that the next fault does not hit the last message of the period
+	time.Sleep(maxFaultFreeDelay) // Let the period's last message be delivered before the next fault starts.
 }
 
 // poll evaluates the condition once a second, and reports whether it became true within
@@ -174,8 +175,9 @@ func (c *testCluster) awaitHealthy() {
 	c.t.Helper()
 	c.awaitStatus("all nodes are healthy", allNodes, func(s monitor.Status) bool {
 		drained := s.Store.Up && !s.Store.Partitioned && s.WAL.OldestAgeSeconds < 1
-		// Also wait for the limiter to leave ModeShare, its mode without quorum, which lasts for up
-		// to a second after the node has regained a leader.
+		// Also wait for the rate limiter to leave ModeShare, which it uses while there is no
+		// quorum. The limiter can stay in that mode for up to a second after the node has a leader
+		// again.
 		rejoined := allAreVoters(s) && s.Limiter.Mode != limiter.ModeShare
 		return rejoined && s.Health != "unready" && drained && !s.WAL.Unreplicated
 	})
@@ -194,7 +196,7 @@ func (c *testCluster) awaitDeliveries(kinds ...messageKind) {
 			})
 		})
 		if slices.ContainsFunc(pending, func(r request) bool { return r.kind != steadyWhatsApp }) {
-			return false // keep waiting: only WhatsApp messages may fail instead of arriving
+			return false // Keep waiting: every message other than a WhatsApp message must arrive.
 		}
 		if len(pending) == 0 {
 			return true
@@ -238,8 +240,8 @@ func (c *testCluster) awaitStored() {
 	}
 }
 
-// finishHistory adds the final state of the database to the record of the run, and returns that
-// record. Call it after stopping the workload.
+// finishHistory adds the final state of the database to the history of the simulation run, and
+// returns that history. Call it after stopping the workload.
 func (c *testCluster) finishHistory() *history {
 	var missing uint64
 	for _, n := range allNodes {

@@ -19,13 +19,14 @@ import (
 	"forebay/wal"
 )
 
-// rareFaults are the operating procedures from the manual, and combinations of faults.
+// rareFaults lists the disruptions that the simulation injects only rarely: the operating
+// procedures from the manual, and combinations of faults.
 var rareFaults = []fault{
 	{"isolate", (*testCluster).isolate},
-	{"kill two nodes", (*testCluster).killTwo},
+	{"kill two nodes", (*testCluster).killTwoNodes},
 	{"rolling restart", func(c *testCluster, n uint16) { c.oneAtATime(n, c.restart) }},
 	{"replace a machine", (*testCluster).replaceMachine},
-	{"remove a node and add it again", (*testCluster).removeAndAdd},
+	{"remove a node and add it again", (*testCluster).removeAndReaddMember},
 	{"restore each node in turn", func(c *testCluster, n uint16) { c.oneAtATime(n, c.backUpAndRestore) }},
 	{"restore all nodes together", (*testCluster).restoreAll},
 	{"salvage a corrupt WAL", (*testCluster).salvageWAL},
@@ -50,7 +51,7 @@ func (c *testCluster) oneAtATime(first uint16, action func(n uint16)) {
 	}
 }
 
-func (c *testCluster) killTwo(n uint16) {
+func (c *testCluster) killTwoNodes(n uint16) {
 	c.recorder.quorumLost(allNodes...)
 	c.Kill(n)
 	c.Kill(nextNode(n))
@@ -66,7 +67,7 @@ func (c *testCluster) replaceMachine(n uint16) {
 	c.Launch(n)
 }
 
-func (c *testCluster) removeAndAdd(n uint16) {
+func (c *testCluster) removeAndReaddMember(n uint16) {
 	defer c.expectOtherNodesAvailable(n)()
 	c.recorder.quorumLost(n)
 	admin := c.Nodes[nextNode(n)].Admin
@@ -77,7 +78,8 @@ func (c *testCluster) removeAndAdd(n uint16) {
 	c.must("add a node", err)
 }
 
-// restore stops a node and restores a backup, to the same disk or to an empty one.
+// restore stops node n and restores a backup, either to the node's existing disk or to an empty
+// disk.
 func (c *testCluster) restore(n uint16, backup []byte) {
 	file := filepath.Join(c.t.TempDir(), "backup.zip")
 	c.must("write a backup", os.WriteFile(file, backup, 0o600))
@@ -98,8 +100,8 @@ func (c *testCluster) backUpAndRestore(n uint16) {
 }
 
 func (c *testCluster) restoreAll(uint16) {
-	// Pause account changes. All disks may be erased, so changes made after the backups would be
-	// lost.
+	// Pause account changes. This fault may erase all disks, which would lose any change made after
+	// the backups were taken.
 	c.accounts.paused.Store(true)
 	defer c.accounts.paused.Store(false)
 	time.Sleep(changeTimeout)
@@ -116,8 +118,8 @@ func (c *testCluster) restoreAll(uint16) {
 	}
 }
 
-// salvageWAL flips a bit in a node's WAL and then salvages it. The node is stopped gracefully
-// first, so the WAL has no undrained messages.
+// salvageWAL flips a bit in a node's WAL and then salvages the WAL. The node is stopped gracefully
+// first, so all messages in the WAL are already in the store.
 func (c *testCluster) salvageWAL(n uint16) {
 	defer c.expectOtherNodesAvailable(n)()
 	c.Stop(n)
@@ -131,13 +133,13 @@ func (c *testCluster) salvageWAL(n uint16) {
 	c.must("read a table", err)
 	table[len(table)/2] ^= 1
 	c.must("corrupt a table", os.WriteFile(path, table, 0o600))
-	_, err = wal.Salvage(dir) // fails if it finds nothing corrupt
+	_, err = wal.Salvage(dir) // Salvage returns an error if it finds no corruption
 	c.must("salvage the WAL", err)
 	c.Launch(n)
 }
 
-// replaceCA replaces the certificate authority in the manual's three steps while the nodes run. It
-// then resets all connections, so that the nodes have to use the new certificates.
+// replaceCA replaces the certificate authority while the nodes run, following the three steps in
+// the manual. It then resets all connections, so that the nodes have to use the new certificates.
 func (c *testCluster) replaceCA(uint16) {
 	newDir := c.t.TempDir()
 	_, err := peernet.GenerateCertificates(newDir, newDir, allNodes)
@@ -164,11 +166,11 @@ func (c *testCluster) replaceCA(uint16) {
 	for _, n := range allNodes {
 		c.network.Reset(appliancetest.HostName(n))
 	}
-	time.Sleep(5 * time.Second) // for the status to show whether the nodes still reach each other
+	time.Sleep(5 * time.Second) // Give the nodes' status reports time to show whether the nodes still reach each other.
 }
 
-// startForeignNode starts a node of another cluster with the same node ID and database URL. That
-// node must not write to the database.
+// startForeignNode starts a node that belongs to another cluster, but has the same node ID and
+// database URL as node n. The foreign node must not write to the database.
 func (c *testCluster) startForeignNode(n uint16) {
 	foreign := appliancetest.Start(c.t, appliancetest.WithPostgres(c.postgres.URL()), func(cfg *config.Config) {
 		cfg.NodeID = n
@@ -202,8 +204,8 @@ func (c *testCluster) crashAsynchronousDatabase(n uint16) {
 // failOver promotes a standby that lacks the last few seconds of commits. It returns the old
 // primary, which is stopped.
 func (c *testCluster) failOver() (oldPrimary *sinktest.Postgres) {
-	// Start the period of lost commits a second early, because delivery outcomes are committed with
-	// a short delay.
+	// Record the period in which commits are lost as starting one second ago, because delivery
+	// outcomes are committed with a short delay.
 	start := time.Now().Add(-time.Second)
 	standby := c.postgres.StartStandby()
 	c.postgres.DetachStandby(standby)
@@ -217,8 +219,9 @@ func (c *testCluster) failOver() (oldPrimary *sinktest.Postgres) {
 	return standby
 }
 
-// bringOldPrimaryBack restarts each node with a URL that lists the old primary first. Although that
-// server accepts writes, no node may use it.
+// bringOldPrimaryBack fails the database over, and then restarts each node with a database URL that
+// lists the old PostgreSQL primary first. Although the old primary accepts writes, no node may use
+// it.
 func (c *testCluster) bringOldPrimaryBack(first uint16) {
 	old := c.failOver()
 	old.Start()
@@ -233,8 +236,8 @@ func (c *testCluster) bringOldPrimaryBack(first uint16) {
 	old.Stop(sinktest.StopFast)
 }
 
-// returnAfterTakeover restarts a node with its old WAL after another node has drained its replica
-// of that WAL to the database.
+// returnAfterTakeover kills node n, waits until another node has drained the replica of n's WAL to
+// the database, and then restarts n with its old WAL.
 func (c *testCluster) returnAfterTakeover(n uint16) {
 	c.postgres.Stop(sinktest.StopFast)
 	c.awaitDatabaseDown()
@@ -245,22 +248,24 @@ func (c *testCluster) returnAfterTakeover(n uint16) {
 }
 
 // isolateWithBacklog isolates a node whose WAL has undrained messages. The isolation lasts until
-// another node has drained its replica of that WAL, so both nodes are responsible for the same
-// messages.
+// another node has drained its replica of that WAL. The isolated node still has the same messages
+// to drain afterward.
 func (c *testCluster) isolateWithBacklog(n uint16) {
 	c.network.Partition(appliancetest.HostName(n), c.postgres.Host())
 	time.Sleep(5 * time.Second)
 	c.recorder.quorumLost(n)
 	c.network.Isolate(appliancetest.HostName(n))
 	c.awaitNoLeader(n)
-	time.Sleep(2 * time.Minute) // the WAL follower drains its replica once the node has been unreachable for a minute
+	// Once node n has been unreachable for a minute, its WAL follower moves the replicas of n's
+	// messages to the store.
+	time.Sleep(2 * time.Minute)
 	c.network.Heal()
 }
 
 func (c *testCluster) awaitReplicas() {
 	c.awaitQuorum()
-	// Give a replaced node time to get back the replicas that it lacks. A WAL follower checks for
-	// them every 5 s, and then forwards them.
+	// Give a replaced node time to get back the replicas that it lacks. A WAL follower checks every
+	// 5 s for such replicas, and then forwards them.
 	time.Sleep(10 * time.Second)
 	c.awaitStatus("each WAL has a replica", allNodes, func(s monitor.Status) bool { return !s.WAL.Unreplicated })
 }
@@ -274,8 +279,9 @@ func (c *testCluster) loseTwoMachinesInSequence(first, second uint16) {
 	})
 }
 
-// loseNodeThenItsFollower destroys a node and, two minutes later, the node that holds its WAL replica
-// (its WAL follower). By then the follower must have forwarded the replica to the third node.
+// loseNodeThenItsFollower destroys node n. Two minutes later it destroys n's WAL follower, which
+// holds the replica of n's WAL. By then the follower must have forwarded the replica to the third
+// node.
 func (c *testCluster) loseNodeThenItsFollower(n uint16) {
 	c.duringDatabaseOutage(nextNode(n), func() {
 		c.loseMachine(n)

@@ -9,9 +9,10 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// fault is an infrastructure failure or an operator action. When inject returns, the cause is gone
-// and all nodes are running, but the cluster may still have to recover. inject checks that the
-// fault had an effect, unless stopping a node or the database makes that obvious.
+// fault is an infrastructure failure or an operator action. When inject returns, the fault has
+// ended and all nodes are running, but the cluster may still have to recover. inject also checks
+// that the fault had an effect, except where the effect is obvious because the fault stops a node
+// or the database.
 type fault struct {
 	name   string
 	inject func(c *testCluster, node uint16)
@@ -35,8 +36,9 @@ func (c *testCluster) sleepBetween(low, high time.Duration) {
 	time.Sleep(randomDuration(c.random, low, high))
 }
 
-// sleepForFaultDuration sleeps for a random time that may or may not exceed 45 s, after which other
-// nodes take over the delivery queue of an unreachable node.
+// sleepForFaultDuration sleeps for a random time between one second and one minute. Other nodes
+// take over an unreachable node's delivery queue after 45 s, so some faults cause a takeover and
+// some do not.
 func (c *testCluster) sleepForFaultDuration() { c.sleepBetween(time.Second, time.Minute) }
 
 // expectOtherNodesAvailable records that the nodes other than n have to accept messages until the
@@ -46,7 +48,7 @@ func (c *testCluster) expectOtherNodesAvailable(n uint16) (end func()) {
 	return func() {
 		c.recorder.update(func(h *history) {
 			for _, other := range []uint16{nextNode(n), nextNode(nextNode(n))} {
-				h.available[other] = append(h.available[other], period{start, time.Now()})
+				h.mustBeAvailable[other] = append(h.mustBeAvailable[other], period{start, time.Now()})
 			}
 		})
 	}
@@ -127,7 +129,9 @@ func (c *testCluster) awaitDatabaseDown() {
 }
 
 func (c *testCluster) stopDatabase(uint16) {
-	for _, n := range allNodes[:2] { // each call covers the nodes other than n, so two calls cover all three
+	// Expect all three nodes to stay available. Each call checks the nodes other than n, so two
+	// calls are enough.
+	for _, n := range allNodes[:2] {
 		defer c.expectOtherNodesAvailable(n)()
 	}
 	c.postgres.Kill()

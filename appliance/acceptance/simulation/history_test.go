@@ -12,18 +12,20 @@ import (
 	"forebay/appliance/testenv/sim"
 )
 
-// history records what clients and receivers observed during a run, the periods in which faults
-// relax the guarantees, and the final state of the database.
+// history records three things about a simulation run: what clients and receivers observed, the
+// periods during which an injected fault weakened Forebay's guarantees, and the final contents of
+// the database.
 type history struct {
 	requests       []request
 	arrivals       map[string][]time.Time // times at which a receiver accepted each message, by message ID
 	failedAttempts int                    // requests that a receiver failed on purpose
 
-	faultFree     periods              // when the cluster was healthy and had no backlog
-	available     map[uint16]periods   // by node: when it had to accept messages despite a fault elsewhere
-	withoutQuorum map[uint16]periods   // by node: when it may have been cut off from the majority
-	diskLost      map[uint16]time.Time // when the node last lost its disk without draining its WAL
-	failovers     periods              // periods whose commits the database lost in a failover
+	faultFree periods // when the cluster was healthy and had no backlog
+	// By node: periods in which the node had to accept messages despite a fault elsewhere.
+	mustBeAvailable map[uint16]periods
+	withoutQuorum   map[uint16]periods   // by node: when it may have been cut off from the majority
+	diskLost        map[uint16]time.Time // when the node last lost its disk without draining its WAL
+	failovers       periods              // periods during which the database committed data that a failover then lost
 
 	rows                  map[string]appliancetest.Row // by ID
 	missingByVerification uint64                       // number of missing sequence numbers that the nodes reported
@@ -82,7 +84,7 @@ func (ps periods) overlap(start, end time.Time) bool {
 	})
 }
 
-// recorder guards a history while it is being written.
+// recorder protects a history with a mutex while the test is adding to the history.
 type recorder struct {
 	mu      sync.Mutex
 	history history
@@ -90,10 +92,10 @@ type recorder struct {
 
 func newRecorder() *recorder {
 	return &recorder{history: history{
-		arrivals:      map[string][]time.Time{},
-		available:     map[uint16]periods{},
-		withoutQuorum: map[uint16]periods{},
-		diskLost:      map[uint16]time.Time{},
+		arrivals:        map[string][]time.Time{},
+		mustBeAvailable: map[uint16]periods{},
+		withoutQuorum:   map[uint16]periods{},
+		diskLost:        map[uint16]time.Time{},
 	}}
 }
 
@@ -103,7 +105,8 @@ func (r *recorder) update(change func(h *history)) {
 	change(&r.history)
 }
 
-// quorumLost records that a fault cuts these nodes off from the majority, until quorumRestored.
+// quorumLost records that a fault has cut the given nodes off from the majority. They count as cut
+// off until quorumRestored is called.
 func (r *recorder) quorumLost(nodes ...uint16) {
 	r.update(func(h *history) {
 		for _, n := range nodes {

@@ -50,7 +50,9 @@ func startReceiver(t *testing.T, recorder *recorder) *receiver {
 
 func (r *receiver) respond(w http.ResponseWriter, req *http.Request, f failure) {
 	var body struct {
-		CallbackData string `json:"biz_opaque_callback_data"` // WhatsApp: the ID, a dot and a signature
+		// CallbackData is set by the WhatsApp channel. It consists of the message ID, a dot and a
+		// signature.
+		CallbackData string `json:"biz_opaque_callback_data"`
 	}
 	_ = json.UnmarshalRead(req.Body, &body) // the body of a webhook need not be JSON
 	id := req.Header.Get("webhook-id")
@@ -89,8 +91,8 @@ func (r *receiver) failWebhooks(ctx context.Context, random *rand.Rand) {
 	}
 }
 
-// failProvider makes the fake WhatsApp provider fail from time to time, for long enough to open its
-// circuit breaker, until ctx ends.
+// failProvider makes the fake WhatsApp provider fail from time to time until ctx ends. Each outage
+// lasts long enough to open the provider's circuit breaker.
 func (r *receiver) failProvider(ctx context.Context, random *rand.Rand) {
 	for sleep(ctx, randomDuration(random, 10*time.Second, 3*time.Minute)) {
 		r.provider.Store(int32(serverError))

@@ -27,8 +27,9 @@ import (
 	"forebay/appliance/testenv/sim"
 )
 
-// TestClusterSimulation runs fixed seeds, which together inject each of the common faults once. The
-// build tag system adds the rare faults, and the build tag soak runs all faults with random seeds.
+// TestClusterSimulation runs the simulation with a few fixed seeds. Together, these runs inject
+// each of the common faults once. The build tag "system" adds the rare faults, and the build tag
+// "soak" runs all faults with random seeds.
 func TestClusterSimulation(t *testing.T) {
 	const seeds = 3
 	for seed := range uint64(seeds) {
@@ -82,8 +83,9 @@ func TestSimulationDetectsLossWithoutReplica(t *testing.T) {
 	})
 }
 
-// checkViolationsAreDetected tests the checker. It takes the record of a run without violations and
-// falsifies it in one way at a time. The checker must report each change as a violation.
+// checkViolationsAreDetected tests the checker itself. It takes the history of a run without
+// violations and falsifies that history in one way at a time. The checker must report a violation
+// for each falsified history.
 func checkViolationsAreDetected(t *testing.T, valid *history) {
 	t.Helper()
 	// first returns the first message of that kind that was accepted in a fault-free period.

@@ -150,7 +150,7 @@ func (a *app) adminClient() (*admin.Client, error) {
 			if _, statErr := os.Stat(c.AdminSocket()); statErr == nil {
 				// The configuration files are invalid, but the admin socket exists, so a server may
 				// still be running with an earlier configuration. Ignore the error and connect to
-				// it.
+				// the socket.
 				err = nil
 			}
 		}

@@ -28,7 +28,7 @@ const (
 		`"store":{"kind":"postgres","up":false,"rate":0,"batch_size":0,"latency":{"p50":0,"p90":0,"p99":0},"down_since":"2026-11-23T13:20:00Z","detail":"connection refused"},` +
 		`"raft":{"role":"leader","term":2,"leader":1,"members":[{"node":1,"address":"local","role":"leader"}]},"config":{"version":1,"loaded_at":"2026-11-23T13:20:00Z"}}`
 	breakerJSON      = `{"name":"webhook:a.example:443","state":"open","forced":"closed","forced_by":"olga","open_on":[2,3],"failures":5}`
-	clusterJSON      = `{"role":"leader","term":7,"leader":2,"waiting_for":"node 1 does not answer","members":[{"node":1,"address":"10.0.0.1:7000","role":"voter","reachable":false,"lag":12,"queues":[{"owner":1,"waiting":3},{"owner":2,"waiting":350}]},{"node":2,"address":"10.0.0.2:7000","role":"leader","reachable":true,"lag":0},{"node":4,"address":"10.0.0.4:7000","role":"nonvoter","reachable":true}]}`
+	clusterJSON      = `{"role":"leader","term":7,"leader":2,"waiting_for":"node 1 is unreachable","members":[{"node":1,"address":"10.0.0.1:7000","role":"voter","reachable":false,"lag":12,"queues":[{"owner":1,"waiting":3},{"owner":2,"waiting":350}]},{"node":2,"address":"10.0.0.2:7000","role":"leader","reachable":true,"lag":0},{"node":4,"address":"10.0.0.4:7000","role":"nonvoter","reachable":true}]}`
 	verificationJSON = `{"node":1,"from":1,"to":10,"accepted":10,"stored":7,"final":7,"waiting":3,"missing":0}`
 )
 
@@ -209,7 +209,7 @@ func TestUsageErrorsExitWithCode2(t *testing.T) {
 		"key create acme --expires 500ms":   "at least 1s",
 		"account creat":                     "did you mean create?",
 		"completion tcsh":                   "unknown command",
-		"--colour":                          "unknown flag: --colour; see `forebay --help`",
+		"--sparkle":                          "unknown flag: --sparkle; see `forebay --help`",
 		"status --wat":                      "unknown flag: --wat; see `forebay status --help`",
 		"status now":                        "takes no arguments",
 		"account show":                      "forebay account show takes ID, got 0",
@@ -281,7 +281,7 @@ func TestHelpVersionCompletion(t *testing.T) {
 		}
 	}
 	for shell, want := range map[string]string{"bash": "__start_forebay", "zsh": "#compdef forebay", "fish": "complete -c forebay"} {
-		if out, err := newProcess(t.Context(), dir, nil, "completion", shell).CombinedOutput(); err != nil || !strings.Contains(string(out), want) {
+		if out, err := newForebayCmd(t.Context(), dir, nil, "completion", shell).CombinedOutput(); err != nil || !strings.Contains(string(out), want) {
 			t.Errorf("completion %s: %v, want %q, got %s", shell, err, want, out)
 		}
 	}

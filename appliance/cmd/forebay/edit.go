@@ -139,8 +139,9 @@ func configEditCommand(a *app) *cobra.Command {
 			fmt.Fprintln(a.stderr, path, "is unchanged")
 			return os.Remove(draftPath)
 		}
-		// Create the client before saving, because the edit may change the socket path. An error
-		// here means that the current files are invalid, which the edit may fix, so it is ignored.
+		// Create the client before saving the edit, because the edit may change the admin socket's
+		// path. Ignore an error from adminClient: it means that the current configuration files are
+		// invalid, and the edit may fix them.
 		client, _ := a.adminClient()
 		defer client.Close()
 		files.Edits = config.Edits{files.RelativeName(path): &text}
@@ -160,8 +161,9 @@ func configEditCommand(a *app) *cobra.Command {
 	})
 }
 
-// fileToEdit returns the file given in args. The default is a drop-in file if conf.d exists,
-// because package upgrades replace the main file.
+// fileToEdit returns the file given in args. If args is empty and conf.d exists, it returns a
+// drop-in file instead of the main configuration file, because package upgrades replace the main
+// file.
 func fileToEdit(files config.Files, args []string) string {
 	if len(args) > 0 {
 		return files.RelativeName(args[0])
@@ -195,9 +197,9 @@ func (a *app) runEditor(ctx context.Context, before []byte) (draftPath, text str
 	return file.Name(), string(after), err
 }
 
-// validateAndSave validates the edited configuration and writes files.Edits to disk. It fails if
-// the file at path has changed since its content was read into before. On success, the files remain
-// locked until the caller calls unlock.
+// validateAndSave validates the edited configuration and writes files.Edits to disk. The argument
+// before is the content that was read from path earlier; validateAndSave fails if the file has
+// changed since. On success, the configuration files remain locked until the caller calls unlock.
 func validateAndSave(files config.Files, path string, before []byte) (unlock func(), err error) {
 	c, sources, err := files.Load()
 	err = config.JoinProblems(err, appliance.CheckConfig(c, sources))

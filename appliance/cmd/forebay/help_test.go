@@ -98,8 +98,8 @@ func TestCommandIsGeneratedFromOperation(t *testing.T) {
 	}
 }
 
-// Each command takes the arguments that its operation declares, and every entry in commandOptions
-// belongs to an operation.
+// Each CLI command takes the arguments that its admin operation declares, and every entry in
+// commandOptions belongs to an admin operation.
 func TestCommandsMatchOperations(t *testing.T) {
 	unused := commandOptions()
 	for _, op := range appliance.Operations() {

@@ -54,8 +54,8 @@ func TestSanitizeText(t *testing.T) {
 	}
 }
 
-// Confirmation prompts must appear only on terminals, and not in services or cron jobs, whose
-// standard input is /dev/null.
+// Confirmation prompts must appear only on terminals. They must not appear in services or cron
+// jobs, where standard input is /dev/null.
 func TestIsTerminal(t *testing.T) {
 	for name, want := range map[string]bool{"/dev/ptmx": true, os.DevNull: false, "/dev/zero": false, "helpers_test.go": false} {
 		f, err := os.Open(name)

@@ -52,7 +52,7 @@ type logQueue struct {
 
 func newLogQueue(out io.Writer) *logQueue {
 	q := &logQueue{out: out, lines: make(chan []byte, logQueueSize), done: make(chan struct{})}
-	go q.run() // close stops this goroutine, or abandons it if a write to out is blocked
+	go q.run() // q.close stops this goroutine, or abandons it if it is blocked writing to out.
 	return q
 }
 

@@ -36,8 +36,8 @@ func TestLogSettingsApplyToExistingLoggers(t *testing.T) {
 	}
 }
 
-// stalledWriter simulates a broken log output. It fails its first failuresLeft writes. If
-// writeStarted is set, it signals that channel and blocks until release is closed.
+// stalledWriter simulates a broken log output. The first failuresLeft writes fail. If writeStarted
+// is not nil, Write signals on writeStarted and then blocks until release is closed.
 type stalledWriter struct {
 	writeStarted, release chan struct{}
 	failuresLeft          int // number of writes that still fail with EPIPE
@@ -104,7 +104,7 @@ func TestServeSurvivesClosedLogPipe(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	cmd := newProcess(t.Context(), t.TempDir(), []string{"FOREBAY_HTTP_LISTEN=127.0.0.1:0", "FOREBAY_HTTP_OPS_LISTEN=", "FOREBAY_HTTP_ACCESS_LOG=true"}, "serve", "--dev")
+	cmd := newForebayCmd(t.Context(), t.TempDir(), []string{"FOREBAY_HTTP_LISTEN=127.0.0.1:0", "FOREBAY_HTTP_OPS_LISTEN=", "FOREBAY_HTTP_ACCESS_LOG=true"}, "serve", "--dev")
 	cmd.Stderr = w
 	stdout, err := cmd.StdoutPipe()
 	if err == nil {

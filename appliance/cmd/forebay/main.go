@@ -53,8 +53,9 @@ const (
 	exitFailure = 1
 	exitUsage   = 2
 
-	// duplicateSignalWindow is how long further signals count as duplicates of the first. Wrappers
-	// such as make and timeout forward a signal that the process has already received.
+	// duplicateSignalWindow is the time after the first signal during which further signals count
+	// as duplicates. Duplicates occur because wrapper programs such as make(1) and timeout(1)
+	// forward a signal that the process has already received.
 	duplicateSignalWindow = time.Second
 )
 
@@ -140,8 +141,9 @@ func rootCommand(a *app) *cobra.Command {
 	return root
 }
 
-// localOnlyCommands work on local files or use only the public API. They reject --server, so that a
-// user cannot mistakenly believe that they act on the remote server.
+// localOnlyCommands lists the commands that work on local files or use only the public API. They
+// reject --server, so that a user is not misled into thinking that the command acts on a remote
+// server.
 var localOnlyCommands = []string{
 	"forebay send", "forebay serve", "forebay version", "forebay config check", "forebay restore", "forebay wal verify",
 	"forebay wal salvage", "forebay cluster recover", "forebay cluster certs", "forebay docs man", "forebay outbox",

@@ -54,9 +54,9 @@ type commandResult struct {
 	code           int
 }
 
-// newProcess returns a command that runs the forebay binary in dir. Its environment contains only
-// PATH, TZ and env.
-func newProcess(ctx context.Context, dir string, env []string, args ...string) *exec.Cmd {
+// newForebayCmd returns a command that runs the forebay binary in dir. The command's environment
+// contains only PATH, TZ and the variables in env.
+func newForebayCmd(ctx context.Context, dir string, env []string, args ...string) *exec.Cmd {
 	cmd := exec.CommandContext(ctx, os.Getenv(binaryEnvVar), args...)
 	cmd.Dir = dir
 	cmd.Env = append([]string{"PATH=" + os.Getenv("PATH"), "TZ=UTC"}, env...)
@@ -86,7 +86,7 @@ type fakeAdmin struct {
 
 	mu        sync.Mutex
 	responses map[string]string // "GET /accounts" → JSON
-	requests  []string          // "POST /accounts {…}"
+	requests  []string          // the requests received, such as "POST /accounts {…}"
 }
 
 func newFakeAdmin(t *testing.T, responses map[string]string) *fakeAdmin {

@@ -15,8 +15,8 @@ import (
 // envPrefixPattern matches an "env NAME=value" prefix before a shell command.
 var envPrefixPattern = regexp.MustCompile(`^env (?:[A-Z_]+=\S* )+`)
 
-// extractCommands returns the forebay commands in a Markdown page. The first result holds the
-// commands in shell code blocks. The second holds those in inline code spans, which may omit their
+// extractCommands returns the forebay commands in a Markdown page. lines holds the commands in
+// shell code blocks. inline holds the commands in inline code spans; these commands may lack their
 // arguments.
 func extractCommands(page string) (lines, inline []string) {
 	inShell := false
@@ -134,8 +134,8 @@ func parseCommandLine(line string, requireArgs bool) error {
 	return nil
 }
 
-// parseCommandLine must reject invalid commands. Otherwise the tests of the commands in the manual
-// and in error messages could never fail.
+// parseCommandLine must reject invalid commands. Other tests rely on it to check the commands that
+// the manual and error messages mention, and could otherwise never fail.
 func TestParseCommandLineRejectsInvalidCommands(t *testing.T) {
 	for _, line := range []string{"forebay acount list", "forebay config diff", "forebay send --prioritty high x", "forebay key revok x"} {
 		if parseCommandLine(line, true) == nil {

@@ -102,7 +102,8 @@ const maxResendBatch = 1000 // maximum number of messages per resend request
 
 func messageResendCommand(a *app) *cobra.Command {
 	request, includeCallbacks, rate, assumeYes := tracking.ResendRequest{}, false, 0, false
-	o := newOperationCommand(newCommand("resend [ID…]", nil), nil, // the flags filter the messages
+	// The flags added here select the messages to resend.
+	o := newOperationCommand(newCommand("resend [ID…]", nil), nil,
 		filterFlags("channel", "account"), sinceFlag, untilFlag, parsedFlag("status", "status", parseResendableStatus))
 	o.RunE = a.withClient(func(ctx context.Context, c *admin.Client, args []string) error {
 		if filtered := len(o.values) > 0 || includeCallbacks; filtered == (len(args) > 0) || filtered && o.values["status"] == nil {
@@ -156,8 +157,9 @@ func parseResendableStatus(text string) (any, error) {
 	return text, nil
 }
 
-// collectMessageIDs appends the IDs of all messages that currently match filter to request.IDs.
-// Messages that fail later are therefore not resent.
+// collectMessageIDs finds all messages that currently match filter, and appends their IDs to
+// request.IDs. Because the IDs are collected up front, messages that fail after this call are not
+// resent.
 func collectMessageIDs(
 	ctx context.Context, c *admin.Client, filter url.Values, includeCallbacks bool,
 	request *tracking.ResendRequest,
@@ -183,8 +185,8 @@ func collectMessageIDs(
 	}
 }
 
-// resendMessages resends all messages in request.IDs in batches, at rate messages per second. A dry
-// run is not rate-limited.
+// resendMessages resends all messages in request.IDs in batches. The parameter rate limits the
+// messages per second, except in a dry run.
 func resendMessages(
 	ctx context.Context, c *admin.Client, request tracking.ResendRequest, rate int,
 ) (total tracking.ResendResponse, err error) {

@@ -20,9 +20,10 @@ import (
 
 // This file generates CLI commands from the table of admin operations. See admin.Operation.Command.
 
-// addOperationCommands generates a CLI command for each admin operation in table that declares one.
-// A generated command sends one request and prints the response. If a handwritten command with that
-// name already exists, it is kept, and a description of the request is added to its help.
+// addOperationCommands generates the CLI commands that the admin operations in table declare. A
+// generated command sends one request and prints the response. If a handwritten command with the
+// same name already exists, the handwritten command is kept, and its help text gains a description
+// of the request.
 func addOperationCommands(a *app, root *cobra.Command, table []admin.Operation) {
 	optionsByCommand := commandOptions()
 	generated := map[string]*operationCommand{}
@@ -56,8 +57,9 @@ func parseCommand(line string) (name string, args []string, flag string) {
 	return strings.Join(words[:first], " "), words[first:], flag
 }
 
-// findOrCreateCommand returns the command with a name such as "account secret show". It creates any
-// missing parent groups, and creates the command itself without an action.
+// findOrCreateCommand returns the command with a name such as "account secret show". If the command
+// or any of its parent commands is missing, findOrCreateCommand creates it. A newly created command
+// has no action.
 func findOrCreateCommand(parent *cobra.Command, name string) *cobra.Command {
 	word, rest, nested := strings.Cut(name, " ")
 	var cmd *cobra.Command
@@ -82,8 +84,8 @@ func findOrCreateCommand(parent *cobra.Command, name string) *cobra.Command {
 // summary.
 var paramPattern = regexp.MustCompile(`[:*]\w+`)
 
-// substituteParams replaces the parameters in text with values, in order, and returns the unused
-// values. ok is false if there are too few values.
+// substituteParams replaces the parameters in text with the elements of values, in order. unused
+// holds the elements that are left over. ok is false if there are too few values.
 func substituteParams(text string, values []string) (_ string, unused []string, ok bool) {
 	if len(paramPattern.FindAllString(text, -1)) > len(values) {
 		return "", nil, false
@@ -253,8 +255,8 @@ func (o *operationCommand) buildRequest(args []string) (request string, body any
 	return request, o.values, nil
 }
 
-// parseArgument parses a positional argument. The argument's name in the use line determines its
-// type.
+// parseArgument parses a positional argument. name is the argument's placeholder in the command's
+// usage line, and determines the type of the result.
 func parseArgument(name, text string) (any, error) {
 	if text == "" {
 		return nil, usagef("%s is empty", strings.Trim(name, "[]"))

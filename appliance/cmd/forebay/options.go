@@ -19,8 +19,9 @@ import (
 // adding a flag or an output format.
 type commandOption func(*operationCommand)
 
-// commandOptions returns the options of generated commands, by command name. Commands that are not
-// listed have no flags and print their response with printFields.
+// commandOptions returns, by command name, the options of the commands that are generated from
+// admin operations. A command without an entry has no flags and prints its response with
+// printFields.
 func commandOptions() map[string][]commandOption {
 	account := withView(tableView("id", "plan", "suspended", "keys", "created_at", "name",
 		"callback_url", "time_zone", "providers"))
@@ -96,7 +97,7 @@ func commandOptions() map[string][]commandOption {
 		"usage":     {withView(printUsageCounts), parsedFlag("month", "month", parseMonth), stringFlags("deleted")},
 		"audit-log": {withView(tableView("time", "node", "actor", "remote", "action", "code"))},
 		"erase":     {filterFlags("to", "account"), withValidator(validateMessageSelector)},
-		"verify":    {withResultCheck(checkNoneMissing), parsedFlag("since", "since", parseTime), stringFlags("node")},
+		"verify":    {withResultCheck(checkNoMessagesMissing), parsedFlag("since", "since", parseTime), stringFlags("node")},
 	}
 }
 
@@ -108,7 +109,8 @@ func withConfirmation(word string) commandOption {
 	return func(o *operationCommand) { o.confirmation = word }
 }
 
-// withFixedValue presets a request field, so that it is sent without a flag.
+// withFixedValue sets a request field to a fixed value. The command always sends that value,
+// without the user passing a flag.
 func withFixedValue(name string, value any) commandOption {
 	return func(o *operationCommand) { o.values[name] = value }
 }
@@ -119,7 +121,8 @@ func withArgNames(names ...string) commandOption {
 	return func(o *operationCommand) { o.argNames = names }
 }
 
-// stringFlags adds flags whose values are sent unchanged, in request fields named after the flags.
+// stringFlags adds a string flag for each name. Each flag's value is sent unchanged in the request
+// field with the same name.
 func stringFlags(names ...string) commandOption {
 	return func(o *operationCommand) {
 		for _, name := range names {
@@ -191,7 +194,8 @@ func parseString(text string) (any, error) { return text, nil }
 
 func parseTTLSeconds(text string) (any, error) {
 	d, err := config.ParseDuration(text)
-	if err == nil && d < time.Second { // 0 would mean that the key never expires
+	// A shorter duration would be truncated to 0 seconds, which means that the key never expires.
+	if err == nil && d < time.Second {
 		err = errors.New("use at least 1s, or omit the flag")
 	}
 	return int64(d.Seconds()), err
@@ -231,15 +235,15 @@ func parseTime(text string) (any, error) {
 	return t.UTC().Format(time.RFC3339Nano), nil
 }
 
-// withResultCheck runs check on the response after printing it. If check returns an error, the
-// command fails.
+// withResultCheck makes the command call check with the response, after the response has been
+// printed. If check returns an error, the command fails.
 func withResultCheck[T any](check func(T) error) commandOption {
 	return func(o *operationCommand) {
 		o.checkResult = func(result any) error { return check(convertViaJSON[T](result)) }
 	}
 }
 
-func checkNoneMissing(result recovery.Verification) error {
+func checkNoMessagesMissing(result recovery.Verification) error {
 	if result.Missing == 0 {
 		return nil
 	}

@@ -82,7 +82,8 @@ type jsonNode struct {
 func toJSONNode(result any) *jsonNode {
 	text, _ := json.Marshal(result, json.Deterministic(true))
 	return decodeNode(jsontext.NewDecoder(strings.NewReader(sanitizeText(string(text))),
-		// Two names may become equal when invisible characters are replaced.
+		// Two member names of a JSON object may become equal when invisible characters are
+		// replaced.
 		jsontext.AllowDuplicateNames(true)))
 }
 
@@ -224,8 +225,8 @@ func printField(w io.Writer, name string, value *jsonNode) {
 
 func fieldLabel(name string) string { return strings.ReplaceAll(name, "_", " ") }
 
-// formatCell formats a value for a table cell. An object inside an array is represented by its
-// first field.
+// formatCell formats a JSON value for a table cell. For an object inside an array, only the
+// object's first field is shown.
 func formatCell(n *jsonNode) string {
 	if n == nil {
 		return "-"

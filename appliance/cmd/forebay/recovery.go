@@ -125,8 +125,8 @@ func restoreCommand(a *app) *cobra.Command {
 			return err
 		}
 		c, sources, err := a.loadConfig()
-		// Restoring the WAL needs the database, because sequence numbers resume after the highest
-		// one stored there.
+		// Restoring the WAL needs the database URL, because the WAL's sequence numbers must resume
+		// after the highest sequence number in the database.
 		if err == nil && opts.Component != "raft" && opts.Component != "store" {
 			err = c.ReadDatabaseURL(sources)
 		}
@@ -171,8 +171,8 @@ func runRestore(ctx context.Context, a *app, c config.Config, opts recovery.Rest
 const releaseAdvice = "because the store does not know which messages were sent after the " +
 	"backup: review `forebay message list --status queued`, then run `forebay message release`"
 
-// validateRestoreSource requires exactly one source (a backup file, --empty or --as-is), and
-// requires --component with the last two.
+// validateRestoreSource checks that exactly one source is given: a backup file, --empty or --as-is.
+// Both --empty and --as-is also require --component.
 func validateRestoreSource(opts recovery.RestoreOptions, args []string) error {
 	sources := len(args)
 	for _, flag := range []bool{opts.Empty, opts.AsIs} {

@@ -36,7 +36,8 @@ func (f *apiFlags) resolveURL(a *app) (string, *tls.Config, error) {
 		return strings.TrimRight(url, "/"), &tls.Config{}, nil
 	}
 	c, _, err := a.loadConfig()
-	// This user may not be allowed to read the configuration, so try the default address.
+	// The user who runs the command may not be allowed to read the configuration, so try the
+	// default address.
 	if err != nil {
 		return "http://127.0.0.1:8080", &tls.Config{}, nil
 	}
@@ -111,7 +112,8 @@ func sendCommand(a *app) *cobra.Command {
 		stringFlags("channel", "to", "type", "subject", "html", "priority", "send-at", "provider"),
 		stringFlags("client-ref", "callback-url"))
 	op.RunE = func(cmd *cobra.Command, args []string) error {
-		// Treat empty flags as omitted, as with --priority "$UNSET" in a script.
+		// Treat a flag with an empty value as omitted. A script may pass --priority "$VAR" with VAR
+		// unset.
 		maps.DeleteFunc(op.values, func(_ string, value any) bool { return value == "" })
 		if len(args) == 0 && op.values["html"] == nil {
 			return usagef("forebay send: missing message body; pass TEXT, or - to read it from " +

@@ -15,9 +15,9 @@ import (
 	"forebay/raftstate/peernet"
 )
 
-// `forebay send` and `forebay bench` can connect to the local node even though its certificate
-// comes from a private CA and is not valid for 127.0.0.1. They must not send the API key to a
-// server with any other certificate.
+// `forebay send` and `forebay bench` can connect to the local node even though the node's
+// certificate comes from a private CA and is not valid for 127.0.0.1. The two commands must not
+// send the API key to a server that presents any other certificate.
 func TestLocalCertificateIsPinned(t *testing.T) {
 	dir := t.TempDir()
 	if _, err := peernet.GenerateCertificates(dir, dir, []uint16{1, 2}); err != nil {

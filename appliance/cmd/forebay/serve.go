@@ -154,7 +154,8 @@ func reloadOnHangup(
 const (
 	failedStartsBeforeBackoff = 3           // consecutive failed starts before the backoff begins
 	maxRestartBackoff         = time.Minute // longest wait between two starts
-	// A process that runs this long has started successfully.
+	// stableUptime is how long the process must run before its start counts as successful, which
+	// resets the count of failed starts.
 	stableUptime = time.Minute
 )
 
@@ -168,7 +169,7 @@ func restartBackoff(failedStarts int64) time.Duration {
 // serveWithRestartBackoff calls serve, waiting first if the previous starts failed. It never waits
 // unless the process runs under systemd.
 func serveWithRestartBackoff(ctx context.Context, a *app, serve func() error) error {
-	dir := a.getenv("RUNTIME_DIRECTORY") // systemd.exec(5)
+	dir := a.getenv("RUNTIME_DIRECTORY") // set by systemd; see systemd.exec(5)
 	if dir == "" {
 		return serve()
 	}

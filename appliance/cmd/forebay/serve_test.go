@@ -26,14 +26,14 @@ type devServer struct {
 	webhooks      chan string
 	statusPageURL string
 	stderr        bytes.Buffer
-	stdoutDone    chan error // receives the error that ended standard output
+	stdoutDone    chan error // receives the error that ended the reading of the server's stdout
 }
 
 func startDevServer(t *testing.T, dir string, env []string) *devServer {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute) // only guards against hangs
 	t.Cleanup(cancel)
-	s := &devServer{cmd: newProcess(ctx, dir, env, "serve", "--dev"), stdoutDone: make(chan error, 1), webhooks: make(chan string, 9)}
+	s := &devServer{cmd: newForebayCmd(ctx, dir, env, "serve", "--dev"), stdoutDone: make(chan error, 1), webhooks: make(chan string, 9)}
 	s.cmd.Stderr = &s.stderr
 	stdout, err := s.cmd.StdoutPipe()
 	if err != nil {
@@ -75,7 +75,8 @@ func startDevServer(t *testing.T, dir string, env []string) *devServer {
 	return s
 }
 
-// stop sends SIGINT twice, as Ctrl-C can under make, and returns the server's exit code.
+// stop sends SIGINT twice and returns the server's exit code. Pressing Ctrl-C can also deliver
+// SIGINT twice when the server runs under make.
 func (s *devServer) stop(t *testing.T) int {
 	t.Helper()
 	for range 2 {

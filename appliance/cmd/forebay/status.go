@@ -91,15 +91,16 @@ func renderStatusScreen(out io.Writer, s monitor.Status, fetchErr error) error {
 	return nil
 }
 
-// fitToTerminal wraps a two-column table to the terminal's width and drops the lines that do not
-// fit its height. The result has no trailing newline, which would scroll the screen.
+// fitToTerminal wraps a two-column table to the terminal's width and drops the lines that exceed
+// the terminal's height. The result does not end with a newline, because a final newline would
+// scroll the screen.
 func fitToTerminal(text string, size *unix.Winsize) string {
 	if size.Col == 0 || size.Row == 0 {
 		return text
 	}
 	lines := strings.Split(strings.TrimSuffix(text, "\n"), "\n")
-	// Find the width of the label column from the first line. That line's value is a single word,
-	// so its last double space is the column boundary.
+	// Each line has a label column and a value column. The value on the first line is a single
+	// word, so the last double space on that line marks the end of the label column.
 	labelWidth := strings.LastIndex(lines[0], "  ") + 2
 	var rows []string
 	for _, line := range lines {

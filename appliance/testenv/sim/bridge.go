@@ -12,26 +12,28 @@ import (
 // simulation, for example until another client releases a lock.
 var ErrServerBlocked = errors.New("server is blocked on another client")
 
-// Bridge makes a real server reachable as a host of the network, at the path of a Unix socket.
-// The dial function connects to the real server.
+// Bridge makes a real server reachable as a host of the simulated network. Clients reach the server
+// through the Unix socket at path. The dial function connects to the real server.
 //
-// The clock stands still while a client waits for the real connection, so the server responds in
-// no virtual time, however busy the machine is. This requires a protocol in which clients read
-// only after they have sent a request. To let the clock advance, Read returns ErrServerBlocked; the
-// read is then repeated after a virtual pause.
+// The virtual clock stands still while a client waits for the real server, so responses take no
+// virtual time, however busy the machine is. This requires a protocol in which clients read only
+// after they have sent a request. To let the clock advance, the Read method of the connection from
+// dial can return ErrServerBlocked. The read is then repeated after a pause in virtual time.
 func (n *Network) Bridge(host, path string, dial func() (net.Conn, error)) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.bridges[path] = bridge{host, dial}
 }
 
-// Filler may be implemented by a connection to a real server (see [Network.Bridge]) whose client
-// sometimes holds a mutex while it reads. Such a read would stop the virtual clock if it blocked,
-// so it receives a no-op protocol message (filler data) instead.
+// Filler may be implemented by a connection to a real server (see [Network.Bridge]). It is needed
+// if the client sometimes holds a mutex while it reads, because blocking in such a read would stop
+// the virtual clock. Instead of blocking, the read returns filler data: a protocol message that has
+// no effect.
 type Filler interface {
 	// ObserveWrite is called with the data that the client writes, even during a partition.
 	ObserveWrite(p []byte)
-	// Fill is called when a read is about to block. It returns the data to read instead, or nil.
+	// Fill is called when a read is about to block. It returns data for the read to return instead
+	// of blocking, or nil if there is none.
 	Fill() []byte
 }
 
@@ -57,7 +59,7 @@ type bridgedConn struct {
 	*conn
 	server     net.Conn
 	sendMu     sync.Mutex // keeps the writes to server in order
-	unsent     []byte     // written during a partition; guarded by Network.mu
+	unsent     []byte     // data written during a network partition; guarded by Network.mu
 	fillerData []byte     // returned by Filler.Fill and not read yet
 }
 

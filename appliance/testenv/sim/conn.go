@@ -21,11 +21,11 @@ type conn struct {
 	peer    *conn
 	changed *sync.Cond
 
-	unread      []byte // written by the peer
+	unread      []byte // bytes that the peer has written and this end has not read yet
 	closed      bool
 	writeClosed bool
 	reset       bool
-	onReset     func() // may be nil
+	onReset     func() // called when the connection is reset; may be nil
 
 	readDeadline, writeDeadline deadline
 }

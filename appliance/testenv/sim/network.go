@@ -23,7 +23,7 @@ type Network struct {
 	bridges    map[string]bridge
 	conns      map[*conn]struct{}
 	isolated   map[string]bool
-	partitions map[[2]string]bool // contains both orders of each pair of hosts
+	partitions map[[2]string]bool // pairs of hosts that are cut off from each other, in both orders
 	listenPort int                // the most recently assigned listener port
 	sourcePort int
 }
@@ -36,17 +36,17 @@ func newNetwork(realTimeCalls chan func()) *Network {
 		conns:         map[*conn]struct{}{},
 		isolated:      map[string]bool{},
 		partitions:    map[[2]string]bool{},
-		// Stay below the kernel's ephemeral port range, so that these ports differ from those that
-		// package freeport reserves.
+		// Start below the kernel's ephemeral port range, so that simulated listeners do not get the
+		// same port numbers as the real ports that package freeport reserves.
 		listenPort: 10_000,
 	}
 	n.changed = sync.NewCond(&n.mu)
 	return n
 }
 
-// Isolate cuts a host off from all others except ClientHost, until Rejoin or Heal. As with TCP,
-// neither side is notified: dials and reads block, and data that was written in the meantime
-// arrives afterward.
+// Isolate cuts a host off from all other hosts except ClientHost, until Rejoin or Heal is called.
+// As with TCP, neither side is notified: dials and reads block. Data that is written during the
+// isolation arrives after the isolation ends.
 func (n *Network) Isolate(host string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -120,7 +120,8 @@ type Host struct {
 	name    string
 }
 
-// Host returns the host with the given name. Hosts need not be declared.
+// Host returns the host with the given name. Any name works; a host does not have to be created
+// first.
 func (n *Network) Host(name string) Host { return Host{n, name} }
 
 // LookupNetIP resolves "localhost" and the names under the reserved top-level domain "test" to
@@ -136,9 +137,9 @@ func (Host) LookupNetIP(_ context.Context, _, host string) ([]netip.Addr, error)
 // LookupCNAME returns host itself, because the network has no aliases.
 func (Host) LookupCNAME(_ context.Context, host string) (string, error) { return host, nil }
 
-// Listen is net.Listen for the networks "tcp" and "unix". It creates no file for a Unix socket. If
-// the port is in use, a listener on another loopback address such as 127.0.0.2 can share it. That
-// listener gets only the connections to its own address.
+// Listen simulates net.Listen for the networks "tcp" and "unix". It creates no file for a Unix
+// socket. A TCP port that is already in use can be shared by a second listener on another loopback
+// address, such as 127.0.0.2. The second listener gets only the connections to its own address.
 func (h Host) Listen(network, address string) (net.Listener, error) {
 	n := h.network
 	n.mu.Lock()

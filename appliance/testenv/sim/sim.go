@@ -44,8 +44,8 @@ func NetworkOf(tb testing.TB) *Network {
 	return network
 }
 
-// TB wraps t for libraries such as rapid, which call Deadline if they are given a *testing.T.
-// That method panics in a simulation.
+// TB wraps t to hide its Deadline method, which panics in a simulation. Libraries such as rapid
+// call Deadline if they are given a *testing.T.
 func TB(t *testing.T) testing.TB { return withoutDeadline{t} }
 
 type withoutDeadline struct{ testing.TB }
@@ -70,7 +70,8 @@ func Run(t *testing.T, test func(t *testing.T)) {
 			networks.Delete(testing.TB(t))
 			ended.Store(true)
 			network.resetAll()
-			// The clock stops when the test ends. Let goroutines that only wait for a timeout exit.
+			// The virtual clock stops when the test ends. Advance it first, so that goroutines that
+			// are only waiting for a timeout can exit.
 			time.Sleep(10 * time.Minute)
 		})
 		go func() {
@@ -93,8 +94,8 @@ func RunOnRealTime(tb testing.TB, f func()) {
 		f()
 		return
 	}
-	// Wait on a mutex, because it can be shared with goroutines outside of the synctest bubble; a
-	// channel cannot.
+	// Wait for f with a mutex rather than a channel. f runs outside of the synctest bubble, and a
+	// channel created inside the bubble cannot be used there.
 	var running sync.Mutex
 	returned := false
 	running.Lock()
@@ -110,14 +111,14 @@ func RunOnRealTime(tb testing.TB, f func()) {
 	}
 }
 
-// stallInterval is the real time after which serveRealTimeCalls considers the virtual clock
-// stalled, if that clock has not advanced by a second. It then prints a diagnosis.
+// stallInterval is measured in real time. If the virtual clock advances by less than a second
+// during stallInterval, serveRealTimeCalls considers the clock stalled and prints a diagnosis.
 const stallInterval = 20 * time.Second
 
-// serveRealTimeCalls runs the functions that are passed to RunOnRealTime until the channel is
-// closed. If the virtual clock stalls, it prints the goroutines that are responsible, once. It
-// never fails the test, because a slow machine looks the same: a real hang ends with the timeout of
-// go test.
+// serveRealTimeCalls runs the functions that are passed to RunOnRealTime, until the functions
+// channel is closed. If the virtual clock stalls, it prints the responsible goroutines once. It
+// never fails the test, because a slow machine is indistinguishable from a stalled clock. A real
+// hang is ended by the timeout of go test.
 func serveRealTimeCalls(test string, functions <-chan func(), ticks *atomic.Int64) {
 	ticker := time.NewTicker(stallInterval)
 	defer ticker.Stop()

@@ -31,8 +31,9 @@ import (
 var ErrClosed = errors.New("the reactor is closed")
 
 const (
-	maxEventsPerWait = 512                    // events returned by one epoll_wait call
-	sweepInterval    = 100 * time.Millisecond // the resolution of Park timeouts
+	maxEventsPerWait = 512 // events returned by one epoll_wait call
+	// sweepInterval is how often the timeouts passed to Conn.Park are checked.
+	sweepInterval = 100 * time.Millisecond
 )
 
 // Reactor is an epoll event loop. It watches the connections that are waiting for data (see
@@ -58,7 +59,8 @@ func Open() (*Reactor, error) {
 	if err != nil {
 		return nil, fmt.Errorf("create epoll instance: %w", err)
 	}
-	if err := unix.SetNonblock(fd, true); err != nil { // required for Go's netpoller to watch it
+	// Go's netpoller can watch only a nonblocking descriptor.
+	if err := unix.SetNonblock(fd, true); err != nil {
 		return nil, errors.Join(fmt.Errorf("set epoll instance to non-blocking: %w",
 			err), unix.Close(fd))
 	}
@@ -191,7 +193,9 @@ func (r *Reactor) expireIdleConns() {
 func (r *Reactor) Close() error {
 	r.mu.Lock()
 	r.closing = true
-	for fd := range r.conns { // a descriptor cannot be reused while it is in conns
+	// Shutting down these descriptors is safe, because a descriptor's number cannot be reused for
+	// another file while it is in r.conns.
+	for fd := range r.conns {
 		_ = unix.Shutdown(int(fd), unix.SHUT_RDWR)
 	}
 	r.mu.Unlock()
@@ -215,9 +219,9 @@ func (r *Reactor) unregister(c *Conn) {
 // which avoids goroutine switches and new stacks. Callbacks may block, however, and sometimes all
 // workers are blocked. The pool then keeps adding temporary goroutines until the queue is empty.
 //
-// Two alternatives were measured, and use up to a third more CPU per request. One starts a new
-// goroutine for each ready connection. The other lets such goroutines wait for another connection
-// when they finish.
+// Two alternative designs were measured, and used up to a third more CPU per request. The first
+// starts a new goroutine for each ready connection. The second does the same, but lets a goroutine
+// that has finished wait for another connection.
 type workerPool struct {
 	queue      chan *Conn
 	goroutines sync.WaitGroup
@@ -270,7 +274,7 @@ func (w *workerPool) armStallTimer() {
 }
 
 // checkStall runs when stallTimer fires. If no connection has been dequeued since the previous
-// check, it adds one goroutine for every eight queued connections.
+// check, checkStall starts one extra worker goroutine for every eight queued connections.
 func (w *workerPool) checkStall() {
 	if dequeued := w.dequeued.Load(); dequeued != w.lastDequeued {
 		w.lastDequeued = dequeued
@@ -279,8 +283,8 @@ func (w *workerPool) checkStall() {
 			w.goroutines.Go(w.drainQueue)
 		}
 	}
-	// Clear the flag before checking the queue, so that a concurrent submit either is seen here or
-	// arms the timer itself.
+	// Clear stallTimerArmed before checking the queue. If submit runs concurrently, either the
+	// check below sees the queued connection or submit arms the timer itself.
 	w.stallTimerArmed.Swap(false)
 	if len(w.queue) > 0 {
 		w.armStallTimer()
@@ -327,7 +331,7 @@ const (
 // markReadable records that epoll reported the connection as readable. It returns true if no
 // goroutine owned the connection. The caller then owns it and must submit it to the workers.
 func (c *Conn) markReadable() bool {
-	for { // retry, because the owner may park the connection concurrently
+	for { // Loop, because the goroutine that owns the connection may park it concurrently.
 		switch {
 		case c.state.CompareAndSwap(stateParked, stateOwned):
 			return true
@@ -345,7 +349,8 @@ func (c *Conn) expireIfDue(now int64) {
 		return
 	}
 	c.expired = c.idleDeadline.Load() < now
-	if !c.expired { // parked again with a new deadline since expireIdleConns checked
+	// The connection was parked again, with a new deadline, after expireIdleConns checked it.
+	if !c.expired {
 		c.releaseOwnership()
 		return
 	}
@@ -363,15 +368,16 @@ func (c *Conn) Expire() bool {
 	return true
 }
 
-// Expired reports whether onReady was called because the Park timeout passed or Expire was called.
+// Expired reports whether the reason for the onReady call was a Park timeout or a call to Expire.
 func (c *Conn) Expired() bool { return c.expired }
 
 // Read reads from the socket without blocking. It returns 0 and a nil error if no data is
 // available, and io.EOF if the client has closed its side of the connection.
 func (c *Conn) Read(p []byte) (int, error) {
 	// peerClosed may have been set by a stale event for an earlier connection with the same file
-	// descriptor. If the read would block, the peer cannot have closed, so clear the flag and
-	// restore it only if data is read.
+	// descriptor. If the read below fails with EAGAIN, the peer has not closed the connection,
+	// which proves that the flag was stale. So clear the flag now, and restore it only if the read
+	// returns data.
 	peerClosed := c.peerClosed.Swap(false)
 	switch n, err := syscall.Read(c.fd, p); {
 	case errors.Is(err, unix.EAGAIN):
@@ -405,9 +411,9 @@ func (c *Conn) Write(p []byte) (int, error) {
 // readable or timeout has passed.
 func (c *Conn) Park(timeout time.Duration) {
 	c.expired = false
-	// If the client has closed its side, run onReady again now so that it sees EOF. The FIN may
-	// have arrived together with the data that was just read, and epoll would not report it a
-	// second time.
+	// If the client has closed its side, run onReady again now so that onReady sees EOF. The FIN
+	// may have arrived together with the data that was just read, and epoll would not report the
+	// FIN a second time.
 	if c.peerClosed.Load() {
 		c.state.Store(stateOwned)
 		c.reactor.workers.submit(c)
@@ -419,7 +425,9 @@ func (c *Conn) Park(timeout time.Duration) {
 
 func (c *Conn) releaseOwnership() {
 	if !c.state.CompareAndSwap(stateOwned, stateParked) {
-		c.state.Store(stateOwned) // a read event arrived while the connection was owned
+		// A read event arrived while the connection was owned, so hand the connection to a worker
+		// instead of parking it.
+		c.state.Store(stateOwned)
 		c.reactor.workers.submit(c)
 	}
 }

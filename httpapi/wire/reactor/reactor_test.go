@@ -156,8 +156,9 @@ func TestDataAndEOFInOneEvent(t *testing.T) {
 	}
 }
 
-// A hangup event can belong to a closed connection whose descriptor has been reused. The new
-// connection must stay open and must not be dispatched in a busy loop.
+// A hangup event can belong to a closed connection whose file descriptor has been reused for a new
+// connection. The new connection must stay open, and its callback must not be called in a busy
+// loop.
 func TestStaleHangupEventIsIgnored(t *testing.T) {
 	f := newFixture(t)
 	var calls atomic.Int32
@@ -171,12 +172,15 @@ func TestStaleHangupEventIsIgnored(t *testing.T) {
 	}
 	f.mu.Unlock()
 	f.checkEcho(client, "hello")
-	if n := calls.Load(); n > 3 { // the real read event may arrive after the data has been read
+	// Allow one extra callback, because the real read event may arrive after the data has already
+	// been read.
+	if n := calls.Load(); n > 3 {
 		t.Errorf("got %d callbacks for one stale event and one message, want at most 3", n)
 	}
 }
 
-// If data arrives while the callback is still running, the callback runs again after it calls Park.
+// If data arrives while a connection's callback is running, the reactor runs the callback again
+// once the first run has called Park.
 func TestDataReceivedWhileOwnedIsDispatchedAfterPark(t *testing.T) {
 	f := newFixture(t)
 	entered, unblock := make(chan struct{}), make(chan struct{})
@@ -321,8 +325,8 @@ func TestAddRejectsConnectionWithoutSocket(t *testing.T) {
 	server.Close()
 }
 
-// Close must return even if clients keep their connections open, which the fixture's cleanup
-// checks. It must also work on a reactor without connections.
+// Close must return even if clients keep their connections open. The fixture's cleanup checks that
+// Close returns. Close must also work on a reactor without connections.
 func TestCloseReturnsWithAndWithoutOpenConnections(t *testing.T) {
 	f := newFixture(t)
 	clients := make([]net.Conn, 20)

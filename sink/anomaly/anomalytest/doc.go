@@ -1,3 +1,4 @@
-// Package anomalytest fails a test during which an anomaly is logged, unless the test has declared
-// that it injects a fault for that check.
+// Package anomalytest fails any test during which an anomaly is logged. A test that injects a fault
+// on purpose can declare which anomaly check it expects to fire, and that check's anomalies are
+// then allowed.
 package anomalytest

@@ -16,7 +16,9 @@ func TestReservedPortsAreNotReassigned(t *testing.T) {
 	if len(reserved) != n {
 		t.Errorf("got %d distinct addresses, want %d", len(reserved), n)
 	}
-	for range 2 * n { // with about 28,000 ephemeral ports, dozens would collide without the reservation
+	// There are about 28,000 ephemeral ports. Without the reservation, this loop would be assigned
+	// dozens of the reserved ports.
+	for range 2 * n {
 		l, err := net.Listen("tcp", "127.0.0.1:0")
 		if err != nil {
 			t.Fatal(err)

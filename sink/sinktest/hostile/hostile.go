@@ -65,9 +65,9 @@ const (
 	noiseThreshold = 50 * time.Millisecond
 )
 
-// CheckLinearTime checks that the CPU time of parse grows at most linearly with the size of its
-// input, for a set of pathological inputs. wrap embeds each input where the attacker-controlled
-// text goes in the parser's input. If wrap is nil, the attacker controls the whole input.
+// CheckLinearTime checks that the CPU time of parse grows at most linearly with the input size, for
+// a set of pathological strings. wrap builds the parser's input from such a string, by placing the
+// string where an attacker controls the text. If wrap is nil, the string is the whole input.
 func CheckLinearTime(t *testing.T, wrap func(string) []byte, parse func([]byte)) {
 	t.Helper()
 	if wrap == nil {

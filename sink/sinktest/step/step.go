@@ -8,12 +8,12 @@ import (
 	"time"
 )
 
-// Values of Fault.At other than SMTP command names.
+// Values that Fault.At can have in addition to the names of SMTP commands.
 const (
-	// the server's initial 220 reply
+	// Greeting is the step in which the server sends its initial 220 reply.
 	Greeting = "greeting"
 	Content  = "content" // the reply to the email's content, after the final dot
-	// every step
+	// Every matches every step of the SMTP session.
 	Every = "every"
 
 	// internal state: the server has started its reply to the current step
@@ -41,7 +41,7 @@ func Wrap(c net.Conn, fault Fault, done <-chan struct{}) net.Conn {
 	return &conn{Conn: c, fault: fault, done: done, currentStep: Greeting}
 }
 
-// Read records which command the next reply belongs to.
+// Read reads from the connection and notes which SMTP command the server's next reply answers.
 func (c *conn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
 	c.replyReplaced = false
@@ -52,7 +52,7 @@ func (c *conn) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// Write applies the fault if the reply belongs to the fault's step.
+// Write injects the fault if the connection is at the step for which the fault is configured.
 func (c *conn) Write(p []byte) (int, error) {
 	applies := c.fault.At == c.currentStep || c.fault.At == Every && c.currentStep != replied
 	switch {
