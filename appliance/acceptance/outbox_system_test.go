@@ -167,10 +167,13 @@ func TestOutboxSendsExactlyOnceDespiteKills(t *testing.T) {
 		defer cmd.Wait()
 		defer cmd.Process.Kill()
 		for timeout := time.After(2 * time.Minute); ; {
-			// Keep inserting orders, so that this poller finds work even if the other pollers claim
-			// all existing rows.
-			_, err := a.db.Exec(t.Context(), `WITH placed AS (INSERT INTO orders
-					SELECT gen_random_uuid() FROM generate_series(1, $1::int) RETURNING id)
+			// Keep a supply of unclaimed rows, so that this poller finds work even if the other pollers
+			// claim all existing rows. The supply is bounded: otherwise a slower machine would insert
+			// more rows, and then need longer for each of them.
+			_, err := a.db.Exec(t.Context(), `WITH
+				unclaimed AS (SELECT FROM forebay_outbox LIMIT $1::int FOR UPDATE SKIP LOCKED),
+				placed AS (INSERT INTO orders SELECT gen_random_uuid()
+					FROM generate_series(1, $1::int - (SELECT count(*) FROM unclaimed)) RETURNING id)
 				INSERT INTO forebay_outbox (id, message) SELECT id,
 					json_build_object('channel', 'archive', 'body', 'b', 'client_ref', id)
 				FROM placed`, orders/kills)
