@@ -17,7 +17,7 @@ func TestDatabaseClaimAppliesToAllNodes(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		c := newCluster(t, 3).startAll(1, 2, 3)
 		leader, follower := c.nodes[c.leader()].Database, c.nodes[c.follower()].Database
-		db := fence.Claim{Database: fence.Database{ID: "db1", Address: "db1:5432", NotFromBackup: true}}
+		db := fence.Claim{Database: fence.Database{ID: "db1", Address: "db1:5432", SafeToDeliver: true}}
 		var err error
 		if db.Epoch, err = follower.Claim(t.Context(), db); err != nil {
 			t.Fatal(err)
@@ -56,7 +56,7 @@ func TestRestoredClusterPausesDelivery(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
 		node := startNode(t, t.TempDir()).waitUntilReady(t)
-		db := fence.Claim{Database: fence.Database{ID: "db", NotFromBackup: true}}
+		db := fence.Claim{Database: fence.Database{ID: "db", SafeToDeliver: true}}
 		epoch, err := node.Database.Claim(t.Context(), db)
 		if err != nil {
 			t.Fatal(err)
@@ -69,9 +69,9 @@ func TestRestoredClusterPausesDelivery(t *testing.T) {
 				t.Fatal(err)
 			}
 			r := startNode(t, dir).waitUntilReady(t)
-			db.NotFromBackup = notFromBackup
+			db.SafeToDeliver = notFromBackup
 			if _, err := r.Database.Claim(t.Context(), db); err != nil || r.Database.State().Paused == notFromBackup {
-				t.Errorf("NotFromBackup is %v: got %+v, %v, want Paused to be the opposite", notFromBackup, r.Database.State(), err)
+				t.Errorf("SafeToDeliver is %v: got %+v, %v, want Paused to be the opposite", notFromBackup, r.Database.State(), err)
 			}
 			if err := r.Database.ResumeDeliveries(t.Context()); err != nil || r.Database.State().Paused {
 				t.Errorf("after ResumeDeliveries: got %+v, %v, want delivery not paused", r.Database.State(), err)

@@ -113,6 +113,7 @@ func TestOperatorFindsAndResendsMessage(t *testing.T) {
 
 	// The session survives a page load. Typing an ID into the search field also opens that message.
 	runActions(t, ctx, emulateScreen(1280, 900, "dark"), chromedp.Navigate(s.URL+"/messages?id="+messageID(2)))
+	// A link with a message ID opens that message, and the session survives the page load.
 	waitFor(t, ctx, `document.getElementById("message-status").textContent.startsWith("queued Waiting for the circuit breaker to close")`)
 	monitor.check(t)
 	s.goDown() // simulate a restart of the node

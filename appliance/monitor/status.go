@@ -132,8 +132,9 @@ type StoreStatus struct {
 	// DeliveryPaused reports that delivery is paused because the store was restored from a backup.
 	// Nothing is sent until an operator runs `forebay message release`.
 	DeliveryPaused bool `json:"delivery_paused,omitzero"`
-	// ClockAheadSeconds is how far the database's clock is ahead of this node's clock; it is
-	// negative if the database's clock is behind. The real difference is at least this large.
+	// ClockAheadSeconds estimates how far the database's clock is ahead of this node's clock. It is
+	// negative if the database's clock is behind. The estimate errs toward zero, so the clocks
+	// differ by at least its absolute value.
 	ClockAheadSeconds float64 `json:"clock_ahead_seconds,omitzero"`
 	// UnsafeSettings lists PostgreSQL settings, such as "fsync = off", under which a crash of the
 	// database server can lose messages.

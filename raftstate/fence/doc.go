@@ -25,7 +25,7 @@
 // if a leader change makes a claim time out after it was committed. Further claims are then
 // rejected with ErrEpochUnconfirmed until LeaseTimeout has passed. In the meantime, nodes that
 // already use the database continue, and so do nodes that connect to the server on which the
-// previous epoch was written (Database.NotFromBackup). All other nodes wait.
+// previous epoch was written (Database.SafeToDeliver). All other nodes wait.
 //
 // # Messages that may already have been sent
 //
@@ -33,5 +33,5 @@
 // copy, delivery is paused until the operator resumes it (State.Paused). The same applies to a
 // cluster that was itself restored from a backup, because it cannot know whether its database kept
 // running or was restored too. Only a server that has run continuously since the last epoch was
-// written is certainly not a restored backup (Database.NotFromBackup).
+// written is certainly not a restored backup (Database.SafeToDeliver).
 package fence

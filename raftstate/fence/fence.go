@@ -51,13 +51,13 @@ type Database struct {
 	ID      string `json:"id"` // identifies the server; empty if unavailable
 	Address string `json:"address"`
 	Epoch   uint64 `json:"epoch"` // 0 if the cluster has never used this database
-	// NotFromBackup means that delivering the database's pending messages cannot send any of them
+	// SafeToDeliver means that delivering the database's pending messages cannot send any of them
 	// twice. It is set in two cases:
 	//
 	//   - The database server has run continuously since Epoch was written, which rules out a
 	//     restored backup.
 	//   - The database has no pending messages.
-	NotFromBackup bool `json:"live"`
+	SafeToDeliver bool `json:"live"`
 }
 
 // Claim is a node's request to use a particular copy of the database, such as the primary, a
@@ -113,7 +113,7 @@ func (s *State) Evaluate(now uint64, c Claim) (pause bool, rejection Rejection) 
 		}
 		return false, Rejection(text)
 	}
-	return staleDatabase || !c.NotFromBackup && (s.Restored || staleCluster || c.FromOtherCluster), ""
+	return staleDatabase || !c.SafeToDeliver && (s.Restored || staleCluster || c.FromOtherCluster), ""
 }
 
 // Apply applies the claim c at the cluster time given by now. Unless the claim is rejected, the

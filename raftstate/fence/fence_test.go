@@ -64,7 +64,7 @@ func (cluster *testCluster) wantAccepted(db *Database, wantPaused bool) {
 	}
 }
 
-// copyOf returns a copy of db that has db's current fencing epoch. The copy's NotFromBackup field
+// copyOf returns a copy of db that has db's current fencing epoch. The copy's SafeToDeliver field
 // is false, as for a database on a freshly started server.
 func copyOf(db *Database, id string) *Database {
 	return &Database{ID: id, Address: id, Epoch: db.Epoch}
@@ -75,7 +75,7 @@ func copyOf(db *Database, id string) *Database {
 func TestLaggingStandbyTakesOverAndOldPrimaryIsRejected(t *testing.T) {
 	for _, ids := range [][3]string{{"db1", "db2", "db3"}, {}} {
 		t.Run(strings.Join(ids[:], ""), func(t *testing.T) {
-			cluster, db1 := newTestCluster(t), &Database{ID: ids[0], Address: "db1", NotFromBackup: true}
+			cluster, db1 := newTestCluster(t), &Database{ID: ids[0], Address: "db1", SafeToDeliver: true}
 			cluster.wantAccepted(db1, false)
 			db2 := copyOf(db1, ids[1])
 			// db2 does not receive the epochs that are written to db1 during this time.
@@ -110,7 +110,7 @@ func TestOldPrimaryIsRejectedImmediately(t *testing.T) {
 // A clone of the database that runs alongside the original must be rejected. The clone reports the
 // same server ID as the original, so it can be recognized only by its older fencing epoch.
 func TestCloneWithSameIDIsRejected(t *testing.T) {
-	cluster, db := newTestCluster(t), &Database{ID: "1", Address: "db", NotFromBackup: true}
+	cluster, db := newTestCluster(t), &Database{ID: "1", Address: "db", SafeToDeliver: true}
 	cluster.wantAccepted(db, false)
 	clone := copyOf(db, "1")
 	cluster.use(db, RenewInterval)
@@ -172,7 +172,7 @@ func TestRestoredClusterPausesUnlessDatabaseKeptRunning(t *testing.T) {
 		{name: "neither restored, everything restarted", restarted: true},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			cluster, db := newTestCluster(t), &Database{ID: "1", Address: "db", NotFromBackup: true}
+			cluster, db := newTestCluster(t), &Database{ID: "1", Address: "db", SafeToDeliver: true}
 			var nodes State
 			var restored Database
 			for age := 3 * time.Hour; age >= 0; age -= time.Hour {
@@ -192,7 +192,7 @@ func TestRestoredClusterPausesUnlessDatabaseKeptRunning(t *testing.T) {
 				cluster.state, cluster.state.Restored = nodes, test.markedRestored
 				cluster.now = time.Duration(nodes.LastUsedAt) * time.Millisecond // cluster time resumes from the backup
 			}
-			restored.NotFromBackup = !test.restarted
+			restored.SafeToDeliver = !test.restarted
 			cluster.now += LeaseTimeout
 			if test.wantRejected {
 				cluster.wantRejected(&restored, "this copy is behind by 1h")
@@ -207,18 +207,18 @@ func TestRestoredClusterPausesUnlessDatabaseKeptRunning(t *testing.T) {
 // A cluster accepts the first database that it connects to, even if that database belonged to
 // another cluster. Delivery is paused if the database may have been restored from a backup.
 func TestFirstDatabaseIsAccepted(t *testing.T) {
-	live := Database{NotFromBackup: true}
+	live := Database{SafeToDeliver: true}
 	for _, c := range []Claim{
 		{Database: live}, {Database: live, FromOtherCluster: true}, {FromOtherCluster: true, Forced: true},
 	} {
 		cluster := newTestCluster(t)
-		if rejection := cluster.claim(&c.Database, 0, c); rejection != "" || cluster.state.Paused == c.NotFromBackup {
+		if rejection := cluster.claim(&c.Database, 0, c); rejection != "" || cluster.state.Paused == c.SafeToDeliver {
 			t.Errorf("%+v: got rejection %q and paused %v, want no rejection and paused only for a possible backup", c, rejection, cluster.state.Paused)
 		}
 	}
-	cluster, db := newTestCluster(t), &Database{ID: "1", Address: "db", NotFromBackup: true}
+	cluster, db := newTestCluster(t), &Database{ID: "1", Address: "db", SafeToDeliver: true}
 	cluster.wantAccepted(db, false)
-	empty := &Database{ID: "2", Address: "other", NotFromBackup: true}
+	empty := &Database{ID: "2", Address: "other", SafeToDeliver: true}
 	cluster.wantRejected(empty, "the cluster uses another copy of the database, on db")
 	cluster.now += LeaseTimeout // the database was dropped and recreated
 	cluster.wantAccepted(empty, false)
@@ -231,7 +231,7 @@ func TestAtMostOneCopyIsCurrent(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		cluster := newTestCluster(t)
 		serversHaveIDs := rapid.Bool().Draw(rt, "servers have IDs")
-		copies := []*Database{{Address: "0", NotFromBackup: true}}
+		copies := []*Database{{Address: "0", SafeToDeliver: true}}
 		lagOf := func(c *Database) time.Duration {
 			return time.Duration(cluster.state.ConfirmedEpoch-min(cluster.state.ConfirmedEpoch, c.Epoch)) * time.Millisecond
 		}

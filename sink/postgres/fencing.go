@@ -71,7 +71,7 @@ const writeEpochSQL = "/* write_epoch */ UPDATE cluster_owner SET epoch = $1, ep
 	" WHERE epoch < $1"
 
 func (db *database) inspectDatabase(ctx context.Context, conn *pgconn.PgConn) (info databaseInfo, err error) {
-	info.Address, info.NotFromBackup = conn.Conn().RemoteAddr().String(), true
+	info.Address, info.SafeToDeliver = conn.Conn().RemoteAddr().String(), true
 	result := conn.ExecParams(ctx, ownerInfoSQL, nil, nil, nil, nil).Read()
 	switch {
 	case sqlState(result.Err) == "42P01": // undefined_table: not migrated yet
@@ -79,7 +79,7 @@ func (db *database) inspectDatabase(ctx context.Context, conn *pgconn.PgConn) (i
 		return info, result.Err
 	case len(result.Rows) > 0:
 		isTrue := func(column int) bool { return string(result.Rows[0][column]) == "t" }
-		info.ownerClusterID, info.NotFromBackup, info.released = string(result.Rows[0][0]), isTrue(2), isTrue(3)
+		info.ownerClusterID, info.SafeToDeliver, info.released = string(result.Rows[0][0]), isTrue(2), isTrue(3)
 		if info.ownerClusterID == db.clusterID {
 			// Parsing cannot fail, because the column is an integer that is never negative.
 			info.Epoch, _ = strconv.ParseUint(string(result.Rows[0][1]), 10, 64)
@@ -189,7 +189,7 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 	}
 	mayBeCurrent := state.MayBeCurrent(info.Database)
 	if isNewConn || !mayBeCurrent || time.Since(t.lastUsedSeenAt) >= fence.RenewInterval {
-		info.NotFromBackup = info.NotFromBackup || otherCluster && info.released
+		info.SafeToDeliver = info.SafeToDeliver || otherCluster && info.released
 		claim := fence.Claim{Database: info.Database, FromOtherCluster: otherCluster, Forced: forced}
 		epoch, err := t.cfg.Fencer.Claim(ctx, claim)
 		switch {
@@ -197,7 +197,7 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 			t.epoch, state = epoch, t.cfg.Fencer.State()
 		case !mayBeCurrent:
 			return err
-		case errors.Is(err, fence.ErrEpochUnconfirmed) && info.NotFromBackup && info.Epoch > 0 && info.isSameServer(state):
+		case errors.Is(err, fence.ErrEpochUnconfirmed) && info.SafeToDeliver && info.Epoch > 0 && info.isSameServer(state):
 			// The database lacks the latest epoch, which may never be written. Use it anyway: this
 			// is the cluster's current server, and it has not restarted since the previous epoch
 			// was written, so it is not a clone or a backup.
