@@ -209,7 +209,7 @@ func TestUsageErrorsExitWithCode2(t *testing.T) {
 		"key create acme --expires 500ms":   "at least 1s",
 		"account creat":                     "did you mean create?",
 		"completion tcsh":                   "unknown command",
-		"--sparkle":                          "unknown flag: --sparkle; see `forebay --help`",
+		"--sparkle":                         "unknown flag: --sparkle; see `forebay --help`",
 		"status --wat":                      "unknown flag: --wat; see `forebay status --help`",
 		"status now":                        "takes no arguments",
 		"account show":                      "forebay account show takes ID, got 0",
