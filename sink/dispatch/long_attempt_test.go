@@ -2,6 +2,7 @@ package dispatch_test
 
 import (
 	"context"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -59,10 +60,11 @@ func TestSlowRelayGetsEachMessageOnce(t *testing.T) {
 // queue.
 func TestLongAttemptIsCanceledAfterLeaseExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		start, endedAfter := time.Now(), time.Duration(0)
+		start := time.Now()
+		var elapsed atomic.Int64 // how long after start the attempt ended, as a time.Duration
 		channel := &fakeChannel{handler: func(ctx context.Context, _ *sink.Delivery) error {
 			<-ctx.Done()
-			endedAfter = time.Since(start)
+			elapsed.Store(int64(time.Since(start)))
 			return unreachableError()
 		}}
 		settings := emailSettings(channel)
@@ -76,6 +78,7 @@ func TestLongAttemptIsCanceledAfterLeaseExpiry(t *testing.T) {
 		// Renew the lease one last time.
 		queue.updateOwnership(func(o *sink.Ownership) { o.LeaseExpiry = start.Add(5 * time.Minute) })
 		time.Sleep(10 * time.Minute)
+		endedAfter := time.Duration(elapsed.Load())
 		if want := 5*time.Minute + 30*time.Second; endedAfter != want {
 			t.Errorf("the attempt ended after %v, want %v", endedAfter, want)
 		}
