@@ -2,9 +2,10 @@ package raftstate
 
 import (
 	"bytes"
-	"encoding/base64"
+	"encoding/binary"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"maps"
 	"os"
 	"path/filepath"
@@ -20,7 +21,6 @@ import (
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
 	"forebay/raftstate/storage"
-	"forebay/wal/disk"
 	"forebay/wal/message"
 )
 
@@ -185,16 +185,12 @@ func TestSnapshotOfAnotherVersionIsNotReportedAsCorrupt(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		dir := newPopulatedRaftDir(t, true)
 		path := filepath.Join(dir, storage.SnapshotFile)
-		var content map[string]any
-		if err := disk.ReadChecksummedJSON(path, &content); err != nil {
-			t.Fatal(err)
-		}
-		text, err := base64.StdEncoding.DecodeString(content["state"].(string))
+		content, err := os.ReadFile(path)
 		if err != nil {
 			t.Fatal(err)
 		}
-		content["state"] = bytes.Replace(text, []byte(`"cluster_time"`), []byte(`"color":1,"cluster_time"`), 1)
-		if err := disk.WriteChecksummedJSON(path, content); err != nil {
+		content = bytes.Replace(content[:len(content)-crc32.Size], []byte(`"cluster_time"`), []byte(`"color":1,"cluster_time"`), 1)
+		if err := os.WriteFile(path, binary.BigEndian.AppendUint32(content, checksum(content)), 0o600); err != nil {
 			t.Fatal(err)
 		}
 		checkOpenRejectsVersion(t, dir, 1)

@@ -305,15 +305,15 @@ func (s *Storage) restoreSnapshot(cfg Config) (snapshotIndex uint64, err error) 
 	if errors.Is(err, fs.ErrNotExist) {
 		return 0, nil
 	}
+	if err != nil {
+		return 0, err
+	}
 	s.Members = meta.Configuration.Servers
 	localID := raft.ServerID(strconv.Itoa(int(cfg.Node)))
-	if err == nil && !slices.ContainsFunc(s.Members, func(server raft.Server) bool { return server.ID == localID }) {
-		err = errors.New("the snapshot belongs to another node")
+	if !slices.ContainsFunc(s.Members, func(server raft.Server) bool { return server.ID == localID }) {
+		return 0, errors.Join(errors.New("the snapshot belongs to another node"), content.Close())
 	}
-	if err == nil {
-		err = cfg.FSM.Restore(content)
-	}
-	return meta.Index, err
+	return meta.Index, cfg.FSM.Restore(content) // Restore closes content
 }
 
 func (s *Storage) readEntry(index uint64, entry *raft.Log, checkCommand func(command []byte) error) error {
