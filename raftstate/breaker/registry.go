@@ -42,7 +42,7 @@ type Registry struct {
 	breakersToReplicate map[*serviceBreaker]struct{}
 }
 
-const maxBreakers = 4096 // limits the number of breakers on a node
+const maxBreakers = 4096 // limits the number of webhook hosts that have a breaker on a node
 
 // serviceBreaker holds this node's circuit breaker for one named service, and the state needed to
 // replicate that breaker to the other nodes.
@@ -312,15 +312,14 @@ func (reg *Registry) RegisterService(name string) {
 }
 
 // getOrCreateBreakerLocked returns the named service, and creates it if necessary. It returns nil
-// if the name is invalid or the registry already holds maxBreakers services.
+// if the name is invalid or if it names a webhook host and the registry already holds maxBreakers
+// services. Accounts choose webhook hosts, so hosts must not crowd out the other services.
 func (reg *Registry) getOrCreateBreakerLocked(name string, now time.Time) *serviceBreaker {
 	if s := reg.services[name]; s != nil {
 		return s
 	}
-	if len(reg.services) >= maxBreakers {
-		reg.pruneLocked(now)
-	}
-	if len(reg.services) >= maxBreakers || !isValidServiceName(name) {
+	isHost := serviceKindPrefix(name) != ""
+	if isHost && len(reg.services) >= maxBreakers || !isValidServiceName(name) {
 		return nil
 	}
 	s := &serviceBreaker{name: name, lastUsedAt: now, stateAtLastMetricUpdate: StateClosed}

@@ -9,8 +9,8 @@ import (
 )
 
 const (
-	// maxOpenBreakers limits the size of State.OpenBreakers. Breakers that open beyond this limit
-	// are not replicated.
+	// maxOpenBreakers limits the size of State.OpenBreakers. The breakers of webhook hosts that
+	// open beyond this limit are not replicated.
 	maxOpenBreakers     = 4096
 	maxUpdatesPerReport = 256
 	maxServiceNameBytes = 300 // maximum length of a service name
@@ -112,7 +112,8 @@ func (s *State) Merge(r StateReport) {
 				s.OpenBreakers[update.Service] = current
 			}
 		case update.Open:
-			if known || len(s.OpenBreakers) < maxOpenBreakers {
+			isHost := serviceKindPrefix(update.Service) != ""
+			if known || !isHost || len(s.OpenBreakers) < maxOpenBreakers {
 				s.OpenBreakers[update.Service] = current.withUpdate(r, update)
 			}
 		// The breaker was open on the reporting node and has now closed. Treat the service as

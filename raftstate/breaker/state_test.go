@@ -3,14 +3,15 @@ package breaker
 import (
 	"flag"
 	"fmt"
+	"log/slog"
 	"testing"
 	"testing/synctest"
 	"time"
 
-	"forebay/appliance/testenv"
-
 	"github.com/go-json-experiment/json"
 	"pgregory.net/rapid"
+
+	"forebay/appliance/testenv"
 )
 
 // Merging the same report twice has no further effect. The merged State stays bounded in size and
@@ -38,10 +39,27 @@ func TestMergingReportsIsIdempotentAndKeepsStateBounded(t *testing.T) {
 	})
 	s := NewState()
 	for i := range 2 * maxOpenBreakers {
-		s.Merge(StateReport{Node: 1, Updates: []StateUpdate{{Service: fmt.Sprint(i), Open: true}}})
+		s.Merge(StateReport{Node: 1, Updates: []StateUpdate{{Service: fmt.Sprint("webhook:", i), Open: true}}})
 	}
 	if len(s.OpenBreakers) != maxOpenBreakers {
 		t.Errorf("got %d open breakers in the state, want the limit of %d", len(s.OpenBreakers), maxOpenBreakers)
+	}
+}
+
+func TestWebhookHostsDoNotCrowdOutTheBreakersOfProviders(t *testing.T) {
+	s := NewState()
+	reg := New(Config{Node: 1, Members: func() []uint16 { return nil }, Settings: DefaultSettings(), Logger: slog.New(slog.DiscardHandler)})
+	open := func(service string) {
+		reg.RegisterService(service)
+		s.Merge(StateReport{Node: 1, Updates: []StateUpdate{{Service: service, Open: true}}})
+	}
+	for i := range max(maxOpenBreakers, maxBreakers) {
+		open(fmt.Sprint("webhook:", i))
+	}
+	open("sms")
+	_, replicated := s.OpenBreakers["sms"]
+	if registered := reg.services["sms"] != nil; !registered || !replicated {
+		t.Errorf("the provider's breaker is registered: %t, replicated: %t", registered, replicated)
 	}
 }
 
