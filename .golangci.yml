@@ -104,11 +104,12 @@ linters:
           files:
             - "!$test"
             - ${config-path}/httpapi/problem/*.go
-            - ${config-path}/raftstate/{account,endpoint,fairshare,fence,limiter,roster}/*.go
+            - ${config-path}/raftstate/{account,endpoint,fairshare,fence,limiter,roster,table}/*.go
           deny:
             - {pkg: forebay/, desc: "a pure package may import only the packages of shared types"}
           allow:
             - forebay/raftstate/rejection
+            - forebay/raftstate/table
             - forebay/wal/message
         appliance-components:
           list-mode: lax

@@ -84,6 +84,7 @@ postgres: test-tools ## run the store's tests on the oldest and newest supported
 bench: build ## run the benchmarks and report each result next to its baseline (takes an hour on two cores)
 	@$(INSTALL) $(POSTGRES)
 	@$(GO) test -tags system,bench -run '^$$' -bench . -benchtime 1x -timeout 120m ./appliance
+	@$(GO) test -tags bench -run '^$$' -bench CostBesideNeighbor -benchtime 1x ./raftstate
 
 # To run only one scenario: make compare RUN='Compare/connections=100$$', Compare/killed, Compare/cluster or Compare/receiver
 compare: ## benchmark against Redis Streams, NATS JetStream, RabbitMQ, PostgreSQL COPY and nginx (takes 6 minutes)

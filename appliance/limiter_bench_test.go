@@ -230,19 +230,19 @@ func (cluster *fakeCluster) clock() time.Duration {
 	return cluster.now
 }
 
-// advanceClock moves the clock forward by d. It then applies an empty lease request, which makes
-// cluster.state delete its expired entries.
+// advanceClock moves the clock forward by d, and deletes the idle accounts from cluster.state.
 func (cluster *fakeCluster) advanceClock(d time.Duration) {
 	cluster.mu.Lock()
 	defer cluster.mu.Unlock()
 	cluster.now += d
-	cluster.state.Apply(cluster.now.Milliseconds(), &limiter.Request{}, nil)
+	now := cluster.now.Milliseconds()
+	cluster.state.DeleteIdleAccounts(now, cluster.state.IdleAccounts(now))
 }
 
 func (cluster *fakeCluster) accountCount() int {
 	cluster.mu.Lock()
 	defer cluster.mu.Unlock()
-	return len(cluster.state.UsageByAccount)
+	return cluster.state.UsageByAccount.Len()
 }
 
 // startClient starts a limiter client for the cluster. If now is nil, the client uses the real

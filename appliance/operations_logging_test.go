@@ -33,7 +33,7 @@ var loggedBodyFields = []string{
 	"POST /tokens name role",
 	"PUT /accounts/:account name plan providers time_zone",
 	"PUT /plans/:plan burst bytes_per_day channels concurrent endpoints highest_priority mode per_day per_month " +
-		"providers requests_per_minute text_retention",
+		"providers requests_per_minute state_bytes text_retention",
 }
 
 // TestOperationsLogOnlyDeclaredFields sends a request to each route, with a unique string in every

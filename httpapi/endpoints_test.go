@@ -31,7 +31,7 @@ func newFakeEndpoints(t *testing.T) fakeEndpoints {
 	return s
 }
 
-func (s fakeEndpoints) Get(id string) (*endpoint.Endpoint, bool) { return s.ByID[id], false }
+func (s fakeEndpoints) Get(id string) (*endpoint.Endpoint, bool) { return s.ByID.Get(id), false }
 
 func (s fakeEndpoints) Apply(_ context.Context, c endpoint.Change) (endpoint.Result, error) {
 	switch {

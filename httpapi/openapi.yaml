@@ -467,6 +467,7 @@ paths:
         "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
         "503": {$ref: "#/components/responses/RetryLater"}
+        "507": {$ref: "#/components/responses/Problem"}
 
   /v1/endpoints/{id}:
     parameters: [{$ref: "#/components/parameters/EndpointID"}, {$ref: "#/components/parameters/Account"}, {$ref: "#/components/parameters/Plan"}]
@@ -525,6 +526,7 @@ paths:
         "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
         "503": {$ref: "#/components/responses/RetryLater"}
+        "507": {$ref: "#/components/responses/Problem"}
     delete:
       tags: [endpoints]
       operationId: deleteEndpoint
@@ -975,6 +977,7 @@ paths:
         "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
         "503": {$ref: "#/components/responses/RetryLater"}
+        "507": {$ref: "#/components/responses/Problem"}
 
   /hooks/whatsapp:
     get:
@@ -1288,7 +1291,7 @@ components:
         when the plan is unchanged.
 
         The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-        exist.
+        exist. The response is 507 `cluster_full` if the server has no space left for a new account.
       schema: {type: string, minLength: 1, maxLength: 64}
     EndpointID: {name: id, in: path, required: true, description: The endpoint ID., schema: {type: string}}
     IdempotencyKey:
@@ -2071,7 +2074,8 @@ components:
           type: string
           enum: [malformed, unauthenticated, suspended, forbidden, not_found, method_not_allowed, not_acceptable,
                  request_timeout, not_cancelable, not_resendable, in_progress, too_large, unsupported_media_type, invalid, idempotency_mismatch,
-                 headers_too_large, rate_limited, burst_limited, too_many_concurrent, overloaded, storage_full, draining, unavailable]
+                 headers_too_large, rate_limited, burst_limited, too_many_concurrent, overloaded, storage_full, draining, unavailable,
+                 cluster_full]
         errors: {type: array, items: {$ref: "#/components/schemas/FieldError"}}
         violated-policies:
           type: array

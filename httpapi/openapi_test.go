@@ -176,7 +176,7 @@ func TestStatusUpdatesMatchOpenAPI(t *testing.T) {
 			Attempts: []message.Attempt{{Number: 1, At: at, Outcome: "temporary_failure", ChannelCode: "1", Response: "a"}}}}
 	updates := map[string][]StatusUpdate{
 		"quota":    {NewStatusUpdate(UpdateTypeQuotaReached, "acme", at, map[string]any{"period": "2026-11", "percent": 80})},
-		"endpoint": {NewStatusUpdate(UpdateTypeEndpointFailing, "acme", at, NewEndpointView(newFakeEndpoints(t).ByID["ep_one"]))},
+		"endpoint": {NewStatusUpdate(UpdateTypeEndpointFailing, "acme", at, NewEndpointView(newFakeEndpoints(t).ByID.Get("ep_one")))},
 	}
 	for s := message.Queued; s.Valid(); s++ {
 		r.Status = s

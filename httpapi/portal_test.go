@@ -87,8 +87,8 @@ func TestURLSetByPortalUserMayReachOnlyPublicHosts(t *testing.T) {
 			{portalKey, "PATCH", "/ep_new", `{"url":"https://b.example/?other"}`, true},
 		} {
 			rec := f.do(step.method, "/v1/endpoints"+step.id, step.requestBody, "Authorization", "Bearer "+step.key, "Content-Type", mediaTypeJSON)
-			if rec.Code >= 300 || endpoints.ByID["ep_new"].PublicAddressesOnly != step.wantPublicOnly {
-				t.Fatalf("%+v: %d %s, %+v", step, rec.Code, rec.Body, endpoints.ByID["ep_new"])
+			if rec.Code >= 300 || endpoints.ByID.Get("ep_new").PublicAddressesOnly != step.wantPublicOnly {
+				t.Fatalf("%+v: %d %s, %+v", step, rec.Code, rec.Body, endpoints.ByID.Get("ep_new"))
 			}
 		}
 	})

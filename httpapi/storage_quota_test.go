@@ -68,7 +68,7 @@ func TestEveryWriteRequiresStorageQuota(t *testing.T) {
 					if isQuotaRejection != exhausted || !exhausted && code >= 300 {
 						t.Errorf("%s, quota exhausted %v: got %d %s", operation, exhausted, code, response)
 					}
-					endpointsChanged := len(endpoints.ByID) != 2 || endpoints.ByID["ep_one"].Version != 1
+					endpointsChanged := endpoints.ByID.Len() != 2 || endpoints.ByID.Get("ep_one").Version != 1
 					if exhausted && (endpointsChanged || len(f.wal.allRecords())+len(lifecycle.suppressions) > 1) {
 						t.Errorf("%s was rejected but stored data", operation)
 					}

@@ -60,7 +60,7 @@ func (a *AccessControl) SignPortalKey(apiKey, accountID string, expiresAt time.T
 }
 
 func (m *fsm) timesAccountResumedLocked(id string) uint64 {
-	if r := m.Accounts.AccountsByID[message.AccountID(id)]; r != nil {
+	if r := m.Accounts.AccountsByID.Get(message.AccountID(id)); r != nil {
 		return r.UnsuspendCount
 	}
 	return 0
@@ -199,14 +199,13 @@ func (a *AccessControl) Keys(accountID message.AccountID) ([]account.Key, error)
 func (a *AccessControl) WebhookSecret(id message.AccountID) (message.WebhookSecret, error) {
 	m, unlock := a.state.lockForRead()
 	defer unlock()
-	s, accountKnown := m.Accounts.DeletedAccountSecrets[id]
-	if r := m.Accounts.AccountsByID[id]; r != nil {
-		s, accountKnown = r.WebhookSecret, true
+	if r := m.Accounts.AccountsByID.Get(id); r != nil {
+		return r.WebhookSecret, nil
 	}
-	if !accountKnown {
-		return s, account.AccountNotFoundResult(id).Err
+	if secret := m.Accounts.DeletedAccountSecrets.Get(id); secret != nil {
+		return *secret, nil
 	}
-	return s, nil
+	return message.WebhookSecret{}, account.AccountNotFoundResult(id).Err
 }
 
 // RotateWebhookSecret gives an account a new webhook signing secret. During a grace period
@@ -252,15 +251,20 @@ func (a *AccessControl) reportAPIKeyUsage(ctx context.Context) {
 }
 
 // AccountIDs lists the IDs of all accounts, including deleted accounts.
-func (a *AccessControl) AccountIDs() []message.AccountID {
-	m, unlock := a.state.lockForRead()
-	defer unlock()
-	return slices.AppendSeq(slices.Collect(maps.Keys(m.Accounts.AccountsByID)), maps.Keys(m.Accounts.DeletedAccountSecrets))
+func (a *AccessControl) AccountIDs() (ids []message.AccountID) {
+	accounts := a.state.cloneForScan().Accounts
+	for id := range accounts.AccountsByID.All() {
+		ids = append(ids, id)
+	}
+	for id := range accounts.DeletedAccountSecrets.All() {
+		ids = append(ids, id)
+	}
+	return ids
 }
 
 // Accounts lists all existing accounts in ID order.
 func (a *AccessControl) Accounts() []account.Account {
-	return readState(a.state, func(m *fsm) []account.Account { return m.Accounts.Accounts(time.Now()) })
+	return a.state.cloneForScan().Accounts.Accounts(time.Now())
 }
 
 // Account returns an account. The error is a rejection.NotFound if no account has that ID.
@@ -285,7 +289,7 @@ func (a *AccessControl) AccountAndPlan(id string) (account.Account, *account.Pla
 func (m *fsm) accountAndPlan(id string) (account.Account, *account.Plan) {
 	m.accountsMu.RLock()
 	defer m.accountsMu.RUnlock()
-	r := m.Accounts.AccountsByID[message.AccountID(id)]
+	r := m.Accounts.AccountsByID.Get(message.AccountID(id))
 	if r == nil {
 		return account.Account{}, nil
 	}

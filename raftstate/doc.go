@@ -35,6 +35,7 @@
 //
 //	storage/ peernet/              the Raft directory; RPCs between nodes
 //	rejection/ roster/             the error for rejected commands; status types
+//	table/                         maps that charge accounts for memory, and enforce limits
 //	account/ endpoint/ limiter/    the pure state machines, and the node-local logic around them
 //	breaker/ fence/ fairshare/
 //	fsm.go, command.go             the Raft FSM, its commands and its snapshots
@@ -48,6 +49,7 @@
 //	endpoints.go                   the accounts' webhook endpoints
 //	settings.go                    cluster-wide settings and plans
 //	limits.go                      the rate limiter's leases
+//	expiry.go                      deleting expired tombstones, idempotency keys and usage
 //	database.go                    fencing: which copy of the database the cluster uses
 //	bootstrap.go, backup.go        how an empty node enters a cluster; backup and restore
 //	offline.go                     safety checks before a stopped node is wiped or recovered

@@ -32,7 +32,7 @@ func readEndpoints[T any](s *replicatedState, f func(*endpoint.State) T) T {
 func (e *Endpoints) Get(id string) (found *endpoint.Endpoint, deleted bool) {
 	found = readEndpoints(e.state, func(s *endpoint.State) *endpoint.Endpoint {
 		_, deleted = s.DeletedAtByID[id]
-		return s.ByID[id]
+		return s.ByID.Get(id)
 	})
 	return found, deleted
 }
@@ -69,11 +69,8 @@ func (e *Endpoints) ByURL(accountID message.AccountID, url string) *endpoint.End
 // CountAndListUnhealthy returns the number of endpoints across all accounts. It also returns a list
 // of the endpoints that are failing or disabled.
 func (e *Endpoints) CountAndListUnhealthy() (total int, unhealthy []*endpoint.Endpoint) {
-	unhealthy = readEndpoints(e.state, func(s *endpoint.State) []*endpoint.Endpoint {
-		total = len(s.ByID)
-		return s.UnhealthyEndpoints()
-	})
-	return total, unhealthy
+	s := e.state.cloneForScan().Endpoints
+	return s.ByID.Len(), s.UnhealthyEndpoints()
 }
 
 // OnURLOrStateChange registers f to be called whenever an endpoint's pending messages must be
@@ -149,7 +146,7 @@ func (m *fsm) applyEndpointChange(c endpoint.Change) any {
 	maxEndpoints := 0
 	if c.Create != nil {
 		id := message.AccountID(c.Create.Account)
-		accountRecord := m.Accounts.AccountsByID[id]
+		accountRecord := m.Accounts.AccountsByID.Get(id)
 		if accountRecord == nil {
 			return account.AccountNotFoundResult(id).Err
 		}

@@ -26,7 +26,7 @@ func TestEndpointsAreLimitedByPlanAndDeletedWithAccount(t *testing.T) {
 		t.Error("the account got more endpoints than its plan allows")
 	}
 	m.applyLocked(1, command{kind: "delete_account", body: []byte(`{"id":"a","at":"2026-12-01T00:00:00Z"}`)}.encode())
-	if _, deleted := m.Endpoints.DeletedAtByID["one"]; !deleted || len(m.Endpoints.ByID) > 0 {
+	if _, deleted := m.Endpoints.DeletedAtByID["one"]; !deleted || m.Endpoints.ByID.Len() > 0 {
 		t.Errorf("after deleting the account: got endpoints %v, want none", m.Endpoints.ByID)
 	}
 }

@@ -10,6 +10,7 @@ import (
 
 	"forebay/raftstate/account"
 	"forebay/raftstate/limiter"
+	"forebay/wal/message"
 )
 
 // Limits enforces the accounts' plan limits across all nodes.
@@ -86,16 +87,15 @@ func (l *Limits) Usage(id string, limits limiter.Limits) limiter.AccountUsageSum
 
 // TopAccounts lists the n accounts with the most messages in the current rate limit window.
 func (l *Limits) TopAccounts(n int) []limiter.AccountTraffic {
-	return readState(l.state, func(m *fsm) []limiter.AccountTraffic { return m.Limiter.TopAccounts(n) })
+	return l.state.cloneForScan().Limiter.TopAccounts(n)
 }
 
 // AccountsWithExpiredLeases lists the accounts whose rate limit lease on the given node has expired
 // since expiredAfterMillis. It also returns the current time. Both expiredAfterMillis and now are
 // in cluster time, in milliseconds.
 func (l *Limits) AccountsWithExpiredLeases(node uint16, expiredAfterMillis int64) (accounts []string, now int64) {
-	m, unlock := l.state.lockForRead()
-	defer unlock()
-	return m.Limiter.AccountsWithExpiredLeases(node, expiredAfterMillis), m.Limiter.Now
+	s := l.state.cloneForScan().Limiter
+	return s.AccountsWithExpiredLeases(node, expiredAfterMillis), s.Now
 }
 
 // ForAccount returns the limits of an account's plan. ok is false if there is no such account.
@@ -136,5 +136,12 @@ func (m *fsm) applyLeaseRequest(req limiter.Request) any {
 func (m *fsm) notifyPlanChange() {
 	if client := m.limiterClient.Load(); client != nil {
 		client.UpdatePlans(m.accountLimits)
+	}
+}
+
+// notifyAccountPlanChange notifies this node's limiter that one account's limits may have changed.
+func (m *fsm) notifyAccountPlanChange(id message.AccountID) {
+	if client := m.limiterClient.Load(); client != nil {
+		client.UpdateAccountPlan(string(id), m.accountLimits)
 	}
 }

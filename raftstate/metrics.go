@@ -35,3 +35,14 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 	}
 	return m
 }
+
+// registerSizeMetrics registers the metrics for the size of the replicated state.
+func (s *replicatedState) registerSizeMetrics(reg prometheus.Registerer) {
+	factory := promauto.With(reg)
+	factory.NewGaugeFunc(prometheus.GaugeOpts{Name: "forebay_raft_state_bytes",
+		Help: "Memory charged for the accounts, keys, endpoints and leases in the Raft state."},
+		func() float64 { return float64(s.stateSize().Bytes) })
+	factory.NewGaugeFunc(prometheus.GaugeOpts{Name: "forebay_raft_state_limit_bytes",
+		Help: "Size of the replicated state at which creating endpoints fails; 0 means no limit."},
+		func() float64 { return float64(s.stateSize().LimitBytes) })
+}

@@ -86,6 +86,7 @@ func newNode(p *peerSet, haltCtx context.Context, halt context.CancelCauseFunc) 
 	}
 	s.fsm.logger = cfg.Logger
 	s.fsmForReads.Store(s.fsm)
+	s.registerSizeMetrics(cfg.Registerer)
 	return &Node{
 		replicatedState: s,
 		Access:          &AccessControl{s},
@@ -152,6 +153,7 @@ func (n *Node) Run(ctx context.Context) error {
 		wg.Go(func() { n.runPingLoop(ctx) })
 	}
 	wg.Go(func() { n.Access.reportAPIKeyUsage(ctx) })
+	wg.Go(func() { n.runExpiryLoop(ctx) })
 
 	var retryTimer <-chan time.Time
 	for {

@@ -189,7 +189,8 @@ func TestStatusOfStandaloneNode(t *testing.T) {
 			return len(got.Members) == 1 && *got.Members[0].RaftLogLag == 0
 		})
 		want := roster.Status{Ready: true, Role: "leader", Term: got.Term, Leader: 1, AppliedIndex: got.AppliedIndex,
-			Members: []roster.Member{{Node: 1, Address: "node-1", Role: "leader", Reachable: true, RaftLogLag: new(uint64)}}}
+			StateSize: roster.StateSize{Bytes: newState().ledger.TotalBytes()},
+			Members:   []roster.Member{{Node: 1, Address: "node-1", Role: "leader", Reachable: true, RaftLogLag: new(uint64)}}}
 		if diff := gocmp.Diff(want, got); diff != "" || got.Term == 0 || got.AppliedIndex == 0 {
 			t.Errorf("status (-want +got):\n%s", diff)
 		}
@@ -209,6 +210,7 @@ forebay_raft_commands_total{kind="breaker_force"} 0
 forebay_raft_commands_total{kind="change_endpoint"} 0
 forebay_raft_commands_total{kind="create_key"} 2
 forebay_raft_commands_total{kind="delete_account"} 0
+forebay_raft_commands_total{kind="delete_expired"} 0
 forebay_raft_commands_total{kind="delete_plan"} 0
 forebay_raft_commands_total{kind="breaker_report"} 0
 forebay_raft_commands_total{kind="lease"} 0

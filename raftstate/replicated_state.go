@@ -62,6 +62,15 @@ func readState[T any](s *replicatedState, f func(*fsm) T) T {
 	return f(m)
 }
 
+// cloneForScan returns a read-only copy of the state that currently serves reads. Code that visits
+// all accounts must use such a copy, because holding a lock for that long would delay commands and
+// authentication.
+func (s *replicatedState) cloneForScan() state {
+	// After a corrupt Raft log entry, the state is stale but consistent, as for any other read.
+	clone, _ := s.fsmForReads.Load().clone()
+	return clone
+}
+
 // markReadyToServe lets this node serve requests and unblocks WaitReady.
 func (s *replicatedState) markReadyToServe() {
 	s.ready.Store(true)

@@ -8,6 +8,7 @@ import (
 
 	"forebay/raftstate/account"
 	"forebay/raftstate/breaker"
+	"forebay/wal/message"
 )
 
 // Settings is the part of the configuration that is the same on all nodes. It is read from one
@@ -17,6 +18,17 @@ type Settings struct {
 	RateLimiting RateLimitSettings `json:"rate_limiting"`
 	// Zero until the cluster's first leader sets a value.
 	CircuitBreaker breaker.Settings `json:"circuit_breaker"`
+	// MemoryLimit is the memory.limit of the node that proposed the settings. All nodes derive the
+	// automatic limit for the replicated state from this value, so that they agree on the limit.
+	MemoryLimit message.Size `json:"memory_limit,omitzero"`
+}
+
+// stateLimit returns the cluster's limit for the replicated state in bytes, or 0 for no limit.
+func (s Settings) stateLimit() int64 {
+	if s.RateLimiting.StateBytes == message.AutoSize {
+		return int64(s.MemoryLimit / 8)
+	}
+	return int64(s.RateLimiting.StateBytes)
 }
 
 // RateLimitSettings holds the cluster-wide keys of the rate_limiting configuration section. The
@@ -25,6 +37,9 @@ type RateLimitSettings struct {
 	// If EnforceClusterWide is false, each node counts only the messages that it accepts itself.
 	EnforceClusterWide bool             `json:"distributed" default:"true" change:"cluster"`
 	Window             account.Duration `json:"window" default:"1m" range:"1s 1h" change:"cluster"`
+	// StateBytes limits the memory that the replicated state of all accounts uses on each node. 0
+	// means unlimited, and message.AutoSize means an eighth of Settings.MemoryLimit.
+	StateBytes message.Size `json:"state_bytes" default:"auto" range:"0 16TiB" change:"cluster"`
 	// Plans holds the plans that the configuration files define. The admin API can also change
 	// plans, so this field may differ from the plans in effect. For the plans in effect, call
 	// (*PlanService).AllPlans.
@@ -77,6 +92,7 @@ func (m *fsm) applyReplaceSettings(c replaceSettingsCommand) any {
 	m.accountsMu.Unlock()
 	m.Settings = c.Settings
 	m.Settings.RateLimiting = newSettings
+	m.ledger.ClusterLimit = m.Settings.stateLimit()
 	m.Limiter.SetRateWindow(int64(m.ClusterTimeMillis), time.Duration(newSettings.Window).Milliseconds())
 	m.updateLockFreeFieldsLocked()
 	m.notifyPlanChange()

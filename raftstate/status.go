@@ -27,6 +27,7 @@ func (n *Node) Status() roster.Status {
 		IsNonMember:   n.readiness.isNonMember.Load(),
 		CertExpiresAt: certExpiry,
 		CAExpiresAt:   caExpiry,
+		StateSize:     n.stateSize(),
 	}
 	if s.Leader == 0 && !n.peers.anyHasNewerState() {
 		s.WaitingFor = n.peers.describeUnavailableNodes(n.peers.otherNodes())
@@ -34,4 +35,10 @@ func (n *Node) Status() roster.Status {
 		s.WaitingFor = n.readiness.notReadyReason()
 	}
 	return s
+}
+
+func (s *replicatedState) stateSize() roster.StateSize {
+	return readState(s, func(m *fsm) roster.StateSize {
+		return roster.StateSize{Bytes: m.ledger.TotalBytes(), LimitBytes: m.ledger.ClusterLimit}
+	})
 }

@@ -215,6 +215,7 @@ func (c *Config) ClusterSettings() raftstate.Settings {
 	return raftstate.Settings{
 		RateLimiting:   c.RateLimiting.RateLimitSettings,
 		CircuitBreaker: c.CircuitBreaker,
+		MemoryLimit:    c.Memory.Limit,
 	}
 }
 

@@ -52,7 +52,7 @@ func (e *alertRuleEvaluator) evaluate() []Alert {
 	for _, check := range []func(){
 		e.checkSubmissionHealth, e.checkPressureSignals, e.checkDatabase, e.checkConfig,
 		e.checkBreakers, e.checkChannels, e.checkProviderRejections, e.checkWebhooks,
-		e.checkDeliveryReportFailures, e.checkCluster, e.checkClocks} {
+		e.checkDeliveryReportFailures, e.checkCluster, e.checkStateSize, e.checkClocks} {
 		check()
 	}
 	return e.alerts
@@ -475,5 +475,16 @@ func (e *alertRuleEvaluator) checkClocks() {
 			name := fmt.Sprintf("node %d", m.Node)
 			checkSkew(name, name, m.ClockAheadSeconds)
 		}
+	}
+}
+
+// stateSizeWarningPercent is the share of its limit at which the replicated state raises an alert.
+const stateSizeWarningPercent = 90
+
+func (e *alertRuleEvaluator) checkStateSize() {
+	size := e.Raft.StateSize
+	if size.LimitBytes > 0 && 100*size.Bytes >= stateSizeWarningPercent*size.LimitBytes {
+		e.raiseAlert("cluster_full", "percent", fmt.Sprintf("%d %%", 100*size.Bytes/size.LimitBytes),
+			"limit", fmt.Sprintf("%.1f MiB", float64(size.LimitBytes)/(1<<20)))
 	}
 }

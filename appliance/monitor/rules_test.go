@@ -159,6 +159,7 @@ func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
 			s.Config.DisabledComponents = config.Problems{{Key: "channels.whatsapp.access_token_file", Location: "a.yaml:3", Message: "/t does not exist"}}
 		}, "component_unavailable", "critical", "channels.whatsapp.access_token_file", "access_token_file (a.yaml:3): /t does not exist. Fix"},
 		{"failed reload", func(s *Status) { s.Config.LastError = "line 3: unknown key bufer" }, "config_reload_failed", "warning", "", "line 3"},
+		{"replicated state nearly full", func(s *Status) { s.Raft.StateSize.Bytes, s.Raft.StateSize.LimitBytes = 60<<20, 64<<20 }, "cluster_full", "warning", "", "rate_limiting.state_bytes"},
 		{"certificate expires in 10 days", func(s *Status) { s.Raft.CertExpiresAt = testNow.Add(10 * 24 * time.Hour) }, "certificate_expiring", "warning", "", "4 December 2026"},
 		{"certificate expires in an hour", func(s *Status) { s.Raft.CertExpiresAt = testNow.Add(time.Hour) }, "certificate_expiring", "critical", "", "forebay cluster certs"},
 		{"CA expires in 80 days", func(s *Status) { s.Raft.CAExpiresAt = testNow.Add(80 * 24 * time.Hour) }, "certificate_expiring", "warning", "authority", "the nodes cannot connect to each other"},

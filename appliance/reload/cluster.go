@@ -48,6 +48,8 @@ func (r *Reloader) effectiveConfig(c config.Config) config.Config {
 
 // clusterSettingsDiffer reports whether a and b have different cluster-wide settings.
 func clusterSettingsDiffer(a, b config.Config) bool {
+	// Changing memory.limit alone proposes nothing, so that the change works without a quorum.
+	b.Memory = a.Memory
 	return !reflect.DeepEqual(a.ClusterSettings(), b.ClusterSettings())
 }
 

@@ -10,7 +10,7 @@ import (
 )
 
 const auditedPlanFields = "requests_per_minute burst concurrent per_day per_month bytes_per_day " +
-	"endpoints highest_priority mode channels text_retention providers"
+	"endpoints state_bytes highest_priority mode channels text_retention providers"
 
 // Operations returns the admin operations on the configuration and on plans.
 func (r *Reloader) Operations() []admin.Operation {

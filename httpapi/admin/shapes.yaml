@@ -87,6 +87,7 @@ components:
         per_month: {type: integer}
         bytes_per_day: {type: string, description: "The maximum amount of message data that an account may store per day, for example 5GiB. 0 means no limit."}
         endpoints: {type: integer, description: The maximum number of endpoints per account.}
+        state_bytes: {type: string, description: "The maximum memory for an account's endpoints and keys, for example 4MiB, or auto. 0 means no limit."}
         highest_priority: {enum: [critical, high, normal, low]}
         mode: {enum: [enforce, shadow]}
         channels: {type: array, items: {enum: [archive, whatsapp, email, webhook, http]}}

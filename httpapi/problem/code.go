@@ -32,6 +32,7 @@ const (
 	TooManyConcurrent    Code = "too_many_concurrent"
 	Overloaded           Code = "overloaded"
 	StorageFull          Code = "storage_full"
+	ClusterFull          Code = "cluster_full"
 	Draining             Code = "draining"
 	Unavailable          Code = "unavailable"
 

@@ -15,6 +15,7 @@ var codeByRejectionKind = map[rejection.Kind]Code{
 	rejection.InUse:               InUse,
 	rejection.TooManyObjects:      TooMany,
 	rejection.Forbidden:           Forbidden,
+	rejection.ClusterFull:         ClusterFull,
 	rejection.UnknownPlan:         UnknownPlan,
 	rejection.VersionMismatch:     Outdated,
 	rejection.IdempotencyMismatch: IdempotencyMismatch,

@@ -29,6 +29,9 @@ type Plan struct {
 	BytesPerDay message.Size `json:"bytes_per_day" default:"auto" range:"0 16TiB" change:"cluster"`
 	// MaxEndpoints is the maximum number of endpoints per account.
 	MaxEndpoints int `json:"endpoints" default:"100" range:"1 100000" change:"cluster"`
+	// StateBytes limits the memory that an account's endpoints, keys and other replicated state use
+	// on each node. 0 means unlimited. See StateLimit.
+	StateBytes message.Size `json:"state_bytes" default:"auto" range:"0 16TiB" change:"cluster"`
 
 	// HighestPriority is the highest message priority that the account may use.
 	HighestPriority string `json:"highest_priority" default:"critical" oneof:"critical high normal low" change:"cluster"`
@@ -119,6 +122,16 @@ func (p *Plan) DailyStorageQuota(window time.Duration) int64 {
 	}
 	messages := float64(p.RequestsPerMinute) * float64(24*time.Hour) / float64(window)
 	return int64(min(maxBytesPerDay, messages*typicalMessageSize))
+}
+
+// StateLimit returns how many bytes of replicated state an account on the plan may use, or 0 for
+// unlimited. If StateBytes is message.AutoSize, the limit is 4 KiB for each endpoint that the plan
+// allows, plus 512 KiB for API keys, idempotency keys and the records of deleted endpoints.
+func (p *Plan) StateLimit() int64 {
+	if p.StateBytes != message.AutoSize {
+		return int64(p.StateBytes)
+	}
+	return 512<<10 + int64(p.MaxEndpoints)*(4<<10)
 }
 
 // MaxSuppressions returns the maximum size of an account's suppression list on this plan. Bounces,

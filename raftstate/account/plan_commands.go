@@ -121,7 +121,7 @@ func (s *State) PlansAfterReload(oldPlans, newPlans map[string]Plan) (
 func (s *State) planInUseReason(plan string) string {
 	var n int
 	var firstAccount message.AccountID
-	for id, r := range s.AccountsByID {
+	for id, r := range s.AccountsByID.All() {
 		if r.Plan != plan {
 			continue
 		}

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"forebay/raftstate/rejection"
+	"forebay/raftstate/table"
 	"forebay/wal/message"
 )
 
@@ -19,7 +20,7 @@ type State struct {
 	Plans map[string]*Plan `json:"plans"`
 	// AccountsByID holds the accounts by ID. The record with the empty ID has no plan and holds the
 	// platform keys, which are the API keys that belong to no single account.
-	AccountsByID map[message.AccountID]*StoredAccount `json:"accounts"`
+	AccountsByID *table.Map[message.AccountID, *StoredAccount] `json:"accounts"`
 	// DeletedAccountSecrets maps the ID of each deleted account to the secret that signs the
 	// account's remaining webhooks. An account that is in neither AccountsByID nor
 	// DeletedAccountSecrets may exist in a backup that has not been restored yet.
@@ -27,7 +28,7 @@ type State struct {
 	// An account ID is never reused, because the deleted account's messages, usage, limits and keys
 	// still refer to that ID. A new account with the same name gets a different ID; see
 	// CurrentAccountID.
-	DeletedAccountSecrets map[message.AccountID]message.WebhookSecret `json:"deleted"`
+	DeletedAccountSecrets *table.Map[message.AccountID, *message.WebhookSecret] `json:"deleted"`
 
 	Operators map[string]Operator `json:"operators"`
 
@@ -35,11 +36,10 @@ type State struct {
 	SettingsChangedBy string `json:"changed_by"`
 
 	accountByKeyID map[string]message.AccountID // an index of AccountsByID; see Reindex
-	cloneCount     uint64                       // the number of Clone calls; see mutableRecord
 }
 
 // StoredAccount is everything that is stored for one account: its settings, API keys and webhook
-// secret.
+// secret. A command never modifies a StoredAccount, but stores a modified copy.
 type StoredAccount struct {
 	Account
 	Keys          map[string]Key        `json:"keys"`
@@ -48,9 +48,6 @@ type StoredAccount struct {
 	// Portal links include the count, so a link that was signed before a suspension stays invalid
 	// afterward.
 	UnsuspendCount uint64 `json:"releases,omitzero"`
-	// cloneGeneration is the value that State.cloneCount had when mutableRecord last copied this
-	// record.
-	cloneGeneration uint64
 }
 
 // Result is the result of a command: the affected account, key or plan. If Err is set, the command
@@ -64,48 +61,69 @@ type Result struct {
 
 // NewState returns a state without accounts, plans or operators.
 func NewState() *State {
-	return &State{
+	s := &State{
 		Plans:                 map[string]*Plan{},
-		AccountsByID:          map[message.AccountID]*StoredAccount{"": {Keys: map[string]Key{}}},
-		DeletedAccountSecrets: map[message.AccountID]message.WebhookSecret{},
+		AccountsByID:          table.NewMap[message.AccountID, *StoredAccount](),
+		DeletedAccountSecrets: table.NewMap[message.AccountID, *message.WebhookSecret](),
 		Operators:             map[string]Operator{},
 		accountByKeyID:        map[string]message.AccountID{},
 	}
+	s.putUnchecked(&StoredAccount{Keys: map[string]Key{}})
+	return s
 }
 
-// Clone returns a read-only copy of s for a snapshot. The copy can be encoded while s keeps
-// changing.
-//
-// Clone must be fast, because no Raft command can be applied while it runs. It therefore copies the
-// maps but not the records in them. mutableRecord copies a record later, just before the record is
-// changed.
+// keyIndexBytes is the size of a key's entry in State.accountByKeyID.
+const keyIndexBytes = 96
+
+// ChargeTo charges the accounts and their keys to ledger, and makes s obey the ledger's limits.
+// Plans and operators are not charged, because only operators can add them.
+func (s *State) ChargeTo(ledger *table.Ledger) {
+	s.AccountsByID.ChargeTo(ledger, func(id message.AccountID, r *StoredAccount) (string, int64) {
+		return string(id), int64(len(r.Keys)) * keyIndexBytes
+	})
+	s.DeletedAccountSecrets.ChargeTo(ledger, table.OwnerIsKey)
+}
+
+// StateLimit returns the number of bytes of replicated state that an account's plan allows. The
+// result is 0, which means no limit, if the account does not exist or has no plan.
+func (s *State) StateLimit(account string) int64 {
+	r := s.AccountsByID.Get(message.AccountID(account))
+	if r == nil || s.Plans[r.Plan] == nil {
+		return 0
+	}
+	return s.Plans[r.Plan].StateLimit()
+}
+
+// Clone returns a read-only copy of s, in a time that does not depend on the number of accounts.
+// The copy can be read while s keeps changing.
 func (s *State) Clone() *State {
-	s.cloneCount++
 	return &State{
 		Plans:                 maps.Clone(s.Plans),
-		AccountsByID:          maps.Clone(s.AccountsByID),
-		DeletedAccountSecrets: maps.Clone(s.DeletedAccountSecrets),
+		AccountsByID:          s.AccountsByID.Clone(),
+		DeletedAccountSecrets: s.DeletedAccountSecrets.Clone(),
 		Operators:             maps.Clone(s.Operators),
 		SettingsChangedBy:     s.SettingsChangedBy,
 	}
 }
 
-// mutableRecord returns a version of the record r that is safe to modify. If r may be shared with a
-// clone of s, the result is a copy, which replaces r in s.AccountsByID. Otherwise the result is r
-// itself.
-func (s *State) mutableRecord(r *StoredAccount) *StoredAccount {
-	if r.cloneGeneration != s.cloneCount {
-		r = new(*r)
-		r.Keys, r.cloneGeneration = maps.Clone(r.Keys), s.cloneCount
-	}
-	s.AccountsByID[message.AccountID(r.ID)] = r
+// withKey returns a copy of r in which k is added or replaced.
+func (r *StoredAccount) withKey(k Key) *StoredAccount {
+	r = new(*r)
+	r.Keys = maps.Clone(r.Keys)
+	r.Keys[k.ID] = k
 	return r
+}
+
+// putUnchecked stores r whatever the limits on the size of the state are. It is for the commands of
+// operators, and for changes to fields of a small, bounded size.
+func (s *State) putUnchecked(r *StoredAccount) {
+	s.AccountsByID.PutUnchecked(message.AccountID(r.ID), r)
 }
 
 // accountOwningAPIKey returns the record of the account that owns a key, or nil.
 func (s *State) accountOwningAPIKey(keyID string) *StoredAccount {
 	if id, known := s.accountByKeyID[keyID]; known {
-		return s.AccountsByID[id]
+		return s.AccountsByID.Get(id)
 	}
 	return nil
 }
@@ -113,7 +131,7 @@ func (s *State) accountOwningAPIKey(keyID string) *StoredAccount {
 // Reindex rebuilds the key index after the state has been decoded from a snapshot. It returns an
 // error if an account refers to a plan that does not exist.
 func (s *State) Reindex() error {
-	for id, r := range s.AccountsByID {
+	for id, r := range s.AccountsByID.All() {
 		if s.Plans[r.Plan] == nil && id != "" {
 			return fmt.Errorf("account %s is on plan %s, which does not exist", id, r.Plan)
 		}
@@ -138,7 +156,7 @@ func AccountNotFoundResult(id message.AccountID) Result {
 // a new account with this name would get.
 func (s *State) CurrentAccountID(name message.AccountName) message.AccountID {
 	id := name.ID(1)
-	for n := 2; s.DeletedAccountSecrets[id].Account != ""; n++ {
+	for n := 2; s.DeletedAccountSecrets.Get(id) != nil; n++ {
 		id = name.ID(n)
 	}
 	return id
@@ -147,8 +165,10 @@ func (s *State) CurrentAccountID(name message.AccountName) message.AccountID {
 // UpdateAccount changes or creates an account. A new account gets the ID that CurrentAccountID
 // returns for the account's name.
 func (s *State) UpdateAccount(c UpdateAccount) Result {
-	r := s.AccountsByID[c.ID]
-	if id := s.CurrentAccountID(c.ID.Name()); c.WebhookSecret != "" && s.AccountsByID[id] == nil {
+	r := s.AccountsByID.Get(c.ID)
+	id := s.CurrentAccountID(c.ID.Name())
+	isNew := c.WebhookSecret != "" && s.AccountsByID.Get(id) == nil
+	if isNew {
 		r = &StoredAccount{Account: Account{ID: string(id), CreatedAt: c.At}, Keys: map[string]Key{},
 			WebhookSecret: message.WebhookSecret{Account: string(id), Secret: c.WebhookSecret, RotatedAt: c.At}}
 	}
@@ -165,7 +185,7 @@ func (s *State) UpdateAccount(c UpdateAccount) Result {
 			cmp.Or(*cmp.Or(c.Plan, &r.Plan), "without a name"), strings.Join(slices.Sorted(maps.Keys(s.Plans)), ", "))
 	}
 	oldAccount := r.Account
-	r = s.mutableRecord(r)
+	r = new(*r)
 	setIfNotNil(&r.Plan, c.Plan)
 	setIfNotNil(&r.Name, c.Name)
 	setIfNotNil(&r.CallbackURL, c.CallbackURL)
@@ -177,6 +197,11 @@ func (s *State) UpdateAccount(c UpdateAccount) Result {
 	}
 	if r.Account != oldAccount {
 		r.Version++
+	}
+	if !isNew {
+		s.putUnchecked(r)
+	} else if err := s.AccountsByID.PutWithReserve(id, r); err != nil {
+		return Result{Err: err}
 	}
 	return Result{Account: r.accountForDisplay(c.At)}
 }
@@ -190,7 +215,7 @@ func setIfNotNil[T any](field *T, value *T) {
 // DeleteAccount deletes an account and its keys. The account's webhook secret is kept in
 // s.DeletedAccountSecrets.
 func (s *State) DeleteAccount(c DeleteAccount) Result {
-	r := s.AccountsByID[c.ID]
+	r := s.AccountsByID.Get(c.ID)
 	if r == nil {
 		return AccountNotFoundResult(c.ID)
 	}
@@ -200,8 +225,8 @@ func (s *State) DeleteAccount(c DeleteAccount) Result {
 	for id := range r.Keys {
 		delete(s.accountByKeyID, id)
 	}
-	delete(s.AccountsByID, c.ID)
-	s.DeletedAccountSecrets[c.ID] = r.WebhookSecret
+	s.AccountsByID.Delete(c.ID)
+	s.DeletedAccountSecrets.PutUnchecked(c.ID, new(r.WebhookSecret))
 	return Result{}
 }
 
@@ -209,7 +234,7 @@ func (s *State) DeleteAccount(c DeleteAccount) Result {
 // command returns the existing key.
 func (s *State) CreateKey(cmd Key) Result {
 	id := message.AccountID(cmd.Account)
-	r := s.AccountsByID[id]
+	r := s.AccountsByID.Get(id)
 	if r == nil {
 		return AccountNotFoundResult(id)
 	}
@@ -233,10 +258,10 @@ func (s *State) CreateKey(cmd Key) Result {
 	if k.TTLSeconds > 0 {
 		k.ExpiresAt = k.CreatedAt.Add(time.Duration(k.TTLSeconds) * time.Second)
 	}
-	r = s.mutableRecord(r)
-	r.Keys[k.ID] = k
+	r = r.withKey(k)
 	s.accountByKeyID[k.ID] = id
 	s.pruneRevokedKeys(r, cmd.CreatedAt)
+	s.putUnchecked(r)
 	return Result{Key: k}
 }
 
@@ -244,10 +269,9 @@ func (s *State) CreateKey(cmd Key) Result {
 func (s *State) MarkKeysUsed(c MarkKeysUsed) (emptyResult Result) {
 	for _, id := range c.IDs {
 		if r := s.accountOwningAPIKey(id); r != nil {
-			r = s.mutableRecord(r)
 			k := r.Keys[id]
 			k.LastUsedAt, k.Version = c.At, k.Version+1
-			r.Keys[id] = k
+			s.putUnchecked(r.withKey(k))
 		}
 	}
 	return emptyResult
@@ -278,10 +302,12 @@ func (s *State) RotateKeySecret(c RotateKeySecret) Result {
 	case activeSecrets[oldIndex].ExpiresAt.IsZero():
 		activeSecrets[oldIndex].ExpiresAt = c.At.Add(RotationGracePeriod)
 	}
-	k.Secrets = append(activeSecrets,
-		HashedSecret{Hash: c.NewHash, PortalLinkPublicKey: c.PortalLinkPublicKey})
+	k.Secrets = slices.Concat(activeSecrets,
+		[]HashedSecret{{Hash: c.NewHash, PortalLinkPublicKey: c.PortalLinkPublicKey}})
 	k.Version++
-	s.mutableRecord(r).Keys[c.ID] = k
+	if err := s.AccountsByID.PutWithReserve(message.AccountID(r.ID), r.withKey(k)); err != nil {
+		return Result{Err: err}
+	}
 	return Result{Key: k}
 }
 
@@ -298,9 +324,9 @@ func (s *State) RevokeKey(c RevokeKey) Result {
 	}
 	if k.RevokedAt.IsZero() {
 		k.RevokedAt, k.Version = c.At, k.Version+1
-		r = s.mutableRecord(r)
-		r.Keys[c.ID] = k
+		r = r.withKey(k)
 		s.pruneRevokedKeys(r, c.At)
+		s.putUnchecked(r)
 	}
 	return Result{Key: k}
 }
@@ -309,7 +335,7 @@ func (s *State) RevokeKey(c RevokeKey) Result {
 // the empty account ID.
 func (s *State) ActiveKeyIDs(now time.Time) map[message.AccountID][]string {
 	byAccount := map[message.AccountID][]string{}
-	for id, r := range s.AccountsByID {
+	for id, r := range s.AccountsByID.All() {
 		keys := slices.DeleteFunc(slices.Sorted(maps.Keys(r.Keys)), func(key string) bool {
 			k := r.Keys[key]
 			return !k.IsActive(now)
@@ -327,8 +353,8 @@ func (s *State) ActiveKeyIDs(now time.Time) map[message.AccountID][]string {
 // s never counts as missing.
 func (s *State) MissingAccountNames(activeKeys map[message.AccountID][]string) (names []string) {
 	for _, id := range slices.Sorted(maps.Keys(activeKeys)) {
-		_, deleted := s.DeletedAccountSecrets[id]
-		r := s.AccountsByID[id]
+		deleted := s.DeletedAccountSecrets.Get(id) != nil
+		r := s.AccountsByID.Get(id)
 		missing := r == nil || slices.ContainsFunc(activeKeys[id], func(key string) bool { _, found := r.Keys[key]; return !found })
 		if missing && !deleted {
 			names = append(names, cmp.Or(id.Name().String(), "(platform keys)"))
@@ -344,29 +370,29 @@ func (s *State) MissingAccountNames(activeKeys map[message.AccountID][]string) (
 // revoked in newerState are revoked in s. Each key in s also gets its current secrets from
 // newerState.
 func (s *State) ApplyRevocationsFrom(newerState *State) {
-	for id := range newerState.DeletedAccountSecrets {
+	for id := range newerState.DeletedAccountSecrets.All() {
 		s.DeleteAccount(DeleteAccount{ID: id})
 	}
 	maps.DeleteFunc(s.Operators, func(name string, o Operator) bool {
 		return newerState.Operators[name].TokenHash != o.TokenHash
 	})
-	for _, r := range newerState.AccountsByID {
+	for _, r := range newerState.AccountsByID.All() {
 		for id, k := range r.Keys {
 			if !k.RevokedAt.IsZero() {
 				s.RevokeKey(RevokeKey{ID: id, At: k.RevokedAt})
 			}
 			if restoredRecord := s.accountOwningAPIKey(id); restoredRecord != nil {
-				restoredRecord = s.mutableRecord(restoredRecord)
 				restoredKey := restoredRecord.Keys[id]
 				restoredKey.Secrets = k.Secrets
-				restoredRecord.Keys[id] = restoredKey
+				s.putUnchecked(restoredRecord.withKey(restoredKey))
 			}
 		}
 	}
 }
 
 // pruneRevokedKeys drops one key if the account has more than MaxKeysPerAccount inactive (revoked
-// or expired) keys. It drops the key that has been inactive the longest.
+// or expired) keys. It drops the key that has been inactive the longest. r must be a copy
+// that has not been stored yet.
 func (s *State) pruneRevokedKeys(r *StoredAccount, now time.Time) {
 	if len(r.Keys)-r.accountForDisplay(now).ActiveKeys <= MaxKeysPerAccount {
 		return
@@ -395,7 +421,7 @@ func (r *StoredAccount) accountForDisplay(now time.Time) Account {
 // Account returns an account. Its ActiveKeys field counts the keys that are active at the time now.
 // The error has the kind rejection.NotFound if the account does not exist.
 func (s *State) Account(id message.AccountID, now time.Time) (Account, error) {
-	if r := s.AccountsByID[id]; r != nil {
+	if r := s.AccountsByID.Get(id); r != nil {
 		return r.accountForDisplay(now), nil
 	}
 	return Account{}, AccountNotFoundResult(id).Err
@@ -404,11 +430,11 @@ func (s *State) Account(id message.AccountID, now time.Time) (Account, error) {
 // Accounts lists all accounts in ID order. Each account's ActiveKeys counts the keys that are
 // active at the time now.
 func (s *State) Accounts(now time.Time) []Account {
-	list := make([]Account, 0, len(s.AccountsByID))
-	// Skip the empty ID, which sorts first. Its record holds the platform keys and is not an
-	// account.
-	for _, id := range slices.Sorted(maps.Keys(s.AccountsByID))[1:] {
-		list = append(list, s.AccountsByID[id].accountForDisplay(now))
+	list := make([]Account, 0, s.AccountsByID.Len())
+	for id, r := range s.AccountsByID.All() {
+		if id != "" { // the record with the empty ID holds the platform keys and is not an account
+			list = append(list, r.accountForDisplay(now))
+		}
 	}
 	return list
 }
@@ -425,7 +451,7 @@ func (s *State) LookupKey(id string, name message.AccountName) (k Key, a Account
 		k = r.Keys[id]
 	}
 	if r != nil && r.ID == "" {
-		r = s.AccountsByID[s.CurrentAccountID(name)]
+		r = s.AccountsByID.Get(s.CurrentAccountID(name))
 	}
 	if r == nil {
 		return k, a, nil
@@ -436,7 +462,7 @@ func (s *State) LookupKey(id string, name message.AccountName) (k Key, a Account
 // Keys lists an account's keys in ID order, including revoked keys. The error is a
 // rejection.NotFound if the account does not exist.
 func (s *State) Keys(account message.AccountID) ([]Key, error) {
-	r := s.AccountsByID[account]
+	r := s.AccountsByID.Get(account)
 	if r == nil {
 		return nil, AccountNotFoundResult(account).Err
 	}

@@ -327,8 +327,8 @@ func checkMatchesModel(t *rapid.T, s *State, m *referenceState) {
 		got.plans[i].Version = 0 // covered by TestLastPlanChangeWins
 	}
 	// Skip the record with the empty ID, which holds the platform keys.
-	for _, id := range slices.Sorted(maps.Keys(s.AccountsByID))[1:] {
-		a := s.AccountsByID[id].Account
+	for _, id := range slices.Sorted(maps.Keys(maps.Collect(s.AccountsByID.All())))[1:] {
+		a := s.AccountsByID.Get(id).Account
 		a.Version = 0
 		got.accounts = append(got.accounts, a)
 		keys, err := s.Keys(id)
@@ -336,13 +336,13 @@ func checkMatchesModel(t *rapid.T, s *State, m *referenceState) {
 			t.Fatal(err)
 		}
 		got.keys = append(got.keys, keys...)
-		got.secrets[a.ID] = s.AccountsByID[id].WebhookSecret
+		got.secrets[a.ID] = s.AccountsByID.Get(id).WebhookSecret
 	}
 	for i := range got.keys {
 		got.keys[i].Version = 0 // covered by TestChangeWithStaleExpectedVersionIsRejected
 	}
 	slices.SortFunc(got.keys, func(a, b Key) int { return cmp.Compare(a.ID, b.ID) })
-	for id := range s.DeletedAccountSecrets {
+	for id := range s.DeletedAccountSecrets.All() {
 		got.deletedIDs = append(got.deletedIDs, string(id))
 	}
 	slices.Sort(got.deletedIDs)

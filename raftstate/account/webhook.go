@@ -9,11 +9,12 @@ const RotationGracePeriod = message.RotationGracePeriod
 // RotateWebhookSecret replaces an account's webhook signing secret. Applying the same command a
 // second time changes nothing.
 func (s *State) RotateWebhookSecret(c RotateWebhookSecret) Result {
-	r := s.AccountsByID[c.Account]
+	r := s.AccountsByID.Get(c.Account)
 	if r == nil {
 		return AccountNotFoundResult(c.Account)
 	}
-	r = s.mutableRecord(r)
+	r = new(*r)
 	r.WebhookSecret = r.WebhookSecret.WithRotatedSecret(c.Secret, c.At)
+	s.putUnchecked(r)
 	return Result{}
 }

@@ -12,14 +12,14 @@ func TestWebhookSecretIsRotated(t *testing.T) {
 	s := newStateWithPlans("basic")
 	firstSecret, secondSecret := message.GenerateWebhookSecret(), message.GenerateWebhookSecret()
 	s.CreateAccount(CreateAccount{ID: "a", Plan: "basic", Secret: firstSecret, At: testTime(0)})
-	secret := s.AccountsByID["a"].WebhookSecret
+	secret := s.AccountsByID.Get("a").WebhookSecret
 	if !slices.Equal(secret.ActiveSecrets(testTime(2)), []string{firstSecret}) {
 		t.Fatalf("got %+v, want only the first secret", secret)
 	}
 	for range 2 { // Raft may apply a retried command twice.
 		s.RotateWebhookSecret(RotateWebhookSecret{Account: "a", Secret: secondSecret, At: testTime(5)})
 	}
-	secret = s.AccountsByID["a"].WebhookSecret
+	secret = s.AccountsByID.Get("a").WebhookSecret
 	for sinceRotation, want := range map[time.Duration][]string{0: {secondSecret, firstSecret}, RotationGracePeriod - time.Millisecond: {secondSecret, firstSecret},
 		RotationGracePeriod: {secondSecret}} {
 		if got := secret.ActiveSecrets(testTime(5).Add(sinceRotation)); !slices.Equal(got, want) {

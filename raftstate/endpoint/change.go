@@ -51,6 +51,9 @@ const (
 	// MaxIdempotencyKeysPerOwner is the maximum number of idempotency keys that State keeps for one
 	// owner. At this limit, each new key replaces the owner's oldest key.
 	MaxIdempotencyKeysPerOwner = 1000
+	// minIdempotencyKeysPerOwner is the number of idempotency keys that State keeps for an owner
+	// even if the state has reached a limit on its size.
+	minIdempotencyKeysPerOwner = 10
 )
 
 // WithIdempotencyKey returns c with the idempotency key that the client sent. If key is empty, c is
@@ -126,11 +129,11 @@ func (s *State) FindPriorResult(c Change) (r Result, found bool) {
 	if c.Key == nil {
 		return Result{}, false
 	}
-	for _, earlier := range s.AppliedChangesByOwner[c.Key.Owner] {
+	for _, earlier := range s.AppliedChangesByOwner.Get(c.Key.Owner) {
 		if earlier.Key.Hash != c.Key.Hash || earlier.isExpired(c.Key.UsedAt) {
 			continue
 		}
-		e := s.ByID[earlier.EndpointID]
+		e := s.ByID.Get(earlier.EndpointID)
 		switch {
 		case earlier.Key.RequestFingerprint != c.Key.RequestFingerprint:
 			return reject(rejection.IdempotencyMismatch, "This Idempotency-Key was already used "+
@@ -144,22 +147,27 @@ func (s *State) FindPriorResult(c Change) (r Result, found bool) {
 	return Result{}, false
 }
 
-func (a *AppliedChange) isExpired(now time.Time) bool {
+func (a AppliedChange) isExpired(now time.Time) bool {
 	return now.Sub(a.Key.UsedAt) >= IdempotencyKeyTTL
 }
 
 // recordAppliedChange adds the change to the list of applied changes of the account that owns the
 // change's idempotency key. It drops expired entries from that list, and drops the oldest entries
-// if the list is full. Other accounts' lists are not pruned, so that the cost of a change does not
-// depend on other accounts.
+// if the list is full. The list also counts as full if the state has reached a limit on its size,
+// because that limit must not make a deletion or a rotation fail.
 func (s *State) recordAppliedChange(a AppliedChange) {
-	list := s.AppliedChangesByOwner[a.Key.Owner]
+	list := s.AppliedChangesByOwner.Get(a.Key.Owner)
 	for len(list) >= MaxIdempotencyKeysPerOwner || len(list) > 0 && list[0].isExpired(a.Key.UsedAt) {
 		list = list[1:]
 	}
-	// A snapshot may share the backing array of list. Appending is still safe, because append
-	// writes only past the end of the snapshot's slice.
-	s.AppliedChangesByOwner[a.Key.Owner] = append(list, a)
+	list = slices.Concat(list, []AppliedChange{a})
+	if s.AppliedChangesByOwner.Put(a.Key.Owner, list) == nil {
+		return
+	}
+	if len(list) > minIdempotencyKeysPerOwner {
+		list = list[1:]
+	}
+	replaceList(s.AppliedChangesByOwner, a.Key.Owner, list)
 }
 
 // copyIdempotencyKeysFrom replaces the idempotency keys in s with the keys in newer, for every
@@ -169,13 +177,11 @@ func (s *State) recordAppliedChange(a AppliedChange) {
 // Keys for an endpoint that only newer knows are not copied. A retry of the request that created
 // such an endpoint therefore creates the endpoint again.
 func (s *State) copyIdempotencyKeysFrom(newer *State) {
-	for owner, list := range s.AppliedChangesByOwner {
-		s.AppliedChangesByOwner[owner] = slices.DeleteFunc(list, newer.hasEndpointOrTombstone)
-		if len(s.AppliedChangesByOwner[owner]) == 0 {
-			delete(s.AppliedChangesByOwner, owner)
-		}
+	for owner, list := range s.AppliedChangesByOwner.Clone().All() {
+		list = slices.DeleteFunc(slices.Clone(list), newer.hasEndpointOrTombstone)
+		replaceList(s.AppliedChangesByOwner, owner, list)
 	}
-	for _, list := range newer.AppliedChangesByOwner {
+	for _, list := range newer.AppliedChangesByOwner.All() {
 		for _, a := range list {
 			if s.hasEndpointOrTombstone(a) {
 				s.recordAppliedChange(a)
@@ -187,5 +193,5 @@ func (s *State) copyIdempotencyKeysFrom(newer *State) {
 // hasEndpointOrTombstone reports whether the changed endpoint exists in s or has a tombstone there.
 func (s *State) hasEndpointOrTombstone(a AppliedChange) bool {
 	_, isDeleted := s.DeletedAtByID[a.EndpointID]
-	return isDeleted || s.ByID[a.EndpointID] != nil
+	return isDeleted || s.ByID.Get(a.EndpointID) != nil
 }

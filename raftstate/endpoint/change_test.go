@@ -70,7 +70,7 @@ func TestReplayDoesNotUndoLaterChanges(t *testing.T) {
 	create := Change{Create: new(newTestEndpoint("two", "a"))}
 	apply(create, "create")
 	apply(Change{Delete: &Delete{ID: "two", Account: "a"}}, "delete")
-	if r := apply(create, "create"); r.Err == nil || r.Err.Kind != rejection.NotFound || s.ByID["two"] != nil {
+	if r := apply(create, "create"); r.Err == nil || r.Err.Kind != rejection.NotFound || s.ByID.Get("two") != nil {
 		t.Errorf("got %+v, want the endpoint to stay deleted", r)
 	}
 }
@@ -83,15 +83,15 @@ func TestIdempotencyKeysAreBoundedPerOwner(t *testing.T) {
 	}
 	_, hasOldest := s.FindPriorResult(newRotation("a", "0", start))
 	_, hasSecond := s.FindPriorResult(newRotation("a", "1", start))
-	if n := len(s.AppliedChangesByOwner["a"]); n != MaxIdempotencyKeysPerOwner || hasOldest || !hasSecond {
+	if n := len(s.AppliedChangesByOwner.Get("a")); n != MaxIdempotencyKeysPerOwner || hasOldest || !hasSecond {
 		t.Errorf("got %d keys (oldest: %v, second: %v), want the newest %d", n, hasOldest, hasSecond, MaxIdempotencyKeysPerOwner)
 	}
 	s.Apply(newRotation("a", "next day", start.Add(IdempotencyKeyTTL)), 0)
-	if n := len(s.AppliedChangesByOwner["a"]); n != 1 {
+	if n := len(s.AppliedChangesByOwner.Get("a")); n != 1 {
 		t.Errorf("got %d keys after the others have expired, want 1", n)
 	}
 	s.DeleteForAccount("a", start)
-	if len(s.AppliedChangesByOwner) != 1 || len(s.AppliedChangesByOwner[""]) != 1 {
+	if s.AppliedChangesByOwner.Len() != 1 || len(s.AppliedChangesByOwner.Get("")) != 1 {
 		t.Errorf("after deleting the account: got the keys %v, want only the operator's key", s.AppliedChangesByOwner)
 	}
 }
@@ -125,7 +125,7 @@ func TestRestoreKeepsIdempotencyKeysOfPreservedEndpointChanges(t *testing.T) {
 	if r := backup.Apply(newCreation("not in backup", "a"), 9); r.Err != nil || r.Replayed {
 		t.Errorf("got %+v, want the retry to create the lost endpoint again", r)
 	}
-	if keys, found := backup.AppliedChangesByOwner["b"]; found {
+	if keys := backup.AppliedChangesByOwner.Get("b"); keys != nil {
 		t.Errorf("the deleted account has the keys %v", keys)
 	}
 }

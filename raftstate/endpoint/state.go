@@ -8,35 +8,36 @@ import (
 	"time"
 
 	"forebay/raftstate/rejection"
+	"forebay/raftstate/table"
 	"forebay/wal/message"
 )
 
 // State holds the endpoints of all accounts. It is not safe for concurrent use. Raft snapshots
 // store the State as JSON. Call Reindex after decoding a State.
 type State struct {
-	ByID map[string]*Endpoint `json:"endpoints"`
+	ByID *table.Map[string, *Endpoint] `json:"endpoints"`
 
-	// DeletedAtByID maps the IDs of deleted endpoints to their deletion times. Each of these
-	// tombstones is kept for as long as a message to the endpoint may still be pending, so that the
-	// message can be canceled.
+	// TombstonesByAccount lists each account's recently deleted endpoints, oldest first, so that
+	// pending messages to those endpoints can be canceled.
 	//
-	// Messages to an endpoint that is in neither ByID nor DeletedAtByID are not canceled, because
+	// Messages to an endpoint that neither exists nor has a tombstone are not canceled, because
 	// that endpoint may still be restored from a backup.
-	DeletedAtByID map[string]time.Time `json:"deleted"`
+	TombstonesByAccount *table.Map[message.AccountID, []Tombstone] `json:"deleted"`
+	// DeletedAtByID is an index of TombstonesByAccount. A clone does not have it.
+	DeletedAtByID map[string]time.Time `json:"-"`
 
 	// AppliedChangesByOwner holds the recent changes that had an idempotency key. The map key is
 	// IdempotencyKey.Owner. Each list is sorted oldest first and has at most
 	// MaxIdempotencyKeysPerOwner entries.
-	AppliedChangesByOwner map[message.AccountID][]AppliedChange `json:"applied"`
+	AppliedChangesByOwner *table.Map[message.AccountID, []AppliedChange] `json:"applied"`
 
 	byAccount     map[message.AccountID][]*Endpoint // oldest first; the slices are immutable
-	unhealthyByID map[string]*Endpoint              // failing or disabled endpoints, by ID
+	unhealthyByID *table.Map[string, *Endpoint]     // failing or disabled endpoints, by ID
 }
 
-// tombstoneRetention is how long State.DeletedAtByID remembers a deleted endpoint. The value
-// exceeds the longest time that a message can stay pending: send_at may be up to 35 days ahead, and
-// ttl_seconds may add another 30 days.
-const tombstoneRetention = 70 * 24 * time.Hour
+// endpointIndexBytes is the size of an endpoint's entries in State.byAccount and
+// State.unhealthyByID.
+const endpointIndexBytes = 128 + table.EntryBytes
 
 // The commands for endpoints. All except ReportHealth are sent through Raft as part of a Change. If
 // a command's Account field is set, the endpoint must belong to that account. An empty Account
@@ -115,30 +116,49 @@ type Result struct {
 // NewState returns a state without endpoints.
 func NewState() *State {
 	return &State{
-		ByID:                  map[string]*Endpoint{},
+		ByID:                  table.NewMap[string, *Endpoint](),
+		TombstonesByAccount:   table.NewMap[message.AccountID, []Tombstone](),
 		DeletedAtByID:         map[string]time.Time{},
-		AppliedChangesByOwner: map[message.AccountID][]AppliedChange{},
+		AppliedChangesByOwner: table.NewMap[message.AccountID, []AppliedChange](),
 		byAccount:             map[message.AccountID][]*Endpoint{},
-		unhealthyByID:         map[string]*Endpoint{},
+		unhealthyByID:         table.NewMap[string, *Endpoint](),
 	}
 }
 
-// Clone returns a read-only copy for a snapshot, which can be encoded while s keeps changing.
+// ChargeTo charges everything in s to the accounts in ledger, and makes s obey the ledger's limits.
+func (s *State) ChargeTo(ledger *table.Ledger) {
+	s.ByID.ChargeTo(ledger, func(_ string, e *Endpoint) (string, int64) {
+		return e.Account, endpointIndexBytes
+	})
+	s.TombstonesByAccount.ChargeTo(ledger,
+		func(id message.AccountID, list []Tombstone) (string, int64) {
+			return string(id), int64(len(list)) * tombstoneIndexBytes
+		})
+	s.AppliedChangesByOwner.ChargeTo(ledger, table.OwnerIsKey)
+}
+
+// Clone returns a read-only copy in constant time. The copy can be read while s keeps changing.
 func (s *State) Clone() *State {
 	return &State{
-		ByID:                  maps.Clone(s.ByID),
-		DeletedAtByID:         maps.Clone(s.DeletedAtByID),
-		AppliedChangesByOwner: maps.Clone(s.AppliedChangesByOwner),
+		ByID:                  s.ByID.Clone(),
+		TombstonesByAccount:   s.TombstonesByAccount.Clone(),
+		AppliedChangesByOwner: s.AppliedChangesByOwner.Clone(),
+		unhealthyByID:         s.unhealthyByID.Clone(),
 	}
 }
 
 // Reindex rebuilds the in-memory indexes after the state has been decoded from a snapshot.
 func (s *State) Reindex() {
-	for _, e := range s.ByID {
+	for _, e := range s.ByID.All() {
 		id := message.AccountID(e.Account)
 		s.byAccount[id] = append(s.byAccount[id], e)
 		if e.State() != StateHealthy {
-			s.unhealthyByID[e.ID] = e
+			s.unhealthyByID.PutUnchecked(e.ID, e)
+		}
+	}
+	for _, list := range s.TombstonesByAccount.All() {
+		for _, t := range list {
+			s.DeletedAtByID[t.EndpointID] = t.DeletedAt
 		}
 	}
 	for _, list := range s.byAccount {
@@ -153,35 +173,63 @@ func compareByAge(a, b *Endpoint) int {
 // EndpointsOf returns an account's endpoints, oldest first. The slice must not be modified.
 func (s *State) EndpointsOf(account message.AccountID) []*Endpoint { return s.byAccount[account] }
 
-// UnhealthyEndpoints returns the failing and disabled endpoints of all accounts, in unspecified
-// order.
-func (s *State) UnhealthyEndpoints() []*Endpoint { return slices.Collect(maps.Values(s.unhealthyByID)) }
+// UnhealthyEndpoints returns the failing and disabled endpoints of all accounts, in ID order.
+func (s *State) UnhealthyEndpoints() (list []*Endpoint) {
+	for _, e := range s.unhealthyByID.All() {
+		list = append(list, e)
+	}
+	return list
+}
 
-// put adds or replaces an endpoint and updates the indexes.
+// put adds or replaces an endpoint, unless that would exceed a limit on the size of the state.
 func (s *State) put(e *Endpoint) Result {
-	previous := s.ByID[e.ID]
-	s.remove(e)
+	previous := s.ByID.Get(e.ID)
+	if err := s.ByID.Put(e.ID, e); err != nil {
+		return Result{Err: err}
+	}
+	return s.updateIndexes(previous, e)
+}
+
+// putUnchecked replaces an endpoint whatever the limits on the size of the state are. It is for
+// changes that must not fail, and that touch only fields of a small, bounded size.
+func (s *State) putUnchecked(e *Endpoint) Result {
+	previous := s.ByID.Get(e.ID)
+	s.ByID.PutUnchecked(e.ID, e)
+	return s.updateIndexes(previous, e)
+}
+
+// updateIndexes updates the indexes after e has replaced previous, which is nil if e is new.
+func (s *State) updateIndexes(previous, e *Endpoint) Result {
 	id := message.AccountID(e.Account)
-	list := append(slices.Clone(s.byAccount[id]), e)
-	slices.SortFunc(list, compareByAge)
-	s.ByID[e.ID], s.byAccount[id] = e, list
-	if e.State() != StateHealthy {
-		s.unhealthyByID[e.ID] = e
+	list := s.byAccount[id]
+	i, found := slices.BinarySearchFunc(list, e, compareByAge)
+	newer := list[i:]
+	if found {
+		newer = list[i+1:]
+	}
+	s.byAccount[id] = slices.Concat(list[:i], []*Endpoint{e}, newer)
+	if e.State() == StateHealthy {
+		s.unhealthyByID.Delete(e.ID)
+	} else {
+		s.unhealthyByID.PutUnchecked(e.ID, e)
 	}
 	routingChanged := previous != nil &&
 		(previous.URL != e.URL || previous.IsDisabled() != e.IsDisabled())
 	return Result{Endpoint: e, RoutingChanged: routingChanged}
 }
 
-// remove deletes an endpoint from ByID and from the indexes.
-func (s *State) remove(e *Endpoint) {
+// removeWithTombstone deletes an endpoint from ByID and from the indexes.
+func (s *State) removeWithTombstone(e *Endpoint, at time.Time) {
 	id := message.AccountID(e.Account)
-	delete(s.ByID, e.ID)
-	delete(s.unhealthyByID, e.ID)
-	s.byAccount[id] = slices.DeleteFunc(slices.Clone(s.byAccount[id]), func(x *Endpoint) bool { return x.ID == e.ID })
+	s.ByID.Delete(e.ID)
+	s.unhealthyByID.Delete(e.ID)
+	list := s.byAccount[id]
+	i, _ := slices.BinarySearchFunc(list, e, compareByAge)
+	s.byAccount[id] = slices.Concat(list[:i], list[i+1:])
 	if len(s.byAccount[id]) == 0 {
 		delete(s.byAccount, id)
 	}
+	s.addTombstones(id, []*Endpoint{e}, at)
 }
 
 func reject(kind rejection.Kind, format string, args ...any) Result {
@@ -192,7 +240,7 @@ func reject(kind rejection.Kind, format string, args ...any) Result {
 // is already incremented. If the endpoint does not exist or belongs to another account,
 // copyEndpointForUpdate returns nil and a rejection.
 func (s *State) copyEndpointForUpdate(id string, account message.AccountID, at time.Time) (*Endpoint, Result) {
-	existing := s.ByID[id]
+	existing := s.ByID.Get(id)
 	if existing == nil || account != "" && existing.Account != string(account) {
 		return nil, reject(rejection.NotFound, "There is no endpoint %s.", id)
 	}
@@ -220,7 +268,7 @@ func (s *State) checkDuplicateURL(e *Endpoint) Result {
 // Create adds the endpoint e. It fails if the account already has maxEndpoints endpoints, or has an
 // endpoint with the same URL. e.CreatedAt is the time on the node that proposed the command.
 func (s *State) Create(e Endpoint, maxEndpoints int) Result {
-	if existing := s.ByID[e.ID]; existing != nil { // the same command has already been applied
+	if existing := s.ByID.Get(e.ID); existing != nil { // the same command has already been applied
 		return Result{Endpoint: existing}
 	}
 	if n := len(s.EndpointsOf(message.AccountID(e.Account))); n >= maxEndpoints {
@@ -264,7 +312,8 @@ func (s *State) Update(c Update) Result {
 			headers[name] = *value
 		}
 	}
-	e.Headers = headers
+	// A map keeps the memory of deleted entries, so store a new map.
+	e.Headers = maps.Collect(maps.All(headers))
 	if headerBytes(headers) > maxHeaderBytes {
 		return reject(rejection.Invalid, "The headers of endpoint %s would exceed %d bytes in "+
 			"total.", e.ID, maxHeaderBytes)
@@ -279,35 +328,25 @@ func headerBytes(headers map[string]string) (n int) {
 	return n
 }
 
-// Delete deletes an endpoint and leaves a tombstone in DeletedAtByID.
+// Delete deletes an endpoint and leaves a tombstone.
 func (s *State) Delete(c Delete) Result {
 	e, r := s.copyEndpointForUpdate(c.ID, c.Account, c.At)
 	if e == nil {
 		return r
 	}
-	s.pruneTombstones(c.At)
 	s.removeWithTombstone(e, c.At)
 	return Result{Endpoint: e, RoutingChanged: true}
 }
 
 // DeleteForAccount deletes all endpoints and idempotency keys of a deleted account.
 func (s *State) DeleteForAccount(account message.AccountID, at time.Time) {
-	delete(s.AppliedChangesByOwner, account)
-	s.pruneTombstones(at)
+	s.AppliedChangesByOwner.Delete(account)
 	for _, e := range s.EndpointsOf(account) {
-		s.removeWithTombstone(e, at)
+		s.ByID.Delete(e.ID)
+		s.unhealthyByID.Delete(e.ID)
 	}
-}
-
-func (s *State) removeWithTombstone(e *Endpoint, at time.Time) {
-	s.remove(e)
-	s.DeletedAtByID[e.ID] = at
-}
-
-// pruneTombstones removes old entries from DeletedAtByID. An entry is old once so much time has
-// passed since the deletion that no message to the endpoint can still be pending.
-func (s *State) pruneTombstones(now time.Time) {
-	maps.DeleteFunc(s.DeletedAtByID, func(_ string, deletedAt time.Time) bool { return now.Sub(deletedAt) > tombstoneRetention })
+	s.addTombstones(account, s.EndpointsOf(account), at)
+	delete(s.byAccount, account)
 }
 
 // SetDisabled disables or enables an endpoint. An account cannot change an endpoint that an
@@ -326,7 +365,7 @@ func (s *State) SetDisabled(c SetDisabled) Result {
 	case c.Account != "" && e.DisabledReason != DisabledByAccount:
 		e.DisabledAt, e.DisabledReason = c.At, DisabledByAccount
 	}
-	r = s.put(e)
+	r = s.putUnchecked(e)
 	r.RoutingChanged = r.RoutingChanged || !c.Disabled
 	return r
 }
@@ -338,7 +377,7 @@ func (s *State) RotateSecret(c RotateSecret) Result {
 		return r
 	}
 	e.Secret = e.Secret.WithRotatedSecret(c.Secret, c.At)
-	return s.put(e)
+	return s.putUnchecked(e)
 }
 
 // ReportHealth stores an endpoint's health. The command is rejected with rejection.VersionMismatch
@@ -353,16 +392,16 @@ func (s *State) ReportHealth(c ReportHealth) Result {
 			e.ID)
 	}
 	e.Health = c.Health
-	return s.put(e)
+	return s.putUnchecked(e)
 }
 
 // ApplyChangesFrom updates or deletes each endpoint in s to match newer. It is used during a
 // restore: s is the state from the backup, and newer is the state from just before the restore. The
 // restore therefore cannot bring back a deleted endpoint, an old URL or a leaked secret.
 func (s *State) ApplyChangesFrom(newer *State) {
-	for id, e := range s.ByID {
-		if latest := newer.ByID[id]; latest != nil {
-			s.put(latest)
+	for id, e := range s.ByID.Clone().All() {
+		if latest := newer.ByID.Get(id); latest != nil {
+			s.putUnchecked(latest)
 		} else if at, deleted := newer.DeletedAtByID[id]; deleted {
 			s.removeWithTombstone(e, at)
 		}

@@ -2,6 +2,8 @@ package endpoint
 
 import (
 	"errors"
+	"maps"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -10,6 +12,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"forebay/raftstate/rejection"
+	"forebay/raftstate/table"
 	"forebay/wal/message"
 )
 
@@ -85,7 +88,7 @@ func rejectionKind(r Result) rejection.Kind {
 func TestCreateEnforcesEndpointLimitAndUniqueURL(t *testing.T) {
 	s := newStateWithEndpoint(t)
 	duplicateResult := s.Create(newTestEndpoint("one", "a"), 1)
-	if duplicateResult.Err != nil || duplicateResult.Endpoint != s.ByID["one"] {
+	if duplicateResult.Err != nil || duplicateResult.Endpoint != s.ByID.Get("one") {
 		t.Errorf("duplicate command: got %+v, want the existing endpoint", duplicateResult)
 	}
 	duplicateURL := newTestEndpoint("two", "a")
@@ -119,7 +122,7 @@ func TestUpdateCopiesEndpointAndMergesHeaders(t *testing.T) {
 	if diff := cmp.Diff(&copied, endpointBefore); diff != "" {
 		t.Error("the previously returned endpoint was modified (-want +got):", diff)
 	}
-	if s.ByID["one"] != r.Endpoint || s.EndpointsOf("a")[0] != r.Endpoint {
+	if s.ByID.Get("one") != r.Endpoint || s.EndpointsOf("a")[0] != r.Endpoint {
 		t.Error("ByID and ForAccount do not both return the updated endpoint")
 	}
 }
@@ -137,7 +140,7 @@ func TestStaleHealthReportIsRejected(t *testing.T) {
 		t.Errorf("duplicate report: got %+v, want Outdated", r)
 	}
 	s.Update(Update{ID: "one", URL: new("https://moved/")})
-	if e := s.ByID["one"]; e.State() != StateHealthy {
+	if e := s.ByID.Get("one"); e.State() != StateHealthy {
 		t.Errorf("after a URL change: got state %s, want healthy", e.State())
 	}
 	if r := s.ReportHealth(ReportHealth{ID: "one", EndpointVersion: 2, Health: failingHealth}); rejectionKind(r) != rejection.VersionMismatch {
@@ -165,7 +168,7 @@ func TestAccountCannotEnableEndpointDisabledByOperator(t *testing.T) {
 		for _, cmd := range c.commands {
 			lastResult = s.SetDisabled(cmd)
 		}
-		if e := s.ByID["one"]; e.State() != c.state || e.DisabledReason != c.reason ||
+		if e := s.ByID.Get("one"); e.State() != c.state || e.DisabledReason != c.reason ||
 			rejectionKind(lastResult) != c.wantLastRejection {
 			t.Errorf("%s: got state %s, reason %q, rejection %q", c.name, e.State(),
 				e.DisabledReason, rejectionKind(lastResult))
@@ -179,13 +182,23 @@ func TestDeleteKeepsTombstoneUntilRetentionEnds(t *testing.T) {
 	s := newStateWithEndpoint(t)
 	s.Create(newTestEndpoint("two", "b"), 1)
 	s.Delete(Delete{ID: "one", At: testTime(1)})
-	if _, known := s.DeletedAtByID["one"]; !known || s.EndpointsOf("a") != nil || s.ByID["one"] != nil {
+	if _, known := s.DeletedAtByID["one"]; !known || s.EndpointsOf("a") != nil || s.ByID.Get("one") != nil {
 		t.Errorf("after Delete: got %+v, want only a tombstone", s)
 	}
-	s.DeleteForAccount("b", testTime(2).Add(tombstoneRetention))
+	end := testTime(1).Add(tombstoneRetention)
+	s.DeleteForAccount("b", testTime(2))
+	if accounts := slices.Collect(s.AccountsWithExpiredHistory(end)); len(accounts) > 0 {
+		t.Errorf("the tombstones of %v expired too early", accounts)
+	}
+	s.DeleteExpiredHistory("a", end.Add(time.Second))
+	s.DeleteExpiredHistory("b", end.Add(time.Second))
 	if _, known := s.DeletedAtByID["one"]; known || len(s.DeletedAtByID) != 1 {
 		t.Errorf("after tombstoneRetention: got tombstones %+v, want only the newest", s.DeletedAtByID)
 	}
+}
+
+func compareEntries[K ~string, V any]() cmp.Option {
+	return cmp.Transformer("entries", func(m *table.Map[K, V]) map[K]V { return maps.Collect(m.All()) })
 }
 
 func TestStateSurvivesSnapshotRoundTrip(t *testing.T) {
@@ -198,7 +211,8 @@ func TestStateSurvivesSnapshotRoundTrip(t *testing.T) {
 		t.Fatal(err)
 	}
 	got.Reindex()
-	if diff := cmp.Diff(s, got, cmp.AllowUnexported(State{})); diff != "" {
+	if diff := cmp.Diff(s, got, cmp.AllowUnexported(State{}), compareEntries[string, *Endpoint](),
+		compareEntries[message.AccountID, []Tombstone](), compareEntries[message.AccountID, []AppliedChange]()); diff != "" {
 		t.Error(diff)
 	}
 }
@@ -212,7 +226,7 @@ func TestRestoreKeepsEndpointChangesMadeAfterBackup(t *testing.T) {
 	newerState.RotateSecret(RotateSecret{ID: "one", Secret: "second", At: testTime(5)})
 	newerState.Delete(Delete{ID: "two", At: testTime(5)})
 	backup.ApplyChangesFrom(newerState)
-	if backup.ByID["one"].Secret.Secret != "second" || backup.ByID["two"] != nil || backup.DeletedAtByID["two"] != testTime(5) {
+	if backup.ByID.Get("one").Secret.Secret != "second" || backup.ByID.Get("two") != nil || backup.DeletedAtByID["two"] != testTime(5) {
 		t.Errorf("got %+v, want the rotated secret and the deletion", backup)
 	}
 }

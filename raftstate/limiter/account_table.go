@@ -2,6 +2,7 @@ package limiter
 
 import (
 	"slices"
+	"strings"
 	"sync"
 	"time"
 )
@@ -17,6 +18,8 @@ type accountTable struct {
 	mu     sync.RWMutex // guards the fields below
 	byName map[string]*accountState
 	list   []*accountState // all accounts in the table, in a deterministic order for simulations
+	// quotaKeysByAccount lists the names in byName that stand for an account's quota periods.
+	quotaKeysByAccount map[string][]string
 }
 
 // lockIfPresent returns the account's state, locked, or nil if the table does not have the account.
@@ -47,6 +50,9 @@ func (t *accountTable) getOrCreateAndLock(account string, l Limits) *accountStat
 		}
 		t.byName[account] = acct
 		t.list = append(t.list, acct)
+		if owner, _, isQuota := strings.Cut(account, "/"); isQuota {
+			t.quotaKeysByAccount[owner] = append(t.quotaKeysByAccount[owner], account)
+		}
 	}
 	acct.mu.Lock()
 	return acct
@@ -61,10 +67,27 @@ func (t *accountTable) removeEvictableAccounts() {
 		acct.mu.Lock()
 		defer acct.mu.Unlock()
 		if acct.evictable {
-			delete(t.byName, acct.account)
+			t.deleteNameLocked(acct.account)
 		}
 		return acct.evictable
 	})
+}
+
+func (t *accountTable) deleteNameLocked(name string) {
+	delete(t.byName, name)
+	owner, _, _ := strings.Cut(name, "/")
+	t.quotaKeysByAccount[owner] = slices.DeleteFunc(t.quotaKeysByAccount[owner],
+		func(key string) bool { return key == name })
+	if len(t.quotaKeysByAccount[owner]) == 0 {
+		delete(t.quotaKeysByAccount, owner)
+	}
+}
+
+// quotaKeysOf returns the QuotaPeriod.QuotaKey of each of the account's periods in the table.
+func (t *accountTable) quotaKeysOf(account string) []string {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	return slices.Clone(t.quotaKeysByAccount[account])
 }
 
 // maintainLeasesAndEvictIdle renews each account's lease or gives the lease back to the cluster. It

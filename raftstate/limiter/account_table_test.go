@@ -102,3 +102,22 @@ func TestAccountWithPendingRequestIsNotEvicted(t *testing.T) {
 		}
 	}
 }
+
+func TestUpdateAccountPlanChangesOnlyThatAccountAndItsQuotas(t *testing.T) {
+	c := NewClient(Config{Node: 1}, 1)
+	wantChanged := map[string]bool{"a": true, "a/2026-12": true, "a/2026-12-01 bytes": true, "b": false, "b/2026-12": false}
+	for name := range wantChanged {
+		c.accounts.getOrCreateAndLock(name, Limits{}).mu.Unlock()
+	}
+	c.UpdateAccountPlan("a", func(string) (Limits, bool) { return Limits{Rate: 5, QuotaLimits: [3]int64{5, 5, 5}}, true })
+	for name, want := range wantChanged {
+		acct := c.accounts.byName[name]
+		if changed := acct.limits.Rate == 5 && acct.queuedForLeaseRequest; changed != want {
+			t.Errorf("%s: got changed %t, want %t", name, changed, want)
+		}
+		c.accounts.deleteNameLocked(name)
+	}
+	if len(c.accounts.quotaKeysByAccount) > 0 {
+		t.Errorf("the index still has %v after all accounts were evicted", c.accounts.quotaKeysByAccount)
+	}
+}

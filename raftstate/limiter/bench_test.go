@@ -104,9 +104,10 @@ func TestIdleAccountUsesLittleMemory(t *testing.T) {
 	if bytesPerAccount > 400 {
 		t.Errorf("got %d bytes per account, want under 400", bytesPerAccount)
 	}
-	s.Apply((LeaseDuration + time.Hour).Milliseconds(), &Request{}, plans)
-	if len(s.UsageByAccount) != 0 {
-		t.Errorf("got %d accounts in the state after all usage expired, want none", len(s.UsageByAccount))
+	later := (LeaseDuration + time.Hour).Milliseconds()
+	s.DeleteIdleAccounts(later, s.IdleAccounts(later))
+	if s.UsageByAccount.Len() != 0 {
+		t.Errorf("got %d accounts in the state after all usage expired, want none", s.UsageByAccount.Len())
 	}
 	runtime.KeepAlive(names)
 }

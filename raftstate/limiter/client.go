@@ -86,7 +86,9 @@ func NewClient(cfg Config, nonce uint64) *Client {
 	return &Client{
 		cfg:           cfg,
 		waitForSignal: waitForSignal,
-		accounts:      accountTable{byName: map[string]*accountState{}},
+		accounts: accountTable{
+			byName: map[string]*accountState{}, quotaKeysByAccount: map[string][]string{},
+		},
 		queue: leaseRequestQueue{
 			nonEmptySignal: make(chan struct{}, 1),
 			sendNowSignal:  make(chan struct{}, 1),
@@ -262,4 +264,20 @@ func (c *Client) UpdatePlans(limitsOf LimitsFunc) {
 		l, ok := limitsOf.limitsForAccountOrQuota(acct.account)
 		return ok && acct.setLimitsLocked(l)
 	})
+}
+
+// UpdateAccountPlan is like UpdatePlans for one account and its quotas. Its cost does not depend on
+// the number of accounts.
+func (c *Client) UpdateAccountPlan(account string, limitsOf LimitsFunc) {
+	for _, name := range append(c.accounts.quotaKeysOf(account), account) {
+		l, ok := limitsOf.limitsForAccountOrQuota(name)
+		acct := c.accounts.lockIfPresent(name)
+		if acct == nil {
+			continue
+		}
+		if ok && acct.setLimitsLocked(l) {
+			c.queue.push(acct)
+		}
+		acct.mu.Unlock()
+	}
 }

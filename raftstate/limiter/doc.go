@@ -127,6 +127,11 @@
 // grants and rejections. Spent tokens stay counted. If more requests are in flight than the new
 // plan allows, no node admits another until enough of them have finished.
 //
+// # Idle accounts
+//
+// Applying a request touches only the accounts that the request names. The owner of a State deletes
+// the records of idle accounts separately, with IdleAccounts and DeleteIdleAccounts.
+//
 // # Shadow mode
 //
 // A plan in shadow mode is evaluated like any other plan. Requests and messages over its limits are

@@ -14,8 +14,10 @@ import (
 type LocalServer struct {
 	cfg LocalConfig
 
-	mu    sync.Mutex // guards state
+	mu    sync.Mutex // guards the fields below
 	state *State
+	// lastCleanupMillis is the State.Now at which idle accounts were last deleted.
+	lastCleanupMillis int64
 }
 
 // LocalConfig configures a LocalServer. All fields except Now are required.
@@ -41,6 +43,7 @@ func (l *LocalServer) Exchange(_ context.Context, req *Request) (*Response, erro
 	localRequest := *req
 	localRequest.ReachableNodes = []uint16{req.Node}
 	resp, _ := l.state.Apply(l.cfg.Now().Milliseconds(), &localRequest, limitsOf)
+	l.deleteIdleAccountsLocked()
 	return &resp, nil
 }
 
@@ -56,7 +59,17 @@ func (l *LocalServer) recordSpentTokens(reports []AccountLeaseReport) {
 			l.state.recordSpentTokens(reports[i].Account, reports[i].SpentTokens, limits)
 		}
 	}
-	l.state.sweepIdleAccounts()
+	l.deleteIdleAccountsLocked()
+}
+
+// accountCleanupIntervalMillis is the minimum time between two searches for idle accounts.
+const accountCleanupIntervalMillis = 10_000
+
+func (l *LocalServer) deleteIdleAccountsLocked() {
+	if now := l.state.Now; now-l.lastCleanupMillis >= accountCleanupIntervalMillis {
+		l.lastCleanupMillis = now
+		l.state.DeleteIdleAccounts(now, l.state.IdleAccounts(now))
+	}
 }
 
 // initAccountLimitsLocked initializes the usage of the accounts in reports. It returns a LimitsFunc
@@ -106,6 +119,7 @@ func (s *State) recordSpentTokens(account string, n int64, l Limits) {
 	u.advanceTo(s.Now, window, l)
 	u.spendTokens(n, s.Now, window)
 	u.BucketLevel = max(0, u.BucketLevel-n*window)
+	s.UsageByAccount.PutUnchecked(account, u)
 }
 
 // assumeAllTokensSpent initializes an account's usage if none is recorded yet. Usage from before
@@ -113,7 +127,7 @@ func (s *State) recordSpentTokens(account string, n int64, l Limits) {
 // the account has emptied its token bucket, and has spent l.Rate tokens evenly over the rate limit
 // window that ends at time 0.
 func (s *State) assumeAllTokensSpent(account string, l Limits) {
-	if _, known := s.UsageByAccount[account]; known {
+	if s.UsageByAccount.Get(account) != nil {
 		return
 	}
 	u := &accountUsage{Limits: l}
@@ -123,7 +137,7 @@ func (s *State) assumeAllTokensSpent(account string, l Limits) {
 				s.WindowMillis)
 		}
 	}
-	s.UsageByAccount[account] = u
+	s.UsageByAccount.PutUnchecked(account, u)
 }
 
 // LeaseSource says where a Client obtains its leases. Whichever component grants the leases also

@@ -127,12 +127,13 @@ func TestScenario14ManyNewAccountsShareFewRaftCommands(t *testing.T) {
 	if err := sim.checkLimitsNotExceeded(); err != nil {
 		t.Error(err)
 	}
-	t.Logf("%d accounts, %d in the replicated state, %d commands", admittedCount, len(sim.state.UsageByAccount), sim.commandCount)
+	t.Logf("%d accounts, %d in the replicated state, %d commands", admittedCount, sim.state.UsageByAccount.Len(), sim.commandCount)
 	if int(sim.commandCount) > accountCount/50 {
 		t.Errorf("got %d commands: the lease requests are not batched", sim.commandCount)
 	}
-	sim.state.Apply((sim.now + LeaseDuration + time.Hour).Milliseconds(), &Request{}, sim.currentLimits)
-	if n := len(sim.state.UsageByAccount); n != 0 {
+	later := (sim.now + LeaseDuration + time.Hour).Milliseconds()
+	sim.state.DeleteIdleAccounts(later, sim.state.IdleAccounts(later))
+	if n := sim.state.UsageByAccount.Len(); n != 0 {
 		t.Errorf("got %d accounts in the state after all usage expired, want none", n)
 	}
 }
@@ -170,7 +171,7 @@ func TestScenario20NodeRemovedWhileItHoldsLeases(t *testing.T) {
 		sim.runUntil(3 * time.Second)
 		removedNode := sim.nodes[2]
 		holdsSlots := func() bool {
-			a := sim.state.UsageByAccount["a"]
+			a := sim.state.UsageByAccount.Get("a")
 			i, found := a.findLease(removedNode.id)
 			return found && a.Leases[i].ConcurrencySlots > 0
 		}
@@ -185,7 +186,7 @@ func TestScenario20NodeRemovedWhileItHoldsLeases(t *testing.T) {
 		end := sim.now + LeaseDuration + concurrencySlotGracePeriod + 2*simWindow
 		sim.runUntil(end + 10*simWindow)
 		sim.expectWithinLimits(t, "a")
-		if _, found := sim.state.UsageByAccount["a"].findLease(removedNode.id); found {
+		if _, found := sim.state.UsageByAccount.Get("a").findLease(removedNode.id); found {
 			t.Errorf("seed %d: the removed node's lease still counts", seed)
 		}
 		got, want := sim.countAcceptedBetween("a", end, end+10*simWindow), int(10*l.Rate)

@@ -446,6 +446,10 @@ func (sim *simulation) applyLeaseRequest(timestamp int64, req Request) Response 
 	resp, accountsToReclaim := sim.state.Apply(timestamp, cmd, sim.currentLimits)
 	sim.referenceState.Apply(timestamp, cmd, sim.currentLimits)
 	sim.injectRefillBug(cmd)
+	if sim.commandCount%100 == 0 { // the leader deletes idle accounts from time to time
+		sim.state.DeleteIdleAccounts(timestamp, sim.state.IdleAccounts(timestamp))
+		sim.referenceState.DeleteIdleAccounts(timestamp, sim.referenceState.IdleAccounts(timestamp))
+	}
 	if len(accountsToReclaim) > 0 {
 		for _, n := range sim.nodes {
 			if n.partitionedUntil <= sim.now {

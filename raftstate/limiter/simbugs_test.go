@@ -37,7 +37,7 @@ func (sim *simulation) injectRequestBug(req *Request) {
 			req.Reports[i].SpentTokens /= 2
 		}
 	case bugForgetCrashedNodeLease:
-		for _, usage := range sim.state.UsageByAccount {
+		for _, usage := range sim.state.UsageByAccount.All() {
 			if i, found := usage.findLease(req.Node); found && req.Seq == 0 {
 				usage.Leases[i].Tokens = 0
 			}
@@ -59,7 +59,7 @@ func (sim *simulation) injectRefillBug(req *Request) {
 		return
 	}
 	for _, report := range req.Reports {
-		if usage := sim.state.UsageByAccount[report.Account]; usage != nil {
+		if usage := sim.state.UsageByAccount.Get(report.Account); usage != nil {
 			l, _ := sim.currentLimits(report.Account)
 			usage.BucketLevel = max(usage.BucketLevel, (l.Burst-1)*sim.state.WindowMillis)
 		}

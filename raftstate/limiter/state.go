@@ -2,8 +2,10 @@ package limiter
 
 import (
 	"cmp"
-	"maps"
 	"slices"
+	"strings"
+
+	"forebay/raftstate/table"
 )
 
 // LimitsFunc returns an account's limits at the point where the current Raft command is applied. It
@@ -18,10 +20,8 @@ type State struct {
 	Now          int64 `json:"now"`
 	WindowMillis int64 `json:"window"` // length of the rate limit window; see SetRateWindow
 
-	UsageByAccount map[string]*accountUsage `json:"usages"`
-	Sessions       map[uint16]*nodeSession  `json:"sessions"`
-	// Cluster time when idle accounts were last deleted.
-	LastIdleSweepMillis int64 `json:"swept_at"`
+	UsageByAccount *table.Map[string, *accountUsage] `json:"usages"`
+	Sessions       map[uint16]*nodeSession           `json:"sessions"`
 
 	reachableNodes []uint16 // a copy of ReachableNodes from the Request that is being applied
 	cloneCount     uint64   // how many times Clone has been called
@@ -41,9 +41,19 @@ type nodeSession struct {
 func NewState() *State {
 	return &State{
 		WindowMillis:   DefaultRateLimitWindow.Milliseconds(),
-		UsageByAccount: map[string]*accountUsage{},
+		UsageByAccount: table.NewMap[string, *accountUsage](),
 		Sessions:       map[uint16]*nodeSession{},
 	}
+}
+
+// ChargeTo charges each account's usage records to ledger. The ledger's limits do not apply to
+// these records, because messages depend on them. An account has at most one record for its rate
+// limit, and one for each recent quota period.
+func (s *State) ChargeTo(ledger *table.Ledger) {
+	s.UsageByAccount.ChargeTo(ledger, func(name string, _ *accountUsage) (string, int64) {
+		account, _, _ := strings.Cut(name, "/")
+		return account, 0
+	})
 }
 
 // Clone returns a copy of s for a snapshot. The copy can be encoded while s changes. Clone must be
@@ -53,7 +63,7 @@ func NewState() *State {
 func (s *State) Clone() *State {
 	s.cloneCount++
 	c := *s
-	c.UsageByAccount = maps.Clone(s.UsageByAccount)
+	c.UsageByAccount = s.UsageByAccount.Clone()
 	c.Sessions = make(map[uint16]*nodeSession, len(s.Sessions))
 	for node, sess := range s.Sessions {
 		// A shallow copy of the session suffices, because LastResponse is never modified in place.
@@ -62,15 +72,12 @@ func (s *State) Clone() *State {
 	return &c
 }
 
-// writableUsage returns a version of u, the account's usage, that the caller may modify. If u is
-// shared with a clone of s, writableUsage first replaces u in s with a copy.
-func (s *State) writableUsage(account string, u *accountUsage) *accountUsage {
+// writableUsage returns u, or a copy of u if u is shared with a clone of s. The caller may modify
+// the result, and must then store it in s.UsageByAccount.
+func (s *State) writableUsage(u *accountUsage) *accountUsage {
 	if u.copyOnWriteGeneration != s.cloneCount {
-		u = new(*u)
-		u.SpentBySubWindow = slices.Clone(u.SpentBySubWindow)
-		u.Leases = slices.Clone(u.Leases)
+		u = u.clone()
 		u.copyOnWriteGeneration = s.cloneCount
-		s.UsageByAccount[account] = u
 	}
 	return u
 }
@@ -83,13 +90,14 @@ func (s *State) SetRateWindow(nowMillis, windowMillis int64) {
 	if windowMillis == s.WindowMillis {
 		return
 	}
-	for account, u := range s.UsageByAccount {
+	for account, u := range s.UsageByAccount.Clone().All() {
 		if u.Limits.WindowMillis == 0 {
-			u = s.writableUsage(account, u)
+			u = s.writableUsage(u)
 			u.advanceTo(s.Now, s.WindowMillis, u.Limits)
 			bucketTokens := float64(u.BucketLevel) / float64(s.WindowMillis)
 			u.BucketLevel = int64(bucketTokens * float64(windowMillis))
 			u.clampBucket(s.Now, windowMillis, u.Limits)
+			s.UsageByAccount.PutUnchecked(account, u)
 		}
 	}
 	s.WindowMillis = windowMillis
@@ -111,7 +119,6 @@ func (s *State) Apply(
 	s.Now = max(s.Now, clusterTimeMillis)
 	s.reachableNodes = req.ReachableNodes
 	resp, accountsToReclaim = s.applyRequest(req, limitsOf)
-	s.sweepIdleAccounts()
 	slices.Sort(accountsToReclaim)
 	return resp, slices.Compact(accountsToReclaim)
 }
@@ -174,13 +181,17 @@ func (s *State) openSession(sess *nodeSession, req *Request) {
 		return
 	}
 	*sess = nodeSession{SessionNumber: req.Session, Nonce: req.Nonce}
-	for account, u := range s.UsageByAccount {
-		u = s.writableUsage(account, u)
+	for account, u := range s.UsageByAccount.Clone().All() {
+		if _, hasLease := u.findLease(req.Node); !hasLease {
+			continue
+		}
+		u = s.writableUsage(u)
 		// Refill the token bucket before releasing the lease. Leased tokens count against the
 		// bucket's capacity. If the lease were released first, the bucket would be refilled as if
 		// the lease had never existed.
 		u.advanceTo(s.Now, s.windowMillisFor(u.Limits), u.Limits)
 		u.releaseLease(req.Node, s.Now, s.windowMillisFor(u.Limits))
+		s.UsageByAccount.PutUnchecked(account, u)
 	}
 }
 
@@ -216,6 +227,7 @@ func (s *State) applyUsageReport(
 	if lease.Tokens == 0 && lease.ConcurrencySlots == 0 {
 		u.Leases = slices.Delete(u.Leases, i, i+1)
 	}
+	s.UsageByAccount.PutUnchecked(report.Account, u)
 	return g, isContended
 }
 
@@ -258,33 +270,41 @@ func (s *State) extendLease(
 	return contended
 }
 
-// getOrCreateUsage returns the account's usage for modification, and creates it if necessary.
+// getOrCreateUsage returns the account's usage for modification, and creates it if necessary. The
+// caller must store the result in s.UsageByAccount.
 func (s *State) getOrCreateUsage(account string, l Limits) *accountUsage {
-	u := s.UsageByAccount[account]
+	u := s.UsageByAccount.Get(account)
 	if u == nil {
 		u = &accountUsage{BucketLevel: l.Burst * s.windowMillisFor(l), RefilledAt: s.Now, Limits: l}
-		s.UsageByAccount[account] = u
 	}
-	return s.writableUsage(account, u)
+	return s.writableUsage(u)
 }
 
-// accountCleanupIntervalMillis is the minimum time between two runs of sweepIdleAccounts, measured
-// with State.Now.
-const accountCleanupIntervalMillis = 10_000
-
-// sweepIdleAccounts deletes the usage records of idle accounts. An account is idle if all of the
+// IdleAccounts lists the accounts whose usage records can be deleted at the given cluster time. It
+// visits all accounts, so call it on a clone if s is shared. An account is idle if all of the
 // following are true:
 //
 //   - It has no leases.
 //   - Its token bucket is full.
 //   - None of the tokens that it spent still count against its rate limit.
-func (s *State) sweepIdleAccounts() {
-	if s.Now-s.LastIdleSweepMillis >= accountCleanupIntervalMillis {
-		s.LastIdleSweepMillis = s.Now
-		maps.DeleteFunc(s.UsageByAccount, func(account string, u *accountUsage) bool {
-			usage := s.writableUsage(account, u)
-			return usage.advanceAndCheckIdle(s.Now, s.windowMillisFor(u.Limits))
-		})
+func (s *State) IdleAccounts(nowMillis int64) (accounts []string) {
+	for account, u := range s.UsageByAccount.All() {
+		if u.isIdle(max(s.Now, nowMillis), s.windowMillisFor(u.Limits)) {
+			accounts = append(accounts, account)
+		}
+	}
+	return accounts
+}
+
+// DeleteIdleAccounts deletes the usage records of those given accounts that are idle at the given
+// cluster time; see IdleAccounts.
+func (s *State) DeleteIdleAccounts(nowMillis int64, accounts []string) {
+	s.Now = max(s.Now, nowMillis)
+	for _, account := range accounts {
+		u := s.UsageByAccount.Get(account)
+		if u != nil && u.isIdle(s.Now, s.windowMillisFor(u.Limits)) {
+			s.UsageByAccount.Delete(account)
+		}
 	}
 }
 
@@ -294,12 +314,11 @@ func (s *State) sweepIdleAccounts() {
 func (s *State) AccountsWithExpiredLeases(
 	node uint16, expiredAfterMillis int64,
 ) (accountIDs []string) {
-	for account, u := range s.UsageByAccount {
+	for account, u := range s.UsageByAccount.All() {
 		i, found := u.findLease(node)
 		if found && u.Leases[i].ExpiresAt > expiredAfterMillis && !u.Leases[i].isActive(s.Now) {
 			accountIDs = append(accountIDs, account)
 		}
 	}
-	slices.Sort(accountIDs)
 	return accountIDs
 }

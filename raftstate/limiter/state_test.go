@@ -14,7 +14,7 @@ import (
 // requires a new raftstate.maxCommandVersion.
 func TestStateAfterScriptedCommandsMatchesGoldenChecksum(t *testing.T) {
 	t.Parallel()
-	const want = "8980787bfeea0c62"
+	const want = "1617e6728398d227"
 	if got := checksumOfScriptedRun(t); got != want {
 		t.Errorf("got state checksum %s, want %s", got, want)
 	}

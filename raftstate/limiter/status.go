@@ -17,17 +17,15 @@ type AccountUsageSummary struct {
 
 // Usage returns the account's usage at the time of the last applied Raft command.
 func (s *State) Usage(account string, l Limits) AccountUsageSummary {
-	u := s.UsageByAccount[account]
+	u := s.UsageByAccount.Get(account)
 	if u == nil {
 		return AccountUsageSummary{BucketLevel: l.Burst}
 	}
 	windowMillis := s.windowMillisFor(l)
+	u = u.clone()
+	u.advanceTo(s.Now, windowMillis, u.Limits)
 	summary := AccountUsageSummary{BucketLevel: u.BucketLevel / windowMillis, Now: s.Now}
-	for _, subwindow := range u.SpentBySubWindow {
-		if subwindow.End+spentTokenLifetimeMillis(windowMillis) > s.Now {
-			summary.SpentTokens += subwindow.SpentTokens
-		}
-	}
+	summary.SpentTokens = u.TotalSpentTokens
 	for _, lease := range u.Leases {
 		summary.LeasedTokens += lease.Tokens
 		summary.LeasedSlots += lease.ConcurrencySlots
@@ -100,12 +98,14 @@ type AccountTraffic struct {
 // busiest first.
 func (s *State) TopAccounts(n int) []AccountTraffic {
 	var topAccounts []AccountTraffic
-	for account, u := range s.UsageByAccount {
+	for account, u := range s.UsageByAccount.All() {
 		if u.Limits.WindowMillis > 0 || len(topAccounts) == n &&
 			(n == 0 || u.TotalSpentTokens < topAccounts[n-1].MessagesInWindow) {
 			// Nearly all accounts are skipped here, which avoids the more expensive search below.
 			continue
 		}
+		u = u.clone()
+		u.advanceTo(s.Now, s.WindowMillis, u.Limits)
 		candidate := AccountTraffic{Account: account, MessagesInWindow: u.TotalSpentTokens}
 		i, _ := slices.BinarySearchFunc(topAccounts, candidate, func(x, y AccountTraffic) int {
 			return cmp.Or(

@@ -29,6 +29,12 @@ type accountUsage struct {
 	copyOnWriteGeneration uint64
 }
 
+func (u *accountUsage) clone() *accountUsage {
+	u = new(*u)
+	u.SpentBySubWindow, u.Leases = slices.Clone(u.SpentBySubWindow), slices.Clone(u.Leases)
+	return u
+}
+
 // windowSegment counts the tokens spent in one segment of the rate limit window. End is the time at
 // which the segment ends.
 type windowSegment struct {
@@ -59,6 +65,10 @@ func (u *accountUsage) advanceTo(now, windowMillis int64, l Limits) {
 		n++
 	}
 	u.SpentBySubWindow = slices.Delete(u.SpentBySubWindow, 0, n)
+	// The account is charged for twice the length of the list, so free any further capacity.
+	if 2*len(u.SpentBySubWindow) < cap(u.SpentBySubWindow) {
+		u.SpentBySubWindow = append([]windowSegment(nil), u.SpentBySubWindow...)
+	}
 	// retention is how long an expired lease still counts against the account's limits.
 	retention := max(tokenLifetimeMillis, concurrencySlotGracePeriod.Milliseconds())
 	u.Leases = slices.DeleteFunc(u.Leases, func(lease Lease) bool {
@@ -216,9 +226,10 @@ func (u *accountUsage) releaseLease(node uint16, now, window int64) {
 	u.Leases = slices.Delete(u.Leases, i, i+1)
 }
 
-// advanceAndCheckIdle brings the usage up to date as of now (see advanceTo), and reports whether
-// the account is idle. An idle account has no spent tokens, no leases and a full token bucket.
-func (u *accountUsage) advanceAndCheckIdle(now, windowMillis int64) bool {
+// isIdle reports whether the account has no spent tokens, no leases and a full token bucket at the
+// time now. It does not modify u.
+func (u *accountUsage) isIdle(now, windowMillis int64) bool {
+	u = u.clone()
 	u.advanceTo(now, windowMillis, u.Limits)
 	return len(u.SpentBySubWindow) == 0 && len(u.Leases) == 0 &&
 		u.BucketLevel >= u.Limits.Burst*windowMillis

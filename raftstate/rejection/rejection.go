@@ -19,6 +19,8 @@ const (
 	TooManyObjects Kind = "too_many"
 	// The plan or an operator disallows the change.
 	Forbidden Kind = "forbidden"
+	// The replicated state has reached the cluster's limit.
+	ClusterFull Kind = "cluster_full"
 	// The command names a plan that does not exist.
 	UnknownPlan     Kind = "unknown_tier"
 	VersionMismatch Kind = "outdated" // the object is not at the expected version

@@ -29,6 +29,13 @@ type Status struct {
 	CertExpiresAt time.Time `json:"certificate_expires_at,omitzero"`
 	// CAExpiresAt is when the CA that signed this node's cluster certificate expires.
 	CAExpiresAt time.Time `json:"ca_expires_at,omitzero"`
+	StateSize   StateSize `json:"state"`
+}
+
+// StateSize is the memory that is charged for the replicated state, and the cluster's limit.
+type StateSize struct {
+	Bytes      int64 `json:"bytes"`
+	LimitBytes int64 `json:"limit_bytes"` // 0 means no limit
 }
 
 // Member is the status of one member of the cluster.

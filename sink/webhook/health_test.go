@@ -41,7 +41,7 @@ func endpointID(n int) string { return fmt.Sprintf("ep_aaaaaaaaaaaaaaa%c", 'a'+n
 
 func (cluster *fakeCluster) Get(id string) (e *endpoint.Endpoint, deleted bool) {
 	_, deleted = cluster.DeletedAtByID[id]
-	return cluster.ByID[id], deleted
+	return cluster.ByID.Get(id), deleted
 }
 
 func (cluster *fakeCluster) publishHealth(_ context.Context, c endpoint.ReportHealth) (*endpoint.Endpoint, error) {
@@ -77,7 +77,7 @@ func newHealthFixture(cluster *fakeCluster) *healthFixture {
 // recordResult records the result of a request to the nth endpoint.
 func (fixture *healthFixture) recordResult(t *testing.T, n int, result requestResult) {
 	t.Helper()
-	e := fixture.cluster.ByID[endpointID(n)]
+	e := fixture.cluster.ByID.Get(endpointID(n))
 	if e.IsDisabled() {
 		t.Fatalf("%s got a request at %s although it is disabled", e.ID, result.at)
 	}
@@ -95,7 +95,7 @@ func (fixture *healthFixture) recordGoneResponse(t *testing.T, n int, at time.Ti
 }
 
 func (fixture *healthFixture) endpointState(n int) string {
-	return fixture.cluster.ByID[endpointID(n)].State()
+	return fixture.cluster.ByID.Get(endpointID(n)).State()
 }
 
 func baseTimePlusHours(n int) time.Time {
@@ -108,7 +108,7 @@ func baseTimePlusHours(n int) time.Time {
 func TestFailingEndpointIsWarnedThenDisabled(t *testing.T) {
 	cluster := newFakeCluster(t, "https://a/")
 	var got []*endpoint.Endpoint
-	for hour := 0; !cluster.ByID[endpointID(0)].IsDisabled() && hour < 110; hour++ {
+	for hour := 0; !cluster.ByID.Get(endpointID(0)).IsDisabled() && hour < 110; hour++ {
 		fixture := newHealthFixture(cluster) // a new fixture simulates a restart of the node
 		fixture.recordFailure(t, 0, baseTimePlusHours(hour))
 		if hour < 100 {
@@ -171,7 +171,7 @@ func TestEndpointChangeDiscardsEarlierFailures(t *testing.T) {
 	} {
 		fixture := newHealthFixture(newFakeCluster(t, "https://a/"))
 		fixture.recordFailure(t, 0, baseTimePlusHours(0))
-		endpointBeforeChange := fixture.cluster.ByID[endpointID(0)]
+		endpointBeforeChange := fixture.cluster.ByID.Get(endpointID(0))
 		fixture.recordFailure(t, 0, baseTimePlusHours(1))
 		if r := change(fixture.cluster); r.Err != nil || fixture.endpointState(0) != endpoint.StateHealthy {
 			t.Fatalf("%s: %+v", name, r)
@@ -180,7 +180,7 @@ func TestEndpointChangeDiscardsEarlierFailures(t *testing.T) {
 		fixture.recordEndpointResult(t.Context(), endpointBeforeChange, requestResult{at: baseTimePlusHours(80)})
 		fixture.recordFailure(t, 0, baseTimePlusHours(90))
 		if fixture.endpointState(0) != endpoint.StateHealthy {
-			t.Errorf("%s: a failure from before the change was counted: state %s since %s", name, fixture.endpointState(0), fixture.cluster.ByID[endpointID(0)].FailingSince)
+			t.Errorf("%s: a failure from before the change was counted: state %s since %s", name, fixture.endpointState(0), fixture.cluster.ByID.Get(endpointID(0)).FailingSince)
 		}
 	}
 }

@@ -69,6 +69,7 @@ const headlines = {
   config_drift: () => "The configuration has drifted.",
   config_reload_failed: () => "The configuration reload failed.",
   component_unavailable: (status, alert) => "A component is unavailable: " + alert.subject + ".",
+  cluster_full: () => "The cluster is running out of space for endpoints.",
   certificate_expiring: () => "A certificate is about to expire.",
   clock_skew: (status, alert) =>
     "The clock of " +

@@ -28,8 +28,8 @@ func commandOptions() map[string][]commandOption {
 	key := withResultPrinter(tablePrinter("id", "account", "test", "scopes", "created_at", "last_used_at",
 		"expires_at", "revoked_at", "label"))
 	planView := withResultPrinter(tablePrinter("name", "requests_per_minute", "burst", "concurrent", "per_day",
-		"per_month", "bytes_per_day", "endpoints", "highest_priority", "channels", "providers",
-		"text_retention", "mode"))
+		"per_month", "bytes_per_day", "endpoints", "state_bytes", "highest_priority", "channels",
+		"providers", "text_retention", "mode"))
 	endpointView := withResultPrinter(tablePrinter("id", "account", "host", "state", "reason", "since", "disabled_at",
 		"last_response", "types", "headers", "description"))
 	breakerView := withResultPrinter(tablePrinter("name", "state", "open_on", "forced", "forced_by", "failures",
@@ -57,6 +57,7 @@ func commandOptions() map[string][]commandOption {
 		"plan set": {planView,
 			stringFlags("requests-per-minute", "burst", "concurrent", "per-day", "per-month"),
 			stringFlags("bytes-per-day", "endpoints", "highest-priority", "mode", "text-retention"),
+			stringFlags("state-bytes"),
 			withParsedFlag("channels", "channels", parseList), withParsedFlag("providers", "providers", parseList)},
 
 		"token create": {withResultPrinter(singleFieldPrinter("token")), stringFlags("role")},
