@@ -141,6 +141,8 @@ type DeliveryError struct {
 	// ResponseExcerpt is the start of the response, as returned by Excerpt. It is shown to the
 	// account that submitted the message, and may be empty.
 	ResponseExcerpt string
+	// IsResponsePrivate becomes message.Attempt.IsResponsePrivate.
+	IsResponsePrivate bool
 }
 
 // WithResponseExcerpt sets ResponseExcerpt on the *DeliveryError in err's chain, if there is one,

@@ -61,8 +61,9 @@ const listMessagesSQL = `/* list */ SELECT id, selected, is_last FROM (SELECT id
 			AND ($14 = '' OR strpos(lower(client_ref), lower($14)) > 0
 				OR strpos(lower(recipient), lower($14)) > 0)
 			AND NOT ($15 AND derived AND event IS NULL)
+			AND ($16::bool IS NULL OR test = $16)
 			AND ($13::uuid IS NULL OR event = $13), false) AS selected
-	FROM (SELECT id, status, scheduled_at, channel, recipient, client_ref, derived, event, cc_bcc FROM messages
+	FROM (SELECT id, status, scheduled_at, channel, recipient, client_ref, derived, event, cc_bcc, test FROM messages
 		WHERE ($1 = '' OR account = $1) AND id >= $8 AND id < $9 AND %s ORDER BY id %s LIMIT $10) scanned) examined
 	WHERE selected OR is_last LIMIT $11`
 
@@ -130,6 +131,10 @@ func (s *Store) searchIDs(
 	if q.Status == message.Queued && !q.At.IsZero() {
 		statuses = append(statuses, message.Scheduled.String())
 	}
+	var isTest *bool // nil selects both live and test messages
+	if q.Mode != 0 {
+		isTest = new(q.Mode == message.TestOnly)
+	}
 	type candidate struct {
 		ID             message.ID
 		Selected, Last bool
@@ -140,7 +145,7 @@ func (s *Store) searchIDs(
 		from, to := remaining.IDRange()
 		candidates, err := queryRows(ctx, s.logger, conn, pgx.RowToStructByPos[candidate], sql,
 			q.Account, statuses, q.At, channel, q.To, q.ClientRef, q.Submitted, from, to, scanLimit, q.Limit+1-len(ids), q.MatchCCAndBCC,
-			(*zeronull.UUID)(&q.Event), q.Contains, q.NoCallbacks)
+			(*zeronull.UUID)(&q.Event), q.Contains, q.NoCallbacks, isTest)
 		if err != nil {
 			return nil, nextCursor, err
 		}

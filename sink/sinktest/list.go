@@ -313,6 +313,7 @@ func expectedPage(records []message.Record, q message.Query) message.Page {
 			q.Channel != 0 && r.Channel != q.Channel || q.To != "" && r.To != q.To ||
 			q.ClientRef != "" && r.ClientRef != q.ClientRef || q.Submitted && r.IsCallback ||
 			q.NoCallbacks && r.IsCallback ||
+			q.Mode == message.LiveOnly && r.Test || q.Mode == message.TestOnly && !r.Test ||
 			!strings.Contains(strings.ToLower(r.ClientRef+"\n"+r.To), strings.ToLower(q.Contains)) ||
 			!q.AcceptedAfter.IsZero() && at.Before(q.AcceptedAfter) ||
 			!q.AcceptedBefore.IsZero() && !at.Before(q.AcceptedBefore) ||

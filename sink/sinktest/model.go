@@ -120,6 +120,7 @@ func (m *storeModel) checkListQuery(t *rapid.T) {
 	if rapid.Bool().Draw(t, "by channel") {
 		q.Channel = rapid.SampledFrom(message.Channels).Draw(t, "channel")
 	}
+	q.Mode = rapid.SampledFrom([]message.Mode{0, message.LiveOnly, message.TestOnly}).Draw(t, "mode")
 	q.OldestFirst = rapid.Bool().Draw(t, "oldest first")
 	q.To = rapid.SampledFrom([]string{"", "", "a", "b", "c"}).Draw(t, "to")
 	q.ClientRef = rapid.SampledFrom([]string{"", "", "r", "s", "t"}).Draw(t, "client ref")

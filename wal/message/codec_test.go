@@ -61,7 +61,7 @@ func drawState(t *rapid.T) State {
 	}
 	for range rapid.IntRange(0, 4).Draw(t, "attempts") {
 		s.Attempts = append(s.Attempts, Attempt{Number: rapid.IntRange(0, 1000).Draw(t, "n"), At: drawTime(t, "at"),
-			Outcome: text.Draw(t, "outcome"), ChannelCode: text.Draw(t, "code"), Duration: time.Duration(rapid.IntRange(0, 1<<30).Draw(t, "took")) * time.Microsecond})
+			Outcome: text.Draw(t, "outcome"), ChannelCode: text.Draw(t, "code"), IsResponsePrivate: rapid.Bool().Draw(t, "private"), Duration: time.Duration(rapid.IntRange(0, 1<<30).Draw(t, "took")) * time.Microsecond})
 	}
 	return s
 }

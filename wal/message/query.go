@@ -15,6 +15,7 @@ type Query struct {
 	// due at or before At; see State.StatusAt.
 	At      time.Time
 	Channel Channel
+	Mode    Mode
 	To      string // the recipient; compared case-insensitively
 	// Compare the field To with the CC and BCC addresses, not the main recipient.
 	MatchCCAndBCC bool
@@ -33,12 +34,25 @@ type Query struct {
 	OmitContent    bool      // omit the content from results; see Message.WithoutContent
 }
 
+// Mode selects live messages or test messages; see Message.Test. The zero value selects both.
+type Mode uint8
+
+// The modes that select only one kind of message.
+const (
+	LiveOnly Mode = iota + 1
+	TestOnly
+)
+
+// Includes reports whether the mode selects m.
+func (mode Mode) Includes(m *Message) bool { return mode == 0 || m.Test == (mode == TestOnly) }
+
 // Matches reports whether r satisfies the query's filters. Limit is ignored.
 func (q *Query) Matches(r *Record) bool {
 	switch {
 	case q.Account != "" && r.Account != q.Account,
 		q.Status != 0 && r.StatusAt(q.At) != q.Status,
 		q.Channel != 0 && r.Channel != q.Channel,
+		!q.Mode.Includes(&r.Message),
 		q.To != "" && !q.matchesRecipient(&r.Message),
 		q.ClientRef != "" && r.ClientRef != q.ClientRef,
 		q.Contains != "" && !q.matchesSubstring(r.ClientRef) && !q.matchesSubstring(r.To),

@@ -41,6 +41,10 @@ type Attempt struct {
 	// account. Only the last MaxStoredResponses attempts keep their Response. Response is deleted
 	// together with the message's content, because a response may echo that content.
 	Response string `json:"response,omitempty"`
+	// IsResponsePrivate means that Response may come from a host in channels.webhook.allow_cidrs.
+	// Portal links must not see such a response. The flag belongs to the attempt, because the
+	// endpoint's URL, the host's address and the setting can all change later.
+	IsResponsePrivate bool `json:"private,omitzero"`
 }
 
 // mayHaveReachedProvider reports whether this attempt handed the message to the provider, or may

@@ -74,10 +74,13 @@ func (m *Message) NormalizedRecipients() (addresses []string) {
 }
 
 // ApplySuppression gives the message the final status Suppressed. entry is the suppression list
-// entry that matched one of the message's recipients. As an exception, the message is left
-// unchanged if it has critical priority and the entry's reason is ReasonUnsubscribe.
+// entry that matched one of the message's recipients. There are two exceptions:
+//
+//   - A message with critical priority ignores an entry whose reason is ReasonUnsubscribe.
+//   - A test message ignores all entries. Its status would otherwise reveal to a test key who is on
+//     the list.
 func (r *Record) ApplySuppression(entry Suppression) {
-	if entry.Reason != ReasonUnsubscribe || r.Priority != Critical {
+	if !r.Test && (entry.Reason != ReasonUnsubscribe || r.Priority != Critical) {
 		r.State = r.State.AsCanceled()
 		r.Status, r.FailedAt = Suppressed, time.Now().UTC().Truncate(time.Millisecond)
 		r.Error = &Failure{Code: "suppressed", Category: "recipient",

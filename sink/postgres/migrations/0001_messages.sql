@@ -84,7 +84,7 @@ COMMENT ON COLUMN messages.resend_of IS
 -- may contain and is faster to insert.
 
 -- Listing an account's messages selects the rows of a page with an index-only scan of this index.
-CREATE INDEX messages_account ON messages (account, id) INCLUDE (channel, status, derived);
+CREATE INDEX messages_account ON messages (account, id) INCLUDE (channel, status, derived, test);
 -- This index omits the account, because operators search by client_ref across accounts, and few
 -- accounts use the same value.
 CREATE INDEX messages_client_ref ON messages (client_ref, id) WHERE client_ref IS NOT NULL;
