@@ -30,6 +30,9 @@ type IdempotencyKey struct {
 	// Owner is the account that made the request, and is empty for operators. Each owner has
 	// separate keys and a separate limit of MaxIdempotencyKeysPerOwner.
 	Owner message.AccountID `json:"owner,omitzero"`
+	// ViaPortalLink means that a portal link made the request. An account's links together count as
+	// a separate owner, so that a customer can neither take nor displace the platform's keys.
+	ViaPortalLink bool `json:"link,omitzero"`
 	// Hash of the idempotency key that the client chose.
 	Hash [16]byte `json:"hash"`
 	// Hash of the idempotency key together with the requested change.
@@ -127,7 +130,8 @@ func (s *State) FindPriorResult(c Change) (r Result, found bool) {
 		return Result{}, false
 	}
 	for _, earlier := range s.AppliedChangesByOwner[c.Key.Owner] {
-		if earlier.Key.Hash != c.Key.Hash || earlier.isExpired(c.Key.UsedAt) {
+		isSameKey := earlier.Key.Hash == c.Key.Hash && earlier.Key.ViaPortalLink == c.Key.ViaPortalLink
+		if !isSameKey || earlier.isExpired(c.Key.UsedAt) {
 			continue
 		}
 		e := s.ByID[earlier.EndpointID]
@@ -154,12 +158,29 @@ func (a *AppliedChange) isExpired(now time.Time) bool {
 // depend on other accounts.
 func (s *State) recordAppliedChange(a AppliedChange) {
 	list := s.AppliedChangesByOwner[a.Key.Owner]
-	for len(list) >= MaxIdempotencyKeysPerOwner || len(list) > 0 && list[0].isExpired(a.Key.UsedAt) {
+	for len(list) > 0 && list[0].isExpired(a.Key.UsedAt) {
 		list = list[1:]
 	}
+	list = dropOldestIfFull(list, a.Key.ViaPortalLink)
 	// A snapshot may share the backing array of list. Appending is still safe, because append
 	// writes only past the end of the snapshot's slice.
 	s.AppliedChangesByOwner[a.Key.Owner] = append(list, a)
+}
+
+// dropOldestIfFull makes room for another key in one owner's list of applied changes. It counts and
+// drops only the keys whose ViaPortalLink field equals viaPortalLink. It does not modify list.
+func dropOldestIfFull(list []AppliedChange, viaPortalLink bool) []AppliedChange {
+	count := 0
+	for i := len(list) - 1; i >= 0; i-- {
+		if list[i].Key.ViaPortalLink != viaPortalLink {
+			continue
+		}
+		count++
+		if count == MaxIdempotencyKeysPerOwner {
+			return slices.Concat(list[:i], list[i+1:])
+		}
+	}
+	return list
 }
 
 // copyIdempotencyKeysFrom replaces the idempotency keys in s with the keys in newer, for every

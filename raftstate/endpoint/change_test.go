@@ -129,3 +129,23 @@ func TestRestoreKeepsIdempotencyKeysOfPreservedEndpointChanges(t *testing.T) {
 		t.Errorf("the deleted account has the keys %v", keys)
 	}
 }
+
+func TestLinkKeysDoNotDisplaceAccountKeys(t *testing.T) {
+	s, at := newStateWithEndpoint(t), testTime(1)
+	newLinkRotation := func(i int) Change {
+		c := newRotation("a", fmt.Sprint(i), at)
+		c.Key.ViaPortalLink = true
+		return c
+	}
+	s.Apply(newRotation("a", "0", at), 0)
+	for i := range MaxIdempotencyKeysPerOwner + 1 {
+		if r := s.Apply(newLinkRotation(i), 0); r.Err != nil || r.Replayed {
+			t.Fatalf("change %d by a link: got %+v", i, r)
+		}
+	}
+	_, hasAccountKey := s.FindPriorResult(newRotation("a", "0", at))
+	_, hasOldestLinkKey := s.FindPriorResult(newLinkRotation(0))
+	if !hasAccountKey || hasOldestLinkKey {
+		t.Errorf("the account's key is kept: %v; the link's oldest key is kept: %v", hasAccountKey, hasOldestLinkKey)
+	}
+}

@@ -26,7 +26,7 @@ type State struct {
 
 	// AppliedChangesByOwner holds the recent changes that had an idempotency key. The map key is
 	// IdempotencyKey.Owner. Each list is sorted oldest first and has at most
-	// MaxIdempotencyKeysPerOwner entries.
+	// MaxIdempotencyKeysPerOwner entries from portal links, and as many from other callers.
 	AppliedChangesByOwner map[message.AccountID][]AppliedChange `json:"applied"`
 
 	byAccount     map[message.AccountID][]*Endpoint // oldest first; the slices are immutable
@@ -205,10 +205,13 @@ func (s *State) copyEndpointForUpdate(id string, account message.AccountID, at t
 }
 
 // checkDuplicateURL rejects a URL that another endpoint of the same account already has, because
-// lookups by URL would be ambiguous.
+// the receiver would get each event twice. A URL that a customer has set in the portal does not
+// conflict with a URL that an API key or an operator sets. A customer could otherwise make the
+// platform's request fail by registering the URL first.
 func (s *State) checkDuplicateURL(e *Endpoint) Result {
 	for _, other := range s.EndpointsOf(message.AccountID(e.Account)) {
-		if other.URL == e.URL && other.ID != e.ID {
+		onlyOtherIsCustomers := other.PublicAddressesOnly && !e.PublicAddressesOnly
+		if other.URL == e.URL && other.ID != e.ID && !onlyOtherIsCustomers {
 			urlProblem := "is already used by endpoint " + other.ID
 			return Result{Err: rejection.New(rejection.Invalid, "The endpoint is not valid: url "+urlProblem+".",
 				rejection.InvalidField{Name: "url", Detail: urlProblem})}
@@ -248,9 +251,9 @@ func (s *State) Update(c Update) Result {
 		if e.DisabledReason != DisabledByAccount && e.DisabledReason != DisabledByOperator {
 			e.Health = Health{}
 		}
-	}
-	if r := s.checkDuplicateURL(e); r.Err != nil {
-		return r
+		if r := cmp.Or(s.checkDuplicateURL(e), c.checkHeadersStaySecret(e)); r.Err != nil {
+			return r
+		}
 	}
 	e.Description = *cmp.Or(c.Description, &e.Description)
 	e.EventTypes = *cmp.Or(c.EventTypes, &e.EventTypes)
@@ -270,6 +273,22 @@ func (s *State) Update(c Update) Result {
 			"total.", e.ID, maxHeaderBytes)
 	}
 	return s.put(e)
+}
+
+// checkHeadersStaySecret rejects a customer's change of e's URL unless the change also replaces or
+// removes each of e's custom headers. The headers' values would otherwise be sent to a URL at which
+// the customer can read them.
+func (c Update) checkHeadersStaySecret(e *Endpoint) Result {
+	for name := range e.Headers {
+		if _, isReplaced := c.Headers[name]; c.PublicAddressesOnly && !isReplaced {
+			const urlProblem = "cannot be changed, because this endpoint has custom headers for " +
+				"its current URL; add a new endpoint instead"
+			return Result{Err: rejection.New(rejection.Invalid,
+				"The endpoint is not valid: url "+urlProblem+".",
+				rejection.InvalidField{Name: "url", Detail: urlProblem})}
+		}
+	}
+	return Result{}
 }
 
 func headerBytes(headers map[string]string) (n int) {
