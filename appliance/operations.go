@@ -8,6 +8,7 @@ import (
 
 	"forebay/appliance/cluster"
 	"forebay/appliance/recovery"
+	"forebay/httpapi/access"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/raftstate"
@@ -80,6 +81,7 @@ func (a *Appliance) nodeOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route: "POST /drain", Summary: "stop the node",
 		MinRole: admin.RoleAdmin,
+		Query:   access.Inputs{"wait": access.AdminRole},
 		Command: "drain",
 		Handle: func(req *admin.Request) (any, error) {
 			a.RequestShutdown()

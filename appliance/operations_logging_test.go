@@ -57,7 +57,11 @@ func TestOperationsLogOnlyDeclaredFields(t *testing.T) {
 					hasAddress = hasAddress || name == "address"
 				}
 			}
-			target += "?waiting=query-waiting&secret=query-secret&to=query-to"
+			adminRequest(h.SocketHandler(), target+"?waiting=query-waiting&secret=query-secret&to=query-to", "")
+			target += "?"
+			for _, name := range op.Query.Names() {
+				target += name + "=query-" + name + "&"
+			}
 			body := findDecodableRequestBody(t, h.SocketHandler(), target, fieldNames)
 			output := fmt.Sprintf("%s %s", h.log, h.auditLog.LatestLines())
 			if strings.Contains(output, "query-") || hasAddress && strings.Contains(output, "path-address") {

@@ -302,6 +302,9 @@ func TestTokenGrantsOnlyPermissionsOfItsRole(t *testing.T) {
 			t.Errorf("revoked token: got %d, want 401", got.Code)
 		}
 
+		if got := adminRequest(ops, "PUT /plans/basic", `{"providers":["sms"]}`, tokens[admin.RoleBilling]...); got.Code != 403 {
+			t.Errorf("billing sets the providers of a plan: got %d %s", got.Code, got.Body)
+		}
 		// The billing role must not be able to set callback_url. Otherwise that role could learn
 		// recipients' addresses from the callbacks.
 		for request, body := range map[string]string{
@@ -312,6 +315,10 @@ func TestTokenGrantsOnlyPermissionsOfItsRole(t *testing.T) {
 			const callbackURLField = `,"callback_url":"https://shop.example/"}`
 			if got := adminRequest(ops, request, body+callbackURLField, tokens[admin.RoleBilling]...); got.Code != 403 {
 				t.Errorf("billing sets callback_url with %s: got %d %s", request, got.Code, got.Body)
+			}
+			// Nor may the role choose a provider, which receives the account's messages.
+			if got := adminRequest(ops, request, body+`,"providers":"sms"}`, tokens[admin.RoleBilling]...); got.Code != 403 && request != "POST /accounts" {
+				t.Errorf("billing sets providers with %s: got %d %s", request, got.Code, got.Body)
 			}
 			if got := adminRequest(ops, request, body+"}", tokens[admin.RoleBilling]...); got.Code >= 300 {
 				t.Errorf("billing: %s: got %d %s", request, got.Code, got.Body)

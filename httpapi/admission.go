@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"forebay/httpapi/access"
 	"forebay/httpapi/problem"
 	"forebay/httpapi/wire"
 	"forebay/raftstate/account"
@@ -19,6 +20,7 @@ import (
 // and the load on the node.
 type admissionController struct {
 	cfg                     *Config
+	limiter                 Limiter      // cfg.Limiter, wrapped in a linkLimiter
 	nonSubmitRequestLimiter localLimiter // rate-limits requests that submit no message
 
 	// shutdownStartedCtx is canceled when API.Drain is called. The cancellation ends any wait that
@@ -28,34 +30,25 @@ type admissionController struct {
 }
 
 func newAdmissionController(cfg *Config) *admissionController {
-	a := &admissionController{cfg: cfg}
+	a := &admissionController{cfg: cfg, limiter: linkLimiter{cfg.Limiter}}
 	a.shutdownStartedCtx, a.cancelDrainCtx = context.WithCancel(context.Background())
 	return a
 }
 
 func (a *admissionController) isDraining() bool { return a.shutdownStartedCtx.Err() != nil }
 
-// authorize authenticates the request and sets req.principal. It checks that the API key has
-// permission to use the route, and that the Accept header allows the route's media type. It also
-// rejects two kinds of requests:
+// authorize authenticates the request and sets req.principal. It checks the request against the
+// route's access rule, except for the body, and checks that the Accept header allows the route's
+// media type. It also rejects two kinds of requests:
 //
 //   - Write requests, during shutdown.
 //   - Non-essential requests (route.sheddable), while the node is under high load.
 func (a *admissionController) authorize(req *apiRequest) (err error) {
-	isWrite := req.r.Method != http.MethodGet && req.r.Method != http.MethodHead
-	if isWrite && a.isDraining() {
+	if req.isWrite() && a.isDraining() {
 		return message.ErrClosed
 	}
-	if req.principal, err = a.authenticate(req.r, true); err != nil {
+	if req.principal, err = a.authenticateAndCheckAccess(req); err != nil {
 		return err
-	}
-	allowedByEndpointScope := req.route.allowsEndpointsScope &&
-		req.principal.HasScope(account.ScopeEndpoints)
-	if !req.principal.HasScope(req.route.scope) && !allowedByEndpointScope {
-		detail := "This key is restricted to the scope " + req.principal.Scope + "."
-		const violation = "must be a key with the scope that this request requires"
-		return problem.New(problem.Forbidden, detail,
-			problem.FieldError{Parameter: "Authorization", Detail: violation})
 	}
 	if p := checkAcceptHeader(req.r.Header, req.route.mediaType); p != nil &&
 		req.route.mediaType != "" {
@@ -69,53 +62,75 @@ func (a *admissionController) authorize(req *apiRequest) (err error) {
 	return nil
 }
 
+// authenticateAndCheckAccess returns the identity that a request acts as, provided that the route's
+// access rule allows the request. Only then does it apply the Forebay-Plan header, which moves the
+// account to that plan or creates the account.
+func (a *admissionController) authenticateAndCheckAccess(
+	req *apiRequest,
+) (account.Principal, error) {
+	principal, name, err := a.authenticate(req.r)
+	if err != nil {
+		return principal, err
+	}
+	plan := req.r.Header.Get(headerPlan)
+	if plan == principal.Plan.Name {
+		// Naming the current plan changes nothing, and so needs no permission. An application can
+		// therefore send the same headers with a test key as with a live key.
+		plan = ""
+		delete(req.r.Header, headerPlan)
+	}
+	if p := req.route.access.CheckRequest(access.CallerOf(&principal), req.r); p != nil {
+		return principal, p
+	}
+	if plan != "" {
+		if err := a.cfg.Keys.AssignPlan(req.r.Context(), name, plan); err != nil {
+			return account.Principal{}, fmt.Errorf("assign plan: %w", err)
+		}
+		if principal, _, err = a.authenticate(req.r); err != nil {
+			return principal, err
+		}
+	}
+	return principal, checkAccountIsActive(&principal)
+}
+
 // authenticate checks a request's API key and returns the identity that the request acts as. An
 // ordinary key belongs to one account. A platform key can act for many accounts, and the
-// Forebay-Account header selects one. If assignPlan is true, the selected account is also moved to
-// the plan in the Forebay-Plan header.
-//
-// For a suspended account, authenticate returns an error and a Principal that holds only the
-// account name.
+// Forebay-Account header selects one; name is that header's value. The account may be suspended or
+// may not exist; see checkAccountIsActive.
 func (a *admissionController) authenticate(
-	r *http.Request, assignPlan bool,
-) (account.Principal, error) {
-	key := BearerToken(r.Header)
-	accountHeader, plan := r.Header.Get(headerAccount), r.Header.Get(headerPlan)
+	r *http.Request,
+) (_ account.Principal, name message.AccountName, _ error) {
+	key, accountHeader := BearerToken(r.Header), r.Header.Get(headerAccount)
 	name, valid := message.ParseAccountName(accountHeader)
-	hasAccountHeader := accountHeader != ""
 	if key == "" {
-		return account.Principal{}, problem.New(problem.Unauthenticated, unauthenticatedDetail)
+		p := problem.New(problem.Unauthenticated, unauthenticatedDetail)
+		return account.Principal{}, name, p
 	}
 	principal, err := a.cfg.Keys.Authenticate(key, name)
-	if err == nil && hasAccountHeader && !valid {
-		detail := headerAccount + " " + message.AccountNameRuleText + "."
-		return account.Principal{}, problem.New(problem.Invalid, detail)
-	}
-	planDiffers := plan != "" && plan != principal.Plan.Name
-	hasAccount := hasAccountHeader || !principal.IsPlatformKey
-	if err == nil && assignPlan && planDiffers && hasAccount {
-		if !principal.IsPlatformKey || !principal.HasScope(account.ScopeSend) {
-			return principal, forbiddenProblem("This key may not change an account's plan.")
-		}
-		if err = a.cfg.Keys.AssignPlan(r.Context(), name, plan); err == nil {
-			principal, err = a.cfg.Keys.Authenticate(key, name)
-		}
-	}
 	switch {
 	case err != nil:
-		return account.Principal{}, fmt.Errorf("authenticate: %w", err)
-	case principal.Account == "" && !hasAccountHeader:
+		return account.Principal{}, name, fmt.Errorf("authenticate: %w", err)
+	case accountHeader != "" && !valid:
+		detail := headerAccount + " " + message.AccountNameRuleText + "."
+		return account.Principal{}, name, problem.New(problem.Invalid, detail)
+	case accountHeader == "" && principal.Account == "":
 		const detail = "A platform key requires an account name in the " +
 			headerAccount + " header."
-		return principal, problem.New(problem.Malformed, detail)
+		return principal, name, problem.New(problem.Malformed, detail)
+	}
+	return principal, name, nil
+}
+
+// checkAccountIsActive returns a problem if the principal's account is suspended or does not exist.
+func checkAccountIsActive(principal *account.Principal) error {
+	switch {
 	case principal.Account == "":
 		const detail = "The account does not exist. To create it, specify its plan in the "
-		return principal, problem.New(problem.Invalid, detail+headerPlan+" header.")
+		return problem.New(problem.Invalid, detail+headerPlan+" header.")
 	case principal.Suspended:
-		nameOnlyPrincipal := account.Principal{Account: principal.Account}
-		return nameOnlyPrincipal, problem.New(problem.Suspended, "The account is suspended.")
+		return problem.New(problem.Suspended, "The account is suspended.")
 	}
-	return principal, nil
+	return nil
 }
 
 // recheckAPIKey authenticates a long-running request again and updates principal with the key's
@@ -124,7 +139,10 @@ func (a *admissionController) authenticate(
 func (a *admissionController) recheckAPIKey(
 	r *http.Request, principal *account.Principal,
 ) *problem.Problem {
-	currentPrincipal, err := a.authenticate(r, false)
+	currentPrincipal, _, err := a.authenticate(r)
+	if err == nil {
+		err = checkAccountIsActive(&currentPrincipal)
+	}
 	if err == nil {
 		*principal = currentPrincipal
 		return nil
@@ -176,7 +194,7 @@ var errQuotaUnavailable = errors.New("account's remaining quota is unavailable f
 // acquireConcurrencySlot counts the request against the account's concurrency limit. It returns a
 // problem if the limiter rejects the request. The caller must call req.releaseConcurrencySlot.
 func (a *admissionController) acquireConcurrencySlot(req *apiRequest) error {
-	permit, decision := a.cfg.Limiter.Admit(req.r.Context(), &req.principal)
+	permit, decision := a.limiter.Admit(req.r.Context(), &req.principal)
 	if p := rateLimitProblem(decision); p != nil {
 		req.setQuotaHeaders(permit)
 		return p
@@ -297,7 +315,7 @@ func (a *admissionController) admitNonSubmitRequest(req *apiRequest) error {
 	}
 	ctx, cancel := context.WithTimeout(req.r.Context(), limiterTimeoutForReads)
 	defer cancel()
-	permit, decision := a.cfg.Limiter.Admit(ctx, &req.principal)
+	permit, decision := a.limiter.Admit(ctx, &req.principal)
 	p := rateLimitProblem(decision)
 	if p != nil && p.Code != problem.Unavailable {
 		req.setQuotaHeaders(permit)
@@ -313,7 +331,8 @@ func (a *admissionController) admitNonSubmitRequest(req *apiRequest) error {
 	plan.RequestsPerMinute *= readRateLimitMultiplier
 	plan.Burst = plan.RequestsPerMinute / limitToBurstRatio
 	remaining, retryAfter := a.nonSubmitRequestLimiter.takeTokens(
-		req.principal.Account, 1, plan.RequestsPerMinute, q.Window, false)
+		req.principal.Namespace()+req.principal.Account, 1,
+		plan.RequestsPerMinute, q.Window, false)
 	q.BurstRemaining = remaining
 	q.BucketRefillDuration = q.Window / (limitToBurstRatio - 1)
 	q.PeriodQuotas = nil

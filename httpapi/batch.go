@@ -120,7 +120,7 @@ func parseOrderedParameter(rawQuery string) (bool, *problem.Problem) {
 	if rawQuery == "" { // the common case, which must not allocate
 		return false, nil
 	}
-	values, p := parseParameters(rawQuery, "ordered")
+	values, p := parseParameters(rawQuery)
 	if p != nil || !values.Has("ordered") {
 		return false, p
 	}

@@ -115,6 +115,7 @@ func (b *bulkResend) initFromRequest(endpointID string, r BulkResendRequest) *pr
 		Account:     b.req.principal.Account,
 		Channel:     message.ChannelWebhook,
 		To:          endpointID,
+		Mode:        message.LiveOnly,
 		OldestFirst: true,
 		Limit:       resendPageSize,
 		OmitContent: true,
@@ -196,11 +197,6 @@ func (b *bulkResend) excludesMessage(r message.Record) bool {
 func (b *bulkResend) resendRecords(records []message.Record) error {
 	if len(records) == 0 {
 		return nil
-	}
-	// With a test API key, the resends are test messages. Look up the resend history of test
-	// messages, which is separate from that of live messages.
-	for i := range records {
-		records[i].Test = records[i].Test || b.req.principal.IsTestKey
 	}
 	histories, err := b.in.cfg.Messages.ResendHistories(b.req.r.Context(), b.query.Account, records)
 	if err != nil {

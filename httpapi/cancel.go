@@ -9,7 +9,7 @@ import (
 )
 
 func (a *API) cancelMessage(req *apiRequest) error {
-	return req.respondWithMessage(a.cfg.Messages.Cancel)
+	return a.respondWithMessage(req, a.cfg.Messages.Cancel)
 }
 
 // CancelResponse is the response to POST /v1/messages/cancel. Data lists the canceled messages,
@@ -38,7 +38,7 @@ const (
 func (a *API) cancelByRef(req *apiRequest) error {
 	resultErr := message.ErrNotFound
 	for _, rawQuery := range queryInterpretations(req.r.URL.RawQuery) {
-		values, p := parseParameters(rawQuery, "client_ref")
+		values, p := parseParameters(rawQuery)
 		if p != nil {
 			return p
 		}
@@ -70,8 +70,8 @@ func (a *API) cancelAllByClientRef(
 ) (resp CancelResponse, found bool, err error) {
 	// Search the WALs before the store, so that a message that moves from a WAL to the store
 	// between the two lookups is not missed.
-	ids, lookupErr := a.cfg.Messages.FindPendingByClientRef(
-		req.r.Context(), req.principal.Account, clientRef, maxCancellationsPerRequest)
+	ids, lookupErr := a.cfg.Messages.FindPendingByClientRef(req.r.Context(),
+		req.principal.Account, clientRef, req.searchMode(), maxCancellationsPerRequest)
 	// Base HasMore only on the number of pending messages. Messages that are already canceled keep
 	// matching the client_ref, so counting them could leave HasMore set forever. A client that
 	// repeats the request until HasMore is false would then never stop.
@@ -79,6 +79,7 @@ func (a *API) cancelAllByClientRef(
 	newestMessagesQuery := message.Query{
 		Account:   req.principal.Account,
 		ClientRef: clientRef,
+		Mode:      req.searchMode(),
 		Limit:     maxClientRefMatches,
 	}
 	page, err := a.cfg.Messages.List(req.r.Context(), newestMessagesQuery)

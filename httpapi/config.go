@@ -35,12 +35,11 @@ type Config struct {
 	// names. A provider is an SMTP relay, a WhatsApp number or an HTTP API. If the message names no
 	// provider, the result is true if the account has any provider for the message's channel.
 	HasProvider func(*message.Message) bool
-	// ResolveRecipient links a webhook message to the account's registered endpoints, modifying the
-	// message in place. A recipient URL that belongs to an endpoint is replaced with the endpoint's
-	// ID. An event (a message with a type but no recipient) gets the IDs of the endpoints that
-	// subscribe to its type. For a message on the http channel, ResolveRecipient checks and
-	// normalizes the recipient according to the provider's format. The result describes why the
-	// recipient is invalid, or is "" if it is valid.
+	// ResolveRecipient checks a message's recipient, and may modify the message in place. An event
+	// (a message with a type but no recipient) gets the IDs of the endpoints that subscribe to its
+	// type. An endpoint ID must belong to the message's account. For a message on the http channel,
+	// ResolveRecipient checks and normalizes the recipient according to the provider's format. The
+	// result describes why the recipient is invalid, or is "" if it is valid.
 	ResolveRecipient func(*message.Message) (violation string)
 	// IsRecipientID reports whether id is a valid opaque recipient ID, such as a chat ID, for one
 	// of the account's HTTP providers. Letter case is ignored.
@@ -137,11 +136,11 @@ type MessageService interface {
 	// ErrNotFound (also for another account's message), ErrNotCancelable and ErrUnavailable.
 	Cancel(ctx context.Context, account string, id message.ID) (message.Record, error)
 	// FindPendingByClientRef returns the IDs of the account's pending messages that have the given
-	// client_ref. It returns at most limit IDs, newest first. It searches both the WALs and the
-	// store. If the error is ErrUnavailable, some nodes could not be searched and the result is
-	// partial.
+	// client_ref and mode. It returns at most limit IDs, newest first. It searches both the WALs
+	// and the store. If the error is ErrUnavailable, some nodes could not be searched and the
+	// result is partial.
 	FindPendingByClientRef(
-		ctx context.Context, account, clientRef string, limit int,
+		ctx context.Context, account, clientRef string, mode message.Mode, limit int,
 	) ([]message.ID, error)
 	// Usage returns an account's message counts by day, channel and status.
 	Usage(ctx context.Context, q message.UsageQuery) ([]message.UsageCount, error)

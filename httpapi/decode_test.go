@@ -32,7 +32,7 @@ func TestProperty18_PooledBuffersAreNotShared(t *testing.T) {
 				body = body[:len(body)/2]
 			}
 			req := &apiRequest{r: newRequest("POST", "/v1/messages", body), startedAt: time.Now()}
-			p := f.intake.readMessage(req, &submissionHeaderInfo{})
+			p := f.intake.readMessage(req, &submissionHeaderInfo{route: &route{mayWriteWholeMessage: liveKeys}})
 			f.intake.releaseResources(req)
 			if p != nil {
 				continue

@@ -4,10 +4,12 @@
 //
 //	api.go, config.go        the API type, its settings and its dependencies
 //	routes.go, router.go     the route table, which must match openapi.yaml, and request dispatch
+//	access_rules.go          who may call each route, and with which inputs
 //	request.go, headers.go   per-request state, response helpers and header parsing
 //	responder.go             conversion of errors to problem responses (toProblem)
-//	admission.go             authentication, scopes and enforcement of plan limits
+//	admission.go             authentication, access checks and enforcement of plan limits
 //	local_limiter.go         node-local rate limits for reads and rejected batch lines
+//	link_limiter.go          the part of each limit that portal links cannot use
 //	storage_quota.go         the quota on stored bytes
 //	rate_limit_headers.go    the RateLimit response headers
 //	rate_limit_stats.go      each account's recent 429 rejections
@@ -27,6 +29,7 @@
 //	metrics.go               Prometheus metrics
 //	access_log.go            the access log
 //	client_ip.go             the client's IP address behind trusted proxies
+//	access                   access rules, shared with the admin API
 //	admin                    the admin API for operators
 //	body                     memory budgets for request bodies, and buffering of batch results
 //	payload                  decoding and validation of message fields (see also message.Message)
@@ -47,7 +50,7 @@
 //  1. HTTP framing (package wire) and headers that may occur only once (400, 408, 431).
 //  2. The route (404, 405).
 //  3. Whether the node is draining (503).
-//  4. The API key and its account (401, 403).
+//  4. The API key, the route's access rule and the account (401, 403, 400).
 //  5. Media types and Idempotency-Key (406, 415, 400).
 //  6. Pressure and the account's concurrency limit. The request takes a concurrency slot before its
 //     body is read (429, 503).

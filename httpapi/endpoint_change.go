@@ -29,6 +29,9 @@ func newEndpointChangeHandler[Body any](
 			return err
 		}
 		c = c.WithIdempotencyKey(req.accountID(), key, req.startedAt)
+		if c.Key != nil {
+			c.Key.ViaPortalLink = req.principal.ViaPortalLink
+		}
 		result, err := a.applyEndpointChange(req, c, size)
 		if err != nil {
 			return fmt.Errorf("change endpoint: %w", err)
@@ -96,14 +99,9 @@ func (req *apiRequest) writeEndpointChangeResponse(
 // emptyRequestBody is the body of a request that has no fields: an empty JSON object, or nothing.
 type emptyRequestBody struct{}
 
-var errForbiddenForPortalKey = forbiddenProblem("A portal key cannot set headers or a secret.")
-
 func newCreateEndpointChange(
 	req *apiRequest, body CreateEndpointRequest,
 ) (c endpoint.Change, _ error) {
-	if req.principal.ViaPortalLink && (body.Headers != nil || body.Secret != "") {
-		return c, errForbiddenForPortalKey
-	}
 	if body.URL == nil {
 		return c, invalidFieldProblem("The endpoint is not valid.", "#/url", "is required")
 	}
@@ -132,9 +130,6 @@ func newCreateEndpointChange(
 func newUpdateEndpointChange(
 	req *apiRequest, body PatchEndpointRequest,
 ) (c endpoint.Change, _ error) {
-	if req.principal.ViaPortalLink && body.Headers != nil {
-		return c, errForbiddenForPortalKey
-	}
 	c.Update = body.ToCommand(req.params.ByName("id"), req.accountID())
 	c.Update.PublicAddressesOnly = req.principal.ViaPortalLink
 	return c, nil

@@ -203,5 +203,5 @@ func (a *API) sendTestEvent(req *apiRequest, e *endpoint.Endpoint) (any, error) 
 	if err != nil {
 		return nil, fmt.Errorf("test endpoint: %w", err)
 	}
-	return attempt, nil
+	return req.redactAttempt(attempt), nil
 }

@@ -78,7 +78,7 @@ func (l *fakeMessageOperations) ResendHistories(_ context.Context, _ string, rec
 	return histories, nil
 }
 
-func (l *fakeMessageOperations) FindPendingByClientRef(_ context.Context, account, ref string, limit int) (ids []message.ID, err error) {
+func (l *fakeMessageOperations) FindPendingByClientRef(_ context.Context, account, ref string, _ message.Mode, limit int) (ids []message.ID, err error) {
 	for _, r := range l.pendingRecords {
 		if r.Account == account && r.ClientRef == ref && len(ids) < limit {
 			ids = append(ids, r.ID)

@@ -8,6 +8,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"forebay/httpapi/access"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/endpoint"
 )
@@ -78,7 +79,7 @@ func TestPlanLimitsApplyToNonSubmissionRoutes(t *testing.T) {
 		})
 		sentCount := 0
 		for _, rt := range f.routes() {
-			if rt.scope == "" || rt.submitsMessages || rt.skipRateLimit || rt.mediaType == mediaTypeEventStream {
+			if accessRules[rt.method+" "+openAPIPath(rt.path)].Callers == access.Anonymous || rt.submitsMessages || rt.skipRateLimit || rt.mediaType == mediaTypeEventStream {
 				continue
 			}
 			f.do(rt.method, rt.path, "")

@@ -10,23 +10,54 @@ import (
 )
 
 func (a *API) getMessage(req *apiRequest) error {
-	return req.respondWithMessage(a.cfg.Messages.Get)
+	return a.respondWithMessage(req, a.cfg.Messages.Get)
 }
 
 // respondWithMessage calls get with the message ID in the request path and writes the returned
 // message as JSON.
-func (req *apiRequest) respondWithMessage(
+func (a *API) respondWithMessage(
+	req *apiRequest,
 	get func(ctx context.Context, account string, id message.ID) (message.Record, error),
 ) error {
 	id, err := message.ParseID(req.params.ByName("id"))
 	if err != nil {
 		return message.ErrNotFound // a malformed ID cannot match any message
 	}
+	if err = req.checkMessageIsVisible(a.cfg.Messages, id); err != nil {
+		return err
+	}
 	record, err := get(req.r.Context(), req.principal.Account, id)
 	if err != nil {
 		return fmt.Errorf("%s %s: %w", req.route.metricLabel, id, err)
 	}
 	return req.writeJSON(req.messageView(&record))
+}
+
+// checkMessageIsVisible returns message.ErrNotFound if the request uses a test key and the message
+// with the given ID is a live message. Every route that admits test keys and takes a message ID
+// must call checkMessageIsVisible first.
+func (req *apiRequest) checkMessageIsVisible(messages MessageService, id message.ID) error {
+	if !req.principal.IsTestKey {
+		return nil
+	}
+	r, err := messages.Get(req.r.Context(), req.principal.Account, id)
+	switch {
+	case err != nil:
+		return fmt.Errorf("get message %s: %w", id, err)
+	case !r.Test:
+		return message.ErrNotFound
+	}
+	return nil
+}
+
+// searchMode returns which messages the request's lists and searches cover. A test key finds only
+// test messages. Other credentials find only live messages, so that a test key cannot plant a
+// message that passes for a live one.
+func (req *apiRequest) searchMode() message.Mode {
+	if req.principal.IsTestKey {
+		return message.TestOnly
+	}
+	return message.LiveOnly
 }
 
 // messageView returns the fields of a message that the request's API key is allowed to see. A key
@@ -50,11 +81,23 @@ func (req *apiRequest) messageView(r *message.Record) MessageView {
 // redactedMessageView returns the view of a message for use in message lists and in an endpoint's
 // deliveries. If the request came through a portal link, the view omits ClientRef, Metadata and
 // RateLimitHold. Portal users are the account's customers, and only the account
-// itself may see those fields.
+// itself may see those fields. Such a view also omits private responses; see redactAttempt.
 func (req *apiRequest) redactedMessageView(r *message.Record) MessageView {
 	v := NewMessageView(r)
 	if req.principal.ViaPortalLink {
 		v.ClientRef, v.Metadata, v.RateLimitHold = "", nil, nil
+	}
+	for i := range v.Attempts {
+		v.Attempts[i] = req.redactAttempt(v.Attempts[i])
+	}
+	return v
+}
+
+// redactAttempt returns the view of an attempt that the request may see. A portal link does not
+// see the response of a host in the operator's own networks.
+func (req *apiRequest) redactAttempt(v AttemptView) AttemptView {
+	if req.principal.ViaPortalLink && v.IsResponsePrivate {
+		v.Response = ""
 	}
 	return v
 }
@@ -86,17 +129,15 @@ func NewPage[T any](page message.Page, view func(*message.Record) T) Page[T] {
 
 func (a *API) listMessages(req *apiRequest) error {
 	rawQuery := req.r.URL.RawQuery
-	page, err := ListByQueryString(rawQuery, nil, func(q message.Query) (message.Page, error) {
-		q.Account = req.principal.Account
+	page, err := ListByQueryString(rawQuery, func(q message.Query) (message.Page, error) {
+		q.Account, q.Mode = req.principal.Account, req.searchMode()
 		if !req.principal.HasScope(account.ScopeRead) && !endpoint.IsID(q.To) {
 			const detail = "This key may only list messages that were sent to an endpoint. Add " +
 				"the parameter endpoint=ID."
 			return message.Page{}, forbiddenProblem(detail)
 		}
 		if req.principal.ViaPortalLink {
-			// Portal users must not see a message's client_ref. Ignore any client_ref filter,
-			// because a portal user could use the filter to confirm a guessed value.
-			q.Channel, q.ClientRef = message.ChannelWebhook, ""
+			q.Channel = message.ChannelWebhook // on other channels, a recipient is not an endpoint
 		}
 		// By default, hide the messages that Forebay generates itself (status callbacks and event
 		// deliveries). They would crowd out the messages that the account submitted. Generated

@@ -9,7 +9,10 @@ info:
 
     An API key belongs to one account and gives access to that account's messages. A key can be restricted by scope. The
     `security` entry of each operation names the required scope: `send`, `read`, `endpoints`, or `any`, which means
-    either `send` or `read`.
+    either `send` or `read`. A request with an unknown body field or query parameter is rejected with 400.
+
+    A test key (`fb_test_…`) submits messages whose delivery is only simulated, and finds only such messages. It gets
+    403 for endpoints, portal links, suppression lists and usage.
 
     A platform key is for the backend of a service with many users. Each request with a platform key names an account in
     the `Forebay-Account` header, and is handled as if that account had sent it.
@@ -439,7 +442,7 @@ paths:
       summary: Create an endpoint
       description: |
         An account can have up to 100 endpoints, unless its plan sets a different limit. Each of the account's endpoints
-        must have a different URL.
+        must have a different URL, except that a URL set in the portal never keeps an API key from using the same URL.
       parameters:
         - $ref: "#/components/parameters/EndpointIdempotencyKey"
         - $ref: "#/components/parameters/RequestId"
@@ -808,9 +811,10 @@ paths:
         Redirect your customer to the link, or embed the link in an `<iframe>`. Links are not stored, so create a new
         link for each visit.
 
-        The link's URL fragment (after `#`) contains a key with the `endpoints` scope for this account. That key cannot
-        create another link, set headers or secrets, or read `metadata` and `client_ref`. URLs that are set with that
-        key must use `https` and resolve to public hosts, even if the server allows other URLs for your own API keys.
+        The link's URL fragment (after `#`) contains a key that can manage this account's endpoints and resend their
+        messages. That key cannot create another link, set headers or secrets, change the URL of an endpoint that has
+        custom headers, or read `metadata` and `client_ref`. URLs that are set with that key must use `https` and
+        resolve to public hosts, even if the server allows other URLs for your own API keys.
 
         A link becomes invalid before it expires if the API key that created it is no longer valid, or if the account is
         suspended.
@@ -1872,6 +1876,7 @@ components:
         channel: {$ref: "#/components/schemas/Channel"}
         type: {type: string, description: "The event type of a webhook, such as `invoice.paid`."}
         event: {$ref: "#/components/schemas/Id"}
+        test: {type: boolean, description: "True if the message was submitted with a test key, and so is never really sent."}
         to: {type: string}
         status: {$ref: "#/components/schemas/Status"}
         final:

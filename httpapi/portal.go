@@ -44,9 +44,6 @@ const (
 // The link's access key is placed in the URL fragment, because browsers never send the fragment to
 // a server.
 func (a *API) createPortalLink(req *apiRequest) error {
-	if req.principal.ViaPortalLink {
-		return problem.New(problem.Forbidden, "A portal key cannot create another link.")
-	}
 	params := struct {
 		TTL int64 `json:"ttl_seconds"`
 	}{defaultPortalLinkSeconds}

@@ -45,7 +45,7 @@ func TestPortalRoutes(t *testing.T) {
 			{validAPIKey, "POST", "/v1/portal", `{"ttl_seconds":86401}`, 422, "#/ttl_seconds"},
 			{validAPIKey, "POST", "/v1/portal", `{"ttl_seconds":0}`, 422, "#/ttl_seconds"},
 			{sendScopeAPIKey, "POST", "/v1/portal", "", 403, ""},
-			{portalKey, "POST", "/v1/portal", "", 403, "another link"},
+			{portalKey, "POST", "/v1/portal", "", 403, "portal link may not"},
 			{portalKey, "GET", "/v1/event-types", "", 200, `[{"name":"a.b","example":{"total":12.50}},{"name":"c"}]`},
 			{portalKey, "POST", "/v1/endpoints/ep_one/test", `{"type":"a.b"}`, 200, `"response":"{\"total\":12.50}"`},
 			{portalKey, "GET", "/v1/endpoints/" + endpointID + "/deliveries/" + deliveryID, "", 200, `"webhook_id":"` + event.String() + `","body":"of the event"`},

@@ -22,15 +22,14 @@ const (
 )
 
 // ListByQueryString parses a query string and calls list to fetch the matching page of messages.
-// extraParams names parameters that are allowed in addition to the standard filters. If the query
-// string contains a plus sign, list may be called twice; see queryInterpretations.
+// If the query string contains a plus sign, list may be called twice; see queryInterpretations.
 func ListByQueryString(
-	rawQuery string, extraParams []string, list func(message.Query) (message.Page, error),
+	rawQuery string, list func(message.Query) (message.Page, error),
 ) (page message.Page, err error) {
 	var firstProblem *problem.Problem
 	anyValid := false
 	for _, rawQuery := range queryInterpretations(rawQuery) {
-		q, p := ParseQuery(rawQuery, extraParams...)
+		q, p := ParseQuery(rawQuery)
 		if p != nil {
 			firstProblem = cmp.Or(firstProblem, p)
 			continue
@@ -60,11 +59,6 @@ func queryInterpretations(rawQuery string) []string {
 	return []string{strings.ReplaceAll(rawQuery, "+", "%2B"), rawQuery}
 }
 
-var listParameterNames = []string{
-	"status", "channel", "to", "endpoint", "client_ref", "accepted_after", "accepted_before",
-	"limit", "cursor",
-}
-
 // dropEmptyParameters removes parameters with empty values, which HTML forms send for blank fields.
 // It must not be used for requests that modify messages. If a filter were left empty by accident
 // and then dropped, such a request would modify all messages.
@@ -74,20 +68,14 @@ func dropEmptyParameters(rawQuery string) string {
 	return strings.Join(parts, "&")
 }
 
-// parseParameters parses a query string. The argument names lists the allowed parameters, each of
-// which may occur at most once. Other parameters are rejected. If a misspelled filter were ignored
-// instead, the client would get an unfiltered list.
-func parseParameters(rawQuery string, names ...string) (url.Values, *problem.Problem) {
+// parseParameters parses a query string, in which each parameter may occur at most once. The
+// route's access rule has already rejected unknown parameters.
+func parseParameters(rawQuery string) (url.Values, *problem.Problem) {
 	values, err := url.ParseQuery(rawQuery)
 	if err != nil {
 		return nil, problem.New(problem.Malformed, "The query string is malformed.")
 	}
 	for _, name := range slices.Sorted(maps.Keys(values)) {
-		if !slices.Contains(names, name) {
-			violation := "is not one of " + strings.Join(names, ", ")
-			return nil, problem.New(problem.Malformed, "The query string has an unknown parameter.",
-				problem.FieldError{Parameter: name, Detail: violation})
-		}
 		if len(values[name]) > 1 {
 			return nil, InvalidParameter(name, "occurs more than once")
 		}
@@ -102,13 +90,11 @@ func InvalidParameter(name, violation string) *problem.Problem {
 	return problem.New(problem.Invalid, "A query parameter is not valid.", field)
 }
 
-// ParseQuery parses the query string of a request that lists messages. extraParams names additional
-// parameters to allow. The caller must parse the extra parameters, except for "contains" and
-// "callbacks", which ParseQuery parses itself.
-func ParseQuery(rawQuery string, extraParams ...string) (message.Query, *problem.Problem) {
+// ParseQuery parses the filters in the query string of a request that lists messages. It ignores
+// all other parameters.
+func ParseQuery(rawQuery string) (message.Query, *problem.Problem) {
 	q := message.Query{Limit: defaultPageSize}
-	allowedParams := append(extraParams, listParameterNames...)
-	values, p := parseParameters(dropEmptyParameters(rawQuery), allowedParams...)
+	values, p := parseParameters(dropEmptyParameters(rawQuery))
 	if p != nil {
 		return q, p
 	}

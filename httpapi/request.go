@@ -10,6 +10,7 @@ import (
 	"github.com/go-json-experiment/json"
 	"github.com/julienschmidt/httprouter"
 
+	"forebay/httpapi/access"
 	"forebay/httpapi/body"
 	"forebay/httpapi/problem"
 	"forebay/httpapi/wire"
@@ -56,6 +57,10 @@ type handler = func(req *apiRequest) error
 // accountID returns the account that the request acts for.
 func (req *apiRequest) accountID() message.AccountID {
 	return message.AccountID(req.principal.Account)
+}
+
+func (req *apiRequest) isWrite() bool {
+	return req.r.Method != http.MethodGet && req.r.Method != http.MethodHead
 }
 
 // setHeader sets a response header. The name is sent exactly as given, without canonicalization.
@@ -122,6 +127,9 @@ func (req *apiRequest) init(
 func (req *apiRequest) withRequestBody(
 	budget *body.Budget, handleBody func(data []byte) error,
 ) error {
+	if req.bodyConsumed { // rejectUnexpectedBody has read the body, and found no fields
+		return handleBody(nil)
+	}
 	buf, p := budget.Read(req.r, req.principal.Account)
 	req.bodyConsumed = true
 	if p != nil {
@@ -140,7 +148,7 @@ func (req *apiRequest) readJSON(budget *body.Budget, dst any) (size int, err err
 		if size == 0 && req.route.bodyOptional {
 			return nil
 		}
-		return unmarshalStrict(data, dst)
+		return req.decodeJSON(data, dst)
 	})
 	return size, err
 }
@@ -151,11 +159,16 @@ func (req *apiRequest) readOptionalJSON(bodyBudget *body.Budget, dst any) error 
 		if len(data) == 0 {
 			return nil
 		}
-		return unmarshalStrict(data, dst)
+		return req.decodeJSON(data, dst)
 	})
 }
 
-func unmarshalStrict(data []byte, dst any) error {
+// decodeJSON checks a JSON request body against the route's access rule, and decodes the body into
+// dst.
+func (req *apiRequest) decodeJSON(data []byte, dst any) error {
+	if p := req.route.access.CheckBody(access.CallerOf(&req.principal), data); p != nil {
+		return p
+	}
 	if err := json.Unmarshal(data, dst, json.RejectUnknownMembers(true)); err != nil {
 		return problem.FromJSONError(err)
 	}

@@ -35,6 +35,9 @@ func (in *submissionHandler) resend(req *apiRequest) error {
 	if err != nil {
 		return message.ErrNotFound // a malformed ID cannot match any message
 	}
+	if err = req.checkMessageIsVisible(in.cfg.Messages, id); err != nil {
+		return err
+	}
 	original, err := in.cfg.Messages.GetRecordForResend(req.r.Context(), req.principal.Account, id)
 	if err != nil {
 		return fmt.Errorf("get message %s: %w", id, err)
@@ -68,7 +71,6 @@ func (in *submissionHandler) buildResentMessage(
 ) error {
 	m := &req.message
 	*m = original.CopyForResend(time.Now())
-	m.Test = m.Test || req.principal.IsTestKey
 	m.Priority = max(m.Priority, req.principal.Plan.MaxPriority())
 	if params.Endpoint != "" {
 		if m.Channel != message.ChannelWebhook || m.Type == "" {
@@ -106,7 +108,7 @@ func (in *submissionHandler) buildResentMessage(
 	m.TraceParent, m.RequestID = meta.traceParent, meta.requestID
 	if meta.idempotencyKey != "" {
 		fingerprintSource := message.Message{Channel: m.Channel, To: m.To, ResendOf: original.ID}
-		m.IdempotencyKey = meta.idempotencyKey
+		m.IdempotencyKey = req.principal.Namespace() + meta.idempotencyKey
 		m.Fingerprint = fingerprintSource.PayloadFingerprint()
 	}
 	return nil

@@ -7,6 +7,8 @@ import (
 
 	"github.com/julienschmidt/httprouter"
 
+	"forebay/httpapi/access"
+	"forebay/httpapi/payload"
 	"forebay/httpapi/problem"
 	"forebay/wal/message"
 )
@@ -23,7 +25,8 @@ type router struct {
 
 func newRouter(table []*route, newRouteHandler func(*route) httprouter.Handle) *router {
 	fallback := func(h handler) http.Handler {
-		handle := newRouteHandler(&route{metricLabel: "none", handle: h})
+		rule := access.Rule{Callers: access.Anonymous}
+		handle := newRouteHandler(&route{metricLabel: "none", access: rule, handle: h})
 		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { handle(w, r, nil) })
 	}
 	// httprouter's redirects to corrected paths are deliberately left disabled.
@@ -46,6 +49,11 @@ func newRouter(table []*route, newRouteHandler func(*route) httprouter.Handle) *
 	mux.primary.NotFound = &mux.messageIDRouter
 	for _, rt := range table {
 		rt.metricLabel = rt.method + " " + openAPIPath(rt.path)
+		rt.access = accessRuleFor(rt.metricLabel)
+		rt.mayWriteWholeMessage = rt.access.Callers
+		for _, field := range payload.FieldNames() {
+			rt.mayWriteWholeMessage &= rt.access.Body.CallersOf(field)
+		}
 		mux.add(rt, newRouteHandler(rt))
 	}
 	return mux

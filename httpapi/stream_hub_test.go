@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"context"
 	"fmt"
+	"io"
 	"net/http"
 	"strings"
 	"testing"
@@ -170,6 +171,25 @@ func TestStreamReportsGapAfterInactivity(t *testing.T) {
 			if _, resumedWithoutGap := hub.subscribe("a", lastEventID); resumedWithoutGap {
 				t.Error("resuming after an unbuffered update reported no gap")
 			}
+		}
+	})
+}
+
+func TestTestKeysAndLiveKeysHaveSeparateStreams(t *testing.T) {
+	runOnNetHTTP(t, func(t *testing.T) {
+		f := newFixture(t)
+		live, test := recordWithStatus(testAccount, 1, message.Sent), recordWithStatus(testAccount, 2, message.Sent)
+		test.Test = true
+		for key, want := range map[string]message.ID{validAPIKey: live.ID, testModeAPIKey: test.ID} {
+			conn := f.dialAndSend(t, "GET /v1/stream HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer "+key+"\r\n\r\n")
+			advanceClock(t)
+			f.Streams.Publish([]message.Record{live, test})
+			_ = conn.SetReadDeadline(time.Now().Add(time.Second))
+			text, _ := io.ReadAll(conn) // ends at the deadline
+			if got := string(text); strings.Count(got, "event: ") != 1 || !strings.Contains(got, want.String()) {
+				t.Errorf("%s: got %s, want only the update of %s", key, got, want)
+			}
+			conn.Close()
 		}
 	})
 }

@@ -12,11 +12,12 @@ import (
 	"testing"
 	"time"
 
+	"github.com/google/go-cmp/cmp"
+
 	"forebay/httpapi/body"
 	"forebay/httpapi/payload"
+	"forebay/raftstate/account"
 	"forebay/wal/message"
-
-	"github.com/google/go-cmp/cmp"
 )
 
 func TestAcceptedResponseFormat(t *testing.T) {
@@ -52,7 +53,7 @@ func TestWALReceivesAllSubmittedFields(t *testing.T) {
 		want := message.Message{Account: testAccount, Channel: message.ChannelEmail, Priority: message.Critical, Test: true,
 			To: "a@b.example", Subject: "sä", Body: "b", HTML: "<p>", SendAt: sendAt, TTL: time.Minute, ClientRef: "r",
 			Metadata: []message.MetadataPair{{Key: "a", Value: "1"}, {Key: "b", Value: "2"}}, CallbackURL: "https://x.example/",
-			IdempotencyKey: `k"1`, TraceParent: trace, RequestID: rec.Header().Get("X-Request-Id")}
+			IdempotencyKey: account.TestNamespace + `k"1`, TraceParent: trace, RequestID: rec.Header().Get("X-Request-Id")}
 		want.Fingerprint = want.PayloadFingerprint()
 		if diff := cmp.Diff(want, got); diff != "" {
 			t.Errorf("message (-want +got):\n%s", diff)
@@ -340,7 +341,7 @@ func TestMessageViewHasEveryDocumentedField(t *testing.T) {
 	at := time.Date(2026, 11, 23, 13, 20, 0, 5e6, time.UTC)
 	id := message.NewID(uint64(at.UnixMilli()), 1, 2, message.High, 3)
 	record := message.Record{ID: id,
-		Message: message.Message{Channel: message.ChannelEmail, Type: "a.b", EventID: id, Priority: message.High, To: "t", ClientRef: "r", ResendOf: id, TTL: time.Hour, Metadata: []message.MetadataPair{{Key: "k", Value: "v"}}},
+		Message: message.Message{Channel: message.ChannelEmail, Test: true, Type: "a.b", EventID: id, Priority: message.High, To: "t", ClientRef: "r", ResendOf: id, TTL: time.Hour, Metadata: []message.MetadataPair{{Key: "k", Value: "v"}}},
 		State: message.State{Status: message.Failed, StoredAt: at, ScheduledAt: at, SentAt: at, DeliveredAt: at, ReadAt: at, FailedAt: at, NextAttemptAt: at,
 			HoldReason: "retry", Hold: &message.RateLimitHoldDetails{LimitScope: "provider", RequestsPerMinute: 16}, ProviderID: "p", DuplicateOf: id, Error: &message.Failure{Code: "c", Category: "provider", ChannelCode: "1", Message: "m"},
 			Attempts: []message.Attempt{{Number: 1, At: at, Outcome: "failed", ChannelCode: "1", Duration: time.Second}}}}

@@ -28,7 +28,7 @@ func (a *API) listSuppressions(req *apiRequest) error {
 	// The cursor may be a phone number that starts with "+". Escape each "+", so that query parsing
 	// does not turn it into a space.
 	query := strings.ReplaceAll(dropEmptyParameters(req.r.URL.RawQuery), "+", "%2B")
-	values, p := parseParameters(query, "limit", "cursor", "format")
+	values, p := parseParameters(query)
 	if p != nil {
 		return p
 	}
@@ -144,7 +144,7 @@ func (a *API) parseSuppressions(
 		Reason string `json:"reason"`
 	}
 	if address != "" && len(text) > 0 {
-		if err := unmarshalStrict(text, &input); err != nil {
+		if err := req.decodeJSON(text, &input); err != nil {
 			return nil, err
 		}
 	}

@@ -57,7 +57,7 @@ func (u UsageView) CSV() []byte {
 }
 
 func (a *API) getUsage(req *apiRequest) error {
-	values, p := parseParameters(req.r.URL.RawQuery, "month", "format")
+	values, p := parseParameters(req.r.URL.RawQuery)
 	if p != nil {
 		return p
 	}

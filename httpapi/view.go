@@ -41,12 +41,13 @@ type MessageView struct {
 	// Deliveries lists an event's deliveries to its endpoints. It is set only when the event is
 	// looked up individually.
 	Deliveries []DeliveryView `json:"deliveries,omitzero"`
+	// Test is true if the message was submitted with a test key, and so is never really sent.
+	Test bool `json:"test,omitzero"`
 
 	// The following fields are set only in the admin API.
 	Account string `json:"account,omitzero"`
 	Node    uint16 `json:"node,omitzero"`
 	Seq     uint64 `json:"seq,omitzero"`
-	Test    bool   `json:"test,omitzero"`
 	// IsCallback is true if this message is a status callback. ClientRef then holds the ID of the
 	// message whose status the callback reports.
 	IsCallback bool `json:"callback,omitzero"`
@@ -68,6 +69,9 @@ type AttemptView struct {
 	Response    string            `json:"response,omitzero"`
 	Cause       string            `json:"cause,omitzero"` // provider's error text; admin API only
 	Error       *message.Failure  `json:"error,omitzero"` // set only for a test event
+
+	// IsResponsePrivate is a copy of message.Attempt.IsResponsePrivate.
+	IsResponsePrivate bool `json:"-"`
 }
 
 // DeliveryView is the status of an event's delivery to one endpoint.
@@ -112,6 +116,7 @@ func NewMessageView(r *message.Record) MessageView {
 		IsFinal:   r.IsImmutable(time.Now()),
 		Priority:  r.Priority.String(),
 		ClientRef: r.ClientRef,
+		Test:      r.Test,
 
 		AcceptedAt:    message.Timestamp{Time: r.AcceptedAt()},
 		StoredAt:      message.Timestamp{Time: r.StoredAt},
@@ -185,6 +190,8 @@ func newAttemptViews(attempts []message.Attempt) (views []AttemptView) {
 			ChannelCode: a.ChannelCode,
 			DurationMS:  a.Duration.Milliseconds(),
 			Response:    a.Response,
+
+			IsResponsePrivate: a.IsResponsePrivate,
 		})
 	}
 	return views

@@ -68,7 +68,8 @@ func (m *fsm) timesAccountResumedLocked(id string) uint64 {
 
 // authenticatePortalLink authenticates the token in a portal link. Anyone who holds an API key can
 // sign a token with arbitrary claims. The claims are therefore checked against the current
-// permissions of the API key that signed the token.
+// permissions of the API key that signed the token. A test key has no access to endpoints, so its
+// links are invalid.
 func (m *fsm) authenticatePortalLink(token string, requestedAccount message.AccountName) (account.Principal, error) {
 	link, signer, ok := account.ParsePortalLink(token)
 	name := message.AccountID(link.AccountID).Name()
@@ -78,14 +79,14 @@ func (m *fsm) authenticatePortalLink(token string, requestedAccount message.Acco
 	m.accountsMu.RUnlock()
 	now, issuer := time.Now(), account.Principal{Scope: key.Scope}
 	switch {
-	case !ok, !key.IsPortalLinkSigner(signer, now), !issuer.HasScope(account.ScopeEndpoints),
+	case !ok, !key.IsPortalLinkSigner(signer, now), !issuer.HasScope(account.ScopeEndpoints), key.IsTestKey,
 		plan == nil, acct.ID != link.AccountID, !strings.HasPrefix(name.String(), key.AccountPrefix),
 		resumeCount != link.ResumeCount, !now.Before(link.ExpiresAt):
 		return account.Principal{}, message.ErrUnknownAPIKey
 	case requestedAccount.String() != "":
 		return account.Principal{}, message.ErrAccountMismatch
 	}
-	return account.Principal{Account: acct.ID, KeyID: link.KeyID, ViaPortalLink: true, Plan: *plan, IsTestKey: key.IsTestKey,
+	return account.Principal{Account: acct.ID, KeyID: link.KeyID, ViaPortalLink: true, Plan: *plan,
 		Scope: account.ScopeEndpoints, Suspended: acct.Suspended, TimeZone: acct.TimeZone}, nil
 }
 

@@ -55,17 +55,6 @@ func (e *Endpoints) SubscribedTo(
 	return list
 }
 
-// ByURL returns the account's endpoint with the given URL, or nil. url must be normalized by
-// message.ParseWebhookURL.
-func (e *Endpoints) ByURL(accountID message.AccountID, url string) *endpoint.Endpoint {
-	for _, ep := range e.EndpointsOf(accountID) {
-		if ep.URL == url {
-			return ep
-		}
-	}
-	return nil
-}
-
 // CountAndListUnhealthy returns the number of endpoints across all accounts. It also returns a list
 // of the endpoints that are failing or disabled.
 func (e *Endpoints) CountAndListUnhealthy() (total int, unhealthy []*endpoint.Endpoint) {

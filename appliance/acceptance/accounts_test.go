@@ -143,8 +143,11 @@ func checkBillingToken(t *testing.T, c *appliancetest.Cluster) {
 	for _, requestsPerMinute := range []int{70, 77, 77} {
 		must(t, "change a plan", putPlan(map[string]any{"requests_per_minute": requestsPerMinute, "burst": 7, "text_retention": "7d"}))
 	}
-	if err := putPlan(map[string]any{"burst": 0, "color": "red"}); !problem.Is(err, problem.Invalid) || !strings.Contains(err.Error(), "burst") || !strings.Contains(err.Error(), "color") {
+	if err := putPlan(map[string]any{"burst": 0, "mode": "red"}); !problem.Is(err, problem.Invalid) || !strings.Contains(err.Error(), "burst") || !strings.Contains(err.Error(), "mode") {
 		t.Errorf("invalid plan: got %v, want an error that names both fields", err)
+	}
+	if err := putPlan(map[string]any{"color": "red"}); !problem.Is(err, problem.Malformed) || !strings.Contains(err.Error(), "color") {
+		t.Errorf("unknown field of a plan: got %v, want an error that names the field", err)
 	}
 	hasNewPlanLimit := func(node uint16) bool {
 		return strings.Contains(c.Nodes[node].RunningConfig().YAML, "requests_per_minute: 77\n")

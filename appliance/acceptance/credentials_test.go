@@ -35,6 +35,9 @@ type credential struct {
 	scopes          map[string]bool // the scopes that the key has
 }
 
+// anyScope is the name that /openapi.yaml uses for "either send or read".
+const anyScope = "any"
+
 // route is an operation of the public API, as described in /openapi.yaml.
 type route struct {
 	method, path string
@@ -78,7 +81,7 @@ func TestEveryRouteRequiresItsScope(t *testing.T) {
 // createCredentials creates every kind of credential, for accounts that have sent no messages.
 func createCredentials(t *testing.T, n *appliancetest.Node) []credential {
 	t.Helper()
-	allScopes := map[string]bool{account.ScopeSend: true, account.ScopeRead: true, account.ScopeAny: true, account.ScopeEndpoints: true}
+	allScopes := map[string]bool{account.ScopeSend: true, account.ScopeRead: true, anyScope: true, account.ScopeEndpoints: true}
 	createKey := func(account string, request cluster.CreateKeyRequest) cluster.CreateKeyResponse {
 		t.Helper()
 		key, err := n.Admin.CreateKey(t.Context(), account, request)
@@ -111,9 +114,9 @@ func createCredentials(t *testing.T, n *appliancetest.Node) []credential {
 		{name: "a platform key", key: platformKey.Secret, account: "other", scopes: allScopes},
 		{name: "a key", key: validKey.Secret, scopes: allScopes},
 		{name: "a key with the read scope", key: createKey("other", cluster.CreateKeyRequest{Scope: account.ScopeRead}).Secret,
-			scopes: map[string]bool{account.ScopeRead: true, account.ScopeAny: true}},
+			scopes: map[string]bool{account.ScopeRead: true, anyScope: true}},
 		{name: "a key with the send scope", key: createKey("other", cluster.CreateKeyRequest{Scope: account.ScopeSend}).Secret,
-			scopes: map[string]bool{account.ScopeSend: true, account.ScopeAny: true}},
+			scopes: map[string]bool{account.ScopeSend: true, anyScope: true}},
 	}
 }
 

@@ -137,7 +137,8 @@ func TestPortalUserReachesOnlyPublicHosts(t *testing.T) {
 		})
 		request("POST", "/v1/endpoints/"+id+"/disable", "", 200, "")
 		n.WaitForStatus(messageID, "failed")
-		request("POST", "/v1/messages/"+messageID+"/resend", `{"endpoint":"`+internalServer.URL+`"}`, 422, "#/endpoint")
+		request("POST", "/v1/messages/"+messageID+"/resend", `{"endpoint":"`+internalServer.URL+`"}`, 403, "#/endpoint")
+		apiCaller{t: t, node: n}.expect(422, "POST /v1/messages/"+messageID+"/resend", `{"endpoint":"`+internalServer.URL+`"}`)
 		if got := connections.Load(); got > 0 {
 			t.Errorf("the internal service got %d connections, want 0", got)
 		}

@@ -11,6 +11,7 @@ import (
 
 	"forebay/appliance/config"
 	"forebay/httpapi"
+	"forebay/httpapi/access"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/raftstate"
@@ -35,6 +36,16 @@ const (
 	loggableAPIKeyFields  = "label test scopes ttl_seconds platform prefix"
 )
 
+// accountChangeFields says who may change each field of an account. The billing role must not see
+// messages or their recipients. Callbacks contain recipients, and a provider receives whole
+// messages, so only the admin role may choose where either goes.
+var accountChangeFields = access.Inputs{
+	"plan name time_zone suspended": access.AdminRole | access.BillingRole,
+	"callback_url providers":        access.AdminRole,
+}
+
+var newKeyFields = access.Inputs{"label test scopes ttl_seconds platform prefix": access.AdminRole}
+
 // Operations returns the admin API operations for accounts, API keys, tokens and cluster members.
 func (a Admin) Operations() []admin.Operation {
 	ops := append(a.accountOperations(), a.keyOperations()...)
@@ -52,6 +63,7 @@ func (a Admin) accountOperations() []admin.Operation {
 	}, {
 		Route: "POST /accounts", Summary: "create an account",
 		MinRole: admin.RoleAdmin, AllowBillingRole: true, LoggedFields: "id plan name",
+		Body:    access.Inputs{"id plan name": access.AnyRole, "callback_url": access.AdminRole},
 		Command: "account create ID",
 		Handle:  admin.WithJSONBody(a.createAccount),
 	}, {
@@ -62,12 +74,16 @@ func (a Admin) accountOperations() []admin.Operation {
 	}, {
 		Route: "PATCH /accounts/:account", Summary: "change account :account",
 		MinRole: admin.RoleAdmin, AllowBillingRole: true, LoggedFields: loggableAccountFields,
+		Body:    accountChangeFields,
+		Headers: access.Inputs{"If-Match": access.AnyRole},
 		Command: "account set ID, account suspend ID, account resume ID",
 		Handle:  admin.WithJSONBody(a.updateAccount),
 	}, {
 		Route: "PUT /accounts/:account", Summary: "change or create account :account",
 		MinRole: admin.RoleAdmin, AllowBillingRole: true, LoggedFields: loggableAccountFields,
-		Handle: admin.WithJSONBody(a.updateAccount),
+		Body:    accountChangeFields,
+		Headers: access.Inputs{"If-Match": access.AnyRole},
+		Handle:  admin.WithJSONBody(a.updateAccount),
 	}, {
 		Route:   "GET /accounts/:account/secret",
 		Summary: "read the webhook secret of account :account",
@@ -97,12 +113,15 @@ func (a Admin) keyOperations() []admin.Operation {
 	}, {
 		Route: "POST /accounts/:account/keys", Summary: "create a key for account :account",
 		MinRole: admin.RoleAdmin, LoggedFields: loggableAPIKeyFields,
+		Body:    newKeyFields,
+		Headers: access.Inputs{"Idempotency-Key": access.AnyRole},
 		Command: "key create [ACCOUNT]",
 		Handle:  admin.WithJSONBody(a.createAPIKey),
 	}, {
 		Route: "DELETE /accounts/:account/keys/:key", Summary: "revoke key :key of account :account",
 		MinRole: admin.RoleAdmin, AllowBillingRole: true,
-		Handle: a.revokeAPIKey,
+		Headers: access.Inputs{"If-Match": access.AnyRole},
+		Handle:  a.revokeAPIKey,
 	}, {
 		Route: "GET /keys", Summary: "list the platform keys",
 		MinRole: admin.RoleViewer,
@@ -111,26 +130,17 @@ func (a Admin) keyOperations() []admin.Operation {
 	}, {
 		Route: "POST /keys", Summary: "create a platform key",
 		MinRole: admin.RoleAdmin, LoggedFields: loggableAPIKeyFields,
+		Body:    newKeyFields,
+		Headers: access.Inputs{"Idempotency-Key": access.AnyRole},
 		Command: "key create [ACCOUNT]",
 		Handle:  admin.WithJSONBody(a.createAPIKey),
 	}, {
 		Route: "DELETE /keys/:key", Summary: "revoke key :key",
 		MinRole: admin.RoleAdmin, AllowBillingRole: true,
+		Headers: access.Inputs{"If-Match": access.AnyRole},
 		Command: "key revoke KEYID",
 		Handle:  a.revokeAPIKey,
 	}}
-}
-
-// checkMaySetCallbackURL allows only admins to set an account's callback URL, because callbacks
-// reveal the recipients of messages. A token with the billing role may not see recipients, but
-// could obtain them by redirecting the callbacks.
-func checkMaySetCallbackURL(req *admin.Request) error {
-	if req.Role() == admin.RoleAdmin {
-		return nil
-	}
-	return problem.New(problem.Forbidden,
-		"only the role "+admin.RoleAdmin+" may set callback_url, because callbacks contain "+
-			"recipients")
 }
 
 // CreateAccountRequest is the body of POST /accounts.
@@ -146,11 +156,6 @@ func (a Admin) createAccount(req *admin.Request, body CreateAccountRequest) (any
 	if err != nil {
 		return nil, err
 	}
-	if body.CallbackURL != "" {
-		if err := checkMaySetCallbackURL(req); err != nil {
-			return nil, err
-		}
-	}
 	req.ResponseStatus = http.StatusCreated
 	changes := account.FieldChanges{Plan: &body.Plan, Name: &body.Name, CallbackURL: &body.CallbackURL}
 	return a.applyAccountUpdate(req, account.UpdateAccount{
@@ -163,11 +168,6 @@ func (a Admin) createAccount(req *admin.Request, body CreateAccountRequest) (any
 
 // updateAccount handles PATCH and PUT on an account. PUT creates the account if it does not exist.
 func (a Admin) updateAccount(req *admin.Request, body account.FieldChanges) (any, error) {
-	if body.CallbackURL != nil {
-		if err := checkMaySetCallbackURL(req); err != nil {
-			return nil, err
-		}
-	}
 	cmd := account.UpdateAccount{ID: req.Account, FieldChanges: body, IfVersion: req.IfMatch()}
 	if req.HTTP.Method == http.MethodPut {
 		cmd.WebhookSecret = message.GenerateWebhookSecret()

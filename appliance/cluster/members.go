@@ -3,6 +3,7 @@ package cluster
 import (
 	"strconv"
 
+	"forebay/httpapi/access"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
@@ -18,6 +19,7 @@ func (a Admin) memberOperations() []admin.Operation {
 	}, {
 		Route: "POST /tokens", Summary: "create a token",
 		MinRole: admin.RoleAdmin, LoggedFields: "name role",
+		Body:    access.Inputs{"name role": access.AdminRole},
 		Command: "token create NAME",
 		Handle:  admin.WithJSONBody(a.createToken),
 	}, {
@@ -33,6 +35,7 @@ func (a Admin) memberOperations() []admin.Operation {
 	}, {
 		Route: "POST /cluster/members", Summary: "add a node to the cluster",
 		MinRole: admin.RoleAdmin, LoggedFields: "node address",
+		Body:    access.Inputs{"node address": access.AdminRole},
 		Command: "cluster add NODE ADDRESS",
 		Handle:  admin.WithJSONBody(a.addMember),
 	}, {
@@ -43,6 +46,7 @@ func (a Admin) memberOperations() []admin.Operation {
 	}, {
 		Route: "POST /cluster/transfer", Summary: "transfer leadership to another node",
 		MinRole: admin.RoleAdmin, LoggedFields: "node",
+		Body:    access.Inputs{"node": access.AdminRole},
 		Command: "cluster transfer",
 		Handle:  admin.WithJSONBody(a.transferLeadership),
 	}}

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"forebay/httpapi"
+	"forebay/httpapi/access"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
@@ -26,21 +27,26 @@ func (s *Service) endpointOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /endpoints", Summary: "list endpoints",
 		MinRole: admin.RoleViewer,
+		Query:   access.Inputs{"account": access.AnyRole},
 		Command: "endpoint list [ACCOUNT]",
 		Handle:  s.listEndpoints,
 	}, {
 		Route: "PATCH /endpoints/:endpoint", Summary: "change endpoint :endpoint",
 		MinRole: admin.RoleAdmin,
+		Body:    access.Inputs{"url description types headers": access.AdminRole},
+		Headers: access.Inputs{"Idempotency-Key": access.AnyRole},
 		Command: "endpoint set ID",
 		Handle:  admin.WithJSONBody(s.updateEndpoint),
 	}, {
 		Route: "POST /endpoints/:endpoint/enable", Summary: "enable endpoint :endpoint",
 		MinRole: admin.RoleOperator,
+		Headers: access.Inputs{"Idempotency-Key": access.AnyRole},
 		Command: "endpoint enable ID",
 		Handle:  s.setEndpointDisabled(false),
 	}, {
 		Route: "POST /endpoints/:endpoint/disable", Summary: "disable endpoint :endpoint",
 		MinRole: admin.RoleOperator,
+		Headers: access.Inputs{"Idempotency-Key": access.AnyRole},
 		Command: "endpoint disable ID",
 		Handle:  s.setEndpointDisabled(true),
 	}}
@@ -60,6 +66,7 @@ func (s *Service) providerOperations() []admin.Operation {
 	}, {
 		Route: "POST /providers/:provider/test", Summary: "send a test message through provider :provider",
 		MinRole: admin.RoleOperator,
+		Body:    access.Inputs{"to": access.OperatorRole | access.AdminRole},
 		Command: "provider test NAME",
 		Handle: admin.WithJSONBody(func(req *admin.Request, body ProviderTestRequest) (any, error) {
 			return s.TestProvider(req.Context(), req.Param("provider"), body.To)
@@ -137,11 +144,10 @@ func (s *Service) updateEndpoint(req *admin.Request, body httpapi.PatchEndpointR
 // setEndpointDisabled returns the handler that enables or disables an endpoint on behalf of an
 // operator. The account cannot re-enable an endpoint that an operator has disabled.
 func (s *Service) setEndpointDisabled(disabled bool) func(*admin.Request) (any, error) {
-	// The empty struct makes the handler reject a body that has any field.
-	return admin.WithJSONBody(func(req *admin.Request, _ struct{}) (any, error) {
+	return func(req *admin.Request) (any, error) {
 		cmd := endpoint.SetDisabled{ID: req.Param("endpoint"), Disabled: disabled}
 		return s.changeEndpoint(req, endpoint.Change{SetDisabled: &cmd})
-	})
+	}
 }
 
 // changeEndpoint applies an operator's change, at most once for each Idempotency-Key.

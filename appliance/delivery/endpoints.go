@@ -75,19 +75,20 @@ func (e Endpoints) SendTestEvent(ctx context.Context, target *endpoint.Endpoint,
 	deliveryErr := sink.AsDeliveryError(err)
 	attempt = httpapi.AttemptView{Outcome: sink.OutcomeOf(deliveryErr).String(),
 		ChannelCode: sendResult.ChannelCode, Response: sendResult.ResponseExcerpt,
-		DurationMS: time.Since(start).Milliseconds()}
+		DurationMS: time.Since(start).Milliseconds(), IsResponsePrivate: sendResult.IsResponsePrivate}
 	if deliveryErr != nil {
 		attempt.ChannelCode, attempt.Response, attempt.Error = deliveryErr.ChannelCode, deliveryErr.ResponseExcerpt, deliveryErr.Failure()
+		attempt.IsResponsePrivate = deliveryErr.IsResponsePrivate
 	}
 	return attempt, nil
 }
 
 // ResolveEndpoints decides which endpoints a webhook message goes to. It is called when the message
-// is accepted (see httpapi.Config), and updates m as follows:
+// is accepted (see httpapi.Config). An event gets the IDs of all endpoints that subscribe to the
+// event's type.
 //
-//   - An event gets the IDs of all endpoints that subscribe to the event's type.
-//   - If the recipient is the URL of a registered endpoint, the recipient becomes the endpoint's
-//     ID. If the endpoint's URL changes later, the message then goes to the new URL.
+// A message to a URL never goes to an endpoint, even if an endpoint has the same URL. Customers
+// control endpoints through portal links, and could otherwise read, stop or redirect that message.
 //
 // A non-empty result describes what is wrong with the "to" field.
 func (s *Service) ResolveEndpoints(m *message.Message) (problem string) {
@@ -101,11 +102,6 @@ func (s *Service) ResolveEndpoints(m *message.Message) (problem string) {
 	case endpoint.IsID(m.To):
 		if e, _ := endpoints.Get(m.To); e == nil || e.Account != m.Account {
 			return "is not an endpoint of this account"
-		}
-	case len(endpoints.EndpointsOf(id)) > 0:
-		u, _ := message.ParseWebhookURL(m.To, true) // the URL has already been validated
-		if e := endpoints.ByURL(id, u.String()); e != nil {
-			m.To = e.ID
 		}
 	}
 	return ""

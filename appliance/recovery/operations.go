@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"forebay/httpapi"
+	"forebay/httpapi/access"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/wal/message"
@@ -32,6 +33,7 @@ func Operations(dataDir *DataDir, verifier *SequenceVerifier) []admin.Operation 
 	}, {
 		Route: "GET /verify", Summary: "verify that no message is missing",
 		MinRole: admin.RoleViewer,
+		Query:   access.Inputs{"node since": access.AnyRole},
 		Command: "verify",
 		Handle: func(req *admin.Request) (any, error) {
 			return verifier.handleVerify(req, !dataDir.cfg.UsesEmbeddedStore())

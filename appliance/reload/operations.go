@@ -5,12 +5,24 @@ import (
 	"strconv"
 
 	"forebay/httpapi"
+	"forebay/httpapi/access"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
 )
 
 const auditedPlanFields = "requests_per_minute burst concurrent per_day per_month bytes_per_day " +
 	"endpoints highest_priority mode channels text_retention providers"
+
+// planFields says who may set each field of a plan. A provider receives the messages of the plan's
+// accounts, which the billing role must not see, so only the admin role may choose providers.
+var planFields = access.Inputs{
+	"requests_per_minute burst concurrent mode": access.AdminRole | access.BillingRole,
+	"per_day per_month bytes_per_day endpoints": access.AdminRole | access.BillingRole,
+	"highest_priority channels text_retention":  access.AdminRole | access.BillingRole,
+	// These two fields are ignored. They are allowed so that a client can send back what it read.
+	"name version": access.AdminRole | access.BillingRole,
+	"providers":    access.AdminRole,
+}
 
 // Operations returns the admin operations on the configuration and on plans.
 func (r *Reloader) Operations() []admin.Operation {
@@ -26,6 +38,8 @@ func (r *Reloader) Operations() []admin.Operation {
 	}, {
 		Route: "PUT /plans/:plan", Summary: "change or create plan :plan",
 		MinRole: admin.RoleAdmin, AllowBillingRole: true, LoggedFields: auditedPlanFields,
+		Body:    planFields,
+		Headers: access.Inputs{"If-Match": access.AnyRole},
 		Command: "plan set NAME",
 		Handle: admin.WithJSONBody(func(req *admin.Request, values map[string]any) (any, error) {
 			return r.putPlan(req.Context(), req.Param("plan"), values, req.IfMatch(), req.Actor())
@@ -33,6 +47,7 @@ func (r *Reloader) Operations() []admin.Operation {
 	}, {
 		Route: "DELETE /plans/:plan", Summary: "delete plan :plan",
 		MinRole: admin.RoleAdmin, AllowBillingRole: true,
+		Headers: access.Inputs{"If-Match": access.AnyRole},
 		Command: "plan delete NAME",
 		Handle: func(req *admin.Request) (any, error) {
 			cmd := account.DeletePlan{Name: req.Param("plan"), IfVersion: req.IfMatch(), ChangedBy: req.Actor()}
@@ -54,6 +69,7 @@ func (r *Reloader) Operations() []admin.Operation {
 	}, {
 		Route: "POST /config/rollback", Summary: "roll back the configuration",
 		MinRole: admin.RoleAdmin, LoggedFields: "version",
+		Body:    access.Inputs{"version": access.AdminRole},
 		Command: "config rollback VERSION",
 		Handle: admin.WithJSONBody(func(req *admin.Request, body RollbackRequest) (any, error) {
 			result, err := r.rollBack(req.Actor(), body.Version)
@@ -67,6 +83,7 @@ func (r *Reloader) Operations() []admin.Operation {
 	}, {
 		Route: "GET /config/diff", Summary: "compare two versions of the configuration",
 		MinRole: admin.RoleViewer,
+		Query:   access.Inputs{"from to": access.AnyRole},
 		Command: "config diff A B",
 		Handle:  r.handleDiff,
 	}}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"slices"
 
+	"forebay/httpapi/access"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
@@ -28,18 +29,22 @@ func (t *Tracker) accountAdminOperations() []admin.Operation {
 	}, {
 		Route: "DELETE /accounts/:account", Summary: "delete account :account",
 		MinRole: admin.RoleAdmin, AllowBillingRole: true,
+		Query:        access.Inputs{"waiting": access.AdminRole | access.BillingRole},
+		Headers:      access.Inputs{"If-Match": access.AnyRole},
 		Command:      "account delete ID",
 		Handle:       t.deleteAccount,
 		HandleOnNode: t.prepareLocalAccountDeletion, LongRunning: true,
 	}, {
 		Route: "POST /erasures", Summary: "erase messages",
 		MinRole: admin.RoleAdmin, LoggedFields: "account",
+		Body:         access.Inputs{"to account": access.AdminRole},
 		Command:      "erase",
 		Handle:       admin.WithJSONBody(t.eraseDataSubject),
 		HandleOnNode: admin.NodeHandlerWithBody(t.eraseLocalMessagePage), LongRunning: true,
 	}, {
 		Route: "POST /exports", Summary: "export messages with their content",
 		MinRole: admin.RoleViewer, LoggedFields: "account",
+		Body:         access.Inputs{"to account": access.AnyRole},
 		Command:      "export",
 		Handle:       admin.WithJSONBody(t.exportMessages),
 		HandleOnNode: admin.NodeHandlerWithBody(t.exportLocalMessagePage), LongRunning: true,

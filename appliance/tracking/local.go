@@ -232,12 +232,12 @@ func newestIDs(ids []message.ID, limit int) []message.ID {
 }
 
 // findLocalPendingMessages returns the newest pending messages in this node's WAL and store that
-// have the query's account and client_ref.
+// have the query's account, client_ref and mode.
 func (t *Tracker) findLocalPendingMessages(
 	ctx context.Context, accountID string, q message.Query,
 ) ([]message.ID, error) {
 	ids, err := t.searchWAL(ctx, accountID, q.ClientRef, func(m *message.Message) bool {
-		return m.Account == q.Account && m.ClientRef == q.ClientRef
+		return m.Account == q.Account && m.ClientRef == q.ClientRef && q.Mode.Includes(m)
 	})
 	if err != nil {
 		return nil, err

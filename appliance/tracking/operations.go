@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"forebay/httpapi"
+	"forebay/httpapi/access"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/sink/embedded"
@@ -24,6 +25,10 @@ func (t *Tracker) messageAdminOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route: routeListMessages, Summary: "list messages",
 		MinRole: admin.RoleViewer, ReturnsSensitiveData: true, IsCalledRepeatedly: true,
+		Query: access.Inputs{
+			"account status channel to endpoint client_ref contains callbacks": access.AnyRole,
+			"accepted_after accepted_before limit cursor":                      access.AnyRole,
+		},
 		Command:      "message list",
 		Handle:       t.listMessagesForOperator,
 		HandleOnNode: adaptToNodeHandler(t.listLocalMessages),
@@ -46,11 +51,13 @@ func (t *Tracker) messageAdminOperations() []admin.Operation {
 	}, {
 		Route: "POST /messages/resend", Summary: "resend messages",
 		MinRole: admin.RoleOperator, LoggedFields: "ids priority dry_run",
+		Body:    access.Inputs{"ids priority dry_run": access.OperatorRole | access.AdminRole},
 		Command: "message resend [ID…]",
 		Handle:  admin.WithJSONBody(t.resendBatch),
 	}, {
 		Route: routeUsage, Summary: "count the messages of account :account",
 		MinRole:      admin.RoleViewer,
+		Query:        access.Inputs{"month deleted": access.AnyRole},
 		Command:      "usage ACCOUNT",
 		Handle:       t.monthlyUsage,
 		HandleOnNode: adaptToNodeHandler(t.localUsage),
@@ -83,7 +90,7 @@ func operatorMessageView(r *message.Record) any {
 	v := httpapi.NewMessageView(r)
 	v.Account = message.AccountID(r.Account).Name().String()
 	v.Node, v.Seq = r.ID.Node(), r.Seq
-	v.Test, v.IsCallback = r.Test, r.IsCallback
+	v.IsCallback = r.IsCallback
 	for i := range v.Attempts {
 		v.Attempts[i].Cause = r.Attempts[i].Cause
 	}
@@ -150,8 +157,7 @@ func (t *Tracker) listMessagesForOperator(req *admin.Request) (any, error) {
 		q.Account = string(accountID)
 		return t.listFromAllNodes(req.Context(), "", q)
 	}
-	extraParams := []string{"account", "contains", "callbacks"}
-	page, err := httpapi.ListByQueryString(req.HTTP.URL.RawQuery, extraParams, listPage)
+	page, err := httpapi.ListByQueryString(req.HTTP.URL.RawQuery, listPage)
 	if err != nil {
 		return nil, err
 	}

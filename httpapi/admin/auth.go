@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"forebay/httpapi"
+	"forebay/httpapi/access"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
 )
@@ -56,6 +57,26 @@ func (o Operation) Allows(role string) bool {
 		return o.AllowBillingRole
 	}
 	return IsKnownRole(o.MinRole) && roleRank(role) >= roleRank(o.MinRole)
+}
+
+// callerByRole maps each role to the caller that represents the role in access rules.
+var callerByRole = map[string]access.Callers{
+	RoleMetrics:  access.MetricsRole,
+	RoleViewer:   access.ViewerRole,
+	RoleOperator: access.OperatorRole,
+	RoleAdmin:    access.AdminRole,
+	RoleBilling:  access.BillingRole,
+}
+
+// AccessRule returns the access rule that the operation's roles and inputs declare.
+func (o Operation) AccessRule() access.Rule {
+	rule := access.Rule{Body: o.Body, Query: o.Query, Headers: o.Headers}
+	for role, caller := range callerByRole {
+		if o.Allows(role) {
+			rule.Callers |= caller
+		}
+	}
+	return rule
 }
 
 // HashToken returns the SHA-256 hash under which a token is stored. Leading and trailing whitespace

@@ -16,6 +16,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/goleak"
 
+	"forebay/httpapi/access"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
 	"forebay/raftstate/roster"
@@ -116,6 +117,7 @@ func (f *fixture) operations() []Operation {
 		Handle: func(*Request) (any, error) { return NewListResponse([]account.Account{acmeAccount}, nil) },
 	}, {
 		Route: "POST /accounts", Summary: "create an account", MinRole: RoleAdmin, LoggedFields: "id plan name",
+		Body: access.Inputs{"id plan name callback_url": access.AdminRole},
 		Handle: WithJSONBody(func(req *Request, body createAccountRequest) (any, error) {
 			req.ResponseStatus = http.StatusCreated
 			req.AddLogAttr("noted", true)
@@ -126,16 +128,20 @@ func (f *fixture) operations() []Operation {
 		Handle: findAccount,
 	}, {
 		Route: "PATCH /accounts/:account", Summary: "change account :account", MinRole: RoleAdmin,
+		Body:         access.Inputs{"plan name callback_url time_zone suspended providers": access.AdminRole},
+		Headers:      access.Inputs{"If-Match": access.AnyRole},
 		LoggedFields: "suspended",
 		Handle:       WithJSONBody(func(req *Request, _ account.FieldChanges) (any, error) { return findAccount(req) }),
 	}, {
 		Route: "DELETE /accounts/:account", Summary: "delete account :account", MinRole: RoleAdmin,
+		Query:  access.Inputs{"waiting": access.AdminRole},
 		Handle: func(*Request) (any, error) { return nil, nil },
 	}, {
 		Route: "DELETE /people/:address", Summary: "erase :address", MinRole: RoleAdmin,
 		Handle: func(*Request) (any, error) { return nil, nil },
 	}, {
 		Route: "GET /messages", Summary: "list messages", MinRole: RoleViewer,
+		Query:  access.Inputs{"to limit": access.AnyRole},
 		Handle: func(*Request) (any, error) { return nil, nil },
 	}, {
 		Route: "GET /messages/:message", Summary: "show message :message", MinRole: RoleViewer,
@@ -143,6 +149,7 @@ func (f *fixture) operations() []Operation {
 		Handle:               func(*Request) (any, error) { return nil, message.ErrNotFound },
 	}, {
 		Route: "POST /messages/resend", Summary: "send messages again", MinRole: RoleOperator,
+		Body:         access.Inputs{"ids priority": access.AnyRole},
 		LoggedFields: "ids priority",
 		Handle:       WithJSONBody(func(*Request, resendRequest) (any, error) { return nil, nil }),
 	}, {

@@ -3,6 +3,8 @@ package admin
 import (
 	"context"
 	"strings"
+
+	"forebay/httpapi/access"
 )
 
 // Operation is an action that an operator or another node can request. The component that
@@ -22,6 +24,9 @@ type Operation struct {
 	// the operation.
 	MinRole          string
 	AllowBillingRole bool // whether RoleBilling may also use the operation
+	// Body, Query and Headers declare the inputs of the operation, and which of the operation's
+	// roles may send each input. No other input reaches Handle; see access.Rule.
+	Body, Query, Headers access.Inputs
 
 	// Command is the CLI command that calls the operation, such as "account show ID", or a
 	// comma-separated list of commands. The CLI generates the command from this Operation. The
@@ -81,7 +86,7 @@ func (o Operation) MethodAndPath() (method, path string) {
 func WithJSONBody[T any](handle func(*Request, T) (any, error)) func(*Request) (any, error) {
 	return func(req *Request) (any, error) {
 		var body T
-		if req.HTTP.ContentLength != 0 {
+		if len(req.body) > 0 {
 			if err := req.decodeBody(&body); err != nil {
 				return nil, err
 			}

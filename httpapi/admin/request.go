@@ -42,6 +42,7 @@ type Request struct {
 	w               http.ResponseWriter
 	responseStarted bool // part of the response may already have been sent
 
+	body         []byte         // the JSON request body, which checkAccess has read and checked
 	redactedBody map[string]any // the request body, reduced to the values that are safe to log
 	logAttrs     []slog.Attr    // extra attributes for the request log and the audit log
 }
@@ -140,14 +141,33 @@ func (req *Request) accountInPath() (message.AccountID, error) {
 	return "", nil
 }
 
-// decodeBody decodes the JSON request body into dst and saves a redacted copy for logging.
-func (req *Request) decodeBody(dst any) error {
+// checkAccess checks the request against the operation's access rule. It reads the body into
+// req.body, so that the body is checked even if the operation never decodes it.
+func (req *Request) checkAccess() error {
+	rule, caller := req.op.AccessRule(), callerByRole[req.caller.role]
+	if p := rule.CheckRequest(caller, req.HTTP); p != nil {
+		return p
+	}
+	if req.HTTP.ContentLength == 0 {
+		return nil
+	}
+	if err := req.readBody(); err != nil {
+		return err
+	}
+	if p := rule.CheckBody(caller, req.body); p != nil {
+		return p
+	}
+	return nil
+}
+
+// readBody reads the JSON request body into req.body.
+func (req *Request) readBody() error {
 	mediaType, _, err := mime.ParseMediaType(req.HTTP.Header.Get("Content-Type"))
 	if err != nil || mediaType != "application/json" {
 		return problem.New(problem.UnsupportedMediaType, "the Content-Type must be "+
 			"application/json")
 	}
-	body, err := io.ReadAll(http.MaxBytesReader(req.w, req.HTTP.Body, maxBodyBytes))
+	req.body, err = io.ReadAll(http.MaxBytesReader(req.w, req.HTTP.Body, maxBodyBytes))
 	if _, tooLarge := errors.AsType[*http.MaxBytesError](err); tooLarge {
 		// Close the connection explicitly. MaxBytesReader normally does that, but it needs
 		// net/http's own ResponseWriter, and package wire has wrapped that writer.
@@ -161,11 +181,16 @@ func (req *Request) decodeBody(dst any) error {
 	// The body has been read, so clear the read deadline. Otherwise the deadline could expire
 	// during a long operation, and net/http would then cancel the request.
 	http.NewResponseController(req.w).SetReadDeadline(time.Time{})
-	if err := json.Unmarshal(body, dst, json.RejectUnknownMembers(true)); err != nil {
+	return nil
+}
+
+// decodeBody decodes req.body into dst and saves a redacted copy for logging.
+func (req *Request) decodeBody(dst any) error {
+	if err := json.Unmarshal(req.body, dst, json.RejectUnknownMembers(true)); err != nil {
 		return problem.FromJSONError(err)
 	}
 	_, isFreeFormBody := dst.(*map[string]any)
-	req.redactedBody = redactBody(body, strings.Fields(req.op.LoggedFields), isFreeFormBody)
+	req.redactedBody = redactBody(req.body, strings.Fields(req.op.LoggedFields), isFreeFormBody)
 	req.AddLogAttr("body", req.redactedBody)
 	return nil
 }
@@ -226,6 +251,12 @@ func (req *Request) runOperation(authenticate authenticator) (err error) {
 	}
 	if authenticate != nil {
 		wire.ProtectFromEviction(req.Context())
+	}
+	// An operation without a route serves a page, a health check or a routing error.
+	if req.op.Route != "" {
+		if err := req.checkAccess(); err != nil {
+			return err
+		}
 	}
 	v, err := req.op.Handle(req)
 	if err != nil || req.responseStarted {

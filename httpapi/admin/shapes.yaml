@@ -11,7 +11,7 @@ info:
     Create a token with `forebay token create NAME --role ROLE`. Changes take effect on all nodes within a second.
 
     Request and response bodies are documented for the routes that the `billing` role may use. That role cannot create API keys
-    or set an account's `callback_url`, because either would let it see the recipients of the account's messages.
+    or set `callback_url` or `providers`, because each would let it see an account's messages or their recipients.
 
     PUT and PATCH change only the fields in the request body, so every request is safe to retry. To avoid overwriting a concurrent
     change, send the `ETag` that you received as `If-Match`: if the account, key or plan has changed since then, the response is
@@ -45,7 +45,7 @@ components:
         plan: {type: string, description: The name of the account's plan.}
         name: {type: string}
         time_zone: {type: string, description: "The time zone for the account's daily and monthly quotas, such as Europe/Berlin. Default: UTC."}
-        providers: {type: string, description: "The account's own providers, comma-separated, in order of preference. If empty, the plan's providers are used."}
+        providers: {type: string, description: "Only the `admin` role may set this field. The account's own providers, comma-separated, in order of preference. If empty, the plan's providers are used."}
         suspended: {type: boolean}
     Account:
       type: object
@@ -90,7 +90,7 @@ components:
         highest_priority: {enum: [critical, high, normal, low]}
         mode: {enum: [enforce, shadow]}
         channels: {type: array, items: {enum: [archive, whatsapp, email, webhook, http]}}
-        providers: {type: array, items: {type: string}}
+        providers: {type: array, items: {type: string}, description: Only the `admin` role may set this field.}
         text_retention: {type: string, description: "How long subjects, texts and attachments are retained, for example 7d. 0s means as long as the message."}
         version: {type: integer}
 

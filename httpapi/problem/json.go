@@ -39,7 +39,7 @@ func FromJSONError(err error) *Problem {
 	case isRuleErr:
 		return newMalformedField(pointer, string(ruleErr))
 	case errors.Is(err, json.ErrUnknownName):
-		return newMalformedField(pointer, "is not a known field")
+		return UnknownField(pointer)
 	case errors.Is(err, strconv.ErrRange):
 		field := FieldError{Pointer: JSONPointerToFragment(pointer), Detail: "is out of range"}
 		return New(Invalid, "A number is out of range.", field)
@@ -50,6 +50,11 @@ func FromJSONError(err error) *Problem {
 	default:
 		return newMalformedField(pointer, "has the wrong type")
 	}
+}
+
+// UnknownField returns the 400 problem for a field that the request's schema does not have.
+func UnknownField(pointer jsontext.Pointer) *Problem {
+	return newMalformedField(pointer, "is not a known field")
 }
 
 const schemaMismatchDetail = "The JSON body does not match the schema of this request."

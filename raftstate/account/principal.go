@@ -16,27 +16,35 @@ type Principal struct {
 	TimeZone      string
 }
 
-// Scopes are the permissions to which an API key can be restricted. Each route of the public API
-// declares the scope that it requires.
+// Scopes are the permissions to which an API key can be restricted. The access rule of each route of
+// the public API names the scopes that the route admits; see package httpapi/access.
 const (
 	ScopeSend = "send" // allows requests that change something
 	ScopeRead = "read"
 	// ScopeEndpoints covers the account's endpoints and their deliveries. It is separate from
 	// ScopeSend and ScopeRead because it exposes the endpoints' signing secrets.
 	ScopeEndpoints = "endpoints"
-	// ScopeAny marks a route that accepts every API key except those restricted to ScopeEndpoints.
-	// Only routes use this value; it is never assigned to a key.
-	ScopeAny = "any"
 )
 
-// HasScope reports whether the principal's API key has the permission (scope) that a route
-// requires. A key with an unknown scope has no permissions.
-func (p *Principal) HasScope(scope string) bool {
-	switch scope {
-	case ScopeSend, ScopeRead, ScopeEndpoints:
-		return p.Scope == "" || p.Scope == scope
-	case ScopeAny:
-		return p.Scope == "" || p.Scope == ScopeSend || p.Scope == ScopeRead
+// HasScope reports whether the principal's API key has the given scope. A key with an unknown scope
+// has none of the scopes.
+func (p *Principal) HasScope(scope string) bool { return p.Scope == "" || p.Scope == scope }
+
+// The results of Principal.Namespace for test keys and portal links. Each starts with a control
+// character that occurs neither in an account ID nor in any other idempotency key.
+const (
+	TestNamespace       = "\x02test "
+	PortalLinkNamespace = "\x02link "
+)
+
+// Namespace returns the prefix that keeps the principal's idempotency keys and counters apart from
+// those of the account's live API keys. The prefix is empty for a live key.
+func (p *Principal) Namespace() string {
+	switch {
+	case p.ViaPortalLink:
+		return PortalLinkNamespace
+	case p.IsTestKey:
+		return TestNamespace
 	}
-	return false
+	return ""
 }

@@ -1,0 +1,290 @@
+package acceptance
+
+import (
+	"fmt"
+	"io"
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+
+	"forebay/appliance/appliancetest"
+	"forebay/appliance/cluster"
+	"forebay/appliance/config"
+	"forebay/appliance/testenv/sim"
+	"forebay/httpapi/admin"
+	"forebay/raftstate/account"
+	"forebay/wal/message"
+)
+
+// This file checks that portal links and test keys cannot affect or observe what live keys do, on
+// the routes that the access rules allow them to call.
+
+// apiCaller sends requests to a node's public API with one credential.
+type apiCaller struct {
+	t      *testing.T
+	node   *appliancetest.Node
+	header []string // empty for the node's default live key
+}
+
+func newLinkCaller(t *testing.T, n *appliancetest.Node) apiCaller {
+	_, header := createPortalLink(t, n)
+	return apiCaller{t, n, header}
+}
+
+func newKeyCaller(t *testing.T, n *appliancetest.Node, owner string, request cluster.CreateKeyRequest) apiCaller {
+	key, err := n.Admin.CreateKey(t.Context(), owner, request)
+	must(t, "create a key", err)
+	return apiCaller{t, n, []string{"Authorization", "Bearer " + key.Secret}}
+}
+
+// expect sends a request such as "GET /v1/limits", checks the status, and returns the response body.
+func (c apiCaller) expect(want int, request, body string, header ...string) string {
+	c.t.Helper()
+	method, path, _ := strings.Cut(request, " ")
+	status, text := c.node.Request(method, path, body, append(header, c.header...)...)
+	if status != want {
+		c.t.Fatalf("%s %s: got %d %s, want %d", request, body, status, text, want)
+	}
+	return text
+}
+
+// firstID returns the value of the first "id" member in a JSON response.
+func firstID(response string) string {
+	_, rest, _ := strings.Cut(response, `"id":"`)
+	id, _, _ := strings.Cut(rest, `"`)
+	return id
+}
+
+func TestLinkCannotCaptureMessagesToURL(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		n := appliancetest.Start(t, appliancetest.WithWebhooks)
+		platform, link, receiver := apiCaller{t: t, node: n}, newLinkCaller(t, n), appliancetest.NewWebhookReceiver(t)
+		endpointID, _ := n.AddEndpoint(receiver.URL + "/crm")
+		link.expect(200, "POST /v1/endpoints/"+endpointID+"/disable", "")
+		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "webhook", "to": receiver.URL + "/crm", "body": "x",
+			"callback_url": receiver.URL + "/crm"}), "delivered")
+		if list := link.expect(200, "GET /v1/messages?endpoint="+endpointID, ""); firstID(list) != "" {
+			t.Errorf("the link lists the platform's message or its callback: %s", list)
+		}
+
+		const sameURL = `{"url":"https://crm.example.org/in"}`
+		customerEndpoint := firstID(link.expect(201, "POST /v1/endpoints", sameURL))
+		link.expect(422, "POST /v1/endpoints", sameURL)
+		platform.expect(201, "POST /v1/endpoints", sameURL)
+		platform.expect(422, "POST /v1/endpoints", sameURL)
+		platform.expect(200, "PATCH /v1/endpoints/"+customerEndpoint, `{"description":"still changeable"}`)
+	})
+}
+
+func TestLinkCannotRedirectCustomHeaders(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		n := appliancetest.Start(t, appliancetest.WithWebhooks)
+		platform, link := apiCaller{t: t, node: n}, newLinkCaller(t, n)
+		patch := "PATCH /v1/endpoints/" + firstID(link.expect(201, "POST /v1/endpoints", `{"url":"https://a.example.org/"}`))
+		platform.expect(200, patch, `{"headers":{"Authorization":"Bearer hush"}}`)
+		link.expect(422, patch, `{"url":"https://a.example.org/other"}`)
+		link.expect(200, patch, `{"url":"https://a.example.org/","description":"same URL"}`)
+		platform.expect(200, patch, `{"url":"https://b.example.org/"}`)
+		platform.expect(200, patch, `{"headers":{"Authorization":null}}`)
+		link.expect(200, patch, `{"url":"https://c.example.org/"}`)
+	})
+}
+
+func TestLinksAndTestKeysHaveTheirOwnIdempotencyKeys(t *testing.T) {
+	t.Parallel()
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks)...)
+		platform, link := apiCaller{t: t, node: n}, newLinkCaller(t, n)
+		testKey := newKeyCaller(t, n, "acme", cluster.CreateKeyRequest{IsTest: true})
+		endpointID, _ := n.AddEndpoint(appliancetest.NewWebhookReceiver(t).URL)
+		original := n.MustSubmit(map[string]any{"channel": "webhook", "to": endpointID, "body": "x"})
+		n.WaitForStatus(original, "delivered")
+		key := []string{"Idempotency-Key", "invoice-1"}
+		resend := firstID(link.expect(202, "POST /v1/messages/"+original+"/resend", "", key...))
+		testMessage := firstID(testKey.expect(202, "POST /v1/messages", `{"channel":"archive","body":"test"}`, key...))
+		testKey.expect(200, "POST /v1/messages/batch", `{"channel":"archive","body":"test","idempotency_key":"invoice-2"}`,
+			"Content-Type", "application/x-ndjson")
+		for _, value := range []string{"invoice-1", "invoice-2"} {
+			response := platform.expect(202, "POST /v1/messages", `{"channel":"archive","body":"live"}`, "Idempotency-Key", value)
+			n.WaitForStatus(firstID(response), "stored")
+		}
+		if firstID(link.expect(202, "POST /v1/messages/"+original+"/resend", "", key...)) != resend ||
+			firstID(testKey.expect(202, "POST /v1/messages", `{"channel":"archive","body":"test"}`, key...)) != testMessage {
+			t.Error("a retry created another message")
+		}
+		link.expect(200, "POST /v1/endpoints/"+endpointID+"/disable", "", key...)
+		platform.expect(200, "POST /v1/endpoints/"+endpointID+"/enable", "", key...)
+		link.expect(422, "POST /v1/endpoints/"+endpointID+"/enable", "", key...)
+	})
+}
+
+// A link never sees the response of a host in allow_cidrs: not in a test, not in a list, and not
+// after the link has moved the endpoint to a public URL.
+func TestLinkCannotReadResponsesOfInternalHosts(t *testing.T) {
+	t.Parallel()
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks)...)
+		platform, link := apiCaller{t: t, node: n}, newLinkCaller(t, n)
+		server := sim.NewUnstartedServer(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			if r.URL.Path == "/failed" {
+				w.WriteHeader(http.StatusGone)
+			}
+			io.WriteString(w, "internal data")
+		}))
+		server.Start()
+		checkOnlyPlatformSees := func(request string) {
+			t.Helper()
+			for name, c := range map[string]apiCaller{"platform": platform, "link": link} {
+				if got := c.expect(200, request, ""); strings.Contains(got, "internal data") != (name == "platform") {
+					t.Errorf("%s as the %s: got %s", request, name, got)
+				}
+			}
+		}
+		for _, status := range []string{"delivered", "failed"} {
+			endpointID, _ := n.AddEndpoint(server.URL + "/" + status)
+			path := "/v1/endpoints/" + endpointID
+			checkOnlyPlatformSees("POST " + path + "/test")
+			id := n.MustSubmit(map[string]any{"channel": "webhook", "to": endpointID, "body": "x"})
+			n.WaitForStatus(id, status)
+			link.expect(200, "PATCH "+path, `{"url":"https://example.org/`+status+`"}`)
+			checkOnlyPlatformSees("GET /v1/messages?endpoint=" + endpointID)
+			checkOnlyPlatformSees("GET " + path + "/deliveries/" + id)
+		}
+	})
+}
+
+// A link that uses as much of a limit as it can still leaves a quarter for the account's keys.
+func TestLinkCannotUseUpAccountLimits(t *testing.T) {
+	const archiveMessage = `{"channel":"archive","body":"x"}`
+	for limit, setLimit := range map[string]func(*account.Plan){
+		"burst":         func(p *account.Plan) { p.RequestsPerMinute, p.Burst = 100, 20 },
+		"rate":          func(p *account.Plan) { p.RequestsPerMinute, p.Burst = 20, 40 },
+		"per_day":       func(p *account.Plan) { p.MessagesPerDay = 20 },
+		"bytes_per_day": func(p *account.Plan) { p.BytesPerDay = message.Size(32 << 10) },
+		"concurrent":    func(p *account.Plan) { p.MaxConcurrent = 8 },
+	} {
+		t.Run(limit, func(t *testing.T) {
+			runOnVirtualTime(t, func(t *testing.T) {
+				n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) {
+					plan := c.RateLimiting.Plans["enterprise"]
+					plan.Name = "small"
+					setLimit(&plan)
+					c.RateLimiting.Enabled, c.RateLimiting.Plans["small"] = true, plan
+				})
+				_, err := n.Admin.PatchAccount(t.Context(), "acme", account.FieldChanges{Plan: new("small")})
+				must(t, "change the plan", err)
+				platform, link := apiCaller{t: t, node: n}, newLinkCaller(t, n)
+				endpointID, _ := n.AddEndpoint(appliancetest.NewWebhookReceiver(t).URL)
+				id := n.MustSubmit(map[string]any{"channel": "webhook", "to": endpointID, "body": strings.Repeat("x", 1000)})
+				n.WaitForStatus(id, "delivered")
+				if limit == "concurrent" {
+					for range 8 { // requests whose bodies never arrive
+						conn := sim.Dial(t, strings.TrimPrefix(n.URL, "http://"))
+						defer conn.Close()
+						fmt.Fprintf(conn, "POST /v1/endpoints HTTP/1.1\r\nHost: x\r\nAuthorization: %s\r\nContent-Length: 9\r\n\r\n", link.header[1])
+					}
+					time.Sleep(time.Second)
+				}
+				resends := 0
+				for ; resends < 100; resends++ {
+					if status, _ := n.Request("POST", "/v1/messages/"+id+"/resend", "", link.header...); status != 202 {
+						break
+					}
+				}
+				link.expect(429, "POST /v1/messages/"+id+"/resend", "")
+				if limit != "concurrent" && resends < 8 {
+					t.Errorf("the link resent only %d messages", resends)
+				}
+				for range 4 {
+					platform.expect(202, "POST /v1/messages", archiveMessage)
+				}
+			})
+		})
+	}
+}
+
+func TestTestKeyReachesNoLiveMessages(t *testing.T) {
+	t.Parallel()
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks)...)
+		live, test := apiCaller{t: t, node: n}, newKeyCaller(t, n, "acme", cluster.CreateKeyRequest{IsTest: true})
+		scheduled := `{"channel":"webhook","to":"https://a.example.org/","body":"x","client_ref":"r","send_at":"` +
+			time.Now().Add(time.Hour).Format(time.RFC3339) + `"}`
+		liveID, testID := firstID(live.expect(202, "POST /v1/messages", scheduled)), firstID(test.expect(202, "POST /v1/messages", scheduled))
+		storedID := n.MustSubmit(map[string]any{"channel": "archive", "body": "x"})
+		n.WaitForStatus(storedID, "stored")
+		for _, id := range []string{liveID, storedID} {
+			test.expect(404, "GET /v1/messages/"+id, "")
+			test.expect(404, "POST /v1/messages/"+id+"/cancel", "")
+			test.expect(404, "POST /v1/messages/"+id+"/resend", "")
+		}
+		checkFindsOnly := func(c apiCaller, request, want, other string) {
+			t.Helper()
+			if got := c.expect(200, request, ""); !strings.Contains(got, want) || strings.Contains(got, other) {
+				t.Errorf("%s: got %s, want %s but not %s", request, got, want, other)
+			}
+		}
+		for _, query := range []string{"", "?client_ref=r", "?status=scheduled", "?channel=webhook"} {
+			checkFindsOnly(test, "GET /v1/messages"+query, testID, liveID)
+			checkFindsOnly(live, "GET /v1/messages"+query, liveID, testID)
+		}
+		checkFindsOnly(test, "POST /v1/messages/cancel?client_ref=r", testID, liveID)
+		n.WaitForStatus(liveID, "scheduled")
+		checkFindsOnly(live, "POST /v1/messages/cancel?client_ref=r", liveID, testID)
+		test.expect(202, "POST /v1/messages/"+testID+"/resend", "")
+	})
+}
+
+// A test message is not reported to the account's callback URL, ignores the suppression list, and
+// does not appear among an endpoint's deliveries.
+func TestTestMessagesStayOutOfLiveData(t *testing.T) {
+	t.Parallel()
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks)...)
+		live, test := apiCaller{t: t, node: n}, newKeyCaller(t, n, "acme", cluster.CreateKeyRequest{IsTest: true})
+		receiver := appliancetest.NewWebhookReceiver(t)
+		_, err := n.Admin.PatchAccount(t.Context(), "acme", account.FieldChanges{CallbackURL: new(receiver.URL + "/live")})
+		must(t, "set the callback URL", err)
+		endpointID, _ := n.AddEndpoint(receiver.URL + "/live")
+		live.expect(204, "PUT /v1/suppressions/ann@example.org", "")
+		const email = `{"channel":"email","to":"ann@example.org","subject":"s","body":"b"`
+		n.WaitForStatus(firstID(test.expect(202, "POST /v1/messages", email+`}`)), "delivered")
+		test.expect(202, "POST /v1/messages", email+`,"callback_url":"`+receiver.URL+`/own"}`)
+		test.expect(202, "POST /v1/messages", `{"channel":"webhook","type":"a","payload":{}}`)
+		time.Sleep(time.Minute)
+		if got := receiver.AcceptedBodies("/live"); len(got) > 0 {
+			t.Errorf("the live receiver got %q", got)
+		}
+		if got := receiver.AcceptedBodies("/own"); len(got) == 0 || !strings.Contains(got[0], `"test":true`) {
+			t.Errorf("got the callbacks %q, want them marked as tests", got)
+		}
+		if list := newLinkCaller(t, n).expect(200, "GET /v1/messages?endpoint="+endpointID, ""); firstID(list) != "" {
+			t.Errorf("the portal shows a test message: %s", list)
+		}
+	})
+}
+
+// A test key cannot turn itself into a credential with more access, and cannot change an account.
+func TestTestKeyCannotGainLiveAccess(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		n := appliancetest.Start(t)
+		key, err := n.Admin.CreateKey(t.Context(), "acme", cluster.CreateKeyRequest{IsTest: true})
+		must(t, "create a key", err)
+		test := apiCaller{t, n, []string{"Authorization", "Bearer " + key.Secret}}
+		test.expect(400, "POST /v1/keys", `{"test":false}`)
+		if got := test.expect(201, "POST /v1/keys", ""); !strings.Contains(got, `"fb_test_`) {
+			t.Errorf("the rotation returned %s", got)
+		}
+		// Whoever has a key can sign a link without asking the server.
+		link := account.PortalLink{KeyID: key.ID, AccountID: "acme", ExpiresAt: time.Now().Add(time.Hour)}
+		apiCaller{t, n, []string{"Authorization", "Bearer " + link.Sign(key.Secret)}}.expect(401, "GET /v1/endpoints", "")
+
+		platform := newKeyCaller(t, n, "", cluster.CreateKeyRequest{IsTest: true, IsPlatformKey: true})
+		acme, err := admin.Call[account.Account](t.Context(), n.Admin.Client, "GET /accounts/acme", nil)
+		must(t, "read the account", err)
+		platform.expect(200, "GET /v1/limits", "", "Forebay-Account", "acme", "Forebay-Plan", acme.Plan)
+		platform.expect(403, "GET /v1/limits", "", "Forebay-Account", "acme", "Forebay-Plan", "basic")
+		platform.expect(403, "GET /v1/limits", "", "Forebay-Account", "new", "Forebay-Plan", "basic")
+	})
+}
