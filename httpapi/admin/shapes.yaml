@@ -12,6 +12,7 @@ info:
 
     Request and response bodies are documented for the routes that the `billing` role may use. That role cannot create API keys
     or set `callback_url` or `providers`, because each would let it see an account's messages or their recipients.
+    For the same reason, the role can move an account only between plans that have the same `providers`.
 
     PUT and PATCH change only the fields in the request body, so every request is safe to retry. To avoid overwriting a concurrent
     change, send the `ETag` that you received as `If-Match`: if the account, key or plan has changed since then, the response is

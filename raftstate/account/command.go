@@ -23,6 +23,9 @@ type (
 		FieldChanges
 		IfVersion     string `json:"if,omitzero"` // "0" means that the account must not exist yet
 		WebhookSecret string `json:"secret,omitzero"`
+		// KeepPlanProviders forbids moving an existing account to a plan whose providers differ
+		// from those of the account's current plan.
+		KeepPlanProviders bool `json:"keep_providers,omitzero"`
 
 		At time.Time `json:"at"`
 	}

@@ -164,6 +164,11 @@ func (s *State) UpdateAccount(c UpdateAccount) Result {
 		return reject(rejection.UnknownPlan, "there is no plan %s; the available plans are %s",
 			cmp.Or(*cmp.Or(c.Plan, &r.Plan), "without a name"), strings.Join(slices.Sorted(maps.Keys(s.Plans)), ", "))
 	}
+	oldPlan, newPlan := s.Plans[r.Plan], s.Plans[*cmp.Or(c.Plan, &r.Plan)]
+	if c.KeepPlanProviders && oldPlan != nil && !slices.Equal(oldPlan.Providers, newPlan.Providers) {
+		return reject(rejection.Forbidden, "the plans %s and %s have different providers, so only "+
+			"the admin role may move an account between them", r.Plan, *c.Plan)
+	}
 	oldAccount := r.Account
 	r = s.mutableRecord(r)
 	setIfNotNil(&r.Plan, c.Plan)
