@@ -90,9 +90,9 @@ var accessRules = map[string]access.Rule{
 	"POST /v1/endpoints": {
 		Callers: endpointManagers,
 		Body: access.Inputs{
-			"url description types": endpointManagers,
-			"headers":               customHeaderWriters,
-			"secret":                liveEndpointsKeys,
+			"url description types":   endpointManagers,
+			"headers":                 customHeaderWriters,
+			"secret hide_from_portal": liveEndpointsKeys,
 		},
 		Headers: endpointChangeHeaders,
 	},

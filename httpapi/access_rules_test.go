@@ -105,3 +105,24 @@ func TestUndeclaredHeaderIsRemoved(t *testing.T) {
 		t.Errorf("got %v and the headers %v", p, r.Header)
 	}
 }
+
+// The access check runs for every submission, and must neither allocate nor parse the body.
+func TestAccessCheckOfSubmissionDoesNotAllocate(t *testing.T) {
+	f := newFixture(t)
+	routes := f.routes()
+	newRouter(routes, f.routeHandler) // sets the access rules of the routes
+	req := &apiRequest{route: routes[0], r: newRequest(http.MethodPost, "/v1/messages", "",
+		"Authorization", "Bearer "+validAPIKey, headerIdempotencyKey, "k", headerPrefer, "wait=1")}
+	if req.route.path != "/v1/messages" || req.route.mayWriteWholeMessage != sendKeys {
+		t.Errorf("%s scans the bodies of some callers for forbidden fields", req.route.path)
+	}
+	authentication := testing.AllocsPerRun(100, func() { f.admission.authenticate(req.r) })
+	total := testing.AllocsPerRun(100, func() {
+		if _, err := f.admission.authenticateAndCheckAccess(req); err != nil {
+			t.Error(err)
+		}
+	})
+	if total != authentication {
+		t.Errorf("got %v allocations, want only the %v of authentication", total, authentication)
+	}
+}

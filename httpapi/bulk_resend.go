@@ -76,7 +76,7 @@ func (in *submissionHandler) bulkResend(req *apiRequest) (err error) {
 		return err
 	}
 	id := req.params.ByName("id")
-	if e, _ := in.cfg.Endpoints.Get(id); e == nil || e.Account != req.principal.Account {
+	if e, _ := in.cfg.Endpoints.Get(id); !req.mayAccessEndpoint(e) {
 		return problem.New(problem.NotFound, "There is no such endpoint.")
 	}
 	if p := b.initFromRequest(id, params); p != nil {

@@ -112,6 +112,7 @@ func newCreateEndpointChange(
 		Secret:              message.WebhookSecret{Secret: body.Secret},
 		Headers:             map[string]string{},
 		PublicAddressesOnly: req.principal.ViaPortalLink,
+		HiddenFromPortal:    body.HideFromPortal,
 	}
 	if body.Description != nil {
 		c.Create.Description = *body.Description

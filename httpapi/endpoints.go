@@ -48,6 +48,8 @@ type EndpointView struct {
 	// HeaderNames lists the names of the endpoint's custom headers. The header values are never
 	// returned.
 	HeaderNames []string `json:"headers,omitzero"`
+	// HideFromPortal is a copy of endpoint.Endpoint.HiddenFromPortal.
+	HideFromPortal bool `json:"hide_from_portal,omitzero"`
 
 	// State is endpoint.StateHealthy, endpoint.StateFailing or endpoint.StateDisabled.
 	State string `json:"state"`
@@ -72,6 +74,7 @@ func NewEndpointView(e *endpoint.Endpoint) EndpointView {
 		Description:    e.Description,
 		Types:          slices.Concat([]string{}, e.EventTypes),
 		HeaderNames:    slices.Sorted(maps.Keys(e.Headers)),
+		HideFromPortal: e.HiddenFromPortal,
 		State:          e.State(),
 		FailingSince:   message.Timestamp{Time: e.FailingSince},
 		LastResponse:   e.LastResponse,
@@ -99,6 +102,7 @@ type PatchEndpointRequest struct {
 type CreateEndpointRequest struct {
 	PatchEndpointRequest `json:",embed"`
 	Secret               string `json:"secret,omitzero"` // signing secret; generated if empty
+	HideFromPortal       bool   `json:"hide_from_portal,omitzero"`
 }
 
 // ToCommand returns the Raft command that applies the patch to the endpoint with the given ID.
@@ -117,16 +121,25 @@ func (p PatchEndpointRequest) ToCommand(id string, account message.AccountID) *e
 func (a *API) listEndpoints(req *apiRequest) error {
 	views := []EndpointView{}
 	for _, e := range a.cfg.Endpoints.EndpointsOf(message.AccountID(req.principal.Account)) {
-		views = append(views, NewEndpointView(e))
+		if req.mayAccessEndpoint(e) {
+			views = append(views, NewEndpointView(e))
+		}
 	}
 	return req.writeJSON(map[string][]EndpointView{"data": views})
 }
 
-// findEndpoint returns the endpoint whose ID is in the request path. Another account's endpoint is
-// reported as not found.
+// mayAccessEndpoint reports whether the request may see and change e, and read and resend the
+// messages to e. The result is false if e is nil.
+func (req *apiRequest) mayAccessEndpoint(e *endpoint.Endpoint) bool {
+	return e != nil && e.Account == req.principal.Account &&
+		(!e.HiddenFromPortal || !req.principal.ViaPortalLink)
+}
+
+// findEndpoint returns the endpoint whose ID is in the request path. An endpoint that the request
+// may not access is reported as not found.
 func (a *API) findEndpoint(req *apiRequest) (*endpoint.Endpoint, error) {
 	e, _ := a.cfg.Endpoints.Get(req.params.ByName("id"))
-	if e == nil || e.Account != req.principal.Account {
+	if !req.mayAccessEndpoint(e) {
 		return nil, problem.New(problem.NotFound, "There is no such endpoint.")
 	}
 	return e, nil

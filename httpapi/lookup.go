@@ -137,6 +137,9 @@ func (a *API) listMessages(req *apiRequest) error {
 			return message.Page{}, forbiddenProblem(detail)
 		}
 		if req.principal.ViaPortalLink {
+			if e, _ := a.cfg.Endpoints.Get(q.To); !req.mayAccessEndpoint(e) {
+				return message.Page{}, nil
+			}
 			q.Channel = message.ChannelWebhook // on other channels, a recipient is not an endpoint
 		}
 		// By default, hide the messages that Forebay generates itself (status callbacks and event

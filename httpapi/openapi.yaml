@@ -442,7 +442,8 @@ paths:
       summary: Create an endpoint
       description: |
         An account can have up to 100 endpoints, unless its plan sets a different limit. Each of the account's endpoints
-        must have a different URL, except that a URL set in the portal never keeps an API key from using the same URL.
+        must have a different URL, with two exceptions. A URL that was set in the portal never keeps an API key from
+        using the same URL, and an endpoint with `hide_from_portal` never keeps the portal from using its URL.
       parameters:
         - $ref: "#/components/parameters/EndpointIdempotencyKey"
         - $ref: "#/components/parameters/RequestId"
@@ -1427,6 +1428,7 @@ components:
         description: {type: string}
         types: {type: array, items: {type: string}, description: The event types that the endpoint subscribes to.}
         headers: {type: array, items: {type: string}, description: The names of the endpoint's custom headers.}
+        hide_from_portal: {type: boolean, description: True if portal links have no access to the endpoint.}
         state:
           type: string
           enum: [healthy, failing, disabled]
@@ -1482,6 +1484,11 @@ components:
           description: |
             The signing secret, for a receiver that already has a secret from another system. The format is `whsec_`
             followed by 24 to 64 bytes in base64. If you omit this field, Forebay generates a secret.
+        hide_from_portal:
+          type: boolean
+          description: |
+            Set this field for a receiver of your own. Portal links can then neither see nor change the endpoint and its
+            messages. The field cannot be changed later.
     EndpointChanges:
       type: object
       additionalProperties: false
@@ -1876,7 +1883,7 @@ components:
         channel: {$ref: "#/components/schemas/Channel"}
         type: {type: string, description: "The event type of a webhook, such as `invoice.paid`."}
         event: {$ref: "#/components/schemas/Id"}
-        test: {type: boolean, description: "True if the message was submitted with a test key, and so is never really sent."}
+        test: {type: boolean, description: "True if the message was submitted with a test key, or is the callback of such a message."}
         to: {type: string}
         status: {$ref: "#/components/schemas/Status"}
         final:

@@ -46,6 +46,11 @@ func (in *submissionHandler) resend(req *apiRequest) error {
 	if !req.principal.HasScope(account.ScopeSend) && !toEndpoint {
 		return forbiddenProblem("This key may only resend messages that were sent to an endpoint.")
 	}
+	if req.principal.ViaPortalLink {
+		if e, _ := in.cfg.Endpoints.Get(original.To); !req.mayAccessEndpoint(e) {
+			return message.ErrNotFound
+		}
+	}
 	reservation := body.Reservation{
 		Bytes: int64(original.EncodedSizeHint()), Owner: req.principal.Account,
 	}
@@ -71,6 +76,11 @@ func (in *submissionHandler) buildResentMessage(
 ) error {
 	m := &req.message
 	*m = original.CopyForResend(time.Now())
+	if req.principal.ViaPortalLink {
+		// The platform identifies its own messages by these fields. A customer controls whether the
+		// copy succeeds, and must not be able to fake a status of the original message.
+		m.ClientRef, m.Metadata, m.CallbackURL = "", nil, ""
+	}
 	m.Priority = max(m.Priority, req.principal.Plan.MaxPriority())
 	if params.Endpoint != "" {
 		if m.Channel != message.ChannelWebhook || m.Type == "" {

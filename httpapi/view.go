@@ -41,7 +41,8 @@ type MessageView struct {
 	// Deliveries lists an event's deliveries to its endpoints. It is set only when the event is
 	// looked up individually.
 	Deliveries []DeliveryView `json:"deliveries,omitzero"`
-	// Test is true if the message was submitted with a test key, and so is never really sent.
+	// Test is true if the message was submitted with a test key, or is the callback of such a
+	// message.
 	Test bool `json:"test,omitzero"`
 
 	// The following fields are set only in the admin API.

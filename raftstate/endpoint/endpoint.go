@@ -47,6 +47,9 @@ type Endpoint struct {
 	// from that URL. To prevent SSRF, requests to such an endpoint go only to public hosts over
 	// HTTPS, even if the configuration allows other hosts.
 	PublicAddressesOnly bool `json:"public_only,omitzero"`
+	// HiddenFromPortal means that portal links can neither see nor change the endpoint and its
+	// messages. The value is fixed when the endpoint is created.
+	HiddenFromPortal bool `json:"hidden,omitzero"`
 
 	// Like all times in Endpoint, CreatedAt is in UTC and has millisecond precision.
 	CreatedAt time.Time `json:"created_at"`

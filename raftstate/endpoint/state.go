@@ -207,11 +207,15 @@ func (s *State) copyEndpointForUpdate(id string, account message.AccountID, at t
 // checkDuplicateURL rejects a URL that another endpoint of the same account already has, because
 // the receiver would get each event twice. A URL that a customer has set in the portal does not
 // conflict with a URL that an API key or an operator sets. A customer could otherwise make the
-// platform's request fail by registering the URL first.
+// platform's request fail by registering the URL first. Nor does a customer's URL conflict with an
+// endpoint that is hidden from the portal, because the rejection would reveal that endpoint.
 func (s *State) checkDuplicateURL(e *Endpoint) Result {
 	for _, other := range s.EndpointsOf(message.AccountID(e.Account)) {
-		onlyOtherIsCustomers := other.PublicAddressesOnly && !e.PublicAddressesOnly
-		if other.URL == e.URL && other.ID != e.ID && !onlyOtherIsCustomers {
+		mayShareURL := other.PublicAddressesOnly
+		if e.PublicAddressesOnly { // a customer has set e's URL
+			mayShareURL = other.HiddenFromPortal
+		}
+		if other.URL == e.URL && other.ID != e.ID && !mayShareURL {
 			urlProblem := "is already used by endpoint " + other.ID
 			return Result{Err: rejection.New(rejection.Invalid, "The endpoint is not valid: url "+urlProblem+".",
 				rejection.InvalidField{Name: "url", Detail: urlProblem})}
