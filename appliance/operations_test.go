@@ -18,6 +18,7 @@ import (
 	"forebay/appliance"
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/cluster"
+	"forebay/appliance/config"
 	"forebay/appliance/testenv/sim"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
@@ -271,7 +272,11 @@ func TestOperationsRejectInvalidAccountNames(t *testing.T) {
 func TestTokenGrantsOnlyPermissionsOfItsRole(t *testing.T) {
 	t.Parallel()
 	sim.Run(t, func(t *testing.T) {
-		h := newAdminHarness(t, appliancetest.Start(t))
+		h := newAdminHarness(t, appliancetest.Start(t, func(c *config.Config) {
+			e := &c.Channels.Email
+			e.Enabled, e.Host, e.Port, e.TLS, e.From = true, "relay.test", 25, "none", "noreply@example.org"
+			c.Providers = map[string]*config.Provider{"relay": {Channel: "email", Email: c.Channels.Email}}
+		}))
 		ops := h.OpsHandler(false)
 		tokens := map[string][]string{}
 		for _, r := range admin.Roles {
@@ -304,6 +309,23 @@ func TestTokenGrantsOnlyPermissionsOfItsRole(t *testing.T) {
 
 		if got := adminRequest(ops, "PUT /plans/basic", `{"providers":["sms"]}`, tokens[admin.RoleBilling]...); got.Code != 403 {
 			t.Errorf("billing sets the providers of a plan: got %d %s", got.Code, got.Body)
+		}
+		// A move to a plan with other providers would reroute the account's messages too.
+		for _, step := range []struct {
+			role, request, body string
+			want                int
+		}{
+			{admin.RoleAdmin, "PUT /plans/relayed", `{"requests_per_minute":60,"burst":10,"concurrent":1,"providers":["relay"]}`, 201},
+			{admin.RoleBilling, "PUT /accounts/mover", `{"plan":"relayed"}`, 201},
+			{admin.RoleBilling, "PUT /accounts/mover", `{"plan":"relayed","name":"Mover"}`, 200},
+			{admin.RoleBilling, "PUT /accounts/mover", `{"plan":"basic"}`, 403},
+			{admin.RoleAdmin, "PATCH /accounts/mover", `{"plan":"basic"}`, 200},
+			{admin.RoleBilling, "PATCH /accounts/mover", `{"plan":"relayed"}`, 403},
+			{admin.RoleBilling, "PATCH /accounts/mover", `{"plan":"enterprise"}`, 200},
+		} {
+			if got := adminRequest(ops, step.request, step.body, tokens[step.role]...); got.Code != step.want {
+				t.Errorf("%+v: got %d %s", step, got.Code, got.Body)
+			}
 		}
 		// The billing role must not be able to set callback_url. Otherwise that role could learn
 		// recipients' addresses from the callbacks.

@@ -205,7 +205,7 @@ func TestAPIKeysInTestModeSimulateDelivery(t *testing.T) {
 		type sentMessage struct{ id, status, code, name string }
 		var sentMessages []sentMessage
 		send := func(channel, to, status, code, name string) {
-			fields := map[string]any{"channel": channel, "to": to, "body": "b", "callback_url": webhooks.URL + "/callback"}
+			fields := map[string]any{"channel": channel, "to": to, "body": "b", "callback_url": "https://ci.example.org/"}
 			if channel == "email" {
 				fields["subject"] = "s"
 			}
@@ -230,8 +230,11 @@ func TestAPIKeysInTestModeSimulateDelivery(t *testing.T) {
 			if first := v.Attempts[0].Outcome; s.name == "throttled" && (len(v.Attempts) != 2 || first != "throttled" || v.Attempts[1].N != 2) || s.name != "throttled" && len(v.Attempts) != 1 {
 				t.Errorf("%+v: attempts %+v", s, v.Attempts)
 			}
-			appliancetest.Eventually(t, time.Minute, "the callback for the final status of "+s.id+" arrives", func() bool {
-				return strings.Contains(strings.Join(webhooks.AcceptedBodies("/callback"), "\n"), `"type":"message.`+s.status+`"`) && strings.Contains(strings.Join(webhooks.AcceptedBodies("/callback"), "\n"), s.id)
+			// Test callbacks go only to public hosts, and the simulated network has none. The error
+			// shows that the callback is really attempted, not simulated.
+			appliancetest.Eventually(t, time.Minute, "the callback for the final status of "+s.id+" is attempted", func() bool {
+				callbacks := n.MustGet("/v1/messages?channel=webhook&client_ref=" + s.id)
+				return strings.Contains(callbacks, `"type":"message.`+s.status+`"`) && strings.Contains(callbacks, "could not be reached")
 			})
 		}
 		if relay.TotalAccepted()+whatsApp.TotalAccepted()+len(webhooks.AcceptedBodies("/real")) != 0 {

@@ -89,9 +89,7 @@ func (a Admin) accountOperations() []admin.Operation {
 		Summary: "read the webhook secret of account :account",
 		MinRole: admin.RoleAdmin, ReturnsSensitiveData: true,
 		Command: "account secret show ACCOUNT",
-		Handle: func(req *admin.Request) (any, error) {
-			return a.RaftNode.Access.WebhookSecret(req.Account)
-		},
+		Handle:  a.getWebhookSecret,
 	}, {
 		Route:   "POST /accounts/:account/secret",
 		Summary: "rotate the webhook secret of account :account",
@@ -182,7 +180,20 @@ func (a Admin) applyAccountUpdate(req *admin.Request, cmd account.UpdateAccount)
 	if err := a.CheckAccountChanges(&cmd.FieldChanges); err != nil {
 		return nil, err
 	}
+	// A change of plan must not get around the rule for "providers" in accountChangeFields.
+	cmd.KeepPlanProviders = req.Role() != admin.RoleAdmin
 	return a.RaftNode.Access.UpdateAccount(req.Context(), cmd)
+}
+
+// WebhookSecretResponse is the response to GET /accounts/ID/secret.
+type WebhookSecretResponse struct {
+	message.WebhookSecret `json:",embed"`
+	TestSecret            string `json:"test_secret"` // signs the callbacks of test messages
+}
+
+func (a Admin) getWebhookSecret(req *admin.Request) (any, error) {
+	secret, err := a.RaftNode.Access.WebhookSecret(req.Account)
+	return WebhookSecretResponse{secret, secret.DeriveTestSecret().Secret}, err
 }
 
 func (a Admin) rotateWebhookSecret(req *admin.Request) (any, error) {

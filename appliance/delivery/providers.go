@@ -73,6 +73,9 @@ func (s *Service) providerFor(m *message.Message) string {
 // Destination returns the value of message.Record.Destination for m. Test messages get separate
 // destinations with the prefix "test:". An event has no destination. Instead, each of the event's
 // per-endpoint deliveries has its own destination.
+//
+// The callback of a test message is really sent. Its destination has the suffix "/test", so that
+// its failures do not slow down live callbacks to the same URL.
 func (s *Service) Destination(m *message.Message) string {
 	if m.IsEvent() {
 		return ""
@@ -91,7 +94,10 @@ func (s *Service) Destination(m *message.Message) string {
 		// groups are known for an HTTP provider.
 		destination = s.providerFor(m)
 	}
-	if m.Test {
+	switch {
+	case m.Test && m.IsCallback:
+		return destination + "/test"
+	case m.Test:
 		return "test:" + destination
 	}
 	return destination

@@ -19,8 +19,8 @@ type deliveryTarget struct {
 	endpoint *endpoint.Endpoint
 	secrets  message.WebhookSecret
 
-	// publicHostsOnly restricts requests to public hosts and HTTPS. It is copied from
-	// Endpoint.PublicAddressesOnly.
+	// publicHostsOnly restricts requests to public hosts and HTTPS. It is true if a customer or a
+	// test key chose the URL; see Endpoint.PublicAddressesOnly.
 	publicHostsOnly bool
 }
 
@@ -40,6 +40,11 @@ func (c *Channel) resolveTarget(m *message.Message) (t deliveryTarget, err error
 	} else if t.secrets, err = c.config.SigningSecret(message.AccountID(m.Account)); err != nil {
 		return t, notAttemptedError("The signing secret is unavailable.",
 			err) // err may be temporary: a missing account may be restored from a backup
+	}
+	if m.Test {
+		// The only test messages that are really sent are callbacks. A test key chooses their URL
+		// and part of their body, and must neither reach internal hosts nor get live signatures.
+		t.secrets, t.publicHostsOnly = t.secrets.DeriveTestSecret(), true
 	}
 	if f := c.WithPublicHostsOnly(t.publicHostsOnly).ValidateURL(rawURL); f != nil {
 		return t, permanentFailureError(f.Code, f.Message, nil)

@@ -1,7 +1,9 @@
 package message
 
 import (
+	"crypto/hmac"
 	"crypto/rand"
+	"crypto/sha256"
 	"encoding/base64"
 	"fmt"
 	"log/slog"
@@ -101,6 +103,21 @@ func (s WebhookSecret) WithRotatedSecret(newSecret string, now time.Time) Webhoo
 		s.RotatedAt = now
 		s.PreviousExpiresAt = now.Add(RotationGracePeriod)
 	}
+	return s
+}
+
+// DeriveTestSecret returns the secret that signs the callbacks of test messages. The result does
+// not reveal s, and is rotated together with s.
+func (s WebhookSecret) DeriveTestSecret() WebhookSecret {
+	derive := func(secret string) string {
+		if secret == "" {
+			return ""
+		}
+		mac := hmac.New(sha256.New, []byte(secret))
+		mac.Write([]byte("test callbacks"))
+		return WebhookSecretPrefix + base64.StdEncoding.EncodeToString(mac.Sum(nil))
+	}
+	s.Secret, s.Previous = derive(s.Secret), derive(s.Previous)
 	return s
 }
 

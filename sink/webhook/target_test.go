@@ -1,0 +1,24 @@
+package webhook
+
+import (
+	"slices"
+	"testing"
+	"time"
+
+	"forebay/wal/message"
+)
+
+func TestTestCallbackIsNeverSignedWithLiveSecret(t *testing.T) {
+	now := time.Now()
+	live := message.WebhookSecret{Secret: message.GenerateWebhookSecret()}.WithRotatedSecret(message.GenerateWebhookSecret(), now)
+	c := New(Config{SigningSecret: func(message.AccountID) (message.WebhookSecret, error) { return live, nil }})
+	target, err := c.resolveTarget(&message.Message{To: "https://example.org/", Test: true, IsCallback: true})
+	secrets := target.secrets.ActiveSecrets(now)
+	if err != nil || !target.publicHostsOnly || len(secrets) != 2 ||
+		slices.Contains(secrets, live.Secret) || slices.Contains(secrets, live.Previous) {
+		t.Errorf("got %+v and %v, want two test secrets and only public hosts", target, err)
+	}
+	if _, err := signatureHeaderValue("id", now, nil, secrets...); err != nil {
+		t.Errorf("cannot sign with the test secrets: %v", err)
+	}
+}
