@@ -12,6 +12,7 @@ import (
 	"forebay/appliance/cluster"
 	"forebay/appliance/config"
 	"forebay/appliance/testenv/sim"
+	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
 	"forebay/wal/message"
@@ -75,6 +76,95 @@ func TestLinkCannotCaptureMessagesToURL(t *testing.T) {
 		platform.expect(422, "POST /v1/endpoints", sameURL)
 		platform.expect(200, "PATCH /v1/endpoints/"+customerEndpoint, `{"description":"still changeable"}`)
 	})
+}
+
+// The test takes the routes from the access rules, and so covers routes that are added later.
+func TestLinkCannotReachHiddenEndpoint(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		n := appliancetest.Start(t, appliancetest.WithWebhooks)
+		platform, link, receiver := apiCaller{t: t, node: n}, newLinkCaller(t, n), appliancetest.NewWebhookReceiver(t)
+		hidden := firstID(platform.expect(201, "POST /v1/endpoints", `{"hide_from_portal":true,"url":"`+receiver.URL+`"}`))
+		id := n.MustSubmit(map[string]any{"channel": "webhook", "to": hidden, "body": "x"})
+		n.WaitForStatus(id, "delivered")
+		for route := range httpapi.AccessRules() {
+			if strings.Contains(route, "/v1/endpoints/{id}") {
+				body := "{}"
+				if strings.HasPrefix(route, "GET") {
+					body = ""
+				}
+				link.expect(404, strings.NewReplacer("{id}", hidden, "{message}", id).Replace(route), body)
+			}
+		}
+		link.expect(404, "POST /v1/messages/"+id+"/resend", "")
+		for _, request := range []string{"GET /v1/endpoints", "GET /v1/messages?endpoint=" + hidden} {
+			if firstID(platform.expect(200, request, "")) == "" || firstID(link.expect(200, request, "")) != "" {
+				t.Errorf("%s: want a result for the platform, and none for the link", request)
+			}
+		}
+		platform.expect(200, "PATCH /v1/endpoints/"+hidden, `{"url":"https://crm.example.org/"}`)
+		link.expect(201, "POST /v1/endpoints", `{"url":"https://crm.example.org/"}`)
+		platform.expect(204, "DELETE /v1/endpoints/"+hidden, "")
+		if list := link.expect(200, "GET /v1/messages?endpoint="+hidden, ""); firstID(list) != "" {
+			t.Errorf("the link lists the messages of the deleted endpoint: %s", list)
+		}
+	})
+}
+
+func TestLinkResendCannotPassForOriginal(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		n := appliancetest.Start(t, appliancetest.WithWebhooks)
+		platform, link, receiver := apiCaller{t: t, node: n}, newLinkCaller(t, n), appliancetest.NewWebhookReceiver(t)
+		endpointID, _ := n.AddEndpoint(receiver.URL + "/customer")
+		id := n.MustSubmit(map[string]any{"channel": "webhook", "to": endpointID, "body": "x", "client_ref": "order-1",
+			"metadata": map[string]string{"order": "order-1"}, "callback_url": receiver.URL + "/status"})
+		time.Sleep(time.Minute)
+		callbacks := len(receiver.AcceptedBodies("/status"))
+		link.expect(200, "POST /v1/endpoints/"+endpointID+"/disable", "")
+		resend := firstID(link.expect(202, "POST /v1/messages/"+id+"/resend", ""))
+		n.WaitForStatus(resend, "failed")
+		time.Sleep(time.Minute)
+		if got := receiver.AcceptedBodies("/status")[callbacks:]; len(got) > 0 {
+			t.Errorf("the link's resend caused the callbacks %q", got)
+		}
+		if got := platform.expect(200, "GET /v1/messages/"+resend, ""); strings.Contains(got, "order-1") {
+			t.Errorf("the link's resend has the platform's references: %s", got)
+		}
+	})
+}
+
+// However a host treats the paths of a customer's endpoints, the platform's webhooks to another
+// path on that host are delivered without delay.
+func TestFailingEndpointsDoNotDelayTheirHost(t *testing.T) {
+	for name, fail := range map[string]http.HandlerFunc{
+		"404":        http.NotFound,
+		"429":        func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(429) },
+		"503":        func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(503) },
+		"disconnect": func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) },
+		"timeout":    func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() },
+	} {
+		t.Run(name, func(t *testing.T) {
+			runOnVirtualTime(t, func(t *testing.T) {
+				host := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+					io.Copy(io.Discard, r.Body)
+					if r.URL.Path != "/crm" {
+						fail(w, r)
+					}
+				}))
+				n := appliancetest.Start(t, appliancetest.WithWebhooks) // stops before the host does
+				for i := range 20 {
+					n.AddEndpoint(fmt.Sprint(host.URL, "/", i))
+				}
+				n.MustSubmit(map[string]any{"channel": "webhook", "type": "a", "payload": 1})
+				for range 8 {
+					id := n.MustSubmit(map[string]any{"channel": "webhook", "to": host.URL + "/crm", "body": "x"})
+					time.Sleep(3 * time.Second)
+					if got := n.GetMessage(id); got.Status != "delivered" {
+						t.Fatalf("the platform's webhook is still waiting: %+v", got)
+					}
+				}
+			})
+		})
+	}
 }
 
 func TestLinkCannotRedirectCustomHeaders(t *testing.T) {
@@ -237,7 +327,7 @@ func TestTestKeyReachesNoLiveMessages(t *testing.T) {
 }
 
 // A test message is not reported to the account's callback URL, ignores the suppression list, and
-// does not appear among an endpoint's deliveries.
+// does not appear among an endpoint's deliveries. Its own callbacks cannot reach internal hosts.
 func TestTestMessagesStayOutOfLiveData(t *testing.T) {
 	t.Parallel()
 	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
@@ -256,8 +346,19 @@ func TestTestMessagesStayOutOfLiveData(t *testing.T) {
 		if got := receiver.AcceptedBodies("/live"); len(got) > 0 {
 			t.Errorf("the live receiver got %q", got)
 		}
-		if got := receiver.AcceptedBodies("/own"); len(got) == 0 || !strings.Contains(got[0], `"test":true`) {
-			t.Errorf("got the callbacks %q, want them marked as tests", got)
+		if got := receiver.AcceptedBodies("/own"); len(got) > 0 {
+			t.Errorf("a host in allow_cidrs got the callbacks %q", got)
+		}
+		if list := test.expect(200, "GET /v1/messages?channel=webhook&status=failed", ""); !strings.Contains(list, "invalid_recipient") {
+			t.Errorf("the test key cannot see why its callbacks failed: %s", list)
+		}
+		secrets, err := admin.Call[map[string]string](t.Context(), n.Admin.Client, "GET /accounts/acme/secret", nil)
+		must(t, "read the secret", err)
+		if want := (message.WebhookSecret{Secret: secrets["secret"]}).DeriveTestSecret().Secret; want == "" || secrets["test_secret"] != want {
+			t.Errorf("got the secrets %v, want the test secret %q", secrets, want)
+		}
+		if list := live.expect(200, "GET /v1/messages?channel=webhook", ""); firstID(list) != "" {
+			t.Errorf("a live key lists a test message or its callback: %s", list)
 		}
 		if list := newLinkCaller(t, n).expect(200, "GET /v1/messages?endpoint="+endpointID, ""); firstID(list) != "" {
 			t.Errorf("the portal shows a test message: %s", list)
