@@ -9,7 +9,10 @@ info:
 
     An API key belongs to one account and gives access to that account's messages. A key can be restricted by scope. The
     `security` entry of each operation names the required scope: `send`, `read`, `endpoints`, or `any`, which means
-    either `send` or `read`.
+    either `send` or `read`. A request with an unknown body field or query parameter is rejected with 400.
+
+    A test key (`fb_test_…`) submits messages whose delivery is only simulated, and finds only such messages. It gets
+    403 for endpoints, portal links, suppression lists and usage.
 
     A platform key is for the backend of a service with many users. Each request with a platform key names an account in
     the `Forebay-Account` header, and is handled as if that account had sent it.
@@ -439,7 +442,8 @@ paths:
       summary: Create an endpoint
       description: |
         An account can have up to 100 endpoints, unless its plan sets a different limit. Each of the account's endpoints
-        must have a different URL.
+        must have a different URL, with two exceptions. A URL that was set in the portal never keeps an API key from
+        using the same URL, and an endpoint with `hide_from_portal` never keeps the portal from using its URL.
       parameters:
         - $ref: "#/components/parameters/EndpointIdempotencyKey"
         - $ref: "#/components/parameters/RequestId"
@@ -810,9 +814,10 @@ paths:
         Redirect your customer to the link, or embed the link in an `<iframe>`. Links are not stored, so create a new
         link for each visit.
 
-        The link's URL fragment (after `#`) contains a key with the `endpoints` scope for this account. That key cannot
-        create another link, set headers or secrets, or read `metadata` and `client_ref`. URLs that are set with that
-        key must use `https` and resolve to public hosts, even if the server allows other URLs for your own API keys.
+        The link's URL fragment (after `#`) contains a key that can manage this account's endpoints and resend their
+        messages. That key cannot create another link, set headers or secrets, change the URL of an endpoint that has
+        custom headers, or read `metadata` and `client_ref`. URLs that are set with that key must use `https` and
+        resolve to public hosts, even if the server allows other URLs for your own API keys.
 
         A link becomes invalid before it expires if the API key that created it is no longer valid, or if the account is
         suspended.
@@ -1426,6 +1431,7 @@ components:
         description: {type: string}
         types: {type: array, items: {type: string}, description: The event types that the endpoint subscribes to.}
         headers: {type: array, items: {type: string}, description: The names of the endpoint's custom headers.}
+        hide_from_portal: {type: boolean, description: True if portal links have no access to the endpoint.}
         state:
           type: string
           enum: [healthy, failing, disabled]
@@ -1481,6 +1487,11 @@ components:
           description: |
             The signing secret, for a receiver that already has a secret from another system. The format is `whsec_`
             followed by 24 to 64 bytes in base64. If you omit this field, Forebay generates a secret.
+        hide_from_portal:
+          type: boolean
+          description: |
+            Set this field for a receiver of your own. Portal links can then neither see nor change the endpoint and its
+            messages. The field cannot be changed later.
     EndpointChanges:
       type: object
       additionalProperties: false
@@ -1875,6 +1886,7 @@ components:
         channel: {$ref: "#/components/schemas/Channel"}
         type: {type: string, description: "The event type of a webhook, such as `invoice.paid`."}
         event: {$ref: "#/components/schemas/Id"}
+        test: {type: boolean, description: "True if the message was submitted with a test key, or is the callback of such a message."}
         to: {type: string}
         status: {$ref: "#/components/schemas/Status"}
         final:

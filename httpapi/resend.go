@@ -35,6 +35,9 @@ func (in *submissionHandler) resend(req *apiRequest) error {
 	if err != nil {
 		return message.ErrNotFound // a malformed ID cannot match any message
 	}
+	if err = req.checkMessageIsVisible(in.cfg.Messages, id); err != nil {
+		return err
+	}
 	original, err := in.cfg.Messages.GetRecordForResend(req.r.Context(), req.principal.Account, id)
 	if err != nil {
 		return fmt.Errorf("get message %s: %w", id, err)
@@ -42,6 +45,11 @@ func (in *submissionHandler) resend(req *apiRequest) error {
 	toEndpoint := original.Channel == message.ChannelWebhook && endpoint.IsID(original.To)
 	if !req.principal.HasScope(account.ScopeSend) && !toEndpoint {
 		return forbiddenProblem("This key may only resend messages that were sent to an endpoint.")
+	}
+	if req.principal.ViaPortalLink {
+		if e, _ := in.cfg.Endpoints.Get(original.To); !req.mayAccessEndpoint(e) {
+			return message.ErrNotFound
+		}
 	}
 	reservation := body.Reservation{
 		Bytes: int64(original.EncodedSizeHint()), Owner: req.principal.Account,
@@ -68,7 +76,11 @@ func (in *submissionHandler) buildResentMessage(
 ) error {
 	m := &req.message
 	*m = original.CopyForResend(time.Now())
-	m.Test = m.Test || req.principal.IsTestKey
+	if req.principal.ViaPortalLink {
+		// The platform identifies its own messages by these fields. A customer controls whether the
+		// copy succeeds, and must not be able to fake a status of the original message.
+		m.ClientRef, m.Metadata, m.CallbackURL = "", nil, ""
+	}
 	m.Priority = max(m.Priority, req.principal.Plan.MaxPriority())
 	if params.Endpoint != "" {
 		if m.Channel != message.ChannelWebhook || m.Type == "" {
@@ -106,7 +118,7 @@ func (in *submissionHandler) buildResentMessage(
 	m.TraceParent, m.RequestID = meta.traceParent, meta.requestID
 	if meta.idempotencyKey != "" {
 		fingerprintSource := message.Message{Channel: m.Channel, To: m.To, ResendOf: original.ID}
-		m.IdempotencyKey = meta.idempotencyKey
+		m.IdempotencyKey = req.principal.Namespace() + meta.idempotencyKey
 		m.Fingerprint = fingerprintSource.PayloadFingerprint()
 	}
 	return nil

@@ -30,6 +30,9 @@ type IdempotencyKey struct {
 	// Owner is the account that made the request, and is empty for operators. Each owner has
 	// separate keys and a separate limit of MaxIdempotencyKeysPerOwner.
 	Owner message.AccountID `json:"owner,omitzero"`
+	// ViaPortalLink means that a portal link made the request. An account's links together count as
+	// a separate owner, so that a customer can neither take nor displace the platform's keys.
+	ViaPortalLink bool `json:"link,omitzero"`
 	// Hash of the idempotency key that the client chose.
 	Hash [16]byte `json:"hash"`
 	// Hash of the idempotency key together with the requested change.
@@ -130,7 +133,8 @@ func (s *State) FindPriorResult(c Change) (r Result, found bool) {
 		return Result{}, false
 	}
 	for _, earlier := range s.AppliedChangesByOwner.Get(c.Key.Owner) {
-		if earlier.Key.Hash != c.Key.Hash || earlier.isExpired(c.Key.UsedAt) {
+		isSameKey := earlier.Key.Hash == c.Key.Hash && earlier.Key.ViaPortalLink == c.Key.ViaPortalLink
+		if !isSameKey || earlier.isExpired(c.Key.UsedAt) {
 			continue
 		}
 		e := s.ByID.Get(earlier.EndpointID)
@@ -157,17 +161,33 @@ func (a AppliedChange) isExpired(now time.Time) bool {
 // because that limit must not make a deletion or a rotation fail.
 func (s *State) recordAppliedChange(a AppliedChange) {
 	list := s.AppliedChangesByOwner.Get(a.Key.Owner)
-	for len(list) >= MaxIdempotencyKeysPerOwner || len(list) > 0 && list[0].isExpired(a.Key.UsedAt) {
+	for len(list) > 0 && list[0].isExpired(a.Key.UsedAt) {
 		list = list[1:]
 	}
 	list = slices.Concat(list, []AppliedChange{a})
+	list = dropOldestIfOver(list, MaxIdempotencyKeysPerOwner, a.Key.ViaPortalLink)
 	if s.AppliedChangesByOwner.Put(a.Key.Owner, list) == nil {
 		return
 	}
-	if len(list) > minIdempotencyKeysPerOwner {
-		list = list[1:]
-	}
+	list = dropOldestIfOver(list, minIdempotencyKeysPerOwner, a.Key.ViaPortalLink)
 	replaceList(s.AppliedChangesByOwner, a.Key.Owner, list)
+}
+
+// dropOldestIfOver returns one owner's list of applied changes without its oldest key, if the list
+// has more than limit keys. It counts and drops only the keys whose ViaPortalLink field equals
+// viaPortalLink, so that a portal link cannot displace the keys of the account's API keys. It does
+// not modify list.
+func dropOldestIfOver(list []AppliedChange, limit int, viaPortalLink bool) []AppliedChange {
+	oldest, count := 0, 0
+	for i, a := range slices.Backward(list) {
+		if a.Key.ViaPortalLink == viaPortalLink {
+			oldest, count = i, count+1
+		}
+	}
+	if count <= limit {
+		return list
+	}
+	return slices.Concat(list[:oldest], list[oldest+1:])
 }
 
 // copyIdempotencyKeysFrom replaces the idempotency keys in s with the keys in newer, for every
