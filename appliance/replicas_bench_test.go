@@ -25,14 +25,14 @@ import (
 //     the client gets a response.
 //   - "pinned": the same as "two", but the node that receives the messages has CPUs of its own, as
 //     if it ran on a separate machine.
-//   - "auto": buffer.replicas is auto and the database is up.
+//   - "database": buffer.replicas is 2 and the database is up.
 //
-// In the cases "two" and "auto", all nodes and the load generator share the CPUs, so the WAL
+// In the cases "two" and "database", all nodes and the load generator share the CPUs, so the WAL
 // follower's work affects the result.
 func BenchmarkReplicas(b *testing.B) {
 	for name, pinCPUs := range map[string]bool{"two": false, "pinned": true} {
 		b.Run(name, func(b *testing.B) {
-			busy100Conns, busy1000Conns, moderateLoadSamples := compareWithSingleReplica(b, "2", pinCPUs, func() string { return appliancetest.UnreachableDatabaseSetting })
+			busy100Conns, busy1000Conns, moderateLoadSamples := compareWithSingleReplica(b, pinCPUs, func() string { return appliancetest.UnreachableDatabaseSetting })
 			for _, f := range []struct {
 				connections int
 				replicaBenchmarkSamples
@@ -47,10 +47,10 @@ func BenchmarkReplicas(b *testing.B) {
 			addResultRow(fmt.Sprintf("two replicas (%s), 2,000 messages/s: p99 in µs ÷ one replica", name), moderateLoadSamples.String(), "≤ 2.5")
 		})
 	}
-	b.Run("auto", func(b *testing.B) {
-		busy100Conns, busy1000Conns, _ := compareWithSingleReplica(b, "auto", false, func() string { return "FOREBAY_DATABASE_URL=" + sinktest.StartPostgres(b, sinktest.WithFsync()).URL() })
-		addResultRow("replicas: auto, 100 connections: throughput ÷ one replica", busy100Conns.String(), "≈ 1")
-		addResultRow("replicas: auto, 1000 connections: throughput ÷ one replica", busy1000Conns.String(), "≈ 1")
+	b.Run("database", func(b *testing.B) {
+		busy100Conns, busy1000Conns, _ := compareWithSingleReplica(b, false, func() string { return "FOREBAY_DATABASE_URL=" + sinktest.StartPostgres(b, sinktest.WithFsync()).URL() })
+		addResultRow("two replicas (database), 100 connections: throughput ÷ one replica", busy100Conns.String(), "")
+		addResultRow("two replicas (database), 1000 connections: throughput ÷ one replica", busy1000Conns.String(), "")
 	})
 }
 
@@ -64,13 +64,13 @@ func (p replicaBenchmarkSamples) String() string {
 	return fmt.Sprintf("%.2f (%.0f ÷ %.0f)", p.ratio(), median(p.replicated), median(p.baseline))
 }
 
-// compareWithSingleReplica compares two values of the setting buffer.replicas: 1, and the argument
-// replicas. It measures the throughput with 100 connections, the throughput with 1,000 connections,
-// and the p99 latency under moderate load.
-func compareWithSingleReplica(b *testing.B, replicas string, pinCPUs bool, databaseSetting func() string) (busy100Conns, busy1000Conns, moderateLoad replicaBenchmarkSamples) {
+// compareWithSingleReplica compares the values 1 and 2 of the setting buffer.replicas. It measures
+// the throughput with 100 connections, the throughput with 1,000 connections, and the p99 latency
+// under moderate load.
+func compareWithSingleReplica(b *testing.B, pinCPUs bool, databaseSetting func() string) (busy100Conns, busy1000Conns, moderateLoad replicaBenchmarkSamples) {
 	b.Helper()
 	for range measurementRounds {
-		for _, replicaSetting := range []string{"1", replicas} {
+		for _, replicaSetting := range []string{"1", "2"} {
 			nodes := startThreeNodes(b, databaseSetting(), "FOREBAY_BUFFER_REPLICAS="+replicaSetting)
 			if pinCPUs {
 				pinToCPUs(b, nodes)

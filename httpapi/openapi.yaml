@@ -1344,7 +1344,7 @@ components:
     Replicas:
       description: |
         Indicates that the message is stored on only one node, because no other node can currently accept a replica.
-        Sent only if the server is configured to keep two replicas.
+        Sent only by a cluster that keeps two replicas, which is the default with PostgreSQL.
       schema: {type: string, enum: ["1"]}
     IdempotentReplayed:
       description: The request had already been accepted with the same `Idempotency-Key`.

@@ -178,13 +178,14 @@ func TestSuggestedCommandsRecoverCluster(t *testing.T) {
 // command then works.
 func TestSuggestedCommandMakesRejectedCommandSucceed(t *testing.T) {
 	t.Parallel()
-	p := operatorCLI{t, appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), "FOREBAY_BUFFER_REPLICAS=2")}
+	p := operatorCLI{t, appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"))}
 	backupPath := filepath.Join(t.TempDir(), "backup")
 	p.mustRun("account create taken --plan test")
 	p.mustRun("token create anna")
 	token := p.runSuggestedCommand(p.waitForSuggestedCommand("account list --server "+p.OpsURL, "token create"), "NAME", "ben --role viewer")
 	must(t, "write the token", os.WriteFile(backupPath+".token", []byte(token), 0o600))
 	p.mustRun("account list --server " + p.OpsURL + " --token-file " + backupPath + ".token")
+	p.mustRun("backup --force " + backupPath)
 	p.mustRun("breaker open whatsapp")
 	for _, test := range []struct {
 		line, advice string
@@ -197,7 +198,6 @@ func TestSuggestedCommandMakesRejectedCommandSucceed(t *testing.T) {
 		{"token create anna", "token revoke", []string{"NAME", "anna"}, ""},
 		{"send --url " + p.URL + " text", "key create", []string{"ACCOUNT", "taken"}, "key list taken"},
 		{"status", "breaker auto whatsapp", nil, ""},
-		{"config check", "backup --force", []string{"FILE", backupPath}, ""},
 		{"cluster recover", "drain --wait", nil, ""},
 	} {
 		p.runSuggestedCommand(p.waitForSuggestedCommand(test.line, test.advice), test.placeholders...)

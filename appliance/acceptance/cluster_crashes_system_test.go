@@ -230,7 +230,7 @@ func TestClusterStatusSuggestsRecoveryStepsForFailedNode(t *testing.T) {
 func TestDrainAndVerifyIncludeReplicaOfLostNode(t *testing.T) {
 	t.Parallel()
 	pg := sinktest.StartPostgres(t)
-	nodes := startThreeProcessCluster(t, [3]string{pg.URL(), pg.URL(), pg.URL()}, "FOREBAY_BUFFER_REPLICAS=2")
+	nodes := startThreeProcessCluster(t, [3]string{pg.URL(), pg.URL(), pg.URL()})
 	lostNode, survivors := nodes[0], nodes[1:]
 	pg.Stop(sinktest.StopFast)
 	appliancetest.Eventually(t, time.Minute, "a message is on two nodes", func() bool {

@@ -93,7 +93,7 @@ type Buffer struct {
 	wal.Limits
 	drain.Settings
 	BackpressureThreshold int `yaml:"backpressure_threshold" default:"auto" range:"1" change:"live"`
-	Replicas              int `yaml:"replicas" default:"auto" range:"1 2" change:"restart"`
+	Replicas              int `yaml:"replicas" default:"2" range:"1 2" change:"restart"`
 }
 
 // Memory holds the settings in the configuration section "memory".

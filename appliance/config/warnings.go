@@ -65,10 +65,6 @@ func Warnings(c Config, s ValueSources) []string {
 			"request retried on another node is accepted twice, and if its disk fails, its "+
 			"messages are lost regardless of buffer.replicas; set database.url_file, or back up "+
 			"each node every minute with `forebay backup --force FILE`")
-	warnIf(c.UsesEmbeddedStore() && c.Cluster.ListenAddress == "" && c.Buffer.Replicas == 2,
-		"buffer.replicas has no effect without a database: a disk failure loses both the WAL and "+
-			"the embedded store; back up the node every minute with `forebay backup --force "+
-			"FILE`, or set database.url_file")
 	e := c.Channels.Email
 	warnIf(e.Enabled && e.TLS == "none" && !isLoopback(e.Host),
 		"channels.email.tls is none, so emails and the relay's password cross the network in "+

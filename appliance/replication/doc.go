@@ -3,9 +3,10 @@
 //
 // # Guarantees
 //
-// With buffer.replicas: 2, a message is synced to disk on two nodes before its 202 response, unless
-// the response has the header Forebay-Replicas: 1. With "auto", responses do not wait for
-// replication, and a message is replicated only if it has not reached the store within a second.
+// A message is synced to disk on two nodes before its 202 response. The only exception is a node
+// for which no other node can act as the follower: the node keeps accepting messages, marks each
+// response with the header Forebay-Replicas: 1, and replicates the messages as soon as it has a
+// follower again. Replication is off with buffer.replicas: 1, and in a cluster of one node.
 // Once two nodes have a message, it reaches the store even if either node is lost permanently.
 //
 // # Design

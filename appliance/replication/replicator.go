@@ -20,13 +20,9 @@ import (
 
 const (
 	replicationCheckInterval = 250 * time.Millisecond
-	// If the setting buffer.replicas is "auto", replication starts once a message has been in
-	// the WAL for drainLagToStartReplication without reaching the store.
-	drainLagToStartReplication = time.Second
-	// autoReplicationStopDelay applies if buffer.replicas is "auto". Replication stops once the
-	// store has kept up for this long. The store keeps up if every message is written to it within
-	// drainLagToStartReplication.
-	autoReplicationStopDelay = 10 * time.Second
+	// storedIDMargin is subtracted from the acceptance time of the WAL's oldest undrained message
+	// to compute Replicator.allStoredBelowID. The margin covers commits that are in progress.
+	storedIDMargin = 10 * time.Second
 	// rpcTimeout limits the wait for a WAL follower's response. It is also the interval between
 	// heartbeats to the follower. Without heartbeats, an idle node would not notice that its
 	// follower has restarted and lost the replicas.
@@ -94,18 +90,19 @@ type replicateRequestHeader struct {
 // Replicator replicates this node's WAL to one other node, the WAL follower.
 type Replicator struct {
 	Config
-	configuredReplicas int // the setting buffer.replicas; less than 1 means "auto"
-	wakeSignal         chan struct{}
+	enabled    bool // the setting buffer.replicas is 2
+	wakeSignal chan struct{}
 	// unreplicated is true while messages that should be replicated exist only on this node.
 	unreplicated     atomic.Bool
 	syncedFollowerID atomic.Int32 // see FollowerNode
+	// isOnlyMember is true while the cluster has no other member, and so calls for no replica.
+	isOnlyMember atomic.Bool
 	// formerFollowerCleanupCount counts the successful calls to cleanUpFormerFollowers. A call is
 	// successful if, afterward, no reachable former follower still has replicas.
 	formerFollowerCleanupCount atomic.Int64
 
 	mu                sync.Mutex      // guards the fields below, up to orphanedReplicaBlocks
 	followerLatency   time.Duration   // average RPC latency to the WAL follower
-	replicationActive bool            // whether the WAL should currently be replicated
 	pendingBatch      *walChangeBatch // the changes for the next RPC
 	lastSentBatch     *walChangeBatch // the WAL changes in the most recently started RPC
 	lastFinishedBatch *walChangeBatch // the WAL changes that the most recently finished RPC carried
@@ -126,10 +123,6 @@ type Replicator struct {
 	rpcLatencyByNode       map[uint16]time.Duration // average RPC latency to each node
 	// Every message with an ID below this one is in the store.
 	allStoredBelowID message.ID
-	// storeLastLaggedAt is the last time that either of these conditions held:
-	//   - The store lagged behind the WAL by more than drainLagToStartReplication.
-	//   - orphanedReplicaBlocks was not empty (see Follower.storeOrphanedReplicas).
-	storeLastLaggedAt time.Time
 }
 
 // followerState is the Replicator's view of its follower. The zero value means that there is no
@@ -153,12 +146,13 @@ type walChangeBatch struct {
 	hadNoFollower bool // no follower was available for this batch; set before done is closed
 }
 
-// NewReplicator returns a Replicator. Its OnWALCommit method can be used as wal.Config.Replicate
-// immediately. The caller must set the Replicator's Config before calling any other method.
+// NewReplicator returns a Replicator. replicaCount is 2, or 1 to turn replication off. The
+// OnWALCommit method can be used as wal.Config.Replicate immediately. The caller must set the
+// Replicator's Config before calling any other method.
 func NewReplicator(replicaCount int) *Replicator {
 	initialBatch := &walChangeBatch{done: make(chan struct{})}
 	return &Replicator{
-		configuredReplicas:     replicaCount,
+		enabled:                replicaCount > 1,
 		wakeSignal:             make(chan struct{}, 1),
 		pendingBatch:           initialBatch,
 		lastSentBatch:          initialBatch,
@@ -173,19 +167,17 @@ func NewReplicator(replicaCount int) *Replicator {
 // for replication. It returns how long the WAL must wait before its next commit; see
 // wal.Config.Replicate.
 //
-// If the setting buffer.replicas is 2, the returned delay is the WAL follower's average latency,
-// capped at maxReplicationCommitDelay. With that setting, responses wait for replication. More
-// frequent commits would not speed up the responses, and would cost both nodes CPU time.
+// The returned delay is the WAL follower's average latency, capped at maxReplicationCommitDelay.
+// Responses wait for replication, so more frequent commits would not speed up the responses, and
+// would cost both nodes CPU time.
 func (r *Replicator) OnWALCommit(data []byte, endPosition message.SeqPosition) (delay time.Duration) {
+	if !r.enabled {
+		return 0
+	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.pendingBatch.endPosition = endPosition
-	if r.replicationActive || r.configuredReplicas == 2 {
-		r.pendingBatch.encodedChanges = append(r.pendingBatch.encodedChanges, data...)
-	}
-	if r.configuredReplicas != 2 {
-		return 0
-	}
+	r.pendingBatch.encodedChanges = append(r.pendingBatch.encodedChanges, data...)
 	r.wakeUp()
 	return min(r.followerLatency, maxReplicationCommitDelay)
 }
@@ -198,10 +190,10 @@ func (r *Replicator) wakeUp() {
 }
 
 // WaitUntilReplicated blocks until the WAL follower has all messages up to and including id. It
-// returns false if there is no follower. Unless the setting buffer.replicas is 2, it returns true
-// without waiting.
+// returns false if no other member of the cluster can act as the follower. The result is true if no
+// replica is called for, because replication is off or the cluster has no other member.
 func (r *Replicator) WaitUntilReplicated(id message.ID) bool {
-	if r.configuredReplicas != 2 {
+	if !r.enabled {
 		return true
 	}
 	r.mu.Lock()
@@ -225,7 +217,7 @@ func (r *Replicator) WaitUntilReplicated(id message.ID) bool {
 func (r *Replicator) WaitUntilChangesReplicated() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if batch := r.pendingBatch; r.replicationActive {
+	if batch := r.pendingBatch; r.enabled {
 		r.mu.Unlock()
 		r.wakeUp()
 		<-batch.done
@@ -239,14 +231,14 @@ func (r *Replicator) WaitUntilChangesReplicated() bool {
 func (r *Replicator) IsUnreplicated() bool { return r.unreplicated.Load() }
 
 // FollowerNode returns the ID of the node that has a complete replica of this node's WAL. It
-// returns 0 if there is no such node or if replication is inactive.
+// returns 0 if there is no such node.
 func (r *Replicator) FollowerNode() uint16 { return uint16(r.syncedFollowerID.Load()) }
 
 // HasReplicasOfPreviousWAL reports whether other nodes hold replicas from an earlier WAL of this
 // node. It waits up to five seconds for the other nodes to respond.
 func (r *Replicator) HasReplicasOfPreviousWAL(ctx context.Context) bool {
 	targetCleanupRound := r.formerFollowerCleanupCount.Load() + 2
-	for attempts := 0; attempts < 20 && r.configuredReplicas != 1 &&
+	for attempts := 0; attempts < 20 && r.enabled &&
 		r.formerFollowerCleanupCount.Load() < targetCleanupRound; attempts++ {
 		_ = retry.Sleep(ctx, replicationCheckInterval)
 	}
@@ -268,6 +260,9 @@ func (r *Replicator) setOrphanedReplicaBlocks(blocks []message.ID) {
 // Run replicates the WAL until ctx is canceled. One RPC is in flight at a time; changes that are
 // committed in the meantime are sent with the next RPC.
 func (r *Replicator) Run(ctx context.Context) error {
+	if !r.enabled {
+		return nil
+	}
 	// Make the first replication RPC cover all messages from before the restart. A client may
 	// resubmit one of those messages with the same idempotency key, and the response then waits
 	// until the original message is known to be replicated. Without this step, each such
@@ -284,6 +279,11 @@ func (r *Replicator) Run(ctx context.Context) error {
 	for ctx.Err() == nil {
 		select {
 		case <-r.wakeSignal:
+			// Look for a follower without waiting for the next tick. Otherwise the first messages
+			// after a start would be acknowledged without a replica.
+			if r.follower.node == 0 {
+				r.reevaluateFollower()
+			}
 		case <-ticker.C:
 			r.reevaluateFollower()
 			r.cleanUpFormerFollowers(ctx)
@@ -313,7 +313,7 @@ func (r *Replicator) Run(ctx context.Context) error {
 			syncedNode = 0
 		}
 		r.syncedFollowerID.Store(int32(syncedNode))
-		r.unreplicated.Store(r.replicationActive && syncedNode == 0)
+		r.unreplicated.Store(syncedNode == 0 && !r.isOnlyMember.Load())
 	}
 	r.pendingBatch.hadNoFollower = true
 	close(r.pendingBatch.done)
@@ -323,7 +323,7 @@ func (r *Replicator) Run(ctx context.Context) error {
 // replicateBatch sends a batch to the WAL follower, and fails over to another node if the RPC
 // fails. It returns false if the batch needs a replica but no node is available as a follower.
 func (r *Replicator) replicateBatch(ctx context.Context, batch *walChangeBatch) bool {
-	for r.replicationActive {
+	for {
 		if candidates := r.followerCandidates(); r.follower.node == 0 && len(candidates) > 0 {
 			r.follower = followerState{node: candidates[0], unsentBlockIDs: r.ownBlockIDs(ctx)}
 			// A node that has not been the follower before holds no replicas of this WAL yet.
@@ -334,18 +334,13 @@ func (r *Replicator) replicateBatch(ctx context.Context, batch *walChangeBatch) 
 				"node", candidates[0], "blocks", len(r.follower.unsentBlockIDs))
 		}
 		if r.follower.node == 0 {
-			return false
+			return r.isOnlyMember.Load()
 		}
 		if len(batch.encodedChanges) == 0 && time.Since(r.follower.lastResponseAt) < rpcTimeout ||
 			r.sendChanges(ctx, r.follower.node, batch.encodedChanges) == nil {
 			return true
 		}
 	}
-	// Replication is inactive. That normally means that the batch needs no replica, so report
-	// success. The exception is buffer.replicas: 2, which requires a replica of every batch, so
-	// report the batch as unreplicated. With that setting, this line is reached only between
-	// startup and Run's first tick.
-	return r.configuredReplicas != 2
 }
 
 // followerCandidates returns the nodes that could replace the current follower, in order of
@@ -468,7 +463,7 @@ func (r *Replicator) sendOrDeleteBlocks(
 // store.
 func (r *Replicator) cleanUpFormerFollowers(ctx context.Context) {
 	candidates := r.followerCandidates()
-	if r.replicationActive && (r.follower.node == 0 && len(candidates) > 0 || len(r.follower.unsentBlockIDs) > 0) {
+	if r.follower.node == 0 && len(candidates) > 0 || len(r.follower.unsentBlockIDs) > 0 {
 		return
 	}
 	for _, n := range candidates {
@@ -490,13 +485,9 @@ func (r *Replicator) cleanUpFormerFollowers(ctx context.Context) {
 	}
 }
 
-// reevaluateFollower updates the list of nodes that could be this node's WAL follower, and decides
-// whether replication should be active. It stops using the current follower if replication is no
-// longer active or if the follower is too slow.
+// reevaluateFollower updates the list of nodes that could be this node's WAL follower. It stops
+// using the current follower if that follower is too slow.
 func (r *Replicator) reevaluateFollower() {
-	if r.configuredReplicas == 1 {
-		return
-	}
 	members, otherNodes := r.Members(), map[uint16]bool{}
 	var higherNodes, lowerNodes []uint16
 	for _, m := range members {
@@ -505,15 +496,17 @@ func (r *Replicator) reevaluateFollower() {
 			higherNodes = append(higherNodes, m.Node)
 		} else if m.Reachable && m.Node < r.Node {
 			lowerNodes = append(lowerNodes, m.Node)
+		} else if !m.Reachable {
+			// A node that returns, for example after a restart, is a candidate immediately. The
+			// cooldown is meant for nodes that respond to pings but fail to store replicas.
+			delete(r.lastFailureTimeByNode, m.Node)
 		}
 	}
 	delete(otherNodes, r.Node)
+	r.isOnlyMember.Store(len(members) > 0 && len(otherNodes) == 0)
 	oldestAge := r.WAL.Stats().OldestBacklogAge
-	r.allStoredBelowID = message.MinIDAt(time.Now().Add(-oldestAge - autoReplicationStopDelay))
+	r.allStoredBelowID = message.MinIDAt(time.Now().Add(-oldestAge - storedIDMargin))
 	r.mu.Lock()
-	if oldestAge > drainLagToStartReplication || len(r.orphanedReplicaBlocks) > 0 {
-		r.storeLastLaggedAt = time.Now()
-	}
 	if r.follower.node != 0 && !slices.Equal(r.follower.lastQueuedOrphanBlockIDs, r.orphanedReplicaBlocks) {
 		r.follower.unsentBlockIDs = append(r.follower.unsentBlockIDs, r.orphanedReplicaBlocks...)
 		r.follower.lastQueuedOrphanBlockIDs = r.orphanedReplicaBlocks
@@ -525,13 +518,10 @@ func (r *Replicator) reevaluateFollower() {
 	} else if len(members) > 0 {
 		maps.DeleteFunc(r.formerFollowers, func(n uint16, _ bool) bool { return !otherNodes[n] })
 	}
-	r.replicationActive = r.configuredReplicas == 2 ||
-		len(otherNodes) > 0 && time.Since(r.storeLastLaggedAt) < autoReplicationStopDelay
 	r.mu.Unlock()
 	latency := r.rpcLatencyByNode[r.follower.node]
 	isFaster := func(n uint16) bool { return r.rpcLatencyByNode[n] < latency/2 }
-	if !r.replicationActive ||
-		latency > slowFollowerLatency && slices.ContainsFunc(r.followerCandidates(), isFaster) {
+	if latency > slowFollowerLatency && slices.ContainsFunc(r.followerCandidates(), isFaster) {
 		r.dropFollower()
 	}
 }

@@ -191,7 +191,7 @@ func (n *testNetwork) newWALDir() string { return filepath.Join(n.t.TempDir(), "
 // them.
 func TestReplicasSurviveLossOfOwner(t *testing.T) {
 	t.Parallel()
-	for replicas, mode := range map[int]string{1: "control", 2: "two", -1: "auto"} {
+	for replicas, mode := range map[int]string{1: "control", 2: "two"} {
 		t.Run(mode, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
@@ -261,7 +261,7 @@ func TestReplicasOfFailedNodeSurviveFollowerFailure(t *testing.T) {
 		mode             string
 		replicas         int
 		lostNodeReplaced bool
-	}{{"two", 2, true}, {"auto", -1, true}, {"two, silent", 2, false}, {"auto, silent", -1, false}} {
+	}{{"replaced", 2, true}, {"silent", 2, false}} {
 		t.Run(tc.mode, func(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
@@ -584,5 +584,28 @@ func TestCommitDuringFirstRPCIsRaceFree(t *testing.T) {
 		if replicator.lastSentBatch != replicator.pendingBatch {
 			t.Error("setup: the commit came after the first batch was sent")
 		}
+	})
+}
+
+// A node must not acknowledge a message without a replica while another node is reachable, even
+// immediately after its own start, and immediately after the other node has returned.
+func TestMessageIsUnreplicatedOnlyWithoutReachableFollower(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		n := newTestNetwork(t)
+		follower := n.startNode(2, n.newWALDir(), 2)
+		owner := n.startNode(1, n.newWALDir(), 2)
+		checkReplicated := func(situation string, want bool) {
+			t.Helper()
+			if got := owner.replicator.WaitUntilReplicated(owner.appendMessages(1)[0]); got != want {
+				t.Errorf("%s: replicated = %v, want %v", situation, got, want)
+			}
+		}
+		checkReplicated("after the start", true)
+		follower.shutDown()
+		checkReplicated("without a follower", false)
+		time.Sleep(time.Second)
+		n.startNode(2, follower.dir, 2)
+		checkReplicated("after the follower has returned", true)
 	})
 }

@@ -23,6 +23,7 @@ func (h *runHistory) findViolations() []string {
 		check func() violations
 	}{
 		{"202 means durable", h.checkDurability},
+		{"a lost disk loses no acknowledged message", h.checkReplication},
 		{"a limit is never exceeded", h.checkLimits},
 		{"nothing accepted is lost", h.checkDelivery},
 		{"tenants are isolated", h.checkIsolation},

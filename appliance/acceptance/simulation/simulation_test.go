@@ -47,7 +47,7 @@ func TestClusterSimulation(t *testing.T) {
 // simulate injects the faults in random order, and fails the test if a guarantee was violated.
 func simulate(t *testing.T, seed uint64, faults []fault) {
 	sim.Run(t, func(t *testing.T) {
-		c := startCluster(t, seed, 2)
+		c := startCluster(t, seed, defaultReplicas(t))
 		h := c.run(faults)
 		t.Logf("seed %d: %s", seed, h.summary())
 		for _, violation := range h.findViolations() {
@@ -56,29 +56,6 @@ func simulate(t *testing.T, seed uint64, faults []fault) {
 		c.checkNodesAgree()
 		if !t.Failed() {
 			checkViolationsAreDetected(t, h)
-		}
-	})
-}
-
-// TestSimulationDetectsLossWithoutReplica shows that the simulation can detect lost messages. With
-// buffer.replicas set to 1, losing a disk during a database outage must be reported as a violation.
-func TestSimulationDetectsLossWithoutReplica(t *testing.T) {
-	t.Parallel()
-	sim.Run(t, func(t *testing.T) {
-		c := startCluster(t, 1, 1)
-		stop := c.startWorkload()
-		time.Sleep(faultFreePeriod)
-		c.postgres.Kill()
-		time.Sleep(5 * time.Second)
-		c.Kill(1)
-		c.eraseDisk(1)
-		c.postgres.Start()
-		c.StartWithoutWaiting(1)
-		stop()
-		c.awaitHealthy()
-		h := c.finishHistory()
-		if violations := h.checkDurability(); len(violations) == 0 {
-			t.Errorf("the checker found no lost message: %s", h.summary())
 		}
 	})
 }
@@ -106,7 +83,8 @@ func checkViolationsAreDetected(t *testing.T, validHistory *runHistory) {
 			r := firstAcceptedRequest(h, kindWebhook)
 			r.status, r.id = 503, ""
 		},
-		"verification": func(h *runHistory) { h.reportedMissingSeqCount = 1 },
+		"had no replica": func(h *runHistory) { firstAcceptedRequest(h, kindWebhook).unreplicated = true },
+		"verification":   func(h *runHistory) { h.reportedMissingSeqCount = 1 },
 		"exceeded its plan": func(h *runHistory) {
 			h.requests = append(h.requests, slices.Repeat([]submissionRecord{*firstAcceptedRequest(h, kindFromOverLimitAccount)}, overLimitAccountBurst)...)
 		},
