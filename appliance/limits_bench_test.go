@@ -89,7 +89,7 @@ func (c *rateLimitedCluster) restart(enableRateLimiting bool) {
 	c.Helper()
 	for _, p := range c.nodes {
 		p.Kill()
-		if out, err := p.Command("restore", "--component", "wal", "--empty").CombinedOutput(); err != nil {
+		if out, err := p.Command("restore", "--component", "wal", "--empty", "--yes").CombinedOutput(); err != nil {
 			c.Fatalf("reinitialize the WAL: %v\n%s", err, out)
 		}
 		oldDirs, _ := filepath.Glob(filepath.Join(p.DataDir, "pre-restore-*"))

@@ -156,7 +156,7 @@ func (c *cluster) recoverFromSurvivor(t *testing.T, survivor uint16) {
 	cfg := c.nodes[survivor].cfg
 	cfg.Registerer = nil
 	c.stop(survivor)
-	if _, err := RecoverCluster(t.Context(), cfg); err != nil {
+	if _, err := RecoverCluster(t.Context(), cfg, nil); err != nil {
 		t.Fatalf("recover with two reachable empty nodes: %v", err)
 	}
 	c.start(survivor)
@@ -280,7 +280,7 @@ func TestRecoverFromRestoredBackup(t *testing.T) {
 		c.checkNotReadyReason(t, "node 2 is unreachable, node 3 is unreachable", 1)
 		cfg := c.nodes[1].cfg
 		c.stop(1)
-		if _, err := RecoverCluster(t.Context(), cfg); err != nil {
+		if _, err := RecoverCluster(t.Context(), cfg, nil); err != nil {
 			t.Fatal(err)
 		}
 		c.startAll(1, 2, 3)

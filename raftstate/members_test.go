@@ -184,14 +184,14 @@ func TestRecoveryRequiresOtherNodesToBeUnreachable(t *testing.T) {
 		c.leader() // wait until there is a leader; node 3 may have been the previous one
 		cfg := Config{NodeID: 3, Dir: c.dirs[3], Settings: settingsWithPlans("basic"), OnFatal: func(error) {},
 			Network: hostOf(t, 3), Cluster: ClusterConfig{ListenAddress: c.peers[3], Peers: c.peers}}
-		if _, err := RecoverCluster(t.Context(), cfg); err == nil || !strings.Contains(err.Error(), "is the leader, so the cluster is not lost") {
+		if _, err := RecoverCluster(t.Context(), cfg, nil); err == nil || !strings.Contains(err.Error(), "is the leader, so the cluster is not lost") {
 			t.Fatalf("with a reachable leader: got %v, want a rejection", err)
 		}
 		c.stop(2)
 		// While stopping, node 2 may have transferred leadership to node 1. Node 1 then remains
 		// leader for a short time, so retry until it has stepped down.
 		eventually(t, "Recover reports that node 1 is reachable and not the leader", func() bool {
-			_, err := RecoverCluster(t.Context(), cfg)
+			_, err := RecoverCluster(t.Context(), cfg, nil)
 			if err == nil || !strings.Contains(err.Error(), "cannot recover") {
 				t.Fatalf("while a quorum is possible: got %v, want a rejection", err)
 			}
@@ -199,11 +199,11 @@ func TestRecoveryRequiresOtherNodesToBeUnreachable(t *testing.T) {
 		})
 		runningCfg := cfg
 		runningCfg.NodeID, runningCfg.Dir = 1, c.dirs[1]
-		if _, err := RecoverCluster(t.Context(), runningCfg); !errors.Is(err, storage.ErrInUse) {
+		if _, err := RecoverCluster(t.Context(), runningCfg, nil); !errors.Is(err, storage.ErrInUse) {
 			t.Fatalf("on a running node: got %v, want ErrInUse", err)
 		}
 		c.stop(1)
-		got, err := RecoverCluster(t.Context(), cfg)
+		got, err := RecoverCluster(t.Context(), cfg, nil)
 		if err != nil || !slices.Equal(got, []uint16{1, 2}) {
 			t.Fatalf("got %v, %v, want nodes 1 and 2 lost", got, err)
 		}

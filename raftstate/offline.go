@@ -213,7 +213,12 @@ func (o *offlineNode) cannotRestoreFromPeersError() error {
 // even if it was never committed. The cluster gets a new incarnation ID, so a lost node that
 // returns with its old Raft state is rejected. A lost node that returns without Raft state is still
 // a member and joins as a non-voter.
-func RecoverCluster(ctx context.Context, cfg Config) (lostNodes []uint16, err error) {
+//
+// If confirm is not nil, RecoverCluster calls it after all checks have passed. If confirm returns
+// an error, nothing is changed.
+func RecoverCluster(
+	ctx context.Context, cfg Config, confirm func(lostNodes []uint16) error,
+) (lostNodes []uint16, err error) {
 	cfg = cfg.withDefaults()
 	cfg.Registerer = nil // an offline operation exports no metrics
 	raftStorage, diskState, err := openStorage(&cfg)
@@ -237,6 +242,9 @@ func RecoverCluster(ctx context.Context, cfg Config) (lostNodes []uint16, err er
 	o, err := openOfflineNode(cfg, raftStorage, diskState)
 	if err == nil {
 		err = errors.Join(o.queryPeers(ctx), o.checkRecoverable(), o.net.Close())
+	}
+	if err == nil && confirm != nil {
+		err = confirm(lostNodes)
 	}
 	if err != nil {
 		return lostNodes, err

@@ -92,7 +92,7 @@ func TestLastCopyOfRaftStateCannotBeDiscarded(t *testing.T) {
 		}
 		c.start(2)
 		c.wantNoRestoreSource(t, 1, "`forebay cluster recover` here")
-		if _, err := RecoverCluster(t.Context(), c.offlineConfig(1)); err != nil {
+		if _, err := RecoverCluster(t.Context(), c.offlineConfig(1), nil); err != nil {
 			t.Fatal(err)
 		}
 		c.startAll(1)
@@ -123,7 +123,7 @@ func TestStateMayBeDiscardedIfPeerHasNewerBackup(t *testing.T) {
 		}
 		c.start(1)
 		c.start(2)
-		if _, err := RecoverCluster(t.Context(), c.offlineConfig(3)); err == nil || !strings.Contains(err.Error(), "node 2 has newer accounts from a backup") {
+		if _, err := RecoverCluster(t.Context(), c.offlineConfig(3), nil); err == nil || !strings.Contains(err.Error(), "node 2 has newer accounts from a backup") {
 			t.Errorf("recover: got %v, want a rejection", err)
 		}
 		if sourceNode := c.mustFindRestoreSource(t, 3); sourceNode != 2 {
@@ -167,7 +167,7 @@ func TestStateMayBeDiscardedOnlyIfClusterHasAllAccountsAndKeys(t *testing.T) {
 		}
 		c.stop(1)
 		c.wantNoRestoreSource(t, 1, "some of their keys: only-here")
-		if _, err := RecoverCluster(t.Context(), c.offlineConfig(1)); err == nil || !strings.Contains(err.Error(), "the other nodes are running without this node") {
+		if _, err := RecoverCluster(t.Context(), c.offlineConfig(1), nil); err == nil || !strings.Contains(err.Error(), "the other nodes are running without this node") {
 			t.Errorf("recover: got %v, want a rejection", err)
 		}
 	})
@@ -194,7 +194,7 @@ func TestRecoverFailsOnTLSMismatch(t *testing.T) {
 		for name, tls := range map[string]peernet.TLSFiles{"other certificates": tlsFilesFor(otherCertDir, 1), "no certificates": {}} {
 			cfg := c.offlineConfig(1)
 			cfg.Cluster.TLSFiles = tls
-			if _, err := RecoverCluster(t.Context(), cfg); err == nil || !strings.Contains(err.Error(), "node 2 may not be lost") {
+			if _, err := RecoverCluster(t.Context(), cfg, nil); err == nil || !strings.Contains(err.Error(), "node 2 may not be lost") {
 				t.Errorf("%s: got %v, want a rejection", name, err)
 			}
 		}

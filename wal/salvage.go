@@ -87,12 +87,7 @@ func Salvage(dir string) (s IntegritySummary, err error) {
 	if err != nil {
 		return s, err
 	}
-	lostCount := insp.savedHighWaterMark.Seq - min(insp.savedHighWaterMark.Seq, insp.checkpoint.Seq)
-	for _, f := range insp.findings {
-		if f.FirstSeq > 0 {
-			lostCount += f.LastSeq - f.FirstSeq + 1
-		}
-	}
+	lostCount := insp.countLostMessages()
 	// Build the new WAL next to the corrupt one and then swap the two atomically. The WAL directory
 	// must never be missing, even briefly, because a node that started at that moment would create
 	// an empty WAL.
@@ -107,6 +102,37 @@ func Salvage(dir string) (s IntegritySummary, err error) {
 	s = insp.summary()
 	s.LostMessageCount, s.CorruptDir = lostCount, siblingDir
 	return s, z.SyncDir(filepath.Dir(siblingDir))
+}
+
+// PreviewSalvage returns the summary that Salvage would return for the WAL in dir, without
+// modifying the WAL. The summary has no findings if the WAL is intact.
+func PreviewSalvage(dir string) (s IntegritySummary, err error) {
+	if s, err = Verify(dir); err != nil || len(s.Findings) == 0 {
+		return s, err
+	}
+	unlock, err := lockWAL(dir)
+	if err != nil {
+		return s, err
+	}
+	defer unlock()
+	insp, err := inspectWAL(dir, true)
+	if err != nil {
+		return s, err
+	}
+	s = insp.summary()
+	s.LostMessageCount = insp.countLostMessages()
+	return s, nil
+}
+
+// countLostMessages returns the number of accepted messages that Salvage cannot recover.
+func (insp *inspectionResult) countLostMessages() uint64 {
+	count := insp.savedHighWaterMark.Seq - min(insp.savedHighWaterMark.Seq, insp.checkpoint.Seq)
+	for _, f := range insp.findings {
+		if f.FirstSeq > 0 {
+			count += f.LastSeq - f.FirstSeq + 1
+		}
+	}
+	return count
 }
 
 // rebuildWAL copies the readable contents of the WAL in srcDir to a new WAL in dstDir. The new WAL

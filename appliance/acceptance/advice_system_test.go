@@ -43,7 +43,12 @@ func (o operatorCLI) waitForSuggestedCommand(line, want string) (command string)
 // for it.
 func (o operatorCLI) runSuggestedCommand(command string, placeholders ...string) string {
 	o.t.Helper()
-	return strings.TrimSpace(o.mustRun(strings.NewReplacer(placeholders...).Replace(command)))
+	command = strings.NewReplacer(placeholders...).Replace(command)
+	// The test has no terminal on which to confirm a command.
+	if strings.Contains(o.mustRun(command+" --help"), "--yes ") {
+		command += " --yes"
+	}
+	return strings.TrimSpace(o.mustRun(command))
 }
 
 // suggestedFixAfterFailedStart starts the node and expects the start to fail. It returns the

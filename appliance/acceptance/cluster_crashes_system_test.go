@@ -214,7 +214,7 @@ func TestClusterStatusSuggestsRecoveryStepsForFailedNode(t *testing.T) {
 		}
 	}
 
-	operator.mustRun("cluster remove 1")
+	operator.mustRun("cluster remove 1 --yes")
 	if out := operator.mustRun("cluster status"); strings.Contains(out, "is unreachable") {
 		t.Errorf("the node is still reported after its removal:\n%s", out)
 	}

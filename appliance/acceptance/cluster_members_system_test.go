@@ -107,7 +107,7 @@ func TestCLIAddsAndRemovesClusterMember(t *testing.T) {
 	})
 	nodes[2].mustRun("cluster transfer --to 4")
 	firstNode.waitForOutput("cluster status", "leader  4")
-	fourthNode.mustRun("cluster remove 4")
+	fourthNode.mustRun("cluster remove 4 --yes")
 	appliancetest.Eventually(t, time.Minute, "node 4 is no longer ready", func() bool {
 		readyStatus, _ := fourthNode.getFromOpsPort("/readyz")
 		return readyStatus == http.StatusServiceUnavailable
@@ -116,15 +116,15 @@ func TestCLIAddsAndRemovesClusterMember(t *testing.T) {
 		out := firstNode.mustRun("cluster status")
 		return !regexp.MustCompile(`(?m)^leader +(4|none)\b`).MatchString(out)
 	})
-	firstNode.checkCommandFails("cluster remove 4", 1, "node 4 is not a member")
+	firstNode.checkCommandFails("cluster remove 4 --yes", 1, "node 4 is not a member")
 
 	// Removing a member is rejected if the remaining members would have no quorum. This holds even
 	// if one of the remaining members died only a moment ago.
 	nodes[2].mustRun("cluster transfer --to 1")
 	firstNode.waitForOutput("cluster status", "leader  1")
 	nodes[3].Kill()
-	firstNode.checkCommandFails("cluster remove 2", 1, "not a quorum")
-	firstNode.mustRun("cluster remove 3")
+	firstNode.checkCommandFails("cluster remove 2 --yes", 1, "not a quorum")
+	firstNode.mustRun("cluster remove 3 --yes")
 	firstNode.mustRun("account create after --plan test")
 }
 
@@ -218,8 +218,8 @@ func TestMembershipCommandsFailOnStandaloneNode(t *testing.T) {
 	t.Parallel()
 	o := operatorCLI{t, appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"))}
 	o.checkCommandFails("cluster add 2 127.0.0.1:7000", 1, "set cluster.listen")
-	o.checkCommandFails("cluster remove 1", 1, "not a quorum")
-	o.checkCommandFails("cluster remove 2", 1, "node 2 is not a member")
+	o.checkCommandFails("cluster remove 1 --yes", 1, "not a quorum")
+	o.checkCommandFails("cluster remove 2 --yes", 1, "node 2 is not a member")
 	o.checkCommandFails("cluster transfer", 1, "no other voter")
 	o.mustRun("account create after --plan test")
 }

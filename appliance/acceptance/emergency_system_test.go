@@ -120,14 +120,15 @@ func TestLostQuorumProcedure(t *testing.T) {
 	node1.waitForOutput("status", "raft_no_leader")
 	node1.mustFail("account create new --plan test", "forebay: ")
 	node1.mustRun("drain --wait") // The test uses this command in place of `systemctl stop`.
-	node1.mustRun("cluster recover")
+	node1.mustFail("cluster recover", "continues without the nodes [2 3]")
+	node1.mustRun("cluster recover --yes")
 	node1.Start()
 	node1.waitForOutput("cluster status", "leader  1")
 	if out := node1.mustRun("cluster status"); strings.Count(out, "nonvoter") != 2 {
 		t.Errorf("want the lost nodes kept as nonvoters, so that empty nodes can replace them:\n%s", out)
 	}
-	node1.mustRun("cluster remove 2")
-	node1.mustRun("cluster remove 3")
+	node1.mustRun("cluster remove 2 --yes")
+	node1.mustRun("cluster remove 3 --yes")
 	if out := node1.mustRun("cluster status"); strings.Contains(out, addresses[2]) || strings.Contains(out, addresses[3]) {
 		t.Errorf("the lost nodes are still listed after their removal:\n%s", out)
 	}
@@ -221,7 +222,8 @@ func TestDatabaseOutageProcedure(t *testing.T) {
 		t.Errorf("missing: %d, %v; want %v", report.MissingCount, report.MissingSeqs, lostSeqs)
 	}
 	p.waitForOutput("status", "messages_missing")
-	if out := strings.Join(strings.Fields(p.mustRun("verify --write-off")), " "); !strings.Contains(out, "written off 10") ||
+	p.mustFail("verify --write-off", "10 missing messages are recorded as lost")
+	if out := strings.Join(strings.Fields(p.mustRun("verify --write-off --yes")), " "); !strings.Contains(out, "written off 10") ||
 		!strings.Contains(out, "missing 0") || !strings.Contains(out, "31") {
 		t.Errorf("verify --write-off: want 10 written off and none missing, got:\n%s", out)
 	}
@@ -349,7 +351,8 @@ func TestCorruptWALProcedure(t *testing.T) {
 	if out, err := p.Command("wal", "verify").CombinedOutput(); err == nil || !strings.Contains(string(out), "`forebay wal salvage` rebuilds the WAL") {
 		t.Errorf("verify: %v\n%s", err, out)
 	}
-	out, err := p.Command("wal", "salvage").CombinedOutput()
+	p.mustFail("wal salvage", "messages in the WAL are unreadable")
+	out, err := p.Command("wal", "salvage", "--yes").CombinedOutput()
 	if lostPattern := regexp.MustCompile(`(?m) nor found in the WAL.* [0-9]+ .*` + ids[6] + ` +` + ids[8]); err != nil || !lostPattern.Match(out) {
 		t.Errorf("salvage does not identify the lost message: %v\n%s", err, out)
 	}

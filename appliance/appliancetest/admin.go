@@ -183,7 +183,7 @@ func (c Admin) ResendMessages(ctx context.Context, request tracking.ResendReques
 
 // ReleasePausedMessages resumes the delivery of messages that were paused after a restore.
 func (c Admin) ReleasePausedMessages(ctx context.Context) error {
-	_, err := adminPost[any](ctx, c, "/messages/release", nil)
+	_, err := adminPost[any](ctx, c, "/messages/release?confirm=true", nil)
 	return err
 }
 
@@ -210,7 +210,7 @@ func (c Admin) AddMember(ctx context.Context, body cluster.MemberRequest) (roste
 
 // RemoveMember removes a node from the cluster and returns the resulting membership.
 func (c Admin) RemoveMember(ctx context.Context, node string) (roster.Status, error) {
-	return adminCall[roster.Status](ctx, c, "DELETE", joinPath("/cluster/members", node), nil)
+	return adminCall[roster.Status](ctx, c, "DELETE", joinPath("/cluster/members", node)+"?confirm=true", nil)
 }
 
 // TransferLeadership makes the given node the Raft leader and returns the resulting membership.
@@ -265,7 +265,7 @@ func (c Admin) DrainAndWait(ctx context.Context) (appliance.DrainReport, error) 
 
 // TakeDatabaseOwnership makes the node's cluster the owner of the database.
 func (c Admin) TakeDatabaseOwnership(ctx context.Context) error {
-	_, err := adminPost[any](ctx, c, "/database/adopt", nil)
+	_, err := adminPost[any](ctx, c, "/database/adopt?confirm=true", nil)
 	return err
 }
 

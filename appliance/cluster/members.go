@@ -37,7 +37,7 @@ func (a Admin) memberOperations() []admin.Operation {
 		Handle:  admin.WithJSONBody(a.addMember),
 	}, {
 		Route: "DELETE /cluster/members/:node", Summary: "remove node :node from the cluster",
-		MinRole: admin.RoleAdmin,
+		MinRole: admin.RoleAdmin, NeedsConfirmation: true,
 		Command: "cluster remove NODE",
 		Handle:  a.removeMember,
 	}, {
@@ -77,6 +77,15 @@ func (a Admin) removeMember(req *admin.Request) (any, error) {
 	if err != nil || node == 0 {
 		return nil, problem.New(problem.NotFound,
 			"invalid node: specify a node ID from 1 to 65535")
+	}
+	for _, m := range a.Status().Members {
+		if m.Node != uint16(node) {
+			continue
+		}
+		cfg := a.CurrentConfig()
+		if err := req.Confirm(m.DescribeRemoval(!cfg.UsesEmbeddedStore())); err != nil {
+			return nil, err
+		}
 	}
 	if err := a.RaftNode.Members.RemoveMember(req.Context(), uint16(node)); err != nil {
 		return nil, err

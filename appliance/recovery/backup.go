@@ -16,6 +16,10 @@ import (
 	"forebay/wal/disk"
 )
 
+// backupCommentFormat is the format of a backup's zip comment. The backup contains every message
+// with a sequence number up to the one in the comment, unless PostgreSQL has that message.
+const backupCommentFormat = "Forebay backup, last sequence number %d"
+
 // Backup writes a backup of the running node to w. A backup is a zip file with one member for each
 // component of the data directory. The members are "raft", "wal" and "store", in that order. The
 // member "store" exists only with the embedded store, because PostgreSQL has its own backup tools.
@@ -25,6 +29,9 @@ import (
 // which is harmless.
 func (d *DataDir) Backup(ctx context.Context, w io.Writer, store sink.Store) error {
 	z := zip.NewWriter(w)
+	if err := z.SetComment(fmt.Sprintf(backupCommentFormat, d.wal.Stats().LastSeq)); err != nil {
+		return err
+	}
 	writers := map[string]func(io.Writer) error{
 		componentRaft:  d.raftNode.WriteBackup,
 		componentWAL:   func(w io.Writer) error { return d.wal.Backup(ctx, w) },
@@ -61,6 +68,7 @@ type backupFile struct {
 	*zip.ReadCloser
 	filesByName     map[string]*zip.File
 	previousRaftDir string // directory to which the restore moved the old Raft state
+	lastSeq         uint64 // see backupCommentFormat; 0 if the comment is missing
 }
 
 // openBackup opens a backup file and verifies all of its checksums. It also checks that the given
@@ -74,6 +82,7 @@ func openBackup(file string, node uint16) (*backupFile, error) {
 		return nil, fmt.Errorf("%s is not a backup or is truncated: %w", file, err)
 	}
 	b := &backupFile{ReadCloser: z, filesByName: map[string]*zip.File{}}
+	_, _ = fmt.Sscanf(z.Comment, backupCommentFormat, &b.lastSeq)
 	for _, f := range z.File {
 		b.filesByName[f.Name] = f
 		err = errors.Join(err, b.readComponentData(f.Name, func(r io.Reader) error {

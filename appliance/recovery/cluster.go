@@ -14,7 +14,9 @@ import (
 // At startup, a node normally checks that its Raft state is not older than the Raft index recorded
 // in the data directory's INVENTORY file. The recovered state may be older than that index, so the
 // next start skips the check.
-func RecoverCluster(ctx context.Context, c config.Config) (lostNodes []uint16, err error) {
+func RecoverCluster(
+	ctx context.Context, c config.Config, confirm ConfirmFunc,
+) (lostNodes []uint16, err error) {
 	i, err := openInventory(c)
 	if err != nil {
 		return nil, err
@@ -24,7 +26,10 @@ func RecoverCluster(ctx context.Context, c config.Config) (lostNodes []uint16, e
 	// OnFatal can be a no-op, because RecoverCluster starts none of the background tasks that call
 	// OnFatal.
 	raftConfig.OnFatal = func(error) {}
-	if lostNodes, err = raftstate.RecoverCluster(ctx, raftConfig); err == nil {
+	lostNodes, err = raftstate.RecoverCluster(ctx, raftConfig, func(lostNodes []uint16) error {
+		return confirm.ask(ctx, describeClusterRecovery(c, lostNodes))
+	})
+	if err == nil {
 		err = i.skipNextStartupDataChecks(ctx, componentRaft)
 	}
 	return lostNodes, err

@@ -16,7 +16,7 @@ import (
 	"forebay/wal/message"
 )
 
-// Operations returns the admin operations for backups and verification.
+// Operations returns the admin operations for backups, verification and adopting a database.
 func Operations(dataDir *DataDir, verifier *SequenceVerifier) []admin.Operation {
 	return []admin.Operation{{
 		Route: "GET /backup", Summary: "create a backup",
@@ -39,9 +39,17 @@ func Operations(dataDir *DataDir, verifier *SequenceVerifier) []admin.Operation 
 		HandleOnNode: verifier.verifyLocally, LongRunning: true,
 	}, {
 		Route: "POST /verify/write-off", Summary: "write off missing messages",
-		MinRole: admin.RoleOperator,
+		MinRole: admin.RoleOperator, NeedsConfirmation: true,
 		Command: "verify --write-off",
-		Handle:  func(req *admin.Request) (any, error) { return verifier.AcknowledgeLostMessages(req.Context()) },
+		Handle: func(req *admin.Request) (any, error) {
+			return verifier.AcknowledgeLostMessages(req.Context(), req.Confirm)
+		},
+	}, {
+		Route: "POST /database/adopt", Summary: "adopt a database that the cluster has rejected",
+		MinRole: admin.RoleAdmin, NeedsConfirmation: true,
+		Command:      "database adopt",
+		Handle:       func(req *admin.Request) (any, error) { return adoptDatabase(req, verifier.store) },
+		HandleOnNode: dataDir.listSequenceNumbers, LongRunning: true,
 	}}
 }
 

@@ -38,6 +38,9 @@ type RestoreOptions struct {
 	// AllowAccountLoss allows the Raft state to be reinitialized even if no other node has a copy
 	// of the accounts. All accounts are then lost.
 	AllowAccountLoss bool
+
+	// Confirm is called before anything is changed, if the restore discards messages.
+	Confirm ConfirmFunc
 }
 
 // RestoreResult describes what Restore did. It is printed for the operator.
@@ -113,6 +116,9 @@ func Restore(ctx context.Context, cfg config.Config, opts RestoreOptions) (resul
 			return result, err
 		}
 		result.DataLossDescription = ""
+	}
+	if err := opts.Confirm.ask(ctx, describeRestore(cfg, components, opts, b.lastSeq)); err != nil {
+		return result, err
 	}
 	if opts.AcceptExistingData {
 		result.DataLossDescription = "changes made since this copy, and any data that is no longer readable"

@@ -173,7 +173,10 @@ func (v *SequenceVerifier) Run(ctx context.Context) error {
 		if !health.Up || health.ServerID == serverID && time.Now().Before(nextRun) {
 			return
 		}
-		v.repairEnabled.Store(needsRepair)
+		// While delivery is paused, store lost messages again immediately, so that the operator can
+		// review those messages before resuming delivery.
+		queue, hasQueue := v.store.(sink.Queue)
+		v.repairEnabled.Store(needsRepair || hasQueue && queue.Ownership().DeliveryPaused)
 		result, err := v.Verify(ctx, time.Time{})
 		v.repairEnabled.Store(false)
 		needsRepair = result.RecoverableFromWAL > 0
@@ -231,9 +234,15 @@ func (v *SequenceVerifier) Verify(ctx context.Context, since time.Time) (Verific
 
 // AcknowledgeLostMessages runs a full verification and records the missing messages as permanently
 // lost, so that later verifications no longer count them as missing. The result of this call still
-// lists the sequence numbers of those messages.
-func (v *SequenceVerifier) AcknowledgeLostMessages(ctx context.Context) (VerificationResult, error) {
+// lists the sequence numbers of those messages. If confirm returns an error, nothing is recorded.
+func (v *SequenceVerifier) AcknowledgeLostMessages(
+	ctx context.Context, confirm func(consequences string) error,
+) (VerificationResult, error) {
 	result, err := v.scanForMissingMessages(ctx, time.Time{})
+	if err == nil && result.MissingCount > 0 {
+		err = confirm(fmt.Sprintf("%d missing messages are recorded as lost, and are never "+
+			"reported as missing again.", result.MissingCount))
+	}
 	if err == nil && len(result.missingRanges) > 0 {
 		err = v.acknowledgedLosses.addRanges(result.missingRanges)
 	}

@@ -9,8 +9,6 @@ import (
 
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
-	"forebay/httpapi/problem"
-	"forebay/sink/embedded"
 	"forebay/wal/message"
 )
 
@@ -59,21 +57,6 @@ func (t *Tracker) messageAdminOperations() []admin.Operation {
 		Summary: "remove an address from the suppression list of account :account",
 		MinRole: admin.RoleOperator,
 		Handle:  t.deleteSuppression,
-	}}
-}
-
-func (t *Tracker) storeAdminOperations() []admin.Operation {
-	return []admin.Operation{{
-		Route: "POST /messages/release", Summary: "resume delivery of the messages in a restored " +
-			"store",
-		MinRole: admin.RoleOperator,
-		Command: "message release",
-		Handle:  t.resumeDeliveryAfterRestore,
-	}, {
-		Route: "POST /database/adopt", Summary: "adopt the database of another cluster",
-		MinRole: admin.RoleAdmin,
-		Command: "database adopt",
-		Handle:  t.adoptDatabase,
 	}}
 }
 
@@ -187,28 +170,4 @@ func (t *Tracker) deleteSuppression(req *admin.Request) (any, error) {
 	address := message.NormalizeRecipient(strings.TrimPrefix(req.Param("address"), "/"))
 	entry := message.Suppression{Account: string(req.Account), Address: address}
 	return nil, t.UpdateSuppressions(req.Context(), []message.Suppression{entry}, 0)
-}
-
-// resumeDeliveryAfterRestore resumes delivery of the messages that were paused when the store was
-// restored from a backup. If the nodes share a database, delivery resumes on every node. The call
-// does nothing if no messages are paused.
-func (t *Tracker) resumeDeliveryAfterRestore(req *admin.Request) (any, error) {
-	if store, ok := t.cfg.Store.(*embedded.Store); ok {
-		return nil, store.ResumeDelivery(req.Context())
-	}
-	return nil, t.cfg.Cluster.Database.ResumeDeliveries(req.Context())
-}
-
-func (t *Tracker) adoptDatabase(req *admin.Request) (any, error) {
-	adopter, ok := t.cfg.Store.(interface{ Adopt(context.Context) error })
-	if !ok {
-		return nil, problem.New(problem.Invalid, "this node has no database configured: see "+
-			"database.url")
-	}
-	ctx, cancel := context.WithTimeout(req.Context(), 20*time.Second)
-	defer cancel()
-	if err := adopter.Adopt(ctx); err != nil {
-		return nil, problem.New(problem.Unavailable, "cannot adopt the database: "+err.Error())
-	}
-	return map[string]string{"database": "adopted"}, nil
 }

@@ -108,6 +108,11 @@ func describeOperation(op Operation, baseSpec jsonObject) jsonObject {
 		"security": security,
 	}
 	maps.Copy(operationSpec, baseSpec)
+	if op.NeedsConfirmation {
+		parameters, _ := operationSpec["parameters"].([]any)
+		operationSpec["parameters"] = append(parameters,
+			jsonObject{"$ref": "#/components/parameters/Confirm"})
+	}
 	operationSpec["responses"] = responses
 	return operationSpec
 }

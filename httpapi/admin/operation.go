@@ -44,6 +44,9 @@ type Operation struct {
 	// repeatedly. Identical requests from one caller are then written to the audit log only once
 	// per minute, so that they do not crowd out other entries.
 	IsCalledRepeatedly bool
+	// NeedsConfirmation means that the operation can lose or repeat messages. Handle must call
+	// Request.Confirm before it changes anything. The CLI command gets the flag --yes.
+	NeedsConfirmation bool
 
 	// Handle runs the operation and returns the response body, which is encoded as JSON. For a
 	// client error, it returns a *problem.Problem or a *rejection.Error.

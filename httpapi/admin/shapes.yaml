@@ -23,6 +23,13 @@ components:
   securitySchemes:
     token: {type: http, scheme: bearer}
   parameters:
+    Confirm:
+      name: confirm
+      in: query
+      description: >-
+        Accepts that the operation loses or repeats messages. Without this parameter, such a request changes nothing and
+        fails with 409 `confirmation_required`. The problem's `detail` then says how many messages are affected.
+      schema: {type: boolean}
     IfMatch: {name: If-Match, in: header, description: The ETag of the version that you want to change., schema: {type: string}}
   requestBodies:
     AccountChange: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/AccountChange"}}}}

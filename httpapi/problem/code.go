@@ -50,6 +50,10 @@ const (
 	MessagesWaiting Code = "messages_waiting"
 	Outdated        Code = "outdated"
 
+	// ConfirmationRequired means that the operation can lose or repeat messages, and that nothing
+	// was changed. The problem's detail describes the consequences.
+	ConfirmationRequired Code = "confirmation_required"
+
 	// Unexpected is never sent by the server. The admin API client returns this code when it gets a
 	// response that does not come from Forebay.
 	Unexpected Code = "unexpected"

@@ -72,6 +72,10 @@ var testedElsewhere = map[string]string{
 // inlineCommandPattern matches a forebay command in inline code and captures its leading words.
 var inlineCommandPattern = regexp.MustCompile("`(?:bin/)?(forebay(?: [a-z]+)+)[ `]")
 
+// commandWithConfirmationPattern matches the commands that can ask for confirmation.
+var commandWithConfirmationPattern = regexp.MustCompile(
+	`forebay (restore|wal salvage|database adopt|message release|cluster (recover|remove)|verify --write-off)`)
+
 // readManual parses the README and all pages of the manual.
 func readManual(t *testing.T) *manual {
 	t.Helper()
@@ -140,6 +144,8 @@ func (m *machine) follow(page, section string, replacements ...string) string {
 		}
 		text := strings.NewReplacer(replacements...).Replace(b.text)
 		if b.language == "sh" {
+			// The script has no terminal on which an operator could confirm a command.
+			text = commandWithConfirmationPattern.ReplaceAllString(text, "$0 --yes")
 			outputs = append(outputs, m.mustRun("set -e; cd /root\n"+text))
 		} else {
 			m.writeFileBlock(text)

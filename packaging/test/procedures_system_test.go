@@ -164,7 +164,7 @@ func checkRemoveAndPurge(m *machine) {
 	if out := m.mustRun("apt install -y /root/forebay_VERSION_amd64.deb; journalctl --no-pager -u forebay.service | tail -n 20"); !strings.Contains(out, "Set database.url") {
 		m.t.Errorf("the journal does not ask for database.url:\n%s", out)
 	}
-	m.mustRun("systemctl stop 'forebay*' && forebay restore --component store --empty && chown -R forebay: /var/lib/forebay && systemctl start forebay")
+	m.mustRun("systemctl stop 'forebay*' && forebay restore --component store --empty --yes && chown -R forebay: /var/lib/forebay && systemctl start forebay")
 	m.waitForReady()
 	m.mustRun("dpkg -P forebay") // dpkg runs noninteractively, so debconf takes the default answer and keeps the data
 	m.mustRun("test -d /var/lib/forebay/wal -a ! -e /etc/forebay")

@@ -35,5 +35,6 @@
 // (State.DeliveryPaused). Delivery is also paused after the cluster is restored from a backup,
 // because the cluster cannot know whether its database was restored too. Only a server that has run
 // continuously since the last epoch was written is certainly not a restored backup
-// (ConnectedDatabase.SafeToDeliver).
+// (ConnectedDatabase.SafeToDeliver). State.PausedAt tells the messages that may have been sent from
+// those that were stored during the pause.
 package fence

@@ -32,6 +32,8 @@ type State struct {
 	// DatabaseAddress is the address at which a node first connected to the current database. It
 	// appears in error messages.
 	DatabaseAddress string `json:"address"`
+	// DatabaseName is the name of the current database on the server at DatabaseAddress.
+	DatabaseName string `json:"name,omitzero"`
 	// Epoch is the latest fencing token that the cluster has issued, or 0 if no database has been
 	// claimed yet.
 	Epoch uint64 `json:"epoch"`
@@ -46,6 +48,12 @@ type State struct {
 	RestoredFromBackup bool `json:"restored"`
 	// DeliveryPaused means that no messages are sent until an operator resumes delivery.
 	DeliveryPaused bool `json:"delivery_paused"`
+	// PausedAt is the wall clock time of the last claim that paused delivery. The messages that the
+	// database listed as pending before that time may already have been sent.
+	PausedAt time.Time `json:"paused_at,omitzero"`
+	// PauseCoversWALs means that the nodes were restored too. The messages that their WALs held at
+	// PausedAt may therefore also have been sent.
+	PauseCoversWALs bool `json:"pause_covers_wals,omitzero"`
 }
 
 // ConnectedDatabase describes the copy of the database that a node is connected to.
@@ -70,6 +78,10 @@ type OwnershipClaim struct {
 	OwnedByOtherCluster bool `json:"foreign"`
 	// An operator has told the cluster to use this database.
 	ForceTakeover bool `json:"adopt"`
+	// DatabaseName is the name of the database on its server.
+	DatabaseName string `json:"name,omitzero"`
+	// At is the wall clock time of the claiming node, in UTC.
+	At time.Time `json:"at,omitzero"`
 }
 
 // ClaimRejection is an error that explains to operators why a claim was rejected. The empty
@@ -132,7 +144,11 @@ func (s *State) Apply(now uint64, c OwnershipClaim) (epoch uint64, rejection Cla
 		return 0, rejection
 	}
 	if s.DatabaseAddress == "" || !s.isCurrentDatabase(c.ConnectedDatabase) {
-		s.DatabaseAddress = c.Address
+		s.DatabaseAddress, s.DatabaseName = c.Address, c.DatabaseName
+	}
+	if pauseDelivery {
+		nodesRestored := s.RestoredFromBackup || c.Epoch > s.Epoch
+		s.PausedAt, s.PauseCoversWALs = c.At, nodesRestored || s.DeliveryPaused && s.PauseCoversWALs
 	}
 	// Advance the epoch by the number of milliseconds since the last claim. A copy of the database
 	// holds the last epoch that was written to it. The difference between a stale copy's epoch and

@@ -110,6 +110,28 @@ func (m *Member) DescribePendingMessages() string {
 	return strings.Join(parts, " ")
 }
 
+// DescribeRemoval says how many messages may be lost if the member is removed from the cluster.
+// sharesStore says whether the nodes use a common database. The result is "" if all of the member's
+// pending messages are in that database or in a replica of the member's WAL.
+func (m *Member) DescribeRemoval(sharesStore bool) string {
+	s := m.Summary
+	if s == nil {
+		return fmt.Sprintf("Node %d has not reported its status to this node. Messages that "+
+			"exist only on its disk cannot be counted, and are lost with that disk.", m.Node)
+	}
+	count := s.Backlog
+	if !sharesStore {
+		count += s.UnsentCount
+	}
+	// An unreachable member may have accepted more messages since its last report.
+	if sharesStore && s.ReplicaNode != 0 || m.Reachable && count == 0 {
+		return ""
+	}
+	return fmt.Sprintf("At its last report, node %d had %d pending messages that exist only on "+
+		"its disk. Those messages, and any that the node has accepted since, are lost unless "+
+		"the node keeps running until it has none left.", m.Node, count)
+}
+
 // RecoverySteps returns an operator's options for dealing with an unreachable member. hasLeader
 // says whether the cluster currently has a leader.
 func (m *Member) RecoverySteps(hasLeader bool) []string {

@@ -1,6 +1,9 @@
 package roster
 
-import "testing"
+import (
+	"strings"
+	"testing"
+)
 
 // Before removing a lost node, an operator must be able to see which node will send the lost node's
 // pending messages, and which messages exist only on the lost node's disk.
@@ -20,6 +23,26 @@ func TestDescribePendingMessages(t *testing.T) {
 	} {
 		if got := test.member.DescribePendingMessages(); got != test.want {
 			t.Errorf("%+v:\ngot  %q\nwant %q", test.member, got, test.want)
+		}
+	}
+}
+
+func TestRemovalIsDescribedOnlyIfMessagesMayBeLost(t *testing.T) {
+	for _, tc := range []struct {
+		member      Member
+		sharesStore bool
+		want        string // "" means that the description must be empty
+	}{
+		{Member{Summary: &NodeSummary{Backlog: 7, ReplicaNode: 3}}, true, ""},
+		{Member{Reachable: true, Summary: &NodeSummary{UnsentCount: 5}}, true, ""},
+		{Member{Summary: &NodeSummary{Backlog: 7, UnsentCount: 5}}, true, "had 7 pending"},
+		{Member{Reachable: true, Summary: &NodeSummary{Backlog: 7, UnsentCount: 5}}, false, "had 12 pending"},
+		{Member{Summary: &NodeSummary{}}, true, "had 0 pending"},
+		{Member{}, true, "cannot be counted"},
+	} {
+		got := tc.member.DescribeRemoval(tc.sharesStore)
+		if !strings.Contains(got, tc.want) || (got == "") != (tc.want == "") {
+			t.Errorf("%+v: got %q, want %q", tc, got, tc.want)
 		}
 	}
 }

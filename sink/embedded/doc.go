@@ -41,7 +41,7 @@
 //	                                  without an address, the number of entries on the list
 //	b hash(account, to) id          → empty; only for deliveries that suppression lists apply to
 //	x "head"                        → the Checkpoint
-//	x "held"                        → empty; present while delivery is paused after a restore
+//	x "held"                        → when delivery was paused (Unix ns); absent unless paused
 //
 // A delivery is the queue entry of a message that still has to be sent. A subqueue is a queue of
 // deliveries, encoded as: priority · account · 0 · destination · 0 · retry flag (1 byte).

@@ -3,6 +3,7 @@ package embedded
 import (
 	"bytes"
 	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"slices"
@@ -37,13 +38,34 @@ func (s *Store) setQueueOwnership(deliveryPaused bool) {
 // pending although they have already been sent.
 func (s *Store) PauseDelivery(ctx context.Context) error {
 	err := s.update(ctx, "pause_delivery", func(w *writer) error {
-		w.setKey(deliveryPausedKey, []byte{})
+		w.setKey(deliveryPausedKey, encodePauseTime())
 		return nil
 	})
 	if err == nil {
 		s.setQueueOwnership(true)
 	}
 	return err
+}
+
+// encodePauseTime returns the value of deliveryPausedKey for a pause that begins now: the time in
+// Unix nanoseconds, as a big-endian integer.
+func encodePauseTime() []byte {
+	return binary.BigEndian.AppendUint64(nil, uint64(time.Now().UnixNano()))
+}
+
+// PausedAt returns when delivery was last paused, or the zero time if delivery is not paused.
+func (s *Store) PausedAt(ctx context.Context) (pausedAt time.Time, err error) {
+	err = s.withSnapshot(ctx, "paused_at", func(snap *snapshot) error {
+		value, err := getVerifiedValue(snap.txn, deliveryPausedKey)
+		if err == nil && len(value) == 8 {
+			pausedAt = time.Unix(0, int64(binary.BigEndian.Uint64(value)))
+		}
+		return err
+	})
+	if errors.Is(err, sink.ErrNotFound) {
+		err = nil
+	}
+	return pausedAt, err
 }
 
 // ResumeDelivery resumes delivery after PauseDelivery, Restore or Salvage.

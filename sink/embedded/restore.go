@@ -25,7 +25,8 @@ func Restore(r io.Reader, dir string) error {
 				return err
 			}
 			return db.Update(func(txn *badger.Txn) error {
-				return txn.Set(deliveryPausedKey, addChecksum(deliveryPausedKey, []byte{}))
+				value := addChecksum(deliveryPausedKey, encodePauseTime())
+				return txn.Set(deliveryPausedKey, value)
 			})
 		})
 	})
@@ -56,7 +57,7 @@ func Salvage(ctx context.Context, corruptDir, dir string) error {
 			return err
 		}
 		err = s.update(ctx, "salvage", func(w *writer) error {
-			w.setKey(deliveryPausedKey, []byte{})
+			w.setKey(deliveryPausedKey, encodePauseTime())
 			return rebuildIndexes(ctx, w)
 		})
 		return errors.Join(err, s.Close())

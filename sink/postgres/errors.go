@@ -164,9 +164,9 @@ func remedyFor(err error) string {
 	case errors.Is(err, fence.ErrEpochUnconfirmed):
 		return fmt.Sprintf("wait: the cluster decides within %v", fence.LeaseTimeout)
 	case errors.As(err, new(fence.ClaimRejection)):
-		return "shut that server down permanently, or list only the correct server in " +
-			"database.url; to make the cluster use that copy instead, run " +
-			"`forebay database adopt`"
+		return "set database.url to the database that the cluster uses, and start that database " +
+			"if it is down. Only if it is permanently lost, run `forebay database adopt`, which " +
+			"first shows how many messages that would lose or repeat"
 	case errors.Is(err, errOwnedByOtherCluster):
 		return "specify another database in database.url; or, if this cluster replaces the other " +
 			"cluster, shut the other cluster down permanently and run `forebay database adopt`"

@@ -215,6 +215,8 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 			ConnectedDatabase:   dbInfo.ConnectedDatabase,
 			OwnedByOtherCluster: ownedByOtherCluster,
 			ForceTakeover:       forceAdoption,
+			DatabaseName:        t.connConfig.Load().Database,
+			At:                  time.Now().UTC().Truncate(time.Millisecond),
 		}
 		epoch, err := t.cfg.Fencer.Claim(ctx, claim)
 		switch {

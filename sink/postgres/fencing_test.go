@@ -221,7 +221,7 @@ func TestOldPrimaryIsFencedAfterFailover(t *testing.T) {
 // the database.
 func (p simulatedProcess) wantNoDatabaseCloneWarning(t *testing.T) {
 	t.Helper()
-	for _, text := range []string{"another copy", "shut that server down", "database adopt"} {
+	for _, text := range []string{"another copy", "database adopt"} {
 		if strings.Contains(p.log.String()+p.Health().Detail, text) {
 			t.Errorf("got %q in the log or health, although there is only one database", text)
 		}

@@ -62,6 +62,10 @@ func (m *healthMonitor) run(ctx context.Context) error {
 	if m.cfg.WaitForClusterID != nil {
 		m.clusterID = m.cfg.WaitForClusterID(ctx)
 	}
+	// An invalid URL is reported below, when the pool is created.
+	if poolConfig, err := m.cfg.poolConfig(); err == nil {
+		m.connConfig.Store(poolConfig.ConnConfig)
+	}
 	var err error
 	m.monitorPool, err = m.newPool(sink.Settings{MaxPoolSize: 1, ConnectionTimeout: min(m.Settings().ConnectionTimeout, healthCheckDialTimeout)},
 		func(p *pgxpool.Config) { addConnectCheck(&p.ConnConfig.Config, m.epochTracker.checkNewConn) })

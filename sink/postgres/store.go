@@ -53,6 +53,8 @@ func (s *Store) Adopt(ctx context.Context) error {
 		return nil
 	}
 	s.forceDatabaseTakeover.Store(true)
+	// If the adoption fails, it must not take effect later, when the operator no longer expects it.
+	defer s.forceDatabaseTakeover.Store(false)
 	retry.TrySignal(s.healthCheckTrigger)
 	return sink.WaitUntilUp(ctx, s)
 }

@@ -40,6 +40,8 @@ type app struct {
 	outputFormat string
 	serverURL    string
 	tokenFile    string
+
+	assumeYes bool // the flag --yes; see addYesFlag
 }
 
 func (a *app) getenv(name string) string { return config.LookupEnv(a.environ, name) }

@@ -19,13 +19,16 @@ import (
 )
 
 func clusterRecoverCommand(a *app) *cobra.Command {
-	return newCommand("recover", func(cmd *cobra.Command, _ []string) error {
+	return a.addYesFlag(newCommand("recover", func(cmd *cobra.Command, _ []string) error {
 		c, _, err := a.loadConfig()
 		if err != nil {
 			return err
 		}
 		var lostNodes []uint16
-		recoverCluster := func() (err error) { lostNodes, err = recovery.RecoverCluster(cmd.Context(), c); return err }
+		recoverCluster := func() (err error) {
+			lostNodes, err = recovery.RecoverCluster(cmd.Context(), c, a.confirm)
+			return err
+		}
 		err = recovery.WritePreservingOwner(c.DataDir, recoverCluster)
 		if errors.Is(err, badgerfile.ErrInUse) {
 			return errors.New("recover: the node is running; stop it first with " +
@@ -40,7 +43,7 @@ func clusterRecoverCommand(a *app) *cobra.Command {
 				"automatically; for each lost node that you do not replace, run "+
 				"`forebay cluster remove NODE`")
 		})
-	})
+	}))
 }
 
 func clusterCertsCommand(a *app) *cobra.Command {

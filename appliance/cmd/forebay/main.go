@@ -10,6 +10,7 @@
 //	cluster.go, config.go, edit.go cluster and configuration commands
 //	recovery.go                    backup, restore and WAL repair
 //	status.go, drain.go, bench.go  the commands with those names
+//	confirm.go                     asking before a command loses or repeats messages
 //	app.go, print.go               code shared by all commands
 //	help.txt                       the text of --help and the man pages
 //

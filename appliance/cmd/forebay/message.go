@@ -1,7 +1,6 @@
 package main
 
 import (
-	"bufio"
 	"cmp"
 	"context"
 	"errors"
@@ -11,7 +10,6 @@ import (
 	"net/url"
 	"slices"
 	"strconv"
-	"strings"
 	"time"
 
 	"github.com/go-json-experiment/json/jsontext"
@@ -104,7 +102,7 @@ func printUsageCounts(w io.Writer, result any) {
 const maxResendBatch = 1000 // maximum number of messages per resend request
 
 func messageResendCommand(a *app) *cobra.Command {
-	request, includeCallbacks, rate, assumeYes := tracking.ResendRequest{}, false, 0, false
+	request, includeCallbacks, rate := tracking.ResendRequest{}, false, 0
 	// The flags passed to newOperationCommand are filters that select the messages to resend.
 	o := newOperationCommand(newCommand("resend [ID…]", nil), nil,
 		nonEmptyStringFlags("channel", "account"), sinceFlag, untilFlag,
@@ -130,12 +128,12 @@ func messageResendCommand(a *app) *cobra.Command {
 			if err := collectMessageIDs(ctx, c, o.queryParams(), includeCallbacks, &request); err != nil {
 				return err
 			}
-			question := fmt.Sprintf("Resend %d messages with priority %s, at %d per second?",
-				len(request.IDs), request.Priority, rate)
-			// Do not prompt in scripts, where nobody can reply.
-			needsConfirmation := len(request.IDs) > 0 && !request.DryRun && !assumeYes && isTerminal(a.stdin)
-			if needsConfirmation && !confirm(a, question) {
-				return errors.New("canceled; no messages were resent")
+			if len(request.IDs) > 0 && !request.DryRun {
+				err := a.confirm(ctx, fmt.Sprintf("Up to %d messages will be sent again, with "+
+					"priority %s, at %d per second.", len(request.IDs), request.Priority, rate))
+				if err != nil {
+					return err
+				}
 			}
 		}
 		// After an error, resendTotals still counts the messages that were resent before the error.
@@ -151,8 +149,7 @@ func messageResendCommand(a *app) *cobra.Command {
 	flags.StringVar(&request.Priority, "priority", "low", "")
 	flags.IntVar(&rate, "rate", 100, "")
 	flags.BoolVar(&request.DryRun, "dry-run", false, "")
-	flags.BoolVarP(&assumeYes, "yes", "y", false, "")
-	return o.Command
+	return a.addYesFlag(o.Command)
 }
 
 func parseResendableStatus(text string) (any, error) {
@@ -233,11 +230,4 @@ func resendMessages(
 		}
 	}
 	return combinedResponse, nil
-}
-
-func confirm(a *app, question string) bool {
-	fmt.Fprint(a.stderr, question+" [y/N] ")
-	line, _ := bufio.NewReader(a.stdin).ReadString('\n')
-	reply := strings.ToLower(strings.TrimSpace(line))
-	return reply == "y" || reply == "yes"
 }

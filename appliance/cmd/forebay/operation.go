@@ -10,7 +10,6 @@ import (
 	"strings"
 
 	"github.com/go-json-experiment/json"
-	"github.com/go-json-experiment/json/jsontext"
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
@@ -39,6 +38,9 @@ func addOperationCommands(a *app, root *cobra.Command, table []admin.Operation) 
 			}
 			if o := commandsByName[name]; o != nil {
 				o.addRoute(op.Route, flag)
+			}
+			if op.NeedsConfirmation && cmd.Flags().Lookup("yes") == nil {
+				a.addYesFlag(cmd)
 			}
 			cmd.Long += "\n\n" + adminRequestHelpText(op, args, flag)
 		}
@@ -208,7 +210,7 @@ func (o *operationCommand) newRunFunc(a *app) func(context.Context, *admin.Clien
 		if err != nil {
 			return err
 		}
-		result, err := admin.Call[jsontext.Value](ctx, c, request, body)
+		result, err := a.callWithConfirmation(ctx, c, request, body)
 		if err != nil {
 			return err
 		}

@@ -19,8 +19,9 @@ import (
 )
 
 func walCommand(a *app) *cobra.Command {
+	verify := func(_ context.Context, dir string) (wal.IntegritySummary, error) { return wal.Verify(dir) }
 	return newCommandGroup("wal",
-		newCommand("verify [DIR]", newWALCommandAction(a, "verify", wal.Verify, func(r walReport) error {
+		newCommand("verify [DIR]", newWALCommandAction(a, "verify", verify, func(r walReport) error {
 			if len(r.Findings) == 0 {
 				return a.print(r, func(w io.Writer, result any) {
 					printFields(w, result)
@@ -34,7 +35,7 @@ func walCommand(a *app) *cobra.Command {
 				"with it; `forebay wal salvage` rebuilds the WAL from its readable records and "+
 				"keeps the corrupt copy", len(r.Findings))
 		})),
-		newCommand("salvage [DIR]", newWALCommandAction(a, "salvage", salvageWAL, func(r walReport) error {
+		a.addYesFlag(newCommand("salvage [DIR]", newWALCommandAction(a, "salvage", a.salvageWAL, func(r walReport) error {
 			if r.CorruptDir == "" {
 				return a.print(r, func(w io.Writer, _ any) {
 					printRow(w, "nothing to salvage: the WAL is intact")
@@ -42,7 +43,7 @@ func walCommand(a *app) *cobra.Command {
 			}
 			r.NextStep = nextStepAdvice(r.Directory)
 			return a.print(r, printFields)
-		})))
+		}))))
 }
 
 type walReport struct {
@@ -66,9 +67,11 @@ func nextStepAdvice(dir string) string {
 // the result. The directory is the command's argument or, if there is no argument, the WAL
 // directory from the configuration.
 func newWALCommandAction(
-	a *app, subcommandName string, walOperation func(dir string) (wal.IntegritySummary, error), printReport func(walReport) error,
+	a *app, subcommandName string,
+	walOperation func(ctx context.Context, dir string) (wal.IntegritySummary, error),
+	printReport func(walReport) error,
 ) func(*cobra.Command, []string) error {
-	return func(_ *cobra.Command, args []string) error {
+	return func(cmd *cobra.Command, args []string) error {
 		report := walReport{Directory: strings.Join(args, "")}
 		if len(args) == 0 {
 			c, _, err := a.loadConfig()
@@ -82,14 +85,19 @@ func newWALCommandAction(
 				"specify the configuration with --config", report.Directory)
 		}
 		var err error
-		if report.IntegritySummary, err = walOperation(report.Directory); err != nil && !errors.Is(err, wal.ErrNothingToSalvage) {
+		if report.IntegritySummary, err = walOperation(cmd.Context(), report.Directory); err != nil && !errors.Is(err, wal.ErrNothingToSalvage) {
 			return fmt.Errorf("%s WAL: %w", subcommandName, err)
 		}
 		return printReport(report)
 	}
 }
 
-func salvageWAL(dir string) (s wal.IntegritySummary, err error) {
+func (a *app) salvageWAL(ctx context.Context, dir string) (s wal.IntegritySummary, err error) {
+	if consequences := recovery.DescribeWALSalvage(dir); consequences != "" {
+		if err := a.confirm(ctx, consequences); err != nil {
+			return s, err
+		}
+	}
 	err = recovery.WritePreservingOwner(dir, func() (err error) { s, err = wal.Salvage(dir); return err })
 	return s, err
 }
@@ -120,7 +128,7 @@ func backupCommand(a *app) *cobra.Command {
 }
 
 func restoreCommand(a *app) *cobra.Command {
-	var opts recovery.RestoreOptions
+	opts := recovery.RestoreOptions{Confirm: a.confirm}
 	cmd := newCommand("restore [FILE]", func(cmd *cobra.Command, args []string) error {
 		if err := validateRestoreSource(opts, args); err != nil {
 			return err
@@ -142,7 +150,7 @@ func restoreCommand(a *app) *cobra.Command {
 	cmd.Flags().BoolVar(&opts.Reinitialize, "empty", false, "")
 	cmd.Flags().BoolVar(&opts.AcceptExistingData, "as-is", false, "")
 	cmd.Flags().BoolVar(&opts.AllowAccountLoss, "yes-lose-accounts", false, "")
-	return cmd
+	return a.addYesFlag(cmd)
 }
 
 func runRestore(ctx context.Context, a *app, c config.Config, opts recovery.RestoreOptions) error {
@@ -171,7 +179,7 @@ func runRestore(ctx context.Context, a *app, c config.Config, opts recovery.Rest
 }
 
 const pausedDeliveryAdvice = "because the store does not know which messages were sent after the " +
-	"backup: review `forebay message list --status queued`, then run `forebay message release`"
+	"backup: review `forebay message list --may-repeat`, then run `forebay message release`"
 
 // validateRestoreSource checks that exactly one source is given: a backup file, --empty or --as-is.
 // Both --empty and --as-is also require --component.

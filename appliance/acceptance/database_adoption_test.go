@@ -1,0 +1,136 @@
+package acceptance
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"forebay/appliance/appliancetest"
+	"forebay/httpapi"
+	"forebay/httpapi/admin"
+	"forebay/httpapi/problem"
+	"forebay/sink/sinktest"
+)
+
+// awaitProblem repeats an admin API request until it fails with the given code and a detail that
+// contains want. The test fails if the request succeeds.
+func awaitProblem(t *testing.T, n *appliancetest.Node, request string, code problem.Code, want string) {
+	t.Helper()
+	for deadline := time.Now().Add(time.Minute); ; time.Sleep(time.Second) {
+		_, err := admin.Call[any](t.Context(), n.Admin.Client, request, nil)
+		if problem.Is(err, code) && strings.Contains(err.Error(), want) {
+			return
+		}
+		if err == nil || time.Now().After(deadline) {
+			t.Fatalf("%s: got error %v, want %s with %q", request, err, code, want)
+		}
+	}
+}
+
+// listPossibleRepeats returns the sorted IDs that `forebay message list --may-repeat` prints. It
+// requests small pages, to cover the pagination.
+func listPossibleRepeats(t *testing.T, n *appliancetest.Node) (ids []string) {
+	t.Helper()
+	type listedMessage struct {
+		ID string `json:"id"`
+	}
+	for page := (httpapi.Page[listedMessage]{HasMore: true}); page.HasMore; {
+		var err error
+		page, err = admin.Call[httpapi.Page[listedMessage]](t.Context(), n.Admin.Client,
+			"GET /messages/may-repeat?limit=2&cursor="+page.NextCursor, nil)
+		must(t, "list the messages that may repeat", err)
+		for _, m := range page.Data {
+			ids = append(ids, m.ID)
+		}
+	}
+	slices.Sort(ids)
+	return ids
+}
+
+// TestStaleDatabaseIsAdoptedOnlyKnowingly changes database.url, node by node, to a stale copy of
+// the database. Adopting the copy must be impossible while the right database is running, even once
+// no node is connected to it. After the right database is gone, the commands must report exactly
+// which messages are lost and which may be sent twice.
+func TestStaleDatabaseIsAdoptedOnlyKnowingly(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		pg, receiver := sinktest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
+		c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(pg.URL()), appliancetest.WithWebhooks)
+		submit := func(count int) (ids []string) {
+			for i := range count {
+				fields := map[string]any{"channel": "webhook", "to": receiver.URL, "body": "b"}
+				ids = append(ids, c.Nodes[uint16(i%3+1)].MustSubmit(fields))
+			}
+			return ids
+		}
+		awaitArrival := func(ids []string) {
+			appliancetest.EventuallyWithSlowPolling(t, 3*time.Minute, "the messages arrive", func() bool {
+				return !slices.ContainsFunc(ids, func(id string) bool { return receiver.DeliveryCount(id) == 0 })
+			})
+		}
+
+		_, err := c.Nodes[1].Admin.ForceBreaker(t.Context(), "webhook", "open")
+		must(t, "force the breaker open", err)
+		time.Sleep(time.Second)
+		pendingInCopy := submit(7)
+		c.Nodes[1].MustSubmit(map[string]any{"channel": "webhook", "to": receiver.URL, "body": "b",
+			"send_at": time.Now().Add(24 * time.Hour)})
+		for _, n := range c.Nodes {
+			appliancetest.WaitUntilDrained(t, n.Admin)
+		}
+		staleCopy := pg.Backup()
+		staleCopy.Start()
+		_, err = c.Nodes[1].Admin.ForceBreaker(t.Context(), "webhook", "auto")
+		must(t, "return the breaker to automatic control", err)
+		awaitArrival(append(submit(4), pendingInCopy...)) // the four new messages will be lost
+		time.Sleep(150 * time.Second)                     // the WALs delete the stored messages
+
+		const adopt, confirmedAdopt = "POST /database/adopt", "POST /database/adopt?confirm=true"
+		var retainedInWAL []string
+		for node := uint16(1); node <= 3; node++ {
+			if node == 3 {
+				retainedInWAL = submit(3)
+				awaitArrival(retainedInWAL)
+			}
+			c.Stop(node)
+			c.Configure(node, appliancetest.WithPostgres(staleCopy.URL()))
+			c.Start(node)
+			evidence := "can still reach the cluster's database"
+			if node == 3 {
+				evidence = "the cluster's database is still running on " + pg.Dir()
+			}
+			awaitProblem(t, c.Nodes[node], confirmedAdopt, problem.InUse, evidence)
+		}
+
+		pg.Stop(sinktest.StopFast)
+		neverStored, n := submit(2), c.Nodes[1]
+		awaitProblem(t, n, adopt, problem.ConfirmationRequired, "lacks 9 accepted messages: the "+
+			"nodes can store 5 of them from their WALs, and 4 are lost. It lists 8 messages as pending")
+		if rows := appliancetest.PostgresRows(t, staleCopy.URL()); len(rows) != 8 {
+			t.Fatalf("the copy has %d messages before the confirmation, want 8", len(rows))
+		}
+		must(t, "adopt the copy", n.Admin.TakeDatabaseOwnership(t.Context()))
+		appliancetest.EventuallyWithSlowPolling(t, time.Minute, "the WALs have supplied their messages", func() bool {
+			return len(appliancetest.PostgresRows(t, staleCopy.URL())) == 13
+		})
+
+		want := slices.Sorted(slices.Values(slices.Concat(pendingInCopy, retainedInWAL)))
+		if got := listPossibleRepeats(t, n); !slices.Equal(got, want) {
+			t.Errorf("messages that may repeat: got %v, want %v", got, want)
+		}
+		awaitProblem(t, n, "POST /messages/release", problem.ConfirmationRequired,
+			fmt.Sprint(len(want), " pending messages may already have been sent"))
+		time.Sleep(5 * time.Second)
+		if got := len(receiver.AcceptedBodies("/")); got != 14 {
+			t.Errorf("got %d deliveries before the release was confirmed, want 14", got)
+		}
+		must(t, "release", n.Admin.ReleasePausedMessages(t.Context()))
+		awaitArrival(neverStored)
+		for id, count := range receiver.DeliveryCountsByID() {
+			if count > 1 && !slices.Contains(want, id) {
+				t.Errorf("message %s arrived %d times, but was not listed", id, count)
+			}
+		}
+	})
+}

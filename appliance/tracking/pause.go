@@ -1,0 +1,213 @@
+package tracking
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"forebay/httpapi"
+	"forebay/httpapi/admin"
+	"forebay/sink/embedded"
+	"forebay/wal/message"
+)
+
+func (t *Tracker) storeAdminOperations() []admin.Operation {
+	return []admin.Operation{{
+		Route:   "GET /messages/may-repeat",
+		Summary: "list the paused messages that may already have been sent",
+		MinRole: admin.RoleViewer, ReturnsSensitiveData: true,
+		Command: "message list --may-repeat",
+		Handle:  t.listPossibleRepeats,
+	}, {
+		Route:   "POST /messages/release",
+		Summary: "resume delivery of the messages in a restored store",
+		MinRole: admin.RoleOperator, NeedsConfirmation: true,
+		Command: "message release",
+		Handle:  t.resumeDeliveryAfterRestore,
+		HandleOnNode: func(ctx context.Context, _ admin.NodeRequest) (any, error) {
+			return t.cfg.CountRecoverableMessages(ctx)
+		},
+		LongRunning: true,
+	}}
+}
+
+// deliveryPause describes a pause of delivery that began because the store was restored or is a
+// stale copy.
+type deliveryPause struct {
+	since      time.Time // zero if delivery is not paused
+	coversWALs bool      // see fence.State.PauseCoversWALs
+}
+
+func (t *Tracker) currentPause(ctx context.Context) (deliveryPause, error) {
+	if store, ok := t.cfg.Store.(*embedded.Store); ok {
+		since, err := store.PausedAt(ctx)
+		return deliveryPause{since: since, coversWALs: true}, err
+	}
+	if state := t.cfg.Cluster.Database.State(); state.DeliveryPaused {
+		return deliveryPause{since: state.PausedAt, coversWALs: state.PauseCoversWALs}, nil
+	}
+	return deliveryPause{}, nil
+}
+
+// mayHaveSent reports whether a pending message may have been sent without the store's knowledge.
+// That is impossible for a message that was first stored, or first due, during the pause.
+func (p deliveryPause) mayHaveSent(r *message.Record) bool {
+	switch {
+	case r.Status == message.Sending:
+		// A message also has this status if the store had lost it and a WAL has supplied it again.
+		return true
+	case r.ScheduledAt.After(p.since):
+		return false
+	case p.coversWALs:
+		return !r.AcceptedAt().After(p.since)
+	}
+	return r.StoredAt.Before(p.since)
+}
+
+// pendingStatuses are the statuses of the stored messages that still have to be sent.
+var pendingStatuses = []message.Status{message.Queued, message.Sending, message.Scheduled}
+
+// visitStored calls visit for each stored message that matches q, until visit returns false. It
+// ignores q.Limit.
+func (t *Tracker) visitStored(
+	ctx context.Context, q message.Query, visit func(*message.Record) bool,
+) error {
+	// With a zero At, a query matches the stored status, so no message matches two statuses.
+	q.Limit, q.OmitContent, q.At = 1000, true, time.Time{}
+	for {
+		page, err := t.cfg.Store.List(ctx, q)
+		if err != nil {
+			return err
+		}
+		for i := range page.Records {
+			if !visit(&page.Records[i]) {
+				return nil
+			}
+		}
+		if q.Cursor = page.Next; q.Cursor.IsZero() {
+			return nil
+		}
+	}
+}
+
+// countPending counts the pending messages in the store that match both q and include.
+func (t *Tracker) countPending(
+	ctx context.Context, q message.Query, include func(*message.Record) bool,
+) (count int, err error) {
+	for _, q.Status = range pendingStatuses {
+		err := t.visitStored(ctx, q, func(r *message.Record) bool {
+			if include(r) {
+				count++
+			}
+			return true
+		})
+		if err != nil {
+			return 0, err
+		}
+	}
+	return count, nil
+}
+
+// listPossibleRepeats lists the messages that would be sent a second time, or for the first time,
+// if delivery were resumed: the store cannot tell which. The list is empty unless delivery is
+// paused.
+func (t *Tracker) listPossibleRepeats(req *admin.Request) (any, error) {
+	accountID, err := req.ResolveOptionalAccount(req.Query("account"))
+	if err != nil {
+		return nil, err
+	}
+	pause, err := t.currentPause(req.Context())
+	if err != nil {
+		return nil, err
+	}
+	listPage := func(q message.Query) (message.Page, error) {
+		q.Account = string(accountID)
+		return t.pageOfPossibleRepeats(req.Context(), pause, q)
+	}
+	page, err := httpapi.ListByQueryString(req.HTTP.URL.RawQuery, []string{"account"}, listPage)
+	if err != nil {
+		return nil, err
+	}
+	return httpapi.NewPage(page, operatorMessageView), nil
+}
+
+func (t *Tracker) pageOfPossibleRepeats(
+	ctx context.Context, pause deliveryPause, q message.Query,
+) (page message.Page, err error) {
+	wantedStatus := q.Status
+	for _, q.Status = range pendingStatuses {
+		if pause.since.IsZero() || wantedStatus != 0 && wantedStatus != q.Status {
+			continue
+		}
+		// Collect one message more than a page holds, to learn whether another page follows.
+		maxRecords := len(page.Records) + q.Limit + 1
+		err := t.visitStored(ctx, q, func(r *message.Record) bool {
+			if pause.mayHaveSent(r) {
+				page.Records = append(page.Records, *r)
+			}
+			return len(page.Records) < maxRecords
+		})
+		if err != nil {
+			return message.Page{}, err
+		}
+	}
+	slices.SortFunc(page.Records, func(a, b message.Record) int { return q.CompareIDs(a.ID, b.ID) })
+	if len(page.Records) > q.Limit {
+		page.Records, page.Next = page.Records[:q.Limit], page.Records[q.Limit-1].ID
+	}
+	return page, nil
+}
+
+// resumeDeliveryAfterRestore resumes delivery of the messages that were paused when the store was
+// restored from a backup. If the nodes share a database, delivery resumes on every node. The call
+// does nothing if no messages are paused.
+func (t *Tracker) resumeDeliveryAfterRestore(req *admin.Request) (any, error) {
+	consequences, err := t.describeRelease(req)
+	if err == nil {
+		err = req.Confirm(consequences)
+	}
+	if err != nil {
+		return nil, err
+	}
+	if store, ok := t.cfg.Store.(*embedded.Store); ok {
+		return nil, store.ResumeDelivery(req.Context())
+	}
+	return nil, t.cfg.Cluster.Database.ResumeDeliveries(req.Context())
+}
+
+// describeRelease says how many messages may be sent twice if delivery is resumed. The result is
+// empty if there are none.
+func (t *Tracker) describeRelease(req *admin.Request) (string, error) {
+	pause, err := t.currentPause(req.Context())
+	if err != nil || pause.since.IsZero() {
+		return "", err
+	}
+	// Count in the WALs first and in the store second. A message that moves to the store in the
+	// meantime is then counted twice instead of being missed.
+	var countInWALs uint64
+	var nodeErrs []error
+	if t.cfg.NodesShareStore {
+		var counts []uint64
+		counts, nodeErrs = admin.CallAllNodes[uint64](req)
+		for _, n := range counts {
+			countInWALs += n
+		}
+	}
+	count, err := t.countPending(req.Context(), message.Query{}, pause.mayHaveSent)
+	if err != nil || count == 0 && countInWALs == 0 && len(nodeErrs) == 0 {
+		return "", err
+	}
+	text := fmt.Sprintf("%d pending messages may already have been sent, and would then arrive "+
+		"twice. `forebay message list --may-repeat` lists them.", count)
+	if countInWALs > 0 {
+		text += fmt.Sprintf(" Up to %d more will join that list within two minutes, when the "+
+			"nodes have stored them again from their WALs.", countInWALs)
+	}
+	if len(nodeErrs) > 0 {
+		text += fmt.Sprintf(" The WALs of %d nodes could not be checked for more (%s).",
+			len(nodeErrs), strings.Join(admin.NodeErrorStrings(nodeErrs), "; "))
+	}
+	return text, nil
+}

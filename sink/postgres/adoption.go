@@ -1,0 +1,139 @@
+package postgres
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"net"
+	"strings"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+)
+
+// probeTimeout is how long ProbeCurrentDatabase waits for the server.
+const probeTimeout = 5 * time.Second
+
+// ProbeCurrentDatabase reports whether the database that the cluster uses is still running, even if
+// Config.URL names another database. It connects to the address that the cluster has recorded, with
+// the credentials in Config.URL. A server that rejects those credentials, or whose certificate does
+// not match, counts as running.
+func (s *Store) ProbeCurrentDatabase(ctx context.Context) (address string, running bool) {
+	configured := s.connConfig.Load()
+	if s.cfg.Fencer == nil || configured == nil {
+		return "", false
+	}
+	state := s.cfg.Fencer.State()
+	if address = state.DatabaseAddress; address == "" {
+		return "", false
+	}
+	network := "tcp"
+	if strings.HasPrefix(address, "/") {
+		network = "unix"
+	}
+	cfg := configured.Copy()
+	cfg.Database = state.DatabaseName
+	cfg.DialFunc = func(ctx context.Context, _, _ string) (net.Conn, error) {
+		return configured.DialFunc(ctx, network, address)
+	}
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	conn, err := pgx.ConnectConfig(ctx, cfg)
+	if err != nil {
+		// SQLSTATE class 28 is "invalid authorization specification".
+		rejected := strings.HasPrefix(sqlState(err), "28") || isTooManyConnections(err)
+		return address, rejected || errors.As(err, new(*tls.CertificateVerificationError))
+	}
+	defer conn.Close(ctx)
+	info, err := s.inspectDatabase(ctx, conn.PgConn())
+	isOwned := err == nil && info.ownerClusterID == s.clusterID
+	return address, isOwned && !info.isStandby && state.MayBeCurrentDatabase(info.ConnectedDatabase)
+}
+
+// SeqRange is an inclusive range of one node's sequence numbers. The range is empty if Last is less
+// than First.
+type SeqRange struct {
+	Node  uint16 `json:"node"`
+	First uint64 `json:"first"`
+	Last  uint64 `json:"last"`
+}
+
+// AdoptionCandidate describes a database that the cluster has rejected. See Store.InspectCandidate.
+type AdoptionCandidate struct {
+	Address             string
+	OwnedByOtherCluster bool
+	PendingCount        uint64 // messages that the database lists as still to be sent
+	MissingCount        uint64 // accepted messages that the database lacks
+	RecoverableCount    uint64 // the missing messages that a WAL still holds
+}
+
+// InspectCandidate reads the database in Config.URL without modifying it, even if the cluster has
+// rejected that database. accepted covers the messages that the database should have, and inWAL
+// covers those of the accepted messages that a WAL still holds.
+func (s *Store) InspectCandidate(
+	ctx context.Context, accepted, inWAL []SeqRange,
+) (c AdoptionCandidate, err error) {
+	cfg := s.connConfig.Load()
+	if cfg == nil {
+		return c, s.unavailableError()
+	}
+	defer func() {
+		if err != nil {
+			err = fmt.Errorf("inspect the database in database.url: %s", describeWithRemedy(err))
+		}
+	}()
+	conn, err := pgx.ConnectConfig(ctx, cfg)
+	if err != nil {
+		return c, err
+	}
+	defer conn.Close(ctx)
+	info, err := s.inspectDatabase(ctx, conn.PgConn())
+	if err != nil {
+		return c, err
+	}
+	c.Address = info.Address
+	c.OwnedByOtherCluster = info.ownerClusterID != "" && info.ownerClusterID != s.clusterID
+	if info.ownerClusterID != "" { // a database without an owner may have no tables
+		err = conn.QueryRow(ctx, "SELECT count(*) FROM deliveries").Scan(&c.PendingCount)
+	}
+	c.MissingCount, c.RecoverableCount = countSeqs(accepted), countSeqs(inWAL)
+	// The sequence numbers in another cluster's database belong to other messages.
+	if err != nil || info.ownerClusterID != s.clusterID {
+		return c, err
+	}
+	storedCount, err := countStoredSeqs(ctx, conn, accepted)
+	if err != nil {
+		return c, err
+	}
+	storedCountInWAL, err := countStoredSeqs(ctx, conn, inWAL)
+	c.MissingCount -= storedCount
+	c.RecoverableCount -= storedCountInWAL
+	return c, err
+}
+
+func countSeqs(ranges []SeqRange) (count uint64) {
+	for _, r := range ranges {
+		if r.Last >= r.First {
+			count += r.Last - r.First + 1
+		}
+	}
+	return count
+}
+
+const countStoredSeqsSQL = `/* count_stored_seqs */ SELECT coalesce(sum(stored), 0)::int8
+	FROM unnest($1::int4[], $2::int8[], $3::int8[]) AS r (node, first_seq, last_seq),
+	LATERAL (SELECT count(DISTINCT seq) AS stored FROM messages m
+		WHERE m.node = r.node AND seq > 0 AND seq BETWEEN first_seq AND last_seq) counted`
+
+func countStoredSeqs(ctx context.Context, conn *pgx.Conn, ranges []SeqRange) (count uint64, err error) {
+	var nodes []int32
+	var firstSeqs, lastSeqs []int64
+	for _, r := range ranges {
+		first, last := seqRange(r.First, r.Last)
+		nodes = append(nodes, int32(r.Node))
+		firstSeqs, lastSeqs = append(firstSeqs, first), append(lastSeqs, last)
+	}
+	err = conn.QueryRow(ctx, countStoredSeqsSQL, nodes, firstSeqs, lastSeqs).Scan(&count)
+	return count, err
+}
