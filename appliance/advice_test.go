@@ -43,6 +43,7 @@ var testsBySuggestedCommand = map[string]map[string]string{
 		"cluster certs":                 "TestCertificatesAreReloaded",
 		"cluster certs --dir new-certs": "TestRevocationAppliesToOpenConnections",
 		"cluster recover":               "TestSuggestedCommandsRecoverCluster",
+		"conflict resolve":              "TestRestoreDoesNotBringBackEndpointsOrCredentials",
 		"config reload":                 "TestConfigReloadsOnFileChangeSIGHUPAndCLICommand",
 		"drain --wait":                  "TestDrainWaitReportsRemainingMessages",
 		"config rollback %":             "TestConfigReloadsOnFileChangeSIGHUPAndCLICommand",

@@ -31,6 +31,7 @@ type Node struct {
 	Plans     *PlanService
 	Limits    *Limits
 	Database  *DatabaseFencer
+	Conflicts *RestoreConflicts
 	Members   *Members
 	Breakers  *breaker.Registry // this node's circuit breakers, synchronized with the cluster
 	Net       *peernet.Net      // RPCs between nodes
@@ -93,6 +94,7 @@ func newNode(p *peerSet, haltCtx context.Context, halt context.CancelCauseFunc) 
 		Plans:           &PlanService{s},
 		Limits:          &Limits{s, p},
 		Database:        &DatabaseFencer{s, p},
+		Conflicts:       &RestoreConflicts{s},
 		Members:         &Members{raftServer: r, peers: p, state: s},
 		Breakers:        breakers,
 		Net:             p.net,

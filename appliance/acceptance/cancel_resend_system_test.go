@@ -64,9 +64,9 @@ func TestResendCommandResendsFailedMessagesOnce(t *testing.T) {
 		if _, text := n.Request("GET", "/v1/messages?client_ref=r", ""); strings.Count(text, `"id"`) != messages || totalDeliveries() != 0 {
 			t.Fatalf("after the dry runs: %d messages were delivered, and the list is %s", totalDeliveries(), text)
 		}
-		// The command does not run on a terminal, so it asks for no confirmation even without
-		// --yes.
-		resend(0, "resent          12\nalready resent  0\n", filter...)
+		// The command does not run on a terminal, so it needs --yes.
+		resend(1, "Up to 12 messages will be sent again", filter...)
+		resend(0, "resent          12\nalready resent  0\n", append(filter, "--yes")...)
 		resend(0, "resent          0\nalready resent  12\n", append(filter, "--yes")...)
 		resend(0, "resent          0\nalready resent  1\n", failedIDs[0], "--yes", "--priority", "high")
 		resend(1, "matched         2\n", failedIDs[0], storedID, unknownID)

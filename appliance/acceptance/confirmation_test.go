@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/recovery"
@@ -30,7 +31,8 @@ func wantRestoreToAsk(t *testing.T, n *appliancetest.Node, opts recovery.Restore
 }
 
 // A restore of the embedded store must say how many messages it discards. Afterward, the release
-// must say how many messages it may repeat, not counting those that were accepted since the restore.
+// must say how many messages it may repeat, not counting those that were accepted since the
+// restore.
 func TestRestoreAndReleaseSayHowManyMessagesAreAffected(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		n := appliancetest.Start(t, appliancetest.WithWebhooks)
@@ -54,6 +56,7 @@ func TestRestoreAndReleaseSayHowManyMessagesAreAffected(t *testing.T) {
 		must(t, "restore", err)
 		n = appliancetest.StartWithConfig(t, n.StartupConfig())
 		n.APIKey = key
+		time.Sleep(time.Second)
 		submit(1)
 		if got := listPossibleRepeats(t, n); !slices.Equal(got, inBackup) {
 			t.Errorf("messages that may repeat: got %v, want %v", got, inBackup)

@@ -129,6 +129,13 @@ func (s *Service) resolveBreakerService(destination string) (service string, exi
 	return webhook.ServiceNameForURL(e.URL), true
 }
 
+// isDestinationPaused implements dispatch.Config.IsDestinationPaused. Test messages are never
+// paused, because they do not reach the endpoint.
+func (s *Service) isDestinationPaused(destination string) bool {
+	id, isEndpoint := webhook.EndpointIDFromDestination(destination)
+	return isEndpoint && s.cfg.IsEndpointPaused(id)
+}
+
 // accountDestination identifies one destination of one account.
 type accountDestination struct{ account, destination string }
 

@@ -212,6 +212,9 @@ func (e *alertRuleEvaluator) checkDatabase() {
 	if e.Store.DeliveryPaused {
 		e.raiseAlert("delivery_paused")
 	}
+	if e.RestoreConflicts > 0 {
+		e.raiseAlert("restore_conflicts", "count", fmt.Sprint(e.RestoreConflicts))
+	}
 	if e.Store.UnsafeSettings != "" {
 		e.raiseAlert("database_unsafe", "settings", e.Store.UnsafeSettings)
 	}

@@ -82,6 +82,7 @@ func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
 			s.Store.DownSince, s.Breakers = &testNow, []breaker.Status{{Name: "database", State: "open", ForcedState: "open"}}
 		}, "breaker_forced", "warning", "database", "forebay breaker auto database"},
 		{"database without fsync", func(s *Status) { s.Store.UnsafeSettings = "fsync = off" }, "database_unsafe", "critical", "", "running with fsync = off"},
+		{"restore conflicts", func(s *Status) { s.RestoreConflicts = 2 }, "restore_conflicts", "critical", "", "forebay conflict resolve"},
 		{"delivery paused", func(s *Status) { s.Store.DeliveryPaused = true }, "delivery_paused", "critical", "", "forebay message release"},
 		{"breaker forced open", func(s *Status) {
 			s.Breakers = []breaker.Status{{Name: "email", State: "open", ForcedState: "open", ForcedBy: "uid=0(root)"}}

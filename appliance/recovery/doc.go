@@ -7,6 +7,9 @@
 //	sequence.go               keeping sequence numbers unique after a restore
 //	backup.go, restore.go     backup, and restore of all components or a single one
 //	cluster.go                recovery from a permanent loss of quorum
+//	adopt.go                  adopting a database that the cluster has rejected
+//	consequences.go           what the commands on a stopped node would lose
+//	journal.go                detecting changes to endpoints and keys that a restore has undone
 //	verify.go, writtenoff.go  verification that no message is missing
 //	retained.go               deleting WAL blocks that were retained after the drain
 //	operations.go             admin operations

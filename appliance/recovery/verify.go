@@ -316,7 +316,7 @@ func (v *SequenceVerifier) recoverFromWAL(
 		}
 	}
 	lostSeqs = slices.DeleteFunc(missingSeqs, func(seq uint64) bool { return recoveredSeqs[seq] })
-	if !repairEnabled {
+	if !repairEnabled || len(recoveredSeqs) == 0 {
 		return lostSeqs, uint64(len(recoveredSeqs)), err
 	}
 	v.logger.Warn("the store lost messages; those retained in the WAL were stored again",

@@ -66,6 +66,10 @@ var testedElsewhere = map[string]string{
 	"sudo -u forebay forebay cluster recover": "emergency, The cluster has lost its quorum",
 	"sudo systemctl start forebay":            "emergency, The cluster has lost its quorum",
 	"forebay message resend":                  "TestResendCommandResendsFailedMessagesOnce",
+	"forebay endpoint list":                   "TestWebhookCommands",
+	"forebay database adopt":                  "TestStaleDatabaseIsAdoptedOnlyKnowingly",
+	"forebay conflict list":                   "TestRestoreDoesNotBringBackEndpointsOrCredentials",
+	"forebay conflict resolve":                "TestRestoreDoesNotBringBackEndpointsOrCredentials",
 	"forebay message release":                 "TestRestoredStorePausesDelivery",
 }
 

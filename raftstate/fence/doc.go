@@ -37,4 +37,14 @@
 // continuously since the last epoch was written is certainly not a restored backup
 // (ConnectedDatabase.SafeToDeliver). State.PausedAt tells the messages that may have been sent from
 // those that were stored during the pause.
+//
+// # Changes that a restore of the cluster undoes
+//
+// The database can also be ahead of the cluster, if the cluster's state was restored from a backup.
+// The nodes therefore keep an access journal in the database: the latest change to each endpoint,
+// and each revocation of a key, a token or an account (AccessChange). A starting node compares the
+// journal with the cluster's state. An entry that the state lacks becomes a Conflict. The cluster
+// then repeats the revocation, or pauses the endpoint's deliveries until an operator resolves the
+// conflict. An entry is written just after its change is committed, so the journal lacks the
+// changes that were made while no node could reach the database and that no node lived to write.
 package fence

@@ -72,6 +72,7 @@ func (d *Dispatcher) LiveMessageState(r *message.Record) message.State {
 // an operator can remove:
 //
 //   - The account is suspended.
+//   - The destination is paused after a restore.
 //   - The destination's channel is disabled.
 //   - The destination's channel is not configured.
 //
@@ -80,6 +81,11 @@ func (d *Dispatcher) findOperatorBlockerLocked(account, destination string) deli
 	if reason := d.cfg.AccountHoldReason(account); reason != "" {
 		cause := "No messages of this account are sent until an operator resumes it."
 		return deliveryBlocker{reason: reason, cause: cause}
+	}
+	if d.isDestinationPaused(destination) {
+		cause := "The endpoint is paused, because a restore may have undone changes to it. See " +
+			"`forebay conflict list`."
+		return deliveryBlocker{reason: sink.HoldReasonChannelStopped, cause: cause}
 	}
 	if c := d.channelForDestinationLocked(destination); c == nil || !c.isEnabled() {
 		cause := "The channel or provider " + sink.DestinationServiceName(destination) +

@@ -46,6 +46,7 @@ const headlines = {
   database_slow: () => "The database is slow.",
   database_unsafe: () => "The database's settings risk data loss.",
   delivery_paused: () => "Delivery is paused.",
+  restore_conflicts: () => "A restore has undone changes to endpoints or keys.",
   breaker_open: (status, alert) =>
     (({ email: "The SMTP relay", whatsapp: "WhatsApp", database: "The database" })[alert.subject] ??
       alert.subject) + " is unreachable.",

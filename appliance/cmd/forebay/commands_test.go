@@ -183,7 +183,7 @@ func TestResendByStatusSelectsEachMessageOnceOldestFirst(t *testing.T) {
 		"GET /messages?limit=100&status=failed": `{"data":[{"id":"` + id + `c","resend_of":"` + id + `a"},{"id":"` + id + `b"},{"id":"` + id + `a"}]}`,
 		"POST /messages/resend":                 `{"matched":2,"resent":2}`,
 	})
-	o := runCommand(t, f.dir, nil, "message", "resend", "--status", "failed")
+	o := runCommand(t, f.dir, nil, "message", "resend", "--status", "failed", "--yes")
 	if got, want := f.lastRequest(t), `POST /messages/resend {"ids":["`+id+`c","`+id+`b"],"priority":"low"}`; got != want {
 		t.Errorf("got the request %s, want %s; %+v", got, want, o)
 	}

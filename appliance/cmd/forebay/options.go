@@ -83,6 +83,8 @@ func commandOptions() map[string][]commandOption {
 		"cluster remove":   {withResultPrinter(printRemovedMember)},
 		"cluster transfer": {withResultPrinter(printMembers), withParsedFlag("to", "node", parseNodeFlag)},
 
+		"conflict list": {withResultPrinter(tablePrinter("id", "account", "change", "changed_at", "effect"))},
+
 		"config reload": {withResultCheck(errorFromReloadResult)},
 		"config history": {withResultPrinter(tablePrinter("version", "running", "at", "actor", "source", "outcome",
 			"changed"))},

@@ -157,6 +157,7 @@ func runRestore(ctx context.Context, a *app, c config.Config, opts recovery.Rest
 	var report struct {
 		recovery.RestoreResult
 		Paused   string `json:"messages_paused,omitzero"`
+		Undone   string `json:"changes_undone,omitzero"`
 		NextStep string `json:"next_step"`
 	}
 	restore := func() (err error) { report.RestoreResult, err = recovery.Restore(ctx, c, opts); return err }
@@ -174,8 +175,21 @@ func runRestore(ctx context.Context, a *app, c config.Config, opts recovery.Rest
 		report.Paused = "if the database was also restored, delivery will be paused when the " +
 			"node starts, " + pausedDeliveryAdvice
 	}
+	if opts.BackupFile != "" && (opts.Component == "" || opts.Component == "raft") {
+		report.Undone = undoneChangesAdvice(c)
+	}
 	report.NextStep = nextStepAdvice(c.DataDir)
 	return a.print(report, printFields)
+}
+
+// undoneChangesAdvice says what becomes of the changes to accounts that were made after a backup.
+func undoneChangesAdvice(c config.Config) string {
+	const undone = "if the accounts come from the backup, later changes to endpoints and keys are undone; "
+	if c.UsesEmbeddedStore() {
+		return undone + "check `forebay endpoint list ACCOUNT` and `forebay key list ACCOUNT` " +
+			"before you resume delivery"
+	}
+	return undone + "after the start, `forebay conflict list` shows those that the database knows of"
 }
 
 const pausedDeliveryAdvice = "because the store does not know which messages were sent after the " +

@@ -179,6 +179,24 @@ COMMENT ON COLUMN cluster_owner.epoch_written_by IS
     'The start time of the PostgreSQL server and the OID of the messages table when the epoch was written. '
     'A restart or a restore changes them.';
 
+-- The access journal lets a cluster that was restored from a backup find out which changes the
+-- restore has undone. Each row holds the latest change to one object, without secrets or URLs.
+CREATE TABLE access_changes (
+    cluster_id text        COLLATE "C" NOT NULL,
+    kind       text        COLLATE "C" NOT NULL,
+    object     text        COLLATE "C" NOT NULL,
+    account    text        NOT NULL,
+    version    bigint      NOT NULL,
+    removed    boolean     NOT NULL,
+    changed_at timestamptz NOT NULL,
+    PRIMARY KEY (cluster_id, kind, object)
+);
+COMMENT ON TABLE access_changes IS
+    'The latest change to each endpoint, and each revocation of an API key, an operator token or an account.';
+COMMENT ON COLUMN access_changes.kind IS 'One of account, endpoint, key or token.';
+COMMENT ON COLUMN access_changes.version IS 'The version of an endpoint after the change. 0 for the other kinds.';
+COMMENT ON COLUMN access_changes.removed IS 'True if the object was deleted or revoked.';
+
 -- A claim assigns an idempotency key to the first message that used it. The table is not
 -- partitioned, because a key must be unique across all days.
 CREATE TABLE claims (

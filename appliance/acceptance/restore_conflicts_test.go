@@ -1,0 +1,140 @@
+package acceptance
+
+import (
+	"fmt"
+	"maps"
+	"net/http"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"forebay/appliance/appliancetest"
+	"forebay/appliance/recovery"
+	"forebay/appliance/tracking"
+	"forebay/httpapi/admin"
+	"forebay/httpapi/problem"
+	"forebay/sink/sinktest"
+	"forebay/wal/message"
+)
+
+// TestRestoreDoesNotBringBackEndpointsOrCredentials changes endpoints and revokes credentials after
+// a backup, and then restores the backup on an empty disk. Nothing may be sent to an outdated
+// endpoint, other endpoints must not be affected, and the credentials must stay revoked. The test
+// then follows the runbook, after which the successor of the deleted endpoint has every event.
+func TestRestoreDoesNotBringBackEndpointsOrCredentials(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		pg, r := sinktest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
+		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), appliancetest.WithWebhooks)
+		mustCall := func(request string, body any) map[string]any {
+			t.Helper()
+			response, err := admin.Call[map[string]any](t.Context(), n.Admin.Client, request, body)
+			must(t, request, err)
+			return response
+		}
+		publish := func(eventType string) string {
+			return n.MustSubmit(map[string]any{"channel": "webhook", "type": eventType, "payload": "p"})
+		}
+		setURL := func(id, path string) {
+			appliancetest.MustCallEndpointsAPI[any](n, "PATCH", "/"+id, map[string]any{"url": r.URL + path})
+		}
+		listConflicts := func() (list []string) {
+			response, err := admin.Call[admin.ListResponse[tracking.ConflictView]](t.Context(), n.Admin.Client, "GET /conflicts", nil)
+			must(t, "list the conflicts", err)
+			for _, c := range response.Data {
+				kind, _, _ := strings.Cut(c.ID, ":")
+				list = append(list, kind+" "+c.Change)
+			}
+			slices.Sort(list)
+			return list
+		}
+		checkArrivals := func(situation string, want map[string]int) {
+			t.Helper()
+			time.Sleep(10 * time.Second)
+			got := map[string]int{}
+			for _, path := range []string{"/deleted", "/old", "/moved", "/untouched", "/successor"} {
+				if count := len(r.AcceptedBodies(path)); count > 0 {
+					got[path] = count
+				}
+			}
+			if !maps.Equal(got, want) {
+				t.Errorf("%s: got the deliveries %v, want %v", situation, got, want)
+			}
+		}
+
+		deletedID, _ := n.AddEndpoint(r.URL + "/deleted")
+		movedID, _ := n.AddEndpoint(r.URL + "/old")
+		n.AddEndpoint(r.URL + "/untouched")
+		leakedKey := mustCall("POST /accounts/acme/keys", nil)
+		closedAccountKey := appliancetest.EnsureAccount(t, n.Admin, "closed", "basic")
+		mustCall("POST /tokens", map[string]any{"name": "former", "role": "viewer"})
+		file, key := filepath.Join(t.TempDir(), "backup.zip"), n.APIKey
+		n.BackUp(file)
+
+		appliancetest.MustCallEndpointsAPI[any](n, "DELETE", "/"+deletedID, nil)
+		setURL(movedID, "/moved")
+		n.AddEndpoint(r.URL + "/successor")
+		mustCall(fmt.Sprint("DELETE /keys/", leakedKey["id"]), nil)
+		mustCall("DELETE /accounts/closed", nil)
+		mustCall("DELETE /tokens/former", nil)
+		r.FailNext("/successor", 1000)
+		events := []string{publish("before")}
+		time.Sleep(time.Second)
+		n.Kill()
+		r.FailNext("/successor", 0)
+
+		c := appliancetest.DefaultConfig(filepath.Join(t.TempDir(), "data"))
+		appliancetest.WithWebhooks(&c)
+		appliancetest.WithPostgres(pg.URL())(&c)
+		_, err := recovery.Restore(t.Context(), c, recovery.RestoreOptions{BackupFile: file})
+		must(t, "restore", err)
+		n = appliancetest.StartWithConfig(t, c)
+		n.APIKey = key
+		events = append(events, publish("after"))
+		time.Sleep(time.Minute) // the node takes over the delivery queue of the lost disk
+		checkArrivals("after the restore", map[string]int{"/moved": 1, "/untouched": 2})
+		for _, revokedKey := range []string{leakedKey["key"].(string), closedAccountKey} {
+			target := n.Target()
+			target.APIKey = revokedKey
+			if status, _ := target.Get("/v1/messages", new(any)); status != http.StatusUnauthorized {
+				t.Errorf("a revoked key gets status %d, want 401", status)
+			}
+		}
+		if tokens := fmt.Sprint(mustCall("GET /tokens", nil)); strings.Contains(tokens, "former") {
+			t.Errorf("the revoked token is valid again: %s", tokens)
+		}
+
+		n = n.Restart()
+		want := []string{"account deleted", "endpoint changed", "endpoint created", "endpoint deleted", "key revoked", "token revoked"}
+		if got := listConflicts(); !slices.Equal(got, want) {
+			t.Fatalf("got the conflicts %q, want %q", got, want)
+		}
+		appliancetest.Eventually(t, time.Minute, "the alert fires", func() bool { return isAlertFiring(n.Admin, "restore_conflicts") })
+
+		setURL(movedID, "/moved")
+		checkArrivals("before the resolution", map[string]int{"/moved": 1, "/untouched": 2})
+		mustCall("DELETE /conflicts/endpoint:"+movedID+"?confirm=true", nil)
+		checkArrivals("after one resolution", map[string]int{"/moved": 2, "/untouched": 2})
+		awaitProblem(t, n, "DELETE /conflicts", problem.ConfirmationRequired,
+			"2 endpoints are deleted, and their 2 pending messages are canceled")
+		mustCall("DELETE /conflicts?confirm=true", nil)
+		n.AddEndpoint(r.URL + "/successor")
+		var resend tracking.ResendRequest
+		for _, text := range events {
+			id, err := message.ParseID(text)
+			must(t, "parse the ID", err)
+			resend.IDs = append(resend.IDs, id)
+		}
+		_, err = n.Admin.ResendMessages(t.Context(), resend)
+		must(t, "resend the events", err)
+		// A resent event goes to all of the account's endpoints, as the runbook warns.
+		checkArrivals("after the resend", map[string]int{"/moved": 4, "/untouched": 4, "/successor": 2})
+
+		n = n.Restart()
+		time.Sleep(5 * time.Second)
+		if got := listConflicts(); len(got) > 0 {
+			t.Errorf("resolved conflicts have returned after a restart: %q", got)
+		}
+	})
+}

@@ -1,0 +1,141 @@
+package recovery
+
+import (
+	"context"
+	"log/slog"
+	"maps"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"forebay/raftstate"
+	"forebay/raftstate/fence"
+	"forebay/sink"
+	"forebay/sink/postgres"
+	"forebay/sink/retry"
+)
+
+const (
+	journalRetryDelay = time.Second
+	journalBatchSize  = 1000 // journal entries in one transaction or one Raft command
+)
+
+// AccessJournal detects that a restore has undone changes to endpoints, keys, tokens or accounts.
+// It writes such changes to PostgreSQL, and compares them with the cluster's state when the node
+// starts. See package fence.
+type AccessJournal struct {
+	cluster *raftstate.Node
+	logger  *slog.Logger
+
+	// suspectEndpoints holds the IDs of the endpoints that this node found to be outdated and has
+	// not yet reported to the cluster. The pointer is nil until the journal has been read.
+	suspectEndpoints atomic.Pointer[map[string]bool]
+
+	mu        sync.Mutex                    // guards unwritten
+	unwritten map[string]fence.AccessChange // the latest change to each object, by ID
+	wake      chan struct{}                 // signals a new entry in unwritten
+}
+
+// NewAccessJournal returns a journal that collects the cluster's changes until Run writes them.
+func NewAccessJournal(cluster *raftstate.Node, logger *slog.Logger) *AccessJournal {
+	j := &AccessJournal{cluster: cluster, logger: logger,
+		unwritten: map[string]fence.AccessChange{}, wake: make(chan struct{}, 1)}
+	cluster.Conflicts.OnAccessChange(j.collect)
+	return j
+}
+
+func (j *AccessJournal) collect(change fence.AccessChange) {
+	if change.At.IsZero() {
+		change.At = time.Now()
+	}
+	j.mu.Lock()
+	j.unwritten[change.ID()] = change
+	j.mu.Unlock()
+	retry.TrySignal(j.wake)
+}
+
+// IsEndpointPaused reports whether deliveries to an endpoint must wait, because the endpoint may be
+// outdated. All endpoints are paused from the node's start until Run has read the journal.
+func (j *AccessJournal) IsEndpointPaused(id string) bool {
+	suspects := j.suspectEndpoints.Load()
+	return suspects == nil || (*suspects)[id] || j.cluster.Conflicts.IsEndpointPaused(id)
+}
+
+// Run compares the journal with the cluster's state, and then writes changes to the journal until
+// ctx is canceled. It calls onPauseChange when the results of IsEndpointPaused may have changed.
+func (j *AccessJournal) Run(ctx context.Context, store *postgres.Store, onPauseChange func()) error {
+	if j.cluster.WaitReady(ctx) != nil {
+		return nil
+	}
+	j.retryUntilDone(ctx, store, "compare the access journal with the cluster's state", func() error {
+		return j.reportConflicts(ctx, store, onPauseChange)
+	})
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-j.wake:
+		}
+		j.mu.Lock()
+		changes := slices.Collect(maps.Values(j.unwritten))
+		clear(j.unwritten)
+		j.mu.Unlock()
+		for batch := range slices.Chunk(changes, journalBatchSize) {
+			j.retryUntilDone(ctx, store, "write to the access journal", func() error {
+				return store.RecordAccessChanges(ctx, batch)
+			})
+		}
+	}
+}
+
+// retryUntilDone calls attempt whenever the store is up, until attempt succeeds or ctx is canceled.
+// Only the first failure is logged.
+func (j *AccessJournal) retryUntilDone(
+	ctx context.Context, store sink.Store, action string, attempt func() error,
+) {
+	for isFirst := true; sink.WaitUntilUp(ctx, store) == nil; isFirst = false {
+		err := attempt()
+		if err == nil || ctx.Err() != nil {
+			return
+		}
+		if isFirst {
+			j.logger.Warn("cannot "+action+"; will retry", "err", err)
+		}
+		if retry.Sleep(ctx, journalRetryDelay) != nil {
+			return
+		}
+	}
+}
+
+func (j *AccessJournal) reportConflicts(ctx context.Context, store *postgres.Store, onPauseChange func()) error {
+	var unapplied []fence.AccessChange
+	err := store.VisitAccessJournal(ctx, func(page []fence.AccessChange) {
+		unapplied = append(unapplied, j.cluster.Conflicts.FilterUnapplied(page)...)
+	})
+	if err != nil {
+		return err
+	}
+	setSuspects := func(changes []fence.AccessChange) {
+		suspects := map[string]bool{}
+		for _, c := range changes {
+			if c.Kind == fence.KindEndpoint {
+				suspects[c.Object] = true
+			}
+		}
+		j.suspectEndpoints.Store(&suspects)
+		onPauseChange()
+	}
+	// Reporting needs a quorum. Deliveries to the other endpoints must not wait for one.
+	setSuspects(unapplied)
+	if len(unapplied) == 0 {
+		return nil
+	}
+	for batch := range slices.Chunk(unapplied, journalBatchSize) {
+		if err := j.cluster.Conflicts.Report(ctx, batch); err != nil {
+			return err
+		}
+	}
+	setSuspects(nil)
+	return nil
+}

@@ -1,0 +1,21 @@
+package endpoint
+
+import "time"
+
+// AdvanceVersion raises an endpoint's version to the one that it had before a restore, so that
+// later changes get versions that were never used. It does nothing if there is no such endpoint.
+func (s *State) AdvanceVersion(id string, version uint64) {
+	if e, _ := s.copyEndpointForUpdate(id, "", time.Time{}); e != nil {
+		e.Version = max(e.Version, version)
+		s.put(e)
+	}
+}
+
+// Abandon deletes an endpoint even if a restore has removed all knowledge of that endpoint. The
+// tombstone causes the endpoint's pending messages to be canceled.
+func (s *State) Abandon(id, account string, at time.Time) Result {
+	if s.ByID[id] == nil {
+		s.put(&Endpoint{ID: id, Account: account})
+	}
+	return s.Delete(Delete{ID: id, At: at})
+}

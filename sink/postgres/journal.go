@@ -1,0 +1,69 @@
+package postgres
+
+import (
+	"context"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"forebay/raftstate/fence"
+)
+
+const (
+	journalPageSize = 1000 // entries that VisitAccessJournal reads at a time
+	// removalRetention is how long the access journal keeps the entry of a removed object. A
+	// restore of an older backup can bring the object back unnoticed.
+	removalRetention = 400 * 24 * time.Hour
+)
+
+// recordAccessChangesSQL keeps only the latest change to each object. Every node writes every
+// change, possibly late, so a change replaces a row only if the change is newer. The rows are
+// locked in a fixed order, so that the nodes do not deadlock.
+const recordAccessChangesSQL = `/* record_access_changes */ INSERT INTO access_changes AS old
+		(cluster_id, kind, object, account, version, removed, changed_at)
+	SELECT $1, * FROM unnest($2::text[], $3::text[], $4::text[], $5::int8[], $6::bool[], $7::timestamptz[])
+		ORDER BY 2, 3
+	ON CONFLICT (cluster_id, kind, object) DO UPDATE
+		SET version = excluded.version, removed = excluded.removed, changed_at = excluded.changed_at
+		WHERE (excluded.removed, excluded.version, excluded.changed_at) > (old.removed, old.version, old.changed_at)`
+
+// RecordAccessChanges writes changes to the access journal (see package fence). It is idempotent.
+// No two of the changes may have the same ID.
+func (s *Store) RecordAccessChanges(ctx context.Context, changes []fence.AccessChange) error {
+	n := len(changes)
+	kinds, objects, accounts := make([]string, n), make([]string, n), make([]string, n)
+	versions, removed, times := make([]int64, n), make([]bool, n), make([]time.Time, n)
+	for i, c := range changes {
+		kinds[i], objects[i], accounts[i] = c.Kind, c.Object, c.Account
+		versions[i], removed[i], times[i] = int64(c.Version), c.Removed, c.At
+	}
+	return s.runTx(ctx, "record_access_changes", func(ctx context.Context, conn *pgx.Conn) error {
+		_, err := conn.Exec(ctx, recordAccessChangesSQL,
+			s.clusterID, kinds, objects, accounts, versions, removed, times)
+		return err
+	})
+}
+
+// readAccessChangesSQL returns one page of the journal, and deletes the page's expired entries.
+const readAccessChangesSQL = `/* read_access_changes */ WITH page AS (
+		SELECT kind, object, account, version, removed, changed_at FROM access_changes
+		WHERE cluster_id = $1 AND (kind, object) > ($2, $3) ORDER BY kind, object LIMIT $4),
+	expired AS (DELETE FROM access_changes WHERE cluster_id = $1
+		AND (kind, object) IN (SELECT kind, object FROM page WHERE removed AND changed_at < $5))
+	SELECT * FROM page ORDER BY kind, object`
+
+// VisitAccessJournal passes all of this cluster's journal entries to visit, a page at a time, with
+// accounts before endpoints. visit may modify the page. Entries of objects that were removed more
+// than 400 days ago are visited one last time and deleted.
+func (s *Store) VisitAccessJournal(ctx context.Context, visit func([]fence.AccessChange)) error {
+	for last := (fence.AccessChange{}); ; {
+		page, err := queryInTx(ctx, s.database, "read_access_changes",
+			pgx.RowToStructByPos[fence.AccessChange], readAccessChangesSQL,
+			s.clusterID, last.Kind, last.Object, journalPageSize, time.Now().Add(-removalRetention))
+		if err != nil || len(page) == 0 {
+			return err
+		}
+		last = page[len(page)-1]
+		visit(page)
+	}
+}
