@@ -351,7 +351,7 @@ func TestCorruptWALProcedure(t *testing.T) {
 	if out, err := p.Command("wal", "verify").CombinedOutput(); err == nil || !strings.Contains(string(out), "`forebay wal salvage` rebuilds the WAL") {
 		t.Errorf("verify: %v\n%s", err, out)
 	}
-	p.mustFail("wal salvage", "messages in the WAL are unreadable")
+	operatorCLI{t, p}.mustFail("wal salvage", "messages in the WAL are unreadable")
 	out, err := p.Command("wal", "salvage", "--yes").CombinedOutput()
 	if lostPattern := regexp.MustCompile(`(?m) nor found in the WAL.* [0-9]+ .*` + ids[6] + ` +` + ids[8]); err != nil || !lostPattern.Match(out) {
 		t.Errorf("salvage does not identify the lost message: %v\n%s", err, out)
