@@ -124,7 +124,7 @@ func TestSuggestedCommandsRecoverCluster(t *testing.T) {
 	if firstNodeAdvice := firstNode.waitForSuggestedCommand("status", "cluster recover"); firstNodeAdvice != recoverCommand {
 		t.Errorf("node 2 suggests %s, but node 1 suggests %s", recoverCommand, firstNodeAdvice)
 	}
-	firstNode.mustFail("cluster remove 2", "`forebay "+recoverCommand+"`")
+	firstNode.mustFail("cluster remove 2 --yes", "`forebay "+recoverCommand+"`")
 	firstNode.mustRun("drain --wait")
 	firstNode.runSuggestedCommand(firstNode.waitForSuggestedCommand("restore --component raft --empty", recoverCommand))
 	firstNode.Start()

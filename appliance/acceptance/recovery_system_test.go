@@ -149,7 +149,7 @@ func TestSuggestedCommandsRepairCorruptDataDir(t *testing.T) {
 			for _, uid := range []uint32{0, serviceUID} {
 				data := s.copyDataDir(corruptDir, fmt.Sprint(name, i, "-", uid))
 				args := strings.Fields(strings.Replace(command[1], "FILE", filepath.Join(s.dir, "backup"), 1))
-				out, err := s.command(data, uid, args...).CombinedOutput()
+				out, err := s.command(data, uid, append(args, "--yes")...).CombinedOutput()
 				if err != nil || !bytes.Contains(out, []byte("start the node")) {
 					t.Errorf("%s: %v as %d: %v\n%s", name, args, uid, err, out)
 				}
