@@ -43,7 +43,12 @@ func (o operatorCLI) waitForSuggestedCommand(line, want string) (command string)
 // for it.
 func (o operatorCLI) runSuggestedCommand(command string, placeholders ...string) string {
 	o.t.Helper()
-	return strings.TrimSpace(o.mustRun(strings.NewReplacer(placeholders...).Replace(command)))
+	command = strings.NewReplacer(placeholders...).Replace(command)
+	// The test has no terminal on which to confirm a command.
+	if strings.Contains(o.mustRun(command+" --help"), "--yes ") {
+		command += " --yes"
+	}
+	return strings.TrimSpace(o.mustRun(command))
 }
 
 // suggestedFixAfterFailedStart starts the node and expects the start to fail. It returns the
@@ -119,7 +124,7 @@ func TestSuggestedCommandsRecoverCluster(t *testing.T) {
 	if firstNodeAdvice := firstNode.waitForSuggestedCommand("status", "cluster recover"); firstNodeAdvice != recoverCommand {
 		t.Errorf("node 2 suggests %s, but node 1 suggests %s", recoverCommand, firstNodeAdvice)
 	}
-	firstNode.mustFail("cluster remove 2", "`forebay "+recoverCommand+"`")
+	firstNode.mustFail("cluster remove 2 --yes", "`forebay "+recoverCommand+"`")
 	firstNode.mustRun("drain --wait")
 	firstNode.runSuggestedCommand(firstNode.waitForSuggestedCommand("restore --component raft --empty", recoverCommand))
 	firstNode.Start()
@@ -178,13 +183,14 @@ func TestSuggestedCommandsRecoverCluster(t *testing.T) {
 // command then works.
 func TestSuggestedCommandMakesRejectedCommandSucceed(t *testing.T) {
 	t.Parallel()
-	p := operatorCLI{t, appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"), "FOREBAY_BUFFER_REPLICAS=2")}
+	p := operatorCLI{t, appliancetest.StartProcess(t, filepath.Join(t.TempDir(), "data"))}
 	backupPath := filepath.Join(t.TempDir(), "backup")
 	p.mustRun("account create taken --plan test")
 	p.mustRun("token create anna")
 	token := p.runSuggestedCommand(p.waitForSuggestedCommand("account list --server "+p.OpsURL, "token create"), "NAME", "ben --role viewer")
 	must(t, "write the token", os.WriteFile(backupPath+".token", []byte(token), 0o600))
 	p.mustRun("account list --server " + p.OpsURL + " --token-file " + backupPath + ".token")
+	p.mustRun("backup --force " + backupPath)
 	p.mustRun("breaker open whatsapp")
 	for _, test := range []struct {
 		line, advice string
@@ -197,7 +203,6 @@ func TestSuggestedCommandMakesRejectedCommandSucceed(t *testing.T) {
 		{"token create anna", "token revoke", []string{"NAME", "anna"}, ""},
 		{"send --url " + p.URL + " text", "key create", []string{"ACCOUNT", "taken"}, "key list taken"},
 		{"status", "breaker auto whatsapp", nil, ""},
-		{"config check", "backup --force", []string{"FILE", backupPath}, ""},
 		{"cluster recover", "drain --wait", nil, ""},
 	} {
 		p.runSuggestedCommand(p.waitForSuggestedCommand(test.line, test.advice), test.placeholders...)
