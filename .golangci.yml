@@ -37,6 +37,18 @@ linters:
       # The build tools print their results.
       - linters: [forbidigo]
         path: ^packaging/
+      # These files may open connections: the channels and the code that builds them, the clients of
+      # the database and of other nodes, alerts, Forebay's own command-line clients, and test support.
+      - linters: [forbidigo]
+        text: opens connections
+        path: "^(\
+          sink/(dialer|resolver|transport)\\.go|sink/(email|gateway|webhook|whatsapp)/|appliance/delivery/channels\\.go|\
+          sink/postgres/|raftstate/peernet/|appliance/monitor/notifier\\.go|\
+          appliance/(cmd|loadtest|outbox)/|httpapi/admin/(client|listen)\\.go|\
+          appliance/(appliancetest|testenv)/|sink/sinktest/)"
+      - linters: [forbidigo]
+        text: bypasses the plan
+        path: ^sink/dispatch/attempt\.go$
 
   settings:
     # Top-level directories do not import each other; package appliance wires them together. The
@@ -148,10 +160,17 @@ linters:
             - {pkg: forebay/sink/anomaly/anomalytest, desc: "test code must not be linked into the binary"}
             - {pkg: testing, desc: "test code must not be linked into the binary"}
 
+    # The last two rules ensure that every outgoing request passes the same checks: only a channel
+    # opens connections, and only the dispatcher calls a channel. Each exception gives its reason.
     forbidigo:
+      analyze-types: true
       forbid:
         - pattern: ^(fmt\.Print(f|ln)?|print|println)$
           msg: write to the logger, or to the command's stdout
+        - pattern: ^(http\.(Client|Transport|DefaultClient|DefaultTransport|Get|Head|Post|PostForm)|(net|tls)\.Dial\w*|sink\.(Dialer|RotatingTransport))$
+          msg: this opens connections; submit a message instead, and let a channel send it
+        - pattern: ^\w+\.Channel\.(Send|Fetch)$
+          msg: this bypasses the plan and the circuit breakers; submit a message instead
 
     godoclint:
       default: none

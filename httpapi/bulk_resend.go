@@ -174,13 +174,16 @@ func (b *bulkResend) resendPages() (hasMore bool, _ error) {
 // excludesMessage reports whether a message can be ruled out for resending without reading its
 // resend history:
 //
-//   - A failed, expired or rejected message is never excluded.
-//   - A duplicate is always excluded.
+//   - A test event or a duplicate is always excluded.
+//   - A failed, expired or rejected message is not excluded.
 //   - Any other message is excluded unless the resend is forced.
 //
 // Even a forced resend excludes a message of the last kind if that message is itself a resend. This
 // keeps the new copies in the same order as the original messages.
 func (b *bulkResend) excludesMessage(r message.Record) bool {
+	if r.IsTestEvent {
+		return true
+	}
 	switch r.Status {
 	case message.Failed, message.Expired, message.Rejected:
 		return false

@@ -27,11 +27,6 @@ type EndpointService interface {
 	// there is one, FindPriorResult returns the result to send for c; see
 	// endpoint.State.FindPriorResult.
 	FindPriorResult(c endpoint.Change) (r endpoint.Result, found bool)
-	// SendTestEvent posts an example event to an endpoint, even a disabled one, and waits for the
-	// response. If body is empty, a payload is generated.
-	SendTestEvent(
-		ctx context.Context, e *endpoint.Endpoint, eventType string, body []byte,
-	) (AttemptView, error)
 }
 
 // EndpointView is the JSON representation of a webhook endpoint in the API.
@@ -159,7 +154,7 @@ func getEndpointSecret(_ *apiRequest, e *endpoint.Endpoint) (any, error) { retur
 // receiver gets.
 type EndpointDeliveryView struct {
 	Message   MessageView `json:"message"`
-	WebhookID message.ID  `json:"webhook_id"`
+	WebhookID string      `json:"webhook_id"`
 	// Omitted if the message's content has been deleted.
 	Body string `json:"body,omitzero"`
 }
@@ -183,25 +178,5 @@ func (a *API) getDelivery(req *apiRequest, e *endpoint.Endpoint) (any, error) {
 		}
 		r.CopyEventContent(&event.Message)
 	}
-	return EndpointDeliveryView{req.redactedMessageView(&r), r.WebhookID(), r.Body}, nil
-}
-
-func (a *API) sendTestEvent(req *apiRequest, e *endpoint.Endpoint) (any, error) {
-	var body struct {
-		Type string `json:"type"`
-	}
-	if err := req.readOptionalJSON(&a.nonMessageBodyBudget, &body); err != nil {
-		return nil, err
-	}
-	if body.Type != "" && !endpoint.ValidEventType(body.Type) {
-		return nil, invalidFieldProblem("The event type is not valid.",
-			"#/type", endpoint.EventTypeRuleText)
-	}
-	req.clientRequestedWait = true
-	example := a.cfg.Portal.examplePayload(body.Type)
-	attempt, err := a.cfg.Endpoints.SendTestEvent(req.r.Context(), e, body.Type, example)
-	if err != nil {
-		return nil, fmt.Errorf("test endpoint: %w", err)
-	}
-	return attempt, nil
+	return EndpointDeliveryView{req.redactedMessageView(&r), r.WebhookIDHeader(), r.Body}, nil
 }

@@ -47,11 +47,6 @@ func (s fakeEndpoints) Apply(_ context.Context, c endpoint.Change) (endpoint.Res
 	return r, err
 }
 
-func (s fakeEndpoints) SendTestEvent(_ context.Context, e *endpoint.Endpoint, eventType string, body []byte) (AttemptView, error) {
-	return AttemptView{Outcome: "temporary_failure", ChannelCode: "503", DurationMS: 7, Response: string(body),
-		Error: &message.Failure{Code: "channel_unavailable", Category: "channel", Message: e.URL + " " + eventType}}, nil
-}
-
 func unpackResult(r endpoint.Result) (*endpoint.Endpoint, error) {
 	if r.Err != nil {
 		return nil, r.Err
@@ -87,8 +82,6 @@ func TestAccountManagesOnlyItsOwnEndpoints(t *testing.T) {
 			{"POST", "/ep_one/secret/rotate", "", 200, `{"secret":"whsec_second","previous":"whsec_first",`},
 			{"POST", "/ep_one/disable", "", 200, `"state":"disabled","disabled_at":"2026-11-23T13:20:00.000Z","reason":"account"`},
 			{"POST", "/ep_one/enable", "", 200, `"state":"healthy"`},
-			{"POST", "/ep_one/test", "", 200, `{"outcome":"temporary_failure","channel_code":"503","duration_ms":7,"error":`},
-			{"POST", "/ep_one/test", `{"type":"invoice.paid"}`, 200, `https://one.example/ invoice.paid`},
 			{"POST", "/ep_one/test", `{"type":"invoice *"}`, 422, "#/type"},
 			{"DELETE", "/ep_one", "", 204, ""},
 			{"GET", "/ep_other", "", 404, ""},

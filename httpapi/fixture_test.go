@@ -156,6 +156,7 @@ type fakeMessageService struct {
 	wal             *fakeWAL
 	err             error
 	beforeGet       func(context.Context) error // hook that Get calls first
+	storedState     *message.State              // if set, replaces the state of each message that Get returns
 	waitUntilStored func(context.Context, message.ID) (message.State, error)
 }
 
@@ -167,6 +168,9 @@ func (m *fakeMessageService) Get(ctx context.Context, account string, id message
 	}
 	for _, r := range m.wal.allRecords() {
 		if r.ID == id && r.Account == account {
+			if m.storedState != nil {
+				r.State = *m.storedState
+			}
 			return r, m.err
 		}
 	}

@@ -719,12 +719,17 @@ paths:
       security: [{key: [endpoints]}]
       summary: Send a test event to an endpoint and return the receiver's response
       description: |
-        The test event is sent immediately and is not retried. The test creates no message and changes no state, and
-        also works while the endpoint is disabled. If `GET /v1/event-types` lists an example for the event type, that
-        example is used as the request body.
+        The test event is a webhook message with a single attempt. It counts against the plan and in the usage, and is
+        listed among the endpoint's messages with `test_event: true`. It causes no callbacks and does not affect the
+        endpoint's state. If `GET /v1/event-types` lists an example for the event type, that example is used as the
+        request body.
+
+        A disabled endpoint gets no request, and the result has the error code `endpoint_disabled`. If the attempt
+        cannot start within 5 seconds, for example because the host's circuit breaker is open, the event is canceled
+        and the outcome is `not_attempted`. If there is no result after 30 seconds, the outcome is `unknown`.
 
         The `webhook-id` header of a test event starts with `test_`, and that of a real event never does. The signature
-        covers this header.
+        covers this header. A test event also has the unsigned header `forebay-test-event: true`.
       parameters:
         - $ref: "#/components/parameters/RequestId"
       requestBody:
@@ -745,6 +750,7 @@ paths:
         "406": {$ref: "#/components/responses/Problem"}
         "408": {$ref: "#/components/responses/Problem"}
         "413": {$ref: "#/components/responses/Problem"}
+        "415": {$ref: "#/components/responses/Problem"}
         "422": {$ref: "#/components/responses/Problem"}
         "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
@@ -1439,7 +1445,8 @@ components:
             Why the endpoint is disabled.
 
             - `account`: you disabled the endpoint.
-            - `operator`: an operator disabled the endpoint, and you cannot enable it.
+            - `operator`: an operator disabled the endpoint. You cannot enable it, delete it or change its URL, and you
+              cannot give another endpoint a new URL on the same host.
             - `gone`: the receiver responded with 410.
             - `failed`: the endpoint failed for five days.
         created_at: {type: string, format: date-time}
@@ -1506,7 +1513,7 @@ components:
       required: [message, webhook_id]
       properties:
         message: {$ref: "#/components/schemas/Message"}
-        webhook_id: {$ref: "#/components/schemas/Id"}
+        webhook_id: {type: string, description: "The value of the `webhook-id` header: an ID, with the prefix `test_` for a test event."}
         body: {type: string, description: The request body that the endpoint receives. Omitted if the message's content has been deleted.}
     EventTypeList:
       type: object
@@ -1544,7 +1551,7 @@ components:
       additionalProperties: false
       required: [outcome, duration_ms]
       properties:
-        outcome: {type: string, description: "The outcome of the test, with the same values as the outcome of a delivery attempt. `sent` means that the receiver accepted the event."}
+        outcome: {type: string, description: "The outcome of the test, with the same values as the outcome of a delivery attempt. `sent` means that the receiver accepted the event, and `not_attempted` that no request was made."}
         channel_code: {type: string, description: "The HTTP status of the receiver's response, such as 204."}
         duration_ms: {type: integer}
         response: {type: string, description: "The first kilobyte of the receiver's response, as plain text."}
@@ -1911,6 +1918,7 @@ components:
         hold: {$ref: "#/components/schemas/Hold"}
         provider_id: {type: string}
         duplicate_of: {$ref: "#/components/schemas/Id"}
+        test_event: {type: boolean, description: "True if the message is a test event from `POST /v1/endpoints/{id}/test`."}
         resend_of: {$ref: "#/components/schemas/Id", description: "The ID of the message or event that this message resends. After several resends, this is always the ID of the original."}
         error: {$ref: "#/components/schemas/Failure"}
         attempts: {type: array, items: {$ref: "#/components/schemas/Attempt"}, description: "The delivery attempts. If there were many attempts, only the most recent ones are included."}

@@ -47,7 +47,6 @@ func TestPortalRoutes(t *testing.T) {
 			{sendScopeAPIKey, "POST", "/v1/portal", "", 403, ""},
 			{portalKey, "POST", "/v1/portal", "", 403, "another link"},
 			{portalKey, "GET", "/v1/event-types", "", 200, `[{"name":"a.b","example":{"total":12.50}},{"name":"c"}]`},
-			{portalKey, "POST", "/v1/endpoints/ep_one/test", `{"type":"a.b"}`, 200, `"response":"{\"total\":12.50}"`},
 			{portalKey, "GET", "/v1/endpoints/" + endpointID + "/deliveries/" + deliveryID, "", 200, `"webhook_id":"` + event.String() + `","body":"of the event"`},
 			{portalKey, "GET", "/v1/endpoints/" + endpointID + "/deliveries/" + withMetadata, "", 200, `"body":"x"`},
 			{portalKey, "GET", "/v1/endpoints/" + endpointID + "/deliveries/" + event.String(), "", 404, ""},

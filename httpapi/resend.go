@@ -91,6 +91,23 @@ func (in *submissionHandler) buildResentMessage(
 		}
 		return invalidFieldProblem("The message cannot be resent.", "#/endpoint", violation)
 	}
+	if err := in.checkMessageAllowed(req); err != nil {
+		return err
+	}
+	m.TraceParent, m.RequestID = meta.traceParent, meta.requestID
+	if meta.idempotencyKey != "" {
+		fingerprintSource := message.Message{Channel: m.Channel, To: m.To, ResendOf: original.ID}
+		m.IdempotencyKey = meta.idempotencyKey
+		m.Fingerprint = fingerprintSource.PayloadFingerprint()
+	}
+	return nil
+}
+
+// checkMessageAllowed checks req.message against the account's plan, the node's configuration and
+// the node's load. It is for messages that the API builds itself, such as resends and test events.
+// readMessage applies the same rules to a message that the client wrote.
+func (in *submissionHandler) checkMessageAllowed(req *apiRequest) error {
+	m := &req.message
 	channel := m.Channel.String()
 	switch {
 	case !req.principal.Plan.AllowsChannel(channel):
@@ -102,12 +119,6 @@ func (in *submissionHandler) buildResentMessage(
 	}
 	if p := loadSheddingProblem(in.cfg.Pressure(), m.Priority); p != nil {
 		return p
-	}
-	m.TraceParent, m.RequestID = meta.traceParent, meta.requestID
-	if meta.idempotencyKey != "" {
-		fingerprintSource := message.Message{Channel: m.Channel, To: m.To, ResendOf: original.ID}
-		m.IdempotencyKey = meta.idempotencyKey
-		m.Fingerprint = fingerprintSource.PayloadFingerprint()
 	}
 	return nil
 }

@@ -20,7 +20,7 @@ import (
 // store no new data.
 var storageQuotaExemptOperations = []string{
 	"POST /v1/messages/cancel", "POST /v1/messages/{id}/cancel", "DELETE /v1/suppressions/{address}",
-	"DELETE /v1/endpoints/{id}", "POST /v1/endpoints/{id}/enable", "POST /v1/endpoints/{id}/disable", "POST /v1/endpoints/{id}/test",
+	"DELETE /v1/endpoints/{id}", "POST /v1/endpoints/{id}/enable", "POST /v1/endpoints/{id}/disable",
 	"POST /v1/portal", // portal links are signed, not stored
 }
 
@@ -56,6 +56,9 @@ func TestEveryWriteRequiresStorageQuota(t *testing.T) {
 						c.Keys = fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1000, Burst: 1000, MaxConcurrent: 1000}}
 					})
 					lifecycle.fixture = f
+					if strings.HasSuffix(path, "/test") { // let the test event end at once
+						f.messages.storedState = &message.State{Status: message.Canceled}
+					}
 					delivery := &message.Message{Account: testAccount, Channel: message.ChannelWebhook, To: "ep_one", Body: "sent before"}
 					f.wal.AppendBatch(t.Context(), []*message.Message{delivery}, make([]message.Receipt, 1))
 					id := "ep_one"

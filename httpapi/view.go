@@ -12,6 +12,8 @@ type MessageView struct {
 	ID      message.ID `json:"id"`
 	Channel string     `json:"channel"`
 	Type    string     `json:"type,omitzero"`
+	// IsTestEvent is true if POST /v1/endpoints/{id}/test created the message.
+	IsTestEvent bool `json:"test_event,omitzero"`
 	// Event is the ID of the event that this message delivers to an endpoint. It is zero for all
 	// other messages.
 	Event         message.ID                    `json:"event,omitzero"`
@@ -112,6 +114,8 @@ func NewMessageView(r *message.Record) MessageView {
 		IsFinal:   r.IsImmutable(time.Now()),
 		Priority:  r.Priority.String(),
 		ClientRef: r.ClientRef,
+
+		IsTestEvent: r.IsTestEvent,
 
 		AcceptedAt:    message.Timestamp{Time: r.AcceptedAt()},
 		StoredAt:      message.Timestamp{Time: r.StoredAt},

@@ -77,14 +77,21 @@ func TestWebhooksUseEndpointSecretAndHeaders(t *testing.T) {
 		if e := appliancetest.MustCallEndpointsAPI[httpapi.EndpointView](n, "GET", "/"+goneEndpointID, nil); e.DisabledReason != endpoint.DisabledAfterHTTP410 || e.LastResponse != "410" {
 			t.Errorf("endpoint after a 410: got %+v, want it disabled", e)
 		}
-		if attempt := appliancetest.MustCallEndpointsAPI[httpapi.AttemptView](n, "POST", "/"+goneEndpointID+"/test", nil); attempt.ChannelCode != "410" {
-			t.Errorf("test request: got %+v, want 410", attempt)
+		sendTestEvent := func() httpapi.AttemptView {
+			return appliancetest.MustCallEndpointsAPI[httpapi.AttemptView](n, "POST", "/"+goneEndpointID+"/test", nil)
 		}
-		rules.Clear()
-		if attempt := appliancetest.MustCallEndpointsAPI[httpapi.AttemptView](n, "POST", "/"+goneEndpointID+"/test", map[string]any{"type": "a.b"}); attempt.Outcome != "sent" {
-			t.Errorf("test request after the receiver has recovered: got %+v, want sent", attempt)
+		if attempt := sendTestEvent(); attempt.Error == nil || attempt.Error.Code != "endpoint_disabled" {
+			t.Errorf("test event to a disabled endpoint: got %+v, want endpoint_disabled", attempt)
 		}
 		appliancetest.MustCallEndpointsAPI[httpapi.EndpointView](n, "POST", "/"+goneEndpointID+"/enable", nil)
+		// A 410 response to a test event must not disable the endpoint again.
+		if attempt := sendTestEvent(); attempt.ChannelCode != "410" {
+			t.Errorf("test event: got %+v, want 410", attempt)
+		}
+		rules.Clear()
+		if attempt := sendTestEvent(); attempt.Outcome != "sent" {
+			t.Errorf("test event after the receiver has recovered: got %+v, want sent", attempt)
+		}
 		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "webhook", "to": goneEndpointID, "body": "{}"}), "delivered")
 		if violations := slices.Concat(receiverOne.Violations(), receiverTwo.Violations()); len(violations) > 0 {
 			t.Errorf("a real receiver would reject: %q", violations)

@@ -142,6 +142,7 @@ func TestPortalUserReachesOnlyPublicHosts(t *testing.T) {
 			t.Errorf("the internal service got %d connections, want 0", got)
 		}
 		appliancetest.MustCallEndpointsAPI[any](n, "PATCH", "/"+id, map[string]any{"url": localhostURL})
+		request("POST", "/v1/endpoints/"+id+"/enable", "", 200, "")
 		request("POST", "/v1/endpoints/"+id+"/test", "", 200, "")
 		if connections.Load() == 0 {
 			t.Error("control: the platform cannot reach the internal service either")

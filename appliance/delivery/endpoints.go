@@ -1,16 +1,11 @@
 package delivery
 
 import (
-	"cmp"
 	"context"
-	"fmt"
 	"strings"
 	"sync"
 	"time"
 
-	"github.com/go-json-experiment/json"
-
-	"forebay/httpapi"
 	"forebay/httpapi/problem"
 	"forebay/raftstate"
 	"forebay/raftstate/endpoint"
@@ -55,31 +50,6 @@ func (e Endpoints) normalizeURL(rawURL string, publicOnly bool) (string, error) 
 	}
 	u, _ := message.ParseWebhookURL(rawURL, true)
 	return u.String(), nil
-}
-
-// SendTestEvent posts an event to an endpoint and returns the result of the attempt. If body is
-// empty, it sends an example event. The result does not affect the endpoint's health.
-func (e Endpoints) SendTestEvent(ctx context.Context, target *endpoint.Endpoint, eventType string, body []byte) (
-	attempt httpapi.AttemptView, err error) {
-	start, eventType := time.Now(), cmp.Or(eventType, "test")
-	if len(body) == 0 {
-		event := map[string]any{"type": eventType, "timestamp": message.Timestamp{Time: start},
-			"data": map[string]bool{"test": true}}
-		if body, err = json.Marshal(event, json.Deterministic(true)); err != nil {
-			return attempt, fmt.Errorf("encode event: %w", err)
-		}
-	}
-	d := &sink.Delivery{Attempt: 1, Record: message.Record{ID: message.RandomID(start, e.service.cfg.Node, message.Normal),
-		Message: message.Message{Account: target.Account, Channel: message.ChannelWebhook, To: target.ID, Type: eventType, Body: string(body)}}}
-	sendResult, err := e.service.ActiveChannels.Load().Webhook.SendTest(ctx, d)
-	deliveryErr := sink.AsDeliveryError(err)
-	attempt = httpapi.AttemptView{Outcome: sink.OutcomeOf(deliveryErr).String(),
-		ChannelCode: sendResult.ChannelCode, Response: sendResult.ResponseExcerpt,
-		DurationMS: time.Since(start).Milliseconds()}
-	if deliveryErr != nil {
-		attempt.ChannelCode, attempt.Response, attempt.Error = deliveryErr.ChannelCode, deliveryErr.ResponseExcerpt, deliveryErr.Failure()
-	}
-	return attempt, nil
 }
 
 // ResolveEndpoints decides which endpoints a webhook message goes to. It is called when the message

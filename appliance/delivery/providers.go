@@ -149,7 +149,8 @@ type ProviderTestResponse struct {
 }
 
 // TestProvider sends a test message directly through a provider, bypassing the queue. It returns a
-// problem.Invalid error if the message is not sent.
+// problem.Invalid error if the message is not sent. A circuit breaker that failures have opened
+// does not stop the test, whose purpose is to diagnose such failures. A forced breaker does.
 func (s *Service) TestProvider(
 	ctx context.Context, name, to string,
 ) (resp ProviderTestResponse, err error) {
@@ -166,12 +167,17 @@ func (s *Service) TestProvider(
 		return resp, problem.New(problem.Invalid,
 			"the provider cannot be used right now; `forebay status` shows why")
 	}
+	if s.cfg.Cluster.Breakers.IsForcedOpenByName(name) {
+		return resp, problem.New(problem.Invalid,
+			"the provider's circuit breaker was forced open by an operator; see `forebay breaker "+
+				"list`")
+	}
 	if f := channel.Validate(&delivery.Record.Message); f != nil {
 		return resp, problem.New(problem.Invalid, f.Message)
 	}
 	ctx, cancel := context.WithTimeout(ctx, s.cfg.CurrentConfig().CircuitBreaker.Timeout)
 	defer cancel()
-	sendResult, err := channel.Send(ctx, delivery)
+	sendResult, err := channel.Send(ctx, delivery) //nolint:forbidigo // no account is involved
 	if err != nil {
 		return resp, problem.New(problem.Invalid, "the message was not sent: "+err.Error())
 	}

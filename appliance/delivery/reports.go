@@ -196,6 +196,7 @@ func (h ReportHandler) parseEmailReport(
 	c := h.cfg.CurrentConfig().Channels.Bounces
 	switch source {
 	case reportSourceSES:
+		//nolint:forbidigo // The requests go only to Amazon SNS, and no account is involved.
 		return email.ParseSESNotification(ctx, body, c.SESTopic, h.ActiveChannels.Load().Webhook.Fetch)
 	case reportSourceMailgun:
 		return h.mailgunParser.Parse(body, c.MailgunKey.Reveal())

@@ -96,6 +96,15 @@ func (reg *Registry) Status(name string) Status {
 	return reg.statusOf(s, reg.cfg.Members())
 }
 
+// IsForcedOpenByName reports whether an operator has forced open the breaker with exactly this
+// name. Unlike Status, it ignores an override of the service's whole class, such as "webhook".
+func (reg *Registry) IsForcedOpenByName(name string) bool {
+	reg.mu.Lock()
+	defer reg.mu.Unlock()
+	s := reg.services[name]
+	return s != nil && s.operatorOverride.Mode == ForcedOpen
+}
+
 // OpenUntil reports whether the named service's breaker is open and blocking requests, and when the
 // blocking ends. The returned time is zero if the end is unknown, for example because an operator
 // has forced the breaker open.

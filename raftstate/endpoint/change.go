@@ -94,8 +94,11 @@ func (c Change) Validate() error {
 // endpoints for the account, and matters only if the change creates an endpoint.
 func (s *State) Apply(c Change, maxEndpoints int) Result {
 	r, found := s.FindPriorResult(c)
+	if !found {
+		r = s.checkOperatorDisable(c)
+	}
 	switch {
-	case found:
+	case found, r.Err != nil:
 		return r
 	case c.Create != nil:
 		r = s.Create(*c.Create, maxEndpoints)

@@ -82,7 +82,7 @@ const (
 // The values of Health.DisabledReason.
 const (
 	DisabledByAccount     = "account"
-	DisabledByOperator    = "operator" // the account cannot re-enable the endpoint
+	DisabledByOperator    = "operator" // the account cannot undo it; see checkOperatorDisable
 	DisabledAfterHTTP410  = "gone"     // the receiver responded with 410 Gone
 	DisabledAfterFailures = "failed"   // deliveries have failed for days
 )

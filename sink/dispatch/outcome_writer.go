@@ -62,9 +62,10 @@ func (w *outcomeWriter) run(
 // canDelayOutcomeWrite reports whether writing an outcome may be delayed until a batch fills up. A
 // delay is usually safe: if a crash loses the outcome, the message is merely sent again. It is
 // unsafe for a message whose stored status is "sending". If the outcome of such a message is lost,
-// the message could be marked as failed although it was delivered.
+// the message could be marked as failed although it was delivered. The outcome of a test event is
+// not delayed either, because a client is waiting for it.
 func canDelayOutcomeWrite(c sink.DeliveryChange) bool {
-	return c.Record.State.Status != message.Sending
+	return c.Record.State.Status != message.Sending && !c.Record.IsTestEvent
 }
 
 // collectBatch returns a batch that starts with firstChange. It collects outcomes until flushTimer

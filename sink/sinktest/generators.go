@@ -36,6 +36,7 @@ func genMessage(account string) *rapid.Generator[message.Message] {
 			Channel:     rapid.SampledFrom(message.Channels).Draw(t, "channel"),
 			Priority:    message.Priority(rapid.IntRange(0, message.NumPriorities-1).Draw(t, "priority")),
 			Test:        rapid.Bool().Draw(t, "test"),
+			IsTestEvent: rapid.Bool().Draw(t, "test event"),
 			To:          genText(40).Draw(t, "to"),
 			Subject:     genText(40).Draw(t, "subject"),
 			Body:        genText(200).Draw(t, "body"),

@@ -263,7 +263,8 @@ func TestSignedWebhookIDOfTestEventHasTestPrefix(t *testing.T) {
 		r := sinktest.NewWebhookReceiver(t, false, nil, oldSecret)
 		c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true}}, oldSecret)
 		d := newDelivery(r.URL(), "{}")
-		if _, err := c.SendTest(t.Context(), d); err != nil {
+		d.Record.IsTestEvent = true
+		if _, err := c.Send(t.Context(), d); err != nil {
 			t.Fatalf("%v; the receiver reports the violations %q", err, r.Violations())
 		}
 		if got, want := r.Requests()[0].Header.Get("webhook-id"), "test_"+d.Record.ID.String(); got != want {

@@ -14,7 +14,8 @@ import (
 // Fetch downloads up to maxBytes from a client-supplied URL, such as that of an attachment. The
 // same SSRF rules apply as for webhooks. A returned error is a *sink.DeliveryError that gives the
 // outcome for the message that needs the file. If the file is larger than maxBytes, the error wraps
-// sink.ErrFileTooLarge.
+// sink.ErrFileTooLarge. Fetch makes no request to a host whose circuit breaker an operator has
+// forced open.
 func (c *Channel) Fetch(ctx context.Context, rawURL string, maxBytes int64) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.config.Timeout)
 	defer cancel()
@@ -29,10 +30,15 @@ func (c *Channel) Fetch(ctx context.Context, rawURL string, maxBytes int64) ([]b
 		if _, urlProblem := message.ParseWebhookURL(r.URL.String(), c.config.AllowHTTP); urlProblem != "" || len(via) > 5 {
 			return fmt.Errorf("%w: redirected to a URL that %s", errAddressForbidden, urlProblem)
 		}
-		return nil
+		return c.checkHostNotPaused(r)
 	}}
-	resp, err := client.Do(req)
+	var resp *http.Response
+	if err = c.checkHostNotPaused(req); err == nil {
+		resp, err = client.Do(req)
+	}
 	switch {
+	case errors.Is(err, errHostPaused):
+		return nil, fetchError(sink.OutcomeNotAttempted, "requests to the server are paused", errHostPaused)
 	case errors.Is(err, errAddressForbidden):
 		return nil, fetchError(sink.OutcomePermanentFailure,
 			"the URL does not resolve to a public host", stripAddressFromError(err))
@@ -56,6 +62,15 @@ func (c *Channel) Fetch(ctx context.Context, rawURL string, maxBytes int64) ([]b
 		return nil, fetchError(sink.OutcomePermanentFailure, fmt.Sprintf("the files are larger than %d MiB", maxBytes>>20), sink.ErrFileTooLarge)
 	}
 	return content, nil
+}
+
+var errHostPaused = errors.New("an operator has forced the host's circuit breaker open")
+
+func (c *Channel) checkHostNotPaused(r *http.Request) error {
+	if c.config.IsForcedOpen != nil && c.config.IsForcedOpen(ServiceNameForURL(r.URL.String())) {
+		return errHostPaused
+	}
+	return nil
 }
 
 func fetchError(outcome sink.Outcome, reason string, cause error) error {

@@ -157,11 +157,12 @@ func (r *Record) Tombstone() Record {
 		AcceptanceTime: r.AcceptanceTime,
 		State:          State{Status: Stored, StoredAt: r.StoredAt},
 		Message: Message{
-			Channel:    r.Channel,
-			Priority:   r.Priority,
-			Test:       r.Test,
-			IsCallback: r.IsCallback,
-			EventID:    r.EventID,
+			Channel:     r.Channel,
+			Priority:    r.Priority,
+			Test:        r.Test,
+			IsCallback:  r.IsCallback,
+			IsTestEvent: r.IsTestEvent,
+			EventID:     r.EventID,
 		},
 	}
 }

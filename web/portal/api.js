@@ -107,9 +107,15 @@ export async function request(method, path, fields) {
   throw error;
 }
 
-/** fetchDeliveries returns one page of an endpoint's deliveries, newest first. */
-export const fetchDeliveries = (endpointID, limit, cursor = "") =>
-  request("GET", "/messages?" + new URLSearchParams({ endpoint: endpointID, limit, cursor }));
+/**
+ * fetchDeliveries returns one page of an endpoint's deliveries, newest first. It leaves out test
+ * events, whose results say nothing about the delivery of real events.
+ */
+export async function fetchDeliveries(endpointID, limit, cursor = "") {
+  const query = new URLSearchParams({ endpoint: endpointID, limit, cursor });
+  const page = await request("GET", "/messages?" + query);
+  return { ...page, data: page.data.filter((delivery) => !delivery.test_event) };
+}
 
 let cachedEventTypes;
 

@@ -56,6 +56,8 @@ function render(health) {
   setVisible("problem-actions", !disabledByOperator);
   setVisible("problem-edit", health.kind === "bad");
   setAttr($("resend"), "disabled", disabledByOperator);
+  setAttr($("test"), "disabled", disabled);
+  setAttr($("delete"), "disabled", disabledByOperator);
 
   setText($("toggle-title"), disabled ? "Enable this endpoint" : "Disable this endpoint");
   setText(
@@ -112,17 +114,19 @@ function renderTestExample() {
   setText($("test-error"), "");
 }
 
+const notSentText =
+  "No request was made, because deliveries to this endpoint are paused. Try again later.";
+
 onSubmit("test-form", "test-send", "test-error", async () => {
   setVisible("test-result", false);
   const attempt = await request("POST", endpointPath() + "/test", { type: $("test-type").value });
-  const delivered = attempt.outcome === "sent";
+  const delivered = attempt.outcome === "sent",
+    wasNotSent = attempt.outcome === "not_attempted" || attempt.error?.code === "endpoint_disabled";
   const summary = `${describeAttempt(attempt, attempt.error)} (${formatDuration(attempt.duration_ms / 1000)}).`;
   setAttr($("test-result"), "class", "result " + (delivered ? "ok" : "bad"));
   setText($("test-outcome"), delivered ? "Test event delivered" : "Test event failed");
-  setText(
-    $("test-text"),
-    delivered ? summary : summary + " " + troubleshootingHint(attemptCode(attempt, attempt.error)),
-  );
+  const hint = delivered ? "" : " " + troubleshootingHint(attemptCode(attempt, attempt.error));
+  setText($("test-text"), wasNotSent ? notSentText : summary + hint);
   setText($("test-response"), attempt.response);
   setVisible("test-result", true);
 });

@@ -11,6 +11,7 @@ CREATE TABLE messages (
     stored_at        timestamptz NOT NULL,
     node             integer     NOT NULL,
     test             boolean     NOT NULL,
+    test_event       boolean     NOT NULL DEFAULT false,
     derived          boolean     NOT NULL,
     account          text        NOT NULL,
     channel          text        NOT NULL,
@@ -56,6 +57,8 @@ COMMENT ON COLUMN messages.id IS 'A UUIDv7, which sorts by time of acceptance.';
 COMMENT ON COLUMN messages.node IS 'The number of the node that accepted the message.';
 COMMENT ON COLUMN messages.seq IS
     'The sequence number that the accepting node assigned: gapless, starting at 1. Derived messages have 0.';
+COMMENT ON COLUMN messages.test_event IS
+    'True for an example event that was sent to test an endpoint. Test events count as usage.';
 COMMENT ON COLUMN messages.derived IS
     'True if Forebay generated this message for another message: a status callback, or the delivery of an event '
     'to one endpoint. Derived messages do not count as usage.';
