@@ -1994,7 +1994,7 @@ components:
           type: string
           description: |
             The first kilobyte of the response from the webhook receiver, the SMTP relay or WhatsApp, as plain text.
-            Included only for the last five attempts, and omitted in callbacks.
+            A message keeps the most recent responses that fit in 1.5 KiB. Omitted in callbacks.
 
     Canceled:
       type: object

@@ -123,7 +123,8 @@ func TestStorageQuotaResponseMatchesOpenAPI(t *testing.T) {
 func TestBatchAcceptsLinesUpToStorageQuota(t *testing.T) {
 	t.Parallel()
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
-		permit := &storagePermit{remainingUnits: 3}
+		// Each line needs three units, because the account's callback is charged with the message.
+		permit := &storagePermit{remainingUnits: 9}
 		f := newFixture(t, func(c *Config) {
 			c.Limiter = fakeStorageQuotaLimiter{permit}
 			c.Keys = fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1000, Burst: 1000, MaxConcurrent: 1000}}

@@ -1,7 +1,7 @@
 package dispatch
 
 import (
-	"strconv"
+	"errors"
 	"strings"
 	"testing"
 	"time"
@@ -27,27 +27,24 @@ func TestFinalStateCacheEntriesAreSmall(t *testing.T) {
 	}
 }
 
-// TestOnlyRecentAttemptsKeepResponses checks that only the last message.MaxStoredResponses attempts
-// keep their response excerpt.
+// TestOnlyRecentAttemptsKeepResponses checks that a message keeps no more text than its account has
+// paid for, and that even the largest text of a single attempt is kept.
 func TestOnlyRecentAttemptsKeepResponses(t *testing.T) {
-	var s message.State
-	for n := range maxStoredAttempts + 3 {
-		before := s.Attempts
-		s.Attempts = appendAttempt(&s, attemptResult{startedAt: time.Now(), sendResult: sink.SendResult{ResponseExcerpt: strconv.Itoa(n)}})
-		if len(before) > 0 && before[len(before)-1].Response == "" {
-			t.Fatal("appendAttempt modified the old slice, which other goroutines may be reading")
+	for textBytes, wantKept := range map[int]int{10: maxStoredAttempts, 250: 3, 100_000: 1} {
+		var s message.State
+		text := strings.Repeat("x", textBytes)
+		err := &sink.DeliveryError{ResponseExcerpt: sink.SanitizedExcerpt(text), Cause: errors.New(text)}
+		for range maxStoredAttempts + 3 {
+			before := s.Attempts
+			s.Attempts = appendAttempt(&s, attemptResult{startedAt: time.Now(), err: err})
+			if len(before) > 0 && before[len(before)-1].Response == "" {
+				t.Fatal("appendAttempt modified the old slice, which other goroutines may be reading")
+			}
 		}
-	}
-	keptResponses := 0
-	for i, a := range s.Attempts {
-		if a.Response != "" {
-			keptResponses++
+		for i, a := range s.Attempts {
+			if isRecent := i >= len(s.Attempts)-wantKept; isRecent != (a.Response != "") || isRecent != (a.Cause != "") {
+				t.Errorf("texts of %d bytes: attempt %d of %d has the response %.10q and the cause %.10q", textBytes, i+1, len(s.Attempts), a.Response, a.Cause)
+			}
 		}
-		if isRecent := i >= len(s.Attempts)-message.MaxStoredResponses; isRecent != (a.Response != "") {
-			t.Errorf("attempt %d of %d has the response %q", i+1, len(s.Attempts), a.Response)
-		}
-	}
-	if keptResponses != message.MaxStoredResponses {
-		t.Errorf("%d responses are kept, want %d", keptResponses, message.MaxStoredResponses)
 	}
 }

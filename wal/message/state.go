@@ -38,7 +38,7 @@ type Attempt struct {
 	// Cause is the raw error text from the provider or the operating system. Only operators see it.
 	Cause string `json:"cause,omitempty"`
 	// Response is the beginning of the provider's or receiver's response, and is visible to the
-	// account. Only the last MaxStoredResponses attempts keep their Response. Response is deleted
+	// account. Older attempts may lose their Response; see MaxAttemptTextBytes. Response is deleted
 	// together with the message's content, because a response may echo that content.
 	Response string `json:"response,omitempty"`
 }
@@ -49,8 +49,11 @@ func (a *Attempt) mayHaveReachedProvider() bool {
 	return a.Outcome == "sent" || a.Outcome == "unknown"
 }
 
-// MaxStoredResponses is the number of a message's most recent attempts whose Response is kept.
-const MaxStoredResponses = 5
+// MaxAttemptTextBytes limits the total size of the Response and Cause fields of a message's
+// attempts. The most recent attempts keep their text. The limit is large enough for any single
+// attempt. The account pays for this space when the message is accepted (see
+// Message.EstimatedStoreSize), so no response can make the account exceed its storage quota.
+const MaxAttemptTextBytes = 1536
 
 // Failure describes why a message was not delivered. All of its fields may be shown to clients.
 type Failure struct {
