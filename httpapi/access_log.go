@@ -59,10 +59,11 @@ const loggablePathParams = "id"
 // The values of path parameters are redacted, because they may be personal addresses or secrets.
 // loggableParams is a space-separated list of the parameters to leave unredacted.
 func RedactPath(route, path, loggableParams string) (text string, ok bool) {
-	routeSegments, pathSegments := strings.Split(route, "/"), strings.Split(path, "/")
-	if len(routeSegments) != len(pathSegments) {
+	// Count before splitting, because a hostile path can have thousands of segments.
+	if strings.Count(route, "/") != strings.Count(path, "/") {
 		return "", false
 	}
+	routeSegments, pathSegments := strings.Split(route, "/"), strings.Split(path, "/")
 	for i, name := range routeSegments {
 		name, isParam := strings.CutPrefix(name, ":")
 		if !isParam && name != pathSegments[i] {

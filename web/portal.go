@@ -6,7 +6,9 @@ import (
 	"html"
 	"io/fs"
 	"net/http"
+	"os"
 	"strings"
+	"sync/atomic"
 )
 
 //go:embed portal
@@ -21,8 +23,15 @@ const logoCSP = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; s
 // portalHandler serves the portal's page, theme, logo and assets.
 type portalHandler struct {
 	settings      func() PortalSettings
-	assets        map[string]asset // by URL path
-	indexTemplate string           // index.html, with the placeholders {name}, {logo} and {icon}
+	assets        map[string]asset           // by URL path
+	indexTemplate string                     // index.html, with the placeholders {name}, {logo} and {icon}
+	logo          atomic.Pointer[cachedLogo] // nil until the logo is first requested
+}
+
+// cachedLogo is the logo as it was when the file had the given metadata.
+type cachedLogo struct {
+	file  fs.FileInfo
+	asset asset
 }
 
 // PortalHandler serves the customer portal at /portal/. It calls the settings function for every
@@ -58,17 +67,35 @@ func (p *portalHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case "/portal/theme.css":
 		file = newAsset("text/css; charset=utf-8", []byte(themeCSS(s.Color)))
 	case "/portal/logo":
-		// An error is ignored here, because configuration validation reports an unreadable logo to
-		// the operator.
-		logo, _ := s.ReadLogo()
-		file = newAsset(s.logoContentType(), logo)
-		file.csp = logoCSP
+		file = p.loadLogo(&s)
 	}
 	if len(file.body) == 0 {
 		http.NotFound(w, r)
 		return
 	}
 	file.ServeHTTP(w, r)
+}
+
+// loadLogo returns the logo, or an empty asset if there is none. It reads the file only if the file
+// has changed, because the logo is served without authentication. Errors are ignored here, because
+// configuration validation reports an unreadable logo to the operator.
+func (p *portalHandler) loadLogo(s *PortalSettings) asset {
+	file, err := os.Stat(s.LogoFile)
+	if err != nil {
+		return asset{}
+	}
+	if c := p.logo.Load(); c != nil && os.SameFile(c.file, file) &&
+		c.file.ModTime().Equal(file.ModTime()) && c.file.Size() == file.Size() {
+		return c.asset
+	}
+	content, err := s.ReadLogo()
+	if err != nil {
+		return asset{}
+	}
+	logo := newAsset(s.logoContentType(), content)
+	logo.csp = logoCSP
+	p.logo.Store(&cachedLogo{file, logo})
+	return logo
 }
 
 // renderIndex returns index.html with the platform's name and logo filled in. Rendering them on the

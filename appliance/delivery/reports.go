@@ -197,7 +197,8 @@ func (h ReportHandler) parseEmailReport(
 	switch source {
 	case reportSourceSES:
 		//nolint:forbidigo // The requests go only to Amazon SNS, and no account is involved.
-		return email.ParseSESNotification(ctx, body, c.SESTopic, h.ActiveChannels.Load().Webhook.Fetch)
+		fetch := h.snsCertificates.Wrap(h.ActiveChannels.Load().Webhook.Fetch)
+		return email.ParseSESNotification(ctx, body, c.SESTopic, fetch)
 	case reportSourceMailgun:
 		return h.mailgunParser.Parse(body, c.MailgunKey.Reveal())
 	}
@@ -376,6 +377,10 @@ func (h ReportHandler) PollMailboxes(ctx context.Context) error {
 	})
 }
 
+// maxConcurrentUnsubscribes limits the unsubscribe requests that use the store at the same time. No
+// plan limits these requests, and every recipient of an email has a valid link.
+const maxConcurrentUnsubscribes = 2
+
 // Unsubscribe verifies the token of an unsubscribe link. If confirmed is set, it also adds the
 // message's recipient to the account's suppression list. An invalid token yields a problem.NotFound
 // error.
@@ -385,6 +390,15 @@ func (h ReportHandler) Unsubscribe(ctx context.Context, token string, confirmed 
 	if err != nil || !hmac.Equal([]byte(token), []byte(h.UnsubscribeToken(id))) {
 		return problem.New(problem.NotFound, "This link is invalid or incomplete.")
 	}
+	return h.unsubscribeRecipient(ctx, id, confirmed)
+}
+
+// unsubscribeRecipient is the part of Unsubscribe that uses the store.
+func (h ReportHandler) unsubscribeRecipient(ctx context.Context, id message.ID, confirmed bool) error {
+	if err := h.unsubscribeSlots.Acquire(ctx, id.String(), 1); err != nil {
+		return fmt.Errorf("wait for unsubscribe slot: %w", err)
+	}
+	defer h.unsubscribeSlots.Release(id.String(), 1)
 	r, err := h.MessageTracker.Get(ctx, "", id)
 	if err == nil && confirmed {
 		err = h.MessageTracker.UpdateSuppressions(ctx, []message.Suppression{{

@@ -66,13 +66,20 @@ func New(cfg Config) *Handler {
 	h := &Handler{cfg: cfg, metrics: metricsHandler(&cfg), shutdownGrace: shutdownGrace}
 	h.auditLogger = cfg.AuditLog.Logger()
 	h.operations = slices.DeleteFunc(slices.Clone(cfg.Operations), Operation.IsCallableOnlyByNodes)
-	h.routePathPatterns = []string{"/", "/messages", "/metrics", "/status.json", "/events",
-		"/history.json", "/login", "/healthz", "/readyz"}
-	for _, op := range h.operations {
-		_, path := op.MethodAndPath()
-		h.routePathPatterns = append(h.routePathPatterns, path)
-	}
+	h.routePathPatterns = PathPatterns(h.operations)
 	return h
+}
+
+// PathPatterns returns the httprouter patterns of all paths on an ops listener that serves the
+// given operations.
+func PathPatterns(operations []Operation) []string {
+	patterns := []string{"/", "/messages", "/assets/*file", "/metrics", "/status.json", "/events",
+		"/history.json", "/login", "/healthz", "/readyz"}
+	for _, op := range operations {
+		_, path := op.MethodAndPath()
+		patterns = append(patterns, path)
+	}
+	return patterns
 }
 
 // BuiltinOperations returns the operations that this package implements itself.

@@ -29,6 +29,7 @@ type Registry struct {
 	cfg             Config
 	metrics         *metrics
 	subscriberCalls sync.WaitGroup // running calls of the subscriber callback
+	summary         statusSummary
 
 	mu              sync.Mutex           // guards the fields below and every serviceBreaker
 	onServiceChange func(service string) // nil if nobody has subscribed

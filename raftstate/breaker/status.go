@@ -1,8 +1,10 @@
 package breaker
 
 import (
+	"maps"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 )
 
@@ -160,12 +162,39 @@ var BuiltinServiceNames = []string{"database", "email", "webhook", "whatsapp"}
 // WorstStatusByName returns one status for each name in BuiltinServiceNames and for each provider.
 // Webhooks have one breaker per host, so the entry "webhook" reports the host in the worst state.
 // Open is worse than half-open, which is worse than closed.
+//
+// If there are more than maxBreakersForExactSummary breakers, the result may be up to a second old.
+// Unauthenticated clients can call this method through /readyz, and the accounts' webhook hosts
+// determine the number of breakers.
 func (reg *Registry) WorstStatusByName() map[string]Status {
+	summary := &reg.summary
+	summary.mu.Lock()
+	defer summary.mu.Unlock()
+	if now := time.Now(); !now.Before(summary.reuseUntil) {
+		statuses := reg.Statuses()
+		summary.worstByName = selectWorstByName(statuses)
+		if len(statuses) > maxBreakersForExactSummary {
+			summary.reuseUntil = now.Add(time.Second)
+		}
+	}
+	return maps.Clone(summary.worstByName)
+}
+
+const maxBreakersForExactSummary = 64
+
+// statusSummary is the latest result of Registry.WorstStatusByName.
+type statusSummary struct {
+	mu          sync.Mutex // guards the fields below; acquired before Registry.mu
+	worstByName map[string]Status
+	reuseUntil  time.Time
+}
+
+func selectWorstByName(statuses []Status) map[string]Status {
 	worstByName := make(map[string]Status, len(BuiltinServiceNames))
 	for _, name := range BuiltinServiceNames {
 		worstByName[name] = Status{Name: name, State: StateClosed}
 	}
-	for _, s := range reg.Statuses() {
+	for _, s := range statuses {
 		name, _, _ := strings.Cut(s.Name, ":")
 		worstSeverity := worstByName[name].State.severity()
 		if s.Name == name && worstSeverity <= s.State.severity() ||

@@ -67,16 +67,17 @@ func (p *MailgunParser) claimSignatureToken(signatureToken string, report []byte
 //
 // The error is ErrUnreadableReport if the signature is valid but the event is malformed.
 func (p *MailgunParser) Parse(body []byte, key string) ([]Report, error) {
+	if key == "" {
+		return nil, unauthenticatedError("channels.bounces.mailgun_key_file is not set")
+	}
 	var payload struct {
 		Signature struct{ Timestamp, Token, Signature string }
 		Event     jsontext.Value `json:"event-data"`
 	}
-	err := json.Unmarshal(body, &payload, lenientJSON)
+	err := json.Unmarshal(body, &payload, lenientJSON, unverifiedJSON)
 	s := payload.Signature
 	seconds, _ := strconv.ParseInt(s.Timestamp, 10, 64) // an invalid timestamp counts as too old
 	switch {
-	case key == "":
-		return nil, unauthenticatedError("channels.bounces.mailgun_key_file is not set")
 	case err != nil || s.Signature == "":
 		return nil, unauthenticatedError("the body is not JSON with a Mailgun signature")
 	case !sink.VerifySignature(key, s.Signature, "", []byte(s.Timestamp+s.Token)):

@@ -65,6 +65,11 @@ var errStaleReport = unauthenticatedError("its timestamp is too old or in the fu
 var lenientJSON = json.JoinOptions(json.MatchCaseInsensitiveNames(true),
 	jsontext.AllowInvalidUTF8(true))
 
+// unverifiedJSON holds the options for parsing a report whose signature has not been verified yet.
+// Detecting duplicate names would take many times the report's size in memory. The check is not
+// needed, because the values that are verified are the same parsed values that are used.
+var unverifiedJSON = jsontext.AllowDuplicateNames(true)
+
 // unauthenticatedError wraps ErrUnauthenticatedReport with cause, an explanation for operators. The
 // error is logged, and the report is untrusted input, so cause must not quote the report.
 func unauthenticatedError(cause string) error {

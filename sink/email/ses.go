@@ -40,34 +40,43 @@ const (
 // ErrUnreadableReport if the signed notification is malformed. Any other error comes from fetch.
 func ParseSESNotification(ctx context.Context, body []byte, topic string,
 	fetch func(ctx context.Context, url string, maxBytes int64) ([]byte, error)) ([]Report, error) {
-	var envelope map[string]string
-	err := json.Unmarshal(body, &envelope)
-	// An invalid timestamp counts as too old.
-	sentAt, _ := time.Parse(time.RFC3339Nano, envelope["Timestamp"])
-	switch {
-	case topic == "":
+	if topic == "" {
 		return nil, unauthenticatedError("channels.bounces.ses_topic is not set")
-	case err != nil || !snsCertURLPattern.MatchString(envelope["SigningCertURL"]):
+	}
+	var envelope snsEnvelope
+	err := json.Unmarshal(body, &envelope, unverifiedJSON)
+	// An invalid timestamp counts as too old.
+	sentAt, _ := time.Parse(time.RFC3339Nano, envelope.Timestamp)
+	switch {
+	case err != nil || !snsCertURLPattern.MatchString(envelope.SigningCertURL):
 		return nil, unauthenticatedError("the body is not an SNS message with a certificate from " +
 			"Amazon; the subscription must not use raw message delivery")
-	case envelope["TopicArn"] != topic:
+	case envelope.TopicArn != topic:
 		return nil, unauthenticatedError("its topic is not the one in channels.bounces.ses_topic")
 	case !isRecent(sentAt, maxSNSMessageAge):
 		return nil, errStaleReport
 	}
-	certificate, err := fetch(ctx, envelope["SigningCertURL"], 1<<16)
+	certificate, err := fetch(ctx, envelope.SigningCertURL, 1<<16)
 	switch {
 	case err != nil:
 		return nil, fmt.Errorf("download the SNS signing certificate: %w", err)
 	case !verifySNSSignature(envelope, certificate):
 		return nil, unauthenticatedError("the SNS signature is invalid")
-	case envelope["Type"] == "SubscriptionConfirmation" &&
-		snsSubscribeURLPattern.MatchString(envelope["SubscribeURL"]):
-		if _, err := fetch(ctx, envelope["SubscribeURL"], 1<<16); err != nil {
+	case envelope.Type == "SubscriptionConfirmation" &&
+		snsSubscribeURLPattern.MatchString(envelope.SubscribeURL):
+		if _, err := fetch(ctx, envelope.SubscribeURL, 1<<16); err != nil {
 			return nil, fmt.Errorf("confirm the SNS subscription: %w", err)
 		}
 	}
-	return parseSESNotification([]byte(envelope["Message"]))
+	return parseSESNotification([]byte(envelope.Message))
+}
+
+// snsEnvelope holds the fields of an SNS message that are signed or that describe the signature.
+type snsEnvelope struct {
+	MessageID string `json:"MessageId"`
+
+	Message, SubscribeURL, Subject, Timestamp, Token, TopicArn, Type string
+	Signature, SignatureVersion, SigningCertURL                      string
 }
 
 // sesNotification holds the fields of an SES notification or event that this package uses. See
@@ -204,14 +213,19 @@ func isValidSNSCertificate(c *x509.Certificate) bool {
 
 // verifySNSSignature reports whether an SNS message has a valid signature. The signature covers the
 // fields listed below, in that order.
-func verifySNSSignature(envelope map[string]string, certificate []byte) bool {
+func verifySNSSignature(envelope snsEnvelope, certificate []byte) bool {
 	text, algorithm := "", x509.SHA1WithRSA
-	for _, name := range []string{"Message", "MessageId", "SubscribeURL", "Subject", "Timestamp", "Token", "TopicArn", "Type"} {
-		if envelope[name] != "" {
-			text += name + "\n" + envelope[name] + "\n"
+	for _, field := range []struct{ name, value string }{
+		{"Message", envelope.Message}, {"MessageId", envelope.MessageID},
+		{"SubscribeURL", envelope.SubscribeURL}, {"Subject", envelope.Subject},
+		{"Timestamp", envelope.Timestamp}, {"Token", envelope.Token},
+		{"TopicArn", envelope.TopicArn}, {"Type", envelope.Type},
+	} {
+		if field.value != "" {
+			text += field.name + "\n" + field.value + "\n"
 		}
 	}
-	if envelope["SignatureVersion"] == "2" {
+	if envelope.SignatureVersion == "2" {
 		algorithm = x509.SHA256WithRSA
 	}
 	block, _ := pem.Decode(certificate)
@@ -219,6 +233,6 @@ func verifySNSSignature(envelope map[string]string, certificate []byte) bool {
 		return false
 	}
 	c, err := x509.ParseCertificate(block.Bytes)
-	signature, _ := base64.StdEncoding.DecodeString(envelope["Signature"])
+	signature, _ := base64.StdEncoding.DecodeString(envelope.Signature)
 	return err == nil && isValidSNSCertificate(c) && c.CheckSignature(algorithm, []byte(text), signature) == nil
 }

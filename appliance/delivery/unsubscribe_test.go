@@ -1,0 +1,49 @@
+package delivery
+
+import (
+	"context"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"forebay/wal/message"
+)
+
+// slowTracker is a ReportHandler.MessageTracker whose lookups take a second.
+type slowTracker struct{}
+
+func (slowTracker) Get(context.Context, string, message.ID) (message.Record, error) {
+	time.Sleep(time.Second)
+	return message.Record{}, nil
+}
+
+func (slowTracker) ApplyReports(context.Context, []message.Report) error { return nil }
+
+func (slowTracker) UpdateSuppressions(context.Context, []message.Suppression, int) error { return nil }
+
+func TestOneUnsubscribeLinkRunsOneQueryAtATime(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := ReportHandler{Service: &Service{}, MessageTracker: slowTracker{}}
+		h.unsubscribeSlots.SetSize(maxConcurrentUnsubscribes)
+		unsubscribe := func(id message.ID) {
+			if err := h.unsubscribeRecipient(t.Context(), id, true); err != nil {
+				t.Error(err)
+			}
+		}
+		var flood sync.WaitGroup
+		start := time.Now()
+		for range 100 {
+			flood.Go(func() { unsubscribe(message.ID{1}) })
+		}
+		synctest.Wait()
+		unsubscribe(message.ID{2})
+		if got := time.Since(start); got != time.Second {
+			t.Errorf("another recipient's request took %v, want 1s", got)
+		}
+		flood.Wait()
+		if got := time.Since(start); got != 100*time.Second {
+			t.Errorf("100 requests with one link took %v, want 100s", got)
+		}
+	})
+}
