@@ -226,7 +226,7 @@ func TestOperationsPortOverTLS(t *testing.T) {
 		for _, test := range []struct {
 			path, host, token string
 			want              int
-		}{{"/metrics", "forebay.monitoring.svc", "reads", 200}, {"/", "forebay.monitoring.svc", "reads", 200}, {"/status.json", "localhost", "", 200},
+		}{{"/metrics", "forebay.monitoring.svc", "reads", 200}, {"/", "forebay.monitoring.svc", "reads", 200}, {"/status.json", "localhost", "", 401},
 			{"/metrics", "forebay.monitoring.svc", "", 401}, {"/admin/v1/accounts", "localhost", "reads", 403}} {
 			if got := statusOf(test.path, test.host, test.token); got != test.want {
 				t.Errorf("%s at %s with the token %q: got %d, want %d", test.path, test.host,

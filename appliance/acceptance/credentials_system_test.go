@@ -3,6 +3,7 @@
 package acceptance
 
 import (
+	"fmt"
 	"net/http"
 	"testing"
 
@@ -30,6 +31,38 @@ func TestStatusPageBehindProxyRequiresToken(t *testing.T) {
 			for token, want := range map[string]int{"": http.StatusUnauthorized, "Bearer " + created.Secret: http.StatusOK} {
 				if got := getStatusCode(t, url+"/status.json", http.Header{"Host": {host}, "Authorization": {token}}); got != want {
 					t.Errorf("%q, with a token %v, without %q: got %d, want %d", host, token != "", omitted, got, want)
+				}
+			}
+		}
+	}
+}
+
+// TestStatusPageBehindDefaultHAProxyRequiresToken uses an HAProxy configuration without `option
+// forwardfor`. Such a proxy speaks HTTP/1.1, adds no header and passes on the visitor's Host header,
+// so the node cannot tell the visitor from a local user.
+func TestStatusPageBehindDefaultHAProxyRequiresToken(t *testing.T) {
+	t.Parallel()
+	n, address := appliancetest.Start(t), freeport.Address(t)
+	url := startProxy(t, address, fmt.Sprintf(`defaults
+	mode http
+	timeout connect 5s
+	timeout client 50s
+	timeout server 50s
+listen status
+	bind %s
+	server node %s
+`, address, n.OpsAddr()), "haproxy", "-db", "-f")
+	// This is the remaining condition that security.md states.
+	if got := getStatusCode(t, url+"/status.json", http.Header{"Host": {"localhost"}}); got != http.StatusOK {
+		t.Errorf("before any token exists: got %d, want 200", got)
+	}
+	created, err := admin.Call[cluster.CreateTokenResponse](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "a", Role: admin.RoleViewer})
+	must(t, "create a token", err)
+	for _, path := range []string{"/", "/status.json", "/metrics", "/history.json", "/events"} {
+		for _, host := range []string{"status.example.org", "localhost", "127.0.0.1:9090"} {
+			for token, want := range map[string]int{"": http.StatusUnauthorized, "Bearer " + created.Secret: http.StatusOK} {
+				if got := getStatusCode(t, url+path, http.Header{"Host": {host}, "Authorization": {token}}); got != want {
+					t.Errorf("%s at %q, with a token %v: got %d, want %d", path, host, token != "", got, want)
 				}
 			}
 		}

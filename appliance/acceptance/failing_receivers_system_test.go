@@ -3,8 +3,6 @@
 package acceptance
 
 import (
-	"os"
-	"path/filepath"
 	"testing"
 	"time"
 
@@ -12,7 +10,10 @@ import (
 	"github.com/chromedp/chromedp/kb"
 
 	"forebay/appliance/appliancetest"
+	"forebay/appliance/cluster"
 	"forebay/appliance/config"
+	"forebay/httpapi/admin"
+	"forebay/raftstate/account"
 )
 
 // TestStatusPageShowsFailingReceivers creates webhooks whose next attempts are hours away. Some go
@@ -23,10 +24,8 @@ func TestStatusPageShowsFailingReceivers(t *testing.T) {
 	webhooks := appliancetest.NewWebhookReceiver(t)
 	webhooks.FailNext("/endpoint", 1)
 	webhooks.FailNext("/own", 1)
-	token := filepath.Join(t.TempDir(), "admin.token")
-	must(t, "write the token", os.WriteFile(token, []byte("correct-horse\n"), 0o600))
 	n := appliancetest.Start(t, appliancetest.WithWebhooks, func(c *config.Config) {
-		c.HTTP.AdminTokenFile, c.Channels.CaptureOnly = token, true
+		c.Channels.CaptureOnly = true
 		c.Delivery.BaseDelay, c.Delivery.MaxDelay = 24*time.Hour, 24*time.Hour
 	})
 	endpoint, _ := n.AddEndpoint(webhooks.URL + "/endpoint")
@@ -38,7 +37,10 @@ func TestStatusPageShowsFailingReceivers(t *testing.T) {
 	emailID := n.MustSubmit(mail)
 
 	p := openPage(t, n.OpsURL)
-	p.do("log in", chromedp.Click("#login"), chromedp.SendKeys("#token", "correct-horse"+kb.Enter))
+	p.awaitCondition(`document.documentElement.dataset.connection === "live"`)
+	token, err := admin.Call[cluster.CreateTokenResponse](t.Context(), n.Admin.Client, "POST /tokens", account.Operator{Name: "a", Role: admin.RoleAdmin})
+	must(t, "create a token", err)
+	p.do("log in", chromedp.Click("#login"), chromedp.SendKeys("#token", token.Secret+kb.Enter))
 	p.awaitCondition(`document.getElementById("login").textContent === "Log out"`)
 	p.awaitCondition(`document.getElementById("health-detail").textContent.startsWith("2 webhooks are queued for 2 failing receivers")`)
 	p.awaitCondition(`document.getElementById("failing-receivers").textContent.includes("down or overloaded.the receiver responded with 503")`)

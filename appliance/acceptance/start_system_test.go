@@ -111,6 +111,11 @@ func (c brokenDependency) checkDegradedStart(t *testing.T, secret string) {
 	if status, r := getReadiness(t, n); status != http.StatusOK || r.Status != admin.StatusDegraded || r.Checks["config"].Status != "degraded" {
 		t.Errorf("/readyz: got %d, %+v, want 200 and degraded", status, r)
 	}
+	if strings.Contains(c.configText, "admin_token_file") {
+		if got := getStatusCode(t, p.OpsURL+"/status.json", http.Header{"Host": {"localhost"}}); got != http.StatusUnauthorized {
+			t.Errorf("status page while the token file is missing: got %d, want 401", got)
+		}
+	}
 	ids := map[string]string{} // expected status by message ID
 	if c.unsendableMessageJSON != "" {
 		status, r := n.Submit(c.unsendableMessageJSON)

@@ -176,11 +176,14 @@ func TestStatusPageAdminActionsTakeEffect(t *testing.T) {
 	must(t, "write the token", os.WriteFile(token, []byte("correct-horse\n"), 0o600))
 	must(t, "write the WhatsApp token", os.WriteFile(whatsAppTokenFile, []byte("EAAG-of-Meta\n"), 0o600))
 	configTemplate := fmt.Sprintf("http: {admin_token_file: %q, max_body_bytes: %%s}\ndelivery: {max_attempts: 1}\nchannels:\n  webhook: {allow_http: true, allow_cidrs: [127.0.0.0/8]}\n", token)
-	f := appliancetest.NewConfigFile(t, fmt.Sprintf(configTemplate, "2KiB"))
+	f := appliancetest.NewConfigFile(t, "")
 	n := appliancetest.StartFromFile(t, f, func(o *appliance.Options) { o.DisableFileWatch = true })
-	firstVersion := n.RunningConfig().Version
 
+	// Open the page before the token is configured. Afterward, the browser would show its own dialog.
 	p := openPage(t, n.OpsURL)
+	p.awaitCondition(`document.documentElement.dataset.connection === "live"`)
+	f.Write(fmt.Sprintf(configTemplate, "2KiB"))
+	firstVersion := n.ReloadConfig().Version
 	p.awaitCondition(readHealthTitleJS + ` === "Ready for the first message." && getComputedStyle(document.querySelector("#breakers .buttons")).display === "none"`)
 	p.do("log in with a wrong token", chromedp.Click("#login"), chromedp.SendKeys("#token", "wrong-horse"), chromedp.Click("#login-form .primary"))
 	p.awaitCondition(`document.getElementById("login-error").textContent === "Invalid token." && document.activeElement.id === "token"`)

@@ -4,24 +4,34 @@ import (
 	"cmp"
 	"crypto/rand"
 	"net/http"
-	"slices"
 	"time"
 
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
+	"forebay/wal/message"
 )
 
 // Operators returns everyone who may call the admin API over TCP: the holders of the tokens in this
 // node's configuration, followed by the operators in the replicated state.
 func (a Admin) Operators() []account.Operator {
 	httpConfig := a.CurrentConfig().HTTP
-	configuredOperators := []account.Operator{
-		{Name: "token", Role: admin.RoleAdmin, TokenHash: admin.HashToken(httpConfig.AdminToken.Reveal())},
-		{Name: "token", Role: admin.RoleMetrics, TokenHash: admin.HashToken(httpConfig.MetricsToken.Reveal())},
+	var operators []account.Operator
+	for _, t := range []struct {
+		role, file string
+		token      message.Secret
+	}{
+		{admin.RoleAdmin, httpConfig.AdminTokenFile, httpConfig.AdminToken},
+		{admin.RoleMetrics, httpConfig.MetricsTokenFile, httpConfig.MetricsToken},
+	} {
+		// A file that cannot be read yields the zero hash, which matches no token. The operator is
+		// listed anyway, because the status page is open while there are no operators.
+		if t.file != "" || t.token != "" {
+			operators = append(operators,
+				account.Operator{Name: "token", Role: t.role, TokenHash: admin.HashToken(t.token.Reveal())})
+		}
 	}
-	isUnset := func(o account.Operator) bool { return o.TokenHash == account.SecretHash{} }
-	return append(slices.DeleteFunc(configuredOperators, isUnset), a.RaftNode.Access.Operators()...)
+	return append(operators, a.RaftNode.Access.Operators()...)
 }
 
 // listOperators returns the operators without their token hashes.

@@ -118,9 +118,8 @@ func (h *Handler) authenticateToken(r *http.Request, op Operation) (caller, erro
 			"no tokens exist yet; run `forebay token create NAME` on the server to create one")
 	case !identified:
 		err = problem.New(problem.Unauthenticated,
-			"a valid token is needed; create one with `forebay token create NAME`. To view the "+
-				"status without a token, use http://127.0.0.1 or http://localhost on the server "+
-				"itself, without a proxy")
+			"a valid token is needed; create one with `forebay token create NAME`. In a browser, "+
+				"enter the token as the password, with any user name")
 	case !op.Allows(c.role):
 		err = problem.New(problem.Forbidden, "this token "+describeRole(c.role))
 	}
@@ -172,13 +171,13 @@ func (h *Handler) identifyCaller(
 	return c, identified
 }
 
-// isLocalRequest reports whether a request that arrived on a loopback listener is certain to come
+// isLocalRequest reports whether a request that arrived on a loopback listener appears to come
 // from this machine. Three conditions must hold:
 //
 //   - The peer address is a loopback address.
 //   - The Host header is a name that every browser resolves to this machine (RFC 6761, section
 //     6.3). An attacker can make any other site's name resolve to 127.0.0.1 (DNS rebinding).
-//   - The request has not passed through a proxy, because a proxy's clients can be anywhere.
+//   - The request shows no sign of a proxy, because a proxy's clients can be anywhere.
 func isLocalRequest(r *http.Request) bool {
 	peer, _, err := net.SplitHostPort(r.RemoteAddr)
 	return err == nil && isLoopbackHost(peer) && isLoopbackHost(stripPort(r.Host)) && !isProxied(r)

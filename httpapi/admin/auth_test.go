@@ -6,9 +6,11 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	"forebay/appliance/testenv/sim"
+	"forebay/raftstate/account"
 )
 
 // TestNonLoopbackHostHeaderRequiresToken calls a loopback listener with various Host headers. In a
@@ -17,6 +19,13 @@ import (
 func TestNonLoopbackHostHeaderRequiresToken(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
 		f := newFixture(t)
+		var tokensExist atomic.Bool
+		f.Handler.cfg.Operators = func() []account.Operator {
+			if !tokensExist.Load() {
+				return nil
+			}
+			return f.operators
+		}
 		l := sim.Listen(t)
 		serveInBackground(t, func(ctx context.Context) error { return f.ServeOpsListener(ctx, l) })
 		client := sim.Client(t)
@@ -43,15 +52,23 @@ func TestNonLoopbackHostHeaderRequiresToken(t *testing.T) {
 		for _, host := range []string{l.Addr().String(), "127.0.0.1", "localhost:9090", "LOCALHOST", "localhost.", "forebay.localhost:9090",
 			"[::1]:9090", "[::1]"} {
 			for _, path := range []string{"/status.json", "/metrics"} {
-				if code, body := get(host, path, ""); code != 200 {
-					t.Errorf("%s with Host %q: got %d %s, want 200", path, host, code, body)
+				for exist, want := range map[bool]int{false: 200, true: 401} {
+					tokensExist.Store(exist)
+					if code, body := get(host, path, ""); code != want {
+						t.Errorf("%s with Host %q, tokens exist %v: got %d %s, want %d", path, host, exist, code, body, want)
+					}
 				}
 			}
 		}
 		for _, host := range []string{"evil.example:9090", "evil.example", "localhost.evil.example", "127.0.0.1.evil.example:9090", "notlocalhost", "2130706433:9090", "0x7f.1", "192.0.2.7:9090", "[2001:db8::7]:9090"} {
 			for _, path := range []string{"/status.json", "/metrics", "/", "/nothing"} {
+				tokensExist.Store(false)
+				if code, body := get(host, path, ""); code != 403 {
+					t.Errorf("%s with Host %q, before any token exists: got %d %s, want 403", path, host, code, body)
+				}
+				tokensExist.Store(true)
 				code, body := get(host, path, "")
-				if code != 401 || !strings.Contains(body, "use http://127.0.0.1 or http://localhost") {
+				if code != 401 || !strings.Contains(body, "a valid token is needed") {
 					t.Errorf("%s with Host %q: got %d %s, want 401", path, host, code, body)
 				}
 			}
@@ -83,10 +100,10 @@ func TestForeignHostHeaderIsForbiddenWhenNoTokensExist(t *testing.T) {
 	}
 }
 
-// Any request that comes through a proxy on this machine needs a token, even if its Host header is
-// localhost.
+// A request that shows signs of a proxy on this machine needs a token even while none exists, and
+// even if its Host header is localhost.
 func TestProxiedRequestRequiresToken(t *testing.T) {
-	f := newFixture(t)
+	f := newFixture(t, func(f *fixture) { f.operators = nil })
 	get := func(listensOnLoopback bool, modify func(*http.Request)) int {
 		r := httptest.NewRequest("GET", "http://localhost:9090/status.json", nil)
 		r.RemoteAddr = "127.0.0.1:4711"
@@ -98,8 +115,8 @@ func TestProxiedRequestRequiresToken(t *testing.T) {
 	if got := get(true, func(*http.Request) {}); got != 200 {
 		t.Errorf("local request: got %d, want 200", got)
 	}
-	if got := get(false, func(*http.Request) {}); got != 401 {
-		t.Errorf("non-loopback listener: got %d, want 401", got)
+	if got := get(false, func(*http.Request) {}); got != 403 {
+		t.Errorf("non-loopback listener: got %d, want 403", got)
 	}
 	nonLocalRequests := map[string]func(*http.Request){
 		"HTTP/1.0":    func(r *http.Request) { r.Proto, r.ProtoMinor = "HTTP/1.0", 0 },
@@ -111,8 +128,8 @@ func TestProxiedRequestRequiresToken(t *testing.T) {
 		nonLocalRequests[name] = func(r *http.Request) { r.Header.Set(name, "127.0.0.1") }
 	}
 	for name, modify := range nonLocalRequests {
-		if got := get(true, modify); got != 401 {
-			t.Errorf("%s: got %d, want 401", name, got)
+		if got := get(true, modify); got != 403 {
+			t.Errorf("%s: got %d, want 403", name, got)
 		}
 	}
 }

@@ -29,7 +29,8 @@
 // On the admin socket, the kernel identifies the caller (SO_PEERCRED), and the socket file's mode
 // (0660) determines which users can connect. Over TCP, requests to /admin/v1 need a token with a
 // role that the operation allows. If the ops listener is not bound to a loopback address, the
-// status page and /metrics need a token too. On loopback, they need one only for a request that may
-// have originated on another machine (see isLocalRequest). /healthz and /readyz never need a token.
+// status page and /metrics need a token too. On loopback, they need one if any token exists, or if
+// the request may have originated on another machine (see isLocalRequest). /healthz and /readyz
+// never need a token.
 // Every change is logged with the name of the caller.
 package admin

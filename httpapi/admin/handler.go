@@ -139,13 +139,14 @@ func (h *Handler) SocketHandler() http.Handler {
 
 // OpsHandler returns the handler for the ops listener, which serves the admin API, the status page
 // and the metrics over TCP. If trustLocalRequests is true, local requests (see isLocalRequest) can
-// read the status page and the metrics without a token.
+// read the status page and the metrics without a token, but only while no token exists. A proxy on
+// this machine that adds no header makes every visitor look local.
 func (h *Handler) OpsHandler(trustLocalRequests bool) http.Handler {
 	allowAll := func(_ Operation, next http.Handler) http.Handler { return next }
 	localRouter := h.newOpsRouter(true, allowAll)
 	protectedRouter := h.newOpsRouter(false, h.requireToken)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if trustLocalRequests && isLocalRequest(r) {
+		if trustLocalRequests && isLocalRequest(r) && len(h.cfg.Operators()) == 0 {
 			localRouter.ServeHTTP(w, r)
 		} else {
 			protectedRouter.ServeHTTP(w, r)

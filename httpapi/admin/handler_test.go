@@ -135,42 +135,41 @@ func TestHostileRequestsCannotBypassAuthentication(t *testing.T) {
 		return r.Header.Get("Authorization")
 	}
 	for name, test := range map[string]struct {
-		method, target  string
-		headers         []string
-		wantOnLoopback  int
-		wantOffLoopback int
+		method, target string
+		headers        []string
+		want           int
 	}{
-		"no credentials":       {"GET", "/admin/v1/accounts", nil, 401, 401},
-		"double slash":         {"GET", "//admin/v1/accounts", nil, 404, 401},
-		"dot segment":          {"GET", "/x/../admin/v1/accounts", nil, 404, 401},
-		"encoded dots":         {"GET", "/healthz/%2e%2e/admin/v1/accounts", nil, 404, 401},
-		"encoded slash":        {"GET", "/admin%2fv1%2faccounts", nil, 401, 401},
-		"semicolon":            {"GET", "/healthz;/admin/v1/accounts", nil, 404, 401},
-		"upper case":           {"GET", "/ADMIN/v1/accounts", nil, 404, 401},
-		"trailing slash":       {"GET", "/admin/v1/accounts/", nil, 404, 401},
-		"X-Original-URL":       {"GET", "/nothing", []string{"X-Original-URL", "/admin/v1/accounts", "X-Rewrite-URL", "/admin/v1/accounts"}, 404, 401},
-		"method override":      {"GET", "/admin/v1/accounts", []string{"X-HTTP-Method-Override", "POST", "Authorization", "Bearer " + adminToken}, 200, 200},
-		"method in query":      {"GET", "/admin/v1/drain?_method=POST", []string{"Authorization", "Bearer " + adminToken}, 405, 405},
-		"forwarded":            {"GET", "/admin/v1/accounts", []string{"X-Forwarded-For", "127.0.0.1", "Forwarded", "for=127.0.0.1"}, 401, 401},
-		"bearer":               {"GET", "/admin/v1/accounts", []string{"Authorization", "Bearer " + adminToken}, 200, 200},
-		"bearer lower case":    {"GET", "/admin/v1/accounts", []string{"Authorization", "bearer " + adminToken}, 200, 200},
-		"wrong bearer":         {"GET", "/admin/v1/accounts", []string{"Authorization", "Bearer " + adminToken[1:]}, 401, 401},
-		"empty bearer":         {"GET", "/admin/v1/accounts", []string{"Authorization", "Bearer "}, 401, 401},
-		"token without scheme": {"GET", "/admin/v1/accounts", []string{"Authorization", adminToken}, 401, 401},
-		"basic":                {"GET", "/admin/v1/accounts", []string{"Authorization", basicAuthHeader("anyone", adminToken)}, 200, 200},
-		"basic wrong":          {"GET", "/admin/v1/accounts", []string{"Authorization", basicAuthHeader("admin", "admin")}, 401, 401},
-		"basic token as user":  {"GET", "/admin/v1/accounts", []string{"Authorization", basicAuthHeader(adminToken, "")}, 401, 401},
-		"basic malformed":      {"GET", "/admin/v1/accounts", []string{"Authorization", "Basic %%%"}, 401, 401},
+		"no credentials":       {"GET", "/admin/v1/accounts", nil, 401},
+		"double slash":         {"GET", "//admin/v1/accounts", nil, 401},
+		"dot segment":          {"GET", "/x/../admin/v1/accounts", nil, 401},
+		"encoded dots":         {"GET", "/healthz/%2e%2e/admin/v1/accounts", nil, 401},
+		"encoded slash":        {"GET", "/admin%2fv1%2faccounts", nil, 401},
+		"semicolon":            {"GET", "/healthz;/admin/v1/accounts", nil, 401},
+		"upper case":           {"GET", "/ADMIN/v1/accounts", nil, 401},
+		"trailing slash":       {"GET", "/admin/v1/accounts/", nil, 401},
+		"X-Original-URL":       {"GET", "/nothing", []string{"X-Original-URL", "/admin/v1/accounts", "X-Rewrite-URL", "/admin/v1/accounts"}, 401},
+		"method override":      {"GET", "/admin/v1/accounts", []string{"X-HTTP-Method-Override", "POST", "Authorization", "Bearer " + adminToken}, 200},
+		"method in query":      {"GET", "/admin/v1/drain?_method=POST", []string{"Authorization", "Bearer " + adminToken}, 405},
+		"forwarded":            {"GET", "/admin/v1/accounts", []string{"X-Forwarded-For", "127.0.0.1", "Forwarded", "for=127.0.0.1"}, 401},
+		"bearer":               {"GET", "/admin/v1/accounts", []string{"Authorization", "Bearer " + adminToken}, 200},
+		"bearer lower case":    {"GET", "/admin/v1/accounts", []string{"Authorization", "bearer " + adminToken}, 200},
+		"wrong bearer":         {"GET", "/admin/v1/accounts", []string{"Authorization", "Bearer " + adminToken[1:]}, 401},
+		"empty bearer":         {"GET", "/admin/v1/accounts", []string{"Authorization", "Bearer "}, 401},
+		"token without scheme": {"GET", "/admin/v1/accounts", []string{"Authorization", adminToken}, 401},
+		"basic":                {"GET", "/admin/v1/accounts", []string{"Authorization", basicAuthHeader("anyone", adminToken)}, 200},
+		"basic wrong":          {"GET", "/admin/v1/accounts", []string{"Authorization", basicAuthHeader("admin", "admin")}, 401},
+		"basic token as user":  {"GET", "/admin/v1/accounts", []string{"Authorization", basicAuthHeader(adminToken, "")}, 401},
+		"basic malformed":      {"GET", "/admin/v1/accounts", []string{"Authorization", "Basic %%%"}, 401},
 		"cross-origin": {"POST", "/admin/v1/drain", []string{"Authorization", basicAuthHeader("x", adminToken),
-			"Sec-Fetch-Site", "cross-site", "Origin", "https://evil.example"}, 403, 403},
-		"options": {"OPTIONS", "/admin/v1/accounts", nil, 405, 401},
-		"trace":   {"TRACE", "/admin/v1/accounts", nil, 405, 401},
+			"Sec-Fetch-Site", "cross-site", "Origin", "https://evil.example"}, 403},
+		"options": {"OPTIONS", "/admin/v1/accounts", nil, 401},
+		"trace":   {"TRACE", "/admin/v1/accounts", nil, 401},
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := newFixture(t)
-			for onLoopback, want := range map[bool]int{true: test.wantOnLoopback, false: test.wantOffLoopback} {
-				if got := serveRequest(w.OpsHandler(onLoopback), test.method, test.target, "", test.headers...); got.Code != want {
-					t.Errorf("loopback %v: got %d %s, want %d", onLoopback, got.Code, got.Body, want)
+			for _, onLoopback := range []bool{true, false} {
+				if got := serveRequest(w.OpsHandler(onLoopback), test.method, test.target, "", test.headers...); got.Code != test.want {
+					t.Errorf("loopback %v: got %d %s, want %d", onLoopback, got.Code, got.Body, test.want)
 				}
 			}
 			if w.drainRequested || strings.Contains(w.logs.String(), adminToken) {
@@ -290,7 +289,7 @@ func TestSocketRejectsRequestWithoutPeerCredentials(t *testing.T) {
 }
 
 func TestHealthzAndReadyzReportNodeStatus(t *testing.T) {
-	w := newFixture(t)
+	w := newFixture(t, func(w *fixture) { w.operators = nil })
 	if got := serveRequest(w.OpsHandler(true), "GET", "/healthz", ""); got.Code != 200 || got.Body.String() != "ok\n" {
 		t.Errorf("healthz: got %d %q", got.Code, got.Body)
 	}
@@ -311,7 +310,7 @@ func TestMetricsEndpointServesOpenMetrics(t *testing.T) {
 	reg := prometheus.NewPedanticRegistry()
 	reg.MustRegister(prometheus.NewCounter(prometheus.CounterOpts{Name: "forebay_things_total", Help: "Things."}))
 	w := newFixture(t, func(w *fixture) { w.cfg.Gatherer, w.cfg.Registerer = reg, reg })
-	got := serveRequest(w.OpsHandler(true), "GET", "/metrics", "", "Accept", "application/openmetrics-text")
+	got := serveRequest(w.OpsHandler(true), "GET", "/metrics", "", "Accept", "application/openmetrics-text", "Authorization", "Bearer "+metricsToken)
 	if got.Code != 200 || !strings.Contains(got.Body.String(), "forebay_things_total 0") || !strings.HasSuffix(got.Body.String(), "# EOF\n") {
 		t.Errorf("got %d %s", got.Code, got.Body)
 	}
@@ -342,13 +341,13 @@ func TestFailedBackupReturns503OrAbortsResponse(t *testing.T) {
 // An unknown path gets 404 and an unsupported method gets 405. On a non-loopback listener, a
 // request without a token gets 401 instead.
 func TestUnknownPathsAndMethodsAreRejected(t *testing.T) {
-	w := newFixture(t)
+	w, withoutTokens := newFixture(t), newFixture(t, func(w *fixture) { w.operators = nil })
 	for request, want := range map[string]int{
 		"GET /admin/v1/nothing": 404, "GET /nothing": 404, "GET /messages/": 404, "PUT /status.json": 405, "PATCH /admin/v1/status": 405,
 		"POST /admin/v1/messages/" + testMessageID.String(): 405, "GET /admin/v1/messages/resend": 405, "DELETE /admin/v1/messages": 405,
 	} {
 		method, path, _ := strings.Cut(request, " ")
-		if got := serveRequest(w.OpsHandler(true), method, path, ""); got.Code != want || got.Header().Get("Content-Type") != problem.ContentType {
+		if got := serveRequest(withoutTokens.OpsHandler(true), method, path, ""); got.Code != want || got.Header().Get("Content-Type") != problem.ContentType {
 			t.Errorf("%s: got %d %s, want %d", request, got.Code, got.Body, want)
 		}
 		if got := serveRequest(w.OpsHandler(false), method, path, ""); got.Code != 401 {

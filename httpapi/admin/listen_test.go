@@ -304,7 +304,7 @@ func TestIsLoopback(t *testing.T) {
 // incomplete requests and status streams. Health checks and metrics must stay reachable.
 func TestUnauthenticatedClientsCannotExhaustConnections(t *testing.T) {
 	sim.Run(t, func(t *testing.T) {
-		f := newFixture(t)
+		f := newFixture(t, func(f *fixture) { f.operators = nil }) // /events then needs no token
 		l := sim.Listen(t)
 		serveInBackground(t, func(ctx context.Context) error { return f.ServeOpsListener(ctx, l) })
 		for n := range maxConnections + 50 {
