@@ -13,6 +13,12 @@ LINT         := bin/golangci-lint-$(LINT_VERSION)
 SBOM_VERSION := v1.10.0
 SBOM         := bin/cyclonedx-gomod-$(SBOM_VERSION)
 
+# govulncheck is pinned too, but its findings change with the vulnerability database. To use a local
+# copy of the database: make vulncheck VULN_DB=file:///path/to/copy
+VULNCHECK_VERSION := v1.11.0
+VULNCHECK         := bin/govulncheck-$(VULNCHECK_VERSION)
+VULN_DB           ?= https://vuln.go.dev
+
 TEST    := GO=$(GO) packaging/scripts/test.sh
 INSTALL := packaging/scripts/install-test-programs.sh
 # Benchmarks need an installed PostgreSQL. If there is none, this argument makes $(INSTALL) add it.
@@ -23,7 +29,7 @@ export CGO_ENABLED := 0
 export GOFLAGS     := $(shell $(GO) env GOFLAGS 2>/dev/null) -trimpath
 
 .DEFAULT_GOAL := help
-.PHONY: help build run test test-system soak fuzz mutants postgres bench compare lint
+.PHONY: help build run test test-system soak fuzz mutants postgres bench compare lint vulncheck
 .PHONY: package image containers release screenshots clean test-tools system-programs
 
 help: ## show this help
@@ -101,6 +107,13 @@ $(LINT):
 	@GOBIN=$(CURDIR)/bin $(GO) install github.com/golangci/golangci-lint/v2/cmd/golangci-lint@$(LINT_VERSION)
 	@mv bin/golangci-lint $@
 
+vulncheck: $(VULNCHECK) ## check that forebay calls no code with a known vulnerability, in a module or in Go itself
+	@$(VULNCHECK) -db $(VULN_DB) ./appliance/cmd/forebay
+
+$(VULNCHECK):
+	@GOBIN=$(CURDIR)/bin $(GO) install golang.org/x/vuln/cmd/govulncheck@$(VULNCHECK_VERSION)
+	@mv bin/govulncheck $@
+
 # The package version and all file timestamps come from the commit time, so versions sort
 # chronologically and builds are reproducible.
 export SOURCE_DATE_EPOCH ?= $(shell git log -1 --format=%ct 2>/dev/null || echo 0)
@@ -139,7 +152,7 @@ $(SBOM):
 SBOM_FLAGS       := -json -std -noserial -notimestamp -short-purls -version $(VERSION)
 DROP_TOOL_HASHES := /"tools": \[/,/"externalReferences"/{/"hashes": \[/,/\]/d}
 
-release: build $(SBOM) ## build the archives, packages, images, SBOMs and checksums for amd64 and arm64, and test the images
+release: vulncheck build $(SBOM) ## build the archives, packages, images, SBOMs and checksums for amd64 and arm64, and test the images
 	@$(INSTALL) qemu-aarch64-static=qemu-user-static
 	@rm -rf dist/release && mkdir -p dist/release
 	@set -e; umask 022; for arch in amd64 arm64; do \
