@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/http"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"forebay/httpapi/access"
@@ -20,7 +21,8 @@ import (
 // and the load on the node.
 type admissionController struct {
 	cfg                     *Config
-	limiter                 Limiter      // cfg.Limiter, wrapped in a linkLimiter
+	limiter                 Limiter // cfg.Limiter, wrapped in a linkLimiter
+	limits                  *atomic.Pointer[Limits]
 	nonSubmitRequestLimiter localLimiter // rate-limits requests that submit no message
 
 	// shutdownStartedCtx is canceled when API.Drain is called. The cancellation ends any wait that
@@ -29,8 +31,8 @@ type admissionController struct {
 	cancelDrainCtx     context.CancelFunc
 }
 
-func newAdmissionController(cfg *Config) *admissionController {
-	a := &admissionController{cfg: cfg, limiter: linkLimiter{cfg.Limiter}}
+func newAdmissionController(cfg *Config, limits *atomic.Pointer[Limits]) *admissionController {
+	a := &admissionController{cfg: cfg, limiter: linkLimiter{cfg.Limiter}, limits: limits}
 	a.shutdownStartedCtx, a.cancelDrainCtx = context.WithCancel(context.Background())
 	return a
 }
@@ -83,7 +85,7 @@ func (a *admissionController) authenticateAndCheckAccess(
 		return principal, p
 	}
 	if plan != "" {
-		if err := a.cfg.Keys.AssignPlan(req.r.Context(), name, plan); err != nil {
+		if err := a.assignPlan(req.r, principal.Actor(), name, plan); err != nil {
 			return account.Principal{}, fmt.Errorf("assign plan: %w", err)
 		}
 		if principal, _, err = a.authenticate(req.r); err != nil {

@@ -14,6 +14,7 @@ import (
 	"forebay/raftstate/endpoint"
 	"forebay/raftstate/fence"
 	"forebay/raftstate/limiter"
+	"forebay/raftstate/secret"
 	"forebay/wal/message"
 )
 
@@ -62,7 +63,7 @@ var commandExamples = map[string]commandExample{
 		return account.MarkKeysUsed{IDs: []string{exampleKey(0).ID}, At: exampleTime}
 	}},
 	"rotate_webhook_secret": {build: func(*commandDriver, int) any {
-		return account.RotateWebhookSecret{Account: tenant, Secret: message.GenerateWebhookSecret(), At: exampleTime}
+		return account.RotateWebhookSecret{Account: tenant, Secret: secret.GenerateSigningSecret(), At: exampleTime}
 	}},
 	"put_plan": {operatorOnly: true, uncharged: true, build: func(_ *commandDriver, n int) any {
 		return account.PutPlan{Plan: examplePlan(fmt.Sprint("plan", n))}
@@ -95,7 +96,7 @@ var commandExamples = map[string]commandExample{
 		return withNewIdempotencyKey(endpoint.Change{SetDisabled: &change}, n)
 	}},
 	"change_endpoint/RotateSecret": {build: func(d *commandDriver, n int) any {
-		rotation := endpoint.RotateSecret{ID: d.createEndpoint(n), Account: tenant, Secret: message.GenerateWebhookSecret()}
+		rotation := endpoint.RotateSecret{ID: d.createEndpoint(n), Account: tenant, Secret: secret.GenerateSigningSecret()}
 		return withNewIdempotencyKey(endpoint.Change{RotateSecret: &rotation}, n)
 	}},
 	"observe_endpoint": {build: func(d *commandDriver, n int) any {
@@ -105,6 +106,13 @@ var commandExamples = map[string]commandExample{
 	"delete_expired": {build: func(d *commandDriver, n int) any {
 		d.apply("change_endpoint", endpoint.Change{Delete: &endpoint.Delete{ID: d.createEndpoint(n), At: exampleTime}})
 		return deleteExpired{Histories: []message.AccountID{tenant}, UsageRecords: []string{tenant}, At: exampleTime.AddDate(1, 0, 0)}
+	}},
+
+	"reencrypt_secrets": {operatorOnly: true, build: func(d *commandDriver, n int) any {
+		cmd := replaceSecretsCommand{Accounts: []message.AccountID{tenant}, Endpoints: []string{d.createEndpoint(n)}}
+		stored := d.Endpoints.ByID.Get(cmd.Endpoints[0]).Secret.Secret
+		cmd.ReplacementByHash = map[string]secret.Text{stored.Hash(): "fb_enc_01234567_" + stored + stored}
+		return cmd
 	}},
 
 	"settings": {operatorOnly: true, build: func(d *commandDriver, _ int) any {
@@ -126,12 +134,25 @@ var commandExamples = map[string]commandExample{
 		return fence.OwnershipClaim{ConnectedDatabase: fence.ConnectedDatabase{ID: "db", Epoch: d.DatabaseFencing.Epoch}}
 	}},
 	"release_messages": {operatorOnly: true, build: func(*commandDriver, int) any { return struct{}{} }},
+	// Only a restore causes conflicts, at most one for each object in the access journal.
+	"report_conflicts": {operatorOnly: true, uncharged: true, build: func(d *commandDriver, n int) any {
+		return []fence.AccessChange{d.undoneEndpointChange(n)}
+	}},
+	"resolve_conflicts": {operatorOnly: true, build: func(d *commandDriver, n int) any {
+		change := d.undoneEndpointChange(n)
+		change.Removed = true
+		d.apply("report_conflicts", []fence.AccessChange{change})
+		return resolveConflicts{IDs: []string{change.ID()}, At: exampleTime}
+	}},
 }
 
 // commandVariants returns the names under which commandExamples must list a command kind. A command
 // has variants if it points to other commands, as endpoint.Change does.
 func commandVariants(kind string) (names []string) {
 	cmd, _ := commandKinds[kind].decode([]byte("{}"))
+	if reflect.TypeOf(cmd).Kind() != reflect.Struct {
+		return []string{kind}
+	}
 	for field := range reflect.TypeOf(cmd).Fields() {
 		pointsToStruct := field.Type.Kind() == reflect.Pointer && field.Type.Elem().Kind() == reflect.Struct
 		if pointsToStruct && field.Type != reflect.TypeFor[*endpoint.IdempotencyKey]() {
@@ -169,7 +190,7 @@ func examplePlan(name string) account.Plan {
 
 func newAccountCommand(id string) account.UpdateAccount {
 	return account.UpdateAccount{ID: message.AccountID(id), FieldChanges: account.FieldChanges{Plan: new("basic")},
-		WebhookSecret: message.GenerateWebhookSecret(), At: exampleTime}
+		WebhookSecret: secret.GenerateSigningSecret(), At: exampleTime}
 }
 
 func exampleKey(n int) account.Key {
@@ -177,12 +198,13 @@ func exampleKey(n int) account.Key {
 }
 
 func exampleEndpoint(n int) *endpoint.Endpoint {
-	return &endpoint.Endpoint{ID: fmt.Sprintf("ep_%016d", n), Account: tenant, URL: fmt.Sprint("https://example.org/", n),
-		EventTypes: []string{endpoint.Wildcard}, Secret: message.WebhookSecret{Secret: message.GenerateWebhookSecret()},
+	return &endpoint.Endpoint{ID: fmt.Sprintf("ep_%016d", n), Account: tenant, URL: secret.URL(fmt.Sprint("https://example.org/", n)),
+		EventTypes: []string{endpoint.Wildcard}, Secret: secret.Signing{Secret: secret.GenerateSigningSecret()},
 		CreatedAt: exampleTime}
 }
 
 func withNewIdempotencyKey(c endpoint.Change, n int) endpoint.Change {
+	c.By = (&account.Principal{KeyID: "author000000"}).Actor()
 	return c.WithIdempotencyKey(tenant, fmt.Sprint(n), exampleTime)
 }
 
@@ -242,6 +264,12 @@ func (d *commandDriver) createEndpoint(n int) string {
 	return e.ID
 }
 
+// undoneEndpointChange creates the nth example endpoint, and returns a journal entry for a later
+// version of that endpoint.
+func (d *commandDriver) undoneEndpointChange(n int) fence.AccessChange {
+	return fence.AccessChange{Kind: fence.KindEndpoint, Object: d.createEndpoint(n), Account: tenant, Version: 2, At: exampleTime}
+}
+
 func (d *commandDriver) nextLeaseRequest(accounts ...string) limiter.Request {
 	d.leaseSeq++
 	req := limiter.Request{Node: 1, Session: 1, Seq: d.leaseSeq}
@@ -261,7 +289,7 @@ var neighborData = map[string]func(d *commandDriver, n int){
 	},
 	"endpoints": func(d *commandDriver, n int) {
 		for i := range n {
-			e := endpoint.Endpoint{ID: fmt.Sprint("ep_n", i), Account: fmt.Sprint("neighbor", i/10), URL: fmt.Sprint(i)}
+			e := endpoint.Endpoint{ID: fmt.Sprint("ep_n", i), Account: fmt.Sprint("neighbor", i/10), URL: secret.URL(fmt.Sprint(i))}
 			d.Endpoints.Create(e, n)
 			d.Endpoints.SetDisabled(endpoint.SetDisabled{ID: e.ID, Disabled: i%2 == 0, At: exampleTime})
 		}

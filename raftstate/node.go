@@ -26,15 +26,16 @@ const (
 // running.
 type Node struct {
 	*replicatedState
-	Access    *AccessControl
-	Endpoints *Endpoints
-	Plans     *PlanService
-	Limits    *Limits
-	Database  *DatabaseFencer
-	Conflicts *RestoreConflicts
-	Members   *Members
-	Breakers  *breaker.Registry // this node's circuit breakers, synchronized with the cluster
-	Net       *peernet.Net      // RPCs between nodes
+	Access     *AccessControl
+	Endpoints  *Endpoints
+	Plans      *PlanService
+	Limits     *Limits
+	Database   *DatabaseFencer
+	Conflicts  *RestoreConflicts
+	Members    *Members
+	Encryption *Encryption
+	Breakers   *breaker.Registry // this node's circuit breakers, synchronized with the cluster
+	Net        *peernet.Net      // RPCs between nodes
 
 	cfg          Config
 	readiness    *readinessTracker
@@ -85,6 +86,7 @@ func newNode(p *peerSet, haltCtx context.Context, halt context.CancelCauseFunc) 
 		fsm: newFSM(halt, newMetrics(cfg.Registerer)), firstReadySignal: make(chan struct{}),
 		server: r, peers: p, fatalErrorCtx: haltCtx,
 	}
+	s.keyring, s.encryptSecrets = cfg.Keyring, mapSecretsOption(s.encryptSecret)
 	s.fsm.logger = cfg.Logger
 	s.fsmForReads.Store(s.fsm)
 	s.registerSizeMetrics(cfg.Registerer)
@@ -97,6 +99,7 @@ func newNode(p *peerSet, haltCtx context.Context, halt context.CancelCauseFunc) 
 		Database:        &DatabaseFencer{s, p},
 		Conflicts:       &RestoreConflicts{s},
 		Members:         &Members{raftServer: r, peers: p, state: s},
+		Encryption:      &Encryption{Keyring: cfg.Keyring, state: s},
 		Breakers:        breakers,
 		Net:             p.net,
 		cfg:             cfg,

@@ -9,6 +9,7 @@ import (
 	"forebay/httpapi/problem"
 	"forebay/raftstate"
 	"forebay/raftstate/endpoint"
+	"forebay/raftstate/secret"
 	"forebay/sink"
 	"forebay/sink/retry"
 	"forebay/sink/webhook"
@@ -41,15 +42,15 @@ func (e Endpoints) Apply(ctx context.Context, c endpoint.Change) (r endpoint.Res
 
 // normalizeURL returns an endpoint's URL in the form in which it is stored. It returns an error if
 // the URL would not be a valid webhook recipient.
-func (e Endpoints) normalizeURL(rawURL string, publicOnly bool) (string, error) {
-	rawURL = message.TrimAddress(rawURL)
+func (e Endpoints) normalizeURL(plaintext secret.URL, publicOnly bool) (secret.URL, error) {
+	rawURL := message.TrimAddress(string(plaintext))
 	if f := e.service.ActiveChannels.Load().Webhook.WithPublicHostsOnly(publicOnly).ValidateURL(rawURL); f != nil {
 		urlProblem := strings.TrimSuffix(strings.TrimPrefix(f.Message, "The URL "), ".")
 		return "", problem.New(problem.Invalid, "The endpoint is not valid: url "+urlProblem+".",
 			problem.FieldError{Pointer: "#/url", Detail: urlProblem})
 	}
 	u, _ := message.ParseWebhookURL(rawURL, true)
-	return u.String(), nil
+	return secret.URL(u.String()), nil
 }
 
 // ResolveEndpoints decides which endpoints a webhook message goes to. It is called when the message
@@ -91,7 +92,7 @@ func (s *Service) resolveBreakerService(destination string) (service string, exi
 	if e == nil || e.IsDisabled() {
 		return message.ChannelWebhook.String(), !deleted
 	}
-	return webhook.ServiceNameForURL(e.URL), true
+	return webhook.ServiceNameForURL(e.URL.Origin()), true
 }
 
 // isDestinationPaused implements dispatch.Config.IsDestinationPaused. Test messages are never

@@ -13,6 +13,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
+	"forebay/httpapi/access"
 	"forebay/httpapi/problem"
 	"forebay/httpapi/wire"
 	"forebay/raftstate/account"
@@ -92,10 +93,11 @@ func BuiltinOperations(auditLog *AuditLog) []Operation {
 	}, {
 		Route: "GET /audit-log", Summary: "read the audit log",
 		MinRole: RoleAdmin,
+		Query:   access.Inputs{"account key": access.AdminRole},
 		Command: "audit-log",
 		Handle:  getClusterAuditLog,
-		HandleOnNode: func(context.Context, NodeRequest) (any, error) {
-			return auditLog.LatestLines(), nil
+		HandleOnNode: func(_ context.Context, req NodeRequest) (any, error) {
+			return auditLog.latestMatchingLines(req.Query.Get("account"), req.Query.Get("key")), nil
 		},
 	}, {
 		Route: "GET /operations", Summary: "list the operations that the caller's role allows",

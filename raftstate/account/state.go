@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"forebay/raftstate/rejection"
+	"forebay/raftstate/secret"
 	"forebay/raftstate/table"
 	"forebay/wal/message"
 )
@@ -28,7 +29,7 @@ type State struct {
 	// An account ID is never reused, because the deleted account's messages, usage, limits and keys
 	// still refer to that ID. A new account with the same name gets a different ID; see
 	// CurrentAccountID.
-	DeletedAccountSecrets *table.Map[message.AccountID, *message.WebhookSecret] `json:"deleted"`
+	DeletedAccountSecrets *table.Map[message.AccountID, *secret.Signing] `json:"deleted"`
 
 	Operators map[string]Operator `json:"operators"`
 
@@ -42,8 +43,8 @@ type State struct {
 // secret. A command never modifies a StoredAccount, but stores a modified copy.
 type StoredAccount struct {
 	Account
-	Keys          map[string]Key        `json:"keys"`
-	WebhookSecret message.WebhookSecret `json:"webhook_secret"`
+	Keys          map[string]Key `json:"keys"`
+	WebhookSecret secret.Signing `json:"webhook_secret"`
 	// UnsuspendCount is the number of times that the account has been resumed after a suspension.
 	// Portal links include the count, so a link that was signed before a suspension stays invalid
 	// afterward.
@@ -64,7 +65,7 @@ func NewState() *State {
 	s := &State{
 		Plans:                 map[string]*Plan{},
 		AccountsByID:          table.NewMap[message.AccountID, *StoredAccount](),
-		DeletedAccountSecrets: table.NewMap[message.AccountID, *message.WebhookSecret](),
+		DeletedAccountSecrets: table.NewMap[message.AccountID, *secret.Signing](),
 		Operators:             map[string]Operator{},
 		accountByKeyID:        map[string]message.AccountID{},
 	}
@@ -169,8 +170,9 @@ func (s *State) UpdateAccount(c UpdateAccount) Result {
 	id := s.CurrentAccountID(c.ID.Name())
 	isNew := c.WebhookSecret != "" && s.AccountsByID.Get(id) == nil
 	if isNew {
-		r = &StoredAccount{Account: Account{ID: string(id), CreatedAt: c.At}, Keys: map[string]Key{},
-			WebhookSecret: message.WebhookSecret{Account: string(id), Secret: c.WebhookSecret, RotatedAt: c.At}}
+		r = &StoredAccount{Account: Account{ID: string(id), CreatedAt: c.At, CreatedBy: c.By},
+			Keys:          map[string]Key{},
+			WebhookSecret: secret.Signing{Account: string(id), Secret: c.WebhookSecret, RotatedAt: c.At}}
 	}
 	switch {
 	case r == nil:

@@ -1,6 +1,9 @@
 package account
 
-import "forebay/wal/message"
+import (
+	"forebay/raftstate/secret"
+	"forebay/wal/message"
+)
 
 // RotationGracePeriod is how long the old API key or webhook secret stays valid after a rotation.
 // The period gives all clients time to switch to the replacement.
@@ -17,4 +20,17 @@ func (s *State) RotateWebhookSecret(c RotateWebhookSecret) Result {
 	r.WebhookSecret = r.WebhookSecret.WithRotatedSecret(c.Secret, c.At)
 	s.putUnchecked(r)
 	return Result{}
+}
+
+// ReplaceSecrets replaces each secret of an account, which may have been deleted, with the result
+// of replace. It is meant for re-encryption, so no size limit applies. An unknown ID is ignored.
+func (s *State) ReplaceSecrets(id message.AccountID, replace func(secret.Text) secret.Text) {
+	if r := s.AccountsByID.Get(id); r != nil {
+		r = new(*r)
+		r.WebhookSecret = r.WebhookSecret.MapSecrets(replace)
+		s.putUnchecked(r)
+	}
+	if signing := s.DeletedAccountSecrets.Get(id); signing != nil {
+		s.DeletedAccountSecrets.PutUnchecked(id, new(signing.MapSecrets(replace)))
+	}
 }

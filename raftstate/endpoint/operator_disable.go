@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	"forebay/raftstate/rejection"
+	"forebay/raftstate/secret"
 	"forebay/wal/message"
 )
 
@@ -14,8 +15,9 @@ import (
 // because many different URLs can reach the same receiver.
 func (s *State) checkOperatorDisable(c Change) Result {
 	var (
-		account           message.AccountID // stays empty for an operator's change
-		changedID, newURL string
+		account   message.AccountID // stays empty for an operator's change
+		changedID string
+		newURL    secret.URL
 	)
 	switch {
 	case c.Create != nil:
@@ -23,7 +25,7 @@ func (s *State) checkOperatorDisable(c Change) Result {
 	case c.Delete != nil:
 		account, changedID = c.Delete.Account, c.Delete.ID
 	case c.Update != nil && c.Update.URL != nil:
-		if e := s.ByID.Get(c.Update.ID); e != nil && e.URL != *c.Update.URL {
+		if e := s.ByID.Get(c.Update.ID); e != nil && !e.URL.Equal(*c.Update.URL) {
 			account, changedID, newURL = c.Update.Account, c.Update.ID, *c.Update.URL
 		}
 	}
@@ -42,10 +44,11 @@ func (s *State) checkOperatorDisable(c Change) Result {
 }
 
 // hostOf returns the host of an endpoint's URL in lowercase, without the port and a trailing dot.
-func hostOf(rawURL string) string {
-	u, err := url.Parse(rawURL)
+// It needs no key, because the origin of an encrypted URL is stored in plaintext.
+func hostOf(stored secret.URL) string {
+	u, err := url.Parse(stored.Origin())
 	if err != nil {
-		return rawURL
+		return stored.Origin()
 	}
 	return strings.ToLower(strings.TrimSuffix(u.Hostname(), "."))
 }

@@ -1,19 +1,32 @@
 package endpoint
 
 import (
+	"strings"
 	"testing"
 
 	"forebay/raftstate/rejection"
+	"forebay/raftstate/secret"
 	"forebay/wal/message"
 )
 
 func TestAccountCannotEvadeOperatorDisable(t *testing.T) {
 	const disabledURL = "https://victim.example/in"
+	// Each encryption of a URL has a different result, and the state machine has no key.
+	key, _ := secret.ParseKey(strings.Repeat("ab", 32))
+	var keyring secret.Keyring
+	keyring.SetKeys([]secret.Key{key})
+	encrypt := func(url string) secret.URL {
+		text, err := keyring.Encrypt(secret.Text(url))
+		if err != nil {
+			t.Fatal(err)
+		}
+		return secret.URL(url).WithText(text)
+	}
 	create := func(id, account, url string) Change {
-		return Change{Create: &Endpoint{ID: id, Account: account, URL: url}}
+		return Change{Create: &Endpoint{ID: id, Account: account, URL: encrypt(url)}}
 	}
 	move := func(id string, account message.AccountID, url string) Change {
-		return Change{Update: &Update{ID: id, Account: account, URL: &url}}
+		return Change{Update: &Update{ID: id, Account: account, URL: new(encrypt(url))}}
 	}
 	setDisabled := func(disabled bool) Change {
 		return Change{SetDisabled: &SetDisabled{ID: "disabled", Disabled: disabled, At: testTime(1)}}
