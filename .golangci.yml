@@ -73,6 +73,7 @@ linters:
             - forebay/raftstate/limiter
             - forebay/raftstate/rejection
             - forebay/raftstate/roster
+            - forebay/raftstate/secret
         sink:
           list-mode: lax
           files: ["!$test", "!${config-path}/sink/**", "!${config-path}/appliance/**"]
@@ -104,11 +105,13 @@ linters:
           files:
             - "!$test"
             - ${config-path}/httpapi/problem/*.go
-            - ${config-path}/raftstate/{account,endpoint,fairshare,fence,limiter,roster}/*.go
+            - ${config-path}/raftstate/{account,endpoint,fairshare,fence,limiter,roster,secret}/*.go
           deny:
             - {pkg: forebay/, desc: "a pure package may import only the packages of shared types"}
           allow:
+            - forebay/raftstate/account
             - forebay/raftstate/rejection
+            - forebay/raftstate/secret
             - forebay/wal/message
         appliance-components:
           list-mode: lax

@@ -56,6 +56,7 @@ func (a *Appliance) reloadSteps(applyProcessConfig func(config.Config) error) []
 			return a.store.Configure(c.Database.Settings)
 		}},
 		{Name: "components that accept any valid configuration", Apply: func(c config.Config) error {
+			a.cluster.Encryption.Keyring.SetKeys(c.Encryption.Keys())
 			a.wal.Configure(c.Buffer.Limits)
 			a.drain.Configure(c.Buffer.Settings)
 			a.delivery.ApplyConfig(c)

@@ -21,6 +21,7 @@ import (
 	"forebay/raftstate/account"
 	"forebay/raftstate/breaker"
 	"forebay/raftstate/limiter"
+	"forebay/raftstate/secret"
 	"forebay/sink/sinktest/freeport"
 	"forebay/wal/message"
 )
@@ -182,7 +183,7 @@ func BenchmarkLimitCommands(b *testing.B) {
 	members := startLimiterNodes(b)
 	names := accountNames(rateLimitedAccountCount)
 	forEachConcurrently(b, names, func(_ int, name string) error {
-		_, err := members[0].Access.UpdateAccount(context.Background(), account.UpdateAccount{ID: message.AccountID(name), FieldChanges: account.FieldChanges{Plan: new("premium")}, WebhookSecret: message.GenerateWebhookSecret()})
+		_, err := members[0].Access.UpdateAccount(context.Background(), account.UpdateAccount{ID: message.AccountID(name), FieldChanges: account.FieldChanges{Plan: new("premium")}, WebhookSecret: secret.GenerateSigningSecret()})
 		return err
 	})
 	l, ok := members[0].Limits.ForAccount(names[0])

@@ -13,6 +13,7 @@ import (
 	"forebay/raftstate"
 	"forebay/raftstate/peernet"
 	"forebay/raftstate/roster"
+	"forebay/raftstate/secret"
 	"forebay/web"
 )
 
@@ -100,6 +101,9 @@ func mapClusterError(err error) error {
 		slices.Contains([]string{raftstate.CodeInvalidMembershipChange, raftstate.CodeNotMember,
 			raftstate.CodeUnavailable}, peerErr.Code):
 		return fmt.Errorf("%w: %w", problem.New(problem.Code(peerErr.Code), peerErr.Detail), err)
+	case errors.Is(err, secret.ErrKeyMissing):
+		return fmt.Errorf("%w: %w", problem.New(problem.Unavailable,
+			"this node lacks an encryption key; `forebay encryption status` shows which"), err)
 	case errors.Is(err, raftstate.ErrUnknownOutcome):
 		return fmt.Errorf("%w: %w", problem.New(problem.UnknownOutcome,
 			"the change may or may not have been applied; check, and repeat it if it was not"), err)

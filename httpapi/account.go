@@ -83,6 +83,7 @@ func (a *API) getLimits(req *apiRequest) error {
 const storageBytesPerCredential = 1 << 10
 
 func (a *API) rotateAPIKey(req *apiRequest) error {
+	req.audit.action = "rotate the secret of key " + req.principal.KeyID
 	var newKey string
 	err := a.admission.withStorageQuota(req, storageBytesPerCredential, func() (err error) {
 		newKey, err = a.cfg.Keys.RotateKey(req.r.Context(), BearerToken(req.r.Header))

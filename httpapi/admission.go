@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/http"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"forebay/httpapi/problem"
@@ -19,6 +20,7 @@ import (
 // and the load on the node.
 type admissionController struct {
 	cfg                     *Config
+	limits                  *atomic.Pointer[Limits]
 	nonSubmitRequestLimiter localLimiter // rate-limits requests that submit no message
 
 	// shutdownStartedCtx is canceled when API.Drain is called. The cancellation ends any wait that
@@ -27,8 +29,8 @@ type admissionController struct {
 	cancelDrainCtx     context.CancelFunc
 }
 
-func newAdmissionController(cfg *Config) *admissionController {
-	a := &admissionController{cfg: cfg}
+func newAdmissionController(cfg *Config, limits *atomic.Pointer[Limits]) *admissionController {
+	a := &admissionController{cfg: cfg, limits: limits}
 	a.shutdownStartedCtx, a.cancelDrainCtx = context.WithCancel(context.Background())
 	return a
 }
@@ -97,9 +99,7 @@ func (a *admissionController) authenticate(
 		if !principal.IsPlatformKey || !principal.HasScope(account.ScopeSend) {
 			return principal, forbiddenProblem("This key may not change an account's plan.")
 		}
-		if err = a.cfg.Keys.AssignPlan(r.Context(), name, plan); err == nil {
-			principal, err = a.cfg.Keys.Authenticate(key, name)
-		}
+		principal, err = a.assignPlan(r, principal.Actor(), name, plan)
 	}
 	switch {
 	case err != nil:

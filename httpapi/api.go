@@ -42,7 +42,7 @@ func New(cfg Config) (*API, error) {
 		logger:         cfg.Logger,
 		rateLimitStats: a.rateLimitStats,
 	}
-	a.admission = newAdmissionController(a.cfg)
+	a.admission = newAdmissionController(a.cfg, &a.limits)
 	a.intake = newSubmissionHandler(a)
 	a.Streams = newStreamHub(a.admission)
 	mux := newRouter(a.routes(), a.routeHandler)

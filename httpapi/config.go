@@ -13,6 +13,7 @@ import (
 	"forebay/httpapi/wire"
 	"forebay/raftstate/account"
 	"forebay/raftstate/limiter"
+	"forebay/raftstate/secret"
 	"forebay/wal/message"
 )
 
@@ -27,6 +28,7 @@ type Config struct {
 	Messages  MessageService
 	Keys      KeyService
 	Endpoints EndpointService
+	Keyring   *secret.Keyring // decrypts the secrets of endpoints; nil means no keys
 	Portal    PortalConfig
 	Hooks     ProviderWebhookHandler
 	Limiter   Limiter
@@ -51,6 +53,9 @@ type Config struct {
 	// Pressure returns the node's current load level, which controls load shedding. It is called
 	// for every message and must not block.
 	Pressure func() PressureLevel
+
+	// Audit writes an entry to the audit log. It is called on the request's goroutine.
+	Audit func(AuditEntry)
 
 	Registerer prometheus.Registerer
 	Logger     *slog.Logger

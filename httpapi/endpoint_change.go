@@ -5,7 +5,7 @@ import (
 	"net/http"
 
 	"forebay/raftstate/endpoint"
-	"forebay/wal/message"
+	"forebay/raftstate/secret"
 )
 
 // newEndpointChangeHandler returns the handler for a route that changes an endpoint. Every such
@@ -30,10 +30,11 @@ func newEndpointChangeHandler[Body any](
 		}
 		c = c.WithIdempotencyKey(req.accountID(), key, req.startedAt)
 		result, err := a.applyEndpointChange(req, c, size)
+		req.describeEndpointChange(c, result)
 		if err != nil {
 			return fmt.Errorf("change endpoint: %w", err)
 		}
-		return req.writeEndpointChangeResponse(c, result)
+		return a.writeEndpointChangeResponse(req, c, result)
 	}
 }
 
@@ -74,8 +75,8 @@ func (a *API) applyEndpointChange(
 }
 
 // writeEndpointChangeResponse writes the response to a change that has been applied.
-func (req *apiRequest) writeEndpointChangeResponse(
-	c endpoint.Change, result endpoint.Result,
+func (a *API) writeEndpointChangeResponse(
+	req *apiRequest, c endpoint.Change, result endpoint.Result,
 ) error {
 	if result.Replayed {
 		req.setHeader("Idempotent-Replayed", "true")
@@ -83,14 +84,18 @@ func (req *apiRequest) writeEndpointChangeResponse(
 	switch {
 	case c.Create != nil:
 		req.setHeader("Location", "/v1/endpoints/"+result.Endpoint.ID)
-		return req.writeJSONWithStatus(http.StatusCreated, NewEndpointView(result.Endpoint))
+		return req.writeJSONWithStatus(http.StatusCreated, a.endpointViewWithURL(result.Endpoint))
 	case c.Delete != nil:
 		req.writeResponse(http.StatusNoContent, nil)
 		return nil
 	case c.RotateSecret != nil:
-		return req.writeJSON(result.Endpoint.Secret)
+		signing, err := a.revealEndpointSecret(req, result.Endpoint)
+		if err != nil {
+			return err
+		}
+		return req.writeJSON(signing)
 	}
-	return req.writeJSON(NewEndpointView(result.Endpoint))
+	return req.writeJSON(a.endpointViewWithURL(result.Endpoint))
 }
 
 // emptyRequestBody is the body of a request that has no fields: an empty JSON object, or nothing.
@@ -111,8 +116,8 @@ func newCreateEndpointChange(
 		Account:             req.principal.Account,
 		URL:                 *body.URL,
 		EventTypes:          []string{endpoint.Wildcard},
-		Secret:              message.WebhookSecret{Secret: body.Secret},
-		Headers:             map[string]string{},
+		Secret:              secret.Signing{Secret: body.Secret},
+		Headers:             map[string]secret.Text{},
 		PublicAddressesOnly: req.principal.ViaPortalLink,
 	}
 	if body.Description != nil {

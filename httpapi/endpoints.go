@@ -8,7 +8,9 @@ import (
 	"slices"
 
 	"forebay/httpapi/problem"
+	"forebay/raftstate/account"
 	"forebay/raftstate/endpoint"
+	"forebay/raftstate/secret"
 	"forebay/wal/message"
 )
 
@@ -40,7 +42,7 @@ type EndpointView struct {
 	ID      string `json:"id"`
 	// URL is the endpoint's full URL, which may contain a secret that protects the receiver. URL is
 	// therefore omitted from status updates, and from any listing that spans several accounts.
-	// Those show only Host.
+	// Those show only Host. URL is also omitted while the key that encrypted it is missing.
 	URL         string   `json:"url,omitzero"`
 	Host        string   `json:"host"` // includes the port if the URL has one
 	Description string   `json:"description,omitzero"`
@@ -62,13 +64,15 @@ type EndpointView struct {
 
 	CreatedAt message.Timestamp `json:"created_at"`
 	UpdatedAt message.Timestamp `json:"updated_at"`
+	// CreatedBy and UpdatedBy are set only in the admin API.
+	CreatedBy account.Actor `json:"created_by,omitzero"`
+	UpdatedBy account.Actor `json:"updated_by,omitzero"`
 }
 
-// NewEndpointView returns the view of an endpoint, including its full URL.
+// NewEndpointView returns the view of an endpoint, without its full URL.
 func NewEndpointView(e *endpoint.Endpoint) EndpointView {
 	v := EndpointView{
 		ID:             e.ID,
-		URL:            e.URL,
 		Description:    e.Description,
 		Types:          slices.Concat([]string{}, e.EventTypes),
 		HeaderNames:    slices.Sorted(maps.Keys(e.Headers)),
@@ -80,25 +84,32 @@ func NewEndpointView(e *endpoint.Endpoint) EndpointView {
 		CreatedAt:      message.Timestamp{Time: e.CreatedAt},
 		UpdatedAt:      message.Timestamp{Time: e.UpdatedAt},
 	}
-	if u, err := url.Parse(e.URL); err == nil {
+	if u, err := url.Parse(e.URL.Origin()); err == nil {
 		v.Host = u.Host
 	}
 	return v
 }
 
+// endpointViewWithURL returns the view of an endpoint that its own account gets.
+func (a *API) endpointViewWithURL(e *endpoint.Endpoint) EndpointView {
+	v := NewEndpointView(e)
+	v.URL, _ = a.cfg.Keyring.Decrypt(e.URL.Text()) // stays empty while the key is missing
+	return v
+}
+
 // PatchEndpointRequest is the body of PATCH /v1/endpoints/{id}. Omitted fields are left unchanged.
 type PatchEndpointRequest struct {
-	URL         *string            `json:"url,omitzero"`
-	Description *string            `json:"description,omitzero"`
-	Types       *[]string          `json:"types,omitzero"`
-	Headers     map[string]*string `json:"headers,omitzero"` // a null value removes that header
+	URL         *secret.URL             `json:"url,omitzero"`
+	Description *string                 `json:"description,omitzero"`
+	Types       *[]string               `json:"types,omitzero"`
+	Headers     map[string]*secret.Text `json:"headers,omitzero"` // null removes a header
 }
 
 // CreateEndpointRequest is the body of POST /v1/endpoints. If Types is omitted, the endpoint
 // receives all event types.
 type CreateEndpointRequest struct {
 	PatchEndpointRequest `json:",embed"`
-	Secret               string `json:"secret,omitzero"` // signing secret; generated if empty
+	Secret               secret.Text `json:"secret,omitzero"` // signing secret; generated if empty
 }
 
 // ToCommand returns the Raft command that applies the patch to the endpoint with the given ID.
@@ -117,7 +128,7 @@ func (p PatchEndpointRequest) ToCommand(id string, account message.AccountID) *e
 func (a *API) listEndpoints(req *apiRequest) error {
 	views := []EndpointView{}
 	for _, e := range a.cfg.Endpoints.EndpointsOf(message.AccountID(req.principal.Account)) {
-		views = append(views, NewEndpointView(e))
+		views = append(views, a.endpointViewWithURL(e))
 	}
 	return req.writeJSON(map[string][]EndpointView{"data": views})
 }
@@ -148,11 +159,20 @@ func (a *API) withEndpoint(handle func(*apiRequest, *endpoint.Endpoint) (any, er
 	}
 }
 
-func getEndpoint(_ *apiRequest, e *endpoint.Endpoint) (any, error) {
-	return NewEndpointView(e), nil
+func (a *API) getEndpoint(_ *apiRequest, e *endpoint.Endpoint) (any, error) {
+	return a.endpointViewWithURL(e), nil
 }
 
-func getEndpointSecret(_ *apiRequest, e *endpoint.Endpoint) (any, error) { return e.Secret, nil }
+// revealEndpointSecret returns an endpoint's signing secrets, and has the request recorded in the
+// audit log. Every response that contains a signing secret must get the secret from this method.
+func (a *API) revealEndpointSecret(req *apiRequest, e *endpoint.Endpoint) (any, error) {
+	req.markSecretRead("read the secret of endpoint " + e.ID)
+	signing, err := a.cfg.Keyring.DecryptSigning(e.Secret)
+	if err != nil {
+		return nil, fmt.Errorf("read endpoint secret: %w", err)
+	}
+	return signing, nil
+}
 
 // EndpointDeliveryView is the response to GET /v1/endpoints/{id}/deliveries/{message}. It describes
 // one message that is addressed to the endpoint, and includes the webhook ID and the body that the

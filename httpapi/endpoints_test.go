@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"forebay/raftstate/endpoint"
+	"forebay/raftstate/secret"
 	"forebay/wal/message"
 )
 
@@ -22,8 +23,8 @@ func newFakeEndpoints(t *testing.T) fakeEndpoints {
 	s := fakeEndpoints{endpoint.NewState()}
 	for name, owner := range map[string]string{"one": testAccount, "other": "other"} {
 		_, err := unpackResult(s.State.Create(endpoint.Endpoint{CreatedAt: fixedNow(), ID: "ep_" + name, Account: owner,
-			URL: "https://" + name + ".example/", EventTypes: []string{"invoice.*"}, Headers: map[string]string{"X-Key": "hush"},
-			Secret: message.WebhookSecret{Secret: "whsec_first"}}, 1))
+			URL: secret.URL("https://" + name + ".example/"), EventTypes: []string{"invoice.*"}, Headers: map[string]secret.Text{"X-Key": "hush"},
+			Secret: secret.Signing{Secret: "whsec_first"}}, 1))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -49,7 +50,7 @@ func (s fakeEndpoints) Apply(_ context.Context, c endpoint.Change) (endpoint.Res
 
 func (s fakeEndpoints) SendTestEvent(_ context.Context, e *endpoint.Endpoint, eventType string, body []byte) (AttemptView, error) {
 	return AttemptView{Outcome: "temporary_failure", ChannelCode: "503", DurationMS: 7, Response: string(body),
-		Error: &message.Failure{Code: "channel_unavailable", Category: "channel", Message: e.URL + " " + eventType}}, nil
+		Error: &message.Failure{Code: "channel_unavailable", Category: "channel", Message: string(e.URL) + " " + eventType}}, nil
 }
 
 func unpackResult(r endpoint.Result) (*endpoint.Endpoint, error) {

@@ -284,6 +284,7 @@ func testConfig(wal WAL) Config {
 	return Config{WAL: wal, Messages: &fakeMessageService{}, Keys: fakeKeyService{map[string]string{}}, Limiter: unlimitedLimiter{}, Registerer: prometheus.NewRegistry(), Logger: slog.New(slog.DiscardHandler),
 		Readiness: func() (bool, any) { return true, readinessBody("ready") },
 		Pressure:  func() PressureLevel { return PressureNormal },
+		Audit:     func(AuditEntry) {},
 		Portal:    testPortalConfig(),
 		ResolveRecipient: func(m *message.Message) string {
 			if m.IsEvent() {

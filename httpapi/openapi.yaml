@@ -1418,7 +1418,7 @@ components:
       required: [id, host, types, state, created_at, updated_at]
       properties:
         id: {type: string, example: ep_k5mxq2v7aj4znd3c}
-        url: {type: string, description: The endpoint's URL. Callbacks about an endpoint omit this field and include only `host`.}
+        url: {type: string, description: The endpoint's URL. Callbacks about an endpoint omit this field and include only `host`. So do responses while the server lacks the key that encrypted the URL.}
         host: {type: string}
         description: {type: string}
         types: {type: array, items: {type: string}, description: The event types that the endpoint subscribes to.}

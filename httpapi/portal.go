@@ -64,6 +64,7 @@ func (a *API) createPortalLink(req *apiRequest) error {
 	if err != nil {
 		return fmt.Errorf("sign portal key: %w", err)
 	}
+	req.markSecretRead("create a portal link")
 	requestOrigin := "http://" + req.r.Host
 	if req.r.TLS != nil {
 		requestOrigin = "https://" + req.r.Host

@@ -27,6 +27,8 @@ type apiRequest struct {
 	principal account.Principal // set by admissionController.authorize
 	startedAt time.Time
 
+	audit auditState
+
 	status int // response status; 0 until the response starts
 	// problemCode is set if the response is an error with a problem details body.
 	problemCode problem.Code

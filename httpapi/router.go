@@ -46,6 +46,7 @@ func newRouter(table []*route, newRouteHandler func(*route) httprouter.Handle) *
 	mux.primary.NotFound = &mux.messageIDRouter
 	for _, rt := range table {
 		rt.metricLabel = rt.method + " " + openAPIPath(rt.path)
+		rt.isAuditedWrite = isAuditedWriteRoute(rt)
 		mux.add(rt, newRouteHandler(rt))
 	}
 	return mux

@@ -11,6 +11,7 @@ import (
 
 	"forebay/raftstate/account"
 	"forebay/raftstate/rejection"
+	"forebay/raftstate/secret"
 	"forebay/wal/message"
 )
 
@@ -124,8 +125,14 @@ func (m *fsm) authenticate(apiKey string, name message.AccountName) (account.Pri
 func (a *AccessControl) UpdateAccount(
 	ctx context.Context, cmd account.UpdateAccount,
 ) (account.Account, error) {
-	cmd.At = wallClock()
+	cmd.At, cmd.By = wallClock(), account.ActorFrom(ctx)
 	result, err := executeWithResult[account.Result](ctx, a.state, "update_account", cmd)
+	_, plan := a.AccountAndPlan(string(cmd.ID))
+	if plan != nil && errors.Is(err, secret.ErrKeyMissing) {
+		// An existing account does not need the new secret, so it can be changed without a key.
+		cmd.WebhookSecret = ""
+		result, err = executeWithResult[account.Result](ctx, a.state, "update_account", cmd)
+	}
 	return result.Account, err
 }
 
@@ -146,6 +153,7 @@ func (a *AccessControl) CreateKey(
 	id, hash, apiKey := account.GenerateKey(template)
 	template.ID, template.Secrets = id, []account.HashedSecret{{Hash: hash, PortalLinkPublicKey: account.LinkPublicKeyOf(apiKey)}}
 	template.CreatedAt, template.ExpiresAt, template.RevokedAt, template.LastUsedAt = wallClock(), time.Time{}, time.Time{}, time.Time{}
+	template.CreatedBy = account.ActorFrom(ctx)
 	result, err := executeWithResult[account.Result](ctx, a.state, "create_key", template)
 	if secrets := result.Key.Secrets; err != nil || len(secrets) == 0 || secrets[0].Hash != hash {
 		apiKey = ""
@@ -195,7 +203,7 @@ func (a *AccessControl) Keys(accountID message.AccountID) ([]account.Key, error)
 // WebhookSecret returns an account's webhook signing secrets, even if the account was deleted. It
 // returns an error if this node has never seen the account. After that error, callers must not
 // discard the account's webhook messages: a later restore from a backup may bring back the account
-// and its secrets.
+// and its secrets. The same holds for an error that wraps secret.ErrKeyMissing.
 func (a *AccessControl) WebhookSecret(id message.AccountID) (message.WebhookSecret, error) {
 	m, unlock := a.state.lockForRead()
 	defer unlock()
@@ -204,9 +212,9 @@ func (a *AccessControl) WebhookSecret(id message.AccountID) (message.WebhookSecr
 		s, accountKnown = r.WebhookSecret, true
 	}
 	if !accountKnown {
-		return s, account.AccountNotFoundResult(id).Err
+		return message.WebhookSecret{}, account.AccountNotFoundResult(id).Err
 	}
-	return s, nil
+	return a.state.keyring.DecryptSigning(s)
 }
 
 // RotateWebhookSecret gives an account a new webhook signing secret. During a grace period
@@ -214,8 +222,8 @@ func (a *AccessControl) WebhookSecret(id message.AccountID) (message.WebhookSecr
 func (a *AccessControl) RotateWebhookSecret(
 	ctx context.Context, id message.AccountID,
 ) (s message.WebhookSecret, err error) {
-	secret := message.GenerateWebhookSecret()
-	cmd := account.RotateWebhookSecret{Account: id, Secret: secret, At: wallClock()}
+	cmd := account.RotateWebhookSecret{Account: id, Secret: secret.GenerateSigningSecret(),
+		At: wallClock()}
 	if err := a.state.executeCommand(ctx, "rotate_webhook_secret", cmd); err != nil {
 		return s, err
 	}
@@ -305,6 +313,7 @@ func (m *fsm) notifySuspensionChange() {
 // AddOperator stores an operator and the hash of its admin token. The error is a
 // rejection.AlreadyExists if the name is taken.
 func (a *AccessControl) AddOperator(ctx context.Context, o account.Operator) error {
+	o.CreatedBy = account.ActorFrom(ctx)
 	return a.state.executeCommand(ctx, "add_operator", o)
 }
 

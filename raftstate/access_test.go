@@ -16,6 +16,7 @@ import (
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
 	"forebay/raftstate/rejection"
+	"forebay/raftstate/secret"
 	"forebay/wal/message"
 )
 
@@ -280,7 +281,7 @@ func TestAuthenticateDoesNotAllocate(t *testing.T) {
 type accountToCreate struct{ ID, Plan string }
 
 func (a accountToCreate) command() account.UpdateAccount {
-	return account.UpdateAccount{ID: message.AccountID(a.ID), FieldChanges: account.FieldChanges{Plan: &a.Plan}, IfVersion: "0", WebhookSecret: message.GenerateWebhookSecret()}
+	return account.UpdateAccount{ID: message.AccountID(a.ID), FieldChanges: account.FieldChanges{Plan: &a.Plan}, IfVersion: "0", WebhookSecret: secret.GenerateSigningSecret()}
 }
 
 func (access *AccessControl) CreateAccount(ctx context.Context, a accountToCreate) (account.Account, error) {

@@ -16,6 +16,7 @@ import (
 	"github.com/go-json-experiment/json"
 	"github.com/hashicorp/raft"
 
+	"forebay/raftstate/secret"
 	"forebay/raftstate/storage"
 )
 
@@ -124,12 +125,17 @@ func (b *bootstrapper) writeInitialSnapshot(s state, term uint64, members map[ui
 			servers = append(servers, raft.Server{Suffrage: raft.Nonvoter, ID: serverID(node), Address: raft.ServerAddress(address)})
 		}
 	}
+	if s.LinkSigningSecret == "" {
+		var err error
+		if s.LinkSigningSecret, err = b.cfg.Keyring.Encrypt(secret.Text(rand.Text())); err != nil {
+			return fmt.Errorf("bootstrap cluster: %w", err)
+		}
+	}
 	incarnationID := rand.Text()
 	if err := b.raftStorage.WriteIdentity(b.cfg.NodeID, incarnationID); err != nil {
 		return err
 	}
 	s.ClusterID = cmp.Or(s.ClusterID, incarnationID)
-	s.LinkSigningSecret = cmp.Or(s.LinkSigningSecret, rand.Text())
 	sink, _ := b.raftStorage.Snapshots.Create(raft.SnapshotVersionMax, s.AppliedIndex, term,
 		raft.Configuration{Servers: servers}, s.AppliedIndex, nil)
 	if err := errors.Join(s.encode(sink), sink.Close()); err != nil {

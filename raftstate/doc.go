@@ -35,6 +35,7 @@
 //
 //	storage/ peernet/              the Raft directory; RPCs between nodes
 //	rejection/ roster/             the error for rejected commands; status types
+//	secret/                        the types of stored secrets, and their encryption
 //	account/ endpoint/ limiter/    the pure state machines, and the node-local logic around them
 //	breaker/ fence/ fairshare/
 //	fsm.go, command.go             the Raft FSM, its commands and its snapshots
@@ -46,6 +47,7 @@
 //	members.go                     membership changes, promotion to voter, leadership transfer
 //	access.go                      accounts, API keys, operators and webhook secrets
 //	endpoints.go                   the accounts' webhook endpoints
+//	encryption.go                  encrypting commands; re-encrypting the state, purging old values
 //	settings.go                    cluster-wide settings and plans
 //	limits.go                      the rate limiter's leases
 //	database.go                    fencing: which copy of the database the cluster uses

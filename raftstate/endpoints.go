@@ -4,9 +4,12 @@ import (
 	"cmp"
 	"context"
 	"net/http"
+	"slices"
 
 	"forebay/raftstate/account"
 	"forebay/raftstate/endpoint"
+	"forebay/raftstate/rejection"
+	"forebay/raftstate/secret"
 	"forebay/wal/message"
 )
 
@@ -58,12 +61,33 @@ func (e *Endpoints) SubscribedTo(
 // ByURL returns the account's endpoint with the given URL, or nil. url must be normalized by
 // message.ParseWebhookURL.
 func (e *Endpoints) ByURL(accountID message.AccountID, url string) *endpoint.Endpoint {
+	hash := secret.URL(url).Hash()
 	for _, ep := range e.EndpointsOf(accountID) {
-		if ep.URL == url {
+		if ep.URL == secret.URL(url) || ep.URL.Text().IsEncrypted() && ep.URL.Hash() == hash {
 			return ep
 		}
 	}
 	return nil
+}
+
+// AuthoredBy returns the account's endpoints that an API key has created or changed, directly or
+// through a portal link. For a platform key, accountID is empty and all accounts are searched.
+func (e *Endpoints) AuthoredBy(
+	keyID string, accountID message.AccountID,
+) (list []*endpoint.Endpoint) {
+	accountIDs := []message.AccountID{accountID}
+	if accountID == "" {
+		accountIDs = (&AccessControl{e.state}).AccountIDs()
+		slices.Sort(accountIDs)
+	}
+	for _, id := range accountIDs {
+		for _, ep := range e.EndpointsOf(id) {
+			if slices.Contains(ep.AuthorKeyIDs, keyID) {
+				list = append(list, ep)
+			}
+		}
+	}
+	return list
 }
 
 // CountAndListUnhealthy returns the number of endpoints across all accounts. It also returns a list
@@ -97,14 +121,15 @@ func (m *fsm) notifyEndpointChangeLocked(changed ...*endpoint.Endpoint) {
 	}
 }
 
-// Apply applies a change on all nodes. It first fills in the time of the change, the ID of a new
-// endpoint, and a generated signing secret if one is needed. A rejection is returned as the error,
-// so the result's Err field is always nil.
+// Apply applies a change on all nodes. It first fills in the actor (account.ActorFrom), the time of
+// the change, the ID of a new endpoint, and a generated signing secret if one is needed. A
+// rejection is returned as the error, so the result's Err field is always nil.
 func (e *Endpoints) Apply(ctx context.Context, c endpoint.Change) (endpoint.Result, error) {
+	c.By = account.ActorFrom(ctx)
 	switch now := wallClock(); {
 	case c.Create != nil:
 		c.Create.CreatedAt, c.Create.ID = now, endpoint.NewID()
-		c.Create.Secret.Secret = cmp.Or(c.Create.Secret.Secret, message.GenerateWebhookSecret())
+		c.Create.Secret.Secret = cmp.Or(c.Create.Secret.Secret, secret.GenerateSigningSecret())
 		c.Create.Headers = canonicalHeaders(c.Create.Headers)
 	case c.Update != nil:
 		c.Update.At, c.Update.Headers = now, canonicalHeaders(c.Update.Headers)
@@ -113,7 +138,7 @@ func (e *Endpoints) Apply(ctx context.Context, c endpoint.Change) (endpoint.Resu
 	case c.SetDisabled != nil:
 		c.SetDisabled.At = now
 	case c.RotateSecret != nil:
-		c.RotateSecret.At, c.RotateSecret.Secret = now, message.GenerateWebhookSecret()
+		c.RotateSecret.At, c.RotateSecret.Secret = now, secret.GenerateSigningSecret()
 	}
 	return executeWithResult[endpoint.Result](ctx, e.state, "change_endpoint", c)
 }
@@ -146,6 +171,12 @@ func (e *Endpoints) ReportHealth(ctx context.Context, cmd endpoint.ReportHealth)
 }
 
 func (m *fsm) applyEndpointChange(c endpoint.Change) any {
+	// A request may have been authenticated just before its key was revoked. The change must not
+	// take effect, because the revocation has already listed the key's endpoints.
+	key, _, _ := m.Accounts.LookupKey(c.By.KeyID(), message.AccountName{})
+	if !key.RevokedAt.IsZero() {
+		return rejection.New(rejection.Forbidden, "The key has been revoked.")
+	}
 	maxEndpoints := 0
 	if c.Create != nil {
 		id := message.AccountID(c.Create.Account)

@@ -5,13 +5,14 @@ import (
 
 	"forebay/raftstate/account"
 	"forebay/raftstate/endpoint"
+	"forebay/raftstate/secret"
 )
 
 func TestEndpointsAreLimitedByPlanAndDeletedWithAccount(t *testing.T) {
 	m := newTestFSM(nil)
 	m.Accounts.PutPlan(account.PutPlan{Plan: account.Plan{Name: "small", MaxEndpoints: 1}})
 	create := func(id, owner string) error {
-		r := m.applyEndpointChange(endpoint.Change{Create: &endpoint.Endpoint{ID: id, Account: owner, URL: "https://" + id}})
+		r := m.applyEndpointChange(endpoint.Change{Create: &endpoint.Endpoint{ID: id, Account: owner, URL: secret.URL("https://" + id)}})
 		err, _ := r.(error)
 		return err
 	}

@@ -9,6 +9,7 @@ import (
 
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/account"
+	"forebay/raftstate/secret"
 	"forebay/wal/message"
 )
 
@@ -97,7 +98,7 @@ func TestPortalLinkGrantsNoMoreAccessThanKeyThatSignedIt(t *testing.T) {
 		link = account.PortalLink{KeyID: platformKey[8:20], AccountID: "acct-0", ExpiresAt: inOneHour}.Sign(platformKey)
 		plan := node.Accounts()[0].Plan
 		must(nil, node.DeleteAccount(t.Context(), account.DeleteAccount{ID: "acct-0"}))
-		must(node.UpdateAccount(t.Context(), account.UpdateAccount{ID: "acct-0", FieldChanges: account.FieldChanges{Plan: &plan}, WebhookSecret: message.GenerateWebhookSecret()}))
+		must(node.UpdateAccount(t.Context(), account.UpdateAccount{ID: "acct-0", FieldChanges: account.FieldChanges{Plan: &plan}, WebhookSecret: secret.GenerateSigningSecret()}))
 		wantRejected("for a deleted account whose name was reused", link)
 	})
 }

@@ -26,14 +26,15 @@ const (
 // running.
 type Node struct {
 	*replicatedState
-	Access    *AccessControl
-	Endpoints *Endpoints
-	Plans     *PlanService
-	Limits    *Limits
-	Database  *DatabaseFencer
-	Members   *Members
-	Breakers  *breaker.Registry // this node's circuit breakers, synchronized with the cluster
-	Net       *peernet.Net      // RPCs between nodes
+	Access     *AccessControl
+	Endpoints  *Endpoints
+	Plans      *PlanService
+	Limits     *Limits
+	Database   *DatabaseFencer
+	Members    *Members
+	Encryption *Encryption
+	Breakers   *breaker.Registry // this node's circuit breakers, synchronized with the cluster
+	Net        *peernet.Net      // RPCs between nodes
 
 	cfg          Config
 	readiness    *readinessTracker
@@ -84,6 +85,7 @@ func newNode(p *peerSet, haltCtx context.Context, halt context.CancelCauseFunc) 
 		fsm: newFSM(halt, newMetrics(cfg.Registerer)), firstReadySignal: make(chan struct{}),
 		server: r, peers: p, fatalErrorCtx: haltCtx,
 	}
+	s.keyring, s.encryptSecrets = cfg.Keyring, mapSecretsOption(s.encryptSecret)
 	s.fsm.logger = cfg.Logger
 	s.fsmForReads.Store(s.fsm)
 	return &Node{
@@ -94,6 +96,7 @@ func newNode(p *peerSet, haltCtx context.Context, halt context.CancelCauseFunc) 
 		Limits:          &Limits{s, p},
 		Database:        &DatabaseFencer{s, p},
 		Members:         &Members{raftServer: r, peers: p, state: s},
+		Encryption:      &Encryption{Keyring: cfg.Keyring, state: s},
 		Breakers:        breakers,
 		Net:             p.net,
 		cfg:             cfg,

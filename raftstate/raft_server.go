@@ -43,6 +43,8 @@ type raftServer struct {
 	catchingUp atomic.Bool   // the node joined without Raft state and has not caught up yet
 	clock      limiter.Clock // timestamps commands while this node is the leader
 
+	purgeMu sync.Mutex // serializes calls of purgeHistory
+
 	pendingFutures sync.WaitGroup // goroutines that are waiting for a Raft future
 	mu             sync.RWMutex   // guards closed; read-locked while adding to pendingFutures
 	closed         bool

@@ -13,6 +13,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"forebay/raftstate/peernet"
+	"forebay/raftstate/secret"
 )
 
 const (
@@ -39,6 +40,9 @@ type replicatedState struct {
 	quorumLost       atomic.Bool   // this node has had no reachable leader for ten seconds
 	readyOnce        sync.Once     // closes firstReadySignal
 	firstReadySignal chan struct{} // closed the first time that the field ready becomes true
+
+	keyring        *secret.Keyring
+	encryptSecrets json.Options // encrypts the secrets of a command while the command is encoded
 
 	server *raftServer
 	peers  *peerSet
@@ -91,15 +95,17 @@ func (s *replicatedState) HasLostQuorum() bool { return s.quorumLost.Load() }
 func (s *replicatedState) ClusterID() string { return *s.fsmForReads.Load().lockFreeClusterID.Load() }
 
 // SigningSecret returns a secret that only the nodes of this cluster share. It changes only when
-// ClusterID does. Unlike the cluster and incarnation IDs, it is never displayed or logged.
-func (s *replicatedState) SigningSecret() string {
-	return readState(s, func(m *fsm) string { return m.LinkSigningSecret })
+// ClusterID does. Unlike the cluster and incarnation IDs, it is never displayed or logged. The
+// error wraps secret.ErrKeyMissing.
+func (s *replicatedState) SigningSecret() (string, error) {
+	return s.keyring.Decrypt(s.linkSigningSecret())
 }
 
 // propose commits a command through the leader, and returns the result of applying the command to
 // the local FSM. It retries until the command has been applied locally, ctx is done, or
 // commandTimeout expires. All attempts share one request ID. If several attempts are committed,
-// propose returns the result of the first one.
+// propose returns the result of the first one. The secrets in cmd must be in plaintext; propose
+// encrypts them.
 func (s *replicatedState) propose(ctx context.Context, kind string, cmd any) (result any, err error) {
 	defer func() {
 		if err != nil {
@@ -108,7 +114,10 @@ func (s *replicatedState) propose(ctx context.Context, kind string, cmd any) (re
 	}()
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
-	body, err := json.Marshal(cmd)
+	body, err := json.Marshal(cmd, s.encryptSecrets)
+	if semanticErr, ok := errors.AsType[*json.SemanticError](err); ok && semanticErr.Err != nil {
+		return nil, semanticErr.Err // a secret could not be encrypted
+	}
 	if err != nil {
 		return nil, fmt.Errorf("encode: %w", err)
 	}

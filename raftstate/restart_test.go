@@ -102,7 +102,9 @@ func TestBackupAndRestore(t *testing.T) {
 			if got, want := restarted.ClusterID(), node.ClusterID(); got != want || got == "" {
 				t.Errorf("got cluster ID %q, want %q", got, want)
 			}
-			if got, want := restarted.SigningSecret(), node.SigningSecret(); got != want || len(got) < 26 || strings.Contains(node.logOutput()+restarted.logOutput(), got) {
+			got, _ := restarted.SigningSecret()
+			want, _ := node.SigningSecret()
+			if got != want || len(got) < 26 || strings.Contains(node.logOutput()+restarted.logOutput(), got) {
 				t.Errorf("got signing secret %q, want %q, and want it absent from the log output", got, want)
 			}
 			restarted.stop()

@@ -14,6 +14,7 @@ import (
 	"forebay/raftstate/account"
 	"forebay/raftstate/endpoint"
 	"forebay/raftstate/limiter"
+	"forebay/raftstate/secret"
 	"forebay/wal/message"
 )
 
@@ -35,9 +36,9 @@ func newPopulatedFSM(tb testing.TB, endpointCount int) *fsm {
 				Reports: []limiter.AccountLeaseReport{{Account: string(name), NeededTokens: 3}}}, m.accountLimits)
 		}
 		r := m.Endpoints.Create(endpoint.Endpoint{CreatedAt: at, ID: fmt.Sprintf("ep_%016d", n),
-			Account: string(name), URL: fmt.Sprintf("https://hooks.customer-%d.example.org/forebay/events?token=%d", n/3, n),
-			EventTypes: []string{"invoice.*", "user.created"}, Headers: map[string]string{"Authorization": strings.Repeat("x", 40)},
-			Secret: message.WebhookSecret{Secret: message.GenerateWebhookSecret()}}, 3)
+			Account: string(name), URL: secret.URL(fmt.Sprintf("https://hooks.customer-%d.example.org/forebay/events?token=%d", n/3, n)),
+			EventTypes: []string{"invoice.*", "user.created"}, Headers: map[string]secret.Text{"Authorization": secret.Text(strings.Repeat("x", 40))},
+			Secret: secret.Signing{Secret: secret.GenerateSigningSecret()}}, 3)
 		if r.Err != nil {
 			tb.Fatal(r.Err)
 		}
@@ -61,7 +62,7 @@ func TestSnapshotIsIsolatedFromLaterChanges(t *testing.T) {
 		m.Accounts.MarkKeysUsed(account.MarkKeysUsed{IDs: []string{key}, At: at})
 		m.Accounts.RevokeKey(account.RevokeKey{ID: key, At: at})
 		m.Accounts.RotateWebhookSecret(account.RotateWebhookSecret{Account: id, Secret: "whsec_new", At: at})
-		m.Endpoints.Update(endpoint.Update{ID: endpointID, Headers: map[string]*string{"Authorization": nil}, At: at})
+		m.Endpoints.Update(endpoint.Update{ID: endpointID, Headers: map[string]*secret.Text{"Authorization": nil}, At: at})
 		m.Endpoints.Delete(endpoint.Delete{ID: fmt.Sprintf("ep_%016d", 3*n+1), At: at})
 		m.Limiter.Apply(100_000, &limiter.Request{Node: 1, Session: 1, Seq: uint64(1000 + n),
 			Reports: []limiter.AccountLeaseReport{{Account: string(id), SpentTokens: 1, NeededTokens: 5}}}, m.accountLimits)

@@ -18,6 +18,7 @@ import (
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
+	"forebay/raftstate/secret"
 )
 
 // TestNothingSecretIsLogged runs a node with the most verbose logging while it handles submissions,
@@ -60,7 +61,7 @@ func TestNothingSecretIsLogged(t *testing.T) {
 	must(t, "set a callback URL", err)
 	endpoints, err := c.Endpoints(t.Context(), "acme")
 	must(t, "list endpoints", err)
-	change := httpapi.PatchEndpointRequest{URL: &url, Headers: map[string]*string{"X-Hush": &url}}
+	change := httpapi.PatchEndpointRequest{URL: new(secret.URL(url)), Headers: map[string]*secret.Text{"X-Hush": new(secret.Text(url))}}
 	_, err = admin.Call[any](t.Context(), c.Client, "PATCH /endpoints/"+endpoints[0].ID, change)
 	must(t, "change an endpoint", err)
 	for request, body := range map[string]any{"DELETE /accounts/acme/suppressions/hush@example.org": nil,

@@ -1,6 +1,7 @@
 // Package cluster implements the admin API operations on the replicated state.
 //
 //	accounts.go    accounts, API keys and webhook secrets
+//	encryption.go  the encryption of stored secrets
 //	members.go     cluster membership, and the routes for tokens
 //	operators.go   operators and their admin tokens
 package cluster
@@ -16,6 +17,7 @@ import (
 	"forebay/raftstate"
 	"forebay/raftstate/account"
 	"forebay/raftstate/roster"
+	"forebay/raftstate/secret"
 	"forebay/wal/message"
 )
 
@@ -38,7 +40,7 @@ const (
 // Operations returns the admin API operations for accounts, API keys, tokens and cluster members.
 func (a Admin) Operations() []admin.Operation {
 	ops := append(a.accountOperations(), a.keyOperations()...)
-	return append(ops, a.memberOperations()...)
+	return slices.Concat(ops, a.memberOperations(), a.encryptionOperations())
 }
 
 func (a Admin) accountOperations() []admin.Operation {
@@ -46,8 +48,12 @@ func (a Admin) accountOperations() []admin.Operation {
 		Route: "GET /accounts", Summary: "list the accounts",
 		MinRole: admin.RoleViewer, AllowBillingRole: true,
 		Command: "account list",
-		Handle: func(*admin.Request) (any, error) {
-			return admin.NewListResponse(a.RaftNode.Access.Accounts(), nil)
+		Handle: func(req *admin.Request) (any, error) {
+			accounts := a.RaftNode.Access.Accounts()
+			for i := range accounts {
+				accounts[i] = accountForCaller(req, accounts[i])
+			}
+			return admin.NewListResponse(accounts, nil)
 		},
 	}, {
 		Route: "POST /accounts", Summary: "create an account",
@@ -58,7 +64,10 @@ func (a Admin) accountOperations() []admin.Operation {
 		Route: "GET /accounts/:account", Summary: "show account :account",
 		MinRole: admin.RoleViewer, AllowBillingRole: true,
 		Command: "account show ID",
-		Handle:  func(req *admin.Request) (any, error) { return a.RaftNode.Access.Account(req.Account) },
+		Handle: func(req *admin.Request) (any, error) {
+			acct, err := a.RaftNode.Access.Account(req.Account)
+			return accountForCaller(req, acct), err
+		},
 	}, {
 		Route: "PATCH /accounts/:account", Summary: "change account :account",
 		MinRole: admin.RoleAdmin, AllowBillingRole: true, LoggedFields: loggableAccountFields,
@@ -156,7 +165,7 @@ func (a Admin) createAccount(req *admin.Request, body CreateAccountRequest) (any
 	return a.applyAccountUpdate(req, account.UpdateAccount{
 		ID:            id,
 		IfVersion:     "0", // the version of an account that does not exist
-		WebhookSecret: message.GenerateWebhookSecret(),
+		WebhookSecret: secret.GenerateSigningSecret(),
 		FieldChanges:  changes,
 	})
 }
@@ -170,7 +179,7 @@ func (a Admin) updateAccount(req *admin.Request, body account.FieldChanges) (any
 	}
 	cmd := account.UpdateAccount{ID: req.Account, FieldChanges: body, IfVersion: req.IfMatch()}
 	if req.HTTP.Method == http.MethodPut {
-		cmd.WebhookSecret = message.GenerateWebhookSecret()
+		cmd.WebhookSecret = secret.GenerateSigningSecret()
 	}
 	if _, err := a.RaftNode.Access.Account(req.Account); err != nil {
 		req.ResponseStatus = http.StatusCreated
@@ -182,7 +191,17 @@ func (a Admin) applyAccountUpdate(req *admin.Request, cmd account.UpdateAccount)
 	if err := a.CheckAccountChanges(&cmd.FieldChanges); err != nil {
 		return nil, err
 	}
-	return a.RaftNode.Access.UpdateAccount(req.Context(), cmd)
+	acct, err := a.RaftNode.Access.UpdateAccount(req.Context(), cmd)
+	return accountForCaller(req, acct), err
+}
+
+// accountForCaller masks the path and query of the account's callback URL, which may protect the
+// receiver, unless the caller may read secrets.
+func accountForCaller(req *admin.Request, acct account.Account) account.Account {
+	if acct.CallbackURL != "" && !req.AuthorizeSecretRead() {
+		acct.CallbackURL = message.Secret(acct.CallbackURL).String()
+	}
+	return acct
 }
 
 func (a Admin) rotateWebhookSecret(req *admin.Request) (any, error) {
@@ -257,5 +276,42 @@ func (a Admin) revokeAPIKey(req *admin.Request) (any, error) {
 		return nil, problem.New(problem.Forbidden, "this token may revoke only account keys, not "+
 			"platform keys")
 	}
-	return a.RaftNode.Access.RevokeKey(req.Context(), cmd)
+	key, err := a.RaftNode.Access.RevokeKey(req.Context(), cmd)
+	if err != nil {
+		return nil, err
+	}
+	var owner message.AccountID // stays empty for a platform key
+	if name, isAccountName := message.ParseAccountName(key.Account); isAccountName {
+		owner = a.RaftNode.Access.CurrentAccountID(name)
+	}
+	response := RevokeKeyResponse{Key: key}
+	for _, e := range a.RaftNode.Endpoints.AuthoredBy(key.ID, owner) {
+		v := AuthoredEndpoint{ID: e.ID, Account: message.AccountID(e.Account).Name().String(),
+			State: e.State(), CreatedBy: e.CreatedBy, UpdatedBy: e.UpdatedBy,
+			UpdatedAt: message.Timestamp{Time: e.UpdatedAt}}
+		if req.Role() != admin.RoleBilling { // the billing role may not see recipients
+			v.Host = httpapi.NewEndpointView(e).Host
+		}
+		response.Endpoints = append(response.Endpoints, v)
+	}
+	return response, nil
+}
+
+// RevokeKeyResponse is the response to the revocation of an API key. Endpoints lists the endpoints
+// that the key or its portal links have ever created or changed. They keep receiving events, so an
+// operator must review them if the key has leaked.
+type RevokeKeyResponse struct {
+	account.Key
+	Endpoints []AuthoredEndpoint `json:"endpoints"`
+}
+
+// AuthoredEndpoint is an endpoint that a revoked key has created or changed.
+type AuthoredEndpoint struct {
+	ID        string            `json:"id"`
+	Account   string            `json:"account"`
+	Host      string            `json:"host,omitzero"` // omitted for the billing role
+	State     string            `json:"state"`
+	CreatedBy account.Actor     `json:"created_by"`
+	UpdatedBy account.Actor     `json:"updated_by"`
+	UpdatedAt message.Timestamp `json:"updated_at"`
 }

@@ -50,7 +50,7 @@ func (a Admin) createToken(req *admin.Request, o account.Operator) (any, error) 
 	token := "fb_admin_" + rand.Text()
 	o.TokenHash = admin.HashToken(token)
 	o.CreatedAt = time.Now().UTC().Truncate(time.Millisecond)
-	o.CreatedBy = req.Actor()
+	o.CreatedBy = account.ActorFrom(req.Context())
 	if err := a.RaftNode.Access.AddOperator(req.Context(), o); err != nil {
 		return nil, err
 	}

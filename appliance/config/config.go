@@ -55,6 +55,8 @@ type Config struct {
 
 	Portal web.PortalSettings `yaml:"portal"`
 
+	Encryption Encryption `yaml:"encryption"`
+
 	Cluster raftstate.ClusterConfig `yaml:"cluster"`
 	Alerts  Alerts                  `yaml:"alerts"`
 	Log     Log                     `yaml:"log"`

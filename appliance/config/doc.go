@@ -30,6 +30,7 @@
 //	decode.go, json.go, units.go parsing YAML values
 //	presets.go                   completing HTTP providers from built-in presets
 //	secrets.go                   reading secret files
+//	encryption.go                the keys that encrypt stored secrets
 //	salvage.go                   recovering keys from invalid YAML
 //	validate.go, warnings.go     validation rules and warnings
 //	problem.go, suggest.go       reporting errors and suggesting fixes

@@ -48,9 +48,7 @@ func (f Files) InputPaths(c Config) []string {
 	paths, _ := f.listFiles(f.DropInDir(), dropInNamePattern)
 	paths = append(paths, f.Path, f.overlayPath(f.environmentName(c)))
 	for _, l := range leafSettingsOf(&c) {
-		if l.isFilePath() && l.value.String() != "" {
-			paths = append(paths, l.value.String())
-		}
+		paths = append(paths, l.filePaths()...)
 	}
 	slices.Sort(paths)
 	return slices.Compact(paths)

@@ -91,7 +91,21 @@ type SettingKeyValue struct {
 	fileContent *message.Secret
 }
 
-func (l SettingKeyValue) isFilePath() bool { return strings.HasSuffix(l.Key, "_file") }
+// isFilePath reports whether the key names a file or a list of files.
+func (l SettingKeyValue) isFilePath() bool {
+	return strings.HasSuffix(l.Key, "_file") || l.Key == encryptionKeyFilesKey
+}
+
+// filePaths returns the files that the key names, if any.
+func (l SettingKeyValue) filePaths() []string {
+	switch {
+	case !l.isFilePath() || l.value.Len() == 0:
+		return nil
+	case l.value.Kind() == reflect.Slice:
+		return l.value.Interface().([]string)
+	}
+	return []string{l.value.String()}
+}
 
 // leafSettingsOf returns every key of c with its value, in schema order. A list counts as one
 // value, and so does a map of scalars. The returned values refer to the fields of c, so setting a
@@ -116,7 +130,8 @@ func appendLeafSettings(dst []SettingKeyValue, path string, v reflect.Value) []S
 		default:
 			l := SettingKeyValue{Key: key, ChangeMode: f.tag.Get("change"), value: fv, tag: f.tag}
 			parentStruct := v.FieldByIndex(f.index[:len(f.index)-1])
-			contentField := parentStruct.FieldByName(strings.TrimSuffix(f.name, "File"))
+			contentName := strings.TrimSuffix(strings.TrimSuffix(f.name, "Files"), "File")
+			contentField := parentStruct.FieldByName(contentName)
 			if l.isFilePath() && contentField.IsValid() {
 				l.fileContent = contentField.Addr().Interface().(*message.Secret)
 			}

@@ -34,6 +34,10 @@ func (c *Config) readSecretFiles(s ValueSources, keyPrefix string) error {
 		if l.fileContent == nil || l.value.String() == "" || !strings.HasPrefix(l.Key, keyPrefix) {
 			continue
 		}
+		if l.Key == encryptionKeyFilesKey {
+			problems = append(problems, c.Encryption.readKeyFiles()...)
+			continue
+		}
 		text, err := "", error(nil)
 		if keyLeaf, isCert := leafByKey[strings.Replace(l.Key, "cert", "key", 1)]; isCert && keyLeaf.Key != l.Key {
 			text, err = readKeyPair(l.value.String(), keyLeaf)

@@ -51,10 +51,12 @@ func Warnings(c Config, s ValueSources) []string {
 		warnIf(strings.HasSuffix(l.Key, "_token_file") && n > 0 && n < minTokenLength,
 			"%s contains a token of only %d characters, which can be guessed: generate one with "+
 				"`openssl rand -hex 32 > %s`", l.Key, n, l.value)
-		info, err := os.Stat(l.value.String())
 		isPublic := strings.HasSuffix(l.Key, "_cert_file") || strings.HasSuffix(l.Key, "_ca_file")
-		warnIf(err == nil && !isPublic && info.Mode().Perm()&0o004 != 0,
-			"%s contains a secret and is world-readable: run `chmod o-r` on it", l.value)
+		for _, path := range l.filePaths() {
+			info, err := os.Stat(path)
+			warnIf(err == nil && !isPublic && info.Mode().Perm()&0o004 != 0,
+				"%s contains a secret and is world-readable: run `chmod o-r` on it", path)
+		}
 	}
 	warnIf(slices.ContainsFunc(c.Channels.Webhook.AllowCIDRs, func(p netip.Prefix) bool { return p.Bits() == 0 }),
 		"channels.webhook.allow_cidrs allows every address: clients can make Forebay send "+

@@ -103,16 +103,14 @@ func (s *Service) listEndpoints(req *admin.Request) (any, error) {
 	var list []httpapi.EndpointView
 	if id != "" {
 		for _, e := range s.Endpoints().EndpointsOf(id) {
-			list = append(list, operatorEndpointView(e))
+			list = append(list, s.endpointViewForCaller(req, e))
 		}
 		_, err := s.cfg.Cluster.Access.Account(id)
 		return admin.NewListResponse(list, err)
 	}
 	_, unhealthy := s.Endpoints().CountAndListUnhealthy()
 	for _, e := range unhealthy {
-		v := operatorEndpointView(e)
-		v.URL = ""
-		list = append(list, v)
+		list = append(list, operatorEndpointView(e))
 	}
 	slices.SortFunc(list, func(x, y httpapi.EndpointView) int {
 		return cmp.Or(
@@ -124,9 +122,24 @@ func (s *Service) listEndpoints(req *admin.Request) (any, error) {
 	return admin.NewListResponse(list, nil)
 }
 
+// operatorEndpointView returns the admin API's view of an endpoint, without the full URL.
 func operatorEndpointView(e *endpoint.Endpoint) httpapi.EndpointView {
 	v := httpapi.NewEndpointView(e)
 	v.Account = message.AccountID(e.Account).Name().String()
+	v.CreatedBy, v.UpdatedBy = e.CreatedBy, e.UpdatedBy
+	return v
+}
+
+// endpointViewForCaller is like operatorEndpointView, but includes the full URL if the caller may
+// read secrets.
+func (s *Service) endpointViewForCaller(
+	req *admin.Request, e *endpoint.Endpoint,
+) httpapi.EndpointView {
+	v := operatorEndpointView(e)
+	if req.AuthorizeSecretRead() {
+		// The URL stays empty while its key is missing.
+		v.URL, _ = s.cfg.Cluster.Encryption.Keyring.Decrypt(e.URL.Text())
+	}
 	return v
 }
 
@@ -157,7 +170,7 @@ func (s *Service) changeEndpoint(req *admin.Request, c endpoint.Change) (any, er
 	if result.Replayed {
 		req.SetHeader("Idempotent-Replayed", "true")
 	}
-	return operatorEndpointView(result.Endpoint), nil
+	return s.endpointViewForCaller(req, result.Endpoint), nil
 }
 
 // normalizeCallbackURL returns an account's callback URL in the form in which it is stored. It

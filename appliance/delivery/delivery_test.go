@@ -9,6 +9,7 @@ import (
 	"forebay/appliance/config"
 	"forebay/raftstate"
 	"forebay/raftstate/account"
+	"forebay/raftstate/secret"
 	"forebay/sink"
 	"forebay/sink/simulated"
 	"forebay/wal/message"
@@ -45,7 +46,7 @@ func TestProviderSelectionAndMailboxTrust(t *testing.T) {
 			t.Fatal(err)
 		}
 		for id, assignment := range map[string]struct{ plan, providers string }{"poor": {plan: "plain"}, "rich": {plan: "premium"}, "own": {"premium", "private"}} {
-			if _, err := cluster.Access.UpdateAccount(ctx, account.UpdateAccount{ID: message.AccountID(id), FieldChanges: account.FieldChanges{Plan: &assignment.plan, Providers: &assignment.providers}, WebhookSecret: message.GenerateWebhookSecret()}); err != nil {
+			if _, err := cluster.Access.UpdateAccount(ctx, account.UpdateAccount{ID: message.AccountID(id), FieldChanges: account.FieldChanges{Plan: &assignment.plan, Providers: &assignment.providers}, WebhookSecret: secret.GenerateSigningSecret()}); err != nil {
 				t.Fatal(err)
 			}
 		}

@@ -14,6 +14,7 @@ import (
 	"forebay/httpapi/problem"
 	"forebay/raftstate"
 	"forebay/raftstate/endpoint"
+	"forebay/raftstate/secret"
 	"forebay/sink"
 	"forebay/sink/retry"
 	"forebay/sink/webhook"
@@ -46,15 +47,15 @@ func (e Endpoints) Apply(ctx context.Context, c endpoint.Change) (r endpoint.Res
 
 // normalizeURL returns an endpoint's URL in the form in which it is stored. It returns an error if
 // the URL would not be a valid webhook recipient.
-func (e Endpoints) normalizeURL(rawURL string, publicOnly bool) (string, error) {
-	rawURL = message.TrimAddress(rawURL)
+func (e Endpoints) normalizeURL(plaintext secret.URL, publicOnly bool) (secret.URL, error) {
+	rawURL := message.TrimAddress(string(plaintext))
 	if f := e.service.ActiveChannels.Load().Webhook.WithPublicHostsOnly(publicOnly).ValidateURL(rawURL); f != nil {
 		urlProblem := strings.TrimSuffix(strings.TrimPrefix(f.Message, "The URL "), ".")
 		return "", problem.New(problem.Invalid, "The endpoint is not valid: url "+urlProblem+".",
 			problem.FieldError{Pointer: "#/url", Detail: urlProblem})
 	}
 	u, _ := message.ParseWebhookURL(rawURL, true)
-	return u.String(), nil
+	return secret.URL(u.String()), nil
 }
 
 // SendTestEvent posts an event to an endpoint and returns the result of the attempt. If body is
@@ -126,7 +127,7 @@ func (s *Service) resolveBreakerService(destination string) (service string, exi
 	if e == nil || e.IsDisabled() {
 		return message.ChannelWebhook.String(), !deleted
 	}
-	return webhook.ServiceNameForURL(e.URL), true
+	return webhook.ServiceNameForURL(e.URL.Origin()), true
 }
 
 // accountDestination identifies one destination of one account.

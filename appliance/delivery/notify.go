@@ -18,7 +18,6 @@ import (
 // after a day of failures, and once more when the endpoint is disabled.
 func (s *Service) notifyEndpointFailing(ctx context.Context, failingEndpoint *endpoint.Endpoint) {
 	data := httpapi.NewEndpointView(failingEndpoint)
-	data.URL = ""
 	update := httpapi.NewStatusUpdate(httpapi.UpdateTypeEndpointFailing, failingEndpoint.Account, time.Now(), data)
 	if failingEndpoint.IsDisabled() {
 		update.Type = httpapi.UpdateTypeEndpointDisabled

@@ -74,7 +74,11 @@ func (h ReportHandler) ReceiveReport(ctx context.Context, channel string, header
 			"X-Hub-Signature-256 is missing or matches no WhatsApp provider's app_secret_file"))
 		return problem.New(problem.Forbidden, "The signature does not match the request body.")
 	}
-	reports, preferences, skippedErrs, err := whatsapp.ParseReports(body, h.messageMAC)
+	sign, err := h.messageSigner()
+	if err != nil {
+		return err // the response is 503, so Meta sends the report again
+	}
+	reports, preferences, skippedErrs, err := whatsapp.ParseReports(body, sign)
 	if err != nil {
 		h.reportTracker.recordFailure(reportSourceWhatsApp, reportUnreadable, err)
 		return problem.New(problem.Malformed, "The request body is not a valid WhatsApp webhook.")
@@ -381,7 +385,11 @@ func (h ReportHandler) PollMailboxes(ctx context.Context) error {
 func (h ReportHandler) Unsubscribe(ctx context.Context, token string, confirmed bool) error {
 	text, _, _ := strings.Cut(token, ".")
 	id, err := message.ParseID(text)
-	if err != nil || !hmac.Equal([]byte(token), []byte(h.UnsubscribeToken(id))) {
+	validToken, signErr := h.unsubscribeToken(id)
+	if signErr != nil {
+		return signErr
+	}
+	if err != nil || !hmac.Equal([]byte(token), []byte(validToken)) {
 		return problem.New(problem.NotFound, "This link is invalid or incomplete.")
 	}
 	r, err := h.MessageTracker.Get(ctx, "", id)

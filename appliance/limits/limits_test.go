@@ -13,8 +13,8 @@ import (
 	"forebay/appliance/config"
 	"forebay/raftstate"
 	"forebay/raftstate/account"
+	"forebay/raftstate/secret"
 	"forebay/sink/anomaly/anomalytest"
-	"forebay/wal/message"
 )
 
 // Messages beyond the burst are rejected with a retry delay, Quota reports the remaining allowance,
@@ -50,7 +50,7 @@ func TestLimiterEnforcesPlanUntilDisabled(t *testing.T) {
 		if err := node.WaitReady(ctx); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := node.Access.UpdateAccount(ctx, account.UpdateAccount{ID: "acme", FieldChanges: account.FieldChanges{Plan: &plan.Name}, WebhookSecret: message.GenerateWebhookSecret()}); err != nil {
+		if _, err := node.Access.UpdateAccount(ctx, account.UpdateAccount{ID: "acme", FieldChanges: account.FieldChanges{Plan: &plan.Name}, WebhookSecret: secret.GenerateSigningSecret()}); err != nil {
 			t.Fatal(err)
 		}
 		principal := &account.Principal{Account: "acme", Plan: plan}

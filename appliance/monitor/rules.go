@@ -278,6 +278,9 @@ func (e *alertRuleEvaluator) checkConfig() {
 		e.raiseAlert(templateIDWithVariant("component_unavailable", blocksDelivery, "delivery"), "subject", p.Key,
 			"problem", p.Key+locationSuffix+formatDetailSuffix(p.Message))
 	}
+	for _, id := range e.MissingEncryptionKeys {
+		e.raiseAlert("encryption_key_missing", "subject", id)
+	}
 	if e.Config.LastError != "" {
 		e.raiseAlert("config_reload_failed", "error", formatDetailSuffix(e.Config.LastError))
 	}

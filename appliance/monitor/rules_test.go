@@ -158,6 +158,7 @@ func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
 		{"token file missing", func(s *Status) {
 			s.Config.DisabledComponents = config.Problems{{Key: "channels.whatsapp.access_token_file", Location: "a.yaml:3", Message: "/t does not exist"}}
 		}, "component_unavailable", "critical", "channels.whatsapp.access_token_file", "access_token_file (a.yaml:3): /t does not exist. Fix"},
+		{"missing encryption key", func(s *Status) { s.MissingEncryptionKeys = []string{"1a2b3c4d"} }, "encryption_key_missing", "critical", "1a2b3c4d", "are paused"},
 		{"failed reload", func(s *Status) { s.Config.LastError = "line 3: unknown key bufer" }, "config_reload_failed", "warning", "", "line 3"},
 		{"certificate expires in 10 days", func(s *Status) { s.Raft.CertExpiresAt = testNow.Add(10 * 24 * time.Hour) }, "certificate_expiring", "warning", "", "4 December 2026"},
 		{"certificate expires in an hour", func(s *Status) { s.Raft.CertExpiresAt = testNow.Add(time.Hour) }, "certificate_expiring", "critical", "", "forebay cluster certs"},

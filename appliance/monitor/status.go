@@ -47,6 +47,8 @@ type Status struct {
 	// ReportFailures has an entry for each source whose latest delivery reports were rejected or
 	// unreadable.
 	ReportFailures []sink.ReportFailureStreak `json:"report_failures,omitempty"`
+	// MissingEncryptionKeys lists the IDs of the keys that this node needs but lacks.
+	MissingEncryptionKeys []string `json:"missing_encryption_keys,omitempty"`
 	// APIURL is the URL of the public API. It has no host if the API listens on all addresses.
 	APIURL string `json:"api_url"`
 	// DevKey is the API key of the account that `forebay serve --dev` creates.

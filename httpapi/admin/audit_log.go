@@ -1,9 +1,10 @@
 package admin
 
 import (
-	"bytes"
+	"cmp"
 	"crypto/sha256"
 	"errors"
+	"fmt"
 	"log/slog"
 	"os"
 	"slices"
@@ -13,29 +14,53 @@ import (
 
 	"github.com/go-json-experiment/json"
 	"github.com/go-json-experiment/json/jsontext"
+
+	"forebay/httpapi"
 )
 
-const (
-	maxAuditLogBytes      = 16 << 20 // the file is rotated when it reaches this size
-	maxAuditLinesReturned = 500      // maximum number of lines that AuditLog.LatestLines returns
-)
-
-// AuditLog is an append-only file that records operators' actions, one JSON object per line. When
-// the file reaches 16 MiB it is renamed to Path + ".1", replacing the previously rotated file.
+// AuditLog records who changed or read what, one JSON object per line. It consists of these files:
+//
+//	Path           the newest entries; append-only
+//	Path.rotated   the former content of Path, until it has been merged into the archive
+//	Path.1         the archive, which holds older entries
+//
+// The size of the archive is limited separately for each auditKind, and each limit is shared fairly
+// among the accounts or operators that have caused entries; see selectFairShare. A flood of entries
+// therefore displaces only older entries of the same kind from the same source.
+//
+// A writer holds the lock only to append one line. The archive is rewritten in the background.
 type AuditLog struct {
 	Path string
 	// Node is this node's ID. It is added to every audit log entry.
 	Node uint16
+	// ErrorLog receives failures to write the archive. If it is nil, slog.Default is used.
+	ErrorLog *slog.Logger
+
+	maxFileBytes int64 // overrides defaultAuditFileBytes in tests
 
 	lastRejectionAt atomic.Int64 // when an authenticated caller was last denied, in Unix seconds
-	mu              sync.Mutex   // serializes writes
+	mu              sync.Mutex   // serializes writes, and guards nextRotationSize and isArchiving
+	// nextRotationSize delays the next rotation after a failure, so that a full disk does not cause
+	// an attempt for every line.
+	nextRotationSize int64
+	isArchiving      bool
+
+	archiveMu sync.Mutex     // held while the archive is read or rewritten
+	archivers sync.WaitGroup // the goroutine that runs archiveRotatedFile
 
 	dedupMu               sync.Mutex                 // guards the two fields below
 	currentMinute         int64                      // minutes since the Unix epoch
 	entriesSeenThisMinute map[[sha256.Size]byte]bool // hashes of the entries seen in currentMinute
 }
 
-// Logger returns a logger that writes JSON lines to the audit log.
+// defaultAuditFileBytes is the size at which AuditLog.Path is rotated. It is also the size of the
+// archive for each auditKind.
+const defaultAuditFileBytes = 16 << 20
+
+func (l *AuditLog) fileLimit() int64 { return cmp.Or(l.maxFileBytes, defaultAuditFileBytes) }
+
+// Logger returns a logger that writes JSON lines to the audit log. An entry without the attribute
+// "kind" counts as an operator's change.
 func (l *AuditLog) Logger() *slog.Logger {
 	return slog.New(slog.NewJSONHandler(l, nil)).With("node", l.Node)
 }
@@ -46,8 +71,9 @@ func (l *AuditLog) Logger() *slog.Logger {
 func (l *AuditLog) Write(line []byte) (n int, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if info, err := os.Stat(l.Path); err == nil && info.Size() >= maxAuditLogBytes {
-		_ = os.Rename(l.Path, l.Path+".1") // if rotation fails, the file keeps growing
+	info, err := os.Stat(l.Path)
+	if err == nil && info.Size() >= max(l.fileLimit(), l.nextRotationSize) && !l.isArchiving {
+		l.rotateLocked(info.Size())
 	}
 	f, err := os.OpenFile(l.Path, os.O_APPEND|os.O_CREATE|os.O_WRONLY, 0o600)
 	if err == nil {
@@ -57,17 +83,28 @@ func (l *AuditLog) Write(line []byte) (n int, err error) {
 	return n, err
 }
 
-// LatestLines returns up to 500 of the most recent lines, newest first. Lines that are not valid
-// JSON, such as a partial write before a crash, are skipped.
-func (l *AuditLog) LatestLines() (lines []jsontext.Value) {
-	text, _ := os.ReadFile(l.Path) // the error is ignored because the file may not exist yet
-	allLines := slices.Collect(bytes.Lines(text))
-	for _, line := range slices.Backward(allLines[max(0, len(allLines)-maxAuditLinesReturned):]) {
-		if jsontext.Value(line).IsValid() {
-			lines = append(lines, line)
+// RecordAccountRequest writes the entry for a request to the public API. Identical reads are
+// recorded only once per minute.
+func (l *AuditLog) RecordAccountRequest(e httpapi.AuditEntry) {
+	kind, msg := kindAccountChange, "api: change"
+	if !e.IsChange {
+		kind, msg = kindAccountAccess, "api: secret read"
+		if !l.isFirstOccurrenceThisMinute(fmt.Sprintln(e.Account, e.Actor, e.Remote, e.Action)) {
+			return
 		}
 	}
-	return lines
+	attrs := []any{"action", e.Action, "kind", kind, "account", e.Account.String(),
+		"request", e.Route, "actor", e.Actor, "request_id", e.RequestID, "remote", e.Remote}
+	if e.Code != "" {
+		attrs = append(attrs, "code", e.Code)
+	}
+	l.Logger().Info(msg, attrs...)
+}
+
+// Close waits until a rewrite of the archive has finished. Call it after the last write.
+func (l *AuditLog) Close() error {
+	l.archivers.Wait()
+	return nil
 }
 
 // shouldLogRejection reports whether a request rejected with 401 or 403 should be written to the

@@ -87,8 +87,8 @@ func BuiltinOperations(auditLog *AuditLog) []Operation {
 		MinRole: RoleAdmin,
 		Command: "audit-log",
 		Handle:  getClusterAuditLog,
-		HandleOnNode: func(context.Context, NodeRequest) (any, error) {
-			return auditLog.LatestLines(), nil
+		HandleOnNode: func(_ context.Context, req NodeRequest) (any, error) {
+			return auditLog.latestMatchingLines(req.Query.Get("account"), req.Query.Get("key")), nil
 		},
 	}, {
 		Route: "GET /operations", Summary: "list the operations that the caller's role allows",

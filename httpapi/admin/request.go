@@ -18,6 +18,7 @@ import (
 	"forebay/httpapi"
 	"forebay/httpapi/problem"
 	"forebay/httpapi/wire"
+	"forebay/raftstate/account"
 	"forebay/wal/message"
 )
 
@@ -42,8 +43,9 @@ type Request struct {
 	w               http.ResponseWriter
 	responseStarted bool // part of the response may already have been sent
 
-	redactedBody map[string]any // the request body, reduced to the values that are safe to log
-	logAttrs     []slog.Attr    // extra attributes for the request log and the audit log
+	revealsSecret bool           // see AuthorizeSecretRead
+	redactedBody  map[string]any // the request body, reduced to the values that are safe to log
+	logAttrs      []slog.Attr    // extra attributes for the request log and the audit log
 }
 
 // authenticator identifies the caller of a request. It returns a *problem.Problem if the caller is
@@ -58,6 +60,14 @@ func (req *Request) Actor() string { return req.caller.auditName }
 
 // Role returns the caller's role.
 func (req *Request) Role() string { return req.caller.role }
+
+// AuthorizeSecretRead reports whether the response may include secrets, such as the path of a
+// webhook URL. Only the admin role may read them. If the result is true, the request is recorded in
+// the audit log. It is meant for operations that other roles may use too.
+func (req *Request) AuthorizeSecretRead() bool {
+	req.revealsSecret = req.Role() == RoleAdmin
+	return req.revealsSecret
+}
 
 // Param returns the named path parameter. For the account parameter, use the Account field instead.
 //
@@ -227,6 +237,8 @@ func (req *Request) runOperation(authenticate authenticator) (err error) {
 	if authenticate != nil {
 		wire.ProtectFromEviction(req.Context())
 	}
+	ctx := account.ContextWithActor(req.Context(), account.Actor(req.Actor()))
+	req.HTTP = req.HTTP.WithContext(ctx)
 	v, err := req.op.Handle(req)
 	if err != nil || req.responseStarted {
 		return err

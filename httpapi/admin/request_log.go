@@ -158,7 +158,7 @@ func (h *Handler) logRequest(req *Request, p *problem.Problem, err error) {
 		attrs = append(attrs, slog.String("code", string(p.Code)))
 	}
 	level, msg := slog.LevelDebug, "admin: request"
-	needsAuditEntry := req.op.ReturnsSensitiveData || req.isWrite()
+	needsAuditEntry := req.op.ReturnsSensitiveData || req.revealsSecret || req.isWrite()
 	switch {
 	case p != nil && p.Code.Status() >= http.StatusInternalServerError:
 		level, msg = slog.LevelError, "admin: request failed"
@@ -181,7 +181,10 @@ func (h *Handler) logRequest(req *Request, p *problem.Problem, err error) {
 		)
 	}
 	if needsAuditEntry {
-		auditLogger := h.auditLogger.With("action", req.describeAction())
+		auditLogger := h.auditLogger.With("action", req.describeAction(), "kind", req.auditKind(p))
+		if req.Account != "" {
+			auditLogger = auditLogger.With("account", req.Account.Name().String())
+		}
 		auditLogger.LogAttrs(req.Context(), slog.LevelInfo, msg, attrs...)
 	}
 	if level == slog.LevelError {
@@ -190,4 +193,16 @@ func (h *Handler) logRequest(req *Request, p *problem.Problem, err error) {
 		attrs = append(attrs, slog.Any("error", err))
 	}
 	h.cfg.Logger.LogAttrs(req.Context(), level, msg, attrs...)
+}
+
+// auditKind classifies a request for the audit log. p is the error response, or nil. Only a request
+// that may have changed something counts as a change, so that reads, logins and rejected requests
+// cannot displace changes.
+func (req *Request) auditKind(p *problem.Problem) auditKind {
+	wasRejected := p != nil && p.Code.Status() < http.StatusInternalServerError
+	roleCanChange := req.op.MinRole == RoleOperator || req.op.MinRole == RoleAdmin
+	if req.isWrite() && roleCanChange && !req.op.ReturnsSensitiveData && !wasRejected {
+		return kindOperatorChange
+	}
+	return kindOperatorAccess
 }

@@ -54,11 +54,12 @@ components:
         id: {type: string}
         name: {type: string}
         plan: {type: string}
-        callback_url: {type: string}
+        callback_url: {type: string, description: The path and query are masked unless the caller has the `admin` role.}
         time_zone: {type: string}
         providers: {type: string}
         suspended: {type: boolean}
         created_at: {type: string, format: date-time}
+        created_by: {type: string, description: "The operator or the platform key (`key:ID`) that created the account."}
         keys: {type: integer, description: The number of valid API keys.}
         version: {type: integer}
     Key:
@@ -71,9 +72,23 @@ components:
         test: {type: boolean}
         scopes: {enum: [send, read, endpoints], description: The scope that the key is restricted to. Absent if the key has all scopes.}
         created_at: {type: string, format: date-time}
+        created_by: {type: string, description: The operator who created the key.}
         last_used_at: {type: string, format: date-time}
         expires_at: {type: string, format: date-time}
         revoked_at: {type: string, format: date-time}
+        endpoints:
+          type: array
+          description: Only in the response to a revocation. The endpoints that the key or its portal links have created or changed.
+          items:
+            type: object
+            properties:
+              id: {type: string}
+              account: {type: string}
+              host: {type: string, description: Absent for the `billing` role.}
+              state: {enum: [healthy, failing, disabled]}
+              created_by: {type: string}
+              updated_by: {type: string}
+              updated_at: {type: string, format: date-time}
         version: {type: integer}
     Plan:
       type: object

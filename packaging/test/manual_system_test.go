@@ -51,6 +51,12 @@ var testedElsewhere = map[string]string{
 	"forebay erase":                                   "TestAccountSuspensionCancellationAndDeletion",
 	"forebay erase --to ann@example.org":              "TestAccountSuspensionCancellationAndDeletion",
 	"forebay export --to ann@example.org > ann.jsonl": "TestAccountSuspensionCancellationAndDeletion",
+	"forebay encryption status":                       "TestEncryptionCommands",
+	"forebay encryption reencrypt":                    "TestEncryptionCommands",
+	"forebay encryption reencrypt --replace-lost":     "TestEncryptionCommands",
+	"forebay audit-log --key KEYID":                   "TestKeyRevokeListsEndpoints",
+	"forebay key revoke":                              "TestKeyRevokeListsEndpoints",
+	"forebay endpoint disable":                        "TestWebhookCommands",
 	"forebay usage":                                   "the tests in appliance/cmd/forebay",
 	// These commands are part of the procedure that replaces a certificate authority.
 	"forebay cluster certs --dir new-certs 1 2 3":  "TestClusterSimulationOfRareFaults",

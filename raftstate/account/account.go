@@ -38,6 +38,7 @@ type Account struct {
 	ProviderNames string    `json:"providers,omitzero"`
 	Suspended     bool      `json:"suspended"`
 	CreatedAt     time.Time `json:"created_at"` // UTC, whole milliseconds
+	CreatedBy     Actor     `json:"created_by,omitzero"`
 	// ActiveKeys is the number of keys that are neither revoked nor expired. It is computed on
 	// read.
 	ActiveKeys int `json:"keys"`

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"forebay/raftstate/rejection"
+	"forebay/raftstate/secret"
 	"forebay/wal/message"
 )
 
@@ -17,13 +18,14 @@ import (
 type (
 	// UpdateAccount atomically applies the non-nil fields of FieldChanges to an account. If
 	// WebhookSecret is set and the account does not exist, the account is created. The secret must
-	// come from message.GenerateWebhookSecret.
+	// come from secret.GenerateSigningSecret.
 	UpdateAccount struct {
 		ID message.AccountID `json:"id"`
 		FieldChanges
-		IfVersion     string `json:"if,omitzero"` // "0" means that the account must not exist yet
-		WebhookSecret string `json:"secret,omitzero"`
+		IfVersion     string      `json:"if,omitzero"` // "0" means that the account must not exist yet
+		WebhookSecret secret.Text `json:"secret,omitzero"`
 
+		By Actor     `json:"by,omitzero"` // becomes CreatedBy if the account is created
 		At time.Time `json:"at"`
 	}
 
@@ -73,11 +75,11 @@ type (
 	}
 
 	// RotateWebhookSecret gives an account a new signing secret, from
-	// message.GenerateWebhookSecret. During a grace period (RotationGracePeriod), webhooks are
+	// secret.GenerateSigningSecret. During a grace period (RotationGracePeriod), webhooks are
 	// signed with both the old and the new secret.
 	RotateWebhookSecret struct {
 		Account message.AccountID `json:"account"`
-		Secret  string            `json:"secret"`
+		Secret  secret.Text       `json:"secret"`
 		At      time.Time         `json:"at"`
 	}
 )

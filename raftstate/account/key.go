@@ -31,6 +31,7 @@ type Key struct {
 	// Lifetime; 0 means that the key never expires.
 	TTLSeconds int64     `json:"ttl,omitzero"`
 	CreatedAt  time.Time `json:"created_at"`
+	CreatedBy  Actor     `json:"created_by,omitzero"`
 	LastUsedAt time.Time `json:"last_used_at,omitzero"` // may lag by up to an hour
 	ExpiresAt  time.Time `json:"expires_at,omitzero"`   // zero means never
 	// RevokedAt is non-zero if the key is revoked. The timestamp is never compared with the current

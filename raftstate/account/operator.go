@@ -21,7 +21,7 @@ type Operator struct {
 	// CreatedBy names whoever created this operator's token. When a person's access is revoked, any
 	// tokens that the person created may need to be revoked too. This field makes it possible to
 	// find those tokens.
-	CreatedBy string `json:"created_by,omitzero"`
+	CreatedBy Actor `json:"created_by,omitzero"`
 }
 
 // RemoveOperator is the command that deletes an operator, which revokes its token.

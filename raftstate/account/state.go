@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"forebay/raftstate/rejection"
+	"forebay/raftstate/secret"
 	"forebay/wal/message"
 )
 
@@ -27,7 +28,7 @@ type State struct {
 	// An account ID is never reused, because the deleted account's messages, usage, limits and keys
 	// still refer to that ID. A new account with the same name gets a different ID; see
 	// CurrentAccountID.
-	DeletedAccountSecrets map[message.AccountID]message.WebhookSecret `json:"deleted"`
+	DeletedAccountSecrets map[message.AccountID]secret.Signing `json:"deleted"`
 
 	Operators map[string]Operator `json:"operators"`
 
@@ -42,8 +43,8 @@ type State struct {
 // secret.
 type StoredAccount struct {
 	Account
-	Keys          map[string]Key        `json:"keys"`
-	WebhookSecret message.WebhookSecret `json:"webhook_secret"`
+	Keys          map[string]Key `json:"keys"`
+	WebhookSecret secret.Signing `json:"webhook_secret"`
 	// UnsuspendCount is the number of times that the account has been resumed after a suspension.
 	// Portal links include the count, so a link that was signed before a suspension stays invalid
 	// afterward.
@@ -67,7 +68,7 @@ func NewState() *State {
 	return &State{
 		Plans:                 map[string]*Plan{},
 		AccountsByID:          map[message.AccountID]*StoredAccount{"": {Keys: map[string]Key{}}},
-		DeletedAccountSecrets: map[message.AccountID]message.WebhookSecret{},
+		DeletedAccountSecrets: map[message.AccountID]secret.Signing{},
 		Operators:             map[string]Operator{},
 		accountByKeyID:        map[string]message.AccountID{},
 	}
@@ -149,8 +150,8 @@ func (s *State) CurrentAccountID(name message.AccountName) message.AccountID {
 func (s *State) UpdateAccount(c UpdateAccount) Result {
 	r := s.AccountsByID[c.ID]
 	if id := s.CurrentAccountID(c.ID.Name()); c.WebhookSecret != "" && s.AccountsByID[id] == nil {
-		r = &StoredAccount{Account: Account{ID: string(id), CreatedAt: c.At}, Keys: map[string]Key{},
-			WebhookSecret: message.WebhookSecret{Account: string(id), Secret: c.WebhookSecret, RotatedAt: c.At}}
+		r = &StoredAccount{Account: Account{ID: string(id), CreatedAt: c.At, CreatedBy: c.By}, Keys: map[string]Key{},
+			WebhookSecret: secret.Signing{Account: string(id), Secret: c.WebhookSecret, RotatedAt: c.At}}
 	}
 	switch {
 	case r == nil:

@@ -16,6 +16,7 @@ import (
 	"pgregory.net/rapid"
 
 	"forebay/raftstate/rejection"
+	"forebay/raftstate/secret"
 	"forebay/wal/message"
 )
 
@@ -56,8 +57,9 @@ func decodeState(text []byte) (*State, error) {
 
 // CreateAccount is a test shorthand for the UpdateAccount command that creates an account.
 type CreateAccount struct {
-	ID, Plan, Name, CallbackURL, Secret string
-	At                                  time.Time
+	ID, Plan, Name, CallbackURL string
+	Secret                      secret.Text
+	At                          time.Time
 }
 
 func (c CreateAccount) toUpdateCommand() UpdateAccount {
@@ -100,7 +102,7 @@ type referenceState struct {
 	accounts   []Account
 	deletedIDs []string
 	keys       []Key
-	secrets    map[string]message.WebhookSecret
+	secrets    map[string]secret.Signing
 }
 
 func (m *referenceState) hasPlan(name string) bool {
@@ -138,7 +140,7 @@ func (m *referenceState) apply(cmd any) rejection.Kind {
 		}
 		m.accounts = append(m.accounts, Account{ID: c.ID, Plan: c.Plan, Name: c.Name, CallbackURL: c.CallbackURL,
 			CreatedAt: c.At})
-		m.secrets[c.ID] = message.WebhookSecret{Account: c.ID, Secret: c.Secret, RotatedAt: c.At}
+		m.secrets[c.ID] = secret.Signing{Account: c.ID, Secret: c.Secret, RotatedAt: c.At}
 	case UpdateAccount:
 		id := string(c.ID)
 		if m.accountIndex(id) < 0 && c.WebhookSecret != "" {
@@ -211,7 +213,7 @@ func (m *referenceState) apply(cmd any) rejection.Kind {
 			return rejection.NotFound
 		}
 		if w := m.secrets[id]; w.Secret != c.Secret {
-			m.secrets[id] = message.WebhookSecret{Account: id, Secret: c.Secret, Previous: w.Secret, RotatedAt: c.At,
+			m.secrets[id] = secret.Signing{Account: id, Secret: c.Secret, Previous: w.Secret, RotatedAt: c.At,
 				PreviousExpiresAt: c.At.Add(24 * time.Hour)}
 		}
 	}
@@ -256,7 +258,7 @@ func randomCommands() *rapid.Generator[testCommand] {
 				UpdateAccount{owners.Draw(t, "id"), FieldChanges{optionalGenerator(plans).Draw(t, "plan"), optionalGenerator(names).Draw(t, "name"),
 					optionalGenerator(urls).Draw(t, "url"), optionalGenerator(rapid.SampledFrom([]string{"", "Europe/Berlin"})).Draw(t, "zone"),
 					optionalGenerator(rapid.Bool()).Draw(t, "suspended"), optionalGenerator(names).Draw(t, "providers")}, "",
-					rapid.SampledFrom([]string{"", "whsec_first"}).Draw(t, "secret"), timestamps.Draw(t, "at")})
+					rapid.SampledFrom([]secret.Text{"", "whsec_first"}).Draw(t, "secret"), "", timestamps.Draw(t, "at")})
 		}),
 		rapid.Custom(func(t *rapid.T) testCommand {
 			return newTestCommand((*State).DeleteAccount, DeleteAccount{ID: owners.Draw(t, "id")})
@@ -278,7 +280,7 @@ func randomCommands() *rapid.Generator[testCommand] {
 		rapid.Custom(func(t *rapid.T) testCommand {
 			return newTestCommand((*State).RotateWebhookSecret,
 				RotateWebhookSecret{owners.Draw(t, "id"),
-					rapid.SampledFrom([]string{"whsec_first", "whsec_second", "whsec_third"}).Draw(t, "secret"),
+					rapid.SampledFrom([]secret.Text{"whsec_first", "whsec_second", "whsec_third"}).Draw(t, "secret"),
 					timestamps.Draw(t, "at")})
 		}),
 	)
@@ -286,7 +288,7 @@ func randomCommands() *rapid.Generator[testCommand] {
 
 func TestStateMatchesModel(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		s, m := NewState(), &referenceState{secrets: map[string]message.WebhookSecret{}}
+		s, m := NewState(), &referenceState{secrets: map[string]secret.Signing{}}
 		for _, c := range rapid.SliceOfN(randomCommands(), 1, 60).Draw(t, "commands") {
 			cmd := c.cmd
 			if v, ok := cmd.(interface{ Validate() error }); ok && v.Validate() != nil {
@@ -314,7 +316,7 @@ func checkMatchesModel(t *rapid.T, s *State, m *referenceState) {
 	slices.SortFunc(m.plans, func(a, b Plan) int { return cmp.Compare(a.Name, b.Name) })
 	slices.SortFunc(m.accounts, func(a, b Account) int { return cmp.Compare(a.ID, b.ID) })
 	slices.SortFunc(m.keys, func(a, b Key) int { return cmp.Compare(a.ID, b.ID) })
-	got := referenceState{secrets: map[string]message.WebhookSecret{}}
+	got := referenceState{secrets: map[string]secret.Signing{}}
 	for _, name := range slices.Sorted(maps.Keys(s.Plans)) {
 		got.plans = append(got.plans, *s.Plans[name])
 	}

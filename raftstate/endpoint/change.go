@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"forebay/raftstate/account"
 	"forebay/raftstate/rejection"
 	"forebay/wal/message"
 )
@@ -22,6 +23,8 @@ type Change struct {
 
 	// Key is nil if the request had no idempotency key; see WithIdempotencyKey.
 	Key *IdempotencyKey `json:"key,omitzero"`
+	// By is the credential that makes the change. Apply records it in the endpoint's Authors.
+	By account.Actor `json:"by,omitzero"`
 }
 
 // IdempotencyKey identifies a request across the client's retries. The struct holds only hashes, so
@@ -109,6 +112,9 @@ func (s *State) Apply(c Change, maxEndpoints int) Result {
 		r = s.RotateSecret(*c.RotateSecret)
 	default:
 		return reject(rejection.Invalid, "The command contains no change.")
+	}
+	if r.Err == nil && c.Delete == nil {
+		r.Endpoint = s.recordAuthor(r.Endpoint, c)
 	}
 	if r.Err == nil && c.Key != nil {
 		s.recordAppliedChange(AppliedChange{Key: *c.Key, EndpointID: r.Endpoint.ID})

@@ -9,6 +9,7 @@ import (
 	"github.com/go-json-experiment/json"
 
 	"forebay/raftstate/rejection"
+	"forebay/raftstate/secret"
 	"forebay/wal/message"
 )
 
@@ -16,7 +17,7 @@ import (
 // call generates a different secret.
 func newRotation(owner message.AccountID, key string, at time.Time) Change {
 	c := Change{RotateSecret: &RotateSecret{ID: "one", Account: owner}}.WithIdempotencyKey(owner, key, at)
-	c.RotateSecret.Secret, c.RotateSecret.At = message.GenerateWebhookSecret(), at
+	c.RotateSecret.Secret, c.RotateSecret.At = secret.GenerateSigningSecret(), at
 	return c
 }
 

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"forebay/raftstate/rejection"
+	"forebay/raftstate/secret"
 	"forebay/wal/message"
 )
 
@@ -49,7 +50,7 @@ type (
 		ID      string            `json:"id"`
 		Account message.AccountID `json:"account,omitzero"`
 		// URL has already been validated by the node that proposed the command.
-		URL *string `json:"url,omitzero"`
+		URL *secret.URL `json:"url,omitzero"`
 		// PublicAddressesOnly is the new value of Endpoint.PublicAddressesOnly. It is applied only
 		// if this command changes the URL.
 		PublicAddressesOnly bool      `json:"public_only,omitzero"`
@@ -57,8 +58,8 @@ type (
 		EventTypes          *[]string `json:"types,omitzero"`
 		// Headers lists only the headers to change. Clients cannot send the full set, because the
 		// API never reveals the current header values. A nil value removes a header (RFC 7396).
-		Headers map[string]*string `json:"headers,omitzero"`
-		At      time.Time          `json:"at"`
+		Headers map[string]*secret.Text `json:"headers,omitzero"`
+		At      time.Time               `json:"at"`
 	}
 
 	// Delete deletes an endpoint.
@@ -83,7 +84,7 @@ type (
 	RotateSecret struct {
 		ID      string            `json:"id"`
 		Account message.AccountID `json:"account,omitzero"`
-		Secret  string            `json:"secret"`
+		Secret  secret.Text       `json:"secret"`
 		At      time.Time         `json:"at"`
 	}
 
@@ -169,7 +170,7 @@ func (s *State) put(e *Endpoint) Result {
 		s.unhealthyByID[e.ID] = e
 	}
 	routingChanged := previous != nil &&
-		(previous.URL != e.URL || previous.IsDisabled() != e.IsDisabled())
+		(!previous.URL.Equal(e.URL) || previous.IsDisabled() != e.IsDisabled())
 	return Result{Endpoint: e, RoutingChanged: routingChanged}
 }
 
@@ -208,7 +209,7 @@ func (s *State) copyEndpointForUpdate(id string, account message.AccountID, at t
 // lookups by URL would be ambiguous.
 func (s *State) checkDuplicateURL(e *Endpoint) Result {
 	for _, other := range s.EndpointsOf(message.AccountID(e.Account)) {
-		if other.URL == e.URL && other.ID != e.ID {
+		if other.URL.Equal(e.URL) && other.ID != e.ID {
 			urlProblem := "is already used by endpoint " + other.ID
 			return Result{Err: rejection.New(rejection.Invalid, "The endpoint is not valid: url "+urlProblem+".",
 				rejection.InvalidField{Name: "url", Detail: urlProblem})}
@@ -243,12 +244,14 @@ func (s *State) Update(c Update) Result {
 	if e == nil {
 		return r
 	}
-	if c.URL != nil && *c.URL != e.URL {
-		e.URL, e.PublicAddressesOnly = *c.URL, c.PublicAddressesOnly
+	if c.URL != nil && !c.URL.Equal(e.URL) {
+		e.PublicAddressesOnly = c.PublicAddressesOnly
 		if e.DisabledReason != DisabledByAccount && e.DisabledReason != DisabledByOperator {
 			e.Health = Health{}
 		}
 	}
+	// Store even an unchanged URL, because the key of the old ciphertext may have been lost.
+	e.URL = *cmp.Or(c.URL, &e.URL)
 	if r := s.checkDuplicateURL(e); r.Err != nil {
 		return r
 	}
@@ -257,7 +260,7 @@ func (s *State) Update(c Update) Result {
 	headers := maps.Clone(e.Headers)
 	for name, value := range c.Headers {
 		if headers == nil {
-			headers = map[string]string{}
+			headers = map[string]secret.Text{}
 		}
 		delete(headers, name)
 		if value != nil {
@@ -272,9 +275,9 @@ func (s *State) Update(c Update) Result {
 	return s.put(e)
 }
 
-func headerBytes(headers map[string]string) (n int) {
+func headerBytes(headers map[string]secret.Text) (n int) {
 	for name, value := range headers {
-		n += len(name) + len(value)
+		n += len(name) + value.PlaintextLength()
 	}
 	return n
 }
@@ -373,7 +376,7 @@ func (s *State) ApplyChangesFrom(newer *State) {
 // Validate checks an endpoint before it is created. The error is a rejection.Invalid that lists the
 // invalid fields.
 func (e Endpoint) Validate() error {
-	headers := make(map[string]*string, len(e.Headers))
+	headers := make(map[string]*secret.Text, len(e.Headers))
 	for name, value := range e.Headers {
 		headers[name] = &value
 	}

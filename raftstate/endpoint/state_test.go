@@ -10,6 +10,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"forebay/raftstate/rejection"
+	"forebay/raftstate/secret"
 	"forebay/wal/message"
 )
 
@@ -27,8 +28,8 @@ func newStateWithEndpoint(t *testing.T) *State {
 }
 
 func newTestEndpoint(id, account string) Endpoint {
-	return Endpoint{CreatedAt: testTime(0), ID: id, Account: account, URL: "https://" + id + "/", EventTypes: []string{Wildcard},
-		Secret: message.WebhookSecret{Secret: "first"}, Headers: map[string]string{"X-Key": "old", "X-Other": "kept"}}
+	return Endpoint{CreatedAt: testTime(0), ID: id, Account: account, URL: secret.URL("https://" + id + "/"), EventTypes: []string{Wildcard},
+		Secret: secret.Signing{Secret: "first"}, Headers: map[string]secret.Text{"X-Key": "old", "X-Other": "kept"}}
 }
 
 func TestEndpointSubscribesToMatchingEventTypes(t *testing.T) {
@@ -107,11 +108,11 @@ func TestUpdateCopiesEndpointAndMergesHeaders(t *testing.T) {
 	s := newStateWithEndpoint(t)
 	endpointBefore := s.EndpointsOf("a")[0]
 	copied := *endpointBefore
-	copied.Headers = map[string]string{"X-Key": "old", "X-Other": "kept"}
-	r := s.Update(Update{ID: "one", URL: new("https://moved/"), At: testTime(3),
-		Headers: map[string]*string{"X-Key": nil, "X-New": new("x")}})
+	copied.Headers = map[string]secret.Text{"X-Key": "old", "X-Other": "kept"}
+	r := s.Update(Update{ID: "one", URL: new(secret.URL("https://moved/")), At: testTime(3),
+		Headers: map[string]*secret.Text{"X-Key": nil, "X-New": new(secret.Text("x"))}})
 	want := copied
-	want.URL, want.Headers = "https://moved/", map[string]string{"X-Other": "kept", "X-New": "x"}
+	want.URL, want.Headers = "https://moved/", map[string]secret.Text{"X-Other": "kept", "X-New": "x"}
 	want.UpdatedAt, want.Version = testTime(3), 2
 	if diff := cmp.Diff(&want, r.Endpoint); diff != "" {
 		t.Error("updated endpoint (-want +got):", diff)
@@ -136,7 +137,7 @@ func TestStaleHealthReportIsRejected(t *testing.T) {
 	if r := s.ReportHealth(report); rejectionKind(r) != rejection.VersionMismatch {
 		t.Errorf("duplicate report: got %+v, want Outdated", r)
 	}
-	s.Update(Update{ID: "one", URL: new("https://moved/")})
+	s.Update(Update{ID: "one", URL: new(secret.URL("https://moved/"))})
 	if e := s.ByID["one"]; e.State() != StateHealthy {
 		t.Errorf("after a URL change: got state %s, want healthy", e.State())
 	}
@@ -224,13 +225,13 @@ func TestValidateReportsInvalidField(t *testing.T) {
 		wantField string // the invalid field, or "" if the endpoint is valid
 	}{
 		{"valid", Endpoint{Description: "Büro", EventTypes: []string{"*", "invoice.*", "user.new"},
-			Secret:  message.WebhookSecret{Secret: message.GenerateWebhookSecret()},
-			Headers: map[string]string{"Authorization": "Basic x"}}, ""},
+			Secret:  secret.Signing{Secret: secret.GenerateSigningSecret()},
+			Headers: map[string]secret.Text{"Authorization": "Basic x"}}, ""},
 		{"two lines", Endpoint{Description: "a\nb"}, "description"},
 		{"wildcard without a dot", Endpoint{EventTypes: []string{"*", "invoice*"}}, "types/1"},
-		{"short secret", Endpoint{Secret: message.WebhookSecret{Secret: "whsec_AAAA"}}, "secret"},
-		{"secret without prefix", Endpoint{Secret: message.WebhookSecret{Secret: strings.Repeat("A", 32)}}, "secret"},
-		{"long headers", Endpoint{Headers: map[string]string{"X": strings.Repeat("x", maxHeaderBytes)}}, "headers"},
+		{"short secret", Endpoint{Secret: secret.Signing{Secret: "whsec_AAAA"}}, "secret"},
+		{"secret without prefix", Endpoint{Secret: secret.Signing{Secret: secret.Text(strings.Repeat("A", 32))}}, "secret"},
+		{"long headers", Endpoint{Headers: map[string]secret.Text{"X": secret.Text(strings.Repeat("x", maxHeaderBytes))}}, "headers"},
 	} {
 		got := ""
 		if p, rejected := errors.AsType[*rejection.Error](c.e.Validate()); rejected {
@@ -249,7 +250,7 @@ func TestValidateReportsInvalidField(t *testing.T) {
 // must not allow header injection.
 func TestValidateRejectsReservedAndMalformedHeaders(t *testing.T) {
 	isHeaderRejected := func(name, value string) bool {
-		return Endpoint{Headers: map[string]string{name: value}}.Validate() != nil
+		return Endpoint{Headers: map[string]secret.Text{name: secret.Text(value)}}.Validate() != nil
 	}
 	for name, value := range map[string]string{"Authorization": "Basic dXNlcjpwYXNz", "X-Api-Key": "a b;c", "Cookie": "a=b",
 		"webhooks": "x"} {

@@ -18,6 +18,7 @@ import (
 	"runtime/debug"
 	"slices"
 	"strconv"
+	"sync"
 	"syscall"
 	"time"
 
@@ -94,6 +95,7 @@ type Storage struct {
 	Members   []raft.Server // the latest Raft configuration
 	HasState  bool          // the node has Raft state, because it is or was a member of a cluster
 
+	logMu        sync.RWMutex               // guards Log and syncGuard; see RewriteLog
 	syncGuard    *disk.SyncGuard            // detects lost writes to the Raft log
 	checkCommand func(command []byte) error // copied from Config.CheckCommand
 }
@@ -336,6 +338,8 @@ func (s *Storage) readEntry(index uint64, entry *raft.Log, checkCommand func(com
 // Close closes the Raft log and releases its file lock, so that other processes can open the Raft
 // log.
 func (s *Storage) Close() error {
+	s.logMu.Lock()
+	defer s.logMu.Unlock()
 	if s.syncGuard != nil {
 		// The error is ignored: nothing is written through syncGuard, so closing it cannot lose
 		// data.

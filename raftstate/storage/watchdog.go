@@ -17,6 +17,7 @@ import (
 type WatchdogLogStore struct {
 	raft.LogStore
 	raft.StableStore
+	storage *Storage
 
 	// checkSync returns an error if a write that reported success may not have reached the disk.
 	checkSync    func() error
@@ -36,8 +37,8 @@ const logWriteStallTimeout = 3 * time.Second
 // NewWatchdog wraps the Raft log of s in a WatchdogLogStore. fatal must terminate the process.
 func (s *Storage) NewWatchdog(fatal func(error)) *WatchdogLogStore {
 	return &WatchdogLogStore{
-		LogStore: s.Log, StableStore: s.Log,
-		checkSync: s.syncGuard.CheckWritable, checkCommand: s.checkCommand, onFatalError: fatal,
+		LogStore: currentLog{s}, StableStore: currentLog{s}, storage: s,
+		checkSync: currentLog{s}.checkSync, checkCommand: s.checkCommand, onFatalError: fatal,
 	}
 }
 

@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
+	"maps"
 	"net/http"
 	"net/mail"
 	"net/textproto"
@@ -40,6 +41,9 @@ type Config struct {
 	// FetchAttachment downloads an attachment of at most maxBytes. If the download fails, the
 	// returned error becomes the outcome of the delivery attempt.
 	FetchAttachment func(ctx context.Context, url string, maxBytes int64) ([]byte, error)
+	// UnsubscribeURL returns the link for a message that has AddUnsubscribeLink set. After an
+	// error, the message is retried without using an attempt.
+	UnsubscribeURL func(message.ID) (string, error)
 }
 
 // Channel sends email through one relay, using one connection per concurrent Send. It is safe for
@@ -146,6 +150,9 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 	if err != nil {
 		return sink.SendResult{}, err
 	}
+	if err := c.addUnsubscribeHeaders(&r); err != nil {
+		return sink.SendResult{}, err
+	}
 	m, err := renderMail(&r, c.from, to, bccCount)
 	if err == nil && c.config.ReplyTo != "" && (r.Parts == nil || r.Parts.ReplyTo == "") {
 		err = m.ReplyTo(c.config.ReplyTo)
@@ -166,6 +173,24 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 	}
 	sent, err, _ := c.sendOnConn(ctx, conn, m, to, needsSMTPUTF8)
 	return sent, err
+}
+
+// addUnsubscribeHeaders adds the headers for one-click unsubscription (RFC 8058) if the message
+// asks for them. It replaces r.Parts with a copy, because other goroutines may read the original.
+func (c *Channel) addUnsubscribeHeaders(r *message.Record) error {
+	if r.Parts == nil || !r.Parts.AddUnsubscribeLink {
+		return nil
+	}
+	link, err := c.config.UnsubscribeURL(r.ID)
+	if err != nil {
+		return sink.Classification{Outcome: sink.OutcomeNotAttempted, Code: "channel_unavailable",
+			Text: "The unsubscribe link cannot be created at the moment."}.ToError("", 0, err)
+	}
+	r.Parts = new(*r.Parts)
+	r.Parts.Headers = maps.Collect(maps.All(r.Parts.Headers))
+	r.Parts.Headers["List-Unsubscribe"] = "<" + link + ">"
+	r.Parts.Headers["List-Unsubscribe-Post"] = "List-Unsubscribe=One-Click"
+	return nil
 }
 
 // parseRecipients returns the To, CC and BCC addresses, in that order. needsSMTPUTF8 is true if any

@@ -17,6 +17,7 @@ import (
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/breaker"
 	"forebay/raftstate/endpoint"
+	"forebay/raftstate/secret"
 	"forebay/sink"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
@@ -303,7 +304,7 @@ func TestResponseExcerptIsRedacted(t *testing.T) {
 			}))
 			defer r.Close()
 			cluster := newFakeCluster(t, r.URL+"/")
-			cluster.Update(endpoint.Update{ID: endpointID(0), Headers: map[string]*string{"Authorization": new("Bearer 4711")}})
+			cluster.Update(endpoint.Update{ID: endpointID(0), Headers: map[string]*secret.Text{"Authorization": new(secret.Text("Bearer 4711"))}})
 			c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true},
 				LookupEndpoint: cluster.Get}, oldSecret)
 			sendResult, err := c.Send(t.Context(), newDelivery(endpointID(0), "{}"))

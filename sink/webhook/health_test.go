@@ -12,6 +12,7 @@ import (
 
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/endpoint"
+	"forebay/raftstate/secret"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
@@ -28,7 +29,7 @@ func newFakeCluster(t *testing.T, urls ...string) *fakeCluster {
 	t.Helper()
 	cluster := &fakeCluster{State: endpoint.NewState()}
 	for i, url := range urls {
-		e := endpoint.Endpoint{ID: endpointID(i), Account: "acme", URL: url, Secret: message.WebhookSecret{Secret: newSecret}}
+		e := endpoint.Endpoint{ID: endpointID(i), Account: "acme", URL: secret.URL(url), Secret: secret.Signing{Secret: newSecret}}
 		if r := cluster.Create(e, len(urls)); r.Err != nil {
 			t.Fatal(r.Err)
 		}
@@ -166,7 +167,7 @@ func TestEndpointChangeDiscardsEarlierFailures(t *testing.T) {
 			return cluster.SetDisabled(endpoint.SetDisabled{ID: endpointID(0)})
 		},
 		"URL changed": func(cluster *fakeCluster) endpoint.Result {
-			return cluster.Update(endpoint.Update{ID: endpointID(0), URL: new("https://b/")})
+			return cluster.Update(endpoint.Update{ID: endpointID(0), URL: new(secret.URL("https://b/"))})
 		},
 	} {
 		fixture := newHealthFixture(newFakeCluster(t, "https://a/"))
@@ -203,7 +204,7 @@ func TestSendUsesCurrentEndpointSettings(t *testing.T) {
 		rules := sinktest.NewFaultRules(t, 1).ForRecipient("/gone", "410")
 		r := sinktest.NewWebhookReceiver(t, false, rules, newSecret)
 		cluster := newFakeCluster(t, r.URL()+"/a?key=1", r.URL()+"/gone")
-		cluster.Update(endpoint.Update{ID: endpointID(0), Headers: map[string]*string{"Authorization": new("Bearer 4711"), "User-Agent": new("x")}})
+		cluster.Update(endpoint.Update{ID: endpointID(0), Headers: map[string]*secret.Text{"Authorization": new(secret.Text("Bearer 4711")), "User-Agent": new(secret.Text("x"))}})
 		fixture := newHealthFixture(cluster)
 		c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true},
 			HealthMonitor: fixture.HealthMonitor, LookupEndpoint: cluster.Get}, oldSecret)
@@ -225,7 +226,7 @@ func TestSendUsesCurrentEndpointSettings(t *testing.T) {
 		if got := send(endpointID(2)); got != "not_attempted channel_unavailable" {
 			t.Errorf("endpoint unknown to this node: got %s", got)
 		}
-		cluster.Update(endpoint.Update{ID: endpointID(0), URL: new(r.URL() + "/b")})
+		cluster.Update(endpoint.Update{ID: endpointID(0), URL: new(secret.URL(r.URL() + "/b"))})
 		if got := send(endpointID(0)); got != "" {
 			t.Errorf("after the URL changed: got %s", got)
 		}

@@ -6,6 +6,7 @@ import (
 	"net/url"
 
 	"forebay/raftstate/endpoint"
+	"forebay/raftstate/secret"
 	"forebay/sink"
 	"forebay/wal/message"
 )
@@ -18,6 +19,7 @@ type deliveryTarget struct {
 	// an endpoint, such a URL has no custom headers and is never disabled.
 	endpoint *endpoint.Endpoint
 	secrets  message.WebhookSecret
+	headers  map[string]string // the endpoint's custom headers, in plaintext
 
 	// publicHostsOnly restricts requests to public hosts and HTTPS. It is copied from
 	// Endpoint.PublicAddressesOnly.
@@ -36,7 +38,10 @@ func (c *Channel) resolveTarget(m *message.Message) (t deliveryTarget, err error
 			return t, notAttemptedError("The endpoint has not been replicated to this node yet.",
 				nil)
 		}
-		rawURL, t.secrets, t.publicHostsOnly = t.endpoint.URL, t.endpoint.Secret, t.endpoint.PublicAddressesOnly
+		t.publicHostsOnly = t.endpoint.PublicAddressesOnly
+		if rawURL, err = t.decryptEndpoint(c.config.Keyring); err != nil {
+			return t, notAttemptedError("The endpoint's secrets are unavailable.", err)
+		}
 	} else if t.secrets, err = c.config.SigningSecret(message.AccountID(m.Account)); err != nil {
 		return t, notAttemptedError("The signing secret is unavailable.",
 			err) // err may be temporary: a missing account may be restored from a backup
@@ -46,6 +51,20 @@ func (c *Channel) resolveTarget(m *message.Message) (t deliveryTarget, err error
 	}
 	t.url, _ = message.ParseWebhookURL(rawURL, c.config.AllowHTTP)
 	return t, nil
+}
+
+// decryptEndpoint sets t.secrets and t.headers from t.endpoint, and returns the endpoint's URL.
+func (t *deliveryTarget) decryptEndpoint(keyring *secret.Keyring) (rawURL string, err error) {
+	if t.secrets, err = keyring.DecryptSigning(t.endpoint.Secret); err != nil {
+		return "", err
+	}
+	t.headers = make(map[string]string, len(t.endpoint.Headers))
+	for name, value := range t.endpoint.Headers {
+		if t.headers[name], err = keyring.Decrypt(value); err != nil {
+			return "", err
+		}
+	}
+	return keyring.Decrypt(t.endpoint.URL.Text())
 }
 
 // notAttemptedError returns the delivery error for a message whose target this node cannot resolve

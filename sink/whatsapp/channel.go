@@ -57,6 +57,8 @@ type Config struct {
 // SignMessageIDFunc returns an unforgeable tag that binds a message ID to the sending business
 // phone number, identified by phoneNumberID. Meta echoes the tag in status updates. The owner of
 // one phone number therefore cannot forge updates for messages sent from another number.
+//
+// The function in Config returns "" while its key is unavailable, and messages then wait.
 type SignMessageIDFunc func(phoneNumberID string, id message.ID) string
 
 // callbackData returns the biz_opaque_callback_data value for a message, which Meta echoes in the
@@ -133,11 +135,17 @@ func (c *Channel) Close() error {
 // Send makes one delivery attempt. If the recipient's rate limit is exhausted, it returns a
 // throttled outcome without sending a request.
 func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, error) {
+	callbackData := c.signMessageID.callbackData(c.phoneNumberID, d.Record.ID)
+	if strings.HasSuffix(callbackData, ".") { // the tag is empty
+		return sink.SendResult{}, sink.Classification{Outcome: sink.OutcomeNotAttempted}.
+			WithReason("channel_unavailable", "The signing secret is unavailable.").
+			ToError("", 0, nil)
+	}
 	to := d.Record.To
 	if wait := c.recipientLimiter.reserve(to, effectivePriority(&d.Record), time.Now()); wait > 0 {
 		return sink.SendResult{}, classifyError(0, graphCodeRecipientRateLimit, 0, false).ToError("", wait, nil)
 	}
-	body, err := renderRequestBody(c.signMessageID.callbackData(c.phoneNumberID, d.Record.ID), &d.Record.Message)
+	body, err := renderRequestBody(callbackData, &d.Record.Message)
 	if err != nil {
 		return sink.SendResult{}, permanentFailure.WithReason(codeInvalidContent,
 			"The message cannot be encoded as JSON.").ToError("", 0, err)

@@ -69,7 +69,7 @@ func (s Secret) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
 
 // WebhookSecret is the signing secret (Standard Webhooks) for an account's webhooks or for a single
 // endpoint. It must never be embedded in a value that is displayed or logged, because anyone who
-// has it can forge webhooks.
+// has it can forge webhooks. The replicated state stores it as a secret.Signing.
 type WebhookSecret struct {
 	Account           string    `json:"account,omitzero"`
 	Secret            string    `json:"secret"`            // starts with "whsec_"
@@ -91,17 +91,6 @@ func GenerateWebhookSecret() string {
 	var random [32]byte
 	rand.Read(random[:])
 	return WebhookSecretPrefix + base64.StdEncoding.EncodeToString(random[:])
-}
-
-// WithRotatedSecret returns a copy of s with newSecret as the current secret. The previous secret
-// stays active for RotationGracePeriod.
-func (s WebhookSecret) WithRotatedSecret(newSecret string, now time.Time) WebhookSecret {
-	if s.Secret != newSecret { // repeating a rotation changes nothing
-		s.Previous, s.Secret = s.Secret, newSecret
-		s.RotatedAt = now
-		s.PreviousExpiresAt = now.Add(RotationGracePeriod)
-	}
-	return s
 }
 
 // ActiveSecrets returns the secrets to sign with at time now, newest first.

@@ -67,6 +67,7 @@ const headlines = {
     status.raft.not_member ? "This node is not in the cluster." : "The cluster has no leader.",
   raft_member_unreachable: (status, alert) => alert.subject.replace(/^n/, "N") + " is unreachable.",
   config_drift: () => "The configuration has drifted.",
+  encryption_key_missing: () => "An encryption key is missing.",
   config_reload_failed: () => "The configuration reload failed.",
   component_unavailable: (status, alert) => "A component is unavailable: " + alert.subject + ".",
   certificate_expiring: () => "A certificate is about to expire.",

@@ -668,9 +668,12 @@ export function initAuditLog(admin) {
             result.unreachable_nodes.join("; ")
           : ""),
     );
+    // Limit each kind separately, so that reads and accounts' requests cannot hide operators' changes.
+    const entriesByKind = Object.groupBy(result.data ?? [], (entry) => entry.kind);
+    const shown = new Set(Object.values(entriesByKind).flatMap((entries) => entries.slice(0, 50)));
     $("audit-log").replaceChildren(
       ...(result.data ?? [])
-        .slice(0, 100)
+        .filter((entry) => shown.has(entry))
         .map((entry) =>
           el(
             "li",

@@ -58,7 +58,7 @@ func TestAdminCommands(t *testing.T) {
 		{"account cancel acme", "POST /accounts/acme/cancel", "canceled  3"},
 		{"erase --to a@b.example", `POST /erasures {"to":"a@b.example"}`, "erased     3\nbackups    2026-11-23 13:20:00\n"},
 		{"account delete acme --waiting cancel", "DELETE /accounts/acme?waiting=cancel", "deleted  acme"},
-		{"key list acme", "GET /accounts/acme/keys", "k1  acme     yes   -       2026-11-23 13:20:00  -             -           2026-11-24 13:20:00  ci"},
+		{"key list acme", "GET /accounts/acme/keys", "k1  acme     yes   -       2026-11-23 13:20:00  -           -             -           2026-11-24 13:20:00  ci"},
 		{"key list", "GET /keys", "k2  user-*"},
 		{"key create --platform --prefix user-", `POST /keys {"platform":true,"prefix":"user-"}`, "fb_platform\n"},
 		{"key create acme --scopes read --expires 90d", `POST /accounts/acme/keys {"scopes":"read","ttl_seconds":7776000}`, "fb_s3cret\n"},

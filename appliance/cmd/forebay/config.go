@@ -55,6 +55,9 @@ func configCheckCommand(a *app) *cobra.Command {
 			return err
 		}
 		warnings := config.Warnings(c, sources)
+		if exposure := c.Encryption.ExposureWarning(); exposure != "" {
+			warnings = append(warnings, exposure)
+		}
 		for _, p := range unreadableCredentials {
 			warnings = append(warnings, "not checked: "+p.String())
 		}

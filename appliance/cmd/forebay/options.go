@@ -3,6 +3,7 @@ package main
 import (
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"slices"
 	"strconv"
@@ -25,13 +26,13 @@ type commandOption func(*operationCommand)
 func commandOptions() map[string][]commandOption {
 	account := withResultPrinter(tablePrinter("id", "plan", "suspended", "keys", "created_at", "name",
 		"callback_url", "time_zone", "providers"))
-	key := withResultPrinter(tablePrinter("id", "account", "test", "scopes", "created_at", "last_used_at",
-		"expires_at", "revoked_at", "label"))
+	keyTable := tablePrinter("id", "account", "test", "scopes", "created_at", "created_by",
+		"last_used_at", "expires_at", "revoked_at", "label")
 	planView := withResultPrinter(tablePrinter("name", "requests_per_minute", "burst", "concurrent", "per_day",
 		"per_month", "bytes_per_day", "endpoints", "highest_priority", "channels", "providers",
 		"text_retention", "mode"))
 	endpointView := withResultPrinter(tablePrinter("id", "account", "host", "state", "reason", "since", "disabled_at",
-		"last_response", "types", "headers", "description"))
+		"last_response", "types", "headers", "created_by", "updated_by", "description"))
 	breakerView := withResultPrinter(tablePrinter("name", "state", "open_on", "forced", "forced_by", "failures",
 		"since", "next_probe", "reason"))
 	return map[string][]commandOption{
@@ -49,8 +50,10 @@ func commandOptions() map[string][]commandOption {
 		"key create": {withResultPrinter(singleFieldPrinter("key")), boolFlag("platform"), boolFlag("test"),
 			stringFlags("prefix", "scopes", "label"), withParsedFlag("expires", "ttl-seconds", parseTTLSeconds),
 			withValidator(requireAccountOrPlatform)},
-		"key list":   {key},
-		"key revoke": {key},
+		"key list":   {withResultPrinter(keyTable)},
+		"key revoke": {withResultPrinter(revokedKeyPrinter(keyTable))},
+
+		"encryption reencrypt": {boolFlag("replace-lost")},
 
 		"plan list":   {planView},
 		"plan delete": {withSuccessText("deleted")},
@@ -94,15 +97,34 @@ func commandOptions() map[string][]commandOption {
 				"client_ref"))},
 		"message release": {withSuccessText("released")},
 
-		"usage":     {withResultPrinter(printUsageCounts), withParsedFlag("month", "month", parseMonth), stringFlags("deleted")},
-		"audit-log": {withResultPrinter(tablePrinter("time", "node", "actor", "remote", "action", "code"))},
-		"erase":     {nonEmptyStringFlags("to", "account"), withValidator(validateMessageSelector)},
-		"verify":    {withResultCheck(checkNoMessagesMissing), withParsedFlag("since", "since", parseTime), stringFlags("node")},
+		"usage": {withResultPrinter(printUsageCounts), withParsedFlag("month", "month", parseMonth), stringFlags("deleted")},
+		"audit-log": {stringFlags("account", "key"),
+			withResultPrinter(tablePrinter("time", "node", "actor", "account", "remote",
+				"action", "code"))},
+		"erase":  {nonEmptyStringFlags("to", "account"), withValidator(validateMessageSelector)},
+		"verify": {withResultCheck(checkNoMessagesMissing), withParsedFlag("since", "since", parseTime), stringFlags("node")},
 	}
 }
 
 func withResultPrinter(v textPrinter) commandOption {
 	return func(o *operationCommand) { o.resultPrinter = v }
+}
+
+// revokedKeyPrinter returns a printer for a revoked key and the endpoints that the key has created
+// or changed.
+func revokedKeyPrinter(printKey textPrinter) textPrinter {
+	return func(w io.Writer, result any) {
+		printKey(w, result)
+		endpoints := fieldsByName(toJSONNode(result))["endpoints"]
+		if endpoints == nil || len(endpoints.children) == 0 {
+			return
+		}
+		printRow(w, "")
+		printRow(w, "The key has created or changed these endpoints, which still receive events.")
+		printRow(w, "If the key has leaked, review them as emergency.md in the manual describes.")
+		printTable(w, endpoints.children,
+			[]string{"id", "account", "host", "state", "created_by", "updated_by", "updated_at"})
+	}
 }
 
 // withSuccessText sets the word, such as "deleted", that a command prints if the response has no
@@ -188,7 +210,7 @@ func withParsedFlag(name, fieldName string, parse func(string) (any, error)) com
 func boolFlag(name string) commandOption {
 	return func(o *operationCommand) {
 		o.Flags().BoolFunc(name, "", func(text string) (err error) {
-			o.requestValues[name], err = strconv.ParseBool(text)
+			o.requestValues[strings.ReplaceAll(name, "-", "_")], err = strconv.ParseBool(text)
 			return err
 		})
 	}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"forebay/appliance/cluster"
 	"forebay/appliance/config"
 	"forebay/appliance/recovery"
 	"forebay/httpapi/admin"
@@ -100,6 +101,9 @@ func backupCommand(a *app) *cobra.Command {
 		file := args[0]
 		if file == "-" {
 			_, err := c.Stream(ctx, routeFor("backup"), nil, a.stdout)
+			if warning := backupWarning(ctx, c); err == nil && warning != "" {
+				fmt.Fprintln(a.stderr, "warning:", warning)
+			}
 			return err
 		}
 		if _, err := os.Lstat(file); err == nil && !force {
@@ -113,10 +117,27 @@ func backupCommand(a *app) *cobra.Command {
 		if err := disk.ReplaceFile(file, disk.OwnerOnlyPermissions, write); err != nil {
 			return fmt.Errorf("write backup: %w", err)
 		}
-		return a.print(map[string]any{"file": file, "bytes": size}, printFields)
+		result := map[string]any{"file": file, "bytes": size}
+		if warning := backupWarning(ctx, c); warning != "" {
+			result["warning"] = warning
+		}
+		return a.print(result, printFields)
 	}))
 	cmd.Flags().BoolVar(&force, "force", false, "")
 	return cmd
+}
+
+// backupWarning says which secrets a backup exposes. It returns "" if all secrets are encrypted.
+func backupWarning(ctx context.Context, c *admin.Client) string {
+	status, err := admin.Call[cluster.EncryptionStatus](ctx, c, routeFor("encryption status"), nil)
+	switch {
+	case err != nil:
+		return "cannot tell whether the secrets in the backup are encrypted: " + err.Error()
+	case status.UnencryptedSecrets == 0:
+		return ""
+	}
+	return fmt.Sprintf("the backup contains %d secrets in clear text (%s); see "+
+		"security.md in the manual to encrypt them", status.UnencryptedSecrets, config.UnencryptedSecretsText)
 }
 
 func restoreCommand(a *app) *cobra.Command {

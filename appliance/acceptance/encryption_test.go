@@ -1,0 +1,262 @@
+package acceptance
+
+import (
+	"bytes"
+	"crypto/rand"
+	"fmt"
+	"io/fs"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/go-json-experiment/json"
+
+	"forebay/appliance/appliancetest"
+	"forebay/appliance/cluster"
+	"forebay/appliance/config"
+	"forebay/appliance/testenv/sim"
+	"forebay/httpapi"
+	"forebay/httpapi/admin"
+	"forebay/sink/sinktest"
+	"forebay/wal/disk"
+	"forebay/wal/message"
+)
+
+func newKeyFile(t *testing.T) string {
+	t.Helper()
+	path, key := filepath.Join(t.TempDir(), "key"), make([]byte, 32)
+	rand.Read(key)
+	must(t, "write a key", os.WriteFile(path, fmt.Appendf(nil, "%x\n", key), 0o600))
+	return path
+}
+
+// storeCanaries stores a secret of every kind, and also deletes and replaces some. Each secret
+// contains CANARY or starts with whsec_.
+func storeCanaries(t *testing.T, n *appliancetest.Node, name string) {
+	t.Helper()
+	call := appliancetest.MustCallEndpointsAPI[httpapi.EndpointView]
+	fields := func(path string) map[string]any {
+		return map[string]any{"url": "https://example.org/CANARY/" + name + path, "headers": map[string]string{"Authorization": "Bearer CANARY"}}
+	}
+	call(n, "DELETE", "/"+call(n, "POST", "", fields("/deleted")).ID, nil)
+	id := call(n, "POST", "", fields("/first")).ID
+	call(n, "PATCH", "/"+id, fields("/second"))
+	call(n, "POST", "/"+id+"/secret/rotate", nil)
+	appliancetest.EnsureAccount(t, n.Admin, name, "basic")
+	_, err := n.Admin.RotateWebhookSecret(t.Context(), name)
+	must(t, "rotate a secret", err)
+	must(t, "delete an account", n.Admin.DeleteAccount(t.Context(), name, "cancel"))
+}
+
+// findOnDisk returns the names of the files in a node's Raft directory, and of the other small
+// files in the data directory, that contain any of the texts. It also searches a backup.
+func findOnDisk(t *testing.T, n *appliancetest.Node, texts ...string) (found []string) {
+	t.Helper()
+	search := func(name string, content []byte) {
+		if slices.ContainsFunc(texts, func(text string) bool { return bytes.Contains(content, []byte(text)) }) {
+			found = append(found, name)
+		}
+	}
+	must(t, "search the data directory", filepath.WalkDir(n.DataDir(), func(path string, d fs.DirEntry, err error) error {
+		if err != nil || !d.Type().IsRegular() {
+			return err
+		}
+		if info, err := d.Info(); err != nil || info.Size() > 8<<20 && !strings.Contains(path, "/raft/") {
+			return nil // Badger's preallocated files
+		}
+		content, _ := os.ReadFile(path)
+		search(d.Name(), content)
+		return nil
+	}))
+	var snapshot struct {
+		Meta  any    `json:"meta"`
+		State []byte `json:"state"` // base64 in the file
+	}
+	must(t, "read the snapshot", disk.ReadChecksummedJSON(filepath.Join(n.DataDir(), "raft", "snapshot"), &snapshot))
+	search("snapshot", snapshot.State)
+	search("backup", backUpRaftState(t, n))
+	return found
+}
+
+func reencrypt(t *testing.T, n *appliancetest.Node, body cluster.ReencryptRequest) (cluster.EncryptionStatus, error) {
+	return admin.Call[cluster.EncryptionStatus](t.Context(), n.Admin.Client, "POST /encryption/reencrypt", body)
+}
+
+func TestSecretsNeverReachTheDiskInClearText(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		n := appliancetest.Start(t, func(c *config.Config) { c.Encryption.KeyFiles = []string{newKeyFile(t)} })
+		storeCanaries(t, n, "gone")
+		if found := findOnDisk(t, n, "CANARY", "whsec_"); len(found) > 0 {
+			t.Errorf("secrets are in clear text in %q", found)
+		}
+		status, err := admin.Call[cluster.EncryptionStatus](t.Context(), n.Admin.Client, "GET /encryption", nil)
+		if err != nil || status.UnencryptedSecrets > 0 || len(status.KeysInUse) != 1 {
+			t.Errorf("got %+v, %v", status, err)
+		}
+		// Encrypted URLs must still be recognized, and must not be accepted from clients.
+		const url = "https://example.org/CANARY/gone/second"
+		if to := n.MustGet("/v1/messages/" + n.MustSubmit(map[string]any{"channel": "webhook", "to": url, "body": "x"})); !strings.Contains(to, `"to":"ep_`) {
+			t.Errorf("a message to the URL of an endpoint goes to %s", to)
+		}
+		for _, body := range []string{`{"url":"` + url + `"}`, `{"url":"https://example.org/","headers":{"X":"fb_enc_00000000_stolen"}}`} {
+			if status, text := n.Request("POST", "/v1/endpoints", body); status != http.StatusUnprocessableEntity {
+				t.Errorf("%s: got %d %s", body, status, text)
+			}
+		}
+	})
+}
+
+// The test follows the manual's procedures for turning on encryption and for rotating the key.
+func TestReencryptRemovesOldValuesFromAllNodes(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		const plansYAML = "rate_limiting: {plans: {development: {requests_per_minute: 1000, burst: 100, concurrent: 100}}}\n"
+		c, files := appliancetest.StartClusterFromFiles(t, 3, plansYAML)
+		setKeys := func(nodes []uint16, keyFiles ...string) {
+			for _, id := range nodes {
+				files[id].Write(plansYAML + "encryption: {key_files: [" + strings.Join(keyFiles, ", ") + "]}\n")
+				c.Nodes[id].ReloadConfig()
+			}
+		}
+		all, oldKey, newKey := []uint16{1, 2, 3}, newKeyFile(t), newKeyFile(t)
+		id, wantSecret := c.Nodes[1].AddEndpoint("https://example.org/CANARY")
+		for i := range 30 { // enough for several commands
+			storeCanaries(t, c.Nodes[1], fmt.Sprint("gone", i))
+			appliancetest.EnsureAccount(t, c.Nodes[1].Admin, fmt.Sprint("kept", i), "basic")
+		}
+		reencryptAndCheck := func(oldValues ...string) (keyID string) {
+			t.Helper()
+			if found := findOnDisk(t, c.Nodes[3], oldValues...); !slices.Contains(found, "raft.db") {
+				t.Fatalf("before re-encryption, %q are only in %q", oldValues, found)
+			}
+			status, err := reencrypt(t, c.Nodes[c.Followers()[0]], cluster.ReencryptRequest{})
+			if err != nil || status.UnencryptedSecrets > 0 || len(status.KeysInUse) != 1 {
+				t.Fatalf("got %+v, %v", status, err)
+			}
+			for node, n := range c.Nodes {
+				if found := findOnDisk(t, n, oldValues...); len(found) > 0 {
+					t.Errorf("node %d still has %q in %q", node, oldValues, found)
+				}
+			}
+			return status.KeysInUse[0].ID
+		}
+
+		setKeys(all[:2], oldKey)
+		if _, err := reencrypt(t, c.Nodes[1], cluster.ReencryptRequest{}); !strings.Contains(fmt.Sprint(err), "node 3 with key none") {
+			t.Errorf("while node 3 has no key: got %v", err)
+		}
+		setKeys(all, oldKey)
+		oldKeyID := reencryptAndCheck("CANARY", "whsec_")
+		setKeys(all, oldKey, newKey)
+		storeCanaries(t, c.Nodes[2], "later")
+		setKeys(all, newKey, oldKey)
+		reencryptAndCheck("fb_enc_"+oldKeyID, "CANARY", "whsec_")
+
+		// The rewritten Raft logs must accept new entries, and survive a restart.
+		storeCanaries(t, c.Nodes[3], "last")
+		for _, node := range all {
+			c.Configure(node, func(c *config.Config) { c.Encryption.KeyFiles = []string{newKey} })
+			c.Stop(node)
+		}
+		c.Start(all...)
+		for node, n := range c.Nodes {
+			got := appliancetest.MustCallEndpointsAPI[message.WebhookSecret](n, "GET", "/"+id+"/secret", nil)
+			if list := n.MustGet("/v1/endpoints"); got.Secret != wantSecret || !strings.Contains(list, "CANARY/last/second") {
+				t.Errorf("node %d has the secret %+v and the endpoints %s", node, got, list)
+			}
+		}
+		c.Stop(3)
+		if _, err := reencrypt(t, c.Nodes[c.WaitForLeader()], cluster.ReencryptRequest{}); !strings.Contains(fmt.Sprint(err), "all nodes must be reachable") {
+			t.Errorf("while node 3 is down: got %v", err)
+		}
+	})
+}
+
+func TestMissingKeyPausesDeliveriesWithoutFailing(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		var requestCount atomic.Int64
+		receiver := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			requestCount.Add(1)
+			if r.URL.Path != "/plain" && (r.URL.Path != "/hush" || r.Header.Get("Authorization") != "Bearer hush") {
+				w.WriteHeader(http.StatusGone)
+			}
+		}))
+		whatsApp := sinktest.NewWhatsAppServer(t, 1, sinktest.NewFaultRules(t, 1))
+		whatsApp.OpenAllServiceWindows()
+		keyFile, relay := newKeyFile(t), sinktest.NewSMTPServer(t, sinktest.SMTPOptions{NoTLS: true, NoAuth: true}, nil, nil)
+		n := appliancetest.Start(t, appliancetest.WithWebhooks, withWhatsApp(t, whatsApp), withSMTPRelay(relay), func(c *config.Config) {
+			c.Encryption.KeyFiles, c.HTTP.PublicURL = []string{keyFile}, "https://mail.example.org"
+			c.Delivery.MaxAttempts, c.Delivery.BaseDelay, c.Delivery.MaxDelay = 1, time.Second, time.Minute
+			c.CircuitBreaker.FailureThreshold = 1
+		})
+		endpointID := appliancetest.MustCallEndpointsAPI[httpapi.EndpointView](n, "POST", "",
+			map[string]any{"url": receiver.URL + "/hush", "headers": map[string]string{"Authorization": "Bearer hush"}}).ID
+		restartWithKeys := func(keyFiles ...string) {
+			must(t, "stop the node", n.Stop())
+			c := n.StartupConfig()
+			c.Encryption.KeyFiles = keyFiles
+			n = appliancetest.StartWithConfig(t, c)
+		}
+		missingKeyAlertFires := func() bool {
+			time.Sleep(2 * time.Minute)
+			status, err := n.Admin.Status(t.Context())
+			must(t, "read the status", err)
+			text, _ := json.Marshal([]any{status.Alerts, status.Breakers})
+			if bytes.Contains(text, []byte(`open"`)) || status.Webhooks.FailingEndpoints > 0 {
+				t.Errorf("a breaker is open or an endpoint is failing: %s", text)
+			}
+			return bytes.Contains(text, []byte("encryption_key_missing"))
+		}
+
+		restartWithKeys()
+		withLink := emailTo("ann@example.org")
+		withLink["unsubscribe"] = true
+		wantStatusByID := map[string]string{
+			n.MustSubmit(map[string]any{"channel": "webhook", "to": endpointID, "body": "x"}):              "delivered",
+			n.MustSubmit(map[string]any{"channel": "webhook", "to": receiver.URL + "/plain", "body": "x"}): "delivered",
+			n.MustSubmit(withLink):                           "sent",
+			n.MustSubmit(whatsAppSubmission(phoneNumber(1))): "sent",
+		}
+		if !missingKeyAlertFires() || requestCount.Load() > 0 {
+			t.Errorf("the alert is not firing, or %d requests were sent", requestCount.Load())
+		}
+		for id := range wantStatusByID {
+			if v := n.GetMessage(id); v.Status != "queued" || len(v.Attempts) > 0 {
+				t.Errorf("without the key: %+v", v)
+			}
+		}
+		n.WaitForStatus(n.MustSubmit(emailTo("bob@example.org")), "sent") // needs no key
+		for _, request := range [][3]string{{"GET", "/v1/endpoints/" + endpointID + "/secret"},
+			{"POST", "/v1/endpoints", `{"url":"https://example.org/"}`}, {"GET", "/unsubscribe/any"}} {
+			if status, text := n.Request(request[0], request[1], request[2]); status != http.StatusServiceUnavailable {
+				t.Errorf("%s without the key: got %d %s", request, status, text)
+			}
+		}
+
+		restartWithKeys(keyFile)
+		if missingKeyAlertFires() {
+			t.Error("the alert is still firing")
+		}
+		for id, want := range wantStatusByID {
+			if v := n.GetMessage(id); v.Status != want || len(v.Attempts) != 1 {
+				t.Errorf("with the key, want one attempt and the status %s: %s", want, n.MustGet("/v1/messages/"+id))
+			}
+		}
+
+		// The key is lost permanently.
+		restartWithKeys(newKeyFile(t))
+		if _, err := reencrypt(t, n, cluster.ReencryptRequest{}); !strings.Contains(fmt.Sprint(err), "--replace-lost") {
+			t.Errorf("got %v", err)
+		}
+		_, err := reencrypt(t, n, cluster.ReencryptRequest{ReplaceLost: true})
+		must(t, "replace the lost secrets", err)
+		appliancetest.MustCallEndpointsAPI[any](n, "PATCH", "/"+endpointID,
+			map[string]any{"url": receiver.URL + "/hush", "headers": map[string]string{"Authorization": "Bearer hush"}})
+		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "webhook", "to": endpointID, "body": "x"}), "delivered")
+		n.WaitForStatus(n.MustSubmit(withLink), "sent")
+	})
+}
