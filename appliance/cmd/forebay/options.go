@@ -124,7 +124,7 @@ func revokedKeyPrinter(printKey textPrinter) textPrinter {
 		}
 		printRow(w, "")
 		printRow(w, "The key has created or changed these endpoints, which still receive events.")
-		printRow(w, "If the key has leaked, review them with `forebay audit-log --key KEYID`.")
+		printRow(w, "If the key has leaked, review them as emergency.md in the manual describes.")
 		printTable(w, endpoints.children,
 			[]string{"id", "account", "host", "state", "created_by", "updated_by", "updated_at"})
 	}
