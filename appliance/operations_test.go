@@ -275,7 +275,6 @@ func TestTokenGrantsOnlyPermissionsOfItsRole(t *testing.T) {
 		h := newAdminHarness(t, appliancetest.Start(t, func(c *config.Config) {
 			e := &c.Channels.Email
 			e.Enabled, e.Host, e.Port, e.TLS, e.From = true, "relay.test", 25, "none", "noreply@example.org"
-			c.Providers = map[string]*config.Provider{"relay": {Channel: "email", Email: c.Channels.Email}}
 		}))
 		ops := h.OpsHandler(false)
 		tokens := map[string][]string{}
@@ -315,7 +314,9 @@ func TestTokenGrantsOnlyPermissionsOfItsRole(t *testing.T) {
 			role, request, body string
 			want                int
 		}{
-			{admin.RoleAdmin, "PUT /plans/relayed", `{"requests_per_minute":60,"burst":10,"concurrent":1,"providers":["relay"]}`, 201},
+			{admin.RoleAdmin, "PUT /plans/relayed", `{"requests_per_minute":60,"burst":10,"concurrent":1,"providers":["email"]}`, 200},
+			{admin.RoleAdmin, "PUT /plans/relayed", `{"providers":["email","unknown"]}`, 422},
+			{admin.RoleBilling, "PUT /plans/relayed", `{"burst":20}`, 200}, // keeps the providers
 			{admin.RoleBilling, "PUT /accounts/mover", `{"plan":"relayed"}`, 201},
 			{admin.RoleBilling, "PUT /accounts/mover", `{"plan":"relayed","name":"Mover"}`, 200},
 			{admin.RoleBilling, "PUT /accounts/mover", `{"plan":"basic"}`, 403},

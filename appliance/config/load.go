@@ -15,6 +15,7 @@ import (
 
 	"go.yaml.in/yaml/v4"
 
+	"forebay/raftstate/account"
 	"forebay/wal/message"
 )
 
@@ -228,6 +229,25 @@ func (l *loader) loadDropInsAndOverlay() error {
 			environment, overlayPath, strings.Join(otherOverlays, ", "))
 	}
 	return err
+}
+
+// ParsePlan returns the named plan from text, a configuration that contains nothing but that plan.
+// The plan's providers must exist in the running configuration.
+func ParsePlan(text, name string, running Config) (account.Plan, error) {
+	l := newLoader(defaultConfig(), Files{})
+	clear(l.cfg.RateLimiting.Plans)
+	l.loadDocument("the plan", []byte(text))
+	// The text defines no providers, so validate the plan without those that are known to exist.
+	plan, knownProviders := l.cfg.RateLimiting.Plans[name], running.AllProviders()
+	providers := plan.Providers
+	plan.Providers = slices.DeleteFunc(slices.Clone(providers), func(provider string) bool {
+		return knownProviders[provider].Channel != ""
+	})
+	l.cfg.RateLimiting.Plans[name] = plan
+	c, _, err := l.resolveAndValidate(AvailableMemory())
+	plan = c.RateLimiting.Plans[name]
+	plan.Providers = providers
+	return plan, err
 }
 
 // Parse applies text, which is the output of Config.YAML, on top of the defaults and validates the

@@ -49,7 +49,7 @@ func (r *Reloader) putPlan(
 	if err != nil {
 		return nil, err
 	}
-	c, _, err := config.Parse(string(text), "the plan", r.RunningConfig())
+	plan, err := config.ParsePlan(string(text), name, r.RunningConfig())
 	if problems, ok := errors.AsType[config.Problems](err); ok {
 		p := problem.New(problem.Invalid, "the plan is invalid")
 		for _, configProblem := range problems {
@@ -58,6 +58,5 @@ func (r *Reloader) putPlan(
 		}
 		return nil, p
 	}
-	plan := c.RateLimiting.Plans[name]
 	return r.cfg.Cluster.PutPlan(ctx, account.PutPlan{Plan: plan, IfVersion: ifMatch, ChangedBy: actor})
 }
