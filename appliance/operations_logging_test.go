@@ -33,7 +33,7 @@ var loggedBodyFields = []string{
 	"POST /tokens name role",
 	"PUT /accounts/:account name plan providers time_zone",
 	"PUT /plans/:plan burst bytes_per_day channels concurrent endpoints highest_priority mode per_day per_month " +
-		"providers requests_per_minute text_retention",
+		"providers requests_per_minute state_bytes text_retention",
 }
 
 // TestOperationsLogOnlyDeclaredFields sends a request to each route, with a unique string in every
@@ -57,7 +57,11 @@ func TestOperationsLogOnlyDeclaredFields(t *testing.T) {
 					hasAddress = hasAddress || name == "address"
 				}
 			}
-			target += "?waiting=query-waiting&secret=query-secret&to=query-to"
+			adminRequest(h.SocketHandler(), target+"?waiting=query-waiting&secret=query-secret&to=query-to", "")
+			target += "?"
+			for _, name := range op.Query.Names() {
+				target += name + "=query-" + name + "&"
+			}
 			body := findDecodableRequestBody(t, h.SocketHandler(), target, fieldNames)
 			output := fmt.Sprintf("%s %s", h.log, h.auditLog.LatestLines())
 			if strings.Contains(output, "query-") || hasAddress && strings.Contains(output, "path-address") {

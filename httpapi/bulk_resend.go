@@ -76,7 +76,7 @@ func (in *submissionHandler) bulkResend(req *apiRequest) (err error) {
 		return err
 	}
 	id := req.params.ByName("id")
-	if e, _ := in.cfg.Endpoints.Get(id); e == nil || e.Account != req.principal.Account {
+	if e, _ := in.cfg.Endpoints.Get(id); !req.mayAccessEndpoint(e) {
 		return problem.New(problem.NotFound, "There is no such endpoint.")
 	}
 	if p := b.initFromRequest(id, params); p != nil {
@@ -115,6 +115,7 @@ func (b *bulkResend) initFromRequest(endpointID string, r BulkResendRequest) *pr
 		Account:     b.req.principal.Account,
 		Channel:     message.ChannelWebhook,
 		To:          endpointID,
+		Mode:        message.LiveOnly,
 		OldestFirst: true,
 		Limit:       resendPageSize,
 		OmitContent: true,
@@ -174,13 +175,16 @@ func (b *bulkResend) resendPages() (hasMore bool, _ error) {
 // excludesMessage reports whether a message can be ruled out for resending without reading its
 // resend history:
 //
-//   - A failed, expired or rejected message is never excluded.
-//   - A duplicate is always excluded.
+//   - A test event or a duplicate is always excluded.
+//   - A failed, expired or rejected message is not excluded.
 //   - Any other message is excluded unless the resend is forced.
 //
 // Even a forced resend excludes a message of the last kind if that message is itself a resend. This
 // keeps the new copies in the same order as the original messages.
 func (b *bulkResend) excludesMessage(r message.Record) bool {
+	if r.IsTestEvent {
+		return true
+	}
 	switch r.Status {
 	case message.Failed, message.Expired, message.Rejected:
 		return false
@@ -196,11 +200,6 @@ func (b *bulkResend) excludesMessage(r message.Record) bool {
 func (b *bulkResend) resendRecords(records []message.Record) error {
 	if len(records) == 0 {
 		return nil
-	}
-	// With a test API key, the resends are test messages. Look up the resend history of test
-	// messages, which is separate from that of live messages.
-	for i := range records {
-		records[i].Test = records[i].Test || b.req.principal.IsTestKey
 	}
 	histories, err := b.in.cfg.Messages.ResendHistories(b.req.r.Context(), b.query.Account, records)
 	if err != nil {

@@ -27,11 +27,6 @@ type EndpointService interface {
 	// there is one, FindPriorResult returns the result to send for c; see
 	// endpoint.State.FindPriorResult.
 	FindPriorResult(c endpoint.Change) (r endpoint.Result, found bool)
-	// SendTestEvent posts an example event to an endpoint, even a disabled one, and waits for the
-	// response. If body is empty, a payload is generated.
-	SendTestEvent(
-		ctx context.Context, e *endpoint.Endpoint, eventType string, body []byte,
-	) (AttemptView, error)
 }
 
 // EndpointView is the JSON representation of a webhook endpoint in the API.
@@ -48,6 +43,8 @@ type EndpointView struct {
 	// HeaderNames lists the names of the endpoint's custom headers. The header values are never
 	// returned.
 	HeaderNames []string `json:"headers,omitzero"`
+	// HideFromPortal is a copy of endpoint.Endpoint.HiddenFromPortal.
+	HideFromPortal bool `json:"hide_from_portal,omitzero"`
 
 	// State is endpoint.StateHealthy, endpoint.StateFailing or endpoint.StateDisabled.
 	State string `json:"state"`
@@ -72,6 +69,7 @@ func NewEndpointView(e *endpoint.Endpoint) EndpointView {
 		Description:    e.Description,
 		Types:          slices.Concat([]string{}, e.EventTypes),
 		HeaderNames:    slices.Sorted(maps.Keys(e.Headers)),
+		HideFromPortal: e.HiddenFromPortal,
 		State:          e.State(),
 		FailingSince:   message.Timestamp{Time: e.FailingSince},
 		LastResponse:   e.LastResponse,
@@ -99,6 +97,7 @@ type PatchEndpointRequest struct {
 type CreateEndpointRequest struct {
 	PatchEndpointRequest `json:",embed"`
 	Secret               string `json:"secret,omitzero"` // signing secret; generated if empty
+	HideFromPortal       bool   `json:"hide_from_portal,omitzero"`
 }
 
 // ToCommand returns the Raft command that applies the patch to the endpoint with the given ID.
@@ -117,16 +116,25 @@ func (p PatchEndpointRequest) ToCommand(id string, account message.AccountID) *e
 func (a *API) listEndpoints(req *apiRequest) error {
 	views := []EndpointView{}
 	for _, e := range a.cfg.Endpoints.EndpointsOf(message.AccountID(req.principal.Account)) {
-		views = append(views, NewEndpointView(e))
+		if req.mayAccessEndpoint(e) {
+			views = append(views, NewEndpointView(e))
+		}
 	}
 	return req.writeJSON(map[string][]EndpointView{"data": views})
 }
 
-// findEndpoint returns the endpoint whose ID is in the request path. Another account's endpoint is
-// reported as not found.
+// mayAccessEndpoint reports whether the request may see and change e, and read and resend the
+// messages to e. The result is false if e is nil.
+func (req *apiRequest) mayAccessEndpoint(e *endpoint.Endpoint) bool {
+	return e != nil && e.Account == req.principal.Account &&
+		(!e.HiddenFromPortal || !req.principal.ViaPortalLink)
+}
+
+// findEndpoint returns the endpoint whose ID is in the request path. An endpoint that the request
+// may not access is reported as not found.
 func (a *API) findEndpoint(req *apiRequest) (*endpoint.Endpoint, error) {
 	e, _ := a.cfg.Endpoints.Get(req.params.ByName("id"))
-	if e == nil || e.Account != req.principal.Account {
+	if !req.mayAccessEndpoint(e) {
 		return nil, problem.New(problem.NotFound, "There is no such endpoint.")
 	}
 	return e, nil
@@ -159,7 +167,7 @@ func getEndpointSecret(_ *apiRequest, e *endpoint.Endpoint) (any, error) { retur
 // receiver gets.
 type EndpointDeliveryView struct {
 	Message   MessageView `json:"message"`
-	WebhookID message.ID  `json:"webhook_id"`
+	WebhookID string      `json:"webhook_id"`
 	// Omitted if the message's content has been deleted.
 	Body string `json:"body,omitzero"`
 }
@@ -183,25 +191,5 @@ func (a *API) getDelivery(req *apiRequest, e *endpoint.Endpoint) (any, error) {
 		}
 		r.CopyEventContent(&event.Message)
 	}
-	return EndpointDeliveryView{req.redactedMessageView(&r), r.WebhookID(), r.Body}, nil
-}
-
-func (a *API) sendTestEvent(req *apiRequest, e *endpoint.Endpoint) (any, error) {
-	var body struct {
-		Type string `json:"type"`
-	}
-	if err := req.readOptionalJSON(&a.nonMessageBodyBudget, &body); err != nil {
-		return nil, err
-	}
-	if body.Type != "" && !endpoint.ValidEventType(body.Type) {
-		return nil, invalidFieldProblem("The event type is not valid.",
-			"#/type", endpoint.EventTypeRuleText)
-	}
-	req.clientRequestedWait = true
-	example := a.cfg.Portal.examplePayload(body.Type)
-	attempt, err := a.cfg.Endpoints.SendTestEvent(req.r.Context(), e, body.Type, example)
-	if err != nil {
-		return nil, fmt.Errorf("test endpoint: %w", err)
-	}
-	return attempt, nil
+	return EndpointDeliveryView{req.redactedMessageView(&r), r.WebhookIDHeader(), r.Body}, nil
 }

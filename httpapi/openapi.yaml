@@ -9,7 +9,10 @@ info:
 
     An API key belongs to one account and gives access to that account's messages. A key can be restricted by scope. The
     `security` entry of each operation names the required scope: `send`, `read`, `endpoints`, or `any`, which means
-    either `send` or `read`.
+    either `send` or `read`. A request with an unknown body field or query parameter is rejected with 400.
+
+    A test key (`fb_test_…`) submits messages whose delivery is only simulated, and finds only such messages. It gets
+    403 for endpoints, portal links, suppression lists and usage.
 
     A platform key is for the backend of a service with many users. Each request with a platform key names an account in
     the `Forebay-Account` header, and is handled as if that account had sent it.
@@ -439,7 +442,8 @@ paths:
       summary: Create an endpoint
       description: |
         An account can have up to 100 endpoints, unless its plan sets a different limit. Each of the account's endpoints
-        must have a different URL.
+        must have a different URL, with two exceptions. A URL that was set in the portal never keeps an API key from
+        using the same URL, and an endpoint with `hide_from_portal` never keeps the portal from using its URL.
       parameters:
         - $ref: "#/components/parameters/EndpointIdempotencyKey"
         - $ref: "#/components/parameters/RequestId"
@@ -467,6 +471,7 @@ paths:
         "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
         "503": {$ref: "#/components/responses/RetryLater"}
+        "507": {$ref: "#/components/responses/Problem"}
 
   /v1/endpoints/{id}:
     parameters: [{$ref: "#/components/parameters/EndpointID"}, {$ref: "#/components/parameters/Account"}, {$ref: "#/components/parameters/Plan"}]
@@ -525,6 +530,7 @@ paths:
         "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
         "503": {$ref: "#/components/responses/RetryLater"}
+        "507": {$ref: "#/components/responses/Problem"}
     delete:
       tags: [endpoints]
       operationId: deleteEndpoint
@@ -719,12 +725,17 @@ paths:
       security: [{key: [endpoints]}]
       summary: Send a test event to an endpoint and return the receiver's response
       description: |
-        The test event is sent immediately and is not retried. The test creates no message and changes no state, and
-        also works while the endpoint is disabled. If `GET /v1/event-types` lists an example for the event type, that
-        example is used as the request body.
+        The test event is a webhook message with a single attempt. It counts against the plan and in the usage, and is
+        listed among the endpoint's messages with `test_event: true`. It causes no callbacks and does not affect the
+        endpoint's state. If `GET /v1/event-types` lists an example for the event type, that example is used as the
+        request body.
+
+        A disabled endpoint gets no request, and the result has the error code `endpoint_disabled`. If the attempt
+        cannot start within 5 seconds, for example because the host's circuit breaker is open, the event is canceled
+        and the outcome is `not_attempted`. If there is no result after 30 seconds, the outcome is `unknown`.
 
         The `webhook-id` header of a test event starts with `test_`, and that of a real event never does. The signature
-        covers this header.
+        covers this header. A test event also has the unsigned header `forebay-test-event: true`.
       parameters:
         - $ref: "#/components/parameters/RequestId"
       requestBody:
@@ -745,6 +756,7 @@ paths:
         "406": {$ref: "#/components/responses/Problem"}
         "408": {$ref: "#/components/responses/Problem"}
         "413": {$ref: "#/components/responses/Problem"}
+        "415": {$ref: "#/components/responses/Problem"}
         "422": {$ref: "#/components/responses/Problem"}
         "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
@@ -808,9 +820,10 @@ paths:
         Redirect your customer to the link, or embed the link in an `<iframe>`. Links are not stored, so create a new
         link for each visit.
 
-        The link's URL fragment (after `#`) contains a key with the `endpoints` scope for this account. That key cannot
-        create another link, set headers or secrets, or read `metadata` and `client_ref`. URLs that are set with that
-        key must use `https` and resolve to public hosts, even if the server allows other URLs for your own API keys.
+        The link's URL fragment (after `#`) contains a key that can manage this account's endpoints and resend their
+        messages. That key cannot create another link, set headers or secrets, change the URL of an endpoint that has
+        custom headers, or read `metadata` and `client_ref`. URLs that are set with that key must use `https` and
+        resolve to public hosts, even if the server allows other URLs for your own API keys.
 
         A link becomes invalid before it expires if the API key that created it is no longer valid, or if the account is
         suspended.
@@ -975,6 +988,7 @@ paths:
         "429": {$ref: "#/components/responses/RateLimited"}
         "431": {$ref: "#/components/responses/Problem"}
         "503": {$ref: "#/components/responses/RetryLater"}
+        "507": {$ref: "#/components/responses/Problem"}
 
   /hooks/whatsapp:
     get:
@@ -1288,7 +1302,7 @@ components:
         when the plan is unchanged.
 
         The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-        exist.
+        exist. The response is 507 `cluster_full` if the server has no space left for a new account.
       schema: {type: string, minLength: 1, maxLength: 64}
     EndpointID: {name: id, in: path, required: true, description: The endpoint ID., schema: {type: string}}
     IdempotencyKey:
@@ -1423,6 +1437,7 @@ components:
         description: {type: string}
         types: {type: array, items: {type: string}, description: The event types that the endpoint subscribes to.}
         headers: {type: array, items: {type: string}, description: The names of the endpoint's custom headers.}
+        hide_from_portal: {type: boolean, description: True if portal links have no access to the endpoint.}
         state:
           type: string
           enum: [healthy, failing, disabled]
@@ -1439,7 +1454,8 @@ components:
             Why the endpoint is disabled.
 
             - `account`: you disabled the endpoint.
-            - `operator`: an operator disabled the endpoint, and you cannot enable it.
+            - `operator`: an operator disabled the endpoint. You cannot enable it, delete it or change its URL, and you
+              cannot give another endpoint a new URL on the same host.
             - `gone`: the receiver responded with 410.
             - `failed`: the endpoint failed for five days.
         created_at: {type: string, format: date-time}
@@ -1478,6 +1494,11 @@ components:
           description: |
             The signing secret, for a receiver that already has a secret from another system. The format is `whsec_`
             followed by 24 to 64 bytes in base64. If you omit this field, Forebay generates a secret.
+        hide_from_portal:
+          type: boolean
+          description: |
+            Set this field for a receiver of your own. Portal links can then neither see nor change the endpoint and its
+            messages. The field cannot be changed later.
     EndpointChanges:
       type: object
       additionalProperties: false
@@ -1506,7 +1527,7 @@ components:
       required: [message, webhook_id]
       properties:
         message: {$ref: "#/components/schemas/Message"}
-        webhook_id: {$ref: "#/components/schemas/Id"}
+        webhook_id: {type: string, description: "The value of the `webhook-id` header: an ID, with the prefix `test_` for a test event."}
         body: {type: string, description: The request body that the endpoint receives. Omitted if the message's content has been deleted.}
     EventTypeList:
       type: object
@@ -1544,7 +1565,7 @@ components:
       additionalProperties: false
       required: [outcome, duration_ms]
       properties:
-        outcome: {type: string, description: "The outcome of the test, with the same values as the outcome of a delivery attempt. `sent` means that the receiver accepted the event."}
+        outcome: {type: string, description: "The outcome of the test, with the same values as the outcome of a delivery attempt. `sent` means that the receiver accepted the event, and `not_attempted` that no request was made."}
         channel_code: {type: string, description: "The HTTP status of the receiver's response, such as 204."}
         duration_ms: {type: integer}
         response: {type: string, description: "The first kilobyte of the receiver's response, as plain text."}
@@ -1872,6 +1893,7 @@ components:
         channel: {$ref: "#/components/schemas/Channel"}
         type: {type: string, description: "The event type of a webhook, such as `invoice.paid`."}
         event: {$ref: "#/components/schemas/Id"}
+        test: {type: boolean, description: "True if the message was submitted with a test key, or is the callback of such a message."}
         to: {type: string}
         status: {$ref: "#/components/schemas/Status"}
         final:
@@ -1911,6 +1933,7 @@ components:
         hold: {$ref: "#/components/schemas/Hold"}
         provider_id: {type: string}
         duplicate_of: {$ref: "#/components/schemas/Id"}
+        test_event: {type: boolean, description: "True if the message is a test event from `POST /v1/endpoints/{id}/test`."}
         resend_of: {$ref: "#/components/schemas/Id", description: "The ID of the message or event that this message resends. After several resends, this is always the ID of the original."}
         error: {$ref: "#/components/schemas/Failure"}
         attempts: {type: array, items: {$ref: "#/components/schemas/Attempt"}, description: "The delivery attempts. If there were many attempts, only the most recent ones are included."}
@@ -1986,7 +2009,7 @@ components:
           type: string
           description: |
             The first kilobyte of the response from the webhook receiver, the SMTP relay or WhatsApp, as plain text.
-            Included only for the last five attempts, and omitted in callbacks.
+            A message keeps the most recent responses that fit in 1.5 KiB. Omitted in callbacks.
 
     Canceled:
       type: object
@@ -2071,7 +2094,8 @@ components:
           type: string
           enum: [malformed, unauthenticated, suspended, forbidden, not_found, method_not_allowed, not_acceptable,
                  request_timeout, not_cancelable, not_resendable, in_progress, too_large, unsupported_media_type, invalid, idempotency_mismatch,
-                 headers_too_large, rate_limited, burst_limited, too_many_concurrent, overloaded, storage_full, draining, unavailable]
+                 headers_too_large, rate_limited, burst_limited, too_many_concurrent, overloaded, storage_full, draining, unavailable,
+                 cluster_full]
         errors: {type: array, items: {$ref: "#/components/schemas/FieldError"}}
         violated-policies:
           type: array

@@ -45,9 +45,8 @@ func TestPortalRoutes(t *testing.T) {
 			{validAPIKey, "POST", "/v1/portal", `{"ttl_seconds":86401}`, 422, "#/ttl_seconds"},
 			{validAPIKey, "POST", "/v1/portal", `{"ttl_seconds":0}`, 422, "#/ttl_seconds"},
 			{sendScopeAPIKey, "POST", "/v1/portal", "", 403, ""},
-			{portalKey, "POST", "/v1/portal", "", 403, "another link"},
+			{portalKey, "POST", "/v1/portal", "", 403, "portal link may not"},
 			{portalKey, "GET", "/v1/event-types", "", 200, `[{"name":"a.b","example":{"total":12.50}},{"name":"c"}]`},
-			{portalKey, "POST", "/v1/endpoints/ep_one/test", `{"type":"a.b"}`, 200, `"response":"{\"total\":12.50}"`},
 			{portalKey, "GET", "/v1/endpoints/" + endpointID + "/deliveries/" + deliveryID, "", 200, `"webhook_id":"` + event.String() + `","body":"of the event"`},
 			{portalKey, "GET", "/v1/endpoints/" + endpointID + "/deliveries/" + withMetadata, "", 200, `"body":"x"`},
 			{portalKey, "GET", "/v1/endpoints/" + endpointID + "/deliveries/" + event.String(), "", 404, ""},
@@ -87,8 +86,8 @@ func TestURLSetByPortalUserMayReachOnlyPublicHosts(t *testing.T) {
 			{portalKey, "PATCH", "/ep_new", `{"url":"https://b.example/?other"}`, true},
 		} {
 			rec := f.do(step.method, "/v1/endpoints"+step.id, step.requestBody, "Authorization", "Bearer "+step.key, "Content-Type", mediaTypeJSON)
-			if rec.Code >= 300 || endpoints.ByID["ep_new"].PublicAddressesOnly != step.wantPublicOnly {
-				t.Fatalf("%+v: %d %s, %+v", step, rec.Code, rec.Body, endpoints.ByID["ep_new"])
+			if rec.Code >= 300 || endpoints.ByID.Get("ep_new").PublicAddressesOnly != step.wantPublicOnly {
+				t.Fatalf("%+v: %d %s, %+v", step, rec.Code, rec.Body, endpoints.ByID.Get("ep_new"))
 			}
 		}
 	})

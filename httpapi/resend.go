@@ -35,6 +35,9 @@ func (in *submissionHandler) resend(req *apiRequest) error {
 	if err != nil {
 		return message.ErrNotFound // a malformed ID cannot match any message
 	}
+	if err = req.checkMessageIsVisible(in.cfg.Messages, id); err != nil {
+		return err
+	}
 	original, err := in.cfg.Messages.GetRecordForResend(req.r.Context(), req.principal.Account, id)
 	if err != nil {
 		return fmt.Errorf("get message %s: %w", id, err)
@@ -42,6 +45,11 @@ func (in *submissionHandler) resend(req *apiRequest) error {
 	toEndpoint := original.Channel == message.ChannelWebhook && endpoint.IsID(original.To)
 	if !req.principal.HasScope(account.ScopeSend) && !toEndpoint {
 		return forbiddenProblem("This key may only resend messages that were sent to an endpoint.")
+	}
+	if req.principal.ViaPortalLink {
+		if e, _ := in.cfg.Endpoints.Get(original.To); !req.mayAccessEndpoint(e) {
+			return message.ErrNotFound
+		}
 	}
 	reservation := body.Reservation{
 		Bytes: int64(original.EncodedSizeHint()), Owner: req.principal.Account,
@@ -68,7 +76,11 @@ func (in *submissionHandler) buildResentMessage(
 ) error {
 	m := &req.message
 	*m = original.CopyForResend(time.Now())
-	m.Test = m.Test || req.principal.IsTestKey
+	if req.principal.ViaPortalLink {
+		// The platform identifies its own messages by these fields. A customer controls whether the
+		// copy succeeds, and must not be able to fake a status of the original message.
+		m.ClientRef, m.Metadata, m.CallbackURL = "", nil, ""
+	}
 	m.Priority = max(m.Priority, req.principal.Plan.MaxPriority())
 	if params.Endpoint != "" {
 		if m.Channel != message.ChannelWebhook || m.Type == "" {
@@ -91,6 +103,23 @@ func (in *submissionHandler) buildResentMessage(
 		}
 		return invalidFieldProblem("The message cannot be resent.", "#/endpoint", violation)
 	}
+	if err := in.checkMessageAllowed(req); err != nil {
+		return err
+	}
+	m.TraceParent, m.RequestID = meta.traceParent, meta.requestID
+	if meta.idempotencyKey != "" {
+		fingerprintSource := message.Message{Channel: m.Channel, To: m.To, ResendOf: original.ID}
+		m.IdempotencyKey = req.principal.Namespace() + meta.idempotencyKey
+		m.Fingerprint = fingerprintSource.PayloadFingerprint()
+	}
+	return nil
+}
+
+// checkMessageAllowed checks req.message against the account's plan, the node's configuration and
+// the node's load. It is for messages that the API builds itself, such as resends and test events.
+// readMessage applies the same rules to a message that the client wrote.
+func (in *submissionHandler) checkMessageAllowed(req *apiRequest) error {
+	m := &req.message
 	channel := m.Channel.String()
 	switch {
 	case !req.principal.Plan.AllowsChannel(channel):
@@ -102,12 +131,6 @@ func (in *submissionHandler) buildResentMessage(
 	}
 	if p := loadSheddingProblem(in.cfg.Pressure(), m.Priority); p != nil {
 		return p
-	}
-	m.TraceParent, m.RequestID = meta.traceParent, meta.requestID
-	if meta.idempotencyKey != "" {
-		fingerprintSource := message.Message{Channel: m.Channel, To: m.To, ResendOf: original.ID}
-		m.IdempotencyKey = meta.idempotencyKey
-		m.Fingerprint = fingerprintSource.PayloadFingerprint()
 	}
 	return nil
 }

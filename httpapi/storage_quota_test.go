@@ -20,7 +20,7 @@ import (
 // store no new data.
 var storageQuotaExemptOperations = []string{
 	"POST /v1/messages/cancel", "POST /v1/messages/{id}/cancel", "DELETE /v1/suppressions/{address}",
-	"DELETE /v1/endpoints/{id}", "POST /v1/endpoints/{id}/enable", "POST /v1/endpoints/{id}/disable", "POST /v1/endpoints/{id}/test",
+	"DELETE /v1/endpoints/{id}", "POST /v1/endpoints/{id}/enable", "POST /v1/endpoints/{id}/disable",
 	"POST /v1/portal", // portal links are signed, not stored
 }
 
@@ -56,6 +56,9 @@ func TestEveryWriteRequiresStorageQuota(t *testing.T) {
 						c.Keys = fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1000, Burst: 1000, MaxConcurrent: 1000}}
 					})
 					lifecycle.fixture = f
+					if strings.HasSuffix(path, "/test") { // let the test event end at once
+						f.messages.storedState = &message.State{Status: message.Canceled}
+					}
 					delivery := &message.Message{Account: testAccount, Channel: message.ChannelWebhook, To: "ep_one", Body: "sent before"}
 					f.wal.AppendBatch(t.Context(), []*message.Message{delivery}, make([]message.Receipt, 1))
 					id := "ep_one"
@@ -68,7 +71,7 @@ func TestEveryWriteRequiresStorageQuota(t *testing.T) {
 					if isQuotaRejection != exhausted || !exhausted && code >= 300 {
 						t.Errorf("%s, quota exhausted %v: got %d %s", operation, exhausted, code, response)
 					}
-					endpointsChanged := len(endpoints.ByID) != 2 || endpoints.ByID["ep_one"].Version != 1
+					endpointsChanged := endpoints.ByID.Len() != 2 || endpoints.ByID.Get("ep_one").Version != 1
 					if exhausted && (endpointsChanged || len(f.wal.allRecords())+len(lifecycle.suppressions) > 1) {
 						t.Errorf("%s was rejected but stored data", operation)
 					}
@@ -120,7 +123,8 @@ func TestStorageQuotaResponseMatchesOpenAPI(t *testing.T) {
 func TestBatchAcceptsLinesUpToStorageQuota(t *testing.T) {
 	t.Parallel()
 	runOnEventLoopAndNetHTTP(t, func(t *testing.T) {
-		permit := &storagePermit{remainingUnits: 3}
+		// Each line needs three units, because the account's callback is charged with the message.
+		permit := &storagePermit{remainingUnits: 9}
 		f := newFixture(t, func(c *Config) {
 			c.Limiter = fakeStorageQuotaLimiter{permit}
 			c.Keys = fixedPlanKeyService{plan: Plan{RequestsPerMinute: 1000, Burst: 1000, MaxConcurrent: 1000}}

@@ -12,6 +12,8 @@ type MessageView struct {
 	ID      message.ID `json:"id"`
 	Channel string     `json:"channel"`
 	Type    string     `json:"type,omitzero"`
+	// IsTestEvent is true if POST /v1/endpoints/{id}/test created the message.
+	IsTestEvent bool `json:"test_event,omitzero"`
 	// Event is the ID of the event that this message delivers to an endpoint. It is zero for all
 	// other messages.
 	Event         message.ID                    `json:"event,omitzero"`
@@ -41,12 +43,14 @@ type MessageView struct {
 	// Deliveries lists an event's deliveries to its endpoints. It is set only when the event is
 	// looked up individually.
 	Deliveries []DeliveryView `json:"deliveries,omitzero"`
+	// Test is true if the message was submitted with a test key, or is the callback of such a
+	// message.
+	Test bool `json:"test,omitzero"`
 
 	// The following fields are set only in the admin API.
 	Account string `json:"account,omitzero"`
 	Node    uint16 `json:"node,omitzero"`
 	Seq     uint64 `json:"seq,omitzero"`
-	Test    bool   `json:"test,omitzero"`
 	// IsCallback is true if this message is a status callback. ClientRef then holds the ID of the
 	// message whose status the callback reports.
 	IsCallback bool `json:"callback,omitzero"`
@@ -68,6 +72,9 @@ type AttemptView struct {
 	Response    string            `json:"response,omitzero"`
 	Cause       string            `json:"cause,omitzero"` // provider's error text; admin API only
 	Error       *message.Failure  `json:"error,omitzero"` // set only for a test event
+
+	// IsResponsePrivate is a copy of message.Attempt.IsResponsePrivate.
+	IsResponsePrivate bool `json:"-"`
 }
 
 // DeliveryView is the status of an event's delivery to one endpoint.
@@ -112,6 +119,9 @@ func NewMessageView(r *message.Record) MessageView {
 		IsFinal:   r.IsImmutable(time.Now()),
 		Priority:  r.Priority.String(),
 		ClientRef: r.ClientRef,
+		Test:      r.Test,
+
+		IsTestEvent: r.IsTestEvent,
 
 		AcceptedAt:    message.Timestamp{Time: r.AcceptedAt()},
 		StoredAt:      message.Timestamp{Time: r.StoredAt},
@@ -185,6 +195,8 @@ func newAttemptViews(attempts []message.Attempt) (views []AttemptView) {
 			ChannelCode: a.ChannelCode,
 			DurationMS:  a.Duration.Milliseconds(),
 			Response:    a.Response,
+
+			IsResponsePrivate: a.IsResponsePrivate,
 		})
 	}
 	return views

@@ -60,7 +60,7 @@ func (a *AccessControl) SignPortalKey(apiKey, accountID string, expiresAt time.T
 }
 
 func (m *fsm) timesAccountResumedLocked(id string) uint64 {
-	if r := m.Accounts.AccountsByID[message.AccountID(id)]; r != nil {
+	if r := m.Accounts.AccountsByID.Get(message.AccountID(id)); r != nil {
 		return r.UnsuspendCount
 	}
 	return 0
@@ -68,7 +68,8 @@ func (m *fsm) timesAccountResumedLocked(id string) uint64 {
 
 // authenticatePortalLink authenticates the token in a portal link. Anyone who holds an API key can
 // sign a token with arbitrary claims. The claims are therefore checked against the current
-// permissions of the API key that signed the token.
+// permissions of the API key that signed the token. A test key has no access to endpoints, so its
+// links are invalid.
 func (m *fsm) authenticatePortalLink(token string, requestedAccount message.AccountName) (account.Principal, error) {
 	link, signer, ok := account.ParsePortalLink(token)
 	name := message.AccountID(link.AccountID).Name()
@@ -78,14 +79,14 @@ func (m *fsm) authenticatePortalLink(token string, requestedAccount message.Acco
 	m.accountsMu.RUnlock()
 	now, issuer := time.Now(), account.Principal{Scope: key.Scope}
 	switch {
-	case !ok, !key.IsPortalLinkSigner(signer, now), !issuer.HasScope(account.ScopeEndpoints),
+	case !ok, !key.IsPortalLinkSigner(signer, now), !issuer.HasScope(account.ScopeEndpoints), key.IsTestKey,
 		plan == nil, acct.ID != link.AccountID, !strings.HasPrefix(name.String(), key.AccountPrefix),
 		resumeCount != link.ResumeCount, !now.Before(link.ExpiresAt):
 		return account.Principal{}, message.ErrUnknownAPIKey
 	case requestedAccount.String() != "":
 		return account.Principal{}, message.ErrAccountMismatch
 	}
-	return account.Principal{Account: acct.ID, KeyID: link.KeyID, ViaPortalLink: true, Plan: *plan, IsTestKey: key.IsTestKey,
+	return account.Principal{Account: acct.ID, KeyID: link.KeyID, ViaPortalLink: true, Plan: *plan,
 		Scope: account.ScopeEndpoints, Suspended: acct.Suspended, TimeZone: acct.TimeZone}, nil
 }
 
@@ -199,14 +200,13 @@ func (a *AccessControl) Keys(accountID message.AccountID) ([]account.Key, error)
 func (a *AccessControl) WebhookSecret(id message.AccountID) (message.WebhookSecret, error) {
 	m, unlock := a.state.lockForRead()
 	defer unlock()
-	s, accountKnown := m.Accounts.DeletedAccountSecrets[id]
-	if r := m.Accounts.AccountsByID[id]; r != nil {
-		s, accountKnown = r.WebhookSecret, true
+	if r := m.Accounts.AccountsByID.Get(id); r != nil {
+		return r.WebhookSecret, nil
 	}
-	if !accountKnown {
-		return s, account.AccountNotFoundResult(id).Err
+	if secret := m.Accounts.DeletedAccountSecrets.Get(id); secret != nil {
+		return *secret, nil
 	}
-	return s, nil
+	return message.WebhookSecret{}, account.AccountNotFoundResult(id).Err
 }
 
 // RotateWebhookSecret gives an account a new webhook signing secret. During a grace period
@@ -252,15 +252,20 @@ func (a *AccessControl) reportAPIKeyUsage(ctx context.Context) {
 }
 
 // AccountIDs lists the IDs of all accounts, including deleted accounts.
-func (a *AccessControl) AccountIDs() []message.AccountID {
-	m, unlock := a.state.lockForRead()
-	defer unlock()
-	return slices.AppendSeq(slices.Collect(maps.Keys(m.Accounts.AccountsByID)), maps.Keys(m.Accounts.DeletedAccountSecrets))
+func (a *AccessControl) AccountIDs() (ids []message.AccountID) {
+	accounts := a.state.cloneForScan().Accounts
+	for id := range accounts.AccountsByID.All() {
+		ids = append(ids, id)
+	}
+	for id := range accounts.DeletedAccountSecrets.All() {
+		ids = append(ids, id)
+	}
+	return ids
 }
 
 // Accounts lists all existing accounts in ID order.
 func (a *AccessControl) Accounts() []account.Account {
-	return readState(a.state, func(m *fsm) []account.Account { return m.Accounts.Accounts(time.Now()) })
+	return a.state.cloneForScan().Accounts.Accounts(time.Now())
 }
 
 // Account returns an account. The error is a rejection.NotFound if no account has that ID.
@@ -285,7 +290,7 @@ func (a *AccessControl) AccountAndPlan(id string) (account.Account, *account.Pla
 func (m *fsm) accountAndPlan(id string) (account.Account, *account.Plan) {
 	m.accountsMu.RLock()
 	defer m.accountsMu.RUnlock()
-	r := m.Accounts.AccountsByID[message.AccountID(id)]
+	r := m.Accounts.AccountsByID.Get(message.AccountID(id))
 	if r == nil {
 		return account.Account{}, nil
 	}

@@ -84,7 +84,7 @@ func (c *RestoreConflicts) Resolve(ctx context.Context, ids []string) error {
 func (m *fsm) lacksChange(c fence.AccessChange) bool {
 	switch c.Kind {
 	case fence.KindEndpoint:
-		if e := m.Endpoints.ByID[c.Object]; e != nil {
+		if e := m.Endpoints.ByID.Get(c.Object); e != nil {
 			return c.Removed || e.Version < c.Version
 		}
 		_, deleted := m.Endpoints.DeletedAtByID[c.Object]
@@ -95,7 +95,7 @@ func (m *fsm) lacksChange(c fence.AccessChange) bool {
 		key, _, _ := m.Accounts.LookupKey(c.Object, message.AccountID(c.Account).Name())
 		return key.ID != "" && key.RevokedAt.IsZero() && !key.CreatedAt.After(c.At)
 	case fence.KindAccount:
-		stored := m.Accounts.AccountsByID[message.AccountID(c.Object)]
+		stored := m.Accounts.AccountsByID.Get(message.AccountID(c.Object))
 		return stored != nil && !stored.CreatedAt.After(c.At)
 	case fence.KindToken:
 		return m.operatorWithToken(c.Object) != ""
@@ -127,7 +127,7 @@ func (m *fsm) applyConflictReport(journal []fence.AccessChange) any {
 		withAccountsLock(m, func() (none struct{}) {
 			switch c.Kind {
 			case fence.KindEndpoint:
-				conflict.IsUnknownObject = m.Endpoints.ByID[c.Object] == nil
+				conflict.IsUnknownObject = m.Endpoints.ByID.Get(c.Object) == nil
 				m.Endpoints.AdvanceVersion(c.Object, c.Version)
 			case fence.KindKey:
 				m.Accounts.RevokeKey(account.RevokeKey{ID: c.Object, At: c.At})

@@ -19,8 +19,7 @@ import (
 )
 
 // TestWebhooksUseEndpointSecretAndHeaders checks that webhooks use their endpoint's signing secret
-// and headers, whether the message names the endpoint by URL or by ID. Each endpoint must have a
-// secret of its own, shared neither with other endpoints nor with the account. An endpoint that was
+// and headers. Each endpoint must have a secret of its own, shared neither with other endpoints nor with the account. An endpoint that was
 // disabled by a 410 response must stay disabled after a restart.
 func TestWebhooksUseEndpointSecretAndHeaders(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
@@ -34,10 +33,10 @@ func TestWebhooksUseEndpointSecretAndHeaders(t *testing.T) {
 		accountSecret, err := n.Admin.WebhookSecret(t.Context(), "acme")
 		must(t, "get the account's secret", err)
 		appliancetest.MustCallEndpointsAPI[httpapi.EndpointView](n, "PATCH", "/"+firstEndpointID, map[string]any{"headers": map[string]any{"authorization": "Bearer 4711"}})
-		for to, want := range map[string]string{firstEndpointID: firstEndpointID, receiverOne.URL() + "/one?key=1": firstEndpointID, secondEndpointID: secondEndpointID, receiverTwo.URL() + "/two": secondEndpointID} {
+		for _, to := range []string{firstEndpointID, secondEndpointID} {
 			id := n.MustSubmit(map[string]any{"channel": "webhook", "to": to, "body": "{}"})
 			n.WaitForStatus(id, "delivered")
-			if _, text := n.Request("GET", "/v1/messages/"+id, ""); !strings.Contains(text, `"to":"`+want+`"`) {
+			if _, text := n.Request("GET", "/v1/messages/"+id, ""); !strings.Contains(text, `"to":"`+to+`"`) {
 				t.Errorf("a message to %s: %s", to, text)
 			}
 		}
@@ -77,14 +76,21 @@ func TestWebhooksUseEndpointSecretAndHeaders(t *testing.T) {
 		if e := appliancetest.MustCallEndpointsAPI[httpapi.EndpointView](n, "GET", "/"+goneEndpointID, nil); e.DisabledReason != endpoint.DisabledAfterHTTP410 || e.LastResponse != "410" {
 			t.Errorf("endpoint after a 410: got %+v, want it disabled", e)
 		}
-		if attempt := appliancetest.MustCallEndpointsAPI[httpapi.AttemptView](n, "POST", "/"+goneEndpointID+"/test", nil); attempt.ChannelCode != "410" {
-			t.Errorf("test request: got %+v, want 410", attempt)
+		sendTestEvent := func() httpapi.AttemptView {
+			return appliancetest.MustCallEndpointsAPI[httpapi.AttemptView](n, "POST", "/"+goneEndpointID+"/test", nil)
 		}
-		rules.Clear()
-		if attempt := appliancetest.MustCallEndpointsAPI[httpapi.AttemptView](n, "POST", "/"+goneEndpointID+"/test", map[string]any{"type": "a.b"}); attempt.Outcome != "sent" {
-			t.Errorf("test request after the receiver has recovered: got %+v, want sent", attempt)
+		if attempt := sendTestEvent(); attempt.Error == nil || attempt.Error.Code != "endpoint_disabled" {
+			t.Errorf("test event to a disabled endpoint: got %+v, want endpoint_disabled", attempt)
 		}
 		appliancetest.MustCallEndpointsAPI[httpapi.EndpointView](n, "POST", "/"+goneEndpointID+"/enable", nil)
+		// A 410 response to a test event must not disable the endpoint again.
+		if attempt := sendTestEvent(); attempt.ChannelCode != "410" {
+			t.Errorf("test event: got %+v, want 410", attempt)
+		}
+		rules.Clear()
+		if attempt := sendTestEvent(); attempt.Outcome != "sent" {
+			t.Errorf("test event after the receiver has recovered: got %+v, want sent", attempt)
+		}
 		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "webhook", "to": goneEndpointID, "body": "{}"}), "delivered")
 		if violations := slices.Concat(receiverOne.Violations(), receiverTwo.Violations()); len(violations) > 0 {
 			t.Errorf("a real receiver would reject: %q", violations)

@@ -1,16 +1,11 @@
 package delivery
 
 import (
-	"cmp"
 	"context"
-	"fmt"
 	"strings"
 	"sync"
 	"time"
 
-	"github.com/go-json-experiment/json"
-
-	"forebay/httpapi"
 	"forebay/httpapi/problem"
 	"forebay/raftstate"
 	"forebay/raftstate/endpoint"
@@ -57,37 +52,12 @@ func (e Endpoints) normalizeURL(rawURL string, publicOnly bool) (string, error) 
 	return u.String(), nil
 }
 
-// SendTestEvent posts an event to an endpoint and returns the result of the attempt. If body is
-// empty, it sends an example event. The result does not affect the endpoint's health.
-func (e Endpoints) SendTestEvent(ctx context.Context, target *endpoint.Endpoint, eventType string, body []byte) (
-	attempt httpapi.AttemptView, err error) {
-	start, eventType := time.Now(), cmp.Or(eventType, "test")
-	if len(body) == 0 {
-		event := map[string]any{"type": eventType, "timestamp": message.Timestamp{Time: start},
-			"data": map[string]bool{"test": true}}
-		if body, err = json.Marshal(event, json.Deterministic(true)); err != nil {
-			return attempt, fmt.Errorf("encode event: %w", err)
-		}
-	}
-	d := &sink.Delivery{Attempt: 1, Record: message.Record{ID: message.RandomID(start, e.service.cfg.Node, message.Normal),
-		Message: message.Message{Account: target.Account, Channel: message.ChannelWebhook, To: target.ID, Type: eventType, Body: string(body)}}}
-	sendResult, err := e.service.ActiveChannels.Load().Webhook.SendTest(ctx, d)
-	deliveryErr := sink.AsDeliveryError(err)
-	attempt = httpapi.AttemptView{Outcome: sink.OutcomeOf(deliveryErr).String(),
-		ChannelCode: sendResult.ChannelCode, Response: sendResult.ResponseExcerpt,
-		DurationMS: time.Since(start).Milliseconds()}
-	if deliveryErr != nil {
-		attempt.ChannelCode, attempt.Response, attempt.Error = deliveryErr.ChannelCode, deliveryErr.ResponseExcerpt, deliveryErr.Failure()
-	}
-	return attempt, nil
-}
-
 // ResolveEndpoints decides which endpoints a webhook message goes to. It is called when the message
-// is accepted (see httpapi.Config), and updates m as follows:
+// is accepted (see httpapi.Config). An event gets the IDs of all endpoints that subscribe to the
+// event's type.
 //
-//   - An event gets the IDs of all endpoints that subscribe to the event's type.
-//   - If the recipient is the URL of a registered endpoint, the recipient becomes the endpoint's
-//     ID. If the endpoint's URL changes later, the message then goes to the new URL.
+// A message to a URL never goes to an endpoint, even if an endpoint has the same URL. Customers
+// control endpoints through portal links, and could otherwise read, stop or redirect that message.
 //
 // A non-empty result describes what is wrong with the "to" field.
 func (s *Service) ResolveEndpoints(m *message.Message) (problem string) {
@@ -101,11 +71,6 @@ func (s *Service) ResolveEndpoints(m *message.Message) (problem string) {
 	case endpoint.IsID(m.To):
 		if e, _ := endpoints.Get(m.To); e == nil || e.Account != m.Account {
 			return "is not an endpoint of this account"
-		}
-	case len(endpoints.EndpointsOf(id)) > 0:
-		u, _ := message.ParseWebhookURL(m.To, true) // the URL has already been validated
-		if e := endpoints.ByURL(id, u.String()); e != nil {
-			m.To = e.ID
 		}
 	}
 	return ""

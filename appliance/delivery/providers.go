@@ -73,6 +73,9 @@ func (s *Service) providerFor(m *message.Message) string {
 // Destination returns the value of message.Record.Destination for m. Test messages get separate
 // destinations with the prefix "test:". An event has no destination. Instead, each of the event's
 // per-endpoint deliveries has its own destination.
+//
+// The callback of a test message is really sent. Its destination has the suffix "/test", so that
+// its failures do not slow down live callbacks to the same URL.
 func (s *Service) Destination(m *message.Message) string {
 	if m.IsEvent() {
 		return ""
@@ -91,7 +94,10 @@ func (s *Service) Destination(m *message.Message) string {
 		// groups are known for an HTTP provider.
 		destination = s.providerFor(m)
 	}
-	if m.Test {
+	switch {
+	case m.Test && m.IsCallback:
+		return destination + "/test"
+	case m.Test:
 		return "test:" + destination
 	}
 	return destination
@@ -149,7 +155,8 @@ type ProviderTestResponse struct {
 }
 
 // TestProvider sends a test message directly through a provider, bypassing the queue. It returns a
-// problem.Invalid error if the message is not sent.
+// problem.Invalid error if the message is not sent. A circuit breaker that failures have opened
+// does not stop the test, whose purpose is to diagnose such failures. A forced breaker does.
 func (s *Service) TestProvider(
 	ctx context.Context, name, to string,
 ) (resp ProviderTestResponse, err error) {
@@ -166,12 +173,17 @@ func (s *Service) TestProvider(
 		return resp, problem.New(problem.Invalid,
 			"the provider cannot be used right now; `forebay status` shows why")
 	}
+	if s.cfg.Cluster.Breakers.IsForcedOpenByName(name) {
+		return resp, problem.New(problem.Invalid,
+			"the provider's circuit breaker was forced open by an operator; see `forebay breaker "+
+				"list`")
+	}
 	if f := channel.Validate(&delivery.Record.Message); f != nil {
 		return resp, problem.New(problem.Invalid, f.Message)
 	}
 	ctx, cancel := context.WithTimeout(ctx, s.cfg.CurrentConfig().CircuitBreaker.Timeout)
 	defer cancel()
-	sendResult, err := channel.Send(ctx, delivery)
+	sendResult, err := channel.Send(ctx, delivery) //nolint:forbidigo // no account is involved
 	if err != nil {
 		return resp, problem.New(problem.Invalid, "the message was not sent: "+err.Error())
 	}

@@ -126,7 +126,7 @@ func (t *Tracker) listPossibleRepeats(req *admin.Request) (any, error) {
 		q.Account = string(accountID)
 		return t.pageOfPossibleRepeats(req.Context(), pause, q)
 	}
-	page, err := httpapi.ListByQueryString(req.HTTP.URL.RawQuery, []string{"account"}, listPage)
+	page, err := httpapi.ListByQueryString(req.HTTP.URL.RawQuery, listPage)
 	if err != nil {
 		return nil, err
 	}

@@ -11,6 +11,7 @@ CREATE TABLE messages (
     stored_at        timestamptz NOT NULL,
     node             integer     NOT NULL,
     test             boolean     NOT NULL,
+    test_event       boolean     NOT NULL DEFAULT false,
     derived          boolean     NOT NULL,
     account          text        NOT NULL,
     channel          text        NOT NULL,
@@ -56,6 +57,8 @@ COMMENT ON COLUMN messages.id IS 'A UUIDv7, which sorts by time of acceptance.';
 COMMENT ON COLUMN messages.node IS 'The number of the node that accepted the message.';
 COMMENT ON COLUMN messages.seq IS
     'The sequence number that the accepting node assigned: gapless, starting at 1. Derived messages have 0.';
+COMMENT ON COLUMN messages.test_event IS
+    'True for an example event that was sent to test an endpoint. Test events count as usage.';
 COMMENT ON COLUMN messages.derived IS
     'True if Forebay generated this message for another message: a status callback, or the delivery of an event '
     'to one endpoint. Derived messages do not count as usage.';
@@ -84,7 +87,7 @@ COMMENT ON COLUMN messages.resend_of IS
 -- may contain and is faster to insert.
 
 -- Listing an account's messages selects the rows of a page with an index-only scan of this index.
-CREATE INDEX messages_account ON messages (account, id) INCLUDE (channel, status, derived);
+CREATE INDEX messages_account ON messages (account, id) INCLUDE (channel, status, derived, test);
 -- This index omits the account, because operators search by client_ref across accounts, and few
 -- accounts use the same value.
 CREATE INDEX messages_client_ref ON messages (client_ref, id) WHERE client_ref IS NOT NULL;
