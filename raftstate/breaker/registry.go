@@ -40,9 +40,18 @@ type Registry struct {
 	// breakersToReplicate holds the services whose breaker state on this node may not have been
 	// replicated through Raft yet.
 	breakersToReplicate map[*serviceBreaker]struct{}
+	// reservedByAccount counts the breakers in services by their reservedFor field.
+	reservedByAccount map[string]int
 }
 
-const maxBreakers = 4096 // limits the number of webhook hosts that have a breaker on a node
+// Accounts choose webhook hosts, so the number of hosts that have a breaker on a node is limited.
+// Any account can use the first sharedBreakers places. Beyond those, each account gets at most
+// reservedBreakersPerAccount, so that one account's hosts cannot take the places of all others.
+const (
+	sharedBreakers             = 4096
+	reservedBreakersPerAccount = 32
+	maxBreakers                = 2 * sharedBreakers
+)
 
 // serviceBreaker holds this node's circuit breaker for one named service, and the state needed to
 // replicate that breaker to the other nodes.
@@ -52,6 +61,8 @@ type serviceBreaker struct {
 	// parent is the parent service: "webhook" if this service is "webhook:HOST:PORT", and otherwise
 	// nil.
 	parent *serviceBreaker
+	// reservedFor is the account whose reserved place this breaker takes, or "" for a shared place.
+	reservedFor string
 	// replicatedState is the breaker's state as replicated through Raft. If
 	// replicatedState.OpenOnNodes is empty, the breaker is closed on all nodes.
 	replicatedState OpenBreaker
@@ -79,6 +90,7 @@ func New(cfg Config) *Registry {
 		healthChecks:        map[string]func() bool{},
 		inFlight:            map[*Request]struct{}{},
 		breakersToReplicate: map[*serviceBreaker]struct{}{},
+		reservedByAccount:   map[string]int{},
 	}
 	reg.metrics = newMetrics(cfg.Registerer, reg)
 	return reg
@@ -110,6 +122,12 @@ type Request struct {
 // Allow reports whether a request to the named service may start now. It never blocks. If ok is
 // true, the caller must call req.Done when the request has finished.
 func (reg *Registry) Allow(name string) (req *Request, ok bool) {
+	return reg.AllowForAccount(name, "")
+}
+
+// AllowForAccount is like Allow, for a request on behalf of an account. The service gets a breaker
+// even if other accounts' hosts have taken all shared places; see sharedBreakers.
+func (reg *Registry) AllowForAccount(name, account string) (req *Request, ok bool) {
 	if reg == nil {
 		return nil, true
 	}
@@ -117,10 +135,17 @@ func (reg *Registry) Allow(name string) (req *Request, ok bool) {
 	defer reg.mu.Unlock()
 	now := time.Now()
 	s := reg.getOrCreateBreakerLocked(name, now)
+	if s == nil && account != "" && isValidServiceName(name) && len(reg.services) < maxBreakers &&
+		reg.reservedByAccount[account] < reservedBreakersPerAccount {
+		s = reg.createBreakerLocked(name, now)
+		s.reservedFor = account
+		reg.reservedByAccount[account]++
+	}
 	// No breaker is created if the name is invalid or if the registry already has too many
-	// breakers. A request without a breaker is always allowed.
+	// breakers. Only an operator can block a request that has no breaker.
 	if s == nil {
-		return nil, true
+		parent := reg.services[serviceKindPrefix(name)]
+		return nil, parent == nil || !parent.isForcedOpen()
 	}
 	s.lastUsedAt = now
 	switch {
@@ -312,16 +337,21 @@ func (reg *Registry) RegisterService(name string) {
 }
 
 // getOrCreateBreakerLocked returns the named service, and creates it if necessary. It returns nil
-// if the name is invalid or if it names a webhook host and the registry already holds maxBreakers
-// services. Accounts choose webhook hosts, so hosts must not crowd out the other services.
+// if the name is invalid or if it names a webhook host and the registry already holds
+// sharedBreakers services. Hosts therefore cannot crowd out the other services.
 func (reg *Registry) getOrCreateBreakerLocked(name string, now time.Time) *serviceBreaker {
 	if s := reg.services[name]; s != nil {
 		return s
 	}
 	isHost := serviceKindPrefix(name) != ""
-	if isHost && len(reg.services) >= maxBreakers || !isValidServiceName(name) {
+	if isHost && len(reg.services) >= sharedBreakers || !isValidServiceName(name) {
 		return nil
 	}
+	return reg.createBreakerLocked(name, now)
+}
+
+// createBreakerLocked adds a breaker for a service that has none, whatever the limits are.
+func (reg *Registry) createBreakerLocked(name string, now time.Time) *serviceBreaker {
 	s := &serviceBreaker{name: name, lastUsedAt: now, stateAtLastMetricUpdate: StateClosed}
 	reg.services[name] = s
 	if class := serviceKindPrefix(name); class != "" {
@@ -350,7 +380,7 @@ const idleBreakerResetTimeout = 2 * time.Hour
 //
 // pruneLocked also deletes the breakers of idle webhook hosts. It keeps a breaker in any of these
 // cases:
-//   - The breaker has recorded failures.
+//   - The breaker has recorded failures, and was used within idleBreakerResetTimeout.
 //   - It is open on any node.
 //   - It has an operator override.
 //   - It has a change that has not yet been reported to the cluster.
@@ -361,11 +391,15 @@ func (reg *Registry) pruneLocked(now time.Time) {
 			reg.markServiceChangedLocked(s)
 		}
 		_, hasUnreportedChange := reg.breakersToReplicate[s]
-		isWorthKeeping := s.Phase != PhaseClosed || s.ConsecutiveFailures > 0 ||
+		isFailing := s.ConsecutiveFailures > 0 && now.Sub(s.lastUsedAt) <= idleBreakerResetTimeout
+		isWorthKeeping := s.Phase != PhaseClosed || isFailing ||
 			len(s.replicatedState.OpenOnNodes) > 0 || s.operatorOverride.Operator != "" ||
 			hasUnreportedChange
 		if !isWorthKeeping && now.Sub(s.lastUsedAt) >= reg.settings.RecoveryTime && strings.Contains(name, ":") {
 			delete(reg.services, name)
+			if reg.reservedByAccount[s.reservedFor]--; reg.reservedByAccount[s.reservedFor] <= 0 {
+				delete(reg.reservedByAccount, s.reservedFor)
+			}
 		}
 	}
 }

@@ -108,7 +108,9 @@ func (reg *Registry) SyncFromReplicatedState(state *State, settings Settings) {
 		reg.syncLocalBreakerLocked(name, openBreaker, 0, now)
 	}
 	for name := range state.Overrides {
-		reg.getOrCreateBreakerLocked(name, now)
+		if reg.services[name] == nil {
+			reg.createBreakerLocked(name, now)
+		}
 	}
 	for name, s := range reg.services {
 		if _, isOpen := state.OpenBreakers[name]; !isOpen {

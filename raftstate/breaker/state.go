@@ -11,7 +11,7 @@ import (
 const (
 	// maxOpenBreakers limits the size of State.OpenBreakers. The breakers of webhook hosts that
 	// open beyond this limit are not replicated.
-	maxOpenBreakers     = 4096
+	maxOpenBreakers     = maxBreakers
 	maxUpdatesPerReport = 256
 	maxServiceNameBytes = 300 // maximum length of a service name
 	maxReasonBytes      = 160 // maximum length of a failure reason

@@ -63,6 +63,39 @@ func TestWebhookHostsDoNotCrowdOutTheBreakersOfProviders(t *testing.T) {
 	}
 }
 
+func TestOneAccountsFailingHostsLeaveBreakersForOthers(t *testing.T) {
+	reg := New(Config{Node: 1, Members: func() []uint16 { return nil }, Settings: DefaultSettings(), Logger: slog.New(slog.DiscardHandler)})
+	fail := func(service, account string) (allowed bool) {
+		req, allowed := reg.AllowForAccount(service, account)
+		req.Done(OutcomeFailure, "refused")
+		return allowed
+	}
+	for i := range maxBreakers {
+		fail(fmt.Sprint("webhook:", i), "greedy")
+	}
+	for range DefaultSettings().FailureThreshold {
+		fail("webhook:neighbor", "neighbor")
+	}
+	if fail("webhook:neighbor", "neighbor") {
+		t.Error("the breaker of another account's host did not open")
+	}
+
+	for _, forcedService := range []string{"webhook:forced", "webhook"} {
+		s := NewState()
+		s.SetOverride(Override{Service: forcedService, Mode: ForcedOpen})
+		reg.SyncFromReplicatedState(s, DefaultSettings())
+		if fail(forcedService, "greedy") || forcedService == "webhook" && fail("webhook:new", "greedy") {
+			t.Errorf("a request was allowed although an operator opened the breaker %s", forcedService)
+		}
+	}
+
+	reg.buildReport()
+	reg.pruneLocked(time.Now().Add(idleBreakerResetTimeout + time.Minute))
+	if len(reg.services) > 3 || reg.reservedByAccount["greedy"] > 0 {
+		t.Errorf("%d breakers and the reserved places %v remain after the hosts fell idle", len(reg.services), reg.reservedByAccount)
+	}
+}
+
 // After any sequence of outages, network partitions and restarts, the circuit breakers on all nodes
 // must end up reflecting whether the service is really up. If no node can reach the service, the
 // service is probed once every 200 s.
