@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"net/http"
+	"time"
 
 	"forebay/raftstate/account"
 	"forebay/raftstate/endpoint"
@@ -35,6 +36,14 @@ func (e *Endpoints) Get(id string) (found *endpoint.Endpoint, deleted bool) {
 		return s.ByID.Get(id)
 	})
 	return found, deleted
+}
+
+// IsForgotten reports whether an endpoint that existed at the time existedAt was deleted, although
+// Get does not say so; see endpoint.State.IsForgotten.
+func (e *Endpoints) IsForgotten(accountID message.AccountID, id string, existedAt time.Time) bool {
+	return readEndpoints(e.state, func(s *endpoint.State) bool {
+		return s.IsForgotten(accountID, id, existedAt)
+	})
 }
 
 // EndpointsOf returns an account's endpoints, oldest first.

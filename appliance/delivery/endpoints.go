@@ -129,6 +129,12 @@ func (s *Service) resolveBreakerService(destination string) (service string, exi
 	return webhook.ServiceNameForURL(e.URL), true
 }
 
+// isDestinationForgotten implements dispatch.Config.IsDestinationForgotten.
+func (s *Service) isDestinationForgotten(r *message.Record) bool {
+	id, ok := webhook.EndpointIDFromDestination(strings.TrimPrefix(r.Destination, "test:"))
+	return ok && s.cfg.Cluster.Endpoints.IsForgotten(message.AccountID(r.Account), id, r.ID.Time())
+}
+
 // accountDestination identifies one destination of one account.
 type accountDestination struct{ account, destination string }
 

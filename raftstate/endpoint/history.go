@@ -21,9 +21,8 @@ const (
 	// ttl_seconds may add another 30 days.
 	tombstoneRetention = 70 * 24 * time.Hour
 	// MaxTombstonesPerAccount is the number of deleted endpoints that State remembers for an
-	// account, so that creating and deleting endpoints cannot fill the state. Pending messages are
-	// normally canceled right after the deletion. A message that is still pending when its
-	// endpoint's tombstone is dropped is never sent, and ends when it expires.
+	// account, so that creating and deleting endpoints cannot fill the state. IsForgotten recognizes
+	// the endpoints whose tombstones were dropped.
 	MaxTombstonesPerAccount = 256
 	// tombstoneIndexBytes is the size of a tombstone's entry in State.DeletedAtByID.
 	tombstoneIndexBytes = 112
@@ -50,6 +49,15 @@ func (s *State) addTombstones(account message.AccountID, deleted []*Endpoint, at
 	if len(added) > 0 {
 		s.TombstonesByAccount.PutUnchecked(account, slices.Concat(list[excess:], added))
 	}
+}
+
+// IsForgotten reports whether an endpoint that existed at the time existedAt is missing from s
+// because it was deleted and its tombstone has been dropped. If the account's list of tombstones is
+// full and starts after existedAt, the endpoint cannot be missing because of replication lag.
+func (s *State) IsForgotten(account message.AccountID, id string, existedAt time.Time) bool {
+	list := s.TombstonesByAccount.Get(account)
+	return len(list) >= MaxTombstonesPerAccount && !existedAt.After(list[0].DeletedAt) &&
+		s.ByID.Get(id) == nil
 }
 
 // AccountsWithExpiredHistory returns the accounts for which DeleteExpiredHistory has something to

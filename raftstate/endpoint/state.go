@@ -21,7 +21,7 @@ type State struct {
 	// pending messages to those endpoints can be canceled.
 	//
 	// Messages to an endpoint that neither exists nor has a tombstone are not canceled, because
-	// that endpoint may still be restored from a backup.
+	// that endpoint may still be restored from a backup. For the exception, see IsForgotten.
 	TombstonesByAccount *table.Map[message.AccountID, []Tombstone] `json:"deleted"`
 	// DeletedAtByID is an index of TombstonesByAccount. A clone does not have it.
 	DeletedAtByID map[string]time.Time `json:"-"`
@@ -404,6 +404,8 @@ func (s *State) ApplyChangesFrom(newer *State) {
 			s.putUnchecked(latest)
 		} else if at, deleted := newer.DeletedAtByID[id]; deleted {
 			s.removeWithTombstone(e, at)
+		} else if account := message.AccountID(e.Account); newer.IsForgotten(account, id, e.CreatedAt) {
+			s.removeWithTombstone(e, newer.TombstonesByAccount.Get(account)[0].DeletedAt)
 		}
 	}
 	s.copyIdempotencyKeysFrom(newer)

@@ -2,6 +2,7 @@ package endpoint
 
 import (
 	"errors"
+	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -228,6 +229,28 @@ func TestRestoreKeepsEndpointChangesMadeAfterBackup(t *testing.T) {
 	backup.ApplyChangesFrom(newerState)
 	if backup.ByID.Get("one").Secret.Secret != "second" || backup.ByID.Get("two") != nil || backup.DeletedAtByID["two"] != testTime(5) {
 		t.Errorf("got %+v, want the rotated secret and the deletion", backup)
+	}
+}
+
+func TestEndpointStaysDeletedAfterItsTombstoneIsDropped(t *testing.T) {
+	backup, s := newStateWithEndpoint(t), newStateWithEndpoint(t)
+	s.Create(newTestEndpoint("kept", "a"), 2)
+	s.Delete(Delete{ID: "one", At: testTime(1)})
+	if s.IsForgotten("a", "unknown", testTime(0)) {
+		t.Error("an endpoint counts as forgotten although no tombstone was dropped")
+	}
+	for i := range MaxTombstonesPerAccount {
+		s.Create(newTestEndpoint(fmt.Sprint(i), "a"), 2)
+		s.Delete(Delete{ID: fmt.Sprint(i), At: testTime(2)})
+	}
+	if !s.IsForgotten("a", "one", testTime(0)) {
+		t.Error("the deleted endpoint does not count as forgotten")
+	}
+	if s.IsForgotten("a", "kept", testTime(0)) || s.IsForgotten("a", "unreplicated", testTime(3)) {
+		t.Error("an endpoint that was not deleted counts as forgotten")
+	}
+	if backup.ApplyChangesFrom(s); backup.ByID.Get("one") != nil {
+		t.Error("restoring a backup brought the deleted endpoint back")
 	}
 }
 

@@ -139,3 +139,17 @@ func TestEndpointDeletedWhileNodeWasDownCancelsMessages(t *testing.T) {
 		}
 	})
 }
+
+func TestMessagesToForgottenEndpointAreCanceled(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue, channel := newFakeStore().queueForNewProcess(1, 7), &fakeChannel{}
+		queue.insert(false, messagesToEndpoint(20)...)
+		h := startDispatcher(t, queue, dispatch.Config{Settings: webhookSettings(channel),
+			IsDestinationForgotten: func(*message.Record) bool { return true }})
+		defer h.stop()
+		time.Sleep(time.Minute)
+		if got := queue.countByStatus(); got[message.Canceled] != 20 {
+			t.Errorf("got the statuses %v, want all 20 messages canceled", got)
+		}
+	})
+}
