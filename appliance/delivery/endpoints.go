@@ -102,6 +102,12 @@ func (s *Service) isDestinationPaused(destination string) bool {
 	return isEndpoint && s.cfg.IsEndpointPaused(id)
 }
 
+// isDestinationForgotten implements dispatch.Config.IsDestinationForgotten.
+func (s *Service) isDestinationForgotten(r *message.Record) bool {
+	id, ok := webhook.EndpointIDFromDestination(strings.TrimPrefix(r.Destination, "test:"))
+	return ok && s.cfg.Cluster.Endpoints.IsForgotten(message.AccountID(r.Account), id, r.ID.Time())
+}
+
 // accountDestination identifies one destination of one account.
 type accountDestination struct{ account, destination string }
 
