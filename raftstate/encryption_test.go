@@ -20,9 +20,10 @@ import (
 // These fields are stored unencrypted. CallbackURL is listed because every message stores a copy.
 var fieldsWithoutSecrets = strings.Fields(`
 	Account AccountPrefix Address AuthorKeyIDs CallbackURL ChangedBy Channels ClusterID
-	DatabaseAddress DatabaseID Description DisabledReason EndpointID Endpoints EventTypes Format
-	HighestPriority ID IDs IfVersion Label LastResponse MemberAddresses Mode Name Operator Plan
-	ProviderNames Providers Reason Role Scope Service SettingsChangedBy TimeZone`)
+	DatabaseAddress DatabaseID DatabaseName Description DisabledReason EndpointID Endpoints
+	EventTypes Format HighestPriority ID IDs IfVersion Kind Label LastResponse MemberAddresses Mode
+	Name Object Operator Plan ProviderNames Providers Reason Role Scope Service SettingsChangedBy
+	TimeZone`)
 
 // A new text field must either have a type from package secret, or be declared harmless.
 func TestEveryTextFieldIsSecretOrDeclaredHarmless(t *testing.T) {
