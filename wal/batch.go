@@ -52,6 +52,7 @@ func (b *batch) addMessage(o *op, getBuffer func() []byte) {
 	blk.records = appendRecord(blk.records, o.toEntry())
 	blk.ops = append(blk.ops, o)
 	blk.lastID = o.id
+	blk.recordClientRef(o.payload)
 	blk.undrainedMessageCount++
 }
 

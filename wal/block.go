@@ -47,6 +47,8 @@ type block struct {
 	// access this field.
 	undrainedMessageCount int
 	storedBytes           int // size of the stored value in bytes
+	// accountsWithClientRef lists the accounts that have a message with a client_ref in the block.
+	accountsWithClientRef []accountHash
 }
 
 func blockKey(lastID message.ID) []byte {
@@ -181,6 +183,17 @@ func splitRecords(data []byte) (recs []encodedRecord, err error) {
 		data = data[end:]
 	}
 	return recs, nil
+}
+
+// newBucketIterator returns an iterator at the only block that can contain id. The iterator is not
+// valid if there is no such block. It never leaves the time bucket of id, so it does not have to
+// skip the later blocks of other priorities or the tombstones of later blocks. The argument p is
+// the priority in the block's key, which differs from the priority of id in a replica.
+func newBucketIterator(txn *badger.Txn, id message.ID, p message.Priority) *badger.Iterator {
+	prefix := appendBlockKeyPrefix(nil, timeBucketOf(id), p)
+	it := txn.NewIterator(badger.IteratorOptions{Prefix: prefix})
+	it.Seek(slices.Concat(prefix, id[:]))
+	return it
 }
 
 // newBlockIterator returns an iterator over all blocks, including replicas.

@@ -80,6 +80,8 @@
 //	contents.go     contentSummary: last checkpoint, block sizes and the time index
 //	prefetch.go     prefetchBuffer: NextBatch and its ordering
 //	read.go         reads from the database: LookupMessage, FindByPayload
+//	client_ref_index.go
+//	                clientRefIndex: FindByClientRef
 //	replicas.go     replicas of other nodes' blocks, and retained blocks
 //	diskspace.go    diskSpaceMonitor: rejects appends when the disk limit is reached
 //	stall.go        stallDetector: rejects appends when the disk hangs

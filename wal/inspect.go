@@ -84,6 +84,7 @@ type inspectionResult struct {
 	checkpoint  checkpoint
 	timeIndex   []seqTimestamp
 	completions *drainedSeqSet
+	clientRefs  *clientRefIndex
 
 	incompleteSeqs        seqSet // messages found on disk that are not yet drained to the store
 	queues                [message.NumPriorities]priorityQueue
@@ -111,6 +112,7 @@ type inspectionResult struct {
 func inspectWAL(dir string, isSalvaging bool) (*inspectionResult, error) {
 	insp := &inspectionResult{
 		completions:    &drainedSeqSet{},
+		clientRefs:     &clientRefIndex{},
 		incompleteSeqs: seqSet{},
 		blockBuf:       make([]byte, 2*maxBlockBytes),
 		isSalvaging:    isSalvaging,
@@ -190,6 +192,7 @@ func (insp *inspectionResult) scanDatabase(dir string) error {
 			insp.loadBlock(e.Key, e.Value, completionChunkLost)
 		}
 	})
+	insp.clientRefs.sort()
 	slices.SortFunc(insp.readableMessagePositions, func(a, b message.SeqPosition) int {
 		return cmp.Compare(a.Seq, b.Seq)
 	})
@@ -265,9 +268,15 @@ func (insp *inspectionResult) loadBlock(key, value []byte, completionChunkLost b
 			insp.countUndrainedMessage(rec)
 		}
 	}
+	blk := &block{lastID: recs[len(recs)-1].id()}
 	if allRecordsComplete {
-		insp.completedBlocks = append(insp.completedBlocks, recs[len(recs)-1].id())
+		insp.completedBlocks = append(insp.completedBlocks, blk.lastID)
+		return
 	}
+	for _, rec := range recs {
+		blk.recordClientRef(rec.entry().Payload)
+	}
+	insp.clientRefs.add(blk)
 }
 
 // countUndrainedMessage counts a message that has not yet been drained to the store. It updates

@@ -31,6 +31,7 @@ type Log struct {
 	queue          *requestQueue
 	writer         *writer
 	contentSummary *contentSummary
+	clientRefs     *clientRefIndex
 	prefetch       *prefetchBuffer
 	spaceMonitor   *diskSpaceMonitor
 	stallDetector  *stallDetector
@@ -51,6 +52,7 @@ func (l *Log) start(insp *inspectionResult) {
 
 	l.queue = &requestQueue{wake: make(chan struct{}, 1)}
 	l.contentSummary = newContentSummary(l, insp)
+	l.clientRefs = insp.clientRefs
 	l.prefetch = newPrefetchBuffer(l, insp, ctx.Done())
 	l.spaceMonitor = &diskSpaceMonitor{log: l}
 	l.stallDetector = newStallDetector(l.cfg)

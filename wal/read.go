@@ -41,6 +41,7 @@ func (l *Log) readEntriesInRange(
 			}
 			blk := &block{lastID: lastID, storedBytes: int(it.Item().ValueSize())}
 			for _, rec := range recs {
+				blk.recordClientRef(rec.entry().Payload)
 				if !l.contentSummary.completions.isDrained(rec.seq()) {
 					foundEntries = append(foundEntries, prefetchedEntry{rec.entry(), blk})
 					blk.undrainedMessageCount++
@@ -95,9 +96,8 @@ func (l *Log) LookupMessage(id message.ID) (e message.Entry, err error) {
 		priority += replicaKeyPriorityOffset
 	}
 	err = l.db.Read(l.stallDetector.commitTimeoutSignal(), func(txn *badger.Txn) error {
-		it := newPriorityBlockIterator(txn, priority)
+		it := newBucketIterator(txn, id, priority)
 		defer it.Close()
-		it.seekToID(id)
 		if !it.Valid() {
 			return message.ErrNotFound
 		}
@@ -120,14 +120,24 @@ func (l *Log) LookupMessage(id message.ID) (e message.Entry, err error) {
 // returns the IDs of those for which match(payload) is true. The match function must not retain the
 // payload.
 //
-// FindByPayload scans the entire WAL, so it is suitable only for rare queries. If the scan finds a
-// corrupt block, the WAL enters the failed state.
+// FindByPayload scans the entire WAL, so a request by an account must never cause it. If the
+// scan finds a corrupt block, the WAL enters the failed state.
 func (l *Log) FindByPayload(
 	ctx context.Context, match func(payload []byte) bool,
 ) ([]message.ID, error) {
-	var found []message.ID
 	blockLastIDs, err := l.ListBlockIDsByNode()
-	for _, lastID := range blockLastIDs[l.cfg.Node] {
+	if err != nil {
+		return nil, err
+	}
+	return l.searchBlocks(ctx, blockLastIDs[l.cfg.Node], match)
+}
+
+// searchBlocks returns the IDs of the undrained messages in the given blocks for which
+// match(payload) is true.
+func (l *Log) searchBlocks(
+	ctx context.Context, blockLastIDs []message.ID, match func(payload []byte) bool,
+) (found []message.ID, err error) {
+	for _, lastID := range blockLastIDs {
 		entries, _, readErr := l.ReadBlock(lastID)
 		if errors.Is(readErr, errCorrupt) {
 			l.enterFailedState(readErr)

@@ -294,6 +294,7 @@ func (w *writer) applyMarkDrained(b *batch, o *op) {
 // Config.RetainCompleted is set, the block stays on disk instead. In both cases, the WAL follower
 // is told to delete its replica of the block.
 func (w *writer) deleteOrRetainBlock(b *batch, blk *block) {
+	w.log.clientRefs.remove(blk)
 	b.encodedWritesForFollowers = AppendBlockDeletion(b.encodedWritesForFollowers, blk.lastID)
 	if w.log.cfg.RetainCompleted {
 		w.contentSummary.markBlockRetained(blk)
@@ -437,6 +438,7 @@ func (w *writer) publishCommit(b *batch) {
 	w.contentSummary.setCheckpoint(b.checkpoint)
 	w.log.prefetch.onCommit(b)
 	for _, blk := range b.blocks {
+		w.log.clientRefs.add(blk.block)
 		w.freeBuffers = append(w.freeBuffers, blk.records[:0], blk.encodedValue[:0])
 	}
 	w.log.spaceMonitor.recordWrite(b.sizeBytes)

@@ -236,8 +236,8 @@ func newestIDs(ids []message.ID, limit int) []message.ID {
 func (t *Tracker) findLocalPendingMessages(
 	ctx context.Context, accountID string, q message.Query,
 ) ([]message.ID, error) {
-	ids, err := t.searchWAL(ctx, accountID, q.ClientRef, func(m *message.Message) bool {
-		return m.Account == q.Account && m.ClientRef == q.ClientRef
+	ids, err := t.withWALSearchSlot(ctx, accountID, func() ([]message.ID, error) {
+		return t.cfg.WAL.FindByClientRef(ctx, q.Account, q.ClientRef)
 	})
 	if err != nil {
 		return nil, err
@@ -261,24 +261,33 @@ func (t *Tracker) findLocalPendingMessages(
 // searchWAL returns the IDs of the messages in the WAL for which the match function returns true. A
 // message is skipped unless its encoded form contains the given text.
 //
-// A search is expensive, because it may read the whole WAL. Only a few searches therefore run
-// concurrently, and accounts take turns. An empty accountID means that an operator is searching.
+// searchWAL reads the whole WAL, so it is meant for operators, whose accountID is empty.
 func (t *Tracker) searchWAL(
 	ctx context.Context, accountID, text string, match func(*message.Message) bool,
+) ([]message.ID, error) {
+	needle := []byte(text)
+	return t.withWALSearchSlot(ctx, accountID, func() ([]message.ID, error) {
+		return t.cfg.WAL.FindByPayload(ctx, func(payload []byte) bool {
+			// This cheap check rules out most messages without decoding them.
+			if !bytes.Contains(payload, needle) {
+				return false
+			}
+			m, err := message.Decode(payload)
+			return err == nil && match(&m)
+		})
+	})
+}
+
+// withWALSearchSlot runs a search of the WAL on behalf of an account. A search may read many
+// messages, so only a few searches run concurrently, and accounts take turns.
+func (t *Tracker) withWALSearchSlot(
+	ctx context.Context, accountID string, search func() ([]message.ID, error),
 ) ([]message.ID, error) {
 	if err := t.walSearchSlots.Acquire(ctx, accountID, 1); err != nil {
 		return nil, fmt.Errorf("%w: %w", message.ErrUnavailable, err)
 	}
 	defer t.walSearchSlots.Release(accountID, 1)
-	needle := []byte(text)
-	ids, err := t.cfg.WAL.FindByPayload(ctx, func(payload []byte) bool {
-		// This cheap check rules out most messages without decoding them.
-		if !bytes.Contains(payload, needle) {
-			return false
-		}
-		m, err := message.Decode(payload)
-		return err == nil && match(&m)
-	})
+	ids, err := search()
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", message.ErrUnavailable, err)
 	}
