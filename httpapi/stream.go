@@ -1,10 +1,12 @@
 package httpapi
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"math/rand/v2"
 	"net/http"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -17,21 +19,23 @@ import (
 	"forebay/wal/message"
 )
 
-// StreamHub serves GET /v1/stream, which sends status updates as server-sent events. One buffer
-// holds the latest updates of all accounts that have readers (connected clients). Each reader
-// tracks its own position in the buffer, so publishing never waits for a reader. A reader that
-// falls behind is disconnected and can resume with Last-Event-ID.
+// StreamHub serves GET /v1/stream, which sends status updates as server-sent events. The hub
+// buffers the latest updates of each account that has readers (connected clients). Each reader
+// tracks its own position in its account's buffer, so publishing never waits for a reader. A reader
+// that falls behind is disconnected and can resume with Last-Event-ID.
 type StreamHub struct {
 	admission *admissionController
 	// eventIDPrefix is the random prefix of event IDs, to recognize IDs from before a restart.
 	eventIDPrefix string
 	readerSlots   fairshare.Pool // limits the number of concurrent readers, fairly among accounts
 
-	mu            sync.Mutex // guards the fields below; never held during JSON encoding or I/O
-	updates       []encodedUpdate
-	lastSeq       uint64 // sequence number of the newest update; the numbers are consecutive
-	bufferedBytes int    // total encoded size of the entries in the updates slice
+	mu sync.Mutex // guards the fields below; never held during JSON encoding or I/O
+	// updates holds the account of each buffered update, oldest update first.
+	updates       []*accountStream
+	lastSeq       uint64 // sequence number of the newest update
+	bufferedBytes int    // total encoded size of the buffered updates
 	accounts      map[string]*accountStream
+	lastSweepAt   time.Time // when the inactive entries were last removed from accounts
 }
 
 // Limits for the status update streams of one node. Updates that exceed the buffer limits are
@@ -52,13 +56,14 @@ const (
 )
 
 type encodedUpdate struct {
-	account string
-	frame   []byte // the update in server-sent event format
+	seq   uint64
+	frame []byte // the update in server-sent event format
 }
 
 // accountStream is the state of one account's status update stream. It exists while the account has
 // readers, and for a while after the last reader has left.
 type accountStream struct {
+	updates     []encodedUpdate // oldest first
 	readerCount int
 	// While the account has no readers, its status updates are still buffered until retainUntil.
 	retainUntil time.Time
@@ -75,7 +80,7 @@ func (a *accountStream) isActive(now time.Time) bool {
 type streamReader struct {
 	account     string
 	stream      *accountStream
-	lastReadSeq uint64 // sequence number of the last update that was read or skipped
+	lastReadSeq uint64 // the reader continues with the updates after this sequence number
 }
 
 // closedChan is a channel that is already closed, so receiving from it never blocks. It is used to
@@ -191,11 +196,6 @@ func (h *StreamHub) streamUpdates(req *apiRequest, reader *streamReader, frames 
 	}
 }
 
-// seqBeforeOldestUpdateLocked returns the sequence number that precedes the oldest buffered update.
-func (h *StreamHub) seqBeforeOldestUpdateLocked() uint64 {
-	return h.lastSeq - uint64(len(h.updates))
-}
-
 // hasRecentReader reports whether a client is reading the account's stream now, or stopped reading
 // it less than streamBufferRetention ago.
 func (h *StreamHub) hasRecentReader(account string, now time.Time) bool {
@@ -222,7 +222,8 @@ func (h *StreamHub) PublishUpdate(account string, update StatusUpdate) {
 	h.lastSeq++
 	frame := fmt.Appendf(nil, "id: %s-%d\nevent: %s\ndata: %s\n\n",
 		h.eventIDPrefix, h.lastSeq, update.Type, data)
-	h.updates = append(h.updates, encodedUpdate{account, frame})
+	a.updates = append(a.updates, encodedUpdate{h.lastSeq, frame})
+	h.updates = append(h.updates, a)
 	h.bufferedBytes += len(frame)
 	for len(h.updates) > maxBufferedUpdates || h.bufferedBytes > maxBufferedUpdateBytes {
 		h.evictOldestLocked()
@@ -232,13 +233,14 @@ func (h *StreamHub) PublishUpdate(account string, update StatusUpdate) {
 }
 
 func (h *StreamHub) evictOldestLocked() {
-	oldest := h.updates[0]
-	if a := h.accounts[oldest.account]; a != nil {
-		a.lastEvictedSeq = max(a.lastEvictedSeq, h.seqBeforeOldestUpdateLocked()+1)
+	a := h.updates[0]
+	a.lastEvictedSeq = a.updates[0].seq
+	h.bufferedBytes -= len(a.updates[0].frame)
+	h.updates[0], a.updates[0] = nil, encodedUpdate{}
+	h.updates, a.updates = h.updates[1:], a.updates[1:]
+	if len(a.updates) == 0 {
+		a.updates = nil // free the array
 	}
-	h.bufferedBytes -= len(oldest.frame)
-	h.updates[0] = encodedUpdate{}
-	h.updates = h.updates[1:]
 }
 
 // nextUpdates returns the reader's next updates, encoded as server-sent events. The returned
@@ -250,15 +252,14 @@ func (h *StreamHub) nextUpdates(r *streamReader) (frames []byte, notify <-chan s
 	if r.lastReadSeq < r.stream.lastEvictedSeq {
 		return nil, nil
 	}
-	r.lastReadSeq = max(r.lastReadSeq, h.seqBeforeOldestUpdateLocked())
-	for _, e := range h.updates[r.lastReadSeq-h.seqBeforeOldestUpdateLocked():] {
+	firstUnread, _ := slices.BinarySearchFunc(r.stream.updates, r.lastReadSeq+1,
+		func(e encodedUpdate, seq uint64) int { return cmp.Compare(e.seq, seq) })
+	for _, e := range r.stream.updates[firstUnread:] {
 		if len(frames) >= streamWriteChunkBytes {
 			return frames, closedChan
 		}
-		r.lastReadSeq++
-		if e.account == r.account {
-			frames = append(frames, e.frame...)
-		}
+		r.lastReadSeq = e.seq
+		frames = append(frames, e.frame...)
 	}
 	return frames, r.stream.updatePublished
 }
@@ -276,14 +277,18 @@ func (h *StreamHub) subscribe(account, lastEventID string) (r *streamReader, mis
 	// Forgetting such an account loses nothing. Its updates are no longer buffered, so its clients
 	// could not resume the stream without a gap anyway.
 	now := time.Now()
-	maps.DeleteFunc(h.accounts, func(_ string, a *accountStream) bool { return !a.isActive(now) })
+	if now.Sub(h.lastSweepAt) >= streamBufferRetention {
+		h.lastSweepAt = now
+		maps.DeleteFunc(h.accounts, func(_ string, a *accountStream) bool {
+			return !a.isActive(now)
+		})
+	}
 	a := h.accounts[account]
-	// If the account has no accountStream, its updates have not been buffered. Record this gap by
-	// adding a placeholder update and marking its sequence number as evicted. A client that resumes
-	// from an older event ID is then told that it has missed updates.
-	if a == nil {
+	// If the account has no active accountStream, its updates have not been buffered. Record this
+	// gap by marking a new sequence number as evicted. A client that resumes from an older event ID
+	// is then told that it has missed updates.
+	if a == nil || !a.isActive(now) {
 		h.lastSeq++
-		h.updates = append(h.updates, encodedUpdate{account: account})
 		a = &accountStream{updatePublished: make(chan struct{}), lastEvictedSeq: h.lastSeq}
 		h.accounts[account] = a
 	}
