@@ -68,6 +68,7 @@ func (a *Appliance) AppliedConfigValue(key string) (text string, ok bool) {
 	values.add("alerts.p99_latency", alerts.P99LatencyThreshold)
 	values.add("alerts.error_rate", alerts.ErrorRateThreshold)
 	values.add("alerts.backlog_age", alerts.BacklogAgeThreshold)
+	values.add("alerts.transaction_age", alerts.TransactionAge)
 	reportedValues, ok := values[key]
 	return strings.Join(reportedValues, " and "), ok
 }

@@ -217,7 +217,36 @@ type Health struct {
 	// ServerID identifies the running database server and its tables. It changes after a restart,
 	// failover or restore, any of which may have lost messages.
 	ServerID string
+	// OldestTransaction is zero if no transaction is open, and always in the embedded store.
+	OldestTransaction OldestTransaction
 }
+
+// OldestTransaction describes the oldest transaction, or the replication client, for which
+// PostgreSQL keeps deleted and updated rows. While those rows cannot be removed, the delivery queue
+// gets slower with each message that passes through it. The description never includes the text of
+// a query, which may contain secrets.
+type OldestTransaction struct {
+	Kind string `json:"kind"` // one of the TransactionKind… constants
+	// AgeSeconds is how long the transaction has been open. If PostgreSQL does not tell Forebay's
+	// database role when the transaction began, the age counts from when this node first saw it.
+	AgeSeconds float64 `json:"age_seconds"`
+	// PID is the ID of the server process. It is 0 for a prepared transaction and for a replication
+	// slot that is not in use.
+	PID int `json:"pid,omitzero"`
+	// Name is the identifier of a prepared transaction, or the name of a replication slot.
+	Name        string `json:"name,omitzero"`
+	User        string `json:"user,omitzero"`
+	Application string `json:"application,omitzero"` // the client's application_name
+	Database    string `json:"database,omitzero"`
+}
+
+// Values of OldestTransaction.Kind.
+const (
+	TransactionKindSession         = "session"
+	TransactionKindPrepared        = "prepared"
+	TransactionKindReplicationSlot = "replication_slot"
+	TransactionKindStandby         = "standby" // a standby with hot_standby_feedback and no slot
+)
 
 // DatabaseBreakerName is the name of the circuit breaker that protects the store.
 const DatabaseBreakerName = "database"

@@ -110,6 +110,42 @@ func TestDatabaseOutageAlertsFireAndResolve(t *testing.T) {
 	})
 }
 
+// Another role leaves a transaction open. The alert must name the session but not its query, and
+// resolve when the session ends.
+func TestOldTransactionAlertNamesSession(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		pg, r := sinktest.StartPostgres(t), newAlertReceiver(t)
+		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), func(c *config.Config) {
+			c.Alerts.WebhookURL, c.Alerts.TransactionAge = message.Secret(r.URL), time.Minute
+		})
+		conn, err := sinktest.Connect(t.Context(), t, pg.AdminURL()+"&application_name=report")
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer conn.Close(t.Context())
+		if _, err := conn.Exec(t.Context(), "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 'hunter2'"); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Minute)
+		wantNotFiring(t, n.Admin, "database_old_transaction")
+		awaitAlertFiring(t, n.Admin, r, "database_old_transaction")
+		currentStatus, err := n.Admin.Status(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		status := fmt.Sprintf("%+v", currentStatus)
+		want := fmt.Sprintf(`process %d (user "postgres", application "report"`, conn.PgConn().PID())
+		if !strings.Contains(status, want) || strings.Contains(status, "hunter2") {
+			t.Errorf("want a status that contains %s and no query, got %s", want, status)
+		}
+		if age := n.Metric("forebay_store_oldest_transaction_age_seconds"); age <= 60 {
+			t.Errorf("the metric says %v s, want more than 60", age)
+		}
+		conn.Close(t.Context())
+		awaitAlertResolved(t, n.Admin, r, "database_old_transaction")
+	})
+}
+
 // A certificate that expires in an hour raises an alert immediately. Replacing it with a
 // certificate that is valid for a year resolves the alert.
 func TestCertificateExpiryAlertResolvesAfterRenewal(t *testing.T) {

@@ -140,6 +140,7 @@ type Alerts struct {
 	P99LatencyThreshold time.Duration  `yaml:"p99_latency" default:"500ms" range:"1ms 1m" change:"live"`
 	ErrorRateThreshold  float64        `yaml:"error_rate" default:"0.01" range:"0.0001 1" change:"live"`
 	BacklogAgeThreshold time.Duration  `yaml:"backlog_age" default:"1m" range:"1s 7d" change:"live"`
+	TransactionAge      time.Duration  `yaml:"transaction_age" default:"5m" range:"10s 7d" change:"live"`
 }
 
 // Log is the log section, which configures log output.

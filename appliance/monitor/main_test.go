@@ -13,7 +13,8 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-var testThresholds = config.Alerts{P99LatencyThreshold: 500 * time.Millisecond, ErrorRateThreshold: 0.01, BacklogAgeThreshold: time.Minute}
+var testThresholds = config.Alerts{P99LatencyThreshold: 500 * time.Millisecond, ErrorRateThreshold: 0.01, BacklogAgeThreshold: time.Minute,
+	TransactionAge: 5 * time.Minute}
 
 // healthyStatus returns the status of a node that has no problems.
 func healthyStatus() Status {

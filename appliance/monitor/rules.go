@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -52,7 +53,7 @@ func (e *alertRuleEvaluator) evaluate() []Alert {
 	for _, check := range []func(){
 		e.checkSubmissionHealth, e.checkPressureSignals, e.checkDatabase, e.checkConfig,
 		e.checkBreakers, e.checkChannels, e.checkProviderRejections, e.checkWebhooks,
-		e.checkDeliveryReportFailures, e.checkCluster, e.checkClocks} {
+		e.checkDeliveryReportFailures, e.checkCluster, e.checkClocks, e.checkOldestTransaction} {
 		check()
 	}
 	return e.alerts
@@ -228,6 +229,20 @@ func (e *alertRuleEvaluator) checkDatabase() {
 		e.raiseAlert(id,
 			"detail", formatDetailSuffix(e.Store.DownReason), "time_until_full", describeTimeUntilFull(e.Status))
 	}
+}
+
+func (e *alertRuleEvaluator) checkOldestTransaction() {
+	oldest, threshold := e.Store.OldestTransaction, e.thresholds.TransactionAge.Seconds()
+	if !e.Store.Up || oldest.AgeSeconds <= threshold {
+		return
+	}
+	id := templateIDWithVariant("database_old_transaction",
+		oldest.Kind != sink.TransactionKindSession, oldest.Kind)
+	// Other users of the database choose the names, so quote them.
+	e.raiseAlert(id, "age", formatSeconds(oldest.AgeSeconds), "threshold", formatSeconds(threshold),
+		"pid", strconv.Itoa(oldest.PID), "name", strconv.Quote(oldest.Name),
+		"user", strconv.Quote(oldest.User), "application", strconv.Quote(oldest.Application),
+		"database", strconv.Quote(oldest.Database))
 }
 
 func (e *alertRuleEvaluator) isForcedOpen(name string) bool {

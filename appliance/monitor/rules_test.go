@@ -82,6 +82,18 @@ func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
 			s.Store.DownSince, s.Breakers = &testNow, []breaker.Status{{Name: "database", State: "open", ForcedState: "open"}}
 		}, "breaker_forced", "warning", "database", "forebay breaker auto database"},
 		{"database without fsync", func(s *Status) { s.Store.UnsafeSettings = "fsync = off" }, "database_unsafe", "critical", "", "running with fsync = off"},
+		{"old transaction", func(s *Status) {
+			s.Store.OldestTransaction = sink.OldestTransaction{Kind: sink.TransactionKindSession, AgeSeconds: 600, PID: 4711, User: "ada", Application: "pg_dump", Database: "shop"}
+		}, "database_old_transaction", "warning", "", `process 4711 (user "ada", application "pg_dump", database "shop") has had a transaction open for at least 10 minutes`},
+		{"old prepared transaction", func(s *Status) {
+			s.Store.OldestTransaction = sink.OldestTransaction{Kind: sink.TransactionKindPrepared, AgeSeconds: 600, Name: "order\n7"}
+		}, "database_old_transaction", "warning", "", `prepared transaction "order\n7"`},
+		{"old replication slot", func(s *Status) {
+			s.Store.OldestTransaction = sink.OldestTransaction{Kind: sink.TransactionKindReplicationSlot, AgeSeconds: 600, Name: "reports"}
+		}, "database_old_transaction", "warning", "", `replication slot "reports"`},
+		{"old transaction on a standby", func(s *Status) {
+			s.Store.OldestTransaction = sink.OldestTransaction{Kind: sink.TransactionKindStandby, AgeSeconds: 600, Application: "replica-2"}
+		}, "database_old_transaction", "warning", "", `standby "replica-2"`},
 		{"delivery paused", func(s *Status) { s.Store.DeliveryPaused = true }, "delivery_paused", "critical", "", "forebay message release"},
 		{"breaker forced open", func(s *Status) {
 			s.Breakers = []breaker.Status{{Name: "email", State: "open", ForcedState: "open", ForcedBy: "uid=0(root)"}}

@@ -145,6 +145,8 @@ type StoreStatus struct {
 	// UnsafeSettings lists PostgreSQL settings, such as "fsync = off", under which a crash of the
 	// database server can lose messages.
 	UnsafeSettings string `json:"unsafe_settings,omitzero"`
+	// OldestTransaction is the oldest transaction that keeps PostgreSQL from removing dead rows.
+	OldestTransaction sink.OldestTransaction `json:"oldest_transaction,omitzero"`
 	// ForwardsViaPeers reports that this node cannot reach the database but other nodes can. This
 	// node's messages are then forwarded to the database through those nodes.
 	ForwardsViaPeers bool `json:"forwarding,omitzero"`

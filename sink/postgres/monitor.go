@@ -48,6 +48,9 @@ type healthMonitor struct {
 	// slowQueryDetail describes what Forebay's longest-running slow statement is waiting for, such
 	// as a lock. It is empty if no statement is slow.
 	slowQueryDetail string
+	// transactionIDHistory dates the transactions whose start times are hidden from Forebay.
+	transactionIDHistory   transactionIDHistory
+	lastTransactionCheckAt time.Time
 }
 
 // run connects to the database and sets it up. It then monitors and maintains the database until
@@ -257,6 +260,9 @@ func (m *healthMonitor) checkOnce(ctx context.Context) error {
 	if err == nil && m.cfg.Node != 0 {
 		err = m.queueOwner.maintainQueues(ctx, conn)
 	}
+	if err == nil {
+		m.checkOldestTransaction(ctx, conn)
+	}
 	if err != nil {
 		// The error may mean that the PostgreSQL primary has moved to another host. Close the
 		// connection, so that the next check reconnects.
@@ -304,6 +310,7 @@ func (m *healthMonitor) queryHealth(ctx context.Context, conn *pgx.Conn) error {
 		// recent changes. Completed deliveries may then be pending again. Make the dispatcher
 		// rescan the queues to find them.
 		m.queueOwner.notifyDispatcher()
+		m.transactionIDHistory = nil // another server may be at another transaction ID
 	}
 	return nil
 }

@@ -45,6 +45,7 @@ const headlines = {
   database_unreachable: () => "This node cannot reach the database.",
   database_slow: () => "The database is slow.",
   database_unsafe: () => "The database's settings risk data loss.",
+  database_old_transaction: () => "An old transaction is slowing the database down.",
   delivery_paused: () => "Delivery is paused.",
   breaker_open: (status, alert) =>
     (({ email: "The SMTP relay", whatsapp: "WhatsApp", database: "The database" })[alert.subject] ??
