@@ -6,6 +6,7 @@
 //	dialthrottle.go  backoff between connection attempts
 //	errors.go        error classification and remedies for operators
 //	monitor.go       startup and health checks
+//	xmin.go          detection of old transactions, which keep vacuum from removing rows
 //	migrate.go       schema migrations (the SQL is in migrations/)
 //	fencing.go       rejection of stale copies of the database
 //	owner.go         queue ownership, heartbeats and database ownership
@@ -42,6 +43,25 @@
 // A delivery is a message's row in the deliveries table (the send queue). It exists exactly as long
 // as the message is pending: accepted, scheduled, queued or sending. Both rows always change
 // together, and a transaction locks the message's row before the delivery's row.
+//
+// # Query plans
+//
+// The planner's statistics are often wrong. The deliveries table goes from empty to millions of
+// rows within minutes. While an old transaction is open, ANALYZE finds the table empty although its
+// indexes are full of dead entries, and a scan of a whole index then looks as cheap as one lookup.
+// Each frequent statement is therefore written so that only one way of reading a table is possible:
+//
+//   - Sequential scans and bitmap scans are disabled (see beginSQL).
+//   - A large table is never joined, because the planner could read the whole table first. The
+//     statement uses "id = ANY(…)", or a LATERAL subquery with LIMIT or OFFSET.
+//   - Only one index matches the statement's conditions. Most indexes are partial, and a statement
+//     implies only the predicate of the index that it needs. A list instead asks for an order that
+//     only one index provides (see listIndex).
+//
+// TestCostDoesNotDependOnStatistics checks these rules, and TestCostDoesNotDependOnOtherAccounts
+// checks that an account's statements read no other account's rows. No plan can avoid the dead
+// entries within the range that a statement scans, such as the head of a subqueue. An alert
+// therefore names the old transaction (see oldestTransactionSQL).
 //
 // # Transaction cost
 //

@@ -23,7 +23,9 @@ func (c *IdempotencyClaim) scanTargets() []any {
 
 const lookupIdempotencyClaimsSQL = `/* find_claims */ SELECT id, fingerprint
 	FROM unnest($1::text[], $2::text[]) WITH ORDINALITY AS wanted (account, key, n)
-	LEFT JOIN claims c ON c.account = wanted.account AND c.key = wanted.key AND accepted_at > $3 ORDER BY n`
+	LEFT JOIN LATERAL (SELECT id, fingerprint FROM claims c
+		WHERE c.account = wanted.account AND c.key = wanted.key AND accepted_at > $3 LIMIT 1) claim ON true
+	ORDER BY n`
 
 // LookupIdempotencyKeys returns one claim for each pair (accounts[i], keys[i]). The claim
 // identifies the message that holds the idempotency key, whichever node accepted that message. The

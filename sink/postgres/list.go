@@ -40,8 +40,7 @@ const (
 	defaultSearchTimeout = 60 * time.Millisecond
 )
 
-// listMessagesSQL examines up to $10 messages. The first %s is replaced with a condition that
-// selects the index to scan (see indexCondition), and the second with the direction of the scan.
+// listMessagesSQL examines up to $10 messages. The %s is replaced with the result of scanSQL.
 // The query returns the messages that match the filters. If it stops at the limit $10, it also
 // returns the last message that it examined, matching or not.
 //
@@ -52,7 +51,7 @@ const (
 // A scheduled message whose send time has come counts as queued, even though its row still says
 // scheduled (see message.State.StatusAt).
 const listMessagesSQL = `/* list */ SELECT id, selected, is_last FROM (SELECT id, row_number() OVER () = $10 AS is_last,
-		coalesce((cardinality($2::text[]) = 0 OR status = ANY($2)
+		coalesce(($1 = '' OR account = $1) AND (cardinality($2::text[]) = 0 OR status = ANY($2)
 				AND CASE WHEN status = 'scheduled' AND scheduled_at <= $3 THEN 'queued' ELSE status END = $2[1])
 			AND ($4 = '' OR channel = $4)
 			AND ($5 = '' OR CASE WHEN $12 THEN lower($5) = ANY(string_to_array(cc_bcc, ' '))
@@ -62,26 +61,85 @@ const listMessagesSQL = `/* list */ SELECT id, selected, is_last FROM (SELECT id
 				OR strpos(lower(recipient), lower($14)) > 0)
 			AND NOT ($15 AND derived AND event IS NULL)
 			AND ($13::uuid IS NULL OR event = $13), false) AS selected
-	FROM (SELECT id, status, scheduled_at, channel, recipient, client_ref, derived, event, cc_bcc FROM messages
-		WHERE ($1 = '' OR account = $1) AND id >= $8 AND id < $9 AND %s ORDER BY id %s LIMIT $10) scanned) examined
+	FROM (%s) scanned) examined
 	WHERE selected OR is_last LIMIT $11`
 
-// indexCondition returns an SQL condition that lets the query use an index. It chooses the smallest
-// index that contains every message matching q.
-func indexCondition(q *message.Query) string {
+// forbidSortsSQL makes the planner use an index that returns the rows in the order of the ORDER BY
+// clause, if there is such an index.
+const forbidSortsSQL = "SET LOCAL enable_sort = off; SET LOCAL enable_incremental_sort = off"
+
+// listIndex describes how a list query reads one index of the messages table.
+//
+// Several indexes return the messages in ID order, and wrong statistics make a scan of the wrong
+// one look cheap. The query therefore sorts by the first column of the chosen index and then by ID.
+// Only that index provides this order (see forbidSortsSQL). The condition compares the first column
+// with "= ANY" and a single value, because the planner would drop a column from the ORDER BY clause
+// if the column were compared with "=".
+type listIndex struct {
+	firstColumn string // empty if the index starts with the ID
+	condition   string // selects the range to scan, and implies the predicate of the index
+	// isGroupedByAccount means that the account comes before the ID in the index, and that
+	// condition does not restrict the account.
+	isGroupedByAccount bool
+}
+
+// chooseListIndex returns the smallest index that contains every message matching q.
+func chooseListIndex(q *message.Query) listIndex {
+	// The subquery hides the account from the planner. Otherwise the planner would see that the
+	// account satisfies the predicate of messages_account, and could use that index in every case.
+	const ofAccount = "account = ANY(ARRAY(SELECT $1::text)) AND "
+	const recipient = "lower(left(recipient, 200))"
 	switch {
 	case q.MatchCCAndBCC:
-		return "cc_bcc IS NOT NULL"
+		return listIndex{condition: "cc_bcc IS NOT NULL"}
 	case q.ClientRef != "":
-		return "client_ref = $6"
+		return listIndex{"client_ref", "client_ref = ANY(ARRAY[$6])", true}
 	case q.To != "":
-		return "recipient IS NOT NULL AND lower(left(recipient, 200)) = lower(left($5, 200))"
+		return listIndex{recipient,
+			"recipient IS NOT NULL AND " + recipient + " = ANY(ARRAY[lower(left($5, 200))])", true}
 	case q.Account != "" && q.Status.IsPending():
-		return "status IN ('accepted', 'scheduled', 'queued', 'sending')"
+		return listIndex{firstColumn: "account",
+			condition: ofAccount + "status IN ('accepted', 'scheduled', 'queued', 'sending')"}
+	case q.Account != "" && sink.IsFinalFailure(q.Status):
+		return listIndex{firstColumn: "account", condition: ofAccount + "status = ($2::text[])[1]"}
+	case q.Account != "":
+		return listIndex{firstColumn: "account", condition: ofAccount + "account <> ''"}
 	case sink.IsFinalFailure(q.Status):
-		return "status = ($2::text[])[1]"
+		return listIndex{firstColumn: "status", condition: "status = ANY(ARRAY[($2::text[])[1]])"}
 	}
-	return "true"
+	return listIndex{condition: "true"}
+}
+
+// mergeAccountsSQL scans an index that is grouped by account on behalf of an operator. A loose
+// index scan finds the accounts that have entries under the condition %[1]s, in the index whose
+// first column is %[2]s. The scan %[3]s reads each account's entries, which are then sorted in the
+// direction %[4]s.
+const mergeAccountsSQL = `WITH RECURSIVE accounts (name) AS (SELECT ''::text UNION ALL
+		SELECT (SELECT account FROM messages WHERE %[1]s AND account > name ORDER BY %[2]s, account LIMIT 1)
+		FROM accounts WHERE name IS NOT NULL)
+	SELECT m.* FROM accounts CROSS JOIN LATERAL (%[3]s) m WHERE name <> '' ORDER BY id %[4]s LIMIT $10`
+
+// scanSQL returns a query for the next $10 messages of the index in the range of IDs [$8, $9), and
+// the value of $10 with which a search should start.
+func scanSQL(q *message.Query) (sql string, initialScanLimit int) {
+	index, direction := chooseListIndex(q), sortDirection(q)
+	order := "id " + direction
+	if index.firstColumn != "" {
+		order = index.firstColumn + " " + direction + ", " + order
+	}
+	scan := func(condition string) string {
+		return `SELECT id, account, status, scheduled_at, channel, recipient, client_ref, derived, event, cc_bcc
+			FROM messages WHERE id >= $8 AND id < $9 AND ` + condition + " ORDER BY " + order + " LIMIT $10"
+	}
+	switch {
+	case !index.isGroupedByAccount:
+		return scan(index.condition), initialScanBatchSize
+	case q.Account != "":
+		return scan(index.condition + " AND account = $1"), initialScanBatchSize
+	}
+	// The merge cannot stop when the page is full, so it starts with no more than one page.
+	return fmt.Sprintf(mergeAccountsSQL, index.condition, index.firstColumn,
+		scan(index.condition+" AND account = name"), direction), q.Limit + 1
 }
 
 // sortDirection returns the SQL keyword for the order of q's results.
@@ -134,9 +192,13 @@ func (s *Store) searchIDs(
 		ID             message.ID
 		Selected, Last bool
 	}
-	sql, start := fmt.Sprintf(listMessagesSQL, indexCondition(q), sortDirection(q)), time.Now()
+	if _, err := conn.Exec(ctx, forbidSortsSQL); err != nil {
+		return nil, nextCursor, err
+	}
+	scan, scanLimit := scanSQL(q)
+	sql, start := fmt.Sprintf(listMessagesSQL, scan), time.Now()
 	remaining := *q // selects the messages that have not been examined yet
-	for scanLimit := initialScanBatchSize; ; scanLimit *= 2 {
+	for ; ; scanLimit *= 2 {
 		from, to := remaining.IDRange()
 		candidates, err := queryRows(ctx, s.logger, conn, pgx.RowToStructByPos[candidate], sql,
 			q.Account, statuses, q.At, channel, q.To, q.ClientRef, q.Submitted, from, to, scanLimit, q.Limit+1-len(ids), q.MatchCCAndBCC,

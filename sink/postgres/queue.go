@@ -40,22 +40,19 @@ func (s *Store) ScanSubqueues(ctx context.Context, after sink.Subqueue, limit in
 	}, scanSubqueuesSQL, after.Queue, int16(after.Priority), after.Account, after.Destination, after.IsRetry, limit)
 }
 
-// readSubqueuesSQL reads the next ready deliveries for many cursors (see sink.SubqueueCursor). For
-// each cursor, the query works in two steps:
-//  1. It reads a limited number of rows from the index, starting at the cursor's position.
-//  2. It drops the rows whose "account", "destination" or "attempted" column differs from the
-//     cursor's value.
+// readSubqueuesSQL reads the next ready deliveries for many cursors (see sink.SubqueueCursor). Each
+// scan ends with its own subqueue, so it never steps over the dead rows of the next account.
 //
-// The steps are separate on purpose. If step 1 had equality conditions on those columns, the
-// planner might choose to scan all deliveries in ID order instead.
+// The conditions on "attempted" and "id" amount to "attempted = … AND id > …". In that simpler
+// form, the planner might scan the primary key instead, which is also ordered by ID.
 const readSubqueuesSQL = `/* read_queue */ SELECT ` + deliveryColumns + ` FROM (SELECT unnest($1::int4[]) AS q, unnest($2::int4[]) AS p,
-			unnest($3::text[]) AS account, unnest($4::text[]) AS destination, unnest($5::bool[]) AS attempted,
+			unnest($3::text[]) AS a, unnest($4::text[]) AS d, unnest($5::bool[]) AS is_retry,
 			unnest($6::uuid[]) AS after, unnest($7::int4[]) AS n, generate_subscripts($1::int4[], 1) AS ordinal) subqueue
-	CROSS JOIN LATERAL (SELECT id, queue, expires_at, account AS a, destination AS d, attempted AS t FROM deliveries
-		WHERE queue = subqueue.q AND priority = subqueue.p AND due_at = '-infinity'
-			AND (account, destination, attempted, id) > (subqueue.account, subqueue.destination, subqueue.attempted, subqueue.after)
-		ORDER BY account, destination, attempted, id LIMIT subqueue.n) first_rows
-	WHERE a = subqueue.account AND d = subqueue.destination AND t = subqueue.attempted ORDER BY ordinal, id`
+	CROSS JOIN LATERAL (SELECT * FROM deliveries
+		WHERE queue = q AND priority = p AND due_at = '-infinity' AND account = a AND destination = d
+			AND (attempted, id) > (is_retry, after) AND attempted <= is_retry
+		ORDER BY attempted, id LIMIT n) first_rows
+	ORDER BY ordinal, id`
 
 // ReadSubqueues implements sink.Queue.
 func (s *Store) ReadSubqueues(ctx context.Context, from []sink.SubqueueCursor) ([]*sink.Delivery, error) {
@@ -219,10 +216,10 @@ func (s *Store) Backlog(ctx context.Context) ([]sink.Backlog, error) {
 }
 
 // nextDueDeliveriesSQL finds the next deliveries to become due in the queues that this process
-// owns. It uses one index scan for each priority of each queue.
+// owns. It uses one index scan for each queue.
 const nextDueDeliveriesSQL = `/* list_due */ SELECT id, due_at - now() ` +
-	`FROM queues q CROSS JOIN generate_series(0, 3) p CROSS JOIN LATERAL (
-		SELECT id, due_at FROM deliveries WHERE queue = q.queue AND priority = p AND due_at > '-infinity' ORDER BY due_at LIMIT $2) d
+	`FROM queues q CROSS JOIN LATERAL (
+		SELECT id, due_at FROM deliveries WHERE queue = q.queue AND due_at > '-infinity' ORDER BY due_at LIMIT $2) d
 	WHERE owner = $1 ORDER BY due_at LIMIT $2`
 
 type dueDelivery struct {
@@ -234,12 +231,15 @@ type dueDelivery struct {
 // markDeliveriesReadySQL then marks the corresponding deliveries as ready, but only in queues that
 // this process still owns. The statements run in this order because every transaction must lock
 // message rows before delivery rows.
+//
+// Both statements spell their conditions so that the planner cannot match them to the predicates of
+// the indexes messages_pending and deliveries_due_at. Only the primary keys remain.
 const queueScheduledMessagesSQL = `/* queue_scheduled */ UPDATE messages ` +
 	`SET status = 'queued', next_attempt_at = NULL, hold_reason = NULL
-	WHERE id = ANY($1) AND status = 'scheduled' RETURNING id`
+	WHERE id = ANY($1) AND status = (SELECT 'scheduled') RETURNING id`
 
 var markDeliveriesReadySQL = `/* mark_ready */ UPDATE deliveries d SET due_at = '-infinity' ` +
-	`WHERE id = ANY($1) AND due_at > '-infinity' AND due_at <= now()
+	`WHERE id = ANY($1) AND due_at <> '-infinity' AND due_at <= now()
 	AND ` + ownedQueueCondition("$2") + " RETURNING " + deliveryColumns
 
 // MarkDueDeliveriesReady implements sink.Queue. It lists the deferred deliveries in order of due

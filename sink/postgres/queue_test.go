@@ -2,6 +2,7 @@ package postgres
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"testing"
 	"time"
@@ -107,5 +108,30 @@ func testCallbackGoesToNewQueueAfterTakeover(t *testing.T, pg *sinktest.Postgres
 		if n := f.queryInt(t, "SELECT count(*) FROM deliveries JOIN queues USING (queue) JOIN messages m USING (id) WHERE body = 'failed' AND queues.node = 7"); n != 1 {
 			t.Errorf("%d callbacks in a queue of this node, want 1", n)
 		}
+	}
+}
+
+// testLargeBatchOfOutcomes records more outcomes than fit into one statement. Each message and each
+// delivery must get its own values.
+func testLargeBatchOfOutcomes(t *testing.T, pg *sinktest.Postgres) {
+	f := newFixtureOnServer(t, pg, func(c *Config) { c.Node = 7 })
+	batch := f.gen.webhookRecords(2*maxChangesPerStatement + 2)
+	var changes []sink.DeliveryChange
+	for i, result := range f.insert(t, batch...) {
+		batch[i].State = result.State
+		change := newDeliveryChange(batch[i], result.State, time.Duration(batch[i].Seq)*time.Hour)
+		if batch[i].Seq%2 == 0 {
+			change.State.Status, change.State.ProviderID = message.Sent, fmt.Sprint(batch[i].Seq)
+		}
+		changes = append(changes, change)
+	}
+	if err := f.RecordChanges(t.Context(), changes); err != nil {
+		t.Fatal(err)
+	}
+	correct := f.queryInt(t, `SELECT count(*) FROM messages m LEFT JOIN deliveries d USING (id) WHERE CASE seq % 2
+		WHEN 0 THEN status = 'sent' AND provider_id = seq::text AND due_at IS NULL
+		ELSE status = 'queued' AND provider_id IS NULL AND round(extract(epoch FROM due_at - now()) / 3600) = seq END`)
+	if correct != len(batch) {
+		t.Errorf("%d of %d outcomes were recorded correctly", correct, len(batch))
 	}
 }

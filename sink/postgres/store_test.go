@@ -33,6 +33,7 @@ func TestStore(t *testing.T) {
 		{"insert during takeover", testInsertDuringTakeover},
 		{"queue lost repeatedly", testInsertFailsWhileNodeKeepsLosingQueueOwnership},
 		{"store without queue", testStoreWithoutNodeIDCreatesNoDeliveryQueue},
+		{"large batch of outcomes", testLargeBatchOfOutcomes},
 		{"lost commit responses", testLostCommitResponses},
 		{"pending delivery blocks retention", testPendingDeliveryBlocksRetention},
 		{"look up idempotency keys", testLookupIdempotencyKeys},

@@ -50,11 +50,15 @@ func markSuppressedMessages(ctx context.Context, conn *pgx.Conn, n int, recordAt
 // updates the rows in the same order. If an input entry has an empty reason, its address is removed
 // from the account's list. The condition xmax = 0 is true when the upsert inserted a new row
 // instead of updating an existing one.
+//
+// The rows to remove are found by primary key and deleted by ctid, because DELETE … USING would be
+// a join. If another transaction has just renewed such a row, the row may stay, as if the removal
+// had come first.
 const updateSuppressionsSQL = `/* suppress */ WITH new AS (SELECT DISTINCT ON (account, address) * FROM (
 			SELECT unnest($1::text[]) AS account, unnest($2::text[]) AS address, unnest($3::text[]) AS reason,
 				unnest($4::timestamptz[]) AS created_at) list ORDER BY account, address, reason = 'unsubscribe'),
-		removed AS (DELETE FROM suppressions s USING new
-			WHERE new.reason = '' AND s.account = new.account AND s.address = new.address RETURNING s.account),
+		removed AS (DELETE FROM suppressions WHERE ctid = ANY(ARRAY(SELECT (SELECT ctid FROM suppressions s
+			WHERE s.account = new.account AND s.address = new.address) FROM new WHERE reason = '')) RETURNING account),
 		upserted AS (INSERT INTO suppressions SELECT * FROM new WHERE reason <> '' ON CONFLICT (account, address)
 			DO UPDATE SET reason = excluded.reason, created_at = excluded.created_at WHERE excluded.reason <> 'unsubscribe'
 			RETURNING account, xmax = 0 AS added)
@@ -62,11 +66,13 @@ const updateSuppressionsSQL = `/* suppress */ WITH new AS (SELECT DISTINCT ON (a
 			UNION ALL SELECT account, -1 FROM removed) changes GROUP BY account HAVING sum(n) <> 0 ORDER BY account
 		ON CONFLICT (account) DO UPDATE SET entries = suppression_counts.entries + excluded.entries`
 
-// pendingByRecipientSQL finds pending messages by recipient. OFFSET 0 keeps the planner from
-// choosing an index other than the recipient index.
-const pendingByRecipientSQL = `/* find_pending_by_recipient */ SELECT id FROM (SELECT id, account, status FROM messages
-		WHERE recipient IS NOT NULL AND lower(left(recipient, 200)) = ANY($2) OFFSET 0) found
-	WHERE account = ANY($1) AND status IN ('accepted', 'scheduled', 'queued', 'sending')`
+// pendingByRecipientSQL finds the pending messages for pairs of account and recipient. OFFSET 0
+// keeps the planner from choosing an index other than the recipient index.
+const pendingByRecipientSQL = `/* find_pending_by_recipient */ SELECT id
+	FROM unnest($1::text[], $2::text[]) AS wanted (account, address)
+	CROSS JOIN LATERAL (SELECT id, status FROM messages m WHERE recipient IS NOT NULL
+		AND lower(left(recipient, 200)) = wanted.address AND m.account = wanted.account OFFSET 0) found
+	WHERE status IN ('accepted', 'scheduled', 'queued', 'sending')`
 
 // applySuppressions writes the transaction's changes to the suppression lists. Pending messages to
 // a newly suppressed recipient are marked as suppressed.

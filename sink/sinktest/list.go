@@ -266,15 +266,23 @@ func (s *storeSuite) testListAllAccounts(t *testing.T) {
 	var records []message.Record
 	for i := range 9 {
 		m := archiveMessage([]string{a, b}[i%2])
-		m.ClientRef = "seen by operators " + a
+		m.ClientRef, m.To = "seen by operators "+a, "recipient of "+a
 		records = append(records, n.acceptMessage(m))
 	}
 	for i, res := range s.insert(t, records...) {
 		records[i].State = res.State
 	}
 	for _, limit := range []int{4, 9, 10} {
-		q := message.Query{ClientRef: "seen by operators " + a, Limit: limit}
-		checkEqual(t, "page", listFullPage(t, s.store, q), expectedPage(records, q))
+		for _, q := range []message.Query{
+			{ClientRef: records[0].ClientRef},
+			{ClientRef: records[0].ClientRef, Cursor: records[6].ID},
+			{To: records[0].To, OldestFirst: true},
+			{To: records[0].To, OldestFirst: true, Cursor: records[2].ID},
+			{To: records[0].To, Channel: message.ChannelEmail}, // examines every message in vain
+		} {
+			q.Limit = limit
+			checkEqual(t, "page", listFullPage(t, s.store, q), expectedPage(records, q))
+		}
 	}
 }
 

@@ -83,21 +83,25 @@ COMMENT ON COLUMN messages.resend_of IS
 -- The JSON columns use json rather than jsonb, because json accepts every string that a message
 -- may contain and is faster to insert.
 
+-- Every secondary index that contains id has a predicate, here and in the deliveries table. A lookup
+-- by ID then has only the primary key to choose from, whatever the planner's statistics say.
+
 -- Listing an account's messages selects the rows of a page with an index-only scan of this index.
-CREATE INDEX messages_account ON messages (account, id) INCLUDE (channel, status, derived);
--- This index omits the account, because operators search by client_ref across accounts, and few
--- accounts use the same value.
-CREATE INDEX messages_client_ref ON messages (client_ref, id) WHERE client_ref IS NOT NULL;
+-- Erased messages have no account.
+CREATE INDEX messages_account ON messages (account, id) INCLUDE (channel, status, derived) WHERE account <> '';
+-- The next two indexes contain the account, so that an account's search never reads the entries of
+-- other accounts with the same value. The value comes first, because operators search across accounts.
+CREATE INDEX messages_client_ref ON messages (client_ref, account, id) WHERE client_ref IS NOT NULL;
 -- The recipient is truncated because it may be a long URL, and a B-tree entry must fit in a third
 -- of a page. It is lowercased because people capitalize addresses inconsistently.
-CREATE INDEX messages_recipient ON messages (lower(left(recipient, 200)), id) WHERE recipient IS NOT NULL;
+CREATE INDEX messages_recipient ON messages (lower(left(recipient, 200)), account, id) WHERE recipient IS NOT NULL;
 -- A bulk resend looks up the earlier resends of each message.
 CREATE INDEX messages_resend_of ON messages (resend_of) WHERE resend_of IS NOT NULL;
 CREATE INDEX messages_cc_bcc ON messages (id) WHERE cc_bcc IS NOT NULL;
 -- Most messages succeed, so these partial indexes stay small. Pending messages are searched by
 -- account. Unsuccessful messages are searched both by account and across accounts.
 CREATE INDEX messages_pending ON messages (account, id) WHERE status IN ('accepted', 'scheduled', 'queued', 'sending');
-CREATE INDEX messages_unsuccessful_by_account ON messages (status, account, id)
+CREATE INDEX messages_unsuccessful_by_account ON messages (account, status, id)
     WHERE status IN ('undelivered', 'failed', 'rejected', 'canceled', 'expired', 'duplicate', 'suppressed');
 CREATE INDEX messages_unsuccessful ON messages (status, id)
     WHERE status IN ('undelivered', 'failed', 'rejected', 'canceled', 'expired', 'duplicate', 'suppressed');
@@ -130,8 +134,9 @@ CREATE TABLE deliveries (
 -- The dispatcher reads deliveries in the order of this index: the ready deliveries of one account
 -- and destination are adjacent and sorted by ID. Retries are kept apart from first attempts,
 -- because retries may have to wait while first attempts proceed.
-CREATE INDEX deliveries_order ON deliveries (queue, priority, due_at, account, destination, attempted, id);
+CREATE INDEX deliveries_order ON deliveries (queue, priority, account, destination, attempted, id) WHERE due_at = '-infinity';
 CREATE INDEX deliveries_expires_at ON deliveries (queue, expires_at) WHERE expires_at IS NOT NULL;
+CREATE INDEX deliveries_due_at ON deliveries (queue, due_at) WHERE due_at > '-infinity';
 COMMENT ON TABLE deliveries IS 'One row for each message that still has to be sent.';
 COMMENT ON COLUMN deliveries.due_at IS 'When the next attempt is due, or -infinity if the message is ready to be sent.';
 COMMENT ON COLUMN deliveries.destination IS
