@@ -50,6 +50,9 @@ type database struct {
 	// highestID holds, for each priority, an upper bound on the IDs of the inserted messages.
 	highestID [message.NumPriorities]message.ID
 
+	// committedBytes is the estimated size of all transactions since the store was opened.
+	committedBytes atomic.Int64
+
 	downSince atomic.Pointer[time.Time] // see sink.Health.DownSince; nil while up
 }
 

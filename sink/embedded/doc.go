@@ -17,6 +17,7 @@
 //	suppression.go  suppression lists
 //	verify.go       sequence number queries for verification
 //	retention.go    retention and erasure
+//	compaction.go   giving the space of deleted messages back to the file system
 //	restore.go      restoring a backup and salvaging a corrupt store
 //
 // # Keys
@@ -25,6 +26,9 @@
 //	a account last first            → a block of summaries of the account's messages in that block
 //	f status last first             → a block of one summary; only for unsuccessful messages
 //	r hash(client_ref) last first   → a block of one summary; only for messages with a client_ref
+//	F account status last first     → as f, for the searches of one account
+//	R account hash(client_ref) last first
+//	                                → as r, for the searches of one account
 //	n id                            → the message's state, if it has changed since the insert
 //	c account idempotency_key       → the ID of the message that holds the key
 //	p channel hash(provider_id) id  → empty; only for messages with a provider ID
@@ -42,12 +46,13 @@
 //	b hash(account, to) id          → empty; only for deliveries that suppression lists apply to
 //	x "head"                        → the Checkpoint
 //	x "held"                        → empty; present while delivery is paused after a restore
+//	z number                        → expired padding that fills a memtable; see flushMemTable
 //
 // A delivery is the queue entry of a message that still has to be sent. A subqueue is a queue of
 // deliveries, encoded as: priority · account · 0 · destination · 0 · retry flag (1 byte).
 //
-// An ID is 16 bytes and sorts by time; last and first are the IDs that bound a block. In c, a, u
-// and s keys, the account is prefixed with its length. due and expires are message.NodeInstant
+// An ID is 16 bytes and sorts by time; last and first are the IDs that bound a block. In c, a, u,
+// s, F and R keys, the account is prefixed with its length. due and expires are message.NodeInstant
 // values, and the other times are Unix milliseconds; each takes 8 bytes.
 //
 //	value:    CRC-32C of the key and the data (4 bytes) · data
@@ -66,6 +71,12 @@
 // index, which never changes. Only mutable data has individual keys. Reading one message means
 // decoding its block, which takes about 20 µs. The last few blocks are cached, because neighboring
 // messages are usually read together.
+//
+// # Isolation between accounts
+//
+// Whatever an account can trigger reads only keys that start with its own prefix, or that belong to
+// its own messages. An iterator must be limited to that prefix too, because Badger reads ahead and
+// silently skips any number of tombstones. sinktest.RunIsolationSuite checks every such operation.
 //
 // # Crash safety
 //

@@ -39,6 +39,10 @@ const (
 	keyPrefixSuppression      = 's'
 	keyPrefixRecipientIndex   = 'b'
 	keyPrefixResendIndex      = 'g'
+	keyPrefixPadding          = 'z'
+	// The indexes 'F' and 'R' have the same entries as 'f' and 'r', but grouped by account.
+	keyPrefixAccountStatus    = 'F'
+	keyPrefixAccountClientRef = 'R'
 )
 
 const (
@@ -62,7 +66,8 @@ func isCorrupt(err error) bool { return errors.Is(err, badgerfile.ErrCorrupt) }
 func corruptValueError(key []byte, err error) error {
 	valueDescription := fmt.Sprintf("value of %q", key)
 	switch key[0] {
-	case keyPrefixMessage, prefixAccountIndex, keyPrefixStatusIndex, keyPrefixClientRef:
+	case keyPrefixMessage, prefixAccountIndex, keyPrefixStatusIndex, keyPrefixClientRef,
+		keyPrefixAccountStatus, keyPrefixAccountClientRef:
 		ids := idRangeFromKey(key)
 		valueDescription = fmt.Sprintf("block of messages %s to %s", ids.firstID(), ids.lastID())
 	case keyPrefixMessageState:
@@ -135,6 +140,17 @@ func idempotencyIndexKey(account, key string) []byte {
 // clientRefIndexKeyPrefix returns the key prefix of the index entries for a client_ref.
 func clientRefIndexKeyPrefix(ref string) []byte {
 	return appendNameHash([]byte{keyPrefixClientRef}, ref)
+}
+
+// accountClientRefKeyPrefix is like clientRefIndexKeyPrefix, for the entries of one account.
+func accountClientRefKeyPrefix(account, ref string) []byte {
+	return appendNameHash(accountIndexKeyPrefix(keyPrefixAccountClientRef, account), ref)
+}
+
+// accountStatusKeyPrefix returns the key prefix of the index entries for an account's messages with
+// a status for which isIndexedStatus is true.
+func accountStatusKeyPrefix(account string, s message.Status) []byte {
+	return append(accountIndexKeyPrefix(keyPrefixAccountStatus, account), byte(s))
 }
 
 // resendGroupKeyPrefix returns the key prefix of the index entries for the resends in a group.
@@ -340,6 +356,14 @@ func readBlock(item *badger.Item) ([]blockEntry, error) {
 	return decodeBlock(item.Key(), data)
 }
 
+func verifyAndDecodeBlock(key, value []byte) ([]blockEntry, error) {
+	data, err := verifyChecksum(key, value)
+	if err != nil {
+		return nil, err
+	}
+	return decodeBlock(key, data)
+}
+
 func decodeBlock(key, data []byte) ([]blockEntry, error) {
 	rest, err := s2.Decode(nil, data)
 	if err != nil {
@@ -411,6 +435,9 @@ type Checkpoint struct {
 	Seq             uint64     // the highest sequence number stored
 	ID              message.ID // the highest message ID stored
 	RetentionCutoff int64      // Unix ms; retention has deleted no message accepted after this time
+	// DeletedBytes estimates how much space the data takes up that retention and erasure have
+	// deleted since the last full compaction; see Store.reclaimDiskSpace.
+	DeletedBytes int64
 }
 
 func (c *Checkpoint) encode() []byte {

@@ -22,9 +22,11 @@ func indexEntries(r *record) (entries []indexEntry) {
 	}
 	if isIndexedStatus(r.Status) {
 		addSummaryEntry([]byte{keyPrefixStatusIndex, byte(r.Status)})
+		addSummaryEntry(accountStatusKeyPrefix(r.Account, r.Status))
 	}
 	if r.ClientRef != "" {
 		addSummaryEntry(clientRefIndexKeyPrefix(r.ClientRef))
+		addSummaryEntry(accountClientRefKeyPrefix(r.Account, r.ClientRef))
 	}
 	if r.ProviderID != "" {
 		prefix := keyPrefixWithNameHash(keyPrefixProviderID, r.Channel, r.ProviderID)

@@ -104,26 +104,18 @@ func (s *Store) ReadSubqueues(
 		return nil
 	}
 	err = s.withSnapshot(ctx, "read_queue", func(snap *snapshot) error {
-		it := snap.txn.NewIterator(badger.IteratorOptions{Prefix: []byte{keyPrefixReadyDelivery}})
-		defer it.Close()
-		for i := range cursors {
-			subqueueKeyPrefix := deliverySubqueueKeyPrefix(cursors[i].Subqueue)
-			seekKey := append(bytes.Clone(subqueueKeyPrefix), cursors[i].After[:]...)
-			if !cursors[i].After.IsZero() {
-				seekKey = append(seekKey, 0)
-			}
-			maxFoundCount := len(deliveries) + cursors[i].Limit
-			iteratorInPosition := it.ValidForPrefix(subqueueKeyPrefix) &&
-				bytes.Compare(it.Item().Key(), seekKey) >= 0
-			if !iteratorInPosition {
-				it.Seek(seekKey)
-			}
-			for ; it.ValidForPrefix(subqueueKeyPrefix) &&
-				len(deliveries) < maxFoundCount; it.Next() {
-				id := idFromKey(it.Item().Key())
-				readRecord := withEventContent(snap.readMessage)
-				err := s.forEachIndexedMessage(ctx, []message.ID{id}, readRecord, add)
-				if err != nil {
+		readRecord := withEventContent(snap.readMessage)
+		for _, cursor := range cursors {
+			prefix := deliverySubqueueKeyPrefix(cursor.Subqueue)
+			// The final zero byte makes the scan start after the cursor's own key.
+			from := append(append(bytes.Clone(prefix), cursor.After[:]...), 0)
+			maxFoundCount := len(deliveries) + cursor.Limit
+			for item := range scanPrefix(ctx, snap.txn, prefix, from) {
+				if len(deliveries) >= maxFoundCount {
+					break
+				}
+				ids := []message.ID{idFromKey(item.Key())}
+				if err := s.forEachIndexedMessage(ctx, ids, readRecord, add); err != nil {
 					return fmt.Errorf("read delivery: %w", err)
 				}
 			}

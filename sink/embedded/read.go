@@ -44,6 +44,7 @@ func (d *database) withSnapshot(ctx context.Context, op string, read func(*snaps
 type snapshot struct {
 	txn           *badger.Txn
 	blockIter     *badger.Iterator // iterates over message blocks; created on first use
+	blockPrefix   []byte           // the key prefix to which blockIter is limited
 	recentBlocks  [4][]blockEntry  // a cache of the most recently read blocks
 	nextCacheSlot int              // the index of the oldest entry in recentBlocks
 }
@@ -63,13 +64,17 @@ func (snap *snapshot) findBlockEntry(id message.ID) (blockEntry, error) {
 			return item, nil
 		}
 	}
-	if snap.blockIter == nil {
-		snap.blockIter = snap.txn.NewIterator(badger.IteratorOptions{
-			Prefix: []byte{keyPrefixMessage},
-		})
+	seekKey := append([]byte{keyPrefixMessage}, id[:]...)
+	// The first four bytes of an ID stay the same for about a minute, and so for a whole time
+	// bucket. The prefix keeps a lookup from skipping the tombstones of later, expired blocks.
+	if prefix := seekKey[:1+4]; !bytes.Equal(prefix, snap.blockPrefix) {
+		if snap.blockIter != nil {
+			snap.blockIter.Close()
+		}
+		snap.blockIter = snap.txn.NewIterator(badger.IteratorOptions{Prefix: prefix})
+		snap.blockPrefix = prefix
 	}
 	notFoundErr := error(sink.ErrNotFound)
-	seekKey := append([]byte{keyPrefixMessage}, id[:]...)
 	for snap.blockIter.Seek(seekKey); snap.blockIter.Valid(); snap.blockIter.Next() {
 		ids := idRangeFromKey(snap.blockIter.Item().Key())
 		if timeBucketOf(ids.lastID()) != timeBucketOf(id) {
@@ -206,11 +211,42 @@ func scanPrefix(ctx context.Context, txn *badger.Txn, prefix, from []byte) iter.
 	}
 }
 
+// scanPrefixBackward iterates in descending order over the keys that start with prefix and are not
+// greater than from. It yields each key with its stored value, which has not been verified. Both
+// slices are valid only until the next iteration. The keys must not have a TTL.
+//
+// Going backward, Badger ignores the prefix until it has found two live keys, so it would skip all
+// tombstones that precede the prefix. The iterator therefore asks for every version of every key,
+// including tombstones. Badger returns the versions of a key oldest first.
+func scanPrefixBackward(
+	ctx context.Context, txn *badger.Txn, prefix, from []byte,
+) iter.Seq2[[]byte, []byte] {
+	return func(yield func(key, value []byte) bool) {
+		options := badger.IteratorOptions{Prefix: prefix, Reverse: true, AllVersions: true}
+		it := txn.NewIterator(options)
+		defer it.Close()
+		var key, value []byte
+		for it.Seek(from); it.Valid() && ctx.Err() == nil; {
+			key = it.Item().KeyCopy(key)
+			isDeleted := false
+			for ; it.Valid() && bytes.Equal(it.Item().Key(), key); it.Next() {
+				isDeleted = it.Item().IsDeletedOrExpired()
+				// After an error, the value is empty and fails the caller's checksum.
+				value, _ = it.Item().ValueCopy(value)
+			}
+			if !isDeleted && !yield(key, value) {
+				return
+			}
+		}
+	}
+}
+
 // parsedBlock is a decoded block of messages. A corrupt block has an error and no items.
 type parsedBlock struct {
 	idRange
-	items []blockEntry
-	err   error
+	items       []blockEntry
+	storedBytes int64 // the size of the compressed block
+	err         error
 }
 
 // scanBlocks iterates over the message blocks, ordered by the last message ID in each block. It
@@ -220,7 +256,7 @@ func scanBlocks(ctx context.Context, txn *badger.Txn, from message.ID) iter.Seq[
 		startKey := append([]byte{keyPrefixMessage}, from[:]...)
 		for item := range scanPrefix(ctx, txn, []byte{keyPrefixMessage}, startKey) {
 			items, err := readBlock(item)
-			if !yield(parsedBlock{idRangeFromKey(item.Key()), items, err}) {
+			if !yield(parsedBlock{idRangeFromKey(item.Key()), items, item.ValueSize(), err}) {
 				return
 			}
 		}
@@ -292,8 +328,6 @@ func (d *database) scanNewestFirst(
 	ctx context.Context, snap *snapshot, prefix []byte, first, end message.ID,
 ) iter.Seq[blockEntry] {
 	return func(yield func(blockEntry) bool) {
-		it := snap.txn.NewIterator(badger.IteratorOptions{Prefix: prefix, Reverse: true})
-		defer it.Close()
 		seekSuffix := bytes.Repeat([]byte{0xff}, idRangeLen)
 		// Blocks are sorted by their last ID, so a block that sorts after the ID end may still hold
 		// IDs below end. Seeking to end would miss such a block. Seek instead to the last block of
@@ -303,25 +337,25 @@ func (d *database) scanNewestFirst(
 		// ID ranges of blocks can overlap, so an item is held back until no unread block can
 		// contain a newer ID.
 		var bufferedItems []blockEntry
-		for it.Seek(append(bytes.Clone(prefix), seekSuffix...)); ctx.Err() == nil; it.Next() {
-			var ids idRange
-			if it.Valid() {
-				ids = idRangeFromKey(it.Item().Key())
-			}
-			for len(bufferedItems) > 0 &&
-				(!it.Valid() || bufferedItems[0].id.Compare(ids.lastID()) > 0) {
+		yieldItemsAfter := func(id message.ID) bool {
+			for len(bufferedItems) > 0 && bufferedItems[0].id.Compare(id) > 0 {
 				if !yield(bufferedItems[0]) {
-					return
+					return false
 				}
 				bufferedItems = bufferedItems[1:]
 			}
-			if !it.Valid() || ids.lastID().Compare(first) < 0 {
+			return true
+		}
+		seekKey := slices.Concat(prefix, seekSuffix)
+		for key, value := range scanPrefixBackward(ctx, snap.txn, prefix, seekKey) {
+			ids := idRangeFromKey(key)
+			if !yieldItemsAfter(ids.lastID()) || ids.lastID().Compare(first) < 0 {
 				return
 			}
 			if ids.firstID().Compare(end) >= 0 {
 				continue
 			}
-			items, err := readBlock(it.Item())
+			items, err := verifyAndDecodeBlock(key, value)
 			_ = d.treatCorruptAsNotFound(err)
 			for _, item := range items {
 				if item.id.Compare(first) >= 0 && item.id.Compare(end) < 0 {
@@ -333,6 +367,7 @@ func (d *database) scanNewestFirst(
 			sameID := func(a, b blockEntry) bool { return a.id == b.id }
 			bufferedItems = slices.CompactFunc(bufferedItems, sameID)
 		}
+		yieldItemsAfter(message.ID{})
 	}
 }
 
@@ -386,6 +421,10 @@ func (d *database) List(ctx context.Context, q message.Query) (page message.Page
 	}
 	prefix, mayMatch := []byte{keyPrefixMessage}, indexEntryFilter(&q)
 	switch {
+	case q.Account != "" && q.ClientRef != "":
+		prefix = accountClientRefKeyPrefix(q.Account, q.ClientRef)
+	case q.Account != "" && isIndexedStatus(q.Status):
+		prefix = accountStatusKeyPrefix(q.Account, q.Status)
 	case q.ClientRef != "":
 		prefix = clientRefIndexKeyPrefix(q.ClientRef)
 	case isIndexedStatus(q.Status):

@@ -20,8 +20,8 @@ const retentionBatchSize = 500
 // the monotonic clock. A jump of the wall clock therefore cannot make messages expire.
 func (s *Store) monotonicNow() time.Time { return s.openedAt.Add(time.Since(s.openedAt)) }
 
-// deleteExpiredMessages deletes the messages that are past the retention period. Badger frees their
-// space in a later compaction.
+// deleteExpiredMessages deletes the messages that are past the retention period. Their space is
+// freed later; see reclaimDiskSpace.
 func (s *Store) deleteExpiredMessages(ctx context.Context) error {
 	retention := s.Settings().Retention
 	if retention == 0 {
@@ -86,6 +86,11 @@ func (s *Store) deleteBlock(ctx context.Context, w *writer, b parsedBlock) error
 		return err
 	}
 	w.delete(keys...)
+	w.store.checkpoint.DeletedBytes += b.storedBytes
+	for _, key := range keys {
+		// Both the deleted entry and its tombstone take up space.
+		w.store.checkpoint.DeletedBytes += 2 * int64(len(key)+keyOverheadBytes)
+	}
 	return nil
 }
 
@@ -239,6 +244,7 @@ func (s *Store) rewriteBlock(
 		w.delete(keys...)
 		w.replaceIndexEntries(nil, indexEntries(&r))
 		messages[n] = encodedRecord{&r, appendRecord(nil, &r)}
+		w.store.checkpoint.DeletedBytes += int64(max(len(m.data)-len(messages[n].data), 0))
 	}
 	w.writeBlock(messages)
 	return err

@@ -55,6 +55,7 @@ func TestRetentionDeletesOnlyExpiredMessages(t *testing.T) {
 				want[prefixAccountIndex]++
 				if m.ClientRef != "" {
 					want[keyPrefixClientRef]++
+					want[keyPrefixAccountClientRef]++
 				}
 			}
 			for _, c := range ownerByIdempotencyKey {

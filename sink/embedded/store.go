@@ -95,8 +95,8 @@ func (s *Store) open(ctx context.Context) error {
 }
 
 // Run implements sink.Store. If Open could not open Badger, Run retries. Run also monitors free
-// disk space, deletes messages whose retention period has ended, and checks Badger's tables for
-// corruption. If Badger fails, the returned error wraps ErrFailed.
+// disk space, deletes messages whose retention period has ended, reclaims their space, and checks
+// Badger's tables for corruption. If Badger fails, the returned error wraps ErrFailed.
 func (s *Store) Run(ctx context.Context) error {
 	ticker := time.NewTicker(time.Second)
 	defer ticker.Stop()
@@ -104,6 +104,11 @@ func (s *Store) Run(ctx context.Context) error {
 	// Opening the store checks all of Badger's files, so the first periodic check of the tables can
 	// wait for a full interval.
 	lastTableCheck := time.Now()
+	lastReclaimAt, committedAtLastReclaim := time.Now(), int64(0)
+	reclaimIfIdle := func(ctx context.Context) error {
+		defer func() { committedAtLastReclaim = s.committedBytes.Load() }()
+		return s.reclaimDiskSpace(ctx, committedAtLastReclaim)
+	}
 	for {
 		if s.db.Load() == nil {
 			if err := s.open(ctx); err != nil && ctx.Err() == nil {
@@ -115,6 +120,7 @@ func (s *Store) Run(ctx context.Context) error {
 		if db := s.db.Load(); db != nil {
 			db.PauseCompactorsIfIdle()
 			s.runIfDue(ctx, &lastRetentionRunAt, time.Minute, "apply retention", s.enforceRetention)
+			s.runIfDue(ctx, &lastReclaimAt, time.Minute, "reclaim disk space", reclaimIfIdle)
 			s.runIfDue(ctx, &lastTableCheck, 24*time.Hour, "check its files", s.checkTables)
 		}
 		select {

@@ -167,7 +167,7 @@ func TestLargeBatchIsStoredCompletely(t *testing.T) {
 		for _, r := range batch {
 			usageKeys[r.Account+r.AcceptedAt().UTC().Format(time.DateOnly)] = true
 		}
-		want := map[byte]int{'x': 1, keyPrefixMessage: len(batch), prefixAccountIndex: len(batch), keyPrefixIdempotencyKey: 6_000, keyPrefixClientRef: 6_000, keyPrefixUsage: len(usageKeys)}
+		want := map[byte]int{'x': 1, keyPrefixMessage: len(batch), prefixAccountIndex: len(batch), keyPrefixIdempotencyKey: 6_000, keyPrefixClientRef: 6_000, keyPrefixAccountClientRef: 6_000, keyPrefixUsage: len(usageKeys)}
 		if diff := cmp.Diff(want, f.countEntriesByKeyPrefix()); diff != "" {
 			t.Errorf("keys (-want +got):\n%s", diff)
 		}

@@ -236,3 +236,24 @@ func (d *DB) Flatten() error {
 	d.resumeCompactors()
 	return d.DB.Flatten(1)
 }
+
+// errFlattenStopped is the panic value with which FlattenUntil leaves Badger's Flatten.
+var errFlattenStopped = errors.New("flatten stopped")
+
+// FlattenUntil is like Flatten, but calls shouldStop before each compaction of a few tables, and
+// returns early once the result is true. finished reports whether all tables are in one level.
+//
+// Flattening a large database takes minutes, and Badger offers no way to cancel it. However, Badger
+// logs a message between two compactions, when it holds no locks. FlattenUntil panics in that log
+// call and recovers here. Badger restarts its compactors in a deferred call.
+func (d *DB) FlattenUntil(shouldStop func() bool) (finished bool, err error) {
+	d.log.shouldStopFlatten.Store(&shouldStop)
+	defer func() {
+		d.log.shouldStopFlatten.Store(nil)
+		if v := recover(); v != nil && v != errFlattenStopped {
+			panic(v)
+		}
+	}()
+	err = d.Flatten()
+	return err == nil, err
+}

@@ -20,6 +20,8 @@ type logger struct {
 	dir      string
 	onError  func(error) // called with the first error that Badger logs
 	firstErr atomic.Pointer[error]
+	// shouldStopFlatten is set while DB.FlattenUntil runs.
+	shouldStopFlatten atomic.Pointer[func() bool]
 }
 
 func (l *logger) err() error {
@@ -56,7 +58,13 @@ func (l *logger) Warningf(format string, args ...any) {
 	l.log.Warn("Badger reported a warning", "dir", l.dir, "err", text)
 }
 
-func (l *logger) Infof(string, ...any) {}
+// Infof discards Badger's informational messages, and stops a flatten; see DB.FlattenUntil.
+func (l *logger) Infof(format string, _ ...any) {
+	shouldStop := l.shouldStopFlatten.Load()
+	if shouldStop != nil && strings.HasPrefix(format, "Attempting to compact") && (*shouldStop)() {
+		panic(errFlattenStopped)
+	}
+}
 
 // compactionPause is how long a compaction sleeps after writing each table. The pause keeps
 // compactions from starving the goroutines that write to the database.
