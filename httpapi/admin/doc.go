@@ -12,6 +12,7 @@
 //	operation.go      the Operation type
 //	handler.go        routers, health checks, /metrics
 //	request.go        decoding requests, writing responses and problem details
+//	progress.go       progress reports of long operations
 //	auth.go           authentication and roles
 //	session.go        browser sessions for the status page
 //	nodes.go          node-to-node calls

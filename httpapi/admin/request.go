@@ -40,7 +40,9 @@ type Request struct {
 	caller    caller
 
 	w               http.ResponseWriter
-	responseStarted bool // part of the response may already have been sent
+	responseStarted bool      // part of the response may already have been sent
+	reportsProgress bool      // the response has progressMediaType
+	lastProgressAt  time.Time // the time of the last progress report, or the start of the request
 
 	redactedBody map[string]any // the request body, reduced to the values that are safe to log
 	logAttrs     []slog.Attr    // extra attributes for the request log and the audit log
@@ -183,6 +185,7 @@ func (req *Request) beginResponse(mediaType string) {
 func (h *Handler) operationHandler(authenticate authenticator, op Operation) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		req := &Request{HTTP: r, Nodes: h.cfg.NodeRPC, handler: h, op: op, w: w}
+		req.lastProgressAt = time.Now()
 		req.requestID = problem.RequestID(r.Header)
 		header := w.Header()
 		header.Set(problem.HeaderRequestID, req.requestID)
@@ -199,6 +202,8 @@ func (h *Handler) operationHandler(authenticate authenticator, op Operation) htt
 		h.logRequest(req, p, err)
 		switch {
 		case err == nil:
+		case req.reportsProgress:
+			req.writeProgressLine(progressLine{Problem: p})
 		// Abort the response, so that the client cannot mistake the part already sent for a
 		// complete response.
 		case req.responseStarted:
@@ -228,16 +233,20 @@ func (req *Request) runOperation(authenticate authenticator) (err error) {
 		wire.ProtectFromEviction(req.Context())
 	}
 	v, err := req.op.Handle(req)
-	if err != nil || req.responseStarted {
+	if err != nil || req.responseStarted && !req.reportsProgress {
 		return err
 	}
-	if v == nil {
+	if v == nil && !req.reportsProgress {
 		req.w.WriteHeader(cmp.Or(req.ResponseStatus, http.StatusNoContent))
 		return nil
 	}
 	encoded, err := json.Marshal(v, json.Deterministic(true))
 	if err != nil {
 		return err
+	}
+	if req.reportsProgress {
+		req.writeProgressLine(progressLine{Result: encoded})
+		return nil
 	}
 	if withETag, ok := v.(interface{ ETag() string }); ok {
 		req.w.Header().Set("ETag", withETag.ETag())

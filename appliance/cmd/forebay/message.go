@@ -90,7 +90,13 @@ func exportCommand(a *app) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		_, err = c.Stream(ctx, request, body, a.stdout)
+		out := a.stdout
+		if !isTerminal(out) { // on a terminal, the exported lines show the progress
+			progress := newProgressPrinter(a.stderr)
+			defer progress.clear()
+			out = &exportWriter{out: out, progress: progress}
+		}
+		_, err = c.Stream(ctx, request, body, out)
 		return err
 	})
 	return o.Command
@@ -126,8 +132,10 @@ func messageResendCommand(a *app) *cobra.Command {
 			request.IDs = append(request.IDs, id)
 		}
 		slices.SortFunc(request.IDs, message.ID.Compare)
+		progress := newProgressPrinter(a.stderr)
 		if len(args) == 0 {
-			if err := collectMessageIDs(ctx, c, o.queryParams(), includeCallbacks, &request); err != nil {
+			err := collectMessageIDs(ctx, c, o.queryParams(), includeCallbacks, &request, progress)
+			if err != nil {
 				return err
 			}
 			question := fmt.Sprintf("Resend %d messages with priority %s, at %d per second?",
@@ -139,7 +147,7 @@ func messageResendCommand(a *app) *cobra.Command {
 			}
 		}
 		// After an error, resendTotals still counts the messages that were resent before the error.
-		resendTotals, err := resendMessages(ctx, c, request, rate)
+		resendTotals, err := resendMessages(ctx, c, request, rate, progress)
 		if err = errors.Join(err, a.print(resendTotals, printFields)); err == nil && len(resendTotals.Rejected) > 0 {
 			err = fmt.Errorf("%d of the messages could not be resent; see the list above for the "+
 				"reasons", len(resendTotals.Rejected))
@@ -169,8 +177,9 @@ func parseResendableStatus(text string) (any, error) {
 // are not resent.
 func collectMessageIDs(
 	ctx context.Context, c *admin.Client, filter url.Values, includeCallbacks bool,
-	request *tracking.ResendRequest,
+	request *tracking.ResendRequest, progress *progressPrinter,
 ) error {
+	defer progress.clear()
 	filter.Set("limit", "100")
 	idsByGroup := map[message.ResendGroup]message.ID{}
 	for hasMore := true; hasMore; {
@@ -195,6 +204,7 @@ func collectMessageIDs(
 				idsByGroup[group] = m.ID
 			}
 		}
+		progress.showIfDue("found", len(idsByGroup))
 		hasMore = page.HasMore
 		filter.Set("cursor", page.NextCursor)
 	}
@@ -209,11 +219,14 @@ func collectMessageIDs(
 // second. A dry run is not rate limited.
 func resendMessages(
 	ctx context.Context, c *admin.Client, request tracking.ResendRequest, rate int,
+	progress *progressPrinter,
 ) (combinedResponse tracking.ResendResponse, err error) {
+	defer progress.clear()
 	if request.DryRun {
 		rate = maxResendBatch
 	}
 	var nextBatchAt time.Time
+	totalCount := len(request.IDs)
 	for batch := range slices.Chunk(request.IDs, rate) {
 		if err := retry.Sleep(ctx, time.Until(nextBatchAt)); err != nil {
 			return combinedResponse, err
@@ -228,6 +241,8 @@ func resendMessages(
 		combinedResponse.ResentCount += result.ResentCount
 		combinedResponse.AlreadyResentCount += result.AlreadyResentCount
 		combinedResponse.Rejected = append(combinedResponse.Rejected, result.Rejected...)
+		progress.showIfDue(fmt.Sprintf("of %d processed", totalCount),
+			combinedResponse.MatchedCount+len(combinedResponse.Rejected))
 		if result.ResentCount > 0 {
 			nextBatchAt = start.Add(time.Second)
 		}

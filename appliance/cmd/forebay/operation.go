@@ -208,7 +208,10 @@ func (o *operationCommand) newRunFunc(a *app) func(context.Context, *admin.Clien
 		if err != nil {
 			return err
 		}
+		progress := newProgressPrinter(a.stderr)
+		c.OnProgress = progress.show
 		result, err := admin.Call[jsontext.Value](ctx, c, request, body)
+		progress.clear()
 		if err != nil {
 			return err
 		}
