@@ -74,14 +74,37 @@ type Queue interface {
 	// ErrNotFound if the message has no pending delivery.
 	FindDelivery(ctx context.Context, id message.ID) (d *Delivery, node uint16, err error)
 
-	// VisitPending passes to visit all deliveries of an account that are in this process's queues,
-	// whether ready or deferred. Each call to visit gets a few hundred deliveries. visit may call
+	// FindOwnedDeliveries returns the deliveries of the given messages that are in this process's
+	// queues. Other IDs are ignored.
+	FindOwnedDeliveries(ctx context.Context, ids []message.ID) ([]*Delivery, error)
+
+	// VisitPending passes to visit the deliveries that match filter and are in this process's
+	// queues, in batches of at most PendingBatchSize. It reads no other deliveries. visit may call
 	// RecordChanges.
-	VisitPending(ctx context.Context, account string, visit func([]*Delivery) error) error
+	//
+	// Deferred deliveries are visited before ready ones. A delivery that becomes ready during the
+	// call is therefore not missed, but may be visited twice. A delivery that is deferred during
+	// the call may be missed.
+	VisitPending(ctx context.Context, filter PendingFilter, visit func([]*Delivery) error) error
 
 	// Backlog counts the deliveries for each queue and service. If there are more than about 90,000
 	// deliveries, the counts may be estimates.
 	Backlog(ctx context.Context) ([]Backlog, error)
+}
+
+// PendingBatchSize is the maximum number of deliveries that Queue.VisitPending reads at once.
+const PendingBatchSize = 500
+
+// PendingFilter selects the deliveries for Queue.VisitPending.
+type PendingFilter struct {
+	Account      string // required
+	Destination  string // empty means all of the account's destinations
+	DeferredOnly bool   // omit the deliveries that are ready to be sent
+}
+
+// MatchesAccountAndDestination reports whether f selects r, if DeferredOnly is disregarded.
+func (f PendingFilter) MatchesAccountAndDestination(r *message.Record) bool {
+	return r.Account == f.Account && (f.Destination == "" || r.Destination == f.Destination)
 }
 
 // QueueID identifies a queue within a store.

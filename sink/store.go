@@ -85,6 +85,10 @@ type Store interface {
 	// List returns a page of the messages that match q, in the order that q specifies.
 	List(ctx context.Context, q message.Query) (message.Page, error)
 
+	// ListCallbacks returns the status callbacks that report on the given messages, in any order
+	// and without their content.
+	ListCallbacks(ctx context.Context, ids []message.ID) ([]message.Record, error)
+
 	// ResendHistories returns, for each group, a summary of the group's stored resends. The
 	// deliveries of a resent event count as resends. The summary does not include the original
 	// message that was resent.

@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/go-json-experiment/json"
@@ -15,7 +14,6 @@ import (
 	"forebay/raftstate"
 	"forebay/raftstate/endpoint"
 	"forebay/sink"
-	"forebay/sink/retry"
 	"forebay/sink/webhook"
 	"forebay/wal/message"
 )
@@ -129,34 +127,6 @@ func (s *Service) resolveBreakerService(destination string) (service string, exi
 	return webhook.ServiceNameForURL(e.URL), true
 }
 
-// accountDestination identifies one destination of one account.
-type accountDestination struct{ account, destination string }
-
-// destinationsToReevaluate holds the destinations whose waiting messages must be re-evaluated. A
-// destination is added when its endpoint changes or an operator requests an immediate retry.
-type destinationsToReevaluate struct {
-	sync.Mutex
-	pending map[accountDestination]bool
-	wake    chan struct{} // signals new entries in the pending field; capacity 1
-}
-
-func (s *destinationsToReevaluate) add(account, destination string) {
-	s.Lock()
-	s.pending[accountDestination{account, destination}] = true
-	s.Unlock()
-	retry.TrySignal(s.wake)
-}
-
-func (s *destinationsToReevaluate) takeAll() map[accountDestination]bool {
-	s.Lock()
-	defer s.Unlock()
-	pendingDestinations := s.pending
-	s.pending = map[accountDestination]bool{}
-	return pendingDestinations
-}
-
-const endpointChangeRetryDelay = time.Second // wait before retrying after a store error
-
 // WatchEndpoints reacts to endpoint changes until ctx is canceled. If an endpoint's URL changes,
 // its waiting messages are sent to the new URL. If an endpoint is deleted, its waiting messages are
 // canceled. Should the process die before handling a change, the change still takes effect for each
@@ -165,18 +135,6 @@ func (s *Service) WatchEndpoints(ctx context.Context) error {
 	s.cfg.Cluster.Endpoints.OnURLOrStateChange(func(e *endpoint.Endpoint) {
 		s.changedDestinations.add(e.Account, webhook.DestinationFor(e.ID))
 	})
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-s.changedDestinations.wake:
-		}
-		for changedDestination := range s.changedDestinations.takeAll() {
-			for s.DestinationChanged(ctx, changedDestination.account, changedDestination.destination) != nil {
-				if retry.Sleep(ctx, endpointChangeRetryDelay) != nil {
-					break
-				}
-			}
-		}
-	}
+	s.changedDestinations.run(ctx, s.DestinationChanged)
+	return nil
 }

@@ -16,8 +16,8 @@ import (
 const (
 	maxShownFailingReceivers = 10
 	// maxURLsPerManualRetry limits the work done when an operator asks to retry the messages for a
-	// failing webhook host. At most this many of the host's URLs are retried. Each URL is
-	// expensive, because retrying it reads all waiting messages of the URL's account.
+	// failing webhook host. At most this many of the host's URLs are retried. Each URL costs at
+	// least one store query.
 	maxURLsPerManualRetry = 100
 )
 

@@ -1,9 +1,11 @@
 package tracking
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
+	"sync/atomic"
 
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
@@ -47,11 +49,12 @@ func (t *Tracker) accountAdminOperations() []admin.Operation {
 }
 
 // cancelAccountMessages cancels an account's pending messages on all nodes. After an error, some
-// messages may remain pending.
+// messages may remain pending, and repeating the request cancels them.
 func (t *Tracker) cancelAccountMessages(req *admin.Request) (any, error) {
 	if _, err := t.cfg.Cluster.Access.Account(req.Account); err != nil {
 		return nil, err
 	}
+	defer t.startReportingCancelProgress(req)()
 	canceledCounts, nodeErrs := admin.CallAllNodes[int](req)
 	var resp CancelAccountMessagesResponse
 	for _, n := range canceledCounts {
@@ -84,6 +87,7 @@ func (t *Tracker) deleteAccount(req *admin.Request) (any, error) {
 		// The update above has already checked the client's If-Match version, and has changed the
 		// account's version. Checking the old version again would fail, so clear it.
 		ifVersion = ""
+		defer t.startReportingCancelProgress(req)()
 	}
 	if pendingAction != PendingActionSend {
 		hasPending, nodeErrs := admin.CallAllNodes[bool](req)
@@ -108,17 +112,17 @@ func (t *Tracker) prepareLocalAccountDeletion(ctx context.Context, q admin.NodeR
 	return t.hasLocalPendingMessages(ctx, string(q.Account))
 }
 
-// listPendingIDsInWAL returns the IDs of an account's pending messages in this node's WAL,
-// excluding callbacks.
-func (t *Tracker) listPendingIDsInWAL(ctx context.Context, accountID string) ([]message.ID, error) {
-	ids, err := t.searchWAL(ctx, "", accountID, func(m *message.Message) bool {
+// listAccountIDsInWAL returns the IDs of an account's messages in this node's WAL, excluding
+// callbacks.
+func (t *Tracker) listAccountIDsInWAL(ctx context.Context, accountID string) ([]message.ID, error) {
+	return t.searchWAL(ctx, "", accountID, func(m *message.Message) bool {
 		return m.Account == accountID && !m.IsCallback
 	})
-	isNoLongerPending := func(id message.ID) bool {
-		r, found := t.getFromWAL(id)
-		return !found || !r.Status.IsPending()
-	}
-	return slices.DeleteFunc(ids, isNoLongerPending), err
+}
+
+func (t *Tracker) isPendingInWAL(id message.ID) bool {
+	r, found := t.getFromWAL(id)
+	return found && r.Status.IsPending()
 }
 
 var errFoundPendingMessage = errors.New("found a pending message")
@@ -127,11 +131,15 @@ var errFoundPendingMessage = errors.New("found a pending message")
 // checks the WAL before the store's delivery queues, because messages move from the WAL to the
 // store. Checking in the opposite order could miss a message that moves between the two checks.
 func (t *Tracker) hasLocalPendingMessages(ctx context.Context, accountID string) (bool, error) {
-	ids, err := t.listPendingIDsInWAL(ctx, accountID)
-	if err != nil || len(ids) > 0 {
-		return len(ids) > 0, err
+	ids, err := t.listAccountIDsInWAL(ctx, accountID)
+	if err != nil {
+		return false, err
 	}
-	err = t.cfg.Store.VisitPending(ctx, accountID, func(deliveries []*sink.Delivery) error {
+	if slices.ContainsFunc(ids, t.isPendingInWAL) {
+		return true, nil
+	}
+	filter := sink.PendingFilter{Account: accountID}
+	err = t.cfg.Store.VisitPending(ctx, filter, func(deliveries []*sink.Delivery) error {
 		if slices.ContainsFunc(deliveries, func(d *sink.Delivery) bool { return !d.Record.IsCallback }) {
 			return errFoundPendingMessage
 		}
@@ -143,37 +151,64 @@ func (t *Tracker) hasLocalPendingMessages(ctx context.Context, accountID string)
 	return false, err
 }
 
+var errCancelNeedsStore = problem.New(problem.Unavailable,
+	"the store is down, so the account's messages cannot be canceled: repeat the request when the "+
+		"store is up, and keep the account suspended until then so that none of them is sent")
+
 // cancelLocalAccountMessages cancels the account's pending messages on this node and returns how
 // many it canceled. It cancels the messages in the WAL first, and then those in the delivery
 // queues. In this order, a message that moves from the WAL to a queue in the meantime cannot be
 // missed.
 func (t *Tracker) cancelLocalAccountMessages(ctx context.Context, accountID string) (int, error) {
-	ids, err := t.listPendingIDsInWAL(ctx, accountID)
-	if err != nil {
-		return 0, err
+	// Without the store, the cancellation would fail only after all the work on the WAL.
+	if !t.cfg.Store.Health().Up {
+		return 0, errCancelNeedsStore
 	}
-	inWAL, err := t.cancelInWAL(ctx, ids)
-	if err != nil {
-		return inWAL, err
+	counter := new(atomic.Int64)
+	t.cancelCounters.Store(accountID, counter)
+	defer t.cancelCounters.CompareAndDelete(accountID, counter)
+	addCanceled := func(count int) { counter.Add(int64(count)) }
+
+	ids, err := t.listAccountIDsInWAL(ctx, accountID)
+	if err == nil {
+		err = t.cancelInWAL(ctx, ids, addCanceled)
 	}
-	canceledInQueue, err := t.cfg.Dispatcher.CancelAll(ctx, accountID)
-	return inWAL + canceledInQueue, err
+	if err == nil {
+		err = t.cfg.Dispatcher.CancelAll(ctx, accountID, addCanceled)
+	}
+	return int(counter.Load()), err
 }
 
 // maxConcurrentCancels is how many messages are canceled in parallel. Parallel cancellations are
 // faster because they share the WAL's fsyncs.
 const maxConcurrentCancels = 64
 
-// cancelInWAL cancels messages in the WAL, and returns how many it has canceled. It skips messages
-// that have been drained to the store in the meantime.
-func (t *Tracker) cancelInWAL(ctx context.Context, ids []message.ID) (n int, err error) {
-	cancel := func(id message.ID) (message.Record, error) { return t.cfg.Drain.Cancel(ctx, id) }
-	forEachConcurrently(maxConcurrentCancels, ids, cancel, func(r message.Record, cancelErr error) {
-		if cancelErr == nil && r.Status == message.Canceled {
-			n++
-		} else if err == nil && !errors.Is(cancelErr, sink.ErrNotFound) {
-			err = cancelErr
+// cancelInWAL cancels messages in the WAL, and calls onCanceled with the number of messages that
+// each batch has canceled. It skips messages that are no longer pending or have been drained to the
+// store in the meantime. It stops after the first batch with an error.
+func (t *Tracker) cancelInWAL(
+	ctx context.Context, ids []message.ID, onCanceled func(count int),
+) (err error) {
+	cancel := func(id message.ID) (message.Record, error) {
+		if !t.isPendingInWAL(id) {
+			return message.Record{}, sink.ErrNotFound
 		}
-	})
-	return n, err
+		return t.cfg.Drain.Cancel(ctx, id)
+	}
+	for batch := range slices.Chunk(ids, sink.PendingBatchSize) {
+		count := 0
+		collect := func(r message.Record, cancelErr error) {
+			if cancelErr == nil && r.Status == message.Canceled {
+				count++
+			} else if err == nil && !errors.Is(cancelErr, sink.ErrNotFound) {
+				err = cancelErr
+			}
+		}
+		forEachConcurrently(maxConcurrentCancels, batch, cancel, collect)
+		onCanceled(count)
+		if err = cmp.Or(err, context.Cause(ctx)); err != nil {
+			return err
+		}
+	}
+	return nil
 }

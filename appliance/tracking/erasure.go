@@ -16,9 +16,13 @@ import (
 	"forebay/wal/message"
 )
 
-// exportOrErasurePageSize is the number of messages in an exportOrErasurePage. Pages are small
-// because each message includes its content, and a whole page must fit in one RPC.
-const exportOrErasurePageSize = 10
+const (
+	// exportPageSize is the number of messages that an export reads at once. Pages are small
+	// because each message includes its content, and a whole page must fit in one RPC.
+	exportPageSize = 10
+	// erasureBatchSize is the number of messages that an erasure reads and erases at once.
+	erasureBatchSize = 1000
+)
 
 // queriesForDataSubject returns the queries that find all messages to be exported or erased for a
 // data subject. If the subject is an account, the queries find the messages that the account
@@ -34,7 +38,7 @@ func queriesForDataSubject(req *admin.Request, subject DataSubject) ([]message.Q
 		return nil, problem.New(problem.Invalid,
 			"specify exactly one of `to` (a recipient's address) and `account`")
 	}
-	q := message.Query{To: to, Account: string(accountID), Submitted: true, Limit: exportOrErasurePageSize}
+	q := message.Query{To: to, Account: string(accountID), Submitted: true, Limit: exportPageSize}
 	if to == "" {
 		return []message.Query{q}, nil
 	}
@@ -50,38 +54,24 @@ func queriesForDataSubject(req *admin.Request, subject DataSubject) ([]message.Q
 	return queries, nil
 }
 
-// exportOrErasurePage is one page of the messages that a node has exported or erased. Nodes send
-// these pages to each other.
-type exportOrErasurePage struct {
-	Page message.Page
-	// Backups holds the times at which the node's backups were taken. It is set only on the last
-	// page of an erasure.
-	Backups []time.Time
-}
-
-// visitRecordsOnNode runs the queries on the given node, and calls visit for each matching message.
-// It fetches the results with one call per page. The node serves each call with the HandleOnNode
-// function of req's admin operation. backupTimes lists the times at which the node's backups were
-// taken.
-func visitRecordsOnNode(
-	req *admin.Request, node uint16, queries []message.Query, visit func(*message.Record) error,
-) (backupTimes []time.Time, err error) {
+// visitPagesOnNode runs the queries on the given node, with one call per page. The node serves each
+// call with the HandleOnNode function of req's admin operation, which must return a Page. visit
+// receives each page and returns the cursor for the next page, or zero after the last page.
+func visitPagesOnNode[Page any](
+	req *admin.Request, node uint16, queries []message.Query, visit func(Page) (message.ID, error),
+) error {
 	for _, q := range queries {
 		for hasMorePages := true; hasMorePages; hasMorePages = !q.Cursor.IsZero() {
-			p, err := admin.CallNode[exportOrErasurePage](req.Context(), req.Nodes, node, req.NewNodeRequest(q))
+			page, err := admin.CallNode[Page](req.Context(), req.Nodes, node, req.NewNodeRequest(q))
+			if err == nil {
+				q.Cursor, err = visit(page)
+			}
 			if err != nil {
-				return nil, err
+				return err
 			}
-			for i := range p.Page.Records {
-				if err := visit(&p.Page.Records[i]); err != nil {
-					return nil, err
-				}
-			}
-			q.Cursor = p.Page.Next
-			backupTimes = p.Backups
 		}
 	}
-	return backupTimes, nil
+	return nil
 }
 
 // exportMessages streams all messages of a recipient or an account as NDJSON, one line for each
@@ -92,15 +82,21 @@ func (t *Tracker) exportMessages(req *admin.Request, subject DataSubject) (any, 
 		return nil, err
 	}
 	out := jsontext.NewEncoder(req.StreamWriter("application/x-ndjson"))
-	writeRecord := func(r *message.Record) error {
-		line := ExportedMessage{Message: operatorMessageView(r), Content: contentOf(r)}
-		return json.MarshalEncode(out, line, json.Deterministic(true))
+	writePage := func(page message.Page) (next message.ID, _ error) {
+		for i := range page.Records {
+			r := &page.Records[i]
+			line := ExportedMessage{Message: operatorMessageView(r), Content: contentOf(r)}
+			if err := json.MarshalEncode(out, line, json.Deterministic(true)); err != nil {
+				return next, err
+			}
+		}
+		return page.Next, nil
 	}
 	for _, m := range t.cfg.Cluster.Members.List() {
 		if t.cfg.NodesShareStore && m.Node != t.cfg.Node {
 			continue
 		}
-		if _, err := visitRecordsOnNode(req, m.Node, queries, writeRecord); err != nil {
+		if err := visitPagesOnNode(req, m.Node, queries, writePage); err != nil {
 			return nil, err
 		}
 	}
@@ -114,8 +110,7 @@ func (t *Tracker) exportLocalMessagePage(
 	if err != nil {
 		return nil, err
 	}
-	page, err := t.waitForStoreThenList(ctx, ids, q)
-	return exportOrErasurePage{Page: page}, err
+	return t.waitForStoreThenList(ctx, ids, q)
 }
 
 // findMatchesInWAL returns the IDs of the messages that match q and are still in the WAL. The
@@ -139,6 +134,9 @@ func (t *Tracker) waitForStoreThenList(
 	ctx context.Context, ids []message.ID, q message.Query,
 ) (message.Page, error) {
 	for _, id := range ids {
+		if _, err := t.cfg.WAL.LookupMessage(id); errors.Is(err, message.ErrNotFound) {
+			continue // already drained, which spares a store query for each message
+		}
 		if _, err := t.WaitUntilStored(ctx, id); err != nil {
 			return message.Page{}, err
 		}
@@ -153,22 +151,32 @@ const erasureBackupsNotice = "These backups, and any backups of the database, st
 // eraseDataSubject erases all messages of a data subject, which is a recipient or an account. Only
 // the messages' sequence numbers are kept. Pending messages are canceled. If the subject is a
 // recipient, the recipient's address is also removed from all suppression lists.
+//
+// Each batch is erased permanently before the next batch starts. After an interruption, repeating
+// the request erases the remaining messages.
 func (t *Tracker) eraseDataSubject(req *admin.Request, subject DataSubject) (any, error) {
 	queries, err := queriesForDataSubject(req, subject)
 	if err != nil {
 		return nil, err
 	}
+	for i := range queries {
+		// The messages of an account include its callbacks and the deliveries of its events. The
+		// list is newest first, so the deliveries of an event are erased no later than the event.
+		queries[i].Submitted, queries[i].Limit = queries[i].To != "", erasureBatchSize
+	}
 	resp := ErasureResponse{NextSteps: erasureBackupsNotice}
 	oldestAcceptedAt := time.Now()
-	count := func(r *message.Record) error {
-		resp.Erased++
-		if r.AcceptedAt().Before(oldestAcceptedAt) {
-			oldestAcceptedAt = r.AcceptedAt()
-		}
-		return nil
-	}
 	for _, m := range t.cfg.Cluster.Members.List() {
-		backupTimes, err := visitRecordsOnNode(req, m.Node, queries, count)
+		var backupTimes []time.Time
+		err := visitPagesOnNode(req, m.Node, queries, func(batch erasedBatch) (message.ID, error) {
+			resp.Erased += batch.SubmittedCount
+			backupTimes = batch.Backups
+			if !batch.OldestAcceptedAt.IsZero() && batch.OldestAcceptedAt.Before(oldestAcceptedAt) {
+				oldestAcceptedAt = batch.OldestAcceptedAt
+			}
+			req.ReportProgress(admin.Progress{Action: "erased", Count: resp.Erased})
+			return batch.Next, nil
+		})
 		if err != nil {
 			return nil, err
 		}
@@ -176,6 +184,16 @@ func (t *Tracker) eraseDataSubject(req *admin.Request, subject DataSubject) (any
 	}
 	resp.AffectedBackupTimes = slices.DeleteFunc(resp.AffectedBackupTimes, oldestAcceptedAt.After)
 	return resp, nil
+}
+
+// erasedBatch describes one batch of messages that a node has erased. Nodes send it to each other.
+type erasedBatch struct {
+	SubmittedCount   int        // excludes callbacks and the deliveries of events
+	OldestAcceptedAt time.Time  // zero if the batch is empty
+	Next             message.ID // the cursor for the next batch; zero after the last batch
+	// Backups holds the times at which the node's backups were taken. It is set only in the last
+	// batch.
+	Backups []time.Time
 }
 
 func (t *Tracker) eraseLocalMessagePage(
@@ -186,14 +204,17 @@ func (t *Tracker) eraseLocalMessagePage(
 	if err != nil {
 		return nil, err
 	}
-	if _, err := t.cancelInWAL(ctx, ids); err != nil {
+	if err := t.cancelInWAL(ctx, ids, func(int) {}); err != nil {
 		return nil, err
 	}
 	page, err := t.waitForStoreThenList(ctx, ids, q)
 	if err != nil {
 		return nil, err
 	}
-	p := exportOrErasurePage{Page: page}
+	p := erasedBatch{SubmittedCount: len(submittedIDs(page.Records)), Next: page.Next}
+	if n := len(page.Records); n > 0 {
+		p.OldestAcceptedAt = page.Records[n-1].AcceptedAt()
+	}
 	if err := t.eraseRecords(ctx, page.Records); err != nil {
 		return nil, err
 	}
@@ -215,38 +236,76 @@ func (t *Tracker) unsuppressForAllAccounts(ctx context.Context, address string) 
 	return t.cfg.Store.UpdateSuppressions(ctx, removals, 0)
 }
 
-// eraseRecords erases the given messages and all messages derived from them. Derived messages are
-// status callbacks and the deliveries of an event to its endpoints.
-func (t *Tracker) eraseRecords(ctx context.Context, records []message.Record) error {
-	ids := make([]message.ID, 0, len(records))
-	for i := 0; i < len(records); i++ { // not a range loop, because the body appends to records
-		ids = append(ids, records[i].ID)
-		r, err := t.cancelOrWaitUntilFinal(ctx, records[i])
-		if err != nil {
-			return err
-		}
-		if r.IsEvent() {
-			deliveries, err := t.listEventDeliveries(ctx, "", &r)
-			if err != nil {
-				return err
-			}
-			records = append(records, deliveries...)
-		}
-		if !r.IsAutoGenerated() {
-			callbacks, err := t.callbacksOf(ctx, records[i].ID)
-			if err != nil {
-				return err
-			}
-			records = append(records, callbacks...)
+// submittedIDs returns the IDs of the records that are neither callbacks nor deliveries of events.
+func submittedIDs(records []message.Record) (ids []message.ID) {
+	for i := range records {
+		if !records[i].IsAutoGenerated() {
+			ids = append(ids, records[i].ID)
 		}
 	}
-	// First erase the messages' callbacks on the other nodes, and then the messages. A callback can
-	// only be found through its message. If the messages were erased first and the erasure then
-	// failed, a retry could not find the callbacks.
-	if err := t.eraseRemoteCallbacks(ctx, records); err != nil {
+	return ids
+}
+
+// eraseRecords erases the given messages and their status callbacks. The number of store queries
+// does not depend on the number of messages, except for messages that are being sent.
+func (t *Tracker) eraseRecords(ctx context.Context, records []message.Record) error {
+	if len(records) == 0 {
+		return nil
+	}
+	// A cancellation creates a callback, so the callbacks are looked up afterward.
+	if err := t.cancelPendingRecords(ctx, records); err != nil {
 		return err
 	}
+	// First erase the messages' callbacks, and then the messages. A callback can only be found
+	// through its message. If the messages were erased first and the erasure then failed, a retry
+	// could not find the callbacks.
+	if ids := submittedIDs(records); len(ids) > 0 {
+		if _, err := t.eraseLocalCallbacks(ctx, "", ids); err != nil {
+			return err
+		}
+		if err := t.eraseRemoteCallbacks(ctx, ids); err != nil {
+			return err
+		}
+	}
+	ids := make([]message.ID, len(records))
+	for i := range records {
+		ids[i] = records[i].ID
+	}
 	return t.cfg.Store.EraseMessages(ctx, ids)
+}
+
+// cancelPendingRecords returns once none of the given messages is pending. The nodes that own the
+// messages' queues cancel the waiting messages in batches. The few remaining messages are being
+// sent or have just been sent, and are handled one by one.
+func (t *Tracker) cancelPendingRecords(ctx context.Context, records []message.Record) (err error) {
+	var ids []message.ID
+	for i := range records {
+		if records[i].Status.IsPending() {
+			ids = append(ids, records[i].ID)
+		}
+	}
+	isCanceled := map[message.ID]bool{}
+	collect := func(canceledIDs []message.ID, nodeErr error) {
+		err = errors.Join(err, nodeErr)
+		for _, id := range canceledIDs {
+			isCanceled[id] = true
+		}
+	}
+	collect(t.cfg.Dispatcher.CancelBatch(ctx, ids))
+	if t.cfg.NodesShareStore && len(isCanceled) < len(ids) {
+		admin.CallOtherNodes(ctx, t.cfg.Nodes, newNodeRequest(routeCancelBatch, "", ids), collect)
+	}
+	if err != nil {
+		return err
+	}
+	for _, r := range records {
+		if !isCanceled[r.ID] {
+			if _, err := t.cancelOrWaitUntilFinal(ctx, r); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
 }
 
 // eraseRemoteCallbacks erases the status callbacks for the given messages from the other nodes'
@@ -255,14 +314,8 @@ func (t *Tracker) eraseRecords(ctx context.Context, records []message.Record) er
 // If each node has its own store, a callback and its message can be on different nodes. That
 // happens when a callback is resent: the new copy is stored on whichever node handled the resend
 // request.
-func (t *Tracker) eraseRemoteCallbacks(ctx context.Context, records []message.Record) (err error) {
-	var ids []message.ID
-	for i := range records {
-		if !records[i].IsAutoGenerated() {
-			ids = append(ids, records[i].ID)
-		}
-	}
-	if t.cfg.NodesShareStore || len(ids) == 0 {
+func (t *Tracker) eraseRemoteCallbacks(ctx context.Context, ids []message.ID) (err error) {
+	if t.cfg.NodesShareStore {
 		return nil
 	}
 	admin.CallOtherNodes(ctx, t.cfg.Nodes, newNodeRequest(routeEraseCallbacks, "", ids),
@@ -271,18 +324,11 @@ func (t *Tracker) eraseRemoteCallbacks(ctx context.Context, records []message.Re
 }
 
 func (t *Tracker) eraseLocalCallbacks(ctx context.Context, _ string, messageIDs []message.ID) (any, error) {
-	var records []message.Record
-	for _, id := range messageIDs {
-		callbacks, err := t.callbacksOf(ctx, id)
-		if err != nil {
-			return nil, err
-		}
-		records = append(records, callbacks...)
+	callbacks, err := t.cfg.Store.ListCallbacks(ctx, messageIDs)
+	if err != nil {
+		return nil, err
 	}
-	if len(records) == 0 {
-		return nil, nil
-	}
-	return nil, t.eraseRecords(ctx, records)
+	return nil, t.eraseRecords(ctx, callbacks)
 }
 
 // cancelOrWaitUntilFinal cancels a pending message. If the message is being sent,
@@ -291,10 +337,10 @@ func (t *Tracker) cancelOrWaitUntilFinal(ctx context.Context, r message.Record) 
 	for r.Status.IsPending() {
 		currentRecord, err := t.Cancel(ctx, "", r.ID)
 		if errors.Is(err, httpapi.ErrNotCancelable) {
-			if err := retry.Sleep(ctx, 100*time.Millisecond); err != nil {
-				return r, err
-			}
 			currentRecord, err = t.Get(ctx, "", r.ID)
+			if err == nil && currentRecord.Status.IsPending() {
+				err = retry.Sleep(ctx, 100*time.Millisecond)
+			}
 		}
 		if err != nil {
 			return r, err
@@ -302,23 +348,4 @@ func (t *Tracker) cancelOrWaitUntilFinal(ctx context.Context, r message.Record) 
 		r = currentRecord
 	}
 	return r, nil
-}
-
-func (t *Tracker) callbacksOf(ctx context.Context, id message.ID) (callbacks []message.Record, _ error) {
-	q := message.Query{ClientRef: id.String(), Limit: 100, OmitContent: true}
-	for hasMorePages := true; hasMorePages; hasMorePages = !q.Cursor.IsZero() {
-		found, err := t.cfg.Store.List(ctx, q)
-		if err != nil {
-			return nil, err
-		}
-		for _, r := range found.Records {
-			// A callback's client_ref is the ID of the message that it reports on. A client may
-			// have given an ordinary message the same client_ref, so check IsCallback too.
-			if r.IsCallback {
-				callbacks = append(callbacks, r)
-			}
-		}
-		q.Cursor = found.Next
-	}
-	return callbacks, nil
 }

@@ -92,7 +92,7 @@ func (slowSearchWAL) FindByPayload(ctx context.Context, _ func([]byte) bool) ([]
 
 type emptyStore struct{ Store }
 
-func (emptyStore) VisitPending(context.Context, string, func([]*sink.Delivery) error) error {
+func (emptyStore) VisitPending(context.Context, sink.PendingFilter, func([]*sink.Delivery) error) error {
 	return nil
 }
 

@@ -22,6 +22,8 @@ const (
 	routeApplyReports        = "NODE /reports"
 	routeIdempotencyKeys     = "NODE /idempotency-keys"
 	routeEraseCallbacks      = "NODE /erased-callbacks"
+	routeCancelBatch         = "NODE /messages/cancel"
+	routeCancelProgress      = "NODE /cancel-progress"
 )
 
 // nodeToNodeOperations returns the admin operations that only other nodes can call. A node calls
@@ -53,6 +55,17 @@ func (t *Tracker) nodeToNodeOperations() []admin.Operation {
 		Route: routeEraseCallbacks, Summary: "erase the callbacks of another node's messages",
 		LongRunning:  true, // The erasure has to wait for callbacks that are being sent.
 		HandleOnNode: adaptToNodeHandler(t.eraseLocalCallbacks),
+	}, {
+		Route: routeCancelBatch, Summary: "cancel messages that are about to be erased",
+		LongRunning: true,
+		HandleOnNode: adaptToNodeHandler(func(
+			ctx context.Context, _ string, ids []message.ID,
+		) ([]message.ID, error) {
+			return t.cfg.Dispatcher.CancelBatch(ctx, ids)
+		}),
+	}, {
+		Route: routeCancelProgress, Summary: "report the progress of a cancellation",
+		HandleOnNode: adaptToNodeHandler(t.localCancelProgress),
 	}}
 }
 

@@ -148,7 +148,13 @@ func (t *Tracker) listMessagesForOperator(req *admin.Request) (any, error) {
 	}
 	listPage := func(q message.Query) (message.Page, error) {
 		q.Account = string(accountID)
-		return t.listFromAllNodes(req.Context(), "", q)
+		list := func(q message.Query) (message.Page, error) {
+			return t.listFromAllNodes(req.Context(), "", q)
+		}
+		if q.Status == 0 {
+			return list(q)
+		}
+		return skipEmptyPages(q, list)
 	}
 	extraParams := []string{"account", "contains", "callbacks"}
 	page, err := httpapi.ListByQueryString(req.HTTP.URL.RawQuery, extraParams, listPage)
@@ -156,6 +162,27 @@ func (t *Tracker) listMessagesForOperator(req *admin.Request) (any, error) {
 		return nil, err
 	}
 	return httpapi.NewPage(page, operatorMessageView), nil
+}
+
+// emptyPageSkipTimeout is how long skipEmptyPages searches before it returns an empty page.
+const emptyPageSkipTimeout = 10 * time.Second
+
+// skipEmptyPages returns the first page that has a message or is the last page. The statuses that
+// most messages end in, such as "delivered", have no index. A store may therefore return many empty
+// pages before it reaches such a message, for example behind a large backlog.
+func skipEmptyPages(
+	q message.Query, list func(message.Query) (message.Page, error),
+) (message.Page, error) {
+	for start := time.Now(); ; {
+		page, err := list(q)
+		// A page without some nodes' messages is returned too, so that the caller learns of the gap.
+		isSkippable := len(page.Records) == 0 && !page.Next.IsZero() &&
+			len(page.UnreachableNodes) == 0
+		if err != nil || !isSkippable || time.Since(start) >= emptyPageSkipTimeout {
+			return page, err
+		}
+		q.Cursor = page.Next
+	}
 }
 
 // monthlyUsage returns an account's message counts for one month. The name of a deleted account can

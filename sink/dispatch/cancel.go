@@ -6,7 +6,6 @@ import (
 	"slices"
 
 	"forebay/sink"
-	"forebay/sink/retry"
 	"forebay/wal/message"
 )
 
@@ -62,99 +61,6 @@ func (d *Dispatcher) Cancel(ctx context.Context, id message.ID) (r message.Recor
 	r.State = r.State.AsCanceled()
 	return r, d.cfg.Queue.RecordChanges(ctx,
 		[]sink.DeliveryChange{{Delivery: delivery, State: r.State}})
-}
-
-// CancelAll cancels an account's pending messages in the queues that this process owns, and returns
-// the number of canceled messages. Status callbacks are not canceled, because the account needs
-// them to learn about the cancellations.
-func (d *Dispatcher) CancelAll(ctx context.Context, account string) (n int, err error) {
-	cancelDelivery := func(delivery *sink.Delivery) (sink.DeliveryChange, bool) {
-		return changeForCanceledMessage(delivery), !delivery.Record.IsCallback
-	}
-	return d.updatePendingMessages(ctx, account, cancelDelivery)
-}
-
-// DestinationChanged must be called when a destination's configuration has changed. It re-evaluates
-// the account's pending messages to that destination. If the destination was deleted, the messages
-// are canceled. Otherwise they all become ready to send immediately, even if an earlier response
-// had deferred them. Without this call, the change would affect each message only at the message's
-// next attempt.
-func (d *Dispatcher) DestinationChanged(ctx context.Context, account, destination string) error {
-	_, exists := d.cfg.ResolveBreakerService(destination)
-	d.mu.Lock()
-	d.channelForDestinationLocked(destination).resetDestinationThrottling(account, destination)
-	d.mu.Unlock()
-	revise := func(delivery *sink.Delivery) (sink.DeliveryChange, bool) {
-		r := &delivery.Record
-		switch {
-		case r.Destination != destination:
-			return sink.DeliveryChange{}, false
-		case !exists:
-			return changeForCanceledMessage(delivery), true
-		}
-		waitsForRetry := r.Status == message.Queued && !r.NextAttemptAt.IsZero()
-		return newStateChange(delivery), waitsForRetry
-	}
-	_, err := d.updatePendingMessages(ctx, account, revise)
-	retry.TrySignal(d.wakeReader)
-	d.startAttempts()
-	return err
-}
-
-// updatePendingMessages applies revise to each of an account's pending messages in the queues that
-// this process owns. It records the changes in the store and returns how many there were. If a
-// message has an attempt in flight, revise is applied after the attempt, provided that the message
-// is then still queued.
-func (d *Dispatcher) updatePendingMessages(
-	ctx context.Context, account string, revise updateDeliveryFunc,
-) (n int, err error) {
-	d.mu.Lock()
-	// First attach revise to each in-flight message, so that revise runs when the message's attempt
-	// ends. The VisitPending call below cannot be relied on for these messages, because it may
-	// return a state that the attempt has since made stale.
-	for _, entry := range d.entries {
-		if entry.isInFlight() && entry.Record.Account == account {
-			entry.changesAfterAttempt = append(entry.changesAfterAttempt, revise)
-		}
-	}
-	d.mu.Unlock()
-	err = d.cfg.Queue.VisitPending(ctx, account, func(deliveries []*sink.Delivery) error {
-		var batch []sink.DeliveryChange
-		d.mu.Lock()
-		for _, delivery := range deliveries {
-			c, wasRevised := revise(delivery)
-			entry := d.entries[delivery.Record.ID]
-			switch {
-			case !wasRevised:
-			case entry != nil && entry.isInFlight():
-				entry.changesAfterAttempt = append(entry.changesAfterAttempt, revise)
-			case delivery.Record.Status != message.Sending:
-				if ok := d.reserveMessageLocked(delivery.Record.ID); ok {
-					batch = append(batch, c)
-				}
-			}
-		}
-		d.mu.Unlock()
-		if len(batch) == 0 {
-			return nil
-		}
-		if err := d.cfg.Queue.RecordChanges(ctx, batch); err != nil {
-			d.mu.Lock()
-			defer d.mu.Unlock()
-			for _, c := range batch {
-				d.removeCacheEntryLocked(c.Record.ID)
-			}
-			// The write failed, so the messages may still be pending in the store, although they
-			// are no longer cached. A scan of the store reports pending messages that are missing
-			// from the cache as anomalies. Turn that off for the next scan.
-			d.suppressAnomalyReportsLocked()
-			return err
-		}
-		n += len(batch)
-		d.onChangesRecorded(batch)
-		return nil
-	})
-	return n, err
 }
 
 // EvictFromCache removes messages from the cache after the store has deleted their deliveries.

@@ -51,7 +51,7 @@ func TestMessageFinalizedDuringAttemptIsNotRetried(t *testing.T) {
 						time.Sleep(2 * time.Second)
 						// Reload the settings, which makes a stopped channel retry immediately.
 						h.Configure(emailSettings(channel))
-					} else if _, err := h.CancelAll(t.Context(), "a"); err != nil {
+					} else if err := h.CancelAll(t.Context(), "a", func(int) {}); err != nil {
 						t.Fatal(err)
 					}
 					time.Sleep(time.Hour)
@@ -97,7 +97,7 @@ func TestCancelAllCancelsMessageAboutToBeSent(t *testing.T) {
 		queue.latency = 0
 		queue.mu.Unlock()
 		accountSuspended.Store(true)
-		if _, err := h.CancelAll(t.Context(), "a"); err != nil {
+		if err := h.CancelAll(t.Context(), "a", func(int) {}); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Minute)

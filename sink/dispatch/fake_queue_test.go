@@ -285,19 +285,42 @@ func (q *fakeQueue) ListExpired(ctx context.Context, limit int) (deliveries []*s
 	return deliveries, nil
 }
 
-func (q *fakeQueue) VisitPending(ctx context.Context, account string, visit func([]*sink.Delivery) error) error {
+func (q *fakeQueue) VisitPending(ctx context.Context, filter sink.PendingFilter, visit func([]*sink.Delivery) error) error {
+	for _, ready := range []bool{false, true} {
+		if ready && filter.DeferredOnly {
+			break
+		}
+		found, err := q.findOwned(ctx, func(row *deliveryRow) bool {
+			return row.ready == ready && filter.MatchesAccountAndDestination(&row.delivery.Record)
+		})
+		if err != nil {
+			return err
+		}
+		for batch := range slices.Chunk(found, sink.PendingBatchSize) {
+			if err := visit(batch); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func (q *fakeQueue) FindOwnedDeliveries(ctx context.Context, ids []message.ID) ([]*sink.Delivery, error) {
+	return q.findOwned(ctx, func(row *deliveryRow) bool { return slices.Contains(ids, row.delivery.Record.ID) })
+}
+
+func (q *fakeQueue) findOwned(ctx context.Context, match func(*deliveryRow) bool) (found []*sink.Delivery, _ error) {
 	if err := q.simulateRoundTrip(ctx); err != nil {
-		return err
+		return nil, err
 	}
 	q.mu.Lock()
-	var found []*sink.Delivery
+	defer q.mu.Unlock()
 	for _, row := range q.rows {
-		if q.ownersByQueue[row.delivery.Queue] == q && row.delivery.Record.Account == account {
+		if q.ownersByQueue[row.delivery.Queue] == q && match(row) {
 			found = append(found, q.copyDelivery(row))
 		}
 	}
-	q.mu.Unlock()
-	return visit(found)
+	return found, nil
 }
 
 func (q *fakeQueue) RecordChanges(ctx context.Context, changes []sink.DeliveryChange) error {

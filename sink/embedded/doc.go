@@ -13,6 +13,7 @@
 //	writer.go       the write lock, transactions, state changes and their side effects
 //	insert.go       inserts from the WAL, idempotency keys
 //	queue.go        the delivery queue
+//	pending.go      reading the deliveries of one account or destination
 //	reports.go      delivery reports from providers
 //	suppression.go  suppression lists
 //	verify.go       sequence number queries for verification
@@ -23,13 +24,14 @@
 //
 //	m last first                    → a block of messages; see format.go
 //	a account last first            → a block of summaries of the account's messages in that block
-//	f status last first             → a block of one summary; only for unsuccessful messages
+//	f status last first             → a block of one summary; see isIndexedStatus
 //	r hash(client_ref) last first   → a block of one summary; only for messages with a client_ref
 //	n id                            → the message's state, if it has changed since the insert
 //	c account idempotency_key       → the ID of the message that holds the key
 //	p channel hash(provider_id) id  → empty; only for messages with a provider ID
 //	g resend_of hash(to) id         → empty; only for resends
 //	q subqueue id                       → empty; only for ready deliveries
+//	d subqueue id                   → empty; only for deferred deliveries
 //	t due id                        → q subqueue; only for deferred deliveries
 //	o expires id                    → empty; only for deliveries that expire
 //	w sent_at id                    → empty; only for messages that await a delivery report

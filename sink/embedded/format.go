@@ -39,6 +39,8 @@ const (
 	keyPrefixSuppression      = 's'
 	keyPrefixRecipientIndex   = 'b'
 	keyPrefixResendIndex      = 'g'
+
+	keyPrefixDeferredBySubqueue = 'd'
 )
 
 const (
@@ -165,9 +167,10 @@ func idFromKey(key []byte) message.ID { return message.ID(key[len(key)-idLen:]) 
 
 // isIndexedStatus reports whether messages with status s are in the status index. The index covers
 // every final status that means failure, except Duplicate. Duplicates are left out because
-// thousands of them may arrive at once, and each would need its own index key.
+// thousands of them may arrive at once, and each would need its own index key. The index also
+// covers the pending statuses, except Queued, which nearly every message has for a moment.
 func isIndexedStatus(s message.Status) bool {
-	return sink.IsFinalFailure(s) && s != message.Duplicate
+	return sink.IsFinalFailure(s) && s != message.Duplicate || s.IsPending() && s != message.Queued
 }
 
 // usageKey returns the Badger key of a usage counter. A counter holds the number of an account's

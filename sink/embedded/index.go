@@ -2,6 +2,7 @@ package embedded
 
 import (
 	"bytes"
+	"slices"
 
 	"github.com/klauspost/compress/s2"
 
@@ -57,6 +58,7 @@ func indexEntries(r *record) (entries []indexEntry) {
 		add(append(subqueue, r.ID[:]...), nil)
 	} else {
 		add(timeIndexKey(keyPrefixDeferredDelivery, r.dueAt, r.ID), subqueue)
+		add(slices.Concat([]byte{keyPrefixDeferredBySubqueue}, subqueue[1:], r.ID[:]), nil)
 	}
 	if r.expiresAt != message.MaxNodeInstant {
 		add(timeIndexKey(keyPrefixDeliveryExpiry, r.expiresAt, r.ID), nil)

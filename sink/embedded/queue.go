@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/dgraph-io/badger/v4"
@@ -205,46 +204,6 @@ func (s *Store) ListExpired(
 		})
 	})
 	return deliveries, err
-}
-
-// VisitPending implements sink.Queue. Messages that are not yet due are indexed only by time, not
-// by account, so VisitPending has to scan the not-yet-due messages of all accounts.
-func (s *Store) VisitPending(
-	ctx context.Context, account string, visit func([]*sink.Delivery) error,
-) error {
-	var ids []message.ID
-	err := s.withSnapshot(ctx, "list_pending", func(snap *snapshot) error {
-		for priority := range message.Priority(message.NumPriorities) {
-			prefix := accountDeliveriesKeyPrefix(priority, account, 0)
-			ids = append(ids, idsWithPrefix(ctx, snap.txn, prefix)...)
-		}
-		deferredPrefix := []byte{keyPrefixDeferredDelivery}
-		for key, subqueue := range s.scanVerifiedValues(ctx, snap.txn, deferredPrefix, nil) {
-			if subqueueFromDeliveryKey(subqueue).Account == account {
-				ids = append(ids, idFromKey(key))
-			}
-		}
-		return nil
-	})
-	for chunk := range slices.Chunk(ids, 500) {
-		if err != nil {
-			break
-		}
-		var deliveries []*sink.Delivery
-		err = s.withSnapshot(ctx, "list_pending", func(snap *snapshot) error {
-			readRecord := withEventContent(snap.readMessage)
-			return s.forEachIndexedMessage(ctx, chunk, readRecord, func(r *record) error {
-				if r.needsDelivery() {
-					deliveries = append(deliveries, newDelivery(r, s.cfg.Now().Node))
-				}
-				return nil
-			})
-		})
-		if len(deliveries) > 0 && err == nil {
-			err = visit(deliveries)
-		}
-	}
-	return err
 }
 
 // RecordChanges implements sink.Queue.

@@ -377,9 +377,9 @@ func (d *database) scanOldestFirst(
 }
 
 // List implements sink.Store. Depending on the query, it scans the client_ref index, the status
-// index, the account index, or all messages. The scan covers only the query's time range, and
-// checks each message against the query's remaining filters. The scan stops when the page is full
-// or the search timeout expires.
+// index, the account index, the delivery queue, or all messages. The scan covers only the query's
+// time range, and checks each message against the query's remaining filters. The scan stops when
+// the page is full or the search timeout expires.
 func (d *database) List(ctx context.Context, q message.Query) (page message.Page, err error) {
 	if q.Limit < 1 || q.Limit > 1000 {
 		return page, fmt.Errorf("list: limit %d, want 1 to 1000", q.Limit)
@@ -388,7 +388,9 @@ func (d *database) List(ctx context.Context, q message.Query) (page message.Page
 	switch {
 	case q.ClientRef != "":
 		prefix = clientRefIndexKeyPrefix(q.ClientRef)
-	case isIndexedStatus(q.Status):
+	// The status index is shared by all accounts, and one account may have millions of scheduled
+	// messages. For a pending status, an account's list therefore uses the account index.
+	case isIndexedStatus(q.Status) && (q.Account == "" || !q.Status.IsPending()):
 		prefix = []byte{keyPrefixStatusIndex, byte(q.Status)}
 	case q.Account != "":
 		prefix = accountIndexKeyPrefix(prefixAccountIndex, q.Account)
@@ -403,8 +405,14 @@ func (d *database) List(ctx context.Context, q message.Query) (page message.Page
 		scan = d.scanOldestFirst
 	}
 	err = d.withSnapshot(ctx, "list", func(snap *snapshot) error {
+		candidates := scan(ctx, snap, prefix, firstID, endID)
+		if q.Status == message.Queued && prefix[0] == keyPrefixMessage {
+			if deliveries, ok := scanDeliveries(ctx, snap, &q); ok {
+				candidates = deliveries
+			}
+		}
 		start, scanned := time.Now(), 0
-		for item := range scan(ctx, snap, prefix, firstID, endID) {
+		for item := range candidates {
 			scanned++
 			if scanned%2048 == 0 && time.Since(start) > d.cfg.searchTimeout {
 				page.Next = item.id
@@ -436,6 +444,41 @@ func (d *database) List(ctx context.Context, q message.Query) (page message.Page
 		return message.Page{}, fmt.Errorf("list: %w", err)
 	}
 	return page, nil
+}
+
+// ListCallbacks implements sink.Store. A callback's client_ref is the ID of the message that the
+// callback reports on.
+func (d *database) ListCallbacks(
+	ctx context.Context, ids []message.ID,
+) (callbacks []message.Record, err error) {
+	err = d.withSnapshot(ctx, "list_callbacks", func(snap *snapshot) error {
+		it := snap.txn.NewIterator(badger.IteratorOptions{Prefix: []byte{keyPrefixClientRef}})
+		defer it.Close()
+		for _, id := range ids {
+			var candidateIDs []message.ID
+			ref := id.String()
+			prefix := clientRefIndexKeyPrefix(ref)
+			for it.Seek(prefix); it.ValidForPrefix(prefix); it.Next() {
+				candidateIDs = append(candidateIDs, idFromKey(it.Item().Key()))
+			}
+			add := func(r *record) error {
+				if r.IsCallback && r.ClientRef == ref {
+					r.Message = r.Message.WithoutContent()
+					callbacks = append(callbacks, r.Record)
+				}
+				return nil
+			}
+			err := d.forEachIndexedMessage(ctx, candidateIDs, snap.readMessage, add)
+			if err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	if err != nil {
+		return nil, fmt.Errorf("list callbacks: %w", err)
+	}
+	return callbacks, nil
 }
 
 // ResendHistories implements sink.Store.

@@ -14,6 +14,7 @@
 //	insert.go        inserts from the WAL
 //	idempotency.go   claims on idempotency keys
 //	queue.go         reading the delivery queue
+//	pending.go       reading the deliveries of one account or destination
 //	record.go        recording the outcomes of delivery attempts
 //	reports.go       delivery reports from providers
 //	suppression.go   suppression lists

@@ -40,8 +40,8 @@ const (
 	defaultSearchTimeout = 60 * time.Millisecond
 )
 
-// listMessagesSQL examines up to $10 messages. The first %s is replaced with a condition that
-// selects the index to scan (see indexCondition), and the second with the direction of the scan.
+// listMessagesSQL examines up to $10 messages. The three %s are replaced with the rows to scan (see
+// rowSource), a condition that selects the index (see indexCondition), and the scan's direction.
 // The query returns the messages that match the filters. If it stops at the limit $10, it also
 // returns the last message that it examined, matching or not.
 //
@@ -62,7 +62,7 @@ const listMessagesSQL = `/* list */ SELECT id, selected, is_last FROM (SELECT id
 				OR strpos(lower(recipient), lower($14)) > 0)
 			AND NOT ($15 AND derived AND event IS NULL)
 			AND ($13::uuid IS NULL OR event = $13), false) AS selected
-	FROM (SELECT id, status, scheduled_at, channel, recipient, client_ref, derived, event, cc_bcc FROM messages
+	FROM (SELECT id, status, scheduled_at, channel, recipient, client_ref, derived, event, cc_bcc FROM %s
 		WHERE ($1 = '' OR account = $1) AND id >= $8 AND id < $9 AND %s ORDER BY id %s LIMIT $10) scanned) examined
 	WHERE selected OR is_last LIMIT $11`
 
@@ -78,10 +78,22 @@ func indexCondition(q *message.Query) string {
 		return "recipient IS NOT NULL AND lower(left(recipient, 200)) = lower(left($5, 200))"
 	case q.Account != "" && q.Status.IsPending():
 		return "status IN ('accepted', 'scheduled', 'queued', 'sending')"
-	case sink.IsFinalFailure(q.Status):
+	case sink.IsFinalFailure(q.Status), q.Status.IsPending() && q.Status != message.Queued:
 		return "status = ($2::text[])[1]"
 	}
 	return "true"
+}
+
+// rowSource returns the FROM item whose rows a list examines. No index of the messages table has
+// the queued messages of all accounts in ID order, but the primary key of the deliveries table has.
+// OFFSET 0 makes the planner look up each message in the primary key of its partition.
+func rowSource(q *message.Query) string {
+	if q.Status != message.Queued || indexCondition(q) != "true" {
+		return "messages"
+	}
+	return `(SELECT id FROM deliveries) d LEFT JOIN LATERAL (
+		SELECT account, status, scheduled_at, channel, recipient, client_ref, derived, event, cc_bcc
+		FROM messages WHERE id = d.id OFFSET 0) m ON true`
 }
 
 // sortDirection returns the SQL keyword for the order of q's results.
@@ -134,7 +146,7 @@ func (s *Store) searchIDs(
 		ID             message.ID
 		Selected, Last bool
 	}
-	sql, start := fmt.Sprintf(listMessagesSQL, indexCondition(q), sortDirection(q)), time.Now()
+	sql, start := fmt.Sprintf(listMessagesSQL, rowSource(q), indexCondition(q), sortDirection(q)), time.Now()
 	remaining := *q // selects the messages that have not been examined yet
 	for scanLimit := initialScanBatchSize; ; scanLimit *= 2 {
 		from, to := remaining.IDRange()
@@ -160,6 +172,18 @@ func (s *Store) searchIDs(
 			return ids, remaining.Cursor, nil
 		}
 	}
+}
+
+// ListCallbacks implements sink.Store. A callback's client_ref is the ID of the message that the
+// callback reports on.
+func (s *Store) ListCallbacks(ctx context.Context, ids []message.ID) ([]message.Record, error) {
+	refs := make([]string, len(ids))
+	for i, id := range ids {
+		refs[i] = id.String()
+	}
+	return queryInTx(ctx, s.database, "list_callbacks", scanRecord,
+		"/* list_callbacks */ SELECT "+columnsWithoutContent+` FROM messages
+		WHERE client_ref = ANY($1) AND derived AND event IS NULL`, refs)
 }
 
 // findResendsSQL selects the resends in each requested message.ResendGroup, together with the

@@ -198,6 +198,17 @@ func (f *fixture) frequentOperations(t *testing.T) []rowLimitedOperation {
 			return err
 		}}
 	}
+	visitOperation := func(name string, maxRows int, filter sink.PendingFilter) rowLimitedOperation {
+		return rowLimitedOperation{"visit pending " + name, maxRows, func() error {
+			ctx, cancel := context.WithCancel(ctx)
+			defer cancel()
+			err := f.VisitPending(ctx, filter, func([]*sink.Delivery) error { cancel(); return nil })
+			if errors.Is(err, context.Canceled) {
+				return nil
+			}
+			return err
+		}}
+	}
 	deliver := func() error {
 		batch := f.gen.webhookRecords(10)
 		results, err := f.Insert(ctx, batch)
@@ -258,6 +269,15 @@ func (f *fixture) frequentOperations(t *testing.T) []rowLimitedOperation {
 		listOperation("by account, oldest first", 200, message.Query{Account: "big", OldestFirst: true}),
 		listOperation("queued by account", 200, message.Query{Account: "big", Status: message.Queued}),
 		listOperation("failed by account", 200, message.Query{Account: "big", Status: message.Failed}),
+		listOperation("all queued", 200, message.Query{Status: message.Queued}),
+		listOperation("all scheduled, without a match", 10, message.Query{Status: message.Scheduled}),
+		listOperation("all sending, without a match", 10, message.Query{Status: message.Sending}),
+		visitOperation("of an account without deliveries", 0, sink.PendingFilter{Account: "another"}),
+		visitOperation("of a destination without deliveries", 0, sink.PendingFilter{Account: "big", Destination: "webhook:a"}),
+		visitOperation("of an account, first batch", 4*sink.PendingBatchSize, sink.PendingFilter{Account: "big"}),
+		visitOperation("of a destination, first batch", 4*sink.PendingBatchSize,
+			sink.PendingFilter{Account: "big", Destination: "webhook:a.example:443", DeferredOnly: true}),
+		{"list callbacks", 10, func() error { _, err := f.ListCallbacks(ctx, slices.Repeat([]message.ID{{1}, {2}}, 500)); return err }},
 		listOperation("all failed", 200, message.Query{Status: message.Failed}),
 		listOperation("all expired, without a match", 10, message.Query{Status: message.Expired}),
 		listOperation("all", 200, message.Query{}),

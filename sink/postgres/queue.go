@@ -80,25 +80,6 @@ func (s *Store) ListExpired(ctx context.Context, limit int) ([]*sink.Delivery, e
 		ORDER BY expires_at LIMIT $2`, s.Ownership().Queues, limit)
 }
 
-// VisitPending implements sink.Queue.
-func (s *Store) VisitPending(
-	ctx context.Context, account string, visit func([]*sink.Delivery) error,
-) error {
-	for afterID := (message.ID{}); ; {
-		pendingDeliveries, err := s.readDeliveries(ctx, "list_pending",
-			"/* list_pending */ SELECT "+deliveryColumns+` FROM deliveries
-			WHERE queue = ANY($1) AND account = $2 AND id > $3 ORDER BY id LIMIT 500`,
-			s.Ownership().Queues, account, afterID)
-		if err != nil || len(pendingDeliveries) == 0 {
-			return err
-		}
-		afterID = pendingDeliveries[len(pendingDeliveries)-1].Record.ID
-		if err := visit(pendingDeliveries); err != nil {
-			return err
-		}
-	}
-}
-
 // FindDelivery implements sink.Queue.
 func (s *Store) FindDelivery(ctx context.Context, id message.ID) (*sink.Delivery, uint16, error) {
 	var node int32

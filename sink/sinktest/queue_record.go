@@ -42,7 +42,7 @@ func (q *queueSuite) testVisitPendingDeliveriesOfAccount(t *testing.T) {
 	q.recordChanges(t, sink.DeliveryChange{Delivery: deliveries[0], State: withAttempt(deliveries[0].Record.State, message.Queued, "temporary_failure"), RetryDelay: time.Hour})
 	for _, want := range []int{len(deliveries), 0} {
 		ids := map[message.ID]bool{}
-		err := q.queue.VisitPending(context.Background(), account, func(page []*sink.Delivery) error {
+		err := q.queue.VisitPending(context.Background(), sink.PendingFilter{Account: account}, func(page []*sink.Delivery) error {
 			var changes []sink.DeliveryChange
 			for _, d := range page {
 				ids[d.Record.ID] = true

@@ -101,6 +101,9 @@ CREATE INDEX messages_unsuccessful_by_account ON messages (status, account, id)
     WHERE status IN ('undelivered', 'failed', 'rejected', 'canceled', 'expired', 'duplicate', 'suppressed');
 CREATE INDEX messages_unsuccessful ON messages (status, id)
     WHERE status IN ('undelivered', 'failed', 'rejected', 'canceled', 'expired', 'duplicate', 'suppressed');
+-- Operators list scheduled messages across accounts. Queued messages are left out, because nearly
+-- every message is queued for a moment; a list of those messages follows the deliveries table.
+CREATE INDEX messages_scheduled_or_sending ON messages (status, id) WHERE status IN ('accepted', 'scheduled', 'sending');
 -- Verification (`forebay verify`) checks which sequence numbers exist with an index-only scan of
 -- this index. It reads table rows only for messages that have no final status yet.
 CREATE INDEX messages_seq ON messages (node, seq) WHERE seq > 0;
@@ -131,6 +134,11 @@ CREATE TABLE deliveries (
 -- and destination are adjacent and sorted by ID. Retries are kept apart from first attempts,
 -- because retries may have to wait while first attempts proceed.
 CREATE INDEX deliveries_order ON deliveries (queue, priority, due_at, account, destination, attempted, id);
+-- This index finds the deferred deliveries of one account or destination, which deliveries_order
+-- sorts by due time. A message that succeeds at its first attempt never enters the index. The
+-- predicate is spelled differently from due_at > '-infinity', so that the planner cannot choose
+-- this index for the statements that look for due deliveries.
+CREATE INDEX deliveries_deferred ON deliveries (queue, account, destination, attempted, id) WHERE isfinite(due_at);
 CREATE INDEX deliveries_expires_at ON deliveries (queue, expires_at) WHERE expires_at IS NOT NULL;
 COMMENT ON TABLE deliveries IS 'One row for each message that still has to be sent.';
 COMMENT ON COLUMN deliveries.due_at IS 'When the next attempt is due, or -infinity if the message is ready to be sent.';

@@ -1,0 +1,88 @@
+package delivery
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"forebay/sink/retry"
+)
+
+// accountDestination identifies one destination of one account.
+type accountDestination struct{ account, destination string }
+
+// destinationsToReevaluate holds the destinations whose waiting messages must be re-evaluated. A
+// destination is added when its endpoint changes or an operator requests an immediate retry.
+type destinationsToReevaluate struct {
+	wake chan struct{} // signals that a re-evaluation may be able to start; capacity 1
+
+	mu      sync.Mutex // guards the fields below
+	pending map[accountDestination]bool
+	running map[accountDestination]bool
+}
+
+func newDestinationsToReevaluate() *destinationsToReevaluate {
+	return &destinationsToReevaluate{
+		wake:    make(chan struct{}, 1),
+		pending: map[accountDestination]bool{},
+		running: map[accountDestination]bool{},
+	}
+}
+
+func (s *destinationsToReevaluate) add(account, destination string) {
+	s.mu.Lock()
+	s.pending[accountDestination{account, destination}] = true
+	s.mu.Unlock()
+	retry.TrySignal(s.wake)
+}
+
+const endpointChangeRetryDelay = time.Second // wait before retrying after a store error
+
+// run calls reevaluate for each added destination, until the call succeeds or ctx is canceled. Each
+// destination has its own goroutine, so a destination with a large backlog delays no other. If a
+// destination is added while its call is running, one more call follows.
+func (s *destinationsToReevaluate) run(
+	ctx context.Context, reevaluate func(ctx context.Context, account, destination string) error,
+) {
+	var calls sync.WaitGroup
+	defer calls.Wait()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-s.wake:
+		}
+		for _, d := range s.startPending() {
+			calls.Go(func() {
+				defer s.finish(d)
+				for reevaluate(ctx, d.account, d.destination) != nil {
+					if retry.Sleep(ctx, endpointChangeRetryDelay) != nil {
+						return
+					}
+				}
+			})
+		}
+	}
+}
+
+// startPending marks the pending destinations as running, and returns them. A destination that is
+// already running stays pending.
+func (s *destinationsToReevaluate) startPending() (started []accountDestination) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for d := range s.pending {
+		if !s.running[d] {
+			delete(s.pending, d)
+			s.running[d] = true
+			started = append(started, d)
+		}
+	}
+	return started
+}
+
+func (s *destinationsToReevaluate) finish(d accountDestination) {
+	s.mu.Lock()
+	delete(s.running, d)
+	s.mu.Unlock()
+	retry.TrySignal(s.wake)
+}

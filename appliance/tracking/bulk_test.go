@@ -1,0 +1,49 @@
+package tracking
+
+import (
+	"errors"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"forebay/sink"
+	"forebay/wal/message"
+)
+
+type downStore struct{ Store }
+
+func (downStore) Health() sink.Health { return sink.Health{} }
+
+// The Tracker has no WAL, so any attempt to search the WAL would panic.
+func TestAccountCancellationFailsBeforeReadingWALIfStoreIsDown(t *testing.T) {
+	tracker := &Tracker{cfg: Config{Store: downStore{}}}
+	tracker.SetStorePoolSize(200)
+	_, err := tracker.cancelLocalAccountMessages(t.Context(), "acme")
+	if !errors.Is(err, errCancelNeedsStore) {
+		t.Errorf("got %v, want errCancelNeedsStore", err)
+	}
+}
+
+func TestEmptyPagesAreSkippedUntilMatchOrTimeout(t *testing.T) {
+	const pageDuration = time.Second
+	for matchingPage, wantCalls := range map[byte]int{
+		1: 1, 5: 5, 200: int(emptyPageSkipTimeout / pageDuration),
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			calls := 0
+			page, err := skipEmptyPages(message.Query{}, func(q message.Query) (message.Page, error) {
+				calls++
+				time.Sleep(pageDuration)
+				page := message.Page{Next: message.ID{q.Cursor[0] + 1}}
+				if page.Next[0] == matchingPage {
+					page.Records = make([]message.Record, 1)
+				}
+				return page, nil
+			})
+			if err != nil || calls != wantCalls || int(page.Next[0]) != wantCalls {
+				t.Errorf("match on page %d: got %+v, %v after %d calls, want %d calls",
+					matchingPage, page, err, calls, wantCalls)
+			}
+		})
+	}
+}

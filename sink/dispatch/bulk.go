@@ -1,0 +1,198 @@
+package dispatch
+
+import (
+	"context"
+	"slices"
+
+	"forebay/sink"
+	"forebay/sink/retry"
+	"forebay/wal/message"
+)
+
+// maxConcurrentBulkBatches is how many batches of bulk updates may be in progress at once. A bulk
+// update changes many pending messages; see CancelAll and DestinationChanged. The accounts share
+// the slots fairly, so that an update of a million messages delays no other account's update.
+const maxConcurrentBulkBatches = 4
+
+// bulkUpdate is a change to all pending messages that a filter selects.
+type bulkUpdate struct {
+	filter sink.PendingFilter
+	revise updateDeliveryFunc
+	// coversNewAttempts means that revise also applies after the attempts that start while the
+	// update runs. Such an attempt can move a delivery into a part of the queue that the update has
+	// already read.
+	coversNewAttempts bool
+	onBatchRecorded   func(count int) // receives the number of changed messages
+}
+
+// applyAfterAttempt postpones the update of an in-flight delivery until the attempt has ended.
+func (u *bulkUpdate) applyAfterAttempt(entry *cacheEntry) {
+	if u.filter.MatchesAccountAndDestination(&entry.Record) {
+		entry.changesAfterAttempt = append(entry.changesAfterAttempt, u.revise)
+	}
+}
+
+func reviseToCanceled(delivery *sink.Delivery) (sink.DeliveryChange, bool) {
+	return changeForCanceledMessage(delivery), true
+}
+
+// CancelAll cancels an account's pending messages in the queues that this process owns. It works in
+// batches, and calls onCanceled with the size of each batch once the batch is stored. Status
+// callbacks are not canceled, because the account needs them to learn about the cancellations.
+func (d *Dispatcher) CancelAll(
+	ctx context.Context, account string, onCanceled func(count int),
+) error {
+	return d.runBulkUpdate(ctx, &bulkUpdate{
+		filter: sink.PendingFilter{Account: account},
+		revise: func(delivery *sink.Delivery) (sink.DeliveryChange, bool) {
+			return changeForCanceledMessage(delivery), !delivery.Record.IsCallback
+		},
+		coversNewAttempts: true,
+		onBatchRecorded:   onCanceled,
+	})
+}
+
+// CancelBatch cancels those of the given messages that wait in the queues that this process owns,
+// and returns the IDs of the canceled messages. A message with an attempt in flight is not in the
+// result, but is canceled if the attempt leaves it pending.
+func (d *Dispatcher) CancelBatch(
+	ctx context.Context, ids []message.ID,
+) (canceledIDs []message.ID, _ error) {
+	for batch := range slices.Chunk(ids, sink.PendingBatchSize) {
+		deliveries, err := d.cfg.Queue.FindOwnedDeliveries(ctx, batch)
+		if err != nil {
+			return nil, err
+		}
+		changes, err := d.reviseDeliveries(ctx, deliveries, reviseToCanceled)
+		if err != nil {
+			return nil, err
+		}
+		for _, c := range changes {
+			canceledIDs = append(canceledIDs, c.Record.ID)
+		}
+	}
+	return canceledIDs, nil
+}
+
+// DestinationChanged must be called when a destination's configuration has changed. It re-evaluates
+// the account's pending messages to that destination. If the destination was deleted, the messages
+// are canceled. Otherwise they all become ready to send immediately, even if an earlier response
+// had deferred them. Without this call, the change would affect each message only at the message's
+// next attempt.
+//
+// Only the deliveries to that destination are read, and ready deliveries only if the destination
+// was deleted. Calls for different destinations may run concurrently.
+func (d *Dispatcher) DestinationChanged(ctx context.Context, account, destination string) error {
+	_, exists := d.cfg.ResolveBreakerService(destination)
+	d.mu.Lock()
+	d.channelForDestinationLocked(destination).resetDestinationThrottling(account, destination)
+	d.mu.Unlock()
+	sendReadyDeliveries := func(int) {
+		retry.TrySignal(d.wakeReader)
+		d.startAttempts()
+	}
+	sendReadyDeliveries(0)
+	update := &bulkUpdate{
+		filter: sink.PendingFilter{
+			Account: account, Destination: destination, DeferredOnly: exists,
+		},
+		revise:            reviseToCanceled,
+		coversNewAttempts: !exists,
+		onBatchRecorded:   sendReadyDeliveries,
+	}
+	if exists {
+		update.revise = func(delivery *sink.Delivery) (sink.DeliveryChange, bool) {
+			r := &delivery.Record
+			waitsForRetry := r.Status == message.Queued && !r.NextAttemptAt.IsZero()
+			return newStateChange(delivery), waitsForRetry
+		}
+	}
+	return d.runBulkUpdate(ctx, update)
+}
+
+// runBulkUpdate applies u to the pending messages in the queues that this process owns, and records
+// the changes in the store. If a message has an attempt in flight, the update is applied after the
+// attempt, provided that the message is then still queued.
+func (d *Dispatcher) runBulkUpdate(ctx context.Context, u *bulkUpdate) error {
+	d.mu.Lock()
+	// The VisitPending call below cannot be relied on for the messages that are in flight, because
+	// it may return a state that the attempt has since made stale.
+	for _, entry := range d.entries {
+		if entry.isInFlight() {
+			u.applyAfterAttempt(entry)
+		}
+	}
+	if u.coversNewAttempts {
+		d.updatesForNewAttempts[u] = true
+	}
+	d.mu.Unlock()
+	defer func() {
+		d.mu.Lock()
+		defer d.mu.Unlock()
+		delete(d.updatesForNewAttempts, u)
+	}()
+
+	account, heldSlots := u.filter.Account, int64(0)
+	defer func() { d.bulkBatchSlots.Release(account, heldSlots) }()
+	// The slot is released after each batch, so that waiting updates take turns.
+	waitForSlot := func() error {
+		d.bulkBatchSlots.Release(account, heldSlots)
+		heldSlots = 0
+		err := d.bulkBatchSlots.Acquire(ctx, account, 1)
+		if err == nil {
+			heldSlots = 1
+		}
+		return err
+	}
+	if err := waitForSlot(); err != nil {
+		return err
+	}
+	return d.cfg.Queue.VisitPending(ctx, u.filter, func(deliveries []*sink.Delivery) error {
+		changes, err := d.reviseDeliveries(ctx, deliveries, u.revise)
+		if err != nil {
+			return err
+		}
+		u.onBatchRecorded(len(changes))
+		return waitForSlot()
+	})
+}
+
+// reviseDeliveries applies revise to deliveries that were read from the store, records the changes
+// in one transaction, and returns the changes. For a delivery with an attempt in flight, revise is
+// postponed until the attempt has ended.
+func (d *Dispatcher) reviseDeliveries(
+	ctx context.Context, deliveries []*sink.Delivery, revise updateDeliveryFunc,
+) (batch []sink.DeliveryChange, _ error) {
+	d.mu.Lock()
+	for _, delivery := range deliveries {
+		c, wasRevised := revise(delivery)
+		entry := d.entries[delivery.Record.ID]
+		switch {
+		case !wasRevised:
+		case entry != nil && entry.isInFlight():
+			entry.changesAfterAttempt = append(entry.changesAfterAttempt, revise)
+		case delivery.Record.Status != message.Sending:
+			if ok := d.reserveMessageLocked(delivery.Record.ID); ok {
+				batch = append(batch, c)
+			}
+		}
+	}
+	d.mu.Unlock()
+	if len(batch) == 0 {
+		return nil, nil
+	}
+	if err := d.cfg.Queue.RecordChanges(ctx, batch); err != nil {
+		d.mu.Lock()
+		defer d.mu.Unlock()
+		for _, c := range batch {
+			d.removeCacheEntryLocked(c.Record.ID)
+		}
+		// The write failed, so the messages may still be pending in the store, although they are no
+		// longer cached. A scan of the store reports pending messages that are missing from the
+		// cache as anomalies. Turn that off for the next scan.
+		d.suppressAnomalyReportsLocked()
+		return nil, err
+	}
+	d.onChangesRecorded(batch)
+	return batch, nil
+}
