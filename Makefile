@@ -81,6 +81,7 @@ postgres: test-tools ## run the store's tests on the oldest and newest supported
 		FOREBAY_TEST_POSTGRES=$$dir/bin PKG=./sink/postgres $(TEST) default; \
 	done
 
+# FOREBAY_BENCH_SCALE=0.05 shrinks the database of BenchmarkLargeDatabase, which has 4 million rows.
 bench: build ## run the benchmarks and report each result next to its baseline (takes an hour on two cores)
 	@$(INSTALL) $(POSTGRES)
 	@$(GO) test -tags system,bench -run '^$$' -bench . -benchtime 1x -timeout 120m ./appliance
