@@ -104,7 +104,7 @@ func chooseListIndex(q *message.Query) listIndex {
 		return listIndex{firstColumn: "account", condition: ofAccount + "status = ($2::text[])[1]"}
 	case q.Account != "":
 		return listIndex{firstColumn: "account", condition: ofAccount + "account <> ''"}
-	case sink.IsFinalFailure(q.Status):
+	case sink.IsFinalFailure(q.Status), q.Status.IsPending() && q.Status != message.Queued:
 		return listIndex{firstColumn: "status", condition: "status = ANY(ARRAY[($2::text[])[1]])"}
 	}
 	return listIndex{condition: "true"}
@@ -129,7 +129,7 @@ func scanSQL(q *message.Query) (sql string, initialScanLimit int) {
 	}
 	scan := func(condition string) string {
 		return `SELECT id, account, status, scheduled_at, channel, recipient, client_ref, derived, event, cc_bcc
-			FROM messages WHERE id >= $8 AND id < $9 AND ` + condition + " ORDER BY " + order + " LIMIT $10"
+			FROM ` + rowSource(q) + " WHERE id >= $8 AND id < $9 AND " + condition + " ORDER BY " + order + " LIMIT $10"
 	}
 	switch {
 	case !index.isGroupedByAccount:
@@ -140,6 +140,18 @@ func scanSQL(q *message.Query) (sql string, initialScanLimit int) {
 	// The merge cannot stop when the page is full, so it starts with no more than one page.
 	return fmt.Sprintf(mergeAccountsSQL, index.condition, index.firstColumn,
 		scan(index.condition+" AND account = name"), direction), q.Limit + 1
+}
+
+// rowSource returns the FROM item whose rows a list examines. No index of the messages table has
+// the queued messages of all accounts in ID order, but the primary key of the deliveries table has.
+// OFFSET 0 makes the planner look up each message in the primary key of its partition.
+func rowSource(q *message.Query) string {
+	if q.Status != message.Queued || chooseListIndex(q).condition != "true" {
+		return "messages"
+	}
+	return `(SELECT id FROM deliveries) d LEFT JOIN LATERAL (
+		SELECT account, status, scheduled_at, channel, recipient, client_ref, derived, event, cc_bcc
+		FROM messages WHERE id = d.id OFFSET 0) m ON true`
 }
 
 // sortDirection returns the SQL keyword for the order of q's results.
@@ -222,6 +234,18 @@ func (s *Store) searchIDs(
 			return ids, remaining.Cursor, nil
 		}
 	}
+}
+
+// ListCallbacks implements sink.Store. A callback's client_ref is the ID of the message that the
+// callback reports on.
+func (s *Store) ListCallbacks(ctx context.Context, ids []message.ID) ([]message.Record, error) {
+	refs := make([]string, len(ids))
+	for i, id := range ids {
+		refs[i] = id.String()
+	}
+	return queryInTx(ctx, s.database, "list_callbacks", scanRecord,
+		"/* list_callbacks */ SELECT "+columnsWithoutContent+` FROM messages
+		WHERE client_ref = ANY($1) AND derived AND event IS NULL`, refs)
 }
 
 // findResendsSQL selects the resends in each requested message.ResendGroup, together with the

@@ -171,6 +171,7 @@ func (s *measuredStore) sharedOperations() []sinktest.StoreOperation {
 		}),
 		list("all accounts", message.Query{}),
 		list("all accounts, failed", message.Query{Status: message.Failed}),
+		list("all accounts, scheduled", message.Query{Status: message.Scheduled}),
 		list("all accounts, to", message.Query{To: "ada@example.com"}),
 		list("all accounts, client_ref", message.Query{ClientRef: "order-1"}),
 		list("all accounts, unused client_ref", message.Query{ClientRef: "unused"}),

@@ -34,7 +34,7 @@ var sharedMethods = map[string]string{
 	"ListExpired":                "the dispatcher, for all accounts together",
 	"FinalizeUnreportedMessages": "a timer, for all accounts together",
 	"Backlog":                    "a timer, for all accounts together",
-	"VisitPending":               "operators",
+	"ListCallbacks":              "operators",
 	"EraseMessages":              "operators",
 	"CountInSequenceRange":       "verification",
 	"MissingSequences":           "verification",
@@ -277,7 +277,18 @@ func (w *TenantWorkload) Operations() []StoreOperation {
 			return s.UpdateSuppressions(ctx, []message.Suppression{entry}, 1_000_000)
 		}
 	}
+	visitPending := func(filter sink.PendingFilter) func(context.Context) error {
+		filter.Account = tenantAccount
+		return func(ctx context.Context) error {
+			return s.VisitPending(ctx, filter, func([]*sink.Delivery) error { return nil })
+		}
+	}
 	operations := []StoreOperation{
+		{"VisitPending", "destination", visitPending(sink.PendingFilter{Destination: sharedDestination})},
+		{"VisitPending", "unused destination", visitPending(sink.PendingFilter{Destination: "email/z.example"})},
+		{"FindOwnedDeliveries", "", func(ctx context.Context) error {
+			return errorOf(s.FindOwnedDeliveries(ctx, []message.ID{lastPending.ID, w.sent.ID}))
+		}},
 		{"Get", "", func(ctx context.Context) error { return errorOf(s.Get(ctx, tenantAccount, w.sent.ID)) }},
 		{"Get", "unknown ID", func(ctx context.Context) error {
 			if _, err := s.Get(ctx, tenantAccount, message.RandomID(w.sent.ID.Time().Add(-time.Hour), 1, message.Normal)); !errors.Is(err, sink.ErrNotFound) {
