@@ -88,6 +88,9 @@ func TestCostDoesNotDependOnStatistics(t *testing.T) {
 	)
 	rowCount := func(count string) string { return strings.Replace(setRowCount, "COUNT", count, 1) }
 	columns := func(assignment string) string { return strings.Replace(updateColumns, "ASSIGNMENT", assignment, 1) }
+	// Some operations add messages, which the lists then find. Make one round in advance, so that
+	// the newest messages are of the same kinds in every measured round.
+	sinktest.CountPagesOfEach(t, s, operations)
 	var names []string
 	var pagesByStatistics [][]int
 	for _, statistics := range []struct{ name, sql string }{
