@@ -3,6 +3,7 @@
 //	store.go         Store and its constructor
 //	config.go        Config, URL validation and pool configuration
 //	database.go      the connection pool, transactions and retries
+//	cancel.go        cancellation of running statements
 //	dialthrottle.go  backoff between connection attempts
 //	errors.go        error classification and remedies for operators
 //	monitor.go       startup and health checks

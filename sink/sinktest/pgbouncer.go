@@ -36,6 +36,10 @@ func (p *Postgres) StartPgbouncer() (rewriteURL func(url string) string) {
 	p.tb.Cleanup(func() {
 		_ = cmd.Process.Signal(syscall.SIGKILL)
 		<-exited
+		if p.tb.Failed() {
+			log, _ := os.ReadFile(filepath.Join(p.dir, "pgbouncer.log"))
+			p.tb.Logf("end of pgbouncer's log:\n%s", log[max(len(log)-2000, 0):])
+		}
 	})
 	socket := filepath.Join(p.dir, fmt.Sprintf(".s.PGSQL.%d", pgbouncerPort))
 	for deadline := time.Now().Add(startTimeout); ; time.Sleep(5 * time.Millisecond) {
