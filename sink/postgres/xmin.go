@@ -103,6 +103,12 @@ type transactionIDSample struct {
 func (h *transactionIDHistory) observe(now time.Time, nextID, oldestID uint32) time.Duration {
 	// Transaction IDs wrap around, so compare them modulo 2³².
 	predatesOldestID := func(s transactionIDSample) bool { return int32(s.nextID-oldestID) < 0 }
-	*h = append(slices.DeleteFunc(*h, predatesOldestID), transactionIDSample{now, nextID})
-	return now.Sub((*h)[0].at)
+	samples := slices.DeleteFunc(*h, predatesOldestID)
+	// An abandoned replication slot can stay for months. Keep samples at least 1% of the age apart,
+	// so that their number grows only logarithmically.
+	if n := len(samples); n == 0 || now.Sub(samples[n-1].at) >= now.Sub(samples[0].at)/100 {
+		samples = append(samples, transactionIDSample{now, nextID})
+	}
+	*h = samples
+	return now.Sub(samples[0].at)
 }

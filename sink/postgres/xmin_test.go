@@ -26,3 +26,17 @@ func TestTransactionIDHistoryDatesIDs(t *testing.T) {
 		}
 	}
 }
+
+func TestTransactionIDHistoryStaysSmall(t *testing.T) {
+	var history transactionIDHistory
+	start := time.Now()
+	for i := range 10_000 {
+		age := time.Duration(i) * transactionCheckInterval
+		if got := history.observe(start.Add(age), uint32(10+i), 5); got != age {
+			t.Fatalf("age %v, want %v", got, age)
+		}
+	}
+	if len(history) > 1000 {
+		t.Errorf("the history has %d samples after 10,000 checks", len(history))
+	}
+}
