@@ -6,7 +6,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/dgraph-io/badger/v4"
@@ -126,26 +125,18 @@ func (s *Store) ReadSubqueues(
 		return nil
 	}
 	err = s.withSnapshot(ctx, "read_queue", func(snap *snapshot) error {
-		it := snap.txn.NewIterator(badger.IteratorOptions{Prefix: []byte{keyPrefixReadyDelivery}})
-		defer it.Close()
-		for i := range cursors {
-			subqueueKeyPrefix := deliverySubqueueKeyPrefix(cursors[i].Subqueue)
-			seekKey := append(bytes.Clone(subqueueKeyPrefix), cursors[i].After[:]...)
-			if !cursors[i].After.IsZero() {
-				seekKey = append(seekKey, 0)
-			}
-			maxFoundCount := len(deliveries) + cursors[i].Limit
-			iteratorInPosition := it.ValidForPrefix(subqueueKeyPrefix) &&
-				bytes.Compare(it.Item().Key(), seekKey) >= 0
-			if !iteratorInPosition {
-				it.Seek(seekKey)
-			}
-			for ; it.ValidForPrefix(subqueueKeyPrefix) &&
-				len(deliveries) < maxFoundCount; it.Next() {
-				id := idFromKey(it.Item().Key())
-				readRecord := withEventContent(snap.readMessage)
-				err := s.forEachIndexedMessage(ctx, []message.ID{id}, readRecord, add)
-				if err != nil {
+		readRecord := withEventContent(snap.readMessage)
+		for _, cursor := range cursors {
+			prefix := deliverySubqueueKeyPrefix(cursor.Subqueue)
+			// The final zero byte makes the scan start after the cursor's own key.
+			from := append(append(bytes.Clone(prefix), cursor.After[:]...), 0)
+			maxFoundCount := len(deliveries) + cursor.Limit
+			for item := range scanPrefix(ctx, snap.txn, prefix, from) {
+				if len(deliveries) >= maxFoundCount {
+					break
+				}
+				ids := []message.ID{idFromKey(item.Key())}
+				if err := s.forEachIndexedMessage(ctx, ids, readRecord, add); err != nil {
 					return fmt.Errorf("read delivery: %w", err)
 				}
 			}
@@ -227,46 +218,6 @@ func (s *Store) ListExpired(
 		})
 	})
 	return deliveries, err
-}
-
-// VisitPending implements sink.Queue. Messages that are not yet due are indexed only by time, not
-// by account, so VisitPending has to scan the not-yet-due messages of all accounts.
-func (s *Store) VisitPending(
-	ctx context.Context, account string, visit func([]*sink.Delivery) error,
-) error {
-	var ids []message.ID
-	err := s.withSnapshot(ctx, "list_pending", func(snap *snapshot) error {
-		for priority := range message.Priority(message.NumPriorities) {
-			prefix := accountDeliveriesKeyPrefix(priority, account, 0)
-			ids = append(ids, idsWithPrefix(ctx, snap.txn, prefix)...)
-		}
-		deferredPrefix := []byte{keyPrefixDeferredDelivery}
-		for key, subqueue := range s.scanVerifiedValues(ctx, snap.txn, deferredPrefix, nil) {
-			if subqueueFromDeliveryKey(subqueue).Account == account {
-				ids = append(ids, idFromKey(key))
-			}
-		}
-		return nil
-	})
-	for chunk := range slices.Chunk(ids, 500) {
-		if err != nil {
-			break
-		}
-		var deliveries []*sink.Delivery
-		err = s.withSnapshot(ctx, "list_pending", func(snap *snapshot) error {
-			readRecord := withEventContent(snap.readMessage)
-			return s.forEachIndexedMessage(ctx, chunk, readRecord, func(r *record) error {
-				if r.needsDelivery() {
-					deliveries = append(deliveries, newDelivery(r, s.cfg.Now().Node))
-				}
-				return nil
-			})
-		})
-		if len(deliveries) > 0 && err == nil {
-			err = visit(deliveries)
-		}
-	}
-	return err
 }
 
 // RecordChanges implements sink.Queue.
