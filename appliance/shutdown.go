@@ -8,6 +8,7 @@ import (
 	"github.com/coreos/go-systemd/v22/daemon"
 
 	"forebay/httpapi/wire"
+	"forebay/sink/embedded"
 	"forebay/sink/postgres"
 )
 
@@ -143,6 +144,12 @@ func (a *Appliance) finishDrain(ctx context.Context, drainDeadline time.Time) Dr
 		if err := database.ReleaseQueues(ctx); err != nil {
 			a.logger.Warn("cannot release this node's delivery queues in the database; other "+
 				"nodes will take them over after a delay", "err", err)
+		}
+	}
+	if store, ok := a.store.(*embedded.Store); ok && report.UnrecordedOutcomes == 0 {
+		if err := store.ReleaseQueues(ctx); err != nil {
+			a.logger.Warn("cannot record the clean shutdown in the embedded store; pending messages "+
+				"that are canceled or expire later will be marked as maybe sent", "err", err)
 		}
 	}
 	a.lifecycle.drainReport = report

@@ -15,8 +15,9 @@ func (a *API) cancelMessage(req *apiRequest) error {
 // CancelResponse is the response to POST /v1/messages/cancel. Data lists the canceled messages,
 // newest first.
 type CancelResponse struct {
-	Canceled int           `json:"canceled"`
-	Data     []MessageView `json:"data"`
+	Canceled  int           `json:"canceled"`
+	MaybeSent int           `json:"maybe_sent,omitzero"` // how many of them may have been sent
+	Data      []MessageView `json:"data"`
 	// HasMore means that more messages may be cancelable, so the client should repeat the request.
 	HasMore bool `json:"has_more"`
 	// Incomplete means that a node or the database was unavailable, so some matching messages may
@@ -91,7 +92,11 @@ func (a *API) cancelAllByClientRef(
 	for _, id := range ids {
 		record, err := a.cfg.Messages.Cancel(req.r.Context(), req.principal.Account, id)
 		if err == nil {
-			resp.Data = append(resp.Data, req.messageView(&record))
+			view := req.messageView(&record)
+			resp.Data = append(resp.Data, view)
+			if view.MaybeSent {
+				resp.MaybeSent++
+			}
 		} else if !errors.Is(err, ErrNotCancelable) && !errors.Is(err, message.ErrNotFound) {
 			lookupErr = errors.Join(lookupErr, err)
 		}

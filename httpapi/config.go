@@ -132,8 +132,8 @@ type MessageService interface {
 	ResendHistories(
 		ctx context.Context, account string, records []message.Record,
 	) ([]message.ResendHistory, error)
-	// Cancel permanently cancels one of the account's messages if sending has not started, and
-	// returns the message. Canceling a message twice is not an error. Possible errors are
+	// Cancel permanently cancels one of the account's messages unless an attempt is in flight, and
+	// returns the message; see message.State.MaybeSent. Canceling a message twice is not an error. Possible errors are
 	// ErrNotFound (also for another account's message), ErrNotCancelable and ErrUnavailable.
 	Cancel(ctx context.Context, account string, id message.ID) (message.Record, error)
 	// FindPendingByClientRef returns the IDs of the account's pending messages that have the given

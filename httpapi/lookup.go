@@ -42,6 +42,7 @@ func (req *apiRequest) messageView(r *message.Record) MessageView {
 		Channel:    v.Channel,
 		Status:     v.Status,
 		IsFinal:    v.IsFinal,
+		MaybeSent:  v.MaybeSent,
 		Priority:   v.Priority,
 		AcceptedAt: v.AcceptedAt,
 	}

@@ -259,7 +259,9 @@ paths:
       security: [{key: [send]}]
       summary: Cancel a message that is accepted, scheduled or queued
       description: |
-        A 200 response guarantees that the message will not be sent. Canceling the same message again also returns 200.
+        After a 200 response, no further attempt is made to send the message. If an earlier attempt may have reached the
+        receiver, the message has `maybe_sent: true`; without that field, the message was not sent. Canceling the same
+        message again also returns 200.
 
         Canceling an event cancels all of its deliveries that are still cancelable. If no delivery is cancelable, the
         response is 409.
@@ -269,7 +271,8 @@ paths:
       responses:
         "200":
           description: |
-            The canceled message. If the API key lacks the `read` scope, the message contains only its required fields.
+            The canceled message. If the API key lacks the `read` scope, the message contains only its required fields
+            and `maybe_sent`.
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Message"}
@@ -530,7 +533,7 @@ paths:
       operationId: deleteEndpoint
       security: [{key: [endpoints]}]
       summary: Delete an endpoint
-      description: Pending messages to the endpoint are canceled.
+      description: Pending messages to the endpoint are canceled. Those that may have been sent get `maybe_sent`.
       parameters:
         - $ref: "#/components/parameters/EndpointIdempotencyKey"
         - $ref: "#/components/parameters/RequestId"
@@ -1643,7 +1646,7 @@ components:
         | `undelivered` | The message was sent, but did not reach the recipient. | `delivered` |
         | `failed` | The message could not be sent. | `delivered` |
         | `expired` | The message could not be sent before it expired. | `delivered` |
-        | `canceled` | You or an operator canceled the message. | `delivered` |
+        | `canceled` | You or an operator canceled the message. See `maybe_sent`. | `delivered` |
         | `suppressed` | The recipient's address is on the suppression list. | `delivered` |
         | `rejected` | Forebay cannot send the message, for example because the address is invalid. | |
         | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
@@ -1892,6 +1895,13 @@ components:
         failed_at: {$ref: "#/components/schemas/Time"}
         expires_at: {$ref: "#/components/schemas/Time"}
         next_attempt_at: {$ref: "#/components/schemas/Time"}
+        maybe_sent:
+          type: boolean
+          description: |
+            True if the message is `canceled`, `expired` or `failed`, but an attempt may have reached the receiver or
+            provider. Either the outcome of an attempt is unknown, as after a timeout, or the message was due when a node
+            crashed or the database restarted or failed over. An event has the field if one of its deliveries has it.
+            The field is omitted otherwise.
         hold_reason:
           type: string
           description: |
@@ -1932,6 +1942,7 @@ components:
         endpoint: {type: string}
         status: {$ref: "#/components/schemas/Status"}
         final: {type: boolean}
+        maybe_sent: {type: boolean, description: See the field of the same name in Message.}
         next_attempt_at: {$ref: "#/components/schemas/Time"}
         hold_reason: {type: string}
         error: {$ref: "#/components/schemas/Failure"}
@@ -1994,6 +2005,7 @@ components:
       required: [canceled, data, has_more]
       properties:
         canceled: {type: integer, minimum: 1}
+        maybe_sent: {type: integer, minimum: 1, description: "How many of the canceled messages have `maybe_sent`. Omitted if none has."}
         has_more: {type: boolean}
         incomplete: {type: boolean, description: "True if a node or the database did not respond, so more messages may match. Retry the request."}
         data: {type: array, items: {$ref: "#/components/schemas/Message"}}

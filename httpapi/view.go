@@ -1,6 +1,7 @@
 package httpapi
 
 import (
+	"slices"
 	"time"
 
 	"forebay/wal/message"
@@ -18,6 +19,7 @@ type MessageView struct {
 	To            string                        `json:"to,omitzero"`
 	Status        string                        `json:"status"`
 	IsFinal       bool                          `json:"final"`
+	MaybeSent     bool                          `json:"maybe_sent,omitzero"`
 	Priority      string                        `json:"priority"`
 	ClientRef     string                        `json:"client_ref,omitzero"`
 	Metadata      map[string]string             `json:"metadata,omitzero"`
@@ -76,6 +78,7 @@ type DeliveryView struct {
 	Endpoint      string            `json:"endpoint"`
 	Status        string            `json:"status"`
 	Final         bool              `json:"final"`
+	MaybeSent     bool              `json:"maybe_sent,omitzero"`
 	NextAttemptAt message.Timestamp `json:"next_attempt_at,omitzero"`
 	HoldReason    string            `json:"hold_reason,omitzero"`
 	Error         *message.Failure  `json:"error,omitzero"`
@@ -90,6 +93,7 @@ func newDeliveryViews(event *message.Record) (views []DeliveryView) {
 			Endpoint:      v.To,
 			Status:        v.Status,
 			Final:         v.IsFinal,
+			MaybeSent:     v.MaybeSent,
 			NextAttemptAt: v.NextAttemptAt,
 			HoldReason:    v.HoldReason,
 			Error:         v.Error,
@@ -110,6 +114,7 @@ func NewMessageView(r *message.Record) MessageView {
 		To:        r.To,
 		Status:    r.Status.String(),
 		IsFinal:   r.IsImmutable(time.Now()),
+		MaybeSent: r.EndedMaybeSent() || slices.ContainsFunc(r.Deliveries, endedMaybeSent),
 		Priority:  r.Priority.String(),
 		ClientRef: r.ClientRef,
 
@@ -147,6 +152,8 @@ func NewMessageView(r *message.Record) MessageView {
 	}
 	return v
 }
+
+func endedMaybeSent(r message.Record) bool { return r.EndedMaybeSent() }
 
 // makeTimestampsMonotonic makes the message's timestamps chronological. If a stage (such as
 // delivered) has an earlier time than the preceding stage (such as sent), it gets the preceding

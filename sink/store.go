@@ -2,6 +2,7 @@ package sink
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -18,7 +19,7 @@ import (
 type Store interface {
 	// Insert stores a batch of records. Each record is stored atomically and durably. Insert
 	// returns one InsertResult per record, in order. After an error, some records may have been
-	// stored; retrying the batch is safe.
+	// stored (see ErrPartlyStored and UnavailableError.OutcomeUnknown); retrying the batch is safe.
 	//
 	// If another message of the same account has claimed a record's idempotency key, the record is
 	// stored as a duplicate of that message. This applies only if the two messages were accepted
@@ -224,6 +225,10 @@ const DatabaseBreakerName = "database"
 
 // ErrNotFound means that the message is in neither the store nor the WAL.
 var ErrNotFound = message.ErrNotFound
+
+// ErrPartlyStored is wrapped by an error from Store.Insert if some of the batch's records were
+// stored before the error occurred.
+var ErrPartlyStored = errors.New("part of the batch is stored")
 
 // UnavailableError means that the store is temporarily unavailable.
 type UnavailableError struct {

@@ -178,7 +178,7 @@ func registerHandler[Req, Resp any](s *Store, path string, handle func(context.C
 			return json.Marshal(resp)
 		case errors.Is(err, sink.ErrNotFound):
 			return nil, peernet.NewError(codeNotFound, err.Error())
-		case isDown && unavailableErr.OutcomeUnknown:
+		case isDown && unavailableErr.OutcomeUnknown, errors.Is(err, sink.ErrPartlyStored):
 			return nil, peernet.NewError(codeOutcomeUnknown, err.Error())
 		case isDown:
 			return nil, peernet.NewError(codeStoreDown, err.Error())

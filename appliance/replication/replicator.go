@@ -102,6 +102,9 @@ type Replicator struct {
 	// formerFollowerCleanupCount counts the successful calls to cleanUpFormerFollowers. A call is
 	// successful if, afterward, no reachable former follower still has replicas.
 	formerFollowerCleanupCount atomic.Int64
+	// lastIDAtContactLoss is the newest message of this node at the end of the latest period in which
+	// a follower may have considered this node lost. It is nil if there was no such period.
+	lastIDAtContactLoss atomic.Pointer[message.ID]
 
 	mu                sync.Mutex      // guards the fields below, up to orphanedReplicaBlocks
 	followerLatency   time.Duration   // average RPC latency to the WAL follower
@@ -232,6 +235,14 @@ func (r *Replicator) WaitUntilChangesReplicated() bool {
 		r.mu.Lock()
 	}
 	return len(r.formerFollowers) == 0
+}
+
+// MayBeStoredByPeer reports whether another node may have drained a message to the store. That is
+// possible for the messages of other nodes, and for this node's messages from before it last lost
+// contact with a follower.
+func (r *Replicator) MayBeStoredByPeer(id message.ID) bool {
+	lastID := r.lastIDAtContactLoss.Load()
+	return id.Node() != r.Node || lastID != nil && id.Compare(*lastID) <= 0
 }
 
 // IsUnreplicated reports whether some messages exist only on this node although they should have a
@@ -423,6 +434,14 @@ func (r *Replicator) sendChanges(ctx context.Context, node uint16, data []byte) 
 			r.formerFollowers[m.Node] = true
 		}
 		delete(r.formerFollowers, r.Node)
+	}
+	// A node drains its replicas of this node's WAL if this node is silent, or if it cannot reach this
+	// node while shutting down. In the second case, this node's RPCs to that node have failed too.
+	lastResponseAt := r.lastResponseTimeByNode[node]
+	contactWasLost := time.Since(lastResponseAt) > followerSilenceTimeout ||
+		r.lastFailureTimeByNode[node].After(lastResponseAt)
+	if contactWasLost && !lastResponseAt.IsZero() {
+		r.lastIDAtContactLoss.Store(&highestID)
 	}
 	r.lastResponseTimeByNode[node] = time.Now()
 	r.peerHasOldWALReplicas = r.peerHasOldWALReplicas || len(body) > 0

@@ -52,10 +52,10 @@ func (t *Tracker) cancelAccountMessages(req *admin.Request) (any, error) {
 	if _, err := t.cfg.Cluster.Access.Account(req.Account); err != nil {
 		return nil, err
 	}
-	canceledCounts, nodeErrs := admin.CallAllNodes[int](req)
+	canceledCounts, nodeErrs := admin.CallAllNodes[message.CancelCounts](req)
 	var resp CancelAccountMessagesResponse
 	for _, n := range canceledCounts {
-		resp.Canceled += n
+		resp.Add(n)
 	}
 	return resp, errors.Join(nodeErrs...)
 }
@@ -143,21 +143,23 @@ func (t *Tracker) hasLocalPendingMessages(ctx context.Context, accountID string)
 	return false, err
 }
 
-// cancelLocalAccountMessages cancels the account's pending messages on this node and returns how
-// many it canceled. It cancels the messages in the WAL first, and then those in the delivery
+// cancelLocalAccountMessages cancels the account's pending messages on this node and counts
+// them. It cancels the messages in the WAL first, and then those in the delivery
 // queues. In this order, a message that moves from the WAL to a queue in the meantime cannot be
 // missed.
-func (t *Tracker) cancelLocalAccountMessages(ctx context.Context, accountID string) (int, error) {
+func (t *Tracker) cancelLocalAccountMessages(
+	ctx context.Context, accountID string,
+) (counts message.CancelCounts, err error) {
 	ids, err := t.listPendingIDsInWAL(ctx, accountID)
 	if err != nil {
-		return 0, err
+		return counts, err
 	}
-	inWAL, err := t.cancelInWAL(ctx, ids)
-	if err != nil {
-		return inWAL, err
+	if counts, err = t.cancelInWAL(ctx, ids); err != nil {
+		return counts, err
 	}
 	canceledInQueue, err := t.cfg.Dispatcher.CancelAll(ctx, accountID)
-	return inWAL + canceledInQueue, err
+	counts.Add(canceledInQueue)
+	return counts, err
 }
 
 // maxConcurrentCancels is how many messages are canceled in parallel. Parallel cancellations are
@@ -166,14 +168,16 @@ const maxConcurrentCancels = 64
 
 // cancelInWAL cancels messages in the WAL, and returns how many it has canceled. It skips messages
 // that have been drained to the store in the meantime.
-func (t *Tracker) cancelInWAL(ctx context.Context, ids []message.ID) (n int, err error) {
+func (t *Tracker) cancelInWAL(
+	ctx context.Context, ids []message.ID,
+) (counts message.CancelCounts, err error) {
 	cancel := func(id message.ID) (message.Record, error) { return t.cfg.Drain.Cancel(ctx, id) }
 	forEachConcurrently(maxConcurrentCancels, ids, cancel, func(r message.Record, cancelErr error) {
-		if cancelErr == nil && r.Status == message.Canceled {
-			n++
+		if cancelErr == nil {
+			counts.Count(&r.State)
 		} else if err == nil && !errors.Is(cancelErr, sink.ErrNotFound) {
 			err = cancelErr
 		}
 	})
-	return n, err
+	return counts, err
 }

@@ -9,9 +9,7 @@ import (
 // This file has the request and response bodies of the admin operations on messages.
 
 // CancelAccountMessagesResponse is the response of POST /accounts/ID/cancel.
-type CancelAccountMessagesResponse struct {
-	Canceled int `json:"canceled"` // number of messages
-}
+type CancelAccountMessagesResponse = message.CancelCounts
 
 // Values of the query parameter "waiting" in DELETE /accounts/ID. That parameter selects whether
 // the account's pending messages are canceled or delivered.

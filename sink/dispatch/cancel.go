@@ -21,7 +21,8 @@ var (
 
 // Cancel cancels a message in one of this process's queues, and returns the updated record. If
 // Cancel returns no error, no attempt will start for the message, because cancellation and the
-// start of an attempt are decided under the same lock.
+// start of an attempt are decided under the same lock. The record's MaybeSent field says whether an
+// earlier attempt may have sent the message.
 //
 // The possible errors are:
 //   - ErrTooLateToCancel, if an attempt has started.
@@ -64,10 +65,10 @@ func (d *Dispatcher) Cancel(ctx context.Context, id message.ID) (r message.Recor
 		[]sink.DeliveryChange{{Delivery: delivery, State: r.State}})
 }
 
-// CancelAll cancels an account's pending messages in the queues that this process owns, and returns
-// the number of canceled messages. Status callbacks are not canceled, because the account needs
+// CancelAll cancels an account's pending messages in the queues that this process owns, and counts
+// the canceled messages. Status callbacks are not canceled, because the account needs
 // them to learn about the cancellations.
-func (d *Dispatcher) CancelAll(ctx context.Context, account string) (n int, err error) {
+func (d *Dispatcher) CancelAll(ctx context.Context, account string) (message.CancelCounts, error) {
 	cancelDelivery := func(delivery *sink.Delivery) (sink.DeliveryChange, bool) {
 		return changeForCanceledMessage(delivery), !delivery.Record.IsCallback
 	}
@@ -102,12 +103,12 @@ func (d *Dispatcher) DestinationChanged(ctx context.Context, account, destinatio
 }
 
 // updatePendingMessages applies revise to each of an account's pending messages in the queues that
-// this process owns. It records the changes in the store and returns how many there were. If a
+// this process owns. It records the changes in the store and counts the cancellations. If a
 // message has an attempt in flight, revise is applied after the attempt, provided that the message
 // is then still queued.
 func (d *Dispatcher) updatePendingMessages(
 	ctx context.Context, account string, revise updateDeliveryFunc,
-) (n int, err error) {
+) (counts message.CancelCounts, err error) {
 	d.mu.Lock()
 	// First attach revise to each in-flight message, so that revise runs when the message's attempt
 	// ends. The VisitPending call below cannot be relied on for these messages, because it may
@@ -150,11 +151,13 @@ func (d *Dispatcher) updatePendingMessages(
 			d.suppressAnomalyReportsLocked()
 			return err
 		}
-		n += len(batch)
+		for i := range batch {
+			counts.Count(&batch[i].State)
+		}
 		d.onChangesRecorded(batch)
 		return nil
 	})
-	return n, err
+	return counts, err
 }
 
 // EvictFromCache removes messages from the cache after the store has deleted their deliveries.

@@ -29,34 +29,62 @@ func (d *Drain) Cancel(ctx context.Context, id message.ID) (message.Record, erro
 		if err != nil || !r.Status.IsPending() && r.Status != message.Canceled {
 			return r, err
 		}
-		if id.Compare(d.cfg.LastIDAtStartup) <= 0 {
-			stored, err := d.cfg.Store.Get(ctx, r.Account, id)
+		r.AgeSinceAcceptance = d.cfg.Log.Now().Node.Sub(r.AcceptanceTime.Node)
+		wasLookedUp := d.mayHaveBeenStored(id)
+		if wasLookedUp {
+			stored, err := d.cfg.Store.Get(ctx, "", id)
 			if !errors.Is(err, sink.ErrNotFound) {
 				return cancelResultFromStoreLookup(stored, err)
 			}
+			if r.Status.IsPending() {
+				markMaybeSentIfDue(&r)
+			}
 		}
-		if !d.tryMarkCanceled(id) {
+		r.State = r.State.AsCanceled()
+		if !d.tryMarkCanceled(id, r.State) {
 			if err := retry.Sleep(ctx, cancelPollInterval); err != nil {
 				return message.Record{}, err
 			}
 			continue
 		}
-		r.State = r.State.AsCanceled()
 		if err := d.cfg.Log.UpdateState(ctx, id, r.State.AppendEncoded(nil)); err != nil {
 			d.mu.Lock()
 			delete(d.pendingCancels, id)
 			d.mu.Unlock()
 			return message.Record{}, err
 		}
-		if d.cfg.CanCancelInWALOnly == nil || d.cfg.CanCancelInWALOnly(id) {
+		// CanCancelInWALOnly contacts other nodes, which can change what mayHaveBeenStored returns.
+		isFinal := d.cfg.CanCancelInWALOnly == nil || d.cfg.CanCancelInWALOnly(id)
+		if isFinal && (wasLookedUp || !d.mayHaveBeenStored(id)) {
 			return r, nil
 		}
+		// Another node may be sending the message. While the store is down, lookups return the state
+		// in the WAL, so that state must not claim that the message was never sent. An error is
+		// harmless if the store is up, and is superseded by the error below otherwise.
+		markMaybeSentIfDue(&r)
+		_ = d.cfg.Log.UpdateState(ctx, id, r.State.AppendEncoded(nil))
 		e.EncodedState = r.State.AppendEncoded(nil)
 		if err := d.StoreEntries(ctx, []message.Entry{e}, false); err != nil {
 			return r, fmt.Errorf("%w: the message may be replicated on another node, and the "+
 				"store is unavailable: %w", message.ErrUnavailable, err)
 		}
 		return cancelResultFromStoreLookup(d.cfg.Store.Get(ctx, r.Account, id))
+	}
+}
+
+// mayHaveBeenStored reports whether another process may have inserted a message from the WAL into
+// the store: either the previous process on this node, or another node.
+func (d *Drain) mayHaveBeenStored(id message.ID) bool {
+	return id.Compare(d.cfg.LastIDAtStartup) <= 0 ||
+		d.cfg.MayBeStoredByPeer != nil && d.cfg.MayBeStoredByPeer(id)
+}
+
+// markMaybeSentIfDue is called for a message that may have been stored before. Such a message may
+// also have been sent, unless its send time is still to come. That holds even if the store lacks the
+// message, because a failover or a restore may have lost both the message and its outcome.
+func markMaybeSentIfDue(r *message.Record) {
+	if r.Channel != message.ChannelArchive && r.RemainingDelay() == 0 {
+		r.MaybeSent = true
 	}
 }
 
@@ -70,10 +98,10 @@ func cancelResultFromStoreLookup(storedRecord message.Record, err error) (messag
 	return storedRecord, err
 }
 
-// tryMarkCanceled arranges for a message to be inserted with the status Canceled. It returns false
-// if the store may already have the message with another status. That is the case if the message's
+// tryMarkCanceled arranges for a message to be inserted with the given canceled state. It returns
+// false if the store may already have the message with another status. That is the case if the message's
 // insert is in flight or has an unknown outcome.
-func (d *Drain) tryMarkCanceled(id message.ID) bool {
+func (d *Drain) tryMarkCanceled(id message.ID, canceled message.State) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for b := range d.inFlightBatches {
@@ -81,6 +109,6 @@ func (d *Drain) tryMarkCanceled(id message.ID) bool {
 			return false
 		}
 	}
-	d.pendingCancels[id] = true
+	d.pendingCancels[id] = canceled
 	return true
 }

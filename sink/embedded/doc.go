@@ -42,6 +42,7 @@
 //	b hash(account, to) id          → empty; only for deliveries that suppression lists apply to
 //	x "head"                        → the Checkpoint
 //	x "held"                        → empty; present while delivery is paused after a restore
+//	x "released"                    → the last interruption; present only after a clean shutdown
 //
 // A delivery is the queue entry of a message that still has to be sent. A subqueue is a queue of
 // deliveries, encoded as: priority · account · 0 · destination · 0 · retry flag (1 byte).

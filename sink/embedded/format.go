@@ -51,6 +51,7 @@ const (
 var (
 	checkpointKey     = []byte(badgerfile.CheckpointKey)
 	deliveryPausedKey = []byte("xheld")
+	releasedKey       = []byte("xreleased")
 	castagnoli        = crc32.MakeTable(crc32.Castagnoli)
 	errTruncated      = errors.New("too short")
 )

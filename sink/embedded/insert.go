@@ -14,16 +14,22 @@ import (
 // batch that exceeds Badger's transaction limit of about 2 MiB is split into several transactions.
 func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.InsertResult, error) {
 	results := make([]sink.InsertResult, len(batch))
+	partlyStored := false
 	err := s.update(ctx, "insert", func(w *writer) (err error) {
 		if !s.checkDiskCapacity() {
 			return s.unavailableError()
 		}
 		now := time.Now().UTC().Truncate(time.Millisecond)
+		firstTxn := w.txn
 		for i := 0; i < len(batch) && err == nil; i++ {
 			results[i], err = s.insertOne(ctx, w, batch[i], now)
 		}
+		partlyStored = w.txn != firstTxn
 		return err
 	})
+	if err != nil && partlyStored {
+		return nil, fmt.Errorf("%w: %w", sink.ErrPartlyStored, err)
+	}
 	if err != nil {
 		return nil, err
 	}

@@ -38,6 +38,7 @@ func (s *Store) setQueueOwnership(deliveryPaused bool) {
 func (s *Store) PauseDelivery(ctx context.Context) error {
 	err := s.update(ctx, "pause_delivery", func(w *writer) error {
 		w.setKey(deliveryPausedKey, []byte{})
+		s.lastInterruption.Store(newInterruption(s.checkpoint))
 		return nil
 	})
 	if err == nil {
@@ -100,7 +101,7 @@ func (s *Store) ReadSubqueues(
 ) (deliveries []*sink.Delivery, err error) {
 	now := s.cfg.Now().Node
 	add := func(r *record) error {
-		deliveries = append(deliveries, newDelivery(r, now))
+		deliveries = append(deliveries, s.newDelivery(r, now))
 		return nil
 	}
 	err = s.withSnapshot(ctx, "read_queue", func(snap *snapshot) error {
@@ -152,8 +153,9 @@ func withEventContent(
 
 // newDelivery converts a pending message to a sink.Delivery. now is the current time on the node's
 // monotonic clock.
-func newDelivery(r *record, now message.NodeInstant) *sink.Delivery {
+func (s *Store) newDelivery(r *record, now message.NodeInstant) *sink.Delivery {
 	d := &sink.Delivery{Record: r.Record, Queue: localQueue}
+	d.Record.MaybeSent = r.MaybeSent || s.lastInterruption.Load().mayHaveLostOutcome(&r.Record)
 	if r.expiresAt != message.MaxNodeInstant {
 		d.ExpiresAt = time.Now().Add(r.expiresAt.Sub(now))
 	}
@@ -181,7 +183,7 @@ func (s *Store) MarkDueDeliveriesReady(
 				state.Status = message.Queued
 			}
 			err := w.setState(ctx, r, state, 0)
-			readyDeliveries = append(readyDeliveries, newDelivery(r, now))
+			readyDeliveries = append(readyDeliveries, s.newDelivery(r, now))
 			return err
 		})
 	})
@@ -200,7 +202,7 @@ func (s *Store) ListExpired(
 		ids, _ := listDueMessageIDs(ctx, snap.txn, []byte{keyPrefixDeliveryExpiry}, now, limit)
 		readWithContent := withEventContent(snap.readMessage)
 		return s.forEachIndexedMessage(ctx, ids, readWithContent, func(r *record) error {
-			deliveries = append(deliveries, newDelivery(r, now))
+			deliveries = append(deliveries, s.newDelivery(r, now))
 			return nil
 		})
 	})
@@ -235,7 +237,7 @@ func (s *Store) VisitPending(
 			readRecord := withEventContent(snap.readMessage)
 			return s.forEachIndexedMessage(ctx, chunk, readRecord, func(r *record) error {
 				if r.needsDelivery() {
-					deliveries = append(deliveries, newDelivery(r, s.cfg.Now().Node))
+					deliveries = append(deliveries, s.newDelivery(r, s.cfg.Now().Node))
 				}
 				return nil
 			})
@@ -294,7 +296,7 @@ func (s *Store) FindDelivery(
 			err = sink.ErrNotFound
 		}
 		if err == nil {
-			d = newDelivery(&r, s.cfg.Now().Node)
+			d = s.newDelivery(&r, s.cfg.Now().Node)
 		}
 		return err
 	})

@@ -27,6 +27,8 @@ type Store struct {
 	openedAt time.Time
 
 	queueOwnership atomic.Pointer[sink.QueueOwnership]
+	// lastInterruption is nil until Badger is open.
+	lastInterruption atomic.Pointer[interruption]
 	// earliestDueAt is a message.NodeInstant before which no delivery is due.
 	// MarkDueDeliveriesReady starts its scan at that instant, so that the scan skips the Badger
 	// tombstones of earlier deliveries.
@@ -81,6 +83,9 @@ func (s *Store) open(ctx context.Context) error {
 		return fmt.Errorf("open embedded store in %s: %w", s.cfg.Dir, err)
 	}
 	cp, deliveryPaused, err := loadOrInitCheckpoint(db.DB)
+	if err == nil {
+		err = s.loadLastInterruption(db, cp, deliveryPaused)
+	}
 	if err != nil {
 		err = fmt.Errorf("open embedded store in %s: %w", s.cfg.Dir, err)
 		return errors.Join(err, db.Close())

@@ -9,6 +9,7 @@
 //	migrate.go       schema migrations (the SQL is in migrations/)
 //	fencing.go       rejection of stale copies of the database
 //	owner.go         queue ownership, heartbeats and database ownership
+//	interruption.go  which deliveries may have been sent without a record
 //	row.go           the mapping between messages and columns
 //	transaction.go   state changes and their side effects: callbacks, deliveries, hooks
 //	insert.go        inserts from the WAL

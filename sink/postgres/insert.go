@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -43,10 +44,15 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 	if err != nil {
 		return nil, err
 	}
-	insertSubset := func(subset []*messageToInsert) error { return s.insertEntries(ctx, subset) }
+	partlyStored := false
+	insertSubset := func(subset []*messageToInsert) error {
+		err := s.insertEntries(ctx, subset)
+		partlyStored = partlyStored || err == nil
+		return err
+	}
 	err = bisectOnRejection(entries, insertSubset, func(e *messageToInsert, reason error) error {
 		e.convertToFailedPlaceholder(reason)
-		err := s.insertEntries(ctx, []*messageToInsert{e})
+		err := insertSubset([]*messageToInsert{e})
 		if rejection, rejected := errors.AsType[*rowRejectedError](err); rejected {
 			return s.rejectEntry(ctx, e, describeError(rejection.err))
 		}
@@ -60,6 +66,9 @@ func (s *Store) Insert(ctx context.Context, batch []message.Record) ([]sink.Inse
 	})
 	if err == nil {
 		err = s.loadExistingStates(ctx, entries)
+	}
+	if err != nil && partlyStored {
+		return nil, fmt.Errorf("%w: %w", sink.ErrPartlyStored, err)
 	}
 	if err != nil {
 		return nil, err

@@ -7,13 +7,14 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgtype"
 
 	"forebay/sink"
 	"forebay/wal/message"
 )
 
 // deliveryColumns lists the columns that collectDeliveries expects.
-const deliveryColumns = "id, queue, destination, expires_at - now()"
+const deliveryColumns = "id, queue, destination, expires_at - now(), eligible_at"
 
 // scanSubqueuesSQL lists the subqueues that sort after a given subqueue. A subqueue is the set of
 // ready deliveries that share a queue, priority, account, destination and retry flag. The query is
@@ -51,7 +52,7 @@ func (s *Store) ScanSubqueues(ctx context.Context, after sink.Subqueue, limit in
 const readSubqueuesSQL = `/* read_queue */ SELECT ` + deliveryColumns + ` FROM (SELECT unnest($1::int4[]) AS q, unnest($2::int4[]) AS p,
 			unnest($3::text[]) AS account, unnest($4::text[]) AS destination, unnest($5::bool[]) AS attempted,
 			unnest($6::uuid[]) AS after, unnest($7::int4[]) AS n, generate_subscripts($1::int4[], 1) AS ordinal) subqueue
-	CROSS JOIN LATERAL (SELECT id, queue, expires_at, account AS a, destination AS d, attempted AS t FROM deliveries
+	CROSS JOIN LATERAL (SELECT id, queue, expires_at, eligible_at, account AS a, destination AS d, attempted AS t FROM deliveries
 		WHERE queue = subqueue.q AND priority = subqueue.p AND due_at = '-infinity'
 			AND (account, destination, attempted, id) > (subqueue.account, subqueue.destination, subqueue.attempted, subqueue.after)
 		ORDER BY account, destination, attempted, id LIMIT subqueue.n) first_rows
@@ -133,10 +134,13 @@ func (s *Store) collectDeliveries(
 ) ([]*sink.Delivery, error) {
 	queriedAt := time.Now()
 	var ids []message.ID
+	eligibleTimes := map[message.ID]pgtype.Timestamptz{}
 	deliveries, err := queryRows(ctx, s.logger, conn, func(row pgx.CollectableRow) (*sink.Delivery, error) {
 		d := &sink.Delivery{}
 		var ttl *time.Duration
-		err := row.Scan(&d.Record.ID, &d.Queue, &d.Record.Destination, &ttl)
+		var eligibleAt pgtype.Timestamptz
+		err := row.Scan(&d.Record.ID, &d.Queue, &d.Record.Destination, &ttl, &eligibleAt)
+		eligibleTimes[d.Record.ID] = eligibleAt
 		if ttl != nil {
 			d.ExpiresAt = queriedAt.Add(*ttl)
 		}
@@ -150,6 +154,10 @@ func (s *Store) collectDeliveries(
 	if err != nil {
 		return nil, err
 	}
+	interruptions, err := s.readInterruptions(ctx, conn)
+	if err != nil {
+		return nil, err
+	}
 	var unreadableIDs []message.ID
 	deliveries = slices.DeleteFunc(deliveries, func(d *sink.Delivery) bool {
 		r := byID[d.Record.ID]
@@ -158,6 +166,7 @@ func (s *Store) collectDeliveries(
 			return true
 		}
 		r.Destination = d.Record.Destination
+		r.MaybeSent = r.MaybeSent || interruptions.mayHaveLostOutcome(d.Queue, eligibleTimes[r.ID])
 		d.Record = *r
 		return false
 	})

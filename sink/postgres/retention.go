@@ -151,8 +151,8 @@ var eraseExpiredContentSQL = "/* expire_texts */ UPDATE messages SET text_expire
 // except for the event ID and the NOT NULL columns. It also clears the account and sets the status
 // to "stored".
 var eraseMessagesSQL = func() string {
-	const keptColumns = " id seq accepted_at stored_at node test derived event account channel priority status "
-	setClauses := "account = '', status = 'stored'"
+	const keptColumns = " id seq accepted_at stored_at node test derived event account channel priority status maybe_sent "
+	setClauses := "account = '', status = 'stored', maybe_sent = false"
 	for _, c := range messageColumns {
 		if !strings.Contains(keptColumns, " "+c.name+" ") {
 			setClauses += ", " + c.name + " = NULL"

@@ -53,7 +53,7 @@ func (r *Record) EndpointDeliveries() []Record {
 		d := &deliveries[i]
 		d.ID = r.ID.deliveryID(i + 1)
 		d.AcceptanceTime, d.AgeSinceAcceptance = r.AcceptanceTime, r.AgeSinceAcceptance
-		d.Status = Accepted
+		d.Status, d.MaybeSent = Accepted, r.MaybeSent
 		d.Message = Message{
 			Account:  r.Account,
 			Channel:  r.Channel,

@@ -26,6 +26,10 @@ type State struct {
 	DuplicateOf ID
 	Error       *Failure
 	Attempts    []Attempt
+	// MaybeSent means that an attempt may have reached the receiver or provider, although the status
+	// does not say so. Either the outcome of an attempt is unknown, or a crash or a database failover
+	// may have lost the record of an attempt. The flag is never cleared.
+	MaybeSent bool
 }
 
 // Attempt records one attempt to deliver a message.
@@ -136,7 +140,13 @@ func (s State) WithReportTimeoutError() State {
 // HasAttempts reports whether delivery has been attempted at least once.
 func (s *State) HasAttempts() bool { return len(s.Attempts) > 0 }
 
-// AsCanceled returns the state of the message after it is canceled before being sent.
+// EndedMaybeSent reports whether the message was canceled, expired or failed, but may have been sent
+// nevertheless. The result is the API field maybe_sent.
+func (s *State) EndedMaybeSent() bool {
+	return s.MaybeSent && (s.Status == Canceled || s.Status == Expired || s.Status == Failed)
+}
+
+// AsCanceled returns the state of the message after it is canceled.
 func (s State) AsCanceled() State {
 	s.Status, s.HoldReason, s.NextAttemptAt, s.Error = Canceled, "", time.Time{}, nil
 	return s
@@ -232,7 +242,7 @@ func (s State) lastAttemptSucceeded() bool {
 func (s State) withRetryScheduled(reportedState State) State {
 	s.Status, s.Error, s.HoldReason = Queued, reportedState.Error, "retry"
 	s.NextAttemptAt = reportedState.FailedAt.Add(time.Minute << min(len(s.Attempts), 8))
-	s.ProviderID, s.SentAt = "", time.Time{}
+	s.ProviderID, s.SentAt, s.MaybeSent = "", time.Time{}, true
 	return s
 }
 
@@ -254,6 +264,7 @@ func (s *State) fillMissingFields(update State) {
 	}
 	s.ProviderID = cmp.Or(s.ProviderID, update.ProviderID)
 	s.DuplicateOf = cmp.Or(s.DuplicateOf, update.DuplicateOf)
+	s.MaybeSent = s.MaybeSent || update.MaybeSent
 	if hasNewerAttempts(update.Attempts, s.Attempts) {
 		s.Attempts = update.Attempts
 	}
@@ -276,4 +287,27 @@ func hasNewerAttempts(incoming, knownAttempts []Attempt) bool {
 func (s *State) Equivalent(other *State) bool {
 	var a, b [256]byte // large enough to avoid an allocation in most cases
 	return string(s.AppendEncoded(a[:0])) == string(other.AppendEncoded(b[:0]))
+}
+
+// CancelCounts counts the messages that an operation has canceled.
+type CancelCounts struct {
+	Canceled  int `json:"canceled"`
+	MaybeSent int `json:"maybe_sent"` // how many of the canceled messages may have been sent
+}
+
+// Count counts a message with the state s if the message is canceled.
+func (c *CancelCounts) Count(s *State) {
+	if s.Status != Canceled {
+		return
+	}
+	c.Canceled++
+	if s.MaybeSent {
+		c.MaybeSent++
+	}
+}
+
+// Add adds other to c.
+func (c *CancelCounts) Add(other CancelCounts) {
+	c.Canceled += other.Canceled
+	c.MaybeSent += other.MaybeSent
 }

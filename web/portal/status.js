@@ -105,6 +105,13 @@ export function deliveryStatus(delivery) {
   const status = (kind, label, detail, summary) => ({ kind, label, response, detail, summary });
   if (delivery.status === "delivered" || delivery.status === "sent")
     return status("ok", "Delivered", attemptCount, "Your server received this event.");
+  if (delivery.maybe_sent)
+    return status(
+      delivery.status === "canceled" ? "" : "bad",
+      delivery.status === "canceled" ? "Canceled" : "Failed",
+      "May have arrived",
+      "Your server may have received this event. It will not be retried automatically.",
+    );
   if (delivery.status === "canceled")
     return status("", "Canceled", "", "This event was canceled before it was delivered.");
   if (wasEndpointDisabled(delivery))

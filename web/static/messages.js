@@ -444,6 +444,7 @@ export class MessagesView {
     $("message-status").replaceChildren(
       statusTag(message.status),
       " " + describeStatus(message, cause.plain),
+      message.maybe_sent ? " An attempt may have reached the receiver." : "",
     );
     setText($("message-technical"), cause.technical);
     renderTimeline($("timeline"), timelineEntries(message, callbacks));
@@ -488,7 +489,7 @@ export class MessagesView {
     if (
       await this.admin.confirmAndRequest(
         "Cancel this message?",
-        "The message will not be sent.",
+        "No further attempt will be made to send the message.",
         "Cancel message",
         "POST /messages/:message/cancel",
         { path: [this.message.id] },

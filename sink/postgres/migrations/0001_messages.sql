@@ -12,6 +12,7 @@ CREATE TABLE messages (
     node             integer     NOT NULL,
     test             boolean     NOT NULL,
     derived          boolean     NOT NULL,
+    maybe_sent       boolean     NOT NULL DEFAULT false,
     account          text        NOT NULL,
     channel          text        NOT NULL,
     priority         text        NOT NULL,
@@ -66,6 +67,9 @@ COMMENT ON COLUMN messages.type IS
     'The event type of a webhook, such as invoice.paid. A row with a type and no recipient is an event.';
 COMMENT ON COLUMN messages.status IS 'One of accepted, queued, sending, sent, delivered, read, undelivered, '
     'failed, rejected, canceled, expired, duplicate, suppressed, scheduled or stored.';
+COMMENT ON COLUMN messages.maybe_sent IS
+    'True if the outcome of an attempt is unknown, or if a crash or a failover may have lost the record of an attempt. '
+    'A message with the status canceled, expired or failed may then have been sent.';
 COMMENT ON COLUMN messages.cc_bcc IS 'The Cc and Bcc addresses of an email, in lowercase and separated by spaces.';
 COMMENT ON COLUMN messages.fingerprint IS
     '128 bits of the SHA-256 hash of the submitted message. Set only if the message has an idempotency key.';
@@ -125,7 +129,8 @@ CREATE TABLE deliveries (
     account     text        COLLATE "C" NOT NULL,
     destination text        COLLATE "C" NOT NULL,
     attempted   boolean     NOT NULL,
-    expires_at  timestamptz
+    expires_at  timestamptz,
+    eligible_at timestamptz NOT NULL DEFAULT now()
 ) WITH (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 50000, autovacuum_vacuum_cost_delay = 0);
 -- The dispatcher reads deliveries in the order of this index: the ready deliveries of one account
 -- and destination are adjacent and sorted by ID. Retries are kept apart from first attempts,
@@ -136,6 +141,7 @@ COMMENT ON TABLE deliveries IS 'One row for each message that still has to be se
 COMMENT ON COLUMN deliveries.due_at IS 'When the next attempt is due, or -infinity if the message is ready to be sent.';
 COMMENT ON COLUMN deliveries.destination IS
     'The target that can be slow or down independently of other targets: a provider, or a webhook receiver.';
+COMMENT ON COLUMN deliveries.eligible_at IS 'When the delivery was first due. No attempt starts before this time.';
 COMMENT ON COLUMN deliveries.attempted IS 'True if there has been at least one attempt to send the message.';
 
 -- Each delivery belongs to a queue, and only the queue's owner sends it. The owner is one Forebay
@@ -147,13 +153,21 @@ CREATE TABLE queues (
     data_dir_id text    NOT NULL,
     owner       uuid    NOT NULL,
     heartbeat   bigint  NOT NULL DEFAULT 0,
-    timeout_ms  integer NOT NULL
+    timeout_ms  integer NOT NULL,
+    server_id   text    NOT NULL DEFAULT '',
+    interrupted_at timestamptz NOT NULL DEFAULT '-infinity'
 );
 COMMENT ON TABLE queues IS 'The delivery queues, and the node that sends the messages of each queue.';
 COMMENT ON COLUMN queues.created_by IS 'The number of the node that created the queue.';
 COMMENT ON COLUMN queues.node IS 'The number of the node that owns the queue now.';
 COMMENT ON COLUMN queues.data_dir_id IS
     'Identifies the data directory of the owning node. A process that starts with that directory reclaims the queue.';
+COMMENT ON COLUMN queues.server_id IS
+    'The start time of the PostgreSQL server and the OID of the messages table at the last heartbeat. '
+    'A restart, a failover or a restore changes them.';
+COMMENT ON COLUMN queues.interrupted_at IS
+    'The outcomes of attempts before this time may be lost, because an owner crashed or server_id changed. '
+    'A delivery whose eligible_at is not later than this time may have been sent.';
 COMMENT ON COLUMN queues.timeout_ms IS
     'The longest time that a delivery attempt by the owner can take. '
     '0 means that the owner has stopped and no attempt is in flight.';
@@ -292,10 +306,11 @@ BEGIN
     -- NOT NULL constraint on deliveries.queue. FOR KEY SHARE makes a takeover of the queue wait until
     -- the caller's transaction ends. A NULL in ttls_ms means that the delivery never expires.
     IF cardinality(ids) > 0 THEN
-        INSERT INTO deliveries (id, queue, priority, due_at, account, destination, attempted, expires_at)
+        INSERT INTO deliveries (id, queue, priority, due_at, account, destination, attempted, expires_at, eligible_at)
         SELECT ids[i], (SELECT queue FROM queues WHERE queue = target_queue AND owner = queue_owner FOR KEY SHARE), priorities[i],
             CASE WHEN delays_ms[i] > 0 THEN now() + delays_ms[i] * interval '1 ms' ELSE '-infinity' END,
-            accounts[i], destinations[i], attempted_flags[i], now() + ttls_ms[i] * interval '1 ms'
+            accounts[i], destinations[i], attempted_flags[i], now() + ttls_ms[i] * interval '1 ms',
+            now() + delays_ms[i] * interval '1 ms'
         FROM generate_subscripts(ids, 1) i;
     END IF;
 END $$;
