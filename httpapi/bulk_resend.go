@@ -230,6 +230,7 @@ func (b *bulkResend) resendRecords(records []message.Record) error {
 // message.ErrIdempotencyInProgress.
 func (b *bulkResend) resendMessage(id message.ID, history *message.ResendHistory) error {
 	in, req := b.in, b.req
+	defer in.cfg.Messages.BeginResend()()
 	r, err := in.cfg.Messages.GetRecordForResend(req.r.Context(), req.principal.Account, id)
 	if err != nil {
 		return fmt.Errorf("get message %s: %w", id, err)

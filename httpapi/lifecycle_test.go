@@ -52,6 +52,8 @@ func (l *fakeMessageOperations) Cancel(ctx context.Context, account string, id m
 	return r, nil
 }
 
+func (*fakeMessageOperations) BeginResend() (end func()) { return func() {} }
+
 func (l *fakeMessageOperations) GetRecordForResend(ctx context.Context, account string, id message.ID) (message.Record, error) {
 	if l.resendableRecord != nil {
 		return *l.resendableRecord, nil

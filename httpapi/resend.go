@@ -35,6 +35,7 @@ func (in *submissionHandler) resend(req *apiRequest) error {
 	if err != nil {
 		return message.ErrNotFound // a malformed ID cannot match any message
 	}
+	defer in.cfg.Messages.BeginResend()()
 	original, err := in.cfg.Messages.GetRecordForResend(req.r.Context(), req.principal.Account, id)
 	if err != nil {
 		return fmt.Errorf("get message %s: %w", id, err)

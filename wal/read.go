@@ -5,6 +5,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"slices"
 
 	"github.com/dgraph-io/badger/v4"
 
@@ -137,6 +139,27 @@ func (l *Log) FindByPayload(
 		}
 		for _, e := range entries {
 			if match(e.Payload) && !l.contentSummary.completions.isDrained(e.Seq) {
+				found = append(found, e.ID)
+			}
+		}
+	}
+	return found, err
+}
+
+// FindReplicasByPayload is like FindByPayload, but searches the replicas of other nodes' messages.
+// The result includes replicas of messages that are already in the store.
+func (l *Log) FindReplicasByPayload(
+	ctx context.Context, match func(payload []byte) bool,
+) (found []message.ID, _ error) {
+	blockLastIDs, err := l.ListBlockIDsByNode()
+	delete(blockLastIDs, l.cfg.Node)
+	for _, lastID := range slices.Concat(slices.Collect(maps.Values(blockLastIDs))...) {
+		entries, _, readErr := l.ReadBlock(lastID)
+		if err := cmp.Or(readErr, context.Cause(ctx)); err != nil {
+			return nil, fmt.Errorf("search WAL replicas: %w", err)
+		}
+		for _, e := range entries {
+			if match(e.Payload) {
 				found = append(found, e.ID)
 			}
 		}

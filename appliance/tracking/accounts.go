@@ -35,7 +35,7 @@ func (t *Tracker) accountAdminOperations() []admin.Operation {
 		Route: "POST /erasures", Summary: "erase messages",
 		MinRole: admin.RoleAdmin, LoggedFields: "account",
 		Command:      "erase",
-		Handle:       admin.WithJSONBody(t.eraseDataSubject),
+		Handle:       admin.WithJSONBody(t.eraseWithCopies),
 		HandleOnNode: admin.NodeHandlerWithBody(t.eraseLocalMessagePage), LongRunning: true,
 	}, {
 		Route: "POST /exports", Summary: "export messages with their content",

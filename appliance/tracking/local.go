@@ -270,19 +270,25 @@ func (t *Tracker) searchWAL(
 		return nil, fmt.Errorf("%w: %w", message.ErrUnavailable, err)
 	}
 	defer t.walSearchSlots.Release(accountID, 1)
+	ids, err := t.cfg.WAL.FindByPayload(ctx, payloadMatcher(text, match))
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", message.ErrUnavailable, err)
+	}
+	return ids, nil
+}
+
+// payloadMatcher returns a function that reports whether an encoded message contains text and
+// satisfies match.
+func payloadMatcher(text string, match func(*message.Message) bool) func(payload []byte) bool {
 	needle := []byte(text)
-	ids, err := t.cfg.WAL.FindByPayload(ctx, func(payload []byte) bool {
+	return func(payload []byte) bool {
 		// This cheap check rules out most messages without decoding them.
 		if !bytes.Contains(payload, needle) {
 			return false
 		}
 		m, err := message.Decode(payload)
 		return err == nil && match(&m)
-	})
-	if err != nil {
-		return nil, fmt.Errorf("%w: %w", message.ErrUnavailable, err)
 	}
-	return ids, nil
 }
 
 // cancelLocalMessage cancels a message that is in this node's WAL or in a delivery queue that this

@@ -19,6 +19,8 @@ const (
 	routeListInFlight        = "NODE /messages/sending"
 	routeListEventDeliveries = "NODE /deliveries"
 	routeFindResends         = "NODE /resends"
+	routeAwaitCopies         = "NODE /erasures/copies"
+	routeEraseCallbackCopies = "NODE /erasures/callbacks"
 	routeApplyReports        = "NODE /reports"
 	routeIdempotencyKeys     = "NODE /idempotency-keys"
 	routeEraseCallbacks      = "NODE /erased-callbacks"
@@ -41,6 +43,14 @@ func (t *Tracker) nodeToNodeOperations() []admin.Operation {
 	}, {
 		Route: routeFindResends, Summary: "find the earlier resends of messages",
 		HandleOnNode: adaptToNodeHandler(t.findLocalResends),
+	}, {
+		Route: routeAwaitCopies, Summary: "wait for the copies of messages that are being erased",
+		LongRunning:  true,
+		HandleOnNode: adaptToNodeHandler(t.awaitLocalCopies),
+	}, {
+		Route: routeEraseCallbackCopies, Summary: "erase callbacks that are not stored yet",
+		LongRunning:  true,
+		HandleOnNode: adaptToNodeHandler(t.eraseLocalCallbackCopies),
 	}, {
 		Route: routeApplyReports, Summary: "record a provider's delivery reports",
 		HandleOnNode: adaptToNodeHandler(func(ctx context.Context, _ string, reports []message.Report) (any, error) {

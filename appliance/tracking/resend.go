@@ -190,6 +190,7 @@ func (t *Tracker) appendResend(
 	ctx context.Context, id message.ID, priority message.Priority, history *message.ResendHistory,
 	isForced bool,
 ) (message.Receipt, error) {
+	defer t.BeginResend()()
 	r, err := t.GetRecordForResend(ctx, "", id)
 	if err != nil {
 		return message.Receipt{}, fmt.Errorf("get message %s: %w", id, err)

@@ -164,8 +164,13 @@ var eraseMessagesSQL = func() string {
 // EraseMessages implements sink.Store.
 func (db *database) EraseMessages(ctx context.Context, ids []message.ID) error {
 	return db.runTx(ctx, "erase", func(ctx context.Context, conn *pgx.Conn) error {
-		_, err := conn.Exec(ctx, eraseMessagesSQL, ids)
-		return err
+		batch := &pgx.Batch{}
+		batch.Queue(eraseMessagesSQL, ids)
+		// A delivery report may have queued a message for a retry since the caller checked its
+		// status. Destinations and the errors in reports can contain the recipient's address.
+		batch.Queue("/* erase */ DELETE FROM deliveries WHERE id = ANY($1)", ids)
+		batch.Queue("/* erase */ DELETE FROM reports WHERE message_id = ANY($1)", ids)
+		return conn.SendBatch(ctx, batch).Close()
 	})
 }
 

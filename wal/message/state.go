@@ -184,7 +184,8 @@ func (s State) WithoutAttemptResponses() State {
 // If they have the same number of attempts, update counts as newer. Updates with a pending status
 // must therefore come from a single source, in order. Delivery reports may arrive in any order.
 func (s State) Merge(update State) State {
-	if !update.Status.Valid() {
+	// A tombstone has the status Stored. A late outcome or report must not add data to it.
+	if !update.Status.Valid() || s.Status == Stored {
 		return s
 	}
 	switch {

@@ -1,0 +1,253 @@
+package tracking
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"forebay/httpapi/admin"
+	"forebay/sink/retry"
+	"forebay/wal/message"
+)
+
+// This file makes an erasure complete although messages are copied while the erasure runs. A copy is
+// a resend or a status callback. It is made from a record that is not erased yet, and reaches the
+// store later:
+//
+//	where the copy is                            how the erasure finds it
+//	in a request that has read the original      awaitResends waits until the copy is in the WAL
+//	in a node's WAL                              it is canceled there, and awaited in the store
+//	in a replica of a lost WAL                   awaitReplicasStored waits for the WAL follower
+//	in an outcome that is not recorded yet       the message is pending, so the outcome is awaited
+//	in a delivery report                         callbacks are searched again after the erasure
+//
+// No copy can be made from an erased record, so searching until nothing is found erases all copies.
+
+const (
+	// maxErasurePasses ends an erasure if new messages for the data subject keep arriving. A copy
+	// survives a pass only if it is made during that pass from a copy that survived the previous one.
+	maxErasurePasses = 5
+	// erasurePollInterval is how often an erasure checks on a message that it is waiting for.
+	erasurePollInterval = 100 * time.Millisecond
+	// callbackTypePrefix starts the Type of every callback that reports a message's status.
+	callbackTypePrefix = "message."
+)
+
+// eraseWithCopies handles POST /erasures. It repeats eraseDataSubject until a pass finds no message.
+// The second pass is always needed, because the first one does not wait for copies.
+func (t *Tracker) eraseWithCopies(req *admin.Request, subject DataSubject) (any, error) {
+	queries, err := queriesForDataSubject(req, subject)
+	if err != nil {
+		return nil, err
+	}
+	total, err := t.eraseDataSubject(req, subject)
+	if err != nil {
+		return nil, err
+	}
+	for range maxErasurePasses - 1 {
+		if _, err := callEachNode[any](req.Context(), t, routeAwaitCopies, queries); err != nil {
+			return nil, err
+		}
+		pass, err := t.eraseDataSubject(req, subject)
+		if err != nil {
+			return nil, err
+		}
+		if pass.Erased == 0 {
+			break
+		}
+		total.Erased += pass.Erased
+		// Each list has the backups since some time, so the longer list includes the shorter one.
+		if len(pass.AffectedBackupTimes) > len(total.AffectedBackupTimes) {
+			total.AffectedBackupTimes = pass.AffectedBackupTimes
+		}
+	}
+	return total, nil
+}
+
+// callEachNode calls a route on one cluster member after another, including this node. It stops at
+// the first error.
+func callEachNode[T any](
+	ctx context.Context, t *Tracker, route string, body any,
+) (results []T, _ error) {
+	for _, m := range t.cfg.Cluster.Members.List() {
+		result, err := admin.CallNode[T](ctx, t.cfg.Nodes, m.Node, newNodeRequest(route, "", body))
+		if err != nil {
+			return nil, err
+		}
+		results = append(results, result)
+	}
+	return results, nil
+}
+
+// awaitLocalCopies returns once the next pass of an erasure can find all messages on this node that
+// match one of the queries. It also waits for attempts in flight, because a message can be erased
+// during an attempt if a delivery report or a suppression has given the message its final status.
+func (t *Tracker) awaitLocalCopies(ctx context.Context, _ string, queries []message.Query) (any, error) {
+	if err := t.awaitResends(ctx); err != nil {
+		return nil, err
+	}
+	for _, q := range queries {
+		q.Submitted = q.To != ""
+		matches := func(m *message.Message) bool { return q.Matches(&message.Record{Message: *m}) }
+		if err := t.awaitReplicasStored(ctx, q.Account, matches); err != nil {
+			return nil, err
+		}
+		for _, id := range t.cfg.Dispatcher.InFlightIDs(&q) {
+			for slices.Contains(t.cfg.Dispatcher.InFlightIDs(&q), id) {
+				if err := retry.Sleep(ctx, erasurePollInterval); err != nil {
+					return nil, err
+				}
+			}
+		}
+	}
+	return nil, nil
+}
+
+// eraseRecordsWithCopies erases one page of the records that match q. A callback has its message's
+// account, so the next pass over an account finds any late callback. A callback does not have its
+// message's recipient, however, and can be found only while the message's ID is known. The callbacks
+// are therefore erased first, so that a failed erasure can be repeated. They are searched again
+// afterward, because the messages can get further callbacks until they are erased.
+func (t *Tracker) eraseRecordsWithCopies(
+	ctx context.Context, q message.Query, records []message.Record,
+) error {
+	if q.To == "" || len(records) == 0 {
+		return t.eraseRecords(ctx, records)
+	}
+	ids := make([]message.ID, len(records))
+	for i := range records {
+		ids[i] = records[i].ID
+	}
+	if err := t.eraseCallbackCopies(ctx, ids); err != nil {
+		return err
+	}
+	if err := t.eraseRecords(ctx, records); err != nil {
+		return err
+	}
+	return t.eraseCallbackCopies(ctx, ids)
+}
+
+// eraseCallbackCopies erases the callbacks of the given messages until no node finds another one.
+func (t *Tracker) eraseCallbackCopies(ctx context.Context, messageIDs []message.ID) error {
+	for {
+		found, err := callEachNode[bool](ctx, t, routeEraseCallbackCopies, messageIDs)
+		if !slices.Contains(found, true) {
+			return err
+		}
+	}
+}
+
+// eraseLocalCallbackCopies moves the resent callbacks of the given messages from this node to the
+// store, and erases all of the messages' callbacks there. It reports whether there were any.
+func (t *Tracker) eraseLocalCallbackCopies(
+	ctx context.Context, _ string, messageIDs []message.ID,
+) (found bool, _ error) {
+	if err := t.awaitResends(ctx); err != nil {
+		return false, err
+	}
+	isResentCallback := func(m *message.Message) bool {
+		id, err := message.ParseID(m.ClientRef)
+		return m.IsCallback && err == nil && slices.Contains(messageIDs, id)
+	}
+	idsInWAL, err := t.searchWAL(ctx, "", callbackTypePrefix, isResentCallback)
+	if err != nil {
+		return false, err
+	}
+	for _, id := range idsInWAL {
+		if _, err := t.cfg.Drain.Cancel(ctx, id); err != nil && !errors.Is(err, message.ErrNotFound) {
+			return false, err
+		}
+		if _, err := t.WaitUntilStored(ctx, id); err != nil {
+			return false, err
+		}
+	}
+	if err := t.awaitReplicasStored(ctx, callbackTypePrefix, isResentCallback); err != nil {
+		return false, err
+	}
+	var callbacks []message.Record
+	for _, id := range messageIDs {
+		ofMessage, err := t.callbacksOf(ctx, id)
+		if err != nil {
+			return false, err
+		}
+		callbacks = append(callbacks, ofMessage...)
+	}
+	if len(callbacks) == 0 {
+		return false, nil
+	}
+	return true, t.eraseRecords(ctx, callbacks)
+}
+
+// awaitReplicasStored waits until the store has the matching messages of which this node holds WAL
+// replicas; text and match are as for searchWAL. The store normally has these messages already. If
+// their node has lost its WAL or has left the cluster, this node drains the replicas in about a
+// minute.
+func (t *Tracker) awaitReplicasStored(
+	ctx context.Context, text string, match func(*message.Message) bool,
+) error {
+	ids, err := t.cfg.WAL.FindReplicasByPayload(ctx, payloadMatcher(text, match))
+	if err != nil {
+		return fmt.Errorf("%w: %w", message.ErrUnavailable, err)
+	}
+	for _, id := range ids {
+		for {
+			// A replica is deleted only after the message was stored or has moved to another node.
+			_, replicaErr := t.cfg.WAL.LookupMessage(id)
+			_, err := t.cfg.Store.Get(ctx, "", id)
+			if err == nil || errors.Is(replicaErr, message.ErrNotFound) {
+				break
+			}
+			if errors.Is(err, message.ErrNotFound) {
+				err = retry.Sleep(ctx, erasurePollInterval)
+			}
+			if err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// activeResends tracks the resends that may have read their original, but whose copy is not in the
+// WAL yet.
+type activeResends struct {
+	mu   sync.Mutex
+	done map[chan struct{}]bool // each channel is closed when its resend ends
+}
+
+// BeginResend implements httpapi.MessageService.
+func (t *Tracker) BeginResend() (end func()) {
+	r, done := &t.activeResends, make(chan struct{})
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.done == nil {
+		r.done = map[chan struct{}]bool{}
+	}
+	r.done[done] = true
+	return func() {
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		delete(r.done, done)
+		close(done)
+	}
+}
+
+// awaitResends waits until the resends that are active on this node at the time of the call have
+// ended.
+func (t *Tracker) awaitResends(ctx context.Context) error {
+	t.activeResends.mu.Lock()
+	active := slices.Collect(maps.Keys(t.activeResends.done))
+	t.activeResends.mu.Unlock()
+	for _, done := range active {
+		select {
+		case <-done:
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+	}
+	return nil
+}
