@@ -2,9 +2,13 @@ package appliance
 
 import (
 	"cmp"
+	"errors"
 
 	"forebay/appliance/pressure"
 	"forebay/httpapi/admin"
+	"forebay/wal"
+	"forebay/wal/badgerfile"
+	"forebay/wal/message"
 )
 
 // These are the statuses of a readiness check. The status "failed" is reserved for two kinds of
@@ -17,7 +21,11 @@ const (
 )
 
 // readiness returns the node's readiness. The node is unready if it rejects submissions, or if
-// clients should submit to other nodes instead. The node is degraded if it has any other problem.
+// clients should submit to other nodes instead. The node is degraded if it has any other problem,
+// which includes rejecting only messages of low priority.
+//
+// Each condition that rejects submissions is read from the component that does the rejecting: the
+// API with its WAL, the cluster state that authenticates API keys, the limiter and the listener.
 func (a *Appliance) readiness() admin.Readiness {
 	breakers, anyBreakerOpen := a.delivery.BreakerReadinessByName()
 	r := admin.Readiness{Status: admin.StatusReady, Checks: map[string]admin.ComponentCheck{"breakers": {Breakers: breakers}}}
@@ -25,30 +33,26 @@ func (a *Appliance) readiness() admin.Readiness {
 		r.Status, r.Reason = admin.StatusDegraded, "a circuit breaker is open: a provider is "+
 			"unreachable, or its breaker was forced open"
 	}
-	for _, name := range []string{"wal", "disk", "memory", "store", "raft", "config"} {
+	for _, name := range []string{"api", "wal", "disk", "memory", "store", "raft", "config"} {
 		r.Checks[name] = admin.ComponentCheck{Status: componentStatusOK}
 	}
 	raftStatus, storeHealth, memoryPressure := a.cluster.Status(), a.store.Health(), a.pressure.SignalLevel(pressure.SignalMemory)
 	drainStats := a.drain.Stats()
+	rejection := a.api.CheckAccepting()
+	rejectionCheck, rejectionDetail := a.explainRejection(rejection)
 	for _, condition := range []struct {
 		applies               bool
 		check, status, detail string
 	}{
 		{a.lifecycle.draining.Load(), "wal", componentStatusFailed, "the node is shutting down"},
-		{a.wal.Err() != nil, "wal", componentStatusFailed, "the WAL has failed; the process must restart " +
-			"and verify it"},
-		{a.wal.IsStalled(), "wal", componentStatusFailed, "the WAL's disk is unresponsive; no messages are " +
-			"accepted until it recovers"},
+		{rejection != nil, rejectionCheck, componentStatusFailed, rejectionDetail},
 		{a.isBacklogOverThreshold(), "wal", componentStatusDegraded,
 			"backpressure: the backlog is over buffer.backpressure_threshold"},
-		{a.wal.IsFull(), "disk", componentStatusFailed,
-			"the disk limit is reached: see buffer.max_disk_bytes and buffer.min_free_disk_bytes"},
 		{max(a.pressure.SignalLevel(pressure.SignalWALSize),
 			a.pressure.SignalLevel(pressure.SignalFreeDisk)) >= pressure.LevelHigh,
 			"disk", componentStatusDegraded,
 			"disk space is low, so lower-priority messages are rejected: see " +
 				"buffer.max_disk_bytes and buffer.min_free_disk_bytes"},
-		{memoryPressure == pressure.LevelFull, "memory", componentStatusFailed, "the memory limit is reached: see memory.limit"},
 		{memoryPressure >= pressure.LevelHigh, "memory", componentStatusDegraded,
 			"memory is low, so lower-priority messages are rejected: see memory.limit"},
 		{a.forwarder != nil && a.forwarder.ShouldLeaveLoadBalancer(), "store", componentStatusFailed,
@@ -63,6 +67,8 @@ func (a *Appliance) readiness() admin.Readiness {
 				cmp.Or(raftStatus.WaitingFor, "loading is in progress")},
 		{a.limiter.IsRejectingForMissingLeases(), "raft", componentStatusFailed,
 			"no leader is reachable, so messages are rejected: see rate_limiting.without_quorum"},
+		{!a.listeners.isServingAPI.Load(), "api", componentStatusFailed,
+			"the public API's port is not open yet, because the node is starting"},
 		{raftStatus.Leader == 0, "raft", componentStatusDegraded, "no leader: accounts cannot be changed"},
 		{len(a.disabledComponents()) > 0, "config", componentStatusDegraded,
 			"a component is disabled: `forebay status` says which one and why"},
@@ -83,4 +89,31 @@ func (a *Appliance) readiness() admin.Readiness {
 		r.Status, r.Reason = admin.StatusDegraded, topAlert.Summary
 	}
 	return r
+}
+
+// explainRejection returns the name of the readiness check that an error from
+// httpapi.API.CheckAccepting fails, and a description for operators. The node is unready whether or
+// not this function knows the error.
+func (a *Appliance) explainRejection(err error) (check, detail string) {
+	const diskSettings = "see buffer.max_disk_bytes and buffer.min_free_disk_bytes"
+	memoryLevel := a.pressure.SignalLevel(pressure.SignalMemory)
+	switch {
+	case err == nil:
+		return "", ""
+	case errors.Is(err, wal.ErrFailed):
+		return "wal", "the WAL has failed; the process must restart and verify it"
+	case errors.Is(err, message.ErrDiskStalled):
+		return "wal", "the WAL's disk is unresponsive; no messages are accepted until it recovers"
+	case errors.Is(err, message.ErrWALFull) && a.wal.IsOutOfInodes():
+		return "disk", badgerfile.OutOfInodesText
+	case errors.Is(err, message.ErrWALFull):
+		return "disk", "the disk limit is reached: " + diskSettings
+	case memoryLevel == pressure.LevelFull:
+		return "memory", "the memory limit is reached: see memory.limit"
+	case memoryLevel == pressure.LevelCritical:
+		return "memory", "memory is so low that only critical messages are accepted: see memory.limit"
+	case a.pressure.Level() == pressure.LevelCritical:
+		return "disk", "disk space is so low that only critical messages are accepted: " + diskSettings
+	}
+	return "api", "submissions are rejected: " + err.Error()
 }

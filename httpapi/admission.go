@@ -35,6 +35,23 @@ func newAdmissionController(cfg *Config) *admissionController {
 
 func (a *admissionController) isDraining() bool { return a.shutdownStartedCtx.Err() != nil }
 
+// CheckAccepting returns the error with which a submission of the default priority is currently
+// rejected, whichever account makes it. It returns nil if the API and the WAL accept such
+// submissions. It evaluates the same conditions as a submission does, so a readiness check that
+// calls CheckAccepting cannot report a node as ready while these conditions reject messages.
+func (a *API) CheckAccepting() error {
+	if a.admission.isDraining() {
+		return message.ErrClosed
+	}
+	if err := a.cfg.WAL.CheckAccepting(); err != nil {
+		return err
+	}
+	if p := loadSheddingProblem(a.cfg.Pressure(), message.Normal); p != nil {
+		return p
+	}
+	return nil
+}
+
 // authorize authenticates the request and sets req.principal. It checks that the API key has
 // permission to use the route, and that the Accept header allows the route's media type. It also
 // rejects two kinds of requests:

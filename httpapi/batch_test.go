@@ -548,6 +548,8 @@ func (l countingWAL) Submit(m *message.Message, done func(message.Receipt)) {
 	done(receipt)
 }
 
+func (countingWAL) CheckAccepting() error { return nil }
+
 func (countingWAL) LookupIdempotencyKey(message.IdempotencyKey) (message.Receipt, bool) {
 	return message.Receipt{}, false
 }

@@ -88,6 +88,8 @@ type Limits struct {
 // message after delivering its receipt. For failures that have a sentinel error in package message,
 // the methods return that error.
 type WAL interface {
+	// CheckAccepting returns the error with which every append is currently rejected, or nil.
+	CheckAccepting() error
 	// Submit appends a message asynchronously. It calls the callback exactly once with the receipt,
 	// possibly before Submit returns. The callback must not block, because blocking would delay the
 	// receipts of other messages.

@@ -130,6 +130,8 @@ func (l *fakeWAL) AppendOrdered(ctx context.Context, messages []*message.Message
 	return nil
 }
 
+func (*fakeWAL) CheckAccepting() error { return nil }
+
 func (l *fakeWAL) LookupIdempotencyKey(key message.IdempotencyKey) (message.Receipt, bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -1167,7 +1167,7 @@ paths:
               schema: {$ref: "#/components/schemas/Readiness"}
         "503":
           description: |
-            The node is not ready, for one of three reasons. The node rejects submissions of every priority; the node is
+            The node is not ready, for one of three reasons. The node rejects submissions of normal priority; the node is
             shutting down and will soon reject them; or only this node has lost its database connection, so clients
             should use the other nodes.
           headers:

@@ -76,16 +76,35 @@ func (l *Limits) isWALFull(wasFull bool, usedBytes, freeBytes int64) bool {
 
 // diskSpaceMonitor tracks the WAL's disk usage and decides when appends must be rejected.
 type diskSpaceMonitor struct {
-	log          *Log
-	walFull      atomic.Bool
-	hasMeasured  atomic.Bool  // set once disk usage has been measured for the first time
-	usedBytes    atomic.Int64 // size of the WAL at the last measurement
-	freeBytes    atomic.Int64 // free space on the file system at the last measurement
-	writtenBytes atomic.Int64 // bytes committed since the last measurement
+	log     *Log
+	walFull atomic.Bool
+	// commitBlocked is set while the writer cannot create the files that its next commit needs. The
+	// measurements do not show every cause of that, such as a disk quota.
+	commitBlocked atomic.Bool
+	outOfInodes   atomic.Bool  // see badgerfile.OutOfInodes
+	hasMeasured   atomic.Bool  // set once disk usage has been measured for the first time
+	usedBytes     atomic.Int64 // size of the WAL at the last measurement
+	freeBytes     atomic.Int64 // free space on the file system at the last measurement
+	writtenBytes  atomic.Int64 // bytes committed since the last measurement
 }
 
-// IsFull reports whether appends are being rejected for lack of disk space.
-func (l *Log) IsFull() bool { return l.spaceMonitor.walFull.Load() }
+// IsFull reports whether appends are being rejected for lack of disk space or inodes.
+func (l *Log) IsFull() bool {
+	return l.spaceMonitor.walFull.Load() || l.spaceMonitor.commitBlocked.Load()
+}
+
+// IsOutOfInodes reports whether appends are being rejected for lack of inodes.
+func (l *Log) IsOutOfInodes() bool { return l.spaceMonitor.outOfInodes.Load() }
+
+// prepareCommit reports whether the disk has room for the writer's next commit. While it does not,
+// the WAL counts as full.
+func (s *diskSpaceMonitor) prepareCommit() bool {
+	ok := s.log.db.TryPrepareCommit()
+	if wasBlocked := s.commitBlocked.Swap(!ok); !ok && !wasBlocked {
+		s.log.triggerMaintenance()
+	}
+	return ok
+}
 
 // measureDiskUsage samples disk usage and updates whether appends are rejected. wasFull is the
 // result of the previous measurement.
@@ -101,7 +120,8 @@ func (s *diskSpaceMonitor) measureDiskUsage(wasFull bool) (full bool, err error)
 	s.usedBytes.Store(usedBytes)
 	s.freeBytes.Store(free)
 	s.hasMeasured.Store(true)
-	full = s.log.limits.Load().isWALFull(wasFull, usedBytes, free)
+	s.outOfInodes.Store(badgerfile.OutOfInodes(s.log.cfg.Dir))
+	full = s.outOfInodes.Load() || s.log.limits.Load().isWALFull(wasFull, usedBytes, free)
 	s.setFull(full)
 	s.writtenBytes.Store(0)
 	return full, nil
@@ -115,6 +135,9 @@ func (s *diskSpaceMonitor) setFull(full bool) {
 	attrs := []any{"used_bytes", s.usedBytes.Load(), "free_bytes", s.freeBytes.Load(),
 		"max_disk_bytes", int64(limits.MaxDiskBytes),
 		"min_free_disk_bytes", int64(limits.MinFreeDiskBytes)}
+	if s.outOfInodes.Load() {
+		attrs = append(attrs, "cause", badgerfile.OutOfInodesText)
+	}
 	if full {
 		const text = "WAL disk limit reached; rejecting messages until space is freed"
 		s.log.cfg.Logger.Error(text, attrs...)

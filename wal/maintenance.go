@@ -159,6 +159,10 @@ func (m *maintenanceRunner) run(ctx context.Context, wasFull bool) {
 			var err error
 			wasFull, err = l.spaceMonitor.measureDiskUsage(wasFull)
 			m.logTaskError(ctx, "measure disk usage", err)
+			if l.spaceMonitor.commitBlocked.Load() {
+				// Appends do not reach the writer while the WAL is full, so make it try again.
+				m.logTaskError(ctx, "retry a commit", l.CheckWriterAlive(ctx))
+			}
 			m.logTaskError(ctx, "write the high-water mark", m.updateHighWaterMark())
 			m.logTaskError(ctx, "refresh the checkpoint", m.refreshCheckpoint(ctx))
 		}

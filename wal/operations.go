@@ -170,8 +170,9 @@ func (l *Log) Submit(m *message.Message, done func(message.Receipt)) {
 // together.
 const maxIdempotencyKeyBytes = 2048
 
-// prepareAppend encodes m into o and reserves m's idempotency key.
-func (l *Log) prepareAppend(o *op, m *message.Message) error {
+// CheckAccepting returns the error with which the WAL currently rejects every append, or nil. The
+// error is ErrFailed, ErrWALFull or ErrDiskStalled.
+func (l *Log) CheckAccepting() error {
 	switch {
 	case l.fatalErr.Load() != nil:
 		return l.Err()
@@ -179,6 +180,14 @@ func (l *Log) prepareAppend(o *op, m *message.Message) error {
 		return message.ErrWALFull
 	case l.IsStalled():
 		return message.ErrDiskStalled
+	}
+	return nil
+}
+
+// prepareAppend encodes m into o and reserves m's idempotency key.
+func (l *Log) prepareAppend(o *op, m *message.Message) error {
+	if err := l.CheckAccepting(); err != nil {
+		return err
 	}
 	o.kind, o.priority = opAppend, m.Priority
 	o.payload = m.AppendEncoded(make([]byte, 0, m.EncodedSizeHint()))

@@ -49,7 +49,7 @@ func (w *writer) run() {
 			return
 		case len(reqs) == 0:
 			<-w.log.queue.wake // wait for a new request, or for the queue to be closed
-		case !w.log.db.TryPrepareCommit():
+		case !w.log.spaceMonitor.prepareCommit():
 			reqs = w.handleDiskFull(reqs, queueClosed)
 		default:
 			w.log.stallDetector.beginCommit()

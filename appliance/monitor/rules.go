@@ -151,6 +151,10 @@ func (e *alertRuleEvaluator) checkPressureSignals() {
 		return
 	}
 	seenAlertNames := map[string]bool{}
+	if e.WAL.OutOfInodes {
+		e.raiseAlert("disk/inodes")
+		seenAlertNames["disk"] = true
+	}
 	for _, s := range e.Pressure.Signals { // the signals are sorted with the most severe first
 		name, hasAlertName := alertNameBySignal[s.Name]
 		alertsWhenElevated := name == "backlog" || name == "disk" || name == "database_slow"

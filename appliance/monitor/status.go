@@ -102,6 +102,8 @@ type WALStatus struct {
 	FreeBytes uint64 `json:"free_bytes,omitzero"`
 	// MinFreeBytes is the value of the setting buffer.min_free_disk_bytes.
 	MinFreeBytes uint64 `json:"min_free_bytes,omitzero"`
+	// OutOfInodes means that submissions are rejected because the file system has no free inodes.
+	OutOfInodes  bool   `json:"out_of_inodes,omitzero"`
 	Capacity     uint64 `json:"capacity,omitzero"` // the setting buffer.capacity
 	Backpressure bool   `json:"backpressure"`
 	// DiskUsage breaks DiskBytes down by kind of data.

@@ -136,7 +136,7 @@ func (d *database) acquireDB(ctx context.Context) (*badgerfile.DB, error) {
 func (d *database) checkDiskCapacity() (ok bool) {
 	var reason *string
 	free, err := d.cfg.measureFreeDiskBytes(d.cfg.Dir)
-	if err != nil || uint64(free) < d.Settings().MinFreeBytes {
+	if err != nil || uint64(free) < d.Settings().MinFreeBytes || badgerfile.OutOfInodes(d.cfg.Dir) {
 		reason = d.diskFullReason()
 	} else if d.Settings().MaxBadgerTables > 0 && d.tableCount() >= d.Settings().MaxBadgerTables {
 		reason = new(fmt.Sprintf("the store has %d files, close to the number that the process "+
@@ -150,6 +150,9 @@ func (d *database) checkDiskCapacity() (ok bool) {
 }
 
 func (d *database) diskFullReason() *string {
+	if badgerfile.OutOfInodes(d.cfg.Dir) {
+		return new(d.cfg.Dir + ": " + badgerfile.OutOfInodesText)
+	}
 	return new(fmt.Sprintf("less than %d MiB is free on the disk of %s; free up space, and the "+
 		"store resumes automatically", d.Settings().MinFreeBytes>>20, d.cfg.Dir))
 }

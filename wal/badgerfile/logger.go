@@ -81,7 +81,7 @@ func (l *logger) hasFreeSpace() bool {
 	// at the same time.
 	const minFreeBytes = 1 << 20
 	freeBytes, err := FreeBytes(l.dir)
-	return !WaitingForDiskSpace() && (err != nil || freeBytes >= minFreeBytes)
+	return !WaitingForDiskSpace() && !OutOfInodes(l.dir) && (err != nil || freeBytes >= minFreeBytes)
 }
 
 // warnIfWaitingForSpace starts a one-second timer. If Open is blocked by a full disk when the timer

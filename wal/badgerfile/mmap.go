@@ -96,6 +96,20 @@ func isDiskFull(err error) bool {
 	return errors.Is(err, unix.ENOSPC) || errors.Is(err, unix.EDQUOT)
 }
 
+// minFreeInodes is enough inodes for the files that Badger creates in a flush and a compaction.
+const minFreeInodes = 32
+
+// OutOfInodes reports whether the file system of dir has so few free inodes that Badger may fail to
+// create its files. It returns false if the file system has no limit on inodes, or on error.
+func OutOfInodes(dir string) bool {
+	var st unix.Statfs_t
+	return unix.Statfs(dir, &st) == nil && st.Files > 0 && st.Ffree < minFreeInodes
+}
+
+// OutOfInodesText describes the condition that OutOfInodes detects, and what to do about it.
+const OutOfInodesText = "the file system has run out of inodes: check it with `df -i`, and " +
+	"delete files that are not needed"
+
 // FreeBytes returns the space available to unprivileged processes on the file system of dir.
 func FreeBytes(dir string) (int64, error) {
 	var st unix.Statfs_t
