@@ -130,7 +130,12 @@ func (l *fakeWAL) AppendOrdered(ctx context.Context, messages []*message.Message
 	return nil
 }
 
-func (*fakeWAL) CheckAccepting() error { return nil }
+func (l *fakeWAL) CheckAccepting() error {
+	if l.appendErr == nil {
+		return nil
+	}
+	return l.appendErr(&message.Message{})
+}
 
 func (l *fakeWAL) LookupIdempotencyKey(key message.IdempotencyKey) (message.Receipt, bool) {
 	l.mu.Lock()

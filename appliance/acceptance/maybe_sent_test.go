@@ -201,18 +201,16 @@ func TestCancelSaysMaybeSentAfterFailover(t *testing.T) {
 		pg := sinktest.StartPostgres(t)
 		n := appliancetest.Start(t, appliancetest.WithWebhooks, appliancetest.WithPostgres(pg.URL()))
 		r := appliancetest.NewWebhookReceiver(t)
-		r.FailNext("/", 1)
-		id := submitWebhook(n, r.URL+"/", map[string]any{"send_at": time.Now().Add(time.Minute)})
+		id := submitWebhook(n, r.URL+"/", map[string]any{"send_at": time.Now().Add(2 * time.Second)})
 		n.WaitForStatus(id, "scheduled")
 		standby := pg.StartStandby()
 		pg.DetachStandby(standby)
-		time.Sleep(time.Minute)
 		n.WaitForStatus(id, "delivered")
 		// A suspended account's messages are not dispatched, so the message stays pending.
 		setSuspended(t, n, true)
 		pg.FailOver(standby)
 		var text []byte
-		appliancetest.Eventually(t, time.Minute, "the message is canceled", func() (ok bool) {
+		appliancetest.Eventually(t, time.Minute, "the message is canceled", func() bool {
 			var err error
 			text, err = n.Admin.CancelMessage(t.Context(), id)
 			return err == nil

@@ -1,9 +1,11 @@
 package appliancetest
 
 import (
+	"errors"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -38,7 +40,7 @@ type DiskImage struct {
 
 // NewDiskImage creates and mounts a disk of mib MiB, and unmounts it when the test ends. Every
 // process that uses the disk must have exited by then.
-func NewDiskImage(tb testing.TB, mib int) *DiskImage {
+func NewDiskImage(tb testing.TB, mib int, mkfsOptions ...string) *DiskImage {
 	tb.Helper()
 	testenv.RequireRoot(tb)
 	dir := tb.TempDir()
@@ -52,7 +54,7 @@ func NewDiskImage(tb testing.TB, mib int) *DiskImage {
 	if err := os.Mkdir(d.Path, 0o700); err != nil {
 		tb.Fatal(err)
 	}
-	d.runCommand("mkfs.ext4", "-q", "-F", "-m", "0", d.imagePath)
+	d.runCommand("mkfs.ext4", append([]string{"-q", "-F", "-m", "0", d.imagePath}, mkfsOptions...)...)
 	d.mount()
 	tb.Cleanup(d.unmount)
 	return d
@@ -164,5 +166,23 @@ func (d *DiskImage) RemoveFillerFile() {
 	d.tb.Helper()
 	if err := os.Remove(filepath.Join(d.Path, "filling")); err != nil {
 		d.tb.Fatal(err)
+	}
+}
+
+// UseUpInodes creates empty files until the disk has no free inode. The returned function deletes
+// the files.
+func (d *DiskImage) UseUpInodes() (release func()) {
+	d.tb.Helper()
+	dir, err := os.MkdirTemp(d.Path, "inodes")
+	for i := 0; err == nil; i++ {
+		err = os.WriteFile(filepath.Join(dir, strconv.Itoa(i)), nil, 0o600)
+	}
+	if !errors.Is(err, unix.ENOSPC) {
+		d.tb.Fatalf("use up the inodes: %v", err)
+	}
+	return func() {
+		if err := os.RemoveAll(dir); err != nil {
+			d.tb.Fatal(err)
+		}
 	}
 }

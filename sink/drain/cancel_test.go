@@ -86,3 +86,54 @@ func TestDrainResumesAfterMessageCancellationTimesOut(t *testing.T) {
 		}
 	})
 }
+
+// A message that may have been stored may also have been sent, even if the store lacks the message,
+// because a failover may have lost it.
+func TestMessageFromBeforeRestartIsMaybeSentIfDue(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t)
+		release := make(chan struct{})
+		f.store.BeforeInsert = func(context.Context) error { <-release; return nil }
+		scheduled := webhookMessage("a")
+		scheduled.SendAt = time.Now().Add(time.Hour)
+		ids := f.appendMessageCopies(webhookMessage("a"), 2)
+		notDue := f.appendMessageCopies(scheduled, 1)[0]
+		// The only worker hangs in the insert of the first message.
+		p := f.start(drain.Config{Workers: 1, Settings: drain.Settings{MaxBatchBytes: 1}})
+		defer p.stop()
+		synctest.Wait()
+		afterRestart := f.appendMessageCopies(webhookMessage("a"), 1)[0]
+		want := map[message.ID]bool{ids[1]: true, notDue: false, afterRestart: false}
+		for id, maybeSent := range want {
+			if r, err := p.Cancel(t.Context(), id); err != nil || r.MaybeSent != maybeSent {
+				t.Errorf("cancel message %d: got %+v, %v; want MaybeSent %v", r.Seq, r.State, err, maybeSent)
+			}
+		}
+		close(release)
+		time.Sleep(time.Second)
+		want[ids[0]] = true
+		for id, maybeSent := range want {
+			if r, err := f.store.Get(t.Context(), "", id); err != nil || r.MaybeSent != maybeSent {
+				t.Errorf("stored message %d: got %+v, %v; want MaybeSent %v", r.Seq, r.State, err, maybeSent)
+			}
+		}
+	})
+}
+
+func TestMessageOfPartlyStoredBatchIsNotCanceledInWAL(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t)
+		f.store.BeforeInsert = func(context.Context) error {
+			return errors.Join(sink.ErrPartlyStored, &sink.UnavailableError{Err: errors.New("disk full")})
+		}
+		p := f.start(drain.Config{})
+		defer p.stop()
+		id := f.appendMessageCopies(webhookMessage("a"), 1)[0]
+		time.Sleep(time.Second)
+		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
+		defer cancel()
+		if r, err := p.Cancel(ctx, id); !errors.Is(err, context.DeadlineExceeded) {
+			t.Errorf("got %v, %v; want a timeout", r.Status, err)
+		}
+	})
+}

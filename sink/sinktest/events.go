@@ -240,4 +240,8 @@ func (q *queueSuite) testResendHistories(t *testing.T) {
 	}
 	want[1] = message.ResendHistory{}
 	check("erased resend")
+
+	tombstone := q.get(t, "", delivery.Record.ID)
+	q.recordChanges(t, sink.DeliveryChange{Delivery: delivery, State: withAttempt(delivery.Record.State, message.Delivered, "sent")})
+	checkEqual(t, "tombstone after a late outcome", q.get(t, "", delivery.Record.ID), tombstone)
 }

@@ -15,7 +15,7 @@ import (
 const maxDelayWithoutFaults = time.Second
 
 // findViolations returns the violations of Forebay's four guarantees (durability, rate limits,
-// delivery and tenant isolation), at most five for each guarantee.
+// delivery and tenant isolation) and of the rules for cancellation and erasure, at most five each.
 func (h *runHistory) findViolations() []string {
 	var allViolations []string
 	for _, guarantee := range []struct {
@@ -26,6 +26,8 @@ func (h *runHistory) findViolations() []string {
 		{"a limit is never exceeded", h.checkLimits},
 		{"nothing accepted is lost", h.checkDelivery},
 		{"tenants are isolated", h.checkIsolation},
+		{"a cancellation claims only what is known", h.checkCancellations},
+		{"erasure is complete", h.checkErasures},
 	} {
 		guaranteeViolations := guarantee.check()
 		for i, v := range guaranteeViolations[:min(len(guaranteeViolations), 5)] {

@@ -256,6 +256,7 @@ func (c *testCluster) finishHistory() *runHistory {
 	rows := c.readRows(c.postgres)
 	h := c.recorder.finalHistory()
 	h.rows, h.reportedMissingSeqCount = rows, missingCount
+	h.rowsAboutErased = appliancetest.SearchPostgres(c.t, c.postgres.URL(), erasedNamePrefix)
 	return h
 }
 

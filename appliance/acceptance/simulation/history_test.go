@@ -20,6 +20,12 @@ type runHistory struct {
 	deliveryTimesByID    map[string][]time.Time // times at which a receiver accepted each message, by message ID
 	injectedFailureCount int                    // requests that a receiver failed on purpose
 
+	cancellations []cancellationRecord // see cancellation_test.go
+	// See erasure_test.go for these three fields.
+	erasures            []erasureRecord
+	requestsAboutErased []receivedRequest
+	rowsAboutErased     []string
+
 	faultFreePeriods periods // when the cluster was healthy and had no backlog
 	// requiredUptimeByNode holds the periods in which each node was required to accept messages
 	// despite a fault elsewhere.
@@ -138,5 +144,6 @@ func (r *historyRecorder) finalHistory() *runHistory {
 	defer r.mu.Unlock()
 	h := r.history
 	h.deliveryTimesByID = maps.Clone(h.deliveryTimesByID)
+	h.cancellations = slices.Clone(h.cancellations)
 	return &h
 }

@@ -122,7 +122,10 @@ func checkViolationsAreDetected(t *testing.T, validHistory *runHistory) {
 			firstAcceptedRequest(h, kindWebhook).canceled = true
 			h.failovers = nil
 		},
-		"was rate limited": func(h *runHistory) { firstAcceptedRequest(h, kindEvent).status = 429 },
+		"canceled without maybe_sent at":       falsifyCancellation,
+		"is in the database after its erasure": falsifyErasedRows,
+		"was sent after its erasure":           falsifyErasedRequests,
+		"was rate limited":                     func(h *runHistory) { firstAcceptedRequest(h, kindEvent).status = 429 },
 		"arrived late": func(h *runHistory) {
 			r := firstAcceptedRequest(h, kindWebhook)
 			h.deliveryTimesByID[r.id] = []time.Time{r.sentAt.Add(2 * maxDelayWithoutFaults)}

@@ -1,0 +1,97 @@
+package acceptance
+
+import (
+	"net/http"
+	"testing"
+	"time"
+
+	"forebay/appliance/appliancetest"
+	"forebay/appliance/config"
+	"forebay/httpapi/admin"
+	"forebay/sink/sinktest"
+	"forebay/sink/sinktest/freeport"
+	"forebay/wal/badgerfile"
+	"forebay/wal/message"
+)
+
+// TestNodeIsUnreadyWheneverItRejectsSubmissions brings a whole node into each state in which it
+// rejects submissions. TestCheckAcceptingAgreesWithSubmissions in package httpapi adds the states of
+// a failed and a stalled WAL.
+func TestNodeIsUnreadyWheneverItRejectsSubmissions(t *testing.T) {
+	t.Parallel()
+	// restartWith starts a node that has an API key, and restarts it with a changed configuration.
+	restartWith := func(t *testing.T, option appliancetest.Option) *appliancetest.Node {
+		c := appliancetest.StartCluster(t, 1)
+		c.Stop(1)
+		c.Configure(1, option)
+		return c.StartWithoutWaiting(1)
+	}
+	reserveDisk := func(fractionOfFree float64) func(*testing.T) *appliancetest.Node {
+		return func(t *testing.T) *appliancetest.Node {
+			return restartWith(t, func(c *config.Config) {
+				free, err := badgerfile.FreeBytes(c.DataDir)
+				must(t, "measure the free space", err)
+				c.Buffer.MinFreeDiskBytes = message.Size(fractionOfFree * float64(free))
+			})
+		}
+	}
+	for name, test := range map[string]struct {
+		failedCheck string
+		start       func(t *testing.T) *appliancetest.Node
+	}{
+		"the disk limit is reached": {"disk", reserveDisk(100)},
+		"memory is critically low": {"memory", func(t *testing.T) *appliancetest.Node {
+			return restartWith(t, func(c *config.Config) {
+				c.Memory.PressureThresholds = config.PressureThresholds{Elevated: 1e-6, High: 2e-6, Critical: 3e-6}
+			})
+		}},
+		"the accounts are not loaded": {"raft", func(t *testing.T) *appliancetest.Node {
+			return appliancetest.NewCluster(t, 3, listenOnFixedPort(t)).StartWithoutWaiting(1)
+		}},
+		"there is no quorum": {"raft", func(t *testing.T) *appliancetest.Node {
+			c := appliancetest.StartCluster(t, 3, func(c *config.Config) { c.RateLimiting.QuorumLossPolicy = "reject" })
+			c.Stop(2)
+			c.Stop(3)
+			time.Sleep(time.Minute)
+			return c.Nodes[1]
+		}},
+		"a new WAL waits for the database": {"api", func(t *testing.T) *appliancetest.Node {
+			pg := sinktest.StartPostgres(t)
+			pg.Stop(sinktest.StopFast)
+			return appliancetest.NewCluster(t, 1, listenOnFixedPort(t), appliancetest.WithPostgres(pg.URL())).StartWithoutWaiting(1)
+		}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			runOnVirtualTime(t, func(t *testing.T) {
+				n := test.start(t)
+				ops, sawFailedCheck := appliancetest.APITarget{URL: n.OpsURL, Client: n.Client}, false
+				// Readiness is read second, so a node that becomes ready in between is tried again.
+				isRejected := func() bool {
+					status := n.Target().Send("", map[string]any{"channel": "archive", "body": "b"}, nil).StatusCode
+					return status == 0 || status >= http.StatusInternalServerError
+				}
+				for range 30 {
+					time.Sleep(170 * time.Millisecond)
+					if !isRejected() {
+						continue
+					}
+					var r admin.Readiness
+					status, err := ops.Get("/readyz", &r)
+					must(t, "get /readyz", err)
+					if status != http.StatusServiceUnavailable && isRejected() {
+						t.Fatalf("submissions are rejected, but /readyz is %d %+v", status, r)
+					}
+					sawFailedCheck = sawFailedCheck || r.Checks[test.failedCheck].Status == "failed"
+				}
+				if !sawFailedCheck {
+					t.Errorf("the check %s never failed during a rejection", test.failedCheck)
+				}
+			})
+		})
+	}
+}
+
+// listenOnFixedPort gives the public API a fixed port, which stays closed until the node can serve.
+func listenOnFixedPort(t *testing.T) appliancetest.Option {
+	return func(c *config.Config) { c.HTTP.Listen = freeport.Address(t) }
+}
