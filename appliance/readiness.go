@@ -111,9 +111,9 @@ func (a *Appliance) explainRejection(err error) (check, detail string) {
 	case memoryLevel == pressure.LevelFull:
 		return "memory", "the memory limit is reached: see memory.limit"
 	case memoryLevel == pressure.LevelCritical:
-		return "memory", "memory is so low that only critical messages are accepted: see memory.limit"
+		return "memory", "memory is low, so only critical messages are accepted: see memory.limit"
 	case a.pressure.Level() == pressure.LevelCritical:
-		return "disk", "disk space is so low that only critical messages are accepted: " + diskSettings
+		return "disk", "disk space is low, so only critical messages are accepted: " + diskSettings
 	}
 	return "api", "submissions are rejected: " + err.Error()
 }

@@ -148,8 +148,8 @@ func (a *Appliance) finishDrain(ctx context.Context, drainDeadline time.Time) Dr
 	}
 	if store, ok := a.store.(*embedded.Store); ok && report.UnrecordedOutcomes == 0 {
 		if err := store.ReleaseQueues(ctx); err != nil {
-			a.logger.Warn("cannot record the clean shutdown in the embedded store; pending messages "+
-				"that are canceled or expire later will be marked as maybe sent", "err", err)
+			a.logger.Warn("cannot record the clean shutdown in the embedded store; pending "+
+				"messages that are canceled or expire later will be marked as maybe sent", "err", err)
 		}
 	}
 	a.lifecycle.drainReport = report

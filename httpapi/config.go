@@ -138,8 +138,9 @@ type MessageService interface {
 		ctx context.Context, account string, records []message.Record,
 	) ([]message.ResendHistory, error)
 	// Cancel permanently cancels one of the account's messages unless an attempt is in flight, and
-	// returns the message; see message.State.MaybeSent. Canceling a message twice is not an error. Possible errors are
-	// ErrNotFound (also for another account's message), ErrNotCancelable and ErrUnavailable.
+	// returns the message; see message.State.MaybeSent. Canceling a message twice is not an error.
+	// Possible errors are ErrNotFound (also for another account's message), ErrNotCancelable and
+	// ErrUnavailable.
 	Cancel(ctx context.Context, account string, id message.ID) (message.Record, error)
 	// FindPendingByClientRef returns the IDs of the account's pending messages that have the given
 	// client_ref. It returns at most limit IDs, newest first. It searches both the WALs and the

@@ -18,8 +18,8 @@ import (
 	"forebay/sink/sinktest"
 )
 
-// erasureFixture is a cluster with a receiver that fails the test if a request contains a name whose
-// erasure has succeeded. The receiver quotes each request in its response.
+// erasureFixture is a cluster with a receiver that fails the test if a request contains a name
+// whose erasure has succeeded. The receiver quotes each request in its response.
 type erasureFixture struct {
 	*appliancetest.Cluster
 	t           *testing.T

@@ -15,8 +15,9 @@ import (
 	"forebay/httpapi/admin"
 )
 
-// TestNodeWithoutFreeInodesIsUnready uses up the inodes of a disk that has plenty of free space. The
-// node must reject submissions, report itself as unready, advise `df -i`, and recover by itself.
+// TestNodeWithoutFreeInodesIsUnready uses up the inodes of a disk that has plenty of free space.
+// The node must reject submissions, report itself as unready, advise `df -i`, and recover by
+// itself.
 func TestNodeWithoutFreeInodesIsUnready(t *testing.T) {
 	t.Parallel()
 	disk := appliancetest.NewDiskImage(t, 2048, "-N", "1024")

@@ -106,8 +106,9 @@ func checkMaybeSent(t *testing.T, n *appliancetest.Node, what, id, status string
 }
 
 // checkEveryWayToCancel leaves one request in flight on n for each way in which a pending message
-// can end. It then calls loseOutcomes, which returns the node to continue with. Each of the messages
-// must be marked as maybe sent. Messages that were not due or did not exist yet must not be.
+// can end. It then calls loseOutcomes, which returns the node to continue with. Each of the
+// messages must be marked as maybe sent. Messages that were not due or did not exist yet must not
+// be.
 func checkEveryWayToCancel(t *testing.T, n *appliancetest.Node, loseOutcomes func() *appliancetest.Node) {
 	r := startSilentReceiver(t)
 	endpoint, _ := n.AddEndpoint(r.URL + "/endpoint")

@@ -54,7 +54,7 @@ func NewDiskImage(tb testing.TB, mib int, mkfsOptions ...string) *DiskImage {
 	if err := os.Mkdir(d.Path, 0o700); err != nil {
 		tb.Fatal(err)
 	}
-	d.runCommand("mkfs.ext4", append([]string{"-q", "-F", "-m", "0", d.imagePath}, mkfsOptions...)...)
+	d.runCommand("mkfs.ext4", append(mkfsOptions, "-q", "-F", "-m", "0", d.imagePath)...)
 	d.mount()
 	tb.Cleanup(d.unmount)
 	return d

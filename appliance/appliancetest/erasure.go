@@ -13,7 +13,9 @@ import (
 )
 
 // Erase erases the messages of a recipient or an account.
-func (c Admin) Erase(ctx context.Context, subject tracking.DataSubject) (tracking.ErasureResponse, error) {
+func (c Admin) Erase(
+	ctx context.Context, subject tracking.DataSubject,
+) (tracking.ErasureResponse, error) {
 	return adminPost[tracking.ErasureResponse](ctx, c, "/erasures", subject)
 }
 

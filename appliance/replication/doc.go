@@ -35,8 +35,9 @@
 //     message for which no client got a response. That message is stored and delivered.
 //   - A message is canceled: the cancellation is certain if no former follower remains that could
 //     insert the uncanceled message into the store (Replicator.WaitUntilChangesReplicated).
-//     Otherwise the message's state in the store decides whether the cancellation succeeds. The store
-//     also decides if a follower may have drained the message earlier (Replicator.MayBeStoredByPeer).
+//     Otherwise the message's state in the store decides whether the cancellation succeeds. The
+//     store also decides if a follower may have drained the message earlier
+//     (Replicator.MayBeStoredByPeer).
 //
 // # Performance
 //

@@ -102,8 +102,8 @@ type Replicator struct {
 	// formerFollowerCleanupCount counts the successful calls to cleanUpFormerFollowers. A call is
 	// successful if, afterward, no reachable former follower still has replicas.
 	formerFollowerCleanupCount atomic.Int64
-	// lastIDAtContactLoss is the newest message of this node at the end of the latest period in which
-	// a follower may have considered this node lost. It is nil if there was no such period.
+	// lastIDAtContactLoss is the newest message of this node at the end of the latest period in
+	// which a follower may have considered this node lost. It is nil if there was no such period.
 	lastIDAtContactLoss atomic.Pointer[message.ID]
 
 	mu                sync.Mutex      // guards the fields below, up to orphanedReplicaBlocks
@@ -435,8 +435,9 @@ func (r *Replicator) sendChanges(ctx context.Context, node uint16, data []byte) 
 		}
 		delete(r.formerFollowers, r.Node)
 	}
-	// A node drains its replicas of this node's WAL if this node is silent, or if it cannot reach this
-	// node while shutting down. In the second case, this node's RPCs to that node have failed too.
+	// A node drains its replicas of this node's WAL if this node is silent, or if it cannot reach
+	// this node while shutting down. In the second case, this node's RPCs to that node have failed
+	// too.
 	lastResponseAt := r.lastResponseTimeByNode[node]
 	contactWasLost := time.Since(lastResponseAt) > followerSilenceTimeout ||
 		r.lastFailureTimeByNode[node].After(lastResponseAt)

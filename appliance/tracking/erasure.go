@@ -154,7 +154,9 @@ const erasureBackupsNotice = "These backups, and any backups of the database, st
 // eraseDataSubject erases all messages of a data subject, which is a recipient or an account. Only
 // the messages' sequence numbers are kept. Pending messages are canceled. If the subject is a
 // recipient, the recipient's address is also removed from all suppression lists.
-func (t *Tracker) eraseDataSubject(req *admin.Request, subject DataSubject) (ErasureResponse, error) {
+func (t *Tracker) eraseDataSubject(
+	req *admin.Request, subject DataSubject,
+) (ErasureResponse, error) {
 	queries, err := queriesForDataSubject(req, subject)
 	if err != nil {
 		return ErasureResponse{}, err

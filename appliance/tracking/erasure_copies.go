@@ -14,9 +14,9 @@ import (
 	"forebay/wal/message"
 )
 
-// This file makes an erasure complete although messages are copied while the erasure runs. A copy is
-// a resend or a status callback. It is made from a record that is not erased yet, and reaches the
-// store later:
+// This file makes an erasure complete although messages are copied while the erasure runs. A copy
+// is a resend or a status callback. It is made from a record that is not erased yet, and reaches
+// the store later:
 //
 //	where the copy is                            how the erasure finds it
 //	in a request that has read the original      awaitResends waits until the copy is in the WAL
@@ -29,7 +29,8 @@ import (
 
 const (
 	// maxErasurePasses ends an erasure if new messages for the data subject keep arriving. A copy
-	// survives a pass only if it is made during that pass from a copy that survived the previous one.
+	// survives a pass only if it is made during that pass from a copy that survived the previous
+	// one.
 	maxErasurePasses = 5
 	// erasurePollInterval is how often an erasure checks on a message that it is waiting for.
 	erasurePollInterval = 100 * time.Millisecond
@@ -37,8 +38,8 @@ const (
 	callbackTypePrefix = "message."
 )
 
-// eraseWithCopies handles POST /erasures. It repeats eraseDataSubject until a pass finds no message.
-// The second pass is always needed, because the first one does not wait for copies.
+// eraseWithCopies handles POST /erasures. It repeats eraseDataSubject until a pass finds no
+// message. The second pass is always needed, because the first one does not wait for copies.
 func (t *Tracker) eraseWithCopies(req *admin.Request, subject DataSubject) (any, error) {
 	queries, err := queriesForDataSubject(req, subject)
 	if err != nil {
@@ -86,7 +87,9 @@ func callEachNode[T any](
 // awaitLocalCopies returns once the next pass of an erasure can find all messages on this node that
 // match one of the queries. It also waits for attempts in flight, because a message can be erased
 // during an attempt if a delivery report or a suppression has given the message its final status.
-func (t *Tracker) awaitLocalCopies(ctx context.Context, _ string, queries []message.Query) (any, error) {
+func (t *Tracker) awaitLocalCopies(
+	ctx context.Context, _ string, queries []message.Query,
+) (any, error) {
 	if err := t.awaitResends(ctx); err != nil {
 		return nil, err
 	}
@@ -109,9 +112,9 @@ func (t *Tracker) awaitLocalCopies(ctx context.Context, _ string, queries []mess
 
 // eraseRecordsWithCopies erases one page of the records that match q. A callback has its message's
 // account, so the next pass over an account finds any late callback. A callback does not have its
-// message's recipient, however, and can be found only while the message's ID is known. The callbacks
-// are therefore erased first, so that a failed erasure can be repeated. They are searched again
-// afterward, because the messages can get further callbacks until they are erased.
+// message's recipient, however, and can be found only while the message's ID is known. The
+// callbacks are therefore erased first, so that a failed erasure can be repeated. They are searched
+// again afterward, because the messages can get further callbacks until they are erased.
 func (t *Tracker) eraseRecordsWithCopies(
 	ctx context.Context, q message.Query, records []message.Record,
 ) error {
@@ -158,7 +161,8 @@ func (t *Tracker) eraseLocalCallbackCopies(
 		return false, err
 	}
 	for _, id := range idsInWAL {
-		if _, err := t.cfg.Drain.Cancel(ctx, id); err != nil && !errors.Is(err, message.ErrNotFound) {
+		_, err := t.cfg.Drain.Cancel(ctx, id)
+		if err != nil && !errors.Is(err, message.ErrNotFound) {
 			return false, err
 		}
 		if _, err := t.WaitUntilStored(ctx, id); err != nil {

@@ -58,9 +58,9 @@ func (d *Drain) Cancel(ctx context.Context, id message.ID) (message.Record, erro
 		if isFinal && (wasLookedUp || !d.mayHaveBeenStored(id)) {
 			return r, nil
 		}
-		// Another node may be sending the message. While the store is down, lookups return the state
-		// in the WAL, so that state must not claim that the message was never sent. An error is
-		// harmless if the store is up, and is superseded by the error below otherwise.
+		// Another node may be sending the message. While the store is down, lookups return the
+		// state in the WAL, so that state must not claim that the message was never sent. An error
+		// is harmless if the store is up, and is superseded by the error below otherwise.
 		markMaybeSentIfDue(&r)
 		_ = d.cfg.Log.UpdateState(ctx, id, r.State.AppendEncoded(nil))
 		e.EncodedState = r.State.AppendEncoded(nil)
@@ -80,8 +80,8 @@ func (d *Drain) mayHaveBeenStored(id message.ID) bool {
 }
 
 // markMaybeSentIfDue is called for a message that may have been stored before. Such a message may
-// also have been sent, unless its send time is still to come. That holds even if the store lacks the
-// message, because a failover or a restore may have lost both the message and its outcome.
+// also have been sent, unless its send time is still to come. That holds even if the store lacks
+// the message, because a failover or a restore may have lost both the message and its outcome.
 func markMaybeSentIfDue(r *message.Record) {
 	if r.Channel != message.ChannelArchive && r.RemainingDelay() == 0 {
 		r.MaybeSent = true
@@ -99,8 +99,8 @@ func cancelResultFromStoreLookup(storedRecord message.Record, err error) (messag
 }
 
 // tryMarkCanceled arranges for a message to be inserted with the given canceled state. It returns
-// false if the store may already have the message with another status. That is the case if the message's
-// insert is in flight or has an unknown outcome.
+// false if the store may already have the message with another status. That is the case if the
+// message's insert is in flight or has an unknown outcome.
 func (d *Drain) tryMarkCanceled(id message.ID, canceled message.State) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()

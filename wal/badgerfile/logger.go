@@ -81,7 +81,8 @@ func (l *logger) hasFreeSpace() bool {
 	// at the same time.
 	const minFreeBytes = 1 << 20
 	freeBytes, err := FreeBytes(l.dir)
-	return !WaitingForDiskSpace() && !OutOfInodes(l.dir) && (err != nil || freeBytes >= minFreeBytes)
+	hasFreeBytes := err != nil || freeBytes >= minFreeBytes
+	return hasFreeBytes && !WaitingForDiskSpace() && !OutOfInodes(l.dir)
 }
 
 // warnIfWaitingForSpace starts a one-second timer. If Open is blocked by a full disk when the timer

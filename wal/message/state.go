@@ -26,9 +26,9 @@ type State struct {
 	DuplicateOf ID
 	Error       *Failure
 	Attempts    []Attempt
-	// MaybeSent means that an attempt may have reached the receiver or provider, although the status
-	// does not say so. Either the outcome of an attempt is unknown, or a crash or a database failover
-	// may have lost the record of an attempt. The flag is never cleared.
+	// MaybeSent means that an attempt may have reached the receiver or provider, although the
+	// status does not say so. Either the outcome of an attempt is unknown, or a crash or a database
+	// failover may have lost the record of an attempt. The flag is never cleared.
 	MaybeSent bool
 }
 
@@ -140,8 +140,8 @@ func (s State) WithReportTimeoutError() State {
 // HasAttempts reports whether delivery has been attempted at least once.
 func (s *State) HasAttempts() bool { return len(s.Attempts) > 0 }
 
-// EndedMaybeSent reports whether the message was canceled, expired or failed, but may have been sent
-// nevertheless. The result is the API field maybe_sent.
+// EndedMaybeSent reports whether the message was canceled, expired or failed, but may have been
+// sent nevertheless. The result is the API field maybe_sent.
 func (s *State) EndedMaybeSent() bool {
 	return s.MaybeSent && (s.Status == Canceled || s.Status == Expired || s.Status == Failed)
 }

@@ -20,8 +20,8 @@ import (
 
 const (
 	cancelClientInterval = 2 * time.Second
-	// slowResponseDelay is the time in which each node gets one message from the cancel client. Every
-	// node thus has a request in flight when a fault begins.
+	// slowResponseDelay is the time in which each node gets one message from the cancel client.
+	// Every node thus has a request in flight when a fault begins.
 	slowResponseDelay = 3 * cancelClientInterval
 	cancelRetryDelay  = 5 * time.Second
 )

@@ -60,8 +60,8 @@ func (c *testCluster) runErasureClient(ctx context.Context) {
 				callbacks, err = admin.MessageIDs(ctx, appliancetest.MessageQuery{ClientRef: id})
 				return err // without callbacks, the erasure is still tested
 			})
-			// The drain waits for a batch to fill, so the later resends are still in the WAL when the
-			// erasure starts.
+			// The drain waits for a batch to fill, so the later resends are still in the WAL when
+			// the erasure starts.
 			for _, callback := range callbacks {
 				target.Send("/"+callback+"/resend", map[string]any{}, nil)
 			}
