@@ -125,6 +125,13 @@ func (t *Tracker) eraseRecordsWithCopies(
 	for i := range records {
 		ids[i] = records[i].ID
 	}
+	// Cancel first, so that the messages are not sent even if an unreachable node fails the
+	// erasure.
+	for _, r := range records {
+		if _, err := t.cancelOrWaitUntilFinal(ctx, r); err != nil {
+			return err
+		}
+	}
 	if err := t.eraseCallbackCopies(ctx, ids); err != nil {
 		return err
 	}
