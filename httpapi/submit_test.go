@@ -341,7 +341,7 @@ func TestMessageViewHasEveryDocumentedField(t *testing.T) {
 	id := message.NewID(uint64(at.UnixMilli()), 1, 2, message.High, 3)
 	record := message.Record{ID: id,
 		Message: message.Message{Channel: message.ChannelEmail, Type: "a.b", EventID: id, Priority: message.High, To: "t", ClientRef: "r", ResendOf: id, TTL: time.Hour, Metadata: []message.MetadataPair{{Key: "k", Value: "v"}}},
-		State: message.State{Status: message.Failed, StoredAt: at, ScheduledAt: at, SentAt: at, DeliveredAt: at, ReadAt: at, FailedAt: at, NextAttemptAt: at,
+		State: message.State{Status: message.Failed, MaybeSent: true, StoredAt: at, ScheduledAt: at, SentAt: at, DeliveredAt: at, ReadAt: at, FailedAt: at, NextAttemptAt: at,
 			HoldReason: "retry", Hold: &message.RateLimitHoldDetails{LimitScope: "provider", RequestsPerMinute: 16}, ProviderID: "p", DuplicateOf: id, Error: &message.Failure{Code: "c", Category: "provider", ChannelCode: "1", Message: "m"},
 			Attempts: []message.Attempt{{Number: 1, At: at, Outcome: "failed", ChannelCode: "1", Duration: time.Second}}}}
 	record.Deliveries = []message.Record{record}
