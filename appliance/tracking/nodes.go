@@ -19,9 +19,10 @@ const (
 	routeListInFlight        = "NODE /messages/sending"
 	routeListEventDeliveries = "NODE /deliveries"
 	routeFindResends         = "NODE /resends"
+	routeAwaitCopies         = "NODE /erasures/copies"
+	routeEraseCallbackCopies = "NODE /erasures/callbacks"
 	routeApplyReports        = "NODE /reports"
 	routeIdempotencyKeys     = "NODE /idempotency-keys"
-	routeEraseCallbacks      = "NODE /erased-callbacks"
 	routeCancelBatch         = "NODE /messages/cancel"
 	routeCancelProgress      = "NODE /cancel-progress"
 )
@@ -44,6 +45,14 @@ func (t *Tracker) nodeToNodeOperations() []admin.Operation {
 		Route: routeFindResends, Summary: "find the earlier resends of messages",
 		HandleOnNode: adaptToNodeHandler(t.findLocalResends),
 	}, {
+		Route: routeAwaitCopies, Summary: "wait for the copies of messages that are being erased",
+		LongRunning:  true,
+		HandleOnNode: adaptToNodeHandler(t.awaitLocalCopies),
+	}, {
+		Route: routeEraseCallbackCopies, Summary: "erase callbacks that are not stored yet",
+		LongRunning:  true,
+		HandleOnNode: adaptToNodeHandler(t.eraseLocalCallbackCopies),
+	}, {
 		Route: routeApplyReports, Summary: "record a provider's delivery reports",
 		HandleOnNode: adaptToNodeHandler(func(ctx context.Context, _ string, reports []message.Report) (any, error) {
 			return nil, t.cfg.Store.ApplyReports(ctx, reports)
@@ -51,10 +60,6 @@ func (t *Tracker) nodeToNodeOperations() []admin.Operation {
 	}, {
 		Route: routeIdempotencyKeys, Summary: "look up idempotency keys",
 		HandleOnNode: admin.NodeHandlerWithBody(t.lookupLocalIdempotencyKeys),
-	}, {
-		Route: routeEraseCallbacks, Summary: "erase the callbacks of another node's messages",
-		LongRunning:  true, // The erasure has to wait for callbacks that are being sent.
-		HandleOnNode: adaptToNodeHandler(t.eraseLocalCallbacks),
 	}, {
 		Route: routeCancelBatch, Summary: "cancel messages that are about to be erased",
 		LongRunning: true,

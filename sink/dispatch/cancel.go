@@ -20,7 +20,8 @@ var (
 
 // Cancel cancels a message in one of this process's queues, and returns the updated record. If
 // Cancel returns no error, no attempt will start for the message, because cancellation and the
-// start of an attempt are decided under the same lock.
+// start of an attempt are decided under the same lock. The record's MaybeSent field says whether an
+// earlier attempt may have sent the message.
 //
 // The possible errors are:
 //   - ErrTooLateToCancel, if an attempt has started.
