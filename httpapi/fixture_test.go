@@ -130,6 +130,13 @@ func (l *fakeWAL) AppendOrdered(ctx context.Context, messages []*message.Message
 	return nil
 }
 
+func (l *fakeWAL) CheckAccepting() error {
+	if l.appendErr == nil {
+		return nil
+	}
+	return l.appendErr(&message.Message{})
+}
+
 func (l *fakeWAL) LookupIdempotencyKey(key message.IdempotencyKey) (message.Receipt, bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

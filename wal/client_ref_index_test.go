@@ -84,6 +84,9 @@ func TestLookupsReadNoBlocksOfOtherAccounts(t *testing.T) {
 		if got, err := l.FindByClientRef(t.Context(), "acme", "order-1", 0); err != nil || !slices.Equal(got, []message.ID{ownID}) {
 			t.Errorf("FindByClientRef = %v, %v; want %v", got, err, ownID)
 		}
+		if got, err := l.FindByClientRef(t.Context(), "acme", "order-1", message.TestOnly); err != nil || len(got) > 0 {
+			t.Errorf("FindByClientRef for test messages = %v, %v; want no live message", got, err)
+		}
 		if _, err := l.LookupMessage(drainedID); !errors.Is(err, message.ErrNotFound) {
 			t.Errorf("lookup of a drained message: got %v, want ErrNotFound", err)
 		}

@@ -13,7 +13,7 @@ import (
 )
 
 const (
-	formatVersion = 12
+	formatVersion = 13
 
 	messageIDSize = len(message.ID{})
 )

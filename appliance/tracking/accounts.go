@@ -41,7 +41,7 @@ func (t *Tracker) accountAdminOperations() []admin.Operation {
 		MinRole: admin.RoleAdmin, LoggedFields: "account",
 		Body:         access.Inputs{"to account": access.AdminRole},
 		Command:      "erase",
-		Handle:       admin.WithJSONBody(t.eraseDataSubject),
+		Handle:       admin.WithJSONBody(t.eraseWithCopies),
 		HandleOnNode: admin.NodeHandlerWithBody(t.eraseLocalMessagePage), LongRunning: true,
 	}, {
 		Route: "POST /exports", Summary: "export messages with their content",
@@ -60,10 +60,10 @@ func (t *Tracker) cancelAccountMessages(req *admin.Request) (any, error) {
 		return nil, err
 	}
 	defer t.startReportingCancelProgress(req)()
-	canceledCounts, nodeErrs := admin.CallAllNodes[int](req)
+	canceledCounts, nodeErrs := admin.CallAllNodes[message.CancelCounts](req)
 	var resp CancelAccountMessagesResponse
 	for _, n := range canceledCounts {
-		resp.Canceled += n
+		resp.Add(n)
 	}
 	return resp, errors.Join(nodeErrs...)
 }
@@ -160,19 +160,24 @@ var errCancelNeedsStore = problem.New(problem.Unavailable,
 	"the store is down, so the account's messages cannot be canceled: repeat the request when the "+
 		"store is up, and keep the account suspended until then so that none of them is sent")
 
-// cancelLocalAccountMessages cancels the account's pending messages on this node and returns how
-// many it canceled. It cancels the messages in the WAL first, and then those in the delivery
+// cancelLocalAccountMessages cancels the account's pending messages on this node and counts
+// them. It cancels the messages in the WAL first, and then those in the delivery
 // queues. In this order, a message that moves from the WAL to a queue in the meantime cannot be
 // missed.
-func (t *Tracker) cancelLocalAccountMessages(ctx context.Context, accountID string) (int, error) {
+func (t *Tracker) cancelLocalAccountMessages(
+	ctx context.Context, accountID string,
+) (total message.CancelCounts, _ error) {
 	// Without the store, the cancellation would fail only after all the work on the WAL.
 	if !t.cfg.Store.Health().Up {
-		return 0, errCancelNeedsStore
+		return total, errCancelNeedsStore
 	}
 	counter := new(atomic.Int64)
 	t.cancelCounters.Store(accountID, counter)
 	defer t.cancelCounters.CompareAndDelete(accountID, counter)
-	addCanceled := func(count int) { counter.Add(int64(count)) }
+	addCanceled := func(batch message.CancelCounts) {
+		total.Add(batch)
+		counter.Store(int64(total.Canceled))
+	}
 
 	ids, err := t.listAccountIDsInWAL(ctx, accountID)
 	if err == nil {
@@ -181,18 +186,18 @@ func (t *Tracker) cancelLocalAccountMessages(ctx context.Context, accountID stri
 	if err == nil {
 		err = t.cfg.Dispatcher.CancelAll(ctx, accountID, addCanceled)
 	}
-	return int(counter.Load()), err
+	return total, err
 }
 
 // maxConcurrentCancels is how many messages are canceled in parallel. Parallel cancellations are
 // faster because they share the WAL's fsyncs.
 const maxConcurrentCancels = 64
 
-// cancelInWAL cancels messages in the WAL, and calls onCanceled with the number of messages that
+// cancelInWAL cancels messages in the WAL, and calls onCanceled with the counts of messages that
 // each batch has canceled. It skips messages that are no longer pending or have been drained to the
 // store in the meantime. It stops after the first batch with an error.
 func (t *Tracker) cancelInWAL(
-	ctx context.Context, ids []message.ID, onCanceled func(count int),
+	ctx context.Context, ids []message.ID, onCanceled func(message.CancelCounts),
 ) (err error) {
 	cancel := func(id message.ID) (message.Record, error) {
 		if !t.isPendingInWAL(id) {
@@ -201,16 +206,16 @@ func (t *Tracker) cancelInWAL(
 		return t.cfg.Drain.Cancel(ctx, id)
 	}
 	for batch := range slices.Chunk(ids, sink.PendingBatchSize) {
-		count := 0
+		var counts message.CancelCounts
 		collect := func(r message.Record, cancelErr error) {
-			if cancelErr == nil && r.Status == message.Canceled {
-				count++
+			if cancelErr == nil {
+				counts.Count(&r.State)
 			} else if err == nil && !errors.Is(cancelErr, sink.ErrNotFound) {
 				err = cancelErr
 			}
 		}
 		forEachConcurrently(maxConcurrentCancels, batch, cancel, collect)
-		onCanceled(count)
+		onCanceled(counts)
 		if err = cmp.Or(err, context.Cause(ctx)); err != nil {
 			return err
 		}

@@ -265,16 +265,8 @@ func (t *Tracker) findLocalPendingMessages(
 func (t *Tracker) searchWAL(
 	ctx context.Context, accountID, text string, match func(*message.Message) bool,
 ) ([]message.ID, error) {
-	needle := []byte(text)
 	return t.withWALSearchSlot(ctx, accountID, func() ([]message.ID, error) {
-		return t.cfg.WAL.FindByPayload(ctx, func(payload []byte) bool {
-			// This cheap check rules out most messages without decoding them.
-			if !bytes.Contains(payload, needle) {
-				return false
-			}
-			m, err := message.Decode(payload)
-			return err == nil && match(&m)
-		})
+		return t.cfg.WAL.FindByPayload(ctx, payloadMatcher(text, match))
 	})
 }
 
@@ -292,6 +284,20 @@ func (t *Tracker) withWALSearchSlot(
 		return nil, fmt.Errorf("%w: %w", message.ErrUnavailable, err)
 	}
 	return ids, nil
+}
+
+// payloadMatcher returns a function that reports whether an encoded message contains text and
+// satisfies match.
+func payloadMatcher(text string, match func(*message.Message) bool) func(payload []byte) bool {
+	needle := []byte(text)
+	return func(payload []byte) bool {
+		// This cheap check rules out most messages without decoding them.
+		if !bytes.Contains(payload, needle) {
+			return false
+		}
+		m, err := message.Decode(payload)
+		return err == nil && match(&m)
+	}
 }
 
 // cancelLocalMessage cancels a message that is in this node's WAL or in a delivery queue that this

@@ -22,7 +22,7 @@ type bulkUpdate struct {
 	// update runs. Such an attempt can move a delivery into a part of the queue that the update has
 	// already read.
 	coversNewAttempts bool
-	onBatchRecorded   func(count int) // receives the number of changed messages
+	onBatchRecorded   func(message.CancelCounts) // receives the counts of the batch's cancellations
 }
 
 // applyAfterAttempt postpones the update of an in-flight delivery until the attempt has ended.
@@ -37,10 +37,10 @@ func reviseToCanceled(delivery *sink.Delivery) (sink.DeliveryChange, bool) {
 }
 
 // CancelAll cancels an account's pending messages in the queues that this process owns. It works in
-// batches, and calls onCanceled with the size of each batch once the batch is stored. Status
+// batches, and calls onCanceled with the counts of each batch once the batch is stored. Status
 // callbacks are not canceled, because the account needs them to learn about the cancellations.
 func (d *Dispatcher) CancelAll(
-	ctx context.Context, account string, onCanceled func(count int),
+	ctx context.Context, account string, onCanceled func(message.CancelCounts),
 ) error {
 	return d.runBulkUpdate(ctx, &bulkUpdate{
 		filter: sink.PendingFilter{Account: account},
@@ -87,18 +87,18 @@ func (d *Dispatcher) DestinationChanged(ctx context.Context, account, destinatio
 	d.mu.Lock()
 	d.channelForDestinationLocked(destination).resetDestinationThrottling(account, destination)
 	d.mu.Unlock()
-	sendReadyDeliveries := func(int) {
+	sendReadyDeliveries := func() {
 		retry.TrySignal(d.wakeReader)
 		d.startAttempts()
 	}
-	sendReadyDeliveries(0)
+	sendReadyDeliveries()
 	update := &bulkUpdate{
 		filter: sink.PendingFilter{
 			Account: account, Destination: destination, DeferredOnly: exists,
 		},
 		revise:            reviseToCanceled,
 		coversNewAttempts: !exists,
-		onBatchRecorded:   sendReadyDeliveries,
+		onBatchRecorded:   func(message.CancelCounts) { sendReadyDeliveries() },
 	}
 	if exists {
 		update.revise = func(delivery *sink.Delivery) (sink.DeliveryChange, bool) {
@@ -152,7 +152,11 @@ func (d *Dispatcher) runBulkUpdate(ctx context.Context, u *bulkUpdate) error {
 		if err != nil {
 			return err
 		}
-		u.onBatchRecorded(len(changes))
+		var counts message.CancelCounts
+		for i := range changes {
+			counts.Count(&changes[i].State)
+		}
+		u.onBatchRecorded(counts)
 		return waitForSlot()
 	})
 }

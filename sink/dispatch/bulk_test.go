@@ -112,7 +112,7 @@ func TestCancelAllCancelsMessageThatIsDeferredMeanwhile(t *testing.T) {
 		defer h.stop()
 		queue.insert(true, newWebhook("acme", "a", 0))
 		time.Sleep(time.Second)
-		if err := h.CancelAll(t.Context(), "acme", func(int) {}); err != nil {
+		if err := h.CancelAll(t.Context(), "acme", func(message.CancelCounts) {}); err != nil {
 			t.Fatal(err)
 		}
 		if n := queue.countByStatus(); n[message.Canceled] != 2 {

@@ -48,6 +48,7 @@
 //	b hash(account, to) id          → empty; only for deliveries that suppression lists apply to
 //	x "head"                        → the Checkpoint
 //	x "held"                        → when delivery was paused (Unix ns); absent unless paused
+//	x "released"                    → the last interruption; present only after a clean shutdown
 //	z number                        → expired padding that fills a memtable; see flushMemTable
 //
 // A delivery is the queue entry of a message that still has to be sent. A subqueue is a queue of

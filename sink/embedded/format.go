@@ -48,7 +48,7 @@ const (
 )
 
 const (
-	formatVersion = 9 // the version of the encoding that doc.go describes
+	formatVersion = 10 // the version of the encoding that doc.go describes
 	idLen         = len(message.ID{})
 	checksumLen   = 4 // CRC-32C
 	secondsPerDay = 24 * 60 * 60
@@ -57,6 +57,7 @@ const (
 var (
 	checkpointKey     = []byte(badgerfile.CheckpointKey)
 	deliveryPausedKey = []byte("xheld")
+	releasedKey       = []byte("xreleased")
 	castagnoli        = crc32.MakeTable(crc32.Castagnoli)
 	errTruncated      = errors.New("too short")
 )

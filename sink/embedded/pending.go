@@ -82,7 +82,7 @@ func (s *Store) FindOwnedDeliveries(
 			r, err := readRecord(id)
 			switch err = s.treatCorruptAsNotFound(err); {
 			case err == nil && r.needsDelivery():
-				deliveries = append(deliveries, newDelivery(&r, now))
+				deliveries = append(deliveries, s.newDelivery(&r, now))
 			case err != nil && !errors.Is(err, sink.ErrNotFound):
 				return err
 			}

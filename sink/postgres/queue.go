@@ -7,13 +7,14 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgtype"
 
 	"forebay/sink"
 	"forebay/wal/message"
 )
 
 // deliveryColumns lists the columns that collectDeliveries expects.
-const deliveryColumns = "id, queue, destination, expires_at - now()"
+const deliveryColumns = "id, queue, destination, expires_at - now(), eligible_at"
 
 // scanSubqueuesSQL lists the subqueues that sort after a given subqueue. A subqueue is the set of
 // ready deliveries that share a queue, priority, account, destination and retry flag. The query is
@@ -111,10 +112,13 @@ func (s *Store) collectDeliveries(
 ) ([]*sink.Delivery, error) {
 	queriedAt := time.Now()
 	var ids []message.ID
+	eligibleTimes := map[message.ID]pgtype.Timestamptz{}
 	deliveries, err := queryRows(ctx, s.logger, conn, func(row pgx.CollectableRow) (*sink.Delivery, error) {
 		d := &sink.Delivery{}
 		var ttl *time.Duration
-		err := row.Scan(&d.Record.ID, &d.Queue, &d.Record.Destination, &ttl)
+		var eligibleAt pgtype.Timestamptz
+		err := row.Scan(&d.Record.ID, &d.Queue, &d.Record.Destination, &ttl, &eligibleAt)
+		eligibleTimes[d.Record.ID] = eligibleAt
 		if ttl != nil {
 			d.ExpiresAt = queriedAt.Add(*ttl)
 		}
@@ -128,6 +132,10 @@ func (s *Store) collectDeliveries(
 	if err != nil {
 		return nil, err
 	}
+	interruptions, err := s.readInterruptions(ctx, conn)
+	if err != nil {
+		return nil, err
+	}
 	var unreadableIDs []message.ID
 	deliveries = slices.DeleteFunc(deliveries, func(d *sink.Delivery) bool {
 		r := byID[d.Record.ID]
@@ -136,6 +144,7 @@ func (s *Store) collectDeliveries(
 			return true
 		}
 		r.Destination = d.Record.Destination
+		r.MaybeSent = r.MaybeSent || interruptions.mayHaveLostOutcome(d.Queue, eligibleTimes[r.ID])
 		d.Record = *r
 		return false
 	})
