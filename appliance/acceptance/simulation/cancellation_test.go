@@ -20,9 +20,10 @@ import (
 
 const (
 	cancelClientInterval = 2 * time.Second
-	// slowResponseDelay is the time in which each node gets one message from the cancel client.
-	// Every node thus has a request in flight when a fault begins.
-	slowResponseDelay = 3 * cancelClientInterval
+	// slowResponseDelay is the time in which each node gets two messages from the cancel client.
+	// The receiver takes at least one of them, so every node has a request in flight when it is
+	// killed.
+	slowResponseDelay = 6 * cancelClientInterval
 	cancelRetryDelay  = 5 * time.Second
 )
 
@@ -42,8 +43,8 @@ func (c *testCluster) runCancelClient(ctx context.Context) {
 		isTaken := false
 		c.recorder.update(func(h *runHistory) {
 			var number int
-			_, err := fmt.Sscanf(req.URL.RawQuery, "number=%d", &number)
-			isTaken = err == nil && number%4 != 0 && !h.cancellations[number].arrived
+			_, err := fmt.Sscanf(req.URL.Path, "/%d", &number)
+			isTaken = err == nil && number%4 != 3 && !h.cancellations[number].arrived
 			h.cancellations[number].arrived = h.cancellations[number].arrived || isTaken
 		})
 		if isTaken {
@@ -57,12 +58,13 @@ func (c *testCluster) runCancelClient(ctx context.Context) {
 	httpClient, random := sim.Client(c.t), rand.New(rand.NewPCG(c.seed, 4))
 	var running sync.WaitGroup
 	defer running.Wait()
-	for number := 0; sleep(ctx, cancelClientInterval); number++ {
+	for number := 0; number == 0 || sleep(ctx, cancelClientInterval); number++ {
 		c.recorder.update(func(h *runHistory) { h.cancellations = append(h.cancellations, cancellationRecord{}) })
 		firstDelay := randomDuration(random, 0, slowResponseDelay)
 		running.Go(func() {
 			node := allNodes[number%len(allNodes)]
-			fields := map[string]any{"channel": "webhook", "to": fmt.Sprint(url, "/?number=", number), "body": "b"}
+			// Each URL has its own concurrency limit, so no message waits for another one.
+			fields := map[string]any{"channel": "webhook", "to": fmt.Sprint(url, "/", number), "body": "b"}
 			id := c.target(httpClient, failingReceiverAccount, node).Send("", fields, nil).ID
 			for delay := firstDelay; id != "" && sleep(ctx, delay); delay = cancelRetryDelay {
 				node = nextNode(node)
@@ -122,8 +124,22 @@ func (h *runHistory) checkCancellations() (v violations) {
 	return v
 }
 
+// cancellationSummary says how well a run has tested cancellation.
+func (h *runHistory) cancellationSummary() string {
+	var arrived, canceled, canceledAfterArrival int
+	for _, r := range h.cancellations {
+		switch isCanceled := !r.canceledAt.IsZero(); {
+		case r.arrived && isCanceled:
+			canceledAfterArrival++
+		case r.arrived:
+			arrived++
+		case isCanceled:
+			canceled++
+		}
+	}
+	return fmt.Sprintf("cancel client: %d only arrived, %d only canceled, %d both", arrived, canceled, canceledAfterArrival)
+}
+
 func falsifyCancellation(h *runHistory) {
-	h.failovers = nil
-	h.cancellations = append(slices.Clone(h.cancellations),
-		cancellationRecord{id: "control", arrived: true, canceledAt: sim.StartTime})
+	h.cancellations = []cancellationRecord{{id: "control", arrived: true, canceledAt: sim.StartTime}}
 }

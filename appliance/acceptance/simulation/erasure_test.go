@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"io"
 	"net/http"
-	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -115,13 +114,14 @@ func (h *runHistory) checkErasures() (v violations) {
 	return v
 }
 
+// controlErasure precedes every failover of a run.
+var controlErasure = erasureRecord{name: "control", submittedAt: sim.StartTime, erasedAt: sim.StartTime}
+
 func falsifyErasedRows(h *runHistory) {
-	h.failovers = nil
-	h.rowsAboutErased = append(slices.Clone(h.rowsAboutErased), h.erasures[0].name)
+	h.erasures, h.rowsAboutErased = []erasureRecord{controlErasure}, []string{controlErasure.name}
 }
 
 func falsifyErasedRequests(h *runHistory) {
-	h.failovers = nil
-	late := receivedRequest{h.erasures[0].erasedAt.Add(time.Second), h.erasures[0].name}
-	h.requestsAboutErased = append(slices.Clone(h.requestsAboutErased), late)
+	h.erasures = []erasureRecord{controlErasure}
+	h.requestsAboutErased = []receivedRequest{{sim.StartTime.Add(time.Second), controlErasure.name}}
 }

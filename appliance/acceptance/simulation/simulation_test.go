@@ -49,7 +49,7 @@ func simulate(t *testing.T, seed uint64, faults []fault) {
 	sim.Run(t, func(t *testing.T) {
 		c := startCluster(t, seed, 2)
 		h := c.run(faults)
-		t.Logf("seed %d: %s", seed, h.summary())
+		t.Logf("seed %d: %s; %s", seed, h.summary(), h.cancellationSummary())
 		for _, violation := range h.findViolations() {
 			t.Errorf("seed %d: %s", seed, violation)
 		}
