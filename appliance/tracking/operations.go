@@ -13,6 +13,12 @@ import (
 	"forebay/wal/message"
 )
 
+// messageListParameters declares the query parameters of the operations that list messages.
+var messageListParameters = access.Inputs{
+	"account status channel to endpoint client_ref contains callbacks": access.AnyRole,
+	"accepted_after accepted_before limit cursor":                      access.AnyRole,
+}
+
 // Operations returns the admin operations on the messages of all accounts.
 func (t *Tracker) Operations() []admin.Operation {
 	return slices.Concat(t.messageAdminOperations(), t.accountAdminOperations(),
@@ -23,10 +29,7 @@ func (t *Tracker) messageAdminOperations() []admin.Operation {
 	return []admin.Operation{{
 		Route: routeListMessages, Summary: "list messages",
 		MinRole: admin.RoleViewer, ReturnsSensitiveData: true, IsCalledRepeatedly: true,
-		Query: access.Inputs{
-			"account status channel to endpoint client_ref contains callbacks": access.AnyRole,
-			"accepted_after accepted_before limit cursor":                      access.AnyRole,
-		},
+		Query:        messageListParameters,
 		Command:      "message list",
 		Handle:       t.listMessagesForOperator,
 		HandleOnNode: adaptToNodeHandler(t.listLocalMessages),

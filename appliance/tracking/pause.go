@@ -18,6 +18,7 @@ func (t *Tracker) storeAdminOperations() []admin.Operation {
 		Route:   "GET /messages/may-repeat",
 		Summary: "list the paused messages that may already have been sent",
 		MinRole: admin.RoleViewer, ReturnsSensitiveData: true,
+		Query:   messageListParameters,
 		Command: "message list --may-repeat",
 		Handle:  t.listPossibleRepeats,
 	}, {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/sha256"
 	"crypto/subtle"
+	"maps"
 	"net"
 	"net/http"
 	"net/netip"
@@ -68,13 +69,18 @@ var callerByRole = map[string]access.Callers{
 	RoleBilling:  access.BillingRole,
 }
 
-// AccessRule returns the access rule that the operation's roles and inputs declare.
+// AccessRule returns the access rule that the operation's roles and inputs declare. An operation
+// that needs confirmation also accepts ConfirmParameter.
 func (o Operation) AccessRule() access.Rule {
 	rule := access.Rule{Body: o.Body, Query: o.Query, Headers: o.Headers}
 	for role, caller := range callerByRole {
 		if o.Allows(role) {
 			rule.Callers |= caller
 		}
+	}
+	if o.NeedsConfirmation {
+		rule.Query = access.Inputs{ConfirmParameter: access.AnyRole}
+		maps.Copy(rule.Query, o.Query)
 	}
 	return rule
 }
