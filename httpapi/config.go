@@ -92,6 +92,8 @@ type Limits struct {
 // message after delivering its receipt. For failures that have a sentinel error in package message,
 // the methods return that error.
 type WAL interface {
+	// CheckAccepting returns the error with which every append is currently rejected, or nil.
+	CheckAccepting() error
 	// Submit appends a message asynchronously. It calls the callback exactly once with the receipt,
 	// possibly before Submit returns. The callback must not block, because blocking would delay the
 	// receipts of other messages.
@@ -126,6 +128,9 @@ type MessageService interface {
 	// WaitUntilStored blocks until the message is in the store or ctx is done.
 	WaitUntilStored(ctx context.Context, id message.ID) (message.State, error)
 
+	// BeginResend must be called before GetRecordForResend, and end once the copy is in the WAL or
+	// has been abandoned. An erasure waits for the call of end, so that the erasure finds the copy.
+	BeginResend() (end func())
 	// GetRecordForResend returns one of the account's messages with its content, for resending. It
 	// returns ErrNotResendable if the message is still pending or its content has been deleted.
 	GetRecordForResend(ctx context.Context, account string, id message.ID) (message.Record, error)
@@ -136,9 +141,10 @@ type MessageService interface {
 	ResendHistories(
 		ctx context.Context, account string, records []message.Record,
 	) ([]message.ResendHistory, error)
-	// Cancel permanently cancels one of the account's messages if sending has not started, and
-	// returns the message. Canceling a message twice is not an error. Possible errors are
-	// ErrNotFound (also for another account's message), ErrNotCancelable and ErrUnavailable.
+	// Cancel permanently cancels one of the account's messages unless an attempt is in flight, and
+	// returns the message; see message.State.MaybeSent. Canceling a message twice is not an error.
+	// Possible errors are ErrNotFound (also for another account's message), ErrNotCancelable and
+	// ErrUnavailable.
 	Cancel(ctx context.Context, account string, id message.ID) (message.Record, error)
 	// FindPendingByClientRef returns the IDs of the account's pending messages that have the given
 	// client_ref and mode. It returns at most limit IDs, newest first. It searches both the WALs

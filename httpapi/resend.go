@@ -38,6 +38,7 @@ func (in *submissionHandler) resend(req *apiRequest) error {
 	if err = req.checkMessageIsVisible(in.cfg.Messages, id); err != nil {
 		return err
 	}
+	defer in.cfg.Messages.BeginResend()()
 	original, err := in.cfg.Messages.GetRecordForResend(req.r.Context(), req.principal.Account, id)
 	if err != nil {
 		return fmt.Errorf("get message %s: %w", id, err)

@@ -2,6 +2,7 @@ package sink
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -18,7 +19,7 @@ import (
 type Store interface {
 	// Insert stores a batch of records. Each record is stored atomically and durably. Insert
 	// returns one InsertResult per record, in order. After an error, some records may have been
-	// stored; retrying the batch is safe.
+	// stored (see ErrPartlyStored and UnavailableError.OutcomeUnknown); retrying the batch is safe.
 	//
 	// If another message of the same account has claimed a record's idempotency key, the record is
 	// stored as a duplicate of that message. This applies only if the two messages were accepted
@@ -84,6 +85,10 @@ type Store interface {
 
 	// List returns a page of the messages that match q, in the order that q specifies.
 	List(ctx context.Context, q message.Query) (message.Page, error)
+
+	// ListCallbacks returns the status callbacks that report on the given messages, in any order
+	// and without their content.
+	ListCallbacks(ctx context.Context, ids []message.ID) ([]message.Record, error)
 
 	// ResendHistories returns, for each group, a summary of the group's stored resends. The
 	// deliveries of a resent event count as resends. The summary does not include the original
@@ -217,13 +222,46 @@ type Health struct {
 	// ServerID identifies the running database server and its tables. It changes after a restart,
 	// failover or restore, any of which may have lost messages.
 	ServerID string
+	// OldestTransaction is zero if no transaction is open, and always in the embedded store.
+	OldestTransaction OldestTransaction
 }
+
+// OldestTransaction describes the oldest transaction, or the replication client, for which
+// PostgreSQL keeps deleted and updated rows. While those rows cannot be removed, the delivery queue
+// gets slower with each message that passes through it. The description never includes the text of
+// a query, which may contain secrets.
+type OldestTransaction struct {
+	Kind string `json:"kind"` // one of the TransactionKind… constants
+	// AgeSeconds is how long the transaction has been open. If PostgreSQL does not tell Forebay's
+	// database role when the transaction began, the age counts from when this node first saw it.
+	AgeSeconds float64 `json:"age_seconds"`
+	// PID is the ID of the server process. It is 0 for a prepared transaction and for a replication
+	// slot that is not in use.
+	PID int `json:"pid,omitzero"`
+	// Name is the identifier of a prepared transaction, or the name of a replication slot.
+	Name        string `json:"name,omitzero"`
+	User        string `json:"user,omitzero"`
+	Application string `json:"application,omitzero"` // the client's application_name
+	Database    string `json:"database,omitzero"`
+}
+
+// Values of OldestTransaction.Kind.
+const (
+	TransactionKindSession         = "session"
+	TransactionKindPrepared        = "prepared"
+	TransactionKindReplicationSlot = "replication_slot"
+	TransactionKindStandby         = "standby" // a standby with hot_standby_feedback and no slot
+)
 
 // DatabaseBreakerName is the name of the circuit breaker that protects the store.
 const DatabaseBreakerName = "database"
 
 // ErrNotFound means that the message is in neither the store nor the WAL.
 var ErrNotFound = message.ErrNotFound
+
+// ErrPartlyStored is wrapped by an error from Store.Insert if some of the batch's records were
+// stored before the error occurred.
+var ErrPartlyStored = errors.New("part of the batch is stored")
 
 // UnavailableError means that the store is temporarily unavailable.
 type UnavailableError struct {

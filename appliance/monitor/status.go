@@ -106,6 +106,8 @@ type WALStatus struct {
 	FreeBytes uint64 `json:"free_bytes,omitzero"`
 	// MinFreeBytes is the value of the setting buffer.min_free_disk_bytes.
 	MinFreeBytes uint64 `json:"min_free_bytes,omitzero"`
+	// OutOfInodes means that submissions are rejected because the file system has no free inodes.
+	OutOfInodes  bool   `json:"out_of_inodes,omitzero"`
 	Capacity     uint64 `json:"capacity,omitzero"` // the setting buffer.capacity
 	Backpressure bool   `json:"backpressure"`
 	// DiskUsage breaks DiskBytes down by kind of data.
@@ -149,6 +151,8 @@ type StoreStatus struct {
 	// UnsafeSettings lists PostgreSQL settings, such as "fsync = off", under which a crash of the
 	// database server can lose messages.
 	UnsafeSettings string `json:"unsafe_settings,omitzero"`
+	// OldestTransaction is the oldest transaction that keeps PostgreSQL from removing dead rows.
+	OldestTransaction sink.OldestTransaction `json:"oldest_transaction,omitzero"`
 	// ForwardsViaPeers reports that this node cannot reach the database but other nodes can. This
 	// node's messages are then forwarded to the database through those nodes.
 	ForwardsViaPeers bool `json:"forwarding,omitzero"`

@@ -50,6 +50,9 @@ type database struct {
 	// highestID holds, for each priority, an upper bound on the IDs of the inserted messages.
 	highestID [message.NumPriorities]message.ID
 
+	// committedBytes is the estimated size of all transactions since the store was opened.
+	committedBytes atomic.Int64
+
 	downSince atomic.Pointer[time.Time] // see sink.Health.DownSince; nil while up
 }
 
@@ -136,7 +139,7 @@ func (d *database) acquireDB(ctx context.Context) (*badgerfile.DB, error) {
 func (d *database) checkDiskCapacity() (ok bool) {
 	var reason *string
 	free, err := d.cfg.measureFreeDiskBytes(d.cfg.Dir)
-	if err != nil || uint64(free) < d.Settings().MinFreeBytes {
+	if err != nil || uint64(free) < d.Settings().MinFreeBytes || badgerfile.OutOfInodes(d.cfg.Dir) {
 		reason = d.diskFullReason()
 	} else if d.Settings().MaxBadgerTables > 0 && d.tableCount() >= d.Settings().MaxBadgerTables {
 		reason = new(fmt.Sprintf("the store has %d files, close to the number that the process "+
@@ -150,6 +153,9 @@ func (d *database) checkDiskCapacity() (ok bool) {
 }
 
 func (d *database) diskFullReason() *string {
+	if badgerfile.OutOfInodes(d.cfg.Dir) {
+		return new(d.cfg.Dir + ": " + badgerfile.OutOfInodesText)
+	}
 	return new(fmt.Sprintf("less than %d MiB is free on the disk of %s; free up space, and the "+
 		"store resumes automatically", d.Settings().MinFreeBytes>>20, d.cfg.Dir))
 }

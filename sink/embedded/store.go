@@ -27,6 +27,8 @@ type Store struct {
 	openedAt time.Time
 
 	queueOwnership atomic.Pointer[sink.QueueOwnership]
+	// lastInterruption is nil until Badger is open.
+	lastInterruption atomic.Pointer[interruption]
 	// earliestDueAt is a message.NodeInstant before which no delivery is due.
 	// MarkDueDeliveriesReady starts its scan at that instant, so that the scan skips the Badger
 	// tombstones of earlier deliveries.
@@ -81,6 +83,9 @@ func (s *Store) open(ctx context.Context) error {
 		return fmt.Errorf("open embedded store in %s: %w", s.cfg.Dir, err)
 	}
 	cp, deliveryPaused, err := loadOrInitCheckpoint(db.DB)
+	if err == nil {
+		err = s.loadLastInterruption(db, cp, deliveryPaused)
+	}
 	if err != nil {
 		err = fmt.Errorf("open embedded store in %s: %w", s.cfg.Dir, err)
 		return errors.Join(err, db.Close())
@@ -95,8 +100,8 @@ func (s *Store) open(ctx context.Context) error {
 }
 
 // Run implements sink.Store. If Open could not open Badger, Run retries. Run also monitors free
-// disk space, deletes messages whose retention period has ended, and checks Badger's tables for
-// corruption. If Badger fails, the returned error wraps ErrFailed.
+// disk space, deletes messages whose retention period has ended, reclaims their space, and checks
+// Badger's tables for corruption. If Badger fails, the returned error wraps ErrFailed.
 func (s *Store) Run(ctx context.Context) error {
 	ticker := time.NewTicker(time.Second)
 	defer ticker.Stop()
@@ -104,6 +109,11 @@ func (s *Store) Run(ctx context.Context) error {
 	// Opening the store checks all of Badger's files, so the first periodic check of the tables can
 	// wait for a full interval.
 	lastTableCheck := time.Now()
+	lastReclaimAt, committedAtLastReclaim := time.Now(), int64(0)
+	reclaimIfIdle := func(ctx context.Context) error {
+		defer func() { committedAtLastReclaim = s.committedBytes.Load() }()
+		return s.reclaimDiskSpace(ctx, committedAtLastReclaim)
+	}
 	for {
 		if s.db.Load() == nil {
 			if err := s.open(ctx); err != nil && ctx.Err() == nil {
@@ -115,6 +125,7 @@ func (s *Store) Run(ctx context.Context) error {
 		if db := s.db.Load(); db != nil {
 			db.PauseCompactorsIfIdle()
 			s.runIfDue(ctx, &lastRetentionRunAt, time.Minute, "apply retention", s.enforceRetention)
+			s.runIfDue(ctx, &lastReclaimAt, time.Minute, "reclaim disk space", reclaimIfIdle)
 			s.runIfDue(ctx, &lastTableCheck, 24*time.Hour, "check its files", s.checkTables)
 		}
 		select {
