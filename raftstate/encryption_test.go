@@ -23,7 +23,7 @@ var fieldsWithoutSecrets = strings.Fields(`
 	DatabaseAddress DatabaseID DatabaseName Description DisabledReason EndpointID Endpoints
 	EventTypes Format HighestPriority ID IDs IfVersion Kind Label LastResponse MemberAddresses Mode
 	Name Object Operator Plan ProviderNames Providers Reason Role Scope Service SettingsChangedBy
-	TimeZone`)
+	TimeZone UsageRecords`)
 
 // A new text field must either have a type from package secret, or be declared harmless.
 func TestEveryTextFieldIsSecretOrDeclaredHarmless(t *testing.T) {

@@ -138,7 +138,7 @@ func TestChargesDoNotChangeBetweenReleases(t *testing.T) {
 		kind, _, _ := strings.Cut(name, "/")
 		d.mustApply(kind, commandExamples[name].build(d, n))
 	}
-	if got, want := d.ledger.TotalBytes(), int64(8784); got != want {
+	if got, want := d.ledger.TotalBytes(), int64(9120); got != want {
 		t.Errorf("got %d bytes, want %d; a change to released charges needs a new command version", got, want)
 	}
 }

@@ -155,7 +155,7 @@ func TestNewerCommandVersionIsNotProposedOrStored(t *testing.T) {
 		newerVersionEntry := &raft.Log{Index: member.raft.LastIndex() + 1, Term: 1, Type: raft.LogCommand,
 			Data: withCommandVersion(newCommand("later", nil).encode(), maxCommandVersion+1)}
 		if err := member.watchdog.StoreLogs([]*raft.Log{newerVersionEntry}); err == nil ||
-			!strings.Contains(err.Error(), "this binary supports version 4: written by another version of Forebay") {
+			!strings.Contains(err.Error(), fmt.Sprintf("this binary supports version %d: written by another version of Forebay", maxCommandVersion)) {
 			t.Errorf("store a newer command: got %v, want a version error", err)
 		}
 		c.stop(node)
