@@ -194,7 +194,7 @@ var mutants = []mutant{
 		"n := min(b.queues[i].len()-counts[i], remainingCount)",
 		"i = len(b.queues) - 1 - i\n\t\tn := min(b.queues[i].len()-counts[i], remainingCount)"},
 	{"9.2", "deliveries bypass the circuit breakers", "sink/dispatch/channel.go",
-		"c.breakers.Allow(service)",
+		"c.breakers.AllowForAccount(service, f.Account)",
 		"(*breaker.Registry)(nil).Allow(service)"},
 	{"9.3", "the lowest priority is drained first", "wal/prefetch.go",
 		"n := min(b.queues[i].len()-counts[i], remainingCount)",
