@@ -19,6 +19,7 @@ var planFields = access.Inputs{
 	"requests_per_minute burst concurrent mode": access.AdminRole | access.BillingRole,
 	"per_day per_month bytes_per_day endpoints": access.AdminRole | access.BillingRole,
 	"highest_priority channels text_retention":  access.AdminRole | access.BillingRole,
+	"state_bytes": access.AdminRole | access.BillingRole,
 	// These two fields are ignored. They are allowed so that a client can send back what it read.
 	"name version": access.AdminRole | access.BillingRole,
 	"providers":    access.AdminRole,
