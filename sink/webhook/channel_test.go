@@ -320,6 +320,26 @@ func TestResponseExcerptIsRedacted(t *testing.T) {
 	})
 }
 
+// Error pages often quote the requested URL, such as "Cannot POST /path" in Express.
+func TestEndpointURLIsRedactedFromResponseExcerpt(t *testing.T) {
+	sim.Run(t, func(t *testing.T) {
+		r := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			fmt.Fprintf(w, "<a>%s, %s, %s</a>", r.RequestURI, r.URL.Path, r.URL.Query().Get("token"))
+		}))
+		defer r.Close()
+		for path, want := range map[string]string{
+			"/hooks/hush%2Bhush?v=1&token=very%2Bhush": "<a>…?…, …, …</a>",
+			"/a": "<a>/a, /a, </a>",
+		} {
+			c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true},
+				LookupEndpoint: newFakeCluster(t, r.URL+path).Get}, oldSecret)
+			if got, err := c.Send(t.Context(), newDelivery(endpointID(0), "{}")); got.ResponseExcerpt != want {
+				t.Errorf("got %q, %v; want %q", got.ResponseExcerpt, err, want)
+			}
+		}
+	})
+}
+
 func requireDeliveryError(t *testing.T, err error) *sink.DeliveryError {
 	t.Helper()
 	f := sink.AsDeliveryError(err)

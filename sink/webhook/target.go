@@ -4,6 +4,8 @@ import (
 	"errors"
 	"net/netip"
 	"net/url"
+	"slices"
+	"strings"
 
 	"forebay/raftstate/endpoint"
 	"forebay/raftstate/secret"
@@ -70,6 +72,23 @@ func (t *deliveryTarget) decryptEndpoint(keyring *secret.Keyring) (rawURL string
 		}
 	}
 	return keyring.Decrypt(t.endpoint.URL.Text())
+}
+
+// secretURLParts returns the parts of an endpoint's URL that must be redacted from the response
+// excerpt, which is stored unencrypted. Error pages often quote the requested URL. Short parts are
+// omitted, because they would also match unrelated text.
+func (t *deliveryTarget) secretURLParts() []string {
+	const minSecretBytes = 8
+	if t.endpoint == nil {
+		return nil // the message itself stores the URL
+	}
+	parts := []string{t.url.RawQuery, t.url.EscapedPath(), t.url.Path}
+	for parameter := range strings.SplitSeq(t.url.RawQuery, "&") {
+		_, value, _ := strings.Cut(parameter, "=")
+		decoded, _ := url.QueryUnescape(value) // ParseWebhookURL has rejected invalid escapes
+		parts = append(parts, value, decoded)
+	}
+	return slices.DeleteFunc(parts, func(part string) bool { return len(part) < minSecretBytes })
 }
 
 // notAttemptedError returns the delivery error for a message whose target this node cannot resolve
