@@ -42,20 +42,22 @@ type auditLine struct {
 	text    []byte
 }
 
-// auditSource is the account or the operator that has caused entries of one kind.
+// auditSource is an operator, or a credential within one account, that has caused entries of one
+// kind. The portal links of an API key together count as one credential.
 type auditSource struct {
-	kind auditKind
-	name string
+	kind    auditKind
+	account string // empty for an operator
+	actor   string
 }
 
 func (l auditLine) source() auditSource {
 	if l.Kind == kindAccountChange || l.Kind == kindAccountAccess {
-		return auditSource{l.Kind, l.Account}
+		return auditSource{l.Kind, l.Account, l.Actor}
 	}
 	// The holder of a token can append any user name in parentheses, and must not get a share for
 	// each name.
 	operator, _, _ := strings.Cut(l.Actor, "(")
-	return auditSource{cmp.Or(l.Kind, kindOperatorChange), operator}
+	return auditSource{cmp.Or(l.Kind, kindOperatorChange), "", operator}
 }
 
 // auditReader reads audit log files as they were when they were added.
@@ -196,7 +198,7 @@ func (l *AuditLog) archiveRotatedFile() error {
 }
 
 // LatestLines returns up to 500 recent lines of each kind, newest first. If a kind has more lines,
-// each account or operator gets a fair share.
+// each operator or credential gets a fair share.
 func (l *AuditLog) LatestLines() []jsontext.Value { return l.latestMatchingLines("", "") }
 
 // latestMatchingLines is like LatestLines, but returns only the entries that concern the named

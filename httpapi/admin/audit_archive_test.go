@@ -24,6 +24,10 @@ func TestFloodsDisplaceOnlyTheirOwnAuditEntries(t *testing.T) {
 	floods := map[string]func(l *AuditLog, action string){
 		"an account's changes": func(l *AuditLog, action string) { recordAccountEntry(l, "loud", action, true) },
 		"an account's reads":   func(l *AuditLog, action string) { recordAccountEntry(l, "quiet", action, false) },
+		"the changes of an account's portal link": func(l *AuditLog, action string) {
+			l.RecordAccountRequest(httpapi.AuditEntry{IsChange: true, Action: action,
+				Account: message.AccountID("quiet").Name(), Actor: "link:of-quiet"})
+		},
 		"an operator's reads": func(l *AuditLog, action string) {
 			l.Logger().Info("", "kind", kindOperatorAccess, "actor", "anna", "action", action)
 		},

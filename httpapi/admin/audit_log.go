@@ -25,8 +25,8 @@ import (
 //	Path.1         the archive, which holds older entries
 //
 // The size of the archive is limited separately for each auditKind, and each limit is shared fairly
-// among the accounts or operators that have caused entries; see selectFairShare. A flood of entries
-// therefore displaces only older entries of the same kind from the same source.
+// among the operators or credentials that have caused entries; see selectFairShare. A flood of
+// entries therefore displaces only older entries of the same kind from the same source.
 //
 // A writer holds the lock only to append one line. The archive is rewritten in the background.
 type AuditLog struct {
