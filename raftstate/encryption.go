@@ -43,15 +43,26 @@ func mapSecretsOption(replace func(secret.Text) (secret.Text, error)) json.Optio
 	))
 }
 
-// encryptSecret encrypts a secret of a command that this node is about to propose. Once the
-// cluster encrypts its secrets, a node without keys must not add secrets in plaintext.
-func (s *replicatedState) encryptSecret(plaintext secret.Text) (secret.Text, error) {
-	stored, err := s.keyring.Encrypt(plaintext)
-	if stored != "" && !stored.IsEncrypted() && s.linkSigningSecret().IsEncrypted() {
-		return "", fmt.Errorf("%w: the cluster encrypts its secrets, but encryption.key_files is "+
-			"empty on this node", secret.ErrKeyMissing)
+// encryptionOptionFor returns the JSON option that encrypts the secrets of a command.
+func (s *replicatedState) encryptionOptionFor(cmd any) json.Options {
+	if _, ok := cmd.(replaceSecretsCommand); ok && len(s.keyring.KeyIDs()) > 0 {
+		// Re-encryption must work after the cluster's key has been lost.
+		return mapSecretsOption(s.keyring.Encrypt)
 	}
-	return stored, err
+	return s.encryptSecrets
+}
+
+// encryptSecret encrypts a secret of a command that this node is about to propose. It fails if the
+// node cannot decrypt the cluster's own signing secret. Such a node has no keys and would store
+// plaintext, or has the wrong key and would store a secret that no other node can decrypt.
+func (s *replicatedState) encryptSecret(plaintext secret.Text) (secret.Text, error) {
+	if plaintext == "" {
+		return "", nil
+	}
+	if _, err := s.SigningSecret(); err != nil {
+		return "", err
+	}
+	return s.keyring.Encrypt(plaintext)
 }
 
 func (s *replicatedState) linkSigningSecret() secret.Text {

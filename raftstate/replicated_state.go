@@ -123,7 +123,7 @@ func (s *replicatedState) propose(ctx context.Context, kind string, cmd any) (re
 	}()
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
-	body, err := json.Marshal(cmd, s.encryptSecrets)
+	body, err := json.Marshal(cmd, s.encryptionOptionFor(cmd))
 	if semanticErr, ok := errors.AsType[*json.SemanticError](err); ok && semanticErr.Err != nil {
 		return nil, semanticErr.Err // a secret could not be encrypted
 	}

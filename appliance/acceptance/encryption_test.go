@@ -250,3 +250,49 @@ func TestMissingKeyPausesDeliveriesWithoutFailing(t *testing.T) {
 		n.WaitForStatus(n.MustSubmit(withLink), "sent")
 	})
 }
+
+// If the node stored a secret with its wrong key, the secret would be lost as soon as the operator
+// corrects the key file.
+func TestNodeWithTheWrongKeyStoresNoSecrets(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		rightKey, otherKey := newKeyFile(t), newKeyFile(t)
+		n := appliancetest.Start(t, func(c *config.Config) { c.Encryption.KeyFiles = []string{rightKey} })
+		for _, test := range []struct {
+			keyFiles   []string
+			wantStatus int
+		}{
+			{[]string{otherKey}, http.StatusServiceUnavailable},
+			{[]string{otherKey, rightKey}, http.StatusCreated}, // during a rotation
+		} {
+			must(t, "stop the node", n.Stop())
+			c := n.StartupConfig()
+			c.Encryption.KeyFiles = test.keyFiles
+			n = appliancetest.StartWithConfig(t, c)
+			if status, text := n.Request("POST", "/v1/endpoints", `{"url":"https://example.org/"}`); status != test.wantStatus {
+				t.Errorf("with %d keys: got %d %s", len(test.keyFiles), status, text)
+			}
+		}
+	})
+}
+
+func TestReencryptWithoutKeyRemovesSecretsOfDeletedAccount(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		n := appliancetest.Start(t)
+		storeCanaries(t, n, "gone")
+		_, endpointSecret := n.AddEndpoint("https://example.org/CANARY")
+		must(t, "delete the account", n.Admin.DeleteAccount(t.Context(), "acme", "cancel"))
+		if found := findOnDisk(t, n, endpointSecret); !slices.Equal(found, []string{"raft.db"}) {
+			t.Fatalf("after the deletion, the secret is in %q", found)
+		}
+		// A crash during an earlier rewrite of the Raft log has left an incomplete copy.
+		must(t, "write a file", os.WriteFile(filepath.Join(n.DataDir(), "raft", "raft.db.copy"), []byte("CANARY"), 0o600))
+		must(t, "stop the node", n.Stop())
+		n = appliancetest.StartWithConfig(t, n.StartupConfig())
+
+		_, err := reencrypt(t, n, cluster.ReencryptRequest{})
+		must(t, "re-encrypt", err)
+		if found := findOnDisk(t, n, "CANARY", endpointSecret); len(found) > 0 {
+			t.Errorf("secrets are still in %q", found)
+		}
+	})
+}
