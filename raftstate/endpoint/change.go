@@ -28,7 +28,8 @@ type Change struct {
 }
 
 // IdempotencyKey identifies a request across the client's retries. The struct holds only hashes, so
-// its size does not depend on the request, and it reveals no secret that the request contained.
+// its size does not depend on the request. The hashes are not encrypted. They reveal a secret that
+// the request contained only to someone who guesses both that secret and the idempotency key.
 type IdempotencyKey struct {
 	// Owner is the account that made the request, and is empty for operators. Each owner has
 	// separate keys and a separate limit of MaxIdempotencyKeysPerOwner.
