@@ -23,7 +23,6 @@ import (
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/sink/sinktest"
-	"forebay/wal/disk"
 	"forebay/wal/message"
 )
 
@@ -73,12 +72,6 @@ func findOnDisk(t *testing.T, n *appliancetest.Node, texts ...string) (found []s
 		search(d.Name(), content)
 		return nil
 	}))
-	var snapshot struct {
-		Meta  any    `json:"meta"`
-		State []byte `json:"state"` // base64 in the file
-	}
-	must(t, "read the snapshot", disk.ReadChecksummedJSON(filepath.Join(n.DataDir(), "raft", "snapshot"), &snapshot))
-	search("snapshot", snapshot.State)
 	search("backup", backUpRaftState(t, n))
 	return found
 }
@@ -98,11 +91,8 @@ func TestSecretsNeverReachTheDiskInClearText(t *testing.T) {
 		if err != nil || status.UnencryptedSecrets > 0 || len(status.KeysInUse) != 1 {
 			t.Errorf("got %+v, %v", status, err)
 		}
-		// Encrypted URLs must still be recognized, and must not be accepted from clients.
+		// A duplicate of an encrypted URL must be rejected, and so must a ciphertext from a client.
 		const url = "https://example.org/CANARY/gone/second"
-		if to := n.MustGet("/v1/messages/" + n.MustSubmit(map[string]any{"channel": "webhook", "to": url, "body": "x"})); !strings.Contains(to, `"to":"ep_`) {
-			t.Errorf("a message to the URL of an endpoint goes to %s", to)
-		}
 		for _, body := range []string{`{"url":"` + url + `"}`, `{"url":"https://example.org/","headers":{"X":"fb_enc_00000000_stolen"}}`} {
 			if status, text := n.Request("POST", "/v1/endpoints", body); status != http.StatusUnprocessableEntity {
 				t.Errorf("%s: got %d %s", body, status, text)
@@ -258,5 +248,51 @@ func TestMissingKeyPausesDeliveriesWithoutFailing(t *testing.T) {
 			map[string]any{"url": receiver.URL + "/hush", "headers": map[string]string{"Authorization": "Bearer hush"}})
 		n.WaitForStatus(n.MustSubmit(map[string]any{"channel": "webhook", "to": endpointID, "body": "x"}), "delivered")
 		n.WaitForStatus(n.MustSubmit(withLink), "sent")
+	})
+}
+
+// If the node stored a secret with its wrong key, the secret would be lost as soon as the operator
+// corrects the key file.
+func TestNodeWithTheWrongKeyStoresNoSecrets(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		rightKey, otherKey := newKeyFile(t), newKeyFile(t)
+		n := appliancetest.Start(t, func(c *config.Config) { c.Encryption.KeyFiles = []string{rightKey} })
+		for _, test := range []struct {
+			keyFiles   []string
+			wantStatus int
+		}{
+			{[]string{otherKey}, http.StatusServiceUnavailable},
+			{[]string{otherKey, rightKey}, http.StatusCreated}, // during a rotation
+		} {
+			must(t, "stop the node", n.Stop())
+			c := n.StartupConfig()
+			c.Encryption.KeyFiles = test.keyFiles
+			n = appliancetest.StartWithConfig(t, c)
+			if status, text := n.Request("POST", "/v1/endpoints", `{"url":"https://example.org/"}`); status != test.wantStatus {
+				t.Errorf("with %d keys: got %d %s", len(test.keyFiles), status, text)
+			}
+		}
+	})
+}
+
+func TestReencryptWithoutKeyRemovesSecretsOfDeletedAccount(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		n := appliancetest.Start(t)
+		storeCanaries(t, n, "gone")
+		_, endpointSecret := n.AddEndpoint("https://example.org/CANARY")
+		must(t, "delete the account", n.Admin.DeleteAccount(t.Context(), "acme", "cancel"))
+		if found := findOnDisk(t, n, endpointSecret); !slices.Equal(found, []string{"raft.db"}) {
+			t.Fatalf("after the deletion, the secret is in %q", found)
+		}
+		// A crash during an earlier rewrite of the Raft log has left an incomplete copy.
+		must(t, "write a file", os.WriteFile(filepath.Join(n.DataDir(), "raft", "raft.db.copy"), []byte("CANARY"), 0o600))
+		must(t, "stop the node", n.Stop())
+		n = appliancetest.StartWithConfig(t, n.StartupConfig())
+
+		_, err := reencrypt(t, n, cluster.ReencryptRequest{})
+		must(t, "re-encrypt", err)
+		if found := findOnDisk(t, n, "CANARY", endpointSecret); len(found) > 0 {
+			t.Errorf("secrets are still in %q", found)
+		}
 	})
 }
