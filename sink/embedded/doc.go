@@ -34,7 +34,7 @@
 //	c account idempotency_key       → the ID of the message that holds the key
 //	p channel hash(provider_id) id  → empty; only for messages with a provider ID
 //	g resend_of hash(to) id         → empty; only for resends
-//	q subqueue id                       → empty; only for ready deliveries
+//	q subqueue id                   → empty; only for ready deliveries
 //	d subqueue id                   → empty; only for deferred deliveries
 //	t due id                        → q subqueue; only for deferred deliveries
 //	o expires id                    → empty; only for deliveries that expire

@@ -10,6 +10,8 @@
 //	xmin.go          detection of old transactions, which keep vacuum from removing rows
 //	migrate.go       schema migrations (the SQL is in migrations/)
 //	fencing.go       rejection of stale copies of the database
+//	adoption.go      inspection of a database before an operator adopts it
+//	journal.go       the access journal, which reveals the changes that a restore has undone
 //	owner.go         queue ownership, heartbeats and database ownership
 //	interruption.go  which deliveries may have been sent without a record
 //	row.go           the mapping between messages and columns

@@ -45,12 +45,13 @@ func (s *Store) RecordAccessChanges(ctx context.Context, changes []fence.AccessC
 }
 
 // readAccessChangesSQL returns one page of the journal, and deletes the page's expired entries.
+// The deletion addresses rows by ctid, because a join could read the whole journal for each page.
 const readAccessChangesSQL = `/* read_access_changes */ WITH page AS (
-		SELECT kind, object, account, version, removed, changed_at FROM access_changes
+		SELECT ctid, kind, object, account, version, removed, changed_at FROM access_changes
 		WHERE cluster_id = $1 AND (kind, object) > ($2, $3) ORDER BY kind, object LIMIT $4),
-	expired AS (DELETE FROM access_changes WHERE cluster_id = $1
-		AND (kind, object) IN (SELECT kind, object FROM page WHERE removed AND changed_at < $5))
-	SELECT * FROM page ORDER BY kind, object`
+	expired AS (DELETE FROM access_changes
+		WHERE ctid = ANY(ARRAY(SELECT ctid FROM page WHERE removed AND changed_at < $5)))
+	SELECT kind, object, account, version, removed, changed_at FROM page ORDER BY kind, object`
 
 // VisitAccessJournal passes all of this cluster's journal entries to visit, a page at a time, with
 // accounts before endpoints. visit may modify the page. Entries of objects that were removed more
