@@ -178,6 +178,10 @@ func (s *Store) rejectEntry(ctx context.Context, e *messageToInsert, reason stri
 // empty content columns. The original message is kept in encodedRejectedMessage as raw bytes. The
 // database is unlikely to reject the message in that form, because constraints rarely inspect raw
 // bytes.
+//
+// An erasure must still find the row. The recipient is therefore added to the column cc_bcc, which
+// only erasures and exports search, and a callback keeps the ID of its message in client_ref. The
+// column recipient stays empty, because its value may be what the database rejected.
 func (e *messageToInsert) convertToFailedPlaceholder(reason error) {
 	failure := &message.Failure{Code: "store_refused", Category: "store", ChannelCode: sqlState(reason),
 		Message: "a database constraint or trigger rejected this message"}
@@ -188,7 +192,12 @@ func (e *messageToInsert) convertToFailedPlaceholder(reason error) {
 		failure.Message = "a field of this message is too long for the database"
 	}
 	e.encodedRejectedMessage = e.Message.AppendEncoded(nil)
-	e.Message = message.Message{Account: e.Account, Channel: e.Channel, Priority: e.Priority, Test: e.Test, IsCallback: e.IsCallback}
+	e.ccBccAddresses = strings.TrimSpace(strings.ToLower(e.To) + " " + e.ccBccAddresses)
+	if !e.IsCallback {
+		e.ClientRef = ""
+	}
+	e.Message = message.Message{Account: e.Account, Channel: e.Channel, Priority: e.Priority, Test: e.Test,
+		IsCallback: e.IsCallback, ClientRef: e.ClientRef}
 	e.initialState = message.State{Status: message.Failed, Error: failure, StoredAt: e.initialState.StoredAt, FailedAt: e.initialState.StoredAt}
 }
 

@@ -70,7 +70,8 @@ COMMENT ON COLUMN messages.status IS 'One of accepted, queued, sending, sent, de
 COMMENT ON COLUMN messages.maybe_sent IS
     'True if the outcome of an attempt is unknown, or if a crash or a failover may have lost the record of an attempt. '
     'A message with the status canceled, expired or failed may then have been sent.';
-COMMENT ON COLUMN messages.cc_bcc IS 'The Cc and Bcc addresses of an email, in lowercase and separated by spaces.';
+COMMENT ON COLUMN messages.cc_bcc IS 'The Cc and Bcc addresses of an email, in lowercase and separated by spaces. '
+    'If rejected_payload is set, the column also has the recipient, so that an erasure finds the row.';
 COMMENT ON COLUMN messages.fingerprint IS
     '128 bits of the SHA-256 hash of the submitted message. Set only if the message has an idempotency key.';
 COMMENT ON COLUMN messages.duplicate_of IS 'The ID of the earlier message that has the same idempotency key.';
