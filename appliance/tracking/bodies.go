@@ -43,6 +43,8 @@ type ErasureResponse struct {
 	// messages. These are the backups taken after the oldest erased message was accepted.
 	AffectedBackupTimes []time.Time `json:"backups"`
 	NextSteps           string      `json:"next_step"`
+
+	foundAny bool // whether any record was erased; unlike Erased, this includes callbacks
 }
 
 // ExportedMessage is one line of the NDJSON response of POST /exports.

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"forebay/httpapi/admin"
+	"forebay/httpapi/problem"
 	"forebay/sink/retry"
 	"forebay/wal/message"
 )
@@ -28,10 +29,11 @@ import (
 // No copy can be made from an erased record, so searching until nothing is found erases all copies.
 
 const (
-	// maxErasurePasses ends an erasure if new messages for the data subject keep arriving. A copy
-	// survives a pass only if it is made during that pass from a copy that survived the previous
-	// one.
+	// maxErasurePasses makes an erasure fail if new messages for the data subject keep arriving.
 	maxErasurePasses = 5
+	// lateCallbackSearchAttempts is how often an erasure tries to search for the callbacks of
+	// messages that it has already erased. The attempts are one second apart.
+	lateCallbackSearchAttempts = 30
 	// erasurePollInterval is how often an erasure checks on a message that it is waiting for.
 	erasurePollInterval = 100 * time.Millisecond
 	// callbackTypePrefix starts the Type of every callback that reports a message's status.
@@ -57,8 +59,8 @@ func (t *Tracker) eraseWithCopies(req *admin.Request, subject DataSubject) (any,
 		if err != nil {
 			return nil, err
 		}
-		if pass.Erased == 0 {
-			break
+		if !pass.foundAny {
+			return total, nil
 		}
 		total.Erased += pass.Erased
 		// Each list has the backups since some time, so the longer list includes the shorter one.
@@ -66,7 +68,9 @@ func (t *Tracker) eraseWithCopies(req *admin.Request, subject DataSubject) (any,
 			total.AffectedBackupTimes = pass.AffectedBackupTimes
 		}
 	}
-	return total, nil
+	return nil, problem.New(problem.InUse, fmt.Sprintf("the erasure is incomplete, because new "+
+		"messages keep arriving (%d were erased): stop the client that submits or resends them, "+
+		"and erase again", total.Erased))
 }
 
 // callEachNode calls a route on one cluster member after another, including this node. It stops at
@@ -138,7 +142,18 @@ func (t *Tracker) eraseRecordsWithCopies(
 	if err := t.eraseRecords(ctx, records); err != nil {
 		return err
 	}
-	return t.eraseCallbackCopies(ctx, ids)
+	return t.eraseLateCallbacks(ctx, ids)
+}
+
+// eraseLateCallbacks erases the callbacks of messages that are already erased. A later erasure
+// could not find these callbacks, so eraseLateCallbacks retries after an error.
+func (t *Tracker) eraseLateCallbacks(ctx context.Context, messageIDs []message.ID) error {
+	for attempt := 1; ; attempt++ {
+		err := t.eraseCallbackCopies(ctx, messageIDs)
+		if err == nil || attempt == lateCallbackSearchAttempts || retry.Sleep(ctx, time.Second) != nil {
+			return err
+		}
+	}
 }
 
 // eraseCallbackCopies erases the callbacks of the given messages until no node finds another one.
