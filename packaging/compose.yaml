@@ -94,6 +94,15 @@ services:
           server node1 forebay-1:8080
           server node2 forebay-2:8080
           server node3 forebay-3:8080
+          use_backend unready if { nbsrv(forebay) eq 0 }
+        # If no node is ready, use the running nodes, which may still accept critical messages.
+        backend unready
+          option httpchk GET /healthz
+          option redispatch 1
+          default-server check inter 1s fall 2 rise 1 init-addr none resolvers docker
+          server node1 forebay-1:8080
+          server node2 forebay-2:8080
+          server node3 forebay-3:8080
         resolvers docker
           parse-resolv-conf
 
