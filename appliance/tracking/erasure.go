@@ -174,7 +174,9 @@ func (t *Tracker) eraseDataSubject(
 		err := visitPagesOnNode(req, m.Node, queries, func(batch erasedBatch) (message.ID, error) {
 			resp.Erased += batch.SubmittedCount
 			backupTimes = batch.Backups
-			if !batch.OldestAcceptedAt.IsZero() && batch.OldestAcceptedAt.Before(oldestAcceptedAt) {
+			isEmpty := batch.OldestAcceptedAt.IsZero()
+			resp.foundAny = resp.foundAny || !isEmpty
+			if !isEmpty && batch.OldestAcceptedAt.Before(oldestAcceptedAt) {
 				oldestAcceptedAt = batch.OldestAcceptedAt
 			}
 			req.ReportProgress(admin.Progress{Action: "erased", Count: erasedEarlier + resp.Erased})
