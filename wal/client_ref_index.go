@@ -13,13 +13,27 @@ import (
 // client_ref. A search by client_ref reads only those blocks, so its cost does not depend on the
 // backlog of other accounts.
 //
-// The index is kept only in memory, and Open rebuilds it. It takes 16 bytes for each account in
-// each block that still has undrained messages.
+// The index is kept only in memory, and Open rebuilds it. A backlog can be much larger than the
+// memory, so the index lists at most maxListedBlocks blocks. When the index is full, it discards
+// the longest list. Only the account with the largest backlog then has to search the whole WAL,
+// until its blocks of that priority have been drained.
 type clientRefIndex struct {
-	mu sync.Mutex // guards blocks
-	// blocks holds the IDs of the blocks' last messages, in ascending order. Each priority has its
-	// own list, because the blocks of one priority are drained roughly in that order.
-	blocks map[clientRefIndexKey][]message.ID
+	mu sync.Mutex // guards the fields below
+	// lists has a separate list for each priority of an account, because the blocks of one priority
+	// are drained roughly in order.
+	lists       map[clientRefIndexKey]*blockList
+	listedCount int // the total length of the lists' lastIDs
+}
+
+// maxListedBlocks limits the IDs in a clientRefIndex to 4 MiB.
+const maxListedBlocks = 4 << 20 / len(message.ID{})
+
+// blockList describes the undrained blocks for one clientRefIndexKey.
+type blockList struct {
+	blockCount int
+	// lastIDs holds the IDs of the blocks' last messages, in ascending order. It is nil if the IDs
+	// have been discarded.
+	lastIDs []message.ID
 }
 
 type clientRefIndexKey struct {
@@ -48,26 +62,49 @@ func (blk *block) recordClientRef(payload []byte) {
 	}
 }
 
-// add adds a block to the index. A caller that adds blocks out of order must then call sort.
+// add must be called exactly once for each block. A caller that adds blocks out of order must then
+// call sort.
 func (x *clientRefIndex) add(blk *block) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	if x.blocks == nil {
-		x.blocks = map[clientRefIndexKey][]message.ID{}
+	if x.lists == nil {
+		x.lists = map[clientRefIndexKey]*blockList{}
 	}
 	for _, account := range blk.accountsWithClientRef {
 		key := clientRefIndexKey{account, blk.lastID.Priority()}
-		x.blocks[key] = append(x.blocks[key], blk.lastID)
+		list := x.lists[key]
+		if list == nil {
+			list = &blockList{lastIDs: []message.ID{}}
+			x.lists[key] = list
+		}
+		list.blockCount++
+		if list.lastIDs != nil {
+			list.lastIDs = append(list.lastIDs, blk.lastID)
+			x.listedCount++
+		}
+		if x.listedCount > maxListedBlocks {
+			x.discardLongestListLocked()
+		}
 	}
 }
 
-// sort puts the blocks in order, and removes the repetitions of blocks that were added twice.
+func (x *clientRefIndex) discardLongestListLocked() {
+	longest := &blockList{}
+	for _, list := range x.lists {
+		if len(list.lastIDs) > len(longest.lastIDs) {
+			longest = list
+		}
+	}
+	x.listedCount -= len(longest.lastIDs)
+	longest.lastIDs = nil
+}
+
+// sort puts the blocks of each list in order.
 func (x *clientRefIndex) sort() {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	for key, ids := range x.blocks {
-		slices.SortFunc(ids, message.ID.Compare)
-		x.blocks[key] = slices.Compact(ids)
+	for _, list := range x.lists {
+		slices.SortFunc(list.lastIDs, message.ID.Compare)
 	}
 }
 
@@ -77,28 +114,39 @@ func (x *clientRefIndex) remove(blk *block) {
 	defer x.mu.Unlock()
 	for _, account := range blk.accountsWithClientRef {
 		key := clientRefIndexKey{account, blk.lastID.Priority()}
-		ids := x.blocks[key]
-		switch i, found := slices.BinarySearchFunc(ids, blk.lastID, message.ID.Compare); {
-		case !found:
-		case len(ids) == 1:
-			delete(x.blocks, key)
-		default:
+		list := x.lists[key]
+		if list == nil {
+			continue
+		}
+		if i, found := slices.BinarySearchFunc(list.lastIDs, blk.lastID, message.ID.Compare); found {
 			// A drained block is among the oldest, so move the few IDs before it rather than the
 			// many IDs after it.
-			copy(ids[1:], ids[:i])
-			x.blocks[key] = ids[1:]
+			copy(list.lastIDs[1:], list.lastIDs[:i])
+			list.lastIDs = list.lastIDs[1:]
+			x.listedCount--
+		}
+		if list.blockCount--; list.blockCount == 0 {
+			delete(x.lists, key)
 		}
 	}
 }
 
-// listBlocks returns the IDs of the blocks that the index lists for an account.
-func (x *clientRefIndex) listBlocks(account string) (lastIDs []message.ID) {
+// listBlocks returns the IDs of an account's blocks. ok is false if some of the IDs have been
+// discarded.
+func (x *clientRefIndex) listBlocks(account string) (lastIDs []message.ID, ok bool) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	for priority := range message.Priority(message.NumPriorities) {
-		lastIDs = append(lastIDs, x.blocks[clientRefIndexKey{hashAccount(account), priority}]...)
+		list := x.lists[clientRefIndexKey{hashAccount(account), priority}]
+		if list == nil {
+			continue
+		}
+		if list.lastIDs == nil {
+			return nil, false
+		}
+		lastIDs = append(lastIDs, list.lastIDs...)
 	}
-	return lastIDs
+	return lastIDs, true
 }
 
 // FindByClientRef returns the IDs of an account's messages that have the given client_ref, which
@@ -107,8 +155,12 @@ func (x *clientRefIndex) listBlocks(account string) (lastIDs []message.ID) {
 func (l *Log) FindByClientRef(
 	ctx context.Context, account, clientRef string,
 ) ([]message.ID, error) {
-	return l.searchBlocks(ctx, l.clientRefs.listBlocks(account), func(payload []byte) bool {
+	match := func(payload []byte) bool {
 		foundAccount, foundRef := message.PeekAccountAndClientRef(payload)
 		return foundAccount == account && foundRef == clientRef
-	})
+	}
+	if lastIDs, ok := l.clientRefs.listBlocks(account); ok {
+		return l.searchBlocks(ctx, lastIDs, match)
+	}
+	return l.FindByPayload(ctx, match)
 }

@@ -56,8 +56,64 @@ func TestFindByClientRefFollowsAppendsDrainsAndRestarts(t *testing.T) {
 		entries := dequeueAll(t, l)
 		completeAndCheck(entries[30:60])
 		completeAndCheck(slices.Concat(entries[:30], entries[60:]))
-		if len(l.clientRefs.blocks) != 0 {
-			t.Errorf("the index of an empty WAL has the entries %v", l.clientRefs.blocks)
+		if x := l.clientRefs; len(x.lists) != 0 || x.listedCount != 0 {
+			t.Errorf("the index of an empty WAL has %d lists with %d blocks", len(x.lists), x.listedCount)
+		}
+	})
+}
+
+// When the index is full, only the account with the most blocks loses its list. That account's
+// searches must still find every message, and the account must get a list again once it is drained.
+func TestFullClientRefIndexDiscardsLongestList(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := mustOpen(t, testConfig(t))
+		x := l.clientRefs
+		want := []message.ID{appendWithClientRef(t, l, "large", "order-1", message.Normal)}
+		// The index is filled with an imaginary block, because writing that many blocks is slow.
+		filler := &block{lastID: message.RandomID(time.Now().Add(time.Hour), 1, message.Normal)}
+		filler.accountsWithClientRef = []accountHash{hashAccount("large")}
+		for range maxListedBlocks - 1 {
+			x.add(filler)
+		}
+		smallID := appendWithClientRef(t, l, "small", "order-1", message.Normal)
+		want = append(want, appendWithClientRef(t, l, "large", "order-1", message.Normal))
+		if got, _ := x.listBlocks("small"); x.listedCount != 1 || !slices.Equal(got, []message.ID{smallID}) {
+			t.Fatalf("the index lists %d blocks, and %v for the small account; want only %v", x.listedCount, got, smallID)
+		}
+		for range maxListedBlocks - 1 {
+			x.remove(filler)
+		}
+		if got, err := l.FindByClientRef(t.Context(), "large", "order-1"); err != nil || !slices.Equal(got, want) {
+			t.Errorf("FindByClientRef = %v, %v; want %v", got, err, want)
+		}
+		if err := l.Complete(t.Context(), dequeueAll(t, l)); err != nil {
+			t.Fatal(err)
+		}
+		newID := appendWithClientRef(t, l, "large", "order-1", message.Normal)
+		if got, ok := x.listBlocks("large"); !ok || !slices.Equal(got, []message.ID{newID}) {
+			t.Errorf("after the drain, the index lists %v, %v; want %v", got, ok, newID)
+		}
+	})
+}
+
+// After a crash, a block can be both in a memtable's log file and in a table. The index must count
+// such a block once, or the account's list would never become empty.
+func TestBlockLoadedTwiceIsIndexedOnce(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := mustOpen(t, testConfig(t))
+		id := appendWithClientRef(t, l, "acme", "order-1", message.Normal)
+		insp := &inspectionResult{checkpoint: checkpoint{Seq: 1}, clientRefs: &clientRefIndex{}, incompleteSeqs: seqSet{}}
+		insp.completions, _ = loadCompletionSet(insp.checkpoint, map[uint64]*seqBitmap{0: new(seqBitmap)})
+		err := l.db.View(func(txn *badger.Txn) error {
+			value, err := getValue(txn, blockKey(id))
+			insp.loadBlock(blockKey(id), value, true)
+			insp.loadBlock(blockKey(id), value, true)
+			return err
+		})
+		if got, _ := insp.clientRefs.listBlocks("acme"); err != nil || !slices.Equal(got, []message.ID{id}) {
+			t.Errorf("the index lists %v with error %v, want %v", got, err, id)
 		}
 	})
 }

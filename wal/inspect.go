@@ -244,7 +244,7 @@ func (insp *inspectionResult) loadBlock(key, value []byte, completionChunkLost b
 	if isReplicaKey(key) {
 		return
 	}
-	allRecordsComplete := true
+	allRecordsComplete, isFirstLoad := true, false
 	for _, rec := range recs {
 		if insp.isSalvaging {
 			insp.readableMessagePositions = append(insp.readableMessagePositions,
@@ -266,17 +266,18 @@ func (insp *inspectionResult) loadBlock(key, value []byte, completionChunkLost b
 		allRecordsComplete = false
 		if isNew := insp.incompleteSeqs.add(rec.seq()); isNew {
 			insp.countUndrainedMessage(rec)
+			isFirstLoad = true
 		}
 	}
 	blk := &block{lastID: recs[len(recs)-1].id()}
 	if allRecordsComplete {
 		insp.completedBlocks = append(insp.completedBlocks, blk.lastID)
-		return
+	} else if isFirstLoad {
+		for _, rec := range recs {
+			blk.recordClientRef(rec.entry().Payload)
+		}
+		insp.clientRefs.add(blk)
 	}
-	for _, rec := range recs {
-		blk.recordClientRef(rec.entry().Payload)
-	}
-	insp.clientRefs.add(blk)
 }
 
 // countUndrainedMessage counts a message that has not yet been drained to the store. It updates

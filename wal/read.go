@@ -120,7 +120,7 @@ func (l *Log) LookupMessage(id message.ID) (e message.Entry, err error) {
 // returns the IDs of those for which match(payload) is true. The match function must not retain the
 // payload.
 //
-// FindByPayload scans the entire WAL, so a request by an account must never cause it. If the
+// FindByPayload scans the entire WAL, so its cost depends on the backlog of every account. If the
 // scan finds a corrupt block, the WAL enters the failed state.
 func (l *Log) FindByPayload(
 	ctx context.Context, match func(payload []byte) bool,
