@@ -30,8 +30,8 @@ type StreamHub struct {
 	readerSlots   fairshare.Pool // limits the number of concurrent readers, fairly among accounts
 
 	mu sync.Mutex // guards the fields below; never held during JSON encoding or I/O
-	// updates holds the account of each buffered update, oldest update first.
-	updates       []*accountStream
+	// evictionOrder holds the stream of each buffered update, oldest update first.
+	evictionOrder []*accountStream
 	lastSeq       uint64 // sequence number of the newest update
 	bufferedBytes int    // total encoded size of the buffered updates
 	accounts      map[string]*accountStream
@@ -223,9 +223,9 @@ func (h *StreamHub) PublishUpdate(account string, update StatusUpdate) {
 	frame := fmt.Appendf(nil, "id: %s-%d\nevent: %s\ndata: %s\n\n",
 		h.eventIDPrefix, h.lastSeq, update.Type, data)
 	a.updates = append(a.updates, encodedUpdate{h.lastSeq, frame})
-	h.updates = append(h.updates, a)
+	h.evictionOrder = append(h.evictionOrder, a)
 	h.bufferedBytes += len(frame)
-	for len(h.updates) > maxBufferedUpdates || h.bufferedBytes > maxBufferedUpdateBytes {
+	for len(h.evictionOrder) > maxBufferedUpdates || h.bufferedBytes > maxBufferedUpdateBytes {
 		h.evictOldestLocked()
 	}
 	close(a.updatePublished)
@@ -233,11 +233,11 @@ func (h *StreamHub) PublishUpdate(account string, update StatusUpdate) {
 }
 
 func (h *StreamHub) evictOldestLocked() {
-	a := h.updates[0]
+	a := h.evictionOrder[0]
 	a.lastEvictedSeq = a.updates[0].seq
 	h.bufferedBytes -= len(a.updates[0].frame)
-	h.updates[0], a.updates[0] = nil, encodedUpdate{}
-	h.updates, a.updates = h.updates[1:], a.updates[1:]
+	h.evictionOrder[0], a.updates[0] = nil, encodedUpdate{}
+	h.evictionOrder, a.updates = h.evictionOrder[1:], a.updates[1:]
 	if len(a.updates) == 0 {
 		a.updates = nil // free the array
 	}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"net/http"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -127,8 +128,8 @@ func TestStreamHubIsBounded(t *testing.T) {
 		r := recordWithStatus("a", uint16(i), message.Sent)
 		hub.PublishUpdate("a", NewMessageStatusUpdate(&r, time.Now()))
 	}
-	if len(hub.updates) > maxBufferedUpdates || hub.bufferedBytes > maxBufferedUpdateBytes {
-		t.Errorf("%d updates and %d bytes are buffered, which exceeds the limits", len(hub.updates), hub.bufferedBytes)
+	if len(hub.evictionOrder) > maxBufferedUpdates || hub.bufferedBytes > maxBufferedUpdateBytes {
+		t.Errorf("%d updates and %d bytes are buffered, which exceeds the limits", len(hub.evictionOrder), hub.bufferedBytes)
 	}
 	if _, wakeup := hub.nextUpdates(slowReader); wakeup != nil {
 		t.Error("a reader that missed updates was not disconnected")
@@ -170,6 +171,74 @@ func TestStreamReportsGapAfterInactivity(t *testing.T) {
 			if _, resumedWithoutGap := hub.subscribe("a", lastEventID); resumedWithoutGap {
 				t.Error("resuming after an unbuffered update reported no gap")
 			}
+		}
+	})
+}
+
+// Each account has its own buffer, but the accounts share the sequence numbers and the size limit.
+// A reader must get exactly its account's updates, also after some of them have been evicted.
+func TestStreamBuffersAreSeparateByAccount(t *testing.T) {
+	t.Parallel()
+	hub := newStreamHub(nil)
+	reader, _ := hub.subscribe("a", "")
+	hub.subscribe("neighbor", "")
+	publish := func(account string, count int) (lastEventID string) {
+		r := recordWithStatus(account, 1, message.Sent)
+		for range count {
+			hub.PublishUpdate(account, NewMessageStatusUpdate(&r, time.Now()))
+		}
+		return fmt.Sprintf("%s-%d", hub.eventIDPrefix, hub.lastSeq)
+	}
+	wantUpdates := func(r *streamReader, want ...string) {
+		t.Helper()
+		frames, notify := hub.nextUpdates(r)
+		var got []string
+		for line := range strings.SplitSeq(string(frames), "\n") {
+			if id, ok := strings.CutPrefix(line, "id: "); ok {
+				got = append(got, id)
+			}
+		}
+		if notify == nil || !slices.Equal(got, want) {
+			t.Errorf("got the updates %v (still connected: %v), want %v", got, notify != nil, want)
+		}
+	}
+	first := publish("a", 1)
+	publish("neighbor", 10)
+	second := publish("a", 1)
+	publish("neighbor", 10)
+	wantUpdates(reader, first, second)
+	wantUpdates(reader)
+
+	publish("neighbor", maxBufferedUpdates-15) // evicts the first update, but not the second
+	third := publish("a", 1)
+	if n := len(reader.stream.updates); n != 2 {
+		t.Errorf("the account's buffer has %d updates, want 2", n)
+	}
+	wantUpdates(reader, third)
+	resumed, missedNoUpdates := hub.subscribe("a", first)
+	if wantUpdates(resumed, second, third); !missedNoUpdates {
+		t.Error("resuming after the evicted update reported a gap")
+	}
+}
+
+// The hub removes inactive accounts only now and then. An inactive account that has not been
+// removed yet has missed updates all the same.
+func TestStreamReportsGapBeforeInactiveAccountIsRemoved(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		hub := newStreamHub(nil)
+		reader, _ := hub.subscribe("a", "")
+		lastEventID := fmt.Sprintf("%s-%d", hub.eventIDPrefix, hub.lastSeq)
+		time.Sleep(time.Minute)
+		hub.unsubscribe(reader)
+		time.Sleep(streamBufferRetention - time.Second)
+		hub.subscribe("neighbor", "") // sweeps the accounts while "a" is still active
+		time.Sleep(2 * time.Second)
+		hub.Publish([]message.Record{recordWithStatus("a", 1, message.Sent)})
+		if hub.subscribe("neighbor", ""); hub.accounts["a"] == nil {
+			t.Error("two subscriptions within seconds both swept the accounts")
+		}
+		if _, missedNoUpdates := hub.subscribe("a", lastEventID); missedNoUpdates {
+			t.Error("resuming after an unbuffered update reported no gap")
 		}
 	})
 }
