@@ -22,11 +22,13 @@ import (
 // limits how many bytes are written for each byte that is freed.
 const maxTableToDeletedSizeRatio = 4
 
-// reclaimDiskSpace compacts all of Badger's tables if enough of their data has been deleted. It
-// stops early if ctx is done or if the store is busy, which means that other operations have
-// written more than one memtable since committedBytes had the value idleSinceBytes. A later call
-// then continues the work. Reads and writes proceed during the compaction.
-func (s *Store) reclaimDiskSpace(ctx context.Context, idleSinceBytes int64) error {
+// reclaimDiskSpace compacts all of Badger's tables if enough of their data has been deleted. Reads
+// and writes proceed during the compaction.
+//
+// The compaction stops early if ctx is done, if Badger has failed, or if the store is busy. A later
+// call then continues the work. The store is busy if other operations have raised committedBytes
+// more than one memtable above baselineBytes.
+func (s *Store) reclaimDiskSpace(ctx context.Context, baselineBytes int64) error {
 	db, err := s.acquireDB(ctx)
 	if err != nil {
 		return err
@@ -34,7 +36,8 @@ func (s *Store) reclaimDiskSpace(ctx context.Context, idleSinceBytes int64) erro
 	defer db.Release()
 	memTableSize := db.Opts().MemTableSize
 	shouldStop := func() bool {
-		return ctx.Err() != nil || s.committedBytes.Load()-idleSinceBytes > memTableSize
+		isBusy := s.committedBytes.Load()-baselineBytes > memTableSize
+		return isBusy || ctx.Err() != nil || s.fatalErrorCtx.Err() != nil
 	}
 	var deletedBytes, tableBytes int64
 	err = s.update(ctx, "reclaim_space", func(w *writer) error {
@@ -54,7 +57,7 @@ func (s *Store) reclaimDiskSpace(ctx context.Context, idleSinceBytes int64) erro
 			return nil
 		}
 		paddingBytes, err := s.flushMemTable(ctx, db)
-		idleSinceBytes += paddingBytes
+		baselineBytes += paddingBytes
 		if err != nil {
 			return err
 		}

@@ -243,9 +243,15 @@ var errFlattenStopped = errors.New("flatten stopped")
 // FlattenUntil is like Flatten, but calls shouldStop before each compaction of a few tables, and
 // returns early once the result is true. finished reports whether all tables are in one level.
 //
-// Flattening a large database takes minutes, and Badger offers no way to cancel it. However, Badger
-// logs a message between two compactions, when it holds no locks. FlattenUntil panics in that log
-// call and recovers here. Badger restarts its compactors in a deferred call.
+// Flattening a large database takes minutes, which would delay a shutdown. Badger offers no way to
+// cancel Flatten, and exports no smaller unit of compaction. The only code of ours that Flatten
+// calls is the logger, so logger.Infof panics and FlattenUntil recovers. The panic is safe because:
+//   - Flatten logs that message on the caller's goroutine, and no other function logs it.
+//   - At that point, Flatten holds no lock and has waited for the previous compaction.
+//   - Flatten restarts Badger's compactors in a deferred call.
+//
+// Check these conditions when you upgrade Badger; TestFlattenUntilLeavesBadgerWorking helps.
+// FlattenUntil must not be called concurrently with itself or with Flatten.
 func (d *DB) FlattenUntil(shouldStop func() bool) (finished bool, err error) {
 	d.log.shouldStopFlatten.Store(&shouldStop)
 	defer func() {

@@ -1,6 +1,7 @@
 package badgerfile
 
 import (
+	"errors"
 	"fmt"
 	"log/slog"
 	"sync/atomic"
@@ -109,4 +110,51 @@ func TestSyncFailsIfFileSystemCheckFails(t *testing.T) {
 	if err := commit(); err == nil {
 		t.Error("Sync succeeded although the sync guard failed")
 	}
+}
+
+// TestFlattenUntilLeavesBadgerWorking interrupts Badger's Flatten between two compactions. Badger
+// must then keep all data, compact on its own, finish a later Flatten, and close. synctest.Test
+// fails if a goroutine is left behind.
+func TestFlattenUntilLeavesBadgerWorking(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		options := badger.DefaultOptions(t.TempDir()).WithMemTableSize(1 << 20).WithValueThreshold(128 << 10).WithValueLogFileSize(1 << 20)
+		db, err := Open(options, slog.New(slog.DiscardHandler), func(err error) { t.Error(err) })
+		if err != nil {
+			t.Fatal(err)
+		}
+		keyCount := 0
+		// Each table gets its own range of keys, so Flatten compacts level 0 one table at a time.
+		writeTables := func(count int) {
+			for want := db.Levels()[0].NumTables + count; db.Levels()[0].NumTables < want; synctest.Wait() {
+				keyCount++
+				err := db.Update(func(txn *badger.Txn) error { return txn.Set(fmt.Appendf(nil, "%06d", keyCount), make([]byte, 64<<10)) })
+				if err != nil {
+					t.Fatal(err)
+				}
+			}
+		}
+		writeTables(options.NumLevelZeroTables + 3)
+		tablesBefore, calls := db.Levels()[0].NumTables, 0
+		finished, err := db.FlattenUntil(func() bool { calls++; return calls == 2 })
+		if left := db.Levels()[0].NumTables; finished || err != nil || left != tablesBefore-1 {
+			t.Fatalf("got %v, %v, with %d of %d tables left in level 0; want a stop after one table", finished, err, left, tablesBefore)
+		}
+		time.Sleep(time.Minute)
+		if left := db.Levels()[0].NumTables; left >= options.NumLevelZeroTables {
+			t.Errorf("level 0 still has %d tables, so the compactors are not running", left)
+		}
+		if finished, err := db.FlattenUntil(func() bool { return false }); !finished || err != nil || db.Levels()[0].NumTables != 0 {
+			t.Errorf("the second call returned %v, %v, with the levels %+v", finished, err, db.Levels())
+		}
+		err = db.View(func(txn *badger.Txn) (err error) {
+			for i := 1; i <= keyCount && err == nil; i++ {
+				_, err = txn.Get(fmt.Appendf(nil, "%06d", i))
+			}
+			return err
+		})
+		if err := errors.Join(err, db.Close()); err != nil {
+			t.Error(err)
+		}
+	})
 }
