@@ -162,13 +162,15 @@ func (h *Handler) OpsHandler(trustLocalRequests bool) http.Handler {
 //   - Health checks and login, which are open to all clients.
 //   - The /admin/v1 routes, which authenticate the caller themselves.
 //   - The status page and the metrics, wrapped in authMiddleware, which may require a token.
+//
+// isTokenless means that the router serves local requests while no token exists.
 func (h *Handler) newOpsRouter(
-	detailedHealth bool, authMiddleware func(Operation, http.Handler) http.Handler,
+	isTokenless bool, authMiddleware func(Operation, http.Handler) http.Handler,
 ) http.Handler {
 	public, admin, monitoring := h.newRouter(nil), h.newRouter(nil), h.newRouter(nil)
-	h.addHealthRoutes(public, detailedHealth)
+	h.addHealthRoutes(public, isTokenless)
 	h.addLoginRoutes(public)
-	h.addMonitoringRoutes(monitoring)
+	h.addMonitoringRoutes(monitoring, isTokenless)
 	public.NotFound = admin
 	admin.NotFound = authMiddleware(Operation{MinRole: RoleMetrics}, monitoring)
 	anyRole := Operation{MinRole: RoleMetrics, AllowBillingRole: true}
@@ -226,10 +228,11 @@ func (h *Handler) addLoginRoutes(r *httprouter.Router) {
 	r.Handler(http.MethodDelete, "/login", h.publicHandler("log out", h.logout))
 }
 
-func (h *Handler) addMonitoringRoutes(r *httprouter.Router) {
+func (h *Handler) addMonitoringRoutes(r *httprouter.Router, isTokenless bool) {
+	streamStatus := func(req *Request) (any, error) { return h.streamStatus(req, isTokenless) }
 	r.Handler(http.MethodGet, "/status.json", h.publicHandler(statusRouteSummary, getStatus))
 	r.Handler(http.MethodGet, "/metrics", h.metrics)
-	r.Handler(http.MethodGet, "/events", h.publicHandler(statusRouteSummary, h.streamStatus))
+	r.Handler(http.MethodGet, "/events", h.publicHandler(statusRouteSummary, streamStatus))
 	r.Handler(http.MethodGet, "/history.json", h.publicHandler(statusRouteSummary, h.serveHistory))
 	for _, method := range []string{http.MethodGet, http.MethodHead} {
 		r.Handler(method, "/", h.cfg.StatusPage)

@@ -32,7 +32,9 @@ func (h *Handler) serveHistory(req *Request) (any, error) {
 // event holds the complete status. A client that reconnects therefore does not need the events that
 // it missed, and Last-Event-ID is ignored. The status page fills gaps in its charts from
 // /history.json.
-func (h *Handler) streamStatus(req *Request) (any, error) {
+//
+// The stream ends when the client loses its access; see mayContinueStream.
+func (h *Handler) streamStatus(req *Request, isTokenless bool) (any, error) {
 	req.beginResponse("text/event-stream")
 	req.w.Header().Set("X-Accel-Buffering", "no") // stop nginx from buffering the events
 	if _, err := fmt.Fprintf(req.w, "retry: %d\n", streamRetryInterval.Milliseconds()); err != nil {
@@ -45,7 +47,7 @@ func (h *Handler) streamStatus(req *Request) (any, error) {
 		return nil, err
 	}
 	controller := http.NewResponseController(req.w)
-	for statusUpdated != nil {
+	for statusUpdated != nil && h.mayContinueStream(req.HTTP, isTokenless) {
 		controller.SetWriteDeadline(time.Now().Add(streamWriteTimeout))
 		// The JSON contains no line breaks, so it fits in a single "data:" line of the server-sent
 		// event.
@@ -61,4 +63,15 @@ func (h *Handler) streamStatus(req *Request) (any, error) {
 		statusJSON, statusUpdated = h.cfg.LatestStatus()
 	}
 	return nil, nil
+}
+
+// mayContinueStream reports whether the client of an open stream may still read the status. A
+// stream that was opened without a token ends once a token exists. Any other stream ends with its
+// token or its session.
+func (h *Handler) mayContinueStream(r *http.Request, isTokenless bool) bool {
+	if isTokenless {
+		return len(h.cfg.Operators()) == 0
+	}
+	_, err := h.authenticateToken(r, Operation{MinRole: RoleMetrics})
+	return err == nil
 }
