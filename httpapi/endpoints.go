@@ -188,7 +188,7 @@ func (a *API) revealEndpointSecret(req *apiRequest, e *endpoint.Endpoint) (any, 
 type EndpointDeliveryView struct {
 	Message   MessageView `json:"message"`
 	WebhookID string      `json:"webhook_id"`
-	// Omitted if the message's content has been deleted.
+	// Omitted if the message's content has been deleted; see also apiRequest.withholdsContent.
 	Body string `json:"body,omitzero"`
 }
 
@@ -210,6 +210,9 @@ func (a *API) getDelivery(req *apiRequest, e *endpoint.Endpoint) (any, error) {
 			return nil, fmt.Errorf("get event %s: %w", r.EventID, err)
 		}
 		r.CopyEventContent(&event.Message)
+	}
+	if req.withholdsContent(&r) {
+		r.Body = ""
 	}
 	return EndpointDeliveryView{req.redactedMessageView(&r), r.WebhookIDHeader(), r.Body}, nil
 }

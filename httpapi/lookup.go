@@ -103,6 +103,14 @@ func (req *apiRequest) redactAttempt(v AttemptView) AttemptView {
 	return v
 }
 
+// withholdsContent reports whether the request may neither read the content of a message to an
+// endpoint nor resend that message. A portal link gets only what the account has released to the
+// customer, which excludes test messages, canceled messages, and messages before their send_at.
+func (req *apiRequest) withholdsContent(r *message.Record) bool {
+	return req.principal.ViaPortalLink &&
+		(r.Test || r.Status == message.Canceled || r.SendAt.After(req.startedAt))
+}
+
 // Page is one page of a paginated list response.
 type Page[T any] struct {
 	Data       []T    `json:"data"`

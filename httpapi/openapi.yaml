@@ -1531,7 +1531,7 @@ components:
       properties:
         message: {$ref: "#/components/schemas/Message"}
         webhook_id: {type: string, description: "The value of the `webhook-id` header: an ID, with the prefix `test_` for a test event."}
-        body: {type: string, description: The request body that the endpoint receives. Omitted if the message's content has been deleted.}
+        body: {type: string, description: "The request body that the endpoint receives. Omitted if the message's content has been deleted. A portal link does not get the body of a canceled message, of a test message, or before `send_at`."}
     EventTypeList:
       type: object
       additionalProperties: false

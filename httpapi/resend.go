@@ -75,6 +75,9 @@ func (in *submissionHandler) resend(req *apiRequest) error {
 func (in *submissionHandler) buildResentMessage(
 	req *apiRequest, original *message.Record, params ResendRequest, meta *submissionHeaderInfo,
 ) error {
+	if req.withholdsContent(original) {
+		return ErrNotResendable
+	}
 	m := &req.message
 	*m = original.CopyForResend(time.Now())
 	if req.principal.ViaPortalLink {

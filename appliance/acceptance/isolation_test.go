@@ -132,6 +132,38 @@ func TestLinkResendCannotPassForOriginal(t *testing.T) {
 	})
 }
 
+func TestLinkCannotReadOrResendUnreleasedMessages(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		n := appliancetest.Start(t, appliancetest.WithWebhooks)
+		platform, link, receiver := apiCaller{t: t, node: n}, newLinkCaller(t, n), appliancetest.NewWebhookReceiver(t)
+		testKey := newKeyCaller(t, n, "acme", cluster.CreateKeyRequest{IsTest: true})
+		endpointID, _ := n.AddEndpoint(receiver.URL + "/customer")
+		submit := func(c apiCaller, delay time.Duration) string {
+			return firstID(c.expect(202, "POST /v1/messages", fmt.Sprintf(
+				`{"channel":"webhook","to":%q,"body":"unreleased","send_at":%q}`,
+				endpointID, time.Now().Add(delay).Format(time.RFC3339))))
+		}
+		canceled := submit(platform, 30*time.Second)
+		platform.expect(200, "POST /v1/messages/"+canceled+"/cancel", "")
+		ids := map[string]string{"canceled": canceled, "scheduled": submit(platform, time.Hour), "test": submit(testKey, time.Second)}
+		time.Sleep(time.Minute)
+
+		for kind, id := range ids {
+			request := "GET /v1/endpoints/" + endpointID + "/deliveries/" + id
+			if !strings.Contains(platform.expect(200, request, ""), "unreleased") || strings.Contains(link.expect(200, request, ""), "unreleased") {
+				t.Errorf("%s message: want the body for the platform, and none for the link", kind)
+			}
+			link.expect(409, "POST /v1/messages/"+id+"/resend", "")
+		}
+		link.expect(200, "POST /v1/endpoints/"+endpointID+"/resend", `{"since":"1999-01-01T00:00:00Z","status":"all"}`)
+		time.Sleep(time.Minute)
+		if got := receiver.AcceptedBodies("/customer"); len(got) > 0 {
+			t.Errorf("the link has caused the webhooks %q", got)
+		}
+		platform.expect(202, "POST /v1/messages/"+canceled+"/resend", "")
+	})
+}
+
 // However a host treats the paths of a customer's endpoints, the platform's webhooks to another
 // path on that host are delivered without delay.
 func TestFailingEndpointsDoNotDelayTheirHost(t *testing.T) {

@@ -149,20 +149,21 @@ async function loadDeliveryDetails() {
   );
   setVisible("request-headers", true);
   renderIfChanged($("request-body"), id, () =>
-    body ? highlightSyntax(indentJSON(body)) : ["The request body is no longer available."],
+    body ? highlightSyntax(indentJSON(body)) : ["The request body is not available."],
   );
 }
 
 function renderDeliveryDetails(delivery) {
+  const canResend = delivery.final && delivery.status !== "canceled";
   const status = deliveryStatus(delivery);
   setText($("delivery-title"), eventName(delivery));
   renderTag($("delivery-state"), status);
   setText(
     $("delivery-summary"),
     status.summary +
-      (delivery.final && endpointDisabled ? " To resend it, enable the endpoint." : ""),
+      (canResend && endpointDisabled ? " To resend it, enable the endpoint." : ""),
   );
-  setVisible("delivery-resend", delivery.final && !endpointDisabled);
+  setVisible("delivery-resend", canResend && !endpointDisabled);
   renderTimeline($("timeline"), timelineEntries(delivery, status), formatToSecond);
 }
 
