@@ -15,6 +15,7 @@ import (
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
+	"forebay/sink"
 	"forebay/wal/message"
 )
 
@@ -161,6 +162,22 @@ func TestLinkCannotReadOrResendUnreleasedMessages(t *testing.T) {
 			t.Errorf("the link has caused the webhooks %q", got)
 		}
 		platform.expect(202, "POST /v1/messages/"+canceled+"/resend", "")
+	})
+}
+
+func TestHeaderIsRedactedWhereResponseIsCutOff(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		host := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			fmt.Fprint(w, strings.Repeat("x", sink.MaxExcerptBytes-20), r.Header.Get("Authorization"))
+		}))
+		n := appliancetest.Start(t, appliancetest.WithWebhooks)
+		platform := apiCaller{t: t, node: n}
+		id := firstID(platform.expect(201, "POST /v1/endpoints",
+			`{"url":"`+host.URL+`","headers":{"Authorization":"Bearer SECRET-0123456789-0123456789"}}`))
+		got := platform.expect(200, "POST /v1/endpoints/"+id+"/test", "{}")
+		if !strings.Contains(got, "xxx") || strings.Contains(got, "SECRET") {
+			t.Errorf("want the response without the header's value, got %s", got)
+		}
 	})
 }
 
