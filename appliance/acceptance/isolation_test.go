@@ -15,6 +15,7 @@ import (
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
 	"forebay/raftstate/account"
+	"forebay/sink"
 	"forebay/wal/message"
 )
 
@@ -128,6 +129,54 @@ func TestLinkResendCannotPassForOriginal(t *testing.T) {
 		}
 		if got := platform.expect(200, "GET /v1/messages/"+resend, ""); strings.Contains(got, "order-1") {
 			t.Errorf("the link's resend has the platform's references: %s", got)
+		}
+	})
+}
+
+func TestLinkCannotReadOrResendUnreleasedMessages(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		n := appliancetest.Start(t, appliancetest.WithWebhooks)
+		platform, link, receiver := apiCaller{t: t, node: n}, newLinkCaller(t, n), appliancetest.NewWebhookReceiver(t)
+		testKey := newKeyCaller(t, n, "acme", cluster.CreateKeyRequest{IsTest: true})
+		endpointID, _ := n.AddEndpoint(receiver.URL + "/customer")
+		submit := func(c apiCaller, delay time.Duration) string {
+			return firstID(c.expect(202, "POST /v1/messages", fmt.Sprintf(
+				`{"channel":"webhook","to":%q,"body":"unreleased","send_at":%q}`,
+				endpointID, time.Now().Add(delay).Format(time.RFC3339))))
+		}
+		canceled := submit(platform, 30*time.Second)
+		platform.expect(200, "POST /v1/messages/"+canceled+"/cancel", "")
+		ids := map[string]string{"canceled": canceled, "scheduled": submit(platform, time.Hour), "test": submit(testKey, time.Second)}
+		time.Sleep(time.Minute)
+
+		for kind, id := range ids {
+			request := "GET /v1/endpoints/" + endpointID + "/deliveries/" + id
+			if !strings.Contains(platform.expect(200, request, ""), "unreleased") || strings.Contains(link.expect(200, request, ""), "unreleased") {
+				t.Errorf("%s message: want the body for the platform, and none for the link", kind)
+			}
+			link.expect(409, "POST /v1/messages/"+id+"/resend", "")
+		}
+		link.expect(200, "POST /v1/endpoints/"+endpointID+"/resend", `{"since":"1999-01-01T00:00:00Z","status":"all"}`)
+		time.Sleep(time.Minute)
+		if got := receiver.AcceptedBodies("/customer"); len(got) > 0 {
+			t.Errorf("the link has caused the webhooks %q", got)
+		}
+		platform.expect(202, "POST /v1/messages/"+canceled+"/resend", "")
+	})
+}
+
+func TestHeaderIsRedactedWhereResponseIsCutOff(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		host := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			fmt.Fprint(w, strings.Repeat("x", sink.MaxExcerptBytes-20), r.Header.Get("Authorization"))
+		}))
+		n := appliancetest.Start(t, appliancetest.WithWebhooks)
+		platform := apiCaller{t: t, node: n}
+		id := firstID(platform.expect(201, "POST /v1/endpoints",
+			`{"url":"`+host.URL+`","headers":{"Authorization":"Bearer SECRET-0123456789-0123456789"}}`))
+		got := platform.expect(200, "POST /v1/endpoints/"+id+"/test", "{}")
+		if !strings.Contains(got, "xxx") || strings.Contains(got, "SECRET") {
+			t.Errorf("want the response without the header's value, got %s", got)
 		}
 	})
 }
