@@ -134,3 +134,41 @@ func TestStaleDatabaseIsAdoptedOnlyKnowingly(t *testing.T) {
 		}
 	})
 }
+
+// TestClusterDoesNotLeaveItsDatabaseByItself changes database.url by mistake, so that no node uses
+// the cluster's database. The cluster must not switch to a recent copy while its database is
+// running, and must never switch to an empty database without an operator's confirmation.
+func TestClusterDoesNotLeaveItsDatabaseByItself(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		pg, other := sinktest.StartPostgres(t), sinktest.StartPostgres(t)
+		c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(pg.URL()))
+		submit := func() { c.Nodes[1].MustSubmit(map[string]any{"channel": "archive", "body": "b"}) }
+		switchTo := func(url string) {
+			for node := uint16(1); node <= 3; node++ {
+				c.Stop(node)
+				c.Configure(node, appliancetest.WithPostgres(url))
+				c.Start(node)
+			}
+			submit()
+			time.Sleep(30 * time.Second)
+		}
+		submit()
+		time.Sleep(time.Minute)
+		recentCopy := pg.Backup()
+		recentCopy.Start()
+		time.Sleep(15 * time.Second) // a physical copy differs from its original only by its epoch
+
+		switchTo(recentCopy.URL())
+		if rows := appliancetest.PostgresRows(t, recentCopy.URL()); len(rows) != 1 {
+			t.Errorf("the cluster has switched to the copy, which has %d messages", len(rows))
+		}
+
+		switchTo(other.URL())
+		pg.Stop(sinktest.StopFast)
+		time.Sleep(30 * time.Second)
+		awaitProblem(t, c.Nodes[1], "POST /database/adopt", problem.ConfirmationRequired,
+			"lacks 3 accepted messages")
+		must(t, "adopt the empty database", c.Nodes[1].Admin.TakeDatabaseOwnership(t.Context()))
+		appliancetest.WaitUntilDrained(t, c.Nodes[1].Admin)
+	})
+}

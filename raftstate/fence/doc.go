@@ -15,9 +15,10 @@
 //	the node connects to                           result
 //	the current database                           used
 //	another copy, while the current one is in use  rejected
+//	another copy, while the current one responds   rejected by the node, which probes the current one
 //	a copy that lags by at most MaxFailoverLag     becomes current (standby failover)
-//	a copy that lags by more                       rejected without OwnershipClaim.ForceTakeover
-//	an empty database, or the first one ever used  becomes current
+//	a copy that lags by more, or an empty database rejected without OwnershipClaim.ForceTakeover
+//	the first database ever used                   becomes current
 //
 // An epoch is committed in Raft before it is written to the database. A database therefore never
 // has an epoch that the cluster does not know, unless the cluster itself was restored from an older

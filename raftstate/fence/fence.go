@@ -116,7 +116,8 @@ func (s *State) isCurrentDatabase(db ConnectedDatabase) bool {
 // gives the reason. Otherwise pauseDelivery reports whether message delivery must be paused.
 func (s *State) EvaluateOwnershipClaim(now uint64, c OwnershipClaim) (pauseDelivery bool, rejection ClaimRejection) {
 	databaseLag := time.Duration(s.ConfirmedEpoch-min(c.Epoch, s.ConfirmedEpoch)) * time.Millisecond
-	isDatabaseStale := c.Epoch > 0 && databaseLag > MaxFailoverLag
+	// A database that the cluster has never used lags by the cluster's whole history.
+	isDatabaseStale := databaseLag > MaxFailoverLag
 	// If the database's epoch is far ahead of the cluster's epoch, the cluster's state was restored
 	// from an older backup.
 	isClusterStateStale := c.Epoch > s.Epoch+durationToMillis(MaxFailoverLag)
@@ -126,7 +127,9 @@ func (s *State) EvaluateOwnershipClaim(now uint64, c OwnershipClaim) (pauseDeliv
 		return false, ErrEpochUnconfirmed
 	case isDatabaseStale, now < s.LastClaimMillis+durationToMillis(LeaseTimeout):
 		text := "the cluster uses another copy of the database, on " + s.DatabaseAddress
-		if c.Epoch > 0 && databaseLag > 0 {
+		if c.Epoch == 0 && isDatabaseStale {
+			text += "; this database has none of the cluster's data"
+		} else if c.Epoch > 0 && databaseLag > 0 {
 			databaseLag = max(databaseLag.Round(time.Second), time.Second)
 			text += fmt.Sprintf("; this copy is behind by %v", databaseLag)
 		}

@@ -225,10 +225,15 @@ func TestClusterAcceptsFirstDatabaseItConnectsTo(t *testing.T) {
 	cluster.wantClaimAccepted(db, false)
 	emptyDatabase := &ConnectedDatabase{ID: "2", Address: "other", SafeToDeliver: true}
 	cluster.wantClaimRejected(emptyDatabase, "the cluster uses another copy of the database, on db")
-	// Simulate a database that was dropped and recreated. Once the old database has been unused for
-	// LeaseTimeout, the empty one is accepted.
-	cluster.now += LeaseTimeout
-	cluster.wantClaimAccepted(emptyDatabase, false)
+	// An empty database lacks everything, so only an operator can make the cluster switch to it.
+	// Delivery is then paused, because the WALs supply messages that have already been sent.
+	cluster.now += time.Hour
+	cluster.wantClaimRejected(emptyDatabase, "this database has none of the cluster's data")
+	rejection := cluster.renewClaimForDuration(emptyDatabase, 0, OwnershipClaim{ForceTakeover: true})
+	if rejection != "" {
+		t.Fatal(rejection)
+	}
+	cluster.wantClaimAccepted(emptyDatabase, true)
 }
 
 // No matter how copies of the database are created and claimed, nodes may use at most one copy at a
@@ -255,12 +260,12 @@ func TestAtMostOneDatabaseCopyIsCurrent(t *testing.T) {
 			case 1:
 				cluster.now += time.Duration(rapid.IntRange(0, 60).Draw(rt, "seconds")) * time.Second
 			default:
-				stateBefore, epoch, lag := cluster.state, c.Epoch, lagOf(c)
+				stateBefore, lag := cluster.state, lagOf(c)
 				d := time.Duration(rapid.IntRange(0, 100).Draw(rt, "seconds")) * time.Second
 				if cluster.simulateDatabaseUse(c, d) != "" {
 					continue
 				}
-				if stateBefore.Epoch > 0 && epoch > 0 && lag > MaxFailoverLag {
+				if stateBefore.Epoch > 0 && lag > MaxFailoverLag {
 					rt.Fatalf("accepted %+v, which lags by %v", c, lag)
 				}
 				if d < 2*EpochRenewalInterval {

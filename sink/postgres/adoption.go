@@ -10,45 +10,63 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+
+	"forebay/raftstate/fence"
 )
 
-// probeTimeout is how long ProbeCurrentDatabase waits for the server.
-const probeTimeout = 5 * time.Second
+const (
+	// probeTimeout is how long ProbeCurrentDatabase waits for the server.
+	probeTimeout = 5 * time.Second
+	// failoverProbeTimeout is how long a node waits for the current database before the node asks
+	// to switch to another copy. The wait is part of a health check, so it must be shorter than
+	// healthCheckTimeout.
+	failoverProbeTimeout = time.Second
+)
 
 // ProbeCurrentDatabase reports whether the database that the cluster uses is still running, even if
 // Config.URL names another database. It connects to the address that the cluster has recorded, with
 // the credentials in Config.URL. A server that rejects those credentials, or whose certificate does
 // not match, counts as running.
 func (s *Store) ProbeCurrentDatabase(ctx context.Context) (address string, running bool) {
-	configured := s.connConfig.Load()
-	if s.cfg.Fencer == nil || configured == nil {
+	if s.cfg.Fencer == nil {
 		return "", false
 	}
 	state := s.cfg.Fencer.State()
-	if address = state.DatabaseAddress; address == "" {
-		return "", false
+	running, err := s.isCurrentDatabaseRunning(ctx, state, probeTimeout)
+	// SQLSTATE class 28 is "invalid authorization specification".
+	rejected := strings.HasPrefix(sqlState(err), "28") || isTooManyConnections(err) ||
+		errors.As(err, new(*tls.CertificateVerificationError))
+	return state.DatabaseAddress, running || rejected
+}
+
+// isCurrentDatabaseRunning connects to the address in state with the credentials in Config.URL, and
+// reports whether the cluster's current database is a running primary there.
+func (db *database) isCurrentDatabaseRunning(
+	ctx context.Context, state fence.State, timeout time.Duration,
+) (bool, error) {
+	configured := db.connConfig.Load()
+	if configured == nil || state.DatabaseAddress == "" {
+		return false, nil
 	}
 	network := "tcp"
-	if strings.HasPrefix(address, "/") {
+	if strings.HasPrefix(state.DatabaseAddress, "/") {
 		network = "unix"
 	}
 	cfg := configured.Copy()
 	cfg.Database = state.DatabaseName
 	cfg.DialFunc = func(ctx context.Context, _, _ string) (net.Conn, error) {
-		return configured.DialFunc(ctx, network, address)
+		return configured.DialFunc(ctx, network, state.DatabaseAddress)
 	}
-	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	conn, err := pgx.ConnectConfig(ctx, cfg)
 	if err != nil {
-		// SQLSTATE class 28 is "invalid authorization specification".
-		rejected := strings.HasPrefix(sqlState(err), "28") || isTooManyConnections(err)
-		return address, rejected || errors.As(err, new(*tls.CertificateVerificationError))
+		return false, err
 	}
 	defer conn.Close(ctx)
-	info, err := s.inspectDatabase(ctx, conn.PgConn())
-	isOwned := err == nil && info.ownerClusterID == s.clusterID
-	return address, isOwned && !info.isStandby && state.MayBeCurrentDatabase(info.ConnectedDatabase)
+	info, err := db.inspectDatabase(ctx, conn.PgConn())
+	isOwned := err == nil && info.ownerClusterID == db.clusterID
+	return isOwned && !info.isStandby && state.MayBeCurrentDatabase(info.ConnectedDatabase), err
 }
 
 // SeqRange is an inclusive range of one node's sequence numbers. The range is empty if Last is less

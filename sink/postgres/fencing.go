@@ -218,6 +218,11 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 			DatabaseName:        t.connConfig.Load().Database,
 			At:                  time.Now().UTC().Truncate(time.Millisecond),
 		}
+		if !mayBeCurrent {
+			if err := t.checkCurrentDatabaseIsGone(ctx, state, claim); err != nil {
+				return err
+			}
+		}
 		epoch, err := t.cfg.Fencer.Claim(ctx, claim)
 		switch {
 		case err == nil:
@@ -250,6 +255,24 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 		return nil
 	}
 	return t.writeEpoch(ctx, conn)
+}
+
+// checkCurrentDatabaseIsGone rejects a claim on another copy of the database if the current
+// database is still running. The cluster knows only that no node uses the current database, which
+// is also the case after database.url was changed on every node. A server that refuses the
+// connection counts as gone, so that a doubtful probe never prevents a failover.
+func (t *epochTracker) checkCurrentDatabaseIsGone(
+	ctx context.Context, state fence.State, claim fence.OwnershipClaim,
+) error {
+	// Evaluate the claim as if the current database had just been used.
+	_, rejection := state.EvaluateOwnershipClaim(state.LastClaimMillis, claim)
+	if rejection == "" {
+		return nil
+	}
+	if running, _ := t.isCurrentDatabaseRunning(ctx, state, failoverProbeTimeout); running {
+		return rejection
+	}
+	return nil
 }
 
 // writeEpoch writes to the database the fencing epoch that the cluster issued to this process. It
