@@ -705,3 +705,38 @@ func TestOutboxExitsOnlyIfAPIURLIsPermanentlyUnusable(t *testing.T) {
 		}
 	})
 }
+
+// The poller keeps a row while the only copy of its message is on one node's disk. A node without a
+// WAL follower does not hold up the outbox as long as that node's database stores the messages.
+func TestOutboxKeepsRowsUntilMessagesAreReplicatedOrStored(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		store := sinktest.StartPostgres(t)
+		c := appliancetest.StartCluster(t, 3, appliancetest.WithPostgres(store.URL()))
+		a := &outboxApp{t: t, pg: sinktest.StartPostgres(t), node: c.Nodes[1], apiKey: c.Nodes[1].APIKey}
+		a.useDatabase(a.pg.URL(), outbox.SchemaSQL)
+		a.runPoller(a.node.URL)
+		a.insertMessages("", "replicated", 1)
+		a.awaitNoRows("true")
+		appliancetest.WaitUntilDrained(t, a.node.Admin)
+		c.Stop(2)
+		c.Stop(3)
+		store.Stop(sinktest.StopFast)
+		time.Sleep(5 * time.Second)
+
+		for _, step := range []struct {
+			prefix      string
+			added, want int
+		}{{"single", 1, 1}, {"batch", 4, 5}} {
+			a.insertMessages("", step.prefix, step.added)
+			time.Sleep(10 * time.Second)
+			if got := a.countRows("forebay_outbox WHERE problem IS NULL"); got != step.want {
+				t.Fatalf("%s: got %d pending rows, want %d", step.prefix, got, step.want)
+			}
+		}
+		store.Start()
+		a.awaitNoRows("true")
+		if rows := appliancetest.PostgresRows(t, store.URL()); len(rows) != 6 {
+			t.Errorf("got %d stored messages, want 6", len(rows))
+		}
+	})
+}

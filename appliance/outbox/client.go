@@ -49,6 +49,11 @@ var errInvalidAPIKey = configErrorf("the API key is unknown or is not allowed to
 // errWrongURL means that the URL does not lead to Forebay's public API.
 var errWrongURL = errors.New("check that --url leads to Forebay's public API")
 
+// errUnreplicated means that Forebay has accepted a message, but that the message would be lost
+// with one node's disk. The message's row must be kept and submitted again.
+var errUnreplicated = errors.New("the Forebay node can neither replicate messages nor store them " +
+	"in its database, so their rows are kept; see `forebay status`")
+
 // permanentRejectionCodes lists the API error codes for which a retry cannot help, because the
 // problem lies with the message itself or with its account. Any other rejection is treated as
 // temporary.
@@ -123,14 +128,18 @@ func (c *client) checkURL(ctx context.Context) error {
 // submit stops after a temporary rejection, after a failed request, or when submitTimeBudget is
 // used up. The results are valid even if the error is not nil. A message without a result may or
 // may not have been accepted.
+//
+// If Forebay cannot replicate a message, submit repeats that message and the following ones in
+// requests of their own, each of which waits until Forebay's database has stored the message.
 func (c *client) submit(
 	ctx context.Context, account string, submissions []submission,
 ) (results []*problem.Problem, err error) {
 	start, maxBodyBytes := time.Now(), maxBatchBodyBytes
 	sendUnbatchedIndex := -1 // the index of a message that needs a request of its own
+	waitUntilStored := false
 	for len(results) < len(submissions) {
 		remaining := submissions[len(results):]
-		if len(results) == sendUnbatchedIndex {
+		if len(results) == sendUnbatchedIndex || waitUntilStored {
 			remaining = remaining[:1]
 		}
 		body, lineCount := encodeBatch(remaining, maxBodyBytes)
@@ -139,7 +148,7 @@ func (c *client) submit(
 		if isBatch {
 			newResults, err = c.postBatch(ctx, account, body, lineCount)
 		} else {
-			newResults, err = []*problem.Problem{nil}, c.postMessage(ctx, account, remaining[0])
+			newResults, err = c.postMessage(ctx, account, remaining[0], waitUntilStored)
 		}
 		rejection, requestRejected := errors.AsType[*problem.Problem](err)
 		batchingRejectionIndex := slices.IndexFunc(newResults, maySucceedUnbatched)
@@ -154,6 +163,9 @@ func (c *client) submit(
 		case batchingRejectionIndex >= 0:
 			results = append(results, newResults[:batchingRejectionIndex]...)
 			sendUnbatchedIndex = len(results)
+			continue
+		case errors.Is(err, errUnreplicated) && !waitUntilStored:
+			results, waitUntilStored = append(results, newResults...), true
 			continue
 		case requestRejected:
 			newResults = []*problem.Problem{rejection}
@@ -214,33 +226,46 @@ func (s submission) encodeLine() (line []byte, ok bool) {
 	return fmt.Appendf(nil, `{"idempotency_key":%s,%s`+"\n", key, members), true
 }
 
-// postMessage submits one message. If the message is rejected, the error is a *problem.Problem.
-func (c *client) postMessage(ctx context.Context, account string, s submission) error {
+// postMessage submits one message, and returns either one nil result or an error. If the message is
+// rejected, the error is a *problem.Problem. With waitUntilStored, Forebay delays its response for
+// up to a second, until its database has stored the message.
+func (c *client) postMessage(
+	ctx context.Context, account string, s submission, waitUntilStored bool,
+) (results []*problem.Problem, err error) {
 	header := http.Header{
 		"Content-Type": {"application/json"},
 		// Quote the idempotency key, because it may contain characters that are not allowed in a
 		// header value.
 		"Idempotency-Key": {strconv.QuoteToASCII(s.idempotencyKey)},
 	}
+	if waitUntilStored {
+		header.Set("Prefer", "wait=1")
+	}
 	response, body, err := c.post(ctx, "/v1/messages", account, header, s.message)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	var receipt struct {
 		ID message.ID `json:"id"`
 	}
-	accepted := response.StatusCode == http.StatusAccepted
-	if accepted && json.Unmarshal(body, &receipt) == nil && !receipt.ID.IsZero() {
-		return nil
+	stored := waitUntilStored && response.StatusCode == http.StatusCreated
+	accepted := stored || response.StatusCode == http.StatusAccepted
+	switch {
+	case !accepted || json.Unmarshal(body, &receipt) != nil || receipt.ID.IsZero():
+		return nil, responseError(response, body)
+	case !stored && response.Header.Get("Forebay-Replicas") == "1":
+		return nil, errUnreplicated
 	}
-	return responseError(response, body)
+	return []*problem.Problem{nil}, nil
 }
 
 // batchResult is one line of the response to a batch request.
 type batchResult struct {
 	Index int        `json:"index"`
 	ID    message.ID `json:"id"`
-	Error *struct {
+	// Replicas is 1 if the message could not be replicated, and 0 otherwise.
+	Replicas int `json:"replicas"`
+	Error    *struct {
 		problem.Problem
 		RetryAfterSeconds int `json:"retry_after_seconds"`
 	} `json:"error"`
@@ -248,7 +273,8 @@ type batchResult struct {
 
 // postBatch submits an ordered batch of lineCount lines. It returns one result per line, in order,
 // but the results may end before the last line. Unless the batch is empty, there is at least one
-// result or an error. If the request as a whole is rejected, the error is a *problem.Problem.
+// result or an error. If the request as a whole is rejected, the error is a *problem.Problem. If
+// the error is errUnreplicated, the results are those of the lines before the unreplicated message.
 func (c *client) postBatch(
 	ctx context.Context, account string, lines []byte, lineCount int,
 ) (results []*problem.Problem, err error) {
@@ -267,6 +293,9 @@ func (c *client) postBatch(
 		isResult := err == nil && (result.Error != nil || !result.ID.IsZero())
 		if !isResult || result.Index != len(results) || len(results) == lineCount {
 			break // the lines that have no result yet will be submitted again
+		}
+		if result.Replicas == 1 {
+			return results, errUnreplicated
 		}
 		var rejection *problem.Problem
 		if result.Error != nil {

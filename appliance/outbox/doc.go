@@ -18,7 +18,8 @@
 // # Order and duplicates
 //
 // A row is deleted only after Forebay has accepted it. If the poller dies in between, the row is
-// posted again, and Forebay deduplicates it because the row's ID is the idempotency key.
+// posted again, and Forebay deduplicates it because the row's ID is the idempotency key. A
+// message that Forebay could not replicate counts as accepted only once Forebay's database has it.
 //
 // Three rules keep an account's rows in order. An advisory lock admits one batch of the account at
 // a time, even if a dead poller's transaction is still open. A batch has one request in flight at a
