@@ -32,6 +32,22 @@ func (c *RestoreConflicts) FilterUnapplied(journal []fence.AccessChange) []fence
 	})
 }
 
+// FindUnjournaledDeletions returns a deletion, with a zero time, for each deleted endpoint that the
+// journal still lists as existing. The journal misses a deletion if all nodes restart before they
+// can write it. The entry would become a conflict once the endpoint's tombstone has expired.
+func (c *RestoreConflicts) FindUnjournaledDeletions(journal []fence.AccessChange) (deletions []fence.AccessChange) {
+	m, unlock := c.state.lockForRead()
+	defer unlock()
+	for _, e := range journal {
+		if e.Kind == fence.KindEndpoint && !e.Removed &&
+			m.Endpoints.WasDeleted(e.Object, message.AccountID(e.Account), e.At) {
+			e.Removed, e.At = true, time.Time{}
+			deletions = append(deletions, e)
+		}
+	}
+	return deletions
+}
+
 // Report records as conflicts those journal entries that the cluster's state lacks. It repeats the
 // revocations among them, and pauses the endpoints.
 func (c *RestoreConflicts) Report(ctx context.Context, journal []fence.AccessChange) error {
@@ -87,7 +103,7 @@ func (m *fsm) lacksChange(c fence.AccessChange) bool {
 		if e := m.Endpoints.ByID.Get(c.Object); e != nil {
 			return c.Removed || e.Version < c.Version
 		}
-		_, deleted := m.Endpoints.DeletedAtByID[c.Object]
+		deleted := m.Endpoints.WasDeleted(c.Object, message.AccountID(c.Account), c.At)
 		_, reported := m.Conflicts[c.ID()]
 		return !c.Removed && !deleted && !reported
 	// A key or an account that was created after the removal only reuses the ID of the removed one.

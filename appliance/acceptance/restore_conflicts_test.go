@@ -15,6 +15,7 @@ import (
 	"forebay/appliance/tracking"
 	"forebay/httpapi/admin"
 	"forebay/httpapi/problem"
+	"forebay/raftstate/endpoint"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
 )
@@ -135,6 +136,32 @@ func TestRestoreDoesNotBringBackEndpointsOrCredentials(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		if got := listConflicts(); len(got) > 0 {
 			t.Errorf("resolved conflicts have returned after a restart: %q", got)
+		}
+	})
+}
+
+// TestDeletionMissingFromJournalIsNoConflict deletes an endpoint while the database is down, and
+// restarts the node, so that the access journal still lists the endpoint. By then, later deletions
+// have displaced the endpoint's tombstone. The endpoint must not be mistaken for one that a restore
+// has removed.
+func TestDeletionMissingFromJournalIsNoConflict(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		pg, r := sinktest.StartPostgres(t), appliancetest.NewWebhookReceiver(t)
+		n := appliancetest.Start(t, appliancetest.WithPostgres(pg.URL()), appliancetest.WithWebhooks)
+		id, _ := n.AddEndpoint(r.URL)
+		time.Sleep(5 * time.Second)
+		pg.Stop(sinktest.StopFast)
+		for range endpoint.MaxTombstonesPerAccount + 1 {
+			appliancetest.MustCallEndpointsAPI[any](n, "DELETE", "/"+id, nil)
+			time.Sleep(time.Second)
+			id, _ = n.AddEndpoint(r.URL)
+		}
+		n = n.Restart()
+		pg.Start()
+		time.Sleep(time.Minute)
+		conflicts, err := admin.Call[admin.ListResponse[tracking.ConflictView]](t.Context(), n.Admin.Client, "GET /conflicts", nil)
+		if err != nil || len(conflicts.Data) > 0 {
+			t.Errorf("got the conflicts %+v and error %v, want neither", conflicts.Data, err)
 		}
 	})
 }

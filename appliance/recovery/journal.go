@@ -32,15 +32,39 @@ type AccessJournal struct {
 	// not yet reported to the cluster. The pointer is nil until the journal has been read.
 	suspectEndpoints atomic.Pointer[map[string]bool]
 
-	mu        sync.Mutex                    // guards unwritten
-	unwritten map[string]fence.AccessChange // the latest change to each object, by ID
-	wake      chan struct{}                 // signals a new entry in unwritten
+	mu        sync.Mutex // guards unwritten
+	unwritten unwrittenChanges
+	wake      chan struct{} // signals a new entry in unwritten
+}
+
+// unwrittenChanges holds the changes that wait for the database. Like the journal in the database,
+// it keeps at most fence.MaxRemovalsPerAccount removals. The zero value is empty.
+type unwrittenChanges struct {
+	byID       map[string]fence.AccessChange // the latest change to each object
+	removedIDs map[accountAndKind][]string   // oldest first
+}
+
+type accountAndKind struct{ account, kind string }
+
+func (u *unwrittenChanges) add(c fence.AccessChange) {
+	if u.byID == nil {
+		u.byID, u.removedIDs = map[string]fence.AccessChange{}, map[accountAndKind][]string{}
+	}
+	if c.Removed && !u.byID[c.ID()].Removed {
+		group := accountAndKind{c.Account, c.Kind}
+		ids := append(u.removedIDs[group], c.ID())
+		if len(ids) > fence.MaxRemovalsPerAccount {
+			delete(u.byID, ids[0])
+			ids = ids[1:]
+		}
+		u.removedIDs[group] = ids
+	}
+	u.byID[c.ID()] = c
 }
 
 // NewAccessJournal returns a journal that collects the cluster's changes until Run writes them.
 func NewAccessJournal(cluster *raftstate.Node, logger *slog.Logger) *AccessJournal {
-	j := &AccessJournal{cluster: cluster, logger: logger,
-		unwritten: map[string]fence.AccessChange{}, wake: make(chan struct{}, 1)}
+	j := &AccessJournal{cluster: cluster, logger: logger, wake: make(chan struct{}, 1)}
 	cluster.Conflicts.OnAccessChange(j.collect)
 	return j
 }
@@ -50,7 +74,7 @@ func (j *AccessJournal) collect(change fence.AccessChange) {
 		change.At = time.Now()
 	}
 	j.mu.Lock()
-	j.unwritten[change.ID()] = change
+	j.unwritten.add(change)
 	j.mu.Unlock()
 	retry.TrySignal(j.wake)
 }
@@ -78,9 +102,10 @@ func (j *AccessJournal) Run(ctx context.Context, store *postgres.Store, onPauseC
 		case <-j.wake:
 		}
 		j.mu.Lock()
-		changes := slices.Collect(maps.Values(j.unwritten))
-		clear(j.unwritten)
+		changesByID := j.unwritten.byID
+		j.unwritten = unwrittenChanges{}
 		j.mu.Unlock()
+		changes := slices.Collect(maps.Values(changesByID))
 		for batch := range slices.Chunk(changes, journalBatchSize) {
 			j.retryUntilDone(ctx, store, "write to the access journal", func() error {
 				return store.RecordAccessChanges(ctx, batch)
@@ -111,6 +136,9 @@ func (j *AccessJournal) retryUntilDone(
 func (j *AccessJournal) reportConflicts(ctx context.Context, store *postgres.Store, onPauseChange func()) error {
 	var unapplied []fence.AccessChange
 	err := store.VisitAccessJournal(ctx, func(page []fence.AccessChange) {
+		for _, deletion := range j.cluster.Conflicts.FindUnjournaledDeletions(page) {
+			j.collect(deletion)
+		}
 		unapplied = append(unapplied, j.cluster.Conflicts.FilterUnapplied(page)...)
 	})
 	if err != nil {

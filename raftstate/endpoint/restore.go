@@ -1,6 +1,22 @@
 package endpoint
 
-import "time"
+import (
+	"time"
+
+	"forebay/wal/message"
+)
+
+// WasDeleted reports whether an endpoint that existed at the time existedAt has been deleted, as
+// opposed to being unknown because the state is older than the endpoint. The endpoint's tombstone
+// may have been dropped; see MaxTombstonesPerAccount.
+func (s *State) WasDeleted(id string, account message.AccountID, existedAt time.Time) bool {
+	if _, hasTombstone := s.DeletedAtByID[id]; hasTombstone {
+		return true
+	}
+	tombstones := s.TombstonesByAccount.Get(account)
+	return s.ByID.Get(id) == nil && len(tombstones) >= MaxTombstonesPerAccount &&
+		existedAt.Before(tombstones[0].DeletedAt)
+}
 
 // AdvanceVersion raises an endpoint's version to the one that it had before a restore, so that
 // later changes get versions that were never used. It does nothing if there is no such endpoint.

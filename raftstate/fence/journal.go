@@ -10,6 +10,11 @@ const (
 	KindToken    = "token" // an operator's token
 )
 
+// MaxRemovalsPerAccount is the number of removed objects of one kind that the access journal keeps
+// for an account. Older removals are dropped, so that an account cannot fill the database or a
+// node's memory by creating and removing objects.
+const MaxRemovalsPerAccount = 10_000
+
 // AccessChange is an entry in the access journal (see the package comment). The entry records the
 // latest change to one object, and contains neither secrets nor URLs.
 type AccessChange struct {

@@ -2,6 +2,7 @@ package postgres
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -27,8 +28,20 @@ const recordAccessChangesSQL = `/* record_access_changes */ INSERT INTO access_c
 		SET version = excluded.version, removed = excluded.removed, changed_at = excluded.changed_at
 		WHERE (excluded.removed, excluded.version, excluded.changed_at) > (old.removed, old.version, old.changed_at)`
 
+// dropOldRemovalsSQL enforces a limit ($5) on the removals of each account and kind that occurs in
+// a batch of changes. The statement skips locked rows, so that the nodes do not deadlock.
+const dropOldRemovalsSQL = `/* drop_old_removals */ DELETE FROM access_changes WHERE ctid = ANY (ARRAY(
+	SELECT ctid FROM access_changes WHERE ctid = ANY (ARRAY(
+		SELECT excess.ctid FROM (SELECT DISTINCT kind, account
+				FROM unnest($2::text[], $3::text[], $4::bool[]) AS c (kind, account, removed) WHERE removed) batch,
+			LATERAL (SELECT ctid FROM access_changes a
+				WHERE cluster_id = $1 AND a.account = batch.account AND a.kind = batch.kind AND removed
+				ORDER BY changed_at DESC OFFSET $5) excess))
+	FOR UPDATE SKIP LOCKED))`
+
 // RecordAccessChanges writes changes to the access journal (see package fence). It is idempotent.
-// No two of the changes may have the same ID.
+// No two of the changes may have the same ID. The oldest removals beyond
+// fence.MaxRemovalsPerAccount are deleted.
 func (s *Store) RecordAccessChanges(ctx context.Context, changes []fence.AccessChange) error {
 	n := len(changes)
 	kinds, objects, accounts := make([]string, n), make([]string, n), make([]string, n)
@@ -40,6 +53,10 @@ func (s *Store) RecordAccessChanges(ctx context.Context, changes []fence.AccessC
 	return s.runTx(ctx, "record_access_changes", func(ctx context.Context, conn *pgx.Conn) error {
 		_, err := conn.Exec(ctx, recordAccessChangesSQL,
 			s.clusterID, kinds, objects, accounts, versions, removed, times)
+		if err == nil && slices.Contains(removed, true) {
+			_, err = conn.Exec(ctx, dropOldRemovalsSQL,
+				s.clusterID, kinds, accounts, removed, fence.MaxRemovalsPerAccount)
+		}
 		return err
 	})
 }

@@ -194,6 +194,7 @@ CREATE TABLE access_changes (
     changed_at timestamptz NOT NULL,
     PRIMARY KEY (cluster_id, kind, object)
 );
+CREATE INDEX access_changes_removals ON access_changes (cluster_id, account, kind, changed_at) WHERE removed;
 COMMENT ON TABLE access_changes IS
     'The latest change to each endpoint, and each revocation of an API key, an operator token or an account.';
 COMMENT ON COLUMN access_changes.kind IS 'One of account, endpoint, key or token.';

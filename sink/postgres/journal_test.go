@@ -1,0 +1,43 @@
+package postgres
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"forebay/appliance/testenv/sim"
+	"forebay/raftstate/fence"
+)
+
+// An account's removals displace only that account's oldest removals of the same kind.
+func TestAccessJournalLimitsRemovalsPerAccount(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		f, start := newFixture(t, nil), time.Now()
+		unaffected := []fence.AccessChange{
+			{Kind: fence.KindEndpoint, Object: "live", Account: "a", At: start},
+			{Kind: fence.KindKey, Object: "leaked", Account: "a", Removed: true, At: start},
+			{Kind: fence.KindEndpoint, Object: "neighbor", Account: "b", Removed: true, At: start},
+		}
+		var removals []fence.AccessChange
+		for i := range fence.MaxRemovalsPerAccount + 2 {
+			removals = append(removals, fence.AccessChange{Kind: fence.KindEndpoint, Account: "a",
+				Object: fmt.Sprint(i), Removed: true, At: start.Add(time.Duration(i+1) * time.Second)})
+		}
+		for _, changes := range [][]fence.AccessChange{unaffected, removals} {
+			if err := f.RecordAccessChanges(t.Context(), changes); err != nil {
+				t.Fatal(err)
+			}
+		}
+		kept := map[string]bool{}
+		err := f.VisitAccessJournal(t.Context(), func(page []fence.AccessChange) {
+			for _, c := range page {
+				kept[c.Object] = true
+			}
+		})
+		want := fence.MaxRemovalsPerAccount + len(unaffected)
+		if err != nil || len(kept) != want || kept["0"] || kept["1"] {
+			t.Errorf("got %d entries and error %v, want %d without the two oldest removals", len(kept), err, want)
+		}
+	})
+}
