@@ -85,6 +85,7 @@ linters:
             - forebay/raftstate/limiter
             - forebay/raftstate/rejection
             - forebay/raftstate/roster
+            - forebay/raftstate/secret
         sink:
           list-mode: lax
           files: ["!$test", "!${config-path}/sink/**", "!${config-path}/appliance/**"]
@@ -116,11 +117,13 @@ linters:
           files:
             - "!$test"
             - ${config-path}/httpapi/problem/*.go
-            - ${config-path}/raftstate/{account,endpoint,fairshare,fence,limiter,roster,table}/*.go
+            - ${config-path}/raftstate/{account,endpoint,fairshare,fence,limiter,roster,secret,table}/*.go
           deny:
             - {pkg: forebay/, desc: "a pure package may import only the packages of shared types"}
           allow:
+            - forebay/raftstate/account
             - forebay/raftstate/rejection
+            - forebay/raftstate/secret
             - forebay/raftstate/table
             - forebay/wal/message
         appliance-components:

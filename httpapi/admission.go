@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/http"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"forebay/httpapi/access"
@@ -20,7 +21,8 @@ import (
 // and the load on the node.
 type admissionController struct {
 	cfg                     *Config
-	limiter                 Limiter      // cfg.Limiter, wrapped in a linkLimiter
+	limiter                 Limiter // cfg.Limiter, wrapped in a linkLimiter
+	limits                  *atomic.Pointer[Limits]
 	nonSubmitRequestLimiter localLimiter // rate-limits requests that submit no message
 
 	// shutdownStartedCtx is canceled when API.Drain is called. The cancellation ends any wait that
@@ -29,13 +31,30 @@ type admissionController struct {
 	cancelDrainCtx     context.CancelFunc
 }
 
-func newAdmissionController(cfg *Config) *admissionController {
-	a := &admissionController{cfg: cfg, limiter: linkLimiter{cfg.Limiter}}
+func newAdmissionController(cfg *Config, limits *atomic.Pointer[Limits]) *admissionController {
+	a := &admissionController{cfg: cfg, limiter: linkLimiter{cfg.Limiter}, limits: limits}
 	a.shutdownStartedCtx, a.cancelDrainCtx = context.WithCancel(context.Background())
 	return a
 }
 
 func (a *admissionController) isDraining() bool { return a.shutdownStartedCtx.Err() != nil }
+
+// CheckAccepting returns the error with which a submission of the default priority is currently
+// rejected, whichever account makes it. It returns nil if the API and the WAL accept such
+// submissions. It evaluates the same conditions as a submission does, so a readiness check that
+// calls CheckAccepting cannot report a node as ready while these conditions reject messages.
+func (a *API) CheckAccepting() error {
+	if a.admission.isDraining() {
+		return message.ErrClosed
+	}
+	if err := a.cfg.WAL.CheckAccepting(); err != nil {
+		return err
+	}
+	if p := loadSheddingProblem(a.cfg.Pressure(), message.Normal); p != nil {
+		return p
+	}
+	return nil
+}
 
 // authorize authenticates the request and sets req.principal. It checks the request against the
 // route's access rule, except for the body, and checks that the Accept header allows the route's
@@ -83,7 +102,7 @@ func (a *admissionController) authenticateAndCheckAccess(
 		return principal, p
 	}
 	if plan != "" {
-		if err := a.cfg.Keys.AssignPlan(req.r.Context(), name, plan); err != nil {
+		if err := a.assignPlan(req.r, principal.Actor(), name, plan); err != nil {
 			return account.Principal{}, fmt.Errorf("assign plan: %w", err)
 		}
 		if principal, _, err = a.authenticate(req.r); err != nil {

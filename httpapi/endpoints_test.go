@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"forebay/raftstate/endpoint"
-	"forebay/wal/message"
+	"forebay/raftstate/secret"
 )
 
 // fakeEndpoints is an EndpointService that applies commands directly to the state machine, like a
@@ -22,8 +22,8 @@ func newFakeEndpoints(t *testing.T) fakeEndpoints {
 	s := fakeEndpoints{endpoint.NewState()}
 	for name, owner := range map[string]string{"one": testAccount, "other": "other"} {
 		_, err := unpackResult(s.State.Create(endpoint.Endpoint{CreatedAt: fixedNow(), ID: "ep_" + name, Account: owner,
-			URL: "https://" + name + ".example/", EventTypes: []string{"invoice.*"}, Headers: map[string]string{"X-Key": "hush"},
-			Secret: message.WebhookSecret{Secret: "whsec_first"}}, 1))
+			URL: secret.URL("https://" + name + ".example/"), EventTypes: []string{"invoice.*"}, Headers: map[string]secret.Text{"X-Key": "hush"},
+			Secret: secret.Signing{Secret: "whsec_first"}}, 1))
 		if err != nil {
 			t.Fatal(err)
 		}

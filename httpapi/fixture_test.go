@@ -130,6 +130,13 @@ func (l *fakeWAL) AppendOrdered(ctx context.Context, messages []*message.Message
 	return nil
 }
 
+func (l *fakeWAL) CheckAccepting() error {
+	if l.appendErr == nil {
+		return nil
+	}
+	return l.appendErr(&message.Message{})
+}
+
 func (l *fakeWAL) LookupIdempotencyKey(key message.IdempotencyKey) (message.Receipt, bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -288,6 +295,7 @@ func testConfig(wal WAL) Config {
 	return Config{WAL: wal, Messages: &fakeMessageService{}, Keys: fakeKeyService{map[string]string{}}, Limiter: unlimitedLimiter{}, Registerer: prometheus.NewRegistry(), Logger: slog.New(slog.DiscardHandler),
 		Readiness: func() (bool, any) { return true, readinessBody("ready") },
 		Pressure:  func() PressureLevel { return PressureNormal },
+		Audit:     func(AuditEntry) {},
 		Portal:    testPortalConfig(),
 		ResolveRecipient: func(m *message.Message) string {
 			if m.IsEvent() {

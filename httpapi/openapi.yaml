@@ -262,7 +262,9 @@ paths:
       security: [{key: [send]}]
       summary: Cancel a message that is accepted, scheduled or queued
       description: |
-        A 200 response guarantees that the message will not be sent. Canceling the same message again also returns 200.
+        After a 200 response, no further attempt is made to send the message. If an earlier attempt may have reached the
+        receiver, the message has `maybe_sent: true`; without that field, the message was not sent. Canceling the same
+        message again also returns 200.
 
         Canceling an event cancels all of its deliveries that are still cancelable. If no delivery is cancelable, the
         response is 409.
@@ -272,7 +274,8 @@ paths:
       responses:
         "200":
           description: |
-            The canceled message. If the API key lacks the `read` scope, the message contains only its required fields.
+            The canceled message. If the API key lacks the `read` scope, the message contains only its required fields
+            and `maybe_sent`.
           content:
             application/json:
               schema: {$ref: "#/components/schemas/Message"}
@@ -536,7 +539,7 @@ paths:
       operationId: deleteEndpoint
       security: [{key: [endpoints]}]
       summary: Delete an endpoint
-      description: Pending messages to the endpoint are canceled.
+      description: Pending messages to the endpoint are canceled. Those that may have been sent get `maybe_sent`.
       parameters:
         - $ref: "#/components/parameters/EndpointIdempotencyKey"
         - $ref: "#/components/parameters/RequestId"
@@ -1178,7 +1181,7 @@ paths:
               schema: {$ref: "#/components/schemas/Readiness"}
         "503":
           description: |
-            The node is not ready, for one of three reasons. The node rejects submissions of every priority; the node is
+            The node is not ready, for one of three reasons. The node rejects submissions of normal priority; the node is
             shutting down and will soon reject them; or only this node has lost its database connection, so clients
             should use the other nodes.
           headers:
@@ -1432,7 +1435,7 @@ components:
       required: [id, host, types, state, created_at, updated_at]
       properties:
         id: {type: string, example: ep_k5mxq2v7aj4znd3c}
-        url: {type: string, description: The endpoint's URL. Callbacks about an endpoint omit this field and include only `host`.}
+        url: {type: string, description: The endpoint's URL. Callbacks about an endpoint omit this field and include only `host`. So do responses while the server lacks the key that encrypted the URL.}
         host: {type: string}
         description: {type: string}
         types: {type: array, items: {type: string}, description: The event types that the endpoint subscribes to.}
@@ -1664,7 +1667,7 @@ components:
         | `undelivered` | The message was sent, but did not reach the recipient. | `delivered` |
         | `failed` | The message could not be sent. | `delivered` |
         | `expired` | The message could not be sent before it expired. | `delivered` |
-        | `canceled` | You or an operator canceled the message. | `delivered` |
+        | `canceled` | You or an operator canceled the message. See `maybe_sent`. | `delivered` |
         | `suppressed` | The recipient's address is on the suppression list. | `delivered` |
         | `rejected` | Forebay cannot send the message, for example because the address is invalid. | |
         | `duplicate` | Another node had already accepted a message with the same `Idempotency-Key`. | |
@@ -1914,6 +1917,13 @@ components:
         failed_at: {$ref: "#/components/schemas/Time"}
         expires_at: {$ref: "#/components/schemas/Time"}
         next_attempt_at: {$ref: "#/components/schemas/Time"}
+        maybe_sent:
+          type: boolean
+          description: |
+            True if the message is `canceled`, `expired` or `failed`, but an attempt may have reached the receiver or
+            provider. Either the outcome of an attempt is unknown, as after a timeout, or the message was due when a node
+            crashed or the database restarted or failed over. An event has the field if one of its deliveries has it.
+            The field is omitted otherwise.
         hold_reason:
           type: string
           description: |
@@ -1955,6 +1965,7 @@ components:
         endpoint: {type: string}
         status: {$ref: "#/components/schemas/Status"}
         final: {type: boolean}
+        maybe_sent: {type: boolean, description: See the field of the same name in Message.}
         next_attempt_at: {$ref: "#/components/schemas/Time"}
         hold_reason: {type: string}
         error: {$ref: "#/components/schemas/Failure"}
@@ -2017,6 +2028,7 @@ components:
       required: [canceled, data, has_more]
       properties:
         canceled: {type: integer, minimum: 1}
+        maybe_sent: {type: integer, minimum: 1, description: "How many of the canceled messages have `maybe_sent`. Omitted if none has."}
         has_more: {type: boolean}
         incomplete: {type: boolean, description: "True if a node or the database did not respond, so more messages may match. Retry the request."}
         data: {type: array, items: {$ref: "#/components/schemas/Message"}}

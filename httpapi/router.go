@@ -54,6 +54,7 @@ func newRouter(table []*route, newRouteHandler func(*route) httprouter.Handle) *
 		for _, field := range payload.FieldNames() {
 			rt.mayWriteWholeMessage &= rt.access.Body.CallersOf(field)
 		}
+		rt.isAuditedWrite = isAuditedWriteRoute(rt)
 		mux.add(rt, newRouteHandler(rt))
 	}
 	return mux

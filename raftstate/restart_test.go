@@ -102,7 +102,9 @@ func TestBackupAndRestore(t *testing.T) {
 			if got, want := restarted.ClusterID(), node.ClusterID(); got != want || got == "" {
 				t.Errorf("got cluster ID %q, want %q", got, want)
 			}
-			if got, want := restarted.SigningSecret(), node.SigningSecret(); got != want || len(got) < 26 || strings.Contains(node.logOutput()+restarted.logOutput(), got) {
+			got, _ := restarted.SigningSecret()
+			want, _ := node.SigningSecret()
+			if got != want || len(got) < 26 || strings.Contains(node.logOutput()+restarted.logOutput(), got) {
 				t.Errorf("got signing secret %q, want %q, and want it absent from the log output", got, want)
 			}
 			restarted.stop()
@@ -153,7 +155,7 @@ func TestNewerCommandVersionIsNotProposedOrStored(t *testing.T) {
 		newerVersionEntry := &raft.Log{Index: member.raft.LastIndex() + 1, Term: 1, Type: raft.LogCommand,
 			Data: withCommandVersion(newCommand("later", nil).encode(), maxCommandVersion+1)}
 		if err := member.watchdog.StoreLogs([]*raft.Log{newerVersionEntry}); err == nil ||
-			!strings.Contains(err.Error(), "this binary supports version 4: written by another version of Forebay") {
+			!strings.Contains(err.Error(), fmt.Sprintf("this binary supports version %d: written by another version of Forebay", maxCommandVersion)) {
 			t.Errorf("store a newer command: got %v, want a version error", err)
 		}
 		c.stop(node)

@@ -84,6 +84,7 @@ type inspectionResult struct {
 	checkpoint  checkpoint
 	timeIndex   []seqTimestamp
 	completions *drainedSeqSet
+	clientRefs  *clientRefIndex
 
 	incompleteSeqs        seqSet // messages found on disk that are not yet drained to the store
 	queues                [message.NumPriorities]priorityQueue
@@ -111,6 +112,7 @@ type inspectionResult struct {
 func inspectWAL(dir string, isSalvaging bool) (*inspectionResult, error) {
 	insp := &inspectionResult{
 		completions:    &drainedSeqSet{},
+		clientRefs:     &clientRefIndex{},
 		incompleteSeqs: seqSet{},
 		blockBuf:       make([]byte, 2*maxBlockBytes),
 		isSalvaging:    isSalvaging,
@@ -190,6 +192,7 @@ func (insp *inspectionResult) scanDatabase(dir string) error {
 			insp.loadBlock(e.Key, e.Value, completionChunkLost)
 		}
 	})
+	insp.clientRefs.sort()
 	slices.SortFunc(insp.readableMessagePositions, func(a, b message.SeqPosition) int {
 		return cmp.Compare(a.Seq, b.Seq)
 	})
@@ -241,7 +244,7 @@ func (insp *inspectionResult) loadBlock(key, value []byte, completionChunkLost b
 	if isReplicaKey(key) {
 		return
 	}
-	allRecordsComplete := true
+	allRecordsComplete, isFirstLoad := true, false
 	for _, rec := range recs {
 		if insp.isSalvaging {
 			insp.readableMessagePositions = append(insp.readableMessagePositions,
@@ -263,10 +266,17 @@ func (insp *inspectionResult) loadBlock(key, value []byte, completionChunkLost b
 		allRecordsComplete = false
 		if isNew := insp.incompleteSeqs.add(rec.seq()); isNew {
 			insp.countUndrainedMessage(rec)
+			isFirstLoad = true
 		}
 	}
+	blk := &block{lastID: recs[len(recs)-1].id()}
 	if allRecordsComplete {
-		insp.completedBlocks = append(insp.completedBlocks, recs[len(recs)-1].id())
+		insp.completedBlocks = append(insp.completedBlocks, blk.lastID)
+	} else if isFirstLoad {
+		for _, rec := range recs {
+			blk.recordClientRef(rec.entry().Payload)
+		}
+		insp.clientRefs.add(blk)
 	}
 }
 

@@ -3,14 +3,12 @@ package delivery
 import (
 	"context"
 	"strings"
-	"sync"
-	"time"
 
 	"forebay/httpapi/problem"
 	"forebay/raftstate"
 	"forebay/raftstate/endpoint"
+	"forebay/raftstate/secret"
 	"forebay/sink"
-	"forebay/sink/retry"
 	"forebay/sink/webhook"
 	"forebay/wal/message"
 )
@@ -41,15 +39,15 @@ func (e Endpoints) Apply(ctx context.Context, c endpoint.Change) (r endpoint.Res
 
 // normalizeURL returns an endpoint's URL in the form in which it is stored. It returns an error if
 // the URL would not be a valid webhook recipient.
-func (e Endpoints) normalizeURL(rawURL string, publicOnly bool) (string, error) {
-	rawURL = message.TrimAddress(rawURL)
+func (e Endpoints) normalizeURL(plaintext secret.URL, publicOnly bool) (secret.URL, error) {
+	rawURL := message.TrimAddress(string(plaintext))
 	if f := e.service.ActiveChannels.Load().Webhook.WithPublicHostsOnly(publicOnly).ValidateURL(rawURL); f != nil {
 		urlProblem := strings.TrimSuffix(strings.TrimPrefix(f.Message, "The URL "), ".")
 		return "", problem.New(problem.Invalid, "The endpoint is not valid: url "+urlProblem+".",
 			problem.FieldError{Pointer: "#/url", Detail: urlProblem})
 	}
 	u, _ := message.ParseWebhookURL(rawURL, true)
-	return u.String(), nil
+	return secret.URL(u.String()), nil
 }
 
 // ResolveEndpoints decides which endpoints a webhook message goes to. It is called when the message
@@ -91,7 +89,7 @@ func (s *Service) resolveBreakerService(destination string) (service string, exi
 	if e == nil || e.IsDisabled() {
 		return message.ChannelWebhook.String(), !deleted
 	}
-	return webhook.ServiceNameForURL(e.URL), true
+	return webhook.ServiceNameForURL(e.URL.Origin()), true
 }
 
 // isDestinationPaused implements dispatch.Config.IsDestinationPaused. Test messages are never
@@ -101,33 +99,11 @@ func (s *Service) isDestinationPaused(destination string) bool {
 	return isEndpoint && s.cfg.IsEndpointPaused(id)
 }
 
-// accountDestination identifies one destination of one account.
-type accountDestination struct{ account, destination string }
-
-// destinationsToReevaluate holds the destinations whose waiting messages must be re-evaluated. A
-// destination is added when its endpoint changes or an operator requests an immediate retry.
-type destinationsToReevaluate struct {
-	sync.Mutex
-	pending map[accountDestination]bool
-	wake    chan struct{} // signals new entries in the pending field; capacity 1
+// isDestinationForgotten implements dispatch.Config.IsDestinationForgotten.
+func (s *Service) isDestinationForgotten(r *message.Record) bool {
+	id, ok := webhook.EndpointIDFromDestination(strings.TrimPrefix(r.Destination, "test:"))
+	return ok && s.cfg.Cluster.Endpoints.IsForgotten(message.AccountID(r.Account), id, r.ID.Time())
 }
-
-func (s *destinationsToReevaluate) add(account, destination string) {
-	s.Lock()
-	s.pending[accountDestination{account, destination}] = true
-	s.Unlock()
-	retry.TrySignal(s.wake)
-}
-
-func (s *destinationsToReevaluate) takeAll() map[accountDestination]bool {
-	s.Lock()
-	defer s.Unlock()
-	pendingDestinations := s.pending
-	s.pending = map[accountDestination]bool{}
-	return pendingDestinations
-}
-
-const endpointChangeRetryDelay = time.Second // wait before retrying after a store error
 
 // WatchEndpoints reacts to endpoint changes until ctx is canceled. If an endpoint's URL changes,
 // its waiting messages are sent to the new URL. If an endpoint is deleted, its waiting messages are
@@ -137,18 +113,6 @@ func (s *Service) WatchEndpoints(ctx context.Context) error {
 	s.cfg.Cluster.Endpoints.OnURLOrStateChange(func(e *endpoint.Endpoint) {
 		s.changedDestinations.add(e.Account, webhook.DestinationFor(e.ID))
 	})
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-s.changedDestinations.wake:
-		}
-		for changedDestination := range s.changedDestinations.takeAll() {
-			for s.DestinationChanged(ctx, changedDestination.account, changedDestination.destination) != nil {
-				if retry.Sleep(ctx, endpointChangeRetryDelay) != nil {
-					break
-				}
-			}
-		}
-	}
+	s.changedDestinations.run(ctx, s.DestinationChanged)
+	return nil
 }

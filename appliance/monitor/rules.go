@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -52,7 +53,8 @@ func (e *alertRuleEvaluator) evaluate() []Alert {
 	for _, check := range []func(){
 		e.checkSubmissionHealth, e.checkPressureSignals, e.checkDatabase, e.checkConfig,
 		e.checkBreakers, e.checkChannels, e.checkProviderRejections, e.checkWebhooks,
-		e.checkDeliveryReportFailures, e.checkCluster, e.checkStateSize, e.checkClocks} {
+		e.checkDeliveryReportFailures, e.checkCluster, e.checkStateSize, e.checkClocks,
+		e.checkOldestTransaction} {
 		check()
 	}
 	return e.alerts
@@ -151,6 +153,10 @@ func (e *alertRuleEvaluator) checkPressureSignals() {
 		return
 	}
 	seenAlertNames := map[string]bool{}
+	if e.WAL.OutOfInodes {
+		e.raiseAlert("disk/inodes")
+		seenAlertNames["disk"] = true
+	}
 	for _, s := range e.Pressure.Signals { // the signals are sorted with the most severe first
 		name, hasAlertName := alertNameBySignal[s.Name]
 		alertsWhenElevated := name == "backlog" || name == "disk" || name == "database_slow"
@@ -233,6 +239,20 @@ func (e *alertRuleEvaluator) checkDatabase() {
 	}
 }
 
+func (e *alertRuleEvaluator) checkOldestTransaction() {
+	oldest, threshold := e.Store.OldestTransaction, e.thresholds.TransactionAge.Seconds()
+	if !e.Store.Up || oldest.AgeSeconds <= threshold {
+		return
+	}
+	id := templateIDWithVariant("database_old_transaction",
+		oldest.Kind != sink.TransactionKindSession, oldest.Kind)
+	// Other users of the database choose the names, so quote them.
+	e.raiseAlert(id, "age", formatSeconds(oldest.AgeSeconds), "threshold", formatSeconds(threshold),
+		"pid", strconv.Itoa(oldest.PID), "name", strconv.Quote(oldest.Name),
+		"user", strconv.Quote(oldest.User), "application", strconv.Quote(oldest.Application),
+		"database", strconv.Quote(oldest.Database))
+}
+
 func (e *alertRuleEvaluator) isForcedOpen(name string) bool {
 	return slices.ContainsFunc(e.Breakers, func(b breaker.Status) bool { return b.Name == name && b.ForcedState == "open" })
 }
@@ -280,6 +300,9 @@ func (e *alertRuleEvaluator) checkConfig() {
 		}
 		e.raiseAlert(templateIDWithVariant("component_unavailable", blocksDelivery, "delivery"), "subject", p.Key,
 			"problem", p.Key+locationSuffix+formatDetailSuffix(p.Message))
+	}
+	for _, id := range e.MissingEncryptionKeys {
+		e.raiseAlert("encryption_key_missing", "subject", id)
 	}
 	if e.Config.LastError != "" {
 		e.raiseAlert("config_reload_failed", "error", formatDetailSuffix(e.Config.LastError))

@@ -83,6 +83,18 @@ func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
 		}, "breaker_forced", "warning", "database", "forebay breaker auto database"},
 		{"database without fsync", func(s *Status) { s.Store.UnsafeSettings = "fsync = off" }, "database_unsafe", "critical", "", "running with fsync = off"},
 		{"restore conflicts", func(s *Status) { s.RestoreConflicts = 2 }, "restore_conflicts", "critical", "", "forebay conflict resolve"},
+		{"old transaction", func(s *Status) {
+			s.Store.OldestTransaction = sink.OldestTransaction{Kind: sink.TransactionKindSession, AgeSeconds: 600, PID: 4711, User: "ada", Application: "pg_dump", Database: "shop"}
+		}, "database_old_transaction", "warning", "", `process 4711 (user "ada", application "pg_dump", database "shop") has had a transaction open for at least 10 minutes`},
+		{"old prepared transaction", func(s *Status) {
+			s.Store.OldestTransaction = sink.OldestTransaction{Kind: sink.TransactionKindPrepared, AgeSeconds: 600, Name: "order\n7"}
+		}, "database_old_transaction", "warning", "", `prepared transaction "order\n7"`},
+		{"old replication slot", func(s *Status) {
+			s.Store.OldestTransaction = sink.OldestTransaction{Kind: sink.TransactionKindReplicationSlot, AgeSeconds: 600, Name: "reports"}
+		}, "database_old_transaction", "warning", "", `replication slot "reports"`},
+		{"old transaction on a standby", func(s *Status) {
+			s.Store.OldestTransaction = sink.OldestTransaction{Kind: sink.TransactionKindStandby, AgeSeconds: 600, Application: "replica-2"}
+		}, "database_old_transaction", "warning", "", `standby "replica-2"`},
 		{"delivery paused", func(s *Status) { s.Store.DeliveryPaused = true }, "delivery_paused", "critical", "", "forebay message release"},
 		{"breaker forced open", func(s *Status) {
 			s.Breakers = []breaker.Status{{Name: "email", State: "open", ForcedState: "open", ForcedBy: "uid=0(root)"}}
@@ -159,6 +171,7 @@ func TestEachConditionRaisesExactlyOneAlert(t *testing.T) {
 		{"token file missing", func(s *Status) {
 			s.Config.DisabledComponents = config.Problems{{Key: "channels.whatsapp.access_token_file", Location: "a.yaml:3", Message: "/t does not exist"}}
 		}, "component_unavailable", "critical", "channels.whatsapp.access_token_file", "access_token_file (a.yaml:3): /t does not exist. Fix"},
+		{"missing encryption key", func(s *Status) { s.MissingEncryptionKeys = []string{"1a2b3c4d"} }, "encryption_key_missing", "critical", "1a2b3c4d", "are paused"},
 		{"failed reload", func(s *Status) { s.Config.LastError = "line 3: unknown key bufer" }, "config_reload_failed", "warning", "", "line 3"},
 		{"replicated state nearly full", func(s *Status) { s.Raft.StateSize.Bytes, s.Raft.StateSize.LimitBytes = 60<<20, 64<<20 }, "cluster_full", "warning", "", "rate_limiting.state_bytes"},
 		{"certificate expires in 10 days", func(s *Status) { s.Raft.CertExpiresAt = testNow.Add(10 * 24 * time.Hour) }, "certificate_expiring", "warning", "", "4 December 2026"},

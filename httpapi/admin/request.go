@@ -18,6 +18,7 @@ import (
 	"forebay/httpapi"
 	"forebay/httpapi/problem"
 	"forebay/httpapi/wire"
+	"forebay/raftstate/account"
 	"forebay/wal/message"
 )
 
@@ -40,11 +41,14 @@ type Request struct {
 	caller    caller
 
 	w               http.ResponseWriter
-	responseStarted bool // part of the response may already have been sent
+	responseStarted bool      // part of the response may already have been sent
+	reportsProgress bool      // the response has progressMediaType
+	lastProgressAt  time.Time // the time of the last progress report, or the start of the request
 
-	body         []byte         // the JSON request body, which checkAccess has read and checked
-	redactedBody map[string]any // the request body, reduced to the values that are safe to log
-	logAttrs     []slog.Attr    // extra attributes for the request log and the audit log
+	body          []byte         // the JSON request body, which checkAccess has read and checked
+	revealsSecret bool           // see AuthorizeSecretRead
+	redactedBody  map[string]any // the request body, reduced to the values that are safe to log
+	logAttrs      []slog.Attr    // extra attributes for the request log and the audit log
 }
 
 // authenticator identifies the caller of a request. It returns a *problem.Problem if the caller is
@@ -59,6 +63,14 @@ func (req *Request) Actor() string { return req.caller.auditName }
 
 // Role returns the caller's role.
 func (req *Request) Role() string { return req.caller.role }
+
+// AuthorizeSecretRead reports whether the response may include secrets, such as the path of a
+// webhook URL. Only the admin role may read them. If the result is true, the request is recorded in
+// the audit log. It is meant for operations that other roles may use too.
+func (req *Request) AuthorizeSecretRead() bool {
+	req.revealsSecret = req.Role() == RoleAdmin
+	return req.revealsSecret
+}
 
 // Param returns the named path parameter. For the account parameter, use the Account field instead.
 //
@@ -208,6 +220,7 @@ func (req *Request) beginResponse(mediaType string) {
 func (h *Handler) operationHandler(authenticate authenticator, op Operation) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		req := &Request{HTTP: r, Nodes: h.cfg.NodeRPC, handler: h, op: op, w: w}
+		req.lastProgressAt = time.Now()
 		req.requestID = problem.RequestID(r.Header)
 		header := w.Header()
 		header.Set(problem.HeaderRequestID, req.requestID)
@@ -224,6 +237,8 @@ func (h *Handler) operationHandler(authenticate authenticator, op Operation) htt
 		h.logRequest(req, p, err)
 		switch {
 		case err == nil:
+		case req.reportsProgress:
+			req.writeProgressLine(progressLine{Problem: p})
 		// Abort the response, so that the client cannot mistake the part already sent for a
 		// complete response.
 		case req.responseStarted:
@@ -258,17 +273,23 @@ func (req *Request) runOperation(authenticate authenticator) (err error) {
 			return err
 		}
 	}
+	ctx := account.ContextWithActor(req.Context(), account.Actor(req.Actor()))
+	req.HTTP = req.HTTP.WithContext(ctx)
 	v, err := req.op.Handle(req)
-	if err != nil || req.responseStarted {
+	if err != nil || req.responseStarted && !req.reportsProgress {
 		return err
 	}
-	if v == nil {
+	if v == nil && !req.reportsProgress {
 		req.w.WriteHeader(cmp.Or(req.ResponseStatus, http.StatusNoContent))
 		return nil
 	}
 	encoded, err := json.Marshal(v, json.Deterministic(true))
 	if err != nil {
 		return err
+	}
+	if req.reportsProgress {
+		req.writeProgressLine(progressLine{Result: encoded})
+		return nil
 	}
 	if withETag, ok := v.(interface{ ETag() string }); ok {
 		req.w.Header().Set("ETag", withETag.ETag())

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"forebay/raftstate/account"
 	"forebay/raftstate/rejection"
 	"forebay/wal/message"
 )
@@ -22,10 +23,13 @@ type Change struct {
 
 	// Key is nil if the request had no idempotency key; see WithIdempotencyKey.
 	Key *IdempotencyKey `json:"key,omitzero"`
+	// By is the credential that makes the change. Apply records it in the endpoint's Authors.
+	By account.Actor `json:"by,omitzero"`
 }
 
 // IdempotencyKey identifies a request across the client's retries. The struct holds only hashes, so
-// its size does not depend on the request, and it reveals no secret that the request contained.
+// its size does not depend on the request. The hashes are not encrypted. They reveal a secret that
+// the request contained only to someone who guesses both that secret and the idempotency key.
 type IdempotencyKey struct {
 	// Owner is the account that made the request, and is empty for operators. Each owner has
 	// separate keys and a separate limit of MaxIdempotencyKeysPerOwner.
@@ -118,6 +122,9 @@ func (s *State) Apply(c Change, maxEndpoints int) Result {
 		r = s.RotateSecret(*c.RotateSecret)
 	default:
 		return reject(rejection.Invalid, "The command contains no change.")
+	}
+	if r.Err == nil && c.Delete == nil {
+		r.Endpoint = s.recordAuthor(r.Endpoint, c)
 	}
 	if r.Err == nil && c.Key != nil {
 		s.recordAppliedChange(AppliedChange{Key: *c.Key, EndpointID: r.Endpoint.ID})

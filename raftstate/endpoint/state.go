@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"forebay/raftstate/rejection"
+	"forebay/raftstate/secret"
 	"forebay/raftstate/table"
 	"forebay/wal/message"
 )
@@ -21,7 +22,7 @@ type State struct {
 	// pending messages to those endpoints can be canceled.
 	//
 	// Messages to an endpoint that neither exists nor has a tombstone are not canceled, because
-	// that endpoint may still be restored from a backup.
+	// that endpoint may still be restored from a backup. For the exception, see IsForgotten.
 	TombstonesByAccount *table.Map[message.AccountID, []Tombstone] `json:"deleted"`
 	// DeletedAtByID is an index of TombstonesByAccount. A clone does not have it.
 	DeletedAtByID map[string]time.Time `json:"-"`
@@ -50,7 +51,7 @@ type (
 		ID      string            `json:"id"`
 		Account message.AccountID `json:"account,omitzero"`
 		// URL has already been validated by the node that proposed the command.
-		URL *string `json:"url,omitzero"`
+		URL *secret.URL `json:"url,omitzero"`
 		// PublicAddressesOnly is the new value of Endpoint.PublicAddressesOnly. It is applied only
 		// if this command changes the URL.
 		PublicAddressesOnly bool      `json:"public_only,omitzero"`
@@ -58,8 +59,8 @@ type (
 		EventTypes          *[]string `json:"types,omitzero"`
 		// Headers lists only the headers to change. Clients cannot send the full set, because the
 		// API never reveals the current header values. A nil value removes a header (RFC 7396).
-		Headers map[string]*string `json:"headers,omitzero"`
-		At      time.Time          `json:"at"`
+		Headers map[string]*secret.Text `json:"headers,omitzero"`
+		At      time.Time               `json:"at"`
 	}
 
 	// Delete deletes an endpoint.
@@ -84,7 +85,7 @@ type (
 	RotateSecret struct {
 		ID      string            `json:"id"`
 		Account message.AccountID `json:"account,omitzero"`
-		Secret  string            `json:"secret"`
+		Secret  secret.Text       `json:"secret"`
 		At      time.Time         `json:"at"`
 	}
 
@@ -214,7 +215,7 @@ func (s *State) updateIndexes(previous, e *Endpoint) Result {
 		s.unhealthyByID.PutUnchecked(e.ID, e)
 	}
 	routingChanged := previous != nil &&
-		(previous.URL != e.URL || previous.IsDisabled() != e.IsDisabled())
+		(!previous.URL.Equal(e.URL) || previous.IsDisabled() != e.IsDisabled())
 	return Result{Endpoint: e, RoutingChanged: routingChanged}
 }
 
@@ -263,7 +264,7 @@ func (s *State) checkDuplicateURL(e *Endpoint) Result {
 		if e.PublicAddressesOnly { // a customer has set e's URL
 			mayShareURL = other.HiddenFromPortal
 		}
-		if other.URL == e.URL && other.ID != e.ID && !mayShareURL {
+		if other.URL.Equal(e.URL) && other.ID != e.ID && !mayShareURL {
 			urlProblem := "is already used by endpoint " + other.ID
 			return Result{Err: rejection.New(rejection.Invalid, "The endpoint is not valid: url "+urlProblem+".",
 				rejection.InvalidField{Name: "url", Detail: urlProblem})}
@@ -298,8 +299,11 @@ func (s *State) Update(c Update) Result {
 	if e == nil {
 		return r
 	}
-	if c.URL != nil && *c.URL != e.URL {
-		e.URL, e.PublicAddressesOnly = *c.URL, c.PublicAddressesOnly
+	isNewURL := c.URL != nil && !c.URL.Equal(e.URL)
+	// Store even an unchanged URL, because the key of the old ciphertext may have been lost.
+	e.URL = *cmp.Or(c.URL, &e.URL)
+	if isNewURL {
+		e.PublicAddressesOnly = c.PublicAddressesOnly
 		if e.DisabledReason != DisabledByAccount && e.DisabledReason != DisabledByOperator {
 			e.Health = Health{}
 		}
@@ -312,7 +316,7 @@ func (s *State) Update(c Update) Result {
 	headers := maps.Clone(e.Headers)
 	for name, value := range c.Headers {
 		if headers == nil {
-			headers = map[string]string{}
+			headers = map[string]secret.Text{}
 		}
 		delete(headers, name)
 		if value != nil {
@@ -344,9 +348,9 @@ func (c Update) checkHeadersStaySecret(e *Endpoint) Result {
 	return Result{}
 }
 
-func headerBytes(headers map[string]string) (n int) {
+func headerBytes(headers map[string]secret.Text) (n int) {
 	for name, value := range headers {
-		n += len(name) + len(value)
+		n += len(name) + value.PlaintextLength()
 	}
 	return n
 }
@@ -427,6 +431,8 @@ func (s *State) ApplyChangesFrom(newer *State) {
 			s.putUnchecked(latest)
 		} else if at, deleted := newer.DeletedAtByID[id]; deleted {
 			s.removeWithTombstone(e, at)
+		} else if account := message.AccountID(e.Account); newer.IsForgotten(account, id, e.CreatedAt) {
+			s.removeWithTombstone(e, newer.TombstonesByAccount.Get(account)[0].DeletedAt)
 		}
 	}
 	s.copyIdempotencyKeysFrom(newer)
@@ -435,7 +441,7 @@ func (s *State) ApplyChangesFrom(newer *State) {
 // Validate checks an endpoint before it is created. The error is a rejection.Invalid that lists the
 // invalid fields.
 func (e Endpoint) Validate() error {
-	headers := make(map[string]*string, len(e.Headers))
+	headers := make(map[string]*secret.Text, len(e.Headers))
 	for name, value := range e.Headers {
 		headers[name] = &value
 	}

@@ -2,6 +2,7 @@ package embedded
 
 import (
 	"bytes"
+	"slices"
 
 	"github.com/klauspost/compress/s2"
 
@@ -22,9 +23,11 @@ func indexEntries(r *record) (entries []indexEntry) {
 	}
 	if isIndexedStatus(r.Status) {
 		addSummaryEntry([]byte{keyPrefixStatusIndex, byte(r.Status)})
+		addSummaryEntry(accountStatusKeyPrefix(r.Account, r.Status))
 	}
 	if r.ClientRef != "" {
 		addSummaryEntry(clientRefIndexKeyPrefix(r.ClientRef))
+		addSummaryEntry(accountClientRefKeyPrefix(r.Account, r.ClientRef))
 	}
 	if r.ProviderID != "" {
 		prefix := keyPrefixWithNameHash(keyPrefixProviderID, r.Channel, r.ProviderID)
@@ -57,6 +60,7 @@ func indexEntries(r *record) (entries []indexEntry) {
 		add(append(subqueue, r.ID[:]...), nil)
 	} else {
 		add(timeIndexKey(keyPrefixDeferredDelivery, r.dueAt, r.ID), subqueue)
+		add(slices.Concat([]byte{keyPrefixDeferredBySubqueue}, subqueue[1:], r.ID[:]), nil)
 	}
 	if r.expiresAt != message.MaxNodeInstant {
 		add(timeIndexKey(keyPrefixDeliveryExpiry, r.expiresAt, r.ID), nil)

@@ -6,7 +6,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/dgraph-io/badger/v4"
@@ -39,6 +38,7 @@ func (s *Store) setQueueOwnership(deliveryPaused bool) {
 func (s *Store) PauseDelivery(ctx context.Context) error {
 	err := s.update(ctx, "pause_delivery", func(w *writer) error {
 		w.setKey(deliveryPausedKey, encodePauseTime())
+		s.lastInterruption.Store(newInterruption(s.checkpoint))
 		return nil
 	})
 	if err == nil {
@@ -122,30 +122,22 @@ func (s *Store) ReadSubqueues(
 ) (deliveries []*sink.Delivery, err error) {
 	now := s.cfg.Now().Node
 	add := func(r *record) error {
-		deliveries = append(deliveries, newDelivery(r, now))
+		deliveries = append(deliveries, s.newDelivery(r, now))
 		return nil
 	}
 	err = s.withSnapshot(ctx, "read_queue", func(snap *snapshot) error {
-		it := snap.txn.NewIterator(badger.IteratorOptions{Prefix: []byte{keyPrefixReadyDelivery}})
-		defer it.Close()
-		for i := range cursors {
-			subqueueKeyPrefix := deliverySubqueueKeyPrefix(cursors[i].Subqueue)
-			seekKey := append(bytes.Clone(subqueueKeyPrefix), cursors[i].After[:]...)
-			if !cursors[i].After.IsZero() {
-				seekKey = append(seekKey, 0)
-			}
-			maxFoundCount := len(deliveries) + cursors[i].Limit
-			iteratorInPosition := it.ValidForPrefix(subqueueKeyPrefix) &&
-				bytes.Compare(it.Item().Key(), seekKey) >= 0
-			if !iteratorInPosition {
-				it.Seek(seekKey)
-			}
-			for ; it.ValidForPrefix(subqueueKeyPrefix) &&
-				len(deliveries) < maxFoundCount; it.Next() {
-				id := idFromKey(it.Item().Key())
-				readRecord := withEventContent(snap.readMessage)
-				err := s.forEachIndexedMessage(ctx, []message.ID{id}, readRecord, add)
-				if err != nil {
+		readRecord := withEventContent(snap.readMessage)
+		for _, cursor := range cursors {
+			prefix := deliverySubqueueKeyPrefix(cursor.Subqueue)
+			// The final zero byte makes the scan start after the cursor's own key.
+			from := append(append(bytes.Clone(prefix), cursor.After[:]...), 0)
+			maxFoundCount := len(deliveries) + cursor.Limit
+			for item := range scanPrefix(ctx, snap.txn, prefix, from) {
+				if len(deliveries) >= maxFoundCount {
+					break
+				}
+				ids := []message.ID{idFromKey(item.Key())}
+				if err := s.forEachIndexedMessage(ctx, ids, readRecord, add); err != nil {
 					return fmt.Errorf("read delivery: %w", err)
 				}
 			}
@@ -174,8 +166,9 @@ func withEventContent(
 
 // newDelivery converts a pending message to a sink.Delivery. now is the current time on the node's
 // monotonic clock.
-func newDelivery(r *record, now message.NodeInstant) *sink.Delivery {
+func (s *Store) newDelivery(r *record, now message.NodeInstant) *sink.Delivery {
 	d := &sink.Delivery{Record: r.Record, Queue: localQueue}
+	d.Record.MaybeSent = r.MaybeSent || s.lastInterruption.Load().mayHaveLostOutcome(&r.Record)
 	if r.expiresAt != message.MaxNodeInstant {
 		d.ExpiresAt = time.Now().Add(r.expiresAt.Sub(now))
 	}
@@ -203,7 +196,7 @@ func (s *Store) MarkDueDeliveriesReady(
 				state.Status = message.Queued
 			}
 			err := w.setState(ctx, r, state, 0)
-			readyDeliveries = append(readyDeliveries, newDelivery(r, now))
+			readyDeliveries = append(readyDeliveries, s.newDelivery(r, now))
 			return err
 		})
 	})
@@ -222,51 +215,11 @@ func (s *Store) ListExpired(
 		ids, _ := listDueMessageIDs(ctx, snap.txn, []byte{keyPrefixDeliveryExpiry}, now, limit)
 		readWithContent := withEventContent(snap.readMessage)
 		return s.forEachIndexedMessage(ctx, ids, readWithContent, func(r *record) error {
-			deliveries = append(deliveries, newDelivery(r, now))
+			deliveries = append(deliveries, s.newDelivery(r, now))
 			return nil
 		})
 	})
 	return deliveries, err
-}
-
-// VisitPending implements sink.Queue. Messages that are not yet due are indexed only by time, not
-// by account, so VisitPending has to scan the not-yet-due messages of all accounts.
-func (s *Store) VisitPending(
-	ctx context.Context, account string, visit func([]*sink.Delivery) error,
-) error {
-	var ids []message.ID
-	err := s.withSnapshot(ctx, "list_pending", func(snap *snapshot) error {
-		for priority := range message.Priority(message.NumPriorities) {
-			prefix := accountDeliveriesKeyPrefix(priority, account, 0)
-			ids = append(ids, idsWithPrefix(ctx, snap.txn, prefix)...)
-		}
-		deferredPrefix := []byte{keyPrefixDeferredDelivery}
-		for key, subqueue := range s.scanVerifiedValues(ctx, snap.txn, deferredPrefix, nil) {
-			if subqueueFromDeliveryKey(subqueue).Account == account {
-				ids = append(ids, idFromKey(key))
-			}
-		}
-		return nil
-	})
-	for chunk := range slices.Chunk(ids, 500) {
-		if err != nil {
-			break
-		}
-		var deliveries []*sink.Delivery
-		err = s.withSnapshot(ctx, "list_pending", func(snap *snapshot) error {
-			readRecord := withEventContent(snap.readMessage)
-			return s.forEachIndexedMessage(ctx, chunk, readRecord, func(r *record) error {
-				if r.needsDelivery() {
-					deliveries = append(deliveries, newDelivery(r, s.cfg.Now().Node))
-				}
-				return nil
-			})
-		})
-		if len(deliveries) > 0 && err == nil {
-			err = visit(deliveries)
-		}
-	}
-	return err
 }
 
 // RecordChanges implements sink.Queue.
@@ -316,7 +269,7 @@ func (s *Store) FindDelivery(
 			err = sink.ErrNotFound
 		}
 		if err == nil {
-			d = newDelivery(&r, s.cfg.Now().Node)
+			d = s.newDelivery(&r, s.cfg.Now().Node)
 		}
 		return err
 	})

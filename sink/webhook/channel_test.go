@@ -17,6 +17,7 @@ import (
 	"forebay/appliance/testenv/sim"
 	"forebay/raftstate/breaker"
 	"forebay/raftstate/endpoint"
+	"forebay/raftstate/secret"
 	"forebay/sink"
 	"forebay/sink/sinktest"
 	"forebay/wal/message"
@@ -304,7 +305,7 @@ func TestResponseExcerptIsRedacted(t *testing.T) {
 			}))
 			defer r.Close()
 			cluster := newFakeCluster(t, r.URL+"/")
-			cluster.Update(endpoint.Update{ID: endpointID(0), Headers: map[string]*string{"Authorization": new("Bearer 4711")}})
+			cluster.Update(endpoint.Update{ID: endpointID(0), Headers: map[string]*secret.Text{"Authorization": new(secret.Text("Bearer 4711"))}})
 			c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true},
 				LookupEndpoint: cluster.Get}, oldSecret)
 			sendResult, err := c.Send(t.Context(), newDelivery(endpointID(0), "{}"))
@@ -314,6 +315,26 @@ func TestResponseExcerptIsRedacted(t *testing.T) {
 			}
 			if !strings.HasPrefix(excerpt, "no stock\nkey …, xxx") || len(excerpt) > sink.MaxExcerptBytes {
 				t.Errorf("status %d: got an excerpt of %d bytes, %.40q", status, len(excerpt), excerpt)
+			}
+		}
+	})
+}
+
+// Error pages often quote the requested URL, such as "Cannot POST /path" in Express.
+func TestEndpointURLIsRedactedFromResponseExcerpt(t *testing.T) {
+	sim.Run(t, func(t *testing.T) {
+		r := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			fmt.Fprintf(w, "<a>%s, %s, %s</a>", r.RequestURI, r.URL.Path, r.URL.Query().Get("token"))
+		}))
+		defer r.Close()
+		for path, want := range map[string]string{
+			"/hooks/hush%2Bhush?v=1&token=very%2Bhush": "<a>…?…, …, …</a>",
+			"/a": "<a>/a, /a, </a>",
+		} {
+			c := newTestChannel(t, Config{Settings: Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true},
+				LookupEndpoint: newFakeCluster(t, r.URL+path).Get}, oldSecret)
+			if got, err := c.Send(t.Context(), newDelivery(endpointID(0), "{}")); got.ResponseExcerpt != want {
+				t.Errorf("got %q, %v; want %q", got.ResponseExcerpt, err, want)
 			}
 		}
 	})

@@ -4,8 +4,11 @@ import (
 	"errors"
 	"net/netip"
 	"net/url"
+	"slices"
+	"strings"
 
 	"forebay/raftstate/endpoint"
+	"forebay/raftstate/secret"
 	"forebay/sink"
 	"forebay/wal/message"
 )
@@ -18,6 +21,7 @@ type deliveryTarget struct {
 	// an endpoint, such a URL has no custom headers and is never disabled.
 	endpoint *endpoint.Endpoint
 	secrets  message.WebhookSecret
+	headers  map[string]string // the endpoint's custom headers, in plaintext
 
 	// publicHostsOnly restricts requests to public hosts and HTTPS. It is true if a customer or a
 	// test key chose the URL; see Endpoint.PublicAddressesOnly.
@@ -36,7 +40,10 @@ func (c *Channel) resolveTarget(m *message.Message) (t deliveryTarget, err error
 			return t, notAttemptedError("The endpoint has not been replicated to this node yet.",
 				nil)
 		}
-		rawURL, t.secrets, t.publicHostsOnly = t.endpoint.URL, t.endpoint.Secret, t.endpoint.PublicAddressesOnly
+		t.publicHostsOnly = t.endpoint.PublicAddressesOnly
+		if rawURL, err = t.decryptEndpoint(c.config.Keyring); err != nil {
+			return t, notAttemptedError("The endpoint's secrets are unavailable.", err)
+		}
 	} else if t.secrets, err = c.config.SigningSecret(message.AccountID(m.Account)); err != nil {
 		return t, notAttemptedError("The signing secret is unavailable.",
 			err) // err may be temporary: a missing account may be restored from a backup
@@ -51,6 +58,37 @@ func (c *Channel) resolveTarget(m *message.Message) (t deliveryTarget, err error
 	}
 	t.url, _ = message.ParseWebhookURL(rawURL, c.config.AllowHTTP)
 	return t, nil
+}
+
+// decryptEndpoint sets t.secrets and t.headers from t.endpoint, and returns the endpoint's URL.
+func (t *deliveryTarget) decryptEndpoint(keyring *secret.Keyring) (rawURL string, err error) {
+	if t.secrets, err = keyring.DecryptSigning(t.endpoint.Secret); err != nil {
+		return "", err
+	}
+	t.headers = make(map[string]string, len(t.endpoint.Headers))
+	for name, value := range t.endpoint.Headers {
+		if t.headers[name], err = keyring.Decrypt(value); err != nil {
+			return "", err
+		}
+	}
+	return keyring.Decrypt(t.endpoint.URL.Text())
+}
+
+// secretURLParts returns the parts of an endpoint's URL that must be redacted from the response
+// excerpt, which is stored unencrypted. Error pages often quote the requested URL. Short parts are
+// omitted, because they would also match unrelated text.
+func (t *deliveryTarget) secretURLParts() []string {
+	const minSecretBytes = 8
+	if t.endpoint == nil {
+		return nil // the message itself stores the URL
+	}
+	parts := []string{t.url.RawQuery, t.url.EscapedPath(), t.url.Path}
+	for parameter := range strings.SplitSeq(t.url.RawQuery, "&") {
+		_, value, _ := strings.Cut(parameter, "=")
+		decoded, _ := url.QueryUnescape(value) // ParseWebhookURL has rejected invalid escapes
+		parts = append(parts, value, decoded)
+	}
+	return slices.DeleteFunc(parts, func(part string) bool { return len(part) < minSecretBytes })
 }
 
 // notAttemptedError returns the delivery error for a message whose target this node cannot resolve

@@ -10,7 +10,8 @@ import (
 
 func TestTestCallbackIsNeverSignedWithLiveSecret(t *testing.T) {
 	now := time.Now()
-	live := message.WebhookSecret{Secret: message.GenerateWebhookSecret()}.WithRotatedSecret(message.GenerateWebhookSecret(), now)
+	live := message.WebhookSecret{Secret: message.GenerateWebhookSecret(), Previous: message.GenerateWebhookSecret(),
+		PreviousExpiresAt: now.Add(time.Hour)}
 	c := New(Config{SigningSecret: func(message.AccountID) (message.WebhookSecret, error) { return live, nil }})
 	target, err := c.resolveTarget(&message.Message{To: "https://example.org/", Test: true, IsCallback: true})
 	secrets := target.secrets.ActiveSecrets(now)

@@ -45,6 +45,7 @@ const headlines = {
   database_unreachable: () => "This node cannot reach the database.",
   database_slow: () => "The database is slow.",
   database_unsafe: () => "The database's settings risk data loss.",
+  database_old_transaction: () => "An old transaction is slowing the database down.",
   delivery_paused: () => "Delivery is paused.",
   restore_conflicts: () => "A restore has undone changes to endpoints or keys.",
   breaker_open: (status, alert) =>
@@ -68,6 +69,7 @@ const headlines = {
     status.raft.not_member ? "This node is not in the cluster." : "The cluster has no leader.",
   raft_member_unreachable: (status, alert) => alert.subject.replace(/^n/, "N") + " is unreachable.",
   config_drift: () => "The configuration has drifted.",
+  encryption_key_missing: () => "An encryption key is missing.",
   config_reload_failed: () => "The configuration reload failed.",
   component_unavailable: (status, alert) => "A component is unavailable: " + alert.subject + ".",
   cluster_full: () => "The cluster is running out of space for endpoints.",

@@ -49,7 +49,7 @@ func simulate(t *testing.T, seed uint64, faults []fault) {
 	sim.Run(t, func(t *testing.T) {
 		c := startCluster(t, seed, defaultReplicas(t))
 		h := c.run(faults)
-		t.Logf("seed %d: %s", seed, h.summary())
+		t.Logf("seed %d: %s; %s", seed, h.summary(), h.cancellationSummary())
 		for _, violation := range h.findViolations() {
 			t.Errorf("seed %d: %s", seed, violation)
 		}
@@ -100,7 +100,10 @@ func checkViolationsAreDetected(t *testing.T, validHistory *runHistory) {
 			firstAcceptedRequest(h, kindWebhook).canceled = true
 			h.failovers = nil
 		},
-		"was rate limited": func(h *runHistory) { firstAcceptedRequest(h, kindEvent).status = 429 },
+		"canceled without maybe_sent at":       falsifyCancellation,
+		"is in the database after its erasure": falsifyErasedRows,
+		"was sent after its erasure":           falsifyErasedRequests,
+		"was rate limited":                     func(h *runHistory) { firstAcceptedRequest(h, kindEvent).status = 429 },
 		"arrived late": func(h *runHistory) {
 			r := firstAcceptedRequest(h, kindWebhook)
 			h.deliveryTimesByID[r.id] = []time.Time{r.sentAt.Add(2 * maxDelayWithoutFaults)}

@@ -55,7 +55,7 @@ func (a *app) confirm(ctx context.Context, consequences string) error {
 func (a *app) callWithConfirmation(
 	ctx context.Context, c *admin.Client, request string, body any,
 ) (jsontext.Value, error) {
-	result, err := admin.Call[jsontext.Value](ctx, c, request, body)
+	result, err := a.callWithProgress(ctx, c, request, body)
 	p, _ := errors.AsType[*problem.Problem](err)
 	if p == nil || p.Code != problem.ConfirmationRequired {
 		return result, err
@@ -67,5 +67,5 @@ func (a *app) callWithConfirmation(
 	if strings.Contains(request, "?") {
 		separator = "&"
 	}
-	return admin.Call[jsontext.Value](ctx, c, request+separator+admin.ConfirmParameter+"=true", body)
+	return a.callWithProgress(ctx, c, request+separator+admin.ConfirmParameter+"=true", body)
 }

@@ -13,6 +13,7 @@ CREATE TABLE messages (
     test             boolean     NOT NULL,
     test_event       boolean     NOT NULL DEFAULT false,
     derived          boolean     NOT NULL,
+    maybe_sent       boolean     NOT NULL DEFAULT false,
     account          text        NOT NULL,
     channel          text        NOT NULL,
     priority         text        NOT NULL,
@@ -69,7 +70,11 @@ COMMENT ON COLUMN messages.type IS
     'The event type of a webhook, such as invoice.paid. A row with a type and no recipient is an event.';
 COMMENT ON COLUMN messages.status IS 'One of accepted, queued, sending, sent, delivered, read, undelivered, '
     'failed, rejected, canceled, expired, duplicate, suppressed, scheduled or stored.';
-COMMENT ON COLUMN messages.cc_bcc IS 'The Cc and Bcc addresses of an email, in lowercase and separated by spaces.';
+COMMENT ON COLUMN messages.maybe_sent IS
+    'True if the outcome of an attempt is unknown, or if a crash or a failover may have lost the record of an attempt. '
+    'A message with the status canceled, expired or failed may then have been sent.';
+COMMENT ON COLUMN messages.cc_bcc IS 'The Cc and Bcc addresses of an email, in lowercase and separated by spaces. '
+    'If rejected_payload is set, the column also has the recipient, so that an erasure finds the row.';
 COMMENT ON COLUMN messages.fingerprint IS
     '128 bits of the SHA-256 hash of the submitted message. Set only if the message has an idempotency key.';
 COMMENT ON COLUMN messages.duplicate_of IS 'The ID of the earlier message that has the same idempotency key.';
@@ -86,24 +91,31 @@ COMMENT ON COLUMN messages.resend_of IS
 -- The JSON columns use json rather than jsonb, because json accepts every string that a message
 -- may contain and is faster to insert.
 
+-- Every secondary index that contains id has a predicate, here and in the deliveries table. A lookup
+-- by ID then has only the primary key to choose from, whatever the planner's statistics say.
+
 -- Listing an account's messages selects the rows of a page with an index-only scan of this index.
-CREATE INDEX messages_account ON messages (account, id) INCLUDE (channel, status, derived, test);
--- This index omits the account, because operators search by client_ref across accounts, and few
--- accounts use the same value.
-CREATE INDEX messages_client_ref ON messages (client_ref, id) WHERE client_ref IS NOT NULL;
+-- Erased messages have no account.
+CREATE INDEX messages_account ON messages (account, id) INCLUDE (channel, status, derived, test) WHERE account <> '';
+-- The next two indexes contain the account, so that an account's search never reads the entries of
+-- other accounts with the same value. The value comes first, because operators search across accounts.
+CREATE INDEX messages_client_ref ON messages (client_ref, account, id) WHERE client_ref IS NOT NULL;
 -- The recipient is truncated because it may be a long URL, and a B-tree entry must fit in a third
 -- of a page. It is lowercased because people capitalize addresses inconsistently.
-CREATE INDEX messages_recipient ON messages (lower(left(recipient, 200)), id) WHERE recipient IS NOT NULL;
+CREATE INDEX messages_recipient ON messages (lower(left(recipient, 200)), account, id) WHERE recipient IS NOT NULL;
 -- A bulk resend looks up the earlier resends of each message.
 CREATE INDEX messages_resend_of ON messages (resend_of) WHERE resend_of IS NOT NULL;
 CREATE INDEX messages_cc_bcc ON messages (id) WHERE cc_bcc IS NOT NULL;
 -- Most messages succeed, so these partial indexes stay small. Pending messages are searched by
 -- account. Unsuccessful messages are searched both by account and across accounts.
 CREATE INDEX messages_pending ON messages (account, id) WHERE status IN ('accepted', 'scheduled', 'queued', 'sending');
-CREATE INDEX messages_unsuccessful_by_account ON messages (status, account, id)
+CREATE INDEX messages_unsuccessful_by_account ON messages (account, status, id)
     WHERE status IN ('undelivered', 'failed', 'rejected', 'canceled', 'expired', 'duplicate', 'suppressed');
 CREATE INDEX messages_unsuccessful ON messages (status, id)
     WHERE status IN ('undelivered', 'failed', 'rejected', 'canceled', 'expired', 'duplicate', 'suppressed');
+-- Operators list scheduled messages across accounts. Queued messages are left out, because nearly
+-- every message is queued for a moment; a list of those messages follows the deliveries table.
+CREATE INDEX messages_scheduled_or_sending ON messages (status, id) WHERE status IN ('accepted', 'scheduled', 'sending');
 -- Verification (`forebay verify`) checks which sequence numbers exist with an index-only scan of
 -- this index. It reads table rows only for messages that have no final status yet.
 CREATE INDEX messages_seq ON messages (node, seq) WHERE seq > 0;
@@ -128,17 +140,25 @@ CREATE TABLE deliveries (
     account     text        COLLATE "C" NOT NULL,
     destination text        COLLATE "C" NOT NULL,
     attempted   boolean     NOT NULL,
-    expires_at  timestamptz
+    expires_at  timestamptz,
+    eligible_at timestamptz NOT NULL DEFAULT now()
 ) WITH (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 50000, autovacuum_vacuum_cost_delay = 0);
 -- The dispatcher reads deliveries in the order of this index: the ready deliveries of one account
 -- and destination are adjacent and sorted by ID. Retries are kept apart from first attempts,
 -- because retries may have to wait while first attempts proceed.
-CREATE INDEX deliveries_order ON deliveries (queue, priority, due_at, account, destination, attempted, id);
+CREATE INDEX deliveries_order ON deliveries (queue, priority, account, destination, attempted, id) WHERE due_at = '-infinity';
+-- This index finds the deferred deliveries of one account or destination, which deliveries_due_at
+-- sorts by due time. A message that succeeds at its first attempt never enters the index. The
+-- predicate is spelled differently from due_at > '-infinity', so that the planner cannot choose
+-- this index for the statements that look for due deliveries.
+CREATE INDEX deliveries_deferred ON deliveries (queue, account, destination, attempted, id) WHERE isfinite(due_at);
 CREATE INDEX deliveries_expires_at ON deliveries (queue, expires_at) WHERE expires_at IS NOT NULL;
+CREATE INDEX deliveries_due_at ON deliveries (queue, due_at) WHERE due_at > '-infinity';
 COMMENT ON TABLE deliveries IS 'One row for each message that still has to be sent.';
 COMMENT ON COLUMN deliveries.due_at IS 'When the next attempt is due, or -infinity if the message is ready to be sent.';
 COMMENT ON COLUMN deliveries.destination IS
     'The target that can be slow or down independently of other targets: a provider, or a webhook receiver.';
+COMMENT ON COLUMN deliveries.eligible_at IS 'When the delivery was first due. No attempt starts before this time.';
 COMMENT ON COLUMN deliveries.attempted IS 'True if there has been at least one attempt to send the message.';
 
 -- Each delivery belongs to a queue, and only the queue's owner sends it. The owner is one Forebay
@@ -150,13 +170,21 @@ CREATE TABLE queues (
     data_dir_id text    NOT NULL,
     owner       uuid    NOT NULL,
     heartbeat   bigint  NOT NULL DEFAULT 0,
-    timeout_ms  integer NOT NULL
+    timeout_ms  integer NOT NULL,
+    server_id   text    NOT NULL DEFAULT '',
+    interrupted_at timestamptz NOT NULL DEFAULT '-infinity'
 );
 COMMENT ON TABLE queues IS 'The delivery queues, and the node that sends the messages of each queue.';
 COMMENT ON COLUMN queues.created_by IS 'The number of the node that created the queue.';
 COMMENT ON COLUMN queues.node IS 'The number of the node that owns the queue now.';
 COMMENT ON COLUMN queues.data_dir_id IS
     'Identifies the data directory of the owning node. A process that starts with that directory reclaims the queue.';
+COMMENT ON COLUMN queues.server_id IS
+    'The start time of the PostgreSQL server and the OID of the messages table at the last heartbeat. '
+    'A restart, a failover or a restore changes them.';
+COMMENT ON COLUMN queues.interrupted_at IS
+    'The outcomes of attempts before this time may be lost, because an owner crashed or server_id changed. '
+    'A delivery whose eligible_at is not later than this time may have been sent.';
 COMMENT ON COLUMN queues.timeout_ms IS
     'The longest time that a delivery attempt by the owner can take. '
     '0 means that the owner has stopped and no attempt is in flight.';
@@ -314,10 +342,11 @@ BEGIN
     -- NOT NULL constraint on deliveries.queue. FOR KEY SHARE makes a takeover of the queue wait until
     -- the caller's transaction ends. A NULL in ttls_ms means that the delivery never expires.
     IF cardinality(ids) > 0 THEN
-        INSERT INTO deliveries (id, queue, priority, due_at, account, destination, attempted, expires_at)
+        INSERT INTO deliveries (id, queue, priority, due_at, account, destination, attempted, expires_at, eligible_at)
         SELECT ids[i], (SELECT queue FROM queues WHERE queue = target_queue AND owner = queue_owner FOR KEY SHARE), priorities[i],
             CASE WHEN delays_ms[i] > 0 THEN now() + delays_ms[i] * interval '1 ms' ELSE '-infinity' END,
-            accounts[i], destinations[i], attempted_flags[i], now() + ttls_ms[i] * interval '1 ms'
+            accounts[i], destinations[i], attempted_flags[i], now() + ttls_ms[i] * interval '1 ms',
+            now() + delays_ms[i] * interval '1 ms'
         FROM generate_subscripts(ids, 1) i;
     END IF;
 END $$;
