@@ -141,6 +141,7 @@ func (a *Appliance) collectRateLimitSettings(values appliedConfigValues) {
 		values.add(prefix+"per_day", p.MessagesPerDay)
 		values.add(prefix+"per_month", p.MessagesPerMonth)
 		values.add(prefix+"bytes_per_day", int64(p.BytesPerDay))
+		values.add(prefix+"state_bytes", int64(p.StateBytes))
 		values.add(prefix+"endpoints", p.MaxEndpoints)
 		values.add(prefix+"mode", p.Mode)
 		values.add(prefix+"channels", p.Channels)
@@ -148,6 +149,7 @@ func (a *Appliance) collectRateLimitSettings(values appliedConfigValues) {
 		values.add(prefix+"highest_priority", p.HighestPriority)
 		values.add(prefix+"text_retention", time.Duration(p.MessageTextRetention))
 	}
+	values.add("rate_limiting.state_bytes", int64(settings.RateLimiting.StateBytes))
 	values.add("rate_limiting.window", a.cluster.Limits.RateLimitWindow())
 	values.add("rate_limiting.distributed", !a.cluster.Limits.IsEnforcedPerNode())
 	values.add("rate_limiting.enabled", a.limiter.Enabled.Load())

@@ -126,7 +126,7 @@ func TestOperationResponsesAndAuditEntries(t *testing.T) {
 			{"PATCH /accounts/c", `{"providers":"none"}`, "", 404, "there is no provider none", "change"},
 			{"PATCH /accounts/c", `{"suspended":true,"callback_url":"https://h.example/hunter2"}`, "",
 				200, `"suspended":true`, "change account c (callback url: …, suspended: yes)"},
-			{"POST /accounts/c/cancel", "", "", 200, `{"canceled":0}`,
+			{"POST /accounts/c/cancel", "", "", 200, `{"canceled":0,"maybe_sent":0}`,
 				"cancel all waiting messages of account c"},
 			{"DELETE /accounts/c?waiting=never", "", "", 409, `"messages_waiting"`, "delete account c"},
 			{"DELETE /accounts/c?waiting=send", "", `If-Match: "99999"`, 412, "", "delete account c"},

@@ -37,7 +37,7 @@ var alternativeValuesByConfigKey = map[string]string{
 
 // interdependentConfigKeys lists the keys that can only be changed together with other keys. Other
 // tests cover them.
-var interdependentConfigKeys = []string{"portal.logo_file", "database.url", "database.url_file", "http.tls_cert_file", "http.tls_key_file", "http.ops_tls_cert_file", "http.ops_tls_key_file", "http.admin_token_file", "http.metrics_token_file", "cluster.listen",
+var interdependentConfigKeys = []string{"encryption.key_files", "portal.logo_file", "database.url", "database.url_file", "http.tls_cert_file", "http.tls_key_file", "http.ops_tls_cert_file", "http.ops_tls_key_file", "http.admin_token_file", "http.metrics_token_file", "cluster.listen",
 	"cluster.advertise", "cluster.peers", "cluster.tls_cert_file", "cluster.tls_key_file", "cluster.tls_ca_file",
 	"channels.whatsapp.enabled", "channels.email.enabled", "channels.email.username", "channels.email.password_file", "channels.email.oauth.token_url", "channels.bounces.secret_file", "channels.bounces.mailgun_key_file"}
 
@@ -49,6 +49,7 @@ var testNameByConfigKey = map[string]string{
 	"http.tls_cert_file": "TestReloadCertificate", "http.tls_key_file": "TestReloadCertificate", "http.admin_token_file": "TestReloadAdminToken",
 	"http.ops_tls_cert_file": "TestOperationsPortOverTLS", "http.ops_tls_key_file": "TestOperationsPortOverTLS", "http.metrics_token_file": "TestOperationsPortOverTLS",
 	"http.access_log": "TestAccessLog", "http.trusted_proxies": "TestAccessLog",
+	"encryption.key_files":     "TestReencryptRemovesOldValuesFromAllNodes",
 	"portal":                   "TestPortalSettingsApplyOnReload",
 	"http.shutdown_delay":      "TestRestartBehindLoadBalancerDropsNoRequests",
 	"channels.webhook.enabled": "TestReloadAppliesEveryChannelConfigKey", "channels.whatsapp": "TestReloadAppliesEveryChannelConfigKey", "channels.email": "TestReloadAppliesEveryChannelConfigKey", "channels.bounces.secret_file": "TestReloadAppliesEveryChannelConfigKey", "channels.bounces.mailgun_key_file": "TestReloadAppliesEveryChannelConfigKey", "log": "TestReloadLogLevelAndFormat",
@@ -98,7 +99,7 @@ func differentValidValue(l config.SettingKeyValue) string {
 	if strings.HasSuffix(l.Key, ".channels") {
 		return "[archive]"
 	}
-	if strings.HasSuffix(l.Key, ".bytes_per_day") {
+	if strings.HasSuffix(l.Key, ".bytes_per_day") || strings.HasSuffix(l.Key, ".state_bytes") {
 		return "5MiB"
 	}
 	if n, err := strconv.Atoi(text); err == nil {

@@ -42,6 +42,7 @@ func TestErasureRetriesSearchForLateCallback(t *testing.T) {
 		submitWebhook(n, to, map[string]any{"callback_url": f.receiverURL + "/ok"})
 		time.Sleep(5 * time.Second)
 		f.postgres.ExecSQL("CREATE SEQUENCE late_erasures")
+		f.postgres.ExecSQL("GRANT USAGE ON SEQUENCE late_erasures TO PUBLIC")
 		f.postgres.ExecSQL(`CREATE FUNCTION interfere() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
 			IF NOT OLD.derived THEN
 				UPDATE messages SET account = OLD.account, client_ref = OLD.id, subject = 'late',

@@ -300,7 +300,7 @@ func TestLinkCannotUseUpAccountLimits(t *testing.T) {
 		"burst":         func(p *account.Plan) { p.RequestsPerMinute, p.Burst = 100, 20 },
 		"rate":          func(p *account.Plan) { p.RequestsPerMinute, p.Burst = 20, 40 },
 		"per_day":       func(p *account.Plan) { p.MessagesPerDay = 20 },
-		"bytes_per_day": func(p *account.Plan) { p.BytesPerDay = message.Size(32 << 10) },
+		"bytes_per_day": func(p *account.Plan) { p.BytesPerDay = message.Size(64 << 10) },
 		"concurrent":    func(p *account.Plan) { p.MaxConcurrent = 8 },
 	} {
 		t.Run(limit, func(t *testing.T) {
