@@ -134,7 +134,8 @@ var problemsBySentinelError = []struct {
 	{ErrNotCancelable, problem.NotCancelable, 0,
 		"The message is being sent or already has a final status."},
 	{ErrNotResendable, problem.NotResendable, 0,
-		"The message is still pending, or its content has been deleted or is hidden from the portal."},
+		"The message is still pending, or its content has been deleted or is hidden from " +
+			"the portal."},
 	{message.ErrIdempotencyMismatch, problem.IdempotencyMismatch, 0,
 		"This Idempotency-Key was already used with a different message."},
 	{message.ErrTooLarge, problem.TooLarge, 0,

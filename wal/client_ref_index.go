@@ -118,7 +118,8 @@ func (x *clientRefIndex) remove(blk *block) {
 		if list == nil {
 			continue
 		}
-		if i, found := slices.BinarySearchFunc(list.lastIDs, blk.lastID, message.ID.Compare); found {
+		i, found := slices.BinarySearchFunc(list.lastIDs, blk.lastID, message.ID.Compare)
+		if found {
 			// A drained block is among the oldest, so move the few IDs before it rather than the
 			// many IDs after it.
 			copy(list.lastIDs[1:], list.lastIDs[:i])

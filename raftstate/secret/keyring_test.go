@@ -82,7 +82,7 @@ func TestKeyIsReportedMissingUntilSuppliedOrUnneeded(t *testing.T) {
 		if got := r.MissingKeyIDs(); !slices.Equal(got, []string{second.KeyID()}) {
 			t.Errorf("got %q, want only the second key", got)
 		}
-		time.Sleep(1)
+		time.Sleep(time.Nanosecond)
 		if got := r.MissingKeyIDs(); len(got) > 0 {
 			t.Errorf("got %q, want none", got)
 		}
