@@ -445,8 +445,8 @@ paths:
       summary: Create an endpoint
       description: |
         An account can have up to 100 endpoints, unless its plan sets a different limit. Each of the account's endpoints
-        must have a different URL, with two exceptions. A URL that was set in the portal never keeps an API key from
-        using the same URL, and an endpoint with `hide_from_portal` never keeps the portal from using its URL.
+        must have a different URL, with two exceptions. An API key can reuse a URL that was set in the portal, and the
+        portal can reuse the URL of an endpoint that has `hide_from_portal`.
       parameters:
         - $ref: "#/components/parameters/EndpointIdempotencyKey"
         - $ref: "#/components/parameters/RequestId"
@@ -539,7 +539,7 @@ paths:
       operationId: deleteEndpoint
       security: [{key: [endpoints]}]
       summary: Delete an endpoint
-      description: Pending messages to the endpoint are canceled. Those that may have been sent get `maybe_sent`.
+      description: Pending messages to the endpoint are canceled. A message that may have been sent gets `maybe_sent`.
       parameters:
         - $ref: "#/components/parameters/EndpointIdempotencyKey"
         - $ref: "#/components/parameters/RequestId"
@@ -1435,7 +1435,7 @@ components:
       required: [id, host, types, state, created_at, updated_at]
       properties:
         id: {type: string, example: ep_k5mxq2v7aj4znd3c}
-        url: {type: string, description: The endpoint's URL. Callbacks about an endpoint omit this field and include only `host`. So do responses while the server lacks the key that encrypted the URL.}
+        url: {type: string, description: The endpoint's URL. Callbacks about an endpoint omit this field and include only `host`. Responses also omit it while the server lacks the key that encrypted the URL.}
         host: {type: string}
         description: {type: string}
         types: {type: array, items: {type: string}, description: The event types that the endpoint subscribes to.}
@@ -1934,7 +1934,7 @@ components:
             - `store_down`: the database is unavailable.
             - `breaker_open`: the provider or receiver is down, and its circuit breaker is open.
             - `throttled`: the provider or receiver is applying a rate limit.
-            - `channel_stopped`: the channel has stopped, and an operator must fix the cause.
+            - `channel_stopped`: the channel has stopped or a restore has paused delivery, and an operator must act.
             - `channel_disabled`: the channel is disabled, and an operator must enable it.
             - `suspended`: an operator has suspended the account.
             - `retry_budget`: retries are being limited because many retries were rejected (see `hold`).
