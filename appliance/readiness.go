@@ -91,9 +91,8 @@ func (a *Appliance) readiness() admin.Readiness {
 	return r
 }
 
-// explainRejection returns the name of the readiness check that an error from
-// httpapi.API.CheckAccepting fails, and a description for operators. The node is unready whether or
-// not this function knows the error.
+// explainRejection maps an error from httpapi.API.CheckAccepting to the name of the readiness check
+// that fails, and to a description for operators. An unrecognized error fails the check "api".
 func (a *Appliance) explainRejection(err error) (check, detail string) {
 	const diskSettings = "see buffer.max_disk_bytes and buffer.min_free_disk_bytes"
 	memoryLevel := a.pressure.SignalLevel(pressure.SignalMemory)

@@ -52,7 +52,7 @@ var accessRules = map[string]access.Rule{
 		Query: access.Inputs{
 			"endpoint status limit cursor":   readKeys | endpointManagers,
 			"accepted_after accepted_before": readKeys | endpointManagers,
-			// A link must not see client_ref, and could confirm a guessed value with the filter.
+			// A portal link must not see client_ref, and could use this filter to confirm a guess.
 			"channel to client_ref": readKeys | liveEndpointsKeys,
 		},
 	},

@@ -29,7 +29,7 @@ type AuditEntry struct {
 }
 
 // unauditedWriteRoutes lists the routes with a write method that are not recorded as changes. Every
-// other authenticated write route is, including any route that is added later.
+// other authenticated write route is recorded, including any route that is added later.
 var unauditedWriteRoutes = []string{
 	// These routes are ordinary message traffic, which the store records.
 	"POST /v1/messages",
@@ -59,7 +59,7 @@ type auditState struct {
 }
 
 // attributeChanges runs before the handler of an admitted request. On a write route, it makes the
-// replicated state record the request's credential, and has the request audited.
+// replicated state record the request's credential, and marks the request for the audit log.
 func (req *apiRequest) attributeChanges() {
 	if req.route.isAuditedWrite {
 		req.audit.isChange = true
@@ -67,7 +67,7 @@ func (req *apiRequest) attributeChanges() {
 	}
 }
 
-// markSecretRead has the request audited, because its response contains a secret.
+// markSecretRead marks the request for the audit log, because the response contains a secret.
 func (req *apiRequest) markSecretRead(action string) {
 	req.audit.isSecretRead = true
 	req.audit.action = cmp.Or(req.audit.action, action)
@@ -158,12 +158,13 @@ func (a *API) auditRequest(req *apiRequest, err error) {
 func (a *admissionController) assignPlan(
 	r *http.Request, actor account.Actor, name message.AccountName, plan string,
 ) error {
-	// Ignore a disconnect, which would otherwise let the change be committed without an entry.
+	// Ignore a disconnect, which would otherwise let the change be committed without an audit log
+	// entry.
 	ctx := account.ContextWithActor(context.WithoutCancel(r.Context()), actor)
 	if err := a.cfg.Keys.AssignPlan(ctx, name, plan); err != nil {
 		return err
 	}
-	// The caller authenticates again, and reports a failure.
+	// Ignore the error, because the caller authenticates again and reports any failure.
 	principal, _ := a.cfg.Keys.Authenticate(BearerToken(r.Header), name)
 	if principal.Plan.Name == plan { // without a quorum, AssignPlan changes nothing
 		a.cfg.Audit(AuditEntry{

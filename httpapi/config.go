@@ -128,8 +128,9 @@ type MessageService interface {
 	// WaitUntilStored blocks until the message is in the store or ctx is done.
 	WaitUntilStored(ctx context.Context, id message.ID) (message.State, error)
 
-	// BeginResend must be called before GetRecordForResend, and end once the copy is in the WAL or
-	// has been abandoned. An erasure waits for the call of end, so that the erasure finds the copy.
+	// BeginResend must be called before GetRecordForResend. Call the returned function once the
+	// resent copy is in the WAL or has been abandoned. An erasure waits for that call, so that the
+	// erasure finds the copy.
 	BeginResend() (end func())
 	// GetRecordForResend returns one of the account's messages with its content, for resending. It
 	// returns ErrNotResendable if the message is still pending or its content has been deleted.

@@ -25,9 +25,11 @@
 //	suppressions.go          suppression lists
 //	endpoints.go, portal.go  webhook endpoints, and the portal in which customers manage them
 //	endpoint_change.go       the requests that change an endpoint, and their idempotency keys
+//	test_event.go            sending a test event to an endpoint
 //	hooks.go                 delivery reports from providers, and unsubscribe links
 //	metrics.go               Prometheus metrics
 //	access_log.go            the access log
+//	audit.go                 audit log entries for changes and for reads of secrets
 //	client_ip.go             the client's IP address behind trusted proxies
 //	access                   access rules, shared with the admin API
 //	admin                    the admin API for operators

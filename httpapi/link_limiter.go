@@ -16,8 +16,8 @@ const keyReserveDivisor = 4
 // API keys. The requests of portal links count toward the account's plan. Without the reserve, a
 // customer could use up the plan and so stop the messages that the platform sends.
 //
-// A request first acquires its share, and gives the share back if too little is left. Concurrent
-// requests therefore cannot all pass a check that only one of them should pass.
+// A request first acquires its slot, tokens or bytes, and gives them back if less than the reserve
+// is left. Concurrent requests therefore cannot all pass a check that only one of them should pass.
 type linkLimiter struct{ Limiter }
 
 // Admit implements Limiter.

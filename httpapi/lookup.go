@@ -51,8 +51,8 @@ func (req *apiRequest) checkMessageIsVisible(messages MessageService, id message
 }
 
 // searchMode returns which messages the request's lists and searches cover. A test key finds only
-// test messages. Other credentials find only live messages, so that a test key cannot plant a
-// message that passes for a live one.
+// test messages. Other credentials find only live messages, so that a test key cannot create a
+// message that a live client mistakes for its own.
 func (req *apiRequest) searchMode() message.Mode {
 	if req.principal.IsTestKey {
 		return message.TestOnly
@@ -61,8 +61,8 @@ func (req *apiRequest) searchMode() message.Mode {
 }
 
 // messageView returns the fields of a message that the request's API key is allowed to see. A key
-// that lacks read permission (account.ScopeRead) sees only the ID, channel, status, priority and
-// acceptance time.
+// that lacks read permission (account.ScopeRead) sees only the ID, channel, status (with final and
+// maybe_sent), priority and acceptance time.
 func (req *apiRequest) messageView(r *message.Record) MessageView {
 	v := NewMessageView(r)
 	if req.principal.HasScope(account.ScopeRead) {

@@ -16,7 +16,7 @@ const (
 	// testEventStartTimeout is how long a test event may wait for its attempt to start. After that
 	// time the event is canceled, so that the client learns promptly that nothing was sent.
 	testEventStartTimeout = 5 * time.Second
-	// testEventTTL ends a test event that could not be canceled, for example because of a crash.
+	// testEventTTL expires a test event that could not be canceled, for example because of a crash.
 	testEventTTL = maxPreferHeaderWait
 
 	// The interval between two lookups of a test event doubles from the minimum to the maximum.

@@ -306,7 +306,8 @@ func (m *fsm) accountAndPlan(id string) (account.Account, *account.Plan) {
 }
 
 // OnSuspensionChange registers f to be called whenever an account may have been suspended or
-// resumed. f must return quickly and must not call into this package, except for AccountAndPlan.
+// resumed, and whenever the restore conflicts change. f must return quickly and must not call into
+// this package, except for AccountAndPlan and RestoreConflicts.IsEndpointPaused.
 func (a *AccessControl) OnSuspensionChange(f func()) { a.state.fsm.onSuspensionChange.Store(&f) }
 
 func (m *fsm) notifySuspensionChange() {

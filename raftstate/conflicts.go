@@ -201,8 +201,8 @@ func (m *fsm) applyAndJournal(kind commandKind, cmd any) (result any) {
 	return result
 }
 
-// describeRemovals returns journal entries for the objects that cmd removes without a trace. It
-// must be called before cmd is applied.
+// describeRemovals returns journal entries for the objects that cmd removes and that its result
+// does not describe. It must be called before cmd is applied.
 func (m *fsm) describeRemovals(cmd any) (changes []fence.AccessChange) {
 	switch c := cmd.(type) {
 	case account.RemoveOperator:

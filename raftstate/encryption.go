@@ -129,8 +129,8 @@ func (m *fsm) applyReplaceSecrets(c replaceSecretsCommand) any {
 	return nil
 }
 
-// reencryptBatchSize is the number of secrets at which a replaceSecretsCommand is proposed. Small
-// commands keep authentication, which needs the same lock, from waiting.
+// reencryptBatchSize is the number of secrets at which a replaceSecretsCommand is proposed.
+// Applying the command blocks authentication (fsm.accountsMu), so each command is kept small.
 const reencryptBatchSize = 200
 
 // Reencrypt encrypts every secret with this node's first key, including the secrets of deleted
@@ -140,7 +140,7 @@ const reencryptBatchSize = 200
 // The old values stay in each node's files until the node has run PurgeHistory with the returned
 // Raft index. Reencrypt is safe to repeat, and to run while clients make changes.
 func (e *Encryption) Reencrypt(ctx context.Context, replaceLost bool) (index uint64, err error) {
-	// The empty command waits for this node to be up to date.
+	// Commit an empty command as a barrier, so that this node's state is up to date.
 	const kind = "reencrypt_secrets"
 	if err := e.state.executeCommand(ctx, kind, replaceSecretsCommand{}); err != nil {
 		return 0, err

@@ -10,7 +10,7 @@ import (
 )
 
 const (
-	// expiryInterval is how often the leader looks for data that the state can do without.
+	// expiryInterval is how often the leader checks the state for expired data.
 	expiryInterval = time.Minute
 	// These limits bound the time that one deleteExpired command keeps other commands waiting. An
 	// account's history can have a thousand entries, whereas a usage record is small.
@@ -18,8 +18,9 @@ const (
 	maxUsageRecordsPerExpiry = 1024
 )
 
-// deleteExpired is the command that deletes expired data. No other command cleans up after another
-// account, because its cost would then depend on that account's data.
+// deleteExpired is the command that deletes expired data. Other commands never delete the expired
+// data of accounts that they do not name, because their cost would then depend on those accounts'
+// data.
 //
 // The leader finds the data in a copy of the state, without holding a lock. The data may have been
 // renewed since then, so applying the command checks each entry again.

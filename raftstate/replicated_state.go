@@ -104,8 +104,9 @@ func (s *replicatedState) HasLostQuorum() bool { return s.quorumLost.Load() }
 func (s *replicatedState) ClusterID() string { return *s.fsmForReads.Load().lockFreeClusterID.Load() }
 
 // SigningSecret returns a secret that only the nodes of this cluster share. It changes only when
-// ClusterID does. Unlike the cluster and incarnation IDs, it is never displayed or logged. The
-// error wraps secret.ErrKeyMissing.
+// ClusterID does, or when Encryption.Reencrypt replaces it after its encryption key was lost.
+// Unlike the cluster and incarnation IDs, it is never displayed or logged. The error wraps
+// secret.ErrKeyMissing.
 func (s *replicatedState) SigningSecret() (string, error) {
 	return s.keyring.Decrypt(s.linkSigningSecret())
 }

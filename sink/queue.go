@@ -25,9 +25,9 @@ import (
 // into sub-queues called subqueues, each ordered by ID: see Subqueue.
 //
 // The start of an attempt is not recorded, so a queue is "interrupted" whenever outcomes may have
-// been lost: if its owner ends without calling ReleaseQueues, and if the store restarts, fails over
-// or is restored. A delivery that was first due before the latest interruption is returned with
-// Record.MaybeSent set. Any change that is derived from the delivery thus stores the flag.
+// been lost: if its owner exits without calling ReleaseQueues, and if the store restarts, fails
+// over or is restored. A delivery that was first due before the latest interruption is returned
+// with Record.MaybeSent set. Any change that is derived from the delivery thus stores the flag.
 //
 // If a delivery's message is missing or cannot be read or updated, the delivery is skipped and
 // logged. The operation continues with the other deliveries.

@@ -96,7 +96,7 @@ func (l *Log) IsFull() bool {
 // IsOutOfInodes reports whether appends are being rejected for lack of inodes.
 func (l *Log) IsOutOfInodes() bool { return l.spaceMonitor.outOfInodes.Load() }
 
-// prepareCommit reports whether the disk has room for the writer's next commit. While it does not,
+// prepareCommit reports whether the disk has space for the writer's next commit. While it does not,
 // the WAL counts as full.
 func (s *diskSpaceMonitor) prepareCommit() bool {
 	ok := s.log.db.TryPrepareCommit()

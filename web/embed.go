@@ -82,8 +82,8 @@ func Handler() http.Handler {
 	return router
 }
 
-// ServeHTTP sends the whole file, or 304 if the client has the current version. It ignores Range, as
-// RFC 9110, section 14.2 permits: the files are small, and http.ServeContent would let an
+// ServeHTTP sends the whole file, or 304 if the client has the current version. It ignores Range,
+// as RFC 9110, section 14.2 permits: the files are small, and http.ServeContent would let an
 // unauthenticated client request thousands of ranges at once.
 func (a asset) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	h := w.Header()

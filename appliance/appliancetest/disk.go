@@ -39,7 +39,7 @@ type DiskImage struct {
 }
 
 // NewDiskImage creates and mounts a disk of mib MiB, and unmounts it when the test ends. Every
-// process that uses the disk must have exited by then.
+// process that uses the disk must have exited by then. mkfsOptions are passed to mkfs.ext4.
 func NewDiskImage(tb testing.TB, mib int, mkfsOptions ...string) *DiskImage {
 	tb.Helper()
 	testenv.RequireRoot(tb)

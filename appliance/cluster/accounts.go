@@ -189,14 +189,15 @@ func (a Admin) applyAccountUpdate(req *admin.Request, cmd account.UpdateAccount)
 	if err := a.CheckAccountChanges(&cmd.FieldChanges); err != nil {
 		return nil, err
 	}
-	// A change of plan must not get around the rule for "providers" in accountChangeFields.
+	// A plan can name providers too, so a change of plan must not bypass the rule for "providers"
+	// in accountChangeFields.
 	cmd.KeepPlanProviders = req.Role() != admin.RoleAdmin
 	acct, err := a.RaftNode.Access.UpdateAccount(req.Context(), cmd)
 	return accountForCaller(req, acct), err
 }
 
-// accountForCaller masks the path and query of the account's callback URL, which may protect the
-// receiver, unless the caller may read secrets.
+// accountForCaller masks the path and query of the account's callback URL, unless the caller may
+// read secrets. Those parts of the URL may contain the receiver's credentials.
 func accountForCaller(req *admin.Request, acct account.Account) account.Account {
 	if acct.CallbackURL != "" && !req.AuthorizeSecretRead() {
 		acct.CallbackURL = message.Secret(acct.CallbackURL).String()

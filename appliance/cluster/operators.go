@@ -25,7 +25,8 @@ func (a Admin) Operators() []account.Operator {
 		{admin.RoleMetrics, httpConfig.MetricsTokenFile, httpConfig.MetricsToken},
 	} {
 		// A file that cannot be read yields the zero hash, which matches no token. The operator is
-		// listed anyway, because the status page is open while there are no operators.
+		// listed anyway, because local requests to the status page need no token while the list is
+		// empty.
 		if t.file != "" || t.token != "" {
 			operators = append(operators,
 				account.Operator{Name: "token", Role: t.role, TokenHash: admin.HashToken(t.token.Reveal())})

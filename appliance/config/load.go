@@ -237,7 +237,8 @@ func ParsePlan(text, name string, running Config) (account.Plan, error) {
 	l := newLoader(defaultConfig(), Files{})
 	clear(l.cfg.RateLimiting.Plans)
 	l.loadDocument("the plan", []byte(text))
-	// The text defines no providers, so validate the plan without those that are known to exist.
+	// The text defines no providers, so validation would reject every provider that the plan names.
+	// Remove the providers of the running configuration first, and put them back afterward.
 	plan, knownProviders := l.cfg.RateLimiting.Plans[name], running.AllProviders()
 	providers := plan.Providers
 	plan.Providers = slices.DeleteFunc(slices.Clone(providers), func(provider string) bool {

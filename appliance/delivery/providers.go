@@ -156,7 +156,8 @@ type ProviderTestResponse struct {
 
 // TestProvider sends a test message directly through a provider, bypassing the queue. It returns a
 // problem.Invalid error if the message is not sent. A circuit breaker that failures have opened
-// does not stop the test, whose purpose is to diagnose such failures. A forced breaker does.
+// does not stop the test, whose purpose is to diagnose such failures. A breaker that an operator
+// has forced open does stop the test.
 func (s *Service) TestProvider(
 	ctx context.Context, name, to string,
 ) (resp ProviderTestResponse, err error) {

@@ -70,7 +70,7 @@ func checkCurrentDatabaseIsGone(req *admin.Request, database *postgres.Store) er
 
 // nodeSequenceNumbers describes the messages that one node has accepted.
 type nodeSequenceNumbers struct {
-	// Accepted covers the messages that the node's WAL has numbered within the retention period.
+	// Accepted covers the messages that the node has accepted within the retention period.
 	Accepted postgres.SeqRange `json:"accepted"`
 	// InWAL covers the messages that the WAL still holds, and can therefore store again.
 	InWAL []postgres.SeqRange `json:"in_wal"`

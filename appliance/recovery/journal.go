@@ -154,7 +154,8 @@ func (j *AccessJournal) reportConflicts(ctx context.Context, store *postgres.Sto
 		j.suspectEndpoints.Store(&suspects)
 		onPauseChange()
 	}
-	// Reporting needs a quorum. Deliveries to the other endpoints must not wait for one.
+	// Reporting conflicts needs a quorum. Resume the unaffected endpoints first, so that their
+	// deliveries do not wait for a quorum.
 	setSuspects(unapplied)
 	if len(unapplied) == 0 {
 		return nil

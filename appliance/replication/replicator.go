@@ -95,13 +95,14 @@ type Replicator struct {
 	// unreplicated is true while messages that should be replicated exist only on this node.
 	unreplicated     atomic.Bool
 	syncedFollowerID atomic.Int32 // see FollowerNode
-	// isOnlyMember is true while the cluster has no other member, and so calls for no replica.
+	// isOnlyMember is true while the cluster has no other member, so that no replica is required.
 	isOnlyMember atomic.Bool
 	// formerFollowerCleanupCount counts the successful calls to cleanUpFormerFollowers. A call is
 	// successful if, afterward, no reachable former follower still has replicas.
 	formerFollowerCleanupCount atomic.Int64
-	// lastIDAtContactLoss is the newest message of this node at the end of the latest period in
-	// which a follower may have considered this node lost. It is nil if there was no such period.
+	// lastIDAtContactLoss is the ID of this node's newest message at the time when contact with a
+	// follower was last regained. The follower may have considered this node lost, and drained the
+	// messages up to that ID. It is nil if contact was never lost.
 	lastIDAtContactLoss atomic.Pointer[message.ID]
 
 	mu                sync.Mutex      // guards the fields below, up to orphanedReplicaBlocks
@@ -194,7 +195,7 @@ func (r *Replicator) wakeUp() {
 
 // WaitUntilReplicated blocks until the WAL follower has all messages up to and including id. It
 // returns false if no other member of the cluster can act as the follower. The result is true if no
-// replica is called for, because replication is off or the cluster has no other member.
+// replica is required, because replication is off or the cluster has no other member.
 func (r *Replicator) WaitUntilReplicated(id message.ID) bool {
 	if !r.enabled {
 		return true

@@ -54,13 +54,14 @@ func (l auditLine) source() auditSource {
 	if l.Kind == kindAccountChange || l.Kind == kindAccountAccess {
 		return auditSource{l.Kind, l.Account, l.Actor}
 	}
-	// The holder of a token can append any user name in parentheses, and must not get a share for
-	// each name.
+	// The holder of a token can append any user name in parentheses, and must not get a separate
+	// fair share of the archive for each name.
 	operator, _, _ := strings.Cut(l.Actor, "(")
 	return auditSource{cmp.Or(l.Kind, kindOperatorChange), "", operator}
 }
 
-// auditReader reads audit log files as they were when they were added.
+// auditReader reads audit log files. It ignores anything that is appended to a file after addFile
+// has opened the file.
 type auditReader struct {
 	files []*os.File
 	sizes []int64

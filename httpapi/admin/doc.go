@@ -13,11 +13,13 @@
 //	handler.go        routers, health checks, /metrics
 //	request.go        decoding requests, writing responses and problem details
 //	progress.go       progress reports of long operations
+//	confirm.go        confirmation of operations that can lose or repeat messages
 //	auth.go           authentication and roles
 //	session.go        browser sessions for the status page
 //	nodes.go          node-to-node calls
 //	request_log.go    request logging and redaction
 //	audit_log.go      the audit log file
+//	audit_archive.go  rotating, archiving and reading the audit log
 //	status_stream.go  the status page's event stream and history
 //	readiness.go      the response body of /readyz
 //	openapi.go        the OpenAPI document, generated from the operations and shapes.yaml

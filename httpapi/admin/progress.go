@@ -20,7 +20,7 @@ const progressMediaType = "application/vnd.forebay.progress+ndjson"
 // ProgressInterval is the minimum time before the first progress report, and between two reports.
 const ProgressInterval = time.Second
 
-// Progress says how far an operation on many messages has come.
+// Progress is a progress report of an operation that handles many messages.
 type Progress struct {
 	Action string `json:"action"` // what was done to the messages, such as "erased"
 	Count  int    `json:"count"`  // the number of messages so far

@@ -66,7 +66,7 @@ func (req *Request) Role() string { return req.caller.role }
 
 // AuthorizeSecretRead reports whether the response may include secrets, such as the path of a
 // webhook URL. Only the admin role may read them. If the result is true, the request is recorded in
-// the audit log. It is meant for operations that other roles may use too.
+// the audit log. The method is for operations that are also open to other roles.
 func (req *Request) AuthorizeSecretRead() bool {
 	req.revealsSecret = req.Role() == RoleAdmin
 	return req.revealsSecret

@@ -16,10 +16,10 @@ type Principal struct {
 	TimeZone      string
 }
 
-// Scopes are the permissions to which an API key can be restricted. The access rule of each route of
-// the public API names the scopes that the route admits; see package httpapi/access.
+// Scopes are the permissions to which an API key can be restricted. The access rule of each route
+// of the public API names the scopes that the route admits; see package httpapi/access.
 const (
-	ScopeSend = "send" // allows requests that change something
+	ScopeSend = "send" // allows sending, canceling and resending, and editing suppression lists
 	ScopeRead = "read"
 	// ScopeEndpoints covers the account's endpoints and their deliveries. It is separate from
 	// ScopeSend and ScopeRead because it exposes the endpoints' signing secrets.

@@ -46,8 +46,9 @@ type Registry struct {
 }
 
 // Accounts choose webhook hosts, so the number of hosts that have a breaker on a node is limited.
-// Any account can use the first sharedBreakers places. Beyond those, each account gets at most
-// reservedBreakersPerAccount, so that one account's hosts cannot take the places of all others.
+// Any account can use the first sharedBreakers slots. Beyond those, each account gets at most
+// reservedBreakersPerAccount slots, up to a total of maxBreakers, so that one account's hosts
+// cannot take the slots of all other accounts.
 const (
 	sharedBreakers             = 4096
 	reservedBreakersPerAccount = 32
@@ -62,7 +63,7 @@ type serviceBreaker struct {
 	// parent is the parent service: "webhook" if this service is "webhook:HOST:PORT", and otherwise
 	// nil.
 	parent *serviceBreaker
-	// reservedFor is the account whose reserved place this breaker takes, or "" for a shared place.
+	// reservedFor is the account whose reserved slot this breaker takes, or "" for a shared slot.
 	reservedFor string
 	// replicatedState is the breaker's state as replicated through Raft. If
 	// replicatedState.OpenOnNodes is empty, the breaker is closed on all nodes.
@@ -127,7 +128,7 @@ func (reg *Registry) Allow(name string) (req *Request, ok bool) {
 }
 
 // AllowForAccount is like Allow, for a request on behalf of an account. The service gets a breaker
-// even if other accounts' hosts have taken all shared places; see sharedBreakers.
+// even if other accounts' hosts have taken all shared slots; see sharedBreakers.
 func (reg *Registry) AllowForAccount(name, account string) (req *Request, ok bool) {
 	if reg == nil {
 		return nil, true

@@ -185,8 +185,8 @@ func (s *State) recordAppliedChange(a AppliedChange) {
 
 // dropOldestIfOver returns one owner's list of applied changes without its oldest key, if the list
 // has more than limit keys. It counts and drops only the keys whose ViaPortalLink field equals
-// viaPortalLink, so that a portal link cannot displace the keys of the account's API keys. It does
-// not modify list.
+// viaPortalLink, so that a portal link cannot displace the idempotency keys that the account's API
+// keys have used. It does not modify list.
 func dropOldestIfOver(list []AppliedChange, limit int, viaPortalLink bool) []AppliedChange {
 	oldest, count := 0, 0
 	for i, a := range slices.Backward(list) {

@@ -201,7 +201,7 @@ func (c Update) invalidFields() (fields []rejection.InvalidField) {
 var reservedHeaders = regexp.MustCompile(`(?i)^(host|connection|keep-alive|te|trailer|transfer-encoding|upgrade|expect|user-agent|` +
 	`traceparent|(proxy|content|webhook|forebay)-.*)$`)
 
-// checkSecret returns a field error unless secret has the format that the Standard Webhooks
+// checkSecret returns a field error unless text has the secret format that the Standard Webhooks
 // specification requires. An empty secret is accepted, and means that the client did not choose
 // one. An encrypted secret is accepted too, because the proposing node has checked its plaintext.
 func checkSecret(text secret.Text) []rejection.InvalidField {

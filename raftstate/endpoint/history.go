@@ -21,8 +21,8 @@ const (
 	// ttl_seconds may add another 30 days.
 	tombstoneRetention = 70 * 24 * time.Hour
 	// MaxTombstonesPerAccount is the number of deleted endpoints that State remembers for an
-	// account, so that creating and deleting endpoints cannot fill the state. IsForgotten recognizes
-	// the endpoints whose tombstones were dropped.
+	// account, so that creating and deleting endpoints cannot fill the state. IsForgotten
+	// recognizes the endpoints whose tombstones were dropped.
 	MaxTombstonesPerAccount = 256
 	// tombstoneIndexBytes is the size of a tombstone's entry in State.DeletedAtByID.
 	tombstoneIndexBytes = 112
@@ -35,7 +35,8 @@ func (t Tombstone) isExpired(now time.Time) bool {
 // addTombstones records that an account's endpoints were deleted. It drops the account's oldest
 // tombstones if there are too many, but keeps all of the new tombstones.
 //
-// No limit applies, because a tombstone is smaller than the endpoint that it replaces.
+// The limits on the size of the state do not apply, because a tombstone is smaller than the
+// endpoint that it replaces.
 func (s *State) addTombstones(account message.AccountID, deleted []*Endpoint, at time.Time) {
 	list := s.TombstonesByAccount.Get(account)
 	excess := min(len(list), max(0, len(list)+len(deleted)-MaxTombstonesPerAccount))

@@ -15,7 +15,7 @@
 //	the node connects to                           result
 //	the current database                           used
 //	another copy, while the current one is in use  rejected
-//	another copy, while the current one responds   rejected by the node, which probes the current one
+//	another copy, while the current one responds   rejected by the node, after a probe
 //	a copy that lags by at most MaxFailoverLag     becomes current (standby failover)
 //	a copy that lags by more, or an empty database rejected without OwnershipClaim.ForceTakeover
 //	the first database ever used                   becomes current
@@ -36,8 +36,8 @@
 // (State.DeliveryPaused). Delivery is also paused after the cluster is restored from a backup,
 // because the cluster cannot know whether its database was restored too. Only a server that has run
 // continuously since the last epoch was written is certainly not a restored backup
-// (ConnectedDatabase.SafeToDeliver). State.PausedAt tells the messages that may have been sent from
-// those that were stored during the pause.
+// (ConnectedDatabase.SafeToDeliver). State.PausedAt separates the messages that may have been sent
+// from the messages that were stored during the pause.
 //
 // # Changes that a restore of the cluster undoes
 //
@@ -46,6 +46,6 @@
 // and each revocation of a key, a token or an account (AccessChange). A starting node compares the
 // journal with the cluster's state. An entry that the state lacks becomes a Conflict. The cluster
 // then repeats the revocation, or pauses the endpoint's deliveries until an operator resolves the
-// conflict. An entry is written just after its change is committed, so the journal lacks the
-// changes that were made while no node could reach the database and that no node lived to write.
+// conflict. An entry is written just after its change is committed, so the journal misses a change
+// if every node stops before writing the entry, for example during a database outage.
 package fence

@@ -48,8 +48,8 @@ func ParseKey(text string) (Key, error) {
 }
 
 // Keyring holds a node's encryption keys. The first key encrypts, and all keys decrypt. A Keyring
-// is safe for concurrent use. The zero value has no keys. So has a nil *Keyring, on which all
-// methods except SetKeys and MissingKeyIDs may be called.
+// is safe for concurrent use. The zero value has no keys. A nil *Keyring also has no keys, and
+// supports all methods except SetKeys and MissingKeyIDs.
 type Keyring struct {
 	keys atomic.Pointer[[]Key]
 

@@ -1,5 +1,5 @@
 // Package table stores the part of the replicated state that grows with the number of accounts and
-// with what they do. Keeping all such data in a Map enforces two rules in one place:
+// with their activity. Keeping all such data in a Map enforces two rules in one place:
 //
 //   - Every entry is charged to an account, in bytes of heap. A Ledger adds up the charges, and
 //     rejects a write that would exceed the account's limit or the cluster's limit.
@@ -10,9 +10,9 @@
 //
 // A Map has three methods for writing, because not every write may fail:
 //
-//	Put             data that an account can do without, such as another endpoint
+//	Put             optional data, such as another endpoint
 //	PutWithReserve  data that messages or security depend on: a new account, a key's new secret
-//	PutUnchecked    writes that must succeed, and that cannot be repeated to store more and more
+//	PutUnchecked    writes that must succeed, and whose total size is bounded
 //
 // The reserve is a quarter on top of each limit. Accounts that fill the cluster with endpoints
 // therefore cannot keep a new account from sending its first message. A write that does not

@@ -11,7 +11,7 @@ import (
 	"forebay/raftstate/rejection"
 )
 
-// EntryBytes is the charge for an entry's place in a Map, without the data that the key and the
+// EntryBytes is the charge for an entry's slot in a Map, without the data that the key and the
 // value point to. It covers values up to the size of a slice header; store larger ones by pointer.
 const EntryBytes = 256
 

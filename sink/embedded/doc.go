@@ -14,6 +14,7 @@
 //	insert.go       inserts from the WAL, idempotency keys
 //	queue.go        the delivery queue
 //	pending.go      reading the deliveries of one account or destination
+//	interruption.go which deliveries may have been sent without a record
 //	reports.go      delivery reports from providers
 //	suppression.go  suppression lists
 //	verify.go       sequence number queries for verification

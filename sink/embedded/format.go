@@ -439,8 +439,8 @@ type Checkpoint struct {
 	Seq             uint64     // the highest sequence number stored
 	ID              message.ID // the highest message ID stored
 	RetentionCutoff int64      // Unix ms; retention has deleted no message accepted after this time
-	// DeletedBytes estimates how much space the data takes up that retention and erasure have
-	// deleted since the last full compaction; see Store.reclaimDiskSpace.
+	// DeletedBytes estimates the size of the data that retention and erasure have deleted since the
+	// last full compaction; see Store.reclaimDiskSpace.
 	DeletedBytes int64
 }
 

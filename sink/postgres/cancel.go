@@ -24,7 +24,8 @@ const (
 // waits for the server to close the connection.
 type statementCanceler struct{ conn *pgconn.PgConn }
 
-// HandleCancel implements ctxwatch.Handler. The statement's caller waits until HandleCancel returns.
+// HandleCancel implements ctxwatch.Handler. The statement's caller waits until HandleCancel
+// returns.
 func (c statementCanceler) HandleCancel(context.Context) {
 	deadline := time.Now().Add(cancelTimeout)
 	ctx, cancel := context.WithDeadline(context.Background(), deadline)

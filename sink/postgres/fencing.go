@@ -259,8 +259,8 @@ func (t *epochTracker) checkEpoch(ctx context.Context, conn *pgconn.PgConn, isNe
 
 // checkCurrentDatabaseIsGone rejects a claim on another copy of the database if the current
 // database is still running. The cluster knows only that no node uses the current database, which
-// is also the case after database.url was changed on every node. A server that refuses the
-// connection counts as gone, so that a doubtful probe never prevents a failover.
+// is also the case after database.url was changed on every node. Any failure of the probe counts as
+// a lost database, so that an inconclusive probe never prevents a failover.
 func (t *epochTracker) checkCurrentDatabaseIsGone(
 	ctx context.Context, state fence.State, claim fence.OwnershipClaim,
 ) error {

@@ -48,7 +48,8 @@ type healthMonitor struct {
 	// slowQueryDetail describes what Forebay's longest-running slow statement is waiting for, such
 	// as a lock. It is empty if no statement is slow.
 	slowQueryDetail string
-	// transactionIDHistory dates the transactions whose start times are hidden from Forebay.
+	// transactionIDHistory estimates the age of transactions whose start times PostgreSQL hides
+	// from Forebay's database role.
 	transactionIDHistory   transactionIDHistory
 	lastTransactionCheckAt time.Time
 }

@@ -83,9 +83,9 @@ func RunIsolationSuite(t *testing.T, open func(*testing.T) MeasuredStore) {
 	}
 }
 
-// WithinFactorOfTwo reports whether pages is at most twice baselinePages. A few pages are free,
-// because a search in an empty index reads none, and a search in any other index reads one page for
-// each level of the tree.
+// WithinFactorOfTwo reports whether pages is at most twice baselinePages. A few extra pages are
+// allowed, because a search in an empty index reads none, and a search in any other index reads one
+// page for each level of the tree.
 func WithinFactorOfTwo(pages, baselinePages int) bool {
 	const freePages = 4
 	return pages <= 2*baselinePages+freePages

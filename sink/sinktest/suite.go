@@ -5,7 +5,8 @@
 // The files of this package are:
 //
 //	sink.Store suite   suite.go, insert.go, list.go, lifecycle.go, reports.go, verify.go, model.go
-//	sink.Queue suite   queue.go, queue_model.go, queue_record.go, events.go, suppressions.go
+//	sink.Queue suite   queue.go, queue_model.go, queue_record.go, events.go, suppressions.go,
+//	                   bulk.go
 //	cost per account   isolation.go
 //	suite helpers      generators.go, hook_recorder.go
 //	real servers       postgres*.go, pgbouncer.go, exim.go

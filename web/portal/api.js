@@ -4,9 +4,9 @@ const apiBaseURL = new URL("../../../v1", import.meta.url).href;
 const requestTimeoutMs = 45_000; // long, because sending a test event waits for the customer's server
 
 /**
- * readAPIKey returns the portal link's API key, or "". It moves the key from the URL fragment, where
- * it could be seen or bookmarked, into history.state. There the key survives a reload, but is not
- * available to other tabs or frames.
+ * readAPIKey returns the portal link's API key, or "". It moves the key from the URL fragment,
+ * where it could be seen or bookmarked, into history.state. There the key survives a reload, but is
+ * not available to other tabs or frames.
  */
 export function readAPIKey() {
   if (location.hash.length > 1) {

@@ -89,8 +89,8 @@ export const alertTitle = (status, alert) =>
   (headlines[alert.name]?.(status, alert) ?? alert.name.replaceAll("_", " ")).replace(/\.$/, "");
 
 /**
- * headlineAlert returns the alert that the headline describes, or undefined. That is the most severe
- * alert, unless it is only a notice. An unready node's headline shows status.reason instead.
+ * headlineAlert returns the alert that the headline describes, or undefined. That is the most
+ * severe alert, unless it is only a notice. An unready node's headline shows status.reason instead.
  */
 export const headlineAlert = (status) =>
   (status.health === "unready" ? [] : (status.alerts ?? []))

@@ -238,8 +238,8 @@ export class MessagesView {
   }
 
   /**
-   * fetchPage follows the cursor past empty pages, up to maxEmptyPages. A page can be empty although
-   * older messages match, because the server limits how long one request may search.
+   * fetchPage follows the cursor past empty pages, up to maxEmptyPages. A page can be empty
+   * although older messages match, because the server limits how long one request may search.
    */
   async fetchPage(query, requestID) {
     for (let pageCount = 1; ; pageCount++) {

@@ -262,8 +262,8 @@ export function renderPressure(status) {
         el("b"),
       ),
     (row, signal) => {
-      // Color the bar by the signal's level, not its value: a backlog far above 100% can still be at
-      // a low level.
+      // Color the bar by the signal's level, not its value: a backlog far above 100% can still be
+      // at a low level.
       const bar = row.children[1].firstElementChild;
       bar.className =
         "c-" + (pressureLevels.find(([name]) => name === signal.level)?.[1] || "primary");
@@ -668,7 +668,8 @@ export function initAuditLog(admin) {
             result.unreachable_nodes.join("; ")
           : ""),
     );
-    // Limit each kind separately, so that reads and accounts' requests cannot hide operators' changes.
+    // Limit each kind separately, so that reads and accounts' requests cannot hide operators'
+    // changes.
     const entriesByKind = Object.groupBy(result.data ?? [], (entry) => entry.kind);
     const shown = new Set(Object.values(entriesByKind).flatMap((entries) => entries.slice(0, 50)));
     $("audit-log").replaceChildren(

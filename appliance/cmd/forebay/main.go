@@ -11,6 +11,7 @@
 //	recovery.go                    backup, restore and WAL repair
 //	status.go, drain.go, bench.go  the commands with those names
 //	confirm.go                     asking before a command loses or repeats messages
+//	progress.go                    progress reports of commands that handle many messages
 //	app.go, print.go               code shared by all commands
 //	help.txt                       the text of --help and the man pages
 //

@@ -22,8 +22,8 @@ func (a *app) callWithProgress(
 	return admin.Call[jsontext.Value](ctx, c, request, body)
 }
 
-// progressPrinter shows on standard error how far a command on many messages has come. On a
-// terminal, each report replaces the previous report. Elsewhere, each report gets its own line.
+// progressPrinter shows on standard error the progress of a command that handles many messages. On
+// a terminal, each report replaces the previous report. Elsewhere, each report gets its own line.
 type progressPrinter struct {
 	out         io.Writer
 	lastShownAt time.Time

@@ -91,14 +91,15 @@ COMMENT ON COLUMN messages.resend_of IS
 -- The JSON columns use json rather than jsonb, because json accepts every string that a message
 -- may contain and is faster to insert.
 
--- Every secondary index that contains id has a predicate, here and in the deliveries table. A lookup
--- by ID then has only the primary key to choose from, whatever the planner's statistics say.
+-- Every secondary index that contains id has a predicate, here and in the deliveries table. A
+-- lookup by ID then has only the primary key to choose from, whatever the planner's statistics say.
 
 -- Listing an account's messages selects the rows of a page with an index-only scan of this index.
 -- Erased messages have no account.
 CREATE INDEX messages_account ON messages (account, id) INCLUDE (channel, status, derived, test) WHERE account <> '';
 -- The next two indexes contain the account, so that an account's search never reads the entries of
--- other accounts with the same value. The value comes first, because operators search across accounts.
+-- other accounts with the same value. The value comes first, because operators search across
+-- accounts.
 CREATE INDEX messages_client_ref ON messages (client_ref, account, id) WHERE client_ref IS NOT NULL;
 -- The recipient is truncated because it may be a long URL, and a B-tree entry must fit in a third
 -- of a page. It is lowercased because people capitalize addresses inconsistently.
@@ -283,8 +284,8 @@ COMMENT ON COLUMN suppressions.reason IS
     'One of bounce, complaint, unsubscribe or manual. An unsubscribe entry does not block messages of critical priority.';
 
 -- Usage counts outlive the messages that they count. Each transaction that changes messages appends
--- rows to usage_changes instead of updating usage, so that transactions do not wait for each other's
--- row locks. Once a minute, a background task aggregates those rows into usage.
+-- rows to usage_changes instead of updating usage, so that transactions do not wait for each
+-- other's row locks. Once a minute, a background task aggregates those rows into usage.
 CREATE TABLE usage (
     account text   NOT NULL,
     day     date   NOT NULL,
@@ -323,9 +324,9 @@ COMMENT ON TABLE dropped_seq_ranges IS
 COMMENT ON COLUMN dropped_seq_ranges.id_upper_bound IS 'The exclusive upper bound of the message IDs in the dropped partition.';
 
 -- Nearly every transaction ends with the two inserts below. For a few rows, parsing and planning
--- them costs more than executing them. PostgreSQL caches the query plans of a procedure, even behind
--- a connection pooler that rules out prepared statements. Add a statement to this procedure only if
--- its best plan depends neither on table sizes nor on the arguments.
+-- them costs more than executing them. PostgreSQL caches the query plans of a procedure, even
+-- behind a connection pooler that rules out prepared statements. Add a statement to this procedure
+-- only if its best plan depends neither on table sizes nor on the arguments.
 --
 -- The arrays are read by subscript. With unnest, a custom plan for the actual arguments would look
 -- cheaper than the generic plan, and PostgreSQL would plan the statements again on every call.
@@ -338,9 +339,9 @@ BEGIN
     INSERT INTO usage_changes (account, day, channel, status, count)
     SELECT usage_accounts[i], days[i], channels[i], statuses[i], counts[i] FROM generate_subscripts(counts, 1) i;
 
-    -- If queue_owner no longer owns target_queue, the subquery returns NULL and the insert violates the
-    -- NOT NULL constraint on deliveries.queue. FOR KEY SHARE makes a takeover of the queue wait until
-    -- the caller's transaction ends. A NULL in ttls_ms means that the delivery never expires.
+    -- If queue_owner no longer owns target_queue, the subquery returns NULL and the insert violates
+    -- the NOT NULL constraint on deliveries.queue. FOR KEY SHARE makes a takeover of the queue wait
+    -- until the caller's transaction ends. A NULL in ttls_ms means that the delivery never expires.
     IF cardinality(ids) > 0 THEN
         INSERT INTO deliveries (id, queue, priority, due_at, account, destination, attempted, expires_at, eligible_at)
         SELECT ids[i], (SELECT queue FROM queues WHERE queue = target_queue AND owner = queue_owner FOR KEY SHARE), priorities[i],
