@@ -85,7 +85,7 @@ type Queue interface {
 
 	// VisitPending passes to visit the deliveries that match filter and are in this process's
 	// queues, in batches of at most PendingBatchSize. It reads no other deliveries. visit may call
-	// RecordChanges.
+	// RecordChanges. Each batch is read only after the previous call of visit has returned.
 	//
 	// Deferred deliveries are visited before ready ones. A delivery that becomes ready during the
 	// call is therefore not missed, but may be visited twice. A delivery that is deferred during

@@ -59,11 +59,7 @@ func (d *Dispatcher) CancelBatch(
 	ctx context.Context, ids []message.ID,
 ) (canceledIDs []message.ID, _ error) {
 	for batch := range slices.Chunk(ids, sink.PendingBatchSize) {
-		deliveries, err := d.cfg.Queue.FindOwnedDeliveries(ctx, batch)
-		if err != nil {
-			return nil, err
-		}
-		changes, err := d.reviseDeliveries(ctx, deliveries, reviseToCanceled)
+		changes, err := d.readAndReviseDeliveries(ctx, batch, reviseToCanceled)
 		if err != nil {
 			return nil, err
 		}
@@ -134,21 +130,24 @@ func (d *Dispatcher) runBulkUpdate(ctx context.Context, u *bulkUpdate) error {
 
 	account, heldSlots := u.filter.Account, int64(0)
 	defer func() { d.bulkBatchSlots.Release(account, heldSlots) }()
+	var read *inFlightStoreOp // the read of the current batch
+	defer func() { d.endStoreOp(read) }()
 	// The slot is released after each batch, so that waiting updates take turns.
-	waitForSlot := func() error {
+	beginBatch := func() error {
+		d.endStoreOp(read)
 		d.bulkBatchSlots.Release(account, heldSlots)
 		heldSlots = 0
 		err := d.bulkBatchSlots.Acquire(ctx, account, 1)
 		if err == nil {
-			heldSlots = 1
+			heldSlots, read = 1, d.beginStoreOp()
 		}
 		return err
 	}
-	if err := waitForSlot(); err != nil {
+	if err := beginBatch(); err != nil {
 		return err
 	}
 	return d.cfg.Queue.VisitPending(ctx, u.filter, func(deliveries []*sink.Delivery) error {
-		changes, err := d.reviseDeliveries(ctx, deliveries, u.revise)
+		changes, err := d.reviseDeliveries(ctx, read, deliveries, u.revise)
 		if err != nil {
 			return err
 		}
@@ -157,21 +156,52 @@ func (d *Dispatcher) runBulkUpdate(ctx context.Context, u *bulkUpdate) error {
 			counts.Count(&changes[i].State)
 		}
 		u.onBatchRecorded(counts)
-		return waitForSlot()
+		return beginBatch()
 	})
 }
 
-// reviseDeliveries applies revise to deliveries that were read from the store, records the changes
-// in one transaction, and returns the changes. For a delivery with an attempt in flight, revise is
-// postponed until the attempt has ended.
+func (d *Dispatcher) beginStoreOp() *inFlightStoreOp {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.beginStoreOpLocked()
+}
+
+func (d *Dispatcher) endStoreOp(op *inFlightStoreOp) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	delete(d.inFlightStoreOps, op)
+}
+
+// readAndReviseDeliveries reads the deliveries of the given messages from this process's queues,
+// and passes them to reviseDeliveries.
+func (d *Dispatcher) readAndReviseDeliveries(
+	ctx context.Context, ids []message.ID, revise updateDeliveryFunc,
+) ([]sink.DeliveryChange, error) {
+	read := d.beginStoreOp()
+	defer d.endStoreOp(read)
+	deliveries, err := d.cfg.Queue.FindOwnedDeliveries(ctx, ids)
+	if err != nil {
+		return nil, err
+	}
+	return d.reviseDeliveries(ctx, read, deliveries, revise)
+}
+
+// reviseDeliveries applies revise to the deliveries that the store operation read has returned,
+// records the changes, and returns the changes. For a delivery with an attempt in flight, revise is
+// postponed until the attempt has ended. A delivery that has changed since read began is read
+// again, because the message may have been sent or canceled in the meantime.
 func (d *Dispatcher) reviseDeliveries(
-	ctx context.Context, deliveries []*sink.Delivery, revise updateDeliveryFunc,
+	ctx context.Context, read *inFlightStoreOp, deliveries []*sink.Delivery,
+	revise updateDeliveryFunc,
 ) (batch []sink.DeliveryChange, _ error) {
+	var staleIDs []message.ID
 	d.mu.Lock()
 	for _, delivery := range deliveries {
 		c, wasRevised := revise(delivery)
 		entry := d.entries[delivery.Record.ID]
 		switch {
+		case read.changedDeliveryIDs[delivery.Record.ID]:
+			staleIDs = append(staleIDs, delivery.Record.ID)
 		case !wasRevised:
 		case entry != nil && entry.isInFlight():
 			entry.changesAfterAttempt = append(entry.changesAfterAttempt, revise)
@@ -182,8 +212,21 @@ func (d *Dispatcher) reviseDeliveries(
 		}
 	}
 	d.mu.Unlock()
+	if err := d.recordReservedChanges(ctx, batch); err != nil {
+		return nil, err
+	}
+	if len(staleIDs) == 0 {
+		return batch, nil
+	}
+	laterChanges, err := d.readAndReviseDeliveries(ctx, staleIDs, revise)
+	return append(batch, laterChanges...), err
+}
+
+// recordReservedChanges records changes in one transaction, and ends the reservations that
+// reserveMessageLocked has made for their messages.
+func (d *Dispatcher) recordReservedChanges(ctx context.Context, batch []sink.DeliveryChange) error {
 	if len(batch) == 0 {
-		return nil, nil
+		return nil
 	}
 	if err := d.cfg.Queue.RecordChanges(ctx, batch); err != nil {
 		d.mu.Lock()
@@ -195,8 +238,8 @@ func (d *Dispatcher) reviseDeliveries(
 		// longer cached. A scan of the store reports pending messages that are missing from the
 		// cache as anomalies. Turn that off for the next scan.
 		d.suppressAnomalyReportsLocked()
-		return nil, err
+		return err
 	}
 	d.onChangesRecorded(batch)
-	return batch, nil
+	return nil
 }

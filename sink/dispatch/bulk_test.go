@@ -120,3 +120,42 @@ func TestCancelAllCancelsMessageThatIsDeferredMeanwhile(t *testing.T) {
 		}
 	})
 }
+
+// The retry of a message starts and ends after CancelAll has read the message, but before CancelAll
+// changes it. A message that the retry has sent must not be counted as canceled. A message that is
+// still pending must be canceled.
+func TestCancelAllDoesNotCountMessageThatIsSentMeanwhile(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue := newFakeStore().queueForNewProcess(1, 7)
+		var once sync.Once
+		var isReceiverUp atomic.Bool
+		retryDuringRead := interceptedQueue{queue, func([]*sink.Delivery) {
+			once.Do(func() {
+				isReceiverUp.Store(true)
+				time.Sleep(2 * time.Hour)
+			})
+		}}
+		sent, waiting := newWebhook("acme", "a", 0), newWebhook("acme", "b", 0)
+		deferring := newDeferringChannel()
+		channel := &fakeChannel{handler: func(ctx context.Context, d *sink.Delivery) error {
+			if isReceiverUp.Load() && d.Record.Destination == sent.Destination {
+				return nil
+			}
+			return deferring.handler(ctx, d)
+		}}
+		cfg := dispatch.Config{Settings: webhookSettings(channel)}
+		h := startDispatcherWithWrappedQueue(t, queue, retryDuringRead, cfg)
+		defer h.stop()
+		queue.insert(true, sent, waiting)
+		time.Sleep(time.Second)
+		var counts message.CancelCounts
+		if err := h.CancelAll(t.Context(), "acme", counts.Add); err != nil {
+			t.Fatal(err)
+		}
+		n := queue.countByStatus()
+		if n[message.Canceled] != 1 || n[message.Queued] != 0 || counts.Canceled > 1 {
+			t.Errorf("CancelAll counted %+v and the store has %v, want one canceled message",
+				counts, n)
+		}
+	})
+}
