@@ -177,7 +177,7 @@ func (s *Store) rejectEntry(ctx context.Context, e *messageToInsert, reason stri
 // convertToFailedPlaceholder turns a message that the database rejected into a failed message with
 // empty content columns. The original message is kept in encodedRejectedMessage as raw bytes. The
 // database is unlikely to reject the message in that form, because constraints rarely inspect raw
-// bytes.
+// bytes. The row keeps ContentExpiresAt, so that retention deletes those bytes on time.
 //
 // An erasure must still find the row. The recipient is therefore added to the column cc_bcc, which
 // only erasures and exports search, and a callback keeps the ID of its message in client_ref. The
@@ -197,7 +197,7 @@ func (e *messageToInsert) convertToFailedPlaceholder(reason error) {
 		e.ClientRef = ""
 	}
 	e.Message = message.Message{Account: e.Account, Channel: e.Channel, Priority: e.Priority, Test: e.Test,
-		IsCallback: e.IsCallback, ClientRef: e.ClientRef}
+		IsCallback: e.IsCallback, ClientRef: e.ClientRef, ContentExpiresAt: e.ContentExpiresAt}
 	e.initialState = message.State{Status: message.Failed, Error: failure, StoredAt: e.initialState.StoredAt, FailedAt: e.initialState.StoredAt}
 }
 
