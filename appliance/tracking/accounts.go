@@ -120,7 +120,7 @@ func (t *Tracker) prepareLocalAccountDeletion(ctx context.Context, q admin.NodeR
 // listAccountIDsInWAL returns the IDs of an account's messages in this node's WAL, excluding
 // callbacks.
 func (t *Tracker) listAccountIDsInWAL(ctx context.Context, accountID string) ([]message.ID, error) {
-	return t.searchWAL(ctx, "", accountID, func(m *message.Message) bool {
+	return t.searchWAL(ctx, accountID, func(m *message.Message) bool {
 		return m.Account == accountID && !m.IsCallback
 	})
 }

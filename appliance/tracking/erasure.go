@@ -124,7 +124,7 @@ func (t *Tracker) findMatchesInWAL(ctx context.Context, q message.Query) ([]mess
 	if health := t.cfg.Store.Health(); !health.Up {
 		return nil, &sink.UnavailableError{Err: errors.New(health.Detail)}
 	}
-	return t.searchWAL(ctx, "", q.Account, func(m *message.Message) bool {
+	return t.searchWAL(ctx, q.Account, func(m *message.Message) bool {
 		return q.Matches(&message.Record{Message: *m})
 	})
 }

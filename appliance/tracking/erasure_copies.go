@@ -173,7 +173,7 @@ func (t *Tracker) eraseLocalCallbackCopies(
 		id, err := message.ParseID(m.ClientRef)
 		return m.IsCallback && err == nil && slices.Contains(messageIDs, id)
 	}
-	idsInWAL, err := t.searchWAL(ctx, "", callbackTypePrefix, isResentCallback)
+	idsInWAL, err := t.searchWAL(ctx, callbackTypePrefix, isResentCallback)
 	if err != nil {
 		return false, err
 	}

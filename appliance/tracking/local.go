@@ -261,11 +261,11 @@ func (t *Tracker) findLocalPendingMessages(
 // searchWAL returns the IDs of the messages in the WAL for which the match function returns true. A
 // message is skipped unless its encoded form contains the given text.
 //
-// searchWAL reads the whole WAL, so it is meant for operators, whose accountID is empty.
+// searchWAL reads the whole WAL, so it is meant for operators, who share one search slot.
 func (t *Tracker) searchWAL(
-	ctx context.Context, accountID, text string, match func(*message.Message) bool,
+	ctx context.Context, text string, match func(*message.Message) bool,
 ) ([]message.ID, error) {
-	return t.withWALSearchSlot(ctx, accountID, func() ([]message.ID, error) {
+	return t.withWALSearchSlot(ctx, "", func() ([]message.ID, error) {
 		return t.cfg.WAL.FindByPayload(ctx, payloadMatcher(text, match))
 	})
 }

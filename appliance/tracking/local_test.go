@@ -49,10 +49,8 @@ func TestQuerySlotsAreSharedFairly(t *testing.T) {
 	})
 }
 
-// slowWAL is a WAL in which every search takes one second.
-type slowWAL struct{ WAL }
-
-func (slowWAL) FindByPayload(context.Context, func([]byte) bool) ([]message.ID, error) {
+// searchForOneSecond stands for a slow search of the WAL.
+func searchForOneSecond() ([]message.ID, error) {
 	time.Sleep(time.Second)
 	return nil, nil
 }
@@ -60,9 +58,11 @@ func (slowWAL) FindByPayload(context.Context, func([]byte) bool) ([]message.ID, 
 // While one account has many slow WAL searches queued, another account's search starts immediately.
 func TestWALSearchSlotsAreSharedFairly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		tracker := Tracker{cfg: Config{WAL: slowWAL{}}}
+		var tracker Tracker
 		tracker.SetStorePoolSize(200)
-		search := func(accountID string) { _, _ = tracker.searchWAL(t.Context(), accountID, "x", nil) }
+		search := func(accountID string) {
+			_, _ = tracker.withWALSearchSlot(t.Context(), accountID, searchForOneSecond)
+		}
 		var greedySearches sync.WaitGroup
 		defer greedySearches.Wait()
 		for range 40 {
