@@ -189,12 +189,14 @@ func (d *Dispatcher) readAndReviseDeliveries(
 // reviseDeliveries applies revise to the deliveries that the store operation read has returned,
 // records the changes, and returns the changes. For a delivery with an attempt in flight, revise is
 // postponed until the attempt has ended. A delivery that has changed since read began is read
-// again, because the message may have been sent or canceled in the meantime.
+// again, because the message may have been sent or canceled in the meantime. So is a delivery that
+// another caller has reserved, once that reservation has ended.
 func (d *Dispatcher) reviseDeliveries(
 	ctx context.Context, read *inFlightStoreOp, deliveries []*sink.Delivery,
 	revise updateDeliveryFunc,
 ) (batch []sink.DeliveryChange, _ error) {
 	var staleIDs []message.ID
+	var otherReservations []<-chan struct{}
 	d.mu.Lock()
 	for _, delivery := range deliveries {
 		c, wasRevised := revise(delivery)
@@ -205,10 +207,12 @@ func (d *Dispatcher) reviseDeliveries(
 		case !wasRevised:
 		case entry != nil && entry.isInFlight():
 			entry.changesAfterAttempt = append(entry.changesAfterAttempt, revise)
-		case delivery.Record.Status != message.Sending:
-			if ok := d.reserveMessageLocked(delivery.Record.ID); ok {
-				batch = append(batch, c)
-			}
+		case delivery.Record.Status == message.Sending:
+		case d.reserveMessageLocked(delivery.Record.ID):
+			batch = append(batch, c)
+		default:
+			staleIDs = append(staleIDs, delivery.Record.ID)
+			otherReservations = append(otherReservations, entry.removalSignal())
 		}
 	}
 	d.mu.Unlock()
@@ -217,6 +221,14 @@ func (d *Dispatcher) reviseDeliveries(
 	}
 	if len(staleIDs) == 0 {
 		return batch, nil
+	}
+	// This caller's own reservations have ended, so two callers cannot wait for each other.
+	for _, ended := range otherReservations {
+		select {
+		case <-ended:
+		case <-ctx.Done():
+			return batch, context.Cause(ctx)
+		}
 	}
 	laterChanges, err := d.readAndReviseDeliveries(ctx, staleIDs, revise)
 	return append(batch, laterChanges...), err

@@ -159,3 +159,39 @@ func TestCancelAllDoesNotCountMessageThatIsSentMeanwhile(t *testing.T) {
 		}
 	})
 }
+
+// slowRecordingQueue takes a second for each call of RecordChanges.
+type slowRecordingQueue struct{ sink.Queue }
+
+func (q slowRecordingQueue) RecordChanges(ctx context.Context, batch []sink.DeliveryChange) error {
+	time.Sleep(time.Second)
+	return q.Queue.RecordChanges(ctx, batch)
+}
+
+// CancelAll reads a message while a change of the destination is writing that message's new state.
+func TestCancelAllCancelsMessageThatAnotherUpdateIsChanging(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queue := newFakeStore().queueForNewProcess(1, 7)
+		cfg := dispatch.Config{Settings: webhookSettings(newDeferringChannel())}
+		h := startDispatcherWithWrappedQueue(t, queue, slowRecordingQueue{queue}, cfg)
+		defer h.stop()
+		webhook := newWebhook("acme", "a", 0)
+		queue.insert(true, webhook)
+		time.Sleep(time.Minute)
+		var change sync.WaitGroup
+		change.Go(func() {
+			if err := h.DestinationChanged(t.Context(), "acme", webhook.Destination); err != nil {
+				t.Error(err)
+			}
+		})
+		synctest.Wait()
+		if err := h.CancelAll(t.Context(), "acme", func(message.CancelCounts) {}); err != nil {
+			t.Fatal(err)
+		}
+		change.Wait()
+		time.Sleep(time.Minute)
+		if n := queue.countByStatus(); n[message.Canceled] != 1 {
+			t.Errorf("got %v, want the message canceled", n)
+		}
+	})
+}

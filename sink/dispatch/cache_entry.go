@@ -40,6 +40,16 @@ type cacheEntry struct {
 	// Applied after the attempt; queued by CancelAll, for example.
 	changesAfterAttempt []updateDeliveryFunc
 	deletedFromStore    bool // the store has deleted the delivery
+	// removed is closed when the entry leaves the cache. It is nil until somebody waits for that.
+	removed chan struct{}
+}
+
+// removalSignal returns a channel that is closed when the entry leaves the cache.
+func (e *cacheEntry) removalSignal() <-chan struct{} {
+	if e.removed == nil {
+		e.removed = make(chan struct{})
+	}
+	return e.removed
 }
 
 // updateDeliveryFunc returns the change to apply to a pending delivery, or false to leave it
