@@ -10,12 +10,8 @@ import (
 // opposed to being unknown because the state is older than the endpoint. The endpoint's tombstone
 // may have been dropped; see MaxTombstonesPerAccount.
 func (s *State) WasDeleted(id string, account message.AccountID, existedAt time.Time) bool {
-	if _, hasTombstone := s.DeletedAtByID[id]; hasTombstone {
-		return true
-	}
-	tombstones := s.TombstonesByAccount.Get(account)
-	return s.ByID.Get(id) == nil && len(tombstones) >= MaxTombstonesPerAccount &&
-		existedAt.Before(tombstones[0].DeletedAt)
+	_, hasTombstone := s.DeletedAtByID[id]
+	return hasTombstone || s.IsForgotten(account, id, existedAt)
 }
 
 // AdvanceVersion raises an endpoint's version to the one that it had before a restore, so that
