@@ -393,6 +393,33 @@ func TestRemovedNodeCanBeAddedAgain(t *testing.T) {
 	})
 }
 
+// A removed node that kept serving would accept messages that no member replicates or can erase.
+func TestRemovedNodeStopsServingBeforeRemovalReturns(t *testing.T) {
+	t.Parallel()
+	for role, chooseNode := range map[string]func(*cluster) uint16{
+		"follower": (*cluster).follower, "leader": (*cluster).leader,
+	} {
+		t.Run(role, func(t *testing.T) {
+			sim.Run(t, func(t *testing.T) {
+				c := newCluster(t, 3).startAll(1, 2, 3)
+				node := chooseNode(c)
+				if err := c.nodes[node%3+1].RemoveMember(t.Context(), node); err != nil {
+					t.Fatal(err)
+				}
+				const step = heartbeatTimeout / 10
+				for elapsed := time.Duration(0); elapsed < 2*quorumLossTimeout; elapsed += step {
+					_, err := c.nodes[node].Authenticate("x", noAccountName)
+					if !errors.Is(err, ErrStateNotReady) {
+						t.Fatalf("%v after the removal, Authenticate returns %v, want %v",
+							elapsed, err, ErrStateNotReady)
+					}
+					time.Sleep(step)
+				}
+			})
+		})
+	}
+}
+
 // logThrottle lets a log message through whenever its text changes, and repeats an unchanged
 // message once a minute. The latest log output therefore always shows why a node is waiting.
 func TestLogThrottleSuppressesUnchangedMessageForOneMinute(t *testing.T) {

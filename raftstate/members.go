@@ -27,6 +27,7 @@ const (
 	leaderTransferTimeoutHeartbeats = 10 // how long to wait for a new leader, in heartbeat timeouts
 
 	rpcMembershipChange = "raft/members"
+	rpcNotifyRemoval    = "raft/removed" // the leader notifies a node that it was removed
 )
 
 // Error codes of a rejected membership change.
@@ -233,7 +234,25 @@ func (m *Members) removeServer(ctx context.Context, node uint16) error {
 				node, voters, reachableVoters))
 		}
 	}
-	return m.awaitFuture(ctx, func() error { return m.raft.RemoveServer(server.ID, 0, leaderRequestTimeout).Error() })
+	err := m.awaitFuture(ctx, func() error {
+		return m.raft.RemoveServer(server.ID, 0, leaderRequestTimeout).Error()
+	})
+	if err == nil {
+		m.notifyRemoval(ctx, node)
+	}
+	return err
+}
+
+// notifyRemoval makes a removed node stop serving before the removal is reported as complete.
+// Otherwise the node would accept messages for a few more seconds, which no member would replicate
+// and no erasure would find. An unreachable node learns of its removal from its next ping.
+func (m *Members) notifyRemoval(ctx context.Context, node uint16) {
+	ctx, cancel := context.WithTimeout(ctx, pingTimeout)
+	defer cancel()
+	if _, err := m.peers.net.Call(ctx, node, rpcNotifyRemoval, nil); err != nil {
+		m.cfg.Logger.Info("raft: the removed node could not be notified; if it is still running, "+
+			"stop it", "node", node, "error", err)
+	}
 }
 
 // countOtherVoters returns the number of voters, excluding the given node, and how many of them are

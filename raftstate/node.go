@@ -133,6 +133,7 @@ func (n *Node) startRaft() error {
 	n.Net.Handle(rpcPing, n.handlePing)
 	n.Net.Handle(rpcJoin, n.Members.handleJoin)
 	n.Net.Handle(rpcMembershipChange, n.Members.handleMembershipChange)
+	n.Net.Handle(rpcNotifyRemoval, n.readiness.handleRemoval)
 	n.Net.Handle(rpcListMissingAccounts, n.Access.handleMissingAccountsQuery)
 	return n.bootstrapper.discardBackup()
 }

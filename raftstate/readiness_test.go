@@ -25,12 +25,20 @@ func TestNodeBecomesReadyUnderContinuousLoad(t *testing.T) {
 		// The node is removed from the cluster, and then added again.
 		{false, 500, 300, false}, {true, 500, 300, false}, {true, 600, 500, true},
 	} {
-		r.peers.byNode[2] = peerInfo{pingResponse: pingResponse{IsActiveLeader: true, PingSenderIsMember: step.isMember, LastAppliedCommandIndex: step.leaderIndex}, lastResponseAt: time.Now()}
+		r.peers.byNode[2] = peerInfo{pingResponse: pingResponse{IsActiveLeader: true, PingSenderIsMember: step.isMember, LastAppliedCommandIndex: step.leaderIndex, PingSentAt: time.Now()}, lastResponseAt: time.Now()}
 		s.fsm.lockFreeCommandIndex.Store(step.localIndex)
 		r.reevaluateReadiness()
 		if s.ready.Load() != step.want {
 			t.Errorf("local index %d, leader index %d, member %v: got ready %v, want %v", step.localIndex, step.leaderIndex, step.isMember, !step.want, step.want)
 		}
+	}
+	// The last ping response precedes this removal, so that response must not undo the removal.
+	if _, err := r.handleRemoval(t.Context(), 2, nil); err != nil {
+		t.Fatal(err)
+	}
+	s.fsm.lockFreeCommandIndex.Store(600)
+	if r.reevaluateReadiness(); s.ready.Load() {
+		t.Error("a ping response from before the removal made the node ready")
 	}
 }
 
