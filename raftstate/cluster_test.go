@@ -387,6 +387,7 @@ func TestNewAPIKeyWorksOnAllNodesImmediately(t *testing.T) {
 				}
 				for _, member := range c.nodes {
 					if _, err := member.Authenticate(apiKey, noAccountName); err != nil {
+						t.Logf("round %d, node %d: %v", i, member.cfg.NodeID, err)
 						n++
 					}
 				}

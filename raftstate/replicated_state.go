@@ -299,7 +299,10 @@ const (
 // node has applied. This lets a client use a newly created API key on any node immediately. The
 // wait is best effort and ends after changePropagationTimeout. The change is committed either way.
 func (s *replicatedState) waitForChangePropagation(ctx context.Context) {
-	index := s.fsm.lockFreeCommandIndex.Load()
+	// A proposer receives its result before Apply has advanced the index. The lock waits for that.
+	s.fsm.mu.RLock()
+	index := s.fsm.AppliedIndex
+	s.fsm.mu.RUnlock()
 	ctx, cancel := context.WithTimeout(ctx, changePropagationTimeout)
 	defer cancel()
 	for {
