@@ -415,6 +415,12 @@ func TestRemovedNodeStopsServingBeforeRemovalReturns(t *testing.T) {
 					}
 					time.Sleep(step)
 				}
+				// The advice for a lost quorum would make an operator start a second cluster.
+				acme := accountToCreate{ID: "acme", Plan: "basic"}
+				_, err := c.nodes[node].CreateAccount(t.Context(), acme)
+				if !strings.Contains(fmt.Sprint(err), "not a member") {
+					t.Errorf("CreateAccount returns %v, want an error about the membership", err)
+				}
 			})
 		})
 	}

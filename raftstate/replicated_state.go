@@ -205,6 +205,10 @@ func (s *replicatedState) checkHasLeader() error {
 	if !s.quorumLost.Load() || s.server.Leader() != 0 {
 		return nil
 	}
+	if !s.peers.isMember(s.server.cfg.NodeID) {
+		return fmt.Errorf("%w: %w", ErrStateNotReady, peernet.NewError(CodeUnavailable,
+			"this node is not a member of the cluster: make the change on a member"))
+	}
 	return fmt.Errorf("%w: %w", ErrStateNotReady, peernet.NewError(CodeUnavailable,
 		"the cluster has no leader, so nothing can be changed: "+
 			s.peers.describeUnavailableNodes(s.peers.otherNodes())+
