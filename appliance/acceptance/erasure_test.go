@@ -175,3 +175,31 @@ func TestErasureFindsCallbackInReplicaOfLostWAL(t *testing.T) {
 		}
 	})
 }
+
+// The manual tells operators to drain a node after its removal, and warns that an erasure does not
+// reach that node. Both statements rely on the behavior that this test checks.
+func TestRemovedNodeRejectsSubmissionsAndStillStoresItsWAL(t *testing.T) {
+	runOnVirtualTime(t, func(t *testing.T) {
+		f := startErasureFixture(t, 3, true)
+		removed, to := f.Nodes[3], f.receiverURL+"/ok/person-1"
+		rejectInserts(f.postgres, "53100")
+		id := submitWebhook(removed, to, map[string]any{})
+		_, err := f.Nodes[1].Admin.RemoveMember(t.Context(), "3")
+		must(t, "remove the node", err)
+		status, _ := removed.Submit(`{"channel":"archive","body":"b"}`)
+		if status != http.StatusServiceUnavailable {
+			t.Errorf("a submission to the removed node got %d, want 503", status)
+		}
+		time.Sleep(time.Minute)
+		f.postgres.ExecSQL("DROP FUNCTION refuse CASCADE")
+		// A drain does not wait for a database that the node still considers down.
+		time.Sleep(30 * time.Second)
+		report, err := removed.Admin.DrainAndWait(t.Context())
+		must(t, "drain the removed node", err)
+		rows := appliancetest.SearchPostgres(t, f.postgres.URL(), id)
+		if len(rows) == 0 || report.MessagesInWAL != 0 {
+			t.Errorf("found %d rows for the message and %d messages in the WAL, want it stored",
+				len(rows), report.MessagesInWAL)
+		}
+	})
+}
