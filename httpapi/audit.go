@@ -158,8 +158,8 @@ func (a *API) auditRequest(req *apiRequest, err error) {
 func (a *admissionController) assignPlan(
 	r *http.Request, actor account.Actor, name message.AccountName, plan string,
 ) error {
-	// Ignore a disconnect, which would otherwise let the change be committed without an audit log
-	// entry.
+	// Keep waiting for the result if the client disconnects. Otherwise Raft could commit the plan
+	// change after this method has returned, and the audit log would have no entry for the change.
 	ctx := account.ContextWithActor(context.WithoutCancel(r.Context()), actor)
 	if err := a.cfg.Keys.AssignPlan(ctx, name, plan); err != nil {
 		return err

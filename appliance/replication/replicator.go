@@ -100,9 +100,10 @@ type Replicator struct {
 	// formerFollowerCleanupCount counts the successful calls to cleanUpFormerFollowers. A call is
 	// successful if, afterward, no reachable former follower still has replicas.
 	formerFollowerCleanupCount atomic.Int64
-	// lastIDAtContactLoss is the ID of this node's newest message at the time when contact with a
-	// follower was last regained. The follower may have considered this node lost, and drained the
-	// messages up to that ID. It is nil if contact was never lost.
+	// lastIDAtContactLoss is the ID of this node's newest message at the end of the latest period
+	// without contact to a follower. During that period, the follower may have considered this node
+	// lost and stored its replicas of the messages up to that ID. The pointer is nil if contact was
+	// never lost.
 	lastIDAtContactLoss atomic.Pointer[message.ID]
 
 	mu                sync.Mutex      // guards the fields below, up to orphanedReplicaBlocks

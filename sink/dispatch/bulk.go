@@ -189,8 +189,9 @@ func (d *Dispatcher) readAndReviseDeliveries(
 // reviseDeliveries applies revise to the deliveries that the store operation read has returned,
 // records the changes, and returns the changes. For a delivery with an attempt in flight, revise is
 // postponed until the attempt has ended. A delivery that has changed since read began is read
-// again, because the message may have been sent or canceled in the meantime. So is a delivery that
-// another caller has reserved, once that reservation has ended.
+// again, because the message may have been sent or canceled in the meantime. If another caller has
+// reserved a delivery, reviseDeliveries waits for that reservation to end and reads the delivery
+// again.
 func (d *Dispatcher) reviseDeliveries(
 	ctx context.Context, read *inFlightStoreOp, deliveries []*sink.Delivery,
 	revise updateDeliveryFunc,
