@@ -30,7 +30,7 @@ export GOFLAGS     := $(shell $(GO) env GOFLAGS 2>/dev/null) -trimpath
 
 .DEFAULT_GOAL := help
 .PHONY: help build run test test-system soak fuzz mutants postgres bench compare lint vulncheck
-.PHONY: package image containers release screenshots clean test-tools system-programs
+.PHONY: generate package image containers release screenshots clean test-tools system-programs
 
 help: ## show this help
 	@echo 'Usage: make TARGET'
@@ -51,7 +51,7 @@ test: test-tools ## run the tests that need only Go and PostgreSQL, as any user
 test-system: test-tools system-programs bin/clients/package.json ## run the tests that need root, other programs or real time, and the race detector
 	@$(TEST) system
 
-soak: test-tools system-programs ## run all randomized tests with many iterations, then the fuzz and mutation tests (takes hours)
+soak: test-tools system-programs bin/clients/package.json ## run all randomized tests with many iterations, then the fuzz and mutation tests (takes hours)
 	@$(TEST) soak
 
 fuzz: test-tools ## run each fuzz target for FUZZTIME (default 30s)
@@ -70,9 +70,12 @@ system-programs:
 	@$(INSTALL)
 	@packaging/scripts/unpack-postfix.sh
 
-# Installs the npm packages that the tests in packaging/clients use to generate a TypeScript client
-# from the OpenAPI description.
-bin/clients/package.json: packaging/clients/package.json | system-programs
+generate: bin/clients/package.json ## regenerate the clients' types from OpenAPI and compile the TypeScript client (needs npm)
+	@GO=$(GO) packaging/clients/generate.sh
+
+# Installs the npm packages that generate and compile the TypeScript client. The test targets may
+# have to install npm first; `make generate` does not, so that it needs no root.
+bin/clients/package.json: packaging/clients/package.json | $(if $(filter generate,$(MAKECMDGOALS)),,system-programs)
 	@command -v npm >/dev/null || exit 0; mkdir -p $(@D) && cp $< $@; \
 	npm install --prefix $(@D) --silent --no-fund --no-audit --no-package-lock || { rm $@; exit 1; }
 

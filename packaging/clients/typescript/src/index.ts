@@ -1,0 +1,339 @@
+// The Forebay client for Node.js. `make generate` compiles src/index.ts into dist/, which is
+// committed so that the package can be installed from a checkout without a build step.
+
+import { randomUUID } from "node:crypto";
+import { setTimeout as sleep } from "node:timers/promises";
+import { Webhook } from "standardwebhooks";
+import type * as api from "../openapi.js";
+
+export type * from "../openapi.js";
+export { WebhookVerificationError } from "standardwebhooks";
+
+/** A longer Retry-After, as for an exhausted daily quota, is reported instead of awaited. */
+const MAX_RETRY_AFTER_SECONDS = 60;
+/** Limits how many messages are uploaded again when a batch stops at a rate limit. */
+const MAX_BATCH_LINES = 500;
+const TEMPORARY_STATUSES = [408, 429, 500, 502, 503, 504];
+
+export interface Config {
+  /** The server's base URL. Defaults to FOREBAY_URL. */
+  url?: string;
+  /** The API key. Defaults to FOREBAY_KEY. */
+  key?: string;
+  /** The signing secret, which only verifyCallback needs. Defaults to FOREBAY_SECRET. */
+  secret?: string;
+  /** How often a request is attempted. Defaults to 6; 1 disables retries. */
+  maxAttempts?: number;
+  /** The time limit of one attempt. Defaults to 40,000. */
+  timeoutMs?: number;
+}
+
+export interface CallOptions {
+  /** Aborts the call, including its retries. */
+  signal?: AbortSignal;
+}
+
+export interface SendOptions extends CallOptions {
+  /** Makes the call safe to repeat. Defaults to a random key, which covers only its own retries. */
+  idempotencyKey?: string;
+}
+
+/** The time of an event, and further fields of its message, such as `priority`. */
+export interface EventOptions extends Omit<api.Submission, "channel" | "type" | "payload"> {
+  /** When the event occurred. Required with an idempotency key; otherwise defaults to now. */
+  timestamp?: Date | string;
+}
+
+export type SendResult = api.Receipt & Pick<api.BatchLine, "replayed" | "replicas">;
+export type Callback = api.MessageEvent | api.EndpointEvent | api.QuotaEvent;
+export type MessageFilter = NonNullable<api.operations["listMessages"]["parameters"]["query"]>;
+
+/** A request was rejected, or got no usable response. */
+export class ForebayError extends Error {
+  override name = "ForebayError";
+  /** The HTTP status. Undefined if no response arrived; the request may then have taken effect. */
+  declare status?: number;
+  /** The problem code, such as `rate_limited`. Undefined if the response is not from Forebay. */
+  declare code?: api.Problem["code"];
+  declare problem?: api.Problem;
+  /** The number of seconds after which the request may succeed. */
+  declare retryAfter?: number;
+  /** Set by sendBatch: the results of the leading messages that were completed before the error. */
+  declare results?: api.BatchLine[];
+}
+
+/**
+ * Returns the message that `publish` sends, for a batch or the outbox table. Its payload is
+ * `{type, timestamp, data}`, so the signature covers the event's type and time.
+ */
+export function eventMessage(
+  type: string,
+  data: unknown,
+  { timestamp, ...fields }: EventOptions = {},
+): api.Submission {
+  if (fields.idempotency_key && !timestamp) {
+    throw new TypeError(
+      "an event with an idempotency key needs a timestamp that is the same in every call; " +
+        "pass the time at which the event occurred",
+    );
+  }
+  const payload = { type, timestamp: new Date(timestamp ?? Date.now()).toISOString(), data };
+  return { ...fields, channel: "webhook", type, payload };
+}
+
+/** A client for the Forebay API. Every call retries temporary failures. */
+export class Forebay {
+  readonly #config: Required<Config>;
+  #accountHeaders: Record<string, string> = {};
+
+  constructor({
+    url = process.env.FOREBAY_URL ?? "",
+    key = process.env.FOREBAY_KEY ?? "",
+    secret = process.env.FOREBAY_SECRET ?? "",
+    maxAttempts = 6,
+    timeoutMs = 40_000,
+  }: Config = {}) {
+    if (!/^https?:\/\/[^@]+$/.test(url) || !URL.canParse(url)) {
+      throw new TypeError("pass url or set FOREBAY_URL to a URL such as https://forebay.example");
+    }
+    if (!/^[!-~]+$/.test(key.trim())) {
+      throw new TypeError("pass key or set FOREBAY_KEY to one API key");
+    }
+    url = url.replace(/\/+$/, "");
+    this.#config = { url, key: key.trim(), secret, maxAttempts, timeoutMs };
+  }
+
+  /**
+   * Returns a client that acts for one account of a platform key. With `plan`, its requests create
+   * the account with that plan or move the account to it.
+   */
+  account(id: string, { plan }: { plan?: string } = {}): Forebay {
+    if (!id) throw new TypeError("the account ID is missing");
+    const client = new Forebay(this.#config);
+    client.#accountHeaders = { "Forebay-Account": id, ...(plan && { "Forebay-Plan": plan }) };
+    return client;
+  }
+
+  /** Submits a message, and resolves when the message is durable. */
+  async send(message: api.Submission, options: SendOptions = {}): Promise<SendResult> {
+    const { idempotency_key, ...body } = message;
+    const { value, headers } = await this.#call("POST", "/v1/messages", body, {
+      ...options,
+      idempotencyKey: options.idempotencyKey || idempotency_key || undefined,
+    });
+    if (headers.has("Idempotent-Replayed")) value.replayed = true;
+    if (headers.get("Forebay-Replicas") === "1") value.replicas = 1;
+    return value;
+  }
+
+  /**
+   * Submits messages in order, waiting for rate limits, and returns one result for each: an `id`,
+   * or the `error` for which the message was permanently rejected. If the batch cannot be
+   * completed, the ForebayError has the `results` so far.
+   */
+  async sendBatch(
+    messages: Iterable<api.Submission>,
+    { signal }: CallOptions = {},
+  ): Promise<api.BatchLine[]> {
+    const lines = Array.from(messages, (message) =>
+      JSON.stringify({ ...message, idempotency_key: message.idempotency_key || randomUUID() }),
+    );
+    const headers = { "Content-Type": "application/x-ndjson" };
+    const parse = (text: string) => text.trim().split("\n").map((line) => JSON.parse(line));
+    const results: api.BatchLine[] = [];
+    for (let failures = 0; results.length < lines.length; ) {
+      const body = lines.slice(results.length, results.length + MAX_BATCH_LINES).join("\n");
+      try {
+        const request = { method: "POST", headers, body, signal };
+        const { value } = await this.#attempt("/v1/messages/batch?ordered=true", request, parse);
+        for (const line of value as api.BatchLine[]) {
+          const error = line.error && problemError(line.error);
+          if (error && isTemporary(error)) throw error;
+          results.push({ ...line, index: results.length });
+          failures = 0;
+        }
+      } catch (error) {
+        if (error instanceof ForebayError) error.results = results;
+        await this.#waitOrThrow(error, ++failures, signal);
+      }
+    }
+    return results;
+  }
+
+  /** Sends `{type, timestamp, data}` to every endpoint that subscribes to the type. */
+  async publish(
+    type: string,
+    data: unknown,
+    { idempotencyKey, signal, ...options }: EventOptions & SendOptions = {},
+  ): Promise<SendResult> {
+    const message = eventMessage(type, data, { idempotency_key: idempotencyKey, ...options });
+    return this.send(message, { signal });
+  }
+
+  readonly messages = {
+    get: (id: string, options?: CallOptions): Promise<api.Message> =>
+      this.request("GET", messagePath(id), undefined, options),
+    /** Iterates over all matching messages, newest first. `limit` is the page size. */
+    list: (filter: MessageFilter = {}, options?: CallOptions): AsyncGenerator<api.Message> =>
+      this.#paginate("/v1/messages", filter, options),
+  };
+
+  readonly suppressions = {
+    /** Iterates over the suppression list, sorted by address. */
+    list: (options?: CallOptions): AsyncGenerator<api.Suppression> =>
+      this.#paginate("/v1/suppressions", { limit: 100 }, options),
+  };
+
+  readonly endpoints = {
+    create: (endpoint: api.NewEndpoint, options?: CallOptions): Promise<api.Endpoint> =>
+      this.request("POST", "/v1/endpoints", endpoint, options),
+    list: async (options?: CallOptions): Promise<api.Endpoint[]> =>
+      (await this.request<api.EndpointList>("GET", "/v1/endpoints", undefined, options)).data,
+    get: (id: string, options?: CallOptions): Promise<api.Endpoint> =>
+      this.request("GET", endpointPath(id), undefined, options),
+    /** Changes the given fields and keeps the others. */
+    update: (
+      id: string,
+      changes: api.EndpointChanges,
+      options?: CallOptions,
+    ): Promise<api.Endpoint> =>
+      this.request("PATCH", endpointPath(id), changes, options),
+    /** Deletes the endpoint and cancels its pending messages. */
+    delete: (id: string, options?: CallOptions): Promise<void> =>
+      this.request("DELETE", endpointPath(id), undefined, options),
+    enable: (id: string, options?: CallOptions): Promise<api.Endpoint> =>
+      this.request("POST", `${endpointPath(id)}/enable`, undefined, options),
+    disable: (id: string, options?: CallOptions): Promise<api.Endpoint> =>
+      this.request("POST", `${endpointPath(id)}/disable`, undefined, options),
+    secret: (id: string, options?: CallOptions): Promise<api.EndpointSecret> =>
+      this.request("GET", `${endpointPath(id)}/secret`, undefined, options),
+    /** Creates a new signing secret. For one day, requests are signed with both secrets. */
+    rotateSecret: (id: string, options?: CallOptions): Promise<api.EndpointSecret> =>
+      this.request("POST", `${endpointPath(id)}/secret/rotate`, undefined, options),
+    /** Sends a test event and returns the receiver's response. A retry sends another one. */
+    test: (
+      id: string,
+      event: api.EndpointTestEvent = {},
+      options?: CallOptions,
+    ): Promise<api.EndpointTest> =>
+      this.request("POST", `${endpointPath(id)}/test`, event, options),
+  };
+
+  /** Creates a link to the portal in which a customer manages the account's endpoints. */
+  portalLink(link: api.NewPortalLink = {}, options?: CallOptions): Promise<api.PortalLink> {
+    return this.request("POST", "/v1/portal", link, options);
+  }
+
+  /**
+   * Returns the event in a callback. Throws WebhookVerificationError if the signature is wrong or
+   * its time is more than five minutes off.
+   */
+  verifyCallback(
+    rawBody: string | Uint8Array,
+    headers: Headers | Record<string, string | string[] | undefined>,
+  ): Callback {
+    if (!this.#config.secret) {
+      throw new TypeError("pass secret or set FOREBAY_SECRET to verify callbacks");
+    }
+    if (typeof rawBody !== "string" && !ArrayBuffer.isView(rawBody)) {
+      throw new TypeError("pass the request body as a string or Buffer, before it is parsed");
+    }
+    const fields = Symbol.iterator in headers ? Object.fromEntries(headers) : headers;
+    const verifier = new Webhook(this.#config.secret);
+    return verifier.verify(rawBody, fields as Record<string, string>) as Callback;
+  }
+
+  /** Calls any JSON operation of the API, such as `request("GET", "/v1/limits")`. */
+  async request<T>(method: string, path: string, body?: object, options?: CallOptions): Promise<T> {
+    return (await this.#call(method, path, body, options)).value;
+  }
+
+  async *#paginate<T>(path: string, filter: object, options?: CallOptions): AsyncGenerator<T> {
+    const query = new URLSearchParams(Object.entries(filter).filter(([, value]) => value != null));
+    let page: Omit<api.Page, "data"> & { data: T[] };
+    let incomplete = false;
+    do {
+      // Forebay first reads + as a plus sign, so spaces are percent-encoded.
+      const target = `${path}?${query.toString().replaceAll("+", "%20")}`;
+      page = await this.request("GET", target, undefined, options);
+      yield* page.data;
+      incomplete ||= Boolean(page.unreachable_nodes?.length);
+      query.set("cursor", page.next_cursor ?? "");
+    } while (page.has_more);
+    if (incomplete) throw new ForebayError("the list is incomplete, because a node is unreachable");
+  }
+
+  async #call(method: string, path: string, body?: object, options: SendOptions = {}) {
+    const headers: Record<string, string> = {};
+    if (method !== "GET") headers["Idempotency-Key"] = options.idempotencyKey || randomUUID();
+    if (body) headers["Content-Type"] = "application/json";
+    const request = { method, headers, body: body && JSON.stringify(body), signal: options.signal };
+    for (let failures = 0; ; ) {
+      try {
+        return await this.#attempt(path, request, JSON.parse);
+      } catch (error) {
+        await this.#waitOrThrow(error, ++failures, options.signal);
+      }
+    }
+  }
+
+  async #attempt(path: string, request: RequestInit, parse: (text: string) => any) {
+    const { url, key, timeoutMs } = this.#config;
+    const headers = new Headers({ ...this.#accountHeaders, ...request.headers });
+    headers.set("Authorization", `Bearer ${key}`);
+    const timeout = new AbortController();
+    const timer = setTimeout(() => timeout.abort(new Error("timed out")), timeoutMs);
+    const signal = AbortSignal.any([timeout.signal, ...(request.signal ? [request.signal] : [])]);
+    let response: Response, text: string;
+    try {
+      // Following a redirect could turn the POST into a GET, which would look like a success.
+      response = await fetch(url + path, { ...request, headers, signal, redirect: "manual" });
+      text = await response.text();
+    } catch (cause: any) {
+      request.signal?.throwIfAborted();
+      const reason = cause.cause?.message || cause.cause?.code || cause.message;
+      throw new ForebayError(`no response from ${url}: ${reason}`, { cause });
+    } finally {
+      clearTimeout(timer);
+    }
+    const { status } = response;
+    let problem: api.Problem | undefined;
+    try {
+      if (status === 204) return { value: undefined, headers: response.headers };
+      if (response.ok) return { value: parse(text), headers: response.headers };
+      problem = JSON.parse(text);
+    } catch {
+      // A body that is not JSON comes from a proxy or another server, and is reported below.
+    }
+    if (problem?.code && problem.status === status) throw problemError(problem);
+    const retryAfter = Number(response.headers.get("Retry-After")) || undefined;
+    const message = `${url} responded with ${status}, which is not a Forebay response`;
+    throw Object.assign(new ForebayError(message), { status, retryAfter });
+  }
+
+  /** Waits until the next attempt is due, or throws the error if there is to be none. */
+  async #waitOrThrow(error: unknown, failures: number, signal?: AbortSignal) {
+    if (!(error instanceof ForebayError) || !isTemporary(error)) throw error;
+    const seconds = error.retryAfter ?? Math.min(2 ** failures / 4, 8);
+    if (failures >= this.#config.maxAttempts || seconds > MAX_RETRY_AFTER_SECONDS) throw error;
+    await sleep(1000 * seconds + 250 * Math.random(), undefined, { signal });
+  }
+}
+
+const messagePath = (id: string) => `/v1/messages/${encodeURIComponent(id)}`;
+const endpointPath = (id: string) => `/v1/endpoints/${encodeURIComponent(id)}`;
+
+function problemError(problem: api.Problem): ForebayError {
+  const { status, code, retry_after_seconds: retryAfter } = problem;
+  const fields = problem.errors?.map(
+    (field) => `${field.pointer?.slice(2) ?? field.parameter ?? ""} ${field.detail}`,
+  );
+  const detail = problem.detail ?? problem.title;
+  const text = fields ? `${detail.replace(/\.$/, "")}: ${fields.join("; ")}` : detail;
+  const message = `${text} (${code})`;
+  return Object.assign(new ForebayError(message), { status, code, problem, retryAfter });
+}
+
+function isTemporary({ status, retryAfter }: ForebayError): boolean {
+  return status === undefined || retryAfter !== undefined || TEMPORARY_STATUSES.includes(status);
+}
