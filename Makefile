@@ -41,8 +41,9 @@ build: ## build bin/forebay
 	@test -e $(BIN) || echo 'Building $(BIN). The first build takes a few minutes.'
 	@$(GO) build -ldflags '-s -w -X main.version=$(VERSION)' -o $(BIN) ./appliance/cmd/forebay
 
+# To add settings to the development defaults: make run CONFIG=packaging/example/forebay.yaml
 run: build ## run Forebay in development mode, with an account ready to use and its data in ./data
-	@exec $(BIN) serve --dev
+	@exec $(BIN) serve --dev $(if $(CONFIG),--config '$(CONFIG)')
 
 # PKG and RUN select packages and tests in each test tier: make test PKG=./wal RUN='TestOne|TestTwo'
 test: test-tools ## run the tests that need only Go and PostgreSQL, as any user

@@ -161,7 +161,8 @@ func devDefaults(dir string) Config {
 	c.HTTP.ShutdownDelay = 0
 	c.Buffer.MaxDiskBytes = 2 * GiB
 	c.Buffer.MinFreeDiskBytes = 256 * MiB
-	c.Log.Format = "text"
+	// The log shares a terminal with the greeting, which routine log lines would bury.
+	c.Log.Format, c.Log.Level = "text", "warn"
 	// Allow plain HTTP webhooks to loopback, because developers usually start with a local
 	// receiver.
 	c.Channels.CaptureOnly, c.Channels.Webhook.AllowHTTP = true, true

@@ -29,6 +29,9 @@ type Files struct {
 	// channels.
 	Environment string
 	Edits       FileEdits // unsaved changes; Load behaves as if they were already in the files
+	// DevDataDir is set by `forebay serve --dev`. If it is not empty, the sources are applied on top
+	// of the development defaults, and DevDataDir is the default data directory.
+	DevDataDir string
 
 	// historyFile is set during a rollback. It is the path of the configuration history file from
 	// which Edits was read; see WithRestoredContents.
@@ -39,6 +42,14 @@ type Files struct {
 // set, otherwise FOREBAY_CONFIG, otherwise DefaultPath.
 func ResolveMainFilePath(flagPath string, environ []string) string {
 	return cmp.Or(flagPath, LookupEnv(environ, "FOREBAY_CONFIG"), DefaultPath)
+}
+
+// defaults returns the configuration on top of which the sources are applied.
+func (f Files) defaults() Config {
+	if f.DevDataDir != "" {
+		return devDefaults(f.DevDataDir)
+	}
+	return defaultConfig()
 }
 
 // InputPaths returns, in sorted order, the paths of the configuration files and of the secret files

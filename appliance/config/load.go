@@ -50,16 +50,16 @@ func Load(path string, environ []string) (Config, ValueSources, error) {
 	return load(defaultConfig(), Files{Path: path, Environ: environ}, AvailableMemory())
 }
 
-// LoadDev is like Load, but for `forebay serve --dev`: it reads no file and keeps all data under
-// dir.
+// LoadDev is like Load, but for `forebay serve --dev` without a configuration file. All data is
+// kept under dir.
 func LoadDev(dir string, environ []string) (Config, ValueSources, error) {
 	return load(devDefaults(dir), Files{Environ: environ}, AvailableMemory())
 }
 
-// Load is like the package-level Load, but it honors f.Environment and f.Edits and also reads the
-// secret files.
+// Load is like the package-level Load, but it honors all fields of f and also reads the secret
+// files.
 func (f Files) Load() (Config, ValueSources, error) {
-	c, sources, err := load(defaultConfig(), f, AvailableMemory())
+	c, sources, err := load(f.defaults(), f, AvailableMemory())
 	return c, sources, JoinProblems(err, c.ReadSecrets(sources))
 }
 
@@ -213,7 +213,7 @@ func (l *loader) loadDropInsAndOverlay() error {
 	if !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
-	if environment == defaultConfig().Environment {
+	if environment == l.defaults().Environment {
 		return nil
 	}
 	l.sources.missingEnvConfigPath = overlayPath

@@ -247,7 +247,6 @@ func TestUsageErrorsExitWithCode2(t *testing.T) {
 		"bench --priority urgent":           "unknown priority",
 		"bench --duration 5":                "missing unit",
 		"bench":                             "no API key",
-		"serve --dev --config x":            "remove either --config",
 		"wal verify a b":                    "takes [DIR], got 2",
 		"config check a b":                  "takes [FILE], got 2",
 		"restore":                           "needs exactly one source: a backup FILE",

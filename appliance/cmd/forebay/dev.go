@@ -75,29 +75,30 @@ const (
 	devPlan    = "development"
 )
 
-func loadDevConfig(environ []string) (config.Config, config.ValueSources, error) {
-	c, sources, err := config.LoadDev(devDataDir, environ)
-	if err == nil {
-		err = ensureDevAdminToken(&c)
+// prepareDevConfig returns the configuration sources of `forebay serve --dev`. path is the value of
+// --config and may be empty. FOREBAY_CONFIG and the default file are ignored, because they may
+// belong to a production node on the same machine.
+//
+// The link to the status page needs an admin token. If none is configured, prepareDevConfig creates
+// one in the data directory, and adds its path to the sources so that reloads keep it.
+func prepareDevConfig(path string, environ []string) (config.Files, error) {
+	files := config.Files{Path: path, Environ: environ, DevDataDir: devDataDir}
+	c, _, err := files.Load()
+	if err != nil || c.HTTP.AdminTokenFile != "" || c.HTTP.OpsListen == "" {
+		return files, err
 	}
-	return c, sources, config.JoinProblems(err, c.ReadSecrets(sources))
-}
-
-func ensureDevAdminToken(c *config.Config) error {
-	if c.HTTP.AdminTokenFile != "" || c.HTTP.OpsListen == "" {
-		return nil
-	}
-	file := filepath.Join(c.DataDir, "admin.token")
-	if _, err := os.Stat(file); errors.Is(err, fs.ErrNotExist) {
+	tokenFile := filepath.Join(c.DataDir, "admin.token")
+	if _, err := os.Stat(tokenFile); errors.Is(err, fs.ErrNotExist) {
 		if err := os.MkdirAll(c.DataDir, 0o700); err != nil {
-			return fmt.Errorf("create data directory: %w", err)
+			return files, fmt.Errorf("create data directory: %w", err)
 		}
-		if err := writeSecretFile(file, rand.Text()); err != nil {
-			return fmt.Errorf("save admin token: %w", err)
+		if err := writeSecretFile(tokenFile, rand.Text()); err != nil {
+			return files, fmt.Errorf("save admin token: %w", err)
 		}
 	}
-	c.HTTP.AdminTokenFile = file
-	return nil
+	tokenVar := config.EnvVarName("http.admin_token_file") + "=" + tokenFile
+	files.Environ = append(slices.Clone(environ), tokenVar)
+	return files, nil
 }
 
 // printDevWelcome sets up the development account once the node is ready, and prints example

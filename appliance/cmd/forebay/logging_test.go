@@ -107,7 +107,9 @@ func TestServeSurvivesClosedLogPipe(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	cmd := newForebayCmd(t.Context(), t.TempDir(), []string{"FOREBAY_HTTP_LISTEN=127.0.0.1:0", "FOREBAY_HTTP_OPS_LISTEN=", "FOREBAY_HTTP_ACCESS_LOG=true"}, "serve", "--dev")
+	env := []string{"FOREBAY_HTTP_LISTEN=127.0.0.1:0", "FOREBAY_HTTP_OPS_LISTEN=",
+		"FOREBAY_HTTP_ACCESS_LOG=true", "FOREBAY_LOG_LEVEL=info"}
+	cmd := newForebayCmd(t.Context(), t.TempDir(), env, "serve", "--dev")
 	cmd.Stderr = w
 	stdout, err := cmd.StdoutPipe()
 	if err == nil {

@@ -26,10 +26,6 @@ import (
 func serveCommand(a *app) *cobra.Command {
 	var devMode bool
 	cmd := newCommand("serve", func(cmd *cobra.Command, _ []string) error {
-		if devMode && a.configPath != "" {
-			return usagef("forebay serve: --dev does not use a configuration file; remove either " +
-				"--config or --dev")
-		}
 		// Keep running if the process that reads the log output exits.
 		signal.Ignore(syscall.SIGPIPE)
 		log := newLogQueue(a.stderr)
@@ -42,11 +38,13 @@ func serveCommand(a *app) *cobra.Command {
 
 func loadAndServe(ctx context.Context, a *app, log *logQueue, dev bool) error {
 	files := config.Files{Path: config.ResolveMainFilePath(a.configPath, a.environ), Environ: a.environ}
-	load := files.Load
 	if dev {
-		files, load = config.Files{}, func() (config.Config, config.ValueSources, error) { return loadDevConfig(a.environ) }
+		var err error
+		if files, err = prepareDevConfig(a.configPath, a.environ); err != nil {
+			return err
+		}
 	}
-	startup, err := reload.LoadStartupConfig(load, appliance.CheckConfig)
+	startup, err := reload.LoadStartupConfig(files.Load, appliance.CheckConfig)
 	if err != nil {
 		return err
 	}

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"forebay/httpapi/admin"
+	"forebay/sink/sinktest/freeport"
 )
 
 // devServer is a running `forebay serve --dev`.
@@ -29,12 +30,16 @@ type devServer struct {
 	stdoutDone    chan error // receives the error that ended the reading of the server's stdout
 }
 
-func startDevServer(t *testing.T, dir string, env []string) *devServer {
+func startDevServer(t *testing.T, dir string, env []string, flags ...string) *devServer {
 	t.Helper()
 	// The timeout only keeps a hung test from running forever.
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
 	t.Cleanup(cancel)
-	s := &devServer{cmd: newForebayCmd(ctx, dir, env, "serve", "--dev"), stdoutDone: make(chan error, 1), webhooks: make(chan string, 9)}
+	s := &devServer{
+		cmd:        newForebayCmd(ctx, dir, env, append([]string{"serve", "--dev"}, flags...)...),
+		stdoutDone: make(chan error, 1),
+		webhooks:   make(chan string, 9),
+	}
 	s.cmd.Stderr = &s.stderr
 	stdout, err := s.cmd.StdoutPipe()
 	if err != nil {
@@ -92,6 +97,44 @@ func (s *devServer) stop(t *testing.T) int {
 		t.Fatal(err)
 	}
 	return s.cmd.ProcessState.ExitCode()
+}
+
+func TestServeDevAppliesAndReloadsConfigurationFile(t *testing.T) {
+	dir := t.TempDir()
+	env := []string{"FOREBAY_HTTP_LISTEN=127.0.0.1:0", "FOREBAY_HTTP_OPS_LISTEN=" + freeport.Address(t)}
+	setPortalName := func(name string) {
+		t.Helper()
+		text := "portal: {name: " + name + "}\n"
+		if err := writeSecretFile(filepath.Join(dir, "dev.yaml"), text); err != nil {
+			t.Fatal(err)
+		}
+	}
+	checkRunningConfig := func(portalName string) {
+		t.Helper()
+		o := runCommand(t, dir, env, "config", "show")
+		for _, want := range []string{portalName, "capture: true", "data/admin.token"} {
+			if !strings.Contains(o.stdout, want) {
+				t.Errorf("the running configuration does not contain %q: %+v", want, o)
+			}
+		}
+	}
+
+	setPortalName("Northwind")
+	s := startDevServer(t, dir, env, "--config", "dev.yaml")
+	checkRunningConfig("Northwind")
+	setPortalName("Contoso")
+	if o := runCommand(t, dir, env, "config", "reload"); o.exitCode != 0 {
+		t.Errorf("config reload: %+v", o)
+	}
+	checkRunningConfig("Contoso")
+	s.stop(t)
+
+	// Warnings about the machine, such as a disk that is almost full, are legitimate.
+	for _, unwanted := range []string{"level=INFO", "configuration"} {
+		if log := s.stderr.String(); strings.Contains(log, unwanted) {
+			t.Errorf("the log contains %q:\n%s", unwanted, log)
+		}
+	}
 }
 
 // If the saved development API key is revoked or expired, it must be replaced, even if the account
