@@ -93,6 +93,7 @@ var accessRules = map[string]access.Rule{
 			"url description types":   endpointManagers,
 			"headers":                 customHeaderWriters,
 			"secret hide_from_portal": liveEndpointsKeys,
+			"ordered":                 liveEndpointsKeys,
 		},
 		Headers: endpointChangeHeaders,
 	},
@@ -101,6 +102,7 @@ var accessRules = map[string]access.Rule{
 		Callers: endpointManagers,
 		Body: access.Inputs{
 			"url description types": endpointManagers,
+			"ordered":               liveEndpointsKeys,
 			"headers":               customHeaderWriters,
 		},
 		Headers: endpointChangeHeaders,

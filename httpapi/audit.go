@@ -124,6 +124,9 @@ func describeEndpointFields(c endpoint.Update) (details []string) {
 	if c.EventTypes != nil {
 		details = append(details, "types: "+redactedPlaceholder)
 	}
+	if c.Ordered != nil {
+		details = append(details, "ordered: "+redactedPlaceholder)
+	}
 	if len(c.Headers) > 0 {
 		names := strings.Join(slices.Sorted(maps.Keys(c.Headers)), " ")
 		details = append(details, "headers: "+shorten(names))

@@ -118,6 +118,7 @@ func newCreateEndpointChange(
 		Headers:             map[string]secret.Text{},
 		PublicAddressesOnly: req.principal.ViaPortalLink,
 		HiddenFromPortal:    body.HideFromPortal,
+		Ordered:             body.Ordered != nil && *body.Ordered,
 	}
 	if body.Description != nil {
 		c.Create.Description = *body.Description

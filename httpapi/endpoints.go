@@ -42,6 +42,7 @@ type EndpointView struct {
 	Host        string   `json:"host"` // includes the port if the URL has one
 	Description string   `json:"description,omitzero"`
 	Types       []string `json:"types"`
+	Ordered     bool     `json:"ordered,omitzero"`
 	// HeaderNames lists the names of the endpoint's custom headers. The header values are never
 	// returned.
 	HeaderNames []string `json:"headers,omitzero"`
@@ -72,6 +73,7 @@ func NewEndpointView(e *endpoint.Endpoint) EndpointView {
 		ID:             e.ID,
 		Description:    e.Description,
 		Types:          slices.Concat([]string{}, e.EventTypes),
+		Ordered:        e.Ordered,
 		HeaderNames:    slices.Sorted(maps.Keys(e.Headers)),
 		HideFromPortal: e.HiddenFromPortal,
 		State:          e.State(),
@@ -100,6 +102,7 @@ type PatchEndpointRequest struct {
 	URL         *secret.URL             `json:"url,omitzero"`
 	Description *string                 `json:"description,omitzero"`
 	Types       *[]string               `json:"types,omitzero"`
+	Ordered     *bool                   `json:"ordered,omitzero"`
 	Headers     map[string]*secret.Text `json:"headers,omitzero"` // null removes a header
 }
 
@@ -120,6 +123,7 @@ func (p PatchEndpointRequest) ToCommand(id string, account message.AccountID) *e
 		URL:         p.URL,
 		Description: p.Description,
 		EventTypes:  p.Types,
+		Ordered:     p.Ordered,
 		Headers:     p.Headers,
 	}
 }

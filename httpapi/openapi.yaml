@@ -1439,6 +1439,7 @@ components:
         host: {type: string}
         description: {type: string}
         types: {type: array, items: {type: string}, description: The event types that the endpoint subscribes to.}
+        ordered: {$ref: "#/components/schemas/EndpointOrdered"}
         headers: {type: array, items: {type: string}, description: The names of the endpoint's custom headers.}
         hide_from_portal: {type: boolean, description: True if portal links have no access to the endpoint.}
         state:
@@ -1477,6 +1478,13 @@ components:
         The event types that an endpoint subscribes to. Each entry is an exact type (`invoice.paid`), a prefix pattern
         (`invoice.*`), or `*` for all types, which is the default. An endpoint with an empty list receives only messages
         that are addressed to it directly.
+    EndpointOrdered:
+      type: boolean
+      description: |
+        If true, the first attempts of messages that have the same priority and were accepted by the same node are made
+        one at a time, in order of acceptance. Later messages do not wait for retries, resends or scheduled messages.
+        Endpoints are not ordered unless you set this field, and responses omit it if it is false. A portal link cannot
+        set it.
     NewEndpoint:
       type: object
       additionalProperties: false
@@ -1485,6 +1493,7 @@ components:
         url: {type: string, maxLength: 2048, description: An `https` URL that resolves to a public host.}
         description: {type: string, maxLength: 200, description: "A one-line, human-readable description of the endpoint."}
         types: {$ref: "#/components/schemas/EndpointTypes"}
+        ordered: {$ref: "#/components/schemas/EndpointOrdered"}
         headers:
           type: object
           additionalProperties: {type: string}
@@ -1509,6 +1518,7 @@ components:
         url: {type: string, maxLength: 2048, description: An `https` URL that resolves to a public host.}
         description: {type: string, maxLength: 200, description: "A one-line, human-readable description of the endpoint."}
         types: {$ref: "#/components/schemas/EndpointTypes"}
+        ordered: {$ref: "#/components/schemas/EndpointOrdered"}
         headers:
           type: object
           additionalProperties: {type: [string, "null"]}

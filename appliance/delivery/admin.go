@@ -33,7 +33,7 @@ func (s *Service) endpointOperations() []admin.Operation {
 	}, {
 		Route: "PATCH /endpoints/:endpoint", Summary: "change endpoint :endpoint",
 		MinRole: admin.RoleAdmin,
-		Body:    access.Inputs{"url description types headers": access.AdminRole},
+		Body:    access.Inputs{"url description types headers ordered": access.AdminRole},
 		Headers: access.Inputs{"Idempotency-Key": access.AnyRole},
 		Command: "endpoint set ID",
 		Handle:  admin.WithJSONBody(s.updateEndpoint),

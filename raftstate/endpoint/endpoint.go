@@ -51,6 +51,9 @@ type Endpoint struct {
 	// HiddenFromPortal means that portal links can neither see nor change the endpoint and its
 	// messages. The value is fixed when the endpoint is created.
 	HiddenFromPortal bool `json:"hidden,omitzero"`
+	// Ordered means that the first attempts of messages that have the same priority and were
+	// accepted by the same node are made one at a time, in order of acceptance.
+	Ordered bool `json:"ordered,omitzero"`
 
 	// Like all times in Endpoint, CreatedAt is in UTC and has millisecond precision.
 	CreatedAt time.Time `json:"created_at"`

@@ -57,6 +57,7 @@ type (
 		PublicAddressesOnly bool      `json:"public_only,omitzero"`
 		Description         *string   `json:"description,omitzero"`
 		EventTypes          *[]string `json:"types,omitzero"`
+		Ordered             *bool     `json:"ordered,omitzero"`
 		// Headers lists only the headers to change. Clients cannot send the full set, because the
 		// API never reveals the current header values. A nil value removes a header (RFC 7396).
 		Headers map[string]*secret.Text `json:"headers,omitzero"`
@@ -313,6 +314,7 @@ func (s *State) Update(c Update) Result {
 	}
 	e.Description = *cmp.Or(c.Description, &e.Description)
 	e.EventTypes = *cmp.Or(c.EventTypes, &e.EventTypes)
+	e.Ordered = *cmp.Or(c.Ordered, &e.Ordered)
 	headers := maps.Clone(e.Headers)
 	for name, value := range c.Headers {
 		if headers == nil {

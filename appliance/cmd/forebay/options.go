@@ -32,7 +32,7 @@ func commandOptions() map[string][]commandOption {
 		"per_month", "bytes_per_day", "endpoints", "state_bytes", "highest_priority", "channels",
 		"providers", "text_retention", "mode"))
 	endpointView := withResultPrinter(tablePrinter("id", "account", "host", "state", "reason", "since", "disabled_at",
-		"last_response", "types", "headers", "created_by", "updated_by", "description"))
+		"last_response", "types", "ordered", "headers", "created_by", "updated_by", "description"))
 	breakerView := withResultPrinter(tablePrinter("name", "state", "open_on", "forced", "forced_by", "failures",
 		"since", "next_probe", "reason"))
 	return map[string][]commandOption{
@@ -68,7 +68,7 @@ func commandOptions() map[string][]commandOption {
 		"token revoke": {withSuccessText("revoked")},
 
 		"endpoint list": {endpointView},
-		"endpoint set": {endpointView, stringFlags("url", "description"),
+		"endpoint set": {endpointView, stringFlags("url", "description"), boolFlag("ordered"),
 			withParsedFlag("types", "types", parseList), withParsedFlag("headers", "headers", readJSONFile)},
 		"endpoint enable":  {endpointView},
 		"endpoint disable": {endpointView},
