@@ -176,6 +176,7 @@ func (a *Appliance) collectDeliverySettings(values appliedConfigValues) {
 	values.add("channels.webhook.deny_cidrs", webhookConfig.DenyCIDRs)
 	values.add("channels.webhook.allow_http", webhookConfig.AllowHTTP)
 	values.add("channels.webhook.allow_legacy_tls", webhookConfig.LegacyTLSHosts)
+	values.add("channels.webhook.svix_headers", webhookConfig.SvixHeaders)
 	values.add("channels.proxy_url", a.delivery.ActiveChannels.Load().Config.ProxyURL.Reveal())
 	if c, on := d.Channels["whatsapp"]; on {
 		values.add("channels.whatsapp.messages_per_second", c.MaxPerSecond)

@@ -1198,6 +1198,9 @@ webhooks:
       - {name: forebay-event-time, in: header, required: true, description: "When Forebay created this callback, in RFC 3339 format. The value stays the same across retries and resends.", schema: {type: string}}
       - {name: webhook-timestamp, in: header, required: true, description: The Unix time in seconds. Reject requests that are more than five minutes old., schema: {type: string}}
       - {name: webhook-signature, in: header, required: true, description: "The signature in Standard Webhooks format: `v1,` followed by the signature in base64. During a secret rotation, the header contains two signatures, separated by a space.", schema: {type: string}}
+      - {name: svix-id, in: header, description: "A copy of `webhook-id`, if `channels.webhook.svix_headers` is set.", schema: {type: string}}
+      - {name: svix-timestamp, in: header, description: "A copy of `webhook-timestamp`, if `channels.webhook.svix_headers` is set.", schema: {type: string}}
+      - {name: svix-signature, in: header, description: "A copy of `webhook-signature`, if `channels.webhook.svix_headers` is set.", schema: {type: string}}
     post:
       operationId: onMessage
       security: []
@@ -1500,7 +1503,7 @@ components:
           description: |
             Custom headers that are sent with each request in addition to the signature, such as `Authorization`. The
             total size is limited to 4 KiB. The API never returns the header values. You cannot set `Host`, `Content-…`,
-            `Webhook-…`, or other headers that Forebay or the HTTP connection needs.
+            `Webhook-…`, `Svix-…`, or other headers that Forebay or the HTTP connection needs.
         secret:
           type: string
           description: |

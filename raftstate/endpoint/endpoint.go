@@ -202,7 +202,7 @@ func (c Update) invalidFields() (fields []rejection.InvalidField) {
 // reservedHeaders matches the headers that accounts cannot set: headers that control the
 // connection, and headers that Forebay sets itself.
 var reservedHeaders = regexp.MustCompile(`(?i)^(host|connection|keep-alive|te|trailer|transfer-encoding|upgrade|expect|user-agent|` +
-	`traceparent|(proxy|content|webhook|forebay)-.*)$`)
+	`traceparent|(proxy|content|webhook|svix|forebay)-.*)$`)
 
 // checkSecret returns a field error unless text has the secret format that the Standard Webhooks
 // specification requires. An empty secret is accepted, and means that the client did not choose

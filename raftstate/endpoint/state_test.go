@@ -268,6 +268,7 @@ func TestValidateReportsInvalidField(t *testing.T) {
 		{"wildcard without a dot", Endpoint{EventTypes: []string{"*", "invoice*"}}, "types/1"},
 		{"short secret", Endpoint{Secret: secret.Signing{Secret: "whsec_AAAA"}}, "secret"},
 		{"secret without prefix", Endpoint{Secret: secret.Signing{Secret: secret.Text(strings.Repeat("A", 32))}}, "secret"},
+		{"Svix header", Endpoint{Headers: map[string]secret.Text{"Svix-Id": "x"}}, "headers/Svix-Id"},
 		{"long headers", Endpoint{Headers: map[string]secret.Text{"X": secret.Text(strings.Repeat("x", maxHeaderBytes))}}, "headers"},
 	} {
 		got := ""

@@ -64,6 +64,32 @@ func TestSendSetsExpectedHeadersAndBody(t *testing.T) {
 	}
 }
 
+func TestSvixHeadersRepeatTheSignatureHeadersOnlyIfEnabled(t *testing.T) {
+	sim.Run(t, func(t *testing.T) {
+		r := sinktest.NewWebhookReceiver(t, false, nil, newSecret)
+		for i, enabled := range []bool{false, true} {
+			settings := Settings{AllowCIDRs: loopbackPrefixes, AllowHTTP: true, SvixHeaders: enabled}
+			c := newTestChannel(t, Config{Settings: settings}, newSecret)
+			if _, err := c.Send(t.Context(), newDelivery(r.URL(), "{}")); err != nil {
+				t.Fatal(err)
+			}
+			header := r.Requests()[i].Header
+			for _, name := range []string{"id", "timestamp", "signature"} {
+				want := ""
+				if enabled {
+					want = header.Get("webhook-" + name)
+				}
+				if got := header.Get("svix-" + name); got != want {
+					t.Errorf("enabled=%t: svix-%s is %q, want %q", enabled, name, got, want)
+				}
+			}
+			if got := strings.Join(secretHeaderValues(header), " "); strings.Contains(got, "v1,") {
+				t.Errorf("enabled=%t: the signature is treated as a custom header", enabled)
+			}
+		}
+	})
+}
+
 // The signature headers must be lowercase on the wire, as in Standard Webhooks, because some
 // receivers look them up case-sensitively.
 func TestSignatureHeadersAreLowercaseOnTheWire(t *testing.T) {
