@@ -27,11 +27,11 @@ import (
 // and in the audit log. Before adding a field, make sure that it can hold neither a secret nor a
 // recipient's address.
 var loggedBodyFields = []string{
-	"PATCH /accounts/:account name plan providers time_zone", "POST /accounts id name plan",
+	"PATCH /accounts/:account allowed_from name plan providers time_zone", "POST /accounts id name plan",
 	"POST /accounts/:account/keys label prefix scopes", "POST /cluster/members address", "POST /erasures account",
 	"POST /exports account", "POST /keys label prefix scopes", "POST /messages/resend priority",
 	"POST /tokens name role",
-	"PUT /accounts/:account name plan providers time_zone",
+	"PUT /accounts/:account allowed_from name plan providers time_zone",
 	"PUT /plans/:plan burst bytes_per_day channels concurrent endpoints highest_priority mode per_day per_month " +
 		"providers requests_per_minute state_bytes text_retention",
 }

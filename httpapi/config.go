@@ -37,6 +37,9 @@ type Config struct {
 	// names. A provider is an SMTP relay, a WhatsApp number or an HTTP API. If the message names no
 	// provider, the result is true if the account has any provider for the message's channel.
 	HasProvider func(*message.Message) bool
+	// CheckFrom returns the reason why the message's account may not use the message's "from"
+	// field. It returns "" if the account may, or if the field is not set.
+	CheckFrom func(*message.Message) (violation string)
 	// ResolveRecipient checks a message's recipient, and may modify the message in place. An event
 	// (a message with a type but no recipient) gets the IDs of the endpoints that subscribe to its
 	// type. An endpoint ID must belong to the message's account. For a message on the http channel,

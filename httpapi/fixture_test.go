@@ -304,6 +304,7 @@ func testConfig(wal WAL) Config {
 			return ""
 		},
 		IsRecipientID: func(string, string) bool { return false },
+		CheckFrom:     func(*message.Message) string { return "" },
 		HasProvider:   func(m *message.Message) bool { return m.Parts == nil || m.Parts.Provider != "another's" },
 		Limits: Limits{ConnLimits: wire.ConnLimits{MaxConnections: 20000, ReadTimeout: 10 * time.Second, IdleTimeout: 75 * time.Second},
 			Channels: payload.NewChannelSet(message.Channels...), MaxBodyBytes: 256 << 10, DefaultTTL: 24 * time.Hour, WebhookTTL: 72 * time.Hour}}

@@ -1703,8 +1703,14 @@ components:
             `webhook` only. The event type, such as `invoice.paid`. Receivers get the type in the `forebay-event-type`
             header. A message with a `type` and without `to` is an event, which is delivered to every endpoint of the
             account that subscribes to the type.
-        to:
+        from:
           type: [string, "null"]
+          description: |
+            `email` only. The From header, such as `Ann via Shop <shop@example.org>`. Defaults to the provider's `from`
+            setting. The address must be the provider's own, or one that the operator has allowed with `allowed_from`.
+            The same applies to each of the provider's fallback providers. Otherwise the response is 403.
+        to:
+          anyOf: [{type: string}, {type: array, items: {type: string}, maxItems: 50}, {type: "null"}]
           description: |
             The recipient: a phone number in E.164 format with a leading +, an email address, an https URL, or the ID of
             one of the account's endpoints. Required unless `channel` is `archive` or the message is an event (see
@@ -1713,6 +1719,9 @@ components:
 
             On the `http` channel, the provider determines the format: one phone number in E.164 format, one email
             address, or one ID such as a chat ID. A recipient in any other format is rejected with 422.
+
+            On the `email` channel, `to` can be an array, and is optional if `cc` or `bcc` is set. An email has at most
+            50 recipients in total. Each recipient counts as one message against the plan.
 
             An email address in `to`, `cc`, `bcc` or `reply_to` can include a display name, as in
             `Ann Example <ann@example.org>`. The name appears only in the email itself. Responses, searches and the
@@ -1734,8 +1743,8 @@ components:
         in_reply_to: {type: [string, "null"], maxLength: 512, description: "`whatsapp` only. The WhatsApp ID of the message that you are replying to."}
         provider: {type: [string, "null"], description: "`email`, `whatsapp` and `http` only. The name of one of the account's providers. Defaults to the account's first provider for the channel."}
         reply_to: {type: [string, "null"], description: "`email` only. The address for replies."}
-        cc: {type: [array, "null"], items: {type: string}, maxItems: 49, description: "`email` only. Additional recipients. Each recipient counts as one message against the plan."}
-        bcc: {type: [array, "null"], items: {type: string}, maxItems: 49, description: "`email` only. Additional recipients that are hidden from the other recipients."}
+        cc: {type: [array, "null"], items: {type: string}, maxItems: 50, description: "`email` only. Additional recipients. Each recipient counts as one message against the plan."}
+        bcc: {type: [array, "null"], items: {type: string}, maxItems: 50, description: "`email` only. Additional recipients that are hidden from the other recipients."}
         headers:
           type: [object, "null"]
           description: |
@@ -1745,6 +1754,9 @@ components:
             `References`, `X-Auto-Response-Suppress`, `X-Entity-Ref-ID`, `X-Priority`, and any headers that the operator
             has added to `channels.email_headers`. Other headers are rejected, because SMTP relays interpret some
             headers as commands.
+
+            You can also set `Message-ID`, as in `<ticket-7@example.org>`. The part before the @ must not be a bare
+            UUIDv7, because Forebay's own IDs have that form.
 
             A value may be folded across lines as in an email, and must not contain more than 900 consecutive bytes
             without a space.
@@ -1758,7 +1770,7 @@ components:
           type: [boolean, "null"]
           description: |
             `email` only. Enables one-click unsubscribe (RFC 8058). When the recipient unsubscribes, the address is
-            added to the account's suppression list. Cannot be combined with `cc` or `bcc`.
+            added to the account's suppression list. The email must have exactly one recipient.
         priority: {anyOf: [{$ref: "#/components/schemas/Priority"}, {type: "null"}], description: "Defaults to `normal`. If the plan does not allow the priority, the response is 403."}
         send_at:
           type: [string, "null"]
@@ -1910,7 +1922,7 @@ components:
         type: {type: string, description: "The event type of a webhook, such as `invoice.paid`."}
         event: {$ref: "#/components/schemas/Id"}
         test: {type: boolean, description: "True if the message was submitted with a test key, or is the callback of such a message."}
-        to: {type: string}
+        to: {type: string, description: "The recipient. For an email, the first address in `to`, `cc` and `bcc`."}
         status: {$ref: "#/components/schemas/Status"}
         final:
           type: boolean

@@ -133,6 +133,9 @@ func (in *submissionHandler) checkMessageAllowed(req *apiRequest) error {
 	case !in.cfg.HasProvider(m):
 		return forbiddenProblem("The account no longer has access to this message's provider.")
 	}
+	if violation := in.cfg.CheckFrom(m); violation != "" {
+		return forbiddenProblem("The message's from address " + violation + ".")
+	}
 	if p := loadSheddingProblem(in.cfg.Pressure(), m.Priority); p != nil {
 		return p
 	}

@@ -34,7 +34,7 @@ type Admin struct {
 
 // The request body fields whose values may be written to the audit log.
 const (
-	loggableAccountFields = "plan name time_zone suspended providers"
+	loggableAccountFields = "plan name time_zone suspended providers allowed_from"
 	loggableAPIKeyFields  = "label test scopes ttl_seconds platform prefix"
 )
 
@@ -42,8 +42,8 @@ const (
 // messages or their recipients. Callbacks contain recipients, and a provider receives whole
 // messages, so only the admin role may choose where either goes.
 var accountChangeFields = access.Inputs{
-	"plan name time_zone suspended": access.AdminRole | access.BillingRole,
-	"callback_url providers":        access.AdminRole,
+	"plan name time_zone suspended":       access.AdminRole | access.BillingRole,
+	"callback_url providers allowed_from": access.AdminRole,
 }
 
 var newKeyFields = access.Inputs{"label test scopes ttl_seconds platform prefix": access.AdminRole}

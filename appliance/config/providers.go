@@ -89,7 +89,7 @@ var (
 	// define an email's sender, recipients or encoding (RFC 5322 §3.6, RFC 2045). Recipient headers
 	// are not merely cosmetic: many relays deliver to every address listed in them.
 	reservedEmailHeaderPattern = regexp.MustCompile(`(?i)^(from|sender|to|cc|bcc|reply-to|subject|date|message-id|` +
-		`return-path|received|apparently-to|(resent|content|mime|dkim|arc)-.*)$`)
+		`return-path|received|apparently-to|(resent|content|mime|dkim|arc|forebay)-.*)$`)
 )
 
 func (v *validator) checkChannels(c *Channels) {
@@ -122,6 +122,11 @@ func (v *validator) checkEmail(section string, e *email.Settings) {
 			o.TokenURL, e.Username, o.ClientID)
 		v.require(e.PasswordFile == "", section+"password_file",
 			"cannot be set together with oauth.token_url; remove one of them")
+	}
+	for _, entry := range e.AllowedFrom {
+		v.require(message.NormalizeAllowedFrom(entry) != "", section+"allowed_from",
+			"%s is neither an address nor a domain; use a form such as billing@example.org or "+
+				"example.org, without wildcards", quoteExcerpt(entry))
 	}
 	for key, text := range map[string]string{"from": e.From, "reply_to": e.ReplyTo} {
 		_, err := message.ParseMailbox(text)

@@ -197,9 +197,9 @@ func (s *Service) normalizeCallbackURL(rawURL string) (string, error) {
 	return rawURL, nil
 }
 
-// ValidateAccountChanges validates the two kinds of account change whose validity depends on this
-// node's configuration: the callback URL and the provider names. It also normalizes the callback
-// URL in c.
+// ValidateAccountChanges validates the account changes whose validity depends on this node's
+// configuration: the callback URL, the allowed From addresses and the provider names. It also
+// normalizes the first two in c.
 func (s *Service) ValidateAccountChanges(c *account.FieldChanges) error {
 	if c.CallbackURL != nil {
 		callbackURL, err := s.normalizeCallbackURL(*c.CallbackURL)
@@ -207,6 +207,13 @@ func (s *Service) ValidateAccountChanges(c *account.FieldChanges) error {
 			return err
 		}
 		c.CallbackURL = &callbackURL
+	}
+	if c.AllowedFrom != nil && *c.AllowedFrom != "" {
+		allowedFrom, err := s.normalizeAccountAllowedFrom(*c.AllowedFrom)
+		if err != nil {
+			return err
+		}
+		c.AllowedFrom = &allowedFrom
 	}
 	if c.Providers == nil {
 		return nil

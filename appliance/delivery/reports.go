@@ -283,7 +283,7 @@ func (h ReportHandler) findMessageForReport(ctx context.Context, report email.Re
 
 // applyEmailReport applies a bounce, complaint or delivery report to its message. It ignores the
 // report if isTrustedFor returns false for the message's account, or if the reported address is not
-// one of the message's recipients. A report about a CC or BCC recipient does not change the
+// one of the message's recipients. Only a report about the first recipient changes the
 // message's status. A complaint adds the recipient to the suppression list, even though the email
 // was delivered.
 func (h ReportHandler) applyEmailReport(

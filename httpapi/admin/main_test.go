@@ -128,7 +128,7 @@ func (f *fixture) operations() []Operation {
 		Handle: findAccount,
 	}, {
 		Route: "PATCH /accounts/:account", Summary: "change account :account", MinRole: RoleAdmin,
-		Body:         access.Inputs{"plan name callback_url time_zone suspended providers": access.AdminRole},
+		Body:         access.Inputs{"plan name callback_url time_zone suspended providers allowed_from": access.AdminRole},
 		Headers:      access.Inputs{"If-Match": access.AnyRole},
 		LoggedFields: "suspended",
 		Handle:       WithJSONBody(func(req *Request, _ account.FieldChanges) (any, error) { return findAccount(req) }),

@@ -54,6 +54,7 @@ components:
         name: {type: string}
         time_zone: {type: string, description: "The time zone for the account's daily and monthly quotas, such as Europe/Berlin. Default: UTC."}
         providers: {type: string, description: "Only the `admin` role may set this field. The account's own providers, comma-separated, in order of preference. If empty, the plan's providers are used."}
+        allowed_from: {type: string, maxLength: 4096, description: "Only the `admin` role may set this field. The addresses and domains that the account may use in an email's `from`, comma-separated, each after a provider's name: `email:acme.example,spare:acme.example`."}
         suspended: {type: boolean}
     Account:
       type: object
@@ -65,6 +66,7 @@ components:
         callback_url: {type: string, description: The path and query are masked unless the caller has the `admin` role.}
         time_zone: {type: string}
         providers: {type: string}
+        allowed_from: {type: string}
         suspended: {type: boolean}
         created_at: {type: string, format: date-time}
         created_by: {type: string, description: "The operator or the platform key (`key:ID`) that created the account."}

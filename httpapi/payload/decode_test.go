@@ -158,7 +158,7 @@ func TestRecipientValidation(t *testing.T) {
 	}
 	for _, tt := range tests {
 		var v validator
-		v.checkRecipient(&message.Message{Channel: tt.channel, To: tt.to}, &message.ChannelFields{})
+		v.checkRecipient(&message.Message{Channel: tt.channel, To: tt.to}, &submission{})
 		if valid := len(v.errors) == 0; valid != tt.valid {
 			t.Errorf("%s %q: got valid = %v, want %v", tt.channel, tt.to, valid, tt.valid)
 		}

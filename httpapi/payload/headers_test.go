@@ -16,7 +16,7 @@ var dangerousHeaders = strings.Fields(`X-SMTPAPI X-MSYS-API X-MC-BccAddress X-MC
 	X-Mailgun-Variables X-Mailgun-Recipient-Variables X-Mailgun-Deliver-By X-Mailgun-Drop-Message X-PM-Message-Stream
 	X-SES-CONFIGURATION-SET X-SES-SOURCE-ARN X-SES-LIST-MANAGEMENT-OPTIONS X-MJ-TemplateID X-MJ-Vars X-Sib-Sandbox
 	X-Mailin-Tag X-Envelope-To X-Original-To X-Anything IsTransactional Apparently-To Resent-To Return-Receipt-To
-	Disposition-Notification-To To Cc Bcc From Sender Reply-To Subject Message-ID Return-Path Content-Type`)
+	Disposition-Notification-To To Cc Bcc From Sender Reply-To Subject Forebay-Message-Id Return-Path Content-Type`)
 
 // A client can set an email header only if the header is known to be safe or the operator has
 // allowed it. Header names are case-insensitive. If a header is rejected, the error must name the
@@ -24,7 +24,7 @@ var dangerousHeaders = strings.Fields(`X-SMTPAPI X-MSYS-API X-MC-BccAddress X-MC
 func TestOnlyAllowedEmailHeadersCanBeSet(t *testing.T) {
 	decodeWithHeader := func(name string, allowed ...string) string {
 		var m message.Message
-		body := `{"channel":"email","to":"a@b.example","subject":"s","body":"b","headers":{"` + name + `":"x"}}`
+		body := `{"channel":"email","to":"a@b.example","subject":"s","body":"b","headers":{"` + name + `":"<x@y>"}}`
 		rules := ValidationRules{EnabledChannels: NewChannelSet(message.Channels...), ExtraEmailHeaders: allowed}
 		if p := Decode([]byte(body), &m, rules, time.Now()); p != nil {
 			return p.Errors[0].Pointer + " " + p.Errors[0].Detail

@@ -48,6 +48,7 @@ func (v *validator) checkChannelFields(m *message.Message, parts *message.Channe
 			"in_reply_to": parts.InReplyTo != "",
 		},
 		message.ChannelEmail: {
+			"from":        parts.From != "",
 			"reply_to":    parts.ReplyTo != "",
 			"cc":          len(parts.CC) > 0,
 			"bcc":         len(parts.BCC) > 0,
@@ -209,35 +210,81 @@ func (v *validator) normalizeURL(rawURL *string) string {
 	return violation
 }
 
-func (v *validator) checkEmail(p *message.ChannelFields) {
+// checkEmailRecipients validates all addresses that can have an entry in p.DisplayNames, and sets
+// m.To to the first recipient. The "to" field is in m.To if it is a string, and otherwise in to.
+func (v *validator) checkEmailRecipients(
+	m *message.Message, to []string, p *message.ChannelFields,
+) {
+	isSingle := m.To != ""
+	if isSingle {
+		v.addError("#/to", normalizeMailbox(&m.To, p))
+		to = []string{m.To}
+	}
+	if !v.checkRecipientCount(len(to), p) {
+		return
+	}
+	if !isSingle {
+		v.normalizeMailboxes("#/to", to, p)
+	}
 	if p.ReplyTo != "" {
 		v.addError("#/reply_to", normalizeMailbox(&p.ReplyTo, p))
 	}
-	for i := range p.CC {
-		v.addError(fmt.Sprintf("#/cc/%d", i), normalizeMailbox(&p.CC[i], p))
+	v.normalizeMailboxes("#/cc", p.CC, p)
+	v.normalizeMailboxes("#/bcc", p.BCC, p)
+	m.To = slices.Concat(to, p.CC, p.BCC)[0]
+	if len(to) != 1 {
+		p.To = append([]string{}, to...)
 	}
-	for i := range p.BCC {
-		v.addError(fmt.Sprintf("#/bcc/%d", i), normalizeMailbox(&p.BCC[i], p))
-	}
-	recipientLimit := maxRecipients
+}
+
+// checkRecipientCount reports whether an email has at least one recipient, and not too many.
+func (v *validator) checkRecipientCount(toCount int, p *message.ChannelFields) bool {
+	limit := maxRecipients
 	// Each recipient costs one rate limit token, so an email with more recipients than the plan's
 	// burst size could never be accepted.
 	if burst := v.rules.Plan.Burst; burst > 0 {
-		recipientLimit = min(recipientLimit, burst)
+		limit = min(limit, burst)
 	}
-	if 1+len(p.CC)+len(p.BCC) > recipientLimit {
-		const tooManyRecipientsFormat = "must not exceed %d recipients in total, " +
-			"including to and bcc"
-		v.addErrorf("#/cc", tooManyRecipientsFormat, recipientLimit)
+	const tooMany = "must not exceed %d recipients in total, counting to, cc and bcc"
+	count := toCount + len(p.CC) + len(p.BCC)
+	switch {
+	case count == 0:
+		v.addError("#/to", "is required unless cc or bcc is set")
+	case toCount > limit:
+		v.addErrorf("#/to", tooMany, limit)
+	case toCount+len(p.CC) > limit:
+		v.addErrorf("#/cc", tooMany, limit)
+	case count > limit:
+		v.addErrorf("#/bcc", tooMany, limit)
+	case count > 1 && p.AddUnsubscribeLink:
+		v.addError("#/unsubscribe", "requires a single recipient: several would share one link")
 	}
-	if p.AddUnsubscribeLink && len(p.CC)+len(p.BCC) > 0 {
-		const detail = "cannot be combined with cc or bcc: all recipients would share one link"
-		v.addError("#/unsubscribe", detail)
+	return count > 0 && count <= limit
+}
+
+func (v *validator) normalizeMailboxes(pointer string, list []string, p *message.ChannelFields) {
+	for i := range list {
+		v.addError(fmt.Sprintf("%s/%d", pointer, i), normalizeMailbox(&list[i], p))
 	}
+}
+
+func (v *validator) checkEmail(p *message.ChannelFields) {
+	if p.From != "" {
+		_, violation := message.ParseFrom(p.From)
+		v.addError("#/from", violation)
+	}
+	hasMessageID := false
 	for _, name := range slices.Sorted(maps.Keys(p.Headers)) {
 		p.Headers[name] = headerFoldPattern.ReplaceAllString(p.Headers[name], " ")
 		pointer := problem.JSONPointerToFragment(jsontext.Pointer("/headers").AppendToken(name))
-		v.addError(pointer, v.emailHeaderViolation(name, p.Headers[name]))
+		violation := v.emailHeaderViolation(name, p.Headers[name])
+		if strings.EqualFold(name, "Message-ID") {
+			if hasMessageID {
+				violation = "occurs more than once"
+			}
+			hasMessageID = true
+		}
+		v.addError(pointer, violation)
 	}
 	if len(p.Attachments) > maxAttachments {
 		v.addErrorf("#/attachments", "must have at most %d items", maxAttachments)
@@ -275,8 +322,8 @@ func normalizeMailbox(text *string, p *message.ChannelFields) string {
 // ValidationRules.ExtraEmailHeaders.
 var allowedEmailHeaders = strings.Fields(`Auto-Submitted Comments Feedback-ID Importance In-Reply-To
 	Keywords List-Archive List-Help List-ID List-Owner List-Post List-Subscribe List-Unsubscribe
-	List-Unsubscribe-Post Organization Precedence Priority References X-Auto-Response-Suppress
-	X-Entity-Ref-ID X-Priority`)
+	List-Unsubscribe-Post Message-ID Organization Precedence Priority References
+	X-Auto-Response-Suppress X-Entity-Ref-ID X-Priority`)
 
 // headerFoldPattern matches the line break and indentation of a folded header (RFC 5322 §2.2.3).
 // Folded values occur because clients copy header values from other emails without unfolding them.
@@ -288,7 +335,9 @@ func (v *validator) emailHeaderViolation(name, value string) string {
 	tooLong := func(word string) bool { return len(word) > maxHeaderWordBytes }
 	isSingleLine := !strings.ContainsFunc(value, unicode.IsControl)
 	switch {
-	case !slices.ContainsFunc(allowedHeaders, matchesName):
+	// EqualFold also matches some non-ASCII letters, such as the long s, with ASCII letters.
+	case !slices.ContainsFunc(allowedHeaders, matchesName),
+		strings.ContainsFunc(name, isNotVisibleASCII):
 		const violation = "%q is not an allowed header; remove it, " +
 			"or ask the operator to add it to channels.email_headers. Allowed headers: %s"
 		return fmt.Sprintf(violation, name, strings.Join(allowedHeaders, ", "))
@@ -297,6 +346,29 @@ func (v *validator) emailHeaderViolation(name, value string) string {
 	case slices.ContainsFunc(strings.Fields(value), tooLong):
 		const violation = "must have a space at least every %d bytes, so that it can be folded"
 		return fmt.Sprintf(violation, maxHeaderWordBytes)
+	case matchesName("Message-ID"):
+		return messageIDViolation(value)
+	}
+	return ""
+}
+
+// messageIDPattern matches a msg-id (RFC 5322 §3.6.4) without comments or obsolete syntax, and
+// captures the part before the @.
+var messageIDPattern = func() *regexp.Regexp {
+	const atoms = "[-.0-9A-Za-z!#$%&'*+/=?^_`{|}~]+"
+	return regexp.MustCompile(`^<(` + atoms + `)@(?:` + atoms + `|\[[.:0-9A-Za-z]+\])>$`)
+}()
+
+func messageIDViolation(value string) string {
+	match := messageIDPattern.FindStringSubmatch(value)
+	// A provider that decodes an RFC 2047 encoded word would report an ID that was never checked.
+	if match == nil || strings.Contains(value, "=?") {
+		return "must be one ID in angle brackets, such as <ticket-7@example.org>"
+	}
+	// A bounce of this email would be applied to the message with that ID, in whichever account.
+	if _, err := message.ParseID(match[1]); err == nil {
+		return "must not have a bare UUIDv7 before the @, because Forebay's own IDs have that " +
+			"form; add a prefix, as in <ticket-UUID@example.org>"
 	}
 	return ""
 }

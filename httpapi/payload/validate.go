@@ -87,7 +87,7 @@ func validate(
 		return problem.New(problem.Forbidden, detail)
 	}
 	if m.Channel != 0 { // these checks need a valid channel
-		v.checkRecipient(m, &submitted.ChannelFields)
+		v.checkRecipient(m, submitted)
 		v.checkWebhookPayload(m, submitted)
 		v.checkContent(m, submitted)
 	}
@@ -129,8 +129,16 @@ func (v *validator) checkChannel(m *message.Message, submitted *submission) {
 	}
 }
 
-func (v *validator) checkRecipient(m *message.Message, parts *message.ChannelFields) {
+func (v *validator) checkRecipient(m *message.Message, sub *submission) {
 	m.To = message.TrimAddress(m.To)
+	if m.Channel == message.ChannelEmail {
+		v.checkEmailRecipients(m, sub.To.list, &sub.ChannelFields)
+		return
+	}
+	if sub.To.list != nil {
+		v.addError("#/to", "must be a string; an array is only allowed for channel email")
+		return
+	}
 	if m.To == "" {
 		if m.Channel == message.ChannelWebhook && m.Type == "" {
 			v.addError("#/to", "is required unless type is set, "+
@@ -144,8 +152,6 @@ func (v *validator) checkRecipient(m *message.Message, parts *message.ChannelFie
 	switch m.Channel {
 	case message.ChannelWhatsApp:
 		violation = message.CheckPhoneNumber(m.To)
-	case message.ChannelEmail:
-		violation = normalizeMailbox(&m.To, parts)
 	case message.ChannelWebhook:
 		if !endpoint.IsID(m.To) {
 			_, violation = message.ParseWebhookURL(m.To, v.rules.AllowHTTP)

@@ -35,10 +35,14 @@ type Account struct {
 	TimeZone string `json:"time_zone,omitzero"`
 	// ProviderNames is a comma-separated list in order of preference. Empty means the plan's
 	// providers.
-	ProviderNames string    `json:"providers,omitzero"`
-	Suspended     bool      `json:"suspended"`
-	CreatedAt     time.Time `json:"created_at"` // UTC, whole milliseconds
-	CreatedBy     Actor     `json:"created_by,omitzero"`
+	ProviderNames string `json:"providers,omitzero"`
+	// AllowedFrom lists the From addresses that the account may use in addition to those that a
+	// provider allows for all accounts. It is a comma-separated list of PROVIDER:ADDRESS and
+	// PROVIDER:DOMAIN entries, which is validated by the node that proposes the Raft command.
+	AllowedFrom string    `json:"allowed_from,omitzero"`
+	Suspended   bool      `json:"suspended"`
+	CreatedAt   time.Time `json:"created_at"` // UTC, whole milliseconds
+	CreatedBy   Actor     `json:"created_by,omitzero"`
 	// ActiveKeys is the number of keys that are neither revoked nor expired. It is computed on
 	// read.
 	ActiveKeys int `json:"keys"`
@@ -56,6 +60,8 @@ const (
 	// MaxSecretsPerKey is the maximum number of secrets that can be valid for one key at the same
 	// time. Each rotation of the key adds a secret.
 	MaxSecretsPerKey = 100
+
+	maxAllowedFromLength = 4096 // maximum number of characters in Account.AllowedFrom
 
 	maxTTLSeconds = 100 * 365 * 24 * 3600 // 100 years
 )

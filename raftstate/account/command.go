@@ -40,6 +40,7 @@ type (
 		TimeZone    *string `json:"time_zone,omitzero"`
 		Suspended   *bool   `json:"suspended,omitzero"`
 		Providers   *string `json:"providers,omitzero"`
+		AllowedFrom *string `json:"allowed_from,omitzero"`
 	}
 
 	// DeleteAccount deletes an account and all of its keys.
@@ -99,6 +100,9 @@ func (c UpdateAccount) Validate() error {
 	}
 	if c.Name != nil {
 		errs.checkText("name", *c.Name, MaxNameLength)
+	}
+	if c.AllowedFrom != nil {
+		errs.checkText("allowed_from", *c.AllowedFrom, maxAllowedFromLength)
 	}
 	if c.TimeZone != nil {
 		if _, err := time.LoadLocation(*c.TimeZone); err != nil || *c.TimeZone == "Local" {

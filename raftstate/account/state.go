@@ -199,6 +199,7 @@ func (s *State) UpdateAccount(c UpdateAccount) Result {
 	setIfNotNil(&r.TimeZone, c.TimeZone)
 	setIfNotNil(&r.Suspended, c.Suspended)
 	setIfNotNil(&r.ProviderNames, c.Providers)
+	setIfNotNil(&r.AllowedFrom, c.AllowedFrom)
 	if oldAccount.Suspended && !r.Suspended {
 		r.UnsuspendCount++
 	}

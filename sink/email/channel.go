@@ -44,6 +44,8 @@ type Config struct {
 	// UnsubscribeURL returns the link for a message that has AddUnsubscribeLink set. After an
 	// error, the message is retried without using an attempt.
 	UnsubscribeURL func(message.ID) (string, error)
+	// AccountAllowedFrom returns an account's own entries for Settings.AllowsFrom.
+	AccountAllowedFrom func(account string) []string
 }
 
 // Channel sends email through one relay, using one connection per concurrent Send. It is safe for
@@ -141,9 +143,9 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 		return sink.SendResult{}, permanentFailure.WithReason("invalid_recipient",
 			"The address "+problem+".").ToError("", 0, nil)
 	}
-	bccCount := 0
-	if d.Record.Parts != nil {
-		bccCount = len(d.Record.Parts.BCC)
+	from, err := c.authorizedFrom(&d.Record.Message)
+	if err != nil {
+		return sink.SendResult{}, err
 	}
 	r, release, err := c.fetcher.resolveAttachments(ctx, d.Record)
 	defer release()
@@ -153,8 +155,8 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 	if err := c.addUnsubscribeHeaders(&r); err != nil {
 		return sink.SendResult{}, err
 	}
-	m, err := renderMail(&r, c.from, to, bccCount)
-	if err == nil && c.config.ReplyTo != "" && (r.Parts == nil || r.Parts.ReplyTo == "") {
+	m := renderMail(&r, from, to)
+	if c.config.ReplyTo != "" && (r.Parts == nil || r.Parts.ReplyTo == "") {
 		err = m.ReplyTo(c.config.ReplyTo)
 	}
 	if err != nil {
@@ -173,6 +175,20 @@ func (c *Channel) Send(ctx context.Context, d *sink.Delivery) (sink.SendResult, 
 	}
 	sent, err, _ := c.sendOnConn(ctx, conn, m, to, needsSMTPUTF8)
 	return sent, err
+}
+
+// authorizedFrom returns the From header for m. The address was checked when m was accepted, but
+// the operator may have withdrawn the permission or changed the fallback provider since then.
+func (c *Channel) authorizedFrom(m *message.Message) (*mail.Address, error) {
+	if m.Parts == nil || m.Parts.From == "" {
+		return c.from, nil
+	}
+	if !c.config.AllowsFrom(m.Parts.From, c.config.AccountAllowedFrom(m.Account)) {
+		return nil, permanentFailure.WithReason("from_not_allowed",
+			"The account may not use the from address on this provider.").ToError("", 0, nil)
+	}
+	from, _ := message.ParseFrom(m.Parts.From) // AllowsFrom has rejected an invalid address
+	return &from, nil
 }
 
 // addUnsubscribeHeaders adds the headers for one-click unsubscription (RFC 8058) if the message
@@ -197,11 +213,7 @@ func (c *Channel) addUnsubscribeHeaders(r *message.Record) error {
 // address has a non-ASCII local part. If there is an invalid address, the result problem describes
 // the first one.
 func parseRecipients(m *message.Message) (to []string, needsSMTPUTF8 bool, problem string) {
-	rawAddrs := []string{m.To}
-	if m.Parts != nil {
-		rawAddrs = slices.Concat(rawAddrs, m.Parts.CC, m.Parts.BCC)
-	}
-	for _, text := range rawAddrs {
+	for _, text := range m.Recipients() {
 		address, hasUTF8LocalPart, problem := message.ParseEmail(text)
 		if problem != "" {
 			return nil, false, problem
@@ -235,7 +247,7 @@ func (c *Channel) sendOnConn(
 	if err == nil {
 		c.releaseConn(conn, !wasAborted)
 		return sink.SendResult{
-			ProviderID:      parseQueueID(response),
+			ProviderID:      parseQueueID(withoutCustomMessageID(response, m)),
 			ChannelCode:     "250",
 			ResponseExcerpt: sink.SanitizedExcerpt("250 " + response),
 		}, nil, false

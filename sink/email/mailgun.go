@@ -111,11 +111,18 @@ type mailgunEvent struct {
 			MessageID string `json:"message-id"`
 		}
 	}
+	// UserVariables is normally an object. Any other value must not make the event unreadable.
+	UserVariables any `json:"user-variables"`
 }
 
 func (e *mailgunEvent) toReports() ([]Report, error) {
 	messageID := e.Message.Headers.MessageID
-	report := Report{ID: parseMessageID(messageID), Address: normalizeRecipient(e.Recipient)}
+	variables, _ := e.UserVariables.(map[string]any)
+	generatedID, _ := variables[mailgunIDVariable].(string)
+	// A generated Message-ID takes precedence, because setMessageID then leaves the variables as
+	// the client wrote them.
+	id := cmp.Or(parseMessageID(messageID), parseMessageID(generatedID))
+	report := Report{ID: id, Address: normalizeRecipient(e.Recipient)}
 	// The reason "old" means that Mailgun has stopped retrying after eight hours.
 	isFinal := e.Severity == "permanent" || e.Reason == "old"
 	switch {

@@ -3,8 +3,6 @@ package email
 import (
 	"cmp"
 	"encoding/base64"
-	"errors"
-	"fmt"
 	"net/mail"
 	"net/textproto"
 	"regexp"
@@ -18,27 +16,28 @@ import (
 	"forebay/wal/message"
 )
 
-// renderMail builds the MIME message for a record. The parameter "to" lists all recipients. The
-// last bccCount recipients receive blind copies and do not appear in any header.
-func renderMail(r *message.Record, from *mail.Address, to []string, bccCount int) (*gomail.Msg, error) {
+// renderMail builds the MIME message for a record. The parameter "to" holds r.Recipients in the
+// form that parseRecipients returns. BCC recipients do not appear in any header.
+func renderMail(r *message.Record, from *mail.Address, to []string) *gomail.Msg {
 	// NewMsg uses UTF-8 and quoted-printable by default.
 	m := gomail.NewMsg(gomail.WithNoDefaultUserAgent())
-	senderErr := errors.Join(m.EnvelopeFrom(message.FormatSMTPAddress(from.Address)), m.From(from.String()))
-	if senderErr != nil {
-		return nil, fmt.Errorf("render mail: %w", senderErr)
-	}
+	m.FromMailAddress(from)
 	parts := cmp.Or(r.Parts, &message.ChannelFields{})
 	// DisplayNames is keyed by the addresses as the client wrote them. The addresses in the
 	// parameter "to" cannot serve as keys, because their domains have been converted to punycode.
-	originalAddrs := append([]string{r.To}, parts.CC...)
-	visibleAddrs := make([]*mail.Address, len(to)-bccCount)
-	for i := range visibleAddrs {
-		visibleAddrs[i] = &mail.Address{Name: parts.DisplayNames[originalAddrs[i]], Address: to[i]}
+	var visibleAddrs []*mail.Address
+	for i, original := range slices.Concat(r.ToAddresses(), parts.CC) {
+		address := &mail.Address{Name: parts.DisplayNames[original], Address: to[i]}
+		visibleAddrs = append(visibleAddrs, address)
 	}
-	m.ToMailAddress(visibleAddrs[0])
-	m.CcMailAddress(visibleAddrs[1:]...)
-	_, domain, _ := strings.Cut(from.Address, "@")
-	m.SetMessageIDWithValue(r.ID.String() + "@" + domain)
+	toCount := len(r.ToAddresses())
+	m.ToMailAddress(visibleAddrs[:toCount]...)
+	m.CcMailAddress(visibleAddrs[toCount:]...)
+	if toCount == 0 {
+		// An empty group (RFC 5322 §A.1.3). If an email has no To header, some relays add a header
+		// that reveals the envelope recipients.
+		m.SetGenHeader("To", "undisclosed-recipients:;")
+	}
 	m.SetDateWithValue(timeForDateHeader(r))
 	m.Subject(encodeSubject(r.Subject))
 	// This header suppresses out-of-office replies (RFC 3834).
@@ -56,7 +55,9 @@ func renderMail(r *message.Record, from *mail.Address, to []string, bccCount int
 		m.AddAlternativeString(gomail.TypeTextHTML, r.HTML)
 	}
 	addHeadersAndAttachments(m, parts)
-	return m, nil
+	_, domain, _ := strings.Cut(from.Address, "@")
+	setMessageID(m, "<"+r.ID.String()+"@"+domain+">")
+	return m
 }
 
 // addHeadersAndAttachments adds the optional Reply-To address, custom headers and attachments. A
@@ -66,7 +67,11 @@ func addHeadersAndAttachments(m *gomail.Msg, p *message.ChannelFields) {
 		m.ReplyToMailAddress(&mail.Address{Name: p.DisplayNames[p.ReplyTo], Address: address})
 	}
 	for name, value := range p.Headers {
-		m.SetGenHeader(gomail.Header(textproto.CanonicalMIMEHeaderKey(name)), value)
+		header := gomail.Header(textproto.CanonicalMIMEHeaderKey(name))
+		if header == "Message-Id" {
+			header = gomail.HeaderMessageID // the library's header names are case-sensitive
+		}
+		m.SetGenHeader(header, value)
 	}
 	for i := range p.Attachments {
 		addAttachment(m, &p.Attachments[i])

@@ -142,10 +142,7 @@ func TestHeaderInjectionIsImpossible(t *testing.T) {
 			to = "a@example.org"
 		}
 		// The message is deliberately not validated: renderMail must be safe on its own.
-		m, err := renderMail(&r, from, []string{to}, 0)
-		if err != nil {
-			t.Fatal(err)
-		}
+		m := renderMail(&r, from, []string{to})
 		var b strings.Builder
 		if _, err := m.WriteTo(&b); err != nil {
 			t.Fatal(err)
@@ -177,10 +174,7 @@ func TestHeaderLinesAreShort(t *testing.T) {
 		r := newDelivery(1, strings.Repeat("a", 64)+"@"+strings.Repeat("example.", 23)+"org").Record
 		r.Subject = subject
 		r.Parts = &message.ChannelFields{Headers: map[string]string{"List-Unsubscribe": "<https://h/" + strings.Repeat("a", 500) + ">", "List-Unsubscribe-Post": "List-Unsubscribe=One-Click"}}
-		m, err := renderMail(&r, from, []string{r.To}, 0)
-		if err != nil {
-			t.Fatalf("%v", err)
-		}
+		m := renderMail(&r, from, []string{r.To})
 		var text strings.Builder
 		if _, err := m.WriteTo(&text); err != nil {
 			t.Fatalf("%v", err)

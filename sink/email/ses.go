@@ -2,6 +2,7 @@ package email
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/x509"
 	"encoding/base64"
@@ -122,8 +123,8 @@ func parseSESNotification(text []byte) ([]Report, error) {
 	}
 	var id message.ID
 	for _, h := range n.Mail.Headers {
-		if strings.EqualFold(h.Name, "Message-ID") {
-			id = parseMessageID(h.Value)
+		if strings.EqualFold(h.Name, "Message-ID") || strings.EqualFold(h.Name, generatedIDHeader) {
+			id = cmp.Or(id, parseMessageID(h.Value))
 		}
 	}
 	if len(reports) > 0 && id.IsZero() && n.Mail.MessageID == "" {

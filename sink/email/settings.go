@@ -1,6 +1,11 @@
 package email
 
-import "forebay/wal/message"
+import (
+	"slices"
+	"strings"
+
+	"forebay/wal/message"
+)
 
 // Settings is the configuration section channels.email, and also the settings of each additional
 // email provider. Package config documents the struct tags.
@@ -15,10 +20,12 @@ type Settings struct {
 	Password     message.Secret `yaml:"-"`     // the content of PasswordFile
 	OAuth        OAuth          `yaml:"oauth"` // replaces the password if OAuth.TokenURL is set
 
-	// From is the sender address. ReplyTo is the default for messages that have no reply-to address
-	// of their own. Both addresses may include a display name.
+	// From is the envelope sender of every email. From and ReplyTo are also the defaults for the
+	// message fields of the same names. Both addresses may include a display name.
 	From    string `yaml:"from" change:"live"`
 	ReplyTo string `yaml:"reply_to" change:"live"`
+	// AllowedFrom lists further addresses and domains that every account may use in From.
+	AllowedFrom []string `yaml:"allowed_from" change:"live"`
 	// IMAPAddress is the host:port of the mailbox that receives bounces. Forebay logs in to the
 	// mailbox with the SMTP relay's credentials.
 	IMAPAddress string `yaml:"imap_address" change:"live"`
@@ -29,6 +36,20 @@ type Settings struct {
 	MessagesPerSecond    int    `yaml:"messages_per_second" provider:"-" default:"0" range:"0 10000" change:"live"`
 	UnknownOutcomePolicy string `yaml:"unknown_outcome" provider:"-" oneof:"retry fail" change:"live"`
 	Fallback             string `yaml:"fallback" provider:"-" change:"live"`
+}
+
+// AllowsFrom reports whether an email with the given "from" field may be sent through this
+// provider. accountEntries lists the addresses and domains that the email's account may use here in
+// addition to s.From and s.AllowedFrom.
+func (s *Settings) AllowsFrom(text string, accountEntries []string) bool {
+	from, problem := message.ParseFrom(text)
+	if problem != "" {
+		return false
+	}
+	own, err := message.ParseMailbox(s.From)
+	isOwn := err == nil && message.NormalizeAddress(own.Address) == strings.ToLower(from.Address)
+	matches := func(entry string) bool { return message.MatchesAllowedFrom(entry, from.Address) }
+	return isOwn || slices.ContainsFunc(slices.Concat(s.AllowedFrom, accountEntries), matches)
 }
 
 // OAuth configures how the channel obtains access tokens (RFC 6749): with the refresh token grant

@@ -204,7 +204,7 @@ func SplitDisplayName(text string) (name, address, problem string) {
 	quoted := strings.HasPrefix(rawName, `"`)
 	isList := !quoted && strings.Contains(rawName, "@") && strings.ContainsAny(rawName, ",;")
 	if err != nil || isList {
-		return "", address, "must be a single recipient, such as Ann Example <ann@example.org>"
+		return "", address, "must be a single address, such as Ann Example <ann@example.org>"
 	}
 	// Validate the decoded name, because RFC 2047 encoding can hide forbidden characters. If the
 	// decoded name still contains "=?", which starts an encoded word, the name was encoded twice.

@@ -18,6 +18,13 @@ type ChannelFields struct {
 	InReplyTo string         `json:"in_reply_to,omitempty"` // WhatsApp ID of the message replied to
 
 	// For email.
+
+	// From is the author as the client wrote it; see ParseFrom. Empty means the provider's address.
+	From string `json:"from,omitempty"`
+	// To holds the addresses of the To header, unless that header has exactly one address, which
+	// is then in Message.To. An email with only CC or BCC recipients has an empty list that is not
+	// nil. Read the field through Message.ToAddresses.
+	To                 []string          `json:"to,omitzero"`
 	ReplyTo            string            `json:"reply_to,omitempty"`
 	CC                 []string          `json:"cc,omitempty"`
 	BCC                []string          `json:"bcc,omitempty"`
@@ -73,6 +80,7 @@ type Attachment struct {
 // IsEmpty reports whether no field of p is set.
 func (p *ChannelFields) IsEmpty() bool {
 	return p.Provider == "" && p.Template == nil && p.Media == nil && p.InReplyTo == "" &&
+		p.From == "" && p.To == nil &&
 		p.ReplyTo == "" && len(p.CC)+len(p.BCC)+len(p.Headers)+len(p.Attachments) == 0 &&
 		len(p.DisplayNames) == 0 && !p.AddUnsubscribeLink && !p.BodyIsJSON
 }
@@ -83,7 +91,7 @@ func (p *ChannelFields) sizeHint() int {
 		return 0
 	}
 	n := 500 + len(p.Provider) + len(p.InReplyTo) + len(p.ReplyTo)
-	n += stringsSizeHint(p.CC) + stringsSizeHint(p.BCC)
+	n += 2*len(p.From) + stringsSizeHint(p.To) + stringsSizeHint(p.CC) + stringsSizeHint(p.BCC)
 	if t := p.Template; t != nil {
 		n += len(t.Name) + len(t.Language) + len(t.Components) + stringsSizeHint(t.Parameters)
 	}

@@ -84,12 +84,8 @@ func (q *Query) matchesRecipient(m *Message) bool {
 	if !q.MatchCCAndBCC {
 		return strings.EqualFold(m.To, q.To)
 	}
-	if m.Parts == nil {
-		return false
-	}
 	isRecipient := func(to string) bool { return strings.EqualFold(to, q.To) }
-	return slices.ContainsFunc(m.Parts.CC, isRecipient) ||
-		slices.ContainsFunc(m.Parts.BCC, isRecipient)
+	return slices.ContainsFunc(m.OtherRecipients(), isRecipient)
 }
 
 // IDRange returns the half-open range [first, end) of IDs allowed by the query's time bounds,

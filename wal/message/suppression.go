@@ -2,7 +2,6 @@ package message
 
 import (
 	"cmp"
-	"slices"
 	"strings"
 	"time"
 )
@@ -56,10 +55,7 @@ func (m *Message) NormalizedRecipients() (addresses []string) {
 	if !m.Channel.UsesSuppressionList() {
 		return nil
 	}
-	addresses = []string{m.To}
-	if m.Parts != nil {
-		addresses = slices.Concat(addresses, m.Parts.CC, m.Parts.BCC)
-	}
+	addresses = m.Recipients()
 	for i, address := range addresses {
 		if m.Channel != ChannelHTTP && isASCII(address) && !strings.HasPrefix(address, `"`) {
 			// The address was validated when the message was accepted, so lowercasing it is enough.

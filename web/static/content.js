@@ -18,7 +18,9 @@ export function renderContent(content, recipient) {
   const addressBlock = (addresses) =>
     textBlock(addresses?.map((address) => formatAddress(content, address)).join(", "));
   return [
-    ["To", content.names?.[recipient] && addressBlock([recipient])],
+    ["From", textBlock(content.from)],
+    // The content has a "to" list unless the To header consists of just the message's recipient.
+    ["To", addressBlock(content.to ?? (content.names?.[recipient] ? [recipient] : []))],
     ["Cc", addressBlock(content.cc)],
     ["Bcc", addressBlock(content.bcc)],
     ["Reply-To", content.reply_to && addressBlock([content.reply_to])],

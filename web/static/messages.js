@@ -547,7 +547,7 @@ export class MessagesView {
     if (!content) return;
     const withName = (address) => formatAddress(content, address);
     const addresses = {
-      to: withName(message.to),
+      to: content.to?.map(withName) ?? withName(message.to),
       reply_to: withName(content.reply_to),
       cc: content.cc?.map(withName),
       bcc: content.bcc?.map(withName),

@@ -25,7 +25,7 @@ type commandOption func(*operationCommand)
 // response with printFields.
 func commandOptions() map[string][]commandOption {
 	account := withResultPrinter(tablePrinter("id", "plan", "suspended", "keys", "created_at", "name",
-		"callback_url", "time_zone", "providers"))
+		"callback_url", "time_zone", "providers", "allowed_from"))
 	keyTable := tablePrinter("id", "account", "test", "scopes", "created_at", "created_by",
 		"last_used_at", "expires_at", "revoked_at", "label")
 	planView := withResultPrinter(tablePrinter("name", "requests_per_minute", "burst", "concurrent", "per_day",
@@ -38,7 +38,7 @@ func commandOptions() map[string][]commandOption {
 	return map[string][]commandOption{
 		"account create": {account, requiredStringFlag("plan"), stringFlags("name", "callback-url")},
 		"account set": {account, stringFlags("plan", "name", "callback-url", "time-zone"),
-			withParsedFlag("provider", "providers", parseString)},
+			withParsedFlag("provider", "providers", parseString), stringFlags("allowed-from")},
 		"account list":          {account},
 		"account show":          {account},
 		"account suspend":       {account, withFixedValue("suspended", true)},

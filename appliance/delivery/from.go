@@ -1,0 +1,67 @@
+package delivery
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"forebay/httpapi/problem"
+	"forebay/wal/message"
+)
+
+// CheckFrom implements httpapi.Config.CheckFrom. The address must be allowed on the message's
+// provider and on the whole chain of fallback providers. Otherwise a missing permission would
+// first be noticed during an outage.
+//
+// Any address is allowed if no provider is configured, as in capture mode, where nothing is sent.
+func (s *Service) CheckFrom(m *message.Message) (violation string) {
+	if m.Parts == nil || m.Parts.From == "" {
+		return ""
+	}
+	providers := s.ActiveChannels.Load().providers
+	name, role := s.providerFor(m), "provider"
+	for range len(providers) { // bounded, because the chain may contain a cycle
+		provider, isConfigured := providers[name]
+		if !isConfigured {
+			break
+		}
+		if !provider.Email.AllowsFrom(m.Parts.From, s.accountAllowedFrom(m.Account, name)) {
+			return fmt.Sprintf("is not allowed for this account on the %s %q; ask the operator "+
+				"to add the address or its domain to allowed_from", role, name)
+		}
+		name, role = provider.Fallback, "fallback provider"
+	}
+	return ""
+}
+
+// accountAllowedFrom returns the addresses and domains that an account's allowed_from field lists
+// for one provider.
+func (s *Service) accountAllowedFrom(accountID, provider string) (entries []string) {
+	acct, _ := s.cfg.Cluster.Access.AccountAndPlan(accountID)
+	for item := range strings.SplitSeq(acct.AllowedFrom, ",") {
+		if entry, ok := strings.CutPrefix(item, provider+":"); ok {
+			entries = append(entries, entry)
+		}
+	}
+	return entries
+}
+
+// normalizeAccountAllowedFrom returns the canonical form of an account's allowed_from field, or a
+// problem.Invalid error.
+func (s *Service) normalizeAccountAllowedFrom(list string) (string, error) {
+	providers := s.ActiveChannels.Load().providers
+	items := strings.Split(list, ",")
+	for i, item := range items {
+		provider, entry, _ := strings.Cut(strings.TrimSpace(item), ":")
+		entry = message.NormalizeAllowedFrom(entry)
+		if entry == "" || providers[provider].Channel != message.ChannelEmail.String() {
+			violation := fmt.Sprintf("entry %d must be the name of an email provider, a colon, "+
+				"and an address or a domain, as in email:acme.example", i+1)
+			return "", problem.New(problem.Invalid, "allowed_from is invalid: "+violation,
+				problem.FieldError{Pointer: "#/allowed_from", Detail: violation})
+		}
+		items[i] = provider + ":" + entry
+	}
+	slices.Sort(items)
+	return strings.Join(slices.Compact(items), ","), nil
+}
