@@ -27,7 +27,10 @@ import (
 // and in the audit log. Before adding a field, make sure that it can hold neither a secret nor a
 // recipient's address.
 var loggedBodyFields = []string{
-	"PATCH /accounts/:account allowed_from name plan providers time_zone", "POST /accounts id name plan",
+	"PATCH /accounts/:account allowed_from name plan providers time_zone",
+	"PATCH /accounts/:account/overrides burst bytes_per_day concurrent endpoints per_day " +
+		"per_month requests_per_minute state_bytes",
+	"POST /accounts id name plan",
 	"POST /accounts/:account/keys label prefix scopes", "POST /cluster/members address", "POST /erasures account",
 	"POST /exports account", "POST /keys label prefix scopes", "POST /messages/resend priority",
 	"POST /tokens name role",

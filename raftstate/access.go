@@ -29,7 +29,8 @@ func wallClock() time.Time { return time.Now().UTC().Truncate(time.Millisecond) 
 // key, name must be empty. Authentication succeeds even if the account is suspended.
 //
 // The possible errors are ErrStateNotReady, message.ErrUnknownAPIKey and
-// message.ErrAccountMismatch. Authenticate allocates memory only for the key in a portal link.
+// message.ErrAccountMismatch. Authenticate allocates memory only for the key in a portal link, and
+// for an account with overrides.
 func (a *AccessControl) Authenticate(apiKey string, name message.AccountName) (account.Principal, error) {
 	if !a.state.ready.Load() {
 		return account.Principal{}, ErrStateNotReady
@@ -289,8 +290,8 @@ func (a *AccessControl) CurrentAccountID(name message.AccountName) message.Accou
 	return readState(a.state, func(m *fsm) message.AccountID { return m.Accounts.CurrentAccountID(name) })
 }
 
-// AccountAndPlan returns an account and its plan in constant time. The caller must not modify the
-// plan. The plan is nil if the account does not exist.
+// AccountAndPlan returns an account and its effective plan in constant time. The caller must not
+// modify the plan. The plan is nil if the account does not exist.
 func (a *AccessControl) AccountAndPlan(id string) (account.Account, *account.Plan) {
 	return a.state.fsmForReads.Load().accountAndPlan(id)
 }
@@ -302,7 +303,7 @@ func (m *fsm) accountAndPlan(id string) (account.Account, *account.Plan) {
 	if r == nil {
 		return account.Account{}, nil
 	}
-	return r.Account, m.Accounts.Plans[r.Plan]
+	return r.Account, m.Accounts.EffectivePlan(&r.Account)
 }
 
 // OnSuspensionChange registers f to be called whenever an account may have been suspended or

@@ -178,7 +178,7 @@ func (m *fsm) applyEndpointChange(c endpoint.Change) any {
 		if accountRecord == nil {
 			return account.AccountNotFoundResult(id).Err
 		}
-		maxEndpoints = m.Accounts.Plans[accountRecord.Plan].MaxEndpoints
+		maxEndpoints = m.Accounts.EffectivePlan(&accountRecord.Account).MaxEndpoints
 	}
 	return m.modifyEndpoints(func() endpoint.Result { return m.Endpoints.Apply(c, maxEndpoints) })
 }

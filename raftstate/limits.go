@@ -98,7 +98,7 @@ func (l *Limits) AccountsWithExpiredLeases(node uint16, expiredAfterMillis int64
 	return s.AccountsWithExpiredLeases(node, expiredAfterMillis), s.Now
 }
 
-// ForAccount returns the limits of an account's plan. ok is false if there is no such account.
+// ForAccount returns an account's effective limits. ok is false if there is no such account.
 func (l *Limits) ForAccount(id string) (limits limiter.Limits, ok bool) {
 	return l.state.fsmForReads.Load().accountLimits(id)
 }

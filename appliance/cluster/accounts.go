@@ -4,6 +4,7 @@
 //	encryption.go  the encryption of stored secrets
 //	members.go     cluster membership, and the routes for tokens
 //	operators.go   operators and their admin tokens
+//	overrides.go   the limits that an account has in place of its plan's
 package cluster
 
 import (
@@ -50,7 +51,7 @@ var newKeyFields = access.Inputs{"label test scopes ttl_seconds platform prefix"
 
 // Operations returns the admin API operations for accounts, API keys, tokens and cluster members.
 func (a Admin) Operations() []admin.Operation {
-	ops := append(a.accountOperations(), a.keyOperations()...)
+	ops := slices.Concat(a.accountOperations(), a.overrideOperations(), a.keyOperations())
 	return slices.Concat(ops, a.memberOperations(), a.encryptionOperations())
 }
 

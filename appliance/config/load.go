@@ -13,8 +13,10 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/go-json-experiment/json"
 	"go.yaml.in/yaml/v4"
 
+	"forebay/httpapi/problem"
 	"forebay/raftstate/account"
 	"forebay/wal/message"
 )
@@ -231,24 +233,33 @@ func (l *loader) loadDropInsAndOverlay() error {
 	return err
 }
 
-// ParsePlan returns the named plan from text, a configuration that contains nothing but that plan.
-// The plan's providers must exist in the running configuration.
-func ParsePlan(text, name string, running Config) (account.Plan, error) {
-	l := newLoader(defaultConfig(), Files{})
-	clear(l.cfg.RateLimiting.Plans)
-	l.loadDocument("the plan", []byte(text))
-	// The text defines no providers, so validation would reject every provider that the plan names.
-	// Remove the providers of the running configuration first, and put them back afterward.
-	plan, knownProviders := l.cfg.RateLimiting.Plans[name], running.AllProviders()
-	providers := plan.Providers
-	plan.Providers = slices.DeleteFunc(slices.Clone(providers), func(provider string) bool {
-		return knownProviders[provider].Channel != ""
-	})
-	l.cfg.RateLimiting.Plans[name] = plan
-	c, _, err := l.resolveAndValidate(AvailableMemory())
-	plan = c.RateLimiting.Plans[name]
-	plan.Providers = providers
-	return plan, err
+// ParsePlan returns the plan with the given name and values, which come from a JSON request body.
+// The defaults and the rules are the same as for a plan in the running configuration's files. The
+// plan is valid only if no field errors are returned.
+func ParsePlan(
+	name string, values map[string]any, running Config,
+) (_ account.Plan, invalidFields []problem.FieldError) {
+	section := map[string]any{"plans": map[string]any{name: values}}
+	text, err := json.Marshal(map[string]any{"rate_limiting": section}, json.Deterministic(true))
+	if err != nil {
+		return account.Plan{}, []problem.FieldError{{Pointer: "#/name", Detail: "must be UTF-8"}}
+	}
+	running.RateLimiting.Plans = nil
+	l := newLoader(running, Files{})
+	l.loadDocument("the plan", text)
+	problems, _ := errors.AsType[Problems](JoinProblems(l.problems.asError(), l.cfg.Validate()))
+	for _, p := range problems {
+		if !strings.HasPrefix(p.Key, plansConfigKey) && p.Key != "" {
+			continue // the problem is not in the plan
+		}
+		field, isField := strings.CutPrefix(p.Key, plansConfigKey+"."+name+".")
+		if !isField {
+			field = "name"
+		}
+		fieldError := problem.FieldError{Pointer: "#/" + field, Detail: p.Message}
+		invalidFields = append(invalidFields, fieldError)
+	}
+	return l.cfg.RateLimiting.Normalized().Plans[name], invalidFields
 }
 
 // Parse applies text, which is the output of Config.YAML, on top of the defaults and validates the

@@ -258,6 +258,7 @@ func (lim *Limiter) AccountUsage(_ context.Context, accountID message.AccountID)
 	quotas := lim.quotaPeriods(id, planLimits)
 	planLimits, usage := lim.accountUsage(id, planLimits)
 	view := PlanUsageView{Quotas: quotas, Account: acct.ID, Plan: acct.Plan,
+		Overrides:         acct.Overrides,
 		RequestsPerMinute: planLimits.Rate, Burst: planLimits.Burst,
 		MaxConcurrent: planLimits.MaxConcurrent, InShadowMode: planLimits.ShadowMode,
 		WindowSeconds: lim.raft.Limits.RateLimitWindow().Seconds(),

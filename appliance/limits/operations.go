@@ -6,6 +6,7 @@ import (
 
 	"forebay/httpapi"
 	"forebay/httpapi/admin"
+	"forebay/raftstate/account"
 	"forebay/raftstate/limiter"
 )
 
@@ -43,6 +44,9 @@ type PlanUsageView struct {
 	BurstRemaining int64       `json:"burst_remaining"`
 	LeasedSlots    int64       `json:"slots"` // leased concurrency slots
 	Leases         []LeaseView `json:"leases"`
+
+	// Overrides lists the limits that replace the plan's. The other fields already reflect them.
+	Overrides *account.Overrides `json:"overrides,omitzero"`
 
 	Quotas []limiter.QuotaPeriod `json:"quotas,omitempty"`
 	// RejectionStats lists the reasons for the 429 responses of the last 24 hours. It combines the

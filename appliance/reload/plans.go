@@ -2,7 +2,6 @@ package reload
 
 import (
 	"context"
-	"errors"
 	"maps"
 	"slices"
 	"strings"
@@ -44,19 +43,9 @@ func (r *Reloader) putPlan(
 	maps.Copy(merged, values)
 	delete(merged, "name")
 	delete(merged, "version")
-	section := map[string]any{"plans": map[string]any{name: merged}}
-	text, err := json.Marshal(map[string]any{"rate_limiting": section})
-	if err != nil {
-		return nil, err
-	}
-	plan, err := config.ParsePlan(string(text), name, r.RunningConfig())
-	if problems, ok := errors.AsType[config.Problems](err); ok {
-		p := problem.New(problem.Invalid, "the plan is invalid")
-		for _, configProblem := range problems {
-			pointer := "#/" + strings.TrimPrefix(configProblem.Key, planKeyPrefix+name+".")
-			p.Errors = append(p.Errors, problem.FieldError{Pointer: pointer, Detail: configProblem.Message})
-		}
-		return nil, p
+	plan, invalidFields := config.ParsePlan(name, merged, r.RunningConfig())
+	if len(invalidFields) > 0 {
+		return nil, problem.New(problem.Invalid, "the plan is invalid", invalidFields...)
 	}
 	return r.cfg.Cluster.PutPlan(ctx, account.PutPlan{Plan: plan, IfVersion: ifMatch, ChangedBy: actor})
 }

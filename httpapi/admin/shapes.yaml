@@ -63,6 +63,7 @@ components:
         id: {type: string}
         name: {type: string}
         plan: {type: string}
+        overrides: {$ref: "#/components/schemas/Overrides"}
         callback_url: {type: string, description: The path and query are masked unless the caller has the `admin` role.}
         time_zone: {type: string}
         providers: {type: string}
@@ -72,6 +73,18 @@ components:
         created_by: {type: string, description: "The operator or the platform key (`key:ID`) that created the account."}
         keys: {type: integer, description: The number of valid API keys.}
         version: {type: integer}
+    Overrides:
+      type: object
+      description: The limits that an account has in place of its plan's. Each has the same meaning as in a plan.
+      properties:
+        requests_per_minute: {type: [integer, "null"]}
+        burst: {type: [integer, "null"]}
+        concurrent: {type: [integer, "null"]}
+        per_day: {type: [integer, "null"]}
+        per_month: {type: [integer, "null"]}
+        bytes_per_day: {type: [string, "null"]}
+        endpoints: {type: [integer, "null"]}
+        state_bytes: {type: [string, "null"]}
     Key:
       type: object
       required: [id, account, test, created_at]
@@ -148,6 +161,16 @@ shapes:
       - {name: waiting, in: query, description: What to do with the account's unsent messages. Required if there are any., schema: {enum: [cancel, send]}}
     responses:
       "204": {description: The account was deleted.}
+  PATCH /accounts/:account/overrides:
+    description: The value null clears an override. An account keeps its overrides when it moves to another plan.
+    parameters: [{$ref: "#/components/parameters/IfMatch"}]
+    requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/Overrides"}}}}
+    responses:
+      "200": {$ref: "#/components/responses/Account"}
+  DELETE /accounts/:account/overrides:
+    parameters: [{$ref: "#/components/parameters/IfMatch"}]
+    responses:
+      "200": {$ref: "#/components/responses/Account"}
   GET /accounts/:account/keys:
     responses:
       "200": {description: "The keys, without their secrets.", content: {application/json: {schema: {type: object, properties: {data: {type: array, items: {$ref: "#/components/schemas/Key"}}}}}}}

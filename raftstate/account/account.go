@@ -28,6 +28,8 @@ type Account struct {
 	ID   string `json:"id"`
 	Name string `json:"name"`
 	Plan string `json:"plan"` // the plan's name
+	// Overrides replace some of the plan's limits; see State.EffectivePlan. Nil means none.
+	Overrides *Overrides `json:"overrides,omitzero"`
 	// CallbackURL is the default URL for status callbacks. It is validated by the node that
 	// proposes the Raft command.
 	CallbackURL string `json:"callback_url,omitzero"`

@@ -9,7 +9,7 @@ type Principal struct {
 	IsPlatformKey bool   // the key can act for several accounts; see Key.Account
 	ViaPortalLink bool   // the credential is a portal link; KeyID names the API key that signed it
 	Scope         string // ScopeSend, ScopeRead or ScopeEndpoints; empty means all scopes
-	Plan          Plan   // must not be modified
+	Plan          Plan   // includes the account's overrides; must not be modified
 	IsTestKey     bool   // the key is a test key, whose messages never reach a provider
 	Suspended     bool   // the account is suspended
 	CallbackURL   string // used for messages that have no callback URL of their own

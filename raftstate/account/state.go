@@ -92,7 +92,7 @@ func (s *State) StateLimit(account string) int64 {
 	if r == nil || s.Plans[r.Plan] == nil {
 		return 0
 	}
-	return s.Plans[r.Plan].StateLimit()
+	return s.EffectivePlan(&r.Account).StateLimit()
 }
 
 // Clone returns a read-only copy of s, in a time that does not depend on the number of accounts.
@@ -200,6 +200,9 @@ func (s *State) UpdateAccount(c UpdateAccount) Result {
 	setIfNotNil(&r.Suspended, c.Suspended)
 	setIfNotNil(&r.ProviderNames, c.Providers)
 	setIfNotNil(&r.AllowedFrom, c.AllowedFrom)
+	if c.Overrides != nil {
+		r.Overrides = c.Overrides.applyTo(r.Overrides)
+	}
 	if oldAccount.Suspended && !r.Suspended {
 		r.UnsuspendCount++
 	}
@@ -447,7 +450,7 @@ func (s *State) Accounts(now time.Time) []Account {
 	return list
 }
 
-// LookupKey returns the API key with the given ID, the key's account and the account's plan. The
+// LookupKey returns the API key with the given ID, the key's account and its effective plan. The
 // caller must not modify the results. If the key, the account or the plan does not exist, that
 // result is the zero value.
 //
@@ -464,7 +467,7 @@ func (s *State) LookupKey(id string, name message.AccountName) (k Key, a Account
 	if r == nil {
 		return k, a, nil
 	}
-	return k, r.Account, s.Plans[r.Plan]
+	return k, r.Account, s.EffectivePlan(&r.Account)
 }
 
 // Keys lists an account's keys in ID order, including revoked keys. The error is a

@@ -35,7 +35,8 @@ const (
 // TestAdminCommands checks the request that each command sends and the output that it prints.
 func TestAdminCommands(t *testing.T) {
 	f := newFakeAdmin(t, map[string]string{
-		"POST /accounts": accountJSON, "GET /accounts": `{"data":[` + accountJSON + `]}`, "GET /accounts/acme": accountJSON, "PATCH /accounts/acme": accountJSON,
+		"POST /accounts": accountJSON, "GET /accounts": `{"data":[` + accountJSON + `]}`, "GET /accounts/acme": accountJSON, "PATCH /accounts/acme/overrides": `{"id":"acme","overrides":{"per_day":9}}`,
+		"PATCH /accounts/acme":                 accountJSON,
 		"POST /erasures":                       `{"erased":3,"backups":["2026-11-23T13:20:00Z"],"next_step":"delete it"}`,
 		"DELETE /accounts/acme?waiting=cancel": "", "POST /accounts/acme/cancel": `{"canceled":3}`, "POST /accounts/acme/keys": `{"id":"k1","account":"acme","test":false,"created_at":"2026-11-23T13:20:00Z","key":"fb_s3cret"}`,
 		"POST /keys": `{"id":"k2","account":"user-*","test":false,"created_at":"2026-11-23T13:20:00Z","key":"fb_platform"}`, "GET /keys": `{"data":[{"id":"k2","account":"user-*"}]}`,
@@ -52,6 +53,8 @@ func TestAdminCommands(t *testing.T) {
 		{"account create acme --plan premium --name Acme", `POST /accounts {"id":"acme","name":"Acme","plan":"premium"}`, "acme  premium  yes        2     2026-11-23 13:20:00  Acme �[31mred"},
 		{"account list", "GET /accounts", "ID    PLAN     SUSPENDED  KEYS"},
 		{"account show acme", "GET /accounts/acme", "acme  premium"},
+		{"limits set acme --per-day 9", `PATCH /accounts/acme/overrides {"per_day":"9"}`, "per_day=9"},
+		{"limits set acme --burst=", `PATCH /accounts/acme/overrides {"burst":null}`, "per_day=9"},
 		{"account set acme --callback-url=", `PATCH /accounts/acme {"callback_url":""}`, "acme  premium"},
 		{"account suspend acme", `PATCH /accounts/acme {"suspended":true}`, "premium  yes"},
 		{"account resume acme", `PATCH /accounts/acme {"suspended":false}`, "acme"},
@@ -471,6 +474,8 @@ func TestServerFlagIsUsedByAllButLocalCommands(t *testing.T) {
 			words = append(words, "--to", "a@example.org")
 		case "forebay account set":
 			words = append(words, "--name", "n")
+		case "forebay limits set":
+			words = append(words, "--burst", "1")
 		case "forebay endpoint set":
 			words = append(words, "--description", "d")
 		case "forebay config diff":

@@ -14,6 +14,7 @@ import (
 
 	"forebay/appliance/config"
 	"forebay/appliance/recovery"
+	"forebay/raftstate/account"
 )
 
 // commandOption customizes a command that is generated from an admin operation, for example by
@@ -24,8 +25,10 @@ type commandOption func(*operationCommand)
 // map is keyed by command name. A command that is not in the map has no flags and prints its
 // response with printFields.
 func commandOptions() map[string][]commandOption {
+	overrideFlags := nullableFlags(account.OverridableLimits())
+	overridesView := withResultPrinter(tablePrinter("id", "plan", "overrides"))
 	account := withResultPrinter(tablePrinter("id", "plan", "suspended", "keys", "created_at", "name",
-		"callback_url", "time_zone", "providers", "allowed_from"))
+		"callback_url", "time_zone", "providers", "allowed_from", "overrides"))
 	keyTable := tablePrinter("id", "account", "test", "scopes", "created_at", "created_by",
 		"last_used_at", "expires_at", "revoked_at", "label")
 	planView := withResultPrinter(tablePrinter("name", "requests_per_minute", "burst", "concurrent", "per_day",
@@ -54,6 +57,9 @@ func commandOptions() map[string][]commandOption {
 		"key revoke": {withResultPrinter(revokedKeyPrinter(keyTable))},
 
 		"encryption reencrypt": {boolFlag("replace-lost")},
+
+		"limits set":   {overridesView, overrideFlags},
+		"limits clear": {overridesView},
 
 		"plan list":   {planView},
 		"plan delete": {withSuccessText("deleted")},
@@ -154,6 +160,21 @@ func stringFlags(names ...string) commandOption {
 	return func(o *operationCommand) {
 		for _, name := range names {
 			withParsedFlag(name, name, parseString)(o)
+		}
+	}
+}
+
+// nullableFlags adds a string flag for each request field. An empty value is sent as null.
+func nullableFlags(fields []string) commandOption {
+	parse := func(text string) (any, error) {
+		if text == "" {
+			return nil, nil
+		}
+		return text, nil
+	}
+	return func(o *operationCommand) {
+		for _, field := range fields {
+			withParsedFlag(strings.ReplaceAll(field, "_", "-"), field, parse)(o)
 		}
 	}
 }

@@ -251,7 +251,11 @@ func formatCell(n *jsonNode) string {
 		return cmp.Or(strings.Join(parts, ", "), "-")
 	case jsontext.KindBeginObject:
 		for _, member := range n.children {
-			parts = append(parts, formatCell(member))
+			text := formatCell(member)
+			if n.name == "overrides" { // the members vary, so the values alone would be ambiguous
+				text = member.name + "=" + text
+			}
+			parts = append(parts, text)
 		}
 		return cmp.Or(strings.Join(parts, " "), "-")
 	}
