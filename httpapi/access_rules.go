@@ -51,6 +51,7 @@ var accessRules = map[string]access.Rule{
 		Callers: readKeys | endpointManagers,
 		Query: access.Inputs{
 			"endpoint status limit cursor":   readKeys | endpointManagers,
+			"type webhook_id":                readKeys | endpointManagers,
 			"accepted_after accepted_before": readKeys | endpointManagers,
 			// A portal link must not see client_ref, and could use this filter to confirm a guess.
 			"channel to client_ref": readKeys | liveEndpointsKeys,

@@ -114,6 +114,8 @@ paths:
         - {name: to, in: query, schema: {type: string, minLength: 1}}
         - {name: endpoint, in: query, description: An endpoint ID. Lists the messages to that endpoint with their statuses., schema: {type: string, pattern: "^ep_[a-z2-7]{16}$"}}
         - {name: client_ref, in: query, schema: {type: string, minLength: 1}}
+        - {name: type, in: query, description: "An event type, such as `invoice.paid`. Patterns are not supported.", schema: {type: string, maxLength: 100, pattern: "^[A-Za-z0-9_-]+(\\.[A-Za-z0-9_-]+)*$"}}
+        - {name: webhook_id, in: query, description: "The `webhook-id` header that a receiver got. With `endpoint`, lists the original delivery and its resends.", schema: {type: string, minLength: 1}}
         - {name: accepted_after, in: query, description: Lists only messages that were accepted at or after this time., schema: {type: string, format: date-time}}
         - {name: accepted_before, in: query, description: Lists only messages that were accepted before this time., schema: {type: string, format: date-time}}
         - {name: limit, in: query, schema: {type: integer, minimum: 1, maximum: 100, default: 20}}

@@ -143,7 +143,22 @@ func applyQueryParameter(q *message.Query, name, value string) (violation string
 	case "client_ref":
 		q.ClientRef = value
 		ok = isValidFilterText(value)
-	case "contains": // "contains" and "callbacks" are allowed only in the admin API
+	case "type":
+		q.Type = value
+		if !endpoint.ValidEventType(value) {
+			return endpoint.EventTypeRuleText
+		}
+	case "webhook_id":
+		var err error
+		q.WebhookID, err = message.ParseID(strings.TrimPrefix(value, message.TestEventIDPrefix))
+		if err != nil || q.WebhookID.IsZero() {
+			return "must be the value of a webhook-id header"
+		}
+	case "host": // "host", "contains" and "callbacks" are allowed only in the admin API
+		if q.Host, ok = message.ParseHostFilter(value); !ok {
+			return "must be a host with an optional port, such as example.org or example.org:8443"
+		}
+	case "contains":
 		q.Contains = value
 		ok = isValidFilterText(value)
 	case "callbacks":

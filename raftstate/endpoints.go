@@ -67,6 +67,17 @@ func (e *Endpoints) SubscribedTo(
 	return list
 }
 
+// IDsOnHost returns the sorted IDs of the endpoints whose URL is on a host. It visits the endpoints
+// of all accounts, so it is meant for operators.
+func (e *Endpoints) IDsOnHost(host *message.HostFilter) (ids []string) {
+	for id, ep := range e.state.cloneForScan().Endpoints.ByID.All() {
+		if host.MatchesURL(ep.URL.Origin()) {
+			ids = append(ids, id)
+		}
+	}
+	return ids
+}
+
 // AuthoredBy returns the account's endpoints that an API key has created or changed, directly or
 // through a portal link. For a platform key, accountID is empty and all accounts are searched.
 func (e *Endpoints) AuthoredBy(

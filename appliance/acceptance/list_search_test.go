@@ -14,6 +14,8 @@ import (
 	"forebay/appliance/appliancetest"
 	"forebay/appliance/config"
 	"forebay/appliance/testenv/sim"
+	"forebay/httpapi"
+	"forebay/httpapi/admin"
 	"forebay/sink/sinktest"
 )
 
@@ -202,5 +204,49 @@ func TestEveryNodeListsCurrentStatusOfOtherNodesMessages(t *testing.T) {
 			}
 			return heldCount == 90
 		})
+	})
+}
+
+func TestListFiltersByTypeWebhookIDAndHost(t *testing.T) {
+	t.Parallel()
+	simulateWithEachStore(t, func(t *testing.T, options ...appliancetest.Option) {
+		n := appliancetest.Start(t, append(options, appliancetest.WithWebhooks)...)
+		receiver, other := appliancetest.NewWebhookReceiver(t), appliancetest.NewWebhookReceiver(t)
+		visible, _ := n.AddEndpoint(receiver.URL)
+		hidden := appliancetest.MustCallEndpointsAPI[httpapi.EndpointView](n, "POST", "",
+			map[string]any{"url": other.URL, "hide_from_portal": true}).ID
+		event := n.MustSubmit(map[string]any{"channel": "webhook", "type": "a", "body": "{}"})
+		n.MustSubmit(map[string]any{"channel": "webhook", "type": "b", "body": "{}"})
+		toURL := n.MustSubmit(map[string]any{"channel": "webhook", "to": receiver.URL, "body": "b"})
+		n.WaitForStatus(toURL, "delivered")
+
+		host := "host=" + strings.TrimPrefix(receiver.URL, "http://")
+		for query, want := range map[string]int{
+			host: 3, host + "&type=a": 1, "type=a": 3, "host=example.org&status=queued": 0,
+		} {
+			page, err := admin.Call[httpapi.Page[any]](t.Context(), n.Admin.Client,
+				"GET /messages?"+query, nil)
+			if err != nil || len(page.Data) != want {
+				t.Errorf("operator, %s: got %v, %v; want %d messages", query, page.Data, err, want)
+			}
+		}
+
+		_, link := createPortalLink(t, n)
+		for query, want := range map[string]struct{ status, count int }{
+			"endpoint=" + visible + "&type=a":              {200, 1},
+			"endpoint=" + visible + "&webhook_id=" + event: {200, 1},
+			"endpoint=" + visible + "&webhook_id=" + toURL: {200, 0},
+			"endpoint=" + hidden + "&webhook_id=" + event:  {200, 0},
+			"endpoint=" + visible + "&type=a.*":            {422, 0},
+			"endpoint=" + visible + "&webhook_id=1":        {422, 0},
+			"endpoint=" + visible + "&" + host:             {400, 0},
+			"webhook_id=" + event:                          {403, 0},
+			"type=a":                                       {403, 0},
+		} {
+			status, text := n.Request(http.MethodGet, "/v1/messages?"+query, "", link...)
+			if status != want.status || strings.Count(text, `"accepted_at"`) != want.count {
+				t.Errorf("link, %s: got %d %s, want %+v", query, status, text, want)
+			}
+		}
 	})
 }

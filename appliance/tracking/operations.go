@@ -16,7 +16,7 @@ import (
 // messageListParameters declares the query parameters of the operations that list messages.
 var messageListParameters = access.Inputs{
 	"account status channel to endpoint client_ref contains callbacks": access.AnyRole,
-	"accepted_after accepted_before limit cursor":                      access.AnyRole,
+	"type webhook_id host accepted_after accepted_before limit cursor": access.AnyRole,
 }
 
 // Operations returns the admin operations on the messages of all accounts.
@@ -141,10 +141,11 @@ func (t *Tracker) listMessagesForOperator(req *admin.Request) (any, error) {
 	}
 	listPage := func(q message.Query) (message.Page, error) {
 		q.Account = string(accountID)
+		t.resolveHostEndpoints(&q)
 		list := func(q message.Query) (message.Page, error) {
 			return t.listFromAllNodes(req.Context(), "", q)
 		}
-		if q.Status == 0 {
+		if q.Status == 0 && q.Type == "" && q.WebhookID.IsZero() && q.Host == nil {
 			return list(q)
 		}
 		return skipEmptyPages(q, list)
@@ -156,12 +157,20 @@ func (t *Tracker) listMessagesForOperator(req *admin.Request) (any, error) {
 	return httpapi.NewPage(page, operatorMessageView), nil
 }
 
+// resolveHostEndpoints fills in the endpoints of the query's host filter, if there is one.
+func (t *Tracker) resolveHostEndpoints(q *message.Query) {
+	if q.Host != nil {
+		q.Host.EndpointIDs = t.cfg.Cluster.Endpoints.IDsOnHost(q.Host)
+	}
+}
+
 // emptyPageSkipTimeout is how long skipEmptyPages searches before it returns an empty page.
 const emptyPageSkipTimeout = 10 * time.Second
 
 // skipEmptyPages returns the first page that has a message or is the last page. The statuses that
-// most messages end in, such as "delivered", have no index. A store may therefore return many empty
-// pages before it reaches such a message, for example behind a large backlog.
+// most messages end in, such as "delivered", have no index, nor do event types, webhook IDs and
+// hosts. A store may therefore return many empty pages before it reaches a matching message, for
+// example behind a large backlog.
 func skipEmptyPages(
 	q message.Query, list func(message.Query) (message.Page, error),
 ) (message.Page, error) {

@@ -125,6 +125,7 @@ func (t *Tracker) listPossibleRepeats(req *admin.Request) (any, error) {
 	}
 	listPage := func(q message.Query) (message.Page, error) {
 		q.Account = string(accountID)
+		t.resolveHostEndpoints(&q)
 		return t.pageOfPossibleRepeats(req.Context(), pause, q)
 	}
 	page, err := httpapi.ListByQueryString(req.HTTP.URL.RawQuery, listPage)

@@ -3,6 +3,8 @@ package postgres
 import (
 	"context"
 	"fmt"
+	"regexp"
+	"slices"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -61,9 +63,31 @@ const listMessagesSQL = `/* list */ SELECT id, selected, is_last FROM (SELECT id
 				OR strpos(lower(recipient), lower($14)) > 0)
 			AND NOT ($15 AND derived AND event IS NULL)
 			AND ($16::bool IS NULL OR test = $16)
+			AND ($17 = '' OR type = $17)
+			AND ($18::uuid IS NULL OR coalesce(resend_of, event, id) = $18)
+			AND ($19 = '' OR channel = 'webhook'
+				AND (recipient = ANY($20::text[]) OR recipient ~* $19))
 			AND ($13::uuid IS NULL OR event = $13), false) AS selected
 	FROM (%s) scanned) examined
 	WHERE selected OR is_last LIMIT $11`
+
+// filterColumns lists the columns, other than id, that the filters of listMessagesSQL read.
+const filterColumns = "account, status, scheduled_at, channel, recipient, client_ref, derived, " +
+	"event, cc_bcc, test, type, resend_of"
+
+// hostURLPattern returns a regular expression that matches every URL on the filter's host, and few
+// other URLs. URLs are stored as the client wrote them, and SQL cannot compute the canonical form
+// of an internationalized name or an IPv6 address. The pattern therefore matches all such hosts,
+// and List applies the exact filter to the resulting page.
+func hostURLPattern(f *message.HostFilter) string {
+	const hostWithSeveralSpellings = `[^/?#]*[^-a-z0-9._:/?#]`
+	port := `\d*`
+	if f.Port != "" {
+		port = "(0*" + f.Port + ")?"
+	}
+	return fmt.Sprintf(`^https?://(%s\.?(:%s)?([/?#]|$)|%s)`,
+		regexp.QuoteMeta(f.Name), port, hostWithSeveralSpellings)
+}
 
 // forbidSortsSQL makes the planner use an index that returns the rows in the order of the ORDER BY
 // clause, if there is such an index.
@@ -129,8 +153,8 @@ func scanSQL(q *message.Query) (sql string, initialScanLimit int) {
 		order = index.firstColumn + " " + direction + ", " + order
 	}
 	scan := func(condition string) string {
-		return `SELECT id, account, status, scheduled_at, channel, recipient, client_ref, derived, event, cc_bcc, test
-			FROM ` + rowSource(q) + " WHERE id >= $8 AND id < $9 AND " + condition + " ORDER BY " + order + " LIMIT $10"
+		return "SELECT id, " + filterColumns + " FROM " + rowSource(q) +
+			" WHERE id >= $8 AND id < $9 AND " + condition + " ORDER BY " + order + " LIMIT $10"
 	}
 	switch {
 	case !index.isGroupedByAccount:
@@ -151,8 +175,7 @@ func rowSource(q *message.Query) string {
 		return "messages"
 	}
 	return `(SELECT id FROM deliveries) d LEFT JOIN LATERAL (
-		SELECT account, status, scheduled_at, channel, recipient, client_ref, derived, event, cc_bcc, test
-		FROM messages WHERE id = d.id OFFSET 0) m ON true`
+		SELECT ` + filterColumns + ` FROM messages WHERE id = d.id OFFSET 0) m ON true`
 }
 
 // sortDirection returns the SQL keyword for the order of q's results.
@@ -181,6 +204,9 @@ func (s *Store) List(ctx context.Context, q message.Query) (page message.Page, e
 		}
 		page.Records, err = queryRows(ctx, s.logger, conn, scanRecord,
 			"/* read_page */ SELECT "+columns+" FROM messages WHERE id = ANY($1) ORDER BY id "+sortDirection(&q), ids)
+		page.Records = slices.DeleteFunc(page.Records, func(r message.Record) bool {
+			return !q.Host.Matches(&r.Message) // see hostURLPattern
+		})
 		return err
 	})
 	return page, err
@@ -205,6 +231,11 @@ func (s *Store) searchIDs(
 	if q.Mode != 0 {
 		isTest = new(q.Mode == message.TestOnly)
 	}
+	var hostPattern string
+	var hostEndpointIDs []string
+	if q.Host != nil {
+		hostPattern, hostEndpointIDs = hostURLPattern(q.Host), q.Host.EndpointIDs
+	}
 	type candidate struct {
 		ID             message.ID
 		Selected, Last bool
@@ -219,7 +250,8 @@ func (s *Store) searchIDs(
 		from, to := remaining.IDRange()
 		candidates, err := queryRows(ctx, s.logger, conn, pgx.RowToStructByPos[candidate], sql,
 			q.Account, statuses, q.At, channel, q.To, q.ClientRef, q.Submitted, from, to, scanLimit, q.Limit+1-len(ids), q.MatchCCAndBCC,
-			(*zeronull.UUID)(&q.Event), q.Contains, q.NoCallbacks, isTest)
+			(*zeronull.UUID)(&q.Event), q.Contains, q.NoCallbacks, isTest,
+			q.Type, (*zeronull.UUID)(&q.WebhookID), hostPattern, hostEndpointIDs)
 		if err != nil {
 			return nil, nextCursor, err
 		}

@@ -46,6 +46,7 @@ var sharedMethods = map[string]string{
 // vary, and why. Every other field must be set in at least one of its queries.
 var unvariedQueryFields = map[string]string{
 	"Contains":      "only operators can set it",
+	"Host":          "only operators can set it",
 	"NoCallbacks":   "only operators can set it",
 	"MatchCCAndBCC": "only operators can set it",
 }
@@ -382,6 +383,8 @@ func (w *TenantWorkload) listQueries() []namedQuery {
 		{"live only", func(q *message.Query) { q.Mode = message.LiveOnly }},
 		{"without content", func(q *message.Query) { q.OmitContent = true }},
 		{"event", func(q *message.Query) { q.Event = w.sent.ID }},
+		{"type", func(q *message.Query) { q.Type = "invoice.paid" }},
+		{"webhook ID", func(q *message.Query) { q.WebhookID = w.sent.ResendOf }},
 		{"after", func(q *message.Query) { q.AcceptedAfter = w.sent.ID.Time() }},
 		{"before", func(q *message.Query) { q.AcceptedBefore = w.sent.ID.Time() }},
 		{"last page", func(q *message.Query) { q.Cursor = w.pending[0].ID }},

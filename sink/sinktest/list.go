@@ -167,6 +167,73 @@ func (s *storeSuite) testListFilters(t *testing.T) {
 	}
 }
 
+// testListWebhookFilters checks the filters by event type, webhook ID and host.
+func (s *storeSuite) testListWebhookFilters(t *testing.T) {
+	const endpointA, endpointB = "ep_aaaaaaaaaaaaaaaa", "ep_bbbbbbbbbbbbbbbb"
+	n, account := s.newNode(), s.newAccount()
+	names := map[message.ID]string{}
+	add := func(name string, m message.Message) message.Record {
+		m.Account, m.Priority, m.Body = account, message.Normal, "{}"
+		if m.Channel == 0 {
+			m.Channel = message.ChannelWebhook
+		}
+		n.advanceClock(time.Millisecond)
+		r := n.acceptMessage(m)
+		s.insert(t, r)
+		names[r.ID] = name
+		return r
+	}
+	event := add("event", message.Message{Type: "a.b"})
+	add("delivery", message.Message{Type: "a.b", To: endpointA, EventID: event.ID})
+	add("resend", message.Message{Type: "a.b", To: endpointB, ResendOf: event.ID})
+	plain := add("plain", message.Message{Type: "a.bc", To: "https://shop.example/hook"})
+	add("archive", message.Message{Channel: message.ChannelArchive, To: plain.To})
+	for name, to := range map[string]string{
+		"uppercase": "HTTP://Shop.Example.?a=b",
+		"port":      "https://shop.example:8443",
+		"suffix":    "https://shop.example.org/https://shop.example/",
+		"subdomain": "https://www.shop.example/",
+		"unicode":   "https://bücher.example/",
+		"punycode":  "https://xn--bcher-kva.example/",
+		"ipv6":      "https://[2001:db8:0::1]/",
+	} {
+		add(name, message.Message{To: to})
+	}
+	onHost := func(host string, endpointIDs ...string) message.Query {
+		f, _ := message.ParseHostFilter(host)
+		f.EndpointIDs = endpointIDs
+		return message.Query{Host: f}
+	}
+	for _, c := range []struct {
+		query message.Query
+		want  string
+	}{
+		{message.Query{Type: "a.b"}, "delivery event resend"},
+		{message.Query{Type: "a.b", To: endpointA}, "delivery"},
+		{message.Query{Type: "A.B"}, ""},
+		{message.Query{WebhookID: event.ID}, "delivery event resend"},
+		{message.Query{WebhookID: event.ID, To: endpointB}, "resend"},
+		{message.Query{WebhookID: plain.ID}, "plain"},
+		{onHost("SHOP.example"), "plain port uppercase"},
+		{onHost("shop.example:443", endpointA), "delivery plain"},
+		{onHost("shop.example:8443"), "port"},
+		{onHost("bücher.example"), "punycode unicode"},
+		{onHost("[2001:db8::1]"), "ipv6"},
+		{onHost("other.example", endpointA, endpointB), "delivery resend"},
+	} {
+		c.query.Account, c.query.Limit = account, 3
+		page := listFullPage(t, s.store, c.query)
+		var got []string
+		for _, r := range page.Records {
+			got = append(got, names[r.ID])
+		}
+		slices.Sort(got)
+		if strings.Join(got, " ") != c.want || !page.Next.IsZero() {
+			t.Errorf("query %+v: got %q and cursor %v, want %q", c.query, got, page.Next, c.want)
+		}
+	}
+}
+
 // listFullPage returns a full page of q.Limit records, even if the store needs several List calls
 // to fill it. page.Next is set only if more records exist.
 func listFullPage(t testingT, store sink.Store, q message.Query) (page message.Page) {

@@ -90,6 +90,7 @@ func RunStoreSuite(t *testing.T, open func(*testing.T, sink.StoreHooks) QueueSto
 			{"list oldest first", s.testListOldestFirst},
 			{"list filters", s.testListFilters},
 			{"list without content", s.testListWithoutContent},
+			{"list webhook filters", s.testListWebhookFilters},
 			{"list sparse matches", s.testListSparseMatches},
 			{"list due scheduled messages", s.testDueScheduledMessageIsListedAsQueued},
 			{"list all accounts", s.testListAllAccounts},

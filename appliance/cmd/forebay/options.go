@@ -101,7 +101,8 @@ func commandOptions() map[string][]commandOption {
 		"config diff": {withArgNames("from", "to")},
 
 		"message list": {sinceFlag, untilFlag, withParsedFlag("limit", "limit", parsePageSize),
-			nonEmptyStringFlags("account", "status", "channel", "to", "client-ref"), stringFlags("cursor"),
+			nonEmptyStringFlags("account", "status", "channel", "to", "client-ref", "type", "host"),
+			stringFlags("cursor"),
 			withResultPrinter(tablePrinter("id", "accepted_at", "status", "channel", "priority", "account", "to",
 				"client_ref"))},
 		"message release": {withSuccessText("released")},

@@ -1125,6 +1125,12 @@ export interface webhooks {
                 "webhook-timestamp": string;
                 /** @description The signature in Standard Webhooks format: `v1,` followed by the signature in base64. During a secret rotation, the header contains two signatures, separated by a space. */
                 "webhook-signature": string;
+                /** @description A copy of `webhook-id`, if `channels.webhook.svix_headers` is set. */
+                "svix-id"?: string;
+                /** @description A copy of `webhook-timestamp`, if `channels.webhook.svix_headers` is set. */
+                "svix-timestamp"?: string;
+                /** @description A copy of `webhook-signature`, if `channels.webhook.svix_headers` is set. */
+                "svix-signature"?: string;
             };
             path?: never;
             cookie?: never;
@@ -1162,6 +1168,12 @@ export interface webhooks {
                 "webhook-timestamp": string;
                 /** @description The signature in Standard Webhooks format: `v1,` followed by the signature in base64. During a secret rotation, the header contains two signatures, separated by a space. */
                 "webhook-signature": string;
+                /** @description A copy of `webhook-id`, if `channels.webhook.svix_headers` is set. */
+                "svix-id"?: string;
+                /** @description A copy of `webhook-timestamp`, if `channels.webhook.svix_headers` is set. */
+                "svix-timestamp"?: string;
+                /** @description A copy of `webhook-signature`, if `channels.webhook.svix_headers` is set. */
+                "svix-signature"?: string;
             };
             path?: never;
             cookie?: never;
@@ -1195,6 +1207,12 @@ export interface webhooks {
                 "webhook-timestamp": string;
                 /** @description The signature in Standard Webhooks format: `v1,` followed by the signature in base64. During a secret rotation, the header contains two signatures, separated by a space. */
                 "webhook-signature": string;
+                /** @description A copy of `webhook-id`, if `channels.webhook.svix_headers` is set. */
+                "svix-id"?: string;
+                /** @description A copy of `webhook-timestamp`, if `channels.webhook.svix_headers` is set. */
+                "svix-timestamp"?: string;
+                /** @description A copy of `webhook-signature`, if `channels.webhook.svix_headers` is set. */
+                "svix-signature"?: string;
             };
             path?: never;
             cookie?: never;
@@ -1244,6 +1262,7 @@ export interface components {
             description?: string;
             /** @description The event types that the endpoint subscribes to. */
             types: string[];
+            ordered?: components["schemas"]["EndpointOrdered"];
             /** @description The names of the endpoint's custom headers. */
             headers?: string[];
             /** @description True if portal links have no access to the endpoint. */
@@ -1291,16 +1310,24 @@ export interface components {
          *     that are addressed to it directly.
          */
         EndpointTypes: string[];
+        /**
+         * @description If true, the first attempts of messages that have the same priority and were accepted by the same node are made
+         *     one at a time, in order of acceptance. Later messages do not wait for retries, resends or scheduled messages.
+         *     Endpoints are not ordered unless you set this field, and responses omit it if it is false. A portal link cannot
+         *     set it.
+         */
+        EndpointOrdered: boolean;
         NewEndpoint: {
             /** @description An `https` URL that resolves to a public host. */
             url: string;
             /** @description A one-line, human-readable description of the endpoint. */
             description?: string;
             types?: components["schemas"]["EndpointTypes"];
+            ordered?: components["schemas"]["EndpointOrdered"];
             /**
              * @description Custom headers that are sent with each request in addition to the signature, such as `Authorization`. The
              *     total size is limited to 4 KiB. The API never returns the header values. You cannot set `Host`, `Content-…`,
-             *     `Webhook-…`, or other headers that Forebay or the HTTP connection needs.
+             *     `Webhook-…`, `Svix-…`, or other headers that Forebay or the HTTP connection needs.
              */
             headers?: {
                 [key: string]: string;
@@ -1322,6 +1349,7 @@ export interface components {
             /** @description A one-line, human-readable description of the endpoint. */
             description?: string;
             types?: components["schemas"]["EndpointTypes"];
+            ordered?: components["schemas"]["EndpointOrdered"];
             /**
              * @description The custom headers to set. Headers that you do not list are not changed, and the value `null` removes a
              *     header.
@@ -1504,6 +1532,12 @@ export interface components {
              */
             type?: string | null;
             /**
+             * @description `email` only. The From header, such as `Ann via Shop <shop@example.org>`. Defaults to the provider's `from`
+             *     setting. The address must be the provider's own, or one that the operator has allowed with `allowed_from`.
+             *     The same applies to each of the provider's fallback providers. Otherwise the response is 403.
+             */
+            from?: string | null;
+            /**
              * @description The recipient: a phone number in E.164 format with a leading +, an email address, an https URL, or the ID of
              *     one of the account's endpoints. Required unless `channel` is `archive` or the message is an event (see
              *     `type`). Spaces and invisible characters are removed from the beginning and end, and are rejected anywhere
@@ -1512,11 +1546,14 @@ export interface components {
              *     On the `http` channel, the provider determines the format: one phone number in E.164 format, one email
              *     address, or one ID such as a chat ID. A recipient in any other format is rejected with 422.
              *
+             *     On the `email` channel, `to` can be an array, and is optional if `cc` or `bcc` is set. An email has at most
+             *     50 recipients in total. Each recipient counts as one message against the plan.
+             *
              *     An email address in `to`, `cc`, `bcc` or `reply_to` can include a display name, as in
              *     `Ann Example <ann@example.org>`. The name appears only in the email itself. Responses, searches and the
              *     suppression list use the address without the name.
              */
-            to?: string | null;
+            to?: string | string[] | null;
             /**
              * @description `webhook` only. Any JSON value except `null`, nested fewer than 10,000 levels deep. The value is sent exactly
              *     as written, even if it repeats a name or contains an unpaired surrogate such as `\ud83d`. To send text, use
@@ -1554,6 +1591,9 @@ export interface components {
              *     has added to `channels.email_headers`. Other headers are rejected, because SMTP relays interpret some
              *     headers as commands.
              *
+             *     You can also set `Message-ID`, as in `<ticket-7@example.org>`. The part before the @ must not be a bare
+             *     UUIDv7, because Forebay's own IDs have that form.
+             *
              *     A value may be folded across lines as in an email, and must not contain more than 900 consecutive bytes
              *     without a space.
              */
@@ -1564,7 +1604,7 @@ export interface components {
             attachments?: components["schemas"]["Attachment"][] | null;
             /**
              * @description `email` only. Enables one-click unsubscribe (RFC 8058). When the recipient unsubscribes, the address is
-             *     added to the account's suppression list. Cannot be combined with `cc` or `bcc`.
+             *     added to the account's suppression list. The email must have exactly one recipient.
              */
             unsubscribe?: boolean | null;
             /** @description Defaults to `normal`. If the plan does not allow the priority, the response is 403. */
@@ -1711,6 +1751,7 @@ export interface components {
             event?: components["schemas"]["Id"];
             /** @description True if the message was submitted with a test key, or is the callback of such a message. */
             test?: boolean;
+            /** @description The recipient. For an email, the first address in `to`, `cc` and `bcc`. */
             to?: string;
             status: components["schemas"]["Status"];
             /**
@@ -2100,6 +2141,7 @@ export interface components {
 export type Endpoint = components['schemas']['Endpoint'];
 export type EndpointList = components['schemas']['EndpointList'];
 export type EndpointTypes = components['schemas']['EndpointTypes'];
+export type EndpointOrdered = components['schemas']['EndpointOrdered'];
 export type NewEndpoint = components['schemas']['NewEndpoint'];
 export type EndpointChanges = components['schemas']['EndpointChanges'];
 export type EndpointSecret = components['schemas']['EndpointSecret'];
@@ -2179,6 +2221,10 @@ export interface operations {
                 /** @description An endpoint ID. Lists the messages to that endpoint with their statuses. */
                 endpoint?: string;
                 client_ref?: string;
+                /** @description An event type, such as `invoice.paid`. Patterns are not supported. */
+                type?: string;
+                /** @description The `webhook-id` header that a receiver got. With `endpoint`, lists the original delivery and its resends. */
+                webhook_id?: string;
                 /** @description Lists only messages that were accepted at or after this time. */
                 accepted_after?: string;
                 /** @description Lists only messages that were accepted before this time. */
@@ -4178,6 +4224,12 @@ export interface operations {
                 "webhook-timestamp": string;
                 /** @description The signature in Standard Webhooks format: `v1,` followed by the signature in base64. During a secret rotation, the header contains two signatures, separated by a space. */
                 "webhook-signature": string;
+                /** @description A copy of `webhook-id`, if `channels.webhook.svix_headers` is set. */
+                "svix-id"?: string;
+                /** @description A copy of `webhook-timestamp`, if `channels.webhook.svix_headers` is set. */
+                "svix-timestamp"?: string;
+                /** @description A copy of `webhook-signature`, if `channels.webhook.svix_headers` is set. */
+                "svix-signature"?: string;
             };
             path?: never;
             cookie?: never;
@@ -4230,6 +4282,12 @@ export interface operations {
                 "webhook-timestamp": string;
                 /** @description The signature in Standard Webhooks format: `v1,` followed by the signature in base64. During a secret rotation, the header contains two signatures, separated by a space. */
                 "webhook-signature": string;
+                /** @description A copy of `webhook-id`, if `channels.webhook.svix_headers` is set. */
+                "svix-id"?: string;
+                /** @description A copy of `webhook-timestamp`, if `channels.webhook.svix_headers` is set. */
+                "svix-timestamp"?: string;
+                /** @description A copy of `webhook-signature`, if `channels.webhook.svix_headers` is set. */
+                "svix-signature"?: string;
             };
             path?: never;
             cookie?: never;
@@ -4263,6 +4321,12 @@ export interface operations {
                 "webhook-timestamp": string;
                 /** @description The signature in Standard Webhooks format: `v1,` followed by the signature in base64. During a secret rotation, the header contains two signatures, separated by a space. */
                 "webhook-signature": string;
+                /** @description A copy of `webhook-id`, if `channels.webhook.svix_headers` is set. */
+                "svix-id"?: string;
+                /** @description A copy of `webhook-timestamp`, if `channels.webhook.svix_headers` is set. */
+                "svix-timestamp"?: string;
+                /** @description A copy of `webhook-signature`, if `channels.webhook.svix_headers` is set. */
+                "svix-signature"?: string;
             };
             path?: never;
             cookie?: never;
