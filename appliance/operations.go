@@ -50,10 +50,11 @@ func (a *Appliance) operations() []admin.Operation {
 
 func (a *Appliance) clusterAPI() cluster.Admin {
 	return cluster.Admin{
-		RaftNode:            a.cluster,
-		CurrentConfig:       a.currentConfig,
-		Status:              func() roster.Status { return a.monitor.Status().Raft },
-		CheckAccountChanges: a.delivery.ValidateAccountChanges,
+		RaftNode:             a.cluster,
+		CurrentConfig:        a.currentConfig,
+		Status:               func() roster.Status { return a.monitor.Status().Raft },
+		CheckAccountChanges:  a.delivery.ValidateAccountChanges,
+		NormalizePlatformURL: a.delivery.NormalizePlatformURL,
 	}
 }
 

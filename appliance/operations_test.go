@@ -396,3 +396,22 @@ func TestOperationsEnforceTheirRole(t *testing.T) {
 		}
 	})
 }
+
+func TestOnlyAdminRoleSeesPlatformsCallbackPath(t *testing.T) {
+	t.Parallel()
+	sim.Run(t, func(t *testing.T) {
+		h := newAdminHarness(t, appliancetest.Start(t))
+		const body = `{"platform":true,"callback_url":"https://h.example/hunter2"}`
+		adminRequest(h.SocketHandler(), "POST /keys", body)
+		for role, path := range map[string]string{"viewer": "xxxxx", "admin": "hunter2"} {
+			got := adminRequest(h.OpsHandler(false), "GET /platforms", "", h.createToken(t, role)...)
+			if !strings.Contains(got.Body.String(), `"https://h.example/`+path+`"`) {
+				t.Errorf("%s: got %s", role, got.Body)
+			}
+		}
+		logs := fmt.Sprintf("%s %s", h.log, h.auditLog.LatestLines())
+		if strings.Contains(logs, "hunter2") || strings.Contains(logs, "whsec_") {
+			t.Errorf("the logs contain a secret: %s", logs)
+		}
+	})
+}

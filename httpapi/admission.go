@@ -83,7 +83,8 @@ func (a *admissionController) authorize(req *apiRequest) (err error) {
 
 // authenticateAndCheckAccess returns the identity that a request acts as, provided that the route's
 // access rule allows the request. Only then does it apply the Forebay-Plan header, which moves the
-// account to that plan or creates the account.
+// account to that plan or creates the account. Without that header, a missing account is created on
+// the plan of its platform.
 func (a *admissionController) authenticateAndCheckAccess(
 	req *apiRequest,
 ) (account.Principal, error) {
@@ -101,8 +102,8 @@ func (a *admissionController) authenticateAndCheckAccess(
 	if p := req.route.access.CheckRequest(access.CallerOf(&principal), req.r); p != nil {
 		return principal, p
 	}
-	if plan != "" {
-		if err := a.assignPlan(req.r, principal.Actor(), name, plan); err != nil {
+	if plan != "" || principal.NewAccountPlan != "" {
+		if err := a.assignPlan(req.r, &principal, name, plan); err != nil {
 			return account.Principal{}, fmt.Errorf("assign plan: %w", err)
 		}
 		if principal, _, err = a.authenticate(req.r); err != nil {
@@ -143,6 +144,9 @@ func (a *admissionController) authenticate(
 // checkAccountIsActive returns a problem if the principal's account is suspended or does not exist.
 func checkAccountIsActive(principal *account.Principal) error {
 	switch {
+	case principal.Account == "" && (principal.IsTestKey || principal.Scope == account.ScopeRead):
+		const detail = "The account does not exist. A test key or a read-only key cannot create it."
+		return problem.New(problem.Invalid, detail)
 	case principal.Account == "":
 		const detail = "The account does not exist. To create it, specify its plan in the "
 		return problem.New(problem.Invalid, detail+headerPlan+" header.")

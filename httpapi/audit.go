@@ -157,21 +157,26 @@ func (a *API) auditRequest(req *apiRequest, err error) {
 }
 
 // assignPlan moves an account to the plan in the Forebay-Plan header, creating the account if
-// necessary. It records the change itself, because the header can accompany a request to any route.
+// necessary. If plan is empty, it only creates the account, on caller.NewAccountPlan. assignPlan
+// records the change itself, because a request to any route can cause the change.
 func (a *admissionController) assignPlan(
-	r *http.Request, actor account.Actor, name message.AccountName, plan string,
+	r *http.Request, caller *account.Principal, name message.AccountName, plan string,
 ) error {
+	actor, apply, header := caller.Actor(), a.cfg.Keys.AssignPlan, headerPlan
+	if plan == "" {
+		plan, apply, header = caller.NewAccountPlan, a.cfg.Keys.EnsureAccount, headerAccount
+	}
 	// Keep waiting for the result if the client disconnects. Otherwise Raft could commit the plan
 	// change after this method has returned, and the audit log would have no entry for the change.
 	ctx := account.ContextWithActor(context.WithoutCancel(r.Context()), actor)
-	if err := a.cfg.Keys.AssignPlan(ctx, name, plan); err != nil {
+	if err := apply(ctx, name, plan); err != nil {
 		return err
 	}
 	// Ignore the error, because the caller authenticates again and reports any failure.
 	principal, _ := a.cfg.Keys.Authenticate(BearerToken(r.Header), name)
 	if principal.Plan.Name == plan { // without a quorum, AssignPlan changes nothing
 		a.cfg.Audit(AuditEntry{
-			IsChange: true, Account: name, Actor: actor, Route: headerPlan,
+			IsChange: true, Account: name, Actor: actor, Route: header,
 			Action: "change or create account " + name.String() + " (plan: " + plan + ")",
 			Remote: a.limits.Load().clientIPString(r),
 		})

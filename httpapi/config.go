@@ -185,6 +185,8 @@ type KeyService interface {
 	Authenticate(key string, account message.AccountName) (account.Principal, error)
 	// AssignPlan sets an account's plan. It creates the account if no account has that name.
 	AssignPlan(ctx context.Context, account message.AccountName, plan string) error
+	// EnsureAccount creates an account on the given plan. An existing account is left unchanged.
+	EnsureAccount(ctx context.Context, account message.AccountName, plan string) error
 	// RotateKey replaces the secret of an API key and returns the new secret. The old secret stays
 	// valid for one day. The key's ID, permissions and expiration time do not change. Revoking the
 	// key invalidates both the old and the new secret.

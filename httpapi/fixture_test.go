@@ -234,6 +234,10 @@ func (k fakeKeyService) AssignPlan(_ context.Context, name message.AccountName, 
 	return nil
 }
 
+func (k fakeKeyService) EnsureAccount(ctx context.Context, name message.AccountName, plan string) error {
+	return k.AssignPlan(ctx, name, plan)
+}
+
 func (fakeKeyService) RotateKey(context.Context, string) (string, error) {
 	return "fb_live_new", nil
 }

@@ -15,7 +15,9 @@ info:
     403 for endpoints, portal links, suppression lists and usage.
 
     A platform key is for the backend of a service with many users. Each request with a platform key names an account in
-    the `Forebay-Account` header, and is handled as if that account had sent it.
+    the `Forebay-Account` header, and is handled as if that account had sent it. If the operator has given the
+    platform a plan, the first request creates the account, unless the key is a test key or has only the `read` scope.
+    The callbacks of a platform's accounts are signed with both the platform's secret and the account's.
 
     Errors are returned as problem details (RFC 9457). The `code` of a problem is stable, and its `type` links to a page
     that explains the code.
@@ -1209,7 +1211,8 @@ webhooks:
       summary: The status of a message has changed
       description: |
         Forebay posts this callback once for each status that a message reaches after `accepted`, except `sending`. The
-        callback goes to the message's `callback_url` or, if the message has none, to the account's callback URL.
+        callback goes to the message's `callback_url` or, if the message has none, to the account's callback URL, which
+        defaults to that of the account's platform.
         Respond with a 2xx status, or Forebay retries the callback.
 
         Callbacks can arrive in any order. For example, if the provider reports a later status first, `message.sent` can
@@ -1245,7 +1248,7 @@ webhooks:
       description: |
         `endpoint.failing` means that an endpoint has been failing for one day and will be disabled if the failures
         continue. `endpoint.disabled` means that the endpoint has been disabled. Forebay posts both callbacks to the
-        account's callback URL. The endpoint in `data` has no `url` field.
+        callback URL of the account or its platform. The endpoint in `data` has no `url` field.
       requestBody:
         required: true
         content:
@@ -1258,7 +1261,7 @@ webhooks:
       operationId: onQuota
       security: []
       summary: The account has used 80% or 100% of a daily or monthly quota
-      description: Forebay posts this callback to the account's callback URL.
+      description: Forebay posts this callback to the callback URL of the account or its platform.
       requestBody:
         required: true
         content:
@@ -1309,8 +1312,9 @@ components:
         plan, Forebay moves it to this plan. You can send the header with every request, because it adds no overhead
         when the plan is unchanged.
 
-        The response is 422 `invalid` if the account does not exist and this header is missing, or if the plan does not
-        exist. The response is 507 `cluster_full` if the server has no space left for a new account.
+        The response is 422 `invalid` if the plan does not exist, or if the account does not exist and neither this
+        header nor the platform names a plan. The response is 507 `cluster_full` if the server has no space left for a
+        new account.
       schema: {type: string, minLength: 1, maxLength: 64}
     EndpointID: {name: id, in: path, required: true, description: The endpoint ID., schema: {type: string}}
     IdempotencyKey:

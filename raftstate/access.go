@@ -1,6 +1,7 @@
 package raftstate
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"maps"
@@ -100,6 +101,7 @@ func (m *fsm) authenticate(apiKey string, name message.AccountName) (account.Pri
 	id, secret, test, ok := account.ParseKey(apiKey)
 	m.accountsMu.RLock()
 	key, acct, plan := m.Accounts.LookupKey(id, name)
+	platform, _ := m.Accounts.PlatformOf(cmp.Or(name, message.AccountID(acct.ID).Name()))
 	m.accountsMu.RUnlock()
 	now := time.Now()
 	if secretMatches := key.VerifySecret(secret, now); !secretMatches || !ok || key.IsTestKey != test {
@@ -115,9 +117,12 @@ func (m *fsm) authenticate(apiKey string, name message.AccountName) (account.Pri
 		m.recentlyUsedAPIKeys.Unlock()
 	}
 	p := account.Principal{Account: acct.ID, KeyID: id, IsPlatformKey: isPlatformKey, Scope: key.Scope, IsTestKey: test,
-		Suspended: acct.Suspended, CallbackURL: acct.CallbackURL, TimeZone: acct.TimeZone}
+		Suspended: acct.Suspended, CallbackURL: acct.CallbackRecipient(platform),
+		TimeZone: acct.TimeZone}
 	if plan != nil {
 		p.Plan = *plan
+	} else if !test && key.Scope != account.ScopeRead {
+		p.NewAccountPlan = platform.Plan
 	}
 	return p, nil
 }
@@ -152,11 +157,19 @@ func (a *AccessControl) DeleteAccount(ctx context.Context, cmd account.DeleteAcc
 func (a *AccessControl) CreateKey(
 	ctx context.Context, template account.Key,
 ) (key account.Key, apiKey string, err error) {
+	return a.createKeyWithCommand(ctx, template, "create_key", func(k account.Key) any { return k })
+}
+
+// createKeyWithCommand implements CreateKey. buildCommand returns the Raft command of the given
+// kind that stores the generated key.
+func (a *AccessControl) createKeyWithCommand(
+	ctx context.Context, template account.Key, kind string, buildCommand func(account.Key) any,
+) (key account.Key, apiKey string, err error) {
 	id, hash, apiKey := account.GenerateKey(template)
 	template.ID, template.Secrets = id, []account.HashedSecret{{Hash: hash, PortalLinkPublicKey: account.LinkPublicKeyOf(apiKey)}}
 	template.CreatedAt, template.ExpiresAt, template.RevokedAt, template.LastUsedAt = wallClock(), time.Time{}, time.Time{}, time.Time{}
 	template.CreatedBy = account.ActorFrom(ctx)
-	result, err := executeWithResult[account.Result](ctx, a.state, "create_key", template)
+	result, err := executeWithResult[account.Result](ctx, a.state, kind, buildCommand(template))
 	if secrets := result.Key.Secrets; err != nil || len(secrets) == 0 || secrets[0].Hash != hash {
 		apiKey = ""
 	}

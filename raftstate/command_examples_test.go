@@ -80,6 +80,18 @@ var commandExamples = map[string]commandExample{
 		return account.RemoveOperator{Name: "olga"}
 	}},
 
+	"create_platform_key": {operatorOnly: true, uncharged: true, build: func(d *commandDriver, n int) any {
+		return d.nextPlatform(n)
+	}},
+	"update_platform": {operatorOnly: true, uncharged: true, build: func(d *commandDriver, _ int) any {
+		d.apply("create_platform_key", d.nextPlatform(0))
+		return account.UpdatePlatform{Name: "p0-*", Secret: secret.GenerateSigningSecret()}
+	}},
+	"delete_platform": {operatorOnly: true, build: func(d *commandDriver, n int) any {
+		d.apply("create_platform_key", d.nextPlatform(n))
+		return account.DeletePlatform{Name: fmt.Sprintf("p%d-*", n)}
+	}},
+
 	"change_endpoint/Create": {mayBeRejectedWhenFull: true, build: func(_ *commandDriver, n int) any {
 		return withNewIdempotencyKey(endpoint.Change{Create: exampleEndpoint(n)}, n)
 	}},
@@ -255,6 +267,14 @@ func (d *commandDriver) mustApply(kind string, cmd any) {
 	if err := d.apply(kind, cmd); err != nil {
 		d.tb.Fatalf("%s: %v", kind, err)
 	}
+}
+
+// nextPlatform returns the command that creates the nth platform. It revokes the previous
+// platform's key, because the number of active keys is limited.
+func (d *commandDriver) nextPlatform(n int) account.CreatePlatformKey {
+	d.apply("revoke_key", account.RevokeKey{ID: fmt.Sprint("platform", n-1), At: exampleTime})
+	key := account.Key{ID: fmt.Sprint("platform", n), AccountPrefix: fmt.Sprintf("p%d-", n)}
+	return account.CreatePlatformKey{Key: key, Secret: secret.GenerateSigningSecret()}
 }
 
 // createEndpoint creates the nth example endpoint if the limits allow, and returns its ID.

@@ -100,9 +100,9 @@ func (e *Encryption) CountSecretsByKey() (map[string]int, error) {
 	return countByKey, nil
 }
 
-// replaceSecretsCommand replaces stored secrets of the listed accounts and endpoints, and the
-// cluster's own signing secret. A secret that has changed since the command was built has another
-// hash and is left alone, so the command cannot undo a concurrent change.
+// replaceSecretsCommand replaces stored secrets of the listed accounts and endpoints, of all
+// platforms, and the cluster's own signing secret. A secret that has changed since the command was
+// built has another hash and is left alone, so the command cannot undo a concurrent change.
 type replaceSecretsCommand struct {
 	Accounts  []message.AccountID `json:"accounts,omitempty"` // may include deleted accounts
 	Endpoints []string            `json:"endpoints,omitempty"`
@@ -120,6 +120,9 @@ func (m *fsm) applyReplaceSecrets(c replaceSecretsCommand) any {
 	m.accountsMu.Lock()
 	defer m.accountsMu.Unlock()
 	m.LinkSigningSecret = replace(m.LinkSigningSecret)
+	for i, p := range m.Accounts.Platforms {
+		m.Accounts.Platforms[i] = p.MapSecrets(replace)
+	}
 	for _, id := range c.Accounts {
 		m.Accounts.ReplaceSecrets(id, replace)
 	}
@@ -160,6 +163,10 @@ func (e *Encryption) Reencrypt(ctx context.Context, replaceLost bool) (index uin
 	}
 
 	batch.addSigningSecret(s.LinkSigningSecret)
+	for _, p := range s.Accounts.Platforms {
+		p.MapSecrets(batch.addSecret)
+		p.Secret.MapSecrets(batch.addSigningSecret)
+	}
 	signingByAccount := map[message.AccountID]secret.Signing{}
 	for id, signing := range s.Accounts.DeletedAccountSecrets.All() {
 		signingByAccount[id] = *signing

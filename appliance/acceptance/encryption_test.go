@@ -50,6 +50,7 @@ func storeCanaries(t *testing.T, n *appliancetest.Node, name string) {
 	_, err := n.Admin.RotateWebhookSecret(t.Context(), name)
 	must(t, "rotate a secret", err)
 	must(t, "delete an account", n.Admin.DeleteAccount(t.Context(), name, "cancel"))
+	createPlatform(t, n, name+"-", "https://example.org/CANARY")
 }
 
 // findOnDisk returns the names of the files in a node's Raft directory, and of the other small

@@ -5,6 +5,7 @@
 //	members.go     cluster membership, and the routes for tokens
 //	operators.go   operators and their admin tokens
 //	overrides.go   the limits that an account has in place of its plan's
+//	platforms.go   the callback URLs, signing secrets and plans of platforms
 package cluster
 
 import (
@@ -31,12 +32,14 @@ type Admin struct {
 	// CheckAccountChanges validates account changes against this node's configuration, and
 	// normalizes their values in place.
 	CheckAccountChanges func(*account.FieldChanges) error
+	// NormalizePlatformURL does the same for a platform's callback URL.
+	NormalizePlatformURL func(rawURL string) (secret.URL, error)
 }
 
 // The request body fields whose values may be written to the audit log.
 const (
 	loggableAccountFields = "plan name time_zone suspended providers allowed_from"
-	loggableAPIKeyFields  = "label test scopes ttl_seconds platform prefix"
+	loggableAPIKeyFields  = "label test scopes ttl_seconds platform prefix plan"
 )
 
 // accountChangeFields says who may change each field of an account. The billing role must not see
@@ -47,12 +50,14 @@ var accountChangeFields = access.Inputs{
 	"callback_url providers allowed_from": access.AdminRole,
 }
 
-var newKeyFields = access.Inputs{"label test scopes ttl_seconds platform prefix": access.AdminRole}
+var newKeyFields = access.Inputs{
+	"label test scopes ttl_seconds platform prefix callback_url plan": access.AdminRole,
+}
 
 // Operations returns the admin API operations for accounts, API keys, tokens and cluster members.
 func (a Admin) Operations() []admin.Operation {
 	ops := slices.Concat(a.accountOperations(), a.overrideOperations(), a.keyOperations())
-	return slices.Concat(ops, a.memberOperations(), a.encryptionOperations())
+	return slices.Concat(ops, a.platformOperations(), a.memberOperations(), a.encryptionOperations())
 }
 
 func (a Admin) accountOperations() []admin.Operation {
@@ -206,7 +211,7 @@ func accountForCaller(req *admin.Request, acct account.Account) account.Account 
 	return acct
 }
 
-// WebhookSecretResponse is the response to GET /accounts/ID/secret.
+// WebhookSecretResponse is the response to GET /accounts/ID/secret and /platforms/NAME/secret.
 type WebhookSecretResponse struct {
 	message.WebhookSecret `json:",embed"`
 	TestSecret            string `json:"test_secret"` // signs the callbacks of test messages
@@ -239,6 +244,10 @@ type CreateKeyRequest struct {
 	// AccountPrefix restricts a platform key, which can act for many accounts, to the accounts
 	// whose names start with this prefix.
 	AccountPrefix string `json:"prefix,omitzero"`
+	// If CallbackURL or Plan is set, the account.Platform for AccountPrefix is created too. If that
+	// platform exists, it must already have these values.
+	CallbackURL string `json:"callback_url,omitzero"`
+	Plan        string `json:"plan,omitzero"`
 }
 
 // CreateKeyResponse is the response to a CreateKeyRequest. Secret is the key's plaintext, which no
@@ -247,6 +256,9 @@ type CreateKeyRequest struct {
 type CreateKeyResponse struct {
 	account.Key
 	Secret string `json:"key,omitzero"`
+	// CallbackSecret is the platform's signing secret. It accompanies Secret if the request has a
+	// callback URL or a plan.
+	CallbackSecret string `json:"callback_secret,omitzero"`
 }
 
 // createAPIKey creates an API key. Repeating a request with the same Idempotency-Key header does
@@ -260,7 +272,7 @@ func (a Admin) createAPIKey(req *admin.Request, body CreateKeyRequest) (any, err
 		return nil, problem.New(problem.Invalid,
 			"specify either an account, or --platform for a key that is valid for all accounts")
 	}
-	key, secret, err := a.RaftNode.Access.CreateKey(req.Context(), account.Key{
+	template := account.Key{
 		ID:            idempotencyKey,
 		Account:       string(req.Account),
 		Label:         body.Label,
@@ -268,17 +280,24 @@ func (a Admin) createAPIKey(req *admin.Request, body CreateKeyRequest) (any, err
 		Scope:         body.Scope,
 		TTLSeconds:    body.TTLSeconds,
 		AccountPrefix: body.AccountPrefix,
-	})
+	}
+	var response CreateKeyResponse
+	var err error
+	if body.CallbackURL != "" || body.Plan != "" {
+		response, err = a.createKeyWithPlatform(req, template, body)
+	} else {
+		response.Key, response.Secret, err = a.RaftNode.Access.CreateKey(req.Context(), template)
+	}
 	if err != nil {
 		return nil, err
 	}
-	req.AddLogAttr("key", key.ID)
-	if secret == "" {
+	req.AddLogAttr("key", response.ID)
+	if response.Secret == "" {
 		req.SetHeader("Idempotent-Replayed", "true")
 	} else {
 		req.ResponseStatus = http.StatusCreated
 	}
-	return CreateKeyResponse{Key: key, Secret: secret}, nil
+	return response, nil
 }
 
 func (a Admin) revokeAPIKey(req *admin.Request) (any, error) {

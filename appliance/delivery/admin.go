@@ -179,9 +179,9 @@ func (s *Service) changeEndpoint(req *admin.Request, c endpoint.Change) (any, er
 	return s.endpointViewForCaller(req, result.Endpoint), nil
 }
 
-// normalizeCallbackURL returns an account's callback URL in the form in which it is stored. It
-// returns an error if the URL would not be a valid webhook recipient.
-func (s *Service) normalizeCallbackURL(rawURL string) (string, error) {
+// normalizeCallbackURL returns a callback URL in the form in which it is stored. It returns an
+// error if the URL would not be a valid webhook recipient. owner is the subject of that error.
+func (s *Service) normalizeCallbackURL(owner, rawURL string) (string, error) {
 	rawURL = message.TrimAddress(rawURL)
 	if rawURL == "" {
 		return "", nil
@@ -191,7 +191,7 @@ func (s *Service) normalizeCallbackURL(rawURL string) (string, error) {
 		if _, problemIfHTTPAllowed := message.ParseWebhookURL(rawURL, true); problemIfHTTPAllowed == "" {
 			violation += ", because channels.webhook.allow_http is false"
 		}
-		return "", problem.New(problem.Invalid, "the account is not valid: callback_url "+violation,
+		return "", problem.New(problem.Invalid, owner+" is not valid: callback_url "+violation,
 			problem.FieldError{Pointer: "#/callback_url", Detail: violation})
 	}
 	return rawURL, nil
@@ -202,7 +202,7 @@ func (s *Service) normalizeCallbackURL(rawURL string) (string, error) {
 // normalizes the first two in c.
 func (s *Service) ValidateAccountChanges(c *account.FieldChanges) error {
 	if c.CallbackURL != nil {
-		callbackURL, err := s.normalizeCallbackURL(*c.CallbackURL)
+		callbackURL, err := s.normalizeCallbackURL("the account", *c.CallbackURL)
 		if err != nil {
 			return err
 		}

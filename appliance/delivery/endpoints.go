@@ -8,7 +8,6 @@ import (
 	"forebay/raftstate"
 	"forebay/raftstate/endpoint"
 	"forebay/raftstate/secret"
-	"forebay/sink"
 	"forebay/sink/webhook"
 	"forebay/wal/message"
 )
@@ -83,7 +82,7 @@ func (s *Service) ResolveEndpoints(m *message.Message) (problem string) {
 func (s *Service) resolveBreakerService(destination string) (service string, exists bool) {
 	id, ok := webhook.EndpointIDFromDestination(strings.TrimPrefix(destination, "test:"))
 	if !ok {
-		return sink.DestinationServiceName(destination), true
+		return s.serviceOfDestination(destination), true
 	}
 	e, deleted := s.cfg.Cluster.Endpoints.Get(id)
 	if e == nil || e.IsDisabled() {

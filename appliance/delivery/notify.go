@@ -25,18 +25,18 @@ func (s *Service) notifyEndpointFailing(ctx context.Context, failingEndpoint *en
 	s.notifyAccount(ctx, failingEndpoint.Account, update, "endpoint", failingEndpoint.ID, failingEndpoint.Version)
 }
 
-// notifyAccount publishes a status update to an account's stream and posts it to the account's
-// callback URL. If several nodes send an update with the same dedupKey, the callback is delivered
-// only once.
+// notifyAccount publishes a status update to an account's stream and posts it to the callback URL
+// of the account or its platform. If several nodes send an update with the same dedupKey, the
+// callback is delivered only once.
 func (s *Service) notifyAccount(ctx context.Context, account string, update httpapi.StatusUpdate, dedupKey ...any) {
 	s.cfg.PublishStatusUpdate(account, update)
-	acct, _ := s.cfg.Cluster.Access.AccountAndPlan(account)
-	if acct.CallbackURL == "" {
+	recipient := s.defaultCallbackRecipient(account)
+	if recipient == "" {
 		return
 	}
 	body, err := json.Marshal(update, json.Deterministic(true))
 	m := &message.Message{Account: account, Channel: message.ChannelWebhook, Priority: message.High,
-		IsCallback: true, Type: update.Type, To: acct.CallbackURL, Body: string(body), TTL: s.cfg.CurrentConfig().Channels.Webhook.DefaultTTL,
+		IsCallback: true, Type: update.Type, To: recipient, Body: string(body), TTL: s.cfg.CurrentConfig().Channels.Webhook.DefaultTTL,
 		// The prefix avoids collisions with clients' idempotency keys, which never start with a
 		// control character.
 		IdempotencyKey: "\x01" + fmt.Sprint(dedupKey...)}

@@ -84,6 +84,10 @@ func (s *Service) Destination(m *message.Message) string {
 	switch m.Channel {
 	case message.ChannelWebhook:
 		destination = webhook.DestinationFor(m.To)
+		if webhook.IsToPlatform(m) {
+			platform, _ := s.cfg.Cluster.Access.PlatformOf(message.AccountID(m.Account))
+			destination = webhook.DestinationForPlatform(platform.Name())
+		}
 	case message.ChannelEmail:
 		destination = email.DestinationFor(s.providerFor(m), m.To)
 	case message.ChannelWhatsApp:

@@ -58,7 +58,7 @@ func (s *Service) FailingReceiverBacklog() (blocked webhook.FailingReceiverBackl
 func (s *Service) fillReceiverDetails(r *webhook.FailingReceiver) {
 	id, ok := webhook.EndpointIDFromDestination(r.Name)
 	if !ok {
-		r.Host = webhook.HostFromServiceName(r.Name)
+		r.Host = webhook.HostFromServiceName(s.serviceOfDestination(r.Name))
 		return
 	}
 	r.EndpointID = id

@@ -1,4 +1,4 @@
-// Package account is the state machine for accounts, their plans and API keys, and operators.
+// Package account is the state machine for accounts, plans, API keys, platforms and operators.
 //
 // State is deterministic: the same commands in the same order produce the same State on every node,
 // and byte-identical snapshots. It therefore uses no clock and no randomness (times, IDs and

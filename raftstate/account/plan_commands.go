@@ -116,9 +116,15 @@ func (s *State) PlansAfterReload(oldPlans, newPlans map[string]Plan) (
 	return plans, undeletableReasons
 }
 
-// planInUseReason explains why a plan cannot be deleted. It returns "" if no account is on the
-// plan.
+// planInUseReason explains why a plan cannot be deleted. It returns "" if no account or platform
+// uses the plan.
 func (s *State) planInUseReason(plan string) string {
+	for _, p := range s.Platforms {
+		if p.Plan == plan {
+			return "is the plan for new accounts of platform " + p.Name() + ": choose another " +
+				"plan with `forebay platform set NAME`, then try again"
+		}
+	}
 	var n int
 	var firstAccount message.AccountID
 	for id, r := range s.AccountsByID.All() {

@@ -12,8 +12,11 @@ type Principal struct {
 	Plan          Plan   // includes the account's overrides; must not be modified
 	IsTestKey     bool   // the key is a test key, whose messages never reach a provider
 	Suspended     bool   // the account is suspended
-	CallbackURL   string // used for messages that have no callback URL of their own
+	CallbackURL   string // for messages without their own; see Account.CallbackRecipient
 	TimeZone      string
+	// NewAccountPlan is the plan on which the request's account is to be created. It is empty if
+	// the account exists, or if the key may not create the account without naming a plan.
+	NewAccountPlan string
 }
 
 // Scopes are the permissions to which an API key can be restricted. The access rule of each route

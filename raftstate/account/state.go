@@ -32,6 +32,7 @@ type State struct {
 	DeletedAccountSecrets *table.Map[message.AccountID, *secret.Signing] `json:"deleted"`
 
 	Operators map[string]Operator `json:"operators"`
+	Platforms []Platform          `json:"platforms"` // sorted by AccountPrefix
 
 	// Who last changed the plans or the cluster-wide settings.
 	SettingsChangedBy string `json:"changed_by"`
@@ -77,7 +78,7 @@ func NewState() *State {
 const keyIndexBytes = 96
 
 // ChargeTo charges the accounts and their keys to ledger, and makes s obey the ledger's limits.
-// Plans and operators are not charged, because only operators can add them.
+// Plans, platforms and operators are not charged, because only operators can add them.
 func (s *State) ChargeTo(ledger *table.Ledger) {
 	s.AccountsByID.ChargeTo(ledger, func(id message.AccountID, r *StoredAccount) (string, int64) {
 		return string(id), int64(len(r.Keys)) * keyIndexBytes
@@ -103,6 +104,7 @@ func (s *State) Clone() *State {
 		AccountsByID:          s.AccountsByID.Clone(),
 		DeletedAccountSecrets: s.DeletedAccountSecrets.Clone(),
 		Operators:             maps.Clone(s.Operators),
+		Platforms:             slices.Clone(s.Platforms),
 		SettingsChangedBy:     s.SettingsChangedBy,
 	}
 }
@@ -183,8 +185,7 @@ func (s *State) UpdateAccount(c UpdateAccount) Result {
 	case !matchesVersion(c.IfVersion, r.Version):
 		return versionConflictResult("account " + c.ID.Name().String())
 	case s.Plans[*cmp.Or(c.Plan, &r.Plan)] == nil:
-		return reject(rejection.UnknownPlan, "there is no plan %s; the available plans are %s",
-			cmp.Or(*cmp.Or(c.Plan, &r.Plan), "without a name"), strings.Join(slices.Sorted(maps.Keys(s.Plans)), ", "))
+		return s.unknownPlanResult(*cmp.Or(c.Plan, &r.Plan))
 	}
 	oldPlan, newPlan := s.Plans[r.Plan], s.Plans[*cmp.Or(c.Plan, &r.Plan)]
 	if c.KeepPlanProviders && oldPlan != nil && !slices.Equal(oldPlan.Providers, newPlan.Providers) {
@@ -215,6 +216,11 @@ func (s *State) UpdateAccount(c UpdateAccount) Result {
 		return Result{Err: err}
 	}
 	return Result{Account: r.accountForDisplay(c.At)}
+}
+
+func (s *State) unknownPlanResult(name string) Result {
+	return reject(rejection.UnknownPlan, "there is no plan %s; the available plans are %s",
+		cmp.Or(name, "without a name"), strings.Join(slices.Sorted(maps.Keys(s.Plans)), ", "))
 }
 
 func setIfNotNil[T any](field *T, value *T) {
@@ -255,8 +261,7 @@ func (s *State) CreateKey(cmd Key) Result {
 		if k.Account != cmd.Account || k.AccountPrefix != cmd.AccountPrefix ||
 			k.Label != cmd.Label || k.IsTestKey != cmd.IsTestKey || k.Scope != cmd.Scope ||
 			k.TTLSeconds != cmd.TTLSeconds {
-			return reject(rejection.IdempotencyMismatch, "this Idempotency-Key was already used "+
-				"to create key %s with different parameters", cmd.ID)
+			return keyMismatchResult(cmd.ID)
 		}
 		return Result{Key: k}
 	}
@@ -274,6 +279,11 @@ func (s *State) CreateKey(cmd Key) Result {
 	s.pruneRevokedKeys(r, cmd.CreatedAt)
 	s.putUnchecked(r)
 	return Result{Key: k}
+}
+
+func keyMismatchResult(keyID string) Result {
+	return reject(rejection.IdempotencyMismatch, "this Idempotency-Key was already used "+
+		"to create key %s with different parameters", keyID)
 }
 
 // MarkKeysUsed updates the LastUsedAt time of keys. Unknown key IDs are ignored.
@@ -379,8 +389,13 @@ func (s *State) MissingAccountNames(activeKeys map[message.AccountID][]string) (
 //
 // Accounts that were deleted in newerState are deleted from s. Keys and operator tokens that were
 // revoked in newerState are revoked in s. Each key in s also gets its current secrets from
-// newerState.
+// newerState, and each platform in s gets its current secret and callback URL.
 func (s *State) ApplyRevocationsFrom(newerState *State) {
+	for _, newer := range newerState.Platforms {
+		if i, found := s.searchPlatforms(newer.AccountPrefix); found {
+			s.Platforms[i].CallbackURL, s.Platforms[i].Secret = newer.CallbackURL, newer.Secret
+		}
+	}
 	for id := range newerState.DeletedAccountSecrets.All() {
 		s.DeleteAccount(DeleteAccount{ID: id})
 	}

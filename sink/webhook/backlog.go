@@ -11,10 +11,10 @@ type FailingReceiverBacklog struct {
 	TopReceivers []FailingReceiver `json:"top_receivers"`
 }
 
-// FailingReceiver is a webhook receiver whose most recent request failed. A receiver is either one
-// registered endpoint or one host. URLs that are not registered as endpoints are grouped by host.
+// FailingReceiver is a webhook receiver whose most recent request failed. A receiver is one
+// registered endpoint, one platform's callback URL, or one host. Other URLs are grouped by host.
 type FailingReceiver struct {
-	Name            string `json:"name"` // webhook:ENDPOINT or webhook:HOST:PORT
+	Name            string `json:"name"` // "webhook:", then ENDPOINT, HOST:PORT or platform:NAME
 	Host            string `json:"host"`
 	EndpointID      string `json:"endpoint,omitzero"`
 	Account         string `json:"account,omitzero"` // the account that owns the endpoint

@@ -39,6 +39,19 @@ func EndpointIDFromDestination(destination string) (id string, ok bool) {
 	return id, ok && endpoint.IsID(id)
 }
 
+const platformDestinationPrefix = destinationPrefix + "platform:"
+
+// DestinationForPlatform returns the destination of the callbacks to the named platform. Like the
+// destination of an endpoint, it does not depend on the URL.
+func DestinationForPlatform(name string) string { return platformDestinationPrefix + name }
+
+// PlatformFromDestination is the inverse of DestinationForPlatform. ok is false for any other
+// destination, including that of a host called "platform".
+func PlatformFromDestination(destination string) (name string, ok bool) {
+	name, ok = strings.CutPrefix(destination, platformDestinationPrefix)
+	return name, ok && strings.HasSuffix(name, "*")
+}
+
 // ServiceNameForURL returns the service name of a URL's host, such as "webhook:example.org:443", or
 // just "webhook" if the URL is invalid. Each service has its own circuit breaker.
 func ServiceNameForURL(rawURL string) string {

@@ -6,15 +6,17 @@ import (
 	"net/url"
 	"slices"
 	"strings"
+	"time"
 
+	"forebay/raftstate/account"
 	"forebay/raftstate/endpoint"
 	"forebay/raftstate/secret"
 	"forebay/sink"
 	"forebay/wal/message"
 )
 
-// deliveryTarget is where a message is sent: either a registered endpoint, or a URL given directly
-// in the message.
+// deliveryTarget is where a message is sent: a registered endpoint, the callback URL of a platform,
+// or a URL given directly in the message.
 type deliveryTarget struct {
 	url *url.URL
 	// endpoint is nil if the message's recipient is a URL rather than a registered endpoint. Unlike
@@ -22,6 +24,10 @@ type deliveryTarget struct {
 	endpoint *endpoint.Endpoint
 	secrets  message.WebhookSecret
 	headers  map[string]string // the endpoint's custom headers, in plaintext
+
+	// platformSecrets adds signatures to a callback of a platform's account. Otherwise it is zero.
+	platformSecrets message.WebhookSecret
+	isPlatformURL   bool
 
 	// publicHostsOnly restricts requests to public hosts and HTTPS. It is true if a customer or a
 	// test key chose the URL; see Endpoint.PublicAddressesOnly.
@@ -47,17 +53,65 @@ func (c *Channel) resolveTarget(m *message.Message) (t deliveryTarget, err error
 	} else if t.secrets, err = c.config.SigningSecret(message.AccountID(m.Account)); err != nil {
 		return t, notAttemptedError("The signing secret is unavailable.",
 			err) // err may be temporary: a missing account may be restored from a backup
+	} else if m.IsCallback && c.config.LookupPlatform != nil {
+		if rawURL, err = c.resolvePlatform(m, &t); err != nil {
+			return t, err
+		}
 	}
 	if m.Test {
 		// The only test messages that are really sent are callbacks. A test key chooses their URL
 		// and part of their body, and must neither reach internal hosts nor get live signatures.
 		t.secrets, t.publicHostsOnly = t.secrets.DeriveTestSecret(), true
+		t.platformSecrets = t.platformSecrets.DeriveTestSecret()
 	}
 	if f := c.WithPublicHostsOnly(t.publicHostsOnly).ValidateURL(rawURL); f != nil {
 		return t, permanentFailureError(f.Code, f.Message, nil)
 	}
 	t.url, _ = message.ParseWebhookURL(rawURL, c.config.AllowHTTP)
 	return t, nil
+}
+
+// IsToPlatform reports whether m is a callback to the URL of its account's platform.
+func IsToPlatform(m *message.Message) bool {
+	return m.IsCallback && m.To == account.PlatformRecipient
+}
+
+// resolvePlatform adds the secret of the account's platform, if any, to the target of a callback.
+// It returns the callback's URL.
+//
+// The secret must sign only callbacks. Forebay writes their bodies, which name the account. Any
+// other body is chosen by the account, which could then forge the callbacks of other accounts.
+func (c *Channel) resolvePlatform(
+	callback *message.Message, t *deliveryTarget,
+) (rawURL string, err error) {
+	platform, found := c.config.LookupPlatform(message.AccountID(callback.Account))
+	rawURL, t.isPlatformURL = callback.To, IsToPlatform(callback)
+	if t.isPlatformURL && platform.CallbackURL == "" {
+		// Keep retrying, because an operator may set a URL or create the platform again.
+		return "", sink.Classification{
+			Outcome: sink.OutcomeTemporaryFailure, Code: "channel_unavailable",
+			Text: "The account's platform has no callback URL.",
+		}.ToError("", 0, nil)
+	}
+	if found {
+		t.platformSecrets, err = c.config.Keyring.DecryptSigning(platform.Secret)
+	}
+	if err == nil && t.isPlatformURL {
+		rawURL, err = c.config.Keyring.Decrypt(platform.CallbackURL.Text())
+	}
+	if err != nil {
+		return "", notAttemptedError("The platform's secrets are unavailable.", err)
+	}
+	return rawURL, nil
+}
+
+// activeSecrets returns the secrets that sign a request at the time now.
+func (t *deliveryTarget) activeSecrets(now time.Time) []string {
+	secrets := t.secrets.ActiveSecrets(now)
+	if t.platformSecrets.Secret != "" {
+		secrets = append(secrets, t.platformSecrets.ActiveSecrets(now)...)
+	}
+	return secrets
 }
 
 // decryptEndpoint sets t.secrets and t.headers from t.endpoint, and returns the endpoint's URL.
@@ -74,12 +128,12 @@ func (t *deliveryTarget) decryptEndpoint(keyring *secret.Keyring) (rawURL string
 	return keyring.Decrypt(t.endpoint.URL.Text())
 }
 
-// secretURLParts returns the parts of an endpoint's URL that must be redacted from the response
+// secretURLParts returns the parts of the target's URL that must be redacted from the response
 // excerpt, which is stored unencrypted. Error pages often quote the requested URL. Short parts are
 // omitted, because they would also match unrelated text.
 func (t *deliveryTarget) secretURLParts() []string {
 	const minSecretBytes = 8
-	if t.endpoint == nil {
+	if t.endpoint == nil && !t.isPlatformURL {
 		return nil // the message itself stores the URL
 	}
 	parts := []string{t.url.RawQuery, t.url.EscapedPath(), t.url.Path}

@@ -5,6 +5,8 @@ import (
 	"testing"
 	"time"
 
+	"forebay/raftstate/account"
+	"forebay/raftstate/secret"
 	"forebay/wal/message"
 )
 
@@ -21,5 +23,22 @@ func TestTestCallbackIsNeverSignedWithLiveSecret(t *testing.T) {
 	}
 	if _, err := signatureHeaderValue("id", now, nil, secrets...); err != nil {
 		t.Errorf("cannot sign with the test secrets: %v", err)
+	}
+}
+
+func TestTestCallbackIsSignedWithPlatformsTestSecret(t *testing.T) {
+	live := message.WebhookSecret{Secret: message.GenerateWebhookSecret()}
+	c := New(Config{
+		SigningSecret: staticSecret{Secret: message.GenerateWebhookSecret()}.WebhookSecret,
+		LookupPlatform: func(message.AccountID) (account.Platform, bool) {
+			return account.Platform{Secret: secret.Signing{Secret: secret.Text(live.Secret)}}, true
+		},
+	})
+	callback := message.Message{To: "https://example.org/", Test: true, IsCallback: true}
+	target, err := c.resolveTarget(&callback)
+	secrets := target.activeSecrets(time.Now())
+	if err != nil || slices.Contains(secrets, live.Secret) ||
+		!slices.Contains(secrets, live.DeriveTestSecret().Secret) {
+		t.Errorf("got %q and %v, want the test secret instead of %s", secrets, err, live.Secret)
 	}
 }

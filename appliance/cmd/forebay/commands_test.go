@@ -468,7 +468,7 @@ func TestServerFlagIsUsedByAllButLocalCommands(t *testing.T) {
 		}
 		words := append(strings.Fields(path)[1:], strings.Fields(arguments.Replace(strings.TrimPrefix(cmd.Use, cmd.Name())))...)
 		switch path {
-		case "forebay account create":
+		case "forebay account create", "forebay platform set":
 			words = append(words, "--plan", "basic")
 		case "forebay provider test", "forebay erase", "forebay export":
 			words = append(words, "--to", "a@example.org")

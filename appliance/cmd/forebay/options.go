@@ -38,6 +38,7 @@ func commandOptions() map[string][]commandOption {
 		"last_response", "types", "ordered", "headers", "created_by", "updated_by", "description"))
 	breakerView := withResultPrinter(tablePrinter("name", "state", "open_on", "forced", "forced_by", "failures",
 		"since", "next_probe", "reason"))
+	platformView := withResultPrinter(tablePrinter("name", "plan", "callback_url"))
 	return map[string][]commandOption{
 		"account create": {account, requiredStringFlag("plan"), stringFlags("name", "callback-url")},
 		"account set": {account, stringFlags("plan", "name", "callback-url", "time-zone"),
@@ -52,9 +53,15 @@ func commandOptions() map[string][]commandOption {
 
 		"key create": {withResultPrinter(singleFieldPrinter("key")), boolFlag("platform"), boolFlag("test"),
 			stringFlags("prefix", "scopes", "label"), withParsedFlag("expires", "ttl-seconds", parseTTLSeconds),
-			withValidator(requireAccountOrPlatform)},
+			stringFlags("callback-url", "plan"), withValidator(requireAccountOrPlatform)},
 		"key list":   {withResultPrinter(keyTable)},
 		"key revoke": {withResultPrinter(revokedKeyPrinter(keyTable))},
+
+		"platform list":          {platformView},
+		"platform set":           {platformView, stringFlags("callback-url", "plan")},
+		"platform delete":        {withSuccessText("deleted")},
+		"platform secret show":   {withResultPrinter(singleFieldPrinter("secret"))},
+		"platform secret rotate": {withResultPrinter(singleFieldPrinter("secret"))},
 
 		"encryption reencrypt": {boolFlag("replace-lost")},
 

@@ -1,0 +1,44 @@
+package delivery
+
+import (
+	"forebay/httpapi/problem"
+	"forebay/raftstate/secret"
+	"forebay/sink"
+	"forebay/sink/webhook"
+	"forebay/wal/message"
+)
+
+// NormalizePlatformURL returns a platform's callback URL in the form in which it is proposed to
+// Raft. It returns an error if this node would not send to the URL. An empty URL is valid.
+func (s *Service) NormalizePlatformURL(rawURL string) (secret.URL, error) {
+	rawURL, err := s.normalizeCallbackURL("the platform", rawURL)
+	if rawURL == "" {
+		return "", err
+	}
+	if s.ActiveChannels.Load().Webhook.ValidateURL(rawURL) != nil {
+		const violation = "must have a public host, or an address in channels.webhook.allow_cidrs"
+		return "", problem.New(problem.Invalid, "the platform is not valid: callback_url "+violation,
+			problem.FieldError{Pointer: "#/callback_url", Detail: violation})
+	}
+	u, _ := message.ParseWebhookURL(rawURL, true)
+	return secret.URL(u.String()), nil
+}
+
+// defaultCallbackRecipient returns where an account's callbacks go unless a message has a callback
+// URL of its own; see account.Account.CallbackRecipient.
+func (s *Service) defaultCallbackRecipient(accountID string) string {
+	acct, _ := s.cfg.Cluster.Access.AccountAndPlan(accountID)
+	platform, _ := s.cfg.Cluster.Access.PlatformOf(message.AccountID(accountID))
+	return acct.CallbackRecipient(platform)
+}
+
+// serviceOfDestination is like sink.DestinationServiceName, but maps the destination of a platform
+// to the host of the platform's current callback URL.
+func (s *Service) serviceOfDestination(destination string) string {
+	if name, ok := webhook.PlatformFromDestination(destination); ok {
+		if p, err := s.cfg.Cluster.Access.Platform(name); err == nil && p.CallbackURL != "" {
+			return webhook.ServiceNameForURL(p.CallbackURL.Origin())
+		}
+	}
+	return sink.DestinationServiceName(destination)
+}
