@@ -113,7 +113,7 @@ paths:
       parameters:
         - {name: status, in: query, schema: {$ref: "#/components/schemas/Status"}}
         - {name: channel, in: query, schema: {$ref: "#/components/schemas/Channel"}}
-        - {name: to, in: query, schema: {type: string, minLength: 1}}
+        - {name: to, in: query, description: "A recipient. An email matches by its first recipient and by every address in its `to`.", schema: {type: string, minLength: 1}}
         - {name: endpoint, in: query, description: An endpoint ID. Lists the messages to that endpoint with their statuses., schema: {type: string, pattern: "^ep_[a-z2-7]{16}$"}}
         - {name: client_ref, in: query, schema: {type: string, minLength: 1}}
         - {name: type, in: query, description: "An event type, such as `invoice.paid`. Patterns are not supported.", schema: {type: string, maxLength: 100, pattern: "^[A-Za-z0-9_-]+(\\.[A-Za-z0-9_-]+)*$"}}

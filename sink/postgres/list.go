@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"regexp"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -57,7 +58,8 @@ const listMessagesSQL = `/* list */ SELECT id, selected, is_last FROM (SELECT id
 				AND CASE WHEN status = 'scheduled' AND scheduled_at <= $3 THEN 'queued' ELSE status END = $2[1])
 			AND ($4 = '' OR channel = $4)
 			AND ($5 = '' OR CASE WHEN $12 THEN lower($5) = ANY(string_to_array(cc_bcc, ' '))
-				ELSE lower(recipient) = lower($5) END)
+				ELSE lower(recipient) = lower($5)
+					OR lower($5) = ANY(string_to_array(other_to, ' ')) END)
 			AND ($6 = '' OR client_ref = $6) AND NOT ($7 AND derived)
 			AND ($14 = '' OR strpos(lower(client_ref), lower($14)) > 0
 				OR strpos(lower(recipient), lower($14)) > 0)
@@ -73,7 +75,7 @@ const listMessagesSQL = `/* list */ SELECT id, selected, is_last FROM (SELECT id
 
 // filterColumns lists the columns, other than id, that the filters of listMessagesSQL read.
 const filterColumns = "account, status, scheduled_at, channel, recipient, client_ref, derived, " +
-	"event, cc_bcc, test, type, resend_of"
+	"event, other_to, cc_bcc, test, type, resend_of"
 
 // hostURLPattern returns a regular expression that matches every URL on the filter's host, and few
 // other URLs. URLs are stored as the client wrote them, and SQL cannot compute the canonical form
@@ -108,7 +110,8 @@ type listIndex struct {
 	isGroupedByAccount bool
 }
 
-// chooseListIndex returns the smallest index that contains every message matching q.
+// chooseListIndex returns the smallest index that contains every message matching q, except for
+// the messages that scanSQL finds in otherToIndex.
 func chooseListIndex(q *message.Query) listIndex {
 	// The subquery hides the account from the planner. Otherwise the planner would see that the
 	// account satisfies the predicate of messages_account, and could use that index in every case.
@@ -144,10 +147,28 @@ const mergeAccountsSQL = `WITH RECURSIVE accounts (name) AS (SELECT ''::text UNI
 		FROM accounts WHERE name IS NOT NULL)
 	SELECT m.* FROM accounts CROSS JOIN LATERAL (%[3]s) m WHERE name <> '' ORDER BY id %[4]s LIMIT $10`
 
-// scanSQL returns a query for the next $10 messages of the index in the range of IDs [$8, $9), and
+// otherToIndex contains the emails that have several To addresses.
+var otherToIndex = listIndex{"channel",
+	"other_to IS NOT NULL AND channel = ANY(ARRAY['email'])", true}
+
+// scanSQL returns a query for the next $10 messages to examine in the range of IDs [$8, $9), and
 // the value of $10 with which a search should start.
 func scanSQL(q *message.Query) (sql string, initialScanLimit int) {
-	index, direction := chooseListIndex(q), sortDirection(q)
+	sql, initialScanLimit = scanIndexSQL(q, chooseListIndex(q))
+	usesRecipientIndex := q.To != "" && !q.MatchCCAndBCC && q.ClientRef == ""
+	if !usesRecipientIndex || !strings.Contains(q.To, "@") {
+		return sql, initialScanLimit
+	}
+	// The recipient index has only the first address of an email. The union cannot stop when the
+	// page is full, so it starts with no more than one page.
+	otherToSQL, _ := scanIndexSQL(q, otherToIndex)
+	const unionSQL = "(%s) UNION (%s) ORDER BY id %s LIMIT $10"
+	return fmt.Sprintf(unionSQL, sql, otherToSQL, sortDirection(q)), q.Limit + 1
+}
+
+// scanIndexSQL is like scanSQL, but reads only the given index.
+func scanIndexSQL(q *message.Query, index listIndex) (sql string, initialScanLimit int) {
+	direction := sortDirection(q)
 	order := "id " + direction
 	if index.firstColumn != "" {
 		order = index.firstColumn + " " + direction + ", " + order

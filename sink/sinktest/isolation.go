@@ -194,6 +194,10 @@ func (w *TenantWorkload) addItems(ctx context.Context, account string, count int
 		batch := make([]message.Record, min(count, batchSize))
 		for i := range batch {
 			batch[i] = w.newEmail(account)
+			if i%4 == 2 {
+				addresses := []string{sharedRecipient, "bob@example.com"}
+				batch[i].Parts = &message.ChannelFields{To: addresses}
+			}
 			if i%4 == 3 {
 				batch[i].ResendOf = batch[i-1].ID
 			}

@@ -410,3 +410,52 @@ func expectedPage(records []message.Record, q message.Query) message.Page {
 	}
 	return page
 }
+
+// testListByAnyToAddress checks that a search returns an email exactly once, wherever the address
+// is in the email's To header, and that an erased email is no longer found.
+func (s *storeSuite) testListByAnyToAddress(t *testing.T) {
+	n, account, otherAccount := s.newNode(), s.newAccount(), s.newAccount()
+	ann, bob := "ann@"+account+".example", "bob@example.org"
+	variants := []message.ChannelFields{
+		{To: []string{ann, bob}}, {To: []string{bob, "Ann@" + account + ".example"}},
+		{To: []string{}, BCC: []string{ann, bob}}, {To: []string{ann, ann}},
+		{To: []string{bob, "jo" + ann}}, // the only variant that does not match
+	}
+	wantByAccount := map[string][]message.Record{}
+	var ids []message.ID
+	for i := range 4 * len(variants) {
+		m := archiveMessage([]string{account, otherAccount}[i%2])
+		m.Parts = &variants[i%len(variants)]
+		m.Channel, m.To = message.ChannelEmail, m.Recipients()[0]
+		r := n.acceptMessage(m)
+		r.State = message.State{Status: message.Canceled}
+		s.insert(t, r)
+		stored := s.get(t, "", r.ID)
+		checkEqual(t, "recipients", stored.Recipients(), m.Recipients())
+		ids = append(ids, r.ID)
+		if i%len(variants) < len(variants)-1 {
+			wantByAccount[m.Account] = append(wantByAccount[m.Account], stored)
+			wantByAccount[""] = append(wantByAccount[""], stored)
+		}
+	}
+	listAll := func(q message.Query) (records []message.Record) {
+		q.To, q.Limit = ann, 3
+		for hasMore := true; hasMore; hasMore = !q.Cursor.IsZero() {
+			page := listFullPage(t, s.store, q)
+			records, q.Cursor = append(records, page.Records...), page.Next
+		}
+		return records
+	}
+	for account, want := range wantByAccount {
+		sortNewestFirst(want)
+		checkEqual(t, "newest first", listAll(message.Query{Account: account}), want)
+		slices.Reverse(want)
+		oldestFirst := message.Query{Account: account, OldestFirst: true}
+		checkEqual(t, "oldest first", listAll(oldestFirst), want)
+	}
+	checkEqual(t, "matches as CC or BCC", len(listAll(message.Query{MatchCCAndBCC: true})), 0)
+	if err := s.store.EraseMessages(t.Context(), ids); err != nil {
+		t.Fatalf("erase: %v", err)
+	}
+	checkEqual(t, "matches after the erasure", len(listAll(message.Query{})), 0)
+}

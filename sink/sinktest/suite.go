@@ -105,6 +105,7 @@ func RunStoreSuite(t *testing.T, open func(*testing.T, sink.StoreHooks) QueueSto
 			{"count", s.testCountInRange},
 			{"missing sequence numbers", s.testMissingSequenceNumbers},
 			{"erase", s.testErase},
+			{"list by any To address", s.testListByAnyToAddress},
 			{"first sequence number since", s.testFirstSequenceSince},
 			{"concurrent inserts", s.testConcurrentInserts},
 			{"canceled context", s.testCanceledContext},

@@ -16,7 +16,7 @@ type Query struct {
 	At      time.Time
 	Channel Channel
 	Mode    Mode
-	To      string // the recipient; compared case-insensitively
+	To      string // Message.To or any of Message.ToAddresses; compared case-insensitively
 	// Compare the field To with the CC and BCC addresses, not the main recipient.
 	MatchCCAndBCC bool
 	ClientRef     string
@@ -90,11 +90,13 @@ func (q *Query) matchesSubstring(text string) bool {
 }
 
 func (q *Query) matchesRecipient(m *Message) bool {
-	if !q.MatchCCAndBCC {
-		return strings.EqualFold(m.To, q.To)
-	}
 	isRecipient := func(to string) bool { return strings.EqualFold(to, q.To) }
-	return slices.ContainsFunc(m.OtherRecipients(), isRecipient)
+	if !q.MatchCCAndBCC {
+		return isRecipient(m.To) || slices.ContainsFunc(m.ToAddresses(), isRecipient)
+	}
+	// A message whose first recipient matches is left to the query without MatchCCAndBCC.
+	return m.Parts != nil && !isRecipient(m.To) &&
+		slices.ContainsFunc(slices.Concat(m.Parts.CC, m.Parts.BCC), isRecipient)
 }
 
 // IDRange returns the half-open range [first, end) of IDs allowed by the query's time bounds,

@@ -21,6 +21,7 @@ CREATE TABLE messages (
     event            uuid,
     type             text,
     recipient        text,
+    other_to         text,
     cc_bcc           text,
     subject          text,
     body             text,
@@ -73,7 +74,10 @@ COMMENT ON COLUMN messages.status IS 'One of accepted, queued, sending, sent, de
 COMMENT ON COLUMN messages.maybe_sent IS
     'True if the outcome of an attempt is unknown, or if a crash or a failover may have lost the record of an attempt. '
     'A message with the status canceled, expired or failed may then have been sent.';
-COMMENT ON COLUMN messages.cc_bcc IS 'The Cc and Bcc addresses of an email, in lowercase and separated by spaces. '
+COMMENT ON COLUMN messages.other_to IS
+    'The To addresses of an email other than the recipient, in lowercase and separated by spaces.';
+COMMENT ON COLUMN messages.cc_bcc IS
+    'The Cc and Bcc addresses of an email other than the recipient, in lowercase and separated by spaces. '
     'If rejected_payload is set, the column also has the recipient, so that an erasure finds the row.';
 COMMENT ON COLUMN messages.fingerprint IS
     '128 bits of the SHA-256 hash of the submitted message. Set only if the message has an idempotency key.';
@@ -104,6 +108,9 @@ CREATE INDEX messages_client_ref ON messages (client_ref, account, id) WHERE cli
 -- The recipient is truncated because it may be a long URL, and a B-tree entry must fit in a third
 -- of a page. It is lowercased because people capitalize addresses inconsistently.
 CREATE INDEX messages_recipient ON messages (lower(left(recipient, 200)), account, id) WHERE recipient IS NOT NULL;
+-- A search for an email address also examines the emails that have several To addresses. The
+-- channel is always email; it gives this index a sort order that no other index has.
+CREATE INDEX messages_other_to ON messages (channel, account, id) WHERE other_to IS NOT NULL;
 -- A bulk resend looks up the earlier resends of each message.
 CREATE INDEX messages_resend_of ON messages (resend_of) WHERE resend_of IS NOT NULL;
 CREATE INDEX messages_cc_bcc ON messages (id) WHERE cc_bcc IS NOT NULL;
