@@ -1863,7 +1863,7 @@ components:
       properties:
         filename: {type: string, minLength: 1, maxLength: 240}
         content_type: {type: string, description: "The media type, for example application/pdf. By default, the type is derived from the filename."}
-        content: {type: string, contentEncoding: base64, description: "The file's content in base64. The content counts toward the request size, which is usually limited to 512 KiB. Use `url` for larger files."}
+        content: {type: string, contentEncoding: base64, description: "The file's content in base64. The content counts toward the request size, which is usually limited to 960 KiB, enough for about 700 KiB of files. Use `url` for larger files."}
         url: {type: string, description: An https URL from which Forebay downloads the file when it sends the email.}
         content_id: {type: string, description: "An ID with which `html` can embed the file, as in `<img src=\"cid:…\">`."}
 

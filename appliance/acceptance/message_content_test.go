@@ -98,7 +98,7 @@ func TestOversizedAttachmentNeedsURL(t *testing.T) {
 	runOnVirtualTime(t, func(t *testing.T) {
 		large := make([]byte, 2<<20)
 		_, _ = rand.NewChaCha8([32]byte{}).Read(large)
-		typicalAttachment := large[:300<<10]
+		typicalAttachment := large[:600<<10]
 		fileServer := sim.NewServer(t, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			_, _ = w.Write(large)
 		}))

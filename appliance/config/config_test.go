@@ -119,10 +119,11 @@ func TestAutoSizedSettingsScaleWithAvailableMemory(t *testing.T) {
 }
 
 // The default of http.max_body_bytes grows with the setting memory.limit. The default must never
-// become so large that Badger would need larger memtables to hold a message of that size.
+// become so large that a memtable needs more than 1/96 of the memory to hold such a message.
 func TestDefaultMaxBodySizeGrowsWithMemoryLimit(t *testing.T) {
 	for limit, want := range map[string]message.Size{
-		"192MiB": 256 * KiB, "256MiB": 319 * KiB, "410MiB": 512 * KiB, "64GiB": 512 * KiB,
+		"192MiB": 256 * KiB, "256MiB": 319 * KiB, "410MiB": 512 * KiB,
+		"700MiB": 874 * KiB, "768MiB": 960 * KiB, "64GiB": 960 * KiB,
 	} {
 		c, _, err := loadText(t, "memory: {limit: "+limit+"}")
 		if err != nil || c.HTTP.MaxBodyBytes != want {
@@ -130,7 +131,7 @@ func TestDefaultMaxBodySizeGrowsWithMemoryLimit(t *testing.T) {
 		}
 		smallBodyConfig := c
 		smallBodyConfig.HTTP.MaxBodyBytes = minDefaultBodyLimit
-		if s := c.MemoryBudget(); s.MemTable != smallBodyConfig.MemoryBudget().MemTable || s.RequestBodyMemory > c.Memory.Limit/8 {
+		if s := c.MemoryBudget(); s.MemTable > max(c.Memory.Limit/96, smallBodyConfig.MemoryBudget().MemTable) || s.RequestBodyMemory > c.Memory.Limit/8 {
 			t.Errorf("%s: got memory budget %+v", limit, s)
 		}
 	}

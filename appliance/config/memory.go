@@ -17,8 +17,6 @@ const (
 	// second Badger database, whose compactions build large tables in memory.
 	minMemoryForEmbeddedStore = 192 * MiB
 
-	// Large enough for an email with a 300 KiB attachment after base64 encoding.
-	maxDefaultBodyLimit      = 512 * KiB
 	minDefaultBodyLimit      = 256 * KiB
 	maxDefaultBufferCapacity = 50_000
 	minDefaultBufferCapacity = 1_000
@@ -43,7 +41,7 @@ func (c Config) resolveAutoValues(availableMemory message.Size) Config {
 	}
 	if c.HTTP.MaxBodyBytes == AutoValue {
 		bodySize := message.Size(badgerfile.DefaultMaxRecordSize(int64(c.Memory.Limit))) / KiB * KiB
-		c.HTTP.MaxBodyBytes = min(max(bodySize, minDefaultBodyLimit), maxDefaultBodyLimit)
+		c.HTTP.MaxBodyBytes = min(max(bodySize, minDefaultBodyLimit), maxBodySize)
 	}
 	return c
 }

@@ -17,8 +17,8 @@ import (
 const MinGOMAXPROCS = 4
 
 const (
-	// preferredMemTableSize is the largest useful memtable size. Larger memtables use more memory
-	// and slow down crash recovery.
+	// preferredMemTableSize is the memtable size unless large records need more. Larger memtables
+	// use more memory and slow down crash recovery.
 	preferredMemTableSize = 9 << 20 / 2
 	// A memtable normally gets 1/96 of the process's memory. If that is too small for the largest
 	// records, a memtable may get up to 1/48 of the memory.
@@ -38,11 +38,10 @@ func MemTableSize(processMemory, recordSize int64) int64 {
 // into one transaction.
 func MinMemTableSize(recordSize int64) int64 { return recordSize * 128 / 15 }
 
-// DefaultMaxRecordSize returns the size, in bytes, of the largest record that fits in a memtable of
-// the default size. The default memtable size depends on memoryBytes, which is the number
-// of bytes available to the process.
+// DefaultMaxRecordSize returns the size, in bytes, of the largest record whose memtable needs no
+// more than its normal fraction of memoryBytes, the memory that is available to the process.
 func DefaultMaxRecordSize(memoryBytes int64) int64 {
-	return MemTableSize(memoryBytes, 0) * 15 / 128
+	return memoryBytes / memoryToMemTableRatio * 15 / 128
 }
 
 // MinProcessMemoryBytes returns how many bytes of memory the process needs in order to write
