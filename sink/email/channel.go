@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
+	"fmt"
 	"maps"
 	"net/http"
 	"net/mail"
@@ -260,6 +261,12 @@ func (c *Channel) sendOnConn(
 		addressesToRedact = append(addressesToRedact, strings.Trim(message.FormatSMTPAddress(address), "<>"))
 	}
 	sendErr, reusable := classifySendError(ctx, stage, err, addressesToRedact...)
+	if rejected, isRcpt := errors.AsType[*recipientError](err); ok && isRcpt && len(to) > 1 {
+		// Give the position instead of the address, because the text may be logged.
+		sink.AsDeliveryError(sendErr).Text += fmt.Sprintf(
+			" This concerns recipient %d of %d; the email was sent to nobody.",
+			rejected.index+1, len(to))
+	}
 	// Decide whether a new connection might succeed where this one failed. Relays limit the number
 	// of emails per connection and close idle connections. Each of these failures may have such a
 	// cause:

@@ -131,6 +131,14 @@ func (c *Channel) newDialer() *sink.Dialer {
 	return &sink.Dialer{Resolver: c.config.Resolver, Timeout: dialTimeout}
 }
 
+// recipientError is the error of one RCPT command.
+type recipientError struct {
+	index int // the recipient's position in message.Message.Recipients
+	error
+}
+
+func (e *recipientError) Unwrap() error { return e.error }
+
 // sendMail runs one SMTP transaction. It returns the relay's final reply and the last stage of the
 // transaction that was reached.
 //
@@ -143,10 +151,10 @@ func (c *connection) sendMail(
 	if err = c.smtp.Mail(message.FormatSMTPAddress(from)); err != nil {
 		return "", stageMailFrom, err
 	}
-	for _, address := range to {
+	for i, address := range to {
 		c.rawConn.setReadTimeout(timeouts.command)
 		if err = c.smtp.Rcpt(message.FormatSMTPAddress(address)); err != nil {
-			return "", stageRcptTo, err
+			return "", stageRcptTo, &recipientError{i, err}
 		}
 	}
 	c.rawConn.setReadTimeout(timeouts.dataCommandReply)

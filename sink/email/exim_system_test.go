@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"forebay/sink/sinktest"
+	"forebay/wal/message"
 )
 
 // This test sends emails to a real Exim server with STARTTLS and authentication. Every email that
@@ -59,5 +60,30 @@ func TestEximStoresEachAcceptedEmailOnce(t *testing.T) {
 	_, err = newTestChannel(t, config).Send(t.Context(), newDelivery(emailCount+1, "a@example.org"))
 	if got, deliveryErr := outcomeOf(t, err); got != "channel_stopped" || !strings.HasPrefix(deliveryErr.ChannelCode, "535") {
 		t.Errorf("a wrong password: got %s, %v", got, err)
+	}
+}
+
+// If Exim rejects one recipient, nobody gets the email. An email with only Bcc recipients reaches
+// each of them without revealing any.
+func TestEximDeliversToAllRecipientsOrNone(t *testing.T) {
+	server := sinktest.StartExim(t)
+	c := newTestChannel(t, Config{TLSConfig: server.ClientTLSConfig(), Settings: Settings{
+		Host: "127.0.0.1", Port: server.Port, TLS: TLSStartTLS, From: fromAddress,
+		Username: sinktest.SMTPUser, Password: sinktest.SMTPPassword}})
+	const ann, bob = "ann@hidden.example", "bob@hidden.example"
+	d := newDelivery(1, ann)
+	d.Record.Parts = &message.ChannelFields{To: []string{ann, "nobody@example.org", bob}}
+	_, err := c.Send(t.Context(), d)
+	if _, rejection := outcomeOf(t, err); !strings.Contains(rejection.Text, "recipient 2 of 3") {
+		t.Errorf("got %v, want the position of the rejected recipient", err)
+	}
+	d.Record.Parts = &message.ChannelFields{To: []string{}, BCC: []string{ann, bob}}
+	if _, err := c.Send(t.Context(), d); err != nil {
+		t.Fatal(err)
+	}
+	for _, text := range server.WaitForEmails(t, 2) {
+		if strings.Contains(text, "hidden") || !strings.Contains(text, "To: undisclosed-recipients:;") {
+			t.Errorf("got:\n%s", text)
+		}
 	}
 }
