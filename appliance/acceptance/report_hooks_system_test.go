@@ -65,7 +65,16 @@ func TestDocumentedRelaySetupPipesBouncesToHook(t *testing.T) {
 			n := appliancetest.Start(t, withBounceSecrets(t), func(c *config.Config) {
 				e := &c.Channels.Email
 				e.Enabled, e.Host, e.Port, e.TLS, e.From = true, "127.0.0.1", port, "none", "noreply@sender.test"
-				c.HTTP.Listen = apiAddress
+				c.HTTP.Listen, e.AllowedFrom = apiAddress, []string{"shop.example"}
+			})
+			// The bounce must return and match despite the client's own From and Message-ID.
+			n.WaitForStatus(n.MustSubmit(emailWith(map[string]any{
+				"from": "Shop <billing@shop.example>", "headers": customMessageID,
+				"to":          []string{"nobody1@example.org", "nobody2@example.org"},
+				"attachments": inlinePDF(),
+			})), "undelivered")
+			appliancetest.Eventually(t, time.Minute, "both recipients are suppressed", func() bool {
+				return isSuppressed(n, "nobody1@example.org") && isSuppressed(n, "nobody2@example.org")
 			})
 			for address, wantSuppressed := range map[string]bool{
 				"nobody@example.org":        true,  // rejected with "550 no such user here"
