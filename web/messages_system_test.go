@@ -265,6 +265,7 @@ func TestEmailPreviewIsSandboxed(t *testing.T) {
 	}
 	s, ctx := newFakeNode(t), newBrowserTab(t)
 	s.messageContent = jsonObject{"subject": "Your invoice", "names": jsonObject{"mia+orders@example.com": "Mia Example"},
+		"from": "Shop <shop@example.org>", "to": []string{"mia+orders@example.com", "bob@example.com"},
 		"html": strings.ReplaceAll(`<link rel="preconnect" href="SPY"><meta http-equiv="refresh" content="0;SPY">
 			<style>@import "SPY/css"; body { font-family: sans-serif; background: url(SPY/paper) }</style>
 			<script>parent.document.title = "owned"</script><iframe src="SPY/frame"></iframe>
@@ -280,6 +281,7 @@ func TestEmailPreviewIsSandboxed(t *testing.T) {
 	waitForText(t, ctx, "#timeline", "defers unknown senders", "450 4.2.0 greylisted")
 	runActions(t, ctx, chromedp.Click("#content-toggle"))
 	waitForText(t, ctx, "#message-content", "Mia Example", "invoice.pdf\napplication/pdf · 8 B", "Fetched from https://files")
+	waitForText(t, ctx, "#message-content", "Shop <shop@example.org>", ">, bob@example.com")
 	const previewDocument = `document.querySelector("iframe").contentDocument`
 	waitFor(t, ctx, previewDocument+`?.getElementById("logo")?.naturalWidth === 48`)
 	waitFor(t, ctx, `getComputedStyle(`+previewDocument+`.querySelector("h1")).color === "rgb(200, 60, 0)"`)
