@@ -53,10 +53,9 @@ export class Forebay {
     /** Submits a message, and resolves when the message is durable. */
     async send(message, options = {}) {
         const { idempotency_key, ...body } = message;
-        const { value, headers } = await this.#call("POST", "/v1/messages", body, {
-            ...options,
-            idempotencyKey: options.idempotencyKey || idempotency_key || undefined,
-        });
+        const idempotencyKey = options.idempotencyKey || idempotency_key || undefined;
+        const request = jsonRequest("POST", body, { ...options, idempotencyKey });
+        const { value, headers } = await this.#attemptWithRetries("/v1/messages", request, parseResult);
         if (headers.has("Idempotent-Replayed"))
             value.replayed = true;
         if (headers.get("Forebay-Replicas") === "1")
@@ -71,7 +70,7 @@ export class Forebay {
     async sendBatch(messages, { signal } = {}) {
         const lines = Array.from(messages, (message) => JSON.stringify({ ...message, idempotency_key: message.idempotency_key || randomUUID() }));
         const headers = { "Content-Type": "application/x-ndjson" };
-        const parse = (text) => text.trim().split("\n").map((line) => JSON.parse(line));
+        const parse = (text) => text.trim().split("\n").map(parseResult);
         const results = [];
         for (let failures = 0; results.length < lines.length;) {
             const body = lines.slice(results.length, results.length + MAX_BATCH_LINES).join("\n");
@@ -145,7 +144,8 @@ export class Forebay {
     }
     /** Calls any JSON operation of the API, such as `request("GET", "/v1/limits")`. */
     async request(method, path, body, options) {
-        return (await this.#call(method, path, body, options)).value;
+        const request = jsonRequest(method, body, options);
+        return (await this.#attemptWithRetries(path, request, JSON.parse)).value;
     }
     async *#paginate(path, filter, options) {
         const query = new URLSearchParams(Object.entries(filter).filter(([, value]) => value != null));
@@ -162,19 +162,13 @@ export class Forebay {
         if (incomplete)
             throw new ForebayError("the list is incomplete, because a node is unreachable");
     }
-    async #call(method, path, body, options = {}) {
-        const headers = {};
-        if (method !== "GET")
-            headers["Idempotency-Key"] = options.idempotencyKey || randomUUID();
-        if (body)
-            headers["Content-Type"] = "application/json";
-        const request = { method, headers, body: body && JSON.stringify(body), signal: options.signal };
+    async #attemptWithRetries(path, request, parse) {
         for (let failures = 0;;) {
             try {
-                return await this.#attempt(path, request, JSON.parse);
+                return await this.#attempt(path, request, parse);
             }
             catch (error) {
-                await this.#waitOrThrow(error, ++failures, options.signal);
+                await this.#waitOrThrow(error, ++failures, request.signal ?? undefined);
             }
         }
     }
@@ -202,19 +196,20 @@ export class Forebay {
         const { status } = response;
         let problem;
         try {
-            if (status === 204)
+            const isEmpty = status === 204 && request.method !== "POST";
+            if (isEmpty)
                 return { value: undefined, headers: response.headers };
             if (response.ok)
                 return { value: parse(text), headers: response.headers };
             problem = JSON.parse(text);
         }
         catch {
-            // A body that is not JSON comes from a proxy or another server, and is reported below.
+            // A body of another form comes from a proxy or another server, and is reported below.
         }
         if (problem?.code && problem.status === status)
             throw problemError(problem);
         const retryAfter = Number(response.headers.get("Retry-After")) || undefined;
-        const message = `${url} responded with ${status}, which is not a Forebay response`;
+        const message = `${url} responded with ${status}, which is not from Forebay`;
         throw Object.assign(new ForebayError(message), { status, retryAfter });
     }
     /** Waits until the next attempt is due, or throws the error if there is to be none. */
@@ -229,6 +224,23 @@ export class Forebay {
 }
 const messagePath = (id) => `/v1/messages/${encodeURIComponent(id)}`;
 const endpointPath = (id) => `/v1/endpoints/${encodeURIComponent(id)}`;
+function jsonRequest(method, body, options = {}) {
+    const headers = {};
+    if (method !== "GET") {
+        // The key is quoted, because a bare header value cannot carry every character.
+        headers["Idempotency-Key"] = JSON.stringify(options.idempotencyKey || randomUUID());
+    }
+    if (body)
+        headers["Content-Type"] = "application/json";
+    return { method, headers, body: body && JSON.stringify(body), signal: options.signal };
+}
+/** Parses a receipt or a batch line. Another server's success response must not count as one. */
+function parseResult(text) {
+    const result = JSON.parse(text);
+    if ((result.id && result.status) || (result.error && "index" in result))
+        return result;
+    throw new SyntaxError("not the result of a submission");
+}
 function problemError(problem) {
     const { status, code, retry_after_seconds: retryAfter } = problem;
     const fields = problem.errors?.map((field) => `${field.pointer?.slice(2) ?? field.parameter ?? ""} ${field.detail}`);

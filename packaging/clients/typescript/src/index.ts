@@ -117,10 +117,9 @@ export class Forebay {
   /** Submits a message, and resolves when the message is durable. */
   async send(message: api.Submission, options: SendOptions = {}): Promise<SendResult> {
     const { idempotency_key, ...body } = message;
-    const { value, headers } = await this.#call("POST", "/v1/messages", body, {
-      ...options,
-      idempotencyKey: options.idempotencyKey || idempotency_key || undefined,
-    });
+    const idempotencyKey = options.idempotencyKey || idempotency_key || undefined;
+    const request = jsonRequest("POST", body, { ...options, idempotencyKey });
+    const { value, headers } = await this.#attemptWithRetries("/v1/messages", request, parseResult);
     if (headers.has("Idempotent-Replayed")) value.replayed = true;
     if (headers.get("Forebay-Replicas") === "1") value.replicas = 1;
     return value;
@@ -139,7 +138,7 @@ export class Forebay {
       JSON.stringify({ ...message, idempotency_key: message.idempotency_key || randomUUID() }),
     );
     const headers = { "Content-Type": "application/x-ndjson" };
-    const parse = (text: string) => text.trim().split("\n").map((line) => JSON.parse(line));
+    const parse = (text: string) => text.trim().split("\n").map(parseResult);
     const results: api.BatchLine[] = [];
     for (let failures = 0; results.length < lines.length; ) {
       const body = lines.slice(results.length, results.length + MAX_BATCH_LINES).join("\n");
@@ -245,7 +244,8 @@ export class Forebay {
 
   /** Calls any JSON operation of the API, such as `request("GET", "/v1/limits")`. */
   async request<T>(method: string, path: string, body?: object, options?: CallOptions): Promise<T> {
-    return (await this.#call(method, path, body, options)).value;
+    const request = jsonRequest(method, body, options);
+    return (await this.#attemptWithRetries(path, request, JSON.parse)).value;
   }
 
   async *#paginate<T>(path: string, filter: object, options?: CallOptions): AsyncGenerator<T> {
@@ -263,16 +263,12 @@ export class Forebay {
     if (incomplete) throw new ForebayError("the list is incomplete, because a node is unreachable");
   }
 
-  async #call(method: string, path: string, body?: object, options: SendOptions = {}) {
-    const headers: Record<string, string> = {};
-    if (method !== "GET") headers["Idempotency-Key"] = options.idempotencyKey || randomUUID();
-    if (body) headers["Content-Type"] = "application/json";
-    const request = { method, headers, body: body && JSON.stringify(body), signal: options.signal };
+  async #attemptWithRetries(path: string, request: RequestInit, parse: (text: string) => any) {
     for (let failures = 0; ; ) {
       try {
-        return await this.#attempt(path, request, JSON.parse);
+        return await this.#attempt(path, request, parse);
       } catch (error) {
-        await this.#waitOrThrow(error, ++failures, options.signal);
+        await this.#waitOrThrow(error, ++failures, request.signal ?? undefined);
       }
     }
   }
@@ -299,15 +295,16 @@ export class Forebay {
     const { status } = response;
     let problem: api.Problem | undefined;
     try {
-      if (status === 204) return { value: undefined, headers: response.headers };
+      const isEmpty = status === 204 && request.method !== "POST";
+      if (isEmpty) return { value: undefined, headers: response.headers };
       if (response.ok) return { value: parse(text), headers: response.headers };
       problem = JSON.parse(text);
     } catch {
-      // A body that is not JSON comes from a proxy or another server, and is reported below.
+      // A body of another form comes from a proxy or another server, and is reported below.
     }
     if (problem?.code && problem.status === status) throw problemError(problem);
     const retryAfter = Number(response.headers.get("Retry-After")) || undefined;
-    const message = `${url} responded with ${status}, which is not a Forebay response`;
+    const message = `${url} responded with ${status}, which is not from Forebay`;
     throw Object.assign(new ForebayError(message), { status, retryAfter });
   }
 
@@ -322,6 +319,23 @@ export class Forebay {
 
 const messagePath = (id: string) => `/v1/messages/${encodeURIComponent(id)}`;
 const endpointPath = (id: string) => `/v1/endpoints/${encodeURIComponent(id)}`;
+
+function jsonRequest(method: string, body?: object, options: SendOptions = {}): RequestInit {
+  const headers: Record<string, string> = {};
+  if (method !== "GET") {
+    // The key is quoted, because a bare header value cannot carry every character.
+    headers["Idempotency-Key"] = JSON.stringify(options.idempotencyKey || randomUUID());
+  }
+  if (body) headers["Content-Type"] = "application/json";
+  return { method, headers, body: body && JSON.stringify(body), signal: options.signal };
+}
+
+/** Parses a receipt or a batch line. Another server's success response must not count as one. */
+function parseResult(text: string) {
+  const result = JSON.parse(text);
+  if ((result.id && result.status) || (result.error && "index" in result)) return result;
+  throw new SyntaxError("not the result of a submission");
+}
 
 function problemError(problem: api.Problem): ForebayError {
   const { status, code, retry_after_seconds: retryAfter } = problem;
