@@ -38,13 +38,13 @@ linters:
       - linters: [forbidigo]
         path: ^packaging/
       # These files may open connections: the channels and the code that builds them, the clients of
-      # the database and of other nodes, alerts, Forebay's own command-line clients, and test support.
+      # the database and of other nodes, alerts, Forebay's own API clients, and test support.
       - linters: [forbidigo]
         text: opens connections
         path: "^(\
           sink/(dialer|resolver|transport)\\.go|sink/(email|gateway|webhook|whatsapp)/|appliance/delivery/channels\\.go|\
           sink/postgres/|raftstate/peernet/|appliance/monitor/notifier\\.go|\
-          appliance/(cmd|loadtest|outbox)/|httpapi/admin/(client|listen)\\.go|\
+          appliance/(cmd|loadtest|outbox)/|httpapi/client/|httpapi/admin/(client|listen)\\.go|\
           appliance/(appliancetest|testenv)/|sink/sinktest/)"
       - linters: [forbidigo]
         text: bypasses the plan
@@ -149,6 +149,11 @@ linters:
           files: ["!$test", "${config-path}/httpapi/*.go"]
           deny:
             - {pkg: forebay/httpapi/admin, desc: "the public API does not depend on the admin API"}
+        client:
+          list-mode: lax
+          files: ["${config-path}/httpapi/client/*.go"]
+          deny:
+            - {pkg: forebay/, desc: "applications import the client, so it must not import server code"}
         test-code:
           list-mode: lax
           files:

@@ -2,13 +2,14 @@
 
 // Package clients tests that working clients can be generated from the OpenAPI description. The
 // clients from oapi-codegen (Go) and openapi-typescript must compile and must send the example
-// messages in the manual unchanged.
+// messages in the manual unchanged. The generated files of Forebay's own clients must be current.
 package clients
 
 import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"io/fs"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -29,6 +30,29 @@ const openAPIPath = "../../httpapi/openapi.yaml"
 
 // nodeModulesDir is where `make test-system` installs the dependencies in package.json.
 const nodeModulesDir = "../../bin/clients/node_modules"
+
+func TestGeneratedFilesAreCurrent(t *testing.T) {
+	t.Parallel()
+	if _, err := exec.LookPath(nodeModulesDir + "/.bin/tsc"); err != nil {
+		t.Skip("tsc is not installed")
+	}
+	dir := t.TempDir()
+	runCommand(t, "../..", "packaging/clients/generate.sh", dir)
+	err := fs.WalkDir(os.DirFS(dir), ".", func(path string, entry fs.DirEntry, err error) error {
+		if err != nil || entry.IsDir() {
+			return err
+		}
+		generated, err := os.ReadFile(filepath.Join(dir, path))
+		committed, _ := os.ReadFile(filepath.Join("../..", path)) // a missing file is stale too
+		if string(committed) != string(generated) {
+			t.Errorf("%s is stale; run `make generate`", path)
+		}
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+}
 
 // readManualExamples returns the JSON of every example message in the manual.
 func readManualExamples(t *testing.T) (examples []string) {

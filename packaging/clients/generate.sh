@@ -18,3 +18,8 @@ openapi-typescript "$spec" --default-non-nullable=false --root-types --root-type
 tsc --project "$build"
 mkdir -p "$out/$typescript"
 cp -r "$build"/{dist,openapi.d.ts} "$out/$typescript"
+
+# The generator's package comment is removed, because the package has its own.
+"${GO:-go}" -C packaging tool oapi-codegen -config clients/go/codegen.yaml "$spec" >"$build/types"
+mkdir -p "$out/httpapi/client"
+sed -e '1,2d' -e 's/^package /\n&/' "$build/types" >"$out/httpapi/client/types.gen.go"

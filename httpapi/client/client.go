@@ -1,0 +1,181 @@
+// Package client is the Go client for Forebay's public API. It imports no server code.
+//
+// Every call retries temporary failures: it waits for the time in Retry-After, or else backs off
+// exponentially. All attempts of a call have the same idempotency key, so a lost response does not
+// cause a duplicate message.
+//
+// The clients in packaging/clients behave the same way, and TestClients in appliance/acceptance
+// runs one set of scenarios with all three. `make generate` writes types.gen.go.
+package client
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"os"
+	"strconv"
+	"strings"
+	"time"
+	"unicode"
+)
+
+const (
+	defaultMaxAttempts = 6
+	// defaultTimeout exceeds the 30 seconds for which the server may delay a response on purpose.
+	defaultTimeout = 40 * time.Second
+	// expectContinueThreshold is the body size above which a request has the header "Expect:
+	// 100-continue". Without that header, Forebay or a proxy could close the connection while the
+	// client is still writing an oversized body, and the client could miss the error response.
+	expectContinueThreshold = 16 << 10
+	maxResponseBytes        = 64 << 20
+)
+
+// Config configures a Client. Every field has a default.
+type Config struct {
+	URL    string // the server's base URL; defaults to $FOREBAY_URL
+	Key    string // the API key; defaults to $FOREBAY_KEY
+	Secret string // the signing secret, for VerifyCallback; defaults to $FOREBAY_SECRET
+
+	MaxAttempts int               // attempts per request; defaults to 6, and 1 disables retries
+	Timeout     time.Duration     // the time limit of one attempt; defaults to 40 seconds
+	Transport   http.RoundTripper // defaults to http.DefaultTransport
+}
+
+// Client calls the API. It is safe for concurrent use.
+type Client struct {
+	cfg           Config
+	httpClient    *http.Client
+	account, plan string
+}
+
+// New returns a Client, or an error if the URL or the API key is missing or malformed.
+func New(cfg Config) (*Client, error) {
+	cfg.URL = strings.TrimRight(cmp.Or(cfg.URL, os.Getenv("FOREBAY_URL")), "/")
+	cfg.Key = strings.TrimSpace(cmp.Or(cfg.Key, os.Getenv("FOREBAY_KEY")))
+	cfg.Secret = strings.TrimSpace(cmp.Or(cfg.Secret, os.Getenv("FOREBAY_SECRET")))
+	cfg.MaxAttempts = cmp.Or(cfg.MaxAttempts, defaultMaxAttempts)
+	base, err := url.Parse(cfg.URL)
+	if err != nil || base.Host == "" || base.Scheme != "http" && base.Scheme != "https" {
+		return nil, errors.New("invalid Forebay URL: it should look like https://HOST:8080")
+	}
+	if cfg.Key == "" || strings.ContainsFunc(cfg.Key, unicode.IsControl) {
+		return nil, errors.New("missing or malformed API key: set FOREBAY_KEY to one API key")
+	}
+	return &Client{cfg: cfg, httpClient: &http.Client{
+		Transport: cfg.Transport,
+		Timeout:   cmp.Or(cfg.Timeout, defaultTimeout),
+		// Following a redirect could send the API key to another URL, or turn a POST into a GET.
+		CheckRedirect: func(*http.Request, []*http.Request) error {
+			return http.ErrUseLastResponse
+		},
+	}}, nil
+}
+
+// Account returns a client that acts for one account of a platform key. If id is empty, the
+// client's requests name no account.
+func (c *Client) Account(id string) *Client {
+	return &Client{cfg: c.cfg, httpClient: c.httpClient, account: id}
+}
+
+// WithPlan returns a client whose requests create c's account with the plan, or move it to the
+// plan. Call it on the result of [Client.Account].
+func (c *Client) WithPlan(plan string) *Client {
+	scoped := *c
+	scoped.plan = plan
+	return &scoped
+}
+
+// Do calls any JSON operation of the API, such as GET /v1/limits. It encodes body and decodes the
+// response into result. Both may be nil.
+func (c *Client) Do(ctx context.Context, method, path string, body, result any) error {
+	r := request{method: method, path: path, header: http.Header{}}
+	if method != http.MethodGet {
+		r.setIdempotencyKey(rand.Text())
+	}
+	if body != nil {
+		var err error
+		if r.body, err = encodeLine(body); err != nil {
+			return err
+		}
+		r.header.Set("Content-Type", "application/json")
+	}
+	r.decode = func(response *http.Response, text []byte) bool {
+		if result == nil {
+			return response.StatusCode == http.StatusNoContent || json.Valid(text)
+		}
+		return json.Unmarshal(text, result) == nil
+	}
+	return c.attemptWithRetries(ctx, r)
+}
+
+// call is Do with a typed result.
+func call[T any](ctx context.Context, c *Client, method, path string, body any) (T, error) {
+	var result T
+	err := c.Do(ctx, method, path, body, &result)
+	return result, err
+}
+
+// request is an API request that can be attempted several times.
+type request struct {
+	method, path string
+	header       http.Header
+	body         []byte
+	// decode reads a 2xx response, and reports whether the response has the expected form.
+	decode func(response *http.Response, body []byte) bool
+}
+
+// setIdempotencyKey quotes the key, because a bare header value cannot carry every character.
+func (r request) setIdempotencyKey(key string) {
+	r.header.Set("Idempotency-Key", strconv.QuoteToASCII(key))
+}
+
+// attempt sends the request once.
+func (c *Client) attempt(ctx context.Context, r request) error {
+	req, err := http.NewRequestWithContext(ctx, r.method, c.cfg.URL+r.path, bytes.NewReader(r.body))
+	if err != nil {
+		return fmt.Errorf("create request: %w", err)
+	}
+	req.Header = r.header.Clone()
+	req.Header.Set("Authorization", "Bearer "+c.cfg.Key)
+	if c.account != "" {
+		req.Header.Set("Forebay-Account", c.account)
+	}
+	if c.plan != "" {
+		req.Header.Set("Forebay-Plan", c.plan)
+	}
+	if len(r.body) > expectContinueThreshold {
+		req.Header.Set("Expect", "100-continue")
+	}
+	response, err := c.httpClient.Do(req)
+	if err != nil {
+		return fmt.Errorf("%w: %w", ErrNoResponse, err)
+	}
+	defer response.Body.Close()
+	body, err := io.ReadAll(io.LimitReader(response.Body, maxResponseBytes))
+	if err != nil {
+		return fmt.Errorf("%w: read body: %w", ErrNoResponse, err)
+	}
+	if response.StatusCode/100 != 2 || !r.decode(response, body) {
+		return newResponseError(req, response, body)
+	}
+	return nil
+}
+
+// encodeLine returns v as one line of JSON. HTML characters are not escaped, because that would
+// inflate an email and alter a webhook's payload.
+func encodeLine(v any) ([]byte, error) {
+	var line bytes.Buffer
+	encoder := json.NewEncoder(&line)
+	encoder.SetEscapeHTML(false)
+	if err := encoder.Encode(v); err != nil {
+		return nil, fmt.Errorf("encode request: %w", err)
+	}
+	return line.Bytes(), nil
+}

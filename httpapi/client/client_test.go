@@ -1,0 +1,97 @@
+package client
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	standardwebhooks "github.com/standard-webhooks/standard-webhooks/libraries/go"
+)
+
+// failingTransport fails every request, and records when each was made.
+type failingTransport struct{ attempts []time.Time }
+
+func (f *failingTransport) RoundTrip(*http.Request) (*http.Response, error) {
+	f.attempts = append(f.attempts, time.Now())
+	return nil, io.ErrUnexpectedEOF
+}
+
+const testSecret = "whsec_c2VjcmV0"
+
+func newFailingClient(t *testing.T) (*Client, *failingTransport) {
+	transport := &failingTransport{}
+	c, err := New(Config{URL: "http://forebay", Key: "k", Secret: testSecret, Transport: transport})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return c, transport
+}
+
+func TestRetriesBackOffExponentially(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, transport := newFailingClient(t)
+		if _, err := c.Send(t.Context(), Submission{}); !errors.Is(err, ErrNoResponse) {
+			t.Fatalf("got %v, want ErrNoResponse", err)
+		}
+		var delays []float64
+		for i, at := range transport.attempts[1:] {
+			delays = append(delays, at.Sub(transport.attempts[i]).Truncate(maxJitter).Seconds())
+		}
+		if want := []float64{0.5, 1, 2, 4, 8}; !slices.Equal(delays, want) {
+			t.Errorf("got delays of %v seconds without jitter, want %v", delays, want)
+		}
+	})
+}
+
+func TestDeadlineEndsWaitForRetry(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, transport := newFailingClient(t)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		_, err := c.SendBatch(ctx, []Submission{{}})
+		elapsed := time.Since(transport.attempts[0])
+		if !errors.Is(err, context.DeadlineExceeded) || elapsed != time.Second {
+			t.Errorf("got %v after %v, want DeadlineExceeded after 1s", err, elapsed)
+		}
+	})
+}
+
+func TestRecipientsAreStringOrArray(t *testing.T) {
+	for _, want := range []string{`"a"`, `["a","b"]`} {
+		var to Recipients
+		if err := json.Unmarshal([]byte(want), &to); err != nil {
+			t.Fatal(err)
+		}
+		if got, err := json.Marshal(to); string(got) != want {
+			t.Errorf("got %s, %v, want %s", got, err, want)
+		}
+	}
+}
+
+func TestCallbackIsDecodedByType(t *testing.T) {
+	c, _ := newFailingClient(t)
+	signer, _ := standardwebhooks.NewWebhook(testSecret)
+	for eventType, want := range map[string]string{
+		"message.sent":     "*client.MessageEvent",
+		"endpoint.failing": "*client.EndpointEvent",
+		"quota.reached":    "*client.QuotaEvent",
+		"future.kind":      "*json.RawMessage",
+	} {
+		body, now := fmt.Appendf(nil, `{"type":%q}`, eventType), time.Now()
+		signature, _ := signer.Sign("id", now, body)
+		event, err := c.VerifyCallback(body, http.Header{
+			"Webhook-Id": {"id"}, "Webhook-Signature": {signature},
+			"Webhook-Timestamp": {fmt.Sprint(now.Unix())},
+		})
+		if got := fmt.Sprintf("%T", event); got != want {
+			t.Errorf("%s: got %s, %v, want %s", eventType, got, err, want)
+		}
+	}
+}

@@ -1,0 +1,87 @@
+package client
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"iter"
+	"net/http"
+	"net/url"
+	"strings"
+)
+
+// ErrIncompleteList ends a list that lacks the messages of an unreachable node. That can happen
+// only in a cluster without PostgreSQL.
+var ErrIncompleteList = errors.New("the list is incomplete, because a node is unreachable")
+
+// Message returns a message and its status.
+func (c *Client) Message(ctx context.Context, id string) (Message, error) {
+	return call[Message](ctx, c, http.MethodGet, "/v1/messages/"+url.PathEscape(id), nil)
+}
+
+// Messages iterates over all matching messages, newest first. filter.Limit is the page size. An
+// error ends the iteration.
+func (c *Client) Messages(
+	ctx context.Context, filter ListMessagesParams,
+) iter.Seq2[Message, error] {
+	return paginate[Message](ctx, c, "/v1/messages", filter)
+}
+
+// Suppressions iterates over the suppression list, sorted by address. An error ends the iteration.
+func (c *Client) Suppressions(ctx context.Context) iter.Seq2[Suppression, error] {
+	return paginate[Suppression](ctx, c, "/v1/suppressions", map[string]int{"limit": 100})
+}
+
+func paginate[T any](ctx context.Context, c *Client, path string, filter any) iter.Seq2[T, error] {
+	type page struct {
+		Page
+		Data []T `json:"data"`
+	}
+	return func(yield func(T, error) bool) {
+		var zero T
+		query, err := encodeQuery(filter)
+		if err != nil {
+			yield(zero, err)
+			return
+		}
+		incomplete := false
+		for hasMore := true; hasMore; {
+			// Forebay first reads + as a plus sign, so spaces are percent-encoded.
+			target := path + "?" + strings.ReplaceAll(query.Encode(), "+", "%20")
+			p, err := call[page](ctx, c, http.MethodGet, target, nil)
+			if err != nil {
+				yield(zero, err)
+				return
+			}
+			for _, item := range p.Data {
+				if !yield(item, nil) {
+					return
+				}
+			}
+			hasMore, incomplete = p.HasMore, incomplete || len(p.UnreachableNodes) > 0
+			query.Set("cursor", p.NextCursor)
+		}
+		if incomplete {
+			yield(zero, ErrIncompleteList)
+		}
+	}
+}
+
+// encodeQuery turns the members of filter's JSON encoding into query parameters, so that a new
+// parameter in the OpenAPI description needs no code here.
+func encodeQuery(filter any) (url.Values, error) {
+	text, err := encodeLine(filter)
+	if err != nil {
+		return nil, err
+	}
+	var members map[string]any
+	if err := json.Unmarshal(text, &members); err != nil {
+		return nil, fmt.Errorf("encode filter: %w", err)
+	}
+	query := url.Values{}
+	for name, value := range members {
+		query.Set(name, fmt.Sprint(value))
+	}
+	return query, nil
+}
