@@ -1,0 +1,7 @@
+"""The Forebay client. Requests and results are dicts with the fields in /openapi.yaml."""
+
+from ._client import Forebay, event_message
+from ._signature import WebhookVerificationError
+from ._transport import ForebayError
+
+__all__ = ["Forebay", "ForebayError", "WebhookVerificationError", "event_message"]

@@ -1,0 +1,238 @@
+"""The operations of the API."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import json
+import os
+import re
+import uuid
+from collections.abc import Iterable, Iterator, Mapping
+from datetime import datetime, timezone
+from typing import Any
+from urllib.parse import quote
+
+from ._signature import verify
+from ._transport import (
+    ForebayError,
+    JSONObject,
+    Transport,
+    encode,
+    format_time,
+    is_temporary,
+    problem_error,
+)
+
+# Limits how many messages are uploaded again when a batch stops at a rate limit.
+MAX_BATCH_LINES = 500
+
+
+def event_message(
+    type: str, data: Any, *, timestamp: datetime | None = None, **fields: Any
+) -> JSONObject:
+    """Return the message that `publish` sends, for a batch or the outbox table.
+
+    Its payload is {type, timestamp, data}, so the signature covers the event's type and time.
+    `timestamp` is when the event occurred. It is required with an `idempotency_key`, and otherwise
+    defaults to now. `fields` are further fields of the message, such as `priority`.
+    """
+    if fields.get("idempotency_key") and not timestamp:
+        raise TypeError(
+            "an event with an idempotency key needs a timestamp that is the same in every call; "
+            "pass the time at which the event occurred"
+        )
+    occurred_at = format_time(timestamp or datetime.now(timezone.utc))
+    payload = {"type": type, "timestamp": occurred_at, "data": data}
+    return {**fields, "channel": "webhook", "type": type, "payload": payload}
+
+
+class Forebay:
+    """A thread-safe client for the Forebay API. Every call retries temporary failures.
+
+    `url`, `key` and `secret` default to FOREBAY_URL, FOREBAY_KEY and FOREBAY_SECRET. Only
+    `verify_callback` needs the secret. `max_attempts=1` disables retries. An attempt fails if the
+    server is silent for `timeout` seconds.
+    """
+
+    def __init__(
+        self,
+        *,
+        url: str | None = None,
+        key: str | None = None,
+        secret: str | None = None,
+        max_attempts: int = 6,
+        timeout: float = 40,
+    ) -> None:
+        url = (url or os.environ.get("FOREBAY_URL", "")).rstrip("/")
+        key = (key or os.environ.get("FOREBAY_KEY", "")).strip()
+        if not re.fullmatch(r"https?://[^@\s]+", url):
+            raise ValueError("pass url or set FOREBAY_URL to a URL such as https://forebay.example")
+        if not re.fullmatch(r"[!-~]+", key):
+            raise ValueError("pass key or set FOREBAY_KEY to one API key")
+        self._secret = secret or os.environ.get("FOREBAY_SECRET", "")
+        self._transport = Transport(url, key, max_attempts, timeout)
+
+    def account(self, id: str, *, plan: str | None = None) -> Forebay:
+        """Return a client that acts for one account of a platform key.
+
+        With `plan`, its requests create the account with that plan or move the account to it.
+        """
+        headers = {"Forebay-Account": id, **({"Forebay-Plan": plan} if plan else {})}
+        client = copy.copy(self)
+        client._transport = dataclasses.replace(self._transport, account_headers=headers)
+        return client
+
+    def send(self, message: JSONObject, *, idempotency_key: str | None = None) -> JSONObject:
+        """Submit a message, and return its receipt when the message is durable.
+
+        `idempotency_key` makes the call safe to repeat. The default is a random key, which covers
+        only this call's own retries.
+        """
+        body = dict(message)
+        key_in_message = body.pop("idempotency_key", None)
+        receipt, headers = self._transport.attempt_with_retries(
+            "POST", "/v1/messages", body, idempotency_key or key_in_message, parse_result
+        )
+        if "Idempotent-Replayed" in headers:
+            receipt["replayed"] = True
+        if headers.get("Forebay-Replicas") == "1":
+            receipt["replicas"] = 1
+        return receipt
+
+    def send_batch(self, messages: Iterable[JSONObject]) -> list[JSONObject]:
+        """Submit messages in order, waiting for rate limits, and return one result for each.
+
+        A result has an `id`, or the `error` for which the message was permanently rejected. If the
+        batch cannot be completed, the ForebayError has the `results` so far.
+        """
+        lines = [
+            encode({**m, "idempotency_key": str(m.get("idempotency_key") or uuid.uuid4())})
+            for m in messages
+        ]
+        headers = {"Content-Type": "application/x-ndjson"}
+        results: list[JSONObject] = []
+        failures = 0
+        while len(results) < len(lines):
+            body = b"\n".join(lines[len(results) : len(results) + MAX_BATCH_LINES])
+            try:
+                new_results, _ = self._transport.attempt(
+                    "POST", "/v1/messages/batch?ordered=true", headers, body, parse_batch_results
+                )
+                for result in new_results:
+                    if "error" in result and is_temporary(problem_error(result["error"])):
+                        raise problem_error(result["error"])
+                    results.append({**result, "index": len(results)})
+                    failures = 0
+            except ForebayError as error:
+                error.results = results
+                failures += 1
+                self._transport.wait_or_raise(error, failures)
+        return results
+
+    def publish(
+        self, type: str, data: Any, *, timestamp: datetime | None = None, **fields: Any
+    ) -> JSONObject:
+        """Send an event to every endpoint that subscribes to the type. See `event_message`."""
+        return self.send(event_message(type, data, timestamp=timestamp, **fields))
+
+    @property
+    def messages(self) -> Messages:
+        return Messages(self._transport)
+
+    @property
+    def suppressions(self) -> Suppressions:
+        return Suppressions(self._transport)
+
+    @property
+    def endpoints(self) -> Endpoints:
+        return Endpoints(self._transport)
+
+    def portal_link(self, **fields: Any) -> JSONObject:
+        """Create a link to the portal in which a customer manages the account's endpoints."""
+        return self.request("POST", "/v1/portal", fields)
+
+    def verify_callback(self, raw_body: bytes | str, headers: Mapping[str, str]) -> JSONObject:
+        """Return the event in a callback's unparsed body, or raise WebhookVerificationError."""
+        verify(self._secret, raw_body.encode() if isinstance(raw_body, str) else raw_body, headers)
+        return json.loads(raw_body)
+
+    def request(self, method: str, path: str, body: JSONObject | None = None) -> Any:
+        """Call any JSON operation of the API, such as `request("GET", "/v1/limits")`."""
+        return self._transport.request(method, path, body)
+
+
+def parse_result(text: bytes) -> JSONObject:
+    """Parse a receipt or a batch line. Another server's success response must not count as one."""
+    match json.loads(text):
+        case {"id": str(), "status": str()} | {"index": int(), "error": dict()} as result:
+            return result
+    raise ValueError("not the result of a submission")
+
+
+def parse_batch_results(text: bytes) -> list[JSONObject]:
+    return [parse_result(line) for line in text.strip().split(b"\n")]
+
+
+@dataclasses.dataclass
+class Messages:
+    _transport: Transport
+
+    def get(self, id: str) -> JSONObject:
+        return self._transport.request("GET", f"/v1/messages/{quote(id, safe='')}")
+
+    def list(self, **filters: Any) -> Iterator[JSONObject]:
+        """Iterate over all matching messages, newest first. `limit` is the page size."""
+        return self._transport.paginate("/v1/messages", filters)
+
+
+@dataclasses.dataclass
+class Suppressions:
+    _transport: Transport
+
+    def list(self) -> Iterator[JSONObject]:
+        """Iterate over the suppression list, sorted by address."""
+        return self._transport.paginate("/v1/suppressions", {"limit": 100})
+
+
+@dataclasses.dataclass
+class Endpoints:
+    _transport: Transport
+
+    def create(self, *, url: str, **fields: Any) -> JSONObject:
+        return self._transport.request("POST", "/v1/endpoints", {"url": url, **fields})
+
+    def list(self) -> list[JSONObject]:
+        return self._transport.request("GET", "/v1/endpoints")["data"]
+
+    def get(self, id: str) -> JSONObject:
+        return self._transport.request("GET", endpoint_path(id))
+
+    def update(self, id: str, **changes: Any) -> JSONObject:
+        """Change the given fields and keep the others."""
+        return self._transport.request("PATCH", endpoint_path(id), changes)
+
+    def delete(self, id: str) -> None:
+        """Delete the endpoint and cancel its pending messages."""
+        self._transport.request("DELETE", endpoint_path(id))
+
+    def enable(self, id: str) -> JSONObject:
+        return self._transport.request("POST", f"{endpoint_path(id)}/enable")
+
+    def disable(self, id: str) -> JSONObject:
+        return self._transport.request("POST", f"{endpoint_path(id)}/disable")
+
+    def secret(self, id: str) -> JSONObject:
+        return self._transport.request("GET", f"{endpoint_path(id)}/secret")
+
+    def rotate_secret(self, id: str) -> JSONObject:
+        """Create a new signing secret. For one day, requests are signed with both secrets."""
+        return self._transport.request("POST", f"{endpoint_path(id)}/secret/rotate")
+
+    def test(self, id: str, **event: Any) -> JSONObject:
+        """Send a test event and return the receiver's response. A retry sends another one."""
+        return self._transport.request("POST", f"{endpoint_path(id)}/test", event)
+
+
+def endpoint_path(id: str) -> str:
+    return f"/v1/endpoints/{quote(id, safe='')}"

@@ -1,0 +1,169 @@
+"""HTTP requests, retries and paging."""
+
+import contextlib
+import http.client
+import json
+import random
+import time
+import urllib.parse
+import urllib.request
+import uuid
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from datetime import datetime, timezone
+from typing import Any
+
+JSONObject = dict[str, Any]
+
+# A longer Retry-After, as for an exhausted daily quota, is reported instead of awaited.
+MAX_RETRY_AFTER_SECONDS = 60
+TEMPORARY_STATUSES = (408, 429, 500, 502, 503, 504)
+
+
+class ForebayError(Exception):
+    """A request was rejected, or got no usable response."""
+
+    #: The HTTP status. None if no response arrived; the request may then have taken effect.
+    status: int | None = None
+    #: The problem code, such as "rate_limited". None if the response is not from Forebay.
+    code: str | None = None
+    problem: JSONObject | None = None
+    #: The number of seconds after which the request may succeed.
+    retry_after: int | None = None
+    #: Set by send_batch: the results of the leading messages that were completed before the error.
+    results: list[JSONObject] | None = None
+
+
+def problem_error(problem: JSONObject) -> ForebayError:
+    text = problem.get("detail") or problem.get("title", "")
+    fields = [
+        f"{e.get('pointer', '')[2:]}{e.get('parameter', '')} {e['detail']}"
+        for e in problem.get("errors", [])
+    ]
+    if fields:
+        text = f"{text.removesuffix('.')}: {'; '.join(fields)}"
+    error = ForebayError(f"{text} ({problem['code']})")
+    error.status, error.code, error.problem = problem["status"], problem["code"], problem
+    error.retry_after = problem.get("retry_after_seconds")
+    return error
+
+
+def is_temporary(error: ForebayError) -> bool:
+    return error.status is None or error.status in TEMPORARY_STATUSES or bool(error.retry_after)
+
+
+def format_time(value: object) -> str:
+    if not isinstance(value, datetime):
+        raise TypeError(f"cannot encode a value of type {type(value).__name__}")
+    if value.utcoffset() is None:
+        raise ValueError("a datetime needs a time zone, as in datetime.now(timezone.utc)")
+    return value.astimezone(timezone.utc).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+def encode(value: JSONObject) -> bytes:
+    return json.dumps(
+        value, separators=(",", ":"), ensure_ascii=False, allow_nan=False, default=format_time
+    ).encode()
+
+
+class ReturnEveryResponse(urllib.request.HTTPErrorProcessor):
+    """Keeps urllib from following redirects, which would send the API key to another URL."""
+
+    def http_response(self, request, response):
+        return response
+
+    https_response = http_response
+
+
+@dataclass(frozen=True)
+class Transport:
+    url: str
+    key: str = field(repr=False)
+    max_attempts: int
+    timeout: float
+    account_headers: dict[str, str] = field(default_factory=dict)
+    opener: urllib.request.OpenerDirector = field(
+        default_factory=lambda: urllib.request.build_opener(ReturnEveryResponse)
+    )
+
+    def request(self, method: str, path: str, body: JSONObject | None = None) -> Any:
+        result, _ = self.attempt_with_retries(method, path, body, None, json.loads)
+        return result
+
+    def paginate(self, path: str, filters: JSONObject) -> Iterator[JSONObject]:
+        query = {
+            name: format_time(value) if isinstance(value, datetime) else value
+            for name, value in filters.items()
+            if value is not None
+        }
+        has_more, incomplete = True, False
+        while has_more:
+            # Forebay first reads + as a plus sign, so spaces are percent-encoded.
+            encoded = urllib.parse.urlencode(query, quote_via=urllib.parse.quote)
+            page = self.request("GET", f"{path}?{encoded}")
+            yield from page["data"]
+            has_more, query["cursor"] = page["has_more"], page.get("next_cursor")
+            incomplete |= bool(page.get("unreachable_nodes"))
+        if incomplete:
+            raise ForebayError("the list is incomplete, because a node is unreachable")
+
+    def attempt_with_retries(
+        self,
+        method: str,
+        path: str,
+        body: JSONObject | None,
+        idempotency_key: str | None,
+        parse: Callable[[bytes], Any],
+    ) -> tuple[Any, http.client.HTTPMessage]:
+        headers, data = {}, None
+        if method != "GET":
+            # The key is quoted, because a bare header value cannot carry every character.
+            headers["Idempotency-Key"] = json.dumps(str(idempotency_key or uuid.uuid4()))
+        if body is not None:
+            headers["Content-Type"], data = "application/json", encode(body)
+        failures = 0
+        while True:
+            try:
+                return self.attempt(method, path, headers, data, parse)
+            except ForebayError as error:
+                failures += 1
+                self.wait_or_raise(error, failures)
+
+    def attempt(
+        self,
+        method: str,
+        path: str,
+        headers: dict[str, str],
+        data: bytes | None,
+        parse: Callable[[bytes], Any],
+    ) -> tuple[Any, http.client.HTTPMessage]:
+        """Send a request once, and return the parsed body and the headers of the response."""
+        headers = {**headers, **self.account_headers, "Authorization": f"Bearer {self.key}"}
+        request = urllib.request.Request(self.url + path, data, headers, method=method)
+        try:
+            with self.opener.open(request, timeout=self.timeout) as response:
+                status, text = response.status, response.read()
+        except (OSError, http.client.HTTPException) as cause:
+            raise ForebayError(f"no response from {self.url}: {cause}") from cause
+        if status == 204 and method != "POST":
+            return None, response.headers
+        # A body of another form comes from a proxy or another server, and is reported below.
+        with contextlib.suppress(ValueError, KeyError, TypeError):
+            if status // 100 == 2:
+                return parse(text), response.headers
+            problem = json.loads(text)
+            if problem["code"] and problem["status"] == status:
+                raise problem_error(problem)
+        error = ForebayError(f"{self.url} responded with {status}, which is not from Forebay")
+        retry_after = response.headers.get("Retry-After", "")
+        error.status = status
+        error.retry_after = int(retry_after) if retry_after.isdecimal() else None
+        raise error
+
+    def wait_or_raise(self, error: ForebayError, failures: int) -> None:
+        """Wait until the next attempt is due, or raise the error if there is to be none."""
+        seconds = error.retry_after or 0.5 * 2 ** min(failures - 1, 4)
+        give_up = failures >= self.max_attempts or seconds > MAX_RETRY_AFTER_SECONDS
+        if give_up or not is_temporary(error):
+            raise error
+        time.sleep(seconds + random.uniform(0, 0.25))
