@@ -235,7 +235,7 @@ func TestOutboxSplitsBatchesThatProxyRejects(t *testing.T) {
 // the poller exit.
 func TestOutboxKeepsRunningWhileNonTLSDatabaseRejectsConnections(t *testing.T) {
 	t.Parallel()
-	a := &outboxApp{t: t, pg: sinktest.StartPostgres(t, sinktest.WithTCP())}
+	a := &outboxApp{t: t, pg: sinktest.StartPostgres(t, sinktest.WithTCP()), apiKey: "unused"}
 	a.pg.ExecSQL("ALTER ROLE forebay CONNECTION LIMIT 0")
 	tcpURL := a.pg.TCPURL(a.pg.Password())
 	a.databaseURL = strings.Replace(tcpURL, "sslmode=disable", "sslmode=require", 1)

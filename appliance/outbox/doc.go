@@ -6,7 +6,7 @@
 //	poller.go             the polling loop and fairness between accounts
 //	schema.sql, table.go  the table and the SQL statements
 //	row.go                a row and its remaining time to live
-//	client.go             the API requests and the interpretation of responses
+//	submitter.go          batching, and what each response of the API means for a row
 //	errors.go             the errors that end the poller
 //
 // In each round, every account with pending rows gets one batch. A batch is one short transaction

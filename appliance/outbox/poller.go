@@ -54,9 +54,9 @@ type Config struct {
 
 // Poller moves messages from an outbox table to Forebay. Any number of pollers may share one table.
 type Poller struct {
-	logger *slog.Logger
-	table  *table
-	client *client
+	logger    *slog.Logger
+	table     *table
+	submitter *submitter
 
 	// Only Run's goroutine uses the following fields.
 	urlHasResponded bool // Forebay has responded at Config.URL
@@ -98,7 +98,7 @@ func (a *accountState) ignoreBriefLockError(err error) error {
 
 // New validates the URLs and returns a Poller. No connection is opened until Run.
 func New(cfg Config) (*Poller, error) {
-	client, err := newClient(cfg)
+	submitter, err := newSubmitter(cfg)
 	if err != nil {
 		return nil, err
 	}
@@ -106,13 +106,13 @@ func New(cfg Config) (*Poller, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Poller{logger: cfg.Logger, table: table, client: client}, nil
+	return &Poller{logger: cfg.Logger, table: table, submitter: submitter}, nil
 }
 
 // Close closes the connections. Run must have returned.
 func (p *Poller) Close() {
 	p.table.close()
-	p.client.close()
+	p.submitter.close()
 }
 
 // Run polls the outbox until ctx is canceled, and finishes the batches in progress before it
@@ -159,7 +159,7 @@ func (p *Poller) runRound(ctx context.Context) (processedRows int, err error) {
 		return 0, err
 	}
 	if !p.urlHasResponded {
-		if err := p.client.checkURL(ctx); err != nil {
+		if err := p.submitter.checkURL(ctx); err != nil {
 			return 0, err
 		}
 		p.urlHasResponded = true
@@ -254,7 +254,7 @@ func (p *Poller) submitRows(
 			submissions = append(submissions, submission{idempotencyKey: r.ID, message: text})
 		}
 	}
-	results, err := p.client.submit(ctx, account.name, submissions)
+	results, err := p.submitter.submit(ctx, account.name, submissions)
 	for i, rejection := range results {
 		switch id := submissions[i].idempotencyKey; {
 		case rejection == nil:
@@ -262,10 +262,10 @@ func (p *Poller) submitRows(
 		case isPermanentRejection(rejection):
 			changes.problemByID[id] = rejection.Error()
 		default:
-			account.pausedUntil = time.Now().Add(rejection.RetryAfter)
+			account.pausedUntil = time.Now().Add(retryDelay(rejection))
 			p.logger.Info("pausing an account's outbox rows after a temporary rejection",
 				"account", account.name, "code", rejection.Code,
-				"retry_after", rejection.RetryAfter)
+				"retry_after", retryDelay(rejection))
 		}
 	}
 	return changes, err

@@ -389,7 +389,7 @@ func TestSendSubmitsMessageAndReportsErrors(t *testing.T) {
 		t.Errorf("got %+v", o)
 	}
 	mu.Lock()
-	if body != `{"body":"héllo","channel":"archive","metadata":{"a":"b"},"priority":"high"}` || got.Get("Prefer") != "wait=3" || got.Get("Idempotency-Key") != "i1" {
+	if body != `{"body":"héllo","channel":"archive","metadata":{"a":"b"},"priority":"high"}` || got.Get("Prefer") != "wait=3" || got.Get("Idempotency-Key") != `"i1"` {
 		t.Errorf("sent %s with %v", body, got)
 	}
 	mu.Unlock()

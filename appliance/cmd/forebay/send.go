@@ -3,9 +3,10 @@ package main
 import (
 	"bytes"
 	"cmp"
-	"context"
+	"crypto/rand"
 	"crypto/tls"
 	"encoding/pem"
+	"errors"
 	"fmt"
 	"io"
 	"maps"
@@ -21,7 +22,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"forebay/appliance/config"
-	"forebay/httpapi/problem"
+	"forebay/httpapi/client"
+	"forebay/wal/message"
 )
 
 type apiFlags struct{ url, keyFile string }
@@ -135,22 +137,31 @@ func sendCommand(a *app) *cobra.Command {
 				return err
 			}
 		}
-		header := http.Header{"Authorization": {"Bearer " + keys[0]}, "Content-Type": {"application/json"}}
-		if idempotencyKey != "" {
-			header.Set("Idempotency-Key", idempotencyKey)
-		}
-		if waitSeconds > 0 {
-			header.Set("Prefer", fmt.Sprintf("wait=%d", waitSeconds))
-		}
 		url, tlsConfig, err := api.resolveURL(a)
 		if err != nil {
 			return err
 		}
-		result, err := postMessage(cmd.Context(), url+"/v1/messages", tlsConfig, header, op.requestValues)
+		body, err := json.Marshal(op.requestValues, json.Deterministic(true))
 		if err != nil {
-			return err
+			return usagef("the message is not valid UTF-8: %w", err)
 		}
-		return a.print(result, printFields)
+		c, err := client.New(client.Config{
+			URL: url, Key: keys[0],
+			MaxAttempts: 1, // report a wrong URL or a rate limit immediately
+			Transport: &http.Transport{
+				DisableKeepAlives: true, TLSClientConfig: tlsConfig,
+				ExpectContinueTimeout: time.Second,
+			},
+		})
+		if err != nil {
+			return usagef("%w", err)
+		}
+		wait := time.Duration(waitSeconds) * time.Second
+		result, err := c.SendJSON(cmd.Context(), body, cmp.Or(idempotencyKey, rand.Text()), wait)
+		if err != nil {
+			return explainSendError(err)
+		}
+		return printReceipt(a, result.Receipt)
 	}
 	api.register(op.Command)
 	op.Flags().StringToStringVar(&metadata, "metadata", nil, "")
@@ -172,39 +183,31 @@ func readMessageText(arg string, stdin io.Reader) (string, error) {
 	return string(content), nil
 }
 
-func postMessage(
-	ctx context.Context, url string, tlsConfig *tls.Config, header http.Header, fields map[string]any,
-) (jsontext.Value, error) {
-	body, err := json.Marshal(fields, json.Deterministic(true))
+// printReceipt prints the receipt with the API's field order and time format.
+func printReceipt(a *app, r client.Receipt) error {
+	text, err := json.Marshal(struct {
+		ID         string            `json:"id"`
+		Status     client.Status     `json:"status"`
+		AcceptedAt message.Timestamp `json:"accepted_at"`
+	}{r.ID, r.Status, message.Timestamp{Time: r.AcceptedAt}})
 	if err != nil {
-		return nil, usagef("the message is not valid UTF-8: %w", err)
+		return fmt.Errorf("encode receipt: %w", err)
 	}
-	req, err := http.NewRequestWithContext(ctx, http.MethodPost, url, bytes.NewReader(body))
-	if err != nil {
-		return nil, usagef("--url: %w", err)
+	return a.print(jsontext.Value(text), printFields)
+}
+
+// explainSendError adds to the error of a submission what the user can do about it.
+func explainSendError(err error) error {
+	rejection, responded := errors.AsType[*client.Error](err)
+	switch {
+	case !responded:
+		return fmt.Errorf("%w; check that the server is running at this address, or set --url "+
+			"or FOREBAY_URL", err)
+	case rejection.Code == "":
+		return fmt.Errorf("%w; check --url", err)
+	case rejection.RetryAfter > 0:
+		return fmt.Errorf("temporarily rejected, retry in %.0f s: %w",
+			rejection.RetryAfter.Seconds(), err)
 	}
-	req.Header = header
-	client := http.Client{Timeout: time.Minute, Transport: &http.Transport{DisableKeepAlives: true, TLSClientConfig: tlsConfig}}
-	resp, err := client.Do(req)
-	if err != nil {
-		return nil, fmt.Errorf("send message: %w; check that the server is running at this "+
-			"address, or set --url or FOREBAY_URL", err)
-	}
-	defer resp.Body.Close()
-	result, err := io.ReadAll(io.LimitReader(resp.Body, 1<<20))
-	if err != nil {
-		return nil, fmt.Errorf("read response: %w", err)
-	}
-	if resp.StatusCode/100 == 2 && jsontext.Value(result).IsValid() {
-		return result, nil
-	}
-	rejection := &problem.Problem{}
-	if json.Unmarshal(result, rejection) != nil || rejection.Code == "" {
-		return nil, fmt.Errorf("%s responded with %s, which is not a Forebay response; check "+
-			"--url", url, resp.Status)
-	}
-	if retryAfter := resp.Header.Get("Retry-After"); retryAfter != "" {
-		return nil, fmt.Errorf("temporarily rejected, retry in %s s: %w", retryAfter, rejection)
-	}
-	return nil, rejection
+	return err
 }
