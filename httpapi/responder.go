@@ -137,7 +137,8 @@ var problemsBySentinelError = []struct {
 		"The message is still pending, or its content has been deleted or is hidden from " +
 			"the portal."},
 	{message.ErrIdempotencyMismatch, problem.IdempotencyMismatch, 0,
-		"This Idempotency-Key was already used with a different message."},
+		"This Idempotency-Key was already used with a different message. A retry must " +
+			"repeat the same content, including any timestamp in a payload."},
 	{message.ErrTooLarge, problem.TooLarge, 0,
 		"The message is too large."},
 	{message.ErrSuppressionListFull, problem.Invalid, 0,
