@@ -9,12 +9,11 @@ PATH=$PATH:/usr/sbin:/sbin
 # Each entry is PROGRAM=PACKAGE. PostgreSQL is not listed, because find-postgres.sh provides it.
 wanted=(
 	chromium=chromium curl=curl exim4=exim4-daemon-light gcc=gcc haproxy=haproxy ip=iproute2
-	mcs=mono-mcs mkfs.ext4=e2fsprogs mmdebstrap=mmdebstrap nft=nftables nginx=nginx-light node=nodejs
+	mkfs.ext4=e2fsprogs mmdebstrap=mmdebstrap nft=nftables nginx=nginx-light node=nodejs
 	npm=npm openssl=openssl pgbouncer=pgbouncer promtool=prometheus strace=strace
 	systemd-nspawn=systemd-container
 	/usr/include/stdlib.h=libc6-dev
-	/usr/lib/mono/4.5/System.Net.Http.dll=libmono-system-net-http4.0-cil
-	/usr/lib/mono/4.5/System.Web.Extensions.dll=libmono-system-web-extensions4.0-cil
+	/usr/bin/pip3=python3-pip
 	"$@"
 )
 missing=()

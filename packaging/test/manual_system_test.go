@@ -187,6 +187,7 @@ func (m *manual) findUntested(history string) (untested []string) {
 		switch {
 		case b.followed:
 		case b.page == "sending": // covered by TestSendingExamples in appliance/acceptance
+		case b.page == "clients": // covered by TestClients in appliance/acceptance
 		case b.page == "outbox": // covered by TestOutboxSendsOnlyCommittedRows in appliance/acceptance
 		case b.page == "containers": // covered by TestContainerInstructionsWork
 		case b.page == "presets": // covered by TestDocumentationShowsPresets in sink/gateway

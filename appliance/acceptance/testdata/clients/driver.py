@@ -1,0 +1,28 @@
+"""Makes one call with the Python client. See clientCall in client_drivers_system_test.go."""
+
+import json
+import sys
+from collections.abc import Iterator
+from datetime import datetime
+from operator import attrgetter
+
+from forebay import Forebay, ForebayError, WebhookVerificationError
+
+call = json.load(sys.stdin)
+options = call["options"]
+if "timestamp" in options:
+    options["timestamp"] = datetime.fromisoformat(options["timestamp"])
+value = error = None
+try:
+    client = Forebay(**{name: call[name] for name in ("url", "key", "secret", "max_attempts") if name in call})
+    method = attrgetter(call["method"])(client.account(call["account"], plan=call["plan"]))
+    result = method(*call["args"], **options)
+    value = list(result) if isinstance(result, Iterator) else result
+except ForebayError as e:
+    value = e.results
+    error = {"kind": "request", "message": str(e), "status": e.status, "code": e.code, "retry_after": e.retry_after}
+except WebhookVerificationError as e:
+    error = {"kind": "signature", "message": str(e)}
+except (TypeError, ValueError) as e:
+    error = {"kind": "usage", "message": str(e)}
+print(json.dumps({"value": value, "error": error}))
